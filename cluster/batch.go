@@ -48,7 +48,7 @@ func (m *Member) isReadTxnSafeOnConn(connEpoch uint64) bool {
 // is [ErrBatchUnsupported] if [Member.CanBatch] is false, or if the epoch
 // changes before the request is sent.
 func (m *Member) PinnedBatch(ctx context.Context, reads []KeyAtRevision) Response[*pb.TxnResponse] {
-	guard := &etcdDowngradeGuard{member: m, versionCheckConnEpoch: m.Epoch()}
+	guard := &readTxnVersionGuard{member: m, versionCheckConnEpoch: m.Epoch()}
 	if !m.isReadTxnSafeOnConn(guard.versionCheckConnEpoch) {
 		return Response[*pb.TxnResponse]{Err: ErrBatchUnsupported, Epoch: m.conn.epoch.Load()}
 	}
@@ -60,7 +60,7 @@ func (m *Member) PinnedBatch(ctx context.Context, reads []KeyAtRevision) Respons
 		}}
 	}
 	resp := invoke(ctx, m, pb.NewKVClient(m.conn.client).Txn, req, grpc.PerRPCCredentials(guard))
-	if guard.didAbortSend.Load() {
+	if guard.didAbortTxn.Load() {
 		// The guard aborted the call with ErrBatchUnsupported before it was sent,
 		// and gRPC converted that to a status error. Restore the original, so that
 		// the caller can recognize it.
@@ -69,7 +69,7 @@ func (m *Member) PinnedBatch(ctx context.Context, reads []KeyAtRevision) Respons
 	return resp
 }
 
-// An etcdDowngradeGuard keeps a transaction from being sent in any epoch other
+// A readTxnVersionGuard keeps a transaction from being sent in any epoch other
 // than the one in which the member's version was checked.
 //
 // A check before the call is not enough. gRPC holds a call while it reconnects,
@@ -78,23 +78,23 @@ func (m *Member) PinnedBatch(ctx context.Context, reads []KeyAtRevision) Respons
 // as per-call credentials, which gRPC consults for every attempt, after it has
 // chosen the connection and before it sends anything. An epoch starts when its
 // connection is dialed, so the guard sees the change if that connection is new.
-type etcdDowngradeGuard struct {
+type readTxnVersionGuard struct {
 	member                *Member
 	versionCheckConnEpoch uint64
-	didAbortSend          atomic.Bool
+	didAbortTxn           atomic.Bool
 }
 
 // GetRequestMetadata adds no metadata. It returns [ErrBatchUnsupported], which
 // makes gRPC abort the call, if the version check no longer applies.
-func (g *etcdDowngradeGuard) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
+func (g *readTxnVersionGuard) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
 	if !g.member.isReadTxnSafeOnConn(g.versionCheckConnEpoch) {
-		g.didAbortSend.Store(true)
+		g.didAbortTxn.Store(true)
 		return nil, ErrBatchUnsupported
 	}
 	return nil, nil
 }
 
-func (*etcdDowngradeGuard) RequireTransportSecurity() bool { return false }
+func (*readTxnVersionGuard) RequireTransportSecurity() bool { return false }
 
 // recordReadTxnSafety records in c.readTxnSafeConnEpoch whether reads may be
 // batched in transactions, which requires that resp shows a voter with a

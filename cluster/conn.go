@@ -47,10 +47,10 @@ type endpointConn struct {
 	dialContext func(ctx context.Context, network, address string) (net.Conn, error)
 	auth        *authSession
 	client      Conn
-	// ownsAuthSession reports whether auth is reset whenever a TCP connection
+	// resetsAuthOnReconnect reports whether auth is reset whenever a TCP connection
 	// starts or ends. It is false for a temporary connection, which borrows
 	// the session of a pooled connection.
-	ownsAuthSession bool
+	resetsAuthOnReconnect bool
 	// requestSlot is a semaphore that allows one shadow request in flight.
 	requestSlot chan struct{}
 
@@ -234,7 +234,7 @@ func (c *endpointConn) endEpoch(netConn *net.Conn) {
 // called when a connection ends, because a request picks its token before gRPC
 // dials, and again when one starts, because not every end is observed.
 func (c *endpointConn) discardToken() {
-	if c.ownsAuthSession {
+	if c.resetsAuthOnReconnect {
 		c.auth.reset()
 	}
 }

@@ -97,16 +97,16 @@ func (s *probeState) isSlow() bool {
 	return s.consecutiveStatusTimeouts > 0 && s.health != healthNoResponse
 }
 
-// isMemberStalled reports whether the member is blocked while the rest of its
-// cluster works normally. That is the only sign of a defragmentation without
-// StopGRPCServiceOnDefrag. connsToCompare holds the connections to all
+// isStalledOnStatusRPC reports whether the member is blocked while the rest of
+// its cluster works normally. That is the only sign of a defragmentation
+// without StopGRPCServiceOnDefrag. connsToCompare holds the connections to all
 // endpoints.
 //
 // A stalled member is drained, and its clients reconnect to the others. That
 // would only add load if the whole cluster were slow. A member therefore counts
 // as stalled only if no other member is slow, and at least one has had no
 // timeout for steadyProbes probes.
-func (s *probeState) isMemberStalled(connsToCompare []*endpointConn) bool {
+func (s *probeState) isStalledOnStatusRPC(connsToCompare []*endpointConn) bool {
 	if !s.isSlow() || s.consecutiveStatusTimeouts < 2 {
 		return false
 	}

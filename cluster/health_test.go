@@ -88,7 +88,7 @@ func TestHealth_FailsOverWithoutCredentials(t *testing.T) {
 			t.Parallel()
 			c, cfg := setUp(t)
 			tracker, log := startTracker(t, cfg)
-			waitFor(t, "the refusal to be reported", tracker.ReachableMembersRejectStatus)
+			waitFor(t, "the refusal to be reported", tracker.ReachableMembersRejectStatusRPC)
 			waitForLogOnce(t, log, "members refuse Status probes")
 			waitUntilPreferred(t, tracker, c.Members...)
 

@@ -57,7 +57,7 @@ func (p *connPool) getOrCreate(ep endpoint.Endpoint) (*endpointConn, error) {
 		return nil, err
 	}
 	c.onStateChange = p.onStateChange
-	c.ownsAuthSession = true
+	c.resetsAuthOnReconnect = true
 
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -30,7 +30,7 @@ const missedProbesBeforeRedial = 5
 // steadyProbes is the number of successful probes that must follow a Status
 // timeout before an endpoint counts as steady again. A steady endpoint is
 // evidence that the cluster is not slow as a whole; see
-// probeState.isMemberStalled.
+// probeState.isStalledOnStatusRPC.
 const steadyProbes = 10
 
 // probeState holds what the probes and member list requests have shown about an
@@ -85,12 +85,12 @@ type probeState struct {
 	leaderlessSince  time.Time
 
 	// caughtUpSince is the time since which the member has been caught up during
-	// caughtUpConnEpoch, or zero if it is not. See updateCaughtUp.
-	caughtUpSince     time.Time
-	caughtUpConnEpoch uint64
+	// caughtUpCheckConnEpoch, or zero if it is not. See updateCaughtUp.
+	caughtUpSince          time.Time
+	caughtUpCheckConnEpoch uint64
 
-	voters          []routing.Voter // from the member's own list; nil if unknown
-	votersConnEpoch uint64          // the epoch in which the probe requested voters
+	voters              []routing.Voter // from the member's own list; nil if unknown
+	voterFetchConnEpoch uint64          // the epoch in which the probe requested voters
 
 	// appliedPrevCommit reports whether the member has applied the commit index
 	// that it reported in the previous Status response.
@@ -144,7 +144,7 @@ func (t *Tracker) probe(ctx context.Context, c *endpointConn, timeout time.Durat
 	next.err = err
 	next.recordHealth(health)
 	next.updateMissCounts(startedAt)
-	c.recordStatusRejection(&next)
+	c.recordStatusRPCRejection(&next)
 	c.probeRead(probeCtx, &next)
 	if err != nil {
 		next.consecutiveFailures++
@@ -240,11 +240,11 @@ func (s *probeState) recordHealth(health healthResult) {
 	}
 }
 
-// recordStatusRejection records after a probe whether the endpoint is alive but
-// rejects Parallax. It sets state.isBlockedByCertError for a TLS certificate
-// error. It sets state.rejectsStatusRPC for that error too, and if the login
-// has failed permanently or etcd has answered Status with an error.
-func (c *endpointConn) recordStatusRejection(state *probeState) {
+// recordStatusRPCRejection records after a probe whether the endpoint is alive
+// but rejects Parallax. It sets state.isBlockedByCertError for a TLS
+// certificate error. It sets state.rejectsStatusRPC for that error too, and if
+// the login has failed permanently or etcd has answered Status with an error.
+func (c *endpointConn) recordStatusRPCRejection(state *probeState) {
 	// A rejected certificate sometimes shows up as a reset connection. Once a
 	// certificate has been rejected, any connection error is therefore treated as
 	// another rejection.
@@ -302,7 +302,7 @@ func (s *probeState) recordLeader(hasLeader bool) {
 // because a member can rejoin with an outdated list and catch up soon after.
 func (c *endpointConn) refreshVoters(ctx context.Context, state *probeState) {
 	epoch := c.epoch.Load()
-	isNewEpoch := state.votersConnEpoch != epoch
+	isNewEpoch := state.voterFetchConnEpoch != epoch
 	if !isNewEpoch && !c.isForeign.Load() {
 		return
 	}
@@ -312,7 +312,7 @@ func (c *endpointConn) refreshVoters(ctx context.Context, state *probeState) {
 	// If the request fails, keep a list that was read in the same epoch.
 	if voters := c.fetchLocalVoters(ctx); voters != nil || isNewEpoch {
 		state.voters = voters
-		state.votersConnEpoch = epoch
+		state.voterFetchConnEpoch = epoch
 	}
 }
 

@@ -19,10 +19,10 @@ import (
 type applyStallProbeState struct {
 	consecutiveTimeouts int // consecutive probes whose read timed out
 	// probesUntilRecovered is the number of reads that must still complete without
-	// a timeout before respondsWithoutTimeouts can be true. It is reset to
+	// a timeout before recentReadsReturnedInTime can be true. It is reset to
 	// steadyProbes when a read or a Status request times out.
-	probesUntilRecovered    int
-	respondsWithoutTimeouts bool // the read was answered, and none has timed out recently
+	probesUntilRecovered      int
+	recentReadsReturnedInTime bool // the read was answered, and none has timed out recently
 }
 
 // probeRead sends an anonymous read if the endpoint is serving but has refused
@@ -55,15 +55,15 @@ func (c *endpointConn) probeRead(ctx context.Context, state *probeState) {
 	}
 	remaining := max(state.applyStallProbe.probesUntilRecovered-1, 0)
 	state.applyStallProbe = applyStallProbeState{
-		probesUntilRecovered: remaining, respondsWithoutTimeouts: remaining == 0 && !isNoResponse(err),
+		probesUntilRecovered: remaining, recentReadsReturnedInTime: remaining == 0 && !isNoResponse(err),
 	}
 }
 
 // hasStalledReads reports whether the endpoint's anonymous reads keep timing
 // out, while no other endpoint is slow and at least one answers them reliably.
-// It replaces [probeState.isMemberStalled] for an endpoint that rejects Status
-// because Parallax has no user. The cluster of such an endpoint is unknown, so
-// it is compared with all other endpoints.
+// It replaces [probeState.isStalledOnStatusRPC] for an endpoint that rejects
+// Status because Parallax has no user. The cluster of such an endpoint is
+// unknown, so it is compared with all other endpoints.
 func (c *endpointConn) hasStalledReads(state *probeState, connsToCompare []*endpointConn) bool {
 	if state.applyStallProbe.consecutiveTimeouts < 2 {
 		return false
@@ -77,7 +77,7 @@ func (c *endpointConn) hasStalledReads(state *probeState, connsToCompare []*endp
 		if peer.applyStallProbe.consecutiveTimeouts > 0 || peer.isSlow() {
 			return false
 		}
-		hasSteadyPeer = hasSteadyPeer || peer.applyStallProbe.respondsWithoutTimeouts
+		hasSteadyPeer = hasSteadyPeer || peer.applyStallProbe.recentReadsReturnedInTime
 	}
 	return hasSteadyPeer
 }

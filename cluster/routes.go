@@ -31,10 +31,10 @@ type routeUpdater struct {
 	// These fields are written with mu held, and can be read without it.
 	lastDecision    atomic.Pointer[routing.Decision]
 	servedClusterID atomic.Uint64 // zero until a cluster is pinned
-	// membersRejectStatus is true while the members are alive but reject Status,
+	// membersRejectStatusRPC is true while the members are alive but reject Status,
 	// for example for lack of credentials. See
-	// [Tracker.ReachableMembersRejectStatus].
-	membersRejectStatus atomic.Bool
+	// [Tracker.ReachableMembersRejectStatusRPC].
+	membersRejectStatusRPC atomic.Bool
 }
 
 func newRouteUpdater(cfg *Config, conns *connPool) *routeUpdater {
@@ -80,7 +80,7 @@ func (r *routeUpdater) update() {
 
 	if r.cfg.OnRoutes != nil {
 		r.cfg.OnRoutes(decision.Routes)
-		r.updateMembersRejectStatus(conns)
+		r.updateMembersRejectStatusRPC(conns)
 	}
 	if r.cfg.OnRoutingDecision != nil {
 		r.cfg.OnRoutingDecision(decision)
@@ -99,12 +99,12 @@ func stalledOrNotServingEndpoints(statuses []routing.EndpointStatus) []endpoint.
 	return blocked
 }
 
-// updateMembersRejectStatus updates r.membersRejectStatus and logs when it
-// changes. The flag is set when a configured endpoint rejects Status, for
+// updateMembersRejectStatusRPC updates r.membersRejectStatusRPC and logs when
+// it changes. The flag is set when a configured endpoint rejects Status, for
 // example for lack of credentials, and none accepts it. It is cleared when one
 // accepts it, not counting those of a foreign cluster, and stays the same while
 // no endpoint responds. r.mu must be held.
-func (r *routeUpdater) updateMembersRejectStatus(conns []*endpointConn) {
+func (r *routeUpdater) updateMembersRejectStatusRPC(conns []*endpointConn) {
 	var anyRefused, anyAccepted bool
 	for _, c := range conns {
 		state := c.state.Load()
@@ -119,9 +119,9 @@ func (r *routeUpdater) updateMembersRejectStatus(conns []*endpointConn) {
 	}
 
 	switch {
-	case anyAccepted && r.membersRejectStatus.Swap(false):
+	case anyAccepted && r.membersRejectStatusRPC.Swap(false):
 		r.cfg.Logger.Info("members accept Status probes again")
-	case !anyAccepted && anyRefused && !r.membersRejectStatus.Swap(true):
+	case !anyAccepted && anyRefused && !r.membersRejectStatusRPC.Swap(true):
 		r.cfg.Logger.Warn("members refuse Status probes; balancing clients over the endpoints that are alive",
 			"hint", "Parallax cannot recognize a wiped, restored or divergent member until the members "+
 				"accept its credentials; 'parallax status' shows the error for each endpoint")
@@ -196,7 +196,7 @@ func (c *endpointConn) routingStatus(timeUnit time.Duration, connsToCompare []*e
 
 	status := routing.EndpointStatus{
 		Endpoint:          c.endpoint,
-		ConnectionEpoch:   c.epoch.Load(),
+		ProbeConnEpoch:    c.epoch.Load(),
 		IsLocal:           c.isLocal(),
 		IsLoop:            c.isLoop.Load(),
 		IsLoadBalancer:    state.isLoadBalancer,
@@ -235,7 +235,7 @@ func (c *endpointConn) routingStatus(timeUnit time.Duration, connsToCompare []*e
 		status.IsSlow = status.IsStalled
 	case state.consecutiveMisses >= 2 || state.consecutiveStatusTimeouts >= 2:
 		status.IsSlow = true
-		status.IsStalled = state.isMemberStalled(connsToCompare)
+		status.IsStalled = state.isStalledOnStatusRPC(connsToCompare)
 	case state.err != nil && !isNoResponse(state.err):
 		// Status failed because Parallax's login has not completed yet.
 		status.StatusRejected = true
@@ -309,10 +309,12 @@ func (t *Tracker) SetDivergentMembers(ids []quorum.MemberID) {
 	}
 }
 
-// ReachableMembersRejectStatus reports whether the members refuse the Status
+// ReachableMembersRejectStatusRPC reports whether the members refuse the Status
 // probes, so that clients are routed by the health checks alone. It is always
 // false if [Config.OnRoutes] is nil.
-func (t *Tracker) ReachableMembersRejectStatus() bool { return t.routes.membersRejectStatus.Load() }
+func (t *Tracker) ReachableMembersRejectStatusRPC() bool {
+	return t.routes.membersRejectStatusRPC.Load()
+}
 
 // IsReachable reports whether ep responded to its last probe, even if only with
 // an error.

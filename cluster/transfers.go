@@ -206,7 +206,7 @@ func (w *transferWatcher) caughtUpPeriod() (since, until time.Time) {
 			// The member failed its last probe, but may have returned since.
 			return time.Time{}, time.Time{}
 		case !state.respondedAsMemberOf(clusterID) || c.isForeign.Load():
-		case state.caughtUpSince.IsZero() || c.epoch.Load() != state.caughtUpConnEpoch:
+		case state.caughtUpSince.IsZero() || c.epoch.Load() != state.caughtUpCheckConnEpoch:
 			return time.Time{}, time.Time{}
 		default:
 			since = maxTime(since, state.caughtUpSince)
@@ -248,10 +248,10 @@ func (w *transferWatcher) updateCaughtUp(conns []*endpointConn, clusterID uint64
 		switch {
 		case next.leaderlessProbes > 0 || target == 0 || applied < target:
 			next.caughtUpSince = time.Time{}
-		case next.caughtUpSince.IsZero() || next.caughtUpConnEpoch != epoch:
+		case next.caughtUpSince.IsZero() || next.caughtUpCheckConnEpoch != epoch:
 			next.caughtUpSince = time.Now()
 		}
-		next.caughtUpConnEpoch = epoch
+		next.caughtUpCheckConnEpoch = epoch
 		c.state.Store(&next)
 	}
 }

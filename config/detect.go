@@ -18,9 +18,9 @@ import (
 	"github.com/etcd-parallax/parallax/config/endpoint"
 )
 
-// An etcdDetectionSource is a file on a Kubernetes control-plane node that
+// An etcdDetectionFile is a file on a Kubernetes control-plane node that
 // contains the address and certificate paths of an etcd.
-type etcdDetectionSource struct {
+type etcdDetectionFile struct {
 	name string // the installer or program that the file belongs to
 	path string
 	// toClientCertPath converts a certificate or key path in the file to the path
@@ -43,7 +43,7 @@ const (
 
 // readFile returns the content of the source's file under root. It also finds a
 // kubeadm manifest that a repair has moved away.
-func (s etcdDetectionSource) readFile(root string) ([]byte, error) {
+func (s etcdDetectionFile) readFile(root string) ([]byte, error) {
 	content, err := readTrustedFile(filepath.Join(root, s.path))
 	if s.path == kubeadmManifest && errors.Is(err, fs.ErrNotExist) {
 		return readTrustedFile(filepath.Join(root, RepairDir, filepath.Base(s.path)))
@@ -53,7 +53,7 @@ func (s etcdDetectionSource) readFile(root string) ([]byte, error) {
 
 // apiServerSources lists the files that configure a kube-apiserver. The etcd
 // that they refer to may run on another host.
-var apiServerSources = []etcdDetectionSource{
+var apiServerSources = []etcdDetectionFile{
 	// Written by kubeadm and kubespray.
 	{"kube-apiserver", "/etc/kubernetes/manifests/kube-apiserver.yaml", strings.NewReplacer()},
 	// See nodeup/pkg/model/kube_apiserver.go in kubernetes/kops. The etcd-manager
@@ -65,7 +65,7 @@ var apiServerSources = []etcdDetectionSource{
 
 // etcdSources lists the files in which Kubernetes installers configure the etcd
 // member that they run on the node.
-var etcdSources = []etcdDetectionSource{
+var etcdSources = []etcdDetectionFile{
 	// See cmd/kubeadm/app/phases/etcd/local.go and
 	// cmd/kubeadm/app/constants/constants.go in kubernetes/kubernetes.
 	{"kubeadm", kubeadmManifest, strings.NewReplacer("/server.", "/healthcheck-client.")},
@@ -136,7 +136,7 @@ func noEtcdDetectedMessage() string {
 }
 
 // A detectedEtcd holds the connection settings that were read from an
-// etcdDetectionSource.
+// etcdDetectionFile.
 type detectedEtcd struct {
 	sourceName string
 	urls       []endpoint.Endpoint // all valid client URLs in the source
@@ -176,7 +176,7 @@ func (d *detectedEtcd) connectsTo(server *detectedEtcd) bool {
 
 // readEtcdSettings parses the source's file under root. It returns nil and no
 // error if the file does not exist.
-func (s etcdDetectionSource) readEtcdSettings(root string) (*detectedEtcd, error) {
+func (s etcdDetectionFile) readEtcdSettings(root string) (*detectedEtcd, error) {
 	content, err := s.readFile(root)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
@@ -254,11 +254,11 @@ func readTrustedFile(path string) ([]byte, error) {
 // runningAPIServerSources returns the command lines of the kube-apiserver
 // processes on this host. It ignores processes in other PID namespaces, because
 // any user that can create a Pod can give a process that name.
-func runningAPIServerSources(root string) []etcdDetectionSource {
+func runningAPIServerSources(root string) []etcdDetectionFile {
 	commFiles, _ := filepath.Glob(filepath.Join(root, "/proc/[0-9]*/comm")) // the pattern is valid
 	ownNamespace, _ := os.Readlink(filepath.Join(root, "/proc/self/ns/pid"))
 
-	var sources []etcdDetectionSource
+	var sources []etcdDetectionFile
 	for _, commFile := range commFiles {
 		name, err := os.ReadFile(commFile)
 		if err != nil || string(name) != "kube-apiserver\n" {
@@ -269,7 +269,7 @@ func runningAPIServerSources(root string) []etcdDetectionSource {
 		if err != nil || namespace != ownNamespace {
 			continue
 		}
-		source := etcdDetectionSource{"kube-apiserver", procDir + "/cmdline", strings.NewReplacer()}
+		source := etcdDetectionFile{"kube-apiserver", procDir + "/cmdline", strings.NewReplacer()}
 		if _, err := readTrustedFile(filepath.Join(root, source.path)); err == nil {
 			sources = append(sources, source)
 		}
@@ -277,8 +277,8 @@ func runningAPIServerSources(root string) []etcdDetectionSource {
 	return sources
 }
 
-// readEtcdDetectionSources parses those of the sources that exist under root.
-func readEtcdDetectionSources(root string, sources []etcdDetectionSource) ([]*detectedEtcd, error) {
+// readEtcdDetectionFiles parses those of the sources that exist under root.
+func readEtcdDetectionFiles(root string, sources []etcdDetectionFile) ([]*detectedEtcd, error) {
 	var all []*detectedEtcd
 	for _, source := range sources {
 		detected, err := source.readEtcdSettings(root)
@@ -296,14 +296,14 @@ func readEtcdDetectionSources(root string, sources []etcdDetectionSource) ([]*de
 // there is no kube-apiserver, the etcd that an installer runs here. notes holds
 // additional messages for the operator.
 func detectEtcd(root string) (detected *detectedEtcd, notes []string, err error) {
-	apiServers, err := readEtcdDetectionSources(root, apiServerSources)
+	apiServers, err := readEtcdDetectionFiles(root, apiServerSources)
 	if err == nil && len(apiServers) == 0 {
-		apiServers, err = readEtcdDetectionSources(root, runningAPIServerSources(root))
+		apiServers, err = readEtcdDetectionFiles(root, runningAPIServerSources(root))
 	}
 	if err != nil {
 		return nil, nil, err
 	}
-	localEtcds, err := readEtcdDetectionSources(root, etcdSources)
+	localEtcds, err := readEtcdDetectionFiles(root, etcdSources)
 	if err != nil {
 		return nil, nil, err
 	}

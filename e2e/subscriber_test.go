@@ -67,7 +67,7 @@ func (s *eventSubscriber) stop() {
 func (s *eventSubscriber) follow(ctx context.Context, client *http.Client) error {
 	after := int64(0)
 	if events := s.receivedEvents(); len(events) > 0 {
-		after = events[len(events)-1].EventSeq
+		after = events[len(events)-1].DivergenceLogSeq
 	}
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, fmt.Sprintf("%s&after=%d", s.url, after), nil)
 	if err != nil {
@@ -140,7 +140,7 @@ func (s *eventSubscriber) assertSingleOpenIncident(t *testing.T) {
 	for i, event := range events {
 		valid := event.Event == report.EventOpened
 		if i > 0 {
-			valid = event.Event == report.EventUpdated && event.EventSeq > events[i-1].EventSeq &&
+			valid = event.Event == report.EventUpdated && event.DivergenceLogSeq > events[i-1].DivergenceLogSeq &&
 				events[0].Incident != nil && event.Incident.ID == events[0].Incident.ID &&
 				event.Incident.OpenedAt.Equal(events[0].Incident.OpenedAt.Time)
 		}

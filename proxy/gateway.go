@@ -22,11 +22,11 @@ const (
 	// protocolHTTP1 is the ALPN name of HTTP/1.1.
 	protocolHTTP1 = "http/1.1"
 
-	// gatewayProbeInterval is the time between two rounds of gateway checks.
-	gatewayProbeInterval = time.Minute
+	// jsonGatewayProbeInterval is the time between two rounds of gateway checks.
+	jsonGatewayProbeInterval = time.Minute
 
-	// gatewayProbeTimeout limits the check of one endpoint.
-	gatewayProbeTimeout = 5 * time.Second
+	// jsonGatewayProbeTimeout limits the check of one endpoint.
+	jsonGatewayProbeTimeout = 5 * time.Second
 
 	// commonNameRejection starts the body of the 400 response with which etcd
 	// rejects a gateway request if authentication is enabled and the client
@@ -63,7 +63,7 @@ func (p *Proxy) MonitorJSONGatewayUsability(ctx context.Context) {
 				return
 			}
 		}
-		sleep(ctx, gatewayProbeInterval)
+		sleep(ctx, jsonGatewayProbeInterval)
 	}
 }
 
@@ -95,7 +95,7 @@ func (p *Proxy) warnIfJSONGatewayUnusable(ctx context.Context, ep endpoint.Endpo
 // the root of the JSON gateway. etcd applies its certificate check to that
 // path, but calls no API method, so the request needs no credentials.
 func (p *Proxy) checkGateway(ctx context.Context, ep endpoint.Endpoint) error {
-	ctx, cancel := context.WithTimeout(ctx, gatewayProbeTimeout)
+	ctx, cancel := context.WithTimeout(ctx, jsonGatewayProbeTimeout)
 	defer cancel()
 	member, err := p.dialAndHandshake(ctx, ep, protocolHTTP1, false)
 	if err != nil {
@@ -108,7 +108,7 @@ func (p *Proxy) checkGateway(ctx context.Context, ep endpoint.Endpoint) error {
 	// A failed write is ignored, because the read that follows tells more about
 	// why the member closed the connection.
 	_, _ = fmt.Fprintf(member, "GET /v3/ HTTP/1.1\r\nHost: %s\r\nUser-Agent: %s\r\nConnection: close\r\n\r\n",
-		ep.Authority(), p.ownGatewayProbeUserAgent)
+		ep.Authority(), p.jsonGatewayProbeUserAgent)
 	response, err := readUntilClosed(member, maxHTTP1HeaderBytes)
 
 	// Without TLS, a gRPC server sends its SETTINGS frame without waiting for the
@@ -145,8 +145,8 @@ func readUntilClosed(c *rawconn.Conn, maxBytes int) (data []byte, err error) {
 	return data, err
 }
 
-// isOwnGatewayProbe reports whether prefix is a request of this proxy's own
+// isOwnJSONGatewayProbe reports whether prefix is a request of this proxy's own
 // gateway check, which means that an endpoint points back at the proxy.
-func (p *Proxy) isOwnGatewayProbe(prefix []byte) bool {
-	return bytes.Contains(prefix, []byte(p.ownGatewayProbeUserAgent))
+func (p *Proxy) isOwnJSONGatewayProbe(prefix []byte) bool {
+	return bytes.Contains(prefix, []byte(p.jsonGatewayProbeUserAgent))
 }

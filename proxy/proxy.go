@@ -167,12 +167,12 @@ type Proxy struct {
 
 	initOnce sync.Once
 
-	routes                   atomic.Pointer[endpoint.Routes] // set by SetRoutes
-	roundRobinCounter        atomic.Uint64                   // incremented for each connection that is routed
-	initialRoutesDeadline    time.Time                       // when connections stop waiting for RoutesReady
-	buffers                  rawconn.BufferPool
-	tapPanicLogged           atomic.Bool // only the first tap panic is logged
-	ownGatewayProbeUserAgent string      // sent by MonitorJSONGatewayUsability; unique to this Proxy
+	routes                    atomic.Pointer[endpoint.Routes] // set by SetRoutes
+	roundRobinCounter         atomic.Uint64                   // incremented for each connection that is routed
+	initialRoutesDeadline     time.Time                       // when connections stop waiting for RoutesReady
+	buffers                   rawconn.BufferPool
+	tapPanicLogged            atomic.Bool // only the first tap panic is logged
+	jsonGatewayProbeUserAgent string      // sent by MonitorJSONGatewayUsability; unique to this Proxy
 
 	// lastHTTP1Endpoint is the endpoint of the most recent HTTP/1.1 connection,
 	// or the zero Endpoint if there has been none.
@@ -211,7 +211,7 @@ func (p *Proxy) init() {
 		p.conns.MaxConnsPerIP = p.MaxConnectionsPerIP
 		p.ctx, p.cancel = context.WithCancel(context.Background())
 		p.initialRoutesDeadline = time.Now().Add(maxStartupHold)
-		p.ownGatewayProbeUserAgent = fmt.Sprintf("parallax-gateway-check/%016x", rand.Uint64())
+		p.jsonGatewayProbeUserAgent = fmt.Sprintf("parallax-gateway-check/%016x", rand.Uint64())
 		p.lastHTTP1Endpoint.Store(new(endpoint.Endpoint))
 		p.routes.Store(&endpoint.Routes{Priority: [][]endpoint.Endpoint{p.Endpoints}})
 
@@ -251,7 +251,7 @@ func (p *Proxy) handleConn(c *conn) {
 	if err != nil {
 		return
 	}
-	if p.isOwnGatewayProbe(prefix) || p.IsSelfConnection != nil && p.IsSelfConnection(prefix) {
+	if p.isOwnJSONGatewayProbe(prefix) || p.IsSelfConnection != nil && p.IsSelfConnection(prefix) {
 		p.recordRejection(c, reasonLoop)
 		return
 	}

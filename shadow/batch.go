@@ -44,10 +44,10 @@ type batchSizer struct {
 	nextIncreaseAt time.Time
 }
 
-// recordRejection halves the size after a batch of numKeys was rejected. A
-// forbidden key implies nothing about later batches, so the size may then grow
-// again as soon as that key has been isolated.
-func (s *batchSizer) recordRejection(numKeys int, err error) {
+// halveAfterRejectedTxn halves the size after a batch of numKeys was rejected.
+// A forbidden key implies nothing about later batches, so the size may then
+// grow again as soon as that key has been isolated.
+func (s *batchSizer) halveAfterRejectedTxn(numKeys int, err error) {
 	s.keysPerBatch = numKeys / 2
 	if errors.Is(err, kvcheck.ErrBatchTooLarge) {
 		s.nextIncreaseAt = time.Now().Add(batchSizeHoldTime)
@@ -133,7 +133,7 @@ func (c *sampledChecker) checkBatch(
 	startedAt := time.Now()
 	results, err := c.compareBatchWithRetries(ctx, members, keys, len(tasks) >= minTasksToAwaitLag)
 	if err != nil {
-		sizer.recordRejection(len(keys), err)
+		sizer.halveAfterRejectedTxn(len(keys), err)
 		return true
 	}
 	if ctx.Err() != nil {

@@ -91,7 +91,7 @@ func (c *sampledChecker) recordTaskResult(task *sampler.Task, view *cluster.View
 		c.markTaskVerified(task, view, res)
 	}
 	if verifiesWrite(task, view, res) {
-		c.sampler.RecordVerifiedWrite(task)
+		c.sampler.CountVerifiedWriteTask(task)
 	}
 }
 

@@ -146,7 +146,7 @@ func New(cfg Config, tracker *cluster.Tracker) *Detector {
 
 		CheckWatchCompleteness: cfg.CheckWatchCompleteness,
 		ReferenceEventObserver: d.sampled.sampler,
-		HistoriesDiffer:        d.sink.memberHistoriesMayDiffer,
+		HistoriesDiffer:        d.sink.historiesMayHaveDiverged,
 	})
 	return d
 }

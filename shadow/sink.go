@@ -86,10 +86,10 @@ func (c revisionSkewDetector) HasRevisionSkew() (revisionsDifferAtSameIndex bool
 	return c.incidents.hasRevisionSkew()
 }
 
-// memberHistoriesMayDiffer reports whether the members' revisions are skewed,
+// historiesMayHaveDiverged reports whether the members' revisions are skewed,
 // or a key is known or suspected to differ. A revision may then identify
 // different writes on different members.
-func (s sink) memberHistoriesMayDiffer() bool {
+func (s sink) historiesMayHaveDiverged() bool {
 	allKeys := kvcheck.Range{Key: []byte{0}, End: []byte{0}}
 	return s.HasMismatch() && (s.hasRevisionSkew() || s.HasMismatchIn(allKeys))
 }

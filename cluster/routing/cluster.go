@@ -13,15 +13,15 @@ import (
 // A Cluster holds the identity of one etcd cluster, and the revision and raft
 // commit index that its members reported when they were probed.
 type Cluster struct {
-	ID        uint64   `json:"cluster_id"`
-	VoterIDs  []uint64 `json:"voter_ids"` // in ascending order
-	Revision  int64    `json:"revision"`
-	RaftIndex uint64   `json:"raft_index"` // zero if unknown
+	ID          uint64   `json:"cluster_id"`
+	VoterIDs    []uint64 `json:"voter_ids"` // in ascending order
+	Revision    int64    `json:"revision"`
+	CommitIndex uint64   `json:"raft_index"` // zero if unknown
 
-	// wasSeenRestored reports whether an earlier probe response proved that the
-	// cluster was restored from a snapshot, which its revision and raft index
-	// may no longer show. See [clusterSelectionState.markRestoredMembers].
-	wasSeenRestored bool
+	// hasSnapshotRestoreProof reports whether an earlier probe response proved that
+	// the cluster was restored from a snapshot, which its revision and raft index
+	// may no longer show. See [clusterSelectionState.markSnapshotRestoredMembers].
+	hasSnapshotRestoreProof bool
 }
 
 // wasRestored reports whether c is known to have been restored from a snapshot.
@@ -30,7 +30,7 @@ type Cluster struct {
 // A false result proves nothing: the restore of a snapshot with only a few
 // revisions is not recognized.
 func (c Cluster) wasRestored() bool {
-	return c.wasSeenRestored || c.RaftIndex > 0 && c.Revision > int64(c.RaftIndex)
+	return c.hasSnapshotRestoreProof || c.CommitIndex > 0 && c.Revision > int64(c.CommitIndex)
 }
 
 // hasRestoreNotInheritedFrom reports whether c shows signs of a snapshot
@@ -41,7 +41,7 @@ func (c Cluster) wasRestored() bool {
 // such a member keeps its raft log, so it is recognized by a raft index that is
 // at least half that of pinned.
 func (c Cluster) hasRestoreNotInheritedFrom(pinned Cluster) bool {
-	isInherited := pinned.wasRestored() && c.isContinuationOf(pinned) && 2*c.RaftIndex >= pinned.RaftIndex
+	isInherited := pinned.wasRestored() && c.isContinuationOf(pinned) && 2*c.CommitIndex >= pinned.CommitIndex
 	return c.wasRestored() && !isInherited
 }
 
@@ -63,7 +63,7 @@ func (c Cluster) wasNeverWritten() bool { return c.Revision <= 1 }
 // not inflated by a restore with --bump-revision.
 func (c Cluster) committedWritesUpperBound() int64 {
 	if c.wasRestored() {
-		return min(c.Revision, int64(c.RaftIndex))
+		return min(c.Revision, int64(c.CommitIndex))
 	}
 	return c.Revision
 }
@@ -73,7 +73,7 @@ func (c Cluster) committedWritesUpperBound() int64 {
 // A cluster that was restored from a snapshot and has a lower raft index than
 // earlier counts as a different cluster, even if it has the same IDs.
 func (c Cluster) isSameAs(earlier Cluster) bool {
-	isNewRestore := c.wasRestored() && c.RaftIndex < earlier.RaftIndex
+	isNewRestore := c.wasRestored() && c.CommitIndex < earlier.CommitIndex
 	return c.ID == earlier.ID && containsMajority(c.VoterIDs, earlier.VoterIDs) && !isNewRestore
 }
 
@@ -119,8 +119,8 @@ func rankCandidates(responding []EndpointStatus) []candidateCluster {
 		}
 		c := &candidates[i]
 		c.Revision = max(c.Revision, s.Revision)
-		c.RaftIndex = max(c.RaftIndex, s.CommitIndex)
-		c.wasSeenRestored = c.wasSeenRestored || s.hasProvedSnapshotRestore
+		c.CommitIndex = max(c.CommitIndex, s.CommitIndex)
+		c.hasSnapshotRestoreProof = c.hasSnapshotRestoreProof || s.hasClusterRestoreProof
 		c.hasLeader = c.hasLeader || s.LeaderlessFor == 0
 		c.members = append(c.members, s)
 	}
@@ -153,7 +153,7 @@ func (s EndpointStatus) isResponding() bool {
 
 // Cluster returns the facts that the endpoint last reported about its cluster.
 func (s EndpointStatus) Cluster() Cluster {
-	return Cluster{ID: s.ClusterID, VoterIDs: sortedIDs(s.Voters), Revision: s.Revision, RaftIndex: s.CommitIndex}
+	return Cluster{ID: s.ClusterID, VoterIDs: sortedIDs(s.Voters), Revision: s.Revision, CommitIndex: s.CommitIndex}
 }
 
 // filterEndpoints returns the elements of statuses for which keep returns true.

@@ -23,10 +23,10 @@ type ClusterPin struct {
 	// ClusterID is zero if no cluster is pinned.
 	ClusterID uint64  `json:"cluster_id"`
 	Voters    []Voter `json:"voters"`
-	// LatestRevision and LatestRaftIndex are the latest values that the voters
+	// LatestRevision and LatestCommitIndex are the latest values that the voters
 	// reported.
-	LatestRevision  int64  `json:"revision"`
-	LatestRaftIndex uint64 `json:"raft_index"`
+	LatestRevision    int64  `json:"revision"`
+	LatestCommitIndex uint64 `json:"raft_index"`
 	// ConfiguredEndpoints is the value of --endpoints for which this choice of
 	// cluster is valid. See [ClusterPin.ResetIfEndpointsReplaced].
 	ConfiguredEndpoints []endpoint.Endpoint `json:"endpoints"`
@@ -42,11 +42,11 @@ type ClusterPin struct {
 	// PreviousCluster is the cluster that was pinned before this one, or nil. It
 	// is remembered so that clients are not switched back to it automatically.
 	PreviousCluster *Cluster `json:"previous,omitempty"`
-	// UnsafeFailoverTargets holds the clusters that must not replace this one
+	// BlockedFailoverTargets holds the clusters that must not replace this one
 	// automatically, keyed by the endpoints where they responded. It is persisted
 	// because the evidence against them is temporary: the revision of a member
 	// that lost its data, for example, does not stay low.
-	UnsafeFailoverTargets map[endpoint.Endpoint]UnsafeFailoverTarget `json:"disqualified,omitempty"`
+	BlockedFailoverTargets map[endpoint.Endpoint]BlockedFailoverTarget `json:"disqualified,omitempty"`
 }
 
 // A Voter is a voting member of a cluster.
@@ -59,23 +59,23 @@ type Voter struct {
 	Addresses []endpoint.Endpoint `json:"addresses"`
 }
 
-// An UnsafeFailoverTarget records why a cluster must not replace the one that
+// A BlockedFailoverTarget records why a cluster must not replace the one that
 // clients are routed to, unless the operator allows it with --accept-cluster.
-type UnsafeFailoverTarget struct {
+type BlockedFailoverTarget struct {
 	ClusterID uint64   `json:"cluster_id"`
 	VoterIDs  []uint64 `json:"voter_ids"`
 	// Reason is RefusalUnrelated if nothing suggests that the cluster has the
 	// clients' data, or RefusalConcurrent if it had a leader at the same time as
 	// the cluster that clients are routed to.
 	Reason ClusterSwitchRefusalReason `json:"reason"`
-	// RevisionWhenFoundUnsafe is the revision that this cluster had when it was
+	// RevisionWhenBlocked is the revision that this cluster had when it was
 	// ruled out as an automatic replacement for the clients' cluster.
-	RevisionWhenFoundUnsafe int64 `json:"revision"`
+	RevisionWhenBlocked int64 `json:"revision"`
 }
 
 // appliesTo reports whether c is the disqualified cluster. One shared voter is
 // enough, so that a cluster stays disqualified when members join it.
-func (d UnsafeFailoverTarget) appliesTo(c Cluster) bool {
+func (d BlockedFailoverTarget) appliesTo(c Cluster) bool {
 	return d.ClusterID == c.ID &&
 		slices.ContainsFunc(c.VoterIDs, func(id uint64) bool { return slices.Contains(d.VoterIDs, id) })
 }
@@ -105,8 +105,8 @@ func (p ClusterPin) ResetIfEndpointsReplaced(endpoints []endpoint.Endpoint) Clus
 		p = ClusterPin{}
 	}
 	p.ConfiguredEndpoints = slices.Clone(endpoints)
-	p.UnsafeFailoverTargets = maps.Clone(p.UnsafeFailoverTargets)
-	maps.DeleteFunc(p.UnsafeFailoverTargets, func(ep endpoint.Endpoint, _ UnsafeFailoverTarget) bool {
+	p.BlockedFailoverTargets = maps.Clone(p.BlockedFailoverTargets)
+	maps.DeleteFunc(p.BlockedFailoverTargets, func(ep endpoint.Endpoint, _ BlockedFailoverTarget) bool {
 		return !slices.Contains(endpoints, ep)
 	})
 	return p
@@ -115,14 +115,14 @@ func (p ClusterPin) ResetIfEndpointsReplaced(endpoints []endpoint.Endpoint) Clus
 // Cluster returns the identity and the progress of the pinned cluster.
 func (p ClusterPin) Cluster() Cluster {
 	return Cluster{ID: p.ClusterID, VoterIDs: sortedIDs(p.Voters), Revision: p.LatestRevision,
-		RaftIndex: p.LatestRaftIndex}
+		CommitIndex: p.LatestCommitIndex}
 }
 
 // newPinFor returns a new pin that selects c as the cluster to route clients
 // to. Only ConfiguredEndpoints is carried over from p.
 func (p ClusterPin) newPinFor(c Cluster) ClusterPin {
 	next := ClusterPin{
-		ClusterID: c.ID, LatestRevision: c.Revision, LatestRaftIndex: c.RaftIndex,
+		ClusterID: c.ID, LatestRevision: c.Revision, LatestCommitIndex: c.CommitIndex,
 		ConfiguredEndpoints: p.ConfiguredEndpoints,
 	}
 	return next.withVoters(c.VoterIDs)
@@ -168,20 +168,20 @@ func (p ClusterPin) withUpdatedVoterAddresses(responding []EndpointStatus) Clust
 // whole cluster is restored with its old IDs, but only if a majority of the
 // voters respond and have a leader.
 func (p ClusterPin) withRevisionAndIndex(responding []EndpointStatus) ClusterPin {
-	voters := p.votersWithLeader(responding)
+	voters := p.votersReportingLeader(responding)
 	if containsMajority(memberIDs(voters), sortedIDs(p.Voters)) {
-		p.LatestRevision, p.LatestRaftIndex = 0, 0
+		p.LatestRevision, p.LatestCommitIndex = 0, 0
 	}
 	for _, s := range voters {
 		p.LatestRevision = max(p.LatestRevision, s.Revision)
-		p.LatestRaftIndex = max(p.LatestRaftIndex, s.CommitIndex)
+		p.LatestCommitIndex = max(p.LatestCommitIndex, s.CommitIndex)
 	}
 	return p
 }
 
-// votersWithLeader returns the statuses in responding that come from voters of
-// the cluster that p identifies, and that report having a leader.
-func (p ClusterPin) votersWithLeader(responding []EndpointStatus) []EndpointStatus {
+// votersReportingLeader returns the statuses in responding that come from
+// voters of the cluster that p identifies, and that report having a leader.
+func (p ClusterPin) votersReportingLeader(responding []EndpointStatus) []EndpointStatus {
 	return filterEndpoints(responding, func(s EndpointStatus) bool {
 		return p.relationOf(s) == inPinnedCluster && !s.IsLearner && s.LeaderlessFor == 0
 	})

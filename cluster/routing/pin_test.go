@@ -17,11 +17,11 @@ func TestClusterPin_JSONRoundTrip(t *testing.T) {
 		LatestRevision:      1000,
 		ConfiguredEndpoints: endpoints,
 		Voters:              []Voter{{ID: 2, Addresses: endpoints[:1]}},
-		LatestRaftIndex:     1200,
-		PreviousCluster:     &Cluster{ID: 7, VoterIDs: []uint64{1 << 63}, Revision: 5, RaftIndex: 9},
-		UnsafeFailoverTargets: map[endpoint.Endpoint]UnsafeFailoverTarget{
+		LatestCommitIndex:   1200,
+		PreviousCluster:     &Cluster{ID: 7, VoterIDs: []uint64{1 << 63}, Revision: 5, CommitIndex: 9},
+		BlockedFailoverTargets: map[endpoint.Endpoint]BlockedFailoverTarget{
 			endpoints[1]: {ClusterID: 1 << 63, VoterIDs: []uint64{1}, Reason: RefusalUnrelated,
-				RevisionWhenFoundUnsafe: 1},
+				RevisionWhenBlocked: 1},
 		},
 	}
 	encoded, err := json.Marshal(want)

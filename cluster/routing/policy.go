@@ -74,9 +74,9 @@ type ClusterSwitchRefusal struct {
 	// AcceptClusterToken is the value of --accept-cluster that switches to the
 	// cluster as soon as it has a leader.
 	AcceptClusterToken string
-	// RevisionWhenFoundUnsafe is the revision that the cluster had when Reason
+	// RevisionWhenBlocked is the revision that the cluster had when Reason
 	// was first observed. It is set for RefusalUnrelated and RefusalConcurrent.
-	RevisionWhenFoundUnsafe int64
+	RevisionWhenBlocked int64
 }
 
 // A clusterSelectionState holds everything that [choosePin] carries over from
@@ -92,18 +92,18 @@ type clusterSelectionState struct {
 	// endpoints that reject the probes. If so, bestCandidate is neither pinned nor
 	// preferred for routing.
 	bestMayHaveLostData bool
-	// lastEpochInPinnedCluster holds the [EndpointStatus.ConnectionEpoch] with
+	// lastConnEpochInPinnedCluster holds the [EndpointStatus.ProbeConnEpoch] with
 	// which each endpoint last responded as a member of the pinned cluster. A later
 	// response with the same epoch shows that the member has not restarted since.
-	lastEpochInPinnedCluster map[endpoint.Endpoint]uint64
-	// lastEpochProvingRestore holds the [EndpointStatus.ConnectionEpoch] with which
-	// each endpoint last proved that its cluster was restored from a snapshot. The
-	// proof stays valid for as long as that probe connection lasts.
-	lastEpochProvingRestore map[endpoint.Endpoint]uint64
-	// splitBrainSinceByToken holds, for each other cluster, the time since which
-	// that cluster and the pinned one have both had a leader. The key is the
+	lastConnEpochInPinnedCluster map[endpoint.Endpoint]uint64
+	// lastConnEpochProvingRestore holds the [EndpointStatus.ProbeConnEpoch] with
+	// which each endpoint last proved that its cluster was restored from a
+	// snapshot. The proof stays valid for as long as that probe connection lasts.
+	lastConnEpochProvingRestore map[endpoint.Endpoint]uint64
+	// splitBrainSinceByClusterPair holds, for each other cluster, the time since
+	// which that cluster and the pinned one have both had a leader. The key is the
 	// result of [newAcceptClusterToken] for the two clusters.
-	splitBrainSinceByToken map[string]time.Time
+	splitBrainSinceByClusterPair map[string]time.Time
 }
 
 // A clusterSelectionInput holds the observations and settings for one call of
@@ -146,14 +146,14 @@ type clusterSelectionOutcome struct {
 // function: it does not modify its arguments, and its result depends on nothing
 // else.
 func choosePin(state clusterSelectionState, in clusterSelectionInput) (clusterSelectionState, clusterSelectionOutcome) {
-	state.lastEpochProvingRestore, in.responding = state.markRestoredMembers(in)
+	state.lastConnEpochProvingRestore, in.responding = state.markSnapshotRestoredMembers(in)
 	if state.pin.ClusterID == 0 {
 		state = state.withInitialPin(in)
 	}
 	if state.pin.ClusterID == 0 {
 		return state, clusterSelectionOutcome{}
 	}
-	state = state.refreshPin(in).recordUnsafeTargets(in)
+	state = state.updatePinVotersAndProgress(in).recordBlockedFailoverTargets(in)
 
 	outcome := clusterSelectionOutcome{
 		clusterSwitch: state.findSwitch(in),
@@ -173,9 +173,9 @@ func choosePin(state clusterSelectionState, in clusterSelectionInput) (clusterSe
 		if change.Reason == SwitchContinued {
 			// The new cluster continues the data of the old one, so the clusters that
 			// were disqualified still lack part of that data and stay disqualified.
-			pin.UnsafeFailoverTargets = state.pin.UnsafeFailoverTargets
+			pin.BlockedFailoverTargets = state.pin.BlockedFailoverTargets
 		}
-		state = state.withNewPin(pin).refreshPin(in).recordUnsafeTargets(in)
+		state = state.withNewPin(pin).updatePinVotersAndProgress(in).recordBlockedFailoverTargets(in)
 	}
 
 	// While the choice of the clients' cluster is provisional, a cluster with more
@@ -226,48 +226,49 @@ func (st clusterSelectionState) withInitialPin(in clusterSelectionInput) cluster
 // withNewPin returns a state with the given pin. It discards the observations
 // that only have a meaning relative to the previously pinned cluster.
 func (st clusterSelectionState) withNewPin(pin ClusterPin) clusterSelectionState {
-	return clusterSelectionState{pin: pin, lastEpochProvingRestore: st.lastEpochProvingRestore}
+	return clusterSelectionState{pin: pin, lastConnEpochProvingRestore: st.lastConnEpochProvingRestore}
 }
 
-// markRestoredMembers returns the next value of st.lastEpochProvingRestore, and a
-// copy of in.responding in which hasProvedSnapshotRestore is set for the members known
-// to have been restored from a snapshot. A restore is proved by a revision
-// above the raft index. That proof has to be remembered, because logins and
-// leases add raft entries but no revisions, so it can disappear while the
-// Router is still waiting out in.switchGracePeriod for the old cluster.
-func (st clusterSelectionState) markRestoredMembers(
+// markSnapshotRestoredMembers returns the next value of
+// st.lastConnEpochProvingRestore, and a copy of in.responding in which
+// hasClusterRestoreProof is set for the members known to have been restored
+// from a snapshot. A restore is proved by a revision above the raft index. That
+// proof has to be remembered, because logins and leases add raft entries but no
+// revisions, so it can disappear while the Router is still waiting out
+// in.switchGracePeriod for the old cluster.
+func (st clusterSelectionState) markSnapshotRestoredMembers(
 	in clusterSelectionInput,
 ) (lastConnEpochProvingRestore map[endpoint.Endpoint]uint64, markedResponding []EndpointStatus) {
 	epochs := map[endpoint.Endpoint]uint64{}
 	for _, s := range in.statuses {
-		epochs[s.Endpoint] = st.lastEpochProvingRestore[s.Endpoint]
+		epochs[s.Endpoint] = st.lastConnEpochProvingRestore[s.Endpoint]
 	}
 	responding := slices.Clone(in.responding)
 	for i, s := range responding {
 		if s.Cluster().wasRestored() {
-			epochs[s.Endpoint] = s.ConnectionEpoch
+			epochs[s.Endpoint] = s.ProbeConnEpoch
 		}
-		responding[i].hasProvedSnapshotRestore = s.ConnectionEpoch != 0 && s.ConnectionEpoch == epochs[s.Endpoint] &&
+		responding[i].hasClusterRestoreProof = s.ProbeConnEpoch != 0 && s.ProbeConnEpoch == epochs[s.Endpoint] &&
 			!s.IsLoadBalancer
 	}
 	return epochs, responding
 }
 
-// refreshPin updates the voters, addresses, revision and raft index in st.pin
-// from the latest probe results. It also notes on which probe connections the
-// members of that cluster have responded.
-func (st clusterSelectionState) refreshPin(in clusterSelectionInput) clusterSelectionState {
+// updatePinVotersAndProgress updates the voters, addresses, revision and raft
+// index in st.pin from the latest probe results. It also notes on which probe
+// connections the members of that cluster have responded.
+func (st clusterSelectionState) updatePinVotersAndProgress(in clusterSelectionInput) clusterSelectionState {
 	st.pin = st.pin.withVoters(st.currentVoterIDs(in.responding))
 	st.pin = st.pin.withUpdatedVoterAddresses(in.responding).withRevisionAndIndex(in.responding)
 
 	epochs := map[endpoint.Endpoint]uint64{}
 	for _, s := range in.statuses {
-		epochs[s.Endpoint] = st.lastEpochInPinnedCluster[s.Endpoint]
+		epochs[s.Endpoint] = st.lastConnEpochInPinnedCluster[s.Endpoint]
 		if s.isResponding() && s.Voters != nil && st.pin.relationOf(s) == inPinnedCluster {
-			epochs[s.Endpoint] = s.ConnectionEpoch
+			epochs[s.Endpoint] = s.ProbeConnEpoch
 		}
 	}
-	st.lastEpochInPinnedCluster = epochs
+	st.lastConnEpochInPinnedCluster = epochs
 	return st
 }
 
@@ -289,10 +290,10 @@ func (st clusterSelectionState) currentVoterIDs(responding []EndpointStatus) []u
 	// voters still report a leader (isConfirmed), because they may not know yet
 	// that they were removed. A list that also has new voters is accepted only if
 	// there is no such majority.
-	isConfirmed := containsMajority(memberIDs(st.pin.votersWithLeader(responding)), pinned.VoterIDs)
+	isConfirmed := containsMajority(memberIDs(st.pin.votersReportingLeader(responding)), pinned.VoterIDs)
 	for _, s := range filterEndpoints(witnesses, st.pin.IsForeign) {
 		listed := sortedIDs(s.Voters)
-		isSameProcess := s.ConnectionEpoch != 0 && s.ConnectionEpoch == st.lastEpochInPinnedCluster[s.Endpoint] &&
+		isSameProcess := s.ProbeConnEpoch != 0 && s.ProbeConnEpoch == st.lastConnEpochInPinnedCluster[s.Endpoint] &&
 			!s.IsLoadBalancer
 		isPinnedVoter := slices.Contains(pinned.VoterIDs, uint64(s.MemberID))
 		hasOnlyShrunk := countCommonVoters(listed, pinned.VoterIDs) == len(listed)
@@ -317,14 +318,14 @@ func (st clusterSelectionState) currentVoterIDs(responding []EndpointStatus) []u
 	return voterIDs
 }
 
-// recordUnsafeTargets adds to [ClusterPin.UnsafeFailoverTargets] the other
-// clusters that must not take over the clients later, because they may lack the
-// clients' data. An entry is dropped when its endpoint rejoins the cluster that
-// clients are routed to, because a future restore on that host may produce the
-// same IDs.
-func (st clusterSelectionState) recordUnsafeTargets(in clusterSelectionInput) clusterSelectionState {
-	records := map[endpoint.Endpoint]UnsafeFailoverTarget{}
-	maps.Copy(records, st.pin.UnsafeFailoverTargets)
+// recordBlockedFailoverTargets adds to [ClusterPin.BlockedFailoverTargets] the
+// other clusters that must not take over the clients later, because they may
+// lack the clients' data. An entry is dropped when its endpoint rejoins the
+// cluster that clients are routed to, because a future restore on that host may
+// produce the same IDs.
+func (st clusterSelectionState) recordBlockedFailoverTargets(in clusterSelectionInput) clusterSelectionState {
+	records := map[endpoint.Endpoint]BlockedFailoverTarget{}
+	maps.Copy(records, st.pin.BlockedFailoverTargets)
 	for _, s := range in.responding {
 		// Forget that a disqualified cluster responded at this endpoint only if the
 		// member there returned its member list. Without the list, a wiped member
@@ -333,24 +334,24 @@ func (st clusterSelectionState) recordUnsafeTargets(in clusterSelectionInput) cl
 			delete(records, s.Endpoint)
 		}
 	}
-	st.pin.UnsafeFailoverTargets = records
+	st.pin.BlockedFailoverTargets = records
 
 	pinned := st.pin.Cluster()
-	votersWithLeader := memberIDs(st.pin.votersWithLeader(in.responding))
+	votersWithLeader := memberIDs(st.pin.votersReportingLeader(in.responding))
 	concurrentSince := map[string]time.Time{}
 	for _, c := range in.candidates(st.pin.IsForeign) {
-		record, found := st.pin.lookUpUnsafeTarget(c.Cluster)
+		record, found := st.pin.lookUpBlockedFailoverTarget(c.Cluster)
 		switch {
 		case found:
 		case !c.hasLeader:
 			continue
 		case reasonToAllowSwitch(c.Cluster, pinned) == "":
-			record = UnsafeFailoverTarget{Reason: RefusalUnrelated, RevisionWhenFoundUnsafe: c.Revision}
+			record = BlockedFailoverTarget{Reason: RefusalUnrelated, RevisionWhenBlocked: c.Revision}
 		case len(votersWithLeader) == 0:
 			continue
 		default:
 			token := newAcceptClusterToken(pinned, c.Cluster)
-			since, ok := st.splitBrainSinceByToken[token]
+			since, ok := st.splitBrainSinceByClusterPair[token]
 			if !ok {
 				since = in.now
 			}
@@ -365,7 +366,7 @@ func (st clusterSelectionState) recordUnsafeTargets(in clusterSelectionInput) cl
 			if !isCertain && in.now.Sub(since) < in.switchGracePeriod {
 				continue
 			}
-			record = UnsafeFailoverTarget{Reason: RefusalConcurrent, RevisionWhenFoundUnsafe: c.Revision}
+			record = BlockedFailoverTarget{Reason: RefusalConcurrent, RevisionWhenBlocked: c.Revision}
 		}
 		record.ClusterID, record.VoterIDs = c.ID, c.VoterIDs
 		for _, ep := range c.endpoints() {
@@ -374,25 +375,25 @@ func (st clusterSelectionState) recordUnsafeTargets(in clusterSelectionInput) cl
 	}
 
 	if len(records) == 0 {
-		st.pin.UnsafeFailoverTargets = nil
+		st.pin.BlockedFailoverTargets = nil
 	}
-	st.splitBrainSinceByToken = concurrentSince
+	st.splitBrainSinceByClusterPair = concurrentSince
 	return st
 }
 
-// lookUpUnsafeTarget returns the entry of p.UnsafeFailoverTargets that
-// prevents clients from being switched to c automatically, if there is one. A
-// cluster that was disqualified as unrelated, for example because it started
-// empty, qualifies again once it has been restored from a snapshot.
-func (p ClusterPin) lookUpUnsafeTarget(c Cluster) (target UnsafeFailoverTarget, isBlocked bool) {
+// lookUpBlockedFailoverTarget returns the entry of p.BlockedFailoverTargets
+// that prevents clients from being switched to c automatically, if there is
+// one. A cluster that was disqualified as unrelated, for example because it
+// started empty, qualifies again once it has been restored from a snapshot.
+func (p ClusterPin) lookUpBlockedFailoverTarget(c Cluster) (target BlockedFailoverTarget, isBlocked bool) {
 	byURL := func(a, b endpoint.Endpoint) int { return strings.Compare(a.String(), b.String()) }
-	for _, ep := range slices.SortedFunc(maps.Keys(p.UnsafeFailoverTargets), byURL) {
-		record := p.UnsafeFailoverTargets[ep]
+	for _, ep := range slices.SortedFunc(maps.Keys(p.BlockedFailoverTargets), byURL) {
+		record := p.BlockedFailoverTargets[ep]
 		if record.appliesTo(c) && (record.Reason != RefusalUnrelated || !c.wasRestored()) {
 			return record, true
 		}
 	}
-	return UnsafeFailoverTarget{}, false
+	return BlockedFailoverTarget{}, false
 }
 
 // reasonToAllowSwitch returns why c can take the place of pinned, the cluster
@@ -442,14 +443,14 @@ func (st clusterSelectionState) findSwitch(in clusterSelectionInput) *ClusterSwi
 func (st clusterSelectionState) switchRefusalFor(c candidateCluster, in clusterSelectionInput) ClusterSwitchRefusal {
 	pinned := st.pin.Cluster()
 	refusal := ClusterSwitchRefusal{AcceptClusterToken: newAcceptClusterToken(pinned, c.Cluster)}
-	record, isDisqualified := st.pin.lookUpUnsafeTarget(c.Cluster)
+	record, isDisqualified := st.pin.lookUpBlockedFailoverTarget(c.Cluster)
 	switch {
 	case st.pin.PreviousCluster != nil && c.isSameAs(*st.pin.PreviousCluster):
 		refusal.Reason = RefusalPrevious
 	case isDisqualified:
-		refusal.Reason, refusal.RevisionWhenFoundUnsafe = record.Reason, record.RevisionWhenFoundUnsafe
+		refusal.Reason, refusal.RevisionWhenBlocked = record.Reason, record.RevisionWhenBlocked
 	case reasonToAllowSwitch(c.Cluster, pinned) == "":
-		refusal.Reason, refusal.RevisionWhenFoundUnsafe = RefusalUnrelated, c.Revision
+		refusal.Reason, refusal.RevisionWhenBlocked = RefusalUnrelated, c.Revision
 	case !c.hasLeader:
 		refusal.Reason = RefusalNoLeader
 	case st.pin.mayHaveLiveVoter(in):
@@ -499,7 +500,7 @@ func (p ClusterPin) suggestEndpointsFlag(in clusterSelectionInput) []endpoint.En
 	}
 
 	numConfigured := len(usable)
-	for _, s := range p.votersWithLeader(in.responding) {
+	for _, s := range p.votersReportingLeader(in.responding) {
 		if !s.Configured && !slices.Contains(memberIDs(usable), uint64(s.MemberID)) {
 			usable = append(usable, s)
 		}

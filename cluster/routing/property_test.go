@@ -159,7 +159,7 @@ func (p *proxyInstance) updateAndCheck() string {
 		}
 		ep := server.Endpoint
 		isNewlyRemoved := isDrainedOrExcluded(decision, ep) && !isDrainedOrExcluded(prev, ep)
-		if isNewlyRemoved && !p.exclusions[ep].isDrainReasonReported {
+		if isNewlyRemoved && !p.exclusions[ep].wasReasonListedInNewDrains {
 			return ep.String() + " is drained without being reported"
 		}
 	}
@@ -305,7 +305,7 @@ func (sim *membershipSimulation) addVoter(server *fakeServer) {
 	sim.lastMemberID++
 	sim.voterIDs = append(sim.voterIDs, sim.lastMemberID)
 	server.ClusterID, server.MemberID = 'A', sim.lastMemberID
-	server.ConnectionEpoch++
+	server.ProbeConnEpoch++
 	server.downSince = time.Time{}
 	delete(sim.isForeign, server)
 	sim.replicateWrite()
@@ -413,7 +413,7 @@ func (sim *membershipSimulation) restoreSeparately(rng *rand.Rand, server *fakeS
 	server.Voters = []Voter{{ID: uint64(server.MemberID)}}
 	server.Revision = rng.Int64N(sim.revision)
 	server.CommitIndex, server.AppliedIndex = 5, 5
-	server.ConnectionEpoch++
+	server.ProbeConnEpoch++
 	if rng.IntN(2) == 0 {
 		server.ClusterID = 'B'
 	}

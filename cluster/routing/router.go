@@ -80,10 +80,10 @@ type EndpointStatus struct {
 	// MayHaveRestarted reports whether the probe connection has ended since the
 	// endpoint last responded.
 	MayHaveRestarted bool
-	// ConnectionEpoch identifies the probe connection, so that a restart of the
+	// ProbeConnEpoch identifies the probe connection, so that a restart of the
 	// member can be ruled out: two responses with the same nonzero epoch come from
 	// the same etcd process.
-	ConnectionEpoch uint64
+	ProbeConnEpoch uint64
 
 	// The remaining fields describe the last successful response. ClusterID is
 	// zero if there has been none.
@@ -96,10 +96,10 @@ type EndpointStatus struct {
 	CommitIndex, AppliedIndex uint64
 	Revision                  int64
 
-	// hasProvedSnapshotRestore reports whether a response on the current probe
+	// hasClusterRestoreProof reports whether a response on the current probe
 	// connection has proved that the cluster was restored from a snapshot. It is
-	// set by [clusterSelectionState.markRestoredMembers].
-	hasProvedSnapshotRestore bool
+	// set by [clusterSelectionState.markSnapshotRestoredMembers].
+	hasClusterRestoreProof bool
 }
 
 // An ExclusionReason explains why an endpoint is out of rotation, meaning that
@@ -275,14 +275,14 @@ type Router struct {
 type exclusionState struct {
 	Exclusion
 	clusterCommitAtDrainStart uint64 // the cluster's commit index when draining started
-	// isDrainReasonReported is true once [Decision.NewDrains] has announced that
-	// the endpoint's clients are drained for the current Reason, so that the
+	// wasReasonListedInNewDrains is true once [Decision.NewDrains] has announced
+	// that the endpoint's clients are drained for the current Reason, so that the
 	// announcement is not repeated.
-	isDrainReasonReported bool
-	// wasDrainAnnounced is true once [Decision.NewDrains] has announced that the
+	wasReasonListedInNewDrains bool
+	// wasListedInNewDrains is true once [Decision.NewDrains] has announced that the
 	// endpoint's clients are drained, even if Reason has changed since. The
 	// endpoint's recovery is then announced too.
-	wasDrainAnnounced bool
+	wasListedInNewDrains bool
 }
 
 // A commitSample is the cluster's commit index at one time.
@@ -359,7 +359,7 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 	for _, s := range configured {
 		state, excluded := r.exclusions[s.Endpoint]
 		if !excluded {
-			if prevExclusions[s.Endpoint].wasDrainAnnounced {
+			if prevExclusions[s.Endpoint].wasListedInNewDrains {
 				decision.BackInRotation = append(decision.BackInRotation, s.Endpoint)
 			}
 			continue
@@ -373,9 +373,9 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 		default:
 			state.DrainClients = false
 		}
-		if state.DrainClients && !state.isDrainReasonReported {
+		if state.DrainClients && !state.wasReasonListedInNewDrains {
 			decision.NewDrains = append(decision.NewDrains, state.Exclusion)
-			state.isDrainReasonReported, state.wasDrainAnnounced = true, true
+			state.wasReasonListedInNewDrains, state.wasListedInNewDrains = true, true
 			r.exclusions[s.Endpoint] = state
 		}
 		decision.Exclusions = append(decision.Exclusions, state.Exclusion)
@@ -450,7 +450,7 @@ func (s exclusionState) updatedWith(current Exclusion, commitIndex uint64) exclu
 		return exclusionState{
 			Exclusion:                 current,
 			clusterCommitAtDrainStart: commitIndex,
-			wasDrainAnnounced:         s.wasDrainAnnounced,
+			wasListedInNewDrains:      s.wasListedInNewDrains,
 		}
 	}
 	current.Since = s.Since
@@ -464,7 +464,7 @@ func (s exclusionState) updatedWith(current Exclusion, commitIndex uint64) exclu
 		// drain again, because the reason for not switching to that cluster or its
 		// --accept-cluster token has changed, and the operator needs different
 		// advice.
-		s.isDrainReasonReported = false
+		s.wasReasonListedInNewDrains = false
 	}
 	s.Exclusion = current
 	return s

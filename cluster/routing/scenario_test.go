@@ -116,7 +116,7 @@ func (s *scenario) runCommand(t *testing.T, d *datadriven.TestData) string {
 				s.applyObservation(t, server, word)
 			}
 			if strings.Contains(line, "/") && !slices.Contains(words, "reconfigured") {
-				server.ConnectionEpoch++
+				server.ProbeConnEpoch++
 			}
 		}
 	case "accept":
@@ -211,17 +211,17 @@ func (s *scenario) applyObservation(t *testing.T, server *fakeServer, word strin
 		server.CommitIndex, server.AppliedIndex = 5, 5
 	case "healthy":
 		*server = fakeServer{EndpointStatus: EndpointStatus{
-			Endpoint:        server.Endpoint,
-			Configured:      server.Configured,
-			IsLocal:         server.IsLocal,
-			Probed:          true,
-			ConnectionEpoch: server.ConnectionEpoch,
-			ClusterID:       server.ClusterID,
-			MemberID:        server.MemberID,
-			Voters:          server.Voters,
-			Revision:        server.Revision,
-			CommitIndex:     server.CommitIndex,
-			AppliedIndex:    server.AppliedIndex,
+			Endpoint:       server.Endpoint,
+			Configured:     server.Configured,
+			IsLocal:        server.IsLocal,
+			Probed:         true,
+			ProbeConnEpoch: server.ProbeConnEpoch,
+			ClusterID:      server.ClusterID,
+			MemberID:       server.MemberID,
+			Voters:         server.Voters,
+			Revision:       server.Revision,
+			CommitIndex:    server.CommitIndex,
+			AppliedIndex:   server.AppliedIndex,
 		}}
 	default:
 		server.setRevisionOrIdentity(t, word)

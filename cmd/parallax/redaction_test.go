@@ -86,7 +86,7 @@ func TestRedactKeysMeansTheSameInAllCommands(t *testing.T) {
 			if err := checkFlags.Parse(tt.args); err != nil {
 				t.Fatal(err)
 			}
-			if err := target.LoadSettings(); err != nil {
+			if err := target.LoadConnectionSettings(); err != nil {
 				t.Fatal(err)
 			}
 			_, redactor, err := redaction.NewRedactor()

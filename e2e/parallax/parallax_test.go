@@ -91,7 +91,7 @@ func runFakeParallax(failure string) (exitCode int) {
 // fakeRecord returns a valid line of the divergence log with the given summary.
 func fakeRecord(summary string) string {
 	r := report.New(time.Now())
-	r.EventSeq, r.Event, r.Status, r.Summary = 1, report.EventOpened, report.StatusDivergent, summary
+	r.DivergenceLogSeq, r.Event, r.Status, r.Summary = 1, report.EventOpened, report.StatusDivergent, summary
 	r.Incident = &report.Incident{ID: "1", OpenedAt: r.CreatedAt}
 	return string(report.JSONLine(r))
 }

@@ -186,7 +186,7 @@ func (op *operator) repair() {
 			op.hooks.beforeStep(op, plan, out.text())
 		}
 		for _, c := range plan.LostKeysCommands {
-			if c.Host != "" {
+			if c.RunOnHost != "" {
 				op.lostKeysCommands[c.ReplacedMemberID] = c
 			}
 		}
@@ -425,7 +425,7 @@ func (op *operator) decide(step report.RepairStep) (next string) {
 func (op *operator) listLostKeys() {
 	op.Helper()
 	for _, c := range op.lostKeysCommands {
-		host := op.hostNamed(c.Host)
+		host := op.hostNamed(c.RunOnHost)
 		waitForText := op.start(op.ctx, host, c.Command)
 		op.lostKeys[c.ReplacedMemberID] = op.finalLostKeys(op.ctx, host, c.Command)
 		op.read(waitForText(), maxDiagnoseLines)

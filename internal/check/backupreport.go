@@ -134,9 +134,9 @@ type backupReporter struct {
 	view    *cluster.View
 	builder *reportBuilder
 
-	// clusterOrNewerFileName names what the snapshot was compared with: either the
+	// comparisonTargetLabel names what the snapshot was compared with: either the
 	// live cluster or a newer snapshot file.
-	clusterOrNewerFileName string
+	comparisonTargetLabel string
 }
 
 // addFindings adds the outcome of the comparison to res. targetName names what
@@ -147,11 +147,11 @@ func (b *backupComparison) addFindings(res *reportBuilder, view *cluster.View, t
 	stats, closest := b.file.Comparison, members.closestHistory
 	stats.NumUnchangedKeys = closest.NumEqual
 	stats.NumKeysModifiedSince = closest.NumChanged + closest.NumDeleted
-	stats.NumVerifiedAtSnapshotRevision = closest.NumEqualAtFileRevision
+	stats.NumKeysEqualAtSnapshotRevision = closest.NumEqualAtFileRevision
 	stats.MatchingMemberIDs, _ = res.diffs.splitMembersAndFiles(view, members.matching)
 
 	reporter := &backupReporter{
-		backupComparison: b, members: members, view: view, builder: res, clusterOrNewerFileName: targetName,
+		backupComparison: b, members: members, view: view, builder: res, comparisonTargetLabel: targetName,
 	}
 	restorable = reporter.reportMainFinding()
 	if b.rereadFailure != "" {
@@ -182,11 +182,11 @@ func (r *backupReporter) reportMainFinding() (restorable bool) {
 	switch {
 	case r.fileErr != nil:
 		res.inconclusivef(report.CodeSnapshotUnreadable, "%s %v", name, r.fileErr)
-		r.concludef(report.ComparisonIncomplete, "%s could not be compared with %s", name, r.clusterOrNewerFileName)
+		r.concludef(report.ComparisonIncomplete, "%s could not be compared with %s", name, r.comparisonTargetLabel)
 		return true
 	case !hasMatching && !hasConflicting:
 		res.inconclusivef(report.CodeSnapshotNotCompared, "No member could be fully compared with %s.", name)
-		r.concludef(report.ComparisonIncomplete, "%s could not be compared with %s", name, r.clusterOrNewerFileName)
+		r.concludef(report.ComparisonIncomplete, "%s could not be compared with %s", name, r.comparisonTargetLabel)
 		return true
 	case hasMatching && hasConflicting:
 		return r.reportMatchWithSomeMembers()
@@ -306,7 +306,7 @@ func (r *backupReporter) reportConflictWithAllMembers() (restorable bool) {
 
 	r.file.Comparison.LastRevisionBeforeFork = forkRevision
 	r.concludef(report.ComparisonForked, "%s and %s have different histories after revision %d",
-		name, r.clusterOrNewerFileName, forkRevision)
+		name, r.comparisonTargetLabel, forkRevision)
 	if r.newerFile != nil {
 		res.inconclusivef(report.CodeHistoryForked, "%s",
 			describeFork(r.newerFile, r.file, forkRevision, r.revisionOffsets.Dominant()))
@@ -322,11 +322,11 @@ func (r *backupReporter) reportConflictWithAllMembers() (restorable bool) {
 func (r *backupReporter) reportConflictingKeys() {
 	history := r.members.closestHistory
 	r.concludef(report.ComparisonConflicts, "%s differs from %s in %s",
-		r.file.Name, r.clusterOrNewerFileName, report.Plural(history.NumConflicts, "key"))
+		r.file.Name, r.comparisonTargetLabel, report.Plural(history.NumConflicts, "key"))
 	if history.MayHaveForked() && history.NumConflicts > 1 {
 		r.builder.inconclusivef(report.CodeHistoryForked, "No write after revision %d is the same in %s and %s. The "+
 			"cluster may have been restored from an older snapshot before these keys were written again.",
-			history.LastCommonRevision(), r.file.Name, r.clusterOrNewerFileName)
+			history.LastCommonRevision(), r.file.Name, r.comparisonTargetLabel)
 	}
 	r.builder.diffs.merge(r.conflicts)
 }
@@ -336,21 +336,21 @@ func (r *backupReporter) reportConflictingKeys() {
 func (r *backupReporter) reportMatchWithAllMembers() {
 	res, stats, name := r.builder, r.file.Comparison, r.file.Name
 	numKeys := stats.NumUnchangedKeys + stats.NumKeysModifiedSince
-	numVerified := stats.NumUnchangedKeys + stats.NumVerifiedAtSnapshotRevision
+	numVerified := stats.NumUnchangedKeys + stats.NumKeysEqualAtSnapshotRevision
 	switch {
 	case numKeys == 0:
 		r.concludef(report.ComparisonIncomplete, "%s contains no keys to compare", name)
 		res.inconclusivef(report.CodeNoKeysSelected, "No keys of the snapshot were compared. Make sure that it is "+
 			"the right file, and that any --prefix or --from-key is correct.")
 	case numVerified == 0:
-		r.concludef(report.ComparisonIncomplete, "%s could not be verified against %s", name, r.clusterOrNewerFileName)
+		r.concludef(report.ComparisonIncomplete, "%s could not be verified against %s", name, r.comparisonTargetLabel)
 		res.inconclusivef(report.CodeSnapshotNotCompared, "Every key in %s has changed since the snapshot was "+
 			"taken, and the earlier versions are no longer available for comparison.", name)
 	case numVerified == numKeys:
 		r.concludef(report.ComparisonMatches, "%s matches %s at revision %d (%s compared)",
-			name, r.clusterOrNewerFileName, r.file.Revision, report.Plural(numKeys, "key"))
+			name, r.comparisonTargetLabel, r.file.Revision, report.Plural(numKeys, "key"))
 	default:
 		r.concludef(report.ComparisonMatches, "%s matches %s in %s of %s; the rest have changed since it was taken",
-			name, r.clusterOrNewerFileName, report.FormatCount(numVerified), report.Plural(numKeys, "key"))
+			name, r.comparisonTargetLabel, report.FormatCount(numVerified), report.Plural(numKeys, "key"))
 	}
 }

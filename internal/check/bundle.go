@@ -61,7 +61,7 @@ func (o *Options) openBundle(
 				}
 			}
 			file.Name = entry.MemberName
-			file.CollectedAt.Time = entry.CollectedAt
+			file.FileCollectedAt.Time = entry.CollectedAt
 			if slices.ContainsFunc(snapshots, func(other *snapshotFile) bool { return other.Name == file.Name }) {
 				// Two members have the same name. The directory includes the ID.
 				file.Name = filepath.Dir(entry.Path)

@@ -191,7 +191,7 @@ func (o *Options) rejectClusterFlags() error {
 func (o *Options) checkCluster(
 	ctx context.Context, file *snapshotFile, stdout io.Writer, progress *cli.Progress,
 ) error {
-	if err := o.LoadSettings(); err != nil {
+	if err := o.LoadConnectionSettings(); err != nil {
 		return err
 	}
 	diffs, err := o.newDiffSet()
@@ -227,7 +227,7 @@ func (o *Options) checkCluster(
 	membersDiverged := !res.diffs.isEmpty()
 	if backup != nil {
 		backup.reportAgainstCluster(ctx, client, res, o.PrintRestoreCommands)
-		res.stoppedMemberComparison = backup.summarizeAsStoppedMember(client.View(), membersDiverged)
+		res.stoppedMemberComparison = backup.summarizeFileAsStoppedMember(client.View(), membersDiverged)
 	}
 	o.suggestNextCommand(res, file, membersDiverged)
 	return o.print(res, stdout)

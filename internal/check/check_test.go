@@ -227,9 +227,9 @@ func TestCheck_ReportsResumeKeyWhenInterrupted(t *testing.T) {
 		t.Errorf("compared %d of 1000 keys, want a partial scan", res.Scan.KeysCompared)
 	}
 	wantResumeKey := fmt.Sprintf("/k/%04d", res.Scan.KeysCompared-1)
-	if res.Scan.ResumeKey != wantResumeKey || res.Scan.KeySelection != "keys up to "+wantResumeKey {
+	if res.Scan.ResumeKey != wantResumeKey || res.Scan.KeySelectionDescription != "keys up to "+wantResumeKey {
 		t.Errorf("resume key = %q and scope = %q, want both to name %s",
-			res.Scan.ResumeKey, res.Scan.KeySelection, wantResumeKey)
+			res.Scan.ResumeKey, res.Scan.KeySelectionDescription, wantResumeKey)
 	}
 }
 

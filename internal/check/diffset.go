@@ -50,9 +50,9 @@ type diffSet struct {
 	// divergentSources holds the sources that differ from a majority, with their
 	// counts.
 	divergentSources map[memberOrFile]report.DifferenceCounts
-	// sourcesWithoutMajority holds the sources that are part of a difference
+	// sourcesInNoMajorityDiffs holds the sources that are part of a difference
 	// without a majority.
-	sourcesWithoutMajority map[memberOrFile]bool
+	sourcesInNoMajorityDiffs map[memberOrFile]bool
 	// minorities identifies each distinct set of sources that differed from a
 	// majority.
 	minorities map[string]bool
@@ -88,15 +88,15 @@ var keyHashSeed = maphash.MakeSeed()
 
 func newDiffSet(maxListed int, hmacKey []byte, redactor *redact.Redactor) *diffSet {
 	return &diffSet{
-		maxListed:              maxListed,
-		hmacKey:                hmacKey,
-		redactor:               redactor,
-		listedByType:           map[report.DifferenceType][]report.Difference{},
-		seenKeyHashes:          map[uint64]bool{},
-		divergentSources:       map[memberOrFile]report.DifferenceCounts{},
-		sourcesWithoutMajority: map[memberOrFile]bool{},
-		minorities:             map[string]bool{},
-		sharedVoteNotes:        map[string]bool{},
+		maxListed:                maxListed,
+		hmacKey:                  hmacKey,
+		redactor:                 redactor,
+		listedByType:             map[report.DifferenceType][]report.Difference{},
+		seenKeyHashes:            map[uint64]bool{},
+		divergentSources:         map[memberOrFile]report.DifferenceCounts{},
+		sourcesInNoMajorityDiffs: map[memberOrFile]bool{},
+		minorities:               map[string]bool{},
+		sharedVoteNotes:          map[string]bool{},
 	}
 }
 
@@ -275,7 +275,7 @@ func (s *diffSet) recordSourcesWithoutMajority(groups []report.AgreeingGroup) {
 	for _, g := range groups {
 		for _, src := range toSources(g.MemberIDs, g.SnapshotNames) {
 			if src.memberID == "" || numMemberGroups > 1 {
-				s.sourcesWithoutMajority[src] = true
+				s.sourcesInNoMajorityDiffs[src] = true
 			}
 		}
 	}
@@ -317,7 +317,7 @@ func (s *diffSet) merge(other *diffSet) {
 	if len(s.minorities) == 0 {
 		s.lastAddedDiffMajority = other.lastAddedDiffMajority
 	}
-	maps.Copy(s.sourcesWithoutMajority, other.sourcesWithoutMajority)
+	maps.Copy(s.sourcesInNoMajorityDiffs, other.sourcesInNoMajorityDiffs)
 	maps.Copy(s.minorities, other.minorities)
 	maps.Copy(s.sharedVoteNotes, other.sharedVoteNotes)
 }

@@ -61,7 +61,7 @@ func (o *Options) checkFiles(ctx context.Context, files []*snapshotFile, wasDive
 	}
 
 	if wasDivergent {
-		res.warnDivergentWhenCollected()
+		res.warnDivergentWhenBundleCollected()
 	}
 	if len(diffs.divergentSources)+len(res.unconfirmedDiffs.divergentSources) > 0 {
 		res.warnf(report.CodeMajorityUnverified, "Snapshots that agree may not be independent. They do not record "+
@@ -78,9 +78,9 @@ func (o *Options) checkFiles(ctx context.Context, files []*snapshotFile, wasDive
 	return o.print(res, stdout)
 }
 
-// warnDivergentWhenCollected records that the live members were divergent when
-// a diagnostic bundle was collected.
-func (r *reportBuilder) warnDivergentWhenCollected() {
+// warnDivergentWhenBundleCollected records that the live members were divergent
+// when a diagnostic bundle was collected.
+func (r *reportBuilder) warnDivergentWhenBundleCollected() {
 	notice := noticef(report.CodeDivergentWhenCollected, "According to %s, the live members were divergent when "+
 		"these snapshots were collected.", bundle.CheckResultFileName)
 	if r.isConsistent() {

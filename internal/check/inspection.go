@@ -21,9 +21,9 @@ type stoppedMemberComparison struct {
 	databaseRevision                    int64
 }
 
-// summarizeAsStoppedMember treats the compared file as the database of a
+// summarizeFileAsStoppedMember treats the compared file as the database of a
 // stopped member, and returns which running members agree and disagree with it.
-func (b *backupComparison) summarizeAsStoppedMember(
+func (b *backupComparison) summarizeFileAsStoppedMember(
 	view *cluster.View, runningDiverged bool,
 ) stoppedMemberComparison {
 	if b.fileErr != nil {

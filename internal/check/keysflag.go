@@ -17,11 +17,11 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 )
 
-// A keysFlagInputEntry is a JSON object in the file that --keys names. It has
-// the relevant fields of both [report.Difference] and [report.Report].
-type keysFlagInputEntry struct {
-	Key         string               `json:"key"`
-	Differences []keysFlagInputEntry `json:"differences"`
+// A reportOrDifferenceJSON is a JSON object in the file that --keys names. It
+// has the relevant fields of both [report.Difference] and [report.Report].
+type reportOrDifferenceJSON struct {
+	Key         string                   `json:"key"`
+	Differences []reportOrDifferenceJSON `json:"differences"`
 }
 
 // ReadKeysFile reads the file that --keys names, or stdin if path is "-". The
@@ -103,11 +103,11 @@ func readKeysFileContent(ctx context.Context, path string) ([]byte, error) {
 
 // parseKeysFile extracts the differences from a sequence of JSON objects. Some
 // of the returned entries may have no key.
-func parseKeysFile(content []byte) ([]keysFlagInputEntry, error) {
-	var entries []keysFlagInputEntry
+func parseKeysFile(content []byte) ([]reportOrDifferenceJSON, error) {
+	var entries []reportOrDifferenceJSON
 	decoder := json.NewDecoder(bytes.NewReader(content))
 	for {
-		var entry keysFlagInputEntry
+		var entry reportOrDifferenceJSON
 		err := decoder.Decode(&entry)
 		if errors.Is(err, io.EOF) {
 			return entries, nil

@@ -193,7 +193,7 @@ func (c *memberComparison) checkMetadataAndLag(ctx context.Context) (coveredLate
 // again. Otherwise it briefly waits for lagging members. It reports whether the
 // second comparison was complete, or all members have caught up.
 func (c *memberComparison) resolveRevisionMismatch(ctx context.Context) bool {
-	if groups, _ := c.metadata.RevisionOffsetGroups(); groups != nil {
+	if groups, _ := c.metadata.RevisionDivergenceGroups(); groups != nil {
 		return c.rescanWithRevisionSkew(ctx)
 	}
 
@@ -244,7 +244,7 @@ func (c *memberComparison) rescanWithRevisionSkew(ctx context.Context) (complete
 	}
 
 	i := slices.IndexFunc(c.metadata.Divergences, func(d diagnosis.Divergence) bool {
-		return d.Rule == verify.RuleRevision
+		return d.DetectedBy == verify.RuleRevision
 	})
 	res.addMetadataDivergence(view, &c.metadata, c.metadata.Divergences[i])
 	for _, group := range c.metadata.Divergences[i].Groups {
@@ -298,7 +298,7 @@ func (c *memberComparison) addScanToResult() {
 	res.setKeySelection(c.opts.Selection, c.scanReport.ResumeKey)
 
 	if n := counts.TotalKeys() - counts.KeyRevisionMismatches; n > 1 && n == res.Scan.KeysCompared &&
-		res.Scan.KeySelection == "" {
+		res.Scan.KeySelectionDescription == "" {
 		res.warnf(report.CodeDifferentClusters, "The members do not agree on any key. Make sure that all endpoints "+
 			"belong to the same cluster.")
 	}

@@ -46,7 +46,7 @@ func (r *reportBuilder) finish() {
 		if counts, ok := r.diffs.divergentSources[memberOrFile{memberID: m.ID}]; ok {
 			m.Status, m.DifferenceCounts = report.MemberDivergent, counts
 			m.RevisionOffset = r.revisionOffsetFromMajority(m.ID)
-		} else if r.diffs.sourcesWithoutMajority[memberOrFile{memberID: m.ID}] {
+		} else if r.diffs.sourcesInNoMajorityDiffs[memberOrFile{memberID: m.ID}] {
 			m.Status, hasConflictingMember = report.MemberConflicting, true
 		}
 	}
@@ -95,7 +95,7 @@ func (r *reportBuilder) fileStatus(file *snapshotFile) report.SnapshotCheckStatu
 	switch {
 	case file.unusableCode == report.CodeSnapshotDamaged:
 		return report.SnapshotDamaged
-	case isDivergent, r.diffs.sourcesWithoutMajority[src],
+	case isDivergent, r.diffs.sourcesInNoMajorityDiffs[src],
 		result == report.ComparisonConflicts, result == report.ComparisonMatchesDivergentMember:
 		return report.SnapshotDivergent
 	case file.reader == nil, !file.ChecksumVerified:
@@ -126,8 +126,8 @@ func (r *reportBuilder) summarize() string {
 	if foundNothing && r.Status == report.StatusInconclusive {
 		summary = r.describeInconclusiveReason() + ", but " + summary
 	}
-	if r.Scan.KeySelection != "" {
-		summary += " (limited to " + r.Scan.KeySelection + ")"
+	if r.Scan.KeySelectionDescription != "" {
+		summary += " (limited to " + r.Scan.KeySelectionDescription + ")"
 	}
 
 	var damaged []string
@@ -228,7 +228,7 @@ func (r *reportBuilder) describeDivergence() string {
 	}
 	what := report.JoinWords(subjects)
 
-	if len(diffs.sourcesWithoutMajority) > 0 || len(diffs.divergentSources) == 0 {
+	if len(diffs.sourcesInNoMajorityDiffs) > 0 || len(diffs.divergentSources) == 0 {
 		sources := "members"
 		if diffs.comparesOnlyFiles {
 			sources = "snapshots"

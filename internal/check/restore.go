@@ -31,7 +31,7 @@ func (b *backupComparison) addRestoreAdvice(res *reportBuilder, client *etcdclie
 		affected := report.Plural(n, "key")
 		// If only some keys were compared, the count is a lower bound, because a
 		// restore also affects the keys that were not compared.
-		if res.Scan.KeySelection != "" || len(res.Scan.SkippedRanges) > 0 {
+		if res.Scan.KeySelectionDescription != "" || len(res.Scan.SkippedRanges) > 0 {
 			affected = "at least " + affected
 		}
 		if !b.listChanges {

@@ -140,7 +140,7 @@ func (r *reportBuilder) addMetadataDivergence(
 ) {
 	d := report.Difference{Type: report.LeaseMismatch, NonKeySubject: divergence.Subject}
 	var nameSuffix string
-	switch divergence.Rule {
+	switch divergence.DetectedBy {
 	case verify.RuleRevision:
 		d.Type = report.RevisionOffset
 	case verify.RuleMembership:
@@ -159,7 +159,7 @@ func (r *reportBuilder) addMetadataDivergence(
 		memberIDs, _ := r.diffs.splitMembersAndFiles(view, g.Members)
 		d.AgreeingGroups = append(d.AgreeingGroups,
 			report.AgreeingGroup{
-				MemberIDs: memberIDs, DataDescription: g.StateDescription + nameSuffix, StoreRevision: g.Revision,
+				MemberIDs: memberIDs, DataDescription: g.DataDescription + nameSuffix, StoreRevision: g.StoreRevision,
 			})
 	}
 	r.diffs.add(d)
@@ -355,7 +355,7 @@ func (r *reportBuilder) addSkippedRanges(scan scrub.Report) {
 // finished.
 func (r *reportBuilder) setKeySelection(selection KeySelection, resumeKey []byte) {
 	if selection.Ranges != nil {
-		r.Scan.KeySelection = "the keys listed in the --keys file"
+		r.Scan.KeySelectionDescription = "the keys listed in the --keys file"
 		return
 	}
 	formatBound := func(key []byte) string {
@@ -375,7 +375,7 @@ func (r *reportBuilder) setKeySelection(selection KeySelection, resumeKey []byte
 		limits += " up to " + cli.ShellQuote(r.Scan.ResumeKey)
 	}
 	if limits != "" {
-		r.Scan.KeySelection = "keys" + limits
+		r.Scan.KeySelectionDescription = "keys" + limits
 	}
 }
 
@@ -390,7 +390,7 @@ func (r *reportBuilder) reportIfNoKeysFound() {
 	if r.Scan.KeysCompared > 0 || !r.isConsistent() {
 		return
 	}
-	if r.Scan.KeySelection != "" {
+	if r.Scan.KeySelectionDescription != "" {
 		r.summaryOverride = "no keys match the selection"
 		r.inconclusivef(report.CodeNoKeysSelected, "No member has any of the selected keys. Correct --prefix, "+
 			"--from-key or --keys, or omit the flag to compare all keys.")

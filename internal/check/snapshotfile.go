@@ -46,8 +46,8 @@ func (f *snapshotFile) describe() string {
 		checksum = "no checksum"
 	}
 	text := fmt.Sprintf("%s (%s) has %s.", f.Name, cli.FormatSize(f.SizeBytes), checksum)
-	if !f.CollectedAt.IsZero() {
-		text += " It was collected at " + cli.FormatTime(f.CollectedAt.Time) + "."
+	if !f.FileCollectedAt.IsZero() {
+		text += " It was collected at " + cli.FormatTime(f.FileCollectedAt.Time) + "."
 	}
 	return text
 }

@@ -138,7 +138,7 @@ func TestPortableCommandLine_IncludesDetectedSettings(t *testing.T) {
 		var target Target
 		system := System{Environ: tt.environ, RootDir: cmp.Or(tt.root, "/nonexistent")}
 		target.AddFlags(pflag.NewFlagSet("", pflag.ContinueOnError), system)
-		if err := target.LoadSettings(); err != nil {
+		if err := target.LoadConnectionSettings(); err != nil {
 			t.Fatal(name, err)
 		}
 		want := "parallax check " + tt.want + "--endpoints=https://10.0.0.2:2379"

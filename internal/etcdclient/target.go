@@ -41,8 +41,8 @@ type System struct {
 }
 
 // A Target holds the settings with which a command connects to a cluster. Call
-// [Target.AddFlags], parse the flags, and call [Target.LoadSettings] before
-// using it.
+// [Target.AddFlags], parse the flags, and call [Target.LoadConnectionSettings]
+// before using it.
 type Target struct {
 	System
 
@@ -50,10 +50,11 @@ type Target struct {
 	Flags *pflag.FlagSet
 
 	// Seeds lists the endpoints from which the members are discovered. It is
-	// set by LoadSettings.
+	// set by LoadConnectionSettings.
 	Seeds []endpoint.Endpoint
 
-	// TLSOptions holds the values of the TLS flags. It is set by LoadSettings.
+	// TLSOptions holds the values of the TLS flags. It is set by
+	// LoadConnectionSettings.
 	TLSOptions tlsreload.ClientOptions
 
 	// WaitTimeout is how long Connect waits for all members to be reachable and
@@ -64,9 +65,9 @@ type Target struct {
 	// that were detected on this host.
 	settings config.Config
 
-	// If no flag or variable selects a cluster, LoadSettings tries to detect an etcd
-	// installation on this host. detectionNotes describes the result for the
-	// user, and detectionErr is set if none was found.
+	// If no flag or variable selects a cluster, LoadConnectionSettings tries to
+	// detect an etcd installation on this host. detectionNotes describes the result
+	// for the user, and detectionErr is set if none was found.
 	detectionNotes []string
 	detectionErr   error
 }
@@ -81,19 +82,19 @@ func (t *Target) AddFlags(fs *pflag.FlagSet, localSystem System) {
 	config.RegisterConnectionFlags(fs)
 }
 
-// LoadSettings fills in the settings that no flag has set, from the
+// LoadConnectionSettings fills in the settings that no flag has set, from the
 // environment, the configuration file and the etcd installation on this host,
 // and validates the result. If a user has no password, it prompts for one on
 // the terminal. It does not connect to any member. All errors that it returns
 // are usage errors.
-func (t *Target) LoadSettings() error {
-	if err := t.loadSettings(); err != nil {
+func (t *Target) LoadConnectionSettings() error {
+	if err := t.loadConnectionSettings(); err != nil {
 		return cli.UsageErrorf("%w", err)
 	}
 	return nil
 }
 
-func (t *Target) loadSettings() error {
+func (t *Target) loadConnectionSettings() error {
 	loaded, isSet, err := config.LoadConnection(t.Flags, t.Environ)
 	if err != nil {
 		return err

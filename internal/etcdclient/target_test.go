@@ -11,7 +11,7 @@ import (
 )
 
 // resolveTarget returns a Target for the given environment and flags, and the
-// result of its LoadSettings method.
+// result of its LoadConnectionSettings method.
 func resolveTarget(t *testing.T, environ []string, args ...string) (*Target, error) {
 	t.Helper()
 	var target Target
@@ -20,7 +20,7 @@ func resolveTarget(t *testing.T, environ []string, args ...string) (*Target, err
 	if err := fs.Parse(args); err != nil {
 		t.Fatal(err)
 	}
-	return &target, target.LoadSettings()
+	return &target, target.LoadConnectionSettings()
 }
 
 // Flags take precedence over PARALLAX_ variables, which take precedence over

@@ -24,11 +24,11 @@ func (c KubeControllerShutdownPhase) MightStillBeStopped() bool {
 	return c != "" && c != ControllersRestarted
 }
 
-// updateNeedToStopControllers records the observations that decide whether the
-// Kubernetes controllers have to be stopped. If another member diverges after
-// the operator was instructed to start the controllers again, they have to be
-// stopped a second time.
-func (s *ClusterState) updateNeedToStopControllers() {
+// updateNeedToStopKubeControllers records the observations that decide whether
+// the Kubernetes controllers have to be stopped. If another member diverges
+// after the operator was instructed to start the controllers again, they have
+// to be stopped a second time.
+func (s *ClusterState) updateNeedToStopKubeControllers() {
 	p := &s.Progress
 	p.HasKubernetesData = p.HasKubernetesData || s.HasKubernetesData
 	p.DivergenceSeen = p.DivergenceSeen || len(s.Divergences) > 0 || len(s.Rebootstrapped) > 0

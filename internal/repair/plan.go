@@ -71,17 +71,17 @@ func NewPlan(state ClusterState) (Plan, Progress, error) {
 // planWithRules implements [NewPlan]. Tests call it with modified rules.
 func (s ClusterState) planWithRules(rules []rule) (Plan, Progress, error) {
 	s.Progress.CompletedSteps = slices.Clone(s.Progress.CompletedSteps)
-	if err := s.completeStepMarkedDone(); err != nil {
+	if err := s.recordStepMarkedDone(); err != nil {
 		return Plan{}, s.Progress, err
 	}
 	if err := s.selectReplacements(); err != nil {
 		return Plan{}, s.Progress, err
 	}
-	s.updateNeedToStopControllers()
+	s.updateNeedToStopKubeControllers()
 	outstanding := s.Progress.outstandingStep()
 	isPerformed := outstanding != nil && s.isCompleted(*outstanding)
 	if outstanding != nil && outstanding.Action == ActionPromoteLearner {
-		s.recordPrePromotionScan(outstanding.Member, isPerformed)
+		s.updateScannedMembersForLearner(outstanding.Member, isPerformed)
 	}
 
 	plan := Plan{OngoingQuorumLoss: s.ongoingQuorumLoss(), NextStep: s.nextStep(rules)}
@@ -94,7 +94,7 @@ func (s ClusterState) planWithRules(rules []rule) (Plan, Progress, error) {
 		s.recordCompleted(*outstanding)
 		outstanding = nil
 	}
-	if start := s.Progress.IssuedQuorumRestoringStep; start != nil && s.isCompleted(*start) {
+	if start := s.Progress.ShownQuorumRestoringStep; start != nil && s.isCompleted(*start) {
 		s.recordCompleted(*start)
 	}
 
@@ -111,7 +111,7 @@ func (s ClusterState) planWithRules(rules []rule) (Plan, Progress, error) {
 	s.addOperatorGuidance(next)
 	plan.UnresolvedDivergenceSubjects = s.unresolvedDivergenceSubjects()
 	s.reportDataLoss(&plan)
-	s.recordIssuedSteps(&plan, outstanding)
+	s.recordStepsForNextRun(&plan, outstanding)
 	for _, m := range s.Members {
 		switch {
 		case s.isKept(m):
@@ -170,7 +170,7 @@ func (s *ClusterState) addOperatorGuidance(next *Step) {
 	if next.Action == ActionStop && s.leavesMinimalQuorum(next.Member) {
 		next.addWarning(WarningMinimalQuorum)
 	}
-	next.FlagsByOutcome = s.flagsByStepOutcome(*next)
+	next.CLIFlagsByOutcome = s.cliFlagsByOutcome(*next)
 	next.IsReversible = s.isReversible(*next)
 	switch next.Action {
 	case ActionSaveSnapshot, ActionBackUpDataDir, ActionStart, ActionStartLearner:
@@ -264,51 +264,51 @@ func (s *ClusterState) isReversible(step Step) bool {
 	return false
 }
 
-// flagsByStepOutcome returns the flags with which the operator can report an
+// cliFlagsByOutcome returns the flags with which the operator can report an
 // outcome of step that a run cannot observe.
-func (s *ClusterState) flagsByStepOutcome(step Step) (alternatives []StepOutcomeFlags) {
+func (s *ClusterState) cliFlagsByOutcome(step Step) (alternatives []StepOutcomeCLIFlags) {
 	switch step.Action {
 	case ActionInspectDataDir, ActionChooseSurvivors:
-		return append(s.flagsToKeepEachGroup(step), s.flagsToReportRewrittenKeys(step)...)
+		return append(s.keepFlagsByAgreeingGroup(step), s.flagsToReportRewrittenKeys(step)...)
 	case ActionStop:
-		return s.flagsToConfirmStop(step)
+		return s.flagsToConfirmMemberStopped(step)
 	case ActionStart:
 		return s.flagsToReportFailedStart(step)
 	}
 	return nil
 }
 
-// flagsToConfirmStop returns the choice with which the operator confirms
-// (--stopped) that the member of step is stopped. It is offered only if another
-// member has to start afterwards to restore quorum, because the stopped member
-// could overwrite that member's data if it came back.
-func (s *ClusterState) flagsToConfirmStop(step Step) (alternatives []StepOutcomeFlags) {
+// flagsToConfirmMemberStopped returns the choice with which the operator
+// confirms (--stopped) that the member of step is stopped. It is offered only
+// if another member has to start afterwards to restore quorum, because the
+// stopped member could overwrite that member's data if it came back.
+func (s *ClusterState) flagsToConfirmMemberStopped(step Step) (alternatives []StepOutcomeCLIFlags) {
 	if s.reachableKeptHaveQuorum() || !s.hasMember(s.isKeptAndUnreachable) {
 		return nil
 	}
 	if !s.hasMember(hasID(step.Member)) || slices.Contains(s.Progress.Wiped, step.Member) {
 		return nil
 	}
-	return []StepOutcomeFlags{{Outcome: OutcomeMemberStopped, StoppedFlagMember: step.Member}}
+	return []StepOutcomeCLIFlags{{Outcome: OutcomeMemberStopped, StoppedFlagMember: step.Member}}
 }
 
 // flagsToReportFailedStart returns the choice with which the operator reports
 // that the member of step cannot be started, or nil if such a report would not
 // change the next step.
-func (s *ClusterState) flagsToReportFailedStart(step Step) (alternatives []StepOutcomeFlags) {
+func (s *ClusterState) flagsToReportFailedStart(step Step) (alternatives []StepOutcomeCLIFlags) {
 	if s.hasUnresolvedDivergence() {
 		// The repair can continue with the other members, so the operator does
 		// not have to choose the ones to keep yet.
-		return []StepOutcomeFlags{{Outcome: OutcomeStartFailed, StoppedFlagMember: step.Member}}
+		return []StepOutcomeCLIFlags{{Outcome: OutcomeStartFailed, StoppedFlagMember: step.Member}}
 	}
 
 	// Offer to keep only the other members, provided that the flag would be
 	// accepted and would lead to a different step.
-	choice := StepOutcomeFlags{Outcome: OutcomeStartFailed}
+	choice := StepOutcomeCLIFlags{Outcome: OutcomeStartFailed}
 	trial := *s
 	trial.Keep = nil
 	trial.Progress.MembersToReplace = slices.Clone(s.Progress.MembersToReplace)
-	trial.Progress.LastIssuedStep = &step
+	trial.Progress.LastShownStep = &step
 	for _, m := range s.Members {
 		if s.isKept(m) && m.ID != step.Member {
 			choice.MembersToKeep = append(choice.MembersToKeep, m.ID)
@@ -322,27 +322,27 @@ func (s *ClusterState) flagsToReportFailedStart(step Step) (alternatives []StepO
 	if next.Action == ActionStart && next.Member == step.Member && next.SkipCorruptCheck == step.SkipCorruptCheck {
 		return nil
 	}
-	return []StepOutcomeFlags{choice}
+	return []StepOutcomeCLIFlags{choice}
 }
 
-// flagsToKeepEachGroup returns the --keep values from which the operator can
-// choose: one for each set of running voters that agree with each other and are
-// not marked for replacement. If step inspects the database file of a member
-// that is down, each set is offered twice: for a file that matches the set's
-// data and for one that does not. The inspected member is kept too if its file
-// matches, unless it is known to have diverged.
-func (s *ClusterState) flagsToKeepEachGroup(step Step) (alternatives []StepOutcomeFlags) {
-	var withInspected, withoutInspected []StepOutcomeFlags
+// keepFlagsByAgreeingGroup returns the --keep values from which the operator
+// can choose: one for each set of running voters that agree with each other and
+// are not marked for replacement. If step inspects the database file of a
+// member that is down, each set is offered twice: for a file that matches the
+// set's data and for one that does not. The inspected member is kept too if its
+// file matches, unless it is known to have diverged.
+func (s *ClusterState) keepFlagsByAgreeingGroup(step Step) (alternatives []StepOutcomeCLIFlags) {
+	var withInspected, withoutInspected []StepOutcomeCLIFlags
 	for _, ids := range s.groupVotersToKeepByData() {
 		if step.Action == ActionInspectDataDir {
-			matches := StepOutcomeFlags{Outcome: OutcomeFileMatches, AgreeingMembers: ids, MembersToKeep: ids}
+			matches := StepOutcomeCLIFlags{Outcome: OutcomeFileMatches, AgreeingMembers: ids, MembersToKeep: ids}
 			if !s.isMarkedForReplacement(step.Member) {
 				matches.MembersToKeep = unionIDs(ids, step.Member)
 			}
 			withInspected = append(withInspected, matches)
 		}
 		withoutInspected = append(withoutInspected,
-			StepOutcomeFlags{Outcome: OutcomeMembersCorrect, AgreeingMembers: ids, MembersToKeep: ids})
+			StepOutcomeCLIFlags{Outcome: OutcomeMembersCorrect, AgreeingMembers: ids, MembersToKeep: ids})
 	}
 	return append(withInspected, withoutInspected...)
 }
@@ -381,7 +381,7 @@ func (s *ClusterState) groupVotersToKeepByData() [][]ID {
 // reports that the divergent keys have been rewritten. They are offered if a
 // comparison of all keys shows that the voters not marked for replacement,
 // which disagreed in an earlier run, now agree.
-func (s *ClusterState) flagsToReportRewrittenKeys(step Step) (alternatives []StepOutcomeFlags) {
+func (s *ClusterState) flagsToReportRewrittenKeys(step Step) (alternatives []StepOutcomeCLIFlags) {
 	stillDiverges := func(d Divergence) bool { return !d.isRestored && s.isUnresolved(d) }
 	if !s.ScanComplete || slices.ContainsFunc(s.Divergences, stillDiverges) {
 		return nil
@@ -393,17 +393,17 @@ func (s *ClusterState) flagsToReportRewrittenKeys(step Step) (alternatives []Ste
 		}
 	}
 
-	onlyReachable := StepOutcomeFlags{
+	onlyReachable := StepOutcomeCLIFlags{
 		Outcome:         OutcomeKeysRewritten,
 		AgreeingMembers: reachable,
 		MembersToKeep:   reachable,
 	}
 	if step.Action != ActionInspectDataDir || s.isMarkedForReplacement(step.Member) {
-		return []StepOutcomeFlags{onlyReachable}
+		return []StepOutcomeCLIFlags{onlyReachable}
 	}
 	withInspected := onlyReachable
 	withInspected.MembersToKeep = unionIDs(reachable, step.Member)
-	return []StepOutcomeFlags{withInspected, onlyReachable}
+	return []StepOutcomeCLIFlags{withInspected, onlyReachable}
 }
 
 // predictLaterSteps returns the steps that follow next if every step succeeds

@@ -19,16 +19,16 @@ func (e *InvalidDoneFlagError) Error() string {
 // outstandingStep returns the numbered step that the operator was last
 // instructed to perform, or nil if that step has been recorded as completed.
 func (p *Progress) outstandingStep() *Step {
-	if p.LastIssuedStep != nil && p.LastIssuedStep.Action.getsStepNumber() {
-		return p.LastIssuedStep
+	if p.LastShownStep != nil && p.LastShownStep.Action.getsStepNumber() {
+		return p.LastShownStep
 	}
 	return p.EarlierUnfinishedStep
 }
 
-// completeStepMarkedDone records the step that the operator has confirmed with
+// recordStepMarkedDone records the step that the operator has confirmed with
 // --done as completed. It returns a [*InvalidDoneFlagError] if that step is
 // neither completed already nor waiting for confirmation.
-func (s *ClusterState) completeStepMarkedDone() error {
+func (s *ClusterState) recordStepMarkedDone() error {
 	if 0 <= s.StepNumberMarkedDone && s.StepNumberMarkedDone <= len(s.Progress.CompletedSteps) {
 		return nil
 	}
@@ -38,8 +38,8 @@ func (s *ClusterState) completeStepMarkedDone() error {
 	}
 	s.recordCompleted(*step)
 	s.Progress.EarlierUnfinishedStep = nil
-	if step == s.Progress.LastIssuedStep {
-		s.Progress.LastIssuedStep = nil
+	if step == s.Progress.LastShownStep {
+		s.Progress.LastShownStep = nil
 	}
 	return nil
 }
@@ -83,10 +83,10 @@ func (s *ClusterState) isCompleted(step Step) bool {
 	return false
 }
 
-// recordPrePromotionScan updates [Progress.FullyScannedMembers] after an
-// [ActionPromoteLearner] step, which compares all keys before the learner is
+// updateScannedMembersForLearner updates [Progress.FullyScannedMembers] after
+// an [ActionPromoteLearner] step, which compares all keys before the learner is
 // promoted or removed.
-func (s *ClusterState) recordPrePromotionScan(learner ID, wasPromoted bool) {
+func (s *ClusterState) updateScannedMembersForLearner(learner ID, wasPromoted bool) {
 	if wasPromoted {
 		s.Progress.FullyScannedMembers = unionIDs(s.Progress.FullyScannedMembers, learner)
 	}
@@ -117,25 +117,25 @@ func (s *ClusterState) recordCompleted(step Step) {
 	}
 }
 
-// recordIssuedSteps records the steps that plan instructs the operator to
+// recordStepsForNextRun records the steps that plan instructs the operator to
 // perform, so that the next run can check whether they are done.
 // earlierUnfinished is the step of an earlier plan that has not been performed,
 // or nil.
-func (s *ClusterState) recordIssuedSteps(plan *Plan, earlierUnfinished *Step) {
+func (s *ClusterState) recordStepsForNextRun(plan *Plan, earlierUnfinished *Step) {
 	pending := plan.NextStep
 	s.recordStepShown(pending)
-	s.Progress.LastIssuedStep = &pending
+	s.Progress.LastShownStep = &pending
 
 	s.Progress.EarlierUnfinishedStep = nil
 	if !pending.Action.getsStepNumber() {
 		s.Progress.EarlierUnfinishedStep = earlierUnfinished
 	}
 
-	s.Progress.IssuedQuorumRestoringStep = nil
+	s.Progress.ShownQuorumRestoringStep = nil
 	if start := plan.QuorumRestoringStep(); start != nil {
 		s.recordStepShown(*start)
 		paired := *start
-		s.Progress.IssuedQuorumRestoringStep = &paired
+		s.Progress.ShownQuorumRestoringStep = &paired
 	}
 }
 

@@ -152,10 +152,10 @@ type Outcome string
 
 const (
 	// OutcomeFileMatches means that the inspected database file agrees with the
-	// members in [StepOutcomeFlags.AgreeingMembers].
+	// members in [StepOutcomeCLIFlags.AgreeingMembers].
 	OutcomeFileMatches Outcome = "file_matches"
 	// OutcomeMembersCorrect means that the operator has decided that the members
-	// in [StepOutcomeFlags.AgreeingMembers] have the correct data.
+	// in [StepOutcomeCLIFlags.AgreeingMembers] have the correct data.
 	OutcomeMembersCorrect Outcome = "members_correct"
 	// OutcomeKeysRewritten means that the members agree because clients have
 	// rewritten the divergent keys.

@@ -276,18 +276,18 @@ type Progress struct {
 	// MembersAwaitingStart lists the members that the operator was instructed to
 	// start, and that have not been reachable since.
 	MembersAwaitingStart []ID `json:"start_requested,omitempty"`
-	// LastIssuedStep is the [Plan.NextStep] of the previous run. The current run
+	// LastShownStep is the [Plan.NextStep] of the previous run. The current run
 	// checks whether it has been performed.
-	LastIssuedStep *Step `json:"pending_step,omitempty"`
+	LastShownStep *Step `json:"pending_step,omitempty"`
 	// EarlierUnfinishedStep is the numbered step that was still outstanding when a
-	// scan or a wait took its place as LastIssuedStep. The operator may perform it
+	// scan or a wait took its place as LastShownStep. The operator may perform it
 	// in the meantime.
 	EarlierUnfinishedStep *Step `json:"suspended_step,omitempty"`
-	// IssuedQuorumRestoringStep is set if LastIssuedStep stops a member and thereby
+	// ShownQuorumRestoringStep is set if LastShownStep stops a member and thereby
 	// loses quorum. It is the step that starts another member to regain quorum,
-	// which was printed together with LastIssuedStep in order to shorten the write
+	// which was printed together with LastShownStep in order to shorten the write
 	// outage.
-	IssuedQuorumRestoringStep *Step `json:"paired_start,omitempty"`
+	ShownQuorumRestoringStep *Step `json:"paired_start,omitempty"`
 	// JoiningLearner is the learner that the operator was last instructed to
 	// start.
 	JoiningLearner ID `json:"joining_learner,omitempty"`
@@ -487,9 +487,9 @@ type Step struct {
 	IsReversible bool `json:"-"`
 	// RequiredDiskBytes estimates the free disk space that the step needs.
 	RequiredDiskBytes int64 `json:"-"`
-	// FlagsByOutcome lists the flags that the operator may pass to the next run,
+	// CLIFlagsByOutcome lists the flags that the operator may pass to the next run,
 	// depending on the outcome of the step.
-	FlagsByOutcome []StepOutcomeFlags `json:"-"`
+	CLIFlagsByOutcome []StepOutcomeCLIFlags `json:"-"`
 }
 
 // HasWarning reports whether the step carries the given warning.
@@ -501,10 +501,10 @@ func (s *Step) addWarning(w Warning) {
 	}
 }
 
-// StepOutcomeFlags pairs a possible outcome of a step with the flag that
+// StepOutcomeCLIFlags pairs a possible outcome of a step with the flag that
 // reports that outcome to the next run. The operator chooses the pair that
 // matches what happened.
-type StepOutcomeFlags struct {
+type StepOutcomeCLIFlags struct {
 	Outcome Outcome
 	// AgreeingMembers lists the running members that the outcome is about. It is
 	// empty if the outcome is about the step's member.

@@ -72,7 +72,7 @@ func (s *ClusterState) recordScanCoverage() {
 		}
 	}
 
-	pending := s.Progress.LastIssuedStep
+	pending := s.Progress.LastShownStep
 	fullScanWasRequested := pending != nil && pending.Action == ActionFullScan
 	if s.ScanComplete || fullScanWasRequested {
 		s.Progress.MembersWithUnreadableKeys = s.MembersWithUnreadableKeys
@@ -378,7 +378,7 @@ func (s *ClusterState) applyKeepFlag(minority []ID) error {
 
 	// If the operator was instructed to start a member and now omits it from
 	// --keep, conclude that the member could not be started.
-	pending := s.Progress.LastIssuedStep
+	pending := s.Progress.LastShownStep
 	if pending != nil && pending.Action == ActionStart && !s.isInKeepFlag(pending.Member) {
 		s.Progress.StoppedMembers = filterOut(s.Progress.StoppedMembers, func(id ID) bool {
 			return id == pending.Member

@@ -212,7 +212,7 @@ func (s *ClusterState) requestFullScan() *Step {
 		return nil
 	}
 	step := newStep(ActionFullScan, unscanned, ReasonNotFullyScanned)
-	if pending := s.Progress.LastIssuedStep; pending != nil && pending.Action == ActionFullScan {
+	if pending := s.Progress.LastShownStep; pending != nil && pending.Action == ActionFullScan {
 		step.addWarning(WarningScanFailed)
 	}
 	return step

@@ -105,7 +105,7 @@ func (s *scenario) runCommand(t *testing.T, d *datadriven.TestData) string {
 		return s.planAndFormat()
 	case "complete-paired":
 		s.performNextStep()
-		s.state.applyExpectedEffect(*s.state.Progress.IssuedQuorumRestoringStep)
+		s.state.applyExpectedEffect(*s.state.Progress.ShownQuorumRestoringStep)
 		return s.planAndFormat()
 	}
 	s.updateState(t, d)
@@ -300,7 +300,7 @@ func formatPlan(plan Plan) string {
 	for _, w := range plan.NextStep.Warnings {
 		fmt.Fprintf(&b, "        warning: %s\n", w)
 	}
-	for _, c := range plan.NextStep.FlagsByOutcome {
+	for _, c := range plan.NextStep.CLIFlagsByOutcome {
 		flag := "--keep=" + formatIDs(c.MembersToKeep...)
 		if c.StoppedFlagMember != 0 {
 			flag = "--stopped=" + formatIDs(c.StoppedFlagMember)

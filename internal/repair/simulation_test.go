@@ -247,7 +247,7 @@ func (o *simulatedOperator) observeForPlanning() (state ClusterState, needsRepai
 	isShortRun := !o.fullScanRequested && (len(o.progress.MembersToReplace) > 0 || o.oneIn(2))
 	o.fullScanRequested = false
 	state = o.observeState(isShortRun)
-	if o.progress.LastIssuedStep == nil && len(state.Divergences) == 0 && len(state.Rebootstrapped) == 0 {
+	if o.progress.LastShownStep == nil && len(state.Divergences) == 0 && len(state.Rebootstrapped) == 0 {
 		return state, false
 	}
 
@@ -309,7 +309,7 @@ func (o *simulatedOperator) followPlanUnreliably(state ClusterState, plan Plan) 
 // advanceCrashLoops stops or restarts each crash-looping member with
 // probability 1/2, once the repair has begun.
 func (o *simulatedOperator) advanceCrashLoops() {
-	if o.progress.LastIssuedStep == nil || o.isUndisturbed {
+	if o.progress.LastShownStep == nil || o.isUndisturbed {
 		return
 	}
 	for _, h := range o.hosts {
@@ -362,7 +362,7 @@ func (o *simulatedOperator) performStep(state ClusterState, step Step) {
 	if step.Action == ActionStart && o.runningData(step.Member) == nil {
 		o.lastFailedStart = step.Member
 	}
-	if len(step.FlagsByOutcome) == 0 {
+	if len(step.CLIFlagsByOutcome) == 0 {
 		return
 	}
 	switch {
@@ -370,10 +370,10 @@ func (o *simulatedOperator) performStep(state ClusterState, step Step) {
 		// After three attempts, conclude that the member will never start.
 		o.failedStarts[step.Member]++
 		if o.failedStarts[step.Member] > 2 {
-			o.applyChoice(state, step.FlagsByOutcome[o.rng.IntN(len(step.FlagsByOutcome))])
+			o.applyChoice(state, step.CLIFlagsByOutcome[o.rng.IntN(len(step.CLIFlagsByOutcome))])
 		}
 	case step.Action == ActionStop && o.stopSucceeded(cmd):
-		o.applyChoice(state, step.FlagsByOutcome[0])
+		o.applyChoice(state, step.CLIFlagsByOutcome[0])
 	}
 }
 
@@ -444,7 +444,7 @@ func (o *simulatedOperator) stopSucceeded(stop printedCommand) bool {
 }
 
 // applyChoice plans again with the flags of choice.
-func (o *simulatedOperator) applyChoice(state ClusterState, choice StepOutcomeFlags) {
+func (o *simulatedOperator) applyChoice(state ClusterState, choice StepOutcomeCLIFlags) {
 	var keep, stopped []ID
 	for _, m := range state.Members {
 		if slices.Contains(choice.MembersToKeep, m.ID) {

@@ -114,9 +114,9 @@ type RepairPlan struct {
 	// LostKeysCommands holds, for each replaced member whose data can be read, the
 	// command that lists the values that the repair discards.
 	LostKeysCommands List[LostKeysCommand] `json:"lost_keys_commands"`
-	// LeftoverFiles lists the snapshot and the data directories that remain on
+	// FilesLeftByRepair lists the snapshot and the data directories that remain on
 	// disk. It is empty until the repair is complete.
-	LeftoverFiles List[string] `json:"left_behind"`
+	FilesLeftByRepair List[string] `json:"left_behind"`
 	// ContinueCommand is the "parallax repair next" command line that performs or
 	// shows the next step. It is absent once the repair is complete.
 	ContinueCommand string `json:"continue_command,omitempty"`
@@ -137,9 +137,9 @@ type LostKeysCommand struct {
 	ReplacedMemberID string `json:"member_id"`
 	// Instruction says where to run the command.
 	Instruction string `json:"instruction"`
-	// Host is the host on which the command must run. It is absent while the member
-	// is running, because any host will do then.
-	Host string `json:"host,omitempty"`
+	// RunOnHost is the host on which the command must run. It is absent while the
+	// member is running, because any host will do then.
+	RunOnHost string `json:"host,omitempty"`
 	// Command is the command line. It is absent if the operator has to locate the
 	// member's database file first.
 	Command string `json:"command,omitempty"`
@@ -169,9 +169,9 @@ type RepairStep struct {
 	// PausesWrites is true if the cluster has no quorum from this step until the
 	// following one is done.
 	PausesWrites bool `json:"pauses_writes,omitempty"`
-	// SkipsCorruptionCheck is true if the step starts the member with etcd's initial
-	// corruption check disabled.
-	SkipsCorruptionCheck bool `json:"skips_corruption_check,omitempty"`
+	// SkipsInitialCorruptCheck is true if the step starts the member with etcd's
+	// initial corruption check disabled.
+	SkipsInitialCorruptCheck bool `json:"skips_corruption_check,omitempty"`
 	// ReasonCode identifies why the step is needed, for example "replaced_running".
 	ReasonCode string `json:"reason_code,omitempty"`
 	// Reason explains why the step is needed.
@@ -214,12 +214,12 @@ type RepairStep struct {
 	// CommandsByOutcome lists the follow-up commands for outcomes that only the
 	// operator can observe. At most one applies, and their order is not a
 	// recommendation.
-	CommandsByOutcome List[StepOutcomeCommand] `json:"choices"`
+	CommandsByOutcome List[OutcomeReportingCommand] `json:"choices"`
 }
 
-// A StepOutcomeCommand is a follow-up command that reports an outcome of a
-// step.
-type StepOutcomeCommand struct {
+// An OutcomeReportingCommand is a follow-up command that reports an outcome of
+// a step.
+type OutcomeReportingCommand struct {
 	// Outcome identifies the outcome to which the choice applies.
 	Outcome RepairStepOutcome `json:"outcome"`
 	// OutcomeDescription describes the outcome of the repair step in words, as

@@ -10,9 +10,9 @@ type LostKeysResult struct {
 	ReplacedMemberID string `json:"member_id,omitempty"`
 	// ReplacedMemberName is the name of the replaced member, if it is known.
 	ReplacedMemberName string `json:"member_name,omitempty"`
-	// DatabasePath is the database file that was read. It is absent if the running
-	// member was read.
-	DatabasePath string `json:"path,omitempty"`
+	// ReplacedMemberDBPath is the database file that was read. It is absent if the
+	// running member was read.
+	ReplacedMemberDBPath string `json:"path,omitempty"`
 	// ReferenceMemberID identifies the kept member with whose history the replaced
 	// member was compared.
 	ReferenceMemberID string `json:"reference_member_id"`

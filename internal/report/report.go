@@ -33,9 +33,9 @@ const Schema = "parallax.report/v1"
 type Report struct {
 	// SchemaVersion is the version of the format: "parallax.report/v1".
 	SchemaVersion string `json:"schema"`
-	// EventSeq is the sequence number of an event in the divergence log. It always
-	// increases, but may have gaps.
-	EventSeq int64 `json:"seq,omitempty"`
+	// DivergenceLogSeq is the sequence number of an event in the divergence log. It
+	// always increases, but may have gaps.
+	DivergenceLogSeq int64 `json:"seq,omitempty"`
 	// Event is the type of an event in the divergence log. Other reports do not
 	// have it.
 	Event LogEventType `json:"event,omitempty"`
@@ -225,7 +225,7 @@ type Member struct {
 	// one.
 	Endpoint string `json:"endpoint,omitempty"`
 	// Role is the member's raft role, if it is known.
-	Role MemberRole `json:"role,omitempty"`
+	Role RaftRole `json:"role,omitempty"`
 	// Status is the result for this member.
 	Status MemberStatus `json:"status"`
 	// Version is the member's etcd version, if it is known.
@@ -255,16 +255,16 @@ func (m Member) DisplayName() string {
 	return m.Name
 }
 
-// A MemberRole is the raft role of a member.
-type MemberRole string
+// A RaftRole is the raft role of a member.
+type RaftRole string
 
 const (
 	// RoleLeader is the voting member that leads the cluster.
-	RoleLeader MemberRole = "leader"
+	RoleLeader RaftRole = "leader"
 	// RoleFollower is any other voting member.
-	RoleFollower MemberRole = "follower"
+	RoleFollower RaftRole = "follower"
 	// RoleLearner is a member that does not vote.
-	RoleLearner MemberRole = "learner"
+	RoleLearner RaftRole = "learner"
 )
 
 // A MemberStatus is the result for one member.

@@ -2,9 +2,9 @@ package report
 
 // A ScanSummary describes a one-time comparison of keys.
 type ScanSummary struct {
-	// KeySelection describes the keys that were selected. It is absent if all keys
-	// were.
-	KeySelection string `json:"scope,omitempty"`
+	// KeySelectionDescription describes the keys that were selected. It is absent
+	// if all keys were.
+	KeySelectionDescription string `json:"scope,omitempty"`
 	// KeysCompared is the number of keys that were compared.
 	KeysCompared int64 `json:"keys_compared"`
 	// BytesRead is the total size of the data that was read, in bytes.
@@ -47,8 +47,8 @@ type Snapshot struct {
 	// ChecksumVerified is true if the file ends with a checksum that matches its
 	// content. Database files from a data directory have no checksum.
 	ChecksumVerified bool `json:"checksum_verified"`
-	// CollectedAt is when "parallax collect" saved the file, if it is known.
-	CollectedAt Time `json:"collected_at,omitzero"`
+	// FileCollectedAt is when "parallax collect" saved the file, if it is known.
+	FileCollectedAt Time `json:"collected_at,omitzero"`
 	// Comparison is present if the file was compared with the live cluster, or with
 	// a newer file that no longer has this file's revision.
 	Comparison *SnapshotComparison `json:"comparison,omitempty"`

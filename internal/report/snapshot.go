@@ -28,9 +28,9 @@ type SnapshotComparison struct {
 	// NumKeysModifiedSince counts the keys in the snapshot that have since been
 	// updated or deleted.
 	NumKeysModifiedSince int64 `json:"modified_keys"`
-	// NumVerifiedAtSnapshotRevision counts the modified keys that were found to be
+	// NumKeysEqualAtSnapshotRevision counts the modified keys that were found to be
 	// identical at the snapshot's revision.
-	NumVerifiedAtSnapshotRevision int64 `json:"modified_keys_verified"`
+	NumKeysEqualAtSnapshotRevision int64 `json:"modified_keys_verified"`
 	// KeysAffectedByRestore counts the compared keys that restoring the snapshot
 	// would create, update or delete.
 	KeysAffectedByRestore int64 `json:"keys_affected_by_restore"`

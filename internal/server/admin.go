@@ -36,7 +36,7 @@ func (s *server) newAdminServer() *admin.Server {
 			w.Header().Set("Content-Type", "application/json")
 			_ = s.statusReport().WriteJSON(w) // fails if the client has disconnected
 		})
-		if s.detector != nil {
+		if s.divergenceDetector != nil {
 			s.recorder.eventLog.RegisterHandlers(mux, s.recorder.divergentKeysJSON)
 			statuspage.RegisterHandlers(mux)
 		}
@@ -84,19 +84,19 @@ func (s *server) statusReport() *report.Report {
 	}
 
 	var r *report.Report
-	if s.detector == nil {
+	if s.divergenceDetector == nil {
 		r = report.New(time.Now())
 		r.Members = members
 		status.FillReport(r, obs)
 	} else {
-		obs.Detector = status.ReadDetectorState(s.detector, s.cfg.ScrubInterval,
+		obs.Detector = status.ReadDetectorState(s.divergenceDetector, s.cfg.ScrubInterval,
 			cli.RangeFormatter(s.redactor), cli.RangeQuoter(s.redactor))
 		r = s.recorder.incidentStatus(members)
 		status.FillReport(r, obs)
-		s.recorder.renderer.AddViolations(r, s.detector.GuaranteeChecker().LatestEvents())
+		s.recorder.renderer.AddViolations(r, s.divergenceDetector.GuaranteeChecker().LatestEvents())
 
 		traffic := &r.Monitoring.Traffic
-		traffic.Sampled, traffic.CompletedComparisons, traffic.DroppedSamples = s.detector.TrafficCounts()
+		traffic.Sampled, traffic.CompletedComparisons, traffic.DroppedSamples = s.divergenceDetector.TrafficCounts()
 		r.Monitoring.DivergenceLogLocationText = s.recorder.describeLogLocation(s.cfg.DataDir)
 		if s.recorder.eventLog.Err() != nil {
 			r.Warn(report.Noticef(report.CodeLogNotDurable, "%s", r.Monitoring.DivergenceLogLocationText))
@@ -110,7 +110,7 @@ func (s *server) statusReport() *report.Report {
 	if s.proxy != nil {
 		r.Monitoring.Traffic.RelayedCalls = s.proxy.Metrics.TotalCalls()
 	}
-	if s.members.ReachableMembersRejectStatus() {
+	if s.members.ReachableMembersRejectStatusRPC() {
 		r.Warn(report.Noticef(report.CodeProbesRefused, "The members refuse Parallax's Status probes, so Parallax "+
 			"balances clients over the endpoints that are alive. It cannot recognize a wiped, restored or "+
 			"divergent member until the members accept its credentials."))

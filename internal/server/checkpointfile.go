@@ -36,9 +36,9 @@ const (
 // mode 0600, like the secret in hash.key. Neither clients nor the durability
 // check wait for the file to be written.
 type durabilityCheckpointFile struct {
-	path             string
-	log              *slog.Logger
-	savedKeyRedactor *redact.Redactor
+	path                string
+	log                 *slog.Logger
+	sensitiveKeyMatcher *redact.Redactor
 
 	// lastSaved is the checkpoint that was last written to the file, or loaded
 	// from it at startup.
@@ -62,11 +62,11 @@ func (s *server) startDurabilityCheckpointing(ctx context.Context, wg *sync.Wait
 		return
 	}
 	f := &durabilityCheckpointFile{
-		path:             filepath.Join(s.cfg.DataDir, "durability.json"),
-		log:              s.log,
-		savedKeyRedactor: s.redactor,
+		path:                filepath.Join(s.cfg.DataDir, "durability.json"),
+		log:                 s.log,
+		sensitiveKeyMatcher: s.redactor,
 	}
-	checker := s.detector.GuaranteeChecker()
+	checker := s.divergenceDetector.GuaranteeChecker()
 
 	// Use checkpoint and err only if the read finishes in time. After a timeout,
 	// the read continues in the background and may still assign to them.
@@ -125,7 +125,7 @@ func (f *durabilityCheckpointFile) runWriter(ctx context.Context, latest func() 
 // its value.
 func (f *durabilityCheckpointFile) save(checkpoint guarantee.DurabilityCheckpoint) {
 	hasRedactedKey := func(record guarantee.CheckpointKeyState) bool {
-		return f.savedKeyRedactor.ShouldRedact(string(record.Key))
+		return f.sensitiveKeyMatcher.ShouldRedact(string(record.Key))
 	}
 	if slices.ContainsFunc(checkpoint.RecordedKeyStates, hasRedactedKey) {
 		checkpoint.RecordedKeyStates = nil

@@ -18,8 +18,8 @@ import (
 )
 
 var testCheckpoint = guarantee.DurabilityCheckpoint{
-	PinLineageID:   1<<62 + 1,
-	QuorumRevision: 700,
+	ClusterLineageID: 1<<62 + 1,
+	QuorumRevision:   700,
 	RecordedKeyStates: []guarantee.CheckpointKeyState{
 		{Key: []byte("<\xff>"), ReadAtRevision: 7, State: guarantee.KeyState{Version: 1}},
 	},
@@ -27,7 +27,7 @@ var testCheckpoint = guarantee.DurabilityCheckpoint{
 
 func TestCheckpointFile_IsSavedPrivatelyAtShutdown(t *testing.T) {
 	file := durabilityCheckpointFile{
-		path: filepath.Join(t.TempDir(), "data", "durability.json"), savedKeyRedactor: redact.New(nil, false),
+		path: filepath.Join(t.TempDir(), "data", "durability.json"), sensitiveKeyMatcher: redact.New(nil, false),
 	}
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
@@ -49,9 +49,9 @@ func TestCheckpointFile_OmitsRecordsOfRedactedKeys(t *testing.T) {
 
 		// An earlier process, with other --redact-keys, has saved the records.
 		file := durabilityCheckpointFile{
-			path:             filepath.Join(t.TempDir(), "durability.json"),
-			savedKeyRedactor: redact.New([]string{"/private/"}, false),
-			lastSaved:        checkpoint,
+			path:                filepath.Join(t.TempDir(), "durability.json"),
+			sensitiveKeyMatcher: redact.New([]string{"/private/"}, false),
+			lastSaved:           checkpoint,
 		}
 		if err := writeCheckpointFile(file.path, checkpoint); err != nil {
 			t.Fatal(err)
@@ -59,7 +59,7 @@ func TestCheckpointFile_OmitsRecordsOfRedactedKeys(t *testing.T) {
 		file.save(checkpoint)
 
 		want := guarantee.DurabilityCheckpoint{
-			PinLineageID: checkpoint.PinLineageID, QuorumRevision: checkpoint.QuorumRevision,
+			ClusterLineageID: checkpoint.ClusterLineageID, QuorumRevision: checkpoint.QuorumRevision,
 		}
 		if got, err := readCheckpointFile(file.path); err != nil || !reflect.DeepEqual(got, want) {
 			t.Errorf("%s: readCheckpointFile() = %+v, %v; want %+v", key, got, err, want)
@@ -93,9 +93,9 @@ func TestReadCheckpointFile_RejectsDamage(t *testing.T) {
 func TestCheckpointFile_RetriesAndLogsFailureOnce(t *testing.T) {
 	var log testkit.LogBuffer
 	file := durabilityCheckpointFile{
-		path:             filepath.Join(t.TempDir(), "durability.json"),
-		log:              slog.New(slog.NewTextHandler(&log, nil)),
-		savedKeyRedactor: redact.New(nil, false),
+		path:                filepath.Join(t.TempDir(), "durability.json"),
+		log:                 slog.New(slog.NewTextHandler(&log, nil)),
+		sensitiveKeyMatcher: redact.New(nil, false),
 	}
 	if err := os.Mkdir(file.path, 0o700); err != nil {
 		t.Fatal(err)

@@ -160,7 +160,7 @@ func (f *clusterIdentityFile) runWriter(ctx context.Context, onStateChange func(
 // saved one must be of the right magnitude.
 func shouldSavePin(pin, savedPin routing.ClusterPin, lastAttemptAt time.Time) bool {
 	if time.Since(lastAttemptAt) < revisionSaveInterval && pin.LatestRevision < 2*savedPin.LatestRevision {
-		pin.LatestRevision, pin.LatestRaftIndex = savedPin.LatestRevision, savedPin.LatestRaftIndex
+		pin.LatestRevision, pin.LatestCommitIndex = savedPin.LatestRevision, savedPin.LatestCommitIndex
 	}
 	return !reflect.DeepEqual(pin, savedPin)
 }

@@ -77,18 +77,18 @@ func TestServer_IgnoresDamagedClusterFile(t *testing.T) {
 }
 
 func TestShouldSavePin(t *testing.T) {
-	saved := routing.ClusterPin{ClusterID: 1, LatestRevision: 100, LatestRaftIndex: 110}
+	saved := routing.ClusterPin{ClusterID: 1, LatestRevision: 100, LatestCommitIndex: 110}
 	for name, tt := range map[string]struct {
 		pin  routing.ClusterPin
 		age  time.Duration
 		want bool
 	}{
 		"unchanged":       {saved, time.Hour, false},
-		"recent progress": {routing.ClusterPin{ClusterID: 1, LatestRevision: 150, LatestRaftIndex: 160}, 0, false},
-		"older progress": {routing.ClusterPin{ClusterID: 1, LatestRevision: 150, LatestRaftIndex: 160}, time.Hour,
+		"recent progress": {routing.ClusterPin{ClusterID: 1, LatestRevision: 150, LatestCommitIndex: 160}, 0, false},
+		"older progress": {routing.ClusterPin{ClusterID: 1, LatestRevision: 150, LatestCommitIndex: 160}, time.Hour,
 			true},
-		"doubled revision": {routing.ClusterPin{ClusterID: 1, LatestRevision: 200, LatestRaftIndex: 210}, 0, true},
-		"another cluster":  {routing.ClusterPin{ClusterID: 2, LatestRevision: 100, LatestRaftIndex: 110}, 0, true},
+		"doubled revision": {routing.ClusterPin{ClusterID: 1, LatestRevision: 200, LatestCommitIndex: 210}, 0, true},
+		"another cluster":  {routing.ClusterPin{ClusterID: 2, LatestRevision: 100, LatestCommitIndex: 110}, 0, true},
 	} {
 		if got := shouldSavePin(tt.pin, saved, time.Now().Add(-tt.age)); got != tt.want {
 			t.Errorf("%s: shouldSavePin() = %v, want %v", name, got, tt.want)

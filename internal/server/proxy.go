@@ -47,8 +47,8 @@ func (s *server) initProxy(ctx context.Context) error {
 		Metrics:                   proxy.NewMetrics(s.registerer),
 	}
 	if s.cfg.Shadow {
-		s.proxy.Observer = tapObserver{s.detector.Sampler()}
-		s.proxy.Inspector = tapInspector{s.detector.GuaranteeChecker()}
+		s.proxy.Observer = tapObserver{s.divergenceDetector.Sampler()}
+		s.proxy.Inspector = tapInspector{s.divergenceDetector.GuaranteeChecker()}
 	}
 	return nil
 }

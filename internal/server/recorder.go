@@ -163,10 +163,10 @@ func diagnoseTLSFlags(cfg *config.Config) []string {
 func (r *recorder) start(ctx context.Context) {
 	ctx = context.WithoutCancel(ctx)
 	r.startTask(ctx, func(ctx context.Context) error {
-		return r.server.detector.EmitEvents(ctx, r.writeEvent)
+		return r.server.divergenceDetector.EmitEvents(ctx, r.writeEvent)
 	})
 	r.startTask(ctx, func(ctx context.Context) error {
-		return r.server.detector.GuaranteeChecker().EmitEvents(ctx, r.writeViolation)
+		return r.server.divergenceDetector.GuaranteeChecker().EmitEvents(ctx, r.writeViolation)
 	})
 
 	r.eventLog.ReopenOutput()
@@ -207,7 +207,7 @@ func (r *recorder) logEventOutputHealthChange(err error) {
 func (r *recorder) startTask(ctx context.Context, task func(context.Context) error) {
 	ctx, cancel := context.WithCancel(ctx)
 	result := make(chan error, 1)
-	go func() { result <- r.server.detector.Guard().Supervise(ctx, task) }()
+	go func() { result <- r.server.divergenceDetector.Guard().Supervise(ctx, task) }()
 
 	r.stopFuncs = append(r.stopFuncs, func() error {
 		cancel()
@@ -232,7 +232,7 @@ func (r *recorder) stop() error {
 // incident along with it.
 func (r *recorder) writeEvent(event incident.Event) {
 	rendered := r.renderer.EventReport(event, status.Members(r.server.members))
-	r.server.detector.Incident().MarkReported(event.Keys[:incidentlog.NumListedKeys(rendered)])
+	r.server.divergenceDetector.Incident().MarkReported(event.Keys[:incidentlog.NumListedKeys(rendered)])
 
 	state, err := json.Marshal(event.State())
 	if err != nil {
@@ -370,7 +370,7 @@ func (r *recorder) restoreIncident(line, encodedState []byte) {
 			"incident", event.Incident.ID)
 		r.logNewDivergences(&event, map[loggedDivergence]bool{})
 	}
-	r.server.detector.Incident().Restore(state, time.Now())
+	r.server.divergenceDetector.Incident().Restore(state, time.Now())
 }
 
 func (r *recorder) logDamagedState(err error) {
@@ -380,12 +380,12 @@ func (r *recorder) logDamagedState(err error) {
 
 // incidentStatus renders the current state of the incident.
 func (r *recorder) incidentStatus(members []report.Member) *report.Report {
-	return r.renderer.StatusReport(r.server.detector.Incident().Status(time.Now()), members)
+	return r.renderer.StatusReport(r.server.divergenceDetector.Incident().Status(time.Now()), members)
 }
 
 // divergentKeysJSON yields one line of JSON for each divergent key.
 func (r *recorder) divergentKeysJSON() iter.Seq[[]byte] {
-	return r.renderer.KeysJSON(r.server.detector.Incident().DivergentKeys())
+	return r.renderer.KeysJSON(r.server.divergenceDetector.Incident().DivergentKeys())
 }
 
 // describeLogLocation returns a sentence for the status API that states whether

@@ -31,7 +31,7 @@ func startRecorder(t *testing.T, dataDir string, log *slog.Logger) *recorder {
 	s := &server{cfg: cfg, log: log, stdout: io.Discard, registerer: prometheus.NewRegistry()}
 	s.members = cluster.NewTracker(cluster.Config{})
 	s.redactor = redact.New(nil, false)
-	s.detector = s.newDetector()
+	s.divergenceDetector = s.newDetector()
 	r := s.newRecorder()
 	r.start(t.Context())
 	return r
@@ -158,7 +158,7 @@ func TestRecorder_IgnoresDamagedState(t *testing.T) {
 		var log testkit.LogBuffer
 		r := startRecorder(t, dataDir, log.Logger())
 		waitFor(t, "the damage to be reported", func() bool { return strings.Contains(log.String(), "damaged") })
-		status := r.server.detector.Incident().Status(time.Now())
+		status := r.server.divergenceDetector.Incident().Status(time.Now())
 		if status.IsOpen() {
 			t.Errorf("an incident was restored from %s", content)
 		}

@@ -123,7 +123,7 @@ type server struct {
 	proxy               *proxy.Proxy // nil if --listen-client-urls is empty
 	clientListeners     []*proxy.Listener
 	inShutdown          atomic.Bool      // fails the readiness check once shutdown begins
-	detector            *shadow.Detector // nil if the shadow is disabled
+	divergenceDetector  *shadow.Detector // nil if the shadow is disabled
 	redactor            *redact.Redactor // nil if the shadow is disabled
 	clusterIdentityFile clusterIdentityFile
 
@@ -154,7 +154,7 @@ func newServer(ctx context.Context, cfg *config.Config, stdout io.Writer, stderr
 	s.members.SetAcceptClusterFlagValue(cfg.AcceptCluster)
 	if cfg.Shadow {
 		s.redactor = redact.New(cfg.RedactKeys, false)
-		s.detector = s.newDetector()
+		s.divergenceDetector = s.newDetector()
 	} else {
 		// Members are probed even without the shadow, and a panic in a probe
 		// must not take down the client connections.
@@ -242,15 +242,15 @@ func (s *server) run(ctx context.Context, loadConfig func() (*config.Config, err
 	backgroundWG.Go(func() { s.admin.Run(backgroundCtx) })
 	backgroundWG.Go(func() { s.reloadOnSIGHUP(backgroundCtx, loadConfig, sighup) })
 
-	if s.detector != nil {
+	if s.divergenceDetector != nil {
 		s.recorder.start(ctx)
 		if !s.withDiskTimeout(s.cfg.ShadowPauseFile, s.applyPauseFile) {
 			// As in applyPauseFile, assume that the file exists if its state is
 			// unknown.
-			s.detector.SetPaused(true)
+			s.divergenceDetector.SetPaused(true)
 		}
 		backgroundWG.Go(func() { s.watchPauseFile(backgroundCtx) })
-		detectorWG.Go(func() { s.detector.Run(detectorCtx, hashKey) })
+		detectorWG.Go(func() { s.divergenceDetector.Run(detectorCtx, hashKey) })
 	}
 
 	<-ctx.Done()

@@ -53,8 +53,8 @@ func (s *server) reload(current *config.Config, loadConfig func() (*config.Confi
 		current, needRestart = current.MergeReloadable(loaded)
 		s.logLevel.Set(current.LogLevel)
 		s.members.SetAcceptClusterFlagValue(current.AcceptCluster)
-		if s.detector != nil {
-			s.detector.SetLimits(detectorLimits(current))
+		if s.divergenceDetector != nil {
+			s.divergenceDetector.SetLimits(detectorLimits(current))
 		}
 
 		s.log.Info("configuration reloaded")
@@ -64,7 +64,7 @@ func (s *server) reload(current *config.Config, loadConfig func() (*config.Confi
 	}
 
 	s.certs.watcher.TriggerReload()
-	if s.detector != nil {
+	if s.divergenceDetector != nil {
 		// logrotate sends SIGHUP after it has renamed the file.
 		s.recorder.eventLog.ReopenOutput()
 	}
@@ -96,11 +96,11 @@ func (s *server) applyPauseFile() {
 	}
 	_, err := os.Stat(s.cfg.ShadowPauseFile)
 	paused := !errors.Is(err, fs.ErrNotExist)
-	if paused == s.detector.IsPaused() {
+	if paused == s.divergenceDetector.IsPaused() {
 		return
 	}
 
-	s.detector.SetPaused(paused)
+	s.divergenceDetector.SetPaused(paused)
 	if paused {
 		s.log.Warn("paused consistency checks because the pause file exists", "path", s.cfg.ShadowPauseFile,
 			"hint", "client traffic is not affected; delete the file to resume the checks")

@@ -37,11 +37,11 @@ const (
 	// member to be recognized as sharing the cluster's history (see
 	// [sameHistoryProcessSet]).
 	maxSpanWait = 3 * time.Second
-	// maxQueuedSpanBytes limits the memory of the [queuedRevisionSpan] values that
-	// are waiting to be checked.
+	// maxQueuedSpanBytes limits the memory of the [uncheckedRevisionSpan] values
+	// that are waiting to be checked.
 	maxQueuedSpanBytes = 16 << 20
 	// queuedSpanOverhead is the number of bytes that are charged for a
-	// queuedRevisionSpan struct and its share of the queue's spare capacity.
+	// uncheckedRevisionSpan struct and its share of the queue's spare capacity.
 	queuedSpanOverhead = 384
 	// maxComparisonsPerSecond limits how many events of the reference watch are
 	// compared with the events of client watches. The limit is needed because a
@@ -67,7 +67,7 @@ const (
 type watchCompletenessVerdict struct {
 	// firstMissingEvent is the oldest event that the client's watch should have
 	// received but did not, or nil.
-	firstMissingEvent *referenceEvent
+	firstMissingEvent *referenceWatchEvent
 	// numComparedRevisions is the number of revisions in the range that could be
 	// compared, because events of the reference watch were available for them.
 	numComparedRevisions int64
@@ -84,7 +84,7 @@ type watchCompletenessVerdict struct {
 // reference watch received for the same range of revisions. Events are
 // identified by revision and key, because [referenceEventRing] keeps only the
 // last event of a key in each revision.
-func compareSpanToReference(span *watchSpan, reference []referenceEvent) watchCompletenessVerdict {
+func compareSpanToReference(span *watchSpan, reference []referenceWatchEvent) watchCompletenessVerdict {
 	var verdict watchCompletenessVerdict
 	received := span.events
 	for len(reference) > 0 {
@@ -118,18 +118,18 @@ func compareSpanToReference(span *watchSpan, reference []referenceEvent) watchCo
 	return verdict
 }
 
-// A queuedRevisionSpan is a [watchSpan] that is waiting to be checked for
+// An uncheckedRevisionSpan is a [watchSpan] that is waiting to be checked for
 // missing events. It has its own copy of the events.
-type queuedRevisionSpan struct {
+type uncheckedRevisionSpan struct {
 	watchSpan
 	// observedAt is when the span was submitted, which is normally right after its
 	// response was written to the client.
 	observedAt time.Time
 }
 
-// spanBytes returns the number of bytes that span counts toward
+// revisionSpanBytes returns the number of bytes that span counts toward
 // maxQueuedSpanBytes while it is waiting to be checked.
-func spanBytes(span *watchSpan) int {
+func revisionSpanBytes(span *watchSpan) int {
 	return queuedSpanOverhead + len(span.events)*watchEventSize + len(span.selector.key) + len(span.selector.rangeEnd)
 }
 
@@ -154,10 +154,10 @@ type watchCompletenessRule struct {
 	// goroutines that relay client traffic append to queue, and must not wait
 	// while mu is held for a comparison.
 	queueMu sync.Mutex
-	queue   []queuedRevisionSpan
+	queue   []uncheckedRevisionSpan
 	// queuedBytes is the estimated memory of the [watchSpan] values (the events
 	// that a client's watch received for a range of revisions) that wait in queue
-	// or in deferredSpans.
+	// or in notYetCheckableSpans.
 	queuedBytes int
 
 	// mu guards the remaining fields.
@@ -167,12 +167,12 @@ type watchCompletenessRule struct {
 	// came from etcd processes that are known to share one history (see
 	// [sameHistoryProcessSet]).
 	referenceEvents referenceEventRing
-	// deferredSpans holds the revision ranges of client watches that were taken
-	// from queue, but cannot be checked yet. Each waits, for at most maxSpanWait,
-	// until the reference watch has reached its last revision and its member is
-	// known to share the cluster's history.
-	deferredSpans []queuedRevisionSpan
-	suspects      []suspectedViolation
+	// notYetCheckableSpans holds the revision ranges of client watches that were
+	// taken from queue, but cannot be checked yet. Each waits, for at most
+	// maxSpanWait, until the reference watch has reached its last revision and its
+	// member is known to share the cluster's history.
+	notYetCheckableSpans []uncheckedRevisionSpan
+	suspects             []suspectedViolation
 }
 
 func newWatchCompletenessRule(c *Checker, metrics *referenceWatchMetrics) *watchCompletenessRule {
@@ -190,7 +190,7 @@ func (r *watchCompletenessRule) submitSpan(span watchSpan) {
 	if r.checker.cfg.PanicGuard.IsPaused() {
 		return
 	}
-	size := spanBytes(&span)
+	size := revisionSpanBytes(&span)
 	r.queueMu.Lock()
 	defer r.queueMu.Unlock()
 	if r.queuedBytes+size > maxQueuedSpanBytes {
@@ -199,7 +199,7 @@ func (r *watchCompletenessRule) submitSpan(span watchSpan) {
 	}
 	r.queuedBytes += size
 	span.events = slices.Clone(span.events)
-	r.queue = append(r.queue, queuedRevisionSpan{watchSpan: span, observedAt: time.Now()})
+	r.queue = append(r.queue, uncheckedRevisionSpan{watchSpan: span, observedAt: time.Now()})
 }
 
 // runChecks periodically checks the queued [watchSpan] values for missing
@@ -215,7 +215,7 @@ func (r *watchCompletenessRule) runChecks(ctx context.Context) error {
 			return nil
 		case <-ticker.C:
 		}
-		r.checkForMissingEvents(sampleCluster(cfg.Members.View()), cfg.HistoriesDiffer(), time.Now())
+		r.checkForMissingEvents(sampleClusterStatus(cfg.Members.View()), cfg.HistoriesDiffer(), time.Now())
 	}
 }
 
@@ -227,7 +227,7 @@ func (r *watchCompletenessRule) runChecks(ctx context.Context) error {
 // If the cluster may have been restored, or if historiesDiffer is true, it
 // first discards the events of the reference watch and the unreported
 // violations.
-func (r *watchCompletenessRule) checkForMissingEvents(sample clusterSample, historiesDiffer bool, now time.Time) {
+func (r *watchCompletenessRule) checkForMissingEvents(sample clusterStatusSample, historiesDiffer bool, now time.Time) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if isHistoryUnbroken := r.sameHistoryProcesses.update(sample); !isHistoryUnbroken || historiesDiffer {
@@ -243,9 +243,9 @@ func (r *watchCompletenessRule) checkForMissingEvents(sample clusterSample, hist
 	r.queue = nil
 	r.queueMu.Unlock()
 
-	var stillWaiting []queuedRevisionSpan
+	var stillWaiting []uncheckedRevisionSpan
 	freedBytes := 0
-	for _, spans := range [][]queuedRevisionSpan{r.deferredSpans, queued} {
+	for _, spans := range [][]uncheckedRevisionSpan{r.notYetCheckableSpans, queued} {
 		for i := range spans {
 			span := &spans[i]
 			_, isMemberKnown := r.sameHistoryProcesses.processes[span.memberID]
@@ -254,7 +254,7 @@ func (r *watchCompletenessRule) checkForMissingEvents(sample clusterSample, hist
 				stillWaiting = append(stillWaiting, *span)
 				continue
 			}
-			freedBytes += spanBytes(&span.watchSpan)
+			freedBytes += revisionSpanBytes(&span.watchSpan)
 			if historiesDiffer || !sample.isServedWithoutIntermediary(&span.watchSpan) {
 				r.checker.recordSkipped(WatchCompleteness, skipUnknownHistory)
 			} else if reason := r.checkSpan(span, now); reason != "" {
@@ -262,7 +262,7 @@ func (r *watchCompletenessRule) checkForMissingEvents(sample clusterSample, hist
 			}
 		}
 	}
-	r.deferredSpans = stillWaiting
+	r.notYetCheckableSpans = stillWaiting
 
 	r.queueMu.Lock()
 	r.queuedBytes -= freedBytes
@@ -275,7 +275,7 @@ func (r *watchCompletenessRule) checkForMissingEvents(sample clusterSample, hist
 // the reference watch, and adds the first missing event, if any, to r.suspects.
 // It returns the reason if it could not check all of the span's revisions, and
 // "" otherwise. r.mu must be held.
-func (r *watchCompletenessRule) checkSpan(span *queuedRevisionSpan, now time.Time) SkipReason {
+func (r *watchCompletenessRule) checkSpan(span *uncheckedRevisionSpan, now time.Time) SkipReason {
 	if !r.sameHistoryProcesses.includesStream(span.memberID, span.streamStartedAt) {
 		return skipUnknownHistory
 	}
@@ -321,7 +321,7 @@ func (r *watchCompletenessRule) checkSpan(span *queuedRevisionSpan, now time.Tim
 // reference watch the client received the oldest new event in span. Events from
 // before the creation of the client's watch are ignored, because the client
 // requested them as history. r.mu must be held.
-func (r *watchCompletenessRule) observeDeliveryLagSeconds(span *queuedRevisionSpan) {
+func (r *watchCompletenessRule) observeDeliveryLagSeconds(span *uncheckedRevisionSpan) {
 	i := slices.IndexFunc(span.events, func(e watchEvent) bool { return e.revision > span.watchCreatedRevision })
 	if i < 0 {
 		return
@@ -337,10 +337,10 @@ func (r *watchCompletenessRule) observeDeliveryLagSeconds(span *queuedRevisionSp
 // still processes that share one history (see [sameHistoryProcessSet]). It
 // drops a suspected violation that is still unconfirmed after maxSuspectAge,
 // and counts it as skipped. r.mu must be held.
-func (r *watchCompletenessRule) reportConfirmedViolations(sample clusterSample, now time.Time) {
+func (r *watchCompletenessRule) reportConfirmedViolations(sample clusterStatusSample, now time.Time) {
 	r.suspects = slices.DeleteFunc(r.suspects, func(s suspectedViolation) bool {
 		switch {
-		case r.sameHistoryProcesses.hasRespondedAfter(s.foundAt.Add(suspectHoldTime), s.MemberID, sample):
+		case r.sameHistoryProcesses.memberAndQuorumRespondedAfter(s.foundAt.Add(suspectHoldTime), s.MemberID, sample):
 			r.checker.reportViolation(s.Violation)
 		case now.Sub(s.foundAt) > maxSuspectAge:
 			r.checker.recordSkipped(WatchCompleteness, skipUnknownHistory)

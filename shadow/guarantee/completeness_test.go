@@ -9,7 +9,7 @@ import (
 
 // spanOf returns a span of the revisions in (from, to] in which the watch
 // received the events in the format of parseEvents.
-func spanOf(selector watchSelector, from, to int64, received string) watchSpan {
+func spanOf(selector watchEventSelector, from, to int64, received string) watchSpan {
 	span := watchSpan{selector: &selector, afterRevision: from, throughRevision: to}
 	for _, e := range parseEvents(received) {
 		span.events = append(span.events, watchEvent{
@@ -22,9 +22,9 @@ func spanOf(selector watchSelector, from, to int64, received string) watchSpan {
 }
 
 func TestJudgeSpan_FindsOnlyMissingEvents(t *testing.T) {
-	all, onlyA := watchSelector{key: "\x00", rangeEnd: "\x00"}, watchSelector{key: "a"}
-	onlyPuts := watchSelector{key: "a", omitsDeletes: true}
-	onlyDeletes := watchSelector{key: "a", omitsPuts: true}
+	all, onlyA := watchEventSelector{key: "\x00", rangeEnd: "\x00"}, watchEventSelector{key: "a"}
+	onlyPuts := watchEventSelector{key: "a", omitsDeletes: true}
+	onlyDeletes := watchEventSelector{key: "a", omitsPuts: true}
 	for _, tc := range []struct {
 		name, reference string
 		span            watchSpan
@@ -66,16 +66,16 @@ func TestCompletenessRule_ReportsOnlyWithinOneHistory(t *testing.T) {
 	for _, tc := range []struct {
 		name string
 		// change modifies what the rule observes after it has found the event missing.
-		change        func(sample *clusterSample, historiesDiffer *bool)
+		change        func(sample *clusterStatusSample, historiesDiffer *bool)
 		wantViolation bool
 	}{
-		{"unchanged", func(*clusterSample, *bool) {}, true},
-		{"the source restarts", func(s *clusterSample, _ *bool) { s.members[0].connectionEpoch += 10 }, true},
-		{"revisions are skewed", func(_ *clusterSample, differ *bool) { *differ = true }, false},
-		{"no probe of the member", func(s *clusterSample, _ *bool) {
+		{"unchanged", func(*clusterStatusSample, *bool) {}, true},
+		{"the source restarts", func(s *clusterStatusSample, _ *bool) { s.members[0].connectionEpoch += 10 }, true},
+		{"revisions are skewed", func(_ *clusterStatusSample, differ *bool) { *differ = true }, false},
+		{"no probe of the member", func(s *clusterStatusSample, _ *bool) {
 			s.members[1].probedAt = time.Time{}
 		}, false},
-		{"a majority restarts", func(s *clusterSample, _ *bool) {
+		{"a majority restarts", func(s *clusterStatusSample, _ *bool) {
 			s.members[0].connectionEpoch += 10
 			s.members[2].connectionEpoch += 10
 		}, false},
@@ -83,9 +83,9 @@ func TestCompletenessRule_ReportsOnlyWithinOneHistory(t *testing.T) {
 		t.Run(tc.name, func(t *testing.T) {
 			f := newReferenceFixture(t)
 			rule, now := f.checker.watchCompleteness, time.Now()
-			var sample clusterSample
+			var sample clusterStatusSample
 			f.waitFor("all members to join the same-history group", func() bool {
-				sample = sampleCluster(f.tracker.View())
+				sample = sampleClusterStatus(f.tracker.View())
 				rule.checkForMissingEvents(sample, false, now)
 				return len(rule.sameHistoryProcesses.processes) == 3
 			})
@@ -119,14 +119,14 @@ func TestCompletenessRule_BoundsQueuedSpans(t *testing.T) {
 	f := newReferenceFixture(t)
 	rule := f.checker.watchCompleteness
 	span := f.spanFromSecondMember(10, 12, "12+a")
-	limit := maxQueuedSpanBytes / spanBytes(&span)
+	limit := maxQueuedSpanBytes / revisionSpanBytes(&span)
 	for range limit + 10 {
 		rule.submitSpan(span)
 	}
 	if len(rule.queue) != limit {
 		t.Errorf("%d spans are queued, want %d", len(rule.queue), limit)
 	}
-	rule.checkForMissingEvents(sampleCluster(f.tracker.View()), false, time.Now().Add(maxSpanWait))
+	rule.checkForMissingEvents(sampleClusterStatus(f.tracker.View()), false, time.Now().Add(maxSpanWait))
 	if rule.queuedBytes != 0 {
 		t.Errorf("queuedBytes = %d after all spans have expired, want 0", rule.queuedBytes)
 	}

@@ -16,12 +16,12 @@ import (
 // committed writes. A checkpoint contains key names that are not redacted, so
 // it must be stored privately and never be logged.
 type DurabilityCheckpoint struct {
-	// PinLineageID identifies the cluster that the checkpoint describes, together
-	// with the clusters that are restored from it. It is the LineageID of the
-	// cluster pin, which records the cluster that Parallax routes clients to. It
-	// is unrelated to the [sameHistoryProcessSet] that [WatchCompleteness] uses,
+	// ClusterLineageID identifies the cluster that the checkpoint describes,
+	// together with the clusters that are restored from it. It is the LineageID of
+	// the cluster pin, which records the cluster that Parallax routes clients to.
+	// It is unrelated to the [sameHistoryProcessSet] that [WatchCompleteness] uses,
 	// which ends at a restore.
-	PinLineageID int64 `json:"lineage"`
+	ClusterLineageID int64 `json:"lineage"`
 	// QuorumRevision is the highest revision that a quorum has reached.
 	QuorumRevision int64 `json:"revision"`
 	// RecordedKeyStates describes one recent change to a key, in ascending order of
@@ -32,9 +32,9 @@ type DurabilityCheckpoint struct {
 	RecordedKeyStates []CheckpointKeyState `json:"records,omitempty"`
 }
 
-// latestKeyStateRevision returns the highest revision in c.RecordedKeyStates,
+// latestKeyReadRevision returns the highest revision in c.RecordedKeyStates,
 // or 0 if there are no records.
-func (c DurabilityCheckpoint) latestKeyStateRevision() int64 {
+func (c DurabilityCheckpoint) latestKeyReadRevision() int64 {
 	if len(c.RecordedKeyStates) == 0 {
 		return 0
 	}

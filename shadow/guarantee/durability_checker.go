@@ -69,9 +69,9 @@ type durabilityChecker struct {
 	// opened a watch to learn which key the revision changed. No revision is
 	// watched twice.
 	lastOwnWatchRevision int64
-	// ownWatchRoundRobin counts the watches that findLatestChange has opened. It is
-	// used to open them on the members in turn.
-	ownWatchRoundRobin int
+	// watchMemberRoundRobin counts the watches that findLatestChange has opened. It
+	// is used to open them on the members in turn.
+	watchMemberRoundRobin int
 }
 
 func newDurabilityChecker(c *Checker) *durabilityChecker {
@@ -85,7 +85,7 @@ func newDurabilityChecker(c *Checker) *durabilityChecker {
 		prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 			Name: "parallax_durability_record_revision",
 			Help: "Revision of the record that reveals a rollback after further writes, or 0 if there is none.",
-		}, func() float64 { return float64(d.checkpoint.Load().latestKeyStateRevision()) }),
+		}, func() float64 { return float64(d.checkpoint.Load().latestKeyReadRevision()) }),
 	)
 	return d
 }
@@ -124,7 +124,7 @@ func (d *durabilityChecker) poll(ctx context.Context) {
 		return
 	}
 	checkpoint := *d.checkpoint.Load()
-	if checkpoint.PinLineageID != pinned.LineageID {
+	if checkpoint.ClusterLineageID != pinned.LineageID {
 		d.resetCheckpoint(pinned.LineageID)
 		return
 	}
@@ -144,7 +144,7 @@ func (d *durabilityChecker) poll(ctx context.Context) {
 	case reached < checkpoint.QuorumRevision:
 		d.verifyNoRollback(ctx, view, checkpoint.QuorumRevision)
 	case !time.Now().Before(d.nextKeyStateRefreshAt) &&
-		(d.verifyAttemptsLeft > 0 || d.mayHaveUnrecordedWrite(reached)):
+		(d.verifyAttemptsLeft > 0 || d.mayHaveUncheckpointedWrite(reached)):
 		d.nextKeyStateRefreshAt = time.Now().Add(keyStateRefreshInterval)
 		d.verifyAndRenewCheckpoint(ctx, view, reached)
 	}
@@ -156,12 +156,12 @@ func isMajorityOf(voters []quorum.MemberID, match func(quorum.MemberID) bool) bo
 	return quorum.IsMajority(len(voters)-len(others), len(voters))
 }
 
-// resetCheckpoint replaces the checkpoint with an empty one whose PinLineageID
-// is clusterLineageID. It also discards all observations that could bring back
-// the old revision, so that later tests are based on the cluster's current
-// history.
+// resetCheckpoint replaces the checkpoint with an empty one whose
+// ClusterLineageID is clusterLineageID. It also discards all observations that
+// could bring back the old revision, so that later tests are based on the
+// cluster's current history.
 func (d *durabilityChecker) resetCheckpoint(clusterLineageID int64) {
-	d.setCheckpoint(DurabilityCheckpoint{PinLineageID: clusterLineageID})
+	d.setCheckpoint(DurabilityCheckpoint{ClusterLineageID: clusterLineageID})
 	d.checker.takeHighestAckedRevision()
 	d.checkpointResetAt = time.Now()
 	d.nextKeyStateRefreshAt = time.Time{}
@@ -239,7 +239,7 @@ func (d *durabilityChecker) verifyKeyState(
 		verdict := memberDurabilityVerdict{
 			connectionEpoch: resp.Epoch, memberRevision: revision, contradictsCheckpoint: contradicts,
 		}
-		return verdict, isConclusiveKeyRead(resp)
+		return verdict, isSuccessfulUnambiguousRead(resp)
 	})
 }
 
@@ -282,7 +282,7 @@ func (d *durabilityChecker) verifyCheckpointOnVoters(
 	}
 
 	revision, isLost := confirmCommittedWriteLoss(first, testVoters(), view.VoterIDs)
-	lineage := d.checkpoint.Load().PinLineageID
+	lineage := d.checkpoint.Load().ClusterLineageID
 	if !isLost || lineage != d.checker.cfg.Members.RoutingDecision().LineageID {
 		return verificationInconclusive
 	}
@@ -293,15 +293,15 @@ func (d *durabilityChecker) verifyCheckpointOnVoters(
 	return verificationFailed
 }
 
-// mayHaveUnrecordedWrite reports whether a key may have been written or deleted
-// since the key states in the checkpoint were recorded. That is the case if
-// revisionOnQuorum, the revision that a quorum has reached, is higher than the
-// revisions of those states, of the empty store, and of the last change that
-// findLatestChange tried to find.
-func (d *durabilityChecker) mayHaveUnrecordedWrite(revisionOnQuorum int64) bool {
+// mayHaveUncheckpointedWrite reports whether a key may have been written or
+// deleted since the key states in the checkpoint were recorded. That is the
+// case if revisionOnQuorum, the revision that a quorum has reached, is higher
+// than the revisions of those states, of the empty store, and of the last
+// change that findLatestChange tried to find.
+func (d *durabilityChecker) mayHaveUncheckpointedWrite(revisionOnQuorum int64) bool {
 	const emptyRevision = 1
 	return revisionOnQuorum >
-		max(d.lastOwnWatchRevision, d.checkpoint.Load().latestKeyStateRevision(), emptyRevision)
+		max(d.lastOwnWatchRevision, d.checkpoint.Load().latestKeyReadRevision(), emptyRevision)
 }
 
 // verifyAndRenewCheckpoint verifies that the cluster still agrees with the
@@ -312,7 +312,7 @@ func (d *durabilityChecker) mayHaveUnrecordedWrite(revisionOnQuorum int64) bool 
 // unnoticed.
 func (d *durabilityChecker) verifyAndRenewCheckpoint(ctx context.Context, view *cluster.View, revisionOnQuorum int64) {
 	var records []CheckpointKeyState
-	if d.mayHaveUnrecordedWrite(revisionOnQuorum) {
+	if d.mayHaveUncheckpointedWrite(revisionOnQuorum) {
 		if change, found := d.findLatestChange(ctx, view); found {
 			records = d.readKeyStatesFromQuorum(ctx, view, change)
 		}
@@ -325,7 +325,7 @@ func (d *durabilityChecker) verifyAndRenewCheckpoint(ctx context.Context, view *
 	}
 	if records != nil {
 		checkpoint.RecordedKeyStates = records
-		checkpoint.QuorumRevision = max(checkpoint.QuorumRevision, checkpoint.latestKeyStateRevision())
+		checkpoint.QuorumRevision = max(checkpoint.QuorumRevision, checkpoint.latestKeyReadRevision())
 		d.setCheckpoint(checkpoint)
 	}
 }
@@ -379,8 +379,8 @@ func (d *durabilityChecker) findLatestChange(ctx context.Context, view *cluster.
 	// ahead would load all of its later changes too, and etcd blocks writes while
 	// it does so.
 	voters = slices.DeleteFunc(voters, func(m *cluster.Member) bool { return revisions[m.ID] != revision })
-	d.ownWatchRoundRobin++
-	change, found := reader.ChangeAt(ctx, voters[d.ownWatchRoundRobin%len(voters)], revision)
+	d.watchMemberRoundRobin++
+	change, found := reader.KeyChangedAtRevision(ctx, voters[d.watchMemberRoundRobin%len(voters)], revision)
 	return change, found && len(change.Key) <= maxRecordKeyBytes
 }
 
@@ -399,7 +399,7 @@ func (d *durabilityChecker) readKeyStatesFromQuorum(
 	for _, revision := range revisions {
 		votes := map[KeyState]int{}
 		for _, m := range availableVoters(view) {
-			if resp := d.readKey(ctx, m, change.Key, revision); isConclusiveKeyRead(resp) {
+			if resp := d.readKey(ctx, m, change.Key, revision); isSuccessfulUnambiguousRead(resp) {
 				votes[newKeyState(resp.KVs)]++
 			}
 		}
@@ -422,8 +422,8 @@ func (d *durabilityChecker) readKey(
 	return d.checker.cfg.DurabilityKeyReader.ReadPage(ctx, m, keyRange, kvcheck.Options{})
 }
 
-// isConclusiveKeyRead reports whether resp shows the state of the requested
-// key.
-func isConclusiveKeyRead(resp kvcheck.Response) bool {
+// isSuccessfulUnambiguousRead reports whether resp shows the state of the
+// requested key.
+func isSuccessfulUnambiguousRead(resp kvcheck.Response) bool {
 	return resp.Status == kvcheck.OK && len(resp.AmbiguousKeys) == 0
 }

@@ -23,11 +23,11 @@ const (
 	// the number that are held for confirmation.
 	maxSuspectedReads = 256
 
-	// maxConfirmationPolls is the number of attempts, one per poll, to confirm a
+	// maxConfirmationAttempts is the number of attempts, one per poll, to confirm a
 	// suspected stale read before it is counted as skipped. A member that served a
 	// stale read has typically just been unresponsive, so the monitor, which
 	// implements [RevisionSkewDetector], may not query it again for a while.
-	maxConfirmationPolls = 64
+	maxConfirmationAttempts = 64
 
 	// confirmationRequestTimeout limits each Status request that is sent to
 	// confirm a suspected stale read, including the wait for a request slot.
@@ -74,10 +74,10 @@ func (w *revisionHighWatermark) raise(revision int64) {
 
 // linearizableReadState is the state of the [LinearizableRead] rule.
 type linearizableReadState struct {
-	// memberWatermarks holds the highest revision that each connected member has
-	// returned. The slice is replaced instead of modified, so that each client
+	// liveRevisionWatermarks holds the highest revision that each connected member
+	// has returned. The slice is replaced instead of modified, so that each client
 	// call can keep the slice that was current when it started.
-	memberWatermarks atomic.Pointer[[]*revisionHighWatermark]
+	liveRevisionWatermarks atomic.Pointer[[]*revisionHighWatermark]
 	// ackedWrites passes the revisions of clients' writes to the
 	// [durabilityChecker].
 	ackedWrites acknowledgedWrites
@@ -95,14 +95,14 @@ type linearizableReadState struct {
 // that has been neither confirmed nor dismissed yet.
 type unconfirmedStaleRead struct {
 	suspectedRead
-	// numPolls is the number of times that [Checker.confirmSuspectedReads] has
-	// tried to confirm the read.
-	numPolls uint
+	// numConfirmationAttempts is the number of times that
+	// [Checker.confirmSuspectedReads] has tried to confirm the read.
+	numConfirmationAttempts uint
 }
 
 func newLinearizableReadState() *linearizableReadState {
 	s := &linearizableReadState{suspects: make(chan suspectedRead, maxSuspectedReads)}
-	s.memberWatermarks.Store(new([]*revisionHighWatermark))
+	s.liveRevisionWatermarks.Store(new([]*revisionHighWatermark))
 	s.freeCalls.New = func() any { return new(kvCall) }
 	return s
 }
@@ -120,7 +120,7 @@ func (c *Checker) runStaleReadDetection(ctx context.Context) error {
 	case <-c.cfg.Members.Ready():
 	}
 	for {
-		c.readRule.updateMemberWatermarks(c.cfg.Members.View())
+		c.readRule.updateRevisionWatermarks(c.cfg.Members.View())
 		c.confirmSuspectedReads(ctx)
 		select {
 		case <-ctx.Done():
@@ -130,13 +130,13 @@ func (c *Checker) runStaleReadDetection(ctx context.Context) error {
 	}
 }
 
-// updateMemberWatermarks gives each member that has connected or reconnected a
-// new, empty [revisionHighWatermark], because the member may have restarted
+// updateRevisionWatermarks gives each member that has connected or reconnected
+// a new, empty [revisionHighWatermark], because the member may have restarted
 // with different data. It raises the watermarks of the other connected members
 // to the revision in their latest probe, and drops those of disconnected
 // members.
-func (s *linearizableReadState) updateMemberWatermarks(view *cluster.View) {
-	previous := *s.memberWatermarks.Load()
+func (s *linearizableReadState) updateRevisionWatermarks(view *cluster.View) {
+	previous := *s.liveRevisionWatermarks.Load()
 	var next []*revisionHighWatermark
 	for _, member := range view.Members {
 		epoch := member.Epoch()
@@ -156,7 +156,7 @@ func (s *linearizableReadState) updateMemberWatermarks(view *cluster.View) {
 		}
 		next = append(next, mark)
 	}
-	s.memberWatermarks.Store(&next)
+	s.liveRevisionWatermarks.Store(&next)
 }
 
 // indexOfWatermark returns the index of a member's watermark, or -1.
@@ -188,8 +188,8 @@ func (c *Checker) confirmSuspectedReads(ctx context.Context) {
 	// and so on of the polls that examine a read.
 	isQueryDue := false
 	for i := range s.unconfirmedReads {
-		s.unconfirmedReads[i].numPolls++
-		isQueryDue = isQueryDue || bits.OnesCount(s.unconfirmedReads[i].numPolls) == 1
+		s.unconfirmedReads[i].numConfirmationAttempts++
+		isQueryDue = isQueryDue || bits.OnesCount(s.unconfirmedReads[i].numConfirmationAttempts) == 1
 	}
 	evidence := c.collectReadEvidence(ctx, isQueryDue)
 
@@ -200,7 +200,7 @@ func (c *Checker) confirmSuspectedReads(ctx context.Context) {
 			c.reportViolation(read.violation())
 		case skipReason != "":
 			c.recordSkipped(LinearizableRead, skipReason)
-		case read.numPolls >= maxConfirmationPolls:
+		case read.numConfirmationAttempts >= maxConfirmationAttempts:
 			c.recordSkipped(LinearizableRead, SkipUnconfirmedRead)
 		default:
 			return false

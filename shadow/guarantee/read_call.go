@@ -25,24 +25,24 @@ type kvCall struct {
 	kind     kvCallKind
 	endpoint endpoint.Endpoint
 
-	// memberWatermarks tracks the highest revision that each member has returned,
-	// for the members that were connected when the call started. For a read,
-	// memberRevisionsAtStart holds, in the same order, the values that the
+	// liveRevisionWatermarks tracks the highest revision that each member has
+	// returned, for the members that were connected when the call started. For a
+	// read, memberRevisionsAtStart holds, in the same order, the values that the
 	// watermarks had at that time. [judgeRead] compares the read's revision with
 	// those values.
-	memberWatermarks       []*revisionHighWatermark
+	liveRevisionWatermarks []*revisionHighWatermark
 	memberRevisionsAtStart []int64
 
-	requestScanner    rangeRequestScanner
-	isRequestComplete bool
+	requestScanner  rangeRequestScanner
+	hasRequestEnded bool
 
 	// responsePrefix[:bufferedResponseBytes] collects the start of a response
 	// message that arrives in several parts.
 	responsePrefix        [maxHeaderPrefixLen]byte
 	bufferedResponseBytes int
-	// isResponsePrefixParsed is true while the rest of a RangeStream message is
+	// isSkippingResponseMessage is true while the rest of a RangeStream message is
 	// being skipped, because its prefix showed that it has no header.
-	isResponsePrefixParsed bool
+	isSkippingResponseMessage bool
 }
 
 // startKVCall returns the inspector for a client's KV call. It must be called
@@ -51,9 +51,9 @@ type kvCall struct {
 func (c *Checker) startKVCall(kind kvCallKind, ep endpoint.Endpoint) CallInspector {
 	call := c.readRule.freeCalls.Get().(*kvCall)
 	call.checker, call.kind, call.endpoint = c, kind, ep
-	call.memberWatermarks = *c.readRule.memberWatermarks.Load()
+	call.liveRevisionWatermarks = *c.readRule.liveRevisionWatermarks.Load()
 	if kind != kvWrite {
-		for _, mark := range call.memberWatermarks {
+		for _, mark := range call.liveRevisionWatermarks {
 			call.memberRevisionsAtStart = append(call.memberRevisionsAtStart, mark.revision.Load())
 		}
 	}
@@ -68,21 +68,21 @@ func (call *kvCall) RequestData(data []byte, _ int, isLast bool) (keepInspecting
 	if call.kind == kvWrite {
 		return true
 	}
-	if call.isRequestComplete || !call.requestScanner.scan(data) || isLast && !call.requestScanner.isAtFieldBoundary() {
+	if call.hasRequestEnded || !call.requestScanner.scan(data) || isLast && !call.requestScanner.isAtFieldBoundary() {
 		return call.skip(SkipMalformed)
 	}
-	call.isRequestComplete = isLast
+	call.hasRequestEnded = isLast
 	return !call.requestScanner.isSerializable
 }
 
 // ResponseData implements [CallInspector]. It ends the inspection as soon as it
 // has seen the response header.
 func (call *kvCall) ResponseData(data []byte, _ int, isLast bool) (keepInspecting bool) {
-	if call.kind != kvWrite && !call.isRequestComplete {
+	if call.kind != kvWrite && !call.hasRequestEnded {
 		return call.skip(SkipMalformed)
 	}
-	if call.isResponsePrefixParsed {
-		call.isResponsePrefixParsed = !isLast
+	if call.isSkippingResponseMessage {
+		call.isSkippingResponseMessage = !isLast
 		return true
 	}
 	if call.bufferedResponseBytes > 0 || !isLast && len(data) < maxHeaderPrefixLen {
@@ -100,7 +100,7 @@ func (call *kvCall) ResponseData(data []byte, _ int, isLast bool) (keepInspectin
 		if !hasHeader {
 			// Only the last message of a RangeStream has a header, so skip the rest of
 			// this message and wait for the next one.
-			call.bufferedResponseBytes, call.isResponsePrefixParsed = 0, !isLast
+			call.bufferedResponseBytes, call.isSkippingResponseMessage = 0, !isLast
 			return true
 		}
 	}
@@ -134,9 +134,9 @@ func (call *kvCall) skip(reason SkipReason) (keepInspecting bool) {
 // queues the read for [Checker.confirmSuspectedReads].
 func (call *kvCall) observeHeader(header kvResponseHeader) {
 	c := call.checker
-	server := indexOfWatermark(call.memberWatermarks, header.clusterID, header.memberID)
+	server := indexOfWatermark(call.liveRevisionWatermarks, header.clusterID, header.memberID)
 	if server >= 0 {
-		call.memberWatermarks[server].raise(header.revision)
+		call.liveRevisionWatermarks[server].raise(header.revision)
 	}
 	if call.kind == kvWrite {
 		c.readRule.ackedWrites.record(header)
@@ -153,13 +153,13 @@ func (call *kvCall) observeHeader(header kvResponseHeader) {
 		return
 	}
 
-	sourceMark, serverMark := call.memberWatermarks[source], call.memberWatermarks[server]
+	sourceMark, serverMark := call.liveRevisionWatermarks[source], call.liveRevisionWatermarks[server]
 	select {
 	case c.readRule.suspects <- suspectedRead{
 		endpoint: call.endpoint,
-		earlierResponse: servedRevision{sourceMark.memberID, sourceMark.connectionEpoch,
+		earlierResponse: responseHeaderSummary{sourceMark.memberID, sourceMark.connectionEpoch,
 			call.memberRevisionsAtStart[source]},
-		readResponse: servedRevision{serverMark.memberID, serverMark.connectionEpoch, header.revision},
+		readResponse: responseHeaderSummary{serverMark.memberID, serverMark.connectionEpoch, header.revision},
 	}:
 	default:
 		call.skip(SkipUnconfirmedRead)

@@ -91,7 +91,7 @@ func newCheckerWithWatermarks() *Checker {
 		mark.raise(10)
 		marks = append(marks, mark)
 	}
-	c.readRule.memberWatermarks.Store(&marks)
+	c.readRule.liveRevisionWatermarks.Store(&marks)
 	return c
 }
 
@@ -109,7 +109,7 @@ func countSkippedReads(c *Checker, reason SkipReason) int {
 func TestKVCall_SuspectsReadBelowEarlierResponse(t *testing.T) {
 	reads := []string{pb.KV_Range_FullMethodName, pb.KV_RangeStream_FullMethodName}
 	writes := []string{pb.KV_Put_FullMethodName, pb.KV_DeleteRange_FullMethodName, pb.KV_Txn_FullMethodName}
-	want := []suspectedRead{{kvEndpoint, servedRevision{1, 1, 11}, servedRevision{2, 2, 10}}}
+	want := []suspectedRead{{kvEndpoint, responseHeaderSummary{1, 1, 11}, responseHeaderSummary{2, 2, 10}}}
 	for _, earlier := range slices.Concat(writes, reads) {
 		for _, read := range reads {
 			for _, partSize := range []int{1, 7, maxHeaderPrefixLen - 1, maxHeaderPrefixLen, 1 << 14} {
@@ -153,7 +153,7 @@ func TestKVCall_DoesNotSuspectPermittedReads(t *testing.T) {
 		},
 		"read after a late response from before a restore": func(c *Checker) {
 			write := c.StartCall(put, kvEndpoint)
-			c.readRule.memberWatermarks.Store(newCheckerWithWatermarks().readRule.memberWatermarks.Load())
+			c.readRule.liveRevisionWatermarks.Store(newCheckerWithWatermarks().readRule.liveRevisionWatermarks.Load())
 			finishKVCall(write, 100, nil, kvResponses(put, 1, 500))
 			serveKVCall(c, get, 2, 10)
 		},

@@ -40,10 +40,10 @@ func judgeRead(
 	return aheadMemberIndex, ""
 }
 
-// A servedRevision is a revision that a member returned in a response header,
-// together with the member's connection epoch at the time, which identifies the
-// etcd process that responded.
-type servedRevision struct {
+// A responseHeaderSummary is a revision that a member returned in a response
+// header, together with the member's connection epoch at the time, which
+// identifies the etcd process that responded.
+type responseHeaderSummary struct {
 	memberID        quorum.MemberID
 	connectionEpoch uint64
 	revision        int64
@@ -56,9 +56,9 @@ type suspectedRead struct {
 	endpoint endpoint.Endpoint
 	// earlierResponse has the highest revision that any member had returned before
 	// the read was sent, which is the lowest that the read may return.
-	earlierResponse servedRevision
+	earlierResponse responseHeaderSummary
 	// readResponse is the response to the read.
-	readResponse servedRevision
+	readResponse responseHeaderSummary
 }
 
 func (r suspectedRead) violation() Violation {
@@ -99,7 +99,7 @@ func confirmStaleRead(read suspectedRead, evidence staleReadEvidence) (isConfirm
 	}
 
 	isComplete := true
-	for _, served := range []servedRevision{read.earlierResponse, read.readResponse} {
+	for _, served := range []responseHeaderSummary{read.earlierResponse, read.readResponse} {
 		status, hasResponded := evidence.statusRevisions[served.memberID]
 		if evidence.connectionEpochs[served.memberID] != served.connectionEpoch {
 			return false, SkipMemberChanged

@@ -35,8 +35,8 @@ func TestJudgeRead_ComparesWithWatermarks(t *testing.T) {
 func TestConfirmStaleRead_ExcludesOtherExplanations(t *testing.T) {
 	const source, server, other quorum.MemberID = 1, 2, 3
 	read := suspectedRead{
-		earlierResponse: servedRevision{source, 11, 10},
-		readResponse:    servedRevision{server, 12, 9},
+		earlierResponse: responseHeaderSummary{source, 11, 10},
+		readResponse:    responseHeaderSummary{server, 12, 9},
 	}
 	at := func(epoch uint64, revision int64) cluster.EpochRevision {
 		return cluster.EpochRevision{Epoch: epoch, Revision: revision}

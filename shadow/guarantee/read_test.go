@@ -84,8 +84,8 @@ func (f *readFixture) await(description string, isDone func() bool) {
 func (f *readFixture) awaitWatermarks(revisions ...int64) {
 	f.t.Helper()
 	f.await("the watermarks", func() bool {
-		f.readRule.updateMemberWatermarks(f.cfg.Members.View())
-		marks := *f.readRule.memberWatermarks.Load()
+		f.readRule.updateRevisionWatermarks(f.cfg.Members.View())
+		marks := *f.readRule.liveRevisionWatermarks.Load()
 		for i, revision := range revisions {
 			if len(marks) != len(revisions) || marks[i].revision.Load() != revision {
 				return false

@@ -92,7 +92,7 @@ func (r *watchCompletenessRule) runReferenceWatch(ctx context.Context) error {
 		case <-time.After(delay):
 		}
 		view := cfg.Members.View()
-		source := view.Member(r.chooseReferenceMember(sampleCluster(view), failedID))
+		source := view.Member(r.chooseReferenceMember(sampleClusterStatus(view), failedID))
 		if source == nil || cfg.PanicGuard.IsPaused() {
 			delay = minReferenceBackoff
 			continue
@@ -142,17 +142,17 @@ func nextReferenceBackoff(previous, watchDuration time.Duration, isDenied bool) 
 // a write first. lastFailedSourceID, the member on which the watch last failed,
 // is chosen only if there is no alternative.
 func (r *watchCompletenessRule) chooseReferenceMember(
-	sample clusterSample, lastFailedSourceID quorum.MemberID,
+	sample clusterStatusSample, lastFailedSourceID quorum.MemberID,
 ) quorum.MemberID {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	var chosen quorum.MemberID
 	for _, m := range sample.members {
-		if !m.isVoter || m.leaderTerm.leaderID == 0 || !r.sameHistoryProcesses.contains(m.id, m.connectionEpoch) {
+		if !m.isVoter || m.leaderAndTerm.leaderID == 0 || !r.sameHistoryProcesses.contains(m.id, m.connectionEpoch) {
 			continue
 		}
 		if chosen == 0 || chosen == lastFailedSourceID ||
-			m.id == m.leaderTerm.leaderID && m.id != lastFailedSourceID {
+			m.id == m.leaderAndTerm.leaderID && m.id != lastFailedSourceID {
 			chosen = m.id
 		}
 	}
@@ -183,7 +183,7 @@ func (r *watchCompletenessRule) watchReferenceMember(ctx context.Context, source
 			return context.Cause(ctx)
 		case <-ticker.C:
 		}
-		sample := sampleCluster(r.checker.cfg.Members.View())
+		sample := sampleClusterStatus(r.checker.cfg.Members.View())
 		switch {
 		case r.checker.cfg.PanicGuard.IsPaused():
 			return errReferencePaused
@@ -260,22 +260,22 @@ func (r *watchCompletenessRule) addReferenceEvents(
 // for example because its member hangs or has dropped events.
 type watchStallDetector struct {
 	// targetRevision is the revision that the watch must reach next. A majority
-	// of the voters had reached it at targetSetAt.
-	targetRevision int64
-	targetSetAt    time.Time
+	// of the voters had reached it at targetRevisionSetAt.
+	targetRevision      int64
+	targetRevisionSetAt time.Time
 }
 
 // isStalled reports whether a watch that has reached the revision position has
 // been behind d.targetRevision for longer than referenceStallTimeout. Whenever
 // the watch has caught up, the highest revision that a majority of the voters
 // has reached in sample becomes the next target.
-func (d *watchStallDetector) isStalled(position int64, sample clusterSample, now time.Time) bool {
+func (d *watchStallDetector) isStalled(position int64, sample clusterStatusSample, now time.Time) bool {
 	if position < d.targetRevision {
-		return now.Sub(d.targetSetAt) > referenceStallTimeout
+		return now.Sub(d.targetRevisionSetAt) > referenceStallTimeout
 	}
-	d.targetRevision, d.targetSetAt = 0, now
+	d.targetRevision, d.targetRevisionSetAt = 0, now
 	for _, m := range sample.members {
-		if sample.hasMajority(func(other memberSample) bool { return other.revision >= m.revision }) {
+		if sample.hasMajority(func(other memberStatusSample) bool { return other.revision >= m.revision }) {
 			d.targetRevision = max(d.targetRevision, m.revision)
 		}
 	}

@@ -18,29 +18,29 @@ import (
 // A set lasts as long as its processes include a majority of the voters,
 // because a restored cluster needs a majority of new processes.
 type sameHistoryProcessSet struct {
-	processes map[quorum.MemberID]etcdProcessIdentity
+	processes map[quorum.MemberID]etcdProcessIncarnation
 	// formedAt is the time by which Parallax had connected to all of the etcd
 	// processes that initially formed this set. Processes that are later found to
 	// share the set's history do not change it.
 	formedAt time.Time
 }
 
-// An etcdProcessIdentity identifies the etcd process of one member in a
+// An etcdProcessIncarnation identifies the etcd process of one member in a
 // [sameHistoryProcessSet] by Parallax's connection to it: the connection epoch,
 // and the time at which that epoch began.
-type etcdProcessIdentity struct {
+type etcdProcessIncarnation struct {
 	connectionEpoch uint64
 	connectedAt     time.Time
 }
 
-// A leaderTerm identifies a leader's term in office.
-type leaderTerm struct {
+// A leaderAndTerm identifies a leader's term in office.
+type leaderAndTerm struct {
 	leaderID quorum.MemberID
 	term     uint64
 }
 
-// A memberSample is the state of a connected member at one time.
-type memberSample struct {
+// A memberStatusSample is the state of a connected member at one time.
+type memberStatusSample struct {
 	id              quorum.MemberID
 	connectionEpoch uint64
 	isVoter         bool
@@ -48,34 +48,34 @@ type memberSample struct {
 	// The remaining fields are zero unless the member responded to the last probe,
 	// and has returned a status on the current connection. connectedAt is when
 	// that connection was established, and probedAt is when the probe was sent.
-	// leaderTerm and revision are from the member's status.
+	// leaderAndTerm and revision are from the member's status.
 	connectedAt, probedAt time.Time
-	leaderTerm            leaderTerm
+	leaderAndTerm         leaderAndTerm
 	revision              int64
 }
 
-// A clusterSample is the state of the cluster at one time.
-type clusterSample struct {
+// A clusterStatusSample is the state of the cluster at one time.
+type clusterStatusSample struct {
 	view      *cluster.View
-	members   []memberSample
+	members   []memberStatusSample
 	numVoters int // includes the voters that are not connected
 }
 
-// sampleCluster returns the cached state of the members. It does no I/O.
-func sampleCluster(view *cluster.View) clusterSample {
-	sample := clusterSample{view: view}
+// sampleClusterStatus returns the cached state of the members. It does no I/O.
+func sampleClusterStatus(view *cluster.View) clusterStatusSample {
+	sample := clusterStatusSample{view: view}
 	for _, listed := range view.MemberList() {
 		if !listed.GetIsLearner() {
 			sample.numVoters++
 		}
 	}
 	for _, m := range view.Members {
-		s := memberSample{id: m.ID, connectionEpoch: m.Epoch(), isVoter: !m.IsLearner}
+		s := memberStatusSample{id: m.ID, connectionEpoch: m.Epoch(), isVoter: !m.IsLearner}
 		probe, age := m.LastProbe(), m.ConnectedFor()
 		connectedAt := time.Now().Add(-age)
 		if age > 0 && probe.Status != nil && probe.RequestedAt.After(connectedAt) {
 			s.connectedAt, s.probedAt = connectedAt, probe.RequestedAt
-			s.leaderTerm = leaderTerm{quorum.MemberID(probe.Status.GetLeader()), probe.Status.GetRaftTerm()}
+			s.leaderAndTerm = leaderAndTerm{quorum.MemberID(probe.Status.GetLeader()), probe.Status.GetRaftTerm()}
 			s.revision = probe.Status.GetHeader().GetRevision()
 		}
 		if s.connectionEpoch != 0 && s.connectionEpoch == m.Epoch() {
@@ -86,7 +86,7 @@ func sampleCluster(view *cluster.View) clusterSample {
 }
 
 // hasMajority reports whether a majority of the voters satisfies f.
-func (s clusterSample) hasMajority(f func(memberSample) bool) bool {
+func (s clusterStatusSample) hasMajority(f func(memberStatusSample) bool) bool {
 	n := 0
 	for _, m := range s.members {
 		if m.isVoter && f(m) {
@@ -101,7 +101,7 @@ func (s clusterSample) hasMajority(f func(memberSample) bool) bool {
 // headers name this cluster and the member at the span's endpoint. Other
 // responses cannot be checked, because an intermediary can mix the responses of
 // several etcd processes.
-func (s clusterSample) isServedWithoutIntermediary(span *watchSpan) bool {
+func (s clusterStatusSample) isServedWithoutIntermediary(span *watchSpan) bool {
 	m := s.view.MemberAt(span.endpoint)
 	return m != nil && m.ID == span.memberID && s.view.ClusterID == span.clusterID
 }
@@ -121,20 +121,20 @@ func (g *sameHistoryProcessSet) contains(id quorum.MemberID, connectionEpoch uin
 // restored. update then starts over with a majority that agrees on the leader
 // and term, if there is one, and returns false. Events from before that point
 // must not be compared with later ones.
-func (g *sameHistoryProcessSet) update(sample clusterSample) (isHistoryUnbroken bool) {
-	isKnown := func(m memberSample) bool { return g.contains(m.id, m.connectionEpoch) }
+func (g *sameHistoryProcessSet) update(sample clusterStatusSample) (isHistoryUnbroken bool) {
+	isKnown := func(m memberStatusSample) bool { return g.contains(m.id, m.connectionEpoch) }
 	isHistoryUnbroken = sample.hasMajority(isKnown)
 
-	next := map[quorum.MemberID]etcdProcessIdentity{}
+	next := map[quorum.MemberID]etcdProcessIncarnation{}
 	for _, m := range sample.members {
-		isVouchedFor := m.leaderTerm.leaderID != 0 && sample.hasMajority(func(other memberSample) bool {
-			return other.leaderTerm == m.leaderTerm && (isKnown(other) || !isHistoryUnbroken)
+		isVouchedFor := m.leaderAndTerm.leaderID != 0 && sample.hasMajority(func(other memberStatusSample) bool {
+			return other.leaderAndTerm == m.leaderAndTerm && (isKnown(other) || !isHistoryUnbroken)
 		})
 		switch {
 		case isHistoryUnbroken && isKnown(m):
 			next[m.id] = g.processes[m.id]
 		case isVouchedFor:
-			next[m.id] = etcdProcessIdentity{connectionEpoch: m.connectionEpoch, connectedAt: m.connectedAt}
+			next[m.id] = etcdProcessIncarnation{connectionEpoch: m.connectionEpoch, connectedAt: m.connectedAt}
 			if !isHistoryUnbroken && m.connectedAt.After(g.formedAt) {
 				g.formedAt = m.connectedAt
 			}
@@ -155,16 +155,16 @@ func (g *sameHistoryProcessSet) includesStream(id quorum.MemberID, openedAt time
 	return found && (openedAt.After(process.connectedAt) || openedAt.After(g.formedAt))
 }
 
-// hasRespondedAfter reports whether the given member and a majority of the
-// voters are still etcd processes in g, and have responded to a probe that was
-// sent after t. Until they have, their connections may have ended unnoticed,
-// and a restore may have replaced the processes.
-func (g *sameHistoryProcessSet) hasRespondedAfter(
-	t time.Time, id quorum.MemberID, sample clusterSample,
+// memberAndQuorumRespondedAfter reports whether the given member and a majority
+// of the voters are still etcd processes in g, and have responded to a probe
+// that was sent after t. Until they have, their connections may have ended
+// unnoticed, and a restore may have replaced the processes.
+func (g *sameHistoryProcessSet) memberAndQuorumRespondedAfter(
+	t time.Time, id quorum.MemberID, sample clusterStatusSample,
 ) bool {
-	hasResponded := func(m memberSample) bool {
+	hasResponded := func(m memberStatusSample) bool {
 		return g.contains(m.id, m.connectionEpoch) && m.probedAt.After(t)
 	}
-	isMember := func(m memberSample) bool { return m.id == id && hasResponded(m) }
+	isMember := func(m memberStatusSample) bool { return m.id == id && hasResponded(m) }
 	return sample.hasMajority(hasResponded) && slices.ContainsFunc(sample.members, isMember)
 }

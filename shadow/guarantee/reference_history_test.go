@@ -9,24 +9,24 @@ import (
 
 // voter returns a voter that follows leaderID in term 2. It connected
 // at the Unix time that equals its epoch.
-func voter(id quorum.MemberID, epoch uint64, leaderID quorum.MemberID) memberSample {
-	return memberSample{
+func voter(id quorum.MemberID, epoch uint64, leaderID quorum.MemberID) memberStatusSample {
+	return memberStatusSample{
 		id: id, connectionEpoch: epoch, isVoter: true,
-		connectedAt: time.Unix(int64(epoch), 0),
-		leaderTerm:  leaderTerm{leaderID: leaderID, term: 2},
+		connectedAt:   time.Unix(int64(epoch), 0),
+		leaderAndTerm: leaderAndTerm{leaderID: leaderID, term: 2},
 	}
 }
 
 // threeVoters returns a sample of a cluster with three voters, of which the
 // given ones are connected.
-func threeVoters(connected ...memberSample) clusterSample {
-	return clusterSample{members: connected, numVoters: 3}
+func threeVoters(connected ...memberStatusSample) clusterStatusSample {
+	return clusterStatusSample{members: connected, numVoters: 3}
 }
 
 func TestSameHistoryProcessSet_Update(t *testing.T) {
 	for _, tc := range []struct {
 		name           string
-		next           clusterSample
+		next           clusterStatusSample
 		wantContinuous bool
 		wantMembers    int
 	}{

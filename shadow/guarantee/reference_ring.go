@@ -14,15 +14,15 @@ const (
 	maxRingBytes = 32 << 20
 	// ringEntryOverhead is the number of bytes that each retained event counts
 	// toward maxRingBytes in addition to its key. It accounts for the
-	// referenceEvent, the spare capacity of the slice that holds it, and the
+	// referenceWatchEvent, the spare capacity of the slice that holds it, and the
 	// rounding of the key's allocation.
 	ringEntryOverhead = 128
 )
 
-// A referenceEvent is an event that the reference watch, Parallax's own watch
-// of all keys, has received. It includes the whole key, which is needed to
-// decide whether a client's watch should have received the event too.
-type referenceEvent struct {
+// A referenceWatchEvent is an event that the reference watch, Parallax's own
+// watch of all keys, has received. It includes the whole key, which is needed
+// to decide whether a client's watch should have received the event too.
+type referenceWatchEvent struct {
 	watchEvent
 	key        string
 	receivedAt time.Time
@@ -40,7 +40,7 @@ type referenceEvent struct {
 type referenceEventRing struct {
 	maxBytes int
 
-	entries  []referenceEvent // ordered by revision
+	entries  []referenceWatchEvent // ordered by revision
 	numBytes int
 	// latestRevision is the highest revision that was added, or 0.
 	latestRevision int64
@@ -81,7 +81,7 @@ func (r *referenceEventRing) addRevision(revision int64, events []*mvccpb.Event,
 			keyHash:  hashKey(event.GetKv().GetKey()),
 			isDelete: event.GetType() == mvccpb.Event_DELETE,
 		}
-		r.entries = append(r.entries, referenceEvent{watchEvent: id, key: key, receivedAt: now})
+		r.entries = append(r.entries, referenceWatchEvent{watchEvent: id, key: key, receivedAt: now})
 		r.numBytes += ringEntryOverhead + len(key)
 	}
 
@@ -97,7 +97,7 @@ func (r *referenceEventRing) addRevision(revision int64, events []*mvccpb.Event,
 
 // between returns the entries with revisions in (from, to]. They are valid
 // until r is modified.
-func (r *referenceEventRing) between(from, to int64) []referenceEvent {
+func (r *referenceEventRing) between(from, to int64) []referenceWatchEvent {
 	firstAbove := func(revision int64) int {
 		return sort.Search(len(r.entries), func(i int) bool { return r.entries[i].revision > revision })
 	}

@@ -26,7 +26,7 @@ func parseEvents(list string) (events []*mvccpb.Event) {
 }
 
 // formatEntries is the inverse of parseEvents.
-func formatEntries(entries ...referenceEvent) string {
+func formatEntries(entries ...referenceWatchEvent) string {
 	var fields []string
 	for _, e := range entries {
 		sign := "+"

@@ -111,7 +111,7 @@ func (f *referenceFixture) waitFor(description string, cond func() bool) {
 // spanFromSecondMember returns a span of a watch of the key a, on a stream that
 // has just been opened.
 func (f *referenceFixture) spanFromSecondMember(from, to int64, received string) watchSpan {
-	span := spanOf(watchSelector{key: "a"}, from, to, received)
+	span := spanOf(watchEventSelector{key: "a"}, from, to, received)
 	span.streamStartedAt = time.Now()
 	span.endpoint, span.clusterID, span.memberID = f.fakes[1].Endpoint(), f.fakes[1].ClusterID, f.fakes[1].ID
 	return span

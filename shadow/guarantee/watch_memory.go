@@ -19,7 +19,7 @@ const (
 	// of its fragments, that is checked for completeness. The revisions of a
 	// response with more events are not checked for missing events.
 	maxSpanEvents = 4096
-	// maxIdleEvents limits the capacity that an eventBuffer retains between
+	// maxIdleEvents limits the capacity that an responseEventBuffer retains between
 	// responses.
 	maxIdleEvents = 8
 
@@ -65,16 +65,16 @@ func (b *streamMemoryBudget) release(n int) {
 	b.totalReservedBytes.Add(-int64(n))
 }
 
-// An eventBuffer collects the events of one watch response, including all of
-// its fragments, so that they can be checked for completeness.
-type eventBuffer struct {
+// A responseEventBuffer collects the events of one watch response, including
+// all of its fragments, so that they can be checked for completeness.
+type responseEventBuffer struct {
 	budget *streamMemoryBudget
 	events []watchEvent
 	// hasOverflowed is true if an event was dropped because of a memory limit.
 	hasOverflowed bool
 }
 
-func (b *eventBuffer) add(event watchEvent) {
+func (b *responseEventBuffer) add(event watchEvent) {
 	if b.hasOverflowed {
 		return
 	}
@@ -90,7 +90,7 @@ func (b *eventBuffer) add(event watchEvent) {
 }
 
 // reset empties the buffer, and releases its memory unless that is small.
-func (b *eventBuffer) reset() {
+func (b *responseEventBuffer) reset() {
 	b.events, b.hasOverflowed = b.events[:0], false
 	if cap(b.events) > maxIdleEvents {
 		b.budget.release(cap(b.events) * watchEventSize)

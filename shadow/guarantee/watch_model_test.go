@@ -172,7 +172,7 @@ func (m *watchModel) advance(id int64) {
 		m.data = append(m.data, progressResponse(id, m.revision()))
 	case w.nextRevision <= m.revision():
 		to := m.revision() - m.choose(int(m.revision()-w.nextRevision)+1)
-		if events := m.eventsBetween(newWatchSelector(w.request), w.nextRevision-1, to); len(events) > 0 {
+		if events := m.eventsBetween(newWatchEventSelector(w.request), w.nextRevision-1, to); len(events) > 0 {
 			m.data = append(m.data, &pb.WatchResponse{Header: watchHeader(m.revision()), WatchId: id, Events: events})
 		}
 		w.nextRevision = to + 1
@@ -180,7 +180,7 @@ func (m *watchModel) advance(id int64) {
 }
 
 // eventsBetween returns the matching events of the revisions in (from, to].
-func (m *watchModel) eventsBetween(selector *watchSelector, from, to int64) []*mvccpb.Event {
+func (m *watchModel) eventsBetween(selector *watchEventSelector, from, to int64) []*mvccpb.Event {
 	return slices.DeleteFunc(slices.Concat(m.history[from+1:to+1]...), func(event *mvccpb.Event) bool {
 		return !selector.matches(string(event.Kv.Key), event.Type == mvccpb.Event_DELETE)
 	})

@@ -40,11 +40,11 @@ func decodeWatchRequest(message []byte) (*pb.WatchRequest, bool) {
 	return req, len(body.ProtoReflect().GetUnknown()) == 0
 }
 
-// newWatchSelector returns the key range and the event filters that a create
-// request asks for. Like etcd, it treats an empty key as the smallest key, and
-// ignores unknown filters.
-func newWatchSelector(req *pb.WatchCreateRequest) *watchSelector {
-	return &watchSelector{
+// newWatchEventSelector returns the key range and the event filters that a
+// create request asks for. Like etcd, it treats an empty key as the smallest
+// key, and ignores unknown filters.
+func newWatchEventSelector(req *pb.WatchCreateRequest) *watchEventSelector {
+	return &watchEventSelector{
 		key:          cmp.Or(string(req.Key), "\x00"),
 		rangeEnd:     string(req.RangeEnd),
 		omitsPuts:    slices.Contains(req.Filters, pb.WatchCreateRequest_NOPUT),

@@ -28,12 +28,12 @@ type watchResponse struct {
 	revisionBeforeDecrease, revisionAfterDecrease int64
 }
 
-// A watchProtoMessageKind identifies one of the messages that make up a
+// A nestedProtoMessageKind identifies one of the messages that make up a
 // WatchResponse.
-type watchProtoMessageKind uint8
+type nestedProtoMessageKind uint8
 
 const (
-	inResponse watchProtoMessageKind = iota
+	inResponse nestedProtoMessageKind = iota
 	inHeader
 	inEvent
 	inKeyValue
@@ -81,9 +81,9 @@ var varintIndexes = [messageKindCount][8]uint8{
 // length-delimited.
 const unusualTagBits = 0x80 | (7 &^ uint64(protowire.BytesType))
 
-// maxFieldPrefixSize is the maximum size of a tag and the varint that follows
+// maxTagAndVarintSize is the maximum size of a tag and the varint that follows
 // it, which is either the field's value or its length.
-const maxFieldPrefixSize = 2 * binary.MaxVarintLen64
+const maxTagAndVarintSize = 2 * binary.MaxVarintLen64
 
 // A watchResponseScanner decodes a sequence of WatchResponse messages that
 // arrive in arbitrary parts. It skips values and previous key-value pairs
@@ -98,33 +98,34 @@ type watchResponseScanner struct {
 	lowestRevisionKey []byte
 
 	// events, if not nil, receives every event.
-	events *eventBuffer
+	events *responseEventBuffer
 
 	// offsetInResponse is the number of bytes of the message that have been
-	// consumed, not counting partialFieldPrefix. It is 0 between messages.
+	// consumed, not counting partialTagAndVarint. It is 0 between messages.
 	offsetInResponse int
 	// currentMessage is the innermost nested message that is being decoded.
 	// submessageEndsInResponse holds the offset at which it ends, and those at
 	// which the messages that enclose it end.
-	currentMessage           watchProtoMessageKind
+	currentMessage           nestedProtoMessageKind
 	submessageEndsInResponse [messageKindCount]int
 	// fieldBytesLeft is the number of bytes left in the current key or skipped
 	// field. isInEventKey is true if that field is an event's key.
 	fieldBytesLeft int
 	isInEventKey   bool
 
-	// partialFieldPrefix holds the start of a field prefix (a tag and the varint
+	// partialTagAndVarint holds the start of a field prefix (a tag and the varint
 	// after it) that was cut off by the end of the previous part of the message.
-	partialFieldPrefix     [maxFieldPrefixSize]byte
-	bufferedFieldPrefixLen int
+	partialTagAndVarint    [maxTagAndVarintSize]byte
+	partialTagAndVarintLen int
 
 	// varintFieldValues holds the varint fields of the response and of its current
 	// event.
 	varintFieldValues [varintCount]uint64
-	// key holds at most maxScannedKeySize bytes of the current event's key.
-	key []byte
-	// keySize is the size of the current event's whole key.
-	keySize int
+	// eventKeyPrefix holds at most maxScannedKeySize bytes of the current event's
+	// key.
+	eventKeyPrefix []byte
+	// eventKeySize is the size of the current event's whole key.
+	eventKeySize int
 }
 
 // scan consumes the next part of a message of the given size. It returns false
@@ -136,9 +137,9 @@ func (s *watchResponseScanner) scan(data []byte, messageSize int, isLast bool) (
 	}
 	// If the previous part ended inside a field prefix, complete that prefix one
 	// byte at a time, so that the data after it is not copied.
-	for ; s.bufferedFieldPrefixLen > 0 && len(data) > 0; data = data[1:] {
-		prefix := append(s.partialFieldPrefix[:s.bufferedFieldPrefixLen], data[0])
-		s.bufferedFieldPrefixLen = 0
+	for ; s.partialTagAndVarintLen > 0 && len(data) > 0; data = data[1:] {
+		prefix := append(s.partialTagAndVarint[:s.partialTagAndVarintLen], data[0])
+		s.partialTagAndVarintLen = 0
 		if !s.consumeFields(prefix) {
 			return false
 		}
@@ -158,7 +159,7 @@ func (s *watchResponseScanner) scan(data []byte, messageSize int, isLast bool) (
 	r.clusterID, r.memberID, r.headerRevision = v[clusterIDVarint], v[memberIDVarint], int64(v[revisionVarint])
 	r.watchID = int64(v[watchIDVarint])
 	r.isCreated, r.isCanceled, r.isFragment = v[createdVarint] != 0, v[canceledVarint] != 0, v[fragmentVarint] != 0
-	isComplete := s.offsetInResponse == messageSize && s.bufferedFieldPrefixLen == 0
+	isComplete := s.offsetInResponse == messageSize && s.partialTagAndVarintLen == 0
 	s.offsetInResponse = 0
 	return isComplete
 }
@@ -180,8 +181,8 @@ func (s *watchResponseScanner) consumeFields(data []byte) (isValid bool) {
 		if n <= 0 {
 			tag, value, n = parseFieldPrefix(data)
 			if n <= 0 {
-				s.bufferedFieldPrefixLen = copy(s.partialFieldPrefix[:], data)
-				return n == 0 && len(data) < maxFieldPrefixSize
+				s.partialTagAndVarintLen = copy(s.partialTagAndVarint[:], data)
+				return n == 0 && len(data) < maxTagAndVarintSize
 			}
 		}
 
@@ -245,7 +246,7 @@ func (s *watchResponseScanner) beginField(tag uint64, size int, data []byte) []b
 		s.currentMessage = inHeader
 	case s.currentMessage == inResponse && tag == responseEventTag:
 		s.currentMessage = inEvent
-		s.key, s.keySize = s.key[:0], 0
+		s.eventKeyPrefix, s.eventKeySize = s.eventKeyPrefix[:0], 0
 		s.varintFieldValues[eventTypeVarint], s.varintFieldValues[modRevisionVarint] = 0, 0
 	case s.currentMessage == inEvent && tag == eventKeyValueTag:
 		s.currentMessage = inKeyValue
@@ -253,7 +254,7 @@ func (s *watchResponseScanner) beginField(tag uint64, size int, data []byte) []b
 		s.fieldBytesLeft = size
 		s.isInEventKey = s.currentMessage == inKeyValue && tag == keyValueKeyTag
 		if s.isInEventKey {
-			s.key, s.keySize = s.key[:0], size
+			s.eventKeyPrefix, s.eventKeySize = s.eventKeyPrefix[:0], size
 		}
 		return s.consumeFieldPayload(data)
 	}
@@ -266,7 +267,7 @@ func (s *watchResponseScanner) beginField(tag uint64, size int, data []byte) []b
 func (s *watchResponseScanner) consumeFieldPayload(data []byte) []byte {
 	n := min(len(data), s.fieldBytesLeft)
 	if s.isInEventKey {
-		s.key = append(s.key, data[:min(n, maxScannedKeySize-len(s.key))]...)
+		s.eventKeyPrefix = append(s.eventKeyPrefix, data[:min(n, maxScannedKeySize-len(s.eventKeyPrefix))]...)
 	}
 	s.fieldBytesLeft -= n
 	s.offsetInResponse += n
@@ -295,7 +296,7 @@ func (s *watchResponseScanner) addEvent() {
 	revision := int64(s.varintFieldValues[modRevisionVarint])
 	if s.events != nil {
 		isDelete := int32(s.varintFieldValues[eventTypeVarint]) != 0
-		s.events.add(watchEvent{revision, hashKeyPrefix(s.key, s.keySize), isDelete})
+		s.events.add(watchEvent{revision, hashKeyPrefix(s.eventKeyPrefix, s.eventKeySize), isDelete})
 	}
 	r := &s.response
 	if r.eventCount > 0 && revision < r.lastEventRevision && r.revisionBeforeDecrease == 0 {
@@ -303,8 +304,8 @@ func (s *watchResponseScanner) addEvent() {
 	}
 	if r.eventCount == 0 || revision < r.lowestEventRevision {
 		r.lowestEventRevision = revision
-		s.lowestRevisionKey, s.key = s.key, s.lowestRevisionKey
-		if s.keySize > maxScannedKeySize {
+		s.lowestRevisionKey, s.eventKeyPrefix = s.eventKeyPrefix, s.lowestRevisionKey
+		if s.eventKeySize > maxScannedKeySize {
 			s.lowestRevisionKey = s.lowestRevisionKey[:0]
 		}
 	}

@@ -30,7 +30,7 @@ func (r scanResult) equal(other scanResult) bool {
 // state which leaks between messages affects the result.
 func scanInParts(tb testing.TB, message, partSizes []byte) (scanResult, bool) {
 	s := watchResponseScanner{
-		events: &eventBuffer{budget: &streamMemoryBudget{totalReservedBytes: new(atomic.Int64)}},
+		events: &responseEventBuffer{budget: &streamMemoryBudget{totalReservedBytes: new(atomic.Int64)}},
 	}
 	previous := fragmentResponse(9, 8, 7)
 	previous.Events[1].Type = mvccpb.Event_DELETE

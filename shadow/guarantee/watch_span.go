@@ -15,7 +15,7 @@ import (
 type watchSpan struct {
 	// selector describes the events that the watch has requested. It is shared by
 	// all spans of the watch, and must not be modified.
-	selector                       *watchSelector
+	selector                       *watchEventSelector
 	afterRevision, throughRevision int64
 	// events is ordered by revision. Its memory is reused once
 	// [missingEventChecker.submitSpan] has returned.
@@ -53,8 +53,8 @@ type watchEvent struct {
 	isDelete bool
 }
 
-// A watchSelector describes the events that a watch has requested.
-type watchSelector struct {
+// A watchEventSelector describes the events that a watch has requested.
+type watchEventSelector struct {
 	// key and rangeEnd have the same meaning as in a WatchCreateRequest, except
 	// that key is never empty.
 	key, rangeEnd string
@@ -63,7 +63,7 @@ type watchSelector struct {
 }
 
 // matches reports whether the watch must receive an event for key.
-func (s *watchSelector) matches(key string, isDelete bool) bool {
+func (s *watchEventSelector) matches(key string, isDelete bool) bool {
 	if (isDelete && s.omitsDeletes) || (!isDelete && s.omitsPuts) {
 		return false
 	}

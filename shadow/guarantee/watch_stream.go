@@ -57,11 +57,11 @@ type watch struct {
 	hasEventOrPerWatchProgress bool
 
 	// selector describes the events that the watch has requested. It is nil if the
-	// completeness check is disabled. lastSpanEndRevision is the revision up to
-	// which the watch has been submitted to that check or exempted from it, so the
-	// next [watchSpan] starts after it.
-	selector            *watchSelector
-	lastSpanEndRevision int64
+	// completeness check is disabled. completenessCursorRevision is the revision up
+	// to which the watch has been submitted to that check or exempted from it, so
+	// the next [watchSpan] starts after it.
+	selector                   *watchEventSelector
+	completenessCursorRevision int64
 
 	// progressRotationElement is the watch's element in
 	// watchStream.streamWideProgressRotation.
@@ -92,9 +92,9 @@ type watchStream struct {
 	orderChecks prometheus.Counter
 
 	// partialRequest holds the parts of an incomplete request.
-	partialRequest []byte
-	scanner        watchResponseScanner
-	events         eventBuffer
+	partialRequest        []byte
+	scanner               watchResponseScanner
+	currentResponseEvents responseEventBuffer
 
 	// numCreateRequests and numCreateResponses count the stream's create requests
 	// and the responses to them. A member responds to each create request once,
@@ -139,10 +139,10 @@ func (c *Checker) startWatchStream(ep endpoint.Endpoint) CallInspector {
 	}
 	s := &watchStream{checker: c, endpoint: ep, budget: budget, watches: map[int64]*watch{}, highestCanceledID: -1}
 	s.orderChecks = c.metrics.checks[WatchOrder]
-	s.events.budget = &s.budget
+	s.currentResponseEvents.budget = &s.budget
 	if c.watchState.missingEventChecker != nil {
 		s.startedAt = time.Now()
-		s.scanner.events = &s.events
+		s.scanner.events = &s.currentResponseEvents
 	}
 	return s
 }
@@ -233,7 +233,7 @@ func (s *watchStream) handleCreateRequest(req *pb.WatchCreateRequest) (keepInspe
 		progressRequestCountAtCreate: s.progressRequestCount,
 	}
 	if s.checker.watchState.missingEventChecker != nil {
-		w.selector = newWatchSelector(req)
+		w.selector = newWatchEventSelector(req)
 	}
 	if !s.budget.reserve(w.reservedBytes()) {
 		// Skip only this watch and keep checking the stream, because the memory
@@ -278,7 +278,7 @@ func (s *watchStream) ResponseData(data []byte, messageSize int, isLast bool) (k
 	case r.watchID == streamWideID:
 		s.handleStreamWideProgress(r.headerRevision)
 	default:
-		if w := s.lookUpAndApplyProgress(r.watchID); w != nil {
+		if w := s.lookUpAndApplyPendingProgress(r.watchID); w != nil {
 			s.applyProgress(w, r.headerRevision, false)
 		}
 	}
@@ -340,22 +340,22 @@ func (s *watchStream) handleCreated(r *watchResponse) {
 
 	w.createdRevision = r.headerRevision
 	w.appliedStreamWideProgressSeq = s.streamWideProgressSeq
-	w.lastSpanEndRevision = w.position.startRevision - 1
+	w.completenessCursorRevision = w.position.startRevision - 1
 	if w.position.startRevision == 0 {
 		// Start the first span after the header's revision. The member may read that
 		// revision after it has registered the watch, so events up to it are allowed,
 		// but only later ones are required.
-		w.lastSpanEndRevision = r.headerRevision
+		w.completenessCursorRevision = r.headerRevision
 	}
 	w.progressRotationElement = s.streamWideProgressRotation.PushBack(w)
 	s.watches[r.watchID] = w
 }
 
-// lookUpAndApplyProgress returns the watch with the given ID, for which an
-// event or a progress notification has arrived. It first applies any pending
+// lookUpAndApplyPendingProgress returns the watch with the given ID, for which
+// an event or a progress notification has arrived. It first applies any pending
 // stream-wide progress notification, so that the watch's responses are checked
 // in order. It returns nil if the watch is not being checked.
-func (s *watchStream) lookUpAndApplyProgress(id int64) *watch {
+func (s *watchStream) lookUpAndApplyPendingProgress(id int64) *watch {
 	w := s.watches[id]
 	if w != nil {
 		s.applyStreamWideProgress(w)
@@ -365,7 +365,7 @@ func (s *watchStream) lookUpAndApplyProgress(id int64) *watch {
 }
 
 func (s *watchStream) handleEvents(r *watchResponse) {
-	if w := s.lookUpAndApplyProgress(r.watchID); w != nil {
+	if w := s.lookUpAndApplyPendingProgress(r.watchID); w != nil {
 		var v watchOrderViolation
 		w.position, v = w.position.afterEvents(r)
 		s.orderChecks.Add(float64(r.eventCount))
@@ -378,19 +378,19 @@ func (s *watchStream) handleEvents(r *watchResponse) {
 		}
 		switch {
 		case r.isFragment || w.selector == nil:
-		case s.events.hasOverflowed:
+		case s.currentResponseEvents.hasOverflowed:
 			s.checker.recordSkipped(WatchCompleteness, SkipOversized)
-			w.lastSpanEndRevision = max(w.lastSpanEndRevision, r.lastEventRevision)
-		case !slices.IsSortedFunc(s.events.events, compareRevisions):
+			w.completenessCursorRevision = max(w.completenessCursorRevision, r.lastEventRevision)
+		case !slices.IsSortedFunc(s.currentResponseEvents.events, compareRevisions):
 			// Events that are out of order violate watch_order, and a watchSpan requires
 			// sorted events. Exclude their revisions from the completeness check.
-			w.lastSpanEndRevision = max(w.lastSpanEndRevision, w.position.deliveredRevision)
+			w.completenessCursorRevision = max(w.completenessCursorRevision, w.position.deliveredRevision)
 		default:
-			s.submitSpan(w, r.lastEventRevision, s.events.events)
+			s.submitSpan(w, r.lastEventRevision, s.currentResponseEvents.events)
 		}
 	}
 	if !r.isFragment {
-		s.events.reset()
+		s.currentResponseEvents.reset()
 	}
 }
 
@@ -444,20 +444,20 @@ func (s *watchStream) applyProgress(w *watch, revision int64, maybeIssuedBeforeC
 	}
 }
 
-// submitSpan submits the revisions after w.lastSpanEndRevision, up to and
-// including throughRevision, to the completeness check as a [watchSpan]. It
+// submitSpan submits the revisions after w.completenessCursorRevision, up to
+// and including throughRevision, to the completeness check as a [watchSpan]. It
 // does nothing if that range is empty. events holds the events that w has
 // received since its previous span.
 func (s *watchStream) submitSpan(w *watch, throughRevision int64, events []watchEvent) {
-	if throughRevision <= w.lastSpanEndRevision {
+	if throughRevision <= w.completenessCursorRevision {
 		return
 	}
-	for len(events) > 0 && events[0].revision <= w.lastSpanEndRevision {
+	for len(events) > 0 && events[0].revision <= w.completenessCursorRevision {
 		events = events[1:]
 	}
 	s.checker.watchState.missingEventChecker.submitSpan(watchSpan{
 		selector:             w.selector,
-		afterRevision:        w.lastSpanEndRevision,
+		afterRevision:        w.completenessCursorRevision,
 		throughRevision:      throughRevision,
 		events:               events,
 		watchCreatedRevision: w.createdRevision,
@@ -466,7 +466,7 @@ func (s *watchStream) submitSpan(w *watch, throughRevision int64, events []watch
 		clusterID:            s.scanner.response.clusterID,
 		memberID:             quorum.MemberID(s.scanner.response.memberID),
 	})
-	w.lastSpanEndRevision = throughRevision
+	w.completenessCursorRevision = throughRevision
 }
 
 func (s *watchStream) report(v watchOrderViolation, key []byte) {

@@ -480,7 +480,7 @@ func TestWatchStream_DescribesSpan(t *testing.T) {
 	}), createdResponse(0, 10), resp)
 
 	got := f.spans[0]
-	if want := (watchSelector{key: "\x00", rangeEnd: "z", omitsPuts: true}); *got.selector != want {
+	if want := (watchEventSelector{key: "\x00", rangeEnd: "z", omitsPuts: true}); *got.selector != want {
 		t.Errorf("got selector %+v, want %+v", *got.selector, want)
 	}
 	if want := (watchEvent{3, hashKey([]byte("k")), true}); got.events[0] != want {
@@ -539,7 +539,7 @@ func TestWatchStream_BoundsWorkPerNotification(t *testing.T) {
 	f := newWatchFixture(t)
 	f.createWatches(count)
 
-	selectors := map[*watchSelector]bool{}
+	selectors := map[*watchEventSelector]bool{}
 	for revision := int64(11); revision <= 13; revision++ {
 		f.spans = nil
 		f.mustFeed(progressResponse(streamWideID, revision))
@@ -735,7 +735,7 @@ func BenchmarkWatchStream_Events(b *testing.B) {
 			b.ReportAllocs()
 			for i := 0; b.Loop(); i = (i + 1) % watchCount {
 				// Rewinding the watch allows the same message to be used again.
-				watches[i].position, watches[i].lastSpanEndRevision = watchPosition{}, 0
+				watches[i].position, watches[i].completenessCursorRevision = watchPosition{}, 0
 				f.stream.ResponseData(messages[i], len(messages[i]), true)
 			}
 			b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N*bc.events), "ns/event")

@@ -238,7 +238,7 @@ func (t *Tracker) openSnapshot(members []MemberSummary, now time.Time) Snapshot 
 	s.DistinctDivergenceCounts, s.TotalsAreLowerBound = t.countDistinctDivergences()
 	s.MembersInNoMajorityDiffs = t.membersInNoMajorityDiffs()
 	s.MembersToScan = t.membersToScan()
-	s.NonKeyDivergences = t.sampleNonKeyDivergences()
+	s.NonKeyDivergences = t.selectNonKeyDivergences()
 
 	firstKeys := t.firstKeyPerCount()
 	for _, summary := range members {
@@ -303,9 +303,9 @@ func (t *Tracker) keysForEvent() []*divergence {
 	return keys[:min(len(keys), maxKeysPerEvent)]
 }
 
-// sampleNonKeyDivergences returns the most severe of the divergences whose
+// selectNonKeyDivergences returns the most severe of the divergences whose
 // subject is not a key.
-func (t *Tracker) sampleNonKeyDivergences() (mostSevere []NonKeyDivergence) {
+func (t *Tracker) selectNonKeyDivergences() (mostSevere []NonKeyDivergence) {
 	for _, info := range monitor.PeriodicRules {
 		for _, d := range t.tracked[len(t.trackedKeys()):] {
 			if d.rule == info.Rule && len(d.groups) > 1 && len(mostSevere) < maxNonKeyDivergencesPerEvent {

@@ -120,9 +120,9 @@ func (c *Checker) readBatch(ctx context.Context, m *cluster.Member,
 		}
 		status := classifyResponse(raw)
 		isTooLarge = status == ResourceExhausted || exceedsRequestLimit(raw.Err)
-		c.chargeResponseBytes(m, status, raw.Bytes)
+		c.chargeByteRateLimit(m, status, raw.Bytes)
 		if raw.ConnLost {
-			c.Quarantine.recordInterruption(m, keys...)
+			c.Quarantine.blockKeysAfterDisconnect(m, keys...)
 		}
 		resp.Epoch, body = raw.Epoch, raw.Body
 		if status == OK && !isValidBatchResponse(body, keys) {

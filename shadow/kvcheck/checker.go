@@ -271,9 +271,9 @@ func (c *Checker) readMember(ctx context.Context, m *cluster.Member, req rangeRe
 		}
 		raw := read(ctx, req.Key, req.End, req.Revision, req.Limit)
 		status := classifyResponse(raw)
-		resp.Bytes = c.chargeResponseBytes(m, status, raw.Bytes)
+		resp.Bytes = c.chargeByteRateLimit(m, status, raw.Bytes)
 		if raw.ConnLost {
-			c.Quarantine.recordInterruption(m, req.Range)
+			c.Quarantine.blockKeysAfterDisconnect(m, req.Range)
 		}
 		resp.Epoch = raw.Epoch
 
@@ -299,9 +299,9 @@ func (c *Checker) readMember(ctx context.Context, m *cluster.Member, req rangeRe
 	return resp
 }
 
-// chargeResponseBytes counts a response of the given size toward m's byte limit
+// chargeByteRateLimit counts a response of the given size toward m's byte limit
 // and the metrics, and returns the number of bytes that it counted.
-func (c *Checker) chargeResponseBytes(m *cluster.Member, status ReadStatus, bytes int) (chargedBytes int) {
+func (c *Checker) chargeByteRateLimit(m *cluster.Member, status ReadStatus, bytes int) (chargedBytes int) {
 	if status == ResourceExhausted {
 		// The number of bytes received is unknown, so assume the maximum.
 		bytes = cluster.MaxResponseBytes
@@ -364,7 +364,7 @@ func (c *Checker) throttleAndSend(ctx context.Context, m *cluster.Member, keys k
 
 	if keys != nil {
 		reserveCtx, cancelReserve := context.WithTimeout(ctx, maxRequestSlotWait+timeout)
-		releaseKeys, err := c.Quarantine.lockRangesToMember(reserveCtx, m.ID, keys...)
+		releaseKeys, err := c.Quarantine.serializeReadAcrossMembers(reserveCtx, m.ID, keys...)
 		cancelReserve()
 		if err != nil {
 			return BackingOff

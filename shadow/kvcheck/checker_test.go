@@ -71,7 +71,7 @@ func TestChecker_RechecksPauseAndQuarantineBeforeSending(t *testing.T) {
 			if want == Paused {
 				checker.Guard.SetPaused(true)
 			} else {
-				checker.Quarantine.recordInterruption(m, r)
+				checker.Quarantine.blockKeysAfterDisconnect(m, r)
 			}
 			release()
 			if resp := <-responses; resp.Status != want || len(received) != 0 {

@@ -34,17 +34,17 @@ type KeyHistoryEvent struct {
 	IsDeletion bool
 }
 
-// ChangeAt returns a key that m wrote or deleted at the given recent revision,
-// which it learns by briefly watching all keys from that revision. Callers use
-// the result only to decide which key to read, not as evidence of the member's
-// data. etcd delivers past events only every 100 ms, so a slow response does
-// not make the Checker back off from m.
+// KeyChangedAtRevision returns a key that m wrote or deleted at the given
+// recent revision, which it learns by briefly watching all keys from that
+// revision. Callers use the result only to decide which key to read, not as
+// evidence of the member's data. etcd delivers past events only every 100 ms,
+// so a slow response does not make the Checker back off from m.
 //
 // The [Quarantine] blocks reads of keys that may have crashed a member, but
 // here the key is not known in advance. It therefore refuses the request only
 // while it suspends all reads, and a connection that is lost during the request
 // quarantines no key.
-func (c *Checker) ChangeAt(
+func (c *Checker) KeyChangedAtRevision(
 	ctx context.Context, m *cluster.Member, revision int64,
 ) (change KeyHistoryEvent, found bool) {
 	if c.Quarantine.IsSuspended() {
@@ -53,7 +53,7 @@ func (c *Checker) ChangeAt(
 	c.throttleAndSend(ctx, m, nil, false, func(ctx context.Context) ReadStatus {
 		resp := m.EventsFrom(ctx, revision)
 		status := classifyResponse(resp)
-		c.chargeResponseBytes(m, status, resp.Bytes)
+		c.chargeByteRateLimit(m, status, resp.Bytes)
 		if events := resp.Body.GetEvents(); status == OK && len(events) > 0 {
 			event := events[0]
 			change = KeyHistoryEvent{

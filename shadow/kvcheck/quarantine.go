@@ -32,9 +32,9 @@ const (
 // Interruption records that the connection to a member broke while the member
 // was reading a range.
 type Interruption struct {
-	// RequestedRange is the entire range that was requested, regardless of any
+	// FailedReadRange is the entire range that was requested, regardless of any
 	// limit. For a batch, it is the lowest key.
-	RequestedRange Range
+	FailedReadRange Range
 	// NumOtherKeysInBatch is the number of further reads in the batch, whose keys
 	// are quarantined too. It is 0 if the request was not a batch.
 	NumOtherKeysInBatch    int
@@ -49,9 +49,9 @@ type Interruption struct {
 // must redact and escape the keys. It is passed a nil end, and returns an empty
 // one, if the range extends to the end of the key space.
 func (in Interruption) Describe(formatRange func(key, end []byte) (from, to string)) string {
-	from, to := formatRange(in.RequestedRange.Key, in.RequestedRange.ExclusiveEnd())
+	from, to := formatRange(in.FailedReadRange.Key, in.FailedReadRange.ExclusiveEnd())
 	keys := fmt.Sprintf("the keys from %s to %s", from, cmp.Or(to, "the end of the key space"))
-	if len(in.RequestedRange.End) == 0 {
+	if len(in.FailedReadRange.End) == 0 {
 		keys = "the key " + from
 	}
 	if in.NumOtherKeysInBatch > 0 {
@@ -80,14 +80,14 @@ type Quarantine struct {
 	logger      *slog.Logger
 	describeKey func(key []byte) string
 
-	mu               sync.Mutex
-	suspectedCrashes []*suspectedCrash       // oldest first
-	rangeLocks       []*crossMemberRangeLock // in flight or waiting, oldest first
+	mu             sync.Mutex
+	suspectedReads []*readSuspectedOfCrash // oldest first
+	pendingReads   []*pendingMemberRead    // in flight or waiting, oldest first
 }
 
-// A suspectedCrash is a read that may have crashed the member that served it,
-// because the connection broke before the response arrived.
-type suspectedCrash struct {
+// A readSuspectedOfCrash is a read that may have crashed the member that served
+// it, because the connection broke before the response arrived.
+type readSuspectedOfCrash struct {
 	Interruption
 	keysBeingRead        keySet
 	interruptedAt        time.Time
@@ -102,9 +102,9 @@ type suspectedCrash struct {
 	isReadable bool
 }
 
-// A crossMemberRangeLock registers a read of a range on one member. Later reads
+// A pendingMemberRead registers a read of a range on one member. Later reads
 // of overlapping ranges on other members wait until it is released.
-type crossMemberRangeLock struct {
+type pendingMemberRead struct {
 	keys     keySet
 	memberID quorum.MemberID
 	released chan struct{}
@@ -140,23 +140,23 @@ func (q *Quarantine) SetLogger(logger *slog.Logger, describeKey func(key []byte)
 	q.logger, q.describeKey = logger, describeKey
 }
 
-// lockRangesToMember waits until all earlier reads of overlapping ranges on
-// other members have finished. The caller must record an interruption before it
-// calls release, so that the next reader sees it.
-func (q *Quarantine) lockRangesToMember(ctx context.Context, memberID quorum.MemberID,
+// serializeReadAcrossMembers waits until all earlier reads of overlapping
+// ranges on other members have finished. The caller must record an interruption
+// before it calls release, so that the next reader sees it.
+func (q *Quarantine) serializeReadAcrossMembers(ctx context.Context, memberID quorum.MemberID,
 	keys ...Range) (release func(), err error) {
 	// Later readers may still inspect this entry after it has been released,
 	// when the caller is free to modify keys.
-	own := &crossMemberRangeLock{keys: slices.Clone(keys), memberID: memberID, released: make(chan struct{})}
+	own := &pendingMemberRead{keys: slices.Clone(keys), memberID: memberID, released: make(chan struct{})}
 	q.mu.Lock()
-	earlier := slices.Clone(q.rangeLocks)
-	q.rangeLocks = append(q.rangeLocks, own)
+	earlier := slices.Clone(q.pendingReads)
+	q.pendingReads = append(q.pendingReads, own)
 	q.mu.Unlock()
 
 	release = func() {
 		q.mu.Lock()
 		defer q.mu.Unlock()
-		q.rangeLocks = slices.DeleteFunc(q.rangeLocks, func(other *crossMemberRangeLock) bool { return other == own })
+		q.pendingReads = slices.DeleteFunc(q.pendingReads, func(other *pendingMemberRead) bool { return other == own })
 		close(own.released)
 	}
 	for _, other := range earlier {
@@ -173,12 +173,12 @@ func (q *Quarantine) lockRangesToMember(ctx context.Context, memberID quorum.Mem
 	return release, nil
 }
 
-// recordInterruption quarantines keys, which form a keySet, after the
+// blockKeysAfterDisconnect quarantines keys, which form a keySet, after the
 // connection to m broke while m was reading them.
-func (q *Quarantine) recordInterruption(m *cluster.Member, keys ...Range) {
+func (q *Quarantine) blockKeysAfterDisconnect(m *cluster.Member, keys ...Range) {
 	r := keys[0]
-	entry := &suspectedCrash{
-		Interruption: Interruption{RequestedRange: r, NumOtherKeysInBatch: len(keys) - 1, DisconnectedMemberID: m.ID,
+	entry := &readSuspectedOfCrash{
+		Interruption: Interruption{FailedReadRange: r, NumOtherKeysInBatch: len(keys) - 1, DisconnectedMemberID: m.ID,
 			DisconnectedMemberName: m.Name},
 		keysBeingRead: slices.Clone(keys),
 		interruptedAt: time.Now(),
@@ -188,20 +188,20 @@ func (q *Quarantine) recordInterruption(m *cluster.Member, keys ...Range) {
 	}
 
 	q.mu.Lock()
-	entry.Repeated = slices.ContainsFunc(q.suspectedCrashes, func(e *suspectedCrash) bool {
+	entry.Repeated = slices.ContainsFunc(q.suspectedReads, func(e *readSuspectedOfCrash) bool {
 		return e.keysBeingRead.overlaps(keys)
 	})
-	q.suspectedCrashes = slices.DeleteFunc(q.suspectedCrashes, func(e *suspectedCrash) bool {
+	q.suspectedReads = slices.DeleteFunc(q.suspectedReads, func(e *readSuspectedOfCrash) bool {
 		return r.containsRange(e.keysBeingRead[0]) &&
 			r.containsRange(e.keysBeingRead[len(e.keysBeingRead)-1])
 	})
-	if len(q.suspectedCrashes) >= maxInterruptions {
+	if len(q.suspectedReads) >= maxInterruptions {
 		// Evict the oldest single interruption, or the oldest interruption if all are
 		// repeated.
-		i := max(0, slices.IndexFunc(q.suspectedCrashes, func(e *suspectedCrash) bool { return !e.Repeated }))
-		q.suspectedCrashes = slices.Delete(q.suspectedCrashes, i, i+1)
+		i := max(0, slices.IndexFunc(q.suspectedReads, func(e *readSuspectedOfCrash) bool { return !e.Repeated }))
+		q.suspectedReads = slices.Delete(q.suspectedReads, i, i+1)
 	}
-	q.suspectedCrashes = append(q.suspectedCrashes, entry)
+	q.suspectedReads = append(q.suspectedReads, entry)
 	q.mu.Unlock()
 
 	if q.logger != nil {
@@ -224,13 +224,13 @@ func (q *Quarantine) Refresh() {
 
 // refresh implements Refresh. q.mu must be held.
 func (q *Quarantine) refresh() {
-	if len(q.suspectedCrashes) == 0 || q.members == nil {
+	if len(q.suspectedReads) == 0 || q.members == nil {
 		return
 	}
 	view := q.members.View()
 	health := assessClusterHealth(view)
-	var remaining []*suspectedCrash
-	for _, e := range q.suspectedCrashes {
+	var remaining []*readSuspectedOfCrash
+	for _, e := range q.suspectedReads {
 		// A cluster of one or two voters can never tolerate a failure, so for it the
 		// best that can be required is that all voters are healthy. A cluster that
 		// shrank to two after the interruption has to grow again first.
@@ -246,7 +246,7 @@ func (q *Quarantine) refresh() {
 		}
 		remaining = append(remaining, e)
 	}
-	q.suspectedCrashes = remaining
+	q.suspectedReads = remaining
 }
 
 // clusterHealth summarizes the state of the voters, as seen by the probes.
@@ -309,7 +309,7 @@ func (q *Quarantine) keysThatMayCrashEtcd() (blockedFromReading []keySet) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.refresh()
-	for _, e := range q.suspectedCrashes {
+	for _, e := range q.suspectedReads {
 		if !e.isReadable {
 			blockedFromReading = append(blockedFromReading, e.keysBeingRead)
 		}
@@ -323,7 +323,7 @@ func (q *Quarantine) keysThatMayCrashEtcd() (blockedFromReading []keySet) {
 func (q *Quarantine) OverlapsSuspectedCrash(r Range) bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	return slices.ContainsFunc(q.suspectedCrashes, func(e *suspectedCrash) bool {
+	return slices.ContainsFunc(q.suspectedReads, func(e *readSuspectedOfCrash) bool {
 		return e.keysBeingRead.overlaps(keySet{r})
 	})
 }
@@ -334,7 +334,7 @@ func (q *Quarantine) IsSuspended() bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.refresh()
-	return slices.ContainsFunc(q.suspectedCrashes, func(e *suspectedCrash) bool { return !e.hasSpareVoter })
+	return slices.ContainsFunc(q.suspectedReads, func(e *readSuspectedOfCrash) bool { return !e.hasSpareVoter })
 }
 
 // Interruptions returns the interruptions whose ranges are quarantined now,
@@ -344,7 +344,7 @@ func (q *Quarantine) Interruptions() []Interruption {
 	defer q.mu.Unlock()
 	q.refresh()
 	var interruptions []Interruption
-	for _, e := range q.suspectedCrashes {
+	for _, e := range q.suspectedReads {
 		if !e.isReadable {
 			interruptions = append(interruptions, e.Interruption)
 		}
@@ -388,5 +388,5 @@ func (q *Quarantine) FirstOverlap(r Range) (from, to []byte, found bool) {
 func (q *Quarantine) ReleaseAll() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	q.suspectedCrashes = nil
+	q.suspectedReads = nil
 }

@@ -53,7 +53,7 @@ func runWithQuarantine(t *testing.T, size int, test func(f quarantineFixture)) {
 func (f quarantineFixture) crashMember(i int, r Range) *simulation.Member {
 	m := f.cluster.Members()[i]
 	m.Kill()
-	f.recordInterruption(f.members.View().Member(m.ID), r)
+	f.blockKeysAfterDisconnect(f.members.View().Member(m.ID), r)
 	return m
 }
 
@@ -152,7 +152,7 @@ func TestQuarantine_DropsInterruptionOfRemovedMemberOnceAVoterCanBeSpared(t *tes
 func TestQuarantine_EvictsOldestInterruption(t *testing.T) {
 	q := NewOneShotQuarantine()
 	for i := range maxInterruptions + 1 {
-		q.recordInterruption(&cluster.Member{ID: 1}, Range{Key: fmt.Appendf(nil, "k%05d", i)})
+		q.blockKeysAfterDisconnect(&cluster.Member{ID: 1}, Range{Key: fmt.Appendf(nil, "k%05d", i)})
 	}
 	oldest, newest := Range{Key: []byte("k00000")}, Range{Key: []byte("k01000")}
 	if q.Len() != maxInterruptions || q.Overlaps(oldest) || !q.Overlaps(newest) {
@@ -162,8 +162,8 @@ func TestQuarantine_EvictsOldestInterruption(t *testing.T) {
 
 func TestQuarantine_Overlaps(t *testing.T) {
 	q := NewOneShotQuarantine()
-	q.recordInterruption(&cluster.Member{ID: 1}, crashingRange)
-	q.recordInterruption(&cluster.Member{ID: 1}, unrelatedRange)
+	q.blockKeysAfterDisconnect(&cluster.Member{ID: 1}, crashingRange)
+	q.blockKeysAfterDisconnect(&cluster.Member{ID: 1}, unrelatedRange)
 	for _, tc := range []struct {
 		key, end string
 		want     bool
@@ -182,7 +182,7 @@ func TestQuarantine_RedactsKeyInLog(t *testing.T) {
 	var log strings.Builder
 	q := NewOneShotQuarantine()
 	q.SetLogger(slog.New(slog.NewTextHandler(&log, nil)), func([]byte) string { return "redacted" })
-	q.recordInterruption(&cluster.Member{ID: 1}, Range{Key: []byte("/registry/secrets/default/x")})
+	q.blockKeysAfterDisconnect(&cluster.Member{ID: 1}, Range{Key: []byte("/registry/secrets/default/x")})
 	if text := log.String(); !strings.Contains(text, "first_key=redacted ") || strings.Contains(text, "registry") {
 		t.Errorf("the key is not redacted: %s", text)
 	}
@@ -194,13 +194,13 @@ func TestQuarantine_ReserveExcludesOverlappingReadsOnOtherMembers(t *testing.T) 
 		tryReserve := func(memberID quorum.MemberID, r Range) bool {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 			defer cancel()
-			release, err := q.lockRangesToMember(ctx, memberID, r)
+			release, err := q.serializeReadAcrossMembers(ctx, memberID, r)
 			if err == nil {
 				release()
 			}
 			return err == nil
 		}
-		release, err := q.lockRangesToMember(t.Context(), 1, crashingRange)
+		release, err := q.serializeReadAcrossMembers(t.Context(), 1, crashingRange)
 		if err != nil {
 			t.Fatal(err)
 		}

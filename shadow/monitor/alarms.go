@@ -70,7 +70,7 @@ func (m *Monitor) reportAlarms() {
 	anyResponded := false
 
 	m.mu.Lock()
-	for id, history := range m.history {
+	for id, history := range m.statusHistory {
 		if m.ruleStatuses[ruleMemberKey{verify.RuleRevision, id}].skipReason != "" {
 			continue
 		}

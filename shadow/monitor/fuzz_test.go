@@ -56,8 +56,8 @@ func FuzzStatus(f *testing.F) {
 			}
 
 			for _, v := range m.pendingRevisionMismatches {
-				_, confirmed := m.revisionChecker.ConfirmMismatch(v, m.history[v.AheadID].latest,
-					m.history[v.BehindID].latest)
+				_, confirmed := m.revisionChecker.ConfirmMismatch(v, m.statusHistory[v.AheadID].latest,
+					m.statusHistory[v.BehindID].latest)
 				if sameOrder && confirmed {
 					t.Errorf("members %d and %d returned identical responses but diverge", v.AheadID, v.BehindID)
 				}

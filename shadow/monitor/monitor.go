@@ -136,7 +136,7 @@ type Monitor struct {
 	revisionChecker           RevisionChecker
 	pendingRevisionMismatches map[MemberPair]RevisionMismatch // revision mismatches awaiting confirmation
 	anyRevisionChangedAt      time.Time                       // when any member's revision was last seen to change
-	history                   revisionHistory
+	statusHistory             revisionHistory
 	ruleStatuses              map[ruleMemberKey]ruleStatus
 	activeAlarms              map[alarm]bool
 	memberLists               map[quorum.MemberID]memberList // the latest list from each member
@@ -225,7 +225,7 @@ func New(cfg Config) *Monitor {
 		triggerCh:                 make(chan struct{}, 1),
 		nextRoundAt:               map[verify.Rule]time.Time{},
 		pendingRevisionMismatches: map[MemberPair]RevisionMismatch{},
-		history:                   revisionHistory{},
+		statusHistory:             revisionHistory{},
 		memberLists:               map[quorum.MemberID]memberList{},
 		ruleStatuses:              map[ruleMemberKey]ruleStatus{},
 
@@ -378,7 +378,7 @@ func (m *Monitor) pruneRemovedMembers(view *cluster.View) {
 	maps.DeleteFunc(m.pendingRevisionMismatches, func(_ MemberPair, v RevisionMismatch) bool {
 		return isRemoved(v.AheadID) || isRemoved(v.BehindID)
 	})
-	maps.DeleteFunc(m.history, func(id quorum.MemberID, _ *memberHistory) bool { return isRemoved(id) })
+	maps.DeleteFunc(m.statusHistory, func(id quorum.MemberID, _ *memberHistory) bool { return isRemoved(id) })
 	m.syncRuleStatuses(view.Members, isRemoved)
 }
 

@@ -302,7 +302,7 @@ func TestVerifyCommitIndexes_ToleratesMemberRemovedDuringRead(t *testing.T) {
 				read.Header.MemberId++ // This makes the read fail.
 				h.mu.Lock()
 				defer h.mu.Unlock()
-				delete(h.history, m.ID)
+				delete(h.statusHistory, m.ID)
 				wasRead.Store(true)
 			}
 		})

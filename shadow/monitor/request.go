@@ -180,7 +180,7 @@ func (m *Monitor) recordStatus(s StatusSample, alarms []alarm, requestedAt time.
 	defer m.mu.Unlock()
 
 	now := time.Now()
-	history := m.history[s.MemberID]
+	history := m.statusHistory[s.MemberID]
 	hasReconnected := history != nil && history.latest.Epoch != s.Epoch
 	if hasReconnected || !s.IsLearner && m.needsMemberList(s.MemberID, s.Epoch) {
 		// The member does not count as consistent until its member list has been
@@ -203,8 +203,8 @@ func (m *Monitor) recordStatus(s StatusSample, alarms []alarm, requestedAt time.
 	if history != nil && history.latest.Revision != s.Revision {
 		m.anyRevisionChangedAt = now
 	}
-	m.history.record(s, m.revisionChecker.CommitIndexTrusted(s.MemberID, s.Epoch), now)
-	m.history[s.MemberID].alarms = alarms
+	m.statusHistory.record(s, m.revisionChecker.CommitIndexTrusted(s.MemberID, s.Epoch), now)
+	m.statusHistory[s.MemberID].alarms = alarms
 	return foundViolation
 }
 
@@ -218,7 +218,7 @@ func (m *Monitor) verifyCommitIndexes(ctx context.Context, view *cluster.View) {
 	untrusted := slices.DeleteFunc(m.eligibleVoters(view, verify.RuleRevision), func(member *cluster.Member) bool {
 		m.mu.Lock()
 		defer m.mu.Unlock()
-		history := m.history[member.ID]
+		history := m.statusHistory[member.ID]
 		if history == nil || history.latest.LeaderID == 0 || history.latest.Epoch != member.Epoch() {
 			return true
 		}
@@ -230,7 +230,7 @@ func (m *Monitor) verifyCommitIndexes(ctx context.Context, view *cluster.View) {
 
 		m.mu.Lock()
 		defer m.mu.Unlock()
-		history := m.history[member.ID]
+		history := m.statusHistory[member.ID]
 		switch {
 		case history == nil:
 			// The member was removed during the read, and a concurrent poll has

@@ -135,10 +135,10 @@ func (c *RevisionChecker) Observe(s StatusSample) []RevisionMismatch {
 		if other == inc {
 			continue
 		}
-		if v, ok := findRevisionGapAtIndex(other, inc); ok {
+		if v, ok := findRevisionGapAtRaftIndex(other, inc); ok {
 			violations = append(violations, v)
 		}
-		if v, ok := findRevisionGapAtIndex(inc, other); ok {
+		if v, ok := findRevisionGapAtRaftIndex(inc, other); ok {
 			violations = append(violations, v)
 		}
 	}
@@ -207,9 +207,9 @@ func (inc *incarnation) addFloor(floor revisionFloor) {
 	inc.floors = kept
 }
 
-// findRevisionGapAtIndex checks whether behind has applied a log index at which
-// ahead had reached a higher revision than behind has now.
-func findRevisionGapAtIndex(ahead, behind *incarnation) (RevisionMismatch, bool) {
+// findRevisionGapAtRaftIndex checks whether behind has applied a log index at
+// which ahead had reached a higher revision than behind has now.
+func findRevisionGapAtRaftIndex(ahead, behind *incarnation) (RevisionMismatch, bool) {
 	if !ahead.commitIndexTrusted || !behind.hasPrevious {
 		return RevisionMismatch{}, false
 	}
@@ -411,7 +411,7 @@ func (m *Monitor) groupByRevision(
 	memberIDs = slices.DeleteFunc(slices.Clone(memberIDs), func(id quorum.MemberID) bool {
 		return !m.hasCurrentHistory(view, id)
 	})
-	return m.history.groupByRevision(memberIDs, since)
+	return m.statusHistory.groupByRevision(memberIDs, since)
 }
 
 // RevisionsAtIndex returns the revisions of members after one and the same log
@@ -486,7 +486,7 @@ func (m *Monitor) revisionsAtCommonIndex(
 // hasCurrentHistory reports whether the member's latest Status response arrived
 // on its current connection. The caller must hold m.mu.
 func (m *Monitor) hasCurrentHistory(view *cluster.View, memberID quorum.MemberID) bool {
-	history := m.history[memberID]
+	history := m.statusHistory[memberID]
 	return history != nil && view.HasEpoch(memberID, history.latest.Epoch)
 }
 
@@ -512,7 +512,7 @@ func (m *Monitor) latestStatuses(view *cluster.View, since time.Time) []StatusSa
 
 	var statuses []StatusSample
 	for _, member := range view.Members {
-		history := m.history[member.ID]
+		history := m.statusHistory[member.ID]
 		if m.hasCurrentHistory(view, member.ID) && !history.receivedAt.Before(since) {
 			statuses = append(statuses, history.latest)
 		}
@@ -555,7 +555,7 @@ func (m *Monitor) allRevisionsEqual(view *cluster.View, since time.Time) bool {
 	})
 	for i, a := range statuses {
 		for _, b := range statuses[:i] {
-			if _, equal := m.history.equalAtCommonIndex(a.MemberID, b.MemberID, since); !equal {
+			if _, equal := m.statusHistory.equalAtCommonIndex(a.MemberID, b.MemberID, since); !equal {
 				return false
 			}
 		}
@@ -654,7 +654,7 @@ func (m *Monitor) oldestRevisionMatch(
 	oldest, allEqual = time.Now(), true
 	for i, id := range memberIDs {
 		for _, otherID := range memberIDs[:i] {
-			observedAt, equal := m.history.equalAtCommonIndex(id, otherID, since)
+			observedAt, equal := m.statusHistory.equalAtCommonIndex(id, otherID, since)
 			allEqual = allEqual && equal
 			if observedAt.Before(oldest) {
 				oldest = observedAt

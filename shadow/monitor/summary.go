@@ -111,6 +111,6 @@ func (m *Monitor) Summary() Summary {
 // write. This case is needed because, in an idle cluster, a member that
 // received a snapshot does not report its applied index.
 func (m *Monitor) revisionsMatched(a, b StatusSample) bool {
-	_, equal := m.history.equalAtCommonIndex(a.MemberID, b.MemberID, time.Time{})
+	_, equal := m.statusHistory.equalAtCommonIndex(a.MemberID, b.MemberID, time.Time{})
 	return equal || m.anyRevisionChangedAt.IsZero() && a.Revision == b.Revision
 }

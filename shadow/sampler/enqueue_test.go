@@ -52,7 +52,7 @@ func TestSampler_TransactionsDoNotConsumeReadTokens(t *testing.T) {
 				s.processCall(mutexTxnCall(fmt.Sprint("lock/", i, "/mine"), fmt.Sprint("lock/", i, "/0"), true))
 			}
 			if i%(txnsPerSecond/checksPerSecond) == 0 {
-				s.queue.pop(checksPerSecond)
+				s.individualQueue.pop(checksPerSecond)
 			}
 			time.Sleep(time.Second / txnsPerSecond)
 		}
@@ -69,14 +69,14 @@ func TestSampler_ChecksFailedWriteOfRecentlyCheckedKey(t *testing.T) {
 		s := newTestSampler(unlimitedRates)
 		s.processCall(mutexTxnCall("k", "k", false))
 		time.Sleep(2 * time.Second)
-		drainQueue(s.queue)
+		drainQueue(s.individualQueue)
 
 		rejected := mutexTxnCall("k", "k", false)
 		rejected.Code = int(codes.OutOfRange)
 		rejected.Responses = nil
 		s.processCall(rejected)
 		time.Sleep(10 * time.Second)
-		if got := drainQueue(s.queue); got != len(failedWriteDelays) {
+		if got := drainQueue(s.individualQueue); got != len(failedWriteDelays) {
 			t.Errorf("got %d tasks, want %d", got, len(failedWriteDelays))
 		}
 	})
@@ -97,10 +97,10 @@ func TestSampler_EvictedTaskIsNotVerified(t *testing.T) {
 	}
 	observeRead("a")
 	observeRead("b") // This evicts the task for key a.
-	s.queue.pop(1)
+	s.individualQueue.pop(1)
 
 	observeRead("a")
-	if s.queue.pop(1) == nil {
+	if s.individualQueue.pop(1) == nil {
 		t.Error("no task was queued for a key whose previous task was evicted")
 	}
 }

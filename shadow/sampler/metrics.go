@@ -17,7 +17,7 @@ type Metrics struct {
 	drops, skips *prometheus.CounterVec
 
 	writesWithoutEffect, verifiedWrites prometheus.Counter
-	verificationDelay                   prometheus.Histogram
+	responseToVerificationDelay         prometheus.Histogram
 	recentWrites                        writeCountWindow
 
 	// Sampled is the number of calls that were selected for capture.
@@ -79,14 +79,14 @@ func NewMetrics(r prometheus.Registerer) *Metrics {
 		verifiedWrites: counter("parallax_shadow_verified_writes_total",
 			"Total number of write requests for which all members were compared and agreed on every written key.",
 		).WithLabelValues(),
-		verificationDelay: prometheus.NewHistogram(prometheus.HistogramOpts{
+		responseToVerificationDelay: prometheus.NewHistogram(prometheus.HistogramOpts{
 			Name:    "parallax_shadow_write_verification_delay_seconds",
 			Help:    "Time from the response to a write request until all members had agreed on every written key.",
 			Buckets: []float64{.05, .1, .2, .5, 1, 2, 5, 10, 60},
 		}),
 		recentWrites: writeCountWindow{startedAt: time.Now()},
 	}
-	r.MustRegister(m.verificationDelay)
+	r.MustRegister(m.responseToVerificationDelay)
 	for _, trigger := range []Trigger{TriggerRead, TriggerWrite, TriggerWatch} {
 		counters := map[DropReason]prometheus.Counter{"": calls.WithLabelValues(string(trigger), "sampled")}
 		for _, reason := range []DropReason{DropSampledOut, DropRateLimited, DropPaused} {
@@ -119,8 +119,8 @@ func (m *Metrics) recordSamplingDecision(trigger Trigger, reason DropReason) {
 	}
 }
 
-// recordNoopWrite counts a captured write request that changed no key.
-func (m *Metrics) recordNoopWrite(observedAt time.Time) {
+// recordNoopClientWrite counts a captured write request that changed no key.
+func (m *Metrics) recordNoopClientWrite(observedAt time.Time) {
 	m.writesWithoutEffect.Inc()
 	m.recentWrites.add(observedAt, writeCounts{withoutEffect: 1})
 }
@@ -128,7 +128,7 @@ func (m *Metrics) recordNoopWrite(observedAt time.Time) {
 // recordVerifiedWrite counts a write request whose last key has been verified.
 func (m *Metrics) recordVerifiedWrite(observedAt time.Time) {
 	m.verifiedWrites.Inc()
-	m.verificationDelay.Observe(time.Since(observedAt).Seconds())
+	m.responseToVerificationDelay.Observe(time.Since(observedAt).Seconds())
 	m.recentWrites.add(observedAt, writeCounts{verified: 1})
 }
 

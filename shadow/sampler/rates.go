@@ -162,7 +162,7 @@ func (s *Sampler) tryAcquireCaptureToken(trigger Trigger) DropReason {
 // reads and watch events should be captured. It locks the queues, so the
 // forwarding path calls it only if the result matters.
 func (s *Sampler) hasTooManyQueuedTasks(r Rates) bool {
-	return float64(s.queue.len()) >= r.ReadsPerSecond || s.batchQueue.len() >= batchBacklog
+	return float64(s.individualQueue.len()) >= r.ReadsPerSecond || s.batchQueue.len() >= batchBacklog
 }
 
 // RequestCaptureLimit decides whether to capture a call to the given gRPC

@@ -112,7 +112,7 @@ func countChecksUnderOverload(t *testing.T, writesPerSecond int, unverifiedFract
 	checks := map[Trigger]int{}
 	synctest.Test(t, func(*testing.T) {
 		s := newTestSampler(Rates{ReadsPerSecond: checksPerSecond, BytesPerSecond: 1})
-		for range s.queue.capacity {
+		for range s.individualQueue.capacity {
 			s.enqueue(newTask(TriggerWrite, "w"))
 		}
 		for i := range readsPerSecond * seconds {
@@ -140,7 +140,7 @@ func TestSampler_QueuesBurstOfWrites(t *testing.T) {
 		for i := range writesPerSecond * seconds {
 			if s.RequestCaptureLimit(methodPut) == 0 {
 				t.Fatalf("write %d was not captured, although the queue has only %d of %d tasks",
-					i, s.queue.len(), s.queue.capacity)
+					i, s.individualQueue.len(), s.individualQueue.capacity)
 			}
 			s.enqueue(newTask(TriggerWrite, "w"))
 			time.Sleep(time.Second / writesPerSecond)

@@ -63,9 +63,9 @@ type writeCountWindow struct {
 // A perSecondWriteCounts counts the write requests that were observed during
 // one second, and how many of them changed nothing or were verified.
 type perSecondWriteCounts struct {
-	// secondsSinceStart identifies that second, counting from
+	// observedAtSecond identifies that second, counting from
 	// writeCountWindow.startedAt.
-	secondsSinceStart int
+	observedAtSecond int
 	writeCounts
 }
 
@@ -80,10 +80,10 @@ func (w *writeCountWindow) add(observedAt time.Time, counts writeCounts) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	bucket := &w.buckets[second%len(w.buckets)]
-	if bucket.secondsSinceStart < second {
-		*bucket = perSecondWriteCounts{secondsSinceStart: second}
+	if bucket.observedAtSecond < second {
+		*bucket = perSecondWriteCounts{observedAtSecond: second}
 	}
-	if bucket.secondsSinceStart == second {
+	if bucket.observedAtSecond == second {
 		bucket.add(counts)
 	}
 }
@@ -95,7 +95,7 @@ func (w *writeCountWindow) totals(now time.Time) RecentWrites {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for _, bucket := range &w.buckets {
-		if end-recentWindowSeconds <= bucket.secondsSinceStart && bucket.secondsSinceStart < end {
+		if end-recentWindowSeconds <= bucket.observedAtSecond && bucket.observedAtSecond < end {
 			sum.add(bucket.writeCounts)
 		}
 	}
@@ -117,19 +117,20 @@ func shareCompletionCounter(tasksOfOneWrite []*Task) {
 	numUnverified := new(atomic.Int32)
 	for _, task := range tasksOfOneWrite {
 		numUnverified.Add(1)
-		task.unverifiedTasksInRequest = numUnverified
+		task.writeTasksLeftToVerify = numUnverified
 	}
 }
 
-// RecordVerifiedWrite records that every member was read at the task's revision,
-// and that all of them agreed. Once that is true of all keys that a request
-// wrote, the request counts as verified, with the time since it was observed.
+// CountVerifiedWriteTask records that every member was read at the task's
+// revision, and that all of them agreed. Once that is true of all keys that a
+// request wrote, the request counts as verified, with the time since it was
+// observed.
 //
 // It does nothing if the task is not for a write or was recorded before. It must
 // not be called concurrently for the same task.
-func (s *Sampler) RecordVerifiedWrite(task *Task) {
-	numUnverified := task.unverifiedTasksInRequest
-	task.unverifiedTasksInRequest = nil
+func (s *Sampler) CountVerifiedWriteTask(task *Task) {
+	numUnverified := task.writeTasksLeftToVerify
+	task.writeTasksLeftToVerify = nil
 	if numUnverified != nil && numUnverified.Add(-1) == 0 {
 		s.cfg.Metrics.recordVerifiedWrite(task.ObservedAt)
 	}

@@ -87,7 +87,7 @@ func TestRecentWrites_CountsRequests(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				s := newTestSampler(unlimitedRates)
 				for _, task := range offerAndCollect(s, tc.call) {
-					s.RecordVerifiedWrite(task)
+					s.CountVerifiedWriteTask(task)
 				}
 				time.Sleep(recentDelay)
 				checkRecentWrites(t, s, tc.verified, tc.observed)
@@ -113,10 +113,10 @@ func TestRecordVerifiedWrite_RequiresEveryWrittenKey(t *testing.T) {
 		s := newTestSampler(unlimitedRates)
 		tasks := offerAndCollect(s, successfulTxnCall(2))
 		time.Sleep(recentDelay)
-		s.RecordVerifiedWrite(tasks[0])
-		s.RecordVerifiedWrite(tasks[0])
+		s.CountVerifiedWriteTask(tasks[0])
+		s.CountVerifiedWriteTask(tasks[0])
 		checkRecentWrites(t, s, 0, 1)
-		s.RecordVerifiedWrite(tasks[1])
+		s.CountVerifiedWriteTask(tasks[1])
 		checkRecentWrites(t, s, 1, 1)
 	})
 }
@@ -134,7 +134,7 @@ func TestRecentWrites_CoversOnlyRecentWrites(t *testing.T) {
 		// The new write reuses the bucket of the old one, whose late verification
 		// must not be attributed to it.
 		offerAndCollect(s, successfulTxnCall(1))
-		s.RecordVerifiedWrite(old[0])
+		s.CountVerifiedWriteTask(old[0])
 		time.Sleep(recentDelay)
 		checkRecentWrites(t, s, 0, 1)
 	})
@@ -145,7 +145,7 @@ func TestRecentWrites_NeverExceedsObservedWrites(t *testing.T) {
 		// The window contains the responses to two requests, but not their starts.
 		s := newTestSampler(unlimitedRates)
 		s.cfg.Metrics.recordVerifiedWrite(time.Now())
-		s.cfg.Metrics.recordNoopWrite(time.Now())
+		s.cfg.Metrics.recordNoopClientWrite(time.Now())
 		time.Sleep(recentDelay)
 		checkRecentWrites(t, s, 0, 0)
 	})

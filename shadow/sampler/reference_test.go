@@ -29,7 +29,7 @@ func queuedTasksAfter(t *testing.T, s *Sampler, f func()) map[Trigger][]*Task {
 	f()
 	time.Sleep(2 * referenceWatchDelay)
 	tasks := map[Trigger][]*Task{}
-	for task := s.queue.pop(1); task != nil; task = s.queue.pop(1) {
+	for task := s.individualQueue.pop(1); task != nil; task = s.individualQueue.pop(1) {
 		tasks[task.Trigger] = append(tasks[task.Trigger], task)
 	}
 	if n := s.bufferedBytes.Load(); n != 0 {
@@ -80,7 +80,7 @@ func TestObserveReferenceEvents_DoesNotAffectVerifiedShare(t *testing.T) {
 			t.Fatalf("got %d tasks, want 3", len(tasks))
 		}
 		for _, task := range tasks {
-			s.RecordVerifiedWrite(task)
+			s.CountVerifiedWriteTask(task)
 		}
 		time.Sleep(5 * time.Second)
 		checkRecentWrites(t, s, 0, 1)

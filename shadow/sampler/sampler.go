@@ -123,8 +123,8 @@ type Sampler struct {
 	// watch.
 	sampledRevisions sampledRevisionSet
 
-	// queue holds the tasks that are checked individually.
-	queue *taskQueue
+	// individualQueue holds the tasks that are checked individually.
+	individualQueue *taskQueue
 	// batchQueue holds the tasks that are checked in batches, each of which reads
 	// the keys of several tasks in one Txn request per member.
 	batchQueue *taskQueue
@@ -151,12 +151,12 @@ func New(cfg Config) *Sampler {
 		panic(err) // lru.New fails only if the size is not positive.
 	}
 	s := &Sampler{
-		cfg:        cfg,
-		readCalls:  make(chan Call, queueSize),
-		writeCalls: make(chan Call, queueSize),
-		queue:      newTaskQueue(queueSize),
-		batchQueue: newTaskQueue(queueSize),
-		verified:   verified,
+		cfg:             cfg,
+		readCalls:       make(chan Call, queueSize),
+		writeCalls:      make(chan Call, queueSize),
+		individualQueue: newTaskQueue(queueSize),
+		batchQueue:      newTaskQueue(queueSize),
+		verified:        verified,
 
 		referenceWatchTasks: make(chan []*Task, queueSize),
 	}
@@ -228,7 +228,7 @@ func (s *Sampler) processCalls(ctx context.Context, calls <-chan Call, delay tim
 func (s *Sampler) processCall(call Call) {
 	tasks, skipReason := tasksForCall(call, rand.IntN)
 	if isNoopWrite(call, tasks) {
-		s.cfg.Metrics.recordNoopWrite(call.observedAt)
+		s.cfg.Metrics.recordNoopClientWrite(call.observedAt)
 	}
 	if skipReason != "" {
 		s.cfg.Metrics.recordSkip(skipReason)
@@ -247,7 +247,7 @@ func (s *Sampler) processCall(call Call) {
 			task.ServedBy = cmp.Or(task.ServedBy, servingMember.ID)
 		}
 		s.cfg.OnTask(task)
-		if task.unverifiedTasksInRequest != nil {
+		if task.writeTasksLeftToVerify != nil {
 			s.sampledRevisions.add(task.Revision)
 		}
 
@@ -280,7 +280,7 @@ func (s *Sampler) enqueueAfter(delay time.Duration, task Task) {
 	// This task must not mark its keys as verified, because the effects of a
 	// later call on the same keys may appear only after it has run.
 	task.keyVersions = nil
-	if s.numDelayed.Add(1) > int64(s.queue.capacity/4) {
+	if s.numDelayed.Add(1) > int64(s.individualQueue.capacity/4) {
 		s.numDelayed.Add(-1)
 		s.cfg.Metrics.RecordDrop(DropQueueFull)
 		return
@@ -292,7 +292,7 @@ func (s *Sampler) enqueueAfter(delay time.Duration, task Task) {
 }
 
 // enqueue queues a task for an individual check.
-func (s *Sampler) enqueue(task *Task) { s.enqueueTo(s.queue, task) }
+func (s *Sampler) enqueue(task *Task) { s.enqueueTo(s.individualQueue, task) }
 
 // enqueueTo adds a task to q and accounts for the tasks that it evicts.
 func (s *Sampler) enqueueTo(q *taskQueue, task *Task) {
@@ -314,12 +314,12 @@ func (s *Sampler) enqueueTo(q *taskQueue, task *Task) {
 // it discards all queued tasks.
 func (s *Sampler) NextTask(ctx context.Context) *Task {
 	for ctx.Err() == nil {
-		task := s.queue.pop(int(s.limiters.Load().ReadsPerSecond))
+		task := s.individualQueue.pop(int(s.limiters.Load().ReadsPerSecond))
 		switch {
 		case task == nil:
 			select {
 			case <-ctx.Done():
-			case <-s.queue.taskAdded:
+			case <-s.individualQueue.taskAdded:
 			}
 		case s.isPausedOrDisabled():
 			s.cfg.Metrics.RecordDrop(DropPaused)

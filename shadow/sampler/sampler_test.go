@@ -149,7 +149,7 @@ func TestSampler_LimitsDelayedTasksToQuarterOfQueue(t *testing.T) {
 			})
 		}
 		time.Sleep(time.Minute)
-		if queued, dropped := s.queue.len(), s.numDropped(DropQueueFull); queued != 25 || dropped != 375 {
+		if queued, dropped := s.individualQueue.len(), s.numDropped(DropQueueFull); queued != 25 || dropped != 375 {
 			t.Errorf("%d tasks were queued and %d dropped, want 25 and 375", queued, dropped)
 		}
 	})

@@ -106,10 +106,10 @@ type Task struct {
 	// estimatedKeyValueBytes estimates the size of the key's record. It is set only
 	// for tasks that are batched.
 	estimatedKeyValueBytes int
-	// unverifiedTasksInRequest is shared by the tasks for the keys that one request
+	// writeTasksLeftToVerify is shared by the tasks for the keys that one request
 	// wrote, and counts those that have not been verified. It is nil for other
 	// tasks, and if the request may have written a key that has no task.
-	unverifiedTasksInRequest *atomic.Int32
+	writeTasksLeftToVerify *atomic.Int32
 }
 
 // A keyVersion identifies one version of a key. It is a hash of the key and its

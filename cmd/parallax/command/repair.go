@@ -33,8 +33,8 @@ It is safe to interrupt a step or to run it again. No step deletes a data direct
 		newBackUpMemberCommand(localSystem, stdout),
 		newInspectMemberCommand(localSystem, stdout, stderr),
 		newRestoreConfigCommand(localSystem, stdout),
-		newStopControllersCommand(localSystem, stdout),
-		newStartControllersCommand(localSystem, stdout),
+		newStopKubeControllersCommand(localSystem, stdout),
+		newStartKubeControllersCommand(localSystem, stdout),
 		NewLostKeys(localSystem, stdout, stderr),
 	)
 	return cmd

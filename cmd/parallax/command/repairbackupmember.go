@@ -11,7 +11,7 @@ import (
 
 // newBackUpMemberCommand returns the "parallax repair back-up-member" command.
 func newBackUpMemberCommand(localSystem etcdclient.System, stdout io.Writer) *cobra.Command {
-	c := newHostCommandBuilder(&cobra.Command{
+	c := newHostSubcommandBuilder(&cobra.Command{
 		Use:     "back-up-member --id ID",
 		Short:   "On a member's host: copy the data of a member that is down",
 		Example: `  sudo parallax repair back-up-member --id 67668cef63a7a658`,

@@ -8,10 +8,10 @@ import (
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 )
 
-// newStopControllersCommand returns the "parallax repair stop-controllers"
+// newStopKubeControllersCommand returns the "parallax repair stop-controllers"
 // command.
-func newStopControllersCommand(localSystem etcdclient.System, stdout io.Writer) *cobra.Command {
-	c := newHostCommandBuilder(&cobra.Command{
+func newStopKubeControllersCommand(localSystem etcdclient.System, stdout io.Writer) *cobra.Command {
+	c := newHostSubcommandBuilder(&cobra.Command{
 		Use:     "stop-controllers",
 		Short:   "On a kubeadm node: stop kube-controller-manager and kube-scheduler",
 		Example: `  sudo parallax repair stop-controllers`,
@@ -22,10 +22,10 @@ control plane node. It requires crictl.` + hostExitCodes,
 	return c.build(c.host.StopSchedulerAndControllerManager)
 }
 
-// newStartControllersCommand returns the "parallax repair start-controllers"
-// command.
-func newStartControllersCommand(localSystem etcdclient.System, stdout io.Writer) *cobra.Command {
-	c := newHostCommandBuilder(&cobra.Command{
+// newStartKubeControllersCommand returns the "parallax repair
+// start-controllers" command.
+func newStartKubeControllersCommand(localSystem etcdclient.System, stdout io.Writer) *cobra.Command {
+	c := newHostSubcommandBuilder(&cobra.Command{
 		Use:     "start-controllers",
 		Short:   "On a kubeadm node: restart kube-apiserver and start the controllers again",
 		Example: `  sudo parallax repair start-controllers`,

@@ -21,29 +21,29 @@ Exit codes:
   2  The command line is invalid, or the step was not confirmed.
   3  The step was refused or failed. The output says why.`
 
-// A hostCommandBuilder builds one of the repair commands that run on a member's
-// host.
-type hostCommandBuilder struct {
-	cmd    *cobra.Command
-	system etcdclient.System
-	host   host.Host
+// A hostSubcommandBuilder builds one of the repair commands that run on a
+// member's host.
+type hostSubcommandBuilder struct {
+	cmd         *cobra.Command
+	localSystem etcdclient.System
+	host        host.Host
 
 	// memberIDFlag and target are nil if the command does not have those flags.
-	memberIDFlag *string
-	target       *etcdclient.Target
+	memberIDFlag  *string
+	clusterTarget *etcdclient.Target
 
 	// memberID is the parsed value of --id.
 	memberID quorum.MemberID
 }
 
-// newHostCommandBuilder adds the confirmation flags to cmd.
-func newHostCommandBuilder(
+// newHostSubcommandBuilder adds the confirmation flags to cmd.
+func newHostSubcommandBuilder(
 	cmd *cobra.Command, localSystem etcdclient.System, stdout io.Writer,
-) *hostCommandBuilder {
-	c := &hostCommandBuilder{
-		cmd:    cmd,
-		system: localSystem,
-		host:   host.Host{OS: host.LocalOS{RootDir: localSystem.RootDir}, Out: stdout},
+) *hostSubcommandBuilder {
+	c := &hostSubcommandBuilder{
+		cmd:         cmd,
+		localSystem: localSystem,
+		host:        host.Host{OS: host.LocalOS{RootDir: localSystem.RootDir}, Out: stdout},
 	}
 	c.host.ConfirmOptions.AddFlags(cmd.Flags())
 	cmd.Args = rejectArgs
@@ -51,30 +51,30 @@ func newHostCommandBuilder(
 }
 
 // addMemberFlags adds --id, and the flags that locate etcd on the host.
-func (c *hostCommandBuilder) addMemberFlags() {
+func (c *hostSubcommandBuilder) addMemberFlags() {
 	c.memberIDFlag = c.cmd.Flags().String("id", "",
 		"hexadecimal `ID` of the member, as printed by \"parallax repair next\"")
 	c.host.AddFlags(c.cmd.Flags())
 }
 
-func (c *hostCommandBuilder) addConnectionFlags() {
-	c.target = &etcdclient.Target{}
-	c.target.AddFlags(c.cmd.Flags(), c.system)
-	c.host.Cluster = host.ClusterStatusClient{Target: c.target}
+func (c *hostSubcommandBuilder) addConnectionFlags() {
+	c.clusterTarget = &etcdclient.Target{}
+	c.clusterTarget.AddFlags(c.cmd.Flags(), c.localSystem)
+	c.host.Cluster = host.ClusterStatusClient{Target: c.clusterTarget}
 }
 
-func (c *hostCommandBuilder) addStartTimeoutFlag() {
+func (c *hostSubcommandBuilder) addStartTimeoutFlag() {
 	c.cmd.Flags().DurationVar(&c.host.StartTimeout, "start-timeout", host.DefaultStartTimeout,
 		"how long to wait for etcd to serve requests after it has been started")
 }
 
-func (c *hostCommandBuilder) addAllowQuorumLossFlag() *bool {
+func (c *hostSubcommandBuilder) addAllowQuorumLossFlag() *bool {
 	return c.cmd.Flags().Bool("allow-quorum-loss", false,
 		"proceed even if the other voters are not known to be a quorum, so that the cluster may stop accepting writes")
 }
 
 // build returns the command, which validates its flags and then calls run.
-func (c *hostCommandBuilder) build(run func(context.Context) error) *cobra.Command {
+func (c *hostSubcommandBuilder) build(run func(context.Context) error) *cobra.Command {
 	c.cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if err := requireLinux(cmd, "run it on the host that the repair step names"); err != nil {
 			return err
@@ -86,8 +86,8 @@ func (c *hostCommandBuilder) build(run func(context.Context) error) *cobra.Comma
 			return cli.UsageErrorf("--id: %s is not a member ID; pass the hexadecimal ID, not the name",
 				endpoint.QuoteRedacted(*c.memberIDFlag))
 		}
-		if c.target != nil {
-			if err := c.target.LoadSettings(); err != nil {
+		if c.clusterTarget != nil {
+			if err := c.clusterTarget.LoadConnectionSettings(); err != nil {
 				return err
 			}
 		}

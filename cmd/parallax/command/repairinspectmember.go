@@ -17,7 +17,7 @@ import (
 
 // newInspectMemberCommand returns the "parallax repair inspect-member" command.
 func newInspectMemberCommand(localSystem etcdclient.System, stdout, stderr io.Writer) *cobra.Command {
-	c := newHostCommandBuilder(&cobra.Command{
+	c := newHostSubcommandBuilder(&cobra.Command{
 		Use:     "inspect-member --id ID",
 		Short:   "On a member's host: keep etcd stopped, and compare its data with the running members",
 		Example: `  sudo parallax repair inspect-member --id 67668cef63a7a658 --endpoints http://10.0.0.2:2379`,

@@ -11,7 +11,7 @@ import (
 
 // newRejoinMemberCommand returns the "parallax repair rejoin-member" command.
 func newRejoinMemberCommand(localSystem etcdclient.System, stdout io.Writer) *cobra.Command {
-	c := newHostCommandBuilder(&cobra.Command{
+	c := newHostSubcommandBuilder(&cobra.Command{
 		Use:   "rejoin-member --id ID",
 		Short: "On a member's host: start etcd as a learner with an empty data directory",
 		Example: `  # Start the learner that "parallax repair next" has added.

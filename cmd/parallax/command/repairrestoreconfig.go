@@ -11,7 +11,7 @@ import (
 
 // newRestoreConfigCommand returns the "parallax repair restore-config" command.
 func newRestoreConfigCommand(localSystem etcdclient.System, stdout io.Writer) *cobra.Command {
-	c := newHostCommandBuilder(&cobra.Command{
+	c := newHostSubcommandBuilder(&cobra.Command{
 		Use:     "restore-config",
 		Short:   "On a member's host: undo the temporary changes to etcd's manifest or unit",
 		Example: `  sudo parallax repair restore-config`,

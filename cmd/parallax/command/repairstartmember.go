@@ -12,7 +12,7 @@ import (
 
 // newStartMemberCommand returns the "parallax repair start-member" command.
 func newStartMemberCommand(localSystem etcdclient.System, stdout io.Writer) *cobra.Command {
-	c := newHostCommandBuilder(&cobra.Command{
+	c := newHostSubcommandBuilder(&cobra.Command{
 		Use:   "start-member --id ID",
 		Short: "On a member's host: copy its data, and start etcd with it",
 		Example: `  # Start a member that is down, or undo stop-member.

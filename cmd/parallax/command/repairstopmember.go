@@ -11,7 +11,7 @@ import (
 
 // newStopMemberCommand returns the "parallax repair stop-member" command.
 func newStopMemberCommand(localSystem etcdclient.System, stdout io.Writer) *cobra.Command {
-	c := newHostCommandBuilder(&cobra.Command{
+	c := newHostSubcommandBuilder(&cobra.Command{
 		Use:   "stop-member --id ID",
 		Short: "On a member's host: stop etcd and move its data aside",
 		Example: `  # Show what would change.

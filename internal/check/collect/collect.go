@@ -68,7 +68,7 @@ const (
 // progress messages to stderr. It returns an error unless the bundle is
 // complete.
 func Run(ctx context.Context, o *Options, dir string, stdout, stderr io.Writer) error {
-	if err := o.LoadSettings(); err != nil {
+	if err := o.LoadConnectionSettings(); err != nil {
 		return err
 	}
 	incidentEntries, err := o.incidentEntries()

@@ -61,7 +61,7 @@ func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
 	if err != nil {
 		return cli.WriteFailureReport(stdout, o.OutputFormat, report.CodeConnectionFailed, err)
 	}
-	if err := o.StateStore.CheckNoRepairByRoot(); err != nil {
+	if err := o.StateStore.CheckNoRootOwnedRepair(); err != nil {
 		outcome.Report.Warn(report.Noticef(report.CodeRepairBlocked, "This report may be incomplete, because %v.", err))
 	}
 	if outcome.Plan != nil && len(o.KeepMembers) > 0 {

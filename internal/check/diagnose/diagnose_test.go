@@ -34,7 +34,7 @@ func exampleObservations(thirdIsDown bool) diagnosis.Observations {
 		Voters:      []quorum.MemberID{0x1a, 0x2b, 0x3c},
 		LeasesEqual: true,
 		KeyScan:     diagnosis.ScanSummary{NumKeysCompared: 48210, Complete: true},
-		Commands: diagnosis.SuggestedCommands{
+		NextStepCommands: diagnosis.SuggestedCommands{
 			Check: "parallax check --endpoints http://10.0.0.1:2379,http://10.0.0.2:2379,http://10.0.0.3:2379",
 			CollectBundle: "parallax collect " +
 				"--endpoints http://10.0.0.1:2379,http://10.0.0.2:2379,http://10.0.0.3:2379 evidence",
@@ -46,7 +46,7 @@ func exampleObservations(thirdIsDown bool) diagnosis.Observations {
 		obs.Members = append(obs.Members, diagnosis.Member{
 			ID: id, Name: "m" + string(rune('1'+i)), URL: "http://10.0.0." + string(rune('1'+i)) + ":2379",
 			Version: "3.6.16", Leader: 0x1a, RaftTerm: 4,
-			CommitIndex: 72, AppliedIndex: 72, InitialAppliedIndex: 70, Revision: 62,
+			CommitIndex: 72, AppliedIndex: 72, AppliedIndexAtDiagnosisStart: 70, Revision: 62,
 			DBSize: 3 << 20, DBSizeInUse: 36 << 10,
 			NumLeases: &leases, ProcessStartedAt: &started,
 			MemberList: []monitor.MemberInfo{{ID: 0x1a}, {ID: 0x2b}, {ID: 0x3c}},
@@ -66,10 +66,10 @@ func TestFormatReport_MatchesGoldenFiles(t *testing.T) {
 	divergent := exampleObservations(false)
 	divergent.Members[1].Revision = 61
 	divergent.Divergences = []diagnosis.Divergence{{
-		Rule: "revision", RevisionGapLowerBound: 1,
+		DetectedBy: "revision", RevisionGapLowerBound: 1,
 		Groups: []diagnosis.AgreeingGroup{
-			{Members: []quorum.MemberID{0x1a, 0x3c}, StateDescription: "revision 62", Revision: 62},
-			{Members: []quorum.MemberID{0x2b}, StateDescription: "revision 61", Revision: 61},
+			{Members: []quorum.MemberID{0x1a, 0x3c}, DataDescription: "revision 62", StoreRevision: 62},
+			{Members: []quorum.MemberID{0x2b}, DataDescription: "revision 61", StoreRevision: 61},
 		},
 	}}
 	divergent.Hashes = []diagnosis.MemberHash{{Member: 0x1a, Hash: 0x1f71d7b0, Revision: 61, CompactRevision: 12},

@@ -92,7 +92,7 @@ func formatReport(r *report.Report, planText string, opts report.TextOptions) st
 // the operator has chosen to keep one of them.
 func moveClientsAdvice(r *report.Report) []string {
 	plan := r.Diagnosis.Repair
-	if plan != nil && (plan.WriteLossWarning != "" || hasStopStep(plan)) {
+	if plan != nil && (plan.WriteLossWarning != "" || hasStopMemberStep(plan)) {
 		return nil
 	}
 	for _, m := range r.Members {
@@ -107,7 +107,7 @@ func moveClientsAdvice(r *report.Report) []string {
 	return advice
 }
 
-func hasStopStep(plan *report.RepairPlan) bool {
+func hasStopMemberStep(plan *report.RepairPlan) bool {
 	isStop := func(step report.RepairStep) bool { return step.Action == report.ActionStop }
 	return isStop(plan.NextStep) || slices.ContainsFunc(plan.LaterSteps, isStop)
 }

@@ -192,7 +192,7 @@ func (o *Observations) attribute(d Divergence) verify.Attribution {
 	config := quorum.Config{VoterIDs: o.Voters}
 	// The times of the transfers are unknown and are left unset, so any
 	// divergence may have been copied by any transfer.
-	for _, transfer := range o.SnapshotTransfers {
+	for _, transfer := range o.RaftSnapshotTransfers {
 		config.Transfers = append(config.Transfers,
 			quorum.SnapshotTransfer{From: transfer.From, To: transfer.To})
 	}
@@ -325,7 +325,7 @@ func (o *Observations) detectLeaderDisagreement() healthProblem {
 func (o *Observations) detectLaggingMember() healthProblem {
 	var targetIndex uint64
 	for _, m := range o.respondingMembers() {
-		targetIndex = max(targetIndex, m.InitialAppliedIndex)
+		targetIndex = max(targetIndex, m.AppliedIndexAtDiagnosisStart)
 	}
 
 	p := healthProblem{
@@ -338,7 +338,7 @@ func (o *Observations) detectLaggingMember() healthProblem {
 			continue
 		}
 		progress := "is catching up"
-		if m.AppliedIndex == m.InitialAppliedIndex {
+		if m.AppliedIndex == m.AppliedIndexAtDiagnosisStart {
 			progress = "is making no progress"
 		}
 		p.evidence = append(p.evidence,

@@ -38,18 +38,18 @@ var testCommands = SuggestedCommands{
 // cluster that runs the given etcd version and is receiving writes.
 func healthyObservations(version string) Observations {
 	obs := Observations{
-		ClusterID:   0xc,
-		Voters:      memberIDs{1, 2, 3},
-		LeasesEqual: true,
-		KeyScan:     ScanSummary{NumKeysCompared: 100, Complete: true},
-		Commands:    testCommands,
+		ClusterID:        0xc,
+		Voters:           memberIDs{1, 2, 3},
+		LeasesEqual:      true,
+		KeyScan:          ScanSummary{NumKeysCompared: 100, Complete: true},
+		NextStepCommands: testCommands,
 	}
 	for _, id := range obs.Voters {
 		numLeases := 2
 		obs.Members = append(obs.Members, Member{
 			ID: id, Name: "m" + id.String(), URL: "http://10.0.0." + id.String() + ":2379",
 			Version: version, Leader: 1, RaftTerm: 2,
-			CommitIndex: 200, AppliedIndex: 200, InitialAppliedIndex: 120,
+			CommitIndex: 200, AppliedIndex: 200, AppliedIndexAtDiagnosisStart: 120,
 			Revision: 100, NumLeases: &numLeases,
 			MemberList: []monitor.MemberInfo{{ID: 1, Name: "m1"}, {ID: 2, Name: "m2"}, {ID: 3, Name: "m3"}},
 		})
@@ -67,11 +67,11 @@ func (o *Observations) updateAllMembers(update func(*Member)) {
 // gap revisions behind the members in ahead.
 func revisionDivergence(behind, ahead memberIDs, gap int64) Divergence {
 	return Divergence{
-		Rule:                  verify.RuleRevision,
+		DetectedBy:            verify.RuleRevision,
 		RevisionGapLowerBound: gap,
 		Groups: []AgreeingGroup{
-			{Members: ahead, StateDescription: "ahead", Revision: 100},
-			{Members: behind, StateDescription: "behind", Revision: 100 - gap},
+			{Members: ahead, DataDescription: "ahead", StoreRevision: 100},
+			{Members: behind, DataDescription: "behind", StoreRevision: 100 - gap},
 		},
 	}
 }
@@ -163,13 +163,13 @@ var analyzeTests = []struct {
 		name:    "each member was restored from a different snapshot",
 		version: "3.6.16",
 		modify: func(obs *Observations) {
-			obs.updateAllMembers(func(m *Member) { m.AppliedIndex, m.InitialAppliedIndex = 7, 7 })
+			obs.updateAllMembers(func(m *Member) { m.AppliedIndex, m.AppliedIndexAtDiagnosisStart = 7, 7 })
 			obs.Divergences = []Divergence{{
-				Rule: verify.RuleRevision, RevisionGapLowerBound: 1000,
+				DetectedBy: verify.RuleRevision, RevisionGapLowerBound: 1000,
 				Groups: []AgreeingGroup{
-					{Members: memberIDs{1}, Revision: 2004},
-					{Members: memberIDs{2}, Revision: 1004},
-					{Members: memberIDs{3}, Revision: 4},
+					{Members: memberIDs{1}, StoreRevision: 2004},
+					{Members: memberIDs{2}, StoreRevision: 1004},
+					{Members: memberIDs{3}, StoreRevision: 4},
 				},
 			}}
 		},
@@ -192,8 +192,8 @@ var analyzeTests = []struct {
 		version: "3.7.3",
 		modify: func(obs *Observations) {
 			obs.Divergences = []Divergence{
-				{Rule: verify.RuleKey, Subject: "a", Groups: memberGroups(memberIDs{1, 2}, memberIDs{3})},
-				{Rule: verify.RuleKey, Subject: "b",
+				{DetectedBy: verify.RuleKey, Subject: "a", Groups: memberGroups(memberIDs{1, 2}, memberIDs{3})},
+				{DetectedBy: verify.RuleKey, Subject: "b",
 					Groups: memberGroups(memberIDs{1}, memberIDs{2}, memberIDs{3})},
 			}
 		},
@@ -207,7 +207,7 @@ var analyzeTests = []struct {
 		modify: func(obs *Observations) {
 			obs.Divergences = []Divergence{
 				revisionDivergence(memberIDs{1}, memberIDs{3}, 1),
-				{Rule: verify.RuleKey, Subject: "a", Groups: memberGroups(memberIDs{2, 3}, memberIDs{1})},
+				{DetectedBy: verify.RuleKey, Subject: "a", Groups: memberGroups(memberIDs{2, 3}, memberIDs{1})},
 			}
 		},
 		wantVerdict:   verify.Divergent,
@@ -244,7 +244,7 @@ var analyzeTests = []struct {
 			obs.Divergences = []Divergence{
 				revisionDivergence(memberIDs{3}, memberIDs{1, 2}, 9),
 				{
-					Rule: verify.RuleKey, Subject: `"a" (value)`,
+					DetectedBy: verify.RuleKey, Subject: `"a" (value)`,
 					Groups: memberGroups(memberIDs{1, 2}, memberIDs{3}),
 				},
 			}
@@ -258,13 +258,13 @@ var analyzeTests = []struct {
 		version: "3.4.7",
 		modify: func(obs *Observations) {
 			obs.Divergences = []Divergence{{
-				Rule: verify.RuleKey, Subject: `"a" (value)`,
+				DetectedBy: verify.RuleKey, Subject: `"a" (value)`,
 				Groups: []AgreeingGroup{
 					{
-						Members: memberIDs{1, 2}, StateDescription: "mod_revision 5",
+						Members: memberIDs{1, 2}, DataDescription: "mod_revision 5",
 						Record: &report.KeyMetadata{ModRevision: 5},
 					},
-					{Members: memberIDs{3}, StateDescription: "absent"},
+					{Members: memberIDs{3}, DataDescription: "absent"},
 				},
 			}}
 		},
@@ -279,10 +279,10 @@ var analyzeTests = []struct {
 		version: "3.5.2",
 		modify: func(obs *Observations) {
 			obs.Divergences = []Divergence{{
-				Rule: verify.RuleLease, Subject: "ffffffffffffffff",
+				DetectedBy: verify.RuleLease, Subject: "ffffffffffffffff",
 				Groups: []AgreeingGroup{
-					{Members: memberIDs{1, 3}, StateDescription: "has the lease"},
-					{Members: memberIDs{2}, StateDescription: "does not have it"},
+					{Members: memberIDs{1, 3}, DataDescription: "has the lease"},
+					{Members: memberIDs{2}, DataDescription: "does not have it"},
 				},
 			}}
 		},
@@ -297,10 +297,10 @@ var analyzeTests = []struct {
 		version: "3.5.9",
 		modify: func(obs *Observations) {
 			obs.Divergences = []Divergence{{
-				Rule: verify.RuleMembership, Subject: "9",
+				DetectedBy: verify.RuleMembership, Subject: "9",
 				Groups: []AgreeingGroup{
-					{Members: memberIDs{1}, StateDescription: "lists it"},
-					{Members: memberIDs{2, 3}, StateDescription: "does not"},
+					{Members: memberIDs{1}, DataDescription: "lists it"},
+					{Members: memberIDs{2, 3}, DataDescription: "does not"},
 				},
 			}}
 		},
@@ -315,10 +315,10 @@ var analyzeTests = []struct {
 		modify: func(obs *Observations) {
 			obs.updateAllMembers(func(m *Member) { m.Leader = 0 })
 			obs.Divergences = []Divergence{{
-				Rule: verify.RuleKey, Subject: `"a" (mod_revision)`, OnlyKeyRevisionsDiffer: true,
+				DetectedBy: verify.RuleKey, Subject: `"a" (mod_revision)`, OnlyKeyRevisionsDiffer: true,
 				Groups: []AgreeingGroup{
-					{Members: memberIDs{1}, StateDescription: "mod_revision 8"},
-					{Members: memberIDs{2}, StateDescription: "mod_revision 7"},
+					{Members: memberIDs{1}, DataDescription: "mod_revision 8"},
+					{Members: memberIDs{2}, DataDescription: "mod_revision 7"},
 				},
 			}}
 		},
@@ -330,9 +330,9 @@ var analyzeTests = []struct {
 		name:    "no member is blamed when a snapshot transfer copied the corruption to a majority",
 		version: "3.6.16",
 		modify: func(obs *Observations) {
-			obs.SnapshotTransfers = []SnapshotTransfer{{From: 1, To: 3}}
+			obs.RaftSnapshotTransfers = []SnapshotTransfer{{From: 1, To: 3}}
 			obs.Divergences = []Divergence{
-				{Rule: verify.RuleKey, Subject: "k", Groups: memberGroups(memberIDs{1, 3}, memberIDs{2})},
+				{DetectedBy: verify.RuleKey, Subject: "k", Groups: memberGroups(memberIDs{1, 3}, memberIDs{2})},
 			}
 		},
 		wantVerdict:  verify.Divergent,
@@ -349,7 +349,7 @@ var analyzeTests = []struct {
 			obs.Members = append(obs.Members, Member{ID: 4, Leader: 1, AppliedIndex: 200},
 				Member{ID: 5, Leader: 1, AppliedIndex: 200})
 			obs.Divergences = []Divergence{{
-				Rule: verify.RuleKey, Subject: "k",
+				DetectedBy: verify.RuleKey, Subject: "k",
 				Groups: memberGroups(memberIDs{1, 2, 3}, memberIDs{4}, memberIDs{5}),
 			}}
 		},
@@ -450,7 +450,7 @@ var analyzeTests = []struct {
 		name:    "a lagging member makes no progress",
 		version: "3.7.3",
 		modify: func(obs *Observations) {
-			obs.Members[1].AppliedIndex, obs.Members[1].InitialAppliedIndex = 90, 90
+			obs.Members[1].AppliedIndex, obs.Members[1].AppliedIndexAtDiagnosisStart = 90, 90
 		},
 		wantVerdict: verify.Inconclusive,
 		wantCause:   CauseReplication,
@@ -462,7 +462,7 @@ var analyzeTests = []struct {
 		name:    "a lagging member is catching up",
 		version: "3.7.3",
 		modify: func(obs *Observations) {
-			obs.Members[1].AppliedIndex, obs.Members[1].InitialAppliedIndex = 110, 20
+			obs.Members[1].AppliedIndex, obs.Members[1].AppliedIndexAtDiagnosisStart = 110, 20
 		},
 		wantVerdict:  verify.Inconclusive,
 		wantCause:    CauseReplication,
@@ -484,7 +484,7 @@ var analyzeTests = []struct {
 		modify: func(obs *Observations) {
 			obs.CorruptAlarmMembers = memberIDs{2, 3}
 			obs.Divergences = []Divergence{
-				{Rule: verify.RuleKey, Subject: "k", Groups: memberGroups(memberIDs{2, 3}, memberIDs{1})},
+				{DetectedBy: verify.RuleKey, Subject: "k", Groups: memberGroups(memberIDs{2, 3}, memberIDs{1})},
 			}
 		},
 		wantVerdict:   verify.Divergent,
@@ -498,8 +498,8 @@ var analyzeTests = []struct {
 		modify: func(obs *Observations) {
 			obs.CorruptAlarmMembers = memberIDs{1}
 			obs.Divergences = []Divergence{
-				{Rule: verify.RuleKey, Subject: "a", Groups: memberGroups(memberIDs{1, 2}, memberIDs{3})},
-				{Rule: verify.RuleKey, Subject: "b", Groups: memberGroups(memberIDs{1, 3}, memberIDs{2})},
+				{DetectedBy: verify.RuleKey, Subject: "a", Groups: memberGroups(memberIDs{1, 2}, memberIDs{3})},
+				{DetectedBy: verify.RuleKey, Subject: "b", Groups: memberGroups(memberIDs{1, 3}, memberIDs{2})},
 			}
 		},
 		wantVerdict:   verify.Divergent,
@@ -515,7 +515,7 @@ var analyzeTests = []struct {
 			obs.Members[2].SkipReason = "unreachable"
 			obs.CorruptAlarmMembers = memberIDs{2}
 			obs.Divergences = []Divergence{
-				{Rule: verify.RuleKey, Subject: "k", Groups: memberGroups(memberIDs{2}, memberIDs{1})},
+				{DetectedBy: verify.RuleKey, Subject: "k", Groups: memberGroups(memberIDs{2}, memberIDs{1})},
 			}
 		},
 		wantVerdict:  verify.Divergent,
@@ -530,7 +530,7 @@ var analyzeTests = []struct {
 			obs.Members = append(obs.Members, Member{ID: 4, Leader: 1, AppliedIndex: 200},
 				Member{ID: 5, Leader: 1, AppliedIndex: 200})
 			obs.Divergences = []Divergence{{
-				Rule: verify.RuleKey, Subject: "k",
+				DetectedBy: verify.RuleKey, Subject: "k",
 				Groups: memberGroups(memberIDs{3, 4, 5}, memberIDs{1}),
 			}}
 		},
@@ -715,7 +715,7 @@ func TestAnalyze_HandlesEveryRule(t *testing.T) {
 		}
 
 		obs.Divergences = []Divergence{
-			{Rule: info.Rule, Groups: memberGroups(memberIDs{1, 2}, memberIDs{3})},
+			{DetectedBy: info.Rule, Groups: memberGroups(memberIDs{1, 2}, memberIDs{3})},
 		}
 		if c := Analyze(obs); string(c.Cause) != info.RunbookSection || c.Explanation != info.Summary {
 			t.Errorf("%s is diagnosed as %s: %s", info.Rule, c.Cause, c.Explanation)
@@ -729,9 +729,9 @@ func TestAnalyze_HandlesEveryRule(t *testing.T) {
 func TestAnalyze_DoesNotBlameStorageAloneOnVersionWithTxnBug(t *testing.T) {
 	for version, want := range map[string]bool{"3.5.35": true, "3.6.16": true, "3.7.3": false} {
 		c := Analyze(Observations{
-			Members:     []Member{{ID: 1, Version: version}, {ID: 2, Version: version}},
-			Divergences: []Divergence{{Rule: verify.RuleKey, Groups: make([]AgreeingGroup, 2)}},
-			Commands:    SuggestedCommands{RunbookVariables: func([]string, string) string { return "" }},
+			Members:          []Member{{ID: 1, Version: version}, {ID: 2, Version: version}},
+			Divergences:      []Divergence{{DetectedBy: verify.RuleKey, Groups: make([]AgreeingGroup, 2)}},
+			NextStepCommands: SuggestedCommands{RunbookVariables: func([]string, string) string { return "" }},
 		})
 		if got := c.Explanation == storageOrTxnSummary; got != want || c.Cause != CauseStorage {
 			t.Errorf("etcd %s: got the cause %q: %s", version, c.Cause, c.Explanation)

@@ -66,8 +66,9 @@ type Options struct {
 	// ReportKey is like FormatKey, but returns the key as it is written in a
 	// [report.Difference]. If nil, FormatKey is used.
 	ReportKey func(key []byte, createRevision int64) string
-	// Commands are the command lines that the conclusion suggests as next steps.
-	Commands SuggestedCommands
+	// NextStepCommands are the command lines that the conclusion suggests as next
+	// steps.
+	NextStepCommands SuggestedCommands
 }
 
 // hashKVTimeout is long enough for a member to scan all of its keys.
@@ -87,7 +88,7 @@ type collector struct {
 func Collect(ctx context.Context, opts Options) Observations {
 	c := &collector{
 		Options:      opts,
-		observations: Observations{Commands: opts.Commands},
+		observations: Observations{NextStepCommands: opts.NextStepCommands},
 		valueHMACKey: rand.Text(),
 	}
 	c.recordMembers()
@@ -133,7 +134,7 @@ func (c *collector) recordMembers() {
 			member.SkipReason = "the member is unreachable"
 			if probe := tracked.LastProbe(); probe.Reachable && probe.Status != nil {
 				member.updateFromStatus(probe.Status)
-				member.InitialAppliedIndex = member.AppliedIndex
+				member.AppliedIndexAtDiagnosisStart = member.AppliedIndex
 			}
 		}
 		obs.Members = append(obs.Members, member)

@@ -105,12 +105,12 @@ func simulateWrites(ctx context.Context, c *membertest.Cluster) {
 
 func testOptions(tracker *cluster.Tracker, monitorDuration time.Duration) Options {
 	return Options{
-		Members:         tracker,
-		Quarantine:      kvcheck.NewOneShotQuarantine(),
-		MonitorDuration: monitorDuration,
-		OnProgress:      func(string) {},
-		FormatKey:       func(key []byte, _ int64) string { return strconv.Quote(string(key)) },
-		Commands:        testCommands,
+		Members:          tracker,
+		Quarantine:       kvcheck.NewOneShotQuarantine(),
+		MonitorDuration:  monitorDuration,
+		OnProgress:       func(string) {},
+		FormatKey:        func(key []byte, _ int64) string { return strconv.Quote(string(key)) },
+		NextStepCommands: testCommands,
 	}
 }
 
@@ -146,7 +146,7 @@ func TestCollect_HealthyClusterIsConsistent(t *testing.T) {
 		}
 		for _, m := range obs.Members {
 			if m.NumLeases == nil || len(m.MemberList) != 3 || m.Version != "3.7.3" ||
-				m.InitialAppliedIndex == 0 {
+				m.AppliedIndexAtDiagnosisStart == 0 {
 				return false
 			}
 		}
@@ -398,8 +398,8 @@ func TestCollect_RecordsSnapshotTransferDuringSecondKeyScan(t *testing.T) {
 			})
 		}
 		if obs := Collect(t.Context(), opts); obs.hasDivergence(verify.RuleRevision) {
-			if want := []SnapshotTransfer{{From: 1, To: 2}}; !slices.Equal(obs.SnapshotTransfers, want) {
-				t.Errorf("transfers = %v, want %v", obs.SnapshotTransfers, want)
+			if want := []SnapshotTransfer{{From: 1, To: 2}}; !slices.Equal(obs.RaftSnapshotTransfers, want) {
+				t.Errorf("transfers = %v, want %v", obs.RaftSnapshotTransfers, want)
 			}
 			return
 		}

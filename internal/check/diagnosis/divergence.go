@@ -10,8 +10,8 @@ import (
 // A Divergence is the form in which a [verify.Divergence] appears in a report.
 // Its key is redacted, and the states of its groups are described in words.
 type Divergence struct {
-	// Rule is the check that found the divergence.
-	Rule verify.Rule
+	// DetectedBy is the check that found the divergence.
+	DetectedBy verify.Rule
 
 	// Subject identifies what the members disagree on: a key followed by the
 	// fields that differ, or a lease ID or member ID in hexadecimal. It is empty
@@ -23,8 +23,8 @@ type Divergence struct {
 	DisplayKey string
 	// KeyForReport is the same key as it is written in a [report.Difference], and
 	// Revision is the revision at which it was compared.
-	KeyForReport string
-	Revision     int64
+	KeyForReport       string
+	ComparedAtRevision int64
 	// NumOmittedKeys counts the further keys that differ in the same way, but are
 	// not listed.
 	NumOmittedKeys int64
@@ -49,12 +49,13 @@ type AgreeingGroup struct {
 	// Members holds the member IDs in ascending order.
 	Members []quorum.MemberID
 
-	// StateDescription briefly describes what the members returned, such as "has
+	// DataDescription briefly describes what the members returned, such as "has
 	// the lease".
-	StateDescription string
+	DataDescription string
 
-	// Revision is the members' store revision. It is set by the revision check.
-	Revision int64
+	// StoreRevision is the members' store revision. It is set by the revision
+	// check.
+	StoreRevision int64
 
 	// Record describes the key as the members store it. It is nil if they do not
 	// have the key, and for the other checks.
@@ -68,12 +69,12 @@ type AgreeingGroup struct {
 // newDivergence converts a divergence to its form in the report. For a key,
 // [collector.newKeyDivergence] adds the subject and further details.
 func newDivergence(d verify.Divergence) Divergence {
-	reported := Divergence{Rule: d.Rule, Subject: d.Subject, RevisionGapLowerBound: d.RevisionGap}
+	reported := Divergence{DetectedBy: d.Rule, Subject: d.Subject, RevisionGapLowerBound: d.RevisionGap}
 	for _, g := range d.Groups {
 		reported.Groups = append(reported.Groups, AgreeingGroup{
-			Members:          g.Members,
-			StateDescription: describe.State(d.Rule, g.State),
-			Revision:         g.Revision,
+			Members:         g.Members,
+			DataDescription: describe.State(d.Rule, g.State),
+			StoreRevision:   g.Revision,
 		})
 	}
 	return reported

@@ -52,7 +52,7 @@ func (c *collector) scanKeysAtCommonRevision(ctx context.Context) { c.scanKeys(c
 func (c *collector) rescanKeysAtCommonIndex(ctx context.Context) {
 	obs := &c.observations
 	metadataDivergences := slices.DeleteFunc(obs.Divergences, func(d Divergence) bool {
-		return d.Rule == verify.RuleKey
+		return d.DetectedBy == verify.RuleKey
 	})
 	obs.Divergences = nil
 	obs.KeyScan = ScanSummary{}
@@ -208,7 +208,7 @@ func (c *collector) newKeyDivergence(diff verify.Divergence) Divergence {
 	if c.ReportKey != nil {
 		divergence.KeyForReport = c.ReportKey(diff.Key, diff.MaxCreateRevision())
 	}
-	divergence.Revision = diff.Revision
+	divergence.ComparedAtRevision = diff.Revision
 	divergence.Subject = divergence.DisplayKey + " (" + diff.Fields.String() + ")"
 	divergence.OnlyKeyRevisionsDiffer = diff.DiffersOnlyInRevisions()
 
@@ -233,7 +233,7 @@ func (c *collector) newKeyDivergence(diff verify.Divergence) Divergence {
 		reported.Record = c.newKeyMetadata(group.KV)
 		isSameValue := func(value []byte) bool { return bytes.Equal(value, group.KV.Value) }
 		if earlierValues != nil && !slices.ContainsFunc(earlierValues, isSameValue) {
-			reported.StateDescription = "a different value, " + reported.StateDescription
+			reported.DataDescription = "a different value, " + reported.DataDescription
 		}
 		earlierValues = append(earlierValues, group.KV.Value)
 	}

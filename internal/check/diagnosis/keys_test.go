@@ -135,9 +135,9 @@ func TestRecordKeyDivergence_LabelsGroupWithDifferentValue(t *testing.T) {
 		Groups: []verify.Group{group(1, "right"), group(2, "wrong"), group(3, "right")},
 	})
 	for i, g := range c.observations.Divergences[0].Groups {
-		if wantLabel := i == 1; strings.HasPrefix(g.StateDescription, "a different value") != wantLabel {
+		if wantLabel := i == 1; strings.HasPrefix(g.DataDescription, "a different value") != wantLabel {
 			t.Errorf("group %d has state %q, want it labeled as a different value: %v",
-				i, g.StateDescription, wantLabel)
+				i, g.DataDescription, wantLabel)
 		}
 	}
 }

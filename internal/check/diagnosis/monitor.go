@@ -161,11 +161,11 @@ func (o *Observations) RevisionsAtIndex(ctx context.Context, members []*cluster.
 	return o.sourceMonitor.RevisionsAtIndex(ctx, members)
 }
 
-// RevisionOffsetGroups returns the groups of members that are at different
+// RevisionDivergenceGroups returns the groups of members that are at different
 // revisions after applying the same raft log entries, and the members that
 // disagree with a quorum. groups is nil unless such a difference has been
 // confirmed.
-func (o *Observations) RevisionOffsetGroups() (groups []AgreeingGroup, minority []quorum.MemberID) {
+func (o *Observations) RevisionDivergenceGroups() (groups []AgreeingGroup, minority []quorum.MemberID) {
 	i := slices.IndexFunc(o.Divergences, isRevisionDivergence)
 	if i < 0 {
 		return nil, nil
@@ -174,7 +174,7 @@ func (o *Observations) RevisionOffsetGroups() (groups []AgreeingGroup, minority 
 }
 
 func isRevisionDivergence(d Divergence) bool {
-	return d.Rule == verify.RuleRevision
+	return d.DetectedBy == verify.RuleRevision
 }
 
 // A divergenceList is a [monitor.Sink] that collects the divergences confirmed
@@ -187,7 +187,7 @@ type divergenceList []Divergence
 func (l *divergenceList) RecordDivergence(found verify.Divergence, _ time.Time) {
 	d := newDivergence(found)
 	i := slices.IndexFunc(*l, func(known Divergence) bool {
-		return known.Subject == d.Subject && known.Rule == d.Rule
+		return known.Subject == d.Subject && known.DetectedBy == d.DetectedBy
 	})
 	switch {
 	case i >= 0:

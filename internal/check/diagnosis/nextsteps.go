@@ -10,7 +10,7 @@ import (
 // nextSteps returns the actions to recommend to the operator when package
 // repair does not provide a plan.
 func (o *Observations) nextSteps(c Conclusion) []string {
-	checkCommand := o.Commands.Check
+	checkCommand := o.NextStepCommands.Check
 	runbookCommand := "parallax runbook " + string(c.Cause)
 	switch {
 	case len(o.KeyScan.InterruptedReadMessages) > 0:
@@ -21,7 +21,7 @@ func (o *Observations) nextSteps(c Conclusion) []string {
 		}
 	case c.Verdict == verify.Divergent:
 		return []string{
-			"Save a diagnostic bundle before you change anything: " + o.Commands.CollectBundle,
+			"Save a diagnostic bundle before you change anything: " + o.NextStepCommands.CollectBundle,
 			"List all keys that differ: " + checkCommand,
 			"Set the shell variables that the runbook uses: " + o.runbookVariables(c.DivergentMembers),
 			"Restarting a member does not repair its data. Follow the procedure in: " + runbookCommand,
@@ -52,7 +52,7 @@ func (o *Observations) runbookVariables(divergent []quorum.MemberID) string {
 	if voters := o.majorityVoters(divergent); len(voters) > 0 {
 		keepURL = voters[0].URL
 	}
-	return o.Commands.RunbookVariables(allURLs, keepURL)
+	return o.NextStepCommands.RunbookVariables(allURLs, keepURL)
 }
 
 // majorityVoters returns the responding voters that were seen to agree with a

@@ -53,7 +53,7 @@ func (res *Result) Report() *report.Report {
 	}
 	r.Summary = obs.summarize(c, r.DifferenceCounts)
 	if c.Verdict == verify.Inconclusive && obs.isInconclusiveOnlyByTimeout(c) {
-		r.NextCommand = obs.Commands.Check
+		r.NextCommand = obs.NextStepCommands.Check
 	}
 	etcdbugs.AddToReport(r)
 	return r
@@ -68,7 +68,7 @@ func FormatIDs(ids []quorum.MemberID) []string {
 	return formatted
 }
 
-func (o *Observations) memberRole(m Member) report.MemberRole {
+func (o *Observations) memberRole(m Member) report.RaftRole {
 	switch {
 	case m.Learner:
 		return report.RoleLearner
@@ -130,17 +130,17 @@ func (o *Observations) addDivergenceToReport(r *report.Report, d Divergence) {
 	}
 	minority := o.Minority(d)
 	diff := report.Difference{
-		Type: differenceType(d, majority, d.Groups...), Key: d.KeyForReport, ComparedAtRevision: d.Revision,
+		Type: differenceType(d, majority, d.Groups...), Key: d.KeyForReport, ComparedAtRevision: d.ComparedAtRevision,
 		DivergentMemberIDs: FormatIDs(minority),
 	}
-	if d.Rule != verify.RuleKey {
+	if d.DetectedBy != verify.RuleKey {
 		diff.NonKeySubject = d.Subject
 	}
 
 	for _, g := range d.Groups {
 		diff.AgreeingGroups = append(diff.AgreeingGroups, report.AgreeingGroup{
-			MemberIDs: FormatIDs(g.Members), DataDescription: g.StateDescription, Record: g.Record,
-			StoreRevision: g.Revision,
+			MemberIDs: FormatIDs(g.Members), DataDescription: g.DataDescription, Record: g.Record,
+			StoreRevision: g.StoreRevision,
 		})
 		for _, id := range g.Members {
 			m := r.Member(id.String())
@@ -148,7 +148,7 @@ func (o *Observations) addDivergenceToReport(r *report.Report, d Divergence) {
 				continue
 			}
 			m.DifferenceCounts.Add(differenceType(d, majority, g), 1+d.NumOmittedKeys)
-			if d.Rule == verify.RuleRevision {
+			if d.DetectedBy == verify.RuleRevision {
 				m.RevisionOffset = storeRevisionOffset(d, g, *majority)
 			}
 		}
@@ -163,11 +163,11 @@ func (o *Observations) addDivergenceToReport(r *report.Report, d Divergence) {
 // is nil if there is none.
 func differenceType(d Divergence, majority *AgreeingGroup, groups ...AgreeingGroup) report.DifferenceType {
 	switch {
-	case d.Rule == verify.RuleRevision:
+	case d.DetectedBy == verify.RuleRevision:
 		return report.RevisionOffset
-	case d.Rule == verify.RuleLease:
+	case d.DetectedBy == verify.RuleLease:
 		return report.LeaseMismatch
-	case d.Rule == verify.RuleMembership:
+	case d.DetectedBy == verify.RuleMembership:
 		return report.MemberListMismatch
 	case d.OnlyKeyRevisionsDiffer:
 		return report.KeyRevisionMismatch
@@ -185,8 +185,8 @@ func differenceType(d Divergence, majority *AgreeingGroup, groups ...AgreeingGro
 func storeRevisionOffset(d Divergence, g, majority AgreeingGroup) int64 {
 	switch {
 	case len(d.Groups) > 2:
-		return g.Revision - majority.Revision
-	case g.Revision < majority.Revision:
+		return g.StoreRevision - majority.StoreRevision
+	case g.StoreRevision < majority.StoreRevision:
 		return -d.RevisionGapLowerBound
 	}
 	return d.RevisionGapLowerBound

@@ -37,9 +37,9 @@ type Observations struct {
 	// Voters lists the voting members. It is empty if they cannot be determined
 	// reliably, as with etcd before 3.5.
 	Voters []quorum.MemberID
-	// SnapshotTransfers lists the raft snapshots that members have sent to each
+	// RaftSnapshotTransfers lists the raft snapshots that members have sent to each
 	// other. etcd forgets them when it restarts, so the list may be incomplete.
-	SnapshotTransfers []SnapshotTransfer
+	RaftSnapshotTransfers []SnapshotTransfer
 	// Members lists the members of the cluster, sorted by name.
 	Members []Member
 	// UnusableEndpoints lists the URLs that could not be used for comparisons.
@@ -76,7 +76,7 @@ type Observations struct {
 	// of the members for which it was raised.
 	Alarms map[string][]quorum.MemberID
 
-	Commands SuggestedCommands
+	NextStepCommands SuggestedCommands
 
 	// sourceMonitor is the monitor that gathered these observations. It is nil
 	// if none ran.
@@ -120,8 +120,9 @@ type Member struct {
 	// metrics do not report it.
 	ProcessStartedAt *time.Time
 
-	// InitialAppliedIndex is the applied index at the start of the diagnosis.
-	InitialAppliedIndex uint64
+	// AppliedIndexAtDiagnosisStart is the applied index at the start of the
+	// diagnosis.
+	AppliedIndexAtDiagnosisStart uint64
 
 	// NumLeases is nil if the member did not list its leases. Learners never do.
 	NumLeases *int

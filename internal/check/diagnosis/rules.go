@@ -51,7 +51,7 @@ func (o *Observations) MetadataResults() []RuleResult {
 			}
 		}
 		for _, d := range o.Divergences {
-			if d.Rule == info.Rule {
+			if d.DetectedBy == info.Rule {
 				result.Divergences = append(result.Divergences, d)
 				result.InconclusiveReasons = nil
 			}
@@ -63,7 +63,7 @@ func (o *Observations) MetadataResults() []RuleResult {
 
 // hasDivergence reports whether the given check has confirmed a divergence.
 func (o *Observations) hasDivergence(rule verify.Rule) bool {
-	return slices.ContainsFunc(o.Divergences, func(d Divergence) bool { return d.Rule == rule })
+	return slices.ContainsFunc(o.Divergences, func(d Divergence) bool { return d.DetectedBy == rule })
 }
 
 // hasMembersToCompare reports whether at least two members responded.

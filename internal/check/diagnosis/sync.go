@@ -36,6 +36,6 @@ func (o *Observations) IsInSync(id quorum.MemberID) bool {
 	// started. Its applied index is not used, because after a raft snapshot that
 	// index is stale until the next entry.
 	return !slices.ContainsFunc(o.respondingMembers(), func(other Member) bool {
-		return m.CommitIndex < other.InitialAppliedIndex
+		return m.CommitIndex < other.AppliedIndexAtDiagnosisStart
 	})
 }

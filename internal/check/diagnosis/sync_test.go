@@ -29,7 +29,7 @@ func TestObservations_IsInSync(t *testing.T) {
 			for _, id := range (memberIDs{1, 2, 3}) {
 				obs.Members = append(obs.Members, Member{
 					ID: id, Leader: 1, RaftTerm: 5,
-					InitialAppliedIndex: 100, CommitIndex: 120, AppliedIndex: 120,
+					AppliedIndexAtDiagnosisStart: 100, CommitIndex: 120, AppliedIndex: 120,
 				})
 			}
 			tc.modify(&obs, &obs.Members[2])

@@ -13,9 +13,9 @@ import (
 // from another member. It also records when each etcd process started, because
 // a member does not remember transfers from before that time.
 func (o *Observations) recordSnapshotTransfers(members *cluster.Tracker) {
-	o.SnapshotTransfers = nil
+	o.RaftSnapshotTransfers = nil
 	for _, transfer := range members.SnapshotTransfers().Transfers {
-		o.SnapshotTransfers = append(o.SnapshotTransfers,
+		o.RaftSnapshotTransfers = append(o.RaftSnapshotTransfers,
 			SnapshotTransfer{From: transfer.From, To: transfer.To})
 	}
 	for i := range o.Members {

@@ -134,9 +134,9 @@ func (t fileListing) equal(other fileListing) bool {
 // new backup directory inside etcd's data directory, and the path of that
 // backup. If the member's latest backup still matches source, it returns no
 // change and the path of the latest backup.
-func (inv *dataInventory) planBackup(
+func (inv *dataDirInventory) planBackup(
 	id quorum.MemberID, source dataPaths,
-) (changes []hostChange, copyDir string, err error) {
+) (changes []plannedChange, copyDir string, err error) {
 	dataDir := filepath.Dir(inv.livePaths.memberDir)
 	base := filepath.Join(dataDir, "copy")
 	copies, err := listSavedDataDirs(inv.sys, base, id)
@@ -177,7 +177,7 @@ func (inv *dataInventory) planBackup(
 	if source.separateWALDir != "" {
 		what += " and " + source.separateWALDir
 	}
-	return []hostChange{{fmt.Sprintf("Copy %s to %s.", what, copyDir), func(ctx context.Context) error {
+	return []plannedChange{{fmt.Sprintf("Copy %s to %s.", what, copyDir), func(ctx context.Context) error {
 		if err := inv.copyData(ctx, source, partialDir); err != nil {
 			// An incomplete copy would take up space that etcd needs.
 			return errors.Join(err, inv.sys.RemoveAll(partialDir))
@@ -192,7 +192,7 @@ var (
 )
 
 // copyData replaces dir with a copy of the data at source.
-func (inv *dataInventory) copyData(ctx context.Context, source dataPaths, dir string) error {
+func (inv *dataDirInventory) copyData(ctx context.Context, source dataPaths, dir string) error {
 	// Hold a shared lock on the database during the copy. If etcd is restarted in
 	// the meantime, it waits for the lock before it changes anything.
 	unlock, err := tryLock(inv.sys, source.databasePath(), lockShared)
@@ -225,7 +225,7 @@ func (inv *dataInventory) copyData(ctx context.Context, source dataPaths, dir st
 	return nil
 }
 
-func (inv *dataInventory) copyFile(source fileListingEntry, path string) error {
+func (inv *dataDirInventory) copyFile(source fileListingEntry, path string) error {
 	if source.IsDir() {
 		return inv.sys.Mkdir(path, source.FileInfo)
 	}

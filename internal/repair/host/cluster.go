@@ -160,8 +160,8 @@ const requestTimeout = 3 * time.Second
 // ClusterStatusClient implements [ClusterStatusReader] with read-only requests
 // to the members.
 type ClusterStatusClient struct {
-	// Target specifies the endpoints and credentials. Its LoadSettings method must
-	// have been called.
+	// Target specifies the endpoints and credentials. Its LoadConnectionSettings
+	// method must have been called.
 	Target *etcdclient.Target
 }
 

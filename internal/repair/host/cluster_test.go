@@ -27,7 +27,7 @@ func TestLiveCluster_CountsOnlyMembersThatServeLinearizableReads(t *testing.T) {
 	if err := flags.Parse([]string{"--wait=2m", "--endpoints=" + strings.Join(members.URLs(), ",")}); err != nil {
 		t.Fatal(err)
 	}
-	if err := target.LoadSettings(); err != nil {
+	if err := target.LoadConnectionSettings(); err != nil {
 		t.Fatal(err)
 	}
 	status, err := ClusterStatusClient{&target}.Status(t.Context())

@@ -52,9 +52,9 @@ func (h *Host) StopSchedulerAndControllerManager(ctx context.Context) error {
 			if err := pod.checkManifestMovable(ctx); err != nil {
 				return nil, err
 			}
-			if pod.activeVariant != configHeld {
+			if pod.repairModification != configHeld {
 				description := fmt.Sprintf("Move %s to %s/.", pod.kubeletManifestPath(), config.RepairDir)
-				s.changes = append(s.changes, hostChange{description, func(context.Context) error {
+				s.changes = append(s.changes, plannedChange{description, func(context.Context) error {
 					return pod.moveManifestAside()
 				}})
 			}
@@ -95,10 +95,10 @@ func (h *Host) planStartSchedulerAndControllerManager(ctx context.Context) (*ste
 		if _, err := pod.sandboxIDs(ctx); err != nil {
 			return nil, err
 		}
-		if pod.activeVariant == configHeld {
+		if pod.repairModification == configHeld {
 			description := fmt.Sprintf("Move %s back to %s/.", pod.movedAsideManifestPath(), manifestDir)
 			s.changes = append(s.changes,
-				hostChange{description, func(context.Context) error { return pod.restoreManifest() }})
+				plannedChange{description, func(context.Context) error { return pod.restoreManifest() }})
 		}
 	}
 	s.await = func(ctx context.Context) (string, error) {
@@ -122,7 +122,7 @@ func (h *Host) planStartSchedulerAndControllerManager(ctx context.Context) (*ste
 		return s, err
 	}
 	s.riskDescription = "This node's API server is briefly unavailable. " + s.riskDescription
-	s.changes = slices.Insert(s.changes, 0, hostChange{
+	s.changes = slices.Insert(s.changes, 0, plannedChange{
 		"Restart kube-apiserver, whose watch cache may hold divergent data.",
 		func(ctx context.Context) error { return h.restartAPIServer(ctx, container) },
 	})

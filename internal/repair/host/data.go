@@ -83,8 +83,8 @@ func lastSequenceNumber(generations []savedDataDir, id quorum.MemberID) (number 
 	return number
 }
 
-// A dataInventory describes the etcd data on this host at one time.
-type dataInventory struct {
+// A dataDirInventory describes the etcd data on this host at one time.
+type dataDirInventory struct {
 	sys OS
 
 	// livePaths is where etcd looks for its data, as opposed to where data has
@@ -100,8 +100,8 @@ type dataInventory struct {
 	movedAsideMemberDirs, movedAsideWALDirs []savedDataDir
 }
 
-func takeInventory(sys OS, live dataPaths) (*dataInventory, error) {
-	inv := &dataInventory{sys: sys, livePaths: live}
+func takeInventory(sys OS, live dataPaths) (*dataDirInventory, error) {
+	inv := &dataDirInventory{sys: sys, livePaths: live}
 	var err error
 	if inv.hasMemberDir, err = exists(sys, live.memberDir); err != nil {
 		return nil, err
@@ -136,7 +136,7 @@ func takeInventory(sys OS, live dataPaths) (*dataInventory, error) {
 
 // isInUse reports whether a process has the database at inv.livePaths open.
 // etcd holds an exclusive lock on that file for as long as it runs.
-func (inv *dataInventory) isInUse() (bool, error) {
+func (inv *dataDirInventory) isInUse() (bool, error) {
 	unlock, err := tryLock(inv.sys, inv.livePaths.databasePath(), lockShared)
 	if err == nil {
 		unlock()
@@ -149,7 +149,7 @@ func (inv *dataInventory) isInUse() (bool, error) {
 
 // awaitUnused waits for etcd to exit, and returns errTimeout if the database at
 // inv.livePaths is still in use after [unlockTimeout].
-func (inv *dataInventory) awaitUnused(ctx context.Context) error {
+func (inv *dataDirInventory) awaitUnused(ctx context.Context) error {
 	err := poll(ctx, unlockTimeout, func() (bool, error) {
 		inUse, err := inv.isInUse()
 		return !inUse, err
@@ -162,13 +162,13 @@ func (inv *dataInventory) awaitUnused(ctx context.Context) error {
 
 // hasMovedAsideData reports whether any data of the member has been moved
 // aside.
-func (inv *dataInventory) hasMovedAsideData(id quorum.MemberID) bool {
+func (inv *dataDirInventory) hasMovedAsideData(id quorum.MemberID) bool {
 	return lastSequenceNumber(inv.movedAsideMemberDirs, id) > 0 || lastSequenceNumber(inv.movedAsideWALDirs, id) > 0
 }
 
 // lastMovedAsideDir returns the directory to which the member's data was last
 // moved.
-func (inv *dataInventory) lastMovedAsideDir(id quorum.MemberID) string {
+func (inv *dataDirInventory) lastMovedAsideDir(id quorum.MemberID) string {
 	if number := lastSequenceNumber(inv.movedAsideMemberDirs, id); number > 0 {
 		return inv.livePaths.memberDir + savedDataDir{id, number}.dirSuffix()
 	}
@@ -177,7 +177,7 @@ func (inv *dataInventory) lastMovedAsideDir(id quorum.MemberID) string {
 
 // wrongHostError returns an error that says that the data of member id is not
 // on this host, and names the member whose data is here instead, if any.
-func (inv *dataInventory) wrongHostError(id quorum.MemberID, status *ClusterStatus) error {
+func (inv *dataDirInventory) wrongHostError(id quorum.MemberID, status *ClusterStatus) error {
 	found := fmt.Sprintf("there is no etcd data in %s. If this is the right host, the data has been lost, and the "+
 		"member must be replaced", filepath.Dir(inv.livePaths.memberDir))
 	if owner := inv.liveWALIdentity.memberID; owner != 0 {
@@ -197,7 +197,7 @@ func (inv *dataInventory) wrongHostError(id quorum.MemberID, status *ClusterStat
 // A separate WAL directory stays on its own disk, because a move to another
 // disk is a copy that can be interrupted. It is renamed last, because it
 // identifies the member to which the data belongs.
-func (inv *dataInventory) planMoveAside() (changes []hostChange, destination string) {
+func (inv *dataDirInventory) planMoveAside() (changes []plannedChange, destination string) {
 	id := inv.liveWALIdentity.memberID
 	lastDir, lastWAL := lastSequenceNumber(inv.movedAsideMemberDirs, id), lastSequenceNumber(inv.movedAsideWALDirs, id)
 	g := savedDataDir{id, max(lastDir, lastWAL) + 1}
@@ -224,7 +224,7 @@ func (inv *dataInventory) planMoveAside() (changes []hostChange, destination str
 // etcd can be started with it: the data is either where etcd looks for it, or
 // has been moved aside exactly once and no other data has taken its place.
 // status only supplies member names for errors, and may be nil.
-func (inv *dataInventory) locateStartableData(id quorum.MemberID, status *ClusterStatus) (dataPaths, error) {
+func (inv *dataDirInventory) locateStartableData(id quorum.MemberID, status *ClusterStatus) (dataPaths, error) {
 	owner := inv.liveWALIdentity.memberID
 	switch last := lastSequenceNumber(inv.movedAsideMemberDirs, id); {
 	case owner == id && inv.hasMemberDir:
@@ -266,7 +266,7 @@ func (inv *dataInventory) locateStartableData(id quorum.MemberID, status *Cluste
 // planMoveBack returns the changes that move the data at paths back to where
 // etcd looks for it. They reverse the order of planMoveAside, so a separate WAL
 // directory moves first.
-func (inv *dataInventory) planMoveBack(paths dataPaths) (changes []hostChange) {
+func (inv *dataDirInventory) planMoveBack(paths dataPaths) (changes []plannedChange) {
 	if paths.separateWALDir != inv.livePaths.separateWALDir {
 		changes = append(changes, inv.planMove(paths.separateWALDir, inv.livePaths.separateWALDir))
 	}
@@ -276,8 +276,8 @@ func (inv *dataInventory) planMoveBack(paths dataPaths) (changes []hostChange) {
 	return changes
 }
 
-func (inv *dataInventory) planMove(from, to string) hostChange {
-	return hostChange{fmt.Sprintf("Move %s to %s.", from, to), func(context.Context) error {
+func (inv *dataDirInventory) planMove(from, to string) plannedChange {
+	return plannedChange{fmt.Sprintf("Move %s to %s.", from, to), func(context.Context) error {
 		return inv.sys.Rename(from, to)
 	}}
 }

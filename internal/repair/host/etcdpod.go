@@ -70,7 +70,7 @@ func newEtcdPod(pod *staticPod) (service, error) {
 	}
 	s := parseSettings(slices.Concat(c.Command, c.Args), env)
 	p.etcdConfig = etcdConfig{
-		activeVariant: pod.activeVariant, settings: s,
+		repairModification: pod.repairModification, settings: s,
 		dataDir: p.hostPath(s["data-dir"]), walDir: p.hostPath(s["wal-dir"]),
 	}
 	if len(c.Command) == 0 || filepath.Base(c.Command[0]) != "etcd" || s["config-file"] != "" {
@@ -103,13 +103,13 @@ func (p *etcdPod) config() *etcdConfig { return &p.etcdConfig }
 
 func (p *etcdPod) atomicWriteTempPath() string { return p.movedAsideManifestPath() + ".tmp" }
 
-func (p *etcdPod) checkControl(ctx context.Context, _ *dataInventory) error {
+func (p *etcdPod) checkControl(ctx context.Context, _ *dataDirInventory) error {
 	return p.checkManifestMovable(ctx)
 }
 
-func (p *etcdPod) hold(clientURLsToSave []string) (stopAndKeepStopped hostChange) {
+func (p *etcdPod) hold(clientURLsToSave []string) (stopAndKeepStopped plannedChange) {
 	description := fmt.Sprintf("Stop etcd by moving %s to %s/.", p.kubeletManifestPath(), config.RepairDir)
-	switch p.staticPod.activeVariant {
+	switch p.staticPod.repairModification {
 	case configHeld:
 		description, clientURLsToSave = "Make sure that the etcd Pod has stopped.", nil
 	case configTemporary:
@@ -118,7 +118,7 @@ func (p *etcdPod) hold(clientURLsToSave []string) (stopAndKeepStopped hostChange
 	if len(clientURLsToSave) > 0 {
 		description += fmt.Sprintf(" Save the other members' URLs in %s.", config.RepairEndpointsFile)
 	}
-	return hostChange{description, func(ctx context.Context) error {
+	return plannedChange{description, func(ctx context.Context) error {
 		if err := p.moveManifestAside(); err != nil {
 			return err
 		}
@@ -132,10 +132,10 @@ func (p *etcdPod) hold(clientURLsToSave []string) (stopAndKeepStopped hostChange
 	}}
 }
 
-func (p *etcdPod) start(settingOverrides etcdSettings) (startEtcd hostChange, err error) {
+func (p *etcdPod) start(settingOverrides etcdSettings) (startEtcd plannedChange, err error) {
 	if len(settingOverrides) == 0 {
 		description := fmt.Sprintf("Start etcd by moving %s back to %s/.", p.movedAsideManifestPath(), manifestDir)
-		return hostChange{description, func(ctx context.Context) error {
+		return plannedChange{description, func(ctx context.Context) error {
 			if err := p.restoreManifest(); err != nil {
 				return err
 			}
@@ -147,7 +147,7 @@ func (p *etcdPod) start(settingOverrides etcdSettings) (startEtcd hostChange, er
 	description := fmt.Sprintf("Start etcd with a temporary %s that changes %s, and lifts the time limit of the "+
 		"startup probe. The original stays in %s/.", p.kubeletManifestPath(), settingOverrides.formatFlagNames(),
 		config.RepairDir)
-	return hostChange{description, func(context.Context) error {
+	return plannedChange{description, func(context.Context) error {
 		original, err := p.sys.Stat(p.movedAsideManifestPath())
 		if err != nil {
 			return err
@@ -211,10 +211,10 @@ func (p *etcdPod) logCommand() string {
 	return "tail /var/log/pods/kube-system_etcd-*/etcd/*.log; journalctl -u kubelet -n 20"
 }
 
-func (p *etcdPod) restore() (restoreOriginalManifest hostChange) {
+func (p *etcdPod) restore() (restoreOriginalManifest plannedChange) {
 	description := fmt.Sprintf("Move %s back to %s/, in place of the temporary copy. The kubelet then restarts etcd.",
 		p.movedAsideManifestPath(), manifestDir)
-	return hostChange{description, func(ctx context.Context) error {
+	return plannedChange{description, func(ctx context.Context) error {
 		before, err := p.sandboxIDs(ctx)
 		if err != nil {
 			return err

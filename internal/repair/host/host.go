@@ -82,9 +82,9 @@ type Host struct {
 	Out io.Writer
 }
 
-// A hostChange is one modification of the host, with the sentence that
+// A plannedChange is one modification of the host, with the sentence that
 // announces it.
-type hostChange struct {
+type plannedChange struct {
 	description string
 	apply       func(context.Context) error
 }
@@ -96,7 +96,7 @@ type hostChange struct {
 // run has left.
 type step struct {
 	title           string
-	changes         []hostChange
+	changes         []plannedChange
 	riskDescription string
 	rollbackAdvice  string
 	warnings        []string
@@ -116,7 +116,7 @@ type step struct {
 const continueRepair = `return to the host where you run "parallax repair next", and follow its instructions.`
 
 func (s *step) hasSameChanges(other *step) bool {
-	return slices.EqualFunc(s.changes, other.changes, func(a, b hostChange) bool {
+	return slices.EqualFunc(s.changes, other.changes, func(a, b plannedChange) bool {
 		return a.description == b.description
 	})
 }

@@ -62,7 +62,7 @@ func (h *Host) planRejoin(ctx context.Context, id quorum.MemberID, keepConfig bo
 		return nil, err
 	}
 
-	var moves []hostChange
+	var moves []plannedChange
 	if !hasJoined {
 		moves, _ = etcd.data.planMoveAside()
 	}

@@ -33,9 +33,9 @@ func (h *Host) planRestoreOriginalConfig(ctx context.Context, allowQuorumLoss bo
 
 	id := etcd.data.liveWALIdentity.memberID
 	switch {
-	case etcd.activeVariant == configOriginal:
+	case etcd.repairModification == configOriginal:
 		return s, nil
-	case etcd.activeVariant == configHeld:
+	case etcd.repairModification == configHeld:
 		return nil, fmt.Errorf("%w: etcd is kept stopped on this host until start-member or rejoin-member starts it. "+
 			"Run \"parallax repair next\" for the current step", errTooEarly)
 	case id == 0:
@@ -45,7 +45,7 @@ func (h *Host) planRestoreOriginalConfig(ctx context.Context, allowQuorumLoss bo
 		return nil, fmt.Errorf("%w: etcd has no data yet, so with the original settings it could bootstrap a new "+
 			"cluster. Run rejoin-member again", errTooEarly)
 	}
-	s.changes = []hostChange{etcd.restore()}
+	s.changes = []plannedChange{etcd.restore()}
 	if !etcd.restoreRestartsEtcd() {
 		return s, nil
 	}

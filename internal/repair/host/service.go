@@ -16,12 +16,12 @@ import (
 // intermittently.
 const unlockTimeout = 30 * time.Second
 
-// A configVariant says what the repair has done to etcd's configuration.
-type configVariant int
+// A configModification says what the repair has done to etcd's configuration.
+type configModification int
 
 const (
 	// configOriginal means that the configuration is unchanged.
-	configOriginal configVariant = iota
+	configOriginal configModification = iota
 	// configHeld means that the repair keeps etcd stopped, even after a reboot:
 	// its manifest has been moved out of the kubelet's directory, or a drop-in
 	// blocks its systemd unit.
@@ -33,7 +33,7 @@ const (
 
 // etcdConfig is what can be read from etcd's manifest or unit.
 type etcdConfig struct {
-	activeVariant configVariant
+	repairModification configModification
 	// settings holds etcd's original settings, without the temporary changes that
 	// a repair step has made.
 	settings etcdSettings
@@ -52,18 +52,18 @@ type service interface {
 
 	// checkControl returns an error unless Parallax can stop the service, and
 	// doing so affects no other etcd than the one with the given data.
-	checkControl(ctx context.Context, data *dataInventory) error
+	checkControl(ctx context.Context, data *dataDirInventory) error
 	// isStopped reports whether etcd is prevented from starting (see
 	// [configHeld]) and its process has ended.
 	isStopped(ctx context.Context) (bool, error)
 	// hold returns the change that stops etcd and keeps it stopped.
 	// otherClientURLs lists the client URLs of the other members, if they are
 	// known.
-	hold(otherClientURLs []string) hostChange
+	hold(otherClientURLs []string) plannedChange
 
 	// start returns the change that starts etcd after hold has stopped it, with
 	// the given settings changed temporarily.
-	start(settingOverrides etcdSettings) (startEtcd hostChange, err error)
+	start(settingOverrides etcdSettings) (startEtcd plannedChange, err error)
 	// hasFailed reports whether etcd has failed to start, given the total time
 	// for which it has been seen not running since it was started.
 	hasFailed(ctx context.Context, elapsedDowntime time.Duration) (bool, error)
@@ -72,7 +72,7 @@ type service interface {
 
 	// restore returns the change that undoes the temporary settings, and
 	// restoreRestartsEtcd reports whether that change restarts etcd.
-	restore() hostChange
+	restore() plannedChange
 	restoreRestartsEtcd() bool
 	// removeLeftovers removes the auxiliary files that are no longer needed
 	// once the original configuration is in place.
@@ -97,7 +97,7 @@ func (h *Host) loadService(ctx context.Context) (service, error) {
 type localEtcd struct {
 	service
 	*etcdConfig
-	data *dataInventory
+	data *dataDirInventory
 }
 
 func (h *Host) loadEtcd(ctx context.Context) (*localEtcd, error) {
@@ -193,9 +193,9 @@ func isLiveOrSavedMemberDir(name string) bool {
 // waits until it has released its database, so that the data can be moved.
 // otherClientURLs lists the client URLs of the other members, if they are
 // known. For a static Pod, they are saved as the endpoints for later commands.
-func (e *localEtcd) planStop(ctx context.Context, otherClientURLs []string) (hostChange, error) {
+func (e *localEtcd) planStop(ctx context.Context, otherClientURLs []string) (plannedChange, error) {
 	hold := e.hold(otherClientURLs)
-	return hostChange{hold.description, func(ctx context.Context) error {
+	return plannedChange{hold.description, func(ctx context.Context) error {
 		if err := hold.apply(ctx); err != nil {
 			return err
 		}
@@ -205,7 +205,7 @@ func (e *localEtcd) planStop(ctx context.Context, otherClientURLs []string) (hos
 
 // isRunning reports whether etcd is running and is not about to be stopped.
 func (e *localEtcd) isRunning() (bool, error) {
-	if e.activeVariant == configHeld {
+	if e.repairModification == configHeld {
 		return false, nil
 	}
 	return e.data.isInUse()

@@ -74,7 +74,7 @@ func (h *Host) planStart(ctx context.Context, id quorum.MemberID, o StartOptions
 	if err != nil {
 		return nil, err
 	}
-	if isRunning && (status.member(id).IsServing || len(changed) == 0 || etcd.activeVariant == configTemporary) {
+	if isRunning && (status.member(id).IsServing || len(changed) == 0 || etcd.repairModification == configTemporary) {
 		return h.planWaitForRunningEtcd(s, etcd, id), nil
 	}
 	if isRunning {
@@ -87,7 +87,7 @@ func (h *Host) planStart(ctx context.Context, id quorum.MemberID, o StartOptions
 		}
 	}
 
-	var prepare []hostChange
+	var prepare []plannedChange
 	if !o.SkipDataBackup {
 		var copyDir string
 		if prepare, copyDir, err = etcd.data.planBackup(id, source); err != nil {
@@ -103,7 +103,7 @@ func (h *Host) planStart(ctx context.Context, id quorum.MemberID, o StartOptions
 // and start it with the given settings changed.
 func (h *Host) addEtcdStartToStep(
 	ctx context.Context, s *step, etcd *localEtcd, id quorum.MemberID, status *ClusterStatus,
-	prepare []hostChange, changed etcdSettings,
+	prepare []plannedChange, changed etcdSettings,
 ) error {
 	if isTrue(etcd.settings["force-new-cluster"]) {
 		return errForceNewCluster
@@ -124,9 +124,9 @@ func (h *Host) addEtcdStartToStep(
 		return err
 	}
 	if !isStopped {
-		s.changes = []hostChange{stop}
+		s.changes = []plannedChange{stop}
 	}
-	s.changes = slices.Concat(s.changes, prepare, []hostChange{start})
+	s.changes = slices.Concat(s.changes, prepare, []plannedChange{start})
 	s.await = func(ctx context.Context) (string, error) { return h.awaitStartAndCleanUp(ctx, id) }
 	return nil
 }
@@ -137,9 +137,9 @@ func (h *Host) addEtcdStartToStep(
 func (h *Host) planWaitForRunningEtcd(s *step, etcd *localEtcd, id quorum.MemberID) *step {
 	s.resultMessage = "etcd has been started."
 	s.await = func(ctx context.Context) (string, error) { return h.awaitStartAndCleanUp(ctx, id) }
-	if etcd.activeVariant == configTemporary && !etcd.restoreRestartsEtcd() {
+	if etcd.repairModification == configTemporary && !etcd.restoreRestartsEtcd() {
 		s.riskDescription, s.rollbackAdvice = "None. etcd has already been started.", "None is needed."
-		s.changes = []hostChange{{"Wait for etcd. " + etcd.restore().description, func(context.Context) error {
+		s.changes = []plannedChange{{"Wait for etcd. " + etcd.restore().description, func(context.Context) error {
 			// This entry only announces the change. awaitStartAndCleanUp restores the
 			// configuration once etcd is running.
 			return nil
@@ -160,7 +160,7 @@ func (h *Host) awaitStartAndCleanUp(ctx context.Context, id quorum.MemberID) (re
 	if err != nil {
 		return "", err
 	}
-	result, err := h.awaitStart(ctx, svc, &dataInventory{sys: h.OS, livePaths: paths}, id)
+	result, err := h.awaitStart(ctx, svc, &dataDirInventory{sys: h.OS, livePaths: paths}, id)
 	switch {
 	case errors.Is(err, errWrongIdentity):
 		// etcd has started as a different member than expected. Stop it, because it
@@ -171,7 +171,7 @@ func (h *Host) awaitStartAndCleanUp(ctx context.Context, id quorum.MemberID) (re
 			"command again to keep waiting\nTo see its log, run: %s", err, h.StartTimeout, svc.logCommand())
 	case err != nil:
 		return "", err
-	case svc.config().activeVariant != configTemporary:
+	case svc.config().repairModification != configTemporary:
 		return result, svc.removeLeftovers(ctx)
 	case svc.restoreRestartsEtcd():
 		return result + " Its manifest is temporary, and a later step undoes the changes. If the plan has no " +
@@ -185,7 +185,7 @@ func (h *Host) awaitStartAndCleanUp(ctx context.Context, id quorum.MemberID) (re
 // if the cluster has no quorum, it is enough that etcd keeps running for
 // [settleTime].
 func (h *Host) awaitStart(
-	ctx context.Context, svc service, data *dataInventory, id quorum.MemberID,
+	ctx context.Context, svc service, data *dataDirInventory, id quorum.MemberID,
 ) (resultMessage string, err error) {
 	var (
 		uptime, downtime time.Duration

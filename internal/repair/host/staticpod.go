@@ -25,8 +25,8 @@ type staticPod struct {
 	// component is a name such as "etcd" or "kube-scheduler". It is the base name
 	// of the manifest file, the Pod's name in the manifest, and the value of the
 	// Pod's "component" label.
-	component     string
-	activeVariant configVariant
+	component          string
+	repairModification configModification
 	// originalManifest is the content of the unmodified manifest, whether that
 	// file is at kubeletManifestPath or at movedAsideManifestPath.
 	originalManifest []byte
@@ -60,11 +60,11 @@ func loadStaticPod(sys OS, component string) (*staticPod, error) {
 	case activeErr != nil && heldErr != nil:
 		return nil, fmt.Errorf("%w for %s on this host (%s)", errNoManifest, component, p.kubeletManifestPath())
 	case activeErr != nil:
-		p.activeVariant, p.originalManifest = configHeld, held
+		p.repairModification, p.originalManifest = configHeld, held
 	case heldErr != nil || bytes.Equal(active, held):
-		p.activeVariant, p.originalManifest = configOriginal, active
+		p.repairModification, p.originalManifest = configOriginal, active
 	case isTemporaryManifest(active):
-		p.activeVariant, p.originalManifest = configTemporary, held
+		p.repairModification, p.originalManifest = configTemporary, held
 	default:
 		return nil, fmt.Errorf("%w: %s was written or edited after Parallax had moved the original to %s. "+
 			"Delete the one that you do not want, and run the command again",
@@ -143,7 +143,7 @@ func (p *staticPod) sandboxIDs(ctx context.Context) (string, error) {
 }
 
 func (p *staticPod) isStopped(ctx context.Context) (bool, error) {
-	if p.activeVariant != configHeld {
+	if p.repairModification != configHeld {
 		return false, nil
 	}
 	ids, err := p.sandboxIDs(ctx)
@@ -152,7 +152,7 @@ func (p *staticPod) isStopped(ctx context.Context) (bool, error) {
 
 // moveManifestAside removes the manifest from the kubelet's directory.
 func (p *staticPod) moveManifestAside() error {
-	switch p.activeVariant {
+	switch p.repairModification {
 	case configHeld:
 		return nil
 	case configTemporary:

@@ -36,7 +36,7 @@ func (h *Host) planStop(ctx context.Context, id quorum.MemberID, allowQuorumLoss
 			continueRepair
 	}
 
-	var moves []hostChange
+	var moves []plannedChange
 	switch owner, data := etcd.data.liveWALIdentity.memberID, etcd.data; {
 	case owner == id:
 		var destination string
@@ -73,7 +73,7 @@ func (h *Host) planStop(ctx context.Context, id quorum.MemberID, allowQuorumLoss
 			"prints the values.", etcd.manualReason))
 	}
 	stop, err := etcd.planStop(ctx, status.otherClientURLs(id))
-	s.changes = append([]hostChange{stop}, moves...)
+	s.changes = append([]plannedChange{stop}, moves...)
 	return s, err
 }
 
@@ -110,7 +110,7 @@ func (h *Host) HoldForInspection(ctx context.Context, id quorum.MemberID) (datab
 			return nil, err
 		}
 		stop, err := etcd.planStop(ctx, nil)
-		s.changes = []hostChange{stop}
+		s.changes = []plannedChange{stop}
 		return s, err
 	})
 	return databasePath, err

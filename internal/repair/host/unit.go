@@ -75,9 +75,9 @@ func loadUnit(ctx context.Context, sys OS, name string) (service, error) {
 	case ignoreNotExist(err) != nil:
 		return nil, err
 	case strings.Contains(string(dropIn), u.blockStartDirective()):
-		u.activeVariant = configHeld
+		u.repairModification = configHeld
 	case err == nil:
-		u.activeVariant = configTemporary
+		u.repairModification = configTemporary
 	}
 	return u, u.readConfig()
 }
@@ -106,11 +106,13 @@ func (u *systemdUnit) dropInDir() string { return "/etc/systemd/system/" + u.nam
 // unit. Its name sorts last, because later drop-ins override earlier ones.
 func (u *systemdUnit) dropInPath() string { return u.dropInDir() + "/zz-parallax-repair.conf" }
 
-// modifiedConfigPath returns the path of the modified copy of etcd's
+// temporaryEtcdConfigPath returns the path of the modified copy of etcd's
 // configuration file, and atomicWriteTempPath the path at which a file is
 // written before it is renamed into place. Both are in the drop-in directory,
 // but systemd ignores them, because they do not end in ".conf".
-func (u *systemdUnit) modifiedConfigPath() string  { return u.dropInDir() + "/parallax-repair.yaml" }
+func (u *systemdUnit) temporaryEtcdConfigPath() string {
+	return u.dropInDir() + "/parallax-repair.yaml"
+}
 func (u *systemdUnit) atomicWriteTempPath() string { return u.dropInDir() + "/parallax-repair.tmp" }
 
 // blockStartDirective returns the line of the drop-in that keeps etcd stopped.
@@ -125,7 +127,7 @@ func (u *systemdUnit) systemctl(ctx context.Context, args ...string) error {
 	return err
 }
 
-func (u *systemdUnit) checkControl(_ context.Context, data *dataInventory) error {
+func (u *systemdUnit) checkControl(_ context.Context, data *dataDirInventory) error {
 	inUse, err := data.isInUse()
 	if err != nil {
 		return err
@@ -145,7 +147,7 @@ func (u *systemdUnit) checkControl(_ context.Context, data *dataInventory) error
 	// can run members of two clusters. Accept the unit only if Parallax's drop-in
 	// already keeps it from starting, or if one of its processes has the database
 	// open.
-	if u.activeVariant == configHeld || u.hasFileOpen(data.livePaths.databasePath()) {
+	if u.repairModification == configHeld || u.hasFileOpen(data.livePaths.databasePath()) {
 		return nil
 	}
 	return fmt.Errorf("%w: no process of %s has %s open. If another unit runs this member, pass --unit. If this "+
@@ -179,17 +181,17 @@ func (u *systemdUnit) hasFileOpen(path string) bool {
 }
 
 func (u *systemdUnit) isStopped(context.Context) (bool, error) {
-	return u.activeVariant == configHeld && u.isInactive(), nil
+	return u.repairModification == configHeld && u.isInactive(), nil
 }
 
 // hold returns the change that stops the unit and keeps it from starting. It
 // does not use the client URLs of the other members.
-func (u *systemdUnit) hold([]string) (stopAndKeepStopped hostChange) {
+func (u *systemdUnit) hold([]string) (stopAndKeepStopped plannedChange) {
 	description := fmt.Sprintf("Stop %s. To keep it from starting again, write %s.", u.name, u.dropInPath())
-	if u.activeVariant == configHeld {
+	if u.repairModification == configHeld {
 		description = fmt.Sprintf("Make sure that %s has stopped.", u.name)
 	}
-	return hostChange{description, func(ctx context.Context) error {
+	return plannedChange{description, func(ctx context.Context) error {
 		if err := u.writeDropIn(ctx, "[Unit]", u.blockStartDirective()); err != nil {
 			return err
 		}
@@ -208,9 +210,9 @@ func (u *systemdUnit) writeDropIn(ctx context.Context, lines ...string) error {
 	return u.systemctl(ctx, "daemon-reload")
 }
 
-func (u *systemdUnit) start(settingOverrides etcdSettings) (startEtcd hostChange, err error) {
+func (u *systemdUnit) start(settingOverrides etcdSettings) (startEtcd plannedChange, err error) {
 	if u.property("LoadState") == "masked" {
-		return hostChange{}, fmt.Errorf("%w. Run \"systemctl unmask %s\", or reboot without the kernel option "+
+		return plannedChange{}, fmt.Errorf("%w. Run \"systemctl unmask %s\", or reboot without the kernel option "+
 			"systemd.mask, and run this command again", errMasked, u.name)
 	}
 	description := fmt.Sprintf("Remove %s, and start %s.", u.dropInPath(), u.name)
@@ -218,13 +220,13 @@ func (u *systemdUnit) start(settingOverrides etcdSettings) (startEtcd hostChange
 	if len(settingOverrides) > 0 {
 		where := u.dropInPath()
 		if u.etcdConfigFile != "" {
-			where += fmt.Sprintf(" and %s (a copy of %s)", u.modifiedConfigPath(), u.etcdConfigFile)
+			where += fmt.Sprintf(" and %s (a copy of %s)", u.temporaryEtcdConfigPath(), u.etcdConfigFile)
 		}
 		description = fmt.Sprintf("Write %s, to change %s, and start %s. Once etcd runs, Parallax undoes this "+
 			"without a restart.", where, settingOverrides.formatFlagNames(), u.name)
 		configure = func(ctx context.Context) error { return u.overrideSettings(ctx, settingOverrides) }
 	}
-	return hostChange{description, func(ctx context.Context) error {
+	return plannedChange{description, func(ctx context.Context) error {
 		if err := configure(ctx); err != nil {
 			return err
 		}
@@ -238,10 +240,10 @@ func (u *systemdUnit) start(settingOverrides etcdSettings) (startEtcd hostChange
 // earlier one, so that etcd next starts with the given settings changed.
 func (u *systemdUnit) overrideSettings(ctx context.Context, changed etcdSettings) error {
 	if u.etcdConfigFile != "" {
-		if err := u.writeModifiedConfig(changed); err != nil {
+		if err := u.writeTemporaryEtcdConfig(changed); err != nil {
 			return err
 		}
-		changed = etcdSettings{"config-file": u.modifiedConfigPath()}
+		changed = etcdSettings{"config-file": u.temporaryEtcdConfigPath()}
 	}
 	var variables []string
 	for _, name := range changed.flagNames() {
@@ -259,7 +261,7 @@ func (u *systemdUnit) overrideSettings(ctx context.Context, changed etcdSettings
 	)
 }
 
-func (u *systemdUnit) writeModifiedConfig(changed etcdSettings) error {
+func (u *systemdUnit) writeTemporaryEtcdConfig(changed etcdSettings) error {
 	values := map[string]any{}
 	maps.Copy(values, u.etcdConfigFileValues)
 	for name, value := range changed {
@@ -276,7 +278,7 @@ func (u *systemdUnit) writeModifiedConfig(changed etcdSettings) error {
 	if err != nil {
 		return err
 	}
-	return replaceFile(u.sys, u.modifiedConfigPath(), u.atomicWriteTempPath(), string(content), original)
+	return replaceFile(u.sys, u.temporaryEtcdConfigPath(), u.atomicWriteTempPath(), string(content), original)
 }
 
 func (u *systemdUnit) hasFailed(ctx context.Context, elapsedDowntime time.Duration) (bool, error) {
@@ -289,8 +291,8 @@ func (u *systemdUnit) hasFailed(ctx context.Context, elapsedDowntime time.Durati
 
 func (u *systemdUnit) logCommand() string { return "journalctl -u " + u.name + " -n 50" }
 
-func (u *systemdUnit) restore() (restoreOriginalUnit hostChange) {
-	return hostChange{fmt.Sprintf("Remove %s. This does not restart etcd.", u.dropInPath()), u.removeDropIn}
+func (u *systemdUnit) restore() (restoreOriginalUnit plannedChange) {
+	return plannedChange{fmt.Sprintf("Remove %s. This does not restart etcd.", u.dropInPath()), u.removeDropIn}
 }
 
 func (u *systemdUnit) restoreRestartsEtcd() bool { return false }
@@ -302,7 +304,7 @@ func (u *systemdUnit) removeDropIn(ctx context.Context) error {
 	if err := u.systemctl(ctx, "daemon-reload"); err != nil {
 		return err
 	}
-	return u.removeModifiedConfigAndTempFile()
+	return u.removeTemporaryFiles()
 }
 
 func (u *systemdUnit) removeLeftovers(ctx context.Context) error {
@@ -311,9 +313,9 @@ func (u *systemdUnit) removeLeftovers(ctx context.Context) error {
 		// Repeat the removal, which reloads systemd's configuration.
 		return u.removeDropIn(ctx)
 	}
-	return u.removeModifiedConfigAndTempFile()
+	return u.removeTemporaryFiles()
 }
 
-func (u *systemdUnit) removeModifiedConfigAndTempFile() error {
-	return removeFilesAndEmptyDir(u.sys, u.dropInDir(), u.modifiedConfigPath(), u.atomicWriteTempPath())
+func (u *systemdUnit) removeTemporaryFiles() error {
+	return removeFilesAndEmptyDir(u.sys, u.dropInDir(), u.temporaryEtcdConfigPath(), u.atomicWriteTempPath())
 }

@@ -19,8 +19,9 @@ var (
 )
 
 // readConfig reads etcd's settings and data directories from the unit into
-// u.etcdConfig. It does not set u.activeVariant, which records how the repair has
-// changed the configuration, and which [loadUnit] derives from the drop-in.
+// u.etcdConfig. It does not set u.repairModification, which records how the
+// repair has changed the configuration, and which [loadUnit] derives from the
+// drop-in.
 func (u *systemdUnit) readConfig() error {
 	env, err := u.environment()
 	if err != nil {

@@ -46,9 +46,10 @@ func alignWrites(replacedMemberWrites, keptMemberWrites []writeFingerprint) (kep
 	return keptIndexes
 }
 
-// A writeToAlign is the content hash of a write (see [writeFingerprint]),
-// and the write's position among one member's writes to the same key.
-type writeToAlign struct {
+// A writeMatchCandidate is the content hash of a write (see
+// [writeFingerprint]), and the write's position among one member's writes to
+// the same key.
+type writeMatchCandidate struct {
 	contentHash       uint64
 	indexInKeyHistory int
 }
@@ -58,12 +59,12 @@ type writeToAlign struct {
 // first numAlreadyMatched writes on both sides.
 func writesWithSharedContent(
 	writes, otherMemberWrites []writeFingerprint, numAlreadyMatched int,
-) []writeToAlign {
+) []writeMatchCandidate {
 	counts := countByContentHash(otherMemberWrites[numAlreadyMatched:])
-	var shared []writeToAlign
+	var shared []writeMatchCandidate
 	for i := numAlreadyMatched; i < len(writes); i++ {
 		if counts[writes[i].contentHash] > 0 {
-			shared = append(shared, writeToAlign{writes[i].contentHash, i})
+			shared = append(shared, writeMatchCandidate{writes[i].contentHash, i})
 		}
 	}
 	return shared
@@ -82,7 +83,7 @@ func countByContentHash(writes []writeFingerprint) map[uint64]int {
 // then as many deletions, because two equal values are much more likely than
 // two deletions to be the same write. For each pair, it sets keptIndexes at the
 // indexInKeyHistory from a to the indexInKeyHistory from b.
-func matchOptimally(a, b []writeToAlign, keptIndexes []int) {
+func matchOptimally(a, b []writeMatchCandidate, keptIndexes []int) {
 	valueScore := int32(min(len(a), len(b)) + 1)
 	// scores[i*width+j] is the score of the best common subsequence of a[i:] and
 	// b[j:]. One value outscores all deletions together.
@@ -117,7 +118,7 @@ func matchOptimally(a, b []writeToAlign, keptIndexes []int) {
 // matchGreedily is like [matchOptimally], but takes nearly linear time. The
 // common subsequence that it finds may not be the longest, so too many writes
 // may be reported as lost, but never too few.
-func matchGreedily(replacedMemberWrites, keptMemberWrites []writeToAlign, keptIndexes []int) {
+func matchGreedily(replacedMemberWrites, keptMemberWrites []writeMatchCandidate, keptIndexes []int) {
 	positions := map[uint64][]int{}
 	for _, w := range keptMemberWrites {
 		positions[w.contentHash] = append(positions[w.contentHash], w.indexInKeyHistory)

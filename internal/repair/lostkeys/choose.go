@@ -99,7 +99,7 @@ func (r *run) chooseMembersToCompare(ctx context.Context) error {
 	if len(r.KeepMembers) > 0 {
 		others, err = r.applyKeepFlag()
 	} else {
-		others, err = r.findMajority(ctx)
+		others, err = r.chooseMajorityToKeep(ctx)
 	}
 	if err != nil {
 		return err
@@ -173,10 +173,10 @@ func (r *run) applyKeepFlag() (notKept []quorum.MemberID, err error) {
 	return notKept, nil
 }
 
-// findMajority compares the HashKV of the reachable voters, except those that
-// the repair in progress replaces. It sets r.keptIDs to the majority that
-// agrees, and returns the voters that differ from it.
-func (r *run) findMajority(ctx context.Context) (minority []quorum.MemberID, err error) {
+// chooseMajorityToKeep compares the HashKV of the reachable voters, except
+// those that the repair in progress replaces. It sets r.keptIDs to the majority
+// that agrees, and returns the voters that differ from it.
+func (r *run) chooseMajorityToKeep(ctx context.Context) (minority []quorum.MemberID, err error) {
 	view := r.client.View()
 	var voters []*cluster.Member
 	for _, m := range view.Members {

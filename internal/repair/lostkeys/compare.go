@@ -33,9 +33,9 @@ type comparison struct {
 	// no record. It is filled only if the replaced member has compacted its
 	// history. That member may have deleted such a key and then compacted the
 	// tombstone, but only if the key's create revision on the kept members is at
-	// most maxLostDeletionCreateRevision.
-	lostDeletionCandidates        map[writeFingerprint]bool
-	maxLostDeletionCreateRevision int64
+	// most lostDeletionCreateRevisionCutoff.
+	lostDeletionCandidates           map[writeFingerprint]bool
+	lostDeletionCreateRevisionCutoff int64
 }
 
 // A keptMembersHistory holds the writes that the members whose data the repair
@@ -100,10 +100,10 @@ type compactedRevisionRange struct {
 	lastCommonRevisionBefore, firstCommonRevisionAfter int64
 }
 
-// narrowByCommonWrite uses w, which both the replaced member and the kept
-// members applied, to narrow down where g lies in the replaced member's
+// updateNearestCommonRevisions uses w, which both the replaced member and the
+// kept members applied, to narrow down where g lies in the replaced member's
 // history.
-func (g *compactedRevisionRange) narrowByCommonWrite(w commonWrite) {
+func (g *compactedRevisionRange) updateNearestCommonRevisions(w commonWrite) {
 	if w.keptMemberRevision <= g.afterRevision {
 		g.lastCommonRevisionBefore = max(g.lastCommonRevisionBefore, w.replacedMemberRevision)
 	}
@@ -142,7 +142,7 @@ type historyComparer struct {
 func compare(replaced *history, ref keptMembersHistory) comparison {
 	c := historyComparer{replacedHistory: replaced, keptHistory: ref, compactedRanges: ref.compactedRanges()}
 	c.lostWrites, c.lostDeletionCandidates = map[writeFingerprint]lostWrite{}, map[writeFingerprint]bool{}
-	c.maxLostDeletionCreateRevision = math.MaxInt64
+	c.lostDeletionCreateRevisionCutoff = math.MaxInt64
 	for key, writes := range replaced.allWritesByKeyHash() {
 		c.compareKey(key, writes)
 	}
@@ -240,7 +240,7 @@ func classifyLoss(lost, lastOnReplaced writeFingerprint, keptContentHash uint64)
 
 func (c *historyComparer) addCommonWrite(a commonWrite) {
 	for _, g := range c.compactedRanges {
-		g.narrowByCommonWrite(a)
+		g.updateNearestCommonRevisions(a)
 	}
 	if a.replacedMemberRevision > c.lastCommonWrite.replacedMemberRevision {
 		c.lastCommonWrite = a
@@ -249,20 +249,20 @@ func (c *historyComparer) addCommonWrite(a commonWrite) {
 		// Both sides applied write a, and the replaced member did so at or after its
 		// compaction revision. Any key whose tombstone that member has compacted was
 		// therefore created before write a, on the kept members too.
-		c.maxLostDeletionCreateRevision = min(c.maxLostDeletionCreateRevision, a.keptMemberRevision-1)
+		c.lostDeletionCreateRevisionCutoff = min(c.lostDeletionCreateRevisionCutoff, a.keptMemberRevision-1)
 	}
 }
 
 // findLostDeletionCandidates sets c.lostDeletionCandidates to the keys that
 // exist on the kept members, but of which the replaced member has no record.
 // That member may have deleted such a key and compacted the tombstone, provided
-// that the key's create revision is at most c.maxLostDeletionCreateRevision. If
-// no write that both sides applied has established that limit, it is estimated
-// here from the replaced member's compaction revision.
+// that the key's create revision is at most c.lostDeletionCreateRevisionCutoff.
+// If no write that both sides applied has established that limit, it is
+// estimated here from the replaced member's compaction revision.
 func (c *historyComparer) findLostDeletionCandidates() {
-	if c.maxLostDeletionCreateRevision == math.MaxInt64 {
+	if c.lostDeletionCreateRevisionCutoff == math.MaxInt64 {
 		offset := c.lastCommonWrite.keptMemberRevision - c.lastCommonWrite.replacedMemberRevision
-		c.maxLostDeletionCreateRevision = c.replacedHistory.compactRevision + max(offset, 0) - 1
+		c.lostDeletionCreateRevisionCutoff = c.replacedHistory.compactRevision + max(offset, 0) - 1
 	}
 	for key, writes := range c.keptHistory.fromDownloadedSnapshot.allWritesByKeyHash() {
 		if last := writes[len(writes)-1]; last.contentHash != tombstone && len(c.replacedHistory.writesTo(key)) == 0 {

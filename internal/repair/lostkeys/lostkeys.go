@@ -82,8 +82,8 @@ type Options struct {
 	// if there is one.
 	PreCompactionSnapshotPath string
 	// ValuesOutputPath is the path of a new file to which the lost writes are
-	// saved, including their values (see [SavedLostWrite]). If it is empty, they
-	// are not saved.
+	// saved, including their values (see [LostWriteExportRecord]). If it is empty,
+	// they are not saved.
 	ValuesOutputPath string
 	// MaxReadBytesPerSecond limits the rate of reads from a member. Zero means no
 	// limit.
@@ -134,7 +134,7 @@ func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
 	// collections would waste memory.
 	debug.SetGCPercent(25)
 
-	if err := o.LoadSettings(); err != nil {
+	if err := o.LoadConnectionSettings(); err != nil {
 		return err
 	}
 	if err := o.StateStore.ResolveDir(o.System); err != nil {
@@ -163,7 +163,7 @@ func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
 		return err
 	}
 	if err != nil {
-		r.recordFailure(ctx, err)
+		r.markReportInconclusive(ctx, err)
 	}
 	return r.print(stdout)
 }
@@ -220,11 +220,11 @@ func (r *run) findLostKeys(ctx context.Context) error {
 	}
 
 	r.report.LostKeys = &report.LostKeysResult{
-		DatabasePath: r.replacedDBPath, ReferenceMemberID: referenceMember.ID.String(),
+		ReplacedMemberDBPath: r.replacedDBPath, ReferenceMemberID: referenceMember.ID.String(),
 		IsListFinal: isFinal, Keys: keys,
 	}
 	r.addReplacedMemberToReport(replaced)
-	r.saveValues()
+	r.commitValuesExportFile()
 	return nil
 }
 
@@ -259,12 +259,12 @@ func (r *run) checkStoppedMemberWAL(db *databaseFile) (dbHasAllWrites bool, err 
 			report.Plural(wal.numWritesOnlyInWAL, "write request"), db.ConsistentIndex+1))
 		return false, nil
 	}
-	return r.runningMember(r.replacedID) == nil, nil
+	return r.reachableMember(r.replacedID) == nil, nil
 }
 
-// runningMember returns the member with the given ID, or nil if it is unknown
+// reachableMember returns the member with the given ID, or nil if it is unknown
 // or unreachable.
-func (r *run) runningMember(id quorum.MemberID) *cluster.Member {
+func (r *run) reachableMember(id quorum.MemberID) *cluster.Member {
 	if m := r.client.View().Member(id); m != nil && m.LastProbe().Reachable {
 		return m
 	}
@@ -272,7 +272,7 @@ func (r *run) runningMember(id quorum.MemberID) *cluster.Member {
 }
 
 func (r *run) downloadReplacedMember(ctx context.Context) (*databaseFile, error) {
-	m := r.runningMember(r.replacedID)
+	m := r.reachableMember(r.replacedID)
 	if m == nil {
 		return nil, withCode(report.CodeMemberUnreachable, fmt.Errorf("member %s is not reachable, and this host has "+
 			"no data directory that was moved aside for it. Run this command on that member's host, or pass its "+
@@ -288,7 +288,7 @@ func (r *run) downloadReplacedMember(ctx context.Context) (*databaseFile, error)
 func (r *run) awaitReferenceMember(ctx context.Context, index uint64) (*cluster.Member, error) {
 	var followers, leaders []*cluster.Member
 	for _, id := range r.keptIDs {
-		switch m := r.runningMember(id); {
+		switch m := r.reachableMember(id); {
 		case m == nil:
 		case m.LastProbe().Status.GetLeader() == uint64(id):
 			leaders = append(leaders, m)
@@ -349,7 +349,7 @@ func (r *run) listKeys(ctx context.Context, c comparison, replaced, current *dat
 	}
 	if len(c.lostDeletionCandidates) > 0 {
 		err := current.Scan(ctx, func(rec snapshot.Record) {
-			if rec.CreateRevision <= c.maxLostDeletionCreateRevision &&
+			if rec.CreateRevision <= c.lostDeletionCreateRevisionCutoff &&
 				c.lostDeletionCandidates[newWriteFingerprint(rec)] {
 				deletion := snapshot.Record{IsTombstone: true}
 				deletion.Key = rec.Key
@@ -389,7 +389,7 @@ func readKeptMemberValues(
 	err := current.Scan(ctx, func(rec snapshot.Record) {
 		w := newWriteFingerprint(rec)
 		if !rec.IsTombstone &&
-			(wanted[w] || c.lostDeletionCandidates[w] && rec.CreateRevision <= c.maxLostDeletionCreateRevision) {
+			(wanted[w] || c.lostDeletionCandidates[w] && rec.CreateRevision <= c.lostDeletionCreateRevisionCutoff) {
 			kept[string(rec.Key)] = &KeptMemberValue{ModRevision: rec.ModRevision, Value: slices.Clone(rec.Value)}
 		}
 	})
@@ -425,7 +425,7 @@ func (l *lostKeyList) add(rec snapshot.Record, lost lostWrite, createRevision in
 		key.Type, key.LossConfirmed, key.LostWriteRevision = lost.kind, lost.isLossConfirmed, rec.ModRevision
 	}
 	if l.exportFile != nil {
-		l.exportFile.add(SavedLostWrite{
+		l.exportFile.add(LostWriteExportRecord{
 			Key: rec.Key, CreateRevision: rec.CreateRevision, ModRevision: rec.ModRevision, Version: rec.Version,
 			Value: rec.Value, Lease: rec.Lease, Deleted: rec.IsTombstone, LossConfirmed: lost.isLossConfirmed,
 			KeptMemberValue: l.keptMemberValues[string(rec.Key)],
@@ -457,7 +457,7 @@ func (l *lostKeyList) sorted() []report.LostKey {
 	return keys
 }
 
-func (r *run) saveValues() {
+func (r *run) commitValuesExportFile() {
 	if r.exportFile == nil {
 		return
 	}

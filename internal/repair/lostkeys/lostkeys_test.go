@@ -332,7 +332,7 @@ func TestRun_FindsMovedDataDirectory(t *testing.T) {
 
 	f.writeMemberDir("var/lib/etcd/member.8", 8)
 	f.expectGolden("two-moved-directories", 2)
-	if got := f.expectReport(1, "--id=8").LostKeys; got.DatabasePath != "/var/lib/etcd/member.8/snap/db" {
+	if got := f.expectReport(1, "--id=8").LostKeys; got.ReplacedMemberDBPath != "/var/lib/etcd/member.8/snap/db" {
 		t.Errorf("result = %+v, want that of member 8", got)
 	}
 }

@@ -38,7 +38,7 @@ func newReport(view *cluster.View, now time.Time) *report.Report {
 }
 
 // A codedError is an error that specifies the notice code under which
-// [run.recordFailure] adds it to the report.
+// [run.markReportInconclusive] adds it to the report.
 type codedError struct {
 	error
 	code report.NoticeCode
@@ -46,9 +46,9 @@ type codedError struct {
 
 func withCode(code report.NoticeCode, err error) error { return codedError{err, code} }
 
-// recordFailure marks the report as inconclusive, with one reason for each line
-// of err, or with a single reason if the command was interrupted.
-func (r *run) recordFailure(ctx context.Context, err error) {
+// markReportInconclusive marks the report as inconclusive, with one reason for
+// each line of err, or with a single reason if the command was interrupted.
+func (r *run) markReportInconclusive(ctx context.Context, err error) {
 	if ctx.Err() != nil {
 		r.report.MarkInconclusive(report.Noticef(report.CodeInterrupted, "The command was interrupted."))
 		return
@@ -212,8 +212,8 @@ func formatHeading(r *report.Report, opts textOptions) []string {
 	}
 	lines := []string{fmt.Sprintf("Compared the history of %s with that of %s, %s.",
 		replacedMemberName(result), r.MemberNames([]string{result.ReferenceMemberID})[0], role)}
-	if result.DatabasePath != "" {
-		lines = append(lines, "Database: "+result.DatabasePath)
+	if result.ReplacedMemberDBPath != "" {
+		lines = append(lines, "Database: "+result.ReplacedMemberDBPath)
 	}
 	return lines
 }
@@ -283,7 +283,7 @@ func formatAdvice(result *report.LostKeysResult, opts textOptions) []string {
 	switch {
 	case result.IsListFinal:
 		return append(lines, "This result is final: the member has been stopped and can acknowledge no more writes.")
-	case result.DatabasePath == "":
+	case result.ReplacedMemberDBPath == "":
 		return append(lines,
 			"This result is not final, because the member is running. The repair plan says when to repeat it.")
 	}

@@ -9,12 +9,12 @@ import (
 	"path/filepath"
 )
 
-// A SavedLostWrite is one line of the file that --save-values writes. It
+// A LostWriteExportRecord is one line of the file that --save-values writes. It
 // describes a write that the replaced member applied, and that was not found on
 // the members whose data is kept. The fields up to Lease are encoded as in the
 // output of "etcdctl get -w json", so the key and the value are in base64. The
 // revisions are those of the replaced member.
-type SavedLostWrite struct {
+type LostWriteExportRecord struct {
 	Key            []byte `json:"key"`
 	CreateRevision int64  `json:"create_revision,omitempty"`
 	ModRevision    int64  `json:"mod_revision,omitempty"`
@@ -63,7 +63,7 @@ func createValuesFile(path string) (*valuesExportFile, error) {
 	return &valuesExportFile{path: path, temp: temp, buffer: bufio.NewWriter(temp)}, nil
 }
 
-func (f *valuesExportFile) add(w SavedLostWrite) {
+func (f *valuesExportFile) add(w LostWriteExportRecord) {
 	_ = json.NewEncoder(f.buffer).Encode(w) // Only writing can fail, which commit reports.
 }
 

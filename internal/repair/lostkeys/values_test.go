@@ -41,7 +41,7 @@ func TestValuesFile_LeavesNothingAfterWriteError(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	f.add(SavedLostWrite{Key: []byte("k")})
+	f.add(LostWriteExportRecord{Key: []byte("k")})
 	_ = f.temp.Close()
 	if err := f.commit(); err == nil {
 		t.Error("commit() succeeded, although the file could not be written")

@@ -63,10 +63,10 @@ type hashKVGroupKey struct {
 	// currentRevisionIfIdle is the member's revision if the cluster is idle, and 0
 	// if not.
 	currentRevisionIfIdle int64
-	// isBelowHashRevision is true if the member has applied all committed raft log
-	// entries, but has not reached the revision that was to be hashed. The other
-	// fields are then zero.
-	isBelowHashRevision bool
+	// hasNotReachedHashRevision is true if the member has applied all committed
+	// raft log entries, but has not reached the revision that was to be hashed. The
+	// other fields are then zero.
+	hasNotReachedHashRevision bool
 }
 
 func compareHashKVOnce(ctx context.Context, members []*cluster.Member) hashKVComparison {
@@ -117,7 +117,7 @@ func readHashKVGroupKey(
 	ctx context.Context, m *cluster.Member, hashRevision int64, current memberRevision,
 ) (groupKey hashKVGroupKey, err error) {
 	if current.hasAppliedAllCommitted && current.revision < hashRevision {
-		return hashKVGroupKey{isBelowHashRevision: true}, nil
+		return hashKVGroupKey{hasNotReachedHashRevision: true}, nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, hashTimeout)
 	defer cancel()

@@ -74,9 +74,9 @@ type repairStepRunner struct {
 	waitProgress, statusLine *cli.Progress
 	// textOutput receives the output for the operator.
 	textOutput io.Writer
-	// lastPlanResult holds the findings and the plan from the latest observation
-	// of the cluster, or is nil before the first one.
-	lastPlanResult *session.PlanResult
+	// lastPlanningResult holds the findings and the plan from the latest
+	// observation of the cluster, or is nil before the first one.
+	lastPlanningResult *session.PlanningResult
 }
 
 // Run performs or prints the next step of the repair of the cluster at
@@ -118,7 +118,7 @@ func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
 // writeJSON writes the report of a run that ended with runErr, and returns the
 // error of the command.
 func (r *repairStepRunner) writeJSON(stdout io.Writer, runErr error) error {
-	if r.lastPlanResult == nil {
+	if r.lastPlanningResult == nil {
 		// Return runErr instead of the error from WriteFailureReport, which has the
 		// same exit code but lacks the message.
 		_ = cli.WriteFailureReport(stdout, "json", report.CodeRepairBlocked, runErr)
@@ -126,16 +126,16 @@ func (r *repairStepRunner) writeJSON(stdout io.Writer, runErr error) error {
 	}
 	if runErr != nil {
 		notice := report.Noticef(report.CodeRepairBlocked, "%s.", strings.TrimSuffix(runErr.Error(), "."))
-		r.lastPlanResult.Report.MarkInconclusive(notice)
+		r.lastPlanningResult.Report.MarkInconclusive(notice)
 	}
-	if err := r.lastPlanResult.Report.WriteJSON(stdout); err != nil && runErr == nil {
-		return cli.ExitErrorFor(r.lastPlanResult.Report, err)
+	if err := r.lastPlanningResult.Report.WriteJSON(stdout); err != nil && runErr == nil {
+		return cli.ExitErrorFor(r.lastPlanningResult.Report, err)
 	}
 	return runErr
 }
 
 func (r *repairStepRunner) run(ctx context.Context) error {
-	if err := r.StateStore.CheckNoRepairByRoot(); err != nil {
+	if err := r.StateStore.CheckNoRootOwnedRepair(); err != nil {
 		return err
 	}
 	if !r.Confirm.DryRun {
@@ -146,11 +146,11 @@ func (r *repairStepRunner) run(ctx context.Context) error {
 	if err := r.observeUntilActionable(ctx, false); err != nil {
 		return errors.Join(err, r.saveIfRepairStarted())
 	}
-	if r.lastPlanResult.Plan == nil {
+	if r.lastPlanningResult.Plan == nil {
 		return r.reportNoRepairPlan()
 	}
 
-	step := r.lastPlanResult.Plan.NextStep
+	step := r.lastPlanningResult.Plan.NextStep
 	if step.Action == repair.ActionDone {
 		return r.finishRepair()
 	}
@@ -183,7 +183,7 @@ func (r *repairStepRunner) run(ctx context.Context) error {
 // reportedPlan returns the latest plan in the form in which the report presents
 // it to the operator.
 func (r *repairStepRunner) reportedPlan() *report.RepairPlan {
-	return r.lastPlanResult.Report.Diagnosis.Repair
+	return r.lastPlanningResult.Report.Diagnosis.Repair
 }
 
 func (r *repairStepRunner) print(text string) error {
@@ -199,7 +199,7 @@ func (r *repairStepRunner) print(text string) error {
 // It is called before the operator has confirmed a step, so it does not begin a
 // repair, and it saves nothing if --keep is set.
 func (r *repairStepRunner) saveIfRepairStarted() error {
-	hasPlan := r.lastPlanResult != nil && r.lastPlanResult.Plan != nil
+	hasPlan := r.lastPlanningResult != nil && r.lastPlanningResult.Plan != nil
 	if r.Confirm.DryRun || !hasPlan || !r.session.HasSavedState() || len(r.KeepMembers) > 0 {
 		return nil
 	}
@@ -211,14 +211,14 @@ func (r *repairStepRunner) observe(ctx context.Context, fullScan bool) error {
 	if err != nil {
 		return err
 	}
-	r.lastPlanResult = outcome
+	r.lastPlanningResult = outcome
 	return nil
 }
 
 // observeUntilActionable observes the cluster until the next step is neither a
 // comparison of all keys nor a wait, both of which it performs itself. If
 // fullScan is true, the first observation compares all keys. If it returns nil,
-// r.lastPlanResult has either no plan, or a plan whose next step is
+// r.lastPlanningResult has either no plan, or a plan whose next step is
 // [repair.ActionDone] or one of the numbered steps that are shown to the
 // operator.
 func (r *repairStepRunner) observeUntilActionable(ctx context.Context, fullScan bool) error {
@@ -235,7 +235,7 @@ func (r *repairStepRunner) observeUntilActionable(ctx context.Context, fullScan 
 		}
 		wait := r.reasonToReobserve(numFullScans)
 		if wait == nil {
-			return r.lastPlanResult.CannotPlanErr
+			return r.lastPlanningResult.CannotPlanErr
 		}
 
 		if wait.needsFullScan {
@@ -273,11 +273,11 @@ type reobserveReason struct {
 	maxTotalWait time.Duration
 }
 
-// reasonToReobserve returns what r.lastPlanResult requires before the repair
-// can continue, or nil if there is nothing to wait for.
+// reasonToReobserve returns what r.lastPlanningResult requires before the
+// repair can continue, or nil if there is nothing to wait for.
 func (r *repairStepRunner) reasonToReobserve(numFullScans int) *reobserveReason {
 	fullScan := &reobserveReason{progressMessage: fullScanActivity, needsFullScan: true}
-	o := r.lastPlanResult
+	o := r.lastPlanningResult
 	switch {
 	case session.IsTemporary(o.CannotPlanErr):
 		return &reobserveReason{progressMessage: "waiting for all members to be comparable", maxTotalWait: maxWait}
@@ -314,8 +314,8 @@ func (r *repairStepRunner) reasonToReobserve(numFullScans int) *reobserveReason 
 // stillWaitingError prints the planner's explanation of the current wait, and
 // returns the error that ends the run.
 func (r *repairStepRunner) stillWaitingError(reason string) error {
-	if r.lastPlanResult.CannotPlanErr != nil {
-		return r.lastPlanResult.CannotPlanErr
+	if r.lastPlanningResult.CannotPlanErr != nil {
+		return r.lastPlanningResult.CannotPlanErr
 	}
 	err := fmt.Errorf(`%w: %s; run "parallax diagnose" for details`, errStillWaiting, reason)
 	return errors.Join(err, r.print(repairtext.FormatNextStep(r.reportedPlan())))
@@ -338,7 +338,7 @@ func (r *repairStepRunner) recordOperatorCompletedStep() error {
 // reportNoRepairPlan handles a cluster that needs no repair, or none that this
 // command can carry out.
 func (r *repairStepRunner) reportNoRepairPlan() error {
-	rep := r.lastPlanResult.Report
+	rep := r.lastPlanningResult.Report
 	if rep.Status != report.StatusConsistent {
 		advice := append([]string{`Run "parallax diagnose" for details.`}, rep.Diagnosis.NextSteps...)
 		if rep.Status == report.StatusDivergent {
@@ -349,7 +349,7 @@ func (r *repairStepRunner) reportNoRepairPlan() error {
 	}
 
 	message := "Nothing to repair: " + rep.Summary + "."
-	if r.lastPlanResult.RepairUnnecessary {
+	if r.lastPlanningResult.RepairUnnecessary {
 		message = "The repair is no longer needed: " + rep.Summary + "."
 		if !r.Confirm.DryRun {
 			if err := r.session.FinishRepair(); err != nil {
@@ -404,13 +404,13 @@ func (r *repairStepRunner) confirmAndPerform(ctx context.Context, step repair.St
 
 	// After the last step, try to end the repair at once. The operator might not
 	// run the command again, and the state would get in the way of a later repair.
-	if performed := r.lastPlanResult; len(performed.Plan.LaterSteps) == 0 {
+	if performed := r.lastPlanningResult; len(performed.Plan.LaterSteps) == 0 {
 		err := r.observeUntilActionable(ctx, false)
-		if err == nil && r.lastPlanResult.Plan != nil &&
-			r.lastPlanResult.Plan.NextStep.Action == repair.ActionDone {
+		if err == nil && r.lastPlanningResult.Plan != nil &&
+			r.lastPlanningResult.Plan.NextStep.Action == repair.ActionDone {
 			return r.finishRepair()
 		}
-		r.lastPlanResult = performed
+		r.lastPlanningResult = performed
 	}
 	return r.print("To continue, run: " + escape.Text(r.reportedPlan().ContinueCommand) + "\n")
 }
@@ -433,7 +433,7 @@ func (r *repairStepRunner) recheckStep(ctx context.Context, step repair.Step) er
 		// divergent member serves clients.
 		return nil
 	}
-	confirmed := r.lastPlanResult.Plan
+	confirmed := r.lastPlanningResult.Plan
 	isPromotion := step.Action == repair.ActionPromoteLearner
 	if isPromotion {
 		r.waitProgress.PrintOnce(fullScanActivity)
@@ -447,7 +447,7 @@ func (r *repairStepRunner) recheckStep(ctx context.Context, step repair.Step) er
 			return errors.Join(fmt.Errorf("%w; the next step replaces it with a new learner: %s",
 				errLearnerDiffers, r.reportedPlan().ContinueCommand), r.session.Save())
 		}
-		if !isSameStep(confirmed, r.lastPlanResult.Plan) {
+		if !isSameStep(confirmed, r.lastPlanningResult.Plan) {
 			return fmt.Errorf("%w; run this command again to see the new step", errPlanChanged)
 		}
 		if !isPromotion || r.hasComparedAllKeys() {
@@ -477,7 +477,7 @@ func isSameStep(confirmed, current *repair.Plan) bool {
 // learner that no other member has.
 func (r *repairStepRunner) learnerHasUniqueData(learner repair.ID) bool {
 	isLearnerAlone := func(group []repair.ID) bool { return slices.Equal(group, []repair.ID{learner}) }
-	return slices.ContainsFunc(r.lastPlanResult.ClusterState.Divergences, func(d repair.Divergence) bool {
+	return slices.ContainsFunc(r.lastPlanningResult.ClusterState.Divergences, func(d repair.Divergence) bool {
 		return slices.ContainsFunc(d.AgreeingGroups, isLearnerAlone)
 	})
 }
@@ -485,6 +485,6 @@ func (r *repairStepRunner) learnerHasUniqueData(learner repair.ID) bool {
 // hasComparedAllKeys reports whether the latest observation has found all
 // current keys to be equal on all reachable members.
 func (r *repairStepRunner) hasComparedAllKeys() bool {
-	c := r.lastPlanResult.ClusterState
+	c := r.lastPlanningResult.ClusterState
 	return c.ScanComplete && !c.ScanMissedRecentWrites && len(c.Divergences) == 0
 }

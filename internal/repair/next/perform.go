@@ -29,13 +29,13 @@ const (
 	resultTimeout = 15 * time.Second
 )
 
-// keptVoters returns the voters that the plan keeps in the cluster, that
-// responded to the latest observation, and that are in sync with the leader.
-// The leader comes first if it is among them.
-func (r *repairStepRunner) keptVoters() []*cluster.Member {
+// inSyncVotersKeptByPlan returns the voters that the plan keeps in the cluster,
+// that responded to the latest observation, and that are in sync with the
+// leader. The leader comes first if it is among them.
+func (r *repairStepRunner) inSyncVotersKeptByPlan() []*cluster.Member {
 	var voters []*cluster.Member
-	for _, m := range r.lastPlanResult.ClusterState.Members {
-		if !m.Reachable || m.OutOfSync || !slices.Contains(r.lastPlanResult.Plan.Keep, m.ID) {
+	for _, m := range r.lastPlanningResult.ClusterState.Members {
+		if !m.Reachable || m.OutOfSync || !slices.Contains(r.lastPlanningResult.Plan.Keep, m.ID) {
 			continue
 		}
 		switch tracked := r.session.Cluster().View().Member(m.ID); {
@@ -58,7 +58,7 @@ func (r *repairStepRunner) keptVoters() []*cluster.Member {
 // failure is ignored, because a cluster without quorum cannot log a user in, and
 // must still get its next step.
 func (r *repairStepRunner) checkRootRole(ctx context.Context) error {
-	voters := r.keptVoters()
+	voters := r.inSyncVotersKeptByPlan()
 	if len(voters) == 0 {
 		return nil
 	}
@@ -82,7 +82,7 @@ func (r *repairStepRunner) checkSpaceForSnapshot(id repair.ID) error {
 	for _, err := os.Stat(dir); err != nil && dir != filepath.Dir(dir); _, err = os.Stat(dir) {
 		dir = filepath.Dir(dir)
 	}
-	for _, m := range r.lastPlanResult.ClusterState.Members {
+	for _, m := range r.lastPlanningResult.ClusterState.Members {
 		if m.ID != id {
 			continue
 		}
@@ -157,10 +157,10 @@ func (r *repairStepRunner) perform(ctx context.Context, step repair.Step) (resul
 // a promotion on to the leader.
 func (r *repairStepRunner) newAdminClient(step repair.Step) (*etcdadmin.Client, error) {
 	var recipient repair.ID
-	if voters := r.keptVoters(); len(voters) > 0 {
+	if voters := r.inSyncVotersKeptByPlan(); len(voters) > 0 {
 		recipient = voters[0].ID
 	}
-	for _, m := range r.lastPlanResult.ClusterState.Members {
+	for _, m := range r.lastPlanningResult.ClusterState.Members {
 		if m.IsLeader && (step.Action == repair.ActionMoveLeader || recipient == 0) {
 			recipient = m.ID
 		}
@@ -201,11 +201,11 @@ func memberListShows(id repair.ID, check func(*pb.Member) bool) memberCondition 
 }
 
 // waitUntil waits until cond holds on every responding member of
-// [repairStepRunner.keptVoters], so that the next command sees the change
-// whichever member it asks. It returns an error if that takes longer than
-// resultTimeout.
+// [repairStepRunner.inSyncVotersKeptByPlan], so that the next command sees the
+// change whichever member it asks. It returns an error if that takes longer
+// than resultTimeout.
 func (r *repairStepRunner) waitUntil(ctx context.Context, cond memberCondition) error {
-	voters := r.keptVoters()
+	voters := r.inSyncVotersKeptByPlan()
 	isApplied := false
 	etcdclient.PollUntil(ctx, resultTimeout, func() bool {
 		isApplied = false

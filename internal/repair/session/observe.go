@@ -50,9 +50,9 @@ type ObserveOptions struct {
 	OnPhase func(description string)
 }
 
-// A PlanResult is the result of one call of [Session.Observe]: the findings
+// A PlanningResult is the result of one call of [Session.Observe]: the findings
 // about the members and, if a repair is needed, its plan.
-type PlanResult struct {
+type PlanningResult struct {
 	// Report describes the findings. It includes the plan, if there is one, or
 	// the reason why there is none.
 	Report *report.Report
@@ -72,7 +72,7 @@ type PlanResult struct {
 // Observe compares the members, and plans a repair if one is needed. It updates
 // the state of the repair only in memory. It returns an error if the options
 // are invalid, or if no member is reachable and no repair is in progress.
-func (s *Session) Observe(ctx context.Context, opts ObserveOptions) (*PlanResult, error) {
+func (s *Session) Observe(ctx context.Context, opts ObserveOptions) (*PlanningResult, error) {
 	startedAt := time.Now()
 	err := s.connect(ctx)
 	if unreachable, ok := errors.AsType[etcdclient.UnreachableError](err); ok && s.state != nil {
@@ -107,9 +107,9 @@ func (s *Session) Observe(ctx context.Context, opts ObserveOptions) (*PlanResult
 		ReportKey: func(key []byte, createRevision int64) string {
 			return cli.FormatKey([]byte(s.redactor.Key(string(key), createRevision)))
 		},
-		ScanAllKeys: opts.FullScan,
-		OnProgress:  opts.OnPhase,
-		Commands:    s.opts.suggestedCommands(),
+		ScanAllKeys:      opts.FullScan,
+		OnProgress:       opts.OnPhase,
+		NextStepCommands: s.opts.suggestedCommands(),
 	}
 	if opts.MonitorDuration == 0 {
 		collectOpts.IsSufficient = func(obs *diagnosis.Observations) bool {
@@ -221,7 +221,7 @@ func newClusterState(c *etcdclient.Cluster, result *diagnosis.Result) repair.Clu
 	// Pass all snapshot transfers to the planner without a time, because it is
 	// unknown when they happened. Each one must be assumed to have copied any of
 	// the divergences.
-	for _, t := range obs.SnapshotTransfers {
+	for _, t := range obs.RaftSnapshotTransfers {
 		state.RaftSnapshotTransfers = append(state.RaftSnapshotTransfers,
 			quorum.SnapshotTransfer{From: t.From, To: t.To})
 	}
@@ -240,7 +240,7 @@ func newClusterState(c *etcdclient.Cluster, result *diagnosis.Result) repair.Clu
 	})
 
 	for _, observed := range obs.Divergences {
-		if observed.Rule == verify.RuleMembership {
+		if observed.DetectedBy == verify.RuleMembership {
 			continue
 		}
 		d := repair.Divergence{Subject: cmp.Or(observed.DisplayKey, observed.Subject, "revisions")}

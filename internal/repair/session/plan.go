@@ -31,25 +31,25 @@ var (
 // gone when the cluster is observed again.
 type temporaryError struct{ error }
 
-// IsTemporary reports whether err, a [PlanResult.CannotPlanErr], may go away by
-// itself, so that it is worth observing the cluster again.
+// IsTemporary reports whether err, a [PlanningResult.CannotPlanErr], may go
+// away by itself, so that it is worth observing the cluster again.
 func IsTemporary(err error) bool {
 	_, ok := errors.AsType[temporaryError](err)
 	return ok
 }
 
-// plan turns the result of a diagnosis into a [PlanResult], with a repair plan
-// if one is needed. In the report, the plan takes the place of the next steps
-// that the diagnosis suggests. A returned error is a usage error.
-func (s *Session) plan(ctx context.Context, result *diagnosis.Result, isKubernetes bool) (*PlanResult, error) {
+// plan turns the result of a diagnosis into a [PlanningResult], with a repair
+// plan if one is needed. In the report, the plan takes the place of the next
+// steps that the diagnosis suggests. A returned error is a usage error.
+func (s *Session) plan(ctx context.Context, result *diagnosis.Result, isKubernetes bool) (*PlanningResult, error) {
 	if s.scanMayHaveCrashedKeptMember(result) {
 		// Do not plan a step. The members' status may predate the crash, and every
 		// step of a repair begins with another scan, which could crash the member
 		// again. The report already tells the operator what to do.
-		return &PlanResult{Report: result.Report(), CannotPlanErr: errMemberCrashed}, nil
+		return &PlanningResult{Report: result.Report(), CannotPlanErr: errMemberCrashed}, nil
 	}
 
-	outcome := &PlanResult{CannotPlanErr: s.stateLoadErr}
+	outcome := &PlanningResult{CannotPlanErr: s.stateLoadErr}
 	if s.stateLoadErr == nil {
 		outcome.CannotPlanErr = s.planIfNeeded(ctx, result, isKubernetes, outcome)
 	}
@@ -96,7 +96,7 @@ func (s *Session) scanMayHaveCrashedKeptMember(result *diagnosis.Result) bool {
 // example after a power failure. It plans from the last known member list.
 func (s *Session) planWhileUnreachable(
 	ctx context.Context, cause etcdclient.UnreachableError,
-) (*PlanResult, error) {
+) (*PlanningResult, error) {
 	observed := repair.ClusterState{Now: time.Now(), Members: s.state.Progress.LastKnownMembers()}
 	r := report.New(observed.Now)
 	r.Cluster.ID = s.state.ClusterID.String()
@@ -118,10 +118,10 @@ func (s *Session) planWhileUnreachable(
 		}
 	}
 	if ctx.Err() != nil {
-		return &PlanResult{Report: r, CannotPlanErr: errInterrupted}, nil
+		return &PlanningResult{Report: r, CannotPlanErr: errInterrupted}, nil
 	}
 
-	outcome := &PlanResult{Report: r}
+	outcome := &PlanningResult{Report: r}
 	if err := s.callPlanner(s.state, observed, outcome); err != nil {
 		return nil, err
 	}
@@ -176,7 +176,7 @@ func displayName(name string, id quorum.MemberID) string {
 // data, need another procedure and do not by themselves lead to a plan. An error
 // explains why no step can be recommended.
 func (s *Session) planIfNeeded(
-	ctx context.Context, result *diagnosis.Result, isKubernetes bool, outcome *PlanResult,
+	ctx context.Context, result *diagnosis.Result, isKubernetes bool, outcome *PlanningResult,
 ) error {
 	c, obs := s.cluster, &result.Observations
 	if obs.Interrupted {
@@ -293,7 +293,7 @@ func checkPlanPreconditions(
 // and the progress in state. It stores the plan in outcome, and makes state,
 // with the new progress, the repair of this session. The error is a usage error.
 func (s *Session) callPlanner(
-	state *PersistedState, observed repair.ClusterState, outcome *PlanResult,
+	state *PersistedState, observed repair.ClusterState, outcome *PlanningResult,
 ) (err error) {
 	o := s.opts
 	observed.Keep, err = o.resolveKeepFlag(observed.Members)

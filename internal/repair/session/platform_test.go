@@ -22,7 +22,7 @@ func TestPlatform_OverridesDetectionForRestOfRepair(t *testing.T) {
 			Members: []repair.Member{{ID: 1, Name: "etcd-0", PeerURL: tt.peerURL, Reachable: true, IsLeader: true}},
 		}
 		for _, flag := range []Platform{tt.flag, ""} {
-			var outcome PlanResult
+			var outcome PlanningResult
 			s := &Session{opts: &Options{Platform: flag}}
 			if err := s.callPlanner(&state, observed, &outcome); err != nil {
 				t.Fatal(err)

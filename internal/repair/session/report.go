@@ -64,7 +64,7 @@ func (s *Session) environment() repairtext.Environment {
 }
 
 // addPlanToReport adds the plan of outcome, if there is one, to its report.
-func (s *Session) addPlanToReport(outcome *PlanResult) {
+func (s *Session) addPlanToReport(outcome *PlanningResult) {
 	if outcome.Plan == nil {
 		return
 	}

@@ -92,10 +92,10 @@ type Session struct {
 
 // Open resolves the options and looks for a repair in progress. If the saved
 // state of that repair cannot be used, Open still succeeds, and
-// [Session.Observe] reports the problem in [PlanResult.CannotPlanErr]. The
+// [Session.Observe] reports the problem in [PlanningResult.CannotPlanErr]. The
 // caller must close the session.
 func Open(ctx context.Context, o *Options, progress *cli.Progress) (*Session, error) {
-	if err := o.LoadSettings(); err != nil {
+	if err := o.LoadConnectionSettings(); err != nil {
 		return nil, err
 	}
 	_, redactor, err := o.NewRedactor()

@@ -26,7 +26,7 @@ func connectSimulated(t *testing.T, sim *simulation.Cluster) *etcdclient.Cluster
 	var target etcdclient.Target
 	flags := pflag.NewFlagSet("", pflag.ContinueOnError)
 	target.AddFlags(flags, repairtest.New(t, sim).System())
-	if err := errors.Join(flags.Set("endpoints", sim.URLs()[0]), target.LoadSettings()); err != nil {
+	if err := errors.Join(flags.Set("endpoints", sim.URLs()[0]), target.LoadConnectionSettings()); err != nil {
 		t.Fatal(err)
 	}
 	c, err := target.Connect(t.Context(), cli.NewProgress(io.Discard))
@@ -92,7 +92,7 @@ func TestHasKubernetesData_RequiresSystemNamespace(t *testing.T) {
 
 func TestPlanIfNeeded_RejectsInterruptedRun(t *testing.T) {
 	result := diagnosis.Result{Observations: diagnosis.Observations{Interrupted: true}}
-	var outcome PlanResult
+	var outcome PlanningResult
 	if err := new(Session).planIfNeeded(t.Context(), &result, false, &outcome); outcome.Plan != nil || err == nil {
 		t.Errorf("got plan %v and error %v, want only an error", outcome.Plan, err)
 	}

@@ -163,9 +163,9 @@ func (st *StateStore) resolveDir(system etcdclient.System, isRoot bool) (err err
 	return nil
 }
 
-// CheckNoRepairByRoot returns an error if root may have begun a repair that the
-// current user's state directory does not show.
-func (st *StateStore) CheckNoRepairByRoot() error {
+// CheckNoRootOwnedRepair returns an error if root may have begun a repair that
+// the current user's state directory does not show.
+func (st *StateStore) CheckNoRootOwnedRepair() error {
 	if st.unreadableSuperuserStateDir == "" {
 		return nil
 	}

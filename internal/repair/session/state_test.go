@@ -25,7 +25,7 @@ func TestStore_ResolvesDirectoryIndependentlyOfWorkingDirectory(t *testing.T) {
 	} {
 		store := StateStore{Dir: tt.flag}
 		err := store.resolveDir(etcdclient.System{Environ: tt.environ, RootDir: root}, tt.isRoot)
-		if err != nil || store.Dir != tt.want || store.CheckNoRepairByRoot() != nil {
+		if err != nil || store.Dir != tt.want || store.CheckNoRootOwnedRepair() != nil {
 			t.Errorf("%+v: got %s, %v", tt, store.Dir, err)
 		}
 	}
@@ -38,7 +38,7 @@ func TestStore_ReportsStateOfRootToOtherUsers(t *testing.T) {
 	}
 	for flag, want := range map[string]error{"": ErrStateUnreadable, "/chosen": nil} {
 		store := StateStore{Dir: flag}
-		if err := errors.Join(store.resolveDir(system, false), store.CheckNoRepairByRoot()); !errors.Is(err, want) {
+		if err := errors.Join(store.resolveDir(system, false), store.CheckNoRootOwnedRepair()); !errors.Is(err, want) {
 			t.Errorf("--state-dir=%q: got %v, want %v", flag, err, want)
 		}
 	}

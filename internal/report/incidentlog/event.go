@@ -135,8 +135,8 @@ func findOrAddMember(out *report.Report, m incident.MemberRef) *report.Member {
 	return out.Member(id)
 }
 
-// markUnverified changes a member's status from ok to unverified.
-func markUnverified(m *report.Member) {
+// downgradeOKToUnverified changes a member's status from ok to unverified.
+func downgradeOKToUnverified(m *report.Member) {
 	if m != nil && m.Status == report.MemberOK {
 		m.Status = report.MemberUnverified
 	}
@@ -144,7 +144,7 @@ func markUnverified(m *report.Member) {
 
 func markAllMembersUnverified(out *report.Report) {
 	for i := range out.Members {
-		markUnverified(&out.Members[i])
+		downgradeOKToUnverified(&out.Members[i])
 	}
 }
 
@@ -163,7 +163,7 @@ func (r Renderer) describeOpenIncident(out *report.Report, s incident.Snapshot) 
 		markAllMembersUnverified(out)
 	}
 	for _, id := range s.MembersToScan {
-		markUnverified(out.Member(id.String()))
+		downgradeOKToUnverified(out.Member(id.String()))
 	}
 	for _, id := range s.MembersInNoMajorityDiffs {
 		if m := out.Member(id.String()); m != nil {
@@ -210,7 +210,7 @@ func (r Renderer) describeClosedIncident(out *report.Report, s incident.Snapshot
 		out.MarkInconclusive(notScannedNotice(closure.UnscannedMembers))
 	}
 	for _, m := range closure.UnscannedMembers {
-		markUnverified(out.Member(m.ID.String()))
+		downgradeOKToUnverified(out.Member(m.ID.String()))
 	}
 	if closure.NumVoters < closure.NumVotersAtOpen {
 		// The cluster has fewer voters than when the incident opened. Warn about

@@ -43,7 +43,7 @@ const maxNoticeIDs = 15
 func LineEncoder(event *report.Report) func(seq int64, isSyncedToDisk bool) (jsonLine []byte) {
 	return func(seq int64, isSyncedToDisk bool) []byte {
 		line := *event
-		line.EventSeq = seq
+		line.DivergenceLogSeq = seq
 		if !isSyncedToDisk {
 			line.Warnings = slices.Clone(line.Warnings)
 			line.Warn(report.Noticef(report.CodeLogNotDurable,

@@ -238,11 +238,11 @@ func describeEntry(entry incident.TimelineEntry) string {
 
 // displayName returns the member's escaped name, or its ID if it has no name.
 func displayName(m incident.MemberRef) string {
-	return cmp.Or(escapeName(m.Name), m.ID.String())
+	return cmp.Or(escapeMemberName(m.Name), m.ID.String())
 }
 
-// escapeName escapes and truncates a member name for use in a sentence.
-func escapeName(name string) string {
+// escapeMemberName escapes and truncates a member name for use in a sentence.
+func escapeMemberName(name string) string {
 	return truncate(escape.Text(name), maxNameLen)
 }
 

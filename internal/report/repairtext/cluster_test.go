@@ -138,7 +138,7 @@ func (c *testCluster) perform(step repair.Step) {
 	}
 	switch step.Action {
 	case repair.ActionInspectDataDir, repair.ActionChooseSurvivors:
-		for _, choice := range step.FlagsByOutcome {
+		for _, choice := range step.CLIFlagsByOutcome {
 			if len(choice.MembersToKeep) >= len(c.Keep) {
 				c.Keep = choice.MembersToKeep
 			}

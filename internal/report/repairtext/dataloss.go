@@ -68,7 +68,7 @@ func (d *planDescriber) describeDiscardedValues(members []repair.Member) string 
 		return "The cluster no longer has any value that only " + holders + " had. Such values can be the right " +
 			"ones (etcd #18667), and are recoverable from the old data."
 	}
-	if len(d.plan.KnownLostKeyNames) == 0 || slices.ContainsFunc(members, d.wasStopped) {
+	if len(d.plan.KnownLostKeyNames) == 0 || slices.ContainsFunc(members, d.wasStoppedByRepair) {
 		return "Any value that only " + holders + " has. " + minorityMayBeRight
 	}
 	return fmt.Sprintf("So far, %s has a value that no kept member has for %s (%s). The final list can be longer "+
@@ -102,7 +102,7 @@ func (d *planDescriber) stepDataLoss(step repair.Step) string {
 		return "None. The member has already lost its data."
 	case m.IsLearner || len(members) == 0:
 		return "None. A learner has no data of its own."
-	case step.Action == repair.ActionRemove && d.wasStopped(m):
+	case step.Action == repair.ActionRemove && d.wasStoppedByRepair(m):
 		return "Any value that only " + displayName(m) + " has."
 	}
 	return "Any value that only " + displayName(m) + " has. " + minorityMayBeRight
@@ -150,7 +150,7 @@ func formatKeyList(subjects []string) string {
 func (d *planDescriber) lostKeysCommands() []report.LostKeysCommand {
 	var commands []report.LostKeysCommand
 	members := slices.DeleteFunc(d.replacedMembers(), func(m repair.Member) bool {
-		return d.hasLostDataDir(m) && !d.wasStopped(m)
+		return d.hasLostDataDir(m) && !d.wasStoppedByRepair(m)
 	})
 	for _, m := range members {
 		keys := "the lost keys"
@@ -192,8 +192,9 @@ func (d *planDescriber) lostKeysFlags(m repair.Member) string {
 	return flags + " " + d.formatKeepFlag(kept)
 }
 
-// wasStopped reports whether a completed step has stopped the member with m's ID.
-func (d *planDescriber) wasStopped(m repair.Member) bool {
+// wasStoppedByRepair reports whether a completed step has stopped the member
+// with m's ID.
+func (d *planDescriber) wasStoppedByRepair(m repair.Member) bool {
 	return slices.ContainsFunc(d.plan.CompletedSteps, func(step repair.Step) bool {
 		return step.Action == repair.ActionStop && step.Member == m.ID
 	})
@@ -202,11 +203,11 @@ func (d *planDescriber) wasStopped(m repair.Member) bool {
 // wasDataMovedAside reports whether a completed step has moved the data of m
 // aside.
 func (d *planDescriber) wasDataMovedAside(m repair.Member) bool {
-	return d.wasStopped(m) || findStep(d.plan.CompletedSteps, repair.ActionStartLearner, m.PeerURL) != nil
+	return d.wasStoppedByRepair(m) || findStep(d.plan.CompletedSteps, repair.ActionStartLearner, m.PeerURL) != nil
 }
 
-// leftoverFiles lists the files that remain after the repair.
-func (d *planDescriber) leftoverFiles() []string {
+// filesLeftByRepair lists the files that remain after the repair.
+func (d *planDescriber) filesLeftByRepair() []string {
 	var items []string
 	if path := d.state.Progress.SnapshotDir; path != "" {
 		items = append(items, "On this host: the snapshot, in "+path)

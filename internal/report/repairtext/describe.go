@@ -71,7 +71,7 @@ func Describe(plan repair.Plan, state repair.ClusterState, env Environment) *rep
 		NextStep:            d.describeStep(plan.NextStep),
 	}
 	if plan.NextStep.Action == repair.ActionDone {
-		p.LeftoverFiles = d.leftoverFiles()
+		p.FilesLeftByRepair = d.filesLeftByRepair()
 	} else {
 		p.ContinueCommand = env.RepairNextCommand
 	}

@@ -84,7 +84,7 @@ func TestDescribe_EveryCodeHasText(t *testing.T) {
 		record("warning", string(w), texts[0])
 	}
 	for _, outcome := range plannerConstants[repair.Outcome](t, "Outcome") {
-		step := repair.Step{FlagsByOutcome: []repair.StepOutcomeFlags{
+		step := repair.Step{CLIFlagsByOutcome: []repair.StepOutcomeCLIFlags{
 			{Outcome: outcome, AgreeingMembers: memberIDs(2), StoppedFlagMember: 1},
 		}}
 		record("outcome", string(outcome), describeAsNextStep(t, step).NextStep.CommandsByOutcome[0].OutcomeDescription)
@@ -111,14 +111,14 @@ func TestDescribe_RareStepsMatchGoldenFile(t *testing.T) {
 		{
 			Number: 1, Action: repair.ActionStop, Reason: repair.ReasonReplacedMayRestart,
 			AllowsQuorumLoss: true, IsReversible: true,
-			FlagsByOutcome: []repair.StepOutcomeFlags{
+			CLIFlagsByOutcome: []repair.StepOutcomeCLIFlags{
 				{Outcome: repair.OutcomeMemberStopped, StoppedFlagMember: memberID(3)},
 			},
 		},
 		{
 			Number: 1, Action: repair.ActionStart, Reason: repair.ReasonVoteNeeded,
 			SkipCorruptCheck: true, Warnings: overwritten,
-			FlagsByOutcome: []repair.StepOutcomeFlags{
+			CLIFlagsByOutcome: []repair.StepOutcomeCLIFlags{
 				{Outcome: repair.OutcomeStartFailed, MembersToKeep: memberIDs(2)},
 			},
 		},

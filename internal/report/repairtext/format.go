@@ -245,13 +245,13 @@ func (w *planWriter) writeRepairResult(p *report.RepairPlan) {
 		w.blankLine()
 		w.writeDataLoss("Data loss: ", p.DataLossDescription, p.LostKeysCommands)
 	}
-	if len(p.LeftoverFiles) == 0 {
+	if len(p.FilesLeftByRepair) == 0 {
 		return
 	}
 	w.blankLine()
 	w.paragraph("", "The repair left these files behind. They contain every secret in the cluster. Delete them "+
 		"only after you have taken a new backup and recovered any lost values that you need.")
-	for _, item := range p.LeftoverFiles {
+	for _, item := range p.FilesLeftByRepair {
 		w.paragraph("  - ", item)
 	}
 }

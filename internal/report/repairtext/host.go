@@ -9,10 +9,10 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
-// hostPlatform is the [platform] for etcd that is run by kubeadm or systemd.
-// The operator performs the steps on a member's host by running "parallax
-// repair" subcommands there.
-type hostPlatform struct {
+// kubeadmOrSystemdPlatform is the [platform] for etcd that is run by kubeadm or
+// systemd. The operator performs the steps on a member's host by running
+// "parallax repair" subcommands there.
+type kubeadmOrSystemdPlatform struct {
 	// isKubeadm is false for systemd, and if the platform is unknown.
 	isKubeadm bool
 }
@@ -28,7 +28,7 @@ var hostSubcommands = map[repair.Action]string{
 	repair.ActionRestoreConfig:  "restore-config",
 }
 
-func (p hostPlatform) instruct(d *planDescriber, step repair.Step, out *report.RepairStep) {
+func (p kubeadmOrSystemdPlatform) instruct(d *planDescriber, step repair.Step, out *report.RepairStep) {
 	if step.Action == repair.ActionStopControllers || step.Action == repair.ActionStartControllers {
 		p.addKubeControllerInstructions(d, step, out)
 		return
@@ -95,7 +95,7 @@ func (p hostPlatform) instruct(d *planDescriber, step repair.Step, out *report.R
 
 // addKubeControllerInstructions adds to out the instructions for a step that
 // stops or starts kube-controller-manager and kube-scheduler.
-func (p hostPlatform) addKubeControllerInstructions(
+func (p kubeadmOrSystemdPlatform) addKubeControllerInstructions(
 	d *planDescriber, step repair.Step, out *report.RepairStep,
 ) {
 	command, instruction := "parallax repair stop-controllers", "On every control plane node, as root:"
@@ -180,28 +180,28 @@ func isLoopback(host string) bool {
 // staticPodLog tells the operator where to find the log of an etcd static Pod.
 const staticPodLog = "read /var/log/pods/kube-system_etcd-*/etcd/*.log"
 
-func (p hostPlatform) logLocation(m repair.Member) string {
+func (p kubeadmOrSystemdPlatform) logLocation(m repair.Member) string {
 	if p.isKubeadm {
 		return staticPodLog + " on " + nameAndHost(m)
 	}
 	return `run "journalctl -u etcd" on ` + nameAndHost(m) + ", or with kubeadm, " + staticPodLog + " there"
 }
 
-func (hostPlatform) lostKeysCommand(d *planDescriber, m repair.Member) report.LostKeysCommand {
+func (kubeadmOrSystemdPlatform) lostKeysCommand(d *planDescriber, m repair.Member) report.LostKeysCommand {
 	return report.LostKeysCommand{
 		Instruction: "on " + nameAndHost(m) + ", as root:",
-		Host:        hostname(m.PeerURL),
+		RunOnHost:   hostname(m.PeerURL),
 		Command:     d.commandForMemberHost(m, "repair lost-keys"+d.lostKeysFlags(m)),
 	}
 }
 
-func (hostPlatform) leftBehind(d *planDescriber) (oldDataLocations []string) {
+func (kubeadmOrSystemdPlatform) leftBehind(d *planDescriber) (oldDataLocations []string) {
 	var items []string
 	for _, id := range d.state.Progress.MembersToReplace {
 		m := d.member(id)
 		item := fmt.Sprintf("On %s: member.%s in etcd's data directory", nameAndHost(m), id)
 		switch {
-		case d.wasStopped(m):
+		case d.wasStoppedByRepair(m):
 			items = append(items, item+", and any separate WAL directory with that suffix")
 		case !d.hasLostDataDir(m):
 			items = append(items, item+", if the old data was still there")

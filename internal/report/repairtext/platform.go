@@ -48,7 +48,7 @@ func platformFor(env Environment) platform {
 	if v, ok := vendors[env.Platform]; ok {
 		return v
 	}
-	return hostPlatform{isKubeadm: env.Platform == PlatformKubeadm}
+	return kubeadmOrSystemdPlatform{isKubeadm: env.Platform == PlatformKubeadm}
 }
 
 // describeKubeControllersStep says what has to be achieved in a step that stops

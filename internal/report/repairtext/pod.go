@@ -8,9 +8,9 @@ import (
 	"github.com/etcd-parallax/parallax/internal/repair"
 )
 
-// A pod identifies a Pod of a StatefulSet. Its fields have been validated, and
-// need no quoting in a command line.
-type pod struct {
+// A statefulSetPod identifies a Pod of a StatefulSet. Its fields have been
+// validated, and need no quoting in a command line.
+type statefulSetPod struct {
 	name, statefulSet string
 	// namespace is empty if it is unknown.
 	namespace string
@@ -50,14 +50,14 @@ func IsStatefulSet(members []repair.Member) bool {
 // DNS resolver supplies them. A name without "svc" could belong to any host, so
 // in that case the member must also be named after the Pod, and the Service
 // after the StatefulSet.
-func detectPod(peerURL, memberName string) (pod, bool) {
+func detectPod(peerURL, memberName string) (statefulSetPod, bool) {
 	labels := strings.Split(strings.TrimSuffix(hostname(peerURL), "."), ".")
 	p, ok := parsePodName(labels[0])
 	if !ok || len(labels) < 2 {
-		return pod{}, false
+		return statefulSetPod{}, false
 	}
 	if slices.ContainsFunc(labels, func(label string) bool { return !dnsLabelPattern.MatchString(label) }) {
-		return pod{}, false
+		return statefulSetPod{}, false
 	}
 	if len(labels) > 2 {
 		p.namespace = labels[2]
@@ -70,7 +70,7 @@ func detectPod(peerURL, memberName string) (pod, bool) {
 			!slices.Contains(commonDomains, p.namespace)
 	}
 	if !ok {
-		return pod{}, false
+		return statefulSetPod{}, false
 	}
 	return p, true
 }
@@ -79,7 +79,7 @@ func detectPod(peerURL, memberName string) (pod, bool) {
 // operator selected that platform although [detectPod] does not recognize m,
 // the Pod's name is taken from the member's name or host, and the namespace is
 // unknown.
-func findPod(m repair.Member) (pod, bool) {
+func findPod(m repair.Member) (statefulSetPod, bool) {
 	if p, ok := detectPod(m.PeerURL, m.Name); ok {
 		return p, true
 	}
@@ -91,18 +91,18 @@ func findPod(m repair.Member) (pod, bool) {
 }
 
 // parsePodName parses a name of the form STATEFULSET-ORDINAL.
-func parsePodName(name string) (pod, bool) {
+func parsePodName(name string) (statefulSetPod, bool) {
 	match := podNamePattern.FindStringSubmatch(name)
 	if match == nil {
-		return pod{}, false
+		return statefulSetPod{}, false
 	}
-	return pod{name: name, statefulSet: match[1]}, true
+	return statefulSetPod{name: name, statefulSet: match[1]}, true
 }
 
 // expandPlaceholders replaces the placeholders in text: {kubectl} by a kubectl
 // command for the Pod's namespace, {pod} by the name of the Pod, and {set} by
 // the name of its StatefulSet.
-func (p pod) expandPlaceholders(text string) string {
+func (p statefulSetPod) expandPlaceholders(text string) string {
 	namespace := p.namespace
 	if namespace == "" {
 		// The shell refuses to run the command if the variable is not set. The

@@ -9,13 +9,13 @@ import (
 func TestDetectPod_RecognizesOnlyPodNames(t *testing.T) {
 	for _, tt := range []struct {
 		host, name string
-		want       pod
+		want       statefulSetPod
 	}{
-		{"etcd-1.etcd-headless.apisix.svc.cluster.local", "etcd-1", pod{"etcd-1", "etcd", "apisix"}},
-		{"etcd-1.etcd-headless.apisix.svc.cluster.local.", "", pod{"etcd-1", "etcd", "apisix"}},
-		{"my-db-2-10.peers.prod.svc", "other", pod{"my-db-2-10", "my-db-2", "prod"}},
-		{"etcd-1.etcd-headless.apisix", "etcd-1", pod{"etcd-1", "etcd", "apisix"}},
-		{"etcd-0.etcd", "etcd-0", pod{"etcd-0", "etcd", ""}},
+		{"etcd-1.etcd-headless.apisix.svc.cluster.local", "etcd-1", statefulSetPod{"etcd-1", "etcd", "apisix"}},
+		{"etcd-1.etcd-headless.apisix.svc.cluster.local.", "", statefulSetPod{"etcd-1", "etcd", "apisix"}},
+		{"my-db-2-10.peers.prod.svc", "other", statefulSetPod{"my-db-2-10", "my-db-2", "prod"}},
+		{"etcd-1.etcd-headless.apisix", "etcd-1", statefulSetPod{"etcd-1", "etcd", "apisix"}},
+		{"etcd-0.etcd", "etcd-0", statefulSetPod{"etcd-0", "etcd", ""}},
 
 		{host: "etcd-1", name: "etcd-1"},
 		{host: "10.0.0.1", name: "etcd-1"},
@@ -32,7 +32,7 @@ func TestDetectPod_RecognizesOnlyPodNames(t *testing.T) {
 		{host: "--all-1.etcd.prod.svc", name: "--all-1"},
 	} {
 		got, ok := detectPod("https://"+tt.host+":2380", tt.name)
-		if got != tt.want || ok != (tt.want != pod{}) {
+		if got != tt.want || ok != (tt.want != statefulSetPod{}) {
 			t.Errorf("detectPod(%q, %q) = %+v, %t; want %+v", tt.host, tt.name, got, ok, tt.want)
 		}
 	}
@@ -41,15 +41,15 @@ func TestDetectPod_RecognizesOnlyPodNames(t *testing.T) {
 func TestFindPod_FallsBackToValidNames(t *testing.T) {
 	for _, tt := range []struct {
 		host, name string
-		want       pod
+		want       statefulSetPod
 	}{
-		{"10.0.0.1", "etcd-1", pod{"etcd-1", "etcd", ""}},
-		{"db-2.example.com", "infra2", pod{"db-2", "db", ""}},
+		{"10.0.0.1", "etcd-1", statefulSetPod{"etcd-1", "etcd", ""}},
+		{"db-2.example.com", "infra2", statefulSetPod{"db-2", "db", ""}},
 		{host: "10.0.0.1", name: "etcd-1\n"},
 		{host: "10.0.0.1", name: "`reboot`-1"},
 	} {
 		got, ok := findPod(repair.Member{PeerURL: "https://" + tt.host + ":2380", Name: tt.name})
-		if got != tt.want || ok != (tt.want != pod{}) {
+		if got != tt.want || ok != (tt.want != statefulSetPod{}) {
 			t.Errorf("findPod(%q, %q) = %+v, %t; want %+v", tt.host, tt.name, got, ok, tt.want)
 		}
 	}

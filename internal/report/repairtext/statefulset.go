@@ -22,10 +22,10 @@ const (
 )
 
 // These are the shell commands that replace a member of a StatefulSet. In
-// addition to the placeholders of [pod.expandPlaceholders], {id} is the short
-// ID of the member that is being replaced, {db} is the directory for the copy
-// of its data, and {saved} is the file that holds the StatefulSet as it was
-// before the repair.
+// addition to the placeholders of [statefulSetPod.expandPlaceholders], {id} is
+// the short ID of the member that is being replaced, {db} is the directory for
+// the copy of its data, and {saved} is the file that holds the StatefulSet as
+// it was before the repair.
 const (
 	// unlessReplaced is a command prefix that fails once the member has been
 	// replaced. The new member has the same Pod and PersistentVolumeClaim names,
@@ -222,7 +222,7 @@ func (statefulSetPlatform) instruct(d *planDescriber, step repair.Step, out *rep
 
 // addStateDependentPodWording adds the wording that depends on the state of the
 // cluster to a step that has commands.
-func addStateDependentPodWording(d *planDescriber, step repair.Step, p pod, out *report.RepairStep) {
+func addStateDependentPodWording(d *planDescriber, step repair.Step, p statefulSetPod, out *report.RepairStep) {
 	switch step.Action {
 	case repair.ActionStop:
 		out.RiskDescription = strings.Replace(out.RiskDescription,
@@ -236,7 +236,7 @@ func addStateDependentPodWording(d *planDescriber, step repair.Step, p pod, out 
 		// Omit the data loss and the rollback to shorten this long step. The
 		// description of the risk implies both.
 		out.DataLossDescription, out.UndoInstructions = "", ""
-		if d.wasStopped(d.stepMember(step)) &&
+		if d.wasStoppedByRepair(d.stepMember(step)) &&
 			findStep(d.plan.CompletedSteps, repair.ActionRemove, step.PeerURL) == nil {
 			out.Instruction = strings.TrimSuffix(out.Instruction, runCommands) +
 				p.expandPlaceholders(
@@ -261,7 +261,7 @@ func addStateDependentPodWording(d *planDescriber, step repair.Step, p pod, out 
 // addPodRestartWarning adds a warning to a step that removes a voter whose Pod
 // can still restart, because some start scripts delete the data of a member
 // that has been removed.
-func addPodRestartWarning(d *planDescriber, step repair.Step, p pod, out *report.RepairStep) {
+func addPodRestartWarning(d *planDescriber, step repair.Step, p statefulSetPod, out *report.RepairStep) {
 	m := d.member(step.Member)
 	if m.IsLearner || findStep(d.plan.CompletedSteps, repair.ActionStop, m.PeerURL) != nil {
 		return
@@ -309,13 +309,15 @@ func shortID(id repair.ID) string { return fmt.Sprintf("%.6s", id) }
 
 // databaseCopyDir returns the directory to which the database and the
 // write-ahead log of m are copied.
-func databaseCopyDir(p pod, m repair.Member) string { return "~/" + p.name + "." + shortID(m.ID) }
+func databaseCopyDir(p statefulSetPod, m repair.Member) string {
+	return "~/" + p.name + "." + shortID(m.ID)
+}
 
 // statefulSetBackupPath returns the file that holds the StatefulSet as it was
 // before the repair. The file is named after the member for which the
 // StatefulSet was first changed. That member has been removed permanently, so
 // no other repair uses the same name.
-func (d *planDescriber) statefulSetBackupPath(p pod, step repair.Step) string {
+func (d *planDescriber) statefulSetBackupPath(p statefulSetPod, step repair.Step) string {
 	id := step.Member
 	if i := slices.IndexFunc(d.plan.CompletedSteps, func(earlier repair.Step) bool {
 		return earlier.Action == repair.ActionPrepareStatefulSet
@@ -328,7 +330,7 @@ func (d *planDescriber) statefulSetBackupPath(p pod, step repair.Step) string {
 // lostKeysCommandForCopiedDB returns the "parallax repair lost-keys" command
 // that lists the keys whose values are lost with m. It reads the copy of m's
 // database that copyDatabaseCommands makes.
-func (d *planDescriber) lostKeysCommandForCopiedDB(p pod, m repair.Member) string {
+func (d *planDescriber) lostKeysCommandForCopiedDB(p statefulSetPod, m repair.Member) string {
 	args := d.lostKeysFlags(m) + " --file " + databaseCopyDir(p, m)
 	if d.env.LostKeysCommand == "" {
 		return d.commandForMemberHost(m, "repair lost-keys") + args

@@ -19,8 +19,8 @@ import (
 type staticActionWording struct {
 	description, risk, dataLoss, rollback, note string
 
-	// performedByRepairNext is true if "parallax repair next" performs the action.
-	performedByRepairNext bool
+	// performedByParallax is true if "parallax repair next" performs the action.
+	performedByParallax bool
 }
 
 const (
@@ -31,15 +31,15 @@ const (
 
 var staticActionWordings = map[repair.Action]staticActionWording{
 	repair.ActionFullScan: {
-		description:           "Compare all keys on the running members",
-		risk:                  "None. The comparison only reads, but it can take long on a large database.",
-		performedByRepairNext: true,
+		description:         "Compare all keys on the running members",
+		risk:                "None. The comparison only reads, but it can take long on a large database.",
+		performedByParallax: true,
 	},
 	repair.ActionWaitForSync: {
-		description:           "Wait until {member} follows the leader and has caught up",
-		risk:                  "Do not stop or remove any member now, because the cluster could lose quorum.",
-		note:                  "If this lasts, check the network between the members, and {log}.",
-		performedByRepairNext: true,
+		description:         "Wait until {member} follows the leader and has caught up",
+		risk:                "Do not stop or remove any member now, because the cluster could lose quorum.",
+		note:                "If this lasts, check the network between the members, and {log}.",
+		performedByParallax: true,
 	},
 	repair.ActionInspectDataDir: {
 		description: "Compare the database of {member} with the running members, without starting etcd",
@@ -56,11 +56,11 @@ var staticActionWordings = map[repair.Action]staticActionWording{
 		rollback: "Your choice changes nothing in etcd until you perform the later steps.",
 	},
 	repair.ActionSaveSnapshot: {
-		description:           "Save a snapshot of {member}",
-		risk:                  "None for etcd. The file contains every secret in the cluster.",
-		dataLoss:              noDataLoss,
-		rollback:              rollbackUnneeded,
-		performedByRepairNext: true,
+		description:         "Save a snapshot of {member}",
+		risk:                "None for etcd. The file contains every secret in the cluster.",
+		dataLoss:            noDataLoss,
+		rollback:            rollbackUnneeded,
+		performedByParallax: true,
 	},
 	repair.ActionBackUpDataDir: {
 		description: "Copy the data directory of {member}, without starting etcd",
@@ -69,11 +69,11 @@ var staticActionWordings = map[repair.Action]staticActionWording{
 		rollback:    rollbackUnneeded,
 	},
 	repair.ActionMoveLeader: {
-		description:           "Transfer leadership to {member}",
-		risk:                  "Requests can fail for a moment during the transfer.",
-		dataLoss:              noDataLoss,
-		rollback:              "Not needed. Any kept member can be the leader.",
-		performedByRepairNext: true,
+		description:         "Transfer leadership to {member}",
+		risk:                "Requests can fail for a moment during the transfer.",
+		dataLoss:            noDataLoss,
+		rollback:            "Not needed. Any kept member can be the leader.",
+		performedByParallax: true,
 	},
 	repair.ActionStop: {
 		description: "Stop etcd on {member} and move its data directory aside",
@@ -88,23 +88,23 @@ var staticActionWordings = map[repair.Action]staticActionWording{
 			"writes that it has acknowledged since.",
 	},
 	repair.ActionDisarmAlarm: {
-		description:           "Disarm etcd's CORRUPT alarm",
-		risk:                  "Clients can write again immediately.",
-		dataLoss:              noDataLoss,
-		rollback:              "None. etcd raises the alarm again if its own check finds a difference.",
-		performedByRepairNext: true,
+		description:         "Disarm etcd's CORRUPT alarm",
+		risk:                "Clients can write again immediately.",
+		dataLoss:            noDataLoss,
+		rollback:            "None. etcd raises the alarm again if its own check finds a difference.",
+		performedByParallax: true,
 	},
 	repair.ActionRemove: {
-		description:           "Remove {member} from the member list",
-		rollback:              "None. A removed member ID can never rejoin. The data stays on the member's disk.",
-		performedByRepairNext: true,
+		description:         "Remove {member} from the member list",
+		rollback:            "None. A removed member ID can never rejoin. The data stays on the member's disk.",
+		performedByParallax: true,
 	},
 	repair.ActionAddLearner: {
-		description:           "Add {member} to the member list as a learner",
-		risk:                  "None. A learner does not count toward quorum.",
-		dataLoss:              noDataLoss,
-		rollback:              learnerRollback,
-		performedByRepairNext: true,
+		description:         "Add {member} to the member list as a learner",
+		risk:                "None. A learner does not count toward quorum.",
+		dataLoss:            noDataLoss,
+		rollback:            learnerRollback,
+		performedByParallax: true,
 	},
 	repair.ActionStartLearner: {
 		description: "Start etcd on {member} as a learner with an empty data directory",
@@ -114,11 +114,11 @@ var staticActionWordings = map[repair.Action]staticActionWording{
 		rollback: learnerRollback,
 	},
 	repair.ActionPromoteLearner: {
-		description:           "Compare all keys of {member}, and promote it to a voter if they match",
-		risk:                  "If any key differs, the learner is not promoted, and the next step removes it.",
-		dataLoss:              noDataLoss,
-		rollback:              "None. A voter cannot become a learner again, which is why the comparison comes first.",
-		performedByRepairNext: true,
+		description:         "Compare all keys of {member}, and promote it to a voter if they match",
+		risk:                "If any key differs, the learner is not promoted, and the next step removes it.",
+		dataLoss:            noDataLoss,
+		rollback:            "None. A voter cannot become a learner again, which is why the comparison comes first.",
+		performedByParallax: true,
 	},
 	repair.ActionStopControllers: {
 		description: "Stop kube-controller-manager and kube-scheduler on every control plane node",
@@ -173,17 +173,17 @@ var staticActionWordings = map[repair.Action]staticActionWording{
 func (d *planDescriber) describeStepBriefly(step repair.Step) report.RepairStep {
 	full := d.describeStep(step)
 	return report.RepairStep{
-		Number:               full.Number,
-		Action:               full.Action,
-		Description:          full.Description,
-		MemberID:             full.MemberID,
-		MemberName:           full.MemberName,
-		PeerURL:              full.PeerURL,
-		PerformedByParallax:  full.PerformedByParallax,
-		PausesWrites:         full.PausesWrites,
-		SkipsCorruptionCheck: full.SkipsCorruptionCheck,
-		ReasonCode:           full.ReasonCode,
-		Host:                 full.Host,
+		Number:                   full.Number,
+		Action:                   full.Action,
+		Description:              full.Description,
+		MemberID:                 full.MemberID,
+		MemberName:               full.MemberName,
+		PeerURL:                  full.PeerURL,
+		PerformedByParallax:      full.PerformedByParallax,
+		PausesWrites:             full.PausesWrites,
+		SkipsInitialCorruptCheck: full.SkipsInitialCorruptCheck,
+		ReasonCode:               full.ReasonCode,
+		Host:                     full.Host,
 	}
 }
 
@@ -192,19 +192,19 @@ func (d *planDescriber) describeStepBriefly(step repair.Step) report.RepairStep 
 func (d *planDescriber) describeStep(step repair.Step) report.RepairStep {
 	text := staticActionWordings[step.Action]
 	out := report.RepairStep{
-		Number:               step.Number,
-		Action:               report.RepairAction(step.Action),
-		Description:          d.expandPlaceholders(cmp.Or(text.description, string(step.Action)), step),
-		MemberName:           d.stepMember(step).Name,
-		PeerURL:              step.PeerURL,
-		PerformedByParallax:  text.performedByRepairNext,
-		PausesWrites:         step.PausesWrites,
-		SkipsCorruptionCheck: step.SkipCorruptCheck,
-		ReasonCode:           string(step.Reason),
-		Reason:               d.expandPlaceholders(cmp.Or(reasonTexts[step.Reason], string(step.Reason)), step),
-		RiskDescription:      d.expandPlaceholders(text.risk, step),
-		DataLossDescription:  text.dataLoss,
-		UndoInstructions:     d.expandPlaceholders(text.rollback, step),
+		Number:                   step.Number,
+		Action:                   report.RepairAction(step.Action),
+		Description:              d.expandPlaceholders(cmp.Or(text.description, string(step.Action)), step),
+		MemberName:               d.stepMember(step).Name,
+		PeerURL:                  step.PeerURL,
+		PerformedByParallax:      text.performedByParallax,
+		PausesWrites:             step.PausesWrites,
+		SkipsInitialCorruptCheck: step.SkipCorruptCheck,
+		ReasonCode:               string(step.Reason),
+		Reason:                   d.expandPlaceholders(cmp.Or(reasonTexts[step.Reason], string(step.Reason)), step),
+		RiskDescription:          d.expandPlaceholders(text.risk, step),
+		DataLossDescription:      text.dataLoss,
+		UndoInstructions:         d.expandPlaceholders(text.rollback, step),
 	}
 	if step.Member != 0 {
 		out.MemberID = step.Member.String()
@@ -356,8 +356,8 @@ func (d *planDescriber) addFollowUpCommands(step repair.Step, out *report.Repair
 	if step.MustBeMarkedDone {
 		out.FollowUpCommand = fmt.Sprintf("%s --done %d", d.env.RepairNextCommand, step.Number)
 	}
-	for _, c := range step.FlagsByOutcome {
-		choice := d.describeChoice(step, c)
+	for _, c := range step.CLIFlagsByOutcome {
+		choice := d.describeOutcomeCommand(step, c)
 		out.CommandsByOutcome = append(out.CommandsByOutcome, choice)
 		if c.Outcome == repair.OutcomeMemberStopped {
 			out.FollowUpCommand = choice.Command
@@ -365,14 +365,14 @@ func (d *planDescriber) addFollowUpCommands(step repair.Step, out *report.Repair
 	}
 }
 
-// describeChoice describes one possible outcome of step, together with the
-// "parallax repair next" command that the operator runs in that case.
-func (d *planDescriber) describeChoice(
-	step repair.Step, flags repair.StepOutcomeFlags,
-) report.StepOutcomeCommand {
-	out := report.StepOutcomeCommand{
+// describeOutcomeCommand describes one possible outcome of step, together with
+// the "parallax repair next" command that the operator runs in that case.
+func (d *planDescriber) describeOutcomeCommand(
+	step repair.Step, flags repair.StepOutcomeCLIFlags,
+) report.OutcomeReportingCommand {
+	out := report.OutcomeReportingCommand{
 		Outcome:            report.RepairStepOutcome(flags.Outcome),
-		OutcomeDescription: d.describeChoiceCondition(step, flags),
+		OutcomeDescription: d.describeOutcomeCondition(step, flags),
 		AgreeingMemberIDs:  formatIDs(flags.AgreeingMembers),
 		KeepMemberIDs:      formatIDs(flags.MembersToKeep),
 	}
@@ -395,9 +395,9 @@ func (d *planDescriber) describeChoice(
 	return out
 }
 
-// describeChoiceCondition returns a clause, such as "If you decide that cp1 is
+// describeOutcomeCondition returns a clause, such as "If you decide that cp1 is
 // correct", that states when the operator should pass flags after step.
-func (d *planDescriber) describeChoiceCondition(step repair.Step, flags repair.StepOutcomeFlags) string {
+func (d *planDescriber) describeOutcomeCondition(step repair.Step, flags repair.StepOutcomeCLIFlags) string {
 	name, members := displayName(d.stepMember(step)), d.joinNamesByID(flags.AgreeingMembers)
 	isInspection := step.Action == repair.ActionInspectDataDir
 	switch flags.Outcome {

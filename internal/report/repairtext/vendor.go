@@ -135,7 +135,7 @@ func (vendorManagedPlatform) lostKeysCommand(_ *planDescriber, m repair.Member) 
 	return report.LostKeysCommand{
 		Instruction: `"parallax repair lost-keys --file FILE" with --endpoints, where FILE is the old database ` +
 			"(member/snap/db) of " + nameAndHost(m) + ".",
-		Host: hostname(m.PeerURL),
+		RunOnHost: hostname(m.PeerURL),
 	}
 }
 

@@ -72,7 +72,7 @@ func describeExclusion(e routing.Exclusion, pinned routing.Cluster) (condition, 
 		return "it has not been identified as a member of the cluster", "It returns to rotation once it has."
 	case routing.ReasonLagging:
 		return fmt.Sprintf("%s is more than 10 seconds behind (it has applied raft index %d of %d)",
-			member, s.AppliedIndex, pinned.RaftIndex), "It returns to rotation once it has caught up."
+			member, s.AppliedIndex, pinned.CommitIndex), "It returns to rotation once it has caught up."
 	case routing.ReasonDivergent:
 		return member + " has diverged from the majority",
 			`Run "parallax diagnose" for a repair plan. ` + watchCacheAdvice
@@ -139,7 +139,7 @@ func describeClusterSwitchRefusal(e routing.Exclusion, pinned routing.Cluster) s
 			return refused + "it has another ID and shows no sign of a restore from a snapshot."
 		}
 		return refused + fmt.Sprintf("it was seen at revision %d, less than half of the current cluster's, "+
-			"and shows no sign of a restore from a snapshot.", e.ClusterSwitchRefusal.RevisionWhenFoundUnsafe)
+			"and shows no sign of a restore from a snapshot.", e.ClusterSwitchRefusal.RevisionWhenBlocked)
 	case routing.RefusalNoLeader:
 		return "That cluster has no leader, so Parallax cannot switch to it yet."
 	default:

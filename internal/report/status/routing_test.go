@@ -20,7 +20,7 @@ func TestRoutingNotices_ExplainEveryReason(t *testing.T) {
 	m1 := endpoint.Endpoint{Scheme: "http", Address: "m1:2379"}
 	decision := routing.Decision{
 		ServedCluster: routing.Cluster{
-			ID: 0xa, VoterIDs: []uint64{1, 2, 3}, Revision: 1000, RaftIndex: 1200,
+			ID: 0xa, VoterIDs: []uint64{1, 2, 3}, Revision: 1000, CommitIndex: 1200,
 		},
 		SuggestedEndpointsFlag: []endpoint.Endpoint{{Scheme: "http", Address: "m2:2379"}},
 	}
@@ -40,7 +40,7 @@ func TestRoutingNotices_ExplainEveryReason(t *testing.T) {
 	} {
 		exclusion.Reason = routing.ReasonForeignCluster
 		exclusion.ClusterSwitchRefusal = routing.ClusterSwitchRefusal{
-			Reason: reason, AcceptClusterToken: "3f9c2a71d0b4", RevisionWhenFoundUnsafe: 1,
+			Reason: reason, AcceptClusterToken: "3f9c2a71d0b4", RevisionWhenBlocked: 1,
 		}
 		decision.Exclusions = append(decision.Exclusions, exclusion)
 	}

@@ -99,7 +99,7 @@ func RedactSkippedRanges(ranges []scrub.SkippedRange, formatRange KeyRangeFormat
 // FillReport turns r into a status report. On entry, r must list the members as
 // [Members] returns them, and describe the open incident if there is one.
 func FillReport(r *report.Report, instance InstanceState) {
-	r.Monitoring = &report.MonitoringStatus{Mode: instance.Mode, CoverageDescriptions: describeCoverage(instance)}
+	r.Monitoring = &report.MonitoringStatus{Mode: instance.Mode, CoverageDescriptions: describeWhatIsCompared(instance)}
 	addClusterHealth(r, instance)
 	if instance.Detector == nil {
 		r.MarkInconclusive(report.Noticef(report.CodeChecksDisabled,
@@ -354,9 +354,10 @@ func summarizeInconclusive(r *report.Report) string {
 	return "no difference has been found, but Parallax has not fully verified " + names
 }
 
-// describeCoverage lists which kinds of data the configuration compares. Members
-// on which that is currently impossible are reported as inconclusive reasons.
-func describeCoverage(instance InstanceState) []string {
+// describeWhatIsCompared lists which kinds of data the configuration compares.
+// Members on which that is currently impossible are reported as inconclusive
+// reasons.
+func describeWhatIsCompared(instance InstanceState) []string {
 	if instance.Detector == nil {
 		return []string{"Parallax relays client traffic, but does not compare the members."}
 	}

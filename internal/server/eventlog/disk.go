@@ -89,7 +89,7 @@ func (s *dirStorage) acquire() (content []byte, err error) {
 // encodeStateFile returns the content of the state file for e.
 func encodeStateFile(e entry, schema string) ([]byte, error) {
 	content, err := json.Marshal(stateFile{
-		Schema: schema, Seq: e.seq, State: e.recoveryState, Line: string(e.line),
+		Schema: schema, Seq: e.seq, State: e.stateForNextProcess, Line: string(e.line),
 	})
 	return append(content, '\n'), err
 }
@@ -118,7 +118,7 @@ func decodeStateFile(content []byte, schema string) (entry, error) {
 	case !strings.HasSuffix(file.Line, "\n") || !json.Valid([]byte(file.Line)):
 		return entry{}, errors.New("the saved event is not a complete line of JSON")
 	}
-	return entry{seq: file.Seq, line: []byte(file.Line), recoveryState: file.State}, nil
+	return entry{seq: file.Seq, line: []byte(file.Line), stateForNextProcess: file.State}, nil
 }
 
 // write atomically replaces the state file. It fails with fs.ErrNotExist if the

@@ -114,9 +114,9 @@ type Log struct {
 type entry struct {
 	seq  int64
 	line []byte
-	// recoveryState is the state that was passed to [Log.Append] to be saved with
-	// the line. It is set to nil when the next entry is appended.
-	recoveryState []byte
+	// stateForNextProcess is the state that was passed to [Log.Append] to be saved
+	// with the line. It is set to nil when the next entry is appended.
+	stateForNextProcess []byte
 
 	// unsyncedLine is the variant of line that is marked as not synced. Readers
 	// receive it until this or a later line is on disk, and then it is set to
@@ -171,12 +171,12 @@ func (l *Log) Append(encode func(seq int64, synced bool) []byte, state []byte) (
 
 	l.mu.Lock()
 	seq = max(l.lastSeq+1, time.Now().UnixMilli())
-	e := entry{seq: seq, line: encode(seq, true), recoveryState: state}
+	e := entry{seq: seq, line: encode(seq, true), stateForNextProcess: state}
 	if l.opts.Dir != "" {
 		e.unsyncedLine = encode(seq, false)
 	}
 	if n := len(l.entries); n > 0 {
-		l.entries[n-1].recoveryState = nil
+		l.entries[n-1].stateForNextProcess = nil
 	}
 	l.lastSeq = seq
 	l.entries = append(l.entries, e)
@@ -497,6 +497,6 @@ func (l *Log) resumeAfter(recovered entry) {
 	l.mu.Unlock()
 
 	if recovered.seq > 0 {
-		l.opts.OnRecover(recovered.line, recovered.recoveryState)
+		l.opts.OnRecover(recovered.line, recovered.stateForNextProcess)
 	}
 }

@@ -52,7 +52,7 @@ func recordEncoder(text string) func(seq int64, synced bool) []byte {
 
 // stateFileContent returns the state file that appendText would write.
 func stateFileContent(t testing.TB, seq int64, text string) string {
-	e := entry{seq: seq, line: recordEncoder(text)(seq, true), recoveryState: []byte(strconv.Quote(text))}
+	e := entry{seq: seq, line: recordEncoder(text)(seq, true), stateForNextProcess: []byte(strconv.Quote(text))}
 	content, err := encodeStateFile(e, testSchema)
 	if err != nil {
 		t.Fatal(err)

@@ -64,7 +64,7 @@ func ParseLine(line []byte) (*report.Report, error) {
 func checkEventFields(e *report.Report) error {
 	isOpen := e.Event == report.EventOpened || e.Event == report.EventUpdated
 	switch {
-	case e.EventSeq <= 0 || e.Event == "":
+	case e.DivergenceLogSeq <= 0 || e.Event == "":
 		return errors.New("event has no sequence number or no type")
 	case isOpen != (e.Status == report.StatusDivergent):
 		return fmt.Errorf("%s event has the status %s", e.Event, e.Status)

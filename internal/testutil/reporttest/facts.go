@@ -50,7 +50,7 @@ func Facts(r *report.Report) []string {
 			addf("%s result=%s", name, c.Result)
 			addf("%s matching=%s", name, strings.Join(r.MemberNames(c.MatchingMemberIDs), ","))
 			addf("%s unchanged=%d modified=%d verified=%d",
-				name, c.NumUnchangedKeys, c.NumKeysModifiedSince, c.NumVerifiedAtSnapshotRevision)
+				name, c.NumUnchangedKeys, c.NumKeysModifiedSince, c.NumKeysEqualAtSnapshotRevision)
 			addf("%s affected_by_restore=%d", name, c.KeysAffectedByRestore)
 			addf("%s fork_revision=%d", name, c.LastRevisionBeforeFork)
 		}

@@ -178,7 +178,7 @@ func (c *Client) DisarmCorruptAlarms(ctx context.Context) error {
 func (c *Client) sendWithRetry(ctx context.Context, send func(context.Context) error) error {
 	deadline := time.Now().Add(retryTimeout)
 	for {
-		err := c.sendOnce(ctx, send)
+		err := c.attemptSend(ctx, send)
 		if err == nil || errors.Is(err, ErrWrongMember) {
 			return err
 		}
@@ -195,9 +195,9 @@ func (c *Client) sendWithRetry(ctx context.Context, send func(context.Context) e
 	}
 }
 
-// sendOnce logs in if necessary, verifies the identity of the member, and calls
-// send once.
-func (c *Client) sendOnce(ctx context.Context, send func(context.Context) error) error {
+// attemptSend logs in if necessary, verifies the identity of the member, and
+// calls send once.
+func (c *Client) attemptSend(ctx context.Context, send func(context.Context) error) error {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	if err := c.logIn(ctx); err != nil {

@@ -22,7 +22,7 @@ func newClient(t *testing.T, fake *membertest.Cluster, args ...string) *Client {
 	flags := pflag.NewFlagSet("", pflag.ContinueOnError)
 	target.AddFlags(flags, etcdclient.System{})
 	args = append(args, "--endpoints="+fake.URLs()[0])
-	if err := errors.Join(flags.Parse(args), target.LoadSettings()); err != nil {
+	if err := errors.Join(flags.Parse(args), target.LoadConnectionSettings()); err != nil {
 		t.Fatal(err)
 	}
 	c, err := target.Connect(t.Context(), cli.NewProgress(io.Discard))
