@@ -60,7 +60,7 @@ func (m *Member) PinnedBatch(ctx context.Context, reads []KeyAtRevision) Respons
 		}}
 	}
 	resp := invoke(ctx, m, pb.NewKVClient(m.conn.client).Txn, req, grpc.PerRPCCredentials(guard))
-	if guard.didAbortTxn.Load() {
+	if guard.didPreventSend.Load() {
 		// The guard aborted the call with ErrBatchUnsupported before it was sent,
 		// and gRPC converted that to a status error. Restore the original, so that
 		// the caller can recognize it.
@@ -81,14 +81,14 @@ func (m *Member) PinnedBatch(ctx context.Context, reads []KeyAtRevision) Respons
 type readTxnVersionGuard struct {
 	member                *Member
 	versionCheckConnEpoch uint64
-	didAbortTxn           atomic.Bool
+	didPreventSend        atomic.Bool
 }
 
 // GetRequestMetadata adds no metadata. It returns [ErrBatchUnsupported], which
 // makes gRPC abort the call, if the version check no longer applies.
 func (g *readTxnVersionGuard) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
 	if !g.member.isReadTxnSafeOnConn(g.versionCheckConnEpoch) {
-		g.didAbortTxn.Store(true)
+		g.didPreventSend.Store(true)
 		return nil, ErrBatchUnsupported
 	}
 	return nil, nil

@@ -120,7 +120,7 @@ func rankCandidates(responding []EndpointStatus) []candidateCluster {
 		c := &candidates[i]
 		c.Revision = max(c.Revision, s.Revision)
 		c.CommitIndex = max(c.CommitIndex, s.CommitIndex)
-		c.hasSnapshotRestoreProof = c.hasSnapshotRestoreProof || s.hasClusterRestoreProof
+		c.hasSnapshotRestoreProof = c.hasSnapshotRestoreProof || s.hasSnapshotRestoreProof
 		c.hasLeader = c.hasLeader || s.LeaderlessFor == 0
 		c.members = append(c.members, s)
 	}

@@ -231,7 +231,7 @@ func (st clusterSelectionState) withNewPin(pin ClusterPin) clusterSelectionState
 
 // markSnapshotRestoredMembers returns the next value of
 // st.lastConnEpochProvingRestore, and a copy of in.responding in which
-// hasClusterRestoreProof is set for the members known to have been restored
+// hasSnapshotRestoreProof is set for the members known to have been restored
 // from a snapshot. A restore is proved by a revision above the raft index. That
 // proof has to be remembered, because logins and leases add raft entries but no
 // revisions, so it can disappear while the Router is still waiting out
@@ -248,7 +248,7 @@ func (st clusterSelectionState) markSnapshotRestoredMembers(
 		if s.Cluster().wasRestored() {
 			epochs[s.Endpoint] = s.ProbeConnEpoch
 		}
-		responding[i].hasClusterRestoreProof = s.ProbeConnEpoch != 0 && s.ProbeConnEpoch == epochs[s.Endpoint] &&
+		responding[i].hasSnapshotRestoreProof = s.ProbeConnEpoch != 0 && s.ProbeConnEpoch == epochs[s.Endpoint] &&
 			!s.IsLoadBalancer
 	}
 	return epochs, responding

@@ -96,10 +96,10 @@ type EndpointStatus struct {
 	CommitIndex, AppliedIndex uint64
 	Revision                  int64
 
-	// hasClusterRestoreProof reports whether a response on the current probe
+	// hasSnapshotRestoreProof reports whether a response on the current probe
 	// connection has proved that the cluster was restored from a snapshot. It is
 	// set by [clusterSelectionState.markSnapshotRestoredMembers].
-	hasClusterRestoreProof bool
+	hasSnapshotRestoreProof bool
 }
 
 // An ExclusionReason explains why an endpoint is out of rotation, meaning that

@@ -40,7 +40,7 @@ const (
 	// maxQueuedSpanBytes limits the memory of the [uncheckedRevisionSpan] values
 	// that are waiting to be checked.
 	maxQueuedSpanBytes = 16 << 20
-	// queuedSpanOverhead is the number of bytes that are charged for a
+	// queuedSpanOverhead is the number of bytes that are charged for an
 	// uncheckedRevisionSpan struct and its share of the queue's spare capacity.
 	queuedSpanOverhead = 384
 	// maxComparisonsPerSecond limits how many events of the reference watch are

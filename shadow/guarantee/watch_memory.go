@@ -19,7 +19,7 @@ const (
 	// of its fragments, that is checked for completeness. The revisions of a
 	// response with more events are not checked for missing events.
 	maxSpanEvents = 4096
-	// maxIdleEvents limits the capacity that an responseEventBuffer retains between
+	// maxIdleEvents limits the capacity that a responseEventBuffer retains between
 	// responses.
 	maxIdleEvents = 8
 

@@ -28,12 +28,12 @@ type watchResponse struct {
 	revisionBeforeDecrease, revisionAfterDecrease int64
 }
 
-// A nestedProtoMessageKind identifies one of the messages that make up a
+// A watchResponseMessageKind identifies one of the messages that make up a
 // WatchResponse.
-type nestedProtoMessageKind uint8
+type watchResponseMessageKind uint8
 
 const (
-	inResponse nestedProtoMessageKind = iota
+	inResponse watchResponseMessageKind = iota
 	inHeader
 	inEvent
 	inKeyValue
@@ -106,7 +106,7 @@ type watchResponseScanner struct {
 	// currentMessage is the innermost nested message that is being decoded.
 	// submessageEndsInResponse holds the offset at which it ends, and those at
 	// which the messages that enclose it end.
-	currentMessage           nestedProtoMessageKind
+	currentMessage           watchResponseMessageKind
 	submessageEndsInResponse [messageKindCount]int
 	// fieldBytesLeft is the number of bytes left in the current key or skipped
 	// field. isInEventKey is true if that field is an event's key.

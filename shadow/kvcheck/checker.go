@@ -364,7 +364,7 @@ func (c *Checker) throttleAndSend(ctx context.Context, m *cluster.Member, keys k
 
 	if keys != nil {
 		reserveCtx, cancelReserve := context.WithTimeout(ctx, maxRequestSlotWait+timeout)
-		releaseKeys, err := c.Quarantine.serializeReadAcrossMembers(reserveCtx, m.ID, keys...)
+		releaseKeys, err := c.Quarantine.awaitTurnToRead(reserveCtx, m.ID, keys...)
 		cancelReserve()
 		if err != nil {
 			return BackingOff

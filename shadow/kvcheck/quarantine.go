@@ -140,10 +140,10 @@ func (q *Quarantine) SetLogger(logger *slog.Logger, describeKey func(key []byte)
 	q.logger, q.describeKey = logger, describeKey
 }
 
-// serializeReadAcrossMembers waits until all earlier reads of overlapping
+// awaitTurnToRead waits until all earlier reads of overlapping
 // ranges on other members have finished. The caller must record an interruption
 // before it calls release, so that the next reader sees it.
-func (q *Quarantine) serializeReadAcrossMembers(ctx context.Context, memberID quorum.MemberID,
+func (q *Quarantine) awaitTurnToRead(ctx context.Context, memberID quorum.MemberID,
 	keys ...Range) (release func(), err error) {
 	// Later readers may still inspect this entry after it has been released,
 	// when the caller is free to modify keys.

@@ -194,13 +194,13 @@ func TestQuarantine_ReserveExcludesOverlappingReadsOnOtherMembers(t *testing.T) 
 		tryReserve := func(memberID quorum.MemberID, r Range) bool {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 			defer cancel()
-			release, err := q.serializeReadAcrossMembers(ctx, memberID, r)
+			release, err := q.awaitTurnToRead(ctx, memberID, r)
 			if err == nil {
 				release()
 			}
 			return err == nil
 		}
-		release, err := q.serializeReadAcrossMembers(t.Context(), 1, crashingRange)
+		release, err := q.awaitTurnToRead(t.Context(), 1, crashingRange)
 		if err != nil {
 			t.Fatal(err)
 		}

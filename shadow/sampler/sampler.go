@@ -128,7 +128,7 @@ type Sampler struct {
 	// batchQueue holds the tasks that are checked in batches, each of which reads
 	// the keys of several tasks in one Txn request per member.
 	batchQueue *taskQueue
-	// numDelayed is the number of tasks that a timer will add to the queue.
+	// numDelayed is the number of tasks that a timer will add to individualQueue.
 	numDelayed atomic.Int64
 	// verified holds the key versions that were recently compared, or are queued
 	// for comparison.

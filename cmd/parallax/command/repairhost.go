@@ -28,7 +28,8 @@ type hostSubcommandBuilder struct {
 	localSystem etcdclient.System
 	host        host.Host
 
-	// memberIDFlag and target are nil if the command does not have those flags.
+	// memberIDFlag and clusterTarget are nil if the command does not have those
+	// flags.
 	memberIDFlag  *string
 	clusterTarget *etcdclient.Target
 

@@ -22,7 +22,7 @@ type Divergence struct {
 	// display. It is empty if the divergence is not about a key.
 	DisplayKey string
 	// KeyForReport is the same key as it is written in a [report.Difference], and
-	// Revision is the revision at which it was compared.
+	// ComparedAtRevision is the revision at which it was compared.
 	KeyForReport       string
 	ComparedAtRevision int64
 	// NumOmittedKeys counts the further keys that differ in the same way, but are

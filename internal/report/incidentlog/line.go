@@ -39,7 +39,8 @@ const maxNoticeIDs = 15
 // LineEncoder returns a function that encodes a result of
 // [Renderer.EventReport] as a newline-terminated line with the given sequence
 // number. If isSyncedToDisk is false, the line has a warning that the event has
-// not been saved to the data directory yet.
+// not been saved to the data directory yet. It is true if there is no data
+// directory.
 func LineEncoder(event *report.Report) func(seq int64, isSyncedToDisk bool) (jsonLine []byte) {
 	return func(seq int64, isSyncedToDisk bool) []byte {
 		line := *event

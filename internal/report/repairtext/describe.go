@@ -208,10 +208,10 @@ func findStep(steps []repair.Step, action repair.Action, peerURL string) *repair
 	return nil
 }
 
-// describeRemovalStep returns a clause such as "cp1 is removed (step 4)" for
+// laterRemovalClause returns a clause such as "cp1 is removed (step 4)" for
 // the member of step. Rollback instructions use it as their deadline, because a
 // stopped member can start again with its data only until it is removed.
-func (d *planDescriber) describeRemovalStep(step repair.Step) string {
+func (d *planDescriber) laterRemovalClause(step repair.Step) string {
 	name := displayName(d.stepMember(step))
 	if removal := findStep(d.plan.LaterSteps, repair.ActionRemove, step.PeerURL); removal != nil {
 		return fmt.Sprintf("%s is removed (step %d)", name, removal.Number)

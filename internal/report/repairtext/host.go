@@ -64,7 +64,7 @@ func (p kubeadmOrSystemdPlatform) instruct(d *planDescriber, step repair.Step, o
 			out.LostKeysCommand = p.lostKeysCommand(d, m).Command
 		}
 		if step.IsReversible {
-			out.UndoInstructions = "Until " + d.describeRemovalStep(step) + ": the command that stop-member prints."
+			out.UndoInstructions = "Until " + d.laterRemovalClause(step) + ": the command that stop-member prints."
 		}
 		if p.isKubeadm && step.Reason != repair.ReasonRebootstrapped {
 			out.RiskDescription += " The kube-apiserver on " + displayName(m) + " is unavailable until the promotion."

@@ -215,7 +215,7 @@ func (statefulSetPlatform) instruct(d *planDescriber, step repair.Step, out *rep
 		}
 	}
 	out.Command = p.expandPlaceholders(strings.NewReplacer("{id}", shortID(id), "{replaced}", strings.Join(labels, " "),
-		"{db}", databaseCopyDir(p, m), "{saved}", d.statefulSetBackupPath(p, step), "{script}", script,
+		"{db}", databaseCopyDir(p, m), "{saved}", d.savedStatefulSetYAMLPath(p, step), "{script}", script,
 		"{variables}", variables).Replace(text.commands))
 	addStateDependentPodWording(d, step, p, out)
 }
@@ -313,11 +313,11 @@ func databaseCopyDir(p statefulSetPod, m repair.Member) string {
 	return "~/" + p.name + "." + shortID(m.ID)
 }
 
-// statefulSetBackupPath returns the file that holds the StatefulSet as it was
+// savedStatefulSetYAMLPath returns the file that holds the StatefulSet as it was
 // before the repair. The file is named after the member for which the
 // StatefulSet was first changed. That member has been removed permanently, so
 // no other repair uses the same name.
-func (d *planDescriber) statefulSetBackupPath(p statefulSetPod, step repair.Step) string {
+func (d *planDescriber) savedStatefulSetYAMLPath(p statefulSetPod, step repair.Step) string {
 	id := step.Member
 	if i := slices.IndexFunc(d.plan.CompletedSteps, func(earlier repair.Step) bool {
 		return earlier.Action == repair.ActionPrepareStatefulSet
@@ -371,7 +371,7 @@ func (statefulSetPlatform) leftBehind(d *planDescriber) (oldDataLocations []stri
 		case step.Action == repair.ActionRetainVolume:
 			item = `The old volume of {pod}, which "kubectl get pv" lists as Released`
 		case step.Action == repair.ActionPrepareStatefulSet:
-			item = "The saved StatefulSet, in " + d.statefulSetBackupPath(p, step)
+			item = "The saved StatefulSet, in " + d.savedStatefulSetYAMLPath(p, step)
 		default:
 			continue
 		}

@@ -91,7 +91,7 @@ func (v vendorManagedPlatform) instruct(d *planDescriber, step repair.Step, out 
 		v.name, nameAndHost(m), task)
 	switch {
 	case step.Action == repair.ActionStop && step.IsReversible && v.name != PlatformTalos:
-		out.UndoInstructions = "Until " + d.describeRemovalStep(step) + ": move the directory back, and start etcd."
+		out.UndoInstructions = "Until " + d.laterRemovalClause(step) + ": move the directory back, and start etcd."
 	case step.Action == repair.ActionStart && step.SkipCorruptCheck:
 		out.RiskDescription = "etcd's startup corruption check refuses to start a member while members differ. If " +
 			"it is enabled, disable it for this start."
