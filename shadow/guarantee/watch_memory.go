@@ -24,8 +24,8 @@ const (
 	maxIdleEvents = 8
 
 	// streamOverhead is the number of bytes that are reserved for a watchStream
-	// struct, its map at the smallest size, and the two key buffers of its
-	// scanner.
+	// struct, its map at the smallest size, and the buffers for keys and the header
+	// in its scanner.
 	streamOverhead = 3 << 10
 	// watchOverhead is the number of bytes that are reserved for a watch struct,
 	// its list element and its selector, not counting the selector's keys.

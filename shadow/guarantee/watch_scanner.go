@@ -1,6 +1,7 @@
 package guarantee
 
 import (
+	"bytes"
 	"encoding/binary"
 
 	"google.golang.org/protobuf/encoding/protowire"
@@ -126,6 +127,11 @@ type watchResponseScanner struct {
 	eventKeyPrefix []byte
 	// eventKeySize is the size of the current event's whole key.
 	eventKeySize int
+
+	// cachedHeader holds the encoded header field of a recent response, and
+	// cachedHeaderValues holds varintFieldValues as it was after that field.
+	cachedHeader       []byte
+	cachedHeaderValues [varintCount]uint64
 }
 
 // scan consumes the next part of a message of the given size. It returns false
@@ -134,6 +140,9 @@ func (s *watchResponseScanner) scan(data []byte, messageSize int, isLast bool) (
 	if s.offsetInResponse == 0 {
 		s.response, s.varintFieldValues = watchResponse{}, [varintCount]uint64{}
 		s.submessageEndsInResponse[inResponse] = messageSize
+		if data, isValid = s.consumeLeadingHeader(data); !isValid {
+			return false
+		}
 	}
 	// If the previous part ended inside a field prefix, complete that prefix one
 	// byte at a time, so that the data after it is not copied.
@@ -162,6 +171,33 @@ func (s *watchResponseScanner) scan(data []byte, messageSize int, isLast bool) (
 	isComplete := s.offsetInResponse == messageSize && s.partialTagAndVarintLen == 0
 	s.offsetInResponse = 0
 	return isComplete
+}
+
+// consumeLeadingHeader consumes the response header if data, the first part of a
+// message, starts with a complete one. It returns the rest of data.
+//
+// It is only an optimization. An event that is sent to many watchers produces
+// many responses with the same header, which needs to be decoded only once.
+func (s *watchResponseScanner) consumeLeadingHeader(data []byte) (rest []byte, isValid bool) {
+	const tagAndLengthSize = 2 // for a header that is shorter than 128 bytes
+	if s.partialTagAndVarintLen > 0 || len(data) < tagAndLengthSize {
+		return data, true
+	}
+	size := tagAndLengthSize + int(data[1])
+	if uint64(data[0]) != responseHeaderTag || data[1] >= 0x80 || size > len(data) {
+		return data, true
+	}
+
+	header, rest := data[:size], data[size:]
+	if bytes.Equal(header, s.cachedHeader) {
+		s.varintFieldValues, s.offsetInResponse = s.cachedHeaderValues, size
+		return rest, true
+	}
+	if !s.consumeFields(header) || s.offsetInResponse != size {
+		return nil, false
+	}
+	s.cachedHeader, s.cachedHeaderValues = append(s.cachedHeader[:0], header...), s.varintFieldValues
+	return rest, true
 }
 
 // consumeFields consumes data, which starts with a field and may end anywhere.

@@ -66,6 +66,18 @@ func scanInParts(tb testing.TB, message, partSizes []byte) (scanResult, bool) {
 	return result, true
 }
 
+// scanRepeatedly scans message twice with the same scanner, so that its header is
+// cached the second time, and returns the second result.
+func scanRepeatedly(message []byte) (_ watchResponse, isValid bool) {
+	var s watchResponseScanner
+	for range 2 {
+		if !s.scan(message, len(message), true) {
+			return watchResponse{}, false
+		}
+	}
+	return s.response, true
+}
+
 // summarizeResponse returns what a scanner must extract from resp.
 func summarizeResponse(resp *pb.WatchResponse) scanResult {
 	result := scanResult{response: watchResponse{
@@ -169,6 +181,10 @@ func FuzzWatchScanner(f *testing.F) {
 		got, isValid := scanInParts(t, message, partSizes)
 		if isValid != isWholeValid || !got.equal(whole) {
 			t.Fatalf("got %+v (%t) in parts, and %+v (%t) as a whole", got, isValid, whole, isWholeValid)
+		}
+
+		if again, isValid := scanRepeatedly(message); isValid != isWholeValid || again != whole.response {
+			t.Fatalf("got %+v (%t) with a cached header, want %+v (%t)", again, isValid, whole.response, isWholeValid)
 		}
 
 		resp := &pb.WatchResponse{}
