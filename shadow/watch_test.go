@@ -17,7 +17,7 @@ func TestDetector_ChecksKeyOfWatchEvent(t *testing.T) {
 	f.setRecordOnAll(defaultRecord())
 	f.setRecord(2, recordWithDifferentValue())
 	if !f.Sampler().IsWatchMethod(method) || f.Sampler().RequestCaptureLimit(method) == 0 ||
-		f.Sampler().ResponseCaptureLimit(method, nil) == 0 || !f.Sampler().ShouldSampleEvent() {
+		f.Sampler().ResponseCaptureLimit(method, nil) == 0 || !f.Sampler().NewWatchStreamSampler().ShouldCapture() {
 		t.Fatal("watch events are not captured")
 	}
 

@@ -118,7 +118,7 @@ func (o tapObserver) ResponseCaptureOptions(method string, request []byte) tap.C
 	options := tap.CaptureOptions{MaxBytes: o.ResponseCaptureLimit(method, request)}
 	if o.IsWatchMethod(method) {
 		options.PerMessage = true
-		options.ShouldCapture = o.ShouldSampleEvent
+		options.ShouldCapture = o.NewWatchStreamSampler().ShouldCapture
 	}
 	return options
 }

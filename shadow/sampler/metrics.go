@@ -119,6 +119,13 @@ func (m *Metrics) recordSamplingDecision(trigger Trigger, reason DropReason) {
 	}
 }
 
+// recordSkippedWatchResponses counts n watch responses that were dropped as rate
+// limited without a sampling decision of their own.
+func (m *Metrics) recordSkippedWatchResponses(n int) {
+	m.callCounters[TriggerWatch][DropRateLimited].Add(float64(n))
+	m.Missed.Add(int64(n))
+}
+
 // recordNoopClientWrite counts a captured write request that changed no key.
 func (m *Metrics) recordNoopClientWrite(observedAt time.Time) {
 	m.writesWithoutEffect.Inc()

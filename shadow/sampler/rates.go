@@ -173,7 +173,7 @@ func (s *Sampler) RequestCaptureLimit(method string) int {
 	case "":
 		return 0
 	case TriggerWatch:
-		// A watch is sampled message by message, with ShouldSampleEvent.
+		// A watch is sampled message by message, with a WatchStreamSampler.
 		if s.limiters.Load().disablesSampling() {
 			return 0
 		}
@@ -210,7 +210,3 @@ func (s *Sampler) ResponseCaptureLimit(method string, request []byte) int {
 // IsWatchMethod reports whether method is etcd's Watch RPC, whose response
 // messages are sampled individually.
 func (s *Sampler) IsWatchMethod(method string) bool { return method == methodWatch }
-
-// ShouldSampleEvent decides whether to capture the next response message of a
-// watch, and records the decision in the metrics.
-func (s *Sampler) ShouldSampleEvent() bool { return s.shouldCapture(TriggerWatch) }

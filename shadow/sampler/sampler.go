@@ -102,9 +102,9 @@ type Config struct {
 
 // A Sampler selects client calls and derives tasks from them.
 //
-// The proxy calls RequestCaptureLimit, ResponseCaptureLimit and
-// ShouldSampleEvent to decide what to capture, and passes the captured calls to
-// Observe. The consumer receives the resulting tasks from NextTask and
+// The proxy uses RequestCaptureLimit, ResponseCaptureLimit and
+// NewWatchStreamSampler to decide what to capture, and passes the captured calls
+// to Observe. The consumer receives the resulting tasks from NextTask and
 // NextBatch. All methods are safe for concurrent use.
 type Sampler struct {
 	cfg      Config

@@ -344,7 +344,7 @@ func (c *client) runWatcher(ctx context.Context) {
 		}
 		var resp *pb.WatchResponse
 		resp, lastIndex = m.WatchEventsSince(lastIndex)
-		if len(resp.Events) > 0 && c.h.detector.Sampler().ShouldSampleEvent() {
+		if len(resp.Events) > 0 && c.h.detector.Sampler().NewWatchStreamSampler().ShouldCapture() {
 			c.h.detector.Sampler().Observe(sampler.Call{
 				Method: pb.Watch_Watch_FullMethodName, Endpoint: m.endpoint(), Responses: [][]byte{mustMarshal(resp)},
 			})
