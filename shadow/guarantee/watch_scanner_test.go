@@ -66,16 +66,20 @@ func scanInParts(tb testing.TB, message, partSizes []byte) (scanResult, bool) {
 	return result, true
 }
 
-// scanRepeatedly scans message twice with the same scanner, so that its header is
-// cached the second time, and returns the second result.
-func scanRepeatedly(message []byte) (_ watchResponse, isValid bool) {
+// scanWithCachedHeader returns the result of scanning message with a scanner
+// that has already seen it, then a message with another header, and then it
+// again. The message is split after partSize bytes.
+func scanWithCachedHeader(tb testing.TB, message []byte, partSize int) (_ watchResponse, isValid bool) {
 	var s watchResponseScanner
-	for range 2 {
-		if !s.scan(message, len(message), true) {
+	for _, earlier := range [][]byte{message, encodeWatchMessage(tb, fragmentResponse(9, 8, 7)), message} {
+		if !s.scan(earlier, len(earlier), true) {
 			return watchResponse{}, false
 		}
 	}
-	return s.response, true
+	first := message[:min(partSize, len(message))]
+	rest := message[len(first):]
+	isValid = s.scan(first, len(message), len(rest) == 0) && (len(rest) == 0 || s.scan(rest, len(message), true))
+	return s.response, isValid
 }
 
 // summarizeResponse returns what a scanner must extract from resp.
@@ -183,8 +187,9 @@ func FuzzWatchScanner(f *testing.F) {
 			t.Fatalf("got %+v (%t) in parts, and %+v (%t) as a whole", got, isValid, whole, isWholeValid)
 		}
 
-		if again, isValid := scanRepeatedly(message); isValid != isWholeValid || again != whole.response {
-			t.Fatalf("got %+v (%t) with a cached header, want %+v (%t)", again, isValid, whole.response, isWholeValid)
+		again, isValidAgain := scanWithCachedHeader(t, message, 30+len(partSizes))
+		if isValidAgain != isWholeValid || again != whole.response {
+			t.Fatalf("got %+v (%t) with a cached header, want %+v (%t)", again, isValidAgain, whole.response, isWholeValid)
 		}
 
 		resp := &pb.WatchResponse{}
