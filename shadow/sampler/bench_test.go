@@ -24,8 +24,13 @@ func BenchmarkShouldCapture(b *testing.B) {
 			s := New(Config{Metrics: NewMetrics(prometheus.NewRegistry()), Rates: tc.rates})
 			b.ReportAllocs()
 			b.RunParallel(func(pb *testing.PB) {
+				stream := s.NewWatchStreamSampler()
 				for pb.Next() {
-					s.shouldCapture(tc.trigger)
+					if tc.trigger == TriggerWatch {
+						stream.ShouldCapture()
+					} else {
+						s.shouldCapture(tc.trigger)
+					}
 				}
 			})
 		})

@@ -8,7 +8,8 @@ import (
 )
 
 // Metrics holds the sampler's Prometheus metrics. Every call or task that is
-// dropped is counted by reason, so that gaps in coverage are visible.
+// dropped is counted by reason, so that gaps in coverage are visible. Watch
+// responses may be counted late; see [WatchStreamSampler.ShouldCapture].
 type Metrics struct {
 	// callCounters holds the counter for each trigger and sampling decision. The
 	// counters are looked up in advance, because they are incremented on the

@@ -13,6 +13,8 @@ import (
 //
 // Every call is captured as long as the limits allow. On a quiet cluster all
 // traffic is therefore checked, and on a busy one the overhead stays bounded.
+// The exception is the few watch responses that follow a burst (see
+// [WatchStreamSampler]).
 type Rates struct {
 	// ReadsPerSecond limits the number of RPCs that are sent to each member.
 	ReadsPerSecond float64

@@ -12,7 +12,11 @@ const maxSkippedWatchResponses = 15
 // consecutive rejection, the stream therefore skips one more response than
 // before, up to maxSkippedWatchResponses. This does not lower the rate of
 // captures, because the unused tokens make the next attempt more likely to
-// succeed. A stream that is not rate limited skips nothing.
+// succeed.
+//
+// The backoff is measured in responses, because reading the clock is part of the
+// cost that it avoids. A stream therefore skips a few responses after a burst,
+// however late they arrive.
 type WatchStreamSampler struct {
 	sampler *Sampler
 	// numToSkip is the number of responses to drop before the next attempt to
@@ -24,16 +28,18 @@ type WatchStreamSampler struct {
 func (s *Sampler) NewWatchStreamSampler() *WatchStreamSampler { return &WatchStreamSampler{sampler: s} }
 
 // ShouldCapture decides whether to capture the stream's next response, and
-// records the decision in the metrics. Skipped responses are recorded at the
-// next attempt, so the last few of a stream may never be counted.
+// records the decision in the metrics. Skipped responses are recorded as rate
+// limited at the next attempt, so the last few of a stream may never be counted.
 func (w *WatchStreamSampler) ShouldCapture() bool {
 	if w.numSkipped < w.numToSkip {
 		w.numSkipped++
 		return false
 	}
 	metrics := w.sampler.cfg.Metrics
-	metrics.recordSkippedWatchResponses(w.numSkipped)
-	w.numSkipped = 0
+	if w.numSkipped > 0 {
+		metrics.recordSkippedWatchResponses(w.numSkipped)
+		w.numSkipped = 0
+	}
 
 	reason := w.sampler.tryAcquireCaptureToken(TriggerWatch)
 	metrics.recordSamplingDecision(TriggerWatch, reason)
