@@ -189,7 +189,8 @@ func FuzzWatchScanner(f *testing.F) {
 
 		again, isValidAgain := scanWithCachedHeader(t, message, 30+len(partSizes))
 		if isValidAgain != isWholeValid || again != whole.response {
-			t.Fatalf("got %+v (%t) with a cached header, want %+v (%t)", again, isValidAgain, whole.response, isWholeValid)
+			t.Fatalf("got %+v (%t) with a cached header, want %+v (%t)",
+				again, isValidAgain, whole.response, isWholeValid)
 		}
 
 		resp := &pb.WatchResponse{}
