@@ -46,7 +46,7 @@ func reproduce14009(ctx context.Context, t *trial) error {
 	return t.verifyReports(ctx)
 }
 
-// crashAndForceNewCluster kills all members right after a write, restarts a
+// crashAndForceNewCluster kills the members around a final write, restarts a
 // former follower with --force-new-cluster, and adds two new members. It
 // returns the restarted member. All traffic has been stopped when it returns.
 func crashAndForceNewCluster(ctx context.Context, t *trial) (*cluster.Member, error) {
@@ -64,13 +64,17 @@ func crashAndForceNewCluster(ctx context.Context, t *trial) (*cluster.Member, er
 	// If another entry followed, the survivor would write the commit index to
 	// its WAL together with that entry.
 	t.stopTraffic()
+	// Kill the other follower first, so that the write cannot be committed until
+	// the survivor has saved it. Otherwise a slow survivor could receive the entry
+	// and its commit index at once, and save both.
+	otherFollower := t.Cluster.OtherMembers(leader)[(t.round+1)%2]
+	if err := otherFollower.Kill(); err != nil {
+		return nil, err
+	}
 	if _, err := survivor.Client().Put(ctx, trafficPrefix+"last", "v"); err != nil {
 		return nil, err
 	}
-	var killErr error
-	for _, m := range lostMembers {
-		killErr = errors.Join(killErr, m.Kill())
-	}
+	killErr := leader.Kill()
 	// Let the survivor commit the write to its database, which etcd does every
 	// 100 ms.
 	harness.Sleep(ctx, 300*time.Millisecond)
