@@ -26,15 +26,15 @@ type applyStallProbeState struct {
 }
 
 // probeRead sends an anonymous read if the endpoint is serving but has refused
-// Status for lack of a user, and updates state.applyStallProbe. state must
-// already hold the results of the health check and of the Status request.
+// Status because Parallax has no user, and updates state.applyStallProbe. state
+// must already hold the results of the health check and of the Status request.
 func (c *endpointConn) probeRead(ctx context.Context, state *probeState) {
 	if state.health != healthServing || !isEtcdError(state.err, rpctypes.ErrGRPCUserEmpty) {
 		// The anonymous read that detects a stall is sent only to a serving member
 		// that rejects Status for lack of a user. Discard the results of earlier
 		// reads, but keep the recovery countdown, and restart it if Status timed out.
 		// An overloaded member may fail the probe before a read is sent, and must not
-		// count as recovered as soon as it answers one read.
+		// count as recovered as soon as it responds to one read.
 		state.applyStallProbe = applyStallProbeState{probesUntilRecovered: state.applyStallProbe.probesUntilRecovered}
 		if state.consecutiveStatusTimeouts > 0 {
 			state.applyStallProbe.probesUntilRecovered = steadyProbes
@@ -60,7 +60,7 @@ func (c *endpointConn) probeRead(ctx context.Context, state *probeState) {
 }
 
 // hasStalledReads reports whether the endpoint's anonymous reads keep timing
-// out, while no other endpoint is slow and at least one answers them reliably.
+// out, while no other endpoint is slow and at least one serves them reliably.
 // It replaces [probeState.isStalledOnStatusRPC] for an endpoint that rejects
 // Status because Parallax has no user. The cluster of such an endpoint is
 // unknown, so it is compared with all other endpoints.

@@ -32,7 +32,7 @@ type routeUpdater struct {
 	lastDecision    atomic.Pointer[routing.Decision]
 	servedClusterID atomic.Uint64 // zero until a cluster is pinned
 	// membersRejectStatusRPC is true while the members are alive but reject Status,
-	// for example for lack of credentials. See
+	// for example because credentials are missing. See
 	// [Tracker.ReachableMembersRejectStatusRPC].
 	membersRejectStatusRPC atomic.Bool
 }

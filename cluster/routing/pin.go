@@ -59,8 +59,9 @@ type Voter struct {
 	Addresses []endpoint.Endpoint `json:"addresses"`
 }
 
-// A BlockedFailoverTarget records why a cluster must not replace the one that
-// clients are routed to, unless the operator allows it with --accept-cluster.
+// A BlockedFailoverTarget records why a cluster must not replace the pinned
+// cluster, to which clients are routed, unless the operator allows it with
+// --accept-cluster.
 type BlockedFailoverTarget struct {
 	ClusterID uint64   `json:"cluster_id"`
 	VoterIDs  []uint64 `json:"voter_ids"`

@@ -320,7 +320,7 @@ func (st clusterSelectionState) currentVoterIDs(responding []EndpointStatus) []u
 
 // recordBlockedFailoverTargets adds to [ClusterPin.BlockedFailoverTargets] the
 // other clusters that must not take over the clients later, because they may
-// lack the clients' data. An entry is dropped when its endpoint rejoins the
+// not have the clients' data. An entry is dropped when its endpoint rejoins the
 // cluster that clients are routed to, because a future restore on that host may
 // produce the same IDs.
 func (st clusterSelectionState) recordBlockedFailoverTargets(in clusterSelectionInput) clusterSelectionState {

@@ -138,7 +138,7 @@ func allTestCases() []testCase {
 	add(reproduction{
 		id:        "14009",
 		etcdIssue: "14009",
-		description: "SIGKILL of all members right after a write, `--force-new-cluster` on one of them, " +
+		description: "SIGKILL of all members around a last write, `--force-new-cluster` on one of them, " +
 			"and two join it",
 		fixedVersion: binary.Etcd35,
 		reproduce:    reproduce14009,

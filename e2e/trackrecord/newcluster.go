@@ -66,7 +66,7 @@ func crashAndForceNewCluster(ctx context.Context, t *trial) (*cluster.Member, er
 	t.stopTraffic()
 	// Kill the other follower first, so that the write cannot be committed until
 	// the survivor has saved it. Otherwise a slow survivor could receive the entry
-	// and its commit index at once, and save both.
+	// and its commit index together, and save both.
 	otherFollower := t.Cluster.OtherMembers(leader)[(t.round+1)%2]
 	if err := otherFollower.Kill(); err != nil {
 		return nil, err

@@ -69,8 +69,8 @@ type AgreeingGroup struct {
 	MemberIDs List[string] `json:"member_ids"`
 	// SnapshotNames lists the snapshot files in the group.
 	SnapshotNames List[string] `json:"snapshot_names"`
-	// DataDescription says in words what the group holds. Its wording may change
-	// between releases.
+	// DataDescription describes in words what the group holds. Its wording may
+	// change between releases.
 	DataDescription string `json:"description"`
 	// Record describes the key as the group stores it. It is absent if the group
 	// does not have the key, or if the difference does not concern a key.

@@ -32,7 +32,7 @@ type LostKeysResult struct {
 type LostKey struct {
 	// Key is the key, encoded and redacted as in a difference.
 	Key string `json:"key"`
-	// Type says whether the lost write is an extra key, a different current
+	// Type identifies the lost write as an extra key, a different current
 	// value, a value that was later overwritten, or a deletion.
 	Type LostWriteType `json:"type"`
 	// LossConfirmed is false if a compaction has removed the history that would

@@ -114,8 +114,8 @@ func (g *sameHistoryProcessSet) contains(id quorum.MemberID, connectionEpoch uin
 }
 
 // update removes from g the etcd processes that are no longer connected, and
-// adds those that report the same leader and term as a majority of the voters
-// that is already in g.
+// adds the processes that report the same leader and term as a majority of the
+// voters that is already in g.
 //
 // If the remaining processes are not a majority, the cluster may have been
 // restored. update then starts over with a majority that agrees on the leader

@@ -37,8 +37,8 @@ type watchSpan struct {
 }
 
 // A missingEventChecker checks client watches for missing events. Each
-// [watchSpan] that it receives lists the events that one watch delivered for a
-// range of revisions.
+// [watchSpan] that it receives lists the events delivered by a single watch for
+// a range of revisions.
 type missingEventChecker interface {
 	// submitSpan is called concurrently, by the goroutines that relay client
 	// traffic, right after the response was written to the client. It must not

@@ -51,8 +51,8 @@ func platformFor(env Environment) platform {
 	return kubeadmOrSystemdPlatform{isKubeadm: env.Platform == PlatformKubeadm}
 }
 
-// describeKubeControllersStep says what has to be achieved in a step that stops
-// or starts the Kubernetes controllers, where Parallax has no command for it.
+// describeKubeControllersStep returns the instruction for a step that stops or
+// starts the Kubernetes controllers, where Parallax has no command for it.
 func describeKubeControllersStep(action repair.Action) string {
 	if action == repair.ActionStopControllers {
 		return "On every control plane node, stop kube-controller-manager and kube-scheduler so that they do not " +

@@ -107,8 +107,8 @@ type statefulSetActionText struct {
 	description, risk, dataLoss, rollback, note string
 
 	commands string
-	// manualInstruction says what the operator has to achieve, for an action that
-	// has no commands that are safe with every Helm chart.
+	// manualInstruction describes what the operator has to achieve, for an action
+	// that has no commands that are safe with every Helm chart.
 	manualInstruction string
 }
 
