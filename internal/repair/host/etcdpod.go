@@ -107,7 +107,7 @@ func (p *etcdPod) checkControl(ctx context.Context, _ *dataDirInventory) error {
 	return p.checkManifestMovable(ctx)
 }
 
-func (p *etcdPod) hold(clientURLsToSave []string) (stopAndKeepStopped plannedChange) {
+func (p *etcdPod) planKeepStopped(clientURLsToSave []string) (stopAndKeepStopped plannedChange) {
 	description := fmt.Sprintf("Stop etcd by moving %s to %s/.", p.kubeletManifestPath(), config.RepairDir)
 	switch p.staticPod.repairModification {
 	case configHeld:
@@ -211,7 +211,7 @@ func (p *etcdPod) logCommand() string {
 	return "tail /var/log/pods/kube-system_etcd-*/etcd/*.log; journalctl -u kubelet -n 20"
 }
 
-func (p *etcdPod) restore() (restoreOriginalManifest plannedChange) {
+func (p *etcdPod) planUndoChanges() (restoreOriginalManifest plannedChange) {
 	description := fmt.Sprintf("Move %s back to %s/, in place of the temporary copy. The kubelet then restarts etcd.",
 		p.movedAsideManifestPath(), manifestDir)
 	return plannedChange{description, func(ctx context.Context) error {

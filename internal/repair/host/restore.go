@@ -45,7 +45,7 @@ func (h *Host) planRestoreOriginalConfig(ctx context.Context, allowQuorumLoss bo
 		return nil, fmt.Errorf("%w: etcd has no data yet, so with the original settings it could bootstrap a new "+
 			"cluster. Run rejoin-member again", errTooEarly)
 	}
-	s.changes = []plannedChange{etcd.restore()}
+	s.changes = []plannedChange{etcd.planUndoChanges()}
 	if !etcd.restoreRestartsEtcd() {
 		return s, nil
 	}

@@ -56,10 +56,10 @@ type service interface {
 	// isStopped reports whether etcd is prevented from starting (see
 	// [configHeld]) and its process has ended.
 	isStopped(ctx context.Context) (bool, error)
-	// hold returns the change that stops etcd and keeps it stopped.
+	// planKeepStopped returns the change that stops etcd and keeps it stopped.
 	// otherClientURLs lists the client URLs of the other members, if they are
 	// known.
-	hold(otherClientURLs []string) plannedChange
+	planKeepStopped(otherClientURLs []string) plannedChange
 
 	// start returns the change that starts etcd after hold has stopped it, with
 	// the given settings changed temporarily.
@@ -70,9 +70,9 @@ type service interface {
 	// logCommand returns a shell command that shows etcd's log.
 	logCommand() string
 
-	// restore returns the change that undoes the temporary settings, and
+	// planUndoChanges returns the change that undoes the temporary settings, and
 	// restoreRestartsEtcd reports whether that change restarts etcd.
-	restore() plannedChange
+	planUndoChanges() plannedChange
 	restoreRestartsEtcd() bool
 	// removeLeftovers removes the auxiliary files that are no longer needed
 	// once the original configuration is in place.
@@ -194,7 +194,7 @@ func isLiveOrSavedMemberDir(name string) bool {
 // otherClientURLs lists the client URLs of the other members, if they are
 // known. For a static Pod, they are saved as the endpoints for later commands.
 func (e *localEtcd) planStop(ctx context.Context, otherClientURLs []string) (plannedChange, error) {
-	hold := e.hold(otherClientURLs)
+	hold := e.planKeepStopped(otherClientURLs)
 	return plannedChange{hold.description, func(ctx context.Context) error {
 		if err := hold.apply(ctx); err != nil {
 			return err

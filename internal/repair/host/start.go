@@ -139,7 +139,8 @@ func (h *Host) planWaitForRunningEtcd(s *step, etcd *localEtcd, id quorum.Member
 	s.await = func(ctx context.Context) (string, error) { return h.awaitStartAndCleanUp(ctx, id) }
 	if etcd.repairModification == configTemporary && !etcd.restoreRestartsEtcd() {
 		s.riskDescription, s.rollbackAdvice = "None. etcd has already been started.", "None is needed."
-		s.changes = []plannedChange{{"Wait for etcd. " + etcd.restore().description, func(context.Context) error {
+		description := "Wait for etcd. " + etcd.planUndoChanges().description
+		s.changes = []plannedChange{{description, func(context.Context) error {
 			// This entry only announces the change. awaitStartAndCleanUp restores the
 			// configuration once etcd is running.
 			return nil
@@ -165,7 +166,7 @@ func (h *Host) awaitStartAndCleanUp(ctx context.Context, id quorum.MemberID) (re
 	case errors.Is(err, errWrongIdentity):
 		// etcd has started as a different member than expected. Stop it, because it
 		// would accept writes that never reach the real cluster.
-		return "", errors.Join(err, svc.hold(nil).apply(ctx))
+		return "", errors.Join(err, svc.planKeepStopped(nil).apply(ctx))
 	case errors.Is(err, errTimeout):
 		return "", fmt.Errorf("%w: etcd has not caught up within %v. If it is still receiving data, run the "+
 			"command again to keep waiting\nTo see its log, run: %s", err, h.StartTimeout, svc.logCommand())
@@ -177,7 +178,7 @@ func (h *Host) awaitStartAndCleanUp(ctx context.Context, id quorum.MemberID) (re
 		return result + " Its manifest is temporary, and a later step undoes the changes. If the plan has no " +
 			`"Undo" step, pass --platform=kubeadm to "parallax repair next".`, nil
 	}
-	return result + " Its unit is as it was before.", svc.restore().apply(ctx)
+	return result + " Its unit is as it was before.", svc.planUndoChanges().apply(ctx)
 }
 
 // awaitStart waits until etcd serves requests as member id, and returns a

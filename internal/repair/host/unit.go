@@ -184,9 +184,9 @@ func (u *systemdUnit) isStopped(context.Context) (bool, error) {
 	return u.repairModification == configHeld && u.isInactive(), nil
 }
 
-// hold returns the change that stops the unit and keeps it from starting. It
-// does not use the client URLs of the other members.
-func (u *systemdUnit) hold([]string) (stopAndKeepStopped plannedChange) {
+// planKeepStopped returns the change that stops the unit and keeps it from
+// starting. It does not use the client URLs of the other members.
+func (u *systemdUnit) planKeepStopped([]string) (stopAndKeepStopped plannedChange) {
 	description := fmt.Sprintf("Stop %s. To keep it from starting again, write %s.", u.name, u.dropInPath())
 	if u.repairModification == configHeld {
 		description = fmt.Sprintf("Make sure that %s has stopped.", u.name)
@@ -291,7 +291,7 @@ func (u *systemdUnit) hasFailed(ctx context.Context, elapsedDowntime time.Durati
 
 func (u *systemdUnit) logCommand() string { return "journalctl -u " + u.name + " -n 50" }
 
-func (u *systemdUnit) restore() (restoreOriginalUnit plannedChange) {
+func (u *systemdUnit) planUndoChanges() (restoreOriginalUnit plannedChange) {
 	return plannedChange{fmt.Sprintf("Remove %s. This does not restart etcd.", u.dropInPath()), u.removeDropIn}
 }
 
