@@ -25,6 +25,14 @@ linters:
     # point downward only. Tests are exempt, because they use internal/testutil.
     depguard:
       rules:
+        # Only the end-to-end tests may depend on etcd's client and server.
+        dependencies:
+          list-mode: lax
+          files: ["$all", "!${base-path}/e2e/**"]
+          deny:
+            - {pkg: go.etcd.io/etcd/client/v3, desc: use the stubs in go.etcd.io/etcd/api}
+            - {pkg: go.etcd.io/etcd/server/v3, desc: the product does not link etcd's server}
+            - {pkg: gopkg.in/yaml.v3, desc: use go.yaml.in/yaml/v4}
         # The lowest layer.
         config:
           list-mode: lax
