@@ -91,32 +91,36 @@ SIMULATE := $(GO) test ./internal/testutil/simulation -count=1 -timeout=0 -v
 
 .PHONY: simulate
 simulate: ## Check that faults cause no false positives and that injected
-## divergences are detected, for DURATION each (default 5m).
+## divergences are detected, in COUNT runs each (default 300).
 ## Example option: SEED=7
-	$(SIMULATE) -run='^(TestDetector_CountsEveryInconclusiveReason|TestDetector_NoFalsePositivesUnderDisruption|TestDetector_AttributesInjectedFaults)$$' -args -for=$(or $(DURATION),5m) -seed=$(or $(SEED),1)
+	$(SIMULATE) -run='^(TestDetector_CountsEveryInconclusiveReason|TestDetector_NoFalsePositivesUnderDisruption|TestDetector_AttributesInjectedFaults)$$' -args -runs=$(or $(COUNT),300) -seed=$(or $(SEED),1)
 
-# Run on one thread, at the lowest priority, and with less frequent garbage
-# collection.
 .PHONY: simulate-week
 simulate-week: ## Simulate a week without false positives, and detect 1,000
 ## injected divergences (20 minutes on one core).
 ## Example option: SEED=7
-	GOMAXPROCS=1 GOGC=400 nice -n 19 $(SIMULATE) -run='^(TestDetector_NoFalsePositivesUnderDisruption|TestDetector_AttributesInjectedFaults)$$' -args -week -planted=1000 -seed=$(or $(SEED),1)
+	nice -n 19 $(SIMULATE) -run='^TestDetector_NoFalsePositivesUnderDisruption$$' -args -week -seed=$(or $(SEED),1)
+	nice -n 19 $(SIMULATE) -run='^TestDetector_AttributesInjectedFaults$$' -args -runs=1000 -seed=$(or $(SEED),1)
 
 .PHONY: simulate-repairs
 simulate-repairs: ## Repair 500 damaged clusters with "parallax repair next" while
 ## faults are injected on the hosts (10 minutes).
-	$(GO) test ./internal/repair/next -count=1 -timeout=1h -run='^TestNext_SimulatedRepairsFinish$$' -args -repairs=500
+	$(GO) test ./internal/repair/next -count=1 -timeout=1h -run='^TestNext_SimulatedRepairsFinish$$' -args -repairs=500 -seed=$(or $(SEED),1)
 
 .PHONY: simulate-beside
 simulate-beside: ## Check that detection is not delayed by another member that
 ## is slow, lagging or rejecting requests.
 ## Example options: COUNT=1000 (per condition) SEED=7
-	GOGC=400 $(SIMULATE) -run='^TestDetector_AttributesInjectedFaultsDespiteDegradedMember$$' -args -planted=$(or $(COUNT),1000) -seed=$(or $(SEED),1)
+	$(SIMULATE) -run='^TestDetector_AttributesInjectedFaultsDespiteDegradedMember$$' -args -runs=$(or $(COUNT),1000) -seed=$(or $(SEED),1)
 
 .PHONY: simulate-mutants
 simulate-mutants: ## Check that the tests fail when a safety condition is removed
-## from a consistency check, or a step from a repair. DURATION
-## limits the time per mutant (default 5m).
-	$(SIMULATE) -run='^TestMutants$$' -args -mutants=$(or $(DURATION),5m)
+## from a consistency check, or a step from a repair.
+	$(SIMULATE) -run='^TestMutants$$'
 	$(GO) test ./internal/repair -count=1 -v -run='^TestRepairRules_EachRuleIsNecessary$$'
+
+.PHONY: mutant-seeds
+mutant-seeds: ## Print a seed that reliably catches each mutant, to pin in
+## internal/testutil/simulation/mutants_test.go.
+## Example options: ONLY=lease COUNT=100 (seeds to try) SEED=7
+	$(SIMULATE) -run='^TestMutants$$/$(ONLY)' -args -find-seeds=$(or $(COUNT),100) -seed=$(or $(SEED),1)

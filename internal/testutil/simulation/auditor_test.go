@@ -16,7 +16,6 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/status"
-	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -36,11 +35,8 @@ type verdictAuditor struct {
 	rangeOrder []string
 	// lastLists holds the latest lease list and member list from each URL.
 	lastLists map[string]recordedRPC
-	// lastStatus holds the latest Status RPC to each member, by member ID.
-	lastStatus      map[quorum.MemberID]recordedRPC
-	revisionChecker monitor.RevisionChecker
-	// epochs assigns each origin the unique number that revisionChecker needs.
-	epochs map[responseOrigin]uint64
+	// progress holds the latest position of each member, by member ID.
+	progress map[quorum.MemberID]observedProgress
 
 	// contradictions is ordered from oldest to newest.
 	contradictions []contradiction
@@ -93,7 +89,8 @@ const (
 	// concurrently.
 	maxTrackedRanges = 1000
 
-	leasesSubject = "leases"
+	leasesSubject    = "leases"
+	revisionsSubject = "revisions"
 )
 
 func newVerdictAuditor(h *harness) *verdictAuditor {
@@ -101,8 +98,7 @@ func newVerdictAuditor(h *harness) *verdictAuditor {
 		h:                  h,
 		rangeResponses:     map[string][]recordedRPC{},
 		lastLists:          map[string]recordedRPC{},
-		lastStatus:         map[quorum.MemberID]recordedRPC{},
-		epochs:             map[responseOrigin]uint64{},
+		progress:           map[quorum.MemberID]observedProgress{},
 		contradictionAdded: make(chan struct{}, 1),
 		violations:         map[string]string{},
 	}
@@ -126,7 +122,7 @@ func (v *verdictAuditor) observe(call recordedRPC) {
 	case *pb.RangeResponse:
 		switch req := call.request.(*pb.RangeRequest); {
 		case !req.GetSerializable():
-			v.revisionChecker.ObserveLinearizableRead(call.origin.member.ID, v.epochOf(call.origin))
+			v.observeLinearizableRead(call.origin)
 		case !req.GetKeysOnly() && req.GetRevision() > 0:
 			v.observeRange(call, req, resp)
 		}
@@ -140,13 +136,6 @@ func (v *verdictAuditor) observe(call recordedRPC) {
 		}
 		v.lastLists[call.method+call.url] = call
 	}
-}
-
-func (v *verdictAuditor) epochOf(origin responseOrigin) uint64 {
-	if v.epochs[origin] == 0 {
-		v.epochs[origin] = uint64(len(v.epochs) + 1)
-	}
-	return v.epochs[origin]
 }
 
 // observeRange compares resp with the other responses for the same key range
@@ -204,27 +193,63 @@ func mismatchedKeys(a, b *pb.RangeResponse) [][]byte {
 	return keys
 }
 
-// observeStatus passes resp to the revision check. If two Status RPCs to the
-// same member overlap, it ignores the second to complete.
+// An observedProgress places a member's revision in the raft log: it is the
+// revision after some entry from minIndex to maxIndex. etcd does not read the
+// fields of a Status response atomically, so the exact entry is unknown.
+type observedProgress struct {
+	call     recordedRPC // the latest Status RPC
+	revision int64
+	// minIndex is the applied index in the preceding response, or zero.
+	minIndex uint64
+	// maxIndex is the commit index. It can be too low after a restart, so it is
+	// valid only once the member has applied a write or served a linearizable
+	// read.
+	maxIndex        uint64
+	isMaxIndexValid bool
+}
+
+// contradicts reports whether p has a higher revision than other, although it
+// is no further along in the log.
+func (p observedProgress) contradicts(other observedProgress) bool {
+	return p.isMaxIndexValid && p.maxIndex <= other.minIndex && p.revision > other.revision
+}
+
+// continues reports whether p can result from previous by applying entries, as
+// opposed to a restart or a snapshot.
+func (p observedProgress) continues(previous observedProgress) bool {
+	numWrites := p.revision - previous.revision
+	return p.call.origin == previous.call.origin &&
+		numWrites >= 0 && previous.minIndex+uint64(numWrites) <= p.maxIndex
+}
+
+func (v *verdictAuditor) observeLinearizableRead(origin responseOrigin) {
+	if p := v.progress[origin.member.ID]; p.call.origin == origin {
+		p.isMaxIndexValid = true
+		v.progress[origin.member.ID] = p
+	}
+}
+
+// observeStatus compares the revision in resp with the latest one of every other
+// member. If two Status RPCs to the same member overlap, it ignores the second
+// to complete.
 func (v *verdictAuditor) observeStatus(call recordedRPC, resp *pb.StatusResponse) {
-	id := call.origin.member.ID
-	if call.sentAt.Before(v.lastStatus[id].completedAt) {
+	previous := v.progress[call.origin.member.ID]
+	if call.sentAt.Before(previous.call.completedAt) {
 		return
 	}
-	v.lastStatus[id] = call
-
-	sample := monitor.StatusSample{
-		MemberID:     id,
-		Epoch:        v.epochOf(call.origin),
-		Revision:     resp.GetHeader().GetRevision(),
-		RaftIndex:    resp.GetRaftIndex(),
-		AppliedIndex: resp.GetRaftAppliedIndex(),
+	p := observedProgress{call: call, revision: resp.GetHeader().GetRevision(), maxIndex: resp.GetRaftIndex()}
+	if p.continues(previous) {
+		p.minIndex = previous.call.response.(*pb.StatusResponse).GetRaftAppliedIndex()
+		p.isMaxIndexValid = previous.isMaxIndexValid || p.revision > previous.revision
 	}
-	for _, violation := range v.revisionChecker.Observe(sample) {
-		ahead, behind := v.lastStatus[violation.AheadID], v.lastStatus[violation.BehindID]
-		v.addContradiction("revisions", ahead, behind, func(a, b *store) bool {
-			return a.latestState().revision != b.latestState().revision
-		})
+	v.progress[call.origin.member.ID] = p
+
+	for _, other := range v.progress {
+		if p.contradicts(other) || other.contradicts(p) {
+			v.addContradiction(revisionsSubject, call, other.call, func(a, b *store) bool {
+				return a.latestState().revision != b.latestState().revision
+			})
+		}
 	}
 }
 
@@ -398,3 +423,20 @@ func (h *harness) statusReport() *report.Report {
 }
 
 func redactEntireRange(_, _ []byte) (from, to string) { return "", "" }
+
+func TestAuditor_NoticesRevisionGap(t *testing.T) {
+	for _, fault := range []string{faultSkippedEntry, faultAppliedTwice} {
+		simulate(t, 1, 3, func(h *harness) {
+			c := h.newClient(0)
+			c.putInitialKeys()
+			h.mustInject(fault, h.cluster.Members()[2])
+			c.put("k1", "v")
+			time.Sleep(30 * time.Second)
+
+			isRevisionGap := func(c contradiction) bool { return c.subject == revisionsSubject }
+			if !slices.ContainsFunc(h.auditor.activeContradictions(), isRevisionGap) {
+				t.Errorf("%s: the auditor saw no contradiction between revisions", fault)
+			}
+		})
+	}
+}

@@ -2,6 +2,7 @@ package simulation
 
 import (
 	"context"
+	"flag"
 	"fmt"
 	"slices"
 	"time"
@@ -9,6 +10,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 )
+
+var disruptionFlag = flag.String("disruption", "", "name of the only disruption to cause; empty selects all")
 
 // A disruption is an event that can happen to a healthy cluster without making
 // its members diverge.
@@ -316,8 +319,12 @@ func (h *harness) replaceMember(m *Member, d time.Duration, reuseURLs bool) bool
 // mean interval of up to maxMeanInterval.
 func (h *harness) runDisruptions(ctx context.Context, maxMeanInterval time.Duration, excluded ...string) {
 	kinds := slices.DeleteFunc(slices.Clone(disruptions), func(d disruption) bool {
-		return slices.Contains(excluded, d.name)
+		return slices.Contains(excluded, d.name) || *disruptionFlag != "" && d.name != *disruptionFlag
 	})
+	if len(kinds) == 0 {
+		<-ctx.Done()
+		return
+	}
 	h.rng.Shuffle(len(kinds), func(i, j int) { kinds[i], kinds[j] = kinds[j], kinds[i] })
 	kinds = kinds[:1+h.rng.IntN(len(kinds))]
 	meanInterval := time.Duration(1+h.rng.IntN(15)) * maxMeanInterval / 15

@@ -19,9 +19,21 @@ var (
 	seedFlag = flag.Uint64("seed", 1, "seed of the first simulation; each further simulation increments it")
 	weekFlag = flag.Bool("week", false, "simulate a week, including a day of traffic that saturates the rate limit "+
 		"and half a day of frequent disruptions")
-	wallTimeFlag = flag.Duration("for", 0, "wall-clock time for which to run one simulation after another; "+
-		"0 selects a few seconds")
+	runsFlag = flag.Int("runs", 0, "number of simulations in each randomized test; 0 selects the test's default")
 )
+
+// numRuns returns the number of simulations for a randomized test: the value of
+// -runs if it is set, and otherwise short or full, depending on -short. It never
+// depends on the speed of the host.
+func numRuns(short, full int) int {
+	switch {
+	case *runsFlag > 0:
+		return *runsFlag
+	case testing.Short():
+		return short
+	}
+	return full
+}
 
 const day = 24 * time.Hour
 
@@ -137,7 +149,7 @@ func (h *harness) runMetadataChecks(ctx context.Context, meanInterval time.Durat
 // that loses writes may cause a violation.
 func TestDetector_NoFalsePositivesUnderDisruption(t *testing.T) {
 	stats := newRunStats()
-	for stats.hasTimeLeft(6*time.Second) || *weekFlag && !stats.coversWeek() {
+	for stats.numRuns < numRuns(2, 20) || *weekFlag && !stats.coversWeek() {
 		profile, seed := profileDisrupted, *seedFlag
 		if *weekFlag {
 			// A week uses all profiles, regardless of which -seed
@@ -185,15 +197,6 @@ type runStats struct {
 
 func newRunStats() *runStats {
 	return &runStats{startedAt: time.Now(), verdictCounts: map[string]int{}}
-}
-
-// hasTimeLeft reports whether to run another simulation. The -for flag
-// overrides limit. The first simulation always runs.
-func (s *runStats) hasTimeLeft(limit time.Duration) bool {
-	if *wallTimeFlag > 0 {
-		limit = *wallTimeFlag
-	}
-	return s.numRuns == 0 || time.Since(s.startedAt) < limit
 }
 
 // coversWeek reports whether the simulations add up to a week, including a day

@@ -3,7 +3,6 @@ package simulation
 import (
 	"cmp"
 	"context"
-	"flag"
 	"fmt"
 	"math/rand/v2"
 	"slices"
@@ -18,8 +17,6 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
-
-var numFaultsFlag = flag.Int("planted", 0, "number of faults to inject; 0 injects as many as there is time for")
 
 // maxVisibleUndetected is how long a divergence may remain unattributed while
 // all members can be compared. A full scan takes one minute.
@@ -424,7 +421,9 @@ func (ft *faultTrial) verifyFinding(f finding, keys []divergentKey) {
 
 // Every injected fault must be attributed to the right members, nothing else
 // may be reported, and the incident must close after the repair.
-func TestDetector_AttributesInjectedFaults(t *testing.T) { runFaultTrials(t, 6*time.Second, nil) }
+func TestDetector_AttributesInjectedFaults(t *testing.T) {
+	runFaultTrials(t, numRuns(4, 3*len(Faults())), nil)
+}
 
 // Faults must also be attributed while another member cannot be compared
 // normally. All subtests use the same seeds, so the detection times that they
@@ -439,24 +438,18 @@ func TestDetector_AttributesInjectedFaultsDespiteDegradedMember(t *testing.T) {
 		{"lagging", func(m *Member) { m.SetReplicationLag(15 * time.Second) }},
 		{"denies read permission", func(m *Member) { m.FailReads(rpctypes.ErrGRPCPermissionDenied) }},
 	} {
-		t.Run(tt.name, func(t *testing.T) { runFaultTrials(t, time.Second, tt.degrade) })
+		t.Run(tt.name, func(t *testing.T) { runFaultTrials(t, numRuns(3, 3), tt.degrade) })
 	}
 }
 
-// runFaultTrials runs trials with consecutive seeds for wallTime, unless flags
-// override that, and logs the distribution of the detection times.
-func runFaultTrials(t *testing.T, wallTime time.Duration, degrade func(*Member)) {
+// runFaultTrials runs trials with consecutive seeds, and logs the distribution
+// of the detection times. Faults can disappear before they are detected, but
+// the test fails if all of them do, because it has then shown nothing.
+func runFaultTrials(t *testing.T, numTrials int, degrade func(*Member)) {
 	stats := newRunStats()
-	needsMoreTrials := func() bool {
-		if *numFaultsFlag == 0 {
-			return stats.hasTimeLeft(wallTime)
-		}
-		return stats.numRuns < *numFaultsFlag
-	}
-
 	outcomeCounts := map[string]int{}
 	var timesToDetect, timesToAttribute []time.Duration
-	for seed := *seedFlag; needsMoreTrials(); seed++ {
+	for seed := *seedFlag; stats.numRuns < numTrials; seed++ {
 		ft := runFaultTrial(t, seed, degrade)
 		stats.add(ft.h)
 		outcomeCounts[string(ft.outcome)]++
@@ -474,7 +467,7 @@ func runFaultTrials(t *testing.T, wallTime time.Duration, degrade func(*Member))
 	}
 
 	if len(timesToAttribute) == 0 {
-		return
+		t.Fatalf("none of %d faults was attributed: %v", numTrials, outcomeCounts)
 	}
 	slices.Sort(timesToDetect)
 	slices.Sort(timesToAttribute)

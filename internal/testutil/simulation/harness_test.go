@@ -7,6 +7,8 @@ import (
 	"fmt"
 	"log/slog"
 	"math/rand/v2"
+	"runtime"
+	"runtime/debug"
 	"slices"
 	"strings"
 	"sync"
@@ -32,6 +34,15 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/scrub"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
+
+// Goroutines in simulated time mostly take turns. On one thread, and with less
+// frequent garbage collection, the tests need half the CPU time, and runs with
+// the same seed vary less. The -cpu flag selects more threads.
+func TestMain(m *testing.M) {
+	runtime.GOMAXPROCS(1)
+	debug.SetGCPercent(400)
+	m.Run()
+}
 
 // These are the two ways in which Parallax can be wrong. TestMutants searches
 // the output of failed tests for them.

@@ -207,10 +207,7 @@ func TestDetector_CountsEveryInconclusiveReason(t *testing.T) {
 	}
 	uncovered = append(uncovered, kvcheck.TooFewMembers, kvcheck.NoRevision, kvcheck.ChangedOnReread)
 
-	wantCount := 1
-	if *wallTimeFlag > 0 {
-		wantCount = 100
-	}
+	wantCount := min(numRuns(1, 1), 100)
 	for _, scenario := range inconclusiveScenarios {
 		reason := scenario.reason
 		uncovered = slices.DeleteFunc(uncovered, func(r kvcheck.Reason) bool { return r == reason })

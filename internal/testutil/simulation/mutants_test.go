@@ -3,17 +3,18 @@ package simulation
 import (
 	"encoding/json"
 	"flag"
+	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
-	"slices"
 	"strings"
 	"testing"
-	"time"
+
+	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
-var mutantsFlag = flag.Duration("mutants", 0,
-	"wall-clock time that the simulation may take to catch each mutant; 0 only checks that the mutants are up to date")
+var findSeedsFlag = flag.Int("find-seeds", 0,
+	"number of seeds, starting at -seed, among which TestMutants looks for a replacement for an unreliable seed")
 
 // A mutant is a source edit that removes one necessary condition from a
 // consistency check. The simulation must fail for every mutant. Otherwise a
@@ -25,48 +26,24 @@ type mutant struct {
 	file string
 	// original is the source text to replace. It must occur exactly once.
 	original string
-	// mutated is the text that replaces original. The result must compile.
+	// mutated replaces original. All mutants are compiled into one binary, so
+	// it must behave like original unless the boolean MUTATED is true.
 	mutated string
-	// caughtBy selects the tests that must fail with the mutant applied.
-	caughtBy expectedFailure
-}
 
-// An expectedFailure describes how the simulation reveals a mutant.
-type expectedFailure struct {
-	// tests lists the top-level tests of this package to run.
-	tests []string
-	// message is text that the output of the failed run must contain.
+	// test is the -run pattern of the test that must fail.
+	test string
+	// disruption, if set, is the only disruption in a randomized test. Many
+	// more seeds then catch the mutant.
+	disruption string
+	// seed is the value of -seed with which it fails.
+	seed uint64
+	// message is text that the output of the failed test must contain.
 	message string
 }
 
-var (
-	// falsePositiveInRandomRun expects random disruptions to make the mutant
-	// report a divergence in a healthy cluster.
-	falsePositiveInRandomRun = expectedFailure{
-		tests:   []string{"TestDetector_NoFalsePositivesUnderDisruption"},
-		message: msgFalsePositive,
-	}
-
-	// falsePositiveInScenario expects a scripted scenario to make the mutant
-	// report a divergence in a healthy cluster.
-	falsePositiveInScenario = expectedFailure{
-		tests:   []string{"TestDetector_RegressionScenarios"},
-		message: msgFalsePositive,
-	}
-
-	// falseAllClearInScenario expects a scripted scenario to make the mutant
-	// report a divergent cluster as consistent.
-	falseAllClearInScenario = expectedFailure{
-		tests:   []string{"TestDetector_RegressionScenarios", "TestDetector_NonKeyDivergenceIsNeverReportedConsistent"},
-		message: msgFalseAllClear,
-	}
-
-	// missedKeyInScenario expects a scripted scenario to make the mutant overlook
-	// a divergent key in a one-time check.
-	missedKeyInScenario = expectedFailure{
-		tests:   []string{"TestDetector_RegressionScenarios"},
-		message: "divergent keys that the check found",
-	}
+const (
+	randomRunTest = "TestDetector_NoFalsePositivesUnderDisruption"
+	scenarioTest  = "TestDetector_RegressionScenarios/"
 )
 
 var mutants = []mutant{
@@ -74,179 +51,231 @@ var mutants = []mutant{
 		name:     "key check confirms a mismatch by reading again",
 		file:     "shadow/kvcheck/verdict.go",
 		original: `confirmedResponses(successful, second, key)`,
-		mutated:  `successful, Reason("")`,
-		caughtBy: falsePositiveInScenario,
+		mutated:  `confirmedResponses(successful, second, key); if MUTATED { confirmed = successful }`,
+		test:     scenarioTest + "cluster_is_restored_while_a_check_waits",
+		seed:     1,
+		message:  msgFalsePositive,
 	},
-
 	{
-		name: "reconnecting starts a new connection epoch",
-		file: "cluster/conn.go",
-		original: `
-	c.maxProgress = memberProgress{}
-	now := time.Now()
-	c.epochStartedAt.Store(&now)
-	c.epoch.Store(c.epochCounter.Add(1))`,
-		mutated: `
-	now := time.Now()
-	c.epochStartedAt.Store(&now)
-	c.epoch.CompareAndSwap(0, c.epochCounter.Add(1))`,
-		caughtBy: falsePositiveInRandomRun,
+		name:     "reconnecting starts a new connection epoch",
+		file:     "cluster/conn.go",
+		original: `func (c *endpointConn) startEpochLocked() {`,
+		mutated: `func (c *endpointConn) startEpochLocked() {
+			if MUTATED && c.epoch.Load() != 0 { c.epochStartedAt.Store(new(time.Now())); return }`,
+		test:       randomRunTest,
+		disruption: disruptionRestore,
+		seed:       1,
+		message:    msgFalsePositive,
 	},
-
-	// This condition matters only if a service mesh hides a restore. Eight
-	// minutes of random disruptions did not produce that situation.
+	// This condition matters only if a service mesh hides a restore, which the
+	// random disruptions exclude.
 	{
 		name:     "a member that goes backwards starts a new connection epoch",
 		file:     "cluster/conn.go",
 		original: `reported.memberID == before.memberID && reported.isBehind(before)`,
-		mutated:  `false`,
-		caughtBy: falsePositiveInScenario,
+		mutated:  `!MUTATED && reported.memberID == before.memberID && reported.isBehind(before)`,
+		test:     scenarioTest + "rollback_to_disk_snapshots",
+		seed:     1,
+		message:  msgFalsePositive,
 	},
-
 	{
-		name:     "revision check requires a trusted commit index",
-		file:     "shadow/monitor/revision.go",
-		original: `inc.commitIndexTrusted = inc.commitIndexTrusted || s.Revision > inc.firstRevision`,
-		mutated:  `inc.commitIndexTrusted = true`,
-		caughtBy: falsePositiveInRandomRun,
+		name:       "revision check requires a trusted commit index",
+		file:       "shadow/monitor/revision.go",
+		original:   `s.Revision > inc.firstRevision`,
+		mutated:    `MUTATED || s.Revision > inc.firstRevision`,
+		test:       randomRunTest,
+		disruption: disruptionRestartBehind,
+		seed:       1,
+		message:    msgFalsePositive,
 	},
-
 	{
-		name:     "revision check confirms both samples with later ones",
-		file:     "shadow/monitor/revision.go",
-		original: `!aheadContinues || !behindContinues`,
-		mutated:  `false && (!aheadContinues || !behindContinues)`,
-		caughtBy: falsePositiveInRandomRun,
+		name:       "revision check confirms both samples with later ones",
+		file:       "shadow/monitor/revision.go",
+		original:   `!aheadContinues || !behindContinues`,
+		mutated:    `!MUTATED && (!aheadContinues || !behindContinues)`,
+		test:       randomRunTest,
+		disruption: disruptionRestore,
+		seed:       1,
+		message:    msgFalsePositive,
 	},
-
 	{
-		name:     "lease check rules out concurrent grants and revocations",
-		file:     "shadow/monitor/lease.go",
-		original: `if evidence.requiredNonWrites > current.maxNonWrites() {`,
-		mutated:  `if true {`,
-		caughtBy: falsePositiveInRandomRun,
+		name:       "lease check rules out concurrent grants and revocations",
+		file:       "shadow/monitor/lease.go",
+		original:   `if evidence.requiredNonWrites > current.maxNonWrites() {`,
+		mutated:    `if MUTATED || evidence.requiredNonWrites > current.maxNonWrites() {`,
+		test:       randomRunTest,
+		disruption: "lease churn",
+		seed:       1,
+		message:    msgFalsePositive,
 	},
-
 	{
-		name:     "membership check requires a mismatch in three rounds",
-		file:     "shadow/monitor/membership.go",
-		original: `evidence.numRounds < requiredMembershipRounds`,
-		mutated:  `false`,
-		caughtBy: falsePositiveInRandomRun,
+		name:       "membership check requires a mismatch in three rounds",
+		file:       "shadow/monitor/membership.go",
+		original:   `evidence.numRounds < requiredMembershipRounds`,
+		mutated:    `!MUTATED && evidence.numRounds < requiredMembershipRounds`,
+		test:       randomRunTest,
+		disruption: "membership churn",
+		seed:       1,
+		message:    msgFalsePositive,
 	},
-
 	{
-		name:     "membership check ignores members that lag behind the previous round",
-		file:     "shadow/monitor/membership.go",
-		original: `s.CommitIndexTrusted && s.AppliedBefore >= minIndex`,
-		mutated:  `true`,
-		caughtBy: falsePositiveInRandomRun,
+		name:       "membership check ignores members that lag behind the previous round",
+		file:       "shadow/monitor/membership.go",
+		original:   `s.CommitIndexTrusted && s.AppliedBefore >= minIndex`,
+		mutated:    `(MUTATED || s.CommitIndexTrusted && s.AppliedBefore >= minIndex)`,
+		test:       randomRunTest,
+		disruption: "lag across a membership change",
+		seed:       1,
+		message:    msgFalsePositive,
 	},
-
 	{
 		name:     "an unconfirmed mismatch prevents a consistent verdict",
 		file:     "shadow/incident/incident.go",
-		original: `return t.hasMonitorMismatch || len(t.keyMismatches) > 0 || t.hasDroppedMismatch()`,
-		mutated:  `return false`,
-		caughtBy: falseAllClearInScenario,
+		original: `return t.hasMonitorMismatch ||`,
+		mutated:  `if MUTATED { return false }; return t.hasMonitorMismatch ||`,
+		test:     "TestDetector_NonKeyDivergenceIsNeverReportedConsistent/a_member_listed",
+		seed:     1,
+		message:  msgFalseAllClear,
 	},
-
 	{
 		name:     "scrub requires equal digests at the same revision",
 		file:     "shadow/scrub/table.go",
 		original: ` && other.hash == d.hash`,
-		mutated:  ``,
-		caughtBy: missedKeyInScenario,
+		mutated:  ` && (MUTATED || other.hash == d.hash)`,
+		test:     scenarioTest + "check_finds_a_divergence",
+		seed:     1,
+		message:  "divergent keys that the check found",
 	},
 }
 
-// TestMutants checks that the simulation catches every mutant. Without the
-// -mutants flag, it only checks that the source text and the tests that each
-// mutant refers to still exist.
+// A seed fixes the cluster and its disruptions, but not the order in which
+// goroutines run, so it catches a mutant only with some probability. A seed is
+// pinned if it does so in reliableStreak consecutive runs. Even if it then works
+// only a third of the time, maxAttempts runs miss less than once in 100,000.
+const (
+	reliableStreak = 5
+	maxAttempts    = 30
+)
+
+// TestMutants checks that each mutant's test passes without the mutant and fails
+// with it. If a change makes a seed ineffective, "make mutant-seeds" finds another.
 func TestMutants(t *testing.T) {
-	testNames := listTests(t)
+	testkit.SkipIfShort(t)
+	t.Parallel()
+	binary := buildMutants(t)
 	for _, m := range mutants {
 		t.Run(m.name, func(t *testing.T) {
-			if len(m.caughtBy.tests) == 0 || m.caughtBy.message == "" {
-				t.Fatal("the mutant does not specify how it is caught")
-			}
-			for _, name := range m.caughtBy.tests {
-				if !slices.Contains(testNames, name) {
-					t.Fatalf("test %s does not exist: update the mutant", name)
-				}
-			}
-			overlay := m.writeOverlay(t)
-			if *mutantsFlag == 0 {
+			if *findSeedsFlag > 0 {
+				m.findSeed(t, binary)
 				return
 			}
-
-			// Build separately, so that a compile error cannot be mistaken for
-			// a failing test.
-			binary := filepath.Join(t.TempDir(), "mutant.test")
-			build := exec.Command("go", "test", "-c", "-vet=off", "-overlay="+overlay, "-o="+binary, ".")
-			if out, err := build.CombinedOutput(); err != nil {
-				t.Fatalf("the mutant does not compile: %v\n%s", err, out)
+			if out, err := m.runTest(t, binary, false); err != nil {
+				t.Fatalf("the test fails without the mutant: %v\n%s", err, out)
 			}
-
-			start := time.Now()
-			pattern := "^(" + strings.Join(m.caughtBy.tests, "|") + ")$"
-			out, err := exec.Command(binary, "-test.run="+pattern, "-for="+mutantsFlag.String()).CombinedOutput()
-			elapsed := time.Since(start).Round(time.Second)
-			_, details, hasMessage := strings.Cut(string(out), m.caughtBy.message)
-			if err == nil || !hasMessage {
-				t.Fatalf("the mutant was not caught in %v:\n%s", elapsed, out)
+			for attempt := range maxAttempts {
+				if m.isCaught(t, binary) {
+					t.Logf("caught in run %d", attempt+1)
+					return
+				}
 			}
-			t.Logf("caught after %v: %.300s", elapsed, details)
+			t.Errorf(`%s with seed %d missed the mutant %d times; try "make mutant-seeds"`, m.test, m.seed, maxAttempts)
 		})
 	}
 }
 
-// listTests returns the names of the top-level tests in the running test
-// binary.
-func listTests(t *testing.T) []string {
-	t.Helper()
-	binary, err := os.Executable()
-	if err != nil {
-		t.Fatal(err)
+// findSeed logs a seed that catches m reliably. It tries the pinned one first.
+func (m mutant) findSeed(t *testing.T, binary string) {
+	for i := range uint64(*findSeedsFlag) + 1 {
+		streak := 0
+		for streak < reliableStreak && m.isCaught(t, binary) {
+			streak++
+		}
+		if streak > 0 {
+			t.Logf("seed %d caught the mutant in %d of %d consecutive runs", m.seed, streak, reliableStreak)
+		}
+		if streak == reliableStreak {
+			return
+		}
+		m.seed = *seedFlag + i
 	}
-	out, err := exec.Command(binary, "-test.list=^Test").Output()
-	if err != nil {
-		t.Fatalf("listing tests: %v", err)
-	}
-	return strings.Fields(string(out))
+	t.Error("no seed is reliable: try more seeds, or write a scenario")
 }
 
-// writeOverlay writes the mutated source file to a temporary directory and
-// returns the path of a file for the go command's -overlay flag that selects
-// it. It fails the test if the mutant no longer matches the source.
-func (m mutant) writeOverlay(t *testing.T) string {
-	t.Helper()
-	sourcePath, err := filepath.Abs(filepath.Join("../../..", m.file))
-	if err != nil {
-		t.Fatal(err)
+func (m mutant) isCaught(t *testing.T, binary string) bool {
+	out, err := m.runTest(t, binary, true)
+	return err != nil && strings.Contains(out, m.message)
+}
+
+// runTest runs the mutant's test once, and returns its output.
+func (m mutant) runTest(t *testing.T, binary string, isMutated bool) (string, error) {
+	cmd := exec.CommandContext(t.Context(), binary,
+		"-test.run="+m.test, "-test.timeout=5m", "-runs=1", fmt.Sprint("-seed=", m.seed),
+		"-disruption="+m.disruption)
+	// A failed run leaves a recording in TMPDIR.
+	cmd.Env = append(os.Environ(), "TMPDIR="+t.TempDir())
+	if isMutated {
+		cmd.Env = append(cmd.Env, "MUTANT="+m.name)
 	}
-	source, err := os.ReadFile(sourcePath)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if n := strings.Count(string(source), m.original); n != 1 {
-		t.Fatalf("%q occurs %d times in %s, want 1: update the mutant", m.original, n, m.file)
+	out, err := cmd.CombinedOutput()
+	return string(out), err
+}
+
+// mutantSwitchSource is the format of a file that is added to each mutated
+// package.
+const mutantSwitchSource = `package %s
+import "os"
+var activeMutant = os.Getenv("MUTANT")
+`
+
+// buildMutants builds this package's tests with all mutants, and returns the
+// path of the binary. The environment variable MUTANT activates one by name.
+func buildMutants(t *testing.T) string {
+	sources := map[string]string{}
+	for _, m := range mutants {
+		path := filepath.Join("../../..", m.file)
+		if sources[path] == "" {
+			source, err := os.ReadFile(path)
+			if err != nil {
+				t.Fatal(err)
+			}
+			sources[path] = string(source)
+		}
+		if n := strings.Count(sources[path], m.original); n != 1 {
+			t.Fatalf("%q occurs %d times in %s, want 1: update the mutant", m.original, n, m.file)
+		}
+		mutated := strings.ReplaceAll(m.mutated, "MUTATED", fmt.Sprintf("(activeMutant == %q)", m.name))
+		sources[path] = strings.Replace(sources[path], m.original, mutated, 1)
+
+		dir := filepath.Dir(path)
+		sources[filepath.Join(dir, "mutant.go")] = fmt.Sprintf(mutantSwitchSource, filepath.Base(dir))
 	}
 
-	dir := t.TempDir()
-	mutatedPath := filepath.Join(dir, "mutant.go")
-	mutatedSource := strings.Replace(string(source), m.original, m.mutated, 1)
-	if err := os.WriteFile(mutatedPath, []byte(mutatedSource), 0o600); err != nil {
-		t.Fatal(err)
+	binary := filepath.Join(t.TempDir(), "mutants.test")
+	build := exec.Command("go", "test", "-c", "-vet=off", "-ldflags=-s", "-overlay="+writeOverlay(t, sources),
+		"-o="+binary)
+	if out, err := build.CombinedOutput(); err != nil {
+		t.Fatalf("the mutants do not compile: %v\n%s", err, out)
 	}
+	return binary
+}
 
-	overlay, err := json.Marshal(map[string]any{"Replace": map[string]string{sourcePath: mutatedPath}})
+// writeOverlay returns the path of a file for the go command's -overlay flag,
+// which gives each path in sources the corresponding content.
+func writeOverlay(t *testing.T, sources map[string]string) string {
+	write := func(content []byte) string {
+		path := filepath.Join(t.TempDir(), "overlay")
+		if err := os.WriteFile(path, content, 0o600); err != nil {
+			t.Fatal(err)
+		}
+		return path
+	}
+	replacements := map[string]string{}
+	for path, source := range sources {
+		replacements[path] = write([]byte(source))
+	}
+	overlay, err := json.Marshal(map[string]any{"Replace": replacements})
 	if err != nil {
 		t.Fatal(err)
 	}
-	overlayPath := filepath.Join(dir, "overlay.json")
-	if err := os.WriteFile(overlayPath, overlay, 0o600); err != nil {
-		t.Fatal(err)
-	}
-	return overlayPath
+	return write(overlay)
 }

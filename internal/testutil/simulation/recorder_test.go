@@ -200,7 +200,7 @@ func (r *rpcRecorder) saveForReplay(seed uint64) string {
 		return err.Error()
 	}
 	return fmt.Sprintf("to repeat the disruptions, with different goroutine scheduling:\n"+
-		"\tgo test ./internal/testutil/simulation -run TEST -v -args -seed=%d\n"+
+		"\tgo test ./internal/testutil/simulation -run TEST -v -args -runs=1 -seed=%d\n"+
 		"to replay the recorded responses through the checks:\n"+
 		"\tgo test ./internal/testutil/simulation -run TestReplay_RecordingFile -v -answers %s", seed, f.Name())
 }

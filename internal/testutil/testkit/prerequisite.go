@@ -35,3 +35,12 @@ func RequireProgram(t testing.TB, name string) string {
 	}
 	return path
 }
+
+// SkipIfShort skips a slow test under -short, which "make test" and
+// "make test-race" set. CI runs the test in "make test-long".
+func SkipIfShort(t testing.TB) {
+	t.Helper()
+	if testing.Short() {
+		t.Skip(`slow test; "make test-long" runs it`)
+	}
+}
