@@ -107,28 +107,35 @@ demo: ## Reproduce a real etcd inconsistency on three members and
 # so run more of them in parallel than there are cores.
 PARALLELISM := -p 4 -parallel 8
 
+SMOKE_TESTS := cd e2e && $(GO) run ./cmd/build -smoke && $(GO) test -count=1 -short ./smoke ./contract
+
+# With -short, the long simulations and the mutants are skipped, and property
+# tests run 20 cases instead of 100.
 .PHONY: test
-test: ## Run the unit and smoke tests before each commit (a few
-## minutes; the first run builds etcd 3.6).
-	$(GO) test $(PARALLELISM) ./...
-	cd e2e && $(GO) run ./cmd/build -smoke && $(GO) test -count=1 -short ./smoke ./contract
+test: ## Run the quick unit tests and the smoke tests before each
+## commit (2 minutes; the first run also builds etcd 3.6).
+	$(GO) test $(PARALLELISM) -short ./...
+	$(SMOKE_TESTS)
+
+# The slowest package comes first, so that it runs while other tests wait.
+.PHONY: test-long
+test-long: ## Like test, with the long simulations and the mutants.
+	$(GO) test $(PARALLELISM) -timeout 20m ./internal/testutil/simulation ./...
+	$(SMOKE_TESTS)
 
 .PHONY: test-full
-test-full: test test-race test-e2e ## Run test, test-race and test-e2e (30 minutes).
+test-full: test-long test-race test-e2e ## Run test-long, test-race and test-e2e (30 minutes).
 
 # These packages have no concurrency. The race detector would find nothing in
 # them, and would make their tests ten times slower.
 SEQUENTIAL_PACKAGES := docs|deploy|config|config/endpoint|config/secretfile|internal/server/statuspage|proxy/connlimit|cluster/(routing|quorum)|internal/(repair|check/snapshot)
 
-# Only two simulation tests run with the race detector. They cover all faults,
-# and stop after a few seconds however slow the host is.
-# With -short, property tests run 20 cases instead of 100, and
-# TestRun_ReadsEveryKeyDailyDespiteFrequentRestarts is skipped.
+# Only two simulation tests run with the race detector, for a few seeds each.
 # "make test" and "make lint" already run go vet.
 .PHONY: test-race
 test-race: ## Run the tests of concurrent code with the race detector.
 ifdef RACE
-	CGO_ENABLED=1 $(GO) test -race -vet=off ./internal/testutil/simulation -run='^(TestDetector_NoFalsePositivesUnderDisruption|TestDetector_AttributesInjectedFaults)$$'
+	CGO_ENABLED=1 $(GO) test -race -vet=off -short ./internal/testutil/simulation -run='^(TestDetector_NoFalsePositivesUnderDisruption|TestDetector_AttributesInjectedFaults)$$'
 	CGO_ENABLED=1 $(GO) test -race -vet=off -short $$($(GO) list ./... | grep -vE '^[^/]+/[^/]+/parallax(/($(SEQUENTIAL_PACKAGES)|internal/testutil/simulation))?$$')
 else
 	$(NO_RACE)

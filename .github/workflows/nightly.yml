@@ -20,7 +20,6 @@ jobs:
           - chaos storms
           - simulate simulate-beside simulate-repairs
           - simulate-week
-          - simulate-mutants
           - e2e-kube
           - alerts-check chart-check image-check
           - release-check COLD=1

@@ -7,6 +7,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
 var (
@@ -663,6 +665,7 @@ func (o *simulatedOperator) findLeftover() string {
 // all members, and every other acknowledged write in a directory that was moved
 // aside. Every plan along the way must satisfy allInvariants.
 func TestNewPlan_SimulatedRepairsPreserveWrites(t *testing.T) {
+	testkit.SkipIfShort(t)
 	const maxTraces, maxTraceLines = 3, 60
 	failures := map[string]int{}
 	for seed := *firstSeedFlag; seed < *firstSeedFlag+uint64(*numRepairsFlag); seed++ {
@@ -691,6 +694,7 @@ func TestNewPlan_SimulatedRepairsPreserveWrites(t *testing.T) {
 // scan then shows that they disagree, the stopped member must still be in the
 // member list and have its data, and the repair must preserve every write.
 func TestNewPlan_RecoversFromDisagreementFoundAfterStop(t *testing.T) {
+	testkit.SkipIfShort(t)
 	const wantRepairs = 50
 	numRepairs := 0
 	for seed := uint64(1); seed <= 5000 && numRepairs < wantRepairs; seed++ {
@@ -828,6 +832,7 @@ func mutantWithMovedRule(name, before string, exposedBy invariant) mutant {
 // Omitting a rule, or changing the priority of certain rules, must make some
 // simulated repair fail that otherwise succeeds.
 func TestRepairRules_EachRuleIsNecessary(t *testing.T) {
+	testkit.SkipIfShort(t)
 	mutants := append(mutantsWithoutOneRule(),
 		mutant{name: "promote without a comparison", rules: repairRules, skipPromotionCheck: true},
 		mutantWithMovedRule("start kept member for quorum", "stop rebootstrapped member", nil),

@@ -22,6 +22,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/testutil/simulation"
+	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/verify"
@@ -408,9 +409,7 @@ func TestRun_RescansWhenIncidentRequestsIt(t *testing.T) {
 // must still be read on every member once a day, while expedited scans load
 // each member for at most a tenth of the day.
 func TestRun_ReadsEveryKeyDailyDespiteFrequentRestarts(t *testing.T) {
-	if testing.Short() {
-		t.Skip("simulating two days takes over a minute with the race detector")
-	}
+	testkit.SkipIfShort(t)
 	const (
 		numKeys        = 3000
 		bytesPerSecond = 20
@@ -462,6 +461,7 @@ func TestRun_ReadsEveryKeyDailyDespiteFrequentRestarts(t *testing.T) {
 // Without a trigger, all keys are compared at most once a minute, but at least
 // once per interval.
 func TestRun_PacesScansWithoutTrigger(t *testing.T) {
+	testkit.SkipIfShort(t)
 	runSimulatedScrub(t, 3000, func(h *scrubHarness) {
 		h.waitUntilConsistent(t, time.Minute)
 		time.Sleep(5 * time.Second)

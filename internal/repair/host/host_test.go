@@ -18,6 +18,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/repair/confirm"
+	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
 var update = flag.Bool("update", false, "rewrite the golden files")
@@ -203,6 +204,7 @@ func TestHost_ChangesNothingWithoutConfirmation(t *testing.T) {
 // A fault is injected before one operation of each command, and the command is
 // then run again. This is repeated for every operation.
 func TestHost_ContinuesAfterFaultAtAnyOperation(t *testing.T) {
+	testkit.SkipIfShort(t)
 	for _, fault := range []string{"full disk", "interrupt", "power loss"} {
 		for _, l := range []layout{kubeadm(), configFile()} {
 			t.Run(fault, func(t *testing.T) {

@@ -15,6 +15,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/simulation"
+	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
 var (
@@ -133,6 +134,7 @@ func (f *fixture) performOnHost(step report.RepairStep) (args []string) {
 // which members are reachable and which have diverged. Package repair tests the
 // order of the steps with many more simulated repairs.
 func TestNext_SimulatedRepairsFinish(t *testing.T) {
+	testkit.SkipIfShort(t)
 	t.Parallel()
 	for seed := *firstSeedFlag; seed < *firstSeedFlag+uint64(*numRepairsFlag); seed++ {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {

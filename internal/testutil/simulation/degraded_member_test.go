@@ -11,6 +11,8 @@ import (
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
 // A degradeFunc impairs m so that it cannot be compared like a healthy member.
@@ -85,6 +87,7 @@ func (h *harness) corruptIdleKey(m *Member) {
 // A member that is slow, lags or rejects reads must not delay the detection of
 // a divergence on another member.
 func TestDetector_DegradedMemberDoesNotDelayDetection(t *testing.T) {
+	testkit.SkipIfShort(t)
 	// A scan takes a minute, and the confirming read takes a little longer.
 	const maxDetectionTime = 70 * time.Second
 	for _, degradation := range degradations {
@@ -121,6 +124,7 @@ func TestDetector_DegradedMemberDoesNotDelayDetection(t *testing.T) {
 // A slow or unresponsive member must not hide a divergence on another member
 // that has restarted, even in a key that no client reads.
 func TestDetector_SlowMemberDoesNotHideDivergence(t *testing.T) {
+	testkit.SkipIfShort(t)
 	for name, degrade := range map[string]degradeFunc{
 		"latency of 520ms": degradeWithLatency(520 * time.Millisecond),
 		"latency of 3s":    degradeWithLatency(3 * time.Second),
@@ -190,6 +194,7 @@ func TestDetector_SlowScanDoesNotSuspendSampledChecks(t *testing.T) {
 // Once the divergent member has been repaired, the incident must close
 // regardless of the state of another member, unless that member diverges too.
 func TestIncident_ClosesDespiteDegradedMember(t *testing.T) {
+	testkit.SkipIfShort(t)
 	for _, degradation := range degradations {
 		for _, fault := range []string{faultCorruptValue, faultSkippedEntry} {
 			t.Run(fault+"/"+degradation.name, func(t *testing.T) {

@@ -13,6 +13,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
+	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/verify"
@@ -429,6 +430,7 @@ func TestDetector_AttributesInjectedFaults(t *testing.T) {
 // normally. All subtests use the same seeds, so the detection times that they
 // log show whether a degraded member causes a delay.
 func TestDetector_AttributesInjectedFaultsDespiteDegradedMember(t *testing.T) {
+	testkit.SkipIfShort(t)
 	for _, tt := range []struct {
 		name    string
 		degrade func(*Member)

@@ -16,6 +16,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/verify"
@@ -328,6 +329,7 @@ func TestReplay_RecordingFile(t *testing.T) {
 // Replaying a saved recording must find the divergence that the detector
 // reported, and nothing in the recording of a healthy cluster.
 func TestReplay_ReproducesDivergences(t *testing.T) {
+	testkit.SkipIfShort(t)
 	for fault, wantPrefix := range map[string]string{
 		"":                "",
 		faultCorruptValue: string(verify.RuleKey) + " /",
