@@ -105,7 +105,7 @@ simulate-week: ## Simulate a week without false positives, and detect 1,000
 .PHONY: simulate-repairs
 simulate-repairs: ## Repair 500 damaged clusters with "parallax repair next" while
 ## faults are injected on the hosts (10 minutes).
-	$(GO) test ./internal/repair/next -count=1 -timeout=1h -run='^TestNext_SimulatedRepairsFinish$$' -args -repairs=500 -seed=$(or $(SEED),1)
+	$(GO) test ./internal/repair/next -count=1 -timeout=1h -run='^TestNext_SimulatedRepairsFinish$$' -args -repairs=500 -from=$(or $(SEED),1)
 
 .PHONY: simulate-beside
 simulate-beside: ## Check that detection is not delayed by another member that

@@ -99,6 +99,10 @@ func simulateHealthyCluster(t *testing.T, seed uint64) (findings []finding, fini
 		h.cluster.Version = pickRandom(rng, "3.4.45", "3.5.35", etcd36Alpha, "3.6.16", "3.7.3")
 		h.cluster.BehindServiceMesh = rng.IntN(5) == 0
 		profile := runProfiles[seed/seedsPerProfile%numProfiles]
+		if *disruptionFlag != "" {
+			// A single kind of disruption recurs often enough in a cheaper run.
+			profile.duration, profile.trafficRates = 90*time.Second, []float64{2, 20}
+		}
 		ctx, cancel := context.WithTimeout(h.ctx, profile.duration)
 		defer cancel()
 

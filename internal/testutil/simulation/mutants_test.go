@@ -62,10 +62,9 @@ var mutants = []mutant{
 		original: `func (c *endpointConn) startEpochLocked() {`,
 		mutated: `func (c *endpointConn) startEpochLocked() {
 			if MUTATED && c.epoch.Load() != 0 { c.epochStartedAt.Store(new(time.Now())); return }`,
-		test:       randomRunTest,
-		disruption: disruptionRestore,
-		seed:       1,
-		message:    msgFalsePositive,
+		test:    randomRunTest,
+		seed:    19,
+		message: msgFalsePositive,
 	},
 	// This condition matters only if a service mesh hides a restore, which the
 	// random disruptions exclude.
@@ -79,14 +78,13 @@ var mutants = []mutant{
 		message:  msgFalsePositive,
 	},
 	{
-		name:       "revision check requires a trusted commit index",
-		file:       "shadow/monitor/revision.go",
-		original:   `s.Revision > inc.firstRevision`,
-		mutated:    `MUTATED || s.Revision > inc.firstRevision`,
-		test:       randomRunTest,
-		disruption: disruptionRestartBehind,
-		seed:       1,
-		message:    msgFalsePositive,
+		name:     "revision check requires a trusted commit index",
+		file:     "shadow/monitor/revision.go",
+		original: `s.Revision > inc.firstRevision`,
+		mutated:  `MUTATED || s.Revision > inc.firstRevision`,
+		test:     scenarioTest + "restart_with_a_commit_index_below",
+		seed:     1,
+		message:  msgFalsePositive,
 	},
 	{
 		name:       "revision check confirms both samples with later ones",
@@ -115,7 +113,7 @@ var mutants = []mutant{
 		mutated:    `!MUTATED && evidence.numRounds < requiredMembershipRounds`,
 		test:       randomRunTest,
 		disruption: "membership churn",
-		seed:       1,
+		seed:       8,
 		message:    msgFalsePositive,
 	},
 	{

@@ -272,6 +272,25 @@ var regressionScenarios = []regressionScenario{
 		},
 	},
 	{
+		// m3 then reports the last write, which m2 has not received, together with
+		// a commit index that m2 has applied (etcd issue 20426).
+		name:       "restart with a commit index below the backend is not a divergence",
+		numMembers: 3,
+		run: func(h *harness, c *client, m3 *Member) error {
+			h.cluster.mu.Lock()
+			h.cluster.Version = etcd36Alpha
+			h.cluster.mu.Unlock()
+			h.cluster.Members()[1].SetReplicationLag(time.Hour)
+			c.put("last", "v")
+			time.Sleep(5 * time.Second)
+			m3.SetPartitioned(true)
+			m3.Kill()
+			m3.withCurrentState(func(time.Time) { m3.backendIndex = m3.flushedIndex(0) })
+			m3.Start()
+			return h.expectNoFindingsFor(time.Minute)
+		},
+	},
+	{
 		name:       "incident closes after a restore with a new cluster token",
 		numMembers: 3,
 		run: func(h *harness, c *client, m3 *Member) error {
