@@ -12,11 +12,6 @@ import (
 	"github.com/etcd-parallax/parallax/internal/escape"
 )
 
-// maxConcurrentScrapes limits the concurrent requests for /metrics. Admin and
-// metrics listeners are limited separately, so that remote scrapers cannot lock
-// out a local operator.
-const maxConcurrentScrapes = 4
-
 // newHandler returns the handler for the given kind of listener.
 //
 // A metrics listener is reachable from the network, so it must not reveal key
@@ -28,9 +23,10 @@ func (s *Server) newHandler(kind string) http.Handler {
 	mux := http.NewServeMux()
 	mux.HandleFunc("GET /livez", func(w http.ResponseWriter, _ *http.Request) { writeText(w, http.StatusOK, "ok\n") })
 	mux.HandleFunc("GET /readyz", func(w http.ResponseWriter, r *http.Request) { s.serveReadyz(w, r, isAdmin) })
+	// Only the connection limit bounds concurrent scrapes. A few clients that never
+	// read their responses could use up a separate limit.
 	mux.Handle("GET /metrics", promhttp.HandlerFor(s.Gatherer, promhttp.HandlerOpts{
-		ErrorHandling:       promhttp.ContinueOnError, // one broken collector must not hide the others
-		MaxRequestsInFlight: maxConcurrentScrapes,
+		ErrorHandling: promhttp.ContinueOnError, // one broken collector must not hide the others
 	}))
 	if !isAdmin {
 		return mux
