@@ -28,8 +28,7 @@ func (p *Proxy) handshakeAndPeek(c *conn) (prefix []byte, err error) {
 		defer cancel()
 		c.client, err = rawconn.TLSServer(ctx, &p.buffers, c.accepted, c.listener.TLSConfig())
 		if err != nil {
-			p.recordRejection(c, reasonTLSHandshake)
-			p.Logger.Debug("client TLS handshake failed", "client", c.accepted.RemoteAddr(), "error", err)
+			p.reportHandshakeFailure(c, err)
 			return nil, err
 		}
 		if len(c.client.TLSState().VerifiedChains) > 0 {

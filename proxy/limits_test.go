@@ -265,7 +265,8 @@ func TestProxy_TimesOutStalledClients(t *testing.T) {
 				_, _ = c.Write([]byte{b})
 			}
 		}, timeout, reasonNoData},
-		"no handshake": {true, func(net.Conn) {}, timeout, reasonTLSHandshake},
+		"TCP health check on a TLS listener": {true, func(c net.Conn) { _ = c.Close() }, 0, reasonNoData},
+		"no handshake":                       {true, func(net.Conn) {}, timeout, reasonTLSHandshake},
 		"plaintext on a TLS listener": {true, func(c net.Conn) {
 			_, _ = io.WriteString(c, "GET /version HTTP/1.1\r\n\r\n")
 		},
@@ -288,8 +289,9 @@ func TestProxy_TimesOutStalledClients(t *testing.T) {
 				client, proxySide := net.Pipe()
 				defer client.Close()
 				var dials atomic.Int64
+				var log testkit.LogBuffer
 				p := &Proxy{Endpoints: []endpoint.Endpoint{{Scheme: "http", Address: "127.0.0.1:1"}},
-					dialContext: countingDialer(&dials), Metrics: NewMetrics(nil),
+					dialContext: countingDialer(&dials), Metrics: NewMetrics(nil), Logger: log.Logger(),
 					timeouts: timeouts{handshake: timeout, firstBytes: timeout}}
 				l := newFakeListener()
 				l.accepts <- acceptResult{conn: proxySide}
@@ -316,6 +318,9 @@ func TestProxy_TimesOutStalledClients(t *testing.T) {
 				if got := rejectionCount(p, tc.wantReason); got != 1 || dials.Load() != 0 {
 					t.Errorf("counted %v rejections with reason %s, want 1; %d dials, want none", got,
 						tc.wantReason, dials.Load())
+				}
+				if warned := log.Count("WARN") > 0; warned != (tc.wantReason == reasonTLSHandshake) {
+					t.Errorf("want a warning if and only if a handshake failed, got the log %q", log.String())
 				}
 				verifyNoLeaks(t, p)
 				_ = client.Close()

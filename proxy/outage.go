@@ -2,6 +2,8 @@ package proxy
 
 import (
 	"errors"
+	"io"
+	"log/slog"
 	"net"
 	"sync"
 	"syscall"
@@ -99,6 +101,23 @@ func (p *Proxy) reportConnLimit(exceeded connlimit.Limit, client net.Addr) {
 	p.connLimitOutage.scheduleRecovery(p.recoveryDelay, func() {
 		p.Logger.Info("client connections are below the limit again")
 	})
+}
+
+// reportHandshakeFailure counts and logs the failure of a client's TLS
+// handshake. It warns only as often as p.handshakeWarnings allows.
+func (p *Proxy) reportHandshakeFailure(c *conn, err error) {
+	level := slog.LevelDebug
+	if errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) {
+		// TCP health checks close their connections without a handshake.
+		p.recordRejection(c, reasonNoData)
+	} else {
+		p.recordRejection(c, reasonTLSHandshake)
+		if p.ctx.Err() == nil {
+			p.handshakeWarnings.Do(func() { level = slog.LevelWarn })
+		}
+	}
+	p.Logger.Log(p.ctx, level, "client TLS handshake failed", "client", c.accepted.RemoteAddr().String(), "error", err,
+		"hint", "check that the client uses https, trusts --cert-file, and has a certificate from --trusted-ca-file")
 }
 
 // reportTLSAlert logs an outage if err is a TLS alert. It is called when a

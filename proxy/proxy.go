@@ -52,6 +52,7 @@ import (
 	"time"
 
 	"golang.org/x/net/http2"
+	"golang.org/x/time/rate"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/proxy/connlimit"
@@ -183,6 +184,8 @@ type Proxy struct {
 	connLimitOutage outage // a connection limit is reached
 	memberOutage    outage // no endpoint is reachable, or a member rejects the proxy's certificate
 
+	handshakeWarnings rate.Sometimes // limits the warnings about failed client handshakes
+
 	// Tests may override these fields. init sets the defaults.
 	dialTimeout   time.Duration
 	timeouts      timeouts
@@ -211,6 +214,7 @@ func (p *Proxy) init() {
 		p.conns.MaxConnsPerIP = p.MaxConnectionsPerIP
 		p.ctx, p.cancel = context.WithCancel(context.Background())
 		p.initialRoutesDeadline = time.Now().Add(maxStartupHold)
+		p.handshakeWarnings = rate.Sometimes{First: 3, Interval: time.Minute}
 		p.jsonGatewayProbeUserAgent = fmt.Sprintf("parallax-gateway-check/%016x", rand.Uint64())
 		p.lastHTTP1Endpoint.Store(new(endpoint.Endpoint))
 		p.routes.Store(&endpoint.Routes{Priority: [][]endpoint.Endpoint{p.Endpoints}})

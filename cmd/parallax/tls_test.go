@@ -1,8 +1,15 @@
 package main
 
 import (
+	"crypto/tls"
+	"errors"
+	"io"
+	"net"
+	"os"
+	"regexp"
 	"strings"
 	"testing"
+	"time"
 
 	"google.golang.org/grpc"
 
@@ -47,4 +54,68 @@ func TestServe_StartsWithoutShadowCertificate(t *testing.T) {
 
 	ca.Issue("shadow")
 	p.waitForMembersUp(t, 1)
+}
+
+// A failed handshake must be logged with the client's address and the cause, but
+// a client that keeps trying must not flood the log.
+func TestServe_WarnsOfFailedClientHandshakes(t *testing.T) {
+	t.Parallel()
+	const message, numAttempts = "client TLS handshake failed", 100
+	ca := testkit.NewCA(t.TempDir())
+	server := ca.Issue("server", testkit.WithHosts("127.0.0.1"))
+	anonymous := ca.ClientTLS()
+	anonymous.ServerName = "127.0.0.1"
+
+	for name, tt := range map[string]struct {
+		config    *tls.Config
+		wantCause string
+	}{
+		"no certificate": {anonymous, "provide a certificate"},
+		"no TLS":         {nil, "does not look like a TLS handshake"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			p := startServeProcess(t, endpointsFlag(membertest.Start(t, 1, 10)),
+				"--listen-client-urls=https://127.0.0.1:0", "--cert-file="+server.CertFile,
+				"--key-file="+server.KeyFile, "--trusted-ca-file="+ca.CertFile)
+			p.waitForLog(t, "tls=true") // p.clientAddr is the plaintext listener
+			addr := regexp.MustCompile(`address=(\S+) tls=true`).FindStringSubmatch(p.stderr.String())[1]
+
+			clientAddr := connectUntilClosed(t, addr, tt.config)
+			p.waitForLog(t, message)
+			line := regexp.MustCompile(".*" + message + ".*").FindString(p.stderr.String())
+			for _, want := range []string{"WARN", clientAddr, tt.wantCause} {
+				if !strings.Contains(line, want) {
+					t.Errorf("the log line does not contain %q: %s", want, line)
+				}
+			}
+
+			for range numAttempts {
+				connectUntilClosed(t, addr, tt.config)
+			}
+			if n := p.stderr.Count(message); n > numAttempts/2 {
+				t.Errorf("%d further attempts resulted in %d warnings", numAttempts, n)
+			}
+		})
+	}
+}
+
+// connectUntilClosed sends the HTTP/2 preface to addr, over TLS unless config is
+// nil, and waits for the server to hang up. It returns the client's address.
+func connectUntilClosed(t *testing.T, addr string, config *tls.Config) string {
+	t.Helper()
+	conn, err := net.Dial("tcp", addr)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer closeQuietly(conn)
+	_ = conn.SetDeadline(time.Now().Add(testTimeout))
+	if config != nil {
+		conn = tls.Client(conn, config)
+	}
+	_, _ = io.WriteString(conn, "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n") // fails if the handshake does
+	if _, err := io.Copy(io.Discard, conn); errors.Is(err, os.ErrDeadlineExceeded) {
+		t.Fatal("the server did not close the connection")
+	}
+	return conn.LocalAddr().String()
 }
