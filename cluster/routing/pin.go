@@ -23,6 +23,10 @@ type ClusterPin struct {
 	// ClusterID is zero if no cluster is pinned.
 	ClusterID uint64  `json:"cluster_id"`
 	Voters    []Voter `json:"voters"`
+	// DivergentIDs lists the members that are drained because they differ from the
+	// majority, so that they receive no clients after a restart of Parallax.
+	DivergentIDs []quorum.MemberID `json:"divergent,omitempty"`
+
 	// LatestRevision and LatestCommitIndex are the latest values that the voters
 	// reported.
 	LatestRevision    int64  `json:"revision"`
@@ -273,4 +277,18 @@ func countCommonVoters(voters, ids []uint64) int {
 // containsMajority reports whether ids includes a majority of voters.
 func containsMajority(ids, voters []uint64) bool {
 	return quorum.IsMajority(countCommonVoters(voters, ids), len(voters))
+}
+
+// isDivergent reports whether the endpoint leads to one of p.DivergentIDs. An
+// endpoint that has not identified itself is recognized by its address.
+func (p ClusterPin) isDivergent(s EndpointStatus) bool {
+	if s.IsLoadBalancer {
+		return false
+	}
+	if s.MemberID != 0 {
+		return slices.Contains(p.DivergentIDs, s.MemberID)
+	}
+	return slices.ContainsFunc(p.Voters, func(v Voter) bool {
+		return slices.Contains(p.DivergentIDs, quorum.MemberID(v.ID)) && slices.Contains(v.Addresses, s.Endpoint)
+	})
 }

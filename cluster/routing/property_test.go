@@ -195,6 +195,9 @@ func (p *proxyInstance) checkEndpoint(server *fakeServer, prev, decision Decisio
 
 	// The endpoint has just started draining.
 	reason := decision.Exclusions[i].Reason
+	if slices.Contains(p.divergentIDs, server.MemberID) {
+		reason = ReasonDivergent // whatever else is wrong with it
+	}
 	// A new divergence is drained at once, even if the member has only just
 	// recovered from an unrelated fault.
 	isNewDivergence := reason == ReasonDivergent && p.lastDrainReason[ep] != ReasonDivergent

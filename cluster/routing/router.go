@@ -312,6 +312,7 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 	r.clusterSelectionState.pin = r.Pin
 	r.clusterSelectionState, outcome = choosePin(r.clusterSelectionState, input)
 	r.Pin = r.clusterSelectionState.pin
+	r.Pin.DivergentIDs = divergentIDs
 
 	decision := Decision{
 		ServedCluster:          r.Pin.Cluster(),
@@ -329,7 +330,11 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 	var drainIndex uint64
 	exclusions := map[endpoint.Endpoint]exclusionState{}
 	for _, s := range configured {
-		reason, drain := r.exclusionReason(now, s, divergentIDs, minAppliedIndex)
+		reason, drain := r.exclusionReason(now, s, minAppliedIndex)
+		if r.Pin.isDivergent(s) {
+			// A divergent member is drained whatever else is wrong with it.
+			reason, drain = max(reason, ReasonDivergent), true
+		}
 		if reason == ReasonNone {
 			continue
 		}
@@ -478,7 +483,7 @@ func (s exclusionState) updatedWith(current Exclusion, commitIndex uint64) exclu
 // since its clients may be connected to other members. The exception is a
 // member that belongs to a cluster other than the one in r.Pin.
 func (r *Router) exclusionReason(
-	now time.Time, s EndpointStatus, divergentIDs []quorum.MemberID, minAppliedIndex uint64,
+	now time.Time, s EndpointStatus, minAppliedIndex uint64,
 ) (reason ExclusionReason, drain bool) {
 	switch {
 	case s.IsLoop:
@@ -507,8 +512,6 @@ func (r *Router) exclusionReason(
 		return ReasonRestarted, false
 	case s.StatusRejected || r.pinOrBestCandidate().relationOf(s) != inPinnedCluster:
 		return ReasonUnidentified, false
-	case slices.Contains(divergentIDs, s.MemberID) && !s.IsLoadBalancer:
-		return ReasonDivergent, true
 	case s.AppliedIndex < minAppliedIndex && !s.IsLoadBalancer:
 		return ReasonLagging, false
 	}

@@ -51,6 +51,25 @@ func TestRouter_Scenarios(t *testing.T) {
 	})
 }
 
+func TestRouter_DrainsDivergentMemberWithOtherProblems(t *testing.T) {
+	for _, condition := range []string{"slow", "rejects-status", "restarted", "unidentified"} {
+		s := newScenario()
+		for id := 1; id <= 3; id++ {
+			server := s.serverAt(fmt.Sprint("m", id))
+			server.Configured = true
+			s.applyObservation(t, server, fmt.Sprintf("A%d/123", id))
+		}
+		s.updateRouter()
+
+		m3 := s.serverAt("m3")
+		s.applyObservation(t, m3, condition)
+		s.divergentIDs = []quorum.MemberID{3}
+		if decision := s.updateRouter(); !slices.Contains(decision.Draining, m3.Endpoint) {
+			t.Errorf("%s: the divergent member is not drained: %+v", condition, decision)
+		}
+	}
+}
+
 // A scenario is a Router together with simulated endpoints and a fake clock.
 type scenario struct {
 	Router
