@@ -107,24 +107,21 @@ demo: ## Reproduce a real etcd inconsistency on three members and
 # so run more of them in parallel than there are cores.
 PARALLELISM := -p 4 -parallel 8
 
-SMOKE_TESTS := cd e2e && $(GO) run ./cmd/build -smoke && $(GO) test -count=1 -short ./smoke ./contract
-
 # With -short, the long simulations and the mutants are skipped, and property
 # tests run 20 cases instead of 100.
 .PHONY: test
 test: ## Run the quick unit tests and the smoke tests before each
 ## commit (2 minutes; the first run also builds etcd 3.6).
 	$(GO) test $(PARALLELISM) -short ./...
-	$(SMOKE_TESTS)
+	cd e2e && $(GO) run ./cmd/build -smoke && $(GO) test -count=1 -short ./smoke ./contract
 
 # The slowest package comes first, so that it runs while other tests wait.
 .PHONY: test-long
-test-long: ## Like test, with the long simulations and the mutants.
+test-long: ## Run all unit tests, the long simulations and the mutants.
 	$(GO) test $(PARALLELISM) -timeout 20m ./internal/testutil/simulation ./...
-	$(SMOKE_TESTS)
 
 .PHONY: test-full
-test-full: test-long test-race test-e2e ## Run test-long, test-race and test-e2e (30 minutes).
+test-full: test test-long test-race test-e2e ## Run test, test-long, test-race and test-e2e (30 minutes).
 
 # These packages have no concurrency. The race detector would find nothing in
 # them, and would make their tests ten times slower.

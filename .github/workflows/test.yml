@@ -16,7 +16,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [test-long, test-race]
+        target: [test, test-long, test-race]
     env:
       GOFLAGS: -count=1 # the restored build cache also contains test results
     steps:
