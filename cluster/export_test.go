@@ -14,13 +14,6 @@ func (c *Config) SetTimeUnit(unit time.Duration) { c.timeUnit = unit }
 // MinLoginInterval is the minimum time between two logins at one endpoint.
 const MinLoginInterval = minLoginInterval
 
-// AllCaughtUp reports whether every member that has responded has a leader and
-// is keeping up with the raft log.
-func (t *Tracker) AllCaughtUp() bool {
-	_, until := t.transfers.caughtUpPeriod()
-	return !until.IsZero()
-}
-
 // ExclusionReason returns why ep is out of rotation, or routing.ReasonNone.
 func (t *Tracker) ExclusionReason(ep endpoint.Endpoint) routing.ExclusionReason {
 	decision := t.routes.lastDecision.Load()

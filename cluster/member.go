@@ -85,6 +85,15 @@ func (m *Member) ConnectedFor() time.Duration {
 	return time.Since(*m.conn.epochStartedAt.Load())
 }
 
+// IsUp reports whether the member responded to the last probe, and its latest
+// status came over the current connection and names a leader.
+func (m *Member) IsUp() bool {
+	probe := m.LastProbe()
+	epoch := m.Epoch()
+	return probe.Reachable && probe.Status.GetLeader() != 0 &&
+		epoch != 0 && epoch == m.conn.state.Load().statusConnEpoch
+}
+
 // MarkVerified records that the member's data matched that of other members at
 // the given time.
 func (m *Member) MarkVerified(at time.Time) {

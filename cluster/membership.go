@@ -57,7 +57,6 @@ func (t *Tracker) refreshMembership(ctx context.Context, conns []*endpointConn) 
 		}
 	}
 
-	t.transfers.updateCaughtUp(conns, clusterID)
 	t.publishView(clusterID, list, voterIDs, conns)
 }
 

@@ -84,11 +84,6 @@ type probeState struct {
 	leaderlessProbes int
 	leaderlessSince  time.Time
 
-	// caughtUpSince is the time since which the member has been caught up during
-	// caughtUpCheckConnEpoch, or zero if it is not. See updateCaughtUp.
-	caughtUpSince          time.Time
-	caughtUpCheckConnEpoch uint64
-
 	voters              []routing.Voter // from the member's own list; nil if unknown
 	voterFetchConnEpoch uint64          // the epoch in which the probe requested voters
 

@@ -140,6 +140,9 @@ func (r *routeUpdater) restorePin(pin routing.ClusterPin) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.router.Pin = pin.ResetIfEndpointsReplaced(r.cfg.Endpoints)
+	if !r.cfg.RouteToDivergentMembers {
+		r.divergentIDs = r.router.Pin.DivergentIDs
+	}
 	r.servedClusterID.Store(r.router.Pin.ClusterID)
 }
 
@@ -285,6 +288,14 @@ func (t *Tracker) RoutingDecision() routing.Decision {
 // ServedClusterID returns the ID of the pinned cluster, to which clients are
 // routed. It returns zero if no cluster has been pinned yet.
 func (t *Tracker) ServedClusterID() uint64 { return t.routes.servedClusterID.Load() }
+
+// DivergentMembers returns the members that clients avoid, as set by
+// [Tracker.SetDivergentMembers] or [Tracker.RestorePin].
+func (t *Tracker) DivergentMembers() []quorum.MemberID {
+	t.routes.mu.Lock()
+	defer t.routes.mu.Unlock()
+	return slices.Clone(t.routes.divergentIDs)
+}
 
 // RestorePin sets the pinned cluster from the state that an earlier run has
 // saved. It must be called before [Tracker.Run].

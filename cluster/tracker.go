@@ -37,7 +37,7 @@ func NewTracker(cfg Config) *Tracker {
 	t.probed = make(chan struct{})
 	t.conns = newConnPool(t.cfg, func() { t.cfg.runWithRecover(t.routes.update) })
 	t.routes = newRouteUpdater(t.cfg, t.conns)
-	t.transfers = newTransferWatcher(t.cfg, t.conns, t.views)
+	t.transfers = newTransferWatcher(t.cfg)
 	return t
 }
 

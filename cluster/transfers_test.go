@@ -4,14 +4,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
-	"os"
-	"reflect"
-	"slices"
 	"strings"
 	"sync"
 	"testing"
-	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
@@ -66,9 +61,6 @@ func serverIDMetric(id quorum.MemberID) string {
 
 func TestSnapshotTransfers_TracksTransfersAcrossMemberRestarts(t *testing.T) {
 	c := membertest.Start(t, 3, 7)
-	for _, fake := range c.Members {
-		fake.Update(func(m *membertest.Member) { m.AppliedIndex, m.RaftIndex = 9, 9 })
-	}
 	metrics := &fakeMetricsServer{bodyByURL: map[string]string{}}
 	for _, fake := range c.Members[:2] {
 		metrics.setMetrics(fake, 1000, "", 0)
@@ -76,76 +68,39 @@ func TestSnapshotTransfers_TracksTransfersAcrossMemberRestarts(t *testing.T) {
 	metrics.bodyByURL[c.Members[2].URL] = serverIDMetric(3) // no start time, as on a system without /proc
 	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints(), HTTPGet: metrics.httpGet})
 	waitForMembers(t, tracker, 3)
-	waitFor(t, "all members to be caught up", tracker.AllCaughtUp)
 
 	// Probing alone, as with --shadow=false, does not read /metrics.
 	if n := metrics.numRequests(); n > 0 {
 		t.Errorf("/metrics was read %d times before any caller needed it", n)
 	}
-	if config := tracker.QuorumConfig(tracker.View()); len(config.VoterIDs) != 3 || config.Transfers != nil {
-		t.Fatalf("QuorumConfig() = %+v, want three voters and no transfers", config)
+	history := tracker.SnapshotTransfers(t.Context())
+	if since := history.CountedSince; len(history.Transfers) > 0 || since[1].Unix() != 1000 || !since[3].IsZero() {
+		t.Fatalf("got %+v, want no transfers, and start times of 1000 and zero for members 1 and 3", history)
 	}
-	start1, start3 := tracker.ProcessStartTime(1), tracker.ProcessStartTime(3)
-	if start1.Unix() != 1000 || !start3.IsZero() {
-		t.Fatalf("start times of members 1 and 3 = %v and %v, want Unix time 1000 and zero", start1, start3)
-	}
-	numRequests := 0
-	waitFor(t, "reads of /metrics to stop while all members are caught up", func() bool {
-		before := numRequests
-		tracker.SnapshotTransfers()
-		numRequests = metrics.numRequests()
-		return numRequests == before
-	})
 
-	latestTransferIs := func(from, to quorum.MemberID) func() bool {
-		return func() bool {
-			transfers := tracker.SnapshotTransfers().Transfers
-			last := len(transfers) - 1
-			return last >= 0 && transfers[last].From == from && transfers[last].To == to
+	transfersAfter := func(startTime, numSent int) []quorum.SnapshotTransfer {
+		metrics.setMetrics(c.Members[0], startTime, `send_success{To="3"}`, numSent)
+		return tracker.SnapshotTransfers(t.Context()).Transfers
+	}
+	prev := transfersAfter(1000, 1)
+	if len(prev) != 1 || prev[0].From != 1 || prev[0].To != 3 {
+		t.Fatalf("transfers = %+v, want one from 1 to 3", prev)
+	}
+	for _, step := range []struct {
+		name               string
+		startTime, numSent int
+		wantNew            bool
+	}{
+		{"the start time varies by a second", 1001, 1, false},
+		{"the same count after a restart", 2000, 1, true},
+		{"a higher count", 2000, 2, true},
+		{"a restart resets the count", 3000, 0, false},
+	} {
+		got := transfersAfter(step.startTime, step.numSent)
+		if len(got) != 1 || got[0].ObservedAt.After(prev[0].ObservedAt) != step.wantNew {
+			t.Fatalf("%s: got %+v after %+v, want one transfer (new: %v)", step.name, got, prev, step.wantNew)
 		}
-	}
-	waitForStartTimeOfMember1 := func(want int64) {
-		waitFor(t, "the new start time to be read", func() bool {
-			tracker.SnapshotTransfers()
-			return tracker.ProcessStartTime(1).Unix() == want
-		})
-	}
-
-	// The sender reports a transfer, which is retained after the sender restarts.
-	metrics.setMetrics(c.Members[0], 1000, `send_success{To="3"}`, 1)
-	c.Members[2].Restart(t)
-	waitFor(t, "the transfer from 1 to 3", latestTransferIs(1, 3))
-	metrics.setMetrics(c.Members[0], 2000, "", 0)
-	c.Members[0].Restart(t)
-	waitForStartTimeOfMember1(2000)
-	if !latestTransferIs(1, 3)() {
-		t.Error("the transfer was dropped when the sender restarted")
-	}
-
-	// A second transfer between the same members replaces the first.
-	first := tracker.SnapshotTransfers().Transfers[0]
-	metrics.setMetrics(c.Members[1], 1000, `receive_success{From="1"}`, 1)
-	c.Members[1].Restart(t)
-	waitFor(t, "the transfer from 1 to 2", latestTransferIs(1, 2))
-	metrics.setMetrics(c.Members[0], 2000, `send_success{To="3"}`, 1)
-	c.Members[2].Restart(t)
-	waitFor(t, "the second transfer from 1 to 3", latestTransferIs(1, 3))
-	if got := tracker.SnapshotTransfers().Transfers; len(got) != 2 || !got[1].NotBefore.After(first.ObservedAt) {
-		t.Errorf("transfers = %+v, want two, the second of them later than %+v", got, first)
-	}
-
-	// A start time that varies by a second still belongs to the same process.
-	want := tracker.SnapshotTransfers().Transfers
-	metrics.setMetrics(c.Members[0], 2001, `send_success{To="3"}`, 1)
-	c.Members[0].Restart(t)
-	waitForStartTimeOfMember1(2001)
-	if got := tracker.SnapshotTransfers().Transfers; !slices.Equal(got, want) {
-		t.Errorf("transfers = %+v, want %+v", got, want)
-	}
-
-	groups := []quorum.Group{{Members: []quorum.MemberID{1, 3}}, {Members: []quorum.MemberID{2}}}
-	if winner, result := tracker.QuorumConfig(tracker.View()).Tally(groups...); result != quorum.VoteLost {
-		t.Errorf("Tally() = %d, %v; want VoteLost, because members 1 and 3 count as one vote", winner, result)
+		prev = got
 	}
 }
 
@@ -163,102 +118,25 @@ func TestSnapshotTransfers_RejectsInvalidMetrics(t *testing.T) {
 	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints(), HTTPGet: metrics.httpGet})
 	waitForMembers(t, tracker, 5)
 
-	waitFor(t, "only the first response to be accepted", func() bool {
-		got := tracker.SnapshotTransfers()
-		return len(got.Pending) == 0 && slices.Equal(got.Unavailable, []quorum.MemberID{2, 3, 4, 5})
-	})
+	got := tracker.SnapshotTransfers(t.Context()).CountedSince
+	if _, ok := got[1]; !ok || len(got) != 1 {
+		t.Errorf("CountedSince = %v, want only member 1", got)
+	}
 }
 
-// Without a retry, a member that had received a snapshot would be counted as an
-// independent vote.
-func TestSnapshotTransfers_RetriesAfterFailedRead(t *testing.T) {
+func TestSnapshotTransfers_SkipsUnreadableCountersAndRetries(t *testing.T) {
 	c := membertest.Start(t, 3, 7)
-	for _, fake := range c.Members {
-		fake.Update(func(m *membertest.Member) { m.AppliedIndex, m.RaftIndex = 9, 9 })
-	}
-	metrics := &fakeMetricsServer{bodyByURL: map[string]string{}}
-	cfg := cluster.Config{Endpoints: c.Endpoints(), HTTPGet: metrics.httpGet}
-	cfg.SetTimeUnit(50 * time.Millisecond)
-	tracker, _ := startTracker(t, cfg)
-	waitForMembers(t, tracker, 3)
-	if got := tracker.SnapshotTransfers(); len(got.Pending)+len(got.Unavailable) != 3 {
-		t.Errorf("got %+v, want the counters of all members unknown", got)
-	}
-
-	for _, fake := range c.Members {
-		metrics.setMetrics(fake, 1000, `receive_success{From="9"}`, 1)
-	}
-	waitFor(t, "three transfers", func() bool {
-		got := tracker.SnapshotTransfers()
-		return len(got.Transfers) == 3 && len(got.Pending)+len(got.Unavailable) == 0
-	})
-}
-
-// A gRPC-only port sends an HTTP/2 frame in plaintext, and closes the
-// connection without a response over TLS. A timeout leaves the member pending.
-func TestSnapshotTransfers_ClassifiesFailures(t *testing.T) {
-	c := membertest.Start(t, 1, 7)
 	c.Members[0].Update(func(m *membertest.Member) { m.NoMetrics = true })
-	for name, tt := range map[string]struct {
-		httpGet func(ctx context.Context, url, path string) ([]byte, error)
-		want    quorum.TransferHistory
-	}{
-		"HTTP/2 frame": {nil, quorum.TransferHistory{Unavailable: []quorum.MemberID{1}}},
-		"connection closed": {
-			func(context.Context, string, string) ([]byte, error) { return nil, io.EOF },
-			quorum.TransferHistory{Unavailable: []quorum.MemberID{1}},
-		},
-		"timeout": {
-			func(context.Context, string, string) ([]byte, error) { return nil, os.ErrDeadlineExceeded },
-			quorum.TransferHistory{Pending: []quorum.MemberID{1}},
-		},
-	} {
-		t.Run(name, func(t *testing.T) {
-			tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints(), HTTPGet: tt.httpGet})
-			waitForMembers(t, tracker, 1)
-			waitFor(t, "the failure to be classified", func() bool {
-				return reflect.DeepEqual(tracker.SnapshotTransfers(), tt.want)
-			})
-		})
-	}
-}
-
-// A member can fail to serve /metrics for a while and stay caught up
-// throughout.
-func TestSnapshotTransfers_RetriesUnavailableMetricsWhileCaughtUp(t *testing.T) {
-	c := membertest.Start(t, 3, 7)
-	for _, fake := range c.Members {
-		fake.Update(func(m *membertest.Member) {
-			m.AppliedIndex, m.RaftIndex = 9, 9
-			m.MetricsResponse = "HTTP/1.1 503 Unavailable\r\n\r\n"
-		})
-	}
-	cfg := cluster.Config{Endpoints: c.Endpoints()}
-	cfg.SetTimeUnit(100 * time.Millisecond)
-	tracker, _ := startTracker(t, cfg)
+	c.Members[1].Update(func(m *membertest.Member) { m.MetricsResponse = "HTTP/1.1 503 Unavailable\r\n\r\n" })
+	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
 	waitForMembers(t, tracker, 3)
-	waitFor(t, "all members to be caught up", tracker.AllCaughtUp)
-	tracker.SnapshotTransfers()
+	waitFor(t, "only the third member's counters to be read", func() bool {
+		return len(tracker.SnapshotTransfers(t.Context()).CountedSince) == 1
+	})
 
 	c.Members[1].Update(func(m *membertest.Member) { m.MetricsResponse, m.SnapshotsFrom = "", []quorum.MemberID{1} })
-	waitFor(t, "the transfer to be observed", func() bool { return len(tracker.SnapshotTransfers().Transfers) == 1 })
-	if notBefore := tracker.SnapshotTransfers().Transfers[0].NotBefore; !notBefore.IsZero() {
-		t.Errorf("the transfer is dated after %v, but no earlier read succeeded", notBefore)
-	}
-}
-
-// A restarted member counts from zero again, so the same count can be a new
-// transfer. Without a start time, a restart cannot be ruled out.
-func TestSnapshotTransfers_SameCountWithoutStartTimeIsNewTransfer(t *testing.T) {
-	c := membertest.Start(t, 3, 7)
-	receiver := c.Members[1]
-	receiver.Update(func(m *membertest.Member) { m.SnapshotsFrom = []quorum.MemberID{1} })
-	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
-	waitFor(t, "the transfer to be observed", func() bool { return len(tracker.SnapshotTransfers().Transfers) == 1 })
-	first := tracker.SnapshotTransfers().Transfers[0]
-
-	receiver.Restart(t)
-	waitFor(t, "the second transfer to be observed", func() bool {
-		return tracker.SnapshotTransfers().Transfers[0].ObservedAt.After(first.ObservedAt)
+	waitFor(t, "the transfer from 1 to 2", func() bool {
+		got := tracker.SnapshotTransfers(t.Context()).Transfers
+		return len(got) == 1 && got[0].From == 1 && got[0].To == 2
 	})
 }

@@ -3,6 +3,7 @@ package e2e
 import (
 	"flag"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -137,4 +138,41 @@ func TestCheck_ShowsLostKeyOnOneScreen(t *testing.T) {
 	}
 	harness.ExpectReport(t, args, 1, "missing_key "+lostKey+" on m1", "divergent_keys=41", "m1 revision_offset=-1",
 		"key_revision_mismatch "+numberedKey("/later/", 39)+" on m1")
+}
+
+// TestCheck_EndsWithoutCommonRevision makes a member lose so many revisions that
+// the others have compacted all that it has. Clients keep writing, so the member
+// appears to be catching up.
+func TestCheck_EndsWithoutCommonRevision(t *testing.T) {
+	t.Parallel()
+	const numLost = 300
+	c := cluster.StartT(t, cluster.Options{})
+	for i := range 3 * numLost {
+		_, err := c.Put(t.Context(), numberedKey("/k/", i), "v")
+		must(t, err)
+	}
+	harness.EditDB(t, c, c.Members[2], func(db string) error { return fault.DropLatestRevisions(db, numLost) })
+	m1 := c.Members[0]
+	put, err := m1.Client().Put(t.Context(), "/compacted", "v")
+	must(t, err)
+	_, err = m1.Client().Compact(t.Context(), put.Header.Revision, clientv3.WithCompactPhysical())
+	must(t, err)
+
+	writer := harness.StartWriter(t, m1.ClientURL, 1)
+	harness.ExpectReport(t, []string{"check", endpointsFlag(c)}, 1,
+		"m3 divergent", fmt.Sprint("m3 revision_offset=", -numLost))
+	writer.Stop(t)
+}
+
+// TestCheck_NamesMemberOnEtcd34 checks a small cluster that has no linearizable
+// member list. Confirming its voters can take longer than comparing its keys.
+func TestCheck_NamesMemberOnEtcd34(t *testing.T) {
+	t.Parallel()
+	if !slices.Contains(binary.AllEtcdVersions(), binary.Etcd34) {
+		t.Skip("E2E_ETCD excludes etcd 3.4")
+	}
+	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd34})
+	populateKeys(t, c, "/k/", 300, 10)
+	corruptValue(t, c, c.Members[2], numberedKey("/k/", 7))
+	harness.ExpectReport(t, []string{"check", endpointsFlag(c)}, 1, "m1 ok", "m2 ok", "m3 divergent")
 }

@@ -6,9 +6,11 @@ import (
 	"fmt"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 
@@ -183,5 +185,47 @@ func TestDrain_StopsDivergentReads(t *testing.T) {
 				t.Errorf("a client received divergent data %v after the drain had finished", at.Sub(drainedAt))
 			}
 		})
+	}
+}
+
+// TestDrain_SurvivesRestart restarts Parallax during an incident, while clients
+// reconnect in a loop. Not even their first reads may reach the divergent member.
+func TestDrain_SurvivesRestart(t *testing.T) {
+	t.Parallel()
+	const numClients, numRestarts = 12, 3
+	c := startDivergentCluster(t, 1)
+	divergent := c.Members[1]
+	url := unusedURL(t)
+	options := harness.WithClientURL(url, parallax.Options{Endpoints: c.Endpoints(), Race: true,
+		Flags: []string{"--data-dir=" + t.TempDir()}})
+	p := parallax.StartT(t, options)
+	waitForRoutingState(t, p, divergent, "divergent")
+
+	var divergentReads atomic.Int64
+	readers := harness.StartTraffic(t.Context())
+	defer readers.Stop()
+	for range numClients {
+		readers.Go(5*time.Millisecond, func(ctx context.Context, _ int) error {
+			client, err := cluster.Connect([]string{url}, nil)
+			if err != nil {
+				return err
+			}
+			defer func() { _ = client.Close() }()
+			// Unlike client.Get, this call does not back off if the port is closed.
+			got, err := pb.NewKVClient(client.ActiveConnection()).Range(ctx, &pb.RangeRequest{Key: []byte("/k")})
+			if got.GetHeader().GetMemberId() == divergent.ID {
+				divergentReads.Add(1)
+			}
+			return err
+		})
+	}
+	for range numRestarts {
+		must(t, p.Close())
+		p = parallax.StartT(t, options)
+		must(t, readers.WaitForRequests(t.Context(), 5*numClients))
+	}
+	readers.Stop()
+	if n := divergentReads.Load(); n > 0 {
+		t.Errorf("%d of %d reads reached the divergent member", n, readers.Succeeded.Load())
 	}
 }

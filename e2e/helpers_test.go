@@ -1,8 +1,11 @@
 package e2e
 
 import (
+	"bytes"
 	"context"
 	"fmt"
+	"os"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -14,6 +17,8 @@ import (
 	"github.com/etcd-parallax/parallax/e2e/fault"
 	"github.com/etcd-parallax/parallax/e2e/harness"
 	"github.com/etcd-parallax/parallax/e2e/parallax"
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 )
 
 // numberedKey returns prefix followed by i, padded so that keys sort in numeric
@@ -166,5 +171,58 @@ func waitForLogLine(t *testing.T, p *parallax.Process, substrings ...string) {
 			return true
 		}
 		return false
+	})
+}
+
+func readyz(t *testing.T, p *parallax.Process) string {
+	t.Helper()
+	return string(harness.HTTPGet(t, p.AdminURL+"/readyz?verbose", nil))
+}
+
+func logContains(t *testing.T, m *cluster.Member, text string) bool {
+	t.Helper()
+	log, err := os.ReadFile(m.LogPath)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return bytes.Contains(log, []byte(text))
+}
+
+// endpointsFlag returns an --endpoints flag with all members of c.
+func endpointsFlag(c *cluster.Cluster) string {
+	return "--endpoints=" + strings.Join(c.Endpoints(), ",")
+}
+
+// waitForStatus waits until the status of p has all of the given facts (see
+// [reporttest.Facts]).
+func waitForStatus(t *testing.T, p *parallax.Process, facts ...string) {
+	t.Helper()
+	harness.Eventually(t, "a status with "+strings.Join(facts, ", "), func() bool {
+		got := reporttest.Facts(harness.StatusReport(t, p))
+		return !slices.ContainsFunc(facts, func(fact string) bool { return !slices.Contains(got, fact) })
+	})
+}
+
+// hasVerifiedAllKeys reports whether p has completed a scan and considers the
+// members consistent.
+func hasVerifiedAllKeys(t *testing.T, p *parallax.Process) bool {
+	t.Helper()
+	r := harness.StatusReport(t, p)
+	if r.Status != report.StatusConsistent {
+		return false
+	}
+	scan := r.Monitoring.FullScan
+	return !scan.InProgress && !scan.AllKeysVerifiedSince.IsZero()
+}
+
+// waitForMonitorPolls waits for three polls of the monitor. Parallax emits no
+// event when it decides not to act, so this gives it time in proportion to its
+// own speed: it updates its routes every second, and an idle monitor polls
+// every three seconds.
+func waitForMonitorPolls(t *testing.T, p *parallax.Process) {
+	t.Helper()
+	before := harness.SumMetric(t, p, "parallax_monitor_polls_total")
+	harness.Eventually(t, "three more polls", func() bool {
+		return harness.SumMetric(t, p, "parallax_monitor_polls_total") >= before+3
 	})
 }

@@ -171,9 +171,9 @@ func (meter *loadMeter) assertWithinLimits(
 		load.shadow.formatRate(seconds), load.scrub.formatRate(seconds), load.monitor.formatRate(seconds))
 
 	// Each component can have one response in flight when the window starts or
-	// ends. The largest is the first page of a scan, which has 64 keys
+	// ends. The largest is the first page of a scan, which has 50 keys
 	// regardless of their size.
-	const maxUnaccountedBytes = 64 * largeValueSize
+	const maxUnaccountedBytes = 50 * largeValueSize
 	if diff := math.Abs(load.bytes - reported); diff > 0.02*reported+maxUnaccountedBytes+load.inFlightBytes {
 		t.Errorf("%s sent %.0f bytes, but Parallax reports %.0f (%.0f were in flight during the measurement)", m.Name,
 			load.bytes, reported, load.inFlightBytes)

@@ -1,14 +1,13 @@
 package e2e
 
 import (
-	"context"
 	"net"
-	"slices"
 	"strconv"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/etcd-parallax/parallax/e2e/binary"
 	"github.com/etcd-parallax/parallax/e2e/cluster"
 	"github.com/etcd-parallax/parallax/e2e/harness"
 	"github.com/etcd-parallax/parallax/e2e/internal/loopback"
@@ -62,8 +61,8 @@ func TestScrub_ToleratesSlowMember(t *testing.T) {
 
 // TestScrub_RescansAfterEachRestart restarts a member twice within ten minutes,
 // the second time with a corrupted value, which must be found. The key is then
-// overwritten while a third member is down, and the incident must close without
-// waiting for that member.
+// overwritten while a third member is down. The incident must wait for that
+// member, because no voter can be spared, and close once it is back.
 func TestScrub_RescansAfterEachRestart(t *testing.T) {
 	t.Parallel()
 	c := cluster.StartT(t, cluster.Options{})
@@ -91,16 +90,46 @@ func TestScrub_RescansAfterEachRestart(t *testing.T) {
 		_, err := c.Put(t.Context(), numberedKey("/cold/", 7), "anew")
 		return err == nil
 	})
-	ctx, cancel := context.WithTimeout(t.Context(), 2*harness.WaitTimeout)
-	defer cancel()
-	if _, err := p.WaitRecord(ctx, func(r parallax.Record) bool {
-		event := r.Decode()
-		return event.Event == report.EventResolved && slices.ContainsFunc(event.InconclusiveReasons,
-			func(n report.Notice) bool {
-				return n.Code == report.CodeMemberNotCompared &&
-					slices.Equal(n.MemberIDs, []string{c.Members[2].HexID()})
-			})
-	}); err != nil {
-		t.Error(err)
+	waitForStatus(t, p, "no_spare_voter")
+	waitForMonitorPolls(t, p)
+	harness.ExpectReport(t, []string{"status", "--admin=" + p.AdminURL}, 1)
+
+	must(t, c.Members[2].Start(t.Context()))
+	harness.Eventually(t, "the incident to close", func() bool { return hasVerifiedAllKeys(t, p) })
+}
+
+// TestScan_BoundsMemberHeap scans many small keys that are followed by large
+// values. etcd builds a whole response before Parallax can refuse it, so a page
+// size that suits the small keys would exhaust a member's memory.
+func TestScan_BoundsMemberHeap(t *testing.T) {
+	const maxGrowthMiB = 250
+	// The short log keeps the values out of the members' heaps.
+	c := cluster.StartT(t, cluster.Options{Size: 2,
+		ExtraFlags: append(shortLogFlags(binary.Etcd36), "--enable-pprof")})
+	populateKeys(t, c, "/a/", 6000, 10)
+	populateKeys(t, c, "/b/", 300, 1<<20)
+	truncateLog(t, c)
+
+	heapMiB := func(m *cluster.Member) float64 {
+		return harness.MemberMetrics(t, c, m)["go_memstats_heap_alloc_bytes"] / (1 << 20)
+	}
+	baseline := make(map[*cluster.Member]float64)
+	for _, m := range c.Members {
+		harness.HTTPGet(t, m.ClientURL+"/debug/pprof/heap?gc=1", nil) // collects garbage
+		baseline[m] = heapMiB(m)
+	}
+
+	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(),
+		Flags: []string{"--scrub-max-bytes-per-second=256MiB"}})
+	var growth float64
+	harness.Eventually(t, "the scan to finish", func() bool {
+		for _, m := range c.Members {
+			growth = max(growth, heapMiB(m)-baseline[m])
+		}
+		return hasVerifiedAllKeys(t, p)
+	})
+	t.Logf("a member's heap grew by %.0f MiB", growth)
+	if growth > maxGrowthMiB {
+		t.Errorf("the heap grew by more than %d MiB", maxGrowthMiB)
 	}
 }

@@ -1,9 +1,6 @@
 package e2e
 
 import (
-	"context"
-	"errors"
-	"slices"
 	"strings"
 	"testing"
 
@@ -15,68 +12,66 @@ import (
 	"github.com/etcd-parallax/parallax/e2e/harness"
 	"github.com/etcd-parallax/parallax/e2e/parallax"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 )
 
-// TestSnapshotTransfer_ReceiverIsNotAnIndependentVote corrupts the leader,
-// which then sends a snapshot to a member that has fallen far behind. Two of
-// the three members now have the corruption, and Parallax must not recommend
-// replacing the only good one.
-func TestSnapshotTransfer_ReceiverIsNotAnIndependentVote(t *testing.T) {
+// TestSnapshotTransfer_OnlyGoodMemberKeepsClients damages the leader, which then
+// sends a snapshot to a follower. The two outvote the only good member. Parallax
+// must report that majority with a warning, and must not act on it.
+func TestSnapshotTransfer_OnlyGoodMemberKeepsClients(t *testing.T) {
+	t.Parallel()
 	for _, version := range binary.EtcdVersions() {
 		t.Run(version, func(t *testing.T) {
 			t.Parallel()
 			c := cluster.StartT(t, cluster.Options{Version: version, TLS: version == binary.Etcd37,
 				ExtraFlags: shortLogFlags(version)})
 			good, receiver, damaged := c.Members[0], c.Members[1], c.Members[2]
+			key := numberedKey("/copied/", 7)
 			populateKeys(t, c, "/copied/", 300, 10)
-			harness.EditDB(t, c, damaged, func(db string) error {
-				return fault.DeleteKey(db, numberedKey("/copied/", 7))
-			})
-			must(t, c.MoveLeader(t.Context(), damaged))
-			must(t, receiver.Stop())
-			must(t, c.WaitReady(t.Context()))
+			harness.EditDB(t, c, damaged, func(db string) error { return fault.DeleteKey(db, key) })
 
+			// Start Parallax before the transfer, so that it sees the counters change.
+			leaveBehind(t, c, damaged, receiver)
 			p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true,
-				Flags: c.ClientFlags(), NoClientListener: true})
-			ctx, cancel := context.WithTimeout(t.Context(), harness.WaitTimeout)
-			defer cancel()
-			_, err := p.WaitRecord(ctx, func(parallax.Record) bool { return true })
-			must(t, err)
+				Flags: append(c.ClientFlags(), "--allow-unauthenticated-clients")})
+			client := connectToMember(t, p, good)
+			must(t, receiver.Start(t.Context()), c.WaitApplied(t.Context()))
 
-			for range 40 {
-				_, err := c.Put(t.Context(), "/while", "it is down")
-				must(t, err)
-			}
-			must(t, receiver.Start(t.Context()))
-			must(t, c.WaitApplied(t.Context()))
-			got, err := receiver.Client().Get(t.Context(), numberedKey("/copied/", 7))
-			if err != nil || len(got.Kvs) > 0 {
-				t.Fatalf("%s did not receive the corruption: %v, %v", receiver.Name, got, err)
-			}
-
-			for _, command := range [][]string{{"check"}, {"diagnose", "--duration=1s"}} {
-				out, code := harness.RunParallax(t,
-					append(append(command, c.ClientFlags()...), "--endpoints="+good.ClientURL)...)
-				t.Logf("%s", out)
-				if code != 1 || !strings.Contains(out, "count as one") || strings.Contains(out, "replace") {
-					t.Errorf("%v: got exit code %d, want 1 and a shared vote, but no replacement", command, code)
-				}
-			}
-
-			harness.Eventually(t, "Parallax to group "+receiver.Name+" with the sender", func() bool {
-				keys, err := p.DivergentKeys(t.Context())
-				return err == nil && slices.ContainsFunc(keys, func(k report.Difference) bool {
-					return slices.ContainsFunc(k.AgreeingGroups, func(s report.AgreeingGroup) bool {
-						return len(s.MemberIDs) == 2
-					})
-				})
-			})
-			for _, r := range p.Records() {
-				if blamed := r.Decode().DivergentMemberNames(); blamed != "" {
-					t.Errorf("serve blames %s", blamed)
-				}
-			}
+			facts := []string{"extra_key " + key + " on " + good.Name, "snapshot_transfer"}
+			harness.ExpectReport(t, append([]string{"check", endpointsFlag(c)}, c.ClientFlags()...), 1, facts...)
+			waitForStatus(t, p, facts...)
+			harness.ExpectReport(t, []string{"status", "--admin=" + p.AdminURL}, 1, facts...)
+			assertKeepsClients(t, p, good, client)
 		})
+	}
+}
+
+// connectToMember returns a client whose connection Parallax relays to m.
+func connectToMember(t *testing.T, p *parallax.Process, m *cluster.Member) (client *clientv3.Client) {
+	t.Helper()
+	harness.Eventually(t, "a new connection to reach "+m.Name, func() bool {
+		client = harness.Connect(t, p.ClientURL)
+		if id, err := servingMemberID(t.Context(), client); err == nil && id == m.ID {
+			return true
+		}
+		_ = client.Close()
+		return false
+	})
+	return client
+}
+
+// assertKeepsClients gives Parallax time to drain m, and then verifies that m
+// still serves client.
+func assertKeepsClients(t *testing.T, p *parallax.Process, m *cluster.Member, client *clientv3.Client) {
+	t.Helper()
+	waitForMonitorPolls(t, p)
+	got, err := client.Get(t.Context(), "/served", clientv3.WithSerializable())
+	must(t, err)
+	if got.Header.MemberId != m.ID {
+		t.Errorf("the client of %s was moved to member %x", m.Name, got.Header.MemberId)
+	}
+	if harness.SumMetric(t, p, outOfRotationMetric, `reason="divergent"`) > 0 {
+		t.Error("serve drains a member")
 	}
 }
 
@@ -89,173 +84,126 @@ func shortLogFlags(version string) []string {
 	return []string{"--snapshot-count=10", "--snapshot-catchup-entries=10"}
 }
 
-// transferSnapshot moves the leadership to sender, and has it send a snapshot
-// to receiver. It repeatedly writes the key /while during the receiver's
-// downtime.
+// truncateLog writes enough for members with [shortLogFlags] to discard all
+// earlier raft entries.
+func truncateLog(t *testing.T, c *cluster.Cluster) {
+	t.Helper()
+	for range 40 {
+		_, err := c.Put(t.Context(), "/filler", "v")
+		must(t, err)
+	}
+}
+
+// leaveBehind stops receiver, and arranges for sender to send it a snapshot
+// when it starts again.
+func leaveBehind(t *testing.T, c *cluster.Cluster, sender, receiver *cluster.Member) {
+	t.Helper()
+	must(t, c.MoveLeader(t.Context(), sender), receiver.Stop(), c.WaitReady(t.Context()))
+	truncateLog(t, c)
+}
+
+// transferSnapshot makes sender send a snapshot to receiver.
 func transferSnapshot(t *testing.T, c *cluster.Cluster, sender, receiver *cluster.Member) {
 	t.Helper()
-	ctx := t.Context()
-	if err := errors.Join(c.MoveLeader(ctx, sender), receiver.Stop(), c.WaitReady(ctx)); err != nil {
-		t.Fatal(err)
-	}
-	for range 40 {
-		if _, err := c.Put(ctx, "/while", "it is down"); err != nil {
-			t.Fatal(err)
-		}
-	}
-	if err := errors.Join(receiver.Start(ctx), c.WaitApplied(ctx)); err != nil {
-		t.Fatal(err)
-	}
+	leaveBehind(t, c, sender, receiver)
+	must(t, receiver.Start(t.Context()), c.WaitApplied(t.Context()))
 }
 
-// waitForKey waits until Parallax has compared the key on three members and
-// found a difference.
-func waitForKey(t *testing.T, p *parallax.Process, name string) (found report.Difference) {
-	t.Helper()
-	harness.Eventually(t, name+" to be reported", func() bool {
-		keys, _ := p.DivergentKeys(t.Context()) // retried on error
-		i := slices.IndexFunc(keys, func(k report.Difference) bool { return k.Key == name })
-		if i < 0 {
-			return false
-		}
-		found = keys[i]
-		members := 0
-		for _, group := range found.AgreeingGroups {
-			members += len(group.MemberIDs)
-		}
-		return members == 3
-	})
-	return found
+// TestSnapshotTransfer_CopiedRevisionOffsetDrainsNoMember is like
+// [TestSnapshotTransfer_OnlyGoodMemberKeepsClients], but the snapshot passes on
+// a revision offset, and does so before Parallax starts.
+func TestSnapshotTransfer_CopiedRevisionOffsetDrainsNoMember(t *testing.T) {
+	t.Parallel()
+	c := cluster.StartT(t, cluster.Options{ExtraFlags: shortLogFlags(binary.Etcd36)})
+	damaged, receiver, good := c.Members[0], c.Members[1], c.Members[2]
+	populateKeys(t, c, "/copied/", 10, 10)
+	harness.EditDB(t, c, damaged, fault.DropLatestRevision)
+	transferSnapshot(t, c, damaged, receiver)
+	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true})
+	client := connectToMember(t, p, good)
+	_, err := client.Put(t.Context(), "/new", "v")
+	must(t, err)
+
+	facts := []string{good.Name + " divergent", "snapshot_transfer"}
+	harness.ExpectReport(t, []string{"check", endpointsFlag(c)}, 1, facts...)
+	waitForStatus(t, p, facts...)
+	assertKeepsClients(t, p, good, client)
 }
 
-// waitForMonitorPolls waits for three polls of the monitor. Parallax emits no
-// event when it decides not to act, so this gives it time in proportion to its
-// own speed: it checks for snapshot transfers and updates its routes every
-// second, and an idle monitor polls every three seconds.
-func waitForMonitorPolls(t *testing.T, p *parallax.Process) {
-	t.Helper()
-	before := harness.SumMetric(t, p, "parallax_monitor_polls_total")
-	harness.Eventually(t, "three more polls", func() bool {
-		return harness.SumMetric(t, p, "parallax_monitor_polls_total") >= before+3
-	})
-}
-
-// TestSnapshotTransfer_LaterWritesHaveNoMajority checks that no member is
-// blamed when a member with a revision offset passes the offset on in a
-// snapshot. For keys that are written after the transfer, the sender and the
-// receiver agree with each other and differ from the only good member.
-func TestSnapshotTransfer_LaterWritesHaveNoMajority(t *testing.T) {
-	for _, version := range binary.EtcdVersions() {
-		t.Run(version, func(t *testing.T) {
+// TestSnapshotTransfer_CheckNamesMemberOfGrownCluster grows a cluster as
+// "kubeadm join" does, so that m1 sends a snapshot to each of the other members.
+// The warning applies only if m1 is part of the majority.
+func TestSnapshotTransfer_CheckNamesMemberOfGrownCluster(t *testing.T) {
+	t.Parallel()
+	for i, name := range []string{"m1", "m2", "m3"} {
+		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			c := cluster.StartT(t, cluster.Options{Version: version, ExtraFlags: shortLogFlags(version)})
-			damaged, receiver, good := c.Members[0], c.Members[1], c.Members[2]
+			// The strict check would delay each new member by five seconds.
+			c := cluster.StartT(t, cluster.Options{Size: 1,
+				ExtraFlags: append(shortLogFlags(binary.Etcd36), "--strict-reconfig-check=false")})
 			populateKeys(t, c, "/copied/", 10, 10)
-			harness.EditDB(t, c, damaged, fault.DropLatestRevision)
-			transferSnapshot(t, c, damaged, receiver)
-			p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true})
-			waitForKey(t, p, "/last") // the record that was dropped
+			truncateLog(t, c)
+			for range 2 {
+				must(t, c.MoveLeader(t.Context(), c.Members[0]))
+				m, err := c.Add(t.Context(), true)
+				must(t, err)
+				must(t, c.Promote(t.Context(), m))
+			}
+			key := numberedKey("/copied/", 7)
+			corruptValue(t, c, c.Members[i], key)
 
-			// The new key gets a lower revision on the damaged pair, so a
-			// transaction that is guarded by that revision succeeds only there.
-			client := harness.Connect(t, p.ClientURL)
-			if _, err := client.Put(t.Context(), "/new", "v"); err != nil {
-				t.Fatal(err)
-			}
-			got, err := damaged.Client().Get(t.Context(), "/new")
-			if err != nil {
-				t.Fatal(err)
-			}
-			guard := clientv3.Compare(clientv3.ModRevision("/new"), "=", got.Kvs[0].ModRevision)
-			if _, err := client.Txn(t.Context()).If(guard).
-				Then(clientv3.OpPut("/guarded", "then"), clientv3.OpPut("/other", "v")).
-				Else(clientv3.OpPut("/guarded", "else")).Commit(); err != nil {
-				t.Fatal(err)
-			}
-
-			if k := waitForKey(t, p, "/guarded"); len(k.DivergentMemberIDs) > 0 {
-				t.Errorf("serve blames %v for %s", k.DivergentMemberIDs, k.Key)
-			}
-			waitForMonitorPolls(t, p)
-			for _, r := range p.Records() {
-				if blamed := r.Decode().DivergentMemberNames(); blamed != "" {
-					t.Errorf("serve blames %s: %s", blamed, r.Decode().Summary)
-				}
-			}
-			if harness.SumMetric(t, p, outOfRotationMetric, `reason="divergent"`) > 0 {
-				t.Error("serve drains a member")
-			}
-			for _, command := range [][]string{{"check"}, {"diagnose", "--duration=2s", "--state-dir=" + t.TempDir()}} {
-				r, code := harness.RunReport(t, append(command, "--endpoints="+good.ClientURL)...)
-				blamesMember := func(d report.Difference) bool { return len(d.DivergentMemberIDs) > 0 }
-				d := r.Diagnosis
-				replacesMember := d != nil && d.Repair != nil && len(d.Repair.ReplaceMemberIDs) > 0
-				if code != 1 || slices.ContainsFunc(r.Differences, blamesMember) || replacesMember {
-					t.Errorf("%s: got exit code %d, want 1 and no member blamed:\n%+v", command[0], code, r)
-				}
+			r, code := harness.RunReport(t, "check", endpointsFlag(c))
+			reporttest.ExpectFacts(t, r, name+" divergent", "divergent_keys=1")
+			if got, want := r.HasNotice(report.CodeSnapshotTransfer), name != "m1"; code != 1 || got != want {
+				t.Errorf("exit code = %d, has warning = %t; want 1, %t", code, got, want)
 			}
 		})
 	}
 }
 
-// TestSnapshotTransfer_ExpiresAfterFullComparison checks that the sender and
-// the receiver of a snapshot count as independent votes again once all members
-// have been found consistent, even if the transfer took place before Parallax
-// started.
+// TestSnapshotTransfer_ExpiresAfterFullComparison checks that a transfer no
+// longer prevents a drain once a later scan has found all members consistent.
 func TestSnapshotTransfer_ExpiresAfterFullComparison(t *testing.T) {
 	t.Parallel()
 	c := cluster.StartT(t, cluster.Options{ExtraFlags: shortLogFlags(binary.Etcd36)})
 	populateKeys(t, c, "/copied/", 10, 10)
 	transferSnapshot(t, c, c.Members[0], c.Members[1])
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true})
-	waitForMonitorPolls(t, p) // Parallax notices the transfer
-	harness.Eventually(t, "the scan to finish", func() bool {
-		return !harness.StatusReport(t, p).Monitoring.FullScan.InProgress
-	})
+	harness.Eventually(t, "the scan to finish", func() bool { return hasVerifiedAllKeys(t, p) })
 	waitForMonitorPolls(t, p) // revisions, leases and member lists are compared too
 
-	third := c.Members[2]
-	harness.EditDB(t, c, third, func(db string) error { return fault.DeleteKey(db, numberedKey("/copied/", 7)) })
-	waitForRoutingState(t, p, third, "divergent")
+	corruptValue(t, c, c.Members[2], numberedKey("/copied/", 7))
+	assertDrainedWithoutWarning(t, p, c.Members[2])
 }
 
-// TestSnapshotTransfer_NoDrainWithoutMetrics checks that no member is drained
-// if snapshot transfers cannot be detected. With --listen-client-http-urls the
-// client port does not serve /metrics, so Parallax cannot see that the majority
-// consists of a sender and its receiver.
-func TestSnapshotTransfer_NoDrainWithoutMetrics(t *testing.T) {
+// TestSnapshotTransfer_UnreadableCountersDoNotPreventDrain runs members with
+// --listen-client-http-urls, as RKE2 does. Their client port then does not serve
+// /metrics.
+func TestSnapshotTransfer_UnreadableCountersDoNotPreventDrain(t *testing.T) {
+	t.Parallel()
 	for name, secure := range map[string]bool{"plaintext": false, "TLS": true} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			c := cluster.StartT(t, cluster.Options{TLS: secure, ExtraFlags: shortLogFlags(binary.Etcd36),
-				Prepare: func(m *cluster.Member) error {
-					httpURL := strings.TrimSuffix(m.ClientURL, "79") + "78"
-					m.Flags = []string{"--listen-client-http-urls=" + httpURL}
-					return nil
-				}})
-			damaged, receiver, good := c.Members[0], c.Members[1], c.Members[2]
-			changed := numberedKey("/copied/", 7)
-			populateKeys(t, c, "/copied/", 10, 10)
-			harness.EditDB(t, c, damaged, func(db string) error { return fault.ChangeValue(db, changed, "other") })
-			transferSnapshot(t, c, damaged, receiver)
-			p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true, Flags: c.ClientFlags(),
-				NoClientListener: secure}) // a TLS proxy would need a certificate of its own
-
-			ctx, cancel := context.WithTimeout(t.Context(), harness.WaitTimeout)
-			defer cancel()
-			r, err := p.WaitRecord(ctx, func(r parallax.Record) bool {
-				return r.Decode().DivergentMemberNames() == good.Name
-			})
-			if err != nil {
-				t.Fatal(err)
-			}
-			if event := r.Decode(); !event.HasNotice(report.CodeMajorityUnverified) {
-				t.Errorf("the report has no caveat: %s", r.Decode().Summary)
-			}
-			waitForMonitorPolls(t, p)
-			if harness.SumMetric(t, p, outOfRotationMetric, `reason="divergent"`) > 0 {
-				t.Error("serve drains a member")
-			}
+			c := cluster.StartT(t, cluster.Options{TLS: secure, Prepare: func(m *cluster.Member) error {
+				httpURL := strings.TrimSuffix(m.ClientURL, "79") + "78"
+				m.Flags = []string{"--listen-client-http-urls=" + httpURL}
+				return nil
+			}})
+			populateKeys(t, c, "/k/", 10, 10)
+			corruptValue(t, c, c.Members[2], numberedKey("/k/", 7))
+			p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true,
+				Flags: append(c.ClientFlags(), "--allow-unauthenticated-clients")})
+			assertDrainedWithoutWarning(t, p, c.Members[2])
 		})
+	}
+}
+
+func assertDrainedWithoutWarning(t *testing.T, p *parallax.Process, m *cluster.Member) {
+	t.Helper()
+	waitForStatus(t, p, m.Name+" divergent")
+	waitForRoutingState(t, p, m, "divergent")
+	harness.Eventually(t, "new connections to avoid "+m.Name, func() bool { return newConnsAvoidMember(t, p, m) })
+	if r := harness.StatusReport(t, p); r.HasNotice(report.CodeSnapshotTransfer) {
+		t.Errorf("the status warns of a snapshot transfer: %v", r.Warnings)
 	}
 }

@@ -76,7 +76,7 @@ func (c *sampledChecker) runBatches(ctx context.Context) {
 	sizer := &batchSizer{keysPerBatch: sampler.MaxBatchSize}
 	for ctx.Err() == nil {
 		c.guard.RunWithRecover(func() {
-			tasks := c.requeueInterruptedReads(c.sampler.NextBatch(ctx, sizer.keysPerBatch))
+			tasks := c.sampler.NextBatch(ctx, sizer.keysPerBatch)
 			slices.SortFunc(tasks, compareByKeyAndRevision)
 			for len(tasks) > 0 && ctx.Err() == nil {
 				n := min(len(tasks), sizer.keysPerBatch)
@@ -94,20 +94,6 @@ func (c *sampledChecker) runBatches(ctx context.Context) {
 // compareByKeyAndRevision orders tasks by key and then by revision.
 func compareByKeyAndRevision(a, b *sampler.Task) int {
 	return cmp.Or(bytes.Compare(a.Key, b.Key), cmp.Compare(a.Revision, b.Revision))
-}
-
-// requeueInterruptedReads finds the tasks whose keys were being read when a
-// member disconnected, queues them for individual checks, and returns the other
-// tasks. A second interrupted read quarantines all keys of the request until an
-// operator releases them, so these keys must not be read in a batch again.
-func (c *sampledChecker) requeueInterruptedReads(tasks []*sampler.Task) (remaining []*sampler.Task) {
-	return slices.DeleteFunc(tasks, func(task *sampler.Task) bool {
-		wasInterrupted := c.checker.Quarantine.OverlapsSuspectedCrash(task.Range)
-		if wasInterrupted {
-			c.sampler.Requeue(task)
-		}
-		return wasInterrupted
-	})
 }
 
 // checkBatch compares the keys of tasks, which must be sorted, and records or
@@ -131,7 +117,8 @@ func (c *sampledChecker) checkBatch(
 	needsPlainReads := func(m *cluster.Member) bool { return m.ConnectedFor() > 0 && !m.CanBatch() }
 	members := slices.DeleteFunc(slices.Clone(view.Members), needsPlainReads)
 	startedAt := time.Now()
-	results, err := c.compareBatchWithRetries(ctx, members, keys, len(tasks) >= minTasksToAwaitLag)
+	oldest := slices.MinFunc(tasks, func(a, b *sampler.Task) int { return a.ObservedAt.Compare(b.ObservedAt) })
+	results, err := c.compareBatchWithRetries(ctx, members, keys, oldest.ObservedAt, len(tasks) >= minTasksToAwaitLag)
 	if err != nil {
 		sizer.halveAfterRejectedTxn(len(keys), err)
 		return true
@@ -175,7 +162,7 @@ func (c *sampledChecker) checkBatch(
 func needsIndividualCheck(batchResult kvcheck.Result) (shouldRecheckKeyAlone bool) {
 	return slices.ContainsFunc(batchResult.Responses, func(resp kvcheck.Response) bool {
 		switch resp.Status {
-		case kvcheck.ServerError, kvcheck.PermissionDenied, kvcheck.ResourceExhausted, kvcheck.Quarantined:
+		case kvcheck.ServerError, kvcheck.PermissionDenied, kvcheck.ResourceExhausted:
 			return true
 		case kvcheck.FutureRevision, kvcheck.Compacted:
 			return len(kvcheck.SuccessfulResponses(batchResult.Responses)) < 2
@@ -223,12 +210,12 @@ func (c *sampledChecker) confirmMismatches(ctx context.Context, tasks []*sampler
 // raises the revisions in keys to the highest one that all members have
 // reached. If awaitLag is true, it waits briefly for lagging members.
 func (c *sampledChecker) compareBatchWithRetries(ctx context.Context, members []*cluster.Member,
-	keys []kvcheck.Range, awaitLag bool) (results []kvcheck.Result, err error) {
+	keys []kvcheck.Range, sampledAt time.Time, awaitLag bool) (results []kvcheck.Result, err error) {
 	isMismatch := func(res kvcheck.Result) bool { return res.Reason == kvcheck.NotConfirmed }
 	backoff := initialLagBackoff
 	for compactionRetries, lagRetries := 0, 0; ; {
 		c.checker.WaitForConfirmations(ctx)
-		results, err = c.checker.CompareBatch(ctx, members, keys, results)
+		results, err = c.checker.CompareBatch(ctx, members, keys, sampledAt, results)
 		if err != nil || ctx.Err() != nil || slices.ContainsFunc(results, isMismatch) {
 			return results, err
 		}

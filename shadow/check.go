@@ -57,14 +57,18 @@ const (
 func (c *sampledChecker) checkTask(ctx context.Context, task *sampler.Task) {
 	view := c.members.View()
 	startedAt := time.Now()
-	res, isMemberBehind := c.compareWithRetries(ctx, view.Members, task.Range)
+	opts := readOptionsFor(task.Range)
+	if task.Trigger != sampler.TriggerRecheck {
+		opts.SampledAt = task.ObservedAt
+	}
+	res, isMemberBehind := c.compareWithRetries(ctx, view.Members, task.Range, opts)
 	if res.Verdict == verify.Inconclusive && isMemberBehind {
 		c.monitor.Trigger()
 		// The other members may only seem to lag because the revision of the
 		// member that served the client has run ahead. Any extra data on that
 		// member is also visible at the highest revision that all have reached.
 		atCommonRevision := kvcheck.Range{Key: task.Key, End: task.End}
-		retry, _ := c.compareWithRetries(ctx, view.Members, atCommonRevision)
+		retry, _ := c.compareWithRetries(ctx, view.Members, atCommonRevision, opts)
 		if retry.Verdict == verify.Divergent {
 			res = retry
 		}
@@ -190,7 +194,7 @@ func (c *sampledChecker) checkDeferredTasks(ctx context.Context) {
 // isMemberBehind is true if a member that this check waited for is still
 // lagging, or if lagging members left fewer than two responses to compare.
 func (c *sampledChecker) compareWithRetries(ctx context.Context, members []*cluster.Member,
-	r kvcheck.Range) (res kvcheck.Result, isMemberBehind bool) {
+	r kvcheck.Range, opts kvcheck.Options) (res kvcheck.Result, isMemberBehind bool) {
 	if len(slices.DeleteFunc(slices.Clone(members), c.members.CannotConnect)) < 2 {
 		return kvcheck.Result{Reason: kvcheck.TooFewMembers}, false
 	}
@@ -213,7 +217,7 @@ func (c *sampledChecker) compareWithRetries(ctx context.Context, members []*clus
 		if time.Now().Before(deadline) {
 			stillAwaited = awaited
 		}
-		res = c.checker.CompareAwaiting(ctx, members, r, readOptionsFor(r), res.Responses, stillAwaited)
+		res = c.checker.CompareAwaiting(ctx, members, r, opts, res.Responses, stillAwaited)
 		r = res.Range
 
 		if len(kvcheck.LaggingMembers(res.Responses, stillAwaited)) > 0 {

@@ -58,7 +58,7 @@ type Config struct {
 	// Registerer receives the metrics of all components except the incident. It
 	// is required.
 	Registerer prometheus.Registerer
-	// Logger receives panics, alarms, rejected requests and quarantined ranges.
+	// Logger receives panics, alarms, rejected requests and broken reads.
 	// If nil, nothing is logged.
 	Logger *slog.Logger
 }
@@ -83,12 +83,12 @@ type Redactor interface {
 // an incident, and reports to the cluster tracker which members clients should
 // avoid. Its methods are safe for concurrent use.
 type Detector struct {
-	members    *cluster.Tracker
-	metrics    *Metrics
-	guard      *guard.Guard
-	quarantine *kvcheck.Quarantine // shared by the sampled checks and the scrubber
-	incident   *incident.Tracker
-	sink       sink // passes results to incident
+	members  *cluster.Tracker
+	metrics  *Metrics
+	guard    *guard.Guard
+	breaker  *kvcheck.Breaker // shared by the sampled checks and the scrubber
+	incident *incident.Tracker
+	sink     sink // passes results to incident
 
 	sampled       *sampledChecker
 	monitor       *monitor.Monitor
@@ -111,19 +111,25 @@ type Detector struct {
 // in a bounded buffer, and are dropped if it is full.
 func New(cfg Config, tracker *cluster.Tracker) *Detector {
 	d := &Detector{
-		members:    tracker,
-		metrics:    NewMetrics(cfg.Registerer),
-		quarantine: kvcheck.NewQuarantine(tracker),
+		members: tracker,
+		metrics: NewMetrics(cfg.Registerer),
+		breaker: kvcheck.NewBreaker(tracker),
 	}
 	d.guard = guard.New(cfg.Logger, d.metrics.observePanic)
 	tracker.SetRecoverer(d.guard)
 	tracker.Metrics().RegisterMemberVecs(d.metrics.memberVecs()...)
 
-	d.quarantine.SetLogger(cfg.Logger, func(key []byte) string { return cfg.Redactor.QuotedKey(key, 0) })
-	d.metrics.quarantine.Store(d.quarantine)
+	if cfg.Logger != nil {
+		d.breaker.OnBrokenRead = func(read kvcheck.BrokenRead) {
+			cfg.Logger.Warn("a member disconnected during a read; pausing the full scan",
+				"member", read.Member.Name, "member_id", read.Member.ID.String(),
+				"first_key", cfg.Redactor.QuotedKey(read.Range.Key, 0), "revision", read.Range.Revision,
+				"hint", "check the member's etcd log for a crash, and see 'parallax runbook member-lost'")
+		}
+	}
 
 	d.incident = incident.New(incident.Config{})
-	d.sink = sink{Tracker: d.incident, members: tracker}
+	d.sink = sink{Tracker: d.incident}
 
 	d.monitorConfig = monitor.Config{
 		Members: tracker,
@@ -193,15 +199,10 @@ func (d *Detector) SetLimits(limits Limits) {
 	d.scrubConfig.Checker.SetRateLimit(scrub.RateLimit(limits.ScrubBytesPerSecond))
 }
 
-// SetPaused pauses or resumes all comparisons. Polling for snapshot transfers
-// continues. Pausing takes effect with the next request and drops the queued
-// tasks. Resuming is a decision by the operator, so it also releases all
-// quarantined ranges.
+// SetPaused pauses or resumes all comparisons. Pausing takes effect with the
+// next request and drops the queued tasks.
 func (d *Detector) SetPaused(paused bool) {
-	wasPaused := d.guard.SetPaused(paused)
-	if wasPaused && !paused {
-		d.quarantine.ReleaseAll()
-	}
+	d.guard.SetPaused(paused)
 	d.metrics.setPaused(paused)
 }
 
@@ -217,9 +218,6 @@ func (d *Detector) Incident() *incident.Tracker { return d.incident }
 
 // GuaranteeChecker returns the checker of etcd's API guarantees.
 func (d *Detector) GuaranteeChecker() *guarantee.Checker { return d.guaranteeChecker }
-
-// Quarantine returns the quarantine that blocks reads that may crash a member.
-func (d *Detector) Quarantine() *kvcheck.Quarantine { return d.quarantine }
 
 // Guard returns the Detector's guard. Panics in other work that is run through
 // it are logged and counted like the Detector's own.

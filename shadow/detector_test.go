@@ -29,7 +29,7 @@ func TestDetector_ReportsDivergentKeyOnce(t *testing.T) {
 	}
 }
 
-func TestDetector_QuarantinesRangeThatCrashedMember(t *testing.T) {
+func TestDetector_ContinuesSampledChecksAfterBrokenRead(t *testing.T) {
 	f := newDetectorFixture(t)
 	f.setRecordOnAll(defaultRecord())
 	crashing := f.cluster.Members[2]
@@ -43,24 +43,13 @@ func TestDetector_QuarantinesRangeThatCrashedMember(t *testing.T) {
 	f.Sampler().Observe(f.putCall())
 	// Let the check complete, so that all of its reads have been counted.
 	f.waitAndCountChecks(1, sampler.TriggerWrite, verify.Inconclusive, "")
-	f.waitFor("the range to be quarantined", func() bool { return f.quarantine.Len() == 1 })
-
-	readsBefore := f.numReads(0)
-	f.Sampler().Observe(f.putCall())
-	f.waitAndCountChecks(2, sampler.TriggerWrite, verify.Inconclusive, kvcheck.Quarantined.Reason())
-	if f.numReads(0) != readsBefore {
-		t.Error("the quarantined range was read on another member")
+	if read, ok := f.breaker.LastBrokenRead(); !ok || read.Member.ID != crashing.ID {
+		t.Fatalf("LastBrokenRead() = %+v, %v, want a read on the third member", read, ok)
 	}
 
-	f.setRecord(2, defaultRecord())
-	crashing.Listen(t, crashing.URL[len("http://"):])
-	// An operator releases the quarantine by pausing and resuming.
-	f.SetPaused(true)
-	f.SetPaused(false)
-	f.waitFor("the range to be read again", func() bool {
-		f.Sampler().Observe(f.putCall())
-		return f.waitAndCountChecks(3, sampler.TriggerWrite, verify.Consistent, "") > 0
-	})
+	f.setRecord(1, recordWithDifferentValue())
+	f.Sampler().Observe(f.putCall())
+	f.waitForDivergence()
 }
 
 // panickingMetrics is a kvcheck.Metrics that panics after each request.

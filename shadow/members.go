@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
@@ -23,42 +22,57 @@ func (d *Detector) pollCluster(ctx context.Context) error {
 	case <-d.members.Ready():
 	}
 
-	var wg sync.WaitGroup
-	polls := []func(){d.newMemberPoller(), d.quarantine.Refresh, d.newSnapshotTransferPoller(), d.pruneRateLimiters}
-	for _, poll := range polls {
-		wg.Go(func() { runPeriodically(ctx, d.guard, time.Second, poll) })
-	}
-	wg.Wait()
+	var connections cluster.ConnectionWatcher
+	isRestored := false
+	runPeriodically(ctx, d.guard, time.Second, func() {
+		view := d.members.View()
+		d.pollMembers(ctx, view, &connections)
+
+		// The drains of the previous process stay as they are until the members of
+		// the clients' cluster are known. The first view may be a wiped member's.
+		if !isRestored && len(view.VoterIDs) > 0 && view.ClusterID == d.members.ServedClusterID() {
+			d.incident.RestoreDrained(d.members.DivergentMembers(), time.Now())
+			isRestored = true
+		}
+		if isRestored {
+			d.members.SetDivergentMembers(d.incident.DivergentMembers(time.Now()))
+		}
+	})
 	return nil
 }
 
-// newMemberPoller returns a function that passes the member list, each member's
-// revision and any reconnections to the incident tracker. The function also
-// passes the divergent members to the cluster tracker, which routes clients
-// away from them.
-func (d *Detector) newMemberPoller() func() {
-	var connections cluster.ConnectionWatcher
-	return func() {
-		view := d.members.View()
-		// VoterIDs is empty unless a quorum has confirmed the member list. An
-		// unconfirmed list comes from a single member, which may be lagging.
-		isListConfirmed := len(view.VoterIDs) > 0
-		isServedCluster := view.ClusterID == d.members.ServedClusterID()
-		d.incident.SetMembers(view.ClusterID, incidentMembers(view), isListConfirmed, isServedCluster, time.Now())
-		d.members.SetDivergentMembers(d.incident.DivergentMembers(time.Now()))
-
-		for _, m := range view.Members {
-			probe := m.LastProbe()
-			if probe.Status != nil {
-				d.incident.RecordRevision(m.ID, probe.Status.GetHeader().GetRevision(), probe.RequestedAt)
-			}
-		}
-		for _, conn := range connections.Poll(view) {
-			if conn.IsReconnect {
-				d.incident.RecordReconnect(conn.Member.ID, time.Now().Add(-conn.Member.ConnectedFor()))
-			}
+// pollMembers passes the member list, each member's revision, and any
+// reconnections and snapshot transfers to the incident tracker.
+func (d *Detector) pollMembers(ctx context.Context, view *cluster.View, connections *cluster.ConnectionWatcher) {
+	d.recordMemberList(view)
+	d.pruneRateLimiters()
+	for _, m := range view.Members {
+		probe := m.LastProbe()
+		if probe.Status != nil {
+			d.incident.RecordRevision(m.ID, probe.Status.GetHeader().GetRevision(), probe.RequestedAt)
 		}
 	}
+
+	newConnections := connections.Poll(view)
+	for _, conn := range newConnections {
+		if conn.IsReconnect {
+			d.incident.RecordReconnect(conn.Member.ID, time.Now().Add(-conn.Member.ConnectedFor()))
+		}
+	}
+
+	// A new connection starts a scan, which can rule out only the transfers that
+	// are known by then.
+	if len(newConnections) > 0 || d.incident.NeedsTransfers() {
+		d.readSnapshotTransfers(ctx)
+	}
+}
+
+func (d *Detector) recordMemberList(view *cluster.View) {
+	// VoterIDs is empty unless a quorum has confirmed the member list. An
+	// unconfirmed list comes from a single member, which may be lagging.
+	isListConfirmed := len(view.VoterIDs) > 0
+	isServedCluster := view.ClusterID == d.members.ServedClusterID()
+	d.incident.SetMembers(view.ClusterID, incidentMembers(view), isListConfirmed, isServedCluster, time.Now())
 }
 
 // pruneRateLimiters discards the checkers' state for removed members. It needs
@@ -71,18 +85,20 @@ func (d *Detector) pruneRateLimiters() {
 	}
 }
 
-// newSnapshotTransferPoller returns a function that polls for snapshot
-// transfers and expedites a scan if there is a new one. The sender and the
-// receiver of a raft snapshot count as one vote until a scan that starts after
-// the transfer finds all members equal.
-func (d *Detector) newSnapshotTransferPoller() func() {
-	var reportedAt time.Time
-	return func() {
-		seenAt := d.members.RefreshSnapshotTransfers()
-		if seenAt.After(reportedAt) {
-			reportedAt = seenAt
-			d.scrubber.Expedite("a member received a raft snapshot")
-		}
+// readSnapshotTransfers passes the members' snapshot transfers to the incident
+// tracker. A transfer can prevent a drain until a later scan finds all members
+// equal, so a new one expedites the scan.
+func (d *Detector) readSnapshotTransfers(ctx context.Context) {
+	requestedAt := time.Now()
+	transfers := d.members.SnapshotTransfers(ctx).Transfers
+	if ctx.Err() != nil {
+		return
+	}
+	d.incident.RecordTransfers(transfers, requestedAt)
+
+	isNew := func(t quorum.SnapshotTransfer) bool { return !t.ObservedAt.Before(requestedAt) }
+	if slices.ContainsFunc(transfers, isNew) {
+		d.scrubber.Expedite("a member received a raft snapshot")
 	}
 }
 

@@ -22,7 +22,7 @@ func TestDetector_DiscardsRateLimitersOfRemovedMember(t *testing.T) {
 	remaining, removed := members[0], members[2]
 	isRateLimited := func(c *kvcheck.Checker, m *cluster.Member) bool {
 		r := kvcheck.Range{Key: []byte("a"), Revision: 7}
-		return c.ReadPage(t.Context(), m, r, kvcheck.Options{}).Status == kvcheck.RateLimited
+		return c.ReadPage(t.Context(), m, r, kvcheck.Options{SampledAt: time.Now()}).Status == kvcheck.RateLimited
 	}
 	checkers := []*kvcheck.Checker{f.sampled.checker, f.scrubConfig.Checker}
 	for _, c := range checkers {

@@ -26,8 +26,6 @@ type Metrics struct {
 
 	// numConclusive counts the checks with a consistent or divergent verdict.
 	numConclusive atomic.Int64
-	// quarantine is nil unless the metrics belong to a [Detector].
-	quarantine atomic.Pointer[kvcheck.Quarantine]
 }
 
 // NewMetrics creates the metrics and registers them with r. It panics if
@@ -56,16 +54,7 @@ func NewMetrics(r prometheus.Registerer) *Metrics {
 			Help: "Whether key comparisons are paused because the --shadow-pause-file exists (1) or not (0).",
 		}),
 	}
-	quarantinedRanges := prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-		Name: "parallax_shadow_quarantined_ranges",
-		Help: "Number of key ranges that Parallax has stopped reading because reading them may have crashed a member.",
-	}, func() float64 {
-		if q := m.quarantine.Load(); q != nil {
-			return float64(q.Len())
-		}
-		return 0
-	})
-	r.MustRegister(m.checks, m.checkDuration, m.memberReads, m.memberBytes, quarantinedRanges, m.pausedGauge)
+	r.MustRegister(m.checks, m.checkDuration, m.memberReads, m.memberBytes, m.pausedGauge)
 	return m
 }
 

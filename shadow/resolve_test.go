@@ -26,6 +26,7 @@ func TestDetector_ResolvesDeletedKeyOnceMemberIsReachable(t *testing.T) {
 	f.Sampler().Observe(f.putCall())
 	f.waitForDivergence()
 
+	f.breaker.Force() // Rechecks continue, as they would in a larger cluster.
 	f.cluster.Members[2].Stop()
 	f.setRecordOnAll(nil)
 	numFailedRechecks := func() float64 {
@@ -33,8 +34,6 @@ func TestDetector_ResolvesDeletedKeyOnceMemberIsReachable(t *testing.T) {
 	}
 	before := numFailedRechecks()
 	f.waitFor("two rechecks without the stopped member", func() bool {
-		// The member may have been stopped during a read.
-		f.quarantine.ReleaseAll()
 		return numFailedRechecks() > before+1
 	})
 	if !f.hasDivergence() {
@@ -57,6 +56,7 @@ func TestDetector_ResolvesDivergenceDespiteUninvolvedUnreachableMember(t *testin
 		m.Update(func(m *membertest.Member) { m.MemberListOverride = memberList })
 	}
 	f.waitForMemberCount(4)
+	f.breaker.Force() // Rechecks continue, as they would in a larger cluster.
 
 	f.dropKeysOnThirdMember()
 	f.Sampler().Observe(f.putCall())
@@ -153,6 +153,7 @@ func TestDetector_UnconfirmedMemberListDoesNotResolveDivergence(t *testing.T) {
 			f.Sampler().Observe(f.putCall())
 			f.waitForDivergence()
 
+			f.breaker.Force() // Rechecks continue, as they would in a larger cluster.
 			injectFault(f)
 			for range 20 {
 				checks := f.numCompletedChecks()

@@ -97,7 +97,7 @@ func (d *Detector) newSampledChecker(rates sampler.Rates) *sampledChecker {
 		OnTask:  c.triggerMonitorOnFailedWrite,
 	})
 
-	c.checker = kvcheck.NewChecker(kvcheck.RateLimit(rates), d.quarantine)
+	c.checker = kvcheck.NewChecker(kvcheck.RateLimit(rates), d.breaker)
 	c.checker.Guard = d.guard
 	c.checker.Metrics = d.metrics
 	c.checker.Sink = d.sink
@@ -171,7 +171,7 @@ func (c *sampledChecker) recheckDivergentKeys(ctx context.Context) {
 		release()
 	}
 	for _, key := range c.sink.KeysToRecheck(maxKeysPerRecheck) {
-		if c.guard.IsPaused() {
+		if c.guard.IsPaused() || c.checker.Breaker.Status() != kvcheck.OK {
 			return
 		}
 		release := c.acquireWorkerSlot()

@@ -74,8 +74,8 @@ func TestDetector_ScrubResultResolvesKeysFoundEqual(t *testing.T) {
 	f := newDetectorFixture(t)
 	// Pass the member list to the incident tracker without waiting for the next
 	// poll.
-	f.newMemberPoller()()
 	view := f.members.View()
+	f.recordMemberList(view)
 
 	page := func(revision int64, isDeleted, isDivergent func(i int) bool) kvcheck.Result {
 		return newScrubPageResult(view, numKeys, revision, isDeleted, isDivergent)

@@ -23,7 +23,7 @@ func (d *Detector) newScrubConfig(cfg Config) scrub.Config {
 	}
 	d.members.Metrics().RegisterMemberVecs(metrics.MemberVecs()...)
 
-	checker := scrub.NewChecker(cfg.Limits.ScrubBytesPerSecond, d.quarantine)
+	checker := scrub.NewChecker(cfg.Limits.ScrubBytesPerSecond, d.breaker)
 	checker.Guard = d.guard
 	checker.Metrics = metrics
 	checker.Sink = d.sink

@@ -5,7 +5,6 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
-	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
@@ -14,14 +13,9 @@ import (
 )
 
 // A sink passes the results of the sampled checks, the scrubber and the monitor
-// to the incident tracker. It adds the members' snapshot transfers, which the
-// incident tracker cannot read for itself because it does no I/O.
-//
-// Reading the transfers can take a second if a member is slow or unreachable,
-// so it is done only for the few results that depend on them.
+// to the incident tracker.
 type sink struct {
 	*incident.Tracker
-	members *cluster.Tracker
 }
 
 var (
@@ -40,33 +34,7 @@ func (s sink) RecordResult(view *cluster.View, res kvcheck.Result, requestedAt t
 	if slices.ContainsFunc(kvcheck.SuccessfulResponses(res.Responses), isStale) {
 		res.Responses = nil
 	}
-	completedAt := time.Now()
-	s.Tracker.RecordResult(res, s.transfersIf(s.ResultNeedsTransfers(res)), requestedAt, completedAt)
-}
-
-// RecordCoverage implements [scrub.IncidentTracker].
-func (s sink) RecordCoverage(since map[quorum.MemberID]time.Time) {
-	s.Tracker.RecordCoverage(since, s.transfersIf(s.CoverageNeedsTransfers()))
-}
-
-// RecordDivergence implements [monitor.Sink].
-func (s sink) RecordDivergence(d verify.Divergence, at time.Time) {
-	s.Tracker.RecordDivergence(d, s.members.SnapshotTransfers(), at)
-}
-
-// RecordMatch implements [monitor.Sink].
-func (s sink) RecordMatch(rule verify.Rule, subject string, members []quorum.MemberID, at time.Time) {
-	transfers := s.transfersIf(s.MatchNeedsTransfers(rule, subject, members))
-	s.Tracker.RecordMatch(rule, subject, members, transfers, at)
-}
-
-// transfersIf returns the members' snapshot transfers if they are needed, and
-// nil otherwise.
-func (s sink) transfersIf(needed bool) *quorum.TransferHistory {
-	if !needed {
-		return nil
-	}
-	return new(s.members.SnapshotTransfers())
+	s.Tracker.RecordResult(res, requestedAt, time.Now())
 }
 
 // hasRevisionSkew reports whether the revision check has an open divergence.

@@ -19,6 +19,8 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
+const hostileKey = "/registry/configmaps/default/" + servetest.HostileText
+
 // startHostileCluster starts three members that include terminal and shell
 // escape sequences in their names, versions, alarms and peer URLs. The third
 // member has a different value for a key that includes them too.
@@ -32,7 +34,7 @@ func startHostileCluster(t *testing.T) *membertest.Cluster {
 		c.Members[i].Update(func(m *membertest.Member) {
 			m.Version, m.StatusErrors = "3.6.0"+servetest.HostileText, []string{servetest.HostileText}
 			m.RangeFunc = membertest.ServeKVs(clitest.KeyValue("/a", "same"),
-				clitest.KeyValue("/registry/configmaps/default/"+servetest.HostileText, value))
+				clitest.KeyValue(hostileKey, value))
 			for j, url := range c.URLs() {
 				m.MemberListOverride = append(m.MemberListOverride, &pb.Member{
 					ID:         uint64(j + 1),
@@ -91,7 +93,8 @@ func TestCommandsEscapeTextFromEtcd(t *testing.T) {
 				{"collect", filepath.Join(dir, "evidence")},
 			} {
 				var output testkit.LogBuffer
-				command.Run(t.Context(), append(args, "--endpoints="+c.URLs()[0], "--wait=1s"), nil, &output, &output)
+				args = append(args, "--endpoints="+c.URLs()[0], "--wait=1s", "--force")
+				command.Run(t.Context(), args, nil, &output, &output)
 				servetest.CheckEscaped(t, strings.Join(args, " "), output.String())
 				allOutput.WriteString(output.String())
 			}
@@ -141,12 +144,15 @@ func TestServeEscapesTextFromEtcd(t *testing.T) {
 				learner := &pb.Member{ID: 4, Name: servetest.HostileText, IsLearner: true}
 				m.MemberListOverride = append(m.MemberListOverride, learner)
 			})
-			divergenceLog, _, adminAddr := startServer(t, "--endpoints="+c.URLs()[0])
+			divergenceLog, clientAddr, adminAddr := startServer(t, "--endpoints="+c.URLs()[0])
 			waitFor(t, "the member name in /readyz", func() bool {
 				_, body := servetest.HTTPGet(t, "http://"+adminAddr+"/readyz?verbose")
 				return strings.Contains(body, "INJECTED")
 			})
+			kv := servetest.NewKVClient(t, clientAddr)
 			waitFor(t, "the key in the divergence log", func() bool {
+				// While a voter is down, only the keys that clients use are compared.
+				_, _ = kv.Range(t.Context(), newReadRequest(hostileKey))
 				// A key with unprintable characters is encoded.
 				return strings.Contains(divergenceLog.String(), `"key":"base64:`)
 			})

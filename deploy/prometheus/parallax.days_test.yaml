@@ -16,8 +16,6 @@ tests:
         values: '0x600'
       - series: 'parallax_shadow_paused{etcd_cluster="c", job="p", instance="a"}'
         values: '0x600'
-      - series: 'parallax_shadow_quarantined_ranges{etcd_cluster="c", job="p", instance="a"}'
-        values: '0x600'
       - series: 'parallax_unmonitored_members{etcd_cluster="c", job="p", instance="a"}'
         values: '0x600'
       - series: 'parallax_shadow_checks_total{etcd_cluster="c", job="p", instance="a", verdict="consistent"}'

@@ -189,18 +189,6 @@ groups:
             Delete the file to resume the checks.
           runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#unverified
 
-      - alert: ParallaxKeyRangeQuarantined
-        expr: max by (etcd_cluster, job, instance) (parallax_shadow_quarantined_ranges) > 0
-        labels:
-          severity: warning
-        annotations:
-          summary: Parallax has stopped reading some keys of etcd cluster {{ $labels.etcd_cluster }} because reading them may crash a member.
-          description: >-
-            A member disconnected while Parallax instance {{ $labels.instance }} was reading a key range from it, which
-            can mean that the member's database is corrupt. Parallax skips that range, and reads no keys at all while
-            another member failure would cause a loss of quorum. Run "parallax status" to see the member and the range.
-          runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#quarantined
-
   - name: parallax-health
     rules:
       - alert: ParallaxDown
@@ -242,7 +230,7 @@ groups:
       - alert: ParallaxRejectingClients
         expr: |
           sum by (etcd_cluster, job, instance, reason) (
-            increase(parallax_proxy_connections_rejected_total{reason=~"connection_limit|per_ip_limit|file_descriptor_limit|no_member"}[5m])
+            increase(parallax_proxy_connections_rejected_total{reason=~"connection_limit|per_ip_limit|file_descriptor_limit|no_member|tls_handshake"}[5m])
           ) > 0
         for: 10m
         labels:
@@ -252,8 +240,10 @@ groups:
           description: >-
             Parallax rejected about {{ $value | printf "%.0f" }} connections in the last 5 minutes (reason:
             {{ $labels.reason }}). {{ if eq $labels.reason "no_member" }}Check that it can reach the etcd
-            members.{{ else }}Look for a client that leaks connections, or raise --max-connections and the open file
-            limit.{{ end }}
+            members.{{ else if eq $labels.reason "tls_handshake" }}Search its log for "client TLS handshake failed",
+            which names the client and the cause, and check that client's URL scheme and
+            certificates.{{ else }}Look for a client that leaks connections, or raise --max-connections and the open
+            file limit.{{ end }}
           runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#clients
 
       - alert: ParallaxDivergenceLogFailing

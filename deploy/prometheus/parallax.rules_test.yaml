@@ -186,24 +186,6 @@ tests:
         eval_time: 72m
         exp_samples: []
 
-  - name: A quarantined key range fires immediately
-    interval: 1m
-    input_series:
-      - series: 'parallax_shadow_quarantined_ranges{etcd_cluster="c", job="p", instance="a"}'
-        values: '0x4 2x4 0x5'
-    promql_expr_test:
-      - expr: 'ALERTS{alertname="ParallaxKeyRangeQuarantined", alertstate="firing"}'
-        eval_time: 4m
-        exp_samples: []
-      - expr: 'ALERTS{alertname="ParallaxKeyRangeQuarantined", alertstate="firing"}'
-        eval_time: 5m
-        exp_samples:
-          - labels: 'ALERTS{alertname="ParallaxKeyRangeQuarantined", alertstate="firing", etcd_cluster="c", job="p", instance="a", severity="warning"}'
-            value: 1
-      - expr: 'ALERTS{alertname="ParallaxKeyRangeQuarantined", alertstate="firing"}'
-        eval_time: 11m
-        exp_samples: []
-
   - name: Only targets that were Parallax instances count as down, and a removed target does not
     interval: 1m
     input_series:
@@ -290,6 +272,26 @@ tests:
       - expr: 'ALERTS{alertname="ParallaxRejectingClients", alertstate="firing"}'
         eval_time: 30m
         exp_samples: []
+
+  - name: Sustained TLS handshake failures fire with their own advice, but a short burst does not
+    interval: 1m
+    input_series:
+      - series: 'parallax_proxy_connections_rejected_total{etcd_cluster="c", job="p", instance="a", reason="tls_handshake"}'
+        values: '0+3x20'
+      - series: 'parallax_proxy_connections_rejected_total{etcd_cluster="c", job="p", instance="b", reason="tls_handshake"}'
+        values: '0x12 50x7'
+    alert_rule_test:
+      - alertname: ParallaxRejectingClients
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {etcd_cluster: c, job: p, instance: a, reason: tls_handshake, severity: warning}
+            exp_annotations:
+              summary: Parallax instance a has been rejecting client connections for 10 minutes.
+              description: >-
+                Parallax rejected about 15 connections in the last 5 minutes (reason: tls_handshake). Search its log for
+                "client TLS handshake failed", which names the client and the cause, and check that client's URL scheme
+                and certificates.
+              runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#clients
 
   - name: A failure of either the log output or the data directory fires one alert
     interval: 1m

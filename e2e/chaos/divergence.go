@@ -128,7 +128,7 @@ func (t *divergenceTrial) injectDivergence(ctx context.Context) error {
 		return err
 	}
 	t.injectedAt = time.Now()
-	return t.env.Parallax.ResetQuarantine(ctx)
+	return nil
 }
 
 func (t *divergenceTrial) divergentMember() *cluster.Member {

@@ -77,7 +77,7 @@ func (e *chaosEnv) runChaosStep(ctx context.Context) error {
 	e.sleepUpToMillis(ctx, 700)
 
 	e.clearNetworkFaults()
-	return e.Parallax.ResetQuarantine(ctx)
+	return nil
 }
 
 // injectFault logs, injects and counts a fault. A skipped fault is neither
@@ -126,22 +126,7 @@ func (e *chaosEnv) waitForRecovery(ctx context.Context) error {
 
 	ctx, cancel := context.WithTimeout(ctx, busyHostTimeout)
 	defer cancel()
-	for {
-		// Reset the quarantine before every attempt. Parallax may be slow to
-		// notice that a member died during a read or has returned, and
-		// quarantine a range only then.
-		if err := e.Parallax.ResetQuarantine(ctx); err != nil {
-			return err
-		}
-		attemptCtx, cancel := context.WithTimeout(ctx, busyHostTimeout/8)
-		err := e.Parallax.WaitMetrics(attemptCtx, "all members to be compared again", hasComparedAgain)
-		cancel()
-
-		onlyAttemptTimedOut := errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil
-		if !onlyAttemptTimedOut {
-			return err
-		}
-	}
+	return e.Parallax.WaitMetrics(ctx, "all members to be compared again", hasComparedAgain)
 }
 
 // comparisonCounts holds the numbers of comparisons that Parallax has

@@ -229,7 +229,7 @@ func TestRunbook_IdentifiesRebootstrappedMember(t *testing.T) {
 
 	harness.Eventually(t, "diagnose to report the foreign member", func() bool {
 		endpoints := strings.Join(r.plainCluster.Endpoints(), ",")
-		out, _ := harness.RunParallax(t, "diagnose", "--duration=1s", "--wait=1s", "--endpoints="+endpoints)
+		out, _ := harness.RunParallax(t, "diagnose", "--force", "--duration=1s", "--wait=1s", "--endpoints="+endpoints)
 		return strings.Contains(out, "belongs to cluster") &&
 			strings.Contains(out, "Stop etcd on "+r.target.Name+" and move its data directory aside\n")
 	})

@@ -171,8 +171,11 @@ func DeleteTombstone(dbPath, key string) error {
 // DropLatestRevision removes all records of the latest revision. The member
 // restarts at a lower revision than its peers, so it also assigns a lower
 // mod_revision to every later write.
-func DropLatestRevision(dbPath string) error {
-	return deleteRecords(dbPath, func(r, latest record) bool { return r.mainRevision() == latest.mainRevision() })
+func DropLatestRevision(dbPath string) error { return DropLatestRevisions(dbPath, 1) }
+
+// DropLatestRevisions is like [DropLatestRevision], but removes n revisions.
+func DropLatestRevisions(dbPath string, n uint64) error {
+	return deleteRecords(dbPath, func(r, latest record) bool { return r.mainRevision()+n > latest.mainRevision() })
 }
 
 // AddPhantomKey adds a key that no client has written. The key is stored as an

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"path/filepath"
 	"slices"
 	"testing"
 
@@ -23,7 +22,7 @@ type Env struct {
 	Cluster  *cluster.Cluster
 	Parallax *parallax.Process
 
-	// Dir is a temporary directory for files such as the shadow pause file.
+	// Dir is a temporary directory for files such as backups.
 	// StartParallax creates it and Close removes it.
 	Dir string
 }
@@ -56,8 +55,7 @@ func New(ctx context.Context, opts cluster.Options) (*Env, error) {
 // reports every member as up.
 //
 // The endpoints default to all members. If the cluster uses TLS, Parallax
-// presents the cluster's client certificate. A shadow pause file is always
-// configured, so that [parallax.Process.ResetQuarantine] works.
+// presents the cluster's client certificate.
 func (e *Env) StartParallax(ctx context.Context, binaryPath string, opts parallax.Options) (err error) {
 	if opts.Endpoints == nil {
 		opts.Endpoints = e.Cluster.Endpoints()
@@ -66,7 +64,6 @@ func (e *Env) StartParallax(ctx context.Context, binaryPath string, opts paralla
 	if err != nil {
 		return err
 	}
-	opts.PauseFile = filepath.Join(e.Dir, "pause")
 
 	tlsFlags := e.Cluster.ClientFlags()
 	if len(tlsFlags) > 0 && !opts.NoClientListener {

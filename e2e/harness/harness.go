@@ -214,7 +214,8 @@ func RunParallax(t testing.TB, args ...string) (out string, exitCode int) {
 }
 
 // RunReport runs parallax with --output=json, and returns the validated report
-// and the exit code.
+// and the exit code. It fails the test if the command has not ended after
+// [WaitTimeout].
 func RunReport(t testing.TB, args ...string) (r *report.Report, exitCode int) {
 	t.Helper()
 	path, err := binary.Parallax(t.Context(), false)
@@ -222,7 +223,9 @@ func RunReport(t testing.TB, args ...string) (r *report.Report, exitCode int) {
 		t.Fatal(err)
 	}
 	var stderr testkit.LogBuffer
-	cmd := exec.CommandContext(t.Context(), path, append(slices.Clone(args), "--output=json")...)
+	ctx, cancel := context.WithTimeout(t.Context(), WaitTimeout)
+	defer cancel()
+	cmd := exec.CommandContext(ctx, path, append(slices.Clone(args), "--output=json")...)
 	cmd.Stderr = &stderr
 	stdout, runErr := cmd.Output()
 	if r, err = reporttest.Parse(stdout); err != nil {

@@ -65,7 +65,7 @@ type Options struct {
 	Flags []string
 
 	// PauseFile is passed as --shadow-pause-file. The file must not exist yet.
-	// SetShadowPaused and ResetQuarantine require it.
+	// SetShadowPaused requires it.
 	PauseFile string
 
 	// Env lists "KEY=value" entries to add to the environment. The process does

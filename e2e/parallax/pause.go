@@ -7,24 +7,6 @@ import (
 	"os"
 )
 
-// ResetQuarantine clears Parallax's quarantined key ranges, if it has any, by
-// pausing and resuming the shadow. It requires Options.PauseFile.
-//
-// If a member dies while Parallax is reading a range from it, Parallax stops
-// reading that range in case the read caused the crash. A test that kills
-// members on purpose must reset the quarantine, as an operator would.
-// Otherwise, few keys would be left to compare after several kills.
-func (p *Process) ResetQuarantine(ctx context.Context) error {
-	samples, err := p.Metrics(ctx)
-	if err != nil {
-		return err
-	}
-	if Sum(samples, "parallax_shadow_quarantined_ranges") == 0 {
-		return nil
-	}
-	return errors.Join(p.SetShadowPaused(ctx, true), p.SetShadowPaused(ctx, false))
-}
-
 // SetShadowPaused pauses or resumes Parallax's consistency checks by creating
 // or removing Options.PauseFile. It waits until the metrics reflect the change.
 func (p *Process) SetShadowPaused(ctx context.Context, paused bool) error {

@@ -219,6 +219,10 @@ func (op *operator) diagnose() (next string) {
 		waitForText := op.start(op.ctx, op.console, command)
 		r := op.runReport(op.ctx, op.console, command)
 		out := waitForText()
+		if r.HasNotice(report.CodeNoSpareVoter) {
+			command += " --force" // as the report suggests
+			continue
+		}
 		plan := planOf(r)
 		isFinal := op.testCase.isFinal != nil && op.testCase.isFinal(r)
 		if plan != nil {

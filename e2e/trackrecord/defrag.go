@@ -91,7 +91,7 @@ func crashDuringDefragUnderLoad(ctx context.Context, t *trial, m *cluster.Member
 		return err
 	}
 	t.markDetectable(m)
-	return errors.Join(t.Cluster.WaitApplied(ctx), t.Parallax.ResetQuarantine(ctx))
+	return t.Cluster.WaitApplied(ctx)
 }
 
 // killDuringDefrag starts a defragmentation of m and kills m while it is in

@@ -99,5 +99,5 @@ func crashAndForceNewCluster(ctx context.Context, t *trial) (*cluster.Member, er
 			return nil, err
 		}
 	}
-	return survivor, errors.Join(t.Cluster.WaitApplied(ctx), t.Parallax.ResetQuarantine(ctx))
+	return survivor, t.Cluster.WaitApplied(ctx)
 }

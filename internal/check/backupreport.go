@@ -253,7 +253,7 @@ func (r *backupReporter) skewedSourceMembers() []string {
 // member, and the others have a quorum.
 func (r *backupReporter) reportMatchWithSomeMembers() (restorable bool) {
 	diffs, matching, conflicting := r.builder.diffs, r.members.matching, r.members.conflicting
-	minority := verify.Attribute(verify.Partition(matching, conflicting), diffs.quorumConfig(r.view)).Minority()
+	minority := verify.Attribute(verify.Partition(matching, conflicting), r.view.VoterIDs).Minority()
 	isFromDivergentMember := len(matching) == 1 && slices.Equal(minority, matching)
 	membersAgreeNow := diffs.numKeys() == 0
 

@@ -133,6 +133,7 @@ func WriteJSON(
 	if ctx.Err() != nil {
 		return ctx.Err()
 	}
+	res.addSnapshotTransfers(ctx, client, false)
 	res.finish()
 	return res.WriteJSON(w)
 }

@@ -229,6 +229,7 @@ func (o *Options) checkCluster(
 		backup.reportAgainstCluster(ctx, client, res, o.PrintRestoreCommands)
 		res.stoppedMemberComparison = backup.summarizeFileAsStoppedMember(client.View(), membersDiverged)
 	}
+	res.addSnapshotTransfers(ctx, client, o.Verbose)
 	o.suggestNextCommand(res, file, membersDiverged)
 	return o.print(res, stdout)
 }
@@ -284,6 +285,9 @@ func (o *Options) suggestNextCommand(res *reportBuilder, file *snapshotFile, mem
 	if membersDiverged && (file == nil || file.ChecksumVerified) && !res.memberLostDuringRead {
 		res.NextCommand = o.CommandLine("diagnose", "changes", "from-key", "keys", "limit", "output", "prefix",
 			"rate", "restore-commands", "verbose", "wait") + " --duration=30s"
+		if res.membersToKeep != nil {
+			res.NextCommand += " --keep=" + cli.ShellQuote(strings.Join(res.membersToKeep, ","))
+		}
 		res.advice = append(res.advice, "Do not restart any member. For a repair plan, run: "+res.NextCommand)
 	}
 }

@@ -9,7 +9,6 @@ import (
 	"net"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -168,30 +167,25 @@ func TestCheck_EmptyClusterPassesWithNote(t *testing.T) {
 }
 
 // runCheckInterruptedAfterKey runs a command against c, and cancels it
-// once the members have received numRequests requests for ranges that start
-// after key. These requests are never served.
+// once the last member, which reads each range after the others, has received
+// a request for a range that starts after key. That request is never served.
 func runCheckInterruptedAfterKey(
 	t *testing.T, newCommand clitest.Constructor[etcdclient.System], c *membertest.Cluster, key string,
-	numRequests int64, args ...string,
+	args ...string,
 ) checkRun {
 	ctx, cancel := context.WithCancel(t.Context())
 	t.Cleanup(cancel)
-	var numBlocked atomic.Int64
-	for _, m := range c.Members {
-		m.Update(func(m *membertest.Member) {
-			serve := m.RangeFunc
-			m.RangeFunc = func(requestCtx context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error) {
-				if start := string(req.GetKey()); start <= key || start >= "\xff" {
-					return serve(requestCtx, req)
-				}
-				if numBlocked.Add(1) == numRequests {
-					cancel()
-				}
-				<-requestCtx.Done()
-				return nil, requestCtx.Err()
+	c.Members[len(c.Members)-1].Update(func(m *membertest.Member) {
+		serve := m.RangeFunc
+		m.RangeFunc = func(requestCtx context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error) {
+			if start := string(req.GetKey()); start <= key || start >= "\xff" {
+				return serve(requestCtx, req)
 			}
-		})
-	}
+			cancel()
+			<-requestCtx.Done()
+			return nil, requestCtx.Err()
+		}
+	})
 
 	var out strings.Builder
 	args = append([]string{"--endpoints", c.URLs()[0]}, args...)
@@ -204,7 +198,7 @@ func TestCheck_ResumeCommandIncludesSnapshotFile(t *testing.T) {
 	c := clitest.StartCluster(t)
 	file := writeSnapshotFile(t, "my backup.db", []*mvccpb.KeyValue{clitest.KeyValueAt("/k/0000", "a secret", 2)})
 
-	run := runCheckInterruptedAfterKey(t, SnapshotCommand, c, "/k/0100", 1, file)
+	run := runCheckInterruptedAfterKey(t, SnapshotCommand, c, "/k/0100", file)
 	run.expect(t, 3, "run: parallax check-snapshot --endpoints="+c.URLs()[0]+" --from-key=/k/0")
 	if want := " '" + file + "'\n"; !strings.Contains(run.stdout, want) {
 		t.Errorf("the command does not end with %q:\n%s", want, run.stdout)
@@ -215,7 +209,7 @@ func TestCheck_ResumeCommandIncludesSnapshotFile(t *testing.T) {
 // that does not skip any key.
 func TestCheck_ReportsResumeKeyWhenInterrupted(t *testing.T) {
 	t.Parallel()
-	run := runCheckInterruptedAfterKey(t, Command, clitest.StartCluster(t), "/k/0100", 3,
+	run := runCheckInterruptedAfterKey(t, Command, clitest.StartCluster(t), "/k/0500",
 		"--rate", "0", "--output", "json")
 	run.expect(t, 3)
 
@@ -226,10 +220,11 @@ func TestCheck_ReportsResumeKeyWhenInterrupted(t *testing.T) {
 	if res.Scan.KeysCompared == 0 || res.Scan.KeysCompared >= 1000 {
 		t.Errorf("compared %d of 1000 keys, want a partial scan", res.Scan.KeysCompared)
 	}
-	wantResumeKey := fmt.Sprintf("/k/%04d", res.Scan.KeysCompared-1)
-	if res.Scan.ResumeKey != wantResumeKey || res.Scan.KeySelectionDescription != "keys up to "+wantResumeKey {
-		t.Errorf("resume key = %q and scope = %q, want both to name %s",
-			res.Scan.ResumeKey, res.Scan.KeySelectionDescription, wantResumeKey)
+	lastCompared, next := fmt.Sprintf("/k/%04d", res.Scan.KeysCompared-1), fmt.Sprintf("/k/%04d", res.Scan.KeysCompared)
+	resumeKey := res.Scan.ResumeKey
+	if resumeKey < lastCompared || resumeKey > next || res.Scan.KeySelectionDescription != "keys up to "+resumeKey {
+		t.Errorf("resume key = %q and scope = %q, want both to name a key from %s to %s",
+			resumeKey, res.Scan.KeySelectionDescription, lastCompared, next)
 	}
 }
 

@@ -10,7 +10,6 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/internal/check/diagnosis"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/report"
@@ -22,9 +21,6 @@ import (
 // A diffSet collects the differences between members or snapshot files. It
 // counts every difference once, and keeps the details of the first maxListed.
 type diffSet struct {
-	// tracker supplies the snapshot transfers between live members, which affect
-	// how their votes are counted. It is nil if only files are compared.
-	tracker *cluster.Tracker
 	// comparesOnlyFiles is true if snapshot files are compared with each other,
 	// without a live cluster. Each member of a [cluster.View] that is passed to
 	// the diffSet is then a placeholder for one of the files.
@@ -59,12 +55,8 @@ type diffSet struct {
 	// lastAddedDiffMajority is the majority in the most recent difference that had
 	// one.
 	lastAddedDiffMajority report.AgreeingGroup
-	// lastAddedKeyMajorityIDs holds the member IDs of the majority for the most
-	// recent divergent key that had a majority.
-	lastAddedKeyMajorityIDs []quorum.MemberID
-	// sharedVoteNotes holds the messages about members that count as one vote
-	// because of a raft snapshot transfer.
-	sharedVoteNotes map[string]bool
+	// majorities holds each distinct set of members that formed a majority.
+	majorities [][]quorum.MemberID
 }
 
 // A memberOrFile identifies a live member or a snapshot file. Exactly one field
@@ -96,34 +88,27 @@ func newDiffSet(maxListed int, hmacKey []byte, redactor *redact.Redactor) *diffS
 		divergentSources:         map[memberOrFile]report.DifferenceCounts{},
 		sourcesInNoMajorityDiffs: map[memberOrFile]bool{},
 		minorities:               map[string]bool{},
-		sharedVoteNotes:          map[string]bool{},
 	}
 }
 
 // newEmptyCopy returns an empty diffSet with the same settings as s.
 func (s *diffSet) newEmptyCopy() *diffSet {
 	empty := newDiffSet(s.maxListed, s.hmacKey, s.redactor)
-	empty.tracker, empty.comparesOnlyFiles = s.tracker, s.comparesOnlyFiles
+	empty.comparesOnlyFiles = s.comparesOnlyFiles
 	return empty
 }
 
-// quorumConfig returns the configuration for a vote among the members of view.
-// It may read the members' /metrics.
-func (s *diffSet) quorumConfig(view *cluster.View) verify.QuorumConfig {
-	if s.tracker == nil {
-		return verify.QuorumConfig{Config: quorum.Config{VoterIDs: view.VoterIDs}}
+// addMajority adds ids to s.majorities, unless it is empty or already there.
+func (s *diffSet) addMajority(ids []quorum.MemberID) {
+	isSame := func(known []quorum.MemberID) bool { return slices.Equal(known, ids) }
+	if len(ids) > 0 && !slices.ContainsFunc(s.majorities, isSame) {
+		s.majorities = append(s.majorities, ids)
 	}
-	return verify.QuorumConfig{Config: s.tracker.QuorumConfig(view)}
 }
 
 // addKeyDivergences records keys that differ between the members of view. Keys
 // that have already been recorded are ignored.
 func (s *diffSet) addKeyDivergences(view *cluster.View, diffs ...verify.Divergence) {
-	if len(diffs) == 0 {
-		return
-	}
-	config := s.quorumConfig(view)
-	formatNames := func(ids []quorum.MemberID) string { return report.JoinWords(etcdclient.MemberNames(view, ids)) }
 	for _, diff := range diffs {
 		hash := maphash.Bytes(keyHashSeed, diff.Key)
 		if s.seenKeyHashes[hash] {
@@ -131,13 +116,8 @@ func (s *diffSet) addKeyDivergences(view *cluster.View, diffs ...verify.Divergen
 		}
 		s.seenKeyHashes[hash] = true
 
-		attribution := verify.Attribute(diff, config)
-		if attribution.Outcome == verify.Attributed {
-			s.lastAddedKeyMajorityIDs = attribution.Majority()
-		}
-		for _, note := range diagnosis.FormatSharedVotes(attribution, formatNames) {
-			s.sharedVoteNotes[note] = true
-		}
+		attribution := verify.Attribute(diff, view.VoterIDs)
+		s.addMajority(attribution.Majority())
 		s.add(s.newKeyDifference(view, diff, attribution.Minority()))
 	}
 }
@@ -319,7 +299,9 @@ func (s *diffSet) merge(other *diffSet) {
 	}
 	maps.Copy(s.sourcesInNoMajorityDiffs, other.sourcesInNoMajorityDiffs)
 	maps.Copy(s.minorities, other.minorities)
-	maps.Copy(s.sharedVoteNotes, other.sharedVoteNotes)
+	for _, majority := range other.majorities {
+		s.addMajority(majority)
+	}
 }
 
 // sumKeyCounts returns a with the key counts of b added.

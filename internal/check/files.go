@@ -63,10 +63,6 @@ func (o *Options) checkFiles(ctx context.Context, files []*snapshotFile, wasDive
 	if wasDivergent {
 		res.warnDivergentWhenBundleCollected()
 	}
-	if len(diffs.divergentSources)+len(res.unconfirmedDiffs.divergentSources) > 0 {
-		res.warnf(report.CodeMajorityUnverified, "Snapshots that agree may not be independent. They do not record "+
-			"whether a raft snapshot transfer copied one member's data, including any damage, to another.")
-	}
 	// The result is inconclusive if no keys were compared. Skip this if
 	// summaryOverride is set, because backupComparison.addFindings has then
 	// already handled a comparison without keys.
@@ -340,12 +336,11 @@ func groupByRevision(files []*snapshotFile) []report.AgreeingGroup {
 }
 
 // minorityFileNames returns the names outside the group that has a majority of
-// numFiles, or nil if no group has a majority. Each file has one vote, because
-// files do not record snapshot transfers.
+// numFiles, or nil if no group has a majority. Each file has one vote.
 func minorityFileNames(nameGroups [][]string, numFiles int) []string {
-	var config verify.QuorumConfig
+	var voterIDs []quorum.MemberID
 	for id := range quorum.MemberID(numFiles) {
-		config.VoterIDs = append(config.VoterIDs, id)
+		voterIDs = append(voterIDs, id)
 	}
 
 	// A file's ID is its index in names. The remaining IDs stand for the files
@@ -360,7 +355,7 @@ func minorityFileNames(nameGroups [][]string, numFiles int) []string {
 	}
 
 	var minority []string
-	for _, id := range verify.Attribute(verify.Partition(idGroups...), config).Minority() {
+	for _, id := range verify.Attribute(verify.Partition(idGroups...), voterIDs).Minority() {
 		minority = append(minority, names[id])
 	}
 	return minority

@@ -237,17 +237,6 @@ func TestCheckFiles_ExplainsWhyHistoriesForked(t *testing.T) {
 	}
 }
 
-// A snapshot file does not record whether its member received a raft snapshot
-// from another member, so files that agree may not be independent.
-func TestCheckFiles_WarnsThatMajorityMayNotBeIndependent(t *testing.T) {
-	t.Parallel()
-	runCheckSnapshot(t,
-		writeSnapshotFile(t, "a.db", clitest.BaseRecords()),
-		writeSnapshotFile(t, "b.db", clitest.BaseRecords()),
-		writeSnapshotFile(t, "c.db", corruptRecords()),
-	).expect(t, 1, "snapshot transfer")
-}
-
 // Each pair of files has the same consistent index, and its second file has one
 // more key. The keys of both pairs must be listed.
 func TestCheckFiles_ListsUnconfirmedDifferencesOfAllGroups(t *testing.T) {

@@ -57,23 +57,20 @@ func (o *Options) compareMembers(
 		return
 	}
 
-	res.diffs.tracker = client.Tracker
-	if backup != nil {
-		backup.conflicts.tracker = client.Tracker
-	}
 	c := &memberComparison{opts: o, client: client, progress: progress, backup: backup, builder: res}
-	c.checker = scrub.NewChecker(o.BytesPerSecond, client.Quarantine)
+	c.checker = scrub.NewChecker(o.BytesPerSecond, client.Breaker)
 	c.scanner = scrub.NewScanner(client.Tracker, c.checker, c.memberTimeout())
-	c.scanKeys(ctx)
-	coveredLatestWrites := c.checkMetadataAndLag(ctx)
+	coveredLatestWrites := c.compare(ctx)
 	progress.Clear()
 
 	switch {
 	case ctx.Err() != nil:
 		res.markInterrupted()
-	case errors.Is(c.scanErr, scrub.ErrSuspended) && len(client.Quarantine.Interruptions()) > 0:
+	case errors.Is(c.scanErr, scrub.ErrSuspended):
 		// The scan was suspended because a member disconnected during a read. Add no
 		// reason here: addScanToResult reports that member and the key range.
+	case errors.Is(c.scanErr, scrub.ErrNoSpareVoter):
+		res.MarkInconclusive(diagnosis.NoSpareVoterNotice())
 	case c.scanErr != nil:
 		res.inconclusivef(report.CodeScanIncomplete, "The scan did not finish: %v", c.scanErr)
 	case !slices.Equal(initialMemberIDs, sortedMemberIDs(client)):
@@ -147,29 +144,76 @@ func (c *memberComparison) updateProgress() {
 	c.progress.Update(formatProgress(status, time.Since(c.progress.StartedAt)))
 }
 
-// checkMetadataAndLag follows the first key scan. It compares revisions, leases
-// and member lists, and scans the keys again if a member with a lower revision
-// kept the newest writes from being compared. It reports whether those writes
-// were covered in the end.
-func (c *memberComparison) checkMetadataAndLag(ctx context.Context) (coveredLatestWrites bool) {
+// compare compares revisions, leases and member lists, and then the keys. It
+// reports whether the newest writes were covered.
+//
+// Revisions come first because members with skewed revisions may have no
+// revision in common at which their keys could be compared.
+func (c *memberComparison) compare(ctx context.Context) (coveredLatestWrites bool) {
+	if c.backup == nil {
+		c.metadata = diagnosis.CheckMetadata(ctx, c.client.Tracker, false)
+	}
+	if groups, _ := c.metadata.RevisionDivergenceGroups(); groups != nil {
+		c.scanSkewedMembers(ctx)
+		coveredLatestWrites = true
+	} else {
+		c.scanKeys(ctx)
+		coveredLatestWrites = c.scanErr != nil || c.coverLatestWrites(ctx)
+	}
+
+	selection := c.opts.Selection
+	if selection.Ranges == nil && len(selection.Prefix) == 0 && c.backup == nil && ctx.Err() == nil {
+		c.builder.addMetadataResults(c.client.View(), &c.metadata)
+	}
+	return coveredLatestWrites
+}
+
+// scanSkewedMembers takes the place of scanKeys if revision skew has been
+// confirmed. It also records the skew in the result.
+func (c *memberComparison) scanSkewedMembers(ctx context.Context) {
+	c.progress.RunWithUpdates(func() { c.scanReport, c.scanErr = c.scanAtIndex(ctx, c) }, c.updateProgress)
+	c.builder.Scan.MaxComparedRevision = c.scanReport.MaxRevision
+	c.builder.addMetadataDivergence(c.client.View(), &c.metadata, c.revisionSkew())
+}
+
+// revisionSkew returns the divergence of the revision check, which must exist.
+func (c *memberComparison) revisionSkew() diagnosis.Divergence {
+	i := slices.IndexFunc(c.metadata.Divergences, func(d diagnosis.Divergence) bool {
+		return d.DetectedBy == verify.RuleRevision
+	})
+	return c.metadata.Divergences[i]
+}
+
+// scanAtIndex compares the selected keys with each member at the revision that
+// it had at a common raft index.
+func (c *memberComparison) scanAtIndex(ctx context.Context, sink scrub.Sink) (scrub.Report, error) {
+	source := &failureTrackingRevisionSource{RevisionSource: &c.metadata}
+	scan, err := c.scanner.ScanAtIndex(ctx, c.opts.Selection.scanRanges(), source, sink)
+	if !source.hasFailed.Load() {
+		// The scanner assumes that a member with a lower revision is lagging, but
+		// every member was read at the same raft index.
+		scan.SkippedMembers = slices.DeleteFunc(scan.SkippedMembers, func(m scrub.SkippedMember) bool {
+			return m.ComparedAtOldRevision
+		})
+	}
+	return scan, err
+}
+
+// coverLatestWrites follows a successful call of scanKeys. It scans the keys
+// again if a member with a lower revision kept the newest writes from being
+// compared, and reports whether those writes were covered in the end.
+func (c *memberComparison) coverLatestWrites(ctx context.Context) bool {
 	hasLaggingMember := c.scanReport.HasLaggingMember()
 	if hasLaggingMember {
 		c.progress.PrintOnce("one member has a lower revision than the others; checking whether it is lagging " +
 			"or has diverged")
-	}
-	if c.scanErr != nil {
-		return true // The error already makes the result inconclusive.
-	}
-
-	selection := c.opts.Selection
-	reportMetadata := selection.Ranges == nil && len(selection.Prefix) == 0 && c.backup == nil
-	if hasLaggingMember || reportMetadata {
-		c.metadata = diagnosis.CheckMetadata(ctx, c.client.Tracker, hasLaggingMember)
-		resolved := c.resolveRevisionMismatch(ctx)
-		if reportMetadata && ctx.Err() == nil {
-			c.builder.addMetadataResults(c.client.View(), &c.metadata)
+		confirmed := c.metadata.Divergences
+		c.metadata = diagnosis.CheckMetadata(ctx, c.client.Tracker, true)
+		if len(c.metadata.Divergences) == 0 {
+			// The lag may have prevented a second confirmation.
+			c.metadata.Divergences = confirmed
 		}
-		if hasLaggingMember && !resolved {
+		if !c.resolveRevisionMismatch(ctx) {
 			return false
 		}
 	}
@@ -218,16 +262,7 @@ func (c *memberComparison) rescanWithRevisionSkew(ctx context.Context) (complete
 		res.diffs.addKeyDivergences(view, page.Differences...)
 		rescanDiffs.addKeyDivergences(view, page.Differences...)
 	})
-	revisions := &failureTrackingRevisionSource{RevisionSource: &c.metadata}
-	rescan, err := c.scanner.ScanAtIndex(ctx, c.opts.Selection.scanRanges(), revisions, sink)
-	if !revisions.hasFailed.Load() {
-		// Do not count members with a lower revision as skipped. The scanner assumes
-		// that such a member is lagging, but every member was read at the same raft
-		// index, so none of them was missing any writes.
-		rescan.SkippedMembers = slices.DeleteFunc(rescan.SkippedMembers, func(m scrub.SkippedMember) bool {
-			return m.ComparedAtOldRevision
-		})
-	}
+	rescan, err := c.scanAtIndex(ctx, sink)
 	complete = err == nil && rescan.NumSkippedRanges == 0
 	// The two scans saw mostly the same keys, so their counts are not added.
 	first.Keys = max(first.Keys, rescan.Keys)
@@ -243,11 +278,9 @@ func (c *memberComparison) rescanWithRevisionSkew(ctx context.Context) (complete
 			res.Scan.MaxComparedRevision)
 	}
 
-	i := slices.IndexFunc(c.metadata.Divergences, func(d diagnosis.Divergence) bool {
-		return d.DetectedBy == verify.RuleRevision
-	})
-	res.addMetadataDivergence(view, &c.metadata, c.metadata.Divergences[i])
-	for _, group := range c.metadata.Divergences[i].Groups {
+	skew := c.revisionSkew()
+	res.addMetadataDivergence(view, &c.metadata, skew)
+	for _, group := range skew.Groups {
 		// The skew explains why the first scan found these members to be behind.
 		first.SkippedMembers = slices.DeleteFunc(first.SkippedMembers, func(m scrub.SkippedMember) bool {
 			return m.Reason == kvcheck.FutureRevision.Reason() && slices.Contains(group.Members, m.ID)
@@ -302,8 +335,16 @@ func (c *memberComparison) addScanToResult() {
 		res.warnf(report.CodeDifferentClusters, "The members do not agree on any key. Make sure that all endpoints "+
 			"belong to the same cluster.")
 	}
-	res.warnAboutPastSnapshotTransfers(c.client, &c.metadata)
-	res.addInterruptedReads(c.client.Quarantine.Interruptions())
+	if read, ok := c.client.Breaker.LastBrokenRead(); ok {
+		res.addBrokenRead(read)
+	}
+	if errors.Is(c.scanErr, scrub.ErrSuspended) || errors.Is(c.scanErr, scrub.ErrNoSpareVoter) {
+		for i, m := range res.Members {
+			if m.Status == report.MemberOK {
+				res.Members[i].Status = report.MemberUnverified
+			}
+		}
+	}
 	res.addSkippedRanges(c.scanReport)
 }
 

@@ -189,12 +189,12 @@ func TestCheck_InconclusiveWithEndpointsOfTwoClusters(t *testing.T) {
 	}
 }
 
-func TestCheck_ReportsStoppedMemberAndComparesOthers(t *testing.T) {
+func TestCheck_ReportsStoppedMemberAndComparesOthersIfForced(t *testing.T) {
 	t.Parallel()
 	c := clitest.StartCluster(t)
 	c.Members[2].Stop()
 
-	run := runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "--wait", "2s", "--output", "json")
+	run := runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "--wait", "2s", "--output", "json", "--force")
 	res := run.expectFacts(t, 3, "keys_compared=1000", "B ok", "C unreachable", "member_unreachable for C")
 	if reasons := res.InconclusiveReasons; len(reasons) != 1 || !strings.Contains(reasons[0].Message, c.URLs()[2]) {
 		t.Errorf("reasons = %q, want a single reason naming %s", reasons, c.URLs()[2])
@@ -279,7 +279,7 @@ func TestCheck_InconclusiveWhenListedMemberHasNoUsableURL(t *testing.T) {
 				})
 			}
 
-			run := runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "--output", "json")
+			run := runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "--output", "json", "--force")
 			reasons := run.expectFacts(t, 3, "keys_compared=1000", "member_unreachable for c").InconclusiveReasons
 			if len(reasons) != 1 || !strings.Contains(reasons[0].Message, tc.wantReason) {
 				t.Errorf("reasons = %q, want one about member c that contains %q", reasons, tc.wantReason)
@@ -319,7 +319,8 @@ func TestCheck_BlamesNoMemberWithoutQuorum(t *testing.T) {
 				m.Stop()
 			}
 
-			run := runCheck(t, "--endpoints", strings.Join(c.URLs()[:2], ","), "--rate", "0", "--wait", "1s", "-ojson")
+			run := runCheck(t, "--endpoints", strings.Join(c.URLs()[:2], ","), "--rate=0", "--wait=1s", "-ojson",
+				"--force")
 			run.expectFacts(t, tc.wantExitCode, append(tc.wantFacts, "no_quorum", "member_unreachable for E")...)
 		})
 	}

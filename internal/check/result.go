@@ -1,6 +1,7 @@
 package check
 
 import (
+	"context"
 	"fmt"
 	"maps"
 	"slices"
@@ -44,6 +45,9 @@ type reportBuilder struct {
 	metadataCheckUnresponsiveIDs []string
 	// memberLostDuringRead is true if a member disconnected during a read.
 	memberLostDuringRead bool
+	// membersToKeep is set if a repair needs --keep because of a snapshot
+	// transfer. It names the members of the majority.
+	membersToKeep []string
 
 	// summaryOverride, if set, replaces the usual summary.
 	// summarySaysSnapshotMatches is true if it states that a snapshot agrees with
@@ -156,6 +160,9 @@ func (r *reportBuilder) addMetadataDivergence(
 
 	d.DivergentMemberIDs, _ = r.diffs.splitMembersAndFiles(view, obs.Minority(divergence))
 	for _, g := range divergence.Groups {
+		if quorum.HasMajority(g.Members, obs.Voters) {
+			r.diffs.addMajority(g.Members)
+		}
 		memberIDs, _ := r.diffs.splitMembersAndFiles(view, g.Members)
 		d.AgreeingGroups = append(d.AgreeingGroups,
 			report.AgreeingGroup{
@@ -285,43 +292,45 @@ func (r *reportBuilder) checkQuorum(numVoters, numReachable, numUsable int) {
 	}
 }
 
-// warnAboutPastSnapshotTransfers warns about members that count as one vote
-// because of a snapshot transfer, and about the transfers that cannot be ruled
-// out within a majority. It covers the divergent keys and the divergences in
-// metadata.
-func (r *reportBuilder) warnAboutPastSnapshotTransfers(client *etcdclient.Cluster, metadata *diagnosis.Observations) {
-	sharedVoteNotes := slices.Sorted(maps.Keys(r.diffs.sharedVoteNotes))
-	if len(sharedVoteNotes) == 0 {
-		sharedVoteNotes = metadata.DescribeSharedVotes()
+// addSnapshotTransfers warns if there was a snapshot transfer within a majority.
+// If verbose is true, it also reports how far back the members' counters reach.
+func (r *reportBuilder) addSnapshotTransfers(ctx context.Context, client *etcdclient.Cluster, verbose bool) {
+	if len(r.diffs.majorities) == 0 {
+		return
 	}
-	for _, note := range sharedVoteNotes {
-		r.warnf(report.CodeSnapshotTransfer, "%s", note)
-	}
+	// An interrupted check still names a majority, and so needs the warning.
+	history := client.SnapshotTransfers(context.WithoutCancel(ctx))
+	view := client.View()
 
-	caveat := metadata.TransferCaveat()
-	if majority := r.diffs.lastAddedKeyMajorityIDs; majority != nil {
-		var startTimes []time.Time
-		for _, id := range majority {
-			startTimes = append(startTimes, client.ProcessStartTime(id))
+	for _, majority := range r.diffs.majorities {
+		names := etcdclient.MemberNames(view, majority)
+		if verbose {
+			var countedSince []time.Time
+			for _, id := range majority {
+				countedSince = append(countedSince, history.CountedSince[id])
+			}
+			r.addDetailf("%s", diagnosis.DescribeCounters(report.JoinWords(names), countedSince))
 		}
-		names := report.JoinWords(etcdclient.MemberNames(client.View(), majority))
-		caveat = diagnosis.FormatTransferCaveat(names, startTimes)
-	}
-	if caveat != "" {
-		r.warnf(report.CodeMajorityUnverified, "%s", caveat)
+		if t, found := quorum.TransferWithin(majority, history.Transfers); found {
+			r.Warn(diagnosis.TransferNotice(etcdclient.MemberName(view, t.From), etcdclient.MemberName(view, t.To)))
+			// With several majorities, there is no obvious choice to suggest.
+			if len(r.diffs.majorities) == 1 {
+				r.membersToKeep = names
+			}
+			return
+		}
 	}
 }
 
-// addInterruptedReads reports the reads that may have crashed a member. It
-// withdraws the key that resumes the scan, which could crash the next member.
-func (r *reportBuilder) addInterruptedReads(interruptions []kvcheck.Interruption) {
-	if len(interruptions) == 0 {
-		return
-	}
-	for _, interruption := range interruptions {
-		r.MarkInconclusive(noticef(report.CodeRangeQuarantined, "The scan was stopped: %s",
-			interruption.Describe(cli.RangeQuoter(r.diffs.redactor))).
-			WithMembers(interruption.DisconnectedMemberID.String()))
+// addBrokenRead reports a read that may have crashed a member. It withdraws the
+// key that resumes the scan, which could crash the next member.
+func (r *reportBuilder) addBrokenRead(read kvcheck.BrokenRead) {
+	id := read.Member.ID.String()
+	r.MarkInconclusive(noticef(report.CodeBrokenRead, "The scan was stopped: %s",
+		read.Describe(cli.RangeQuoter(r.diffs.redactor))).WithMembers(id))
+	// The latest probe may be older than the crash.
+	if m := r.Member(id); m != nil {
+		m.Status = report.MemberUnreachable
 	}
 	r.Scan.ResumeKey = ""
 	r.memberLostDuringRead = true

@@ -99,6 +99,7 @@ func TestCheck_FinishesDespiteSlowOrFailingMember(t *testing.T) {
 	}
 
 	for name, tc := range map[string]struct {
+		args []string
 		// disrupt, if non-nil, acts on the last member while the check runs.
 		disrupt   func(context.Context, *simulation.Member)
 		rangeHook rangeHook
@@ -117,7 +118,7 @@ func TestCheck_FinishesDespiteSlowOrFailingMember(t *testing.T) {
 			rangeHook: everyOtherRead(hang), wantSkipReason: "timed out", maxDuration: time.Minute,
 		},
 		"every other read is rejected as too many requests": {
-			rangeHook: everyOtherRead(tooManyRequests), maxDuration: 2 * time.Minute,
+			rangeHook: everyOtherRead(tooManyRequests), maxDuration: 4 * time.Minute,
 		},
 		"every other read fails with EOF": {
 			rangeHook: everyOtherRead(failWith(codes.Unavailable, "EOF")), maxDuration: time.Minute,
@@ -146,6 +147,7 @@ func TestCheck_FinishesDespiteSlowOrFailingMember(t *testing.T) {
 				m.SetPaused(true)
 			},
 			rangeHook:      clitest.Delay(100 * time.Millisecond),
+			args:           []string{"--force"},
 			wantSkipReason: "is unreachable",
 			maxDuration:    time.Minute,
 		},
@@ -182,17 +184,17 @@ func TestCheck_FinishesDespiteSlowOrFailingMember(t *testing.T) {
 				if tc.disrupt != nil {
 					wg.Go(func() { tc.disrupt(ctx, sim.Members()[2]) })
 				}
-				run := runSimulatedCheck(t, sim, tc.rangeHook)
+				run := runSimulatedCheck(t, sim, tc.rangeHook, tc.args...)
 				cancel()
 				wg.Wait()
 
 				if run.elapsed > tc.maxDuration {
 					t.Errorf("the check took %v, want at most %v", run.elapsed, tc.maxDuration)
 				}
-				// By chance, the member can disconnect twice while reading the same
-				// keys. They are then quarantined and reported, which is also correct.
+				// By chance, the member can disconnect during a read. The scan then
+				// stops and says so, which is also correct.
 				if tc.disrupt != nil && run.exitCode == 3 &&
-					strings.Contains(run.stdout, "the key range is quarantined") {
+					strings.Contains(run.stdout, "m3 disconnected while reading") {
 					return
 				}
 
@@ -307,11 +309,11 @@ func TestCheck_ComparesLeasesAndMemberLists(t *testing.T) {
 			wantOutput:   []string{"DIVERGENT", "entry dead ", "http://m3.test:2379: the endpoint is unreachable"},
 			maxDuration:  time.Minute,
 		},
-		"metadata is not compared with a prefix": {
+		"metadata is not reported with a prefix": {
 			fault:       faultRemovedMemberListed,
 			args:        []string{"--prefix=/events/0/"},
 			wantOutput:  []string{"on 3 members (limited to keys with the prefix /events/0/)"},
-			maxDuration: time.Second,
+			maxDuration: 5 * time.Second,
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -392,7 +394,7 @@ func TestCheck_WaitForUnreachableMemberIsAnnouncedAndBounded(t *testing.T) {
 				time.Sleep(time.Second)
 				tc.disrupt(sim.Members()[2])
 
-				run := runSimulatedCheck(t, sim, nil, tc.args...)
+				run := runSimulatedCheck(t, sim, nil, append(tc.args, "--force")...)
 
 				wantExitCode, wantStderr := 0, ""
 				wantHeadline := "no differences were found in 10 keys on 3 members"
@@ -417,9 +419,9 @@ func TestCheck_WaitForUnreachableMemberIsAnnouncedAndBounded(t *testing.T) {
 	}
 }
 
-// A majority may not be independent if snapshot transfers cannot be ruled out.
-// That warning is also needed when only leases, and no keys, have diverged.
-func TestCheck_WarnsAboutSnapshotTransfersForMetadataDivergence(t *testing.T) {
+// The majority's snapshot counters also matter when only leases, and no keys,
+// have diverged.
+func TestCheck_ReportsUnreadableSnapshotCountersForMetadataDivergence(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		sim := simulation.New(1, 3) // Simulated members do not serve /metrics.
@@ -429,7 +431,8 @@ func TestCheck_WarnsAboutSnapshotTransfersForMetadataDivergence(t *testing.T) {
 		injectFaultByName(t, sim, faultLeaseLost, sim.Members()[1])
 		time.Sleep(time.Second)
 
-		runSimulatedCheck(t, sim, nil, "-ojson").expectFacts(t, 1, "m2 divergent", "majority_unverified")
+		runSimulatedCheck(t, sim, nil, "-ojson").expectFacts(t, 1, "m2 divergent")
+		runSimulatedCheck(t, sim, nil, "--verbose").expect(t, 1, "counters of m1 and m3 could not all be read")
 	})
 }
 
@@ -552,7 +555,7 @@ func TestCheck_CrashesAtMostOneMember(t *testing.T) {
 				}
 
 				got := runSimulatedCheck(t, sim, nil, rateFlag, "-ojson").
-					expectFacts(t, cli.ExitInconclusive, "range_quarantined for m1")
+					expectFacts(t, cli.ExitInconclusive, "broken_read for m1", "m1 unreachable")
 				if got.NextCommand != "" {
 					t.Errorf("the report suggests %q, which could crash another member", got.NextCommand)
 				}

@@ -47,7 +47,9 @@ func (t *Target) formatCommandLine(includeFlag func(*pflag.Flag) bool, subcomman
 			// value never prints the password.
 			f = &pflag.Flag{Name: f.Name, Value: option.Value, DefValue: f.DefValue, Changed: f.Changed}
 		}
-		if f.Hidden || f.Name == "password" || !includeFlag(f) || slices.Contains(omitFlags, f.Name) {
+		// The operator has to decide on --force for each command.
+		isOmitted := f.Hidden || f.Name == "password" || f.Name == "force"
+		if isOmitted || !includeFlag(f) || slices.Contains(omitFlags, f.Name) {
 			return
 		}
 		value := f.Value.String()

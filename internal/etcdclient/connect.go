@@ -29,6 +29,8 @@ const (
 	// cluster if the endpoints belong to more than one.
 	clusterChoiceTimeout = 5 * time.Second
 
+	// votersTimeout is how long to wait for the members to agree on the voters.
+	votersTimeout = 3 * time.Second
 	// quietPeriod is how long to wait for a member before printing a message
 	// about it. A member that is caught up is seen to be so within a second.
 	quietPeriod = 1500 * time.Millisecond
@@ -42,8 +44,8 @@ type Cluster struct {
 	*cluster.Tracker
 	*Target
 
-	// Quarantine must be used for all key reads from this cluster.
-	Quarantine *kvcheck.Quarantine
+	// Breaker must be used for all key reads from this cluster.
+	Breaker *kvcheck.Breaker
 
 	// TLSFiles provides the TLS configuration for connections to the members.
 	TLSFiles *tlsreload.Client
@@ -128,10 +130,13 @@ func (t *Target) startTracker(ctx context.Context, progress *cli.Progress) (*Clu
 		Credentials:     t.Credentials(),
 	}
 	c := &Cluster{
-		Target:     t,
-		Tracker:    cluster.NewTracker(cfg),
-		Quarantine: kvcheck.NewOneShotQuarantine(),
-		TLSFiles:   tlsFiles,
+		Target:   t,
+		Tracker:  cluster.NewTracker(cfg),
+		TLSFiles: tlsFiles,
+	}
+	c.Breaker = kvcheck.NewOneShotBreaker(c.Tracker)
+	if t.Force {
+		c.Breaker.Force()
 	}
 
 	trackerCtx, cancel := context.WithCancel(context.WithoutCancel(ctx))
@@ -212,6 +217,12 @@ func (c *Cluster) waitForMembers(ctx context.Context, progress *cli.Progress) {
 		c.CaughtUp = waitingFor == nil
 		return c.CaughtUp
 	})
+
+	// Before etcd 3.5, the voters are established only by the second round of
+	// probes. Without them, no difference would have a majority.
+	if c.CaughtUp {
+		PollUntil(ctx, min(c.WaitTimeout, votersTimeout), func() bool { return len(c.View().VoterIDs) > 0 })
+	}
 }
 
 // ReportWaiting prints each of the reasons why the command is waiting for a

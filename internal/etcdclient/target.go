@@ -60,6 +60,8 @@ type Target struct {
 	// WaitTimeout is how long Connect waits for all members to be reachable and
 	// caught up. It is the value of --wait.
 	WaitTimeout time.Duration
+	// Force allows key reads even while the cluster cannot spare a voter.
+	Force bool
 
 	// settings holds the connection options from all sources, including those
 	// that were detected on this host.

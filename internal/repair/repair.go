@@ -167,12 +167,11 @@ type ClusterState struct {
 	MembersWithUnreadableKeys []ID
 
 	// RaftSnapshotTransfers lists the raft snapshots that members are known to have
-	// sent. Sender and receiver count as one vote, because a snapshot carries
-	// the sender's corruption.
+	// sent. A snapshot carries the sender's corruption, so a majority that includes
+	// both sender and receiver has to be confirmed with --keep.
 	RaftSnapshotTransfers []quorum.SnapshotTransfer
-	// QuorumCaveat, if not empty, is a warning for the operator that the majority
-	// may agree only because one of its members sent a raft snapshot to another,
-	// which could not be ruled out.
+	// QuorumCaveat, if not empty, is a sentence that states how far back the
+	// majority's snapshot counters reach. Earlier transfers cannot be ruled out.
 	QuorumCaveat string
 
 	// Keep lists all members that the operator has chosen to keep with their data
@@ -225,9 +224,9 @@ type Progress struct {
 	// therefore never start again.
 	Wiped []ID `json:"wiped,omitempty"`
 	// RaftSnapshotTransfers lists the raft snapshots that members sent, or may have
-	// sent, to each other. Sender and receiver count as one vote when members are
-	// compared. The transfers are persisted because etcd forgets them when it
-	// restarts.
+	// sent, to each other. A majority that includes both sender and receiver has
+	// to be confirmed with --keep. The transfers are persisted because etcd forgets
+	// them when it restarts.
 	RaftSnapshotTransfers []SnapshotTransfer `json:"snapshot_transfers,omitempty"`
 	// OverwrittenByRaftSnapshot lists members whose data was to be kept, but was
 	// overwritten by a raft snapshot from a member marked for replacement. Such a

@@ -183,7 +183,7 @@ func (s *ClusterState) restoreUnresolved() {
 
 // inferSnapshotTransfers records the raft snapshots that members may have sent
 // to each other unnoticed, so that a copy of another member's data does not
-// count as an independent vote.
+// complete a majority without --keep.
 //
 // Suppose that a member was unreachable when a divergence was left undecided,
 // and now agrees with one side. It may have received a snapshot from that side,
@@ -262,13 +262,17 @@ func (s *ClusterState) agreedEarlier(a, b ID) bool {
 // operator can decide which keys matter. If a complete scan shows this, the
 // method also unmarks the reachable members that a partial scan had marked.
 func (s *ClusterState) attributeDivergences() []ID {
-	config := s.quorumConfig()
+	voterIDs, transfers := s.knownVoterIDs(), s.knownTransfers()
 	var (
 		outvoted []ID // by any majority
 		minority []ID // outvoted by a majority without replaced members
 	)
 	for _, d := range s.Divergences {
-		attribution := verify.Attribute(verify.Partition(d.AgreeingGroups...), config)
+		attribution := verify.Attribute(verify.Partition(d.AgreeingGroups...), voterIDs)
+		if _, found := quorum.TransferWithin(attribution.Majority(), transfers); found {
+			// Only the operator can accept this majority, with --keep.
+			continue
+		}
 		winner, _ := attribution.MajorityIndex()
 		for _, id := range attribution.Minority() {
 			outvoted = unionIDs(outvoted, id)
@@ -292,22 +296,25 @@ func (s *ClusterState) attributeDivergences() []ID {
 	return minority
 }
 
-// quorumConfig returns what [verify.Attribute] needs to find a majority: the
-// voters, and the raft snapshots that members have sent to each other. It
-// includes the snapshots that earlier runs recorded, which etcd may have
-// forgotten.
-func (s *ClusterState) quorumConfig() verify.QuorumConfig {
-	config := verify.QuorumConfig{VotersUnknown: s.VotersUnknown}
-	config.Transfers = slices.Clone(s.RaftSnapshotTransfers)
-	for _, t := range s.Progress.RaftSnapshotTransfers {
-		config.Transfers = append(config.Transfers, quorum.SnapshotTransfer{From: t.From, To: t.To})
-	}
+// knownVoterIDs returns the IDs of the voters, or nil if they are unknown.
+func (s *ClusterState) knownVoterIDs() []ID {
+	var ids []ID
 	for _, m := range s.Members {
-		if m.isVoter() {
-			config.VoterIDs = append(config.VoterIDs, m.ID)
+		if m.isVoter() && !s.VotersUnknown {
+			ids = append(ids, m.ID)
 		}
 	}
-	return config
+	return ids
+}
+
+// knownTransfers returns the raft snapshots that members have sent to each
+// other, including those that earlier runs recorded and etcd may have forgotten.
+func (s *ClusterState) knownTransfers() []quorum.SnapshotTransfer {
+	transfers := slices.Clone(s.RaftSnapshotTransfers)
+	for _, t := range s.Progress.RaftSnapshotTransfers {
+		transfers = append(transfers, quorum.SnapshotTransfer{From: t.From, To: t.To})
+	}
+	return transfers
 }
 
 // markWiped marks each member that has lost its data and bootstrapped a new

@@ -44,12 +44,9 @@ const (
 	// CodeNoMajority means that members differ and no majority agrees, so
 	// Parallax cannot tell which members have diverged.
 	CodeNoMajority NoticeCode = "no_majority"
-	// CodeSnapshotTransfer means that one member received its data from another
-	// in a raft snapshot, so the two count as one vote.
+	// CodeSnapshotTransfer means that one member of the majority received its
+	// data from another in a raft snapshot, so the majority may be wrong.
 	CodeSnapshotTransfer NoticeCode = "snapshot_transfer"
-	// CodeMajorityUnverified means that Parallax cannot rule out that one member
-	// of the majority received its data from another in a raft snapshot.
-	CodeMajorityUnverified NoticeCode = "majority_unverified"
 	// CodeVoterMissing means that the cluster has fewer voting members than when
 	// the incident opened, so a repair may be unfinished.
 	CodeVoterMissing NoticeCode = "voter_missing"
@@ -91,9 +88,12 @@ const (
 const (
 	// CodeRangeSkipped means that a key range could not be read.
 	CodeRangeSkipped NoticeCode = "range_skipped"
-	// CodeRangeQuarantined means that a member disconnected while it was reading
-	// a key range. Reading that range again may crash another member.
-	CodeRangeQuarantined NoticeCode = "range_quarantined"
+	// CodeBrokenRead means that a member disconnected while it was reading a key
+	// range. Reading that range again may crash another member.
+	CodeBrokenRead NoticeCode = "broken_read"
+	// CodeNoSpareVoter means that keys are not scanned, because the cluster would
+	// lose its quorum if a read crashed a member.
+	CodeNoSpareVoter NoticeCode = "no_spare_voter"
 	// CodeScanIncomplete means that the scan of all keys has not finished.
 	CodeScanIncomplete NoticeCode = "scan_incomplete"
 	// CodeScanOnHold means that the background scan is not reading keys at the

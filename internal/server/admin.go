@@ -90,7 +90,7 @@ func (s *server) statusReport() *report.Report {
 		status.FillReport(r, obs)
 	} else {
 		obs.Detector = status.ReadDetectorState(s.divergenceDetector, s.cfg.ScrubInterval,
-			cli.RangeFormatter(s.redactor), cli.RangeQuoter(s.redactor))
+			cli.RangeFormatter(s.redactor))
 		r = s.recorder.incidentStatus(members)
 		status.FillReport(r, obs)
 		s.recorder.renderer.AddViolations(r, s.divergenceDetector.GuaranteeChecker().LatestEvents())

@@ -120,8 +120,9 @@ func (f *clusterIdentityFile) setPin(pin routing.ClusterPin) { f.latestPin.Store
 const revisionSaveInterval = time.Minute
 
 // runWriter keeps the file up to date until ctx is canceled. It checks for
-// changes, such as a new set of voters, once a second. It calls onStateChange
-// with the error when writes begin to fail, and with nil when they recover.
+// changes, such as a new set of voters, once a second and before it returns. It
+// calls onStateChange with the error when writes begin to fail, and with nil
+// when they recover.
 func (f *clusterIdentityFile) runWriter(ctx context.Context, onStateChange func(error)) {
 	ticker := time.NewTicker(time.Second)
 	defer ticker.Stop()
@@ -132,6 +133,7 @@ func (f *clusterIdentityFile) runWriter(ctx context.Context, onStateChange func(
 		wasFailing    bool
 	)
 	for {
+		isLast := ctx.Err() != nil
 		if pin := f.latestPin.Load(); pin != nil && shouldSavePin(*pin, savedPin, lastAttemptAt) {
 			err := f.write(*pin)
 			lastAttemptAt = time.Now()
@@ -146,9 +148,11 @@ func (f *clusterIdentityFile) runWriter(ctx context.Context, onStateChange func(
 			wasFailing = isFailing
 		}
 
+		if isLast {
+			return
+		}
 		select {
 		case <-ctx.Done():
-			return
 		case <-ticker.C:
 		}
 	}

@@ -224,9 +224,7 @@ func TestServer_ExcludesRebootstrappedMemberAfterRestart(t *testing.T) {
 	}
 }
 
-// Without the members' snapshot counters, Parallax cannot rule out that the
-// majority consists of a corrupt member and one restored from its snapshot.
-func TestServe_ReportsUnverifiedMajority(t *testing.T) {
+func TestServe_DrainsDespiteUnreadableSnapshotCounters(t *testing.T) {
 	t.Parallel()
 	for name, breakMetrics := range map[string]func(*membertest.Member){
 		"port serves only gRPC": func(m *membertest.Member) { m.NoMetrics = true },
@@ -243,7 +241,10 @@ func TestServe_ReportsUnverifiedMajority(t *testing.T) {
 				c.Members[i].Update(breakMetrics)
 			}
 
-			divergenceLog, _, _ := startServer(t, "--endpoints="+strings.Join(c.URLs(), ","))
+			divergenceLog, _, adminAddr := startServer(t, "--endpoints="+strings.Join(c.URLs(), ","))
+			waitFor(t, "the divergent member to be excluded", func() bool {
+				return exclusionReason(t, adminAddr, c.Members[2]) == "divergent"
+			})
 			var event *report.Report
 			waitFor(t, "the minority to be reported", func() bool {
 				for line := range strings.Lines(divergenceLog.String()) {
@@ -251,8 +252,8 @@ func TestServe_ReportsUnverifiedMajority(t *testing.T) {
 				}
 				return event != nil && event.Member("3").Status == report.MemberDivergent
 			})
-			if !event.HasNotice(report.CodeMajorityUnverified) {
-				t.Errorf("the report has no caveat:\n%s", divergenceLog.String())
+			if event.HasNotice(report.CodeSnapshotTransfer) {
+				t.Errorf("the report warns of a snapshot transfer:\n%s", divergenceLog.String())
 			}
 		})
 	}

@@ -175,7 +175,7 @@ func (s *server) newClusterTracker() *cluster.Tracker {
 		OnRoutingDecision: (&routingLogger{log: s.log, isProxy: len(s.cfg.ListenClientURLs) > 0}).logDecision,
 
 		RelayTLSConfigFor:       s.certs.member.Config,
-		RouteToDivergentMembers: !s.cfg.DrainDivergent,
+		RouteToDivergentMembers: !s.cfg.DrainDivergent || !s.cfg.Shadow,
 
 		// rawconn.Dial finds a local port even when client connections have
 		// used up the ephemeral ports. docs/design/decisions.md has

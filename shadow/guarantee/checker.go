@@ -42,9 +42,8 @@ type Config struct {
 	RevisionSkewDetector RevisionSkewDetector
 
 	// DurabilityKeyReader sends the reads that check [Durability] to the members.
-	// They are subject to its rate limit and its [kvcheck.Quarantine], which blocks
-	// reads of keys that may have crashed a member. If nil, durability is not
-	// checked.
+	// They are subject to its rate limit and its [kvcheck.Breaker]. If nil,
+	// durability is not checked.
 	DurabilityKeyReader *kvcheck.Checker
 
 	// PanicGuard recovers from panics, and reports whether shadow reads, which are

@@ -25,8 +25,7 @@ const (
 	keyStateRefreshInterval = 5 * time.Second
 	// maxVerifyAttempts is the number of inconclusive attempts to verify the
 	// checkpoint's RecordedKeyStates after which they may be replaced anyway. Their
-	// key may have become unreadable, for example because it was quarantined on
-	// suspicion of crashing a member.
+	// key may have become unreadable, for example because a permission was revoked.
 	maxVerifyAttempts = 12
 	// maxRecordKeyBytes is the length of the longest key that is recorded in a
 	// checkpoint. It keeps the checkpoint small.
@@ -311,6 +310,12 @@ func (d *durabilityChecker) mayHaveUncheckpointedWrite(revisionOnQuorum int64) b
 // verified. In the opposite order, a rollback between the two steps would go
 // unnoticed.
 func (d *durabilityChecker) verifyAndRenewCheckpoint(ctx context.Context, view *cluster.View, revisionOnQuorum int64) {
+	if d.checker.cfg.DurabilityKeyReader.Breaker.Status() != kvcheck.OK {
+		// Do not use up the attempts to verify the records.
+		d.verifyAttemptsLeft = maxVerifyAttempts
+		return
+	}
+
 	var records []CheckpointKeyState
 	if d.mayHaveUncheckpointedWrite(revisionOnQuorum) {
 		if change, found := d.findLatestChange(ctx, view); found {
@@ -360,10 +365,8 @@ func (d *durabilityChecker) verifyKeyStates(
 
 // findLatestChange returns a key that was written or deleted at the latest
 // revision that a quorum has reached, which it learns by briefly watching one
-// member. If that request crashed the member, the [kvcheck.Quarantine] could
-// not prevent another crash, because it blocks reads by key and the key is not
-// known yet. Each revision is therefore requested only once, and from only one
-// member.
+// member. That request may crash the member, so each revision is requested only
+// once.
 func (d *durabilityChecker) findLatestChange(ctx context.Context, view *cluster.View) (kvcheck.KeyHistoryEvent, bool) {
 	voters, reader := availableVoters(view), d.checker.cfg.DurabilityKeyReader
 	revisions := map[quorum.MemberID]int64{}

@@ -30,9 +30,8 @@ func New(logger *slog.Logger, onPanic func()) *Guard {
 	return &Guard{logger: logger, onPanic: onPanic}
 }
 
-// SetPaused pauses or resumes shadow reads, and returns the previous setting. g
-// must not be nil.
-func (g *Guard) SetPaused(paused bool) (wasPaused bool) { return g.isPaused.Swap(paused) }
+// SetPaused pauses or resumes shadow reads. g must not be nil.
+func (g *Guard) SetPaused(paused bool) { g.isPaused.Store(paused) }
 
 // IsPaused reports whether shadow reads are paused.
 func (g *Guard) IsPaused() bool { return g != nil && g.isPaused.Load() }

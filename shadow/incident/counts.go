@@ -261,7 +261,7 @@ func (t *Tracker) summarizeMembers() []MemberSummary {
 		summary := MemberSummary{Counts: counts}
 		if id != unattributed {
 			summary.MemberRef = t.lookupMember(id)
-			summary.MajorityUnverified = !t.drainable[id]
+			summary.DrainWithheld = t.drainWithheld[id]
 		}
 		for c := range NumCategories {
 			summary.IsLowerBound = summary.IsLowerBound || t.isLowerBound(id, c)
@@ -285,13 +285,11 @@ func abs(n int64) int64 {
 }
 
 // DivergentMembers returns the sorted IDs of the members that should be
-// drained, because they return different keys or revisions than a majority that
-// is known to be independent. It returns nil if no incident is open.
+// drained, because they return different keys or revisions than a majority
+// within which there was no snapshot transfer.
 //
 // A member may have more divergent keys than have been found, so it stays in
-// the result until the incident closes or a full scan finds it consistent. That
-// is not persisted: after a restart of Parallax, a member whose known
-// divergences have been resolved is no longer drained.
+// the result until the incident closes or a full scan finds it consistent.
 //
 // If the remaining voters are not a majority, no majority is known to agree on
 // everything, and the result is nil. The exception is when all of the members
@@ -300,9 +298,6 @@ func abs(n int64) int64 {
 func (t *Tracker) DivergentMembers(now time.Time) []quorum.MemberID {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if !t.isOpen {
-		return nil
-	}
 
 	countsByMember := t.countsByMember()
 	maps.DeleteFunc(t.drainable, func(id quorum.MemberID, _ bool) bool {
@@ -310,7 +305,7 @@ func (t *Tracker) DivergentMembers(now time.Time) []quorum.MemberID {
 		return isRepaired
 	})
 	for id, counts := range countsByMember {
-		if t.drainable[id] && counts.affectsReads() {
+		if t.isOpen && t.drainable[id] && counts.affectsReads() {
 			t.drainCandidates[id] = now
 		}
 	}

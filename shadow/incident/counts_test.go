@@ -54,9 +54,6 @@ func TestTracker_AcceptsKeyRule(t *testing.T) {
 	if open := s.OpenDivergences(verify.RuleKey); len(open) > 0 {
 		t.Errorf("OpenDivergences returned %v, want nothing", open)
 	}
-	if s.MatchNeedsTransfers(verify.RuleKey, "", all[:2]) {
-		t.Error("transfers are needed for a match that resolves nothing")
-	}
 	for range 2 {
 		s.RecordMatch(verify.RuleKey, "", all, s.tick())
 	}

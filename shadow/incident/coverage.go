@@ -27,11 +27,10 @@ type scanCoverage struct {
 // RecordCoverage records, for each member, the time since which all of its keys
 // have been compared. A member for which there is no such time is not in the
 // map.
-func (t *Tracker) RecordCoverage(since map[quorum.MemberID]time.Time, transfers *quorum.TransferHistory) {
-	coverage := scanCoverage{byMember: since, onMajority: t.majorityScannedSince(since, transfers)}
-
+func (t *Tracker) RecordCoverage(since map[quorum.MemberID]time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+	coverage := scanCoverage{byMember: since, onMajority: t.majorityScannedSince(since)}
 	if len(t.members) < 2 {
 		return
 	}
@@ -44,33 +43,18 @@ func (t *Tracker) RecordCoverage(since map[quorum.MemberID]time.Time, transfers 
 	t.notify()
 }
 
-// CoverageNeedsTransfers reports whether RecordCoverage needs the snapshot
-// transfers, because a scan of an independent majority would be enough.
-func (t *Tracker) CoverageNeedsTransfers() bool {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	return len(t.members) > 1 && t.majorityScanSuffices()
-}
-
-// majorityScanSuffices reports whether a scan may leave out members.
-func (t *Tracker) majorityScanSuffices() bool { return t.isOpen && !t.mustScanAll }
-
 // majorityScannedSince returns the latest time since which all keys have been
-// compared on an independent majority, or zero if there is none. It requires
+// compared on a majority, or zero if there is none. It requires
 // all members instead if no incident is open, or if it is unknown which members
-// diverged. It must be called without holding t.mu.
-func (t *Tracker) majorityScannedSince(
-	since map[quorum.MemberID]time.Time, transfers *quorum.TransferHistory,
-) time.Time {
-	t.mu.Lock()
+// diverged.
+func (t *Tracker) majorityScannedSince(since map[quorum.MemberID]time.Time) time.Time {
 	ids := memberIDs(t.members)
-	majoritySuffices := t.majorityScanSuffices()
-	t.mu.Unlock()
+	majoritySuffices := t.isOpen && !t.mustScanAll
 
 	// Add members, most recently scanned first, until there are enough.
 	slices.SortFunc(ids, func(a, b quorum.MemberID) int { return since[b].Compare(since[a]) })
 	for i, id := range ids {
-		if i == len(ids)-1 || majoritySuffices && t.isIndependentMajority(ids[:i+1], transfers) {
+		if i == len(ids)-1 || majoritySuffices && quorum.HasMajority(ids[:i+1], t.voterIDs) {
 			return since[id]
 		}
 	}

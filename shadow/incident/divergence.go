@@ -36,16 +36,6 @@ type divergence struct {
 	// divergence was last confirmed. No minority is reported in that case.
 	votersUnknown bool
 
-	// transfers is what was known about snapshot transfers when the divergence
-	// was last confirmed. If the transfer counters of any member involved had
-	// not been read yet, transfersPending is set and no minority is reported.
-	transfers        quorum.TransferHistory
-	transfersPending bool
-
-	// majorityAgreedAt is when a majority of independent members last agreed on
-	// the subject. Later snapshot transfers do not invalidate that vote.
-	majorityAgreedAt time.Time
-
 	// disputedPairs lists the pairs of members that are confirmed to differ
 	// while no majority has shown which of the two is in the minority.
 	disputedPairs [][2]quorum.MemberID
@@ -68,10 +58,8 @@ func (s subject) isKey() bool {
 func (d *divergence) splitByContent() (byContent *divergence, byRevision []*divergence) {
 	newPart := func() *divergence {
 		return &divergence{
-			confirmedAt:      d.confirmedAt,
-			votersUnknown:    d.votersUnknown,
-			transfers:        d.transfers,
-			transfersPending: d.transfersPending,
+			confirmedAt:   d.confirmedAt,
+			votersUnknown: d.votersUnknown,
 		}
 	}
 	byContent = newPart()
@@ -141,15 +129,13 @@ func (d *divergence) updateDisputedPairs(result *divergence, voterIDs []quorum.M
 	})
 }
 
-// attribute counts the votes for the groups of d, using what was known about
-// the voters and about snapshot transfers when d was last confirmed.
+// attribute counts the votes for the groups of d. There is no majority if the
+// voters were unknown when d was last confirmed.
 func (d *divergence) attribute(voterIDs []quorum.MemberID) verify.Attribution {
-	return verify.Attribute(verify.Divergence{Groups: d.groups}, verify.QuorumConfig{
-		Config:           quorum.Config{VoterIDs: voterIDs, Transfers: d.transfers.Transfers},
-		VotersUnknown:    d.votersUnknown,
-		TransfersPending: d.transfersPending,
-		MajorityAgreedAt: d.majorityAgreedAt,
-	})
+	if d.votersUnknown {
+		return verify.Attribution{}
+	}
+	return verify.Attribute(verify.Divergence{Groups: d.groups}, voterIDs)
 }
 
 // majority returns the element of d.groups that has a majority of the votes, or
@@ -238,8 +224,6 @@ func (d *divergence) mergePrevious(previous *divergence, voterIDs []quorum.Membe
 		newMajority = d.successorOfMajority(previous, oldMajority)
 		if newMajority != nil {
 			d.votersUnknown = false
-			d.transfersPending = false
-			d.majorityAgreedAt = previous.majorityAgreedAt
 		}
 	}
 

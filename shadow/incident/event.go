@@ -113,9 +113,9 @@ type MemberSummary struct {
 	// IsLowerBound is set if at least one of the counts is only a lower bound.
 	IsLowerBound bool `json:"lower_bound"`
 
-	// MajorityUnverified is set if a snapshot transfer between the members that
-	// agree against this one cannot be ruled out. The member is not drained.
-	MajorityUnverified bool `json:"majority_unverified"`
+	// DrainWithheld is set if the member is not drained because there was a
+	// snapshot transfer within the majority from which it differs.
+	DrainWithheld bool `json:"drain_withheld"`
 }
 
 // A DivergentMember is a [MemberSummary] with details about each count.

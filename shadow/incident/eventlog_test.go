@@ -88,8 +88,8 @@ func (p *persistentTracker) recordFullScan(presentOnMember1 bool) {
 	result := kvcheck.CompareResponses(r, responses, responses)
 	result.Range, result.Responses = r, responses
 
-	p.RecordResult(result, &quorum.TransferHistory{}, time.Now(), time.Now())
-	p.RecordCoverage(map[quorum.MemberID]time.Time{1: start, 2: start, 3: start}, &quorum.TransferHistory{})
+	p.RecordResult(result, time.Now(), time.Now())
+	p.RecordCoverage(map[quorum.MemberID]time.Time{1: start, 2: start, 3: start})
 }
 
 // An incident that spans several restarts of Parallax is opened only once, and

@@ -213,6 +213,8 @@ func (t *Tracker) closeIncident(now time.Time) {
 	t.isOpen = false
 	t.closedAt = now
 	clear(t.drainCandidates)
+	clear(t.pendingDrains)
+	clear(t.drainWithheld)
 	clear(t.drainable)
 	clear(t.mustScan)
 	t.mustScanAll = false

@@ -75,7 +75,7 @@ func (t *Tracker) applyMemberList(members []Member, at time.Time) {
 	}
 	// A different set of voters can turn a group into a majority.
 	for _, d := range t.tracked {
-		t.markDrainable(d)
+		t.proposeDrain(d)
 		t.requireScanOfMinority(d)
 	}
 	if len(members) < 2 {

@@ -59,8 +59,6 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 //	    With "maybe-foreign", it is unknown whether clients use this cluster.
 //	revision of=(m1,m2) is=5
 //	reconnect of=m1
-//	transfer-snapshot of=(m1,m3)
-//	    m1 sends a raft snapshot to m3.
 //	scan-start, scan-end of=(m1,m2,m3) [later]
 //	    All keys were compared between the two commands. With "later", the
 //	    coverage starts one second after scan-start.
@@ -69,6 +67,7 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 //	tick 1m
 //	restart [no-state] [restore-later]
 //	    Restarts Parallax and restores the last event, unless a flag is given.
+//	restore-drained of=m1
 //	restore [closed]
 //	    Restores the last event, or a closing event that was just written.
 //
@@ -104,10 +103,7 @@ type scenario struct {
 	events     []renderedEvent // all emitted events
 	messages   strings.Builder // the rendered message and keys of each event
 
-	// These fields are returned by transfersIf.
-	transfers          []quorum.SnapshotTransfer
-	metricsPending     []quorum.MemberID // members whose snapshot counters have not been read yet
-	metricsUnavailable []quorum.MemberID // members whose snapshot counters cannot be read
+	transfers []quorum.SnapshotTransfer // passed to the Tracker by pollTransfers
 }
 
 // A renderedEvent is an event together with its line in the divergence log.
@@ -141,29 +137,12 @@ var renderer = incidentlog.Renderer{
 	},
 }
 
-// transfersIf returns the scripted snapshot transfers if they are needed. Like
-// the detector, the following methods pass them only if the Tracker needs them.
-func (s *scenario) transfersIf(needed bool) *quorum.TransferHistory {
-	if !needed {
-		return nil
+// pollTransfers passes the scripted snapshot transfers to the Tracker if it
+// needs them, as the detector does.
+func (s *scenario) pollTransfers() {
+	if s.NeedsTransfers() {
+		s.RecordTransfers(s.transfers, s.now)
 	}
-	return &quorum.TransferHistory{Transfers: s.transfers, Pending: s.metricsPending, Unavailable: s.metricsUnavailable}
-}
-
-func (s *scenario) RecordResult(result kvcheck.Result, requestedAt, at time.Time) {
-	s.Tracker.RecordResult(result, s.transfersIf(s.ResultNeedsTransfers(result)), requestedAt, at)
-}
-
-func (s *scenario) RecordDivergence(d verify.Divergence, at time.Time) {
-	s.Tracker.RecordDivergence(d, *s.transfersIf(true), at)
-}
-
-func (s *scenario) RecordMatch(rule verify.Rule, name string, members []quorum.MemberID, at time.Time) {
-	s.Tracker.RecordMatch(rule, name, members, s.transfersIf(s.MatchNeedsTransfers(rule, name, members)), at)
-}
-
-func (s *scenario) RecordCoverage(since map[quorum.MemberID]time.Time) {
-	s.Tracker.RecordCoverage(since, s.transfersIf(s.CoverageNeedsTransfers()))
 }
 
 // emitDueEvents emits and validates all events that are due, and returns a
@@ -238,8 +217,8 @@ func summarizeEvent(e Event) string {
 				add("%s=%d", c, *m.Field(c))
 			}
 		}
-		if m.MajorityUnverified {
-			add("unverified")
+		if m.DrainWithheld {
+			add("drain-withheld")
 		}
 	}
 	for i, key := range e.Keys {
@@ -363,14 +342,8 @@ func (s *scenario) runCommand(t *testing.T, d *datadriven.TestData) string {
 		}
 	case "reconnect":
 		s.RecordReconnect(args.members[0], s.now)
-	case "transfer-snapshot":
-		s.transfers = append(s.transfers, quorum.SnapshotTransfer{
-			From:       args.members[0],
-			To:         args.members[1],
-			NotBefore:  s.now,
-			ObservedAt: s.now.Add(time.Second),
-		})
-		s.now = s.now.Add(2 * time.Second)
+	case "restore-drained":
+		s.RestoreDrained(args.members, s.now)
 	case "scan-start":
 		s.scanStartedAt = s.now
 	case "scan-end":
@@ -399,6 +372,7 @@ func (s *scenario) runCommand(t *testing.T, d *datadriven.TestData) string {
 	default:
 		output = s.runPrintCommand(t, d.Cmd, args)
 	}
+	s.pollTransfers()
 	return output + s.emitDueEvents(t)
 }
 

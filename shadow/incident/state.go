@@ -145,7 +145,7 @@ func (t *Tracker) restoreCounts(members []MemberSummary, now time.Time) {
 			t.mustScanAll = true
 		} else {
 			t.mustScan[m.ID] = true
-			t.drainable[m.ID] = t.drainable[m.ID] || !m.MajorityUnverified
+			t.drainWithheld[m.ID] = m.DrainWithheld && !t.drainable[m.ID]
 		}
 
 		for c := range NumCategories {

@@ -180,10 +180,7 @@ func (t *Tracker) updateTracked(existing, result *divergence) {
 	existing.confirmedRevision = max(existing.confirmedRevision, result.confirmedRevision)
 	existing.confirmedAt = result.confirmedAt
 	existing.lastMatchAt = time.Time{}
-	existing.majorityAgreedAt = result.majorityAgreedAt
 	existing.votersUnknown = result.votersUnknown
-	existing.transfers = result.transfers
-	existing.transfersPending = result.transfersPending
 	t.requireScanOfMinority(existing)
 	t.notify() // the counts may have changed
 }

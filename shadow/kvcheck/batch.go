@@ -3,6 +3,7 @@ package kvcheck
 import (
 	"context"
 	"errors"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -21,7 +22,7 @@ var (
 // CompareBatch reads several single keys, each at its own revision, with one
 // transaction per member, and returns one result for each. keys must be sorted
 // by key and not empty. A member that does not support batches counts as
-// unreachable.
+// unreachable. sampledAt is the earliest [Options.SampledAt] of the keys.
 //
 // CompareBatch performs only the first round of reads, so no verdict is
 // divergent. A key that differs has the reason [NotConfirmed], and the caller
@@ -34,7 +35,7 @@ var (
 // [ErrBatchTooLarge] or [ErrBatchForbidden]. It never does so for a single key.
 // All other failures are reported in the responses of the results.
 func (c *Checker) CompareBatch(ctx context.Context, members []*cluster.Member, keys []Range,
-	previous []Result) ([]Result, error) {
+	sampledAt time.Time, previous []Result) ([]Result, error) {
 	responses := make([][]Response, len(keys))
 	for k := range keys {
 		responses[k] = make([]Response, len(members))
@@ -47,7 +48,7 @@ func (c *Checker) CompareBatch(ctx context.Context, members []*cluster.Member, k
 		if previous != nil && responses[0][i].Status != FutureRevision {
 			continue
 		}
-		batch, body, isTooLarge := c.readBatch(ctx, members[i], keys)
+		batch, body, isTooLarge := c.readBatch(ctx, members[i], keys, sampledAt)
 		if len(keys) > 1 && isTooLarge {
 			return nil, ErrBatchTooLarge
 		}
@@ -97,12 +98,12 @@ func exceedsRequestLimit(err error) bool {
 }
 
 // readBatch reads keys from m in one transaction, subject to the rate limit and
-// to the [Quarantine], which blocks reads that may crash a member. resp
+// to the [Breaker], which refuses reads that may crash a member. resp
 // describes the outcome, but holds no key-value pairs. Those are in body, which
 // has a valid range response for each of keys if resp.Status is OK. isTooLarge
 // is true if the request or the response exceeded a size limit.
 func (c *Checker) readBatch(ctx context.Context, m *cluster.Member,
-	keys []Range) (resp Response, body *pb.TxnResponse, isTooLarge bool) {
+	keys []Range, sampledAt time.Time) (resp Response, body *pb.TxnResponse, isTooLarge bool) {
 	resp = Response{MemberID: m.ID, Epoch: m.Epoch(), Status: Unreachable}
 	if !m.CanBatch() {
 		return resp, nil, false
@@ -112,7 +113,8 @@ func (c *Checker) readBatch(ctx context.Context, m *cluster.Member,
 		reads[k] = cluster.KeyAtRevision{Key: r.Key, Revision: r.Revision}
 	}
 
-	resp.Status = c.sendWithBackoff(ctx, m, keys, false, func(ctx context.Context) ReadStatus {
+	policy := sendPolicy{readsKeys: true, sampledAt: sampledAt}
+	resp.Status = c.sendWithBackoff(ctx, m, policy, func(ctx context.Context) ReadStatus {
 		raw := m.PinnedBatch(ctx, reads)
 		if errors.Is(raw.Err, cluster.ErrBatchUnsupported) {
 			// The connection was replaced while the request was waiting.
@@ -122,7 +124,7 @@ func (c *Checker) readBatch(ctx context.Context, m *cluster.Member,
 		isTooLarge = status == ResourceExhausted || exceedsRequestLimit(raw.Err)
 		c.chargeByteRateLimit(m, status, raw.Bytes)
 		if raw.ConnLost {
-			c.Quarantine.blockKeysAfterDisconnect(m, keys...)
+			c.Breaker.trip(m, keys[0])
 		}
 		resp.Epoch, body = raw.Epoch, raw.Body
 		if status == OK && !isValidBatchResponse(body, keys) {

@@ -39,9 +39,9 @@ type RateLimit struct {
 // [NewChecker]. Its exported fields must not be changed after its first use.
 // Its methods are safe for concurrent use.
 type Checker struct {
-	// Quarantine blocks reads that may crash a member. It may be shared with
-	// other Checkers.
-	Quarantine *Quarantine
+	// Breaker refuses reads that could cost the cluster its quorum. It may be
+	// shared with other Checkers.
+	Breaker *Breaker
 	// Guard recovers from panics. No requests are sent while it is paused. It may
 	// be nil.
 	Guard *guard.Guard
@@ -86,9 +86,9 @@ type Sink interface {
 }
 
 // NewChecker returns a Checker with the given per-member rate limit and
-// quarantine.
-func NewChecker(limit RateLimit, quarantine *Quarantine) *Checker {
-	c := &Checker{Quarantine: quarantine, recent: newRecentResponses()}
+// breaker.
+func NewChecker(limit RateLimit, breaker *Breaker) *Checker {
+	c := &Checker{Breaker: breaker, recent: newRecentResponses()}
 	c.SetRateLimit(limit)
 	return c
 }
@@ -212,7 +212,7 @@ func (c *Checker) readMembers(ctx context.Context, members []*cluster.Member, re
 //
 // Unless a member is slow, the order is the same for all ranges and in all
 // processes. Concurrent reads of keys that crash etcd then reach the same
-// member first, and so crash only that member. See [Quarantine].
+// member first, and so crash only that member. See [Breaker].
 func (c *Checker) readOrder(members []*cluster.Member) []int {
 	var responsive, slow []int
 	for i, m := range members {
@@ -252,7 +252,7 @@ func (c *Checker) notifyIfMismatched(m *cluster.Member, req rangeRequest, first,
 }
 
 // readMember sends one Range request to m, subject to the rate limit and the
-// quarantine, and validates the response.
+// breaker, and validates the response.
 func (c *Checker) readMember(ctx context.Context, m *cluster.Member, req rangeRequest) Response {
 	resp := Response{MemberID: m.ID, Epoch: m.Epoch()}
 	atIndex := req.memberRevisions[m.ID]
@@ -264,7 +264,12 @@ func (c *Checker) readMember(ctx context.Context, m *cluster.Member, req rangeRe
 		req.Limit = 0
 	}
 
-	resp.Status = c.sendWithBackoff(ctx, m, keySet{req.Range}, req.IgnoreBackoff, func(ctx context.Context) ReadStatus {
+	if req.SampledAt.IsZero() {
+		release := c.Breaker.reserve(ctx, m.ID, req.Range)
+		defer release()
+	}
+	policy := sendPolicy{readsKeys: true, sampledAt: req.SampledAt, ignoreBackoff: req.IgnoreBackoff}
+	resp.Status = c.sendWithBackoff(ctx, m, policy, func(ctx context.Context) ReadStatus {
 		read := m.PinnedRange
 		if req.KeysOnly {
 			read = m.PinnedRangeKeysOnly
@@ -273,7 +278,7 @@ func (c *Checker) readMember(ctx context.Context, m *cluster.Member, req rangeRe
 		status := classifyResponse(raw)
 		resp.Bytes = c.chargeByteRateLimit(m, status, raw.Bytes)
 		if raw.ConnLost {
-			c.Quarantine.blockKeysAfterDisconnect(m, req.Range)
+			c.Breaker.trip(m, req.Range)
 		}
 		resp.Epoch = raw.Epoch
 
@@ -313,19 +318,26 @@ func (c *Checker) chargeByteRateLimit(m *cluster.Member, status ReadStatus, byte
 	return bytes
 }
 
+// A sendPolicy determines under which conditions a request is refused.
+type sendPolicy struct {
+	// readsKeys makes the request subject to the [Breaker].
+	readsKeys     bool
+	sampledAt     time.Time // see Options.SampledAt
+	ignoreBackoff bool      // see Options.IgnoreBackoff
+}
+
 // refusalReason returns OK if a request may be sent to a member now, and
-// otherwise the reason why it may not. keys is nil if the request reads no
-// keys.
-func (c *Checker) refusalReason(t *throttle, keys keySet, ignoreBackoff bool) ReadStatus {
-	if keys != nil {
-		if status := c.Quarantine.refusalReason(keys...); status != OK {
+// otherwise the reason why it may not.
+func (c *Checker) refusalReason(t *throttle, policy sendPolicy) ReadStatus {
+	if policy.readsKeys {
+		if status := c.Breaker.statusFor(policy.sampledAt); status != OK {
 			return status
 		}
 	}
 	switch {
 	case c.Guard.IsPaused():
 		return Paused
-	case !ignoreBackoff && t.isBackingOff(time.Now()):
+	case !policy.ignoreBackoff && t.isBackingOff(time.Now()):
 		return BackingOff
 	}
 	return OK
@@ -333,9 +345,9 @@ func (c *Checker) refusalReason(t *throttle, keys keySet, ignoreBackoff bool) Re
 
 // sendWithBackoff is like throttleAndSend, and also backs off from m if the
 // request is slow.
-func (c *Checker) sendWithBackoff(ctx context.Context, m *cluster.Member, keys keySet, ignoreBackoff bool,
+func (c *Checker) sendWithBackoff(ctx context.Context, m *cluster.Member, policy sendPolicy,
 	send func(context.Context) ReadStatus) ReadStatus {
-	return c.throttleAndSend(ctx, m, keys, ignoreBackoff, func(ctx context.Context) ReadStatus {
+	return c.throttleAndSend(ctx, m, policy, func(ctx context.Context) ReadStatus {
 		startedAt := time.Now()
 		status := send(ctx)
 		c.throttleFor(m.ID).recordLatency(time.Since(startedAt), status, time.Now())
@@ -344,32 +356,18 @@ func (c *Checker) sendWithBackoff(ctx context.Context, m *cluster.Member, keys k
 }
 
 // throttleAndSend calls send, which sends one request to m, once the rate
-// limit allows it, no other member is reading any of keys, and no other request
-// to m is in flight. keys is nil if the request reads no keys.
-//
-// The request is not sent if the quarantine blocks it, checks are paused, or
-// the Checker is backing off from m and ignoreBackoff is false. These
-// conditions can change during the wait, so they are checked both before and
+// limit allows it and no other request to m is in flight. The reasons to refuse
+// a request can change during the wait, so they are checked both before and
 // after it.
-func (c *Checker) throttleAndSend(ctx context.Context, m *cluster.Member, keys keySet, ignoreBackoff bool,
+func (c *Checker) throttleAndSend(ctx context.Context, m *cluster.Member, policy sendPolicy,
 	send func(context.Context) ReadStatus) ReadStatus {
 	t := c.throttleFor(m.ID)
 	timeout := cmp.Or(c.ReadTimeout, defaultReadTimeout)
-	if status := c.refusalReason(t, keys, ignoreBackoff); status != OK {
+	if status := c.refusalReason(t, policy); status != OK {
 		return status
 	}
 	if t.waitForRateLimit(ctx) != nil {
 		return RateLimited
-	}
-
-	if keys != nil {
-		reserveCtx, cancelReserve := context.WithTimeout(ctx, maxRequestSlotWait+timeout)
-		releaseKeys, err := c.Quarantine.awaitTurnToRead(reserveCtx, m.ID, keys...)
-		cancelReserve()
-		if err != nil {
-			return BackingOff
-		}
-		defer releaseKeys()
 	}
 
 	slotCtx, cancelSlot := context.WithTimeout(ctx, maxRequestSlotWait)
@@ -379,7 +377,7 @@ func (c *Checker) throttleAndSend(ctx context.Context, m *cluster.Member, keys k
 		return BackingOff
 	}
 	defer releaseSlot()
-	if status := c.refusalReason(t, keys, ignoreBackoff); status != OK {
+	if status := c.refusalReason(t, policy); status != OK {
 		return status
 	}
 
@@ -420,7 +418,7 @@ func (c *Checker) CurrentRevisions(ctx context.Context, members []*cluster.Membe
 // currentRevision returns the current revision of m, or 0 if it is not
 // available.
 func (c *Checker) currentRevision(ctx context.Context, m *cluster.Member, ignoreBackoff bool) (revision int64) {
-	c.sendWithBackoff(ctx, m, nil, ignoreBackoff, func(ctx context.Context) ReadStatus {
+	c.sendWithBackoff(ctx, m, sendPolicy{ignoreBackoff: ignoreBackoff}, func(ctx context.Context) ReadStatus {
 		resp := m.Status(ctx)
 		reported := resp.Body.GetHeader().GetRevision()
 		if resp.Err == nil && reported < 1 { // Even an empty store is at revision 1.

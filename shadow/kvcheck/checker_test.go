@@ -34,16 +34,18 @@ func newTestChecker(t *testing.T, limit RateLimit) (*Checker, *membertest.Cluste
 	})
 	testkit.Eventually(t, "three members", func() bool { return len(tracker.View().Members) == 3 })
 
-	checker := NewChecker(limit, NewQuarantine(tracker))
+	checker := NewChecker(limit, NewOneShotBreaker(tracker))
+	// A late probe on a busy machine must not block reads.
+	checker.Breaker.Force()
 	// On a busy machine, a response of several MiB can exceed the default timeout.
 	checker.ReadTimeout = 20 * time.Second
 	return checker, fake, tracker.View().Members
 }
 
 // A read that is waiting for its request slot must not be sent if checks are
-// paused, or its range is quarantined, during the wait.
-func TestChecker_RechecksPauseAndQuarantineBeforeSending(t *testing.T) {
-	for _, want := range []ReadStatus{Paused, Quarantined} {
+// paused, or another read breaks, during the wait.
+func TestChecker_RechecksPauseAndBreakerBeforeSending(t *testing.T) {
+	for _, want := range []ReadStatus{Paused, ReadsSuspended} {
 		t.Run(string(want.Reason()), func(t *testing.T) {
 			checker, fake, members := newTestChecker(t, RateLimit{ReadsPerSecond: 50, BytesPerSecond: 1 << 20})
 			received := make(chan struct{}, 1)
@@ -71,7 +73,7 @@ func TestChecker_RechecksPauseAndQuarantineBeforeSending(t *testing.T) {
 			if want == Paused {
 				checker.Guard.SetPaused(true)
 			} else {
-				checker.Quarantine.blockKeysAfterDisconnect(m, r)
+				checker.Breaker.trip(m, r)
 			}
 			release()
 			if resp := <-responses; resp.Status != want || len(received) != 0 {

@@ -5,7 +5,7 @@
 // function that uses no clock, network, randomness or logging. A [Checker]
 // obtains the responses and protects the members while doing so. It enforces a
 // rate limit, sends one request at a time to each member, backs off from slow
-// members, and uses a [Quarantine] to contain reads that crash etcd.
+// members, and uses a [Breaker] to contain reads that crash etcd.
 //
 // # Epochs and confirmation
 //
@@ -38,6 +38,7 @@ package kvcheck
 import (
 	"context"
 	"slices"
+	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
@@ -71,6 +72,9 @@ type Options struct {
 	// versions. It is for values that are too large to read. A keys-only
 	// comparison never has a consistent verdict.
 	KeysOnly bool
+	// SampledAt is when a client used the keys, or zero if no client asked for
+	// them. Sampled keys are read even while no voter can be spared.
+	SampledAt time.Time
 }
 
 // A Result is the outcome of comparing one key range across members.

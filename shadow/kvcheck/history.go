@@ -16,7 +16,7 @@ import (
 func (c *Checker) LinearizableRevision(
 	ctx context.Context, m *cluster.Member,
 ) (revAndConnEpoch cluster.EpochRevision) {
-	c.throttleAndSend(ctx, m, nil, false, func(ctx context.Context) ReadStatus {
+	c.throttleAndSend(ctx, m, sendPolicy{}, func(ctx context.Context) ReadStatus {
 		resp := m.LinearizableRevision(ctx)
 		status := classifyResponse(resp)
 		if status == OK {
@@ -39,21 +39,16 @@ type KeyHistoryEvent struct {
 // revision. Callers use the result only to decide which key to read, not as
 // evidence of the member's data. etcd delivers past events only every 100 ms,
 // so a slow response does not make the Checker back off from m.
-//
-// The [Quarantine] blocks reads of keys that may have crashed a member, but
-// here the key is not known in advance. It therefore refuses the request only
-// while it suspends all reads, and a connection that is lost during the request
-// quarantines no key.
 func (c *Checker) KeyChangedAtRevision(
 	ctx context.Context, m *cluster.Member, revision int64,
 ) (change KeyHistoryEvent, found bool) {
-	if c.Quarantine.IsSuspended() {
-		return KeyHistoryEvent{}, false
-	}
-	c.throttleAndSend(ctx, m, nil, false, func(ctx context.Context) ReadStatus {
+	c.throttleAndSend(ctx, m, sendPolicy{readsKeys: true}, func(ctx context.Context) ReadStatus {
 		resp := m.EventsFrom(ctx, revision)
 		status := classifyResponse(resp)
 		c.chargeByteRateLimit(m, status, resp.Bytes)
+		if resp.ConnLost {
+			c.Breaker.trip(m, Range{Key: []byte{0}, End: []byte{0}, Revision: revision})
+		}
 		if events := resp.Body.GetEvents(); status == OK && len(events) > 0 {
 			event := events[0]
 			change = KeyHistoryEvent{

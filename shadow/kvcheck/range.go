@@ -2,8 +2,6 @@ package kvcheck
 
 import (
 	"bytes"
-	"slices"
-	"sort"
 )
 
 // A Range is a range of keys at a revision. It follows etcd's conventions: the
@@ -110,27 +108,6 @@ func (r Range) ExclusiveEnd() []byte {
 		return nil
 	}
 	return r.End
-}
-
-// A keySet holds the keys that one request reads: either one range, or the
-// single keys of a batch in ascending order.
-type keySet []Range
-
-// firstOverlap returns the lowest element of s that overlaps r.
-func (s keySet) firstOverlap(r Range) (overlap Range, found bool) {
-	i := sort.Search(len(s), func(i int) bool { return s[i].endsAfter(r.Key) })
-	if i == len(s) || !s[i].Overlaps(r) {
-		return Range{}, false
-	}
-	return s[i], true
-}
-
-// overlaps reports whether the two sets have a key in common.
-func (s keySet) overlaps(other keySet) bool {
-	return slices.ContainsFunc(other, func(r Range) bool {
-		_, found := s.firstOverlap(r)
-		return found
-	})
 }
 
 // NextKey returns the smallest key that is greater than key.

@@ -60,10 +60,9 @@ var reasonMessages = map[Reason]string{
 	IDMismatch.Reason():   "the response came from a different member or cluster than expected",
 	InvalidResponse.Reason(): "the member returned an invalid response; either a stored record is corrupt, " +
 		"or the server at its address is not etcd",
-	BackingOff.Reason():  "Parallax is backing off because the member recently responded slowly",
-	RateLimited.Reason(): "the read rate limit is too low for the amount of data",
-	Quarantined.Reason(): "the key range is quarantined because a member disconnected while reading it; " +
-		"check that member's etcd log for a crash",
+	BackingOff.Reason():   "Parallax is backing off because the member recently responded slowly",
+	RateLimited.Reason():  "the read rate limit is too low for the amount of data",
+	NoSpareVoter.Reason(): "the cluster cannot spare a voter, and reading a damaged key can crash a member",
 	ReadsSuspended.Reason(): "key reads are suspended because a member disconnected during a read " +
 		"and may have crashed",
 	Paused.Reason(): "consistency checks are paused",

@@ -62,11 +62,11 @@ const (
 	// RateLimited means that the request was not sent, because it would have had
 	// to wait too long for the member's rate limit.
 	RateLimited
-	// Quarantined means that the request was not sent, because a member
-	// disconnected during an earlier read of the range.
-	Quarantined
-	// ReadsSuspended means that the request was not sent, because the
-	// [Quarantine] has suspended all key reads.
+	// NoSpareVoter means that the request was not sent, because the cluster would
+	// lose its quorum if the read crashed a member.
+	NoSpareVoter
+	// ReadsSuspended means that the request was not sent, because a member has
+	// recently disconnected during a read.
 	ReadsSuspended
 	// Paused means that the request was not sent, because an operator has paused
 	// all checks.
@@ -88,7 +88,7 @@ var reasonByStatus = [...]Reason{
 	InvalidResponse:   "invalid_response",
 	BackingOff:        "backing_off",
 	RateLimited:       "rate_limited",
-	Quarantined:       "quarantined",
+	NoSpareVoter:      "no_spare_voter",
 	ReadsSuspended:    "reads_suspended",
 	Paused:            "paused",
 }

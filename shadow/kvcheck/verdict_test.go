@@ -140,8 +140,7 @@ func formatResult(res Result, voterIDs []quorum.MemberID) string {
 		for _, g := range d.Groups {
 			fmt.Fprintf(&b, "  %s: %s\n", formatMemberIDs(g.Members), formatKV(g.KV))
 		}
-		config := verify.QuorumConfig{Config: quorum.Config{VoterIDs: voterIDs}}
-		if minority := verify.Attribute(d, config).Minority(); len(minority) > 0 {
+		if minority := verify.Attribute(d, voterIDs).Minority(); len(minority) > 0 {
 			fmt.Fprintf(&b, "  minority: %s\n", formatMemberIDs(minority))
 		} else {
 			b.WriteString("  no majority\n")

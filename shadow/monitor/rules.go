@@ -11,10 +11,6 @@ import (
 type RuleInfo struct {
 	Rule verify.Rule
 
-	// ProofHeading is the heading of the section of docs/design/detection.md
-	// that contains the check's proof.
-	ProofHeading string
-
 	// ComparedData names what the check compares, as a plural noun for use in
 	// messages.
 	ComparedData string
@@ -51,7 +47,6 @@ type RuleInfo struct {
 //	go test ./shadow/monitor ./shadow/incident ./internal/... -run EveryRule
 var Rules = []RuleInfo{{
 	Rule:               verify.RuleRevision,
-	ProofHeading:       "Revision check",
 	ComparedData:       "revisions",
 	RequiredPermission: permissionAnyUser,
 	RunbookSection:     "apply",
@@ -63,7 +58,6 @@ var Rules = []RuleInfo{{
 	Propagates:   true,
 }, {
 	Rule:               verify.RuleKey,
-	ProofHeading:       "Key check",
 	ComparedData:       "keys accessed by clients",
 	RequiredPermission: permissionReadAll,
 	RunbookSection:     "storage",
@@ -72,7 +66,6 @@ var Rules = []RuleInfo{{
 	AffectsReads: true,
 }, {
 	Rule:               verify.RuleLease,
-	ProofHeading:       "Lease check",
 	ComparedData:       "leases",
 	RequiredPermission: permissionReadAll,
 	RunbookSection:     "lease",
@@ -81,7 +74,6 @@ var Rules = []RuleInfo{{
 	Propagates:         true,
 }, {
 	Rule:               verify.RuleMembership,
-	ProofHeading:       "Membership check",
 	ComparedData:       "member lists",
 	RequiredPermission: permissionAnyUser,
 	RunbookSection:     "membership",

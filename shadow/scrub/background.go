@@ -1,6 +1,7 @@
 package scrub
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"sync/atomic"
@@ -23,8 +24,6 @@ type backgroundScan struct {
 	// The remaining fields are used only by the scheduling goroutine.
 
 	coverage coverageState
-	// numQuarantined is the number of quarantined ranges at the last poll.
-	numQuarantined int
 }
 
 // minRescanAge is how old a segment's pass has to be before a new one starts
@@ -89,19 +88,14 @@ func (s *backgroundScan) pollTriggers(rescanAfter time.Time, blockedBy kvcheck.R
 	if trigger := s.pendingTrigger.Swap(nil); trigger != nil {
 		s.recordTrigger(*trigger, now)
 	}
-	numQuarantined := s.checker.Quarantine.Len()
-	if numQuarantined < s.numQuarantined {
-		s.recordTrigger("a key range was released from quarantine", now)
-	}
-	if s.checker.Quarantine.IsSuspended() {
-		blockedBy = kvcheck.ReadsSuspended.Reason()
+	if status := s.checker.Breaker.Status(); status != kvcheck.OK {
+		blockedBy = cmp.Or(blockedBy, status.Reason())
 	}
 	if s.checker.Guard.IsPaused() {
 		blockedBy = kvcheck.Paused.Reason()
 	} else if s.blockedBy == kvcheck.Paused.Reason() {
 		s.recordTrigger("consistency checks were resumed", now)
 	}
-	s.numQuarantined = numQuarantined
 	s.blockedBy = blockedBy
 }
 

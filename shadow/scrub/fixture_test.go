@@ -214,8 +214,16 @@ func newScanFixture(t testing.TB) *scanFixture {
 		t.Fatal("timed out waiting for three members")
 	}
 
-	f.Scanner = NewScanner(tracker, NewChecker(0, kvcheck.NewOneShotQuarantine()), 0)
+	f.Scanner = NewScanner(tracker, nil, 0)
+	f.resetChecker()
 	return f
+}
+
+// resetChecker forgets any broken read. The new breaker is forced, so that scans
+// continue with a member down, or with a late probe on a busy machine.
+func (f *scanFixture) resetChecker() {
+	f.checker = NewChecker(0, kvcheck.NewOneShotBreaker(f.members))
+	f.checker.Breaker.Force()
 }
 
 func (f *scanFixture) RecordResult(_ *cluster.View, res kvcheck.Result, _ time.Time) {

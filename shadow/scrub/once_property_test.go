@@ -126,7 +126,7 @@ func (f *scanFixture) injectRandomFaults(rt *rapid.T, t *testing.T) (willRestart
 			// A connection that was accepted just before the restart breaks too. Read
 			// until that has been noticed, so that it does not affect the next scan.
 			isReadable := func() bool {
-				f.checker.Quarantine.ReleaseAll()
+				f.resetChecker()
 				m := f.members.View().Members[restartedMember]
 				r := kvcheck.Range{Key: minKey, Revision: 100}
 				return m.Epoch() != 0 && f.checker.ReadPage(t.Context(), m, r, kvcheck.Options{}).Status == kvcheck.OK
@@ -135,7 +135,7 @@ func (f *scanFixture) injectRandomFaults(rt *rapid.T, t *testing.T) (willRestart
 				rt.Fatal("timed out waiting for the restarted member to respond")
 			}
 		}
-		f.checker.Quarantine.ReleaseAll()
+		f.resetChecker()
 	}
 }
 

@@ -179,7 +179,7 @@ func TestScan_StopsWhenMemberDisconnectsDuringRead(t *testing.T) {
 	for i, s := range f.stores[1:] {
 		s.mu.Lock()
 		if s.readCounts["/k/02000"]+s.readCounts["/k/04999"] > 0 {
-			t.Errorf("member %d read the quarantined page, or keys after it", i+2)
+			t.Errorf("member %d read the fatal page, or keys after it", i+2)
 		}
 		s.mu.Unlock()
 	}
@@ -285,7 +285,7 @@ func TestScan_SkipsOnlyOversizedValues(t *testing.T) {
 		t.Errorf("skipped ranges = %q, want %q", skipped, want)
 	}
 
-	// It takes six requests to shrink the limit from 1,024 keys to one.
+	// It takes at most six requests to shrink the limit to one key.
 	const requestsPerValue = 6
 	maxBytes := int64(len(valueSizes) * len(f.stores) * requestsPerValue * cluster.MaxResponseBytes)
 	if report.Bytes > maxBytes {
@@ -425,7 +425,7 @@ func TestScan_ReadsMembersConcurrentlyOnlyWithoutRateLimit(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			f := newScanFixture(t)
-			f.checker = NewChecker(tc.bytesPerSecond, f.checker.Quarantine)
+			f.checker = NewChecker(tc.bytesPerSecond, f.checker.Breaker)
 			var keys []string
 			for i := range 1000 {
 				keys = append(keys, fmt.Sprintf("/k/%04d", i))

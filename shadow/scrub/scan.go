@@ -48,6 +48,11 @@ type scan struct {
 	resultMu sync.Mutex
 	// bytesRead is the total size of all responses.
 	bytesRead atomic.Int64
+	// pagesReported is the number of calls to the sink.
+	pagesReported atomic.Int64
+	// pagesExplored is the number of pages read from unexplored segments. A slow
+	// member can take minutes to find the end of one.
+	pagesExplored atomic.Int64
 
 	// mu guards the remaining fields, including the values in memberStates.
 	mu    sync.Mutex
@@ -57,8 +62,6 @@ type scan struct {
 	splitter     splitter
 	// unexploredLimit is the key limit for the next read of an unexplored segment.
 	unexploredLimit int64
-	// largestRecord is the size in bytes of the largest key and value seen so far.
-	largestRecord int64
 	// triggeredAt is the time of the latest trigger. Segments last compared before
 	// then are compared again without pauses. It is zero in a one-shot scan, which
 	// has no triggers.
@@ -82,7 +85,7 @@ func newScan(members *cluster.Tracker, checker *kvcheck.Checker, sink Sink, rang
 		readDone:        make(chan struct{}, 1),
 		table:           newTable(ranges...),
 		memberStates:    map[quorum.MemberID]*memberState{},
-		unexploredLimit: initialPageKeys,
+		unexploredLimit: defaultMaxPageKeys,
 	}
 }
 
@@ -260,7 +263,7 @@ func (s *scan) startReads(
 // predecessorsOf returns the IDs of the members that must have read a segment
 // before ms may read it. Responsive members read each segment in the order of
 // their IDs, so that keys that crash etcd all reach the same member first, and
-// crash only that member (see [kvcheck.Quarantine]). Members that are slow or
+// crash only that member (see [kvcheck.Breaker]). Members that are slow or
 // failing come last, so that no other member waits for them.
 func (s *scan) predecessorsOf(ms *memberState, now time.Time) []quorum.MemberID {
 	var ids []quorum.MemberID
@@ -339,10 +342,7 @@ func (s *scan) recordHash(ctx context.Context, ms *memberState, t *task, d diges
 			ms.recordSuccess()
 		}
 	})
-	switch {
-	case status == kvcheck.OK && d.hash == noHash:
-		s.metrics.observePage(verify.Inconclusive, d.skipReason, 0)
-	case len(matching) > 1 && t.Revision > emptyStoreRevision:
+	if len(matching) > 1 && t.Revision > emptyStoreRevision {
 		s.markVerified(matching, d)
 	}
 	return needsDiff
@@ -369,10 +369,6 @@ func (s *scan) recordRead(ms *memberState, t *task, d digest, status kvcheck.Rea
 		// The failure may be specific to this segment, so try the others first.
 		if !s.isSequential {
 			t.postpone(ms.id)
-		}
-	case kvcheck.Unreachable:
-		if t.keys != unexplored && s.checker.Quarantine.Overlaps(t.Range) {
-			t.segment.skipReason = kvcheck.Quarantined.Reason()
 		}
 	}
 	return false

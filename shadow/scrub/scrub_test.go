@@ -1,8 +1,8 @@
 package scrub
 
 import (
-	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"regexp"
 	"strings"
@@ -157,7 +157,7 @@ func runSimulatedScrubWithRate(t *testing.T, numKeys int, bytesPerSecond int64, 
 		})
 		h.Scrubber = New(Config{
 			Members:  tracker,
-			Checker:  NewChecker(bytesPerSecond, kvcheck.NewQuarantine(tracker)),
+			Checker:  NewChecker(bytesPerSecond, kvcheck.NewBreaker(tracker)),
 			Incident: h,
 			Sink: SinkFunc(func(_ *cluster.View, res kvcheck.Result, _ time.Time) {
 				h.mu.Lock()
@@ -223,26 +223,9 @@ func (h *scrubHarness) waitUntilDivergent(t *testing.T, timeout time.Duration) t
 func isConsistent(s *Status) bool { return s.Verdict == verify.Consistent }
 func isDivergent(s *Status) bool  { return s.Verdict == verify.Divergent }
 
-// killMember kills m. If that happens to interrupt a read, it releases the
-// quarantine, so that the outcome of a test does not depend on the timing.
-func (h *scrubHarness) killMember(m *simulation.Member) {
-	m.Kill()
-	h.releaseQuarantine()
-}
-
-// repairMember restarts m with correct data, and releases the quarantine like
-// killMember.
-func (h *scrubHarness) repairMember(m *simulation.Member) {
-	h.cluster.Repair(m)
-	h.releaseQuarantine()
-}
-
-func (h *scrubHarness) releaseQuarantine() {
-	// A read in flight fails only after its simulated network delay, which is at
-	// most about 4 ms. This sleep is in simulated time.
-	time.Sleep(10 * time.Millisecond)
-	h.cfg.Checker.Quarantine.ReleaseAll()
-}
+// scanWithoutSpareVoter lets the scan continue without one of the three members,
+// as it would in a larger cluster.
+func (h *scrubHarness) scanWithoutSpareVoter() { h.cfg.Checker.Breaker.Force() }
 
 // injectFault applies the simulation fault with the given name to m.
 func (h *scrubHarness) injectFault(t *testing.T, name string, m *simulation.Member) {
@@ -261,7 +244,7 @@ func TestRun_FindsDivergenceAfterMemberRestarts(t *testing.T) {
 	runSimulatedScrub(t, 3000, func(h *scrubHarness) {
 		h.waitUntilConsistent(t, time.Minute)
 		time.Sleep(5 * time.Second) // The scrub is idle after this.
-		h.killMember(h.thirdMember)
+		h.thirdMember.Kill()
 		time.Sleep(20 * time.Second)
 		h.injectFault(t, faultChangedRecord, h.thirdMember)
 		h.thirdMember.Start()
@@ -269,7 +252,7 @@ func TestRun_FindsDivergenceAfterMemberRestarts(t *testing.T) {
 			t.Errorf("divergence was found after %v, want at most 15s", elapsed)
 		}
 
-		h.repairMember(h.thirdMember)
+		h.cluster.Repair(h.thirdMember)
 		h.waitUntilConsistent(t, time.Minute)
 	})
 }
@@ -280,8 +263,9 @@ func TestRun_ComparesRestartedMemberWhileAnotherIsDown(t *testing.T) {
 	// The number of extra triggers varies which member is read first.
 	for extraTriggers := range 3 {
 		runSimulatedScrub(t, 300, func(h *scrubHarness) {
+			h.scanWithoutSpareVoter()
 			h.waitUntilConsistent(t, time.Minute)
-			h.killMember(h.cluster.Members()[1])
+			h.cluster.Members()[1].Kill()
 			h.Expedite("a test")
 			time.Sleep(8 * time.Second)
 			for range extraTriggers {
@@ -289,7 +273,7 @@ func TestRun_ComparesRestartedMemberWhileAnotherIsDown(t *testing.T) {
 				time.Sleep(10 * time.Millisecond)
 			}
 
-			h.killMember(h.thirdMember)
+			h.thirdMember.Kill()
 			h.injectFault(t, faultChangedRecord, h.thirdMember)
 			time.Sleep(6 * time.Second)
 			h.thirdMember.Start()
@@ -304,8 +288,9 @@ func TestRun_ComparesRestartedMemberWhileAnotherIsDown(t *testing.T) {
 // not keep the other members from being compared.
 func TestRun_IgnoresRevisionOfMemberThatDiedBeforeFirstWrite(t *testing.T) {
 	runSimulatedScrub(t, 0, func(h *scrubHarness) {
+		h.scanWithoutSpareVoter()
 		h.waitUntilConsistent(t, time.Minute)
-		h.killMember(h.cluster.Members()[1])
+		h.cluster.Members()[1].Kill()
 		time.Sleep(5 * time.Second)
 		mustPut(t, h.newClient(), "/k/1", "v")
 		time.Sleep(time.Second)
@@ -318,64 +303,55 @@ func TestRun_IgnoresRevisionOfMemberThatDiedBeforeFirstWrite(t *testing.T) {
 	})
 }
 
-// A member crashes during a read, and restarts with a divergent key in the
-// range that it was reading. The key must be found once the quarantine ends,
-// and not before.
-func TestRun_FindsDivergenceAfterQuarantineEnds(t *testing.T) {
+func TestRun_FatalKeyCrashesOneMemberAndScanResumes(t *testing.T) {
 	runSimulatedScrub(t, 300, func(h *scrubHarness) {
 		h.waitUntilConsistent(t, time.Minute)
-		h.thirdMember.CrashOnRead([]byte("/k/00100"))
-		h.waitForStatus(t, "a quarantined range", 2*time.Minute, func(s *Status) bool {
-			return len(s.SkippedRanges) > 0
-		})
-		h.thirdMember.CrashOnRead()
+		for _, m := range h.cluster.Members() {
+			m.CrashOnRead([]byte("/k/00100"))
+		}
+		time.Sleep(5 * time.Minute)
+		scanner := NewScanner(h.cfg.Members, NewChecker(0, kvcheck.NewOneShotBreaker(h.cfg.Members)), 0)
+		if _, err := scanner.Scan(context.Background(), allKeys, h.cfg.Sink); !errors.Is(err, ErrNoSpareVoter) {
+			t.Errorf("one-shot scan: error = %v, want ErrNoSpareVoter", err)
+		}
 
-		// The fault corrupts a random key, so retry until it is a quarantined one.
-		quarantined := h.Status().SkippedRanges[0]
-		for {
-			h.injectFault(t, faultChangedRecord, h.thirdMember)
-			key := []byte(strings.TrimPrefix(h.thirdMember.Divergences()[0], "key "))
-			if bytes.Compare(key, quarantined.From) >= 0 && isBeforeEnd(key, quarantined.To) {
-				break
+		numDown := 0
+		for _, m := range h.cluster.Members() {
+			m.CrashOnRead()
+			if !m.IsRunning() {
+				numDown++
+				m.Start()
 			}
-			h.cluster.Repair(h.thirdMember)
 		}
-		h.thirdMember.Start()
-		if elapsed := h.waitUntilDivergent(t, 7*time.Minute); elapsed < 4*time.Minute {
-			t.Errorf("the quarantined range was read after %v, want at least 4m", elapsed)
+		if numDown != 1 || isConsistent(h.Status()) {
+			t.Errorf("%d members crashed, want 1 and no consistent verdict; status: %+v", numDown, h.Status())
 		}
+		h.injectFault(t, faultChangedRecord, h.thirdMember)
+		h.waitUntilDivergent(t, 2*time.Minute)
 	})
 }
 
-// A range that crashes a member twice stays quarantined. It must be listed as
-// skipped, and must not keep the other keys from being compared.
-func TestRun_SkipsPermanentlyQuarantinedRange(t *testing.T) {
-	runSimulatedScrub(t, 3000, func(h *scrubHarness) {
+// One member keeps advancing, but only through revisions that the others have
+// compacted. The members then fail in turn, and none exceeds its own timeout.
+func TestScan_EndsWithoutProgress(t *testing.T) {
+	runSimulatedScrub(t, 20, func(h *scrubHarness) {
 		h.waitUntilConsistent(t, time.Minute)
-		h.thirdMember.CrashOnRead([]byte("/k/00100"))
-		for range 2 {
-			h.waitForStatus(t, "the member to crash", 10*time.Minute, func(*Status) bool {
-				return !h.thirdMember.IsRunning()
-			})
-			time.Sleep(time.Second)
-			h.thirdMember.Start()
-		}
-		h.thirdMember.CrashOnRead()
-		time.Sleep(7 * time.Minute)
-		for range 20 {
-			h.Expedite("a test")
-			time.Sleep(7 * time.Millisecond)
-		}
-		h.waitForStatus(t, "the end of the scan", time.Minute, func(s *Status) bool { return s.Progress == 1 })
-		time.Sleep(lagTolerance)
+		h.thirdMember.SetReplicationLag(20 * time.Second)
+		ctx, cancel := context.WithTimeout(context.Background(), 10*time.Minute)
+		var wg sync.WaitGroup
+		defer wg.Wait()
+		defer cancel()
+		wg.Go(func() {
+			for kv := pb.NewKVClient(h.newClient()); ctx.Err() == nil; time.Sleep(time.Second) {
+				resp, _ := kv.Put(ctx, &pb.PutRequest{Key: []byte("/new")})
+				_, _ = kv.Compact(ctx, &pb.CompactionRequest{Revision: resp.GetHeader().GetRevision() - 10})
+			}
+		})
+		time.Sleep(time.Minute)
 
-		s := h.Status()
-		if s.Verdict != verify.Inconclusive || len(s.SkippedRanges) == 0 ||
-			s.SkippedRanges[0].Reason != kvcheck.Quarantined.Reason() {
-			t.Errorf("status = %+v, want %s with a quarantined range", s, verify.Inconclusive)
-		}
-		if n := h.numMembersComparedSince(time.Time{}); n > 0 {
-			t.Errorf("%d members are reported as fully compared, want 0", n)
+		report, err := NewScanner(h.cfg.Members, h.cfg.Checker, 0).Scan(ctx, allKeys, h.cfg.Sink)
+		if !errors.Is(err, errStalled) {
+			t.Errorf("got %+v, %v, want errStalled", report, err)
 		}
 	})
 }
@@ -489,7 +465,7 @@ func TestRun_ComparesMemberAfterEveryRestart(t *testing.T) {
 	runSimulatedScrub(t, 300, func(h *scrubHarness) {
 		for range 3 {
 			h.waitUntilConsistent(t, 5*time.Second)
-			h.killMember(h.thirdMember)
+			h.thirdMember.Kill()
 			time.Sleep(30 * time.Second)
 			h.thirdMember.Start()
 		}
@@ -505,6 +481,7 @@ func TestRun_ComparesMemberAfterEveryRestart(t *testing.T) {
 
 func TestStatus_SummaryAndMetricFollowVerdict(t *testing.T) {
 	runSimulatedScrubWithRate(t, 3000, 10_000, 0, func(h *scrubHarness) {
+		h.scanWithoutSpareVoter()
 		metrics := NewMetrics(prometheus.NewRegistry())
 		metrics.setScrubber(h.Scrubber)
 		waitForSummary := func(pattern string) {
@@ -527,7 +504,7 @@ func TestStatus_SummaryAndMetricFollowVerdict(t *testing.T) {
 		waitForSummary("a mismatch is still unresolved, so the members are being compared again")
 		h.withLock(func() { h.hasMismatch = false })
 
-		h.killMember(h.thirdMember)
+		h.thirdMember.Kill()
 		waitForSummary(`100% of keys have been compared since Parallax started; ` +
 			`m3 was not compared: the member is unreachable`)
 
@@ -536,12 +513,12 @@ func TestStatus_SummaryAndMetricFollowVerdict(t *testing.T) {
 		h.thirdMember.Start()
 		waitForSummary(`\d+% of keys have been compared since m3 reconnected`)
 
-		h.killMember(h.thirdMember)
+		h.thirdMember.Kill()
 		h.injectFault(t, faultChangedRecord, h.thirdMember)
 		h.thirdMember.Start()
 		waitForSummary("the full scan found divergent keys")
 
-		h.repairMember(h.thirdMember)
+		h.cluster.Repair(h.thirdMember)
 		waitForSummary("all keys are consistent and .*")
 	})
 }
@@ -595,7 +572,7 @@ func TestScanAtIndex_FindsSkippedLastWrite(t *testing.T) {
 			t.Errorf("got %v, %v, want a second difference at or after the key's mod revision", found, err)
 		}
 
-		h.repairMember(h.thirdMember)
+		h.cluster.Repair(h.thirdMember)
 		time.Sleep(5 * time.Second)
 		scanner.DropCaughtUp(&report)
 		if report.HasLaggingMember() {
@@ -609,6 +586,7 @@ func TestScanAtIndex_FindsSkippedLastWrite(t *testing.T) {
 func TestRun_PartitionedMemberDoesNotHideDivergence(t *testing.T) {
 	for _, compact := range []bool{false, true} {
 		runSimulatedScrub(t, 1, func(h *scrubHarness) {
+			h.scanWithoutSpareVoter()
 			h.waitUntilConsistent(t, time.Minute)
 			h.thirdMember.SetPartitioned(true)
 			client := h.newClient()
@@ -632,7 +610,7 @@ func TestRun_PartitionedMemberDoesNotHideDivergence(t *testing.T) {
 			h.injectFault(t, faultChangedRecord, h.cluster.Members()[1])
 			h.waitUntilDivergent(t, 2*time.Minute)
 
-			h.repairMember(h.cluster.Members()[1])
+			h.cluster.Repair(h.cluster.Members()[1])
 			h.thirdMember.SetPartitioned(false)
 			h.waitForStatus(t, "all members to be consistent", 3*time.Minute, func(s *Status) bool {
 				return isConsistent(s) && len(s.SkippedMembers) == 0
@@ -645,6 +623,7 @@ func TestRun_PartitionedMemberDoesNotHideDivergence(t *testing.T) {
 // as compared, because later writes were not checked on it.
 func TestRun_PartitionedMemberDoesNotCountAsCompared(t *testing.T) {
 	runSimulatedScrub(t, 20, func(h *scrubHarness) {
+		h.scanWithoutSpareVoter()
 		h.thirdMember.SetPartitioned(true)
 		mustPut(t, h.newClient(), "/new", "v")
 		time.Sleep(2 * time.Second)
@@ -693,7 +672,7 @@ func TestRun_CompletesScanDespiteContinuousTriggers(t *testing.T) {
 			t.Fatalf("a full scan took %v, which is too fast for triggers to overlap it", elapsed)
 		}
 
-		h.repairMember(h.thirdMember)
+		h.cluster.Repair(h.thirdMember)
 		triggerUntil(time.Hour, func(s *Status) bool { return s.DivergentKeys == 0 })
 	})
 }

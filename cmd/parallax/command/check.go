@@ -38,13 +38,13 @@ func NewCheck(localSystem etcdclient.System, stdout, stderr io.Writer) *cobra.Co
 
   # After an upgrade or a restore, wait for all members to catch up before comparing them
   parallax check --wait 10m`,
-		Long: `The check covers keys, revisions, leases and member lists. To check snapshot files, use "parallax
-check-snapshot".
+		Long: `The check compares revisions, leases and member lists, and then the keys. To check snapshot files,
+use "parallax check-snapshot".
 
 The command connects to each member directly and never modifies your data. It reads the members at
 the same revision, and reads every difference a second time before reporting it. Confirming a
 difference in revisions, leases or member lists takes up to 15 seconds. With --prefix or --keys,
-leases and member lists are not compared. With --user, each login adds an entry to the raft log.
+leases and member lists are not reported. With --user, each login adds an entry to the raft log.
 
 The result is consistent only if every member was compared and every address in --endpoints
 responded. If you press Ctrl-C, the command prints the results so far and the command that resumes
@@ -57,6 +57,8 @@ which --prefix and --from-key accept.
 Caution: etcd exits when any client reads a key whose record is missing from its database. If that
 happens, the check reports the member and the key range, and stops before a second member is
 affected. Do not run it again until all members are healthy. See "parallax runbook member-lost".
+For the same reason, keys are read only while the cluster can spare a voter, unless you pass
+--force. In a cluster of up to three voters, all of them must be up.
 
 Exit codes:
   0  Consistent: all selected keys were compared on all members, and nothing differs.
@@ -72,6 +74,7 @@ Exit codes:
 		"compare only the keys listed in this JSON `file` (- for standard input), which can be a report from "+
 			"-o json, the divergence log, or the response of /v1/incident/keys")
 	f.addTo(cmd, localSystem)
+	addForceFlag(cmd, &f.Force)
 
 	cmd.Args = rejectArgsWithHint
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {

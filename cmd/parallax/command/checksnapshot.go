@@ -29,7 +29,7 @@ func NewCheckSnapshot(localSystem etcdclient.System, stdout, stderr io.Writer) *
   parallax check-snapshot m1.db m2.db m3.db
 
   # Compare the data directory of a stopped member with the running members
-  parallax check-snapshot /var/lib/etcd`,
+  parallax check-snapshot /var/lib/etcd --force`,
 		Long: `The command verifies the checksum and structure of each file, and then compares the keys. The files
 are never modified.
 
@@ -37,7 +37,8 @@ Each FILE is a snapshot or the data directory of a stopped member. Extract or de
 backups first.
 
 A single file is compared with the live cluster. Keys that have changed since the snapshot was taken
-are compared at the snapshot's revision, unless the cluster has compacted that revision.
+are compared at the snapshot's revision, unless the cluster has compacted that revision. The
+cluster's keys are read only while it can spare a voter, unless you pass --force.
 
 Several files are compared with each other, without connecting to a cluster. Each pair is compared
 at the latest revision that both contain. If the files come from different clusters, only their
@@ -59,6 +60,7 @@ Exit codes:
 	cmd.Flags().BoolVar(&f.PrintRestoreCommands, "restore-commands", false,
 		"print the commands that restore the cluster from the snapshot, without running them")
 	f.addTo(cmd, localSystem)
+	addForceFlag(cmd, &f.Force)
 
 	cmd.Args = requireExistingFiles
 	cmd.RunE = func(cmd *cobra.Command, paths []string) error {

@@ -32,7 +32,8 @@ The most short-lived data is saved first:
   1. Each member's status, alarms, member list, leases, version and metrics.
   2. The divergence log and the divergent keys of a running Parallax instance, if --admin is set.
   3. A snapshot of each member. A member's database may grow while it sends the snapshot.
-  4. The result of comparing all keys, as "parallax check" does (check.json).
+  4. The result of comparing all keys, as "parallax check" does (check.json). Keys are read only
+     while the cluster can spare a voter, unless you pass --force.
 
 The bundle contains every secret in the cluster, so only its owner can read it. A snapshot is
 saved only if the free disk space is at least twice its size. This command never modifies your
@@ -58,6 +59,7 @@ Exit codes:
 			"(http://HOST:PORT or unix:///PATH); if you list several, the first that responds is used")
 	addOutputFlag(cmd, &opts.OutputFormat, "output format", "text", "json")
 	opts.AddFlags(cmd.Flags(), localSystem)
+	addForceFlag(cmd, &opts.Force)
 
 	cmd.Args = func(_ *cobra.Command, args []string) error {
 		if len(args) != 1 || args[0] == "" {

@@ -45,6 +45,7 @@ compared. If you press Ctrl-C, Parallax reports what it has found so far.
 
 etcd crashes when a client reads a key whose record is missing from its database. If that happens,
 Parallax stops reading keys to protect the other members. See "parallax runbook member-lost".
+Outside a repair, keys are read only while the cluster can spare a voter, unless you pass --force.
 
 Exit codes:
   0  All members were compared and are consistent, or the repair is complete.
@@ -62,6 +63,7 @@ Exit codes:
 	cmd.Flags().BoolVarP(&o.Verbose, "verbose", "v", false,
 		"also show each member's raft state, more differences, and a description of each known etcd bug")
 	o.AddFlags(cmd.Flags(), localSystem)
+	addForceFlag(cmd, &o.Force)
 	cmd.Args = rejectArgs
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if duration < minMonitorDuration || duration > maxMonitorDuration {

@@ -49,3 +49,9 @@ func addOutputFlag(cmd *cobra.Command, format *string, usage string, formats ...
 	// Registration fails only for an unknown flag or a duplicate.
 	_ = cmd.RegisterFlagCompletionFunc("output", cobra.FixedCompletions(formats, cobra.ShellCompDirectiveNoFileComp))
 }
+
+// addForceFlag adds --force to a command that reads keys from the members.
+func addForceFlag(cmd *cobra.Command, force *bool) {
+	cmd.Flags().BoolVar(force, "force", false,
+		"read keys even if the cluster cannot spare a voter; a damaged key can then cost the cluster its quorum")
+}

@@ -59,6 +59,7 @@ Exit codes:
 		}
 		f.InspectsStoppedMember = true
 		paths := []string{filepath.Join(localSystem.RootDir, database)}
+		f.Force = true // the inspected member is stopped, so there is rarely a spare voter
 		return check.RunSnapshots(ctx, &f.Options, paths, stdout, stderr)
 	})
 }

@@ -58,7 +58,8 @@ Exit codes:
 	flags.StringVar(&opts.ReplacedDatabasePath, "file", "",
 		"data directory, database file or snapshot of the replaced member")
 	flags.StringSliceVar(&opts.KeepMembers, "keep", nil,
-		"names or IDs of the members whose data is kept; use this only if no majority agrees")
+		"names or IDs of the members whose data is kept; use this only if no majority agrees, or after a "+
+			"warning about a raft snapshot")
 	flags.StringVar(&opts.PreCompactionSnapshotPath, "snapshot", "",
 		"earlier snapshot of a kept member, which supplies history that has since been compacted (default: the "+
 			"snapshot of the current or most recent repair, if it is on this host)")

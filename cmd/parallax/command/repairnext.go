@@ -51,6 +51,7 @@ Exit codes:
 		"IDs of members that you have confirmed are stopped and will not restart automatically")
 	addOutputFlag(cmd, &o.OutputFormat, "output format", "text", "json")
 	o.AddFlags(cmd.Flags(), localSystem)
+	addForceFlag(cmd, &o.Force)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if cmd.Flags().Changed("done") && o.DoneStepNumber < 1 {
 			return cli.UsageErrorf("--done must be the number of a step, but is %d", o.DoneStepNumber)

@@ -60,8 +60,12 @@ func copyCheckOutcome(r, bundledCheck *report.Report, startedAt time.Time) (summ
 
 	for _, reason := range bundledCheck.InconclusiveReasons {
 		switch reason.Code {
-		case report.CodeRangeQuarantined:
+		case report.CodeBrokenRead:
 			reason.Message = "A member disconnected during a read. " + diagnosis.InterruptionWarning
+		case report.CodeNoSpareVoter:
+			// A run that resumes this bundle keeps the saved check.
+			reason.Message = "Not all keys were compared, because the cluster could not spare a voter. " +
+				`Compare the saved snapshots with "parallax check-snapshot" instead.`
 		case report.CodeRangeSkipped, report.CodeScanIncomplete:
 			reason.Message = "Some keys could not be compared. See " + bundle.CheckResultFileName + " for details."
 		}

@@ -70,5 +70,8 @@ func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
 		plan := outcome.Report.Diagnosis.Repair
 		plan.ContinueCommand += " --keep=" + cli.ShellQuote(strings.Join(o.KeepMembers, ","))
 	}
+	if counters := outcome.ClusterState.QuorumCaveat; o.Verbose && counters != "" {
+		outcome.Report.Diagnosis.Evidence = append(outcome.Report.Diagnosis.Evidence, counters)
+	}
 	return o.printReport(stdout, outcome.Report)
 }

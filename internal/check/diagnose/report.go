@@ -29,27 +29,9 @@ func (o *Options) printReport(stdout io.Writer, r *report.Report) error {
 		err = r.WriteJSON(stdout)
 	} else {
 		opts := report.TextOptions{Verbose: o.Verbose, Brief: planText != "", Color: cli.UseColor()}
-		if opts.Brief && !opts.Verbose {
-			rewordUnverifiedMajorityWarning(r)
-		}
 		_, err = io.WriteString(stdout, formatReport(r, planText, opts))
 	}
 	return cli.ExitErrorFor(r, err)
-}
-
-// rewordUnverifiedMajorityWarning rewords the warning that one member of the
-// majority may have received its data from another in a raft snapshot, if the
-// plan removes a member. The new text tells the operator to stop the divergent
-// member first, and to investigate the warning afterwards.
-func rewordUnverifiedMajorityWarning(r *report.Report) {
-	isRemoval := func(step report.RepairStep) bool { return step.Action == report.ActionRemove }
-	removesMember := slices.ContainsFunc(r.Diagnosis.Repair.LaterSteps, isRemoval)
-	for i, warning := range r.Warnings {
-		if removesMember && warning.Code == report.CodeMajorityUnverified {
-			r.Warnings[i].Message = "The majority is usually correct, but one of its members may have copied " +
-				`another. Start the repair now, and read "parallax runbook sides" once the divergent member is stopped.`
-		}
-	}
 }
 
 // formatReport formats r for a terminal. planText, which must already be escaped,

@@ -136,11 +136,10 @@ func (o *Observations) unreliableMajorityWarnings(divergent []quorum.MemberID) [
 		warnings = append(warnings, report.Noticef(report.CodeNoMajority,
 			"No majority of the members is known to agree, so Parallax cannot determine which members have diverged."))
 	}
-	for _, sharedVote := range o.DescribeSharedVotes() {
-		warnings = append(warnings, report.Noticef(report.CodeSnapshotTransfer, "%s.", sharedVote))
-	}
-	if caveat := o.TransferCaveat(); caveat != "" {
-		warnings = append(warnings, report.Noticef(report.CodeMajorityUnverified, "%s.", caveat))
+	for _, d := range o.Divergences {
+		if t, found := quorum.TransferWithin(o.attribute(d).Majority(), o.RaftSnapshotTransfers); found {
+			return append(warnings, TransferNotice(o.memberNames(t.From), o.memberNames(t.To)))
+		}
 	}
 	return warnings
 }
@@ -181,27 +180,18 @@ func (o *Observations) divergentMembers() []quorum.MemberID {
 }
 
 // Minority returns the members that disagree with a quorum in d. The result is
-// empty if no group has a quorum of independent votes.
+// empty if no group has a quorum.
 func (o *Observations) Minority(d Divergence) []quorum.MemberID {
 	return o.attribute(d).Minority()
 }
 
-// attribute counts the votes in d. A diagnosis does not wait for members whose
-// snapshot counters are unknown; see [Observations.TransferCaveat].
+// attribute counts the votes in d.
 func (o *Observations) attribute(d Divergence) verify.Attribution {
-	config := quorum.Config{VoterIDs: o.Voters}
-	// The times of the transfers are unknown and are left unset, so any
-	// divergence may have been copied by any transfer.
-	for _, transfer := range o.RaftSnapshotTransfers {
-		config.Transfers = append(config.Transfers,
-			quorum.SnapshotTransfer{From: transfer.From, To: transfer.To})
-	}
-
 	var groups [][]quorum.MemberID
 	for _, group := range d.Groups {
 		groups = append(groups, group.Members)
 	}
-	return verify.Attribute(verify.Partition(groups...), verify.QuorumConfig{Config: config})
+	return verify.Attribute(verify.Partition(groups...), o.Voters)
 }
 
 // corruptAlarmCaveat explains why etcd's CORRUPT alarm is not proof.
@@ -233,7 +223,7 @@ func (o *Observations) describeCorruptAlarm(divergent []quorum.MemberID) string 
 func (o *Observations) interruptedReadNotices() []report.Notice {
 	var notices []report.Notice
 	for _, interruption := range o.KeyScan.InterruptedReadMessages {
-		notices = append(notices, report.Noticef(report.CodeRangeQuarantined, "%s. %s",
+		notices = append(notices, report.Noticef(report.CodeBrokenRead, "%s. %s",
 			interruption, InterruptionWarning).WithMembers(FormatIDs(o.KeyScan.DisconnectedMembers)...))
 	}
 	return notices

@@ -327,19 +327,19 @@ var analyzeTests = []struct {
 		wantType:    report.KeyRevisionMismatch,
 	},
 	{
-		name:    "no member is blamed when a snapshot transfer copied the corruption to a majority",
+		name:    "snapshot transfer within the majority adds a warning",
 		version: "3.6.16",
 		modify: func(obs *Observations) {
-			obs.RaftSnapshotTransfers = []SnapshotTransfer{{From: 1, To: 3}}
+			obs.RaftSnapshotTransfers = []quorum.SnapshotTransfer{{From: 1, To: 3}}
 			obs.Divergences = []Divergence{
 				{DetectedBy: verify.RuleKey, Subject: "k", Groups: memberGroups(memberIDs{1, 3}, memberIDs{2})},
 			}
 		},
-		wantVerdict:  verify.Divergent,
-		wantCause:    CauseStorage,
-		wantEvidence: "m1 and m3 count as one",
-		wantCode:     report.CodeSnapshotTransfer,
-		wantIssues:   []int{18667},
+		wantVerdict:   verify.Divergent,
+		wantCause:     CauseStorage,
+		wantDivergent: memberIDs{2},
+		wantCode:      report.CodeSnapshotTransfer,
+		wantIssues:    []int{18667},
 	},
 	{
 		name:    "two of five members diverge",

@@ -43,8 +43,8 @@ import (
 type Options struct {
 	// Members provides the connections to the members. It must be running.
 	Members *cluster.Tracker
-	// Quarantine is shared with all other readers of Members in this process.
-	Quarantine *kvcheck.Quarantine
+	// Breaker is shared with all other readers of Members in this process.
+	Breaker *kvcheck.Breaker
 
 	// MonitorDuration is how long revisions, leases and member lists are
 	// monitored. Comparing keys and requesting hashes take additional time.
@@ -92,6 +92,7 @@ func Collect(ctx context.Context, opts Options) Observations {
 		valueHMACKey: rand.Text(),
 	}
 	c.recordMembers()
+	c.observations.recordSnapshotTransfers(ctx, c.Members)
 
 	runPhase := func(description string, run func(context.Context)) {
 		if ctx.Err() != nil {
@@ -106,9 +107,9 @@ func Collect(ctx context.Context, opts Options) Observations {
 	runPhase("monitoring revisions, leases and member lists for up to "+opts.MonitorDuration.String(), c.runMonitor)
 	if c.observations.hasDivergence(verify.RuleRevision) {
 		runPhase("comparing keys again, reading each member at the same raft index", c.rescanKeysAtCommonIndex)
-		// A member may have received a snapshot during that comparison.
-		c.observations.recordSnapshotTransfers(c.Members)
 	}
+	// A member may have received a snapshot during the comparisons.
+	c.observations.recordSnapshotTransfers(ctx, c.Members)
 	if opts.RequestHashes {
 		runPhase("requesting a hash of all keys from each member (--hash)", c.requestHashes)
 	}

@@ -106,7 +106,7 @@ func simulateWrites(ctx context.Context, c *membertest.Cluster) {
 func testOptions(tracker *cluster.Tracker, monitorDuration time.Duration) Options {
 	return Options{
 		Members:          tracker,
-		Quarantine:       kvcheck.NewOneShotQuarantine(),
+		Breaker:          kvcheck.NewOneShotBreaker(tracker),
 		MonitorDuration:  monitorDuration,
 		OnProgress:       func(string) {},
 		FormatKey:        func(key []byte, _ int64) string { return strconv.Quote(string(key)) },
@@ -191,7 +191,7 @@ func TestCollect_InconclusiveWithStoppedMember(t *testing.T) {
 
 	diagnoseUntil(t, startTrackerAndWrites(t, c), func(obs Observations, got Conclusion) bool {
 		return got.Verdict == verify.Inconclusive && evidenceContains(got, "could not query C") &&
-			obs.KeyScan.NumKeysCompared > 0
+			evidenceContains(got, "cannot spare a voter") && obs.KeyScan.NumKeysCompared == 0
 	})
 }
 
@@ -203,10 +203,9 @@ func TestCollect_IdentifiesAllDivergentMembersAboveKeyLimit(t *testing.T) {
 	setServedKVs(c.Members[3], sampleKVs()[maxReportedKeys+1:])
 	setServedKVs(c.Members[4], sampleKVs()[:len(sampleKVs())-1])
 
-	got := Analyze(Collect(t.Context(), testOptions(startTrackerAndWrites(t, c), time.Millisecond)))
-	if !slices.Equal(got.DivergentMembers, memberIDs{4, 5}) {
-		t.Errorf("got %+v, want members 4 and 5 to be divergent", got)
-	}
+	diagnoseUntil(t, startTrackerAndWrites(t, c), func(_ Observations, got Conclusion) bool {
+		return slices.Equal(got.DivergentMembers, memberIDs{4, 5})
+	})
 }
 
 // One member hangs when a mismatching page is read for the second time. The key
@@ -394,12 +393,12 @@ func TestCollect_RecordsSnapshotTransferDuringSecondKeyScan(t *testing.T) {
 			receiver.Update(func(m *membertest.Member) { m.SnapshotsFrom = []quorum.MemberID{1} })
 			receiver.Restart(t)
 			testkit.Eventually(t, "the transfer to be visible", func() bool {
-				return len(tracker.QuorumConfig(tracker.View()).Transfers) > 0
+				return len(tracker.SnapshotTransfers(t.Context()).Transfers) > 0
 			})
 		}
 		if obs := Collect(t.Context(), opts); obs.hasDivergence(verify.RuleRevision) {
-			if want := []SnapshotTransfer{{From: 1, To: 2}}; !slices.Equal(obs.RaftSnapshotTransfers, want) {
-				t.Errorf("transfers = %v, want %v", obs.RaftSnapshotTransfers, want)
+			if got := obs.RaftSnapshotTransfers; len(got) != 1 || got[0].From != 1 || got[0].To != 2 {
+				t.Errorf("transfers = %v, want one from 1 to 2", got)
 			}
 			return
 		}

@@ -37,6 +37,12 @@ const InterruptionWarning = "If the read crashed that member, reading the same k
 	`Do not run "parallax check" or "parallax diagnose" again until all members are healthy. ` +
 	`See "parallax runbook member-lost".`
 
+// NoSpareVoterNotice explains why a command stopped with [scrub.ErrNoSpareVoter].
+func NoSpareVoterNotice() report.Notice {
+	return report.Noticef(report.CodeNoSpareVoter, "Not all keys were compared: %v. Try again when all members "+
+		"are up, or accept the risk of losing quorum with --force.", scrub.ErrNoSpareVoter)
+}
+
 // scanKeysAtCommonRevision compares keys in order, reading each page from all
 // members at the same revision. The default time limit is enough only for a
 // small cluster; "parallax check" compares all keys of any cluster.
@@ -93,7 +99,7 @@ func (r *retryingRevisionSource) RevisionsAtIndex(
 // scanKeys compares keys across the members and records the results. If
 // revisions is nil, all members are read at the same revision.
 func (c *collector) scanKeys(ctx context.Context, revisions scrub.RevisionSource) {
-	checker := scrub.NewChecker(keyScanBytesPerSecond, c.Quarantine)
+	checker := scrub.NewChecker(keyScanBytesPerSecond, c.Breaker)
 	if !c.ScanAllKeys {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, keyScanTimeout)
@@ -133,7 +139,9 @@ func (c *collector) recordScanSummary(result scrub.Report, err error) {
 	if result.ResumeKey != nil && scan.NumKeysCompared > 0 {
 		scan.StoppedAtKey = c.FormatKey(result.ResumeKey, 0)
 	}
-	if err != nil && !errors.Is(err, context.DeadlineExceeded) && !errors.Is(err, context.Canceled) {
+	if errors.Is(err, scrub.ErrNoSpareVoter) {
+		scan.SkipReasons = append(scan.SkipReasons, NoSpareVoterNotice())
+	} else if err != nil && !errors.Is(err, context.DeadlineExceeded) && !errors.Is(err, context.Canceled) {
 		scan.SkipReasons = append(scan.SkipReasons,
 			report.Noticef(report.CodeScanIncomplete, "The key scan stopped early: %v.", err))
 	}
@@ -164,10 +172,10 @@ func (c *collector) recordScanSummary(result scrub.Report, err error) {
 			"The key range that starts at %s was not compared: %s.",
 			c.FormatKey(skipped.From, 0), skipped.Reason.Message()))
 	}
-	for _, interruption := range c.Quarantine.Interruptions() {
+	if read, ok := c.Breaker.LastBrokenRead(); ok {
 		scan.Complete = false
-		scan.InterruptedReadMessages = append(scan.InterruptedReadMessages, interruption.Describe(c.formatRange))
-		scan.DisconnectedMembers = append(scan.DisconnectedMembers, interruption.DisconnectedMemberID)
+		scan.InterruptedReadMessages = append(scan.InterruptedReadMessages, read.Describe(c.formatRange))
+		scan.DisconnectedMembers = append(scan.DisconnectedMembers, read.Member.ID)
 	}
 }
 

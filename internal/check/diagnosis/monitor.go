@@ -62,7 +62,6 @@ func (c *collector) recordMonitorResults(ctx context.Context, mon *monitor.Monit
 	obs.LeasesEqual = summary.LeasesEqual
 	obs.MembersWithUnverifiedRevision = slices.Clone(summary.UntrustedMembers)
 	obs.PairsWithInconclusiveRevisions = summary.UnverifiedPairs
-	obs.recordSnapshotTransfers(c.Members)
 
 	obs.Alarms = map[string][]quorum.MemberID{}
 	for id, alarms := range mon.Alarms() {

@@ -39,7 +39,7 @@ type Observations struct {
 	Voters []quorum.MemberID
 	// RaftSnapshotTransfers lists the raft snapshots that members have sent to each
 	// other. etcd forgets them when it restarts, so the list may be incomplete.
-	RaftSnapshotTransfers []SnapshotTransfer
+	RaftSnapshotTransfers []quorum.SnapshotTransfer
 	// Members lists the members of the cluster, sorted by name.
 	Members []Member
 	// UnusableEndpoints lists the URLs that could not be used for comparisons.
@@ -148,14 +148,6 @@ type UnusableEndpoint struct {
 	// Reason describes the problem, and includes the URL.
 	Reason    string
 	ErrorKind cluster.ProblemKind
-}
-
-// A SnapshotTransfer records that a member's database was replaced with a raft
-// snapshot from another. The snapshot includes any corruption, so the two
-// members count as a single vote when they agree.
-type SnapshotTransfer struct {
-	From quorum.MemberID
-	To   quorum.MemberID
 }
 
 // A ScanSummary describes how much of the key space was compared.

@@ -20,6 +20,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/repair/host"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/repairtext"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // loadRepairProgress sets r.repairProgress. The command also works without the
@@ -192,9 +193,11 @@ func (r *run) chooseMajorityToKeep(ctx context.Context) (minority []quorum.Membe
 	winner := -1
 	switch {
 	case len(v.groups) > 1:
-		// Look for a group that is a majority. Tally counts members as one vote if
-		// one of them received its data from the other in a snapshot.
-		winner, _ = r.client.QuorumConfig(view).Tally(v.groups...)
+		transfers := r.client.SnapshotTransfers(ctx).Transfers
+		winner = slices.IndexFunc(v.groups, func(g verify.Group) bool {
+			_, hasTransfer := quorum.TransferWithin(g.Members, transfers)
+			return quorum.HasMajority(g.Members, view.VoterIDs) && !hasTransfer
+		})
 	case len(v.groups) == 0:
 	case quorum.HasMajority(v.groups[0].Members, view.VoterIDs), len(r.repairProgress.MembersToReplace) > 0:
 		// All members that were hashed agree. Accept them if they are a majority,

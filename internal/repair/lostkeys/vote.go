@@ -13,6 +13,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 const (
@@ -28,7 +29,7 @@ const (
 // A hashKVComparison divides members into groups that have the same history.
 type hashKVComparison struct {
 	// groups is sorted by the first member of each group.
-	groups []quorum.Group
+	groups []verify.Group
 	// failures holds the reason for each member that is in no group.
 	failures map[quorum.MemberID]error
 }
@@ -44,7 +45,7 @@ func compareHashKV(ctx context.Context, members []*cluster.Member) (hashKVCompar
 		if ctx.Err() != nil {
 			return hashKVComparison{}, context.Cause(ctx)
 		}
-		sameMembers := func(a, b quorum.Group) bool { return slices.Equal(a.Members, b.Members) }
+		sameMembers := func(a, b verify.Group) bool { return slices.Equal(a.Members, b.Members) }
 		if len(v.groups) == 1 && len(v.failures) == 0 ||
 			previous.failures != nil && slices.EqualFunc(v.groups, previous.groups, sameMembers) {
 			return v, nil
@@ -105,7 +106,7 @@ func compareHashKVOnce(ctx context.Context, members []*cluster.Member) hashKVCom
 		}
 		if _, exists := groupIndexes[b]; !exists {
 			groupIndexes[b] = len(v.groups)
-			v.groups = append(v.groups, quorum.Group{})
+			v.groups = append(v.groups, verify.Group{})
 		}
 		group := &v.groups[groupIndexes[b]]
 		group.Members = append(group.Members, m.ID)

@@ -18,7 +18,7 @@ var kubernetesMarkerKeys = []string{"/registry/namespaces/kube-system", "/kubern
 // hasKubernetesData reports whether any reachable member has one of the
 // kubernetesMarkerKeys. It reads no values.
 func hasKubernetesData(ctx context.Context, c *etcdclient.Cluster) bool {
-	checker := scrub.NewChecker(0, c.Quarantine)
+	checker := scrub.NewChecker(0, c.Breaker)
 	checker.ReadTimeout = time.Second
 	for _, m := range c.View().Members {
 		probe := m.LastProbe()

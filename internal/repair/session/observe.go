@@ -94,13 +94,18 @@ func (s *Session) Observe(ctx context.Context, opts ObserveOptions) (*PlanningRe
 		}
 	}
 
+	if s.state != nil {
+		// The operator has begun a repair, during which a member is down.
+		c.Breaker.Force()
+	}
+
 	// Look for Kubernetes data before the diagnosis starts, so that the diagnosis
 	// notices if this read crashes a member.
 	isKubernetes := hasKubernetesData(ctx, c)
 
 	collectOpts := diagnosis.Options{
 		Members:         c.Tracker,
-		Quarantine:      c.Quarantine,
+		Breaker:         c.Breaker,
 		MonitorDuration: cmp.Or(opts.MonitorDuration, DefaultMonitorDuration),
 		RequestHashes:   opts.UseHashKV,
 		FormatKey:       s.redactor.QuotedKey,
@@ -210,7 +215,7 @@ func newClusterState(c *etcdclient.Cluster, result *diagnosis.Result) repair.Clu
 	obs := &result.Observations
 	state := repair.ClusterState{
 		Now:                    result.StartedAt,
-		QuorumCaveat:           obs.SnapshotTransferCaveatClause(),
+		QuorumCaveat:           obs.DescribeCounters(),
 		CorruptAlarm:           len(obs.CorruptAlarmMembers) > 0,
 		VotersUnknown:          len(obs.Voters) == 0,
 		ScanComplete:           obs.KeyScan.Complete,
@@ -218,13 +223,7 @@ func newClusterState(c *etcdclient.Cluster, result *diagnosis.Result) repair.Clu
 		MonitorComplete:        obs.MonitorDuration >= revisionSkewConfirmTime || areMetadataChecksConclusive(obs),
 	}
 
-	// Pass all snapshot transfers to the planner without a time, because it is
-	// unknown when they happened. Each one must be assumed to have copied any of
-	// the divergences.
-	for _, t := range obs.RaftSnapshotTransfers {
-		state.RaftSnapshotTransfers = append(state.RaftSnapshotTransfers,
-			quorum.SnapshotTransfer{From: t.From, To: t.To})
-	}
+	state.RaftSnapshotTransfers = obs.RaftSnapshotTransfers
 
 	for _, listed := range c.View().MemberList() {
 		m := newRepairMember(listed, obs)

@@ -18,6 +18,8 @@ import (
 	"github.com/etcd-parallax/parallax/internal/repair"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/repairtext"
+	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/scrub"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -25,6 +27,7 @@ var (
 	errInterrupted   = errors.New("the diagnosis was interrupted; run this command again and let it finish")
 	errMemberCrashed = errors.New("a member disconnected while Parallax was reading its keys, and another " +
 		`comparison could crash the next member; see "parallax runbook member-lost"`)
+	errNoSpareVoter = fmt.Errorf("%w; add --force to compare the keys anyway", scrub.ErrNoSpareVoter)
 )
 
 // A temporaryError is a reason why no repair can be planned now, which may be
@@ -47,6 +50,17 @@ func (s *Session) plan(ctx context.Context, result *diagnosis.Result, isKubernet
 		// step of a repair begins with another scan, which could crash the member
 		// again. The report already tells the operator what to do.
 		return &PlanningResult{Report: result.Report(), CannotPlanErr: errMemberCrashed}, nil
+	}
+
+	if s.stateLoadErr == nil && s.cluster.Breaker.Status() == kvcheck.NoSpareVoter {
+		// A plan depends on keys that could not be read.
+		result.Conclusion.NextSteps = append(result.Conclusion.NextSteps,
+			s.opts.suggestReplacingDownMembers(result.Observations)...)
+		r := result.Report()
+		if !r.HasNotice(report.CodeNoSpareVoter) {
+			r.MarkInconclusive(diagnosis.NoSpareVoterNotice())
+		}
+		return &PlanningResult{Report: r, CannotPlanErr: errNoSpareVoter}, nil
 	}
 
 	outcome := &PlanningResult{CannotPlanErr: s.stateLoadErr}

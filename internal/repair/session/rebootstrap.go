@@ -126,7 +126,7 @@ func readFirstKeys(ctx context.Context, c *etcdclient.Cluster) (kvs []kvcheck.KV
 			return nil, true
 		}
 		allKeys := kvcheck.Range{Key: []byte{0}, End: []byte{0}, Revision: revision}
-		checker := scrub.NewChecker(0, c.Quarantine)
+		checker := scrub.NewChecker(0, c.Breaker)
 		resp := checker.ReadPage(ctx, m, allKeys, kvcheck.Options{Limit: maxKeys, IgnoreBackoff: true})
 		if resp.Status == kvcheck.OK {
 			return resp.KVs, true

@@ -22,7 +22,13 @@ func flagsNotToRepeat(extraFlagNames ...string) (omitFromPrintedCommand []string
 }
 
 // repairNextCommand returns the command line that continues the repair.
-func (o *Options) repairNextCommand() string { return o.CommandLine("repair next", perRunFlags...) }
+func (o *Options) repairNextCommand() string {
+	command := o.CommandLine("repair next", perRunFlags...)
+	if o.Force {
+		command += " --force"
+	}
+	return command
+}
 
 // suggestedCommands returns the command lines that a diagnosis without a plan
 // may suggest. They repeat the connection flags of this run.

@@ -50,7 +50,7 @@ type Options struct {
 func (o *Options) AddFlags(fs *pflag.FlagSet, system etcdclient.System) {
 	fs.StringSliceVar(&o.KeepMembers, "keep", nil,
 		"names or IDs of the members to keep; members that differ from them or are down are replaced. Use this "+
-			"if no majority agrees, or if a member is permanently lost")
+			"if no majority agrees, after a warning about a raft snapshot, or if a member is permanently lost")
 	fs.Var(&o.Platform, "platform",
 		"how the members are run: systemd, kubeadm (static Pods), host (either of those), statefulset (repair "+
 			"with kubectl), or auto (the default); a repair remembers the value")

@@ -182,12 +182,12 @@ func (r Renderer) describeOpenIncident(out *report.Report, s incident.Snapshot) 
 		m.Status = report.MemberDivergent
 		m.RevisionOffset = summary.RevisionGap
 		m.DifferenceCounts = convertCounts(summary.Counts, summary.IsLowerBound)
-		if summary.MajorityUnverified {
+		if summary.DrainWithheld {
 			notDrained = append(notDrained, summary.MemberRef)
 		}
 	}
 	if len(notDrained) > 0 {
-		out.Warn(majorityUnverifiedNotice(notDrained))
+		out.Warn(drainWithheldNotice(notDrained))
 	}
 }
 

@@ -50,7 +50,7 @@ func TestEveryRule_HasOwnCounter(t *testing.T) {
 		tracker.RecordDivergence(verify.Divergence{Rule: info.Rule, Groups: []verify.Group{
 			{Members: []quorum.MemberID{1}},
 			{Members: []quorum.MemberID{2, 3}},
-		}}, noTransfers, now)
+		}}, now)
 
 		snapshot := tracker.Status(now)
 		for c := range incident.NumCategories {
@@ -117,7 +117,7 @@ func (f *fixture) compare(values ...string) {
 		}
 		responses = append(responses, response)
 	}
-	f.RecordResult(compareResponses(kvcheck.Range{Key: key, Revision: 9}, responses), &noTransfers, f.now, f.now)
+	f.RecordResult(compareResponses(kvcheck.Range{Key: key, Revision: 9}, responses), f.now, f.now)
 }
 
 // scan records a full scan of the given members, two minutes from now.
@@ -127,7 +127,7 @@ func (f *fixture) scan(ids ...quorum.MemberID) {
 	for _, id := range ids {
 		since[id] = f.now
 	}
-	f.RecordCoverage(since, &noTransfers)
+	f.RecordCoverage(since)
 }
 
 // next returns the event that is due, which must have the given type and status.
@@ -357,7 +357,7 @@ func TestEventReport_RandomInputsProduceValidLogLines(t *testing.T) {
 				}
 			}
 			result := compareResponses(kvcheck.Range{Key: key, Revision: 9}, responses)
-			tracker.RecordResult(result, &noTransfers, now, now)
+			tracker.RecordResult(result, now, now)
 			validateDueEvents()
 		}
 
@@ -371,7 +371,7 @@ func TestEventReport_RandomInputsProduceValidLogLines(t *testing.T) {
 			Subject:     anyText.Draw(t, "subject"),
 			RevisionGap: rapid.Int64Range(0, 1<<62).Draw(t, "gap"),
 			Groups:      []verify.Group{firstMember, otherMembers},
-		}, noTransfers, now)
+		}, now)
 		now = now.Add(time.Hour)
 		validateDueEvents()
 
@@ -421,7 +421,7 @@ func TestEventReport_StaysValidWithHostileNames(t *testing.T) {
 				}
 			}
 			result := compareResponses(kvcheck.Range{Key: key, Revision: 9}, responses)
-			tracker.RecordResult(result, &noTransfers, now, now)
+			tracker.RecordResult(result, now, now)
 		}
 
 		event, _ := tracker.NextEvent(now)
@@ -455,9 +455,6 @@ func TestFormatKey(t *testing.T) {
 		}
 	}
 }
-
-// noTransfers is a history in which no member has sent a snapshot to another.
-var noTransfers quorum.TransferHistory
 
 // compareResponses returns the result of a key comparison in which the members
 // returned the same responses on both the first and the confirming read.

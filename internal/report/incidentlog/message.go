@@ -197,10 +197,10 @@ func noMajorityNotice() report.Notice {
 		"The members have different data and no majority agrees, so Parallax cannot determine which have diverged.")
 }
 
-func majorityUnverifiedNotice(members []incident.MemberRef) report.Notice {
-	return report.Noticef(report.CodeMajorityUnverified,
-		"Parallax does not move clients away from %s, because it could not read etcd's /metrics to verify the "+
-			"majority. One member of the majority may have copied bad data from another in a raft snapshot.",
+func drainWithheldNotice(members []incident.MemberRef) report.Notice {
+	return report.Noticef(report.CodeSnapshotTransfer,
+		"Parallax does not move clients away from %s, because one member of the majority received its data from "+
+			"another in a raft snapshot, including any damage. See \"parallax runbook sides\".",
 		joinNames(members)).WithMembers(memberIDs(members)...)
 }
 

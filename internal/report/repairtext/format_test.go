@@ -19,7 +19,7 @@ func oneOfThree(platform Platform) *testCluster {
 	c := newTestCluster(3, platform)
 	c.HasKubernetesData = platform != PlatformSystemd
 	c.StartCommandsUndoTempConfig = platform == PlatformSystemd
-	c.QuorumCaveat = "unknown"
+	c.QuorumCaveat = "The raft snapshot counters of the majority reach back to 2026-03-02T00:00:00Z."
 	c.diverge(testKeys, memberIDs(1), memberIDs(2, 3))
 	return c
 }

@@ -101,11 +101,15 @@ func (d *planDescriber) addWarning(w repair.Warning, step repair.Step, out *repo
 		// Ask the operator to search the etcd logs for such a transfer only before
 		// the member is removed. The planner also attaches this warning to the
 		// steps that save the snapshot and stop the member, but those are too
-		// urgent to wait for the search.
-		if step.Action == repair.ActionRemove {
+		// urgent to wait for the search. The first of them only says how far back
+		// the counters reach.
+		switch step.Action {
+		case repair.ActionRemove:
 			warn(`First search the etcd log of each kept member for "received and saved database snapshot". If ` +
 				`there is no match, continue. "parallax runbook sides" says where the logs are, and what a ` +
 				"match means.")
+		case repair.ActionSaveSnapshot:
+			warn(d.state.QuorumCaveat)
 		}
 	case repair.WarningSharedVote:
 		warn("Do not choose the larger group because it is larger. One of its members may have copied another " +

@@ -16,6 +16,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/shadow"
+	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
 	"github.com/etcd-parallax/parallax/shadow/scrub"
@@ -44,9 +45,6 @@ type DivergenceDetectorState struct {
 	// MemberCoverageByRule records which members the revision, lease and membership
 	// checks can query.
 	MemberCoverageByRule []monitor.RuleCoverage
-	// RangesThatMayCrashMembers describes each key range that is not read because
-	// reading it may crash a member.
-	RangesThatMayCrashMembers []string
 	// RecentWrites counts the recent client writes, and those that were verified.
 	RecentWrites sampler.RecentWrites
 
@@ -67,17 +65,16 @@ type KeyRangeFormatter func(first, end []byte) (from, to string)
 // ReadDetectorState returns the current state of a detector whose periodic
 // scans have the given interval. It does not block.
 func ReadDetectorState(
-	detector *shadow.Detector, scanInterval time.Duration, formatRange, quoteRange KeyRangeFormatter,
+	detector *shadow.Detector, scanInterval time.Duration, formatRange KeyRangeFormatter,
 ) *DivergenceDetectorState {
 	checks := &DivergenceDetectorState{
-		IsPausedByOperator:        detector.IsPaused(),
-		MemberResponsesDiffered:   detector.Incident().HasMismatch(),
-		Alarms:                    detector.Alarms(),
-		MemberCoverageByRule:      detector.RuleCoverage(),
-		RangesThatMayCrashMembers: detector.Quarantine().Describe(quoteRange),
-		RecentWrites:              detector.Sampler().RecentWrites(),
-		ScanInterval:              scanInterval,
-		Scan:                      detector.ScrubStatus(),
+		IsPausedByOperator:      detector.IsPaused(),
+		MemberResponsesDiffered: detector.Incident().HasMismatch(),
+		Alarms:                  detector.Alarms(),
+		MemberCoverageByRule:    detector.RuleCoverage(),
+		RecentWrites:            detector.Sampler().RecentWrites(),
+		ScanInterval:            scanInterval,
+		Scan:                    detector.ScrubStatus(),
 	}
 	if checks.Scan != nil {
 		checks.SkippedRanges = RedactSkippedRanges(checks.Scan.SkippedRanges, formatRange)
@@ -191,9 +188,6 @@ func addDetectorProblems(r *report.Report, checks *DivergenceDetectorState) {
 		r.MarkInconclusive(report.Noticef(report.CodeChecksPaused,
 			"Key comparisons are paused. Remove the file that --shadow-pause-file names to resume them."))
 	}
-	for _, description := range checks.RangesThatMayCrashMembers {
-		r.MarkInconclusive(report.Noticef(report.CodeRangeQuarantined, "A key range is quarantined: %s.", description))
-	}
 	if checks.MemberResponsesDiffered && r.Status != report.StatusDivergent {
 		r.MarkInconclusive(report.Noticef(report.CodeMismatchUnconfirmed,
 			"Members returned different responses. Parallax is comparing them again to confirm the difference."))
@@ -241,6 +235,12 @@ const minScanValidity = 3 * 24 * time.Hour
 // addFullScan describes the background scan. A scan is also in progress after a
 // member has reconnected, because it may have restarted with different data.
 func addFullScan(r *report.Report, checks *DivergenceDetectorState) {
+	lacksSpareVoter := checks.Scan != nil && checks.Scan.BlockedBy == kvcheck.NoSpareVoter.Reason()
+	if lacksSpareVoter {
+		r.MarkInconclusive(report.Noticef(report.CodeNoSpareVoter,
+			"The full scan is on hold: %s. If you made the cluster smaller on purpose, restart Parallax.",
+			checks.Scan.BlockedBy.Message()))
+	}
 	if checks.ScanInterval == 0 {
 		return
 	}
@@ -255,7 +255,7 @@ func addFullScan(r *report.Report, checks *DivergenceDetectorState) {
 		SkippedRanges:        checks.SkippedRanges,
 	}
 
-	if scan.BlockedBy != "" && !checks.IsPausedByOperator {
+	if scan.BlockedBy != "" && !lacksSpareVoter && !checks.IsPausedByOperator {
 		r.Warn(report.Noticef(report.CodeScanOnHold, "The full scan is on hold: %s.", scan.BlockedBy.Message()))
 	}
 	if len(checks.SkippedRanges) > 0 {
@@ -346,8 +346,8 @@ func summarizeInconclusive(r *report.Report) string {
 		return "no difference has been found, but Parallax cannot reach " + names
 	case report.CodeChecksPaused:
 		return "no difference has been found, but key comparisons are paused"
-	case report.CodeRangeQuarantined:
-		return "no difference has been found, but a key range is quarantined"
+	case report.CodeNoSpareVoter:
+		return "no difference has been found, but the full scan is waiting until a voter can be spared"
 	case report.CodeScanIncomplete:
 		return "no difference has been found so far, but the full scan has not finished"
 	}

@@ -95,9 +95,9 @@ func TestFillReport_DecidesStatus(t *testing.T) {
 		{"checks disabled", func(f *fixture) {
 			f.Detector = nil
 		}, inconclusive, codes{report.CodeChecksDisabled}, report.MemberUnverified},
-		{"quarantined range", func(f *fixture) {
-			f.Detector.RangesThatMayCrashMembers = []string{"m1 disconnected"}
-		}, inconclusive, codes{report.CodeRangeQuarantined}, ""},
+		{"no spare voter", func(f *fixture) {
+			f.Detector.Scan.BlockedBy = kvcheck.NoSpareVoter.Reason()
+		}, inconclusive, codes{report.CodeNoSpareVoter}, ""},
 		{"paused", func(f *fixture) {
 			f.Detector.IsPausedByOperator = true
 		}, inconclusive, codes{report.CodeChecksPaused}, ""},

@@ -149,8 +149,8 @@ inconclusive reads:
   invalid_response: The response was malformed, for example because it contained the same key twice.
   backing_off: The read was not sent, because the member has recently been slow.
   rate_limited: The read was not sent, because it would have exceeded the rate limit for the member.
-  quarantined: The read was not sent, because a member disconnected during an earlier read of the same keys.
-  reads_suspended: The read was not sent, because Parallax has suspended all key reads after a member disconnected.
+  no_spare_voter: The read was not sent, because the cluster would lose its quorum if it crashed a member.
+  reads_suspended: The read was not sent, because a member recently disconnected during a read.
   paused: The read was not sent, because checks are paused.
   too_few_members: Fewer than two members were available to compare.
   no_revision: There was no revision at which the keys could be compared.

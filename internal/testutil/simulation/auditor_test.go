@@ -206,6 +206,9 @@ type observedProgress struct {
 	// read.
 	maxIndex        uint64
 	isMaxIndexValid bool
+	// hasServedRead is set by a linearizable read after this response, which
+	// validates only the commit indexes that follow.
+	hasServedRead bool
 }
 
 // contradicts reports whether p has a higher revision than other, although it
@@ -224,7 +227,7 @@ func (p observedProgress) continues(previous observedProgress) bool {
 
 func (v *verdictAuditor) observeLinearizableRead(origin responseOrigin) {
 	if p := v.progress[origin.member.ID]; p.call.origin == origin {
-		p.isMaxIndexValid = true
+		p.hasServedRead = true
 		v.progress[origin.member.ID] = p
 	}
 }
@@ -240,7 +243,7 @@ func (v *verdictAuditor) observeStatus(call recordedRPC, resp *pb.StatusResponse
 	p := observedProgress{call: call, revision: resp.GetHeader().GetRevision(), maxIndex: resp.GetRaftIndex()}
 	if p.continues(previous) {
 		p.minIndex = previous.call.response.(*pb.StatusResponse).GetRaftAppliedIndex()
-		p.isMaxIndexValid = previous.isMaxIndexValid || p.revision > previous.revision
+		p.isMaxIndexValid = previous.isMaxIndexValid || previous.hasServedRead || p.revision > previous.revision
 	}
 	v.progress[call.origin.member.ID] = p
 
@@ -417,7 +420,7 @@ func (h *harness) statusReport() *report.Report {
 	status.FillReport(r, status.InstanceState{
 		Mode:           report.ModeProxy,
 		MemberProblems: status.MemberProblems(h.tracker, r.Members),
-		Detector:       status.ReadDetectorState(h.detector, h.scrubInterval, redactEntireRange, redactEntireRange),
+		Detector:       status.ReadDetectorState(h.detector, h.scrubInterval, redactEntireRange),
 	})
 	return r
 }

@@ -129,37 +129,20 @@ func TestBatch_FindsDivergentKeyInBurst(t *testing.T) {
 	}
 }
 
-func TestBatch_FatalKeyCrashesTwoMembersAtMost(t *testing.T) {
+func TestBatch_FatalKeyCrashesOneMember(t *testing.T) {
 	simulate(t, 1, 3, func(h *harness) {
-		members, quarantine := h.cluster.Members(), h.detector.Quarantine()
+		members := h.cluster.Members()
 		time.Sleep(5 * time.Second)
 		for _, m := range members {
 			m.CrashOnRead([]byte(burstKey(200)))
 		}
 		h.putBurst()
 		h.expectDown(t, "after the first batch", "m1")
-		if got := quarantine.Interruptions(); len(got) != 1 || got[0].NumOtherKeysInBatch == 0 {
-			t.Fatalf("the interruptions are %+v, want one batch", got)
-		}
-		restartAfterCrash(members[0])
-		time.Sleep(30 * time.Second)
-		h.putBurst()
-		h.expectDown(t, "during the quarantine")
 
-		// The keys of the batch are now read individually, so only the fatal one
-		// stays quarantined.
-		time.Sleep(6 * time.Minute)
-		h.putBurst()
-		h.expectDown(t, "after the keys were retried", "m2")
-		restartAfterCrash(members[1])
-		time.Sleep(6 * time.Minute)
-		h.putBurst()
-		h.expectDown(t, "after the second interruption")
-		for i := range burstSize {
-			if got := quarantine.Overlaps(kvcheck.Range{Key: []byte(burstKey(i))}); got != (i == 200) {
-				t.Errorf("key %d is quarantined: %v", i, got)
-			}
-		}
+		// A retry of the batch would crash the next member.
+		restartAfterCrash(members[0])
+		time.Sleep(2 * time.Minute)
+		h.expectDown(t, "after the member restarted")
 	}, withoutScrub)
 }
 
@@ -246,9 +229,9 @@ func TestCompareBatch_ReportsMismatchForAnyMemberOrder(t *testing.T) {
 		m := h.tracker.View().Members
 		for _, members := range [][]*cluster.Member{{m[0], m[1]}, {m[1], m[0]}} {
 			var numMismatches mismatchCounter
-			checker := kvcheck.NewChecker(kvcheck.RateLimit(defaultLimits.Sampled), h.detector.Quarantine())
+			checker := kvcheck.NewChecker(kvcheck.RateLimit(defaultLimits.Sampled), kvcheck.NewBreaker(h.tracker))
 			checker.Sink = &numMismatches
-			_, _ = checker.CompareBatch(h.ctx, members, keys, nil)
+			_, _ = checker.CompareBatch(h.ctx, members, keys, time.Now(), nil)
 			if numMismatches != 1 {
 				t.Errorf("with %s listed first, %d mismatches were reported, want 1", members[0].Name, numMismatches)
 			}

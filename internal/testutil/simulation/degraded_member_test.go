@@ -148,7 +148,6 @@ func TestDetector_SlowMemberDoesNotHideDivergence(t *testing.T) {
 				time.Sleep(time.Minute)
 
 				faulty.Kill()
-				h.releaseQuarantineAfterKill()
 				time.Sleep(10 * time.Second)
 				h.mustInject(faultCorruptValue, faulty)
 				faulty.Start()
@@ -178,7 +177,6 @@ func TestDetector_SlowScanDoesNotSuspendSampledChecks(t *testing.T) {
 		}
 		faulty := h.cluster.Members()[2]
 		faulty.DropConnections() // The new connection starts an expedited scan.
-		h.releaseQuarantineAfterKill()
 		time.Sleep(30 * time.Second)
 
 		h.mustInject(faultWrongWrite, faulty)
@@ -217,7 +215,6 @@ func TestIncident_ClosesDespiteDegradedMember(t *testing.T) {
 					}
 					h.wg.Go(func() { degradation.degrade(ctx, h, bystander) })
 					h.cluster.Repair(faulty)
-					h.releaseQuarantineAfterKill()
 
 					start := time.Now()
 					isClosed := func() bool { return !h.incidentStatus().IsOpen() }

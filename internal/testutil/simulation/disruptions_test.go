@@ -346,11 +346,5 @@ func (h *harness) runDisruptions(ctx context.Context, maxMeanInterval time.Durat
 			kind.begin(h, m, duration)
 			h.reapplyDegradation()
 		}
-
-		// Members crash so often here that most keys would otherwise end up
-		// quarantined.
-		if h.rng.IntN(2) == 0 {
-			h.detector.Quarantine().ReleaseAll()
-		}
 	}
 }

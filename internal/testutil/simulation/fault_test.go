@@ -170,9 +170,7 @@ func (ft *faultTrial) injectFault(numFaulty int) {
 // disappears after it was visible for too long counts as not attributed.
 //
 // Time during which the detector is paused does not count toward the limit. A
-// disruption can pause it for almost seven minutes and then kill a member. If
-// that interrupts a read, which is likely when the member has hung and the
-// scrub waits ten seconds for it, the range is quarantined for another five.
+// disruption can pause it for almost seven minutes.
 func (ft *faultTrial) waitForOutcome() {
 	h := ft.h
 	start := time.Now()
@@ -218,10 +216,6 @@ func (ft *faultTrial) repairAndWaitForClose() {
 	for _, m := range ft.faultyMembers {
 		h.cluster.Repair(m)
 	}
-	// The restarts may have interrupted reads. Wait until their ranges have
-	// been quarantined, and then release them as an operator would.
-	time.Sleep(5 * time.Second)
-	h.detector.Quarantine().ReleaseAll()
 
 	for start := time.Now(); len(h.incidentStatus().Members) > 0; time.Sleep(time.Second) {
 		ft.verifyFinding(h.incidentStatus(), h.divergentKeys())

@@ -456,14 +456,6 @@ func (h *harness) killDuringRead(c *client, members ...*Member) {
 	time.Sleep(time.Second)
 }
 
-// releaseQuarantineAfterKill waits a second and releases all quarantined ranges.
-// Tests that are not about the quarantine call it after killing or restarting a
-// member, which may by chance have interrupted a read.
-func (h *harness) releaseQuarantineAfterKill() {
-	time.Sleep(time.Second)
-	h.detector.Quarantine().ReleaseAll()
-}
-
 // waitUntilReady waits until tracker knows the member list.
 func waitUntilReady(ctx context.Context, tracker *cluster.Tracker) error {
 	select {
@@ -474,7 +466,7 @@ func waitUntilReady(ctx context.Context, tracker *cluster.Tracker) error {
 	}
 }
 
-// runCheck compares all keys as "parallax check" does, and returns the
+// runCheck compares all keys as "parallax check --force" does, and returns the
 // divergences that it finds.
 func (h *harness) runCheck(tracker *cluster.Tracker) ([]verify.Divergence, error) {
 	ctx, cancel := context.WithTimeout(h.ctx, 2*time.Minute)
@@ -487,7 +479,9 @@ func (h *harness) runCheck(tracker *cluster.Tracker) ([]verify.Divergence, error
 	sink := scrub.SinkFunc(func(_ *cluster.View, result kvcheck.Result, _ time.Time) {
 		found = append(found, result.Differences...)
 	})
-	scanner := scrub.NewScanner(tracker, scrub.NewChecker(0, h.detector.Quarantine()), 0)
+	breaker := kvcheck.NewOneShotBreaker(tracker)
+	breaker.Force()
+	scanner := scrub.NewScanner(tracker, scrub.NewChecker(0, breaker), 0)
 	allKeys := scrub.SelectKeys(nil, nil)
 	report, err := scanner.Scan(ctx, allKeys, sink)
 	if err != nil || !report.HasLaggingMember() {

@@ -75,7 +75,6 @@ var inconclusiveScenarios = []struct {
 		time.Sleep(50 * time.Millisecond)
 		m3.DropConnections()
 		time.Sleep(time.Second)
-		h.detector.Quarantine().ReleaseAll() // The disconnect may have interrupted a read.
 	}},
 	{kvcheck.IDMismatch.Reason(), func(h *harness, c *client, _ *Member) {
 		h.cluster.Restore(h.cluster.Backup(), RestoreOptions{NewIDs: true})
@@ -84,17 +83,8 @@ var inconclusiveScenarios = []struct {
 		}
 		time.Sleep(20 * time.Second)
 	}},
-	{kvcheck.Quarantined.Reason(), func(h *harness, c *client, m3 *Member) {
-		h.killDuringRead(c, m3)
-		m3.Start()
-		c.putRandomValue("k1")
-		time.Sleep(time.Second)
-	}},
-	{kvcheck.ReadsSuspended.Reason(), func(h *harness, c *client, m3 *Member) {
-		h.killDuringRead(c, m3)
-		c.put(string(c.randomUnusedKey()), "v")
-		time.Sleep(time.Second)
-	}},
+	{kvcheck.NoSpareVoter.Reason(), provokeBrokenRead(false)},
+	{kvcheck.ReadsSuspended.Reason(), provokeBrokenRead(true)},
 	{kvcheck.RateLimited.Reason(), func(h *harness, c *client, _ *Member) {
 		limits := defaultLimits
 		limits.Sampled.BytesPerSecond = 1
@@ -158,6 +148,28 @@ func provokeReadError(err error) func(*harness, *client, *Member) {
 		m3.FailReads(err)
 		c.putRandomKey()
 		time.Sleep(time.Second)
+	}
+}
+
+// provokeBrokenRead returns a scenario in which m3 is killed during a read,
+// while another sample is waiting to be checked.
+func provokeBrokenRead(hasSpareVoter bool) func(*harness, *client, *Member) {
+	return func(h *harness, c *client, m3 *Member) {
+		if hasSpareVoter && len(h.cluster.Members()) < 5 {
+			m5 := h.cluster.AddLearner(nil)
+			time.Sleep(20 * time.Second)
+			h.cluster.Promote(m5)
+		}
+		time.Sleep(20 * time.Second)
+
+		m3.SetLatency(300 * time.Millisecond)
+		c.putRandomKey()
+		time.Sleep(batchWindow + 50*time.Millisecond)
+		c.putRandomKey()
+		time.Sleep(time.Millisecond)
+		m3.Kill()
+		time.Sleep(time.Second)
+		m3.Start()
 	}
 }
 

@@ -59,11 +59,11 @@ var mutants = []mutant{
 	{
 		name:     "reconnecting starts a new connection epoch",
 		file:     "cluster/conn.go",
-		original: `func (c *endpointConn) startEpochLocked() {`,
-		mutated: `func (c *endpointConn) startEpochLocked() {
-			if MUTATED && c.epoch.Load() != 0 { c.epochStartedAt.Store(new(time.Now())); return }`,
-		test:    randomRunTest,
-		seed:    19,
+		original: `c.netConn.Store(netConn)`,
+		mutated: `c.netConn.Store(netConn)
+			if MUTATED && c.epoch.Load() != 0 { c.endedEpoch.Store(0); return }`,
+		test:    scenarioTest + "rollback_that_only_the_new_connections",
+		seed:    1,
 		message: msgFalsePositive,
 	},
 	// This condition matters only if a service mesh hides a restore, which the
@@ -113,7 +113,7 @@ var mutants = []mutant{
 		mutated:    `!MUTATED && evidence.numRounds < requiredMembershipRounds`,
 		test:       randomRunTest,
 		disruption: "membership churn",
-		seed:       8,
+		seed:       6,
 		message:    msgFalsePositive,
 	},
 	{

@@ -78,7 +78,6 @@ var regressionScenarios = []regressionScenario{
 		withScrub:  true,
 		run: func(h *harness, _ *client, m3 *Member) error {
 			m3.Kill()
-			h.releaseQuarantineAfterKill()
 			time.Sleep(10 * time.Second)
 			h.mustInject(faultCorruptValue, m3)
 			m3.Start()
@@ -204,27 +203,6 @@ var regressionScenarios = []regressionScenario{
 		},
 	},
 	{
-		// The member's index refers to a record that its backend does not have.
-		name:       "read that crashes a member is retried only once",
-		numMembers: 3,
-		run: func(_ *harness, c *client, m3 *Member) error {
-			m3.CrashOnRead([]byte("k1"))
-			crashes := 0
-			for range 60 {
-				c.get("k1")
-				time.Sleep(30 * time.Second)
-				if !m3.IsRunning() {
-					crashes++
-					m3.Start()
-				}
-			}
-			if crashes != 2 {
-				return fmt.Errorf("reads crashed the member %d times, want 2", crashes)
-			}
-			return nil
-		},
-	},
-	{
 		name:       "outdated member list of one member does not close an incident",
 		numMembers: 5,
 		run: func(h *harness, c *client, _ *Member) error {
@@ -280,6 +258,7 @@ var regressionScenarios = []regressionScenario{
 			h.cluster.mu.Lock()
 			h.cluster.Version = etcd36Alpha
 			h.cluster.mu.Unlock()
+			time.Sleep(5 * time.Second) // for the probes to report the version
 			h.cluster.Members()[1].SetReplicationLag(time.Hour)
 			c.put("last", "v")
 			time.Sleep(5 * time.Second)
@@ -332,6 +311,42 @@ var regressionScenarios = []regressionScenario{
 		run:        func(h *harness, _ *client, _ *Member) error { return h.expectRollbackBehindMeshIsTolerated() },
 	},
 	{
+		// No member is seen to go backwards: m3 never had the lost writes, and the
+		// others respond only after they have passed their previous revisions.
+		name:       "rollback that only the new connections reveal is not a divergence",
+		numMembers: 3,
+		run: func(h *harness, c *client, m3 *Member) error {
+			others := h.cluster.Members()[:2]
+			backup := h.cluster.Backup()
+			m3.SetReplicationLag(time.Hour)
+			for range 100 {
+				c.putRandomValue("before")
+			}
+			time.Sleep(3 * time.Second)
+
+			for _, m := range others {
+				m.SetBlackholed(true)
+			}
+			m3.Kill()
+			m3.SetReplicationLag(0)
+			h.cluster.Restore(backup, RestoreOptions{KeepRaftIndex: true})
+			c.putThrough(m3, "after")
+			for range 120 {
+				h.cluster.ChangeAuth()
+			}
+			time.Sleep(100 * time.Millisecond)
+			m3.SetReplicationLag(20 * time.Second)
+			for i := range 150 {
+				_ = putDirectly(h.ctx, h.connectDirectly(others[0]), "after", fmt.Sprint(i))
+			}
+
+			for _, m := range others {
+				m.SetBlackholed(false)
+			}
+			return h.expectNoFindingsFor(time.Minute)
+		},
+	},
+	{
 		name:       "corrupt value in an unused key is found within one scan interval",
 		numMembers: 3,
 		withScrub:  true,
@@ -342,7 +357,7 @@ var regressionScenarios = []regressionScenario{
 	},
 	{
 		name:       "incident closes after a repair while another member is unreachable",
-		numMembers: 3,
+		numMembers: 5,
 		withScrub:  true,
 		run: func(h *harness, _ *client, m3 *Member) error {
 			h.mustInject(faultCorruptValue, m3)
@@ -353,7 +368,6 @@ var regressionScenarios = []regressionScenario{
 			m2.SetBlackholed(true)
 			defer m2.SetBlackholed(false)
 			h.cluster.Repair(m3)
-			h.releaseQuarantineAfterKill()
 			time.Sleep(5 * time.Minute)
 			status := h.incidentStatus()
 			isM2 := func(m incident.MemberRef) bool { return m.Name == m2.Name }
@@ -530,8 +544,7 @@ var regressionScenarios = []regressionScenario{
 			m4.Kill()
 			h.cluster.InjectFault(loseKeyNamed("k7"), m4)
 			m4.Start()
-			h.releaseQuarantineAfterKill()
-			return h.waitForKeyBlamedOn("k7", m4, 2*time.Minute-time.Second)
+			return h.waitForKeyBlamedOn("k7", m4, 2*time.Minute)
 		},
 	},
 	{

@@ -15,7 +15,6 @@ const urgentTitles = new Map([
 const runbookTopics = new Map([
   ['alarm_active', 'alarm'],
   ['no_majority', 'no-majority'],
-  ['range_quarantined', 'quarantined'],
   ['log_not_durable', 'log'],
   ['durability_violated', 'rollback'],
   ['linearizable_read_violated', 'stale-read'],

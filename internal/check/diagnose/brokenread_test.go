@@ -30,7 +30,7 @@ func diagnoseSimulated(t *testing.T, sim *simulation.Cluster) (plan *report.Repa
 
 // Under revision skew diagnose scans the keys twice. The second scan must not
 // repeat a read that crashed a member in the first.
-func TestDiagnose_SharesQuarantineBetweenScans(t *testing.T) {
+func TestDiagnose_SharesBreakerBetweenScans(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		sim := simulation.New(1, 3)
 		repairtest.Put(t, sim, "fatal")

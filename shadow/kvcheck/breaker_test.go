@@ -1,0 +1,160 @@
+package kvcheck
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/internal/testutil/simulation"
+)
+
+// breakerFixture is a Breaker that tracks a simulated cluster.
+type breakerFixture struct {
+	*Breaker
+	cluster *simulation.Cluster
+}
+
+// probeDelay is long enough for the probes to notice any change of the cluster.
+const probeDelay = 10 * time.Second
+
+// runWithBreaker runs test against a simulated cluster with the given number
+// of members, using fake time.
+func runWithBreaker(t *testing.T, size int, test func(f breakerFixture)) {
+	synctest.Test(t, func(t *testing.T) {
+		sim := simulation.New(1, size)
+		cfg := cluster.Config{DiscoverMembers: true, ProbeInterval: probeDelay / 4,
+			NewConn: func(url string, opened, lost func()) cluster.Conn { return sim.Connect(url, opened, lost) }}
+		for _, url := range sim.URLs() {
+			cfg.Endpoints = append(cfg.Endpoints,
+				endpoint.Endpoint{Scheme: "http", Address: strings.TrimPrefix(url, "http://")})
+		}
+		tracker := cluster.NewTracker(cfg)
+		ctx, cancel := context.WithCancel(t.Context())
+		var wg sync.WaitGroup
+		defer wg.Wait()
+		defer cancel()
+		wg.Go(func() { _ = tracker.Run(ctx) })
+		time.Sleep(probeDelay)
+		test(breakerFixture{NewBreaker(tracker), sim})
+	})
+}
+
+// breakRead records a broken read without affecting the cluster.
+func (f breakerFixture) breakRead() { f.trip(f.members.View().Members[0], rangeAToC) }
+
+func (f breakerFixture) checkStatusAfter(t *testing.T, d time.Duration, want ReadStatus) {
+	t.Helper()
+	time.Sleep(d)
+	if got := f.Status(); got != want {
+		t.Errorf("after %v: Status() = %q, want %q", d, got.Reason(), want.Reason())
+	}
+}
+
+func TestBreaker_RequiresSpareVoter(t *testing.T) {
+	for size, numToKill := range map[int]int{1: 1, 2: 1, 3: 1, 5: 2} {
+		t.Run(fmt.Sprint(size, " voters"), func(t *testing.T) {
+			runWithBreaker(t, size, func(f breakerFixture) {
+				victims := f.cluster.Members()[:numToKill]
+				for _, m := range victims {
+					f.checkStatusAfter(t, probeDelay, OK)
+					m.Kill()
+				}
+				f.checkStatusAfter(t, probeDelay, NoSpareVoter)
+				victims[0].Start()
+				f.checkStatusAfter(t, probeDelay, OK)
+			})
+		})
+	}
+}
+
+func TestBreaker_RefusesAfterShrinkUntilRestart(t *testing.T) {
+	runWithBreaker(t, 3, func(f breakerFixture) {
+		f.checkStatusAfter(t, 0, OK)
+		f.cluster.Remove(f.cluster.Members()[2])
+		f.checkStatusAfter(t, time.Minute, NoSpareVoter)
+		f.cluster.AddLearner(nil)
+		f.checkStatusAfter(t, time.Minute, NoSpareVoter)
+
+		f.Breaker = NewBreaker(f.members)
+		f.checkStatusAfter(t, 0, OK)
+	})
+}
+
+func TestBreaker_PausesLongerAfterEachBrokenRead(t *testing.T) {
+	runWithBreaker(t, 1, func(f breakerFixture) {
+		checkPause := func(seconds int) {
+			f.breakRead()
+			f.checkStatusAfter(t, time.Duration(seconds-1)*time.Second, ReadsSuspended)
+			f.checkStatusAfter(t, time.Second, OK)
+		}
+		for _, seconds := range []int{5, 10, 20, 40, 80, 160, 320, 600, 600} {
+			checkPause(seconds)
+		}
+		time.Sleep(pauseResetTime)
+		checkPause(5)
+
+		f.Breaker = NewOneShotBreaker(f.members)
+		f.breakRead()
+		f.checkStatusAfter(t, 2*maxPause, ReadsSuspended)
+	})
+}
+
+func TestBreaker_ExemptsSamplesTakenSinceLastBrokenRead(t *testing.T) {
+	runWithBreaker(t, 3, func(f breakerFixture) {
+		checker := NewChecker(RateLimit{ReadsPerSecond: 1e6, BytesPerSecond: 1 << 20}, f.Breaker)
+		checkRead := func(sampledAt time.Time, want ReadStatus) {
+			t.Helper()
+			m, r := f.members.View().Member(f.cluster.Members()[0].ID), Range{Key: []byte("a"), Revision: 1}
+			if got := checker.ReadPage(context.Background(), m, r, Options{SampledAt: sampledAt}).Status; got != want {
+				t.Errorf("status = %q, want %q", got.Reason(), want.Reason())
+			}
+		}
+		earlier := time.Now()
+		f.cluster.Members()[2].Kill()
+		time.Sleep(probeDelay)
+		checkRead(time.Time{}, NoSpareVoter)
+		checkRead(earlier, OK)
+
+		f.breakRead()
+		time.Sleep(time.Second)
+		checkRead(earlier, NoSpareVoter)
+		checkRead(time.Now(), OK)
+	})
+}
+
+func TestBreaker_ForceDoesNotOverridePause(t *testing.T) {
+	runWithBreaker(t, 3, func(f breakerFixture) {
+		f.Force()
+		f.cluster.Members()[2].Kill()
+		f.checkStatusAfter(t, probeDelay, OK)
+		f.breakRead()
+		f.checkStatusAfter(t, 0, ReadsSuspended)
+	})
+}
+
+func TestBreaker_KeepsSameKeysOffTwoMembers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b := NewBreaker(nil)
+		release := b.reserve(t.Context(), 1, rangeAToC)
+		reserved := make(chan string, 2)
+		for _, key := range []string{"b", "z"} {
+			go func() {
+				b.reserve(t.Context(), 2, Range{Key: []byte(key)})()
+				reserved <- key
+			}()
+		}
+
+		synctest.Wait()
+		if len(reserved) != 1 || <-reserved != "z" {
+			t.Error("want only the key outside the range to be read on a second member")
+		}
+		release()
+		<-reserved
+	})
+}
