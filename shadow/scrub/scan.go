@@ -62,6 +62,8 @@ type scan struct {
 	splitter     splitter
 	// unexploredLimit is the key limit for the next read of an unexplored segment.
 	unexploredLimit int64
+	// largestRecord is the size in bytes of the largest key and value seen so far.
+	largestRecord int64
 	// triggeredAt is the time of the latest trigger. Segments last compared before
 	// then are compared again without pauses. It is zero in a one-shot scan, which
 	// has no triggers.
