@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/health/grpc_health_v1"
@@ -47,6 +48,9 @@ type endpointConn struct {
 	dialContext func(ctx context.Context, network, address string) (net.Conn, error)
 	auth        *authSession
 	client      Conn
+	// waitForStateChange is [grpc.ClientConn.WaitForStateChange]. It is nil in
+	// simulations.
+	waitForStateChange func(context.Context, connectivity.State) bool
 	// resetsAuthOnReconnect reports whether auth is reset whenever a TCP connection
 	// starts or ends. It is false for a temporary connection, which borrows
 	// the session of a pooled connection.
@@ -161,6 +165,7 @@ func (p *connPool) newEndpointConn(
 	if err != nil {
 		return nil, err
 	}
+	c.waitForStateChange = client.WaitForStateChange
 	c.client = restartDetectingConn{Conn: readOnlyConn{client}, owner: c, pool: p}
 	return c, nil
 }
@@ -343,6 +348,20 @@ func (d restartDetectingConn) Invoke(
 }
 
 func (c *endpointConn) close() { _ = c.client.Close() }
+
+// forceRedial closes the TCP connection, and waits up to timeout for gRPC to
+// notice. Otherwise the next probe could be sent on the closed connection, and
+// its failure would end the run of timeouts that keeps a stalled member drained.
+func (c *endpointConn) forceRedial(ctx context.Context, timeout time.Duration) {
+	netConn := c.netConn.Load()
+	if netConn == nil {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	_ = (*netConn).Close()
+	c.waitForStateChange(ctx, connectivity.Ready)
+}
 
 // dial opens a TCP connection for gRPC and starts its epoch before any byte is
 // sent, including the TLS handshake. Every response on the connection therefore

@@ -1,7 +1,10 @@
 package cluster_test
 
 import (
+	"context"
 	"crypto/tls"
+	"errors"
+	"net"
 	"slices"
 	"testing"
 	"time"
@@ -141,6 +144,26 @@ func TestHealth_FallsBackToStatusIfUnimplemented(t *testing.T) {
 	waitForExclusionReason(t, tracker, fake, routing.ReasonStalled)
 }
 
+// A slowCloseConn delays the read error that tells gRPC that the connection has
+// been closed, as a busy machine does.
+type slowCloseConn struct{ net.Conn }
+
+func (c slowCloseConn) Read(b []byte) (int, error) {
+	n, err := c.Conn.Read(b)
+	if errors.Is(err, net.ErrClosed) {
+		time.Sleep(shortSecond / 10)
+	}
+	return n, err
+}
+
+func dialSlowCloseConn(ctx context.Context, network, address string) (net.Conn, error) {
+	conn, err := new(net.Dialer).DialContext(ctx, network, address)
+	if err != nil {
+		return nil, err
+	}
+	return slowCloseConn{conn}, nil
+}
+
 // During a defragmentation, Status and logins block while the health check
 // succeeds.
 func TestHealth_DrainsStalledMember(t *testing.T) {
@@ -149,6 +172,7 @@ func TestHealth_DrainsStalledMember(t *testing.T) {
 	enableAuth(c)
 	cfg := shortProxyConfig(c)
 	cfg.Credentials = credentialsWithPasswordFile(t, "secret")
+	cfg.DialContext = dialSlowCloseConn
 	tracker, log := startAndWaitForRotation(t, c, cfg)
 
 	fake, gate := c.Members[1], make(chan struct{})

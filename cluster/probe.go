@@ -145,9 +145,8 @@ func (t *Tracker) probe(ctx context.Context, c *endpointConn, timeout time.Durat
 		next.consecutiveFailures++
 		c.state.Store(&next)
 		misses := max(next.consecutiveMisses, next.consecutiveStatusTimeouts)
-		shouldRedial := misses > 0 && misses%missedProbesBeforeRedial == 0
-		if netConn := c.netConn.Load(); netConn != nil && shouldRedial {
-			_ = (*netConn).Close() // makes gRPC dial again
+		if misses > 0 && misses%missedProbesBeforeRedial == 0 {
+			c.forceRedial(ctx, timeout)
 		}
 		return
 	}
