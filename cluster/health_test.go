@@ -176,12 +176,15 @@ func TestHealth_DrainsStalledMember(t *testing.T) {
 	tracker, log := startAndWaitForRotation(t, c, cfg)
 
 	fake, gate := c.Members[1], make(chan struct{})
+	// On a busy machine, any member may have been slow while the tracker started.
+	warning := fake.URL + ` reason="the endpoint accepts connections, but its Status requests time out"`
+	numWarnings := log.Count(warning)
 	fake.Update(func(m *membertest.Member) { m.HangStatus, m.LoginGate = true, gate })
 	waitForDrain(t, tracker, fake)
 	if got := tracker.RoutingDecision().DrainAtOnce; !slices.Contains(got, fake.Endpoint()) {
 		t.Errorf("DrainAtOnce = %v, want the stalled member", got)
 	}
-	waitForLogOnce(t, log, "Status requests time out")
+	waitFor(t, "the stall to be logged once", func() bool { return log.Count(warning) == numWarnings+1 })
 
 	// The member must stay drained after the redial has discarded the token.
 	waitFor(t, "a login on a new connection", func() bool { return numLogins(fake) > 1 })
