@@ -428,8 +428,21 @@ func TestCheck_WaitsForUnstartedMember(t *testing.T) {
 // the start; "parallax diagnose" used to demand endless reruns in this state.
 func TestCheck_PrefersRunningClusterOverSingleRestoredMember(t *testing.T) {
 	t.Parallel()
-	c, restored := clitest.StartCluster(t), membertest.Start(t, 1, 10)
-	restored.Members[0].Update(func(m *membertest.Member) { m.ClusterID, m.ID, m.LeaderID = 200, 11, 11 })
-	runCheck(t, "--endpoints="+restored.URLs()[0]+","+c.URLs()[1], "--rate", "0").
-		expect(t, 3, "1,000 keys on 3 members")
+	for name, delay := range map[string]time.Duration{"prompt": 0, "first probe times out": 1500 * time.Millisecond} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			c, restored := clitest.StartCluster(t), membertest.Start(t, 1, 10)
+			restored.Members[0].Update(func(m *membertest.Member) {
+				m.ClusterID, m.ID, m.LeaderID = 200, 11, 11
+				// A restore keeps the revision, but starts a new raft log.
+				m.RaftIndex, m.AppliedIndex = 4, 4
+			})
+			running := c.Members[1]
+			running.Update(func(m *membertest.Member) { m.HangStatus = delay > 0 })
+			time.AfterFunc(delay, func() { running.Update(func(m *membertest.Member) { m.HangStatus = false }) })
+
+			runCheck(t, "--endpoints="+restored.URLs()[0]+","+running.URL, "--rate", "0", "--wait", "1m").
+				expect(t, 3, "1,000 keys on 3 members")
+		})
+	}
 }

@@ -13,6 +13,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/config/tlsreload"
@@ -198,7 +199,12 @@ func (c *Cluster) waitForMembers(ctx context.Context, progress *cli.Progress) {
 	startedAt := time.Now()
 	targetIsFinal := false
 	PollUntil(ctx, c.WaitTimeout, func() bool {
+		// This comes first, so that the rest sees the view of the chosen cluster.
+		maySwitch := c.maySwitchCluster()
 		waitingFor := c.DescribeUnreachable()
+		if waitingFor == nil && maySwitch {
+			waitingFor = []string{"an endpoint has not reported its cluster's members yet"}
+		}
 		allReachable := waitingFor == nil
 
 		// Stop moving the target once all members are reachable, so that
@@ -223,6 +229,20 @@ func (c *Cluster) waitForMembers(ctx context.Context, progress *cli.Progress) {
 	if c.CaughtUp {
 		PollUntil(ctx, min(c.WaitTimeout, votersTimeout), func() bool { return len(c.View().VoterIDs) > 0 })
 	}
+}
+
+// maySwitchCluster reports whether the view may be about to show another
+// cluster. An endpoint counts as reachable as soon as it passes a health check,
+// but the tracker can choose its cluster only once it has responded to Status,
+// and publishes the view of that cluster later still.
+func (c *Cluster) maySwitchCluster() bool {
+	decision := c.RoutingDecision()
+	if id := decision.ServedCluster.ID; id != 0 && id != c.View().ClusterID {
+		return true
+	}
+	return slices.ContainsFunc(decision.Exclusions, func(e routing.Exclusion) bool {
+		return e.MemberID == 0 && !c.EndpointProblem(e.Endpoint).IsPermanent()
+	})
 }
 
 // ReportWaiting prints each of the reasons why the command is waiting for a
