@@ -39,7 +39,7 @@ func newScrubPageResult(view *cluster.View, numKeys int, revision int64,
 		if isDivergent(i) {
 			thirdKV.Value = []byte("other")
 			res.Verdict = verify.Divergent
-			res.Differences = append(res.Differences, verify.Divergence{
+			res.Differences = append(res.Differences, verify.Finding{
 				Key:      majorityKV.Key,
 				Revision: revision,
 				Fields:   verify.FieldValue,

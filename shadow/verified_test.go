@@ -85,7 +85,7 @@ func TestDetector_RevisionSkewResetsVerifiedKeys(t *testing.T) {
 	f.Sampler().Observe(f.putCall())
 	f.waitAndCountChecks(1, sampler.TriggerWrite, verify.Consistent, "")
 
-	skew := verify.Divergence{Rule: verify.RuleRevision, RevisionGap: 1}
+	skew := verify.Finding{Rule: verify.RuleRevision, RevisionGap: 1}
 	for i, m := range f.members.View().Members[:2] {
 		skew.Groups = append(skew.Groups, verify.Group{
 			Members: []quorum.MemberID{m.ID},

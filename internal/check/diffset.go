@@ -108,7 +108,7 @@ func (s *diffSet) addMajority(ids []quorum.MemberID) {
 
 // addKeyDivergences records keys that differ between the members of view. Keys
 // that have already been recorded are ignored.
-func (s *diffSet) addKeyDivergences(view *cluster.View, diffs ...verify.Divergence) {
+func (s *diffSet) addKeyDivergences(view *cluster.View, diffs ...verify.Finding) {
 	for _, diff := range diffs {
 		hash := maphash.Bytes(keyHashSeed, diff.Key)
 		if s.seenKeyHashes[hash] {
@@ -124,7 +124,7 @@ func (s *diffSet) addKeyDivergences(view *cluster.View, diffs ...verify.Divergen
 
 // newKeyDifference converts a divergent key to its redacted form for the report.
 func (s *diffSet) newKeyDifference(
-	view *cluster.View, diff verify.Divergence, minority []quorum.MemberID,
+	view *cluster.View, diff verify.Finding, minority []quorum.MemberID,
 ) report.Difference {
 	d := report.Difference{
 		Type:               report.KeyContentMismatch,

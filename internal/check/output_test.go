@@ -25,7 +25,7 @@ var (
 // A testDiff is a divergent key and the voters among which a quorum is
 // determined.
 type testDiff struct {
-	verify.Divergence
+	verify.Finding
 	voterIDs []quorum.MemberID
 }
 
@@ -43,7 +43,7 @@ func threeVoterDiff(key string, fields verify.FieldMask, majorityKV *kvcheck.KV,
 		groups = append(groups, membersWith(kv, quorum.MemberID(3+i)))
 	}
 	return testDiff{
-		Divergence: verify.Divergence{Key: []byte(key), Revision: 9, Fields: fields, Groups: groups},
+		Divergence: verify.Finding{Key: []byte(key), Revision: 9, Fields: fields, Groups: groups},
 		voterIDs:   []quorum.MemberID{1, 2, 3},
 	}
 }
@@ -53,7 +53,7 @@ func threeVoterDiff(key string, fields verify.FieldMask, majorityKV *kvcheck.KV,
 func fiveVoterDiff(groups ...verify.Group) testDiff {
 	fields := verify.FieldPresence | verify.FieldValue
 	return testDiff{
-		Divergence: verify.Divergence{Key: []byte("k10"), Revision: 9, Fields: fields, Groups: groups},
+		Divergence: verify.Finding{Key: []byte("k10"), Revision: 9, Fields: fields, Groups: groups},
 		voterIDs:   []quorum.MemberID{1, 2, 3, 4, 5},
 	}
 }

@@ -83,7 +83,7 @@ func (m Member) isVoter() bool { return !m.IsLearner }
 func (m Member) isRunningVoter() bool { return m.isVoter() && !m.isDown() }
 
 // Divergence describes one key, lease or revision on which members disagree. It
-// holds what a plan needs to know about a verify.Divergence. [Progress]
+// holds what a plan needs to know about a verify.Finding. [Progress]
 // persists only its AgreeingGroups.
 type Divergence struct {
 	// Subject names the key, lease or revision on which the members disagree. It

@@ -10,7 +10,7 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
-// A divergence accumulates each [verify.Divergence] that was confirmed for one
+// A divergence accumulates each [verify.Finding] that was confirmed for one
 // subject, together with what is needed to attribute and to resolve it.
 type divergence struct {
 	subject
@@ -135,7 +135,7 @@ func (d *divergence) attribute(voterIDs []quorum.MemberID) verify.Attribution {
 	if d.votersUnknown {
 		return verify.Attribution{}
 	}
-	return verify.Attribute(verify.Divergence{Groups: d.groups}, voterIDs)
+	return verify.Attribute(verify.Finding{Groups: d.groups}, voterIDs)
 }
 
 // majority returns the element of d.groups that has a majority of the votes, or

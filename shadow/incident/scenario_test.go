@@ -507,8 +507,8 @@ func parseKeyResult(input, key string, revision int64, membersWithoutKey []quoru
 
 // parseMonitorDivergence returns a divergence between the groups that the input
 // lines describe.
-func parseMonitorDivergence(input string, rule verify.Rule, subject string, gap int64) verify.Divergence {
-	d := verify.Divergence{Rule: rule, Subject: subject, RevisionGap: gap}
+func parseMonitorDivergence(input string, rule verify.Rule, subject string, gap int64) verify.Finding {
+	d := verify.Finding{Rule: rule, Subject: subject, RevisionGap: gap}
 	for line := range strings.Lines(input) {
 		words := strings.Fields(line)
 		var g verify.Group

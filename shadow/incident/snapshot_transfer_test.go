@@ -42,18 +42,18 @@ func (s transferTest) sendSnapshotFromFirst(to quorum.MemberID) {
 // recordDivergentWrite records that each group of members has a different value
 // for a key that was just written.
 func (s transferTest) recordDivergentWrite(groups ...[]quorum.MemberID) {
-	d := verify.Divergence{Key: []byte("/new"), Revision: 20}
+	d := verify.Finding{Key: []byte("/new"), Revision: 20}
 	for n, members := range groups {
 		kv := &kvcheck.KV{Value: []byte{byte(n)}, ModRevision: 20}
 		d.Groups = append(d.Groups, verify.Group{Members: members, State: verify.State{KV: kv}})
 	}
 	at := s.tick()
-	s.RecordResult(kvcheck.Result{Verdict: verify.Divergent, Differences: []verify.Divergence{d}}, at, at)
+	s.RecordResult(kvcheck.Result{Verdict: verify.Divergent, Differences: []verify.Finding{d}}, at, at)
 }
 
 // recordLostLease records that m3 has a lease that is missing on m1 and m2.
 func (s transferTest) recordLostLease() {
-	s.RecordDivergence(verify.Divergence{Rule: verify.RuleLease, Subject: "7", Groups: []verify.Group{
+	s.RecordDivergence(verify.Finding{Rule: verify.RuleLease, Subject: "7", Groups: []verify.Group{
 		{Members: []quorum.MemberID{1, 2}},
 		{Members: []quorum.MemberID{3}, State: verify.State{HasLease: true}},
 	}}, s.tick())

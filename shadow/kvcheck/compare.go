@@ -85,7 +85,7 @@ type Result struct {
 	Reason Reason
 	// Differences lists the divergent keys in ascending order. It is empty
 	// unless the verdict is divergent.
-	Differences []verify.Divergence
+	Differences []verify.Finding
 
 	// Range is the range that was compared. It may be shorter than the range
 	// that was requested.

@@ -14,7 +14,7 @@ import (
 // from the same members, each read at its own current revision. d counts as
 // revision skew if, in latest and in the same connection epochs, the same
 // groups of members differ only in the key's create and mod revisions.
-func AsRevisionSkew(d verify.Divergence, first, latest []Response) (verify.Divergence, bool) {
+func AsRevisionSkew(d verify.Finding, first, latest []Response) (verify.Finding, bool) {
 	if d.DiffersOnlyInRevisions() {
 		return d, true
 	}

@@ -34,7 +34,7 @@ func CompareResponses(r Range, first, second []Response) Result {
 		return resultWithoutMismatch(first, successful)
 	}
 
-	var differences []verify.Divergence
+	var differences []verify.Finding
 	var unconfirmedReason Reason
 	for _, key := range keys {
 		confirmed, reason := confirmedResponses(successful, second, key)
@@ -192,8 +192,8 @@ func findKV(kvs []KV, key []byte) *KV {
 
 // groupByRecord groups the members by the record that they returned for key,
 // and reports whether there is more than one group.
-func groupByRecord(responses []Response, key []byte) (verify.Divergence, bool) {
-	d := verify.Divergence{Rule: verify.RuleKey, Key: key}
+func groupByRecord(responses []Response, key []byte) (verify.Finding, bool) {
+	d := verify.Finding{Rule: verify.RuleKey, Key: key}
 	for _, resp := range responses {
 		addMember(&d, resp.MemberID, findKV(resp.KVs, key))
 	}
@@ -204,7 +204,7 @@ func groupByRecord(responses []Response, key []byte) (verify.Divergence, bool) {
 // addMember adds a member to the group whose record equals kv, creating that
 // group if necessary. It also adds to d.Fields the fields in which kv differs
 // from the records of the other groups.
-func addMember(d *verify.Divergence, memberID quorum.MemberID, kv *KV) {
+func addMember(d *verify.Finding, memberID quorum.MemberID, kv *KV) {
 	foundGroup := false
 	for i := range d.Groups {
 		fields := verify.DifferingFields(d.Groups[i].KV, kv)

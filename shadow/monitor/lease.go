@@ -120,7 +120,7 @@ type leaseEvidence struct {
 // Observe records a sample. It returns a divergence for each lease whose
 // mismatch the sample confirms, including ones that were confirmed before and
 // still exist.
-func (c *LeaseChecker) Observe(s LeaseSample) []verify.Divergence {
+func (c *LeaseChecker) Observe(s LeaseSample) []verify.Finding {
 	c.numSamples++
 	previous, hasPrevious := c.latestSamples[s.MemberID]
 	if !s.isUsable() {
@@ -262,7 +262,7 @@ func (c *LeaseChecker) HasUnconfirmed() bool {
 
 // buildDivergences returns one divergence for each of the given leases. It
 // includes every member that is part of a confirmed mismatch of that lease.
-func (c *LeaseChecker) buildDivergences(leaseIDs []int64) []verify.Divergence {
+func (c *LeaseChecker) buildDivergences(leaseIDs []int64) []verify.Finding {
 	if len(leaseIDs) == 0 {
 		return nil
 	}
@@ -279,9 +279,9 @@ func (c *LeaseChecker) buildDivergences(leaseIDs []int64) []verify.Divergence {
 		}
 	}
 
-	divergences := make([]verify.Divergence, len(leaseIDs))
+	divergences := make([]verify.Finding, len(leaseIDs))
 	for i, leaseID := range leaseIDs {
-		divergences[i] = verify.Divergence{
+		divergences[i] = verify.Finding{
 			Rule:    verify.RuleLease,
 			Subject: cluster.FormatID(uint64(leaseID)),
 			Groups:  append(present[i], missing[i]...),
@@ -338,7 +338,7 @@ func (m *Monitor) checkLeases(ctx context.Context, view *cluster.View) {
 	m.leaseSamples = map[quorum.MemberID]LeaseSample{}
 	members := m.eligibleVoters(view, verify.RuleLease)
 
-	bySubject := map[string]verify.Divergence{}
+	bySubject := map[string]verify.Finding{}
 	start := time.Now()
 	minIndex := m.runLeasePass(ctx, members, 0, bySubject)
 	for pass := 1; pass < maxLeasePasses; pass++ {
@@ -372,7 +372,7 @@ func (m *Monitor) checkLeases(ctx context.Context, view *cluster.View) {
 	}
 	m.nextRoundAt[verify.RuleLease] = time.Now().Add(interval)
 
-	divergences := slices.SortedFunc(maps.Values(bySubject), func(a, b verify.Divergence) int {
+	divergences := slices.SortedFunc(maps.Values(bySubject), func(a, b verify.Finding) int {
 		return cmp.Compare(a.Subject, b.Subject)
 	})
 	m.concludeRound(verify.RuleLease, divergences, numComparable)
@@ -389,7 +389,7 @@ func (m *Monitor) checkLeases(ctx context.Context, view *cluster.View) {
 // member is given time to apply minIndex, and each later member to apply the
 // commit index of the one before it.
 func (m *Monitor) runLeasePass(
-	ctx context.Context, members []*cluster.Member, minIndex uint64, bySubject map[string]verify.Divergence,
+	ctx context.Context, members []*cluster.Member, minIndex uint64, bySubject map[string]verify.Finding,
 ) (lastCommitIndex uint64) {
 	for _, member := range members {
 		sample, ok := queryMember(ctx, m, member, verify.RuleLease, func(member *cluster.Member) (LeaseSample, bool) {

@@ -199,7 +199,7 @@ func (h *harness) waitForConsistentRounds(rule string) {
 type fakeSink struct {
 	mu     sync.Mutex
 	events []sinkEvent
-	open   map[string]verify.Divergence // by divergenceKey
+	open   map[string]verify.Finding // by divergenceKey
 	// isUnconfirmed is the latest argument of SetUnconfirmed.
 	isUnconfirmed atomic.Bool
 	alarms        []string // the types of the reported alarms
@@ -207,7 +207,7 @@ type fakeSink struct {
 
 // A sinkEvent records that a divergence was reported or resolved.
 type sinkEvent struct {
-	verify.Divergence
+	verify.Finding
 	resolved bool
 }
 
@@ -215,11 +215,11 @@ func divergenceKey(rule verify.Rule, subject string) string {
 	return string(rule) + " " + subject
 }
 
-func (s *fakeSink) RecordDivergence(d verify.Divergence, _ time.Time) {
+func (s *fakeSink) RecordDivergence(d verify.Finding, _ time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.open == nil {
-		s.open = map[string]verify.Divergence{}
+		s.open = map[string]verify.Finding{}
 	}
 	s.open[divergenceKey(d.Rule, d.Subject)] = d
 	s.events = append(s.events, sinkEvent{Divergence: d})

@@ -109,7 +109,7 @@ type memberListEvidence struct {
 // Samples whose applied index is below minIndex are ignored. minIndex may be
 // zero, because Observe raises it to the commit indexes of the previous round,
 // which is all that the proof requires.
-func (c *MembershipChecker) Observe(samples []MemberListSample, minIndex uint64) []verify.Divergence {
+func (c *MembershipChecker) Observe(samples []MemberListSample, minIndex uint64) []verify.Finding {
 	for _, s := range samples {
 		if previous, ok := c.previousRound[s.MemberID]; ok && previous.Epoch == s.Epoch {
 			minIndex = max(minIndex, previous.CommittedAfter)
@@ -151,8 +151,8 @@ type entryDifference struct {
 
 // buildMembershipDivergences returns one divergence for each member list entry
 // that differs, sorted by subject.
-func buildMembershipDivergences(confirmed map[entryDifference]*groupList) []verify.Divergence {
-	var divergences []verify.Divergence
+func buildMembershipDivergences(confirmed map[entryDifference]*groupList) []verify.Finding {
+	var divergences []verify.Finding
 	for diff, groups := range confirmed {
 		// If the entry also differs in presence or role, report only that.
 		// Merging both results would put a member into two groups.
@@ -165,13 +165,13 @@ func buildMembershipDivergences(confirmed map[entryDifference]*groupList) []veri
 				cmp.Compare(a.Members[0], b.Members[0]),
 			)
 		})
-		divergences = append(divergences, verify.Divergence{
+		divergences = append(divergences, verify.Finding{
 			Rule:    verify.RuleMembership,
 			Subject: diff.listedID.String(),
 			Groups:  *groups,
 		})
 	}
-	slices.SortFunc(divergences, func(a, b verify.Divergence) int { return cmp.Compare(a.Subject, b.Subject) })
+	slices.SortFunc(divergences, func(a, b verify.Finding) int { return cmp.Compare(a.Subject, b.Subject) })
 	return divergences
 }
 

@@ -51,8 +51,8 @@ type prober struct {
 	pendingMemberLists int    // number of replicas that have not yet responded
 
 	keyCheckSteps  []func() // remaining steps of the key check in progress
-	divergences    []verify.Divergence
-	keyDifferences []verify.Divergence
+	divergences    []verify.Finding
+	keyDifferences []verify.Finding
 }
 
 // An unconfirmedViolation is a revision mismatch that is waiting for another

@@ -147,7 +147,7 @@ type Monitor struct {
 type Sink interface {
 	// RecordDivergence records a divergence that was confirmed at the given
 	// time.
-	RecordDivergence(d verify.Divergence, at time.Time)
+	RecordDivergence(d verify.Finding, at time.Time)
 
 	// OpenDivergences returns the subjects of the rule's unresolved
 	// divergences, each with the IDs of the members to compare. The empty
@@ -384,7 +384,7 @@ func (m *Monitor) pruneRemovedMembers(view *cluster.View) {
 
 // concludeRound chooses and records the verdict of a round. A round without
 // divergences is consistent only if at least two members could be compared.
-func (m *Monitor) concludeRound(rule verify.Rule, divergences []verify.Divergence, numComparable int) {
+func (m *Monitor) concludeRound(rule verify.Rule, divergences []verify.Finding, numComparable int) {
 	switch {
 	case len(divergences) > 0:
 		m.recordRound(rule, verify.Divergent, divergences...)
@@ -397,7 +397,7 @@ func (m *Monitor) concludeRound(rule verify.Rule, divergences []verify.Divergenc
 
 // recordRound passes the divergences of a round to the sink and counts the
 // round's verdict.
-func (m *Monitor) recordRound(rule verify.Rule, v verify.Verdict, divergences ...verify.Divergence) {
+func (m *Monitor) recordRound(rule verify.Rule, v verify.Verdict, divergences ...verify.Finding) {
 	for _, d := range divergences {
 		m.cfg.Sink.RecordDivergence(d, time.Now())
 	}

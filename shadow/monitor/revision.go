@@ -262,15 +262,15 @@ func (c *RevisionChecker) CommitIndexTrusted(memberID quorum.MemberID, epoch uin
 // cause a false positive.
 func (c *RevisionChecker) ConfirmMismatch(
 	v RevisionMismatch, aheadStatus, behindStatus StatusSample,
-) (verify.Divergence, bool) {
+) (verify.Finding, bool) {
 	ahead, behind := c.incarnations[v.AheadID], c.incarnations[v.BehindID]
 	if ahead == nil || behind == nil {
-		return verify.Divergence{}, false
+		return verify.Finding{}, false
 	}
 	aheadContinues := ahead.id == v.aheadIncarnation && aheadStatus.canFollow(v.aheadStatus)
 	behindContinues := behind.id == v.behindIncarnation && behindStatus.canFollow(v.behindStatus)
 	if !aheadContinues || !behindContinues {
-		return verify.Divergence{}, false
+		return verify.Finding{}, false
 	}
 
 	aheadState := verify.State{Revision: v.floor.revision, Index: v.floor.index, IndexKind: verify.CommitIndex}
@@ -279,7 +279,7 @@ func (c *RevisionChecker) ConfirmMismatch(
 		Index:     v.behindAppliedIndex,
 		IndexKind: verify.AppliedIndex,
 	}
-	return verify.Divergence{
+	return verify.Finding{
 		Rule: verify.RuleRevision,
 		Groups: []verify.Group{
 			{Members: []quorum.MemberID{v.AheadID}, State: aheadState},
@@ -361,8 +361,8 @@ func (m *Monitor) checkRevisions(ctx context.Context, view *cluster.View) (hasMi
 // have diverged can become equal again, so combining them could produce a
 // majority that never existed and blame a healthy member.
 func (m *Monitor) groupAllMembers(
-	ctx context.Context, view *cluster.View, pairs []verify.Divergence,
-) verify.Divergence {
+	ctx context.Context, view *cluster.View, pairs []verify.Finding,
+) verify.Finding {
 	best := pairs[0]
 	numGrouped := 0
 	start := time.Now()
@@ -375,7 +375,7 @@ func (m *Monitor) groupAllMembers(
 		groups, numMembers := m.groupByRevision(view, view.MemberIDs, start)
 		if len(groups) > 1 && numMembers >= numGrouped {
 			gap := groups[0].Revision - groups[len(groups)-1].Revision
-			best = verify.Divergence{Rule: verify.RuleRevision, Groups: groups, RevisionGap: gap}
+			best = verify.Finding{Rule: verify.RuleRevision, Groups: groups, RevisionGap: gap}
 			numGrouped = numMembers
 		}
 		if numGrouped == 0 && len(groups) == 1 && numMembers == len(view.VoterIDs) {
@@ -389,7 +389,7 @@ func (m *Monitor) groupAllMembers(
 // the voter with the group of all voters, which were observed at the same
 // revision after one log entry. The learner cannot be observed at that entry in
 // the usual way, because it serves no linearizable reads.
-func withVoterGroup(d verify.Divergence, voters verify.Group) verify.Divergence {
+func withVoterGroup(d verify.Finding, voters verify.Group) verify.Finding {
 	d.Groups = slices.Clone(d.Groups)
 	for i, g := range d.Groups {
 		otherID := d.Groups[1-i].Members[0]
@@ -568,7 +568,7 @@ func (m *Monitor) allRevisionsEqual(view *cluster.View, since time.Time) bool {
 // violation could not be confirmed.
 func (m *Monitor) confirmViolations(
 	ctx context.Context, view *cluster.View,
-) (divergences []verify.Divergence, hasUnconfirmed bool) {
+) (divergences []verify.Finding, hasUnconfirmed bool) {
 	m.mu.Lock()
 	violations := m.pendingRevisionMismatches
 	m.pendingRevisionMismatches = map[MemberPair]RevisionMismatch{}
@@ -612,7 +612,7 @@ func (m *Monitor) confirmViolations(
 	}
 
 	// Break ties by member ID so that the result does not depend on map order.
-	slices.SortFunc(divergences, func(a, b verify.Divergence) int {
+	slices.SortFunc(divergences, func(a, b verify.Finding) int {
 		return cmp.Or(
 			cmp.Compare(b.RevisionGap, a.RevisionGap),
 			slices.Compare(a.Groups[0].Members, b.Groups[0].Members),

@@ -187,7 +187,7 @@ func parseMemberInfo(word string) MemberInfo {
 
 // formatDivergence returns the output lines for a divergence that was reported
 // at the given input line or round.
-func formatDivergence(position int, d verify.Divergence) []string {
+func formatDivergence(position int, d verify.Finding) []string {
 	heading := fmt.Sprintf("%d: %s", position, d.Rule)
 	if d.Subject != "" {
 		heading += " of " + d.Subject

@@ -549,7 +549,7 @@ func TestScanAtIndex_FindsSkippedLastWrite(t *testing.T) {
 			t.Errorf("after the fault: got %+v, %v, want a lagging third member and no divergent keys", report, err)
 		}
 
-		var found []verify.Divergence
+		var found []verify.Finding
 		revisionMonitor := monitor.New(monitor.Config{Members: h.cfg.Members, Sink: discardSink{}})
 		collect := SinkFunc(func(_ *cluster.View, res kvcheck.Result, _ time.Time) {
 			found = append(found, res.Differences...)
@@ -680,7 +680,7 @@ func TestRun_CompletesScanDespiteContinuousTriggers(t *testing.T) {
 // discardSink is a monitor.Sink that records nothing.
 type discardSink struct{}
 
-func (discardSink) RecordDivergence(verify.Divergence, time.Time)                 {}
+func (discardSink) RecordDivergence(verify.Finding, time.Time)                    {}
 func (discardSink) RecordMatch(verify.Rule, string, []quorum.MemberID, time.Time) {}
 func (discardSink) OpenDivergences(verify.Rule) map[string][]quorum.MemberID      { return nil }
 func (discardSink) SetUnconfirmed(bool)                                           {}

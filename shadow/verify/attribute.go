@@ -22,7 +22,7 @@ type Attribution struct {
 // even if they did not respond. A learner has no vote, but can be in the
 // minority. If voterIDs is empty, the voters are unknown and there is no
 // majority. See "Identifying the divergent member" in docs/design/detection.md.
-func Attribute(d Divergence, voterIDs []quorum.MemberID) Attribution {
+func Attribute(d Finding, voterIDs []quorum.MemberID) Attribution {
 	for i, g := range d.Groups {
 		if quorum.HasMajority(g.Members, voterIDs) {
 			return Attribution{groups: d.Groups, majority: i}
@@ -32,7 +32,7 @@ func Attribute(d Divergence, voterIDs []quorum.MemberID) Attribution {
 }
 
 // MajorityIndex returns the index of the majority in
-// [Divergence.Groups]. If there is no majority, it returns -1 and
+// [Finding.Groups]. If there is no majority, it returns -1 and
 // false.
 func (a Attribution) MajorityIndex() (index int, ok bool) {
 	if a.groups == nil {

@@ -60,7 +60,7 @@ func (s State) HasSameContent(other State) bool {
 // is compared with. It also distinguishes keys from each other: if a member
 // skipped the entry that created one key, it gave that create revision to the
 // next key, but the other members did not.
-func (d Divergence) MaxCreateRevision() (revision int64) {
+func (d Finding) MaxCreateRevision() (revision int64) {
 	for _, g := range d.Groups {
 		if g.KV != nil {
 			revision = max(revision, g.KV.CreateRevision)
@@ -73,7 +73,7 @@ func (d Divergence) MaxCreateRevision() (revision int64) {
 // version and lease, and differ only in its create or mod revision. After a
 // member skips a log entry, this is true of every key that is written later. The
 // result is meaningful only for the key check.
-func (d Divergence) DiffersOnlyInRevisions() bool {
+func (d Finding) DiffersOnlyInRevisions() bool {
 	return d.Fields&^revisionFields == 0
 }
 

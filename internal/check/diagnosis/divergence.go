@@ -7,7 +7,7 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
-// A Divergence is the form in which a [verify.Divergence] appears in a report.
+// A Divergence is the form in which a [verify.Finding] appears in a report.
 // Its key is redacted, and the states of its groups are described in words.
 type Divergence struct {
 	// DetectedBy is the check that found the divergence.
@@ -68,7 +68,7 @@ type AgreeingGroup struct {
 
 // newDivergence converts a divergence to its form in the report. For a key,
 // [collector.newKeyDivergence] adds the subject and further details.
-func newDivergence(d verify.Divergence) Divergence {
+func newDivergence(d verify.Finding) Divergence {
 	reported := Divergence{DetectedBy: d.Rule, Subject: d.Subject, RevisionGapLowerBound: d.RevisionGap}
 	for _, g := range d.Groups {
 		reported.Groups = append(reported.Groups, AgreeingGroup{

@@ -188,7 +188,7 @@ func (c *collector) formatRange(key, end []byte) (from, to string) {
 
 // recordKeyDivergence adds a divergent key to the observations, subject to
 // maxReportedKeys.
-func (c *collector) recordKeyDivergence(diff verify.Divergence) {
+func (c *collector) recordKeyDivergence(diff verify.Finding) {
 	obs := &c.observations
 	divergence := c.newKeyDivergence(diff)
 	i := slices.IndexFunc(obs.Divergences, func(known Divergence) bool {
@@ -209,7 +209,7 @@ func (c *collector) recordKeyDivergence(diff verify.Divergence) {
 // newKeyDivergence converts a key difference to its form in the report. Values
 // may be secret, so it includes only their sizes and keyed hashes (the
 // confidentiality guarantee in docs/design/guarantees.md).
-func (c *collector) newKeyDivergence(diff verify.Divergence) Divergence {
+func (c *collector) newKeyDivergence(diff verify.Finding) Divergence {
 	divergence := newDivergence(diff)
 	divergence.DisplayKey = c.FormatKey(diff.Key, diff.MaxCreateRevision())
 	divergence.KeyForReport = divergence.DisplayKey

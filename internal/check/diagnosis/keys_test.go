@@ -54,7 +54,7 @@ func TestRecordKeyDivergence_MarksGroupsWithNewestWrite(t *testing.T) {
 		},
 	} {
 		c := newOfflineCollector()
-		c.recordKeyDivergence(verify.Divergence{
+		c.recordKeyDivergence(verify.Finding{
 			Rule: verify.RuleKey, Key: []byte("/a"), Fields: tc.fields, Groups: tc.groups,
 		})
 		var got []quorum.MemberID
@@ -74,7 +74,7 @@ func TestRecordKeyDivergence_MarksGroupsWithNewestWrite(t *testing.T) {
 func TestRecordKeyDivergence_ReportsNewPatternAboveLimit(t *testing.T) {
 	c := newOfflineCollector()
 	record := func(key string, majorityKV, minorityKV *kvcheck.KV) {
-		c.recordKeyDivergence(verify.Divergence{
+		c.recordKeyDivergence(verify.Finding{
 			Rule:   verify.RuleKey,
 			Key:    []byte(key),
 			Fields: verify.FieldPresence,
@@ -130,7 +130,7 @@ func TestRecordKeyDivergence_LabelsGroupWithDifferentValue(t *testing.T) {
 			State: verify.State{KV: &kvcheck.KV{Value: []byte(value)}}}
 	}
 	c := newOfflineCollector()
-	c.recordKeyDivergence(verify.Divergence{
+	c.recordKeyDivergence(verify.Finding{
 		Rule:   verify.RuleKey,
 		Groups: []verify.Group{group(1, "right"), group(2, "wrong"), group(3, "right")},
 	})

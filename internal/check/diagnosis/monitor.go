@@ -183,7 +183,7 @@ type divergenceList []Divergence
 // RecordDivergence stores one divergence for each rule and subject, and prefers
 // the report that covers the most members. A revision divergence is put first,
 // because its damage grows with every write.
-func (l *divergenceList) RecordDivergence(found verify.Divergence, _ time.Time) {
+func (l *divergenceList) RecordDivergence(found verify.Finding, _ time.Time) {
 	d := newDivergence(found)
 	i := slices.IndexFunc(*l, func(known Divergence) bool {
 		return known.Subject == d.Subject && known.DetectedBy == d.DetectedBy

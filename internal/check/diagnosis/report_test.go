@@ -22,7 +22,7 @@ func TestReport_CountsKeysThatAreNotListed(t *testing.T) {
 	c.observations = healthyObservations("3.7.3")
 	record := func(n int, fields verify.FieldMask, majority, minority *verify.KV) {
 		for i := range n {
-			c.recordKeyDivergence(verify.Divergence{
+			c.recordKeyDivergence(verify.Finding{
 				Rule: verify.RuleKey, Key: fmt.Append(nil, n, "/", i), Fields: fields,
 				Groups: []verify.Group{
 					{Members: memberIDs{1, 2}, State: verify.State{KV: majority}},

@@ -47,7 +47,7 @@ func TestEveryRule_HasOwnCounter(t *testing.T) {
 		tracker, now := incident.New(incident.Config{}), time.Now()
 		voters := []incident.Member{{ID: 1, IsVoter: true}, {ID: 2, IsVoter: true}, {ID: 3, IsVoter: true}}
 		tracker.SetMembers(1, voters, true, true, now)
-		tracker.RecordDivergence(verify.Divergence{Rule: info.Rule, Groups: []verify.Group{
+		tracker.RecordDivergence(verify.Finding{Rule: info.Rule, Groups: []verify.Group{
 			{Members: []quorum.MemberID{1}},
 			{Members: []quorum.MemberID{2, 3}},
 		}}, now)
@@ -366,7 +366,7 @@ func TestEventReport_RandomInputsProduceValidLogLines(t *testing.T) {
 		for _, m := range members[1:] {
 			otherMembers.Members = append(otherMembers.Members, m.ID)
 		}
-		tracker.RecordDivergence(verify.Divergence{
+		tracker.RecordDivergence(verify.Finding{
 			Rule:        rapid.SampledFrom(monitor.PeriodicRules).Draw(t, "rule").Rule,
 			Subject:     anyText.Draw(t, "subject"),
 			RevisionGap: rapid.Int64Range(0, 1<<62).Draw(t, "gap"),

@@ -468,14 +468,14 @@ func waitUntilReady(ctx context.Context, tracker *cluster.Tracker) error {
 
 // runCheck compares all keys as "parallax check --force" does, and returns the
 // divergences that it finds.
-func (h *harness) runCheck(tracker *cluster.Tracker) ([]verify.Divergence, error) {
+func (h *harness) runCheck(tracker *cluster.Tracker) ([]verify.Finding, error) {
 	ctx, cancel := context.WithTimeout(h.ctx, 2*time.Minute)
 	defer cancel()
 	if err := waitUntilReady(ctx, tracker); err != nil {
 		return nil, err
 	}
 
-	var found []verify.Divergence
+	var found []verify.Finding
 	sink := scrub.SinkFunc(func(_ *cluster.View, result kvcheck.Result, _ time.Time) {
 		found = append(found, result.Differences...)
 	})
@@ -502,7 +502,7 @@ func (h *harness) expectCheckFindsKey(tracker *cluster.Tracker, key string) erro
 	if err != nil {
 		return err
 	}
-	if !slices.ContainsFunc(found, func(d verify.Divergence) bool { return string(d.Key) == key }) {
+	if !slices.ContainsFunc(found, func(d verify.Finding) bool { return string(d.Key) == key }) {
 		return fmt.Errorf("%s is not among the %d divergent keys that the check found", key, len(found))
 	}
 	return nil

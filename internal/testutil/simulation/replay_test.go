@@ -116,7 +116,7 @@ func (r recordedRPC) responderID() quorum.MemberID {
 	return quorum.MemberID(r.response.(interface{ GetHeader() *pb.ResponseHeader }).GetHeader().GetMemberId())
 }
 
-func (r *replayer) recordDivergence(d verify.Divergence) {
+func (r *replayer) recordDivergence(d verify.Finding) {
 	description := string(d.Rule) + " " + d.Subject
 	for _, group := range d.Groups {
 		description += fmt.Sprintf(" %s", group.Members)

@@ -16,12 +16,12 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
-// A Divergence is a confirmed difference between the states of two or more
+// A Finding is a confirmed difference between the states of two or more
 // groups of members. [Attribute] identifies its minority.
 //
 // A divergence of the key check holds the key and its values, which may be
 // secret. It must be converted to a redacted form before it is printed.
-type Divergence struct {
+type Finding struct {
 	// Rule is the check that found the divergence.
 	Rule Rule
 
@@ -118,8 +118,8 @@ const (
 
 // Partition returns a divergence that has one group for each list of member
 // IDs, and no other details. That is all that [Attribute] needs.
-func Partition(groups ...[]quorum.MemberID) Divergence {
-	d := Divergence{Groups: make([]Group, len(groups))}
+func Partition(groups ...[]quorum.MemberID) Finding {
+	d := Finding{Groups: make([]Group, len(groups))}
 	for i, ids := range groups {
 		d.Groups[i].Members = slices.Clone(ids)
 	}
