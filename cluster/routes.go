@@ -299,7 +299,12 @@ func (t *Tracker) DivergentMembers() []quorum.MemberID {
 
 // RestorePin sets the pinned cluster from the state that an earlier run has
 // saved. It must be called before [Tracker.Run].
-func (t *Tracker) RestorePin(pin routing.ClusterPin) { t.routes.restorePin(pin) }
+func (t *Tracker) RestorePin(pin routing.ClusterPin) {
+	t.routes.restorePin(pin)
+	if len(t.DivergentMembers()) > 0 {
+		t.routes.update() // clients do not wait for a slow first probe
+	}
+}
 
 // SetAcceptClusterFlagValue sets the value of --accept-cluster, which takes
 // effect after the next probe. See [routing.Router.AcceptClusterFlagValue].
