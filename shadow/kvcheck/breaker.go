@@ -139,8 +139,9 @@ func (b *Breaker) hasSpareVoter() bool {
 	if view.ClusterID != b.clusterID {
 		b.clusterID, b.maxVoters = view.ClusterID, 0
 	}
-	b.maxVoters = max(b.maxVoters, numVoters)
-	return numUp > 0 && numUp >= min(quorum.MajoritySize(numVoters)+1, b.maxVoters)
+	// An unconfirmed list is not remembered, because it may be one member's damage.
+	b.maxVoters = max(b.maxVoters, len(view.VoterIDs))
+	return numUp > 0 && numUp >= min(quorum.MajoritySize(numVoters)+1, max(b.maxVoters, numVoters))
 }
 
 // reserve waits until the earlier reads of keys on other members have ended. A
