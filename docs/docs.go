@@ -1,5 +1,5 @@
 // Package docs embeds the documents that the code needs: the runbook, so that
-// operators can read it without network access, and the report schema, against
+// operators can read it without network access, and the JSON schemas, against
 // which tests validate all JSON output.
 package docs
 
@@ -14,3 +14,8 @@ var Runbook string
 //
 //go:embed reference/report.schema.json
 var ReportSchema []byte
+
+// EventSchema holds the published JSON Schema of a line of the divergence log.
+//
+//go:embed reference/event.schema.json
+var EventSchema []byte

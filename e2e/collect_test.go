@@ -60,9 +60,9 @@ func TestCollect_ResumesInterruptedCollection(t *testing.T) {
 		!bytes.Equal(statusAfter[1], statusBefore[1]) {
 		t.Error("files that were already complete were collected again")
 	}
-	if lines, err := os.ReadFile(filepath.Join(dir, "incident.jsonl")); err != nil ||
+	if lines, err := os.ReadFile(filepath.Join(dir, "divergence-log.jsonl")); err != nil ||
 		!bytes.Contains(lines, []byte(divergentKey(1))) {
-		t.Errorf("incident.jsonl does not mention the divergent key: %q, %v", lines, err)
+		t.Errorf("divergence-log.jsonl does not mention the divergent key: %q, %v", lines, err)
 	}
 
 	t.Run("insufficient disk space", func(t *testing.T) {

@@ -35,8 +35,8 @@ const (
 // TestServe_NeverExposesSecrets checks that values, passwords and tokens that
 // pass through Parallax appear in none of its outputs: the debug log, stdout,
 // the event stream, the status page, metrics, and the files in its data
-// directory. The name of a Kubernetes Secret may appear only in the data
-// directory (the confidentiality guarantee in docs/design/guarantees.md).
+// directory. The same holds for the name of a Kubernetes Secret (the
+// confidentiality guarantee in docs/design/guarantees.md).
 func TestServe_NeverExposesSecrets(t *testing.T) {
 	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd36, ExtraFlags: []string{"--bcrypt-cost=4"}})
 	if _, err := c.Put(t.Context(), secretKey, secretValue); err != nil {
@@ -59,13 +59,12 @@ func TestServe_NeverExposesSecrets(t *testing.T) {
 	sub := subscribe(t, p.AdminURL)
 	token := accessSecret(t, p)
 	sub.waitForEvent(t, "an event with the secret's key", func(event streamEvent) bool {
-		return event.DifferenceCounts.TotalKeys() > 0 && len(event.Differences) > 0
+		return event.Kind.IsSingleKey()
 	})
 
 	outputs := map[string][]byte{"the log": p.Log()}
 	for _, path := range []string{
-		"/", "/metrics", "/readyz?verbose", "/version", "/v1/incident", "/v1/incident?after=0", "/v1/incident/keys",
-		"/v1/status", "/debug/pprof/goroutine?debug=2",
+		"/", "/metrics", "/readyz?verbose", "/version", "/v1/log", "/v1/status", "/debug/pprof/goroutine?debug=2",
 	} {
 		outputs[path] = harness.HTTPGet(t, p.AdminURL+path, nil)
 	}
@@ -74,6 +73,10 @@ func TestServe_NeverExposesSecrets(t *testing.T) {
 	}
 	for _, event := range sub.receivedEvents() {
 		outputs["the event stream"] = append(outputs["the event stream"], event.raw...)
+	}
+	for _, command := range []string{"log", "status"} {
+		out, _ := harness.RunParallax(t, command, "--admin="+p.AdminURL)
+		outputs["parallax "+command] = []byte(out)
 	}
 	for _, command := range []string{"check", "diagnose --duration=5s"} {
 		out, code := harness.RunParallax(t, append(strings.Fields(command), "--endpoints="+c.Endpoints()[0],
@@ -84,16 +87,16 @@ func TestServe_NeverExposesSecrets(t *testing.T) {
 		}
 	}
 
-	secrets := []string{secretValue, divergentValue, updatedValue, clientPassword, shadowPassword, token}
+	secrets := []string{secretValue, divergentValue, updatedValue, clientPassword, shadowPassword, token, secretName}
 	for source, text := range outputs {
-		assertNoSecrets(t, source, text, append(secrets, secretName))
+		assertNoSecrets(t, source, text, secrets)
 	}
 	err := filepath.WalkDir(dataDir, func(path string, e fs.DirEntry, err error) error {
 		if err != nil || e.IsDir() {
 			return err
 		}
 		text, err := os.ReadFile(path)
-		if len(text) > 0 { // the lock file is empty
+		if len(text) > 0 { // a temporary file may still be empty
 			assertNoSecrets(t, path, text, secrets)
 		}
 		return err

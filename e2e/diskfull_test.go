@@ -2,16 +2,14 @@ package e2e
 
 import (
 	"bytes"
-	"context"
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
-	"time"
 
-	"github.com/etcd-parallax/parallax/e2e/cluster"
-	"github.com/etcd-parallax/parallax/e2e/fault"
 	"github.com/etcd-parallax/parallax/e2e/harness"
 	"github.com/etcd-parallax/parallax/e2e/internal/disk"
 	"github.com/etcd-parallax/parallax/e2e/parallax"
@@ -19,98 +17,61 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
-// TestEventLog_SurvivesFullDisk fills the disk that holds --data-dir and later
-// frees it. While the disk is full, Parallax must keep serving clients and
-// publishing events, and must report that the events are only in memory. It
-// must write them to disk once there is space (the fault isolation and durable
-// event log guarantees in docs/design/guarantees.md).
+// TestEventLog_SurvivesFullDisk fills the disk that holds --data-dir and
+// --divergence-log, and later frees it. While the disk is full, Parallax must
+// keep serving clients and publishing events, and must report that it cannot
+// write. It must write the incident and every line once there is space (the fault
+// isolation guarantee in docs/design/guarantees.md).
 func TestEventLog_SurvivesFullDisk(t *testing.T) {
-	c := cluster.StartT(t, cluster.Options{})
-	var keys []string
-
-	// The keys are long enough that two events do not fit in one disk block.
-	for i := range 3 {
-		keys = append(keys, divergentKey(i)+strings.Repeat("+", 900))
-		if _, err := c.Put(t.Context(), keys[i], "v"); err != nil {
-			t.Fatal(err)
-		}
-	}
-	harness.EditDB(t, c, c.Members[1], func(db string) error { return fault.ChangeValues(db, "other", keys) })
-
+	c := startDivergentCluster(t, 2)
 	d := newDisk(t, "size=256k")
+	logPath := filepath.Join(d.Path, "divergence.jsonl")
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true,
-		Flags: []string{"--data-dir=" + d.Path, "--scrub-interval=0"}})
+		Flags: []string{"--data-dir=" + d.Path, "--divergence-log=" + logPath, "--scrub-interval=0"}})
 	writer := harness.StartWriter(t, p.ClientURL, 40)
 	sub := subscribe(t, p.AdminURL)
-	readUntilPublished(t, p, sub, keys[0])
-	harness.Eventually(t, "the event to be written to disk", func() bool {
-		return bytes.Contains(readEventLog(t, d.Path), []byte(keys[0]))
-	})
-
-	if err := d.Fill(); err != nil {
-		t.Fatal(err)
-	}
-	readUntilPublished(t, p, sub, keys[1])
-	harness.Eventually(t, "/readyz to report the full disk", func() bool {
-		return strings.Contains(readyz(t, p), "in memory only")
-	})
-	if n := harness.SumMetric(t, p, "parallax_divergence_log_durable"); n != 0 {
-		t.Errorf("parallax_divergence_log_durable is %v while the disk is full", n)
-	}
-	if text := readEventLog(t, d.Path); bytes.Contains(text, []byte(keys[1])) {
-		t.Errorf("the event was written although the disk is full: %s", text)
-	}
-	if event := sub.waitForEvent(t, keys[1], mentionsKey(keys[1])); !event.HasNotice(report.CodeLogNotDurable) {
-		t.Errorf("the unwritten event is not marked as unsynced: %s", event.raw)
+	waitForGauges := func(want float64) {
+		t.Helper()
+		for _, name := range []string{"parallax_divergence_log_durable", "parallax_divergence_log_writable"} {
+			harness.Eventually(t, fmt.Sprint(name, " to be ", want), func() bool {
+				return harness.SumMetric(t, p, name) == want
+			})
+		}
 	}
 
-	if err := d.Free(); err != nil {
-		t.Fatal(err)
+	must(t, d.Fill())
+	readUntilPublished(t, p, sub, divergentKey(0))
+	waitForGauges(0)
+	waitForStatus(t, p, string(report.CodeIncidentNotSaved))
+	if text := readyz(t, p); !strings.Contains(text, "cannot write to "+d.Path) {
+		t.Errorf("/readyz does not report the full disk:\n%s", text)
 	}
-	harness.Eventually(t, "the event to be written to disk", func() bool {
-		return bytes.Contains(readEventLog(t, d.Path), []byte(keys[1]))
+
+	must(t, d.Free())
+	waitForGauges(1)
+	saved, err := os.ReadFile(filepath.Join(d.Path, "incident.json"))
+	if id := sub.receivedEvents()[0].Incident; !bytes.Contains(saved, []byte(id)) {
+		t.Errorf("incident %s was not saved: %s, %v", id, saved, err)
+	}
+	readUntilPublished(t, p, sub, divergentKey(1))
+	harness.Eventually(t, "the file to contain every line", func() bool {
+		written, _ := os.ReadFile(logPath)
+		return bytes.Equal(written, harness.HTTPGet(t, p.AdminURL+"/v1/log", nil))
 	})
-	harness.Eventually(t, "the log to be durable again", func() bool {
-		return harness.SumMetric(t, p, "parallax_divergence_log_durable") == 1
-	})
-	readUntilReported(t, p, keys[2])
 	assertClientsUnaffected(t, writer)
 	sub.assertSingleOpenIncident(t)
 }
 
-// readUntilPublished reads a divergent key until Parallax reports it, and then
-// waits for the subscriber to receive the event.
+// readUntilPublished reads a divergent key through Parallax until the subscriber
+// has received it. One read may not be enough, because sampling is best effort.
 func readUntilPublished(t *testing.T, p *parallax.Process, s *eventSubscriber, key string) {
 	t.Helper()
-	readUntilReported(t, p, key)
-	s.waitForEvent(t, key, mentionsKey(key))
-}
-
-// readUntilReported reads a divergent key through Parallax until Parallax
-// reports it. One read may not be enough: on a busy machine a member can time
-// out, which makes the check inconclusive.
-func readUntilReported(t *testing.T, p *parallax.Process, key string) {
-	t.Helper()
 	client := harness.Connect(t, p.ClientURL)
-	harness.Eventually(t, key, func() bool {
-		if _, err := client.Get(t.Context(), key); err != nil {
-			t.Fatal(err)
-		}
-		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
-		defer cancel()
-		_, _, err := p.WaitDivergentKey(ctx, key)
-		return err == nil
+	harness.Eventually(t, key+" in the event stream", func() bool {
+		_, err := client.Get(t.Context(), key)
+		must(t, err)
+		return slices.ContainsFunc(s.receivedEvents(), mentionsKey(key))
 	})
-}
-
-// readEventLog returns the contents of the divergence log in a data directory.
-func readEventLog(t *testing.T, dir string) []byte {
-	t.Helper()
-	text, err := os.ReadFile(filepath.Join(dir, "divergence-log", "state.json"))
-	if err != nil {
-		t.Fatal(err)
-	}
-	return text
 }
 
 // newDisk mounts a small file system with the given mount options, and removes

@@ -22,6 +22,7 @@ import (
 	"github.com/etcd-parallax/parallax/e2e/harness"
 	"github.com/etcd-parallax/parallax/e2e/parallax"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // TestServe_ChecksKeysOfRangeStream checks that a divergent key is found in the
@@ -48,7 +49,7 @@ func TestServe_ChecksKeysOfRangeStream(t *testing.T) {
 		}
 		return harness.SumMetric(t, p, "parallax_member_divergent") > 0
 	})
-	assertKeyReported(t, p, numberedKey("/list/", 10), report.KeyContentMismatch, c.Members[0])
+	assertKeyReported(t, p, numberedKey("/list/", 10), verify.ChangedKey, c.Members[0])
 }
 
 // TestScrub_FindsColdKeysAfterMemberRestart checks that the scrub finds
@@ -69,11 +70,11 @@ func TestScrub_FindsColdKeysAfterMemberRestart(t *testing.T) {
 		return errors.Join(fault.DeleteKey(db, missing), fault.ChangeValue(db, changed, "other"))
 	})
 	restartedAt := time.Now()
-	assertKeyReported(t, p, missing, report.MissingKey, c.Members[2])
-	assertKeyReported(t, p, changed, report.KeyContentMismatch, c.Members[2])
+	assertKeyReported(t, p, missing, verify.MissingKey, c.Members[2])
+	assertKeyReported(t, p, changed, verify.ChangedKey, c.Members[2])
 	t.Logf("reported %v after the restart", time.Since(restartedAt).Round(time.Millisecond))
-	if keys, err := p.DivergentKeys(t.Context()); len(keys) != 2 || err != nil {
-		t.Errorf("got divergent keys %+v, %v; want 2 keys", keys, err)
+	if keys := p.DivergentKeys(); len(keys) != 2 {
+		t.Errorf("got divergent keys %+v, want 2 keys", keys)
 	}
 
 	// More keys diverge while all members are running, through requests that
@@ -89,8 +90,8 @@ func TestScrub_FindsColdKeysAfterMemberRestart(t *testing.T) {
 	if _, err := c.Client().Txn(t.Context()).If(keyIsMissing).Then(clientv3.OpPut("/extra", "v")).Commit(); err != nil {
 		t.Fatal(err)
 	}
-	assertKeyReported(t, p, "/quiet", report.MissingKey, c.Members[0])
-	assertKeyReported(t, p, "/extra", report.ExtraKey, c.Members[0])
+	assertKeyReported(t, p, "/quiet", verify.MissingKey, c.Members[0])
+	assertKeyReported(t, p, "/extra", verify.ExtraKey, c.Members[0])
 	if n := harness.SumMetric(t, p, "parallax_shadow_client_requests_total"); n != 0 {
 		t.Errorf("the shadow observed %v client requests, want 0", n)
 	}
@@ -120,7 +121,7 @@ func TestServe_FindsSkippedWriteOnIdleCluster(t *testing.T) {
 				t.Fatal(err)
 			}
 
-			assertKeyReported(t, p, "/refused", report.MissingKey, divergent)
+			assertKeyReported(t, p, "/refused", verify.MissingKey, divergent)
 			if out, code := harness.RunParallax(t, "check", "--endpoints="+divergent.ClientURL); code != 1 ||
 				!strings.Contains(out, "/refused") {
 				t.Errorf("exit %d\n%s", code, out)
@@ -155,15 +156,15 @@ func TestServe_ReportsRevisionOffsetOfEachMember(t *testing.T) {
 		}
 	}
 
-	ctx, cancel := context.WithTimeout(t.Context(), harness.WaitTimeout)
-	defer cancel()
-	if _, err := p.WaitRecord(ctx, func(r parallax.Record) bool {
-		event := r.Decode()
-		return strings.Count(event.DivergentMemberNames(), ",") == 1 && !event.HasNotice(report.CodeNoMajority) &&
-			event.MemberNamed(ahead.Name).RevisionOffset == 2 && event.MemberNamed(behind.Name).RevisionOffset == -1
-	}); err != nil {
-		t.Fatalf("%v; %s", err, p.MetricsSummary())
-	}
+	waitForEvent(t, p, func(e parallax.IncidentEvent) bool {
+		return e.Kind == verify.RevisionOffset && e.DivergentMemberNames() == ahead.Name+", "+behind.Name
+	})
+	// The log does not repeat a finding whose offsets change.
+	harness.Eventually(t, "the status to show both offsets", func() bool {
+		r := harness.StatusReport(t, p)
+		return !r.HasNotice(report.CodeNoMajority) &&
+			r.Member(ahead.HexID()).RevisionOffset == 2 && r.Member(behind.HexID()).RevisionOffset == -1
+	})
 }
 
 // TestServe_FindsZombieMember checks that Parallax reports a member whose
@@ -177,14 +178,9 @@ func TestServe_FindsZombieMember(t *testing.T) {
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true})
 	harness.StartWriter(t, p.ClientURL, 20)
 
-	ctx, cancel := context.WithTimeout(t.Context(), harness.WaitTimeout)
-	defer cancel()
-	if _, err := p.WaitRecord(ctx, func(r parallax.Record) bool {
-		return r.Decode().DivergentMemberNames() == divergent.Name &&
-			r.Decode().MemberNamed(divergent.Name).DifferenceCounts.MemberListMismatches != 0
-	}); err != nil {
-		t.Fatalf("%v; %s", err, p.MetricsSummary())
-	}
+	waitForEvent(t, p, func(e parallax.IncidentEvent) bool {
+		return e.Kind == verify.MemberListMismatch && e.DivergentMemberNames() == divergent.Name
+	})
 }
 
 // TestAuth_ReadOnlyUserIsSufficient checks that, with authentication enabled,
@@ -213,7 +209,7 @@ func TestAuth_ReadOnlyUserIsSufficient(t *testing.T) {
 
 			// The restart also invalidates the member's authentication tokens.
 			editDBWithoutWaiting(t, divergent, func(db string) error { return fault.ChangeValue(db, "/odd", "other") })
-			assertKeyReported(t, p, "/odd", report.KeyContentMismatch, divergent) // found by the scrub
+			assertKeyReported(t, p, "/odd", verify.ChangedKey, divergent) // found by the scrub
 		})
 	}
 }
@@ -252,15 +248,9 @@ func TestScrub_FindsDivergenceDespiteStuckMember(t *testing.T) {
 		}
 	})
 
-	lastEvent := func() parallax.IncidentEvent {
-		records := p.Records()
-		if len(records) == 0 {
-			return parallax.IncidentEvent{}
-		}
-		return records[len(records)-1].Decode()
-	}
 	harness.Eventually(t, "the stuck member to fall behind", func() bool {
-		return lastEvent().MemberNamed(rejecting.Name).RevisionOffset < -10
+		m := harness.StatusReport(t, p).Member(rejecting.HexID())
+		return m != nil && m.RevisionOffset < -10
 	})
 
 	// The stuck member never reaches the revision of this key, so the key
@@ -275,8 +265,8 @@ func TestScrub_FindsDivergenceDespiteStuckMember(t *testing.T) {
 		return err == nil && status.Header.Revision >= written.Header.Revision
 	})
 	editDBWithoutWaiting(t, divergent, func(db string) error { return fault.ChangeValue(db, "/quiet", "other") })
-	harness.Eventually(t, "the corrupted member to be reported", func() bool {
-		return lastEvent().MemberNamed(divergent.Name).DifferenceCounts.KeyContentMismatches == 1
+	waitForEvent(t, p, func(e parallax.IncidentEvent) bool {
+		return e.Key == "/quiet" && e.Kind == verify.ChangedKey && slices.Contains(e.Divergent, divergent.Name)
 	})
 }
 
@@ -336,9 +326,7 @@ func editDBWithoutWaiting(t *testing.T, m *cluster.Member, edit func(db string) 
 // assertKeyReported waits until Parallax reports the key as divergent, and
 // checks the kind of mismatch and that it is attributed only to the given
 // member.
-func assertKeyReported(
-	t *testing.T, p *parallax.Process, key string, wantKind report.DifferenceType, wantMember *cluster.Member,
-) {
+func assertKeyReported(t *testing.T, p *parallax.Process, key string, want verify.Kind, wantMember *cluster.Member) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), harness.WaitTimeout)
 	defer cancel()
@@ -346,7 +334,7 @@ func assertKeyReported(
 	if err != nil {
 		t.Fatalf("%v; %s", err, p.MetricsSummary())
 	}
-	if k.Type != wantKind || !slices.Equal(k.DivergentMemberIDs, []string{wantMember.HexID()}) {
-		t.Errorf("want %s to be %s on %s: %+v", key, wantKind, wantMember.Name, k)
+	if k.Kind != want || k.DivergentMemberNames() != wantMember.Name {
+		t.Errorf("want %s to be %s on %s: %+v", key, want, wantMember.Name, k)
 	}
 }

@@ -3,6 +3,7 @@ package e2e
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"os"
 	"slices"
@@ -174,6 +175,16 @@ func waitForLogLine(t *testing.T, p *parallax.Process, substrings ...string) {
 	})
 }
 
+// waitForEvent waits until p has printed a matching event of an incident.
+func waitForEvent(t *testing.T, p *parallax.Process, match func(parallax.IncidentEvent) bool) {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), harness.WaitTimeout)
+	defer cancel()
+	if _, err := p.WaitRecord(ctx, func(r parallax.Record) bool { return match(r.Decode()) }); err != nil {
+		t.Fatalf("%v; %s", err, p.MetricsSummary())
+	}
+}
+
 func readyz(t *testing.T, p *parallax.Process) string {
 	t.Helper()
 	return string(harness.HTTPGet(t, p.AdminURL+"/readyz?verbose", nil))
@@ -225,4 +236,12 @@ func waitForMonitorPolls(t *testing.T, p *parallax.Process) {
 	harness.Eventually(t, "three more polls", func() bool {
 		return harness.SumMetric(t, p, "parallax_monitor_polls_total") >= before+3
 	})
+}
+
+// must fails the test immediately if any of the errors is not nil.
+func must(t *testing.T, errs ...error) {
+	t.Helper()
+	if err := errors.Join(errs...); err != nil {
+		t.Fatal(err)
+	}
 }

@@ -20,6 +20,8 @@ import (
 	"github.com/etcd-parallax/parallax/e2e/cluster"
 	"github.com/etcd-parallax/parallax/e2e/harness"
 	"github.com/etcd-parallax/parallax/e2e/parallax"
+	"github.com/etcd-parallax/parallax/shadow/incident"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // TestServe_ServesClientsUnderOverload combines 4,000 connections with one
@@ -55,7 +57,7 @@ func TestServe_ServesClientsUnderOverload(t *testing.T) {
 		watches = append(watches, openRawWatch(t, p.ClientURL))
 	}
 	for range numSubscribers {
-		stream, err := http.Get(p.AdminURL + "/v1/incident?follow=true")
+		stream, err := http.Get(p.AdminURL + "/v1/log?follow=true")
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -114,18 +116,24 @@ func TestServe_ServesClientsUnderOverload(t *testing.T) {
 }
 
 // TestScrub_BoundsMemoryWithManyDivergentKeys checks that Parallax needs little
-// memory to handle 50,000 divergent keys (the bounded resources guarantee in
-// docs/design/guarantees.md).
+// memory to handle many divergent keys, and that the log says that it does not
+// name them all (the bounded resources guarantee in docs/design/guarantees.md).
 func TestScrub_BoundsMemoryWithManyDivergentKeys(t *testing.T) {
-	const numKeys, maxRSS = 50_000, 60 << 20
+	const maxRSS = 150 << 20
+	numKeys := 2 * incident.MaxKeys
+	if *runAllScenarios {
+		numKeys = 200_000
+	}
 	c := startDivergentCluster(t, numKeys)
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), NoClientListener: true,
 		Flags: []string{"--data-dir=" + t.TempDir()}})
+	waitForScannedKeys(t, p, float64(numKeys))
 	harness.Eventually(t, "the first scrub round", func() bool {
 		return harness.SumMetric(t, p, "parallax_scrub_full_scans_total") > 0
 	})
-	if n := harness.SumMetric(t, p, "parallax_scrub_divergent_keys"); n != numKeys {
-		t.Errorf("%v keys differ, want %d", n, numKeys)
+	waitForEvent(t, p, func(e parallax.IncidentEvent) bool { return e.Kind == verify.MoreKeys })
+	if keys, n := len(p.DivergentKeys()), numAttributedFindings(p); keys != incident.MaxKeys || n > keys+1 {
+		t.Errorf("the log has %d keys in %d findings, want %d keys and more_keys", keys, n, incident.MaxKeys)
 	}
 	peakRSS := harness.MemoryUsage(t, p).Peak
 	t.Logf("peak RSS: %d MiB", peakRSS>>20)

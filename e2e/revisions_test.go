@@ -1,7 +1,6 @@
 package e2e
 
 import (
-	"context"
 	"errors"
 	"os"
 	"os/exec"
@@ -16,6 +15,7 @@ import (
 	"github.com/etcd-parallax/parallax/e2e/fault"
 	"github.com/etcd-parallax/parallax/e2e/harness"
 	"github.com/etcd-parallax/parallax/e2e/parallax"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // skipLogEntries stops m, advances its consistent index by the given number of
@@ -47,16 +47,13 @@ func TestServe_FindsSkippedWritesOnLearner(t *testing.T) {
 	})
 
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true, NoClientListener: true})
-	ctx, cancel := context.WithTimeout(t.Context(), harness.WaitTimeout)
-	defer cancel()
-	r, err := p.WaitRecord(ctx, func(r parallax.Record) bool {
-		return r.Decode().MemberNamed(learner.Name).RevisionOffset == -2
+	waitForEvent(t, p, func(e parallax.IncidentEvent) bool {
+		return e.Kind == verify.RevisionOffset && e.DivergentMemberNames() == learner.Name &&
+			e.GroupOf(learner.Name).Revision == e.GroupOf(c.Members[0].Name).Revision-2
 	})
-	if err != nil {
-		t.Fatalf("%v; %s", err, p.MetricsSummary())
-	}
-	if first := p.Records()[0].Decode(); !first.IsOpen() {
-		t.Errorf("the first event reports a consistent cluster: %s; later event: %s", first.Summary, r.Decode().Summary)
+	log := harness.HTTPGet(t, p.AdminURL+"/v1/log", nil)
+	if first, _, _ := strings.Cut(string(log), "\n"); !strings.Contains(first, `"event":"opened"`) {
+		t.Errorf("the first event does not open an incident: %s", first)
 	}
 
 	out, code := harness.RunParallax(t, "diagnose", "--duration=2s", "--endpoints="+c.Endpoints()[0])

@@ -13,7 +13,7 @@ import (
 	"github.com/etcd-parallax/parallax/e2e/internal/loopback"
 	"github.com/etcd-parallax/parallax/e2e/netfault"
 	"github.com/etcd-parallax/parallax/e2e/parallax"
-	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // proxyThirdMember puts a network link in front of the third member. It returns
@@ -49,7 +49,7 @@ func TestScrub_ToleratesSlowMember(t *testing.T) {
 	p := parallax.StartT(t, parallax.Options{Endpoints: endpoints, Race: true, NoClientListener: true})
 
 	start := time.Now()
-	assertKeyReported(t, p, numberedKey("/cold/", 4999), report.KeyContentMismatch, c.Members[1])
+	assertKeyReported(t, p, numberedKey("/cold/", 4999), verify.ChangedKey, c.Members[1])
 	t.Logf("serve reported the key after %v", time.Since(start).Round(time.Millisecond))
 
 	out, code := harness.RunParallax(t, "check", "--wait=30s", "--endpoints="+strings.Join(endpoints, ","))
@@ -80,7 +80,7 @@ func TestScrub_RescansAfterEachRestart(t *testing.T) {
 	waitForScrubRounds(2)
 	corruptValue(t, c, c.Members[1], numberedKey("/cold/", 7))
 	restartedAt := time.Now()
-	assertKeyReported(t, p, numberedKey("/cold/", 7), report.KeyContentMismatch, c.Members[1])
+	assertKeyReported(t, p, numberedKey("/cold/", 7), verify.ChangedKey, c.Members[1])
 	t.Logf("reported %v after the restart", time.Since(restartedAt).Round(time.Millisecond))
 
 	if err := c.Members[2].Stop(); err != nil {

@@ -14,18 +14,18 @@ import (
 
 	"github.com/etcd-parallax/parallax/e2e/harness"
 	"github.com/etcd-parallax/parallax/e2e/parallax"
-	"github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
+	"github.com/etcd-parallax/parallax/internal/divergencelog"
+	"github.com/etcd-parallax/parallax/internal/testutil/incidentlogtest"
 )
 
-// streamEvent is an event as received from Parallax's incident stream.
+// streamEvent is an event as received from GET /v1/log.
 type streamEvent struct {
 	parallax.IncidentEvent
 
 	raw string // the JSON line as received
 }
 
-// eventSubscriber follows the incident stream. If Parallax restarts, it resumes
+// eventSubscriber follows the divergence log. If Parallax restarts, it resumes
 // after the last event that it received.
 type eventSubscriber struct {
 	t      *testing.T
@@ -41,7 +41,7 @@ type eventSubscriber struct {
 func subscribe(t *testing.T, adminURL string) *eventSubscriber {
 	t.Helper()
 	ctx, cancel := context.WithCancel(t.Context())
-	s := &eventSubscriber{t: t, url: adminURL + "/v1/incident?follow=true", cancel: cancel, done: make(chan struct{})}
+	s := &eventSubscriber{t: t, url: adminURL + "/v1/log?follow=true", cancel: cancel, done: make(chan struct{})}
 	go func() {
 		defer close(s.done)
 		client := &http.Client{Transport: new(http.Transport)}
@@ -67,7 +67,7 @@ func (s *eventSubscriber) stop() {
 func (s *eventSubscriber) follow(ctx context.Context, client *http.Client) error {
 	after := int64(0)
 	if events := s.receivedEvents(); len(events) > 0 {
-		after = events[len(events)-1].DivergenceLogSeq
+		after = events[len(events)-1].Seq
 	}
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, fmt.Sprintf("%s&after=%d", s.url, after), nil)
 	if err != nil {
@@ -84,18 +84,15 @@ func (s *eventSubscriber) follow(ctx context.Context, client *http.Client) error
 	}
 	scanner := bufio.NewScanner(resp.Body)
 	for scanner.Scan() {
-		if len(scanner.Bytes()) == 0 {
-			continue // a keepalive
-		}
 		if !json.Valid(scanner.Bytes()) {
 			return nil // Parallax was killed in the middle of a line
 		}
-		decoded, err := reporttest.Parse(scanner.Bytes())
+		decoded, err := incidentlogtest.ParseLine([]byte(scanner.Text() + "\n"))
 		if err != nil {
 			s.t.Errorf("%v: %s", err, scanner.Text())
 			continue
 		}
-		event := streamEvent{parallax.IncidentEvent{Report: *decoded}, scanner.Text()}
+		event := streamEvent{parallax.IncidentEvent{Event: *decoded}, scanner.Text()}
 		s.mu.Lock()
 		s.events = append(s.events, event)
 		s.mu.Unlock()
@@ -124,11 +121,10 @@ func (s *eventSubscriber) waitForEvent(t *testing.T, what string, match func(str
 	return matched
 }
 
-// mentionsKey returns a predicate that reports whether an event lists the key.
+// mentionsKey returns a predicate that reports whether an event names the key.
 func mentionsKey(key string) func(streamEvent) bool {
 	return func(event streamEvent) bool {
-		_, ok := event.FindKey(key)
-		return ok
+		return event.IsFinding() && event.Key == key
 	}
 }
 
@@ -138,11 +134,9 @@ func (s *eventSubscriber) assertSingleOpenIncident(t *testing.T) {
 	t.Helper()
 	events := s.receivedEvents()
 	for i, event := range events {
-		valid := event.Event == report.EventOpened
+		valid := event.Type == divergencelog.Opened
 		if i > 0 {
-			valid = event.Event == report.EventUpdated && event.DivergenceLogSeq > events[i-1].DivergenceLogSeq &&
-				events[0].Incident != nil && event.Incident.ID == events[0].Incident.ID &&
-				event.Incident.OpenedAt.Equal(events[0].Incident.OpenedAt.Time)
+			valid = event.IsFinding() && event.Seq > events[i-1].Seq && event.Incident == events[0].Incident
 		}
 		if !valid {
 			t.Errorf("unexpected event %d: %s", i+1, event.raw)

@@ -188,6 +188,18 @@ func shouldDrain(ep endpoint.Endpoint, routes *endpoint.Routes) bool {
 		slices.ContainsFunc(slices.Concat(routes.Priority...), acceptsClients)
 }
 
+// NumConnsByEndpoint returns the number of open client connections that are
+// relayed to each member endpoint, including those that are being drained.
+func (p *Proxy) NumConnsByEndpoint() map[endpoint.Endpoint]int {
+	counts := make(map[endpoint.Endpoint]int)
+	for _, c := range p.openConns() {
+		if ep, ok := c.memberEndpoint(); ok {
+			counts[ep]++
+		}
+	}
+	return counts
+}
+
 // activeConnsByEndpoint returns the connections in stateActive, grouped by
 // their member endpoint.
 func (p *Proxy) activeConnsByEndpoint() map[endpoint.Endpoint][]*conn {

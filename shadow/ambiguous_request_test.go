@@ -37,14 +37,11 @@ func TestDetector_AmbiguousRequestCausesNoFalsePositive(t *testing.T) {
 		// firstField and secondField together form one RequestOp.
 		firstField, secondField []byte
 		response                *pb.ResponseOp
-		wantTrigger             sampler.Trigger
-		wantChecks              int
 	}{
 		"duplicate put with a value only in the first": {
 			encodeBytesField(putOpField, mustMarshal(&pb.PutRequest{Key: []byte("b"), Value: []byte("red"), Lease: 5})),
 			encodeBytesField(putOpField, mustMarshal(&pb.PutRequest{Key: []byte("b")})),
 			putResponse,
-			sampler.TriggerWrite, 1,
 		},
 		"duplicate deletion with a range end only in the first": {
 			encodeBytesField(deleteOpField,
@@ -53,7 +50,6 @@ func TestDetector_AmbiguousRequestCausesNoFalsePositive(t *testing.T) {
 			&pb.ResponseOp{Response: &pb.ResponseOp_ResponseDeleteRange{
 				ResponseDeleteRange: &pb.DeleteRangeResponse{Deleted: 1},
 			}},
-			sampler.TriggerWrite, 2,
 		},
 		"duplicate read with a range end only in the first": {
 			encodeBytesField(rangeOpField, mustMarshal(&pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte("c")})),
@@ -61,13 +57,11 @@ func TestDetector_AmbiguousRequestCausesNoFalsePositive(t *testing.T) {
 			&pb.ResponseOp{Response: &pb.ResponseOp_ResponseRange{
 				ResponseRange: &pb.RangeResponse{Kvs: []*mvccpb.KeyValue{written}, Count: 1},
 			}},
-			sampler.TriggerRead, 1,
 		},
 		"put followed by an unknown operation": {
 			encodeBytesField(putOpField, mustMarshal(&pb.PutRequest{Key: []byte("b"), Value: []byte("red")})),
 			encodeBytesField(unknownField, []byte("b")),
 			putResponse,
-			sampler.TriggerWrite, 1,
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -82,15 +76,13 @@ func TestDetector_AmbiguousRequestCausesNoFalsePositive(t *testing.T) {
 			}
 			f.Sampler().Observe(sampler.Call{
 				Method:    pb.KV_Txn_FullMethodName,
-				Endpoint:  f.cluster.Members[0].Endpoint(),
 				Request:   encodeBytesField(successField, slices.Concat(tc.firstField, tc.secondField)),
 				Responses: [][]byte{mustMarshal(resp)},
 			})
 
-			got := f.waitAndCountChecks(tc.wantChecks, tc.wantTrigger, verify.Consistent, "")
-			if got != float64(tc.wantChecks) || f.hasDivergence() {
-				t.Errorf("got %v consistent checks and divergent keys %+v, want %d and none",
-					got, f.divergentKeys(), tc.wantChecks)
+			got := f.waitAndCountChecks(1, sampler.TriggerWrite, verify.Consistent, "")
+			if got != 1 || f.hasDivergence() {
+				t.Errorf("got %v consistent checks and divergent keys %v, want 1 and none", got, f.divergentKeys())
 			}
 		})
 	}

@@ -3,10 +3,7 @@ package shadow
 import (
 	"testing"
 
-	"github.com/etcd-parallax/parallax/cluster"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
-	"github.com/etcd-parallax/parallax/shadow/sampler"
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 )
 
 func TestDetector_CountsWriteAsVerifiedOnlyIfAllMembersAgree(t *testing.T) {
@@ -28,27 +25,24 @@ func TestDetector_CountsWriteAsVerifiedOnlyIfAllMembersAgree(t *testing.T) {
 			f.waitFor("the check to complete", func() bool { return f.numCompletedChecks() > 0 })
 			f.stopDetector() // This waits until the result has been recorded.
 
-			if got := sumMetric(t, f.registry, "parallax_shadow_verified_writes_total", ""); got != tc.want {
+			if got := sumMetric(t, f.registry, "parallax_shadow_verified_writes_total"); got != tc.want {
 				t.Errorf("%v writes are verified, want %v", got, tc.want)
 			}
 		})
 	}
 }
 
-func TestVerifiesWrite_RequiresEveryMemberAtRevisionOfWrite(t *testing.T) {
-	task := &sampler.Task{Range: kvcheck.Range{Key: []byte("a"), Revision: 7}}
-	view := &cluster.View{Members: make([]*cluster.Member, 3)}
-	for _, tc := range []struct {
-		numResponses int
-		revision     int64
-		want         bool
-	}{{3, 7, true}, {2, 7, false}, {3, 8, false}} {
-		res := kvcheck.Result{Verdict: verify.Consistent, Range: kvcheck.Range{Key: task.Key, Revision: tc.revision}}
-		for range tc.numResponses {
-			res.Responses = append(res.Responses, kvcheck.Response{Status: kvcheck.OK, Epoch: 1})
-		}
-		if got := verifiesWrite(task, view, res); got != tc.want {
-			t.Errorf("verifiesWrite = %t for %d responses at revision %d", got, tc.numResponses, tc.revision)
-		}
+func TestDetector_VerifiesWritesWithoutLearner(t *testing.T) {
+	fake := membertest.Start(t, 4, 10)
+	fake.Members[3].Update(func(m *membertest.Member) { m.IsLearner, m.Revision = true, 2 })
+	f := startDetector(t, fake)
+	f.waitForMemberCount(4)
+	f.enableBatches()
+	f.Sampler().Observe(f.putCall())
+	f.waitFor("the write to be verified", func() bool {
+		return sumMetric(t, f.registry, "parallax_shadow_verified_writes_total") == 1
+	})
+	if got := f.numReads(3); got != 0 {
+		t.Errorf("the learner was read %d times, want 0", got)
 	}
 }

@@ -3,11 +3,7 @@
 // every member at the same revision.
 //
 // The [Detector] runs three sources of results:
-//
-//   - The sampled checks compare the keys that clients use. Package sampler
-//     turns client calls into tasks, each of which is a key range to compare.
-//     Running one task to its verdict is called a check. Tasks for single
-//     keys are first compared in batches, with one request to each member.
+//   - The sampler (package sampler) compares the keys that clients use.
 //   - The scrubber (package scrub) repeatedly scans all keys.
 //   - The monitor (package monitor) polls revisions, leases and member lists.
 //
@@ -39,6 +35,7 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
 	"github.com/etcd-parallax/parallax/shadow/scrub"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // Config configures a [Detector].
@@ -53,6 +50,9 @@ type Config struct {
 	// write from one member.
 	CheckWatchCompleteness bool
 
+	// OnEvent receives the events of the incident. It is required, and must
+	// neither block nor call the Detector.
+	OnEvent func(incident.Event)
 	// Redactor formats keys for logs. It is required.
 	Redactor Redactor
 	// Registerer receives the metrics of all components except the incident. It
@@ -66,7 +66,7 @@ type Config struct {
 // Limits bounds the load that a [Detector] puts on each member.
 type Limits struct {
 	// Sampled limits the reads that check the keys that clients use.
-	Sampled sampler.Rates
+	Sampled kvcheck.RateLimit
 	// ScrubBytesPerSecond limits the scrubber's reads. If it is not positive, they
 	// are not limited.
 	ScrubBytesPerSecond int64
@@ -83,20 +83,17 @@ type Redactor interface {
 // an incident, and reports to the cluster tracker which members clients should
 // avoid. Its methods are safe for concurrent use.
 type Detector struct {
-	members  *cluster.Tracker
-	metrics  *Metrics
-	guard    *guard.Guard
-	breaker  *kvcheck.Breaker // shared by the sampled checks and the scrubber
-	incident *incident.Tracker
-	sink     sink // passes results to incident
+	members       *cluster.Tracker
+	metrics       *sampler.Metrics
+	guard         *guard.Guard
+	breaker       *kvcheck.Breaker // shared by the sampled checks and the scrubber
+	sampleChecker *kvcheck.Checker
+	scanChecker   *kvcheck.Checker
 
-	sampled       *sampledChecker
-	monitor       *monitor.Monitor
-	monitorConfig monitor.Config // the configuration of monitor
-	scrubber      *scrub.Scrubber
-	// scrubConfig holds the scrubber's dependencies.
-	scrubConfig scrub.Config
-
+	monitor          *monitor.Monitor
+	incident         *incident.Tracker
+	sampler          *sampler.Sampler
+	scrubber         *scrub.Scrubber
 	guaranteeChecker *guarantee.Checker
 }
 
@@ -112,12 +109,12 @@ type Detector struct {
 func New(cfg Config, tracker *cluster.Tracker) *Detector {
 	d := &Detector{
 		members: tracker,
-		metrics: NewMetrics(cfg.Registerer),
+		metrics: sampler.NewMetrics(cfg.Registerer),
 		breaker: kvcheck.NewBreaker(tracker),
 	}
-	d.guard = guard.New(cfg.Logger, d.metrics.observePanic)
+	d.guard = guard.New(cfg.Logger, d.metrics.ObservePanic)
 	tracker.SetRecoverer(d.guard)
-	tracker.Metrics().RegisterMemberVecs(d.metrics.memberVecs()...)
+	tracker.Metrics().RegisterMemberVecs(d.metrics.MemberVecs()...)
 
 	if cfg.Logger != nil {
 		d.breaker.OnBrokenRead = func(read kvcheck.BrokenRead) {
@@ -128,31 +125,41 @@ func New(cfg Config, tracker *cluster.Tracker) *Detector {
 		}
 	}
 
-	d.incident = incident.New(incident.Config{})
-	d.sink = sink{Tracker: d.incident}
+	d.monitor = monitor.New(monitor.Config{
+		Members:   tracker,
+		OnFinding: func(f verify.Finding) { d.incident.Record(f) },
+		OnAlarm:   d.onAlarm,
+		Metrics:   monitor.NewMetrics(cfg.Registerer),
+		Logger:    cfg.Logger,
+		Guard:     d.guard,
+	})
+	d.incident = incident.New(incident.Config{Cluster: d.currentCluster, Monitor: d.monitor, OnEvent: cfg.OnEvent})
 
-	d.monitorConfig = monitor.Config{
-		Members: tracker,
-		Sink:    monitorSink{sink: d.sink, detector: d},
-		Metrics: monitor.NewMetrics(cfg.Registerer),
-		Logger:  cfg.Logger,
-		Guard:   d.guard,
-	}
-	d.monitor = monitor.New(d.monitorConfig)
-	d.sampled = d.newSampledChecker(cfg.Limits.Sampled)
-	d.scrubConfig = d.newScrubConfig(cfg)
-	d.scrubber = scrub.New(d.scrubConfig)
+	d.sampleChecker = kvcheck.NewChecker(cfg.Limits.Sampled, d.breaker)
+	d.sampleChecker.Guard = d.guard
+	d.sampleChecker.Metrics = d.metrics
+	d.sampleChecker.OnMismatch = d.incident.RecordMismatch
+	d.sampler = sampler.New(sampler.Config{
+		Members:  tracker,
+		Checker:  d.sampleChecker,
+		Incident: d.incident,
+		Monitor:  d.monitor,
+		Metrics:  d.metrics,
+	})
+
+	scrubConfig := d.newScrubConfig(cfg)
+	d.scanChecker, d.scrubber = scrubConfig.Checker, scrub.New(scrubConfig)
 	d.guaranteeChecker = guarantee.New(guarantee.Config{
-		DurabilityKeyReader:  d.sampled.checker,
+		DurabilityKeyReader:  d.sampleChecker,
 		Members:              tracker,
-		RevisionSkewDetector: revisionSkewDetector{Monitor: d.monitor, incidents: d.sink},
+		RevisionSkewDetector: revisionSkewDetector{d.monitor, d.incident},
 		PanicGuard:           d.guard,
 		Registerer:           cfg.Registerer,
 		Logger:               cfg.Logger,
 
 		CheckWatchCompleteness: cfg.CheckWatchCompleteness,
-		ReferenceEventObserver: d.sampled.sampler,
-		HistoriesDiffer:        d.sink.historiesMayHaveDiverged,
+		ReferenceEventObserver: d.sampler,
+		HistoriesDiffer:        d.incident.HistoriesMayDiffer,
 	})
 	return d
 }
@@ -163,9 +170,7 @@ func New(cfg Config, tracker *cluster.Tracker) *Detector {
 // hashKey is the HMAC key with which values are hashed in events. If it is
 // empty, a random key is used. It is not part of [Config] because it may have
 // to be read from a disk.
-//
-// Each component recovers from panics in its own units of work. If a panic
-// occurs elsewhere, the component is restarted, so that it neither stops for
+// A component that panics is logged and restarted, so that it neither stops for
 // good nor takes down the process and the client connections.
 func (d *Detector) Run(ctx context.Context, hashKey []byte) {
 	if len(hashKey) > 0 {
@@ -173,7 +178,7 @@ func (d *Detector) Run(ctx context.Context, hashKey []byte) {
 	}
 
 	tasks := []func(context.Context) error{
-		d.pollCluster, d.sampled.run, d.monitor.Run, d.scrubber.Run, d.guaranteeChecker.Run,
+		d.pollCluster, d.sampler.Run, d.monitor.Run, d.scrubber.Run, d.guaranteeChecker.Run,
 	}
 	var wg sync.WaitGroup
 	for _, task := range tasks {
@@ -182,35 +187,21 @@ func (d *Detector) Run(ctx context.Context, hashKey []byte) {
 	wg.Wait()
 }
 
-// EmitEvents calls write with each event of the incident when it is due. Once
-// ctx is canceled, it writes any change that was still being delayed and
-// returns nil. It may be called again if it panics.
-//
-// It is separate from [Detector.Run] so that the caller can stop the
-// comparisons first, and still get the final event if one of them hangs.
-func (d *Detector) EmitEvents(ctx context.Context, write func(incident.Event)) error {
-	return d.incident.Run(ctx, write)
-}
-
 // SetLimits changes the rate limits, starting with the next request.
 func (d *Detector) SetLimits(limits Limits) {
-	d.sampled.sampler.SetRates(limits.Sampled)
-	d.sampled.checker.SetRateLimit(kvcheck.RateLimit(limits.Sampled))
-	d.scrubConfig.Checker.SetRateLimit(scrub.RateLimit(limits.ScrubBytesPerSecond))
+	d.sampler.SetRateLimit(limits.Sampled)
+	d.scanChecker.SetRateLimit(scrub.RateLimit(limits.ScrubBytesPerSecond))
 }
 
 // SetPaused pauses or resumes all comparisons. Pausing takes effect with the
 // next request and drops the queued tasks.
-func (d *Detector) SetPaused(paused bool) {
-	d.guard.SetPaused(paused)
-	d.metrics.setPaused(paused)
-}
+func (d *Detector) SetPaused(paused bool) { d.guard.SetPaused(paused) }
 
 // IsPaused reports whether shadow reads are paused.
 func (d *Detector) IsPaused() bool { return d.guard.IsPaused() }
 
 // Sampler returns the sampler to which client calls are to be passed.
-func (d *Detector) Sampler() *sampler.Sampler { return d.sampled.sampler }
+func (d *Detector) Sampler() *sampler.Sampler { return d.sampler }
 
 // Incident returns the incident tracker, so that the caller can query it or
 // restore the state of a previous process.
@@ -232,25 +223,11 @@ func (d *Detector) RuleCoverage() []monitor.RuleCoverage { return d.monitor.Cove
 // ScrubStatus returns the result of [scrub.Scrubber.Status].
 func (d *Detector) ScrubStatus() *scrub.Status { return d.scrubber.Status() }
 
-// TrafficCounts returns the number of client calls that were sampled, the
-// number of checks with a consistent or divergent verdict, and the number of
-// calls and tasks that were missed, as defined by [sampler.Metrics].
-func (d *Detector) TrafficCounts() (sampled, compared, missed int64) {
-	m := d.metrics
-	return m.samplerMetrics.Sampled.Load(), m.numConclusive.Load(), m.samplerMetrics.Missed.Load()
-}
+// TrafficCounts returns the result of [sampler.Metrics.Totals].
+func (d *Detector) TrafficCounts() (sampled, compared, dropped int64) { return d.metrics.Totals() }
 
-// runPeriodically calls f immediately and then once per interval, until ctx is
-// canceled. It uses g to recover from panics in f.
-func runPeriodically(ctx context.Context, g *guard.Guard, interval time.Duration, f func()) {
-	ticker := time.NewTicker(interval)
-	defer ticker.Stop()
-	for {
-		g.RunWithRecover(f)
-		select {
-		case <-ctx.Done():
-			return
-		case <-ticker.C:
-		}
-	}
+// revisionSkewDetector implements [guarantee.RevisionSkewDetector].
+type revisionSkewDetector struct {
+	*monitor.Monitor
+	*incident.Tracker
 }

@@ -2,14 +2,16 @@ package shadow
 
 import (
 	"context"
+	"log/slog"
+	"strings"
+	"sync"
 	"testing"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/shadow/incident"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -18,14 +20,14 @@ func TestDetector_ReportsDivergentKeyOnce(t *testing.T) {
 	f := newDetectorFixture(t)
 	f.setRecordOnAll(defaultRecord())
 	f.setRecord(2, recordWithDifferentValue())
-	for range 5 {
+	for range 2 {
 		f.Sampler().Observe(f.putCall())
 	}
-	f.waitAndCountChecks(5, sampler.TriggerWrite, verify.Divergent, "")
+	f.waitAndCountChecks(2, sampler.TriggerWrite, verify.Divergent, "")
 
-	f.checkOnlyDivergentKey("a", "C")
-	if got := f.divergentKeys()[0].Category; got != incident.DifferentKeys {
-		t.Fatalf("category = %q, want %q", got, incident.DifferentKeys)
+	f.checkOnlyDivergentKey("a")
+	if got := f.events.ofType(incident.Found); len(got) != 1 || got[0].Finding.Kind != verify.ChangedKey {
+		t.Errorf("got events %+v, want one for a changed key", got)
 	}
 }
 
@@ -52,28 +54,78 @@ func TestDetector_ContinuesSampledChecksAfterBrokenRead(t *testing.T) {
 	f.waitForDivergence()
 }
 
-// panickingMetrics is a kvcheck.Metrics that panics after each request.
-type panickingMetrics struct{ kvcheck.Metrics }
-
-func (panickingMetrics) ObserveRequest(quorum.MemberID, kvcheck.ReadStatus) {
-	panic("injected panic while processing a response")
+// panicOnce returns a function that panics when it is first called.
+func panicOnce() func() {
+	var once sync.Once
+	return func() { once.Do(func() { panic("injected by the test") }) }
 }
 
-func TestDetector_RecoversFromPanics(t *testing.T) {
-	f := newDetectorFixture(t)
-	f.setRecordOnAll(defaultRecord())
-	f.guard.RunWithRecover(func() { panic("injected panic while processing a call") })
+// A logChannel receives each line of a log, unless it is full.
+type logChannel chan string
 
-	// This panics once for each of the three members.
-	f.sampled.checker.Metrics = panickingMetrics{f.metrics}
-	f.sampled.checker.CurrentRevisions(t.Context(), f.members.View().Members, false)
-	f.sampled.checker.Metrics = f.metrics
-	if got := f.numDropped(sampler.DropPanic); got != 4 {
-		t.Errorf("counted %v panics, want 4", got)
+func (c logChannel) Write(line []byte) (int, error) {
+	select {
+	case c <- string(line):
+	default:
 	}
+	return len(line), nil
+}
 
-	f.Sampler().Observe(f.putCall())
-	f.waitAndCountChecks(1, sampler.TriggerWrite, verify.Consistent, "")
+// In each case, one component finds the divergence first, and panics when it
+// opens the incident. It must then run again.
+func TestDetector_LogsPanicAndRestartsComponent(t *testing.T) {
+	for _, tc := range []struct {
+		component    string
+		scanInterval time.Duration
+		// metric counts the work that the component has completed.
+		metric string
+	}{
+		{"sampler", 0, "parallax_shadow_checks_total"},
+		{"scrub", time.Hour, "parallax_scrub_full_scans_total"},
+		{"monitor", 0, "parallax_monitor_polls_total"},
+	} {
+		t.Run(tc.component, func(t *testing.T) {
+			t.Parallel()
+			f := &detectorFixture{t: t, cluster: membertest.Start(t, 3, 10)}
+			for i, m := range f.cluster.Members {
+				m.Update(func(m *membertest.Member) { m.RaftIndex, m.AppliedIndex = 20, 20 })
+				f.setKeys(i)
+			}
+			if tc.component == "sampler" { // NOSPACE keeps the scan from finding the key first.
+				f.cluster.Members[0].Update(func(m *membertest.Member) {
+					m.StatusErrors = []string{"memberID:1 alarm:NOSPACE "}
+				})
+			}
+			if tc.component == "monitor" {
+				f.cluster.Members[2].Update(func(m *membertest.Member) { m.Revision++ })
+			} else {
+				f.setKeys(2, "a")
+			}
+			logs, inject := make(logChannel, 100), panicOnce()
+			f.Detector, f.registry = runAllComponents(t, f.cluster, tc.scanInterval, func(cfg *Config) {
+				cfg.Logger = slog.New(slog.NewTextHandler(logs, nil))
+				cfg.OnEvent = func(incident.Event) { inject() }
+			})
+			f.waitForMemberCount(3)
+			sample := func() {
+				if tc.component == "sampler" {
+					f.waitFor("the alarm", func() bool { return len(f.Alarms()) > 0 })
+					f.Sampler().Observe(f.putCall())
+				}
+			}
+
+			sample()
+			f.waitFor("the panic to be logged", func() bool {
+				return len(logs) > 0 && strings.Contains(<-logs, "recovered from a panic")
+			})
+			before := sumMetric(t, f.registry, tc.metric)
+			sample()
+			f.waitFor("more work", func() bool { return sumMetric(t, f.registry, tc.metric) > before })
+			if got := f.numDropped("panic"); got != 1 {
+				t.Errorf("counted %v panics, want 1", got)
+			}
+		})
+	}
 }
 
 func TestDetector_ReadsNothingWhilePaused(t *testing.T) {
@@ -84,7 +136,7 @@ func TestDetector_ReadsNothingWhilePaused(t *testing.T) {
 		t.Error("calls are captured while the detector is paused")
 	}
 	f.Sampler().Observe(f.putCall())
-	f.waitFor("the task to be dropped", func() bool { return f.numDropped(sampler.DropPaused) == 1 })
+	f.waitFor("the task to be dropped", func() bool { return f.numDropped("paused") == 1 })
 	if f.numReads(0)+f.numReads(1)+f.numReads(2) != 0 {
 		t.Error("members were read while the detector is paused")
 	}
@@ -92,36 +144,4 @@ func TestDetector_ReadsNothingWhilePaused(t *testing.T) {
 	f.SetPaused(false)
 	f.Sampler().Observe(f.putCall())
 	f.waitAndCountChecks(1, sampler.TriggerWrite, verify.Consistent, "")
-}
-
-// A triggerRecorder is a revisionMonitor that reports each call to Trigger on a
-// channel.
-type triggerRecorder struct {
-	revisionMonitor
-	triggered chan<- struct{}
-}
-
-func (r triggerRecorder) Trigger() { r.triggered <- struct{}{} }
-
-// Comparing keys cannot show whether a lagging member is stuck, or whether a
-// rejected write has skewed the revisions. The revision check has to decide.
-func TestDetector_TriggersMonitorOnLagOrRejectedWrite(t *testing.T) {
-	for name, tc := range map[string]struct {
-		newCall         func(f *detectorFixture) sampler.Call
-		isMemberLagging bool
-	}{
-		"lagging member": {(*detectorFixture).putCall, true},
-		"rejected write": {func(f *detectorFixture) sampler.Call { return f.rejectedTxnCall(putOp("a")) }, false},
-	} {
-		t.Run(name, func(t *testing.T) {
-			triggered := make(chan struct{}, 100)
-			f := newDetectorFixture(t, func(d *Detector) { d.sampled.monitor = triggerRecorder{d.monitor, triggered} })
-			f.setRecordOnAll(defaultRecord())
-			if tc.isMemberLagging {
-				f.cluster.Members[2].Update(func(m *membertest.Member) { m.ReadErr = membertest.ErrFutureRev })
-			}
-			f.Sampler().Observe(tc.newCall(f))
-			<-triggered
-		})
-	}
 }

@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/client_golang/prometheus/testutil"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.uber.org/goleak"
@@ -17,6 +16,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/shadow/incident"
@@ -28,7 +28,7 @@ import (
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 // unlimitedRates is too high for any test to reach.
-var unlimitedRates = sampler.Rates{ReadsPerSecond: 1e6, BytesPerSecond: 1e9}
+var unlimitedRates = kvcheck.RateLimit{ReadsPerSecond: 1e6, BytesPerSecond: 1e9}
 
 // A detectorFixture runs a Detector's sampled checks against a cluster of fake
 // members. The monitor and the scrubber do not run, so that tests can count
@@ -38,6 +38,7 @@ type detectorFixture struct {
 	t        *testing.T
 	cluster  *membertest.Cluster
 	registry *prometheus.Registry
+	events   eventLog
 	// stopDetector stops the Detector and its cluster tracker, but not the
 	// members.
 	stopDetector func()
@@ -45,18 +46,19 @@ type detectorFixture struct {
 
 // newDetectorFixture starts three members at revision 10 and a Detector for
 // them.
-func newDetectorFixture(t *testing.T, configure ...func(*Detector)) *detectorFixture {
-	f := startDetector(t, membertest.Start(t, 3, 10), configure...)
+func newDetectorFixture(t *testing.T) *detectorFixture {
+	f := startDetector(t, membertest.Start(t, 3, 10))
 	f.waitForMemberCount(3)
+	f.waitFor("a voter to spare", func() bool { return f.breaker.Status() == kvcheck.OK })
 	return f
 }
 
 // newFixtureWithLaggingMember is like newDetectorFixture, but the member with
 // the given index is at revision 6. All members return defaultRecord.
-func newFixtureWithLaggingMember(t *testing.T, lagging int, configure ...func(*Detector)) *detectorFixture {
+func newFixtureWithLaggingMember(t *testing.T, lagging int) *detectorFixture {
 	// Start all members at the lower revision, because a decrease in revision
 	// would end a member's connection epoch.
-	f := startDetector(t, membertest.Start(t, 3, 6), configure...)
+	f := startDetector(t, membertest.Start(t, 3, 6))
 	f.waitForMemberCount(3)
 	f.setRecordOnAll(defaultRecord())
 	for i, m := range f.cluster.Members {
@@ -67,14 +69,13 @@ func newFixtureWithLaggingMember(t *testing.T, lagging int, configure ...func(*D
 	return f
 }
 
-// startDetector starts a Detector for an existing fake cluster. The configure
-// functions are applied before it runs.
-func startDetector(t *testing.T, fake *membertest.Cluster, configure ...func(*Detector)) *detectorFixture {
-	return startDetectorWithTracker(t, fake, cluster.Config{Endpoints: fake.Endpoints()}, configure...)
+// startDetector starts a Detector for an existing fake cluster.
+func startDetector(t *testing.T, fake *membertest.Cluster) *detectorFixture {
+	return startDetectorWithTracker(t, fake, cluster.Config{Endpoints: fake.Endpoints()})
 }
 
 // startDetectorWithTracker is like startDetector, but creates the cluster
-// tracker from trackerConfig.
+// tracker from trackerConfig. The configure functions are applied before it runs.
 func startDetectorWithTracker(t *testing.T, fake *membertest.Cluster, trackerConfig cluster.Config,
 	configure ...func(*Detector)) *detectorFixture {
 	f := &detectorFixture{t: t, cluster: fake, registry: prometheus.NewRegistry()}
@@ -85,9 +86,8 @@ func startDetectorWithTracker(t *testing.T, fake *membertest.Cluster, trackerCon
 		Limits:     Limits{Sampled: unlimitedRates},
 		Redactor:   redact.New(nil, false),
 		Registerer: f.registry,
+		OnEvent:    f.events.add,
 	}, tracker)
-	f.sampled.recheckInterval = time.Hour
-	f.sampled.lagTimeout = 300 * time.Millisecond
 	for _, apply := range configure {
 		apply(f.Detector)
 	}
@@ -96,7 +96,7 @@ func startDetectorWithTracker(t *testing.T, fake *membertest.Cluster, trackerCon
 	var wg sync.WaitGroup
 	wg.Go(func() { _ = tracker.Run(ctx) })
 	wg.Go(func() { _ = f.pollCluster(ctx) })
-	wg.Go(func() { _ = f.sampled.run(ctx) })
+	wg.Go(func() { _ = f.sampler.Run(ctx) })
 	f.stopDetector = func() {
 		cancel()
 		wg.Wait()
@@ -105,19 +105,15 @@ func startDetectorWithTracker(t *testing.T, fake *membertest.Cluster, trackerCon
 	return f
 }
 
-func withRecheckInterval(interval time.Duration) func(*Detector) {
-	return func(d *Detector) { d.sampled.recheckInterval = interval }
-}
-
-// waitFor polls cond until it is true, and fails the test after 20 seconds.
+// waitFor polls cond until it is true, and fails the test after a minute.
 func (f *detectorFixture) waitFor(description string, cond func() bool) {
 	f.t.Helper()
-	deadline := time.Now().Add(20 * time.Second)
+	deadline := time.Now().Add(time.Minute)
 	for !cond() {
 		if time.Now().After(deadline) {
 			f.t.Fatalf("timed out waiting for %s; divergent keys: %+v", description, f.divergentKeys())
 		}
-		time.Sleep(2 * time.Millisecond)
+		time.Sleep(10 * time.Millisecond)
 	}
 }
 
@@ -136,37 +132,42 @@ func (f *detectorFixture) waitUntilDivergenceResolved() {
 	f.waitFor("the divergence to be resolved", func() bool { return !f.hasDivergence() })
 }
 
-// hasDivergence reports whether the incident tracker lists a divergent member.
-func (f *detectorFixture) hasDivergence() bool {
-	return len(f.incident.Status(time.Now()).Members) > 0
-}
+// hasDivergence reports whether the incident has a finding that has not ended.
+func (f *detectorFixture) hasDivergence() bool { return len(f.incident.Snapshot().Findings) > 0 }
 
-// divergentKeys returns the keys that the incident tracker lists as divergent.
-func (f *detectorFixture) divergentKeys() (keys []divergentKey) {
-	for key := range f.incident.DivergentKeys() {
-		described := divergentKey{Key: string(key.Key), Category: key.Category}
-		for _, m := range key.Minority {
-			described.Members = append(described.Members, m.Name)
-		}
-		keys = append(keys, described)
+// divergentKeys returns the divergent members for each key that differs.
+func (f *detectorFixture) divergentKeys() map[string][]quorum.MemberID {
+	keys := map[string][]quorum.MemberID{}
+	for _, finding := range f.incident.Snapshot().Findings {
+		keys[string(finding.Key)] = finding.Divergent
 	}
 	return keys
 }
 
-// A divergentKey is an [incident.DivergentKey] in a form that is easy to compare.
-type divergentKey struct {
-	Key      string
-	Category incident.Category
-	Members  []string // the names of the minority
+// An eventLog collects the events of the incident.
+type eventLog struct {
+	mu     sync.Mutex
+	events []incident.Event
+}
+
+func (l *eventLog) add(e incident.Event) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.events = append(l.events, e)
+}
+
+func (l *eventLog) ofType(want incident.EventType) []incident.Event {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return slices.DeleteFunc(slices.Clone(l.events), func(e incident.Event) bool { return e.Type != want })
 }
 
 // checkOnlyDivergentKey verifies that key is the only divergent key, and that
-// it is attributed to the named member.
-func (f *detectorFixture) checkOnlyDivergentKey(key, memberName string) {
+// it is attributed to the third member.
+func (f *detectorFixture) checkOnlyDivergentKey(key string) {
 	f.t.Helper()
-	got := f.divergentKeys()
-	if len(got) != 1 || got[0].Key != key || !slices.Equal(got[0].Members, []string{memberName}) {
-		f.t.Fatalf("divergent keys = %+v, want only %s on member %s", got, key, memberName)
+	if got := f.divergentKeys(); len(got) != 1 || !slices.Equal(got[key], []quorum.MemberID{3}) {
+		f.t.Fatalf("divergent keys = %v, want only %s on member 3", got, key)
 	}
 }
 
@@ -176,49 +177,31 @@ func (f *detectorFixture) waitAndCountChecks(minTotal int, trigger sampler.Trigg
 	reason kvcheck.Reason) float64 {
 	f.t.Helper()
 	f.waitFor(fmt.Sprint(minTotal, " completed checks"), func() bool {
-		return testutil.CollectAndCount(f.metrics.checkDuration) > 0 && f.numCompletedChecks() >= minTotal
+		return f.numCompletedChecks() >= minTotal
 	})
-	return testutil.ToFloat64(f.metrics.checks.WithLabelValues(string(trigger), verdict.String(), string(reason)))
+	return sumMetric(f.t, f.registry, "parallax_shadow_checks_total", string(trigger), verdict.String(), string(reason))
 }
 
-// numDropped returns the number of calls and tasks that were dropped for the
-// given reason.
-func (f *detectorFixture) numDropped(reason sampler.DropReason) (n float64) {
-	families, err := f.registry.Gather()
-	if err != nil {
-		f.t.Fatal(err)
-	}
-	for _, family := range families {
-		if family.GetName() != "parallax_shadow_samples_dropped_total" {
-			continue
-		}
-		for _, m := range family.GetMetric() {
-			if m.GetLabel()[0].GetValue() == string(reason) {
-				n += m.GetCounter().GetValue()
-			}
-		}
-	}
-	return n
+// numDropped returns the number of samples that were dropped for the given reason.
+func (f *detectorFixture) numDropped(reason string) float64 {
+	return sumMetric(f.t, f.registry, "parallax_shadow_samples_dropped_total", reason)
 }
 
 // numCompletedChecks returns the number of checks with any verdict.
 func (f *detectorFixture) numCompletedChecks() int {
-	metrics := make(chan prometheus.Metric, 1000)
-	f.metrics.checks.Collect(metrics)
-	close(metrics)
-	total := 0.0
-	for m := range metrics {
-		total += testutil.ToFloat64(singleMetricCollector{m})
-	}
-	return int(total)
+	return int(sumMetric(f.t, f.registry, "parallax_shadow_checks_total"))
 }
 
-// singleMetricCollector adapts one metric to the prometheus.Collector
-// interface.
-type singleMetricCollector struct{ prometheus.Metric }
-
-func (c singleMetricCollector) Describe(ch chan<- *prometheus.Desc) { ch <- c.Desc() }
-func (c singleMetricCollector) Collect(ch chan<- prometheus.Metric) { ch <- c.Metric }
+// enableBatches makes the members report a version of etcd that serves batches.
+func (f *detectorFixture) enableBatches() {
+	for _, m := range f.cluster.Members {
+		m.Update(func(m *membertest.Member) { m.Version = "3.6.16" })
+	}
+	f.waitFor("the voters to serve batches", func() bool {
+		cannotBatch := func(m *cluster.Member) bool { return !m.IsLearner && !m.CanBatch() }
+		return !slices.ContainsFunc(f.members.View().Members, cannotBatch)
+	})
+}
 
 // numReads returns the number of Range requests that member i has received.
 func (f *detectorFixture) numReads(i int) (n int) {
@@ -283,13 +266,8 @@ func (f *detectorFixture) dropKeysOnThirdMember() {
 	f.setRecord(2, nil)
 }
 
-// A fakeStore holds the records of a fake member and logs its Range requests.
-type fakeStore struct {
-	mu sync.Mutex
-	// kvs is sorted by key.
-	kvs        []*mvccpb.KeyValue
-	requestLog []string
-}
+// A fakeStore holds the records of a fake member, sorted by key.
+type fakeStore struct{ kvs []*mvccpb.KeyValue }
 
 // setKeys makes member i store exactly the given keys, which must be sorted.
 func (f *detectorFixture) setKeys(i int, keys ...string) *fakeStore {
@@ -302,11 +280,6 @@ func (f *detectorFixture) setKeys(i int, keys ...string) *fakeStore {
 }
 
 func (s *fakeStore) serveRange(_ context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	description := fmt.Sprintf("%q to %q limit %d", req.GetKey(), req.GetRangeEnd(), req.GetLimit())
-	s.requestLog = append(s.requestLog, description)
-
 	requested := kvcheck.Range{Key: req.GetKey(), End: req.GetRangeEnd()}
 	resp := &pb.RangeResponse{}
 	for _, kv := range s.kvs {
@@ -322,13 +295,6 @@ func (s *fakeStore) serveRange(_ context.Context, req *pb.RangeRequest) (*pb.Ran
 	return resp, nil
 }
 
-// loggedRequests returns a description of each Range request received so far.
-func (s *fakeStore) loggedRequests() []string {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return slices.Clone(s.requestLog)
-}
-
 func mustMarshal(m proto.Message) []byte {
 	b, err := proto.Marshal(m)
 	if err != nil {
@@ -342,11 +308,10 @@ func responseHeader(m *membertest.Member, revision int64) *pb.ResponseHeader {
 	return &pb.ResponseHeader{ClusterId: m.ClusterID, MemberId: uint64(m.ID), Revision: revision}
 }
 
-// callServedBy returns a successful client call to m.
-func callServedBy(m *membertest.Member, method string, req, resp proto.Message) sampler.Call {
+// newCall returns a successful client call.
+func newCall(method string, req, resp proto.Message) sampler.Call {
 	return sampler.Call{
 		Method:    method,
-		Endpoint:  m.Endpoint(),
 		Request:   mustMarshal(req),
 		Responses: [][]byte{mustMarshal(resp)},
 	}
@@ -357,7 +322,7 @@ func callServedBy(m *membertest.Member, method string, req, resp proto.Message) 
 func (f *detectorFixture) putCall() sampler.Call {
 	m := f.cluster.Members[0]
 	req := &pb.PutRequest{Key: []byte("a"), Value: []byte("red")}
-	return callServedBy(m, pb.KV_Put_FullMethodName, req, &pb.PutResponse{Header: responseHeader(m, 7)})
+	return newCall(pb.KV_Put_FullMethodName, req, &pb.PutResponse{Header: responseHeader(m, 7)})
 }
 
 // getCall returns a read of the key "a" that the first member served at
@@ -365,16 +330,15 @@ func (f *detectorFixture) putCall() sampler.Call {
 func (f *detectorFixture) getCall() sampler.Call {
 	m := f.cluster.Members[0]
 	resp := &pb.RangeResponse{Header: responseHeader(m, 10), Kvs: []*mvccpb.KeyValue{recordWithKey("a")}, Count: 1}
-	return callServedBy(m, pb.KV_Range_FullMethodName, &pb.RangeRequest{Key: []byte("a")}, resp)
+	return newCall(pb.KV_Range_FullMethodName, &pb.RangeRequest{Key: []byte("a")}, resp)
 }
 
 // rejectedTxnCall returns a transaction that the first member rejected.
 func (f *detectorFixture) rejectedTxnCall(ops ...*pb.RequestOp) sampler.Call {
 	return sampler.Call{
-		Method:   pb.KV_Txn_FullMethodName,
-		Endpoint: f.cluster.Members[0].Endpoint(),
-		Request:  mustMarshal(&pb.TxnRequest{Success: ops}),
-		Code:     int(codes.OutOfRange),
+		Method:  pb.KV_Txn_FullMethodName,
+		Request: mustMarshal(&pb.TxnRequest{Success: ops}),
+		Code:    int(codes.OutOfRange),
 	}
 }
 

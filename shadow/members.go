@@ -1,7 +1,6 @@
 package shadow
 
 import (
-	"cmp"
 	"context"
 	"slices"
 	"time"
@@ -23,56 +22,40 @@ func (d *Detector) pollCluster(ctx context.Context) error {
 	}
 
 	var connections cluster.ConnectionWatcher
-	isRestored := false
-	runPeriodically(ctx, d.guard, time.Second, func() {
-		view := d.members.View()
-		d.pollMembers(ctx, view, &connections)
-
-		// The drains of the previous process stay as they are until the members of
-		// the clients' cluster are known. The first view may be a wiped member's.
-		if !isRestored && len(view.VoterIDs) > 0 && view.ClusterID == d.members.ServedClusterID() {
-			d.incident.RestoreDrained(d.members.DivergentMembers(), time.Now())
-			isRestored = true
+	ticker := time.NewTicker(time.Second)
+	defer ticker.Stop()
+	for ctx.Err() == nil {
+		d.incident.Update()
+		d.pruneRateLimiters()
+		// A new connection starts a scan, which can rule out only the transfers that
+		// are known by then.
+		if len(connections.Poll(d.members.View())) > 0 || d.incident.NeedsTransfers() {
+			d.readSnapshotTransfers(ctx)
 		}
-		if isRestored {
-			d.members.SetDivergentMembers(d.incident.DivergentMembers(time.Now()))
+		// Until the voters are known, the drains of the previous process stay.
+		if drained, isKnown := d.incident.Drained(); isKnown {
+			d.members.SetDivergentMembers(drained)
 		}
-	})
+		select {
+		case <-ctx.Done():
+		case <-ticker.C:
+		}
+	}
 	return nil
 }
 
-// pollMembers passes the member list, each member's revision, and any
-// reconnections and snapshot transfers to the incident tracker.
-func (d *Detector) pollMembers(ctx context.Context, view *cluster.View, connections *cluster.ConnectionWatcher) {
-	d.recordMemberList(view)
-	d.pruneRateLimiters()
+func (d *Detector) currentCluster() incident.Cluster {
+	view := d.members.View()
+	var started []quorum.MemberID
 	for _, m := range view.Members {
-		probe := m.LastProbe()
-		if probe.Status != nil {
-			d.incident.RecordRevision(m.ID, probe.Status.GetHeader().GetRevision(), probe.RequestedAt)
-		}
+		started = append(started, m.ID)
 	}
-
-	newConnections := connections.Poll(view)
-	for _, conn := range newConnections {
-		if conn.IsReconnect {
-			d.incident.RecordReconnect(conn.Member.ID, time.Now().Add(-conn.Member.ConnectedFor()))
-		}
+	return incident.Cluster{
+		ID:       view.ClusterID,
+		Members:  started,
+		Voters:   view.VoterIDs,
+		IsServed: view.ClusterID == d.members.ServedClusterID(),
 	}
-
-	// A new connection starts a scan, which can rule out only the transfers that
-	// are known by then.
-	if len(newConnections) > 0 || d.incident.NeedsTransfers() {
-		d.readSnapshotTransfers(ctx)
-	}
-}
-
-func (d *Detector) recordMemberList(view *cluster.View) {
-	// VoterIDs is empty unless a quorum has confirmed the member list. An
-	// unconfirmed list comes from a single member, which may be lagging.
-	isListConfirmed := len(view.VoterIDs) > 0
-	isServedCluster := view.ClusterID == d.members.ServedClusterID()
-	d.incident.SetMembers(view.ClusterID, incidentMembers(view), isListConfirmed, isServedCluster, time.Now())
 }
 
 // pruneRateLimiters discards the checkers' state for removed members. It needs
@@ -80,8 +63,8 @@ func (d *Detector) recordMemberList(view *cluster.View) {
 // omitted would have its rate limit reset.
 func (d *Detector) pruneRateLimiters() {
 	if view := d.members.View(); len(view.VoterIDs) > 0 {
-		d.sampled.checker.RetainMembers(view.MemberIDs)
-		d.scrubConfig.Checker.RetainMembers(view.MemberIDs)
+		d.sampleChecker.RetainMembers(view.MemberIDs)
+		d.scanChecker.RetainMembers(view.MemberIDs)
 	}
 }
 
@@ -100,20 +83,4 @@ func (d *Detector) readSnapshotTransfers(ctx context.Context) {
 	if slices.ContainsFunc(transfers, isNew) {
 		d.scrubber.Expedite("a member received a raft snapshot")
 	}
-}
-
-// incidentMembers converts the view's member list to the form that the incident
-// tracker uses, sorted by member ID.
-func incidentMembers(view *cluster.View) []incident.Member {
-	var members []incident.Member
-	for _, listed := range view.MemberList() {
-		m := incident.Member{ID: quorum.MemberID(listed.GetID()), Name: listed.GetName(),
-			IsVoter: !listed.GetIsLearner()}
-		if tracked := view.Member(m.ID); tracked != nil {
-			m.URL = tracked.URL
-		}
-		members = append(members, m)
-	}
-	slices.SortFunc(members, func(a, b incident.Member) int { return cmp.Compare(a.ID, b.ID) })
-	return members
 }

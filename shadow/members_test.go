@@ -24,7 +24,7 @@ func TestDetector_DiscardsRateLimitersOfRemovedMember(t *testing.T) {
 		r := kvcheck.Range{Key: []byte("a"), Revision: 7}
 		return c.ReadPage(t.Context(), m, r, kvcheck.Options{SampledAt: time.Now()}).Status == kvcheck.RateLimited
 	}
-	checkers := []*kvcheck.Checker{f.sampled.checker, f.scrubConfig.Checker}
+	checkers := []*kvcheck.Checker{f.sampleChecker, f.scanChecker}
 	for _, c := range checkers {
 		c.SetRateLimit(kvcheck.RateLimit{ReadsPerSecond: 1e-6, BytesPerSecond: 1e9})
 		f.waitFor("the rate limits to be exhausted", func() bool {
@@ -57,13 +57,10 @@ func TestDetector_BlockedIncidentTrackerDoesNotBlockRouting(t *testing.T) {
 	f.waitFor("an incident", func() bool {
 		// Repeat the call, because a check can time out on a busy machine.
 		f.Sampler().Observe(f.putCall())
-		event, _ := f.incident.NextEvent(time.Now())
-		return event != nil
+		return f.hasDivergence()
 	})
 	f.waitFor("the member to be excluded from routing", isExcludedAsDivergent)
 
-	// The tracker calls no other code while it is locked, so the only way to
-	// block it is to take its lock.
 	mu := reflect.ValueOf(f.incident).Elem().FieldByName("mu").Addr()
 	lock := reflect.NewAt(mu.Type().Elem(), mu.UnsafePointer()).Interface().(sync.Locker)
 	lock.Lock()

@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/client_golang/prometheus/testutil"
 
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
@@ -19,15 +18,14 @@ func TestMetrics_DeletesSeriesOfRemovedMember(t *testing.T) {
 	f.setRecordOnAll(defaultRecord())
 	f.Sampler().Observe(f.putCall())
 	f.waitAndCountChecks(1, sampler.TriggerWrite, verify.Consistent, "")
-	numSeries := func() int {
-		return testutil.CollectAndCount(f.metrics.memberReads) + testutil.CollectAndCount(f.metrics.memberBytes)
-	}
-	if got := numSeries(); got != 6 {
-		t.Fatalf("got %d series for three members, want 6", got)
+	numMetrics := func(memberID string) int { return len(metricNamesForMember(t, f.registry, memberID)) }
+	before := numMetrics("2")
+	if before == 0 {
+		t.Fatal("the member has no metrics")
 	}
 
 	f.cluster.Members[1].Update(func(m *membertest.Member) { m.Removed = true })
-	f.waitFor("the member's two series to be deleted", func() bool { return numSeries() == 4 })
+	f.waitFor("only its series to be deleted", func() bool { return numMetrics("2") == 0 && numMetrics("1") == before })
 }
 
 // metricNamesForMember returns the names of the metrics that have a series for

@@ -1,7 +1,6 @@
 package shadow
 
 import (
-	"slices"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -21,7 +20,8 @@ import (
 // A key that no member has is not divergent, but that cannot be established
 // while the member that differed is unreachable.
 func TestDetector_ResolvesDeletedKeyOnceMemberIsReachable(t *testing.T) {
-	f := newDetectorFixture(t, withRecheckInterval(50*time.Millisecond))
+	t.Parallel()
+	f := newDetectorFixture(t)
 	f.dropKeysOnThirdMember()
 	f.Sampler().Observe(f.putCall())
 	f.waitForDivergence()
@@ -33,8 +33,8 @@ func TestDetector_ResolvesDeletedKeyOnceMemberIsReachable(t *testing.T) {
 		return f.waitAndCountChecks(1, sampler.TriggerRecheck, verify.Inconclusive, kvcheck.Unreachable.Reason())
 	}
 	before := numFailedRechecks()
-	f.waitFor("two rechecks without the stopped member", func() bool {
-		return numFailedRechecks() > before+1
+	f.waitFor("a recheck without the stopped member", func() bool {
+		return numFailedRechecks() > before
 	})
 	if !f.hasDivergence() {
 		t.Fatal("the divergence was resolved while the divergent member is unreachable")
@@ -47,7 +47,8 @@ func TestDetector_ResolvesDeletedKeyOnceMemberIsReachable(t *testing.T) {
 // A divergence is resolved when the members that differed agree, even if the
 // member list has another member that Parallax cannot connect to.
 func TestDetector_ResolvesDivergenceDespiteUninvolvedUnreachableMember(t *testing.T) {
-	f := newDetectorFixture(t, withRecheckInterval(20*time.Millisecond))
+	t.Parallel()
+	f := newDetectorFixture(t)
 	var memberList []*pb.Member
 	for i, url := range append(f.cluster.URLs(), "http://localhost:2379") {
 		memberList = append(memberList, &pb.Member{ID: uint64(i + 1), Name: url, ClientURLs: []string{url}})
@@ -68,20 +69,19 @@ func TestDetector_ResolvesDivergenceDespiteUninvolvedUnreachableMember(t *testin
 // Member discovery finds all members although a configured endpoint is dead.
 // The divergent member is identified, and removing it resolves the divergence.
 func TestDetector_ResolvesRemovedMemberDespiteDeadEndpoint(t *testing.T) {
+	t.Parallel()
 	fake := membertest.Start(t, 3, 10)
 	cfg := cluster.Config{
 		Endpoints:       []endpoint.Endpoint{fake.Members[0].Endpoint(), {Scheme: "http", Address: "127.0.0.1:1"}},
 		DiscoverMembers: true,
 	}
-	f := startDetectorWithTracker(t, fake, cfg, withRecheckInterval(20*time.Millisecond))
+	f := startDetectorWithTracker(t, fake, cfg)
 	f.waitFor("three reachable members", func() bool { return f.members.NumReachable(false) == 3 })
 
 	f.dropKeysOnThirdMember()
 	f.Sampler().Observe(f.putCall())
-	f.waitFor("the divergence to be attributed to member C", func() bool {
-		keys := f.divergentKeys()
-		return len(keys) == 1 && slices.Equal(keys[0].Members, []string{"C"})
-	})
+	f.waitForDivergence()
+	f.checkOnlyDivergentKey("a")
 
 	fake.Members[2].Update(func(m *membertest.Member) { m.Removed = true })
 	f.waitUntilDivergenceResolved()
@@ -122,6 +122,7 @@ func (f *detectorFixture) setVersionAndLagFirstMember(version string) {
 // outdated member list. The divergent member counts as removed only if a quorum
 // confirms that.
 func TestDetector_UnconfirmedMemberListDoesNotResolveDivergence(t *testing.T) {
+	t.Parallel()
 	withoutThirdMember := func(m *membertest.Member) { m.MemberListOverride = newMemberList(0, 1, 2) }
 	for name, injectFault := range map[string]func(f *detectorFixture){
 		"3.4 member that is replaying its log": func(f *detectorFixture) {
@@ -148,19 +149,16 @@ func TestDetector_UnconfirmedMemberListDoesNotResolveDivergence(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			f := newDetectorFixture(t, withRecheckInterval(20*time.Millisecond))
+			f := newDetectorFixture(t)
 			f.dropKeysOnThirdMember()
 			f.Sampler().Observe(f.putCall())
 			f.waitForDivergence()
 
-			f.breaker.Force() // Rechecks continue, as they would in a larger cluster.
 			injectFault(f)
 			for range 20 {
-				checks := f.numCompletedChecks()
-				listRequests := f.numMemberListRequests()
-				f.waitFor("another recheck and member list request", func() bool {
-					return f.numCompletedChecks() > checks && f.numMemberListRequests() > listRequests
-				})
+				before := f.numMemberListRequests()
+				f.waitFor("another member list request", func() bool { return f.numMemberListRequests() > before })
+				f.incident.Update()
 			}
 			if !f.hasDivergence() {
 				t.Error("the divergence was resolved because of a single member's list")
@@ -172,6 +170,7 @@ func TestDetector_UnconfirmedMemberListDoesNotResolveDivergence(t *testing.T) {
 // A restored cluster has a new ID, so the old cluster's incident is abandoned.
 // This must also happen if Parallax was not running during the restore.
 func TestDetector_AbandonsIncidentAfterClusterRestore(t *testing.T) {
+	t.Parallel()
 	for name, restartDetector := range map[string]bool{"detector running": false, "detector stopped": true} {
 		t.Run(name, func(t *testing.T) {
 			f := newFixtureWithOpenIncident(t)
@@ -196,9 +195,8 @@ func TestDetector_AbandonsIncidentAfterClusterRestore(t *testing.T) {
 			}
 
 			f.waitFor("the incident to be abandoned", func() bool {
-				event := f.pollEvent()
-				return event != nil && event.Type == incident.EventClosed &&
-					event.Closure.Reason == incident.ReasonAbandoned && event.ClusterID == 0x64
+				events := f.events.ofType(incident.Abandoned)
+				return len(events) == 1 && events[0].ClusterID == 0x64
 			})
 		})
 	}
@@ -207,6 +205,7 @@ func TestDetector_AbandonsIncidentAfterClusterRestore(t *testing.T) {
 // A single endpoint of another cluster is a configuration error. It must not
 // close the incident, even if no other endpoint responds.
 func TestDetector_ForeignEndpointDoesNotCloseIncident(t *testing.T) {
+	t.Parallel()
 	for name, restartDetector := range map[string]bool{"detector running": false, "detector stopped": true} {
 		t.Run(name, func(t *testing.T) {
 			foreign := membertest.Start(t, 1, 10)
@@ -227,9 +226,8 @@ func TestDetector_ForeignEndpointDoesNotCloseIncident(t *testing.T) {
 
 			f.waitFor("only the foreign endpoint to respond", func() bool { return f.members.NumReachable(false) == 1 })
 			<-time.After(3 * time.Second) // Let the detector poll the members several times.
-			event := f.pollEvent()
-			if (event != nil && !event.IsOpen()) || !f.hasDivergence() {
-				t.Errorf("the incident was closed because a foreign endpoint responded; event: %+v", event)
+			if !f.incident.Snapshot().IsOpen() {
+				t.Error("the incident was closed because a foreign endpoint responded")
 			}
 		})
 	}
@@ -239,21 +237,10 @@ func TestDetector_ForeignEndpointDoesNotCloseIncident(t *testing.T) {
 // new one, which restores the state that Parallax persists in --data-dir.
 type restartableFixture struct {
 	*detectorFixture
-	lastEvent *incident.Event
 	// savedClusterPin is the persisted identity of the cluster.
 	savedClusterPin atomic.Pointer[routing.ClusterPin]
 	// startNewDetector starts a Detector from the persisted state.
 	startNewDetector func()
-}
-
-// pollEvent returns the next incident event, or nil if none is due. It keeps
-// the event as the state that the next Detector restores.
-func (f *restartableFixture) pollEvent() *incident.Event {
-	event, _ := f.incident.NextEvent(time.Now())
-	if event != nil {
-		f.lastEvent = event
-	}
-	return event
 }
 
 // newFixtureWithOpenIncident returns a fixture with an open incident, because
@@ -267,10 +254,9 @@ func newFixtureWithOpenIncident(t *testing.T, extraEndpoints ...endpoint.Endpoin
 			SavePin:   func(pin routing.ClusterPin) { f.savedClusterPin.Store(&pin) },
 		}
 		f.detectorFixture = startDetectorWithTracker(t, fake, cfg, func(d *Detector) {
-			d.sampled.recheckInterval = 20 * time.Millisecond
-			if f.lastEvent != nil {
+			if f.detectorFixture != nil {
 				d.members.RestorePin(*f.savedClusterPin.Load())
-				d.incident.Restore(f.lastEvent.State(), time.Now())
+				d.incident.Restore(f.incident.Snapshot().State)
 			}
 		})
 	}
@@ -281,9 +267,6 @@ func newFixtureWithOpenIncident(t *testing.T, extraEndpoints ...endpoint.Endpoin
 
 	f.dropKeysOnThirdMember()
 	f.Sampler().Observe(f.putCall())
-	f.waitFor("the incident to be opened", func() bool {
-		event := f.pollEvent()
-		return event != nil && event.Type == incident.EventOpened
-	})
+	f.waitForDivergence()
 	return f
 }

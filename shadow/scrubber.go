@@ -3,16 +3,17 @@ package shadow
 import (
 	"context"
 	"slices"
+	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
-	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/scrub"
 )
 
 // newScrubConfig returns the configuration of d's scrubber and registers its
-// metrics. d.sink and d.monitor must be set.
+// metrics. d.incident and d.monitor must be set.
 func (d *Detector) newScrubConfig(cfg Config) scrub.Config {
 	isOnDemand := cfg.ScrubInterval == 0
 	metrics := scrub.NewMetrics(cfg.Registerer)
@@ -26,66 +27,46 @@ func (d *Detector) newScrubConfig(cfg Config) scrub.Config {
 	checker := scrub.NewChecker(cfg.Limits.ScrubBytesPerSecond, d.breaker)
 	checker.Guard = d.guard
 	checker.Metrics = metrics
-	checker.Sink = d.sink
+	checker.OnMismatch = d.incident.RecordMismatch
 
 	return scrub.Config{
-		Members:   d.members,
-		Checker:   checker,
-		Sink:      d.sink,
-		Incident:  d.sink,
+		Members: d.members,
+		Checker: checker,
+		Sink: scrub.SinkFunc(func(_ *cluster.View, res kvcheck.Result, requestedAt time.Time) {
+			d.incident.RecordResult(res, requestedAt)
+		}),
+		Incident:  d.incident,
 		Gate:      &scrubGate{detector: d, isOnDemand: isOnDemand},
-		Revisions: skewedRevisions{sink: d.sink, monitor: d.monitor},
+		Revisions: skewedRevisions{incident: d.incident, monitor: d.monitor},
 		Interval:  cfg.ScrubInterval,
 		Metrics:   metrics,
 	}
 }
 
-// A monitorSink is a sink that also passes the monitor's alarms to the scrubber.
-type monitorSink struct {
-	sink
-	detector *Detector
-}
-
-// RecordAlarm implements [monitor.Sink]. A CORRUPT alarm expedites a scan of
-// all keys.
+// onAlarm expedites a scan after a CORRUPT alarm.
 //
 // Unlike NOSPACE, that alarm does not block the scrubber. It stays active until
 // an operator disarms it, the operator first needs to know which keys differ,
 // and etcd continues to serve reads.
-func (s monitorSink) RecordAlarm(_ quorum.MemberID, alarmType string) {
+func (d *Detector) onAlarm(alarmType string) {
 	if alarmType == "CORRUPT" {
-		s.detector.scrubber.Expedite("etcd raised a CORRUPT alarm")
+		d.scrubber.Expedite("etcd raised a CORRUPT alarm")
 	}
 }
 
-// A scrubGate decides when the scrubber may read. It is used only by the
-// goroutine that schedules the scrubber's reads.
+// A scrubGate decides when the scrubber may read.
 type scrubGate struct {
 	detector *Detector
-	// isOnDemand is true if the scrubber reads only while an open incident needs
-	// a scan in order to close.
+	// isOnDemand is true if the scrubber reads only after members have differed.
 	isOnDemand bool
-	// isIdle is true while the on-demand scrubber is waiting for such an
-	// incident.
-	isIdle bool
 }
 
-// WaitUntilAllowed waits for the confirming reads of the sampled checks, which
-// take priority over the scrubber. It then returns the reason why the scrubber
-// must not read, or the empty string if it may.
-func (g *scrubGate) WaitUntilAllowed(ctx context.Context) kvcheck.Reason {
+// BlockedBy implements [scrub.Gate].
+func (g *scrubGate) BlockedBy() kvcheck.Reason {
 	d := g.detector
-	d.sampled.checker.WaitForConfirmations(ctx)
 
-	if g.isOnDemand {
-		wasIdle := g.isIdle
-		g.isIdle = !d.incident.NeedsScrub()
-		if g.isIdle {
-			return kvcheck.ScanDisabled
-		}
-		if wasIdle {
-			d.scrubber.Expedite("an incident was opened")
-		}
+	if g.isOnDemand && !d.incident.NeedsScan() {
+		return kvcheck.ScanDisabled
 	}
 
 	// During a NOSPACE alarm the operator compacts and defragments the members,
@@ -101,13 +82,13 @@ func (g *scrubGate) WaitUntilAllowed(ctx context.Context) kvcheck.Reason {
 // skewedRevisions is a [scrub.RevisionSource] that queries the members only
 // after the revision check has confirmed that their revisions are skewed.
 type skewedRevisions struct {
-	sink    sink
-	monitor *monitor.Monitor
+	incident *incident.Tracker
+	monitor  *monitor.Monitor
 }
 
 // RevisionsAtIndex implements [scrub.RevisionSource].
 func (s skewedRevisions) RevisionsAtIndex(ctx context.Context, members []*cluster.Member) cluster.RevisionsAtIndex {
-	if !s.sink.hasRevisionSkew() {
+	if !s.incident.HasRevisionSkew() {
 		return nil
 	}
 	return s.monitor.RevisionsAtIndex(ctx, members)

@@ -2,33 +2,27 @@ package shadow
 
 import (
 	"context"
+	"slices"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/etcd-parallax/parallax/cluster"
-	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
-	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 	"github.com/etcd-parallax/parallax/shadow/incident"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
-	"github.com/etcd-parallax/parallax/shadow/monitor"
-	"github.com/etcd-parallax/parallax/shadow/scrub"
-	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // runAllComponents runs a Detector for c until the test ends. Unlike a
-// detectorFixture, it includes the monitor and the scrubber. The hooks are
-// called before it starts, and can inject faults.
+// detectorFixture, it includes the monitor and the scrubber. The hooks can
+// change its configuration.
 func runAllComponents(
-	t *testing.T, c *membertest.Cluster, scrubInterval time.Duration, hooks ...func(*Detector),
+	t *testing.T, c *membertest.Cluster, scrubInterval time.Duration, hooks ...func(*Config),
 ) (*Detector, *prometheus.Registry) {
 	registry := prometheus.NewRegistry()
 	tracker := cluster.NewTracker(cluster.Config{
@@ -36,15 +30,17 @@ func runAllComponents(
 		ProbeInterval: 50 * time.Millisecond,
 		Metrics:       cluster.NewMetrics(registry),
 	})
-	d := New(Config{
+	cfg := Config{
+		OnEvent:       func(incident.Event) {},
 		Limits:        Limits{Sampled: unlimitedRates, ScrubBytesPerSecond: config.Default().ScrubMaxBytesPerSecond},
 		ScrubInterval: scrubInterval,
 		Redactor:      redact.New(nil, false),
 		Registerer:    registry,
-	}, tracker)
-	for _, hook := range hooks {
-		hook(d)
 	}
+	for _, hook := range hooks {
+		hook(&cfg)
+	}
+	d := New(cfg, tracker)
 
 	ctx, cancel := context.WithCancel(t.Context())
 	var wg sync.WaitGroup
@@ -57,9 +53,9 @@ func runAllComponents(
 	return d, registry
 }
 
-// sumMetric returns the sum of the series of a gauge or counter. If labelValue
-// is not empty, only series that have a label with that value are included.
-func sumMetric(t *testing.T, registry *prometheus.Registry, name, labelValue string) float64 {
+// sumMetric returns the sum of the series of a gauge or counter that have all
+// of the given label values.
+func sumMetric(t *testing.T, registry *prometheus.Registry, name string, labelValues ...string) float64 {
 	t.Helper()
 	families, err := registry.Gather()
 	if err != nil {
@@ -69,11 +65,11 @@ func sumMetric(t *testing.T, registry *prometheus.Registry, name, labelValue str
 	sum := 0.0
 	for _, family := range families {
 		for _, metric := range family.GetMetric() {
-			matches := labelValue == ""
+			missing := slices.Clone(labelValues)
 			for _, label := range metric.GetLabel() {
-				matches = matches || label.GetValue() == labelValue
+				missing = slices.DeleteFunc(missing, func(value string) bool { return value == label.GetValue() })
 			}
-			if family.GetName() == name && matches {
+			if family.GetName() == name && len(missing) == 0 {
 				sum += metric.GetGauge().GetValue() + metric.GetCounter().GetValue()
 			}
 		}
@@ -99,7 +95,7 @@ func TestDetector_NoSpaceAlarmBlocksScrubAndCorruptAlarmExpeditesIt(t *testing.T
 	statusContains := func(text string) func() bool {
 		return func() bool { return strings.Contains(d.ScrubStatus().Summary(time.Now()), text) }
 	}
-	isBlocked := func() bool { return d.scrubConfig.Gate.WaitUntilAllowed(t.Context()) != "" }
+	isBlocked := func() bool { return (&scrubGate{detector: d}).BlockedBy() != "" }
 	const blockedStatus = "on hold: etcd has an active NOSPACE alarm"
 
 	testkit.Eventually(t, "the first scan", completedScans(1))
@@ -133,120 +129,20 @@ func TestDetector_NoSpaceAlarmBlocksScrubAndCorruptAlarmExpeditesIt(t *testing.T
 	testkit.Eventually(t, "the scrubber to be unblocked", func() bool { return !isBlocked() })
 }
 
-// With --scrub-interval=0, the scrubber runs only when an incident needs a scan
-// in order to close. Here the incident is restored from a previous run, and its
-// three missing keys have been repaired in the meantime.
-func TestDetector_OnDemandScrubClosesIncident(t *testing.T) {
+// With --scrub-interval=0, the scrubber runs only after members have differed.
+func TestDetector_OnDemandScrubClearsMismatch(t *testing.T) {
 	t.Parallel()
 	c := membertest.Start(t, 3, 10)
 	d, registry := runAllComponents(t, c, 0)
-	numScans := func() float64 { return sumMetric(t, registry, "parallax_scrub_full_scans_total", "") }
+	numScans := func() float64 { return sumMetric(t, registry, "parallax_scrub_full_scans_total") }
 
 	testkit.Eventually(t, "two monitor polls", func() bool {
-		return sumMetric(t, registry, "parallax_monitor_polls_total", "") > 1
+		return sumMetric(t, registry, "parallax_monitor_polls_total") > 1
 	})
-	if numScans() > 0 || sumMetric(t, registry, "parallax_scrub_oldest_comparison_timestamp_seconds", "") > 0 {
+	if numScans() > 0 || sumMetric(t, registry, "parallax_scrub_oldest_comparison_timestamp_seconds") > 0 {
 		t.Error("the scrubber ran although no incident is open")
 	}
 
-	openedAt := time.Now().Add(-time.Hour)
-	d.incident.Restore(incident.State{
-		ClusterID:     0x64,
-		IsOpen:        true,
-		Time:          openedAt,
-		FirstOpenedAt: openedAt,
-		LastOpenedAt:  openedAt,
-		Members: []incident.MemberSummary{
-			{MemberRef: incident.MemberRef{ID: 1}, Counts: incident.Counts{MissingKeys: 3}},
-		},
-	}, time.Now())
-
-	var event *incident.Event
-	testkit.Eventually(t, "the incident to be resolved", func() bool {
-		event, _ = d.incident.NextEvent(time.Now())
-		return event != nil && event.Type == incident.EventClosed && event.Closure.Reason == incident.ReasonResolved
-	})
-	if !event.FirstOpenedAt.Equal(openedAt) {
-		t.Errorf("the closing event does not belong to the restored incident: %+v", event)
-	}
-	testkit.Eventually(t, "the scan to finish", func() bool { return !d.incident.NeedsScrub() && numScans() > 0 })
-}
-
-// A hookedGate calls hook before each call to the Gate.
-type hookedGate struct {
-	scrub.Gate
-	hook func()
-}
-
-func (g hookedGate) WaitUntilAllowed(ctx context.Context) kvcheck.Reason {
-	g.hook()
-	return g.Gate.WaitUntilAllowed(ctx)
-}
-
-// A hookedRevisionSource calls hook before each call to the RevisionSource.
-type hookedRevisionSource struct {
-	scrub.RevisionSource
-	hook func()
-}
-
-func (s hookedRevisionSource) RevisionsAtIndex(ctx context.Context, m []*cluster.Member) cluster.RevisionsAtIndex {
-	s.hook()
-	return s.RevisionSource.RevisionsAtIndex(ctx, m)
-}
-
-// A hookedMonitorSink calls hook before each call to OpenDivergences.
-type hookedMonitorSink struct {
-	monitor.Sink
-	hook func()
-}
-
-func (s hookedMonitorSink) OpenDivergences(rule verify.Rule) map[string][]quorum.MemberID {
-	s.hook()
-	return s.Sink.OpenDivergences(rule)
-}
-
-// A panic in a dependency of the scrubber or the monitor must be counted, and
-// must stop neither the process nor that component.
-func TestDetector_RecoversFromPanicsInScrubberAndMonitor(t *testing.T) {
-	const panicsPerCallback = 2
-	var numCallbacks atomic.Int64
-
-	// newPanicFunc returns a function whose first panicsPerCallback calls
-	// panic.
-	newPanicFunc := func() func() {
-		numCallbacks.Add(1)
-		var calls atomic.Int64
-		return func() {
-			if calls.Add(1) <= panicsPerCallback {
-				panic("injected by the test")
-			}
-		}
-	}
-	injectPanics := func(d *Detector) {
-		d.monitorConfig.Sink = hookedMonitorSink{d.monitorConfig.Sink, newPanicFunc()}
-		d.monitor = monitor.New(d.monitorConfig)
-		d.sampled.monitor = d.monitor
-
-		d.scrubConfig.Gate = hookedGate{d.scrubConfig.Gate, newPanicFunc()}
-		d.scrubConfig.Revisions = hookedRevisionSource{skewedRevisions{d.sink, d.monitor}, newPanicFunc()}
-
-		panicInSink := newPanicFunc()
-		d.scrubConfig.Sink = scrub.SinkFunc(func(view *cluster.View, result kvcheck.Result, requestedAt time.Time) {
-			panicInSink()
-			d.sink.RecordResult(view, result, requestedAt)
-		})
-		d.scrubber = scrub.New(d.scrubConfig)
-	}
-	_, registry := runAllComponents(t, servetest.StartDivergentCluster(t, "/a"), 24*time.Hour, injectPanics)
-
-	testkit.Eventually(t, "a scan after the panics", func() bool {
-		return sumMetric(t, registry, "parallax_scrub_full_scans_total", "") > 0
-	})
-	testkit.Eventually(t, "a monitor poll after the panics", func() bool {
-		return sumMetric(t, registry, "parallax_monitor_polls_total", "") > panicsPerCallback
-	})
-	testkit.Eventually(t, "all panics to be counted", func() bool {
-		want := float64(panicsPerCallback * numCallbacks.Load())
-		return sumMetric(t, registry, "parallax_shadow_samples_dropped_total", "panic") >= want
-	})
+	d.incident.RecordMismatch()
+	testkit.Eventually(t, "the scan to finish", func() bool { return !d.incident.NeedsScan() && numScans() > 0 })
 }

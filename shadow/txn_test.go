@@ -1,10 +1,14 @@
 package shadow
 
 import (
+	"fmt"
+	"slices"
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/etcd-parallax/parallax/shadow/incident"
+	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -47,29 +51,58 @@ func TestDetector_ChecksEveryKeyInTransaction(t *testing.T) {
 			f.setKeys(2, "k", "stray")
 			m := f.cluster.Members[0]
 			resp := &pb.TxnResponse{Header: responseHeader(m, 7), Succeeded: true}
-			f.Sampler().Observe(callServedBy(m, pb.KV_Txn_FullMethodName, txn, resp))
+			f.Sampler().Observe(newCall(pb.KV_Txn_FullMethodName, txn, resp))
 
 			f.waitForDivergence()
 			if f.incident.RescanAfter().IsZero() {
 				t.Error("the divergence did not cause a full scan to be requested")
 			}
-			f.checkOnlyDivergentKey("stray", "C")
+			f.checkOnlyDivergentKey("stray")
 		})
 	}
 }
 
-func TestDetector_ChecksRejectedWriteFourTimes(t *testing.T) {
-	// The member that rejected the transaction has not applied it, so it lags.
-	f := newFixtureWithLaggingMember(t, 0)
-	f.Sampler().Observe(f.rejectedTxnCall(
-		&pb.RequestOp{Request: &pb.RequestOp_RequestPut{
-			RequestPut: &pb.PutRequest{Key: []byte("k2"), Value: []byte("x")},
-		}},
-		&pb.RequestOp{Request: &pb.RequestOp_RequestRange{
-			RequestRange: &pb.RangeRequest{Key: []byte("k1"), Revision: 1e6},
-		}},
-	))
-	if got := f.waitAndCountChecks(4, sampler.TriggerFailedWrite, verify.Consistent, ""); got != 4 {
-		t.Errorf("got %v consistent checks, want 4 at the highest common revision", got)
+func putOps(n int) (ops []*pb.RequestOp) {
+	for i := range n {
+		ops = append(ops, putOp(fmt.Sprint("k", i)))
+	}
+	return ops
+}
+
+func TestDetector_NamesEveryKeyOfRejectedTransaction(t *testing.T) {
+	f := newDetectorFixture(t)
+	f.enableBatches()
+	f.dropKeysOnThirdMember()
+	f.Sampler().Observe(f.rejectedTxnCall(putOps(100)...))
+	f.waitFor("100 findings", func() bool { return len(f.events.ofType(incident.Found)) == 100 })
+}
+
+func TestDetector_ReadsKeysOfTransactionInOneBatch(t *testing.T) {
+	const numKeys = 100
+	f := newDetectorFixture(t)
+	f.enableBatches()
+	header := responseHeader(f.cluster.Members[0], 7)
+	result := &pb.ResponseOp{Response: &pb.ResponseOp_ResponsePut{ResponsePut: &pb.PutResponse{Header: header}}}
+	resp := &pb.TxnResponse{Header: header, Succeeded: true}
+	resp.Responses = slices.Repeat([]*pb.ResponseOp{result}, numKeys)
+	f.Sampler().Observe(newCall(pb.KV_Txn_FullMethodName, &pb.TxnRequest{Success: putOps(numKeys)}, resp))
+
+	got := f.waitAndCountChecks(numKeys, sampler.TriggerWrite, verify.Consistent, "")
+	f.stopDetector()
+	numWrites := sumMetric(t, f.registry, "parallax_shadow_verified_writes_total")
+	if got != numKeys || numWrites != 1 || f.numReads(1) != 1 {
+		t.Errorf("verified %v keys and %v writes in %d reads, want 100, 1 and 1", got, numWrites, f.numReads(1))
+	}
+}
+
+// Reading a record that the client did not read may crash a member.
+func TestDetector_DropsUnreadKeyUnlessVoterCanBeSpared(t *testing.T) {
+	f := newDetectorFixture(t)
+	f.cluster.Members[2].Stop()
+	f.waitFor("no voter to spare", func() bool { return f.breaker.Status() != kvcheck.OK })
+	f.Sampler().Observe(f.rejectedTxnCall(putOp("a")))
+	f.waitFor("the key to be dropped", func() bool { return f.numDropped("unsafe") == 1 })
+	if got := f.numReads(0) + f.numReads(1); got != 0 {
+		t.Errorf("got %d reads, want 0", got)
 	}
 }

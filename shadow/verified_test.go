@@ -2,9 +2,7 @@ package shadow
 
 import (
 	"testing"
-	"time"
 
-	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
 	"github.com/etcd-parallax/parallax/shadow/verify"
@@ -46,7 +44,7 @@ func TestDetector_ChecksRepeatedReadOnlyOnce(t *testing.T) {
 		f.Sampler().Observe(f.getCall())
 	}
 	f.waitFor("999 duplicate tasks to be dropped", func() bool {
-		return f.numDropped(sampler.DropRecentlyVerified) == 999
+		return f.numDropped("recently_verified") == 999
 	})
 	numChecks := f.waitAndCountChecks(1, sampler.TriggerRead, verify.Consistent, "")
 	if numChecks != 1 || f.numReads(1) != 1 {
@@ -69,32 +67,9 @@ func TestDetector_DeduplicatesReadsWhileMemberIsDown(t *testing.T) {
 		f.Sampler().Observe(f.getCall())
 	}
 	f.waitFor("the duplicate tasks to be dropped", func() bool {
-		return f.numDropped(sampler.DropRecentlyVerified) >= 99
+		return f.numDropped("recently_verified") >= 99
 	})
 	if got := f.numReads(1); got > maxReads {
 		t.Errorf("got %d reads of the key, want at most %d", got, maxReads)
 	}
-}
-
-// While revisions are skewed, verified keys must be checked again. A member
-// that has applied an entry twice still agrees with the others at old
-// revisions.
-func TestDetector_RevisionSkewResetsVerifiedKeys(t *testing.T) {
-	f := newDetectorFixture(t, withRecheckInterval(20*time.Millisecond))
-	f.setRecordOnAll(defaultRecord())
-	f.Sampler().Observe(f.putCall())
-	f.waitAndCountChecks(1, sampler.TriggerWrite, verify.Consistent, "")
-
-	skew := verify.Finding{Rule: verify.RuleRevision, RevisionGap: 1}
-	for i, m := range f.members.View().Members[:2] {
-		skew.Groups = append(skew.Groups, verify.Group{
-			Members: []quorum.MemberID{m.ID},
-			State:   verify.State{Revision: int64(9 - i)},
-		})
-	}
-	f.sink.RecordDivergence(skew, time.Now())
-	f.waitFor("the key to be checked again", func() bool {
-		f.Sampler().Observe(f.getCall())
-		return f.numCompletedChecks() > 1
-	})
 }

@@ -16,18 +16,16 @@ func TestDetector_ChecksKeyOfWatchEvent(t *testing.T) {
 	f := newDetectorFixture(t)
 	f.setRecordOnAll(defaultRecord())
 	f.setRecord(2, recordWithDifferentValue())
-	if !f.Sampler().IsWatchMethod(method) || f.Sampler().RequestCaptureLimit(method) == 0 ||
-		f.Sampler().ResponseCaptureLimit(method, nil) == 0 || !f.Sampler().NewWatchStreamSampler().ShouldCapture() {
+	if f.Sampler().RequestCaptureLimit(method) == 0 ||
+		f.Sampler().ResponseCaptureLimit(method, nil) == 0 || !f.Sampler().NewWatchFilter()() {
 		t.Fatal("watch events are not captured")
 	}
 
 	m := f.cluster.Members[1]
 	resp := &pb.WatchResponse{Header: responseHeader(m, 10), Events: []*mvccpb.Event{{Kv: recordWithKey("a")}}}
 	f.Sampler().Observe(sampler.Call{
-		Method: method, Endpoint: m.Endpoint(), Responses: [][]byte{mustMarshal(resp)}, Code: -1,
+		Method: method, Responses: [][]byte{mustMarshal(resp)}, Code: -1,
 	})
 	f.waitForDivergence()
-	if got := f.divergentKeys(); len(got) != 1 || got[0].Key != "a" {
-		t.Errorf("divergent keys = %+v, want only key a", got)
-	}
+	f.checkOnlyDivergentKey("a")
 }

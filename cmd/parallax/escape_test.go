@@ -156,12 +156,12 @@ func TestServeEscapesTextFromEtcd(t *testing.T) {
 				// A key with unprintable characters is encoded.
 				return strings.Contains(divergenceLog.String(), `"key":"base64:`)
 			})
-			for _, path := range []string{
-				"/readyz?verbose", "/metrics", "/v1/status", "/v1/incident?after=0", "/v1/incident/keys",
-			} {
+			for _, path := range []string{"/readyz?verbose", "/metrics", "/v1/status", "/v1/log"} {
 				_, body := servetest.HTTPGet(t, "http://"+adminAddr+path)
 				servetest.CheckEscaped(t, path, body)
 			}
+			text, _ := runLog(t, "--admin=http://"+adminAddr)
+			servetest.CheckEscaped(t, "parallax log", text)
 			servetest.CheckEscaped(t, "divergence log", divergenceLog.String())
 		})
 	}

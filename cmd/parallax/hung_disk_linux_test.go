@@ -13,7 +13,9 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/etcd-parallax/parallax/cmd/parallax/command"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
@@ -126,10 +128,10 @@ func TestServe_ReportsDivergenceWhileDataDirHangs(t *testing.T) {
 				return strings.Contains(divergenceLog.String(), `"event":"opened"`)
 			})
 
-			_, readyz := servetest.HTTPGet(t, "http://"+adminAddr+"/readyz?verbose")
-			if !strings.Contains(readyz, "in memory only") {
-				t.Errorf("/readyz does not report that the log is only in memory: %s", readyz)
-			}
+			waitFor(t, "a warning that the incident is not saved", func() bool {
+				_, body := servetest.HTTPGet(t, "http://"+adminAddr+"/v1/status")
+				return reporttest.Decode(t, body).HasNotice(report.CodeIncidentNotSaved)
+			})
 		})
 	}
 }

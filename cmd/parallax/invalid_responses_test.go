@@ -129,7 +129,8 @@ func TestServe_IgnoresInvalidResponses(t *testing.T) {
 		restoreFaultyMember()
 		faulty.Update(func(m *membertest.Member) {
 			m.MutateResponse = func(response any) {
-				if mutate(response) {
+				// A slow probe causes a gRPC health check, whose response has no header.
+				if _, ok := response.(interface{ GetHeader() *pb.ResponseHeader }); ok && mutate(response) {
 					numInjected.Add(1)
 				}
 			}

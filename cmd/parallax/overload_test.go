@@ -17,7 +17,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 )
 
-// While the members are slow to serve the shadow's reads and its queue is full,
+// While the members are slow to serve the shadow's reads and it falls behind,
 // client latency must stay comparable to that of an instance without a shadow,
 // and the dropped checks must be counted. The bound is loose; e2e/bench makes
 // precise measurements on an otherwise idle host.
@@ -64,10 +64,12 @@ func TestServe_SaturatedShadowDoesNotSlowClients(t *testing.T) {
 		}
 	}
 
-	queueOverflowed := regexp.MustCompile(`parallax_shadow_samples_dropped_total\{reason="queue_full".*\} [1-9]`)
-	for batches := 0; !queueOverflowed.MatchString(withShadow.scrapeMetrics(t)); batches++ {
+	// The configured rate is never reached, so only a backlog makes the sampler skip or drop calls.
+	shedsLoad := regexp.MustCompile(
+		`parallax_shadow_(client_requests|samples_dropped)_total\{.*"(rate_limited|queue_full)".*\} [1-9]`)
+	for batches := 0; !shedsLoad.MatchString(withShadow.scrapeMetrics(t)); batches++ {
 		if batches == 30 {
-			t.Fatal("30,000 calls did not fill the queue")
+			t.Fatal("30,000 calls did not saturate the shadow")
 		}
 		for range 1000 {
 			readNewKey(clients[saturated])

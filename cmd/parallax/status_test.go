@@ -2,8 +2,13 @@ package main
 
 import (
 	"bytes"
+	"fmt"
+	"regexp"
+	"slices"
 	"strings"
 	"testing"
+
+	"google.golang.org/grpc"
 
 	"github.com/etcd-parallax/parallax/cmd/parallax/command"
 	"github.com/etcd-parallax/parallax/internal/cli"
@@ -35,7 +40,7 @@ func TestStatus_ProbesReadinessAndLiveness(t *testing.T) {
 	waitFor(t, "readiness to fail without the member", func() bool {
 		return probe("--probe=ready") == command.ExitFailure
 	})
-	const want = "/readyz returned HTTP status 503: [+]listening ok; [-]member-reachable failed"
+	const want = "/readyz returned HTTP status 503 Service Unavailable: [+]listening ok; [-]member-reachable failed"
 	if got := output.String(); !strings.Contains(got, want) {
 		t.Errorf("output = %q, want it to contain %q", got, want)
 	}
@@ -90,9 +95,8 @@ func TestStatus_PrintsReportAndExitsWithItsStatus(t *testing.T) {
 				return r.Status == tt.wantStatus && code == tt.wantExitCode && len(r.Members) == 3
 			})
 			text, _ := runStatus(t, adminAddr)
-			lines := strings.Split(strings.TrimSpace(text), "\n")
-			if want := strings.ToUpper(string(tt.wantStatus)) + ": "; !strings.HasPrefix(lines[len(lines)-1], want) {
-				t.Errorf("the last line does not start with %q:\n%s", want, text)
+			if want := strings.ToUpper(string(tt.wantStatus)) + ": "; !strings.HasPrefix(text, want) {
+				t.Errorf("the text does not start with %q:\n%s", want, text)
 			}
 		})
 	}
@@ -103,4 +107,37 @@ func TestStatus_ReportsUnreachableInstanceAsInconclusive(t *testing.T) {
 	if r := reporttest.Decode(t, stdout); !r.HasNotice(report.CodeInstanceUnreachable) || code != cli.ExitInconclusive {
 		t.Errorf("got exit code %d and report %s, want an inconclusive result", code, stdout)
 	}
+}
+
+func TestStatus_ShowsVerdictKeysMembersAndNextStep(t *testing.T) {
+	t.Parallel()
+	stdout, _, adminAddr := startServer(t, endpointsFlag(servetest.StartDivergentCluster(t, "/a", "/b")))
+	waitFor(t, "both keys", func() bool { return strings.Count(stdout.String(), `"divergent":["`) == 2 })
+	want := regexp.MustCompile(`(?s)^DIVERGENT: [^\n]*2 keys differ.*\n/b .*\n` +
+		`MEMBER +ROLE +REVISION +CLIENTS +STATUS\n.*\n  parallax diagnose [^\n]*\n$`)
+	if text, _ := runStatus(t, adminAddr); !want.MatchString(text) {
+		t.Errorf("the text does not match %s:\n%s", want, text)
+	}
+}
+
+func TestStatus_CountsClientConnections(t *testing.T) {
+	t.Parallel()
+	c := startConsistentCluster(t)
+	_, clientAddr, adminAddr := startServer(t, "--endpoints="+c.URLs()[1])
+	waitForCounts := func(t *testing.T, want ...int) {
+		waitFor(t, fmt.Sprint("the connection counts ", want), func() bool {
+			stdout, _ := runStatus(t, adminAddr, "-o", "json")
+			return slices.EqualFunc(reporttest.Decode(t, stdout).Members, want, func(m report.Member, n int) bool {
+				return m.ClientConnections != nil && *m.ClientConnections == n
+			})
+		})
+	}
+	waitForCounts(t, 0, 0, 0)
+	t.Run("two clients", func(t *testing.T) {
+		for range 2 {
+			mustReadKey(t, servetest.NewKVClient(t, clientAddr), grpc.WaitForReady(true))
+		}
+		waitForCounts(t, 0, 2, 0)
+	})
+	waitForCounts(t, 0, 0, 0)
 }

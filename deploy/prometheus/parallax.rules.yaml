@@ -18,9 +18,10 @@ groups:
           description: >-
             Member {{ $labels.member_name }} (ID {{ $labels.member_id }}) stores different data than the majority of the
             members. Its clients can get wrong results, and writes that it acknowledges can be lost, so act now. Do not
-            restart any member, because a restart does not repair the data. Run "parallax diagnose" to see what differs,
-            and then "parallax repair next" to repair the cluster step by step. Pass --endpoints to both, unless this is
-            the etcd of the control plane node on which you run them.
+            restart any member, because a restart does not repair the data. Run "parallax log" next to Parallax to see
+            what differs. Run "parallax diagnose" for the cause, and then "parallax repair next" to repair the cluster
+            step by step. Pass --endpoints to these two, unless this is the etcd of the control plane node on which you
+            run them.
           runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#divergent
 
       - alert: ParallaxDivergenceWithoutMajority

@@ -213,27 +213,19 @@ func (p *runningProxy) readVerificationCounts(ctx context.Context) (verification
 	if err != nil {
 		return verificationCounts{}, err
 	}
-	const verifiedWrites = "parallax_shadow_verified_writes_total"
-	switch {
-	case hasMetric(samples, verifiedWrites):
-		return verificationCounts{
-			hasShadow:      true,
-			verified:       parallax.Sum(samples, verifiedWrites),
-			verifiedInTime: parallax.Sum(samples, "parallax_shadow_write_verification_delay_seconds_bucket", `le="2"`),
-		}, nil
-	case p.isOlderBinary:
-		// A Parallax that does not count verified writes runs one check per put.
-		// Its histogram includes checks with any verdict, so the number that were
-		// verified in time is an upper bound.
-		verified := parallax.Sum(samples, "parallax_shadow_checks_total", `trigger="write"`, `verdict="consistent"`)
-		finishedInTime := parallax.Sum(samples, "parallax_shadow_check_duration_seconds_bucket", `le="2"`)
-		return verificationCounts{
-			hasShadow:      true,
-			verified:       verified,
-			verifiedInTime: min(verified, finishedInTime),
-		}, nil
-	}
-	return verificationCounts{}, nil
+	const (
+		verifiedWrites = "parallax_shadow_verified_writes_total"
+		checkDuration  = "parallax_shadow_check_duration_seconds"
+	)
+	// Each put causes one check. The histogram includes checks with any verdict, so
+	// subtracting all late checks gives a lower bound.
+	verified := parallax.Sum(samples, verifiedWrites)
+	late := parallax.Sum(samples, checkDuration+"_count") - parallax.Sum(samples, checkDuration+"_bucket", `le="2"`)
+	return verificationCounts{
+		hasShadow:      hasMetric(samples, verifiedWrites),
+		verified:       verified,
+		verifiedInTime: max(0, verified-late),
+	}, nil
 }
 
 // hasMetric reports whether samples contains a series of the named metric.

@@ -146,7 +146,7 @@ func (tab *browserTab) open(url string) {
 // "dark".
 func (tab *browserTab) emulateScreen(width int, scheme string) {
 	tab.t.Helper()
-	const height = 600 // screenshots extend to the end of the page
+	const height = 640 // screenshots extend to the end of the page
 	runAction(tab, "set the viewport", chromedp.EmulateViewport(int64(width), height))
 	runAction(tab, "set the color scheme", chromedp.Func(func(ctx context.Context, _ *chromedp.Target) error {
 		_, err := chromedp.Call(ctx, emulation.SetEmulatedMedia, emulation.SetEmulatedMediaParams{

@@ -265,8 +265,8 @@ func (d *demo) showDivergence(ctx context.Context, divergent *cluster.Member, re
 }
 
 // showParallaxReport waits for Parallax to report the divergent key, checks
-// that it names the right member, and runs "parallax status". It returns the
-// time from sentAt until the divergence was logged.
+// that it names the right member, and shows the status and the log line. It
+// returns the time from sentAt until the divergence was logged.
 func (d *demo) showParallaxReport(
 	ctx context.Context, divergent *cluster.Member, sentAt time.Time,
 ) (time.Duration, error) {
@@ -274,8 +274,8 @@ func (d *demo) showParallaxReport(
 	waitCtx, cancel := context.WithDeadline(ctx, sentAt.Add(d.opts.detectionTimeout))
 	defer cancel()
 	record, err := d.Parallax.WaitRecord(waitCtx, func(r parallax.Record) bool {
-		_, found := r.Decode().FindKey(checkoutKey)
-		return found
+		event := r.Decode()
+		return event.Key == checkoutKey && len(event.Divergent) > 0
 	})
 	latency := record.ReceivedAt.Sub(sentAt)
 	if err != nil || latency > d.opts.detectionTimeout {
@@ -283,9 +283,7 @@ func (d *demo) showParallaxReport(
 			errors.Join(err, waitCtx.Err()))
 	}
 
-	event := record.Decode()
-	key, _ := event.FindKey(checkoutKey)
-	if names := event.MemberNames(key.DivergentMemberIDs); !slices.Equal(names, []string{divergent.Name}) {
+	if names := record.Decode().Divergent; !slices.Equal(names, []string{divergent.Name}) {
 		return 0, fmt.Errorf("the key %s is missing on member %s, but Parallax attributed the difference to %q",
 			checkoutKey, divergent.Name, names)
 	}
@@ -295,7 +293,17 @@ func (d *demo) showParallaxReport(
 		args:         []string{"status", "--admin=" + d.Parallax.AdminURL},
 		wantExitCode: 1, // divergent
 	})
-	return latency, err
+	if err != nil {
+		return 0, err
+	}
+
+	d.printHeading("Find the key in the divergence log")
+	d.printf("Parallax writes one line of JSON for each finding to stdout, and serves the same lines over HTTP.")
+	return latency, d.runCommand(ctx, command{
+		path: d.parallaxPath,
+		args: []string{"log", "--admin=" + d.Parallax.AdminURL, "-o", "json"},
+		grep: checkoutKey,
+	})
 }
 
 // printKeepInstructions prints the URL of the status page, followed by shell

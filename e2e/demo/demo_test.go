@@ -61,6 +61,7 @@ func TestDemo_KeepFlagLeavesUsableCluster(t *testing.T) {
 		"Error: etcdserver: mvcc: required revision is a future revision",
 		"is healthy",
 		"DIVERGENT: ",
+		`"kind":"missing_key","key":"` + checkoutKey + `"`,
 		" and 0 failed.",
 	} {
 		if !strings.Contains(out, want) {
@@ -121,7 +122,7 @@ func assertMatchesReadmeExample(t *testing.T, checkOutput string) {
 		return padding.ReplaceAllString(variableParts.ReplaceAllString(text, "#"), " ")
 	}
 	// Whether a key differs only in revision numbers depends on the clients' timing.
-	revisionOnlyNote := regexp.MustCompile(` \(\d+ of them only in revision numbers\)`)
+	revisionOnlyNote := regexp.MustCompile(` \(and \d+ more only in revision numbers\)`)
 	checkOutput = "\n" + normalize(revisionOnlyNote.ReplaceAllString(checkOutput, ""))
 	for line := range strings.Lines(normalize(example)) {
 		if !strings.Contains(checkOutput, "\n"+strings.TrimSuffix(line, "\n")) {

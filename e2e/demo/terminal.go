@@ -1,6 +1,7 @@
 package main
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"os"
@@ -85,6 +86,7 @@ type command struct {
 	args         []string
 	stdin        string // displayed as a here-document
 	comment      string // displayed as a shell comment after the command
+	grep         string // if set, only the lines that contain it are displayed
 	wantExitCode int
 }
 
@@ -95,6 +97,9 @@ func (d *demo) runCommand(ctx context.Context, c command) error {
 	displayed := commandLine
 	if c.stdin != "" {
 		displayed += " <<END\n" + c.stdin + "END"
+	}
+	if c.grep != "" {
+		displayed += " | grep " + c.grep
 	}
 	for _, v := range d.shellVariables {
 		displayed = strings.ReplaceAll(displayed, v.value, "$"+v.name)
@@ -114,6 +119,11 @@ func (d *demo) runCommand(ctx context.Context, c command) error {
 	}
 	cmd.Stdin = strings.NewReader(c.stdin)
 	output, err := cmd.CombinedOutput()
+	if c.grep != "" && err == nil {
+		if output = linesContaining(output, c.grep); len(output) == 0 {
+			return fmt.Errorf("the output of %q does not mention %s", commandLine, c.grep)
+		}
+	}
 	if len(output) == 0 {
 		output = []byte("(no output)")
 	}
@@ -127,4 +137,14 @@ func (d *demo) runCommand(ctx context.Context, c command) error {
 			commandLine, code, c.wantExitCode)
 	}
 	return nil
+}
+
+func linesContaining(text []byte, substring string) []byte {
+	var matches []byte
+	for line := range bytes.Lines(text) {
+		if bytes.Contains(line, []byte(substring)) {
+			matches = append(matches, line...)
+		}
+	}
+	return matches
 }

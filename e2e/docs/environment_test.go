@@ -171,7 +171,7 @@ func (r *docRunner) manualSteps(text string) (before, after func()) {
 			}
 			r.runToCompletion("until parallax status >/dev/null; [ $? -ne 3 ]; do sleep 0.2; done")
 		}
-	case strings.Contains(text, "/v1/incident") && r.server == nil:
+	case strings.Contains(text, "parallax log") && r.server == nil:
 		before = func() {
 			if !r.isDivergent {
 				r.must(r.injectDivergence(r.Context()))

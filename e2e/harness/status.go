@@ -6,6 +6,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/e2e/parallax"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/testutil/incidentlogtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 )
 
@@ -17,15 +18,15 @@ func StatusReport(t *testing.T, p *parallax.Process) *report.Report {
 }
 
 // validateReports fails the test if body, which the admin API served at path,
-// contains an invalid report.
+// contains an invalid report or event.
 func validateReports(t testing.TB, path string, body []byte) {
 	t.Helper()
 	switch path {
 	case "/v1/status":
 		reporttest.Decode(t, body)
-	case "/v1/incident":
+	case "/v1/log":
 		for line := range bytes.Lines(body) {
-			reporttest.Decode(t, line)
+			incidentlogtest.RequireValidLine(t, line)
 		}
 	}
 }

@@ -1,13 +1,15 @@
 package inject
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strings"
 	"time"
 
 	"github.com/etcd-parallax/parallax/e2e/parallax"
-	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/divergencelog"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // These are the project's targets for how quickly Parallax reports a divergence
@@ -37,7 +39,7 @@ type ExpectedFinding struct {
 
 	// MismatchKinds lists the acceptable classifications of each divergent key.
 	// If it is empty, any is accepted.
-	MismatchKinds []report.DifferenceType
+	MismatchKinds []verify.Kind
 
 	// DetectionTarget is how soon Parallax should report the divergence after
 	// it becomes detectable.
@@ -46,7 +48,7 @@ type ExpectedFinding struct {
 
 // ExpectKeys returns the expectation that Parallax reports every divergent key
 // under prefix, with one of the given mismatch kinds.
-func ExpectKeys(prefix string, mismatchKinds ...report.DifferenceType) ExpectedFinding {
+func ExpectKeys(prefix string, mismatchKinds ...verify.Kind) ExpectedFinding {
 	return ExpectedFinding{
 		Category:        "keys",
 		KeyPrefix:       prefix,
@@ -67,53 +69,28 @@ func ExpectLeases() ExpectedFinding {
 	return ExpectedFinding{Category: "leases", DetectionTarget: leaseDetectionTarget}
 }
 
-// matches reports whether event contains the expected finding for member. The
+// matches reports whether event is the expected finding for member. The
 // key is ignored unless KeyPrefix is set. An event that does not attribute the
 // divergence to any member also matches.
 func (f ExpectedFinding) matches(event parallax.IncidentEvent, key, member string) bool {
-	if !event.IsOpen() {
+	if names := event.DivergentMemberNames(); !event.IsFinding() || names != "" && names != member {
 		return false
 	}
 	if f.KeyPrefix == "" {
-		if event.DivergentMemberNames() == "" {
-			return slices.Contains(reportedCategories(event), f.Category)
-		}
-		m := event.MemberNamed(member)
-		return slices.Contains(nonzeroCategories(m.DifferenceCounts, m.RevisionOffset != 0), f.Category)
+		return categoryOf(event.Kind) == f.Category
 	}
-
-	reported, found := event.FindKey(key)
-	if !found {
-		return false
-	}
-	unattributed := len(reported.DivergentMemberIDs) == 0 && event.DivergentMemberNames() == ""
-	if !unattributed && !slices.Equal(event.MemberNames(reported.DivergentMemberIDs), []string{member}) {
-		return false
-	}
-	return len(f.MismatchKinds) == 0 || slices.Contains(f.MismatchKinds, reported.Type)
+	return event.Key == key && (len(f.MismatchKinds) == 0 || slices.Contains(f.MismatchKinds, event.Kind))
 }
 
-// reportedCategories returns the categories of all differences in event, whether
-// or not they are attributed to a member.
-func reportedCategories(event parallax.IncidentEvent) []string {
-	isOffset := func(d report.Difference) bool { return d.Type == report.RevisionOffset }
-	return nonzeroCategories(event.DifferenceCounts, slices.ContainsFunc(event.Differences, isOffset))
-}
-
-// nonzeroCategories returns the categories in which there are differences.
-func nonzeroCategories(counts report.DifferenceCounts, hasRevisionOffset bool) []string {
-	var categories []string
-	add := func(category string, isNonzero bool) {
-		if isNonzero {
-			categories = append(categories, category)
-		}
+// categoryOf returns the category to which findings of the given kind belong.
+func categoryOf(kind verify.Kind) string {
+	switch {
+	case kind.IsSingleKey() || kind == verify.MoreKeys:
+		return "keys"
+	case kind == verify.LeaseMismatch:
+		return "leases"
 	}
-	add("keys", counts.MissingKeys+counts.ExtraKeys+counts.KeyContentMismatches != 0)
-	add("revisions", counts.KeyRevisionMismatches != 0)
-	add("revision_offset", hasRevisionOffset)
-	add("leases", counts.LeaseSetMismatches != 0)
-	add("member_list", counts.MemberListMismatches != 0)
-	return categories
+	return string(kind)
 }
 
 // describe formats the expected finding for an error message.
@@ -148,11 +125,16 @@ func (e Expectations) unexpectedReason(event parallax.IncidentEvent, member stri
 	if member == "" {
 		return "no fault has been injected"
 	}
-	if !event.IsOpen() {
+	switch event.Type {
+	case divergencelog.Opened:
+		return ""
+	case divergencelog.Resolved:
 		return "the incident was closed, but the member is still divergent"
+	case divergencelog.Dropped:
+		return "events were dropped, so they cannot be verified"
 	}
 
-	allowed := []string{"revisions"}
+	allowed := []string{string(verify.KeyRevisionMismatch)}
 	if e.RevisionsDiverge {
 		allowed = append(allowed, "keys", "revision_offset", "leases")
 	}
@@ -162,16 +144,15 @@ func (e Expectations) unexpectedReason(event parallax.IncidentEvent, member stri
 	if names := event.DivergentMemberNames(); names != "" && names != member {
 		return "the divergent member is " + member
 	}
-	for _, category := range reportedCategories(event) {
-		if !slices.Contains(allowed, category) {
-			return "the fault does not affect " + category
-		}
+	category := categoryOf(event.Kind)
+	if !slices.Contains(allowed, category) {
+		return "the fault does not affect " + category
 	}
 
-	for _, reported := range event.Differences {
-		if reported.Type.IsKey() && !e.RevisionsDiverge && !e.expectsKey(reported.Key) {
-			return "the fault does not affect a reported key"
-		}
+	// A finding that stands for many keys names one of them as its subject.
+	concernsKey := category == "keys" || event.Kind == verify.KeyRevisionMismatch
+	if concernsKey && !e.RevisionsDiverge && !e.expectsKey(cmp.Or(event.Key, event.Subject)) {
+		return "the fault does not affect a reported key"
 	}
 	return ""
 }

@@ -7,19 +7,15 @@ import (
 	"testing"
 
 	"github.com/etcd-parallax/parallax/e2e/parallax"
-	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // These are lines of the divergence log, reduced to the relevant fields.
 const (
-	keyEvent = `{"event":"opened","difference_counts":{"changed_keys":1},` +
-		`"members":[{"id":"m2","name":"m2","status":"divergent","difference_counts":{"changed_keys":1}}],` +
-		`"differences":[{"type":"changed_key","key":"/edited/key","member_ids":["m2"]}]}`
-	unattributedGapEvent = `{"event":"updated","differences":[{"type":"revision_offset"}]}`
-	revisionGapEvent     = `{"event":"updated","differences":[{"type":"revision_offset"}],` +
-		`"members":[{"name":"m2","status":"divergent","revision_offset":-3}]}`
-	leaseEvent = `{"event":"opened","difference_counts":{"lease_mismatches":1},` +
-		`"members":[{"name":"m2","status":"divergent","difference_counts":{"lease_mismatches":1}}]}`
+	keyEvent             = `{"event":"divergence","kind":"changed_key","key":"/edited/key","divergent":["m2"]}`
+	unattributedGapEvent = `{"event":"divergence","kind":"revision_offset","divergent":[]}`
+	revisionGapEvent     = `{"event":"divergence","kind":"revision_offset","divergent":["m2"]}`
+	leaseEvent           = `{"event":"divergence","kind":"lease_mismatch","divergent":["m2"]}`
 )
 
 func decodeEvent(t *testing.T, line string) parallax.IncidentEvent {
@@ -32,7 +28,7 @@ func decodeEvent(t *testing.T, line string) parallax.IncidentEvent {
 }
 
 func TestExpectedFinding_MatchesOnlyCorrectEvents(t *testing.T) {
-	wantKey := ExpectKeys(editedPrefix, report.KeyContentMismatch)
+	wantKey := ExpectKeys(editedPrefix, verify.ChangedKey)
 	wantGap := ExpectRevisionGap(RevisionDetectionTarget)
 	wantLeases := ExpectLeases()
 
@@ -46,7 +42,7 @@ func TestExpectedFinding_MatchesOnlyCorrectEvents(t *testing.T) {
 		"wrong mismatch kind": {wantKey, strings.ReplaceAll(keyEvent, "changed", "missing"), editedKey, false},
 		"key on wrong member": {wantKey, strings.ReplaceAll(keyEvent, "m2", "m1"), editedKey, false},
 		"key on two members":  {wantKey, strings.Replace(keyEvent, `["m2"]`, `["m1","m2"]`, 1), editedKey, false},
-		"closed incident":     {wantKey, strings.Replace(keyEvent, "opened", "resolved", 1), editedKey, false},
+		"closed incident":     {wantKey, `{"event":"resolved"}`, editedKey, false},
 		"empty event":         {wantKey, `{}`, editedKey, false},
 
 		"unattributed revision gap":    {wantGap, unattributedGapEvent, "", true},
@@ -75,11 +71,13 @@ func TestExpectations_RejectFalseReports(t *testing.T) {
 		wantRejected     bool
 	}{
 		"expected key":                         {"value", keyEvent, false},
+		"opened incident":                      {"value", `{"event":"opened"}`, false},
+		"dropped events":                       {"value", `{"event":"dropped"}`, true},
 		"unrelated key":                        {"value", unrelatedKeyEvent, true},
 		"wrong member":                         {"value", strings.ReplaceAll(keyEvent, "m2", "m1"), true},
 		"revision gap after a value change":    {"value", unattributedGapEvent, true},
 		"lease mismatch after a value change":  {"value", leaseEvent, true},
-		"incident closed while divergent":      {"value", strings.Replace(keyEvent, "opened", "resolved", 1), true},
+		"incident closed while divergent":      {"value", `{"event":"resolved"}`, true},
 		"unrelated key after a lost revision":  {"newest", unrelatedKeyEvent, false},
 		"lease mismatch after a lost revision": {"newest", leaseEvent, false},
 	}

@@ -8,7 +8,6 @@ import (
 	"github.com/etcd-parallax/parallax/e2e/cluster"
 	"github.com/etcd-parallax/parallax/e2e/internal/wait"
 	"github.com/etcd-parallax/parallax/e2e/parallax"
-	"github.com/etcd-parallax/parallax/internal/report"
 )
 
 // A Detection records that Parallax reported an expected finding.
@@ -32,8 +31,7 @@ type Detection struct {
 //
 // If KeyPrefix is set, it first reads the members directly to find the
 // divergent keys, and then waits until Parallax has reported each of them.
-// Otherwise it waits for an event with a non-zero count in the expected
-// category.
+// Otherwise it waits for a finding in the expected category.
 func (f ExpectedFinding) WaitForDetection(
 	ctx context.Context, p *parallax.Process, c *cluster.Cluster, member string,
 ) (Detection, error) {
@@ -62,13 +60,7 @@ func (f ExpectedFinding) WaitForDetection(
 		if err != nil {
 			return detection, f.notDetectedError(p, key, member, err)
 		}
-		var event parallax.IncidentEvent
-		event.Event = report.EventUpdated
-		event.Differences = []report.Difference{reported}
-		for _, m := range c.Members {
-			event.Members = append(event.Members, report.Member{ID: m.HexID(), Name: m.Name})
-		}
-		if !f.matches(event, key, member) {
+		if !f.matches(reported, key, member) {
 			return detection, fmt.Errorf("incorrect report: got %+v, want %s", reported, f.describe(key, member))
 		}
 		if observedAt.After(detection.DetectedAt) {

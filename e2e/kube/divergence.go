@@ -55,7 +55,7 @@ func testMissingNode(
 	if err != nil {
 		return "", err
 	}
-	if !slices.Equal(reported.DivergentMemberIDs, []string{divergent.HexID()}) {
+	if !slices.Equal(reported.Divergent, []string{divergent.Name}) {
 		return "", fmt.Errorf("want only %s to be reported as divergent, got %+v", divergent.Name, reported)
 	}
 
@@ -83,7 +83,7 @@ func testMissingNode(
 	summary = fmt.Sprintf("\nThen %s lost Node `%s`. An API server at %s said `%s`, and that it is ready. Parallax "+
 		"said after %.1f s: `%s` is a %s on %s.\n",
 		divergent.Name, missingNodeName, divergent.Name, apiError.Message,
-		reportedAt.Sub(restartedAt).Seconds(), missingNodeKey, reported.Type, divergent.Name)
+		reportedAt.Sub(restartedAt).Seconds(), missingNodeKey, reported.Kind, divergent.Name)
 
 	// Every health check must still pass despite the divergence.
 	return summary, errors.Join(

@@ -20,6 +20,7 @@ import (
 
 	"go.uber.org/goleak"
 
+	"github.com/etcd-parallax/parallax/internal/divergencelog"
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
@@ -81,7 +82,7 @@ func runFakeParallax(failure string) (exitCode int) {
 			case "recovered panic":
 				slog.Error("any message", "stack", string(debug.Stack()))
 			case "invalid stdout":
-				fmt.Println(`{"valid JSON":"but not a report"}`)
+				fmt.Println(`{"valid JSON":"but not an event"}`)
 			}
 			return 0
 		}
@@ -90,10 +91,9 @@ func runFakeParallax(failure string) (exitCode int) {
 
 // fakeRecord returns a valid line of the divergence log with the given summary.
 func fakeRecord(summary string) string {
-	r := report.New(time.Now())
-	r.DivergenceLogSeq, r.Event, r.Status, r.Summary = 1, report.EventOpened, report.StatusDivergent, summary
-	r.Incident = &report.Incident{ID: "1", OpenedAt: r.CreatedAt}
-	return string(report.JSONLine(r))
+	return string(report.JSONLine(divergencelog.Event{
+		Time: report.Time{Time: time.Now()}, Seq: 1, Type: divergencelog.Opened, Incident: "1", Summary: summary,
+	}))
 }
 
 func startFakeParallax(t *testing.T, failure string) (*Process, error) {
@@ -189,7 +189,7 @@ func TestProcess_ReportsCrashesAndInvalidOutput(t *testing.T) {
 		"non-zero exit":   "exit status 1",
 		"data race":       "DATA RACE",
 		"recovered panic": "any message",
-		"invalid stdout":  "does not match the schema",
+		"invalid stdout":  "unknown field",
 	}
 	for failure, wantErr := range wantErrByFailure {
 		t.Run(failure, func(t *testing.T) {

@@ -11,7 +11,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/divergencelog"
 	"github.com/etcd-parallax/parallax/internal/testutil/incidentlogtest"
 )
 
@@ -93,12 +93,12 @@ func (c *recordCollector) Write(b []byte) (int, error) {
 			c.parseErrs = append(c.parseErrs, fmt.Errorf("invalid record on stdout: %q: %w", line, err))
 			continue
 		}
-		if event.Event == report.EventVerified {
+		if event.Type == divergencelog.Verified {
 			continue
 		}
 
 		record.event = IncidentEvent{*event}
-		if event.Event == "violation" {
+		if event.Type == divergencelog.Violation {
 			c.violations = append(c.violations, record)
 			continue
 		}

@@ -18,7 +18,7 @@ import (
 	"github.com/etcd-parallax/parallax/e2e/harness"
 	"github.com/etcd-parallax/parallax/e2e/internal/loopback"
 	"github.com/etcd-parallax/parallax/e2e/parallax"
-	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -67,7 +67,7 @@ func TestServe_ReportsSkippedWrite(t *testing.T) {
 		"/refused", "v"); err != nil {
 		t.Fatal(err)
 	}
-	waitForDivergentMember(t, env.Parallax, "/refused", report.MissingKey)
+	waitForDivergentMember(t, env.Parallax, "/refused", verify.MissingKey)
 	clients.Stop(t)
 }
 
@@ -95,8 +95,8 @@ func TestServe_ReportsAndPersistsMissingKey(t *testing.T) {
 		_, err := client.Get(t.Context(), "/lost")
 		return err == nil && harness.SumMetric(t, env.Parallax, "parallax_member_divergent") > 0
 	})
-	member := waitForDivergentMember(t, env.Parallax, "/lost", report.MissingKey)
-	if member != env.Cluster.Members[1].HexID() {
+	member := waitForDivergentMember(t, env.Parallax, "/lost", verify.MissingKey)
+	if member != env.Cluster.Members[1].Name {
 		t.Errorf("the divergence was attributed to the wrong member, %s", member)
 	}
 
@@ -105,7 +105,7 @@ func TestServe_ReportsAndPersistsMissingKey(t *testing.T) {
 	harness.Eventually(t, "the log to mention the key", func() bool { return logEntry.Match(env.Parallax.Log()) })
 	harness.Eventually(t, "/readyz?verbose to mention the key", func() bool {
 		readyz := harness.HTTPGet(t, env.Parallax.AdminURL+"/readyz?verbose", nil)
-		return bytes.Contains(readyz, []byte(name+" is missing 1 key (/lost)"))
+		return bytes.Contains(readyz, []byte("/lost is missing on "+name))
 	})
 
 	if err := env.Parallax.Kill(); err != nil {
@@ -150,9 +150,9 @@ func TestRestart_HandoffIsInvisibleToClients(t *testing.T) {
 }
 
 // waitForDivergentMember waits until Parallax reports the key with the given
-// kind of mismatch, and returns the ID of the one member that has diverged
+// kind of mismatch, and returns the name of the one member that has diverged
 // from the majority.
-func waitForDivergentMember(t *testing.T, p *parallax.Process, key string, wantKind report.DifferenceType) string {
+func waitForDivergentMember(t *testing.T, p *parallax.Process, key string, wantKind verify.Kind) string {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), harness.WaitTimeout)
 	defer cancel()
@@ -160,8 +160,8 @@ func waitForDivergentMember(t *testing.T, p *parallax.Process, key string, wantK
 	if err != nil {
 		t.Fatalf("%v; metrics %v", err, harness.Metrics(t, p))
 	}
-	if reported.Type != wantKind || len(reported.DivergentMemberIDs) != 1 {
+	if reported.Kind != wantKind || len(reported.Divergent) != 1 {
 		t.Fatalf("want the key to be %s on exactly one member, got %+v", wantKind, reported)
 	}
-	return reported.DivergentMemberIDs[0]
+	return reported.Divergent[0]
 }

@@ -8,7 +8,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/e2e/binary"
 	"github.com/etcd-parallax/parallax/e2e/inject"
-	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // A testCase is a reproduction, applied to one etcd version. Each test case is
@@ -88,7 +88,7 @@ func allTestCases() []testCase {
 		description:  "a client's transaction, a put with a get at a future revision, while clients write",
 		fixedVersion: binary.Etcd37,
 		reproduce:    reproduce18667UnderLoad,
-		Expectations: withDivergentRevisions(inject.ExpectKeys(txnPrefix, report.MissingKey), revisionGap),
+		Expectations: withDivergentRevisions(inject.ExpectKeys(txnPrefix, verify.MissingKey), revisionGap),
 		checkPrefix:  txnPrefix,
 	}, binary.Etcd35, binary.Etcd36)
 
@@ -121,7 +121,7 @@ func allTestCases() []testCase {
 		fixedVersion: binary.Etcd34,
 		enableAuth:   true,
 		reproduce:    reproduce11651WithEqualRevisions,
-		Expectations: withEqualRevisions(inject.ExpectKeys(maskedPrefix, report.KeyContentMismatch)),
+		Expectations: withEqualRevisions(inject.ExpectKeys(maskedPrefix, verify.ChangedKey)),
 		checkPrefix:  maskedPrefix,
 	}, binary.Etcd343)
 
@@ -155,7 +155,7 @@ func allTestCases() []testCase {
 		upgradeVersion: binary.Etcd33,
 		enableAuth:     true,
 		reproduce:      reproduce11689,
-		Expectations:   withDivergentRevisions(inject.ExpectKeys(expiredPrefix, report.ExtraKey)),
+		Expectations:   withDivergentRevisions(inject.ExpectKeys(expiredPrefix, verify.ExtraKey)),
 		checkPrefix:    "/",
 	}, binary.Etcd32)
 

@@ -148,8 +148,8 @@ func (t *trial) waitForViolation(ctx context.Context) error {
 	defer cancel()
 	err := poll(waitCtx, func() (bool, error) {
 		for _, record := range t.Parallax.Violations() {
-			violation := record.Decode().Violation
-			if string(violation.Guarantee) == scenario.guarantee && violation.ReasonCode == scenario.reason {
+			violation := record.Decode()
+			if string(violation.Guarantee) == scenario.guarantee && violation.Reason == scenario.reason {
 				t.detections = []timedDetection{{latency: max(0, record.ReceivedAt.Sub(t.detectableAt))}}
 				return true, nil
 			}

@@ -12,6 +12,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/e2e/cluster"
 	"github.com/etcd-parallax/parallax/e2e/harness"
+	"github.com/etcd-parallax/parallax/e2e/parallax"
 )
 
 // reproduce18089 compacts at the revision of a deletion, and then watches from
@@ -109,6 +110,13 @@ func attempt17529(ctx context.Context, t *trial) (string, error) {
 func attempt20693(ctx context.Context, t *trial) (string, error) {
 	const key = "/20693"
 	revision, err := t.putRepeatedly(ctx, key, 1)
+	if err != nil {
+		return "", err
+	}
+	// A reference watch that is still catching up would miss the same event.
+	err = t.Parallax.WaitMetrics(ctx, "the reference watch to catch up", func(samples map[string]float64) bool {
+		return parallax.Sum(samples, "parallax_reference_watch_revision") >= float64(revision)
+	})
 	if err != nil {
 		return "", err
 	}

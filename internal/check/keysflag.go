@@ -18,10 +18,11 @@ import (
 )
 
 // A reportOrDifferenceJSON is a JSON object in the file that --keys names. It
-// has the relevant fields of both [report.Difference] and [report.Report].
+// has the relevant fields of a report, a difference and a line of the log.
 type reportOrDifferenceJSON struct {
-	Key         string                   `json:"key"`
-	Differences []reportOrDifferenceJSON `json:"differences"`
+	Key          string                   `json:"key"`
+	KeyTruncated bool                     `json:"key_truncated"`
+	Differences  []reportOrDifferenceJSON `json:"differences"`
 }
 
 // ReadKeysFile reads the file that --keys names, or stdin if path is "-". The
@@ -34,8 +35,7 @@ func ReadKeysFile(ctx context.Context, path string) ([]kvcheck.Range, error) {
 	if err != nil {
 		return nil, err
 	}
-	const hint = "Pass the output of \"parallax check -o json\", the divergence log, or the response of " +
-		"/v1/incident/keys"
+	const hint = "Pass the output of \"parallax check -o json\", or the divergence log"
 	entries, err := parseKeysFile(content)
 	if err != nil {
 		return nil, cli.UsageErrorf("--keys: %s is not a JSON report (%w). %s", path, err, hint)
@@ -47,7 +47,7 @@ func ReadKeysFile(ctx context.Context, path string) ([]kvcheck.Range, error) {
 		if err != nil {
 			return nil, err
 		}
-		if prefix, isRedacted := redact.VisiblePrefix(string(key)); isRedacted {
+		if prefix, isRedacted := redact.VisiblePrefix(string(key)); isRedacted || entry.KeyTruncated {
 			ranges = append(ranges, KeySelection{Prefix: []byte(prefix)}.keyRange())
 		} else if len(key) > 0 {
 			ranges = append(ranges, kvcheck.Range{Key: key, End: kvcheck.NextKey(key)})

@@ -204,12 +204,15 @@ func (r *reportBuilder) describeComparison() string {
 func (r *reportBuilder) describeDivergence() string {
 	diffs := r.diffs
 	var subjects []string
-	if n := diffs.numKeys(); n > 0 {
-		keys := report.FormatCount(n) + " of " + report.Plural(max(n, r.Scan.KeysCompared), "key")
-		if numRevisionOnly := diffs.counts.KeyRevisionMismatches; numRevisionOnly == n {
+	if total := diffs.numKeys(); total > 0 {
+		// As in the status, keys that differ only in revision numbers are counted apart.
+		numRevisionOnly := diffs.counts.KeyRevisionMismatches
+		n := cmp.Or(total-numRevisionOnly, total)
+		keys := report.FormatCount(n) + " of " + report.Plural(max(total, r.Scan.KeysCompared), "key")
+		if numRevisionOnly == total {
 			keys += " (only in revision numbers)"
 		} else if numRevisionOnly > 0 {
-			keys += " (" + report.FormatCount(numRevisionOnly) + " of them only in revision numbers)"
+			keys += " (and " + report.FormatCount(numRevisionOnly) + " more only in revision numbers)"
 		}
 		subjects = append(subjects, keys)
 	} else if diffs.storeRevisionDifference() != nil {

@@ -43,8 +43,8 @@ func threeVoterDiff(key string, fields verify.FieldMask, majorityKV *kvcheck.KV,
 		groups = append(groups, membersWith(kv, quorum.MemberID(3+i)))
 	}
 	return testDiff{
-		Divergence: verify.Finding{Key: []byte(key), Revision: 9, Fields: fields, Groups: groups},
-		voterIDs:   []quorum.MemberID{1, 2, 3},
+		Finding:  verify.Finding{Key: []byte(key), Revision: 9, Fields: fields, Groups: groups},
+		voterIDs: []quorum.MemberID{1, 2, 3},
 	}
 }
 
@@ -53,8 +53,8 @@ func threeVoterDiff(key string, fields verify.FieldMask, majorityKV *kvcheck.KV,
 func fiveVoterDiff(groups ...verify.Group) testDiff {
 	fields := verify.FieldPresence | verify.FieldValue
 	return testDiff{
-		Divergence: verify.Finding{Key: []byte("k10"), Revision: 9, Fields: fields, Groups: groups},
-		voterIDs:   []quorum.MemberID{1, 2, 3, 4, 5},
+		Finding:  verify.Finding{Key: []byte("k10"), Revision: 9, Fields: fields, Groups: groups},
+		voterIDs: []quorum.MemberID{1, 2, 3, 4, 5},
 	}
 }
 
@@ -75,7 +75,7 @@ func buildReport(maxListed int, testDiffs ...testDiff) *reportBuilder {
 	}
 	for _, d := range testDiffs {
 		view.VoterIDs = d.voterIDs
-		res.diffs.addKeyDivergences(view, d.Divergence)
+		res.diffs.addKeyDivergences(view, d.Finding)
 	}
 	res.finish()
 	return res

@@ -13,9 +13,7 @@ type Difference struct {
 	// NonKeySubject identifies what differs if it is not a key: a lease ID, the ID
 	// of a member list entry, or an authentication setting.
 	NonKeySubject string `json:"subject,omitempty"`
-	// ComparedAtRevision is the revision at which the key was compared. It is
-	// absent if the revisions of all members have since dropped below that
-	// revision, as they do after a restore from a backup.
+	// ComparedAtRevision is the revision at which the key was compared.
 	ComparedAtRevision int64 `json:"revision,omitempty"`
 	// DivergentMemberIDs lists the members that differ from the majority. It is
 	// empty if there is no majority, or if only snapshot files differ.
@@ -24,7 +22,7 @@ type Difference struct {
 	// or from the cluster.
 	DivergentSnapshotNames List[string] `json:"snapshot_names"`
 	// AgreeingGroups divides the members or files into groups that agree with each
-	// other. It is empty in the divergence log, to keep lines short.
+	// other.
 	AgreeingGroups List[AgreeingGroup] `json:"groups"`
 }
 
@@ -111,8 +109,9 @@ type DifferenceCounts struct {
 	ExtraKeys int64 `json:"extra_keys"`
 	// KeyContentMismatches counts differences of type changed_key.
 	KeyContentMismatches int64 `json:"changed_keys"`
-	// KeyRevisionMismatches counts differences of type key_revision_mismatch.
-	KeyRevisionMismatches int64 `json:"key_revision_mismatches"`
+	// KeyRevisionMismatches counts differences of type key_revision_mismatch. It is
+	// absent if there are none, and in a status, which lists only one example.
+	KeyRevisionMismatches int64 `json:"key_revision_mismatches,omitempty"`
 	// LeaseSetMismatches counts differences of type lease_mismatch.
 	LeaseSetMismatches int64 `json:"lease_mismatches"`
 	// MemberListMismatches counts differences of type member_list_mismatch.

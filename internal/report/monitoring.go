@@ -10,17 +10,15 @@ type MonitoringStatus struct {
 	// FullScan describes the background scan of all keys. It is absent if
 	// periodic scans are disabled.
 	FullScan *FullScanStatus `json:"full_scan,omitempty"`
-	// RecentWrites says how many recent client writes were verified. It is absent
-	// if the consistency checks are disabled.
-	RecentWrites *WriteVerificationCounts `json:"recent_writes,omitempty"`
+
 	// Traffic counts client requests since the instance started.
 	Traffic TrafficCounts `json:"traffic"`
 	// Violations lists the latest logged violation of each guarantee and reason
 	// since the instance started. Violations do not affect the status.
 	Violations List[Violation] `json:"violations"`
-	// DivergenceLogLocationText says in a sentence where the divergence log is
-	// stored.
-	DivergenceLogLocationText string `json:"divergence_log,omitempty"`
+	// NextStep says what the operator should do, and introduces next_command if
+	// there is one. Its wording may change between releases.
+	NextStep string `json:"next_step"`
 }
 
 // A ServeMode says whether an instance relays client traffic.
@@ -50,24 +48,6 @@ type FullScanStatus struct {
 	AllKeysVerifiedSince Time `json:"verified_since,omitzero"`
 	// SkippedRanges lists up to 100 key ranges that could not be compared.
 	SkippedRanges List[SkippedRange] `json:"skipped_ranges"`
-}
-
-// WriteVerificationCounts counts the gRPC write requests that an instance
-// relayed recently. A request counts once, however many keys it writes. The
-// last few seconds are left out, because those requests are usually still being
-// checked.
-type WriteVerificationCounts struct {
-	// WindowSeconds is the length of the period that the counts cover.
-	WindowSeconds int64 `json:"window_seconds"`
-	// Observed is the number of Put, DeleteRange and Txn requests, except those
-	// that were sampled and found to have changed nothing. It is 0 on an observer.
-	Observed int64 `json:"observed"`
-	// Verified is the number of those requests for which all members were compared
-	// and agreed on every written key. It never exceeds the number observed.
-	Verified int64 `json:"verified"`
-	// VerificationSummary states in a sentence which share of the writes was
-	// verified, or why there is no such share.
-	VerificationSummary string `json:"message"`
 }
 
 // TrafficCounts counts client requests, and the comparisons that they

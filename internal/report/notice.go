@@ -47,12 +47,6 @@ const (
 	// CodeSnapshotTransfer means that one member of the majority received its
 	// data from another in a raft snapshot, so the majority may be wrong.
 	CodeSnapshotTransfer NoticeCode = "snapshot_transfer"
-	// CodeVoterMissing means that the cluster has fewer voting members than when
-	// the incident opened, so a repair may be unfinished.
-	CodeVoterMissing NoticeCode = "voter_missing"
-	// CodeClusterReplaced means that the endpoints now belong to a cluster with
-	// another ID, as they do after a restore from a backup.
-	CodeClusterReplaced NoticeCode = "cluster_replaced"
 	// CodeEmptyCluster means that the cluster has no keys.
 	CodeEmptyCluster NoticeCode = "empty_cluster"
 )
@@ -134,12 +128,12 @@ const (
 	// CodeInstanceUnreachable means that "parallax status" could not obtain a
 	// report from the instance.
 	CodeInstanceUnreachable NoticeCode = "instance_unreachable"
-	// CodeLogNotDurable means that the divergence log, or the event that has this
-	// warning, has not been saved to disk.
-	CodeLogNotDurable NoticeCode = "log_not_durable"
-	// CodeMembersOmitted means that the cluster has too many members to list all
-	// of them in one line of the divergence log.
-	CodeMembersOmitted NoticeCode = "members_omitted"
+	// CodeIncidentNotSaved means that the incident cannot be saved in the data
+	// directory, so a restart of Parallax would forget it.
+	CodeIncidentNotSaved NoticeCode = "incident_not_saved"
+	// CodeNotYetVerified means that a comparison is outstanding, for example after a
+	// member has reconnected.
+	CodeNotYetVerified NoticeCode = "not_yet_verified"
 )
 
 // These codes report violations of etcd's API guarantees.

@@ -2,8 +2,8 @@
 // cluster, and renders it as text for operators.
 //
 // The commands check, check-snapshot, diagnose, collect and status print a
-// [Report], GET /v1/status serves one, and each line of the divergence log is
-// one. A field has the same type and meaning wherever it occurs.
+// [Report], and GET /v1/status serves one. A field has the same type and meaning
+// wherever it occurs.
 //
 // The JSON Schema in docs/reference is generated from the types in this package,
 // and their doc comments become its descriptions. Run "make reference" after
@@ -33,12 +33,7 @@ const Schema = "parallax.report/v1"
 type Report struct {
 	// SchemaVersion is the version of the format: "parallax.report/v1".
 	SchemaVersion string `json:"schema"`
-	// DivergenceLogSeq is the sequence number of an event in the divergence log. It
-	// always increases, but may have gaps.
-	DivergenceLogSeq int64 `json:"seq,omitempty"`
-	// Event is the type of an event in the divergence log. Other reports do not
-	// have it.
-	Event LogEventType `json:"event,omitempty"`
+
 	// CreatedAt is when the report was created.
 	CreatedAt Time `json:"time"`
 	// Cluster identifies the etcd cluster.
@@ -65,12 +60,9 @@ type Report struct {
 	// NextCommand is the shell command that the operator should run next, if any.
 	NextCommand string `json:"next_command,omitempty"`
 
-	// Incident describes the incident that "parallax serve" has open or, in a
-	// resolved event, has just closed.
+	// Incident describes the incident that "parallax serve" has open.
 	Incident *Incident `json:"incident,omitempty"`
-	// Violation describes the violation that a violation event reports. Other
-	// reports do not have it.
-	Violation *Violation `json:"violation,omitempty"`
+
 	// Scan describes the comparison of keys by a command that runs once.
 	Scan *ScanSummary `json:"scan,omitempty"`
 	// Snapshots lists the snapshot files that were checked or saved.
@@ -150,9 +142,9 @@ func (r *Report) WriteJSON(w io.Writer) error {
 	return encoder.Encode(r)
 }
 
-// JSONLine encodes a value of this package as one newline-terminated line that
+// JSONLine encodes a report or an event as one newline-terminated line that
 // is safe to print on a terminal.
-func JSONLine[T Report | Difference](v *T) []byte {
+func JSONLine(v any) []byte {
 	encoded, err := marshal(v)
 	if err != nil {
 		// Only a floating-point NaN or infinity can cause this.
@@ -241,6 +233,9 @@ type Member struct {
 	// DifferenceCounts counts the differences between this member and the
 	// majority. It is absent if there are none.
 	DifferenceCounts DifferenceCounts `json:"difference_counts,omitzero"`
+	// ClientConnections is the number of client connections that this instance
+	// relays to the member. Only the status of a proxy has it.
+	ClientConnections *int `json:"client_connections,omitempty"`
 	// LastVerifiedAt is when "parallax serve" last found a response of this member
 	// equal to those of others. It is absent if that has not happened since the
 	// member last became reachable.

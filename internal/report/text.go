@@ -24,6 +24,8 @@ type TextOptions struct {
 	// Brief lists fewer differences, to leave room for other output. It has no
 	// effect if Verbose is set.
 	Brief bool
+	// VerdictFirst prints the verdict, then the differences, and then the members.
+	VerdictFirst bool
 	// Color highlights statuses with ANSI escape sequences.
 	Color bool
 	// LinesAfterTables holds lines that are specific to the command. They are
@@ -36,22 +38,25 @@ type TextOptions struct {
 
 // WriteText writes r for an operator. Alarms and a lost quorum come first, then
 // the tables of members and differences, the remaining notices and the advice.
-// The last line is always the verdict.
+// By default, the last line is the verdict.
 func (r *Report) WriteText(w io.Writer, opts TextOptions) error {
 	urgent, notices := r.noticeLines(opts.Color)
 	verdict := colorize(strings.ToUpper(string(r.Status)), string(r.Status), opts.Color) + ": " +
 		escape.Text(r.Summary) + "."
 
+	members, differences := r.memberTable(opts.Color), r.differenceLines(opts)
+	details, advice := escapeAll(opts.LinesAfterTables), escapeAll(opts.AdviceLines)
+	var sections [][]string
+	if opts.VerdictFirst {
+		sections = [][]string{{verdict}, urgent, differences, members, details, notices, advice}
+	} else {
+		sections = [][]string{
+			urgent, members, r.snapshotTable(opts.Color), differences, details, notices, append(advice, verdict),
+		}
+	}
+
 	var paragraphs []string
-	for _, lines := range [][]string{
-		urgent,
-		r.memberTable(opts.Color),
-		r.snapshotTable(opts.Color),
-		r.differenceLines(opts),
-		escapeAll(opts.LinesAfterTables),
-		notices,
-		append(escapeAll(opts.AdviceLines), verdict),
-	} {
+	for _, lines := range sections {
 		if len(lines) > 0 {
 			paragraphs = append(paragraphs, strings.Join(lines, "\n")+"\n")
 		}
@@ -78,14 +83,21 @@ func (r *Report) noticeLines(color bool) (urgent, others []string) {
 }
 
 func (r *Report) memberTable(color bool) []string {
+	header := []string{"MEMBER", "ROLE", "REVISION"}
+	hasClients := slices.ContainsFunc(r.Members, func(m Member) bool { return m.ClientConnections != nil })
+	if hasClients {
+		header = append(header, "CLIENTS")
+	}
 	var rows [][]string
 	for _, m := range r.Members {
-		status := colorize(string(m.Status), string(m.Status), color)
-		rows = append(rows, []string{
-			escape.Text(m.DisplayName()), cmp.Or(escape.Text(string(m.Role)), "-"), numberOrDash(m.Revision), status,
-		})
+		role := cmp.Or(escape.Text(string(m.Role)), "-")
+		row := []string{escape.Text(m.DisplayName()), role, numberOrDash(m.Revision)}
+		if hasClients {
+			row = append(row, strconv.Itoa(*cmp.Or(m.ClientConnections, new(int))))
+		}
+		rows = append(rows, append(row, colorize(string(m.Status), string(m.Status), color)))
 	}
-	return FormatTable([]string{"MEMBER", "ROLE", "REVISION", "STATUS"}, rows)
+	return FormatTable(append(header, "STATUS"), rows)
 }
 
 func (r *Report) snapshotTable(color bool) []string {

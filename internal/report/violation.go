@@ -28,7 +28,7 @@ type Violation struct {
 	MinAllowedRevision int64 `json:"expected_revision,omitempty"`
 	// Key is the key of the affected event or record, if there is one. It is
 	// redacted and encoded like the key of a difference, and is cut off after
-	// 1,000 bytes.
+	// 768 bytes.
 	Key string `json:"key,omitempty"`
 }
 

@@ -84,12 +84,8 @@ func (r *Report) MoveClientsAdvice() []string {
 		return nil
 	}
 
-	lines := []string{"Move clients off " + JoinWords(divergent) +
+	return []string{"Move clients off " + JoinWords(divergent) +
 		" now. Writes that only a divergent member accepts are lost when it is replaced."}
-	if r.Monitoring != nil && r.Monitoring.Mode == ModeProxy {
-		lines = append(lines, "The Parallax proxy can move only the clients that connect through it.")
-	}
-	return lines
 }
 
 // DescribeKeyMetadata describes a stored key, such as "8 bytes, hash 4e21a070,

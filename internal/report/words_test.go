@@ -12,11 +12,6 @@ func TestMoveClientsAdvice_RequiresRemainingMajority(t *testing.T) {
 		t.Errorf("got %q, want one line with the endpoint of cp1", got)
 	}
 
-	r.Monitoring = &MonitoringStatus{Mode: ModeProxy}
-	if got := r.MoveClientsAdvice(); len(got) != 2 {
-		t.Errorf("got %q, want a second line about the proxy's clients", got)
-	}
-
 	for _, status := range []MemberStatus{MemberDivergent, MemberConflicting} {
 		r.Members[1].Status = status
 		if got := r.MoveClientsAdvice(); got != nil {

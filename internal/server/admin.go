@@ -1,10 +1,14 @@
 package server
 
 import (
+	"context"
 	"errors"
 	"net/http"
 	"slices"
+	"sync"
 	"time"
+
+	"golang.org/x/time/rate"
 
 	"github.com/prometheus/client_golang/prometheus"
 
@@ -31,13 +35,18 @@ func (s *server) newAdminServer() *admin.Server {
 		StatusLines:     func() []string { return status.SummaryLines(s.statusReport()) },
 	}
 
+	refreshes := rate.NewLimiter(maxRefreshesPerSecond, maxRefreshesPerSecond)
 	adminServer.RegisterHandlers = func(mux *http.ServeMux) {
-		mux.HandleFunc("GET /v1/status", func(w http.ResponseWriter, _ *http.Request) {
+		mux.HandleFunc("GET /v1/status", func(w http.ResponseWriter, request *http.Request) {
+			r := s.statusReport()
+			if refreshes.Allow() {
+				s.refreshRevisions(request.Context(), r)
+			}
 			w.Header().Set("Content-Type", "application/json")
-			_ = s.statusReport().WriteJSON(w) // fails if the client has disconnected
+			_ = r.WriteJSON(w) // fails if the client has disconnected
 		})
 		if s.divergenceDetector != nil {
-			s.recorder.eventLog.RegisterHandlers(mux, s.recorder.divergentKeysJSON)
+			mux.Handle("GET /v1/log", s.recorder.log.Handler())
 			statuspage.RegisterHandlers(mux)
 		}
 	}
@@ -77,29 +86,27 @@ func (s *server) checkMemberReachable() error {
 
 // statusReport returns the current state of the cluster and of this instance.
 func (s *server) statusReport() *report.Report {
-	members := status.Members(s.members)
-	obs := status.InstanceState{Mode: report.ModeObserver, MemberProblems: status.MemberProblems(s.members, members)}
+	r := report.New(time.Now())
+	r.Members = status.Members(s.members)
+	obs := status.InstanceState{Mode: report.ModeObserver, MemberProblems: status.MemberProblems(s.members, r.Members)}
 	if s.proxy != nil {
 		obs.Mode = report.ModeProxy
 	}
 
-	var r *report.Report
 	if s.divergenceDetector == nil {
-		r = report.New(time.Now())
-		r.Members = members
 		status.FillReport(r, obs)
 	} else {
 		obs.Detector = status.ReadDetectorState(s.divergenceDetector, s.cfg.ScrubInterval,
 			cli.RangeFormatter(s.redactor))
-		r = s.recorder.incidentStatus(members)
+		status.AddIncident(r, s.divergenceDetector.Incident().Snapshot(), s.recorder.names)
 		status.FillReport(r, obs)
-		s.recorder.renderer.AddViolations(r, s.divergenceDetector.GuaranteeChecker().LatestEvents())
+		status.AddViolations(r, s.divergenceDetector.GuaranteeChecker().LatestEvents(), s.recorder.names)
 
 		traffic := &r.Monitoring.Traffic
 		traffic.Sampled, traffic.CompletedComparisons, traffic.DroppedSamples = s.divergenceDetector.TrafficCounts()
-		r.Monitoring.DivergenceLogLocationText = s.recorder.describeLogLocation(s.cfg.DataDir)
-		if s.recorder.eventLog.Err() != nil {
-			r.Warn(report.Noticef(report.CodeLogNotDurable, "%s", r.Monitoring.DivergenceLogLocationText))
+		if s.recorder.isSaveFailing.Load() {
+			r.Warn(report.Noticef(report.CodeIncidentNotSaved,
+				"Parallax cannot write to %s, so a restart would make it forget an open incident.", s.cfg.DataDir))
 		}
 	}
 
@@ -109,6 +116,7 @@ func (s *server) statusReport() *report.Report {
 	}
 	if s.proxy != nil {
 		r.Monitoring.Traffic.RelayedCalls = s.proxy.Metrics.TotalCalls()
+		s.addClientConnections(r)
 	}
 	if s.members.ReachableMembersRejectStatusRPC() {
 		r.Warn(report.Noticef(report.CodeProbesRefused, "The members refuse Parallax's Status probes, so Parallax "+
@@ -123,5 +131,50 @@ func (s *server) statusReport() *report.Report {
 	for _, notice := range slices.Concat(s.clusterIdentityFile.loadWarnings, s.routingNotices()) {
 		r.Warn(notice)
 	}
+	status.SetNextStep(r, s.diagnoseCommand())
 	return r
+}
+
+// incidentReport returns only the members and the open incident.
+func (s *server) incidentReport() *report.Report {
+	r := report.New(time.Now())
+	r.Members = status.Members(s.members)
+	status.AddIncident(r, s.divergenceDetector.Incident().Snapshot(), s.recorder.names)
+	return r
+}
+
+func (s *server) addClientConnections(r *report.Report) {
+	view, counts := s.members.View(), map[string]int{}
+	for ep, n := range s.proxy.NumConnsByEndpoint() {
+		if m := view.MemberAt(ep); m != nil {
+			counts[m.ID.String()] += n
+		}
+	}
+	for i, m := range r.Members {
+		r.Members[i].ClientConnections = new(counts[m.ID])
+	}
+}
+
+// These limits keep readers of the status from loading or waiting for a member.
+const (
+	maxRefreshesPerSecond = 5
+	refreshTimeout        = 250 * time.Millisecond
+)
+
+// refreshRevisions replaces the revisions of the last probes in r with current
+// ones, so that a status reflects the writes that preceded it.
+func (s *server) refreshRevisions(ctx context.Context, r *report.Report) {
+	ctx, cancel := context.WithTimeout(ctx, refreshTimeout)
+	defer cancel()
+	var wg sync.WaitGroup
+	for _, member := range s.members.View().Members {
+		if m := r.Member(member.ID.String()); m != nil && member.IsUp() {
+			wg.Go(func() {
+				if resp := member.Status(ctx); resp.Err == nil && !resp.IDMismatch {
+					m.Revision = resp.Body.GetHeader().GetRevision()
+				}
+			})
+		}
+	}
+	wg.Wait()
 }

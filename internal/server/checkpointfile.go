@@ -2,19 +2,15 @@ package server
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
-	"hash/crc32"
 	"io/fs"
 	"log/slog"
-	"os"
 	"path/filepath"
 	"reflect"
 	"slices"
 	"sync"
 	"time"
 
-	"github.com/etcd-parallax/parallax/config/smallfile"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/shadow/guarantee"
 )
@@ -24,9 +20,6 @@ const (
 	// checkpoint file. Writes are limited because the data directory may share a
 	// disk with etcd.
 	checkpointSaveInterval = 5 * time.Second
-	// maxCheckpointFileSize is the size in bytes of the largest checkpoint file
-	// that is read. It is far more than any checkpoint needs.
-	maxCheckpointFileSize = 1 << 20
 )
 
 // A durabilityCheckpointFile persists the [guarantee.DurabilityCheckpoint],
@@ -44,14 +37,6 @@ type durabilityCheckpointFile struct {
 	// from it at startup.
 	lastSaved      guarantee.DurabilityCheckpoint
 	lastSaveFailed bool
-}
-
-// durabilityCheckpointFileContent is the format of the checkpoint file.
-type durabilityCheckpointFileContent struct {
-	Checkpoint json.RawMessage `json:"checkpoint"`
-	// Checksum is the CRC-32 of Checkpoint. Without it, a single corrupted digit
-	// in the file could be reported as a rollback of the cluster.
-	Checksum uint32 `json:"crc32"`
 }
 
 // startDurabilityCheckpointing restores the [guarantee.DurabilityCheckpoint]
@@ -88,20 +73,7 @@ func (s *server) startDurabilityCheckpointing(ctx context.Context, wg *sync.Wait
 // readCheckpointFile returns the checkpoint in the file at path, or an error if
 // the file is missing, unreadable or damaged.
 func readCheckpointFile(path string) (guarantee.DurabilityCheckpoint, error) {
-	var checkpoint guarantee.DurabilityCheckpoint
-	data, _, err := smallfile.Read(path, maxCheckpointFileSize)
-	if err != nil {
-		return checkpoint, err
-	}
-	var content durabilityCheckpointFileContent
-	if err := json.Unmarshal(data, &content); err != nil {
-		return checkpoint, err
-	}
-	if crc32.ChecksumIEEE(content.Checkpoint) != content.Checksum {
-		return checkpoint, errors.New("the content does not match its checksum")
-	}
-	err = json.Unmarshal(content.Checkpoint, &checkpoint)
-	return checkpoint, err
+	return readStateFile[guarantee.DurabilityCheckpoint](path, "checkpoint")
 }
 
 // runWriter periodically saves the result of latest until ctx is canceled, and
@@ -149,17 +121,5 @@ func (f *durabilityCheckpointFile) save(checkpoint guarantee.DurabilityCheckpoin
 }
 
 func writeCheckpointFile(path string, checkpoint guarantee.DurabilityCheckpoint) error {
-	encoded, err := json.Marshal(checkpoint)
-	if err != nil {
-		return err
-	}
-	content := durabilityCheckpointFileContent{Checkpoint: encoded, Checksum: crc32.ChecksumIEEE(encoded)}
-	data, err := json.Marshal(content)
-	if err != nil {
-		return err
-	}
-	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
-		return err
-	}
-	return smallfile.WriteAtomic(path, append(data, '\n'))
+	return writeStateFile(path, "checkpoint", checkpoint)
 }

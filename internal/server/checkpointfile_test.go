@@ -79,7 +79,7 @@ func TestReadCheckpointFile_RejectsDamage(t *testing.T) {
 	for name, damaged := range map[string][]byte{
 		"truncated":    data[:len(data)/2],
 		"empty object": []byte("{}"),
-		"wrong digit":  bytes.Replace(data, []byte(":700"), []byte(":900"), 1),
+		"wrong digit":  bytes.Replace(data, []byte(": 700"), []byte(": 900"), 1),
 	} {
 		if err := os.WriteFile(path, damaged, 0o600); err != nil {
 			t.Fatal(err)

@@ -1,20 +1,15 @@
 package server
 
 import (
-	"bytes"
 	"context"
-	"encoding/json"
 	"errors"
-	"hash/crc32"
 	"io/fs"
-	"os"
 	"path/filepath"
 	"reflect"
 	"sync/atomic"
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster/routing"
-	"github.com/etcd-parallax/parallax/config/smallfile"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/status"
 )
@@ -33,20 +28,6 @@ type clusterIdentityFile struct {
 	// startup, and is empty otherwise. It is set before the admin server starts.
 	loadWarnings []report.Notice
 }
-
-// clusterIdentityFileContent is the JSON format of the file that records which
-// etcd cluster Parallax routes clients to.
-type clusterIdentityFileContent struct {
-	Pin json.RawMessage `json:"pin"`
-	// Checksum is the CRC-32 of Pin without white space. Without it, a single
-	// corrupted digit in an ID would make every member appear to belong to another
-	// cluster.
-	Checksum uint32 `json:"crc32"`
-}
-
-// maxClusterIdentityFileSize limits the size of the file, in bytes. It is far
-// more than any real cluster needs.
-const maxClusterIdentityFileSize = 1 << 20
 
 // loadClusterIdentityFile passes the pin that a previous run saved to the
 // cluster tracker.
@@ -81,20 +62,8 @@ func (s *server) loadClusterIdentityFile() {
 // routed to from the file at path. It returns an error if the file is missing,
 // unreadable or damaged.
 func readClusterFile(path string) (routing.ClusterPin, error) {
-	var pin routing.ClusterPin
-	data, _, err := smallfile.Read(path, maxClusterIdentityFileSize)
+	pin, err := readStateFile[routing.ClusterPin](path, "pin")
 	if err != nil {
-		return pin, err
-	}
-	var content clusterIdentityFileContent
-	if err := json.Unmarshal(data, &content); err != nil {
-		return pin, err
-	}
-	var compact bytes.Buffer
-	if json.Compact(&compact, content.Pin) != nil || crc32.ChecksumIEEE(compact.Bytes()) != content.Checksum {
-		return pin, errors.New("the content does not match its checksum")
-	}
-	if err := json.Unmarshal(content.Pin, &pin); err != nil {
 		return pin, err
 	}
 	return pin, pin.Validate()
@@ -170,17 +139,5 @@ func shouldSavePin(pin, savedPin routing.ClusterPin, lastAttemptAt time.Time) bo
 }
 
 func (f *clusterIdentityFile) write(pin routing.ClusterPin) error {
-	encoded, err := json.Marshal(pin)
-	if err != nil {
-		return err
-	}
-	content := clusterIdentityFileContent{Pin: encoded, Checksum: crc32.ChecksumIEEE(encoded)}
-	data, err := json.MarshalIndent(content, "", "  ")
-	if err != nil {
-		return err
-	}
-	if err := os.MkdirAll(filepath.Dir(f.path), 0o700); err != nil {
-		return err
-	}
-	return smallfile.WriteAtomic(f.path, append(data, '\n'))
+	return writeStateFile(f.path, "pin", pin)
 }

@@ -3,7 +3,7 @@ package server
 import (
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/shadow"
-	"github.com/etcd-parallax/parallax/shadow/sampler"
+	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 )
 
 // newDetector returns the detector for s.members. It does not access the data
@@ -12,13 +12,15 @@ func (s *server) newDetector() *shadow.Detector {
 	detector := shadow.New(shadow.Config{
 		Limits:        detectorLimits(s.cfg),
 		ScrubInterval: s.cfg.ScrubInterval,
+		OnEvent:       s.recorder.recordEvent,
 		Redactor:      s.redactor,
 		Registerer:    s.registerer,
 		Logger:        s.log,
 
 		CheckWatchCompleteness: s.cfg.CheckWatchCompleteness,
 	}, s.members)
-	s.registerer.MustRegister(incidentMetricsCollector{snapshot: detector.Incident().Status})
+	s.registerer.MustRegister(incidentMetricsCollector{report: s.incidentReport}, boolGauge("parallax_shadow_paused",
+		"Whether key comparisons are paused because the --shadow-pause-file exists (1) or not (0).", detector.IsPaused))
 	return detector
 }
 
@@ -29,6 +31,6 @@ const meanBytesPerRead = (2 << 20) / 50.0
 // detectorLimits returns the read rate limits that cfg specifies.
 func detectorLimits(cfg *config.Config) shadow.Limits {
 	readsPerSecond := cfg.ShadowMaxReadsPerSecond
-	sampled := sampler.Rates{ReadsPerSecond: readsPerSecond, BytesPerSecond: readsPerSecond * meanBytesPerRead}
+	sampled := kvcheck.RateLimit{ReadsPerSecond: readsPerSecond, BytesPerSecond: readsPerSecond * meanBytesPerRead}
 	return shadow.Limits{Sampled: sampled, ScrubBytesPerSecond: cfg.ScrubMaxBytesPerSecond}
 }

@@ -1,22 +1,17 @@
 package server
 
 import (
-	"cmp"
-	"time"
-
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/shadow/incident"
 )
 
 // Keys are deliberately not a label. They can be sensitive, and their number is
 // unbounded.
 var (
 	memberDivergentDesc = prometheus.NewDesc("parallax_member_divergent",
-		"Whether the member's data is known to differ from that of the majority (1) or not (0).",
+		"Whether the member has differed from the majority during the open incident (1) or not (0).",
 		[]string{"member_id", "member_name"}, nil)
 	divergentKeysDesc = prometheus.NewDesc("parallax_member_divergent_keys",
 		"Number of keys found so far in which the member differs from the majority, by type of difference.",
@@ -34,9 +29,8 @@ var (
 
 // An incidentMetricsCollector exports the state of an incident as metrics.
 type incidentMetricsCollector struct {
-	// snapshot returns the current state of the incident. It is set to
-	// [incident.Tracker.Status].
-	snapshot func(now time.Time) incident.Snapshot
+	// report returns the members and the open incident.
+	report func() *report.Report
 }
 
 // Describe implements [prometheus.Collector].
@@ -51,39 +45,22 @@ func (c incidentMetricsCollector) Describe(out chan<- *prometheus.Desc) {
 // Collect implements [prometheus.Collector]. Consistent members have series
 // too, so that queries can distinguish them from members without data.
 func (c incidentMetricsCollector) Collect(out chan<- prometheus.Metric) {
-	snapshot := c.snapshot(time.Now())
-
-	members := map[quorum.MemberID]incident.MemberSummary{}
-	for _, m := range snapshot.ClusterMembers {
-		members[m.ID] = incident.MemberSummary{MemberRef: incident.MemberRef{ID: m.ID, Name: m.Name}}
-	}
-	lacksMajority := false
-	for _, m := range snapshot.Members {
-		if m.IsUnattributed() {
-			lacksMajority = true
-		} else {
-			members[m.ID] = m.MemberSummary
-		}
-	}
-
+	r := c.report()
 	gauge := func(desc *prometheus.Desc, value int64, labels ...string) {
 		out <- prometheus.MustNewConstMetric(desc, prometheus.GaugeValue, float64(value), labels...)
 	}
-	gauge(incidentOpenDesc, oneIf(snapshot.IsOpen()))
-	gauge(noMajorityDesc, oneIf(lacksMajority))
-	for _, m := range members {
+	gauge(incidentOpenDesc, oneIf(r.Incident != nil))
+	gauge(noMajorityDesc, oneIf(r.HasNotice(report.CodeNoMajority)))
+	for _, m := range r.Members {
 		// Escape the member's name, because it comes from etcd and ends up in the
 		// text of alerts. Escaping also makes it valid UTF-8, which a label value
 		// must be.
-		id := m.ID.String()
-		name := cmp.Or(escape.Text(m.Name), id)
-
-		gauge(memberDivergentDesc, oneIf(m.Counts != incident.Counts{}), id, name)
-		gauge(revisionOffsetDesc, m.RevisionGap, id, name)
-		gauge(divergentKeysDesc, m.MissingKeys, id, name, string(report.MissingKey))
-		gauge(divergentKeysDesc, m.ExtraKeys, id, name, string(report.ExtraKey))
-		gauge(divergentKeysDesc, m.DifferentKeys, id, name, string(report.KeyContentMismatch))
-		gauge(divergentKeysDesc, m.RevisionOnlyKeys, id, name, string(report.KeyRevisionMismatch))
+		name, counts := escape.Text(m.DisplayName()), m.DifferenceCounts
+		gauge(memberDivergentDesc, oneIf(m.Status == report.MemberDivergent), m.ID, name)
+		gauge(revisionOffsetDesc, m.RevisionOffset, m.ID, name)
+		gauge(divergentKeysDesc, counts.MissingKeys, m.ID, name, string(report.MissingKey))
+		gauge(divergentKeysDesc, counts.ExtraKeys, m.ID, name, string(report.ExtraKey))
+		gauge(divergentKeysDesc, counts.KeyContentMismatches, m.ID, name, string(report.KeyContentMismatch))
 	}
 }
 
@@ -92,4 +69,9 @@ func oneIf(condition bool) int64 {
 		return 1
 	}
 	return 0
+}
+
+func boolGauge(name, help string, value func() bool) prometheus.Collector {
+	opts := prometheus.GaugeOpts{Name: name, Help: help}
+	return prometheus.NewGaugeFunc(opts, func() float64 { return float64(oneIf(value())) })
 }

@@ -9,43 +9,58 @@ import (
 	"github.com/prometheus/common/expfmt"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/report/status"
 	"github.com/etcd-parallax/parallax/shadow/incident"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 func TestIncidentCollector_ExportsEveryMember(t *testing.T) {
-	divergent := func(id quorum.MemberID, name string, counts incident.Counts) []incident.DivergentMember {
-		summary := incident.MemberSummary{MemberRef: incident.MemberRef{ID: id, Name: name}, Counts: counts}
-		return []incident.DivergentMember{{MemberSummary: summary}}
+	groups := []verify.Group{
+		{Members: []quorum.MemberID{2, 3}, State: verify.State{Revision: 10}},
+		{Members: []quorum.MemberID{1}, State: verify.State{Revision: 9}},
 	}
+	findings := func(divergent []quorum.MemberID, kinds ...verify.Kind) incident.Snapshot {
+		s := incident.Snapshot{State: incident.State{ID: "a", Divergent: map[quorum.MemberID]incident.Drain{}}}
+		for _, id := range divergent {
+			s.Divergent[id] = incident.Drain{}
+		}
+		for _, kind := range kinds {
+			s.Findings = append(s.Findings, &verify.Finding{Kind: kind, Divergent: divergent, Groups: groups})
+		}
+		s.Suspects = s.Findings[0].Suspects()
+		return s
+	}
+	m1 := []quorum.MemberID{1}
 	for name, tt := range map[string]struct {
-		members []incident.DivergentMember
-		want    []string
+		snapshot incident.Snapshot
+		want     []string
 	}{
-		"consistent": {nil, []string{
+		"consistent": {incident.Snapshot{}, []string{
 			`parallax_member_divergent{member_id="1",member_name="m1"} 0`,
 			`parallax_member_divergent{member_id="2",member_name="2"} 0`,
 			`parallax_member_divergent{member_id="3",member_name="m\\xff"} 0`,
 			`parallax_divergence_without_majority 0`,
 		}},
-		"keys and revision": {divergent(1, "m1", incident.Counts{MissingKeys: 2, RevisionGap: -1}), []string{
+		"keys and revision": {findings(m1, verify.MissingKey, verify.MissingKey, verify.RevisionOffset), []string{
 			`parallax_member_divergent{member_id="1",member_name="m1"} 1`,
 			`parallax_member_divergent{member_id="2",member_name="2"} 0`,
 			`parallax_member_divergent_keys{member_id="1",member_name="m1",type="missing_key"} 2`,
 			`parallax_member_revision_offset{member_id="1",member_name="m1"} -1`,
 			`parallax_divergence_without_majority 0`,
 		}},
-		"only leases": {divergent(1, "m1", incident.Counts{Leases: 1}), []string{
+		"only leases": {findings(m1, verify.LeaseMismatch), []string{
 			`parallax_member_divergent{member_id="1",member_name="m1"} 1`,
 		}},
-		"no majority": {divergent(0, "", incident.Counts{DifferentKeys: 1}), []string{
+		"no majority": {findings(nil, verify.ChangedKey), []string{
 			`parallax_member_divergent{member_id="1",member_name="m1"} 0`,
 			`parallax_divergence_without_majority 1`,
 		}},
 	} {
-		collector := incidentMetricsCollector{snapshot: func(time.Time) incident.Snapshot {
-			all := []incident.Member{{ID: 1, Name: "m1"}, {ID: 2}, {ID: 3, Name: "m\xff"}}
-			return incident.Snapshot{ClusterMembers: all, Members: tt.members}
-		}}
+		r := report.New(time.Now())
+		r.Members = []report.Member{{ID: "1", Name: "m1"}, {ID: "2"}, {ID: "3", Name: "m\xff"}}
+		status.AddIncident(r, tt.snapshot, status.Namer{MemberName: quorum.MemberID.String})
+		collector := incidentMetricsCollector{report: func() *report.Report { return r }}
 		got, err := testutil.CollectAndFormat(collector, expfmt.TypeTextPlain,
 			"parallax_member_divergent", "parallax_member_divergent_keys", "parallax_member_revision_offset",
 			"parallax_divergence_without_majority")

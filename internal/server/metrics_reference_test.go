@@ -3,6 +3,7 @@ package server
 import (
 	"flag"
 	"fmt"
+	"log/slog"
 	"os"
 	"path"
 	"regexp"
@@ -17,15 +18,15 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/routing"
+	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/config/tlsreload"
 	"github.com/etcd-parallax/parallax/internal/server/admin"
-	"github.com/etcd-parallax/parallax/internal/server/eventlog"
 	"github.com/etcd-parallax/parallax/internal/testutil/metricsdoc"
 	"github.com/etcd-parallax/parallax/proxy"
-	"github.com/etcd-parallax/parallax/shadow"
 	"github.com/etcd-parallax/parallax/shadow/guarantee"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
+	"github.com/etcd-parallax/parallax/shadow/sampler"
 	"github.com/etcd-parallax/parallax/shadow/scrub"
 )
 
@@ -62,7 +63,13 @@ func TestMetricsReference_IsUpToDate(t *testing.T) {
 	cluster.NewMetrics(w)
 	monitor.NewMetrics(w)
 	w.printf("\n## Checks of client traffic\n")
-	shadow.NewMetrics(w)
+	sampler.NewMetrics(w)
+	// This adds the one metric of this section that the server registers itself.
+	s := &server{cfg: config.Default(), registerer: w, log: slog.New(slog.DiscardHandler)}
+	s.members = cluster.NewTracker(cluster.Config{})
+	w.only = "parallax_shadow_paused"
+	s.newDetector()
+	w.only = ""
 	w.printf("\n## Checks of etcd's API guarantees\n")
 	guarantee.New(guarantee.Config{Registerer: w})
 	w.printf("\n## Full scans\n")
@@ -70,8 +77,7 @@ func TestMetricsReference_IsUpToDate(t *testing.T) {
 	w.printf("\n## Proxy\n")
 	proxy.NewMetrics(w)
 	w.printf("\n## Parallax process\n")
-	r := &recorder{eventLog: eventlog.New(eventlog.Options{})}
-	w.MustRegister(r.collectors()...)
+	s.newRecorder()
 	tlsreload.NewMetrics(w)
 	admin.NewMetrics(w)
 	w.MustRegister(newDroppedLinesMetric(nil), newBuildInfoMetric())
@@ -127,6 +133,9 @@ func readYAML(t *testing.T, file string, out any) {
 type referenceWriter struct {
 	t        *testing.T
 	markdown strings.Builder
+
+	// only, if set, names the one metric that is not ignored.
+	only string
 
 	// labelDocs holds YAML nodes rather than maps, to preserve their order.
 	labelDocs map[string]yaml.Node
@@ -191,6 +200,9 @@ func (w *referenceWriter) Register(collector prometheus.Collector) error {
 			w.t.Fatalf("cannot parse the metric descriptor %s", desc)
 		}
 		name := match[1]
+		if w.only != "" && name != w.only {
+			continue
+		}
 		help, err := strconv.Unquote(match[2])
 		if err != nil || !strings.HasSuffix(help, ".") || strings.Contains(help, ". ") {
 			w.t.Errorf("the help of %s is not one sentence: %s", name, match[2])

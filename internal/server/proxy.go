@@ -116,9 +116,9 @@ type tapObserver struct{ *sampler.Sampler }
 
 func (o tapObserver) ResponseCaptureOptions(method string, request []byte) tap.CaptureOptions {
 	options := tap.CaptureOptions{MaxBytes: o.ResponseCaptureLimit(method, request)}
-	if o.IsWatchMethod(method) {
+	if method == pb.Watch_Watch_FullMethodName {
 		options.PerMessage = true
-		options.ShouldCapture = o.NewWatchStreamSampler().ShouldCapture
+		options.ShouldCapture = o.NewWatchFilter()
 	}
 	return options
 }
@@ -126,10 +126,8 @@ func (o tapObserver) ResponseCaptureOptions(method string, request []byte) tap.C
 func (o tapObserver) Observe(call tap.Call) {
 	o.Sampler.Observe(sampler.Call{
 		Method:    call.Method,
-		Endpoint:  call.Endpoint,
 		Request:   call.Request,
 		Responses: call.Responses,
-		Truncated: call.Truncated,
 		Code:      call.StatusCode,
 	})
 }

@@ -3,83 +3,283 @@ package server
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
-	"io"
-	"iter"
+	"io/fs"
 	"log/slog"
 	"path/filepath"
+	"reflect"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus"
-
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/internal/report/incidentlog"
+	"github.com/etcd-parallax/parallax/internal/divergencelog"
+	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/report/status"
-	"github.com/etcd-parallax/parallax/internal/server/eventlog"
 	"github.com/etcd-parallax/parallax/shadow/guarantee"
 	"github.com/etcd-parallax/parallax/shadow/incident"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
-// A recorder writes the events of the detector's incident, and the violations of
-// etcd's API guarantees, to the divergence log. It repeats the most important
-// events in the operational log.
+const (
+	// flushTimeout is how long a blocked output or disk may delay the shutdown.
+	flushTimeout = 2 * time.Second
+	// saveTimeout is how long saving the incident may take before that is reported.
+	saveTimeout = 5 * time.Second
+)
+
+// A recorder writes the events of the incident, and the violations of etcd's API
+// guarantees, to the divergence log. It repeats the most important ones in the
+// operational log, and saves the incident for the next process.
 type recorder struct {
-	eventLog *eventlog.Log
-	renderer incidentlog.Renderer
-
-	// output receives a copy of every event. It is outputFile if
-	// --divergence-log is set. Otherwise it is stdout, and outputFile is nil.
-	output        io.Writer
-	outputFile    *eventlog.OutputFile
-	outputFailing atomic.Bool // true while writes to output fail
-
-	// loggedDivergences records what the operational log has already reported
-	// about the open incident. Only writeEvent accesses it.
-	loggedDivergences map[loggedDivergence]bool
-
 	server *server
+	names  status.Namer
+	log    *divergencelog.Log
+	file   *divergencelog.File // nil if the log is written to stdout
 
-	// stopFuncs stop the background tasks. They are called in order.
-	stopFuncs []func() error
+	isOutputFailing, isSaveFailing atomic.Bool
+	// announced holds what the operational log has said about the open incident.
+	// Only recordEvent uses it.
+	announced map[announcement]bool
+	// saveNow asks for the incident to be saved before the next periodic check.
+	saveNow chan struct{}
+
+	cancel context.CancelFunc
+	tasks  sync.WaitGroup
 }
 
-// A loggedDivergence identifies an entry about a divergence in the operational
-// log.
-type loggedDivergence struct {
-	memberID           string // empty for the differences that have no majority
-	includesExampleKey bool   // the entry names a divergent key
+// An announcement is an entry about a divergence in the operational log.
+type announcement struct {
+	memberID quorum.MemberID // zero if there is no majority
+	namesKey bool
 }
 
-// newRecorder returns a recorder that, once started, continues the divergence
-// log in --data-dir. An unusable data directory is logged and is not fatal.
+// newRecorder returns a recorder. It does no I/O.
 func (s *server) newRecorder() *recorder {
-	r := &recorder{server: s, output: s.stdout, loggedDivergences: map[loggedDivergence]bool{}}
-	r.renderer = incidentlog.Renderer{
-		ClusterName:   s.cfg.ClusterName,
-		RedactKey:     s.redactor.Key,
-		DiagnoseFlags: diagnoseFlags(s.cfg),
+	r := &recorder{
+		server:    s,
+		names:     status.NewNamer(s.cfg.ClusterName, s.members, s.redactor),
+		log:       divergencelog.New(),
+		announced: map[announcement]bool{},
+		saveNow:   make(chan struct{}, 1),
 	}
-	r.eventLog = eventlog.New(eventlog.Options{
-		Dir:       s.cfg.DataDir,
-		Schema:    report.Schema,
-		OnRecover: r.restoreIncident,
-		OnDamaged: r.logDamagedState,
-		OnError:   r.logDataDirHealthChange,
-	})
 	if s.cfg.DivergenceLog != "" {
-		r.outputFile = &eventlog.OutputFile{Path: s.cfg.DivergenceLog}
-		r.output = r.outputFile
+		r.file = &divergencelog.File{Path: s.cfg.DivergenceLog}
+	}
+	s.registerer.MustRegister(
+		boolGauge("parallax_divergence_log_writable",
+			"Whether Parallax can write the divergence log to stdout or to the --divergence-log file (1) or not (0).",
+			func() bool { return !r.isOutputFailing.Load() }),
+		boolGauge("parallax_divergence_log_durable",
+			"Whether Parallax can save incidents in --data-dir (1) or not (0); always 1 if --data-dir is not set.",
+			func() bool { return !r.isSaveFailing.Load() }),
+	)
+	return r
+}
+
+// start restores the saved incident, and starts the recorder's goroutines. They
+// run until stop is called, even if ctx is canceled earlier.
+func (r *recorder) start(ctx context.Context) {
+	ctx, r.cancel = context.WithCancel(context.WithoutCancel(ctx))
+	s, detector := r.server, r.server.divergenceDetector
+	if path := filepath.Join(s.cfg.DataDir, "incident.json"); s.cfg.DataDir != "" {
+		r.restoreIncident(path)
+		r.tasks.Go(func() { detector.Guard().RunWithRecover(func() { r.saveIncident(ctx, path) }) })
 	}
 
-	s.registerer.MustRegister(r.collectors()...)
-	return r
+	// The output stops last, so that it includes the final violations.
+	outputCtx, stopOutput := context.WithCancel(context.WithoutCancel(ctx))
+	r.tasks.Go(func() {
+		defer stopOutput()
+		_ = detector.Guard().Supervise(ctx, func(ctx context.Context) error {
+			return detector.GuaranteeChecker().EmitEvents(ctx, r.recordViolation)
+		})
+	})
+	r.tasks.Go(func() {
+		output := s.stdout
+		if r.file != nil {
+			output = r.file
+			defer func() { _ = r.file.Close() }() // writes are unbuffered
+		}
+		// onOutputResult has logged any error.
+		detector.Guard().RunWithRecover(func() { _ = r.log.CopyTo(outputCtx, output, r.onOutputResult) })
+	})
+}
+
+// stop writes the remaining events and saves the incident.
+func (r *recorder) stop() {
+	r.cancel()
+	if !runWithTimeout(flushTimeout, r.tasks.Wait) || r.isOutputFailing.Load() {
+		r.server.log.Error("failed to flush the divergence log during shutdown; some events may be lost")
+	}
+}
+
+// reopenFile makes the log continue in a new file after a rotation. It does not
+// block. If the file cannot be opened, the next write reports that.
+func (r *recorder) reopenFile() {
+	if r.file != nil {
+		go r.file.Reopen()
+	}
+}
+
+func (r *recorder) onOutputResult(err error) {
+	log, path := r.server.log, cmp.Or(r.server.cfg.DivergenceLog, "stdout")
+	switch wasFailing := r.isOutputFailing.Swap(err != nil); {
+	case err != nil && !wasFailing:
+		log.Error("failed to write the divergence log; buffering events and retrying", "path", path, "error", err,
+			"hint", "check the file's permissions and free disk space, or the process that reads stdout")
+	case err == nil && wasFailing:
+		log.Info("resumed writing the divergence log", "path", path)
+	}
+}
+
+// recordEvent logs an event of the incident. It does not block.
+func (r *recorder) recordEvent(e incident.Event) {
+	line := divergencelog.FromIncident(e, r.names)
+	r.log.Append(line)
+
+	log := r.server.log.With("cluster", line.Cluster)
+	switch e.Type {
+	case incident.Opened:
+		clear(r.announced)
+	case incident.Found:
+		r.announce(log, e.Finding, line)
+		return
+	case incident.Resolved:
+		log.Info("incident resolved", "incident", line.Incident, "summary", line.Summary)
+	case incident.Abandoned:
+		log.Warn("incident abandoned because its members can no longer be compared", "incident", line.Incident)
+	case incident.Verified:
+		log.Info("full scan found all members consistent")
+	}
+	select {
+	case r.saveNow <- struct{}{}:
+	default:
+	}
+}
+
+// announce repeats a member's first finding in the operational log, and its
+// first key if that comes later.
+func (r *recorder) announce(log *slog.Logger, f *verify.Finding, line divergencelog.Event) {
+	isNew := func(id quorum.MemberID) bool {
+		a := announcement{id, line.Key != ""}
+		wasAnnounced := r.announced[a] || r.announced[announcement{id, true}]
+		r.announced[a] = true
+		return !wasAnnounced
+	}
+	withDetails := func(fields ...any) []any {
+		if line.Key != "" {
+			fields = append(fields, "example_key", line.Key)
+		}
+		return append(fields,
+			"summary", line.Summary, "incident", line.Incident, "next_command", r.server.diagnoseCommand())
+	}
+	for _, id := range f.Divergent {
+		if isNew(id) {
+			log.Error("etcd member has diverged from the majority",
+				withDetails("member", r.names.Member(id), "member_id", id.String())...)
+		}
+	}
+	if len(f.Divergent) == 0 && isNew(0) {
+		log.Error("etcd members have different data and there is no majority",
+			withDetails("members", strings.Join(r.names.Members(f.Members()), ","))...)
+	}
+}
+
+func (r *recorder) recordViolation(v guarantee.ViolationEvent) {
+	line := divergencelog.FromViolation(v, r.server.members.View().ClusterID, r.names)
+	r.log.Append(line)
+
+	level := slog.LevelError
+	if v.Reason == guarantee.ReasonEarlyProgressNotification {
+		level = slog.LevelInfo
+	}
+	r.server.log.Log(context.Background(), level, "etcd violated an API guarantee", "cluster", line.Cluster,
+		"guarantee", string(line.Guarantee), "reason", line.Reason, "count", line.Count,
+		"summary", line.Summary, "next_command", status.RunbookCommand(v.Guarantee))
+}
+
+// restoreIncident resumes the incident that a previous process saved at path.
+func (r *recorder) restoreIncident(path string) {
+	s := r.server
+	// After a timeout, the read continues and may still assign to saved and readErr.
+	var state, saved incident.State
+	var readErr error
+	err := errors.New("timed out reading the file")
+	if s.withDiskTimeout(path, func() { saved, readErr = readStateFile[incident.State](path, "incident") }) {
+		state, err = saved, readErr
+	}
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		s.log.Error("failed to load the saved incident; starting without it", "path", path, "error", err)
+		state = incident.State{}
+		if drained := s.members.DivergentMembers(); len(drained) > 0 {
+			state = incident.NewState(s.members.ServedClusterID(), drained)
+		}
+	}
+	if state.IsOpen() {
+		s.log.Warn("resuming an incident that was open when Parallax last stopped", "incident", state.ID)
+	}
+	s.divergenceDetector.Incident().Restore(state)
+}
+
+// saveIncident writes the incident to path at once and whenever it changes, until
+// ctx is canceled.
+func (r *recorder) saveIncident(ctx context.Context, path string) {
+	var saved *incident.State
+	for isLast := false; !isLast; {
+		isLast = ctx.Err() != nil
+		if state := r.server.divergenceDetector.Incident().Snapshot().State; !reflect.DeepEqual(&state, saved) {
+			watchdog := time.AfterFunc(saveTimeout, func() { r.onSaveResult(errors.New("the disk is not responding")) })
+			err := writeStateFile(path, "incident", state)
+			watchdog.Stop()
+			r.onSaveResult(err)
+			saved = &state
+			if err != nil {
+				saved = nil
+			}
+		}
+		select {
+		case <-ctx.Done():
+		case <-r.saveNow:
+		case <-time.After(time.Second):
+		}
+	}
+}
+
+func (r *recorder) onSaveResult(err error) {
+	log, path := r.server.log, r.server.cfg.DataDir
+	switch wasFailing := r.isSaveFailing.Swap(err != nil); {
+	case err != nil && !wasFailing:
+		log.Error("failed to save the incident; retrying", "path", path, "error", err,
+			"hint", "check that --data-dir is writable; otherwise a restart makes Parallax forget an incident")
+	case err == nil && wasFailing:
+		log.Info("saved the incident after an earlier failure", "path", path)
+	}
+}
+
+// diagnoseCommand returns a "parallax diagnose" command for this cluster that can
+// be pasted into a shell.
+func (s *server) diagnoseCommand() string {
+	// Allow time for a long scan, because the divergent keys may come last.
+	command := "parallax diagnose --duration=30s"
+	for _, flag := range diagnoseFlags(s.cfg) {
+		command += " " + escape.ShellWord(flag)
+	}
+	var urls []string
+	for _, m := range s.members.View().Members {
+		if m.URL != "" && escape.IsPrintable(m.URL) {
+			urls = append(urls, m.URL)
+		}
+	}
+	if len(urls) == 0 {
+		return command
+	}
+	return command + " --endpoints=" + escape.ShellWord(strings.Join(urls, ","))
 }
 
 // loadHashKey returns the HMAC key with which values are hashed in reports,
@@ -156,266 +356,4 @@ func diagnoseTLSFlags(cfg *config.Config) []string {
 		flags = append(flags, "--insecure-skip-tls-verify")
 	}
 	return flags
-}
-
-// start starts the tasks that produce events, copy them to the output, and
-// persist them. They run until stop is called, even if ctx is canceled earlier.
-func (r *recorder) start(ctx context.Context) {
-	ctx = context.WithoutCancel(ctx)
-	r.startTask(ctx, func(ctx context.Context) error {
-		return r.server.divergenceDetector.EmitEvents(ctx, r.writeEvent)
-	})
-	r.startTask(ctx, func(ctx context.Context) error {
-		return r.server.divergenceDetector.GuaranteeChecker().EmitEvents(ctx, r.writeViolation)
-	})
-
-	r.eventLog.ReopenOutput()
-	r.startTask(ctx, func(ctx context.Context) error {
-		return r.eventLog.StreamTo(ctx, r.output, r.logEventOutputHealthChange)
-	})
-
-	r.startTask(ctx, r.eventLog.Run)
-}
-
-// logDataDirHealthChange logs that saving the divergence log in the data
-// directory has started to fail or, if err is nil, that it works again.
-func (r *recorder) logDataDirHealthChange(err error) {
-	log, dataDir := r.server.log, r.server.cfg.DataDir
-	if err == nil {
-		log.Info("resumed saving the divergence log to the data directory", "path", dataDir)
-		return
-	}
-	log.Error("failed to save the divergence log to the data directory; keeping events in memory and retrying",
-		"path", dataDir, "error", err)
-}
-
-// logEventOutputHealthChange records and logs that writing events to the output
-// has started to fail or, if err is nil, that it works again.
-func (r *recorder) logEventOutputHealthChange(err error) {
-	r.outputFailing.Store(err != nil)
-	log, path := r.server.log, cmp.Or(r.server.cfg.DivergenceLog, "stdout")
-	if err == nil {
-		log.Info("resumed writing the divergence log", "path", path)
-		return
-	}
-	log.Error("failed to write the divergence log; buffering events and retrying", "path", path, "error", err,
-		"hint", "check the file's permissions and free disk space, or the process that reads stdout")
-}
-
-// startTask runs task in the background and restarts it if it panics. The stop
-// method stops tasks one at a time, in the order in which they were started.
-func (r *recorder) startTask(ctx context.Context, task func(context.Context) error) {
-	ctx, cancel := context.WithCancel(ctx)
-	result := make(chan error, 1)
-	go func() { result <- r.server.divergenceDetector.Guard().Supervise(ctx, task) }()
-
-	r.stopFuncs = append(r.stopFuncs, func() error {
-		cancel()
-		return <-result
-	})
-}
-
-// stop flushes the remaining events, and releases the data directory and the
-// output file.
-func (r *recorder) stop() error {
-	var err error
-	for _, stopTask := range r.stopFuncs {
-		err = errors.Join(err, stopTask())
-	}
-	if r.outputFile != nil {
-		err = errors.Join(err, r.outputFile.Close())
-	}
-	return err
-}
-
-// writeEvent appends event to the divergence log, which saves the state of the
-// incident along with it.
-func (r *recorder) writeEvent(event incident.Event) {
-	rendered := r.renderer.EventReport(event, status.Members(r.server.members))
-	r.server.divergenceDetector.Incident().MarkReported(event.Keys[:incidentlog.NumListedKeys(rendered)])
-
-	state, err := json.Marshal(event.State())
-	if err != nil {
-		r.server.log.Error("failed to encode the incident state", "error", err)
-	}
-	r.eventLog.Append(incidentlog.LineEncoder(rendered), state)
-	r.logEvent(rendered)
-}
-
-// writeViolation writes a violation to the output of the divergence log, and
-// repeats it in the operational log. The line is neither saved nor served over
-// HTTP, because clients can provoke violations, and must not be able to
-// displace the record of an incident.
-func (r *recorder) writeViolation(event guarantee.ViolationEvent) {
-	members := r.server.members
-	rendered := r.renderer.ViolationEvent(event, members.View().ClusterID, status.Members(members))
-	r.eventLog.AppendStreamOnly(incidentlog.LineEncoder(rendered))
-
-	level := slog.LevelError
-	if event.Reason == guarantee.ReasonEarlyProgressNotification {
-		level = slog.LevelInfo
-	}
-	r.server.log.Log(context.Background(), level, "etcd violated an API guarantee",
-		"cluster", cmp.Or(rendered.Cluster.Name, rendered.Cluster.ID),
-		"guarantee", string(event.Guarantee), "reason", string(event.Reason), "count", event.TotalViolations,
-		"summary", rendered.Violation.Message, "next_command", rendered.NextCommand)
-}
-
-// logEvent repeats the important parts of an event in the operational log.
-func (r *recorder) logEvent(event *report.Report) {
-	if event.Event != report.EventUpdated {
-		clear(r.loggedDivergences)
-	}
-
-	log, cluster := r.server.log, cmp.Or(event.Cluster.Name, event.Cluster.ID)
-	switch {
-	case event.Status == report.StatusDivergent:
-		r.logNewDivergences(event, r.loggedDivergences)
-	case event.Incident == nil:
-		log.Info("full scan found all members consistent", "cluster", cluster)
-	case event.Incident.Resolution == report.ResolutionAbandoned:
-		log.Warn("incident abandoned because its members can no longer be compared",
-			"cluster", cluster, "incident", event.Incident.ID, "summary", event.Summary)
-	default:
-		log.Info("incident resolved", "cluster", cluster, "incident", event.Incident.ID, "summary", event.Summary)
-	}
-}
-
-// logNewDivergences logs each divergent member of an open incident, and the
-// absence of a majority, unless logged shows that this has been done. It logs a
-// member once more when its first divergent key becomes known, which often
-// happens shortly after the member is found to diverge.
-func (r *recorder) logNewDivergences(event *report.Report, logged map[loggedDivergence]bool) {
-	log := r.server.log.With("cluster", cmp.Or(event.Cluster.Name, event.Cluster.ID))
-	markIfNew := func(memberID string) bool {
-		f := loggedDivergence{memberID, firstDivergentKey(event, memberID) != ""}
-		isNew := !logged[f]
-		logged[f] = true
-		logged[loggedDivergence{memberID: memberID}] = true
-		return isNew
-	}
-	appendCommonFields := func(fields []any, memberID string) []any {
-		if key := firstDivergentKey(event, memberID); key != "" {
-			fields = append(fields, "example_key", key)
-		}
-		return append(fields, "incident", event.Incident.ID,
-			"since", event.Incident.OpenedAt.UTC().Format(time.RFC3339), "next_command", event.NextCommand)
-	}
-
-	var conflicting []string
-	for _, m := range event.Members {
-		if m.Status == report.MemberConflicting {
-			conflicting = append(conflicting, m.DisplayName())
-		}
-		if m.Status == report.MemberDivergent && markIfNew(m.ID) {
-			log.Error("etcd member has diverged from the majority", appendCommonFields(memberFields(m), m.ID)...)
-		}
-	}
-	if event.HasNotice(report.CodeNoMajority) && markIfNew("") {
-		fields := []any{"members", strings.Join(conflicting, ",")}
-		log.Error("etcd members have different data and there is no majority", appendCommonFields(fields, "")...)
-	}
-}
-
-// memberFields returns the log fields that identify a divergent member and give
-// its nonzero counts.
-func memberFields(m report.Member) []any {
-	fields := []any{"member", m.DisplayName(), "member_id", m.ID}
-	add := func(name string, count int64) {
-		if count != 0 {
-			fields = append(fields, name, count)
-		}
-	}
-	add("missing_keys", m.DifferenceCounts.MissingKeys)
-	add("changed_keys", m.DifferenceCounts.KeyContentMismatches)
-	add("extra_keys", m.DifferenceCounts.ExtraKeys)
-	add("key_revision_mismatches", m.DifferenceCounts.KeyRevisionMismatches)
-	add("revision_offset", m.RevisionOffset)
-	add("lease_mismatches", m.DifferenceCounts.LeaseSetMismatches)
-	add("member_list_mismatches", m.DifferenceCounts.MemberListMismatches)
-	return fields
-}
-
-// firstDivergentKey returns a key that the event lists as differing on a
-// member, or a key without a majority if memberID is empty. It returns "" if
-// there is none.
-func firstDivergentKey(event *report.Report, memberID string) string {
-	for _, d := range event.Differences {
-		if d.Type.IsKey() &&
-			(slices.Contains(d.DivergentMemberIDs, memberID) || memberID == "" && len(d.DivergentMemberIDs) == 0) {
-			return d.Key
-		}
-	}
-	return ""
-}
-
-// restoreIncident restores the incident from the state that a previous run
-// saved in the data directory, together with the line of its last event.
-func (r *recorder) restoreIncident(line, encodedState []byte) {
-	var state incident.State
-	err := json.Unmarshal(encodedState, &state)
-	if err == nil {
-		err = state.Validate()
-	}
-	if err != nil {
-		r.logDamagedState(err)
-		return
-	}
-
-	// If the incident is still open, log its divergent members again, so that the
-	// operational log of this process can be understood without the previous one.
-	var event report.Report
-	if state.IsOpen && json.Unmarshal(line, &event) == nil && event.Incident != nil {
-		r.server.log.Warn("resuming an incident that was open when Parallax last stopped",
-			"incident", event.Incident.ID)
-		r.logNewDivergences(&event, map[loggedDivergence]bool{})
-	}
-	r.server.divergenceDetector.Incident().Restore(state, time.Now())
-}
-
-func (r *recorder) logDamagedState(err error) {
-	r.server.log.Error("saved incident state is damaged; starting without it",
-		"path", r.server.cfg.DataDir, "error", err)
-}
-
-// incidentStatus renders the current state of the incident.
-func (r *recorder) incidentStatus(members []report.Member) *report.Report {
-	return r.renderer.StatusReport(r.server.divergenceDetector.Incident().Status(time.Now()), members)
-}
-
-// divergentKeysJSON yields one line of JSON for each divergent key.
-func (r *recorder) divergentKeysJSON() iter.Seq[[]byte] {
-	return r.renderer.KeysJSON(r.server.divergenceDetector.Incident().DivergentKeys())
-}
-
-// describeLogLocation returns a sentence for the status API that states whether
-// the divergence log is stored in dataDir or only in memory.
-func (r *recorder) describeLogLocation(dataDir string) string {
-	if err := r.eventLog.Err(); err != nil {
-		return "The divergence log is kept in memory only because it cannot be saved: " + err.Error() + "."
-	}
-	if dataDir == "" {
-		return "The divergence log is kept in memory only because --data-dir is not set."
-	}
-	return "The latest event of the divergence log is saved in " + dataDir + "."
-}
-
-// collectors returns the metrics of the divergence log.
-func (r *recorder) collectors() []prometheus.Collector {
-	boolGauge := func(name, help string, value func() bool) prometheus.Collector {
-		return prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: name, Help: help}, func() float64 {
-			if value() {
-				return 1
-			}
-			return 0
-		})
-	}
-	return []prometheus.Collector{
-		boolGauge("parallax_divergence_log_writable",
-			"Whether Parallax can write the divergence log to stdout or to the --divergence-log file (1) or not (0).",
-			func() bool { return !r.outputFailing.Load() }),
-		boolGauge("parallax_divergence_log_durable",
-			"Whether Parallax can save incidents in --data-dir (1) or not (0); always 1 if --data-dir is not set.",
-			func() bool { return r.eventLog.Err() == nil }),
-	}
 }

@@ -1,6 +1,7 @@
 package server
 
 import (
+	"errors"
 	"io"
 	"log/slog"
 	"os"
@@ -9,7 +10,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
+	"testing/synctest"
 
 	"github.com/prometheus/client_golang/prometheus"
 
@@ -17,10 +18,10 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 	"github.com/etcd-parallax/parallax/shadow/incident"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // startRecorder starts a recorder that discards its copy of the divergence log.
@@ -33,100 +34,58 @@ func startRecorder(t *testing.T, dataDir string, log *slog.Logger) *recorder {
 	s.redactor = redact.New(nil, false)
 	s.divergenceDetector = s.newDetector()
 	r := s.newRecorder()
+	s.recorder = r
 	r.start(t.Context())
 	return r
 }
 
-// An unusable data directory must be reported, and must not prevent the
-// recorder from starting.
-func TestRecorder_DescribesLogLocation(t *testing.T) {
-	regularFile := filepath.Join(t.TempDir(), "file")
-	if err := os.WriteFile(regularFile, nil, 0o600); err != nil {
+func TestRecorder_RetriesSavingIncident(t *testing.T) {
+	dataDir := filepath.Join(t.TempDir(), "data")
+	if err := os.WriteFile(dataDir, nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
-
-	for dataDir, want := range map[string]string{
-		"":                                "--data-dir is not set",
-		filepath.Join(t.TempDir(), "new"): "is saved in /",
-		regularFile:                       "cannot be saved: ",
-	} {
-		r := startRecorder(t, dataDir, slog.New(slog.DiscardHandler))
-		waitFor(t, "the log location for "+dataDir, func() bool {
-			return strings.Contains(r.describeLogLocation(dataDir), want)
-		})
-		if err := r.stop(); err != nil && dataDir != regularFile {
-			t.Error(err)
-		}
+	r := startRecorder(t, dataDir, slog.New(slog.DiscardHandler))
+	defer r.stop()
+	waitFor(t, "the failure to be reported", r.isSaveFailing.Load)
+	if err := os.Remove(dataDir); err != nil {
+		t.Fatal(err)
 	}
+	waitFor(t, "the incident to be saved", func() bool { return !r.isSaveFailing.Load() })
 }
 
 // The operational log must name each divergent member and its first divergent
-// key, which is often found a little later. Other changes must not be logged.
+// key, which is often found a little later. Other findings must not be logged.
 func TestRecorder_LogsFirstKeyOfEachMember(t *testing.T) {
 	var log testkit.LogBuffer
-	dataDir := t.TempDir()
-	r := startRecorder(t, dataDir, log.Logger())
-
-	// Each finding has the form "MEMBER" or "MEMBER KEY". The member is empty
-	// for a key that has no majority.
-	numEvents := int64(0)
-	writeEvent := func(eventType incident.EventType, findings ...string) {
-		numEvents++
-		now := time.Now()
-		event := incident.Event{Type: eventType}
-		event.Snapshot = incident.Snapshot{ClusterID: 0x64, Time: now, FirstOpenedAt: now, LastOpenedAt: now}
-		if eventType == incident.EventClosed {
-			event.Closure = &incident.Closure{Reason: incident.ReasonResolved, At: now}
-		}
-		for _, finding := range findings {
-			name, key, hasKey := strings.Cut(finding, " ")
-			var member incident.DivergentMember
-			var minority []incident.MemberRef
-			if name != "" {
-				member.MemberRef = incident.MemberRef{ID: quorum.MemberID(name[1] - '0'), Name: name}
-				minority = append(minority, member.MemberRef)
-			}
-			member.MissingKeys = numEvents // identifies the event in the log
-			event.Members = append(event.Members, member)
-			if hasKey {
-				event.Keys = append(event.Keys, incident.DivergentKey{Key: []byte(key), Minority: minority})
-			}
-		}
-		r.writeEvent(event)
+	r := startRecorder(t, "", log.Logger())
+	record := func(eventType incident.EventType, f *verify.Finding) {
+		r.recordEvent(incident.Event{Type: eventType, ClusterID: 0x64, IncidentID: "a", Finding: f})
 	}
-
-	writeEvent(incident.EventOpened, "e2")
-	writeEvent(incident.EventChanged, "e2 /a")
-	for range 100 {
-		writeEvent(incident.EventChanged, "e2 /b")
+	find := func(kind verify.Kind, key string, divergent ...quorum.MemberID) {
+		record(incident.Found, &verify.Finding{Kind: kind, Key: []byte(key), Divergent: divergent})
 	}
-	writeEvent(incident.EventChanged, "e2 /b", "e3")
-	writeEvent(incident.EventChanged, "e2 /b", "e3", " /c")
-	writeEvent(incident.EventChanged, "e2")
-	if err := r.stop(); err != nil {
-		t.Error(err)
-	}
-
-	// After a restart, the last event of the open incident is logged again.
-	r = startRecorder(t, dataDir, log.Logger())
-	waitFor(t, "the last event to be repeated", func() bool { return strings.Contains(log.String(), "keys=105") })
-	writeEvent(incident.EventClosed)
-	if err := r.stop(); err != nil {
-		t.Error(err)
-	}
+	record(incident.Opened, nil)
+	find(verify.RevisionOffset, "", 2)
+	find(verify.MissingKey, "/a", 2)
+	find(verify.MissingKey, "/b", 2, 3)
+	find(verify.RevisionOffset, "", 3)
+	find(verify.ChangedKey, "/c")
+	record(incident.Resolved, nil)
+	record(incident.Opened, nil)
+	find(verify.MissingKey, "/d", 2)
+	r.stop()
 
 	const diverged = `ERROR msg="etcd member has diverged from the majority" cluster=64 `
 	want := []string{
-		diverged + "member=e2 member_id=2 missing_keys=1",
-		diverged + "member=e2 member_id=2 missing_keys=2 example_key=/a",
-		diverged + "member=e3 member_id=3 missing_keys=103",
+		diverged + "member=2 member_id=2",
+		diverged + "member=2 member_id=2 example_key=/a",
+		diverged + "member=3 member_id=3 example_key=/b",
 		`ERROR msg="etcd members have different data and there is no majority" cluster=64 members="" example_key=/c`,
-		`WARN msg="resuming an incident that was open when Parallax last stopped"`,
-		diverged + "member=e2 member_id=2 missing_keys=105",
-		`INFO msg="incident resolved" cluster=64`,
+		`INFO msg="incident resolved" cluster=64 incident=a`,
+		diverged + "member=2 member_id=2 example_key=/d",
 	}
 	var entries []string
-	for _, match := range regexp.MustCompile(`level=(.*?)( incident=|\n)`).FindAllStringSubmatch(log.String(), -1) {
+	for _, match := range regexp.MustCompile(`level=(.*?) summary=`).FindAllStringSubmatch(log.String(), -1) {
 		entries = append(entries, match[1])
 	}
 	if !slices.Equal(entries, want) {
@@ -134,41 +93,48 @@ func TestRecorder_LogsFirstKeyOfEachMember(t *testing.T) {
 	}
 }
 
-// A damaged state file is reported, restores nothing, and is replaced by the
-// next event.
-func TestRecorder_IgnoresDamagedState(t *testing.T) {
-	withState := func(state string) string {
-		return `{"schema":"` + report.Schema + `","seq":7,"line":"{}\n","state":` + state + `}`
+// A damaged incident.json is reported, restores nothing, and is replaced.
+func TestRecorder_RestoresOnlyIntactIncident(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "incident.json")
+	encode := func(state any) string {
+		writeErr := writeStateFile(path, "incident", state)
+		content, err := os.ReadFile(path)
+		if err := errors.Join(writeErr, err); err != nil {
+			t.Fatal(err)
+		}
+		return string(content)
 	}
-	for _, content := range []string{
-		withState(`{"open":tr`),
-		withState(`{"open":true,"cluster_id":"100","members":7}`),
-		withState(`{"open":true,"cluster_id":"100"}`),
-		withState(`null`),
+	intact := encode(incident.State{ID: "770c91d2", ClusterID: 100, Suspects: []quorum.MemberID{2}})
+	for name, content := range map[string]string{
+		"intact":        intact,
+		"empty":         "",
+		"null":          "null",
+		"truncated":     intact[:len(intact)/2],
+		"changed digit": strings.Replace(intact, `"100"`, `"101"`, 1),
+		"wrong type":    encode(map[string]any{"id": "770c91d2", "suspects": 7}),
+		"too large":     intact + strings.Repeat(" ", maxStateFileSize),
 	} {
-		dataDir := t.TempDir()
-		path := filepath.Join(dataDir, "divergence-log", "state.json")
-		if err := os.Mkdir(filepath.Dir(path), 0o700); err != nil {
-			t.Fatal(err)
-		}
-		if err := os.WriteFile(path, []byte(content), 0o600); err != nil {
-			t.Fatal(err)
-		}
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) { // a slow disk must not cause a timeout
+				if err := os.WriteFile(path, []byte(content), 0o600); err != nil {
+					t.Fatal(err)
+				}
+				var log testkit.LogBuffer
+				r := startRecorder(t, filepath.Dir(path), log.Logger())
+				r.stop()
 
-		var log testkit.LogBuffer
-		r := startRecorder(t, dataDir, log.Logger())
-		waitFor(t, "the damage to be reported", func() bool { return strings.Contains(log.String(), "damaged") })
-		status := r.server.divergenceDetector.Incident().Status(time.Now())
-		if status.IsOpen() {
-			t.Errorf("an incident was restored from %s", content)
-		}
-		r.writeEvent(incident.Event{Type: incident.EventVerified, Snapshot: status})
-		if err := r.stop(); err != nil {
-			t.Error(err)
-		}
-		if got, err := os.ReadFile(path); err != nil || string(got) == content {
-			t.Errorf("the file %s was not replaced: %v", content, err)
-		}
+				wantOpen := content == intact
+				if got := r.server.divergenceDetector.Incident().Snapshot(); got.IsOpen() != wantOpen {
+					t.Errorf("restored %+v", got)
+				}
+				if strings.Contains(log.String(), "failed to load the saved incident") == wantOpen {
+					t.Errorf("unexpected operational log: %q", log.String())
+				}
+				if got, err := readStateFile[incident.State](path, "incident"); err != nil || got.IsOpen() != wantOpen {
+					t.Errorf("the file now holds %+v (error: %v)", got, err)
+				}
+			})
+		})
 	}
 }
 

@@ -51,9 +51,7 @@ func TestServer_RedactsKeysInAllOutputs(t *testing.T) {
 
 	outputs := map[string]string{"--divergence-log": readLogFile()}
 	adminAddr := servetest.WaitForAddress(t, &log, servetest.AdminListenerLog)
-	for _, path := range []string{
-		"/v1/incident?after=0", "/v1/incident/keys", "/v1/status", "/metrics", "/readyz?verbose", "/",
-	} {
+	for _, path := range []string{"/v1/log", "/v1/status", "/metrics", "/readyz?verbose", "/"} {
 		_, outputs[path] = servetest.HTTPGet(t, "http://"+adminAddr+path)
 	}
 
@@ -62,7 +60,7 @@ func TestServer_RedactsKeysInAllOutputs(t *testing.T) {
 		t.Error(err)
 	}
 	outputs["operational log"] = log.String()
-	persisted, err := os.ReadFile(filepath.Join(dataDir, "divergence-log", "state.json"))
+	persisted, err := os.ReadFile(filepath.Join(dataDir, "incident.json"))
 	if err != nil {
 		t.Error(err)
 	}
@@ -74,10 +72,10 @@ func TestServer_RedactsKeysInAllOutputs(t *testing.T) {
 		}
 	}
 	for name, want := range map[string]string{
-		"--divergence-log":     redactedAppKey,
-		"/v1/incident?after=0": redactedSecret,
-		"operational log":      "parallax diagnose --duration=30s --redact-keys=/app/ ",
-		"/v1/incident/keys":    redactedAppKey,
+		"--divergence-log": redactedAppKey,
+		"/v1/log":          redactedSecret,
+		"operational log":  "parallax diagnose --duration=30s --redact-keys=/app/ ",
+		"/v1/status":       redactedAppKey,
 	} {
 		if !strings.Contains(outputs[name], want) {
 			t.Errorf("%s does not contain %q: %s", name, want, outputs[name])

@@ -245,15 +245,13 @@ func TestServe_DrainsDespiteUnreadableSnapshotCounters(t *testing.T) {
 			waitFor(t, "the divergent member to be excluded", func() bool {
 				return exclusionReason(t, adminAddr, c.Members[2]) == "divergent"
 			})
-			var event *report.Report
-			waitFor(t, "the minority to be reported", func() bool {
-				for line := range strings.Lines(divergenceLog.String()) {
-					event = reporttest.Decode(t, line)
-				}
-				return event != nil && event.Member("3").Status == report.MemberDivergent
+			waitFor(t, "the minority to be logged", func() bool {
+				return strings.Contains(divergenceLog.String(), `"divergent":["`)
 			})
-			if event.HasNotice(report.CodeSnapshotTransfer) {
-				t.Errorf("the report warns of a snapshot transfer:\n%s", divergenceLog.String())
+			_, body := servetest.HTTPGet(t, "http://"+adminAddr+"/v1/status")
+			r := reporttest.Decode(t, body)
+			if r.Member("3").Status != report.MemberDivergent || r.HasNotice(report.CodeSnapshotTransfer) {
+				t.Errorf("want member 3 to be divergent, without a warning of a snapshot transfer:\n%s", body)
 			}
 		})
 	}

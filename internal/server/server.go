@@ -124,12 +124,12 @@ type server struct {
 	clientListeners     []*proxy.Listener
 	inShutdown          atomic.Bool      // fails the readiness check once shutdown begins
 	divergenceDetector  *shadow.Detector // nil if the shadow is disabled
+	recorder            *recorder        // nil if the shadow is disabled
 	redactor            *redact.Redactor // nil if the shadow is disabled
 	clusterIdentityFile clusterIdentityFile
 
-	// The following fields are set by run, after it has begun to serve clients.
-	recorder *recorder // nil if the shadow is disabled
-	admin    *admin.Server
+	// admin is set by run, after it has begun to serve clients.
+	admin *admin.Server
 }
 
 // newServer creates the components that are needed to serve clients, and opens
@@ -154,6 +154,7 @@ func newServer(ctx context.Context, cfg *config.Config, stdout io.Writer, stderr
 	s.members.SetAcceptClusterFlagValue(cfg.AcceptCluster)
 	if cfg.Shadow {
 		s.redactor = redact.New(cfg.RedactKeys, false)
+		s.recorder = s.newRecorder()
 		s.divergenceDetector = s.newDetector()
 	} else {
 		// Members are probed even without the shadow, and a panic in a probe
@@ -235,7 +236,7 @@ func (s *server) run(ctx context.Context, loadConfig func() (*config.Config, err
 	var hashKey []byte
 	if s.cfg.Shadow {
 		hashKey = s.loadHashKey()
-		s.recorder = s.newRecorder()
+		s.recorder.start(ctx)
 		s.startDurabilityCheckpointing(detectorCtx, &backgroundWG)
 	}
 	s.admin = s.newAdminServer()
@@ -243,7 +244,6 @@ func (s *server) run(ctx context.Context, loadConfig func() (*config.Config, err
 	backgroundWG.Go(func() { s.reloadOnSIGHUP(backgroundCtx, loadConfig, sighup) })
 
 	if s.divergenceDetector != nil {
-		s.recorder.start(ctx)
 		if !s.withDiskTimeout(s.cfg.ShadowPauseFile, s.applyPauseFile) {
 			// As in applyPauseFile, assume that the file exists if its state is
 			// unknown.
@@ -263,7 +263,9 @@ func (s *server) run(ctx context.Context, loadConfig func() (*config.Config, err
 
 	stopDetector()
 	detectorStopped := runWithTimeout(stopTimeout, detectorWG.Wait)
-	recorderStopped := s.recorder == nil || runWithTimeout(stopTimeout, s.stopRecorder)
+	if s.recorder != nil {
+		s.recorder.stop()
+	}
 
 	// The admin port is released only now, so that a reader that reconnects to
 	// a replacement process on the same port finds the complete log there.
@@ -271,7 +273,7 @@ func (s *server) run(ctx context.Context, loadConfig func() (*config.Config, err
 	backgroundStopped := runWithTimeout(stopTimeout, backgroundWG.Wait)
 
 	s.log.Info("shutdown complete")
-	if !detectorStopped || !recorderStopped || !backgroundStopped {
+	if !detectorStopped || !backgroundStopped {
 		return errors.New("shutdown timed out while waiting for background tasks; check for an unresponsive disk")
 	}
 	return nil
@@ -296,12 +298,6 @@ func (s *server) startClusterTracking(ctx context.Context, wg *sync.WaitGroup) {
 	if s.proxy != nil {
 		wg.Go(func() { s.proxy.RunDrainer(ctx) })
 		wg.Go(func() { s.proxy.MonitorJSONGatewayUsability(ctx) })
-	}
-}
-
-func (s *server) stopRecorder() {
-	if err := s.recorder.stop(); err != nil {
-		s.log.Error("failed to flush the divergence log during shutdown; some events were lost", "error", err)
 	}
 }
 

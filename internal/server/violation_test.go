@@ -2,7 +2,6 @@ package server
 
 import (
 	"net"
-	"net/http"
 	"strings"
 	"testing"
 
@@ -66,8 +65,7 @@ func TestServer_ReportsViolationWithoutIncident(t *testing.T) {
 
 	waitFor(t, "a line in the divergence log", func() bool { return strings.HasSuffix(divergenceLog.String(), "\n") })
 	event := incidentlogtest.RequireValidLine(t, []byte(divergenceLog.String()))
-	if v := event.Violation; v == nil || v.Guarantee != report.GuaranteeWatchOrder ||
-		v.Key != "/registry/secrets/default/<redacted>" {
+	if event.Guarantee != report.GuaranteeWatchOrder || event.Key != "/registry/secrets/default/<redacted>" {
 		t.Errorf("want a watch_order violation with a redacted key, got %s", divergenceLog)
 	}
 
@@ -77,7 +75,7 @@ func TestServer_ReportsViolationWithoutIncident(t *testing.T) {
 		!status.HasNotice(report.CodeWatchOrderViolated) || strings.Contains(body, "token-bbbb") {
 		t.Errorf("want a redacted warning and no incident, got %s", body)
 	}
-	if code, body := servetest.HTTPGet(t, "http://"+adminAddr+"/v1/incident"); code != http.StatusNoContent {
-		t.Errorf("/v1/incident returned status %d, want no event: %s", code, body)
+	if _, body := servetest.HTTPGet(t, "http://"+adminAddr+"/v1/log"); body != divergenceLog.String() {
+		t.Errorf("/v1/log returned %s, want the line from stdout", body)
 	}
 }

@@ -1,166 +1,188 @@
 package incident
 
 import (
-	"errors"
+	"maps"
 	"slices"
 	"time"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
-// A State is the part of a [Snapshot] from which the next Parallax process
-// resumes the incident. It contains neither keys nor hashes of values, so it
-// can be stored without redaction.
+// A State is the part of an incident that survives a restart of Parallax. It
+// contains neither keys nor hashes. The zero value means that none is open.
 type State struct {
-	Time          time.Time       `json:"time"`
-	ClusterID     uint64          `json:"cluster_id,string"`
-	IsOpen        bool            `json:"open"`
-	IncidentID    uint64          `json:"incident_id,string,omitzero"`
-	FirstOpenedAt time.Time       `json:"first_opened_at,omitzero"`
-	LastOpenedAt  time.Time       `json:"last_opened_at,omitzero"`
-	ClosedAt      time.Time       `json:"closed_at,omitzero"`
-	Members       []MemberSummary `json:"members,omitempty"`
-	Timeline      []TimelineEntry `json:"timeline,omitempty"`
+	ID        string    `json:"id,omitempty"`
+	ClusterID uint64    `json:"cluster_id,string,omitempty"`
+	OpenedAt  time.Time `json:"opened_at,omitzero"`
+	// Suspects lists the members that the closing scan must cover, in order.
+	Suspects []quorum.MemberID `json:"suspects,omitempty"`
+	// Divergent holds the suspects that have differed from a majority. They stay
+	// until the incident closes or they are removed.
+	Divergent map[quorum.MemberID]Drain `json:"divergent,omitempty"`
+	// ListItems holds one lease and one member list entry that differed, if any.
+	ListItems map[verify.Rule]string `json:"list_items,omitempty"`
 }
 
-// State returns what must be saved in order to call [Tracker.Restore].
-func (s Snapshot) State() State {
-	state := State{
-		Time:          s.Time,
-		ClusterID:     s.ClusterID,
-		IsOpen:        s.IsOpen(),
-		IncidentID:    s.IncidentID,
-		FirstOpenedAt: s.FirstOpenedAt,
-		LastOpenedAt:  s.LastOpenedAt,
-		Timeline:      s.Timeline,
+// NewState returns an incident in which the given members are drained. It stands
+// in for a saved one that cannot be read.
+func NewState(clusterID uint64, drained []quorum.MemberID) State {
+	s := State{ID: newID(), ClusterID: clusterID, OpenedAt: time.Now(), Divergent: map[quorum.MemberID]Drain{}}
+	for _, id := range drained {
+		s.Divergent[id] = Drain{Status: DrainActive}
 	}
-	if s.Closure != nil {
-		state.ClosedAt = s.Closure.At
-	}
-	for _, m := range s.Members {
-		state.Members = append(state.Members, m.MemberSummary)
-	}
-	return state
+	return s
 }
 
-// Validate returns an error if s is missing a field that the state of every
-// event has, which means that the saved copy is damaged.
-func (s State) Validate() error {
-	switch {
-	case s.ClusterID == 0:
-		return errors.New("the saved state has no cluster ID")
-	case s.Time.IsZero():
-		return errors.New("the saved state has no timestamp")
-	case s.IsOpen && (s.FirstOpenedAt.IsZero() || s.LastOpenedAt.IsZero()):
-		return errors.New("the saved incident is open but has no opening time")
-	}
-	return nil
+// IsOpen reports whether s describes an incident.
+func (s State) IsOpen() bool { return s.ID != "" }
+
+// A Drain says whether clients should avoid a divergent member.
+type Drain struct {
+	Status DrainStatus `json:"status,omitempty"`
+	// Majority lists the members from which it first differed in what clients read.
+	Majority []quorum.MemberID `json:"majority,omitempty"`
+
+	proposedAt time.Time
 }
 
-// Restore loads the state of the last event of a previous Parallax process. It
-// holds counts but no keys, so the divergences remain untracked until they are
-// found again. Restore ignores an invalid state.
-func (t *Tracker) Restore(saved State, now time.Time) {
+// A DrainStatus is the progress of a [Drain]. It is empty if the member differs
+// only in its leases or member list, which does not change what clients read.
+type DrainStatus string
+
+const (
+	// DrainPending means that the drain waits for [Tracker.RecordTransfers].
+	DrainPending DrainStatus = "pending"
+	// DrainActive means that clients should avoid the member.
+	DrainActive DrainStatus = "active"
+	// DrainWithheld means that a raft snapshot was sent within the majority, which
+	// may therefore share one member's damage.
+	DrainWithheld DrainStatus = "withheld"
+)
+
+func (s *State) markDivergent(f verify.Finding) {
+	if s.Divergent == nil {
+		s.Divergent = map[quorum.MemberID]Drain{}
+	}
+	for _, id := range f.Divergent {
+		drain := s.Divergent[id]
+		if drain.Status == "" && (f.Rule == verify.RuleKey || f.Rule == verify.RuleRevision) {
+			drain = Drain{Status: DrainPending, Majority: f.Majority().Members, proposedAt: time.Now()}
+		}
+		s.Divergent[id] = drain
+	}
+}
+
+// NeedsTransfers reports whether [Tracker.RecordTransfers] should be called,
+// because a drain waits for it or a whole scan has passed since the last call.
+func (t *Tracker) NeedsTransfers() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-
-	switch {
-	case saved.Validate() != nil:
-		return
-	case t.clusterID != 0 && t.clusterID != saved.ClusterID && t.isServedCluster:
-		t.abandonRestoredIncident(saved, now)
-		return
-	case t.clusterID != saved.ClusterID:
-		// The members that were seen so far may belong to a foreign cluster,
-		// which must not end the saved incident.
-		t.reset()
-		t.members, t.voterIDs = nil, nil
-	}
-
-	// The saved times are in the future if the clock was set back.
-	eventAt := earlier(saved.Time, now)
-	openedAt := earlier(saved.FirstOpenedAt, now)
-	lastOpenedAt := earlier(saved.LastOpenedAt, now)
-	if t.hasReported() && !eventAt.After(t.lastEventAt) {
-		// This process has already emitted a newer event. Adopt only the
-		// ID and opening time of the earlier incident.
-		if t.isOpen && saved.IsOpen && openedAt.Before(t.firstOpenedAt) {
-			t.incidentID = saved.IncidentID
-			t.firstOpenedAt = openedAt
-			t.lastOpenedAt = lastOpenedAt
-			t.trackedChanged = true
-			t.notify()
-		}
-		return
-	}
-
-	t.clusterID = saved.ClusterID
-	t.incidentID = saved.IncidentID
-	t.firstOpenedAt = openedAt
-	t.lastOpenedAt = lastOpenedAt
-	t.reportedMembers = saved.Members
-	t.lastEventAt = eventAt
-	t.numEvents = max(t.numEvents, len(eventBackoff))
-	if !saved.IsOpen {
-		// If this process has already found divergences, they reopen it.
-		t.isOpen = false
-		t.closedAt = eventAt
-		if !saved.ClosedAt.IsZero() {
-			t.closedAt = earlier(saved.ClosedAt, now)
-		}
-		t.notify()
-		return
-	}
-
-	t.isOpen = true
-	t.lastDivergenceAt = later(t.lastDivergenceAt, eventAt)
-	t.timeline = slices.Clone(saved.Timeline)
-	t.rescanAfter = now
-	t.restoreCounts(saved.Members, now)
-	if len(t.voterIDs) > 0 {
-		// The member list arrived first, and may no longer include every member
-		// in the saved state.
-		t.pruneRemovedMembers()
-	}
-	t.notify()
+	return len(t.membersWithDrain(DrainPending)) > 0 || t.verifiedAt.After(t.transfersReadAt)
 }
 
-// abandonRestoredIncident handles the saved state of a cluster that was replaced
-// while Parallax was not running. If its incident was open, a closing event is
-// queued.
-func (t *Tracker) abandonRestoredIncident(saved State, now time.Time) {
-	old := New(t.cfg)
-	old.Restore(saved, now)
-	old.abandon(now, CloseCause{Kind: CauseClusterReplaced, NewClusterID: t.clusterID})
-	t.abandonedEvents = append(t.abandonedEvents, old.abandonedEvents...)
-
-	// The next process restores the last event, so if the current cluster has
-	// an open incident, it must be reported again afterwards.
-	t.trackedChanged = true
-	t.notify()
+// RecordTransfers decides on the drains that were pending at requestedAt, when
+// the snapshot counters were requested. It ignores transfers after which all
+// members were found equal.
+func (t *Tracker) RecordTransfers(transfers []quorum.SnapshotTransfer, requestedAt time.Time) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.transfersReadAt = requestedAt
+	recent := slices.DeleteFunc(slices.Clone(transfers), func(transfer quorum.SnapshotTransfer) bool {
+		return transfer.ObservedAt.Before(t.verifiedAt)
+	})
+	for _, id := range t.membersWithDrain(DrainPending) {
+		drain := t.open.Divergent[id]
+		if drain.proposedAt.After(requestedAt) {
+			continue
+		}
+		drain.Status = DrainActive
+		if _, found := quorum.TransferWithin(drain.Majority, recent); found {
+			drain.Status = DrainWithheld
+		}
+		t.open.Divergent[id] = drain
+	}
 }
 
-// restoreCounts turns the counts of a saved state into untracked divergences.
-func (t *Tracker) restoreCounts(members []MemberSummary, now time.Time) {
-	for _, m := range members {
-		if m.ID == unattributed {
-			t.mustScanAll = true
-		} else {
-			t.mustScan[m.ID] = true
-			t.drainWithheld[m.ID] = m.DrainWithheld && !t.drainable[m.ID]
-		}
+// Drained returns the sorted IDs of the members that clients should avoid. It is
+// empty unless the other voters are a majority. isKnown is false until the
+// voters of the clients' cluster are known.
+func (t *Tracker) Drained() (ids []quorum.MemberID, isKnown bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	ids = t.membersWithDrain(DrainActive)
+	isDrained := func(id quorum.MemberID) bool { return slices.Contains(ids, id) }
+	others := slices.DeleteFunc(slices.Clone(t.cluster.Voters), isDrained)
+	if !quorum.HasMajority(others, t.cluster.Voters) {
+		ids = nil
+	}
+	return ids, t.cluster.IsServed
+}
 
-		for c := range NumCategories {
-			if amount := *m.Field(c); amount != 0 {
-				t.untracked[countKey{m.ID, c}] = &untrackedCount{
-					amount:       amount,
-					isLowerBound: m.IsLowerBound && c != RevisionGap,
-					confirmedAt:  now,
-				}
-			}
+func (t *Tracker) membersWithDrain(status DrainStatus) []quorum.MemberID {
+	if t.open == nil {
+		return nil
+	}
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(t.open.Divergent)), func(id quorum.MemberID) bool {
+		return t.open.Divergent[id].Status != status || t.isRemoved(id)
+	})
+}
+
+func (t *Tracker) isRemoved(id quorum.MemberID) bool {
+	return len(t.cluster.Members) > 0 && !slices.Contains(t.cluster.Members, id)
+}
+
+// suspects returns the listed members that were suspects before a restart, have
+// differed from a majority, or were part of a tie that no majority replaced.
+func (t *Tracker) suspects() []quorum.MemberID {
+	ids := slices.AppendSeq(slices.Clone(t.open.Suspects), maps.Keys(t.open.Divergent))
+	for _, e := range t.open.entries {
+		if len(e.finding.Divergent) == 0 {
+			ids = append(ids, e.finding.Members()...)
 		}
 	}
+	slices.Sort(ids)
+	return slices.DeleteFunc(slices.Compact(ids), t.isRemoved)
+}
 
-	// Do not count twice what this process has already found.
-	for _, d := range t.tracked {
-		t.deductFromUntracked(d)
+// A Snapshot describes the open incident at one moment.
+type Snapshot struct {
+	State
+	// Findings holds the findings that have not ended, oldest first. Their keys
+	// are not redacted. They must not be modified.
+	Findings []*verify.Finding
+}
+
+// Snapshot returns the open incident, or the zero value if there is none.
+func (t *Tracker) Snapshot() Snapshot {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.open == nil {
+		return Snapshot{}
+	}
+	s := Snapshot{State: t.open.State}
+	s.ClusterID, s.Suspects, s.Divergent = t.cluster.ID, t.suspects(), maps.Clone(s.Divergent)
+	maps.DeleteFunc(s.Divergent, func(id quorum.MemberID, _ Drain) bool { return t.isRemoved(id) })
+	for e := range t.activeEntries() {
+		s.Findings = append(s.Findings, e.finding)
+		if f := e.finding; f.Subject != "" && s.ListItems[f.Rule] == "" {
+			items := map[verify.Rule]string{f.Rule: f.Subject}
+			maps.Copy(items, s.ListItems)
+			s.ListItems = items
+		}
+	}
+	return s
+}
+
+// Restore resumes the incident of an earlier process, if s is open. Its findings
+// are reported again as they are confirmed. It must be called before
+// [Tracker.Update] and before anything is recorded.
+func (t *Tracker) Restore(s State) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if s.IsOpen() {
+		s.Divergent = maps.Clone(s.Divergent)
+		t.cluster = Cluster{ID: s.ClusterID}
+		t.start(s)
 	}
 }

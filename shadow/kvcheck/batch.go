@@ -11,45 +11,31 @@ import (
 	"github.com/etcd-parallax/parallax/cluster"
 )
 
-// These errors mean that a smaller batch may succeed.
-var (
-	// ErrBatchTooLarge means that a batch or its response exceeded a limit.
-	ErrBatchTooLarge = errors.New("the batch is too large")
-	// ErrBatchForbidden means that the etcd user may not read one of the keys.
-	ErrBatchForbidden = errors.New("the batch contains a forbidden key")
-)
+// ErrBatchTooLarge means that a batch exceeded a member's --max-txn-ops or
+// --max-request-bytes.
+var ErrBatchTooLarge = errors.New("the batch is too large")
 
 // CompareBatch reads several single keys, each at its own revision, with one
-// transaction per member, and returns one result for each. keys must be sorted
-// by key and not empty. A member that does not support batches counts as
-// unreachable. sampledAt is the earliest [Options.SampledAt] of the keys.
+// transaction per member, and returns one result for each. keys must not be empty.
+// A member that does not support batches counts as unreachable. sampledAt is as
+// in [Options].
 //
 // CompareBatch performs only the first round of reads, so no verdict is
 // divergent. A key that differs has the reason [NotConfirmed], and the caller
-// must compare it again with [Checker.Compare] or [Checker.CompareAwaiting].
+// must compare it again with [Checker.Compare].
 //
-// previous is nil, or holds the results of an earlier call with the same
-// members and keys. Only the members that were lagging are then read again.
-//
-// If the caller should split the batch, CompareBatch returns no results and
-// [ErrBatchTooLarge] or [ErrBatchForbidden]. It never does so for a single key.
-// All other failures are reported in the responses of the results.
+// The only error is [ErrBatchTooLarge]. Other failures are reported in the
+// responses of the results.
 func (c *Checker) CompareBatch(ctx context.Context, members []*cluster.Member, keys []Range,
-	sampledAt time.Time, previous []Result) ([]Result, error) {
+	sampledAt time.Time) ([]Result, error) {
 	responses := make([][]Response, len(keys))
 	for k := range keys {
 		responses[k] = make([]Response, len(members))
-		if previous != nil {
-			copy(responses[k], previous[k].Responses)
-		}
 	}
 
 	for _, i := range c.readOrder(members) {
-		if previous != nil && responses[0][i].Status != FutureRevision {
-			continue
-		}
 		batch, body, isTooLarge := c.readBatch(ctx, members[i], keys, sampledAt)
-		if len(keys) > 1 && isTooLarge {
+		if isTooLarge {
 			return nil, ErrBatchTooLarge
 		}
 		for k, r := range keys {
@@ -57,17 +43,9 @@ func (c *Checker) CompareBatch(ctx context.Context, members []*cluster.Member, k
 			if batch.Status == OK {
 				resp.setRecords(body.GetResponses()[k].GetResponseRange(), r)
 			}
-			if c.Sink != nil && resp.Status == OK && resp.Epoch != 0 {
-				// responses[k] does not contain resp yet, so first is another
-				// member's response if any of them has been successful.
-				first := append(SuccessfulResponses(responses[k]), resp)[0]
-				c.notifyIfMismatched(members[i], rangeRequest{Range: r}, first, resp)
-			}
 			responses[k][i] = resp
+			c.notifyIfMismatched(rangeRequest{Range: r}, responses[k], resp)
 		}
-	}
-	if len(keys) > 1 && tooManyDeniedToCompare(responses[0]) {
-		return nil, ErrBatchForbidden
 	}
 
 	results := make([]Result, len(keys))
@@ -75,20 +53,6 @@ func (c *Checker) CompareBatch(ctx context.Context, members []*cluster.Member, k
 		results[k] = rangeRequest{}.buildResult(r, responses[k], nil)
 	}
 	return results, nil
-}
-
-// tooManyDeniedToCompare reports whether so many members denied permission
-// that fewer than two are left to compare. Permissions are replicated, so all
-// members deny a forbidden key. If only one does, the cause is probably that
-// member, and splitting the batch would only slow the comparison of the others.
-func tooManyDeniedToCompare(responses []Response) bool {
-	numDenied := 0
-	for _, resp := range responses {
-		if resp.Status == PermissionDenied {
-			numDenied++
-		}
-	}
-	return numDenied > 0 && len(responses)-numDenied < 2
 }
 
 // exceedsRequestLimit reports whether err means that a transaction exceeded
@@ -101,7 +65,7 @@ func exceedsRequestLimit(err error) bool {
 // to the [Breaker], which refuses reads that may crash a member. resp
 // describes the outcome, but holds no key-value pairs. Those are in body, which
 // has a valid range response for each of keys if resp.Status is OK. isTooLarge
-// is true if the request or the response exceeded a size limit.
+// is true if the request exceeded a size limit.
 func (c *Checker) readBatch(ctx context.Context, m *cluster.Member,
 	keys []Range, sampledAt time.Time) (resp Response, body *pb.TxnResponse, isTooLarge bool) {
 	resp = Response{MemberID: m.ID, Epoch: m.Epoch(), Status: Unreachable}
@@ -121,7 +85,7 @@ func (c *Checker) readBatch(ctx context.Context, m *cluster.Member,
 			return EpochChanged
 		}
 		status := classifyResponse(raw)
-		isTooLarge = status == ResourceExhausted || exceedsRequestLimit(raw.Err)
+		isTooLarge = exceedsRequestLimit(raw.Err)
 		c.chargeByteRateLimit(m, status, raw.Bytes)
 		if raw.ConnLost {
 			c.Breaker.trip(m, keys[0])

@@ -47,23 +47,18 @@ type Checker struct {
 	Guard *guard.Guard
 	// Metrics, if not nil, counts requests and responses.
 	Metrics Metrics
-	// Sink, if not nil, receives unconfirmed mismatches.
-	Sink Sink
+	// OnMismatch, if not nil, is called as soon as two members return different
+	// data for the same range and revision, before that is confirmed. It must not block.
+	OnMismatch func()
 	// ReadTimeout is the timeout for a single RPC. If zero, it is one second.
 	ReadTimeout time.Duration
 
 	rateLimit atomic.Pointer[RateLimit]
-	// recent is used only if there is a Sink.
-	recent *recentResponses
+	recent    recentRecords
 
 	mu sync.Mutex
 	// throttles holds each member's rate limiters and backoff, by member ID.
 	throttles map[quorum.MemberID]*throttle
-	// numConfirming is the number of comparisons that are in their second round
-	// of reads.
-	numConfirming int
-	// confirmationsDone is closed when numConfirming drops to zero.
-	confirmationsDone chan struct{}
 }
 
 // Metrics counts the requests of a [Checker].
@@ -75,20 +70,10 @@ type Metrics interface {
 	ObserveResponse(memberID quorum.MemberID, bytes int)
 }
 
-// A Sink learns of a mismatch before the comparison that found it has ended.
-type Sink interface {
-	// RecordMismatch is called for each differing key as soon as two members
-	// return different data for the same range and revision, in one comparison
-	// or in two recent ones. At that point the mismatch is unconfirmed, and
-	// other members may not have been read yet. It can be called several times
-	// for one key, and is not called by CompareAtIndex. It must not block.
-	RecordMismatch(key []byte, revision int64, memberIDs []quorum.MemberID, at time.Time)
-}
-
 // NewChecker returns a Checker with the given per-member rate limit and
 // breaker.
 func NewChecker(limit RateLimit, breaker *Breaker) *Checker {
-	c := &Checker{Breaker: breaker, recent: newRecentResponses()}
+	c := &Checker{Breaker: breaker}
 	c.SetRateLimit(limit)
 	return c
 }
@@ -99,42 +84,6 @@ func (c *Checker) RateLimit() RateLimit { return *c.rateLimit.Load() }
 // SetRateLimit changes the per-member rate limit, starting with the next
 // request.
 func (c *Checker) SetRateLimit(limit RateLimit) { c.rateLimit.Store(&limit) }
-
-// beginConfirmation makes WaitForConfirmations block until done is called. This
-// gives confirming reads priority over new comparisons, so that a divergence is
-// reported promptly even if the rate limit is fully used.
-func (c *Checker) beginConfirmation() (done func()) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.numConfirming++
-	if c.numConfirming == 1 {
-		c.confirmationsDone = make(chan struct{})
-	}
-	return func() {
-		c.mu.Lock()
-		defer c.mu.Unlock()
-		c.numConfirming--
-		if c.numConfirming == 0 {
-			close(c.confirmationsDone)
-		}
-	}
-}
-
-// WaitForConfirmations blocks until no comparison is confirming a mismatch, or
-// ctx is canceled. Callers use it before starting a new comparison.
-func (c *Checker) WaitForConfirmations(ctx context.Context) {
-	c.mu.Lock()
-	done := c.confirmationsDone
-	isConfirming := c.numConfirming > 0
-	c.mu.Unlock()
-	if !isConfirming {
-		return
-	}
-	select {
-	case <-done:
-	case <-ctx.Done():
-	}
-}
 
 // throttleFor returns the member's throttle, creating it if necessary, and
 // applies the current rate limit to it.
@@ -185,24 +134,15 @@ type rangeRequest struct {
 	// memberRevisions, if not nil, gives the revision at which to read each
 	// member, in place of Range.Revision.
 	memberRevisions cluster.RevisionsAtIndex
-	// previous holds the responses from an earlier attempt at the same request.
-	previous []Response
-	// awaited lists the IDs of the members that must have applied the revision
-	// before a verdict is reached. See [Checker.CompareAwaiting].
-	awaited []quorum.MemberID
 }
 
 // readMembers reads a range from one member after another, and returns the
 // responses in the order of members.
 func (c *Checker) readMembers(ctx context.Context, members []*cluster.Member, req rangeRequest) []Response {
 	responses := make([]Response, len(members))
-	successful := SuccessfulResponses(req.previous)
 	for _, i := range c.readOrder(members) {
 		responses[i] = c.readMemberWithRecover(ctx, members[i], req)
-		if c.Sink != nil && req.memberRevisions == nil && len(SuccessfulResponses(responses[i:i+1])) > 0 {
-			successful = append(successful, responses[i])
-			c.notifyIfMismatched(members[i], req, successful[0], responses[i])
-		}
+		c.notifyIfMismatched(req, responses, responses[i])
 	}
 	return responses
 }
@@ -236,18 +176,18 @@ func (c *Checker) readMemberWithRecover(ctx context.Context, m *cluster.Member, 
 	return resp
 }
 
-// notifyIfMismatched calls [Sink.RecordMismatch] for each key on which latest,
-// which is m's response to req, differs from another member's response. It
-// compares latest with the recent responses to the same request, and with
-// first. The latter is the first response of the same comparison, which
-// c.recent may have evicted already.
-func (c *Checker) notifyIfMismatched(m *cluster.Member, req rangeRequest, first, latest Response) {
-	keys, otherID := c.recent.add(m, req, latest)
-	if len(keys) == 0 && first.MemberID != latest.MemberID {
-		keys, otherID = mismatchedKeys(req.Range, first, latest), first.MemberID
+// notifyIfMismatched calls c.OnMismatch if the responses so far, the last of
+// which is latest, differ from each other or from a recent one.
+func (c *Checker) notifyIfMismatched(req rangeRequest, responses []Response, latest Response) {
+	if c.OnMismatch == nil || latest.Status != OK {
+		return
 	}
-	for _, key := range keys {
-		c.Sink.RecordMismatch(key, req.Revision, []quorum.MemberID{otherID, latest.MemberID}, time.Now())
+	isOneRecord := len(req.End) == 0 && !req.KeysOnly && req.memberRevisions == nil
+	differsFromRecent := isOneRecord && c.recent.swap(req.Range, findKV(latest.KVs, req.Key))
+	successful := SuccessfulResponses(responses)
+	truncateToShortest(req.Range, successful)
+	if differsFromRecent || HasMismatch(successful) {
+		c.OnMismatch()
 	}
 }
 

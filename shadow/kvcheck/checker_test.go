@@ -4,7 +4,6 @@ import (
 	"context"
 	"sync"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -130,37 +129,4 @@ func TestReadPage_SendsLimitAndReturnsTotalCount(t *testing.T) {
 			t.Errorf("ReadPage() = %+v, want one record, a count of %d and a nonzero size", resp, i+1)
 		}
 	}
-}
-
-func TestWaitForConfirmations_BlocksUntilAllConfirmationsFinish(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		checker := &Checker{}
-		// Without a confirmation in progress, the call returns immediately.
-		checker.WaitForConfirmations(t.Context())
-
-		finishFirst := checker.beginConfirmation()
-		finishSecond := checker.beginConfirmation()
-		returned := make(chan struct{})
-		go func() {
-			checker.WaitForConfirmations(t.Context())
-			close(returned)
-		}()
-		synctest.Wait()
-		finishFirst()
-		synctest.Wait()
-		select {
-		case <-returned:
-			t.Fatal("WaitForConfirmations returned while a confirmation was in progress")
-		default:
-		}
-		finishSecond()
-		<-returned
-
-		// The call also returns when its context expires.
-		finishThird := checker.beginConfirmation()
-		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
-		defer cancel()
-		checker.WaitForConfirmations(ctx)
-		finishThird()
-	})
 }

@@ -114,30 +114,25 @@ func (r Result) NumKeys() int {
 	return numKeys
 }
 
+// AgreeingMembers returns the IDs of the members that responded, if they are at
+// least two and returned the same complete records. Unlike the verdict, it makes
+// no claim about the members that did not respond.
+func (r Result) AgreeingMembers() []quorum.MemberID {
+	successful := SuccessfulResponses(r.Responses)
+	if r.keysOnly || CompareResponses(r.Range, successful, nil).Verdict != verify.Consistent {
+		return nil
+	}
+	var ids []quorum.MemberID
+	for _, resp := range successful {
+		ids = append(ids, resp.MemberID)
+	}
+	return ids
+}
+
 // Compare reads r from each member at r.Revision and compares the responses. It
 // confirms a mismatch with a second round of reads before reporting it.
 func (c *Checker) Compare(ctx context.Context, members []*cluster.Member, r Range, opts Options) Result {
 	return c.compare(ctx, members, rangeRequest{Range: r, Options: opts})
-}
-
-// CompareAwaiting is like Compare, but lets the caller wait for members that
-// have not applied r.Revision yet.
-//
-// The result is inconclusive as long as a member whose ID is in awaited is
-// lagging. The caller then retries, passing that result's Responses as
-// previous. Only the lagging members repeat the first round.
-func (c *Checker) CompareAwaiting(ctx context.Context, members []*cluster.Member, r Range, opts Options,
-	previous []Response, awaited []quorum.MemberID) Result {
-	return c.compare(ctx, members, rangeRequest{Range: r, Options: opts, previous: previous, awaited: awaited})
-}
-
-// LaggingMembers returns the IDs from memberIDs of the members that responded
-// that they have not applied the requested revision yet.
-func LaggingMembers(responses []Response, memberIDs []quorum.MemberID) []quorum.MemberID {
-	return slices.DeleteFunc(slices.Clone(memberIDs), func(id quorum.MemberID) bool {
-		resp, _ := findResponse(responses, id)
-		return resp.Status != FutureRevision
-	})
 }
 
 // compare performs the first round of reads and, if it shows a mismatch, the
@@ -147,8 +142,7 @@ func (c *Checker) compare(ctx context.Context, members []*cluster.Member, req ra
 		return Result{Reason: NoRevision, Range: req.Range}
 	}
 
-	first := c.readFirstRound(ctx, members, req)
-	req.previous = nil
+	first := c.readMembers(ctx, members, req)
 
 	// If the value of a single key is too large to read, compare the rest of
 	// its record.
@@ -158,16 +152,8 @@ func (c *Checker) compare(ctx context.Context, members []*cluster.Member, req ra
 		first = c.readMembers(ctx, members, req)
 	}
 
-	untruncated := slices.Clone(first)
 	compared := truncateToShortest(req.Range, first)
 	res := req.buildResult(compared, first, nil)
-	if len(LaggingMembers(first, req.awaited)) > 0 {
-		// The shortest response is not known until the lagging members have
-		// responded, so the retry needs the untruncated responses.
-		res.Range = req.Range
-		res.Responses = untruncated
-		return res
-	}
 	if res.Reason != NotConfirmed {
 		return res
 	}
@@ -194,7 +180,7 @@ func (c *Checker) confirmMismatch(ctx context.Context, members []*cluster.Member
 		_, responded := findResponse(SuccessfulResponses(first), m.ID)
 		return !responded
 	})
-	second := c.readSecondRound(ctx, members, req)
+	second := c.readMembers(ctx, members, req)
 	for i, resp := range second {
 		if resp.Status == OK && resp.Count > int64(len(resp.KVs)) {
 			// The keys of this range fit within the limit in the first round,
@@ -251,33 +237,6 @@ func (c *Checker) CompareAtIndex(ctx context.Context, members []*cluster.Member,
 		}
 	}
 	return Result{Reason: FutureRevision.Reason(), Range: r}
-}
-
-// readFirstRound returns one response for each member, in the order of members.
-// It reuses the responses in req.previous, except those of lagging members.
-func (c *Checker) readFirstRound(ctx context.Context, members []*cluster.Member, req rangeRequest) []Response {
-	responses := make([]Response, len(members))
-	var toRead []*cluster.Member
-	for i, m := range members {
-		resp, found := findResponse(req.previous, m.ID)
-		responses[i] = resp
-		if !found || resp.Status == FutureRevision {
-			toRead = append(toRead, m)
-		}
-	}
-	for _, resp := range c.readMembers(ctx, toRead, req) {
-		i := slices.IndexFunc(members, func(m *cluster.Member) bool { return m.ID == resp.MemberID })
-		responses[i] = resp
-	}
-	return responses
-}
-
-// readSecondRound performs the reads that confirm a mismatch. Callers of
-// WaitForConfirmations block until it returns.
-func (c *Checker) readSecondRound(ctx context.Context, members []*cluster.Member, req rangeRequest) []Response {
-	done := c.beginConfirmation()
-	defer done()
-	return c.readMembers(ctx, members, req)
 }
 
 // buildResult returns the complete Result for the responses to req, which cover

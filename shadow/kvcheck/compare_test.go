@@ -158,27 +158,10 @@ func TestCompare_ReadsMembersInOrderOfID(t *testing.T) {
 	}
 }
 
-// sinkFunc adapts a function to the Sink interface.
-type sinkFunc func(key []byte, revision int64, memberIDs []quorum.MemberID)
-
-func (f sinkFunc) RecordMismatch(key []byte, revision int64, memberIDs []quorum.MemberID, _ time.Time) {
-	f(key, revision, memberIDs)
-}
-
 func TestCompare_ReportsMismatchBeforeAllMembersRespond(t *testing.T) {
 	f := newCompareFixture(t)
 	notified := make(chan struct{})
-	var once sync.Once
-	f.Sink = sinkFunc(func(key []byte, revision int64, memberIDs []quorum.MemberID) {
-		slices.Sort(memberIDs)
-		once.Do(func() {
-			wantIDs := []quorum.MemberID{f.members[0].ID, f.members[1].ID}
-			if string(key) != "b" || revision != 7 || !slices.Equal(memberIDs, wantIDs) {
-				t.Errorf("got mismatch (%s, %d, %v), want (b, 7, %v)", key, revision, memberIDs, wantIDs)
-			}
-			close(notified)
-		})
-	})
+	f.OnMismatch = sync.OnceFunc(func() { close(notified) })
 	f.setRecords(0, newRecord("a", "x", 3), newRecord("b", "x", 4))
 	f.setRecords(1, newRecord("a", "x", 3), newRecord("b", "y", 4), newRecord("bb", "x", 5))
 	f.setRangeHandler(2, func(n int, req *pb.RangeRequest) (*pb.RangeResponse, error) {
@@ -264,41 +247,6 @@ func TestCompare_EndsAtShortestResponse(t *testing.T) {
 	}
 }
 
-// A mismatch between two members is confirmed only once the third has caught up
-// or is no longer awaited. Only the lagging member repeats the first round.
-func TestCompareAwaiting_RetriesOnlyLaggingMember(t *testing.T) {
-	f := newCompareFixture(t)
-	f.setRecords(0, newRecord("a", "x", 3))
-	f.setRecords(1, newRecord("a", "y", 3))
-	isLagging := true
-	f.setRangeHandler(2, func(n int, req *pb.RangeRequest) (*pb.RangeResponse, error) {
-		if isLagging {
-			return nil, membertest.ErrFutureRev
-		}
-		return serveRecords(newRecord("a", "x", 3))(n, req)
-	})
-
-	pending := f.CompareAwaiting(t.Context(), f.members, rangeAToC, Options{}, nil, []quorum.MemberID{1, 2, 3})
-	if pending.Reason != NotConfirmed || len(f.firstMemberRequests()) != 1 {
-		t.Fatalf("while awaiting member 3: got %+v, want an unconfirmed mismatch after one round", pending)
-	}
-
-	res := f.CompareAwaiting(t.Context(), f.members, rangeAToC, Options{}, pending.Responses, []quorum.MemberID{1, 2})
-	if res.Verdict != verify.Divergent || len(res.Differences[0].Groups) != 2 {
-		t.Fatalf("without awaiting member 3: got %+v, want a divergence with two groups", res)
-	}
-
-	isLagging = false
-	numRequests := len(f.firstMemberRequests())
-	res = f.CompareAwaiting(t.Context(), f.members, rangeAToC, Options{}, pending.Responses, []quorum.MemberID{1, 2, 3})
-	if res.Verdict != verify.Divergent || len(res.Differences[0].Groups[0].Members) != 2 {
-		t.Fatalf("after member 3 caught up: got %+v, want a divergence with a majority of two", res)
-	}
-	if next := f.firstMemberRequests()[numRequests]; string(next.GetKey()) != "a" || len(next.GetRangeEnd()) != 0 {
-		t.Errorf("member 1 received %v, want only the confirming read of key a", next)
-	}
-}
-
 func TestCompare_ComparesMetadataOfOversizedValue(t *testing.T) {
 	f := newCompareFixture(t)
 	largeValue := bytes.Repeat([]byte{1}, cluster.MaxResponseBytes)
@@ -362,32 +310,6 @@ func TestCompare_OversizedResponseDoesNotHideOtherDivergence(t *testing.T) {
 	res := f.compareAllMembers(t, Range{Key: []byte("a"), Revision: 7}, Options{})
 	if res.Verdict != verify.Divergent || res.Differences[0].Fields != verify.FieldValue {
 		t.Errorf("got %+v, want a divergent value", res)
-	}
-}
-
-// The first attempt truncates the responses to the shortest one. A retry for a
-// lagging member must start from the responses as they were before that.
-func TestCompareAwaiting_ReusesUntruncatedResponses(t *testing.T) {
-	f := newCompareFixture(t)
-	healthy := serveRecords(newRecord("b", "x", 3), newRecord("c", "x", 3))
-	f.setRangeHandler(0, healthy)
-	f.setRecords(1, newRecord("a", "x", 3), newRecord("a1", "x", 3), newRecord("a2", "x", 3), newRecord("b", "x", 3))
-	isLagging := true
-	f.setRangeHandler(2, func(n int, req *pb.RangeRequest) (*pb.RangeResponse, error) {
-		if isLagging {
-			return nil, membertest.ErrFutureRev
-		}
-		return healthy(n, req)
-	})
-
-	r := Range{Key: []byte("a"), End: []byte("z"), Revision: 7}
-	awaited := []quorum.MemberID{1, 2, 3}
-	res := f.CompareAwaiting(t.Context(), f.members, r, Options{Limit: 2}, nil, awaited)
-	isLagging = false
-	res = f.CompareAwaiting(t.Context(), f.members, res.Range, Options{Limit: 2}, res.Responses, awaited)
-	if res.Verdict != verify.Divergent || len(res.Differences[0].Groups) != 2 ||
-		!slices.Equal(res.Differences[0].Groups[0].Members, []quorum.MemberID{1, 3}) {
-		t.Errorf("got %+v, want members 1 and 3 to diverge from member 2", res)
 	}
 }
 
@@ -461,25 +383,40 @@ func TestCompareAtIndex_RequiresUnchangedSkew(t *testing.T) {
 	}
 }
 
-// recordMismatchedKeys installs a sink that appends to the returned slice.
-func (f *compareFixture) recordMismatchedKeys() *[]string {
-	var keys []string
-	f.Sink = sinkFunc(func(key []byte, _ int64, _ []quorum.MemberID) {
-		if !slices.Contains(keys, string(key)) {
-			keys = append(keys, string(key))
+func TestCompare_ComparesOthersWhileMemberLags(t *testing.T) {
+	for _, tt := range []struct {
+		secondValue  string
+		want         verify.Verdict
+		wantAgreeing []quorum.MemberID
+	}{
+		{"x", verify.Inconclusive, []quorum.MemberID{1, 2}},
+		{"y", verify.Divergent, nil},
+	} {
+		f, hasMismatch := newCompareFixture(t), false
+		f.OnMismatch = func() { hasMismatch = true }
+		f.setRecords(0, newRecord("a", "x", 3))
+		f.setRecords(1, newRecord("a", tt.secondValue, 3))
+		f.setRangeHandler(2, func(int, *pb.RangeRequest) (*pb.RangeResponse, error) {
+			return nil, membertest.ErrFutureRev
+		})
+		res := f.compareAllMembers(t, rangeAToC, Options{})
+		if res.Verdict != tt.want || !slices.Equal(res.AgreeingMembers(), tt.wantAgreeing) {
+			t.Errorf("got %s with %v agreeing, want %+v", res.Verdict, res.AgreeingMembers(), tt)
 		}
-	})
-	return &keys
+		if hasMismatch != (tt.want == verify.Divergent) {
+			t.Errorf("values x and %s: OnMismatch called: %t", tt.secondValue, hasMismatch)
+		}
+	}
 }
 
-// If only the first key were reported, overwriting it would end the mismatch.
-func TestCompare_ReportsEveryMismatchedKey(t *testing.T) {
-	f := newCompareFixture(t)
-	keys := f.recordMismatchedKeys()
-	f.setRecords(0, newRecord("a", "x", 3), newRecord("b", "x", 4))
-	f.setRecords(1, newRecord("a", "y", 3), newRecord("b", "y", 4))
-	f.Compare(t.Context(), f.members[:2], rangeAToC, Options{})
-	if want := []string{"a", "b"}; !slices.Equal(*keys, want) {
-		t.Errorf("mismatched keys = %q, want %q", *keys, want)
+func TestCompare_ReportsMismatchAcrossComparisons(t *testing.T) {
+	f, hasMismatch := newCompareFixture(t), false
+	f.OnMismatch = func() { hasMismatch = true }
+	for i, value := range []string{"x", "x", "y"} {
+		f.setRecords(i, newRecord("a", value, 3))
+		f.Compare(t.Context(), f.members[i:i+1], Range{Key: []byte("a"), Revision: 7}, Options{})
+		if hasMismatch != (value == "y") {
+			t.Errorf("after member %d returned %s: OnMismatch called: %t", i+1, value, hasMismatch)
+		}
 	}
 }

@@ -8,7 +8,6 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // An alarm is an etcd alarm that is raised for a member.
@@ -61,42 +60,33 @@ func ReportedAlarms(view *cluster.View) (alarmedMembersByType map[string][]quoru
 	return alarmedMembersByType
 }
 
-// reportAlarms logs the alarms that were raised or cleared since the previous
-// poll, and updates their metrics. An alarm counts as cleared when no
-// responding member reports it. The last response of an unreachable member is
-// ignored, because it may be long out of date.
-func (m *Monitor) reportAlarms() {
-	current := map[alarm]bool{}
-	anyResponded := false
-
-	m.mu.Lock()
-	for id, history := range m.statusHistory {
-		if m.ruleStatuses[ruleMemberKey{verify.RuleRevision, id}].skipReason != "" {
-			continue
-		}
-		anyResponded = true
-		for _, a := range history.alarms {
-			current[a] = true
+// updateAlarms logs the alarms that were raised or cleared since the previous
+// poll. It ignores unreachable members, whose last response may be out of date.
+func (m *Monitor) updateAlarms(view *cluster.View) {
+	current, anyResponded := map[alarm]bool{}, false
+	for _, member := range view.Members {
+		if probe := member.LastProbe(); probe.Reachable {
+			anyResponded = true
+			for _, a := range parseAlarms(probe.Status.GetErrors()) {
+				current[a] = true
+			}
 		}
 	}
-	previous := m.activeAlarms
-	if anyResponded {
-		// The map is replaced and never modified, so the code below can read it
-		// without the lock.
-		m.activeAlarms = current
-	}
-	m.mu.Unlock()
 	if !anyResponded {
 		return
 	}
 
+	var previous map[alarm]bool
+	m.withLock(func() { previous, m.alarms = m.alarms, current })
 	for a := range current {
 		if previous[a] {
 			continue
 		}
 		m.cfg.Metrics.setAlarm(a, true)
 		m.alarmLogger(a).Warn("etcd raised an alarm", "hint", "see 'parallax runbook alarm'")
-		m.cfg.Sink.RecordAlarm(a.memberID, a.alarmType)
+		if m.cfg.OnAlarm != nil {
+			m.cfg.OnAlarm(a.alarmType)
+		}
 	}
 	for a := range previous {
 		if !current[a] {
@@ -123,7 +113,7 @@ func (m *Monitor) Alarms() map[quorum.MemberID][]string {
 	defer m.mu.Unlock()
 
 	byMember := map[quorum.MemberID][]string{}
-	for a := range m.activeAlarms {
+	for a := range m.alarms {
 		byMember[a.memberID] = append(byMember[a.memberID], a.alarmType)
 		slices.Sort(byMember[a.memberID])
 	}

@@ -1,6 +1,8 @@
 package monitor
 
 import (
+	"maps"
+	"slices"
 	"testing"
 	"time"
 
@@ -40,10 +42,11 @@ func FuzzStatus(f *testing.F) {
 		}
 
 		for _, sameOrder := range []bool{true, false} {
-			m := New(Config{Sink: &fakeSink{}})
+			r := newRecorder()
 			record := func(memberID quorum.MemberID, resp *pb.StatusResponse) {
-				sample := newStatusSample(memberID, cluster.Response[*pb.StatusResponse]{Body: resp, Epoch: 1})
-				m.recordStatus(sample, nil, time.Now())
+				sample := newStatusSample(cluster.Response[*pb.StatusResponse]{Body: resp, Epoch: 1})
+				sample.MemberID = memberID
+				r.observe(sample)
 			}
 
 			for i := range 3 * len(responses) {
@@ -55,12 +58,9 @@ func FuzzStatus(f *testing.F) {
 				record(2, responses[n])
 			}
 
-			for _, v := range m.pendingRevisionMismatches {
-				_, confirmed := m.revisionChecker.ConfirmMismatch(v, m.statusHistory[v.AheadID].latest,
-					m.statusHistory[v.BehindID].latest)
-				if sameOrder && confirmed {
-					t.Errorf("members %d and %d returned identical responses but diverge", v.AheadID, v.BehindID)
-				}
+			groups, _ := groupByRevision(slices.Collect(maps.Values(r.ledgers)), time.Time{})
+			if sameOrder && (len(r.gaps) > 0 || len(groups) > 1) {
+				t.Errorf("identical responses gave the gaps %+v and the groups %+v", r.gaps, groups)
 			}
 		}
 	})

@@ -118,15 +118,7 @@ func (c *modelCluster) startReplica(r *replica) {
 
 func (c *modelCluster) stopReplica(r *replica) {
 	r.isRunning = false
-	r.abortRequest()
-}
-
-// abortRequest fails the replica's pending request, if there is one.
-func (r *replica) abortRequest() {
-	if request := r.request; request != nil {
-		r.request = nil
-		request.onFailure()
-	}
+	r.request = nil
 }
 
 // advanceCommitIndex raises a replica's commit index, as a heartbeat from the
@@ -293,7 +285,7 @@ func (c *modelCluster) catchUpAll() {
 		if !r.isRunning {
 			c.startReplica(r)
 		}
-		r.abortRequest()
+		r.request = nil
 		c.advanceCommitIndex(r, uint64(len(c.log)))
 		for r.applyPosition < uint64(len(c.log)) || r.midApply || len(r.snapshotSteps) > 0 {
 			c.stepApplyLoop(r)

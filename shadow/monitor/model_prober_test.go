@@ -1,10 +1,10 @@
 package monitor
 
 import (
+	"maps"
 	"slices"
 	"time"
 
-	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -13,9 +13,8 @@ import (
 // so that the cluster can change between them. A replica has at most one
 // pending request, which fails if the replica stops.
 type pendingRequest struct {
-	steps     []requestStep
-	onFailure func()
-	epoch     uint64
+	steps []requestStep
+	epoch uint64
 }
 
 // A requestStep performs one atomic part of a request. It returns false if it
@@ -30,52 +29,54 @@ func nonBlockingStep(f func()) requestStep {
 	}
 }
 
-// A prober queries a model cluster in the same way as a Monitor, and passes the
-// responses to the checkers in order of arrival.
+// A recorder passes responses to evidence in the same way as a Monitor.
+type recorder struct {
+	*evidence
+	clock time.Time
+}
+
+func newRecorder() *recorder { return &recorder{evidence: newEvidence()} }
+
+// now returns a later time at each call.
+func (r *recorder) now() time.Time {
+	r.clock = r.clock.Add(time.Millisecond)
+	return r.clock
+}
+
+// observe adds a Status response whose request overlapped with no other.
+func (r *recorder) observe(s StatusSample) *ledger { return r.addStatus(s, r.now(), r.now()) }
+
+func (r *recorder) listFindings(rule verify.Rule) []verify.Finding {
+	findings, _ := r.lists[rule].findings(slices.Collect(maps.Values(r.ledgers)))
+	return findings
+}
+
+// A prober queries a model cluster, and records the responses in order of arrival.
 type prober struct {
 	*modelCluster
 	*randomizer
-	now time.Time
+	*recorder
 
-	revisionChecker   RevisionChecker
-	leaseChecker      LeaseChecker
-	membershipChecker MembershipChecker
+	// confirming holds the gaps as of confirmingSince. responded holds the
+	// processes that have served a later request.
+	confirming      map[pair]verify.Finding
+	confirmingSince time.Time
+	responded       []*ledger
 
-	numStatuses  int // number of Status responses received so far
-	unconfirmed  []*unconfirmedViolation
-	latestStatus map[quorum.MemberID]StatusSample // by member ID
-
-	// These fields describe the current round of the membership check.
-	memberListSamples  []MemberListSample
-	roundMinIndex      uint64 // highest commit index seen before the round
-	pendingMemberLists int    // number of replicas that have not yet responded
-
-	keyCheckSteps  []func() // remaining steps of the key check in progress
-	divergences    []verify.Finding
-	keyDifferences []verify.Finding
+	delayedProbes []*statusCall // served, but not yet recorded
+	keyCheckSteps []func()      // remaining steps of the key check in progress
+	findings      []verify.Finding
 }
 
-// An unconfirmedViolation is a revision mismatch that is waiting for another
-// Status response from each of its two members.
-type unconfirmedViolation struct {
-	violation                 RevisionMismatch
-	foundAtStatus             int // value of prober.numStatuses when it was found
-	aheadStatus, behindStatus *StatusSample
+// A statusCall is one Status RPC.
+type statusCall struct {
+	StatusSample
+	requestedAt time.Time
+	source      *ledger // set when the response is recorded
 }
 
-const maxUnconfirmedViolations = 20
-
-func newProber(c *modelCluster, rng *randomizer) *prober {
-	return &prober{
-		modelCluster: c,
-		randomizer:   rng,
-		now:          time.Unix(0, 0),
-		latestStatus: make(map[quorum.MemberID]StatusSample),
-	}
-}
-
-func (p *prober) startRequest(r *replica, onFailure func(), steps ...requestStep) {
-	r.request = &pendingRequest{steps: steps, onFailure: onFailure, epoch: r.epoch}
+func (p *prober) startRequest(r *replica, steps ...requestStep) {
+	r.request = &pendingRequest{steps: steps, epoch: r.epoch}
 }
 
 // advanceRequest runs the next step of the replica's pending request, if any.
@@ -85,7 +86,7 @@ func (p *prober) advanceRequest(r *replica) {
 		return
 	}
 	if !r.isRunning || r.epoch != request.epoch {
-		r.abortRequest()
+		r.request = nil
 		return
 	}
 	if done := request.steps[0](); !done {
@@ -98,79 +99,52 @@ func (p *prober) advanceRequest(r *replica) {
 	}
 }
 
-// statusSteps returns the steps of a Status RPC that stores its response in s.
+// statusSteps returns the steps of a Status RPC, of which the last calls receive.
 // Like etcd, it reads the revision, the commit index and the applied index
 // separately and in that order.
-func (p *prober) statusSteps(r *replica, s *StatusSample) []requestStep {
-	var sentAtStatus int
+func (p *prober) statusSteps(r *replica, call *statusCall, receive func(*statusCall)) []requestStep {
 	return []requestStep{
-		nonBlockingStep(func() {
-			sentAtStatus = p.numStatuses
-			*s = StatusSample{MemberID: r.id, Epoch: r.epoch, LeaderID: 1, RaftTerm: 2, IsLearner: r.isLearner}
-			s.Revision = r.store.revision
-		}),
-		nonBlockingStep(func() { s.RaftIndex = r.commitIndex }),
-		nonBlockingStep(func() { s.AppliedIndex = r.appliedIndex }),
-		nonBlockingStep(func() { p.receiveStatus(*s, sentAtStatus) }),
+		nonBlockingStep(func() { call.StatusSample, call.requestedAt = r.status(), p.now() }),
+		nonBlockingStep(func() { call.RaftIndex = r.commitIndex }),
+		nonBlockingStep(func() { call.AppliedIndex = r.appliedIndex }),
+		nonBlockingStep(func() { receive(call) }),
 	}
 }
 
-// receiveStatus passes a Status response to the revision checker, and uses it
-// to confirm violations that were found before the request was sent.
-// sentAtStatus is the number of responses that had been received at that time.
-func (p *prober) receiveStatus(s StatusSample, sentAtStatus int) {
-	p.numStatuses++
-	p.latestStatus[s.MemberID] = s
-
-	for _, u := range p.unconfirmed {
-		if sentAtStatus < u.foundAtStatus {
-			continue
-		}
-		switch {
-		case u.aheadStatus == nil && s.MemberID == u.violation.AheadID:
-			u.aheadStatus = &s
-		case u.behindStatus == nil && s.MemberID == u.violation.BehindID:
-			u.behindStatus = &s
-		}
+// receiveStatus records a Status response, and uses it to confirm the gaps that
+// were found before the request was sent.
+func (p *prober) receiveStatus(call *statusCall) {
+	call.source = p.addStatus(call.StatusSample, call.requestedAt, p.now())
+	if call.requestedAt.After(p.confirmingSince) {
+		p.responded = append(p.responded, call.source)
 	}
-
-	for _, v := range p.revisionChecker.Observe(s) {
-		if len(p.unconfirmed) < maxUnconfirmedViolations {
-			p.unconfirmed = append(p.unconfirmed, &unconfirmedViolation{violation: v, foundAtStatus: p.numStatuses})
-		}
+	if len(p.confirming) == 0 || len(p.responded) > 2*len(p.replicas) {
+		confirmGaps(p.confirming, p.responded)
+		p.findings = slices.AppendSeq(p.findings, maps.Values(p.confirming))
+		p.confirming, p.confirmingSince, p.responded = maps.Clone(p.gaps), p.now(), nil
 	}
-
-	p.unconfirmed = slices.DeleteFunc(p.unconfirmed, func(u *unconfirmedViolation) bool {
-		if u.aheadStatus == nil || u.behindStatus == nil {
-			return false
-		}
-		if d, ok := p.revisionChecker.ConfirmMismatch(u.violation, *u.aheadStatus, *u.behindStatus); ok {
-			p.divergences = append(p.divergences, d)
-		}
-		return true
-	})
 }
 
 // These are the types of request that a prober can send.
 const (
 	requestStatus = iota
-	requestStatusBurst
+	requestProbe  // a Status request whose response may be overtaken by others
 	requestLeases
-	requestMemberLists
+	requestMemberList
 	requestLinearizableRead
 )
 
 func (p *prober) startRequestOfType(requestType int, r *replica) {
 	switch requestType {
 	case requestStatus:
-		p.startRequest(r, func() {}, p.statusSteps(r, new(StatusSample))...)
-	case requestStatusBurst:
-		steps := slices.Concat(p.statusSteps(r, new(StatusSample)), p.statusSteps(r, new(StatusSample)))
-		p.startRequest(r, func() {}, steps...)
+		p.startRequest(r, p.statusSteps(r, new(statusCall), p.receiveStatus)...)
+	case requestProbe:
+		delay := func(call *statusCall) { p.delayedProbes = append(p.delayedProbes, call) }
+		p.startRequest(r, p.statusSteps(r, new(statusCall), delay)...)
 	case requestLeases:
-		p.startLeaseRead(r)
-	case requestMemberLists:
-		p.startMembershipRound()
+		p.startListRead(r, verify.RuleLease)
+	case requestMemberList:
+		p.startListRead(r, verify.RuleMembership)
 	case requestLinearizableRead:
 		if !r.isLearner {
 			p.startLinearizableRead(r)
@@ -178,75 +152,42 @@ func (p *prober) startRequestOfType(requestType int, r *replica) {
 	}
 }
 
-func (p *prober) startLeaseRead(r *replica) {
-	var before, after StatusSample
-	var leaseIDs []int64
-
-	steps := p.statusSteps(r, &before)
-	steps = append(steps, nonBlockingStep(func() { leaseIDs = r.store.leaseIDs() }))
-	steps = append(steps, p.statusSteps(r, &after)...)
-	steps = append(steps, nonBlockingStep(func() {
-		p.divergences = append(p.divergences, p.leaseChecker.Observe(LeaseSample{
-			MemberID:           r.id,
-			Epoch:              r.epoch,
-			CommitIndexTrusted: p.revisionChecker.CommitIndexTrusted(r.id, r.epoch),
-			AppliedBefore:      before.AppliedIndex,
-			LeaseIDs:           leaseIDs,
-			Revision:           after.Revision,
-			CommittedAfter:     after.RaftIndex,
-		})...)
-	}))
-	p.startRequest(r, func() {}, steps...)
+// startListRead mirrors [Monitor.readList].
+func (p *prober) startListRead(r *replica, rule verify.Rule) {
+	var (
+		before, after statusCall
+		l             *listing
+		canPlace      bool
+	)
+	serve := nonBlockingStep(func() { l = r.list(rule, before.source) })
+	add := nonBlockingStep(func() {
+		if l.source != nil && p.ledgers[r.id] == l.source {
+			p.lists[rule].add(l)
+			canPlace = l.source.isTrusted
+		}
+	})
+	place := nonBlockingStep(func() {
+		if canPlace && after.source == l.source {
+			p.lists[rule].place(l.source, before.StatusSample, after.StatusSample)
+			p.findings = append(p.findings, p.listFindings(rule)...)
+		}
+	})
+	p.startRequest(r, slices.Concat(
+		p.statusSteps(r, &before, p.receiveStatus), []requestStep{serve, add},
+		p.statusSteps(r, &after, p.receiveStatus), []requestStep{place},
+	)...)
 }
 
-// startMembershipRound requests the member list from all idle replicas
-// concurrently, unless a round is already in progress.
-func (p *prober) startMembershipRound() {
-	if p.pendingMemberLists > 0 {
-		return
+// list returns the replica's leases or member list.
+func (r *replica) list(rule verify.Rule, source *ledger) *listing {
+	if rule == verify.RuleLease {
+		return &listing{source: source, ids: r.store.leaseIDs()}
 	}
-	p.memberListSamples = nil
-	p.roundMinIndex = 0
-	for _, r := range p.replicas {
-		if s := p.latestStatus[r.id]; s.Epoch == r.epoch {
-			p.roundMinIndex = max(p.roundMinIndex, s.RaftIndex)
-		}
+	l := &listing{source: source, members: r.membership.memberList()}
+	for _, member := range l.members {
+		l.ids = append(l.ids, uint64(member.ID))
 	}
-
-	for _, r := range p.replicas {
-		if !r.isRunning || r.request != nil {
-			continue
-		}
-		p.pendingMemberLists++
-		var before, after StatusSample
-		var members []MemberInfo
-
-		steps := p.statusSteps(r, &before)
-		steps = append(steps, nonBlockingStep(func() { members = r.membership.memberList() }))
-		steps = append(steps, p.statusSteps(r, &after)...)
-		steps = append(steps, nonBlockingStep(func() {
-			p.memberListSamples = append(p.memberListSamples, MemberListSample{
-				MemberID:           r.id,
-				Epoch:              r.epoch,
-				CommitIndexTrusted: p.revisionChecker.CommitIndexTrusted(r.id, r.epoch),
-				AppliedBefore:      before.AppliedIndex,
-				Members:            members,
-				Revision:           after.Revision,
-				CommittedAfter:     after.RaftIndex,
-			})
-			p.finishMemberListRequest()
-		}))
-		p.startRequest(r, p.finishMemberListRequest, steps...)
-	}
-}
-
-// finishMemberListRequest counts a member list request as completed or failed.
-// After the last one of a round, it passes the samples to the checker.
-func (p *prober) finishMemberListRequest() {
-	p.pendingMemberLists--
-	if p.pendingMemberLists == 0 {
-		p.divergences = append(p.divergences, p.membershipChecker.Observe(p.memberListSamples, p.roundMinIndex)...)
-	}
+	return l
 }
 
 // startLinearizableRead starts a read that blocks until the replica has applied
@@ -258,11 +199,13 @@ func (p *prober) startLinearizableRead(r *replica) {
 	if isStale := p.IntN(2) == 0; isStale {
 		readIndex = r.indexAtStart
 	}
-	p.startRequest(r, func() {}, func() bool {
+	p.startRequest(r, func() bool {
 		if r.appliedIndex < readIndex {
 			return false
 		}
-		p.revisionChecker.ObserveLinearizableRead(r.id, r.epoch)
+		if l := p.ledgers[r.id]; l != nil && l.latest.Epoch == r.epoch {
+			l.trust(p.now())
+		}
 		return true
 	})
 }
@@ -278,7 +221,7 @@ func (p *prober) startKeyCheck(revision int64) {
 	}
 	p.keyCheckSteps = append(p.keyCheckSteps, func() {
 		result := kvcheck.CompareResponses(allKeysAt(revision), rounds[0], rounds[1])
-		p.keyDifferences = append(p.keyDifferences, result.Differences...)
+		p.findings = append(p.findings, result.Differences...)
 	})
 }
 

@@ -11,7 +11,7 @@ import (
 
 // This file models etcd's replicated state machine for the property tests: a
 // log of entries, and the state that results from applying them. The model is
-// deliberately naive and shares no logic with the checkers.
+// deliberately naive and shares no logic with the monitor.
 
 // The model has a fixed number of keys, lease IDs and member list entries.
 const (
@@ -194,11 +194,11 @@ func (m membershipState) memberList() []MemberInfo {
 }
 
 // leaseIDs returns what a LeaseLeases request would return.
-func (s *storeState) leaseIDs() []int64 {
-	var ids []int64
+func (s *storeState) leaseIDs() []uint64 {
+	var ids []uint64
 	for i, granted := range s.leases {
 		if granted {
-			ids = append(ids, int64(i+1))
+			ids = append(ids, uint64(i+1))
 		}
 	}
 	return ids

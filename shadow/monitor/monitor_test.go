@@ -1,359 +1,227 @@
 package monitor
 
 import (
-	"runtime"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 	"github.com/etcd-parallax/parallax/shadow/guard"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
-func TestMonitor_DetectsAndResolvesLostLease(t *testing.T) {
-	// Under load, writes are frequent enough to occur during every lease read.
-	for name, writeInterval := range map[string]time.Duration{"idle": 0, "under load": 20 * time.Microsecond} {
-		t.Run(name, func(t *testing.T) {
-			h := newHarness(t, 3, func(h *harness) {
-				for i := range 3 {
-					h.updateMember(i, func(m *membertest.Member) { m.Leases = []int64{0xa1, 0xb2} })
-				}
-			})
-			h.warmUp()
-			h.waitForConsistentRounds("lease")
-			h.assertNoDivergence()
-
-			if writeInterval > 0 {
-				h.startWrites(writeInterval)
-			}
-			h.updateMember(1, func(m *membertest.Member) { m.Leases = []int64{0xa1} })
-			h.waitForEvent("member 2 to be reported", func(e sinkEvent) bool {
-				return e.Rule == verify.RuleLease && e.Subject == "b2" && e.hasMinority(2)
-			})
-
-			for _, i := range []int{0, 2} {
-				h.updateMember(i, func(m *membertest.Member) { m.Leases = []int64{0xa1} })
-			}
-			h.waitForEvent("the divergence to be resolved", func(e sinkEvent) bool {
-				return e.resolved && e.Rule == verify.RuleLease
-			})
-		})
+func addZombie(resp any) {
+	if list, ok := resp.(*pb.MemberListResponse); ok {
+		list.Members = append(list.Members, &pb.Member{ID: 0xdead})
 	}
 }
 
-// The other checks wait while a lease round runs, so a round with thousands of
-// lost leases must not cost much more than reading the lease lists.
-func TestMonitor_ManyLostLeasesHaveBoundedCost(t *testing.T) {
-	const numLeases = 4_000
-	costPerRound := func(t *testing.T, isLost func(member, lease int) bool) (allocations, reads float64) {
-		h := newHarness(t, 3, func(h *harness) {
-			for i := range 3 {
-				h.updateMember(i, func(m *membertest.Member) {
-					for lease := range numLeases {
-						if !isLost(i, lease) {
-							m.Leases = append(m.Leases, int64(lease+1)<<40)
-						}
-					}
-				})
-			}
-		})
-		h.warmUp()
-		numReads := func() (n int) {
-			h.updateMember(0, func(m *membertest.Member) { n = m.CallCounts[pb.Lease_LeaseLeases_FullMethodName] })
-			return n
-		}
-		numRounds := func() float64 {
-			return h.numRounds("lease", verify.Consistent) + h.numRounds("lease", verify.Divergent)
-		}
-		eventually(t, "three conclusive rounds", func() bool { return numRounds() >= 3 })
-
-		var before, after runtime.MemStats
-		roundsBefore, readsBefore := numRounds(), numReads()
-		runtime.ReadMemStats(&before)
-		eventually(t, "twelve more lease reads", func() bool { return numReads() >= readsBefore+12 })
-		runtime.ReadMemStats(&after)
-
-		rounds := numRounds() - roundsBefore
-		return float64(after.Mallocs-before.Mallocs) / rounds, float64(numReads()-readsBefore) / rounds
-	}
-
-	baseline, _ := costPerRound(t, func(int, int) bool { return false })
-	for name, isLost := range map[string]func(member, lease int) bool{
-		"one member lost all":      func(member, _ int) bool { return member == 2 },
-		"each member lost a third": func(member, lease int) bool { return lease%3 == member },
-		"two members lost half":    func(member, lease int) bool { return member > 0 && lease > numLeases/2 },
+func TestMonitor_NamesDivergentMemberAndNoticesRepair(t *testing.T) {
+	for _, tt := range []struct {
+		name    string
+		damage  func(*membertest.Member)
+		rule    verify.Rule
+		subject string
+	}{
+		{"skipped entry", func(m *membertest.Member) { m.Revision-- }, verify.RuleRevision, ""},
+		{"repeated entry", func(m *membertest.Member) { m.Revision++ }, verify.RuleRevision, ""},
+		{"idle learner", func(m *membertest.Member) { m.Revision, m.IsLearner = 99, true }, verify.RuleRevision, ""},
+		{"lost lease", func(m *membertest.Member) { m.Leases = []int64{7} }, verify.RuleLease, "fffffffffffffffb"},
+		{"extra lease", func(m *membertest.Member) { m.Leases = []int64{8, 7, -5} }, verify.RuleLease, "8"},
+		{"zombie", func(m *membertest.Member) { m.MutateResponse = addZombie }, verify.RuleMembership, "dead"},
 	} {
-		t.Run(name, func(t *testing.T) {
-			allocations, reads := costPerRound(t, isLost)
-			// The factor of four allows for reporting a thousand divergences.
-			if allocations > 4*baseline || reads > 2 {
-				t.Errorf("got %.0f allocations and %.1f reads per member and round, want at most 4 * %.0f and 2",
-					allocations, reads, baseline)
+		t.Run(tt.name, func(t *testing.T) {
+			h := newHarness(t, tt.damage)
+			h.pollUntil("a majority", func() bool { return len(h.findings) > 0 && len(h.findings[0].Divergent) > 0 })
+			f := h.findings[0]
+			if f.Rule != tt.rule || f.Subject != tt.subject || !slices.Equal(f.Divergent, []quorum.MemberID{3}) {
+				t.Fatalf("got %+v, want member 3 to differ in %s %q", f, tt.rule, tt.subject)
 			}
+
+			h.Members[2].Update(func(m *membertest.Member) {
+				m.Revision, m.Leases, m.MutateResponse = 100, []int64{-5, 7}, nil
+			})
+			h.Members[2].Restart(t)
+			repairedAt := time.Now()
+			h.pollUntil("the members to agree", func() bool {
+				for _, m := range h.Members {
+					m.Update(applyWrite) // only that makes a learner trusted
+				}
+				groups := h.Regroup(f, repairedAt)
+				return len(h.findings) == 0 && h.IsSettled() && len(groups) == 1 && len(groups[0].Members) == 3
+			})
 		})
 	}
 }
 
-func TestMonitor_DetectsAndResolvesZombieMember(t *testing.T) {
-	memberList := func(ids ...uint64) []*pb.Member {
-		var members []*pb.Member
-		for _, id := range ids {
-			members = append(members, &pb.Member{ID: id, PeerURLs: []string{"http://peer"}})
-		}
-		return members
+func applyWrite(m *membertest.Member) {
+	m.Revision++
+	m.RaftIndex++
+	m.AppliedIndex++
+}
+
+func TestMonitor_LagIsInconclusiveAndHasBoundedCost(t *testing.T) {
+	h := newHarness(t, func(m *membertest.Member) { m.Revision, m.AppliedIndex, m.Leases = 95, 990, nil })
+	h.pollOnce()
+	// Besides the bursts, there is one Status request and one linearizable read.
+	if n := h.numRequests("revision", "1"); n > 26 {
+		t.Errorf("the revision check sent %v requests to one member, want at most 26", n)
 	}
-	h := newHarness(t, 3, func(h *harness) {
-		for i := range 3 {
-			h.updateMember(i, func(m *membertest.Member) { m.MemberListOverride = memberList(1, 2, 3) })
+	h.pollUntil("two unverified pairs", func() bool { return len(h.Summary().UnverifiedPairs) == 2 })
+	if len(h.findings) > 0 || h.IsSettled() || h.Summary().LeasesEqual {
+		t.Errorf("findings: %+v, settled: %t, summary: %+v", h.findings, h.IsSettled(), h.Summary())
+	}
+}
+
+func TestMonitor_BoundsFindingsForManyLeases(t *testing.T) {
+	h := newHarness(t, func(m *membertest.Member) {
+		for id := range int64(4 * maxMismatchesPerPair) {
+			m.Leases = append(m.Leases, 100+id)
 		}
 	})
-	h.warmUp()
-	h.waitForConsistentRounds("membership")
-	h.assertNoDivergence()
+	h.pollUntil("findings", func() bool { return len(h.findings) > 0 })
+	if len(h.findings) != maxMismatchesPerPair {
+		t.Errorf("got %d findings, want %d", len(h.findings), maxMismatchesPerPair)
+	}
+}
 
-	h.updateMember(0, func(m *membertest.Member) { m.MemberListOverride = memberList(1, 2, 3, 0xdead) })
-	h.waitForEvent("member 1 to be reported", func(e sinkEvent) bool {
-		return e.Rule == verify.RuleMembership && e.Subject == "dead" && e.hasMinority(1)
+// An untrusted member's list cannot be placed in the log, so it proves nothing.
+func TestMonitor_IsNotSettledByUnreadOrUnprovedLists(t *testing.T) {
+	h := newHarness(t, func(m *membertest.Member) {
+		m.MethodErrors = map[string]error{pb.KV_Range_FullMethodName: rpctypes.ErrGRPCPermissionDenied}
 	})
+	if h.IsSettled() {
+		t.Error("settled before any list was read")
+	}
+	h.pollUntil("the monitor to settle", h.IsSettled)
 
-	h.updateMember(0, func(m *membertest.Member) { m.MemberListOverride = memberList(1, 2, 3) })
-	h.waitForEvent("the divergence to be resolved", func(e sinkEvent) bool {
-		return e.resolved && e.Rule == verify.RuleMembership
-	})
+	h.Members[2].Update(func(m *membertest.Member) { m.MutateResponse = addZombie })
+	h.pollUntil("the mismatch", func() bool { return !h.IsSettled() })
+	if len(h.findings) > 0 {
+		t.Errorf("got findings %+v, want none", h.findings)
+	}
 }
 
 func TestMonitor_RejectedRequestsReduceCoverage(t *testing.T) {
-	h := newHarness(t, 3, func(h *harness) {
-		h.updateMember(1, func(m *membertest.Member) {
-			m.MethodErrors = map[string]error{
-				pb.Lease_LeaseLeases_FullMethodName: status.Error(codes.Unimplemented, "unknown service"),
-				pb.KV_Range_FullMethodName: status.Error(codes.PermissionDenied,
-					"etcdserver: permission denied"),
+	for wantReason, err := range map[string]error{
+		"permission denied": rpctypes.ErrGRPCPermissionDenied,
+		"too large":         status.Error(codes.ResourceExhausted, "grpc: received message larger than max"),
+		"does not support":  status.Error(codes.Unimplemented, "unknown method"),
+	} {
+		t.Run(wantReason, func(t *testing.T) {
+			h := newHarness(t, func(m *membertest.Member) {
+				m.MethodErrors = map[string]error{pb.Lease_LeaseLeases_FullMethodName: err}
+			})
+			h.pollOnce()
+			h.pollUntil("only the leases of member 3 to be skipped", func() bool {
+				skipped := slices.DeleteFunc(h.Coverage(), func(c RuleCoverage) bool { return c.SkipReason == "" })
+				return len(skipped) == 1 && skipped[0].MemberID == 3 && h.IsSettled() &&
+					strings.Contains(skipped[0].SkipReason, wantReason) &&
+					h.sumMetric("parallax_monitor_member_covered", "lease") == 2
+			})
+			log, wantHint := h.log.String(), cluster.IsAuthError(err)
+			if strings.Count(log, "skipping") != 1 || strings.Contains(log, permissionReadAll) != wantHint {
+				t.Errorf("want one warning (with a permission hint: %t), got:\n%s", wantHint, log)
 			}
 		})
-	})
-	h.warmUp()
-	h.waitForConsistentRounds("lease")
-	h.waitForConsistentRounds("membership")
-
-	for rule, want := range map[string]float64{"revision": 3, "lease": 2, "membership": 3} {
-		eventually(t, "the coverage metric of "+rule, func() bool { return h.numCovered(rule) == want })
-	}
-	if n := strings.Count(h.log.String(), "skipping a consistency check"); n != 1 {
-		t.Errorf("coverage warning logged %d times, want 1:\n%s", n, h.log)
-	}
-	eventually(t, "Coverage to report the skipped member and the reason", func() bool {
-		coverage := h.Coverage()
-		return len(coverage) == 9 && coverage[3] == (RuleCoverage{"lease", 1, "A", "", false}) &&
-			coverage[4] == (RuleCoverage{
-				"lease", 2, "B", "the member's etcd version does not support this check", true,
-			})
-	})
-	h.updateMember(1, func(m *membertest.Member) {
-		if n := m.CallCounts[pb.Lease_LeaseLeases_FullMethodName]; n != 1 {
-			t.Errorf("unsupported RPC was sent %d times, want 1", n)
-		}
-	})
-}
-
-func TestMonitor_ReportsAlarmOnce(t *testing.T) {
-	h := newHarness(t, 3, nil)
-	h.warmUp()
-	setStatusErrors := func(errors ...string) {
-		for i := range 3 {
-			h.updateMember(i, func(m *membertest.Member) { m.StatusErrors = errors })
-		}
-	}
-
-	setStatusErrors("etcdserver: no leader", "memberID:255 alarm:CORRUPT ")
-	eventually(t, "the alarm metric", func() bool {
-		return h.sumMetric("parallax_etcd_alarm_active", "ff", "CORRUPT") == 1
-	})
-	if got := h.Alarms(); len(got) != 1 || !slices.Equal(got[255], []string{"CORRUPT"}) {
-		t.Errorf("Alarms() = %v, want CORRUPT for member 255", got)
-	}
-
-	// Another protobuf library formats the same alarm with different spacing.
-	setStatusErrors("memberID:255  alarm:CORRUPT")
-	h.waitForConsistentRounds("revision")
-
-	setStatusErrors()
-	eventually(t, "the alarm to be cleared", func() bool { return h.sumMetric("parallax_etcd_alarm_active") == 0 })
-	if got := h.sink.reportedAlarms(); !slices.Equal(got, []string{"CORRUPT"}) {
-		t.Errorf("reported alarms = %v, want CORRUPT once", got)
-	}
-	if n := strings.Count(h.log.String(), "etcd raised an alarm"); n != 1 {
-		t.Errorf("alarm logged %d times, want 1", n)
 	}
 }
 
-// Client requests can trigger a poll, so Trigger must never block.
-func TestTrigger_CoalescesCallsWithoutBlocking(t *testing.T) {
-	h := newHarness(t, 2, func(h *harness) { h.PollInterval = time.Hour })
-	eventually(t, "the first poll", func() bool { return h.numPolls() == 1 })
-
-	for range 1000 {
-		h.Trigger()
-	}
-	eventually(t, "a triggered poll", func() bool { return h.numPolls() > 1 })
-	if n := h.numPolls(); n > 4 {
-		t.Errorf("got %v polls after 1000 triggers, want at most 4", n)
-	}
-}
-
-func TestMonitor_SendsNoRequestsWhilePaused(t *testing.T) {
-	paused := guard.New(nil, nil)
-	paused.SetPaused(true)
-	h := newHarness(t, 2, func(h *harness) { h.Guard = paused })
-	eventually(t, "the members to be known", func() bool { return len(h.Config.Members.View().Members) == 2 })
-
-	h.Trigger()
-	time.Sleep(100 * time.Millisecond) // five poll intervals
-	if n := h.numRequests(); n != 0 {
-		t.Errorf("got %v requests, want 0", n)
-	}
-}
-
-// kine, an etcd-compatible server, reports member and cluster IDs of zero.
-func TestMonitor_SendsNoRequestsToServerWithoutIDs(t *testing.T) {
-	h := newHarness(t, 1, func(h *harness) {
-		h.updateMember(0, func(m *membertest.Member) { m.ID, m.ClusterID = 0, 0 })
+func TestMonitor_ReportsAlarmOnceWhileMemberResponds(t *testing.T) {
+	h := newHarness(t, func(m *membertest.Member) {
+		m.StatusErrors = []string{"etcdserver: no leader", "memberID:255  alarm:CORRUPT "}
 	})
-
-	h.Trigger()
-	eventually(t, "a log message about kine", func() bool { return strings.Contains(h.log.String(), "may be kine") })
-	time.Sleep(50 * time.Millisecond)
-	if n := h.numRequests(); n != 0 {
-		t.Errorf("got %v requests, want 0", n)
+	h.pollOnce()
+	h.pollUntil("the alarm", func() bool {
+		return len(h.Alarms()[255]) == 1 && h.sumMetric("parallax_etcd_alarm_active", "ff", "CORRUPT") == 1
+	})
+	h.Members[2].Stop()
+	h.pollUntil("the alarm to end", func() bool {
+		return len(h.Alarms()) == 0 && h.sumMetric("parallax_etcd_alarm_active") == 0
+	})
+	if !slices.Equal(h.raisedAlarms, []string{"CORRUPT"}) {
+		t.Errorf("raised alarms = %v, want CORRUPT once", h.raisedAlarms)
 	}
 }
 
-// Parallax has at most one comparison request in flight per member (the bounded
-// load guarantee in docs/design/guarantees.md).
-func TestMonitor_WaitsForRequestSlot(t *testing.T) {
-	h := newHarness(t, 2, nil)
-	h.warmUp()
-	h.waitForConsistentRounds("revision")
+func TestMonitor_OnlyForgetsRemovedMembersWhilePaused(t *testing.T) {
+	h := newHarness(t)
+	h.pollUntil("requests", func() bool { return h.numRequests("3") > 0 })
+	before := h.numRequests("1")
 
-	release, err := h.Config.Members.View().Members[0].AcquireRequestSlot(t.Context())
+	h.cfg.Guard = guard.New(nil, nil)
+	h.cfg.Guard.SetPaused(true)
+	h.Members[2].Update(func(m *membertest.Member) { m.Removed = true })
+	h.pollUntil("the member's metrics to be deleted", func() bool { return h.numRequests("3") == 0 })
+	h.RevisionsAtIndex(t.Context(), h.cfg.Members.View().Members)
+	if n := h.numRequests("1") - before; n != 0 {
+		t.Errorf("got %v requests while paused, want 0", n)
+	}
+}
+
+func TestMonitor_SkipsMemberWithRequestInFlight(t *testing.T) {
+	h := newHarness(t)
+	release, err := h.cfg.Members.View().Member(1).AcquireRequestSlot(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}
-	before := h.numRequests("1")
-	time.Sleep(100 * time.Millisecond) // five poll intervals
-	if n := h.numRequests("1"); n != before {
-		t.Errorf("got %v requests while the test held the request slot, want 0", n-before)
-	}
+	defer release()
 
-	release()
-	h.waitForConsistentRounds("revision")
+	h.cfg.RequestTimeout = 20 * time.Millisecond
+	h.pollUntil("requests to another member", func() bool { return h.numRequests("2") > 0 })
+	if n := h.numRequests("1"); n != 0 {
+		t.Errorf("got %v requests to the busy member, want 0", n)
+	}
 }
 
-// The monitor backs off from a hung member and keeps comparing the others.
-func TestMonitor_BacksOffFromHungMember(t *testing.T) {
-	h := newHarness(t, 3, nil)
-	h.startWrites(5 * time.Millisecond)
-	h.waitForConsistentRounds("revision")
-
-	h.updateMember(1, func(m *membertest.Member) { m.HangStatus = true })
-	start := time.Now()
-	h.applyWrite(2)
-	h.waitForEvent("the skipped write to be reported", func(e sinkEvent) bool { return e.Rule == "revision" })
-	eventually(t, "the hung member to lose coverage", func() bool { return h.numCovered("revision") == 2 })
-	if n, limit := h.numRequests("2", "failed"), 3+time.Since(start).Seconds()/2; n > limit {
-		t.Errorf("got %v failed requests to the hung member, want at most %.1f", n, limit)
+func TestMonitor_TrustsLearnerOnlyAfterWrite(t *testing.T) {
+	h := newHarness(t, func(m *membertest.Member) { m.IsLearner, m.Revision = true, 90 })
+	waitForRevisions := func(voter, learner int64) {
+		t.Helper()
+		h.pollUntil("the revisions at one index", func() bool {
+			got := h.RevisionsAtIndex(t.Context(), h.cfg.Members.View().Members)
+			return got[1].Revision == voter && got[2].Revision == voter && got[3].Revision == learner
+		})
 	}
+	waitForRevisions(100, 0)
+	for _, m := range h.Members {
+		m.Update(applyWrite)
+	}
+	waitForRevisions(101, 91)
 
-	h.updateMember(1, func(m *membertest.Member) { m.HangStatus = false })
-	eventually(t, "the member to regain coverage", func() bool { return h.numCovered("revision") == 3 })
-}
-
-func TestMonitor_DeletesMetricsOfRemovedMemberWhilePaused(t *testing.T) {
-	h := newHarness(t, 3, func(h *harness) { h.Guard = guard.New(nil, nil) })
-	h.warmUp()
-	h.waitForConsistentRounds("lease")
-
-	h.Guard.SetPaused(true)
-	h.updateMember(2, func(m *membertest.Member) { m.Removed = true })
-	eventually(t, "the member's metrics to be deleted", func() bool {
-		return h.numCovered("revision") == 2 && h.numRequests("3") == 0
+	h.Members[2].Update(func(m *membertest.Member) {
+		if m.CallCounts[pb.KV_Range_FullMethodName]+m.CallCounts[pb.Lease_LeaseLeases_FullMethodName] > 0 {
+			t.Errorf("the learner received requests that it cannot serve: %v", m.CallCounts)
+		}
 	})
 }
 
-// RevisionsAtIndex runs concurrently with the polls, so a poll may discard the
-// history of a removed member while verifyCommitIndexes is reading from it.
-func TestVerifyCommitIndexes_ToleratesMemberRemovedDuringRead(t *testing.T) {
-	var wasRead atomic.Bool
-	h := newHarness(t, 2, func(h *harness) {
-		h.Guard = nil // A panic must fail the test.
-		h.updateMember(1, func(m *membertest.Member) {
-			m.MutateResponse = func(resp any) {
-				read, ok := resp.(*pb.RangeResponse)
-				if !ok {
-					return
-				}
-				read.Header.MemberId++ // This makes the read fail.
-				h.mu.Lock()
-				defer h.mu.Unlock()
-				delete(h.statusHistory, m.ID)
-				wasRead.Store(true)
-			}
-		})
+func TestRun_PollsWhenProbesRevealGap(t *testing.T) {
+	h := newHarness(t)
+	var isFound atomic.Bool
+	h.cfg.PollInterval, h.cfg.OnFinding = time.Hour, func(verify.Finding) { isFound.Store(true) }
+	for range 1000 {
+		h.Trigger() // must not block
+	}
+	var wg sync.WaitGroup
+	wg.Go(func() { _ = h.Run(t.Context()) })
+	t.Cleanup(wg.Wait)
+	testkit.Eventually(t, "the triggered poll", func() bool {
+		return h.sumMetric("parallax_monitor_checks_total", "revision") >= 2
 	})
 
-	eventually(t, "a linearizable read", wasRead.Load)
-	before := h.numPolls()
-	eventually(t, "the next poll", func() bool { return h.numPolls() > before })
-}
-
-// A member that reports an alarm and then stops responding cannot report that
-// the alarm was cleared, so only responding members may keep an alarm active.
-func TestMonitor_IgnoresAlarmFromUnresponsiveMember(t *testing.T) {
-	for name, makeUnresponsive := range map[string]func(*membertest.Member){
-		"stopped": (*membertest.Member).Stop,
-		"hung": func(m *membertest.Member) {
-			m.Update(func(m *membertest.Member) { m.HangStatus = true })
-		},
-		"rejects requests": func(m *membertest.Member) {
-			m.Update(func(m *membertest.Member) {
-				m.StatusErr = status.Error(codes.PermissionDenied, "etcdserver: permission denied")
-			})
-		},
-	} {
-		t.Run(name, func(t *testing.T) {
-			h := newHarness(t, 3, nil)
-			h.warmUp()
-			setStatusErrors := func(i int, errors ...string) {
-				h.updateMember(i, func(m *membertest.Member) { m.StatusErrors = errors })
-			}
-			for i := range 3 {
-				setStatusErrors(i, "memberID:3 alarm:NOSPACE")
-			}
-			eventually(t, "the alarm", func() bool { return len(h.Alarms()[3]) == 1 })
-
-			makeUnresponsive(h.Cluster.Members[2])
-			eventually(t, "the member to lose coverage", func() bool { return h.numCovered("revision") == 2 })
-
-			setStatusErrors(1)
-			for range 3 {
-				polls := h.numPolls()
-				eventually(t, "a complete poll", func() bool { return h.numPolls() >= polls+2 })
-				if len(h.Alarms()[3]) == 0 {
-					t.Fatal("alarm was cleared while a responding member still reports it")
-				}
-			}
-
-			setStatusErrors(0)
-			eventually(t, "the alarm to be cleared", func() bool {
-				return len(h.Alarms()) == 0 && h.sumMetric("parallax_etcd_alarm_active") == 0
-			})
-		})
-	}
+	h.Members[0].Update(applyWrite)
+	h.Members[2].Update(func(m *membertest.Member) { m.RaftIndex, m.AppliedIndex = 1001, 1001 })
+	testkit.Eventually(t, "a finding", isFound.Load)
 }

@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"slices"
 	"testing"
-	"time"
 
 	"pgregory.net/rapid"
 
@@ -29,7 +28,7 @@ const (
 	actionTakeBackup
 	actionRestoreCluster
 	actionAdvanceKeyCheck
-	actionAdvanceClock
+	actionDeliverProbe
 )
 
 // runRandomActions performs n random actions of the cluster and the prober.
@@ -86,8 +85,11 @@ func (p *prober) runRandomAction(r, snapshotSender *replica) {
 		}
 	case actionAdvanceKeyCheck:
 		p.advanceKeyCheck()
-	case actionAdvanceClock:
-		p.now = p.now.Add(time.Duration(p.IntN(20)) * time.Second)
+	case actionDeliverProbe:
+		if len(p.delayedProbes) > 0 {
+			p.receiveStatus(p.delayedProbes[0])
+			p.delayedProbes = p.delayedProbes[1:]
+		}
 	}
 }
 
@@ -117,7 +119,7 @@ func (p *prober) advanceKeyCheck() {
 func drawProber(t *rapid.T) *prober {
 	numMembers := rapid.IntRange(2, 4).Draw(t, "members")
 	rng := newRandomizer(rapid.Uint64().Draw(t, "seed"))
-	return newProber(newModelCluster(numMembers, rng), rng)
+	return &prober{modelCluster: newModelCluster(numMembers, rng), randomizer: rng, recorder: newRecorder()}
 }
 
 // drawNumActions draws the length of a random run. It adds an offset because
@@ -128,12 +130,12 @@ func drawNumActions(t *rapid.T, label string) int {
 
 // No check may report a divergence in a healthy cluster, under any interleaving
 // of writes, lag, restarts, snapshot transfers and restores.
-func TestCheckers_NoFalsePositivesInRandomRuns(t *testing.T) {
+func TestEvidence_NoFalsePositivesInRandomRuns(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		p := drawProber(t)
 		p.runRandomActions(drawNumActions(t, "actions"))
-		if len(p.divergences)+len(p.keyDifferences) > 0 {
-			t.Fatalf("divergences reported for a healthy cluster: %+v %+v", p.divergences, p.keyDifferences)
+		if len(p.findings) > 0 {
+			t.Fatalf("finding in a healthy cluster: %+v", p.findings[0])
 		}
 	})
 }
@@ -141,7 +143,7 @@ func TestCheckers_NoFalsePositivesInRandomRuns(t *testing.T) {
 // One fault is injected into one member at a random point. No divergence may be
 // reported between healthy members, and once the cluster is idle, each check
 // must find exactly the differences that exist.
-func TestCheckers_DetectEveryInjectedFault(t *testing.T) {
+func TestEvidence_DetectsEveryInjectedFault(t *testing.T) {
 	faultKinds := []faultKind{faultSkipEntry, faultApplyTwice, faultToggleLease, faultToggleMember}
 	rapid.Check(t, func(t *rapid.T) {
 		p := drawProber(t)
@@ -162,8 +164,8 @@ func TestCheckers_DetectEveryInjectedFault(t *testing.T) {
 					p.verifyRevisionCheckWhenIdle(t, pair[0], pair[1])
 				}
 				p.verifyKeyCheck(t, a, b)
-				p.verifyLeaseCheck(t, a, b)
-				p.verifyMembershipCheck(t, a, b)
+				verifyListCheck(t, verify.RuleLease, a, b, a.store.leases[:], b.store.leases[:])
+				verifyListCheck(t, verify.RuleMembership, a, b, listedRolesAndURLs(a), listedRolesAndURLs(b))
 			}
 		}
 	})
@@ -177,7 +179,7 @@ func (p *prober) assertHealthyMembersAgree(t *rapid.T) {
 		return !slices.ContainsFunc(memberIDs, func(id quorum.MemberID) bool { return p.replicas[id-1].isCorrupted })
 	}
 
-	for _, d := range p.divergences {
+	for _, d := range p.findings {
 		healthyGroups := 0
 		for _, g := range d.Groups {
 			if allHealthy(g.Members) {
@@ -186,17 +188,6 @@ func (p *prober) assertHealthyMembersAgree(t *rapid.T) {
 		}
 		if healthyGroups > 1 {
 			t.Fatalf("divergence reported between healthy members: %+v", d)
-		}
-	}
-	for _, d := range p.keyDifferences {
-		healthyGroups := 0
-		for _, g := range d.Groups {
-			if allHealthy(g.Members) {
-				healthyGroups++
-			}
-		}
-		if healthyGroups > 1 {
-			t.Fatalf("key difference reported between healthy members: %+v", d)
 		}
 	}
 }
@@ -223,45 +214,38 @@ func (p *prober) putOnAllReplicas() {
 }
 
 // verifyRevisionCheckUnderLoad samples replica a once and then replica b twice,
-// with writes between b's responses. The revision check must find a violation
+// with writes between b's responses. The revision check must find a gap
 // if and only if a is ahead of b by more revisions than there were writes.
 func (p *prober) verifyRevisionCheckUnderLoad(t *rapid.T, a, b *replica) {
 	gap := a.store.revision - b.store.revision
 	numWrites := rapid.Int64Range(0, max(0, gap)).Draw(t, "writes between samples")
 
-	var checker RevisionChecker
-	checker.Observe(a.status())
+	r := newRecorder()
+	r.observe(a.status())
 	p.putOnAllReplicas() // makes a's commit index trusted
-	violations := checker.Observe(a.status())
-	violations = append(violations, checker.Observe(b.status())...)
+	ahead, behind := r.observe(a.status()), r.observe(b.status())
 	for range numWrites {
 		p.putOnAllReplicas()
 	}
-	violations = append(violations, checker.Observe(b.status())...)
+	r.observe(b.status())
 
-	if want := gap > numWrites; want != (len(violations) == 1) {
-		t.Fatalf("member %d is ahead of %d by %d revisions, with %d writes between samples: got violations %+v",
-			a.id, b.id, gap, numWrites, violations)
-	}
-	for _, v := range violations {
-		d, ok := checker.ConfirmMismatch(v, a.status(), b.status())
-		if !ok || d.RevisionGap != gap-numWrites || d.Groups[0].Members[0] != a.id || d.Groups[1].Members[0] != b.id {
-			t.Fatalf("ConfirmMismatch() = %+v, %t; want member %d ahead of %d by %d", d, ok, a.id, b.id, gap-numWrites)
-		}
+	if got, want := r.gaps[pair{ahead, behind}].RevisionGap, max(0, gap-numWrites); got != want {
+		t.Fatalf("member %d is ahead of %d by %d revisions, with %d writes between samples: got gap %d, want %d",
+			a.id, b.id, gap, numWrites, got, want)
 	}
 }
 
 // verifyRevisionCheckWhenIdle samples two replicas without any writes, after a
-// linearizable read on a. The revision check must find a violation if and only
+// linearizable read on a. The revision check must find a gap if and only
 // if a has the higher revision.
 func (p *prober) verifyRevisionCheckWhenIdle(t *rapid.T, a, b *replica) {
-	var checker RevisionChecker
-	checker.Observe(a.status())
-	checker.ObserveLinearizableRead(a.id, a.epoch)
-	checker.Observe(a.status())
-	checker.Observe(b.status())
-	if found := len(checker.Observe(b.status())) > 0; found != (a.store.revision > b.store.revision) {
-		t.Fatalf("revisions are %d and %d, violation found: %t", a.store.revision, b.store.revision, found)
+	r := newRecorder()
+	r.observe(a.status()).trust(r.now())
+	r.observe(a.status())
+	r.observe(b.status())
+	r.observe(b.status())
+	if found := len(r.gaps) > 0; found != (a.store.revision > b.store.revision) {
+		t.Fatalf("revisions are %d and %d, gap found: %t", a.store.revision, b.store.revision, found)
 	}
 }
 
@@ -301,72 +285,42 @@ func equalKVs(a, b []kvcheck.KV) bool {
 	return len(a) == len(b)
 }
 
-// verifyLeaseCheck verifies that the lease check reports exactly the leases on
-// which two idle replicas differ.
-func (p *prober) verifyLeaseCheck(t *rapid.T, a, b *replica) {
-	var checker LeaseChecker
-	reported := make(map[string]bool)
-	for range 4 {
-		for _, r := range []*replica{a, b} {
-			s := r.status()
-			sample := LeaseSample{
-				MemberID:           r.id,
-				Epoch:              r.epoch,
-				CommitIndexTrusted: true,
-				AppliedBefore:      s.AppliedIndex,
-				LeaseIDs:           r.store.leaseIDs(),
-				Revision:           s.Revision,
-				CommittedAfter:     s.RaftIndex,
-			}
-			for _, d := range checker.Observe(sample) {
-				reported[d.Subject] = true
-			}
+// verifyListCheck verifies that exactly the items on which two idle replicas
+// differ are reported three passes after they were first listed, and no earlier.
+func verifyListCheck[T comparable](t *rapid.T, rule verify.Rule, a, b *replica, itemsA, itemsB []T) {
+	r := newRecorder()
+	for _, member := range []*replica{a, b} {
+		r.lists[rule].add(member.list(rule, r.observe(member.status())))
+	}
+	for pass := range 3 {
+		if findings := r.listFindings(rule); len(findings) > 0 {
+			t.Fatalf("unconfirmed findings after %d passes: %+v", pass, findings)
+		}
+		for _, member := range []*replica{a, b} {
+			source := r.observe(member.status())
+			r.lists[rule].add(member.list(rule, source))
+			r.lists[rule].place(source, member.status(), member.status())
 		}
 	}
 
-	for i := range numModelLeases {
-		if differs := a.store.leases[i] != b.store.leases[i]; differs != reported[cluster.FormatID(uint64(i+1))] {
-			t.Fatalf("lease %d differs: %t; reported leases: %v", i+1, differs, reported)
+	var got, want []string
+	for _, f := range r.listFindings(rule) {
+		got = append(got, f.Subject)
+	}
+	for i := range itemsA {
+		if itemsA[i] != itemsB[i] {
+			want = append(want, cluster.FormatID(uint64(i+1)))
 		}
 	}
-}
-
-// verifyMembershipCheck verifies that the membership check reports exactly the
-// member list entries on which two idle replicas differ.
-func (p *prober) verifyMembershipCheck(t *rapid.T, a, b *replica) {
-	var checker MembershipChecker
-	reported := make(map[string]bool)
-	for range requiredMembershipRounds {
-		var samples []MemberListSample
-		for _, r := range []*replica{a, b} {
-			s := r.status()
-			samples = append(samples, MemberListSample{
-				MemberID:           r.id,
-				Epoch:              r.epoch,
-				CommitIndexTrusted: true,
-				AppliedBefore:      s.AppliedIndex,
-				Members:            r.membership.memberList(),
-				Revision:           s.Revision,
-				CommittedAfter:     s.RaftIndex,
-			})
-		}
-		for _, d := range checker.Observe(samples, uint64(len(p.log))) {
-			reported[d.Subject] = true
-		}
-	}
-
-	entriesA, entriesB := listedRolesAndURLs(a), listedRolesAndURLs(b)
-	for i := range numModelListedMembers {
-		if differs := entriesA[i] != entriesB[i]; differs != reported[cluster.FormatID(uint64(i+1))] {
-			t.Fatalf("entry of member %d differs: %t; reported entries: %v; lists: %v and %v",
-				i+1, differs, reported, entriesA, entriesB)
-		}
+	if !slices.Equal(got, want) {
+		t.Fatalf("the %s check of %v and %v reported %v, want %v", rule, itemsA, itemsB, got, want)
 	}
 }
 
 // listedRolesAndURLs returns the role and peer URL of each member that a
 // replica lists, and zeros for the others.
-func listedRolesAndURLs(r *replica) (entries [numModelListedMembers][2]uint8) {
+func listedRolesAndURLs(r *replica) [][2]uint8 {
+	entries := make([][2]uint8, numModelListedMembers)
 	for i, role := range r.membership.roles {
 		if role == roleLearner || role == roleVoter {
 			entries[i] = [2]uint8{role, r.membership.peerURLs[i]}

@@ -23,20 +23,6 @@ type RuleInfo struct {
 	// diagnose" refers, and Summary is its explanation of the divergence.
 	RunbookSection string
 	Summary        string
-
-	// CounterName is the JSON field in which an incident's saved state counts the
-	// check's divergences. It is empty for the key check, which has separate
-	// fields for keys that are missing, different, extra, or differ only in their
-	// revisions.
-	CounterName string
-
-	// AffectsReads is set if clients of a member with such a divergence read
-	// different keys or revisions. Clients are drained from that member.
-	AffectsReads bool
-
-	// Propagates is set if such a divergence causes more keys to diverge for as
-	// long as it lasts. Keys must be compared again after it is resolved.
-	Propagates bool
 }
 
 // Rules describes all checks, in the order in which their divergences should be
@@ -44,18 +30,13 @@ type RuleInfo struct {
 // check, declare its rule in package verify, add an entry here and run the
 // following tests, which report what else is missing:
 //
-//	go test ./shadow/monitor ./shadow/incident ./internal/... -run EveryRule
+//	go test ./shadow/monitor ./internal/... -run EveryRule
 var Rules = []RuleInfo{{
 	Rule:               verify.RuleRevision,
 	ComparedData:       "revisions",
 	RequiredPermission: permissionAnyUser,
 	RunbookSection:     "apply",
 	Summary:            "the members applied the same raft log differently, so an entry was skipped or applied twice",
-	CounterName:        "revision_gap",
-	// A transaction that compares a revision read from the divergent member
-	// has a different outcome on the other members.
-	AffectsReads: true,
-	Propagates:   true,
 }, {
 	Rule:               verify.RuleKey,
 	ComparedData:       "keys accessed by clients",
@@ -63,22 +44,18 @@ var Rules = []RuleInfo{{
 	RunbookSection:     "storage",
 	Summary: "the members return different data at the same revision, and no revision offset was found; " +
 		"the index or database file of a member is probably corrupt",
-	AffectsReads: true,
 }, {
 	Rule:               verify.RuleLease,
 	ComparedData:       "leases",
 	RequiredPermission: permissionReadAll,
 	RunbookSection:     "lease",
 	Summary:            "a lease exists on only some members, so the keys attached to it will diverge when it expires",
-	CounterName:        "leases",
-	Propagates:         true,
 }, {
 	Rule:               verify.RuleMembership,
 	ComparedData:       "member lists",
 	RequiredPermission: permissionAnyUser,
 	RunbookSection:     "membership",
 	Summary:            "the members disagree about the cluster membership",
-	CounterName:        "member_list",
 }}
 
 const (

@@ -2,9 +2,12 @@ package monitor
 
 import (
 	"context"
+	"maps"
+	"slices"
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // A Summary describes what a [Monitor] has observed apart from confirmed
@@ -36,6 +39,12 @@ type Summary struct {
 	MemberLists map[quorum.MemberID][]MemberInfo
 }
 
+// A MemberPair identifies two members.
+type MemberPair struct {
+	A quorum.MemberID `json:"a"`
+	B quorum.MemberID `json:"b"`
+}
+
 // RevisionsDiffer reports whether the members' latest Status responses have
 // different revisions. That does not prove a divergence, because a member may
 // be lagging.
@@ -47,70 +56,51 @@ func (s Summary) RevisionsDiffer() bool {
 	return len(revisions) > 1
 }
 
-// RunFor polls the members for duration d, or until ctx is canceled. It may be
-// called repeatedly; each call continues with the state of the previous one.
-func (m *Monitor) RunFor(ctx context.Context, d time.Duration) {
-	ctx, cancel := context.WithTimeout(ctx, d)
-	defer cancel()
-	_ = m.pollLoop(ctx) // always returns nil
-}
-
 // RunUntil polls the members until done returns true or ctx is canceled. It
 // calls done after each poll. RunUntil may be called repeatedly.
 func (m *Monitor) RunUntil(ctx context.Context, done func(Summary) bool) {
 	for ctx.Err() == nil {
-		m.cfg.Guard.RunWithRecover(func() { m.poll(ctx) })
-		if done(m.Summary()) || !sleep(ctx, m.cfg.PollInterval) {
+		m.poll(ctx)
+		if done(m.Summary()) {
 			return
 		}
+		sleep(ctx, m.cfg.PollInterval)
 	}
 }
 
-// Summary returns what the monitor has observed so far. It must not be called
-// concurrently with Run.
+// Summary returns what the monitor has observed on the current connections.
 func (m *Monitor) Summary() Summary {
-	statuses := m.latestStatuses(m.cfg.Members.View(), time.Time{})
-	summary := Summary{
-		LatestStatus: map[quorum.MemberID]StatusSample{},
-		LeaseCounts:  map[quorum.MemberID]int{},
-		MemberLists:  map[quorum.MemberID][]MemberInfo{},
-	}
-
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	for i, a := range statuses {
-		summary.LatestStatus[a.MemberID] = a
-		if !m.revisionChecker.CommitIndexTrusted(a.MemberID, a.Epoch) {
-			summary.UntrustedMembers = append(summary.UntrustedMembers, a.MemberID)
-			continue
+	m.prune(m.cfg.Members.View())
+	leases := m.evidence.lists[verify.RuleLease]
+	s := Summary{
+		LatestStatus: map[quorum.MemberID]StatusSample{},
+		LeaseCounts:  map[quorum.MemberID]int{},
+		LeasesEqual:  len(leases.latest) > 1 && !leases.isInDoubt(),
+		MemberLists:  map[quorum.MemberID][]MemberInfo{},
+	}
+	var trusted []*ledger
+	for _, id := range slices.Sorted(maps.Keys(m.evidence.ledgers)) {
+		l := m.evidence.ledgers[id]
+		s.LatestStatus[id] = l.latest
+		if l.isTrusted {
+			trusted = append(trusted, l)
+		} else {
+			s.UntrustedMembers = append(s.UntrustedMembers, id)
 		}
-		for _, b := range statuses[:i] {
-			if m.revisionChecker.CommitIndexTrusted(b.MemberID, b.Epoch) && !m.revisionsMatched(a, b) {
-				summary.UnverifiedPairs = append(summary.UnverifiedPairs, newMemberPair(b.MemberID, a.MemberID))
-			}
+		if listing := leases.latest[l]; listing != nil {
+			s.LeaseCounts[id] = len(listing.ids)
+		}
+		if listing := m.evidence.lists[verify.RuleMembership].latest[l]; listing != nil {
+			s.MemberLists[id] = listing.members
 		}
 	}
-
-	for id, sample := range m.leaseSamples {
-		summary.LeaseCounts[id] = len(sample.LeaseIDs)
+	// Without writes, trusted members have served a linearizable read, so equal
+	// revisions are enough. An idle member that has received a snapshot does not
+	// report its applied index, and could not be matched otherwise.
+	if !m.lastWriteAt.IsZero() || s.RevisionsDiffer() {
+		s.UnverifiedPairs = unmatchedPairs(trusted, time.Time{})
 	}
-	summary.LeasesEqual = m.leaseBaselineSize > 1 && len(m.mismatchedLeases) == 0
-
-	for id, list := range m.memberLists {
-		summary.MemberLists[id] = list.members
-	}
-	return summary
-}
-
-// revisionsMatched reports whether two members with trusted commit indexes were
-// observed at the same revision after the same log entry. The caller must hold
-// m.mu.
-//
-// If no write has been observed, equal revisions are enough: both members have
-// served a linearizable read since the last write, so they have applied every
-// write. This case is needed because, in an idle cluster, a member that
-// received a snapshot does not report its applied index.
-func (m *Monitor) revisionsMatched(a, b StatusSample) bool {
-	_, equal := m.statusHistory.equalAtCommonIndex(a.MemberID, b.MemberID, time.Time{})
-	return equal || m.anyRevisionChangedAt.IsZero() && a.Revision == b.Revision
+	return s
 }

@@ -43,13 +43,13 @@ func (s *Scrubber) newBackgroundScan() *backgroundScan {
 	return sc
 }
 
-// scheduleReads waits for the gate, looks for triggers and starts the reads
+// scheduleReads asks the gate, looks for triggers and starts the reads
 // that are due. It returns how long to wait before calling it again if no task
 // finishes first.
 func (s *backgroundScan) scheduleReads(ctx context.Context) (wait time.Duration) {
 	var blockedBy kvcheck.Reason
 	if s.cfg.Gate != nil {
-		blockedBy = s.cfg.Gate.WaitUntilAllowed(ctx)
+		blockedBy = s.cfg.Gate.BlockedBy()
 	}
 	rescanAfter := s.cfg.Incident.RescanAfter()
 
@@ -83,7 +83,7 @@ func (s *backgroundScan) recordTrigger(trigger string, at time.Time) {
 // other than new connections, and updates s.blockedBy.
 func (s *backgroundScan) pollTriggers(rescanAfter time.Time, blockedBy kvcheck.Reason, now time.Time) {
 	if rescanAfter.After(s.triggeredAt) {
-		s.recordTrigger("a divergence was detected", rescanAfter)
+		s.recordTrigger("members last differed", rescanAfter)
 	}
 	if trigger := s.pendingTrigger.Swap(nil); trigger != nil {
 		s.recordTrigger(*trigger, now)
@@ -136,7 +136,7 @@ func (s *backgroundScan) runTask(ctx context.Context, ms *memberState, t task) {
 		needsDiff = s.resolveSegmentEnd(ctx, ms, &t, revisions)
 	} else {
 		d, status := s.readSegment(ctx, ms, t)
-		needsDiff = s.recordHash(ctx, ms, &t, d, status, s.cfg.Incident.HasMismatchIn(t.Range))
+		needsDiff = s.recordHash(ctx, ms, &t, d, status)
 	}
 	if !needsDiff {
 		return

@@ -325,11 +325,10 @@ func (s *scan) resolveSegmentEnd(ctx context.Context, ms *memberState, t *task,
 }
 
 // recordHash records the results of readSegment in the member's cell, and
-// reports whether the segment has to be compared key by key. hasMismatch is
-// true if a key in the segment is known or suspected to differ. recordHash
-// acquires s.mu itself.
-func (s *scan) recordHash(ctx context.Context, ms *memberState, t *task, d digest, status kvcheck.ReadStatus,
-	hasMismatch bool) (needsDiff bool) {
+// reports whether the segment has to be compared key by key. It acquires s.mu.
+func (s *scan) recordHash(
+	ctx context.Context, ms *memberState, t *task, d digest, status kvcheck.ReadStatus,
+) (needsDiff bool) {
 	var matching []quorum.MemberID
 	s.withLock(func() {
 		if ctx.Err() != nil {
@@ -339,7 +338,7 @@ func (s *scan) recordHash(ctx context.Context, ms *memberState, t *task, d diges
 			return
 		}
 		stoppedEarly := !bytes.Equal(d.end, fromRangeEnd(t.End))
-		matching, needsDiff = s.table.recordDigest(ms.id, *t, d, hasMismatch || stoppedEarly)
+		matching, needsDiff = s.table.recordDigest(ms.id, *t, d, stoppedEarly)
 		if !needsDiff {
 			ms.recordSuccess()
 		}

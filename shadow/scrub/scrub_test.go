@@ -43,9 +43,9 @@ type scrubHarness struct {
 	thirdMember *simulation.Member
 
 	mu sync.Mutex
-	// rescanAfter and hasMismatch are returned by the methods of the same name.
+	// rescanAfter and isInDoubt are returned by the methods of the same name.
 	rescanAfter time.Time
-	hasMismatch bool
+	isInDoubt   bool
 	// coverage is the latest argument of RecordCoverage.
 	coverage map[quorum.MemberID]time.Time
 	// lastDivergentAt holds, by key, when the key was last reported as divergent.
@@ -68,13 +68,11 @@ func (h *scrubHarness) RescanAfter() time.Time {
 	return h.rescanAfter
 }
 
-func (h *scrubHarness) HasMismatch() bool {
+func (h *scrubHarness) IsInDoubt() bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return h.hasMismatch
+	return h.isInDoubt
 }
-
-func (h *scrubHarness) HasMismatchIn(kvcheck.Range) bool { return false }
 
 func (h *scrubHarness) RecordCoverage(since map[quorum.MemberID]time.Time) {
 	h.withLock(func() { h.coverage = since })
@@ -500,9 +498,9 @@ func TestStatus_SummaryAndMetricFollowVerdict(t *testing.T) {
 		waitForSummary(`[1-9]\d% of keys have been compared since Parallax started`)
 		waitForSummary(`all keys are consistent and were compared within the last \d+s`)
 
-		h.withLock(func() { h.hasMismatch = true })
-		waitForSummary("a mismatch is still unresolved, so the members are being compared again")
-		h.withLock(func() { h.hasMismatch = false })
+		h.withLock(func() { h.isInDoubt = true })
+		waitForSummary("all keys were equal, but the members are not yet verified")
+		h.withLock(func() { h.isInDoubt = false })
 
 		h.thirdMember.Kill()
 		waitForSummary(`100% of keys have been compared since Parallax started; ` +
@@ -550,7 +548,7 @@ func TestScanAtIndex_FindsSkippedLastWrite(t *testing.T) {
 		}
 
 		var found []verify.Finding
-		revisionMonitor := monitor.New(monitor.Config{Members: h.cfg.Members, Sink: discardSink{}})
+		revisionMonitor := monitor.New(monitor.Config{Members: h.cfg.Members, OnFinding: func(verify.Finding) {}})
 		collect := SinkFunc(func(_ *cluster.View, res kvcheck.Result, _ time.Time) {
 			found = append(found, res.Differences...)
 		})
@@ -676,12 +674,3 @@ func TestRun_CompletesScanDespiteContinuousTriggers(t *testing.T) {
 		triggerUntil(time.Hour, func(s *Status) bool { return s.DivergentKeys == 0 })
 	})
 }
-
-// discardSink is a monitor.Sink that records nothing.
-type discardSink struct{}
-
-func (discardSink) RecordDivergence(verify.Finding, time.Time)                    {}
-func (discardSink) RecordMatch(verify.Rule, string, []quorum.MemberID, time.Time) {}
-func (discardSink) OpenDivergences(verify.Rule) map[string][]quorum.MemberID      { return nil }
-func (discardSink) SetUnconfirmed(bool)                                           {}
-func (discardSink) RecordAlarm(quorum.MemberID, string)                           {}

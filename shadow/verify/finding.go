@@ -24,6 +24,10 @@ import (
 type Finding struct {
 	// Rule is the check that found the divergence.
 	Rule Rule
+	// Kind and Divergent are set by [Finding.Judge]. Divergent holds the sorted IDs
+	// of the members that differ from a majority, and is empty if there is none.
+	Kind      Kind
+	Divergent []quorum.MemberID
 
 	// Subject is the lease ID or member ID, in hexadecimal, on which the members
 	// disagree. It is empty for the revision check, and for the key check, whose
@@ -80,6 +84,9 @@ type State struct {
 	Entry MemberListEntry
 }
 
+// IsAbsent reports whether the member lacks the key, lease or member list entry.
+func (s State) IsAbsent() bool { return s == State{} }
+
 // An IndexKind describes how a store revision relates to a raft index.
 type IndexKind uint8
 
@@ -99,9 +106,8 @@ const (
 type MemberListEntry struct {
 	Role Role
 
-	// PeerURLsDiffer is set if the members agree on the role, and differ only in
-	// the peer URLs. Only then does PeerURLs hold them, sorted and separated by
-	// commas.
+	// PeerURLsDiffer is set if another group has the same role, and differs only
+	// in PeerURLs, which are sorted and separated by commas.
 	PeerURLsDiffer bool
 	PeerURLs       string
 }

@@ -72,7 +72,7 @@ Exit codes:
 	)
 	cmd.Flags().StringVar(&keysFile, "keys", "",
 		"compare only the keys listed in this JSON `file` (- for standard input), which can be a report from "+
-			"-o json, the divergence log, or the response of /v1/incident/keys")
+			"-o json, or the divergence log")
 	f.addTo(cmd, localSystem)
 	addForceFlag(cmd, &f.Force)
 

@@ -136,6 +136,7 @@ clients. Its checks never modify your data.`,
 		newServe(environ, rawStdout, stderr),
 		newConfig(environ),
 		NewStatus(environ, stdout),
+		NewLog(environ, stdout, stderr.Unbuffered()),
 		newVersion(),
 	)
 	addCompletion(root)

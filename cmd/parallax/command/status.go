@@ -59,8 +59,7 @@ succeeds and 1 if it fails. A divergence does not fail a probe.`,
 	}
 
 	var format, probe string
-	addresses := cmd.Flags().StringSlice("admin", defaultAdminURLs(environ),
-		"admin `URLs` of the instance (its --listen-admin-urls), which are tried in order")
+	addresses := addAdminFlag(cmd, environ)
 	addOutputFlag(cmd, &format, "output format", "text", "json")
 	verbose := cmd.Flags().BoolP("verbose", "v", false,
 		"also show which data is compared, and keys that differ only in revision numbers")
@@ -114,9 +113,24 @@ func fetchStatus(ctx context.Context, urls []endpoint.Endpoint) *report.Report {
 	return r
 }
 
-// getFromAdminAPI requests path from each URL in turn, and returns the body of
-// the first response. It returns an error unless that response is 200 OK.
+func addAdminFlag(cmd *cobra.Command, environ []string) *[]string {
+	return cmd.Flags().StringSlice("admin", defaultAdminURLs(environ),
+		"admin `URLs` of the instance (its --listen-admin-urls), which are tried in order")
+}
+
+// getFromAdminAPI is like openAdminAPI, and reads the body.
 func getFromAdminAPI(ctx context.Context, urls []endpoint.Endpoint, path string) ([]byte, error) {
+	body, err := openAdminAPI(ctx, urls, path)
+	if err != nil {
+		return nil, err
+	}
+	content, err := io.ReadAll(io.LimitReader(body, maxStatusBytes))
+	return content, errors.Join(err, body.Close())
+}
+
+// openAdminAPI requests path from each URL in turn, and returns the body of the
+// first response. If that is not 200 OK, the error wraps an [httpget.StatusError].
+func openAdminAPI(ctx context.Context, urls []endpoint.Endpoint, path string) (io.ReadCloser, error) {
 	tlsClient, err := tlsreload.NewClient(tlsreload.ClientOptions{})
 	if err != nil {
 		return nil, err
@@ -126,11 +140,10 @@ func getFromAdminAPI(ctx context.Context, urls []endpoint.Endpoint, path string)
 	for _, url := range urls {
 		body, err := httpget.Get(ctx, url, path, tlsClient)
 		if err == nil {
-			content, err := io.ReadAll(io.LimitReader(body, maxStatusBytes))
-			return content, errors.Join(err, body.Close())
+			return body, nil
 		}
 		if statusErr, ok := errors.AsType[httpget.StatusError](err); ok {
-			return nil, fmt.Errorf("%s%s returned HTTP status %d: %s", url, path, statusErr.StatusCode,
+			return nil, fmt.Errorf("%s%s returned HTTP status %w: %s", url, path, statusErr,
 				strings.ReplaceAll(strings.TrimSpace(statusErr.Body), "\n", "; "))
 		}
 		failures = append(failures, fmt.Sprintf("cannot connect to %s: %v", url, err))

@@ -246,8 +246,7 @@ func (o *Options) incidentEntries() ([]*bundle.Entry, error) {
 		}}
 	}
 	return []*bundle.Entry{
-		newEntry("incident.jsonl", "/v1/incident?after=0"),
-		newEntry("incident-keys.jsonl", "/v1/incident/keys"),
+		newEntry("divergence-log.jsonl", "/v1/log"),
 	}, nil
 }
 

@@ -522,7 +522,7 @@ func TestCollect_ReadsAdminURLFromEnvironment(t *testing.T) {
 	system := etcdclient.System{Environ: []string{"PARALLAX_LISTEN_ADMIN_URLS=" + adminServer.URL}}
 	runErr := clitest.Execute(t.Context(), Command(system, io.Discard, io.Discard),
 		"--endpoints", startClusterWithSnapshots(t).URLs()[0], dir)
-	if _, err := os.Stat(filepath.Join(dir, "incident.jsonl")); err != nil {
+	if _, err := os.Stat(filepath.Join(dir, "divergence-log.jsonl")); err != nil {
 		t.Errorf("the divergence log was not collected: %v (the command returned %v)", err, runErr)
 	}
 }

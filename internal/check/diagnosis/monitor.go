@@ -16,12 +16,11 @@ import (
 func newMonitor(members *cluster.Tracker, interval time.Duration) (*monitor.Monitor, *divergenceList) {
 	divergences := &divergenceList{}
 	return monitor.New(monitor.Config{
-		Members:            members,
-		Sink:               divergences,
-		RequestTimeout:     3 * time.Second,
-		PollInterval:       100 * time.Millisecond,
-		LeaseInterval:      interval,
-		MembershipInterval: interval,
+		Members:        members,
+		OnFinding:      divergences.add,
+		RequestTimeout: 3 * time.Second,
+		PollInterval:   100 * time.Millisecond,
+		ListInterval:   interval,
 	}), divergences
 }
 
@@ -30,22 +29,21 @@ func newMonitor(members *cluster.Tracker, interval time.Duration) (*monitor.Moni
 func (c *collector) runMonitor(ctx context.Context) {
 	mon, divergences := newMonitor(c.Members, 2*time.Second)
 	startedAt := time.Now()
-	if c.IsSufficient == nil {
-		mon.RunFor(ctx, c.MonitorDuration)
-	} else {
-		monitorCtx, cancel := context.WithTimeout(ctx, c.MonitorDuration)
-		defer cancel()
-		mon.RunUntil(monitorCtx, func(monitor.Summary) bool {
-			// Record the results so far in a copy of the collector. recordMonitorResults
-			// appends to the observations, so it can be called only once on c itself,
-			// after monitoring has ended.
-			trial := *c
-			trial.observations.Members = slices.Clone(c.observations.Members)
-			trial.observations.MonitorDuration = time.Since(startedAt)
-			trial.recordMonitorResults(ctx, mon, slices.Clone(*divergences))
-			return c.IsSufficient(&trial.observations)
-		})
-	}
+	monitorCtx, cancel := context.WithTimeout(ctx, c.MonitorDuration)
+	defer cancel()
+	mon.RunUntil(monitorCtx, func(monitor.Summary) bool {
+		if c.IsSufficient == nil {
+			return false
+		}
+		// Record the results so far in a copy of the collector. recordMonitorResults
+		// appends to the observations, so it can be called only once on c itself,
+		// after monitoring has ended.
+		trial := *c
+		trial.observations.Members = slices.Clone(c.observations.Members)
+		trial.observations.MonitorDuration = time.Since(startedAt)
+		trial.recordMonitorResults(ctx, mon, slices.Clone(*divergences))
+		return c.IsSufficient(&trial.observations)
+	})
 	if ctx.Err() == nil {
 		c.observations.MonitorDuration = min(time.Since(startedAt), c.MonitorDuration)
 	}
@@ -176,14 +174,13 @@ func isRevisionDivergence(d Divergence) bool {
 	return d.DetectedBy == verify.RuleRevision
 }
 
-// A divergenceList is a [monitor.Sink] that collects the divergences confirmed
-// during one run of a monitor.
+// A divergenceList collects the findings of one run of a monitor.
 type divergenceList []Divergence
 
-// RecordDivergence stores one divergence for each rule and subject, and prefers
+// add stores one divergence for each rule and subject, and prefers
 // the report that covers the most members. A revision divergence is put first,
 // because its damage grows with every write.
-func (l *divergenceList) RecordDivergence(found verify.Finding, _ time.Time) {
+func (l *divergenceList) add(found verify.Finding) {
 	d := newDivergence(found)
 	i := slices.IndexFunc(*l, func(known Divergence) bool {
 		return known.Subject == d.Subject && known.DetectedBy == d.DetectedBy
@@ -207,19 +204,3 @@ func countGroupedMembers(d Divergence) int {
 	}
 	return n
 }
-
-// OpenDivergences returns nil, because a one-time diagnosis does not track
-// divergences until they are resolved.
-func (l *divergenceList) OpenDivergences(verify.Rule) map[string][]quorum.MemberID { return nil }
-
-// RecordMatch does nothing, because a one-time diagnosis never marks a
-// divergence as resolved.
-func (l *divergenceList) RecordMatch(verify.Rule, string, []quorum.MemberID, time.Time) {}
-
-// SetUnconfirmed does nothing. Unconfirmed mismatches are read from the
-// [monitor.Summary] at the end of the run.
-func (l *divergenceList) SetUnconfirmed(bool) {}
-
-// RecordAlarm does nothing. Alarms are read from the monitor at the end of the
-// run.
-func (l *divergenceList) RecordAlarm(quorum.MemberID, string) {}

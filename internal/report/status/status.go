@@ -18,7 +18,6 @@ import (
 	"github.com/etcd-parallax/parallax/shadow"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
-	"github.com/etcd-parallax/parallax/shadow/sampler"
 	"github.com/etcd-parallax/parallax/shadow/scrub"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -37,16 +36,13 @@ type InstanceState struct {
 type DivergenceDetectorState struct {
 	// IsPausedByOperator is true if an operator has paused all key reads.
 	IsPausedByOperator bool
-	// MemberResponsesDiffered is true if members have returned different responses,
-	// even if no divergence has been confirmed.
-	MemberResponsesDiffered bool
+	// IsInDoubt is true while a mismatch or a new connection awaits a comparison.
+	IsInDoubt bool
 	// Alarms holds the names of the active etcd alarms of each member.
 	Alarms map[quorum.MemberID][]string
 	// MemberCoverageByRule records which members the revision, lease and membership
 	// checks can query.
 	MemberCoverageByRule []monitor.RuleCoverage
-	// RecentWrites counts the recent client writes, and those that were verified.
-	RecentWrites sampler.RecentWrites
 
 	// ScanInterval is the time within which the background scan compares all
 	// keys, or zero if periodic scans are disabled.
@@ -68,13 +64,12 @@ func ReadDetectorState(
 	detector *shadow.Detector, scanInterval time.Duration, formatRange KeyRangeFormatter,
 ) *DivergenceDetectorState {
 	checks := &DivergenceDetectorState{
-		IsPausedByOperator:      detector.IsPaused(),
-		MemberResponsesDiffered: detector.Incident().HasMismatch(),
-		Alarms:                  detector.Alarms(),
-		MemberCoverageByRule:    detector.RuleCoverage(),
-		RecentWrites:            detector.Sampler().RecentWrites(),
-		ScanInterval:            scanInterval,
-		Scan:                    detector.ScrubStatus(),
+		IsPausedByOperator:   detector.IsPaused(),
+		IsInDoubt:            detector.Incident().IsInDoubt(),
+		Alarms:               detector.Alarms(),
+		MemberCoverageByRule: detector.RuleCoverage(),
+		ScanInterval:         scanInterval,
+		Scan:                 detector.ScrubStatus(),
 	}
 	if checks.Scan != nil {
 		checks.SkippedRanges = RedactSkippedRanges(checks.Scan.SkippedRanges, formatRange)
@@ -106,7 +101,6 @@ func FillReport(r *report.Report, instance InstanceState) {
 		addAlarms(r, instance.Detector.Alarms)
 		addDetectorProblems(r, instance.Detector)
 		addFullScan(r, instance.Detector)
-		r.Monitoring.RecentWrites = recentWrites(instance.Mode, instance.Detector.RecentWrites)
 	}
 
 	switch r.Status {
@@ -188,19 +182,14 @@ func addDetectorProblems(r *report.Report, checks *DivergenceDetectorState) {
 		r.MarkInconclusive(report.Noticef(report.CodeChecksPaused,
 			"Key comparisons are paused. Remove the file that --shadow-pause-file names to resume them."))
 	}
-	if checks.MemberResponsesDiffered && r.Status != report.StatusDivergent {
-		r.MarkInconclusive(report.Noticef(report.CodeMismatchUnconfirmed,
-			"Members returned different responses. Parallax is comparing them again to confirm the difference."))
+	if checks.IsInDoubt && r.Status != report.StatusDivergent {
+		r.MarkInconclusive(report.Noticef(report.CodeNotYetVerified,
+			"The members are not yet verified. Parallax compares them again after every new connection or mismatch."))
 	}
 
 	maxAge := max(minVerificationValidity, 2*checks.ScanInterval)
 	for _, m := range r.Members {
-		// After Parallax restarts, a member may be known only from the restored
-		// incident. It is then marked unverified, but no inconclusive reason in the
-		// report explains why. Check when such a member was last verified, as for a
-		// member whose status is ok, so that a reason is added.
-		isUnexplained := m.Status == report.MemberUnverified && r.Status == report.StatusConsistent
-		if m.Status != report.MemberOK && !isUnexplained {
+		if m.Status != report.MemberOK {
 			// The report already has an inconclusive reason or a confirmed difference
 			// for this member.
 			continue
@@ -340,8 +329,8 @@ func summarizeInconclusive(r *report.Report) string {
 		return "the cluster has only one member"
 	case report.CodeAlarmActive:
 		return "etcd has raised the CORRUPT alarm for " + names
-	case report.CodeMismatchUnconfirmed:
-		return "members returned different responses, and Parallax is comparing them again"
+	case report.CodeNotYetVerified:
+		return "no difference has been confirmed, but the members are not yet verified"
 	case report.CodeMemberUnreachable:
 		return "no difference has been found, but Parallax cannot reach " + names
 	case report.CodeChecksPaused:

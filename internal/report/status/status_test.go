@@ -11,6 +11,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
+	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/scrub"
@@ -80,12 +81,12 @@ func TestFillReport_DecidesStatus(t *testing.T) {
 		{"open incident", func(f *fixture) {
 			f.Status, f.Summary = report.StatusDivergent, "m2 is missing 1 key"
 			f.Member("2").Status = report.MemberDivergent
-			f.Detector.MemberResponsesDiffered = true
+			f.Detector.IsInDoubt = true
 			f.disconnect("3")
 		}, report.StatusDivergent, codes{report.CodeMemberUnreachable}, report.MemberDivergent},
 		{"unconfirmed mismatch", func(f *fixture) {
-			f.Detector.MemberResponsesDiffered = true
-		}, inconclusive, codes{report.CodeMismatchUnconfirmed}, ""},
+			f.Detector.IsInDoubt = true
+		}, inconclusive, codes{report.CodeNotYetVerified}, ""},
 		{"no members", func(f *fixture) {
 			f.Members = nil
 		}, inconclusive, codes{report.CodeConnectionFailed}, ""},
@@ -142,8 +143,10 @@ func TestFillReport_DecidesStatus(t *testing.T) {
 			f.Detector.Scan.OldestComparisonAt = f.CreatedAt.Add(-73 * time.Hour)
 		}, inconclusive, codes{report.CodeScanIncomplete}, ""},
 		{"member known only from a restored incident", func(f *fixture) {
-			f.Members[1] = report.Member{ID: "2", Status: report.MemberUnverified}
-		}, inconclusive, codes{report.CodeMemberNotCompared}, report.MemberUnverified},
+			f.Members = slices.Delete(f.Members, 1, 2)
+			state := incident.State{ID: "a", OpenedAt: f.CreatedAt.Time, Suspects: []quorum.MemberID{2}}
+			AddIncident(f.Report, incident.Snapshot{State: state}, testNames)
+		}, report.StatusDivergent, nil, report.MemberUnverified},
 		{"scans disabled", func(f *fixture) {
 			f.Detector.ScanInterval, f.Detector.Scan = 0, nil
 		}, consistent, nil, ""},
@@ -197,10 +200,16 @@ func TestWriteText_StatesLimitsOfResult(t *testing.T) {
 		"but the full scan skipped 1 key range": func(f *fixture) {
 			f.Detector.SkippedRanges = []report.SkippedRange{{FirstKey: "/big", Reason: "too large"}}
 		},
-		"were read at different times": func(f *fixture) {
-			f.Differences = append(f.Differences, report.Difference{Type: report.RevisionOffset})
+		"more than 150 keys differ": func(f *fixture) {
+			s := incident.Snapshot{State: incident.State{ID: "a", OpenedAt: f.CreatedAt.Time}}
+			kinds := slices.Repeat([]verify.Kind{verify.MissingKey}, 150)
+			for _, kind := range append(kinds, verify.KeyRevisionMismatch, verify.MoreKeys) {
+				finding := verify.Partition([]quorum.MemberID{1, 3}, []quorum.MemberID{2})
+				finding.Rule, finding.Kind, finding.Key = verify.RuleKey, kind, []byte("/a")
+				s.Findings = append(s.Findings, &finding)
+			}
+			AddIncident(f.Report, s, testNames)
 		},
-		"Many more keys may differ": func(f *fixture) { f.DifferenceCounts.IsLowerBound = true },
 	} {
 		f := newFixture()
 		modify(f)

@@ -3,7 +3,6 @@ package status
 import (
 	"fmt"
 	"io"
-	"slices"
 	"time"
 
 	"github.com/etcd-parallax/parallax/internal/report"
@@ -11,43 +10,33 @@ import (
 
 // WriteText writes a status report as "parallax status" prints it.
 func WriteText(w io.Writer, r *report.Report, verbose, color bool) error {
-	opts := report.TextOptions{Verbose: verbose, Color: color}
-	if r.DifferenceCounts.IsLowerBound {
-		opts.LinesAfterTables = append(opts.LinesAfterTables,
-			`Many more keys may differ than have been counted so far. To count them all, run "parallax check".`)
-	}
-	if slices.ContainsFunc(r.Differences, func(d report.Difference) bool { return d.Type == report.RevisionOffset }) {
-		opts.LinesAfterTables = append(opts.LinesAfterTables,
-			"The values in the REVISION column were read at different times, so they do not show the exact offset.")
-	}
+	var details, advice []string
 	if r.Incident != nil {
-		opts.LinesAfterTables = append(opts.LinesAfterTables,
-			fmt.Sprintf("Incident %s has been open since %s.", r.Incident.ID, formatTime(r.Incident.OpenedAt)))
+		details = append(details, fmt.Sprintf(`Incident %s has been open since %s. "parallax log" lists its findings.`,
+			r.Incident.ID, formatTime(r.Incident.OpenedAt)))
 	}
 	if m := r.Monitoring; m != nil {
 		if m.FullScan != nil {
-			opts.LinesAfterTables = append(opts.LinesAfterTables, describeFullScan(m.FullScan))
-		}
-		if m.RecentWrites != nil {
-			opts.LinesAfterTables = append(opts.LinesAfterTables, m.RecentWrites.VerificationSummary)
+			details = append(details, describeFullScan(m.FullScan))
 		}
 		if verbose {
-			opts.LinesAfterTables = append(opts.LinesAfterTables, describeConfiguration(m)...)
+			details = append(details, m.CoverageDescriptions...)
 		}
+		advice = append(advice, m.NextStep)
 	}
-	opts.AdviceLines = r.MoveClientsAdvice()
-	if r.Status == report.StatusDivergent && r.NextCommand != "" {
-		opts.AdviceLines = append(opts.AdviceLines, "Do not restart any member. For a repair plan, run:",
-			"  "+r.NextCommand)
+	if r.NextCommand != "" {
+		advice = append(advice, "  "+r.NextCommand)
 	}
-	return r.WriteText(w, opts)
+	return r.WriteText(w, report.TextOptions{
+		Verbose: verbose, Color: color, VerdictFirst: true, LinesAfterTables: details, AdviceLines: advice,
+	})
 }
 
 // SummaryLines returns a status report as the lines that /readyz?verbose appends
 // to its checks. They are not escaped.
 func SummaryLines(r *report.Report) []string {
 	var lines []string
-	for _, line := range describeConfiguration(r.Monitoring) {
+	for _, line := range r.Monitoring.CoverageDescriptions {
 		lines = append(lines, "monitoring: "+line)
 	}
 	if scan := r.Monitoring.FullScan; scan != nil {
@@ -60,14 +49,6 @@ func SummaryLines(r *report.Report) []string {
 		lines = append(lines, "warning: "+warning.Message)
 	}
 	return append(lines, string(r.Status)+": "+r.Summary)
-}
-
-func describeConfiguration(m *report.MonitoringStatus) []string {
-	lines := append([]string{}, m.CoverageDescriptions...)
-	if m.DivergenceLogLocationText != "" {
-		lines = append(lines, m.DivergenceLogLocationText)
-	}
-	return lines
 }
 
 func describeFullScan(scan *report.FullScanStatus) string {

@@ -122,7 +122,7 @@ func TestRequestGuard_AllowsOnlyGetAndHead(t *testing.T) {
 	})
 	for _, address := range []string{srv.adminAddr, srv.metricsAddr} {
 		for _, method := range []string{"POST", "PUT", "PATCH", "DELETE", "OPTIONS", "TRACE", "CONNECTX"} {
-			for _, path := range []string{"/livez", "/metrics", "/debug/pprof/symbol", "/v1/incident", "/"} {
+			for _, path := range []string{"/livez", "/metrics", "/debug/pprof/symbol", "/v1/log", "/"} {
 				result := doRequest(t, method, "http://"+address+path, func(r *http.Request) {
 					r.Header.Set("Content-Type", "application/grpc")
 				})
@@ -159,7 +159,7 @@ func TestMetricsListener_NeverRevealsKeys(t *testing.T) {
 	metricsURL, adminURL := "http://"+srv.metricsAddr, "http://"+srv.adminAddr
 	for path, want := range map[string]int{
 		"/metrics": 200, "/livez": 200, "/readyz": 503, "/readyz?verbose": 503,
-		"/": 404, "/version": 404, "/debug/pprof/": 404, "/debug/pprof/cmdline": 404, "/v1/incident": 404,
+		"/": 404, "/version": 404, "/debug/pprof/": 404, "/debug/pprof/cmdline": 404, "/v1/log": 404,
 		"/index.html": 404,
 		"/livez/..":   404, "//livez": 404, "/metrics/": 404,
 	} {
@@ -182,7 +182,7 @@ func TestMetricsListener_NeverRevealsKeys(t *testing.T) {
 	}
 
 	// As a control, the admin listener must reveal the key on these paths.
-	for _, path := range []string{"/readyz", "/readyz?verbose", "/version", "/v1/incident", "/"} {
+	for _, path := range []string{"/readyz", "/readyz?verbose", "/version", "/v1/log", "/"} {
 		if _, body := httpGet(t, adminURL+path); !strings.Contains(body, key) {
 			t.Errorf("%s on the admin listener does not contain the key: %s", path, body)
 		}

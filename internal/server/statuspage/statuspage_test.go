@@ -56,7 +56,7 @@ func TestRegisterHandlers_ServesAssetsWithSecurityHeaders(t *testing.T) {
 func TestRegisterHandlers_RejectsOtherPathsAndMethods(t *testing.T) {
 	for _, path := range []string{
 		"/page/", "/page/nothing.js", "/page/../page.go", "/page/%2e%2e/page.go", "/page/..%2fpage.go", "/page/.",
-		"/page", "/page.go", "/nothing", "//", "/page/x/main.js",
+		"/page", "/page.go", "/nothing", "//", "/page/x/page.js",
 	} {
 		if w := doRequest(http.MethodGet, path); w.Code == http.StatusOK {
 			t.Errorf("%s: %d", path, w.Code)
@@ -77,7 +77,7 @@ var (
 	// The runbook is the only external link. The browser loads it only if the
 	// operator clicks on it.
 	runbookLinkPattern = regexp.MustCompile(
-		`<a (?:id="runbook" )?href="https://github\.com/etcd-parallax/parallax/blob/main/docs/runbook\.md[#"]`)
+		`<a href="https://github\.com/etcd-parallax/parallax/blob/main/docs/runbook\.md[#"]`)
 
 	inlineCodePattern = regexp.MustCompile(`(?i)<style|\sstyle=|\son[a-z]+=|javascript:|<script(?:\s[^>]*)?>[^<]`)
 
@@ -87,7 +87,7 @@ var (
 		`innerHTML|outerHTML|insertAdjacentHTML|document\.write|\beval\(|new Function|` +
 			`srcdoc|DOMParser|createContextualFragment|localStorage|sessionStorage|document\.cookie|indexedDB`)
 
-	assetReferencePattern = regexp.MustCompile(`(?:from '\./|(?:src|href)="page/)([^'"]+)['"]`)
+	assetReferencePattern = regexp.MustCompile(`(?:src|href)="page/([^"]+)"`)
 )
 
 // The assets must not attempt anything that the content security policy

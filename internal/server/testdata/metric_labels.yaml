@@ -33,7 +33,6 @@ parallax_member_divergent_keys type:
   missing_key: The majority has the key, and the member does not.
   extra_key: The member has the key, and the majority does not.
   changed_key: The key has a different value, version or lease on the member.
-  key_revision_mismatch: Only the key's revision numbers differ, which is usually a side effect of an earlier divergence.
 parallax_members role:
   voter: A voting member.
   learner: A non-voting member.
@@ -61,23 +60,19 @@ parallax_shadow_client_requests_total operation:
   read: A request that reads keys.
   write: A request that writes or deletes keys.
   watch: A response on a watch stream.
+  reference_watch: A response on the reference watch (`--check-watch-completeness`).
 parallax_shadow_client_requests_total decision:
   sampled: The request was selected for a check.
-  sampled_out: The request was not selected, because only one in ten reads is sampled while checks are backlogged.
   rate_limited: The request was not selected, because requests arrived faster than Parallax samples them.
   paused: Checks are paused, or `--shadow-max-reads-per-second` is 0.
 parallax_shadow_samples_dropped_total reason:
-  recently_verified: All of the keys were compared recently or are already queued, so no check is needed.
+  recently_verified: This version of the key was compared recently, so no check is needed.
   queue_full: The queue of pending checks was full.
-  memory_limit: The sampled requests that were waiting used too much memory.
+  rate_limited: The key could not be compared in time within the rate limit.
+  broken_read: A member disconnected during a read, which this key may have caused.
+  unsafe: The client did not read the key, and reads that might crash a member are on hold.
   paused: Checks were paused after the request was sampled.
   panic: Parallax recovered from an internal error. Please report this as a bug.
-parallax_shadow_samples_skipped_total reason:
-  request_failed: etcd returned an error for the request.
-  no_keys: The request involved no keys to compare, such as a count or an empty list.
-  no_revision: The response contained no revision at which the keys can be compared.
-  truncated: The response was too large to inspect.
-  undecodable: The request or response was not a valid protobuf message.
 parallax_shadow_checks_total trigger:
   read: A client read the keys.
   write: A client wrote the keys.

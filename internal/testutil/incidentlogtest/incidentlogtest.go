@@ -6,14 +6,25 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"sync"
 	"unicode/utf8"
 
-	"github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
+	"github.com/google/jsonschema-go/jsonschema"
+
+	"github.com/etcd-parallax/parallax/docs"
+	"github.com/etcd-parallax/parallax/internal/divergencelog"
 )
 
 // maxLineBytes is the documented limit on the size of a line.
 const maxLineBytes = 8000
+
+var loadSchema = sync.OnceValues(func() (*jsonschema.Resolved, error) {
+	var schema jsonschema.Schema
+	if err := json.Unmarshal(docs.EventSchema, &schema); err != nil {
+		return nil, err
+	}
+	return schema.Resolve(nil)
+})
 
 // A Fataler is the part of the interface that testing.T and rapid.T share.
 type Fataler interface {
@@ -22,7 +33,7 @@ type Fataler interface {
 
 // RequireValidLine is like [ParseLine], but fails the test if the line is
 // invalid.
-func RequireValidLine(t Fataler, line []byte) *report.Report {
+func RequireValidLine(t Fataler, line []byte) *divergencelog.Event {
 	event, err := ParseLine(line)
 	if err != nil {
 		t.Fatalf("%v: %s", err, line)
@@ -31,25 +42,33 @@ func RequireValidLine(t Fataler, line []byte) *report.Report {
 }
 
 // ParseLine decodes a newline-terminated event. It returns an error unless the
-// event is a valid report, has the fields that its type requires, and can pass
-// through common log pipelines intact.
+// event matches the published schema, has no unknown fields, has the fields that
+// its type requires, and can pass through common log pipelines intact.
 //
 // CRI-O splits lines at 8 KiB, containerd and Docker split them at 16 KiB, and
 // Fluent Bit stops reading a file at a line of more than 32 KiB. A field whose
 // name log agents use for Pod metadata is dropped or causes the entire line to be
 // rejected.
-func ParseLine(line []byte) (*report.Report, error) {
+func ParseLine(line []byte) (*divergencelog.Event, error) {
 	if len(line) >= maxLineBytes || bytes.IndexByte(line, '\n') != len(line)-1 || !utf8.Valid(line) {
 		return nil, fmt.Errorf("got %d bytes, want one line of valid UTF-8 below %d bytes", len(line), maxLineBytes)
 	}
-	event, err := reporttest.Parse(line)
-	if err != nil {
+	event, decoder := &divergencelog.Event{}, json.NewDecoder(bytes.NewReader(line))
+	decoder.DisallowUnknownFields()
+	if err := decoder.Decode(event); err != nil {
 		return nil, err
 	}
 
-	var fields map[string]json.RawMessage
+	var fields map[string]any
 	if err := json.Unmarshal(line, &fields); err != nil {
 		return nil, err
+	}
+	schema, err := loadSchema()
+	if err != nil {
+		return nil, fmt.Errorf("load the event schema: %w", err)
+	}
+	if err := schema.Validate(fields); err != nil {
+		return nil, fmt.Errorf("event does not match the schema: %w", err)
 	}
 	for _, name := range []string{"kubernetes", "host", "log", "stream", "source", "labels", "tags"} {
 		if _, exists := fields[name]; exists {
@@ -59,25 +78,18 @@ func ParseLine(line []byte) (*report.Report, error) {
 	return event, checkEventFields(event)
 }
 
-// checkEventFields returns an error if the type, status and incident of an event
-// contradict each other.
-func checkEventFields(e *report.Report) error {
-	isOpen := e.Event == report.EventOpened || e.Event == report.EventUpdated
+// checkEventFields returns an error if the fields of an event do not fit its type.
+func checkEventFields(e *divergencelog.Event) error {
+	isFinding := e.Type == divergencelog.Divergence
 	switch {
-	case e.DivergenceLogSeq <= 0 || e.Event == "":
-		return errors.New("event has no sequence number or no type")
-	case isOpen != (e.Status == report.StatusDivergent):
-		return fmt.Errorf("%s event has the status %s", e.Event, e.Status)
-	case (e.Violation != nil) != (e.Event == report.EventViolation):
-		return errors.New("violation events, and no others, must have a violation")
-	case (e.Incident == nil) != (e.Event == report.EventVerified || e.Event == report.EventViolation):
-		return errors.New("every event except verified and violation must have an incident")
-	case e.Incident == nil:
-		return nil
-	case isOpen != (e.Incident.Resolution == ""):
-		return fmt.Errorf("%s event has the resolution %q", e.Event, e.Incident.Resolution)
-	case e.Incident.Resolution == report.ResolutionAbandoned && e.Status != report.StatusInconclusive:
-		return errors.New("abandoned incident is not inconclusive")
+	case e.Seq <= 0 || e.Type == "" || e.Summary == "":
+		return errors.New("event has no sequence number, type or summary")
+	case (e.Incident != "") != (isFinding || e.Type == divergencelog.Opened || e.Type == divergencelog.Resolved):
+		return fmt.Errorf("%s event has the incident %q", e.Type, e.Incident)
+	case isFinding != (e.Kind != "" && e.Divergent != nil && len(e.Groups) > 1):
+		return errors.New("divergence events, and no others, must have a kind, divergent members and groups")
+	case (e.Guarantee != "") != (e.Type == divergencelog.Violation):
+		return errors.New("violation events, and no others, must have a guarantee")
 	}
 	return nil
 }

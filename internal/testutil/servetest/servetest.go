@@ -98,7 +98,7 @@ func HTTPGet(t *testing.T, url string) (status int, body string) {
 		switch request.URL.Path {
 		case "/v1/status":
 			reporttest.Decode(t, content)
-		case "/v1/incident":
+		case "/v1/log":
 			CheckEvents(t, string(content))
 		}
 	}

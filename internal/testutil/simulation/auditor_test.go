@@ -373,14 +373,12 @@ func (v *verdictAuditor) run(ctx context.Context) {
 	}
 }
 
-// auditClosedEvent records a violation if event declares the cluster consistent
-// despite an active contradiction. Log entries are permanent, so this must not
-// happen even once.
-func (v *verdictAuditor) auditClosedEvent(event *report.Report) {
+// auditAllClear records a violation if an event with the given summary declares
+// the cluster consistent despite an active contradiction. Log entries are
+// permanent, so this must not happen even once.
+func (v *verdictAuditor) auditAllClear(summary string) {
 	for _, c := range v.activeContradictions() {
-		if event.Incident == nil || event.Incident.Resolution == report.ResolutionConsistent {
-			v.recordViolation(c, event.Summary)
-		}
+		v.recordViolation(c, "log: "+summary)
 	}
 }
 
@@ -416,7 +414,7 @@ func (v *verdictAuditor) reportViolations(t *testing.T) {
 
 // statusReport returns the report that /v1/status would serve now.
 func (h *harness) statusReport() *report.Report {
-	r := h.incidentReport()
+	r := h.incidentReport(h.incidents.Snapshot())
 	status.FillReport(r, status.InstanceState{
 		Mode:           report.ModeProxy,
 		MemberProblems: status.MemberProblems(h.tracker, r.Members),

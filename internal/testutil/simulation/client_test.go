@@ -61,10 +61,9 @@ func (c *client) invoke(m *Member, method string, req, resp proto.Message) error
 		return err
 	}
 
-	call := sampler.Call{Method: method, Endpoint: m.endpoint(), Request: capturedRequest, Code: int(status.Code(err))}
+	call := sampler.Call{Method: method, Request: capturedRequest, Code: int(status.Code(err))}
 	if err == nil {
 		encoded := mustMarshal(resp)
-		call.Truncated = len(encoded) > responseLimit
 		call.Responses = [][]byte{encoded[:min(len(encoded), responseLimit)]}
 	}
 	callSampler.Observe(call)
@@ -344,9 +343,9 @@ func (c *client) runWatcher(ctx context.Context) {
 		}
 		var resp *pb.WatchResponse
 		resp, lastIndex = m.WatchEventsSince(lastIndex)
-		if len(resp.Events) > 0 && c.h.detector.Sampler().NewWatchStreamSampler().ShouldCapture() {
+		if len(resp.Events) > 0 && c.h.detector.Sampler().NewWatchFilter()() {
 			c.h.detector.Sampler().Observe(sampler.Call{
-				Method: pb.Watch_Watch_FullMethodName, Endpoint: m.endpoint(), Responses: [][]byte{mustMarshal(resp)},
+				Method: pb.Watch_Watch_FullMethodName, Responses: [][]byte{mustMarshal(resp)},
 			})
 		}
 	}

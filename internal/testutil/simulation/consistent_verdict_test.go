@@ -2,6 +2,7 @@ package simulation
 
 import (
 	"context"
+	"strings"
 	"testing"
 	"time"
 
@@ -22,15 +23,13 @@ func TestDetector_ReportsHealthyClusterConsistent(t *testing.T) {
 			h.startTraffic(ctx, opsPerSecond)
 
 			isReportedConsistent := func() bool {
-				h.mu.Lock()
-				defer h.mu.Unlock()
-				return len(h.allClearMessages) > 0 && h.statusReport().Status == report.StatusConsistent
+				return len(h.allClearEvents()) > 0 && h.statusReport().Status == report.StatusConsistent
 			}
 			for start := time.Now(); !isReportedConsistent(); time.Sleep(time.Second) {
 				if time.Since(start) > 2*time.Minute {
 					t.Errorf("seed %d, %d members, %v operations per second: not reported as consistent; "+
-						"event log: %q, status page: %q",
-						seed, numMembers, opsPerSecond, h.allClearMessages, h.statusReport().Summary)
+						"event log: %v, status page: %q",
+						seed, numMembers, opsPerSecond, h.allClearEvents(), h.statusReport().Summary)
 					return
 				}
 			}
@@ -63,11 +62,9 @@ func TestDetector_NonKeyDivergenceIsNeverReportedConsistent(t *testing.T) {
 			for seed := range uint64(5) {
 				simulate(t, seed, 3, func(h *harness) {
 					time.Sleep(2 * time.Minute)
-					h.mu.Lock()
-					defer h.mu.Unlock()
-					if len(h.findings) == 0 || len(h.allClearMessages) > 0 {
-						t.Errorf("%s, seed %d: %d findings, all-clear messages: %q",
-							msgFalseAllClear, seed, len(h.findings), h.allClearMessages)
+					if findings := h.takeFindings(); len(findings) == 0 || len(h.allClearEvents()) > 0 {
+						t.Errorf("%s, seed %d: %d findings, all-clear events: %v",
+							msgFalseAllClear, seed, len(findings), h.allClearEvents())
 					}
 				}, divergeBeforeStartup)
 			}
@@ -96,15 +93,13 @@ func TestLeaseCheck_ChurnIsNotAMismatch(t *testing.T) {
 		mismatches := 0
 		for range numPolls {
 			time.Sleep(100 * time.Millisecond)
-			if h.incidents.HasMismatch() {
+			if h.incidents.IsInDoubt() {
 				mismatches++
 			}
 		}
-		h.mu.Lock()
-		defer h.mu.Unlock()
-		if len(h.allClearMessages) == 0 || mismatches > maxMismatches {
-			t.Errorf("%d of %d polls saw an unconfirmed mismatch; all-clear messages: %q",
-				mismatches, numPolls, h.allClearMessages)
+		if len(h.allClearEvents()) == 0 || mismatches > maxMismatches {
+			t.Errorf("%d of %d polls saw an unconfirmed mismatch; all-clear events: %v",
+				mismatches, numPolls, h.allClearEvents())
 		}
 	})
 }
@@ -130,9 +125,9 @@ func TestLeaseCheck_MismatchEndsWhenMemberIsRemoved(t *testing.T) {
 		time.Sleep(time.Minute)
 
 		waitForMismatch := func(want bool) {
-			for start := time.Now(); h.incidents.HasMismatch() != want; time.Sleep(time.Second) {
+			for start := time.Now(); h.incidents.IsInDoubt() != want; time.Sleep(time.Second) {
 				if time.Since(start) > 3*time.Minute {
-					t.Errorf("HasMismatch() = %v, want %v", !want, want)
+					t.Errorf("IsInDoubt() = %v, want %v", !want, want)
 					return
 				}
 			}
@@ -140,5 +135,35 @@ func TestLeaseCheck_MismatchEndsWhenMemberIsRemoved(t *testing.T) {
 		waitForMismatch(true)
 		h.cluster.Remove(m2)
 		waitForMismatch(false)
+	})
+}
+
+// A new connection may lead to another process, which has to be compared again.
+// Until then, the status must not suggest that the members have differed.
+func TestStatus_IsNotYetVerifiedAfterReconnection(t *testing.T) {
+	simulate(t, *seedFlag, 3, func(h *harness) {
+		h.newClient(0).putInitialKeys()
+		time.Sleep(2 * time.Minute)
+		m3 := h.cluster.Members()[2]
+		m3.SetLatency(100 * time.Millisecond)
+		m3.DropConnections()
+
+		wasUnverified := false
+		for range 500 {
+			time.Sleep(20 * time.Millisecond)
+			r := h.statusReport()
+			wasUnverified = wasUnverified || r.HasNotice(report.CodeNotYetVerified)
+			if text := string(report.JSONLine(r)); strings.Contains(text, "different") {
+				t.Errorf("%s: %s", msgFalsePositive, text)
+				return
+			}
+		}
+		if !wasUnverified {
+			t.Errorf("the status never had the notice %s", report.CodeNotYetVerified)
+		}
+		time.Sleep(2 * time.Minute)
+		if r := h.statusReport(); r.Status != report.StatusConsistent {
+			t.Errorf("the status is still %s: %s", r.Status, r.Summary)
+		}
 	})
 }

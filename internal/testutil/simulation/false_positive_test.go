@@ -171,7 +171,7 @@ func TestDetector_NoFalsePositivesUnderDisruption(t *testing.T) {
 				t.Errorf("%s, seed %d, etcd %s, behind a service mesh: %v, disruptions: %v: %s", msgFalsePositive,
 					seed, h.cluster.Version, h.cluster.BehindServiceMesh, h.disruptionCounts, f.text)
 			}
-			t.Error(h.recorder.saveForReplay(seed))
+			t.Error(describeRerun(seed))
 			break
 		}
 		if *weekFlag && stats.numRuns%100 == 0 {

@@ -141,11 +141,9 @@ func TestUnreadRange_IsNotReportedConsistent(t *testing.T) {
 
 		time.Sleep(3 * time.Minute)
 		supervise(m2, 3*time.Minute)
-		h.mu.Lock()
-		if len(h.allClearMessages) > 0 {
-			t.Errorf("the log reports consistency: %q", h.allClearMessages)
+		if len(h.allClearEvents()) > 0 {
+			t.Errorf("the log reports consistency: %v", h.allClearEvents())
 		}
-		h.mu.Unlock()
 		if state := h.detector.ScrubStatus(); state.Verdict == verify.Consistent {
 			t.Errorf("the scrub reports consistency: %s", state.Summary(time.Now()))
 		}

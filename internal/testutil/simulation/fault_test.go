@@ -14,8 +14,6 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
-	"github.com/etcd-parallax/parallax/shadow/incident"
-	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -54,9 +52,9 @@ type faultTrial struct {
 	// nextIndexToCompare is the first raft index at which the two stores have
 	// not been compared yet.
 	nextIndexToCompare uint64
-	// everDiverged records the categories in which the two stores have
+	// everDiverged records the monitor's rules on which the two stores have
 	// disagreed after any entry.
-	everDiverged map[incident.Category]bool
+	everDiverged map[verify.Rule]bool
 	// minorities lists the successive sets of members that Parallax should
 	// blame. A set holds the faulty members if the others are a majority, the
 	// correct ones if the faulty members are, and is empty if neither is.
@@ -97,7 +95,7 @@ func runFaultTrial(t *testing.T, seed uint64, degrade func(*Member)) *faultTrial
 		seed:         seed,
 		fault:        faults[seed%uint64(len(faults))],
 		numVoters:    pickRandom(rng, 2, 3, 3, 3, 5, 5),
-		everDiverged: map[incident.Category]bool{},
+		everDiverged: map[verify.Rule]bool{},
 		outcome:      outcomeNotAttributed,
 	}
 	excluded := []string{disruptionRestore, disruptionReplace, disruptionRemovePartitioned, disruptionTemporaryLearner}
@@ -138,6 +136,9 @@ func runFaultTrial(t *testing.T, seed uint64, degrade func(*Member)) *faultTrial
 		}
 		ft.updateGroundTruth()
 		ft.repairAndWaitForClose()
+		for _, event := range h.takeFindings() {
+			ft.verifyFinding(event)
+		}
 	})
 	return ft
 }
@@ -188,7 +189,7 @@ func (ft *faultTrial) waitForOutcome() {
 		if f := h.incidentStatus(); f.IsOpen() {
 			ft.lastStatus = f.text
 			ft.timeToDetect = cmp.Or(ft.timeToDetect, time.Since(start))
-			ft.verifyFinding(f, h.divergentKeys())
+			ft.verifyFinding(f)
 			if ft.blamesEntireMinority(f) {
 				ft.outcome = outcomeAttributed
 				break
@@ -217,8 +218,8 @@ func (ft *faultTrial) repairAndWaitForClose() {
 		h.cluster.Repair(m)
 	}
 
-	for start := time.Now(); len(h.incidentStatus().Members) > 0; time.Sleep(time.Second) {
-		ft.verifyFinding(h.incidentStatus(), h.divergentKeys())
+	for start := time.Now(); h.incidentStatus().IsOpen(); time.Sleep(time.Second) {
+		ft.verifyFinding(h.incidentStatus())
 		if time.Since(start) <= 10*time.Minute {
 			continue
 		}
@@ -227,7 +228,9 @@ func (ft *faultTrial) repairAndWaitForClose() {
 			return
 		}
 		ft.outcome = outcomeNeverClosed
-		ft.falseReports = append(ft.falseReports, "the incident is still open: "+h.incidentStatus().summary)
+		ft.falseReports = append(ft.falseReports, fmt.Sprintf("the incident is still open: %s %v; scan: %s",
+			h.incidentStatus().summary, h.statusReport().InconclusiveReasons,
+			h.detector.ScrubStatus().Summary(time.Now())))
 		return
 	}
 }
@@ -238,11 +241,11 @@ func (ft *faultTrial) repairAndWaitForClose() {
 // index as the others, so the gap cannot be cleared.
 func (ft *faultTrial) isBlockedByDegradedMember() bool {
 	degraded := ft.h.degradedMember
-	open := ft.h.incidentStatus().Members
+	open := ft.h.incidentStatus().Findings
 	if degraded == nil || len(open) != 1 {
 		return false
 	}
-	return open[0].Name == "" && open[0].RevisionGap != 0 && !degraded.isUnimpaired()
+	return len(open[0].Divergent) == 0 && open[0].Rule == verify.RuleRevision && !degraded.isUnimpaired()
 }
 
 // updateGroundTruth records how the stores have diverged and which members are
@@ -288,16 +291,13 @@ func (ft *faultTrial) compareNewStates() {
 	for ; index <= min(correct.lastIndex(), faulty.lastIndex()); index++ {
 		a, b := correct.stateAt(index), faulty.stateAt(index)
 		if a.revision != b.revision {
-			ft.everDiverged[incident.RevisionOnlyKeys] = true
-			ft.everDiverged[incident.RevisionGap] = true
+			ft.everDiverged[verify.RuleRevision] = true
 		}
 		if !slices.Equal(a.leases, b.leases) {
-			category, _ := incident.CategoryFor(verify.RuleLease)
-			ft.everDiverged[category] = true
+			ft.everDiverged[verify.RuleLease] = true
 		}
 		if len(a.members) != len(b.members) {
-			category, _ := incident.CategoryFor(verify.RuleMembership)
-			ft.everDiverged[category] = true
+			ft.everDiverged[verify.RuleMembership] = true
 		}
 	}
 	ft.nextIndexToCompare = index
@@ -333,7 +333,7 @@ func (m *Member) isUnimpaired() bool {
 // Past minorities count too, because Parallax keeps blaming a member whose
 // fault has been cleared until it has confirmed that.
 func (ft *faultTrial) blamesEntireMinority(f finding) bool {
-	return len(f.Members) > 0 && slices.ContainsFunc(ft.minorities, func(minority []string) bool {
+	return f.IsOpen() && slices.ContainsFunc(ft.minorities, func(minority []string) bool {
 		return f.blamedMembers() == strings.Join(minority, ",")
 	})
 }
@@ -346,28 +346,14 @@ func (ft *faultTrial) wereInSameMinority(names []string) bool {
 	})
 }
 
-// keyReallyDiverges reports whether the two stores disagree on key at its
-// reported revision. It assumes so if that revision has been compacted.
-//
-// A key has no revision once every member is below the one at which it was
-// confirmed, which happens when members that were ahead are repaired. The stores
-// must then disagree on the key at some revision.
-func (ft *faultTrial) keyReallyDiverges(key divergentKey) bool {
+// keyReallyDiverges reports whether the two stores disagree on the key of f at
+// its reported revision. It assumes so if that revision has been compacted.
+func (ft *faultTrial) keyReallyDiverges(f *verify.Finding) bool {
 	ft.h.cluster.mu.Lock()
 	defer ft.h.cluster.mu.Unlock()
-	if key.Revision < ft.correctStore.latestState().compactRevision {
-		return true
-	}
-	first, last := key.Revision, key.Revision
-	if key.Revision == 0 {
-		last = max(ft.correctStore.latestState().revision, ft.faultyStore.latestState().revision)
-	}
-	for revision := first; revision <= last; revision++ {
-		if !recordsEqual(ft.correctStore.recordAt(key.Key, revision), ft.faultyStore.recordAt(key.Key, revision)) {
-			return true
-		}
-	}
-	return false
+	key := string(f.Key)
+	return f.Revision < ft.correctStore.latestState().compactRevision ||
+		!recordsEqual(ft.correctStore.recordAt(key, f.Revision), ft.faultyStore.recordAt(key, f.Revision))
 }
 
 // recordAt returns the record of the named key at revision, or nil.
@@ -378,33 +364,23 @@ func (s *store) recordAt(name string, revision int64) *mvccpb.KeyValue {
 	return nil
 }
 
-// verifyFinding records a false report unless everything that f and keys report
-// has really diverged, and every blamed member has been in the minority. It
-// does not check the groups of a key, which are not a verdict: an unreachable
-// member stays in the group of the value that it last returned.
-func (ft *faultTrial) verifyFinding(f finding, keys []divergentKey) {
-	// Categories before this range count keys, which are verified below.
-	firstCategory := incident.RevisionOnlyKeys
-	lastCategory := firstCategory + incident.Category(len(monitor.PeriodicRules))
-
+// verifyFinding records a false report unless everything that f reports has
+// really diverged, and every blamed member has been in the minority.
+func (ft *faultTrial) verifyFinding(f finding) {
 	var blamedSets [][]string
-	for _, summary := range f.Members {
-		if summary.Name != "" {
-			blamedSets = append(blamedSets, []string{summary.Name})
-		}
-		for category := firstCategory; category <= lastCategory; category++ {
-			if *summary.Field(category) != 0 && !ft.everDiverged[category] {
-				ft.falseReports = append(ft.falseReports,
-					fmt.Sprintf("category %v has not diverged: %s", category, f.text))
-			}
-		}
+	for _, name := range f.blamed {
+		blamedSets = append(blamedSets, []string{name})
 	}
-	for _, key := range keys {
-		if !ft.keyReallyDiverges(key) {
-			ft.falseReports = append(ft.falseReports,
-				fmt.Sprintf("key %s has not diverged at revision %d: %s", key.Key, key.Revision, f.text))
+	for _, d := range f.Findings {
+		if d.Rule != verify.RuleKey && !ft.everDiverged[d.Rule] ||
+			d.Kind == verify.KeyRevisionMismatch && !ft.everDiverged[verify.RuleRevision] {
+			ft.falseReports = append(ft.falseReports, fmt.Sprintf("there is no %s: %s", d.Kind, f.text))
 		}
-		blamedSets = append(blamedSets, key.Members)
+		if d.Rule == verify.RuleKey && !ft.keyReallyDiverges(d) {
+			ft.falseReports = append(ft.falseReports,
+				fmt.Sprintf("key %s has not diverged at revision %d: %s", d.Key, d.Revision, f.text))
+		}
+		blamedSets = append(blamedSets, ft.h.names.Members(d.Divergent))
 	}
 	for _, names := range blamedSets {
 		if !ft.wereInSameMinority(names) {
@@ -486,5 +462,5 @@ func (ft *faultTrial) reportFailure(t *testing.T) {
 	for _, report := range ft.falseReports[:min(len(ft.falseReports), 3)] {
 		t.Error(report)
 	}
-	t.Error(ft.h.recorder.saveForReplay(ft.seed))
+	t.Error(describeRerun(ft.seed))
 }

@@ -20,9 +20,11 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/test/bufconn"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 )
@@ -265,22 +267,43 @@ var connectionScenarios = []struct {
 		run: func(n *grpcNetwork, c *client, m3 *Member) error {
 			n.mustInject(faultCorruptValue, m3)
 			key := firstDivergentKey(m3)
-			// Delay m2, so that m3 can respond and restart within one round.
-			n.beforeFirstReadOf("m2", key, func() {
-				time.Sleep(50 * time.Millisecond)
-				killAndStart(m3)
-				time.Sleep(300 * time.Millisecond)
-			})
-			// A keys-only read is not batched, so its first read starts the first round.
-			c.sendRange(c.firstMember(), &pb.RangeRequest{Key: []byte(key), KeysOnly: true})
-			if err := n.expectNoFindingsFor(2 * time.Second); err != nil {
+			// Members are read in turn, so m2 is read between any two reads of m3. A batch
+			// confirms nothing, and is left alone.
+			restartM3 := func(m *Member, request any) {
+				if req, ok := request.(*pb.RangeRequest); ok && req.GetRevision() > 0 && m.Name == "m2" {
+					killAndStart(m3)
+					time.Sleep(300 * time.Millisecond)
+				}
+			}
+			n.beforeRequest.Store(&restartM3)
+			c.get(key)
+			if err := n.expectNoFindingsFor(5 * time.Second); err != nil {
 				return fmt.Errorf("responses from two different processes were compared: %w", err)
 			}
 			if n.countInconclusive(kvcheck.EpochChanged.Reason()) == 0 {
 				return errors.New("the member did not restart between the two reads")
 			}
+			n.beforeRequest.Store(nil)
 			c.get(key)
 			return n.waitForKeyBlamedOn(key, m3, time.Minute)
+		},
+	},
+	{
+		name: "lease exists only while one member lists its leases",
+		run: func(n *grpcNetwork, _ *client, m3 *Member) error {
+			const leaseID = 0x900
+			toggleLease := func(m *Member, request any) {
+				if _, ok := request.(*pb.LeaseLeasesRequest); !ok {
+					return
+				}
+				if m == m3 {
+					n.newClient(1).grantLease(m, leaseID, 600)
+				} else {
+					n.newClient(1).revokeLease(m, leaseID)
+				}
+			}
+			n.beforeRequest.Store(&toggleLease)
+			return n.expectNoFindingsFor(30 * time.Second)
 		},
 	},
 	{
@@ -354,4 +377,24 @@ func TestDetector_GRPCConnectionScenarios(t *testing.T) {
 			}, useGRPC, withoutScrub)
 		})
 	}
+}
+
+// newMessages returns an empty request and response for one of the methods that
+// Parallax calls. Both are nil for any other method.
+func newMessages(method string) (request, response proto.Message) {
+	switch method {
+	case grpc_health_v1.Health_Check_FullMethodName:
+		return &grpc_health_v1.HealthCheckRequest{}, &grpc_health_v1.HealthCheckResponse{}
+	case pb.KV_Range_FullMethodName:
+		return &pb.RangeRequest{}, &pb.RangeResponse{}
+	case pb.KV_Txn_FullMethodName:
+		return &pb.TxnRequest{}, &pb.TxnResponse{}
+	case pb.Maintenance_Status_FullMethodName:
+		return &pb.StatusRequest{}, &pb.StatusResponse{}
+	case pb.Cluster_MemberList_FullMethodName:
+		return &pb.MemberListRequest{}, &pb.MemberListResponse{}
+	case pb.Lease_LeaseLeases_FullMethodName:
+		return &pb.LeaseLeasesRequest{}, &pb.LeaseLeasesResponse{}
+	}
+	return nil, nil
 }

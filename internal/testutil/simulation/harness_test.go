@@ -1,11 +1,12 @@
 package simulation
 
 import (
-	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"math/rand/v2"
 	"runtime"
 	"runtime/debug"
@@ -21,16 +22,15 @@ import (
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/check/diagnosis"
+	"github.com/etcd-parallax/parallax/internal/divergencelog"
 	"github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/internal/report/incidentlog"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/report/status"
-	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
+	"github.com/etcd-parallax/parallax/internal/testutil/incidentlogtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 	"github.com/etcd-parallax/parallax/shadow"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
-	"github.com/etcd-parallax/parallax/shadow/sampler"
 	"github.com/etcd-parallax/parallax/shadow/scrub"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -81,9 +81,10 @@ type harness struct {
 
 	// scrubInterval is zero if the scrubber scans only on demand.
 	scrubInterval time.Duration
-	// detector and incidents are nil until the configure functions have run.
+	// detector, incidents and names are unset until the configure functions have run.
 	detector  *shadow.Detector
 	incidents *incident.Tracker
+	names     status.Namer
 	// errorLog holds the errors that the detector has logged.
 	errorLog testkit.LogBuffer
 
@@ -109,17 +110,19 @@ type harness struct {
 	// disruption may have restored it to normal.
 	reapplyDegradation func()
 
+	// mu is taken under the incident tracker's lock, so the detector must not be
+	// called while it is held.
 	mu sync.Mutex
 	// findings holds the divergence reports since the last takeFindings call.
 	findings []finding
-	// allClearMessages holds the messages of the events that closed an incident
-	// or declared the cluster consistent.
-	allClearMessages []string
+	// allClears holds the events that closed an incident or declared the cluster
+	// consistent.
+	allClears []incident.Event
 }
 
 // defaultLimits are the default rate limits of Parallax's configuration.
 var defaultLimits = shadow.Limits{
-	Sampled:             sampler.Rates{ReadsPerSecond: 50, BytesPerSecond: 2 << 20},
+	Sampled:             kvcheck.RateLimit{ReadsPerSecond: 50, BytesPerSecond: 2 << 20},
 	ScrubBytesPerSecond: 1 << 20,
 }
 
@@ -143,6 +146,12 @@ func simulate(t *testing.T, seed uint64, numMembers int, run func(h *harness), c
 		h.auditor.reportViolations(t)
 		h.reportPanics(t)
 	})
+}
+
+// describeRerun returns instructions for repeating a simulation.
+func describeRerun(seed uint64) string {
+	return fmt.Sprintf("to repeat the disruptions, with different goroutine scheduling:\n"+
+		"\tgo test ./internal/testutil/simulation -run TEST -v -args -runs=1 -seed=%d", seed)
 }
 
 // withoutScrub disables periodic scans, as --scrub-interval=0 does, so that
@@ -224,10 +233,12 @@ func (m *Member) endpoint() endpoint.Endpoint {
 func (h *harness) start(ctx context.Context) {
 	h.ctx = ctx
 	h.tracker = cluster.NewTracker(h.trackerConfig)
+	h.names = status.NewNamer("", h.tracker, redact.New(nil, false))
 	h.detector = shadow.New(shadow.Config{
 		Limits:        defaultLimits,
 		ScrubInterval: h.scrubInterval,
-		Redactor:      redact.New(nil, false),
+		OnEvent:       h.recordEvent,
+		Redactor:      h.names.Redactor,
 		Registerer:    h.registry,
 		Logger:        slog.New(slog.NewTextHandler(&h.errorLog, &slog.HandlerOptions{Level: slog.LevelError})),
 	}, h.tracker)
@@ -235,7 +246,6 @@ func (h *harness) start(ctx context.Context) {
 
 	h.wg.Go(func() { h.auditor.run(ctx) })
 	h.wg.Go(func() { _ = h.tracker.Run(ctx) })
-	h.wg.Go(func() { _ = h.collectEvents(ctx) })
 	h.wg.Go(func() { h.detector.Run(ctx, nil) })
 }
 
@@ -247,40 +257,25 @@ func (h *harness) reportPanics(t *testing.T) {
 	}
 	for _, family := range families {
 		for _, m := range family.GetMetric() {
-			if labelValue(m, "reason") == string(sampler.DropPanic) && m.GetCounter().GetValue() > 0 {
+			if labelValue(m, "reason") == "panic" && m.GetCounter().GetValue() > 0 {
 				t.Errorf("seed %d: the detector panicked:\n%s", h.seed, h.errorLog.String())
 			}
 		}
 	}
 }
 
-// renderer renders events and keys as the server does by default.
-var renderer = incidentlog.Renderer{RedactKey: redact.New(nil, false).Key}
-
 // A finding is a report of a divergence: either an incident event or the
 // incident's current status.
 type finding struct {
 	incident.Snapshot
-	// summary and text are the finding's summary and its entire JSON report.
+	// blamed holds the sorted names of the members that are called divergent.
+	blamed []string
+	// summary and text are the finding's summary and its entire JSON form.
 	summary, text string
 }
 
-func newFinding(s incident.Snapshot, rendered *report.Report) finding {
-	return finding{Snapshot: s, summary: rendered.Summary, text: string(report.JSONLine(rendered))}
-}
-
-// blamedMembers returns the sorted, comma-separated names of the members to
-// which the finding attributes the divergence.
-func (f finding) blamedMembers() string {
-	var names []string
-	for _, m := range f.Members {
-		if !m.IsUnattributed() {
-			names = append(names, cmp.Or(m.Name, m.ID.String()))
-		}
-	}
-	slices.Sort(names)
-	return strings.Join(names, ",")
-}
+// blamedMembers returns f.blamed, separated by commas.
+func (f finding) blamedMembers() string { return strings.Join(f.blamed, ",") }
 
 // blamesOtherThan reports whether the finding attributes the divergence to any
 // member except the named one.
@@ -289,24 +284,40 @@ func (f finding) blamesOtherThan(name string) bool {
 	return blamed != "" && blamed != name
 }
 
-// collectEvents records incident events until ctx ends. An event that closes an
-// incident is audited and is not a finding.
-func (h *harness) collectEvents(ctx context.Context) error {
-	return h.detector.EmitEvents(ctx, func(e incident.Event) {
-		event := renderer.EventReport(e, status.Members(h.tracker))
-		if _, err := reporttest.Parse(incidentlog.LineEncoder(event)(1, true)); err != nil {
-			panic(fmt.Sprintf("invalid event: %v: %s", err, report.JSONLine(event)))
-		}
-		h.incidents.MarkReported(e.Keys[:incidentlog.NumListedKeys(event)])
-		h.mu.Lock()
-		defer h.mu.Unlock()
-		if e.IsOpen() {
-			h.findings = append(h.findings, newFinding(e.Snapshot, event))
-		} else {
-			h.auditor.auditClosedEvent(event)
-			h.allClearMessages = append(h.allClearMessages, event.Summary)
-		}
-	})
+// recordEvent records an incident event. One that declares the cluster
+// consistent is audited. It runs under the incident tracker's lock.
+func (h *harness) recordEvent(e incident.Event) {
+	event := divergencelog.FromIncident(e, h.names)
+	event.Seq = 1
+	line, err := json.Marshal(event)
+	if err == nil {
+		_, err = incidentlogtest.ParseLine(append(line, '\n'))
+	}
+	if err != nil {
+		panic(fmt.Sprintf("invalid event: %v: %s", err, line))
+	}
+	if e.Type == incident.Resolved || e.Type == incident.Verified {
+		h.auditor.auditAllClear(event.Summary)
+	}
+
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if e.Type != incident.Opened && e.Type != incident.Found {
+		h.allClears = append(h.allClears, e)
+		return
+	}
+	f := finding{summary: event.Summary, text: string(line)}
+	if e.Finding != nil {
+		f.Findings, f.blamed = []*verify.Finding{e.Finding}, h.names.Members(e.Finding.Divergent)
+	}
+	h.findings = append(h.findings, f)
+}
+
+// allClearEvents returns a copy of h.allClears.
+func (h *harness) allClearEvents() []incident.Event {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return slices.Clone(h.allClears)
 }
 
 // takeFindings returns the findings since the previous call.
@@ -320,32 +331,37 @@ func (h *harness) takeFindings() []finding {
 
 // incidentStatus returns the current state of the incident.
 func (h *harness) incidentStatus() finding {
-	s := h.incidents.Status(time.Now())
-	return newFinding(s, renderer.StatusReport(s, status.Members(h.tracker)))
+	s := h.incidents.Snapshot()
+	r := h.incidentReport(s)
+	return finding{
+		Snapshot: s,
+		blamed:   h.names.Members(slices.Collect(maps.Keys(s.Divergent))),
+		summary:  r.Summary,
+		text:     string(report.JSONLine(r)),
+	}
 }
 
-// incidentReport returns the current state of the incident as a report.
-func (h *harness) incidentReport() *report.Report {
-	return renderer.StatusReport(h.incidents.Status(time.Now()), status.Members(h.tracker))
+// incidentReport returns a report of the members and of s.
+func (h *harness) incidentReport(s incident.Snapshot) *report.Report {
+	r := report.New(time.Now())
+	r.Members = status.Members(h.tracker)
+	status.AddIncident(r, s, h.names)
+	return r
 }
 
-// A divergentKey is an [incident.DivergentKey] in a form that is easy to compare.
+// A divergentKey is a finding on a key in a form that is easy to compare.
 type divergentKey struct {
-	Key      string
-	Revision int64
-	Members  []string // the sorted names of the minority
+	Key     string
+	Members []string // the sorted names of the minority
 }
 
 // divergentKeys returns the keys that the incident currently lists.
 func (h *harness) divergentKeys() []divergentKey {
 	var keys []divergentKey
-	for key := range h.incidents.DivergentKeys() {
-		described := divergentKey{Key: string(key.Key), Revision: key.Revision}
-		for _, m := range key.Minority {
-			described.Members = append(described.Members, cmp.Or(m.Name, m.ID.String()))
+	for _, f := range h.incidents.Snapshot().Findings {
+		if f.Rule == verify.RuleKey {
+			keys = append(keys, divergentKey{Key: string(f.Key), Members: h.names.Members(f.Divergent)})
 		}
-		slices.Sort(described.Members)
-		keys = append(keys, described)
 	}
 	return keys
 }
@@ -410,10 +426,15 @@ func (h *harness) expectNewFaultIsDetected(c *client, m *Member) error {
 // revision of m exceeds the majority's by gap, which may be negative.
 func (h *harness) expectRevisionGap(m *Member, gap int64) error {
 	status := h.incidentStatus()
-	hasGap := func(summary incident.DivergentMember) bool {
-		return summary.Name == m.Name && summary.RevisionGap == gap
+	hasGap := func(f *verify.Finding) bool {
+		if f.Rule != verify.RuleRevision || !slices.Contains(f.Divergent, m.ID) {
+			return false
+		}
+		return slices.ContainsFunc(f.Groups, func(g verify.Group) bool {
+			return slices.Contains(g.Members, m.ID) && g.Revision-f.Majority().Revision == gap
+		})
 	}
-	if !slices.ContainsFunc(status.Members, hasGap) {
+	if !slices.ContainsFunc(status.Findings, hasGap) {
 		return fmt.Errorf("%s is not reported with a revision gap of %d: %s", m.Name, gap, status.summary)
 	}
 	return nil
@@ -424,16 +445,17 @@ func (h *harness) expectRevisionGap(m *Member, gap int64) error {
 func (h *harness) expectNoFindingsFor(d time.Duration) error {
 	time.Sleep(d)
 	if findings := h.takeFindings(); len(findings) > 0 {
-		return fmt.Errorf("%s: %d findings, starting with %.400s", msgFalsePositive, len(findings), findings[0].text)
+		last := findings[len(findings)-1]
+		return fmt.Errorf("%s: %d findings, ending with %s", msgFalsePositive, len(findings), last.text)
 	}
 	return nil
 }
 
 // expectIncidentClosedAfter sleeps for d, and returns an error if the incident
-// still lists any member.
+// is still open.
 func (h *harness) expectIncidentClosedAfter(d time.Duration) error {
 	time.Sleep(d)
-	if status := h.incidentStatus(); len(status.Members) > 0 {
+	if status := h.incidentStatus(); status.IsOpen() {
 		return fmt.Errorf("the incident is still open after %v: %s", d, status.summary)
 	}
 	return nil

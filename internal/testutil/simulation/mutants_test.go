@@ -44,6 +44,7 @@ type mutant struct {
 const (
 	randomRunTest = "TestDetector_NoFalsePositivesUnderDisruption"
 	scenarioTest  = "TestDetector_RegressionScenarios/"
+	grpcTest      = "TestDetector_GRPCConnectionScenarios/"
 )
 
 var mutants = []mutant{
@@ -52,7 +53,7 @@ var mutants = []mutant{
 		file:     "shadow/kvcheck/verdict.go",
 		original: `confirmedResponses(successful, second, key)`,
 		mutated:  `confirmedResponses(successful, second, key); if MUTATED { confirmed = successful }`,
-		test:     scenarioTest + "cluster_is_restored_while_a_check_waits",
+		test:     grpcTest + "member_restarts_between",
 		seed:     1,
 		message:  msgFalsePositive,
 	},
@@ -79,59 +80,75 @@ var mutants = []mutant{
 	},
 	{
 		name:     "revision check requires a trusted commit index",
-		file:     "shadow/monitor/revision.go",
-		original: `s.Revision > inc.firstRevision`,
-		mutated:  `MUTATED || s.Revision > inc.firstRevision`,
+		file:     "shadow/monitor/ledger.go",
+		original: `l.isTrusted || s.Revision > previous.Revision`,
+		mutated:  `MUTATED || l.isTrusted || s.Revision > previous.Revision`,
 		test:     scenarioTest + "restart_with_a_commit_index_below",
 		seed:     1,
 		message:  msgFalsePositive,
 	},
 	{
-		name:       "revision check confirms both samples with later ones",
-		file:       "shadow/monitor/revision.go",
-		original:   `!aheadContinues || !behindContinues`,
-		mutated:    `!MUTATED && (!aheadContinues || !behindContinues)`,
-		test:       randomRunTest,
-		disruption: disruptionRestore,
-		seed:       1,
-		message:    msgFalsePositive,
+		name:     "revision check confirms both samples with later ones",
+		file:     "shadow/monitor/poll.go",
+		original: `confirmGaps(gaps, responded)`,
+		mutated:  `if !MUTATED { confirmGaps(gaps, responded) }`,
+		test:     scenarioTest + "rollback_that_hides",
+		seed:     1,
+		message:  msgFalsePositive,
 	},
 	{
-		name:       "lease check rules out concurrent grants and revocations",
-		file:       "shadow/monitor/lease.go",
-		original:   `if evidence.requiredNonWrites > current.maxNonWrites() {`,
-		mutated:    `if MUTATED || evidence.requiredNonWrites > current.maxNonWrites() {`,
-		test:       randomRunTest,
-		disruption: "lease churn",
-		seed:       1,
-		message:    msgFalsePositive,
+		name:     "list check counts the entries that could explain a mismatch",
+		file:     "shadow/monitor/lists.go",
+		original: `m.nonWrites > atMost`,
+		mutated:  `MUTATED || m.nonWrites > atMost`,
+		test:     grpcTest + "lease_exists_only_while",
+		seed:     1,
+		message:  msgFalsePositive,
 	},
 	{
-		name:       "membership check requires a mismatch in three rounds",
-		file:       "shadow/monitor/membership.go",
-		original:   `evidence.numRounds < requiredMembershipRounds`,
-		mutated:    `!MUTATED && evidence.numRounds < requiredMembershipRounds`,
-		test:       randomRunTest,
-		disruption: "membership churn",
-		seed:       6,
-		message:    msgFalsePositive,
-	},
-	{
-		name:       "membership check ignores members that lag behind the previous round",
-		file:       "shadow/monitor/membership.go",
-		original:   `s.CommitIndexTrusted && s.AppliedBefore >= minIndex`,
-		mutated:    `(MUTATED || s.CommitIndexTrusted && s.AppliedBefore >= minIndex)`,
+		name:       "list check reports only proved mismatches",
+		file:       "shadow/monitor/lists.go",
+		original:   `m.proofs < requiredProofs`,
+		mutated:    `!MUTATED && m.proofs < requiredProofs`,
 		test:       randomRunTest,
 		disruption: "lag across a membership change",
 		seed:       1,
 		message:    msgFalsePositive,
 	},
 	{
-		name:     "an unconfirmed mismatch prevents a consistent verdict",
+		name:       "list check counts only reads in log order",
+		file:       "shadow/monitor/lists.go",
+		original:   `before.AppliedIndex < m.commit`,
+		mutated:    `!MUTATED && before.AppliedIndex < m.commit`,
+		test:       randomRunTest,
+		disruption: "lag across a membership change",
+		seed:       1,
+		message:    msgFalsePositive,
+	},
+	{
+		name:     "an unproved list mismatch leaves the monitor unsettled",
+		file:     "shadow/monitor/monitor.go",
+		original: `lists.isInDoubt() ||`,
+		mutated:  `!MUTATED && lists.isInDoubt() ||`,
+		test:     scenarioTest + "removed_member_reappears",
+		seed:     1,
+		message:  msgFalseAllClear,
+	},
+	{
+		name:     "an unsettled monitor prevents a consistent verdict",
 		file:     "shadow/incident/incident.go",
-		original: `return t.hasMonitorMismatch ||`,
-		mutated:  `if MUTATED { return false }; return t.hasMonitorMismatch ||`,
-		test:     "TestDetector_NonKeyDivergenceIsNeverReportedConsistent/a_member_listed",
+		original: `return !t.cfg.Monitor.IsSettled()`,
+		mutated:  `return !MUTATED && !t.cfg.Monitor.IsSettled()`,
+		test:     scenarioTest + "removed_member_reappears",
+		seed:     1,
+		message:  msgFalseAllClear,
+	},
+	{
+		name:     "an unconfirmed key mismatch prevents a consistent verdict",
+		file:     "shadow/incident/incident.go",
+		original: `|| t.NeedsScan()`,
+		mutated:  `|| !MUTATED && t.NeedsScan()`,
+		test:     scenarioTest + "write_is_applied_with_a_wrong_value_just_before",
 		seed:     1,
 		message:  msgFalseAllClear,
 	},
@@ -209,10 +226,8 @@ func (m mutant) runTest(t *testing.T, binary string, isMutated bool) (string, er
 	cmd := exec.CommandContext(t.Context(), binary,
 		"-test.run="+m.test, "-test.timeout=5m", "-runs=1", fmt.Sprint("-seed=", m.seed),
 		"-disruption="+m.disruption)
-	// A failed run leaves a recording in TMPDIR.
-	cmd.Env = append(os.Environ(), "TMPDIR="+t.TempDir())
 	if isMutated {
-		cmd.Env = append(cmd.Env, "MUTANT="+m.name)
+		cmd.Env = append(os.Environ(), "MUTANT="+m.name)
 	}
 	out, err := cmd.CombinedOutput()
 	return string(out), err

@@ -17,7 +17,6 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
-	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // A regressionScenario reproduces a situation that Parallax once got wrong on a
@@ -57,7 +56,7 @@ var regressionScenarios = []regressionScenario{
 				return err
 			}
 			h.detector.Sampler().Observe(sampler.Call{
-				Method: method, Endpoint: m1.endpoint(), Request: encodedTxn, Responses: [][]byte{mustMarshal(resp)},
+				Method: method, Request: encodedTxn, Responses: [][]byte{mustMarshal(resp)},
 			})
 			return h.expectNoFindingsFor(time.Minute)
 		},
@@ -226,7 +225,7 @@ var regressionScenarios = []regressionScenario{
 				m.SetBlackholed(m != outdated)
 			}
 			time.Sleep(time.Minute)
-			if len(h.incidentStatus().Members) == 0 {
+			if !h.incidentStatus().IsOpen() {
 				return errors.New("the incident was closed because one member does not list the divergent one")
 			}
 			return nil
@@ -347,6 +346,33 @@ var regressionScenarios = []regressionScenario{
 		},
 	},
 	{
+		// No connection ends, and m3 never had the lost writes. Its new responses
+		// contradict the last ones of the others, which do not respond again.
+		name:       "rollback that hides behind silent members is not a divergence",
+		numMembers: 3,
+		run: func(h *harness, c *client, m3 *Member) error {
+			h.enableServiceMesh()
+			backup := h.cluster.Backup()
+			m3.SetReplicationLag(time.Hour)
+			for range 20 {
+				c.putRandomValue("before")
+			}
+			time.Sleep(3 * time.Second)
+
+			for _, m := range h.cluster.Members()[:2] {
+				m.SetBlackholed(true)
+			}
+			m3.Kill()
+			m3.SetReplicationLag(0)
+			h.cluster.Restore(backup, RestoreOptions{KeepRaftIndex: true})
+			c.putThrough(m3, "after")
+			for range 30 {
+				h.cluster.ChangeAuth()
+			}
+			return h.expectNoFindingsFor(time.Minute)
+		},
+	},
+	{
 		name:       "corrupt value in an unused key is found within one scan interval",
 		numMembers: 3,
 		withScrub:  true,
@@ -369,11 +395,11 @@ var regressionScenarios = []regressionScenario{
 			defer m2.SetBlackholed(false)
 			h.cluster.Repair(m3)
 			time.Sleep(5 * time.Minute)
-			status := h.incidentStatus()
-			isM2 := func(m incident.MemberRef) bool { return m.Name == m2.Name }
-			if status.IsOpen() || !slices.ContainsFunc(status.Closure.UnscannedMembers, isM2) {
-				return fmt.Errorf("want a closed incident that lists %s as not scanned, got %+v: %s",
-					m2.Name, status.Closure, status.summary)
+			isResolvedWithoutM2 := func(e incident.Event) bool {
+				return e.Type == incident.Resolved && !slices.Contains(e.Scanned, m2.ID)
+			}
+			if events := h.allClearEvents(); !slices.ContainsFunc(events, isResolvedWithoutM2) {
+				return fmt.Errorf("want a resolution that does not list %s as scanned, got %+v", m2.Name, events)
 			}
 			return nil
 		},
@@ -405,7 +431,7 @@ var regressionScenarios = []regressionScenario{
 			h.mustInject(faultLostLease, m3)
 			setNumLeases(0)
 			lists, statuses := countRPCsInOneMinute()
-			if len(h.incidentStatus().Members) == 0 {
+			if !h.incidentStatus().IsOpen() {
 				return errors.New("the lost leases were not reported")
 			}
 			// Count RPCs, because CPU cost is invisible in simulated time.
@@ -478,7 +504,7 @@ var regressionScenarios = []regressionScenario{
 		run: func(h *harness, c *client, m3 *Member) error {
 			h.mustInject(faultSkippedEntry, m3)
 			c.put("last", "x")
-			for len(h.incidents.OpenDivergences(verify.RuleRevision)) == 0 {
+			for !h.incidents.HasRevisionSkew() {
 				time.Sleep(100 * time.Millisecond)
 			}
 			m3.SetBlackholed(true)
@@ -615,6 +641,20 @@ var regressionScenarios = []regressionScenario{
 		},
 	},
 	{
+		// The auditor reads the status page between the first read and the proof.
+		name:       "removed member reappears in one list after a clean scan",
+		numMembers: 3,
+		withScrub:  true,
+		run: func(h *harness, _ *client, m3 *Member) error {
+			h.mustInject(faultZombieMember, m3)
+			time.Sleep(time.Minute)
+			if got := h.incidentStatus().blamedMembers(); got != m3.Name {
+				return fmt.Errorf("the divergence is attributed to %q, want %s", got, m3.Name)
+			}
+			return nil
+		},
+	},
+	{
 		name:       "learner skips the last write in an idle cluster",
 		numMembers: 3,
 		run: func(h *harness, _ *client, _ *Member) error {
@@ -687,7 +727,7 @@ func TestDetector_RegressionScenarios(t *testing.T) {
 				time.Sleep(2 * time.Minute)
 				if err := scenario.run(h, c, h.cluster.Members()[2]); err != nil {
 					t.Error(err)
-					t.Error(h.recorder.saveForReplay(seed))
+					t.Error(describeRerun(seed))
 				}
 			}, configure...)
 		})

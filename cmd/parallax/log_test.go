@@ -1,0 +1,171 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	"github.com/etcd-parallax/parallax/cmd/parallax/command"
+	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/testutil/incidentlogtest"
+	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
+	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+)
+
+// runLog runs "parallax log", and returns its combined output and exit code.
+func runLog(t *testing.T, args ...string) (string, int) {
+	var output testkit.LogBuffer
+	code := command.Run(t.Context(), append([]string{"log"}, args...), nil, &output, &output)
+	return output.String(), code
+}
+
+// followLog runs "parallax log --follow -o json" until the test ends.
+func followLog(t *testing.T, adminURL string) (stdout, stderr *testkit.LogBuffer) {
+	stdout, stderr = new(testkit.LogBuffer), new(testkit.LogBuffer)
+	args, exitCode := []string{"log", "--follow", "-o", "json", "--admin=" + adminURL}, make(chan int)
+	go func() { exitCode <- command.Run(t.Context(), args, nil, stdout, stderr) }()
+	t.Cleanup(func() {
+		if code := <-exitCode; code != command.ExitOK || t.Failed() {
+			t.Errorf("exit code %d with output:\n%s%s", code, stdout, stderr)
+		}
+	})
+	return stdout, stderr
+}
+
+func TestLog_PrintsLinesOfInstance(t *testing.T) {
+	t.Parallel()
+	stdout, _, adminAddr := startServer(t, endpointsFlag(servetest.StartDivergentCluster(t, "/a")))
+	waitFor(t, "the finding", func() bool { return strings.Contains(stdout.String(), `"divergent":["`) })
+	admin := "--admin=http://" + adminAddr
+
+	first, rest, _ := strings.Cut(stdout.String(), "\n")
+	opened := incidentlogtest.RequireValidLine(t, []byte(first+"\n"))
+	for after, want := range map[int64]string{0: stdout.String(), opened.Seq: rest} {
+		if got, code := runLog(t, admin, "-o", "json", fmt.Sprint("--after=", after)); got != want || code != 0 {
+			t.Errorf("--after=%d: exit code %d with output:\n%swant:\n%s", after, code, got, want)
+		}
+	}
+	text, code := runLog(t, admin)
+	for _, want := range []string{"opened      incident " + opened.Incident, "divergence  /a: the key is missing"} {
+		if code != command.ExitOK || !strings.Contains(text, want) {
+			t.Errorf("exit code %d, want 0 and %q in:\n%s", code, want, text)
+		}
+	}
+}
+
+// After a restart, the incident continues and its finding is logged again.
+func TestLog_FollowsAcrossRestart(t *testing.T) {
+	t.Parallel()
+	// A socket in t.TempDir could exceed the limit on the length of its path.
+	dir, err := os.MkdirTemp("", "log")
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = os.RemoveAll(dir) })
+	c, adminURL := servetest.StartDivergentCluster(t, "/a"), "unix://"+dir+"/admin.sock"
+	followed, stderr := followLog(t, adminURL)
+	waitFor(t, "the command to wait", func() bool { return strings.Contains(stderr.String(), "Waiting for") })
+
+	var earlier string
+	for _, name := range []string{"first instance", "second instance"} {
+		t.Run(name, func(t *testing.T) {
+			stdout, _, _ := startServerWithAdminURL(t, adminURL, endpointsFlag(c), "--data-dir="+dir)
+			waitFor(t, "the finding", func() bool { return strings.Contains(stdout.String(), `"divergent":["`) })
+			waitFor(t, "each line exactly once", func() bool { return followed.String() == earlier+stdout.String() })
+			earlier = followed.String()
+		})
+	}
+	if n := strings.Count(earlier, `"event":"opened"`); n != 1 {
+		t.Errorf("%d incidents were opened, want 1", n)
+	}
+}
+
+func TestLog_ResumesAfterLastCompleteLine(t *testing.T) {
+	t.Parallel()
+	line := func(seq int) string { return fmt.Sprintf("{\"seq\":%d}\n", seq) }
+	script := []struct {
+		wantAfter string
+		status    int
+		body      string
+	}{
+		{"0", http.StatusOK, line(7) + `{"seq":8`},
+		{"7", http.StatusServiceUnavailable, ""},
+		{"7", http.StatusOK, line(8)},
+		{"8", http.StatusBadRequest, ""}, // the instance has restarted with its clock set back
+		{"0", http.StatusOK, line(3)},
+		{"3", http.StatusOK, ""},
+	}
+	var numRequests atomic.Int64
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		step := script[min(int(numRequests.Add(1)), len(script))-1]
+		if got := r.URL.Query().Get("after"); got != step.wantAfter {
+			t.Errorf("after = %s, want %s", got, step.wantAfter)
+		}
+		w.WriteHeader(step.status)
+		_, _ = io.WriteString(w, step.body)
+	}))
+	t.Cleanup(server.Close)
+	stdout, _ := followLog(t, server.URL)
+	waitFor(t, "each line exactly once", func() bool { return stdout.String() == line(7)+line(8)+line(3) })
+}
+
+func TestLog_ExplainsFailures(t *testing.T) {
+	t.Parallel()
+	endpoints := endpointsFlag(startConsistentCluster(t))
+	_, _, instance := startServer(t, endpoints)
+	_, _, withoutShadow := startServer(t, endpoints, "--shadow=false")
+	serve := func(body string) string {
+		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+			_, _ = io.WriteString(w, body)
+		}))
+		t.Cleanup(server.Close)
+		return server.Listener.Addr().String()
+	}
+	for _, tt := range []struct {
+		args, want string
+		wantCode   int
+	}{
+		{instance + " --after=-1", "use the seq of an event", cli.ExitUsage},
+		{instance + " --after=9000000000000000000 --follow", "use the seq of an event", cli.ExitUsage},
+		{instance + " -o yaml", "yaml", cli.ExitUsage},
+		{"127.0.0.1:1", "connection refused", cli.ExitInconclusive},
+		{withoutShadow + " --follow", "--shadow=false", cli.ExitInconclusive},
+		{serve("<html>\n") + " --follow", "not a divergence log", cli.ExitInconclusive},
+		{serve(`{"seq":1`), "cannot read the divergence log", cli.ExitInconclusive},
+	} {
+		got, code := runLog(t, strings.Fields("--admin=http://"+tt.args)...)
+		if code != tt.wantCode || !strings.Contains(got, tt.want) {
+			t.Errorf("%s: exit code %d with output %q, want %d with %q", tt.args, code, got, tt.wantCode, tt.want)
+		}
+	}
+}
+
+// As in "parallax log --follow | head -1", the command must end without a reader.
+func TestLog_StopsFollowingIfStdoutIsClosed(t *testing.T) {
+	t.Parallel()
+	_, _, adminAddr := startServer(t, endpointsFlag(servetest.StartDivergentCluster(t, "/a")))
+	reader, writer, err := os.Pipe()
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer closeQuietly(writer)
+	closeQuietly(reader)
+	// A child process of another test holds a copy of the reader until it calls exec.
+	waitFor(t, "the pipe to break", func() bool {
+		_, err := writer.WriteString("\n")
+		return err != nil
+	})
+	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
+	defer cancel()
+	var stderr strings.Builder
+	code := command.Run(ctx, []string{"log", "--follow", "--admin=http://" + adminAddr}, nil, writer, &stderr)
+	if ctx.Err() != nil || code != command.ExitOK || strings.Contains(stderr.String(), "pipe") {
+		t.Errorf("exit code %d (%v), want a prompt and silent exit: %s", code, ctx.Err(), &stderr)
+	}
+}

@@ -1,0 +1,193 @@
+package divergencelog
+
+import (
+	"encoding/hex"
+	"fmt"
+	"time"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/internal/escape"
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/report/describe"
+	"github.com/etcd-parallax/parallax/internal/report/status"
+	"github.com/etcd-parallax/parallax/shadow/guarantee"
+	"github.com/etcd-parallax/parallax/shadow/incident"
+	"github.com/etcd-parallax/parallax/shadow/verify"
+)
+
+// An Event is one line of the divergence log. It never contains a value.
+type Event struct {
+	// Time is when the event occurred.
+	Time report.Time `json:"time"`
+	// Seq increases by one with each event. It starts at the start time of the
+	// process in microseconds, so it also increases across restarts.
+	Seq int64 `json:"seq"`
+	// Type says what has happened.
+	Type EventType `json:"event"`
+	// Cluster is the value of --cluster-name, or else the cluster ID in hexadecimal.
+	Cluster string `json:"cluster,omitempty"`
+	// Incident identifies the incident of an opened, divergence or resolved event.
+	Incident string `json:"incident,omitempty"`
+	// Kind says how the members differ, in a divergence event.
+	Kind verify.Kind `json:"kind,omitempty"`
+	// Guarantee is the API guarantee of a violation event.
+	Guarantee report.Guarantee `json:"guarantee,omitempty"`
+	// Reason says how the guarantee was violated, as in the reason label of
+	// parallax_guarantee_violations_total.
+	Reason string `json:"reason,omitempty"`
+	// Key is the key that differs, or that a violation concerns. A key that is not
+	// printable, or that starts with "base64:", is written as "base64:" followed by
+	// its encoding. Sensitive parts are replaced by a placeholder.
+	Key string `json:"key,omitempty"`
+	// KeyTruncated is true if only the first 768 bytes of the key are shown.
+	KeyTruncated bool `json:"key_truncated,omitempty"`
+	// Subject is the ID of the lease or listed member that differs. For the kinds
+	// key_revision_mismatch and more_keys, it is one of the keys.
+	Subject string `json:"subject,omitempty"`
+	// Revision is the revision at which the key was compared, or that was served.
+	Revision int64 `json:"revision,omitempty"`
+	// ExpectedRevision is the lowest revision that a violated guarantee allowed.
+	ExpectedRevision int64 `json:"expected_revision,omitempty"`
+	// Divergent names the members that differ from the majority, in a divergence
+	// event. It is empty if there is no majority.
+	Divergent []string `json:"divergent,omitzero"`
+	// Member names the member that violated a guarantee, if it is known.
+	Member string `json:"member,omitempty"`
+	// Verified names the members that were found equal, in a resolved or verified
+	// event. It is empty if an incident was closed without verifying a repair.
+	Verified []string `json:"verified,omitzero"`
+	// Count is the number of events that were dropped, or the number of violations
+	// with this reason since the process started.
+	Count int64 `json:"count,omitempty"`
+	// Summary describes the event in words, which may change between releases.
+	Summary string `json:"summary"`
+	// Groups divides the members that responded by what they store.
+	Groups []Group `json:"groups,omitempty"`
+}
+
+// An EventType says what an event reports.
+type EventType string
+
+const (
+	// Opened means that a divergence was confirmed while no incident was open.
+	Opened EventType = "opened"
+	// Divergence reports one finding. It is repeated only if its kind or its
+	// divergent members change, or Parallax restarts.
+	Divergence EventType = "divergence"
+	// Resolved means that the incident was closed.
+	Resolved EventType = "resolved"
+	// Violation means that a response violated one of etcd's API guarantees.
+	Violation EventType = "violation"
+	// Verified means that the first scan after startup found all members equal.
+	Verified EventType = "verified"
+	// Dropped means that this reader has missed events. It has the sequence number
+	// of the last of them.
+	Dropped EventType = "dropped"
+)
+
+// A Group is a set of members that agree on the subject of a finding.
+type Group struct {
+	// Members names the members.
+	Members []string `json:"members"`
+	// Absent is true if they do not have the key, lease or member list entry.
+	Absent bool `json:"absent,omitempty"`
+	// CreateRevision is the revision at which the key was created.
+	CreateRevision int64 `json:"create_revision,omitempty"`
+	// ModRevision is the revision at which the key was last modified.
+	ModRevision int64 `json:"mod_revision,omitempty"`
+	// Version is the number of writes of the key since it was created.
+	Version int64 `json:"version,omitempty"`
+	// Lease is the ID of the key's lease in hexadecimal, if it has one.
+	Lease string `json:"lease,omitempty"`
+	// ValueHash is a keyed hash of the value. Hashes are comparable only within one
+	// process, or among processes that use the same data directory.
+	ValueHash string `json:"value_hash,omitempty"`
+	// Revision is the store revision, for the kind revision_offset.
+	Revision int64 `json:"revision,omitempty"`
+	// Entry describes the entry in words, for the kind member_list_mismatch.
+	Entry string `json:"entry,omitempty"`
+}
+
+// FromIncident converts an event of the incident tracker. It leaves Seq unset.
+func FromIncident(e incident.Event, names status.Namer) Event {
+	out := Event{Time: report.Time{Time: e.Time}, Cluster: names.Cluster(e.ClusterID), Incident: e.IncidentID}
+	switch e.Type {
+	case incident.Opened:
+		out.Type, out.Summary = Opened, "the members have different data"
+	case incident.Found:
+		out.setFinding(e.Finding, names)
+	case incident.Resolved:
+		out.Type, out.Verified = Resolved, names.Members(e.Scanned)
+		out.Summary = report.JoinWords(out.Verified) + " have the same data again"
+	case incident.Abandoned:
+		out.Type, out.Verified = Resolved, []string{}
+		out.Summary = "no repair was verified, because the cluster was replaced or only one member remains"
+	case incident.Verified:
+		out.Type, out.Verified = Verified, names.Members(e.Scanned)
+		out.Summary = fmt.Sprintf("a full scan found the same data on all %d members", len(e.Scanned))
+	}
+	return out
+}
+
+func (e *Event) setFinding(f *verify.Finding, names status.Namer) {
+	const hashBytes = 4
+	e.Type, e.Kind, e.Revision = Divergence, f.Kind, f.Revision
+	e.Divergent, e.Summary = names.Members(f.Divergent), names.Describe(f)
+	if f.Kind.IsSingleKey() {
+		e.Key, e.KeyTruncated = names.Key(f.Key, f.MaxCreateRevision())
+	} else {
+		e.Subject = names.Subject(f)
+	}
+	for _, g := range f.Groups {
+		group := Group{Members: names.Members(g.Members), Absent: g.IsAbsent()}
+		switch {
+		case g.KV != nil:
+			group.CreateRevision, group.ModRevision, group.Version = g.KV.CreateRevision, g.KV.ModRevision, g.KV.Version
+			group.ValueHash = hex.EncodeToString(g.Digest.Hash[:hashBytes])
+			if g.KV.Lease != 0 {
+				group.Lease = cluster.FormatID(uint64(g.KV.Lease))
+			}
+		case f.Kind == verify.RevisionOffset:
+			group.Revision = g.Revision
+		case f.Kind == verify.MemberListMismatch:
+			group.Entry = describe.State(f.Rule, g.State)
+		}
+		e.Groups = append(e.Groups, group)
+	}
+}
+
+// FromViolation converts a violation of an API guarantee. It leaves Seq unset.
+func FromViolation(v guarantee.ViolationEvent, clusterID uint64, names status.Namer) Event {
+	out := Event{
+		Time:             report.Time{Time: v.DetectedAt},
+		Type:             Violation,
+		Cluster:          names.Cluster(clusterID),
+		Guarantee:        report.Guarantee(v.Guarantee),
+		Reason:           string(v.Reason),
+		Revision:         v.Revision,
+		ExpectedRevision: v.MinAllowedRevision,
+		Count:            v.TotalViolations,
+		Summary:          names.Violation(v).Message,
+	}
+	out.Key, out.KeyTruncated = names.Key(v.Key, 0)
+	if v.MemberID != 0 {
+		out.Member = names.Member(v.MemberID)
+	}
+	return out
+}
+
+// String returns e as one line of text that is safe to print on a terminal.
+func (e Event) String() string {
+	text := e.Summary
+	switch {
+	case e.Type == Opened || e.Type == Resolved:
+		text = "incident " + e.Incident + ": " + text
+	case e.Type == Divergence && e.Key != "":
+		ellipsis := ""
+		if e.KeyTruncated {
+			ellipsis = "…"
+		}
+		text = fmt.Sprintf("%s%s: %s at revision %d", e.Key, ellipsis, text, e.Revision)
+	}
+	return escape.Text(fmt.Sprintf("%s  %-10s  %s", e.Time.UTC().Format(time.RFC3339), e.Type, text))
+}

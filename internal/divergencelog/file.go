@@ -1,0 +1,113 @@
+package divergencelog
+
+import (
+	"errors"
+	"os"
+	"sync"
+	"syscall"
+)
+
+// A File is a file to which [Log.CopyTo] appends lines for operators
+// and log collectors. It is created with mode 0600 on the first write.
+//
+// Only one CopyTo call in one process may write to the file. A partial write
+// is undone by truncating the file, which could otherwise remove another
+// writer's data.
+type File struct {
+	Path string
+
+	mu   sync.Mutex
+	file *os.File // nil if the file is not open
+}
+
+// ensureOpen opens the file if necessary. If an earlier process left an
+// unterminated line at its end, it appends the missing newline.
+func (f *File) ensureOpen() (*os.File, error) {
+	if f.file != nil {
+		return f.file, nil
+	}
+
+	// Without O_NONBLOCK, opening a FIFO would block until it has a reader.
+	file, err := os.OpenFile(f.Path, os.O_APPEND|os.O_CREATE|os.O_WRONLY|syscall.O_NONBLOCK, 0o600)
+	if err != nil {
+		return nil, err
+	}
+	info, err := file.Stat()
+	if err == nil && info.Mode().IsRegular() && endsWithPartialLine(f.Path, info.Size()) {
+		_, err = file.Write([]byte("\n"))
+	}
+	if err != nil {
+		return nil, errors.Join(err, file.Close())
+	}
+
+	f.file = file
+	return file, nil
+}
+
+// endsWithPartialLine reports whether the file's last byte is not a newline. It
+// returns false if the file is empty or cannot be read, as may be the case with
+// write-only permissions.
+func endsWithPartialLine(path string, size int64) bool {
+	if size == 0 {
+		return false
+	}
+	file, err := os.Open(path)
+	if err != nil {
+		return false
+	}
+	defer file.Close()
+
+	lastByte := make([]byte, 1)
+	_, err = file.ReadAt(lastByte, size-1)
+	return err == nil && lastByte[0] != '\n'
+}
+
+// Write appends a line to the file. Writing an empty line only opens the file.
+//
+// If the write fails, Write removes any partial line from a regular file,
+// closes the file and returns a count of zero. The caller can then retry the
+// entire line, which is also what a new reader of a FIFO needs.
+func (f *File) Write(line []byte) (int, error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	file, err := f.ensureOpen()
+	if err != nil {
+		return 0, err
+	}
+	n, err := file.Write(line)
+	if err == nil {
+		return n, nil
+	}
+
+	if n > 0 {
+		if info, statErr := file.Stat(); statErr == nil && info.Mode().IsRegular() {
+			err = errors.Join(err, file.Truncate(info.Size()-int64(n)))
+		}
+	}
+	return 0, errors.Join(err, f.closeLocked())
+}
+
+// Reopen continues in a new file after a rotation. If that cannot be opened, the
+// next write tries again and returns the error.
+func (f *File) Reopen() {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	_ = f.closeLocked() // writes are unbuffered, so no line can be lost
+	_, _ = f.ensureOpen()
+}
+
+// Close closes the file if it is open.
+func (f *File) Close() error {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.closeLocked()
+}
+
+func (f *File) closeLocked() error {
+	if f.file == nil {
+		return nil
+	}
+	err := f.file.Close()
+	f.file = nil
+	return err
+}

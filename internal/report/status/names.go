@@ -1,0 +1,143 @@
+package status
+
+import (
+	"cmp"
+	"slices"
+	"unicode/utf8"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/report/redact"
+	"github.com/etcd-parallax/parallax/shadow/incident"
+	"github.com/etcd-parallax/parallax/shadow/verify"
+)
+
+// These limits, in bytes, keep a line of output short. Kubernetes keys have at
+// most about 700 bytes.
+const (
+	maxKeyLen        = 768
+	maxExampleKeyLen = 120
+	maxNameLen       = 64
+)
+
+// A Namer turns IDs and keys into the names that the status and the divergence
+// log show. Its results are redacted and short, but not escaped.
+type Namer struct {
+	// ClusterName is the value of --cluster-name, or empty.
+	ClusterName string
+	// MemberName returns a member's name, or "" if it is unknown. It is required.
+	MemberName func(quorum.MemberID) string
+	// Redactor is required.
+	Redactor *redact.Redactor
+}
+
+// NewNamer returns a Namer for the current members of tracker.
+func NewNamer(clusterName string, tracker *cluster.Tracker, redactor *redact.Redactor) Namer {
+	return Namer{ClusterName: clusterName, Redactor: redactor, MemberName: func(id quorum.MemberID) string {
+		if m := tracker.View().Member(id); m != nil {
+			return m.Name
+		}
+		return ""
+	}}
+}
+
+// Cluster returns the cluster's name, or else its ID. An ID of zero is unknown.
+func (n Namer) Cluster(id uint64) string {
+	if n.ClusterName != "" || id == 0 {
+		return truncate(n.ClusterName, maxNameLen)
+	}
+	return cluster.FormatID(id)
+}
+
+// Member returns the member's name, or else its ID.
+func (n Namer) Member(id quorum.MemberID) string {
+	return truncate(cmp.Or(n.MemberName(id), id.String()), maxNameLen)
+}
+
+// Members returns the sorted names of the members. The result is not nil.
+func (n Namer) Members(ids []quorum.MemberID) []string {
+	names := make([]string, len(ids))
+	for i, id := range ids {
+		names[i] = n.Member(id)
+	}
+	slices.Sort(names)
+	return names
+}
+
+// Key returns key as [cli.FormatKey] does, after redacting it and cutting it to
+// 768 bytes. createRevision is zero if it is unknown.
+func (n Namer) Key(key []byte, createRevision int64) (name string, isTruncated bool) {
+	redacted := n.Redactor.Key(string(key), createRevision)
+	return cli.FormatKey([]byte(cut(redacted, maxKeyLen))), len(redacted) > maxKeyLen
+}
+
+// Subject returns the lease ID or member ID of f, or the beginning of its key.
+func (n Namer) Subject(f *verify.Finding) string {
+	if f.Rule != verify.RuleKey {
+		return f.Subject
+	}
+	key, _ := n.Key(f.Key, f.MaxCreateRevision())
+	return truncate(key, maxExampleKeyLen)
+}
+
+// Describe returns a clause such as "the key is missing on m2". It never says
+// that a member is wrong, because the majority may be (etcd issue 18667).
+func (n Namer) Describe(f *verify.Finding) string { return n.describe(f, "the key") }
+
+func (n Namer) describe(f *verify.Finding, key string) string {
+	var absent []quorum.MemberID
+	for _, g := range f.Groups {
+		if g.IsAbsent() {
+			absent = append(absent, g.Members...)
+		}
+	}
+	suspects := report.JoinWords(n.Members(f.Suspects()))
+	where, presence, suffix := "on "+suspects, "is missing on "+report.JoinWords(n.Members(absent)), ""
+	if majority := f.Majority(); majority == nil {
+		where, suffix = "among "+suspects, " (no majority)"
+	} else if majority.IsAbsent() {
+		presence = "exists only " + where
+	}
+
+	switch f.Kind {
+	case verify.MissingKey, verify.ExtraKey:
+		return key + " " + presence + suffix
+	case verify.ChangedKey:
+		return key + " has different content " + where + suffix
+	case verify.KeyRevisionMismatch:
+		return "keys such as " + n.Subject(f) + " differ only in revision numbers " + where + suffix
+	case verify.MoreKeys:
+		return "more keys differ " + where + " than the " + report.FormatCount(incident.MaxKeys) +
+			" that an incident names" + suffix
+	case verify.RevisionOffset:
+		return "the revision differs by " + report.FormatCount(f.RevisionGap) + " " + where +
+			" after the same raft entries" + suffix
+	case verify.LeaseMismatch:
+		return "lease " + f.Subject + " " + presence + suffix
+	case verify.MemberListMismatch:
+		return "member " + f.Subject + " is listed differently " + where + suffix
+	}
+	return string(f.Kind) + " " + where + suffix
+}
+
+// cut returns at most maxLen bytes of s, without splitting a character.
+func cut(s string, maxLen int) string {
+	if len(s) <= maxLen {
+		return s
+	}
+	end := maxLen
+	for end > maxLen-utf8.UTFMax && !utf8.RuneStart(s[end]) {
+		end--
+	}
+	return s[:end]
+}
+
+// truncate is like cut, and appends an ellipsis if s is too long.
+func truncate(s string, maxLen int) string {
+	if len(s) <= maxLen {
+		return s
+	}
+	return cut(s, maxLen) + "…"
+}

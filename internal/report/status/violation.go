@@ -1,0 +1,132 @@
+package status
+
+import (
+	"fmt"
+	"time"
+
+	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/internal/escape"
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/shadow/guarantee"
+)
+
+// violationWarningPeriod is how long a violation remains a warning in status
+// reports.
+const violationWarningPeriod = 24 * time.Hour
+
+// maxEndpointLen limits the length of the endpoint of a violation, in bytes.
+const maxEndpointLen = 300
+
+// guaranteeTexts holds, for each guarantee, the summary of a violation, the code
+// of its warning, and its topic in the runbook.
+var guaranteeTexts = map[guarantee.APIGuarantee]struct {
+	summary      string
+	code         report.NoticeCode
+	runbookTopic string
+}{
+	guarantee.Durability: {
+		"the cluster has lost committed writes", report.CodeDurabilityViolated, "rollback",
+	},
+	guarantee.LinearizableRead: {
+		"a linearizable read returned stale data", report.CodeLinearizableReadViolated, "stale-read",
+	},
+	guarantee.WatchOrder: {
+		"a watch received responses out of order", report.CodeWatchOrderViolated, "watch-order",
+	},
+	guarantee.WatchCompleteness: {
+		"a watch missed an event", report.CodeWatchCompletenessViolated, "missed-event",
+	},
+}
+
+// RunbookCommand returns the command that explains what to do about a violation.
+func RunbookCommand(g guarantee.APIGuarantee) string {
+	return "parallax runbook " + guaranteeTexts[g].runbookTopic
+}
+
+// AddViolations lists events in a status report, and adds a warning for each
+// recent violation that needs attention. It does not change the status.
+func AddViolations(status *report.Report, events []guarantee.ViolationEvent, names Namer) {
+	for _, e := range events {
+		violation := names.Violation(e)
+		status.Monitoring.Violations = append(status.Monitoring.Violations, violation)
+		if e.Reason == guarantee.ReasonEarlyProgressNotification ||
+			status.CreatedAt.Sub(e.DetectedAt) > violationWarningPeriod {
+			continue
+		}
+
+		texts := guaranteeTexts[e.Guarantee]
+		warning := report.Noticef(texts.code,
+			`At %s UTC, Parallax detected that %s (%s since startup). %s For next steps, run "parallax runbook %s".`,
+			e.DetectedAt.UTC().Format(time.DateTime), texts.summary, report.Plural(e.TotalViolations, "violation"),
+			violation.Message, texts.runbookTopic)
+		if violation.MemberID != "" {
+			warning = warning.WithMembers(violation.MemberID)
+		}
+		status.Warn(warning)
+	}
+}
+
+// Violation describes e for a report.
+func (n Namer) Violation(e guarantee.ViolationEvent) report.Violation {
+	out := report.Violation{
+		Guarantee:          report.Guarantee(e.Guarantee),
+		ReasonCode:         string(e.Reason),
+		DetectedAt:         report.Time{Time: e.DetectedAt},
+		CountSinceStartup:  e.TotalViolations,
+		Revision:           e.Revision,
+		MinAllowedRevision: e.MinAllowedRevision,
+	}
+
+	servedBy := "an unknown member"
+	if e.Endpoint != (endpoint.Endpoint{}) {
+		out.Endpoint = truncate(e.Endpoint.String(), maxEndpointLen)
+		servedBy = out.Endpoint
+	}
+	if e.MemberID != 0 {
+		out.MemberID = e.MemberID.String()
+		servedBy = "member " + n.Member(e.MemberID)
+	}
+
+	out.Message = escape.Text(describeViolation(e.Violation, servedBy))
+	if len(e.Key) > 0 {
+		out.Key, _ = n.Key(e.Key, 0)
+		out.Message += " The affected key is " + truncate(out.Key, maxExampleKeyLen) + "."
+	}
+	return out
+}
+
+// describeViolation returns the sentences that explain v, without its key.
+// servedBy names the member that sent the response.
+func describeViolation(v guarantee.Violation, servedBy string) string {
+	switch v.Reason {
+	case guarantee.ReasonRevisionRollback:
+		return fmt.Sprintf("The cluster is at revision %d, although it had reached revision %d. "+
+			"It may have been restored from a backup.", v.Revision, v.MinAllowedRevision)
+	case guarantee.ReasonHistoryRewritten:
+		return fmt.Sprintf("The cluster no longer has the data that it had at revision %d. "+
+			"It may have been restored from a backup.", v.MinAllowedRevision)
+	case guarantee.ReasonStaleRevision:
+		return fmt.Sprintf("A read from %s returned revision %d, although the cluster had returned revision %d "+
+			"before the read was sent.", servedBy, v.Revision, v.MinAllowedRevision)
+	case guarantee.ReasonEventBeforeStartRevision:
+		return fmt.Sprintf("A watch on %s received an event at revision %d, although it started at revision %d.",
+			servedBy, v.Revision, v.MinAllowedRevision)
+	case guarantee.ReasonEventOutOfOrder:
+		return fmt.Sprintf("A watch on %s received a repeated or late event at revision %d, when the next event "+
+			"had to be at revision %d or later.", servedBy, v.Revision, v.MinAllowedRevision)
+	case guarantee.ReasonEventAfterProgressNotification:
+		return fmt.Sprintf("A watch on %s received an event at revision %d after a progress notification for "+
+			"revision %d.", servedBy, v.Revision, v.MinAllowedRevision-1)
+	case guarantee.ReasonStaleProgressNotification:
+		return fmt.Sprintf("A watch on %s received a progress notification for revision %d, although it had "+
+			"already reached revision %d.", servedBy, v.Revision, v.MinAllowedRevision)
+	case guarantee.ReasonEarlyProgressNotification:
+		return fmt.Sprintf("A new watch on %s received a progress notification out of order. The notification "+
+			"was probably generated before the watch was created, which is a known race in current etcd versions.",
+			servedBy)
+	case guarantee.ReasonMissingEvent:
+		return fmt.Sprintf("A watch on %s skipped the event at revision %d.", servedBy, v.Revision)
+	}
+	return fmt.Sprintf("A response from %s at revision %d violates the %s guarantee (%s).",
+		servedBy, v.Revision, v.Guarantee, v.Reason)
+}

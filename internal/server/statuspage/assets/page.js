@@ -1,0 +1,217 @@
+// The status page polls /v1/status and renders the report. Key and member names come from etcd and are untrusted, so
+// all text reaches the page through element or setText.
+
+const reportSchema = 'parallax.report/v1';
+const pollIntervalMs = 2000;
+const requestTimeoutMs = 5000;
+
+// Longer lists would push the members out of view. The divergence log has all findings.
+const maxKeyRows = 10;
+const maxRowsPerOtherType = 3;
+
+const headlines = {
+  consistent: '✓ Consistent',
+  divergent: '≠ Divergent',
+  inconclusive: '? Inconclusive',
+  disconnected: '! Cannot reach Parallax',
+  loading: 'Loading…',
+};
+
+// keyProblems holds the types of differences that stand for exactly one key. Only those count as differing keys.
+const keyProblems = { missing_key: 'missing', extra_key: 'extra key', changed_key: 'different content' };
+
+// memberStatuses holds a label and a CSS class for each status.
+const memberStatuses = {
+  ok: ['OK', ''],
+  divergent: ['Divergent', 'error'],
+  conflicting: ['Differs (no majority)', 'error'],
+  unreachable: ['Unreachable', 'warning'],
+  unverified: ['Not verified', 'warning'],
+};
+
+const byId = (id) => document.getElementById(id);
+const formatCount = (n) => n.toLocaleString('en');
+const plural = (n, one, many = `${one}s`) => `${formatCount(n)} ${n === 1 ? one : many}`;
+const formatTime = (timestamp) => `${timestamp.slice(0, 10)} ${timestamp.slice(11, 19)} UTC`;
+const memberNames = (report, ids) => ids.map((id) => report.members.find((m) => m.id === id)?.name || id).join(', ');
+
+// printable escapes control and formatting characters, which could hide or reorder the surrounding text.
+const printable = (text) => text.replace(/[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu,
+  (character) => `\\u${character.codePointAt(0).toString(16).padStart(4, '0')}`);
+
+// element creates an element. Children that are strings are never parsed as HTML, and false ones are omitted.
+function element(tagName, attributes, ...children) {
+  const node = document.createElement(tagName);
+  for (const [name, value] of Object.entries(attributes)) node.setAttribute(name, value);
+  node.append(...children.filter(Boolean).map((child) => (typeof child === 'string' ? printable(child) : child)));
+  return node;
+}
+
+function setText(id, text) {
+  setChildren(byId(id), text ? [new Text(printable(text))] : []);
+}
+
+// setChildren makes parent's content equal to children, but keeps the nodes that it already has. A refresh therefore
+// preserves open details, the focus and the selection, and screen readers do not announce the verdict again.
+function setChildren(parent, children) {
+  const identity = (node) => `${node.nodeName} ${node.className} ${node.dataset?.id} ${node.nodeValue}`;
+  const unused = new Set(parent.childNodes);
+  const nodes = children.map((child) => {
+    const existing = [...unused].find((node) => identity(node) === identity(child));
+    if (!existing) return child;
+    unused.delete(existing);
+    setChildren(existing, [...child.childNodes]);
+    return existing;
+  });
+  unused.forEach((node) => node.remove());
+  nodes.forEach((node, i) => {
+    if (parent.childNodes[i] !== node) parent.insertBefore(node, parent.childNodes[i] ?? null);
+  });
+}
+
+// renderVerdict shows a state, which is a key of headlines. It points to the warnings because even a consistent
+// cluster may have lost writes or raised an alarm.
+function renderVerdict(state, { summary = '', context = '', numWarnings = 0 } = {}) {
+  const headline = headlines[state] ?? state;
+  const warnings = numWarnings > 0 ? plural(numWarnings, 'warning') : '';
+  document.body.dataset.state = state;
+  document.title = [headline, warnings, 'Parallax'].filter(Boolean).join(' · ');
+  setText('headline', headline);
+  setText('summary', summary);
+  setText('context', context);
+  setText('warning-count', warnings);
+  byId('warning-count').hidden = !warnings;
+}
+
+function describeContext({ incident, monitoring: { full_scan: scan } }) {
+  if (incident) return `Incident ${incident.id} has been open since ${formatTime(incident.opened_at)}.`;
+  if (!scan) return '';
+  const last = scan.verified_since ? `Last full scan: ${formatTime(scan.verified_since)}.` :
+    'No full scan has completed yet.';
+  if (!scan.in_progress || scan.progress >= 1) return last;
+  return `${last} The current scan is about ${Math.floor(100 * scan.progress)}% complete.`;
+}
+
+// describeDifference returns what differs, and how.
+function describeDifference({ type, key, subject, member_ids: divergentIDs }) {
+  const name = element('code', {}, key ?? subject);
+  if (type === 'missing_key' && divergentIDs.length === 0) return [name, 'missing on some members'];
+  switch (type) {
+    case 'key_revision_mismatch': return [element('span', {}, 'Keys such as ', name), 'only revision numbers differ'];
+    case 'revision_offset': return ['Store revision', 'differs (not replication lag)'];
+    case 'lease_mismatch': return [`Lease ${subject}`, 'not on all members'];
+    case 'member_list_mismatch': return [`Member ${subject}`, 'listed differently'];
+    default: return [name, keyProblems[type] ?? type];
+  }
+}
+
+function differenceRow(report, difference) {
+  const [subject, problem] = describeDifference(difference);
+  // The bdi elements keep right-to-left text in a name from reordering the rest.
+  const summary = element('summary', {}, element('span', {},
+    element('bdi', { dir: 'ltr' }, subject),
+    element('bdi', { dir: 'ltr', class: 'error' }, memberNames(report, difference.member_ids) || 'no majority'),
+    element('span', {}, problem)));
+  const groups = difference.groups.map((group) => element('p', { class: 'note' },
+    element('b', {}, element('bdi', {}, memberNames(report, group.member_ids))), `: ${group.description}`));
+  const id = difference.type in keyProblems ? `key ${difference.key}` : `${difference.type} ${difference.subject}`;
+  return element('li', { 'data-id': id }, element('details', {}, summary, ...groups));
+}
+
+function renderDifferences(report) {
+  const { differences, difference_counts: counts } = report;
+  const numKeys = counts.missing_keys + counts.extra_keys + counts.changed_keys;
+  const keyCount = `${counts.is_lower_bound ? 'More than ' : ''}${plural(numKeys, 'key differs', 'keys differ')}`;
+  setText('key-count', numKeys > 0 ? keyCount : 'Differences');
+  setText('counts', [
+    [counts.missing_keys, 'missing key'],
+    [counts.extra_keys, 'extra key'],
+    [counts.changed_keys, 'key with different content', 'keys with different content'],
+    [counts.lease_mismatches, 'mismatched lease'],
+    [counts.member_list_mismatches, 'member list difference'],
+  ].filter(([n]) => n > 0).map((count) => plural(...count)).join(', '));
+
+  const keys = differences.filter((d) => d.type in keyProblems).slice(0, maxKeyRows);
+  const otherTypes = new Set(differences.map((d) => d.type).filter((type) => !(type in keyProblems)));
+  const others = [...otherTypes]
+    .flatMap((type) => differences.filter((d) => d.type === type).slice(0, maxRowsPerOtherType));
+  setChildren(byId('differences'), [...keys, ...others].map((d) => differenceRow(report, d)));
+  setText('omitted', keys.length < numKeys ? `This list shows ${keys.length} of the keys.` : '');
+  byId('differences-section').hidden = differences.length === 0;
+}
+
+function renderMembers({ members, monitoring }) {
+  const isProxy = monitoring.mode === 'proxy';
+  setChildren(byId('members'), members.map((member) => {
+    const [status, statusClass] = memberStatuses[member.status] ?? [member.status, 'warning'];
+    return element('tr', { 'data-id': member.id },
+      element('th', { scope: 'row' }, member.name || member.id, ' ', element('small', {}, member.role)),
+      element('td', { 'data-id': 'status', class: statusClass }, status),
+      isProxy && element('td', {}, formatCount(member.client_connections ?? 0)),
+      element('td', {}, String(member.revision ?? '–')),
+      element('td', { class: 'wide-only' }, member.version ?? '–'),
+      element('td', { class: 'wide-only' }, member.endpoint ?? '–'));
+  }));
+  byId('connections-heading').hidden = !isProxy;
+  byId('members-section').hidden = members.length === 0;
+}
+
+function render(report) {
+  setText('cluster', report.cluster.name || report.cluster.id);
+  renderDifferences(report);
+  renderMembers(report);
+  const notices = [...report.warnings, ...report.inconclusive_reasons];
+  setChildren(byId('notices'), notices.map((notice) => element('li', { 'data-id': notice.code }, notice.message)));
+  byId('notices-section').hidden = notices.length === 0;
+  setText('next-step', report.monitoring.next_step);
+  setText('next-command', report.next_command);
+  byId('report').hidden = false;
+
+  // The summary may begin with a key, whose case must not change.
+  const startsWithKey = report.differences.some((d) => d.type in keyProblems);
+  const summary = startsWithKey ? report.summary : report.summary.replace(/^(?!etcd)./, (c) => c.toUpperCase());
+  renderVerdict(report.status,
+    { summary: `${summary}.`, context: describeContext(report), numWarnings: report.warnings.length });
+}
+
+async function fetchStatus() {
+  // The path is relative, so that the page works behind a reverse proxy that adds a prefix.
+  const response = await fetch('v1/status',
+    { signal: AbortSignal.timeout(requestTimeoutMs), cache: 'no-store', redirect: 'error' });
+  if (!response.ok) throw new Error(`HTTP status ${response.status}`);
+  // Revisions stay text, because rounding could make two very large ones look equal.
+  const report = JSON.parse(await response.text(),
+    (name, value, context) => (name === 'revision' ? context?.source ?? value : value));
+  if (report?.schema !== reportSchema) throw new Error('unknown report format; reload the page');
+  return report;
+}
+
+async function poll(signal) {
+  while (!signal.aborted) {
+    try {
+      const report = await fetchStatus();
+      if (!signal.aborted) render(report);
+    } catch (error) {
+      if (signal.aborted) return;
+      byId('report').hidden = true;
+      renderVerdict('disconnected', {
+        summary: 'The state of the cluster is unknown. Check that Parallax is running. This page keeps trying.',
+        context: `Last error: ${error.name === 'TimeoutError' ? 'no response in time' : error.message}`,
+      });
+    }
+    await new Promise((resolve) => { setTimeout(resolve, pollIntervalMs); });
+  }
+}
+
+let polling;
+
+// restartPolling withdraws the verdict while the tab is hidden, because browsers suspend the timers of hidden tabs.
+function restartPolling() {
+  polling?.abort();
+  polling = new AbortController();
+  renderVerdict('loading');
+  if (!document.hidden) poll(polling.signal);
+}
+
+document.addEventListener('visibilitychange', restartPolling);
+restartPolling();

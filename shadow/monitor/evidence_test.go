@@ -1,0 +1,125 @@
+package monitor
+
+import (
+	"fmt"
+	"maps"
+	"strings"
+	"testing"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/shadow/verify"
+)
+
+// parseStatus parses "A1 10 21/20": member A on its first connection is at
+// revision 10, commit index 21 and applied index 20. It also returns what follows.
+func parseStatus(t *testing.T, text string) (s StatusSample, rest []string) {
+	t.Helper()
+	var name rune
+	_, err := fmt.Sscanf(text, "%c%d %d %d/%d", &name, &s.Epoch, &s.Revision, &s.RaftIndex, &s.AppliedIndex)
+	if err != nil {
+		t.Fatalf("parsing %q: %v", text, err)
+	}
+	s.MemberID = quorum.MemberID(name - 'A' + 1)
+	return s, strings.Fields(text)[3:]
+}
+
+func TestEvidence_RevisionGaps(t *testing.T) {
+	const a = "A1 10 20/20, A1 11 21/21, "
+	for _, tt := range []struct {
+		name, responses string
+		wantGap         int64
+	}{
+		{"skipped entry", a + "B1 10 21/21, B1 10 21/21", 1},
+		{"skipped entry and lag", a + "A1 50 100/100, B1 10 100/21, B1 10 100/21", 1},
+		{"extrapolated bound", "A1 10 20/20, A1 20 30/30, B1 13 25/25, B1 13 25/25", 2},
+		{"lag", "A1 10 20/20, A1 20 30/30, B1 15 25/25, B1 15 25/25", 0},
+		{"applied index is read after the revision", a + "B1 10 20/20, B1 10 21/21", 0},
+		{"untrusted commit index", "A1 12 18/18, A1 12 18/18, B1 10 18/18, B1 10 18/18", 0},
+		{"trust ends with the connection", a + "A2 12 21/21, A2 12 21/21, B1 11 21/21, B1 11 21/21", 0},
+		{"restore with a lower revision", a + "B1 10 21/21, B1 10 21/21, A1 10 21/21", 0},
+		{"restore with a lower commit index", a + "B1 10 21/21, B1 10 21/21, A1 11 20/21", 0},
+		{"restore with a lower applied index", a + "B1 10 21/21, B1 10 21/21, A1 11 21/20", 0},
+		{"more revisions than entries", a + "A1 90 22/22, B1 12 22/22, B1 12 22/22", 0},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			r := newRecorder()
+			for text := range strings.SplitSeq(tt.responses, ", ") {
+				s, _ := parseStatus(t, text)
+				r.observe(s)
+			}
+			var got int64
+			for _, gap := range r.gaps {
+				got += gap.RevisionGap
+			}
+			if got != tt.wantGap {
+				t.Errorf("gap = %d, want %d", got, tt.wantGap)
+			}
+			for id, l := range r.ledgers {
+				gaps := maps.Clone(r.gaps)
+				if confirmGaps(gaps, []*ledger{l}); len(gaps) > 0 {
+					t.Errorf("member %d confirmed a gap alone", id)
+				}
+			}
+		})
+	}
+}
+
+func TestEvidence_Lists(t *testing.T) {
+	for _, tt := range []struct {
+		name string
+		rule verify.Rule
+		// a and b are the first reads of two members. Each has the applied index before
+		// the read, and ends with the item if the member lists it.
+		a, b string
+		// entries and writes are added before each further pass.
+		entries  uint64
+		writes   int64
+		wantPass int // the pass that reports the item, or 0
+	}{
+		{"lost lease", verify.RuleLease, "A1 10 20/20 lease", "B1 10 20/20", 0, 0, 4},
+		{"lost lease and writes", verify.RuleLease, "A1 13 23/20 lease", "B1 17 27/24", 8, 8, 7},
+		{"lease granted again", verify.RuleLease, "A1 10 20/20 lease", "B1 11 21/21", 2, 1, 0},
+		{"granted again with a revision gap", verify.RuleLease, "A1 90 20/20 lease", "B1 11 21/21", 2, 1, 0},
+		{"grant not applied yet", verify.RuleLease, "A1 10 20/20 lease", "B1 10 20/19", 0, 0, 0},
+		{"revocation not applied yet", verify.RuleLease, "A1 10 20/20 lease", "B1 10 21/21", 0, 0, 0},
+		{"zombie member", verify.RuleMembership, "A1 10 20/20 voter url", "B1 10 21/21", 9, 0, 4},
+		{"lost promotion", verify.RuleMembership, "A1 10 20/20 voter url", "B1 10 21/21 learner url", 9, 0, 3},
+		{"backlog", verify.RuleMembership, "A1 10 90/90 voter url", "B1 10 90/20", 1, 0, 0},
+		{"lost peer URL", verify.RuleMembership, "A1 10 20/20 voter new", "B1 11 21/21 voter old", 2, 2, 3},
+		{"alternating peer URL", verify.RuleMembership, "A1 10 20/20 voter new", "B1 10 21/21 voter old", 2, 0, 0},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			r, gotPass := newRecorder(), 0
+			for pass := 0; pass < 20 && gotPass == 0; pass++ {
+				for _, text := range []string{tt.a, tt.b} {
+					s, item := parseStatus(t, text)
+					s.Revision += int64(pass) * tt.writes
+					s.RaftIndex += uint64(pass) * tt.entries
+					s.AppliedIndex += uint64(pass) * tt.entries
+					l := &listing{source: r.observe(s)}
+					if len(item) > 0 {
+						l.ids = []uint64{7}
+					}
+					if len(item) > 1 {
+						l.members = []MemberInfo{{ID: 7, IsLearner: item[0] == "learner", PeerURLs: item[1:]}}
+					}
+					r.lists[tt.rule].add(l)
+					r.lists[tt.rule].place(l.source, s, s)
+				}
+				if len(r.listFindings(tt.rule)) > 0 {
+					gotPass = pass + 1
+				}
+			}
+			if gotPass != tt.wantPass {
+				t.Errorf("reported in pass %d, want %d", gotPass, tt.wantPass)
+			}
+			if !r.lists[tt.rule].isInDoubt() {
+				t.Error("lists that never agreed are not in doubt")
+			}
+			r.observe(StatusSample{MemberID: 2, Epoch: 2, Revision: 1})
+			if r.lists[tt.rule].isInDoubt() {
+				t.Error("a mismatch outlived its connection")
+			}
+		})
+	}
+}

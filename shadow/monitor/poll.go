@@ -1,0 +1,232 @@
+package monitor
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/shadow/backoff"
+	"github.com/etcd-parallax/parallax/shadow/verify"
+)
+
+// Writes between two responses hide a small revision gap, so the members are
+// sampled in bursts of back-to-back Status requests.
+const (
+	burstSize        = 3
+	maxBursts        = 8
+	maxBurstDuration = 300 * time.Millisecond
+)
+
+const (
+	// While lists differ, a round reads them repeatedly, up to these limits. Each
+	// pass makes up for one write that blurs the position of a read in the log.
+	maxPasses        = 8
+	maxRoundDuration = time.Second
+
+	// retryInterval is the time until an unsuccessful step is tried again.
+	retryInterval = 5 * time.Second
+
+	// A member sorts all of its leases for every response, so the time between
+	// rounds grows by one interval for each multiple of leasesPerInterval, and to
+	// oversizedListInterval if a list is too large to receive.
+	leasesPerInterval     = 10_000
+	oversizedListInterval = 5 * time.Minute
+)
+
+// checkRevisions samples the members until they are seen to agree or to differ.
+func (m *Monitor) checkRevisions(ctx context.Context, view *cluster.View) {
+	var gaps map[pair]verify.Finding
+	startedAt, areEqual := time.Now(), false
+	m.sampleUntil(ctx, view.Members, func(ledgers []*ledger) bool {
+		gaps = maps.Clone(m.evidence.gaps)
+		areEqual = len(ledgers) > 1 && unmatchedPairs(ledgers, startedAt) == nil
+		return areEqual || len(gaps) > 0 || len(ledgers) < 2
+	})
+	if len(gaps) == 0 {
+		m.conclude(verify.RuleRevision, nil, areEqual)
+		return
+	}
+
+	// A gap concerns two members. To find a majority, observe all at one entry.
+	var groups []verify.Group
+	foundAt := time.Now()
+	responded := m.sampleUntil(ctx, view.Members, func(ledgers []*ledger) bool {
+		var numGrouped int
+		groups, numGrouped = groupByRevision(ledgers, foundAt)
+		return numGrouped == len(ledgers)
+	})
+	confirmGaps(gaps, responded)
+	m.conclude(verify.RuleRevision, mergeGaps(gaps, groups, view.VoterIDs), false)
+	m.withLock(func() {
+		for p := range gaps {
+			delete(m.evidence.gaps, p)
+		}
+	})
+}
+
+// mergeGaps returns one finding for all confirmed gaps, or nil if there are
+// none. groups is the result of a later call of groupByRevision.
+func mergeGaps(gaps map[pair]verify.Finding, groups []verify.Group, voterIDs []quorum.MemberID) []verify.Finding {
+	if len(gaps) == 0 {
+		return nil
+	}
+	f := slices.MaxFunc(slices.Collect(maps.Values(gaps)), func(a, b verify.Finding) int {
+		return cmp.Compare(a.RevisionGap, b.RevisionGap)
+	})
+	ahead, behind := f.Groups[0].Members[0], f.Groups[1].Members[0]
+	switch {
+	case len(groups) > 1:
+		f.Groups, f.RevisionGap = groups, groups[0].Revision-groups[len(groups)-1].Revision
+	case len(groups) == 1 && !slices.Contains(voterIDs, behind) &&
+		slices.Contains(groups[0].Members, ahead) && !slices.Contains(groups[0].Members, behind):
+		// An idle learner is never trusted, so its exact revision is unknown.
+		f.Groups[0].Members = groups[0].Members
+	}
+	return []verify.Finding{f}
+}
+
+// RevisionsAtIndex returns the revisions of members after one and the same log
+// entry, at which they are observed during the call. It returns nil if there is
+// no such entry for all voters among them, because writes come faster than
+// responses or a voter does not respond. Learners may be omitted.
+func (m *Monitor) RevisionsAtIndex(ctx context.Context, members []*cluster.Member) cluster.RevisionsAtIndex {
+	var result cluster.RevisionsAtIndex
+	startedAt := time.Now()
+	m.sampleUntil(ctx, members, func(ledgers []*ledger) bool {
+		groups, numGrouped := groupByRevision(ledgers, startedAt)
+		found := cluster.RevisionsAtIndex{}
+		for _, g := range groups {
+			for _, id := range g.Members {
+				found[id] = cluster.EpochRevision{Epoch: m.evidence.ledgers[id].latest.Epoch, Revision: g.Revision}
+			}
+		}
+		isMissingVoter := func(member *cluster.Member) bool { return !member.IsLearner && found[member.ID].Epoch == 0 }
+		if !slices.ContainsFunc(members, isMissingVoter) {
+			result = found
+		}
+		return numGrouped == len(ledgers)
+	})
+	return result
+}
+
+// sampleUntil sends one Status request to each member, and then bursts of them
+// until done returns true or a limit is reached. It returns the processes that
+// responded. done is called under m.mu with those that are current and trusted.
+func (m *Monitor) sampleUntil(ctx context.Context, members []*cluster.Member, done func([]*ledger) bool) []*ledger {
+	var responded []*ledger
+	var responsive []*cluster.Member
+	m.forEach(ctx, members, func(member *cluster.Member) {
+		requestedAt := time.Now()
+		_, l := m.fetchStatus(ctx, member, verify.RuleRevision)
+		if l == nil {
+			return
+		}
+		m.withLock(func() {
+			responded = append(responded, l)
+			if time.Since(requestedAt) < backoff.SlowThreshold {
+				responsive = append(responsive, member)
+			}
+		})
+		m.establishTrust(ctx, member, l)
+	})
+
+	isDone := func() bool {
+		m.mu.Lock()
+		defer m.mu.Unlock()
+		return done(slices.DeleteFunc(slices.Clone(responded), func(l *ledger) bool {
+			return !l.isTrusted || m.evidence.ledgers[l.latest.MemberID] != l
+		}))
+	}
+	deadline := time.Now().Add(maxBurstDuration)
+	for n := 0; !isDone() && n < maxBursts && time.Now().Before(deadline); n++ {
+		m.forEach(ctx, responsive, func(member *cluster.Member) {
+			for range burstSize {
+				if _, l := m.fetchStatus(ctx, member, verify.RuleRevision); l == nil {
+					return
+				}
+			}
+		})
+	}
+	return responded
+}
+
+// checkLists runs one round of a list rule, and schedules the next.
+func (m *Monitor) checkLists(ctx context.Context, view *cluster.View, rule verify.Rule) {
+	var (
+		findings    []verify.Finding
+		sources     []*ledger
+		commitIndex uint64 // after the previous read
+	)
+	isLearner := func(member *cluster.Member) bool { return member.IsLearner }
+	voters := slices.DeleteFunc(slices.Clone(view.Members), isLearner)
+	numVoters, hasUnproved, startedAt := len(voters), true, time.Now()
+	for pass := 0; hasUnproved && pass < maxPasses && time.Since(startedAt) < maxRoundDuration; pass++ {
+		var responsive []*cluster.Member
+		for _, voter := range voters {
+			requestedAt := time.Now()
+			source, after := m.readList(ctx, voter, rule, commitIndex)
+			if source == nil {
+				continue
+			}
+			if !slices.Contains(sources, source) {
+				sources = append(sources, source)
+			}
+			if pass > 0 { // the first pass usually finds nothing to prove
+				commitIndex = max(commitIndex, after.RaftIndex)
+			}
+			if elapsed := time.Since(requestedAt); elapsed < backoff.SlowThreshold {
+				responsive = append(responsive, voter)
+			} else {
+				startedAt = startedAt.Add(elapsed) // the others keep their time
+			}
+		}
+		voters = responsive
+		m.withLock(func() { findings, hasUnproved = m.evidence.lists[rule].findings(sources) })
+	}
+	m.conclude(rule, findings, len(sources) > 1 && !hasUnproved)
+
+	interval := m.cfg.ListInterval
+	if hasUnproved || len(findings) > 0 || len(sources) < numVoters {
+		interval = min(interval, retryInterval)
+	}
+	m.nextListAt[rule] = time.Now().Add(m.stretch(rule, interval))
+}
+
+// stretch lengthens the time between two rounds if the rule's lists are large.
+func (m *Monitor) stretch(rule verify.Rule, interval time.Duration) time.Duration {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for _, c := range m.coverage {
+		if c.Rule == rule && isResponseTooLarge(c.err) {
+			return oversizedListInterval
+		}
+	}
+	lists, numItems := m.evidence.lists[rule], 0
+	for _, l := range lists.latest {
+		numItems = max(numItems, len(l.ids))
+	}
+	stretched := interval * time.Duration(1+numItems/leasesPerInterval)
+	if lists.isInDoubt() {
+		// A verdict depends on the next round.
+		const maxStretchInDoubt = 4
+		return min(stretched, maxStretchInDoubt*interval)
+	}
+	return stretched
+}
+
+// conclude reports the findings of a round, and counts its verdict.
+func (m *Monitor) conclude(rule verify.Rule, findings []verify.Finding, areEqual bool) {
+	verdict := verify.Inconclusive
+	if areEqual {
+		verdict = verify.Consistent
+	}
+	for _, f := range findings {
+		m.cfg.OnFinding(f)
+		verdict = verify.Divergent
+	}
+	m.cfg.Metrics.observeRound(rule, verdict)
+}

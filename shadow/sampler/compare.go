@@ -1,0 +1,201 @@
+package sampler
+
+import (
+	"context"
+	"errors"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/verify"
+)
+
+// A key that differs, or that cannot be batched, is read on its own. Beyond
+// minSingleReads per batch, that stops once the next batch is full or
+// maxSingleReadTime has passed. A mismatch has by then started a scan.
+const (
+	minSingleReads    = 2
+	maxSingleReadTime = time.Second
+)
+
+// voters returns the members to compare. Learners serve no batches, and are
+// left to the scan.
+func (l *loop) voters() []*cluster.Member {
+	members := slices.Clone(l.cfg.Members.View().Members)
+	return slices.DeleteFunc(members, func(m *cluster.Member) bool { return m.IsLearner })
+}
+
+// compare compares the keys of one batch, and schedules their retry.
+func (l *loop) compare(ctx context.Context, tasks []*task) {
+	tasks = slices.DeleteFunc(tasks, l.dropIfObsolete)
+	voters, startedAt := l.voters(), time.Now()
+
+	var singles, again []*task
+	finish := func(t *task, res kvcheck.Result) {
+		switch {
+		case ctx.Err() != nil: // the errors are not the members'
+		case !t.isRetry && needsRetry(t, res):
+			l.cfg.Incident.RecordResult(res, startedAt)
+			again = append(again, t)
+			if kvcheck.AnyHasStatus(res.Responses, kvcheck.Compacted) || res.Reason == kvcheck.Compacted.Reason() {
+				t.revision, t.unverifiedKeys = 0, nil // the write itself can no longer be read
+			}
+		default:
+			l.record(t, res, startedAt)
+		}
+	}
+
+	results := l.compareBatch(ctx, voters, tasks)
+	for _, i := range rand.Perm(len(tasks)) {
+		switch t := tasks[i]; {
+		case results != nil && !l.needsSingleRead(t, results[i]):
+			finish(t, results[i])
+		case t.trigger == TriggerFailedWrite:
+			// If revisions are skewed, all later writes differ, but this is the cause.
+			singles = slices.Insert(singles, 0, t)
+		default:
+			singles = append(singles, t)
+		}
+	}
+	deadline := time.Now().Add(maxSingleReadTime)
+	for i, t := range singles {
+		if i >= minSingleReads && (len(l.pending)+len(l.queue) >= maxBatchKeys || time.Now().After(deadline)) {
+			l.cfg.Metrics.countDrops(dropRateLimited, len(singles)-i)
+			break
+		}
+		finish(t, l.compareSingle(ctx, voters, t))
+	}
+
+	for _, t := range again {
+		t.isRetry = true
+	}
+	if len(again) > 0 {
+		l.retries = append(l.retries, retry{tasks: again, dueAt: time.Now().Add(retryDelay)})
+	}
+}
+
+// dropIfObsolete reports whether t must not be compared, and counts it if so.
+func (l *loop) dropIfObsolete(t *task) bool {
+	var reason outcome
+	switch broken, _ := l.cfg.Checker.Breaker.LastBrokenRead(); {
+	case l.limiter(TriggerRead) == nil:
+		reason = dropPaused
+	case !t.observedAt.After(broken.At):
+		reason = dropBrokenRead // it may be the key that crashed a member
+	case t.size == unknownSize && l.cfg.Checker.Breaker.Status() != kvcheck.OK:
+		reason = dropUnsafe // the client did not read the record, so it may be fatal
+	case time.Since(t.observedAt) > maxTaskAge:
+		reason = dropRateLimited
+	default:
+		return false
+	}
+	l.cfg.Metrics.countDrops(reason, 1)
+	l.cache.Remove(t.cacheKey())
+	return true
+}
+
+// compareBatch returns an unconfirmed result for each task, or nil if the voters
+// cannot serve the batch.
+func (l *loop) compareBatch(ctx context.Context, voters []*cluster.Member, tasks []*task) []kvcheck.Result {
+	cannotBatch := func(m *cluster.Member) bool { return m.ConnectedFor() > 0 && !m.CanBatch() }
+	switch {
+	case len(slices.DeleteFunc(slices.Clone(voters), l.cfg.Members.CannotConnect)) < 2:
+		return slices.Repeat([]kvcheck.Result{{Reason: kvcheck.TooFewMembers}}, len(tasks))
+	case len(tasks) == 0 || slices.ContainsFunc(voters, cannotBatch):
+		return nil
+	}
+	commonRevision := sync.OnceValue(func() int64 { return l.cfg.Checker.CommonRevision(ctx, voters) })
+	keys := make([]kvcheck.Range, len(tasks))
+	for i, t := range tasks {
+		keys[i] = kvcheck.Range{Key: t.key, Revision: t.revision}
+		if t.revision == 0 {
+			keys[i].Revision = commonRevision()
+		}
+		if keys[i].Revision < firstWriteRevision {
+			return nil
+		}
+	}
+	results, err := l.cfg.Checker.CompareBatch(ctx, voters, keys, tasks[0].observedAt)
+	if errors.Is(err, kvcheck.ErrBatchTooLarge) {
+		l.batchSize = max(1, len(keys)/2)
+	}
+	return results
+}
+
+// needsSingleRead reports whether a read of t alone can add to its result from a
+// batch, which confirms nothing, and fails as a whole for one key's sake.
+func (l *loop) needsSingleRead(t *task, res kvcheck.Result) bool {
+	if res.Reason == kvcheck.NotConfirmed || t.revision == 0 && l.cfg.Incident.HasRevisionSkew() {
+		return true
+	}
+	return kvcheck.AnyHasStatus(res.Responses, kvcheck.ResourceExhausted) ||
+		kvcheck.AnyHasStatus(res.Responses, kvcheck.PermissionDenied) && len(res.AgreeingMembers()) == 0
+}
+
+// compareSingle compares one key, and confirms a mismatch.
+func (l *loop) compareSingle(ctx context.Context, members []*cluster.Member, t *task) kvcheck.Result {
+	r, opts := kvcheck.Range{Key: t.key, Revision: t.revision}, kvcheck.Options{}
+	if t.trigger != TriggerRecheck {
+		opts.SampledAt = t.observedAt
+	}
+	if r.Revision == 0 && l.cfg.Incident.HasRevisionSkew() {
+		// A common revision would hide the latest writes of the members that are ahead.
+		res := l.cfg.Checker.CompareAtIndex(ctx, members, r, opts, l.cfg.Monitor.RevisionsAtIndex)
+		if len(res.Responses) > 0 {
+			return res
+		}
+	}
+	if r.Revision == 0 {
+		if r.Revision = l.cfg.Checker.CommonRevision(ctx, members); r.Revision == 0 {
+			return kvcheck.Result{Reason: kvcheck.TooFewMembers}
+		}
+	}
+	return l.cfg.Checker.Compare(ctx, members, r, opts)
+}
+
+// needsRetry reports whether comparing t a second later may show more than res.
+func needsRetry(t *task, res kvcheck.Result) bool {
+	if kvcheck.AnyHasStatus(res.Responses, kvcheck.FutureRevision) ||
+		kvcheck.AnyHasStatus(res.Responses, kvcheck.Compacted) {
+		return true
+	}
+	// The effect of a failed write can lie beyond the revision that was compared.
+	return res.Verdict != verify.Divergent && (t.trigger == TriggerFailedWrite || kvcheck.HasMismatch(res.Responses))
+}
+
+// recheck compares a few divergent keys again, on learners too.
+func (l *loop) recheck(ctx context.Context) {
+	for _, key := range l.cfg.Incident.KeysToRecheck(keysPerRecheck) {
+		if l.limiter(TriggerRead) == nil || l.cfg.Checker.Breaker.Status() != kvcheck.OK {
+			return
+		}
+		t := &task{key: key, trigger: TriggerRecheck, observedAt: time.Now()}
+		l.record(t, l.compareSingle(ctx, l.cfg.Members.View().Members, t), t.observedAt)
+	}
+}
+
+// record reports the final result of a task whose reads began at startedAt.
+func (l *loop) record(t *task, res kvcheck.Result, startedAt time.Time) {
+	l.cfg.Incident.RecordResult(res, startedAt)
+	l.cfg.Metrics.countCheck(t, res)
+	if res.Verdict != verify.Consistent {
+		return
+	}
+	view := l.cfg.Members.View()
+	for _, resp := range res.Responses {
+		if m := view.Member(resp.MemberID); m != nil {
+			m.MarkVerified(startedAt)
+		}
+	}
+	if t.version != 0 {
+		l.cache.Add(t.cacheKey(), startedAt.Add(verifiedTTL))
+	}
+	if t.unverifiedKeys != nil {
+		if *t.unverifiedKeys--; *t.unverifiedKeys == 0 {
+			l.cfg.Metrics.verifiedWrites.Inc()
+		}
+	}
+}

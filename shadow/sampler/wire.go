@@ -1,0 +1,101 @@
+package sampler
+
+import (
+	"iter"
+
+	"google.golang.org/protobuf/encoding/protowire"
+)
+
+// A field is one field of a protobuf message, which can itself be a message.
+// Captured messages may be truncated, so proto.Unmarshal would reject them. The
+// zero value is an absent field.
+type field struct {
+	// data holds the captured part of a length-delimited field.
+	data []byte
+	// value is the value of an integer, or the full length of data.
+	value uint64
+}
+
+// all yields the fields of f with the given number. It stops at the end of the
+// captured bytes, and at anything that etcd's messages do not contain.
+func (f field) all(want protowire.Number) iter.Seq[field] {
+	return func(yield func(field) bool) {
+		for rest := f.data; len(rest) > 0; {
+			number, wireType, tagLen := protowire.ConsumeTag(rest)
+			if tagLen < 0 || wireType != protowire.VarintType && wireType != protowire.BytesType {
+				return
+			}
+			value, valueLen := protowire.ConsumeVarint(rest[tagLen:])
+			if valueLen < 0 {
+				return
+			}
+			rest = rest[tagLen+valueLen:]
+			next := field{value: value}
+			if wireType == protowire.BytesType {
+				n := min(value, uint64(len(rest)))
+				next.data, rest = rest[:n], rest[n:]
+			}
+			if number == want && !yield(next) {
+				return
+			}
+		}
+	}
+}
+
+// get returns the first field of f with the given number.
+func (f field) get(number protowire.Number) field {
+	for found := range f.all(number) {
+		return found
+	}
+	return field{}
+}
+
+// list returns up to limit of the fields of f with the given number.
+func (f field) list(number protowire.Number, limit int) []field {
+	var fields []field
+	for found := range f.all(number) {
+		if fields = append(fields, found); len(fields) == limit {
+			break
+		}
+	}
+	return fields
+}
+
+// isSet reports whether f has a value other than zero, false or empty.
+func (f field) isSet() bool { return f.value != 0 }
+
+func (f field) isTruncated() bool { return uint64(len(f.data)) < f.value }
+
+// Field numbers from etcd's rpc.proto and kv.proto.
+const (
+	keyField       = 1 // in KeyValue and in the Range, Put and DeleteRange requests
+	rangeEndField  = 2 // in the Range and DeleteRange requests
+	responseHeader = 1 // in every response
+	headerRevision = 3
+	kvModRevision  = 3
+
+	rangeRevision       = 4
+	rangeKeysOnly       = 8
+	rangeResponseKVs    = 2
+	rangeResponseCount  = 4
+	rangeStreamResponse = 1
+
+	putValue       = 2
+	putIgnoreValue = 5
+
+	txnCompare           = 1
+	txnSuccess           = 2
+	txnFailure           = 3
+	txnResponseSucceeded = 2
+	txnResponseResults   = 3
+	compareKey           = 3
+
+	// RequestOp and ResponseOp use the same numbers.
+	opRange  = 1
+	opPut    = 2
+	opDelete = 3
+	opTxn    = 4
+
+	watchResponseEvents = 11
+	eventKV             = 2
+)

@@ -1,0 +1,94 @@
+package verify
+
+import (
+	"slices"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+)
+
+// A Kind says how members differ. Its value is the name that is used in output.
+type Kind string
+
+// The kinds of findings.
+const (
+	// MissingKey means that the divergent members lack a key. Without a majority,
+	// it means that only some members have it.
+	MissingKey Kind = "missing_key"
+	// ExtraKey means that the divergent members have a key that the majority lacks.
+	ExtraKey Kind = "extra_key"
+	// ChangedKey means that a key's value, version or lease differs.
+	ChangedKey Kind = "changed_key"
+	// KeyRevisionMismatch means that only a key's create or mod revision differs,
+	// as it does for every key that is written during a RevisionOffset.
+	KeyRevisionMismatch Kind = "key_revision_mismatch"
+	// MoreKeys stands for the keys that differ beyond those that an incident names.
+	MoreKeys Kind = "more_keys"
+	// RevisionOffset means that the store revision differs after the same log entry.
+	RevisionOffset Kind = "revision_offset"
+	// LeaseMismatch means that only some members have a lease.
+	LeaseMismatch Kind = "lease_mismatch"
+	// MemberListMismatch means that an entry of the member list differs.
+	MemberListMismatch Kind = "member_list_mismatch"
+)
+
+// IsSingleKey reports whether a finding of kind k stands for exactly one key.
+func (k Kind) IsSingleKey() bool { return k == MissingKey || k == ExtraKey || k == ChangedKey }
+
+// Judge returns f with Kind and Divergent set, according to [Attribute].
+func (f Finding) Judge(voterIDs []quorum.MemberID) Finding {
+	f.Divergent = Attribute(f, voterIDs).Minority()
+	switch f.Rule {
+	case RuleKey:
+		f.Kind = f.keyKind()
+	case RuleRevision:
+		f.Kind = RevisionOffset
+	case RuleLease:
+		f.Kind = LeaseMismatch
+	case RuleMembership:
+		f.Kind = MemberListMismatch
+	default:
+		f.Kind = Kind(f.Rule) // an unknown rule must not be shown as another
+	}
+	return f
+}
+
+func (f Finding) keyKind() Kind {
+	switch majority := f.Majority(); {
+	case f.DiffersOnlyInRevisions():
+		return KeyRevisionMismatch
+	case f.Fields&FieldPresence == 0:
+		return ChangedKey
+	case majority != nil && majority.KV == nil:
+		return ExtraKey
+	}
+	return MissingKey
+}
+
+// Majority returns the group from which f.Divergent differ, or nil if that is empty.
+func (f Finding) Majority() *Group {
+	for i, g := range f.Groups {
+		if len(f.Divergent) > 0 && !slices.Contains(f.Divergent, g.Members[0]) {
+			return &f.Groups[i]
+		}
+	}
+	return nil
+}
+
+// Members returns the sorted IDs of the members of all groups.
+func (f Finding) Members() []quorum.MemberID {
+	var ids []quorum.MemberID
+	for _, g := range f.Groups {
+		ids = append(ids, g.Members...)
+	}
+	slices.Sort(ids)
+	return ids
+}
+
+// Suspects returns the sorted IDs of the members that may be damaged: the
+// divergent ones or, if there is no majority, all that were compared.
+func (f Finding) Suspects() []quorum.MemberID {
+	if len(f.Divergent) > 0 {
+		return f.Divergent
+	}
+	return f.Members()
+}

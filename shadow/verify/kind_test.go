@@ -1,0 +1,44 @@
+package verify
+
+import (
+	"slices"
+	"testing"
+)
+
+func TestJudge(t *testing.T) {
+	// key returns a finding on a key that only the first group has.
+	key := func(with, without ids) Finding {
+		groups := []Group{{Members: with, State: State{KV: &KV{}}}, {Members: without}}
+		return Finding{Rule: RuleKey, Fields: FieldPresence, Groups: groups}
+	}
+	third := func(rule Rule, fields FieldMask) Finding {
+		return Finding{Rule: rule, Fields: fields, Groups: Partition(ids{3}, ids{1, 2}).Groups}
+	}
+	for _, tt := range []struct {
+		name                        string
+		finding                     Finding
+		wantKind                    Kind
+		wantDivergent, wantSuspects ids
+	}{
+		{"missing", key(ids{1, 2}, ids{3}), MissingKey, ids{3}, ids{3}},
+		{"extra", key(ids{1}, ids{2, 3}), ExtraKey, ids{1}, ids{1}},
+		{"tie", key(ids{2}, ids{1}), MissingKey, nil, ids{1, 2}},
+		{"tie with a learner", key(ids{2}, ids{1, 9}), MissingKey, nil, ids{1, 2, 9}},
+		{"value", third(RuleKey, FieldValue|FieldModRevision), ChangedKey, ids{3}, ids{3}},
+		{"key revisions", third(RuleKey, FieldCreateRevision|FieldModRevision), KeyRevisionMismatch, ids{3}, ids{3}},
+		{"store revision", third(RuleRevision, 0), RevisionOffset, ids{3}, ids{3}},
+		{"lease", third(RuleLease, 0), LeaseMismatch, ids{3}, ids{3}},
+		{"member list", third(RuleMembership, 0), MemberListMismatch, ids{3}, ids{3}},
+		{"unknown rule", third("auth", 0), "auth", ids{3}, ids{3}},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			f := tt.finding.Judge(ids{1, 2, 3})
+			if f.Kind != tt.wantKind || !slices.Equal(f.Divergent, tt.wantDivergent) {
+				t.Errorf("Judge() = %s on %v, want %s on %v", f.Kind, f.Divergent, tt.wantKind, tt.wantDivergent)
+			}
+			if !slices.Equal(f.Suspects(), tt.wantSuspects) {
+				t.Errorf("Suspects() = %v, want %v", f.Suspects(), tt.wantSuspects)
+			}
+		})
+	}
+}
