@@ -51,7 +51,7 @@ func (s *backgroundScan) scheduleReads(ctx context.Context) (wait time.Duration)
 	if s.cfg.Gate != nil {
 		blockedBy = s.cfg.Gate.BlockedBy()
 	}
-	rescanAfter := s.cfg.Incident.RescanAfter()
+	rescanAfter, isSkewed := s.cfg.Incident.RescanAfter(), s.cfg.Incident.HasRevisionSkew()
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -62,7 +62,13 @@ func (s *backgroundScan) scheduleReads(ctx context.Context) (wait time.Duration)
 		return time.Second
 	}
 	staleBefore := later(s.triggeredAt, now.Add(-min(minRescanAge, s.cfg.Interval)))
-	return s.startReads(s.table.quorum, staleBefore, func(ms *memberState, t task, expedited bool) {
+	// Any two members can have shown a mismatch, which a pass at the revision of a
+	// lagging quorum would seem to refute. With skew, a quorum may never catch up.
+	numReached := s.minMembers
+	if isSkewed {
+		numReached = s.table.quorum
+	}
+	return s.startReads(numReached, staleBefore, func(ms *memberState, t task, expedited bool) {
 		// The next read is paced even if this one panics.
 		defer s.withLock(func() { s.paceNextRead(ms, t, expedited, time.Now()) })
 		s.runTask(ctx, ms, t)

@@ -674,3 +674,5 @@ func TestRun_CompletesScanDespiteContinuousTriggers(t *testing.T) {
 		triggerUntil(time.Hour, func(s *Status) bool { return s.DivergentKeys == 0 })
 	})
 }
+
+func (h *scrubHarness) HasRevisionSkew() bool { return false }
