@@ -85,7 +85,7 @@ type decoder struct {
 func decode(call Call) []*task {
 	request, response := field{data: call.Request}, field{}
 	if len(call.Responses) > 0 {
-		response.data = call.Responses[0]
+		response.data = call.Responses[rand.IntN(len(call.Responses))] // a RangeStream has several
 	}
 	if call.Method == pb.KV_RangeStream_FullMethodName {
 		response = response.get(rangeStreamResponse)
