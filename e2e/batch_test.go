@@ -3,6 +3,7 @@ package e2e
 import (
 	"context"
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"testing"
 	"time"
@@ -26,8 +27,8 @@ func TestBatch_NeverReachesAffectedVersion(t *testing.T) {
 	for name, versions := range map[string][]string{
 		binary.Etcd34:  {binary.Etcd34, binary.Etcd34, binary.Etcd34},
 		binary.Etcd355: {binary.Etcd355, binary.Etcd355, binary.Etcd355},
-		// Two members must still support batches after one has been downgraded.
-		"mixed": {binary.Etcd34, binary.Etcd355, binary.Etcd35, binary.Etcd35, binary.Etcd35},
+		"mixed":        {binary.Etcd34, binary.Etcd355, binary.Etcd35},
+		"downgraded":   {binary.Etcd35, binary.Etcd35, binary.Etcd35},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -45,7 +46,7 @@ func TestBatch_NeverReachesAffectedVersion(t *testing.T) {
 			})
 			requireBatchesOnlyOnUnaffectedMembers(t, c)
 
-			if last := c.Members[len(c.Members)-1]; last.Version == binary.Etcd35 {
+			if last := c.Members[len(c.Members)-1]; name == "downgraded" {
 				last.Version = binary.Etcd355
 				if err := last.Restart(t.Context()); err != nil {
 					t.Fatal(err)
@@ -57,16 +58,15 @@ func TestBatch_NeverReachesAffectedVersion(t *testing.T) {
 	}
 }
 
-// requireBatchesOnlyOnUnaffectedMembers waits until the members that run
-// binary.Etcd35 have received more transactions, and all others more Range
-// requests. It fails the test if one of the others has received a transaction
-// since it started.
+// requireBatchesOnlyOnUnaffectedMembers waits until all members have received
+// more transactions or, if one of them is affected, more Range requests. It fails
+// the test if an affected member has received a transaction since it started.
 func requireBatchesOnlyOnUnaffectedMembers(t *testing.T, c *cluster.Cluster) {
 	t.Helper()
 	for _, m := range c.Members {
 		// Wait for enough Range requests to span more than one batch interval.
 		method, numMore := "Range", 20.0
-		if m.Version == binary.Etcd35 {
+		if !slices.ContainsFunc(c.Members, func(m *cluster.Member) bool { return m.Version != binary.Etcd35 }) {
 			method, numMore = "Txn", 3
 		}
 		want := numStartedRPCs(t, c, m, method) + numMore

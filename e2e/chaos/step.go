@@ -121,7 +121,7 @@ func (e *chaosEnv) waitForRecovery(ctx context.Context) error {
 		}
 		return current.keyChecks >= baseline.keyChecks+minKeyChecks &&
 			current.revisionChecks > baseline.revisionChecks &&
-			current.fullScans > baseline.fullScans
+			(current.fullScans > baseline.fullScans || e.Parallax.IsScanOnHold(ctx))
 	}
 
 	ctx, cancel := context.WithTimeout(ctx, busyHostTimeout)

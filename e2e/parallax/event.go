@@ -2,12 +2,14 @@ package parallax
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
 	"slices"
 	"strings"
 	"time"
 
 	"github.com/etcd-parallax/parallax/internal/divergencelog"
+	"github.com/etcd-parallax/parallax/internal/report"
 )
 
 // An IncidentEvent is a decoded line of the divergence log.
@@ -65,4 +67,12 @@ func (p *Process) WaitDivergentKey(
 		return IncidentEvent{}, time.Time{}, fmt.Errorf("wait for %s to be reported as divergent: %w", key, err)
 	}
 	return r.event, r.ReceivedAt, nil
+}
+
+// IsScanOnHold reports whether the status says that the scan is on hold, as it is
+// for up to ten minutes after repeated broken reads.
+func (p *Process) IsScanOnHold(ctx context.Context) bool {
+	var status report.Report
+	body, err := p.adminGet(ctx, "/v1/status")
+	return err == nil && json.Unmarshal(body, &status) == nil && status.HasNotice(report.CodeScanOnHold)
 }
