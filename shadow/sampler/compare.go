@@ -128,7 +128,9 @@ func (l *loop) compareBatch(ctx context.Context, voters []*cluster.Member, tasks
 // needsSingleRead reports whether a read of t alone can add to its result from a
 // batch, which confirms nothing, and fails as a whole for one key's sake.
 func (l *loop) needsSingleRead(t *task, res kvcheck.Result) bool {
-	if res.Reason == kvcheck.NotConfirmed || t.revision == 0 && l.cfg.Incident.HasRevisionSkew() {
+	// A member that missed a write cannot serve the other keys' revisions.
+	mayBeSkewed := kvcheck.AnyHasStatus(res.Responses, kvcheck.FutureRevision)
+	if res.Reason == kvcheck.NotConfirmed || t.revision == 0 && (mayBeSkewed || l.cfg.Incident.HasRevisionSkew()) {
 		return true
 	}
 	return kvcheck.AnyHasStatus(res.Responses, kvcheck.ResourceExhausted) ||
@@ -141,19 +143,17 @@ func (l *loop) compareSingle(ctx context.Context, members []*cluster.Member, t *
 	if t.trigger != TriggerRecheck {
 		opts.SampledAt = t.observedAt
 	}
-	if r.Revision == 0 && l.cfg.Incident.HasRevisionSkew() {
-		// A common revision would hide the latest writes of the members that are ahead.
-		res := l.cfg.Checker.CompareAtIndex(ctx, members, r, opts, l.cfg.Monitor.RevisionsAtIndex)
-		if len(res.Responses) > 0 {
-			return res
-		}
-	}
 	if r.Revision == 0 {
 		if r.Revision = l.cfg.Checker.CommonRevision(ctx, members); r.Revision == 0 {
 			return kvcheck.Result{Reason: kvcheck.TooFewMembers}
 		}
 	}
-	return l.cfg.Checker.Compare(ctx, members, r, opts)
+	res := l.cfg.Checker.Compare(ctx, members, r, opts)
+	if t.revision == 0 && res.Verdict != verify.Divergent && l.cfg.Incident.HasRevisionSkew() {
+		// The common revision hides the latest writes of the members that are ahead.
+		return l.cfg.Checker.CompareAtIndex(ctx, members, r, opts, l.cfg.Monitor.RevisionsAtIndex)
+	}
+	return res
 }
 
 // needsRetry reports whether comparing t a second later may show more than res.
