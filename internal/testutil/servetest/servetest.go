@@ -76,6 +76,11 @@ func NewKVClient(t *testing.T, address string) pb.KVClient {
 	return pb.NewKVClient(conn)
 }
 
+// httpClient has its own transport, because closing any httptest.Server closes
+// the idle connections of the default one. A process that has run out of file
+// descriptors cannot accept a replacement.
+var httpClient = &http.Client{Transport: &http.Transport{}, Timeout: testkit.WaitTimeout}
+
 // HTTPGet fetches url and returns the status code and body of the response. It
 // fails the test if no response is received, or if the response contains an
 // invalid report.
@@ -85,7 +90,7 @@ func HTTPGet(t *testing.T, url string) (status int, body string) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	response, err := http.DefaultClient.Do(request)
+	response, err := httpClient.Do(request)
 	if err != nil {
 		t.Fatal(err)
 	}
