@@ -42,7 +42,9 @@ type ledger struct {
 	isTrusted bool
 	// retryTrustAt is when a failed linearizable read may be repeated.
 	retryTrustAt time.Time
-	bounds       []bound // oldest first
+	// isReadRejected is set if repeating that read would most likely fail again.
+	isReadRejected bool
+	bounds         []bound // oldest first
 }
 
 // A bound states that revAt(applied) ≤ revision and, if isTrusted is set, that
@@ -89,6 +91,15 @@ func (l *ledger) add(s StatusSample, now time.Time) bool {
 // nothing about the Status requests in flight, which now count as overlapping.
 func (l *ledger) trust(now time.Time) {
 	l.isTrusted, l.updatedAt = true, now
+}
+
+// awaitsTrustedBound reports whether a revision that is too high would still go
+// unnoticed, although the member can be expected to serve a linearizable read.
+func (l *ledger) awaitsTrustedBound() bool {
+	if n := len(l.bounds); n > 0 && l.bounds[n-1].isTrusted {
+		return false
+	}
+	return l.isTrusted || !l.latest.IsLearner && l.latest.LeaderID != 0 && !l.isReadRejected
 }
 
 // revisionAt returns the range in which revAt(index) lies, given that an entry

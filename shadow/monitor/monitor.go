@@ -234,8 +234,7 @@ func (m *Monitor) prune(view *cluster.View) {
 // yet to be asked for the rule's list. m.mu must be held.
 func (m *Monitor) awaitsListing(view *cluster.View, rule verify.Rule) bool {
 	return slices.ContainsFunc(view.Members, func(member *cluster.Member) bool {
-		if member.IsLearner || member.ConnectedFor() == 0 ||
-			m.hasFailed(verify.RuleRevision, member) || m.hasFailed(rule, member) {
+		if !m.isRespondingVoter(member) || m.hasFailed(rule, member) {
 			return false
 		}
 		l := m.evidence.ledgers[member.ID]
@@ -243,9 +242,24 @@ func (m *Monitor) awaitsListing(view *cluster.View, rule verify.Rule) bool {
 	})
 }
 
-// IsSettled reports whether the monitor has read the lists of every voter that
-// serves them, and has no mismatch to follow up. [Monitor.Coverage] lists the
-// members that it cannot read.
+// awaitsRevision reports whether a responding voter has a new ledger whose
+// revision has yet to be compared. m.mu must be held.
+func (m *Monitor) awaitsRevision(view *cluster.View) bool {
+	return slices.ContainsFunc(view.Members, func(member *cluster.Member) bool {
+		l := m.evidence.ledgers[member.ID]
+		return m.isRespondingVoter(member) && (l == nil || l.awaitsTrustedBound())
+	})
+}
+
+// isRespondingVoter reports whether member is a connected voter whose latest
+// Status request has not failed. m.mu must be held.
+func (m *Monitor) isRespondingVoter(member *cluster.Member) bool {
+	return !member.IsLearner && member.ConnectedFor() != 0 && !m.hasFailed(verify.RuleRevision, member)
+}
+
+// IsSettled reports whether the monitor has read the revision and the lists of
+// every voter that serves them, and has no mismatch to follow up.
+// [Monitor.Coverage] lists the members that it cannot read.
 func (m *Monitor) IsSettled() bool {
 	view := m.cfg.Members.View()
 	m.mu.Lock()
@@ -255,7 +269,7 @@ func (m *Monitor) IsSettled() bool {
 			return false
 		}
 	}
-	return len(m.evidence.gaps) == 0
+	return len(m.evidence.gaps) == 0 && !m.awaitsRevision(view)
 }
 
 // Regroup groups the members by what they have returned since the given time

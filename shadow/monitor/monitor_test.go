@@ -113,6 +113,35 @@ func TestMonitor_IsNotSettledByUnreadOrUnprovedLists(t *testing.T) {
 	}
 }
 
+// An entry that is applied twice looks like a snapshot, and starts a new ledger.
+// If that happens during a poll, the lists are read before the ledger is trusted.
+func TestMonitor_IsNotSettledUntilNewLedgerIsCompared(t *testing.T) {
+	h := newHarness(t)
+	h.pollUntil("the monitor to settle", h.IsSettled)
+	for _, m := range h.Members {
+		m.Update(applyWrite)
+	}
+	h.Members[2].Update(func(m *membertest.Member) { m.Revision++ })
+	for _, rule := range listRules {
+		h.checkLists(t.Context(), h.cfg.Members.View(), rule)
+	}
+	if h.IsSettled() {
+		t.Error("settled before the new revision was compared")
+	}
+	h.pollUntil("a finding", func() bool { return len(h.findings) > 0 })
+}
+
+func TestMonitor_IsNotSettledByFailedLinearizableRead(t *testing.T) {
+	h := newHarness(t, func(m *membertest.Member) {
+		m.Revision++
+		m.MethodErrors = map[string]error{pb.KV_Range_FullMethodName: rpctypes.ErrGRPCLeaderChanged}
+	})
+	h.pollOnce()
+	if h.IsSettled() {
+		t.Error("settled although a revision was not compared")
+	}
+}
+
 func TestMonitor_RejectedRequestsReduceCoverage(t *testing.T) {
 	for wantReason, err := range map[string]error{
 		"permission denied": rpctypes.ErrGRPCPermissionDenied,

@@ -119,6 +119,7 @@ func (m *Monitor) establishTrust(ctx context.Context, member *cluster.Member, l 
 	resp := send(ctx, m, member, verify.RuleRevision, m.cfg.RequestTimeout, member.LinearizableRevision)
 	m.withLock(func() {
 		l.retryTrustAt = time.Now().Add(retryInterval)
+		l.isReadRejected = describeRejection(resp.Err) != ""
 		if resp.Err == nil && resp.Epoch == l.latest.Epoch {
 			l.trust(time.Now())
 		}
