@@ -14,6 +14,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -212,15 +213,23 @@ func (ft *faultTrial) waitForOutcome() {
 
 // repairAndWaitForClose repairs the faulty members and waits up to ten minutes
 // for the incident to close.
+//
+// Closing takes a scan, which pauses if disruptions have broken its reads. One
+// such pause does not count toward the limit, because it can be just as long.
 func (ft *faultTrial) repairAndWaitForClose() {
 	h := ft.h
 	for _, m := range ft.faultyMembers {
 		h.cluster.Repair(m)
 	}
 
+	const maxScanPause = 10 * time.Minute
+	var pausedFor time.Duration
 	for start := time.Now(); h.incidentStatus().IsOpen(); time.Sleep(time.Second) {
 		ft.verifyFinding(h.incidentStatus())
-		if time.Since(start) <= 10*time.Minute {
+		if scan := h.detector.ScrubStatus(); scan != nil && scan.BlockedBy == kvcheck.ReadsSuspended.Reason() {
+			pausedFor = min(pausedFor+time.Second, maxScanPause)
+		}
+		if time.Since(start)-pausedFor <= 10*time.Minute {
 			continue
 		}
 		if ft.isBlockedByDegradedMember() {
