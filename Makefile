@@ -78,11 +78,9 @@ REVISION = $(shell git rev-parse --verify --quiet HEAD 2>/dev/null)
 # Helm copies modification times into the package, so it packages a copy of the
 # chart in which they are fixed.
 .PHONY: release
-release: $(RELEASE_BINARIES) $(filter $(BUILT_HELM),$(HELM)) ## Build Linux and macOS binaries, their SBOMs, an OCI image, the
+release: image $(filter $(BUILT_HELM),$(HELM)) ## Build Linux and macOS binaries, their SBOMs, an OCI image, the
 ## chart, the manifests and checksums in bin. Does not need
 ## Docker. RELEASE_PLATFORMS=linux-amd64 builds one platform.
-	$(PIN_TOOLCHAIN) $(GO) build -C tools/release -o $(CURDIR)/bin/release .
-	bin/release '$(VERSION)' '$(REVISION)' $(RELEASE_BINARIES)
 	rm -rf bin/chart && cp -RL $(CHART) bin/chart && cp LICENSE bin/chart/
 	TZ=UTC find bin/chart -exec touch -t 200001010000 {} +
 	$(HELM) package bin/chart --destination bin --version $(VERSION:v%=%) --app-version $(VERSION)
@@ -90,6 +88,12 @@ release: $(RELEASE_BINARIES) $(filter $(BUILT_HELM),$(HELM)) ## Build Linux and 
 	cd bin && sha256sum parallax-image.tar parallax-manifests.tar.gz parallax-$(VERSION:v%=%).tgz \
 		$(notdir $(RELEASE_BINARIES) $(RELEASE_BINARIES:=.cdx.json)) >SHA256SUMS
 	@cat bin/SHA256SUMS
+
+# This is the part of a release that does not need Helm.
+.PHONY: image
+image: $(RELEASE_BINARIES)
+	$(PIN_TOOLCHAIN) $(GO) build -C tools/release -o $(CURDIR)/bin/release .
+	bin/release '$(VERSION)' '$(REVISION)' $(RELEASE_BINARIES)
 
 .PHONY: $(RELEASE_BINARIES)
 $(RELEASE_BINARIES): bin/parallax-%:
@@ -139,10 +143,10 @@ else
 endif
 
 .PHONY: test-e2e
-test-e2e: $(filter $(BUILT_HELM),$(HELM)) ## Run the other end-to-end tests on etcd 3.4 to 3.7, with the
+test-e2e: ## Run the other end-to-end tests on etcd 3.4 to 3.7, with the
 ## race detector in Parallax. E2E_ETCD=ends selects 3.5 and 3.7.
 	$(if $(RACE),,$(NO_RACE))
-	cd e2e && $(GO) run ./cmd/build && $(if $(RACE),E2E_RACE=1) HELM=$(HELM) $(GO) test -count=1 -p 2 -timeout 40m $$($(GO) list ./... | grep -v '/e2e/smoke$$')
+	cd e2e && $(GO) run ./cmd/build && $(if $(RACE),E2E_RACE=1) $(GO) test -count=1 -p 2 -timeout 40m $$($(GO) list ./... | grep -v '/e2e/smoke$$')
 
 .PHONY: fuzz
 fuzz: ## Run every fuzz test for DURATION (default 10s), one per
@@ -150,12 +154,16 @@ fuzz: ## Run every fuzz test for DURATION (default 10s), one per
 	@GO="$(GO)" .ci/fuzz $(or $(DURATION),10s) $(ONLY)
 
 .PHONY: e2e-kube
-e2e-kube: ## Test the manifests in deploy, then run a real Kubernetes
-## control plane through Parallax (the first run spends five
-## minutes building Kubernetes).
-	$(MAKE) release RELEASE_PLATFORMS=$(LINUX_PLATFORM)
-	cd e2e && $(GO) build -o bin/deploy ./deploy && HELM=$(HELM) bin/deploy
+e2e-kube: ## Run a real kube-apiserver through Parallax. Needs micromamba.
 	cd e2e && $(GO) build -o bin/kube ./kube && exec bin/kube
+
+.PHONY: test-kubernetes
+test-kubernetes: ## Run the image, the manifests and the chart on a real kubeadm
+## cluster (20 minutes). Needs root; see e2e/README.md.
+## RUN=Observer selects tests, and KEEP=1 keeps the cluster.
+	@e2e/kubernetes/cluster.sh e2e/bin/_kubeadm check
+	$(MAKE) image RELEASE_PLATFORMS=linux-amd64
+	cd e2e/kubernetes && $(GO) test -count=1 -timeout=1h -failfast -v -run='/$(RUN)' -args -kubeadm $(if $(KEEP),-keep)
 
 # promtool is built without service discovery, which rule tests do not need.
 # That leaves a third of the modules and saves minutes.
@@ -212,9 +220,9 @@ ACTIONLINT ?= $(GO) run github.com/rhysd/actionlint/cmd/actionlint@v$(ACTIONLINT
 # shellcheck runs first because actionlint silently skips the scripts in a
 # workflow if shellcheck is missing.
 .PHONY: lint-ci
-lint-ci: ## Check the scripts in .ci with shellcheck, which must be
+lint-ci: ## Check the shell scripts with shellcheck, which must be
 ## installed, and the GitHub workflows with actionlint.
-	shellcheck .ci/*
+	shellcheck .ci/* deploy/kubernetes/kubeadm/back deploy/kubernetes/kubeadm/upgrade e2e/kubernetes/cluster.sh
 	$(ACTIONLINT) .github/workflows/*.yml
 
 .PHONY: vulncheck
@@ -254,7 +262,7 @@ pictures: ## Take the status page screenshots in docs/images. Needs Chromium.
 
 .PHONY: prebuild
 prebuild: ## Build what other targets build on first use: every etcd
-## version, Kubernetes, the linter and the release (15 minutes).
+## version, the linter and the release. Also installs Kubernetes.
 	cd e2e && $(GO) run ./cmd/build -all
 	$(MAKE) lint release vet-darwin RELEASE_PLATFORMS=$(LINUX_PLATFORM)
 

@@ -15,8 +15,8 @@ import (
 	"github.com/etcd-parallax/parallax/config"
 )
 
-// The tests in this file only parse the Kubernetes manifests. "make e2e-kube"
-// applies them to a real API server.
+// The tests in this file only parse the Kubernetes manifests.
+// "make test-kubernetes" runs them.
 
 type container struct {
 	Image           string
@@ -115,7 +115,7 @@ func TestManifests_PassValidFlagsToServe(t *testing.T) {
 			t.Fatalf("%s: the container has no arguments", dir)
 		}
 		if c.Args[0] != "serve" {
-			continue // "make e2e-kube" runs the CronJob's command
+			continue // "make test-kubernetes" runs the CronJob's command
 		}
 		flags := pflag.NewFlagSet(dir, pflag.ContinueOnError)
 		config.RegisterFlags(flags)

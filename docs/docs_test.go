@@ -27,6 +27,9 @@ func readMarkdownFiles(t *testing.T) map[string]string {
 	t.Helper()
 	files := map[string]string{}
 	err := filepath.WalkDir("..", func(path string, _ fs.DirEntry, err error) error {
+		if filepath.Base(path) == "bin" {
+			return fs.SkipDir // build output and downloads
+		}
 		if err != nil || filepath.Ext(path) != ".md" {
 			return err
 		}

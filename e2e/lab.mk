@@ -49,7 +49,7 @@ repair-trial: ## Damage a cluster for a person to repair, and then check
 
 .PHONY: repair-statefulset
 repair-statefulset: ## Repair etcd in a StatefulSet using only the printed kubectl
-## commands (5 minutes; needs root, and builds Kubernetes).
+## commands (5 minutes; needs root and micromamba).
 ## With MANUAL=/absolute/dir, repair one cluster by hand instead.
 ## Example option: ONLY=script
 	cd e2e && $(GO) test ./statefulset -count=1 -timeout=90m -v -run '/$(ONLY)' -args $(if $(MANUAL),-manual $(MANUAL),-all)

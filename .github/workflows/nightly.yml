@@ -33,6 +33,8 @@ jobs:
         with: {persist-credentials: false}
       - uses: actions/setup-go@v6
         with: {go-version-file: go.mod, cache-dependency-path: "**/go.sum"}
+      - uses: mamba-org/setup-micromamba@v2
+        if: matrix.make == 'e2e-kube'
       # Each night simulates different clusters. Seeds of a million or more select other traffic profiles.
       - name: Choose the first seed
         if: startsWith(matrix.make, 'simulate')

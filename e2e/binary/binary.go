@@ -1,9 +1,8 @@
 // Package binary builds the programs that the end-to-end tests run and caches
 // them in e2e/bin.
 //
-// etcd and Kubernetes are built from source. Each directory e2e/etcd/v* and
-// e2e/kubernetes/v* is a Go module whose go.mod and go.sum pin one version.
-// Nothing is downloaded from anywhere but the Go module proxy.
+// etcd is built from source. Each directory e2e/etcd/v* is a Go module whose
+// go.mod and go.sum pin one version. Kubernetes is installed from conda-forge.
 package binary
 
 import (
@@ -46,9 +45,6 @@ const (
 // etcdctlVersion is the version of etcdctl and etcdutl that is used with every
 // server version. Its module lists both programs as tools.
 const etcdctlVersion = Etcd36
-
-// kubernetesVersion is the Kubernetes release pinned in e2e/kubernetes.
-const kubernetesVersion = "1.36.3"
 
 // EtcdVersions returns the etcd versions that the full test suite runs against,
 // oldest first. If E2E_ETCD=ends is set, it returns only the oldest and the
@@ -97,42 +93,27 @@ func Etcd(ctx context.Context, version string) (string, error) {
 	case version < "3.5":
 		pkg = "go.etcd.io/etcd" // etcd was a single module before 3.5
 	}
-	return buildPinned(ctx, filepath.Join("etcd", "v"+version), version, "etcd", pkg, env...)
+	return buildPinned(ctx, version, "etcd", pkg, env...)
 }
 
 // Etcdctl returns the path of the etcdctl binary, building it if necessary.
 func Etcdctl(ctx context.Context) (string, error) {
-	moduleDir := filepath.Join("etcd", "v"+etcdctlVersion)
-	return buildPinned(ctx, moduleDir, etcdctlVersion, "etcdctl", "go.etcd.io/etcd/etcdctl/v3")
+	return buildPinned(ctx, etcdctlVersion, "etcdctl", "go.etcd.io/etcd/etcdctl/v3")
 }
 
 // Etcdutl returns the path of the etcdutl binary, building it if necessary.
 func Etcdutl(ctx context.Context) (string, error) {
-	moduleDir := filepath.Join("etcd", "v"+etcdctlVersion)
-	return buildPinned(ctx, moduleDir, etcdctlVersion, "etcdutl", "go.etcd.io/etcd/etcdutl/v3")
-}
-
-// Kubernetes returns the path of a Kubernetes binary such as "kube-apiserver",
-// building it first if necessary.
-func Kubernetes(ctx context.Context, name string) (string, error) {
-	pkg := "k8s.io/kubernetes/cmd/" + name
-	if name == "kube-apiserver" {
-		// The pinning module has its own main package for the API server. The
-		// comment in that package explains why.
-		pkg = "./" + name
-	}
-	return buildPinned(ctx, filepath.Join("kubernetes", "v"+kubernetesVersion), kubernetesVersion, name, pkg)
+	return buildPinned(ctx, etcdctlVersion, "etcdutl", "go.etcd.io/etcd/etcdutl/v3")
 }
 
 // buildPinned builds pkg as e2e/bin/<version>/<name> and returns that path.
-// moduleDir is the directory, relative to e2e, of the module that pins the
-// version. A pinned version never changes, so an existing binary is reused.
-func buildPinned(ctx context.Context, moduleDir, version, name, pkg string, env ...string) (string, error) {
+// A pinned version never changes, so an existing binary is reused.
+func buildPinned(ctx context.Context, version, name, pkg string, env ...string) (string, error) {
 	root, err := sourceRoot()
 	if err != nil {
 		return "", err
 	}
-	module := filepath.Join(root, moduleDir)
+	module := filepath.Join(root, "etcd", "v"+version)
 	if _, err := os.Stat(filepath.Join(module, "go.mod")); err != nil {
 		return "", fmt.Errorf("%s %s: module %s not found; add it or use one of %s",
 			name, version, module, strings.Join(KnownEtcdVersions(), ", "))
@@ -152,13 +133,8 @@ func buildPinned(ctx context.Context, moduleDir, version, name, pkg string, env 
 	}
 
 	// etcd and etcdctl are compiled with the same compiler flags as Parallax,
-	// so that the demo compiles their shared dependencies only once. Kubernetes
-	// compiles in two thirds of the time without inlining and debug
-	// information.
+	// so that the demo compiles their shared dependencies only once.
 	flags := []string{"-ldflags=-s -w"}
-	if !strings.HasPrefix(moduleDir, "etcd") {
-		flags = append(flags, "-trimpath", "-gcflags=all=-l -dwarf=false", "-gcflags=std=")
-	}
 
 	// Announce the build, because the calling test would otherwise seem to
 	// hang.

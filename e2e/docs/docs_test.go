@@ -20,16 +20,17 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 var skippedCommands = map[string]string{
 	"sudo parallax check":         "there is no control-plane node; see TestCheck_DetectsEtcdOnControlPlaneNode",
 	"crictl ":                     "there is no kubelet",
-	"kubeadm certs renew ":        "there is no control-plane node; make e2e-kube runs these commands",
+	"kubeadm certs renew ":        "there is no control-plane node; make test-kubernetes runs these commands",
 	"systemctl stop rke2-server":  "there is no RKE2 node",
 	"systemctl start rke2-server": "there is no RKE2 node",
 	"rke2 server ":                "there is no RKE2 node",
 	"scp ":                        "there is no other host",
 
 	// These commands would change the host that runs the tests.
-	"parallax repair stop-member ":      "see TestRepair",
-	"parallax repair stop-controllers":  "see TestRepair",
-	"parallax repair start-controllers": "see TestRepair",
+	"mkdir -p /var/lib/parallax && touch ": "see make test-kubernetes",
+	"parallax repair stop-member ":         "see TestRepair",
+	"parallax repair stop-controllers":     "see TestRepair",
+	"parallax repair start-controllers":    "see TestRepair",
 
 	// These commands need a cluster in a particular state.
 	"etcdctl --endpoints=$KEEP alarm disarm &&":  "see TestRunbook_DisarmsAlarmCausedByOldRevisions",
@@ -41,8 +42,8 @@ var skippedCommands = map[string]string{
 // testedElsewhere maps documents that this package skips to the test that
 // covers them.
 var testedElsewhere = map[string]string{
-	"docs/kubernetes.md": "make e2e-kube (e2e/deploy)",
-	statefulSetPage:      "TestStatefulSetPage_ChecksWork and make e2e-kube (e2e/deploy)",
+	"docs/kubernetes.md": "make test-kubernetes",
+	statefulSetPage:      "TestStatefulSetPage_ChecksWork and make test-kubernetes",
 }
 
 // TestDocumentedCommands_Succeed runs the commands of each document in order.

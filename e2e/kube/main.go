@@ -72,7 +72,7 @@ func run(ctx context.Context) error {
 // binaryPaths maps program names to the paths of their binaries.
 type binaryPaths map[string]string
 
-// buildBinaries builds Parallax and the Kubernetes control plane components.
+// buildBinaries builds Parallax and installs the Kubernetes control plane components.
 func buildBinaries(ctx context.Context) (binaryPaths, error) {
 	binaries := make(binaryPaths)
 	for _, name := range []string{"kube-apiserver", "kube-controller-manager", "kube-scheduler"} {

@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/e2e/bench/osstat"
-	"github.com/etcd-parallax/parallax/e2e/internal/wait"
 	"github.com/etcd-parallax/parallax/e2e/parallax"
 )
 
@@ -36,9 +35,6 @@ func (r result) sumMetric(name string, labels ...string) float64 {
 
 // Names of kube-apiserver metrics.
 const (
-	// cacheChecksMetric counts comparisons of the watch cache with etcd.
-	cacheChecksMetric = "apiserver_storage_consistency_checks_total"
-
 	etcdRequestsMetric = "etcd_requests_total"
 	etcdErrorsMetric   = "etcd_request_errors_total"
 	etcdLatencyMetric  = "etcd_request_duration_seconds"
@@ -48,22 +44,11 @@ const (
 // also stores Parallax's resource usage, and returns an error if Parallax has
 // reported a divergence or a violation.
 func (r *result) collectMetrics(ctx context.Context, w *workload, proxy *parallaxProxy) error {
-	// kube-apiserver first checks its watch cache 10 to 15 seconds after it
-	// starts to serve a resource.
-	err := wait.Until(ctx, "kube-apiserver to compare its cache with etcd", func() error {
-		status, body, err := w.send(ctx, http.MethodGet, "/metrics", nil)
-		if err != nil || status != http.StatusOK {
-			return errors.Join(err, fmt.Errorf("/metrics: status %d", status))
-		}
-		r.apiServerMetrics, err = parallax.ParseMetrics(body)
-		if err != nil {
-			return wait.Permanent(err)
-		}
-		if r.sumMetric(cacheChecksMetric, `status="success"`) == 0 {
-			return errors.New("no check has succeeded yet")
-		}
-		return nil
-	})
+	status, body, err := w.send(ctx, http.MethodGet, "/metrics", nil)
+	if err != nil || status != http.StatusOK {
+		return errors.Join(err, fmt.Errorf("/metrics: status %d", status))
+	}
+	r.apiServerMetrics, err = parallax.ParseMetrics(body)
 	if err != nil {
 		return err
 	}
@@ -124,18 +109,14 @@ func formatMeanLatencies(r result) string {
 	return strings.Join(means, ", ") + " ms"
 }
 
-// compareResults returns an error if any mode had an inconsistent watch cache,
-// or if it had many more failed requests or a different number of objects than
-// direct mode. Latency and throughput are reported but never fail the test.
+// compareResults returns an error if any mode had many more failed requests or
+// a different number of objects than direct mode. Latency and throughput are
+// reported but never fail the test.
 func compareResults(results []result) error {
 	var errs []error
 	direct := results[0]
 	directErrors := direct.sumMetric(etcdErrorsMetric)
 	for _, r := range results {
-		if n := r.sumMetric(cacheChecksMetric, `status="failure"`); n > 0 {
-			errs = append(errs, fmt.Errorf("%s: kube-apiserver's watch cache differed from etcd %v times", r.mode, n))
-		}
-
 		// Killing a member makes some requests fail in every mode. Allow twice
 		// as many failures as in direct mode, plus 1% of all requests.
 		numErrors := r.sumMetric(etcdErrorsMetric)

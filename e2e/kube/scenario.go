@@ -231,7 +231,8 @@ func isScheduled(pod object) bool {
 }
 
 // checkNoLostUpdates checks that every remaining ConfigMap contains the value
-// of its last acknowledged update.
+// of its last acknowledged update. kube-apiserver serves the list from its
+// watch cache, so this also detects a lost watch event.
 func (w *workload) checkNoLostUpdates(ctx context.Context) error {
 	configMaps, err := w.listObjects(ctx, "/api/v1/configmaps")
 	if err != nil {

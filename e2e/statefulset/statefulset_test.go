@@ -36,7 +36,7 @@ import (
 )
 
 var (
-	runAll    = flag.Bool("all", false, "run TestRepair_StatefulSet (needs root, and builds Kubernetes)")
+	runAll    = flag.Bool("all", false, "run TestRepair_StatefulSet (needs root and micromamba)")
 	manualDir = flag.String("manual", "", "run TestRepair_Manually, and create its scripts in this `directory`")
 )
 

@@ -34,16 +34,22 @@ spec:
                 - weight: 100
                   preference:
                     matchExpressions: [{key: node-role.kubernetes.io/etcd, operator: Exists}]
-          tolerations: [{operator: Exists}]
+          # Tolerating every taint would also allow a node that has failed.
+          tolerations:
+            - {key: node-role.kubernetes.io/control-plane, operator: Exists}
+            - {key: node-role.kubernetes.io/etcd, operator: Exists}
+            - {key: CriticalAddonsOnly, operator: Exists}
+            - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
+            - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
           containers:
             - name: parallax
               image: ghcr.io/etcd-parallax/parallax:v0.0.0-dev
               args:
                 - check
                 - --endpoints=https://127.0.0.1:2379
-                - --cacert=/etc/parallax/ca.crt
-                - --cert=/etc/parallax/client.crt
-                - --key=/etc/parallax/client.key
+                - --cacert=/etc/kubernetes/pki/etcd/ca.crt
+                - --cert=/etc/kubernetes/pki/etcd/healthcheck-client.crt
+                - --key=/etc/kubernetes/pki/etcd/healthcheck-client.key
                 # Give a restarting member time to come back.
                 - --wait=10m
               envFrom:
@@ -61,10 +67,12 @@ spec:
                 capabilities: {drop: [ALL]}
                 seccompProfile: {type: RuntimeDefault}
                 seLinuxOptions: {type: spc_t}
+              # The paths are the same as on the node, so that the commands that
+              # Parallax suggests also work there.
               volumeMounts:
-                - {name: ca, mountPath: /etc/parallax/ca.crt, readOnly: true}
-                - {name: client-cert, mountPath: /etc/parallax/client.crt, readOnly: true}
-                - {name: client-key, mountPath: /etc/parallax/client.key, readOnly: true}
+                - {name: ca, mountPath: /etc/kubernetes/pki/etcd/ca.crt, readOnly: true}
+                - {name: client-cert, mountPath: /etc/kubernetes/pki/etcd/healthcheck-client.crt, readOnly: true}
+                - {name: client-key, mountPath: /etc/kubernetes/pki/etcd/healthcheck-client.key, readOnly: true}
           # The files are mounted individually, because their directory also
           # contains the key of etcd's CA. With the type File, the Pod does not
           # start if a file is missing, and nothing is created in its place.

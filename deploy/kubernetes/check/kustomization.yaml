@@ -1,6 +1,6 @@
 # Runs "parallax check" once a day on a kubeadm control plane node. The check
-# does not modify any data in etcd. For other distributions, use ../check-rke2,
-# ../check-k3s, ../check-openshift or ../talos.
+# does not modify any data in etcd. For other distributions, see
+# docs/kubernetes.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

@@ -1,5 +1,6 @@
 # Runs Parallax as a proxy on a kubeadm control plane node. Copy this file to
-# /etc/kubernetes/manifests/. kubeadm never modifies it.
+# /etc/kubernetes/manifests/. kubeadm never modifies it. Once kube-apiserver
+# uses the proxy, change the Pod only with the script "upgrade".
 apiVersion: v1
 kind: Pod
 metadata:
@@ -21,18 +22,24 @@ spec:
         # Clients must present a certificate signed by etcd's CA, as
         # kube-apiserver already does.
         - --listen-client-urls=https://127.0.0.1:23790
-        - --cert-file=/etc/parallax/server.crt
-        - --key-file=/etc/parallax/server.key
-        - --trusted-ca-file=/etc/parallax/ca.crt
+        - --cert-file=/etc/kubernetes/pki/etcd/server.crt
+        - --key-file=/etc/kubernetes/pki/etcd/server.key
+        - --trusted-ca-file=/etc/kubernetes/pki/etcd/ca.crt
         # Append the addresses of all etcd members, for example
         # https://10.0.0.1:2379,https://10.0.0.2:2379. Parallax prefers the
         # member on this node.
         - --endpoints=https://127.0.0.1:2379
-        - --cacert=/etc/parallax/ca.crt
-        - --cert=/etc/parallax/client.crt
-        - --key=/etc/parallax/client.key
+        - --cacert=/etc/kubernetes/pki/etcd/ca.crt
+        - --cert=/etc/kubernetes/pki/etcd/healthcheck-client.crt
+        - --key=/etc/kubernetes/pki/etcd/healthcheck-client.key
+        # The script "upgrade" depends on the next three flags.
+        - --reuse-port
+        - --listen-admin-urls=http://127.0.0.1:23791
         - --listen-metrics-urls=http://0.0.0.0:23794
+        # Let requests finish when another Pod takes over.
+        - --shutdown-timeout=10s
         - --data-dir=/var/lib/parallax
+        - --shadow-pause-file=/var/lib/parallax/paused
         - --log-format=json
       ports:
         - {name: parallax, containerPort: 23794}
@@ -53,12 +60,14 @@ spec:
         capabilities: {drop: [ALL]}
         seccompProfile: {type: RuntimeDefault}
         seLinuxOptions: {type: spc_t}
+      # The paths are the same as on the node, so that the commands that
+      # Parallax suggests also work there.
       volumeMounts:
-        - {name: ca, mountPath: /etc/parallax/ca.crt, readOnly: true}
-        - {name: client-cert, mountPath: /etc/parallax/client.crt, readOnly: true}
-        - {name: client-key, mountPath: /etc/parallax/client.key, readOnly: true}
-        - {name: server-cert, mountPath: /etc/parallax/server.crt, readOnly: true}
-        - {name: server-key, mountPath: /etc/parallax/server.key, readOnly: true}
+        - {name: ca, mountPath: /etc/kubernetes/pki/etcd/ca.crt, readOnly: true}
+        - {name: client-cert, mountPath: /etc/kubernetes/pki/etcd/healthcheck-client.crt, readOnly: true}
+        - {name: client-key, mountPath: /etc/kubernetes/pki/etcd/healthcheck-client.key, readOnly: true}
+        - {name: server-cert, mountPath: /etc/kubernetes/pki/etcd/server.crt, readOnly: true}
+        - {name: server-key, mountPath: /etc/kubernetes/pki/etcd/server.key, readOnly: true}
         - {name: data, mountPath: /var/lib/parallax}
   # The files are mounted individually, because their directory also
   # contains the key of etcd's CA. With the type File, the Pod does not

@@ -7,9 +7,11 @@ metadata:
 spec:
   replicas: 1
   # Two concurrent Pods would double the load on etcd.
-  strategy: {type: Recreate}
+  # The Recreate strategy would wait forever for a Pod on a failed node.
+  strategy:
+    rollingUpdate: {maxSurge: 0, maxUnavailable: 1}
   selector:
-    matchLabels: {app.kubernetes.io/name: parallax}
+    matchLabels: {app.kubernetes.io/name: parallax, parallax: observer}
   template:
     metadata:
       labels: {app.kubernetes.io/name: parallax, parallax: observer}
@@ -30,24 +32,36 @@ spec:
             - weight: 100
               preference:
                 matchExpressions: [{key: node-role.kubernetes.io/etcd, operator: Exists}]
-      tolerations: [{operator: Exists}]
+      # Tolerating every taint would also allow a node that has failed.
+      tolerations:
+        - {key: node-role.kubernetes.io/control-plane, operator: Exists}
+        - {key: node-role.kubernetes.io/etcd, operator: Exists}
+        - {key: CriticalAddonsOnly, operator: Exists}
+        - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
+        - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
       containers:
         - name: parallax
           image: ghcr.io/etcd-parallax/parallax:v0.0.0-dev
           args:
             - serve
             - --endpoints=https://127.0.0.1:2379
-            - --cacert=/etc/parallax/ca.crt
-            - --cert=/etc/parallax/client.crt
-            - --key=/etc/parallax/client.key
-            - --listen-metrics-urls=http://0.0.0.0:23794
-            - --data-dir=/var/lib/parallax
+            - --cacert=/etc/kubernetes/pki/etcd/ca.crt
+            - --cert=/etc/kubernetes/pki/etcd/healthcheck-client.crt
+            - --key=/etc/kubernetes/pki/etcd/healthcheck-client.key
+            # The ports and the data directory differ from those of the static
+            # Pod, so that both can run on one node.
+            - --listen-metrics-urls=http://0.0.0.0:23793
+            - --data-dir=/var/lib/parallax/observer
+            - --shadow-pause-file=/var/lib/parallax/paused
             - --log-format=json
+          env:
+            # "parallax status" and "parallax log" also read this variable.
+            - {name: PARALLAX_LISTEN_ADMIN_URLS, value: "http://127.0.0.1:23792"}
           envFrom:
             # Set options here as variables, such as PARALLAX_CLUSTER_NAME.
             - configMapRef: {name: parallax, optional: true}
           ports:
-            - {name: parallax, containerPort: 23794}
+            - {name: parallax, containerPort: 23793}
           readinessProbe:
             httpGet: {path: /readyz, port: parallax}
           resources:
@@ -62,10 +76,12 @@ spec:
             capabilities: {drop: [ALL]}
             seccompProfile: {type: RuntimeDefault}
             seLinuxOptions: {type: spc_t}
+          # The paths are the same as on the node, so that the commands that
+          # Parallax suggests also work there.
           volumeMounts:
-            - {name: ca, mountPath: /etc/parallax/ca.crt, readOnly: true}
-            - {name: client-cert, mountPath: /etc/parallax/client.crt, readOnly: true}
-            - {name: client-key, mountPath: /etc/parallax/client.key, readOnly: true}
+            - {name: ca, mountPath: /etc/kubernetes/pki/etcd/ca.crt, readOnly: true}
+            - {name: client-cert, mountPath: /etc/kubernetes/pki/etcd/healthcheck-client.crt, readOnly: true}
+            - {name: client-key, mountPath: /etc/kubernetes/pki/etcd/healthcheck-client.key, readOnly: true}
             - {name: data, mountPath: /var/lib/parallax}
       # The files are mounted individually, because their directory also
       # contains the key of etcd's CA. With the type File, the Pod does not

@@ -1,7 +1,6 @@
 # Runs "parallax serve" as an observer on a kubeadm control plane node. It
 # compares the etcd members continuously, and handles no client traffic. For
-# other distributions, use ../observer-rke2, ../observer-k3s or
-# ../observer-openshift.
+# other distributions, see docs/kubernetes.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

@@ -26,6 +26,7 @@ spec:
             - --key=/etc/parallax/etcd/tls.key
             - --listen-metrics-urls=http://0.0.0.0:23794
             - --data-dir=/var/lib/parallax
+            - --shadow-pause-file=/etc/parallax/pause/paused
             - --log-format=json
           envFrom:
             # This ConfigMap must set PARALLAX_ENDPOINTS, and can set other
@@ -33,6 +34,12 @@ spec:
             - configMapRef: {name: parallax}
           ports:
             - {name: parallax, containerPort: 23794}
+          # The other containers start once Parallax is listening. As with a
+          # direct connection, they do not wait for etcd to be reachable.
+          startupProbe:
+            httpGet: {path: /livez, port: 23794}
+            periodSeconds: 1
+            failureThreshold: 120
           # There is no liveness probe, because a restart would disconnect the
           # clients from etcd.
           readinessProbe:
@@ -50,10 +57,13 @@ spec:
             seccompProfile: {type: RuntimeDefault}
           volumeMounts:
             - {name: parallax-etcd, mountPath: /etc/parallax/etcd, readOnly: true}
+            - {name: parallax-pause, mountPath: /etc/parallax/pause, readOnly: true}
             - {name: parallax-data, mountPath: /var/lib/parallax}
       volumes:
         - name: parallax-etcd
           secret: {secretName: parallax-etcd}
+        - name: parallax-pause
+          configMap: {name: parallax-pause, optional: true}
         - name: parallax-data
           # There is no sizeLimit, because exceeding it would evict the Pod.
           emptyDir: {}

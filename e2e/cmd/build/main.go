@@ -25,7 +25,7 @@ func build(ctx context.Context, smoke, all bool) error {
 	if _, err := binary.Etcdctl(ctx); err != nil {
 		return err
 	}
-	if err := buildEach(ctx, binary.Etcd, binary.Etcd36); err != nil {
+	if err := buildEtcd(ctx, binary.Etcd36); err != nil {
 		return err
 	}
 	if smoke {
@@ -37,26 +37,24 @@ func build(ctx context.Context, smoke, all bool) error {
 	}
 	// Some tests request etcd 3.4.13 and 3.5.5 explicitly.
 	versions := append(binary.EtcdVersions(), binary.Etcd34, binary.Etcd355)
-	if err := buildEach(ctx, binary.Etcd, versions...); err != nil {
+	if err := buildEtcd(ctx, versions...); err != nil {
 		return err
 	}
 	if !all {
 		return nil
 	}
 
-	err := buildEach(ctx, binary.Etcd, binary.Etcd3521, binary.Etcd343, binary.Etcd33, binary.Etcd32)
+	err := buildEtcd(ctx, binary.Etcd3521, binary.Etcd343, binary.Etcd33, binary.Etcd32)
 	if err != nil {
 		return err
 	}
-	return buildEach(ctx, binary.Kubernetes,
-		"kubeadm", "kubectl", "kube-apiserver", "kube-controller-manager", "kube-scheduler")
+	_, err = binary.Kubernetes(ctx, "kube-apiserver")
+	return err
 }
 
-// buildEach calls build for each version or program name, and stops at the
-// first error.
-func buildEach(ctx context.Context, build func(context.Context, string) (string, error), names ...string) error {
-	for _, name := range names {
-		if _, err := build(ctx, name); err != nil {
+func buildEtcd(ctx context.Context, versions ...string) error {
+	for _, version := range versions {
+		if _, err := binary.Etcd(ctx, version); err != nil {
 			return err
 		}
 	}

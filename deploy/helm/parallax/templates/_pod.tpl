@@ -53,6 +53,7 @@ file has the flag that refers to it, its key in the Secret, and its file name.
 - serve
 - --listen-metrics-urls=http://0.0.0.0:23794
 - --data-dir=/var/lib/parallax
+- --shadow-pause-file=/etc/parallax/pause/paused
 - --log-format=json
 {{- with .Values.clusterName }}
 - {{ print "--cluster-name=" . | quote }}
@@ -160,17 +161,21 @@ spec:
       volumeMounts:
         {{- if $isServer }}
         - {name: state, mountPath: /var/lib/parallax}
+        - {name: pause, mountPath: /etc/parallax/pause, readOnly: true}
         {{- end }}
         {{- /* A mount with subPath would not receive renewed certificates. */}}
         {{- range $secrets }}
         - {name: {{ .name }}, mountPath: /etc/parallax/{{ .name }}, readOnly: true}
         {{- end }}
       {{- end }}
-  {{- $needsEmptyDir := and $isServer (not .Values.persistence.enabled) }}
-  {{- if or $needsEmptyDir $secrets }}
+  {{- if or $isServer $secrets }}
   volumes:
-    {{- if $needsEmptyDir }}
+    {{- if $isServer }}
+    {{- if not .Values.persistence.enabled }}
     - {name: state, emptyDir: {}}
+    {{- end }}
+    - name: pause
+      configMap: {name: parallax-pause, optional: true}
     {{- end }}
     {{- range $secrets }}
     - name: {{ .name }}

@@ -1,0 +1,40 @@
+package kubernetes
+
+import (
+	"encoding/json"
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/etcd-parallax/parallax/internal/divergencelog"
+	"github.com/etcd-parallax/parallax/internal/report"
+)
+
+// checkNoFindings fails the test if a "parallax log" command prints anything
+// but the result of a clean scan.
+func checkNoFindings(t *testing.T, n node, logCommand string) {
+	t.Helper()
+	for line := range strings.Lines(n.waitFor(t, logCommand+" -o json", `"event"`)) {
+		var event divergencelog.Event
+		must(t, json.Unmarshal([]byte(line), &event))
+		if event.Type != divergencelog.Verified {
+			t.Errorf("%s: false finding: %s", n.name(), line)
+		}
+	}
+}
+
+// waitForMissingKey waits until a "parallax log" command prints that only the
+// given member has lost key.
+func waitForMissingKey(t *testing.T, n node, logCommand, key, member string) {
+	t.Helper()
+	n.waitFor(t, logCommand+" -o json", fmt.Sprintf(`"missing_key".*"key":%q.*"divergent":\[%q\]`, key, member))
+}
+
+// suggestedCommand returns the command that "parallax status" suggests during
+// an incident.
+func suggestedCommand(t *testing.T, n node, statusCommand string) string {
+	t.Helper()
+	var status report.Report
+	must(t, json.Unmarshal([]byte(n.runFailing(t, statusCommand+" -o json 2>/dev/null", "next_command")), &status))
+	return status.NextCommand
+}

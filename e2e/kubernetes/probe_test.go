@@ -1,0 +1,142 @@
+package kubernetes
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"os"
+	"runtime"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+	"golang.org/x/sys/unix"
+)
+
+const (
+	probeInterval = 200 * time.Millisecond
+
+	// kube-apiserver holds a request while etcd is unreachable, so an outage
+	// appears as slow requests long before any fails.
+	slowRequest = time.Second
+)
+
+// A probeResult describes the API requests that were sent during an operation.
+type probeResult struct {
+	sent, slow int
+	failures   []error
+	slowest    time.Duration
+}
+
+func (r probeResult) String() string {
+	seconds := func(requests int) float64 { return float64(requests) * probeInterval.Seconds() }
+	return fmt.Sprintf("in %.0f s, API writes failed for %.1f s and took over %v for %.1f s; the slowest took %.1f s",
+		seconds(r.sent), seconds(len(r.failures)), slowRequest, seconds(r.slow), r.slowest.Seconds())
+}
+
+// probeAPI calls operation while it writes to the kube-apiserver of n at a fixed
+// rate, without retries.
+func probeAPI(t *testing.T, n node, operation func()) (result probeResult) {
+	t.Helper()
+	client := newAPIClient(t, n)
+	defer client.CloseIdleConnections()
+	must(t, createConfigMap(t.Context(), client, n))
+
+	var mu sync.Mutex
+	send := func() {
+		start := time.Now()
+		err := createConfigMap(t.Context(), client, n)
+		took := time.Since(start)
+		mu.Lock()
+		defer mu.Unlock()
+		result.sent++
+		result.slowest = max(result.slowest, took)
+		if err != nil {
+			result.failures = append(result.failures, err)
+		} else if took > slowRequest {
+			result.slow++
+		}
+	}
+
+	var wg sync.WaitGroup
+	ctx, stop := context.WithCancel(t.Context())
+	wg.Go(func() {
+		for ticks := time.Tick(probeInterval); ; {
+			select {
+			case <-ticks:
+				wg.Go(send)
+			case <-ctx.Done():
+				return
+			}
+		}
+	})
+	operation()
+	stop()
+	wg.Wait()
+	return result
+}
+
+func createConfigMap(ctx context.Context, client *http.Client, n node) error {
+	url := "https://" + net.JoinHostPort(n.ip(), "6443") + "/api/v1/namespaces/default/configmaps"
+	body := strings.NewReader(`{"metadata": {"generateName": "probe-"}}`)
+	request, err := http.NewRequestWithContext(ctx, http.MethodPost, url, body)
+	if err != nil {
+		return err
+	}
+	response, err := client.Do(request)
+	if err != nil {
+		return err
+	}
+	defer response.Body.Close()
+	content, err := io.ReadAll(response.Body)
+	if response.StatusCode != http.StatusCreated {
+		return fmt.Errorf("%s: %s", response.Status, content)
+	}
+	return err
+}
+
+// newAPIClient returns an administrator's client that connects from n.
+func newAPIClient(t *testing.T, n node) *http.Client {
+	t.Helper()
+	field := func(name string) []byte {
+		return []byte(n.run(t, "kubectl config view --raw -o jsonpath={.."+name+"-data} | base64 -d"))
+	}
+	certificate, err := tls.X509KeyPair(field("client-certificate"), field("client-key"))
+	must(t, err)
+	roots := x509.NewCertPool()
+	roots.AppendCertsFromPEM(field("certificate-authority"))
+
+	namespace, err := os.Open("/proc/" + strings.TrimSpace(readFile(t, n.stateDir()+"/pid")) + "/ns/net")
+	must(t, err)
+	t.Cleanup(func() { namespace.Close() })
+	return &http.Client{Timeout: timeout, Transport: &http.Transport{
+		TLSClientConfig:   &tls.Config{RootCAs: roots, Certificates: []tls.Certificate{certificate}},
+		ForceAttemptHTTP2: true,
+		DialContext: func(ctx context.Context, _, address string) (net.Conn, error) {
+			return dialInNamespace(ctx, namespace, address)
+		},
+	}}
+}
+
+// dialInNamespace connects to an IP address and port from a network namespace.
+func dialInNamespace(ctx context.Context, namespace *os.File, address string) (net.Conn, error) {
+	var conn net.Conn
+	var group errgroup.Group
+	group.Go(func() (err error) {
+		// The thread stays locked, so that it ends with this goroutine.
+		runtime.LockOSThread()
+		if err := unix.Setns(int(namespace.Fd()), unix.CLONE_NEWNET); err != nil {
+			return err
+		}
+		conn, err = new(net.Dialer).DialContext(ctx, "tcp", address)
+		return err
+	})
+	err := group.Wait()
+	return conn, err
+}
