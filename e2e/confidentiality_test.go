@@ -61,6 +61,7 @@ func TestServe_NeverExposesSecrets(t *testing.T) {
 	sub.waitForEvent(t, "an event with the secret's key", func(event streamEvent) bool {
 		return event.Kind.IsSingleKey()
 	})
+	waitForEvent(t, p, func(e parallax.IncidentEvent) bool { return e.Kind.IsSingleKey() }) // stdout may lag
 
 	outputs := map[string][]byte{"the log": p.Log()}
 	for _, path := range []string{
@@ -91,6 +92,7 @@ func TestServe_NeverExposesSecrets(t *testing.T) {
 	for source, text := range outputs {
 		assertNoSecrets(t, source, text, secrets)
 	}
+	must(t, p.Close()) // a running instance renames files during the walk
 	err := filepath.WalkDir(dataDir, func(path string, e fs.DirEntry, err error) error {
 		if err != nil || e.IsDir() {
 			return err

@@ -29,6 +29,8 @@ func TestLog_NamesEachDamagedKeyOnce(t *testing.T) {
 	harness.Eventually(t, "all keys to be attributed", func() bool {
 		return harness.SumMetric(t, p, "parallax_member_divergent_keys") == numKeys
 	})
+	// The shutdown waits only briefly for lines that have not been printed yet.
+	harness.Eventually(t, "all findings to be printed", func() bool { return numAttributedFindings(p) >= numKeys })
 	served := harness.HTTPGet(t, p.AdminURL+"/v1/log", nil)
 	must(t, p.Close())
 

@@ -6,6 +6,8 @@ import (
 	"bytes"
 	"context"
 	"fmt"
+	"os"
+	"path/filepath"
 	"regexp"
 	"syscall"
 	"testing"
@@ -77,7 +79,8 @@ func TestServe_ReportsSkippedWrite(t *testing.T) {
 // and restarted.
 func TestServe_ReportsAndPersistsMissingKey(t *testing.T) {
 	t.Parallel()
-	flags := []string{"--data-dir=" + t.TempDir(), "--scrub-interval=0"}
+	dataDir := t.TempDir()
+	flags := []string{"--data-dir=" + dataDir, "--scrub-interval=0"}
 	env := harness.Start(t, harness.Options{Cluster: cluster.Options{Version: etcdVersion},
 		Parallax: parallax.Options{Flags: flags}})
 	client := harness.Connect(t, env.Parallax.ClientURL)
@@ -108,6 +111,12 @@ func TestServe_ReportsAndPersistsMissingKey(t *testing.T) {
 		return bytes.Contains(readyz, []byte("/lost is missing on "+name))
 	})
 
+	// The incident is saved in the background, after it has been logged.
+	incidentID := env.Parallax.DivergentKeys()["/lost"].Incident
+	harness.Eventually(t, "the incident to be saved", func() bool {
+		saved, _ := os.ReadFile(filepath.Join(dataDir, "incident.json"))
+		return bytes.Contains(saved, []byte(incidentID))
+	})
 	if err := env.Parallax.Kill(); err != nil {
 		t.Fatal(err)
 	}
