@@ -144,13 +144,21 @@ func readWithSampler(t *testing.T, c *cluster.Cluster) {
 	// Parallax samples the keys in the branch of a transaction that was not
 	// taken. etcd does not read them, so only Parallax can make a member exit.
 	client := harness.Connect(t, p.ClientURL)
-	_, err := client.Txn(t.Context()).
-		If(clientv3.Compare(clientv3.Version("/absent"), ">", 0)).
-		Then(clientv3.OpPut(fatalKeys[0], "v"), clientv3.OpPut(fatalKeys[1], "v")).
-		Commit()
-	if err != nil {
-		t.Fatal(err)
+	numDropped := func() float64 {
+		return harness.SumMetric(t, p, "parallax_shadow_samples_dropped_total", `reason="unsafe"`)
 	}
+	hasCrashed := func() bool { return len(exitedMembers(c)) > 0 }
+	// The keys are dropped unread if a probe has just failed.
+	harness.Eventually(t, "a sampled key to stop a member", func() bool {
+		before := numDropped()
+		_, err := client.Txn(t.Context()).
+			If(clientv3.Compare(clientv3.Version("/absent"), ">", 0)).
+			Then(clientv3.OpPut(fatalKeys[0], "v"), clientv3.OpPut(fatalKeys[1], "v")).
+			Commit()
+		must(t, err)
+		harness.Eventually(t, "a crash or a dropped key", func() bool { return hasCrashed() || numDropped() > before })
+		return hasCrashed()
+	})
 	requireOneCrash(t, c)
 	waitForMonitorPolls(t, p) // a retry would stop another member
 	requireOneCrash(t, c)

@@ -55,7 +55,9 @@ func requireDirectWritesChecked(t *testing.T, c *cluster.Cluster, p *parallax.Pr
 // startPacedWriters puts 1,000 values of 1 KiB per second, or as many as the
 // host can sustain. It returns the number of writes that have been started.
 func startPacedWriters(t *testing.T, client *clientv3.Client) (numWrites *atomic.Int64, stop func()) {
-	const numWriters = 200
+	// On a busy host, all pending writes complete together. They must be a small
+	// part of a batch, or their events and responses end up in different batches.
+	const numWriters = 20
 	ctx, cancel := context.WithCancel(t.Context())
 	value := strings.Repeat("v", 1<<10)
 	numWrites = new(atomic.Int64)
@@ -105,29 +107,15 @@ func TestReferenceWatch_ReportsUnproxiedDivergentWrite(t *testing.T) {
 			harness.Eventually(t, "the initial bursts to be used up", func() bool { return numWrites.Load() > 3000 })
 
 			key := divergentKey(i)
-			if tc.usesGateway {
-				rewriteThroughGateway(t, p.ClientURL, key)
-			} else if _, err := c.Client().Put(t.Context(), key, "", clientv3.WithIgnoreValue()); err != nil {
-				t.Fatal(err)
-			}
-			writtenAt, writesBefore := time.Now(), numWrites.Load()
-			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-			defer cancel()
-			_, reportedAt, err := p.WaitDivergentKey(ctx, key)
-			if err != nil {
-				t.Fatal(err)
-			}
-			// The limit of 2 s is measured in writes, which slow down with the host.
-			writesSince := numWrites.Load() - writesBefore
-			t.Logf("reported after %v and %d writes, at %.0f writes per second", reportedAt.Sub(writtenAt),
-				writesSince, float64(numWrites.Load())/time.Since(loadStartedAt).Seconds())
-			if writesSince > 2000 {
-				t.Errorf("the key was reported after %d more writes, want at most 2000", writesSince)
-			}
+			requireWriteReported(t, p, key, numWrites, func() {
+				if tc.usesGateway {
+					rewriteThroughGateway(t, p.ClientURL, key)
+				} else if _, err := c.Client().Put(t.Context(), key, "", clientv3.WithIgnoreValue()); err != nil {
+					t.Fatal(err)
+				}
+			})
+			t.Logf("%.0f writes per second", float64(numWrites.Load())/time.Since(loadStartedAt).Seconds())
 			stopWriters()
-			if numReferenceChecks(t, p, `verdict="divergent"`) == 0 {
-				t.Error("the key was not found through the reference watch")
-			}
 			checkWritesCountedOnce(t, p, tc.isLoadProxied)
 
 			id := fmt.Sprintf(`member_id="%x"`, c.Members[0].ID)
@@ -137,6 +125,45 @@ func TestReferenceWatch_ReportsUnproxiedDivergentWrite(t *testing.T) {
 			}
 		})
 	}
+}
+
+// requireWriteReported calls write, and waits until the reference watch has led to
+// a finding on key. Sampling is best effort, so a write that is not reported in
+// time is repeated, but only if Parallax has counted a missed sample meanwhile.
+func requireWriteReported(t *testing.T, p *parallax.Process, key string, numWrites *atomic.Int64, write func()) {
+	t.Helper()
+	// The limit of 2 s is measured in writes, which slow down with the host.
+	const maxWrites = 2000
+	isReported := func() bool {
+		return len(p.DivergentKeys()[key].Divergent) > 0 && numReferenceChecks(t, p, `verdict="divergent"`) > 0
+	}
+	harness.Eventually(t, key+" to be found through the reference watch", func() bool {
+		missedBefore := numMissedSamples(t, p)
+		write()
+		limit := numWrites.Load() + maxWrites
+		harness.Eventually(t, "a finding or further writes", func() bool {
+			return isReported() || numWrites.Load() > limit
+		})
+		if isReported() {
+			return true
+		}
+		if numMissedSamples(t, p) == missedBefore {
+			t.Fatalf("%s was not reported within %d writes, although no sample was missed", key, maxWrites)
+		}
+		t.Logf("repeating the write; %s", p.MetricsSummary())
+		return false
+	})
+}
+
+// numMissedSamples counts the events and keys that p has not compared because it
+// or a member was too slow.
+func numMissedSamples(t *testing.T, p *parallax.Process) float64 {
+	t.Helper()
+	const dropped = "parallax_shadow_samples_dropped_total"
+	m := harness.Metrics(t, p)
+	return parallax.Sum(m, dropped) - parallax.Sum(m, dropped, `reason="recently_verified"`) +
+		parallax.Sum(m, "parallax_shadow_client_requests_total", `decision="rate_limited"`) +
+		parallax.Sum(m, "parallax_shadow_checks_total", `verdict="inconclusive"`)
 }
 
 func rewriteThroughGateway(t *testing.T, url, key string) {

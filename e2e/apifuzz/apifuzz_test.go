@@ -70,6 +70,11 @@ func TestRandomRequests_CauseNoFalsePositives(t *testing.T) {
 			}
 			harness.Sleep(ctx, fuzzDuration(t))
 			rulesErr := p.WaitRulesRan(ctx)
+			// The test proves nothing unless Parallax has checked some keys. It drops
+			// samples that it cannot check promptly, so the requests must continue.
+			harness.Eventually(t, "100 consistent checks", func() bool {
+				return harness.SumMetric(t, p, "parallax_shadow_checks_total", `verdict="consistent"`) >= 100
+			})
 			cancel()
 			wg.Wait()
 			if rulesErr != nil {
@@ -77,10 +82,6 @@ func TestRandomRequests_CauseNoFalsePositives(t *testing.T) {
 			}
 			t.Logf("%d requests succeeded; errors: %v", history.numSucceeded, history.errorCounts)
 
-			// The test proves nothing unless Parallax has checked some keys.
-			harness.Eventually(t, "100 consistent checks", func() bool {
-				return harness.SumMetric(t, p, "parallax_shadow_checks_total", `verdict="consistent"`) >= 100
-			})
 			harness.AssertNoDivergence(t, p)
 			harness.AssertNoViolations(t, p)
 			if t.Failed() {
