@@ -17,8 +17,9 @@ import (
 
 const (
 	// trialTimeout limits one trial, including the startup of its cluster. It
-	// allows for a host that is busy with other work.
-	trialTimeout = 3 * time.Minute
+	// allows for a host that is busy with other work, on which "parallax check"
+	// can take over two minutes for the 32,000 keys of issue 14685.
+	trialTimeout = 5 * time.Minute
 
 	// maxConcurrentTrials is low, because every trial runs three etcd members.
 	maxConcurrentTrials = 2
