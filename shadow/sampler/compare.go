@@ -1,6 +1,7 @@
 package sampler
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"math/rand/v2"
@@ -33,7 +34,7 @@ func (l *loop) compare(ctx context.Context, tasks []*task) {
 	tasks = slices.DeleteFunc(tasks, l.dropIfObsolete)
 	voters, startedAt := l.voters(), time.Now()
 
-	var singles, again []*task
+	var singles, repeats, again []*task
 	finish := func(t *task, res kvcheck.Result) {
 		switch {
 		case ctx.Err() != nil: // the errors are not the members'
@@ -56,10 +57,14 @@ func (l *loop) compare(ctx context.Context, tasks []*task) {
 		case t.trigger == TriggerFailedWrite:
 			// If revisions are skewed, all later writes differ, but this is the cause.
 			singles = slices.Insert(singles, 0, t)
+		case slices.ContainsFunc(singles, func(other *task) bool { return bytes.Equal(other.key, t.key) }):
+			// Further versions of a key come last, so that a hot key cannot starve others.
+			repeats = append(repeats, t)
 		default:
 			singles = append(singles, t)
 		}
 	}
+	singles = append(singles, repeats...)
 	deadline := time.Now().Add(maxSingleReadTime)
 	for i, t := range singles {
 		if i >= minSingleReads && (len(l.pending)+len(l.queue) >= maxBatchKeys || time.Now().After(deadline)) {
