@@ -52,7 +52,7 @@ func SummaryLines(r *report.Report) []string {
 }
 
 func describeFullScan(scan *report.FullScanStatus) string {
-	text := "No full scan has completed yet."
+	text := "No full scan has completed since the members last connected."
 	if !scan.AllKeysVerifiedSince.IsZero() {
 		text = "Last full scan: " + formatTime(scan.AllKeysVerifiedSince) + "."
 	}

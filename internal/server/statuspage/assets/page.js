@@ -87,7 +87,7 @@ function describeContext({ incident, monitoring: { full_scan: scan } }) {
   if (incident) return `Incident ${incident.id} has been open since ${formatTime(incident.opened_at)}.`;
   if (!scan) return '';
   const last = scan.verified_since ? `Last full scan: ${formatTime(scan.verified_since)}.` :
-    'No full scan has completed yet.';
+    'No full scan has completed since the members last connected.';
   if (!scan.in_progress || scan.progress >= 1) return last;
   return `${last} The current scan is about ${Math.floor(100 * scan.progress)}% complete.`;
 }
