@@ -35,3 +35,15 @@ func (t *Tracker) NewConnForTest(ep endpoint.Endpoint, dialTimeout time.Duration
 	}
 	return c.client, nil
 }
+
+// Problems returns the current problems of all endpoints and members.
+func (t *Tracker) Problems() (problems []Problem) {
+	t.problems.mu.Lock()
+	defer t.problems.mu.Unlock()
+	for _, record := range t.problems.records {
+		if record.Kind != "" {
+			problems = append(problems, record.Problem)
+		}
+	}
+	return problems
+}

@@ -223,14 +223,6 @@ func (m *Member) MemberList(ctx context.Context) Response[*pb.MemberListResponse
 	return resp
 }
 
-// HashKV requests a hash of the member's keys up to the given revision. It is
-// sent only at the operator's request, because it holds the member's locks for
-// a scan of all keys, requires the root role, and is not proof of a divergence
-// on its own.
-func (m *Member) HashKV(ctx context.Context, revision int64) Response[*pb.HashKVResponse] {
-	return invoke(ctx, m, pb.NewMaintenanceClient(m.conn.client).HashKV, &pb.HashKVRequest{Revision: revision})
-}
-
 // Snapshot opens a stream of the member's current database, followed by its
 // SHA-256 checksum. It requires the root role. Until the stream ends, the
 // member cannot reuse database pages that are freed, so its database grows by

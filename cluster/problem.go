@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"cmp"
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
@@ -103,10 +102,6 @@ func (t *Tracker) CannotConnect(m *Member) bool {
 // Kind is empty if there is none.
 func (t *Tracker) EndpointProblem(ep endpoint.Endpoint) Problem { return t.problems.get(ep.String()) }
 
-// Problems returns the current problems of all endpoints, and of the members
-// that have no usable endpoint, sorted by URL.
-func (t *Tracker) Problems() []Problem { return t.problems.list() }
-
 // A problemLog holds the current problems, and logs changes to them. It is safe
 // for concurrent use.
 type problemLog struct {
@@ -134,21 +129,6 @@ func (l *problemLog) get(urlOrMemberID string) Problem {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.records[urlOrMemberID].Problem
-}
-
-// list returns all current problems, sorted by URL.
-func (l *problemLog) list() []Problem {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-
-	var problems []Problem
-	for _, record := range l.records {
-		if record.Kind != "" {
-			problems = append(problems, record.Problem)
-		}
-	}
-	slices.SortFunc(problems, func(a, b Problem) int { return cmp.Compare(a.URL, b.URL) })
-	return problems
 }
 
 // record stores p under urlOrMemberID, and logs it if its message has changed.

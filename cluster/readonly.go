@@ -51,7 +51,6 @@ func checkReadOnly(method string, req any) error {
 		pb.Lease_LeaseLeases_FullMethodName,
 		pb.Cluster_MemberList_FullMethodName,
 		pb.Maintenance_Status_FullMethodName,
-		pb.Maintenance_HashKV_FullMethodName,
 		pb.Maintenance_Snapshot_FullMethodName,
 		pb.Watch_Watch_FullMethodName:
 		return nil

@@ -74,7 +74,6 @@ func TestConn_RefusesAllMethodsExceptReads(t *testing.T) {
 		pb.Cluster_MemberList_FullMethodName,
 		pb.KV_Range_FullMethodName,
 		pb.Lease_LeaseLeases_FullMethodName,
-		pb.Maintenance_HashKV_FullMethodName,
 		pb.Maintenance_Snapshot_FullMethodName,
 		pb.Maintenance_Status_FullMethodName,
 		pb.Watch_Watch_FullMethodName,

@@ -76,20 +76,3 @@ func (p *viewPublisher) publish(view *View) {
 
 // FormatID formats a cluster ID or lease ID in hexadecimal, as etcd does.
 func FormatID(id uint64) string { return strconv.FormatUint(id, 16) }
-
-// An ID is a cluster ID for use in reports. It is printed and encoded in
-// hexadecimal, as by etcdctl.
-type ID uint64
-
-// String returns the ID in hexadecimal.
-func (id ID) String() string { return FormatID(uint64(id)) }
-
-// MarshalText encodes the ID in hexadecimal.
-func (id ID) MarshalText() ([]byte, error) { return []byte(id.String()), nil }
-
-// UnmarshalText parses a hexadecimal ID.
-func (id *ID) UnmarshalText(text []byte) error {
-	n, err := strconv.ParseUint(string(text), 16, 64)
-	*id = ID(n)
-	return err
-}

@@ -7,8 +7,6 @@ import (
 
 // A LocalInstallation describes how a Kubernetes installer runs the etcd member
 // on this host. The other members are assumed to be set up in the same way.
-//
-// The field names are part of the persisted state of a repair.
 type LocalInstallation struct {
 	Installer string // empty if no installer was detected
 	DataDir   string // empty if the installer's configuration does not specify it

@@ -188,10 +188,6 @@ func LookupEnv(environ []string, name string) (value string, ok bool) {
 
 const envPrefix = "PARALLAX_"
 
-// StateDirEnvVar is the environment variable that sets --state-dir. That flag
-// belongs to the repair commands, so it is not an option of a [Config].
-const StateDirEnvVar = envPrefix + "STATE_DIR"
-
 // envVarName returns the name of the environment variable for an option.
 func envVarName(option string) string {
 	return envPrefix + strings.ToUpper(strings.ReplaceAll(option, "-", "_"))
@@ -218,7 +214,7 @@ func (l *loader) readEnv(environ []string) {
 		switch option := l.options.Lookup(name); {
 		case option != nil:
 			l.markSet(envName, option, option.Value.Set(value))
-		case envName == StateDirEnvVar, kubernetesServiceEnvPattern.MatchString(envName):
+		case kubernetesServiceEnvPattern.MatchString(envName):
 		case isMisspelledOption(name, l.options):
 			// This is an error because the intended option may restrict access.
 			err := errors.New("unknown environment variable" + l.suggestionSuffix(name, envVarName))

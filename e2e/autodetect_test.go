@@ -84,9 +84,9 @@ func (n fakeNode) run(uid int, args ...string) (exitCode int, stdout, stderr str
 	return cmd.ProcessState.ExitCode(), out.String(), errOut.String()
 }
 
-// TestCheck_DetectsEtcdOnControlPlaneNode checks that "parallax check" and
-// "parallax diagnose" need no flags on a control-plane node, and that they
-// explain the problem if etcd cannot be detected.
+// TestCheck_DetectsEtcdOnControlPlaneNode checks that "parallax check" needs no
+// flags on a control-plane node, and that it explains the problem if etcd cannot
+// be detected.
 func TestCheck_DetectsEtcdOnControlPlaneNode(t *testing.T) {
 	binaryPath, err := binary.Parallax(t.Context(), false)
 	if err != nil {
@@ -106,7 +106,6 @@ func TestCheck_DetectsEtcdOnControlPlaneNode(t *testing.T) {
 		"kubespray": "kubespray", "kops": "kOps", "openshift": "OpenShift", "kubeasz": "kube-apiserver"} {
 		assertDetected(distribution, name, "CONSISTENT", "check")
 	}
-	assertDetected("kubeadm", "kubeadm", "CONSISTENT: ", "diagnose", "--duration=5s")
 
 	const (
 		manifest = "etc/kubernetes/manifests/etcd.yaml"
@@ -133,12 +132,24 @@ func TestCheck_DetectsEtcdOnControlPlaneNode(t *testing.T) {
 		if tc.unreadableFile != "" {
 			n.must(os.Chmod(filepath.Join(n.root, tc.unreadableFile), 0))
 		}
-		for _, command := range []string{"check", "diagnose"} {
-			// An inconclusive check prints a report. A usage error never does.
-			code, stdout, stderr := n.run(1000, command, "--wait=0s")
-			if code != tc.code || (code == 2 && stdout != "") || !strings.Contains(stdout+stderr, tc.wantOutput) {
-				t.Errorf("%s, %s: exit code %d\n%s%s", name, command, code, stdout, stderr)
-			}
+		// An inconclusive check prints a report. A usage error never does.
+		code, stdout, stderr := n.run(1000, "check", "--wait=0s")
+		if code != tc.code || (code == 2 && stdout != "") || !strings.Contains(stdout+stderr, tc.wantOutput) {
+			t.Errorf("%s: exit code %d\n%s%s", name, code, stdout, stderr)
 		}
+	}
+
+	// If the node's member is down, the flags in the error reach the others.
+	n := newFakeNode(t, binaryPath, c, "kubeadm")
+	n.must(c.Members[0].Stop())
+	_, stdout, _ := n.run(1000, "check", "--wait=0s")
+	flags := regexp.MustCompile(`add --endpoints=URL (.*) with `).FindStringSubmatch(stdout)
+	if flags == nil {
+		t.Fatalf("the output does not ask for --endpoints:\n%s", stdout)
+	}
+	n.must(c.Members[0].Start(t.Context()))
+	args := strings.Fields("check --wait=1m --endpoints=" + c.Members[1].ClientURL + " " + flags[1])
+	if _, stdout, stderr := n.run(1000, args...); !strings.Contains(stdout, "(3 members)") {
+		t.Errorf("%s did not connect:\n%s%s", args, stdout, stderr)
 	}
 }

@@ -46,24 +46,11 @@ func TestCheck_VerifiesBackups(t *testing.T) {
 			snapshots := []string{b.saveSnapshot(m1, "m1.db"), b.saveSnapshot(m2, "m2.db"), b.saveSnapshot(m3, "m3.db")}
 			b.expectFact(1, "changed_key /c on m2.db", snapshots...)
 			b.expectFact(0, "keys_compared=6", snapshots[0], snapshots[2])
-			wantOrigin := "m2.db result=matches_divergent_member"
-
-			// On etcd 3.4, a short run cannot confirm which members are voters,
-			// so it reports no majority.
-			if version == binary.Etcd34 {
-				wantOrigin = "m2.db result=matches_some_members"
-			}
-			b.expectFact(1, wantOrigin, snapshots[1])
+			b.expectFact(1, "m2.db result=matches_divergent_member", snapshots[1])
 			b.expectFact(1, "m2.db matching=m2", snapshots[1])
 			harness.EditDB(t, b.c, m2, func(db string) error { return fault.ChangeValue(db, "/c", "first") })
-			wantMismatch := "changed_key /c on m2.db"
-
-			// On etcd 3.4 the voters are unknown, so the output shows every
-			// group of members instead of blaming the file.
-			if version == binary.Etcd34 {
-				wantMismatch = "changed_key /c without majority"
-			}
-			b.expectFact(1, wantMismatch, snapshots[1]) // the cluster is repaired, but the file is still corrupt
+			// The cluster is repaired, but the file is still corrupt.
+			b.expectFact(1, "changed_key /c on m2.db", snapshots[1])
 			b.expectFact(0, "m1.db result=matches", snapshots[0])
 
 			// Roll the cluster back to its state before Tuesday's backup.

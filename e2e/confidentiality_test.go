@@ -51,6 +51,19 @@ func TestServe_NeverExposesSecrets(t *testing.T) {
 		t.Fatal(err)
 	}
 
+	outputs := map[string][]byte{}
+	for wantCode, args := range map[int][]string{
+		0: {"repair", "remove", "--manual", "--dry-run", "--member=m2", "--repair-dir=" + t.TempDir()},
+		1: {"check", "--verbose"},
+	} {
+		out, code := harness.RunParallax(t, append(args, "--endpoints="+c.Endpoints()[0], "--wait=1m",
+			"--user=root", "--password-file="+passwordFile)...)
+		outputs["parallax "+args[0]] = []byte(out)
+		if code != wantCode || !strings.Contains(out, "/registry/secrets/") {
+			t.Errorf("parallax %s: exit code %d, want %d and the redacted key: %s", args[0], code, wantCode, out)
+		}
+	}
+
 	dataDir := t.TempDir()
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true, Flags: []string{
 		"--log-level=debug", "--data-dir=" + dataDir, "--user=root",
@@ -63,7 +76,7 @@ func TestServe_NeverExposesSecrets(t *testing.T) {
 	})
 	waitForEvent(t, p, func(e parallax.IncidentEvent) bool { return e.Kind.IsSingleKey() }) // stdout may lag
 
-	outputs := map[string][]byte{"the log": p.Log()}
+	outputs["the log"] = p.Log()
 	for _, path := range []string{
 		"/", "/metrics", "/readyz?verbose", "/version", "/v1/log", "/v1/status", "/debug/pprof/goroutine?debug=2",
 	} {
@@ -78,14 +91,6 @@ func TestServe_NeverExposesSecrets(t *testing.T) {
 	for _, command := range []string{"log", "status"} {
 		out, _ := harness.RunParallax(t, command, "--admin="+p.AdminURL)
 		outputs["parallax "+command] = []byte(out)
-	}
-	for _, command := range []string{"check", "diagnose --duration=5s"} {
-		out, code := harness.RunParallax(t, append(strings.Fields(command), "--endpoints="+c.Endpoints()[0],
-			"--user=root", "--password-file="+passwordFile)...)
-		outputs["parallax "+command] = []byte(out)
-		if code > 1 { // 1 means divergent, which is expected
-			t.Errorf("parallax %s: exit code %d: %s", command, code, out)
-		}
 	}
 
 	secrets := []string{secretValue, divergentValue, updatedValue, clientPassword, shadowPassword, token, secretName}

@@ -67,9 +67,11 @@ func readWithCheck(t *testing.T, c *cluster.Cluster) {
 	if facts := reporttest.Facts(r); code != 3 || slices.Contains(facts, crashed.Name+" ok") {
 		t.Errorf("got exit code %d and %q, want 3 and that %s is not ok", code, facts, crashed.Name)
 	}
+	if r.Cause != report.CauseMemberLost || r.NextCommand != "" {
+		t.Errorf("got cause %q and next command %q, want a lost member and no command", r.Cause, r.NextCommand)
+	}
 
 	expectRefusal(t, c, "check")
-	expectRefusal(t, c, "diagnose", "--duration=1s", "--state-dir="+t.TempDir())
 
 	harness.ExpectReport(t, []string{"check", "--force", endpointsFlag(c), "--wait=2s"}, 3)
 	harness.Eventually(t, "the forced check to stop another member", func() bool { return len(exitedMembers(c)) == 2 })

@@ -34,18 +34,16 @@ require (
 	github.com/prometheus/common v0.70.1 // indirect
 	github.com/spf13/cobra v1.10.2 // indirect
 	github.com/spf13/pflag v1.0.10 // indirect
+	go.yaml.in/yaml/v4 v4.0.0 // indirect
 	golang.org/x/term v0.47.0 // indirect
 	golang.org/x/time v0.16.0 // indirect
 )
 
-require (
-	github.com/prometheus/procfs v0.22.0
-	go.yaml.in/yaml/v4 v4.0.0
-)
+require github.com/prometheus/procfs v0.22.0
 
 require (
 	github.com/coreos/go-semver v0.3.1 // indirect
-	github.com/coreos/go-systemd/v22 v22.8.0
+	github.com/coreos/go-systemd/v22 v22.8.0 // indirect
 	github.com/etcd-parallax/parallax v0.0.0
 	github.com/golang/protobuf v1.5.4 // indirect
 	github.com/grpc-ecosystem/grpc-gateway/v2 v2.29.0 // indirect

@@ -35,24 +35,10 @@ outages: ## Compare the outages that etcd operations cause through
 	cd e2e && $(GO) build -o bin/outages ./outages && exec bin/outages $(if $(ONLY),-only $(ONLY)) $(if $(ETCD),-etcd $(ETCD))
 
 .PHONY: repair
-repair: ## Repair damaged clusters using only the commands that
-## Parallax prints (40 minutes). Needs root.
-## Example option: ONLY=3.7.3
-	cd e2e && $(GO) test ./repair -count=1 -timeout=2h -parallel=5 -v -run 'TestRepair/cases/$(ONLY)' -args -all
-
-.PHONY: repair-trial
-repair-trial: ## Damage a cluster for a person to repair, and then check
-## the outcome (up to an hour). Needs root. CASE is one-divergent,
-## leader-alarm, two-of-five or divergent-and-down.
-## Example options: CASE=two-of-five DIR=/tmp/trial ETCD=3.7.3
-	cd e2e && $(GO) test ./repair -count=1 -timeout=80m -v -run '^TestTrial$$' -args -trial='$(or $(CASE),one-divergent)' -trial-dir='$(DIR)' -trial-etcd='$(ETCD)'
-
-.PHONY: repair-statefulset
-repair-statefulset: ## Repair etcd in a StatefulSet using only the printed kubectl
-## commands (5 minutes; needs root and micromamba).
-## With MANUAL=/absolute/dir, repair one cluster by hand instead.
-## Example option: ONLY=script
-	cd e2e && $(GO) test ./statefulset -count=1 -timeout=90m -v -run '/$(ONLY)' -args $(if $(MANUAL),-manual $(MANUAL),-all)
+repair: ## Repair damaged clusters by following what Parallax prints,
+## with interrupts and mistakes (15 minutes).
+## Example options: ONLY=alarm ETCD=3.7.3
+	cd e2e && $(GO) test ./repair -count=1 -timeout=2h -parallel=4 -v -run '/$(ONLY)' -args -all -etcd='$(ETCD)'
 
 .PHONY: e2e-patroni
 e2e-patroni: ## Fail over Patroni and PostgreSQL through Parallax, with
@@ -102,11 +88,6 @@ simulate-week: ## Simulate a week without false positives, and detect 1,000
 	nice -n 19 $(SIMULATE) -run='^TestDetector_NoFalsePositivesUnderDisruption$$' -args -week -seed=$(or $(SEED),1)
 	nice -n 19 $(SIMULATE) -run='^TestDetector_AttributesInjectedFaults$$' -args -runs=1000 -seed=$(or $(SEED),1)
 
-.PHONY: simulate-repairs
-simulate-repairs: ## Repair 500 damaged clusters with "parallax repair next" while
-## faults are injected on the hosts (10 minutes).
-	$(GO) test ./internal/repair/next -count=1 -timeout=1h -run='^TestNext_SimulatedRepairsFinish$$' -args -repairs=500 -from=$(or $(SEED),1)
-
 .PHONY: simulate-beside
 simulate-beside: ## Check that detection is not delayed by another member that
 ## is slow, lagging or rejecting requests.
@@ -115,9 +96,8 @@ simulate-beside: ## Check that detection is not delayed by another member that
 
 .PHONY: simulate-mutants
 simulate-mutants: ## Check that the tests fail when a safety condition is removed
-## from a consistency check, or a step from a repair.
+## from a consistency check.
 	$(SIMULATE) -run='^TestMutants$$'
-	$(GO) test ./internal/repair -count=1 -v -run='^TestRepairRules_EachRuleIsNecessary$$'
 
 .PHONY: mutant-seeds
 mutant-seeds: ## Print a seed that reliably catches each mutant, to pin in

@@ -31,9 +31,9 @@ func TestLostKeys_ListsWritesThatOnlyDivergentMemberAcknowledged(t *testing.T) {
 	}
 	args := []string{
 		"repair", "lost-keys", "--wait=1s", "--endpoints=" + m2.ClientURL,
-		"--data-dir=" + m1.DataDir, "--state-dir=" + t.TempDir(),
+		"--file=" + m1.DataDir, "--keep=" + m2.Name,
 	}
-	expect := func(wantCode int, wantFinal bool, wantKeys []string, flags ...string) *report.Report {
+	expect := func(wantKeys []string, flags ...string) {
 		t.Helper()
 		r, code := harness.RunReport(t, slices.Concat(args, flags)...)
 		if r.LostKeys == nil {
@@ -43,12 +43,10 @@ func TestLostKeys_ListsWritesThatOnlyDivergentMemberAcknowledged(t *testing.T) {
 		for _, key := range r.LostKeys.Keys {
 			keys = append(keys, fmt.Sprintf("%s %s confirmed=%t", key.Key, key.Type, key.LossConfirmed))
 		}
-		if code != wantCode || r.LostKeys.IsListFinal != wantFinal || !slices.Equal(keys, wantKeys) ||
-			r.LostKeys.ReplacedMemberID != m1.HexID() || r.LostKeys.ReferenceMemberID == m1.HexID() {
-			t.Errorf("%q: exit %d with %+v, want exit %d, final=%t and the keys %q of m1",
-				flags, code, r.LostKeys, wantCode, wantFinal, wantKeys)
+		if code != 1 || !r.LostKeys.IsListFinal || !slices.Equal(keys, wantKeys) ||
+			r.LostKeys.ReplacedMemberID != m1.HexID() || r.LostKeys.ReferenceMemberID != m2.HexID() {
+			t.Errorf("%q: exit %d with %+v, want exit 1 and the final list %q of m1", flags, code, r.LostKeys, wantKeys)
 		}
-		return r
 	}
 
 	for _, key := range []string{"/deleted", "/overwritten", "/updated-later"} {
@@ -58,8 +56,6 @@ func TestLostKeys_ListsWritesThatOnlyDivergentMemberAcknowledged(t *testing.T) {
 	must(m1.Client().Txn(ctx).If(clientv3.Compare(clientv3.CreateRevision("/retried"), "=", 0)).
 		Then(clientv3.OpPut("/retried", "second attempt")).Commit())
 	must(nil, c.WaitApplied(ctx))
-	lost := []string{"/retried different_value confirmed=true"}
-	expect(1, false, lost, "--wait=1m")
 
 	// Each of these transactions succeeds only on m1, and adds to its offset.
 	for _, op := range []clientv3.Op{clientv3.OpDelete("/deleted"), clientv3.OpPut("/overwritten", "only on m1")} {
@@ -73,26 +69,30 @@ func TestLostKeys_ListsWritesThatOnlyDivergentMemberAcknowledged(t *testing.T) {
 	must(nil, m2.SaveSnapshot(ctx, earlier))
 	must(nil, m1.Stop())
 	must(m2.Client().Put(ctx, "/updated-later", "after the stop"))
-	lost = []string{"/deleted deletion confirmed=true", lost[0], "/overwritten overwritten_value confirmed=true"}
-	expect(1, true, lost, "--file="+m1.DataDir, "--save-values="+values)
+	lost := []string{
+		"/deleted deletion confirmed=true",
+		"/retried different_value confirmed=true",
+		"/overwritten overwritten_value confirmed=true",
+	}
+	expect(lost, "--save-values="+values)
 	saved, err := os.ReadFile(values)
 	if err != nil || !strings.Contains(string(saved), `"value":"c2Vjb25kIGF0dGVtcHQ="`) {
 		t.Errorf("saved values = %s, %v; want them to include the second attempt", saved, err)
 	}
 
-	// After a compaction, only the earlier snapshot shows that the majority had
-	// the values that it has overwritten.
+	// After a compaction, only the earlier snapshot shows that m2 had the values
+	// that it has overwritten.
 	resp, err := m2.Client().Put(ctx, "/other-revision", "after the stop")
 	must(resp, err)
 	must(m2.Client().Compact(ctx, resp.Header.Revision, clientv3.WithCompactPhysical()))
-	expect(1, true, lost, "--file="+m1.DataDir, "--snapshot="+earlier)
+	expect(lost, "--snapshot="+earlier)
 
 	// With this flag, etcd does not commit the put to its database in time.
 	m1.Flags = []string{"--backend-batch-interval=1h"}
 	must(nil, m1.Start(ctx))
 	must(m1.Client().Put(ctx, "/only-in-wal", "v"))
 	must(nil, m1.Kill())
-	r, code := harness.RunReport(t, append(args, "--file="+m1.DataDir)...)
+	r, code := harness.RunReport(t, args...)
 	if code != 3 || !r.HasNotice(report.CodeWritesOnlyInWAL) {
 		t.Errorf("after a kill: exit %d with %+v, want 3 and %s",
 			code, r.InconclusiveReasons, report.CodeWritesOnlyInWAL)

@@ -15,6 +15,7 @@ import (
 	"github.com/etcd-parallax/parallax/e2e/fault"
 	"github.com/etcd-parallax/parallax/e2e/harness"
 	"github.com/etcd-parallax/parallax/e2e/parallax"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -56,16 +57,15 @@ func TestServe_FindsSkippedWritesOnLearner(t *testing.T) {
 		t.Errorf("the first event does not open an incident: %s", first)
 	}
 
-	out, code := harness.RunParallax(t, "diagnose", "--duration=2s", "--endpoints="+c.Endpoints()[0])
-	if code != 1 || !strings.Contains(out, learner.Name) {
-		t.Errorf("exit %d\n%s", code, out)
+	r, code := harness.RunReport(t, "check", "--endpoints="+c.Endpoints()[0])
+	if code != 1 || r.Cause != report.CauseApply || !strings.HasSuffix(r.NextCommand, " --member="+learner.Name) {
+		t.Errorf("exit %d\n%s", code, report.JSONLine(r))
 	}
 }
 
-// TestDiagnose_RecognizesRestoreFromDifferentSnapshots restores each member
-// from a different snapshot. The diagnosis must suggest that cause, and not
-// etcd issue 18667.
-func TestDiagnose_RecognizesRestoreFromDifferentSnapshots(t *testing.T) {
+// TestCheck_FindsRestoreFromDifferentSnapshots restores each member from a
+// different snapshot. No two members agree, so no repair may be suggested.
+func TestCheck_FindsRestoreFromDifferentSnapshots(t *testing.T) {
 	t.Parallel()
 	b := &backupFixture{t: t, c: cluster.StartT(t, cluster.Options{Version: binary.Etcd36}), dir: t.TempDir()}
 	etcdutl, err := binary.Etcdutl(t.Context())
@@ -102,10 +102,9 @@ func TestDiagnose_RecognizesRestoreFromDifferentSnapshots(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	output, code := harness.RunParallax(t, "diagnose", "--duration=2s", "--endpoints="+b.c.Endpoints()[0])
-	if code != 1 || !strings.Contains(output, "restored from different snapshots") ||
-		strings.Contains(output, "issues/18667") {
-		t.Errorf("exit %d\n%s", code, output)
+	r, code := harness.RunReport(t, "check", "--endpoints="+b.c.Endpoints()[0])
+	if code != 1 || r.NextCommand != "parallax runbook no-majority" {
+		t.Errorf("exit %d\n%s", code, report.JSONLine(r))
 	}
 }
 

@@ -5,7 +5,7 @@ body:
   - type: markdown
     attributes:
       value: >-
-        If the cluster may be inconsistent, **do not restart any member**. Run `parallax diagnose` first.
+        If the cluster may be inconsistent, **do not restart any member**. Run `parallax check` first.
 
 
         Issues are public. Remove credentials and sensitive key names from what you paste, and never attach an etcd
@@ -29,7 +29,7 @@ body:
     id: output
     attributes:
       label: What did Parallax report?
-      description: The output of `parallax check` or `parallax diagnose`, or the lines of the divergence log.
+      description: The output of `parallax check`, or the lines of the divergence log.
       render: text
     validations: {required: true}
   - type: textarea

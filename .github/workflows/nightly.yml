@@ -18,7 +18,7 @@ jobs:
           - track-record demo
           - repair
           - chaos storms
-          - simulate simulate-beside simulate-repairs
+          - simulate simulate-beside
           - simulate-week
           - e2e-kube
           - alerts-check chart-check image-check

@@ -82,8 +82,6 @@ func TestCommands_AcceptSameAddressForms(t *testing.T) {
 			}{
 				{command.NewCheck(etcdclient.System{}, io.Discard, io.Discard),
 					[]string{"--wait=1m", "--endpoints", endpoints}},
-				{command.NewDiagnose(etcdclient.System{}, io.Discard, io.Discard),
-					[]string{"--wait=1m", "--duration=1s", "--endpoints", endpoints}},
 				{command.NewStatus(nil, io.Discard), []string{"--probe=live", "--admin", adminURL + ", " + adminURL}},
 			} {
 				// A single member cannot be compared with anything, so a

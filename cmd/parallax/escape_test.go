@@ -87,9 +87,7 @@ func TestCommandsEscapeTextFromEtcd(t *testing.T) {
 				{"check"},
 				{"check", "--output=json", "--prefix=/"},
 				{"check-snapshot", backup},
-				{"diagnose", "--duration=1s", "--state-dir=" + dir},
-				{"diagnose", "--duration=1s", "--state-dir=" + dir, "--output=json"},
-				{"diagnose", "--duration=1s", "--state-dir=" + dir, "--keep=3"},
+				{"check", "--verbose"},
 				{"collect", filepath.Join(dir, "evidence")},
 			} {
 				var output testkit.LogBuffer
@@ -105,16 +103,46 @@ func TestCommandsEscapeTextFromEtcd(t *testing.T) {
 	}
 }
 
-// This command is tested separately, because in some of the hostileScenarios it
-// would wait for a minute.
-func TestRepairNextEscapesTextFromEtcd(t *testing.T) {
+func TestRepairEscapesTextFromEtcd(t *testing.T) {
 	t.Parallel()
-	var output testkit.LogBuffer
-	args := []string{"repair", "next", "--yes", "--state-dir=" + t.TempDir()}
-	command.Run(t.Context(), append(args, "--endpoints="+startHostileCluster(t).URLs()[0]), nil, &output, &output)
-	servetest.CheckEscaped(t, "repair next", output.String())
-	if !strings.Contains(output.String(), "INJECTED") {
-		t.Errorf("the text was never printed, so nothing was tested:\n%s", output.String())
+	for _, tc := range []struct {
+		cluster      *membertest.Cluster
+		member, want string
+	}{
+		{startRepairableHostileCluster(t), "3", "This command will:"},
+		{startHostileCluster(t), "3", "contains special characters"},
+		{startHostileCluster(t), "1", "was not found to differ"},
+		{startHostileCluster(t), "unknown", "the members are "},
+	} {
+		var output testkit.LogBuffer
+		command.Run(t.Context(), dryRunArgs(t, tc.cluster, tc.member), nil, &output, &output)
+		servetest.CheckEscaped(t, "repair remove", output.String())
+		if !strings.Contains(output.String(), tc.want) || !strings.Contains(output.String(), "INJECTED") {
+			t.Errorf("--member=%s: want %q and the text from etcd, got:\n%s", tc.member, tc.want, &output)
+		}
+	}
+}
+
+// startRepairableHostileCluster is like startHostileCluster, but the peer URLs
+// and the name of the third member are plain, as etcd's flags need them to be.
+func startRepairableHostileCluster(t *testing.T) *membertest.Cluster {
+	c := startHostileCluster(t)
+	for _, m := range c.Members {
+		m.Update(func(m *membertest.Member) {
+			m.MemberListOverride[2].Name = "m3"
+			for _, listed := range m.MemberListOverride {
+				listed.PeerURLs[0] = strings.TrimSuffix(listed.PeerURLs[0], "/"+servetest.HostileText)
+			}
+		})
+	}
+	return c
+}
+
+// dryRunArgs returns the arguments that preview the removal of a member of c.
+func dryRunArgs(t *testing.T, c *membertest.Cluster, member string) []string {
+	return []string{
+		"repair", "remove", "--manual", "--dry-run", "--member=" + member, "--repair-dir=" + t.TempDir(),
+		"--wait=1m", "--endpoints=" + c.URLs()[0],
 	}
 }
 

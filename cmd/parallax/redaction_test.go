@@ -16,13 +16,14 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
+	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
 // The configuration file may set redact-keys, so a command that cannot read
 // all of it must not print any key.
 func TestUnusableConfigFileIsUsageError(t *testing.T) {
 	t.Parallel()
-	endpoints := "--endpoints=" + clitest.StartClusterWithSecrets(t).URLs()[0]
+	c := clitest.StartClusterWithSecrets(t)
 	backup := clitest.WriteSnapshot(t, "a.db", snapshottest.Contents{})
 	otherBackup := clitest.WriteSnapshot(t, "b.db", snapshottest.Contents{})
 	file := func(content string) string { return "PARALLAX_CONFIG=" + clitest.WriteFile(t, "config.yaml", content) }
@@ -35,9 +36,9 @@ func TestUnusableConfigFileIsUsageError(t *testing.T) {
 		"misspelled variable": "PARALLAX_CONFGI=" + clitest.WriteFile(t, "config.yaml", "redact-keys: [/app/]\n"),
 	} {
 		for _, args := range [][]string{
-			{"check", endpoints},
+			{"check", "--endpoints=" + c.URLs()[0]},
 			{"check-snapshot", backup, otherBackup},
-			{"diagnose", endpoints, "--duration=1s", "--state-dir=" + t.TempDir()},
+			dryRunArgs(t, c, "3"),
 		} {
 			var stdout strings.Builder
 			code := command.Run(t.Context(), args, []string{variable}, &stdout, io.Discard)
@@ -46,6 +47,18 @@ func TestUnusableConfigFileIsUsageError(t *testing.T) {
 					stdout.Len(), cli.ExitUsage)
 			}
 		}
+	}
+}
+
+func TestRepairRedactsKeys(t *testing.T) {
+	t.Parallel()
+	var output testkit.LogBuffer
+	environ := []string{"PARALLAX_REDACT_KEYS=/registry/"}
+	code := command.Run(t.Context(), dryRunArgs(t, startRepairableHostileCluster(t), "3"), environ, &output, &output)
+	got := output.String()
+	if code != command.ExitOK || !strings.Contains(got, "/registry/") || strings.Contains(got, "configmaps") ||
+		strings.Contains(got, "minority") {
+		t.Errorf("exit code %d, want 0 and the key's prefix without its name or value:\n%s", code, got)
 	}
 }
 

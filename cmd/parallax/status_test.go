@@ -114,7 +114,7 @@ func TestStatus_ShowsVerdictKeysMembersAndNextStep(t *testing.T) {
 	stdout, _, adminAddr := startServer(t, endpointsFlag(servetest.StartDivergentCluster(t, "/a", "/b")))
 	waitFor(t, "both keys", func() bool { return strings.Count(stdout.String(), `"divergent":["`) == 2 })
 	want := regexp.MustCompile(`(?s)^DIVERGENT: [^\n]*2 keys differ.*\n/b .*\n` +
-		`MEMBER +ROLE +REVISION +CLIENTS +STATUS\n.*\n  parallax diagnose [^\n]*\n$`)
+		`MEMBER +ROLE +REVISION +CLIENTS +STATUS\n.*\n  parallax check [^\n]*\n$`)
 	if text, _ := runStatus(t, adminAddr); !want.MatchString(text) {
 		t.Errorf("the text does not match %s:\n%s", want, text)
 	}

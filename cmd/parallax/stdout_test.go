@@ -1,7 +1,6 @@
 package main
 
 import (
-	"io"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -10,7 +9,6 @@ import (
 	"syscall"
 	"testing"
 
-	"golang.org/x/sys/unix"
 	"google.golang.org/grpc"
 
 	"github.com/etcd-parallax/parallax/cmd/parallax/command"
@@ -73,15 +71,14 @@ func TestCommands_IgnoreClosedStdout(t *testing.T) {
 	binary := linkParallaxBinary(t)
 
 	for command, want := range map[string]int{
-		"check " + clusterFlags:                  cli.ExitDivergent,
-		"check --output=json " + clusterFlags:    cli.ExitDivergent,
-		"diagnose --duration=1s " + clusterFlags: cli.ExitDivergent,
-		"runbook":                                command.ExitOK,
-		"runbook collect":                        command.ExitOK,
-		"help serve":                             command.ExitOK,
-		"config print":                           command.ExitOK,
-		"version --output=json":                  command.ExitOK,
-		"completion bash":                        command.ExitOK,
+		"check " + clusterFlags:               cli.ExitDivergent,
+		"check --output=json " + clusterFlags: cli.ExitDivergent,
+		"runbook":                             command.ExitOK,
+		"runbook collect":                     command.ExitOK,
+		"help serve":                          command.ExitOK,
+		"config print":                        command.ExitOK,
+		"version --output=json":               command.ExitOK,
+		"completion bash":                     command.ExitOK,
 	} {
 		reader, writer, err := os.Pipe()
 		if err != nil {
@@ -100,40 +97,8 @@ func TestCommands_IgnoreClosedStdout(t *testing.T) {
 		}
 
 		code := cmd.ProcessState.ExitCode()
-		if code == cli.ExitInconclusive && strings.HasPrefix(command, "diagnose") {
-			// One second may be too short for a result on a loaded host.
-			code = want
-		}
 		if code != want || strings.Contains(stderr.String(), "pipe") {
 			t.Errorf("%s: %v, want exit code %d: %s", command, cmd.ProcessState, want, stderr.String())
 		}
-	}
-}
-
-// A capturedTerminal has the file descriptor of a terminal, but writes to a
-// buffer so that the test can inspect the output.
-type capturedTerminal struct {
-	strings.Builder
-	*os.File
-}
-
-func (c *capturedTerminal) Write(b []byte) (int, error) { return c.Builder.Write(b) }
-
-// The runbook command must detect the width of the terminal even though run
-// wraps stdout in another writer.
-func TestRunbook_WrapsToTerminalWidth(t *testing.T) {
-	terminal, err := os.OpenFile("/dev/ptmx", os.O_RDWR, 0)
-	if err != nil {
-		testkit.MissingPrerequisite(t, "pseudo-terminal: %v", err)
-	}
-	defer terminal.Close()
-	if err := unix.IoctlSetWinsize(int(terminal.Fd()), unix.TIOCSWINSZ, &unix.Winsize{Row: 24, Col: 40}); err != nil {
-		t.Fatal(err)
-	}
-
-	stdout := &capturedTerminal{File: terminal}
-	code := command.Run(t.Context(), []string{"runbook", "apply"}, nil, stdout, io.Discard)
-	if code != command.ExitOK || !strings.Contains(stdout.String(), "\nMeaning: All members received the same\n") {
-		t.Errorf("exit code %d; want 0 and output that is wrapped at 40 columns:\n%s", code, stdout.String())
 	}
 }

@@ -19,9 +19,8 @@ groups:
             Member {{ $labels.member_name }} (ID {{ $labels.member_id }}) stores different data than the majority of the
             members. Its clients can get wrong results, and writes that it acknowledges can be lost, so act now. Do not
             restart any member, because a restart does not repair the data. Run "parallax log" next to Parallax to see
-            what differs. Run "parallax diagnose" for the cause, and then "parallax repair next" to repair the cluster
-            step by step. Pass --endpoints to these two, unless this is the etcd of the control plane node on which you
-            run them.
+            what differs. Run "parallax check" for the cause and the command that replaces the member. Run it as root on
+            a control plane node, or pass --endpoints for any other etcd.
           runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#divergent
 
       - alert: ParallaxDivergenceWithoutMajority
@@ -37,7 +36,7 @@ groups:
             Parallax cannot determine which member is wrong, because a member is unreachable or too many members differ.
             Do not restart or remove any member. If a member is down, leave it stopped, because its database file can
             show which data is correct. Acknowledged writes can be lost until the cluster is repaired. Run
-            "parallax diagnose" to see what differs, and then "parallax repair next" for each step of the repair.
+            "parallax runbook member-down" if a member is down, and otherwise "parallax runbook no-majority".
           runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#no-majority
 
       - alert: ParallaxEtcdAlarmActive
@@ -49,8 +48,8 @@ groups:
           description: >-
             etcd has raised the {{ $labels.alarm }} alarm for member {{ $labels.member_id }}.
             {{ if eq $labels.alarm "CORRUPT" }}The alarm can name a healthy member if the leader is the corrupt one. Run
-            "parallax diagnose" before you replace a member or disarm the alarm. If a member has diverged,
-            "parallax repair next" disarms the alarm at a safe time.{{ else }}The database has reached its
+            "parallax check" before you replace a member or disarm the alarm. If a member has diverged,
+            "parallax repair rejoin" disarms the alarm at a safe time.{{ else }}The database has reached its
             size quota. Compact and defragment it, and then disarm the alarm.{{ end }}
           runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#alarm
 

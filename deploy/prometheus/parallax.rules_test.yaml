@@ -52,8 +52,8 @@ tests:
                 Member m2 (ID 2) stores different data than the majority of the members. Its clients can get wrong
                 results, and writes that it acknowledges can be lost, so act now. Do not restart any member, because a
                 restart does not repair the data. Run "parallax log" next to Parallax to see what differs. Run
-                "parallax diagnose" for the cause, and then "parallax repair next" to repair the cluster step by step.
-                Pass --endpoints to these two, unless this is the etcd of the control plane node on which you run them.
+                "parallax check" for the cause and the command that replaces the member. Run it as root on a control
+                plane node, or pass --endpoints for any other etcd.
               runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#divergent
 
   - name: A divergence without a majority fires only if it lasts

@@ -117,7 +117,7 @@ func testDivergentLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	tab.waitForTexts("details",
 		"/registry/minions/worker-007 etcd-2 missing", "/registry/pods/shop/cart-7f9c etcd-2 different content")
 	tab.waitForSubstring("#members", "etcd-2 follower Divergent 0 120417")
-	tab.waitForTexts("#next-step, #next-command", r.Monitoring.NextStep, diagnoseCommand)
+	tab.waitForTexts("#next-step, #next-command", r.Monitoring.NextStep, checkCommand)
 	tab.expandFirstDifference()
 	tab.waitForSubstring("details p", "etcd-2: key does not exist")
 	checkLayouts(t, tab, "divergent")
@@ -144,7 +144,7 @@ func testNoticesLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	r.Members[2] = report.Member{ID: r.Members[2].ID, Name: "etcd-3", Status: report.MemberUnreachable}
 	r.MarkInconclusive(report.Noticef(report.CodeMemberUnreachable, "Parallax cannot reach etcd-3."))
 	r.Warn(report.Noticef(report.CodeDurabilityViolated, "The cluster has lost writes."))
-	status.SetNextStep(r, diagnoseCommand)
+	status.SetNextStep(r, checkCommand)
 	b.setStatus(r)
 	tab.open(b.url)
 	tab.waitForTexts("h2, #warning-count", "? Inconclusive", "1 warning", "Members", "Notices", "Next step")

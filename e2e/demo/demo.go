@@ -324,7 +324,6 @@ func (d *demo) printKeepInstructions() {
 		fmt.Sprintf("export PATH=%s:%s:$PATH PARALLAX_ENDPOINTS=%s PARALLAX_LISTEN_ADMIN_URLS=%s",
 			parallaxDir, etcdctlDir, strings.Join(d.Cluster.Endpoints(), ","), d.Parallax.AdminURL),
 		"parallax check",
-		"parallax diagnose",
 		fmt.Sprintf("kill -9 %s; rm -rf %s", pids, d.Dir),
 	}
 	for _, line := range lines {

@@ -34,11 +34,10 @@ var (
 	// successLineRE matches the last line of a successful demo.
 	successLineRE = regexp.MustCompile(`(?m)^demo: Parallax detected the divergence in \d+ ms\n\z`)
 
-	// keepInstructionsRE captures the status page URL and the four shell
+	// keepInstructionsRE captures the status page URL and the three shell
 	// commands that --keep prints.
 	keepInstructionsRE = regexp.MustCompile(
-		`(?m)^   (http://\S+/)\n   (export .*)\n   (parallax check)\n   (parallax diagnose)\n` +
-			`   (kill -9 .*; rm -rf .*)\n`)
+		`(?m)^   (http://\S+/)\n   (export .*)\n   (parallax check)\n   (kill -9 .*; rm -rf .*)\n`)
 )
 
 // With --keep, etcd and Parallax keep running after the demo exits, and the
@@ -73,7 +72,7 @@ func TestDemo_KeepFlagLeavesUsableCluster(t *testing.T) {
 	}
 
 	statusPageURL, exportCmd := instructions[1], instructions[2]
-	checkCmd, diagnoseCmd, stopCmd := instructions[3], instructions[4], instructions[5]
+	checkCmd, stopCmd := instructions[3], instructions[4]
 	client := http.Client{Transport: &http.Transport{DisableKeepAlives: true}, Timeout: 10 * time.Second}
 	if resp, err := client.Get(statusPageURL); err != nil || resp.StatusCode != http.StatusOK {
 		t.Errorf("GET %s = %v, %v; want status 200", statusPageURL, resp, err)
@@ -81,18 +80,16 @@ func TestDemo_KeepFlagLeavesUsableCluster(t *testing.T) {
 		resp.Body.Close()
 	}
 
-	runAndExpectDivergence := func(command string) string {
-		shell := exec.CommandContext(t.Context(), "sh", "-c", exportCmd+"\n"+command)
-		shell.Dir = t.TempDir() // diagnose saves the state of a repair in its working directory
-		output, err := shell.Output()
-		exitErr, ok := errors.AsType[*exec.ExitError](err)
-		if !ok || exitErr.ExitCode() != 1 || !strings.Contains(string(output), "DIVERGENT: ") {
-			t.Errorf("%s: got error %v, want exit code 1 and a DIVERGENT result\n%s", command, err, output)
-		}
-		return string(output)
+	output, err := exec.CommandContext(t.Context(), "sh", "-c", exportCmd+"\n"+checkCmd).Output()
+	if exitErr, ok := errors.AsType[*exec.ExitError](err); !ok || exitErr.ExitCode() != 1 {
+		t.Errorf("%s: got error %v, want exit code 1\n%s", checkCmd, err, output)
 	}
-	assertMatchesReadmeExample(t, runAndExpectDivergence(checkCmd))
-	runAndExpectDivergence(diagnoseCmd + " --duration=12s")
+	assertMatchesReadmeExample(t, string(output))
+	for _, want := range []string{"parallax runbook apply", "18667", "parallax repair remove "} {
+		if !strings.Contains(string(output), want) {
+			t.Errorf("the output of %s does not contain %q:\n%s", checkCmd, want, output)
+		}
+	}
 
 	if output, err := exec.Command("sh", "-c", stopCmd).CombinedOutput(); err != nil {
 		d.killLeftoverProcesses(t)

@@ -18,25 +18,29 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 // reason. Commands that start with make need no entry: they run with -n, which
 // only checks that the target exists, and CI runs the targets themselves.
 var skippedCommands = map[string]string{
-	"sudo parallax check":         "there is no control-plane node; see TestCheck_DetectsEtcdOnControlPlaneNode",
-	"crictl ":                     "there is no kubelet",
-	"kubeadm certs renew ":        "there is no control-plane node; make test-kubernetes runs these commands",
-	"systemctl stop rke2-server":  "there is no RKE2 node",
-	"systemctl start rke2-server": "there is no RKE2 node",
-	"rke2 server ":                "there is no RKE2 node",
-	"scp ":                        "there is no other host",
+	"sudo parallax check":                    "see TestCheck_DetectsEtcdOnControlPlaneNode",
+	"crictl ":                                "there is no kubelet",
+	"timeout 120 sh -c 'until crictl ":       "there is no kubelet",
+	"export ETCDCTL_CACERT=/etc/kubernetes/": "there is no control-plane node",
+	"export ETCDCTL_CERT=/etc/kubernetes/":   "there is no control-plane node",
+	"export ETCDCTL_KEY=/etc/kubernetes/":    "there is no control-plane node",
+	"kubeadm certs renew ":                   "make test-kubernetes runs these commands",
 
 	// These commands would change the host that runs the tests.
 	"mkdir -p /var/lib/parallax && touch ": "see make test-kubernetes",
-	"parallax repair stop-member ":         "see TestRepair",
-	"parallax repair stop-controllers":     "see TestRepair",
-	"parallax repair start-controllers":    "see TestRepair",
+	"mkdir -p /etc/kubernetes/":            "there is no control-plane node",
+	"mv /etc/kubernetes/":                  "there is no control-plane node",
+	"systemctl disable --now etcd":         "etcd is not a systemd unit",
+	"systemctl enable --now etcd":          "etcd is not a systemd unit",
 
 	// These commands need a cluster in a particular state.
-	"etcdctl --endpoints=$KEEP alarm disarm &&":  "see TestRunbook_DisarmsAlarmCausedByOldRevisions",
-	"etcdctl --endpoints=$KEEP member add ":      "see TestRunbook_ResumesRepairWithoutState",
-	"etcdctl --endpoints=$KEEP member remove ":   "see TestRunbook_RemovesZombieMember",
-	"etcdctl --endpoints=$ALL lease keep-alive ": "see TestRunbook_KeepsDivergentLeaseAlive",
+	"etcdctl --endpoints=$KEEP alarm disarm &&":   "see TestRunbook_DisarmsAlarmCausedByOldRevisions",
+	"cp -aT /var/lib/etcd ":                       "see TestRunbook_RepairsWhileAnotherMemberIsDown",
+	"parallax check-snapshot /var/lib/etcd-copy ": "see TestRunbook_RepairsWhileAnotherMemberIsDown",
+	"parallax repair ":                            "see TestRunbook_RepairsWhileAnotherMemberIsDown",
+	"jq -r 'select(.key == ":                      "see TestRunbook_RepairsWhileAnotherMemberIsDown",
+	"etcdctl --endpoints=$KEEP member remove ":    "see TestRunbook_RemovesZombieMember",
+	"etcdctl --endpoints=$ALL lease keep-alive ":  "see TestRunbook_KeepsDivergentLeaseAlive",
 }
 
 // testedElsewhere maps documents that this package skips to the test that
@@ -51,6 +55,7 @@ var testedElsewhere = map[string]string{
 func TestDocumentedCommands_Succeed(t *testing.T) {
 	t.Parallel()
 	unused := maps.Clone(skippedCommands)
+	statefulSetRepair := runbookSection(t, "statefulset") // make test-kubernetes runs it
 	for _, document := range operatorDocuments(t) {
 		if testedElsewhere[document] != "" {
 			continue
@@ -63,7 +68,7 @@ func TestDocumentedCommands_Succeed(t *testing.T) {
 					return true
 				}
 			}
-			return false
+			return slices.Contains(statefulSetRepair, c)
 		})
 		if len(commands) == 0 {
 			continue
@@ -71,15 +76,7 @@ func TestDocumentedCommands_Succeed(t *testing.T) {
 		t.Run(document, func(t *testing.T) {
 			r := &docRunner{T: t, testEnv: newEnvWithClusters(t)}
 			defer r.stopServer()
-			hasDiagnosed := false
 			for _, c := range commands {
-				// Many sections of the runbook repeat this command, which is slow.
-				if strings.TrimSpace(c.text) == "parallax diagnose" {
-					if hasDiagnosed {
-						continue
-					}
-					hasDiagnosed = true
-				}
 				t.Logf("%s:%d", document, c.line)
 				r.runCommand(c.text)
 			}

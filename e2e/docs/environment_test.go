@@ -105,14 +105,6 @@ func (r *docRunner) substitute(text string) string {
 			return r.target.ClientURL
 		case "NAME":
 			return r.target.Name
-		case "NAMES":
-			var names []string
-			for _, m := range r.plainCluster.Members {
-				if m != r.target {
-					names = append(names, m.Name)
-				}
-			}
-			return strings.Join(names, ",")
 		case "DATA_DIR":
 			return r.target.DataDir
 		case "PEER_URL":
@@ -324,7 +316,7 @@ func (e *testEnv) installPrograms(ctx context.Context) error {
 
 	bin := filepath.Join(e.dir, "bin")
 	e.environ = append(os.Environ(), "PATH="+bin+":"+os.Getenv("PATH"), "ROOT="+absRoot,
-		"PARALLAX_LISTEN_ADMIN_URLS=http://"+e.ip+":23791", "PARALLAX_STATE_DIR="+filepath.Join(e.dir, "state"))
+		"PARALLAX_LISTEN_ADMIN_URLS=http://"+e.ip+":23791")
 	err = os.Mkdir(bin, 0o700)
 	for name, path := range map[string]string{"parallax": parallaxPath, "etcdctl": etcdctl, "etcdutl": etcdutl} {
 		err = errors.Join(err, os.Symlink(path, filepath.Join(bin, name)))

@@ -1,6 +1,7 @@
 package docs
 
 import (
+	"bufio"
 	"errors"
 	"fmt"
 	"os"
@@ -52,18 +53,20 @@ func (r *docRunner) corruptMember(m *cluster.Member) {
 
 // runbookSection returns the commands in the section of the runbook that has
 // the given topic.
-func (r *docRunner) runbookSection(topic string) (commands []docCommand) {
-	r.Helper()
+func runbookSection(t *testing.T, topic string) (commands []docCommand) {
+	t.Helper()
 	source, err := os.ReadFile(filepath.Join(repoRoot, "docs/runbook.md"))
-	r.must(err)
+	if err != nil {
+		t.Fatal(err)
+	}
 	preceding, rest, found := strings.Cut(string(source), `<a id="`+topic+`">`)
 	text, _, _ := strings.Cut(rest, `<a id="`)
 	if !found {
-		r.Fatalf("the runbook has no topic %s", topic)
+		t.Fatalf("the runbook has no topic %s", topic)
 	}
 
 	firstLine := 1 + strings.Count(preceding, "\n")
-	for _, c := range parseCommands(r.T, "docs/runbook.md") {
+	for _, c := range parseCommands(t, "docs/runbook.md") {
 		if c.line >= firstLine && c.line < firstLine+strings.Count(text, "\n") {
 			commands = append(commands, c)
 		}
@@ -71,16 +74,21 @@ func (r *docRunner) runbookSection(topic string) (commands []docCommand) {
 	return commands
 }
 
-// runRunbookCommand runs the first command in a section of the runbook that
+// runbookCommand returns the first command in a section of the runbook that
 // contains substring.
-func (r *docRunner) runRunbookCommand(topic, substring string) {
+func (r *docRunner) runbookCommand(topic, substring string) string {
 	r.Helper()
-	commands := r.runbookSection(topic)
+	commands := runbookSection(r.T, topic)
 	i := slices.IndexFunc(commands, func(c docCommand) bool { return strings.Contains(c.text, substring) })
 	if i < 0 {
 		r.Fatalf("runbook section %s has no command with %s", topic, substring)
 	}
-	r.runCommand(commands[i].text)
+	return strings.TrimSpace(commands[i].text)
+}
+
+func (r *docRunner) runRunbookCommand(topic, substring string) {
+	r.Helper()
+	r.runCommand(r.runbookCommand(topic, substring))
 }
 
 // assertClusterHealthy checks that the member list has the expected size and no
@@ -164,7 +172,7 @@ func TestRunbook_RecoversFromNoSpaceAlarm(t *testing.T) {
 			})
 
 			r.setRunbookVariables()
-			for _, c := range r.runbookSection("nospace") {
+			for _, c := range runbookSection(t, "nospace") {
 				if !strings.Contains(c.text, " defrag") {
 					r.runCommand(c.text)
 					continue
@@ -217,8 +225,8 @@ func TestRunbook_RemovesZombieMember(t *testing.T) {
 }
 
 // TestRunbook_IdentifiesRebootstrappedMember wipes a member, whose
-// configuration then makes it bootstrap a new cluster. "parallax diagnose" must
-// advise stopping it, and the runbook's command for listing members must work.
+// configuration then makes it bootstrap a new cluster. "parallax check" must
+// report that, and the runbook's command for listing members must work.
 func TestRunbook_IdentifiesRebootstrappedMember(t *testing.T) {
 	t.Parallel()
 	r := newRunnerWithCluster(t, cluster.Options{})
@@ -227,35 +235,92 @@ func TestRunbook_IdentifiesRebootstrappedMember(t *testing.T) {
 	r.target.Flags = []string{initialCluster, "--initial-cluster-state=new", "--initial-cluster-token=anew"}
 	r.must(r.target.Launch(t.Context()))
 
-	harness.Eventually(t, "diagnose to report the foreign member", func() bool {
+	harness.Eventually(t, "check to report the foreign member", func() bool {
 		endpoints := strings.Join(r.plainCluster.Endpoints(), ",")
-		out, _ := harness.RunParallax(t, "diagnose", "--force", "--duration=1s", "--wait=1s", "--endpoints="+endpoints)
-		return strings.Contains(out, "belongs to cluster") &&
-			strings.Contains(out, "Stop etcd on "+r.target.Name+" and move its data directory aside\n")
+		out, _ := harness.RunParallax(t, "check", "--force", "--wait=1s", "--endpoints="+endpoints)
+		return strings.Contains(out, "belongs to cluster")
 	})
 	r.setRunbookVariables()
 	r.runRunbookCommand("foreign-cluster", "member list")
 	r.runRunbookCommand("foreign-cluster", "snapshot save")
 }
 
-// TestRunbook_ResumesRepairWithoutState tests the procedure for a repair whose
-// state was lost after it had removed a member. The new repair must continue by
-// starting the learner.
-func TestRunbook_ResumesRepairWithoutState(t *testing.T) {
+// repairTarget runs the two repair commands of a section with --manual, and
+// starts the target when asked to. The target must be stopped. Its old data is
+// left in a directory with the suffix ".old".
+func (r *docRunner) repairTarget(topic string) {
+	r.Helper()
+	const flags = " --manual --member NAME --yes --repair-dir repair"
+	r.runCommand(r.runbookCommand(topic, "repair remove") + flags + " --peer-urls PEER_URL")
+
+	rejoin := r.shellCommand(r.Context(), r.substitute(r.runbookCommand(topic, "repair rejoin")+flags+" 2>&1"))
+	output, err := rejoin.StdoutPipe()
+	r.must(err)
+	r.must(rejoin.Start())
+	r.target.ID, r.target.Flags = 0, nil
+	for lines := bufio.NewScanner(output); lines.Scan(); {
+		line := strings.TrimSpace(lines.Text())
+		r.Log(line)
+		if strings.HasPrefix(line, "--") {
+			r.target.Flags = append(r.target.Flags, line)
+		}
+		if line == "--initial-cluster-state=existing" {
+			r.must(os.Rename(r.target.DataDir, r.target.DataDir+".old"))
+			r.must(r.target.Launch(r.Context()))
+		}
+	}
+	r.must(rejoin.Wait())
+	r.must(r.plainCluster.WaitReady(r.Context()))
+}
+
+// TestRunbook_RepairsWhileAnotherMemberIsDown breaks a tie with the data of a
+// member that is down, replaces the divergent leader, and recovers its value.
+func TestRunbook_RepairsWhileAnotherMemberIsDown(t *testing.T) {
 	t.Parallel()
 	r := newRunnerWithCluster(t, cluster.Options{})
-	r.must(r.target.Stop())
-	harness.Eventually(t, "the member to be removed", func() bool {
-		_, err := r.plainCluster.Members[0].Client().MemberRemove(t.Context(), r.target.ID)
-		return err == nil || errors.Is(err, rpctypes.ErrMemberNotFound)
-	})
+	good, down, divergent := r.plainCluster.Members[0], r.plainCluster.Members[1], r.target
+	r.corruptMember(divergent)
+	r.must(r.plainCluster.MoveLeader(t.Context(), divergent))
+	r.must(r.plainCluster.WaitApplied(t.Context()))
+	r.must(down.Stop())
+	r.setRunbookVariables()
+
+	r.target = down
+	r.runRunbookCommand("member-down", "cp -a")
+	r.runToCompletion(r.substitute(r.runbookCommand("member-down", "check-snapshot")) + " | tee tie.txt")
+	r.runToCompletion(fmt.Sprintf(`tr -s '\n ' ' ' <tie.txt | grep 'matches %s, but differs from %s'`,
+		good.Name, divergent.Name))
+
+	r.must(divergent.Stop())
+	r.must(down.Start(t.Context()))
+	r.target = divergent
+	r.repairTarget("member-down")
+	r.assertClusterHealthy()
+
+	example := strings.NewReplacer("FILE", divergent.DataDir+".old", "KEPT_NAME", good.Name,
+		"/config/limits", configMapKey(3))
+	r.runToCompletion(example.Replace(r.runbookCommand("lost-keys", "--file")) + " --endpoints=$ALL")
+	r.runToCompletion(example.Replace(r.runbookCommand("lost-keys", "jq ")) + " | grep -x wrong")
+}
+
+// TestRunbook_RecoversFromLostQuorum rebuilds a cluster from one of its three
+// members.
+func TestRunbook_RecoversFromLostQuorum(t *testing.T) {
+	t.Parallel()
+	r := newRunnerWithCluster(t, cluster.Options{})
+	r.must(r.plainCluster.WaitApplied(t.Context()))
+	r.must(r.plainCluster.StopAll())
+	survivor := r.plainCluster.Members[0]
+	survivor.Flags = []string{"--force-new-cluster"}
+	r.must(survivor.Start(t.Context()))
+	survivor.Flags = nil
+	r.must(survivor.Restart(t.Context()))
 
 	r.setRunbookVariables()
-	r.variables += "export PARALLAX_ENDPOINTS=$ALL\n"
-	r.runRunbookCommand("repair-resume", "member add")
-	r.runRunbookCommand("repair-resume", "repair next --keep")
-	r.runToCompletion(`parallax repair next --dry-run -o json |
-		jq -e '.diagnosis.repair.next_step.action == "start_learner"'`)
+	for _, r.target = range r.plainCluster.OtherMembers(survivor) {
+		r.repairTarget("quorum-lost")
+	}
+	r.assertClusterHealthy()
 }
 
 // TestRunbook_KeepsDivergentLeaseAlive tests the command that renews a lease

@@ -58,11 +58,6 @@ func (r *docRunner) runCommand(text string) {
 	if strings.Contains(text, "parallax collect") && r.server == nil {
 		text = "unset PARALLAX_LISTEN_ADMIN_URLS\n" + text
 	}
-
-	// There is no terminal on which to confirm the step.
-	if strings.Contains(text, "parallax repair next") {
-		text = strings.TrimSpace(text) + " --yes\n"
-	}
 	r.Logf("$ %s", strings.TrimSpace(text))
 
 	switch {
@@ -106,7 +101,7 @@ var retryableCommand = regexp.MustCompile(`etcdctl .*( member | alarm disarm && 
 
 // comparingCommand matches the commands that exit with code 1 if they find a
 // difference.
-var comparingCommand = regexp.MustCompile(`parallax (check|diagnose|repair lost-keys)`)
+var comparingCommand = regexp.MustCompile(`parallax (check|repair lost-keys)`)
 
 // runToCompletion runs a command that exits on its own. It must exit with code
 // 0, or with 1 if it checks a cluster that is divergent. Commands that match

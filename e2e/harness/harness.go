@@ -197,10 +197,6 @@ func RunParallax(t testing.TB, args ...string) (out string, exitCode int) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if args[0] == "diagnose" {
-		// Keep diagnose from finding a repair that is in progress on this machine.
-		args = append(slices.Clone(args), "--state-dir="+t.TempDir())
-	}
 
 	cmd := exec.CommandContext(t.Context(), path, args...)
 	output, err := cmd.CombinedOutput()

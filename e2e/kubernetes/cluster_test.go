@@ -44,6 +44,9 @@ func TestKubeadm(t *testing.T) {
 	t.Run("ExternalEtcd", testExternalEtcd)
 	t.Run("StatefulSet", testStatefulSet)
 	t.Run("Observer", testObserver)
+	t.Run("RepairSystemd", testRepairSystemd)
+	t.Run("RepairDeadMember", testRepairDeadMember)
+	t.Run("RepairLeader", testRepairLeader)
 	// This test comes last, because it leaves a member damaged.
 	t.Run("StaticPod", testStaticPod)
 }

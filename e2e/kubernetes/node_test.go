@@ -143,6 +143,14 @@ func (n node) containerID(t *testing.T, name string) string {
 	return n.waitFor(t, "crictl ps --quiet --namespace kube-system --name '^"+name+"$'", `\A\w+\z`)
 }
 
+// reboot cuts the node's power, and waits until its kubelet starts Pods again.
+func (n node) reboot(t *testing.T) {
+	t.Helper()
+	runClusterScript(t, "halt", string(n))
+	runClusterScript(t, "boot", string(n))
+	n.containerID(t, "kube-scheduler")
+}
+
 func (n node) waitForAPIServer(t *testing.T) {
 	t.Helper()
 	n.waitFor(t, strings.ReplaceAll(kubernetesPage.block(t, "--raw=/readyz"), "NODE", n.ip()), "^ok$")

@@ -129,11 +129,13 @@ func testObserver(t *testing.T) {
 	other.waitFor(t, observerStatus(t), consistent)
 }
 
-// startPortForwards runs each line of commands in the background.
+// startPortForwards runs each line of commands in the background, and
+// restarts it when it ends.
 func startPortForwards(t *testing.T, n node, commands string) (stop func()) {
 	t.Helper()
 	for command := range strings.Lines(commands) {
-		n.run(t, "systemd-run --slice=forwards --collect --setenv=KUBECONFIG "+command)
+		n.run(t, "systemd-run --slice=forwards --collect -p Restart=always -p RestartSec=3 "+
+			"--setenv=KUBECONFIG "+command)
 	}
 	return func() { n.run(t, "systemctl stop forwards.slice") }
 }

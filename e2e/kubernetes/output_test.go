@@ -30,11 +30,11 @@ func waitForMissingKey(t *testing.T, n node, logCommand, key, member string) {
 	n.waitFor(t, logCommand+" -o json", fmt.Sprintf(`"missing_key".*"key":%q.*"divergent":\[%q\]`, key, member))
 }
 
-// suggestedCommand returns the command that "parallax status" suggests during
-// an incident.
-func suggestedCommand(t *testing.T, n node, statusCommand string) string {
+// suggestedCommand returns the command that "parallax status" or "parallax check"
+// suggests for a divergence.
+func suggestedCommand(t *testing.T, n node, command string) string {
 	t.Helper()
 	var status report.Report
-	must(t, json.Unmarshal([]byte(n.runFailing(t, statusCommand+" -o json 2>/dev/null", "next_command")), &status))
+	must(t, json.Unmarshal([]byte(n.runFailing(t, command+" -o json 2>/dev/null", "next_command")), &status))
 	return status.NextCommand
 }

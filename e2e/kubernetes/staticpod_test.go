@@ -227,10 +227,11 @@ func testLostNode(t *testing.T) {
 	// The node controller's last change to a silent Node is this taint.
 	cp1.waitFor(t, getLostNode+" -o jsonpath={.spec.taints}", `"NoExecute","key":"node.kubernetes.io/unreachable"`)
 	apiServer := cp3.containerID(t, "kube-apiserver")
-	cp3.run(t, "systemctl stop kubelet; crictl stop --timeout 30 "+cp3.containerID(t, "etcd"))
-	must(t, fault.DeleteKey(cp3.hostPath("/var/lib/etcd/member/snap/db"), lostNodeKey))
-	cp3.run(t, "sed -i s/InitialCorruptCheck=true/InitialCorruptCheck=false/ /etc/kubernetes/manifests/etcd.yaml")
-	cp3.run(t, "systemctl start kubelet")
+	editMember(t, cp3, func() {
+		must(t, fault.DeleteKey(cp3.hostPath(kubeadmDB), lostNodeKey))
+		// A bug damages a member while it runs, and so after this check.
+		cp3.run(t, "sed -i s/InitialCorruptCheck=true/InitialCorruptCheck=false/ /etc/kubernetes/manifests/etcd.yaml")
+	})
 	cp3.containerID(t, "etcd")
 	start := time.Now()
 
@@ -285,9 +286,9 @@ func testStaleCache(t *testing.T) {
 
 // Without the proxy, the result depends on which kube-apiserver responds.
 func testRollBack(t *testing.T) {
-	// The script must also work if the proxy is gone.
+	// The script must also work if the node has booted without the proxy.
 	cp3.run(t, "rm /etc/kubernetes/manifests/parallax.yaml")
-	cp3.waitFor(t, "! parallax status --probe live")
+	cp3.reboot(t)
 	start := time.Now()
 	for _, n := range []node{cp2, cp3} {
 		n.run(t, "parallax-back")

@@ -55,7 +55,7 @@ func testExternalEtcd(t *testing.T) {
 		cp1.run(t, logs, "^connected$")
 	})
 	t.Run("Pause", func(t *testing.T) {
-		cp1.run(t, strings.ReplaceAll(kubernetesPage.block(t, "create configmap parallax-pause"), "NAMESPACE", "parallax"))
+		cp1.run(t, strings.ReplaceAll(documented("create configmap parallax-pause"), "NAMESPACE", "parallax"))
 		for _, status := range statuses {
 			cp1.waitFor(t, status+" || true", paused)
 		}
@@ -69,7 +69,7 @@ func testExternalEtcd(t *testing.T) {
 // testStatefulSet follows docs/statefulset.md, and then makes a member diverge.
 func testStatefulSet(t *testing.T) {
 	allowWorkloads(t)
-	createVolumes(t, "demo", 3)
+	createVolumes(t, "demo", 6)
 	const (
 		kubectl = "kubectl -n demo "
 		etcdctl = kubectl + "exec -i etcd-1 -- etcdctl "
@@ -110,8 +110,7 @@ func testStatefulSet(t *testing.T) {
 	cp1.waitFor(t, asRoot+"--endpoints proxy-parallax:2379 put /routes/0 changed")
 	cp1.runFailing(t, etcdctl+"--endpoints proxy-parallax:2379 get /routes/0", "user name is empty")
 
-	// Every member except etcd-1 applies this transaction (etcd issue 18667).
-	cp1.runFailing(t, `printf '\nput /routes/1 value\nget a --rev=1000000\n\n\n' | `+asRoot+"txn", "future revision")
+	cp1.runFailing(t, divergingTxn("/routes/1")+asRoot+"txn", "future revision")
 	for _, pod := range instances {
 		waitForMissingKey(t, cp1, kubectl+"exec "+pod+" -- parallax log", "/routes/1", "etcd-1")
 	}
@@ -121,6 +120,9 @@ func testStatefulSet(t *testing.T) {
 	}
 	const inObserver = kubectl + "exec parallax-0 -- "
 	cp1.runFailing(t, inObserver+suggestedCommand(t, cp1, inObserver+"parallax status"), "etcd-1")
+
+	cp1.run(t, lostTxn("/routes/1")+asRoot+"txn", "SUCCESS")
+	t.Run("Repair", repairStatefulSet)
 }
 
 // createVolumes creates PersistentVolumes, because the cluster has no provisioner.

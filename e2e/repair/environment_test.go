@@ -1,334 +1,356 @@
+// Package repair tests "parallax repair --manual" on real etcd processes. The
+// tests play the operator: they answer the prompts, perform the printed actions,
+// and follow the runbook after a refusal, while clients write to every member.
 package repair
 
 import (
+	"bytes"
 	"cmp"
+	"context"
+	"crypto/rand"
+	"encoding/json"
 	"errors"
+	"flag"
 	"fmt"
+	"maps"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/etcd-parallax/parallax/e2e/binary"
 	"github.com/etcd-parallax/parallax/e2e/cluster"
 	"github.com/etcd-parallax/parallax/e2e/fault"
-	"github.com/etcd-parallax/parallax/e2e/simhost"
-	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/e2e/harness"
+	"github.com/etcd-parallax/parallax/e2e/internal/wait"
+)
+
+var (
+	runAll      = flag.Bool("all", false, "run all cases instead of a selection")
+	etcdVersion = flag.String("etcd", "", "the etcd version of all cases (default: each version in turn)")
 )
 
 const (
-	// numFixedKeys is the number of keys that hold correctValue and that no
-	// client updates.
-	numFixedKeys = 60
-	correctValue = "right"
-
-	memberDir      = simhost.DataDir + "/member"
-	separateWALDir = "/var/lib/etcd-wal/wal"
+	// private is part of every value and Secret name, and must never be printed.
+	private      = "hunter2"
+	correctValue = private + "-right"
+	wrongValue   = private + "-wrong"
+	secretKey    = "/registry/secrets/default/" + private
+	numFixedKeys = 10
 )
 
-// An environment is a TLS cluster of real members on simulated hosts, with a
-// client that writes to each member.
+// A testCase damages a healthy cluster, and must leave it healthy again.
+type testCase struct {
+	name string
+	// runsByDefault selects the case even without -all.
+	runsByDefault bool
+
+	size    int    // the default is 3
+	prefix  string // of the keys; the default is one of Kubernetes
+	hasAuth bool   // implies TLS
+	// hasShortLog makes a member that lags receive a raft snapshot.
+	hasShortLog    bool
+	hasSeparateWAL bool
+	// discardsWrites requires that some write is found only among the lost writes.
+	discardsWrites bool
+
+	run func(*environment)
+}
+
+func runCases(t *testing.T, cases []testCase) {
+	t.Parallel()
+	path, err := binary.Parallax(t.Context(), binary.RaceEnabled())
+	if err != nil {
+		t.Fatal(err)
+	}
+	versions := binary.EtcdVersions()
+	for i, c := range cases {
+		if !c.runsByDefault && !*runAll {
+			continue
+		}
+		t.Run(c.name, func(t *testing.T) {
+			t.Parallel()
+			e := newEnvironment(t, c, path, cmp.Or(*etcdVersion, versions[i%len(versions)]))
+			c.run(e)
+			e.assertHealthy()
+		})
+	}
+}
+
+// An environment is the cluster of one test case.
 type environment struct {
 	*testing.T
 	*cluster.Cluster
-	testCase repairCase
+	testCase
+	m1, m2, m3 *cluster.Member
 
-	// hosts holds the host of each member, in the order of Cluster.Members.
-	hosts []*simhost.Host
-	// console is the host on which the operator starts, and connectionFlags are
-	// the flags that Parallax needs there.
-	console         *simhost.Host
-	connectionFlags []string
+	parallaxPath string
+	credentials  []string
+	repairDir    string
 
-	writers writers
-	// hooks holds the faults that the case injects while the repair runs.
-	hooks hooks
-
-	// originalConfig holds each host's configuration before the repair.
-	originalConfig map[*simhost.Host]map[string]string
-	// dataDirs holds open directories with etcd's data, which can be followed
-	// across renames, by their original location.
-	dataDirs map[*os.File]string
+	writers *harness.Traffic
+	// acknowledged maps each key to the last value that a member acknowledged.
+	acknowledged sync.Map
 }
 
-// newEnvironment starts a healthy cluster with some keys.
-func newEnvironment(t *testing.T, c repairCase, version string) *environment {
-	t.Helper()
-	env := &environment{T: t, testCase: c, dataDirs: map[*os.File]string{}}
-	env.hooks.afterStep = map[report.RepairAction]func(){}
-
-	// With so short a log, a member that joins or was down for long receives a
-	// snapshot from the leader.
-	catchUpFlag := "--snapshot-catchup-entries=50"
-	if version < binary.Etcd36 {
-		catchUpFlag = "--experimental-snapshot-catchup-entries=50"
+func newEnvironment(t *testing.T, c testCase, parallaxPath, version string) *environment {
+	t.Log("etcd", version)
+	c.size, c.prefix = cmp.Or(c.size, 3), cmp.Or(c.prefix, "/registry/configmaps/default/")
+	opts := cluster.Options{Version: version, Size: c.size, TLS: c.hasAuth, ElectionTimeout: 2 * time.Second}
+	if c.hasShortLog {
+		opts.ExtraFlags = []string{"--snapshot-count=50", "--snapshot-catchup-entries=50"}
+		if version < binary.Etcd36 {
+			opts.ExtraFlags[1] = "--experimental-snapshot-catchup-entries=50"
+		}
 	}
-	opts := cluster.Options{
-		Version: version, Size: cmp.Or(c.size, 3), TLS: true, ElectionTimeout: 2 * time.Second,
-		ExtraFlags: []string{"--snapshot-count=50", catchUpFlag},
+	if c.hasAuth {
+		opts.ExtraFlags = append(opts.ExtraFlags, "--bcrypt-cost=4") // a login takes seconds on a busy machine
 	}
 	if c.hasSeparateWAL {
-		opts.ExtraFlags = append(opts.ExtraFlags, "--wal-dir="+separateWALDir)
+		opts.Prepare = func(m *cluster.Member) error {
+			m.Command = func(etcd string, flags []string) ([]string, error) {
+				return append([]string{etcd, "--wal-dir=" + m.DataDir + "-wal"}, flags...), nil
+			}
+			return nil
+		}
 	}
-	for i := range opts.Size {
-		host := simhost.New(t, fmt.Sprint("m", i+1), c.platform)
-		env.hosts = append(env.hosts, host)
-		opts.ExtraSANs = append(opts.ExtraSANs, host.Address)
+	e := &environment{
+		T: t, Cluster: cluster.StartT(t, opts), testCase: c, parallaxPath: parallaxPath, repairDir: t.TempDir(),
 	}
-	opts.Prepare = func(m *cluster.Member) error {
-		env.hostNamed(m.Name).Install(m)
-		return nil
-	}
-
-	// A kubeadm cluster is repaired from its first node, which the cases choose
-	// as the divergent one, so Parallax loses the endpoint that it detected.
-	env.console = env.hosts[0]
-	if c.platform != simhost.Kubeadm {
-		env.console = simhost.New(t, "admin", c.platform)
-	}
-
-	env.Cluster = cluster.StartT(t, opts)
-	for _, host := range env.allHosts() {
-		host.Serve()
-	}
-	t.Cleanup(env.writers.stop)
-	env.installCredentials()
-	if !c.hasNoKubernetesData {
-		env.put("/registry/namespaces/kube-system", correctValue)
+	e.m1, e.m2 = e.Members[0], e.Members[1]
+	if c.size > 2 {
+		e.m3 = e.Members[2]
 	}
 	for i := range numFixedKeys {
-		env.put(env.fixedKey(i), correctValue)
+		e.put(e.key(i), correctValue)
 	}
-	return env
-}
-
-// installCredentials puts the client's credentials on every host, and sets
-// env.connectionFlags.
-func (env *environment) installCredentials() {
-	env.Helper()
-	pair := env.ClientPair
-	dir := env.console.PKIDir()
-	if env.testCase.platform != simhost.Kubeadm {
-		env.connectionFlags = []string{
-			"--endpoints=" + strings.Join(env.Endpoints()[:2], ","), "--cacert=" + dir + "/ca.crt",
-			"--cert=" + dir + "/healthcheck-client.crt", "--key=" + dir + "/healthcheck-client.key",
+	if c.hasAuth {
+		// The common name of this certificate is not a user, so Parallax has to log in.
+		pair, password := e.CA.Issue("unprivileged"), filepath.Join(t.TempDir(), "password")
+		e.must(e.EnableAuth(t.Context()), os.WriteFile(password, []byte(cluster.RootPassword), 0o600))
+		e.credentials = []string{
+			"--cacert=" + e.CA.CertFile, "--cert=" + pair.CertFile, "--key=" + pair.KeyFile,
+			"--user=" + cluster.RootUser, "--password-file=" + password,
 		}
 	}
-	if env.testCase.hasAuth {
-		// The common name of this certificate is not a user, so Parallax has to
-		// log in.
-		pair = env.CA.Issue("unprivileged")
-		env.must(env.EnableAuth(env.Context()))
-		env.connectionFlags = append(env.connectionFlags,
-			"--user="+cluster.RootUser, "--password-file="+dir+"/password")
-	}
+	return e
+}
 
-	for _, host := range env.allHosts() {
-		for name, source := range map[string]string{
-			"ca.crt": env.CA.CertFile, "healthcheck-client.crt": pair.CertFile, "healthcheck-client.key": pair.KeyFile,
-		} {
-			_, err := host.InstallCertificate(source, name)
-			env.must(err)
-		}
-		if env.testCase.hasAuth {
-			env.must(host.WriteFile(dir+"/password", cluster.RootPassword))
-		}
+func (e *environment) must(errs ...error) {
+	e.Helper()
+	if err := errors.Join(errs...); err != nil {
+		e.Fatal(err)
 	}
 }
 
-// beginIncident records the state that the assertions compare with, and starts
-// the writers. Call it once the cluster has been damaged.
-func (env *environment) beginIncident(writeInterval time.Duration) {
-	env.Helper()
-	env.originalConfig = map[*simhost.Host]map[string]string{}
-	for _, host := range env.hosts {
-		// kubeadm enables this check. It is added only now, because it would
-		// have prevented the member that was damaged from starting.
-		if env.testCase.platform == simhost.Kubeadm {
-			flag := "--feature-gates=InitialCorruptCheck=true"
-			if host.Member.Version < binary.Etcd36 {
-				flag = "--experimental-initial-corrupt-check=true"
-			}
-			env.must(host.SetFlags(flag))
-		}
-		files, err := host.ConfigFiles()
-		env.must(err)
-		env.originalConfig[host] = files
-	}
-	env.trackDataDirs()
-	env.writers.start(env.Context(), env.Members, env.keyPrefix()+"written/", writeInterval)
+// retry repeats a request, which can fail during an election.
+func (e *environment) retry(description string, request func(context.Context) error) {
+	e.Helper()
+	ctx, cancel := context.WithTimeout(e.Context(), harness.WaitTimeout)
+	defer cancel()
+	e.must(wait.Until(ctx, description, func() error {
+		ctx, cancel := context.WithTimeout(ctx, harness.RequestTimeout)
+		defer cancel()
+		return request(ctx)
+	}))
 }
 
-// trackDataDirs adds the current data and WAL directories to env.dataDirs.
-func (env *environment) trackDataDirs() {
-	for _, host := range env.hosts {
-		for _, dir := range []string{memberDir + "/snap", memberDir + "/wal", separateWALDir} {
-			if file, err := os.Open(host.Path(dir)); err == nil {
-				env.dataDirs[file] = host.Name + ":" + dir
-				env.Cleanup(func() { _ = file.Close() })
-			}
-		}
-	}
+func (e *environment) key(name any) string { return fmt.Sprint(e.prefix, name) }
+
+func (e *environment) put(key, value string) (revision int64) {
+	e.Helper()
+	revision, err := e.Put(e.Context(), key, value)
+	e.must(err)
+	return revision
 }
 
-// allHosts returns the members' hosts and the operator's.
-func (env *environment) allHosts() []*simhost.Host {
-	if slices.Contains(env.hosts, env.console) {
-		return env.hosts
-	}
-	return append(slices.Clone(env.hosts), env.console)
-}
-
-// hostNamed returns the member's host that has the given name or address.
-func (env *environment) hostNamed(name string) *simhost.Host {
-	env.Helper()
-	for _, host := range env.hosts {
-		if host.Name == name || host.Address == name {
-			return host
-		}
-	}
-	env.Fatalf("there is no host %q", name)
-	return nil
-}
-
-func (env *environment) keyPrefix() string {
-	if env.testCase.hasNoKubernetesData {
-		return "/service/config/"
-	}
-	return "/registry/configmaps/"
-}
-
-func (env *environment) fixedKey(i int) string { return fmt.Sprint(env.keyPrefix(), "default/c", i) }
-
-func (env *environment) must(err error) {
-	env.Helper()
-	if err != nil {
-		env.Fatal(err)
-	}
-}
-
-func (env *environment) put(key, value string) {
-	env.Helper()
-	_, err := env.Put(env.Context(), key, value)
-	env.must(err)
-}
-
-// editDB restarts the host's member with a database that edit has changed.
-func (env *environment) editDB(host *simhost.Host, edit func(dbPath string) error) {
-	env.Helper()
-	env.must(env.WaitApplied(env.Context()))
-	env.must(host.Stop())
-	env.must(edit(host.Member.DBPath()))
-	env.must(host.Start())
-	env.must(env.WaitReady(env.Context()))
-}
-
-// corruptValue changes the value of a fixed key on the host's member.
-func (env *environment) corruptValue(host *simhost.Host) {
-	env.Helper()
-	env.editDB(host, func(db string) error { return fault.ChangeValue(db, env.fixedKey(3), "wrong") })
-}
-
-// dropRevisions makes the host's member lose some writes, so that its revision
-// is lower than that of the others. A gap of one would soon be closed by a
-// transaction that succeeds on that member alone.
-func (env *environment) dropRevisions(host *simhost.Host) {
-	env.Helper()
-	const gap = 7
-	for i := range gap {
-		env.put(fmt.Sprint(env.keyPrefix(), "default/dropped-", i), correctValue)
-	}
-	env.editDB(host, func(db string) (err error) {
-		for range gap {
-			err = errors.Join(err, fault.DropLatestRevision(db))
-		}
-		return err
-	})
-}
-
-func (env *environment) makeLeader(host *simhost.Host) {
-	env.Helper()
-	env.must(env.MoveLeader(env.Context(), host.Member))
-}
-
-// transferLeadership moves the leadership to any other member that accepts it.
-func (env *environment) transferLeadership() {
-	leader, err := env.Leader(env.Context())
-	if err != nil {
-		return // an election is already in progress
-	}
-	for _, m := range env.OtherMembers(leader) {
-		if env.MoveLeader(env.Context(), m) == nil {
-			env.Logf("%s is now the leader", m.Name)
-			return
-		}
-	}
-}
-
-// stopAndWrite stops the host's member, and then performs the given number of
-// writes on the remaining members.
-func (env *environment) stopAndWrite(host *simhost.Host, numWrites int) {
-	env.Helper()
-	env.must(host.Stop())
-	env.must(env.WaitReady(env.Context()))
-	env.writeConcurrently(numWrites)
-}
-
-// writeConcurrently performs the given number of writes, up to 100 at a time.
-func (env *environment) writeConcurrently(numWrites int) {
-	env.Helper()
-	group, ctx := errgroup.WithContext(env.Context())
-	group.SetLimit(100)
-	for i := range numWrites {
+func (e *environment) putMany(n int) {
+	var group errgroup.Group
+	group.SetLimit(max(1, n/100))
+	for i := range n {
 		group.Go(func() error {
-			_, err := env.Put(ctx, fmt.Sprint(env.keyPrefix(), "default/later-", i%100), "later")
+			_, err := e.Put(e.Context(), e.key(fmt.Sprint("filler-", i%20)), correctValue)
 			return err
 		})
 	}
-	env.must(group.Wait())
+	e.must(group.Wait())
 }
 
-// wipeAndBootstrap deletes the data of the host's member and restarts it as a
-// new single-member cluster, as the first node of a kubeadm cluster does with
-// its original manifest.
-func (env *environment) wipeAndBootstrap(host *simhost.Host, flags ...string) {
-	env.Helper()
-	m := host.Member
-	env.must(errors.Join(host.Kill(), os.RemoveAll(m.DataDir)))
-	env.must(host.SetFlags(append(flags, "--initial-cluster="+m.Name+"="+m.PeerURL)...))
-	env.must(host.Start())
+// startWriters starts a client for each member, unless they are running.
+func (e *environment) startWriters() {
+	if e.writers != nil {
+		return
+	}
+	e.writers = harness.StartTraffic(e.Context())
+	e.Cleanup(e.writers.Stop)
+	for _, m := range e.Members {
+		client := m.Client()
+		if e.discardsWrites {
+			e.retry("a write to "+m.Name, func(ctx context.Context) error { return e.write(ctx, client) })
+		}
+		e.writers.Go(time.Second, func(ctx context.Context, _ int) error { return e.write(ctx, client) })
+	}
 }
 
-// saveSnapshot saves a snapshot of the host's member, and returns its path.
-func (env *environment) saveSnapshot(host *simhost.Host) string {
-	env.Helper()
-	path := filepath.Join(env.TempDir(), "snapshot.db")
-	env.must(env.WaitApplied(env.Context()))
-	env.must(host.Member.SaveSnapshot(env.Context(), path))
+// write creates a key, and updates it to a greater value the way kube-apiserver
+// does. If the member's revision differs, the update succeeds on it alone.
+func (e *environment) write(ctx context.Context, client *clientv3.Client) error {
+	key := e.key(rand.Text())
+	var revision int64
+	for _, value := range []string{private + "-1", private + "-2"} {
+		resp, err := client.Txn(ctx).
+			If(clientv3.Compare(clientv3.ModRevision(key), "=", revision)).
+			Then(clientv3.OpPut(key, value)).
+			Commit()
+		if err != nil || !resp.Succeeded {
+			return err
+		}
+		e.acknowledged.Store(key, value)
+		revision = resp.Header.Revision
+	}
+	return nil
+}
+
+func (e *environment) editDB(m *cluster.Member, edit func(db string) error) {
+	e.Helper()
+	e.must(e.WaitApplied(e.Context()), m.Stop(), edit(m.DBPath()), m.Start(e.Context()))
+}
+
+func (e *environment) corrupt(m *cluster.Member) {
+	e.editDB(m, func(db string) error { return fault.ChangeValue(db, e.key(3), wrongValue) })
+}
+
+// dropRevisions leaves m too far behind for its own transactions to close the gap.
+func (e *environment) dropRevisions(m *cluster.Member) {
+	const gap = 30
+	e.putMany(gap)
+	e.editDB(m, func(db string) error { return fault.DropLatestRevisions(db, gap) })
+}
+
+func (e *environment) makeLeader(m *cluster.Member) {
+	e.retry("the leadership of "+m.Name, func(ctx context.Context) error { return e.MoveLeader(ctx, m) })
+}
+
+func (e *environment) stopAndWrite(m *cluster.Member, numWrites int) {
+	e.must(e.WaitApplied(e.Context()), m.Stop(), e.WaitReady(e.Context()))
+	e.putMany(numWrites)
+}
+
+func (e *environment) snapshot(m *cluster.Member) string {
+	path := filepath.Join(e.TempDir(), "snapshot.db")
+	e.must(e.WaitApplied(e.Context()), m.SaveSnapshot(e.Context(), path))
 	return path
 }
 
-// restore replaces the data of the host's stopped member with a snapshot, as
-// one member of a cluster that consists of the given hosts.
-func (env *environment) restore(host *simhost.Host, snapshotPath string, peers ...*simhost.Host) {
-	env.Helper()
-	var initialCluster []string
-	for _, peer := range peers {
-		initialCluster = append(initialCluster, peer.Member.Name+"="+peer.Member.PeerURL)
+// memberList returns the list that m has, and needs no quorum.
+func (e *environment) memberList(m *cluster.Member) (list []*pb.Member) {
+	e.retry("the member list", func(ctx context.Context) error {
+		resp, err := m.Client().MemberList(ctx, clientv3.WithSerializable())
+		if err == nil {
+			list = resp.Members
+		}
+		return err
+	})
+	return list
+}
+
+func (e *environment) assertMembers(wantVoters, wantLearners int) {
+	e.Helper()
+	e.readAll(e.m1) // waits until m1 is up to date
+	list := e.memberList(e.m1)
+	voters := slices.DeleteFunc(slices.Clone(list), (*pb.Member).GetIsLearner)
+	if len(voters) != wantVoters || len(list) != wantVoters+wantLearners {
+		e.Fatalf("the members are %v, want %d voters and %d learners", list, wantVoters, wantLearners)
 	}
-	m := host.Member
-	m.ID = 0
-	etcdutl, err := binary.Etcdutl(env.Context())
-	env.must(errors.Join(err, os.RemoveAll(m.DataDir)))
-	out, err := exec.CommandContext(env.Context(), etcdutl, "snapshot", "restore", snapshotPath,
-		"--data-dir="+m.DataDir, "--name="+m.Name, "--initial-cluster="+strings.Join(initialCluster, ","),
-		"--initial-advertise-peer-urls="+m.PeerURL).CombinedOutput()
-	if err != nil {
-		env.Fatalf("%v\n%s", err, out)
+}
+
+func (e *environment) readAll(m *cluster.Member, opts ...clientv3.OpOption) map[string]string {
+	values := map[string]string{}
+	e.retry("the keys of "+m.Name, func(ctx context.Context) error {
+		resp, err := m.Client().Get(ctx, "", append(opts, clientv3.WithPrefix())...)
+		if err != nil {
+			return err
+		}
+		for _, kv := range resp.Kvs {
+			values[string(kv.Key)] = string(kv.Value)
+		}
+		return nil
+	})
+	return values
+}
+
+// lostWrites returns the greatest value of each key in the lost-writes files.
+func (e *environment) lostWrites() map[string]string {
+	values := map[string]string{}
+	paths, err := filepath.Glob(filepath.Join(e.repairDir, "*", "lost-writes-*"))
+	e.must(err)
+	for _, path := range paths {
+		content, readErr := os.ReadFile(path)
+		info, statErr := os.Stat(path)
+		e.must(readErr, statErr)
+		if info.Mode() != 0o600 {
+			e.Errorf("%s has mode %v", path, info.Mode())
+		}
+		for line := range bytes.Lines(content) {
+			var record struct {
+				Key   []byte `json:"key"`
+				Value []byte `json:"value"`
+			}
+			e.must(json.Unmarshal(line, &record))
+			values[string(record.Key)] = max(values[string(record.Key)], string(record.Value))
+		}
+	}
+	return values
+}
+
+// assertHealthy checks that the cluster has its original size, accepts writes,
+// and has the correct data everywhere, and that no write was lost silently.
+func (e *environment) assertHealthy() {
+	if e.writers != nil {
+		e.writers.Stop()
+		e.writers = nil
+	}
+	e.assertMembers(e.size, 0)
+	atEnd := clientv3.WithRev(e.put(e.key("end"), correctValue))
+	stored := e.readAll(e.m1, atEnd)
+	for _, m := range e.OtherMembers(e.m1) {
+		if !maps.Equal(e.readAll(m, atEnd), stored) {
+			e.Errorf("%s differs from m1", m.Name)
+		}
+	}
+	for i := range numFixedKeys {
+		if got := stored[e.key(i)]; got != correctValue {
+			e.Errorf("%s is %q, want %q", e.key(i), got, correctValue)
+		}
+	}
+	for key := range stored {
+		if !strings.HasPrefix(key, e.prefix) && key != secretKey {
+			e.Errorf("the cluster has the unexpected key %q", key)
+		}
+	}
+
+	lost := e.lostWrites()
+	var numKept, numListed int
+	for k, v := range e.acknowledged.Range {
+		// An update may have been applied without being acknowledged.
+		switch key, value := fmt.Sprint(k), fmt.Sprint(v); {
+		case stored[key] >= value:
+			numKept++
+		case lost[key] >= value:
+			numListed++
+		default:
+			e.Errorf("%s=%s was acknowledged, but is neither stored nor listed", key, value)
+		}
+	}
+	e.Logf("acknowledged keys: %d kept, %d listed as lost", numKept, numListed)
+	if e.discardsWrites && numListed == 0 {
+		e.Error("no write was discarded, so the list of lost writes was not tested")
 	}
 }

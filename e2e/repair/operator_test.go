@@ -1,496 +1,334 @@
 package repair
 
 import (
+	"bufio"
 	"bytes"
-	"cmp"
 	"context"
-	"errors"
+	"fmt"
 	"os"
 	"os/exec"
-	"regexp"
+	"path/filepath"
 	"slices"
 	"strings"
-	"time"
 
+	"golang.org/x/sys/unix"
+
+	"github.com/etcd-parallax/parallax/e2e/cluster"
 	"github.com/etcd-parallax/parallax/e2e/harness"
-	"github.com/etcd-parallax/parallax/e2e/simhost"
-	"github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/internal/report/repairtext"
-	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
+// These are parts of the lines to which the operator reacts.
 const (
-	// repairTimeout must exceed the six minutes after which Parallax gives up
-	// on a learner that does not start.
-	repairTimeout = 20 * time.Minute
-	// maxRepetitions is how often the operator attempts the same step in a row.
-	maxRepetitions = 10
-	// retryDelay is how long the operator waits before repeating a step.
-	retryDelay = 3 * time.Second
-
-	// These limits apply if one of three members has diverged.
-	maxDiagnoseLines = 45
-	maxStepLines     = 15
+	askStop    = "type the member's name"
+	askRemove  = "no longer possible. [y/N]"
+	askProceed = "Proceed? [y/N]"
+	actStop    = "ACTION: Stop etcd"
+	actStart   = "ACTION: Start etcd"
+	actJoin    = "  --initial-cluster-state=" // the last flag of the action
 )
 
-// An operator simulates a person who repairs a cluster by running the commands
-// that Parallax prints. It decides by the typed fields of the JSON report, and
-// checks that the text shows the same commands.
-type operator struct {
-	*environment
-	ctx context.Context // expires after repairTimeout
+const (
+	exitKilled   = -1
+	exitDeclined = 2
+	exitRefused  = 3
+)
 
-	// commands lists the distinct commands that the operator has run to change
-	// something, in order.
-	commands []string
-	// actions lists the steps that succeeded, in order.
-	actions []report.RepairAction
-	// lostKeysCommands holds the latest lost-keys command that was printed for
-	// each stopped member, and lostKeys the keys that it listed, by member ID.
-	lostKeysCommands map[string]report.LostKeysCommand
-	lostKeys         map[string][]string
-	// numLines counts the lines of text that the operator had to read.
-	numLines int
+// A command is one run of Parallax, with a terminal as its standard input.
+type command struct {
+	e      *environment
+	member *cluster.Member
+	args   []string
+	// reactions maps a part of a line to what the operator does on reading it.
+	reactions map[string]func()
+
+	process  *os.Process
+	keyboard *os.File
+	output   string
+	exitCode int
 }
 
-// hooks are the points at which a case interferes with the repair.
-type hooks struct {
-	// afterStep holds functions that run once, after the first successful step
-	// of the given kind.
-	afterStep map[report.RepairAction]func()
-	// afterDiagnose, if non-nil, receives the first report.
-	afterDiagnose func(*operator, *report.Report)
-	// beforeStep, if non-nil, receives each plan before its next step is
-	// carried out on a host, and the text of that step.
-	beforeStep func(op *operator, plan *report.RepairPlan, text string)
-	// beforeCommand, if non-nil, receives each command that changes something.
-	beforeCommand func(op *operator, host *simhost.Host, command string)
+// newCommand returns a command whose operator consents and does what it says.
+func (e *environment) newCommand(m *cluster.Member, args []string) *command {
+	c := &command{e: e, member: m, args: args}
+	c.reactions = map[string]func(){
+		askStop:    func() { c.answer(m.Name) },
+		askRemove:  func() { c.answer("y") },
+		askProceed: func() { c.answer("y") },
+		actStop:    func() { e.must(m.Stop()) },
+		actStart:   c.start,
+		actJoin:    c.join,
+	}
+	return c
 }
 
-// A result is the outcome of a command.
-type result struct {
-	stdout, stderr string
-	exitCode       int
+func (e *environment) connectionFlags() []string {
+	return append([]string{"--endpoints=" + strings.Join(e.Endpoints(), ",")}, e.credentials...)
 }
 
-func (r result) text() string { return r.stdout + r.stderr }
-
-// command returns a process that runs a shell command on the host. Each one
-// gets a new working directory, so no state can be passed on through it.
-func (env *environment) command(ctx context.Context, host *simhost.Host, command string) *exec.Cmd {
-	return exec.CommandContext(ctx, host.EnterScript(), "bash", "-c", `cd "$(mktemp -d -p /root)" && exec `+command)
+func (e *environment) manualFlags(name string, m *cluster.Member) []string {
+	flags := []string{"--manual", "--repair-dir=" + e.repairDir}
+	if _, err := os.Stat(m.DataDir); err == nil && name == "remove" {
+		flags = append(flags, "--data-dir="+m.DataDir)
+	}
+	return flags
 }
 
-// run runs a shell command on the host, without a terminal. The command is
-// allowed to fail, but not to crash.
-func (env *environment) run(ctx context.Context, host *simhost.Host, command string) result {
-	env.Helper()
-	return env.start(ctx, host, command)()
+// command returns "parallax repair NAME" for m.
+func (e *environment) command(name string, m *cluster.Member, flags ...string) *command {
+	args := []string{"repair", name, "--member=" + m.Name}
+	return e.newCommand(m, slices.Concat(args, e.connectionFlags(), e.manualFlags(name, m), flags))
 }
 
-// start is like run, but returns a function that waits for the result.
-func (env *environment) start(ctx context.Context, host *simhost.Host, command string) (wait func() result) {
-	env.Helper()
-	var stdout, stderr bytes.Buffer
-	cmd := env.command(ctx, host, command)
-	cmd.Stdout, cmd.Stderr = &stdout, &stderr
-	startedAt := time.Now()
-	env.must(cmd.Start())
+// check starts the writers, and returns the next command of "parallax check".
+func (e *environment) check() string {
+	e.startWriters()
+	r, _ := harness.RunReport(e.T, append([]string{"check"}, e.connectionFlags()...)...)
+	e.Logf("check: %s; next: %s", r.Summary, r.NextCommand)
+	return r.NextCommand
+}
 
-	return func() result {
-		env.Helper()
-		_ = cmd.Wait() // the exit code is part of the result
-		r := result{stdout.String(), stderr.String(), cmd.ProcessState.ExitCode()}
-		shown := r.text()
-		if strings.HasPrefix(r.stdout, "{") {
-			shown = r.stderr
+// suggestedRemove returns the command that "parallax check" suggests for m.
+func (e *environment) suggestedRemove(m *cluster.Member) *command {
+	e.Helper()
+	var next string
+	// A check is inconclusive if the machine stalls.
+	harness.Eventually(e.T, "a suggested repair", func() bool {
+		next = e.check()
+		return strings.Contains(next, "repair remove")
+	})
+	if !strings.HasSuffix(next, "--member="+m.Name) {
+		e.Fatalf("check suggests %q, want the removal of %s", next, m.Name)
+	}
+	return e.newCommand(m, append(parseArgs(next), e.manualFlags("remove", m)...))
+}
+
+// parseArgs returns the arguments of a printed command. None contains a space.
+func parseArgs(commandLine string) []string {
+	return strings.Fields(strings.ReplaceAll(commandLine, "'", ""))[1:]
+}
+
+// before makes the operator call f before the usual reaction to a line.
+func (c *command) before(line string, f func()) *command {
+	usual := c.reactions[line]
+	c.reactions[line] = func() {
+		f()
+		usual()
+	}
+	return c
+}
+
+func (c *command) declineAt(prompt string) *command {
+	c.reactions[prompt] = func() { c.answer("n") }
+	return c
+}
+
+func (c *command) signalAt(line string, signal os.Signal) *command {
+	c.reactions[line] = func() { c.e.must(c.process.Signal(signal)) }
+	return c
+}
+
+func (c *command) answer(text string) {
+	_, err := fmt.Fprintln(c.keyboard, text)
+	c.e.must(err)
+}
+
+func (c *command) start() {
+	if !c.member.Running() {
+		c.e.must(c.member.Launch(c.e.Context()))
+	}
+}
+
+// join starts the member without data. The printed flags override its old ones.
+func (c *command) join() {
+	m := c.member
+	if m.Running() {
+		return // an earlier command has asked for the same
+	}
+	m.ID, m.Flags = 0, nil
+	for line := range strings.Lines(c.output) {
+		if strings.HasPrefix(line, "  --") {
+			m.Flags = append(m.Flags, strings.TrimSpace(line))
 		}
-		env.Logf("%s$ %s\n%.5000s(exit code %d after %.1fs)", host.Name, command, shown, r.exitCode,
-			time.Since(startedAt).Seconds())
-		env.must(errors.Join(ctx.Err(), testkit.CheckNoCrash([]byte(r.text()))))
-		return r
+	}
+	c.e.must(os.RemoveAll(m.DataDir), os.RemoveAll(m.DataDir+"-wal"))
+	c.start()
+}
+
+func (e *environment) openTerminal() (keyboard, terminal *os.File) {
+	keyboard, err := os.OpenFile("/dev/ptmx", os.O_RDWR|unix.O_NOCTTY, 0)
+	e.must(err)
+	number, err := unix.IoctlGetUint32(int(keyboard.Fd()), unix.TIOCGPTN)
+	e.must(err, unix.IoctlSetPointerInt(int(keyboard.Fd()), unix.TIOCSPTLCK, 0))
+	terminal, err = os.OpenFile(fmt.Sprint("/dev/pts/", number), os.O_RDWR|unix.O_NOCTTY, 0)
+	e.must(err)
+	e.Cleanup(func() { e.must(keyboard.Close(), terminal.Close()) })
+	return keyboard, terminal
+}
+
+// scanLinesAndPrompts also returns prompts, which do not end in a newline.
+func scanLinesAndPrompts(data []byte, atEOF bool) (advance int, token []byte, err error) {
+	isPrompt := bytes.HasSuffix(data, []byte("[y/N] ")) || bytes.HasSuffix(data, []byte("): "))
+	return bufio.ScanLines(data, atEOF || isPrompt)
+}
+
+// run runs the command. It repeats it if the members could not be compared, which
+// happens if the machine stalls.
+func (c *command) run() {
+	c.e.Helper()
+	const maxAttempts = 3
+	for range maxAttempts {
+		c.runOnce()
+		if !strings.Contains(c.output, runbook("unverified")) {
+			return
+		}
 	}
 }
 
-// runReport runs a command with JSON output, and returns its report.
-func (env *environment) runReport(ctx context.Context, host *simhost.Host, command string) *report.Report {
-	env.Helper()
-	return reporttest.Decode(env.T, env.run(ctx, host, command+" -o json").stdout)
-}
-
-// confirm runs a command that changes something, with --yes.
-func (op *operator) confirm(host *simhost.Host, command string) result {
-	op.Helper()
-	command += " --yes"
-	if op.hooks.beforeCommand != nil {
-		op.hooks.beforeCommand(op, host, command)
-	}
-	if !slices.Contains(op.commands, command) {
-		op.commands = append(op.commands, command)
-	}
-	r := op.run(op.ctx, host, command)
-	op.trackDataDirs()
-	return r
-}
-
-// read counts the lines that a command printed, and checks their number if the
-// case has limits. The limits do not cover the progress messages on stderr.
-func (op *operator) read(out result, maxLines int) {
-	op.Helper()
-	op.numLines += strings.Count(out.text(), "\n")
-	if n := strings.Count(out.stdout, "\n"); op.testCase.isOneOfThree && n > maxLines {
-		op.Errorf("the output above has %d lines, want at most %d", n, maxLines)
-	}
-}
-
-// planOf returns the repair plan in r, or nil if there is none.
-func planOf(r *report.Report) *report.RepairPlan {
-	return cmp.Or(r.Diagnosis, &report.Diagnosis{}).Repair
-}
-
-// repair runs "parallax diagnose" and then the printed commands, until the
-// repair is complete or has reached the end that the case expects.
-func (op *operator) repair() {
-	op.Helper()
-	var cancel context.CancelFunc
-	op.ctx, cancel = context.WithTimeout(op.Context(), repairTimeout)
+func (c *command) runOnce() {
+	e := c.e
+	e.Helper()
+	ctx, cancel := context.WithTimeout(e.Context(), 3*harness.WaitTimeout)
 	defer cancel()
+	cmd := exec.CommandContext(ctx, e.parallaxPath, c.args...)
+	pipe, err := cmd.StdoutPipe()
+	e.must(err)
+	cmd.Stderr = cmd.Stdout
+	c.keyboard, cmd.Stdin = e.openTerminal()
+	e.must(cmd.Start())
+	c.process, c.output = cmd.Process, ""
+	defer func() { e.Logf("$ parallax %s\n%s(%v)", strings.Join(c.args, " "), c.output, cmd.ProcessState) }()
 
-	next := op.diagnose()
-	if next == "" {
-		return
-	}
-	var previous report.RepairStep
-	for repetitions := 0; repetitions < cmp.Or(op.testCase.maxRepetitions, maxRepetitions); repetitions++ {
-		r, out := op.runNext(next)
-		plan := planOf(r)
-		switch {
-		case op.testCase.isFinal != nil && op.testCase.isFinal(r):
-			return
-		case plan == nil && out.exitCode == 0:
-			return // the member has recovered on its own
-		case plan == nil:
-			op.Logf("there is no plan: %s", r.Summary)
-			harness.Sleep(op.ctx, retryDelay)
-			continue
-		}
-
-		step := plan.NextStep
-		if step.PerformedByParallax && strings.Contains(next, " --done") {
-			next = plan.ContinueCommand // this run only recorded the previous step
-			continue
-		}
-		op.Logf("step %d: %s %s", step.Number, step.Action, step.MemberName)
-		if op.hooks.beforeStep != nil {
-			op.hooks.beforeStep(op, plan, out.text())
-		}
-		for _, c := range plan.LostKeysCommands {
-			if c.RunOnHost != "" {
-				op.lostKeysCommands[c.ReplacedMemberID] = c
-			}
-		}
-		if step.Action == report.ActionDone {
-			op.listLostKeys()
-			return
-		}
-		if step.Action == previous.Action && step.MemberID == previous.MemberID {
-			harness.Sleep(op.ctx, retryDelay)
-		} else {
-			repetitions = 0
-		}
-		previous = step
-		next = op.performStep(plan, out)
-	}
-	op.Fatalf("the repair makes no progress at step %d (%s)", previous.Number, previous.Action)
-}
-
-// replacementCommand matches the command that diagnose offers for a member that
-// is down, which has no field in the report because there is no plan yet.
-var replacementCommand = regexp.MustCompile(`parallax repair next .*--keep[= ]\S+.*`)
-
-// diagnose runs "parallax diagnose", and returns the command that starts the
-// repair. It returns "" if the case expects that there is none.
-func (op *operator) diagnose() (next string) {
-	op.Helper()
-	command := strings.Join(append([]string{"parallax diagnose"}, op.connectionFlags...), " ")
-	for range maxRepetitions {
-		// diagnose changes nothing, so both formats can run at the same time.
-		waitForText := op.start(op.ctx, op.console, command)
-		r := op.runReport(op.ctx, op.console, command)
-		out := waitForText()
-		if r.HasNotice(report.CodeNoSpareVoter) {
-			command += " --force" // as the report suggests
-			continue
-		}
-		plan := planOf(r)
-		isFinal := op.testCase.isFinal != nil && op.testCase.isFinal(r)
-		if plan != nil {
-			next = plan.ContinueCommand
-		} else if r.Diagnosis != nil && op.testCase.isDownPermanently {
-			next = replacementCommand.FindString(strings.Join(r.Diagnosis.NextSteps, "\n"))
-		}
-		if next == "" && !isFinal {
-			op.Logf("there is no plan: %s", r.Summary)
-			continue
-		}
-
-		op.read(out, maxDiagnoseLines)
-		if !strings.Contains(out.stdout, next) {
-			op.Errorf("the text of diagnose does not show %q", next)
-		}
-		if written, err := os.ReadDir(op.console.Path("/var/lib/parallax-repair")); err == nil {
-			op.Errorf("diagnose has created the state directory, with %v", written)
-		}
-		if op.hooks.afterDiagnose != nil {
-			op.hooks.afterDiagnose(op, r)
-		}
-		if isFinal {
-			return ""
-		}
-		return next
-	}
-	op.Fatal("diagnose offers no repair")
-	return ""
-}
-
-// runNext runs a "repair next" command, and returns the report that describes
-// the step that it performed or printed.
-func (op *operator) runNext(command string) (*report.Report, result) {
-	op.Helper()
-	if !op.testCase.readsText {
-		out := op.confirm(op.console, command+" -o json")
-		r := reporttest.Decode(op.T, out.stdout)
-		if plan := planOf(r); plan != nil && plan.ProgressSummary != "" {
-			out.stdout = repairtext.FormatNextStep(plan)
-			op.Log(out.stdout)
-			op.read(out, maxStepLines)
-			if missing := missingCommands(plan, out.stdout); len(missing) > 0 {
-				op.Errorf("the text does not show %q", missing)
-			}
-		}
-		return r, out
-	}
-
-	r := op.runReport(op.ctx, op.console, command+" --dry-run")
-	out := op.confirm(op.console, command)
-	op.read(out, maxStepLines)
-	if out.exitCode != 0 || len(missingCommands(planOf(r), out.text())) == 0 {
-		return r, out
-	}
-
-	// The cluster may have changed between the two runs, in which case the step
-	// is attempted again. A lasting mismatch exceeds maxRepetitions.
-	r = op.runReport(op.ctx, op.console, command+" --dry-run")
-	if missing := missingCommands(planOf(r), out.text()); len(missing) > 0 {
-		op.Logf("the text does not show %q", missing)
-		return &report.Report{Summary: "the text and the JSON report show different commands"}, result{exitCode: 1}
-	}
-	return r, out
-}
-
-// missingCommands returns the commands of the plan's next step that are not in
-// text.
-func missingCommands(plan *report.RepairPlan, text string) []string {
-	if plan == nil {
-		return nil
-	}
-	step := plan.NextStep
-	commands := []string{step.Command, step.LostKeysCommand}
-	if !step.PerformedByParallax {
-		commands = append(commands, step.FollowUpCommand)
-	}
-	if len(plan.LaterSteps) > 0 {
-		commands = append(commands, plan.LaterSteps[0].Command)
-	}
-	for _, c := range plan.LostKeysCommands {
-		if step.Action == report.ActionDone {
-			commands = append(commands, c.Command)
-		}
-	}
-	for _, choice := range step.CommandsByOutcome {
-		commands = append(commands, choice.Command)
-	}
-	return slices.DeleteFunc(commands, func(command string) bool { return strings.Contains(text, command) })
-}
-
-// performStep does what a run of "repair next" has left to the operator, and
-// returns the next such command.
-func (op *operator) performStep(plan *report.RepairPlan, out result) (next string) {
-	op.Helper()
-	step := plan.NextStep
-	if out.exitCode != 0 {
-		return plan.ContinueCommand
-	}
-
-	switch step.Action {
-	case report.ActionInspectDataDir:
-		next = op.inspect(step)
-	case report.ActionChooseSurvivors:
-		next = op.decide(step)
-	default:
-		if !op.runOnHosts(step) {
-			return cmp.Or(op.giveUpOnStart(step), plan.ContinueCommand)
-		}
-		next = step.FollowUpCommand
-	}
-	op.completeStep(step)
-
-	// The step that ends a write outage is printed ahead, so that it can follow
-	// at once.
-	if len(plan.LaterSteps) > 0 && plan.LaterSteps[0].Command != "" && op.runOnHosts(plan.LaterSteps[0]) {
-		op.completeStep(plan.LaterSteps[0])
-	}
-	return cmp.Or(next, plan.ContinueCommand)
-}
-
-// giveUpOnStart returns the command for a member that can never be started, or
-// "" if the operator should try again.
-func (op *operator) giveUpOnStart(step report.RepairStep) (next string) {
-	for _, choice := range step.CommandsByOutcome {
-		if choice.Outcome == report.OutcomeStartFailed && op.testCase.hasLostDisks {
-			return choice.Command
-		}
-	}
-	return ""
-}
-
-// runOnHosts runs the step's command, if it has one, on the host that it names,
-// or else on every member's host. It reports whether the command succeeded.
-func (op *operator) runOnHosts(step report.RepairStep) bool {
-	op.Helper()
-	if step.Command == "" {
-		return true
-	}
-	hosts := op.hosts
-	if step.Host != "" {
-		hosts = []*simhost.Host{op.hostNamed(step.Host)}
-	}
-	for _, host := range hosts {
-		out := op.confirm(host, step.Command)
-		op.read(out, maxStepLines)
-		if out.exitCode != 0 {
-			return false
-		}
-	}
-	return true
-}
-
-func (op *operator) completeStep(step report.RepairStep) {
-	if step.Number != 0 {
-		op.actions = append(op.actions, step.Action)
-	}
-	if hook := op.hooks.afterStep[step.Action]; hook != nil {
-		delete(op.hooks.afterStep, step.Action)
-		hook()
-	}
-}
-
-// inspect runs the command that compares a stopped member's database with the
-// running members, and returns the command of the choice that applies.
-func (op *operator) inspect(step report.RepairStep) (next string) {
-	op.Helper()
-	out := op.confirm(op.hostNamed(step.Host), step.Command+" -o json")
-	var matchingIDs []string
-	if r, err := reporttest.Parse([]byte(out.stdout)); err == nil {
-		for _, file := range r.Snapshots {
-			if file.Comparison != nil {
-				matchingIDs = file.Comparison.MatchingMemberIDs
+	lines := bufio.NewScanner(pipe)
+	lines.Split(scanLinesAndPrompts)
+	for lines.Scan() {
+		c.output += lines.Text() + "\n"
+		for part, react := range c.reactions {
+			if strings.Contains(lines.Text(), part) {
+				react()
 			}
 		}
 	}
-	for _, choice := range step.CommandsByOutcome {
-		isMatch := func(id string) bool { return slices.Contains(matchingIDs, id) }
-		if choice.Outcome == report.OutcomeFileMatches && slices.ContainsFunc(choice.AgreeingMemberIDs, isMatch) {
-			return choice.Command
-		}
-	}
-	if !op.testCase.hasLostDisks {
-		op.Fatalf("the file matches no member:\n%s", out.stdout)
-	}
-	return op.decide(step)
-}
-
-// decide makes a choice that is up to the owners of the data, and returns its
-// command. In the cases that need one, the first member is correct.
-func (op *operator) decide(step report.RepairStep) (next string) {
-	op.Helper()
-	for _, choice := range step.CommandsByOutcome {
-		if choice.Outcome == report.OutcomeMembersCorrect &&
-			slices.Contains(choice.AgreeingMemberIDs, op.Members[0].HexID()) {
-			return choice.Command
-		}
-	}
-	op.Fatalf("no choice keeps %s: %+v", op.Members[0].Name, step.CommandsByOutcome)
-	return ""
-}
-
-// listLostKeys runs op.lostKeysCommands, and records their results.
-func (op *operator) listLostKeys() {
-	op.Helper()
-	for _, c := range op.lostKeysCommands {
-		host := op.hostNamed(c.RunOnHost)
-		waitForText := op.start(op.ctx, host, c.Command)
-		op.lostKeys[c.ReplacedMemberID] = op.finalLostKeys(op.ctx, host, c.Command)
-		op.read(waitForText(), maxDiagnoseLines)
+	_ = cmd.Wait() // the callers check the exit code
+	c.exitCode = cmd.ProcessState.ExitCode()
+	e.must(lines.Err(), ctx.Err(), testkit.CheckNoCrash([]byte(c.output)))
+	if strings.Contains(c.output, private) || strings.Contains(c.output, cluster.RootPassword) {
+		e.Error("the output has a value, the name of a Secret or a password")
 	}
 }
 
-// finalLostKeys runs a lost-keys command for a stopped member, and returns the
-// keys that it lists.
-func (env *environment) finalLostKeys(ctx context.Context, host *simhost.Host, command string) []string {
-	env.Helper()
-	r := env.runReport(ctx, host, command)
-	if r.LostKeys == nil || !r.LostKeys.IsListFinal {
-		env.Logf("lost-keys gave no final list: %s", r.Summary)
+// expect runs the command, and checks its exit code and output.
+func (c *command) expect(exitCode int, texts ...string) *command {
+	c.e.Helper()
+	c.run()
+	if c.exitCode != exitCode {
+		c.e.Fatalf("the exit code is %d, want %d", c.exitCode, exitCode)
 	}
-	return keysOf(r)
+	// An error message may be wrapped.
+	output := strings.Join(strings.Fields(c.output), " ")
+	for _, text := range texts {
+		if !strings.Contains(output, text) {
+			c.e.Fatalf("the output lacks %q", text)
+		}
+	}
+	return c
 }
 
-// keysOf returns the keys in a report of lost-keys.
-func keysOf(r *report.Report) (keys []string) {
-	for _, key := range cmp.Or(r.LostKeys, &report.LostKeysResult{}).Keys {
-		keys = append(keys, key.Key)
-	}
-	return keys
-}
-
-// assertStepOrder checks that nothing delayed the first stop, and that there
-// were steps for the controllers if and only if the cluster needs them.
-func (op *operator) assertStepOrder() {
-	op.Helper()
-	if op.testCase.isOneOfThree || op.testCase.hasHealthyMajority {
-		firstStop := slices.Index(op.actions, report.ActionStop)
-		isLater := func(action report.RepairAction) bool {
-			return action != report.ActionSaveSnapshot && action != report.ActionMoveLeader
+// expectNoChange is like expect, and checks that the command asks for no action,
+// writes no file, and leaves the member list of m1 as it is.
+func (c *command) expectNoChange(exitCode int, texts ...string) {
+	c.e.Helper()
+	state := func() string {
+		files, err := filepath.Glob(filepath.Join(c.e.repairDir, "*"))
+		c.e.must(err)
+		var ids []uint64
+		for _, m := range c.e.memberList(c.e.m1) {
+			ids = append(ids, m.GetID())
 		}
-		if firstStop < 0 || slices.ContainsFunc(op.actions[:firstStop], isLater) {
-			op.Errorf("the steps were %v, want only a snapshot and a leadership transfer before the stop", op.actions)
-		}
+		return fmt.Sprint(files, ids)
 	}
-	if op.testCase.hasNoKubernetesData && slices.Contains(op.actions, report.ActionStopControllers) {
-		op.Errorf("the steps were %v, but the cluster has no Kubernetes data", op.actions)
-	}
-	if op.testCase.platform == simhost.Kubeadm {
-		for _, host := range op.hosts {
-			if host.Restarts("kube-apiserver") == 0 {
-				op.Errorf("kube-apiserver was not restarted on %s", host.Name)
-			}
-		}
+	before := state()
+	c.expect(exitCode, texts...)
+	if after := state(); after != before || strings.Contains(c.output, "ACTION") {
+		c.e.Fatalf("the command has asked for an action, or changed %s to %s", before, after)
 	}
 }
 
-// assertLostKeyListed checks that the final lost-keys listed the key that the
-// case has changed on one member only.
-func (op *operator) assertLostKeyListed() {
-	op.Helper()
-	if op.testCase.lostKey == "" {
-		return
+// expectRefusal expects no change, and the name of an existing runbook section.
+func (c *command) expectRefusal(topic string) {
+	c.e.Helper()
+	c.expectNoChange(exitRefused, runbook(topic))
+	if out, code := harness.RunParallax(c.e.T, "runbook", topic); code != 0 {
+		c.e.Error(out)
 	}
-	for _, keys := range op.lostKeys {
-		if slices.Contains(keys, op.testCase.lostKey) {
-			return
-		}
+}
+
+func runbook(topic string) string { return `"parallax runbook ` + topic + `"` }
+
+// next returns the command that c has printed last.
+func (c *command) next() *command {
+	parts := strings.Split(c.output, "run: ")
+	return c.e.newCommand(c.member, parseArgs(parts[len(parts)-1]))
+}
+
+// complete runs a remove command, and the rejoin command that it prints.
+func (c *command) complete(removeTexts ...string) {
+	c.e.Helper()
+	c.expect(0, removeTexts...).next().expect(0, "Repair complete")
+}
+
+// replace repairs a member for which "parallax check" suggests no command.
+func (e *environment) replace(m *cluster.Member, flags ...string) {
+	e.Helper()
+	e.startWriters()
+	e.command("remove", m, flags...).complete()
+}
+
+// startLearner takes the repair of m to the point where it runs as a learner.
+func (e *environment) startLearner(m *cluster.Member) {
+	e.suggestedRemove(m).expect(0).next().signalAt(actJoin, os.Kill).expect(exitKilled).join()
+	e.must(e.WaitReady(e.Context()))
+}
+
+// beginMemberDown follows the runbook's member-down section until the outage.
+func (e *environment) beginMemberDown(divergent, down *cluster.Member) {
+	e.check()
+	e.command("remove", divergent).expectRefusal("member-down")
+	dataCopy := e.TempDir()
+	e.must(os.CopyFS(dataCopy, os.DirFS(down.DataDir)))
+	e.newCommand(down, append([]string{"check-snapshot", dataCopy, "--force"}, e.connectionFlags()...)).
+		expect(1, "differs from "+divergent.Name)
+	e.must(divergent.Stop())
+}
+
+// followQuorumLost follows that section of the runbook, with m1 as the survivor.
+func (e *environment) followQuorumLost() {
+	for _, m := range slices.Backward(e.Members) {
+		e.must(m.Stop())
 	}
-	op.Errorf("lost-keys listed %v, want %s", op.lostKeys, op.testCase.lostKey)
+	e.m1.Flags = []string{"--force-new-cluster"}
+	e.must(e.m1.Start(e.Context()))
+	e.m1.Flags = nil
+	e.must(e.m1.Restart(e.Context()))
+	for _, m := range e.OtherMembers(e.m1) {
+		e.replace(m, "--peer-urls="+m.PeerURL)
+	}
+}
+
+// followNoMajority follows that section of the runbook: it restores the snapshot
+// of one member, and lists the lost writes from those of the others.
+func (e *environment) followNoMajority(keep *cluster.Member) {
+	e.writers.Stop()
+	var others []string
+	for _, m := range e.OtherMembers(keep) {
+		others = append(others, e.snapshot(m))
+	}
+	e.must(e.RestoreSnapshot(e.Context(), e.snapshot(keep), cluster.RunbookRestoreFlags(1_000_000)...))
+	for _, path := range others {
+		dir, err := os.MkdirTemp(e.repairDir, "")
+		e.must(err)
+		e.newCommand(keep, append([]string{
+			"repair", "lost-keys", "--file=" + path, "--keep=" + keep.Name, "--save-values=" + dir + "/lost-writes-1",
+		}, e.connectionFlags()...)).run()
+	}
 }

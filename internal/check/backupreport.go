@@ -166,8 +166,7 @@ func (b *backupComparison) addFindings(res *reportBuilder, view *cluster.View, t
 		if len(members.matching) > 1 && len(members.conflicting) == 0 {
 			res.addDetailf("The file contains none of the divergent data, so it does not show which member is correct.")
 		}
-		res.advice = append(res.advice, "Do not start or restore any member yet. Continue with the choice that "+
-			"\"parallax repair next\" lists for this result.")
+		res.advice = append(res.advice, `Do not start or restore any member yet. See "parallax runbook member-down".`)
 		return false
 	}
 	return restorable

@@ -123,17 +123,9 @@ func WriteJSON(
 	if bytesPerSecond > 0 {
 		o.BytesPerSecond = min(o.BytesPerSecond, bytesPerSecond)
 	}
-	diffs, err := o.newDiffSet()
+	res, err := o.compare(ctx, client, progress)
 	if err != nil {
 		return err
 	}
-
-	res := newReportBuilder(diffs)
-	o.compareMembers(ctx, client, res, nil, progress)
-	if ctx.Err() != nil {
-		return ctx.Err()
-	}
-	res.addSnapshotTransfers(ctx, client, false)
-	res.finish()
 	return res.WriteJSON(w)
 }

@@ -28,6 +28,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/check/snapshot"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
@@ -61,10 +62,9 @@ type Options struct {
 	// PrintRestoreCommands requests the commands that restore the snapshot. It is
 	// meant for RunSnapshots with a single file.
 	PrintRestoreCommands bool
-	// InspectsStoppedMember means that the single file is the database of a stopped
-	// member that is to break a tie. The text then ends with the choice that it
-	// supports.
-	InspectsStoppedMember bool
+
+	// stopAt, if not zero, ends a comparison once that member is found to differ.
+	stopAt quorum.MemberID
 }
 
 // A KeySelection restricts a comparison to part of the key space. The zero
@@ -113,6 +113,43 @@ func RunCluster(ctx context.Context, o *Options, stdout, stderr io.Writer) error
 	// about 20% of the time, and costs about 25 MiB.
 	debug.SetGCPercent(300)
 	return o.checkCluster(ctx, nil, stdout, cli.NewProgress(stderr))
+}
+
+// A Comparison is the result of [Compare].
+type Comparison struct {
+	*report.Report
+	// Details has unescaped sentences about the limits of the result, such as how
+	// far back the snapshot counters reach.
+	Details []string
+}
+
+// Compare compares the members of a cluster as [RunCluster] does, and returns
+// the report. If stopAt is not zero, it stops as soon as that member is found to
+// differ from the majority. The report then verifies none of the other members.
+func Compare(
+	ctx context.Context, client *etcdclient.Cluster, redaction cli.RedactionFlags, stopAt quorum.MemberID,
+	progress *cli.Progress,
+) (Comparison, error) {
+	o := Options{
+		Target: *client.Target, RedactionFlags: redaction,
+		BytesPerSecond: DefaultBytesPerSecond, MaxListed: DefaultMaxListed, stopAt: stopAt,
+	}
+	return o.compare(ctx, client, progress)
+}
+
+func (o *Options) compare(ctx context.Context, client *etcdclient.Cluster, progress *cli.Progress) (Comparison, error) {
+	diffs, err := o.newDiffSet()
+	if err != nil {
+		return Comparison{}, err
+	}
+	res := newReportBuilder(diffs)
+	o.compareMembers(ctx, client, res, nil, progress)
+	if ctx.Err() != nil {
+		return Comparison{}, ctx.Err()
+	}
+	res.addSnapshotTransfers(ctx, client, true)
+	res.finish()
+	return Comparison{res.Report, res.details}, nil
 }
 
 // RunSnapshots verifies the snapshot files at paths. It compares a single file
@@ -227,7 +264,6 @@ func (o *Options) checkCluster(
 	membersDiverged := !res.diffs.isEmpty()
 	if backup != nil {
 		backup.reportAgainstCluster(ctx, client, res, o.PrintRestoreCommands)
-		res.stoppedMemberComparison = backup.summarizeFileAsStoppedMember(client.View(), membersDiverged)
 	}
 	res.addSnapshotTransfers(ctx, client, o.Verbose)
 	o.suggestNextCommand(res, file, membersDiverged)
@@ -267,7 +303,7 @@ func (r *reportBuilder) addConnectionFailure(ctx context.Context, err error) {
 }
 
 // suggestNextCommand adds the commands that resume an unfinished scan and that
-// diagnose divergent members. file is nil unless a snapshot was checked.
+// repair divergent members. file is nil unless a snapshot was checked.
 func (o *Options) suggestNextCommand(res *reportBuilder, file *snapshotFile, membersDiverged bool) {
 	if key := res.Scan.ResumeKey; key != "" {
 		fromKey := " --from-key=" + cli.ShellQuote(key)
@@ -278,17 +314,12 @@ func (o *Options) suggestNextCommand(res *reportBuilder, file *snapshotFile, mem
 		res.advice = append(res.advice, "To resume the check, run: "+res.NextCommand)
 	}
 
-	// Suggest "parallax diagnose" if the members have diverged, with two
-	// exceptions. A file without a checksum is the database of a stopped member,
-	// for which backupComparison.addFindings gives different advice. And if a read
-	// may have crashed a member, diagnose would repeat that read.
+	// Suggest a repair if the members have diverged, with two exceptions. A file
+	// without a checksum is the database of a stopped member, for which
+	// backupComparison.addFindings gives different advice. And if a read may have
+	// crashed a member, the repair would repeat that read.
 	if membersDiverged && (file == nil || file.ChecksumVerified) && !res.memberLostDuringRead {
-		res.NextCommand = o.CommandLine("diagnose", "changes", "from-key", "keys", "limit", "output", "prefix",
-			"rate", "restore-commands", "verbose", "wait") + " --duration=30s"
-		if res.membersToKeep != nil {
-			res.NextCommand += " --keep=" + cli.ShellQuote(strings.Join(res.membersToKeep, ","))
-		}
-		res.advice = append(res.advice, "Do not restart any member. For a repair plan, run: "+res.NextCommand)
+		o.suggestRepair(res)
 	}
 }
 

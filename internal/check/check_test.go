@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"net"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -35,10 +36,11 @@ func TestCheck_ListsDivergentKeysInEveryFormat(t *testing.T) {
 	document := runCheck(t, append(args, "--output", "json")...)
 	got := document.expectFacts(t, 1, "keys_compared=1000", "divergent_keys=2", "changed_key /k/0007 on C",
 		"changed_key /k/0900 on C", "A ok", "B ok", "C divergent")
-	flags, _ := strings.CutPrefix(got.NextCommand, "parallax diagnose ")
-	err := DiagnoseCommand(etcdclient.System{}, io.Discard, io.Discard).ParseFlags(strings.Fields(flags))
-	if err != nil || !strings.Contains(flags, "--duration=30s") {
-		t.Errorf("want a valid diagnose command with --duration=30s, got error %v for %q", err, got.NextCommand)
+	words := strings.Fields(strings.TrimPrefix(got.NextCommand, "parallax repair "))
+	remove, flags, err := RepairCommand(etcdclient.System{}, io.Discard, io.Discard).Find(words)
+	if err != nil || remove.Name() != "remove" || remove.ParseFlags(flags) != nil ||
+		!slices.Contains(flags, "--member=C") {
+		t.Errorf("got the next command %q, want a valid one that removes C", got.NextCommand)
 	}
 
 	// Every value contains this word, and values must never be printed.

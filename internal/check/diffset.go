@@ -21,6 +21,9 @@ import (
 // A diffSet collects the differences between members or snapshot files. It
 // counts every difference once, and keeps the details of the first maxListed.
 type diffSet struct {
+	// hasPartialTie is true if a key has no majority, and a voter was not compared.
+	hasPartialTie bool
+
 	// comparesOnlyFiles is true if snapshot files are compared with each other,
 	// without a live cluster. Each member of a [cluster.View] that is passed to
 	// the diffSet is then a placeholder for one of the files.
@@ -117,6 +120,9 @@ func (s *diffSet) addKeyDivergences(view *cluster.View, diffs ...verify.Finding)
 		s.seenKeyHashes[hash] = true
 
 		attribution := verify.Attribute(diff, view.VoterIDs)
+		if attribution.Majority() == nil && len(uncomparedVoters(view, diff)) > 0 {
+			s.hasPartialTie = true
+		}
 		s.addMajority(attribution.Majority())
 		s.add(s.newKeyDifference(view, diff, attribution.Minority()))
 	}

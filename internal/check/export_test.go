@@ -5,7 +5,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 )
 
-// These variables create the check, check-snapshot and diagnose commands. The
+// These variables create the check, check-snapshot and repair commands. The
 // tests in this package cannot import the package that defines them, because it
 // imports this one, so TestMain sets them.
-var Command, SnapshotCommand, DiagnoseCommand clitest.Constructor[etcdclient.System]
+var Command, SnapshotCommand, RepairCommand clitest.Constructor[etcdclient.System]

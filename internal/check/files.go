@@ -85,9 +85,9 @@ func (r *reportBuilder) warnDivergentWhenBundleCollected() {
 	} else {
 		r.Warn(notice)
 	}
-	r.NextCommand = "parallax diagnose"
+	r.NextCommand = "parallax check"
 	r.advice = append(r.advice,
-		"If the cluster has not been repaired yet, run \"parallax diagnose\" for a repair plan.")
+		"If the cluster has not been repaired yet, run \"parallax check\" for the next step.")
 }
 
 // A fileComparison holds the state of one comparison of snapshot files with

@@ -16,6 +16,6 @@ import (
 func TestMain(m *testing.M) {
 	check.Command = command.NewCheck
 	check.SnapshotCommand = command.NewCheckSnapshot
-	check.DiagnoseCommand = command.NewDiagnose
+	check.RepairCommand = command.NewRepair
 	goleak.VerifyTestMain(m)
 }

@@ -10,7 +10,6 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/internal/check/diagnosis"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/report"
@@ -31,7 +30,10 @@ type memberComparison struct {
 
 	builder *reportBuilder
 	// metadata is empty unless revisions, leases and member lists were compared.
-	metadata diagnosis.Observations
+	metadata Metadata
+
+	// stop ends the comparison early.
+	stop context.CancelFunc
 
 	// These fields hold the outcome of the last call to scanKeys.
 	scanReport scrub.Report
@@ -58,9 +60,19 @@ func (o *Options) compareMembers(
 	}
 
 	c := &memberComparison{opts: o, client: client, progress: progress, backup: backup, builder: res}
+	ctx, c.stop = context.WithCancel(ctx)
+	defer c.stop()
 	c.checker = scrub.NewChecker(o.BytesPerSecond, client.Breaker)
 	c.scanner = scrub.NewScanner(client.Tracker, c.checker, c.memberTimeout())
 	coveredLatestWrites := c.compare(ctx)
+	// A member that was only briefly slow can break the tie in a second pass.
+	if first := res.diffs; first.hasPartialTie && backup == nil && c.isScanComplete() && ctx.Err() == nil {
+		res.diffs = first.newEmptyCopy()
+		coveredLatestWrites = c.compare(ctx)
+		if res.diffs.isEmpty() {
+			res.diffs = first
+		}
+	}
 	progress.Clear()
 
 	switch {
@@ -70,7 +82,8 @@ func (o *Options) compareMembers(
 		// The scan was suspended because a member disconnected during a read. Add no
 		// reason here: addScanToResult reports that member and the key range.
 	case errors.Is(c.scanErr, scrub.ErrNoSpareVoter):
-		res.MarkInconclusive(diagnosis.NoSpareVoterNotice())
+		res.inconclusivef(report.CodeNoSpareVoter, "Not all keys were compared: %v. Try again when all members "+
+			"are up, or accept the risk of losing quorum with --force.", scrub.ErrNoSpareVoter)
 	case c.scanErr != nil:
 		res.inconclusivef(report.CodeScanIncomplete, "The scan did not finish: %v", c.scanErr)
 	case !slices.Equal(initialMemberIDs, sortedMemberIDs(client)):
@@ -86,6 +99,10 @@ func (o *Options) compareMembers(
 	if backup == nil {
 		res.reportIfNoKeysFound()
 	}
+}
+
+func (c *memberComparison) isScanComplete() bool {
+	return c.scanErr == nil && len(c.scanReport.SkippedMembers) == 0
 }
 
 func sortedMemberIDs(client *etcdclient.Cluster) []quorum.MemberID {
@@ -113,6 +130,9 @@ func (s KeySelection) scanRanges() []kvcheck.Range {
 // RecordResult implements [scrub.Sink] by collecting the divergent keys.
 func (c *memberComparison) RecordResult(view *cluster.View, page kvcheck.Result, _ time.Time) {
 	c.builder.diffs.addKeyDivergences(view, page.Differences...)
+	if _, differs := c.builder.diffs.divergentSources[memberOrFile{memberID: c.opts.stopAt.String()}]; differs {
+		c.stop()
+	}
 }
 
 // scanKeys compares the selected keys once, and displays its progress.
@@ -151,9 +171,16 @@ func (c *memberComparison) updateProgress() {
 // revision in common at which their keys could be compared.
 func (c *memberComparison) compare(ctx context.Context) (coveredLatestWrites bool) {
 	if c.backup == nil {
-		c.metadata = diagnosis.CheckMetadata(ctx, c.client.Tracker, false)
+		c.metadata = CompareMetadata(ctx, c.client.Tracker, false)
 	}
-	if groups, _ := c.metadata.RevisionDivergenceGroups(); groups != nil {
+	for _, finding := range c.metadata.Findings {
+		if slices.Contains(c.metadata.minority(finding), c.opts.stopAt) {
+			c.builder.addMetadataResults(c.client.View(), &c.metadata)
+			c.stop()
+			return true
+		}
+	}
+	if c.metadata.has(verify.RuleRevision) {
 		c.scanSkewedMembers(ctx)
 		coveredLatestWrites = true
 	} else {
@@ -176,12 +203,9 @@ func (c *memberComparison) scanSkewedMembers(ctx context.Context) {
 	c.builder.addMetadataDivergence(c.client.View(), &c.metadata, c.revisionSkew())
 }
 
-// revisionSkew returns the divergence of the revision check, which must exist.
-func (c *memberComparison) revisionSkew() diagnosis.Divergence {
-	i := slices.IndexFunc(c.metadata.Divergences, func(d diagnosis.Divergence) bool {
-		return d.DetectedBy == verify.RuleRevision
-	})
-	return c.metadata.Divergences[i]
+// revisionSkew returns the finding of the revision check, which must exist.
+func (c *memberComparison) revisionSkew() verify.Finding {
+	return c.metadata.findingsOf(verify.RuleRevision)[0]
 }
 
 // scanAtIndex compares the selected keys with each member at the revision that
@@ -207,11 +231,11 @@ func (c *memberComparison) coverLatestWrites(ctx context.Context) bool {
 	if hasLaggingMember {
 		c.progress.PrintOnce("one member has a lower revision than the others; checking whether it is lagging " +
 			"or has diverged")
-		confirmed := c.metadata.Divergences
-		c.metadata = diagnosis.CheckMetadata(ctx, c.client.Tracker, true)
-		if len(c.metadata.Divergences) == 0 {
+		confirmed := c.metadata.Findings
+		c.metadata = CompareMetadata(ctx, c.client.Tracker, true)
+		if len(c.metadata.Findings) == 0 {
 			// The lag may have prevented a second confirmation.
-			c.metadata.Divergences = confirmed
+			c.metadata.Findings = confirmed
 		}
 		if !c.resolveRevisionMismatch(ctx) {
 			return false
@@ -237,7 +261,7 @@ func (c *memberComparison) coverLatestWrites(ctx context.Context) bool {
 // again. Otherwise it briefly waits for lagging members. It reports whether the
 // second comparison was complete, or all members have caught up.
 func (c *memberComparison) resolveRevisionMismatch(ctx context.Context) bool {
-	if groups, _ := c.metadata.RevisionDivergenceGroups(); groups != nil {
+	if c.metadata.has(verify.RuleRevision) {
 		return c.rescanWithRevisionSkew(ctx)
 	}
 

@@ -425,7 +425,7 @@ func TestCheck_WaitsForUnstartedMember(t *testing.T) {
 
 // The first endpoint was restored as a cluster of one, and the second belongs
 // to the three members that are still running. Those three must be chosen from
-// the start; "parallax diagnose" used to demand endless reruns in this state.
+// the start.
 func TestCheck_PrefersRunningClusterOverSingleRestoredMember(t *testing.T) {
 	t.Parallel()
 	for name, delay := range map[string]time.Duration{"prompt": 0, "first probe times out": 1500 * time.Millisecond} {
@@ -444,5 +444,45 @@ func TestCheck_PrefersRunningClusterOverSingleRestoredMember(t *testing.T) {
 			runCheck(t, "--endpoints="+restored.URLs()[0]+","+running.URL, "--rate", "0", "--wait", "1m").
 				expect(t, 3, "1,000 keys on 3 members")
 		})
+	}
+}
+
+func TestCheck_ReportsWrongPasswordAsLoginFailure(t *testing.T) {
+	t.Parallel() // The test spends most of its time waiting.
+	c := clitest.StartCluster(t)
+	for _, m := range c.Members {
+		m.Update(func(m *membertest.Member) {
+			m.MethodErrors = map[string]error{pb.Auth_Authenticate_FullMethodName: rpctypes.ErrGRPCAuthFailed,
+				pb.KV_Range_FullMethodName: rpctypes.ErrGRPCUserEmpty}
+		})
+	}
+	args := []string{"--endpoints", c.URLs()[0], "--user", "root", "--password-file",
+		clitest.WriteFile(t, "password", "wrong\n")}
+	code, out := clitest.Run(t, Command, append(args, "--rate", "0")...)
+	if code != 3 || strings.Count(out, ": authentication as user root failed: ") != 3 ||
+		!strings.Contains(out, "0 of 3 voting members") {
+		t.Errorf("exit %d\n%s", code, out)
+	}
+}
+
+// After a member has been removed, only the --endpoints flag shows that the
+// cluster had a third member. The result must then be inconclusive.
+func TestCheck_ReportsEndpointOfRemovedMember(t *testing.T) {
+	t.Parallel() // The test spends most of its time waiting.
+	c := clitest.StartCluster(t)
+	memberList := []*pb.Member{{ID: 1, Name: "A", ClientURLs: c.URLs()[:1]},
+		{ID: 2, Name: "B", ClientURLs: c.URLs()[1:2]}}
+	for _, m := range c.Members {
+		m.Update(func(m *membertest.Member) { m.MemberListOverride = memberList })
+	}
+	c.Members[2].Stop()
+	const want = "; this endpoint is not in the member list, so its member may have been removed or may not have " +
+		"rejoined yet"
+	args := []string{"--endpoints", strings.Join(c.URLs(), ","), "--wait", "3s"}
+	if code, out := clitest.Run(t, Command, args...); code != 3 || !strings.Contains(out, want) {
+		t.Errorf("check: exit %d\n%s", code, out)
+	}
+	if code, out := clitest.Run(t, Command, "--endpoints", c.URLs()[0]); code != 0 {
+		t.Errorf("check without the removed endpoint: exit %d\n%s", code, out)
 	}
 }

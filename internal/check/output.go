@@ -19,12 +19,9 @@ import (
 func (o *Options) print(r *reportBuilder, w io.Writer) error {
 	r.finish()
 	var err error
-	switch {
-	case o.OutputFormat == "json":
+	if o.OutputFormat == "json" {
 		err = r.WriteJSON(w)
-	case o.InspectsStoppedMember:
-		_, err = io.WriteString(w, r.formatStoppedMemberReport(o.Verbose))
-	default:
+	} else {
 		_, err = io.WriteString(w, r.formatText(o.Verbose))
 	}
 	return cli.ExitErrorFor(r.Report, err)
@@ -63,6 +60,7 @@ func (r *reportBuilder) finish() {
 		r.SnapshotCheck.UnconfirmedDifferences = r.unconfirmedDiffs.differences()
 	}
 	r.Summary = r.summarize()
+	r.Cause, _ = r.likelyCause()
 	etcdbugs.AddToReport(r.Report)
 }
 
@@ -279,7 +277,7 @@ func (r *reportBuilder) formatText(verbose bool) string {
 			details = append(details, file.describe())
 		}
 	}
-	details = append(details, r.details...)
+	details = slices.Concat(details, r.describeCause(), r.details)
 	if verbose && r.Scan.BytesRead > 0 {
 		duration := time.Duration(r.Scan.DurationSeconds * float64(time.Second)).Round(time.Millisecond)
 		details = append(details, fmt.Sprintf("The check read %s in %s.", cli.FormatSize(r.Scan.BytesRead), duration))

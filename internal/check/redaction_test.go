@@ -8,6 +8,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
+	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
 	"github.com/etcd-parallax/parallax/shadow/scrub"
 )
 
@@ -88,5 +89,36 @@ func TestReportBuilder_RedactsSkippedRangesAndResumeKey(t *testing.T) {
 	res.finish()
 	if table := res.formatText(true); strings.Contains(table, "token-") {
 		t.Errorf("the output reveals the name of a Secret:\n%s", table)
+	}
+}
+
+// Member A has skipped the entry that created the first of two Secrets, so on A
+// the second Secret has the revision of the first.
+func TestCheck_RedactsSecretsAlikeInMembersAndFiles(t *testing.T) {
+	t.Parallel() // The test spends most of its time waiting.
+	const lostKey, nextKey = "/registry/secrets/shop/lost", "/registry/secrets/shop/next"
+	correctRecords := clitest.BaseRecords(clitest.KeyValueAt(lostKey, "v", 12), clitest.KeyValueAt(nextKey, "v", 13))
+	divergentRecords := clitest.BaseRecords(clitest.KeyValueAt(nextKey, "v", 12))
+	endpoint := clitest.StartClusterWith(t,
+		clitest.ServeRecords(13, 0, divergentRecords...),
+		clitest.ServeRecords(13, 0, correctRecords...),
+		clitest.ServeRecords(13, 0, correctRecords...))
+	file := clitest.WriteSnapshot(t, "a.db", snapshottest.Contents{Records: divergentRecords})
+	for source, getOutput := range map[string]func() string{
+		"check": func() string {
+			_, out := clitest.Run(t, Command, "--endpoints", endpoint, "--verbose")
+			return out
+		},
+		"check with a snapshot file": func() string {
+			_, out := clitest.Run(t, SnapshotCommand, "--endpoints", endpoint, file, "--verbose")
+			return out
+		},
+	} {
+		out := getOutput()
+		for _, revision := range []string{"12", "13"} {
+			if !strings.Contains(out, "/registry/secrets/shop/<redacted, created at revision "+revision+">") {
+				t.Errorf("%s has no placeholder for the Secret created at revision %s:\n%s", source, revision, out)
+			}
+		}
 	}
 }

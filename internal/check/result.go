@@ -10,10 +10,10 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/internal/check/diagnosis"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/report/describe"
 	"github.com/etcd-parallax/parallax/internal/report/status"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
@@ -57,9 +57,6 @@ type reportBuilder struct {
 	// textHeading, details and advice appear only in the text output.
 	textHeading     string
 	details, advice []string
-
-	// stoppedMemberComparison says which running members a single file supports.
-	stoppedMemberComparison stoppedMemberComparison
 }
 
 func newReportBuilder(diffs *diffSet) *reportBuilder {
@@ -97,16 +94,20 @@ func (r *reportBuilder) markInterrupted() {
 
 // addMetadataResults adds the results of comparing the live members' revisions,
 // leases and member lists.
-func (r *reportBuilder) addMetadataResults(view *cluster.View, obs *diagnosis.Observations) {
-	for _, m := range obs.Members {
-		if m.SkipReason != "" {
-			r.metadataCheckUnresponsiveIDs = append(r.metadataCheckUnresponsiveIDs, m.ID.String())
+func (r *reportBuilder) addMetadataResults(view *cluster.View, metadata *Metadata) {
+	for _, id := range metadata.view.MemberIDs {
+		if !metadata.hasResponded(id) {
+			r.metadataCheckUnresponsiveIDs = append(r.metadataCheckUnresponsiveIDs, id.String())
 		}
 	}
-	for _, check := range obs.MetadataResults() {
-		if len(check.Divergences) == 0 && check.InconclusiveReasons == nil {
-			r.matchingMetadataKinds = append(r.matchingMetadataKinds, check.Subject)
+
+	for _, check := range monitor.PeriodicRules {
+		findings := metadata.findingsOf(check.Rule)
+		gaps, isUnsupported := metadata.gaps(check.Rule)
+		if len(findings) == 0 && gaps == nil {
+			r.matchingMetadataKinds = append(r.matchingMetadataKinds, check.ComparedData)
 		}
+
 		// The revision check finds members that have different store revisions at
 		// the same raft index. Record such a difference only if the report has none
 		// yet, so that it is not counted twice.
@@ -116,23 +117,23 @@ func (r *reportBuilder) addMetadataResults(view *cluster.View, obs *diagnosis.Ob
 		// writes were too frequent to compare Status responses, the key scan has
 		// still compared the revisions of every key.
 		if check.Rule == verify.RuleRevision {
-			if len(check.Divergences) > 0 && r.diffs.storeRevisionDifference() == nil {
-				r.addMetadataDivergence(view, obs, check.Divergences[0])
+			if len(findings) > 0 && r.diffs.storeRevisionDifference() == nil {
+				r.addMetadataDivergence(view, metadata, findings[0])
 			}
 			continue
 		}
 
 		switch {
-		case len(check.InconclusiveReasons) == 0:
-		case check.Unsupported:
+		case len(gaps) == 0:
+		case isUnsupported:
 			r.warnf(report.CodeCheckSkipped, "The members' %s were not compared, because that requires "+
-				"etcd 3.3 or later.", check.Subject)
+				"etcd 3.3 or later.", check.ComparedData)
 		default:
 			r.inconclusivef(report.CodeCheckSkipped, "The members' %s were not compared: %s",
-				check.Subject, strings.Join(check.InconclusiveReasons, "; "))
+				check.ComparedData, strings.Join(gaps, "; "))
 		}
-		for _, divergence := range check.Divergences {
-			r.addMetadataDivergence(view, obs, divergence)
+		for _, divergence := range findings {
+			r.addMetadataDivergence(view, metadata, divergence)
 		}
 	}
 }
@@ -140,17 +141,17 @@ func (r *reportBuilder) addMetadataResults(view *cluster.View, obs *diagnosis.Ob
 // addMetadataDivergence records a difference in the live members' revisions,
 // leases or member lists.
 func (r *reportBuilder) addMetadataDivergence(
-	view *cluster.View, obs *diagnosis.Observations, divergence diagnosis.Divergence,
+	view *cluster.View, metadata *Metadata, divergence verify.Finding,
 ) {
 	d := report.Difference{Type: report.LeaseMismatch, NonKeySubject: divergence.Subject}
 	var nameSuffix string
-	switch divergence.DetectedBy {
+	switch divergence.Rule {
 	case verify.RuleRevision:
 		d.Type = report.RevisionOffset
 	case verify.RuleMembership:
 		d.Type = report.MemberListMismatch
-		for _, m := range obs.Members {
-			for _, listed := range m.MemberList {
+		for _, list := range metadata.summary.MemberLists {
+			for _, listed := range list {
 				if listed.ID.String() == d.NonKeySubject && listed.Name != "" {
 					nameSuffix = " (member name: " + listed.Name + ")"
 				}
@@ -158,15 +159,16 @@ func (r *reportBuilder) addMetadataDivergence(
 		}
 	}
 
-	d.DivergentMemberIDs, _ = r.diffs.splitMembersAndFiles(view, obs.Minority(divergence))
+	d.DivergentMemberIDs, _ = r.diffs.splitMembersAndFiles(view, metadata.minority(divergence))
 	for _, g := range divergence.Groups {
-		if quorum.HasMajority(g.Members, obs.Voters) {
+		if quorum.HasMajority(g.Members, metadata.view.VoterIDs) {
 			r.diffs.addMajority(g.Members)
 		}
 		memberIDs, _ := r.diffs.splitMembersAndFiles(view, g.Members)
 		d.AgreeingGroups = append(d.AgreeingGroups,
 			report.AgreeingGroup{
-				MemberIDs: memberIDs, DataDescription: g.DataDescription + nameSuffix, StoreRevision: g.StoreRevision,
+				MemberIDs: memberIDs, StoreRevision: g.Revision,
+				DataDescription: describe.State(divergence.Rule, g.State) + nameSuffix,
 			})
 	}
 	r.diffs.add(d)
@@ -280,7 +282,7 @@ func (r *reportBuilder) checkQuorum(numVoters, numReachable, numUsable int) {
 	hasUsableMajority := quorum.IsMajority(numUsable, numVoters)
 	if !hasUsableMajority && !quorum.IsMajority(numReachable, numVoters) {
 		r.inconclusivef(report.CodeNoQuorum, "Only %d of %d voting members responded. If the others are down, "+
-			"the cluster has lost quorum. See \"parallax runbook member-lost\".", numReachable, numVoters)
+			"the cluster has lost quorum. See \"parallax runbook quorum-lost\".", numReachable, numVoters)
 		return
 	}
 	if !hasUsableMajority {
@@ -309,10 +311,10 @@ func (r *reportBuilder) addSnapshotTransfers(ctx context.Context, client *etcdcl
 			for _, id := range majority {
 				countedSince = append(countedSince, history.CountedSince[id])
 			}
-			r.addDetailf("%s", diagnosis.DescribeCounters(report.JoinWords(names), countedSince))
+			r.addDetailf("%s", describeCounters(report.JoinWords(names), countedSince))
 		}
 		if t, found := quorum.TransferWithin(majority, history.Transfers); found {
-			r.Warn(diagnosis.TransferNotice(etcdclient.MemberName(view, t.From), etcdclient.MemberName(view, t.To)))
+			r.Warn(transferNotice(etcdclient.MemberName(view, t.From), etcdclient.MemberName(view, t.To)))
 			// With several majorities, there is no obvious choice to suggest.
 			if len(r.diffs.majorities) == 1 {
 				r.membersToKeep = names
@@ -321,6 +323,29 @@ func (r *reportBuilder) addSnapshotTransfers(ctx context.Context, client *etcdcl
 		}
 	}
 }
+
+// transferNotice returns the warning about a snapshot transfer between two
+// members of a majority, given their names.
+func transferNotice(sender, receiver string) report.Notice {
+	return report.Noticef(report.CodeSnapshotTransfer, "%s received its data from %s in a raft snapshot, including "+
+		"any damage, so the majority may be wrong. Read \"parallax runbook sides\" before you repair.",
+		receiver, sender)
+}
+
+// describeCounters returns a sentence that states how far back the snapshot
+// counters of a majority reach. countedSince has an entry for each of its
+// members, which is zero if that member's counters were unreadable.
+func describeCounters(names string, countedSince []time.Time) string {
+	if len(countedSince) == 0 || slices.ContainsFunc(countedSince, time.Time.IsZero) {
+		return "The raft snapshot counters of " + names + " could not all be read from /metrics."
+	}
+	since := slices.MaxFunc(countedSince, time.Time.Compare)
+	return "The raft snapshot counters of " + names + " reach back to " + since.UTC().Format(time.RFC3339) + "."
+}
+
+// BrokenReadWarning is the advice after a member has disconnected during a read.
+const BrokenReadWarning = "If the read crashed that member, reading the same keys again can crash another member. " +
+	`Do not run "parallax check" again until all members are healthy. See "parallax runbook member-lost".`
 
 // addBrokenRead reports a read that may have crashed a member. It withdraws the
 // key that resumes the scan, which could crash the next member.
@@ -334,7 +359,7 @@ func (r *reportBuilder) addBrokenRead(read kvcheck.BrokenRead) {
 	}
 	r.Scan.ResumeKey = ""
 	r.memberLostDuringRead = true
-	r.advice = append(r.advice, diagnosis.InterruptionWarning)
+	r.advice = append(r.advice, BrokenReadWarning)
 }
 
 // addSkippedRanges records the key ranges that the scan could not compare. Any

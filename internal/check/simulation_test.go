@@ -19,6 +19,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/internal/testutil/simulation"
@@ -556,6 +557,9 @@ func TestCheck_CrashesAtMostOneMember(t *testing.T) {
 
 				got := runSimulatedCheck(t, sim, nil, rateFlag, "-ojson").
 					expectFacts(t, cli.ExitInconclusive, "broken_read for m1", "m1 unreachable")
+				if got.Cause != report.CauseMemberLost {
+					t.Errorf("got the cause %q, want %q", got.Cause, report.CauseMemberLost)
+				}
 				if got.NextCommand != "" {
 					t.Errorf("the report suggests %q, which could crash another member", got.NextCommand)
 				}
@@ -565,6 +569,25 @@ func TestCheck_CrashesAtMostOneMember(t *testing.T) {
 					}
 				}
 			})
+		})
+	}
+}
+
+func TestCheck_NamesMemberAlthoughAnotherStalledOnce(t *testing.T) {
+	t.Parallel()
+	for stalledRead := 1; stalledRead <= 6; stalledRead++ {
+		synctest.Test(t, func(t *testing.T) {
+			sim := simulation.New(1, 3)
+			put := &pb.PutRequest{Key: []byte("/key"), Value: []byte("value")}
+			_ = sim.ConnectClient(sim.URLs()[0]).Invoke(t.Context(), pb.KV_Put_FullMethodName, put, &pb.PutResponse{})
+			injectFaultByName(t, sim, "a record changed", sim.Members()[0])
+			stallOnce := func(ctx context.Context, n int) error {
+				if n == stalledRead {
+					return clitest.Delay(time.Hour)(ctx, n)
+				}
+				return nil
+			}
+			runSimulatedCheck(t, sim, stallOnce, "--wait=1m").expect(t, 1, "m1 differs from the majority")
 		})
 	}
 }

@@ -49,8 +49,8 @@ type Bug struct {
 	// as "key". Each either compares the members with each other or verifies one
 	// of etcd's API guarantees.
 	DetectingRules []string
-	// MatchingDiagnoses lists the diagnoses that the bug can lead to.
-	MatchingDiagnoses []report.FailureCause
+	// Causes lists the kinds of failure that the bug can lead to.
+	Causes []report.FailureCause
 	// ChangelogCaveat documents versions that do not follow from etcd's changelogs
 	// alone.
 	ChangelogCaveat string
@@ -91,20 +91,14 @@ func (b *Bug) firstFixFor(etcdVersion string) string {
 	return ""
 }
 
-// matchesSymptoms reports whether the bug can lead to the diagnosis in r.
+// matchesSymptoms reports whether the bug can lead to the failure in r.
 func (b *Bug) matchesSymptoms(r *report.Report) bool {
-	if r.Diagnosis == nil {
-		return false
-	}
-	cause := r.Diagnosis.Cause
-	if r.Status != report.StatusDivergent && cause != report.CauseMemberLost {
-		return false
-	}
-	// A bug that applies entries incorrectly also matches a diagnosis of storage
+	cause := r.Cause
+	// A bug that applies entries incorrectly also matches the symptoms of storage
 	// corruption. The two look alike once the members' revisions are equal again,
 	// which can happen with etcd #11651.
-	return slices.Contains(b.MatchingDiagnoses, cause) ||
-		cause == report.CauseStorage && slices.Contains(b.MatchingDiagnoses, report.CauseApply)
+	return slices.Contains(b.Causes, cause) ||
+		cause == report.CauseStorage && slices.Contains(b.Causes, report.CauseApply)
 }
 
 // A version is a parsed version of etcd 3 or later.

@@ -24,7 +24,7 @@ const pageIntroduction = `<!-- Generated from internal/etcdbugs by "make referen
 # Known etcd bugs
 
 This page lists bugs in released versions of the etcd server that cause data inconsistency, data loss or incorrect
-responses. To list the bugs that affect your cluster, run 'parallax check --verbose' or 'parallax diagnose'.
+responses. To list the bugs that affect your cluster, run 'parallax check --verbose'.
 
 %s
 
@@ -114,8 +114,8 @@ func TestGeneratedDocs_AreUpToDate(t *testing.T) {
 	}
 }
 
-func TestRunbook_ListsEveryBugThatExplainsADiagnosis(t *testing.T) {
-	for _, bug := range slices.DeleteFunc(All(), func(bug Bug) bool { return len(bug.MatchingDiagnoses) == 0 }) {
+func TestRunbook_ListsEveryBugWithACause(t *testing.T) {
+	for _, bug := range slices.DeleteFunc(All(), func(bug Bug) bool { return len(bug.Causes) == 0 }) {
 		if !strings.Contains(docs.Runbook, fmt.Sprintf("ssue %d](%s)", bug.Issue, issueURL(bug.Issue))) {
 			t.Errorf("docs/runbook.md does not list issue %d", bug.Issue)
 		}

@@ -10,7 +10,7 @@ import (
 )
 
 // AddToReport sets r.KnownBugs to the bugs that affect the version of any member.
-// The members, the status and any diagnosis of r must be final. It adds no
+// The members, the status and any cause of r must be final. It adds no
 // warning, because every current release of etcd has a known bug.
 func AddToReport(r *report.Report) {
 	if len(r.Members) == 0 {
@@ -41,20 +41,12 @@ func AddToReport(r *report.Report) {
 	}
 }
 
-// PartitionBySymptoms separates the bugs in r that match its symptoms from the
-// others.
-func PartitionBySymptoms(r *report.Report) (matching, others []report.KnownBug) {
+// MatchingSymptoms returns the bugs in r that fit its cause.
+func MatchingSymptoms(r *report.Report) []report.KnownBug {
 	if r.KnownBugs == nil {
-		return nil, nil
+		return nil
 	}
-	for _, bug := range r.KnownBugs.Bugs {
-		if bug.MatchesSymptoms {
-			matching = append(matching, bug)
-		} else {
-			others = append(others, bug)
-		}
-	}
-	return matching, others
+	return slices.DeleteFunc(slices.Clone(r.KnownBugs.Bugs), func(b report.KnownBug) bool { return !b.MatchesSymptoms })
 }
 
 // Describe returns a title followed by one unescaped line for each of the bugs,

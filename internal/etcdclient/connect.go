@@ -5,7 +5,6 @@ import (
 	"crypto/tls"
 	"errors"
 	"fmt"
-	"io"
 	"slices"
 	"time"
 
@@ -84,28 +83,6 @@ func (t *Target) Connect(ctx context.Context, progress *cli.Progress) (*Cluster,
 	}
 	c.waitForMembers(ctx, progress)
 	return c, nil
-}
-
-// TryConnect connects to the given endpoints instead of t.Seeds, with the same
-// credentials. It prints nothing, and does not wait for unreachable or lagging
-// members. It returns nil if no endpoint provides the member list. Otherwise
-// the caller must close the result.
-func (t *Target) TryConnect(ctx context.Context, endpoints ...endpoint.Endpoint) *Cluster {
-	target := *t
-	target.Seeds = endpoints
-	target.WaitTimeout = 0
-	target.detectionNotes = nil
-
-	noProgress := cli.NewProgress(io.Discard)
-	c, err := target.startTracker(ctx, noProgress)
-	if err != nil {
-		return nil
-	}
-	if err := c.discoverMembers(ctx, noProgress); err != nil {
-		c.Close()
-		return nil
-	}
-	return c
 }
 
 // startTracker returns a Cluster that connects to the members in the

@@ -2,11 +2,14 @@ package etcdclient
 
 import (
 	"context"
+	"errors"
 	"io"
 	"net"
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/spf13/pflag"
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/config"
@@ -143,6 +146,22 @@ func TestLocalInstallation_DetectsTalosByClientCertificate(t *testing.T) {
 		c.TLSOptions.Cert, c.TLSOptions.Key = pair.CertFile, pair.KeyFile
 		if got := c.LocalInstallation(); got.Installer != want || got.ManagesEtcd() != (want != "") {
 			t.Errorf("%s: %+v", name, got)
+		}
+	}
+}
+
+func TestConnect_AsksForEndpointsIfDetectedMemberIsDown(t *testing.T) {
+	t.Parallel()
+	root := newKubeadmRoot(t, "--listen-client-urls=http://127.0.0.1:1")
+	for args, want := range map[string]bool{"--wait=0s": true, "--wait=0s --endpoints=127.0.0.1:1": false} {
+		var target Target
+		target.AddFlags(pflag.NewFlagSet("", pflag.ContinueOnError), System{RootDir: root})
+		if err := errors.Join(target.Flags.Parse(strings.Fields(args)), target.LoadConnectionSettings()); err != nil {
+			t.Fatal(err)
+		}
+		_, err := target.Connect(t.Context(), cli.NewProgress(io.Discard))
+		if err == nil || strings.Contains(err.Error(), "member is down, add --endpoints=URL") != want {
+			t.Errorf("%s: got error %v, want a request for --endpoints: %t", args, err, want)
 		}
 	}
 }

@@ -14,22 +14,12 @@ import (
 	"github.com/etcd-parallax/parallax/internal/cli"
 )
 
-// An UnreachableError reports that no endpoint provided the member list, for
-// reasons that may be temporary. A later attempt to connect may succeed.
-type UnreachableError string
-
-// Error returns the message, which has one line for each endpoint.
-func (e UnreachableError) Error() string { return string(e) }
-
 // discoveryError returns an error that explains, for each endpoint, why it did
-// not provide the member list. It is an UnreachableError unless one of the
-// causes is permanent.
+// not provide the member list.
 func (c *Cluster) discoveryError() error {
 	var reasons []string
-	isPermanent := c.detectionErr != nil
 	for _, e := range c.Endpoints() {
 		problem := c.EndpointProblem(e)
-		isPermanent = isPermanent || problem.IsPermanent()
 		if problem.Kind == "" {
 			problem = cluster.Problem{URL: e.String(), Message: "the endpoint did not return the member list"}
 		}
@@ -39,11 +29,18 @@ func (c *Cluster) discoveryError() error {
 		reasons = append(reasons, c.detectionErr.Error())
 	}
 
-	message := strings.Join(reasons, "\n  ")
-	if isPermanent {
-		return errors.New(message)
+	if len(c.detectionNotes) > 0 {
+		flags := "--endpoints=URL"
+		for _, flag := range [][2]string{
+			{"cacert", c.TLSOptions.CACert}, {"cert", c.TLSOptions.Cert}, {"key", c.TLSOptions.Key},
+		} {
+			if flag[1] != "" {
+				flags += " --" + flag[0] + "=" + cli.ShellQuote(flag[1])
+			}
+		}
+		reasons = append(reasons, "if this host's member is down, add "+flags+" with the client URL of another")
 	}
-	return UnreachableError(message)
+	return errors.New(strings.Join(reasons, "\n  "))
 }
 
 // DescribeError returns one sentence about a connection problem. If a flag or a

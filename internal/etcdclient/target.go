@@ -1,11 +1,11 @@
 // Package etcdclient connects the one-shot commands, such as check and
-// diagnose, directly to the members of an etcd cluster.
+// repair, directly to the members of an etcd cluster.
 //
 // A [Target] describes how to reach the cluster. Its settings come from flags,
 // from the environment, or from the etcd installation that is detected on this
 // host. [Target.Connect] discovers the members and returns a [Cluster], which
-// holds a connection to each of them. A Target can also render parallax and
-// etcdctl command lines that use the same settings, for operators to paste.
+// holds a connection to each of them. A Target can also render command lines that
+// use the same settings, for operators to paste.
 package etcdclient
 
 import (
@@ -153,12 +153,6 @@ func (t *Target) Credentials() *cluster.Credentials {
 		return nil
 	}
 	return &cluster.Credentials{User: s.User, PasswordFile: s.PasswordFile, Password: s.Password}
-}
-
-// getenv returns the value of an environment variable, or "" if it is not set.
-func (t *Target) getenv(name string) string {
-	value, _ := config.LookupEnv(t.Environ, name)
-	return value
 }
 
 // AcceptsConnections reports whether a connection to url can be opened within

@@ -1,5 +1,5 @@
 // Package outputtest contains only tests. They run "parallax check" and
-// "parallax diagnose" against clusters and snapshot files in known states, and
+// "parallax check-snapshot" against clusters and files in known states, and
 // compare the exit code, stdout and stderr with golden files in testdata.
 //
 // After an intended change to the output, rewrite the golden files and review
@@ -37,14 +37,14 @@ type scenario struct {
 	name string
 	// setUp creates the cluster or the files. It is called for each command run.
 	setUp func(t *testing.T, f *fixture)
-	// skipDiagnose is set for snapshot files, which check-snapshot checks.
-	skipDiagnose bool
+	// hasFiles is set for snapshot files, which check-snapshot checks.
+	hasFiles bool
 }
 
 // A fixture holds the inputs for one run of a command.
 type fixture struct {
 	system etcdclient.System
-	// tempDir holds the snapshot files and the repair file.
+	// tempDir holds the snapshot files.
 	tempDir string
 	// args holds the endpoints and the paths of the snapshot files.
 	args []string
@@ -52,25 +52,20 @@ type fixture struct {
 
 func TestCommands_MatchGoldenFiles(t *testing.T) {
 	for _, s := range scenarios {
-		for _, command := range []string{"check", "diagnose"} {
-			if command == "diagnose" && s.skipDiagnose {
-				continue
-			}
-			for _, format := range []string{"text", "json"} {
-				name := s.name + "/" + command + "-" + format
-				t.Run(name, func(t *testing.T) {
-					testCommand(t, s, command, format, filepath.Join("testdata", name+".golden"))
-				})
-			}
+		for _, format := range []string{"text", "json"} {
+			name := s.name + "/check-" + format
+			t.Run(name, func(t *testing.T) {
+				testCommand(t, s, format, filepath.Join("testdata", name+".golden"))
+			})
 		}
 	}
 }
 
 // testCommand compares the output of a command with the file at goldenPath. With
 // the -update flag, it writes that file instead.
-func testCommand(t *testing.T, s scenario, command, format, goldenPath string) {
+func testCommand(t *testing.T, s scenario, format, goldenPath string) {
 	var got string
-	synctest.Test(t, func(t *testing.T) { got = runCommand(t, s, command, format) })
+	synctest.Test(t, func(t *testing.T) { got = runCommand(t, s, format) })
 
 	if *updateFlag {
 		if err := os.MkdirAll(filepath.Dir(goldenPath), 0o755); err != nil {
@@ -91,21 +86,17 @@ func testCommand(t *testing.T, s scenario, command, format, goldenPath string) {
 	}
 }
 
-// runCommand sets up the scenario and runs the named command. It returns the
+// runCommand sets up the scenario and runs its command. It returns the
 // exit code, stdout and stderr as one text, with the varying fields masked.
-func runCommand(t *testing.T, s scenario, name, format string) string {
+func runCommand(t *testing.T, s scenario, format string) string {
 	f := &fixture{tempDir: t.TempDir()}
 	s.setUp(t, f)
 	// An empty root directory hides any etcd that is installed on this machine.
 	f.system.RootDir = t.TempDir()
 
 	newCommand, args := command.NewCheck, f.args
-	if s.skipDiagnose {
+	if s.hasFiles {
 		newCommand = command.NewCheckSnapshot
-	}
-	if name == "diagnose" {
-		newCommand = command.NewDiagnose
-		args = append(args, "--state-dir="+f.tempDir)
 	}
 	if format == "json" {
 		args = append(args, "--output=json")
@@ -115,7 +106,7 @@ func runCommand(t *testing.T, s scenario, name, format string) string {
 	err := clitest.Execute(t.Context(), newCommand(f.system, &stdout, &stderr), args...)
 	// An ExitError without a cause means that the command printed its result.
 	if exitErr, ok := errors.AsType[cli.ExitError](err); err != nil && (!ok || exitErr.Err != nil) {
-		t.Fatalf("%s failed: %v\n%s", name, err, &stderr)
+		t.Fatalf("the command failed: %v\n%s", err, &stderr)
 	}
 
 	if format == "json" {
@@ -134,13 +125,13 @@ type mask struct {
 
 var masks = []mask{
 	// Durations.
-	{regexp.MustCompile(`(read in|watched for) [0-9.]+m?s`), "$1 DURATION"},
+	{regexp.MustCompile(`(read in) [0-9.]+m?s`), "$1 DURATION"},
 	{regexp.MustCompile(`("duration_seconds":) [0-9.]+`), "$1 DURATION"},
 	{regexp.MustCompile(`("bytes_read":) \d+`), "$1 SIZE"},
 
 	// The time of the run, which also appears in generated names.
-	{regexp.MustCompile(`("time": "|\.json since )[0-9T:.+-]+Z?`), "${1}TIME"},
-	{regexp.MustCompile(`(repair|evidence|restored)-\d{8}-\d+`), "$1-TIME"},
+	{regexp.MustCompile(`("time": ")[0-9T:.+-]+Z?`), "${1}TIME"},
+	{regexp.MustCompile(`(restored)-\d{8}-\d+`), "$1-TIME"},
 
 	// The size of a snapshot file depends on the page size of the machine.
 	{regexp.MustCompile(`\(\d+ KiB\)`), "(SIZE)"},

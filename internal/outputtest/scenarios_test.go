@@ -72,6 +72,11 @@ var scenarios = []scenario{
 		c.injectFault(faultDifferentValue, "m2")
 		c.injectFault(faultExtraKey, "m3")
 	}},
+	{name: "one-divergent-one-down", setUp: func(t *testing.T, f *fixture) {
+		c := f.simulateCluster(t, 3)
+		c.injectFault(faultMissingLease, "m2")
+		c.stopMember("m3")
+	}},
 	{name: "two-of-five", setUp: func(t *testing.T, f *fixture) {
 		f.simulateCluster(t, 5).injectFault(faultDifferentValue, "m4", "m5")
 	}},
@@ -88,25 +93,25 @@ var scenarios = []scenario{
 		c.injectFault(faultDifferentValue, "m4")
 		c.stopMember("m5")
 	}},
-	{name: "files-equal", skipDiagnose: true, setUp: func(t *testing.T, f *fixture) {
+	{name: "files-equal", hasFiles: true, setUp: func(t *testing.T, f *fixture) {
 		f.addSnapshotFile(t, "m1.db", clitest.BaseRecords())
 		f.addSnapshotFile(t, "m2.db", clitest.BaseRecords())
 		f.addSnapshotFile(t, "m3.db", clitest.BaseRecords())
 	}},
-	{name: "files-one-differs", skipDiagnose: true, setUp: func(t *testing.T, f *fixture) {
+	{name: "files-one-differs", hasFiles: true, setUp: func(t *testing.T, f *fixture) {
 		f.addSnapshotFile(t, "m1.db", clitest.BaseRecords())
 		f.addSnapshotFile(t, "m2.db", clitest.BaseRecords())
 		f.addSnapshotFile(t, "m3.db", recordsWithDifferentValue())
 	}},
-	{name: "file-matches-cluster", skipDiagnose: true, setUp: func(t *testing.T, f *fixture) {
+	{name: "file-matches-cluster", hasFiles: true, setUp: func(t *testing.T, f *fixture) {
 		f.addSnapshotFile(t, "backup.db", clitest.BaseRecords())
 		f.simulateCluster(t, 3).put("/k/0", "written after the backup")
 	}},
-	{name: "file-differs-from-cluster", skipDiagnose: true, setUp: func(t *testing.T, f *fixture) {
+	{name: "file-differs-from-cluster", hasFiles: true, setUp: func(t *testing.T, f *fixture) {
 		f.addSnapshotFile(t, "backup.db", recordsWithDifferentValue())
 		f.simulateCluster(t, 3)
 	}},
-	{name: "file-and-divergent-cluster", skipDiagnose: true, setUp: func(t *testing.T, f *fixture) {
+	{name: "file-and-divergent-cluster", hasFiles: true, setUp: func(t *testing.T, f *fixture) {
 		f.addSnapshotFile(t, "backup.db", clitest.BaseRecords())
 		f.simulateCluster(t, 3).injectFault(faultDifferentValue, "m3")
 	}},

@@ -1,56 +1,195 @@
 package repair
 
-import "testing"
+import (
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"testing"
 
-// A repair must not end by itself while a member is missing or has not been
-// fully scanned, or after a step has changed the cluster.
-func TestIsResolvedWithoutRepair(t *testing.T) {
-	e1, e2, e3 := testMember("e1"), testMember("e2"), testMember("e3")
-	e1.Reachable, e2.Reachable, e3.Reachable = true, true, true
-	e3Down := e3
-	e3Down.Reachable = false
-	all := []Member{e1, e2, e3}
-	noSteps := Progress{KnownMembers: all}
-	afterRemoval := Progress{KnownMembers: all, CompletedSteps: []Step{{Action: ActionRemove}}}
+	"github.com/spf13/pflag"
 
-	for name, tt := range map[string]struct {
-		state ClusterState
-		want  bool
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/repair/host"
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+)
+
+func peerURLs(n int) []string { return []string{fmt.Sprintf("http://host%d", n)} }
+
+// newMembers returns m1, m2 and so on, which follow m1. Each character of states
+// describes one: a voter (v), a voter that is down (d) or behind (b), a learner
+// (l), or a member that has been removed (-).
+func newMembers(states string) (members memberList) {
+	for i, state := range states {
+		m := member{
+			id: quorum.MemberID(i + 1), name: fmt.Sprint("m", i+1), peerURLs: peerURLs(i + 1),
+			isLearner: state == 'l', inSync: state == 'v',
+		}
+		if state != 'd' {
+			m.endpoint, m.leader = m.name+":2379", 1
+		}
+		if state != '-' {
+			members = append(members, m)
+		}
+	}
+	return members
+}
+
+// outcome returns the result as text, or the runbook section that err refers to.
+func outcome(t *testing.T, result any, err error) string {
+	t.Helper()
+	if err == nil {
+		return fmt.Sprint(result)
+	}
+	refused, ok := errors.AsType[refusal](exitError(t.Context(), err))
+	if !ok {
+		t.Fatalf("the error is not a refusal: %v", err)
+	}
+	return "see " + refused.topic
+}
+
+func connectToFake(t *testing.T) *etcdclient.Cluster {
+	t.Helper()
+	var target etcdclient.Target
+	flags := pflag.NewFlagSet("", pflag.ContinueOnError)
+	target.AddFlags(flags, etcdclient.System{RootDir: t.TempDir()})
+	args := []string{"--wait=2m", "--endpoints=" + membertest.Start(t, 1, 1).URLs()[0]}
+	if err := errors.Join(flags.Parse(args), target.LoadConnectionSettings()); err != nil {
+		t.Fatal(err)
+	}
+	client, err := target.Connect(t.Context(), cli.NewProgress(io.Discard))
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(client.Close)
+	return client
+}
+
+func TestIdentify(t *testing.T) {
+	client := connectToFake(t)
+	clusterID, urls := client.View().ClusterID, peerURLs(3)
+	var (
+		wiped    = host.State{Name: "m3", PeerURLs: urls}
+		stopped  = host.State{Name: "m3", PeerURLs: urls, MemberID: 3, ClusterID: clusterID}
+		running  = host.State{Name: "m3", PeerURLs: urls, MemberID: 3, ClusterID: clusterID, IsRunning: true}
+		foreign  = host.State{Name: "m3", PeerURLs: urls, MemberID: 9, ClusterID: clusterID + 1, IsRunning: true}
+		noURLs   = host.State{Name: "m3", MemberID: 3, ClusterID: clusterID}
+		namesake = host.State{Name: "m3", PeerURLs: peerURLs(9)}
+	)
+	for name, test := range map[string]struct {
+		members string
+		local   host.State
+		options Options
+		want    string
 	}{
-		"all members are consistent": {
-			state: ClusterState{Members: all, ScanComplete: true, Progress: noSteps},
-			want:  true,
-		},
-		"a member is missing from the member list": {
-			state: ClusterState{Members: []Member{e1, e2}, ScanComplete: true, Progress: noSteps},
-		},
-		"a member is down": {
-			state: ClusterState{Members: []Member{e1, e2, e3Down}, ScanComplete: true, Progress: noSteps},
-		},
-		"the scan is incomplete": {
-			state: ClusterState{Members: all, Progress: noSteps},
-		},
-		"a step has changed the cluster": {
-			state: ClusterState{Members: all, ScanComplete: true, Progress: afterRemoval},
-		},
-		"the controllers may be stopped": {
-			state: ClusterState{
-				Members: all, ScanComplete: true,
-				Progress: Progress{KnownMembers: all, KubeControllerShutdown: ControllersStopRequested},
-			},
-		},
-		"a configuration may have been changed": {
-			state: ClusterState{
-				Members: all, ScanComplete: true,
-				Progress: Progress{KnownMembers: all, PeerURLsWithTempConfig: []string{e3.PeerURL}},
-			},
-		},
-		"a divergence remains": {
-			state: ClusterState{Members: all, ScanComplete: true, Divergences: []Divergence{{}}, Progress: noSteps},
-		},
+		"running":                   {"vvv", running, Options{}, "m3"},
+		"named by ID":               {"vvv", running, Options{Member: "3"}, "m3"},
+		"wrong host":                {"vvv", running, Options{Member: "m2"}, "see repair"},
+		"copy of a running member":  {"vvv", stopped, Options{}, "see repair"},
+		"same name, other address":  {"vvd", namesake, Options{Member: "m3"}, "see repair"},
+		"wiped":                     {"vvd", wiped, Options{}, "m3"},
+		"wiped, runs elsewhere":     {"vvv", wiped, Options{}, "see repair"},
+		"wiped, in its own cluster": {"vvd", foreign, Options{}, "m3"},
+		"removed":                   {"vv-", stopped, Options{}, "m3"},
+		"removed, no peer URLs":     {"vv-", noURLs, Options{}, "see repair-manual"},
+		"removed and wiped":         {"vv-", wiped, Options{}, "see repair"},
+		"removed, wiped and named":  {"vv-", wiped, Options{Member: "m3"}, "m3"},
+		"other cluster":             {"vv-", foreign, Options{Member: "m3"}, "see repair"},
+		"manual":                    {"vvv", wiped, Options{Manual: true, Member: "m3"}, "m3"},
+		"manual, unknown":           {"vv-", wiped, Options{Manual: true, Member: "m3"}, "see repair-manual"},
+		"manual, removed":           {"vv-", wiped, Options{Manual: true, Member: "m3", PeerURLs: urls}, "m3"},
 	} {
-		if got := tt.state.IsResolvedWithoutRepair(); got != tt.want {
-			t.Errorf("%s: IsResolvedWithoutRepair() = %v, want %v", name, got, tt.want)
+		r := &repair{Options: &test.options, client: client, members: newMembers(test.members)}
+		target, err := r.identify(test.local)
+		if got := outcome(t, target, err); got != test.want {
+			t.Errorf("%s: got %q (error: %v), want %q", name, got, err, test.want)
+		}
+		if err == nil && (target.id != r.members.withID(3).id || !slices.Equal(target.peerURLs, urls)) {
+			t.Errorf("%s: got the ID %s and the peer URLs %q", name, target.id, target.peerURLs)
+		}
+	}
+}
+
+func TestCandidatesToKeep(t *testing.T) {
+	// The member to replace is the last one.
+	for _, test := range []struct {
+		members string
+		keep    []string
+		want    string
+	}{
+		{"vvv", nil, "[m1 m2]"},
+		{"vvd", nil, "[m1 m2]"},
+		{"vv-", nil, "[m1 m2]"},
+		{"vl", nil, "[m1]"},
+		{"vvlv", nil, "[m1 m2]"},
+		{"vdvvv", nil, "[m1 m3 m4]"},
+		{"v", nil, "see foreign-cluster"},
+		{"vv", nil, "see quorum-lost"},
+		{"vdv", nil, "see member-down"},
+		{"vblv", nil, "see member-down"},
+		{"dvvvv", nil, "see repair-manual"},
+		{"vvvvv", []string{"m4", "2", "m1"}, "[m1 m2 m4]"},
+		{"vvv", []string{"m1", "1"}, "see sides"},
+		{"vvv", []string{"m1", "m2", "m3"}, "see sides"},
+	} {
+		r := &repair{Options: &Options{Keep: test.keep}, members: newMembers(test.members)}
+		keep, err := r.candidatesToKeep(r.members.withID(quorum.MemberID(len(test.members))))
+		if got := outcome(t, keep.names(), err); got != test.want {
+			t.Errorf("%s with --keep=%v: got %q (error: %v), want %q", test.members, test.keep, got, err, test.want)
+		}
+	}
+}
+
+func TestDescribeGap(t *testing.T) {
+	reason := func(code report.NoticeCode, ids ...string) []report.Notice {
+		return []report.Notice{{Code: code, Message: "A reason.", MemberIDs: ids}}
+	}
+	// Only m1 is required.
+	for name, test := range map[string]struct {
+		status  report.MemberStatus
+		reasons []report.Notice
+		wantGap bool
+	}{
+		"agrees":            {report.MemberOK, nil, false},
+		"differs":           {report.MemberDivergent, nil, false},
+		"unverified":        {report.MemberUnverified, nil, true},
+		"unreachable":       {report.MemberUnreachable, nil, true},
+		"not in the report": {"", nil, true},
+		"general reason":    {report.MemberOK, reason(report.CodeInterrupted), true},
+		"lags":              {report.MemberOK, reason(report.CodeMemberLagging, "2", "1"), true},
+		"another lags":      {report.MemberOK, reason(report.CodeMemberLagging, "2"), false},
+		"unusable endpoint": {report.MemberOK, reason(report.CodeEndpointUnusable), false},
+	} {
+		result := &report.Report{InconclusiveReasons: test.reasons}
+		if test.status != "" {
+			result.Members = []report.Member{{ID: "1", Status: test.status}}
+		}
+		if gap := describeGap(result, newMembers("v")); (gap != "") != test.wantGap {
+			t.Errorf("%s: got %q, want a gap: %t", name, gap, test.wantGap)
+		}
+	}
+}
+
+func TestInitialCluster(t *testing.T) {
+	for _, test := range []struct {
+		ownName, otherName string
+		otherURLs          []string
+		want               string
+	}{
+		{"m1", "m2", []string{"http://[::1]:2380", "http://b"}, "m1=http://host1,m2=http://[::1]:2380,m2=http://b"},
+		{"m1", "", peerURLs(2), "2=http://host2,m1=http://host1"},
+		{"m1", "m1", peerURLs(2), "2=http://host2,m1=http://host1"},
+		{"m1", "$(reboot)\"\nExecStart=", peerURLs(2), "2=http://host2,m1=http://host1"},
+		{"m1", "m2", []string{"http://b --force-new-cluster"}, "see replace"},
+		{"m 1", "m2", peerURLs(2), "see replace"},
+	} {
+		others := memberList{{id: 2, name: test.otherName, peerURLs: test.otherURLs}}
+		value, err := initialCluster(others, &decision{Name: test.ownName, PeerURLs: peerURLs(1)})
+		if got := outcome(t, value, err); got != test.want {
+			t.Errorf("%+v: got %q", test, got)
 		}
 	}
 }

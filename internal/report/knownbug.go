@@ -27,9 +27,8 @@ type KnownBug struct {
 	Detectability BugDetectability `json:"detection"`
 	// DetectingRules lists the rules that detect the bug.
 	DetectingRules List[string] `json:"rules"`
-	// MatchesSymptoms is true if the bug can cause the kind of failure that was
-	// diagnosed. That does not prove that it did. It is always false in a report
-	// without a diagnosis.
+	// MatchesSymptoms is true if the bug can cause the failure in the
+	// report's cause. That does not prove that it did.
 	MatchesSymptoms bool `json:"matches_symptoms"`
 }
 

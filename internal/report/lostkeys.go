@@ -10,8 +10,7 @@ type LostKeysResult struct {
 	ReplacedMemberID string `json:"member_id,omitempty"`
 	// ReplacedMemberName is the name of the replaced member, if it is known.
 	ReplacedMemberName string `json:"member_name,omitempty"`
-	// ReplacedMemberDBPath is the database file that was read. It is absent if the
-	// running member was read.
+	// ReplacedMemberDBPath is the database file that was read.
 	ReplacedMemberDBPath string `json:"path,omitempty"`
 	// ReferenceMemberID identifies the kept member with whose history the replaced
 	// member was compared.
@@ -74,12 +73,6 @@ const (
 	// CodeWALNotChecked means that the member's write-ahead log was not found or
 	// could not be read.
 	CodeWALNotChecked NoticeCode = "wal_not_checked"
-	// CodeOtherMemberDiffers means that a member other than the replaced one
-	// differs from the majority.
-	CodeOtherMemberDiffers NoticeCode = "other_member_differs"
-	// CodeRepairStateIgnored means that the saved state of the repair is damaged,
-	// outdated or unreadable, and was not used.
-	CodeRepairStateIgnored NoticeCode = "repair_state_ignored"
 	// CodeValuesNotSaved means that the file for --save-values could not be
 	// written.
 	CodeValuesNotSaved NoticeCode = "values_not_saved"

@@ -1,7 +1,7 @@
 // Package report defines the one JSON document in which Parallax describes a
 // cluster, and renders it as text for operators.
 //
-// The commands check, check-snapshot, diagnose, collect and status print a
+// The commands check, check-snapshot, collect and status print a
 // [Report], and GET /v1/status serves one. A field has the same type and meaning
 // wherever it occurs.
 //
@@ -76,8 +76,9 @@ type Report struct {
 	// KnownBugs describes the known etcd bugs that affect the members' versions.
 	// Only commands that compare live members once report it.
 	KnownBugs *KnownBugs `json:"known_bugs,omitempty"`
-	// Diagnosis is the analysis and repair plan of "parallax diagnose".
-	Diagnosis *Diagnosis `json:"diagnosis,omitempty"`
+	// Cause is the most likely kind of failure, and the topic of "parallax runbook"
+	// that describes it. Only a comparison of live members reports it.
+	Cause FailureCause `json:"cause,omitempty"`
 	// Bundle describes the directory that "parallax collect" has written.
 	Bundle *DiagnosticBundle `json:"bundle,omitempty"`
 	// LostKeys is the result of "parallax repair lost-keys". It is absent if the

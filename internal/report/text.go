@@ -21,9 +21,6 @@ type TextOptions struct {
 	// Verbose lists every difference in the report, with what each group of
 	// members holds.
 	Verbose bool
-	// Brief lists fewer differences, to leave room for other output. It has no
-	// effect if Verbose is set.
-	Brief bool
 	// VerdictFirst prints the verdict, then the differences, and then the members.
 	VerdictFirst bool
 	// Color highlights statuses with ANSI escape sequences.
@@ -44,7 +41,7 @@ func (r *Report) WriteText(w io.Writer, opts TextOptions) error {
 	verdict := colorize(strings.ToUpper(string(r.Status)), string(r.Status), opts.Color) + ": " +
 		escape.Text(r.Summary) + "."
 
-	members, differences := r.memberTable(opts.Color), r.differenceLines(opts)
+	members, differences := r.memberTable(opts.Color), r.DifferenceLines(opts.Verbose)
 	details, advice := escapeAll(opts.LinesAfterTables), escapeAll(opts.AdviceLines)
 	var sections [][]string
 	if opts.VerdictFirst {
@@ -113,16 +110,7 @@ func (r *Report) snapshotTable(color bool) []string {
 // a line for each kind of difference that it omits. Unless verbose is set, the
 // table is short and omits keys that differ only in their revisions.
 func (r *Report) DifferenceLines(verbose bool) []string {
-	return r.differenceLines(TextOptions{Verbose: verbose})
-}
-
-func (r *Report) differenceLines(opts TextOptions) []string {
-	const maxBriefDifferences = 3
-	verbose := opts.Verbose
 	listed := r.differencesToList(verbose)
-	if opts.Brief && !verbose {
-		listed = listed[:min(len(listed), maxBriefDifferences)]
-	}
 
 	header := []string{"KEY", "MEMBER", "PROBLEM"}
 	if len(r.Snapshots) > 0 {

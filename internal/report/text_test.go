@@ -54,7 +54,7 @@ func formatText(t *testing.T, r *Report, opts TextOptions) string {
 
 func TestWriteText_MatchesGoldenFiles(t *testing.T) {
 	r := newDivergentReport()
-	advice := []string{`Do not restart any member. Run "parallax diagnose" for a repair plan.`}
+	advice := []string{`Do not restart any member. Run "parallax check" for the repair command.`}
 	checkGeneratedFile(t, "testdata/divergent.golden", formatText(t, r, TextOptions{AdviceLines: advice}))
 
 	r.Differences = r.Differences[18:]

@@ -24,7 +24,7 @@ type section struct {
 	topic         string
 	title         string
 	alertName     string // the alert that the section explains, if any
-	body          string // Markdown, with each paragraph or list item on one line
+	body          string // Markdown
 }
 
 var (
@@ -36,7 +36,7 @@ var (
 
 	// knownBugPattern matches an entry in the list of known bugs, and captures the
 	// topic that it refers to.
-	knownBugPattern = regexp.MustCompile(`(?m)^- \[Issue .*\(#([a-z-]+)\)\.$`)
+	knownBugPattern = regexp.MustCompile(`(?ms)^- \[Issue .*?\(#([a-z-]+)\)\.$`)
 
 	shellVariablePattern = regexp.MustCompile(`\$\{?(ALL|KEEP)\b`)
 )
@@ -55,7 +55,7 @@ func parseSections() []section {
 			parentHeading: group,
 			topic:         heading[2],
 			title:         heading[3],
-			body:          joinWrappedLines(strings.TrimSpace(bodies[i])),
+			body:          strings.TrimSpace(bodies[i]),
 		}
 		if match := alertPattern.FindStringSubmatch(s.body); match != nil {
 			s.alertName = match[1]
@@ -106,7 +106,7 @@ func Run(w io.Writer, args []string) error {
 	if shell := lookUpMarkdown(sections, "shell"); text != shell && shellVariablePattern.MatchString(text) {
 		text += "\n" + shell
 	}
-	_, err := io.WriteString(w, render(text, outputWidth(w)))
+	_, err := io.WriteString(w, text)
 	return err
 }
 

@@ -10,7 +10,7 @@ import (
 	"testing"
 
 	"github.com/etcd-parallax/parallax/docs"
-	"github.com/etcd-parallax/parallax/internal/check/diagnosis"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 )
 
@@ -44,19 +44,21 @@ func TestRunbook_EverySectionHasUniqueTopic(t *testing.T) {
 	}
 }
 
-// Every alert and every cause that the diagnose command can report must have a
+// Every alert and every cause that the check command can report must have a
 // section that states the impact and lists steps.
 func TestRunbook_ExplainsEveryCauseAndAlert(t *testing.T) {
 	topics := []string{
-		string(diagnosis.CauseApply),
-		string(diagnosis.CauseStorage),
-		string(diagnosis.CauseReplication),
-		string(diagnosis.CauseMembership),
-		string(diagnosis.CauseLease),
+		string(report.CauseApply),
+		string(report.CauseStorage),
+		"replication",
+		string(report.CauseMembership),
+		string(report.CauseLease),
 		"auth",
-		string(diagnosis.CauseMemberLost),
-		string(diagnosis.CauseAlarm),
-		string(diagnosis.CauseRestore),
+		"member-down",
+		"quorum-lost",
+		string(report.CauseMemberLost),
+		"alarm",
+		"restore",
 	}
 	for _, s := range parseSections() {
 		if s.alertName != "" {
@@ -107,7 +109,8 @@ func TestRunbook_ReferencesInRepositoryExist(t *testing.T) {
 	// A command's argument is a topic, an alert or an issue. Placeholders such as
 	// TOPIC do not match.
 	commandPattern := regexp.MustCompile(`parallax runbook ([a-z0-9][\w-]*|Parallax\w+)`)
-	urlPattern := regexp.MustCompile(`runbook\.md#([\w-]+)`)
+	// A URL and a refusal of a repair name a topic.
+	topicPattern := regexp.MustCompile(`(?:runbook\.md#|\brefuse\(")([\w-]+)`)
 	sections := parseSections()
 
 	numReferences := 0
@@ -128,7 +131,7 @@ func TestRunbook_ReferencesInRepositoryExist(t *testing.T) {
 				t.Errorf("%s: %q selects no section", path, match[0])
 			}
 		}
-		for _, match := range urlPattern.FindAllSubmatch(content, -1) {
+		for _, match := range topicPattern.FindAllSubmatch(content, -1) {
 			numReferences++
 			if !slices.ContainsFunc(sections, func(s section) bool { return s.topic == string(match[1]) }) {
 				t.Errorf("%s: %q is not a topic", path, match[0])
@@ -147,7 +150,7 @@ func TestRun_DefinesShellVariablesItUses(t *testing.T) {
 	for topic := range TitlesByTopic() {
 		text, err := runRunbook(topic)
 		for _, match := range regexp.MustCompile(`\$\{?([A-Z]+)`).FindAllStringSubmatch(text, -1) {
-			if err != nil || strings.Count(text, "\n    "+match[1]+"=") != 1 {
+			if err != nil || strings.Count(text, "\n"+match[1]+"=") != 1 {
 				t.Errorf("%s does not define %s exactly once (error: %v)", topic, match[1], err)
 			}
 		}
@@ -183,16 +186,16 @@ func TestRun_FindsSectionByAlertOrIssue(t *testing.T) {
 	}
 
 	apply, _ := findSection("apply")
-	if text, err := runRunbook("#18667"); err != nil || !strings.HasPrefix(text, "Issue 18667: ") ||
+	if text, err := runRunbook("#18667"); err != nil || !strings.HasPrefix(text, "[Issue 18667]") ||
 		!strings.Contains(text, "\n\n"+apply.title+"\n") {
 		t.Errorf("18667: %v\n%.300s", err, text)
 	}
 }
 
-// Diagnose names this topic whenever keys differ at equal revisions, which etcd
+// A check names this topic whenever keys differ at equal revisions, which etcd
 // issue 18667 causes too.
 func TestRunbook_StorageTopicCoversTransactionBug(t *testing.T) {
-	s, _ := findSection(string(diagnosis.CauseStorage))
+	s, _ := findSection(string(report.CauseStorage))
 	meaning, rest, _ := strings.Cut(s.body, "**Impact:**")
 	if !strings.Contains(meaning, "18667") || !strings.Contains(rest, "(#lost-keys)") {
 		t.Errorf("the section does not give issue 18667 as a cause, or does not lead to the lost writes:\n%s", s.body)

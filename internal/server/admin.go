@@ -131,7 +131,7 @@ func (s *server) statusReport() *report.Report {
 	for _, notice := range slices.Concat(s.clusterIdentityFile.loadWarnings, s.routingNotices()) {
 		r.Warn(notice)
 	}
-	status.SetNextStep(r, s.diagnoseCommand())
+	status.SetNextStep(r, s.checkCommand())
 	return r
 }
 

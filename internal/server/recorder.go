@@ -177,7 +177,7 @@ func (r *recorder) announce(log *slog.Logger, f *verify.Finding, line divergence
 			fields = append(fields, "example_key", line.Key)
 		}
 		return append(fields,
-			"summary", line.Summary, "incident", line.Incident, "next_command", r.server.diagnoseCommand())
+			"summary", line.Summary, "incident", line.Incident, "next_command", r.server.checkCommand())
 	}
 	for _, id := range f.Divergent {
 		if isNew(id) {
@@ -262,12 +262,11 @@ func (r *recorder) onSaveResult(err error) {
 	}
 }
 
-// diagnoseCommand returns a "parallax diagnose" command for this cluster that can
+// checkCommand returns a "parallax check" command for this cluster that can
 // be pasted into a shell.
-func (s *server) diagnoseCommand() string {
-	// Allow time for a long scan, because the divergent keys may come last.
-	command := "parallax diagnose --duration=30s"
-	for _, flag := range diagnoseFlags(s.cfg) {
+func (s *server) checkCommand() string {
+	command := "parallax check"
+	for _, flag := range checkFlags(s.cfg) {
 		command += " " + escape.ShellWord(flag)
 	}
 	var urls []string
@@ -312,13 +311,13 @@ func (s *server) loadHashKey() []byte {
 	}
 }
 
-// diagnoseFlags returns the flags for the diagnose command that incidents
+// checkFlags returns the flags for the check command that incidents
 // suggest, so that it reaches the same members and redacts the same keys.
-func diagnoseFlags(cfg *config.Config) []string {
-	flags := diagnoseTLSFlags(cfg)
+func checkFlags(cfg *config.Config) []string {
+	flags := checkTLSFlags(cfg)
 	if cfg.User != "" {
 		// Never put the password on the command line. Without a password file,
-		// diagnose takes it from the environment or prompts for it.
+		// check takes it from the environment or prompts for it.
 		flags = append(flags, "--user="+cfg.User)
 	}
 	if cfg.PasswordFile != "" {
@@ -330,9 +329,9 @@ func diagnoseFlags(cfg *config.Config) []string {
 	return flags
 }
 
-// diagnoseTLSFlags returns the flags that make the diagnose command use the
+// checkTLSFlags returns the flags that make the check command use the
 // same TLS settings as the shadow. It returns nil if no endpoint uses TLS.
-func diagnoseTLSFlags(cfg *config.Config) []string {
+func checkTLSFlags(cfg *config.Config) []string {
 	if !slices.ContainsFunc(cfg.Endpoints, endpoint.Endpoint.UsesTLS) {
 		return nil
 	}

@@ -138,13 +138,13 @@ func TestRecorder_RestoresOnlyIntactIncident(t *testing.T) {
 	}
 }
 
-// The diagnose command that an event suggests must connect to the members with
+// The check command that an event suggests must connect to the members with
 // the same TLS settings as the shadow.
-func TestDiagnoseTLSFlags(t *testing.T) {
+func TestCheckTLSFlags(t *testing.T) {
 	cfg := &config.Config{CACert: "/ca", Cert: "/cert", Key: "/key"}
 	for scheme, want := range map[string]string{"http": "", "https": "--cacert=/ca --cert=/cert --key=/key"} {
 		cfg.Endpoints = []endpoint.Endpoint{{Scheme: scheme, Address: "10.0.0.1:2379"}}
-		if got := strings.Join(diagnoseTLSFlags(cfg), " "); got != want {
+		if got := strings.Join(checkTLSFlags(cfg), " "); got != want {
 			t.Errorf("%s endpoint: flags = %q, want %q", scheme, got, want)
 		}
 	}
@@ -152,17 +152,17 @@ func TestDiagnoseTLSFlags(t *testing.T) {
 	cfg.Endpoints[0].Scheme = "https"
 	cfg.ShadowCert, cfg.ShadowKey = "/own", "/own-key"
 	const want = "--cacert=/ca --cert=/own --key=/own-key"
-	if got := strings.Join(diagnoseTLSFlags(cfg), " "); got != want {
+	if got := strings.Join(checkTLSFlags(cfg), " "); got != want {
 		t.Errorf("with --shadow-cert: flags = %q, want %q", got, want)
 	}
 }
 
-func TestDiagnoseFlags_IncludeUserButNotPassword(t *testing.T) {
+func TestCheckFlags_IncludeUserButNotPassword(t *testing.T) {
 	for want, cfg := range map[string]*config.Config{
 		"--user=root":                   {User: "root", Password: "hunter2"},
 		"--user=root --password-file=f": {User: "root", PasswordFile: "f"},
 	} {
-		if got := strings.Join(diagnoseFlags(cfg), " "); got != want {
+		if got := strings.Join(checkFlags(cfg), " "); got != want {
 			t.Errorf("got %q, want %q", got, want)
 		}
 	}

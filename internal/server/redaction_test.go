@@ -74,7 +74,7 @@ func TestServer_RedactsKeysInAllOutputs(t *testing.T) {
 	for name, want := range map[string]string{
 		"--divergence-log": redactedAppKey,
 		"/v1/log":          redactedSecret,
-		"operational log":  "parallax diagnose --duration=30s --redact-keys=/app/ ",
+		"operational log":  "parallax check --redact-keys=/app/ ",
 		"/v1/status":       redactedAppKey,
 	} {
 		if !strings.Contains(outputs[name], want) {

@@ -47,9 +47,9 @@ func (r Reason) Message() string {
 
 var reasonMessages = map[Reason]string{
 	FutureRevision.Reason(): "the member has not reached the revision being compared, so it is lagging " +
-		"or has lost writes; run 'parallax diagnose'",
+		"or has lost writes; run 'parallax check'",
 	Compacted.Reason(): "the revision being compared has already been compacted, so one member may be " +
-		"far behind the others; run 'parallax diagnose'",
+		"far behind the others; run 'parallax check'",
 	PermissionDenied.Reason(): "permission was denied; set --user to an etcd user that can read all keys",
 	ServerError.Reason():      "the member returned an error; check its etcd log",
 	Unreachable.Reason():      "the member is unreachable",

@@ -18,7 +18,6 @@ type StatusSample struct {
 	Revision     int64
 	RaftIndex    uint64 // the member's commit index
 	AppliedIndex uint64
-	RaftTerm     uint64
 	LeaderID     quorum.MemberID
 	IsLearner    bool
 }

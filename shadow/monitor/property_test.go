@@ -199,7 +199,6 @@ func (r *replica) status() StatusSample {
 		MemberID:     r.id,
 		Epoch:        r.epoch,
 		LeaderID:     1,
-		RaftTerm:     2,
 		IsLearner:    r.isLearner,
 		Revision:     r.store.revision,
 		RaftIndex:    r.commitIndex,

@@ -99,7 +99,6 @@ func newStatusSample(resp cluster.Response[*pb.StatusResponse]) StatusSample {
 		Revision:     resp.Body.GetHeader().GetRevision(),
 		RaftIndex:    resp.Body.GetRaftIndex(),
 		AppliedIndex: resp.Body.GetRaftAppliedIndex(),
-		RaftTerm:     resp.Body.GetRaftTerm(),
 		LeaderID:     quorum.MemberID(resp.Body.GetLeader()),
 		IsLearner:    resp.Body.GetIsLearner(),
 	}

@@ -18,44 +18,29 @@ type RuleInfo struct {
 	// RequiredPermission describes the access that Parallax needs for the check
 	// if authentication is enabled, as a noun phrase that follows "requires".
 	RequiredPermission string
-
-	// RunbookSection is the section of docs/runbook.md to which "parallax
-	// diagnose" refers, and Summary is its explanation of the divergence.
-	RunbookSection string
-	Summary        string
 }
 
-// Rules describes all checks, in the order in which their divergences should be
-// repaired: a revision mismatch is first, because it keeps growing. To add a
-// check, declare its rule in package verify, add an entry here and run the
-// following tests, which report what else is missing:
+// Rules describes all checks. To add one, declare its rule in package verify,
+// add an entry here and run the following tests, which report what else is
+// missing:
 //
 //	go test ./shadow/monitor ./internal/... -run EveryRule
 var Rules = []RuleInfo{{
 	Rule:               verify.RuleRevision,
 	ComparedData:       "revisions",
 	RequiredPermission: permissionAnyUser,
-	RunbookSection:     "apply",
-	Summary:            "the members applied the same raft log differently, so an entry was skipped or applied twice",
 }, {
 	Rule:               verify.RuleKey,
 	ComparedData:       "keys accessed by clients",
 	RequiredPermission: permissionReadAll,
-	RunbookSection:     "storage",
-	Summary: "the members return different data at the same revision, and no revision offset was found; " +
-		"the index or database file of a member is probably corrupt",
 }, {
 	Rule:               verify.RuleLease,
 	ComparedData:       "leases",
 	RequiredPermission: permissionReadAll,
-	RunbookSection:     "lease",
-	Summary:            "a lease exists on only some members, so the keys attached to it will diverge when it expires",
 }, {
 	Rule:               verify.RuleMembership,
 	ComparedData:       "member lists",
 	RequiredPermission: permissionAnyUser,
-	RunbookSection:     "membership",
-	Summary:            "the members disagree about the cluster membership",
 }}
 
 const (

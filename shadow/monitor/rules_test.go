@@ -9,8 +9,6 @@ func TestEveryRule_HasDescriptions(t *testing.T) {
 		required := map[string]string{
 			"ComparedData":       info.ComparedData,
 			"RequiredPermission": info.RequiredPermission,
-			"RunbookSection":     info.RunbookSection,
-			"Summary":            info.Summary,
 		}
 		for field, text := range required {
 			if text == "" {

@@ -41,8 +41,7 @@ type Summary struct {
 
 // A MemberPair identifies two members.
 type MemberPair struct {
-	A quorum.MemberID `json:"a"`
-	B quorum.MemberID `json:"b"`
+	A, B quorum.MemberID
 }
 
 // RevisionsDiffer reports whether the members' latest Status responses have

@@ -31,16 +31,6 @@ func Attribute(d Finding, voterIDs []quorum.MemberID) Attribution {
 	return Attribution{}
 }
 
-// MajorityIndex returns the index of the majority in
-// [Finding.Groups]. If there is no majority, it returns -1 and
-// false.
-func (a Attribution) MajorityIndex() (index int, ok bool) {
-	if a.groups == nil {
-		return -1, false
-	}
-	return a.majority, true
-}
-
 // Majority returns the IDs of the members of the majority group, including
 // learners. It returns nil if there is no majority.
 func (a Attribution) Majority() []quorum.MemberID {

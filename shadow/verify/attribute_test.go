@@ -40,17 +40,13 @@ func TestAttribute(t *testing.T) {
 			if !slices.Equal(got.Minority(), tt.wantMinority) {
 				t.Errorf("Minority() = %v, want %v", got.Minority(), tt.wantMinority)
 			}
-			wantIndex := slices.IndexFunc(tt.groups, func(g ids) bool { return slices.Equal(g, tt.wantMajority) })
-			if index, ok := got.MajorityIndex(); index != wantIndex || ok != (wantIndex >= 0) {
-				t.Errorf("MajorityIndex() = %d, %v, want index %d", index, ok, wantIndex)
-			}
 		})
 	}
 }
 
 func TestAttribution_ZeroValueNamesNoMember(t *testing.T) {
 	var a Attribution
-	if _, ok := a.MajorityIndex(); ok || a.Minority() != nil {
+	if a.Majority() != nil || a.Minority() != nil {
 		t.Error("the zero Attribution has a majority or a minority")
 	}
 }

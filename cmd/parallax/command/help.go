@@ -19,12 +19,11 @@ const helpColumns = 100
 // commandOrder lists the commands in the order of the help text. Commands that
 // it does not name come last.
 var commandOrder = []string{
-	"check", "check-snapshot", "serve", "status", "diagnose", "repair", "collect", "runbook", "config", "version",
+	"check", "check-snapshot", "serve", "status", "repair", "collect", "runbook", "config", "version",
 	"completion",
 
 	// The subcommands of "repair".
-	"next", "lost-keys", "stop-member", "rejoin-member", "start-member", "back-up-member", "inspect-member",
-	"restore-config", "stop-controllers", "start-controllers",
+	"remove", "rejoin", "undo", "lost-keys",
 }
 
 // helpText returns the help of cmd: the one-line description (Short), the

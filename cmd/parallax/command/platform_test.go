@@ -19,18 +19,15 @@ func TestRun_RejectsLinuxOnlyCommandsOnMacOS(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	for args, wantRejected := range map[string]bool{
-		"serve --config=/nonexistent":        true,
-		"repair stop-member":                 true,
-		"repair start-member":                true,
-		"repair rejoin-member":               true,
-		"repair inspect-member":              true,
-		"repair stop-controllers --dry-run":  true,
-		"repair start-controllers --dry-run": true,
-		"serve --help":                       false,
-		"check --endpoints=127.0.0.1:1":      false,
-		"check-snapshot /nonexistent":        false,
-		"diagnose --endpoints=127.0.0.1:1":   false,
-		"status":                             false,
+		"serve --config=/nonexistent":   true,
+		"repair remove --dry-run":       true,
+		"repair rejoin --dry-run":       true,
+		"repair undo --dry-run":         true,
+		"serve --help":                  false,
+		"check --endpoints=127.0.0.1:1": false,
+		"check-snapshot /nonexistent":   false,
+		"repair remove --manual":        false,
+		"status":                        false,
 	} {
 		var stderr strings.Builder
 		code := Run(ctx, strings.Fields(args), nil, io.Discard, &stderr)

@@ -51,8 +51,8 @@ func TestConnectionFlags_AreSharedByAllCommandsThatConnect(t *testing.T) {
 	want := pflag.NewFlagSet("", pflag.ContinueOnError)
 	config.RegisterConnectionFlags(want)
 	root := allCommands(t)[0]
-	for _, name := range []string{"check", "check-snapshot", "diagnose", "collect", "serve"} {
-		cmd, _, err := root.Find([]string{name})
+	for _, name := range []string{"check", "check-snapshot", "repair lost-keys", "collect", "serve"} {
+		cmd, _, err := root.Find(strings.Fields(name))
 		if err != nil {
 			t.Fatal(err)
 		}

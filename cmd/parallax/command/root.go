@@ -55,15 +55,6 @@ func (w cancelOnEPIPEWriter) Write(b []byte) (int, error) {
 	return n, err
 }
 
-// Fd returns the file descriptor of the wrapped writer, so that commands can
-// detect a terminal. It returns an invalid descriptor if that is not a file.
-func (w cancelOnEPIPEWriter) Fd() uintptr {
-	if file, ok := w.Writer.(interface{ Fd() uintptr }); ok {
-		return file.Fd()
-	}
-	return ^uintptr(0)
-}
-
 // Run executes the command line args and returns the process exit code.
 func Run(ctx context.Context, args, environ []string, stdout, stderr io.Writer) int {
 	asyncStderr := server.NewAsyncWriter(stderr)
@@ -129,7 +120,6 @@ clients. Its checks never modify your data.`,
 	root.AddCommand(
 		NewCheck(localSystem, stdout, stderr),
 		NewCheckSnapshot(localSystem, stdout, stderr),
-		NewDiagnose(localSystem, stdout, stderr.Unbuffered()),
 		NewRepair(localSystem, stdout, stderr.Unbuffered()),
 		NewCollect(localSystem, stdout, stderr),
 		newRunbook(stdout),

@@ -34,10 +34,6 @@ type Spec struct {
 	// Credential, if non-nil, is the user and group that the child runs as.
 	Credential *syscall.Credential
 
-	// Root, if set, is the child's root directory and working directory. Path
-	// is resolved inside it.
-	Root string
-
 	// KeepRunning leaves the child running when the parent exits. Stdout and
 	// Stderr must then be files, because a pipe would break when the parent
 	// exits.
@@ -59,10 +55,7 @@ func Start(spec Spec) (*Process, error) {
 	cmd := exec.Command(spec.Path, spec.Args...)
 	cmd.Env = append(environWithout(spec.DropEnvPrefixes), spec.Env...)
 	cmd.Stdout, cmd.Stderr = spec.Stdout, spec.Stderr
-	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Credential: spec.Credential, Chroot: spec.Root}
-	if spec.Root != "" {
-		cmd.Dir = "/"
-	}
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Credential: spec.Credential}
 	if !spec.KeepRunning {
 		cmd.SysProcAttr.Pdeathsig = syscall.SIGKILL
 	}

@@ -346,7 +346,7 @@ func TestCheckBundle_InconclusiveIfLiveMembersDiverged(t *testing.T) {
 	for _, want := range []string{
 		"no differences were found in 11 keys across 3 snapshots",
 		"the live members were divergent",
-		`run "parallax diagnose"`,
+		`run "parallax check"`,
 		"C ends at revision 11.\n",
 	} {
 		if code != 3 || !strings.Contains(out, want) {

@@ -12,8 +12,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/check"
 	"github.com/etcd-parallax/parallax/internal/check/bundle"
-	"github.com/etcd-parallax/parallax/internal/check/diagnosis"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/report"
@@ -61,7 +61,7 @@ func copyCheckOutcome(r, bundledCheck *report.Report, startedAt time.Time) (summ
 	for _, reason := range bundledCheck.InconclusiveReasons {
 		switch reason.Code {
 		case report.CodeBrokenRead:
-			reason.Message = "A member disconnected during a read. " + diagnosis.InterruptionWarning
+			reason.Message = "A member disconnected during a read. " + check.BrokenReadWarning
 		case report.CodeNoSpareVoter:
 			// A run that resumes this bundle keeps the saved check.
 			reason.Message = "Not all keys were compared, because the cluster could not spare a voter. " +
@@ -194,7 +194,7 @@ func nextStepAdvice(r *report.Report, interrupted bool) []string {
 		lines = append(lines, "The collection was interrupted. Run the same command again to resume it.")
 	default:
 		lines = append(lines, "Run the same command again to retry the missing files. Do not start a stopped member "+
-			`just to collect them: "parallax diagnose" can plan a repair without them.`)
+			"just to collect them, because a repair does not need them.")
 	}
 	return lines
 }

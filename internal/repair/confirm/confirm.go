@@ -20,8 +20,8 @@ import (
 // in a [cli.ExitError] with the code [cli.ExitUsage].
 var (
 	ErrNoTerminal = errors.New("this step needs confirmation, but standard input is not a terminal; " +
-		"nothing was changed. Run the command in a terminal (with ssh, use -t), or pass --yes")
-	ErrDeclined = errors.New("the step was not confirmed; nothing was changed")
+		"run the command in a terminal (with ssh, use -t), or pass --yes")
+	ErrDeclined = errors.New("the step was not confirmed, so it was not performed")
 )
 
 // Options determines how a step is confirmed. The zero value asks on standard
@@ -38,8 +38,8 @@ type Options struct {
 
 // AddFlags adds --yes and --dry-run to fs.
 func (o *Options) AddFlags(fs *pflag.FlagSet) {
-	fs.BoolVar(&o.DryRun, "dry-run", false, "show what the step would change, but do not change anything")
-	fs.BoolVarP(&o.AssumeYes, "yes", "y", false, "perform the step without asking for confirmation")
+	fs.BoolVar(&o.DryRun, "dry-run", false, "list the phases, but do not change anything")
+	fs.BoolVarP(&o.AssumeYes, "yes", "y", false, "do not ask for confirmation")
 }
 
 // Ask writes a yes-or-no question such as "Proceed?" to out, and reports whether

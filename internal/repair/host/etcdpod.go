@@ -16,7 +16,7 @@ import (
 const (
 	// podStartDelay is how long the kubelet may take to start a static Pod. It
 	// can take 20 seconds to notice the manifest.
-	podStartDelay = 45 * time.Second
+	podStartDelay = 90 * time.Second
 
 	// unlimitedProbeFailures is a failureThreshold so high that it disables the
 	// effect of a startup probe. A learner is never ready, so the kubelet would
@@ -74,7 +74,7 @@ func newEtcdPod(pod *staticPod) (service, error) {
 		dataDir: p.hostPath(s["data-dir"]), walDir: p.hostPath(s["wal-dir"]),
 	}
 	if len(c.Command) == 0 || filepath.Base(c.Command[0]) != "etcd" || s["config-file"] != "" {
-		p.manualReason = "the manifest does not pass them as flags to etcd"
+		return nil, fmt.Errorf("%w: the manifest uses a wrapper or a configuration file", ErrUnsupported)
 	}
 	return p, nil
 }
@@ -107,54 +107,26 @@ func (p *etcdPod) checkControl(ctx context.Context, _ *dataDirInventory) error {
 	return p.checkManifestMovable(ctx)
 }
 
-func (p *etcdPod) planKeepStopped(clientURLsToSave []string) (stopAndKeepStopped plannedChange) {
-	description := fmt.Sprintf("Stop etcd by moving %s to %s/.", p.kubeletManifestPath(), config.RepairDir)
-	switch p.staticPod.repairModification {
-	case configHeld:
-		description, clientURLsToSave = "Make sure that the etcd Pod has stopped.", nil
-	case configTemporary:
-		description = fmt.Sprintf("Stop etcd by removing the temporary %s.", p.kubeletManifestPath())
-	}
-	if len(clientURLsToSave) > 0 {
-		description += fmt.Sprintf(" Save the other members' URLs in %s.", config.RepairEndpointsFile)
-	}
-	return plannedChange{description, func(ctx context.Context) error {
-		if err := p.moveManifestAside(); err != nil {
-			return err
-		}
-		if len(clientURLsToSave) > 0 {
-			// The endpoints file only spares the operator from passing --endpoints to
-			// later commands, so a full disk must not abort the step.
-			_ = replaceFile(p.sys, config.RepairEndpointsFile, p.atomicWriteTempPath(),
-				strings.Join(clientURLsToSave, ",")+"\n", nil)
-		}
-		return p.awaitStopped(ctx)
-	}}
+// saveEndpoints only spares the operator from passing --endpoints to other
+// commands, so it ignores errors.
+func (p *etcdPod) saveEndpoints(urls []string) {
+	_ = replaceFile(p.sys, config.RepairEndpointsFile, p.atomicWriteTempPath(), strings.Join(urls, ",")+"\n", nil)
 }
 
-func (p *etcdPod) start(settingOverrides etcdSettings) (startEtcd plannedChange, err error) {
-	if len(settingOverrides) == 0 {
-		description := fmt.Sprintf("Start etcd by moving %s back to %s/.", p.movedAsideManifestPath(), manifestDir)
-		return plannedChange{description, func(ctx context.Context) error {
-			if err := p.restoreManifest(); err != nil {
-				return err
-			}
-			return p.removeLeftovers(ctx)
-		}}, nil
+func (p *etcdPod) start(_ context.Context, overrides etcdSettings) error {
+	if len(overrides) == 0 {
+		return p.restoreManifest()
 	}
-
-	manifest, err := p.temporaryManifest(settingOverrides)
-	description := fmt.Sprintf("Start etcd with a temporary %s that changes %s, and lifts the time limit of the "+
-		"startup probe. The original stays in %s/.", p.kubeletManifestPath(), settingOverrides.formatFlagNames(),
-		config.RepairDir)
-	return plannedChange{description, func(context.Context) error {
-		original, err := p.sys.Stat(p.movedAsideManifestPath())
-		if err != nil {
-			return err
-		}
-		// The kubelet must not see a partial file, so it is written elsewhere.
-		return replaceFile(p.sys, p.kubeletManifestPath(), p.atomicWriteTempPath(), manifest, original)
-	}}, err
+	manifest, err := p.temporaryManifest(overrides)
+	if err != nil {
+		return err
+	}
+	original, err := p.sys.Stat(p.movedAsideManifestPath())
+	if err != nil {
+		return err
+	}
+	// The kubelet must not see a partial file, so it is written elsewhere.
+	return replaceFile(p.sys, p.kubeletManifestPath(), p.atomicWriteTempPath(), manifest, original)
 }
 
 // temporaryManifest returns the manifest with which etcd runs during a repair:
@@ -203,18 +175,10 @@ func (p *etcdPod) temporaryManifest(changed etcdSettings) (string, error) {
 	return podManifestChecksumComment(body) + "\n" + string(body), err
 }
 
-func (p *etcdPod) hasFailed(_ context.Context, elapsedDowntime time.Duration) (bool, error) {
-	return elapsedDowntime > podStartDelay, nil
-}
+func (p *etcdPod) startDelay() time.Duration { return podStartDelay }
 
-func (p *etcdPod) logCommand() string {
-	return "tail /var/log/pods/kube-system_etcd-*/etcd/*.log; journalctl -u kubelet -n 20"
-}
-
-func (p *etcdPod) planUndoChanges() (restoreOriginalManifest plannedChange) {
-	description := fmt.Sprintf("Move %s back to %s/, in place of the temporary copy. The kubelet then restarts etcd.",
-		p.movedAsideManifestPath(), manifestDir)
-	return plannedChange{description, func(ctx context.Context) error {
+func (p *etcdPod) restore(ctx context.Context) error {
+	if p.staticPod.repairModification == configTemporary {
 		before, err := p.sandboxIDs(ctx)
 		if err != nil {
 			return err
@@ -222,17 +186,9 @@ func (p *etcdPod) planUndoChanges() (restoreOriginalManifest plannedChange) {
 		if err := p.restoreManifest(); err != nil {
 			return err
 		}
-		if err := p.removeLeftovers(ctx); err != nil {
+		if err := p.awaitEnd(ctx, func(id string) bool { return strings.Contains(before, id) }); err != nil {
 			return err
 		}
-		return p.awaitSandboxes(ctx, "restart", func(ids string) bool {
-			return ids != "" && (before == "" || !strings.Contains(ids, before))
-		})
-	}}
-}
-
-func (p *etcdPod) restoreRestartsEtcd() bool { return true }
-
-func (p *etcdPod) removeLeftovers(context.Context) error {
+	}
 	return removeFilesAndEmptyDir(p.sys, config.RepairDir, p.atomicWriteTempPath(), config.RepairEndpointsFile)
 }

@@ -1,9 +1,9 @@
-// Package host implements the repair steps that run on a member's host, where
-// etcd is either a kubeadm static Pod or a systemd unit.
+// Package host stops and starts the etcd member on this machine, which is
+// either a kubeadm static Pod or a systemd unit.
 //
-// The steps keep no state of their own. Each one derives what remains to be
-// done from the files on the host, so it can be interrupted at any point and
-// run again. Three rules make that safe:
+// The package keeps no state. Each method derives what remains to be done from
+// the files on the host, so it can be interrupted at any point and called
+// again. Three rules make that safe:
 //
 //   - The write-ahead log (WAL) identifies the member. Data is moved only after
 //     its WAL has been read, and is never deleted.
@@ -18,258 +18,231 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
-	"io/fs"
-	"regexp"
-	"slices"
-	"strings"
 	"time"
-	"unicode/utf8"
 
-	"github.com/spf13/pflag"
-
-	"github.com/etcd-parallax/parallax/internal/cli"
-	"github.com/etcd-parallax/parallax/internal/escape"
-	"github.com/etcd-parallax/parallax/internal/repair/confirm"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
 const (
-	// DefaultStartTimeout is the recommended value for [Host.StartTimeout].
-	DefaultStartTimeout = 5 * time.Minute
+	// stopTimeout is how long to wait for a Pod to end. Its grace period is 30 seconds.
+	stopTimeout = 45 * time.Second
 
-	// stopTimeout is how long to wait for a Pod or a process to end.
-	stopTimeout  = 2 * time.Minute
 	pollInterval = 250 * time.Millisecond
-	textColumns  = 100
 )
 
-// Overrides holds the flags with which the operator locates etcd on this host.
-// They take precedence over what is read from etcd's manifest or unit.
-type Overrides struct {
-	// DataDir is etcd's data directory.
-	DataDir string
-	// WALDir is etcd's WAL directory, if it is outside the data directory.
-	WALDir string
-	// SystemdUnit is the systemd unit that runs etcd. If it is set, a kubeadm
-	// manifest is ignored.
-	SystemdUnit string
-}
+// ErrUnsupported means that Parallax cannot control etcd on this host.
+var ErrUnsupported = errors.New("no etcd on this host can be repaired automatically")
 
-// AddFlags adds --data-dir, --wal-dir and --unit to flags.
-func (o *Overrides) AddFlags(flags *pflag.FlagSet) {
-	flags.StringVar(&o.DataDir, "data-dir", "", "etcd's data `directory` (default: from its manifest or unit)")
-	flags.StringVar(&o.WALDir, "wal-dir", "", "etcd's WAL `directory` (default: from its manifest or unit)")
-	flags.StringVar(&o.SystemdUnit, "unit", "",
-		"`name` of the systemd unit that runs etcd (default: kubeadm's static Pod, or else etcd.service)")
-}
-
-// A Host performs repair steps on the machine on which it runs. Each step
-// describes itself on Out, asks for confirmation, and waits for its result.
-// Errors carry an exit code as a [cli.ExitError].
+// A Host stops and starts the etcd on this machine. It knows nothing about the
+// cluster, so the caller must make sure that a stop is safe.
 type Host struct {
-	Overrides
-
 	// OS provides access to files and programs.
 	OS OS
-	// Cluster reports the state of the members. It may be nil for the methods
-	// that are documented not to use it.
-	Cluster ClusterStatusReader
-	// ConfirmOptions determines how a step is confirmed.
-	ConfirmOptions confirm.Options
-	// StartTimeout is how long to wait for a started member to serve requests.
+	// Unit is the systemd unit that runs etcd. If it is empty, kubeadm's static
+	// Pod is used, or else etcd.service.
+	Unit string
+	// StartTimeout is how long to wait for etcd or kube-apiserver to be ready.
 	StartTimeout time.Duration
-	// Out receives all text, including the confirmation prompt.
-	Out io.Writer
 }
 
-// A plannedChange is one modification of the host, with the sentence that
-// announces it.
-type plannedChange struct {
-	description string
-	apply       func(context.Context) error
+// A State describes the etcd on a host.
+type State struct {
+	// Name and PeerURLs are from etcd's configuration. PeerURLs may be empty.
+	Name     string
+	PeerURLs []string
+	// MemberID and ClusterID identify the data that etcd would start with. They
+	// are zero if there is none.
+	MemberID  quorum.MemberID
+	ClusterID uint64
+	// OldMemberID identifies the data that was moved aside most recently. It is
+	// zero unless a repair keeps etcd stopped.
+	OldMemberID quorum.MemberID
+	// IsRunning is true if a process has the database open.
+	IsRunning bool
+	// IsStopped is true if [Host.Stop] has nothing left to do.
+	IsStopped bool
+	// IsStaticPod is true on a kubeadm node.
+	IsStaticPod bool
+	// RestoreRestartsEtcd is true if etcd runs from a temporary manifest, which
+	// [Host.RestoreConfig] cannot replace without a restart.
+	RestoreRestartsEtcd bool
 }
 
-// A step is the plan for one repair command: the changes that remain to be made
-// on this host, and the text that describes them to the operator. A step
-// without changes has already been performed, and needs no confirmation. Its
-// await function still runs, and may remove auxiliary files that an interrupted
-// run has left.
-type step struct {
-	title           string
-	changes         []plannedChange
-	riskDescription string
-	rollbackAdvice  string
-	warnings        []string
-
-	// nameToConfirm, if not empty, is what the operator has to type to confirm.
-	nameToConfirm string
-
-	// resultMessage describes the outcome.
-	resultMessage string
-	// await, if non-nil, runs after the changes. It waits for the outcome and
-	// returns a description that replaces resultMessage.
-	await func(context.Context) (string, error)
-	// nextStepAdvice says what to do afterwards. If empty, nothing is printed.
-	nextStepAdvice string
-}
-
-const continueRepair = `return to the host where you run "parallax repair next", and follow its instructions.`
-
-func (s *step) hasSameChanges(other *step) bool {
-	return slices.EqualFunc(s.changes, other.changes, func(a, b plannedChange) bool {
-		return a.description == b.description
-	})
-}
-
-// planAndApplyStep runs one repair command. It calls plan to compute the
-// [step], asks the operator to confirm any changes, and applies them while it
-// holds the host's lock. plan is called again after locking, and must not
-// change anything.
-func (h *Host) planAndApplyStep(ctx context.Context, plan func(context.Context) (*step, error)) error {
-	s, err := plan(ctx)
+// Inspect returns the state of etcd, and changes nothing. It returns an error
+// if etcd could not be stopped and started again safely.
+func (h *Host) Inspect(ctx context.Context) (State, error) {
+	etcd, err := h.loadEtcd(ctx)
 	if err != nil {
-		return nothingChangedError(ctx, err)
+		return State{}, err
 	}
-	if len(s.changes) > 0 {
-		h.printStep(s)
-		if confirmed, err := h.confirmStep(ctx, s); !confirmed {
+	if isTrue(etcd.settings["force-new-cluster"]) {
+		return State{}, errors.New("etcd is configured with force-new-cluster, so it would split off from the " +
+			"cluster; remove that setting")
+	}
+	if err := etcd.checkControl(ctx, etcd.data); err != nil {
+		return State{}, err
+	}
+	isStopped, err := etcd.isStopped(ctx)
+	if err != nil {
+		return State{}, err
+	}
+	isRunning, err := etcd.data.isInUse()
+	_, isStaticPod := etcd.service.(*etcdPod)
+	owner := etcd.data.liveWALIdentity
+	var oldID quorum.MemberID
+	if isStopped {
+		oldID = etcd.data.newestMovedAsideID()
+	}
+	return State{
+		Name:                etcd.settings.memberName(),
+		PeerURLs:            etcd.settings.advertisedPeerURLs(),
+		MemberID:            owner.memberID,
+		ClusterID:           owner.clusterID,
+		OldMemberID:         oldID,
+		IsRunning:           isRunning,
+		IsStopped:           isStopped && owner.memberID == 0 && !etcd.data.hasMemberDir,
+		IsStaticPod:         isStaticPod,
+		RestoreRestartsEtcd: isStaticPod && etcd.repairModification == configTemporary,
+	}, err
+}
+
+// Stop stops etcd, keeps it stopped across reboots, and moves its data aside.
+// On a kubeadm node, other commands find the cluster at otherEndpoints from
+// then on.
+func (h *Host) Stop(ctx context.Context, otherEndpoints []string) error {
+	etcd, err := h.hold(ctx)
+	if err != nil {
+		return err
+	}
+	if pod, ok := etcd.service.(*etcdPod); ok {
+		pod.saveEndpoints(otherEndpoints)
+	}
+	return etcd.data.moveAside()
+}
+
+// hold stops etcd and keeps it stopped. It returns the state after the stop.
+func (h *Host) hold(ctx context.Context) (*localEtcd, error) {
+	etcd, err := h.loadEtcd(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if err := etcd.stop(ctx); err != nil {
+		return nil, err
+	}
+	if err := etcd.data.awaitUnused(ctx); err != nil {
+		return nil, err
+	}
+	return h.loadEtcd(ctx)
+}
+
+// OldData returns the database file and the WAL directory of a member, where
+// [Host.Stop] has last moved them. The paths are empty if it has moved none.
+func (h *Host) OldData(ctx context.Context, id quorum.MemberID) (database, walDir string, err error) {
+	etcd, err := h.loadEtcd(ctx)
+	if err != nil || id == 0 || !etcd.data.hasMovedAsideData(id) {
+		return "", "", err
+	}
+	paths := etcd.data.lastMovedAside(id)
+	return paths.databasePath(), paths.walDir(), nil
+}
+
+// Join starts etcd as the member id, with initialCluster as the value of
+// --initial-cluster. The member must be a learner, because it starts without
+// data unless it has joined before.
+func (h *Host) Join(ctx context.Context, id quorum.MemberID, initialCluster string) error {
+	if isRunning, err := h.isRunningAs(ctx, id); isRunning || err != nil {
+		return err
+	}
+	etcd, err := h.hold(ctx)
+	if err != nil {
+		return err
+	}
+	if etcd.data.hasMovedAsideData(id) {
+		return errors.New("the learner's data has been moved aside, so it cannot start again")
+	}
+	if etcd.data.liveWALIdentity.memberID != id {
+		// An etcd that fails to join leaves an empty database.
+		if err := etcd.data.moveAside(); err != nil {
 			return err
 		}
-	} else if h.ConfirmOptions.DryRun {
-		h.printLabeled("Already done: ", s.resultMessage)
-		return nil
 	}
-
-	unlock, err := h.lock()
-	if err != nil {
-		return nothingChangedError(ctx, err)
-	}
-	defer unlock()
-
-	// The operator may have taken a long time to confirm, so plan the step again,
-	// and refuse to continue if its changes are now different.
-	current, err := plan(ctx)
-	if err != nil {
-		return nothingChangedError(ctx, err)
-	}
-	if !current.hasSameChanges(s) {
-		return nothingChangedError(ctx, errors.New("the state of this host has just changed; run the command again"))
-	}
-	return h.applyStep(ctx, current)
+	return etcd.start(ctx, etcd.settings.overridesForJoining(initialCluster))
 }
 
-func (h *Host) confirmStep(ctx context.Context, s *step) (bool, error) {
-	if s.nameToConfirm != "" {
-		return h.ConfirmOptions.AskForName(ctx, h.Out, s.nameToConfirm)
+// Resume moves the data of member id back, and starts etcd with it. It fails if
+// that data is incomplete. skipCorruptCheck temporarily disables the initial
+// corruption check, which a divergent member would fail.
+func (h *Host) Resume(ctx context.Context, id quorum.MemberID, skipCorruptCheck bool) error {
+	if isRunning, err := h.isRunningAs(ctx, id); isRunning || err != nil {
+		return err
 	}
-	return h.ConfirmOptions.Ask(ctx, h.Out, "Proceed?")
+	etcd, err := h.hold(ctx)
+	if err != nil {
+		return err
+	}
+	if err := etcd.data.moveBack(id); err != nil {
+		return err
+	}
+	if skipCorruptCheck {
+		return etcd.start(ctx, etcd.settings.withoutCorruptCheck())
+	}
+	return etcd.start(ctx, nil)
 }
 
-func (h *Host) applyStep(ctx context.Context, s *step) error {
-	for i, c := range s.changes {
-		err := ctx.Err()
-		if err == nil {
-			err = c.apply(ctx)
-		}
+func (h *Host) isRunningAs(ctx context.Context, id quorum.MemberID) (bool, error) {
+	etcd, err := h.loadEtcd(ctx)
+	if err != nil || etcd.repairModification == configHeld || etcd.data.liveWALIdentity.memberID != id {
+		return false, err
+	}
+	return etcd.data.isInUse()
+}
+
+// AwaitStart waits until etcd is running as the member id, and isReady returns
+// true. An etcd that has started as another member is stopped again, because it
+// would accept writes that never reach the cluster.
+func (h *Host) AwaitStart(ctx context.Context, id quorum.MemberID, isReady func() bool) error {
+	etcd, err := h.loadEtcd(ctx)
+	if err != nil {
+		return err
+	}
+	var downtime time.Duration
+	err = poll(ctx, h.StartTimeout, func() (bool, error) {
+		isRunning, err := etcd.data.isInUse()
 		if err != nil {
-			return exitErrorWithHostState(ctx, err, fmt.Sprintf(
-				"Change %d of %d is incomplete. No data was lost; run the command again to continue.",
-				i+1, len(s.changes)))
+			return false, err
 		}
-	}
-	if s.await != nil {
-		var err error
-		if s.resultMessage, err = s.await(ctx); err != nil {
-			return exitErrorWithHostState(ctx, err, "No data was lost, and it is safe to run the command again.")
+		if !isRunning {
+			if downtime += pollInterval; downtime > etcd.startDelay() {
+				return false, errors.New("it is not running")
+			}
+			return false, nil
 		}
-	}
-
-	if len(s.changes) == 0 {
-		h.printLabeled("Already done: ", s.resultMessage)
-	} else {
-		h.printLabeled("Done: ", s.resultMessage)
-	}
-	if s.nextStepAdvice != "" {
-		h.printLabeled("Next: ", s.nextStepAdvice)
+		owner, err := readWALIdentity(h.OS, etcd.data.livePaths.walDir())
+		if err != nil || owner.memberID == 0 {
+			return false, err
+		}
+		if owner.memberID != id {
+			return false, errors.Join(fmt.Errorf("it became member %s instead", owner.memberID), etcd.stop(ctx))
+		}
+		return isReady(), nil
+	})
+	if err != nil {
+		return fmt.Errorf("etcd did not become ready: %w\nTo see its log, run: %s", err, etcd.logCommand())
 	}
 	return nil
 }
 
-// lock keeps other repair commands from changing this host until unlock is
-// called. It locks an existing directory, so that it leaves no file behind and
-// works on a full disk.
-func (h *Host) lock() (unlock func(), err error) {
-	unlock, err = tryLock(h.OS, "/etc", lockExclusive)
-	if errors.Is(err, errLocked) {
-		err = errors.New("another repair command is running on this host; wait for it to finish")
+// RestoreConfig undoes the temporary settings of [Host.Join] or [Host.Resume].
+func (h *Host) RestoreConfig(ctx context.Context) error {
+	etcd, err := h.loadEtcd(ctx)
+	if err != nil {
+		return err
 	}
-	return unlock, err
-}
-
-func nothingChangedError(ctx context.Context, err error) error {
-	return exitErrorWithHostState(ctx, err, "Nothing was changed.")
-}
-
-// exitErrorWithHostState returns the error with which a command ends. hostState
-// says in what state the host was left.
-func exitErrorWithHostState(ctx context.Context, err error, hostState string) error {
-	switch {
-	case ctx.Err() != nil:
-		err = fmt.Errorf("interrupted: %w", ctx.Err())
-	case errors.Is(err, fs.ErrPermission):
-		err = fmt.Errorf("%w; run the command as root", err)
+	// With its original settings and no data, etcd could create a new cluster.
+	if etcd.repairModification == configHeld || etcd.data.liveWALIdentity.memberID == 0 {
+		return errors.New("the member does not run on this host, so etcd's configuration was not restored")
 	}
-	return cli.ExitError{Code: cli.ExitInconclusive, Err: fmt.Errorf("%w\n%s", err, hostState)}
-}
-
-func (h *Host) printStep(s *step) {
-	h.printLabeled("", s.title)
-	for i, c := range s.changes {
-		h.printLabeled(fmt.Sprintf("  %d. ", i+1), c.description)
-	}
-	for _, warning := range s.warnings {
-		h.printLabeled("  Warning:  ", warning)
-	}
-	h.printLabeled("  Risk:     ", s.riskDescription)
-	h.printLabeled("  Rollback: ", s.rollbackAdvice)
-}
-
-// wordPattern matches the pieces of text that [Host.printLabeled] never splits
-// across lines. A command that is in quotes or at the end of the text is one
-// piece, so that it can be copied.
-var wordPattern = regexp.MustCompile(`"[^"]*"\S*|parallax repair .*|\S+`)
-
-// printLabeled escapes text and writes it after label, wrapped with a hanging
-// indent.
-func (h *Host) printLabeled(label, text string) {
-	var b strings.Builder
-	b.WriteString(label)
-	column := len(label)
-	for i, word := range wordPattern.FindAllString(escape.Text(text), -1) {
-		width := utf8.RuneCountInString(word)
-		if i > 0 && column+1+width > textColumns {
-			b.WriteString("\n" + strings.Repeat(" ", len(label)))
-			column = len(label)
-		} else if i > 0 {
-			b.WriteByte(' ')
-			column++
-		}
-		b.WriteString(word)
-		column += width
-	}
-	_, _ = fmt.Fprintln(h.Out, b.String()) // a closed output must not abort a step
-}
-
-// commandLine returns a "parallax repair" command line to suggest to the
-// operator. It repeats the --data-dir, --wal-dir and --unit flags of this run.
-func (h *Host) commandLine(subcommand string, args ...string) string {
-	words := append([]string{"parallax repair", subcommand}, args...)
-	for _, flag := range [][2]string{{"data-dir", h.DataDir}, {"wal-dir", h.WALDir}, {"unit", h.SystemdUnit}} {
-		if flag[1] != "" {
-			words = append(words, "--"+flag[0]+"="+cli.ShellQuote(flag[1]))
-		}
-	}
-	return strings.Join(words, " ")
+	return etcd.restore(ctx)
 }
 
 var errTimeout = errors.New("timed out")

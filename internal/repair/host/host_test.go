@@ -4,10 +4,8 @@ import (
 	"context"
 	"errors"
 	"flag"
-	"fmt"
-	"io"
-	"io/fs"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"syscall"
@@ -16,31 +14,67 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"github.com/etcd-parallax/parallax/internal/cli"
-	"github.com/etcd-parallax/parallax/internal/repair/confirm"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
 var update = flag.Bool("update", false, "rewrite the golden files")
 
-// A command is a step with its arguments.
+var errInjected = errors.New("injected failure")
+
+// A command calls a Host as one phase of a repair does.
 type command func(context.Context, *Host) error
 
-func stopOld(ctx context.Context, h *Host) error    { return h.StopMember(ctx, oldID, false) }
-func backUpOld(ctx context.Context, h *Host) error  { return h.BackUpMember(ctx, oldID) }
-func startOld(ctx context.Context, h *Host) error   { return h.StartMember(ctx, oldID, StartOptions{}) }
-func rejoin(ctx context.Context, h *Host) error     { return h.RejoinMember(ctx, learnerID, false) }
-func restore(ctx context.Context, h *Host) error    { return h.RestoreOriginalConfig(ctx, false) }
-func stopCtrls(ctx context.Context, h *Host) error  { return h.StopSchedulerAndControllerManager(ctx) }
-func startCtrls(ctx context.Context, h *Host) error { return h.StartSchedulerAndControllerManager(ctx) }
+func stopAPIServer(ctx context.Context, h *Host) error  { return h.StopAPIServer(ctx) }
+func startAPIServer(ctx context.Context, h *Host) error { return h.StartAPIServer(ctx) }
+func restore(ctx context.Context, h *Host) error        { return h.RestoreConfig(ctx) }
 
-func rollBack(ctx context.Context, h *Host) error {
-	return h.StartMember(ctx, oldID, StartOptions{SkipCorruptCheck: true})
+func inspect(ctx context.Context, h *Host) error {
+	_, err := h.Inspect(ctx)
+	return err
 }
 
-func inspectOld(ctx context.Context, h *Host) error {
-	_, err := h.HoldForInspection(ctx, oldID)
-	return err
+func stop(ctx context.Context, h *Host) error {
+	if state, err := h.Inspect(ctx); err != nil || state.IsStopped {
+		return err
+	}
+	return h.Stop(ctx, []string{"https://10.0.0.2:2379"})
+}
+
+func join(ctx context.Context, h *Host) error {
+	return awaitStart(ctx, h, learnerID, h.Join(ctx, learnerID, allPeers))
+}
+
+func resume(ctx context.Context, h *Host) error {
+	return awaitStart(ctx, h, oldID, h.Resume(ctx, oldID, false))
+}
+
+func resumeDivergent(ctx context.Context, h *Host) error {
+	return awaitStart(ctx, h, oldID, h.Resume(ctx, oldID, true))
+}
+
+func awaitStart(ctx context.Context, h *Host, id quorum.MemberID, startErr error) error {
+	if startErr != nil {
+		return startErr
+	}
+	return h.AwaitStart(ctx, id, func() bool { return true })
+}
+
+// failAll makes every operation that starts with prefix fail.
+func (m *machine) failAll(prefix string) {
+	m.before = func(operation string) error {
+		if strings.HasPrefix(operation, prefix) {
+			return errInjected
+		}
+		return nil
+	}
+}
+
+func (m *machine) runsAs(want quorum.MemberID) {
+	m.t.Helper()
+	if m.runningAs != want {
+		m.t.Fatalf("etcd runs as %s, want %s", m.runningAs, want)
+	}
 }
 
 // run runs commands that must succeed.
@@ -52,14 +86,13 @@ func (m *machine) run(commands ...command) {
 }
 
 // fails runs a command that must fail with the given error, or with any error
-// if want is nil. It appends the message to the output.
+// if want is nil.
 func (m *machine) fails(c command, want error) {
 	m.t.Helper()
 	err := c(m.t.Context(), &m.host)
-	if _, hasExitCode := errors.AsType[cli.ExitError](err); !hasExitCode || want != nil && !errors.Is(err, want) {
+	if err == nil || want != nil && !errors.Is(err, want) {
 		m.t.Fatalf("got error %v, want %v", err, want)
 	}
-	fmt.Fprintf(&m.out, "parallax: %v\n", err)
 }
 
 // refuses is like fails, and also checks that nothing was changed.
@@ -81,7 +114,7 @@ func (m *machine) changesNothing(f func()) {
 func (m *machine) hasTree(dir string, want map[string]string) {
 	m.t.Helper()
 	if diff := cmp.Diff(want, m.tree(dir)); diff != "" {
-		m.t.Fatalf("unexpected files (-want +got):\n%s\noutput:\n%s", diff, &m.out)
+		m.t.Fatalf("unexpected files (-want +got):\n%s", diff)
 	}
 }
 
@@ -102,101 +135,45 @@ func (m *machine) movedPaths(suffix string) dataPaths {
 	return p
 }
 
-// matchesGolden compares the output with the golden file of the test.
-func (m *machine) matchesGolden() {
-	m.t.Helper()
-	path := "testdata/" + strings.ReplaceAll(strings.TrimPrefix(m.t.Name(), "Test"), "/", "_") + ".golden"
-	got := strings.ReplaceAll(m.out.String(), m.local.RootDir, "")
-	if *update {
-		m.must(os.WriteFile(path, []byte(got), 0o600))
-	}
-	want, err := os.ReadFile(path)
-	m.must(err)
-	if diff := cmp.Diff(string(want), got); diff != "" {
-		m.t.Errorf("output differs; run with -update to accept it (-want +got):\n%s", diff)
-	}
-}
-
-// runEveryCommand takes the machine through a repair that uses every command,
-// and checks the result. It calls run to perform each of them.
+// runEveryCommand takes the machine through two abandoned repairs and a
+// complete one. It checks that the old data is intact, and that the configuration
+// is restored byte for byte. It calls run to perform each command.
 func runEveryCommand(m *machine, run func(command)) {
 	m.t.Helper()
 	config := m.tree("/etc")
 
-	m.crash()
-	run(backUpOld)
-	run(inspectOld)
-	m.isBroken = false
-	run(startOld)
-	m.hasTree("/etc", config)
-
-	run(stopOld)
-	m.isDivergent = true
-	run(rollBack)
-	m.isDivergent = false
+	run(stopAPIServer)
+	run(stop)
+	run(resume)
 	run(restore)
+	run(startAPIServer)
 	m.hasTree("/etc", config)
 	m.hasOldData(m.paths())
+	m.runsAs(oldID)
 
-	m.run(stopOld)
-	if m.isKubeadm {
-		run(stopCtrls)
-	}
-	m.replaceMember()
-	run(rejoin)
-	m.members[0].IsLearner = false
-	m.run(restore)
-	if m.isKubeadm {
-		run(startCtrls)
-	}
+	m.isDivergent = true
+	m.run(stopAPIServer, stop)
+	run(resumeDivergent)
+	m.hasOldData(m.paths())
+	m.runsAs(oldID)
 
+	run(stop) // This time, etcd runs with temporary settings.
+	run(join)
+	run(restore)
+	m.run(startAPIServer)
 	m.hasTree("/etc", config)
 	m.hasOldData(m.movedPaths("." + oldID.String()))
-	m.hasOldData(dataPaths{memberDir: m.dataDir + "/copy." + oldID.String()})
-	if m.runningAs != learnerID || m.dropIn != "" {
-		m.t.Errorf("etcd runs as %s with the drop-in %q", m.runningAs, m.dropIn)
+	m.runsAs(learnerID)
+	if m.dropIn != "" || m.pod != m.files[manifestPath] {
+		m.t.Errorf("temporary settings are still loaded:\n%s%s", m.dropIn, m.pod)
 	}
 }
 
-func TestHost_DescribesEachStepBriefly(t *testing.T) {
-	forEach(t, func(t *testing.T, m *machine) {
-		runEveryCommand(m, func(c command) {
-			start := m.out.Len()
-			m.run(c)
-			// One more line is the question.
-			if text := m.out.String()[start:]; strings.Count(text, "\n")+1 > 15 && m.walDir == "" {
-				t.Errorf("the step has more than 15 lines:\n%s", text)
-			}
-			m.out.WriteString("\n")
-		})
-		m.matchesGolden()
-	})
-}
-
-func TestHost_RepeatedStepChangesNothing(t *testing.T) {
+func TestHost_RepeatedCallChangesNothing(t *testing.T) {
 	forEach(t, func(_ *testing.T, m *machine) {
 		runEveryCommand(m, func(c command) {
 			m.run(c)
-			m.host.ConfirmOptions = confirm.Options{Input: strings.NewReader("no\n")}
 			m.changesNothing(func() { m.run(c) })
-			m.host.ConfirmOptions = confirm.Options{AssumeYes: true}
-		})
-	})
-}
-
-func TestHost_ChangesNothingWithoutConfirmation(t *testing.T) {
-	forEach(t, func(t *testing.T, m *machine) {
-		runEveryCommand(m, func(c command) {
-			m.changesNothing(func() {
-				m.host.ConfirmOptions = confirm.Options{AssumeYes: true, DryRun: true}
-				m.run(c)
-				m.host.ConfirmOptions = confirm.Options{Input: strings.NewReader("no\n")}
-				if err := c(t.Context(), &m.host); err != nil && !errors.Is(err, confirm.ErrDeclined) {
-					t.Error(err)
-				}
-			})
-			m.host.ConfirmOptions = confirm.Options{AssumeYes: true}
-			m.run(c)
 		})
 	})
 }
@@ -206,7 +183,7 @@ func TestHost_ChangesNothingWithoutConfirmation(t *testing.T) {
 func TestHost_ContinuesAfterFaultAtAnyOperation(t *testing.T) {
 	testkit.SkipIfShort(t)
 	for _, fault := range []string{"full disk", "interrupt", "power loss"} {
-		for _, l := range []layout{kubeadm(), configFile()} {
+		for _, l := range allLayouts() {
 			t.Run(fault, func(t *testing.T) {
 				t.Parallel()
 				for n, wasInjected := 1, true; wasInjected && !t.Failed(); n++ {
@@ -260,83 +237,198 @@ func (m *machine) runWithFault(c command, fault string, n int) (wasInjected bool
 	return numOperations >= n
 }
 
-// answerAfter is a terminal at which the operator answers after f has happened.
-type answerAfter struct {
-	f func()
-	io.Reader
+func TestStop_SurvivesReboot(t *testing.T) {
+	for _, isWiped := range []bool{false, true} {
+		forEach(t, func(_ *testing.T, m *machine) {
+			if isWiped {
+				m.crash()
+				m.must(os.RemoveAll(m.local.pathUnderRoot(m.dataDir)))
+			}
+			m.run(stop)
+			m.isBroken = false
+			m.reboot()
+			m.runsAs(0)
+		})
+	}
 }
 
-func (a answerAfter) Read(p []byte) (int, error) {
-	a.f()
-	return a.Reader.Read(p)
-}
+func TestStop_KeepsEarlierData(t *testing.T) {
+	forEach(t, func(t *testing.T, m *machine) {
+		first, second := m.movedPaths("."+oldID.String()), m.movedPaths("."+oldID.String()+".2")
+		m.run(stop)
+		m.writeData(walIdentity{oldID, clusterID})
+		m.run(stop)
+		m.hasOldData(first)
+		m.hasOldData(second)
 
-func TestHost_ChecksAgainAfterConfirmation(t *testing.T) {
-	forEach(t, func(_ *testing.T, m *machine) {
-		m.host.ConfirmOptions = confirm.Options{
-			Input: answerAfter{func() { m.members[1].InSync = false }, strings.NewReader("cp1\n")},
+		database, walDir, err := m.host.OldData(t.Context(), oldID)
+		if err != nil || database != second.databasePath() || walDir != second.walDir() {
+			t.Errorf("OldData() = %q, %q, %v; want the data in %v", database, walDir, err, second)
 		}
-		m.refuses(stopOld, errQuorumAtRisk)
-
-		// The step would now use another directory than the one that was shown.
-		m.members[1].InSync = true
-		m.host.ConfirmOptions.Input = answerAfter{
-			func() { m.write(m.movedPaths("."+oldID.String()).databasePath(), "") }, strings.NewReader("cp1\n"),
-		}
-		m.fails(stopOld, nil)
-		m.hasOldData(m.paths())
-	}, debian())
-}
-
-func TestHost_RefusesOnWrongHost(t *testing.T) {
-	forEach(t, func(_ *testing.T, m *machine) {
-		m.writeData(walIdentity{2, clusterID})
-		for _, c := range []command{stopOld, startOld, rollBack, backUpOld, inspectOld} {
-			m.refuses(c, nil)
-		}
-		m.replaceMember()
-		m.refuses(rejoin, errHostOccupied)
-		if m.isKubeadm {
-			m.matchesGolden()
+		if database, _, err := m.host.OldData(t.Context(), learnerID); database != "" || err != nil {
+			t.Errorf("OldData() = %q, %v for another member; want nothing", database, err)
 		}
 	})
 }
 
-func TestHost_RefusesWithoutEtcd(t *testing.T) {
+func TestStop_MovesNoDataUntilPodHasEnded(t *testing.T) {
 	forEach(t, func(_ *testing.T, m *machine) {
-		m.loadState = "not-found"
-		m.refuses(stopOld, errNoEtcd)
-		m.refuses(stopCtrls, errNoManifest)
-	}, debian())
-}
+		m.isKubeletDown = true
+		m.fails(stop, errTimeout)
 
-func TestHost_RunsOneCommandAtATime(t *testing.T) {
-	forEach(t, func(_ *testing.T, m *machine) {
-		unlock, err := m.host.lock()
-		m.must(err)
-		defer unlock()
-		m.refuses(stopOld, nil)
-	}, debian())
-}
-
-func TestHost_ExplainsMissingPrerequisites(t *testing.T) {
-	forEach(t, func(_ *testing.T, m *machine) {
-		for _, failure := range []struct {
-			prefix string
-			err    error
-		}{{"stat /var/lib/etcd", fs.ErrPermission}, {"crictl", errors.New("not found")}} {
-			m.before = func(operation string) error {
-				if strings.HasPrefix(operation, failure.prefix) {
-					return failure.err
-				}
-				return nil
-			}
-			m.refuses(stopOld, failure.err)
-		}
-		m.before = nil
-
-		m.write(manifestPath+".bak", m.read(manifestPath))
-		m.refuses(stopOld, errConflictingManifest)
-		m.matchesGolden()
+		// A runtime that stops responding does not show that the Pod has ended.
+		m.crash()
+		m.failAll("crictl")
+		m.fails(func(ctx context.Context, h *Host) error { return h.Stop(ctx, nil) }, errTimeout)
+		m.hasOldData(m.paths())
 	}, kubeadm())
+}
+
+func TestHost_NeverStartsVoterWithoutItsData(t *testing.T) {
+	for name, lostPath := range map[string]func(dataPaths) string{
+		"database is lost": dataPaths.databasePath, "WAL is lost": dataPaths.walDir,
+	} {
+		t.Run(name, func(t *testing.T) {
+			forEach(t, func(_ *testing.T, m *machine) {
+				m.run(stop)
+				m.must(os.RemoveAll(m.local.pathUnderRoot(lostPath(m.movedPaths("." + oldID.String())))))
+				m.refuses(resume, nil)
+				m.refuses(restore, nil)
+			})
+		})
+	}
+	t.Run("member has joined before", func(t *testing.T) {
+		forEach(t, func(_ *testing.T, m *machine) {
+			m.run(stop, join, stop)
+			m.refuses(join, nil)
+		})
+	})
+	t.Run("other data is in the way", func(t *testing.T) {
+		forEach(t, func(_ *testing.T, m *machine) {
+			m.run(stop)
+			m.writeData(walIdentity{strayID, clusterID + 1})
+			m.refuses(resume, nil)
+		})
+	})
+}
+
+func TestJoin_KeepsTemporaryConfigUntilMemberHasData(t *testing.T) {
+	forEach(t, func(t *testing.T, m *machine) {
+		m.run(stop)
+		m.isBroken = true
+		m.fails(join, nil)
+		m.refuses(restore, nil)
+		m.isBroken = false
+		m.reboot()
+		m.runsAs(learnerID)
+
+		got := m.read(manifestPath) + m.read(dropInPath) + m.read(filepath.Dir(dropInPath)+"/parallax-repair.yaml")
+		path := "testdata/join-" + m.name + ".txt"
+		if *update {
+			m.must(os.WriteFile(path, []byte(got), 0o600))
+		}
+		want, err := os.ReadFile(path)
+		m.must(err)
+		if diff := cmp.Diff(string(want), got); diff != "" {
+			t.Errorf("%s differs; run with -update to accept the change (-want +got):\n%s", path, diff)
+		}
+	}, kubeadm(), debian(), configFile())
+}
+
+func TestJoin_DistinguishesFailedJoinFromUnidentifiedData(t *testing.T) {
+	forEach(t, func(t *testing.T, m *machine) {
+		m.run(stop)
+		m.write(m.paths().walDir()+"/0-0.wal", "damaged")
+		m.refuses(join, nil)
+
+		m.must(os.RemoveAll(m.local.pathUnderRoot(m.paths().walDir())))
+		m.write(m.paths().databasePath(), `{"id":2,"peerURLs":["https://10.0.0.2:2380"]}`)
+		m.refuses(join, nil)
+
+		m.write(m.paths().databasePath(), "no members")
+		if m.run(join); m.read(m.movedPaths(".0").databasePath()) != "no members" {
+			t.Error("the database of the failed join was not moved aside")
+		}
+	})
+}
+
+func TestAwaitStart_StopsAccidentalCluster(t *testing.T) {
+	forEach(t, func(_ *testing.T, m *machine) {
+		m.run(stop)
+		m.mayBootstrap = true
+		m.fails(func(ctx context.Context, h *Host) error {
+			return awaitStart(ctx, h, learnerID, h.Join(ctx, learnerID, "cp1="+ownPeerURL))
+		}, nil)
+		m.reboot()
+		m.runsAs(0)
+		m.run(join)
+		m.runsAs(learnerID)
+	})
+}
+
+func TestAwaitStart_ReportsFailure(t *testing.T) {
+	forEach(t, func(t *testing.T, m *machine) {
+		m.fails(func(ctx context.Context, h *Host) error {
+			return h.AwaitStart(ctx, oldID, func() bool { return false })
+		}, errTimeout)
+
+		m.run(stop)
+		m.isDivergent = true
+		err := resume(t.Context(), &m.host)
+		if err == nil || errors.Is(err, errTimeout) || !strings.Contains(err.Error(), "journalctl") {
+			t.Errorf("got %v, want an error before the timeout that says where the log is", err)
+		}
+		m.run(resumeDivergent)
+	}, kubeadm(), debian())
+}
+
+func TestRestoreConfig_RestartsOnlyStaticPod(t *testing.T) {
+	forEach(t, func(t *testing.T, m *machine) {
+		m.run(stop, join)
+		numStarts := m.numStarts
+		m.run(restore)
+		if restarted := m.numStarts > numStarts; restarted != m.isKubeadm {
+			t.Errorf("restarted = %t, want %t", restarted, m.isKubeadm)
+		}
+	})
+}
+
+func TestHost_KeepsEditedManifest(t *testing.T) {
+	forEach(t, func(_ *testing.T, m *machine) {
+		m.run(stopAPIServer, stop, join)
+		m.write(apiServerPath, "written by kubeadm upgrade")
+		m.refuses(startAPIServer, errConflictingManifest)
+
+		m.write(manifestPath, strings.Replace(m.read(manifestPath), "kube-system", "edited", 1))
+		m.refuses(restore, errConflictingManifest)
+		m.refuses(stop, errConflictingManifest)
+	}, kubeadm())
+}
+
+func TestStartAPIServer_WaitsUntilReady(t *testing.T) {
+	forEach(t, func(t *testing.T, m *machine) {
+		if m.run(stopAPIServer); m.read(apiServerPath) != "" {
+			t.Error("the kubelet still has the manifest of kube-apiserver")
+		}
+		m.isAPIServerBroken = true
+		m.fails(startAPIServer, errTimeout)
+		m.fails(startAPIServer, errTimeout) // The manifest is already back.
+		m.isAPIServerBroken = false
+		m.run(startAPIServer)
+	}, kubeadm())
+}
+
+func TestStopAPIServer_RefusesPodThatCannotBeObserved(t *testing.T) {
+	forEach(t, func(_ *testing.T, m *machine) {
+		m.refuses(stopAPIServer, nil)
+	}, kubeadm().with("no label", apiServerPath, "metadata: {name: kube-apiserver}\n"))
+}
+
+func TestStopAPIServer_DoesNothingUnlessBothAreStaticPods(t *testing.T) {
+	etcdOnly := kubeadm()
+	delete(etcdOnly.files, apiServerPath)
+	forEach(t, func(_ *testing.T, m *machine) {
+		m.changesNothing(func() { m.run(stopAPIServer) })
+		m.changesNothing(func() { m.run(startAPIServer) })
+	}, etcdOnly, debian().with("systemd", apiServerPath, apiServerManifest))
 }

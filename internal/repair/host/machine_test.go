@@ -7,9 +7,9 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"maps"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -20,7 +20,6 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/internal/repair/confirm"
 )
 
 const (
@@ -29,10 +28,16 @@ const (
 	strayID   quorum.MemberID = 0xbad              // the member of a cluster that was bootstrapped by accident
 	clusterID                 = 100
 
-	manifestPath = manifestDir + "/etcd.yaml"
-	unitPath     = "/lib/systemd/system/etcd.service"
-	dropInPath   = "/etc/systemd/system/etcd.service.d/zz-parallax-repair.conf"
-	ownPeerURL   = "https://10.0.0.1:2380"
+	manifestPath  = manifestDir + "/etcd.yaml"
+	apiServerPath = manifestDir + "/kube-apiserver.yaml"
+	unitPath      = "/lib/systemd/system/etcd.service"
+	dropInPath    = "/etc/systemd/system/etcd.service.d/zz-parallax-repair.conf"
+	ownPeerURL    = "https://10.0.0.1:2380"
+	allPeers      = "cp1=" + ownPeerURL + ",2=https://10.0.0.2:2380,3=https://10.0.0.3:2380"
+
+	apiServerManifest = `metadata: {name: kube-apiserver, labels: {component: kube-apiserver}}
+spec: {containers: [{command: [kube-apiserver, --advertise-address=10.0.0.1]}]}
+`
 )
 
 // A layout is a way of installing etcd.
@@ -50,10 +55,7 @@ func kubeadm() layout {
 	if err != nil {
 		panic(err)
 	}
-	files := map[string]string{manifestPath: string(manifest)}
-	for _, name := range []string{"kube-apiserver", "kube-controller-manager", "kube-scheduler"} {
-		files[manifestDir+"/"+name+".yaml"] = fmt.Sprintf("metadata: {name: %s, labels: {component: %[1]s}}\n", name)
-	}
+	files := map[string]string{manifestPath: string(manifest), apiServerPath: apiServerManifest}
 	return layout{name: "kubeadm", isKubeadm: true, dataDir: "/var/lib/etcd", files: files}
 }
 
@@ -81,50 +83,58 @@ func configFile() layout {
 	}}
 }
 
-func wrapper() layout {
-	l := debian()
-	l.name, l.files["/usr/bin/etcd"] = "wrapper", "#!/bin/sh\n"
+// with returns a layout of the given name, in which one file differs from l.
+func (l layout) with(name, path, content string) layout {
+	l.name, l.files = name, maps.Clone(l.files)
+	l.files[path] = content
 	return l
 }
 
+// separateWAL is a static Pod whose paths differ from those on the host.
+func separateWAL() layout {
+	l := kubeadm()
+	l.dataDir, l.walDir = "/mnt/disk", "/mnt/disk/log"
+	return l.with("separate-wal", manifestPath, strings.NewReplacer(
+		" path: /var/lib/etcd", " path: /mnt/disk", "- --name=cp1", "- --wal-dir=/var/lib/etcd/log\n    - --name=cp1",
+	).Replace(l.files[manifestPath]))
+}
+
+func allLayouts() []layout { return []layout{kubeadm(), separateWAL(), debian(), configFile()} }
+
 // A machine is a directory tree with a simulated kubelet or systemd, which runs
-// a simulated etcd. It implements [OS] and [ClusterStatusReader], and fails the
-// test if data is moved while etcd could start.
+// a simulated etcd. It implements [OS], and fails the test if data is moved
+// while etcd could start, or if etcd bootstraps a cluster of its own.
 type machine struct {
 	layout
 	t     *testing.T
 	local LocalOS
 	host  Host
-	out   strings.Builder
 
-	// members is the member list, or nil if the cluster is unreachable. The
-	// machine supplies the state of its own member.
-	members []Member
 	// before is called ahead of each operation, which fails if it returns an error.
 	before func(operation string) error
 
-	isBroken      bool // etcd exits at once
-	isDivergent   bool // etcd fails the corruption check
-	isKubeletDown bool
-	loadState     string
-	freeSpace     int64
+	isBroken          bool // etcd exits at once
+	isDivergent       bool // etcd fails the corruption check
+	isKubeletDown     bool
+	loadState         string
+	isAPIServerBroken bool
+	mayBootstrap      bool
 
-	runningAs  quorum.MemberID
-	unlock     func()
-	numStarts  int
-	podID      int       // changes whenever the etcd Pod is created
-	pod        string    // the manifest of the existing Pod
-	changedAt  time.Time // when the manifest began to differ from pod
-	dropIn     string    // the drop-in that systemd has loaded
-	isUnitUp   bool      // systemd restarts etcd
-	apiServers int       // the number of restarts of kube-apiserver
+	runningAs quorum.MemberID
+	database  *os.File // locked while etcd runs
+	numStarts int
+	podID     int       // changes whenever the etcd Pod is created
+	pod       string    // the manifest of the existing Pod
+	changedAt time.Time // when the manifest began to differ from pod
+	dropIn    string    // the drop-in that systemd has loaded
+	isUnitUp  bool      // systemd restarts etcd
 }
 
 // forEach runs test on a new machine of each layout, with a fake clock.
 func forEach(t *testing.T, test func(*testing.T, *machine), layouts ...layout) {
 	t.Helper()
 	if layouts == nil {
-		layouts = []layout{kubeadm(), debian(), configFile()}
+		layouts = allLayouts()
 	}
 	for _, l := range layouts {
 		t.Run(l.name, func(t *testing.T) {
@@ -133,20 +143,10 @@ func forEach(t *testing.T, test func(*testing.T, *machine), layouts ...layout) {
 	}
 }
 
-// newMachine returns a machine that runs oldID, in a healthy cluster of three.
+// newMachine returns a machine that runs oldID.
 func newMachine(t *testing.T, l layout) *machine {
-	m := &machine{layout: l, t: t, local: LocalOS{fastTempDir(t)}, loadState: "loaded", freeSpace: 1 << 30}
-	m.host = Host{
-		OS: m, Cluster: m, ConfirmOptions: confirm.Options{AssumeYes: true}, StartTimeout: time.Minute, Out: &m.out,
-	}
-	m.members = []Member{{ID: oldID, Name: "cp1", PeerURLs: []string{ownPeerURL}}}
-	for i := 2; i <= 3; i++ {
-		m.members = append(m.members, Member{
-			ID: quorum.MemberID(i), Name: fmt.Sprint("cp", i), IsServing: true, InSync: true,
-			PeerURLs:   []string{fmt.Sprintf("https://10.0.0.%d:2380", i)},
-			ClientURLs: []string{fmt.Sprintf("https://10.0.0.%d:2379", i)},
-		})
-	}
+	m := &machine{layout: l, t: t, local: LocalOS{fastTempDir(t)}, loadState: "loaded"}
+	m.host = Host{OS: m, StartTimeout: 10 * time.Minute}
 	m.must(os.MkdirAll(m.local.pathUnderRoot("/etc/systemd/system"), 0o755))
 	for path, content := range l.files {
 		m.write(path, content)
@@ -171,7 +171,7 @@ func fastTempDir(t *testing.T) string {
 func (m *machine) must(err error) {
 	m.t.Helper()
 	if err != nil {
-		m.t.Fatalf("%v\noutput:\n%s", err, &m.out)
+		m.t.Fatal(err)
 	}
 }
 
@@ -214,11 +214,6 @@ func (m *machine) tree(dir string) map[string]string {
 	return files
 }
 
-// replaceMember does what "repair next" does between stop and rejoin.
-func (m *machine) replaceMember() {
-	m.members[0] = Member{ID: learnerID, PeerURLs: []string{ownPeerURL}, IsLearner: true}
-}
-
 // crash makes etcd exit, and keeps it from starting until isBroken is reset.
 func (m *machine) crash() {
 	m.isBroken = true
@@ -227,7 +222,7 @@ func (m *machine) crash() {
 
 func (m *machine) kill() {
 	if m.runningAs != 0 {
-		m.unlock()
+		m.must(m.database.Close())
 		m.runningAs = 0
 	}
 }
@@ -313,33 +308,26 @@ func (m *machine) startEtcd() {
 		(s["experimental-initial-corrupt-check"] == "true" || s["feature-gates"] == "InitialCorruptCheck=true"):
 		return
 	case id.memberID != 0:
-	case s["initial-cluster-state"] == "existing" && strings.Count(s["initial-cluster"], "=") == len(m.members) &&
-		strings.Contains(s["initial-cluster"], s["name"]+"="+ownPeerURL):
+	case s["initial-cluster-state"] == "existing" && s["initial-cluster"] == allPeers:
 		id = walIdentity{learnerID, clusterID}
 		m.writeData(id)
 	default:
+		if !m.mayBootstrap {
+			m.t.Error("etcd started without data, and bootstrapped a new cluster")
+		}
 		id = walIdentity{strayID, clusterID + 1}
 		m.writeData(id)
 	}
-	if m.unlock, err = tryLock(m.local, m.paths().databasePath(), lockExclusive); !errors.Is(err, errLocked) {
-		m.must(err)
-		m.runningAs = id.memberID
-		m.numStarts++
-	}
+	m.database, err = m.local.Open(m.paths().databasePath())
+	m.must(err)
+	m.must(syscall.Flock(int(m.database.Fd()), syscall.LOCK_EX|syscall.LOCK_NB))
+	m.runningAs = id.memberID
+	m.numStarts++
 }
 
-func (m *machine) Status(ctx context.Context) (*ClusterStatus, error) {
-	if err := errors.Join(m.begin("status"), ctx.Err()); err != nil {
-		return nil, err
-	}
-	if m.members == nil {
-		return nil, errors.New("connection refused")
-	}
-	members := slices.Clone(m.members)
-	if own := &members[0]; own.ID == m.runningAs {
-		own.Name, own.IsServing, own.InSync = "cp1", true, !own.IsLearner
-	}
-	return &ClusterStatus{ID: clusterID, Members: members}, nil
+func (m *machine) Probe(_ context.Context, url string) bool {
+	return m.begin("probe "+url) == nil && url == "https://10.0.0.1:6443/readyz" &&
+		m.read(apiServerPath) != "" && m.runningAs != 0 && !m.isAPIServerBroken
 }
 
 func (m *machine) begin(operation string) error {
@@ -365,14 +353,10 @@ func (m *machine) Run(ctx context.Context, program string, args ...string) (stri
 	}
 
 	switch command {
-	case "crictl ps -q --state running --label " + apiServerLabel:
-		return fmt.Sprintln(m.apiServers), nil
-	case fmt.Sprint("crictl stop --timeout 30 ", m.apiServers):
-		m.apiServers++
-	case "systemctl show kubelet.service --property=" + unitProperties:
-		return map[bool]string{false: "ActiveState=active\n", true: "ActiveState=failed\n"}[m.isKubeletDown], nil
 	case "systemctl show etcd.service --property=" + unitProperties:
 		return m.showUnit(), nil
+	case "systemctl try-restart kubelet":
+		return "", errTimeout // "make test-kubernetes" covers a restart that works
 	case "systemctl daemon-reload":
 		m.dropIn = m.read(dropInPath)
 	case "systemctl stop etcd.service":
@@ -394,7 +378,7 @@ func (m *machine) showUnit() string {
 	if m.isUnitUp {
 		state = "active"
 	}
-	return fmt.Sprintf("LoadState=loaded\nActiveState=%s\nControlGroup=/system.slice/etcd.service\nFragmentPath=%s\n"+
+	return fmt.Sprintf("LoadState=loaded\nActiveState=%s\nFragmentPath=%s\n"+
 		"DropInPaths=%s\nExecStart={ path=%s ; argv[]=%s ; ignore_errors=no ; pid=0 }\nEnvironment=%s\n"+
 		"EnvironmentFiles=/etc/default/etcd (ignore_errors=yes)\n",
 		state, unitPath, dropInPath, strings.Fields(m.execStart())[0], m.execStart(), m.directive("Environment"))
@@ -421,10 +405,6 @@ func (m *machine) ReadDir(path string) ([]fs.DirEntry, error) {
 	return query(m, "readdir", path, m.local.ReadDir)
 }
 
-func (m *machine) FreeSpace(path string) (int64, error) {
-	return m.freeSpace, m.begin("statfs " + path)
-}
-
 // WriteFile leaves a partial file if it fails, as on a full disk.
 func (m *machine) WriteFile(path string, content io.Reader, like fs.FileInfo) error {
 	if filepath.Dir(path) == manifestDir {
@@ -436,12 +416,8 @@ func (m *machine) WriteFile(path string, content io.Reader, like fs.FileInfo) er
 	return m.local.WriteFile(path, content, like)
 }
 
-func (m *machine) Mkdir(path string, like fs.FileInfo) error {
-	return m.modify("mkdir", path, func() error { return m.local.Mkdir(path, like) })
-}
-
-func (m *machine) SetModTime(path string, t time.Time) error {
-	return m.modify("chtimes", path, func() error { return m.local.SetModTime(path, t) })
+func (m *machine) Mkdir(path string) error {
+	return m.modify("mkdir", path, func() error { return m.local.Mkdir(path) })
 }
 
 func (m *machine) Rename(from, to string) error {
@@ -459,11 +435,4 @@ func (m *machine) Rename(from, to string) error {
 
 func (m *machine) Remove(path string) error {
 	return m.modify("remove", path, func() error { return m.local.Remove(path) })
-}
-
-func (m *machine) RemoveAll(path string) error {
-	if !strings.HasSuffix(path, ".part") {
-		m.t.Errorf("%s was deleted", path)
-	}
-	return m.modify("removeall", path, func() error { return m.local.RemoveAll(path) })
 }

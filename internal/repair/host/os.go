@@ -2,10 +2,12 @@ package host
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"io"
 	"io/fs"
+	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -17,8 +19,7 @@ import (
 )
 
 // OS is the access that a [Host] has to its machine. All paths are absolute.
-// Except for SetModTime and RemoveAll, a modification is durable when the method
-// returns.
+// A modification is durable when the method returns.
 type OS interface {
 	// Run runs a program and returns its standard output.
 	Run(ctx context.Context, program string, args ...string) (string, error)
@@ -26,22 +27,18 @@ type OS interface {
 	Stat(path string) (fs.FileInfo, error)
 	ReadDir(path string) ([]fs.DirEntry, error)
 	Open(path string) (*os.File, error)
-	// FreeSpace returns the number of bytes available on the disk of path.
-	FreeSpace(path string) (int64, error)
+	// Probe reports whether an HTTPS server on this host responds with 200 OK.
+	Probe(ctx context.Context, url string) bool
 
 	// WriteFile creates or replaces a file, and gives it the mode and owner of
 	// the file that like describes. If like is nil, the file is readable by all
 	// users.
 	WriteFile(path string, content io.Reader, like fs.FileInfo) error
-	// Mkdir creates a directory unless it exists. like determines its mode and
-	// owner, as for WriteFile.
-	Mkdir(path string, like fs.FileInfo) error
-	// SetModTime sets the modification time of a file.
-	SetModTime(path string, t time.Time) error
+	// Mkdir creates a directory that all users can read, unless it exists.
+	Mkdir(path string) error
 	Rename(from, to string) error
 	// Remove removes a file or an empty directory, if it exists.
 	Remove(path string) error
-	RemoveAll(path string) error
 }
 
 // commandTimeout limits each external command. It exceeds the 90 seconds that
@@ -55,33 +52,6 @@ type LocalOS struct {
 }
 
 func (l LocalOS) pathUnderRoot(path string) string { return filepath.Join(l.RootDir, path) }
-
-// openConfined opens the outermost directory above path that belongs to another
-// user, and returns path relative to it. If there is none, it opens the parent
-// of path. The caller must close the result.
-//
-// etcd's user owns the data directory, and can replace anything in it with a
-// symbolic link at any time. An [os.Root] keeps such a link from redirecting a
-// write by root to the rest of the host.
-func (l LocalOS) openConfined(path string) (root *os.Root, name string, err error) {
-	dir, name := "/", strings.TrimPrefix(filepath.Clean(path), "/")
-	for {
-		first, rest, isDir := strings.Cut(name, "/")
-		if !isDir {
-			break
-		}
-		dir, name = filepath.Join(dir, first), rest
-		info, err := l.Stat(dir)
-		if err != nil {
-			return nil, "", err
-		}
-		if uid := int(info.Sys().(*syscall.Stat_t).Uid); uid != 0 && uid != os.Geteuid() {
-			break
-		}
-	}
-	root, err = os.OpenRoot(l.pathUnderRoot(dir))
-	return root, name, err
-}
 
 // Run implements [OS].
 func (LocalOS) Run(ctx context.Context, program string, args ...string) (string, error) {
@@ -101,6 +71,25 @@ func (LocalOS) Run(ctx context.Context, program string, args ...string) (string,
 	return string(stdout), nil
 }
 
+// Probe implements [OS]. Like the kubelet, it sends no credentials and does not
+// verify the certificate.
+func (LocalOS) Probe(ctx context.Context, url string) bool {
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
+	if err != nil {
+		return false
+	}
+	client := http.Client{Timeout: 10 * time.Second, Transport: &http.Transport{
+		TLSClientConfig:   &tls.Config{InsecureSkipVerify: true},
+		DisableKeepAlives: true,
+	}}
+	response, err := client.Do(request)
+	if err != nil {
+		return false
+	}
+	defer response.Body.Close()
+	return response.StatusCode == http.StatusOK
+}
+
 // Stat implements [OS].
 func (l LocalOS) Stat(path string) (fs.FileInfo, error) { return os.Stat(l.pathUnderRoot(path)) }
 
@@ -112,28 +101,14 @@ func (l LocalOS) ReadDir(path string) ([]fs.DirEntry, error) {
 // Open implements [OS].
 func (l LocalOS) Open(path string) (*os.File, error) { return os.Open(l.pathUnderRoot(path)) }
 
-// FreeSpace implements [OS].
-func (l LocalOS) FreeSpace(path string) (int64, error) {
-	var stat syscall.Statfs_t
-	if err := syscall.Statfs(l.pathUnderRoot(path), &stat); err != nil {
-		return 0, &fs.PathError{Op: "statfs", Path: path, Err: err}
-	}
-	return int64(stat.Bavail * uint64(stat.Bsize)), nil
-}
-
 // WriteFile implements [OS].
 func (l LocalOS) WriteFile(path string, content io.Reader, like fs.FileInfo) error {
-	root, name, err := l.openConfined(path)
-	if err != nil {
-		return err
-	}
-	defer root.Close()
 	// Remove an existing file instead of truncating it. If the file is a link,
 	// truncating it would destroy the content of the link's target.
-	if err := root.Remove(name); ignoreNotExist(err) != nil {
+	if err := os.Remove(l.pathUnderRoot(path)); ignoreNotExist(err) != nil {
 		return err
 	}
-	f, err := root.OpenFile(name, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
+	f, err := os.OpenFile(l.pathUnderRoot(path), os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if err != nil {
 		return err
 	}
@@ -141,39 +116,18 @@ func (l LocalOS) WriteFile(path string, content io.Reader, like fs.FileInfo) err
 	if _, err := io.Copy(f, content); err != nil {
 		return err
 	}
-	return errors.Join(setAttributes(f, like, 0o644), f.Sync(), l.syncParent(path))
+	return errors.Join(setAttributes(f, like), f.Sync(), l.syncParent(path))
 }
 
-// Mkdir implements [OS]. It creates the directory unless it exists, and gives
-// it the permissions and owner of the file that like describes, or mode 0755 if
-// like is nil.
-func (l LocalOS) Mkdir(path string, like fs.FileInfo) error {
-	root, name, err := l.openConfined(path)
-	if err != nil {
-		return err
-	}
-	defer root.Close()
-	if err := root.Mkdir(name, 0o700); errors.Is(err, fs.ErrExist) {
+// Mkdir implements [OS]. The umask does not apply.
+func (l LocalOS) Mkdir(path string) error {
+	const mode = 0o755
+	if err := os.Mkdir(l.pathUnderRoot(path), mode); errors.Is(err, fs.ErrExist) {
 		return nil
 	} else if err != nil {
 		return err
 	}
-	dir, err := root.OpenFile(name, os.O_RDONLY|syscall.O_DIRECTORY, 0)
-	if err != nil {
-		return err
-	}
-	defer dir.Close()
-	return errors.Join(setAttributes(dir, like, 0o755), l.syncParent(path))
-}
-
-// SetModTime implements [OS].
-func (l LocalOS) SetModTime(path string, t time.Time) error {
-	root, name, err := l.openConfined(path)
-	if err != nil {
-		return err
-	}
-	defer root.Close()
-	return root.Chtimes(name, t, t)
+	return errors.Join(os.Chmod(l.pathUnderRoot(path), mode), l.syncParent(path))
 }
 
 // Rename implements [OS].
@@ -192,9 +146,6 @@ func (l LocalOS) Remove(path string) error {
 	return l.syncParent(path)
 }
 
-// RemoveAll implements [OS].
-func (l LocalOS) RemoveAll(path string) error { return os.RemoveAll(l.pathUnderRoot(path)) }
-
 func (l LocalOS) syncParent(path string) error {
 	dir, err := l.Open(filepath.Dir(path))
 	if err != nil {
@@ -204,18 +155,14 @@ func (l LocalOS) syncParent(path string) error {
 	return dir.Sync()
 }
 
-// setAttributes gives f the mode and owner of like, or defaultMode if like is
+// setAttributes gives f the mode and owner of like, or mode 0644 if like is
 // nil. The umask does not apply.
-func setAttributes(f *os.File, like fs.FileInfo, defaultMode fs.FileMode) error {
+func setAttributes(f *os.File, like fs.FileInfo) error {
 	if like == nil {
-		return f.Chmod(defaultMode)
+		return f.Chmod(0o644)
 	}
 	owner := like.Sys().(*syscall.Stat_t)
 	return errors.Join(f.Chown(int(owner.Uid), int(owner.Gid)), f.Chmod(like.Mode().Perm()))
-}
-
-func hasSameOwner(a, b fs.FileInfo) bool {
-	return a.Sys().(*syscall.Stat_t).Uid == b.Sys().(*syscall.Stat_t).Uid
 }
 
 func ignoreNotExist(err error) error {
@@ -272,25 +219,17 @@ func removeFilesAndEmptyDir(sys OS, dir string, files ...string) error {
 	return sys.Remove(dir)
 }
 
-const (
-	lockShared    = syscall.LOCK_SH
-	lockExclusive = syscall.LOCK_EX
-)
-
-var errLocked = errors.New("the file is locked by another process")
-
-// tryLock locks a file with flock(2), or returns errLocked.
-func tryLock(sys OS, path string, mode int) (unlock func(), err error) {
+// IsDatabaseInUse reports whether etcd has a database file open. It holds an
+// exclusive lock on the file for as long as it runs. A missing file is not in use.
+func IsDatabaseInUse(sys OS, path string) (bool, error) {
 	f, err := sys.Open(path)
 	if err != nil {
-		return nil, err
+		return false, ignoreNotExist(err)
 	}
-	if err := syscall.Flock(int(f.Fd()), mode|syscall.LOCK_NB); err != nil {
-		f.Close()
-		if errors.Is(err, syscall.EWOULDBLOCK) {
-			return nil, errLocked
-		}
-		return nil, &fs.PathError{Op: "flock", Path: path, Err: err}
+	defer f.Close()
+	err = syscall.Flock(int(f.Fd()), syscall.LOCK_SH|syscall.LOCK_NB)
+	if errors.Is(err, syscall.EWOULDBLOCK) {
+		return true, nil
 	}
-	return func() { f.Close() }, nil
+	return false, os.NewSyscallError("flock", err)
 }

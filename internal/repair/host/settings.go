@@ -3,7 +3,6 @@ package host
 import (
 	"cmp"
 	"maps"
-	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -11,10 +10,6 @@ import (
 
 // etcdSettings maps the names of etcd's flags, without dashes, to their values.
 type etcdSettings map[string]string
-
-// plainWord matches names and URLs that need no quoting in a unit, a manifest
-// or a shell. Member names are arbitrary text that any etcd client can set.
-var plainWord = regexp.MustCompile(`^[][A-Za-z0-9._:/@-]+$`)
 
 // parseSettings returns the settings of an etcd process with the given
 // arguments and environment variables.
@@ -65,9 +60,6 @@ func (s etcdSettings) commandLineArgs() []string {
 	}
 	return flags
 }
-
-// formatFlagNames lists the flags in s, without their values.
-func (s etcdSettings) formatFlagNames() string { return "--" + strings.Join(s.flagNames(), " and --") }
 
 // memberName returns the name that etcd gives itself.
 func (s etcdSettings) memberName() string { return cmp.Or(s["name"], "default") }

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io/fs"
 	"path/filepath"
+	"slices"
 	"strings"
 
 	"go.yaml.in/yaml/v4"
@@ -22,7 +23,7 @@ const manifestDir = "/etc/kubernetes/manifests"
 // is stopped by moving its manifest to [config.RepairDir].
 type staticPod struct {
 	sys OS
-	// component is a name such as "etcd" or "kube-scheduler". It is the base name
+	// component is a name such as "etcd" or "kube-apiserver". It is the base name
 	// of the manifest file, the Pod's name in the manifest, and the value of the
 	// Pod's "component" label.
 	component          string
@@ -78,7 +79,7 @@ func loadStaticPod(sys OS, component string) (*staticPod, error) {
 // the rest of the file, which shows whether the file has since been edited. An
 // edited manifest must not be discarded.
 func podManifestChecksumComment(body []byte) string {
-	return fmt.Sprintf(`# Temporary copy; "parallax repair restore-config" restores the original. %.8x`,
+	return fmt.Sprintf(`# Temporary copy; "parallax repair rejoin" restores the original. %.8x`,
 		sha256.Sum256(body))
 }
 
@@ -158,7 +159,7 @@ func (p *staticPod) moveManifestAside() error {
 	case configTemporary:
 		return p.sys.Remove(p.kubeletManifestPath())
 	}
-	if err := p.sys.Mkdir(config.RepairDir, nil); err != nil {
+	if err := p.sys.Mkdir(config.RepairDir); err != nil {
 		return err
 	}
 	return p.sys.Rename(p.kubeletManifestPath(), p.movedAsideManifestPath())
@@ -170,27 +171,65 @@ func (p *staticPod) restoreManifest() error {
 	return p.sys.Rename(p.movedAsideManifestPath(), p.kubeletManifestPath())
 }
 
-// awaitSandboxes waits until the result of [staticPod.sandboxIDs] satisfies
-// isDone. verbForError is a verb, such as "stop", that follows "the kubelet did
-// not" in the error for a timeout.
-func (p *staticPod) awaitSandboxes(
-	ctx context.Context, verbForError string, isDone func(newlineSeparatedIDs string) bool,
-) error {
-	var lastErr error
-	err := poll(ctx, stopTimeout, func() (bool, error) {
-		// Keep polling if the container runtime returns an error, because the state
-		// of the Pod is then unknown.
+// awaitEnd waits until the sandboxes of a manifest that has been removed or
+// replaced are gone. isOld recognizes their IDs.
+//
+// A kubelet that has not reached kube-apiserver since it started, as after a
+// power loss with a damaged member, neither stops such a Pod nor starts its
+// successor. awaitEnd then restarts the kubelet, which forgets the Pod, and
+// stops the Pod itself.
+func (p *staticPod) awaitEnd(ctx context.Context, isOld func(id string) bool) error {
+	var old []string
+	var listErr error
+	hasEnded := func() (bool, error) {
+		// Keep polling after an error, because the state of the Pod is then unknown.
 		var ids string
-		ids, lastErr = p.sandboxIDs(ctx)
-		return lastErr == nil && isDone(ids), nil
-	})
-	if errors.Is(err, errTimeout) {
-		return errors.Join(lastErr, fmt.Errorf("%w: the kubelet did not %s %s within %v. Check that it is running: "+
-			"systemctl status kubelet", err, verbForError, p.component, stopTimeout))
+		ids, listErr = p.sandboxIDs(ctx)
+		old = slices.DeleteFunc(strings.Fields(ids), func(id string) bool { return !isOld(id) })
+		return listErr == nil && len(old) == 0, nil
 	}
-	return err
+	err := poll(ctx, stopTimeout, hasEnded)
+	if errors.Is(err, errTimeout) && listErr == nil {
+		if err = p.forceStop(ctx, old); err == nil {
+			err = poll(ctx, stopTimeout, hasEnded)
+		}
+	}
+	if err != nil {
+		return errors.Join(listErr, fmt.Errorf("the kubelet did not stop %s: %w. Check that it is running: "+
+			"systemctl status kubelet", p.component, err))
+	}
+	return nil
 }
 
-func (p *staticPod) awaitStopped(ctx context.Context) error {
-	return p.awaitSandboxes(ctx, "stop", func(ids string) bool { return ids == "" })
+func (p *staticPod) forceStop(ctx context.Context, sandboxes []string) error {
+	if _, err := p.sys.Run(ctx, "systemctl", "try-restart", "kubelet"); err != nil {
+		return err
+	}
+	for _, sandbox := range sandboxes {
+		// Stopping only the sandbox would kill etcd before it has saved its last writes.
+		containers, err := p.sys.Run(ctx, "crictl", "ps", "-q", "--pod", sandbox)
+		if err != nil {
+			return err
+		}
+		for container := range strings.FieldsSeq(containers) {
+			if _, err := p.sys.Run(ctx, "crictl", "stop", "--timeout", "30", container); err != nil {
+				return err
+			}
+		}
+		if _, err := p.sys.Run(ctx, "crictl", "stopp", sandbox); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (p *staticPod) stop(ctx context.Context) error {
+	if err := p.moveManifestAside(); err != nil {
+		return err
+	}
+	return p.awaitEnd(ctx, func(string) bool { return true })
+}
+
+func (p *staticPod) logCommand() string {
+	return fmt.Sprintf("tail /var/log/pods/kube-system_%s-*/*/*.log; journalctl -u kubelet -n 20", p.component)
 }

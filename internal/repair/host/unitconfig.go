@@ -27,13 +27,22 @@ func (u *systemdUnit) readConfig() error {
 	if err != nil {
 		return err
 	}
-	var program string
+	match := execStartPattern.FindStringSubmatch(u.property("ExecStart"))
+	if match == nil {
+		return fmt.Errorf("%w: %s has no command", ErrUnsupported, u.name)
+	}
+	program, commandLine := match[1], match[2]
+	isEtcd, err := u.isEtcdBinary(program)
+	if err != nil {
+		return err
+	}
+	if !isEtcd {
+		return fmt.Errorf("%w: %s starts etcd through %s", ErrUnsupported, u.name, program)
+	}
+
 	var args []string
-	if match := execStartPattern.FindStringSubmatch(u.property("ExecStart")); match != nil {
-		program = match[1]
-		for _, word := range strings.Fields(os.Expand(match[2], func(name string) string { return env[name] })) {
-			args = append(args, strings.NewReplacer(`"`, "", `'`, "").Replace(word))
-		}
+	for _, word := range strings.Fields(os.Expand(commandLine, func(name string) string { return env[name] })) {
+		args = append(args, strings.NewReplacer(`"`, "", `'`, "").Replace(word))
 	}
 	u.settings = parseSettings(args, env)
 
@@ -42,23 +51,9 @@ func (u *systemdUnit) readConfig() error {
 			return err
 		}
 	}
-	isEtcd, err := u.isEtcdBinary(program)
-	if err != nil {
-		return err
-	}
-	switch {
-	case program == "":
-		// The unit has no command to examine, as is the case if it is masked.
-	case !isEtcd:
-		u.manualReason = fmt.Sprintf("%s starts etcd through %s", u.name, program)
-	default:
-		u.settings["data-dir"] = cmp.Or(u.settings["data-dir"], u.settings.memberName()+".etcd")
-		if err := u.readExecStart(); err != nil {
-			return err
-		}
-	}
+	u.settings["data-dir"] = cmp.Or(u.settings["data-dir"], u.settings.memberName()+".etcd")
 	u.dataDir, u.walDir = u.absolutePath(u.settings["data-dir"]), u.absolutePath(u.settings["wal-dir"])
-	return nil
+	return u.readExecStart()
 }
 
 // absolutePath resolves a path against the unit's working directory.
@@ -176,7 +171,7 @@ func (u *systemdUnit) readExecStart() error {
 	// added if the command has systemd's prefix ":", which disables variable
 	// expansion.
 	if prefixes, _, _ := strings.Cut(u.execStart, "/"); u.execStart == "" || strings.Contains(prefixes, ":") {
-		u.manualReason = fmt.Sprintf("flags cannot be added to the ExecStart line of %s", u.name)
+		return fmt.Errorf("%w: flags cannot be added to the ExecStart line of %s", ErrUnsupported, u.name)
 	}
 	return nil
 }

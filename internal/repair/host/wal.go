@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/config"
 )
 
 // A walIdentity holds the member and cluster IDs that a write-ahead log (WAL)
@@ -19,6 +20,11 @@ type walIdentity struct {
 	memberID  quorum.MemberID
 	clusterID uint64
 }
+
+// renameAdvice is for data that cannot be identified. The order matters, because
+// an etcd that restarts without data can create a cluster of its own.
+const renameAdvice = "If this is the member to replace, first stop its unit or move its manifest to " +
+	config.RepairDir + "/, and only then rename its member and WAL directories"
 
 // readWALIdentity returns the identity that the WAL in dir records.
 func readWALIdentity(sys OS, dir string) (walIdentity, error) {
@@ -44,7 +50,7 @@ func readWALIdentity(sys OS, dir string) (walIdentity, error) {
 	}
 	if hasSegments {
 		return walIdentity{}, fmt.Errorf("the WAL in %s is damaged, so Parallax cannot tell which member it belongs "+
-			"to. If this is the member to replace, stop etcd and rename its data yourself", dir)
+			"to. %s", dir, renameAdvice)
 	}
 	return walIdentity{}, nil
 }

@@ -21,12 +21,3 @@ func TestParseWALIdentity_ReadsSegmentOfRealEtcd(t *testing.T) {
 		}
 	}
 }
-
-func TestReadWALIdentity_DamagedWALIsNotMissingWAL(t *testing.T) {
-	forEach(t, func(_ *testing.T, m *machine) {
-		m.run(stopOld)
-		m.replaceMember()
-		m.write(m.paths().walDir()+"/0-0.wal", "damaged")
-		m.refuses(rejoin, nil)
-	}, debian())
-}

@@ -5,18 +5,9 @@ import (
 	"testing"
 )
 
-func TestStartMember_RecognizesYAML11Boolean(t *testing.T) {
-	forEach(t, func(_ *testing.T, m *machine) {
-		m.run(stopOld)
-		m.write("/etc/etcd.yaml", m.read("/etc/etcd.yaml")+"force-new-cluster: yes\n")
-		m.refuses(startOld, errForceNewCluster)
-	}, configFile())
-}
-
 func TestTemporaryManifest_PreservesYAML11Boolean(t *testing.T) {
-	svc, err := newEtcdPod(&staticPod{
-		originalManifest: []byte(`spec: {hostNetwork: yes, hostname: "on", containers: [{name: etcd}]}`),
-	})
+	const manifest = `spec: {hostNetwork: yes, hostname: "on", containers: [{name: etcd, command: [etcd]}]}`
+	svc, err := newEtcdPod(&staticPod{originalManifest: []byte(manifest)})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -45,9 +45,6 @@ import (
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
-	"github.com/etcd-parallax/parallax/internal/repair"
-	"github.com/etcd-parallax/parallax/internal/repair/host"
-	"github.com/etcd-parallax/parallax/internal/repair/session"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 )
@@ -58,35 +55,22 @@ type Options struct {
 	etcdclient.Target
 	cli.RedactionFlags
 
-	// EtcdLocationOverrides locates etcd's data on this host.
-	EtcdLocationOverrides host.Overrides
-	// StateStore is the directory in which "parallax repair" saves its progress.
-	// This command only reads it.
-	StateStore session.StateStore
-	// ReplacedMemberID identifies the replaced member. If it is zero, Run chooses
-	// the member if only one is possible.
-	ReplacedMemberID quorum.MemberID
-	// ReplacedDatabasePath is the replaced member's database file or data
-	// directory. If it is empty, Run reads the data that [host.Host.StopMember] has
-	// moved aside on this host or, if there is none, a snapshot of the running
-	// member.
+	// ReplacedDatabasePath is the replaced member's database file or data directory.
 	ReplacedDatabasePath string
-	// KeepMembers holds the names or IDs of the members whose data the operator
-	// has chosen to keep. The replaced member is compared with one of them. If it
-	// is empty, a member of the majority is used.
-	KeepMembers []string
+	// WALDir is its write-ahead log. If empty, it is looked for beside the database.
+	WALDir string
+	// Keep is the name or ID of the reference.
+	Keep string
 	// PreCompactionSnapshotPath is a snapshot file that was taken, before this run,
 	// from a member whose data is kept. It supplies writes that those members
-	// have since compacted, so that fewer losses remain unconfirmed. If it is
-	// empty, the snapshot that the current or most recent repair saved is used,
-	// if there is one.
+	// have since compacted, so that fewer losses remain unconfirmed. It may be empty.
 	PreCompactionSnapshotPath string
 	// ValuesOutputPath is the path of a new file to which the lost writes are
 	// saved, including their values (see [LostWriteExportRecord]). If it is empty,
 	// they are not saved.
 	ValuesOutputPath string
-	// MaxReadBytesPerSecond limits the rate of reads from a member. Zero means no
-	// limit.
+	// MaxReadBytesPerSecond limits the rate of reads from the reference. Zero
+	// means no limit.
 	MaxReadBytesPerSecond int64
 	// OutputFormat is "text" or "json".
 	OutputFormat string
@@ -94,7 +78,7 @@ type Options struct {
 	Verbose bool
 }
 
-// A run holds the state of one call to [Run].
+// A run holds the state of one call to [Run] or [List].
 type run struct {
 	*Options
 	client   *etcdclient.Cluster
@@ -104,106 +88,80 @@ type run struct {
 	exportFile *valuesExportFile
 	report     *report.Report
 
-	// repairProgress is the saved state of the repair in progress. If this host
-	// knows of no such repair, it is zero except for SnapshotDir, which may hold
-	// the path of the snapshot that the last finished repair saved.
-	repairProgress repair.Progress
-	// replacedID is the ID of the member whose data the repair discards. It is
-	// zero until that member is identified, which may never happen if a database
-	// file is read without its write-ahead log. replacedDBPath is that member's
-	// database file, or empty to download a snapshot from the running member.
+	// replacedID is the ID in the write-ahead log, or zero if that is unreadable.
 	replacedID     quorum.MemberID
 	replacedDBPath string
-	// walDir is the directory of the write-ahead log that belongs to the database
-	// at replacedDBPath.
-	walDir string
-	// keptIDs lists the members whose data the repair keeps. One of them becomes
-	// the reference, with which the replaced member is compared.
-	keptIDs []quorum.MemberID
 	// usedPreCompactionSnapshot is true if the comparison used an older snapshot of
 	// a kept member (see [Options.PreCompactionSnapshotPath]).
 	usedPreCompactionSnapshot bool
 }
 
+// ErrUnreadable means that the replaced member's database cannot be read.
+var ErrUnreadable = errors.New("the old database cannot be read")
+
 // Run lists the lost keys on stdout, and writes progress messages to stderr.
 // Unless the comparison is complete and nothing is lost, it returns an error,
 // which carries the exit code as a [cli.ExitError].
 func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
-	// Most of the heap consists of one [writeFingerprint] for each database
-	// record. These never become garbage, so letting the heap double between
-	// collections would waste memory.
-	debug.SetGCPercent(25)
-
 	if err := o.LoadConnectionSettings(); err != nil {
 		return err
 	}
-	if err := o.StateStore.ResolveDir(o.System); err != nil {
-		return cli.UsageErrorf("--state-dir: %w", err)
-	}
-	r := &run{Options: o, progress: cli.NewProgress(stderr), replacedID: o.ReplacedMemberID}
+	r := &run{Options: o, progress: cli.NewProgress(stderr)}
 	var err error
-	if _, r.redactor, err = o.NewRedactor(); err != nil {
-		return err
-	}
-	if o.ValuesOutputPath != "" {
-		if r.exportFile, err = createValuesFile(o.ValuesOutputPath); err != nil {
-			return cli.UsageErrorf("--save-values must name a new file in a writable directory: %w", err)
-		}
-		defer r.exportFile.close()
-	}
 	if r.client, err = o.Connect(ctx, r.progress); err != nil {
 		return cli.WriteFailureReport(stdout, o.OutputFormat, report.CodeConnectionFailed, err)
 	}
 	defer r.client.Close()
 
-	r.report = newReport(r.client.View(), time.Now())
 	err = r.findLostKeys(ctx)
-	r.progress.Clear()
 	if exitErr, ok := errors.AsType[cli.ExitError](err); ok && exitErr.Code == cli.ExitUsage {
 		return err
 	}
 	if err != nil {
 		r.markReportInconclusive(ctx, err)
 	}
-	return r.print(stdout)
+	return cli.ExitErrorFor(r.report, r.print(stdout))
+}
+
+// List is like [Run] for a caller that is already connected. It returns an error
+// only if the keys could not be listed, or their values could not be saved.
+func List(ctx context.Context, client *etcdclient.Cluster, o *Options, w io.Writer, progress *cli.Progress) error {
+	r := &run{Options: o, client: client, progress: progress}
+	if err := r.findLostKeys(ctx); err != nil {
+		return err
+	}
+	return r.print(w)
 }
 
 // findLostKeys compares the database of the replaced member with that of a
-// member whose data is kept. It stores the result in r.report.LostKeys, unless
-// it returns an error.
+// member whose data is kept. It stores the result in r.report.LostKeys.
 func (r *run) findLostKeys(ctx context.Context) error {
-	r.loadRepairProgress()
-	if err := r.chooseDatabaseFile(ctx); err != nil {
+	// Most of the heap consists of one [writeFingerprint] for each database record.
+	// These never become garbage, so letting the heap double would waste memory.
+	defer debug.SetGCPercent(debug.SetGCPercent(25))
+	defer r.progress.Clear()
+
+	r.report = newReport(r.client.View(), time.Now())
+	var err error
+	if _, r.redactor, err = r.NewRedactor(); err != nil {
 		return err
 	}
-
-	var (
-		replaced *databaseFile
-		isFinal  bool
-		err      error
-	)
-	if r.replacedDBPath != "" {
-		if replaced, err = openDatabase(ctx, r.replacedDBPath, r.progress); err != nil {
-			return err
+	if r.ValuesOutputPath != "" {
+		if r.exportFile, err = createValuesFile(r.ValuesOutputPath); err != nil {
+			return cli.UsageErrorf("the lost values need a new file in a writable directory: %w", err)
 		}
-		defer replaced.close()
-		if isFinal, err = r.checkStoppedMemberWAL(replaced); err != nil {
-			return err
-		}
-	}
-	if err := r.chooseMembersToCompare(ctx); err != nil {
-		return err
-	}
-	if replaced == nil {
-		if replaced, err = r.downloadReplacedMember(ctx); err != nil {
-			return err
-		}
-		defer replaced.close()
+		defer r.exportFile.close()
 	}
 
-	// Download the kept member's database last, so that it is newer than the
-	// replaced member's, and a recent write does not appear to be lost.
-	referenceMember, err := r.awaitReferenceMember(ctx, replaced.ConsistentIndex)
+	r.replacedDBPath = snapshot.ResolveDatabasePath(r.ReplacedDatabasePath)
+	replaced, err := openDatabase(ctx, r.replacedDBPath, r.progress)
+	if err != nil {
+		return fmt.Errorf("%w: %w", ErrUnreadable, err)
+	}
+	defer replaced.close()
+	isFinal := r.checkStoppedMemberWAL(replaced)
+
+	referenceMember, err := r.reference(ctx, replaced.ConsistentIndex)
 	if err != nil {
 		return err
 	}
@@ -224,16 +182,16 @@ func (r *run) findLostKeys(ctx context.Context) error {
 		IsListFinal: isFinal, Keys: keys,
 	}
 	r.addReplacedMemberToReport(replaced)
-	r.commitValuesExportFile()
-	return nil
+	return r.commitValuesExportFile()
 }
 
 // checkStoppedMemberWAL examines the write-ahead log that belongs to db, which
 // was read from r.replacedDBPath, and learns the member's ID from it. It
 // reports whether db is known to hold every write that the member will ever
 // have acknowledged.
-func (r *run) checkStoppedMemberWAL(db *databaseFile) (dbHasAllWrites bool, err error) {
-	wal, err := readWAL(r.walDir, db.ConsistentIndex)
+func (r *run) checkStoppedMemberWAL(db *databaseFile) (dbHasAllWrites bool) {
+	walDir := cmp.Or(r.WALDir, filepath.Join(filepath.Dir(r.replacedDBPath), "..", "wal"))
+	wal, err := readWAL(walDir, db.ConsistentIndex)
 	if err != nil {
 		notice := report.Noticef(report.CodeWALNotChecked, "The write-ahead log was not checked (%v). If etcd "+
 			"was killed, or the file is a copy from a running member, the member's last writes are not in it.", err)
@@ -245,11 +203,7 @@ func (r *run) checkStoppedMemberWAL(db *databaseFile) (dbHasAllWrites bool, err 
 		} else {
 			r.report.MarkInconclusive(notice)
 		}
-		return false, nil
-	}
-	if r.replacedID != 0 && r.replacedID != wal.memberID {
-		return false, cli.UsageErrorf("%s belongs to member %s, not to %s; correct or omit --id",
-			escape.Text(r.replacedDBPath), wal.memberID, r.replacedID)
+		return false
 	}
 	r.replacedID = wal.memberID
 	if wal.numWritesOnlyInWAL > 0 {
@@ -257,9 +211,9 @@ func (r *run) checkStoppedMemberWAL(db *databaseFile) (dbHasAllWrites bool, err 
 			"write-ahead log has %s from its clients that it may have acknowledged, but that its database lacks. "+
 			"To see them, run etcd-dump-logs with --start-index=%d.",
 			report.Plural(wal.numWritesOnlyInWAL, "write request"), db.ConsistentIndex+1))
-		return false, nil
+		return false
 	}
-	return r.reachableMember(r.replacedID) == nil, nil
+	return r.reachableMember(r.replacedID) == nil
 }
 
 // reachableMember returns the member with the given ID, or nil if it is unknown
@@ -271,42 +225,32 @@ func (r *run) reachableMember(id quorum.MemberID) *cluster.Member {
 	return nil
 }
 
-func (r *run) downloadReplacedMember(ctx context.Context) (*databaseFile, error) {
-	m := r.reachableMember(r.replacedID)
-	if m == nil {
-		return nil, withCode(report.CodeMemberUnreachable, fmt.Errorf("member %s is not reachable, and this host has "+
-			"no data directory that was moved aside for it. Run this command on that member's host, or pass its "+
-			"data directory with --file", etcdclient.MemberName(r.client.View(), r.replacedID)))
+// reference returns the member that r.Keep names. It must have applied the raft
+// log up to index, as the replaced member has. Otherwise ordinary replication lag
+// would look like lost writes.
+func (r *run) reference(ctx context.Context, index uint64) (*cluster.Member, error) {
+	members := r.client.View().Members
+	i := slices.IndexFunc(members, func(m *cluster.Member) bool { return m.Name == r.Keep || m.ID.String() == r.Keep })
+	if i < 0 {
+		return nil, cli.UsageErrorf("--keep: the cluster has no member with the name or ID %s", escape.Text(r.Keep))
 	}
-	return r.downloadDatabase(ctx, m)
-}
+	m := members[i]
+	if m.ID == r.replacedID {
+		return nil, cli.UsageErrorf("the database is that of %s itself; pass the data of the replaced member, and "+
+			"keep another", escape.Text(m.Name))
+	}
+	if m.LastProbe().Status.GetRaftAppliedIndex() >= index {
+		return m, nil
+	}
 
-// awaitReferenceMember returns the member with which to compare the replaced
-// member: one of r.keptIDs that has applied every raft log entry that the
-// replaced member has, which are those up to index. Otherwise ordinary
-// replication lag would look like lost writes.
-func (r *run) awaitReferenceMember(ctx context.Context, index uint64) (*cluster.Member, error) {
-	var followers, leaders []*cluster.Member
-	for _, id := range r.keptIDs {
-		switch m := r.reachableMember(id); {
-		case m == nil:
-		case m.LastProbe().Status.GetLeader() == uint64(id):
-			leaders = append(leaders, m)
-		default:
-			followers = append(followers, m)
-		}
+	const timeout = 10 * time.Second
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	if read := m.LinearizableRevision(ctx); read.Err != nil || read.IDMismatch {
+		return nil, withCode(report.CodeMemberLagging, errors.New("the kept member is not known to have applied all "+
+			"the raft log entries that the replaced member has. Try again when the cluster has a quorum"))
 	}
-	// Sending a snapshot puts load on a member, so prefer a follower.
-	for _, m := range append(followers, leaders...) {
-		if m.LastProbe().Status.GetRaftAppliedIndex() >= index {
-			return m, nil
-		}
-		if p, err := readMemberRevision(ctx, m); err == nil && p.hasAppliedAllCommitted {
-			return m, nil
-		}
-	}
-	return nil, withCode(report.CodeMemberLagging, errors.New("no kept member is reachable and has applied all "+
-		"the raft log entries that the replaced member has. Try again when the cluster has a quorum"))
+	return m, nil
 }
 
 // readPreCompactionSnapshot returns the writes in an older snapshot of a kept
@@ -316,7 +260,7 @@ func (r *run) awaitReferenceMember(ctx context.Context, index uint64) (*cluster.
 // been compacted, or, with a warning, if the snapshot is unreadable or does not
 // match keptMemberHistory.
 func (r *run) readPreCompactionSnapshot(ctx context.Context, keptMemberHistory *history) (olderHistory *history) {
-	path := cmp.Or(r.PreCompactionSnapshotPath, r.repairProgress.SnapshotDir)
+	path := r.PreCompactionSnapshotPath
 	if path == "" || keptMemberHistory.compactRevision == 0 {
 		return nil
 	}
@@ -457,13 +401,13 @@ func (l *lostKeyList) sorted() []report.LostKey {
 	return keys
 }
 
-func (r *run) commitValuesExportFile() {
+func (r *run) commitValuesExportFile() error {
 	if r.exportFile == nil {
-		return
+		return nil
 	}
 	if err := r.exportFile.commit(); err != nil {
-		r.report.MarkInconclusive(report.Noticef(report.CodeValuesNotSaved, "The values were not saved: %v.", err))
-		return
+		return withCode(report.CodeValuesNotSaved, fmt.Errorf("the values were not saved: %w", err))
 	}
 	r.report.LostKeys.SavedValuesPath = filepath.Clean(r.ValuesOutputPath)
+	return nil
 }

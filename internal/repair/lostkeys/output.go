@@ -12,7 +12,6 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/internal/check/snapshot"
-	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/report"
 )
@@ -101,15 +100,14 @@ func replacedMemberName(result *report.LostKeysResult) string {
 func (r *run) print(stdout io.Writer) error {
 	setStatusAndSummary(r.report)
 	if r.OutputFormat == "json" {
-		return cli.ExitErrorFor(r.report, r.report.WriteJSON(stdout))
+		return r.report.WriteJSON(stdout)
 	}
 	text := formatText(r.report, textOptions{
 		verbose:                   r.Verbose,
-		keptMembersSpecified:      len(r.KeepMembers) > 0 || len(r.repairProgress.MembersToReplace) > 0,
 		usedPreCompactionSnapshot: r.usedPreCompactionSnapshot,
 	})
 	_, err := io.WriteString(stdout, text)
-	return cli.ExitErrorFor(r.report, err)
+	return err
 }
 
 // setStatusAndSummary sets the status and the summary of r.
@@ -159,10 +157,7 @@ func countUnconfirmed(keys []report.LostKey) int64 {
 }
 
 type textOptions struct {
-	verbose bool
-	// keptMembersSpecified is true if --keep or the repair in progress determines
-	// the members whose data is kept, which then need not be a majority.
-	keptMembersSpecified      bool
+	verbose                   bool
 	usedPreCompactionSnapshot bool
 }
 
@@ -178,7 +173,7 @@ func formatText(r *report.Report, opts textOptions) string {
 	}
 	verdict := "INCONCLUSIVE"
 	if result := r.LostKeys; result != nil {
-		heading, table, advice = formatHeading(r, opts), formatKeys(r, opts), formatAdvice(result, opts)
+		heading, table, advice = formatHeading(r), formatKeys(r, opts), formatAdvice(result, opts)
 		switch {
 		case r.Status == report.StatusDivergent && !result.Keys[0].LossConfirmed:
 			verdict = "POSSIBLY LOST KEYS"
@@ -204,18 +199,10 @@ func formatText(r *report.Report, opts textOptions) string {
 	return strings.Join(paragraphs, "\n")
 }
 
-func formatHeading(r *report.Report, opts textOptions) []string {
+func formatHeading(r *report.Report) []string {
 	result := r.LostKeys
-	role := "a member of the majority"
-	if opts.keptMembersSpecified {
-		role = "a member that is kept"
-	}
-	lines := []string{fmt.Sprintf("Compared the history of %s with that of %s, %s.",
-		replacedMemberName(result), r.MemberNames([]string{result.ReferenceMemberID})[0], role)}
-	if result.ReplacedMemberDBPath != "" {
-		lines = append(lines, "Database: "+result.ReplacedMemberDBPath)
-	}
-	return lines
+	return []string{fmt.Sprintf("Compared the history of %s in %s with that of %s.", replacedMemberName(result),
+		result.ReplacedMemberDBPath, r.MemberNames([]string{result.ReferenceMemberID})[0])}
 }
 
 func formatKeys(r *report.Report, opts textOptions) []string {
@@ -234,7 +221,7 @@ func formatKeys(r *report.Report, opts textOptions) []string {
 	}
 	lines := report.FormatTable([]string{"KEY", "WRITES", "WHAT IS LOST"}, rows)
 	if len(listed) < len(result.Keys) {
-		lines = append(lines, fmt.Sprintf("Only %d of %s are shown (use --verbose to list all).",
+		lines = append(lines, fmt.Sprintf("Only %d of %s are shown (\"lost-keys --verbose\" lists all).",
 			len(listed), report.Plural(int64(len(result.Keys)), "key")))
 	}
 	return lines
@@ -269,23 +256,18 @@ func formatAdvice(result *report.LostKeysResult, opts textOptions) []string {
 	}
 	if len(result.Keys) > 0 {
 		lines = append(lines,
-			"Each entry is either a client's write that only this member applied, which can be the correct data,",
-			"or a record that was corrupted on this member. Parallax cannot tell which.",
-			"Parallax writes nothing back: clients may since have acted on the kept values, and only the owner",
-			"of the data can decide whether restoring a value is safe.")
+			"Each entry is a client's write that only this member applied, or a record that was corrupted on it.",
+			`Parallax writes nothing back. To decide what to restore, see "parallax runbook lost-keys".`)
 	}
 	switch {
+	case len(result.Keys) == 0:
 	case result.SavedValuesPath != "":
 		lines = append(lines, "The lost values, which may include secrets, are in "+result.SavedValuesPath+".")
-	case len(result.Keys) > 0:
+	default:
 		lines = append(lines, "To save the lost values, add --save-values FILE.")
 	}
-	switch {
-	case result.IsListFinal:
-		return append(lines, "This result is final: the member has been stopped and can acknowledge no more writes.")
-	case result.ReplacedMemberDBPath == "":
-		return append(lines,
-			"This result is not final, because the member is running. The repair plan says when to repeat it.")
+	if result.IsListFinal {
+		return lines
 	}
 	return append(lines, "This result is not final: the member may have acknowledged writes that are not in this file.")
 }

@@ -175,11 +175,12 @@ func formatIDs(ids []quorum.MemberID) []string {
 }
 
 // SetNextStep chooses the one action that a complete status report recommends.
-// diagnoseCommand is the "parallax diagnose" command for this cluster.
-func SetNextStep(r *report.Report, diagnoseCommand string) {
+// checkCommand is the "parallax check" command for this cluster.
+func SetNextStep(r *report.Report, checkCommand string) {
 	switch {
 	case r.Status == report.StatusDivergent:
-		r.Monitoring.NextStep, r.NextCommand = "Do not restart any member. For a repair plan, run:", diagnoseCommand
+		r.Monitoring.NextStep = "Do not restart any member. For the cause and the repair command, run:"
+		r.NextCommand = checkCommand
 		if advice := r.MoveClientsAdvice(); advice != nil && !r.HasNotice(report.CodeSnapshotTransfer) {
 			if r.Monitoring.Mode == report.ModeProxy {
 				advice[0] = "Keep all clients off the divergent members, also those that bypass Parallax."

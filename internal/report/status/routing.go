@@ -75,7 +75,7 @@ func describeExclusion(e routing.Exclusion, pinned routing.Cluster) (condition, 
 			member, s.AppliedIndex, pinned.CommitIndex), "It returns to rotation once it has caught up."
 	case routing.ReasonDivergent:
 		return member + " has diverged from the majority",
-			`Run "parallax diagnose" for a repair plan. ` + watchCacheAdvice
+			`Run "parallax check" for the repair command. ` + watchCacheAdvice
 	case routing.ReasonRestarted:
 		return "Parallax's connection to it has closed", "It returns to rotation once it responds again."
 	case routing.ReasonSlow:

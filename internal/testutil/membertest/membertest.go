@@ -80,8 +80,6 @@ type Member struct {
 	Leases []int64
 	// SnapshotData is the database that Snapshot streams.
 	SnapshotData []byte
-	// KeysHash is returned by HashKV, which is unimplemented if it is zero.
-	KeysHash uint32
 
 	// MemberListOverride, if non-nil, is returned by MemberList. By default, the
 	// list has all members of the cluster that are not Removed.
@@ -380,16 +378,6 @@ func (m *Member) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusRes
 		RaftTerm:         2,
 		DbSize:           int64(len(m.SnapshotData)),
 	}, nil
-}
-
-// HashKV implements the Maintenance service. It ignores the revision.
-func (m *Member) HashKV(ctx context.Context, req *pb.HashKVRequest) (*pb.HashKVResponse, error) {
-	m.Lock()
-	defer m.Unlock()
-	if m.KeysHash == 0 {
-		return m.UnimplementedMaintenanceServer.HashKV(ctx, req)
-	}
-	return &pb.HashKVResponse{Header: m.responseHeaderLocked(), Hash: m.KeysHash}, nil
 }
 
 // Snapshot implements the Maintenance service. It streams SnapshotData in two

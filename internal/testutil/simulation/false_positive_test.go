@@ -12,7 +12,7 @@ import (
 
 	dto "github.com/prometheus/client_model/go"
 
-	"github.com/etcd-parallax/parallax/internal/check/diagnosis"
+	"github.com/etcd-parallax/parallax/internal/check"
 )
 
 var (
@@ -139,10 +139,10 @@ func (h *harness) runMetadataChecks(ctx context.Context, meanInterval time.Durat
 	rng := newScenarioRNG(h.seed)
 	for ctx.Err() == nil {
 		time.Sleep(exponentialDuration(rng, meanInterval))
-		result := diagnosis.CheckMetadata(ctx, h.tracker, rng.IntN(2) == 0)
-		if len(result.Divergences) > 0 {
+		result := check.CompareMetadata(ctx, h.tracker, rng.IntN(2) == 0)
+		if len(result.Findings) > 0 {
 			h.mu.Lock()
-			h.findings = append(h.findings, finding{text: fmt.Sprintf("check: %+v", result.Divergences)})
+			h.findings = append(h.findings, finding{text: fmt.Sprintf("check: %+v", result.Findings)})
 			h.mu.Unlock()
 		}
 	}

@@ -21,7 +21,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/internal/check/diagnosis"
+	"github.com/etcd-parallax/parallax/internal/check"
 	"github.com/etcd-parallax/parallax/internal/divergencelog"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
@@ -512,7 +512,7 @@ func (h *harness) runCheck(tracker *cluster.Tracker) ([]verify.Finding, error) {
 
 	// If a member only appears to lag because its revisions have diverged, scan
 	// again with each member at its own revision for the same raft index.
-	if metadata := diagnosis.CheckMetadata(ctx, tracker, true); len(metadata.Divergences) > 0 {
+	if metadata := check.CompareMetadata(ctx, tracker, true); len(metadata.Findings) > 0 {
 		_, err = scanner.ScanAtIndex(ctx, allKeys, &metadata, sink)
 	}
 	return found, err

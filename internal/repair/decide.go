@@ -1,0 +1,188 @@
+package repair
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/etcd-parallax/parallax/internal/check"
+	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/repair/host"
+	"github.com/etcd-parallax/parallax/internal/report"
+)
+
+// identify returns the member that the command refers to. If that member has
+// already been removed, the result has only a name and peer URLs.
+func (r *repair) identify(local host.State) (member, error) {
+	named := r.members.named(r.Member)
+	if r.Manual {
+		switch {
+		case len(named) == 1:
+			return named[0], nil
+		case len(named) > 1:
+			return member{}, cli.UsageErrorf("several members have that name; pass an ID to --member")
+		case len(r.PeerURLs) == 0:
+			return member{}, refuse("repair-manual", "the members are %s, and not %s. If it has already been "+
+				"removed, pass its --peer-urls", r.members, r.Member)
+		}
+	}
+
+	target := r.members.withID(local.MemberID)
+	if !target.isListed() {
+		target = r.members.at(local.PeerURLs)
+	}
+	target.name = cmp.Or(target.name, local.Name)
+	switch {
+	case r.Member != "" && r.Member != target.name && !named.withID(target.id).isListed():
+		return member{}, refuse("repair", "this is the host of %s; run the command on the host of %s", target, r.Member)
+	case target.responds() && (local.MemberID != target.id || !local.IsRunning),
+		!target.isListed() && len(named) > 0:
+		return member{}, refuse("repair", "%s runs elsewhere; run the command on its host, or pass --unit", target)
+	case target.isListed():
+		return target, nil
+	case local.ClusterID != r.client.View().ClusterID && (local.ClusterID != 0 || r.Member == ""):
+		return member{}, refuse("repair", "this host's etcd does not belong to the cluster of %s. If it has already "+
+			"been removed and has no data, confirm that with --member=%s", r.members, local.Name)
+	case len(local.PeerURLs) == 0:
+		return member{}, fmt.Errorf("%w: its peer URLs are not configured", host.ErrUnsupported)
+	}
+	target.peerURLs = local.PeerURLs
+	return target, nil
+}
+
+// decide returns the decision to replace target, and prints the reason. It
+// changes nothing, and refuses a member that is not known to need a repair.
+func (r *repair) decide(ctx context.Context, target member, local host.State) (*decision, error) {
+	var keep memberList
+	err := r.observeUntil(ctx, func() (err error) {
+		keep, err = r.candidatesToKeep(target)
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	d := &decision{
+		CreatedAt: time.Now().UTC(), ClusterID: r.client.View().ClusterID, NumVoters: len(r.members.voters()),
+		MemberID: target.id, Name: target.String(), PeerURLs: target.peerURLs,
+	}
+
+	// The data has already been moved if an earlier decision was lost.
+	d.DataID = cmp.Or(local.MemberID, local.OldMemberID)
+
+	switch {
+	case !target.isListed():
+		d.NumVoters++
+		r.printf("%s has already been removed from the cluster.\n", target)
+	case r.members.withID(target.id).responds():
+		d.IsDivergent = true
+		if keep, err = r.proveDivergence(ctx, target, keep); err != nil {
+			return nil, err
+		}
+	default:
+		problem := r.client.DescribeError(r.client.MemberProblem(target.id))
+		r.printf("%s does not respond as a member of this cluster (%s).\n", target, cmp.Or(problem, "no response"))
+		r.printf("If only the connection from here is broken, stop now, and correct --endpoints.\n")
+	}
+
+	// An even number is usually the result of another member's repair.
+	if d.NumVoters%2 == 0 {
+		d.NumVoters++
+	}
+	for _, m := range keep {
+		d.Keep, d.Endpoints = append(d.Keep, m.id), append(d.Endpoints, m.endpoint)
+	}
+	// Find out now, and not after the removal, whether the member can rejoin.
+	others := r.members.filter(func(m member) bool { return m.id != target.id })
+	_, err = initialCluster(others, d)
+	return d, err
+}
+
+// candidatesToKeep returns the other voters that are in sync, or an error unless
+// they are a majority.
+func (r *repair) candidatesToKeep(target member) (memberList, error) {
+	others := r.members.voters().filter(func(m member) bool { return m.id != target.id })
+	keep := others.filter(func(m member) bool { return m.inSync })
+	switch leader := r.members.withID(r.members.leader()); {
+	case len(others) == 0:
+		return nil, refuse("foreign-cluster", "%s is the only voter of its cluster. If it has split off from "+
+			"another, pass that cluster's members with --endpoints", target)
+	case !r.isMajority(others):
+		return nil, refuse("quorum-lost", "the cluster would have no quorum without %s", target)
+	case !r.isMajority(keep):
+		down := others.filter(func(m member) bool { return !m.inSync })
+		return nil, refuse("member-down", "without %s, a majority needs %s, which Parallax cannot use. Do not start a "+
+			"member that is down until you have copied its data and stopped the divergent member, which could "+
+			"overwrite it", target, down)
+	case !leader.responds():
+		return nil, refuse("repair-manual", "%s is the leader, but cannot be reached from here; add its address to "+
+			"--endpoints", leader)
+	case len(r.Keep) == 0:
+		return keep, nil
+	}
+
+	var chosen memberList
+	for _, name := range r.Keep {
+		if len(keep.named(name)) == 0 {
+			return nil, refuse("sides", "--keep: %s is not among the voters that can be kept, which are %s", name, keep)
+		}
+		chosen = append(chosen, keep.named(name)...)
+	}
+	keep = keep.filter(func(m member) bool { return chosen.withID(m.id).isListed() })
+	if !r.isMajority(keep) {
+		return nil, refuse("sides", "--keep must name a majority of the voters")
+	}
+	return keep, nil
+}
+
+// proveDivergence compares the members until target is found to differ, because
+// it may be losing writes meanwhile. It returns the candidates that have not
+// been found to differ too.
+func (r *repair) proveDivergence(ctx context.Context, target member, candidates memberList) (memberList, error) {
+	client, err := r.connect(ctx, r.WaitTimeout)
+	if err != nil {
+		return nil, err
+	}
+	defer client.Close()
+	result, err := check.Compare(ctx, client, r.RedactionFlags, target.id, r.progress)
+	if err != nil {
+		return nil, err
+	}
+	keep := candidates.filter(func(m member) bool {
+		status := statusOf(result.Report, m)
+		return status != report.MemberDivergent && status != report.MemberConflicting
+	})
+
+	switch {
+	case result.HasNotice(report.CodeBrokenRead):
+		return nil, errBrokenRead
+	case result.HasNotice(report.CodeNoMajority) && !hasTieAmong(result.Report, candidates):
+		return nil, refuse("unverified", "the members differ, but not all of %s responded in time to show which is "+
+			"right; run the command again", candidates)
+	case result.HasNotice(report.CodeNoMajority):
+		return nil, refuse("no-majority", "%s", result.Summary)
+	case statusOf(result.Report, target) != report.MemberDivergent:
+		return nil, refuse("replace", "%s was not found to differ from the majority, so it was left alone. "+
+			"The result was: %s", target, result.Summary)
+	case !r.isMajority(keep):
+		return nil, refuse("no-majority", "the members to keep do not agree: %s", result.Summary)
+	case result.HasNotice(report.CodeSnapshotTransfer) && len(r.Keep) == 0:
+		return nil, refuse("sides", "one of %s received its data from another in a raft snapshot, so the majority may "+
+			"be wrong. To keep their data, add --keep=%s", keep, strings.Join(keep.names(), ","))
+	}
+
+	const maxExampleLines = 4
+	examples := result.DifferenceLines(false)
+	r.printf("%s differs from %s. The comparison stopped at the first differences:\n", target, keep)
+	for _, line := range examples[:min(len(examples), maxExampleLines)] {
+		r.printf("  %s\n", line)
+	}
+	for _, line := range result.Details {
+		r.printf("%s\n", line)
+	}
+	if !result.HasNotice(report.CodeSnapshotTransfer) {
+		r.printf("No member of the majority is known to have copied its data from another.\n")
+	}
+	return keep, nil
+}

@@ -1,0 +1,138 @@
+package repair
+
+import (
+	"cmp"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net/url"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/config"
+	"github.com/etcd-parallax/parallax/config/smallfile"
+	"github.com/etcd-parallax/parallax/internal/report"
+)
+
+// A decision records which member a repair replaces. It is saved before
+// anything changes, and archived when the repair ends.
+type decision struct {
+	CreatedAt time.Time `json:"created_at"`
+	ClusterID uint64    `json:"cluster_id,string"`
+	// MemberID is zero if the member had already been removed.
+	MemberID quorum.MemberID `json:"member_id,omitzero"`
+	Name     string          `json:"name"`
+	PeerURLs []string        `json:"peer_urls"`
+	// DataID is the member ID in the old data, or zero if there was none. It
+	// differs from MemberID if a wiped member has created a cluster of its own.
+	DataID      quorum.MemberID `json:"data_id,omitzero"`
+	IsDivergent bool            `json:"divergent"`
+
+	// NumVoters is the number of voters that the repair restores.
+	NumVoters int `json:"voters"`
+	// Keep lists the members to keep, and Endpoints has their client URLs.
+	Keep      []quorum.MemberID `json:"keep"`
+	Endpoints []string          `json:"endpoints"`
+}
+
+// openDir creates r.Dir, and locks it against other commands. A dry run does
+// neither.
+func (r *repair) openDir() (unlock func(), err error) {
+	if r.Dir == "" {
+		r.Dir = filepath.Join(r.RootDir, "/var/lib/parallax-repair")
+		if home, _ := config.LookupEnv(r.Environ, "HOME"); r.Manual && os.Geteuid() != 0 {
+			r.Dir = filepath.Join(home, ".local/state/parallax-repair")
+		}
+	}
+	if r.Confirm.DryRun {
+		return func() {}, nil
+	}
+	if err := os.MkdirAll(r.Dir, 0o700); err != nil {
+		return nil, err
+	}
+	dir, err := os.Open(r.Dir)
+	if err != nil {
+		return nil, err
+	}
+	if err := syscall.Flock(int(dir.Fd()), syscall.LOCK_EX|syscall.LOCK_NB); err != nil {
+		dir.Close()
+		return nil, fmt.Errorf("another repair command is using %s: %w", r.Dir, err)
+	}
+	return func() { dir.Close() }, nil
+}
+
+// decisionPath is distinct for each member that one host can repair.
+func (r *repair) decisionPath() string {
+	name := cmp.Or(strings.TrimSuffix(r.Unit, ".service"), "etcd")
+	if r.Manual {
+		name = "manual-" + r.Member
+	}
+	return filepath.Join(r.Dir, url.PathEscape(name)+".json")
+}
+
+// filePath returns the path of a file in the directory of this repair.
+func (r *repair) filePath(name string) string {
+	return filepath.Join(r.Dir, r.decision.CreatedAt.Format(fileTimeLayout), name)
+}
+
+const fileTimeLayout = "20060102-150405.000"
+
+// hasFile reports whether this repair has a file whose name starts with prefix.
+func (r *repair) hasFile(prefix string) bool {
+	entries, _ := os.ReadDir(r.filePath("")) // the directory may not exist yet
+	return slices.ContainsFunc(entries, func(e fs.DirEntry) bool { return strings.HasPrefix(e.Name(), prefix) })
+}
+
+func (r *repair) loadDecision() error {
+	const maxSize = 1 << 20
+	content, _, err := smallfile.Read(r.decisionPath(), maxSize)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	var d decision
+	err = json.Unmarshal(content, &d)
+	if err != nil || d.ClusterID == 0 || d.Name == "" || len(d.PeerURLs) == 0 || len(d.Keep) == 0 || d.NumVoters < 1 {
+		return refuse("repair-resume", "%s is damaged. Rename it, and start again with: %s",
+			r.decisionPath(), r.commandLine("remove"))
+	}
+	if r.Member != "" && !r.Manual && r.Member != d.Name && r.Member != d.MemberID.String() {
+		return refuse("repair", "this host is repairing %s; run the command on the host of %s", d.Name, r.Member)
+	}
+	r.decision = &d
+	return nil
+}
+
+// saveDecision does not change a decision that has already been saved.
+func (r *repair) saveDecision() error {
+	if err := os.MkdirAll(r.filePath(""), 0o700); err != nil {
+		return err
+	}
+	if _, err := os.Stat(r.decisionPath()); err == nil {
+		return nil
+	}
+	return smallfile.WriteAtomic(r.decisionPath(), report.JSONLine(r.decision))
+}
+
+func (r *repair) archiveDecision() error {
+	if err := os.MkdirAll(r.filePath(""), 0o700); err != nil {
+		return err
+	}
+	return os.Rename(r.decisionPath(), r.filePath("decision.json"))
+}
+
+func (r *repair) requireDecision() error {
+	if r.decision != nil {
+		return nil
+	}
+	return refuse("repair-resume", "no repair is in progress: %s does not exist. Either the repair has ended, or "+
+		`"parallax repair remove" has not been run on this host with the same flags`, r.decisionPath())
+}

@@ -1,0 +1,78 @@
+package host
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"slices"
+
+	"go.yaml.in/yaml/v4"
+
+	"github.com/etcd-parallax/parallax/config"
+)
+
+// apiServer returns the node's kube-apiserver, or false unless both it and etcd
+// are static Pods.
+func (h *Host) apiServer(ctx context.Context) (*staticPod, bool, error) {
+	svc, err := h.loadService(ctx)
+	if _, ok := svc.(*etcdPod); !ok || err != nil {
+		return nil, false, err
+	}
+	pod, err := loadStaticPod(h.OS, "kube-apiserver")
+	if errors.Is(err, errNoManifest) {
+		return nil, false, nil
+	}
+	return pod, err == nil, err
+}
+
+// StopAPIServer stops the kube-apiserver of a kubeadm node, and does nothing on
+// other hosts. The kubelet calls kube-apiserver before it starts a static Pod,
+// and would wait for minutes if kube-apiserver ran without its etcd.
+func (h *Host) StopAPIServer(ctx context.Context) error {
+	pod, ok, err := h.apiServer(ctx)
+	if !ok {
+		return err
+	}
+	if err := pod.checkManifestMovable(ctx); err != nil {
+		return err
+	}
+	return pod.stop(ctx)
+}
+
+// StartAPIServer undoes [Host.StopAPIServer], and waits until kube-apiserver
+// passes its readiness probe.
+func (h *Host) StartAPIServer(ctx context.Context) error {
+	pod, ok, err := h.apiServer(ctx)
+	if !ok {
+		return err
+	}
+	if err := ignoreNotExist(pod.restoreManifest()); err != nil {
+		return err
+	}
+	if err := removeFilesAndEmptyDir(h.OS, config.RepairDir); err != nil {
+		return err
+	}
+	url, err := readinessURL(pod.originalManifest)
+	if err != nil {
+		return err
+	}
+	if err := poll(ctx, h.StartTimeout, func() (bool, error) { return h.OS.Probe(ctx, url), nil }); err != nil {
+		return fmt.Errorf("kube-apiserver did not become ready at %s: %w\nTo see its log, run: %s",
+			url, err, pod.logCommand())
+	}
+	return nil
+}
+
+// readinessURL derives the URL from kube-apiserver's flags, as kubeadm does.
+func readinessURL(manifest []byte) (string, error) {
+	var pod struct{ Spec podSpec }
+	if err := yaml.Unmarshal(manifest, &pod); err != nil || len(pod.Spec.Containers) == 0 {
+		return "", errors.Join(errors.New("the manifest of kube-apiserver has no valid container"), err)
+	}
+	container := pod.Spec.Containers[0]
+	flags := parseSettings(slices.Concat(container.Command, container.Args), nil)
+	address := net.JoinHostPort(cmp.Or(flags["advertise-address"], "localhost"), cmp.Or(flags["secure-port"], "6443"))
+	return "https://" + address + "/readyz", nil
+}

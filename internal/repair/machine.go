@@ -1,0 +1,116 @@
+package repair
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/check/snapshot"
+	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/repair/host"
+)
+
+// A machine stops and starts the member. [host.Host] documents the methods.
+type machine interface {
+	Inspect(ctx context.Context) (host.State, error)
+	StopAPIServer(ctx context.Context) error
+	Stop(ctx context.Context, otherEndpoints []string) error
+	OldData(ctx context.Context, id quorum.MemberID) (database, walDir string, err error)
+	Join(ctx context.Context, id quorum.MemberID, initialCluster string) error
+	Resume(ctx context.Context, id quorum.MemberID, skipCorruptCheck bool) error
+	AwaitStart(ctx context.Context, id quorum.MemberID, isReady func() bool) error
+	RestoreConfig(ctx context.Context) error
+	StartAPIServer(ctx context.Context) error
+}
+
+// An operator is the machine of --manual. It prints each action, and waits until
+// the cluster shows its effect.
+type operator struct{ *repair }
+
+func (o operator) Inspect(context.Context) (host.State, error) {
+	if o.DataDir != "" {
+		if _, err := os.ReadDir(filepath.Join(o.RootDir, o.DataDir)); err != nil {
+			return host.State{}, cli.UsageErrorf("--data-dir: %w; omit the flag if the data is lost", err)
+		}
+	}
+	return host.State{Name: o.Member, PeerURLs: o.PeerURLs}, nil
+}
+
+// Stop leaves the data in place, so that the member does not start empty if
+// something restarts it while it is still a voter.
+func (o operator) Stop(ctx context.Context, _ []string) error {
+	o.printf("ACTION: Stop etcd on %s, and keep it from restarting. Leave its data in place.\n", o.decision.Name)
+	target := o.occupant()
+	var err error
+	isDone := poll(ctx, o.Timeout, func() bool {
+		err = o.recheck(ctx, target)
+		return err != nil || !o.occupant().responds() && !o.acceptsConnections(ctx, target)
+	})
+	if err != nil {
+		o.printf("Do NOT stop %s if you have not done so yet.\n", o.decision.Name)
+		return err
+	}
+	if !isDone {
+		return fmt.Errorf("the member was not seen to stop within %v", o.Timeout)
+	}
+	return nil
+}
+
+func (o operator) OldData(ctx context.Context, _ quorum.MemberID) (database, walDir string, err error) {
+	if o.DataDir == "" {
+		return "", "", nil
+	}
+	// etcd closes its database some time after it stops responding.
+	database = snapshot.ResolveDatabasePath(o.DataDir)
+	isClosed := poll(ctx, min(o.Timeout, time.Minute), func() bool {
+		inUse, _ := host.IsDatabaseInUse(host.LocalOS{RootDir: o.RootDir}, database) // reading it reports the error
+		return !inUse
+	})
+	if !isClosed {
+		return "", "", fmt.Errorf("etcd still has %s open; check that --data-dir is that of the stopped member",
+			database)
+	}
+	return database, filepath.Join(filepath.Dir(database), "..", "wal"), nil
+}
+
+func (o operator) Join(_ context.Context, id quorum.MemberID, initialCluster string) error {
+	d := o.decision
+	switch learner := o.members.withID(id); {
+	case learner.responds():
+	case learner.name != "":
+		o.printf("ACTION: Start etcd on %s again, with the data that it has received as a learner.\n", d.Name)
+	default:
+		o.printf("ACTION: Move the old data and WAL directories of %s aside, and start etcd with these settings:\n",
+			d.Name)
+		for _, flag := range []string{
+			"--name=" + d.Name,
+			"--initial-advertise-peer-urls=" + strings.Join(d.PeerURLs, ","),
+			"--initial-cluster=" + initialCluster,
+			"--initial-cluster-state=existing",
+		} {
+			o.printf("  %s\n", flag)
+		}
+	}
+	return nil
+}
+
+func (o operator) Resume(context.Context, quorum.MemberID, bool) error {
+	o.printf("ACTION: Start etcd on %s with its old data, and never without it. You may have to disable its initial "+
+		"corruption check.\n", o.decision.Name)
+	return nil
+}
+
+func (o operator) AwaitStart(ctx context.Context, _ quorum.MemberID, isReady func() bool) error {
+	if !poll(ctx, o.Timeout, isReady) {
+		return fmt.Errorf("the member did not respond within %v; check its log, and any port forward to it", o.Timeout)
+	}
+	return nil
+}
+
+func (operator) StopAPIServer(context.Context) error  { return nil }
+func (operator) RestoreConfig(context.Context) error  { return nil }
+func (operator) StartAPIServer(context.Context) error { return nil }

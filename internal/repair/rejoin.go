@@ -1,0 +1,257 @@
+package repair
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"regexp"
+	"slices"
+	"strings"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/repair/internal/etcdadmin"
+)
+
+// Rejoin adds the member that [Remove] has removed, and ends the repair. The
+// member starts as a learner, and is promoted only after a full comparison. An
+// error is a [cli.ExitError].
+func Rejoin(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
+	return o.execute(ctx, stdout, stderr, (*repair).rejoin)
+}
+
+func (r *repair) rejoin(ctx context.Context) error {
+	if err := r.requireDecision(); err != nil {
+		return err
+	}
+	local, err := r.machine.Inspect(ctx)
+	if err != nil {
+		return err
+	}
+	if err := r.observeUntil(ctx, nil); err != nil {
+		return err
+	}
+	name, occupant := r.decision.Name, r.occupant()
+	if r.members.withID(r.decision.MemberID).isListed() || !r.Manual && !occupant.isListed() && !local.IsStopped {
+		return refuse("repair-resume", "the removal of %s is not complete. First run: %s",
+			name, r.commandLine("remove"))
+	}
+	if err := r.requireOwnHost(local); err != nil {
+		return err
+	}
+
+	returns := occupant.isListed() || !r.hasAllVoters()
+	joins := returns && !occupant.isVoter()
+
+	startTitle := "Start " + name + " without its old data"
+	if r.Manual {
+		startTitle = "Wait for you to start " + name + " without its old data"
+	}
+	phases := r.announce([]phase{
+		{"Compare all keys on the voters, and disarm obsolete alarms", true, r.prepareCluster},
+		{"Add " + name + " as a learner", joins && !occupant.isListed(), r.addLearner},
+		{startTitle, joins, r.startLearner},
+		{"Compare all keys again, and promote " + name, joins, r.promote},
+		{"Restore etcd's original configuration", returns && !r.Manual, r.restoreConfig},
+		{"Start this node's kube-apiserver", returns && local.IsStaticPod, r.machine.StartAPIServer},
+	})
+	r.warnBeforeRejoin(returns, joins)
+	if ok, err := r.Confirm.Ask(ctx, r.out, "Proceed?"); !ok {
+		return err
+	}
+	if err := r.runPhases(ctx, phases); err != nil {
+		return err
+	}
+	return r.finish(ctx)
+}
+
+func (r *repair) warnBeforeRejoin(returns, joins bool) {
+	name, numVoters := r.decision.Name, len(r.members.voters())
+	if !returns {
+		r.printf("The cluster has %d voters without %s, so it is not added again. What the repair has stopped on its "+
+			"host stays stopped.\n", numVoters, name)
+	} else if joins {
+		r.printf("The cluster will then have %d voters.\n", numVoters+1)
+	}
+	if !r.hasFile(lostWritesPrefix) {
+		r.printf("Warning: The repair has not listed the writes that only %s had. "+
+			"See \"parallax runbook lost-keys\".\n", name)
+	}
+}
+
+func (r *repair) hasAllVoters() bool { return len(r.members.voters()) >= r.decision.NumVoters }
+
+// prepareCluster disarms every CORRUPT alarm, because it can name a healthy
+// member, and the NOSPACE alarms of members that are gone.
+func (r *repair) prepareCluster(ctx context.Context) error {
+	if err := r.verifyAll(ctx, 0); err != nil {
+		return err
+	}
+	return r.change(func(admin *etcdadmin.Client) error {
+		alarms, err := admin.Alarms(ctx)
+		if err != nil {
+			return fmt.Errorf("failed to list the alarms: %w", err)
+		}
+		for _, alarm := range alarms {
+			owner := r.members.withID(quorum.MemberID(alarm.GetMemberID()))
+			if alarm.GetAlarm() != pb.AlarmType_CORRUPT && owner.isListed() {
+				continue
+			}
+			if err := admin.Disarm(ctx, alarm); err != nil {
+				return fmt.Errorf("failed to disarm an alarm: %w", err)
+			}
+			r.printf("Disarmed a %s alarm.\n", alarm.GetAlarm())
+		}
+		return nil
+	})
+}
+
+func (r *repair) addLearner(ctx context.Context) error {
+	if r.hasAllVoters() {
+		return errors.New("the member list has changed")
+	}
+	err := r.change(func(admin *etcdadmin.Client) error {
+		_, err := admin.AddLearner(ctx, r.decision.PeerURLs)
+		return err
+	})
+	if err == nil {
+		return nil
+	}
+	if other := r.members.find(func(m member) bool { return m.isLearner }); other.isListed() {
+		return refuse("repair-resume", "failed to add a learner (%v). %s is a learner too; finish its repair, "+
+			"or remove it", err, other)
+	}
+	return fmt.Errorf("failed to add a learner: %w", err)
+}
+
+func (r *repair) startLearner(ctx context.Context) error {
+	err := r.observeUntil(ctx, func() error {
+		// A voter that starts empty has forgotten what it acknowledged.
+		if !r.occupant().isLearner {
+			return errors.New("the member list has changed")
+		}
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	id := r.occupant().id
+	peers, err := initialCluster(r.members.filter(func(m member) bool { return m.id != id }), r.decision)
+	if err != nil {
+		return err
+	}
+	if err := r.machine.Join(ctx, id, peers); err != nil {
+		return err
+	}
+	return r.awaitMember(ctx, id, func(m member) bool { return m.responds() && m.leader != 0 })
+}
+
+func (r *repair) awaitMember(ctx context.Context, id quorum.MemberID, isReady func(member) bool) error {
+	return r.machine.AwaitStart(ctx, id, func() bool {
+		r.progress.Update("waiting for " + r.decision.Name + " to respond")
+		return r.observe(ctx) == nil && isReady(r.members.withID(id))
+	})
+}
+
+// plainWord matches names and URLs that need no quoting in a unit or a manifest.
+// Member names are arbitrary text.
+var plainWord = regexp.MustCompile(`^[][A-Za-z0-9._:/@-]+$`)
+
+// initialCluster returns the value of --initial-cluster with which the member of
+// d joins the others.
+func initialCluster(others memberList, d *decision) (string, error) {
+	var entries, names []string
+	for i, m := range append(memberList{{name: d.Name, peerURLs: d.PeerURLs}}, others...) {
+		// etcd finds itself by name, but the others only by their URLs.
+		name := m.name
+		if i > 0 && (!plainWord.MatchString(name) || slices.Contains(names, name)) {
+			name = m.id.String()
+		}
+		names = append(names, name)
+		for _, url := range m.peerURLs {
+			if !plainWord.MatchString(name + url) {
+				return "", refuse("replace", "the name or peer URL of %s contains special characters", m)
+			}
+			entries = append(entries, name+"="+url)
+		}
+	}
+	slices.Sort(entries)
+	return strings.Join(entries, ","), nil
+}
+
+func (r *repair) promote(ctx context.Context) error {
+	id := r.occupant().id
+	if err := r.verifyAll(ctx, id); err != nil {
+		return err
+	}
+	// etcd would also promote a learner that has stopped since it caught up.
+	if !r.members.withID(id).responds() {
+		return errors.New("the learner has stopped responding")
+	}
+	if err := r.change(func(admin *etcdadmin.Client) error { return admin.Promote(ctx, id) }); err != nil {
+		return fmt.Errorf("failed to promote the learner: %w", err)
+	}
+	return nil
+}
+
+func (r *repair) restoreConfig(ctx context.Context) error {
+	local, err := r.machine.Inspect(ctx)
+	if err != nil {
+		return err
+	}
+	id := r.occupant().id
+	err = r.observeUntil(ctx, func() error {
+		others := r.members.filter(func(m member) bool { return m.inSync && m.id != id })
+		if local.RestoreRestartsEtcd && !r.isMajority(others) {
+			return refuse("repair-resume", "this phase restarts %s, and the other members would have no quorum. Run "+
+				"the command again when they are all back", r.decision.Name)
+		}
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	if err := r.machine.RestoreConfig(ctx); err != nil {
+		return err
+	}
+	return r.awaitMember(ctx, id, func(m member) bool { return m.inSync })
+}
+
+// finish ends the repair. It calls it complete only if no alarm blocks writes.
+func (r *repair) finish(ctx context.Context) error {
+	err := r.observeUntil(ctx, func() error {
+		if m := r.occupant(); m.isListed() && !m.inSync {
+			return refuse("repair-resume", "%s is not in sync with the cluster; check its log", m)
+		}
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	var alarms []*pb.AlarmMember
+	err = r.change(func(admin *etcdadmin.Client) (err error) {
+		alarms, err = admin.Alarms(ctx)
+		return err
+	})
+	if err != nil {
+		return fmt.Errorf("failed to list the alarms: %w", err)
+	}
+	if err := r.archiveDecision(); err != nil {
+		return err
+	}
+
+	r.printf("The snapshot and any lost writes are in %s. Delete them and the old data when you have reviewed them.\n",
+		r.filePath(""))
+	r.printf("Restart the clients that may have cached data from %s, such as Kubernetes controllers and API servers.\n",
+		r.decision.Name)
+	switch {
+	case len(alarms) == 0:
+		r.printf("Repair complete: the voters are %s.\n", r.members.voters())
+		return nil
+	case alarms[0].GetAlarm() == pb.AlarmType_NOSPACE:
+		return refuse("nospace", "the member was replaced, but a NOSPACE alarm still blocks writes")
+	}
+	return refuse("alarm", "the member was replaced, but a %s alarm blocks writes", alarms[0].GetAlarm())
+}

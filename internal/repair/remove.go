@@ -1,0 +1,240 @@
+package repair
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"slices"
+	"time"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/check/collect"
+	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/escape"
+	"github.com/etcd-parallax/parallax/internal/repair/host"
+	"github.com/etcd-parallax/parallax/internal/repair/internal/etcdadmin"
+	"github.com/etcd-parallax/parallax/internal/repair/lostkeys"
+)
+
+const (
+	snapshotFile     = "snapshot.db"
+	lostWritesPrefix = "lost-writes-"
+)
+
+// Remove stops a member and removes it from the cluster. It asks for consent
+// before each of the two, and writes progress messages to stderr. An error is a
+// [cli.ExitError].
+func Remove(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
+	return o.execute(ctx, stdout, stderr, (*repair).remove)
+}
+
+func (r *repair) remove(ctx context.Context) error {
+	local, err := r.machine.Inspect(ctx)
+	if err != nil {
+		return err
+	}
+	if err := r.observeUntil(ctx, nil); err != nil {
+		return err
+	}
+	if err := r.beginOrContinue(ctx, local); err != nil {
+		return err
+	}
+
+	target, name := r.occupant(), r.decision.Name
+	isRunning := target.responds() || r.acceptsConnections(ctx, target)
+	needsStop := !local.IsStopped && (!r.Manual || target.isListed())
+	needsList := target.isVoter() || !r.hasFile(lostWritesPrefix)
+	// recheck makes a phase wait for its preconditions, which can change during a
+	// prompt or an earlier phase.
+	recheck := func(run func(context.Context) error) func(context.Context) error {
+		return func(ctx context.Context) error {
+			if err := r.recheck(ctx, target); err != nil {
+				return err
+			}
+			if !target.responds() && r.occupant().responds() {
+				return refuse("repair", "%s responds again; repeat the command to compare it", name)
+			}
+			return run(ctx)
+		}
+	}
+	compareTitle := "Compare all keys on " + r.kept().String()
+	stopTitle := "Stop " + name + " and move its data aside"
+	if r.Manual {
+		stopTitle = "Wait for you to stop " + name
+	}
+	phases := r.announce([]phase{
+		// A member that is down may be needed to break a tie, so it is left alone
+		// until the others are known to agree. A running one is stopped first.
+		{compareTitle, !isRunning, recheck(r.verifyKept)},
+		{"Save a snapshot of the data to keep", !r.hasFile(snapshotFile), recheck(r.saveSnapshot)},
+		{"Stop this node's kube-apiserver", needsStop && local.IsStaticPod, recheck(r.machine.StopAPIServer)},
+		{stopTitle, needsStop, recheck(r.stop)},
+		{compareTitle, isRunning, recheck(r.verifyKept)},
+		{"List the writes that only " + name + " had", needsList, r.listLostWrites},
+		{"Remove " + name + " from the cluster, if you answer yes", target.isListed(), r.removeMember},
+	})
+	r.warnBeforeRemoval(local)
+	if ok, err := r.Confirm.AskForName(ctx, r.out, name); !ok {
+		return err
+	}
+	if err := r.runPhases(ctx, phases); err != nil {
+		return err
+	}
+	r.printf("%s has been removed. To add it again with the data of the others, run: %s\n",
+		name, r.commandLine("rejoin"))
+	return nil
+}
+
+// beginOrContinue sets r.decision, unless a repair is in progress.
+func (r *repair) beginOrContinue(ctx context.Context, local host.State) error {
+	if r.decision == nil {
+		target, err := r.identify(local)
+		if err != nil {
+			return err
+		}
+		r.decision, err = r.decide(ctx, target, local)
+		return err
+	}
+
+	if err := r.requireOwnHost(local); err != nil {
+		return err
+	}
+	target := r.occupant()
+	if target.isVoter() && target.id != r.decision.MemberID {
+		return refuse("repair-resume", "%s has already been replaced. To replace it once more, first rename %s. To "+
+			"finish, run: %s", target, r.decisionPath(), r.commandLine("rejoin"))
+	}
+	r.printf("Continuing the repair of %s that began at %s.\n", r.decision.Name, cli.FormatTime(r.decision.CreatedAt))
+	if !target.responds() {
+		return nil
+	}
+	// An earlier decision is no reason to stop a member that is healthy now.
+	_, err := r.proveDivergence(ctx, target, r.kept())
+	return err
+}
+
+// requireOwnHost fails if the host has the data of a member that is not being
+// repaired.
+func (r *repair) requireOwnHost(local host.State) error {
+	if owner := r.members.withID(local.MemberID); owner.isListed() && owner.id != r.occupant().id {
+		return refuse("repair-resume", "this host has the data of %s, but %s is for another member",
+			owner, r.decisionPath())
+	}
+	return nil
+}
+
+// acceptsConnections also detects an etcd that runs in a cluster of its own.
+func (r *repair) acceptsConnections(ctx context.Context, m member) bool {
+	return len(m.clientURLs) > 0 && r.AcceptsConnections(ctx, m.clientURLs[0])
+}
+
+func (r *repair) warnBeforeRemoval(local host.State) {
+	if len(r.kept()) == quorum.MajoritySize(len(r.members.voters())) {
+		r.printf("Warning: Until %s has rejoined, the cluster can lose its quorum if another member fails. That "+
+			"includes a crash on an undetected damaged key during a comparison.\n", r.decision.Name)
+	}
+	standby := r.members.find(func(m member) bool { return m.isLearner && m.id != r.occupant().id })
+	if standby.isListed() {
+		r.printf("Warning: %s is a learner, and is left alone. By default, etcd admits no second learner, so you may "+
+			"have to remove it before %s can rejoin.\n", standby, r.decision.Name)
+	}
+	if local.IsStaticPod {
+		r.printf("Warning: This node serves no API requests until the repair ends, and may become NotReady, which " +
+			"evicts its Pods after five minutes.\n")
+		r.printf("You need not stop the controllers, but restart them afterward. " +
+			"See \"parallax runbook kubernetes\".\n")
+	}
+}
+
+// saveSnapshot saves the decision too, because it precedes every change.
+func (r *repair) saveSnapshot(ctx context.Context) error {
+	if err := r.saveDecision(); err != nil {
+		return err
+	}
+	source := r.client.View().Member(slices.Concat(r.verified, r.kept().ids())[0])
+	if err := collect.CheckFreeSpace(r.Dir, source.LastProbe().Status.GetDbSize()); err != nil {
+		return err
+	}
+	file, err := os.OpenFile(r.filePath("partial-"+snapshotFile), os.O_WRONLY|os.O_CREATE|os.O_TRUNC, 0o600)
+	if err != nil {
+		return err
+	}
+	err = collect.DownloadSnapshot(ctx, source, file, 0, func(received int64) {
+		r.progress.Update("received " + cli.FormatSize(received))
+	})
+	if err := errors.Join(err, file.Sync(), file.Close()); err != nil {
+		return errors.Join(fmt.Errorf("failed to save a snapshot: %w", err), os.Remove(file.Name()))
+	}
+	return os.Rename(file.Name(), r.filePath(snapshotFile))
+}
+
+func (r *repair) stop(ctx context.Context) error {
+	if target := r.occupant(); r.members.leader() == target.id {
+		successor := r.kept()[0]
+		err := r.change(func(admin *etcdadmin.Client) error { return admin.MoveLeader(ctx, successor.id) })
+		if err != nil {
+			return fmt.Errorf("failed to transfer the leadership: %w", err)
+		}
+		r.printf("%s is now the leader.\n", successor)
+		if err := r.recheck(ctx, target); err != nil {
+			return err
+		}
+	}
+	return r.machine.Stop(ctx, r.decision.Endpoints)
+}
+
+func (r *repair) listLostWrites(ctx context.Context) error {
+	database, walDir, err := r.machine.OldData(ctx, r.decision.DataID)
+	if err != nil {
+		return err
+	}
+	if database == "" {
+		r.printf("Warning: The lost writes were NOT listed, because this host has no data of %s. If it exists "+
+			"elsewhere, see \"parallax runbook lost-keys\".\n", r.decision.Name)
+		return nil
+	}
+	if err := r.observeUntil(ctx, nil); err != nil {
+		return err
+	}
+	err = lostkeys.List(ctx, r.client, &lostkeys.Options{
+		Target:                    r.Target,
+		RedactionFlags:            r.RedactionFlags,
+		ReplacedDatabasePath:      filepath.Join(r.RootDir, database),
+		WALDir:                    filepath.Join(r.RootDir, walDir),
+		Keep:                      r.verified[0].String(),
+		PreCompactionSnapshotPath: r.filePath(snapshotFile),
+		// An earlier list is kept, because a compaction makes a later one less exact.
+		ValuesOutputPath: r.filePath(lostWritesPrefix + time.Now().UTC().Format(fileTimeLayout) + ".jsonl"),
+	}, r.out, r.progress)
+	if errors.Is(err, lostkeys.ErrUnreadable) && ctx.Err() == nil {
+		r.printf("Warning: The lost writes were NOT listed, because %v.\n", err)
+		return nil
+	}
+	return err
+}
+
+func (r *repair) removeMember(ctx context.Context) error {
+	target := r.occupant()
+	if target.id != r.decision.MemberID && !target.isLearner {
+		return errors.New("the member list has changed")
+	}
+	question := fmt.Sprintf("Remove %s? After that, \"parallax repair undo\" is no longer possible.", r.decision.Name)
+	if ok, err := r.Confirm.Ask(ctx, r.out, escape.Text(question)); !ok {
+		r.printf("%s stays stopped. To continue, repeat this command. To abandon the repair, run: %s\n",
+			r.decision.Name, r.commandLine("undo"))
+		return err
+	}
+	if err := r.recheck(ctx, target); err != nil {
+		return err
+	}
+	if r.occupant().responds() {
+		return refuse("repair", "%s is running again, and may have accepted more writes; repeat the command", target)
+	}
+	if err := r.change(func(admin *etcdadmin.Client) error { return admin.Remove(ctx, target.id) }); err != nil {
+		return fmt.Errorf("failed to remove the member: %w", err)
+	}
+	return nil
+}
