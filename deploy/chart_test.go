@@ -174,6 +174,9 @@ func TestChart_PassesValidFlagsAndMountedFiles(t *testing.T) {
 
 		files := 0
 		for _, volume := range pod.Volumes {
+			if volume.Name == "pause" {
+				continue // an empty ConfigMap, not a Secret
+			}
 			if volume.Secret.DefaultMode != 0o440 || pod.SecurityContext["fsGroup"] == nil {
 				t.Errorf("%s: volume %s needs mode 0440 and an fsGroup", tt.set, volume.Name)
 			}
