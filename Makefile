@@ -159,7 +159,7 @@ e2e-kube: ## Run a real kube-apiserver through Parallax. Needs micromamba.
 
 .PHONY: test-kubernetes
 test-kubernetes: ## Run the image, the manifests and the chart on a real kubeadm
-## cluster (20 minutes). Needs root; see e2e/README.md.
+## cluster (30 minutes). Needs root; see e2e/README.md.
 ## RUN=Observer selects tests, and KEEP=1 keeps the cluster.
 	@e2e/kubernetes/cluster.sh e2e/bin/_kubeadm check
 	$(MAKE) image RELEASE_PLATFORMS=linux-amd64

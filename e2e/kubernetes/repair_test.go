@@ -10,7 +10,7 @@ import (
 )
 
 const (
-	repairComplete = `^Repair complete`
+	repairComplete = `Repair complete`
 	listManifests  = "cksum /etc/kubernetes/manifests/*; test ! -e /etc/kubernetes/parallax-repair"
 	kubeadmDB      = "/var/lib/etcd/member/snap/db"
 )
