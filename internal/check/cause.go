@@ -64,7 +64,7 @@ func (r *reportBuilder) describeCause() []string {
 }
 
 // suggestRepair adds the command that removes each divergent member or, if the
-// others are not a majority that agrees, the one that prints the runbook.
+// others are not a majority that agrees, a command that prints the runbook.
 func (o *Options) suggestRepair(res *reportBuilder) {
 	var divergent, urls []string
 	var numVoters, numKept, numDown int

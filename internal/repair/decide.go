@@ -137,7 +137,7 @@ func (r *repair) candidatesToKeep(target member) (memberList, error) {
 }
 
 // proveDivergence compares the members until target is found to differ, because
-// it may be losing writes meanwhile. It returns the candidates that have not
+// it may be losing writes until then. It returns the candidates that have not
 // been found to differ too.
 func (r *repair) proveDivergence(ctx context.Context, target member, candidates memberList) (memberList, error) {
 	client, err := r.connect(ctx, r.WaitTimeout)

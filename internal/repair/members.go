@@ -159,7 +159,7 @@ func (r *repair) disconnect() {
 	r.client, r.members = nil, nil
 }
 
-// observe sets r.client and r.members. It connects anew, so that it never
+// observe sets r.client and r.members. It reconnects, so that it never
 // reports a cached state.
 func (r *repair) observe(ctx context.Context) (err error) {
 	r.disconnect()
