@@ -146,6 +146,7 @@ func TestCompare_ReadsMembersInOrderOfID(t *testing.T) {
 			return serveRecords()(n, req)
 		})
 	}
+	f.members = slices.Clone(f.members) // the tracker reads the original
 	slices.Reverse(f.members)
 	// The first member has been slow, so it is read last.
 	f.throttleFor(1).recordLatency(backoff.SlowThreshold, OK, time.Now())
