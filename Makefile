@@ -159,11 +159,11 @@ e2e-kube: ## Run a real kube-apiserver through Parallax. Needs micromamba.
 
 .PHONY: test-kubernetes
 test-kubernetes: ## Run the image, the manifests and the chart on a real kubeadm
-## cluster (30 minutes). Needs root; see e2e/README.md.
+## cluster (up to an hour). Needs root; see e2e/README.md.
 ## RUN=Observer selects tests, and KEEP=1 keeps the cluster.
 	@e2e/kubernetes/cluster.sh e2e/bin/_kubeadm check
 	$(MAKE) image RELEASE_PLATFORMS=linux-amd64
-	cd e2e/kubernetes && $(GO) test -count=1 -timeout=1h -failfast -v -run='/$(RUN)' -args -kubeadm $(if $(KEEP),-keep)
+	cd e2e/kubernetes && $(GO) test -count=1 -timeout=2h -failfast -v -run='/$(RUN)' -args -kubeadm $(if $(KEEP),-keep)
 
 # promtool is built without service discovery, which rule tests do not need.
 # That leaves a third of the modules and saves minutes.
