@@ -143,7 +143,7 @@ func (r *repair) warnBeforeRemoval(local host.State) {
 	}
 	if local.IsStaticPod {
 		r.printf("Warning: This node serves no API requests until the repair ends, and may become NotReady, which " +
-			"evicts its Pods after five minutes.\n")
+			"evicts its Pods after five minutes. The kubelet is restarted if it does not stop a static Pod.\n")
 		r.printf("You need not stop the controllers, but restart them afterward. " +
 			"See \"parallax runbook kubernetes\".\n")
 	}
