@@ -112,10 +112,7 @@ func (r *repair) addLearner(ctx context.Context) error {
 	if r.hasAllVoters() {
 		return errors.New("the member list has changed")
 	}
-	err := r.change(func(admin *etcdadmin.Client) error {
-		_, err := admin.AddLearner(ctx, r.decision.PeerURLs)
-		return err
-	})
+	err := r.change(func(admin *etcdadmin.Client) error { return admin.AddLearner(ctx, r.decision.PeerURLs) })
 	if err == nil {
 		return nil
 	}

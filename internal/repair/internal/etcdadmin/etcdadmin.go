@@ -112,15 +112,12 @@ func dial(c *etcdclient.Cluster, ep endpoint.Endpoint) (cluster.Conn, error) {
 // Close closes the connection.
 func (c *Client) Close() { _ = c.conn.Close() }
 
-// AddLearner adds a learner with the given peer URLs, and returns its ID.
-func (c *Client) AddLearner(ctx context.Context, peerURLs []string) (id quorum.MemberID, err error) {
-	err = c.sendWithRetry(ctx, func(ctx context.Context) error {
-		resp, err := pb.NewClusterClient(c.conn).MemberAdd(ctx,
-			&pb.MemberAddRequest{PeerURLs: peerURLs, IsLearner: true})
-		id = quorum.MemberID(resp.GetMember().GetID())
+// AddLearner adds a learner with the given peer URLs.
+func (c *Client) AddLearner(ctx context.Context, peerURLs []string) error {
+	return c.sendWithRetry(ctx, func(ctx context.Context) error {
+		_, err := pb.NewClusterClient(c.conn).MemberAdd(ctx, &pb.MemberAddRequest{PeerURLs: peerURLs, IsLearner: true})
 		return err
 	})
-	return id, err
 }
 
 // Promote makes a learner a voter.
