@@ -98,7 +98,7 @@ linters:
           files: ["$all", "!$test", "!${base-path}/e2e/**", "!${base-path}/internal/testutil/**"]
           deny:
             - {pkg: github.com/etcd-parallax/parallax/internal/testutil, desc: only tests may import it}
-            - {pkg: go.etcd.io/bbolt, desc: a corrupt file can crash bbolt; use internal/check/snapshot}
+            - {pkg: go.etcd.io/bbolt, desc: a corrupt file can crash bbolt; use internal/database}
     errcheck:
       # There is nothing useful to do about an error from Close, provided that the
       # preceding writes have been checked.

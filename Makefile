@@ -129,7 +129,7 @@ test-full: test test-long test-race test-e2e ## Run test, test-long, test-race a
 
 # These packages have no concurrency. The race detector would find nothing in
 # them, and would make their tests ten times slower.
-SEQUENTIAL_PACKAGES := docs|deploy|config|config/endpoint|config/secretfile|internal/server/statuspage|proxy/connlimit|cluster/(routing|quorum)|internal/check/snapshot
+SEQUENTIAL_PACKAGES := docs|deploy|config|config/endpoint|config/secretfile|internal/server/statuspage|proxy/connlimit|cluster/(routing|quorum)
 
 # Only two simulation tests run with the race detector, for a few seeds each.
 # "make test" and "make lint" already run go vet.

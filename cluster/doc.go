@@ -33,7 +33,7 @@
 // requests (the read-only access guarantee in docs/design/guarantees.md):
 //
 //   - Range, Status, MemberList, LeaseLeases and grpc.health.v1.Health/Check;
-//   - Snapshot, only for "parallax collect" and "parallax repair";
+//   - Snapshot, only for "parallax check" and "parallax repair";
 //   - Authenticate, only with [Credentials], when a member rejects a request as
 //     unauthenticated or before a Snapshot stream is opened.
 //

@@ -164,6 +164,13 @@ func (m *Member) PinnedRangeKeysOnly(
 		&pb.RangeRequest{Key: key, RangeEnd: end, Revision: revision, Limit: limit, Serializable: true, KeysOnly: true})
 }
 
+// CountKeys counts the keys in [key, end) at the given revision. etcd serves the
+// request from its index, so a damaged record cannot crash it.
+func (m *Member) CountKeys(ctx context.Context, key, end []byte, revision int64) Response[*pb.RangeResponse] {
+	return invoke(ctx, m, pb.NewKVClient(m.conn.client).Range,
+		&pb.RangeRequest{Key: key, RangeEnd: end, Revision: revision, Serializable: true, CountOnly: true})
+}
+
 // Status requests the member's status. Learners serve this request too. The
 // response is not atomic: etcd reads the revision first, then the commit index
 // and then the applied index.
@@ -227,8 +234,8 @@ func (m *Member) MemberList(ctx context.Context) Response[*pb.MemberListResponse
 // SHA-256 checksum. It requires the root role. Until the stream ends, the
 // member cannot reuse database pages that are freed, so its database grows by
 // that amount.
-func (m *Member) Snapshot(ctx context.Context) (pb.Maintenance_SnapshotClient, error) {
-	return pb.NewMaintenanceClient(m.conn.client).Snapshot(ctx, &pb.SnapshotRequest{})
+func (m *Member) Snapshot(ctx context.Context, opts ...grpc.CallOption) (pb.Maintenance_SnapshotClient, error) {
+	return pb.NewMaintenanceClient(m.conn.client).Snapshot(ctx, &pb.SnapshotRequest{}, opts...)
 }
 
 // etcdResponse is implemented by the response messages of all etcd services.

@@ -49,15 +49,3 @@ func (r RevisionsAtIndex) AdvancedEqually(later RevisionsAtIndex) []quorum.Membe
 	}
 	return nil
 }
-
-// IsSkewed reports whether the member's revision is known and is not shared by
-// a majority of the members in r.
-func (r RevisionsAtIndex) IsSkewed(id quorum.MemberID) bool {
-	numEqual := 0
-	for _, observed := range r {
-		if observed.Revision == r[id].Revision {
-			numEqual++
-		}
-	}
-	return r[id].Revision != 0 && !quorum.IsMajority(numEqual, len(r))
-}

@@ -156,13 +156,8 @@ func filterMetricLines(body []byte, names ...string) io.Reader {
 func (w *transferWatcher) fetchSnapshotCounters(
 	ctx context.Context, c *endpointConn, memberID quorum.MemberID,
 ) (snapshotCounters, error) {
-	body, err := w.httpGet(ctx, c, "/metrics")
-	if err != nil {
-		return snapshotCounters{}, err
-	}
-	parser := expfmt.NewTextParser(model.LegacyValidation)
-	families, err := parser.TextToMetricFamilies(
-		filterMetricLines(body, metricServerID, metricProcessStartTime, metricSnapshotsReceived, metricSnapshotsSent))
+	families, err := w.fetchMetrics(ctx, c,
+		metricServerID, metricProcessStartTime, metricSnapshotsReceived, metricSnapshotsSent)
 	if err != nil {
 		return snapshotCounters{}, err
 	}
@@ -194,6 +189,34 @@ func (w *transferWatcher) fetchSnapshotCounters(
 		return memberPair{from: memberID, to: peerID}
 	})
 	return counters, nil
+}
+
+func (w *transferWatcher) fetchMetrics(
+	ctx context.Context, c *endpointConn, names ...string,
+) (map[string]*dto.MetricFamily, error) {
+	body, err := w.httpGet(ctx, c, "/metrics")
+	if err != nil {
+		return nil, err
+	}
+	parser := expfmt.NewTextParser(model.LegacyValidation)
+	return parser.TextToMetricFamilies(filterMetricLines(body, names...))
+}
+
+// Quota returns the member's --quota-backend-bytes, which etcd 3.5 reports only in
+// /metrics. It is zero if it is unknown, and negative if there is no quota.
+func (t *Tracker) Quota(ctx context.Context, m *Member) int64 {
+	const metricQuota = "etcd_server_quota_backend_bytes"
+	quota := m.LastProbe().Status.GetDbSizeQuota()
+	if quota != 0 || m.URL == "" {
+		return quota
+	}
+	ctx, cancel := context.WithTimeout(ctx, 5*t.cfg.timeUnit)
+	defer cancel()
+	families, _ := t.transfers.fetchMetrics(ctx, m.conn, metricQuota)
+	for _, metric := range families[metricQuota].GetMetric() {
+		quota = int64(metric.GetGauge().GetValue())
+	}
+	return quota
 }
 
 // onlyLabelValue returns the value of m's label, or "" unless m has exactly

@@ -88,8 +88,8 @@ type Config struct {
 	DrainDivergent         bool
 	ShadowPauseFile        string // while this file exists, the consistency checks read no keys
 	ShadowCert, ShadowKey  string
-	ScrubInterval          time.Duration
-	ScrubMaxBytesPerSecond int64 // per member
+	ScanInterval           time.Duration
+	ScanMaxBytesPerSecond  int64 // per member
 	CheckWatchCompleteness bool
 
 	// Warnings is not an option. It holds messages for the operator, such as
@@ -115,8 +115,8 @@ func Default() *Config {
 		DiscoverMembers:         true,
 		DrainDivergent:          true,
 		ShadowMaxReadsPerSecond: 50,
-		ScrubInterval:           24 * time.Hour,
-		ScrubMaxBytesPerSecond:  4 << 20,
+		ScanInterval:            24 * time.Hour,
+		ScanMaxBytesPerSecond:   4 << 20,
 	}
 }
 

@@ -135,7 +135,7 @@ func FuzzFile(f *testing.F) {
 	for _, seed := range []string{
 		"", "{}", "endpoints: [a:1, 'http://b:2']\nshutdown-timeout: 3s\n", "a: &a [*a]\n", "? [a]\n: b\n",
 		"shadow: yes\n", "--- !!map {}\n...\n",
-		"scrub-max-bytes-per-second: 0x10\n", "log-level: |\n  info\n", "\ufeffshadow: true\n",
+		"scan-max-bytes-per-second: 0x10\n", "log-level: |\n  info\n", "\ufeffshadow: true\n",
 		"%YAML 1.1\n---\nshadow: true\n", "[[[[[[[[[[[[[[[[[[[[[[[[[", "shadow-max-reads-per-second: .inf\n",
 		"divergence-log: \"\\x00\"\n",
 		"listen-client-urls: [unix:///run/p.sock, 'https://[::1]:1']\nunix-socket-mode: 0660\n",

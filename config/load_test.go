@@ -108,7 +108,7 @@ endpoints:
   - b
 log-level: loud
 shadow: 1
-scrub-interval:
+scan-interval:
 config: other.yaml
 `)
 	_, err := loadArgs(t,
@@ -124,7 +124,7 @@ config: other.yaml
 			"remove one of them",
 		`FILE:4: endpoints: "b" has no port, or has an IPv6 address without brackets; use http://HOST:PORT`,
 		`FILE:8: log-level: "loud" is not a supported value; use one of: debug, info, warn, error`,
-		"FILE:10: scrub-interval: expected a value of type duration; set one or remove the option",
+		"FILE:10: scan-interval: expected a value of type duration; set one or remove the option",
 		`FILE:11: the "config" option cannot be set in a configuration file; remove it`,
 		`PARALLAX_LOG_FORMAT: "xml" is not a supported value; use one of: text, json`,
 		`--shutdown-timeout: "0s" is not a valid duration; use a value from 1ms to 10m, such as 500ms, 2s or 1m30s`,
@@ -178,17 +178,17 @@ func TestLoad_RejectsInvalidValuesInFlagsAndEnv(t *testing.T) {
 			`"-1" is not a valid number; use a value from 0 to 1000000, such as 50 or 0.1`},
 		{"--shadow-max-reads-per-second=Inf",
 			`"Inf" is not a valid number; use a value from 0 to 1000000, such as 50 or 0.1`},
-		{"--scrub-max-bytes-per-second=1MB",
+		{"--scan-max-bytes-per-second=1MB",
 			`"1MB" is not a valid size; use a value from 1B to 1TiB, such as 512KiB or 4MiB`},
-		{"--scrub-max-bytes-per-second=9223372036854775807GiB",
+		{"--scan-max-bytes-per-second=9223372036854775807GiB",
 			`"9223372036854775807GiB" is not a valid size; use a value from 1B to 1TiB, such as 512KiB or 4MiB`},
-		{"--scrub-max-bytes-per-second=-1",
+		{"--scan-max-bytes-per-second=-1",
 			`"-1" is not a valid size; use a value from 1B to 1TiB, such as 512KiB or 4MiB`},
 		{"--shutdown-timeout=2",
 			`"2" is not a valid duration; use a value from 1ms to 10m, such as 500ms, 2s or 1m30s`},
 		{"--shutdown-timeout=0s",
 			`"0s" is not a valid duration; use a value from 1ms to 10m, such as 500ms, 2s or 1m30s`},
-		{"--scrub-max-bytes-per-second=0",
+		{"--scan-max-bytes-per-second=0",
 			`"0" is not a valid size; use a value from 1B to 1TiB, such as 512KiB or 4MiB`},
 	} {
 		t.Run(tt.arg, func(t *testing.T) {
@@ -369,7 +369,7 @@ func TestConfig_MergeReloadable(t *testing.T) {
 		t.Fatal(err)
 	}
 	path := writeConfigFile(t, "log-level: debug\nshadow-max-reads-per-second: "+
-		"0\nscrub-max-bytes-per-second: 2MiB\nshutdown-timeout: 3s\nendpoints: a:1\n")
+		"0\nscan-max-bytes-per-second: 2MiB\nshutdown-timeout: 3s\nendpoints: a:1\n")
 	next, err := loadArgs(t, []string{"--config", path}, nil)
 	if err != nil {
 		t.Fatal(err)
@@ -378,7 +378,7 @@ func TestConfig_MergeReloadable(t *testing.T) {
 	got, needRestart := old.MergeReloadable(next)
 	want := *old
 	want.LogLevel = slog.LevelDebug
-	want.ShadowMaxReadsPerSecond, want.ScrubMaxBytesPerSecond = 0, 2<<20
+	want.ShadowMaxReadsPerSecond, want.ScanMaxBytesPerSecond = 0, 2<<20
 	if diff := cmp.Diff(&want, got); diff != "" {
 		t.Errorf("after the reload (-want +got):\n%s", diff)
 	}

@@ -117,10 +117,10 @@ func (c *Config) FlagSections() []*pflag.FlagSet {
 		"maximum number of read requests per second that Parallax sends to each member to check the keys that "+
 			"clients use; a request can read many keys, responses are limited to 2 MiB per 50 requests, "+
 			"and 0 turns these checks off")
-	s.add("scrub-interval", durationValue(&c.ScrubInterval, 0, 366*24*time.Hour),
+	s.add("scan-interval", durationValue(&c.ScanInterval, 0, 366*24*time.Hour),
 		"time within which the background full scan compares every key; small clusters are scanned more often. "+
 			"With 0, Parallax scans only to confirm that an incident is resolved")
-	s.add("scrub-max-bytes-per-second", ByteSizeValue(&c.ScrubMaxBytesPerSecond, 1),
+	s.add("scan-max-bytes-per-second", ByteSizeValue(&c.ScanMaxBytesPerSecond, 1),
 		"maximum amount of data per second that the background full scan reads from each member")
 	s.add("check-watch-completeness", boolValue(&c.CheckWatchCompleteness),
 		"watch all keys on one member, to detect events that are missing from clients' watches and to check "+
@@ -165,5 +165,5 @@ func (c *Config) flagSet() *pflag.FlagSet {
 // ReloadableOptions returns the names of the options that take effect on
 // SIGHUP. Changing any other option requires a restart.
 func ReloadableOptions() []string {
-	return []string{"accept-cluster", "log-level", "shadow-max-reads-per-second", "scrub-max-bytes-per-second"}
+	return []string{"accept-cluster", "log-level", "shadow-max-reads-per-second", "scan-max-bytes-per-second"}
 }

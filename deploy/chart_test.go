@@ -155,7 +155,7 @@ func TestChart_PassesValidFlagsAndMountedFiles(t *testing.T) {
 		example, set string
 		wantFiles    int
 	}{
-		{"observer", "extraArgs={--scrub-interval=12h}", 1},
+		{"observer", "extraArgs={--scan-interval=12h}", 1},
 		{"observer", "image.repository=registry:5000/parallax,persistence.size=0.5G", 1},
 		{"proxy", "clusterName=a: b", 6},
 		{"proxy", waiver, 3},

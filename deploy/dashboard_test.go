@@ -113,8 +113,8 @@ func TestDashboard_FirstPanelShowsVerdict(t *testing.T) {
 	healthy := map[string]string{
 		"parallax_build_info":                                "1x20",
 		"parallax_incident_open":                             "0x20",
-		"parallax_scrub_verdict":                             "1x20",
-		"parallax_scrub_oldest_comparison_timestamp_seconds": "0x20",
+		"parallax_scan_verdict":                              "1x20",
+		"parallax_scan_oldest_comparison_timestamp_seconds":  "0x20",
 		"parallax_shadow_paused":                             "0x20",
 		"parallax_unmonitored_members":                       "0x20",
 		"parallax_member_unverified_since_timestamp_seconds": "0x20",
@@ -133,9 +133,9 @@ func TestDashboard_FirstPanelShowsVerdict(t *testing.T) {
 	}{
 		{nil, consistent},
 		{map[string]string{"parallax_incident_open": "1x20"}, divergent},
-		{map[string]string{"parallax_scrub_verdict": "0x20"}, inconclusive},
-		{map[string]string{"parallax_scrub_verdict": "_"}, inconclusive},
-		{map[string]string{"parallax_scrub_oldest_comparison_timestamp_seconds": "-300000x20"}, inconclusive},
+		{map[string]string{"parallax_scan_verdict": "0x20"}, inconclusive},
+		{map[string]string{"parallax_scan_verdict": "_"}, inconclusive},
+		{map[string]string{"parallax_scan_oldest_comparison_timestamp_seconds": "-300000x20"}, inconclusive},
 		{map[string]string{"parallax_shadow_paused": "1x20"}, inconclusive},
 		{map[string]string{"parallax_unmonitored_members": "1x20"}, inconclusive},
 		{map[string]string{"parallax_member_up": "0x20"}, inconclusive},

@@ -1,9 +1,11 @@
 package e2e
 
 import (
+	"archive/zip"
+	"bytes"
 	"cmp"
+	"compress/gzip"
 	"errors"
-	"io"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -32,13 +34,13 @@ func TestCheck_VerifiesBackups(t *testing.T) {
 
 			// A backup stays valid when keys are later modified or compacted.
 			monday := b.saveSnapshot(m1, "monday.db")
-			b.expectFact(0, "monday.db unchanged=5 modified=0 verified=0", monday)
+			b.expectFact(0, "monday.db keys_compared=5", monday)
 			revision := b.put("/b", "second")
-			b.expectFact(0, "monday.db unchanged=4 modified=1 verified=1", monday)
+			b.expectFact(0, "monday.db keys_compared=5", monday)
 			if _, err := b.c.Client().Compact(t.Context(), revision); err != nil {
 				t.Fatal(err)
 			}
-			b.expectFact(0, "monday.db unchanged=4 modified=1 verified=0", monday)
+			b.expectFact(0, "monday.db keys_compared=4", monday)
 
 			// A backup of a corrupted member is detected.
 			harness.EditDB(t, b.c, m2, func(db string) error { return fault.ChangeValue(db, "/c", "damaged") })
@@ -46,12 +48,12 @@ func TestCheck_VerifiesBackups(t *testing.T) {
 			snapshots := []string{b.saveSnapshot(m1, "m1.db"), b.saveSnapshot(m2, "m2.db"), b.saveSnapshot(m3, "m3.db")}
 			b.expectFact(1, "changed_key /c on m2.db", snapshots...)
 			b.expectFact(0, "keys_compared=6", snapshots[0], snapshots[2])
-			b.expectFact(1, "m2.db result=matches_divergent_member", snapshots[1])
+			b.expectFact(1, "m2.db divergent", snapshots[1])
 			b.expectFact(1, "m2.db matching=m2", snapshots[1])
 			harness.EditDB(t, b.c, m2, func(db string) error { return fault.ChangeValue(db, "/c", "first") })
 			// The cluster is repaired, but the file is still corrupt.
 			b.expectFact(1, "changed_key /c on m2.db", snapshots[1])
-			b.expectFact(0, "m1.db result=matches", snapshots[0])
+			b.expectFact(0, "m1.db ok", snapshots[0])
 
 			// Roll the cluster back to its state before Tuesday's backup.
 			data := filepath.Join(b.dir, "data")
@@ -61,16 +63,16 @@ func TestCheck_VerifiesBackups(t *testing.T) {
 			b.put("/a", "lost")
 			b.put("/lost", "lost")
 			tuesday := b.saveSnapshot(m1, "tuesday.db")
-			b.expectFact(0, "tuesday.db unchanged=7 modified=0 verified=0", tuesday)
+			b.expectFact(0, "tuesday.db keys_compared=7", tuesday)
 			if err := b.c.Restore(t.Context(), data); err != nil {
 				t.Fatal(err)
 			}
-			b.expectFact(3, "tuesday.db result=forked", tuesday)
+			b.expectFact(3, "history_forked", tuesday)
 			for _, key := range []string{"/d", "/new", "/d", "/new"} {
 				b.put(key, "of another history")
 			}
-			b.expectFact(3, "tuesday.db result=forked", tuesday)
-			b.expectFact(0, "m1.db result=matches", snapshots[0])
+			b.expectFact(1, "extra_key /lost on tuesday.db", tuesday)
+			b.expectFact(0, "m1.db ok", snapshots[0])
 
 			// A member that missed the latest writes is forced to start a new
 			// cluster.
@@ -95,10 +97,60 @@ func TestCheck_VerifiesBackups(t *testing.T) {
 				}
 			}
 			b.endpoint = m3.ClientURL
-			b.expectFact(3, "wednesday.db result=forked", wednesday)
-			b.expectFact(0, "m1.db result=matches", snapshots[0])
+			b.expectFact(1, "extra_key /gone on wednesday.db", wednesday)
+			b.expectFact(0, "m1.db ok", snapshots[0])
 		})
 	}
+}
+
+// TestCheck_VerifiesFilesOnTheirOwn checks a data directory whose WAL is damaged, and
+// then intact, compressed and damaged backups without a cluster.
+func TestCheck_VerifiesFilesOnTheirOwn(t *testing.T) {
+	t.Parallel()
+	runOnVersions(t, "etcd", func(t *testing.T, version string) {
+		b := &backupFixture{t: t, c: cluster.StartT(t, cluster.Options{Version: version, Size: 1}), dir: t.TempDir()}
+		expect := func(wantCode int, want string, args ...string) {
+			t.Helper()
+			out, code := harness.RunParallax(t, append([]string{"check-snapshot"}, args...)...)
+			if code != wantCode || !strings.Contains(out, want) {
+				t.Errorf("exit %d, want %d and %q in\n%s", code, wantCode, want, out)
+			}
+		}
+		m := b.c.Members[0]
+		populateKeys(t, b.c, "/k/", 1000, 100)
+		intact := b.saveSnapshot(m, "intact.db")
+		branch, lease := b.saveSnapshot(m, "branch.db"), b.saveSnapshot(m, "lease.db")
+
+		copies := t.TempDir()
+		must(t, b.c.Backup(t.Context(), copies))
+		dataDir := filepath.Join(copies, m.Name)
+		must(t, os.Truncate(filepath.Join(dataDir, "member/wal/0000000000000000-0000000000000000.wal"), 10))
+		expect(3, "The WAL was not checked", dataDir, endpointsFlag(b.c))
+
+		must(t, m.Kill())
+		for _, file := range append(compress(t, intact), intact) {
+			expect(0, "is intact: its checksum, pages and records are valid", file)
+		}
+		must(t, fault.EditSnapshot(branch, fault.FlipBranchKey), fault.EditSnapshot(lease, fault.AddMalformedLease))
+		expect(1, "branch.db is damaged", branch)
+		expect(1, "lease.db is damaged", lease)
+	})
+}
+
+// compress writes a gzip file and a zip archive of a file, and returns their paths.
+func compress(t *testing.T, path string) []string {
+	t.Helper()
+	data, err := os.ReadFile(path)
+	must(t, err)
+	var gzipped, zipped bytes.Buffer
+	gzipWriter, zipWriter := gzip.NewWriter(&gzipped), zip.NewWriter(&zipped)
+	_, err = gzipWriter.Write(data)
+	must(t, err, gzipWriter.Close(), os.WriteFile(path+".gz", gzipped.Bytes(), 0o600))
+	entry, err := zipWriter.Create(filepath.Base(path))
+	must(t, err)
+	_, err = entry.Write(data)
+	must(t, err, zipWriter.Close(), os.WriteFile(path+".zip", zipped.Bytes(), 0o600))
+	return []string{path + ".gz", path + ".zip"}
 }
 
 // TestCheck_RejectsBackupOfDivergentMember takes snapshots of a divergent
@@ -115,11 +167,11 @@ func TestCheck_RejectsBackupOfDivergentMember(t *testing.T) {
 	harness.EditDB(t, b.c, m2, func(db string) error { return fault.ChangeValue(db, "/b", "evil") })
 	file := b.saveSnapshot(m2, "value.db")
 	b.put("/b", "second")
-	b.expectFact(1, "value.db result=matches_divergent_member", file)
+	b.expectFact(1, "value.db divergent", file)
 
 	harness.EditDB(t, b.c, m2, func(db string) error { return fault.ShiftConsistentIndex(db, -1) })
 	file = b.saveSnapshot(m2, "ahead.db")
-	b.expectFact(1, "ahead.db result=matches_divergent_member", file)
+	b.expectFact(1, "ahead.db divergent", file)
 	out, _ := harness.RunParallax(t, "check-snapshot", file, "--restore-commands",
 		"--endpoints="+b.c.Endpoints()[0])
 	if strings.Contains(out, "etcdutl snapshot restore") {
@@ -127,43 +179,34 @@ func TestCheck_RejectsBackupOfDivergentMember(t *testing.T) {
 	}
 }
 
-// TestCheck_ComparesFilesOfDifferentClusters restores a cluster from Monday's
+// TestCheck_RefusesFilesOfDifferentClusters restores a cluster from Monday's
 // backup and repeats the same writes, except for one key. Tuesday's backup must
-// not be reported as corrupt. The test also compares the cluster with a mirror,
-// which has the same values at different revisions.
-func TestCheck_ComparesFilesOfDifferentClusters(t *testing.T) {
+// not be reported as corrupt.
+func TestCheck_RefusesFilesOfDifferentClusters(t *testing.T) {
 	t.Parallel()
 	b := &backupFixture{t: t, c: cluster.StartT(t, cluster.Options{}), dir: t.TempDir()}
-	writeKeys := func(to *backupFixture, day string) {
+	writeKeys := func(day string) {
 		for i := range 10 {
 			value := "the same"
 			if i == 5 {
 				value = day
 			}
-			to.put(numberedKey("/s/", i), value)
+			b.put(numberedKey("/s/", i), value)
 		}
 	}
 
 	b.put("/a", "first")
 	monday := b.saveSnapshot(b.c.Members[0], "monday.db")
-	writeKeys(b, "Monday")
+	writeKeys("Monday")
 	tuesday := b.saveSnapshot(b.c.Members[0], "tuesday.db")
 
 	out, _ := harness.RunParallax(t, "check-snapshot", monday, "--restore-commands",
 		"--endpoints="+b.c.Endpoints()[0])
 	b.runRestoreCommands(bumpRevisionFlags.ReplaceAllString(out, " --skip-hash-check=false"))
-	writeKeys(b, "Tuesday")
-	b.expectFact(3, "tuesday.db result=other_cluster", tuesday)
+	writeKeys("Tuesday")
+	b.expectFact(3, "different_clusters", tuesday)
 	current := b.saveSnapshot(b.c.Members[0], "now.db")
-	b.expectFact(1, "divergent_keys=1", tuesday, current)
-
-	mirror := &backupFixture{t: t, c: cluster.StartT(t, cluster.Options{}), dir: t.TempDir()}
-	writeKeys(mirror, "Tuesday")
-	mirror.put("/a", "first")
-	mirrorFile := mirror.saveSnapshot(mirror.c.Members[0], "mirror.db")
-	b.expectFact(0, "values_only=true", current, mirrorFile)
-	mirror.put("/a", "other")
-	b.expectFact(1, "changed_key /a without majority", current, mirror.saveSnapshot(mirror.c.Members[0], "later.db"))
+	b.expectFact(3, "different_clusters", tuesday, current)
 }
 
 // bumpRevisionFlags matches the flags of a printed restore command that advance
@@ -240,7 +283,8 @@ func TestCheck_FindsMetadataMismatchInFiles(t *testing.T) {
 		}
 	}
 	check("Unconfirmed differences:", dbs[2]+": has the lease with a TTL of 60s\n",
-		dbs[1]+": authentication is disabled", "In "+dbs[0]+", the lease attached to /lost no longer exists")
+		"auth setting", dbs[2]+": has authentication enabled",
+		"In "+dbs[0]+", the lease attached to /lost no longer exists")
 }
 
 // backupFixture takes snapshots of a cluster and runs "parallax check-snapshot" on them.
@@ -269,19 +313,7 @@ func (b *backupFixture) put(key, value string) (revision int64) {
 func (b *backupFixture) saveSnapshot(m *cluster.Member, name string) string {
 	b.t.Helper()
 	path := filepath.Join(b.dir, name)
-	stream, err := m.Client().Snapshot(b.t.Context())
-	if err != nil {
-		b.t.Fatal(err)
-	}
-	defer stream.Close()
-	file, err := os.Create(path)
-	if err != nil {
-		b.t.Fatal(err)
-	}
-	defer file.Close()
-	if _, err := io.Copy(file, stream); err != nil {
-		b.t.Fatal(err)
-	}
+	must(b.t, m.SaveSnapshot(b.t.Context(), path))
 	return path
 }
 
@@ -324,7 +356,7 @@ func TestCheck_FindsStaleMemberListInFiles(t *testing.T) {
 			b.put("/b", "first")
 			file := b.saveSnapshot(b.c.Members[0], "m1.db")
 			if version != binary.Etcd355 {
-				b.expectFact(0, "m1.db unchanged=2 modified=0 verified=0", file)
+				b.expectFact(0, "m1.db keys_compared=2", file)
 				return
 			}
 

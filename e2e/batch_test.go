@@ -33,7 +33,7 @@ func TestBatch_NeverReachesAffectedVersion(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			c := cluster.StartT(t, cluster.Options{Versions: versions})
-			p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Flags: []string{"--scrub-interval=0"}})
+			p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Flags: []string{"--scan-interval=0"}})
 			harness.WaitForMembers(t, p, len(versions))
 
 			// The writes continue during the downgrade, which may fail some of them.

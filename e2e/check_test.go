@@ -81,7 +81,7 @@ func TestCheck_FailsOnLeaseOrMembershipMismatch(t *testing.T) {
 			t.Errorf("exit %d, want 0 and %q in\n%s", exitCode, want, out)
 		}
 	}
-	assertConsistent("; revisions, leases and member lists also match")
+	assertConsistent("; revisions, leases, member lists, users and roles also match")
 
 	// Grant and revoke leases so quickly that no two members are ever observed
 	// with the same set. This must not cause a false positive.
@@ -100,7 +100,7 @@ func TestCheck_FailsOnLeaseOrMembershipMismatch(t *testing.T) {
 		})
 	}
 	leaseClients.WaitForRounds(t, 1000)
-	assertConsistent("leases and member lists also match")
+	assertConsistent("leases, member lists, users and roles also match")
 	leaseClients.Stop(t)
 
 	m := c.Members[1]

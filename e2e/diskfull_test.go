@@ -27,7 +27,7 @@ func TestEventLog_SurvivesFullDisk(t *testing.T) {
 	d := newDisk(t, "size=256k")
 	logPath := filepath.Join(d.Path, "divergence.jsonl")
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true,
-		Flags: []string{"--data-dir=" + d.Path, "--divergence-log=" + logPath, "--scrub-interval=0"}})
+		Flags: []string{"--data-dir=" + d.Path, "--divergence-log=" + logPath, "--scan-interval=0"}})
 	writer := harness.StartWriter(t, p.ClientURL, 40)
 	sub := subscribe(t, p.AdminURL)
 	waitForGauges := func(want float64) {

@@ -36,7 +36,7 @@ func TestServe_ChecksKeysOfRangeStream(t *testing.T) {
 	// A healthy member serves the clients, and Parallax discovers the other two
 	// through it.
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints()[1:2], Race: true,
-		Flags: []string{"--scrub-interval=0"}})
+		Flags: []string{"--scan-interval=0"}})
 	harness.WaitForMembers(t, p, 3)
 	kv := pb.NewKVClient(harness.Connect(t, p.ClientURL).ActiveConnection())
 	harness.Eventually(t, "the divergence to be detected", func() bool {
@@ -52,16 +52,16 @@ func TestServe_ChecksKeysOfRangeStream(t *testing.T) {
 	assertKeyReported(t, p, numberedKey("/list/", 10), verify.ChangedKey, c.Members[0])
 }
 
-// TestScrub_FindsColdKeysAfterMemberRestart checks that the scrub finds
+// TestScan_FindsColdKeysAfterMemberRestart checks that the scan finds
 // divergent keys that no client reads or writes once the corrupted member has
 // restarted.
-func TestScrub_FindsColdKeysAfterMemberRestart(t *testing.T) {
+func TestScan_FindsColdKeysAfterMemberRestart(t *testing.T) {
 	t.Parallel()
 	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd36})
 	populateKeys(t, c, "/cold/", 3000, 500)
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true, NoClientListener: true})
-	harness.Eventually(t, "the first scrub round", func() bool {
-		return harness.SumMetric(t, p, "parallax_scrub_full_scans_total", `result="complete"`) == 1
+	harness.Eventually(t, "the first scan round", func() bool {
+		return harness.SumMetric(t, p, "parallax_scan_passes_total", `result="complete"`) == 1
 	})
 	harness.AssertNoDivergence(t, p)
 
@@ -184,9 +184,10 @@ func TestServe_FindsZombieMember(t *testing.T) {
 }
 
 // TestAuth_ReadOnlyUserIsSufficient checks that, with authentication enabled,
-// serve and check need only a user with read access to all keys.
+// serve and "check --read-keys" need only a user with read access to all keys.
+// Without that flag, check must suggest it.
 func TestAuth_ReadOnlyUserIsSufficient(t *testing.T) {
-	for _, version := range []string{binary.Etcd36, binary.Etcd37} {
+	for _, version := range binary.EtcdVersions() {
 		t.Run(version, func(t *testing.T) {
 			t.Parallel()
 			c := cluster.StartT(t, cluster.Options{Version: version, ExtraFlags: []string{"--bcrypt-cost=4"}})
@@ -199,8 +200,13 @@ func TestAuth_ReadOnlyUserIsSufficient(t *testing.T) {
 				return harness.StatusReport(t, p).Status == report.StatusConsistent
 			})
 
-			if out, code := harness.RunParallax(t, "check", "--endpoints="+c.Endpoints()[0], "--user=reader",
-				"--password-file="+passwordFile); code != 0 ||
+			args := []string{"check", "--endpoints=" + c.Endpoints()[0], "--user=reader",
+				"--password-file=" + passwordFile}
+			if out, code := harness.RunParallax(t, args...); code != 3 ||
+				!strings.Contains(out, "root role") || !strings.Contains(out, "--read-keys") {
+				t.Errorf("exit %d, want 3 and both remedies\n%s", code, out)
+			}
+			if out, code := harness.RunParallax(t, append(args, "--read-keys")...); code != 0 ||
 				!strings.Contains(out, "revisions, leases and member lists also match") {
 				t.Errorf("exit %d\n%s", code, out)
 			}
@@ -209,16 +215,16 @@ func TestAuth_ReadOnlyUserIsSufficient(t *testing.T) {
 
 			// The restart also invalidates the member's authentication tokens.
 			editDBWithoutWaiting(t, divergent, func(db string) error { return fault.ChangeValue(db, "/odd", "other") })
-			assertKeyReported(t, p, "/odd", verify.ChangedKey, divergent) // found by the scrub
+			assertKeyReported(t, p, "/odd", verify.ChangedKey, divergent) // found by the scan
 		})
 	}
 }
 
-// TestScrub_FindsDivergenceDespiteStuckMember reproduces the result of etcd
+// TestScan_FindsDivergenceDespiteStuckMember reproduces the result of etcd
 // issue 11651: one member rejects every write, so its revision never advances.
 // This must not hide a divergent key on another member, even while clients are
 // writing.
-func TestScrub_FindsDivergenceDespiteStuckMember(t *testing.T) {
+func TestScan_FindsDivergenceDespiteStuckMember(t *testing.T) {
 	t.Parallel()
 	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd36, Size: 5, ExtraFlags: []string{"--bcrypt-cost=4"}})
 	passwordFile := enableAuthWithReader(t, c, "/first")

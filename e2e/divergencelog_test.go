@@ -24,7 +24,7 @@ func TestLog_NamesEachDamagedKeyOnce(t *testing.T) {
 	const numKeys, maxLineBytes = 5000, 1 << 10
 	c := startDivergentCluster(t, numKeys)
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true, NoClientListener: true,
-		Flags: []string{"--scrub-interval=1s"}})
+		Flags: []string{"--scan-interval=1s"}})
 	waitForScannedKeys(t, p, 2*numKeys)
 	harness.Eventually(t, "all keys to be attributed", func() bool {
 		return harness.SumMetric(t, p, "parallax_member_divergent_keys") == numKeys
@@ -69,7 +69,7 @@ func waitForScannedKeys(t *testing.T, p *parallax.Process, n float64) {
 		before := compared
 		harness.Eventually(t, "the scan to advance", func() bool {
 			<-tick.C
-			compared = harness.SumMetric(t, p, "parallax_scrub_compared_keys_total")
+			compared = harness.SumMetric(t, p, "parallax_scan_compared_keys_total")
 			return compared > before
 		})
 	}

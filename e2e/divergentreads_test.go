@@ -21,7 +21,7 @@ import (
 )
 
 var runAllScenarios = flag.Bool("all-kinds", false,
-	"run TestDrain_StopsDivergentReads with all scenarios, and measure memory with 200,000 divergent keys")
+	"inject every kind of damage, check it on every etcd version, and measure memory with 200,000 divergent keys")
 
 // responseCounts holds the number of divergent and correct responses.
 type responseCounts struct{ divergent, correct int }

@@ -112,7 +112,7 @@ func TestDrain_MovesClientsOffDivergentMember(t *testing.T) {
 	divergent := pickFollower(t, c)
 	corruptValue(t, c, divergent, "/odd")
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true,
-		Flags: []string{"--scrub-interval=0"}})
+		Flags: []string{"--scan-interval=0"}})
 	for _, m := range c.Members {
 		waitForRoutingState(t, p, m, inRotation)
 	}

@@ -2,7 +2,6 @@ package e2e
 
 import (
 	"context"
-	"path/filepath"
 	"slices"
 	"testing"
 	"time"
@@ -28,8 +27,8 @@ var fatalKeys = []string{"/a/fatal", "/z/fatal"}
 func TestFatalRead_QuorumStaysUp(t *testing.T) {
 	t.Parallel()
 	readers := map[string]func(*testing.T, *cluster.Cluster){
-		"check":      readWithCheck,
-		"collect":    readWithCollect,
+		"read-keys":  readWithCheck,
+		"snapshots":  readWithSnapshots,
 		"instances":  readWithThreeInstances,
 		"supervised": readUnderSupervisor,
 		"sampled":    readWithSampler,
@@ -59,43 +58,46 @@ func startWithFatalKeys(t *testing.T, version string) *cluster.Cluster {
 	return c
 }
 
-// readWithCheck runs check, which stops one member, and then runs further
-// commands while that member is down.
+// readWithCheck runs "check --read-keys", which stops one member, and then runs
+// further checks while that member is down.
 func readWithCheck(t *testing.T, c *cluster.Cluster) {
-	r, code := harness.RunReport(t, "check", endpointsFlag(c), "--wait=5s")
+	r, code := harness.RunReport(t, "check", "--read-keys", endpointsFlag(c), "--wait=5s")
 	crashed := requireOneCrash(t, c)
 	if facts := reporttest.Facts(r); code != 3 || slices.Contains(facts, crashed.Name+" ok") {
 		t.Errorf("got exit code %d and %q, want 3 and that %s is not ok", code, facts, crashed.Name)
 	}
-	if r.Cause != report.CauseMemberLost || r.NextCommand != "" {
-		t.Errorf("got cause %q and next command %q, want a lost member and no command", r.Cause, r.NextCommand)
+	if r.Cause != report.CauseMemberLost || r.NextCommand != "parallax runbook member-lost" {
+		t.Errorf("got cause %q and next command %q, want a lost member and its runbook", r.Cause, r.NextCommand)
 	}
 
-	expectRefusal(t, c, "check")
+	args := []string{"check", endpointsFlag(c), "--wait=2s"}
+	harness.ExpectReport(t, append(args, "--read-keys"), 3, "no_spare_voter")
+	others := c.OtherMembers(crashed)
+	harness.ExpectReport(t, args, 1, "missing_record "+fatalKeys[0]+" on "+others[0].Name+","+others[1].Name)
+	requireOneCrash(t, c)
 
-	harness.ExpectReport(t, []string{"check", "--force", endpointsFlag(c), "--wait=2s"}, 3)
+	harness.ExpectReport(t, append(args, "--read-keys", "--force"), 3)
 	harness.Eventually(t, "the forced check to stop another member", func() bool { return len(exitedMembers(c)) == 2 })
 }
 
-// readWithCollect collects the members' databases, which stops one member, and
-// compares one of them with the cluster.
-func readWithCollect(t *testing.T, c *cluster.Cluster) {
-	dir := filepath.Join(t.TempDir(), "bundle")
-	out, _ := harness.RunParallax(t, "collect", dir, endpointsFlag(c), "--wait=5s")
-	files := bundleFiles(t, dir, "snapshot.db")
-	if len(files) == 0 {
-		t.Fatalf("collect saved no database:\n%s", out)
+// readWithSnapshots runs the commands that read databases, which name the keys and
+// stop no member. It then follows their advice, and heals the keys with a put.
+func readWithSnapshots(t *testing.T, c *cluster.Cluster) {
+	var facts []string
+	for _, key := range fatalKeys {
+		facts = append(facts, "missing_record "+key+" on m1,m2,m3")
 	}
-	requireOneCrash(t, c)
-	expectRefusal(t, c, "check-snapshot", files[0])
-}
+	files := checkAndSave(t, c, facts...)
+	harness.ExpectReport(t, []string{"check-snapshot", files[0], endpointsFlag(c)}, 1, facts...)
+	reporttest.ExpectFacts(t, expectCause(t, c, 1, report.CauseIndex), facts...)
 
-// expectRefusal runs a command while one member is down, and verifies that it
-// leaves the others alone and says why.
-func expectRefusal(t *testing.T, c *cluster.Cluster, args ...string) {
-	t.Helper()
-	harness.ExpectReport(t, append(args, endpointsFlag(c), "--wait=2s"), 3, "no_spare_voter")
-	requireOneCrash(t, c)
+	for _, key := range fatalKeys {
+		_, err := c.Put(t.Context(), key, "healed")
+		must(t, err)
+	}
+	must(t, c.WaitApplied(t.Context()), c.Members[2].Restart(t.Context()))
+	harness.ExpectReport(t, []string{"check", endpointsFlag(c)}, 0, "keys_compared=2002")
+	harness.ExpectReport(t, []string{"check", "--read-keys", endpointsFlag(c)}, 0, "keys_compared=2002")
 }
 
 func readWithThreeInstances(t *testing.T, c *cluster.Cluster) {
@@ -140,7 +142,7 @@ func startThreeInstances(t *testing.T, c *cluster.Cluster) []*parallax.Process {
 }
 
 func readWithSampler(t *testing.T, c *cluster.Cluster) {
-	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Flags: []string{"--scrub-interval=0"}})
+	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Flags: []string{"--scan-interval=0"}})
 	harness.WaitForMembers(t, p, 3)
 
 	// Parallax samples the keys in the branch of a transaction that was not

@@ -199,6 +199,11 @@ func logContains(t *testing.T, m *cluster.Member, text string) bool {
 	return bytes.Contains(log, []byte(text))
 }
 
+func lastLine(text string) string {
+	lines := strings.Split(strings.TrimSpace(text), "\n")
+	return lines[len(lines)-1]
+}
+
 // endpointsFlag returns an --endpoints flag with all members of c.
 func endpointsFlag(c *cluster.Cluster) string {
 	return "--endpoints=" + strings.Join(c.Endpoints(), ",")

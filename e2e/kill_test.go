@@ -36,7 +36,7 @@ func TestEventLog_SurvivesSIGKILL(t *testing.T) {
 	}
 	dataDir := t.TempDir()
 	options := parallax.Options{Endpoints: c.Endpoints(), IP: ip,
-		Flags: []string{"--data-dir=" + dataDir, "--scrub-interval=0"}}
+		Flags: []string{"--data-dir=" + dataDir, "--scan-interval=0"}}
 
 	sub := subscribe(t, loopback.URL("http", ip, 23791))
 	next := 0 // index of the next key to read

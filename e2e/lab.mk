@@ -14,13 +14,14 @@ bench: ## Measure the overhead of Parallax and of other proxies, and
 ## how many writes Parallax verifies (15 minutes). BEFORE adds an
 ## older binary. SECTIONS selects among overhead, throughput,
 ## coverage, guarantees, watch-memory, reference and quiet.
+## SECTIONS=check,scan compares KEYS keys (default 500000).
 ## More options: cd e2e && go run ./bench -h
 ## Example options: BEFORE=/tmp/parallax SECTIONS=quiet ROUNDS=10
 	-$(if $(findstring overhead,$(or $(SECTIONS),overhead)),command -v haproxy || e2e/bench/unpack-haproxy e2e/bin/haproxy)
 	cd e2e && $(GO) build -o bin/bench ./bench && PATH="$$PATH:$$PWD/bin/haproxy" exec bin/bench \
 		-rounds $(or $(ROUNDS),4) -measured $(or $(MEASURED),1s) -sections '$(SECTIONS)' -before '$(abspath $(BEFORE))' \
 		-baseline gateway -rows relay,gateway,haproxy,grpc-proxy,parallax-off,parallax-paused,parallax \
-		-workloads get,put,list-500,watch-1000
+		-workloads get,put,list-500,watch-1000 $(if $(KEYS),-keys $(KEYS))
 
 .PHONY: track-record
 track-record: ## Reproduce real etcd bugs, and check that Parallax detects
@@ -40,6 +41,12 @@ repair: ## Repair damaged clusters by following what Parallax prints,
 ## Example options: ONLY=alarm ETCD=3.7.3
 	cd e2e && $(GO) test ./repair -count=1 -timeout=2h -parallel=4 -v -run '/$(ONLY)' -args -all -etcd='$(ETCD)'
 
+.PHONY: corruptions
+corruptions: ## Corrupt a backup COUNT times for each etcd version (default
+## 500), and check that etcd accepts those that Parallax passes.
+## Example option: SEED=7
+	cd e2e && $(GO) test ./corruption -count=1 -timeout=2h -v -args -corruptions=$(or $(COUNT),500) -seed=$(or $(SEED),1)
+
 .PHONY: e2e-patroni
 e2e-patroni: ## Fail over Patroni and PostgreSQL through Parallax, with
 ## mutual TLS and etcd authentication (3 minutes). Needs
@@ -56,6 +63,11 @@ chaos: ## Inject faults into consistent clusters, and check that no
 ## etcd's authentication. RESUME=1 resumes an interrupted run.
 ## Example options: DURATION=5m SEED=7 ETCD=3.6.16,3.7.3,mixed
 	cd e2e && $(GO) build -o bin/chaos ./chaos && exec bin/chaos healthy $(if $(DURATION),-duration $(DURATION)) $(if $(AUTH),-auth) $(CHAOS_FLAGS)
+
+.PHONY: chaos-check
+chaos-check: ## Run "parallax check" COUNT times (default 300) under chaos,
+## with mixed versions, and print the inconclusive share.
+	cd e2e && $(GO) test ./chaos -count=1 -timeout=2h -v -run '^TestCheck_' -args -checks=$(or $(COUNT),300)
 
 .PHONY: storms
 storms: ## Like chaos, but make one member diverge, and check that

@@ -3,7 +3,7 @@
 //
 // The shadow is the part of Parallax that compares members. It checks keys that
 // it samples from client traffic, which a tap decodes on each relayed
-// connection. The scrub is its background scan of all keys, and the monitor
+// connection. The scan compares all keys in the background, and the monitor
 // periodically compares revisions, leases and member lists. An incident is a
 // period of divergence, which Parallax reports as a series of events. To drain
 // a member is to move its clients to other members.

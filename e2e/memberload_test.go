@@ -24,8 +24,8 @@ import (
 const (
 	shadowReadLimit = 50
 	shadowByteLimit = 2 << 20
-	scrubReadLimit  = 100
-	scrubByteLimit  = 4 << 20
+	scanReadLimit   = 100
+	scanByteLimit   = 4 << 20
 
 	// monitorRequestLimit allows for two polls per second, each with at most 24
 	// Status requests and a few others, plus an occasional read, member list or
@@ -43,12 +43,12 @@ const largeValueSize = 64 << 10
 // TestServe_BoundsLoadOnMembers runs Parallax with its default settings, and
 // checks that the load that the members measure matches the load that Parallax
 // reports and stays within the rate limits. Clients read more than the shadow
-// can check, first by request count and then by bytes, and the scrub has more
+// can check, first by request count and then by bytes, and the scan has more
 // data to read than its limit allows during the test.
 func TestServe_BoundsLoadOnMembers(t *testing.T) {
 	t.Parallel()
 	const smallValueSize, window = 100, 7 * time.Second
-	const numLargeKeys = int((2*window+20*time.Second)/time.Second) * scrubByteLimit / largeValueSize
+	const numLargeKeys = int((2*window+20*time.Second)/time.Second) * scanByteLimit / largeValueSize
 	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd36,
 		ExtraFlags: []string{"--quota-backend-bytes=8589934592"}})
 	populateKeys(t, c, "/large/", numLargeKeys, largeValueSize)
@@ -82,7 +82,7 @@ func TestServe_BoundsLoadOnMembers(t *testing.T) {
 		harness.Eventually(t, "the initial bursts to be used up", func() bool {
 			m := harness.Metrics(t, p)
 			return parallax.Sum(m, workload.metric, id)-initial > 1.5*workload.burst &&
-				parallax.Sum(m, "parallax_scrub_member_response_bytes_total", id) > 1.5*scrubByteLimit
+				parallax.Sum(m, "parallax_scan_member_response_bytes_total", id) > 1.5*scanByteLimit
 		})
 
 		begin, before := time.Now(), meter.readCounters(t)
@@ -96,8 +96,8 @@ func TestServe_BoundsLoadOnMembers(t *testing.T) {
 		}
 	}
 
-	if n := harness.SumMetric(t, p, "parallax_scrub_full_scans_total"); n > 0 {
-		t.Error("the scrub completed a round, so it may not have run at its rate limit throughout")
+	if n := harness.SumMetric(t, p, "parallax_scan_passes_total"); n > 0 {
+		t.Error("the scan completed a round, so it may not have run at its rate limit throughout")
 	}
 }
 
@@ -122,10 +122,10 @@ type memberLoad struct {
 	// they may be included in one counter and missing from another.
 	inFlightBytes float64
 
-	// shadow, scrub and monitor are the load that Parallax reports for each of
+	// shadow, scan and monitor are the load that Parallax reports for each of
 	// its components.
-	shadow, scrub componentLoad
-	monitor       componentLoad
+	shadow, scan componentLoad
+	monitor      componentLoad
 }
 
 // componentLoad is the load that one component of Parallax puts on a member.
@@ -133,7 +133,7 @@ type componentLoad struct{ requests, bytes float64 }
 
 // reportedBytes returns the total number of response bytes that Parallax
 // reports.
-func (e memberLoad) reportedBytes() float64 { return e.shadow.bytes + e.scrub.bytes + e.monitor.bytes }
+func (e memberLoad) reportedBytes() float64 { return e.shadow.bytes + e.scan.bytes + e.monitor.bytes }
 
 // minus returns the load between the earlier reading b and e. The in-flight
 // bytes of both readings add up, because either can cause a discrepancy.
@@ -147,7 +147,7 @@ func (e memberLoad) minus(b memberLoad) memberLoad {
 		rangeRequests: e.rangeRequests - b.rangeRequests,
 		inFlightBytes: e.inFlightBytes + b.inFlightBytes,
 		shadow:        subtract(e.shadow, b.shadow),
-		scrub:         subtract(e.scrub, b.scrub),
+		scan:          subtract(e.scan, b.scan),
 		monitor:       subtract(e.monitor, b.monitor),
 	}
 }
@@ -162,13 +162,13 @@ func (meter *loadMeter) assertWithinLimits(
 	seconds := took.Seconds()
 	reported := load.reportedBytes()
 
-	// The scrub's requests are what remains after subtracting those of the
+	// The scan's requests are what remains after subtracting those of the
 	// other components, including the two requests per second of the probes.
-	load.scrub.requests = load.requests - load.shadow.requests - load.monitor.requests - 2*seconds
+	load.scan.requests = load.requests - load.shadow.requests - load.monitor.requests - 2*seconds
 	t.Logf("%s, saturated by %s for %.1f s, per second: %.1f requests (%.1f Range) and %.0f KiB; "+
-		"shadow %s, scrub %s, monitor %s", m.Name, saturates, seconds,
+		"shadow %s, scan %s, monitor %s", m.Name, saturates, seconds,
 		load.requests/seconds, load.rangeRequests/seconds, load.bytes/seconds/1024,
-		load.shadow.formatRate(seconds), load.scrub.formatRate(seconds), load.monitor.formatRate(seconds))
+		load.shadow.formatRate(seconds), load.scan.formatRate(seconds), load.monitor.formatRate(seconds))
 
 	// Each component can have one response in flight when the window starts or
 	// ends. The largest is the first page of a scan, which has 50 keys
@@ -186,12 +186,12 @@ func (meter *loadMeter) assertWithinLimits(
 	}{
 		{"shadow requests", load.shadow.requests, shadowReadLimit, shadowReadLimit / 10},
 		{"shadow bytes", load.shadow.bytes, shadowByteLimit, shadowByteLimit},
-		{"scrub requests", load.scrub.requests, scrubReadLimit, 1},
-		{"scrub bytes", load.scrub.bytes, scrubByteLimit, scrubByteLimit},
+		{"scan requests", load.scan.requests, scanReadLimit, 1},
+		{"scan bytes", load.scan.bytes, scanByteLimit, scanByteLimit},
 		{"monitor requests", load.monitor.requests, monitorRequestLimit, 0},
 		{"total requests", load.requests,
-			shadowReadLimit + scrubReadLimit + monitorRequestLimit + healthRequestLimit, 0},
-		{"total bytes", load.bytes, shadowByteLimit + scrubByteLimit, shadowByteLimit + scrubByteLimit},
+			shadowReadLimit + scanReadLimit + monitorRequestLimit + healthRequestLimit, 0},
+		{"total bytes", load.bytes, shadowByteLimit + scanByteLimit, shadowByteLimit + scanByteLimit},
 	} {
 		if allowed := limit.perSecond*seconds + limit.burst; limit.used > 1.05*allowed || limit.used == 0 {
 			t.Errorf("%s: %s: got %.0f in %.1f s, want more than 0 and at most %.0f",
@@ -231,7 +231,7 @@ func (meter *loadMeter) reportedAndClientLoad(t *testing.T, m *cluster.Member) (
 	e.shadow = componentLoad{
 		sum("parallax_shadow_member_reads_total"), sum("parallax_shadow_member_response_bytes_total"),
 	}
-	e.scrub.bytes = sum("parallax_scrub_member_response_bytes_total")
+	e.scan.bytes = sum("parallax_scan_member_response_bytes_total")
 	e.monitor = componentLoad{
 		sum("parallax_monitor_member_requests_total"), sum("parallax_monitor_member_response_bytes_total"),
 	}

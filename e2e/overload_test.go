@@ -26,7 +26,7 @@ import (
 
 // TestServe_ServesClientsUnderOverload combines 4,000 connections with one
 // watch each, 500 MiB responses, more requests than the shadow can check, a
-// continuous scrub, repeated runs of "parallax check", and 100 event
+// continuous scan, repeated runs of "parallax check", and 100 event
 // subscribers. Clients must be served, every watch must survive, dropped checks
 // must be counted, and memory must stay bounded (the fault isolation guarantee
 // in docs/design/guarantees.md). Latency is measured separately by e2e/bench,
@@ -49,7 +49,7 @@ func TestServe_ServesClientsUnderOverload(t *testing.T) {
 	c := cluster.StartT(t, cluster.Options{Version: etcd.Etcd36})
 	populateKeys(t, c, "/large/", numKeys, 1<<20)
 	p := parallax.StartT(t, parallax.Options{
-		Endpoints: c.Endpoints(), Flags: []string{"--scrub-interval=1s"},
+		Endpoints: c.Endpoints(), Flags: []string{"--scan-interval=1s"},
 	})
 	clients := harness.StartCheckingClients(t, p.ClientURL, "/honest", 3)
 	var watches []*http2.Framer
@@ -115,10 +115,10 @@ func TestServe_ServesClientsUnderOverload(t *testing.T) {
 	harness.AssertNoDivergence(t, p)
 }
 
-// TestScrub_BoundsMemoryWithManyDivergentKeys checks that Parallax needs little
+// TestScan_BoundsMemoryWithManyDivergentKeys checks that Parallax needs little
 // memory to handle many divergent keys, and that the log says that it does not
 // name them all (the bounded resources guarantee in docs/design/guarantees.md).
-func TestScrub_BoundsMemoryWithManyDivergentKeys(t *testing.T) {
+func TestScan_BoundsMemoryWithManyDivergentKeys(t *testing.T) {
 	const maxRSS = 150 << 20
 	numKeys := 2 * incident.MaxKeys
 	if *runAllScenarios {
@@ -128,8 +128,8 @@ func TestScrub_BoundsMemoryWithManyDivergentKeys(t *testing.T) {
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), NoClientListener: true,
 		Flags: []string{"--data-dir=" + t.TempDir()}})
 	waitForScannedKeys(t, p, float64(numKeys))
-	harness.Eventually(t, "the first scrub round", func() bool {
-		return harness.SumMetric(t, p, "parallax_scrub_full_scans_total") > 0
+	harness.Eventually(t, "the first scan round", func() bool {
+		return harness.SumMetric(t, p, "parallax_scan_passes_total") > 0
 	})
 	waitForEvent(t, p, func(e parallax.IncidentEvent) bool { return e.Kind == verify.MoreKeys })
 	if keys, n := len(p.DivergentKeys()), numAttributedFindings(p); keys != incident.MaxKeys || n > keys+1 {

@@ -24,7 +24,7 @@ import (
 // referenceWatchFlags enables the reference watch, and disables the full scan so
 // that it cannot find a divergent key first.
 func referenceWatchFlags(more ...string) []string {
-	return append([]string{parallax.WatchCompletenessFlag, "--scrub-interval=0"}, more...)
+	return append([]string{parallax.WatchCompletenessFlag, "--scan-interval=0"}, more...)
 }
 
 func waitForReferenceWatch(t *testing.T, p *parallax.Process, wantUp float64) {

@@ -74,9 +74,9 @@ func (b *backupFixture) runRestoreCommands(output string) {
 			b.t.Fatal(err)
 		}
 
-		_, line, found := strings.Cut(output, "\n    etcdutl ")
+		_, line, found := strings.Cut(output, "  etcdutl ")
 		for found && !strings.Contains(line[:strings.IndexByte(line, '\n')], " --name "+m.Name+" ") {
-			_, line, found = strings.Cut(line, "\n    etcdutl ")
+			_, line, found = strings.Cut(line, "  etcdutl ")
 		}
 		if !found {
 			b.t.Fatalf("no restore command for %s in\n%s", m.Name, output)

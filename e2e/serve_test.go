@@ -77,7 +77,7 @@ func TestServe_ReloadsConfigAndPausesShadow(t *testing.T) {
 	}
 	write(configFile, "shadow-max-reads-per-second: 0\n")
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true, PauseFile: pauseFile,
-		Flags: []string{"--config=" + configFile, "--scrub-interval=0"}})
+		Flags: []string{"--config=" + configFile, "--scan-interval=0"}})
 	harness.WaitForMembers(t, p, 3)
 	client := harness.Connect(t, p.ClientURL)
 

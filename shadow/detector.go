@@ -4,7 +4,7 @@
 //
 // The [Detector] runs three sources of results:
 //   - The sampler (package sampler) compares the keys that clients use.
-//   - The scrubber (package scrub) repeatedly scans all keys.
+//   - The scanner (package scan) repeatedly compares all keys.
 //   - The monitor (package monitor) polls revisions, leases and member lists.
 //
 // The first two read keys through package kvcheck, which confirms mismatches
@@ -34,7 +34,7 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
-	"github.com/etcd-parallax/parallax/shadow/scrub"
+	"github.com/etcd-parallax/parallax/shadow/scan"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -42,10 +42,10 @@ import (
 type Config struct {
 	// Limits holds the initial rate limits. See [Detector.SetLimits].
 	Limits Limits
-	// ScrubInterval is the time within which the scrubber should compare every
+	// ScanInterval is the time within which the scanner should compare every
 	// key. If zero, it scans only while an open incident needs a scan in order to
 	// close.
-	ScrubInterval time.Duration
+	ScanInterval time.Duration
 	// CheckWatchCompleteness enables the reference watch, which receives every
 	// write from one member.
 	CheckWatchCompleteness bool
@@ -67,9 +67,9 @@ type Config struct {
 type Limits struct {
 	// Sampled limits the reads that check the keys that clients use.
 	Sampled kvcheck.RateLimit
-	// ScrubBytesPerSecond limits the scrubber's reads. If it is not positive, they
+	// ScanBytesPerSecond limits the scanner's reads. If it is not positive, they
 	// are not limited.
-	ScrubBytesPerSecond int64
+	ScanBytesPerSecond int64
 }
 
 // A Redactor hides the confidential parts of keys. createRevision is the
@@ -86,14 +86,14 @@ type Detector struct {
 	members       *cluster.Tracker
 	metrics       *sampler.Metrics
 	guard         *guard.Guard
-	breaker       *kvcheck.Breaker // shared by the sampled checks and the scrubber
+	breaker       *kvcheck.Breaker // shared by the sampled checks and the scanner
 	sampleChecker *kvcheck.Checker
 	scanChecker   *kvcheck.Checker
 
 	monitor          *monitor.Monitor
 	incident         *incident.Tracker
 	sampler          *sampler.Sampler
-	scrubber         *scrub.Scrubber
+	scanner          *scan.Scanner
 	guaranteeChecker *guarantee.Checker
 }
 
@@ -147,8 +147,7 @@ func New(cfg Config, tracker *cluster.Tracker) *Detector {
 		Metrics:  d.metrics,
 	})
 
-	scrubConfig := d.newScrubConfig(cfg)
-	d.scanChecker, d.scrubber = scrubConfig.Checker, scrub.New(scrubConfig)
+	d.scanner = d.newScanner(cfg)
 	d.guaranteeChecker = guarantee.New(guarantee.Config{
 		DurabilityKeyReader:  d.sampleChecker,
 		Members:              tracker,
@@ -178,7 +177,7 @@ func (d *Detector) Run(ctx context.Context, hashKey []byte) {
 	}
 
 	tasks := []func(context.Context) error{
-		d.pollCluster, d.sampler.Run, d.monitor.Run, d.scrubber.Run, d.guaranteeChecker.Run,
+		d.pollCluster, d.sampler.Run, d.monitor.Run, d.scanner.Run, d.guaranteeChecker.Run,
 	}
 	var wg sync.WaitGroup
 	for _, task := range tasks {
@@ -190,12 +189,17 @@ func (d *Detector) Run(ctx context.Context, hashKey []byte) {
 // SetLimits changes the rate limits, starting with the next request.
 func (d *Detector) SetLimits(limits Limits) {
 	d.sampler.SetRateLimit(limits.Sampled)
-	d.scanChecker.SetRateLimit(scrub.RateLimit(limits.ScrubBytesPerSecond))
+	d.scanChecker.SetRateLimit(scan.RateLimit(limits.ScanBytesPerSecond))
 }
 
 // SetPaused pauses or resumes all comparisons. Pausing takes effect with the
 // next request and drops the queued tasks.
-func (d *Detector) SetPaused(paused bool) { d.guard.SetPaused(paused) }
+func (d *Detector) SetPaused(paused bool) {
+	if d.IsPaused() && !paused {
+		d.scanner.Trigger()
+	}
+	d.guard.SetPaused(paused)
+}
 
 // IsPaused reports whether shadow reads are paused.
 func (d *Detector) IsPaused() bool { return d.guard.IsPaused() }
@@ -220,8 +224,8 @@ func (d *Detector) Alarms() map[quorum.MemberID][]string { return d.monitor.Alar
 // RuleCoverage returns the result of [monitor.Monitor.Coverage].
 func (d *Detector) RuleCoverage() []monitor.RuleCoverage { return d.monitor.Coverage() }
 
-// ScrubStatus returns the result of [scrub.Scrubber.Status].
-func (d *Detector) ScrubStatus() *scrub.Status { return d.scrubber.Status() }
+// ScanStatus returns the result of [scan.Scanner.Status].
+func (d *Detector) ScanStatus() scan.Status { return d.scanner.Status() }
 
 // TrafficCounts returns the result of [sampler.Metrics.Totals].
 func (d *Detector) TrafficCounts() (sampled, compared, dropped int64) { return d.metrics.Totals() }

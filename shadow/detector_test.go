@@ -81,7 +81,7 @@ func TestDetector_LogsPanicAndRestartsComponent(t *testing.T) {
 		metric string
 	}{
 		{"sampler", 0, "parallax_shadow_checks_total"},
-		{"scrub", time.Hour, "parallax_scrub_full_scans_total"},
+		{"scan", time.Hour, "parallax_scan_passes_total"},
 		{"monitor", 0, "parallax_monitor_polls_total"},
 	} {
 		t.Run(tc.component, func(t *testing.T) {

@@ -31,7 +31,7 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 var unlimitedRates = kvcheck.RateLimit{ReadsPerSecond: 1e6, BytesPerSecond: 1e9}
 
 // A detectorFixture runs a Detector's sampled checks against a cluster of fake
-// members. The monitor and the scrubber do not run, so that tests can count
+// members. The monitor and the scanner do not run, so that tests can count
 // requests and know which check found a divergence.
 type detectorFixture struct {
 	*Detector

@@ -25,6 +25,7 @@ func (d *Detector) pollCluster(ctx context.Context) error {
 	ticker := time.NewTicker(time.Second)
 	defer ticker.Stop()
 	for ctx.Err() == nil {
+		d.incident.RecordCoverage(d.scanner.Coverage())
 		d.incident.Update()
 		d.pruneRateLimiters()
 		// A new connection starts a scan, which can rule out only the transfers that
@@ -70,7 +71,7 @@ func (d *Detector) pruneRateLimiters() {
 
 // readSnapshotTransfers passes the members' snapshot transfers to the incident
 // tracker. A transfer can prevent a drain until a later scan finds all members
-// equal, so a new one expedites the scan.
+// equal, so a new one triggers a scan.
 func (d *Detector) readSnapshotTransfers(ctx context.Context) {
 	requestedAt := time.Now()
 	transfers := d.members.SnapshotTransfers(ctx).Transfers
@@ -81,6 +82,6 @@ func (d *Detector) readSnapshotTransfers(ctx context.Context) {
 
 	isNew := func(t quorum.SnapshotTransfer) bool { return !t.ObservedAt.Before(requestedAt) }
 	if slices.ContainsFunc(transfers, isNew) {
-		d.scrubber.Expedite("a member received a raft snapshot")
+		d.scanner.Trigger()
 	}
 }

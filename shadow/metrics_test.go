@@ -60,7 +60,7 @@ func TestDetector_DeletesAllSeriesOfRemovedMember(t *testing.T) {
 	var metricsPerMember int
 	testkit.Eventually(t, "member 3 to be scanned", func() bool {
 		metricsPerMember = len(metricNamesForMember(t, registry, "3"))
-		return sumMetric(t, registry, "parallax_scrub_member_response_bytes_total", "3") > 0 &&
+		return sumMetric(t, registry, "parallax_scan_member_response_bytes_total", "3") > 0 &&
 			sumMetric(t, registry, "parallax_monitor_member_covered", "3") > 0
 	})
 

@@ -87,11 +87,11 @@ func TestCommandsEscapeTextFromEtcd(t *testing.T) {
 				{"check"},
 				{"check", "--output=json", "--prefix=/"},
 				{"check-snapshot", backup},
-				{"check", "--verbose"},
-				{"collect", filepath.Join(dir, "evidence")},
+				{"check", "--verbose", "--read-keys", "--force"},
+				{"check", "--verbose", "--save", filepath.Join(dir, "evidence")},
 			} {
 				var output testkit.LogBuffer
-				args = append(args, "--endpoints="+c.URLs()[0], "--wait=1s", "--force")
+				args = append(args, "--endpoints="+c.URLs()[0], "--wait=1s")
 				command.Run(t.Context(), args, nil, &output, &output)
 				servetest.CheckEscaped(t, strings.Join(args, " "), output.String())
 				allOutput.WriteString(output.String())

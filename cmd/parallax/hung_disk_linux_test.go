@@ -108,7 +108,7 @@ func TestServe_FailsIfRequiredFileHangs(t *testing.T) {
 }
 
 // A divergent key must be reported while --data-dir hangs, whether it is found
-// through client traffic or by the scrubber.
+// through client traffic or by the scanner.
 func TestServe_ReportsDivergenceWhileDataDirHangs(t *testing.T) {
 	for _, clientReadsKey := range []bool{true, false} {
 		t.Run(fmt.Sprint("client reads key: ", clientReadsKey), func(t *testing.T) {

@@ -50,7 +50,7 @@ func TestServe_SaturatedShadowDoesNotSlowClients(t *testing.T) {
 	// These constants index the clients and their measurements.
 	const baseline, saturated = 0, 1
 	withoutShadow := startServeProcess(t, endpointsFlag(c), "--shadow=false")
-	withShadow := startServeProcess(t, endpointsFlag(c), "--scrub-interval=1s", "--shadow-max-reads-per-second=1000000")
+	withShadow := startServeProcess(t, endpointsFlag(c), "--scan-interval=1s", "--shadow-max-reads-per-second=1000000")
 	clients := []pb.KVClient{
 		baseline:  servetest.NewKVClient(t, withoutShadow.clientAddr),
 		saturated: servetest.NewKVClient(t, withShadow.clientAddr),

@@ -13,7 +13,6 @@ import (
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
-	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
@@ -107,7 +106,7 @@ func TestRedactKeysMeansTheSameInAllCommands(t *testing.T) {
 				t.Fatal(err)
 			}
 			for _, prefix := range tt.prefixes {
-				if visible, _ := redact.VisiblePrefix(redactor.Key(prefix+"name", 0)); visible != prefix {
+				if visible, _, _ := strings.Cut(redactor.Key(prefix+"name", 0), "<redacted"); visible != prefix {
 					t.Errorf("check: visible part of the key = %q, want %q", visible, prefix)
 				}
 			}

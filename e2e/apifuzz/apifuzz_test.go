@@ -48,7 +48,7 @@ func TestRandomRequests_CauseNoFalsePositives(t *testing.T) {
 		t.Run(version, func(t *testing.T) {
 			c := cluster.StartT(t, cluster.Options{Version: version})
 			p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true, Flags: []string{
-				"--shadow-max-reads-per-second=1000", "--scrub-interval=10s", parallax.WatchCompletenessFlag,
+				"--shadow-max-reads-per-second=1000", "--scan-interval=10s", parallax.WatchCompletenessFlag,
 			}})
 			writeCompactedHistory(t, c)
 

@@ -31,6 +31,7 @@ type benchmark struct {
 	measureDuration time.Duration // the base duration of one measurement; some workloads use a multiple
 	quick           bool          // minimize the work, because the run is only a smoke test
 	sections        []*section
+	numLargeKeys    int // zero unless the sections need the large database
 
 	parallaxPath  string // the path of the Parallax binary
 	etcdPath      string // the path of the etcd binary

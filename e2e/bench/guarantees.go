@@ -23,7 +23,7 @@ var referenceConfig = proxyConfig{
 	"**Parallax**, `" + parallax.WatchCompletenessFlag + "`",
 	func(b *benchmark, p *runningProxy) (string, []string) {
 		p.hasReferenceWatch = true
-		return parallaxCommand(disableScrubFlag, parallax.WatchCompletenessFlag)(b, p)
+		return parallaxCommand(disableScanFlag, parallax.WatchCompletenessFlag)(b, p)
 	},
 }
 

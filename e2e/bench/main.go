@@ -11,6 +11,7 @@
 package main
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"flag"
@@ -49,7 +50,9 @@ func parseFlags(args []string) (*benchmark, error) {
 	olderParallaxPath := flags.String("before", "", "`path` of another Parallax binary to measure in extra rows")
 	flags.StringVar(&b.haproxyPath, "haproxy", "haproxy", "`path` of the HAProxy binary")
 	sectionFilter := flags.String("sections", "",
-		"run only the sections with these `names`: "+strings.Join(namesOf(newSections(nil, nil, "")), " "))
+		"run only the sections with these `names`: "+strings.Join(namesOf(newSections(nil, nil, "")), " ")+
+			"; or, on a large database: "+strings.Join(namesOf(newLargeSections(0)), " "))
+	numLargeKeys := flags.Int("keys", 500_000, "number of keys in the large database")
 	baseline := flags.String("baseline", relayName,
 		"`name` of the proxy that the overhead section compares the others with")
 	proxyFilter := flags.String("rows", "",
@@ -61,8 +64,8 @@ func parseFlags(args []string) (*benchmark, error) {
 	if err := flags.Parse(args); err != nil {
 		return nil, err
 	}
-	if flags.NArg() > 0 || b.rounds < 1 || b.measureDuration <= 0 {
-		return nil, fmt.Errorf("want no positional arguments (got %q) and positive -rounds and -measured", flags.Args())
+	if flags.NArg() > 0 || b.rounds < 1 || b.measureDuration <= 0 || *numLargeKeys < 1 {
+		return nil, fmt.Errorf("want no positional arguments (got %q) and positive numbers", flags.Args())
 	}
 	if b.quick {
 		b.measureDuration = 10 * time.Millisecond
@@ -71,16 +74,30 @@ func parseFlags(args []string) (*benchmark, error) {
 	proxies, proxiesErr := selectByName(allProxyConfigs, *proxyFilter)
 	_, baselineErr := selectByName(allProxyConfigs, *baseline)
 	workloads, workloadsErr := selectByName(allWorkloads, *workloadFilter)
-	sections, sectionsErr := selectByName(newSections(proxies, workloads, *baseline), *sectionFilter)
+	sections := newSections(proxies, workloads, *baseline)
+	if *sectionFilter != "" {
+		sections = append(sections, newLargeSections(*numLargeKeys)...)
+	}
+	sections, sectionsErr := selectByName(sections, *sectionFilter)
 	if err := errors.Join(proxiesErr, baselineErr, workloadsErr, sectionsErr); err != nil {
 		return nil, err
 	}
+	if sections[0].isLarge {
+		b.numLargeKeys = *numLargeKeys
+	}
 	for _, s := range sections {
+		if s.isLarge != sections[0].isLarge {
+			return nil, fmt.Errorf("sections %s and %s need different data, so run them separately", sections[0], s)
+		}
 		if err := s.skipHAProxyIfMissing(b.haproxyPath); err != nil {
 			return nil, err
 		}
 		if *olderParallaxPath != "" {
-			s.addOlderParallax(*olderParallaxPath)
+			program, err := os.ReadFile(*olderParallaxPath)
+			if err != nil {
+				return nil, err
+			}
+			s.addOlderParallax(*olderParallaxPath, bytes.Contains(program, []byte("scrub-interval")))
 		}
 	}
 	b.sections = sections

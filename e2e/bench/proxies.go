@@ -45,17 +45,17 @@ const (
 	// row for the binary in the -before flag.
 	olderSuffix = "-before"
 
-	// backgroundReadersName is the name of the control for the "parallax-scrub"
+	// backgroundReadersName is the name of the control for the "parallax-scan"
 	// row. Parallax's background scan is off, and ordinary clients read from
 	// each member at the scan's full rate instead. The two rows therefore
 	// differ only in which process does the reading.
 	backgroundReadersName = "readers"
 
-	// disableScrubFlag turns off Parallax's background scan of all keys, to
+	// disableScanFlag turns off Parallax's background scan of all keys, to
 	// approximate its steady state. The first scan runs at full rate as soon as
 	// Parallax starts, so it would dominate in a process that lives for only a
 	// few seconds.
-	disableScrubFlag = "--scrub-interval=0"
+	disableScanFlag = "--scan-interval=0"
 
 	// connectionsPerProxy is the number of client connections that carry a
 	// workload.
@@ -65,7 +65,7 @@ const (
 var (
 	shadowOffConfig = proxyConfig{shadowOffName, "**Parallax**, `--shadow=false`", parallaxCommand("--shadow=false")}
 
-	defaultParallaxConfig = proxyConfig{parallaxName, "**Parallax**, defaults", parallaxCommand(disableScrubFlag)}
+	defaultParallaxConfig = proxyConfig{parallaxName, "**Parallax**, defaults", parallaxCommand(disableScanFlag)}
 )
 
 // allProxyConfigs lists the proxies of the overhead section in the order in
@@ -79,11 +79,11 @@ var allProxyConfigs = []proxyConfig{
 	shadowOffConfig,
 	{pausedName, "**Parallax**, reads paused, tap on", pausedParallaxCommand},
 	defaultParallaxConfig,
-	{"parallax-scrub", "**Parallax**, scrub at its full rate", parallaxCommand("--scrub-interval=1s")},
+	{"parallax-scan", "**Parallax**, scan at its full rate", parallaxCommand("--scan-interval=1s")},
 	{
 		backgroundReadersName,
-		"**Parallax**, defaults, plus ordinary clients that read as much as the scrub",
-		parallaxCommand(disableScrubFlag),
+		"**Parallax**, defaults, plus ordinary clients that read as much as the scan",
+		parallaxCommand(disableScanFlag),
 	},
 }
 
@@ -130,7 +130,7 @@ EOF`
 // pausedParallaxCommand runs Parallax with the shadow's reads paused. Any
 // existing file serves as the pause file.
 func pausedParallaxCommand(b *benchmark, p *runningProxy) (string, []string) {
-	return parallaxCommand(disableScrubFlag, "--shadow-pause-file="+p.logPath())(b, p)
+	return parallaxCommand(disableScanFlag, "--shadow-pause-file="+p.logPath())(b, p)
 }
 
 // parallaxCommand returns a function that builds the command line of
@@ -151,6 +151,8 @@ func parallaxCommand(extraFlags ...string) func(*benchmark, *runningProxy) (stri
 // A runningProxy is a proxy process and the clients that are connected to it.
 type runningProxy struct {
 	*process.Process
+	name          string // of its row
+	path          string // of its binary
 	listenAddress string
 	adminURL      string // empty unless the proxy is Parallax
 	isOlderBinary bool   // the proxy is the binary in the -before flag
@@ -163,7 +165,7 @@ type runningProxy struct {
 // startProxy starts a proxy process, and returns once each of its clients has
 // completed a request.
 func (b *benchmark) startProxy(ctx context.Context, cfg proxyConfig) (p *runningProxy, err error) {
-	p = &runningProxy{listenAddress: b.nextListenAddress()}
+	p = &runningProxy{name: cfg.name, listenAddress: b.nextListenAddress()}
 	p.dir, err = os.MkdirTemp(b.tempDir, cfg.name+"-")
 	if err != nil {
 		return nil, err
@@ -175,6 +177,7 @@ func (b *benchmark) startProxy(ctx context.Context, cfg proxyConfig) (p *running
 	defer logFile.Close()
 
 	path, args := cfg.command(b, p)
+	p.path = path
 	p.Process, err = process.Start(process.Spec{
 		Path:            path,
 		Args:            args,

@@ -20,6 +20,10 @@ type section struct {
 	workloads   []workload
 	baseline    string // the name of the proxy that ratios refer to; without its row, they are omitted
 
+	// isLarge means that the section needs the large database. It runs only if it is
+	// selected, and only with other such sections.
+	isLarge bool
+
 	// prepare, if non-nil, is called before the first round.
 	prepare func(*benchmark, context.Context) error
 }
@@ -62,7 +66,7 @@ func newSections(proxies []proxyConfig, workloads []workload, baseline string) [
 		description: "2,000 puts per second to distinct keys of 1 KiB, with `" + raisedLimitFlag + "`." + units,
 		proxies: []proxyConfig{
 			shadowOffConfig,
-			{parallaxName, "**Parallax**, raised limits", parallaxCommand(disableScrubFlag, raisedLimitFlag)},
+			{parallaxName, "**Parallax**, raised limits", parallaxCommand(disableScanFlag, raisedLimitFlag)},
 		},
 		baseline: shadowOffName,
 		workloads: []workload{{name: "put", measure: measureCoverage, columns: []column{
@@ -129,8 +133,9 @@ func (s *section) proxyIndex(name string) int {
 }
 
 // addOlderParallax adds rows that run the Parallax binary at path with the same
-// flags as the section's main Parallax rows.
-func (s *section) addOlderParallax(path string) {
+// flags as the section's main Parallax rows. saysScrub means that the binary
+// calls the scan "scrub".
+func (s *section) addOlderParallax(path string, saysScrub bool) {
 	for _, name := range []string{pausedName, parallaxName} {
 		i := s.proxyIndex(name)
 		if i < 0 {
@@ -143,6 +148,9 @@ func (s *section) addOlderParallax(path string) {
 			command: func(b *benchmark, p *runningProxy) (string, []string) {
 				p.isOlderBinary = true
 				_, args := current.command(b, p)
+				if i := slices.Index(args, disableScanFlag); i >= 0 && saysScrub {
+					args[i] = "--scrub-interval=0"
+				}
 				return path, args
 			},
 		})

@@ -56,8 +56,12 @@ var (
 )
 
 // bulkKeys returns 100 MB of keys, which give Parallax's background scan
-// something to read. In quick mode, it returns a much smaller set.
+// something to read. In quick mode, it returns a much smaller set, and for the
+// large sections the set that they compare.
 func (b *benchmark) bulkKeys() load.KeySet {
+	if b.numLargeKeys > 0 {
+		return load.KeySet{Prefix: "/registry/configmaps/default/", Count: b.numLargeKeys, ValueSize: 1 << 10}
+	}
 	if b.quick {
 		return listKeys
 	}

@@ -63,7 +63,7 @@ func TestChaos_NoFalsePositivesOnHealthyCluster(t *testing.T) {
 			// These minimums hold after a single round, however busy the host
 			// is.
 			if len(r.faultCounts) < 3 || r.sumMetric(checksMetric, `verdict="consistent"`) < 20 ||
-				r.sumMetric(scrubbedKeysMetric) == 0 || len(r.resourceSamples) == 0 || r.watchCounts["events"] == 0 {
+				r.sumMetric(scannedKeysMetric) == 0 || len(r.resourceSamples) == 0 || r.watchCounts["events"] == 0 {
 				t.Error("too few faults or comparisons were run to rule out false positives")
 			}
 		})

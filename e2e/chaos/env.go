@@ -89,12 +89,10 @@ const (
 
 // aggressiveCheckFlags make Parallax compare members much more often than it
 // does by default, so that any false positive is more likely to show up.
-var aggressiveCheckFlags = []string{"--shadow-max-reads-per-second=1000", "--scrub-interval=10s"}
+var aggressiveCheckFlags = []string{"--shadow-max-reads-per-second=1000", "--scan-interval=10s"}
 
-// newChaosEnv starts the cluster, Parallax and the background clients. It
-// returns a non-nil environment even on error, and the caller must always close
-// it.
-func newChaosEnv(ctx context.Context, cfg envConfig) (*chaosEnv, error) {
+// newChaosCluster is like newChaosEnv, but starts only the cluster.
+func newChaosCluster(ctx context.Context, cfg envConfig) (*chaosEnv, error) {
 	e := &chaosEnv{
 		Env:           &harness.Env{},
 		envConfig:     cfg,
@@ -135,6 +133,17 @@ func newChaosEnv(ctx context.Context, cfg envConfig) (*chaosEnv, error) {
 		// fault. The lowest bcrypt cost keeps frequent logins cheap.
 		ExtraFlags: []string{"--strict-reconfig-check=false", "--bcrypt-cost=4"},
 	})
+	if err == nil && cfg.auth {
+		err = e.enableAuth(ctx)
+	}
+	return e, err
+}
+
+// newChaosEnv starts the cluster, Parallax and the background clients. It
+// returns a non-nil environment even on error, and the caller must always close
+// it.
+func newChaosEnv(ctx context.Context, cfg envConfig) (*chaosEnv, error) {
+	e, err := newChaosCluster(ctx, cfg)
 	if err != nil {
 		return e, err
 	}
@@ -147,9 +156,6 @@ func newChaosEnv(ctx context.Context, cfg envConfig) (*chaosEnv, error) {
 		flags = append(flags, parallax.WatchCompletenessFlag)
 	}
 	if cfg.auth {
-		if err := e.enableAuth(ctx); err != nil {
-			return e, err
-		}
 		// Parallax's own requests use tokens, which the faults invalidate.
 		flags = append(flags, "--user="+cluster.RootUser+":"+cluster.RootPassword)
 	}

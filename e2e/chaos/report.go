@@ -14,8 +14,8 @@ import (
 
 // These Parallax metrics count the key comparisons that it has performed.
 const (
-	checksMetric       = "parallax_shadow_checks_total"
-	scrubbedKeysMetric = "parallax_scrub_compared_keys_total"
+	checksMetric      = "parallax_shadow_checks_total"
+	scannedKeysMetric = "parallax_scan_compared_keys_total"
 )
 
 // A report accumulates the results of injecting faults into one healthy
@@ -120,10 +120,10 @@ func (r *report) String() string {
 		r.requestsSucceeded, r.requestsFailed)
 	writeRow("  Parallax", "%v", r.proxiedWorkload)
 	writeRow("  direct", "%v", r.directWorkload)
-	writeRow("comparisons", "%.0f checks consistent, %.0f divergent; %.0f keys scrubbed",
+	writeRow("comparisons", "%.0f checks consistent, %.0f divergent; %.0f keys scanned",
 		r.sumMetric(checksMetric, `verdict="consistent"`),
 		r.sumMetric(checksMetric, `verdict="divergent"`),
-		r.sumMetric(scrubbedKeysMetric))
+		r.sumMetric(scannedKeysMetric))
 	writeRow("parallax check", "%d consistent, %d inconclusive; %d investigated a lagging member",
 		r.checkExitCodes[checkExitConsistent], r.checkExitCodes[checkExitInconclusive], r.numLagInvestigations)
 	writeRow("inconclusive", "%v", parallax.InconclusiveByReason(r.metrics))

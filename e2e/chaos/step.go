@@ -142,7 +142,7 @@ func newComparisonCounts(metrics map[string]float64) comparisonCounts {
 		keyChecks: parallax.Sum(metrics, checksMetric, `verdict="consistent"`),
 		revisionChecks: parallax.Sum(metrics, "parallax_monitor_checks_total",
 			`check="revision"`, `verdict="consistent"`),
-		fullScans: parallax.Sum(metrics, "parallax_scrub_full_scans_total", `result="complete"`),
+		fullScans: parallax.Sum(metrics, "parallax_scan_passes_total", `result="complete"`),
 	}
 }
 

@@ -35,6 +35,7 @@ var skippedCommands = map[string]string{
 
 	// These commands need a cluster in a particular state.
 	"etcdctl --endpoints=$KEEP alarm disarm &&":   "see TestRunbook_DisarmsAlarmCausedByOldRevisions",
+	"etcdctl --endpoints=$KEEP put ":              "see TestRunbook_HealsKeyThatIsOnlyInIndex",
 	"cp -aT /var/lib/etcd ":                       "see TestRunbook_RepairsWhileAnotherMemberIsDown",
 	"parallax check-snapshot /var/lib/etcd-copy ": "see TestRunbook_RepairsWhileAnotherMemberIsDown",
 	"parallax repair ":                            "see TestRunbook_RepairsWhileAnotherMemberIsDown",

@@ -84,6 +84,9 @@ func (e *testEnv) substitutions() []string {
 	return pairs
 }
 
+// With the default cost, a login can time out on a busy machine.
+var cheapLogins = []string{"--bcrypt-cost=4"}
+
 // placeholderPattern matches an upper-case word, which readers replace with a
 // value from the output of an earlier command. It includes a leading $, so that
 // shell variables are left alone.
@@ -112,7 +115,7 @@ func (r *docRunner) substitute(text string) string {
 		case "PASSWORD":
 			return testPassword
 		case "FILE":
-			snapshots, err := filepath.Glob(filepath.Join(r.dir, "bundle-*", "*", "snapshot.db"))
+			snapshots, err := filepath.Glob(filepath.Join(r.dir, "evidence", "*.db"))
 			r.must(err)
 			return snapshots[0]
 		}
@@ -235,7 +238,7 @@ func (e *testEnv) enableAuth(ctx context.Context) error {
 func newEnvWithClusters(t *testing.T) *testEnv {
 	t.Helper()
 	e := newEnv(t)
-	e.tlsCluster = cluster.StartT(t, cluster.Options{TLS: true})
+	e.tlsCluster = cluster.StartT(t, cluster.Options{TLS: true, ExtraFlags: cheapLogins})
 	e.serverCert = e.tlsCluster.CA.Issue("server", testkit.WithHosts(e.ip))
 	e.clientCert = e.tlsCluster.CA.Issue("apiserver-etcd-client",
 		testkit.WithCommonName("kube-apiserver-etcd-client"))

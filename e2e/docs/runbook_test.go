@@ -2,6 +2,7 @@ package docs
 
 import (
 	"bufio"
+	"context"
 	"errors"
 	"fmt"
 	"os"
@@ -137,7 +138,6 @@ func TestRunbook_DisarmsAlarmCausedByOldRevisions(t *testing.T) {
 				_, err := r.plainCluster.Put(t.Context(), k, "right")
 				r.must(err)
 			}
-			r.isDivergent = false
 
 			leader := r.leader()
 			leader.Flags = append(leader.Flags, cluster.CorruptCheckFlag(version, time.Second))
@@ -146,7 +146,8 @@ func TestRunbook_DisarmsAlarmCausedByOldRevisions(t *testing.T) {
 			r.waitForCorruptAlarm()
 
 			r.setRunbookVariables()
-			r.runToCompletion("parallax check --endpoints $ALL")
+			r.runToCompletion("parallax check --endpoints $ALL -o json | tee report.json")
+			r.runToCompletion(`grep -q changed_history report.json && ! grep 'repair remove' report.json || exit 2`)
 			r.runRunbookCommand("alarm", "alarm disarm &&")
 			numChecks := func() int { return countInLog(t, leader, "finished peer corruption check") }
 			for before := numChecks(); numChecks() < before+2; {
@@ -155,6 +156,34 @@ func TestRunbook_DisarmsAlarmCausedByOldRevisions(t *testing.T) {
 			r.assertClusterHealthy()
 		})
 	}
+}
+
+// TestRunbook_HealsKeyThatIsOnlyInIndex tests the procedure for etcd issue 22376.
+func TestRunbook_HealsKeyThatIsOnlyInIndex(t *testing.T) {
+	t.Parallel()
+	r := newRunnerWithCluster(t, cluster.Options{})
+	r.must(fault.ReproduceIssue22376(t.Context(), r.plainCluster.Client(), configMapKey(3)))
+	r.setRunbookVariables()
+	r.runToCompletion("(parallax check --endpoints $ALL || true) | grep " + configMapKey(3))
+
+	example := strings.NewReplacer("DAMAGED_KEY", configMapKey(3), "VALUE_PATH", " <(printf right)")
+	r.runCommand(example.Replace(r.runbookCommand("index", " put ")))
+	r.runToCompletion("parallax check --endpoints $ALL")
+
+	// After the compaction, a watch that replays the put cannot reach the lost record.
+	client := r.plainCluster.Client()
+	healed, err := client.Get(t.Context(), configMapKey(3))
+	r.must(err)
+	_, err = client.Compact(t.Context(), healed.Header.Revision)
+	r.must(err)
+	r.must(r.plainCluster.WaitApplied(t.Context()))
+	ctx, cancel := context.WithTimeout(t.Context(), commandTimeout)
+	defer cancel()
+	resp := <-client.Watch(ctx, configMapKey(3), clientv3.WithRev(healed.Header.Revision), clientv3.WithPrevKV())
+	if len(resp.Events) != 1 {
+		t.Errorf("the watch received %d events, want the put: %v", len(resp.Events), resp.Err())
+	}
+	r.assertClusterHealthy()
 }
 
 // TestRunbook_RecoversFromNoSpaceAlarm tests the procedure for a cluster that
@@ -237,7 +266,7 @@ func TestRunbook_IdentifiesRebootstrappedMember(t *testing.T) {
 
 	harness.Eventually(t, "check to report the foreign member", func() bool {
 		endpoints := strings.Join(r.plainCluster.Endpoints(), ",")
-		out, _ := harness.RunParallax(t, "check", "--force", "--wait=1s", "--endpoints="+endpoints)
+		out, _ := harness.RunParallax(t, "check", "--wait=1s", "--endpoints="+endpoints)
 		return strings.Contains(out, "belongs to cluster")
 	})
 	r.setRunbookVariables()

@@ -52,12 +52,6 @@ func (r *docRunner) runCommand(text string) {
 	before, after := r.manualSteps(text)
 	before()
 	text = r.substitute(text)
-
-	// With no Parallax running, the admin address is unreachable, and the
-	// bundle would be reported as incomplete.
-	if strings.Contains(text, "parallax collect") && r.server == nil {
-		text = "unset PARALLAX_LISTEN_ADMIN_URLS\n" + text
-	}
 	r.Logf("$ %s", strings.TrimSpace(text))
 
 	switch {

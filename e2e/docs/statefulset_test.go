@@ -141,8 +141,9 @@ func listenAddress(m *cluster.Member) string {
 func startStatefulSet(t *testing.T, useTLS bool) *cluster.Cluster {
 	var addresses []string
 	c := cluster.StartT(t, cluster.Options{
-		TLS:       useTLS,
-		ExtraSANs: []string{serviceHost},
+		ExtraFlags: cheapLogins,
+		TLS:        useTLS,
+		ExtraSANs:  []string{serviceHost},
 		Prepare: func(m *cluster.Member) error {
 			scheme, address, _ := strings.Cut(m.ClientURL, "://")
 			_, port, err := net.SplitHostPort(address)

@@ -6,9 +6,10 @@
 // Kill, because only a graceful shutdown flushes every applied entry to the
 // database.
 //
-// Each edit introduces only the fault that it is named for, and the member
-// restarts without reporting an error. An edit of a key leaves the member's
-// revision unchanged, provided that the most recent write was to another key.
+// Each edit introduces only the fault that it is named for. Unless it leaves a page
+// or an entry malformed, the member restarts without reporting an error. An edit of a
+// key leaves the member's revision unchanged, provided that the most recent write was
+// to another key.
 //
 // [ReproduceIssue18667] and [ReproduceIssue22376] do not edit a database. They
 // trigger etcd bugs through the client API.
@@ -18,6 +19,7 @@
 package fault
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"encoding/binary"
@@ -254,6 +256,33 @@ func ChangeLeaseTTL(dbPath string, leaseID int64, seconds byte) error {
 		// twice, the last occurrence wins.
 		const ttlFieldTag = 2 << 3 // protobuf field 2, varint wire type
 		return b.Put(key, append(slices.Clone(encoded), ttlFieldTag, seconds))
+	})
+}
+
+// AddMalformedLease adds a lease that etcd cannot decode, which prevents its start.
+func AddMalformedLease(dbPath string) error {
+	return editBucket(dbPath, "lease", func(b *bbolt.Bucket) error {
+		return b.Put(binary.BigEndian.AppendUint64(nil, 1), []byte{0xff})
+	})
+}
+
+// ChangeUser replaces a role of a user by one whose name has the same length.
+func ChangeUser(dbPath, user, role, newRole string) error {
+	return replaceInEntry(dbPath, "authUsers", user, role, newRole)
+}
+
+// ChangeRole replaces a prefix in the permissions of a role by one of the same length.
+func ChangeRole(dbPath, role, prefix, newPrefix string) error {
+	return replaceInEntry(dbPath, "authRoles", role, prefix, newPrefix)
+}
+
+func replaceInEntry(dbPath, bucket, key, text, newText string) error {
+	return editBucket(dbPath, bucket, func(b *bbolt.Bucket) error {
+		value := b.Get([]byte(key))
+		if !bytes.Contains(value, []byte(text)) {
+			return fmt.Errorf("entry %q does not contain %q", key, text)
+		}
+		return b.Put([]byte(key), bytes.ReplaceAll(value, []byte(text), []byte(newText)))
 	})
 }
 

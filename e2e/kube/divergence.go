@@ -40,7 +40,7 @@ func testMissingNode(
 		return "", err
 	}
 
-	// No client accesses the key, so only the scrub (the background full scan)
+	// No client accesses the key, so only the background scan
 	// can find it. Restart Parallax, because it starts a scan on startup.
 	restartedAt := time.Now()
 	proxy.endpoints = []string{healthy.ClientURL}

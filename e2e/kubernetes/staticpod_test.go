@@ -267,6 +267,7 @@ func waitUntilDrained(t *testing.T, n node) {
 // A kube-apiserver that filled its cache before the drain needs a restart.
 func testStaleCache(t *testing.T) {
 	restartAPIServer := func() {
+		cp3.run(t, "echo timeout: 60 >>/etc/crictl.yaml") // the default of 2 s is too short on a busy machine
 		cp3.run(t, kubernetesPage.block(t, "crictl stop"))
 		cp3.waitForAPIServer(t)
 	}

@@ -64,7 +64,7 @@ func TestProxy_LinearizableUnderProcessFaults(t *testing.T) {
 					Endpoints: c.Endpoints(),
 					Race:      true,
 					IP:        ip,
-					Flags:     []string{"--shadow-max-reads-per-second=1000", "--scrub-interval=10s"},
+					Flags:     []string{"--shadow-max-reads-per-second=1000", "--scan-interval=10s"},
 				},
 				faultCounts: make(map[string]int),
 			}

@@ -296,7 +296,7 @@ func (e *environment) beginMemberDown(divergent, down *cluster.Member) {
 	e.command("remove", divergent).expectRefusal("member-down")
 	dataCopy := e.TempDir()
 	e.must(os.CopyFS(dataCopy, os.DirFS(down.DataDir)))
-	e.newCommand(down, append([]string{"check-snapshot", dataCopy, "--force"}, e.connectionFlags()...)).
+	e.newCommand(down, append([]string{"check-snapshot", dataCopy}, e.connectionFlags()...)).
 		expect(1, "differs from "+divergent.Name)
 	e.must(divergent.Stop())
 }

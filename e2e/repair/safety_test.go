@@ -17,6 +17,7 @@ import (
 	"github.com/etcd-parallax/parallax/e2e/fault"
 	"github.com/etcd-parallax/parallax/e2e/harness"
 	"github.com/etcd-parallax/parallax/e2e/internal/disk"
+	"github.com/etcd-parallax/parallax/e2e/load"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
@@ -60,6 +61,29 @@ func TestRepair_HandlesUnusualClusters(t *testing.T) {
 			e.put(e.key(1), correctValue)
 			e.corrupt(e.m3)
 			e.suggestedRemove(e.m3).complete(e.key(3), "lost-writes-")
+		}},
+		{name: "different auth revision", hasAuth: true, run: func(e *environment) {
+			e.editDB(e.m3, fault.IncrementAuthRevision)
+			// A write would make the keys differ too.
+			e.command("remove", e.m3).complete("auth revision")
+		}},
+		{name: "too little memory, then --read-keys", run: func(e *environment) {
+			const smallLimit = "--max-memory=1MiB"
+			e.must(load.KeySet{Prefix: e.key("many-"), Count: 6000}.Populate(e.Context(), e.Client()))
+			e.corrupt(e.m3)
+			e.command("remove", e.m3, smallLimit).expectNoChange(exitRefused, "--max-memory")
+
+			// A revision offset is proved without a snapshot.
+			e.dropRevisions(e.m3)
+			e.command("remove", e.m3, smallLimit).
+				before(actStop, func() { e.Fatal("m3 is stopped, although the others cannot be compared") }).
+				expect(exitRefused, "the data to keep cannot be compared", "--max-memory", "--read-keys")
+			e.command("remove", e.m3, smallLimit, "--read-keys").complete("NOT listed")
+		}},
+		{name: "changed value, --read-keys", run: func(e *environment) {
+			e.corrupt(e.m3)
+			e.startWriters()
+			e.command("remove", e.m3, "--read-keys").complete(e.key(3), "lost-writes-")
 		}},
 		{name: "one of two wiped", size: 2, run: func(e *environment) {
 			e.must(e.WaitApplied(e.Context()), e.m2.Kill(), os.RemoveAll(e.m2.DataDir))

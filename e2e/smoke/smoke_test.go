@@ -45,9 +45,9 @@ func TestServe_ReportsNothingOnHealthyCluster(t *testing.T) {
 				return harness.SumMetric(t, p, "parallax_shadow_client_requests_total", `decision="rate_limited"`) > 0
 			})
 		} else {
-			harness.Eventually(t, "key checks and a scrub round", func() bool {
+			harness.Eventually(t, "key checks and a scan round", func() bool {
 				return harness.SumMetric(t, p, "parallax_shadow_checks_total", `verdict="consistent"`) > 100 &&
-					harness.SumMetric(t, p, "parallax_scrub_full_scans_total") > 0
+					harness.SumMetric(t, p, "parallax_scan_passes_total") > 0
 			})
 		}
 		clients.WaitForRounds(t, 100)
@@ -80,7 +80,7 @@ func TestServe_ReportsSkippedWrite(t *testing.T) {
 func TestServe_ReportsAndPersistsMissingKey(t *testing.T) {
 	t.Parallel()
 	dataDir := t.TempDir()
-	flags := []string{"--data-dir=" + dataDir, "--scrub-interval=0"}
+	flags := []string{"--data-dir=" + dataDir, "--scan-interval=0"}
 	env := harness.Start(t, harness.Options{Cluster: cluster.Options{Version: etcdVersion},
 		Parallax: parallax.Options{Flags: flags}})
 	client := harness.Connect(t, env.Parallax.ClientURL)

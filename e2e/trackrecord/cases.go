@@ -47,6 +47,10 @@ type reproduction struct {
 	// unused.
 	violation *violationScenario
 
+	// latentDamage is set if only "parallax check" runs, and must report this kind of
+	// difference. The remaining fields are then unused.
+	latentDamage verify.Kind
+
 	inject.Expectations
 
 	// checkPrefix is the key prefix under which "parallax check" must list
@@ -124,6 +128,25 @@ func allTestCases() []testCase {
 		Expectations: withEqualRevisions(inject.ExpectKeys(maskedPrefix, verify.ChangedKey)),
 		checkPrefix:  maskedPrefix,
 	}, binary.Etcd343)
+
+	add(reproduction{
+		id:           "11651-early",
+		etcdIssue:    "11651",
+		description:  "the same grants and restart, before any write is lost",
+		fixedVersion: binary.Etcd34,
+		enableAuth:   true,
+		reproduce:    reproduce11651BeforeLoss,
+		latentDamage: verify.AuthMismatch,
+	}, binary.Etcd343)
+
+	add(reproduction{
+		id:           "22376",
+		etcdIssue:    "22376",
+		description:  "a transaction that deletes and recreates a key, and a compaction at its revision",
+		fixedVersion: binary.Etcd355, // predates the bug, which has no fix
+		reproduce:    reproduce22376,
+		latentDamage: verify.MissingRecord,
+	}, binary.EtcdVersions()...)
 
 	add(reproduction{
 		id:           "14685",

@@ -145,6 +145,10 @@ func (r resultsByName) formatDetections(tc testCase) (findingsCell, latenciesCel
 		findingTexts = append(findingTexts, text)
 		latencyTexts = append(latencyTexts, formatMedianAndMax(latencies))
 	}
+	if tc.latentDamage != "" {
+		findingTexts = append(findingTexts, fmt.Sprintf("`parallax check`: `%s`, and no member exits", tc.latentDamage))
+		latencyTexts = append(latencyTexts, "on request")
+	}
 	if tc.checkPrefix != "" {
 		findingTexts = append(findingTexts, "`parallax check`: exit 1")
 	}

@@ -17,8 +17,7 @@ import (
 
 const (
 	// trialTimeout limits one trial, including the startup of its cluster. It
-	// allows for a host that is busy with other work, on which "parallax check"
-	// can take over two minutes for the 32,000 keys of issue 14685.
+	// allows for a host that is busy with other work.
 	trialTimeout = 5 * time.Minute
 
 	// maxConcurrentTrials is low, because every trial runs three etcd members.
@@ -130,7 +129,7 @@ func (r *runner) runTrial(ctx context.Context, tc testCase, round int, isControl
 	}
 
 	err = tc.reproduce(ctx, t)
-	hasDiverged := !isControl && tc.violation == nil
+	hasDiverged := !isControl && tc.violation == nil && tc.latentDamage == ""
 	if err == nil && hasDiverged {
 		err = errors.Join(t.verifyCheckCommand(ctx, true), tc.CheckNoFalseReports(t.Parallax, t.divergentMember.Name))
 	}

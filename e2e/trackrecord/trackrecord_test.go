@@ -25,7 +25,8 @@ func TestAllTestCases_AreWellFormed(t *testing.T) {
 		}
 		names[tc.name()] = true
 
-		if len(tc.Findings) == 0 && tc.violation == nil || tc.description == "" || tc.reproduce == nil {
+		expectsNothing := len(tc.Findings) == 0 && tc.violation == nil && tc.latentDamage == ""
+		if expectsNothing || tc.description == "" || tc.reproduce == nil {
 			t.Errorf("%s: missing expected findings, description or reproduce function", tc.name())
 		}
 		for _, finding := range tc.Findings {
@@ -49,7 +50,7 @@ func TestAllTestCases_AreWellFormed(t *testing.T) {
 
 	required := []string{
 		"18667-live-3.5.35", "18667-idle-3.6.16", "11651-3.4.3", "11651-masked-3.4.3",
-		"14685-3.5.5", "14009-3.5.21", "11689-3.2.26", "11613-3.4.3",
+		"14685-3.5.5", "14009-3.5.21", "11689-3.2.26", "11613-3.4.3", "11651-early-3.4.3", "22376-3.7.3",
 		"value-3.5.35", "records-3.7.3", "ghost-3.7.3", "tombstone-3.5.35",
 		"newest-3.5.35", "index-ahead-3.7.3", "index-back-3.7.3", "lease-3.5.35",
 		"18089-3.5.5", "17529-3.5.5", "15220-3.5.5", "15271-3.5.5", "20418-3.5.21", "rollback-3.7.3",

@@ -304,19 +304,9 @@ func (t *trial) verifyCheckCommand(ctx context.Context, wantDivergent bool) erro
 		return err
 	}
 
-	args := []string{"check", "-ojson", "--limit=0", "--endpoints=" + strings.Join(t.Cluster.Endpoints(), ",")}
-	cmd := exec.CommandContext(ctx, t.parallaxPath, append(args, t.Cluster.ClientFlags()...)...)
-	output, _ := cmd.CombinedOutput() // the exit code is checked below
-	if err := testkit.CheckNoCrash(output); err != nil {
+	output, err := t.runCheckCommand(ctx, wantDivergent)
+	if err != nil {
 		return err
-	}
-
-	wantCode := 0
-	if wantDivergent {
-		wantCode = 1
-	}
-	if code := cmd.ProcessState.ExitCode(); code != wantCode {
-		return fmt.Errorf("parallax check exited with status %d, want %d: %s", code, wantCode, output)
 	}
 	for _, key := range truth.DivergentKeys() {
 		if !bytes.Contains(output, fmt.Appendf(nil, `"key": %q`, key)) {
@@ -324,4 +314,26 @@ func (t *trial) verifyCheckCommand(ctx context.Context, wantDivergent bool) erro
 		}
 	}
 	return nil
+}
+
+// runCheckCommand returns the JSON report of "parallax check", or an error if its
+// exit status is not the expected one.
+func (t *trial) runCheckCommand(ctx context.Context, wantDivergent bool) ([]byte, error) {
+	args := []string{"check", "-ojson", "--limit=0", "--endpoints=" + strings.Join(t.Cluster.Endpoints(), ",")}
+	cmd := exec.CommandContext(ctx, t.parallaxPath, append(args, t.Cluster.ClientFlags()...)...)
+	var stderr bytes.Buffer
+	cmd.Stderr = &stderr
+	output, _ := cmd.Output() // the exit code is checked below
+	if err := testkit.CheckNoCrash(stderr.Bytes()); err != nil {
+		return nil, err
+	}
+
+	wantCode := 0
+	if wantDivergent {
+		wantCode = 1
+	}
+	if code := cmd.ProcessState.ExitCode(); code != wantCode {
+		return nil, fmt.Errorf("parallax check exited with status %d, want %d: %s%s", code, wantCode, output, &stderr)
+	}
+	return output, nil
 }

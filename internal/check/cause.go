@@ -5,72 +5,127 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdbugs"
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
-// causes maps the types of difference to their likely cause. The first match
-// wins, because skipped entries also explain divergent keys and leases.
+// causes maps the types of difference to their likely cause. The first match wins,
+// because skipped entries also explain divergent keys and leases.
 var causes = []struct {
 	types       []report.DifferenceType
 	cause       report.FailureCause
 	explanation string
 }{
+	{[]report.DifferenceType{report.DamagedDatabase}, report.CauseStorage, "a member's database file is damaged"},
 	{
 		[]report.DifferenceType{report.RevisionOffset, report.KeyRevisionMismatch}, report.CauseApply,
 		"a member skipped or repeated raft log entries",
 	},
 	{
+		[]report.DifferenceType{report.AuthMismatch}, report.CauseAuth,
+		"the members have different auth data, so one can reject a write that the others apply",
+	},
+	{
 		[]report.DifferenceType{report.MissingKey, report.ExtraKey, report.KeyContentMismatch}, report.CauseStorage,
-		"a member's index or database file is damaged, or it applied a write differently",
+		"a member's stored data is damaged, or it applied a write differently",
+	},
+	{
+		[]report.DifferenceType{report.MissingRecord, report.MissingIndexEntry}, report.CauseIndex,
+		"a member's in-memory index does not match its database",
 	},
 	{[]report.DifferenceType{report.LeaseMismatch}, report.CauseLease, "a lease exists on only some members"},
 	{
 		[]report.DifferenceType{report.MemberListMismatch}, report.CauseMembership,
 		"a member missed a change of the membership",
 	},
+	{
+		[]report.DifferenceType{report.ChangedHistory}, report.CauseStorage,
+		"a record was damaged on a member, and has since been superseded",
+	},
 }
 
-// likelyCause returns the cause of the differences between live members, or "".
-func (r *reportBuilder) likelyCause() (cause report.FailureCause, explanation string) {
-	if len(r.files) > 0 {
-		return "", ""
-	}
-	if r.memberLostDuringRead {
+// likelyCause returns the cause of what the report shows, or "".
+func (r *run) likelyCause() (cause report.FailureCause, explanation string) {
+	if r.report.HasNotice(report.CodeBrokenRead) {
 		return report.CauseMemberLost, "a member failed, possibly because it read a damaged key"
 	}
 	for _, c := range causes {
-		fits := func(d report.Difference) bool { return slices.Contains(c.types, d.Type) }
-		if slices.ContainsFunc(r.Differences, fits) {
+		if slices.ContainsFunc(c.types, func(t report.DifferenceType) bool { return r.report.DifferenceCounts[t] > 0 }) {
 			return c.cause, c.explanation
 		}
+	}
+	switch {
+	case r.isSplit():
+		return report.CauseSplit, "members were restored separately, or one started without its data"
+	case r.report.HasNotice(report.CodeMemberLagging):
+		return report.CauseReplication, "a member does not receive or apply the raft log"
 	}
 	return "", ""
 }
 
-// describeCause returns the lines that name the cause and the bugs that fit it.
-func (r *reportBuilder) describeCause() []string {
+// isSplit reports whether another cluster responds at an endpoint or a member's address.
+func (r *run) isSplit() bool {
+	return len(r.foreignEndpoints()) > 0 || slices.ContainsFunc(r.client.View().MemberIDs, func(id quorum.MemberID) bool {
+		return r.client.MemberProblem(id).Kind == cluster.ProblemForeignCluster
+	})
+}
+
+// explainCause names the cause and the bugs that fit it, and makes sure that a
+// report that is not consistent has a next command.
+func (r *run) explainCause() {
 	cause, explanation := r.likelyCause()
-	if cause == "" {
-		return nil
+	r.report.Cause = cause
+	etcdbugs.AddToReport(r.report)
+	if cause != "" {
+		r.detailf(`Likely cause: %s. See "parallax runbook %s".`, explanation, cause)
 	}
-	lines := []string{fmt.Sprintf(`Likely cause: %s. See "parallax runbook %s".`, explanation, cause)}
-	if bugs := etcdbugs.MatchingSymptoms(r.Report); len(bugs) > 0 {
-		lines = append(lines, "Known etcd bugs that fit: "+etcdbugs.Summarize(bugs)+".")
+	if bugs := etcdbugs.MatchingSymptoms(r.report); len(bugs) > 0 {
+		r.detailf("Known etcd bugs that fit: %s.", etcdbugs.Summarize(bugs))
 	}
-	return lines
+
+	counts := r.report.DifferenceCounts
+	if cause == report.CauseMemberLost {
+		r.advice = append(r.advice, BrokenReadWarning)
+	}
+	if counts[report.MissingRecord] > 0 {
+		r.advice = append(r.advice, "Do not read a key that is only in the index, because the member would exit. A "+
+			"restart silently loses the key, and backups do not have it. Writing the key first, with a plain put, "+
+			"heals it.",
+			"Before that put, stop every client that watches the key with prev_kv, such as kube-apiserver. Each "+
+				"member that serves such a watch would exit.")
+	}
+	if counts[report.ChangedHistory] > 0 && r.pass.findings.IsEmpty() {
+		r.advice = append(r.advice, fmt.Sprintf("The current keys agree, and a compaction at revision %d removes the "+
+			"old ones. Until then, a restart can fail etcd's initial corruption check.", r.pass.revision))
+	}
+
+	switch {
+	case r.report.NextCommand != "" || r.report.Status == report.StatusConsistent:
+	case cause != "":
+		r.report.NextCommand = "parallax runbook " + string(cause)
+	case r.report.HasNotice(report.CodeAlarmActive):
+		r.report.NextCommand = "parallax runbook alarm"
+		r.advice = append(r.advice, "For the next steps, run: "+r.report.NextCommand)
+	default:
+		r.report.NextCommand = "parallax runbook unverified"
+	}
 }
 
 // suggestRepair adds the command that removes each divergent member or, if the
 // others are not a majority that agrees, a command that prints the runbook.
-func (o *Options) suggestRepair(res *reportBuilder) {
+func (r *run) suggestRepair(membersToKeep []string) {
+	r.advice = append(r.advice, r.report.MoveClientsAdvice()...)
+	if r.report.HasNotice(report.CodeBrokenRead) {
+		return // the repair would repeat that read
+	}
 	var divergent, urls []string
-	var numVoters, numKept, numDown int
-	for _, m := range res.Members {
-		_, isDivergent := res.diffs.divergentSources[memberOrFile{memberID: m.ID}]
-		if isDivergent {
+	var numVoters, numKept int
+	topic := "no-majority"
+	for _, m := range r.report.Members {
+		if m.Status == report.MemberDivergent {
 			divergent = append(divergent, m.DisplayName())
 		}
 		if m.Endpoint != "" {
@@ -80,30 +135,27 @@ func (o *Options) suggestRepair(res *reportBuilder) {
 			continue
 		}
 		numVoters++
-		if m.Status == report.MemberUnreachable {
-			numDown++
-		} else if !isDivergent {
+		switch m.Status {
+		case report.MemberUnreachable:
+			topic = "member-down"
+		case report.MemberOK, report.MemberUnverified:
 			numKept++
 		}
 	}
-	if len(divergent) == 0 || len(res.diffs.sourcesInNoMajorityDiffs) > 0 || !quorum.IsMajority(numKept, numVoters) {
-		res.NextCommand = "parallax runbook no-majority"
-		if numDown > 0 {
-			res.NextCommand = "parallax runbook member-down"
-		}
-		res.advice = append(res.advice, "Do not start or restart any member. For the next steps, run: "+res.NextCommand)
+	if r.report.HasNotice(report.CodeNoMajority) || len(divergent) == 0 || !quorum.IsMajority(numKept, numVoters) {
+		r.report.NextCommand = "parallax runbook " + topic
+		r.advice = append(r.advice, "Do not start or restart any member. For the next steps, run: "+r.report.NextCommand)
 		return
 	}
 
-	command := o.PortableCommandLine(urls, "repair remove",
-		"changes", "from-key", "keys", "limit", "output", "prefix", "rate", "restore-commands", "verbose", "wait")
-	if res.membersToKeep != nil {
-		command += " --keep=" + cli.ShellQuote(strings.Join(res.membersToKeep, ","))
+	command := r.PortableCommandLine(urls, "repair remove",
+		"cluster", "limit", "output", "prefix", "rate", "restore-commands", "save", "verbose", "wait")
+	if membersToKeep != nil {
+		command += " --keep=" + cli.ShellQuote(strings.Join(membersToKeep, ","))
 	}
 	command += " --member="
-	res.NextCommand = command + cli.ShellQuote(divergent[0])
+	r.report.NextCommand = command + cli.ShellQuote(divergent[0])
 	for _, name := range divergent {
-		res.advice = append(res.advice,
-			"Do not restart "+name+". To replace it, run on its host: "+command+cli.ShellQuote(name))
+		r.advice = append(r.advice, "Do not restart "+name+". To replace it, run on its host: "+command+cli.ShellQuote(name))
 	}
 }

@@ -1,476 +1,384 @@
 package check
 
 import (
-	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"io"
+	"os"
 	"slices"
 	"strings"
 
-	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config"
-	"github.com/etcd-parallax/parallax/internal/check/bundle"
-	"github.com/etcd-parallax/parallax/internal/check/snapshot"
 	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/database"
 	"github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
-// checkFiles compares snapshot files with each other, without contacting a
-// cluster, and prints the result.
-//
-// wasDivergent is true if the files come from a diagnostic bundle, and the live
-// members were found to be divergent when it was collected.
-func (o *Options) checkFiles(ctx context.Context, files []*snapshotFile, wasDivergent bool, stdout io.Writer) error {
-	if _, err := config.ApplyEnv(o.Flags, o.Environ, "redact-keys"); err != nil {
+// A file is a snapshot that could be read, with its entry in the report.
+type file struct {
+	database.Source
+	entry *report.Snapshot
+}
+
+// RunSnapshots verifies the snapshots or data directories at paths, and compares
+// them with each other. It contacts a cluster only if o.WithCluster is set. It
+// reports the result in the same way as [RunCluster].
+func RunSnapshots(ctx context.Context, o *Options, paths []string, stdout, stderr io.Writer) error {
+	if o.WithCluster {
+		if err := o.LoadConnectionSettings(); err != nil {
+			return err
+		}
+	} else if _, err := config.ApplyEnv(o.Flags, o.Environ, "redact-keys"); err != nil {
 		return cli.UsageErrorf("%w", err)
 	}
-	diffs, err := o.newDiffSet()
+	r, err := o.newRun(cli.NewProgress(stderr))
 	if err != nil {
 		return err
 	}
-	diffs.comparesOnlyFiles = true
+	defer r.pool.LimitMemory()()
+	if err := r.listFiles(paths); err != nil {
+		return err
+	}
 
-	res := newReportBuilder(diffs)
-	res.files, res.SnapshotCheck = files, &report.SnapshotCheckResult{}
-	c := &fileComparison{opts: o, files: readableFiles(files), diffs: diffs, builder: res}
+	files, conclusions := r.readFiles(ctx)
 	switch {
-	case len(files) == 1 && len(c.files) == 0:
-		res.summaryOverride = files[0].Name + " could not be checked"
-	case len(c.files) < 2:
-		// A single valid file does not show that anything is consistent.
-		res.summaryOverride = "the snapshots could not be compared"
-		res.inconclusivef(report.CodeSnapshotNotCompared, "A comparison requires at least two readable snapshots.")
+	case len(files) == 0:
+	case o.WithCluster:
+		if err := r.connect(ctx); err != nil {
+			return err
+		}
+		if r.client == nil {
+			conclusions = append(conclusions, r.report.Summary)
+			files[0].markUnverified()
+			break
+		}
+		defer r.client.Close()
+		conclusions = append(conclusions, r.compareWithCluster(ctx, files[0])...)
+	case len(files) > 1:
+		conclusions = append(conclusions, r.compareFiles(files))
+	case files[0].HasChecksum:
+		conclusions = append(conclusions, files[0].entry.Name+" is intact: its checksum, pages and records are valid")
+		r.detailf("Its keys were not compared with anything. To compare them with a cluster, add --cluster.")
 	default:
-		err = c.compare(ctx)
-		res.setKeySelection(o.Selection, nil)
+		conclusions = append(conclusions, files[0].entry.Name+" has valid pages and records, but no checksum")
 	}
-
-	// Add the unconfirmed differences to the report only if no key is confirmed to
-	// differ.
-	if c.unconfirmedDiffs != nil && diffs.numKeys() == 0 {
-		res.unconfirmedDiffs.merge(c.unconfirmedDiffs)
+	if r.report.Status == report.StatusInconclusive && r.report.HasNotice(report.CodeSnapshotNoChecksum) {
+		conclusions = append(conclusions, "the WAL was not checked")
 	}
-	if err != nil && ctx.Err() != nil {
-		res.markInterrupted()
-	} else if err != nil {
-		res.inconclusivef(report.CodeSnapshotUnreadable, "The comparison stopped, because one of the files %v", err)
-	}
-
-	if wasDivergent {
-		res.warnDivergentWhenBundleCollected()
-	}
-	// The result is inconclusive if no keys were compared. Skip this if
-	// summaryOverride is set, because backupComparison.addFindings has then
-	// already handled a comparison without keys.
-	if res.Scan.KeysCompared == 0 && res.summaryOverride == "" && res.isConsistent() {
-		res.inconclusivef(report.CodeNoKeysSelected, "The snapshots contain no keys to compare. Make sure that they "+
-			"are the right files, and that any --prefix or --from-key is correct.")
-	}
-	res.checkFileIntegrity()
-	return o.print(res, stdout)
+	r.report.Summary = strings.Join(conclusions, "; ")
+	return r.print(ctx, stdout)
 }
 
-// warnDivergentWhenBundleCollected records that the live members were divergent
-// when a diagnostic bundle was collected.
-func (r *reportBuilder) warnDivergentWhenBundleCollected() {
-	notice := noticef(report.CodeDivergentWhenCollected, "According to %s, the live members were divergent when "+
-		"these snapshots were collected.", bundle.CheckResultFileName)
-	if r.isConsistent() {
-		notice.Message += " The snapshots do not show the difference."
-		r.MarkInconclusive(notice)
-	} else {
-		r.Warn(notice)
+func (f file) markUnverified() {
+	if f.entry.Status == report.SnapshotOK {
+		f.entry.Status = report.SnapshotUnverified
 	}
-	r.NextCommand = "parallax check"
-	r.advice = append(r.advice,
-		"If the cluster has not been repaired yet, run \"parallax check\" for the next step.")
 }
 
-// A fileComparison holds the state of one comparison of snapshot files with
-// each other.
-type fileComparison struct {
-	opts *Options
-	// files lists the readable snapshot files, in the order they were given.
-	files []*snapshotFile
-
-	builder *reportBuilder
-	diffs   *diffSet
-	// unconfirmedDiffs, if non-nil, holds differences between files that have the
-	// same consistent index. A restore between the snapshots could explain them.
-	unconfirmedDiffs *diffSet
-}
-
-// compare compares each pair of files at the newest revision that both have. A
-// file whose revision has been compacted in the newest file is compared with
-// that file as a backup would be with a cluster. There must be at least two
-// files.
-func (c *fileComparison) compare(ctx context.Context) error {
-	byRevision := slices.Clone(c.files)
-	slices.SortStableFunc(byRevision, func(a, b *snapshotFile) int { return cmp.Compare(a.Revision, b.Revision) })
-	newest, secondNewest := byRevision[len(byRevision)-1], byRevision[len(byRevision)-2]
-
-	for _, file := range c.files {
-		if snapshot.FromDifferentClusters(file.reader, newest.reader) {
-			return c.compareValuesOnly(ctx, file, newest)
+// listFiles adds the files to the report. It rejects one that is given twice, which
+// would agree with itself and could outvote an intact file.
+func (r *run) listFiles(paths []string) error {
+	r.report.SnapshotCheck = &report.SnapshotCheckResult{}
+	infos := make([]os.FileInfo, len(paths))
+	for i, path := range paths {
+		path = database.ResolvePath(path)
+		infos[i], _ = os.Stat(path) // reading the file reports any error
+		isSameFile := func(other os.FileInfo) bool { return os.SameFile(other, infos[i]) }
+		if j := slices.IndexFunc(infos[:i], isSameFile); j >= 0 {
+			return cli.UsageErrorf("%s and %s are the same file; pass each snapshot only once",
+				cli.EscapeText(paths[j]), cli.EscapeText(path))
 		}
-	}
-
-	selection := c.opts.Selection
-	if len(selection.Prefix) == 0 && len(selection.FromKey) == 0 {
-		c.builder.compareFileLeasesAndAuth(c.files)
-	}
-	// Count these keys now, before the files are positioned at older revisions.
-	numKeysOnlyInNewest := newest.reader.CountModifiedSince(selection.keyRange(), secondNewest.Revision)
-
-	err := c.compareFilesWithSameEntries(ctx)
-	if err == nil {
-		err = c.compareAtCommonRevisions(ctx, byRevision)
-	}
-	c.builder.noteLowerRevisionFiles(byRevision)
-	if err != nil {
-		return err
-	}
-	for _, file := range byRevision {
-		if newest.reader.HasRevision(file.Revision) {
-			continue
-		}
-		if err := c.compareAcrossCompaction(ctx, file, newest); err != nil {
-			return err
-		}
-	}
-
-	switch {
-	case c.diffs.storeRevisionDifference() != nil:
-		// The confirmed revision skew already explains any difference.
-	case c.diffs.numKeys() > 0:
-		return c.detectForks(ctx, newest)
-	case numKeysOnlyInNewest > 0 && c.unconfirmedDiffs == nil:
-		c.builder.inconclusivef(report.CodeSnapshotNotCompared,
-			"%s written after revision %d could not be compared, because only %s contains later revisions.",
-			report.Plural(numKeysOnlyInNewest, "key"), secondNewest.Revision, newest.Name)
+		r.report.Snapshots = append(r.report.Snapshots, report.Snapshot{Name: path, Status: report.SnapshotUnverified})
 	}
 	return nil
 }
 
-// compareAtCommonRevisions goes through the revisions of all files except the
-// newest, in descending order, and compares all files that have each revision.
-// byRevision must be sorted in ascending order of revision.
-func (c *fileComparison) compareAtCommonRevisions(ctx context.Context, byRevision []*snapshotFile) error {
-	keys := c.opts.Selection.keyRange()
-	for _, file := range slices.Backward(byRevision[:len(byRevision)-1]) {
-		group := filesWithRevision(c.files, file.Revision)
-		if len(group) < 2 || file.Revision == keys.Revision {
+// readFiles returns the files that could be read, and a clause for each other one.
+func (r *run) readFiles(ctx context.Context) (files []file, conclusions []string) {
+	for i := range r.report.Snapshots {
+		entry := &r.report.Snapshots[i]
+		db, err := database.ReadFile(ctx, entry.Name, r.pool, r.progress.Reading(entry.Name))
+		if damage, ok := errors.AsType[database.DamageError](err); ok {
+			r.report.Status, entry.Status = report.StatusDivergent, report.SnapshotDamaged
+			r.inconclusivef(report.CodeSnapshotDamaged, "%s is damaged: %v. Use another copy or another snapshot.",
+				entry.Name, damage)
+			conclusions = append(conclusions, entry.Name+" is damaged")
 			continue
 		}
-		keys.Revision = file.Revision
-		err := snapshot.CompareAtRevision(ctx, fileReaders(group), keys, c.newPageRecorder(group, c.diffs))
 		if err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// noteLowerRevisionFiles adds a note that names the files whose revision is
-// below the highest compared revision. Such a file was either taken earlier, or
-// comes from a member that skipped a write.
-func (r *reportBuilder) noteLowerRevisionFiles(files []*snapshotFile) {
-	if r.diffs.storeRevisionDifference() != nil {
-		return
-	}
-	var olderFiles []string
-	for _, file := range files {
-		if file.Revision < r.Scan.MaxComparedRevision {
-			olderFiles = append(olderFiles, fmt.Sprintf("%s ends at revision %d", file.Name, file.Revision))
-		}
-	}
-	if olderFiles != nil {
-		r.addDetailf("Later writes were compared only among the newer snapshots, because %s.",
-			report.JoinWords(olderFiles))
-	}
-}
-
-func fileReaders(files []*snapshotFile) []*snapshot.File {
-	var readers []*snapshot.File
-	for _, file := range files {
-		readers = append(readers, file.reader)
-	}
-	return readers
-}
-
-// filesWithRevision returns the files that can be read at the given revision.
-func filesWithRevision(files []*snapshotFile, revision int64) []*snapshotFile {
-	return slices.DeleteFunc(slices.Clone(files), func(file *snapshotFile) bool {
-		return !file.reader.HasRevision(revision)
-	})
-}
-
-// viewOfFiles returns a cluster view in which files[i] is a voting member with
-// the ID i+1, so that differences between files can be reported like those
-// between members.
-func viewOfFiles(files ...*snapshotFile) *cluster.View {
-	view := &cluster.View{}
-	for i, file := range files {
-		id := quorum.MemberID(i + 1)
-		view.Members = append(view.Members, &cluster.Member{ID: id, Name: file.Name})
-		view.VoterIDs = append(view.VoterIDs, id)
-	}
-	return view
-}
-
-// newPageRecorder returns a callback for one pass over the given files. For
-// each compared page, it updates the result's statistics and adds the
-// differences to diffs.
-func (c *fileComparison) newPageRecorder(files []*snapshotFile, diffs *diffSet) func(kvcheck.Result) {
-	res, view := c.builder, viewOfFiles(files...)
-	var numKeys int64
-	return func(page kvcheck.Result) {
-		numKeys += int64(page.NumKeys())
-		res.Scan.KeysCompared = max(res.Scan.KeysCompared, numKeys)
-		res.Scan.MaxComparedRevision = max(res.Scan.MaxComparedRevision, page.Range.Revision)
-		for _, resp := range page.Responses {
-			res.Scan.BytesRead += int64(resp.Bytes)
-		}
-
-		diffs.deletionRevision = func(id quorum.MemberID, key []byte) int64 {
-			return files[id-1].reader.DeletionRevision(key)
-		}
-		diffs.addKeyDivergences(view, page.Differences...)
-	}
-}
-
-// compareValuesOnly compares only the latest values of all files. It is used if
-// two of them, a and b, come from different clusters, whose revisions are
-// unrelated.
-func (c *fileComparison) compareValuesOnly(ctx context.Context, a, b *snapshotFile) error {
-	err := snapshot.CompareLatest(ctx, fileReaders(c.files), c.opts.Selection.keyRange(), true,
-		c.newPageRecorder(c.files, c.diffs))
-	c.builder.Scan.MaxComparedRevision = 0
-	c.builder.SnapshotCheck.ComparedValuesOnly = true
-	c.builder.warnf(report.CodeDifferentClusters, "%s and %s have no member in common, so they come from different "+
-		"clusters, or the cluster was restored between them. Only the current values of their keys were compared.",
-		a.Name, b.Name)
-	return err
-}
-
-// provablyHaveSameEntries reports whether two snapshots in a bundle are known
-// to contain the same entries of the same raft log: each member had applied all
-// that the other's file contains, and the cluster was not restored in between.
-// See "Snapshot files" in docs/design/detection.md for the proof.
-func provablyHaveSameEntries(a, b *snapshotFile) bool {
-	bounds := func(file *snapshotFile) snapshot.IndexBounds {
-		return snapshot.IndexBounds{AppliedBefore: file.AppliedIndex, ConsistentIndex: file.reader.ConsistentIndex}
-	}
-	return a.SnapshotBatchID > 0 && a.SnapshotBatchID == b.SnapshotBatchID && bounds(a).CoverSameEntries(bounds(b))
-}
-
-// haveSameConsistentIndex reports whether two snapshots record the same
-// position in a raft log. It may not be the same log.
-func haveSameConsistentIndex(a, b *snapshotFile) bool {
-	return snapshot.SameConsistentIndex(a.reader, b.reader)
-}
-
-// compareFilesWithSameEntries looks for files that contain the same raft log
-// entries but end at different revisions. Such files must still have the same
-// keys, so each is compared at its own latest revision. If they could come from
-// different logs, the differences are only recorded as unconfirmed.
-func (c *fileComparison) compareFilesWithSameEntries(ctx context.Context) error {
-	compareLatest := func(files []*snapshotFile, diffs *diffSet) error {
-		return snapshot.CompareLatest(ctx, fileReaders(files), c.opts.Selection.keyRange(), false,
-			c.newPageRecorder(files, diffs))
-	}
-
-	for _, files := range partitionFiles(c.files, provablyHaveSameEntries) {
-		if groups := groupByRevision(files); len(groups) > 1 {
-			c.diffs.addIfFilesDisagree(report.RevisionOffset, "", groups, len(files))
-			return compareLatest(files, c.diffs)
-		}
-	}
-
-	for _, files := range partitionFiles(c.files, haveSameConsistentIndex) {
-		if groups := groupByRevision(files); len(groups) > 1 {
-			if c.unconfirmedDiffs == nil {
-				c.unconfirmedDiffs = c.diffs.newEmptyCopy()
+			if ctx.Err() == nil {
+				r.inconclusivef(report.CodeSnapshotUnreadable, "%s could not be read: %v", entry.Name, err)
 			}
-			c.builder.inconclusivef(report.CodeMismatchUnconfirmed, "%s",
-				describeRevisionSkewAtSameIndex(groups, files[0]))
-			if err := compareLatest(files, c.unconfirmedDiffs); err != nil {
-				c.unconfirmedDiffs = nil
-				return err
-			}
-		}
-	}
-	return nil
-}
-
-// partitionFiles splits files into groups. Each group consists of the first
-// remaining file and all other remaining files that match it.
-func partitionFiles(files []*snapshotFile, matches func(a, b *snapshotFile) bool) [][]*snapshotFile {
-	var groups [][]*snapshotFile
-	for len(files) > 0 {
-		group := []*snapshotFile{files[0]}
-		var remaining []*snapshotFile
-		for _, file := range files[1:] {
-			if matches(group[0], file) {
-				group = append(group, file)
-			} else {
-				remaining = append(remaining, file)
-			}
-		}
-		groups = append(groups, group)
-		files = remaining
-	}
-	return groups
-}
-
-// groupByRevision groups files by their latest revision.
-func groupByRevision(files []*snapshotFile) []report.AgreeingGroup {
-	revisionOf := func(file *snapshotFile) (int64, bool) { return file.Revision, true }
-	return groupFiles(files, revisionOf, func(revision int64) report.AgreeingGroup {
-		return report.AgreeingGroup{StoreRevision: revision, DataDescription: fmt.Sprintf("revision %d", revision)}
-	})
-}
-
-// minorityFileNames returns the names outside the group that has a majority of
-// numFiles, or nil if no group has a majority. Each file has one vote.
-func minorityFileNames(nameGroups [][]string, numFiles int) []string {
-	var voterIDs []quorum.MemberID
-	for id := range quorum.MemberID(numFiles) {
-		voterIDs = append(voterIDs, id)
-	}
-
-	// A file's ID is its index in names. The remaining IDs stand for the files
-	// that are in no group.
-	var names []string
-	idGroups := make([][]quorum.MemberID, len(nameGroups))
-	for i, group := range nameGroups {
-		for _, name := range group {
-			idGroups[i] = append(idGroups[i], quorum.MemberID(len(names)))
-			names = append(names, name)
-		}
-	}
-
-	var minority []string
-	for _, id := range verify.Attribute(verify.Partition(idGroups...), voterIDs).Minority() {
-		minority = append(minority, names[id])
-	}
-	return minority
-}
-
-// describeRevisionSkewAtSameIndex returns the message for snapshots that have
-// the same consistent index as file, but are at different revisions.
-func describeRevisionSkewAtSameIndex(groups []report.AgreeingGroup, file *snapshotFile) string {
-	var revisions []string
-	for _, group := range groups {
-		revisions = append(revisions,
-			fmt.Sprintf("%s: %d", strings.Join(group.SnapshotNames, ", "), group.StoreRevision))
-	}
-	text := fmt.Sprintf("The snapshots all end at raft log entry %d, but have different revisions (%s). Unless "+
-		"the cluster was restored between the snapshots, a member skipped a log entry or applied one twice.",
-		file.reader.ConsistentIndex, strings.Join(revisions, "; "))
-	if strings.HasPrefix(file.reader.ClusterVersion, "3.5.") {
-		text += " With etcd 3.5.0 to 3.5.2, this can also happen in a healthy cluster."
-	}
-	return text
-}
-
-// detectForks reports each file whose history has forked from the newest
-// file's, meaning that the two have no write in common after some revision.
-// This happens when a restore reuses revisions, or when a member skips a raft
-// log entry and assigns different revisions to all later writes.
-func (c *fileComparison) detectForks(ctx context.Context, newest *snapshotFile) error {
-	keys := c.opts.Selection.keyRange()
-	for _, file := range c.files {
-		keys.Revision = min(file.Revision, newest.Revision)
-		// compareAcrossCompaction has already examined files without a common
-		// revision.
-		if file == newest || !newest.reader.HasRevision(keys.Revision) {
+			conclusions = append(conclusions, entry.Name+" could not be checked")
 			continue
 		}
-		pair := []*snapshot.File{file.reader, newest.reader}
-		for _, reader := range pair {
-			if err := reader.SeekRevision(ctx, keys.Revision); err != nil {
-				return err
+
+		entry.SizeBytes, entry.Revision, entry.ChecksumVerified = db.Size, db.Revision, db.HasChecksum
+		entry.NumKeys = int64(len(db.Records.WithPrefix(r.Prefix).Live()))
+		r.report.Scan.BytesRead += db.Size
+		f := file{database.Source{DB: db, ID: report.FileID(i), UpTo: db.Revision}, entry}
+		numReasons := len(r.report.InconclusiveReasons)
+		r.inspectFile(f)
+		if len(r.report.InconclusiveReasons) == numReasons {
+			entry.Status = report.SnapshotOK
+		}
+		files = append(files, f)
+	}
+	return files, conclusions
+}
+
+// inspectFile reports what is suspicious about a file that is well formed.
+func (r *run) inspectFile(f file) {
+	name := f.entry.Name
+	if !f.HasChecksum {
+		r.inconclusivef(report.CodeSnapshotNoChecksum, "There is no checksum in %s. A database file from a data "+
+			"directory is reliable only if etcd was stopped while it was copied. The WAL was not checked, so this "+
+			"does not show that the member can start.", name)
+	}
+	if f.entry.NumKeys == 0 {
+		r.inconclusivef(report.CodeNoKeysSelected, "%s has no keys. Make sure that it is the right file, and that "+
+			"any --prefix is correct.", name)
+	}
+	if notice, found := r.checkLeases(f.DB, name); found {
+		r.report.MarkInconclusive(notice)
+	}
+
+	stale, advice := f.StaleMembers(), ""
+	if strings.HasPrefix(f.ClusterVersion, "3.5.") {
+		advice = " etcd 3.6 relies on this list, so upgrade all members to 3.5.26 or later before you upgrade " +
+			"to 3.6 (etcd #19557 and #20967)."
+	}
+	if names := stale.VotersListedAsLearners; names != nil {
+		r.inconclusivef(report.CodeStaleMemberList, "The member list in %s records voting members as learners: %s.%s",
+			name, strings.Join(names, ", "), advice)
+	}
+	if names := stale.Removed; names != nil {
+		r.inconclusivef(report.CodeStaleMemberList, "The member list in %s still contains removed members: %s.%s",
+			name, strings.Join(names, ", "), advice)
+	}
+	if names := stale.PossiblyRemoved; names != nil {
+		r.warnf(report.CodeStaleMemberList, "%s lists members that are not in its raft configuration (confState): %s. "+
+			"This is harmless if they joined when the cluster was restored from a snapshot. Otherwise, see "+
+			`"parallax runbook membership".%s`, name, strings.Join(names, ", "), advice)
+	}
+}
+
+const restoreCaveat = "A restore of the cluster after a snapshot was taken also causes such differences. That snapshot " +
+	"may then be the only copy of the lost writes."
+
+// compareFiles compares at least two files with each other, and returns the
+// conclusion. Each file that knows the state of a key has one vote on it.
+func (r *run) compareFiles(files []file) string {
+	var sources []database.Source
+	var revisions []int64
+	for _, f := range files {
+		sources, revisions = append(sources, f.Source), append(revisions, f.Revision)
+	}
+	findings, hasTie := report.Findings{MaxPerKind: r.MaxListed}, false
+	counts := database.Compare(sources, r.Prefix, func(f verify.Finding) {
+		f = f.Judge(f.Members())
+		findings.Add(f)
+		hasTie = hasTie || f.Divergent == nil
+	})
+	isForeign := func(f file) bool { return f.IsFromOtherCluster(files[0].DB) }
+	if i := slices.IndexFunc(files, isForeign); i >= 0 && !findings.IsEmpty() {
+		for _, f := range files {
+			f.markUnverified()
+		}
+		return r.rejectOtherCluster(files[i], files[0].entry.Name)
+	}
+
+	slices.Sort(revisions)
+	r.report.Scan.KeysCompared, r.report.Scan.MaxComparedRevision = counts.Keys, revisions[len(revisions)-2]
+	r.report.AddFindings(&findings, r.formatKey)
+	var divergent []string
+	for _, f := range files {
+		r.setKeysCompared(f, counts)
+		if findings.IsDivergent(f.ID) {
+			divergent = append(divergent, f.entry.Name)
+		}
+	}
+	if findings.IsEmpty() {
+		if !r.compareAtSameIndex(files) {
+			return "the snapshots have differences that could not be confirmed"
+		}
+		return fmt.Sprintf("no differences were found in %s across %s, up to revision %d",
+			report.Plural(counts.Keys, "key"), report.Plural(int64(len(files)), "snapshot"),
+			r.report.Scan.MaxComparedRevision)
+	}
+
+	r.detailf(restoreCaveat)
+	what := describeCounts(r.report.DifferenceCounts, counts.Keys)
+	if hasTie {
+		return "the snapshots differ from each other in " + what
+	}
+	return r.describeMinority(divergent, findings.Majorities) + " in " + what
+}
+
+func (r *run) rejectOtherCluster(f file, other string) (conclusion string) {
+	f.markUnverified()
+	r.inconclusivef(report.CodeDifferentClusters, "%s and %s have no member in common, so their differences do not "+
+		"indicate damage. Parallax does not compare across clusters.", f.entry.Name, other)
+	return f.entry.Name + " comes from a different cluster, or the cluster has been recreated"
+}
+
+// setKeysCompared says how much of f had nothing to be compared with.
+func (r *run) setKeysCompared(f file, counts database.Counts) {
+	f.entry.KeysCompared = counts.KeysBySource[f.ID]
+	switch numSkipped := f.entry.NumKeys - f.entry.KeysCompared; {
+	case numSkipped == 0 || f.entry.Status == report.SnapshotDivergent:
+	case f.entry.KeysCompared == 0:
+		f.markUnverified()
+		r.inconclusivef(report.CodeSnapshotNotCompared, "No key of %s could be compared, because nothing else has "+
+			"the revisions at which they were written.", f.entry.Name)
+	default:
+		r.detailf("%s of %s could not be compared, because nothing else has the same revisions.",
+			report.Plural(numSkipped, "key"), f.entry.Name)
+	}
+}
+
+// compareAtSameIndex lists the differences between files that end at the same log
+// entry as unconfirmed, and reports whether there are none.
+func (r *run) compareAtSameIndex(files []file) bool {
+	findings := report.Findings{MaxPerKind: r.MaxListed}
+	add := func(f verify.Finding) { findings.Add(f.Judge(f.Members())) }
+	for i, first := range files {
+		isAtSameEntry := func(f file) bool { return f.ConsistentIndex == first.ConsistentIndex && f.Term == first.Term }
+		if first.ConsistentIndex == 0 || slices.ContainsFunc(files[:i], isAtSameEntry) {
+			continue
+		}
+		var sources []database.Source
+		var revisions []verify.Group
+		for _, f := range files[i:] {
+			if isAtSameEntry(f) && !f.IsFromOtherCluster(first.DB) {
+				sources = append(sources, f.Source)
+				revisions = verify.AddToGroup(revisions, f.ID, verify.State{Revision: f.Revision, Index: f.ConsistentIndex})
 			}
 		}
-
-		var (
-			history snapshot.HistoryComparison
-			offsets snapshot.RevisionOffsets
-		)
-		err := snapshot.ForEachPage(ctx, pair, keys, func(page kvcheck.Range, responses []kvcheck.Response) error {
-			fileKVs, newestKVs := responses[0].KVs, responses[1].KVs
-			comparisons, err := file.reader.Compare(page, newestKVs)
-			for _, key := range comparisons {
-				history.Add(key)
+		if len(revisions) > 1 {
+			add(verify.Finding{Rule: verify.RuleRevision, Groups: revisions})
+			database.CompareLatest(sources, r.Prefix, add)
+		}
+		if len(r.Prefix) == 0 && len(sources) > 1 {
+			for _, f := range append(database.CompareLeases(sources), database.CompareAuth(sources)...) {
+				add(f)
 			}
-			offsets.Add(fileKVs, newestKVs)
-			return err
+		}
+	}
+	if findings.IsEmpty() {
+		return true
+	}
+
+	for _, f := range files {
+		f.markUnverified()
+	}
+	unconfirmed := report.Report{Snapshots: slices.Clone(r.report.Snapshots)}
+	unconfirmed.AddFindings(&findings, r.formatKey)
+	r.report.SnapshotCheck.UnconfirmedDifferences = unconfirmed.Differences
+	r.details = slices.Concat(r.details, []string{"Unconfirmed differences:"}, unconfirmed.DifferenceLines(r.Verbose))
+	r.inconclusivef(report.CodeMismatchUnconfirmed, "Snapshots that end at the same raft log entry differ. Unless the "+
+		`cluster was restored between them, or runs etcd 3.5.2 or earlier, a member has diverged. Run "parallax check".`)
+	return false
+}
+
+// compareWithCluster checks the members, and compares f with them.
+func (r *run) compareWithCluster(ctx context.Context, f file) (conclusions []string) {
+	r.checkMembers(ctx)
+	var aboutMembers []string
+	if len(r.report.DifferenceCounts) > 0 || len(r.pass.gaps) > 0 {
+		aboutMembers = []string{r.summarizeMembers()}
+	}
+	conclusions = append(conclusions, r.compareFileWithMembers(f))
+	if r.PrintRestoreCommands {
+		r.addRestoreCommands(f)
+	}
+	return append(aboutMembers, conclusions...)
+}
+
+// compareFileWithMembers lists the keys in which f differs from every member, and
+// returns the conclusion. The report already has the members' own differences.
+func (r *run) compareFileWithMembers(f file) string {
+	name, members := f.entry.Name, r.pass.sources()
+	if len(members) == 0 {
+		f.markUnverified()
+		return name + " could not be compared with the cluster"
+	}
+	// A member that has not reached the file's revision lacks its last writes.
+	differs := map[quorum.MemberID]bool{}
+	for i, m := range members {
+		members[i].UpTo = min(m.Revision, f.Revision)
+		differs[m.ID] = m.Revision < f.Revision
+	}
+	findings, numListed := report.Findings{MaxPerKind: r.MaxListed}, int64(0)
+	counts := database.Compare(append(members, f.Source), r.Prefix, func(found verify.Finding) {
+		own := slices.IndexFunc(found.Groups, func(g verify.Group) bool { return slices.Contains(g.Members, f.ID) })
+		if own < 0 {
+			return
+		}
+		others := slices.DeleteFunc(found.Members(), func(id quorum.MemberID) bool {
+			return slices.Contains(found.Groups[own].Members, id)
 		})
-		if err != nil {
-			return err
+		for _, id := range others {
+			differs[id] = true
 		}
-		if history.HasForked() {
-			c.builder.inconclusivef(report.CodeHistoryForked, "%s",
-				describeFork(file, newest, history.LastCommonRevision(), offsets.Dominant()))
+		if len(found.Groups[own].Members) == 1 {
+			found = found.Judge(others)
+			found.Divergent = []quorum.MemberID{f.ID}
+			findings.Add(found)
+			numListed++
+		}
+	})
+
+	var matching, differing []quorum.MemberID
+	for _, m := range members {
+		if differs[m.ID] {
+			differing = append(differing, m.ID)
+		} else {
+			matching = append(matching, m.ID)
+			f.entry.MatchingMemberIDs = append(f.entry.MatchingMemberIDs, m.ID.String())
 		}
 	}
-	return nil
+	switch {
+	case matching != nil:
+		r.setKeysCompared(f, counts)
+		return r.describeMatch(f, matching, differing)
+	case f.IsFromOtherCluster(members[0].DB):
+		return r.rejectOtherCluster(f, "the cluster")
+	case findings.IsEmpty():
+		f.markUnverified()
+		r.inconclusivef(report.CodeHistoryForked, "No member has all writes of %s up to its revision %d. Keep this "+
+			"snapshot, because it may be the only copy of data that the cluster has lost.", name, f.Revision)
+		return name + " matches no member"
+	}
+	r.report.AddFindings(&findings, r.formatKey)
+	r.setKeysCompared(f, counts)
+	r.detailf(restoreCaveat)
+	return name + " differs from the cluster in " + report.Plural(numListed, "key")
 }
 
-// describeFork returns the message for two files that have no write in common
-// after lastCommonRevision. revisionOffset is how many revisions later b has
-// the same writes as a, or 0 if there is no such pattern. The files do not show
-// that the cluster was restored, so the message does not assume that it was.
-func describeFork(a, b *snapshotFile, lastCommonRevision, revisionOffset int64) string {
-	if revisionOffset < 0 {
-		a, b = b, a
-		revisionOffset = -revisionOffset
+// describeMatch returns the conclusion for a file that matches at least one member.
+func (r *run) describeMatch(f file, matching, differing []quorum.MemberID) string {
+	name := f.entry.Name
+	switch {
+	case f.entry.KeysCompared == 0:
+		return name + " could not be verified against the cluster"
+	case differing == nil && f.entry.KeysCompared == f.entry.NumKeys:
+		return fmt.Sprintf("%s matches the cluster at revision %d (%s compared)",
+			name, f.Revision, report.Plural(f.entry.NumKeys, "key"))
+	case differing == nil:
+		return fmt.Sprintf("%s matches the cluster in %s of %s, and the rest can no longer be compared",
+			name, report.FormatCount(f.entry.KeysCompared), report.Plural(f.entry.NumKeys, "key"))
+	case !slices.ContainsFunc(matching, func(id quorum.MemberID) bool {
+		return !r.pass.findings.IsDivergent(id) && !r.pass.minor.IsDivergent(id)
+	}):
+		f.entry.Status = report.SnapshotDivergent
+	case !quorum.HasMajority(matching, r.pass.view.VoterIDs):
+		f.markUnverified()
+		r.inconclusivef(report.CodeSnapshotNotCompared, "No majority of the members confirms %s.", name)
 	}
-	common := fmt.Sprintf("%s and %s have the same history only up to revision %d.", a.Name, b.Name, lastCommonRevision)
-	if lastCommonRevision == 0 {
-		common = fmt.Sprintf("%s and %s have no history in common.", a.Name, b.Name)
-	}
-
-	if revisionOffset > 0 {
-		return fmt.Sprintf("%s Most of the remaining writes are the same, but appear %s later in %s. Either a "+
-			"member skipped a raft log entry or applied one twice, or the cluster was restored between the "+
-			"snapshots and received the same writes again.",
-			common, report.Plural(revisionOffset, "revision"), b.Name)
-	}
-	return common + " If both come from the same cluster and it was not restored between the snapshots, " +
-		"one of them contains corrupt data."
-}
-
-// compareAcrossCompaction compares file with a newer file in which its revision
-// has been compacted. The newer file takes the role of a single-member cluster.
-func (c *fileComparison) compareAcrossCompaction(ctx context.Context, file, newer *snapshotFile) error {
-	for _, f := range []*snapshotFile{file, newer} {
-		if err := f.reader.SeekRevision(ctx, f.Revision); err != nil {
-			return err
-		}
-	}
-	keys := c.opts.Selection.keyRange()
-	keys.Revision = newer.Revision
-	view := viewOfFiles(newer)
-
-	backup := newBackupComparison(file, c.diffs, c.opts.ListChanges)
-	backup.fileRevisionUnavailable = true
-	backup.newerFile = newer
-	comparePage := func(page kvcheck.Range, responses []kvcheck.Response) error {
-		backup.revisionOffsets.Add(responses[0].KVs, responses[1].KVs)
-		newerResponse := responses[:1]
-		// A file does not change, so reading it again would give the same response.
-		reread := func(kvcheck.Range) []kvcheck.Response { return newerResponse }
-		return backup.comparePage(view, page, newerResponse, nil, reread)
-	}
-	if err := snapshot.ForEachPage(ctx, []*snapshot.File{newer.reader, file.reader}, keys, comparePage); err != nil {
-		return err
-	}
-	backup.addFindings(c.builder, view, newer.Name)
-	return nil
+	return fmt.Sprintf("%s matches %s, but differs from %s", name,
+		report.JoinWords(r.report.SourceNames(matching)), report.JoinWords(r.report.SourceNames(differing)))
 }

@@ -1,10 +1,9 @@
 package check
 
 import (
-	"bytes"
-	"fmt"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -41,202 +40,6 @@ func corruptRecords() []*mvccpb.KeyValue {
 	return records
 }
 
-// recordsAfterRestore returns the records of a cluster that was restored to
-// revision 9 of clitest.BaseRecords, and then received three different writes.
-func recordsAfterRestore() []*mvccpb.KeyValue {
-	return append(clitest.BaseRecords()[:8],
-		clitest.KeyValueAt("/k/0", "other", 10),
-		clitest.KeyValueAt("/x", "", 11),
-		clitest.KeyValueAt("/y", "", 12))
-}
-
-func TestCheckFiles_ComparesSnapshotsWithEachOther(t *testing.T) {
-	t.Parallel()
-	put := clitest.KeyValueAt
-	good := writeSnapshotFile(t, "good.db", clitest.BaseRecords())
-	corrupt := writeSnapshotFile(t, "corrupt.db", corruptRecords())
-	older := writeSnapshotFile(t, "older.db", clitest.BaseRecords()[:4])
-	newer := writeSnapshotFile(t, "newer.db", clitest.BaseRecords(put("/k/1", "new", 12)))
-	compacted := clitest.WriteSnapshot(t, "compacted.db",
-		snapshottest.Contents{Records: clitest.BaseRecords(put("/k/1", "new", 12)), CompactRevision: 12})
-	restored := writeSnapshotFile(t, "restored.db", recordsAfterRestore())
-	unrelated := writeSnapshotFile(t, "unrelated.db",
-		[]*mvccpb.KeyValue{put("/a", "", 2), put("/k/3", "", 4), put("/k/4", "", 9)})
-	skippedEntry := writeSnapshotFile(t, "skipped.db", clitest.BaseRecords(put("/new", "", 12)))
-	appliedEntry := writeSnapshotFile(t, "applied.db",
-		clitest.BaseRecords(put("/skipped", "", 12), put("/new", "", 13)))
-	deletedKey := writeSnapshotFile(t, "deleted.db", clitest.BaseRecords(tombstoneRecord("/k/5", 12)))
-
-	goodContent, err := os.ReadFile(good)
-	if err != nil {
-		t.Fatal(err)
-	}
-	truncated := clitest.WriteFile(t, "truncated.db", string(goodContent[:len(goodContent)/2]))
-	zipped := clitest.WriteFile(t, "backup.zip", "PK\x03\x04")
-
-	// A single divergent key must not be reported as a forked history, which would
-	// add a reason line.
-	if got := runCheckSnapshot(t, "-ojson", good, corrupt).expectFacts(t, 1); len(got.InconclusiveReasons) > 0 {
-		t.Errorf("got reasons %v, want none", got.InconclusiveReasons)
-	}
-	runCheckSnapshot(t, "--verbose", skippedEntry, deletedKey).
-		expect(t, 1, deletedKey+": key was deleted at revision 12\n")
-	runCheckSnapshot(t, zipped).expectUsageError(t)
-	runCheckSnapshot(t, good, zipped).expectUsageError(t)
-	if content, err := os.ReadFile(good); err != nil || !bytes.Equal(content, goodContent) {
-		t.Errorf("the snapshot file was modified, or cannot be read: %v", err)
-	}
-
-	for name, tc := range map[string]struct {
-		args         []string
-		wantExitCode int
-		wantFacts    []string
-	}{
-		"identical files": {
-			args:      []string{good, copyFile(t, good)},
-			wantFacts: []string{"keys_compared=10", "revision=11", "good.db ok"},
-		},
-		"only one file has the newest write": {
-			args:         []string{good, newer},
-			wantExitCode: 3,
-			wantFacts:    []string{"keys_compared=10", "revision=11", "snapshot_not_compared"},
-		},
-		"one file deleted a key where the other created one": {
-			args:         []string{skippedEntry, deletedKey},
-			wantExitCode: 1,
-			wantFacts:    []string{"missing_key /k/5 without majority", "missing_key /new without majority"},
-		},
-		"an older file and two divergent files": {
-			args:         []string{older, good, corrupt},
-			wantExitCode: 1,
-			wantFacts:    []string{"changed_key /k/4 without majority", "keys_compared=10", "revision=11"},
-		},
-		"an older file and two identical files": {
-			args:      []string{older, good, copyFile(t, good)},
-			wantFacts: []string{"keys_compared=10", "revision=11"},
-		},
-		"an older file whose revision the others have compacted": {
-			args: []string{older, compacted, copyFile(t, compacted)},
-			wantFacts: []string{
-				"keys_compared=10", "revision=12", "older.db unchanged=3 modified=1 verified=0",
-			},
-		},
-		"one of three files diverges": {
-			args:         []string{good, corrupt, newer},
-			wantExitCode: 1,
-			wantFacts:    []string{"changed_key /k/4 on corrupt.db", "corrupt.db divergent", "good.db ok"},
-		},
-		"the prefix excludes the divergent key": {
-			args:      []string{good, corrupt, "--prefix", "/k/5"},
-			wantFacts: []string{"keys_compared=1"},
-		},
-		"the only file is truncated": {
-			args:         []string{truncated},
-			wantExitCode: 1,
-			wantFacts:    []string{"truncated.db damaged", "snapshot_damaged"},
-		},
-		"the histories have forked": {
-			args:         []string{newer, restored},
-			wantExitCode: 1,
-			wantFacts:    []string{"history_forked"},
-		},
-		"the files come from unrelated clusters": {
-			args:         []string{good, unrelated},
-			wantExitCode: 1,
-			wantFacts:    []string{"history_forked"},
-		},
-		"one of two files is truncated": {
-			args:         []string{good, truncated},
-			wantExitCode: 1,
-			wantFacts:    []string{"truncated.db damaged", "snapshot_not_compared"},
-		},
-		"one member skipped an entry": {
-			args:         []string{skippedEntry, appliedEntry},
-			wantExitCode: 1,
-			wantFacts: []string{
-				"key_revision_mismatch /new without majority", "divergent_keys=2", "keys_compared=12",
-			},
-		},
-		"one of three files is truncated": {
-			args:         []string{good, truncated, newer},
-			wantExitCode: 1,
-			wantFacts:    []string{"truncated.db damaged", "keys_compared=10", "divergent_keys=0"},
-		},
-		"no common revision": {
-			args:         []string{good, compacted},
-			wantExitCode: 3,
-			wantFacts:    []string{"good.db result=matches", "good.db unchanged=9 modified=1 verified=0"},
-		},
-		"no common revision and a divergent key": {
-			args:         []string{corrupt, compacted},
-			wantExitCode: 1,
-			wantFacts:    []string{"changed_key /k/4 without majority", "corrupt.db result=conflicts"},
-		},
-	} {
-		t.Run(name, func(t *testing.T) {
-			runCheckSnapshot(t, append(tc.args, "-ojson")...).expectFacts(t, tc.wantExitCode, tc.wantFacts...)
-		})
-	}
-}
-
-// After a member has skipped a raft log entry, all later writes have different
-// revisions on it. That must be reported as a skipped entry, and not be
-// dismissed as a restore unless the files show that there was one.
-func TestCheckFiles_ExplainsWhyHistoriesForked(t *testing.T) {
-	// overwriteKeys returns eight writes, starting at firstRevision.
-	overwriteKeys := func(firstRevision int64, valuePrefix string) []*mvccpb.KeyValue {
-		var records []*mvccpb.KeyValue
-		for i := range int64(8) {
-			key := fmt.Sprintf("/k/%d", i)
-			records = append(records, clitest.KeyValueAt(key, fmt.Sprint(valuePrefix, i), firstRevision+i))
-		}
-		return records
-	}
-	memberIDs, otherMemberIDs := []string{"1", "2", "3"}, []string{"4", "5", "6"}
-	skipped := snapshottest.Contents{Records: clitest.BaseRecords(overwriteKeys(12, "new ")...), MemberIDs: memberIDs}
-	sameWrites := append(clitest.BaseRecords(clitest.KeyValueAt("/k2", "", 12)), overwriteKeys(13, "new ")...)
-	differentWrites := clitest.BaseRecords(overwriteKeys(13, "other ")...)
-
-	const skippedEntry = "appear 1 revision later in applied.db. Either a member skipped a raft log entry"
-	for name, tc := range map[string]struct {
-		// applied is compared with the snapshot of the member that skipped an entry.
-		applied      snapshottest.Contents
-		wantExitCode int
-		wantOutput   string
-	}{
-		"same writes at later revisions": {
-			snapshottest.Contents{Records: sameWrites, MemberIDs: memberIDs},
-			1, skippedEntry,
-		},
-		"same writes at later revisions and compacted": {
-			snapshottest.Contents{Records: sameWrites[8:], CompactRevision: 20, MemberIDs: memberIDs},
-			3, skippedEntry,
-		},
-		"same writes and all members were replaced": {
-			snapshottest.Contents{Records: sameWrites, MemberIDs: otherMemberIDs, RemovedMemberIDs: memberIDs},
-			1, skippedEntry,
-		},
-		"different writes": {
-			snapshottest.Contents{Records: differentWrites, MemberIDs: memberIDs},
-			1, "one of them contains corrupt data",
-		},
-		"different writes after a restore with a new token": {
-			snapshottest.Contents{Records: differentWrites, MemberIDs: otherMemberIDs},
-			1, "no member in common",
-		},
-	} {
-		t.Run(name, func(t *testing.T) {
-			t.Chdir(t.TempDir())
-			snapshottest.Write(t, "skipped.db", skipped)
-			snapshottest.Write(t, "applied.db", tc.applied)
-			for _, args := range [][]string{{"skipped.db", "applied.db"}, {"applied.db", "skipped.db"}} {
-				run := runCheckSnapshot(t, args...)
-				run.expect(t, tc.wantExitCode, tc.wantOutput)
-			}
-		})
-	}
-}
-
 // Each pair of files has the same consistent index, and its second file has one
 // more key. The keys of both pairs must be listed.
 func TestCheckFiles_ListsUnconfirmedDifferencesOfAllGroups(t *testing.T) {
@@ -264,9 +67,95 @@ func TestCheckSnapshot_AcceptsDataDirectory(t *testing.T) {
 	snapshottest.Write(t, filepath.Join(dataDir, "member", "snap", "db"),
 		snapshottest.Contents{Records: clitest.BaseRecords(), OmitChecksum: true})
 
+	runCheckSnapshot(t, dataDir).expect(t, 3, "WAL was not checked")
 	endpoint := clitest.StartClusterWith(t, clitest.ServeRecords(11, 0, clitest.BaseRecords()...))
 	runCheckSnapshot(t, "-ojson", "--endpoints", endpoint, dataDir).
-		expectFacts(t, 3, "db result=matches", "snapshot_no_checksum")
+		expectFacts(t, 3, "db matching=A", "snapshot_no_checksum")
 	runCheckSnapshot(t, "-ojson", filepath.Join(dataDir, "member"), writeSnapshotFile(t, "a.db", corruptRecords())).
 		expectFacts(t, 1, "changed_key /k/4 without majority")
+}
+
+// writeBackups writes variants of clitest.BaseRecords, and returns their paths by name.
+func writeBackups(t *testing.T) map[string]string {
+	updated := clitest.BaseRecords(clitest.KeyValueAt("/k/1", "new", 12))
+	paths := map[string]string{"text": clitest.WriteFile(t, "text", "text")}
+	for name, contents := range map[string]snapshottest.Contents{
+		"good":      {Records: clitest.BaseRecords(), MemberIDs: []string{"1"}},
+		"corrupt":   {Records: corruptRecords()},
+		"foreign":   {Records: corruptRecords(), MemberIDs: []string{"f"}},
+		"newer":     {Records: updated},
+		"compacted": {Records: updated, CompactRevision: 12},
+		"rewritten": {Records: updated[10:], CompactRevision: 12},
+		"damaged":   {Records: updated, ExtraEntries: undecodableLease},
+	} {
+		paths[name] = clitest.WriteSnapshot(t, name, contents)
+	}
+	return paths
+}
+
+var undecodableLease = map[string]map[string]string{"lease": {"12345678": "\xff"}}
+
+func TestCheckSnapshot_ComparesFilesOffline(t *testing.T) {
+	t.Parallel()
+	paths := writeBackups(t)
+	for names, tc := range map[string]struct {
+		exitCode int
+		facts    string
+	}{
+		"good":               {0, "good ok"},
+		"damaged":            {1, "damaged damaged; snapshot_damaged"},
+		"text":               {3, "snapshot_unreadable"},
+		"good text":          {3, "good ok; text unverified"},
+		"good newer":         {0, "revision=11; good keys_compared=10; newer keys_compared=9"},
+		"good compacted":     {0, "keys_compared=9"},
+		"good rewritten":     {3, "snapshot_not_compared"},
+		"good foreign":       {3, "different_clusters; divergent_keys=0"},
+		"good corrupt text":  {1, "changed_key /k/4 without majority"},
+		"good corrupt newer": {1, "changed_key /k/4 on corrupt; good ok; corrupt divergent"},
+		"corrupt compacted":  {1, "changed_key /k/4 without majority"},
+	} {
+		t.Run(names, func(t *testing.T) {
+			var args []string
+			for name := range strings.FieldsSeq(names) {
+				args = append(args, paths[name])
+			}
+			runCheckSnapshot(t, append(args, "-ojson")...).
+				expectFacts(t, tc.exitCode, strings.Split(tc.facts, "; ")...)
+			runCheckSnapshot(t, append(args, "--verbose")...).expectNotInOutput(t, "secret")
+		})
+	}
+	runCheckSnapshot(t, paths["good"], paths["good"]).expectUsageError(t)
+}
+
+func TestCheckSnapshot_ComparesFileWithCluster(t *testing.T) {
+	t.Parallel()
+	paths := writeBackups(t)
+	good := clitest.ServeRecords(11, 0, clitest.BaseRecords()...)
+	compacted := clitest.ServeRecords(12, 12, clitest.BaseRecords(clitest.KeyValueAt("/k/1", "new", 12))...)
+	endpoints := map[string]string{
+		"healthy":   clitest.StartClusterWith(t, good, good, good),
+		"divergent": clitest.StartClusterWith(t, good, good, clitest.ServeRecords(11, 0, corruptRecords()...)),
+		"compacted": clitest.StartClusterWith(t, compacted, compacted, compacted),
+	}
+	runCheckSnapshot(t, paths["good"], paths["newer"], "--endpoints", endpoints["healthy"]).expectUsageError(t)
+	for _, tc := range []struct {
+		file, cluster string
+		exitCode      int
+		facts         string
+	}{
+		{"good", "healthy", 0, "good matching=A,B,C; good keys_compared=10; restore_commands=3"},
+		{"good", "compacted", 0, "good keys_compared=9"},
+		{"good", "divergent", 1, "good ok; good matching=A,B; C divergent; restore_commands=3"},
+		{"corrupt", "healthy", 1, "changed_key /k/4 on corrupt; A ok; restore_commands=0"},
+		{"corrupt", "compacted", 1, "changed_key /k/4 on corrupt"},
+		{"corrupt", "divergent", 1, "corrupt divergent; corrupt matching=C; restore_commands=0"},
+		{"damaged", "healthy", 1, "restore_commands=0"},
+		{"newer", "healthy", 3, "history_forked; newer unverified"},
+		{"foreign", "healthy", 3, "different_clusters; divergent_keys=0"},
+	} {
+		t.Run(tc.file+" and "+tc.cluster, func(t *testing.T) {
+			runCheckSnapshot(t, paths[tc.file], "--endpoints", endpoints[tc.cluster], "--restore-commands", "-ojson",
+				"--wait=1m").expectFacts(t, tc.exitCode, strings.Split(tc.facts, "; ")...)
+		})
+	}
 }

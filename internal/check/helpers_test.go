@@ -10,6 +10,9 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 )
 
+// methods holds a flag for each way of reading the members' data.
+var methods = []string{"--read-keys=false", "--read-keys"}
+
 // A checkRun is the outcome of one invocation of "parallax check".
 type checkRun struct {
 	exitCode int

@@ -3,390 +3,326 @@ package check
 import (
 	"context"
 	"errors"
-	"fmt"
+	"maps"
 	"slices"
-	"sync/atomic"
+	"strings"
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/database"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
-	"github.com/etcd-parallax/parallax/shadow/scrub"
+	"github.com/etcd-parallax/parallax/internal/report/status"
+	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
-// A memberComparison holds the state of one comparison of live members.
-type memberComparison struct {
-	opts     *Options
-	client   *etcdclient.Cluster
-	progress *cli.Progress
-	checker  *kvcheck.Checker
-	scanner  *scrub.Scanner
-	// backup is nil unless the members are also compared with a snapshot file.
-	backup *backupComparison
+// A pass holds the outcome of comparing all members once.
+type pass struct {
+	view     *cluster.View
+	metadata *metadata
+	findings report.Findings
+	// minor holds the findings for which no member has to be replaced.
+	minor report.Findings
+	// gaps holds the reason for each member that was not fully compared.
+	gaps    map[quorum.MemberID]error
+	notices []report.Notice
+	// keys were compared up to revision.
+	keys, revision int64
 
-	builder *reportBuilder
-	// metadata is empty unless revisions, leases and member lists were compared.
-	metadata Metadata
-
-	// stop ends the comparison early.
-	stop context.CancelFunc
-
-	// These fields hold the outcome of the last call to scanKeys.
-	scanReport scrub.Report
-	scanErr    error
+	// The remaining fields are set only by a comparison of databases.
+	snapshots []*snapshot
+	// logIndex is a raft index beyond which no snapshot reaches.
+	logIndex uint64
 }
 
-// compareMembers compares the selected keys on all members, and adds the
-// findings to res. If backup is non-nil, each page is also compared with its
-// snapshot file.
-func (o *Options) compareMembers(
-	ctx context.Context, client *etcdclient.Cluster, res *reportBuilder, backup *backupComparison,
-	progress *cli.Progress,
-) {
-	initialMemberIDs := sortedMemberIDs(client)
-	if len(initialMemberIDs) < 2 && backup == nil {
-		res.addCluster(client)
-		for i := range res.Members {
-			res.Members[i].Status = report.MemberUnverified
-		}
-		res.summaryOverride = "the cluster has only one member"
-		res.inconclusivef(report.CodeTooFewMembers, "There is no other member to compare with. To compare this "+
-			"member with a backup, use \"parallax check-snapshot\".")
-		return
-	}
-
-	c := &memberComparison{opts: o, client: client, progress: progress, backup: backup, builder: res}
-	ctx, c.stop = context.WithCancel(ctx)
-	defer c.stop()
-	c.checker = scrub.NewChecker(o.BytesPerSecond, client.Breaker)
-	c.scanner = scrub.NewScanner(client.Tracker, c.checker, c.memberTimeout())
-	coveredLatestWrites := c.compare(ctx)
-	// A member that was only briefly slow can break the tie in a second pass.
-	if first := res.diffs; first.hasPartialTie && backup == nil && c.isScanComplete() && ctx.Err() == nil {
-		res.diffs = first.newEmptyCopy()
-		coveredLatestWrites = c.compare(ctx)
-		if res.diffs.isEmpty() {
-			res.diffs = first
-		}
-	}
-	progress.Clear()
-
-	switch {
-	case ctx.Err() != nil:
-		res.markInterrupted()
-	case errors.Is(c.scanErr, scrub.ErrSuspended):
-		// The scan was suspended because a member disconnected during a read. Add no
-		// reason here: addScanToResult reports that member and the key range.
-	case errors.Is(c.scanErr, scrub.ErrNoSpareVoter):
-		res.inconclusivef(report.CodeNoSpareVoter, "Not all keys were compared: %v. Try again when all members "+
-			"are up, or accept the risk of losing quorum with --force.", scrub.ErrNoSpareVoter)
-	case c.scanErr != nil:
-		res.inconclusivef(report.CodeScanIncomplete, "The scan did not finish: %v", c.scanErr)
-	case !slices.Equal(initialMemberIDs, sortedMemberIDs(client)):
-		res.inconclusivef(report.CodeMembershipChanged, "Members were added or removed during the check. Run it again.")
-	}
-	c.addScanToResult()
-	if !coveredLatestWrites {
-		res.inconclusivef(report.CodeMemberLagging, "Writes after revision %d were not compared, because not all "+
-			"members have reached a later revision.", c.scanReport.MinRevision)
-	}
-	// A snapshot file may have keys even if the cluster has none, so in that case
-	// backupComparison.addFindings decides.
-	if backup == nil {
-		res.reportIfNoKeysFound()
-	}
-}
-
-func (c *memberComparison) isScanComplete() bool {
-	return c.scanErr == nil && len(c.scanReport.SkippedMembers) == 0
-}
-
-func sortedMemberIDs(client *etcdclient.Cluster) []quorum.MemberID {
-	return slices.Sorted(slices.Values(client.View().MemberIDs))
-}
-
-// memberTimeout returns how long a scan retries an unreachable member.
-func (c *memberComparison) memberTimeout() time.Duration {
-	timeout := max(c.opts.WaitTimeout, 1)
-	if !c.client.CaughtUp {
-		// The full --wait has already been spent on the member that is missing.
-		return min(timeout, time.Second)
-	}
-	return timeout
-}
-
-// scanRanges returns the selected keys in the form that a scan takes.
-func (s KeySelection) scanRanges() []kvcheck.Range {
-	if s.Ranges != nil {
-		return s.Ranges
-	}
-	return scrub.SelectKeys(s.FromKey, s.Prefix)
-}
-
-// RecordResult implements [scrub.Sink] by collecting the divergent keys.
-func (c *memberComparison) RecordResult(view *cluster.View, page kvcheck.Result, _ time.Time) {
-	c.builder.diffs.addKeyDivergences(view, page.Differences...)
-	if _, differs := c.builder.diffs.divergentSources[memberOrFile{memberID: c.opts.stopAt.String()}]; differs {
-		c.stop()
-	}
-}
-
-// scanKeys compares the selected keys once, and displays its progress.
-func (c *memberComparison) scanKeys(ctx context.Context) {
-	ranges := c.opts.Selection.scanRanges()
-	scan := func() {
-		if c.backup == nil {
-			c.scanReport, c.scanErr = c.scanner.Scan(ctx, ranges, c)
-			return
-		}
-		sink := scrub.SinkFunc(func(view *cluster.View, page kvcheck.Result, requestedAt time.Time) {
-			c.RecordResult(view, page, requestedAt)
-			c.backup.compareScannedPage(ctx, c.checker, view, page)
-		})
-		c.scanReport, c.scanErr = c.scanner.ScanAllPages(ctx, ranges, sink)
-	}
-	c.progress.RunWithUpdates(scan, c.updateProgress)
-	c.builder.Scan.MaxComparedRevision = c.scanReport.MaxRevision
-}
-
-func (c *memberComparison) updateProgress() {
-	status := c.scanner.Status()
-	if status == nil {
-		return
-	}
-	if status.BlockedBy != "" {
-		c.client.ReportWaiting(c.progress, c.client.DescribeUnreachable()...)
-	}
-	c.progress.Update(formatProgress(status, time.Since(c.progress.StartedAt)))
-}
-
-// compare compares revisions, leases and member lists, and then the keys. It
-// reports whether the newest writes were covered.
-//
-// Revisions come first because members with skewed revisions may have no
-// revision in common at which their keys could be compared.
-func (c *memberComparison) compare(ctx context.Context) (coveredLatestWrites bool) {
-	if c.backup == nil {
-		c.metadata = CompareMetadata(ctx, c.client.Tracker, false)
-	}
-	for _, finding := range c.metadata.Findings {
-		if slices.Contains(c.metadata.minority(finding), c.opts.stopAt) {
-			c.builder.addMetadataResults(c.client.View(), &c.metadata)
-			c.stop()
-			return true
-		}
-	}
-	if c.metadata.has(verify.RuleRevision) {
-		c.scanSkewedMembers(ctx)
-		coveredLatestWrites = true
+func (p *pass) add(f verify.Finding) {
+	f = f.Judge(p.view.VoterIDs)
+	// A lost record counts against a member only if another member still has it.
+	hasKey := func(s database.Source) bool { return s.Records.Latest(string(f.Key)) != nil }
+	if f.Kind == verify.ChangedHistory || f.Kind == verify.MissingRecord && !slices.ContainsFunc(p.sources(), hasKey) {
+		p.minor.Add(f)
 	} else {
-		c.scanKeys(ctx)
-		coveredLatestWrites = c.scanErr != nil || c.coverLatestWrites(ctx)
+		p.findings.Add(f)
 	}
-
-	selection := c.opts.Selection
-	if selection.Ranges == nil && len(selection.Prefix) == 0 && c.backup == nil && ctx.Err() == nil {
-		c.builder.addMetadataResults(c.client.View(), &c.metadata)
-	}
-	return coveredLatestWrites
 }
 
-// scanSkewedMembers takes the place of scanKeys if revision skew has been
-// confirmed. It also records the skew in the result.
-func (c *memberComparison) scanSkewedMembers(ctx context.Context) {
-	c.progress.RunWithUpdates(func() { c.scanReport, c.scanErr = c.scanAtIndex(ctx, c) }, c.updateProgress)
-	c.builder.Scan.MaxComparedRevision = c.scanReport.MaxRevision
-	c.builder.addMetadataDivergence(c.client.View(), &c.metadata, c.revisionSkew())
-}
-
-// revisionSkew returns the finding of the revision check, which must exist.
-func (c *memberComparison) revisionSkew() verify.Finding {
-	return c.metadata.findingsOf(verify.RuleRevision)[0]
-}
-
-// scanAtIndex compares the selected keys with each member at the revision that
-// it had at a common raft index.
-func (c *memberComparison) scanAtIndex(ctx context.Context, sink scrub.Sink) (scrub.Report, error) {
-	source := &failureTrackingRevisionSource{RevisionSource: &c.metadata}
-	scan, err := c.scanner.ScanAtIndex(ctx, c.opts.Selection.scanRanges(), source, sink)
-	if !source.hasFailed.Load() {
-		// The scanner assumes that a member with a lower revision is lagging, but
-		// every member was read at the same raft index.
-		scan.SkippedMembers = slices.DeleteFunc(scan.SkippedMembers, func(m scrub.SkippedMember) bool {
-			return m.ComparedAtOldRevision
-		})
+// skip records err, unless it is nil or the member already has a reason.
+func (p *pass) skip(id quorum.MemberID, err error) {
+	if err != nil && p.gaps[id] == nil {
+		p.gaps[id] = err
 	}
-	return scan, err
 }
 
-// coverLatestWrites follows a successful call of scanKeys. It scans the keys
-// again if a member with a lower revision kept the newest writes from being
-// compared, and reports whether those writes were covered in the end.
-func (c *memberComparison) coverLatestWrites(ctx context.Context) bool {
-	hasLaggingMember := c.scanReport.HasLaggingMember()
-	if hasLaggingMember {
-		c.progress.PrintOnce("one member has a lower revision than the others; checking whether it is lagging " +
-			"or has diverged")
-		confirmed := c.metadata.Findings
-		c.metadata = CompareMetadata(ctx, c.client.Tracker, true)
-		if len(c.metadata.Findings) == 0 {
-			// The lag may have prevented a second confirmation.
-			c.metadata.Findings = confirmed
-		}
-		if !c.resolveRevisionMismatch(ctx) {
-			return false
-		}
+// supersedes reports whether p can be reported in place of an earlier pass without
+// hiding what that has proved.
+func (p *pass) supersedes(earlier *pass) bool {
+	if !p.findings.Covers(&earlier.findings) {
+		return false
 	}
-
-	// If a member was behind and has now caught up, the writes that it was
-	// missing during the scan have not been compared yet.
-	wasBehind := hasLaggingMember || !c.client.CaughtUp
-	targetRevision := c.client.CatchUpTarget.GetHeader().GetRevision()
-	if !wasBehind || c.builder.diffs.storeRevisionDifference() != nil || c.scanReport.MinRevision >= targetRevision {
+	if !earlier.findings.Covers(&p.findings) {
 		return true
 	}
-	if c.backup != nil {
-		return false // A second scan would count the file's keys twice.
-	}
-	c.scanKeys(ctx)
-	return true
+	return p.minor.Covers(&earlier.minor) && (!earlier.minor.Covers(&p.minor) || len(p.gaps) <= len(earlier.gaps))
 }
 
-// resolveRevisionMismatch handles members that have a lower revision than
-// others. If the metadata check confirmed revision skew, it compares the keys
-// again. Otherwise it briefly waits for lagging members. It reports whether the
-// second comparison was complete, or all members have caught up.
-func (c *memberComparison) resolveRevisionMismatch(ctx context.Context) bool {
-	if c.metadata.has(verify.RuleRevision) {
-		return c.rescanWithRevisionSkew(ctx)
+// compareMembers sets r.pass, and adds it to the report, except for its minor
+// findings. It repeats a pass whose gaps may be temporary.
+func (r *run) compareMembers(ctx context.Context) {
+	const maxPasses = 3
+	defer r.progress.Clear()
+	previous := &pass{}
+	for n := 1; ; n++ {
+		p := r.runPass(ctx, previous)
+		if r.pass == nil || p.supersedes(r.pass) {
+			r.pass = p
+		}
+		reason := r.temporaryGap(p)
+		if reason == "" || n == maxPasses || ctx.Err() != nil || p.findings.IsDivergent(r.stopAt) {
+			break
+		}
+		r.progress.PrintOnce(reason + "; comparing the members again")
+		previous = p
 	}
 
-	// This is long enough for every member to be probed again.
-	const probeTimeout = 2 * time.Second
-	etcdclient.PollUntil(ctx, probeTimeout, func() bool {
-		c.scanner.DropCaughtUp(&c.scanReport)
-		return !c.scanReport.HasLaggingMember()
-	})
-	return !c.scanReport.HasLaggingMember()
+	r.report.Scan.KeysCompared, r.report.Scan.MaxComparedRevision = r.pass.keys, r.pass.revision
+	r.addCluster()
+	r.addGaps(ctx)
+	r.noteInterrupt(ctx)
+	r.report.AddFindings(&r.pass.findings, r.formatKey)
 }
 
-// rescanWithRevisionSkew records the confirmed revision skew in the result, and
-// compares the keys again with each member at the revision that it had at a
-// common raft index. Unlike the first scan, this includes the newest writes. It
-// reports whether all selected keys were compared.
-func (c *memberComparison) rescanWithRevisionSkew(ctx context.Context) (complete bool) {
-	res, first, view := c.builder, &c.scanReport, c.client.View()
-	firstScanFoundKeys := res.diffs.numKeys() > 0
-	rescanDiffs := res.diffs.newEmptyCopy()
-	sink := scrub.SinkFunc(func(view *cluster.View, page kvcheck.Result, _ time.Time) {
-		res.diffs.addKeyDivergences(view, page.Differences...)
-		rescanDiffs.addKeyDivergences(view, page.Differences...)
-	})
-	rescan, err := c.scanAtIndex(ctx, sink)
-	complete = err == nil && rescan.NumSkippedRanges == 0
-	// The two scans saw mostly the same keys, so their counts are not added.
-	first.Keys = max(first.Keys, rescan.Keys)
-
-	// The first scan read all members at the same revision, which makes the
-	// members with higher revisions appear to be missing the latest writes. If the
-	// second scan covered all keys and members, keep only its differences, in
-	// order to drop those false ones.
-	if complete && len(rescan.SkippedMembers) == 0 && c.backup == nil {
-		res.diffs = rescanDiffs
-	} else if firstScanFoundKeys {
-		res.addDetailf("Keys that already differed at revision %d are shown as they were at that revision.",
-			res.Scan.MaxComparedRevision)
-	}
-
-	skew := c.revisionSkew()
-	res.addMetadataDivergence(view, &c.metadata, skew)
-	for _, group := range skew.Groups {
-		// The skew explains why the first scan found these members to be behind.
-		first.SkippedMembers = slices.DeleteFunc(first.SkippedMembers, func(m scrub.SkippedMember) bool {
-			return m.Reason == kvcheck.FutureRevision.Reason() && slices.Contains(group.Members, m.ID)
-		})
-	}
-
-	for _, skipped := range rescan.SkippedMembers {
-		isSameMember := func(m scrub.SkippedMember) bool { return m.ID == skipped.ID }
-		if !slices.ContainsFunc(first.SkippedMembers, isSameMember) {
-			res.MarkInconclusive(noticef(report.CodeMemberNotCompared,
-				"Some keys that were written after revision %d could not be compared on member %s.",
-				first.MinRevision, etcdclient.MemberName(view, skipped.ID)).WithMembers(skipped.ID.String()))
+// runPass compares revisions first, because members whose revisions are skewed have
+// no revision at which their keys are comparable.
+func (r *run) runPass(ctx context.Context, previous *pass) *pass {
+	p := &pass{metadata: compareMetadata(ctx, r.client.Tracker), gaps: map[quorum.MemberID]error{}}
+	p.view = p.metadata.view
+	p.findings.MaxPerKind, p.minor.MaxPerKind = r.MaxListed, r.MaxListed
+	for _, f := range p.metadata.findings {
+		if f.Rule == verify.RuleRevision || len(r.Prefix) == 0 {
+			p.add(f)
 		}
 	}
-	return complete
+	switch {
+	case p.findings.IsDivergent(r.stopAt) || ctx.Err() != nil || r.ReadKeys && len(p.view.MemberIDs) < 2:
+		for _, id := range p.view.MemberIDs {
+			p.skip(id, errStopped)
+		}
+	case r.ReadKeys:
+		r.compareKeys(ctx, p)
+	default:
+		r.compareDatabases(ctx, p, previous)
+	}
+	for _, id := range p.view.MemberIDs {
+		if !p.metadata.hasResponded(id) {
+			p.skip(id, errors.New("it did not respond while revisions, leases and member lists were compared"))
+		}
+	}
+	return p
 }
 
-// A failureTrackingRevisionSource wraps a [scrub.RevisionSource], and records
-// whether it ever failed to find the members' revisions at a common raft index.
-// After such a failure, the scan falls back to reading all members at the
-// lowest of their revisions.
-type failureTrackingRevisionSource struct {
-	scrub.RevisionSource
-	hasFailed atomic.Bool
+// memberWait returns how long a pass waits for a member.
+func (r *run) memberWait() time.Duration {
+	if !r.client.CaughtUp {
+		return time.Second // --wait has already been spent
+	}
+	return max(time.Second, r.WaitTimeout)
 }
 
-// RevisionsAtIndex implements [scrub.RevisionSource].
-func (s *failureTrackingRevisionSource) RevisionsAtIndex(
-	ctx context.Context, members []*cluster.Member,
-) cluster.RevisionsAtIndex {
-	revisions := s.RevisionSource.RevisionsAtIndex(ctx, members)
-	if revisions == nil {
-		s.hasFailed.Store(true)
+// A lastingError is a gap that another pass would have too.
+type lastingError struct{ error }
+
+func (e lastingError) Unwrap() error { return e.error }
+
+var (
+	// errStopped needs no notice of its own, because the whole comparison has ended.
+	errStopped = lastingError{errors.New("the comparison was stopped")}
+	errLagging = lastingError{errors.New("it has not applied the latest writes; use --wait to give it more time")}
+)
+
+// temporaryGap describes a gap that another pass may close, or returns "".
+func (r *run) temporaryGap(p *pass) string {
+	if len(p.view.VoterIDs) == 0 && len(r.client.View().VoterIDs) > 0 && !p.findings.IsEmpty() {
+		return "the voters were not known yet"
 	}
-	return revisions
+	for _, m := range r.client.View().Members {
+		err := p.gaps[m.ID]
+		_, isLasting := errors.AsType[lastingError](err)
+		if err != nil && !isLasting && m.LastProbe().Reachable && !r.client.MemberProblem(m.ID).IsPermanent() {
+			return m.Name + ": " + err.Error()
+		}
+	}
+	return ""
 }
 
-// addScanToResult adds the statistics, the members, and everything that the key
-// scan skipped to the result.
-func (c *memberComparison) addScanToResult() {
-	res, counts := c.builder, c.builder.diffs.counts
-	// A divergent key may have been deleted before the last scan counted it.
-	res.Scan.KeysCompared = max(c.scanReport.Keys, counts.TotalKeys())
-	res.Scan.BytesRead = c.scanReport.Bytes
-	res.addCluster(c.client)
-	res.addSkippedMembers(c.client, c.scanReport)
-	res.markUnresponsiveMembersSkipped()
-	res.setKeySelection(c.opts.Selection, c.scanReport.ResumeKey)
+// addCluster reports the members, the alarms, and endpoints that are not members.
+func (r *run) addCluster() {
+	view := r.client.View()
+	r.report.Cluster.ID, r.report.Members = cluster.FormatID(view.ClusterID), status.Members(r.client.Tracker)
 
-	if n := counts.TotalKeys() - counts.KeyRevisionMismatches; n > 1 && n == res.Scan.KeysCompared &&
-		res.Scan.KeySelectionDescription == "" {
-		res.warnf(report.CodeDifferentClusters, "The members do not agree on any key. Make sure that all endpoints "+
-			"belong to the same cluster.")
+	alarms := monitor.ReportedAlarms(view)
+	for _, alarm := range slices.Sorted(maps.Keys(alarms)) {
+		var memberIDs []string
+		for _, id := range alarms[alarm] {
+			memberIDs = append(memberIDs, id.String())
+		}
+		if notice := r.report.AlarmNotice(alarm, memberIDs...); alarm == "CORRUPT" {
+			r.report.MarkInconclusive(notice)
+		} else {
+			r.report.Warn(notice)
+		}
 	}
-	if read, ok := c.client.Breaker.LastBrokenRead(); ok {
-		res.addBrokenRead(read)
+	for _, problem := range append(r.client.UnreachableNonMembers(), r.foreignEndpoints()...) {
+		r.inconclusivef(report.CodeEndpointUnusable, "An address in --endpoints could not be used: %s",
+			r.client.DescribeError(problem))
 	}
-	if errors.Is(c.scanErr, scrub.ErrSuspended) || errors.Is(c.scanErr, scrub.ErrNoSpareVoter) {
-		for i, m := range res.Members {
-			if m.Status == report.MemberOK {
-				res.Members[i].Status = report.MemberUnverified
+	if !slices.Equal(slices.Sorted(slices.Values(view.MemberIDs)), slices.Sorted(slices.Values(r.pass.view.MemberIDs))) {
+		r.inconclusivef(report.CodeMembershipChanged, "Members were added or removed during the check. Run it again.")
+	}
+}
+
+func (r *run) foreignEndpoints() []cluster.Problem {
+	var problems []cluster.Problem
+	for _, endpoint := range r.client.Endpoints() {
+		if problem := r.client.EndpointProblem(endpoint); problem.Kind == cluster.ProblemForeignCluster {
+			problems = append(problems, problem)
+		}
+	}
+	return problems
+}
+
+// addGaps reports everything that was not compared.
+func (r *run) addGaps(ctx context.Context) {
+	for _, notice := range r.pass.notices {
+		r.report.MarkInconclusive(notice)
+	}
+	var numVoters, numReachable int
+	for i := range r.report.Members {
+		m := &r.report.Members[i]
+		r.addMemberGap(ctx, m)
+		if m.Role != report.RoleLearner {
+			numVoters++
+			if m.Status != report.MemberUnreachable {
+				numReachable++
 			}
 		}
 	}
-	res.addSkippedRanges(c.scanReport)
+	if !quorum.IsMajority(numReachable, numVoters) {
+		r.inconclusivef(report.CodeNoQuorum, "Only %d of %d voting members responded. If the others are down, "+
+			`the cluster has lost quorum. See "parallax runbook quorum-lost".`, numReachable, numVoters)
+	} else if !slices.ContainsFunc(r.report.Members, func(m report.Member) bool { return m.Role == report.RoleLeader }) {
+		r.warnf(report.CodeNoQuorum, "The cluster has no leader. It cannot accept writes until one is elected.")
+	}
+	if len(r.Prefix) > 0 || ctx.Err() != nil {
+		return
+	}
+
+	for _, info := range monitor.PeriodicRules {
+		// The revisions of all keys were compared, even if those of the stores were not.
+		switch gaps, isUnsupported := r.pass.metadata.gaps(info.Rule); {
+		case len(gaps) == 0 || info.Rule == verify.RuleRevision:
+		case isUnsupported:
+			r.warnf(report.CodeCheckSkipped, "The members' %s were not compared, because that requires "+
+				"etcd 3.3 or later.", info.ComparedData)
+		default:
+			r.inconclusivef(report.CodeCheckSkipped, "The members' %s were not compared: %s",
+				info.ComparedData, strings.Join(gaps, "; "))
+		}
+	}
 }
 
-// formatProgress returns the progress line of a running scan. It includes the
-// read rate and, if the total number of keys is known, the remaining time.
-func formatProgress(status *scrub.Status, elapsed time.Duration) string {
-	bytesPerSecond := int64(float64(status.Bytes) / max(elapsed.Seconds(), 0.001))
-	line := fmt.Sprintf("compared %s, read %s (%s/s in total)",
-		report.Plural(status.Keys, "key"), cli.FormatSize(status.Bytes), cli.FormatSize(bytesPerSecond))
-	if status.Progress > 0 && status.Progress < 1 {
-		remaining := time.Duration((1 - status.Progress) / status.Progress * float64(elapsed))
-		line += fmt.Sprintf(", %d%% done, about %s remaining", int(100*status.Progress), remaining.Round(time.Second))
+func (r *run) addMemberGap(ctx context.Context, m *report.Member) {
+	var id quorum.MemberID
+	_ = id.UnmarshalText([]byte(m.ID)) // the report has formatted it
+	err := r.pass.gaps[id]
+	if !slices.Contains(r.pass.view.MemberIDs, id) {
+		err = errStopped // it has just been added
 	}
-	if status.DivergentKeys > 0 {
-		line += ", found " + report.Plural(status.DivergentKeys, "divergent key")
+	if err == nil {
+		return
 	}
-	if status.BlockedBy != "" {
-		line += ", waiting because " + status.BlockedBy.Message()
+
+	// The latest probe may be older than the crash.
+	if read, ok := r.client.Breaker.LastBrokenRead(); ok && read.Member.ID == id {
+		m.Status = report.MemberUnreachable
 	}
-	return line
+	code, reason := report.CodeMemberUnreachable, err.Error()
+	if m.Status != report.MemberUnreachable {
+		code, m.Status = report.CodeMemberNotCompared, report.MemberUnverified
+	}
+	if problem := r.client.MemberProblem(id); problem.Kind != "" {
+		reason = r.client.DescribeError(problem)
+	} else if errors.Is(err, errStopped) || ctx.Err() != nil {
+		return
+	} else if errors.Is(err, errLagging) {
+		code = report.CodeMemberLagging
+	}
+	notice := noticef(code, "Member %s was not fully compared: %s", m.DisplayName(), reason)
+	r.report.MarkInconclusive(notice.WithMembers(m.ID))
+}
+
+// requireSomethingCompared handles a cluster with one member or without keys. An
+// empty cluster has to pass, so that a check can gate the promotion of a learner.
+func (r *run) requireSomethingCompared() {
+	switch {
+	case len(r.report.Members) == 1:
+		if m := &r.report.Members[0]; m.Status == report.MemberOK {
+			m.Status = report.MemberUnverified
+		}
+		if !r.isSplit() || r.report.Status == report.StatusConsistent {
+			r.inconclusivef(report.CodeTooFewMembers, "There is no other member to compare with. To compare this "+
+				`member with a backup, use "parallax check-snapshot".`)
+		}
+	case r.pass.keys > 0 || r.report.Status != report.StatusConsistent || len(r.pass.gaps) > 0:
+	case len(r.Prefix) > 0:
+		r.inconclusivef(report.CodeNoKeysSelected, "No member has any of the selected keys. Correct --prefix, or "+
+			"omit it to compare all keys.")
+	default:
+		r.warnf(report.CodeEmptyCluster, "The cluster has no keys. If you expected data, make sure that this is the "+
+			"right cluster.")
+	}
+}
+
+// addSnapshotTransfers warns if there was a snapshot transfer within a majority. If
+// that is the only majority, it returns its names, which a repair needs in --keep.
+func (r *run) addSnapshotTransfers(ctx context.Context) (membersToKeep []string) {
+	majorities := r.pass.findings.Majorities
+	if len(majorities) == 0 {
+		return nil
+	}
+	// An interrupted check still names a majority, and so needs the warning.
+	history := r.client.SnapshotTransfers(context.WithoutCancel(ctx))
+	for _, majority := range majorities {
+		names := etcdclient.MemberNames(r.pass.view, majority)
+		if r.Verbose {
+			r.detailf("The raft snapshot counters of %s %s.", report.JoinWords(names), describeCounters(history, majority))
+		}
+		t, found := quorum.TransferWithin(majority, history.Transfers)
+		if !found {
+			continue
+		}
+		r.warnf(report.CodeSnapshotTransfer, "%s received its data from %s in a raft snapshot, including any damage, "+
+			`so the majority may be wrong. Read "parallax runbook sides" before you repair.`,
+			etcdclient.MemberName(r.pass.view, t.To), etcdclient.MemberName(r.pass.view, t.From))
+		if len(majorities) > 1 {
+			return nil
+		}
+		return names
+	}
+	return nil
+}
+
+func describeCounters(history cluster.TransferHistory, members []quorum.MemberID) string {
+	var latest time.Time
+	for _, id := range members {
+		since := history.CountedSince[id]
+		if since.IsZero() {
+			return "could not all be read from /metrics"
+		}
+		if since.After(latest) {
+			latest = since
+		}
+	}
+	return "reach back to " + latest.UTC().Format(time.RFC3339)
 }

@@ -13,34 +13,13 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
-	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 )
-
-// setRevisionOfEmptyRange overrides the header revision of resp if it is an
-// empty range response. This makes a lagging fake member appear to have caught
-// up when it serves the linearizable read that determines its revision.
-func setRevisionOfEmptyRange(resp any, revision int64) {
-	if r, ok := resp.(*pb.RangeResponse); ok && r.GetCount() == 0 && len(r.GetKvs()) == 0 {
-		r.Header.Revision = revision
-	}
-}
 
 func TestCheck_InconclusiveWhenMembersCannotBeFullyCompared(t *testing.T) {
 	t.Parallel()
-	t.Run("a member stays at a lower revision", func(t *testing.T) {
-		t.Parallel()
-		c := clitest.StartCluster(t)
-		c.Members[1].Update(func(m *membertest.Member) {
-			m.Revision = 8
-			m.MutateResponse = func(resp any) { setRevisionOfEmptyRange(resp, 10) }
-		})
-		runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "-ojson").expectFacts(t, 3,
-			"member_not_compared for B", "keys_compared=1000", "member_lagging", "revision=8")
-	})
 	t.Run("the cluster has one member", func(t *testing.T) {
 		t.Parallel()
 		c := membertest.Start(t, 1, 10)
@@ -92,49 +71,6 @@ func TestCheck_DetectsRevisionSkewInIdleCluster(t *testing.T) {
 	}
 }
 
-// A member that was paused for a few seconds is behind during the first scan,
-// and then catches up. The keys that it was missing must be compared
-// afterwards.
-func TestCheck_RescansAfterLaggingMemberCatchesUp(t *testing.T) {
-	t.Parallel()
-	latestRecords := clitest.BaseRecords(clitest.KeyValueAt("/newest", "v", 12))
-	for name, tc := range map[string]struct {
-		recordsAfterCatchUp []*mvccpb.KeyValue
-		wantConsistent      bool
-		wantFact            string
-	}{
-		"the member applies the last write": {latestRecords, true, "keys_compared=11"},
-		"the member loses the last write":   {clitest.BaseRecords(), false, "missing_key /newest on B"},
-	} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			var stderr testkit.LogBuffer
-			lagging := func(m *membertest.Member) {
-				clitest.ServeRecords(12, 0, tc.recordsAfterCatchUp...)(m)
-				m.Revision = 11
-				m.MutateResponse = func(resp any) {
-					setRevisionOfEmptyRange(resp, 12)
-					// Catch up for good once the command has noticed the lag.
-					statusResp, isStatus := resp.(*pb.StatusResponse)
-					if isStatus && strings.Contains(stderr.String(), "checking whether it is lagging") {
-						m.Update(func(m *membertest.Member) { m.Revision = 12 })
-						statusResp.Header.Revision = 12
-					}
-				}
-			}
-			upToDate := clitest.ServeRecords(12, 0, latestRecords...)
-
-			var out strings.Builder
-			err := clitest.Execute(t.Context(), Command(etcdclient.System{}, &out, &stderr),
-				"--endpoints", clitest.StartClusterWith(t, upToDate, lagging, upToDate), "-ojson")
-			if (err == nil) != tc.wantConsistent {
-				t.Errorf("error = %v, want success: %v\n%s", err, tc.wantConsistent, &out)
-			}
-			reporttest.ExpectFacts(t, reporttest.Decode(t, out.String()), tc.wantFact)
-		})
-	}
-}
-
 // The key that a skipped entry wrote must be reported, along with the later
 // writes whose revisions have shifted as a result.
 func TestCheck_ListsKeysWrittenAfterSkippedEntry(t *testing.T) {
@@ -149,24 +85,16 @@ func TestCheck_ListsKeysWrittenAfterSkippedEntry(t *testing.T) {
 		m.Update(func(m *membertest.Member) {
 			m.Revision = revision
 			m.RaftIndex, m.AppliedIndex = 20, 20
-			m.RangeFunc = func(_ context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error) {
-				requested := kvcheck.Range{Key: req.GetKey(), End: req.GetRangeEnd()}
-				resp := &pb.RangeResponse{}
-				for _, kv := range kvs {
-					if kv.ModRevision <= req.GetRevision() && requested.ContainsKey(kv.Key) {
-						resp.Count++
-						resp.Kvs = append(resp.Kvs, kv)
-					}
-				}
-				return resp, nil
-			}
+			clitest.ServeRecords(revision, 0, kvs...)(m)
 		})
 	}
 
-	got := runCheck(t, "--endpoints", c.URLs()[0], "-ojson").expectFacts(t, 1,
-		"revision_offset on B", "missing_key /lost on B", "key_revision_mismatch /next on B", "divergent_keys=2")
-	if len(got.InconclusiveReasons) > 0 {
-		t.Errorf("all keys were compared, but the report has the reasons %v", got.InconclusiveReasons)
+	for _, method := range methods {
+		got := runCheck(t, "--endpoints", c.URLs()[0], "-ojson", method).expectFacts(t, 1,
+			"revision_offset on B", "missing_key /lost on B", "key_revision_mismatch /next on B", "divergent_keys=2")
+		if len(got.InconclusiveReasons) > 0 || got.Cause != report.CauseApply {
+			t.Errorf("%s: got the reasons %v and the cause %q", method, got.InconclusiveReasons, got.Cause)
+		}
 	}
 }
 
@@ -183,18 +111,18 @@ func TestCheck_InconclusiveWithEndpointsOfTwoClusters(t *testing.T) {
 	}
 
 	run := runCheck(t, "--endpoints", first.URLs()[0]+","+second.URLs()[0], "--rate", "0")
-	run.expect(t, 3)
+	run.expect(t, 3, "the cluster is split", "runbook foreign-cluster")
 	if !strings.Contains(run.stdout, first.URLs()[0]) && !strings.Contains(run.stdout, second.URLs()[0]) {
 		t.Errorf("output names neither endpoint:\n%s", run.stdout)
 	}
 }
 
-func TestCheck_ReportsStoppedMemberAndComparesOthersIfForced(t *testing.T) {
+func TestCheck_ReportsStoppedMemberAndComparesOthers(t *testing.T) {
 	t.Parallel()
 	c := clitest.StartCluster(t)
 	c.Members[2].Stop()
 
-	run := runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "--wait", "2s", "--output", "json", "--force")
+	run := runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "--wait", "2s", "--output", "json")
 	res := run.expectFacts(t, 3, "keys_compared=1000", "B ok", "C unreachable", "member_unreachable for C")
 	if reasons := res.InconclusiveReasons; len(reasons) != 1 || !strings.Contains(reasons[0].Message, c.URLs()[2]) {
 		t.Errorf("reasons = %q, want a single reason naming %s", reasons, c.URLs()[2])
@@ -211,7 +139,7 @@ func TestCheck_ExplainsMissingReadPermission(t *testing.T) {
 			}
 		})
 	}
-	runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "--wait", "2s").
+	runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "--wait", "2s", "--read-keys").
 		expect(t, 3, "permission was denied; set --user")
 }
 
@@ -219,7 +147,7 @@ func TestCheck_ExplainsMissingReadPermission(t *testing.T) {
 // if their etcd version is too old to list leases.
 func TestCheck_VerdictWhenLeasesCannotBeListed(t *testing.T) {
 	t.Parallel()
-	const summary = "no differences were found in 1,000 keys on 3 members; revisions and member lists also match.\n"
+	const summary = "1,000 keys on 3 members; revisions, member lists, users and roles also match.\n"
 	for wantVerdict, leaseErr := range map[string]error{
 		"INCONCLUSIVE": rpctypes.ErrGRPCPermissionDenied,
 		"CONSISTENT":   status.Error(codes.Unimplemented, "unknown method"),
@@ -279,7 +207,7 @@ func TestCheck_InconclusiveWhenListedMemberHasNoUsableURL(t *testing.T) {
 				})
 			}
 
-			run := runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "--output", "json", "--force")
+			run := runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "--output", "json")
 			reasons := run.expectFacts(t, 3, "keys_compared=1000", "member_unreachable for c").InconclusiveReasons
 			if len(reasons) != 1 || !strings.Contains(reasons[0].Message, tc.wantReason) {
 				t.Errorf("reasons = %q, want one about member c that contains %q", reasons, tc.wantReason)
@@ -319,66 +247,26 @@ func TestCheck_BlamesNoMemberWithoutQuorum(t *testing.T) {
 				m.Stop()
 			}
 
-			run := runCheck(t, "--endpoints", strings.Join(c.URLs()[:2], ","), "--rate=0", "--wait=1s", "-ojson",
-				"--force")
+			run := runCheck(t, "--endpoints", strings.Join(c.URLs()[:2], ","), "--rate=0", "--wait=1s", "-ojson")
 			run.expectFacts(t, tc.wantExitCode, append(tc.wantFacts, "no_quorum", "member_unreachable for E")...)
 		})
 	}
 }
 
 // A clone of a cluster has the same cluster and member IDs. If its raft index
-// gives it away, no member is blamed. Otherwise, if no key matches at all, the
-// result warns that the endpoints may belong to two clusters.
+// gives it away, no member is blamed.
 func TestCheck_DetectsEndpointOfClonedCluster(t *testing.T) {
 	t.Parallel()
-	type rangeFunc = func(context.Context, *pb.RangeRequest) (*pb.RangeResponse, error)
-	checkWithClone := func(t *testing.T, cloneRaftIndex uint64, serveClone rangeFunc) checkRun {
-		original, clone := clitest.StartCluster(t), clitest.StartCluster(t)
-		for _, m := range clone.Members {
-			m.Update(func(m *membertest.Member) {
-				m.RangeFunc = serveClone
-				m.RaftIndex, m.AppliedIndex = cloneRaftIndex, cloneRaftIndex
-			})
-		}
-		for _, m := range original.Members {
-			m.Update(func(m *membertest.Member) { m.RaftIndex, m.AppliedIndex = 20, 20 })
-		}
-		return runCheck(t, "--endpoints", original.URLs()[0]+","+clone.URLs()[1], "--rate", "0")
+	original, clone := clitest.StartCluster(t), clitest.StartCluster(t)
+	for i := range clone.Members {
+		original.Members[i].Update(func(m *membertest.Member) { m.RaftIndex, m.AppliedIndex = 20, 20 })
+		clone.Members[i].Update(func(m *membertest.Member) {
+			m.RaftIndex, m.AppliedIndex, m.RangeFunc = 4, 4, clitest.ServeThousandKeys(7)
+		})
 	}
-
-	run := checkWithClone(t, 4, clitest.ServeThousandKeys(7))
+	run := runCheck(t, "--endpoints", original.URLs()[0]+","+clone.URLs()[1])
 	run.expect(t, 3, "two clusters with the same IDs")
 	run.expectNotInOutput(t, "/k/0007")
-
-	everyKey := make([]int, 1000)
-	for i := range everyKey {
-		everyKey[i] = i
-	}
-	const warning = "The members do not agree on any key"
-	for name, tc := range map[string]struct {
-		serveClone  rangeFunc
-		wantWarning bool
-	}{
-		"all values differ": {clitest.ServeThousandKeys(everyKey...), true},
-		"no key in common":  {membertest.ServeKVs(clitest.KeyValue("/other", "a secret")), true},
-		"one key in common": {membertest.ServeKVs(clitest.KeyValue("/k/0500", "a secret")), false},
-	} {
-		run := checkWithClone(t, 20, tc.serveClone)
-		if run.exitCode != 1 || strings.Contains(run.stdout, warning) != tc.wantWarning {
-			t.Errorf("%s: exit code %d, want 1 and warning: %v\n%.2000s",
-				name, run.exitCode, tc.wantWarning, run.stdout)
-		}
-	}
-}
-
-// If only some keys are selected and all of them differ, that does not suggest
-// two clusters.
-func TestCheck_NoTwoClustersWarningForPartialScan(t *testing.T) {
-	t.Parallel()
-	c := clitest.StartCluster(t, 998, 999)
-	run := runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "--from-key", "/k/0998")
-	run.expect(t, 1, "in 2 of 2 keys")
-	run.expectNotInOutput(t, "do not agree on any key")
 }
 
 func TestCheck_ReportsEachUnreachableMemberWhenOnlyOneResponds(t *testing.T) {
@@ -387,7 +275,7 @@ func TestCheck_ReportsEachUnreachableMemberWhenOnlyOneResponds(t *testing.T) {
 	c.Members[1].Stop()
 	c.Members[2].Stop()
 	runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "--wait", "1s", "-ojson").expectFacts(t, 3,
-		"keys_compared=0", "scan_incomplete", "member_unreachable for B", "member_unreachable for C", "no_quorum")
+		"keys_compared=0", "member_unreachable for B", "member_unreachable for C", "no_quorum")
 }
 
 // With --wait, the command can gate a member's join: it waits for a member that
@@ -441,8 +329,8 @@ func TestCheck_PrefersRunningClusterOverSingleRestoredMember(t *testing.T) {
 			running.Update(func(m *membertest.Member) { m.HangStatus = delay > 0 })
 			time.AfterFunc(delay, func() { running.Update(func(m *membertest.Member) { m.HangStatus = false }) })
 
-			runCheck(t, "--endpoints="+restored.URLs()[0]+","+running.URL, "--rate", "0", "--wait", "1m").
-				expect(t, 3, "1,000 keys on 3 members")
+			runCheck(t, "--endpoints="+restored.URLs()[0]+","+running.URL, "--rate", "0", "--wait", "1m", "-ojson").
+				expectFacts(t, 3, "keys_compared=1000", "A ok", "B ok", "C ok")
 		})
 	}
 }
@@ -452,15 +340,18 @@ func TestCheck_ReportsWrongPasswordAsLoginFailure(t *testing.T) {
 	c := clitest.StartCluster(t)
 	for _, m := range c.Members {
 		m.Update(func(m *membertest.Member) {
-			m.MethodErrors = map[string]error{pb.Auth_Authenticate_FullMethodName: rpctypes.ErrGRPCAuthFailed,
-				pb.KV_Range_FullMethodName: rpctypes.ErrGRPCUserEmpty}
+			m.MethodErrors = map[string]error{
+				pb.Auth_Authenticate_FullMethodName:    rpctypes.ErrGRPCAuthFailed,
+				pb.KV_Range_FullMethodName:             rpctypes.ErrGRPCUserEmpty,
+				pb.Maintenance_Snapshot_FullMethodName: rpctypes.ErrGRPCUserEmpty,
+			}
 		})
 	}
 	args := []string{"--endpoints", c.URLs()[0], "--user", "root", "--password-file",
 		clitest.WriteFile(t, "password", "wrong\n")}
 	code, out := clitest.Run(t, Command, append(args, "--rate", "0")...)
-	if code != 3 || strings.Count(out, ": authentication as user root failed: ") != 3 ||
-		!strings.Contains(out, "0 of 3 voting members") {
+	if code != 3 || strings.Count(out, " password.") != 3 ||
+		!strings.Contains(out, "no keys could be compared") {
 		t.Errorf("exit %d\n%s", code, out)
 	}
 }

@@ -1,9 +1,6 @@
 package check
 
 import (
-	"compress/gzip"
-	"io"
-	"os"
 	"slices"
 	"strings"
 	"testing"
@@ -27,7 +24,8 @@ func TestCheckFiles_ComparesLeasesAuthAndMembership(t *testing.T) {
 		const leaseKey = "\x00\x00\x00\x00\x00\x00\x00\x07"
 		encodedLease := string([]byte{0x08, 7, 0x10, seconds}) // leasepb.Lease{ID: 7, TTL: seconds}
 		contents := withoutLease
-		contents.ExtraEntries = map[string]map[string]string{"lease": {leaseKey: encodedLease}}
+		contents.ExtraEntries = snapshottest.ConsistentIndexEntries(20)
+		contents.ExtraEntries["lease"] = map[string]string{leaseKey: encodedLease}
 		return contents
 	}
 	healthy := withLeaseTTL(60)
@@ -77,11 +75,11 @@ func TestCheckFiles_ComparesLeasesAuthAndMembership(t *testing.T) {
 				Records:   append(slices.Clone(records), tombstoneRecord("/leased", 13)),
 				MemberIDs: []string{"1"},
 			},
-			3, "snapshot_not_compared",
+			0, "one.db ok",
 		},
 		"authentication is enabled in only one file": {
 			withAuthEnabled, healthy, 3,
-			"unconfirmed auth_mismatch without majority",
+			"unconfirmed auth_mismatch setting without majority",
 		},
 		"voter is listed as a learner": {
 			withConfState("3.5.0", `{"voters":[1,2]}`), healthy, 3,
@@ -100,7 +98,7 @@ func TestCheckFiles_ComparesLeasesAuthAndMembership(t *testing.T) {
 			skippedWrite, appliedWriteAtIndex(20), 3, "unconfirmed missing_key /k2 without majority",
 		},
 		"different revisions at different consistent indexes": {
-			skippedWrite, appliedWriteAtIndex(21), 3, "snapshot_not_compared",
+			skippedWrite, appliedWriteAtIndex(21), 0, "one.db ok",
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -120,22 +118,8 @@ func TestCheckFiles_ComparesLeasesAuthAndMembership(t *testing.T) {
 // TestCheck_FindsStaleMemberListInFiles, run with etcd 3.5.5. Two learners were
 // added to a cluster of three and promoted, and then m3 was removed.
 func TestCheckFiles_DetectsVotersListedAsLearnersInRealSnapshot(t *testing.T) {
-	compressed, err := os.Open("testdata/voters-as-learners.db.gz")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer compressed.Close()
-	reader, err := gzip.NewReader(compressed)
-	if err != nil {
-		t.Fatal(err)
-	}
-	content, err := io.ReadAll(reader)
-	if err != nil {
-		t.Fatal(err)
-	}
-	file := clitest.WriteFile(t, "m1.db", string(content))
-
-	runCheckSnapshot(t, file, copyFile(t, file)).expect(t, 3,
+	const file = "testdata/voters-as-learners.db.gz"
+	runCheckSnapshot(t, file).expect(t, 3,
 		file+" records voting members as learners: 59a2692f5fb18547, abc1f38c2b4502fb. ", "3.5.26")
 }
 

@@ -14,24 +14,21 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
-// Metadata is the result of comparing the revisions, leases and member lists of
-// live members. The zero value means that they were not compared.
-type Metadata struct {
-	// Findings has one confirmed divergence for each rule and subject.
-	Findings []verify.Finding
+// metadata is the result of comparing the revisions, leases and member lists of
+// live members.
+type metadata struct {
+	// findings has one confirmed divergence for each rule and subject.
+	findings []verify.Finding
 
 	monitor *monitor.Monitor
 	summary monitor.Summary
 	view    *cluster.View
 }
 
-// CompareMetadata compares the members' revisions, leases and member lists, but
+// compareMetadata compares the members' revisions, leases and member lists, but
 // not their keys. It returns quickly if they all match, and otherwise takes up to
 // about 15 seconds to confirm the mismatch.
-//
-// Set hasLaggingMember if a member is known to have a lower revision than the
-// others. That member is then given time to catch up.
-func CompareMetadata(ctx context.Context, members *cluster.Tracker, hasLaggingMember bool) Metadata {
+func compareMetadata(ctx context.Context, members *cluster.Tracker) *metadata {
 	const (
 		maxDuration    = 15 * time.Second
 		catchUpTimeout = 10 * time.Second
@@ -40,7 +37,7 @@ func CompareMetadata(ctx context.Context, members *cluster.Tracker, hasLaggingMe
 		// raft index.
 		samplingTimeout = 2 * time.Second
 	)
-	m := Metadata{view: members.View()}
+	m := &metadata{view: members.View()}
 	m.monitor = monitor.New(monitor.Config{
 		Members:        members,
 		OnFinding:      m.addFinding,
@@ -59,73 +56,66 @@ func CompareMetadata(ctx context.Context, members *cluster.Tracker, hasLaggingMe
 			return true
 		case m.isInDoubt(verify.RuleLease), m.isInDoubt(verify.RuleMembership):
 			return false
-		case slices.ContainsFunc(m.Findings, m.awaitsTieBreaker) && elapsed <= catchUpTimeout:
-			return false
-		case needsSamples && elapsed <= samplingTimeout:
+		case slices.ContainsFunc(m.findings, m.awaitsTieBreaker) && elapsed <= catchUpTimeout:
 			return false
 		default:
-			mayCatchUp := hasLaggingMember && !hasSkew && summary.RevisionsDiffer()
-			return !mayCatchUp || elapsed > catchUpTimeout
+			return !needsSamples || elapsed > samplingTimeout
 		}
 	})
 	return m
 }
 
-// RevisionsAtIndex calls [monitor.Monitor.RevisionsAtIndex] on the monitor that
-// gathered m. Unlike a new monitor, it has already seen the learners apply
-// writes, which it needs to include them.
-func (m *Metadata) RevisionsAtIndex(ctx context.Context, members []*cluster.Member) cluster.RevisionsAtIndex {
+// skewedRevisions returns each member's revision after the same log entry, or nil
+// if those are not known to differ or cannot be determined.
+func (m *metadata) skewedRevisions(ctx context.Context, members []*cluster.Member) cluster.RevisionsAtIndex {
+	if !m.has(verify.RuleRevision) {
+		return nil
+	}
 	return m.monitor.RevisionsAtIndex(ctx, members)
 }
 
+// awaitSkewedRevisions retries skewedRevisions, which writes can defeat.
+func (m *metadata) awaitSkewedRevisions(ctx context.Context, members []*cluster.Member) cluster.RevisionsAtIndex {
+	const timeout = 3 * time.Second
+	var revisions cluster.RevisionsAtIndex
+	etcdclient.PollUntil(ctx, timeout, func() bool {
+		revisions = m.skewedRevisions(ctx, members)
+		return revisions != nil || !m.has(verify.RuleRevision)
+	})
+	return revisions
+}
+
 // addFinding prefers the finding that covers the most members.
-func (m *Metadata) addFinding(found verify.Finding) {
-	countMembers := func(f verify.Finding) (n int) {
-		for _, group := range f.Groups {
-			n += len(group.Members)
-		}
-		return n
-	}
-	i := slices.IndexFunc(m.Findings, func(f verify.Finding) bool {
+func (m *metadata) addFinding(found verify.Finding) {
+
+	i := slices.IndexFunc(m.findings, func(f verify.Finding) bool {
 		return f.Rule == found.Rule && f.Subject == found.Subject
 	})
 	if i < 0 {
-		m.Findings = append(m.Findings, found)
-	} else if countMembers(found) >= countMembers(m.Findings[i]) {
-		m.Findings[i] = found
+		m.findings = append(m.findings, found)
+	} else if len(found.Members()) >= len(m.findings[i].Members()) {
+		m.findings[i] = found
 	}
 }
 
-func (m *Metadata) findingsOf(rule verify.Rule) []verify.Finding {
-	return slices.DeleteFunc(slices.Clone(m.Findings), func(f verify.Finding) bool { return f.Rule != rule })
-}
-
-func (m *Metadata) has(rule verify.Rule) bool { return len(m.findingsOf(rule)) > 0 }
-
-// minority returns the members that disagree with a majority of the voters in f.
-func (m *Metadata) minority(f verify.Finding) []quorum.MemberID {
-	return verify.Attribute(f, m.view.VoterIDs).Minority()
+func (m *metadata) has(rule verify.Rule) bool {
+	return slices.ContainsFunc(m.findings, func(f verify.Finding) bool { return f.Rule == rule })
 }
 
 // awaitsTieBreaker reports whether f has no majority, and omits a voter that is up.
-func (m *Metadata) awaitsTieBreaker(f verify.Finding) bool {
-	return len(m.minority(f)) == 0 && slices.ContainsFunc(uncomparedVoters(m.view, f), m.hasResponded)
+func (m *metadata) awaitsTieBreaker(f verify.Finding) bool {
+	isOmitted := func(id quorum.MemberID) bool { return m.hasResponded(id) && !slices.Contains(f.Members(), id) }
+	return f.Judge(m.view.VoterIDs).Divergent == nil && slices.ContainsFunc(m.view.VoterIDs, isOmitted)
 }
 
-func uncomparedVoters(view *cluster.View, f verify.Finding) []quorum.MemberID {
-	return slices.DeleteFunc(slices.Clone(view.VoterIDs), func(id quorum.MemberID) bool {
-		return slices.ContainsFunc(f.Groups, func(g verify.Group) bool { return slices.Contains(g.Members, id) })
-	})
-}
-
-func (m *Metadata) hasResponded(id quorum.MemberID) bool {
+func (m *metadata) hasResponded(id quorum.MemberID) bool {
 	_, ok := m.summary.LatestStatus[id]
 	return ok
 }
 
 // unreadVoters returns the voters that are up, but whose data the rule does not
 // have. Learners reject the requests.
-func (m *Metadata) unreadVoters(rule verify.Rule) (ids []quorum.MemberID) {
+func (m *metadata) unreadVoters(rule verify.Rule) (ids []quorum.MemberID) {
 	for _, member := range m.view.Members {
 		isRead := false
 		switch rule {
@@ -144,7 +134,7 @@ func (m *Metadata) unreadVoters(rule verify.Rule) (ids []quorum.MemberID) {
 }
 
 // isInDoubt reports whether a mismatch is neither confirmed nor resolved.
-func (m *Metadata) isInDoubt(rule verify.Rule) bool {
+func (m *metadata) isInDoubt(rule verify.Rule) bool {
 	switch {
 	case m.has(rule):
 		return false
@@ -164,7 +154,7 @@ func (m *Metadata) isInDoubt(rule verify.Rule) bool {
 
 // gaps explains why a rule could not compare all members, or returns nil.
 // isUnsupported is true if a member's version of etcd is too old for the rule.
-func (m *Metadata) gaps(rule verify.Rule) (reasons []string, isUnsupported bool) {
+func (m *metadata) gaps(rule verify.Rule) (reasons []string, isUnsupported bool) {
 	if m.isInDoubt(rule) {
 		reasons = append(reasons, "they differ, but the difference could be temporary; try again")
 	}

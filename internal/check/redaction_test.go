@@ -1,15 +1,11 @@
 package check
 
 import (
-	"slices"
 	"strings"
 	"testing"
 
-	"github.com/etcd-parallax/parallax/internal/cli"
-	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
-	"github.com/etcd-parallax/parallax/shadow/scrub"
 )
 
 func TestCheck_RedactsKeyNamesInEveryFormat(t *testing.T) {
@@ -33,13 +29,18 @@ func TestCheck_RedactsKeyNamesInEveryFormat(t *testing.T) {
 			wantShown:  []string{"/app/<redacted, created at revision 3>"},
 			wantHidden: []string{"token-", "tenant-"},
 		},
+		"range requests": {
+			flags:      []string{"--read-keys"},
+			wantShown:  []string{"/registry/secrets/default/<redacted, created at revision 3>"},
+			wantHidden: []string{"token-"},
+		},
 		"redaction disabled": {
 			flags:      []string{"--show-secret-names"},
 			wantShown:  []string{"/app/tenant-aaaa", "/registry/secrets/default/token-bbbb"},
 			wantHidden: []string{"<redacted"},
 		},
-		"from-key is the name of a Secret": {
-			flags:      []string{"--limit=1", "--from-key=/registry/secrets/default/token-b"},
+		"prefix is the name of a Secret": {
+			flags:      []string{"--limit=1", "--prefix=/registry/secrets/default/token-b"},
 			wantShown:  []string{"/registry/secrets/default/"},
 			wantHidden: []string{"token-"},
 		},
@@ -57,38 +58,6 @@ func TestCheck_RedactsKeyNamesInEveryFormat(t *testing.T) {
 	// An invalid prefix must be rejected before any member is contacted.
 	for _, flag := range []string{"--redact-keys=/app/*", "--redact-keys=/app/,", "--redact-keys=base64:?"} {
 		t.Run(flag, func(t *testing.T) { runCheck(t, "--endpoints=127.0.0.1:1", flag).expectUsageError(t) })
-	}
-}
-
-// If a range bound or the resume key is the name of a Secret, it must be
-// widened to the enclosing namespace.
-func TestReportBuilder_RedactsSkippedRangesAndResumeKey(t *testing.T) {
-	_, redactor, err := (&cli.RedactionFlags{}).NewRedactor()
-	if err != nil {
-		t.Fatal(err)
-	}
-	const namespace = "/registry/secrets/default/"
-	first, second := []byte(namespace+"token-bbbb"), []byte(namespace+"token-cccc")
-
-	res := newReportBuilder(newDiffSet(0, nil, redactor))
-	res.Scan.KeysCompared = 1
-	skipped := []scrub.SkippedRange{{From: first, To: second}, {From: second}}
-	res.addSkippedRanges(scrub.Report{SkippedRanges: skipped})
-	res.setKeySelection(KeySelection{Prefix: first, FromKey: second}, []byte(string(second)+"\x00"))
-
-	wantRanges := []report.SkippedRange{
-		{FirstKey: namespace, RangeEnd: "/registry/secrets/default0"},
-		{FirstKey: namespace},
-	}
-	if !slices.Equal(res.Scan.SkippedRanges, wantRanges) {
-		t.Errorf("skipped ranges = %+v, want %+v", res.Scan.SkippedRanges, wantRanges)
-	}
-	if res.Scan.ResumeKey != namespace {
-		t.Errorf("resume key = %q, want %q", res.Scan.ResumeKey, namespace)
-	}
-	res.finish()
-	if table := res.formatText(true); strings.Contains(table, "token-") {
-		t.Errorf("the output reveals the name of a Secret:\n%s", table)
 	}
 }
 

@@ -12,7 +12,6 @@ import (
 
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/internal/cli"
-	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
@@ -24,41 +23,40 @@ var clusterResetCommands = map[string]string{
 	"k3s":  "k3s server --cluster-reset --cluster-reset-restore-path=",
 }
 
-// addRestoreAdvice states how many keys a restore of the snapshot file would
-// change and, if printCommands is set, how to perform it.
-func (b *backupComparison) addRestoreAdvice(res *reportBuilder, client *etcdclient.Cluster, printCommands bool) {
-	if n := b.file.Comparison.KeysAffectedByRestore; n > 0 {
-		affected := report.Plural(n, "key")
-		// If only some keys were compared, the count is a lower bound, because a
-		// restore also affects the keys that were not compared.
-		if res.Scan.KeySelectionDescription != "" || len(res.Scan.SkippedRanges) > 0 {
-			affected = "at least " + affected
-		}
-		if !b.listChanges {
-			affected += " (use --changes for details)"
-		}
-		res.addDetailf("Restoring this snapshot would undo changes to %s.", affected)
-		if !printCommands {
-			res.addDetailf("To print the commands for a restore, use --restore-commands.")
-		}
-	}
-	if !printCommands {
+// addRestoreCommands adds the commands that restore the cluster from f.
+func (r *run) addRestoreCommands(f file) {
+	if f.entry.Status == report.SnapshotDivergent {
+		r.detailf("No restore commands are shown, because restoring %s may not be safe.", f.entry.Name)
 		return
 	}
-
-	intro, commands, notes := b.restoreInstructions(client.View().MemberList(), client.LocalInstallation(), time.Now())
-	res.SnapshotCheck.RestoreCommands = commands
-	res.advice = append(res.advice, intro)
-	for _, command := range commands {
-		res.advice = append(res.advice, "    "+command)
+	if f.IsCompressed {
+		r.detailf("No restore commands are shown, because etcdutl cannot read a compressed file. Extract it first.")
+		return
 	}
-	res.advice = append(append(res.advice, notes...), "")
+	plan := restore{file: f}
+	for _, m := range r.report.Members {
+		plan.maxMemberRevision = max(plan.maxMemberRevision, m.Revision)
+	}
+	intro, commands, notes := plan.instructions(r.client.View().MemberList(), r.client.LocalInstallation(), time.Now())
+	r.report.SnapshotCheck.RestoreCommands = commands
+	r.advice = append(r.advice, intro)
+	for _, command := range commands {
+		r.advice = append(r.advice, "  "+command)
+	}
+	r.advice = append(append(r.advice, notes...), "")
 }
 
-// restoreInstructions returns the commands that restore the snapshot file, with
+// A restore describes the restore of a cluster from a file.
+type restore struct {
+	file file
+	// maxMemberRevision is the highest revision that any member has reported.
+	maxMemberRevision int64
+}
+
+// instructions returns the commands that restore the snapshot file, with
 // the text that precedes and follows them. As in the runbook, the commands assume
 // that all members are stopped and their data directories have been moved away.
-func (b *backupComparison) restoreInstructions(
+func (r restore) instructions(
 	members []*pb.Member, local config.LocalInstallation, now time.Time,
 ) (intro string, commands, notes []string) {
 	const followRunbook = "To restore the cluster, follow \"parallax runbook restore\". "
@@ -66,14 +64,14 @@ func (b *backupComparison) restoreInstructions(
 		intro = followRunbook + local.Installer + " has its own restore procedure."
 		resetCommand := clusterResetCommands[local.Installer]
 		// These commands change their working directory.
-		absPath, err := filepath.Abs(b.file.Name)
-		if resetCommand == "" || !b.file.ChecksumVerified || err != nil {
+		absPath, err := filepath.Abs(r.file.entry.Name)
+		if resetCommand == "" || !r.file.HasChecksum || err != nil {
 			return intro, nil, nil
 		}
 		return intro + " Run this command on the first server:", []string{resetCommand + cli.ShellQuote(absPath)}, nil
 	}
 
-	maxRevision, bump := b.revisionBump()
+	maxRevision, bump := r.revisionBump()
 	if bump == 0 {
 		return fmt.Sprintf("Do not restore this snapshot. The restored cluster would have to start above "+
 			"revision %d, which is too close to the highest revision that etcd supports.", maxRevision), nil, nil
@@ -90,7 +88,7 @@ func (b *backupComparison) restoreInstructions(
 			"Make sure that the other hosts use the same paths.")
 	}
 	intro = followRunbook + "At the restore step, run each command on the host of the member given by --name:"
-	return intro, b.etcdutlRestoreCommands(members, local, bump, now), notes
+	return intro, r.etcdutlRestoreCommands(members, local, bump, now), notes
 }
 
 // revisionBump returns the highest revision of the members and the file, and a
@@ -99,7 +97,7 @@ func (b *backupComparison) restoreInstructions(
 //
 // Revisions must not be reused, because a client that watches from a revision
 // that the cluster has not reached yet receives no events until it gets there.
-func (b *backupComparison) revisionBump() (maxRevision, bump int64) {
+func (r restore) revisionBump() (maxRevision, bump int64) {
 	const (
 		// headroom covers writes until the members are stopped, and members that
 		// did not respond.
@@ -107,18 +105,18 @@ func (b *backupComparison) revisionBump() (maxRevision, bump int64) {
 		// maxSafeRevision leaves room for as many revisions again.
 		maxSafeRevision = math.MaxInt64 / 2
 	)
-	maxRevision = max(b.maxMemberRevision, b.file.Revision)
+	maxRevision = max(r.maxMemberRevision, r.file.Revision)
 	if maxRevision > maxSafeRevision {
 		return maxRevision, 0
 	}
 	// etcdutl adds the bump to the revision of the newest record.
-	return maxRevision, maxRevision - b.file.reader.LastRecordRevision + headroom
+	return maxRevision, maxRevision - r.file.LastRecordRevision + headroom
 }
 
 // etcdutlRestoreCommands returns the etcdutl command to run for each member.
 // They cannot overwrite data, because etcdutl rejects a directory that is not
 // empty.
-func (b *backupComparison) etcdutlRestoreCommands(
+func (r restore) etcdutlRestoreCommands(
 	members []*pb.Member, local config.LocalInstallation, bump int64, now time.Time,
 ) []string {
 	var initialCluster []string
@@ -131,7 +129,7 @@ func (b *backupComparison) etcdutlRestoreCommands(
 	if local.WALDir != "" {
 		extraFlags = " --wal-dir " + cli.ShellQuote(local.WALDir)
 	}
-	if !b.file.ChecksumVerified {
+	if !r.file.HasChecksum {
 		extraFlags += " --skip-hash-check"
 	}
 
@@ -140,7 +138,7 @@ func (b *backupComparison) etcdutlRestoreCommands(
 		commands = append(commands, fmt.Sprintf("etcdutl snapshot restore %s --name %s --initial-cluster %s "+
 			"--initial-cluster-token restored-%s"+
 			" --initial-advertise-peer-urls %s --data-dir %s --bump-revision %d --mark-compacted%s",
-			cli.ShellQuote(b.file.Name),
+			cli.ShellQuote(r.file.entry.Name),
 			cli.ShellQuote(cmp.Or(m.GetName(), "NAME")),
 			cli.ShellQuote(strings.Join(initialCluster, ",")),
 			now.UTC().Format("20060102-150405"),

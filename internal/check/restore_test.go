@@ -12,6 +12,8 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"github.com/etcd-parallax/parallax/config"
+	"github.com/etcd-parallax/parallax/internal/database"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
@@ -19,14 +21,14 @@ import (
 
 // openTestBackup writes and opens a snapshot file, and returns it as if it had
 // been compared with members whose highest revision is maxMemberRevision.
-func openTestBackup(t *testing.T, contents snapshottest.Contents, maxMemberRevision int64) *backupComparison {
+func openTestBackup(t *testing.T, contents snapshottest.Contents, maxMemberRevision int64) restore {
 	t.Helper()
-	file := new(Options).openFile(t.Context(), clitest.WriteSnapshot(t, "backup.db", contents), nil, nil)
-	if file.reader == nil {
-		t.Fatal(file.unusableReason)
+	path := clitest.WriteSnapshot(t, "backup.db", contents)
+	db, err := database.ReadFile(t.Context(), path, database.NewPool(database.DefaultMemoryLimit), nil)
+	if err != nil {
+		t.Fatal(err)
 	}
-	t.Cleanup(file.reader.Close)
-	return &backupComparison{file: file, maxMemberRevision: maxMemberRevision}
+	return restore{file{database.Source{DB: db}, &report.Snapshot{Name: path}}, maxMemberRevision}
 }
 
 // No revision may be used twice, however often the cluster is restored, and
@@ -60,7 +62,7 @@ func TestRevisionBump_ExceedsAllRevisionsOfFileAndMembers(t *testing.T) {
 		b := openTestBackup(t, tc.file, tc.maxMemberRevision)
 		maxRevision, bump := b.revisionBump()
 		// This is how etcdutl computes the revision of the restored cluster.
-		restoredRevision := b.file.reader.LastRecordRevision + bump
+		restoredRevision := b.file.LastRecordRevision + bump
 		if bump <= 0 || maxRevision < max(tc.maxMemberRevision, b.file.Revision) ||
 			restoredRevision < maxRevision+headroom {
 			t.Errorf("%s: restored revision = %d with a previous maximum of %d, want it %d above all revisions",
@@ -69,7 +71,7 @@ func TestRevisionBump_ExceedsAllRevisionsOfFileAndMembers(t *testing.T) {
 	}
 
 	b := openTestBackup(t, base, math.MaxInt64-5)
-	intro, commands, _ := b.restoreInstructions(nil, config.LocalInstallation{}, time.Now())
+	intro, commands, _ := b.instructions(nil, config.LocalInstallation{}, time.Now())
 	if commands != nil || !strings.Contains(intro, "Do not") {
 		t.Errorf("got instructions %q %q, want a refusal because revisions would overflow", intro, commands)
 	}
@@ -97,7 +99,7 @@ func TestRestoreInstructions_MatchLocalInstallation(t *testing.T) {
 		{Name: "a", PeerURLs: []string{"https://10.0.0.1:2380"}},
 		{Name: "b", PeerURLs: []string{"https://10.0.0.2:2380"}},
 	}
-	resetArgs := " server --cluster-reset --cluster-reset-restore-path=" + b.file.Name + "\n"
+	resetArgs := " server --cluster-reset --cluster-reset-restore-path=" + b.file.entry.Name + "\n"
 	for _, tc := range []struct{ rootDir, clientURL, want string }{
 		{nodes + "/rke2", "https://10.0.0.1:2379", "\nrke2" + resetArgs},
 		{nodes + "/k3s", "https://127.0.0.1:2379", "\nk3s" + resetArgs},
@@ -114,7 +116,7 @@ func TestRestoreInstructions_MatchLocalInstallation(t *testing.T) {
 		{t.TempDir(), "https://10.0.0.1:2379", " --data-dir DATA_DIR "},
 	} {
 		local := config.DetectLocalInstallation(tc.rootDir, []string{tc.clientURL})
-		intro, commands, notes := b.restoreInstructions(members, local, time.Now())
+		intro, commands, notes := b.instructions(members, local, time.Now())
 		got := intro + "\n" + strings.Join(append(commands, notes...), "\n") + "\n"
 
 		if !strings.Contains(got, tc.want) {

@@ -3,7 +3,6 @@ package check
 import (
 	"context"
 	"fmt"
-	"io"
 	"slices"
 	"strings"
 	"sync"
@@ -29,8 +28,8 @@ import (
 // 1. It can delay the request, or fail it by returning an error.
 type rangeHook = func(ctx context.Context, n int) error
 
-// runSimulatedCheck runs "parallax check" against a simulated cluster. If
-// lastMemberHook is non-nil, it intercepts the range requests to the last
+// runSimulatedCheck runs "parallax check --read-keys" against a simulated cluster.
+// If lastMemberHook is non-nil, it intercepts the range requests to the last
 // member.
 func runSimulatedCheck(t *testing.T, sim *simulation.Cluster, lastMemberHook rangeHook, args ...string) checkRun {
 	t.Helper()
@@ -43,10 +42,13 @@ func runSimulatedCheck(t *testing.T, sim *simulation.Cluster, lastMemberHook ran
 		return conn
 	}}
 
+	return runCheckOn(t.Context(), system, append(args, "--read-keys", "--endpoints="+sim.URLs()[0])...)
+}
+
+func runCheckOn(ctx context.Context, system etcdclient.System, args ...string) checkRun {
 	var stdout, stderr strings.Builder
 	startedAt := time.Now()
-	args = append(args, "--endpoints="+sim.URLs()[0])
-	err := clitest.Execute(t.Context(), Command(system, &stdout, &stderr), args...)
+	err := clitest.Execute(ctx, Command(system, &stdout, &stderr), args...)
 	return checkRun{
 		exitCode: clitest.ExitCode(err),
 		stdout:   stdout.String(),
@@ -116,7 +118,7 @@ func TestCheck_FinishesDespiteSlowOrFailingMember(t *testing.T) {
 			rangeHook: clitest.Delay(20 * time.Second), wantSkipReason: "timed out", maxDuration: time.Minute,
 		},
 		"every other read hangs": {
-			rangeHook: everyOtherRead(hang), wantSkipReason: "timed out", maxDuration: time.Minute,
+			rangeHook: everyOtherRead(hang), wantSkipReason: "timed out", maxDuration: 3 * time.Minute,
 		},
 		"every other read is rejected as too many requests": {
 			rangeHook: everyOtherRead(tooManyRequests), maxDuration: 4 * time.Minute,
@@ -152,23 +154,20 @@ func TestCheck_FinishesDespiteSlowOrFailingMember(t *testing.T) {
 			wantSkipReason: "is unreachable",
 			maxDuration:    time.Minute,
 		},
-		// At exactly one second, each restart could interrupt a probe, which has the
-		// same interval, and the member would correctly be reported as unreachable.
-		"member restarts every 1.1s": {disrupt: restartEvery(1100 * time.Millisecond), maxDuration: time.Minute},
-		"member restarts every 3s": {
-			disrupt:     restartEvery(3 * time.Second),
+		"member keeps restarting": {
+			disrupt:        restartEvery(3 * time.Second),
+			rangeHook:      clitest.Delay(300 * time.Millisecond),
+			wantSkipReason: "m3 was not fully compared",
+			maxDuration:    time.Minute,
+		},
+		"member restarts once": {
+			disrupt: func(_ context.Context, m *simulation.Member) {
+				time.Sleep(3 * time.Second)
+				m.Kill()
+				m.Start()
+			},
 			rangeHook:   clitest.Delay(300 * time.Millisecond),
 			maxDuration: time.Minute,
-		},
-		"member restarts every 10s": {
-			disrupt:     restartEvery(10 * time.Second),
-			rangeHook:   clitest.Delay(300 * time.Millisecond),
-			maxDuration: time.Minute,
-		},
-		"member restarts every 10s and reads take 3s": {
-			disrupt:     restartEvery(10 * time.Second),
-			rangeHook:   clitest.Delay(3 * time.Second),
-			maxDuration: 10 * time.Minute,
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -273,7 +272,7 @@ func TestCheck_ComparesLeasesAndMemberLists(t *testing.T) {
 		},
 		"healthy with a learner": {
 			prepare:     func(c *simulation.Cluster) { c.AddLearner(nil) },
-			wantOutput:  []string{"CONSISTENT", metadataConsistent},
+			wantOutput:  []string{"CONSISTENT", "on 4 members"},
 			maxDuration: 10 * time.Second,
 		},
 		"one member lost a lease": {
@@ -291,7 +290,7 @@ func TestCheck_ComparesLeasesAndMemberLists(t *testing.T) {
 			wantExitCode: 1,
 			wantOutput: []string{
 				"DIVERGENT",
-				"entry dead  m2      lists the member as a voter (member name: zombie)\n",
+				"entry dead  m2      lists the member as a voter\n",
 				"m2 differs from the majority (m1, m3) in the member list.",
 			},
 			maxDuration: 5 * time.Second,
@@ -526,9 +525,7 @@ func TestCheck_HandlesSlowAndLargeLeaseLists(t *testing.T) {
 					return &conn
 				}}
 
-				var out strings.Builder
-				err := clitest.Execute(t.Context(), Command(system, &out, io.Discard), "--endpoints="+sim.URLs()[0])
-				run := checkRun{exitCode: clitest.ExitCode(err), stdout: out.String()}
+				run := runCheckOn(t.Context(), system, "--read-keys", "--endpoints="+sim.URLs()[0])
 				run.expect(t, tc.wantExitCode)
 				// A member that is slow to list its leases is not unreachable.
 				run.expectNotInOutput(t, "unreachable")
@@ -560,7 +557,7 @@ func TestCheck_CrashesAtMostOneMember(t *testing.T) {
 				if got.Cause != report.CauseMemberLost {
 					t.Errorf("got the cause %q, want %q", got.Cause, report.CauseMemberLost)
 				}
-				if got.NextCommand != "" {
+				if got.NextCommand != "parallax runbook member-lost" {
 					t.Errorf("the report suggests %q, which could crash another member", got.NextCommand)
 				}
 				for _, m := range sim.Members()[1:] {

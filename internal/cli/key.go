@@ -13,8 +13,8 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 )
 
-// FormatKey returns the form in which all commands print a key, and which flags
-// such as --from-key and --prefix accept. A printable key is returned as it is.
+// FormatKey returns the form in which all commands print a key, and which --prefix
+// accepts. A printable key is returned as it is.
 // Other keys, and keys that start with "base64:", are returned as
 // "base64:" followed by its encoding.
 func FormatKey(key []byte) string {
@@ -22,19 +22,6 @@ func FormatKey(key []byte) string {
 		return text
 	}
 	return "base64:" + base64.StdEncoding.EncodeToString(key)
-}
-
-// RangeFormatter returns a function that redacts the bounds of a range and
-// formats them with [FormatKey]. The function returns an empty end for a range
-// that extends to the end of the key space.
-func RangeFormatter(redactor *redact.Redactor) func(first, end []byte) (from, to string) {
-	return func(first, end []byte) (from, to string) {
-		first, end = redactor.Range(first, end)
-		if end != nil {
-			to = FormatKey(end)
-		}
-		return FormatKey(first), to
-	}
 }
 
 // RangeQuoter returns a function that redacts the bounds of a range and quotes

@@ -21,7 +21,7 @@ func TestFormatKey_RoundTripsThroughParseKey(t *testing.T) {
 		if got := ShellQuote(formatted); got != want {
 			t.Errorf("%q is formatted as %s, want %s", key, got, want)
 		}
-		if parsed, err := ParseKey("from-key", formatted); err != nil || string(parsed) != key {
+		if parsed, err := ParseKey("prefix", formatted); err != nil || string(parsed) != key {
 			t.Errorf("%q is parsed back as %q (error: %v)", key, parsed, err)
 		}
 	}

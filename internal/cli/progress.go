@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"fmt"
 	"io"
 	"os"
 	"slices"
@@ -15,8 +16,7 @@ import (
 //
 // A Progress is not safe for concurrent use.
 type Progress struct {
-	// StartedAt is the time at which the Progress was created.
-	StartedAt time.Time
+
 	// EphemeralMessages makes PrintOnce use the status line, so that its messages
 	// do not remain on the screen. They are omitted if the output is not a
 	// terminal.
@@ -46,32 +46,11 @@ const (
 // character device.
 func NewProgress(out io.Writer) *Progress {
 	now := time.Now()
-	p := &Progress{out: out, StartedAt: now, lastUpdateAt: now}
+	p := &Progress{out: out, lastUpdateAt: now}
 	if info, err := os.Stderr.Stat(); err == nil {
 		p.isTerminal = info.Mode()&os.ModeCharDevice != 0
 	}
 	return p
-}
-
-// RunWithUpdates runs work in a new goroutine, and calls update periodically on
-// the calling goroutine until work has returned.
-func (p *Progress) RunWithUpdates(work, update func()) {
-	done := make(chan struct{})
-	go func() {
-		defer close(done)
-		work()
-	}()
-
-	ticker := time.NewTicker(terminalUpdateInterval)
-	defer ticker.Stop()
-	for {
-		select {
-		case <-done:
-			return
-		case <-ticker.C:
-			update()
-		}
-	}
 }
 
 // Update shows text as the status line. It does nothing if the previous update
@@ -92,6 +71,22 @@ func (p *Progress) Update(text string) {
 		return
 	}
 	p.showStatusLine(text)
+}
+
+// Estimate shows text with the fraction, from 0 to 1, that a task has done since
+// startedAt, and the time that it still needs.
+func (p *Progress) Estimate(text string, fraction float64, startedAt time.Time) {
+	if fraction > 0 && fraction < 1 {
+		remaining := time.Duration((1 - fraction) / fraction * float64(time.Since(startedAt)))
+		text += fmt.Sprintf(", %d%% done, about %s remaining", int(100*fraction), remaining.Round(time.Second))
+	}
+	p.Update(text)
+}
+
+// Reading returns a function that shows how many bytes of name have been read.
+func (p *Progress) Reading(name string) func(done, total int64) {
+	startedAt := time.Now()
+	return func(done, total int64) { p.Estimate("reading "+name, float64(done)/float64(total), startedAt) }
 }
 
 func (p *Progress) showStatusLine(text string) {

@@ -8,7 +8,6 @@ import (
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/internal/report/describe"
 	"github.com/etcd-parallax/parallax/internal/report/status"
 	"github.com/etcd-parallax/parallax/shadow/guarantee"
 	"github.com/etcd-parallax/parallax/shadow/incident"
@@ -150,7 +149,7 @@ func (e *Event) setFinding(f *verify.Finding, names status.Namer) {
 		case f.Kind == verify.RevisionOffset:
 			group.Revision = g.Revision
 		case f.Kind == verify.MemberListMismatch:
-			group.Entry = describe.State(f.Rule, g.State)
+			group.Entry = report.DescribeState(f.Rule, g.State)
 		}
 		e.Groups = append(e.Groups, group)
 	}

@@ -12,13 +12,15 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
-// The rules that can detect a bug. The first four compare the members with each
-// other, and the others check an API guarantee.
+// The rules that can detect a bug. The first six examine the data of the members,
+// and the others check an API guarantee.
 const (
 	ruleKey               = "key"
 	ruleRevision          = "revision"
 	ruleLease             = "lease"
 	ruleMembership        = "membership"
+	ruleAuth              = "auth"
+	ruleIntegrity         = "integrity"
 	ruleDurability        = "durability"
 	ruleWatchOrder        = "watch_order"
 	ruleWatchCompleteness = "watch_completeness"
@@ -96,9 +98,9 @@ func (b *Bug) matchesSymptoms(r *report.Report) bool {
 	cause := r.Cause
 	// A bug that applies entries incorrectly also matches the symptoms of storage
 	// corruption. The two look alike once the members' revisions are equal again,
-	// which can happen with etcd #11651.
-	return slices.Contains(b.Causes, cause) ||
-		cause == report.CauseStorage && slices.Contains(b.Causes, report.CauseApply)
+	// which can happen with etcd #11651. It cannot damage a page, however.
+	resemblesApply := cause == report.CauseStorage && r.DifferenceCounts[report.DamagedDatabase] == 0
+	return slices.Contains(b.Causes, cause) || resemblesApply && slices.Contains(b.Causes, report.CauseApply)
 }
 
 // A version is a parsed version of etcd 3 or later.

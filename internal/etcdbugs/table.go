@@ -25,8 +25,8 @@ func All() []Bug {
 			"that they apply.",
 		FixedIn:        []string{"3.3.21", "3.4.8"},
 		Detectability:  report.DetectionShown,
-		DetectingRules: []string{ruleKey, ruleRevision},
-		Causes:         []report.FailureCause{report.CauseApply},
+		DetectingRules: []string{ruleAuth, ruleKey, ruleRevision},
+		Causes:         []report.FailureCause{report.CauseAuth, report.CauseApply},
 	}, {
 		Issue: 11689,
 		Description: "During an upgrade to 3.3 with authentication enabled, the keys of an expired lease can " +
@@ -295,9 +295,10 @@ func All() []Bug {
 		Issue: 22376,
 		Description: "If a transaction deletes and recreates a key and the store is compacted at that revision, " +
 			"the value is lost, and any member that reads the key exits.",
-		IntroducedIn:  []string{"3.4.34", "3.5.16", "3.6.0"},
-		Detectability: report.DetectionUndetected,
-		Causes:        []report.FailureCause{report.CauseMemberLost},
+		IntroducedIn:   []string{"3.4.34", "3.5.16", "3.6.0"},
+		Detectability:  report.DetectionShown,
+		DetectingRules: []string{ruleIntegrity},
+		Causes:         []report.FailureCause{report.CauseIndex, report.CauseMemberLost},
 		ChangelogCaveat: "The fix for #18089 introduced this bug. It was backported to 3.4.34, where the bug has not " +
 			"been reproduced.",
 	}}

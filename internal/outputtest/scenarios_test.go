@@ -93,6 +93,9 @@ var scenarios = []scenario{
 		c.injectFault(faultDifferentValue, "m4")
 		c.stopMember("m5")
 	}},
+	{name: "file-intact", hasFiles: true, setUp: func(t *testing.T, f *fixture) {
+		f.addSnapshotFile(t, "backup.db", clitest.BaseRecords())
+	}},
 	{name: "files-equal", hasFiles: true, setUp: func(t *testing.T, f *fixture) {
 		f.addSnapshotFile(t, "m1.db", clitest.BaseRecords())
 		f.addSnapshotFile(t, "m2.db", clitest.BaseRecords())
@@ -127,7 +130,7 @@ func recordsWithDifferentValue() []*mvccpb.KeyValue {
 
 // addSnapshotFile writes a snapshot file and adds it to the arguments.
 func (f *fixture) addSnapshotFile(t *testing.T, name string, records []*mvccpb.KeyValue) {
-	contents := snapshottest.Contents{Records: records, MemberIDs: []string{"1001", "1002", "1003"}}
+	contents := snapshottest.Contents{Records: records, MemberIDs: memberIDs}
 	f.args = append(f.args, snapshottest.Write(t, filepath.Join(f.tempDir, name), contents))
 }
 
@@ -145,7 +148,7 @@ func (f *fixture) simulateEmptyCluster(t *testing.T, numMembers int) simulatedCl
 	sim := simulation.New(seed, numMembers)
 	f.args = append(f.args, "--endpoints="+sim.URLs()[0])
 	f.system.DialMember = func(url string, onOpen, onLost func()) cluster.Conn {
-		return sim.Connect(url, onOpen, onLost)
+		return snapshotConn{sim.Connect(url, onOpen, onLost)}
 	}
 	f.system.Dial = func(_ context.Context, _, address string) (net.Conn, error) {
 		for _, m := range sim.Members() {

@@ -8,14 +8,15 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/check"
+	"github.com/etcd-parallax/parallax/internal/database"
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
-// compareAll compares all keys, revisions, leases and member lists. It returns
+// compareAll compares the members as "parallax check" does. It returns
 // an error unless each of the required members was either compared completely
 // or found to differ.
 //
-// It reads keys even if no voter can be spared, so it needs the operator's consent.
+// With --read-keys, it reads even if no voter can be spared, so it needs consent.
 func (r *repair) compareAll(ctx context.Context, required memberList) (*report.Report, error) {
 	// A member that has just started may lag during the first attempts.
 	const maxAttempts = 3
@@ -25,7 +26,7 @@ func (r *repair) compareAll(ctx context.Context, required memberList) (*report.R
 			return nil, err
 		}
 		client.Breaker.Force()
-		result, err := check.Compare(ctx, client, r.RedactionFlags, 0, r.progress)
+		result, err := check.Compare(ctx, client, r.Method, r.RedactionFlags, 0, r.progress)
 		client.Close()
 		if err != nil {
 			return nil, err
@@ -35,6 +36,7 @@ func (r *repair) compareAll(ctx context.Context, required memberList) (*report.R
 		}
 		gap := describeGap(result.Report, required)
 		if gap == "" {
+			r.warnAboutMinor(result)
 			return result.Report, nil
 		}
 		if attempt == maxAttempts {
@@ -46,13 +48,50 @@ func (r *repair) compareAll(ctx context.Context, required memberList) (*report.R
 var errBrokenRead = refuse("member-lost", "a member disconnected while its keys were read, and reading them again "+
 	"could crash another")
 
+func (r *repair) warnAboutMinor(result check.Comparison) {
+	if len(result.Minor.Differences) > 0 {
+		r.printf("Warning: A repair is not needed for the following. Run \"parallax check\" for their remedy.\n")
+		r.printExamples(result.Minor)
+	}
+}
+
+func (r *repair) printExamples(result *report.Report) {
+	const maxLines = 4
+	lines := result.DifferenceLines(false)
+	for _, line := range lines[:min(len(lines), maxLines)] {
+		r.printf("  %s\n", line)
+	}
+}
+
+// requireComparable fails unless the comparisons that follow the stop will be
+// possible. The saved snapshot has already shown that the permissions suffice.
+func (r *repair) requireComparable(ctx context.Context) error {
+	// Further members share the records of the first, but need some memory too.
+	pool := database.NewPool(r.MaxMemoryBytes / 10 * 8)
+	defer pool.LimitMemory()()
+	_, err := database.ReadFile(ctx, r.filePath(snapshotFile), pool, r.progress.Reading("the snapshot"))
+	if errors.Is(err, database.ErrTooLarge) {
+		return refuse("unverified", "the data to keep cannot be compared: %v, or use --read-keys", err)
+	}
+	if _, isDamaged := errors.AsType[database.DamageError](err); isDamaged {
+		return refuse("storage", `%s, the snapshot of a member to keep, is damaged: %v. Move it aside, and run `+
+			`"parallax check"`, r.filePath(snapshotFile), err)
+	}
+	return err
+}
+
+// harmlessReasons make a check inconclusive, although all members were compared.
+var harmlessReasons = []report.NoticeCode{
+	report.CodeEndpointUnusable, report.CodeAlarmActive, report.CodeOrphanedLeaseKeys,
+}
+
 // describeGap explains why the comparison of the required members is
 // incomplete, or returns "" if it is complete.
 func describeGap(result *report.Report, required memberList) string {
 	isRequired := func(id string) bool { return len(required.named(id)) > 0 }
 	for _, reason := range result.InconclusiveReasons {
 		concernsOnlyOthers := len(reason.MemberIDs) > 0 && !slices.ContainsFunc(reason.MemberIDs, isRequired)
-		if !concernsOnlyOthers && reason.Code != report.CodeEndpointUnusable {
+		if !concernsOnlyOthers && !slices.Contains(harmlessReasons, reason.Code) {
 			return reason.Message
 		}
 	}
@@ -68,11 +107,15 @@ func describeGap(result *report.Report, required memberList) string {
 }
 
 // hasTieAmong reports whether a difference has no majority although all the given
-// members were compared. Any other tie may be due to a slow member.
+// members were compared, and disagree. Any other tie may be due to a slow member.
 func hasTieAmong(result *report.Report, members memberList) bool {
 	return slices.ContainsFunc(result.Differences, func(d report.Difference) bool {
 		var compared []string
 		for _, group := range d.AgreeingGroups {
+			isOutside := func(m member) bool { return !slices.Contains(group.MemberIDs, m.id.String()) }
+			if !slices.ContainsFunc(members, isOutside) {
+				return false // the voters were not known
+			}
 			compared = append(compared, group.MemberIDs...)
 		}
 		isMissing := func(m member) bool { return !slices.Contains(compared, m.id.String()) }

@@ -145,7 +145,7 @@ func (r *repair) proveDivergence(ctx context.Context, target member, candidates 
 		return nil, err
 	}
 	defer client.Close()
-	result, err := check.Compare(ctx, client, r.RedactionFlags, target.id, r.progress)
+	result, err := check.Compare(ctx, client, r.Method, r.RedactionFlags, target.id, r.progress)
 	if err != nil {
 		return nil, err
 	}
@@ -162,7 +162,11 @@ func (r *repair) proveDivergence(ctx context.Context, target member, candidates 
 			"right; run the command again", candidates)
 	case result.HasNotice(report.CodeNoMajority):
 		return nil, refuse("no-majority", "%s", result.Summary)
+	case statusOf(result.Report, target) == report.MemberUnverified:
+		return nil, refuse("unverified", "%s was left alone, because the members could not be compared. %s",
+			target, describeGap(result.Report, memberList{target}))
 	case statusOf(result.Report, target) != report.MemberDivergent:
+		r.warnAboutMinor(result)
 		return nil, refuse("replace", "%s was not found to differ from the majority, so it was left alone. "+
 			"The result was: %s", target, result.Summary)
 	case !r.isMajority(keep):
@@ -172,12 +176,8 @@ func (r *repair) proveDivergence(ctx context.Context, target member, candidates 
 			"be wrong. To keep their data, add --keep=%s", keep, strings.Join(keep.names(), ","))
 	}
 
-	const maxExampleLines = 4
-	examples := result.DifferenceLines(false)
-	r.printf("%s differs from %s. The comparison stopped at the first differences:\n", target, keep)
-	for _, line := range examples[:min(len(examples), maxExampleLines)] {
-		r.printf("  %s\n", line)
-	}
+	r.printf("%s differs from %s. These are the first differences:\n", target, keep)
+	r.printExamples(result.Report)
 	for _, line := range result.Details {
 		r.printf("%s\n", line)
 	}

@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/internal/check/snapshot"
 	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/database"
 	"github.com/etcd-parallax/parallax/internal/repair/host"
 )
 
@@ -60,21 +60,21 @@ func (o operator) Stop(ctx context.Context, _ []string) error {
 	return nil
 }
 
-func (o operator) OldData(ctx context.Context, _ quorum.MemberID) (database, walDir string, err error) {
+func (o operator) OldData(ctx context.Context, _ quorum.MemberID) (dbPath, walDir string, err error) {
 	if o.DataDir == "" {
 		return "", "", nil
 	}
 	// etcd closes its database some time after it stops responding.
-	database = snapshot.ResolveDatabasePath(o.DataDir)
+	dbPath = database.ResolvePath(o.DataDir)
 	isClosed := poll(ctx, min(o.Timeout, time.Minute), func() bool {
-		inUse, _ := host.IsDatabaseInUse(host.LocalOS{RootDir: o.RootDir}, database) // reading it reports the error
+		inUse, _ := host.IsDatabaseInUse(host.LocalOS{RootDir: o.RootDir}, dbPath) // reading it reports the error
 		return !inUse
 	})
 	if !isClosed {
 		return "", "", fmt.Errorf("etcd still has %s open; check that --data-dir is that of the stopped member",
-			database)
+			dbPath)
 	}
-	return database, filepath.Join(filepath.Dir(database), "..", "wal"), nil
+	return dbPath, filepath.Join(filepath.Dir(dbPath), "..", "wal"), nil
 }
 
 func (o operator) Join(_ context.Context, id quorum.MemberID, initialCluster string) error {

@@ -5,14 +5,14 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"os"
 	"path/filepath"
 	"slices"
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/internal/check/collect"
+	"github.com/etcd-parallax/parallax/internal/check"
 	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/database"
 	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/repair/host"
 	"github.com/etcd-parallax/parallax/internal/repair/internal/etcdadmin"
@@ -43,6 +43,13 @@ func (r *repair) remove(ctx context.Context) error {
 		return err
 	}
 
+	for _, m := range r.kept() {
+		if member := r.client.View().Member(m.id); member != nil && !r.ReadKeys {
+			if err := check.CheckQuota(ctx, r.client.Tracker, member); err != nil {
+				return refuse("nospace", "%s cannot be compared: %v", m, err)
+			}
+		}
+	}
 	target, name := r.occupant(), r.decision.Name
 	isRunning := target.responds() || r.acceptsConnections(ctx, target)
 	needsStop := !local.IsStopped && (!r.Manual || target.isListed())
@@ -70,6 +77,7 @@ func (r *repair) remove(ctx context.Context) error {
 		// until the others are known to agree. A running one is stopped first.
 		{compareTitle, !isRunning, recheck(r.verifyKept)},
 		{"Save a snapshot of the data to keep", !r.hasFile(snapshotFile), recheck(r.saveSnapshot)},
+		{"Test that the data fits into memory", needsStop && isRunning && !r.ReadKeys, r.requireComparable},
 		{"Stop this node's kube-apiserver", needsStop && local.IsStaticPod, recheck(r.machine.StopAPIServer)},
 		{stopTitle, needsStop, recheck(r.stop)},
 		{compareTitle, isRunning, recheck(r.verifyKept)},
@@ -133,8 +141,10 @@ func (r *repair) acceptsConnections(ctx context.Context, m member) bool {
 
 func (r *repair) warnBeforeRemoval(local host.State) {
 	if len(r.kept()) == quorum.MajoritySize(len(r.members.voters())) {
-		r.printf("Warning: Until %s has rejoined, the cluster can lose its quorum if another member fails. That "+
-			"includes a crash on an undetected damaged key during a comparison.\n", r.decision.Name)
+		r.printf("Warning: Until %s has rejoined, the cluster can lose its quorum if another member fails.\n", r.decision.Name)
+		if r.ReadKeys {
+			r.printf("With --read-keys, that includes a crash on an undetected damaged key during a comparison.\n")
+		}
 	}
 	standby := r.members.find(func(m member) bool { return m.isLearner && m.id != r.occupant().id })
 	if standby.isListed() {
@@ -155,20 +165,11 @@ func (r *repair) saveSnapshot(ctx context.Context) error {
 		return err
 	}
 	source := r.client.View().Member(slices.Concat(r.verified, r.kept().ids())[0])
-	if err := collect.CheckFreeSpace(r.Dir, source.LastProbe().Status.GetDbSize()); err != nil {
-		return err
+	download := database.Download{Member: source, Timeout: r.Timeout, OnProgress: r.progress.Reading("the snapshot")}
+	if err := download.Save(ctx, r.filePath(snapshotFile)); err != nil {
+		return fmt.Errorf("failed to save a snapshot of %s: %w", escape.Text(source.Name), err)
 	}
-	file, err := os.OpenFile(r.filePath("partial-"+snapshotFile), os.O_WRONLY|os.O_CREATE|os.O_TRUNC, 0o600)
-	if err != nil {
-		return err
-	}
-	err = collect.DownloadSnapshot(ctx, source, file, 0, func(received int64) {
-		r.progress.Update("received " + cli.FormatSize(received))
-	})
-	if err := errors.Join(err, file.Sync(), file.Close()); err != nil {
-		return errors.Join(fmt.Errorf("failed to save a snapshot: %w", err), os.Remove(file.Name()))
-	}
-	return os.Rename(file.Name(), r.filePath(snapshotFile))
+	return nil
 }
 
 func (r *repair) stop(ctx context.Context) error {
@@ -187,11 +188,11 @@ func (r *repair) stop(ctx context.Context) error {
 }
 
 func (r *repair) listLostWrites(ctx context.Context) error {
-	database, walDir, err := r.machine.OldData(ctx, r.decision.DataID)
+	dbPath, walDir, err := r.machine.OldData(ctx, r.decision.DataID)
 	if err != nil {
 		return err
 	}
-	if database == "" {
+	if dbPath == "" {
 		r.printf("Warning: The lost writes were NOT listed, because this host has no data of %s. If it exists "+
 			"elsewhere, see \"parallax runbook lost-keys\".\n", r.decision.Name)
 		return nil
@@ -202,14 +203,19 @@ func (r *repair) listLostWrites(ctx context.Context) error {
 	err = lostkeys.List(ctx, r.client, &lostkeys.Options{
 		Target:                    r.Target,
 		RedactionFlags:            r.RedactionFlags,
-		ReplacedDatabasePath:      filepath.Join(r.RootDir, database),
+		MaxMemoryBytes:            r.MaxMemoryBytes,
+		ReplacedDatabasePath:      filepath.Join(r.RootDir, dbPath),
 		WALDir:                    filepath.Join(r.RootDir, walDir),
 		Keep:                      r.verified[0].String(),
 		PreCompactionSnapshotPath: r.filePath(snapshotFile),
 		// An earlier list is kept, because a compaction makes a later one less exact.
 		ValuesOutputPath: r.filePath(lostWritesPrefix + time.Now().UTC().Format(fileTimeLayout) + ".jsonl"),
 	}, r.out, r.progress)
-	if errors.Is(err, lostkeys.ErrUnreadable) && ctx.Err() == nil {
+	isUnlistable := errors.Is(err, lostkeys.ErrUnreadable)
+	if errors.Is(err, database.ErrTooLarge) {
+		isUnlistable = r.ReadKeys // otherwise, the operator can raise the limit and go on
+	}
+	if isUnlistable && ctx.Err() == nil {
 		r.printf("Warning: The lost writes were NOT listed, because %v.\n", err)
 		return nil
 	}

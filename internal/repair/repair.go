@@ -19,6 +19,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/check"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
@@ -34,6 +35,8 @@ const DefaultTimeout = 10 * time.Minute
 type Options struct {
 	etcdclient.Target
 	cli.RedactionFlags
+	// Method says how the members are compared.
+	check.Method
 	// Confirm determines how the operator is asked.
 	Confirm confirm.Options
 

@@ -11,7 +11,8 @@ type Difference struct {
 	// 812>".
 	Key string `json:"key,omitempty"`
 	// NonKeySubject identifies what differs if it is not a key: a lease ID, the ID
-	// of a member list entry, or an authentication setting.
+	// of a member list entry, an item such as "role NAME", or a description of the
+	// damage.
 	NonKeySubject string `json:"subject,omitempty"`
 	// ComparedAtRevision is the revision at which the key was compared.
 	ComparedAtRevision int64 `json:"revision,omitempty"`
@@ -50,15 +51,22 @@ const (
 	// MemberListMismatch means that the members disagree on an entry of the
 	// member list.
 	MemberListMismatch DifferenceType = "member_list_mismatch"
-	// AuthMismatch means that snapshot files have different users, roles or
-	// authentication settings.
+	// AuthMismatch means that a user, a role, the auth revision or whether
+	// authentication is enabled differs. Passwords are not compared.
 	AuthMismatch DifferenceType = "auth_mismatch"
+	// ChangedHistory means that the key differs only at an old revision.
+	ChangedHistory DifferenceType = "changed_history"
+	// MissingRecord means that the key is in a member's index, but not in its
+	// database. All members can have this damage at once.
+	MissingRecord DifferenceType = "missing_record"
+	// MissingIndexEntry means that the key is in a member's database, but not in its index.
+	MissingIndexEntry DifferenceType = "missing_index_entry"
+	// DamagedDatabase means that a page or a record of a member's database is malformed.
+	DamagedDatabase DifferenceType = "damaged_database"
+	// MoreKeys occurs only among the counts of a status. It means that more keys
+	// differ than an incident names.
+	MoreKeys DifferenceType = "more_keys"
 )
-
-// IsKey reports whether differences of type t concern a key.
-func (t DifferenceType) IsKey() bool {
-	return t == MissingKey || t == ExtraKey || t == KeyContentMismatch || t == KeyRevisionMismatch
-}
 
 // An AgreeingGroup is a set of members or snapshot files that agree on the
 // subject of a difference.
@@ -73,9 +81,6 @@ type AgreeingGroup struct {
 	// Record describes the key as the group stores it. It is absent if the group
 	// does not have the key, or if the difference does not concern a key.
 	Record *KeyMetadata `json:"record,omitempty"`
-	// DeletionRevision is the revision at which the key was deleted. It is known
-	// only for snapshot files that have not compacted the deletion.
-	DeletionRevision int64 `json:"deletion_revision,omitempty"`
 	// StoreRevision is the group's store revision, in a difference of type
 	// revision_offset.
 	StoreRevision int64 `json:"revision,omitempty"`
@@ -100,46 +105,11 @@ type KeyMetadata struct {
 	Lease string `json:"lease,omitempty"`
 }
 
-// DifferenceCounts holds the number of differences of each type. Each key is
-// counted once.
-type DifferenceCounts struct {
-	// MissingKeys counts differences of type missing_key.
-	MissingKeys int64 `json:"missing_keys"`
-	// ExtraKeys counts differences of type extra_key.
-	ExtraKeys int64 `json:"extra_keys"`
-	// KeyContentMismatches counts differences of type changed_key.
-	KeyContentMismatches int64 `json:"changed_keys"`
-	// KeyRevisionMismatches counts differences of type key_revision_mismatch. It is
-	// absent if there are none, and in a status, which lists only one example.
-	KeyRevisionMismatches int64 `json:"key_revision_mismatches,omitempty"`
-	// LeaseSetMismatches counts differences of type lease_mismatch.
-	LeaseSetMismatches int64 `json:"lease_mismatches"`
-	// MemberListMismatches counts differences of type member_list_mismatch.
-	MemberListMismatches int64 `json:"member_list_mismatches"`
-	// IsLowerBound is true if there are more differences than were counted. Use
-	// "parallax check" to obtain exact numbers.
-	IsLowerBound bool `json:"is_lower_bound,omitempty"`
-}
+// DifferenceCounts holds the number of differences of each type that occurs. A
+// status does not count key_revision_mismatch, of which it lists one example.
+type DifferenceCounts map[DifferenceType]int64
 
-// Add counts n differences of type t. Types that have no counter are ignored.
-func (c *DifferenceCounts) Add(t DifferenceType, n int64) {
-	switch t {
-	case MissingKey:
-		c.MissingKeys += n
-	case ExtraKey:
-		c.ExtraKeys += n
-	case KeyContentMismatch:
-		c.KeyContentMismatches += n
-	case KeyRevisionMismatch:
-		c.KeyRevisionMismatches += n
-	case LeaseMismatch:
-		c.LeaseSetMismatches += n
-	case MemberListMismatch:
-		c.MemberListMismatches += n
-	}
-}
-
-// TotalKeys returns the number of keys that differ in any way.
+// TotalKeys returns the number of keys whose current records differ.
 func (c DifferenceCounts) TotalKeys() int64 {
-	return c.MissingKeys + c.ExtraKeys + c.KeyContentMismatches + c.KeyRevisionMismatches
+	return c[MissingKey] + c[ExtraKey] + c[KeyContentMismatch] + c[KeyRevisionMismatch]
 }

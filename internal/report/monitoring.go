@@ -32,8 +32,7 @@ const (
 	ModeObserver ServeMode = "observer"
 )
 
-// A FullScanStatus describes the background scan of all keys, which is also
-// called the scrub.
+// A FullScanStatus describes the background scan of all keys.
 type FullScanStatus struct {
 	// InProgress is true while some keys have not been compared since startup, or
 	// since an event such as a member restart made a new scan necessary.
@@ -46,8 +45,8 @@ type FullScanStatus struct {
 	// compared on every member at or after this time. It is absent until a scan has
 	// covered all keys.
 	AllKeysVerifiedSince Time `json:"verified_since,omitzero"`
-	// SkippedRanges lists up to 100 key ranges that could not be compared.
-	SkippedRanges List[SkippedRange] `json:"skipped_ranges"`
+	// OversizedKeys lists up to 100 keys whose values are too large to compare.
+	OversizedKeys List[string] `json:"oversized_keys"`
 }
 
 // TrafficCounts counts client requests, and the comparisons that they

@@ -80,8 +80,8 @@ const (
 
 // These codes explain why keys could not be compared.
 const (
-	// CodeRangeSkipped means that a key range could not be read.
-	CodeRangeSkipped NoticeCode = "range_skipped"
+	// CodeValueTooLarge means that a value is too large for a range request.
+	CodeValueTooLarge NoticeCode = "value_too_large"
 	// CodeBrokenRead means that a member disconnected while it was reading a key
 	// range. Reading that range again may crash another member.
 	CodeBrokenRead NoticeCode = "broken_read"
@@ -176,4 +176,11 @@ func (r *Report) AlarmNotice(alarm string, memberIDs ...string) Notice {
 	}
 	return Noticef(CodeAlarmActive, "The etcd alarm %s is active for %s.%s",
 		alarm, JoinWords(r.MemberNames(memberIDs)), effect).WithMembers(memberIDs...)
+}
+
+// OversizedNotice returns the notice for n values that a scan could not read.
+// firstKey must be redacted.
+func OversizedNotice(n int, firstKey string) Notice {
+	return Noticef(CodeValueTooLarge, `The scan skipped %s, starting with that of %q. "parallax check" compares `+
+		"values of any size, unless --read-keys is set.", Plural(int64(n), "large value"), firstKey)
 }

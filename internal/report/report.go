@@ -1,7 +1,7 @@
 // Package report defines the one JSON document in which Parallax describes a
 // cluster, and renders it as text for operators.
 //
-// The commands check, check-snapshot, collect and status print a
+// The commands check, check-snapshot and status print a
 // [Report], and GET /v1/status serves one. A field has the same type and meaning
 // wherever it occurs.
 //
@@ -65,7 +65,7 @@ type Report struct {
 
 	// Scan describes the comparison of keys by a command that runs once.
 	Scan *ScanSummary `json:"scan,omitempty"`
-	// Snapshots lists the snapshot files that were checked or saved.
+	// Snapshots lists the snapshot files that were checked.
 	Snapshots List[Snapshot] `json:"snapshots"`
 	// SnapshotCheck holds further results of "parallax check-snapshot". Other
 	// reports do not have it.
@@ -79,8 +79,7 @@ type Report struct {
 	// Cause is the most likely kind of failure, and the topic of "parallax runbook"
 	// that describes it. Only a comparison of live members reports it.
 	Cause FailureCause `json:"cause,omitempty"`
-	// Bundle describes the directory that "parallax collect" has written.
-	Bundle *DiagnosticBundle `json:"bundle,omitempty"`
+
 	// LostKeys is the result of "parallax repair lost-keys". It is absent if the
 	// comparison failed.
 	LostKeys *LostKeysResult `json:"lost_keys,omitempty"`
@@ -89,7 +88,9 @@ type Report struct {
 // New returns an empty report for the given time. Its status is consistent until
 // a difference or an inconclusive reason is added.
 func New(now time.Time) *Report {
-	return &Report{SchemaVersion: Schema, CreatedAt: Time{now}, Status: StatusConsistent}
+	return &Report{
+		SchemaVersion: Schema, CreatedAt: Time{now}, Status: StatusConsistent, DifferenceCounts: DifferenceCounts{},
+	}
 }
 
 // MarkInconclusive records why something could not be compared. A consistent
@@ -233,7 +234,7 @@ type Member struct {
 	RevisionOffset int64 `json:"revision_offset"`
 	// DifferenceCounts counts the differences between this member and the
 	// majority. It is absent if there are none.
-	DifferenceCounts DifferenceCounts `json:"difference_counts,omitzero"`
+	DifferenceCounts DifferenceCounts `json:"difference_counts,omitempty"`
 	// ClientConnections is the number of client connections that this instance
 	// relays to the member. Only the status of a proxy has it.
 	ClientConnections *int `json:"client_connections,omitempty"`

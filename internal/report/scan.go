@@ -14,27 +14,11 @@ type ScanSummary struct {
 	MaxComparedRevision int64 `json:"revision,omitempty"`
 	// DurationSeconds is how long the command ran, in seconds.
 	DurationSeconds float64 `json:"duration_seconds"`
-	// SkippedRanges lists up to 100 key ranges that could not be compared.
-	SkippedRanges List[SkippedRange] `json:"skipped_ranges"`
-	// ResumeKey is the value of --from-key that continues an unfinished scan.
-	ResumeKey string `json:"resume_key,omitempty"`
-}
-
-// A SkippedRange is a range of keys that could not be compared.
-type SkippedRange struct {
-	// FirstKey is the first key of the range.
-	FirstKey string `json:"from"`
-	// RangeEnd is the exclusive end of the range. It is absent if the range extends
-	// to the end of the key space.
-	RangeEnd string `json:"to,omitempty"`
-	// Reason explains why the range was skipped.
-	Reason string `json:"message"`
 }
 
 // A Snapshot describes an etcd snapshot or database file.
 type Snapshot struct {
-	// Name is the path of the file or, for a file in a diagnostic bundle, the
-	// name of the member that it came from.
+	// Name is the path of the file.
 	Name string `json:"name"`
 	// Status is the result for this file.
 	Status SnapshotCheckStatus `json:"status"`
@@ -47,11 +31,11 @@ type Snapshot struct {
 	// ChecksumVerified is true if the file ends with a checksum that matches its
 	// content. Database files from a data directory have no checksum.
 	ChecksumVerified bool `json:"checksum_verified"`
-	// FileCollectedAt is when "parallax collect" saved the file, if it is known.
-	FileCollectedAt Time `json:"collected_at,omitzero"`
-	// Comparison is present if the file was compared with the live cluster, or with
-	// a newer file that no longer has this file's revision.
-	Comparison *SnapshotComparison `json:"comparison,omitempty"`
+	// KeysCompared is the number of its keys that were compared with the cluster or
+	// another file. The others were written again and compacted, or are newer.
+	KeysCompared int64 `json:"keys_compared"`
+	// MatchingMemberIDs lists the members whose data agrees with the file.
+	MatchingMemberIDs List[string] `json:"matching_member_ids"`
 }
 
 // A SnapshotCheckStatus is the result for one snapshot file.

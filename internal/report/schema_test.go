@@ -153,6 +153,9 @@ func (g *schemaGenerator) schemaFor(t reflect.Type) *jsonschema.Schema {
 		return g.schemaFor(t.Elem())
 	case t.Kind() == reflect.Slice:
 		return &jsonschema.Schema{Type: "array", Items: g.schemaFor(t.Elem())}
+	case t.Kind() == reflect.Map:
+		keys, values := g.schemaFor(t.Key()), g.schemaFor(t.Elem())
+		return &jsonschema.Schema{Type: "object", PropertyNames: keys, AdditionalProperties: values}
 	case t.Kind() == reflect.Struct, g.constants[t.Name()] != nil:
 		g.define(t)
 		return &jsonschema.Schema{Ref: "#/$defs/" + t.Name()}
@@ -259,6 +262,8 @@ func markdownType(schema *jsonschema.Schema) string {
 		return fmt.Sprintf("[%s](#%s)", name, strings.ToLower(name))
 	case schema.Items != nil:
 		return "array of " + markdownType(schema.Items)
+	case schema.PropertyNames != nil:
+		return "map from " + markdownType(schema.PropertyNames) + " to " + markdownType(schema.AdditionalProperties)
 	case schema.Format == "date-time":
 		return "timestamp"
 	}

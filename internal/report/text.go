@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"io"
+	"maps"
 	"slices"
 	"strconv"
 	"strings"
@@ -67,9 +68,12 @@ func (r *Report) WriteText(w io.Writer, opts TextOptions) error {
 func (r *Report) noticeLines(color bool) (urgent, others []string) {
 	add := func(label string, notices []Notice) {
 		for _, n := range notices {
-			if n.Code.isUrgent() {
+			switch {
+			case n.Code.isUrgent():
 				urgent = append(urgent, colorize("WARNING", "divergent", color)+": "+escape.Text(n.Message))
-			} else {
+			case n.Code == CodeSnapshotDamaged:
+				others = append(others, "Problem: "+escape.Text(n.Message))
+			default:
 				others = append(others, label+": "+escape.Text(n.Message))
 			}
 		}
@@ -118,7 +122,7 @@ func (r *Report) DifferenceLines(verbose bool) []string {
 	}
 	var rows [][]string
 	for _, d := range listed {
-		if !d.Type.IsKey() {
+		if d.Key == "" {
 			header[0] = "ITEM"
 		}
 		sources := cmp.Or(r.joinMemberAndFileNames(d.DivergentMemberIDs, d.DivergentSnapshotNames), "(no majority)")
@@ -144,9 +148,11 @@ func (r *Report) DifferenceLines(verbose bool) []string {
 func (r *Report) differencesToList(verbose bool) []Difference {
 	rank := func(d Difference) int {
 		switch {
-		case d.Type == KeyRevisionMismatch:
+		case d.Type == KeyRevisionMismatch || d.Type == ChangedHistory:
 			return 2
-		case d.Type.IsKey():
+		case d.Type == DamagedDatabase || d.Type == MissingRecord:
+			return -1
+		case d.Key != "":
 			return 0
 		}
 		return 1
@@ -162,12 +168,16 @@ func (r *Report) differencesToList(verbose bool) []Difference {
 
 // omittedDifferenceLines says how many differences were counted but not listed.
 func (r *Report) omittedDifferenceLines(listed []Difference, verbose bool) []string {
-	omitted := r.DifferenceCounts
+	omitted := DifferenceCounts{}
+	maps.Copy(omitted, r.DifferenceCounts)
 	for _, d := range listed {
-		omitted.Add(d.Type, -1)
+		omitted[d.Type]--
 	}
-	numRevisionOnly := omitted.KeyRevisionMismatches
-	numOthers := omitted.TotalKeys() - numRevisionOnly + omitted.LeaseSetMismatches + omitted.MemberListMismatches
+	numRevisionOnly := omitted[KeyRevisionMismatch]
+	numOthers := -numRevisionOnly - omitted[MoreKeys]
+	for _, n := range omitted {
+		numOthers += n
+	}
 
 	ending := "."
 	if !verbose && len(r.Differences) > len(listed) {
@@ -179,7 +189,7 @@ func (r *Report) omittedDifferenceLines(listed []Difference, verbose bool) []str
 			return
 		}
 		line := FormatCount(n) + " "
-		if omitted.IsLowerBound {
+		if omitted[MoreKeys] > 0 {
 			line = "At least " + line
 		}
 		if len(listed) > 0 {
@@ -209,7 +219,12 @@ func describeSubject(d Difference) string {
 	case MemberListMismatch:
 		return "member list entry " + d.NonKeySubject
 	case AuthMismatch:
-		return strings.TrimSpace("authentication " + d.NonKeySubject)
+		return "auth " + d.NonKeySubject
+	case DamagedDatabase:
+		return "database"
+	}
+	if d.Key == "" {
+		return strings.TrimSpace(string(d.Type) + " " + d.NonKeySubject)
 	}
 	return QuoteIfResemblesVerdict(d.Key)
 }
@@ -244,6 +259,21 @@ func (r *Report) describeProblem(d Difference) string {
 		return differingFieldName(d.AgreeingGroups) + " differs"
 	case KeyRevisionMismatch:
 		return "revision numbers differ"
+	case ChangedHistory:
+		return fmt.Sprintf("differed at the old revision %d", d.ComparedAtRevision)
+	case MissingRecord:
+		return "in the index, but not in the database"
+	case MissingIndexEntry:
+		return "in the database, but not in the index"
+	case DamagedDatabase:
+		return d.NonKeySubject
+	case AuthMismatch:
+		// A hash or an auth revision means nothing without that of the others.
+		var states []string
+		for _, g := range d.AgreeingGroups {
+			states = append(states, r.joinMemberAndFileNames(g.MemberIDs, g.SnapshotNames)+": "+g.DataDescription)
+		}
+		return "differs (" + strings.Join(states, "; ") + ")"
 	case RevisionOffset:
 		if len(d.DivergentMemberIDs) == 1 {
 			if m := r.Member(d.DivergentMemberIDs[0]); m != nil && m.RevisionOffset != 0 {

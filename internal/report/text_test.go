@@ -21,7 +21,7 @@ func newDivergentReport() *Report {
 		{ID: "a3", Name: "cp3", Role: RoleFollower, Revision: 61, Status: MemberOK},
 	}
 	add := func(diffType DifferenceType, key string, majority, minority *KeyMetadata) {
-		r.DifferenceCounts.Add(diffType, 1)
+		r.DifferenceCounts[diffType]++
 		r.Differences = append(r.Differences, Difference{
 			Type: diffType, Key: key, DivergentMemberIDs: []string{"a1"},
 			AgreeingGroups: []AgreeingGroup{

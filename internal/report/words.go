@@ -34,31 +34,6 @@ func JoinWords(words []string) string {
 	return strings.Join(words[:last], ", ") + " and " + words[last]
 }
 
-// DescribeCounts lists the nonzero counts as phrases, such as "1 key is missing".
-func DescribeCounts(c DifferenceCounts) []string {
-	var phrases []string
-	add := func(n int64, singular, plural string) {
-		if n == 0 {
-			return
-		}
-		phrase := FormatCount(n) + " " + plural
-		if n == 1 {
-			phrase = "1 " + singular
-		}
-		if c.IsLowerBound {
-			phrase = "at least " + phrase
-		}
-		phrases = append(phrases, phrase)
-	}
-	add(c.MissingKeys, "key is missing", "keys are missing")
-	add(c.ExtraKeys, "key is extra", "keys are extra")
-	add(c.KeyContentMismatches, "key has different content", "keys have different content")
-	add(c.KeyRevisionMismatches, "key differs only in revision numbers", "keys differ only in revision numbers")
-	add(c.LeaseSetMismatches, "lease differs", "leases differ")
-	add(c.MemberListMismatches, "member list entry differs", "member list entries differ")
-	return phrases
-}
-
 // MoveClientsAdvice returns the lines that advise the operator to move clients off
 // the divergent members. It returns nil unless the other members form a majority
 // that the clients can use instead.

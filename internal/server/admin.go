@@ -13,7 +13,6 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/etcd-parallax/parallax/cluster"
-	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/status"
 	"github.com/etcd-parallax/parallax/internal/server/admin"
@@ -96,8 +95,7 @@ func (s *server) statusReport() *report.Report {
 	if s.divergenceDetector == nil {
 		status.FillReport(r, obs)
 	} else {
-		obs.Detector = status.ReadDetectorState(s.divergenceDetector, s.cfg.ScrubInterval,
-			cli.RangeFormatter(s.redactor))
+		obs.Detector = status.ReadDetectorState(s.divergenceDetector, s.cfg.ScanInterval, s.recorder.names)
 		status.AddIncident(r, s.divergenceDetector.Incident().Snapshot(), s.recorder.names)
 		status.FillReport(r, obs)
 		status.AddViolations(r, s.divergenceDetector.GuaranteeChecker().LatestEvents(), s.recorder.names)

@@ -10,12 +10,12 @@ import (
 // directory, so it can be called before the first client connects.
 func (s *server) newDetector() *shadow.Detector {
 	detector := shadow.New(shadow.Config{
-		Limits:        detectorLimits(s.cfg),
-		ScrubInterval: s.cfg.ScrubInterval,
-		OnEvent:       s.recorder.recordEvent,
-		Redactor:      s.redactor,
-		Registerer:    s.registerer,
-		Logger:        s.log,
+		Limits:       detectorLimits(s.cfg),
+		ScanInterval: s.cfg.ScanInterval,
+		OnEvent:      s.recorder.recordEvent,
+		Redactor:     s.redactor,
+		Registerer:   s.registerer,
+		Logger:       s.log,
 
 		CheckWatchCompleteness: s.cfg.CheckWatchCompleteness,
 	}, s.members)
@@ -32,5 +32,5 @@ const meanBytesPerRead = (2 << 20) / 50.0
 func detectorLimits(cfg *config.Config) shadow.Limits {
 	readsPerSecond := cfg.ShadowMaxReadsPerSecond
 	sampled := kvcheck.RateLimit{ReadsPerSecond: readsPerSecond, BytesPerSecond: readsPerSecond * meanBytesPerRead}
-	return shadow.Limits{Sampled: sampled, ScrubBytesPerSecond: cfg.ScrubMaxBytesPerSecond}
+	return shadow.Limits{Sampled: sampled, ScanBytesPerSecond: cfg.ScanMaxBytesPerSecond}
 }

@@ -58,9 +58,9 @@ func (c incidentMetricsCollector) Collect(out chan<- prometheus.Metric) {
 		name, counts := escape.Text(m.DisplayName()), m.DifferenceCounts
 		gauge(memberDivergentDesc, oneIf(m.Status == report.MemberDivergent), m.ID, name)
 		gauge(revisionOffsetDesc, m.RevisionOffset, m.ID, name)
-		gauge(divergentKeysDesc, counts.MissingKeys, m.ID, name, string(report.MissingKey))
-		gauge(divergentKeysDesc, counts.ExtraKeys, m.ID, name, string(report.ExtraKey))
-		gauge(divergentKeysDesc, counts.KeyContentMismatches, m.ID, name, string(report.KeyContentMismatch))
+		for _, kind := range []report.DifferenceType{report.MissingKey, report.ExtraKey, report.KeyContentMismatch} {
+			gauge(divergentKeysDesc, counts[kind], m.ID, name, string(kind))
+		}
 	}
 }
 

@@ -11,6 +11,7 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/google/go-cmp/cmp"
 	"github.com/prometheus/client_golang/prometheus"
@@ -27,7 +28,7 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
-	"github.com/etcd-parallax/parallax/shadow/scrub"
+	"github.com/etcd-parallax/parallax/shadow/scan"
 )
 
 var update = flag.Bool("update", false, "regenerate the reference documents")
@@ -73,7 +74,9 @@ func TestMetricsReference_IsUpToDate(t *testing.T) {
 	w.printf("\n## Checks of etcd's API guarantees\n")
 	guarantee.New(guarantee.Config{Registerer: w})
 	w.printf("\n## Full scans\n")
-	scrub.NewMetrics(w)
+	scan.New(scan.Config{
+		Pass: scan.Pass{Members: s.members, Checker: scan.NewChecker(0, nil)}, Interval: time.Hour, Registerer: w,
+	})
 	w.printf("\n## Proxy\n")
 	proxy.NewMetrics(w)
 	w.printf("\n## Parallax process\n")
@@ -200,7 +203,8 @@ func (w *referenceWriter) Register(collector prometheus.Collector) error {
 			w.t.Fatalf("cannot parse the metric descriptor %s", desc)
 		}
 		name := match[1]
-		if w.only != "" && name != w.only {
+		// A metric with a constant label is registered once for each value.
+		if w.only != "" && name != w.only || strings.Contains(w.markdown.String(), "### `"+name+"`") {
 			continue
 		}
 		help, err := strconv.Unquote(match[2])

@@ -126,7 +126,8 @@ func (t *Tracker) RecordResult(res kvcheck.Result, requestedAt time.Time) {
 
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if t.open == nil || len(res.Range.End) > 0 {
+	// With skew, records can be equal at one revision and differ after the same entry.
+	if t.open == nil || len(res.Range.End) > 0 || t.hasRevisionSkew() {
 		return
 	}
 	e := t.open.bySubject[subject{rule: verify.RuleKey, name: sha256.Sum256(res.Range.Key)}]
@@ -169,6 +170,10 @@ func (t *Tracker) hasFindings() bool {
 func (t *Tracker) HasRevisionSkew() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+	return t.hasRevisionSkew()
+}
+
+func (t *Tracker) hasRevisionSkew() bool {
 	if t.open == nil {
 		return false
 	}

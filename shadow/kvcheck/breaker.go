@@ -2,9 +2,7 @@ package kvcheck
 
 import (
 	"cmp"
-	"context"
 	"fmt"
-	"slices"
 	"sync"
 	"time"
 
@@ -63,18 +61,10 @@ type Breaker struct {
 	mu       sync.Mutex
 	isForced bool
 	// maxVoters is the largest number of voters seen in the cluster clusterID.
-	clusterID    uint64
-	maxVoters    int
-	lastBroken   BrokenRead
-	pause        time.Duration
-	reservations []*reservation
-}
-
-// A reservation keeps other members from reading a range until done is closed.
-type reservation struct {
-	memberID quorum.MemberID
-	keys     Range
-	done     chan struct{}
+	clusterID  uint64
+	maxVoters  int
+	lastBroken BrokenRead
+	pause      time.Duration
 }
 
 // NewBreaker returns a Breaker for a long-running process.
@@ -142,32 +132,6 @@ func (b *Breaker) hasSpareVoter() bool {
 	// An unconfirmed list is not remembered, because it may be one member's damage.
 	b.maxVoters = max(b.maxVoters, len(view.VoterIDs))
 	return numUp > 0 && numUp >= min(quorum.MajoritySize(numVoters)+1, max(b.maxVoters, numVoters))
-}
-
-// reserve waits until the earlier reads of keys on other members have ended. A
-// scan does not wait for a slow member, which may be about to crash on the same
-// keys. The wait is bounded by the timeouts of those reads.
-func (b *Breaker) reserve(ctx context.Context, memberID quorum.MemberID, keys Range) (release func()) {
-	own := &reservation{memberID: memberID, keys: keys, done: make(chan struct{})}
-	b.mu.Lock()
-	earlier := slices.Clone(b.reservations)
-	b.reservations = append(b.reservations, own)
-	b.mu.Unlock()
-
-	for _, other := range earlier {
-		if other.memberID != memberID && other.keys.Overlaps(keys) {
-			select {
-			case <-other.done:
-			case <-ctx.Done():
-			}
-		}
-	}
-	return func() {
-		b.mu.Lock()
-		defer b.mu.Unlock()
-		b.reservations = slices.DeleteFunc(b.reservations, func(r *reservation) bool { return r == own })
-		close(own.done)
-	}
 }
 
 // LastBrokenRead returns the latest broken read, or false if there was none.

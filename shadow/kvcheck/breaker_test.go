@@ -137,24 +137,3 @@ func TestBreaker_ForceDoesNotOverridePause(t *testing.T) {
 		f.checkStatusAfter(t, 0, ReadsSuspended)
 	})
 }
-
-func TestBreaker_KeepsSameKeysOffTwoMembers(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		b := NewBreaker(nil)
-		release := b.reserve(t.Context(), 1, rangeAToC)
-		reserved := make(chan string, 2)
-		for _, key := range []string{"b", "z"} {
-			go func() {
-				b.reserve(t.Context(), 2, Range{Key: []byte(key)})()
-				reserved <- key
-			}()
-		}
-
-		synctest.Wait()
-		if len(reserved) != 1 || <-reserved != "z" {
-			t.Error("want only the key outside the range to be read on a second member")
-		}
-		release()
-		<-reserved
-	})
-}

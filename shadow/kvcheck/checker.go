@@ -204,10 +204,6 @@ func (c *Checker) readMember(ctx context.Context, m *cluster.Member, req rangeRe
 		req.Limit = 0
 	}
 
-	if req.SampledAt.IsZero() {
-		release := c.Breaker.reserve(ctx, m.ID, req.Range)
-		defer release()
-	}
 	policy := sendPolicy{readsKeys: true, sampledAt: req.SampledAt, ignoreBackoff: req.IgnoreBackoff}
 	resp.Status = c.sendWithBackoff(ctx, m, policy, func(ctx context.Context) ReadStatus {
 		read := m.PinnedRange

@@ -93,8 +93,8 @@ type Result struct {
 	// Responses holds each member's response from the first round of reads.
 	Responses []Response
 
-	// keysOnly is true if values and leases were not read.
-	keysOnly bool
+	// KeysOnly is true if values and leases were not read.
+	KeysOnly bool
 }
 
 // NumKeys returns the number of keys that were compared: the keys in the first
@@ -119,7 +119,7 @@ func (r Result) NumKeys() int {
 // no claim about the members that did not respond.
 func (r Result) AgreeingMembers() []quorum.MemberID {
 	successful := SuccessfulResponses(r.Responses)
-	if r.keysOnly || CompareResponses(r.Range, successful, nil).Verdict != verify.Consistent {
+	if r.KeysOnly || CompareResponses(r.Range, successful, nil).Verdict != verify.Consistent {
 		return nil
 	}
 	var ids []quorum.MemberID
@@ -245,7 +245,7 @@ func (req rangeRequest) buildResult(compared Range, first, second []Response) Re
 	res := CompareResponses(compared, first, second)
 	res.Range = compared
 	res.Responses = first
-	res.keysOnly = req.KeysOnly
+	res.KeysOnly = req.KeysOnly
 	if req.KeysOnly && res.Verdict == verify.Consistent {
 		// The values were not read, so they may still differ.
 		res.Verdict = verify.Inconclusive

@@ -112,3 +112,16 @@ func (r Range) ExclusiveEnd() []byte {
 
 // NextKey returns the smallest key that is greater than key.
 func NextKey(key []byte) []byte { return append(bytes.Clone(key), 0) }
+
+// PrefixEnd returns the smallest key that is greater than every key with the
+// given prefix, or nil if there is none.
+func PrefixEnd(prefix []byte) []byte {
+	for n := len(prefix); n > 0; n-- {
+		if prefix[n-1] < 0xff {
+			end := bytes.Clone(prefix[:n])
+			end[n-1]++
+			return end
+		}
+	}
+	return nil
+}

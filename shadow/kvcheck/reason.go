@@ -56,7 +56,7 @@ var reasonMessages = map[Reason]string{
 	Timeout.Reason():          "the request timed out",
 	ResourceExhausted.Reason(): fmt.Sprintf("the response was larger than %d MiB, or the member is overloaded",
 		cluster.MaxResponseBytes>>20),
-	EpochChanged.Reason(): "the connection to the member was interrupted repeatedly",
+	EpochChanged.Reason(): "the connection to the member was interrupted",
 	IDMismatch.Reason():   "the response came from a different member or cluster than expected",
 	InvalidResponse.Reason(): "the member returned an invalid response; either a stored record is corrupt, " +
 		"or the server at its address is not etcd",
@@ -73,5 +73,5 @@ var reasonMessages = map[Reason]string{
 	AuthDiverged: "the member denies a read that other members allow, so its users or roles have diverged; " +
 		"see 'parallax runbook auth'",
 	NoSpaceAlarm: "etcd has an active NOSPACE alarm",
-	ScanDisabled: "periodic full scans are disabled (--scrub-interval=0) and no incident is open",
+	ScanDisabled: "periodic full scans are disabled (--scan-interval=0) and no incident is open",
 }

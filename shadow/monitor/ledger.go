@@ -190,16 +190,6 @@ func unmatchedPairs(ledgers []*ledger, since time.Time) []MemberPair {
 	return pairs
 }
 
-// addToGroup adds the member of l to the group with the given state, which it
-// appends if necessary.
 func addToGroup(groups []verify.Group, l *ledger, state verify.State) []verify.Group {
-	id := l.latest.MemberID
-	i := slices.IndexFunc(groups, func(g verify.Group) bool { return g.State == state })
-	if i < 0 {
-		return append(groups, verify.Group{Members: []quorum.MemberID{id}, State: state})
-	}
-	if position, found := slices.BinarySearch(groups[i].Members, id); !found {
-		groups[i].Members = slices.Insert(groups[i].Members, position, id)
-	}
-	return groups
+	return verify.AddToGroup(groups, l.latest.MemberID, state)
 }

@@ -30,7 +30,8 @@ type Finding struct {
 	Divergent []quorum.MemberID
 
 	// Subject is the lease ID or member ID, in hexadecimal, on which the members
-	// disagree. It is empty for the revision check, and for the key check, whose
+	// disagree, an item of the auth data, or a description of damage. It is empty
+	// for the revision check, and for the key check, whose
 	// subject is Key.
 	Subject string
 
@@ -79,6 +80,11 @@ type State struct {
 
 	// HasLease is set by the lease check if the lease exists.
 	HasLease bool
+	// LeaseTTL is in seconds. It is zero unless the lease was read from a database.
+	LeaseTTL int64
+	// IsAuthEnabled is set by the auth check, which uses Revision for the auth revision,
+	// and Digest for a user or a role.
+	IsAuthEnabled bool
 
 	// Entry is the member list entry that the membership check read.
 	Entry MemberListEntry
@@ -130,4 +136,17 @@ func Partition(groups ...[]quorum.MemberID) Finding {
 		d.Groups[i].Members = slices.Clone(ids)
 	}
 	return d
+}
+
+// AddToGroup adds a member to the group with the given state, which it appends if
+// necessary. It must not be used for the states of a key.
+func AddToGroup(groups []Group, id quorum.MemberID, state State) []Group {
+	i := slices.IndexFunc(groups, func(g Group) bool { return g.State == state })
+	if i < 0 {
+		return append(groups, Group{Members: []quorum.MemberID{id}, State: state})
+	}
+	if position, found := slices.BinarySearch(groups[i].Members, id); !found {
+		groups[i].Members = slices.Insert(groups[i].Members, position, id)
+	}
+	return groups
 }

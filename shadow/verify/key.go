@@ -48,11 +48,14 @@ func (g Group) WithoutValue(hashKey []byte) Group {
 	return g
 }
 
-// HasSameContent reports whether two states of a key are equal apart from their
-// revisions. Either both or neither must come from [Group.WithoutValue],
-// because a digest cannot be compared with a value.
-func (s State) HasSameContent(other State) bool {
-	return s.Digest == other.Digest && DifferingFields(s.KV, other.KV)&^revisionFields == 0
+// DifferingFields returns the fields in which two states of a key differ. Either
+// both or neither must have a digest in place of the value.
+func (s State) DifferingFields(other State) FieldMask {
+	fields := DifferingFields(s.KV, other.KV)
+	if fields != FieldPresence && s.Digest != other.Digest {
+		fields |= FieldValue
+	}
+	return fields
 }
 
 // MaxCreateRevision returns the highest create revision that any member has for

@@ -48,26 +48,26 @@ func TestGroup_WithoutValue(t *testing.T) {
 	}
 }
 
-func TestState_HasSameContent(t *testing.T) {
+func TestState_DifferingFields(t *testing.T) {
 	value := []byte("a")
 	for _, tt := range []struct {
 		name string
 		a, b *KV
-		want bool
+		want FieldMask
 	}{
-		{"both missing", nil, nil, true},
-		{"only revisions differ", &KV{Value: value, CreateRevision: 2, ModRevision: 3}, &KV{Value: value}, true},
-		{"missing and empty", nil, &KV{}, false},
-		{"values of the same size", &KV{Value: value}, &KV{Value: []byte("b")}, false},
-		{"version", &KV{Version: 1}, &KV{Version: 2}, false},
-		{"lease", &KV{Lease: 1}, &KV{}, false},
+		{"both missing", nil, nil, 0},
+		{"revisions", &KV{Value: value, CreateRevision: 2, ModRevision: 3}, &KV{Value: value}, revisionFields},
+		{"missing and empty", nil, &KV{}, FieldPresence},
+		{"values of the same size", &KV{Value: value}, &KV{Value: []byte("b")}, FieldValue},
+		{"version", &KV{Version: 1}, &KV{Version: 2}, FieldVersion},
+		{"lease", &KV{Lease: 1}, &KV{}, FieldLease},
 	} {
 		a, b := Group{State: State{KV: tt.a}}, Group{State: State{KV: tt.b}}
-		if got := a.HasSameContent(b.State); got != tt.want {
-			t.Errorf("%s: HasSameContent() = %v, want %v", tt.name, got, tt.want)
+		if got := a.DifferingFields(b.State); got != tt.want {
+			t.Errorf("%s: DifferingFields() = %v, want %v", tt.name, got, tt.want)
 		}
-		if got := a.WithoutValue(nil).HasSameContent(b.WithoutValue(nil).State); got != tt.want {
-			t.Errorf("%s: without values, HasSameContent() = %v, want %v", tt.name, got, tt.want)
+		if got := a.WithoutValue(nil).DifferingFields(b.WithoutValue(nil).State); got != tt.want {
+			t.Errorf("%s: without values, DifferingFields() = %v, want %v", tt.name, got, tt.want)
 		}
 	}
 }

@@ -1,6 +1,7 @@
 package verify
 
 import (
+	"cmp"
 	"slices"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
@@ -29,27 +30,44 @@ const (
 	LeaseMismatch Kind = "lease_mismatch"
 	// MemberListMismatch means that an entry of the member list differs.
 	MemberListMismatch Kind = "member_list_mismatch"
+	// ChangedHistory means that a key differs only at revisions that are superseded.
+	ChangedHistory Kind = "changed_history"
+	// AuthMismatch means that a user, a role, the auth revision or the setting differs.
+	AuthMismatch Kind = "auth_mismatch"
+	// MissingRecord means that a key is in a member's index, but not in its database.
+	// The member exits if any client reads it (etcd #22376).
+	MissingRecord Kind = "missing_record"
+	// MissingIndexEntry means that a key is in a member's database, but not in its index.
+	MissingIndexEntry Kind = "missing_index_entry"
+	// DamagedDatabase means that a page or a record is malformed.
+	DamagedDatabase Kind = "damaged_database"
 )
 
 // IsSingleKey reports whether a finding of kind k stands for exactly one key.
 func (k Kind) IsSingleKey() bool { return k == MissingKey || k == ExtraKey || k == ChangedKey }
 
-// Judge returns f with Kind and Divergent set, according to [Attribute].
+// Judge returns f with Divergent set according to [Attribute], and with Kind set
+// unless the check has chosen it.
 func (f Finding) Judge(voterIDs []quorum.MemberID) Finding {
 	f.Divergent = Attribute(f, voterIDs).Minority()
-	switch f.Rule {
-	case RuleKey:
+	switch {
+	case f.Rule == RuleIntegrity:
+		f.Divergent = f.Members()
+	case f.Kind != "":
+	case f.Rule == RuleKey:
 		f.Kind = f.keyKind()
-	case RuleRevision:
-		f.Kind = RevisionOffset
-	case RuleLease:
-		f.Kind = LeaseMismatch
-	case RuleMembership:
-		f.Kind = MemberListMismatch
 	default:
-		f.Kind = Kind(f.Rule) // an unknown rule must not be shown as another
+		// An unknown rule must not be shown as another.
+		f.Kind = cmp.Or(kindByRule[f.Rule], Kind(f.Rule))
 	}
 	return f
+}
+
+var kindByRule = map[Rule]Kind{
+	RuleRevision:   RevisionOffset,
+	RuleLease:      LeaseMismatch,
+	RuleMembership: MemberListMismatch,
+	RuleAuth:       AuthMismatch,
 }
 
 func (f Finding) keyKind() Kind {

@@ -29,7 +29,7 @@ func TestJudge(t *testing.T) {
 		{"store revision", third(RuleRevision, 0), RevisionOffset, ids{3}, ids{3}},
 		{"lease", third(RuleLease, 0), LeaseMismatch, ids{3}, ids{3}},
 		{"member list", third(RuleMembership, 0), MemberListMismatch, ids{3}, ids{3}},
-		{"unknown rule", third("auth", 0), "auth", ids{3}, ids{3}},
+		{"unknown rule", third("future", 0), "future", ids{3}, ids{3}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			f := tt.finding.Judge(ids{1, 2, 3})

@@ -12,3 +12,11 @@ const (
 	RuleLease      Rule = "lease"
 	RuleMembership Rule = "membership"
 )
+
+// These checks need a database, so only package database implements them.
+const (
+	RuleAuth Rule = "auth"
+	// RuleIntegrity finds damage within one member. Its findings have one group, of
+	// the members that have the damage, and need no majority.
+	RuleIntegrity Rule = "integrity"
+)

@@ -1,7 +1,6 @@
 package command
 
 import (
-	"bytes"
 	"io"
 	"os"
 
@@ -17,8 +16,7 @@ import (
 type checkFlags struct {
 	check.Options
 
-	// These flags are parsed into Options.Selection.
-	prefix, fromKey string
+	prefix string
 }
 
 // NewCheck returns the "parallax check" command.
@@ -32,69 +30,49 @@ func NewCheck(localSystem etcdclient.System, stdout, stderr io.Writer) *cobra.Co
   # Check any cluster. One endpoint is enough, because Parallax discovers the other members
   parallax check --endpoints https://10.0.0.1:2379 --cacert ca.crt --cert client.crt --key client.key
 
-  # Save a report, and later compare only the keys that differed
-  parallax check -o json > report.json
-  parallax check --keys report.json
+  # Keep the report and a snapshot of each member for a bug report
+  parallax check --save evidence
 
   # After an upgrade or a restore, wait for all members to catch up before comparing them
   parallax check --wait 10m`,
-		Long: `The check compares revisions, leases and member lists, and then the keys. To check snapshot files,
-use "parallax check-snapshot".
+		Long: `The check compares revisions, leases and member lists. It then streams a snapshot from each member in
+turn, verifies its pages and the member's index, and compares the history of every key, the users
+and the roles. That is as safe as "etcdctl snapshot save": it modifies nothing, and cannot crash a
+damaged member. Do not defragment a member in the meantime. With --prefix, only keys are compared.
 
-The command connects to each member directly and never modifies your data. It reads the members at
-the same revision, and reads every difference a second time before reporting it. Confirming a
-difference in revisions, leases or member lists takes up to 15 seconds. With --prefix or --keys,
-leases and member lists are not reported. With --user, each login adds an entry to the raft log.
+A snapshot needs the root role if authentication is enabled, memory for each key, and 10% of free
+quota. --read-keys needs only permission to read the keys, and also finds an index entry that points
+to an old revision. It does not compare users, roles or old revisions, and etcd exits if it reads a
+damaged key, so it runs only while the cluster can spare a voter.
 
 The result is consistent only if every member was compared and every address in --endpoints
-responded. If you press Ctrl-C, the command prints the results so far and the command that resumes
-the check.
+responded. If you press Ctrl-C, the command prints the results so far.
 
-Values are never printed, only their sizes and keyed hashes. The names of Kubernetes Secrets are
+Values are never printed, and reach the disk only with --save. The names of Kubernetes Secrets are
 redacted unless you pass --show-secret-names. Keys that are not printable are shown as base64:DATA,
-which --prefix and --from-key accept.
-
-Caution: etcd exits when any client reads a key whose record is missing from its database. If that
-happens, the check reports the member and the key range, and stops before a second member is
-affected. Do not run it again until all members are healthy. See "parallax runbook member-lost".
-For the same reason, keys are read only while the cluster can spare a voter, unless you pass
---force. In a cluster of up to three voters, all of them must be up.
+which --prefix accepts.
 
 Exit codes:
   0  Consistent: all selected keys were compared on all members, and nothing differs.
-  1  Divergent: the members have different data.
+  1  Divergent: the members have different data, or one is damaged.
   2  The command line is invalid.
   3  Inconclusive: something could not be compared, or no key matches the selection.`,
 	}
-	var (
-		f        checkFlags
-		keysFile string
-	)
-	cmd.Flags().StringVar(&keysFile, "keys", "",
-		"compare only the keys listed in this JSON `file` (- for standard input), which can be a report from "+
-			"-o json, or the divergence log")
+	var f checkFlags
+	addReadKeysFlag(cmd, &f.ReadKeys)
+	cmd.Flags().BoolVar(&f.Force, "force", false,
+		"with --read-keys, read even if the cluster cannot spare a voter; a damaged key can then cost it its quorum")
+	cmd.Flags().StringVar(&f.SaveDir, "save", "",
+		"new `directory`, readable only by its owner, that receives the snapshots and the report")
 	f.addTo(cmd, localSystem)
-	addForceFlag(cmd, &f.Force)
 
 	cmd.Args = rejectArgsWithHint
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		err := f.parse()
-		if err != nil {
+		if err := f.parse(); err != nil {
 			return err
 		}
-		if keysFile == "" && cmd.Flags().Changed("keys") {
-			return cli.UsageErrorf("--keys is empty; pass the path of a JSON report, or - for standard input")
-		}
-		if keysFile != "" {
-			if f.prefix != "" || f.fromKey != "" {
-				return cli.UsageErrorf("--keys cannot be combined with --prefix or --from-key; use only one of them")
-			}
-			// Ignore a read error if the command was interrupted. RunCluster then
-			// notices the canceled context and prints an inconclusive report.
-			f.Selection.Ranges, err = check.ReadKeysFile(cmd.Context(), keysFile)
-			if err != nil && cmd.Context().Err() == nil {
-				return err
-			}
+		if f.ReadKeys && f.SaveDir != "" {
+			return cli.UsageErrorf("--read-keys takes no snapshots that --save could keep; use only one of them")
 		}
 		return check.RunCluster(cmd.Context(), &f.Options, stdout, stderr)
 	}
@@ -105,40 +83,28 @@ Exit codes:
 func (f *checkFlags) addTo(cmd *cobra.Command, localSystem etcdclient.System) {
 	flags := cmd.Flags()
 	flags.StringVar(&f.prefix, "prefix", "", "compare only the keys that start with this `prefix`")
-	flags.StringVar(&f.fromKey, "from-key", "",
-		"skip the keys that sort before this `key`, to resume an interrupted check")
-	f.BytesPerSecond = check.DefaultBytesPerSecond
+	f.Method = check.DefaultMethod()
 	flags.Var(config.ByteSizeValue(&f.BytesPerSecond, 0), "rate",
-		"maximum amount of data to read from each member per second; 0 means no limit")
+		"maximum amount of data to read from a member per second; 0 means no limit (default 128MiB for "+
+			"snapshots, and 8MiB for keys)")
+	flags.Lookup("rate").DefValue = ""
+	addMemoryFlag(cmd, &f.MaxMemoryBytes)
 	addOutputFlag(cmd, &f.OutputFormat, "output format", "text", "json")
 	flags.BoolVarP(&f.Verbose, "verbose", "v", false,
 		"list all differences, what each member or snapshot stores, and the known bugs of the members' etcd versions")
 	flags.IntVar(&f.MaxListed, "limit", check.DefaultMaxListed,
-		"maximum number of divergent keys to list with --verbose or -o json; 0 means no limit")
+		"maximum number of differences of each kind to list with --verbose or -o json; 0 means no limit")
 	f.RedactionFlags.AddFlags(flags)
 	f.Target.AddFlags(flags, localSystem)
 }
 
-// parse validates the flags and fills in f.Selection.
-func (f *checkFlags) parse() error {
-	prefix, err := cli.ParseKey("prefix", f.prefix)
-	if err != nil {
-		return err
-	}
-	fromKey, err := cli.ParseKey("from-key", f.fromKey)
-	if err != nil {
-		return err
-	}
-	f.Selection = check.KeySelection{Prefix: prefix, FromKey: fromKey}
-
+// parse validates the flags and fills in f.Prefix.
+func (f *checkFlags) parse() (err error) {
 	if f.MaxListed < 0 {
 		return cli.UsageErrorf("--limit must not be negative; use --limit=0 to list all keys")
 	}
-	if bytes.Compare(fromKey, prefix) > 0 && !bytes.HasPrefix(fromKey, prefix) {
-		return cli.UsageErrorf("no keys are selected, because --from-key sorts after every key that starts with " +
-			"--prefix; correct or remove one of the two flags")
-	}
-	return nil
+	f.Prefix, err = cli.ParseKey("prefix", f.prefix)
+	return err
 }
 
 // rejectArgsWithHint rejects all arguments. The usual mistakes are to pass a

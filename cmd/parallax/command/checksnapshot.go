@@ -19,34 +19,24 @@ func NewCheckSnapshot(localSystem etcdclient.System, stdout, stderr io.Writer) *
 	cmd := &cobra.Command{
 		Use:   "check-snapshot FILE...",
 		Short: "Verify snapshot files, or compare them with each other or with a cluster",
-		Example: `  # Verify a backup and compare it with the live cluster
-  parallax check-snapshot backup.db
+		Example: `  # Verify a backup
+  parallax check-snapshot backup.db.gz
 
-  # List the changes that restoring the backup would undo, and print the restore commands
-  parallax check-snapshot backup.db --changes --restore-commands
+  # Compare it with the live cluster, and print the commands that restore it
+  parallax check-snapshot backup.db --cluster --restore-commands
 
   # Compare snapshots of three members with each other, without connecting to the cluster
   parallax check-snapshot m1.db m2.db m3.db
 
   # Compare the data directory of a stopped member with the running members
-  parallax check-snapshot /var/lib/etcd --force`,
-		Long: `The command verifies the checksum and structure of each file, and then compares the keys. The files
-are never modified.
+  parallax check-snapshot /var/lib/etcd --endpoints http://10.0.0.2:2379`,
+		Long: `Each FILE is a snapshot, which may be compressed with gzip or zip, or the data directory of a stopped
+member. The command verifies its checksum, pages and records. It never modifies a file, and does not
+check the WAL of a data directory.
 
-Each FILE is a snapshot or the data directory of a stopped member. Extract or decrypt archived
-backups first.
-
-A single file is compared with the live cluster. Keys that have changed since the snapshot was taken
-are compared at the snapshot's revision, unless the cluster has compacted that revision. The
-cluster's keys are read only while it can spare a voter, unless you pass --force.
-
-Several files are compared with each other, without connecting to a cluster. Each pair is compared
-at the latest revision that both contain. If the files come from different clusters, only their
-current values are compared.
-
-You can also pass a directory written by "parallax collect". It records that the snapshots were
-taken together, so Parallax can confirm differences that a restore between two snapshots might
-otherwise explain.
+Several files are compared with each other. With --cluster or --endpoints, the members are checked
+as by "parallax check", and a single file is compared with them. Keys that have been written
+again and compacted since a snapshot was taken cannot be compared, and are counted.
 
 Exit codes:
   0  Consistent: the files are intact, and nothing differs.
@@ -55,17 +45,24 @@ Exit codes:
   3  Inconclusive: something could not be compared, or there are no keys to compare.`,
 	}
 	var f checkFlags
-	cmd.Flags().BoolVar(&f.ListChanges, "changes", false,
-		"list the keys that have changed in the cluster since the snapshot was taken, up to --limit")
 	cmd.Flags().BoolVar(&f.PrintRestoreCommands, "restore-commands", false,
-		"print the commands that restore the cluster from the snapshot, without running them")
+		"print the commands that restore the cluster from the snapshot, without running them; implies --cluster")
 	f.addTo(cmd, localSystem)
-	addForceFlag(cmd, &f.Force)
+	// The other commands accept this flag only for compatibility with etcdctl.
+	clusterFlag := cmd.Flags().Lookup("cluster")
+	clusterFlag.Usage = `compare the file with the cluster that "parallax check" would use; --endpoints implies this`
+	clusterFlag.Annotations = nil
 
 	cmd.Args = requireExistingFiles
 	cmd.RunE = func(cmd *cobra.Command, paths []string) error {
 		if err := f.parse(); err != nil {
 			return err
+		}
+
+		f.WithCluster = clusterFlag.Value.String() == "true" || f.PrintRestoreCommands || cmd.Flags().Changed("endpoints")
+		if f.WithCluster && len(paths) > 1 {
+			return cli.UsageErrorf("--cluster, --endpoints and --restore-commands need a single snapshot; " +
+				"omit them to compare several with each other")
 		}
 		return check.RunSnapshots(cmd.Context(), &f.Options, paths, stdout, stderr)
 	}

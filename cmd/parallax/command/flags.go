@@ -8,6 +8,7 @@ import (
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/database"
 )
 
 // rejectArgs is a [cobra.PositionalArgs] function for commands that take only
@@ -50,8 +51,13 @@ func addOutputFlag(cmd *cobra.Command, format *string, usage string, formats ...
 	_ = cmd.RegisterFlagCompletionFunc("output", cobra.FixedCompletions(formats, cobra.ShellCompDirectiveNoFileComp))
 }
 
-// addForceFlag adds --force to a command that reads keys from the members.
-func addForceFlag(cmd *cobra.Command, force *bool) {
-	cmd.Flags().BoolVar(force, "force", false,
-		"read keys even if the cluster cannot spare a voter; a damaged key can then cost the cluster its quorum")
+func addMemoryFlag(cmd *cobra.Command, limit *int64) {
+	*limit = database.DefaultMemoryLimit
+	cmd.Flags().Var(config.ByteSizeValue(limit, 1<<20), "max-memory",
+		"memory limit for reading databases, which takes about 450 bytes for each stored revision of a key")
+}
+
+func addReadKeysFlag(cmd *cobra.Command, readKeys *bool) {
+	cmd.Flags().BoolVar(readKeys, "read-keys", false,
+		"compare the members with range requests instead of snapshots; a damaged key can then crash a member")
 }

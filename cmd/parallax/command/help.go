@@ -19,7 +19,7 @@ const helpColumns = 100
 // commandOrder lists the commands in the order of the help text. Commands that
 // it does not name come last.
 var commandOrder = []string{
-	"check", "check-snapshot", "serve", "status", "repair", "collect", "runbook", "config", "version",
+	"check", "check-snapshot", "serve", "status", "repair", "runbook", "config", "version",
 	"completion",
 
 	// The subcommands of "repair".

@@ -51,13 +51,14 @@ func TestConnectionFlags_AreSharedByAllCommandsThatConnect(t *testing.T) {
 	want := pflag.NewFlagSet("", pflag.ContinueOnError)
 	config.RegisterConnectionFlags(want)
 	root := allCommands(t)[0]
-	for _, name := range []string{"check", "check-snapshot", "repair lost-keys", "collect", "serve"} {
+	for _, name := range []string{"check", "check-snapshot", "repair lost-keys", "serve"} {
 		cmd, _, err := root.Find(strings.Fields(name))
 		if err != nil {
 			t.Fatal(err)
 		}
 		want.VisitAll(func(shared *pflag.Flag) {
-			if got := cmd.Flags().Lookup(shared.Name); got == nil || got.Usage != shared.Usage {
+			hasOwnMeaning := name == "check-snapshot" && shared.Name == "cluster"
+			if got := cmd.Flags().Lookup(shared.Name); got == nil || got.Usage != shared.Usage && !hasOwnMeaning {
 				t.Errorf("%s does not have the shared flag --%s", name, shared.Name)
 			}
 		})

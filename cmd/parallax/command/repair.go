@@ -6,6 +6,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/etcd-parallax/parallax/internal/check"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/repair"
 )
@@ -107,6 +108,9 @@ func addRepairFlags(cmd *cobra.Command, opts *repair.Options, localSystem etcdcl
 	flags.StringVar(&opts.Dir, "repair-dir", "", "`directory` for the decision, the snapshot and the lost writes "+
 		"(default: /var/lib/parallax-repair, or ~/.local/state/parallax-repair without root)")
 	flags.DurationVar(&opts.Timeout, "timeout", repair.DefaultTimeout, "how long to wait for etcd to stop or start")
+	opts.Method = check.DefaultMethod()
+	addReadKeysFlag(cmd, &opts.ReadKeys)
+	addMemoryFlag(cmd, &opts.MaxMemoryBytes)
 	opts.Confirm.AddFlags(flags)
 	opts.RedactionFlags.AddFlags(flags)
 	opts.Target.AddFlags(flags, localSystem)

@@ -6,15 +6,15 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/etcd-parallax/parallax/config"
-	"github.com/etcd-parallax/parallax/internal/check/collect"
 	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/database"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/repair/lostkeys"
 )
 
 // NewLostKeys returns the "parallax repair lost-keys" command.
 func NewLostKeys(localSystem etcdclient.System, stdout, stderr io.Writer) *cobra.Command {
-	opts := lostkeys.Options{MaxReadBytesPerSecond: collect.DefaultBytesPerSecond}
+	opts := lostkeys.Options{MaxReadBytesPerSecond: database.DefaultBytesPerSecond}
 	cmd := &cobra.Command{
 		Use:   "lost-keys",
 		Short: "List the keys that only the replaced member had, or had with other values",
@@ -35,7 +35,7 @@ overwritten and compacted cannot be listed. If etcd was killed, its last writes 
 write-ahead log; the command detects that, but does not list them.
 
 The kept member is read through a snapshot, which requires the root role if authentication is
-enabled. It needs twice its size of free space in $TMPDIR (default /var/tmp), and is always removed.
+enabled. With --save-values, it is kept in $TMPDIR (default /var/tmp) while the command runs.
 
 Exit codes:
   0  No lost keys were found.
@@ -55,6 +55,7 @@ Exit codes:
 			"that the cluster kept; keys and values are in base64 and are not redacted")
 	flags.Var(config.ByteSizeValue(&opts.MaxReadBytesPerSecond, 0), "rate",
 		"maximum amount of data to read from a member per second, or 0 for no limit")
+	addMemoryFlag(cmd, &opts.MaxMemoryBytes)
 	flags.BoolVarP(&opts.Verbose, "verbose", "v", false, "list all keys instead of the first 20")
 	addOutputFlag(cmd, &opts.OutputFormat, "output format", "text", "json")
 	opts.RedactionFlags.AddFlags(flags)

@@ -121,7 +121,7 @@ clients. Its checks never modify your data.`,
 		NewCheck(localSystem, stdout, stderr),
 		NewCheckSnapshot(localSystem, stdout, stderr),
 		NewRepair(localSystem, stdout, stderr.Unbuffered()),
-		NewCollect(localSystem, stdout, stderr),
+
 		newRunbook(stdout),
 		newServe(environ, rawStdout, stderr),
 		newConfig(environ),

@@ -27,6 +27,7 @@ etcd:
     certKey: tls.crt
     keyKey: tls.key
   # The etcd user for Parallax's own requests. It needs read access to all keys.
+  # In cronjob mode, it needs the root role, unless extraArgs has --read-keys.
   # Clients of the proxy log in with their own credentials.
   auth:
     user: ""
@@ -63,6 +64,12 @@ cronjob:
   # A Job fails after this time, so that a Pod that cannot start does not block
   # all later checks.
   activeDeadlineSeconds: 21600
+  # A check that needs more memory is inconclusive. 1GiB is enough for about two
+  # million stored versions of keys. The memory limit should be 25% higher.
+  maxMemory: 1GiB
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+    limits: {cpu: "2", memory: 1280Mi}
 
 # The volume in which each observer or proxy replica stores the open incident
 # and the identity of the cluster. If disabled, an emptyDir is used, and the
@@ -93,11 +100,12 @@ prometheusRule:
   labels: {}
 
 # Additional flags for "parallax serve", or for "parallax check" in cronjob
-# mode, such as --scrub-interval=12h. Flags that would override the endpoints,
+# mode, such as --scan-interval=12h. Flags that would override the endpoints,
 # the user, the client certificate or the verification of clients are
 # rejected.
 extraArgs: []
 
+# The resources of an observer or a proxy.
 resources:
   requests: {cpu: 100m, memory: 128Mi}
   limits: {cpu: "2", memory: 512Mi}

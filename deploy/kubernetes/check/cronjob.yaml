@@ -52,11 +52,15 @@ spec:
                 - --key=/etc/kubernetes/pki/etcd/healthcheck-client.key
                 # Give a restarting member time to come back.
                 - --wait=10m
+                # This is enough for about two million stored versions of keys.
+                # The container's memory limit should be 25% higher.
+                - --max-memory=1GiB
               envFrom:
                 # Set options here as variables, such as PARALLAX_CLUSTER_NAME.
                 - configMapRef: {name: parallax, optional: true}
               resources:
-                requests: {cpu: 100m, memory: 64Mi}
+                requests: {cpu: 100m, memory: 256Mi}
+                limits: {memory: 1280Mi}
               # etcd's private keys are readable only by root (mode 0600). Root
               # needs no capabilities to read them, but needs the spc_t type
               # under SELinux.

@@ -2,12 +2,11 @@ package lostkeys
 
 import (
 	"cmp"
-	"encoding/binary"
 	"hash/maphash"
 	"iter"
 	"slices"
 
-	"github.com/etcd-parallax/parallax/internal/check/snapshot"
+	"github.com/etcd-parallax/parallax/internal/database"
 )
 
 // A writeFingerprint represents one database record, a put or a deletion, by
@@ -29,79 +28,61 @@ const tombstone = 0
 // hashSeed is random, so clients cannot choose values whose hashes collide.
 var hashSeed = maphash.MakeSeed()
 
-func newWriteFingerprint(rec snapshot.Record) writeFingerprint {
-	w := writeFingerprint{keyHash: maphash.Bytes(hashSeed, rec.Key), revision: rec.ModRevision}
-	if rec.IsTombstone {
-		return w
+func newWriteFingerprint(rec *database.Record) writeFingerprint {
+	w := writeFingerprint{keyHash: maphash.String(hashSeed, rec.Key), revision: rec.Revision}
+	if !rec.IsTombstone {
+		content := [...]uint64{w.keyHash, rec.ValueHash, uint64(rec.Lease)}
+		w.contentHash = max(maphash.Comparable(hashSeed, content), tombstone+1)
 	}
-	var fields [24]byte
-	binary.BigEndian.PutUint64(fields[0:], w.keyHash)
-	binary.BigEndian.PutUint64(fields[8:], maphash.Bytes(hashSeed, rec.Value))
-	binary.BigEndian.PutUint64(fields[16:], uint64(rec.Lease))
-	w.contentHash = max(maphash.Bytes(hashSeed, fields[:]), tombstone+1)
 	return w
 }
 
-// numPartitions is the number of slices across which a [history] spreads its
-// writes. A single slice would need twice its size in memory whenever it grows.
-const numPartitions = 256
-
 // A history holds the hashes of the writes that one etcd database retains,
-// indexed by key. To build one, call add for each record in revision order, and
-// then sortAndSetRevisions.
+// indexed by key.
 type history struct {
-	// writesByKeyHash holds the writes, partitioned by key hash. After
-	// sortAndSetRevisions, each partition is sorted by key hash, and the writes
-	// to one key are in their original order.
-	writesByKeyHash [numPartitions][]writeFingerprint
+	// writes is sorted by key hash, and the writes to one key are in their original order.
+	writes []writeFingerprint
 	// revision is the database's latest revision. Up to compactRevision, it
 	// retains only the last value of each key, and no deletions.
 	revision, compactRevision int64
 }
 
-func (h *history) add(rec snapshot.Record) {
-	w := newWriteFingerprint(rec)
-	partition := &h.writesByKeyHash[w.keyHash%numPartitions]
-	*partition = append(*partition, w)
-}
-
-func (h *history) sortAndSetRevisions(databaseRevision, databaseCompactRevision int64) {
-	h.revision, h.compactRevision = databaseRevision, databaseCompactRevision
-	for i, partition := range h.writesByKeyHash {
-		slices.SortStableFunc(partition, func(a, b writeFingerprint) int { return cmp.Compare(a.keyHash, b.keyHash) })
-		h.writesByKeyHash[i] = slices.Clone(partition) // This releases the spare capacity.
+func newHistory(db *database.DB) *history {
+	h := &history{revision: db.Revision, compactRevision: db.CompactRevision}
+	h.writes = make([]writeFingerprint, len(db.Records))
+	for i, rec := range db.Records {
+		h.writes[i] = newWriteFingerprint(rec)
 	}
+	slices.SortStableFunc(h.writes, func(a, b writeFingerprint) int { return cmp.Compare(a.keyHash, b.keyHash) })
+	return h
 }
 
 // writesTo returns the writes to the key with the given hash, oldest first. The
 // caller must not modify them.
 func (h *history) writesTo(key uint64) []writeFingerprint {
-	partition := h.writesByKeyHash[key%numPartitions]
-	start, _ := slices.BinarySearchFunc(partition, key, func(w writeFingerprint, key uint64) int {
+	start, _ := slices.BinarySearchFunc(h.writes, key, func(w writeFingerprint, key uint64) int {
 		return cmp.Compare(w.keyHash, key)
 	})
 	end := start
-	for end < len(partition) && partition[end].keyHash == key {
+	for end < len(h.writes) && h.writes[end].keyHash == key {
 		end++
 	}
-	return partition[start:end:end]
+	return h.writes[start:end:end]
 }
 
 // allWritesByKeyHash yields the hash of each key that has a write, together
 // with its writes.
 func (h *history) allWritesByKeyHash() iter.Seq2[uint64, []writeFingerprint] {
 	return func(yield func(uint64, []writeFingerprint) bool) {
-		for _, rest := range h.writesByKeyHash {
-			for len(rest) > 0 {
-				n := 1
-				for n < len(rest) && rest[n].keyHash == rest[0].keyHash {
-					n++
-				}
-				if !yield(rest[0].keyHash, rest[:n:n]) {
-					return
-				}
-				rest = rest[n:]
+		for rest := h.writes; len(rest) > 0; {
+			n := 1
+			for n < len(rest) && rest[n].keyHash == rest[0].keyHash {
+				n++
 			}
+			if !yield(rest[0].keyHash, rest[:n:n]) {
+				return
+			}
+			rest = rest[n:]
 		}
 	}
 }

@@ -34,15 +34,16 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"maps"
+	"os"
 	"path/filepath"
-	"runtime/debug"
 	"slices"
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/internal/check/snapshot"
 	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/database"
 	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/report"
@@ -72,6 +73,8 @@ type Options struct {
 	// MaxReadBytesPerSecond limits the rate of reads from the reference. Zero
 	// means no limit.
 	MaxReadBytesPerSecond int64
+	// MaxMemoryBytes limits the memory for the databases. It must be positive.
+	MaxMemoryBytes int64
 	// OutputFormat is "text" or "json".
 	OutputFormat string
 	// Verbose lists all keys in the text output.
@@ -84,6 +87,7 @@ type run struct {
 	client   *etcdclient.Cluster
 	progress *cli.Progress
 	redactor *redact.Redactor
+	pool     *database.Pool
 	// exportFile is nil unless the lost writes are to be saved.
 	exportFile *valuesExportFile
 	report     *report.Report
@@ -136,9 +140,8 @@ func List(ctx context.Context, client *etcdclient.Cluster, o *Options, w io.Writ
 // findLostKeys compares the database of the replaced member with that of a
 // member whose data is kept. It stores the result in r.report.LostKeys.
 func (r *run) findLostKeys(ctx context.Context) error {
-	// Most of the heap consists of one [writeFingerprint] for each database record.
-	// These never become garbage, so letting the heap double would waste memory.
-	defer debug.SetGCPercent(debug.SetGCPercent(25))
+	r.pool = database.NewPool(r.MaxMemoryBytes)
+	defer r.pool.LimitMemory()()
 	defer r.progress.Clear()
 
 	r.report = newReport(r.client.View(), time.Now())
@@ -146,50 +149,62 @@ func (r *run) findLostKeys(ctx context.Context) error {
 	if _, r.redactor, err = r.NewRedactor(); err != nil {
 		return err
 	}
+	var spool *os.File
 	if r.ValuesOutputPath != "" {
 		if r.exportFile, err = createValuesFile(r.ValuesOutputPath); err != nil {
 			return cli.UsageErrorf("the lost values need a new file in a writable directory: %w", err)
 		}
 		defer r.exportFile.close()
+		// Which of the kept member's values are needed is known only after the comparison.
+		if spool, err = createUnlinkedFile(r.tempDir()); err != nil {
+			return fmt.Errorf("failed to store a temporary snapshot (TMPDIR selects the directory): %w", err)
+		}
+		defer spool.Close()
 	}
 
-	r.replacedDBPath = snapshot.ResolveDatabasePath(r.ReplacedDatabasePath)
-	replaced, err := openDatabase(ctx, r.replacedDBPath, r.progress)
+	r.replacedDBPath = database.ResolvePath(r.ReplacedDatabasePath)
+	replaced, err := r.readFile(ctx, r.replacedDBPath)
 	if err != nil {
 		return fmt.Errorf("%w: %w", ErrUnreadable, err)
 	}
-	defer replaced.close()
+
 	isFinal := r.checkStoppedMemberWAL(replaced)
 
 	referenceMember, err := r.reference(ctx, replaced.ConsistentIndex)
 	if err != nil {
 		return err
 	}
-	current, err := r.downloadDatabase(ctx, referenceMember)
-	if err != nil {
-		return err
+	current, err := r.download(ctx, referenceMember, spool)
+	if _, isDamaged := errors.AsType[database.DamageError](err); isDamaged {
+		err = withCode(report.CodeSnapshotDamaged, err)
 	}
-	defer current.close()
-	ref := keptMembersHistory{fromDownloadedSnapshot: &current.history,
-		fromPreCompactionSnapshot: r.readPreCompactionSnapshot(ctx, &current.history)}
-	keys, err := r.listKeys(ctx, compare(&replaced.history, ref), replaced, current)
 	if err != nil {
-		return err
+		return fmt.Errorf("failed to read %s: %w", escape.Text(referenceMember.Name), err)
 	}
+	ref := keptMembersHistory{fromDownloadedSnapshot: newHistory(current)}
+	ref.fromPreCompactionSnapshot = r.readPreCompactionSnapshot(ctx, ref.fromDownloadedSnapshot)
+	losses := findLosses(compare(newHistory(replaced), ref), replaced, current)
 
 	r.report.LostKeys = &report.LostKeysResult{
 		ReplacedMemberDBPath: r.replacedDBPath, ReferenceMemberID: referenceMember.ID.String(),
-		IsListFinal: isFinal, Keys: keys,
+		IsListFinal: isFinal, Keys: r.listKeys(losses),
 	}
-	r.addReplacedMemberToReport(replaced)
-	return r.commitValuesExportFile()
+	r.addReplacedMemberToReport(replaced, current)
+	if r.exportFile == nil {
+		return nil
+	}
+	if err := r.exportValues(ctx, losses, spool); err != nil {
+		return withCode(report.CodeValuesNotSaved, fmt.Errorf("the values were not saved: %w", err))
+	}
+	r.report.LostKeys.SavedValuesPath = filepath.Clean(r.ValuesOutputPath)
+	return nil
 }
 
 // checkStoppedMemberWAL examines the write-ahead log that belongs to db, which
 // was read from r.replacedDBPath, and learns the member's ID from it. It
 // reports whether db is known to hold every write that the member will ever
 // have acknowledged.
-func (r *run) checkStoppedMemberWAL(db *databaseFile) (dbHasAllWrites bool) {
+func (r *run) checkStoppedMemberWAL(db *database.DB) (dbHasAllWrites bool) {
 	walDir := cmp.Or(r.WALDir, filepath.Join(filepath.Dir(r.replacedDBPath), "..", "wal"))
 	wal, err := readWAL(walDir, db.ConsistentIndex)
 	if err != nil {
@@ -264,128 +279,68 @@ func (r *run) readPreCompactionSnapshot(ctx context.Context, keptMemberHistory *
 	if path == "" || keptMemberHistory.compactRevision == 0 {
 		return nil
 	}
-	db, err := openDatabase(ctx, path, r.progress)
+	db, err := r.readFile(ctx, path)
 	if err != nil {
 		r.report.Warn(report.Noticef(report.CodeSnapshotUnreadable, "The earlier snapshot was not used: %v.", err))
 		return nil
 	}
-	defer db.close()
-	if !db.history.isEarlierStateOf(keptMemberHistory) {
+	olderHistory = newHistory(db)
+	if !olderHistory.isEarlierStateOf(keptMemberHistory) {
 		r.report.Warn(report.Noticef(report.CodeHistoryForked, "%s was not used, because its history differs "+
 			"from that of the kept members. It may have been taken from a divergent member.", path))
 		return nil
 	}
 	r.usedPreCompactionSnapshot = true
-	return &db.history
+	return olderHistory
 }
 
-// listKeys returns the keys that have lost writes according to c. Because c
-// holds only hashes, it reads the databases of the replaced member and of the
-// kept member (current) again to find the keys and values. It also passes the
-// lost writes to r.exportFile, if there is one.
-func (r *run) listKeys(ctx context.Context, c comparison, replaced, current *databaseFile) ([]report.LostKey, error) {
-	list := lostKeyList{redactor: r.redactor, exportFile: r.exportFile, byKey: map[string]*lostKeyEntry{}}
-	if r.exportFile != nil {
-		var err error
-		if list.keptMemberValues, err = readKeptMemberValues(ctx, c, current); err != nil {
-			return nil, fmt.Errorf("%s %w", current.displayName, err)
+// A loss is a lost write with its records.
+type loss struct {
+	lostWrite
+	// record is a tombstone without a revision if the replaced member has compacted it.
+	record *database.Record
+	// kept is nil if the kept member does not have the key.
+	kept *database.Record
+}
+
+// findLosses returns the records behind the hashes in c, in the order of writing.
+func findLosses(c comparison, replaced, current *database.DB) []loss {
+	var losses []loss
+	for _, rec := range current.Records {
+		if rec.CreateRevision <= c.lostDeletionCreateRevisionCutoff && c.lostDeletionCandidates[newWriteFingerprint(rec)] {
+			deletion := &database.Record{Key: rec.Key, Position: database.Position{IsTombstone: true}}
+			losses = append(losses, loss{lostWrite{kind: report.LossDeletion}, deletion, rec})
 		}
 	}
-	if len(c.lostDeletionCandidates) > 0 {
-		err := current.Scan(ctx, func(rec snapshot.Record) {
-			if rec.CreateRevision <= c.lostDeletionCreateRevisionCutoff &&
-				c.lostDeletionCandidates[newWriteFingerprint(rec)] {
-				deletion := snapshot.Record{IsTombstone: true}
-				deletion.Key = rec.Key
-				list.add(deletion, lostWrite{kind: report.LossDeletion}, rec.CreateRevision)
-			}
-		})
-		if err != nil {
-			return nil, fmt.Errorf("%s %w", current.displayName, err)
+	for _, rec := range replaced.Records {
+		if lost, isLost := c.lostWrites[newWriteFingerprint(rec)]; isLost {
+			losses = append(losses, loss{lost, rec, current.Records.Latest(rec.Key)})
 		}
 	}
-	if len(c.lostWrites) > 0 {
-		err := replaced.Scan(ctx, func(rec snapshot.Record) {
-			if l, isLost := c.lostWrites[newWriteFingerprint(rec)]; isLost {
-				list.add(rec, l, rec.CreateRevision)
-			}
-		})
-		if err != nil {
-			return nil, fmt.Errorf("%s %w", replaced.displayName, err)
+	slices.SortStableFunc(losses, func(a, b loss) int { return a.record.Compare(b.record.Position) })
+	return losses
+}
+
+// listKeys summarizes the losses by key, and redacts the names. Confirmed losses come
+// first, and among those, values that the replaced member later overwrote come last.
+func (r *run) listKeys(losses []loss) []report.LostKey {
+	byName, createRevisions := map[string]report.LostKey{}, map[string]int64{}
+	for _, l := range losses {
+		name := l.record.Key
+		createRevisions[name] = cmp.Or(l.record.CreateRevision, createRevisions[name])
+		if createRevisions[name] == 0 && l.kept != nil {
+			createRevisions[name] = l.kept.CreateRevision
 		}
-	}
-	return list.sorted(), nil
-}
-
-// readKeptMemberValues returns the latest values in current, a kept member's
-// database, of the keys that have lost writes or possibly lost deletions
-// according to c. A key that current has deleted or never had is omitted.
-func readKeptMemberValues(
-	ctx context.Context, c comparison, current *databaseFile,
-) (map[string]*KeptMemberValue, error) {
-	wanted := map[writeFingerprint]bool{}
-	for w := range c.lostWrites {
-		if writes := current.history.writesTo(w.keyHash); len(writes) > 0 {
-			wanted[writes[len(writes)-1]] = true
+		key := byName[name]
+		key.Key = cli.FormatKey([]byte(r.redactor.Key(name, createRevisions[name])))
+		key.NumLostWrites++
+		if l.isLossConfirmed || !key.LossConfirmed {
+			key.Type, key.LossConfirmed, key.LostWriteRevision = l.kind, l.isLossConfirmed, l.record.Revision
 		}
+		byName[name] = key
 	}
-	kept := map[string]*KeptMemberValue{}
-	err := current.Scan(ctx, func(rec snapshot.Record) {
-		w := newWriteFingerprint(rec)
-		if !rec.IsTombstone &&
-			(wanted[w] || c.lostDeletionCandidates[w] && rec.CreateRevision <= c.lostDeletionCreateRevisionCutoff) {
-			kept[string(rec.Key)] = &KeptMemberValue{ModRevision: rec.ModRevision, Value: slices.Clone(rec.Value)}
-		}
-	})
-	return kept, err
-}
 
-// A lostKeyList summarizes lost writes by key.
-type lostKeyList struct {
-	redactor   *redact.Redactor
-	exportFile *valuesExportFile
-	byKey      map[string]*lostKeyEntry
-	// keptMemberValues holds the current values of the keys on the members whose
-	// data is kept. It is set only if exportFile is not nil.
-	keptMemberValues map[string]*KeptMemberValue
-}
-
-type lostKeyEntry struct {
-	report.LostKey
-	// createRevision identifies the key if its name is redacted.
-	createRevision int64
-}
-
-// add records a lost write. The writes to one key must be added oldest first.
-func (l *lostKeyList) add(rec snapshot.Record, lost lostWrite, createRevision int64) {
-	key := l.byKey[string(rec.Key)]
-	if key == nil {
-		key = &lostKeyEntry{}
-		l.byKey[string(rec.Key)] = key
-	}
-	key.NumLostWrites++
-	key.createRevision = cmp.Or(createRevision, key.createRevision)
-	if lost.isLossConfirmed || !key.LossConfirmed {
-		key.Type, key.LossConfirmed, key.LostWriteRevision = lost.kind, lost.isLossConfirmed, rec.ModRevision
-	}
-	if l.exportFile != nil {
-		l.exportFile.add(LostWriteExportRecord{
-			Key: rec.Key, CreateRevision: rec.CreateRevision, ModRevision: rec.ModRevision, Version: rec.Version,
-			Value: rec.Value, Lease: rec.Lease, Deleted: rec.IsTombstone, LossConfirmed: lost.isLossConfirmed,
-			KeptMemberValue: l.keptMemberValues[string(rec.Key)],
-		})
-	}
-}
-
-// sorted returns the keys for the report, with their names redacted. Confirmed
-// losses come first, and among those, lost values that the replaced member
-// later overwrote or deleted come last.
-func (l *lostKeyList) sorted() []report.LostKey {
-	keys := make([]report.LostKey, 0, len(l.byKey))
-	for name, key := range l.byKey {
-		key.Key = cli.FormatKey([]byte(l.redactor.Key(name, key.createRevision)))
-		keys = append(keys, key.LostKey)
-	}
+	keys := slices.Collect(maps.Values(byName))
 	rank := func(key report.LostKey) int {
 		switch {
 		case !key.LossConfirmed:
@@ -401,13 +356,34 @@ func (l *lostKeyList) sorted() []report.LostKey {
 	return keys
 }
 
-func (r *run) commitValuesExportFile() error {
-	if r.exportFile == nil {
-		return nil
+// exportValues reads both databases again, now for the values of the losses.
+func (r *run) exportValues(ctx context.Context, losses []loss, spool *os.File) error {
+	values := map[*database.Record][]byte{}
+	for _, l := range losses {
+		values[l.record], values[l.kept] = nil, nil
 	}
-	if err := r.exportFile.commit(); err != nil {
-		return withCode(report.CodeValuesNotSaved, fmt.Errorf("the values were not saved: %w", err))
+	if len(losses) > 0 {
+		r.pool.Values = values
+		if _, err := r.readFile(ctx, r.replacedDBPath); err != nil {
+			return err
+		}
+		if _, err := r.readSpool(spool); err != nil {
+			return err
+		}
 	}
-	r.report.LostKeys.SavedValuesPath = filepath.Clean(r.ValuesOutputPath)
-	return nil
+	for _, l := range losses {
+		rec := l.record
+		if len(values[rec]) != rec.ValueSize {
+			return errors.New("the old database has changed while it was read")
+		}
+		line := LostWriteExportRecord{
+			Key: []byte(rec.Key), CreateRevision: rec.CreateRevision, ModRevision: rec.Revision, Version: rec.Version,
+			Value: values[rec], Lease: rec.Lease, Deleted: rec.IsTombstone, LossConfirmed: l.isLossConfirmed,
+		}
+		if l.kept != nil {
+			line.KeptMemberValue = &KeptMemberValue{ModRevision: l.kept.ModRevision, Value: values[l.kept]}
+		}
+		r.exportFile.add(line)
+	}
+	return r.exportFile.commit()
 }

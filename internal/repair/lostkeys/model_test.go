@@ -2,6 +2,7 @@ package lostkeys
 
 import (
 	"fmt"
+	"hash/maphash"
 	"slices"
 	"strings"
 	"testing"
@@ -9,7 +10,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"pgregory.net/rapid"
 
-	"github.com/etcd-parallax/parallax/internal/check/snapshot"
+	"github.com/etcd-parallax/parallax/internal/database"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 )
 
@@ -21,9 +22,18 @@ type store struct {
 }
 
 type modelRecord struct {
-	snapshot.Record
+	kvcheck.KV
+	IsTombstone bool
 	// isCommon is true if the other member applied the same write.
 	isCommon bool
+}
+
+func (r modelRecord) stored() *database.Record {
+	return &database.Record{
+		Key:      string(r.Key),
+		Position: database.Position{Revision: r.ModRevision, IsTombstone: r.IsTombstone},
+		Content:  database.Content{ValueHash: maphash.Bytes(hashSeed, r.Value)},
+	}
 }
 
 func (s *store) revision() int64 { return int64(len(s.records)) + 1 }
@@ -44,7 +54,7 @@ func (s *store) get(key string) *modelRecord {
 // apply puts a key, or deletes it if value is empty. It returns the new record,
 // or nil if there was nothing to delete.
 func (s *store) apply(key, value string) *modelRecord {
-	rec := snapshot.Record{KV: kvcheck.KV{Key: []byte(key), ModRevision: s.revision() + 1}, IsTombstone: value == ""}
+	rec := modelRecord{KV: kvcheck.KV{Key: []byte(key), ModRevision: s.revision() + 1}, IsTombstone: value == ""}
 	switch previous := s.get(key); {
 	case previous == nil && rec.IsTombstone:
 		return nil
@@ -54,7 +64,7 @@ func (s *store) apply(key, value string) *modelRecord {
 	default:
 		rec.Value, rec.CreateRevision, rec.Version = []byte(value), previous.CreateRevision, previous.Version+1
 	}
-	s.records = append(s.records, modelRecord{Record: rec})
+	s.records = append(s.records, rec)
 	return &s.records[len(s.records)-1]
 }
 
@@ -81,12 +91,11 @@ func (s *store) retained() []modelRecord {
 }
 
 func (s *store) history() *history {
-	var h history
+	db := &database.DB{Revision: s.revision(), CompactRevision: s.compactRevision}
 	for _, rec := range s.retained() {
-		h.add(rec.Record)
+		db.Records = append(db.Records, rec.stored())
 	}
-	h.sortAndSetRevisions(s.revision(), s.compactRevision)
-	return &h
+	return newHistory(db)
 }
 
 func (s *store) keyValues() []*mvccpb.KeyValue {
@@ -195,7 +204,7 @@ func (s *store) has(rec modelRecord, match func(modelRecord) bool) bool {
 
 func isKeyListed(c comparison, rec modelRecord) bool {
 	for w := range c.lostWrites {
-		if w.keyHash == newWriteFingerprint(rec.Record).keyHash {
+		if w.keyHash == newWriteFingerprint(rec.stored()).keyHash {
 			return true
 		}
 	}
@@ -207,7 +216,7 @@ func TestCompare_AgreesWithModelIfValuesAreUnique(t *testing.T) {
 		m := drawModel(t, true)
 		c := m.compare()
 		for _, rec := range m.replaced.retained() {
-			l, isListed := c.lostWrites[newWriteFingerprint(rec.Record)]
+			l, isListed := c.lostWrites[newWriteFingerprint(rec.stored())]
 			isOwnDeletion := func(other modelRecord) bool { return other.IsTombstone && !other.isCommon }
 			switch {
 			case isListed && !l.isLossConfirmed && m.kept.compactRevision == 0:

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
-	"github.com/etcd-parallax/parallax/internal/check/snapshot"
+	"github.com/etcd-parallax/parallax/internal/database"
 	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/report"
 )
@@ -43,6 +43,8 @@ type codedError struct {
 	code report.NoticeCode
 }
 
+func (e codedError) Unwrap() error { return e.error }
+
 func withCode(code report.NoticeCode, err error) error { return codedError{err, code} }
 
 // markReportInconclusive marks the report as inconclusive, with one reason for
@@ -55,11 +57,6 @@ func (r *run) markReportInconclusive(ctx context.Context, err error) {
 	code := report.CodeMemberNotCompared
 	if coded, ok := errors.AsType[codedError](err); ok {
 		code = coded.code
-	} else if fileErr, ok := errors.AsType[*snapshot.Error](err); ok {
-		code = report.CodeSnapshotUnreadable
-		if fileErr.Corrupt {
-			code = report.CodeSnapshotDamaged
-		}
 	}
 	for line := range strings.Lines(err.Error()) {
 		r.report.MarkInconclusive(report.Noticef(code, "%s.", strings.TrimSpace(line)))
@@ -69,7 +66,7 @@ func (r *run) markReportInconclusive(ctx context.Context, err error) {
 // addReplacedMemberToReport adds the replaced member's ID and name to the
 // result. It warns if db, that member's database, comes from another cluster or
 // has been compacted.
-func (r *run) addReplacedMemberToReport(db *databaseFile) {
+func (r *run) addReplacedMemberToReport(db, kept *database.DB) {
 	result, view := r.report.LostKeys, r.client.View()
 	if r.replacedID != 0 {
 		result.ReplacedMemberID, result.ReplacedMemberName = r.replacedID.String(), db.MemberName(r.replacedID)
@@ -77,9 +74,9 @@ func (r *run) addReplacedMemberToReport(db *databaseFile) {
 			result.ReplacedMemberName = m.Name
 		}
 	}
-	if db.IsOtherCluster(view.ClusterID, view.MemberIDs) {
+	if db.IsFromOtherCluster(kept) {
 		r.report.Warn(report.Noticef(report.CodeDifferentClusters,
-			"%s comes from another cluster, or from before this cluster was restored.", db.displayName))
+			"%s comes from another cluster, or from before this cluster was restored.", r.replacedDBPath))
 	}
 	if db.CompactRevision > 0 {
 		r.report.Warn(report.Noticef(report.CodeHistoryCompacted, "Values that were overwritten on %s before its "+

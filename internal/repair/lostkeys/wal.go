@@ -15,7 +15,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/internal/check/snapshot"
 )
 
 // A walTailSummary describes the end of a stopped member's write-ahead log.
@@ -115,9 +114,12 @@ func isWriteProposedBy(member quorum.MemberID, entryData []byte) bool {
 // readWALSegment calls visit for each record of a segment. A partly written
 // record ends the segment, as it does for etcd.
 func readWALSegment(path string, visit func(recordType uint64, data []byte)) error {
-	file, err := snapshot.OpenRegular(path)
+	if info, err := os.Stat(path); err != nil || !info.Mode().IsRegular() {
+		return fmt.Errorf("%s is not a regular file", path)
+	}
+	file, err := os.Open(path)
 	if err != nil {
-		return fmt.Errorf("%s %w", path, err)
+		return err
 	}
 	defer file.Close()
 

@@ -10,6 +10,8 @@ import (
 	"fmt"
 	"strconv"
 	"strings"
+
+	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 )
 
 // These path segments precede names that may themselves be credentials. They
@@ -72,13 +74,6 @@ func (r *Redactor) Key(key string, createRevision int64) string {
 
 // ShouldRedact reports whether [Redactor.Key] hides any part of key.
 func (r *Redactor) ShouldRedact(key string) bool { return r.visibleLen(key) < len(key) }
-
-// VisiblePrefix takes a result of [Redactor.Key] and returns the part before the
-// placeholder. If there is no placeholder, it returns the entire key and false.
-func VisiblePrefix(redactedKey string) (prefix string, isRedacted bool) {
-	prefix, _, isRedacted = strings.Cut(redactedKey, placeholderPrefix)
-	return prefix, isRedacted
-}
 
 // visibleLen returns the number of leading bytes of the key that may be
 // displayed. If several prefixes match, the shortest applies.
@@ -154,18 +149,7 @@ func (r *Redactor) Range(start, end []byte) (from, to []byte) {
 		from = start[:n]
 	}
 	if n := r.visibleLen(string(end)); n < len(end) {
-		to = prefixEnd(end[:n])
+		to = kvcheck.PrefixEnd(end[:n])
 	}
 	return from, to
-}
-
-// prefixEnd returns the smallest key that is greater than all keys with the
-// given prefix, or nil if there is none.
-func prefixEnd(prefix []byte) []byte {
-	for i := len(prefix) - 1; i >= 0; i-- {
-		if prefix[i] < 0xff {
-			return append(append([]byte(nil), prefix[:i]...), prefix[i]+1)
-		}
-	}
-	return nil
 }

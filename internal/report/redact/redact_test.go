@@ -52,7 +52,7 @@ func TestRedactor_HidesSensitiveNames(t *testing.T) {
 		{showSecrets, "/registry/secrets/default/x", "/registry/secrets/default/x"},
 		{hideNamespaces, "/registry/secrets/default/x", "/registry/secrets/"},
 	} {
-		visible, isRedacted := VisiblePrefix(tt.redactor.Key(tt.key, 5))
+		visible, _, isRedacted := strings.Cut(tt.redactor.Key(tt.key, 5), "<redacted")
 		if visible != tt.wantVisible || isRedacted != (tt.wantVisible != tt.key) {
 			t.Errorf("%q: got visible part %q and redacted %t, want %q", tt.key, visible, isRedacted, tt.wantVisible)
 		}
@@ -70,8 +70,8 @@ func TestRedactor_PlaceholderIsIndependentOfName(t *testing.T) {
 	} {
 		for _, name := range []string{"a", "bootstrap-token-abc"} {
 			got := r.Key(prefix+name, createRevision)
-			if visible, isRedacted := VisiblePrefix(got); got != want || visible != prefix || !isRedacted {
-				t.Errorf("%s: got %q with visible part %q, want %q", name, got, visible, want)
+			if got != want {
+				t.Errorf("%s: got %q, want %q", name, got, want)
 			}
 		}
 	}
@@ -135,7 +135,7 @@ func TestRedactor_WidensRangeToHideNames(t *testing.T) {
 			to = append(bytes.Clone(to[:len(to)-1]), to[len(to)-1]-1)
 		}
 		for _, bound := range [][]byte{from, to} {
-			if visible, isRedacted := VisiblePrefix(r.Key(string(bound), 0)); isRedacted {
+			if visible, _, isRedacted := strings.Cut(r.Key(string(bound), 0), "<redacted"); isRedacted {
 				t.Errorf("Range(%q, %q) reveals %q, of which only %q may be visible", start, end, bound, visible)
 			}
 		}

@@ -1,13 +1,10 @@
 package status
 
 import (
-	"encoding/hex"
 	"slices"
 
-	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/internal/report/describe"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -25,7 +22,7 @@ func AddIncident(r *report.Report, s incident.Snapshot, names Namer) {
 	r.Status = report.StatusDivergent
 	r.Incident = &report.Incident{ID: s.ID, OpenedAt: report.Time{Time: s.OpenedAt}}
 
-	var withheld, conflicting []quorum.MemberID
+	var withheld []quorum.MemberID
 	for _, id := range s.Suspects {
 		m := findOrAddMember(r, id)
 		drain, isDivergent := s.Divergent[id]
@@ -38,30 +35,24 @@ func AddIncident(r *report.Report, s incident.Snapshot, names Namer) {
 			withheld = append(withheld, id)
 		}
 	}
-	numListed := map[verify.Kind]int{}
+	findings := report.Findings{MaxPerKind: maxDifferencesPerKind}
 	for _, f := range s.Findings {
-		countFinding(r, f)
-		if len(f.Divergent) == 0 {
-			conflicting = append(conflicting, f.Members()...)
+		findings.Add(*f)
+	}
+	r.AddFindings(&findings, func(key []byte, createRevision int64) string {
+		name, isTruncated := names.Key(key, createRevision)
+		if isTruncated {
+			name += "…"
 		}
-		if f.Kind != verify.MoreKeys && numListed[f.Kind] < maxDifferencesPerKind {
-			numListed[f.Kind]++
-			r.Differences = append(r.Differences, names.difference(f))
-		}
+		return name
+	})
+	// One such finding stands for an unknown number of keys.
+	delete(r.DifferenceCounts, report.KeyRevisionMismatch)
+	for _, m := range r.Members {
+		delete(m.DifferenceCounts, report.KeyRevisionMismatch)
 	}
 	r.Summary = names.summarize(s, r.DifferenceCounts)
 
-	slices.Sort(conflicting)
-	conflicting = slices.Compact(conflicting)
-	for _, id := range conflicting {
-		if m := findOrAddMember(r, id); m.Status != report.MemberDivergent {
-			m.Status = report.MemberConflicting
-		}
-	}
-	if len(conflicting) > 0 {
-		r.Warn(report.Noticef(report.CodeNoMajority, "The members have different data and no majority agrees, "+
-			"so Parallax cannot determine which have diverged.").WithMembers(formatIDs(conflicting)...))
-	}
 	if len(withheld) > 0 {
 		r.Warn(report.Noticef(report.CodeSnapshotTransfer,
 			"Parallax does not move clients away from %s, because one member of the majority received its data from "+
@@ -79,32 +70,6 @@ func findOrAddMember(r *report.Report, id quorum.MemberID) *report.Member {
 	return r.Member(id.String())
 }
 
-// countFinding adds f to the counts of r and of its divergent members.
-func countFinding(r *report.Report, f *verify.Finding) {
-	add := func(counts *report.DifferenceCounts) {
-		switch f.Kind {
-		case verify.KeyRevisionMismatch: // it stands for an unknown number of keys
-		case verify.MoreKeys:
-			counts.IsLowerBound = true
-		default:
-			counts.Add(report.DifferenceType(f.Kind), 1)
-		}
-	}
-	add(&r.DifferenceCounts)
-	for _, g := range f.Groups {
-		for _, id := range g.Members {
-			if !slices.Contains(f.Divergent, id) {
-				continue
-			}
-			m := findOrAddMember(r, id)
-			add(&m.DifferenceCounts)
-			if f.Kind == verify.RevisionOffset {
-				m.RevisionOffset = g.Revision - f.Majority().Revision
-			}
-		}
-	}
-}
-
 // summarize describes the first key that differs, or else the first finding.
 func (n Namer) summarize(s incident.Snapshot, counts report.DifferenceCounts) string {
 	if len(s.Findings) == 0 {
@@ -114,56 +79,12 @@ func (n Namer) summarize(s incident.Snapshot, counts report.DifferenceCounts) st
 	first := s.Findings[max(i, 0)]
 	summary := n.describe(first, n.Subject(first))
 	switch numKeys := counts.TotalKeys(); {
-	case counts.IsLowerBound:
+	case counts[report.MoreKeys] > 0:
 		return summary + "; more than " + report.FormatCount(numKeys) + " keys differ in all"
 	case numKeys > 1:
 		return summary + "; " + report.FormatCount(numKeys) + " keys differ in all"
 	}
 	return summary
-}
-
-// difference converts f to the form that the other commands use too.
-func (n Namer) difference(f *verify.Finding) report.Difference {
-	d := report.Difference{
-		Type:               report.DifferenceType(f.Kind),
-		ComparedAtRevision: f.Revision,
-		DivergentMemberIDs: formatIDs(f.Divergent),
-		NonKeySubject:      f.Subject,
-	}
-	if f.Rule == verify.RuleKey {
-		var isTruncated bool
-		if d.Key, isTruncated = n.Key(f.Key, f.MaxCreateRevision()); isTruncated {
-			d.Key += "…"
-		}
-	}
-	for _, g := range f.Groups {
-		group := report.AgreeingGroup{MemberIDs: formatIDs(g.Members)}
-		if f.Rule == verify.RuleKey {
-			group.Record = keyMetadata(g.State)
-			group.DataDescription = report.DescribeKeyMetadata(group.Record)
-		} else {
-			group.StoreRevision, group.DataDescription = g.Revision, describe.State(f.Rule, g.State)
-		}
-		d.AgreeingGroups = append(d.AgreeingGroups, group)
-	}
-	return d
-}
-
-func keyMetadata(s verify.State) *report.KeyMetadata {
-	if s.KV == nil {
-		return nil
-	}
-	record := &report.KeyMetadata{
-		ValueSizeBytes: s.Digest.Size,
-		ValueHash:      hex.EncodeToString(s.Digest.Hash[:]),
-		CreateRevision: s.KV.CreateRevision,
-		ModRevision:    s.KV.ModRevision,
-		Version:        s.KV.Version,
-	}
-	if s.KV.Lease != 0 {
-		record.Lease = cluster.FormatID(uint64(s.KV.Lease))
-	}
-	return record
 }
 
 func formatIDs(ids []quorum.MemberID) []string {

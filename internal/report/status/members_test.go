@@ -2,6 +2,7 @@ package status
 
 import (
 	"context"
+	"reflect"
 	"slices"
 	"sync"
 	"testing"
@@ -60,7 +61,7 @@ func TestMembers_ReportsLatestStatusOfEachMember(t *testing.T) {
 		})
 	}
 	want[1].Role = report.RoleLeader
-	if got := Members(tracker); !slices.Equal(got, want) {
+	if got := Members(tracker); !reflect.DeepEqual(got, want) {
 		t.Errorf("got %+v, want %+v", got, want)
 	}
 	if problems := MemberProblems(tracker, want); len(problems) != 1 || problems["ff"] == "" {

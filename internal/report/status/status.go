@@ -18,7 +18,7 @@ import (
 	"github.com/etcd-parallax/parallax/shadow"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
-	"github.com/etcd-parallax/parallax/shadow/scrub"
+	"github.com/etcd-parallax/parallax/shadow/scan"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -47,45 +47,28 @@ type DivergenceDetectorState struct {
 	// ScanInterval is the time within which the background scan compares all
 	// keys, or zero if periodic scans are disabled.
 	ScanInterval time.Duration
-	// Scan is the state of the background scan of all keys, or nil if that scan
-	// has not started.
-	Scan *scrub.Status
-	// SkippedRanges holds the ranges in Scan.SkippedRanges in redacted form.
-	SkippedRanges []report.SkippedRange
+	// Scan is the state of the background scan of all keys.
+	Scan scan.Status
+	// OversizedKeys holds Scan.Oversized in redacted form.
+	OversizedKeys []string
 }
-
-// A KeyRangeFormatter returns the bounds of a key range for display, without
-// revealing sensitive key names.
-type KeyRangeFormatter func(first, end []byte) (from, to string)
 
 // ReadDetectorState returns the current state of a detector whose periodic
 // scans have the given interval. It does not block.
-func ReadDetectorState(
-	detector *shadow.Detector, scanInterval time.Duration, formatRange KeyRangeFormatter,
-) *DivergenceDetectorState {
+func ReadDetectorState(detector *shadow.Detector, scanInterval time.Duration, names Namer) *DivergenceDetectorState {
 	checks := &DivergenceDetectorState{
 		IsPausedByOperator:   detector.IsPaused(),
 		IsInDoubt:            detector.Incident().IsInDoubt(),
 		Alarms:               detector.Alarms(),
 		MemberCoverageByRule: detector.RuleCoverage(),
 		ScanInterval:         scanInterval,
-		Scan:                 detector.ScrubStatus(),
+		Scan:                 detector.ScanStatus(),
 	}
-	if checks.Scan != nil {
-		checks.SkippedRanges = RedactSkippedRanges(checks.Scan.SkippedRanges, formatRange)
+	for _, key := range checks.Scan.Oversized {
+		name, _ := names.Key(key, 0)
+		checks.OversizedKeys = append(checks.OversizedKeys, name)
 	}
 	return checks
-}
-
-// RedactSkippedRanges converts the ranges that a scan skipped for display. Their
-// bounds may contain the names of sensitive keys.
-func RedactSkippedRanges(ranges []scrub.SkippedRange, formatRange KeyRangeFormatter) []report.SkippedRange {
-	var redacted []report.SkippedRange
-	for _, r := range ranges {
-		from, to := formatRange(r.From, r.To)
-		redacted = append(redacted, report.SkippedRange{FirstKey: from, RangeEnd: to, Reason: r.Reason.Message()})
-	}
-	return redacted
 }
 
 // FillReport turns r into a status report. On entry, r must list the members as
@@ -224,7 +207,7 @@ const minScanValidity = 3 * 24 * time.Hour
 // addFullScan describes the background scan. A scan is also in progress after a
 // member has reconnected, because it may have restarted with different data.
 func addFullScan(r *report.Report, checks *DivergenceDetectorState) {
-	lacksSpareVoter := checks.Scan != nil && checks.Scan.BlockedBy == kvcheck.NoSpareVoter.Reason()
+	lacksSpareVoter := checks.Scan.BlockedBy == kvcheck.NoSpareVoter.Reason()
 	if lacksSpareVoter {
 		r.MarkInconclusive(report.Noticef(report.CodeNoSpareVoter,
 			"The full scan is on hold: %s. If you made the cluster smaller on purpose, restart Parallax.",
@@ -234,30 +217,25 @@ func addFullScan(r *report.Report, checks *DivergenceDetectorState) {
 		return
 	}
 	scan := checks.Scan
-	if scan == nil {
-		scan = &scrub.Status{Verdict: verify.Inconclusive}
-	}
+
 	r.Monitoring.FullScan = &report.FullScanStatus{
 		InProgress:           scan.Verdict == verify.Inconclusive,
-		FractionCompared:     min(1, scan.Progress),
+		FractionCompared:     scan.Progress,
 		AllKeysVerifiedSince: report.Time{Time: scan.OldestComparisonAt},
-		SkippedRanges:        checks.SkippedRanges,
+		OversizedKeys:        checks.OversizedKeys,
 	}
 
 	if scan.BlockedBy != "" && !lacksSpareVoter && !checks.IsPausedByOperator {
 		r.Warn(report.Noticef(report.CodeScanOnHold, "The full scan is on hold: %s.", scan.BlockedBy.Message()))
 	}
-	if len(checks.SkippedRanges) > 0 {
-		r.Warn(report.Noticef(report.CodeRangeSkipped,
-			"The full scan skipped %s. The range that starts at key %q was skipped for this reason: %s.",
-			report.Plural(int64(len(checks.SkippedRanges)), "key range"),
-			checks.SkippedRanges[0].FirstKey, checks.SkippedRanges[0].Reason))
+	if len(checks.OversizedKeys) > 0 {
+		r.Warn(report.OversizedNotice(len(checks.OversizedKeys), checks.OversizedKeys[0]))
 	}
-	for _, skipped := range scan.SkippedMembers {
-		m := r.Member(skipped.ID.String())
+	for _, id := range slices.Sorted(maps.Keys(scan.Missed)) {
+		m := r.Member(id.String())
 		if m != nil && m.Status != report.MemberUnreachable {
-			markUnverified(r, report.Noticef(report.CodeMemberNotCompared, "The full scan is skipping %s: %s.",
-				m.DisplayName(), skipped.Reason.Message()).WithMembers(m.ID))
+			markUnverified(r, report.Noticef(report.CodeMemberNotCompared, "The full scan has missed keys on %s: %s.",
+				m.DisplayName(), scan.Missed[id].Message()).WithMembers(m.ID))
 		}
 	}
 
@@ -267,7 +245,7 @@ func addFullScan(r *report.Report, checks *DivergenceDetectorState) {
 		// divergent also explains why the scan has not finished.
 	case scan.Verdict != verify.Consistent:
 		r.MarkInconclusive(report.Noticef(report.CodeScanIncomplete,
-			"The full scan is not finished: %s.", checks.Scan.Summary(r.CreatedAt.Time)))
+			"The full scan is not finished: %d%% of the keys have been compared.", int(100*scan.Progress)))
 	case age > max(minScanValidity, 3*checks.ScanInterval):
 		r.MarkInconclusive(report.Noticef(report.CodeScanIncomplete,
 			"The full scan is overdue: some keys have not been compared for %s.",
@@ -301,8 +279,8 @@ func summarizeConsistent(r *report.Report) string {
 	switch scan := r.Monitoring.FullScan; {
 	case scan == nil:
 		summary += ", but periodic full scans are disabled"
-	case len(scan.SkippedRanges) > 0:
-		summary += ", but the full scan skipped " + report.Plural(int64(len(scan.SkippedRanges)), "key range")
+	case len(scan.OversizedKeys) > 0:
+		summary += ", but the full scan skipped " + report.Plural(int64(len(scan.OversizedKeys)), "large value")
 	}
 	return summary
 }
@@ -360,7 +338,7 @@ func describeWhatIsCompared(instance InstanceState) []string {
 	if interval := instance.Detector.ScanInterval; interval != 0 {
 		return append(lines, "A full scan aims to compare every key at least once every "+formatInterval(interval)+".")
 	}
-	return append(lines, "Periodic full scans are disabled (--scrub-interval=0), "+
+	return append(lines, "Periodic full scans are disabled (--scan-interval=0), "+
 		"so keys that are not sampled are not compared.")
 }
 

@@ -14,7 +14,7 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
-	"github.com/etcd-parallax/parallax/shadow/scrub"
+	"github.com/etcd-parallax/parallax/shadow/scan"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -34,7 +34,7 @@ func newFixture() *fixture {
 		MemberProblems: map[string]string{},
 		Detector: &DivergenceDetectorState{
 			ScanInterval: 24 * time.Hour,
-			Scan:         &scrub.Status{Verdict: verify.Consistent, OldestComparisonAt: now.Add(-time.Hour)},
+			Scan:         scan.Status{Verdict: verify.Consistent, OldestComparisonAt: now.Add(-time.Hour)},
 		},
 	}}
 	for _, id := range []string{"1", "2", "3"} {
@@ -105,7 +105,7 @@ func TestFillReport_DecidesStatus(t *testing.T) {
 		{"unreachable member is reported once", func(f *fixture) {
 			f.disconnect("2")
 			f.skipLeaseCheck(2)
-			f.Detector.Scan.SkippedMembers = []scrub.SkippedMember{{ID: 2, Reason: kvcheck.Unreachable.Reason()}}
+			f.Detector.Scan.Missed = map[quorum.MemberID]kvcheck.Reason{2: kvcheck.Unreachable.Reason()}
 		}, inconclusive, codes{report.CodeMemberUnreachable}, report.MemberUnreachable},
 		{"lost quorum", func(f *fixture) {
 			f.disconnect("2")
@@ -128,10 +128,10 @@ func TestFillReport_DecidesStatus(t *testing.T) {
 			f.Member("2").LastVerifiedAt.Time = f.CreatedAt.Add(-49 * time.Hour)
 		}, inconclusive, codes{report.CodeMemberNotCompared}, report.MemberUnverified},
 		{"scan not started", func(f *fixture) {
-			f.Detector.Scan = nil
+			f.Detector.Scan = scan.Status{}
 		}, inconclusive, codes{report.CodeScanIncomplete}, ""},
 		{"scan in progress", func(f *fixture) {
-			f.Detector.Scan = &scrub.Status{Verdict: verify.Inconclusive, Progress: 0.4}
+			f.Detector.Scan = scan.Status{Verdict: verify.Inconclusive, Progress: 0.4}
 		}, inconclusive, codes{report.CodeScanIncomplete}, ""},
 		{"scan found a difference that is not yet an incident", func(f *fixture) {
 			f.Detector.Scan.Verdict = verify.Divergent
@@ -148,11 +148,11 @@ func TestFillReport_DecidesStatus(t *testing.T) {
 			AddIncident(f.Report, incident.Snapshot{State: state}, testNames)
 		}, report.StatusDivergent, nil, report.MemberUnverified},
 		{"scans disabled", func(f *fixture) {
-			f.Detector.ScanInterval, f.Detector.Scan = 0, nil
+			f.Detector.ScanInterval, f.Detector.Scan = 0, scan.Status{}
 		}, consistent, nil, ""},
 		{"value too large to scan", func(f *fixture) {
-			f.Detector.SkippedRanges = []report.SkippedRange{{FirstKey: "/big", Reason: "too large"}}
-		}, consistent, codes{report.CodeRangeSkipped}, ""},
+			f.Detector.OversizedKeys = []string{"/big"}
+		}, consistent, codes{report.CodeValueTooLarge}, ""},
 		{"CORRUPT alarm", func(f *fixture) {
 			f.Detector.Alarms = map[quorum.MemberID][]string{2: {"CORRUPT"}}
 		}, inconclusive, codes{report.CodeAlarmActive}, report.MemberUnverified},
@@ -197,8 +197,8 @@ func TestFillReport_CoverageNamesUnsampledClients(t *testing.T) {
 func TestWriteText_StatesLimitsOfResult(t *testing.T) {
 	for want, modify := range map[string]func(*fixture){
 		"but periodic full scans are disabled": func(f *fixture) { f.Detector.ScanInterval = 0 },
-		"but the full scan skipped 1 key range": func(f *fixture) {
-			f.Detector.SkippedRanges = []report.SkippedRange{{FirstKey: "/big", Reason: "too large"}}
+		"but the full scan skipped 1 large value": func(f *fixture) {
+			f.Detector.OversizedKeys = []string{"/big"}
 		},
 		"more than 150 keys differ": func(f *fixture) {
 			s := incident.Snapshot{State: incident.State{ID: "a", OpenedAt: f.CreatedAt.Time}}
@@ -217,15 +217,5 @@ func TestWriteText_StatesLimitsOfResult(t *testing.T) {
 		if err := WriteText(&text, f.complete(t), false, false); err != nil || !strings.Contains(text.String(), want) {
 			t.Errorf("the text does not contain %q (error: %v):\n%s", want, err, &text)
 		}
-	}
-}
-
-func TestRedactSkippedRanges_FormatsBothBounds(t *testing.T) {
-	reason := kvcheck.Paused.Reason()
-	got := RedactSkippedRanges([]scrub.SkippedRange{{From: []byte("/secret"), Reason: reason}},
-		func(_, _ []byte) (from, to string) { return "a", "b" })
-	if want := []report.SkippedRange{{FirstKey: "a", RangeEnd: "b", Reason: reason.Message()}}; !slices.Equal(got,
-		want) {
-		t.Errorf("got %v, want %v", got, want)
 	}
 }

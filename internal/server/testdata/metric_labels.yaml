@@ -80,13 +80,13 @@ parallax_shadow_checks_total trigger:
   watch: The key appeared in a watch event.
   reference_watch: The key appeared in the reference watch (`--check-watch-completeness`), and the proxy had not captured the write.
   recheck: Parallax compared a known divergent key again.
-parallax_scrub_verdict verdict:
+parallax_scan_verdict verdict:
   consistent: Every key was the same on all members when it was last compared.
   divergent: At least one key differs between members.
   inconclusive: No difference is confirmed, but some keys or members still have to be compared.
-parallax_scrub_full_scans_total result:
+parallax_scan_passes_total result:
   complete: Every key was compared on all members.
-  partial: A member or a key range had to be skipped.
+  partial: A member missed some keys, or a value was too large to read.
 parallax_proxy_bytes_total direction:
   to_member: From clients to etcd.
   to_client: From etcd to clients.

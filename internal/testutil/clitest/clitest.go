@@ -65,24 +65,6 @@ func WriteFile(t *testing.T, name, content string) string {
 	return path
 }
 
-// ReadSnapshots returns the contents of the snapshot.db files in the immediate
-// subdirectories of dir, ordered by path.
-func ReadSnapshots(t *testing.T, dir string) (contents []string) {
-	t.Helper()
-	paths, err := filepath.Glob(filepath.Join(dir, "*", "snapshot.db"))
-	if err != nil {
-		t.Fatal(err)
-	}
-	for _, path := range paths {
-		data, err := os.ReadFile(path)
-		if err != nil {
-			t.Fatal(err)
-		}
-		contents = append(contents, string(data))
-	}
-	return contents
-}
-
 // An OutputTrigger is an [io.Writer] that calls Action the first time a write
 // contains Substring. It discards the output.
 type OutputTrigger struct {

@@ -83,12 +83,12 @@ func WriteSnapshot(t *testing.T, name string, contents snapshottest.Contents) st
 }
 
 // ServeRecords returns a function that configures a fake member to be at the
-// given revision, and to serve Range requests from history. The history lists
+// given revision, and to serve Range requests and snapshots from history, which lists
 // the writes in revision order, and a record with version 0 is a deletion.
 // Reads below compactedRevision fail.
 func ServeRecords(revision, compactedRevision int64, history ...*mvccpb.KeyValue) func(m *membertest.Member) {
 	return func(m *membertest.Member) {
-		m.Revision = revision
+		m.Revision, m.Database.CompactRevision, m.Database.Records = revision, compactedRevision, history
 		m.RangeFunc = func(_ context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error) {
 			if req.GetRevision() > 0 && req.GetRevision() < compactedRevision {
 				return nil, rpctypes.ErrGRPCCompacted

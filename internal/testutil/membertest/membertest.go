@@ -15,12 +15,14 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"net"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -32,6 +34,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
@@ -78,7 +81,10 @@ type Member struct {
 
 	// Leases holds the IDs that LeaseLeases returns.
 	Leases []int64
-	// SnapshotData is the database that Snapshot streams.
+	// Database describes the database that Snapshot streams. Its revision and leases
+	// are the member's. If it has no Records, it gets the keys that RangeFunc serves.
+	Database snapshottest.Contents
+	// SnapshotData, if non-nil, is streamed instead. It must not have a checksum.
 	SnapshotData []byte
 
 	// MemberListOverride, if non-nil, is returned by MemberList. By default, the
@@ -380,15 +386,16 @@ func (m *Member) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusRes
 	}, nil
 }
 
-// Snapshot implements the Maintenance service. It streams SnapshotData in two
+// Snapshot implements the Maintenance service. It streams the database in two
 // chunks, followed by its SHA-256 checksum.
 func (m *Member) Snapshot(_ *pb.SnapshotRequest, stream pb.Maintenance_SnapshotServer) error {
 	info := &grpc.UnaryServerInfo{FullMethod: pb.Maintenance_Snapshot_FullMethodName}
 	_, err := m.intercept(stream.Context(), nil, info,
 		func(context.Context, any) (any, error) {
-			m.Lock()
-			db := m.SnapshotData
-			m.Unlock()
+			db, err := m.encodeDatabase(stream.Context())
+			if err != nil {
+				return nil, err
+			}
 			sum := sha256.Sum256(db)
 			for _, part := range [][]byte{db[:len(db)/2], db[len(db)/2:], sum[:]} {
 				resp := &pb.SnapshotResponse{Blob: part}
@@ -405,6 +412,34 @@ func (m *Member) Snapshot(_ *pb.SnapshotRequest, stream pb.Maintenance_SnapshotS
 			return nil, nil
 		})
 	return err
+}
+
+func (m *Member) encodeDatabase(ctx context.Context) ([]byte, error) {
+	m.Lock()
+	data, contents, revision, rangeFunc := m.SnapshotData, m.Database, m.Revision, m.RangeFunc
+	contents.Leases, contents.OmitChecksum = m.Leases, true
+	m.Unlock()
+	if data != nil {
+		return data, nil
+	}
+
+	if contents.Records == nil && rangeFunc != nil {
+		resp, err := rangeFunc(ctx, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, Revision: revision})
+		if err != nil {
+			return nil, err
+		}
+		contents.Records = resp.GetKvs()
+	}
+	// The record without a key gives the database its revision.
+	records := slices.Concat(contents.Records, []*mvccpb.KeyValue{{ModRevision: revision}})
+	slices.SortStableFunc(records, func(a, b *mvccpb.KeyValue) int { return cmp.Compare(a.ModRevision, b.ModRevision) })
+	contents.Records = slices.DeleteFunc(records, func(kv *mvccpb.KeyValue) bool { return kv.ModRevision > revision })
+	if contents.MemberIDs == nil {
+		for i := range m.cluster.Members {
+			contents.MemberIDs = append(contents.MemberIDs, quorum.MemberID(i+1).String())
+		}
+	}
+	return snapshottest.Encode(contents)
 }
 
 // LeaseLeases implements the Lease service. It returns m.Leases.
@@ -532,6 +567,9 @@ func servePinnedRead(
 	if resp.Header == nil { // a response with a header is sent unchanged
 		resp.Header = header
 		resp.Count = max(resp.Count, int64(len(resp.Kvs)))
+		if req.GetCountOnly() {
+			resp.Kvs = nil
+		}
 	}
 	return resp, nil
 }

@@ -46,17 +46,10 @@ func Facts(r *report.Report) []string {
 	for _, s := range r.Snapshots {
 		name := filepath.Base(s.Name)
 		addf("%s %s", name, s.Status)
-		if c := s.Comparison; c != nil {
-			addf("%s result=%s", name, c.Result)
-			addf("%s matching=%s", name, strings.Join(r.MemberNames(c.MatchingMemberIDs), ","))
-			addf("%s unchanged=%d modified=%d verified=%d",
-				name, c.NumUnchangedKeys, c.NumKeysModifiedSince, c.NumKeysEqualAtSnapshotRevision)
-			addf("%s affected_by_restore=%d", name, c.KeysAffectedByRestore)
-			addf("%s fork_revision=%d", name, c.LastRevisionBeforeFork)
-		}
+		addf("%s matching=%s", name, strings.Join(r.MemberNames(s.MatchingMemberIDs), ","))
+		addf("%s keys_compared=%d", name, s.KeysCompared)
 	}
 	if c := r.SnapshotCheck; c != nil {
-		addf("values_only=%t", c.ComparedValuesOnly)
 		addf("restore_commands=%d", len(c.RestoreCommands))
 		for _, d := range c.UnconfirmedDifferences {
 			addf("unconfirmed %s", differenceFact(r, d))

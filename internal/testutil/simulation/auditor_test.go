@@ -388,9 +388,9 @@ func (v *verdictAuditor) auditStatusPage(c contradiction) {
 	if r := v.h.statusReport(); r.Status == report.StatusConsistent {
 		v.recordViolation(c, "status: "+r.Summary)
 	}
-	scan := v.h.detector.ScrubStatus()
-	if v.h.scrubInterval != 0 && scan != nil && scan.Verdict == verify.Consistent {
-		v.recordViolation(c, "full scan: "+scan.Summary(time.Now()))
+	scan := v.h.detector.ScanStatus()
+	if v.h.scanInterval != 0 && scan.Verdict == verify.Consistent {
+		v.recordViolation(c, fmt.Sprintf("full scan: %+v", scan))
 	}
 }
 
@@ -418,12 +418,10 @@ func (h *harness) statusReport() *report.Report {
 	status.FillReport(r, status.InstanceState{
 		Mode:           report.ModeProxy,
 		MemberProblems: status.MemberProblems(h.tracker, r.Members),
-		Detector:       status.ReadDetectorState(h.detector, h.scrubInterval, redactEntireRange),
+		Detector:       status.ReadDetectorState(h.detector, h.scanInterval, h.names),
 	})
 	return r
 }
-
-func redactEntireRange(_, _ []byte) (from, to string) { return "", "" }
 
 func TestAuditor_NoticesRevisionGap(t *testing.T) {
 	for _, fault := range []string{faultSkippedEntry, faultAppliedTwice} {

@@ -96,7 +96,7 @@ func TestBatch_VerifiesBurstWithFewRequests(t *testing.T) {
 				if got := h.countPlainReads(); got > burstSize/10 {
 					t.Errorf("%d keys were read individually", got)
 				}
-			}, withoutScrub, func(h *harness) { tc.configure(h.cluster) })
+			}, withoutScan, func(h *harness) { tc.configure(h.cluster) })
 		})
 	}
 }
@@ -120,7 +120,7 @@ func TestBatch_UnavailableMemberDoesNotCauseIndividualReads(t *testing.T) {
 				if got := h.countVerifiedWrites(); got != 0 {
 					t.Errorf("%d writes count as verified without the third member", got)
 				}
-			}, withoutScrub)
+			}, withoutScan)
 		})
 	}
 }
@@ -140,7 +140,7 @@ func TestBatch_LearnerDoesNotReduceVerifiedWrites(t *testing.T) {
 		if got := h.countVerifiedWrites(); got != numBursts*burstSize {
 			t.Errorf("%d writes were verified, want %d", got, numBursts*burstSize)
 		}
-	}, withoutScrub)
+	}, withoutScan)
 }
 
 func TestBatch_FindsDivergentKeyInBurst(t *testing.T) {
@@ -156,7 +156,7 @@ func TestBatch_FindsDivergentKeyInBurst(t *testing.T) {
 			if keys := h.divergentKeys(); len(keys) != 1 {
 				t.Errorf("with learner %v: the divergent keys are %v, want one", hasLearner, keys)
 			}
-		}, withoutScrub)
+		}, withoutScan)
 	}
 }
 
@@ -174,7 +174,7 @@ func TestBatch_FatalKeyCrashesOneMember(t *testing.T) {
 		restartAfterCrash(members[0])
 		time.Sleep(2 * time.Minute)
 		h.expectDown(t, "after the member restarted")
-	}, withoutScrub)
+	}, withoutScan)
 }
 
 // batchesSentTo returns the transactions that Parallax has sent to m.
@@ -212,7 +212,7 @@ func TestBatch_IsSmallForPutsThatKeepValue(t *testing.T) {
 		if got := h.countVerifiedWrites(); got != numWrites {
 			t.Errorf("%d writes were verified, want %d", got, numWrites)
 		}
-	}, withoutScrub)
+	}, withoutScan)
 }
 
 func TestBatch_ComparedKeysDoNotLowerSizeEstimate(t *testing.T) {
@@ -239,7 +239,7 @@ func TestBatch_ComparedKeysDoNotLowerSizeEstimate(t *testing.T) {
 		if got := h.countVerifiedWrites(); got != numTxns {
 			t.Errorf("%d writes were verified, want %d", got, numTxns)
 		}
-	}, withoutScrub)
+	}, withoutScan)
 }
 
 func TestCompareBatch_ReportsMismatchForAnyMemberOrder(t *testing.T) {
@@ -265,7 +265,7 @@ func TestCompareBatch_ReportsMismatchForAnyMemberOrder(t *testing.T) {
 				t.Errorf("with %s listed first, %d mismatches were reported, want 1", members[0].Name, numMismatches)
 			}
 		}
-	}, withoutScrub)
+	}, withoutScan)
 }
 
 // countBatchedKeys returns the total number of reads in batches.
@@ -294,7 +294,7 @@ func TestBatch_FailingMemberDoesNotShrinkBatches(t *testing.T) {
 							m.Name, n, len(batches), burstSize)
 					}
 				}
-			}, withoutScrub)
+			}, withoutScan)
 		})
 	}
 }
@@ -312,7 +312,7 @@ func TestBatch_TransientErrorDoesNotShrinkBatches(t *testing.T) {
 		if got := h.countVerifiedWrites(); got != burstSize {
 			t.Errorf("%d writes were verified, want %d", got, burstSize)
 		}
-	}, withoutScrub)
+	}, withoutScan)
 }
 
 // corruptAllWrites makes m store a wrong value for every later put.
@@ -344,7 +344,7 @@ func TestBatch_HotDivergentKeyDoesNotStarveOtherKeys(t *testing.T) {
 		if keys := h.divergentKeys(); len(keys) != numColdKeys+1 {
 			t.Errorf("the divergent keys are %v, want %d", keys, numColdKeys+1)
 		}
-	}, withoutScrub)
+	}, withoutScan)
 }
 
 func TestBatch_OversizedResponseFallsBackToIndividualReads(t *testing.T) {
@@ -358,7 +358,7 @@ func TestBatch_OversizedResponseFallsBackToIndividualReads(t *testing.T) {
 		if got := h.countVerifiedWrites(); got != 2 {
 			t.Errorf("%d writes were verified, want 2", got)
 		}
-	}, withoutScrub, func(h *harness) { h.cluster.MaxResponseBytes = 2 << 10 })
+	}, withoutScan, func(h *harness) { h.cluster.MaxResponseBytes = 2 << 10 })
 }
 
 // Confirming every key takes minutes. That must neither delay the first report,
@@ -394,5 +394,5 @@ func TestBatch_HandlesThousandsOfDifferingKeys(t *testing.T) {
 		if limit := int(3 * h.readsPerSecond * time.Since(startedAt).Seconds()); numRequests > limit {
 			t.Errorf("%d requests were sent, want at most %d", numRequests, limit)
 		}
-	}, withoutScrub)
+	}, withoutScan)
 }

@@ -11,8 +11,6 @@ import (
 	"time"
 
 	dto "github.com/prometheus/client_model/go"
-
-	"github.com/etcd-parallax/parallax/internal/check"
 )
 
 var (
@@ -139,10 +137,9 @@ func (h *harness) runMetadataChecks(ctx context.Context, meanInterval time.Durat
 	rng := newScenarioRNG(h.seed)
 	for ctx.Err() == nil {
 		time.Sleep(exponentialDuration(rng, meanInterval))
-		result := check.CompareMetadata(ctx, h.tracker, rng.IntN(2) == 0)
-		if len(result.Findings) > 0 {
+		if _, found := compareMetadata(ctx, h.tracker); len(found) > 0 {
 			h.mu.Lock()
-			h.findings = append(h.findings, finding{text: fmt.Sprintf("check: %+v", result.Findings)})
+			h.findings = append(h.findings, finding{text: fmt.Sprintf("check: %+v", found)})
 			h.mu.Unlock()
 		}
 	}

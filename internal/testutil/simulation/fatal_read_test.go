@@ -128,10 +128,10 @@ func TestFatalRead_SampledChecksContinue(t *testing.T) {
 		if keys := h.divergentKeys(); len(keys) != 1 {
 			t.Errorf("the divergent keys are %v, want k1", keys)
 		}
-	}, withoutScrub)
+	}, withoutScan)
 }
 
-// A key has diverged on m3, and the otherwise healthy m2 crashes when the scrub
+// A key has diverged on m3, and the otherwise healthy m2 crashes when the scan
 // reads that key.
 func TestUnreadRange_IsNotReportedConsistent(t *testing.T) {
 	simulate(t, 1, 3, func(h *harness) {
@@ -144,8 +144,8 @@ func TestUnreadRange_IsNotReportedConsistent(t *testing.T) {
 		if len(h.allClearEvents()) > 0 {
 			t.Errorf("the log reports consistency: %v", h.allClearEvents())
 		}
-		if state := h.detector.ScrubStatus(); state.Verdict == verify.Consistent {
-			t.Errorf("the scrub reports consistency: %s", state.Summary(time.Now()))
+		if state := h.detector.ScanStatus(); state.Verdict == verify.Consistent {
+			t.Errorf("the scan reports consistency: %+v", state)
 		}
 
 		restartAfterCrash(m2)
@@ -172,7 +172,7 @@ func TestUnreadRange_KeepsIncidentOpen(t *testing.T) {
 		if err := h.waitForKeyBlamedOn("k1", members[2], 2*time.Minute); err != nil {
 			t.Error(err)
 		}
-		time.Sleep(10 * time.Second) // The scrub finishes the scan that the incident triggered.
+		time.Sleep(10 * time.Second) // The scanner finishes the pass that the incident triggered.
 		members[2].CrashOnRead([]byte("unread"))
 		c.put("k1", "overwritten")
 

@@ -226,7 +226,7 @@ func (ft *faultTrial) repairAndWaitForClose() {
 	var pausedFor time.Duration
 	for start := time.Now(); h.incidentStatus().IsOpen(); time.Sleep(time.Second) {
 		ft.verifyFinding(h.incidentStatus())
-		if scan := h.detector.ScrubStatus(); scan != nil && scan.BlockedBy == kvcheck.ReadsSuspended.Reason() {
+		if h.detector.ScanStatus().BlockedBy == kvcheck.ReadsSuspended.Reason() {
 			pausedFor = min(pausedFor+time.Second, maxScanPause)
 		}
 		if time.Since(start)-pausedFor <= 10*time.Minute {
@@ -237,9 +237,8 @@ func (ft *faultTrial) repairAndWaitForClose() {
 			return
 		}
 		ft.outcome = outcomeNeverClosed
-		ft.falseReports = append(ft.falseReports, fmt.Sprintf("the incident is still open: %s %v; scan: %s",
-			h.incidentStatus().summary, h.statusReport().InconclusiveReasons,
-			h.detector.ScrubStatus().Summary(time.Now())))
+		ft.falseReports = append(ft.falseReports, fmt.Sprintf("the incident is still open: %s %v; scan: %+v",
+			h.incidentStatus().summary, h.statusReport().InconclusiveReasons, h.detector.ScanStatus()))
 		return
 	}
 }

@@ -374,7 +374,7 @@ func TestDetector_GRPCConnectionScenarios(t *testing.T) {
 				if err := scenario.run(n, c, h.cluster.Members()[2]); err != nil {
 					t.Error(err)
 				}
-			}, useGRPC, withoutScrub)
+			}, useGRPC, withoutScan)
 		})
 	}
 }

@@ -21,7 +21,6 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/internal/check"
 	"github.com/etcd-parallax/parallax/internal/divergencelog"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
@@ -31,7 +30,8 @@ import (
 	"github.com/etcd-parallax/parallax/shadow"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
-	"github.com/etcd-parallax/parallax/shadow/scrub"
+	"github.com/etcd-parallax/parallax/shadow/monitor"
+	"github.com/etcd-parallax/parallax/shadow/scan"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -79,8 +79,8 @@ type harness struct {
 	recorder      *rpcRecorder
 	auditor       *verdictAuditor
 
-	// scrubInterval is zero if the scrubber scans only on demand.
-	scrubInterval time.Duration
+	// scanInterval is zero if the scanner scans only on demand.
+	scanInterval time.Duration
 	// detector, incidents and names are unset until the configure functions have run.
 	detector  *shadow.Detector
 	incidents *incident.Tracker
@@ -122,8 +122,8 @@ type harness struct {
 
 // defaultLimits are the default rate limits of Parallax's configuration.
 var defaultLimits = shadow.Limits{
-	Sampled:             kvcheck.RateLimit{ReadsPerSecond: 50, BytesPerSecond: 2 << 20},
-	ScrubBytesPerSecond: 1 << 20,
+	Sampled:            kvcheck.RateLimit{ReadsPerSecond: 50, BytesPerSecond: 2 << 20},
+	ScanBytesPerSecond: 1 << 20,
 }
 
 // simulate creates a harness in simulated time, applies the configure
@@ -154,9 +154,9 @@ func describeRerun(seed uint64) string {
 		"\tgo test ./internal/testutil/simulation -run TEST -v -args -runs=1 -seed=%d", seed)
 }
 
-// withoutScrub disables periodic scans, as --scrub-interval=0 does, so that
+// withoutScan disables periodic scans, as --scan-interval=0 does, so that
 // only sampled client traffic and the monitor can open an incident.
-func withoutScrub(h *harness) { h.scrubInterval = 0 }
+func withoutScan(h *harness) { h.scanInterval = 0 }
 
 // newScenarioRNG returns a generator for the parameters of a test. It is
 // independent of the generators of the harness and the cluster.
@@ -177,7 +177,7 @@ func exponentialDuration(rng *rand.Rand, mean time.Duration) time.Duration {
 
 func newHarness(seed uint64, numMembers int) *harness {
 	h := &harness{
-		scrubInterval:      24 * time.Hour,
+		scanInterval:       24 * time.Hour,
 		seed:               seed,
 		rng:                rand.New(rand.NewPCG(seed, 0)),
 		cluster:            New(seed, numMembers),
@@ -235,12 +235,12 @@ func (h *harness) start(ctx context.Context) {
 	h.tracker = cluster.NewTracker(h.trackerConfig)
 	h.names = status.NewNamer("", h.tracker, redact.New(nil, false))
 	h.detector = shadow.New(shadow.Config{
-		Limits:        defaultLimits,
-		ScrubInterval: h.scrubInterval,
-		OnEvent:       h.recordEvent,
-		Redactor:      h.names.Redactor,
-		Registerer:    h.registry,
-		Logger:        slog.New(slog.NewTextHandler(&h.errorLog, &slog.HandlerOptions{Level: slog.LevelError})),
+		Limits:       defaultLimits,
+		ScanInterval: h.scanInterval,
+		OnEvent:      h.recordEvent,
+		Redactor:     h.names.Redactor,
+		Registerer:   h.registry,
+		Logger:       slog.New(slog.NewTextHandler(&h.errorLog, &slog.HandlerOptions{Level: slog.LevelError})),
 	}, h.tracker)
 	h.incidents = h.detector.Incident()
 
@@ -488,8 +488,26 @@ func waitUntilReady(ctx context.Context, tracker *cluster.Tracker) error {
 	}
 }
 
-// runCheck compares all keys as "parallax check --force" does, and returns the
-// divergences that it finds.
+// compareMetadata runs a new monitor at the pace of "parallax check", until the
+// members agree or a mismatch has had time to be confirmed.
+func compareMetadata(ctx context.Context, tracker *cluster.Tracker) (*monitor.Monitor, []verify.Finding) {
+	var found []verify.Finding
+	m := monitor.New(monitor.Config{
+		Members:        tracker,
+		OnFinding:      func(f verify.Finding) { found = append(found, f) },
+		RequestTimeout: 3 * time.Second,
+		PollInterval:   100 * time.Millisecond,
+		ListInterval:   500 * time.Millisecond,
+	})
+	start := time.Now()
+	m.RunUntil(ctx, func(s monitor.Summary) bool {
+		return m.IsSettled() && len(s.UnverifiedPairs) == 0 || time.Since(start) > 15*time.Second
+	})
+	return m, found
+}
+
+// runCheck compares all keys as "parallax check --read-keys --force" does, and
+// returns the divergences that it finds.
 func (h *harness) runCheck(tracker *cluster.Tracker) ([]verify.Finding, error) {
 	ctx, cancel := context.WithTimeout(h.ctx, 2*time.Minute)
 	defer cancel()
@@ -497,24 +515,22 @@ func (h *harness) runCheck(tracker *cluster.Tracker) ([]verify.Finding, error) {
 		return nil, err
 	}
 
-	var found []verify.Finding
-	sink := scrub.SinkFunc(func(_ *cluster.View, result kvcheck.Result, _ time.Time) {
-		found = append(found, result.Differences...)
-	})
+	m, found := compareMetadata(ctx, tracker)
+	hasSkew := slices.ContainsFunc(found, func(f verify.Finding) bool { return f.Rule == verify.RuleRevision })
 	breaker := kvcheck.NewOneShotBreaker(tracker)
 	breaker.Force()
-	scanner := scrub.NewScanner(tracker, scrub.NewChecker(0, breaker), 0)
-	allKeys := scrub.SelectKeys(nil, nil)
-	report, err := scanner.Scan(ctx, allKeys, sink)
-	if err != nil || !report.HasLaggingMember() {
-		return found, err
-	}
-
-	// If a member only appears to lag because its revisions have diverged, scan
-	// again with each member at its own revision for the same raft index.
-	if metadata := check.CompareMetadata(ctx, tracker, true); len(metadata.Findings) > 0 {
-		_, err = scanner.ScanAtIndex(ctx, allKeys, &metadata, sink)
-	}
+	_, err := scan.Pass{
+		Members: tracker,
+		Checker: scan.NewChecker(0, breaker),
+		SkewedRevisions: func(ctx context.Context, members []*cluster.Member) cluster.RevisionsAtIndex {
+			if !hasSkew {
+				return nil
+			}
+			return m.RevisionsAtIndex(ctx, members)
+		},
+		BeforePage: func(ctx context.Context, _ scan.Result) error { return ctx.Err() },
+		OnPage:     func(page kvcheck.Result, _ time.Time) { found = append(found, page.Differences...) },
+	}.Run(ctx, scan.Result{})
 	return found, err
 }
 

@@ -24,9 +24,9 @@ import (
 type regressionScenario struct {
 	name       string
 	numMembers int
-	// withScrub enables periodic scans. They are disabled in scenarios that test
+	// withScan enables periodic scans. They are disabled in scenarios that test
 	// another way of finding a divergence, because they would find it too.
-	withScrub bool
+	withScan bool
 	// run is called once the cluster has the keys k0 to k19 and has been idle
 	// for two minutes. m3 is the third member.
 	run func(h *harness, c *client, m3 *Member) error
@@ -74,7 +74,7 @@ var regressionScenarios = []regressionScenario{
 	{
 		name:       "member restarts with a corrupt value in an unused key",
 		numMembers: 3,
-		withScrub:  true,
+		withScan:   true,
 		run: func(h *harness, _ *client, m3 *Member) error {
 			m3.Kill()
 			time.Sleep(10 * time.Second)
@@ -86,7 +86,7 @@ var regressionScenarios = []regressionScenario{
 	{
 		name:       "both divergent keys are found when a client reads one",
 		numMembers: 3,
-		withScrub:  true,
+		withScan:   true,
 		run: func(h *harness, c *client, m3 *Member) error {
 			h.mustInject(faultCorruptValue, m3)
 			h.modifyStore(m3, func(s *store) { faultByName(faultLostKey).corruptNow(s, h.cluster.rng) })
@@ -375,7 +375,7 @@ var regressionScenarios = []regressionScenario{
 	{
 		name:       "corrupt value in an unused key is found within one scan interval",
 		numMembers: 3,
-		withScrub:  true,
+		withScan:   true,
 		run: func(h *harness, _ *client, m3 *Member) error {
 			h.mustInject(faultCorruptValue, m3)
 			return h.waitForKeyBlamedOn(anyKey, m3, 70*time.Second)
@@ -384,7 +384,7 @@ var regressionScenarios = []regressionScenario{
 	{
 		name:       "incident closes after a repair while another member is unreachable",
 		numMembers: 5,
-		withScrub:  true,
+		withScan:   true,
 		run: func(h *harness, _ *client, m3 *Member) error {
 			h.mustInject(faultCorruptValue, m3)
 			if err := h.waitForKeyBlamedOn(anyKey, m3, 70*time.Second); err != nil {
@@ -500,7 +500,7 @@ var regressionScenarios = []regressionScenario{
 	{
 		name:       "member skips the last write and is unreachable once its revision gap is found",
 		numMembers: 3,
-		withScrub:  true,
+		withScan:   true,
 		run: func(h *harness, c *client, m3 *Member) error {
 			h.mustInject(faultSkippedEntry, m3)
 			c.put("last", "x")
@@ -525,7 +525,7 @@ var regressionScenarios = []regressionScenario{
 	{
 		name:       "member that skips every write does not hide a lost key on another",
 		numMembers: 5,
-		withScrub:  true,
+		withScan:   true,
 		run: func(h *harness, c *client, _ *Member) error {
 			m4, m5 := h.cluster.Members()[3], h.cluster.Members()[4]
 			h.mustInject(faultSkippedEntry, m5)
@@ -544,7 +544,7 @@ var regressionScenarios = []regressionScenario{
 	{
 		name:       "member that skips every write does not hide a lost key under load",
 		numMembers: 5,
-		withScrub:  true,
+		withScan:   true,
 		run: func(h *harness, _ *client, _ *Member) error {
 			m4, m5 := h.cluster.Members()[3], h.cluster.Members()[4]
 			h.mustInject(faultSkippedEntry, m5)
@@ -576,7 +576,7 @@ var regressionScenarios = []regressionScenario{
 	{
 		name:       "member skips a last write that bypassed the proxy",
 		numMembers: 3,
-		withScrub:  true,
+		withScan:   true,
 		run: func(h *harness, _ *client, m3 *Member) error {
 			h.mustInject(faultSkippedEntry, m3)
 			if err := putDirectly(h.ctx, h.connectDirectly(h.cluster.Members()[0]), "last", "x"); err != nil {
@@ -603,14 +603,13 @@ var regressionScenarios = []regressionScenario{
 	{
 		name:       "member that restarts twice in ten minutes is not consistent until rescanned",
 		numMembers: 3,
-		withScrub:  true,
+		withScan:   true,
 		run: func(h *harness, _ *client, m3 *Member) error {
 			killAndStart(m3)
 			time.Sleep(time.Minute)
 			m3.Kill()
 			h.mustInject(faultCorruptValue, m3)
 			m3.Start()
-			// The scrub waits a minute before it reads the member again.
 			for len(h.divergentKeys()) == 0 {
 				time.Sleep(time.Second)
 				if r := h.statusReport(); m3.IsRunning() && r.Status == report.StatusConsistent {
@@ -621,9 +620,40 @@ var regressionScenarios = []regressionScenario{
 		},
 	},
 	{
+		// The key has the same record on all members at every revision that m3 has reached.
+		name:       "skipped write of a constantly rewritten key lets the scan rest",
+		numMembers: 3,
+		withScan:   true,
+		run: func(h *harness, c *client, m3 *Member) error {
+			h.mustInject(faultSkippedEntry, m3)
+			h.wg.Go(func() { c.putEverySecond(h.ctx) })
+			time.Sleep(20 * time.Second)
+			before := h.incidents.RescanAfter()
+			time.Sleep(20 * time.Second)
+			if h.incidents.RescanAfter().After(before) {
+				return errors.New("a known finding triggered another scan")
+			}
+			return h.waitForKeyBlamedOn(busyKey, m3, time.Second)
+		},
+	},
+	{
+		name:       "member that rejects the scan is not reported as consistent",
+		numMembers: 3,
+		withScan:   true,
+		run: func(h *harness, _ *client, m3 *Member) error {
+			m3.ForbidReads([]byte("k1"))
+			killAndStart(m3)
+			time.Sleep(time.Minute)
+			if r := h.statusReport(); r.Status == report.StatusConsistent {
+				return fmt.Errorf("the status is consistent before the member was scanned: %s", r.Summary)
+			}
+			return nil
+		},
+	},
+	{
 		name:       "write is applied with a wrong value just before a scan begins",
 		numMembers: 3,
-		withScrub:  true,
+		withScan:   true,
 		run: func(h *harness, c *client, m3 *Member) error {
 			h.mustInject(faultWrongWrite, m3)
 			for i := range 5 {
@@ -644,7 +674,7 @@ var regressionScenarios = []regressionScenario{
 		// The auditor reads the status page between the first read and the proof.
 		name:       "removed member reappears in one list after a clean scan",
 		numMembers: 3,
-		withScrub:  true,
+		withScan:   true,
 		run: func(h *harness, _ *client, m3 *Member) error {
 			h.mustInject(faultZombieMember, m3)
 			time.Sleep(time.Minute)
@@ -716,8 +746,8 @@ func TestDetector_RegressionScenarios(t *testing.T) {
 	for _, scenario := range regressionScenarios {
 		t.Run(scenario.name, func(t *testing.T) {
 			var configure []func(*harness)
-			if !scenario.withScrub {
-				configure = append(configure, withoutScrub)
+			if !scenario.withScan {
+				configure = append(configure, withoutScan)
 			}
 			simulate(t, seed, scenario.numMembers, func(h *harness) {
 				c := h.newClient(0)

@@ -5,16 +5,20 @@ package snapshottest
 import (
 	"crypto/sha256"
 	"encoding/binary"
+	"errors"
 	"io"
-	"iter"
 	"os"
-	"slices"
+	"path/filepath"
 	"testing"
 
 	"go.etcd.io/bbolt"
 	"go.etcd.io/etcd/api/v3/mvccpb"
+	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 )
+
+// PageSize is the size of a page in the files.
+const PageSize = 4096
 
 // Contents describes the snapshot file to write.
 type Contents struct {
@@ -28,6 +32,8 @@ type Contents struct {
 	MemberIDs []string
 	// RemovedMemberIDs lists the hexadecimal IDs of former members.
 	RemovedMemberIDs []string
+	// Leases lists the IDs of the leases.
+	Leases []int64
 	// OmitChecksum leaves out the trailing checksum, so that the file looks like
 	// a copy of a member's database.
 	OmitChecksum bool
@@ -46,49 +52,48 @@ func ConsistentIndexEntries(index uint64) map[string]map[string]string {
 // Write writes a snapshot file to path, and returns path.
 func Write(t testing.TB, path string, contents Contents) string {
 	t.Helper()
-	WriteSeq(t, path, contents, slices.Values(contents.Records))
+	if err := write(path, contents); err != nil {
+		t.Fatal(err)
+	}
 	return path
 }
 
-// WriteSeq is like [Write], but takes the records from an iterator instead of
-// contents.Records, so that they do not have to fit in memory.
-func WriteSeq(t testing.TB, path string, contents Contents, records iter.Seq[*mvccpb.KeyValue]) {
-	t.Helper()
-	options := &bbolt.Options{NoSync: true, NoFreelistSync: true, FreelistType: bbolt.FreelistMapType}
-	db, err := bbolt.Open(path, 0o600, options)
+// Encode returns the bytes of the file that [Write] would create.
+func Encode(contents Contents) ([]byte, error) {
+	dir, err := os.MkdirTemp("", "snapshottest")
 	if err != nil {
-		t.Fatal(err)
+		return nil, err
 	}
-	if err := db.Update(func(tx *bbolt.Tx) error { return createBuckets(tx, contents) }); err != nil {
-		t.Fatal(err)
+	defer func() { _ = os.RemoveAll(dir) }()
+	path := filepath.Join(dir, "db")
+	if err := write(path, contents); err != nil {
+		return nil, err
 	}
-
-	next, stop := iter.Pull(records)
-	defer stop()
-	writer := recordWriter{nextRecord: next}
-	for hasMore := true; hasMore; {
-		err := db.Update(func(tx *bbolt.Tx) (err error) {
-			hasMore, err = writer.writeBatch(tx)
-			return err
-		})
-		if err != nil {
-			t.Fatal(err)
-		}
-	}
-
-	if err := db.Close(); err != nil {
-		t.Fatal(err)
-	}
-	if !contents.OmitChecksum {
-		appendChecksum(t, path)
-	}
+	return os.ReadFile(path)
 }
 
-// createBuckets creates etcd's buckets and fills all of them except "key".
+func write(path string, contents Contents) error {
+	db, err := bbolt.Open(path, 0o600, &bbolt.Options{
+		NoSync: true, NoGrowSync: true, NoFreelistSync: true, FreelistType: bbolt.FreelistMapType, PageSize: PageSize,
+	})
+	if err != nil {
+		return err
+	}
+	err = db.Update(func(tx *bbolt.Tx) error { return createBuckets(tx, contents) })
+	if err := errors.Join(err, db.Close()); err != nil || contents.OmitChecksum {
+		return err
+	}
+	return appendChecksum(path)
+}
+
+// createBuckets creates etcd's buckets and fills them.
 func createBuckets(tx *bbolt.Tx, contents Contents) error {
 	keysByBucket := map[string][]string{
 		"alarm":           nil,
 		"auth":            nil,
+		"authRoles":       nil,
+		"authUsers":       nil,
+		"key":             nil,
 		"cluster":         nil,
 		"lease":           nil,
 		"members":         contents.MemberIDs,
@@ -116,6 +121,13 @@ func createBuckets(tx *bbolt.Tx, contents Contents) error {
 		}
 	}
 
+	for _, id := range contents.Leases {
+		// The ID is the first field of a leasepb.Lease.
+		value := protowire.AppendVarint(protowire.AppendTag(nil, 1, protowire.VarintType), uint64(id))
+		if err := tx.Bucket([]byte("lease")).Put(binary.BigEndian.AppendUint64(nil, uint64(id)), value); err != nil {
+			return err
+		}
+	}
 	for name, entries := range contents.ExtraEntries {
 		for key, value := range entries {
 			if err := tx.Bucket([]byte(name)).Put([]byte(key), []byte(value)); err != nil {
@@ -123,53 +135,30 @@ func createBuckets(tx *bbolt.Tx, contents Contents) error {
 			}
 		}
 	}
-	_, err = tx.CreateBucket([]byte("key"))
-	return err
+	return putRecords(tx.Bucket([]byte("key")), contents.Records)
 }
 
-// A recordWriter fills the "key" bucket in batches, because bbolt keeps all
-// writes of a transaction in memory.
-type recordWriter struct {
-	nextRecord   func() (*mvccpb.KeyValue, bool)
-	mainRevision int64
-	subRevision  uint64
-}
-
-// writeBatch writes the next batch of records, and reports whether any may
-// remain.
-func (w *recordWriter) writeBatch(tx *bbolt.Tx) (hasMore bool, err error) {
-	const batchSize = 50_000
-	bucket := tx.Bucket([]byte("key"))
+func putRecords(bucket *bbolt.Bucket, records []*mvccpb.KeyValue) error {
 	bucket.FillPercent = 0.9 // etcd uses the same setting.
-	for range batchSize {
-		kv, ok := w.nextRecord()
-		if !ok {
-			return false, nil
-		}
-		if kv.ModRevision != w.mainRevision {
-			w.mainRevision, w.subRevision = kv.ModRevision, 0
-		}
-		key := encodeRevision(w.mainRevision, w.subRevision)
-		w.subRevision++
-
-		var value []byte
+	subRevisions := map[int64]uint64{}
+	for _, kv := range records {
+		key := encodeRevision(kv.ModRevision, subRevisions[kv.ModRevision])
+		subRevisions[kv.ModRevision]++
 		switch {
 		case len(kv.Key) == 0:
-			// The record that --bump-revision writes has an empty value.
+			kv = nil // The record that --bump-revision writes has an empty value.
 		case kv.Version == 0:
-			key = append(key, 't') // This suffix marks a tombstone.
-			value, err = proto.Marshal(&mvccpb.KeyValue{Key: kv.Key})
-		default:
-			value, err = proto.Marshal(kv)
+			key, kv = append(key, 't'), &mvccpb.KeyValue{Key: kv.Key} // This suffix marks a tombstone.
 		}
+		value, err := proto.Marshal(kv)
 		if err != nil {
-			return false, err
+			return err
 		}
 		if err := bucket.Put(key, value); err != nil {
-			return false, err
+			return err
 		}
 	}
-	return true, nil
+	return nil
 }
 
 // encodeRevision encodes a revision as etcd does for keys of the "key" bucket.
@@ -180,20 +169,18 @@ func encodeRevision(main int64, sub uint64) []byte {
 
 // appendChecksum appends the SHA-256 hash of a file to it, as etcd does when it
 // sends a snapshot.
-func appendChecksum(t testing.TB, path string) {
-	t.Helper()
+func appendChecksum(path string) error {
 	file, err := os.OpenFile(path, os.O_RDWR, 0)
 	if err != nil {
-		t.Fatal(err)
+		return err
 	}
 	defer file.Close()
 
 	hash := sha256.New()
 	if _, err := io.Copy(hash, file); err != nil {
-		t.Fatal(err)
+		return err
 	}
 	// Reading has moved the file offset to the end.
-	if _, err := file.Write(hash.Sum(nil)); err != nil {
-		t.Fatal(err)
-	}
+	_, err = file.Write(hash.Sum(nil))
+	return err
 }

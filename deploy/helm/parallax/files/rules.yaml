@@ -121,7 +121,7 @@ groups:
     rules:
       - alert: ParallaxVerificationStale
         # While client traffic is being checked, every member should be verified within an hour. In an idle cluster,
-        # only the full scan verifies members, at least once per --scrub-interval (24 hours by default).
+        # only the full scan verifies members, at least once per --scan-interval (24 hours by default).
         expr: |
           (
             time() - max by (etcd_cluster, job, member_id) (
@@ -157,9 +157,9 @@ groups:
           runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#unverified
 
       - alert: ParallaxVerificationStale
-        # If a full scan takes 24 hours, a comparison can be 48 hours old. If you increase --scrub-interval, set this
+        # If a full scan takes 24 hours, a comparison can be 48 hours old. If you increase --scan-interval, set this
         # threshold to three times the interval.
-        expr: time() - max by (etcd_cluster, job) (parallax_scrub_oldest_comparison_timestamp_seconds) > 3 * 24 * 3600
+        expr: time() - max by (etcd_cluster, job) (parallax_scan_oldest_comparison_timestamp_seconds) > 3 * 24 * 3600
         for: 15m
         labels:
           severity: warning

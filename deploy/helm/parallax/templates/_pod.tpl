@@ -49,6 +49,7 @@ file has the flag that refers to it, its key in the Secret, and its file name.
 - check
 {{- /* Give a restarting member time to come back. */}}
 - --wait=10m
+- --max-memory={{ .Values.cronjob.maxMemory }}
 {{- else -}}
 - serve
 - --listen-metrics-urls=http://0.0.0.0:23794
@@ -149,7 +150,7 @@ spec:
         preStop:
           sleep: {seconds: 5}
       {{- end }}
-      {{- with .Values.resources }}
+      {{- with ternary .Values.resources .Values.cronjob.resources $isServer }}
       resources:
         {{- toYaml . | nindent 8 }}
       {{- end }}

@@ -120,15 +120,15 @@ function differenceRow(report, difference) {
 
 function renderDifferences(report) {
   const { differences, difference_counts: counts } = report;
-  const numKeys = counts.missing_keys + counts.extra_keys + counts.changed_keys;
-  const keyCount = `${counts.is_lower_bound ? 'More than ' : ''}${plural(numKeys, 'key differs', 'keys differ')}`;
+  const numKeys = (counts.missing_key ?? 0) + (counts.extra_key ?? 0) + (counts.changed_key ?? 0);
+  const keyCount = `${counts.more_keys ? 'More than ' : ''}${plural(numKeys, 'key differs', 'keys differ')}`;
   setText('key-count', numKeys > 0 ? keyCount : 'Differences');
   setText('counts', [
-    [counts.missing_keys, 'missing key'],
-    [counts.extra_keys, 'extra key'],
-    [counts.changed_keys, 'key with different content', 'keys with different content'],
-    [counts.lease_mismatches, 'mismatched lease'],
-    [counts.member_list_mismatches, 'member list difference'],
+    [counts.missing_key, 'missing key'],
+    [counts.extra_key, 'extra key'],
+    [counts.changed_key, 'key with different content', 'keys with different content'],
+    [counts.lease_mismatch, 'mismatched lease'],
+    [counts.member_list_mismatch, 'member list difference'],
   ].filter(([n]) => n > 0).map((count) => plural(...count)).join(', '));
 
   const keys = differences.filter((d) => d.type in keyProblems).slice(0, maxKeyRows);

@@ -1,0 +1,361 @@
+package check
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"math"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/status"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/database"
+	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/shadow/monitor"
+	"github.com/etcd-parallax/parallax/shadow/verify"
+)
+
+// requestTimeout limits each request other than a snapshot.
+const requestTimeout = 10 * time.Second
+
+// These gaps are worded to follow the name of a member and a colon.
+var (
+	errReconnected = errors.New("the connection to it was interrupted")
+	errCompacted   = errors.New("a compaction overtook the check; try again, or use --read-keys")
+	errAuthChanged = errors.New("the auth data differed between members, but that could be temporary")
+	errBehind      = errors.New("its database has a lower revision than the others after the same log entries")
+)
+
+// A snapshot holds what one pass has learned about one etcd process.
+type snapshot struct {
+	// Source.DB is nil if the database was not read.
+	database.Source
+	member *cluster.Member
+	epoch  uint64
+	// before is a status from before the snapshot was requested.
+	before      *pb.StatusResponse
+	damage      database.DamageError
+	indexFaults map[string]verify.Kind
+}
+
+// accept returns the body of resp if it came from the process of s.
+func accept[T any](s *snapshot, resp cluster.Response[T]) (T, error) {
+	switch {
+	case errors.Is(resp.Err, rpctypes.ErrGRPCCompacted):
+		return resp.Body, errCompacted
+	case resp.Err != nil:
+		return resp.Body, errors.New("a request failed: " + status.Convert(resp.Err).Message())
+	case resp.Epoch != s.epoch || resp.EpochChanged || resp.IDMismatch:
+		return resp.Body, errReconnected
+	}
+	return resp.Body, nil
+}
+
+func (s *snapshot) status(ctx context.Context) (*pb.StatusResponse, error) {
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	return accept(s, s.member.Status(ctx))
+}
+
+// snapshotOf returns the snapshot that p has of the process of s, or an empty one.
+func (p *pass) snapshotOf(s *snapshot) *snapshot {
+	for _, earlier := range p.snapshots {
+		if earlier.epoch == s.epoch {
+			return earlier
+		}
+	}
+	return &snapshot{}
+}
+
+// sources returns the databases that were read.
+func (p *pass) sources() []database.Source {
+	var sources []database.Source
+	for _, s := range p.snapshots {
+		if s.DB != nil {
+			sources = append(sources, s.Source)
+		}
+	}
+	return sources
+}
+
+// compareDatabases reads a snapshot of each member in turn, and compares them. See
+// docs/design/databases.md.
+func (r *run) compareDatabases(ctx context.Context, p, previous *pass) {
+	var members []*cluster.Member
+	for _, m := range p.view.Members {
+		if p.metadata.hasResponded(m.ID) && m.LastProbe().Reachable {
+			members = append(members, m)
+		} else {
+			p.skip(m.ID, errors.New("it did not respond"))
+		}
+	}
+	skewed := p.metadata.awaitSkewedRevisions(ctx, members)
+	var target monitor.StatusSample
+	for _, sample := range p.metadata.summary.LatestStatus {
+		target.Revision = max(target.Revision, sample.Revision)
+		target.RaftIndex = max(target.RaftIndex, sample.RaftIndex)
+	}
+
+	startedAt := time.Now()
+	for i, m := range members {
+		s := &snapshot{Source: database.Source{ID: m.ID}, member: m, epoch: m.Epoch()}
+		p.snapshots = append(p.snapshots, s)
+		p.skip(m.ID, r.readMember(ctx, s, target, func(done, total int64) {
+			fraction := (float64(i) + min(1, float64(done)/float64(total))) / float64(len(members))
+			r.progress.Estimate("reading the database of "+m.Name, fraction, startedAt)
+		}))
+	}
+	p.addDamage(previous) // it concerns one process, which may exit because of it
+	p.confirmProcesses(ctx)
+
+	if len(r.Prefix) == 0 {
+		p.compareAuth(previous)
+	}
+	compare := database.Compare
+	if p.cutAtSkewedRevisions(skewed) {
+		compare = database.CompareLatest
+	} else {
+		p.cutAtCommonRevision(target)
+	}
+	sources := p.sources()
+	p.keys = compare(sources, r.Prefix, p.add).Keys
+	for _, s := range sources {
+		p.revision = max(p.revision, s.UpTo)
+		if notice, found := r.checkLeases(s.DB, p.view.Member(s.ID).Name); found {
+			p.notices = append(p.notices, notice.WithMembers(s.ID.String()))
+		}
+		if len(sources) == 1 && len(p.view.MemberIDs) > 1 {
+			p.skip(s.ID, lastingError{errors.New("no other member could be read")})
+		}
+	}
+	for _, s := range sources {
+		// The window is shared, so one late compaction narrows it for all members.
+		if s.CompactRevision > s.UpTo {
+			for _, other := range sources {
+				p.skip(other.ID, errCompacted)
+			}
+		}
+	}
+}
+
+// readMember gives a member time to reach target, and then reads its database and
+// checks its index.
+func (r *run) readMember(
+	ctx context.Context, s *snapshot, target monitor.StatusSample, onProgress func(done, total int64),
+) (err error) {
+	etcdclient.PollUntil(ctx, r.memberWait(), func() bool {
+		s.before, err = s.status(ctx)
+		return err != nil || s.before.GetHeader().GetRevision() >= target.Revision ||
+			s.before.GetRaftAppliedIndex() >= target.RaftIndex
+	})
+	if err != nil {
+		return err
+	}
+	if err := CheckQuota(ctx, r.client.Tracker, s.member); err != nil {
+		return lastingError{err}
+	}
+
+	db, err := r.download(ctx, database.Download{
+		Member: s.member, BytesPerSecond: r.rate(), Timeout: r.WaitTimeout, OnProgress: onProgress,
+	})
+	switch {
+	case errors.As(err, &s.damage):
+		return nil
+	case errors.Is(err, database.ErrPermission), errors.Is(err, database.ErrTooLarge), errors.Is(err, database.ErrTooSlow):
+		return lastingError{fmt.Errorf(`%w. To compare the keys without a snapshot, use --read-keys`, err)}
+	case err != nil:
+		return err
+	}
+	if reported := s.before.GetHeader().GetRevision(); db.Revision < reported {
+		s.damage = database.DamageError(fmt.Sprintf("it lacks the records after revision %d, up to %d", db.Revision, reported))
+		return nil
+	}
+	s.DB = db
+	r.report.Scan.BytesRead += db.Size
+
+	indexCtx, cancel := context.WithTimeout(ctx, max(r.WaitTimeout, 10*time.Minute))
+	defer cancel()
+	s.indexFaults, err = db.CheckIndex(r.Prefix, func(from, to string) (int, error) {
+		r.progress.Update("checking the index of " + s.member.Name)
+		ctx, cancel := context.WithTimeout(indexCtx, requestTimeout)
+		defer cancel()
+		resp, err := accept(s, s.member.CountKeys(ctx, []byte(from), []byte(to), db.Revision))
+		return int(resp.GetCount()), err
+	})
+	if errors.Is(err, database.ErrIndexFaults) {
+		return lastingError{err}
+	}
+	return err
+}
+
+// CheckQuota returns an error if a snapshot of m could raise a NOSPACE alarm. The
+// database grows while a snapshot is open, because it cannot reuse pages.
+func CheckQuota(ctx context.Context, members *cluster.Tracker, m *cluster.Member) error {
+	const defaultQuota = 2 << 30
+	last := m.LastProbe().Status
+	quota, inUse := members.Quota(ctx, m), cmp.Or(last.GetDbSizeInUse(), last.GetDbSize())
+	if quota == 0 && last.GetDbSize() <= defaultQuota {
+		quota = defaultQuota
+	}
+	if _, isFull := monitor.ReportedAlarms(members.View())["NOSPACE"]; isFull || quota <= 0 || inUse <= quota/10*9 {
+		return nil
+	}
+	return fmt.Errorf("it uses %s of its quota of %s, and a snapshot could fill the rest; compact it, raise "+
+		"--quota-backend-bytes, or use --read-keys", cli.FormatSize(inUse), cli.FormatSize(quota))
+}
+
+var unsafeInFileName = regexp.MustCompile(`^[.-]|[^A-Za-z0-9._-]`)
+
+// download reads a snapshot, and saves it first if that was requested.
+func (r *run) download(ctx context.Context, d database.Download) (*database.DB, error) {
+	if r.SaveDir == "" {
+		return d.Read(ctx, r.pool)
+	}
+	name := fmt.Sprintf("%.64s-%s.db", unsafeInFileName.ReplaceAllString(d.Member.Name, "_"), d.Member.ID)
+	path := filepath.Join(r.SaveDir, name)
+	saveErr := d.Save(ctx, path)
+	if saveErr == nil {
+		return database.ReadFile(ctx, path, r.pool, nil)
+	}
+	// A full disk must not prevent the comparison.
+	db, err := d.Read(ctx, r.pool)
+	if _, isDamaged := errors.AsType[database.DamageError](err); err == nil || isDamaged {
+		r.inconclusivef(report.CodeSnapshotNotSaved, "The snapshot of %s was not saved: %v", d.Member.Name, saveErr)
+	}
+	return db, err
+}
+
+// confirmProcesses drops the snapshots of members that do not respond again. The
+// others all ran after the last snapshot, so no restore lies between two of them.
+// After an interrupt, it still allows a moment for what has been read.
+func (p *pass) confirmProcesses(ctx context.Context) {
+	if ctx.Err() != nil {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(context.WithoutCancel(ctx), time.Second)
+		defer cancel()
+	}
+	p.snapshots = slices.DeleteFunc(p.snapshots, func(s *snapshot) bool {
+		if s.DB == nil && s.damage == "" {
+			return true
+		}
+		after, err := s.status(ctx)
+		p.skip(s.ID, err)
+		p.logIndex = max(p.logIndex, after.GetRaftIndex())
+		if s.DB != nil {
+			p.logIndex = max(p.logIndex, s.ConsistentIndex)
+		}
+		return err != nil
+	})
+}
+
+// addDamage adds the faults within single members.
+func (p *pass) addDamage(previous *pass) {
+	for _, kind := range []verify.Kind{verify.MissingRecord, verify.MissingIndexEntry} {
+		groupsByKey := map[string][]verify.Group{}
+		for _, s := range p.snapshots {
+			for key, fault := range s.indexFaults {
+				if fault == kind {
+					groupsByKey[key] = verify.AddToGroup(groupsByKey[key], s.ID, verify.State{})
+				}
+			}
+		}
+		for _, key := range slices.Sorted(maps.Keys(groupsByKey)) {
+			p.add(verify.Finding{Rule: verify.RuleIntegrity, Kind: kind, Key: []byte(key), Groups: groupsByKey[key]})
+		}
+	}
+	for _, s := range p.snapshots {
+		switch {
+		case s.damage == "":
+		case previous.snapshotOf(s).damage == "":
+			p.skip(s.ID, fmt.Errorf("one snapshot was damaged (%w), but that is not confirmed", s.damage))
+		default:
+			p.add(verify.Finding{
+				Rule: verify.RuleIntegrity, Kind: verify.DamagedDatabase, Subject: s.damage.Error(),
+				Groups: verify.AddToGroup(nil, s.ID, verify.State{}),
+			})
+		}
+	}
+}
+
+// compareAuth reports the differences among the members whose auth data is known to
+// be that after the entry at previous.logIndex.
+func (p *pass) compareAuth(previous *pass) {
+	if database.CompareAuth(p.sources()) == nil {
+		return
+	}
+	var stable []database.Source
+	for _, s := range p.snapshots {
+		if s.DB == nil {
+			continue
+		}
+		earlier := previous.snapshotOf(s)
+		if earlier.DB != nil && maps.Equal(earlier.Auth, s.Auth) && s.before.GetRaftAppliedIndex() >= previous.logIndex {
+			stable = append(stable, s.Source)
+		} else {
+			p.skip(s.ID, errAuthChanged)
+		}
+	}
+	for _, f := range database.CompareAuth(stable) {
+		p.add(f)
+	}
+}
+
+// cutAtSkewedRevisions sets UpTo to each member's revision after the same log entry.
+// It reports whether that is known for all.
+func (p *pass) cutAtSkewedRevisions(skewed cluster.RevisionsAtIndex) bool {
+	for _, s := range p.snapshots {
+		if skewed[s.ID].Epoch != s.epoch {
+			return false
+		}
+		if s.DB != nil {
+			s.UpTo = min(s.Revision, skewed[s.ID].Revision)
+		}
+	}
+	return true
+}
+
+// cutAtCommonRevision sets UpTo to the highest revision that all members have which
+// reached target. A member that has not reached it keeps its own revision.
+func (p *pass) cutAtCommonRevision(target monitor.StatusSample) {
+	common := int64(math.MaxInt64)
+	for _, s := range p.snapshots {
+		switch {
+		case s.DB == nil:
+		case s.Revision >= target.Revision:
+			common = min(common, s.Revision)
+		case s.before.GetRaftAppliedIndex() < target.RaftIndex:
+			p.skip(s.ID, errLagging)
+		case !p.metadata.has(verify.RuleRevision):
+			p.skip(s.ID, errBehind)
+		}
+	}
+	for _, s := range p.snapshots {
+		if s.DB != nil {
+			s.UpTo = min(s.Revision, common)
+		}
+	}
+}
+
+// checkLeases returns a notice if db has keys whose lease does not exist.
+func (r *run) checkLeases(db *database.DB, name string) (report.Notice, bool) {
+	orphans := db.KeysWithoutLease(r.Prefix)
+	if len(orphans) == 0 {
+		return report.Notice{}, false
+	}
+	keys := cli.ShellQuote(r.formatKey([]byte(orphans[0].Key), orphans[0].CreateRevision))
+	if len(orphans) > 1 {
+		keys += " and " + report.Plural(int64(len(orphans)-1), "other key")
+	}
+	return noticef(report.CodeOrphanedLeaseKeys, "In %s, the lease attached to %s no longer exists. Keys in this state "+
+		"never expire, so write or delete them.", name, keys), true
+}

@@ -1,0 +1,104 @@
+package check
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/scan"
+	"github.com/etcd-parallax/parallax/shadow/verify"
+)
+
+// BrokenReadWarning is the advice after a member has disconnected during a read.
+const BrokenReadWarning = "If the read crashed that member, reading the same keys again can crash another. " +
+	`Run "parallax check" without --read-keys to find the key.`
+
+// compareKeys runs one pass of the background scan.
+func (r *run) compareKeys(ctx context.Context, p *pass) {
+	// A page can be tried several times, and only its best try counts.
+	var best kvcheck.Result
+	flush := func() {
+		for _, f := range best.Differences {
+			for i, g := range f.Groups {
+				f.Groups[i] = g.WithoutValue(r.hashKey)
+			}
+			p.add(f)
+		}
+		best = kvcheck.Result{}
+	}
+	var numPages int64
+	result, err := scan.Pass{
+		Members:         r.client.Tracker,
+		Checker:         scan.NewChecker(r.rate(), r.client.Breaker),
+		Prefix:          r.Prefix,
+		SkewedRevisions: p.metadata.skewedRevisions,
+		OnPage: func(page kvcheck.Result, _ time.Time) {
+			if page.Verdict == verify.Divergent {
+				best = page
+			}
+			// A try that was shortened leaves the other keys to the next page.
+			best.Differences = slices.DeleteFunc(slices.Clone(best.Differences), func(f verify.Finding) bool {
+				return !page.Range.ContainsKey(f.Key)
+			})
+		},
+		BeforePage: func(ctx context.Context, sofar scan.Result) error {
+			if sofar.Pages > numPages {
+				numPages = sofar.Pages
+				flush()
+			}
+			if p.findings.IsDivergent(r.stopAt) {
+				return errStopped
+			}
+			r.progress.Estimate("compared "+report.Plural(sofar.Keys, "key"), sofar.Progress(), sofar.StartedAt)
+			return r.awaitSpareVoter(ctx, p)
+		},
+	}.Run(ctx, scan.Result{})
+	flush()
+
+	p.keys, p.revision = result.Keys, result.Revision
+	r.report.Scan.BytesRead += result.Bytes
+	if n := len(result.Oversized); n > 0 {
+		p.notices = append(p.notices, report.OversizedNotice(n, r.formatKey(result.Oversized[0], 0)))
+	}
+	if read, ok := r.client.Breaker.LastBrokenRead(); ok {
+		err = errStopped
+		p.notices = append(p.notices, noticef(report.CodeBrokenRead, "The scan was stopped: %s",
+			read.Describe(cli.RangeQuoter(r.redactor))).WithMembers(read.Member.ID.String()))
+	}
+	for _, id := range p.view.MemberIDs {
+		switch reason := result.Missed[id]; {
+		case err != nil:
+			p.skip(id, errStopped)
+		case reason == kvcheck.FutureRevision.Reason():
+			p.skip(id, errLagging)
+		case reason == kvcheck.Unreachable.Reason() || reason == kvcheck.EpochChanged.Reason():
+			p.skip(id, errors.New(reason.Message()))
+		case reason != "":
+			p.skip(id, lastingError{errors.New(reason.Message())})
+		case p.metadata.summary.LatestStatus[id].Revision > result.Revision && !p.metadata.has(verify.RuleRevision):
+			p.skip(id, errors.New("it has writes that no other member has applied"))
+		}
+	}
+}
+
+// awaitSpareVoter returns errStopped unless keys may be read within --wait.
+func (r *run) awaitSpareVoter(ctx context.Context, p *pass) error {
+	var status kvcheck.ReadStatus
+	etcdclient.PollUntil(ctx, r.memberWait(), func() bool {
+		status = r.client.Breaker.Status()
+		return status != kvcheck.NoSpareVoter
+	})
+	if status == kvcheck.NoSpareVoter {
+		p.notices = append(p.notices, noticef(report.CodeNoSpareVoter, "Not all keys were compared: %s. Omit "+
+			"--read-keys, or accept the risk of losing quorum with --force.", status.Reason().Message()))
+	}
+	if status != kvcheck.OK {
+		return errStopped
+	}
+	return nil
+}

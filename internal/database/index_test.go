@@ -1,0 +1,95 @@
+package database_test
+
+import (
+	"errors"
+	"maps"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/etcd-parallax/parallax/internal/database"
+	"github.com/etcd-parallax/parallax/shadow/verify"
+)
+
+// countIn counts sorted keys as etcd does.
+func countIn(t *testing.T, index []string) database.CountFunc {
+	return func(from, to string) (int, error) {
+		start, _ := slices.BinarySearch(index, from)
+		end, _ := slices.BinarySearch(index, to)
+		if to == "\x00" {
+			end = len(index)
+		}
+		if from == "" || to == "" || end < start || end-start > 2000 {
+			t.Fatalf("the range from %q to %q, with %d keys, is invalid or too large", from, to, end-start)
+		}
+		return end - start, nil
+	}
+}
+
+func TestCheckIndex_NamesEveryKey(t *testing.T) {
+	for seed := range uint64(1000) {
+		rng := rand.New(rand.NewPCG(seed, 0))
+		randomKey := func(length int) string {
+			key := make([]byte, length)
+			for i := range key {
+				key[i] = "\x00\x01a\xfe\xff"[rng.IntN(5)]
+			}
+			return string(key)
+		}
+		keys := map[string]bool{}
+		for range rng.IntN(30) {
+			keys[randomKey(1+rng.IntN(3))] = true
+		}
+
+		// Faults of both kinds could cancel each other out.
+		kind, prefix := []verify.Kind{verify.MissingRecord, verify.MissingIndexEntry}[seed%2], randomKey(rng.IntN(2))
+		db, want := &database.DB{}, map[string]verify.Kind{}
+		var index []string
+		for _, key := range slices.Sorted(maps.Keys(keys)) {
+			isFaulty := rng.IntN(5) == 0
+			db.Records = append(db.Records, &database.Record{
+				Key: key, Position: database.Position{IsTombstone: isFaulty && kind == verify.MissingRecord},
+			})
+			if !isFaulty || kind == verify.MissingRecord {
+				index = append(index, key)
+			}
+			if isFaulty && strings.HasPrefix(key, prefix) {
+				want[key] = kind
+			}
+		}
+		if got, err := db.CheckIndex([]byte(prefix), countIn(t, index)); err != nil || !maps.Equal(got, want) {
+			t.Fatalf("seed %d: got %q and the error %v, want %q", seed, got, err, want)
+		}
+	}
+}
+
+func TestCheckIndex_BoundsItsRequests(t *testing.T) {
+	db := must(read(encodeKeys(5000, 0)))
+	var index []string
+	for _, r := range db.Records {
+		index = append(index, r.Key)
+	}
+	index = append(index, "a", strings.Repeat("long", 1000))
+	got, err := db.CheckIndex(nil, countIn(t, index))
+	if !errors.Is(err, database.ErrIndexFaults) || len(got) != 1 || got["a"] != verify.MissingRecord {
+		t.Errorf("got %.20q and the error %v, want only the short key and %v", got, err, database.ErrIndexFaults)
+	}
+}
+
+func TestCheckIndex_FailedRequestIsNoEvidence(t *testing.T) {
+	db, count := &database.DB{Records: database.Records{{Key: "a"}, {Key: "c"}}}, countIn(t, []string{"a", "b", "c"})
+	for failing := 1; failing <= 20; failing++ {
+		var numRequests int
+		got, err := db.CheckIndex(nil, func(from, to string) (int, error) {
+			if numRequests++; numRequests == failing {
+				return 0, errors.New("compacted")
+			}
+			return count(from, to)
+		})
+		delete(got, "b")
+		if len(got) > 0 || (err != nil) != (numRequests >= failing) {
+			t.Errorf("request %d of %d failed: got %q and the error %v", failing, numRequests, got, err)
+		}
+	}
+}

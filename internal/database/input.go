@@ -1,0 +1,189 @@
+package database
+
+import (
+	"archive/zip"
+	"bufio"
+	"bytes"
+	"compress/flate"
+	"compress/gzip"
+	"context"
+	"crypto/sha256"
+	"errors"
+	"hash"
+	"io"
+	"math"
+	"os"
+	"path/filepath"
+	"slices"
+	"syscall"
+)
+
+// An input reads ahead in a snapshot, and computes its checksum.
+type input struct {
+	source   io.Reader
+	buffer   bytes.Buffer
+	checksum hash.Hash
+	size     int64 // the bytes read from source
+}
+
+func newInput(r io.Reader) *input { return &input{source: r, checksum: sha256.New()} }
+
+// peek returns the next n bytes without consuming them, or fewer and an error.
+func (in *input) peek(n uint64) ([]byte, error) {
+	if missing := int64(n) - int64(in.buffer.Len()); missing > 0 {
+		copied, err := io.CopyN(&in.buffer, in.source, missing)
+		in.size += copied
+		if errors.Is(err, io.EOF) {
+			err = ErrTruncated
+		}
+		if err != nil {
+			return in.buffer.Bytes(), err
+		}
+	}
+	return in.buffer.Bytes()[:n], nil
+}
+
+func (in *input) consume(n int) { in.checksum.Write(in.buffer.Next(n)) }
+
+// finish reads to the end, and verifies the checksum if there is one. Like etcd,
+// it recognizes a checksum by the bytes that do not fill a page.
+func (in *input) finish() (hasChecksum bool, err error) {
+	rest, err := in.peek(maxPageSize)
+	for err == nil {
+		in.consume(maxPageSize)
+		rest, err = in.peek(maxPageSize)
+	}
+	if !errors.Is(err, ErrTruncated) {
+		return false, err
+	}
+	in.consume(len(rest) - len(rest)%minPageSize)
+	if in.buffer.Len() > 0 && !bytes.Equal(in.buffer.Bytes(), in.checksum.Sum(nil)) {
+		return false, ErrChecksum
+	}
+	return in.buffer.Len() > 0, nil
+}
+
+// ResolvePath returns the path of the database file if path is an etcd data
+// directory, or its "member" subdirectory. Otherwise it returns path.
+func ResolvePath(path string) string {
+	for _, relativePath := range []string{"member/snap/db", "snap/db"} {
+		dbPath := filepath.Join(path, relativePath)
+		if _, err := os.Stat(dbPath); err == nil {
+			return dbPath
+		}
+	}
+	return path
+}
+
+// ReadFile is like [Read] for a file, which may be compressed with gzip or be the
+// only file in a zip archive. onProgress, if not nil, receives the number of bytes
+// of the file that have been read, and its size.
+func ReadFile(ctx context.Context, path string, pool *Pool, onProgress func(done, total int64)) (*DB, error) {
+	// Check the type first, because opening a named pipe would block.
+	info, err := os.Stat(path)
+	switch {
+	case err != nil:
+		return nil, err
+	case info.IsDir():
+		return nil, errors.New("it is a directory without member/snap/db; pass the paths of the snapshot files")
+	case !info.Mode().IsRegular():
+		return nil, errors.New("it is not a regular file; save the snapshot to a file first")
+	case info.Size() == 0:
+		return nil, DamageError("it is empty")
+	}
+	file, err := os.Open(path)
+	if err != nil {
+		return nil, err
+	}
+	defer file.Close()
+	if isLocked(file) {
+		return nil, errors.New(`it is in use by a running etcd; use "parallax check" for a running member`)
+	}
+
+	db, err := readCompressed(io.NewSectionReader(watchedFile{ctx, file, info.Size(), onProgress}, 0, info.Size()), pool)
+	_, isCorrupt := errors.AsType[flate.CorruptInputError](err)
+	for _, damage := range []error{io.ErrUnexpectedEOF, gzip.ErrChecksum, gzip.ErrHeader, zip.ErrChecksum, zip.ErrFormat} {
+		if isCorrupt || errors.Is(err, damage) {
+			return nil, damagef("it cannot be decompressed (%v)", err)
+		}
+	}
+	if err == nil {
+		db.IsCompressed = db.Size != info.Size()
+	}
+	return db, err
+}
+
+// isLocked reports whether a running etcd holds its lock on file. The lock of this
+// test is released at once, because it would block a member that is starting.
+func isLocked(file *os.File) bool {
+	fd := int(file.Fd())
+	err := syscall.Flock(fd, syscall.LOCK_SH|syscall.LOCK_NB)
+	_ = syscall.Flock(fd, syscall.LOCK_UN)
+	return errors.Is(err, syscall.EWOULDBLOCK)
+}
+
+func readCompressed(file *io.SectionReader, pool *Pool) (*DB, error) {
+	const bufferSize = 1 << 20
+	buffered := bufio.NewReaderSize(file, bufferSize)
+	// An error recurs with the next read.
+	switch magic, _ := buffered.Peek(2); string(magic) {
+	case "\x1f\x8b":
+		content, err := gzip.NewReader(buffered)
+		if err != nil {
+			return nil, err
+		}
+		return Read(content, pool)
+	case "PK":
+		// zip.NewReader loads the whole directory, which is short if there is one file.
+		limited := &limitedReaderAt{file, bufferSize}
+		archive, err := zip.NewReader(limited, file.Size())
+		if err != nil {
+			return nil, err
+		}
+		limited.remaining = math.MaxInt64
+		files := slices.DeleteFunc(archive.File, func(f *zip.File) bool { return f.Mode().IsDir() })
+		if len(files) != 1 {
+			return nil, errAmbiguousArchive
+		}
+		content, err := files[0].Open()
+		if err != nil {
+			return nil, err
+		}
+		defer content.Close()
+		return Read(content, pool)
+	}
+	return Read(buffered, pool)
+}
+
+var errAmbiguousArchive = errors.New("it is a zip archive that does not have exactly one file; extract the snapshot")
+
+type limitedReaderAt struct {
+	source    io.ReaderAt
+	remaining int64
+}
+
+func (r *limitedReaderAt) ReadAt(p []byte, offset int64) (int, error) {
+	r.remaining -= int64(len(p))
+	if r.remaining < 0 {
+		return 0, errAmbiguousArchive
+	}
+	return r.source.ReadAt(p, offset)
+}
+
+// A watchedFile reports the progress of reads, and fails them once ctx has ended.
+type watchedFile struct {
+	ctx        context.Context
+	file       *os.File
+	size       int64
+	onProgress func(done, total int64)
+}
+
+func (f watchedFile) ReadAt(p []byte, offset int64) (int, error) {
+	if err := f.ctx.Err(); err != nil {
+		return 0, err
+	}
+	if f.onProgress != nil {
+		f.onProgress(offset, f.size)
+	}
+	return f.file.ReadAt(p, offset)
+}

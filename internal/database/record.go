@@ -1,0 +1,242 @@
+package database
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/binary"
+	"hash/maphash"
+	"math"
+	"runtime/debug"
+	"sort"
+	"strings"
+
+	"google.golang.org/protobuf/encoding/protowire"
+)
+
+// seed never leaves the process, so a client cannot choose colliding values.
+var seed = maphash.MakeSeed()
+
+func hashBytes(data []byte) uint64 { return maphash.Bytes(seed, data) }
+
+// A Record is one version of a key, or the tombstone that marks its deletion. It
+// must not be modified, because databases share it.
+type Record struct {
+	Key string
+	Position
+	Content
+	CreateRevision, ModRevision int64
+}
+
+// Content is the part of a record that does not depend on revision numbers.
+type Content struct {
+	// ValueHash is comparable only within one process.
+	ValueHash      uint64
+	ValueSize      int
+	Version, Lease int64
+}
+
+// A Position is the key under which bbolt stores a record.
+type Position struct {
+	Revision    int64
+	subRevision uint32
+	IsTombstone bool
+}
+
+// parsePosition decodes an 8-byte revision, '_', an 8-byte sub-revision, and 't'
+// for a tombstone.
+func parsePosition(key []byte) (Position, bool) {
+	const size = 17
+	isTombstone := len(key) == size+1 && key[size] == 't'
+	if len(key) != size && !isTombstone || string(key[8:13]) != "_\x00\x00\x00\x00" {
+		return Position{}, false
+	}
+	p := Position{int64(binary.BigEndian.Uint64(key)), binary.BigEndian.Uint32(key[13:]), isTombstone}
+	return p, p.Revision >= 0
+}
+
+// Compare returns a negative number if p was written before other, a positive one
+// if it was written after it, and otherwise zero.
+func (p Position) Compare(other Position) int {
+	return cmp.Or(cmp.Compare(p.Revision, other.Revision), cmp.Compare(p.subRevision, other.subRevision))
+}
+
+// equal reports whether two records of a key, which may be nil, look the same to
+// a client.
+func (r *Record) equal(other *Record) bool {
+	if r == other || r == nil || other == nil {
+		return r == other
+	}
+	normalized := *other
+	normalized.subRevision = r.subRevision
+	return *r == normalized
+}
+
+// Records is a list that is sorted by key, and then in the order of writing.
+type Records []*Record
+
+// WithPrefix returns the part of rs whose keys start with prefix.
+func (rs Records) WithPrefix(prefix []byte) Records {
+	rs = rs[sort.Search(len(rs), func(i int) bool { return rs[i].Key >= string(prefix) }):]
+	return rs[:sort.Search(len(rs), func(i int) bool { return !strings.HasPrefix(rs[i].Key, string(prefix)) })]
+}
+
+// Live returns a new list with the last record of each key that is not deleted.
+func (rs Records) Live() Records {
+	var live Records
+	for i, r := range rs {
+		if !r.IsTombstone && (i+1 == len(rs) || rs[i+1].Key != r.Key) {
+			live = append(live, r)
+		}
+	}
+	return live
+}
+
+// Latest returns the last record of key, or nil if the key does not exist.
+func (rs Records) Latest(key string) *Record {
+	h, _ := rs.WithPrefix([]byte(key)).cut(key)
+	return h.at(math.MaxInt64)
+}
+
+// cut splits off the leading records that belong to key.
+func (rs Records) cut(key string) (history, Records) {
+	n := 0
+	for n < len(rs) && rs[n].Key == key {
+		n++
+	}
+	return history(rs[:n]), rs[n:]
+}
+
+// A history holds the records of one key, oldest first.
+type history []*Record
+
+// countUpTo returns the number of records at or before revision.
+func (h history) countUpTo(revision int64) int {
+	return sort.Search(len(h), func(i int) bool { return h[i].Revision > revision })
+}
+
+// at returns what a read at revision would return, which is nil for no key.
+func (h history) at(revision int64) *Record {
+	if n := h.countUpTo(revision); n > 0 && !h[n-1].IsTombstone {
+		return h[n-1]
+	}
+	return nil
+}
+
+// DefaultMemoryLimit is the recommended argument of [NewPool]. It is enough for
+// about two million records.
+const DefaultMemoryLimit = 1 << 30
+
+// A Pool stores each distinct record once, so that the databases of healthy members
+// share most of their memory. It is not safe for concurrent use.
+type Pool struct {
+	// Values receives the value of each record that is one of its keys, when that
+	// record is read again. It may be nil.
+	Values map[*Record][]byte
+
+	records          map[recordID]*Record
+	usedBytes, limit int64
+	// added holds the records that the current Read has added.
+	added []recordID
+}
+
+type recordID struct {
+	Position
+	hash uint64
+}
+
+// NewPool returns a pool for a process that may use memoryLimit bytes. The pool
+// takes about two thirds, and leaves the rest for buffers and garbage.
+func NewPool(memoryLimit int64) *Pool {
+	return &Pool{records: map[recordID]*Record{}, limit: memoryLimit}
+}
+
+func (p *Pool) isFull() bool { return p.usedBytes > p.limit/3*2 }
+
+// maxPageBytes limits a page with its overflow, which must be buffered as a whole.
+func (p *Pool) maxPageBytes() int64 { return p.limit / 12 }
+
+// LimitMemory makes the garbage collector keep the process within the limit of p,
+// and close to what it needs: records never become garbage. It returns a function
+// that restores the settings.
+func (p *Pool) LimitMemory() (restore func()) {
+	const gcPercent, minLimit = 50, 64 << 20
+	oldPercent, oldLimit := debug.SetGCPercent(gcPercent), debug.SetMemoryLimit(max(p.limit, minLimit))
+	return func() {
+		debug.SetGCPercent(oldPercent)
+		debug.SetMemoryLimit(oldLimit)
+	}
+}
+
+// intern returns the record for an encoded mvccpb.KeyValue, or nil if that is malformed.
+func (p *Pool) intern(position Position, encoded []byte) *Record {
+	id := recordID{position, hashBytes(encoded)}
+	known := p.records[id]
+	if _, isWanted := p.Values[known]; known != nil && !isWanted {
+		return known
+	}
+
+	var key, value []byte
+	r := &Record{Position: position}
+	if !decode(encoded, &key, &r.CreateRevision, &r.ModRevision, &r.Version, &value, &r.Lease) {
+		return nil
+	}
+	if known != nil {
+		p.usedBytes += int64(len(value) - len(p.Values[known]))
+		p.Values[known] = bytes.Clone(value)
+		return known
+	}
+
+	r.Key, r.ValueHash, r.ValueSize = string(key), hashBytes(value), len(value)
+	p.records[id], p.added = r, append(p.added, id)
+	p.usedBytes += bytesPerRecord + int64(len(key))
+	return r
+}
+
+const bytesPerRecord = 176
+
+// dropUnused forgets the records that were added from free pages. used must be in the
+// order of writing.
+func (p *Pool) dropUnused(used []*Record) {
+	for _, id := range p.added {
+		i := sort.Search(len(used), func(i int) bool { return used[i].Compare(id.Position) >= 0 })
+		if r := p.records[id]; i == len(used) || used[i] != r {
+			p.usedBytes -= bytesPerRecord + int64(len(r.Key))
+			delete(p.records, id)
+		}
+	}
+	p.added = nil
+}
+
+// decode parses a protobuf message without copying. It stores field number i+1 in
+// fields[i], which is an *int64, a *[]byte, or a func([]byte) bool for a repeated
+// or nested field. Like the decoder of etcd 3.5, and unlike package proto, it
+// rejects a known field that has the wrong wire type.
+func decode(message []byte, fields ...any) (isValid bool) {
+	for len(message) > 0 {
+		number, wireType, size := protowire.ConsumeField(message)
+		if size < 0 || !number.IsValid() {
+			return false
+		}
+		_, _, tagSize := protowire.ConsumeTag(message)
+		encoded := message[tagSize:size]
+		message = message[size:]
+		if int(number) > len(fields) {
+			continue
+		}
+
+		integer, _ := protowire.ConsumeVarint(encoded)
+		data, _ := protowire.ConsumeBytes(encoded)
+		switch field := fields[number-1].(type) {
+		case *int64:
+			*field, isValid = int64(integer), wireType == protowire.VarintType
+		case *[]byte:
+			*field, isValid = data, wireType == protowire.BytesType
+		case func([]byte) bool:
+			isValid = wireType == protowire.BytesType && field(data)
+		}
+		if !isValid {
+			return false
+		}
+	}
+	return true
+}

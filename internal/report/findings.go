@@ -1,0 +1,203 @@
+package report
+
+import (
+	"cmp"
+	"encoding/hex"
+	"maps"
+	"math"
+	"slices"
+	"strconv"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/shadow/verify"
+)
+
+// Findings collects findings for a [Report]. It counts all of them, but keeps only
+// some. The zero value keeps all. It is not safe for concurrent use.
+type Findings struct {
+	// MaxPerKind limits the findings of each kind that are listed, so that a flood of
+	// one kind cannot hide another. Zero means no limit.
+	MaxPerKind int
+	// Majorities holds each distinct set of members that formed a majority.
+	Majorities [][]quorum.MemberID
+
+	listed []verify.Finding
+	counts DifferenceCounts
+	// divergent holds the counts of the members that differ from a majority.
+	divergent map[quorum.MemberID]DifferenceCounts
+	// tied holds the members that are part of a finding without a majority.
+	tied map[quorum.MemberID]bool
+}
+
+// Add adds a finding that has been judged, and has digests in place of values.
+func (s *Findings) Add(f verify.Finding) {
+	if s.counts == nil {
+		s.counts, s.divergent, s.tied = DifferenceCounts{}, map[quorum.MemberID]DifferenceCounts{}, map[quorum.MemberID]bool{}
+	}
+	kind := DifferenceType(f.Kind)
+	s.counts[kind]++
+	if kind != MoreKeys && (s.MaxPerKind == 0 || s.counts[kind] <= int64(s.MaxPerKind)) {
+		s.listed = append(s.listed, f)
+	}
+	for _, id := range f.Suspects() {
+		if len(f.Divergent) == 0 {
+			s.tied[id] = true
+		} else {
+			s.divergent[id] = addCounts(s.divergent[id], DifferenceCounts{kind: 1})
+		}
+	}
+	if majority := f.Majority(); majority != nil {
+		isSame := func(known []quorum.MemberID) bool { return slices.Equal(known, majority.Members) }
+		if !slices.ContainsFunc(s.Majorities, isSame) {
+			s.Majorities = append(s.Majorities, majority.Members)
+		}
+	}
+}
+
+func addCounts(sum, counts DifferenceCounts) DifferenceCounts {
+	if sum == nil {
+		sum = DifferenceCounts{}
+	}
+	for kind, n := range counts {
+		sum[kind] += n
+	}
+	return sum
+}
+
+// IsEmpty reports whether no finding has been added.
+func (s *Findings) IsEmpty() bool { return len(s.counts) == 0 }
+
+// IsDivergent reports whether a member is damaged, or differs from a majority.
+func (s *Findings) IsDivergent(id quorum.MemberID) bool { return s.divergent[id] != nil }
+
+// Covers reports whether s says as much as other: it has a finding if other does, and
+// a key or another kind of difference for every member for which other does.
+func (s *Findings) Covers(other *Findings) bool {
+	for id, counts := range other.divergent {
+		for kind := range counts {
+			isKey := DifferenceCounts{kind: 1}.TotalKeys() > 0
+			if s.divergent[id][kind] == 0 && (!isKey || s.divergent[id].TotalKeys() == 0) {
+				return false
+			}
+		}
+	}
+	return !s.IsEmpty() || other.IsEmpty()
+}
+
+// FileID returns the ID that stands in a finding for r.Snapshots[i] of a report r.
+func FileID(i int) quorum.MemberID { return math.MaxUint64 - quorum.MemberID(i) }
+
+func (r *Report) snapshot(id quorum.MemberID) *Snapshot {
+	if i := math.MaxUint64 - id; i < quorum.MemberID(len(r.Snapshots)) {
+		return &r.Snapshots[i]
+	}
+	return nil
+}
+
+// A KeyFormatter returns a key in its redacted and printable form. createRevision
+// is zero if it is unknown.
+type KeyFormatter func(key []byte, createRevision int64) string
+
+// AddFindings adds the differences in s, and updates the status of r and of the
+// members and files that it lists.
+func (r *Report) AddFindings(s *Findings, formatKey KeyFormatter) {
+	if s.IsEmpty() {
+		return
+	}
+	r.Status = StatusDivergent
+	r.DifferenceCounts = addCounts(r.DifferenceCounts, s.counts)
+	for _, f := range s.listed {
+		r.Differences = append(r.Differences, r.difference(f, formatKey))
+		if f.Kind == verify.RevisionOffset && f.Majority() != nil {
+			r.setRevisionOffsets(f)
+		}
+	}
+	for i := range r.Snapshots {
+		if s.tied[FileID(i)] || s.IsDivergent(FileID(i)) {
+			r.Snapshots[i].Status = SnapshotDivergent
+		}
+	}
+	for id, counts := range s.divergent {
+		if m := r.Member(id.String()); m != nil {
+			m.Status, m.DifferenceCounts = MemberDivergent, addCounts(m.DifferenceCounts, counts)
+		}
+	}
+
+	tied, _ := r.splitSources(slices.Collect(maps.Keys(s.tied)))
+	for _, id := range tied {
+		if m := r.Member(id); m != nil && m.Status != MemberDivergent {
+			m.Status = MemberConflicting
+		}
+	}
+	if len(tied) > 0 && !r.HasNotice(CodeNoMajority) {
+		r.Warn(Noticef(CodeNoMajority, "The members have different data and no majority agrees, so Parallax cannot "+
+			"determine which have diverged.").WithMembers(tied...))
+	}
+}
+
+func (r *Report) setRevisionOffsets(f verify.Finding) {
+	for _, g := range f.Groups {
+		for _, id := range g.Members {
+			if m := r.Member(id.String()); m != nil {
+				m.RevisionOffset = g.Revision - f.Majority().Revision
+			}
+		}
+	}
+}
+
+// splitSources divides ids into members and files, and sorts each by name.
+func (r *Report) splitSources(ids []quorum.MemberID) (memberIDs, fileNames []string) {
+	for _, id := range ids {
+		if file := r.snapshot(id); file != nil {
+			fileNames = append(fileNames, file.Name)
+		} else {
+			memberIDs = append(memberIDs, id.String())
+		}
+	}
+	slices.Sort(fileNames)
+	slices.SortFunc(memberIDs, func(a, b string) int {
+		names := r.MemberNames([]string{a, b})
+		return cmp.Or(cmp.Compare(names[0], names[1]), cmp.Compare(a, b))
+	})
+	return memberIDs, fileNames
+}
+
+// SourceNames returns the sorted names of the members among ids, and then of the files.
+func (r *Report) SourceNames(ids []quorum.MemberID) []string {
+	memberIDs, fileNames := r.splitSources(ids)
+	return append(r.MemberNames(memberIDs), fileNames...)
+}
+
+func (r *Report) difference(f verify.Finding, formatKey KeyFormatter) Difference {
+	d := Difference{Type: DifferenceType(f.Kind), ComparedAtRevision: f.Revision, NonKeySubject: f.Subject}
+	d.DivergentMemberIDs, d.DivergentSnapshotNames = r.splitSources(f.Divergent)
+	if len(f.Key) > 0 {
+		d.Key = formatKey(f.Key, f.MaxCreateRevision())
+	}
+	for _, g := range f.Groups {
+		group := AgreeingGroup{Record: keyMetadata(g.State), DataDescription: DescribeState(f.Rule, g.State)}
+		group.MemberIDs, group.SnapshotNames = r.splitSources(g.Members)
+		if f.Rule == verify.RuleRevision {
+			group.StoreRevision = g.Revision
+		}
+		d.AgreeingGroups = append(d.AgreeingGroups, group)
+	}
+	return d
+}
+
+func keyMetadata(s verify.State) *KeyMetadata {
+	if s.KV == nil {
+		return nil
+	}
+	record := &KeyMetadata{
+		ValueSizeBytes: s.Digest.Size,
+		ValueHash:      hex.EncodeToString(s.Digest.Hash[:]),
+		CreateRevision: s.KV.CreateRevision,
+		ModRevision:    s.KV.ModRevision,
+		Version:        s.KV.Version,
+	}
+	if s.KV.Lease != 0 {
+		record.Lease = strconv.FormatUint(uint64(s.KV.Lease), 16)
+	}
+	return record
+}

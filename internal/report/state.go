@@ -1,0 +1,70 @@
+package report
+
+import (
+	"fmt"
+
+	"github.com/etcd-parallax/parallax/shadow/verify"
+)
+
+// DescribeState returns a phrase that follows the names of the members that returned the
+// given state to a check, such as "has the lease". It never includes a key or a
+// value.
+func DescribeState(rule verify.Rule, s verify.State) string {
+	switch rule {
+	case verify.RuleKey:
+		return DescribeKeyMetadata(keyMetadata(s))
+	case verify.RuleAuth:
+		return describeAuth(s)
+	case verify.RuleIntegrity:
+		return "has the damage"
+	case verify.RuleRevision:
+		return describeRevision(s)
+	case verify.RuleLease:
+		if s.LeaseTTL != 0 {
+			return fmt.Sprintf("has the lease with a TTL of %ds", s.LeaseTTL)
+		}
+		if s.HasLease {
+			return "has the lease"
+		}
+		return "does not have the lease"
+	case verify.RuleMembership:
+		return describeMemberListEntry(s.Entry)
+	}
+	return ""
+}
+
+func describeRevision(s verify.State) string {
+	switch s.IndexKind {
+	case verify.CommitIndex:
+		return fmt.Sprintf("revision %d at raft commit index %d", s.Revision, s.Index)
+	case verify.AppliedIndex:
+		return fmt.Sprintf("revision %d at raft applied index %d", s.Revision, s.Index)
+	}
+	return fmt.Sprintf("revision %d after applying raft entry %d", s.Revision, s.Index)
+}
+
+func describeMemberListEntry(entry verify.MemberListEntry) string {
+	text := "does not list the member"
+	switch entry.Role {
+	case verify.Voter:
+		text = "lists the member as a voter"
+	case verify.Learner:
+		text = "lists the member as a learner"
+	}
+	if entry.PeerURLsDiffer {
+		text += " with peer URLs " + entry.PeerURLs
+	}
+	return text
+}
+
+func describeAuth(s verify.State) string {
+	switch {
+	case s.IsAbsent():
+		return "does not have it"
+	case s.IsAuthEnabled:
+		return "has authentication enabled"
+	case s.Revision != 0:
+		return fmt.Sprintf("is at auth revision %d", s.Revision)
+	}
+	return fmt.Sprintf("has grants with hash %.4x", s.Digest.Hash)
+}

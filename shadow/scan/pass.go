@@ -1,0 +1,374 @@
+// Package scan compares every key on every member of an etcd cluster, in little
+// memory.
+//
+// A [Pass] walks a cursor through the key space, and compares each page in the
+// same way as a sampled key. A page gets a few tries. A member that misses it is
+// not covered by the pass, and the pass goes on. A [Scanner] repeats passes in
+// the background. See "Full scan" in docs/design/detection.md.
+package scan
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/verify"
+)
+
+const (
+	// maxPageKeys is the largest key limit of a request. A member builds the whole
+	// response before Parallax can reject it as too large, and its heap grows by
+	// about four times that size.
+	maxPageKeys = 50
+	// targetPageBytes lets a response fit into the largest buffer that gRPC reuses.
+	targetPageBytes = 900 << 10
+	// maxPageBytes bounds a page whose records are all as large as the largest so far.
+	maxPageBytes = 64 << 20
+
+	// A page is tried maxTries times with a doubling delay, or until its requests
+	// have taken as long as readTimeout twice.
+	maxTries      = 5
+	minRetryDelay = 200 * time.Millisecond
+	readTimeout   = 10 * time.Second
+
+	emptyStoreRevision = 1
+)
+
+// RateLimit returns the limit of a scan for each member: bytesPerSecond, and 100
+// reads per second. If bytesPerSecond is not positive, neither is limited.
+func RateLimit(bytesPerSecond int64) kvcheck.RateLimit {
+	const readsPerSecond, unlimited = 100, 1e12
+	if bytesPerSecond <= 0 {
+		return kvcheck.RateLimit{ReadsPerSecond: unlimited, BytesPerSecond: unlimited}
+	}
+	return kvcheck.RateLimit{ReadsPerSecond: readsPerSecond, BytesPerSecond: float64(bytesPerSecond)}
+}
+
+// NewChecker returns a checker with the timeout and the [RateLimit] of a scan.
+func NewChecker(bytesPerSecond int64, breaker *kvcheck.Breaker) *kvcheck.Checker {
+	checker := kvcheck.NewChecker(RateLimit(bytesPerSecond), breaker)
+	checker.ReadTimeout = readTimeout
+	return checker
+}
+
+// A Pass describes one comparison of all keys. Only Prefix is optional.
+type Pass struct {
+	Members *cluster.Tracker
+	Checker *kvcheck.Checker
+	// Prefix selects the keys that start with it.
+	Prefix []byte
+	// SkewedRevisions returns each member's revision after the same log entry. It
+	// returns nil unless those are known to differ and could be determined.
+	SkewedRevisions func(context.Context, []*cluster.Member) cluster.RevisionsAtIndex
+	// BeforePage is called with the result so far before each try of a page. While
+	// the checker refuses reads, it must block or return an error, which ends the pass.
+	BeforePage func(context.Context, Result) error
+	// OnPage receives the outcome of each try, so it may see a key repeatedly.
+	OnPage func(page kvcheck.Result, requestedAt time.Time)
+}
+
+// A Result describes a pass. The divergent keys themselves go to [Pass.OnPage].
+type Result struct {
+	// StartedAt precedes all requests. The pass covers every write that two members
+	// had applied by then.
+	StartedAt time.Time
+	// Revision is the latest revision that was chosen for a page.
+	Revision int64
+	// Bytes is the size of the responses of all members.
+	Keys, DivergentKeys, Pages, Bytes int64
+	// Missed holds the reason for each member that the pass does not cover.
+	Missed map[quorum.MemberID]kvcheck.Reason
+	// Oversized lists up to 100 keys whose values are too large to read. The rest of
+	// their records was compared.
+	Oversized [][]byte
+
+	expectedKeys int64
+	// epochs holds the connection of each member at the start.
+	epochs    map[quorum.MemberID]uint64
+	splitKeys [][]byte
+}
+
+// Progress estimates the fraction of the keys, from 0 to 1, that were compared.
+func (r Result) Progress() float64 {
+	return float64(r.Keys) / float64(max(r.Keys, r.expectedKeys)+1)
+}
+
+// A walk holds the state of a running [Pass].
+type walk struct {
+	Pass
+	Result
+	splitter splitter
+	// limit is the key limit of the next page.
+	limit         int64
+	largestRecord int64
+	// failures counts the consecutive tries that each member has failed.
+	failures map[quorum.MemberID]int
+	// timeouts counts each member's timeouts in the whole pass.
+	timeouts map[quorum.MemberID]int64
+}
+
+// Run performs the pass. The result of the previous pass, if not zero, spares the
+// members some work. An error comes from BeforePage or ctx, and means that no
+// member is covered.
+func (p Pass) Run(ctx context.Context, previous Result) (Result, error) {
+	w := &walk{Pass: p, limit: maxPageKeys}
+	w.failures, w.timeouts = map[quorum.MemberID]int{}, map[quorum.MemberID]int64{}
+	w.splitter.splitKeys = slices.Clone(previous.splitKeys)
+	w.Result = Result{
+		StartedAt:    time.Now(),
+		Missed:       map[quorum.MemberID]kvcheck.Reason{},
+		expectedKeys: previous.Keys,
+		epochs:       map[quorum.MemberID]uint64{},
+	}
+	for _, m := range p.Members.View().Members {
+		w.epochs[m.ID] = m.Epoch()
+		if !isReachable(m) {
+			w.miss(m.ID, kvcheck.Unreachable.Reason())
+		}
+	}
+	highest := w.chooseRevision(ctx)
+	if w.Revision == emptyStoreRevision && highest == emptyStoreRevision {
+		return w.Result, ctx.Err()
+	}
+
+	cursor, end := p.Prefix, kvcheck.PrefixEnd(p.Prefix)
+	if len(cursor) == 0 {
+		cursor = []byte{0}
+	}
+	for cursor != nil && isBeforeEnd(cursor, end) {
+		if len(w.membersToRead()) < 2 || w.Revision == 0 {
+			w.missAll(kvcheck.TooFewMembers)
+			break
+		}
+		keys := w.nextRange(cursor, end)
+		page, err := w.comparePage(ctx, keys)
+		if err != nil {
+			return w.Result, err
+		}
+		w.observe(keys, page)
+		cursor = page.Range.ExclusiveEnd()
+	}
+	w.splitKeys = w.splitter.splitKeys
+	return w.Result, ctx.Err()
+}
+
+// chooseRevision sets w.Revision to the newest that two members have reached, and
+// returns the highest of all. Any two members can have shown a mismatch, which a
+// pass at the revision of a lagging third would seem to refute.
+func (w *walk) chooseRevision(ctx context.Context) (highest int64) {
+	members := w.membersToRead()
+	revisions := w.Checker.CurrentRevisions(ctx, members, true)
+	for i, m := range members {
+		revisions[i] = cmp.Or(revisions[i], m.LastProbe().Status.GetHeader().GetRevision())
+	}
+	if len(revisions) < 2 {
+		return 0
+	}
+	slices.Sort(revisions)
+	w.Revision = max(w.Revision, revisions[len(revisions)-2])
+	return revisions[len(revisions)-1]
+}
+
+func isReachable(m *cluster.Member) bool {
+	return m.Epoch() != 0 && m.LastProbe().Reachable && m.LastProbe().Status != nil
+}
+
+// membersToRead includes members that have missed a page, because they may differ
+// on another, unless they would hold up the pass.
+func (w *walk) membersToRead() []*cluster.Member {
+	return slices.DeleteFunc(slices.Clone(w.Members.View().Members), func(m *cluster.Member) bool {
+		failsSlowly := w.Missed[m.ID] != "" && w.failures[m.ID] > 0 && w.Checker.Cooldown(m) > 0
+		return !isReachable(m) || failsSlowly || w.failures[m.ID] >= 2*maxTries || w.timesOutOnMostPages(m.ID)
+	})
+}
+
+func (w *walk) timesOutOnMostPages(id quorum.MemberID) bool {
+	return w.timeouts[id] > maxTries+w.Pages/2
+}
+
+func (w *walk) miss(id quorum.MemberID, reason kvcheck.Reason) {
+	w.Missed[id] = cmp.Or(w.Missed[id], reason)
+}
+
+func (w *walk) missAll(reason kvcheck.Reason) {
+	for id := range w.epochs {
+		w.miss(id, reason)
+	}
+}
+
+// nextRange returns the range of the page at cursor. etcd walks its index to the
+// end of a range regardless of the limit, which matters unless there are few keys.
+func (w *walk) nextRange(cursor, end []byte) kvcheck.Range {
+	pageEnd := fallbackRangeEnd(cursor)
+	if w.expectedKeys > splitKeyThreshold {
+		pageEnd = w.splitter.nextEnd(cursor, w.limit)
+	}
+	if pageEnd == nil || !isBeforeEnd(pageEnd, end) {
+		pageEnd = end
+	}
+	if pageEnd == nil {
+		pageEnd = []byte{0}
+	}
+	return kvcheck.Range{Key: cursor, End: pageEnd}
+}
+
+// comparePage compares the first keys of a range. It retries for the members that
+// are still covered.
+func (w *walk) comparePage(ctx context.Context, keys kvcheck.Range) (kvcheck.Result, error) {
+	var spent time.Duration
+	for try := 1; ; {
+		if err := w.BeforePage(ctx, w.Result); err != nil {
+			return kvcheck.Result{}, err
+		}
+		requestedAt := time.Now()
+		page := w.read(ctx, keys)
+		w.OnPage(page, requestedAt)
+		if ctx.Err() != nil {
+			return page, ctx.Err()
+		}
+		if wasRefused(page) {
+			sleep(ctx, minRetryDelay)
+			continue
+		}
+
+		spent += time.Since(requestedAt)
+		failed := w.judge(page)
+		isCompacted := kvcheck.AnyHasStatus(page.Responses, kvcheck.Compacted)
+		if len(failed) == 0 && !isCompacted || try == maxTries || spent >= 2*readTimeout {
+			maps.Copy(w.Missed, failed)
+			return page, nil
+		}
+		if !isCompacted || try > 1 {
+			sleep(ctx, minRetryDelay<<(try-1))
+		}
+		if isCompacted {
+			w.chooseRevision(ctx)
+		}
+		if kvcheck.AnyHasStatus(page.Responses, kvcheck.Timeout) {
+			w.limit = 1
+		}
+		try++
+	}
+}
+
+// wasRefused reports whether a request was not sent, through no member's fault.
+func wasRefused(page kvcheck.Result) bool {
+	refusals := []kvcheck.ReadStatus{kvcheck.Paused, kvcheck.NoSpareVoter, kvcheck.ReadsSuspended}
+	return slices.ContainsFunc(refusals, func(status kvcheck.ReadStatus) bool {
+		return page.Reason == status.Reason() || kvcheck.AnyHasStatus(page.Responses, status)
+	})
+}
+
+// read compares a page once, and shrinks it until the responses fit.
+func (w *walk) read(ctx context.Context, keys kvcheck.Range) kvcheck.Result {
+	members := w.membersToRead()
+	keys.Revision = w.Revision
+	opts := kvcheck.Options{Limit: w.limit, IgnoreBackoff: true}
+	for {
+		page := w.Checker.CompareAtIndex(ctx, members, keys, opts, w.SkewedRevisions)
+		if len(page.Responses) == 0 {
+			page = w.Checker.Compare(ctx, members, keys, opts)
+		}
+		for _, resp := range page.Responses {
+			w.Bytes += int64(resp.Bytes)
+		}
+		if opts.KeysOnly || !kvcheck.AnyHasStatus(page.Responses, kvcheck.ResourceExhausted) {
+			w.limit = opts.Limit
+			return page
+		}
+		opts.KeysOnly = opts.Limit == 1
+		opts.Limit = (opts.Limit + 3) / 4
+	}
+}
+
+// judge returns the members that are still covered but were not compared on page.
+func (w *walk) judge(page kvcheck.Result) map[quorum.MemberID]kvcheck.Reason {
+	failed := map[quorum.MemberID]kvcheck.Reason{}
+	for id := range w.epochs {
+		failed[id] = kvcheck.Unreachable.Reason()
+	}
+	numRead := len(kvcheck.SuccessfulResponses(page.Responses))
+	isUnconfirmed := page.Reason != "" && kvcheck.HasMismatch(page.Responses)
+	for _, resp := range page.Responses {
+		id := resp.MemberID
+		w.failures[id]++
+		if resp.Status == kvcheck.OK {
+			w.failures[id] = 0
+		}
+		if resp.Status == kvcheck.Timeout {
+			w.timeouts[id]++
+		}
+		if w.timesOutOnMostPages(id) {
+			w.miss(id, kvcheck.Timeout.Reason())
+		}
+		// A difference omits the members that missed the confirming round.
+		omitsMember := func(f verify.Finding) bool { return !slices.Contains(f.Members(), id) }
+		switch {
+		case resp.Status == kvcheck.PermissionDenied && numRead > 0:
+			failed[id] = kvcheck.AuthDiverged
+		case resp.Status != kvcheck.OK:
+			failed[id] = resp.Status.Reason()
+		case resp.Epoch != w.epochs[id]:
+			w.miss(id, kvcheck.EpochChanged.Reason())
+		case len(resp.AmbiguousKeys) > 0:
+			failed[id] = kvcheck.InvalidResponse.Reason()
+		case numRead < 2:
+			failed[id] = kvcheck.TooFewMembers
+		case isUnconfirmed || slices.ContainsFunc(page.Differences, omitsMember):
+			failed[id] = kvcheck.NotConfirmed
+		default:
+			delete(failed, id)
+		}
+	}
+	maps.DeleteFunc(failed, func(id quorum.MemberID, _ kvcheck.Reason) bool { return w.Missed[id] != "" })
+	return failed
+}
+
+// observe counts a page for which keys was requested, and sizes the next one.
+func (w *walk) observe(keys kvcheck.Range, page kvcheck.Result) {
+	var fullest kvcheck.Response
+	responses := kvcheck.SuccessfulResponses(page.Responses)
+	for _, resp := range responses {
+		if len(resp.KVs) >= len(fullest.KVs) {
+			fullest = resp
+		}
+	}
+	numKeys := int64(len(fullest.KVs))
+	w.splitter.observePage(fullest.KVs, keys.ExclusiveEnd(), fullest.Count-numKeys)
+	w.expectedKeys = max(w.expectedKeys, w.Keys+fullest.Count)
+	w.Pages++
+	w.DivergentKeys += int64(len(page.Differences))
+	if len(responses) > 1 {
+		w.Keys += int64(page.NumKeys())
+	}
+
+	const maxOversized = 100
+	for _, kv := range fullest.KVs {
+		w.largestRecord = max(w.largestRecord, int64(len(kv.Key)+len(kv.Value)))
+		if page.KeysOnly {
+			w.largestRecord = cluster.MaxResponseBytes
+		}
+		if page.KeysOnly && len(w.Oversized) < maxOversized {
+			w.Oversized = append(w.Oversized, bytes.Clone(kv.Key[:min(len(kv.Key), maxBoundaryKeyLen)]))
+		}
+	}
+	w.limit = min(4*w.limit, maxPageKeys, maxPageBytes/max(1, w.largestRecord))
+	if numKeys > 0 {
+		const pagesPerSecond = 8
+		target := min(targetPageBytes, int64(w.Checker.RateLimit().BytesPerSecond/pagesPerSecond))
+		w.limit = max(1, min(w.limit, target*numKeys/max(1, int64(fullest.Bytes))))
+	}
+}
+
+func sleep(ctx context.Context, d time.Duration) {
+	select {
+	case <-ctx.Done():
+	case <-time.After(d):
+	}
+}

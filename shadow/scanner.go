@@ -1,0 +1,55 @@
+package shadow
+
+import (
+	"context"
+	"slices"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/scan"
+)
+
+// newScanner returns the background scan. d.incident must be set.
+func (d *Detector) newScanner(cfg Config) *scan.Scanner {
+	d.scanChecker = scan.NewChecker(cfg.Limits.ScanBytesPerSecond, d.breaker)
+	d.scanChecker.Guard = d.guard
+	d.scanChecker.OnMismatch = d.incident.RecordMismatch
+	return scan.New(scan.Config{
+		Pass: scan.Pass{
+			Members:         d.members,
+			Checker:         d.scanChecker,
+			SkewedRevisions: d.skewedRevisions,
+			OnPage:          d.incident.RecordResult,
+		},
+		Incident:   d.incident,
+		BlockedBy:  d.blockingAlarm,
+		Interval:   cfg.ScanInterval,
+		Registerer: cfg.Registerer,
+	})
+}
+
+// onAlarm starts a scan after a CORRUPT alarm, because the operator needs to know
+// which keys differ before disarming it.
+func (d *Detector) onAlarm(alarmType string) {
+	if alarmType == "CORRUPT" {
+		d.scanner.Trigger()
+	}
+}
+
+// blockingAlarm holds the scan during a NOSPACE alarm. The operator then
+// defragments the members, which do not respond in the meantime.
+func (d *Detector) blockingAlarm() kvcheck.Reason {
+	for _, alarmTypes := range d.monitor.Alarms() {
+		if slices.Contains(alarmTypes, "NOSPACE") {
+			return kvcheck.NoSpaceAlarm
+		}
+	}
+	return ""
+}
+
+func (d *Detector) skewedRevisions(ctx context.Context, members []*cluster.Member) cluster.RevisionsAtIndex {
+	if !d.incident.HasRevisionSkew() {
+		return nil
+	}
+	return d.monitor.RevisionsAtIndex(ctx, members)
+}
