@@ -84,6 +84,33 @@ linters:
           files: ["${base-path}/shadow/guarantee/**", "!$test"]
           deny:
             - {pkg: github.com/etcd-parallax/parallax/shadow/incident, desc: a violation never opens an incident}
+        # Imports also point downward between the directories of internal.
+        database:
+          list-mode: lax
+          files: ["${base-path}/internal/database/**", "!$test"]
+          deny:
+            - {pkg: github.com/etcd-parallax/parallax/internal/, desc: database imports nothing from internal}
+        report:
+          list-mode: lax
+          files: ["${base-path}/internal/report/**", "!$test"]
+          deny:
+            - {pkg: github.com/etcd-parallax/parallax/internal/check, desc: report only describes results}
+            - {pkg: github.com/etcd-parallax/parallax/internal/database, desc: report only describes results}
+            - {pkg: github.com/etcd-parallax/parallax/internal/repair, desc: report only describes results}
+            - {pkg: github.com/etcd-parallax/parallax/internal/server, desc: report only describes results}
+        check:
+          list-mode: lax
+          files: ["${base-path}/internal/check/**", "!$test"]
+          deny:
+            - {pkg: github.com/etcd-parallax/parallax/internal/repair, desc: check only reads and runs once}
+            - {pkg: github.com/etcd-parallax/parallax/internal/server, desc: check only reads and runs once}
+        server:
+          list-mode: lax
+          files: ["${base-path}/internal/server/**", "!$test"]
+          deny:
+            - {pkg: github.com/etcd-parallax/parallax/internal/check, desc: serve compares through shadow}
+            - {pkg: github.com/etcd-parallax/parallax/internal/database, desc: serve compares through shadow}
+            - {pkg: github.com/etcd-parallax/parallax/internal/repair, desc: serve compares through shadow}
         # Commands are defined in cmd/parallax/command. The packages that implement
         # them, such as internal/check and internal/runbook, have a plain API.
         commands:

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"sync/atomic"
 	"time"
 
@@ -63,8 +62,8 @@ type authSession struct {
 	wouldDowngradeTLS  bool
 	onPermissionDenied func() // called when a read of keys is denied
 	runWithRecover     func(func())
-	// pool provides the connections to the other members; see findVoterForLogin.
-	pool *connPool
+	// tracker provides the connections to the other members; see findVoterForLogin.
+	tracker *Tracker
 
 	token        atomic.Pointer[string]  // nil if not logged in
 	loginProblem atomic.Pointer[Problem] // why the last login failed; its URL is empty
@@ -83,16 +82,16 @@ type authSession struct {
 	loginInterval time.Duration // the minimum time until the next one
 }
 
-func (p *connPool) newAuthSession() *authSession {
+func (t *Tracker) newAuthSession() *authSession {
 	s := &authSession{
-		credentials:    p.cfg.Credentials,
-		runWithRecover: p.cfg.runWithRecover,
-		pool:           p,
+		credentials:    t.cfg.Credentials,
+		runWithRecover: t.cfg.runWithRecover,
+		tracker:        t,
 	}
 	s.ctx, s.cancel = context.WithCancel(context.Background())
 	s.onPermissionDenied = func() {
-		p.permissionWarning.Do(func() {
-			p.cfg.Logger.Warn("etcd denied permission to read some keys, so they cannot be checked",
+		t.permissionWarning.Do(func() {
+			t.cfg.Logger.Warn("etcd denied permission to read some keys, so they cannot be checked",
 				"hint", "grant Parallax's etcd user read permission on all keys")
 		})
 	}
@@ -141,21 +140,15 @@ func (s *authSession) interceptUnary(
 	return err
 }
 
-// reuseAuthTokenOption is a call option that opens a stream without logging in
-// again. It is for frequent streams, because each login adds an entry to the
-// raft log.
-type reuseAuthTokenOption struct{ grpc.EmptyCallOption }
-
 // interceptStream is a gRPC interceptor that logs in again before it opens a
-// stream, if credentials are configured and opts does not include
-// reuseAuthTokenOption. It cannot wait for a rejection, because that only
+// stream, if credentials are configured. It cannot wait for a rejection, because that only
 // arrives with the first message. Member.Snapshot and Member.Watch open streams
 // rarely, so the extra logins cost little.
 func (s *authSession) interceptStream(
 	ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string,
 	streamer grpc.Streamer, opts ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
-	if s.credentials != nil && !slices.Contains(opts, grpc.CallOption(reuseAuthTokenOption{})) {
+	if s.credentials != nil {
 		_, _ = s.renewToken(ctx, conn, s.token.Load()) // on failure, try the old token
 	}
 	return streamer(withToken(ctx, s.token.Load()), desc, conn, method, opts...)
@@ -278,7 +271,7 @@ func (s *authSession) authenticate(ctx context.Context, conn *grpc.ClientConn) (
 	req := &pb.AuthenticateRequest{Name: s.credentials.User, Password: password}
 	resp, err := pb.NewAuthClient(conn).Authenticate(ctx, req)
 	if isEtcdError(err, rpctypes.ErrGRPCNotSupportedForLearner) {
-		if voter := s.pool.awaitVoterForLogin(ctx); voter != nil {
+		if voter := s.tracker.awaitVoterForLogin(ctx); voter != nil {
 			resp, err = pb.NewAuthClient(voter).Authenticate(ctx, req)
 		} else {
 			// Replace the learner's error with Unavailable, because it would otherwise
@@ -305,10 +298,10 @@ func (s *authSession) authenticate(ctx context.Context, conn *grpc.ClientConn) (
 // awaitVoterForLogin calls findVoterForLogin until it succeeds or ctx ends. All
 // endpoints are first probed at the same time, so a learner can need its token
 // before any voter has responded.
-func (p *connPool) awaitVoterForLogin(ctx context.Context) Conn {
+func (t *Tracker) awaitVoterForLogin(ctx context.Context) *Conn {
 	const pollInterval = 50 * time.Millisecond
 	for {
-		if voter := p.findVoterForLogin(); voter != nil {
+		if voter := t.findVoterForLogin(); voter != nil {
 			return voter
 		}
 		select {
@@ -323,12 +316,12 @@ func (p *connPool) awaitVoterForLogin(ctx context.Context) Conn {
 // password may be sent, or nil. It is needed because a learner rejects
 // Authenticate. A learner does accept a token from a voter: it verifies a JWT
 // itself, and learns of a simple token from the raft log.
-func (p *connPool) findVoterForLogin() Conn {
-	for _, c := range p.all() {
+func (t *Tracker) findVoterForLogin() *Conn {
+	for _, c := range t.probers() {
 		state := c.state.Load()
 		isVoter := state.err == nil && state.status != nil && !state.status.GetIsLearner()
 		if isVoter && state.status.GetLeader() != 0 && !c.isForeign.Load() && !c.auth.wouldDowngradeTLS {
-			return c.client
+			return state.conn
 		}
 	}
 	return nil
@@ -350,7 +343,7 @@ func (s *authSession) classifyStatusError(err error) (ProblemKind, string) {
 	message := "the member rejected the Status request (" + status.Convert(err).Message() + ")"
 	switch {
 	case s.credentials == nil && needsLogin(err, nil):
-		return ProblemAuthRequired, "etcd requires authentication; set --user and --password-file"
+		return ProblemRejected, "etcd requires authentication; set --user and --password-file"
 	case status.Code(err) == codes.PermissionDenied:
 		return ProblemRejected, message + "; this etcd version requires a user with the root role"
 	case status.Code(err) == codes.Unimplemented:
@@ -360,7 +353,7 @@ func (s *authSession) classifyStatusError(err error) (ProblemKind, string) {
 	case status.Code(err) == codes.Aborted:
 		// interceptUnary returns this code if a busy member does not complete the
 		// login within the probe timeout.
-		return ProblemSlow, "authentication as user " + s.credentials.User + " timed out"
+		return ProblemUnreachable, "authentication as user " + s.credentials.User + " timed out"
 	}
 	return ProblemRejected, message
 }

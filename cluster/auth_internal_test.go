@@ -54,7 +54,7 @@ func TestAuthSession_LearnerWithoutVoterIsNotRejected(t *testing.T) {
 	t.Cleanup(func() { _ = conn.Close() })
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel() // ends the wait for a voter
-	s := &authSession{credentials: &Credentials{User: "parallax"}, pool: &connPool{}, ctx: ctx}
+	s := &authSession{credentials: &Credentials{User: "parallax"}, tracker: NewTracker(Config{}), ctx: ctx}
 	s.logIn(conn)
 	if p := s.loginProblem.Load(); p == nil || p.IsPermanent() {
 		t.Errorf("problem = %+v, want one that is not permanent", p)

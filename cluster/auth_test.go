@@ -124,7 +124,7 @@ func TestAuth_LoginOutlivesProbeTimeout(t *testing.T) {
 	tracker, _ := startTracker(t, cfg)
 
 	waitFor(t, "probes to time out", func() bool { return numCalls(fake, pb.Maintenance_Status_FullMethodName) > 2 })
-	reason, reachable := tracker.ExclusionReason(fake.Endpoint()), tracker.NumReachable(true)
+	reason, reachable := tracker.ExclusionReason(fake.Endpoint()), tracker.NumReachable()
 	if reason != routing.ReasonUnidentified || reachable != 2 {
 		t.Errorf("got exclusion reason %v and %d reachable endpoints, want %v and 2",
 			reason, reachable, routing.ReasonUnidentified)
@@ -178,7 +178,7 @@ func TestAuth_RateLimitsLoginsWithWrongPassword(t *testing.T) {
 	waitForLogOnce(t, log, "authentication as user parallax failed: etcdserver: authentication failed")
 
 	// A member that rejects the login is reachable and can still serve clients.
-	reason, reachable := tracker.ExclusionReason(fake.Endpoint()), tracker.NumReachable(true)
+	reason, reachable := tracker.ExclusionReason(fake.Endpoint()), tracker.NumReachable()
 	if reason != routing.ReasonUnidentified || reachable != 1 || log.Count("the endpoint is unreachable") != 0 {
 		t.Errorf("got exclusion reason %v and %d reachable endpoints, want %v and 1; log:\n%s",
 			reason, reachable, routing.ReasonUnidentified, log.String())
@@ -269,7 +269,7 @@ func TestAuth_LogsHintIfCredentialsAreMissing(t *testing.T) {
 	tracker, log := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
 
 	waitForLogOnce(t, log, "etcd requires authentication; set --user")
-	if tracker.NumReachable(true) != 1 || log.Count("the endpoint is unreachable") != 0 {
+	if tracker.NumReachable() != 1 || log.Count("the endpoint is unreachable") != 0 {
 		t.Error("a member that requires authentication is reported as unreachable")
 	}
 }

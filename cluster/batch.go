@@ -5,10 +5,8 @@ import (
 	"errors"
 	"regexp"
 	"strconv"
-	"sync/atomic"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"google.golang.org/grpc"
 )
 
 // ErrBatchUnsupported is returned by [Member.PinnedBatch] if the
@@ -25,18 +23,13 @@ type KeyAtRevision struct {
 }
 
 // CanBatch reports whether [Member.PinnedBatch] would currently send a
-// request. That requires a Status response from the current connection epoch in
+// request. That requires a Status response on the current [Conn]
+// in
 // which the member reported that it is a voter and runs a version of etcd that
 // a read-only transaction cannot crash. CanBatch does no I/O.
-func (m *Member) CanBatch() (canSendReadTxn bool) { return m.isReadTxnSafeOnConn(m.Epoch()) }
+func (m *Member) CanBatch() bool { return m.canBatchOn(m.Conn()) }
 
-// isReadTxnSafeOnConn reports whether connEpoch identifies the current
-// connection to the member, and the member has reported on that connection that
-// it is a voter and runs a version of etcd that a read-only transaction cannot
-// crash.
-func (m *Member) isReadTxnSafeOnConn(connEpoch uint64) bool {
-	return connEpoch != 0 && !m.IsLearner && m.conn.readTxnSafeConnEpoch.Load() == connEpoch && m.Epoch() == connEpoch
-}
+func (m *Member) canBatchOn(c *Conn) bool { return c != nil && !m.IsLearner && c.canBatch.Load() }
 
 // PinnedBatch reads one or more keys from the member's own store in a
 // single read-only transaction, which adds no raft log entry and needs no
@@ -45,12 +38,11 @@ func (m *Member) isReadTxnSafeOnConn(connEpoch uint64) bool {
 // The transaction fails as a whole if one revision is compacted or in the
 // future, one key is forbidden, there are more reads than the member's
 // --max-txn-ops allows, or the response exceeds [MaxResponseBytes]. The error
-// is [ErrBatchUnsupported] if [Member.CanBatch] is false, or if the epoch
-// changes before the request is sent.
+// is [ErrBatchUnsupported] if [Member.CanBatch] is false.
 func (m *Member) PinnedBatch(ctx context.Context, reads []KeyAtRevision) Response[*pb.TxnResponse] {
-	guard := &readTxnVersionGuard{member: m, versionCheckConnEpoch: m.Epoch()}
-	if !m.isReadTxnSafeOnConn(guard.versionCheckConnEpoch) {
-		return Response[*pb.TxnResponse]{Err: ErrBatchUnsupported, Epoch: m.conn.epoch.Load()}
+	conn := m.Conn()
+	if !m.canBatchOn(conn) {
+		return Response[*pb.TxnResponse]{Err: ErrBatchUnsupported}
 	}
 
 	req := &pb.TxnRequest{Success: make([]*pb.RequestOp, len(reads))}
@@ -59,52 +51,7 @@ func (m *Member) PinnedBatch(ctx context.Context, reads []KeyAtRevision) Respons
 			RequestRange: &pb.RangeRequest{Key: read.Key, Revision: read.Revision, Serializable: true},
 		}}
 	}
-	resp := invoke(ctx, m, pb.NewKVClient(m.conn.client).Txn, req, grpc.PerRPCCredentials(guard))
-	if guard.didPreventSend.Load() {
-		// The guard aborted the call with ErrBatchUnsupported before it was sent,
-		// and gRPC converted that to a status error. Restore the original, so that
-		// the caller can recognize it.
-		resp.Err = ErrBatchUnsupported
-	}
-	return resp
-}
-
-// A readTxnVersionGuard keeps a transaction from being sent in any epoch other
-// than the one in which the member's version was checked.
-//
-// A check before the call is not enough. gRPC holds a call while it reconnects,
-// and repeats one that the server did not process, so the request could reach a
-// process that has been downgraded in the meantime. The guard therefore poses
-// as per-call credentials, which gRPC consults for every attempt, after it has
-// chosen the connection and before it sends anything. An epoch starts when its
-// connection is dialed, so the guard sees the change if that connection is new.
-type readTxnVersionGuard struct {
-	member                *Member
-	versionCheckConnEpoch uint64
-	didPreventSend        atomic.Bool
-}
-
-// GetRequestMetadata adds no metadata. It returns [ErrBatchUnsupported], which
-// makes gRPC abort the call, if the version check no longer applies.
-func (g *readTxnVersionGuard) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
-	if !g.member.isReadTxnSafeOnConn(g.versionCheckConnEpoch) {
-		g.didPreventSend.Store(true)
-		return nil, ErrBatchUnsupported
-	}
-	return nil, nil
-}
-
-func (*readTxnVersionGuard) RequireTransportSecurity() bool { return false }
-
-// recordReadTxnSafety records in c.readTxnSafeConnEpoch whether reads may be
-// batched in transactions, which requires that resp shows a voter with a
-// version of etcd that they cannot crash. connEpoch identifies the connection
-// that must have carried both the Status request and its response.
-func (c *endpointConn) recordReadTxnSafety(resp *pb.StatusResponse, connEpoch uint64) {
-	if resp.GetIsLearner() || !survivesFailedReadTxn(resp.GetVersion()) {
-		connEpoch = 0
-	}
-	c.readTxnSafeConnEpoch.Store(connEpoch)
+	return invokeOn(ctx, m, conn, pb.KV_Txn_FullMethodName, req, &pb.TxnResponse{})
 }
 
 // etcd3Release matches the version of a final release of etcd 3, and captures

@@ -3,11 +3,8 @@ package cluster_test
 import (
 	"context"
 	"errors"
-	"net"
 	"sync"
-	"sync/atomic"
 	"testing"
-	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -79,38 +76,14 @@ func TestPinnedBatch_IsSentOnlyToUnaffectedVoters(t *testing.T) {
 	check("3.7.3", true, false)
 }
 
-// A waitSignalingContext closes waiting when its Done method is first called,
-// which shows that a call has entered gRPC.
-type waitSignalingContext struct {
-	context.Context
-	once    sync.Once
-	waiting chan struct{}
-}
-
-func (c *waitSignalingContext) Done() <-chan struct{} {
-	c.once.Do(func() { close(c.waiting) })
-	return c.Context.Done()
-}
-
-// A member that is shutting down sends GOAWAY but keeps the connection open, so
-// its epoch lasts while gRPC already holds new calls for the next connection.
+// A member that is shutting down sends GOAWAY but keeps the connection open. gRPC
+// would send new calls to the next process, which may run another version.
 func TestPinnedBatch_IsNotSentOnNewConnection(t *testing.T) {
-	var holdDials atomic.Bool
-	dialStarted, allowDial := make(chan struct{}), make(chan struct{})
-	cfg := cluster.Config{DialContext: func(ctx context.Context, network, address string) (net.Conn, error) {
-		if holdDials.Swap(false) {
-			close(dialStarted)
-			select {
-			case <-allowDial:
-			case <-ctx.Done():
-			}
-		}
-		return (&net.Dialer{}).DialContext(ctx, network, address)
-	}}
-	// No probe or dial may time out.
-	cfg.SetTimeUnit(time.Minute)
-	cfg.DialTimeout = time.Minute
-	fake, member := startBatchMember(t, cfg)
+	c := membertest.Start(t, 1, 7)
+	fake := c.Members[0]
+	fake.Update(func(m *membertest.Member) { m.Version = "3.5.7" })
+	tracker := newSteppedTracker(t, c)
+	member := tracker.View().Member(1)
 
 	// Keep the old connection open with a read that does not end.
 	readCtx, cancelRead := context.WithCancel(t.Context())
@@ -128,23 +101,18 @@ func TestPinnedBatch_IsNotSentOnNewConnection(t *testing.T) {
 	})
 	wg.Go(func() { readTestKey(readCtx, member) })
 	<-readStarted
-	holdDials.Store(true)
 	wg.Go(fake.StopGracefully)
-	<-dialStarted
-	if !member.CanBatch() {
-		t.Fatal("CanBatch() = false before the new connection, so the test would not reach the race")
-	}
-
-	ctx := &waitSignalingContext{Context: t.Context(), waiting: make(chan struct{})}
-	result := make(chan error, 1)
-	wg.Go(func() { result <- member.PinnedBatch(ctx, testBatch).Err })
-	<-ctx.waiting
+	waitFor(t, "the connection to end", func() bool {
+		return member.Status(t.Context()).Err != nil && member.Conn() == nil
+	})
 	fake.Update(func(m *membertest.Member) { m.Version = "3.5.5" })
 	fake.Listen(t, fake.Addr())
-	close(allowDial)
 
-	if err := <-result; !errors.Is(err, cluster.ErrBatchUnsupported) {
-		t.Errorf("error = %v, want ErrBatchUnsupported", err)
+	for range 2 {
+		if err := member.PinnedBatch(t.Context(), testBatch).Err; !errors.Is(err, cluster.ErrBatchUnsupported) {
+			t.Errorf("error = %v, want ErrBatchUnsupported", err)
+		}
+		tracker.RunProbeRound(t)
 	}
 	if n := numCalls(fake, pb.KV_Txn_FullMethodName); n != 0 {
 		t.Errorf("the downgraded member received %d transactions, want none", n)

@@ -27,11 +27,11 @@ const maxCloneCheckSeconds = 60
 // raft logs, so a member that responds at an address that is not in the member
 // list is also queried at its listed addresses. Nothing is marked if the
 // responses are inconclusive.
-func (t *Tracker) detectClones(ctx context.Context, conns []*endpointConn, clusterID uint64, list []*pb.Member) bool {
+func (t *Tracker) detectClones(ctx context.Context, probers []*prober, clusterID uint64, list []*pb.Member) bool {
 	var found atomic.Bool
 	var group errgroup.Group
-	for _, c := range conns {
-		m := t.memberDueForCloneCheck(c, clusterID, list)
+	for _, p := range probers {
+		m := t.memberDueForCloneCheck(p, clusterID, list)
 		for _, url := range m.GetClientURLs() {
 			ep, err := parseAdvertisedURL(url)
 			if err != nil || t.cfg.wouldDowngradeTLS(ep) {
@@ -39,10 +39,10 @@ func (t *Tracker) detectClones(ctx context.Context, conns []*endpointConn, clust
 			}
 			group.Go(func() error {
 				t.cfg.runWithRecover(func() {
-					if !t.haveDifferentRaftLogs(ctx, c, ep) {
+					if !t.haveDifferentRaftLogs(ctx, p, ep) {
 						return
 					}
-					c.setCloneReason(fmt.Sprintf("the endpoint identifies itself as %s, but so does %s, which has a "+
+					p.setCloneReason(fmt.Sprintf("the endpoint identifies itself as %s, but so does %s, which has a "+
 						"different raft log; these are two clusters with the same IDs (one may be a restored copy), "+
 						"so list only one of them in --endpoints", m.GetName(), url))
 					found.Store(true)
@@ -55,26 +55,26 @@ func (t *Tracker) detectClones(ctx context.Context, conns []*endpointConn, clust
 	return found.Load()
 }
 
-// memberDueForCloneCheck returns the listed member that c identifies as if c
+// memberDueForCloneCheck returns the listed member that p identifies as if p
 // should be checked for being a clone now, and schedules the next check.
 // Otherwise it returns nil.
 //
 // The check is repeated because the member may have been too busy to respond,
 // and because a clone is indistinguishable until its log differs. The interval
-// doubles up to a minute. A new epoch resets both the interval and the result.
-func (t *Tracker) memberDueForCloneCheck(c *endpointConn, clusterID uint64, list []*pb.Member) *pb.Member {
-	schedule := &c.cloneCheck
-	if epoch := c.epoch.Load(); schedule.epoch != epoch {
-		*schedule = cloneCheckSchedule{epoch: epoch}
-		c.setCloneReason("")
+// doubles up to a minute. A new connection resets both the interval and the result.
+func (t *Tracker) memberDueForCloneCheck(p *prober, clusterID uint64, list []*pb.Member) *pb.Member {
+	schedule := &p.cloneCheck
+	if conn := p.state.Load().statusConn; schedule.conn != conn {
+		*schedule = cloneCheckSchedule{conn: conn}
+		p.setCloneReason("")
 	}
 
-	state := c.state.Load()
+	state := p.state.Load()
 	if state.err != nil || state.clusterID != clusterID || state.unusableReason != "" {
 		return nil
 	}
 	m := findMember(list, state.memberID)
-	if m == nil || advertisesEndpoint(m, c.endpoint) {
+	if m == nil || advertisesEndpoint(m, p.endpoint) {
 		return nil
 	}
 	if time.Since(schedule.lastCheckedAt) < schedule.interval {
@@ -87,93 +87,86 @@ func (t *Tracker) memberDueForCloneCheck(c *endpointConn, clusterID uint64, list
 }
 
 // A cloneCheckSchedule is the backoff state for checking whether an endpoint
-// belongs to a cloned cluster. It applies to one connection epoch.
+// belongs to a cloned cluster. It applies to one connection.
 type cloneCheckSchedule struct {
-	epoch         uint64
+	conn          *Conn
 	lastCheckedAt time.Time
 	interval      time.Duration
 }
 
 // setCloneReason marks the endpoint as belonging to a cloned cluster, with
 // reason as the message. An empty reason clears the mark.
-func (c *endpointConn) setCloneReason(reason string) {
-	next := *c.state.Load()
+func (p *prober) setCloneReason(reason string) {
+	next := *p.state.Load()
 	if !next.isClone && reason == "" {
 		return
 	}
 	next.isClone = reason != ""
 	next.unusableReason = reason
-	c.state.Store(&next)
+	p.state.Store(&next)
 }
 
 // chooseBetweenClones decides whether the original cluster or its clone is
-// compared. It sorts conns, whose order determines the member list that is
+// compared. It sorts probers, whose order determines the member list that is
 // used: endpoints that already serve shadow reads come first, followed by the
 // others in configured order.
 //
 // If the chosen cluster has become unreachable, for example because the
 // operator shut it down after the warning, all clone marks are cleared so that
 // the remaining cluster is compared instead.
-func (t *Tracker) chooseBetweenClones(conns []*endpointConn, clusterID uint64) {
+func (t *Tracker) chooseBetweenClones(probers []*prober, clusterID uint64) {
 	view := t.View()
-	rank := func(c *endpointConn) int {
-		position := slices.Index(t.cfg.Endpoints, c.endpoint)
+	rank := func(p *prober) int {
+		position := slices.Index(t.cfg.Endpoints, p.endpoint)
 		if position < 0 {
 			position = len(t.cfg.Endpoints)
 		}
-		if m := view.Member(c.state.Load().memberID); m == nil || m.conn != c {
+		if m := view.Member(p.state.Load().memberID); m == nil || m.prober != p {
 			position += len(t.cfg.Endpoints) + 1
 		}
 		return position
 	}
-	slices.SortFunc(conns, func(a, b *endpointConn) int {
+	slices.SortFunc(probers, func(a, b *prober) int {
 		return cmp.Or(rank(a)-rank(b), strings.Compare(a.url, b.url))
 	})
 
-	anyReachable := slices.ContainsFunc(conns, func(c *endpointConn) bool {
-		state := c.state.Load()
-		return c.belongsTo(clusterID) && state.consecutiveMisses < 2
+	anyReachable := slices.ContainsFunc(probers, func(p *prober) bool {
+		state := p.state.Load()
+		return p.belongsTo(clusterID) && state.misses < 2
 	})
 	if !anyReachable {
-		for _, c := range conns {
-			c.setCloneReason("")
+		for _, p := range probers {
+			p.setCloneReason("")
 		}
 	}
 }
 
-// haveDifferentRaftLogs reports whether c and otherEndpoint provably reach two
+// haveDifferentRaftLogs reports whether p and otherEndpoint provably reach two
 // different etcd processes that have the same cluster ID and member ID.
 //
-// It requests the status from c, from otherEndpoint, and from c again. If c's
-// epoch is unchanged, its process was running the whole time. The revision and
+// It requests the status from p, from otherEndpoint, and from p again. If the connection
+// of p is still alive, its process was running the whole time. The revision and
 // raft indexes of a running process never decrease, so if one of them decreases
 // between consecutive responses, otherEndpoint is a different process.
-func (t *Tracker) haveDifferentRaftLogs(ctx context.Context, c *endpointConn, otherEndpoint endpoint.Endpoint) bool {
+func (t *Tracker) haveDifferentRaftLogs(ctx context.Context, p *prober, otherEndpoint endpoint.Endpoint) bool {
 	ctx, cancel := context.WithTimeout(ctx, t.cfg.timeUnit)
 	defer cancel()
-	other, err := t.conns.newEndpointConn(otherEndpoint, t.cfg.timeUnit, c.auth)
-	if err != nil {
-		return false
-	}
+	own := p.state.Load()
+	other := (&prober{
+		cfg: t.cfg, endpoint: otherEndpoint, url: otherEndpoint.String(), auth: p.auth, loopToken: newLoopToken(),
+	}).newConn(t.cfg.TLSConfigFor)
 	defer other.close()
 
-	epoch := c.epoch.Load()
-	var prev memberProgress
+	var prev progress
 	decreased := false
-	for _, target := range []*endpointConn{c, other, c} {
-		resp, err := pb.NewMaintenanceClient(target.client).Status(ctx, &pb.StatusRequest{})
-		if err != nil {
-			return false
-		}
-		current := progressFromResponse(resp)
-		if prev.memberID != 0 && current.memberID != prev.memberID {
-			return false
-		}
-		if resp.GetHeader().GetClusterId() != c.state.Load().clusterID {
+	for _, conn := range []*Conn{own.conn, other, own.conn} {
+		resp, err := pb.NewMaintenanceClient(conn).Status(ctx, &pb.StatusRequest{})
+		current := progressOf(resp)
+		if err != nil || current.identity != own.identity {
 			return false
 		}
 		decreased = decreased || current.isBehind(prev)
 		prev = current
 	}
-	return decreased && c.epoch.Load() == epoch
+	return decreased && own.conn.Alive()
 }

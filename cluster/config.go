@@ -28,12 +28,12 @@ type Config struct {
 	// TLSConfigFor returns the TLS configuration for a connection to host that
 	// offers the given ALPN protocols. It is called for every handshake, so that
 	// reloaded certificates take effect. If nil, https endpoints cannot be used.
-	TLSConfigFor func(host string, protos ...string) *tls.Config
+	TLSConfigFor TLSConfigFunc
 
 	// RelayTLSConfigFor is like TLSConfigFor, but returns the configuration that
 	// the proxy uses for client traffic. Health checks fall back to it while the
 	// Tracker's own connection fails. If nil, TLSConfigFor is used.
-	RelayTLSConfigFor func(host string, protos ...string) *tls.Config
+	RelayTLSConfigFor TLSConfigFunc
 
 	// Credentials are used if the cluster has authentication enabled.
 	// If nil, the Tracker never logs in.
@@ -63,19 +63,13 @@ type Config struct {
 	// order, so that the caller can explain it. It must not block.
 	OnRoutingDecision func(routing.Decision)
 
-	// SavePin, if non-nil, is called after each probe with the identity of the
-	// pinned cluster, once there is one. It must not block.
-	SavePin func(routing.ClusterPin)
-
 	// DialContext opens the network connections to the members.
 	// If nil, a zero [net.Dialer] is used.
 	DialContext func(ctx context.Context, network, address string) (net.Conn, error)
 
-	// NewConn replaces the gRPC client connection to url, for simulations that
-	// have no network. The returned Conn must call opened before it sends the
-	// first byte on a new transport, and lost when a transport breaks.
-	// If nil, real gRPC connections are used.
-	NewConn func(url string, opened, lost func()) Conn
+	// NewTransport replaces gRPC, for simulations that have no network. The result
+	// must call lost when it fails to connect or breaks. If nil, gRPC is used.
+	NewTransport func(url string, lost func()) Transport
 
 	// HTTPGet returns the body that the member at url serves at path, for
 	// simulations that have no network. If nil, a real HTTP request is sent.
@@ -88,6 +82,9 @@ type Config struct {
 	recoverer Recoverer // set by Tracker.SetRecoverer; may be nil
 }
 
+// A TLSConfigFunc returns a TLS configuration, or nil if none is loaded.
+type TLSConfigFunc func(host string, protos ...string) *tls.Config
+
 // setDefaults replaces the zero values that stand for a default.
 func (c *Config) setDefaults() {
 	c.DialTimeout = cmp.Or(c.DialTimeout, 2*time.Second)
@@ -95,6 +92,12 @@ func (c *Config) setDefaults() {
 	c.timeUnit = cmp.Or(c.timeUnit, time.Second)
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
+	}
+	if c.TLSConfigFor == nil {
+		c.TLSConfigFor = func(string, ...string) *tls.Config { return nil }
+	}
+	if c.RelayTLSConfigFor == nil {
+		c.RelayTLSConfigFor = c.TLSConfigFor
 	}
 	if c.DialContext == nil {
 		c.DialContext = new(net.Dialer).DialContext

@@ -1,18 +1,101 @@
-package cluster
+package cluster_test
 
 import (
-	"strings"
-	"sync/atomic"
+	"errors"
 	"testing"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/routing"
+	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 )
 
-// Setting the clock back, as the first time synchronization after a boot can
-// do, must not make a member appear to have just connected.
-func TestEndpointConn_EpochAgeUsesMonotonicClock(t *testing.T) {
-	c := &endpointConn{epochCounter: new(atomic.Uint64)}
-	c.startEpochLocked()
-	// Time.String appends " m=" if the time has a monotonic clock reading.
-	if startedAt := c.epochStartedAt.Load().String(); !strings.Contains(startedAt, " m=") {
-		t.Errorf("epoch start time %s has no monotonic clock reading", startedAt)
+// A Conn ends as soon as it breaks, not with the next request. The member may come
+// back without its data, so it is out of rotation until it has been probed again.
+func TestConn_EndsWhenBrokenAndNeverRedials(t *testing.T) {
+	c := membertest.Start(t, 2, 7)
+	tracker := newSteppedTracker(t, c)
+	member := tracker.View().Member(1)
+	conn, restartedAt := member.Conn(), time.Now()
+
+	c.Members[0].Restart(t)
+	waitForExclusionReason(t, tracker, c.Members[0], routing.ReasonUnhealthy)
+	if _, err := pb.NewMaintenanceClient(conn).Status(t.Context(), &pb.StatusRequest{}); err == nil {
+		t.Error("a request on the old connection reached the new process")
+	}
+	if resp := member.Status(t.Context()); resp.Err == nil || resp.ConnLost {
+		t.Errorf("Status() before the next probe = %+v, want an error without ConnLost", resp)
+	}
+
+	tracker.RunProbeRound(t)
+	resp := member.Status(t.Context())
+	if resp.Err != nil || resp.Conn.OpenedAt().Before(restartedAt) || !tracker.View().HasConn(1, resp.Conn) {
+		t.Errorf("Status() after the next probe = %+v, want a response on a new connection", resp)
+	}
+	if conn.Alive() || tracker.View().HasConn(1, conn) {
+		t.Error("the old connection is still alive")
+	}
+}
+
+// An intermediary that terminates HTTP/2 keeps the connection open while the member
+// restarts. After a decrease, the whole cluster may have been restored.
+func TestConn_EndsWhenIDChangesOrCounterDecreases(t *testing.T) {
+	for name, tt := range map[string]struct {
+		change                   func(*membertest.Member)
+		wantEnded, wantPeerEnded bool
+	}{
+		"unchanged":           {func(*membertest.Member) {}, false, false},
+		"higher revision":     {func(m *membertest.Member) { m.Revision++ }, false, false},
+		"error":               {func(m *membertest.Member) { m.StatusErr = rpctypes.ErrGRPCTimeout }, false, false},
+		"other member":        {func(m *membertest.Member) { m.ID++ }, true, false},
+		"other cluster":       {func(m *membertest.Member) { m.ClusterID++ }, true, false},
+		"lower revision":      {func(m *membertest.Member) { m.Revision-- }, true, true},
+		"lower raft index":    {func(m *membertest.Member) { m.RaftIndex-- }, true, true},
+		"lower applied index": {func(m *membertest.Member) { m.AppliedIndex-- }, true, true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			c := membertest.Start(t, 2, 100)
+			c.Members[1].Update(func(m *membertest.Member) { m.RaftIndex, m.AppliedIndex = 200, 190 })
+			view := newSteppedTracker(t, c).View()
+			conn, peerConn := view.Member(2).Conn(), view.Member(1).Conn()
+
+			c.Members[1].Update(tt.change)
+			resp := view.Member(2).Status(t.Context())
+			if errors.Is(resp.Err, cluster.ErrConnEnded) != tt.wantEnded || resp.Err != nil && resp.Body != nil {
+				t.Errorf("Status() = %+v, want ErrConnEnded and no body: %t", resp, tt.wantEnded)
+			}
+			if conn.Alive() == tt.wantEnded || peerConn.Alive() == tt.wantPeerEnded {
+				t.Errorf("the connection is alive: %t, and the peer's: %t; want %t and %t",
+					conn.Alive(), peerConn.Alive(), !tt.wantEnded, !tt.wantPeerEnded)
+			}
+		})
+	}
+}
+
+func TestConn_SurvivesReorderedResponses(t *testing.T) {
+	c := membertest.Start(t, 1, 100)
+	fake, member := c.Members[0], newSteppedTracker(t, c).View().Member(1)
+	responseBuilt, sendResponse := make(chan struct{}), make(chan struct{})
+	delayed := make(chan cluster.Response[*pb.LeaseLeasesResponse])
+	fake.Update(func(m *membertest.Member) {
+		m.MutateResponse = func(resp any) {
+			if _, ok := resp.(*pb.LeaseLeasesResponse); ok {
+				close(responseBuilt)
+				<-sendResponse
+			}
+		}
+	})
+	go func() { delayed <- member.LeaseLeases(t.Context()) }()
+	<-responseBuilt
+	fake.Update(func(m *membertest.Member) { m.Revision++ })
+	newer := member.Status(t.Context())
+	close(sendResponse)
+
+	older := <-delayed
+	if older.Err != nil || older.Body.Header.Revision >= newer.Body.GetHeader().GetRevision() {
+		t.Errorf("delayed response = %+v, want a lower revision than in %+v", older, newer)
 	}
 }

@@ -10,14 +10,11 @@
 // The shadow is the part of Parallax that compares the members' data. A shadow
 // read is a request that it sends through a Member.
 //
-// # Connection epochs
+// # Connections
 //
-// The Tracker has one gRPC connection to each endpoint, separate from the
-// connections that the proxy relays. Every underlying TCP connection gets a
-// unique number, its epoch. A member may have restarted between two epochs, so
-// two responses can be attributed to the same etcd process only if they have
-// the same epoch. See docs/design/detection.md. [View.HasEpoch] reports whether
-// an epoch is current, and a [ConnectionWatcher] reports new ones.
+// The Tracker has one [Conn] to each endpoint, separate from the connections that
+// the proxy relays. Only a probe opens one. Two responses come from the same etcd
+// process only if they have the same Conn. See docs/design/detection.md.
 //
 // # Foreign clusters and clones
 //

@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"slices"
+	"testing"
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster/routing"
@@ -16,8 +17,8 @@ const MinLoginInterval = minLoginInterval
 
 // ExclusionReason returns why ep is out of rotation, or routing.ReasonNone.
 func (t *Tracker) ExclusionReason(ep endpoint.Endpoint) routing.ExclusionReason {
-	decision := t.routes.lastDecision.Load()
-	if decision == nil {
+	decision := t.RoutingDecision()
+	if len(decision.Priority)+len(decision.Exclusions) == 0 { // before the first update
 		return routing.ReasonUnidentified
 	}
 	i := slices.IndexFunc(decision.Exclusions, func(e routing.Exclusion) bool { return e.Endpoint == ep })
@@ -27,13 +28,29 @@ func (t *Tracker) ExclusionReason(ep endpoint.Endpoint) routing.ExclusionReason 
 	return decision.Exclusions[i].Reason
 }
 
-// NewConnForTest returns a connection to ep of the kind that t uses itself.
-func (t *Tracker) NewConnForTest(ep endpoint.Endpoint, dialTimeout time.Duration) (Conn, error) {
-	c, err := t.conns.newEndpointConn(ep, dialTimeout, t.conns.newAuthSession())
-	if err != nil {
-		return nil, err
+// NumReachable returns the number of reachable endpoints that are not foreign.
+func (t *Tracker) NumReachable() (n int) {
+	for _, p := range t.probers() {
+		if t.IsReachable(p.endpoint) && !p.isForeign.Load() {
+			n++
+		}
 	}
-	return c.client, nil
+	return n
+}
+
+// NewConnForTest returns a connection to ep that is closed when the test ends.
+func NewConnForTest(t *testing.T, ep endpoint.Endpoint) *Conn {
+	conn := NewTracker(Config{DialTimeout: time.Minute}).newProber(ep).newConn(nil)
+	t.Cleanup(conn.close)
+	return conn
+}
+
+// RunProbeRound lets a test take the place of Run. The connections are closed when
+// the test ends.
+func (t *Tracker) RunProbeRound(test *testing.T) {
+	test.Cleanup(t.closeAllConns)
+	t.runProbeRound(test.Context())
+	t.updateRoutes()
 }
 
 // Problems returns the current problems of all endpoints and members.

@@ -46,25 +46,25 @@ func FuzzPublishView(f *testing.F) {
 		}})
 		defer tracker.closeAllConns()
 		for _, ep := range tracker.Endpoints() {
-			state := probeState{probedAt: time.Now()}
-			state.recordStatus(&status)
-			state.recordStatus(&status)
-			tracker.ensureConn(ep).state.Store(&state)
+			state := probeState{probedAt: time.Now(), conn: tracker.connect(tracker.proberAt(ep))}
+			state.recordStatus(&status, time.Now())
+			state.recordStatus(&status, time.Now())
+			tracker.proberAt(ep).state.Store(&state)
 		}
 
-		conns, clusterID := tracker.conns.all(), status.GetHeader().GetClusterId()
+		probers, clusterID := tracker.probers(), max(status.GetHeader().GetClusterId(), 1) // a View always has one
 		for _, responses := range [][]*pb.MemberListResponse{lists, {lists[0], nil}, {nil, lists[1]}} {
 			list, voterIDs := selectLinearizableList(responses, responses)
-			localList, localVoterIDs := selectLocalList(conns, responses)
-			tracker.publishView(clusterID, list, voterIDs, conns)
-			tracker.publishView(clusterID, localList, localVoterIDs, conns)
+			localList, localVoterIDs := selectLocalList(probers, responses)
+			tracker.publishView(clusterID, list, voterIDs, probers)
+			tracker.publishView(clusterID, localList, localVoterIDs, probers)
 			for _, m := range tracker.View().Members {
-				if m.conn == nil || tracker.View().Member(m.ID) == nil {
-					t.Errorf("member %s has no connection or cannot be found by ID", m.ID)
+				if m.prober == nil || tracker.View().Member(m.ID) == nil {
+					t.Errorf("member %s has no prober or cannot be found by ID", m.ID)
 				}
 				m.LastProbe()
 			}
 		}
-		tracker.routes.update()
+		tracker.updateRoutes()
 	})
 }

@@ -2,8 +2,6 @@ package cluster
 
 import (
 	"context"
-	"crypto/tls"
-	"errors"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/health/grpc_health_v1"
@@ -41,22 +39,15 @@ const (
 // connection cannot be established, the cause may be Parallax's own client
 // certificate. The check then opens a temporary connection with the certificate
 // that relayed connections use.
-func (t *Tracker) checkHealth(ctx context.Context, c *endpointConn) healthResult {
-	if c.tlsConfig == nil || c.connectErr.Load() == nil {
-		return c.sendHealthCheck(ctx)
+func (p *prober) checkHealth(ctx context.Context, conn *Conn) healthResult {
+	result := sendHealthCheck(ctx, conn)
+	if result != healthNoResponse || !p.endpoint.UsesTLS() || ctx.Err() != nil {
+		return result
 	}
-
-	temp, err := t.conns.newEndpointConn(c.endpoint, t.cfg.DialTimeout, c.auth)
-	if err != nil {
-		return healthNoResponse
-	}
+	temp := p.newConn(p.cfg.RelayTLSConfigFor)
 	defer temp.close()
-	temp.loopToken = c.loopToken
-	if configFor := t.cfg.RelayTLSConfigFor; configFor != nil {
-		temp.tlsConfig = func() *tls.Config { return configFor(c.endpoint.Host(), "h2", string(c.loopToken)) }
-	}
-	result := temp.sendHealthCheck(ctx)
-	if result == healthNoResponse && temp.hasCertificateError() {
+	result = sendHealthCheck(ctx, temp)
+	if result == healthNoResponse && p.isCertificateError(temp.connectError()) {
 		return healthTLSRejected
 	}
 	return result
@@ -65,9 +56,9 @@ func (t *Tracker) checkHealth(ctx context.Context, c *endpointConn) healthResult
 // sendHealthCheck calls grpc.health.v1.Health/Check. The request passes through
 // etcd's own interceptor, which rejects it on a learner and, because of the
 // metadata, on a member without a leader.
-func (c *endpointConn) sendHealthCheck(ctx context.Context) healthResult {
+func sendHealthCheck(ctx context.Context, conn *Conn) healthResult {
 	ctx = metadata.AppendToOutgoingContext(ctx, rpctypes.MetadataRequireLeaderKey, rpctypes.MetadataHasLeader)
-	resp, err := grpc_health_v1.NewHealthClient(c.client).Check(ctx, &grpc_health_v1.HealthCheckRequest{})
+	resp, err := grpc_health_v1.NewHealthClient(conn).Check(ctx, &grpc_health_v1.HealthCheckRequest{})
 	switch {
 	case resp.GetStatus() == grpc_health_v1.HealthCheckResponse_SERVING:
 		return healthServing
@@ -83,43 +74,7 @@ func (c *endpointConn) sendHealthCheck(ctx context.Context) healthResult {
 	return healthUnsupported
 }
 
-// hasCertificateError reports whether the latest connection attempt failed
-// because a certificate was rejected or is not loaded.
-func (c *endpointConn) hasCertificateError() bool {
-	problem := c.classifyConnectError(nil)
-	var verificationErr *tls.CertificateVerificationError
-	return problem.Kind == ProblemCertificate || errors.As(problem.Err, &verificationErr)
-}
-
-// isSlow reports whether the endpoint responded to the last health check, while
-// its Status request timed out.
-func (s *probeState) isSlow() bool {
-	return s.consecutiveStatusTimeouts > 0 && s.health != healthNoResponse
-}
-
-// isStalledOnStatusRPC reports whether the member is blocked while the rest of
-// its cluster works normally. That is the only sign of a defragmentation
-// without StopGRPCServiceOnDefrag. connsToCompare holds the connections to all
-// endpoints.
-//
-// A stalled member is drained, and its clients reconnect to the others. That
-// would only add load if the whole cluster were slow. A member therefore counts
-// as stalled only if no other member is slow, and at least one has had no
-// timeout for steadyProbes probes.
-func (s *probeState) isStalledOnStatusRPC(connsToCompare []*endpointConn) bool {
-	if !s.isSlow() || s.consecutiveStatusTimeouts < 2 {
-		return false
-	}
-	hasSteadyPeer := false
-	for _, c := range connsToCompare {
-		peer := c.state.Load()
-		if peer.memberID == s.memberID || peer.clusterID != s.clusterID {
-			continue
-		}
-		if peer.isSlow() {
-			return false
-		}
-		hasSteadyPeer = hasSteadyPeer || peer.err == nil && peer.probesUntilRecovered == 0
-	}
-	return hasSteadyPeer
+// isCertificateError reports whether a certificate was rejected or is not loaded.
+func (p *prober) isCertificateError(connectErr error) bool {
+	return p.classifyConnectError(connectErr, nil).Kind == ProblemCertificate
 }

@@ -81,18 +81,17 @@ func TestHealth_FailsOverWithoutCredentials(t *testing.T) {
 		apply func(*membertest.Member)
 		want  routing.ExclusionReason
 	}{
-		{func(m *membertest.Member) { m.IsLearner = true }, routing.ReasonLearner},
-		{func(m *membertest.Member) { m.NotServing = true }, routing.ReasonNotServing},
-		{func(m *membertest.Member) { m.LeaderID = 0 }, routing.ReasonNoLeader},
+		{func(m *membertest.Member) { m.IsLearner = true }, routing.ReasonNotVoter},
+		{func(m *membertest.Member) { m.NotServing = true }, routing.ReasonUnhealthy},
+		{func(m *membertest.Member) { m.LeaderID = 0 }, routing.ReasonUnhealthy},
 	}
 
 	for name, setUp := range setups {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			c, cfg := setUp(t)
-			tracker, log := startTracker(t, cfg)
-			waitFor(t, "the refusal to be reported", tracker.ReachableMembersRejectStatusRPC)
-			waitForLogOnce(t, log, "members refuse Status probes")
+			tracker, _ := startTracker(t, cfg)
+			waitFor(t, "the refusal to be reported", func() bool { return tracker.RoutingDecision().IsBlind })
 			waitUntilPreferred(t, tracker, c.Members...)
 
 			fake := c.Members[2]
@@ -118,7 +117,7 @@ func TestHealth_FailsOverWhileStatusHandlerPanics(t *testing.T) {
 	cfg.ProbeInterval = 20 * time.Millisecond
 	tracker := cluster.NewTracker(cfg)
 	tracker.SetRecoverer(guard.New(nil, nil))
-	tracker.OnStatus(func(cluster.Response[*pb.StatusResponse], time.Time) { panic("bug in a check") })
+	tracker.OnStatus(func(*cluster.Conn, *pb.StatusResponse, time.Time) { panic("bug in a check") })
 	runUntilCleanup(t, tracker)
 	waitUntilPreferred(t, tracker, c.Members...)
 
@@ -137,11 +136,11 @@ func TestHealth_FallsBackToStatusIfUnimplemented(t *testing.T) {
 	tracker, _ := startAndWaitForRotation(t, c, shortProxyConfig(c))
 
 	fake.Update(func(m *membertest.Member) { m.LeaderID = 0 })
-	waitForExclusionReason(t, tracker, fake, routing.ReasonNoLeader)
+	waitForExclusionReason(t, tracker, fake, routing.ReasonUnhealthy)
 	fake.Update(func(m *membertest.Member) { m.LeaderID = 1 })
 	waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
 	fake.Update(func(m *membertest.Member) { m.HangStatus = true })
-	waitForExclusionReason(t, tracker, fake, routing.ReasonStalled)
+	waitForExclusionReason(t, tracker, fake, routing.ReasonUnhealthy)
 }
 
 // A slowCloseConn delays the read error that tells gRPC that the connection has
@@ -190,7 +189,7 @@ func TestHealth_DrainsStalledMember(t *testing.T) {
 	waitFor(t, "a login on a new connection", func() bool { return numLogins(fake) > 1 })
 	before := numCalls(fake, pb.Maintenance_Status_FullMethodName)
 	waitFor(t, "more probes", func() bool { return numCalls(fake, pb.Maintenance_Status_FullMethodName) > before+2 })
-	waitForExclusionReason(t, tracker, fake, routing.ReasonStalled)
+	waitForExclusionReason(t, tracker, fake, routing.ReasonUnhealthy)
 
 	fake.Update(func(m *membertest.Member) { m.HangStatus = false })
 	close(gate)
@@ -198,30 +197,23 @@ func TestHealth_DrainsStalledMember(t *testing.T) {
 }
 
 func TestHealth_DoesNotDrainSlowCluster(t *testing.T) {
-	// Each case lists the members whose Status blocks in successive phases.
-	for name, phases := range map[string][][]int{
-		"all members":          {{0, 1, 2}},
-		"a majority":           {{0, 1, 2}, {0, 1}},
-		"one after a slowdown": {{0, 1, 2}, {0}},
-	} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			c := membertest.Start(t, 3, 7)
-			tracker, _ := startAndWaitForRotation(t, c, shortProxyConfig(c))
-			for _, slow := range phases {
-				for i, fake := range c.Members {
-					fake.Update(func(m *membertest.Member) { m.HangStatus = slices.Contains(slow, i) })
-				}
-				before := numCalls(c.Members[0], pb.Maintenance_Status_FullMethodName)
-				waitFor(t, "more probes", func() bool {
-					if draining := tracker.RoutingDecision().Draining; len(draining) > 0 {
-						t.Fatalf("draining %v while members %v are slow", draining, slow)
-					}
-					return numCalls(c.Members[0], pb.Maintenance_Status_FullMethodName) > before+5
-				})
-			}
-			waitForExclusionReason(t, tracker, c.Members[0], routing.ReasonSlow)
-		})
+	c := membertest.Start(t, 3, 7)
+	tracker := newSteppedTracker(t, c)
+	for _, fake := range c.Members {
+		fake.Update(func(m *membertest.Member) { m.StatusErr = status.Error(codes.DeadlineExceeded, "slow") })
+	}
+	for round := range 8 {
+		if round == 6 { // one member recovers, but is not steady yet
+			c.Members[0].Update(func(m *membertest.Member) { m.StatusErr = nil })
+		}
+		tracker.RunProbeRound(t)
+		if draining := tracker.RoutingDecision().Draining; len(draining) > 0 {
+			t.Fatalf("round %d: draining %v", round, draining)
+		}
+	}
+	tracker.RunProbeRound(t)
+	if got := tracker.RoutingDecision().Draining; !slices.Equal(got, c.Endpoints()[1:]) {
+		t.Errorf("draining %v once a member is steady, want the other two", got)
 	}
 }
 

@@ -104,13 +104,22 @@ func readTestKey(ctx context.Context, m *cluster.Member) cluster.Response[*pb.Ra
 	return m.PinnedRange(ctx, []byte("a"), nil, 7, 0)
 }
 
-// epochAtEndpoint returns the connection epoch of the member at ep, or zero if
-// ep does not identify a member.
-func epochAtEndpoint(tracker *cluster.Tracker, ep endpoint.Endpoint) uint64 {
+// connAt returns the connection of the member at ep, or nil.
+func connAt(tracker *cluster.Tracker, ep endpoint.Endpoint) *cluster.Conn {
 	if m := tracker.View().MemberAt(ep); m != nil {
-		return m.Epoch()
+		return m.Conn()
 	}
-	return 0
+	return nil
+}
+
+// newSteppedTracker returns a tracker that has probed c once, and does so again only
+// when the test calls RunProbeRound. Its requests do not time out.
+func newSteppedTracker(t *testing.T, c *membertest.Cluster) *cluster.Tracker {
+	cfg := cluster.Config{Endpoints: c.Endpoints(), DialTimeout: time.Minute}
+	cfg.SetTimeUnit(time.Minute)
+	tracker := cluster.NewTracker(cfg)
+	tracker.RunProbeRound(t)
+	return tracker
 }
 
 // startLoadBalancer starts a round-robin TCP load balancer in front of all

@@ -28,9 +28,9 @@ func newLoopToken() []byte {
 // prefaceWithLoopToken returns the HTTP/2 client preface followed by a SETTINGS
 // frame that holds the loop token. It must be sent in a single write, so that
 // the token is among the first bytes that the receiver reads.
-func (c *endpointConn) prefaceWithLoopToken() []byte {
-	frameHeader := []byte{0, 0, byte(len(c.loopToken)), byte(http2.FrameSettings), 0, 0, 0, 0, 0}
-	return bytes.Join([][]byte{[]byte(http2.ClientPreface), frameHeader, c.loopToken}, nil)
+func (p *prober) prefaceWithLoopToken() []byte {
+	frameHeader := []byte{0, 0, byte(len(p.loopToken)), byte(http2.FrameSettings), 0, 0, 0, 0, 0}
+	return bytes.Join([][]byte{[]byte(http2.ClientPreface), frameHeader, p.loopToken}, nil)
 }
 
 // IsSelfConnection reports whether a client connection that starts with prefix
@@ -40,10 +40,10 @@ func (c *endpointConn) prefaceWithLoopToken() []byte {
 func (t *Tracker) IsSelfConnection(prefix []byte) bool {
 	const maxSearchBytes = 4 << 10 // longer than a TLS ClientHello
 	prefix = prefix[:min(len(prefix), maxSearchBytes)]
-	for _, c := range t.conns.all() {
-		if bytes.Contains(prefix, c.loopToken) {
-			c.isLoop.Store(true)
-			c.onStateChange()
+	for _, p := range t.probers() {
+		if bytes.Contains(prefix, p.loopToken) {
+			p.isLoop.Store(true)
+			t.updateRoutes()
 			return true
 		}
 	}

@@ -26,23 +26,19 @@ type Member struct {
 	IsLearner bool
 
 	clusterID uint64
-	conn      *endpointConn
+	tracker   *Tracker
+	prober    *prober
 	problem   Problem // set if the member has no usable endpoint
 }
 
-// Epoch returns the epoch of the member's current connection, or zero if there
-// is no usable connection.
-//
-// It is zero from the end of one connection until gRPC opens the next, which
-// happens with the next request. The member may have restarted with different
-// data in that time. It also stays zero while connections are opened but cannot
-// be used, for example because the member's certificate has expired.
-func (m *Member) Epoch() uint64 {
-	epoch := m.conn.epoch.Load()
-	if m.conn.endedEpoch.Load() == epoch || m.conn.connectErr.Load() != nil {
-		return 0
+// Conn returns the connection on which the member has identified itself, or nil if
+// that has ended. The next probe opens a new one.
+func (m *Member) Conn() *Conn {
+	state := m.prober.state.Load()
+	if state.identity != (identity{m.clusterID, m.ID}) || !state.statusConn.Alive() || m.prober.isForeign.Load() {
+		return nil
 	}
-	return epoch
+	return state.statusConn
 }
 
 // A ProbeResult is the cached state of a member, which is available without
@@ -63,41 +59,28 @@ type ProbeResult struct {
 
 // LastProbe returns the cached state of the member. It does no I/O.
 func (m *Member) LastProbe() ProbeResult {
-	state := m.conn.state.Load()
+	state := m.prober.state.Load()
 	result := ProbeResult{Reachable: !state.probedAt.IsZero() && !isNoResponse(state.err)}
 	if state.clusterID == m.clusterID && state.memberID == m.ID {
 		result.Status = state.status
 		result.RequestedAt = state.statusRequestedAt
 	}
-	if v := m.conn.lastVerification.Load(); v != nil && v.memberID == m.ID {
+	if v := m.prober.verified.Load(); v != nil && v.memberID == m.ID {
 		result.VerifiedAt = v.verifiedAt
 	}
 	return result
 }
 
-// ConnectedFor returns how long the member has been connected without
-// interruption, which is the age of its current epoch. It returns zero if there
-// is no connection or the member did not respond to the last probe.
-func (m *Member) ConnectedFor() time.Duration {
-	if !m.LastProbe().Reachable || m.Epoch() == 0 {
-		return 0
-	}
-	return time.Since(*m.conn.epochStartedAt.Load())
-}
+// IsConnected reports whether the member has a [Conn], and responded to the last probe.
+func (m *Member) IsConnected() bool { return m.Conn() != nil && m.LastProbe().Reachable }
 
-// IsUp reports whether the member responded to the last probe, and its latest
-// status came over the current connection and names a leader.
-func (m *Member) IsUp() bool {
-	probe := m.LastProbe()
-	epoch := m.Epoch()
-	return probe.Reachable && probe.Status.GetLeader() != 0 &&
-		epoch != 0 && epoch == m.conn.state.Load().statusConnEpoch
-}
+// IsUp reports whether the member is connected, and last reported having a leader.
+func (m *Member) IsUp() bool { return m.IsConnected() && m.LastProbe().Status.GetLeader() != 0 }
 
 // MarkVerified records that the member's data matched that of other members at
 // the given time.
 func (m *Member) MarkVerified(at time.Time) {
-	m.conn.lastVerification.Store(&verification{memberID: m.ID, verifiedAt: at})
+	m.prober.verified.Store(&verification{memberID: m.ID, verifiedAt: at})
 }
 
 // A verification records when a member's data last matched that of other
@@ -114,14 +97,8 @@ type Response[T any] struct {
 	Body T
 	// Err is the error that the member or gRPC returned.
 	Err error
-	// Epoch is the connection epoch at the time the request was sent.
-	Epoch uint64
-	// EpochChanged reports whether the epoch changed during the request, in
-	// which case it is unknown which connection carried the response.
-	EpochChanged bool
-	// IDMismatch reports whether the response header has a cluster ID or member
-	// ID other than the expected one.
-	IDMismatch bool
+	// Conn identifies the process that responded. It may be nil if Err is set.
+	Conn *Conn
 	// ConnLost reports whether the connection broke while the request was in
 	// flight. The request may have crashed the member: etcd exits when it reads
 	// a record that is in its index but missing from its backend.
@@ -136,8 +113,8 @@ type Response[T any] struct {
 // bounded load guarantee in docs/design/guarantees.md).
 func (m *Member) AcquireRequestSlot(ctx context.Context) (release func(), err error) {
 	select {
-	case m.conn.requestSlot <- struct{}{}:
-		return func() { <-m.conn.requestSlot }, nil
+	case m.prober.requestSlot <- struct{}{}:
+		return func() { <-m.prober.requestSlot }, nil
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
@@ -150,7 +127,7 @@ func (m *Member) PinnedRange(ctx context.Context, key, end []byte, revision, lim
 	// Always use the default order, ascending by key, and no filters. With an
 	// explicit sort, the order of ties depends on the Go version that the member
 	// was built with.
-	return invoke(ctx, m, pb.NewKVClient(m.conn.client).Range,
+	return m.sendRange(ctx,
 		&pb.RangeRequest{Key: key, RangeEnd: end, Revision: revision, Limit: limit, Serializable: true})
 }
 
@@ -160,14 +137,14 @@ func (m *Member) PinnedRange(ctx context.Context, key, end []byte, revision, lim
 func (m *Member) PinnedRangeKeysOnly(
 	ctx context.Context, key, end []byte, revision, limit int64,
 ) Response[*pb.RangeResponse] {
-	return invoke(ctx, m, pb.NewKVClient(m.conn.client).Range,
+	return m.sendRange(ctx,
 		&pb.RangeRequest{Key: key, RangeEnd: end, Revision: revision, Limit: limit, Serializable: true, KeysOnly: true})
 }
 
 // CountKeys counts the keys in [key, end) at the given revision. etcd serves the
 // request from its index, so a damaged record cannot crash it.
 func (m *Member) CountKeys(ctx context.Context, key, end []byte, revision int64) Response[*pb.RangeResponse] {
-	return invoke(ctx, m, pb.NewKVClient(m.conn.client).Range,
+	return m.sendRange(ctx,
 		&pb.RangeRequest{Key: key, RangeEnd: end, Revision: revision, Serializable: true, CountOnly: true})
 }
 
@@ -176,19 +153,12 @@ func (m *Member) CountKeys(ctx context.Context, key, end []byte, revision int64)
 // and then the applied index.
 func (m *Member) Status(ctx context.Context) Response[*pb.StatusResponse] {
 	requestedAt := time.Now()
-	resp := invoke(ctx, m, pb.NewMaintenanceClient(m.conn.client).Status, &pb.StatusRequest{})
-	if resp.Err == nil && !resp.IDMismatch {
-		m.conn.notifyStatusHandler(resp, requestedAt)
+	resp := invokeOn(ctx, m, m.Conn(), pb.Maintenance_Status_FullMethodName,
+		&pb.StatusRequest{}, &pb.StatusResponse{})
+	if resp.Err == nil {
+		m.tracker.notifyStatus(resp.Conn, resp.Body, requestedAt)
 	}
 	return resp
-}
-
-// notifyStatusHandler passes resp to the function that was registered with
-// Tracker.OnStatus, if any.
-func (c *endpointConn) notifyStatusHandler(resp Response[*pb.StatusResponse], requestedAt time.Time) {
-	if handler := c.statusHandler.Load(); handler != nil {
-		(*handler)(resp, requestedAt)
-	}
 }
 
 // nonexistentKey is a key that no client is expected to write. It is covered by
@@ -202,7 +172,7 @@ const nonexistentKey = "\x00parallax\x00absent"
 // The request adds no raft log entry. A learner rejects it, and a member
 // without a leader waits until there is one.
 func (m *Member) LinearizableRevision(ctx context.Context) Response[*pb.RangeResponse] {
-	return invoke(ctx, m, pb.NewKVClient(m.conn.client).Range,
+	return m.sendRange(ctx,
 		&pb.RangeRequest{Key: []byte(nonexistentKey), CountOnly: true})
 }
 
@@ -215,14 +185,16 @@ const MaxLeaseListBytes = 16 << 20
 // LeaseLeases lists the leases in the member's own state. A learner rejects the
 // request.
 func (m *Member) LeaseLeases(ctx context.Context) Response[*pb.LeaseLeasesResponse] {
-	return invoke(ctx, m, pb.NewLeaseClient(m.conn.client).LeaseLeases, &pb.LeaseLeasesRequest{},
+	return invokeOn(ctx, m, m.Conn(), pb.Lease_LeaseLeases_FullMethodName,
+		&pb.LeaseLeasesRequest{}, &pb.LeaseLeasesResponse{},
 		grpc.MaxCallRecvMsgSize(MaxLeaseListBytes))
 }
 
 // MemberList returns the member's local copy of the member list. A learner
 // rejects the request. A list that is implausibly large results in an error.
 func (m *Member) MemberList(ctx context.Context) Response[*pb.MemberListResponse] {
-	resp := invoke(ctx, m, pb.NewClusterClient(m.conn.client).MemberList, &pb.MemberListRequest{})
+	resp := invokeOn(ctx, m, m.Conn(), pb.Cluster_MemberList_FullMethodName,
+		&pb.MemberListRequest{}, &pb.MemberListResponse{})
 	if reason := oversizedListReason(resp.Body); reason != "" {
 		resp.Body = nil
 		resp.Err = errors.New(reason)
@@ -235,33 +207,40 @@ func (m *Member) MemberList(ctx context.Context) Response[*pb.MemberListResponse
 // member cannot reuse database pages that are freed, so its database grows by
 // that amount.
 func (m *Member) Snapshot(ctx context.Context, opts ...grpc.CallOption) (pb.Maintenance_SnapshotClient, error) {
-	return pb.NewMaintenanceClient(m.conn.client).Snapshot(ctx, &pb.SnapshotRequest{}, opts...)
-}
-
-// etcdResponse is implemented by the response messages of all etcd services.
-type etcdResponse interface {
-	proto.Message
-	GetHeader() *pb.ResponseHeader
-}
-
-// invoke sends req to m with the unary method rpc. It records in the result
-// whether the connection changed or broke during the call, and whether the
-// expected member responded.
-func invoke[Req any, Resp etcdResponse](
-	ctx context.Context, m *Member, rpc func(context.Context, Req, ...grpc.CallOption) (Resp, error),
-	req Req, opts ...grpc.CallOption,
-) Response[Resp] {
-	epoch, brokenBefore := m.conn.epoch.Load(), m.conn.numBroken.Load()
-	body, err := rpc(ctx, req, opts...)
-	resp := Response[Resp]{Err: err, Epoch: epoch, EpochChanged: m.conn.epoch.Load() != epoch}
-	if err != nil {
-		resp.ConnLost = status.Code(err) == codes.Unavailable && m.conn.numBroken.Load() != brokenBefore
-		return resp
+	conn := m.Conn()
+	if conn == nil {
+		return nil, errNotConnected
 	}
+	return pb.NewMaintenanceClient(conn).Snapshot(ctx, &pb.SnapshotRequest{}, opts...)
+}
 
-	resp.Body = body
-	resp.Bytes = proto.Size(body)
-	resp.IDMismatch = body.GetHeader().GetClusterId() != m.clusterID ||
-		quorum.MemberID(body.GetHeader().GetMemberId()) != m.ID
+func (m *Member) sendRange(ctx context.Context, req *pb.RangeRequest) Response[*pb.RangeResponse] {
+	return invokeOn(ctx, m, m.Conn(), pb.KV_Range_FullMethodName, req, &pb.RangeResponse{})
+}
+
+var (
+	// ErrConnEnded means that a response arrived, but may have come from another
+	// process than the earlier ones.
+	ErrConnEnded    = status.Error(codes.Unavailable, "the connection to the member has ended")
+	errNotConnected = status.Error(codes.Unavailable, "there is no connection to the member")
+)
+
+// invokeOn sends a request to m over conn, which may be nil, and counts it.
+func invokeOn[T etcdResponse](
+	ctx context.Context, m *Member, conn *Conn, method string, req any, body T, opts ...grpc.CallOption,
+) Response[T] {
+	if conn == nil {
+		return Response[T]{Err: errNotConnected}
+	}
+	resp := Response[T]{Conn: conn, Err: conn.Invoke(ctx, method, req, body, opts...)}
+	switch {
+	case resp.Err != nil:
+		resp.ConnLost = status.Code(resp.Err) == codes.Unavailable && conn.isBroken.Load()
+	case !conn.Alive():
+		resp.Err = ErrConnEnded
+	default:
+		resp.Body, resp.Bytes = body, proto.Size(body)
+	}
+	m.tracker.cfg.Metrics.observeRequest(ctx, m.ID, resp.Err, resp.Bytes)
 	return resp
 }

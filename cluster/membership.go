@@ -18,19 +18,19 @@ import (
 
 // refreshMembership reads the member list, connects to newly discovered
 // members, and publishes a new View. It runs after each round of probes.
-func (t *Tracker) refreshMembership(ctx context.Context, conns []*endpointConn) {
-	clusterID := t.routes.clusterID()
+func (t *Tracker) refreshMembership(ctx context.Context, probers []*prober) {
+	clusterID := t.routedClusterID()
 	if clusterID == 0 {
 		// No endpoint has identified a cluster, so the previous View still applies.
-		t.recordConnProblems(t.View(), conns, t.View().ClusterID)
+		t.recordConnProblems(t.View(), probers, t.View().ClusterID)
 		t.cfg.Metrics.observeView(t.View(), time.Now())
 		return
 	}
 
-	t.chooseBetweenClones(conns, clusterID)
-	list, voterIDs := t.fetchMembership(ctx, conns, clusterID)
+	t.chooseBetweenClones(probers, clusterID)
+	list, voterIDs := t.fetchMembership(ctx, probers, clusterID)
 	refetch := func() {
-		if newList, newVoterIDs := t.fetchMembership(ctx, conns, clusterID); newList != nil {
+		if newList, newVoterIDs := t.fetchMembership(ctx, probers, clusterID); newList != nil {
 			list, voterIDs = newList, newVoterIDs
 		}
 	}
@@ -38,26 +38,27 @@ func (t *Tracker) refreshMembership(ctx context.Context, conns []*endpointConn) 
 	switch prev := t.View(); {
 	case list == nil && prev.ClusterID != clusterID:
 		// The previous list cannot be reused, because it is from another cluster.
-		t.recordConnProblems(prev, conns, clusterID)
+		t.recordConnProblems(prev, probers, clusterID)
 		return
 	case list == nil:
 		list, voterIDs = prev.memberList, prev.VoterIDs
 	case t.cfg.DiscoverMembers:
-		if t.detectClones(ctx, conns, clusterID, list) {
+		if t.detectClones(ctx, probers, clusterID, list) {
 			refetch()
 		}
-		if added := t.connectToAdvertisedURLs(list, conns); len(added) > 0 {
+		if added := t.connectToAdvertisedURLs(list, probers); len(added) > 0 {
 			// Probe the new endpoints without waiting for the next round. With
 			// them, a quorum may be able to confirm the list.
-			for _, c := range added {
-				t.probe(ctx, c, t.cfg.timeUnit)
+			for _, p := range added {
+				t.probe(ctx, p, t.cfg.timeUnit)
 			}
-			conns = append(conns, added...)
+			t.updateRoutes() // this marks those that are foreign
+			probers = append(probers, added...)
 			refetch()
 		}
 	}
 
-	t.publishView(clusterID, list, voterIDs, conns)
+	t.publishView(clusterID, list, voterIDs, probers)
 }
 
 // fetchMembership requests the member list from all reachable voters. It
@@ -68,45 +69,55 @@ func (t *Tracker) refreshMembership(ctx context.Context, conns []*endpointConn) 
 // cannot shrink the cluster. Members older than etcd 3.5 ignore that option and
 // return their local list.
 func (t *Tracker) fetchMembership(
-	ctx context.Context, conns []*endpointConn, clusterID uint64,
+	ctx context.Context, probers []*prober, clusterID uint64,
 ) (list []*pb.Member, voterIDs []quorum.MemberID) {
-	var linearizableConns, localOnlyConns []*endpointConn
-	for _, c := range conns {
-		state := c.state.Load()
+	var linearizable, localOnly []*prober
+	for _, p := range probers {
+		state := p.state.Load()
 		switch {
-		case state.err != nil || !c.belongsTo(clusterID) || state.status.GetIsLearner():
+		case state.err != nil || !p.belongsTo(clusterID) || state.status.GetIsLearner():
 		case state.hasOnlyLocalMemberList():
-			localOnlyConns = append(localOnlyConns, c)
-		case state.leaderlessProbes > 0:
+			localOnly = append(localOnly, p)
+		case state.isLeaderless:
 			// A linearizable request would block and delay the round.
 		default:
-			linearizableConns = append(linearizableConns, c)
+			linearizable = append(linearizable, p)
 		}
 	}
 
 	req := &pb.MemberListRequest{Linearizable: true}
-	linearizableLists := t.fetchMemberLists(ctx, linearizableConns, req, clusterID)
-	localLists := t.fetchMemberLists(ctx, localOnlyConns, req, clusterID)
+	linearizableLists := t.fetchMemberLists(ctx, linearizable, req, clusterID)
+	localLists := t.fetchMemberLists(ctx, localOnly, req, clusterID)
 
 	list, voterIDs = selectLinearizableList(linearizableLists, localLists)
+	// The voters stay known if no member responds. Too few responses that all
+	// repeat them are no reason to forget them either.
+	prev := t.View()
+	hasOtherVoters := func(resp *pb.MemberListResponse) bool {
+		return resp != nil && !slices.Equal(sortedVoterIDs(resp), prev.VoterIDs)
+	}
+	if voterIDs == nil && prev.ClusterID == clusterID &&
+		!slices.ContainsFunc(slices.Concat(linearizableLists, localLists), hasOtherVoters) {
+		voterIDs = prev.VoterIDs
+	}
 	if list != nil {
 		return list, voterIDs
 	}
-	list, voterIDs = selectLocalList(localOnlyConns, localLists)
-	if list != nil || t.View().ClusterID == clusterID {
+	list, voterIDs = selectLocalList(localOnly, localLists)
+	if list != nil || prev.ClusterID == clusterID {
 		return list, voterIDs
 	}
-	return t.fetchListWithoutLeader(ctx, conns, clusterID), nil
+	return t.fetchListWithoutLeader(ctx, probers, clusterID), nil
 }
 
 // fetchListWithoutLeader returns the local member list of the leaderless member
 // with the highest applied index. It is the fallback when the cluster has had
 // no quorum since the Tracker started following it. The list is good enough to
 // find and compare the members, but not to attribute a divergence.
-func (t *Tracker) fetchListWithoutLeader(ctx context.Context, conns []*endpointConn, clusterID uint64) []*pb.Member {
-	leaderless := slices.DeleteFunc(slices.Clone(conns), func(c *endpointConn) bool {
-		state := c.state.Load()
-		return state.err != nil || !c.belongsTo(clusterID) || state.status.GetIsLearner() || state.leaderlessProbes == 0
+func (t *Tracker) fetchListWithoutLeader(ctx context.Context, probers []*prober, clusterID uint64) []*pb.Member {
+	leaderless := slices.DeleteFunc(slices.Clone(probers), func(p *prober) bool {
+		state := p.state.Load()
+		return state.err != nil || !p.belongsTo(clusterID) || state.status.GetIsLearner() || !state.isLeaderless
 	})
 	list, _ := selectLocalList(leaderless, t.fetchMemberLists(ctx, leaderless, &pb.MemberListRequest{}, clusterID))
 	return list
@@ -152,7 +163,7 @@ func selectLinearizableList(
 
 // selectLocalList determines the membership when only local member lists are
 // available, as with etcd before 3.5. responses[i] is the response from
-// conns[i]. It returns the list of the member with the highest applied index.
+// probers[i]. It returns the list of the member with the highest applied index.
 //
 // voterIDs is non-nil only if all responses list the same voters and a majority
 // of those voters have applied the commit index that they reported in the
@@ -169,7 +180,7 @@ func selectLinearizableList(
 // other, so a member that agrees with a real quorum is never reported as the
 // minority (the no false positives guarantee in docs/design/guarantees.md).
 func selectLocalList(
-	conns []*endpointConn, responses []*pb.MemberListResponse,
+	probers []*prober, responses []*pb.MemberListResponse,
 ) (list []*pb.Member, voterIDs []quorum.MemberID) {
 	allAgree := true
 	var upToDateVoters []quorum.MemberID
@@ -184,7 +195,7 @@ func selectLocalList(
 			allAgree = false
 		}
 
-		state := conns[i].state.Load()
+		state := probers[i].state.Load()
 		if applied := state.status.GetRaftAppliedIndex(); list == nil || applied > maxApplied {
 			list = resp.GetMembers()
 			voterIDs = sortedVoterIDs(resp)
@@ -202,16 +213,16 @@ func selectLocalList(
 	return list, voterIDs
 }
 
-// fetchMemberLists sends req to all conns concurrently. The result has one
+// fetchMemberLists sends req to all probers concurrently. The result has one
 // element per connection, which is nil if there was no valid response.
 func (t *Tracker) fetchMemberLists(
-	ctx context.Context, conns []*endpointConn, req *pb.MemberListRequest, clusterID uint64,
+	ctx context.Context, probers []*prober, req *pb.MemberListRequest, clusterID uint64,
 ) []*pb.MemberListResponse {
-	responses := make([]*pb.MemberListResponse, len(conns))
+	responses := make([]*pb.MemberListResponse, len(probers))
 	var group errgroup.Group
-	for i, c := range conns {
+	for i, p := range probers {
 		group.Go(func() error {
-			t.cfg.runWithRecover(func() { responses[i] = t.fetchMemberList(ctx, c, req, clusterID) })
+			t.cfg.runWithRecover(func() { responses[i] = t.fetchMemberList(ctx, p, req, clusterID) })
 			return nil
 		})
 	}
@@ -223,23 +234,23 @@ func (t *Tracker) fetchMemberLists(
 // state. It returns nil if the request fails, the response is from another
 // cluster, or the list is too large.
 func (t *Tracker) fetchMemberList(
-	ctx context.Context, c *endpointConn, req *pb.MemberListRequest, clusterID uint64,
+	ctx context.Context, p *prober, req *pb.MemberListRequest, clusterID uint64,
 ) *pb.MemberListResponse {
 	ctx, cancel := context.WithTimeout(ctx, t.cfg.timeUnit)
 	defer cancel()
-	resp, err := pb.NewClusterClient(c.client).MemberList(ctx, req)
+	resp, err := pb.NewClusterClient(p.state.Load().conn).MemberList(ctx, req)
 	if err != nil || resp.GetHeader().GetClusterId() != clusterID {
 		return nil
 	}
 
-	next := *c.state.Load()
+	next := *p.state.Load()
 	next.oversizedListReason = oversizedListReason(resp)
 	if next.oversizedListReason != "" {
-		c.state.Store(&next)
+		p.state.Store(&next)
 		return nil
 	}
 	next.voters = votersWithAddresses(resp.GetMembers())
-	c.state.Store(&next)
+	p.state.Store(&next)
 	return resp
 }
 
@@ -279,24 +290,22 @@ func sortedVoterIDs(resp *pb.MemberListResponse) []quorum.MemberID {
 }
 
 // connectToAdvertisedURLs creates connections to the client URLs of each member
-// that none of conns currently reaches, and returns the new connections.
-func (t *Tracker) connectToAdvertisedURLs(list []*pb.Member, conns []*endpointConn) (added []*endpointConn) {
+// that none of probers currently reaches, and returns the new connections.
+func (t *Tracker) connectToAdvertisedURLs(list []*pb.Member, probers []*prober) (added []*prober) {
 	for _, m := range list {
 		// An endpoint that no longer responds may be a former address of the member.
-		isReached := slices.ContainsFunc(conns, func(c *endpointConn) bool {
-			return c.identifiesAs(quorum.MemberID(m.GetID())) && !isNoResponse(c.state.Load().err)
+		isReached := slices.ContainsFunc(probers, func(p *prober) bool {
+			return p.identifiesAs(quorum.MemberID(m.GetID())) && !isNoResponse(p.state.Load().err)
 		})
 		if isReached {
 			continue
 		}
 		for _, url := range m.GetClientURLs() {
 			ep, err := parseAdvertisedURL(url)
-			if err != nil || t.cfg.wouldDowngradeTLS(ep) || t.conns.get(ep) != nil {
+			if err != nil || t.cfg.wouldDowngradeTLS(ep) || t.proberAt(ep) != nil {
 				continue
 			}
-			if c := t.ensureConn(ep); c != nil {
-				added = append(added, c)
-			}
+			added = append(added, t.ensureProber(ep))
 		}
 	}
 	return added
@@ -317,34 +326,34 @@ const tlsDowngradeMessage = "the member advertises an http:// URL, which Paralla
 // explainMissingConn returns the reason why none of the client URLs of the
 // listed member m can be used to reach it.
 func (t *Tracker) explainMissingConn(m *pb.Member, clusterID uint64, list []*pb.Member) Problem {
-	p := Problem{Kind: ProblemNoAddress, Message: "the member does not advertise a client URL"}
+	problem := Problem{Kind: ProblemNoAddress, Message: "the member does not advertise a client URL"}
 	for _, url := range m.GetClientURLs() {
 		ep, err := parseAdvertisedURL(url)
-		c := t.conns.get(ep)
-		p = Problem{Kind: ProblemNoAddress, URL: redactURL(url)}
+		p := t.proberAt(ep)
+		problem = Problem{Kind: ProblemNoAddress, URL: redactURL(url)}
 		switch {
 		case err != nil:
-			p.Message = "the member's advertised client URL is invalid: " + err.Error()
-		case c != nil && c.currentProblem(clusterID).Kind != "":
-			p = c.currentProblem(clusterID)
-		case c != nil && c.state.Load().memberID != 0:
-			otherID := c.state.Load().memberID
+			problem.Message = "the member's advertised client URL is invalid: " + err.Error()
+		case p != nil && p.currentProblem(clusterID).Kind != "":
+			problem = p.currentProblem(clusterID)
+		case p != nil && p.state.Load().memberID != 0:
+			otherID := p.state.Load().memberID
 			otherName := cmp.Or(findMember(list, otherID).GetName(), otherID.String())
-			p.Kind = ProblemMemberIDMismatch
-			p.Message = fmt.Sprintf(
+
+			problem.Message = fmt.Sprintf(
 				"%s advertises this URL, but requests to it reach %s; "+
 					"give each member its own --advertise-client-urls, or list every member "+
 					"in --endpoints", m.GetName(), otherName)
-			return p
+			return problem
 		case t.cfg.wouldDowngradeTLS(ep):
-			p.Message = tlsDowngradeMessage
+			problem.Message = tlsDowngradeMessage
 		case !t.cfg.DiscoverMembers:
-			p.Message = "the member is not listed in --endpoints, and member discovery is turned off"
+			problem.Message = "the member is not listed in --endpoints, and member discovery is turned off"
 		default:
-			p.Message = "the endpoint is unreachable"
+			problem.Message = "the endpoint is unreachable"
 		}
 	}
-	return p
+	return problem
 }
 
 // parseAdvertisedURL parses a client URL from the member list. It rejects Unix
@@ -377,14 +386,14 @@ func advertisesEndpoint(m *pb.Member, ep endpoint.Endpoint) bool {
 
 // identifiesAs reports whether the endpoint last responded as the given member
 // and is usable for shadow reads.
-func (c *endpointConn) identifiesAs(memberID quorum.MemberID) bool {
-	state := c.state.Load()
+func (p *prober) identifiesAs(memberID quorum.MemberID) bool {
+	state := p.state.Load()
 	return state.memberID == memberID && state.unusableReason == ""
 }
 
 // publishView builds and stores a new View, records the problems of members and
 // endpoints, and closes the connections that are no longer needed.
-func (t *Tracker) publishView(clusterID uint64, list []*pb.Member, voterIDs []quorum.MemberID, conns []*endpointConn) {
+func (t *Tracker) publishView(clusterID uint64, list []*pb.Member, voterIDs []quorum.MemberID, probers []*prober) {
 	view := &View{
 		ClusterID:        clusterID,
 		VoterIDs:         voterIDs,
@@ -406,18 +415,19 @@ func (t *Tracker) publishView(clusterID uint64, list []*pb.Member, voterIDs []qu
 			Name:      entry.GetName(),
 			IsLearner: entry.GetIsLearner(),
 			clusterID: clusterID,
-			conn:      t.bestConnFor(entry, clusterID, conns),
+			tracker:   t,
+			prober:    t.bestProberFor(entry, clusterID, probers),
 		}
 		switch {
-		case m.conn != nil:
-			m.URL = m.conn.url
+		case m.prober != nil:
+			m.URL = m.prober.url
 		case m.Name == "" && len(entry.GetClientURLs()) == 0:
 			continue // the member has never started, so it has no data
 		default:
 			m.problem = t.explainMissingConn(entry, clusterID, list)
-			m.conn = newUnavailableEndpointConn()
+			m.prober = t.newProber(endpoint.Endpoint{}) // never probed, so it has no connection
 			// Other kinds of problems are recorded under the endpoint's URL.
-			if m.problem.Kind == ProblemNoAddress || m.problem.Kind == ProblemMemberIDMismatch {
+			if m.problem.Kind == ProblemNoAddress {
 				t.problems.record(m.ID.String(), m, m.problem)
 				inUse[m.ID.String()] = true
 			}
@@ -426,83 +436,85 @@ func (t *Tracker) publishView(clusterID uint64, list []*pb.Member, voterIDs []qu
 	}
 	slices.SortFunc(view.Members, func(a, b *Member) int { return cmp.Compare(a.ID, b.ID) })
 
-	t.recordConnProblems(view, conns, clusterID)
-	for _, c := range conns {
-		if state := c.state.Load(); c.belongsTo(clusterID) && state.unusableReason == "" {
+	t.recordConnProblems(view, probers, clusterID)
+	for _, p := range probers {
+		if state := p.state.Load(); p.belongsTo(clusterID) && state.unusableReason == "" {
 			if m := view.Member(state.memberID); m != nil {
-				view.memberByEndpoint[c.endpoint] = m
+				view.memberByEndpoint[p.endpoint] = m
 			}
 		}
 	}
 
-	t.views.publish(view)
+	if t.view.Swap(view).ClusterID == 0 {
+		close(t.ready)
+	}
 	t.cfg.Metrics.observeView(view, time.Now())
 	t.closeUnusedConns(inUse)
 }
 
-// bestConnFor returns the connection to use for shadow reads of m, or nil.
+// bestProberFor returns the connection to use for shadow reads of m, or nil.
 //
 // It prefers endpoints that have identified as m: first those whose last probe
 // succeeded, and among equals the configured ones. Failing that, it returns an
 // advertised endpoint that has never responded, so that m is reported as
 // unreachable rather than as having no address. Ties are broken by URL.
-func (t *Tracker) bestConnFor(m *pb.Member, clusterID uint64, conns []*endpointConn) *endpointConn {
-	var best *endpointConn
+func (t *Tracker) bestProberFor(m *pb.Member, clusterID uint64, probers []*prober) *prober {
+	var best *prober
 	bestRank := 0
-	for _, c := range conns {
-		state := c.state.Load()
+	for _, p := range probers {
+		state := p.state.Load()
 		rank := 0
 		switch {
-		case state.unusableReason != "", c.isLoop.Load():
-		case c.identifiesAs(quorum.MemberID(m.GetID())) && c.belongsTo(clusterID):
+		case state.unusableReason != "", p.isLoop.Load():
+		case p.identifiesAs(quorum.MemberID(m.GetID())) && p.belongsTo(clusterID):
 			rank = 2
 			if state.err == nil {
 				rank += 2
 			}
-			if slices.Contains(t.cfg.Endpoints, c.endpoint) {
+			if slices.Contains(t.cfg.Endpoints, p.endpoint) {
 				rank++
 			}
-		case t.cfg.DiscoverMembers && state.memberID == 0 && advertisesEndpoint(m, c.endpoint):
+		case t.cfg.DiscoverMembers && state.memberID == 0 && advertisesEndpoint(m, p.endpoint):
 			rank = 1
 		}
-		if rank > bestRank || rank == bestRank && rank > 0 && c.url < best.url {
-			best, bestRank = c, rank
+		if rank > bestRank || rank == bestRank && rank > 0 && p.url < best.url {
+			best, bestRank = p, rank
 		}
 	}
 	return best
 }
 
-// recordConnProblems records the current problem of each endpoint in conns.
+// recordConnProblems records the current problem of each endpoint in probers.
 //
 // A Kubernetes Service often appears among the endpoints or the advertised
 // URLs. As long as every member of view has an endpoint of its own, it is not a
 // problem that such an address is a load balancer, or that it is advertised but
 // has never been reachable from here.
-func (t *Tracker) recordConnProblems(view *View, conns []*endpointConn, clusterID uint64) {
+func (t *Tracker) recordConnProblems(view *View, probers []*prober, clusterID uint64) {
 	allFound := !slices.ContainsFunc(view.Members, func(m *Member) bool { return m.problem.Kind != "" })
-	for _, c := range conns {
-		state, problem := c.state.Load(), c.currentProblem(clusterID)
+	for _, p := range probers {
+		state, problem := p.state.Load(), p.currentProblem(clusterID)
 		isLoadBalancer := state.isLoadBalancer && problem.Message == state.unusableReason
-		isSpareURL := state.memberID == 0 && !slices.Contains(t.cfg.Endpoints, c.endpoint) &&
-			!slices.ContainsFunc(view.Members, func(m *Member) bool { return m.conn == c })
+		isSpareURL := state.memberID == 0 && !slices.Contains(t.cfg.Endpoints, p.endpoint) &&
+			!slices.ContainsFunc(view.Members, func(m *Member) bool { return m.prober == p })
 		if allFound && (isLoadBalancer || isSpareURL) {
-			problem = Problem{URL: c.url}
+			problem = Problem{URL: p.url}
 		}
-		t.problems.record(c.url, t.View().Member(state.memberID), problem)
+		t.problems.record(p.url, t.View().Member(state.memberID), problem)
 	}
 }
 
 // currentProblem derives the endpoint's problem from its last probe. The Kind
 // is empty if there is none. A single failed probe is not reported.
-func (c *endpointConn) currentProblem(clusterID uint64) Problem {
-	state := c.state.Load()
+func (p *prober) currentProblem(clusterID uint64) Problem {
+	state := p.state.Load()
 	problem := func(kind ProblemKind, message string) Problem {
-		return Problem{Kind: kind, URL: c.url, Message: message}
+		return Problem{Kind: kind, URL: p.url, Message: message}
 	}
-	missedRepeatedly := isNoResponse(state.err) && state.consecutiveMisses > 1
+	missedRepeatedly := isNoResponse(state.err) && state.misses > 1
 
-	switch loginProblem := c.auth.loginProblem.Load(); {
-	case c.isLoop.Load():
+	switch loginProblem := p.auth.loginProblem.Load(); {
+	case p.isLoop.Load():
 		return problem(ProblemUnsupportedEndpoint,
 			"the endpoint points back to this Parallax instance, so it receives no clients until an etcd member "+
 				"responds there; remove it from --endpoints unless it can also reach etcd")
@@ -512,15 +524,15 @@ func (c *endpointConn) currentProblem(clusterID uint64) Problem {
 		return problem(ProblemUnsupportedEndpoint, state.unusableReason)
 	case state.oversizedListReason != "":
 		return problem(ProblemUnsupportedEndpoint, state.oversizedListReason)
-	case missedRepeatedly && state.health != healthNoResponse && c.connectErr.Load() == nil:
-		return problem(ProblemSlow, "the endpoint accepts connections, but its Status requests time out")
+	case missedRepeatedly && state.health != healthNoResponse && state.connectErr == nil:
+		return problem(ProblemUnreachable, "the endpoint accepts connections, but its Status requests time out")
 	case missedRepeatedly:
-		return c.classifyConnectError(state.err)
+		return p.classifyConnectError(state.connectErr, state.err)
 	case loginProblem != nil:
 		return problem(loginProblem.Kind, loginProblem.Message)
-	case state.err != nil && !isNoResponse(state.err) && state.consecutiveFailures > 1:
-		return problem(c.auth.classifyStatusError(state.err))
-	case state.err == nil && state.clusterID == clusterID && c.isForeign.Load():
+	case state.err != nil && !isNoResponse(state.err) && state.errors > 1:
+		return problem(p.auth.classifyStatusError(state.err))
+	case state.err == nil && state.clusterID == clusterID && p.isForeign.Load():
 		return problem(ProblemForeignCluster,
 			"the member has the cluster's ID, but its member list does not match the cluster's voters; "+
 				"see 'parallax runbook foreign-cluster'")
@@ -530,5 +542,5 @@ func (c *endpointConn) currentProblem(clusterID uint64) Problem {
 				"remove it from --endpoints, or see 'parallax runbook foreign-cluster' if it used "+
 				"to be a member", state.clusterID, clusterID))
 	}
-	return Problem{URL: c.url}
+	return Problem{URL: p.url}
 }

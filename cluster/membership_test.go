@@ -95,6 +95,21 @@ func TestTracker_PrefersLinearizableMemberList(t *testing.T) {
 	}
 }
 
+func TestTracker_KeepsVotersThatOnlyOneMemberRepeats(t *testing.T) {
+	c := membertest.Start(t, 3, 7)
+	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
+	waitFor(t, "three voters", hasVoters(tracker, 1, 2, 3))
+
+	c.Members[1].Stop()
+	c.Members[2].Stop()
+	waitForMemberListCalls(t, c.Members[:1], 5)
+	if !hasVoters(tracker, 1, 2, 3)() {
+		t.Errorf("VoterIDs = %v, want the three that were confirmed", tracker.View().VoterIDs)
+	}
+	setMemberList(c.Members[0], 1, 2, 3, 4)
+	waitFor(t, "the voters to become unknown", hasVoters(tracker))
+}
+
 // A zombie entry in one member's list (etcd #19557) must not raise the quorum
 // size or take the place of a real member.
 func TestTracker_IgnoresVoterListedByOnlyOneMember(t *testing.T) {

@@ -1,11 +1,14 @@
 package cluster
 
 import (
+	"cmp"
+	"context"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/cluster/routing"
@@ -20,14 +23,11 @@ const staleSeriesCleanupPeriod = 10 * time.Minute
 // Metrics holds the Prometheus collectors for members and endpoints. A nil
 // *Metrics is valid and records nothing.
 type Metrics struct {
-	membersByRole       *prometheus.GaugeVec
-	unmonitoredMembers  prometheus.Gauge
-	memberUp            *prometheus.GaugeVec
-	dataUnverifiedSince *prometheus.GaugeVec
-	excludedSince       *prometheus.GaugeVec
-
-	mu         sync.Mutex
-	memberVecs []*prometheus.MetricVec // added by RegisterMemberVecs
+	requests, responseBytes *prometheus.CounterVec
+	unmonitoredMembers      prometheus.Gauge
+	memberUp                *prometheus.GaugeVec
+	dataUnverifiedSince     *prometheus.GaugeVec
+	excludedSince           *prometheus.GaugeVec
 
 	// These maps are keyed by member ID, and used only by the Tracker.Run
 	// goroutine.
@@ -41,7 +41,14 @@ func NewMetrics(r prometheus.Registerer) *Metrics {
 		return prometheus.NewGaugeVec(prometheus.GaugeOpts{Name: name, Help: help}, labels)
 	}
 	m := &Metrics{
-		membersByRole: gauge("parallax_members", "Number of members in the etcd member list, by role.", "role"),
+		requests: prometheus.NewCounterVec(prometheus.CounterOpts{
+			Name: "parallax_member_requests_total",
+			Help: "Total number of requests that the checks sent to the member, by component and gRPC status code.",
+		}, []string{"member_id", "component", "code"}),
+		responseBytes: prometheus.NewCounterVec(prometheus.CounterOpts{
+			Name: "parallax_member_response_bytes_total",
+			Help: "Total number of bytes that the checks read from the member, by component.",
+		}, []string{"member_id", "component"}),
 		unmonitoredMembers: prometheus.NewGauge(prometheus.GaugeOpts{
 			Name: "parallax_unmonitored_members",
 			Help: "Number of members that Parallax cannot check because it has no usable client URL for them.",
@@ -60,21 +67,31 @@ func NewMetrics(r prometheus.Registerer) *Metrics {
 		firstSeenAsVoterAt: map[quorum.MemberID]time.Time{},
 		lastSeenAt:         map[quorum.MemberID]time.Time{},
 	}
-	r.MustRegister(m.membersByRole, m.unmonitoredMembers, m.memberUp, m.dataUnverifiedSince, m.excludedSince)
-	m.RegisterMemberVecs(m.memberUp.MetricVec, m.dataUnverifiedSince.MetricVec)
+	r.MustRegister(m.requests, m.responseBytes)
+	r.MustRegister(m.unmonitoredMembers, m.memberUp, m.dataUnverifiedSince, m.excludedSince)
+
 	return m
 }
 
-// RegisterMemberVecs adds metrics that have a "member_id" label, which may
-// belong to other packages. A member's series are deleted from them when it
-// leaves the member list or no longer has a usable endpoint.
-func (m *Metrics) RegisterMemberVecs(vecs ...*prometheus.MetricVec) {
+type componentKey struct{}
+
+// WithComponent returns a context whose requests to members are counted under name.
+func WithComponent(ctx context.Context, name string) context.Context {
+	return context.WithValue(ctx, componentKey{}, name)
+}
+
+func (m *Metrics) observeRequest(ctx context.Context, id quorum.MemberID, err error, bytes int) {
 	if m == nil {
 		return
 	}
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	m.memberVecs = append(m.memberVecs, vecs...)
+	component, _ := ctx.Value(componentKey{}).(string)
+	component = cmp.Or(component, "other")
+	code := status.Code(err)
+	if code > codes.Unauthenticated { // the member chooses it, so it must be bounded
+		code = codes.Unknown
+	}
+	m.requests.WithLabelValues(id.String(), component, code.String()).Inc()
+	m.responseBytes.WithLabelValues(id.String(), component).Add(float64(bytes))
 }
 
 // observeView updates the member counts and all per-member gauges.
@@ -83,14 +100,6 @@ func (m *Metrics) observeView(view *View, now time.Time) {
 		return
 	}
 
-	numLearners := 0
-	for _, entry := range view.memberList {
-		if entry.GetIsLearner() {
-			numLearners++
-		}
-	}
-	m.membersByRole.WithLabelValues("voter").Set(float64(len(view.memberList) - numLearners))
-	m.membersByRole.WithLabelValues("learner").Set(float64(numLearners))
 	probed := slices.DeleteFunc(slices.Clone(view.Members), func(member *Member) bool {
 		return member.problem.Kind != ""
 	})
@@ -132,14 +141,14 @@ func (m *Metrics) pruneDepartedMembers(current []*Member, now time.Time) {
 		m.lastSeenAt[member.ID] = now
 	}
 
-	m.mu.Lock()
-	defer m.mu.Unlock()
 	for id, lastSeenAt := range m.lastSeenAt {
 		if lastSeenAt.Equal(now) {
 			continue
 		}
 		delete(m.firstSeenAsVoterAt, id)
-		for _, vec := range m.memberVecs {
+		for _, vec := range []*prometheus.MetricVec{
+			m.requests.MetricVec, m.responseBytes.MetricVec, m.memberUp.MetricVec, m.dataUnverifiedSince.MetricVec,
+		} {
 			vec.DeletePartialMatch(prometheus.Labels{"member_id": id.String()})
 		}
 		if now.Sub(lastSeenAt) > staleSeriesCleanupPeriod {

@@ -14,8 +14,7 @@ import (
 
 const unverifiedSinceMetric = "parallax_member_unverified_since_timestamp_seconds"
 
-// metricByMember returns the values of a gauge or counter, keyed by its first
-// label, which is the member ID.
+// metricByMember returns the values of a gauge or counter, keyed by member ID.
 func metricByMember(t *testing.T, registry *prometheus.Registry, name string) map[string]float64 {
 	t.Helper()
 	families, err := registry.Gather()
@@ -28,7 +27,11 @@ func metricByMember(t *testing.T, registry *prometheus.Registry, name string) ma
 			continue
 		}
 		for _, m := range family.GetMetric() {
-			values[m.GetLabel()[0].GetValue()] += m.GetGauge().GetValue() + m.GetCounter().GetValue()
+			for _, label := range m.GetLabel() {
+				if label.GetName() == "member_id" {
+					values[label.GetValue()] += m.GetGauge().GetValue() + m.GetCounter().GetValue()
+				}
+			}
 		}
 	}
 	return values
@@ -59,14 +62,12 @@ func TestMetrics_ReportsSinceWhenMembersAreUnverified(t *testing.T) {
 func TestMetrics_DeletesSeriesOfRemovedMember(t *testing.T) {
 	c := membertest.Start(t, 3, 7)
 	registry := prometheus.NewRegistry()
-	reads := prometheus.NewCounterVec(prometheus.CounterOpts{Name: "reads"}, []string{"member_id"})
-	registry.MustRegister(reads)
-	cfg := cluster.Config{Endpoints: c.Endpoints(), Metrics: cluster.NewMetrics(registry)}
-	cfg.Metrics.RegisterMemberVecs(reads.MetricVec)
-	startTracker(t, cfg)
+	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints(), Metrics: cluster.NewMetrics(registry)})
+	waitForMembers(t, tracker, 3)
+	members := tracker.View().Members
 
 	hasSeriesExactlyFor := func(ids ...string) bool {
-		for _, name := range []string{"parallax_member_up", unverifiedSinceMetric, "reads"} {
+		for _, name := range []string{"parallax_member_up", unverifiedSinceMetric, "parallax_member_requests_total"} {
 			got := metricByMember(t, registry, name)
 			if len(got) != len(ids) {
 				return false
@@ -79,14 +80,14 @@ func TestMetrics_DeletesSeriesOfRemovedMember(t *testing.T) {
 		}
 		return true
 	}
-	for _, id := range []string{"1", "2", "3"} {
-		reads.WithLabelValues(id).Inc()
+	for _, m := range members {
+		waitFor(t, "a response", func() bool { return m.Status(t.Context()).Err == nil })
 	}
 	waitFor(t, "series for three members", func() bool { return hasSeriesExactlyFor("1", "2", "3") })
 
 	c.Members[1].Update(func(m *membertest.Member) { m.Removed = true })
 	waitFor(t, "the removed member's series to be deleted", func() bool { return hasSeriesExactlyFor("1", "3") })
-	reads.WithLabelValues("2").Inc()
+	members[1].Status(t.Context())
 	waitFor(t, "the recreated series to be deleted", func() bool { return hasSeriesExactlyFor("1", "3") })
 
 	c.Members[2].Update(func(m *membertest.Member) { m.StatusErr = status.Error(codes.Unavailable, "away") })
@@ -101,7 +102,7 @@ func TestMetrics_DeletesSeriesOfRemovedMember(t *testing.T) {
 	waitFor(t, "member 2 to be listed again", func() bool {
 		return len(metricByMember(t, registry, "parallax_member_up")) == 3
 	})
-	reads.WithLabelValues("2").Inc()
+	members[1].Status(t.Context())
 	if !hasSeriesExactlyFor("1", "2", "3") {
 		t.Error("series are missing after the member was listed again")
 	}

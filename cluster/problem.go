@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
@@ -41,27 +42,21 @@ type Problem struct {
 type ProblemKind string
 
 const (
-	// ProblemUnreachable means that the endpoint does not respond.
+	// ProblemUnreachable means that the endpoint does not respond in time.
 	ProblemUnreachable ProblemKind = "unreachable"
-	// ProblemSlow means that the endpoint responds to health checks, but
-	// does not respond to Status or to a login in time.
-	ProblemSlow ProblemKind = "slow"
+
 	// ProblemRejected means that Status or the login returned an error.
 	ProblemRejected ProblemKind = "rejected"
-	// ProblemAuthRequired means that etcd has authentication enabled and no
-	// credentials are configured.
-	ProblemAuthRequired ProblemKind = "auth_required"
+
 	// ProblemCertificate means that either side rejected the other's certificate,
 	// or that no TLS configuration is available for an https endpoint.
 	ProblemCertificate ProblemKind = "certificate"
 	// ProblemProtocol means that the endpoint is not an etcd client port, or
 	// that its URL has the wrong scheme.
 	ProblemProtocol ProblemKind = "protocol"
-	// ProblemNoAddress means that the member advertises no usable client URL.
+	// ProblemNoAddress means that the member advertises no client URL that reaches it.
 	ProblemNoAddress ProblemKind = "no_address"
-	// ProblemMemberIDMismatch means that a different member responds at the URL
-	// that the member advertises.
-	ProblemMemberIDMismatch ProblemKind = "member_id_mismatch"
+
 	// ProblemForeignCluster means that the endpoint belongs to another cluster.
 	ProblemForeignCluster ProblemKind = "foreign_cluster"
 	// ProblemUnsupportedEndpoint means that the endpoint is not a single etcd
@@ -77,7 +72,7 @@ func (p Problem) IsPermanent() bool {
 	return p.Kind != "" && !p.isTemporary()
 }
 
-func (p Problem) isTemporary() bool { return p.Kind == ProblemUnreachable || p.Kind == ProblemSlow }
+func (p Problem) isTemporary() bool { return p.Kind == ProblemUnreachable }
 
 // MemberProblem returns the current problem of a member in the member list. Its
 // Kind is empty if there is none.
@@ -95,7 +90,7 @@ func (t *Tracker) MemberProblem(id quorum.MemberID) Problem {
 // CannotConnect reports whether m has no connection because of a permanent
 // problem, which an operator has to fix.
 func (t *Tracker) CannotConnect(m *Member) bool {
-	return m.Epoch() == 0 && t.MemberProblem(m.ID).IsPermanent()
+	return m.Conn() == nil && t.MemberProblem(m.ID).IsPermanent()
 }
 
 // EndpointProblem returns the current problem of a configured endpoint. Its
@@ -191,11 +186,9 @@ const httpOnlyAdvice = "if the URL is from etcd's --listen-client-http-urls, use
 // classifyConnectError explains why the endpoint did not respond to a probe
 // that failed with rpcErr. It prefers the error that was observed on the
 // connection itself, because gRPC reduces that to a status code and a string.
-func (c *endpointConn) classifyConnectError(rpcErr error) Problem {
-	p := Problem{Kind: ProblemUnreachable, URL: c.url, Err: rpcErr, Message: "the endpoint is unreachable"}
-	if connectErr := c.connectErr.Load(); connectErr != nil {
-		p.Err = *connectErr
-	}
+func (p *prober) classifyConnectError(connectErr, rpcErr error) Problem {
+	problem := Problem{Kind: ProblemUnreachable, URL: p.url, Message: "the endpoint is unreachable"}
+	problem.Err = cmp.Or(connectErr, rpcErr)
 
 	var (
 		authorityErr x509.UnknownAuthorityError
@@ -206,57 +199,57 @@ func (c *endpointConn) classifyConnectError(rpcErr error) Problem {
 		dnsErr       *net.DNSError
 		errno        syscall.Errno
 	)
-	setCertificateProblem := func(message string) { p.Kind, p.Message = ProblemCertificate, message }
-	setProtocolProblem := func(message string) { p.Kind, p.Message = ProblemProtocol, message }
+	setCertificateProblem := func(message string) { problem.Kind, problem.Message = ProblemCertificate, message }
+	setProtocolProblem := func(message string) { problem.Kind, problem.Message = ProblemProtocol, message }
 	// Whether a close by the server appears as EOF or as a reset depends on
 	// timing.
-	closedByServer := errors.Is(p.Err, io.EOF) || errors.Is(p.Err, syscall.ECONNRESET)
+	closedByServer := errors.Is(problem.Err, io.EOF) || errors.Is(problem.Err, syscall.ECONNRESET)
 	const suggestHTTPS = "the server closed the connection immediately; if it requires TLS, use an https:// URL"
 
 	switch {
-	case errors.As(p.Err, &authorityErr):
+	case errors.As(problem.Err, &authorityErr):
 		setCertificateProblem("the server certificate is signed by an unknown authority; " +
 			"pass its CA certificate with --cacert")
-	case errors.As(p.Err, &invalidErr) && invalidErr.Reason == x509.Expired:
+	case errors.As(problem.Err, &invalidErr) && invalidErr.Reason == x509.Expired:
 		setCertificateProblem(describeValidityError(invalidErr.Cert))
-	case errors.As(p.Err, &hostnameErr):
+	case errors.As(problem.Err, &hostnameErr):
 		setCertificateProblem("the server certificate is valid for " + formatCertHosts(hostnameErr.Certificate) +
 			", but not for " + hostnameErr.Host)
-	case errors.As(p.Err, &verifyErr):
+	case errors.As(problem.Err, &verifyErr):
 		// Without --cacert, macOS verifies the certificate itself, and most of
 		// its errors have none of the types above.
 		setCertificateProblem("the server certificate could not be verified (" + verifyErr.Err.Error() +
 			"); check the certificate, and pass its CA certificate with --cacert")
-	case TLSAlert(p.Err) == "no application protocol", errors.Is(p.Err, errHTTP1Response):
+	case TLSAlert(problem.Err) == "no application protocol", errors.Is(problem.Err, errHTTP1Response):
 		setProtocolProblem("the endpoint is not an etcd client port (it may be a peer port)")
-	case TLSAlert(p.Err) != "":
-		setCertificateProblem("the server rejected the client certificate (" + TLSAlert(p.Err) + ")")
-	case errors.As(p.Err, &recordErr):
+	case TLSAlert(problem.Err) != "":
+		setCertificateProblem("the server rejected the client certificate (" + TLSAlert(problem.Err) + ")")
+	case errors.As(problem.Err, &recordErr):
 		setProtocolProblem("the server does not use TLS; use an http:// URL")
-	case errors.Is(p.Err, errTLSRequired):
+	case errors.Is(problem.Err, errTLSRequired):
 		setProtocolProblem(suggestHTTPS)
-	case errors.Is(p.Err, errNoTLSConfig):
+	case errors.Is(problem.Err, errNoTLSConfig):
 		setCertificateProblem(errNoTLSConfig.Error())
-	case closedByServer && c.tlsConfig != nil:
+	case closedByServer && p.endpoint.UsesTLS():
 		// This is not treated as permanent, because a proxy also closes
 		// connections while the member behind it restarts.
-		p.Message = "the server closed the connection during the TLS handshake; " +
+		problem.Message = "the server closed the connection during the TLS handshake; " +
 			"if it does not use TLS, use an http:// URL"
 	case closedByServer:
 		// The server may require TLS, but a URL from --listen-client-http-urls also
 		// closes gRPC connections. Give advice for both causes.
-		p.Message = suggestHTTPS + "; " + httpOnlyAdvice
-	case errors.As(p.Err, &dnsErr):
-		p.Message = "the endpoint is unreachable (cannot resolve " + dnsErr.Name + "); " +
+		problem.Message = suggestHTTPS + "; " + httpOnlyAdvice
+	case errors.As(problem.Err, &dnsErr):
+		problem.Message = "the endpoint is unreachable (cannot resolve " + dnsErr.Name + "); " +
 			"if the member has another address, such as a forwarded port, add that address to --endpoints"
-	case errors.As(p.Err, &errno):
-		p.Message = "the endpoint is unreachable (" + errno.Error() + ")"
-	case errors.Is(p.Err, os.ErrDeadlineExceeded), status.Code(rpcErr) == codes.DeadlineExceeded:
+	case errors.As(problem.Err, &errno):
+		problem.Message = "the endpoint is unreachable (" + errno.Error() + ")"
+	case errors.Is(problem.Err, os.ErrDeadlineExceeded), status.Code(rpcErr) == codes.DeadlineExceeded:
 		// A timeout adds nothing to the default message.
-	case c.connectErr.Load() != nil:
-		p.Message = "the endpoint is unreachable (" + p.Err.Error() + ")"
+	case connectErr != nil:
+		problem.Message = "the endpoint is unreachable (" + problem.Err.Error() + ")"
 	}
-	return p
+	return problem
 }
 
 // describeValidityError returns the message for a certificate that has expired

@@ -14,8 +14,8 @@ func TestProblemLog_LogsAnOutageOnce(t *testing.T) {
 	var log testkit.LogBuffer
 	problems := newProblemLog(log.Logger())
 	member := &Member{ID: 0x1a, Name: "m2"}
-	for _, kind := range []ProblemKind{ProblemUnreachable, ProblemSlow, ""} {
-		problems.record("url", member, Problem{Kind: kind, URL: "url", Message: string(kind)})
+	for i, kind := range []ProblemKind{ProblemUnreachable, ProblemUnreachable, ""} {
+		problems.record("url", member, Problem{Kind: kind, URL: "url", Message: []string{"down", "slow", ""}[i]})
 	}
 	if log.Count("level=WARN") != 1 || log.Count("level=INFO") != 1 || log.Count("member=m2 member_id=1a") != 2 {
 		t.Errorf("want one warning and one recovery that name the member, got:\n%s", log.String())
@@ -25,9 +25,7 @@ func TestProblemLog_LogsAnOutageOnce(t *testing.T) {
 // The certificate verifier of macOS returns errors like this one.
 func TestClassifyConnectError_RecognizesUntypedVerificationError(t *testing.T) {
 	var err error = &tls.CertificateVerificationError{Err: errors.New("x509: certificate is not standards compliant")}
-	var c endpointConn
-	c.connectErr.Store(&err)
-	if p := c.classifyConnectError(errors.New("unavailable")); p.Kind != ProblemCertificate {
+	if p := new(prober).classifyConnectError(err, errors.New("unavailable")); p.Kind != ProblemCertificate {
 		t.Errorf("got kind %v (%s), want %v", p.Kind, p.Message, ProblemCertificate)
 	}
 }

@@ -6,7 +6,6 @@ import (
 	"slices"
 	"sync"
 	"testing"
-	"time"
 
 	"github.com/google/go-cmp/cmp"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -45,11 +44,7 @@ func TestConn_RefusesAllMethodsExceptReads(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	conn, err := cluster.NewTracker(cluster.Config{}).NewConnForTest(ep, time.Minute)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer func() { _ = conn.Close() }()
+	conn := cluster.NewConnForTest(t, ep)
 
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
@@ -85,11 +80,7 @@ func TestConn_RefusesAllMethodsExceptReads(t *testing.T) {
 
 func TestConn_RefusesAllTransactionsExceptReadBatches(t *testing.T) {
 	fake := membertest.Start(t, 1, 7).Members[0]
-	conn, err := cluster.NewTracker(cluster.Config{}).NewConnForTest(fake.Endpoint(), time.Minute)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer func() { _ = conn.Close() }()
+	conn := cluster.NewConnForTest(t, fake.Endpoint())
 	kv := pb.NewKVClient(conn)
 
 	key := []byte("a")

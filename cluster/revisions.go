@@ -2,10 +2,10 @@ package cluster
 
 import "github.com/etcd-parallax/parallax/cluster/quorum"
 
-// An EpochRevision is the revision that a member had after applying a given
-// raft log entry, and the connection epoch in which that was observed.
-type EpochRevision struct {
-	Epoch    uint64
+// An ConnRevision is the revision that a member had after applying a given
+// raft log entry, and the connection in which that was observed.
+type ConnRevision struct {
+	Conn     *Conn
 	Revision int64
 }
 
@@ -15,7 +15,7 @@ type EpochRevision struct {
 // Members whose revisions have diverged cannot be compared at one revision
 // number. They are each read at their revision in this map instead, because
 // their state at that point is the result of the same log entries.
-type RevisionsAtIndex map[quorum.MemberID]EpochRevision
+type RevisionsAtIndex map[quorum.MemberID]ConnRevision
 
 // Max returns the highest revision in r, or zero if r is empty. A difference
 // that is found at these revisions arose no later than that.
@@ -28,7 +28,7 @@ func (r RevisionsAtIndex) Max() int64 {
 }
 
 // AdvancedEqually returns the members whose revisions grew by the same amount
-// between r and later without a change of epoch, provided that they are a
+// between r and later without a change of connection, provided that they are a
 // majority of r. Otherwise it returns nil.
 //
 // A member outside that majority may be rejecting writes that the others apply.
@@ -37,7 +37,7 @@ func (r RevisionsAtIndex) Max() int64 {
 func (r RevisionsAtIndex) AdvancedEqually(later RevisionsAtIndex) []quorum.MemberID {
 	idsByAdvance := map[int64][]quorum.MemberID{}
 	for id, before := range r {
-		if after, ok := later[id]; ok && after.Epoch == before.Epoch {
+		if after, ok := later[id]; ok && after.Conn == before.Conn {
 			advance := after.Revision - before.Revision
 			idsByAdvance[advance] = append(idsByAdvance[advance], id)
 		}

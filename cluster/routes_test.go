@@ -103,19 +103,7 @@ func TestRouting_DrainsHungMember(t *testing.T) {
 			fake.Stop()
 			stopListening := listenWithoutResponding(t, fake.Addr())
 			defer stopListening()
-			reasons := waitForDrain(t, tracker, fake)
-			if !slices.Contains(reasons, routing.ReasonRestarted) &&
-				!slices.Contains(reasons, routing.ReasonUnreachable) {
-				t.Errorf("exclusion reasons = %v, want the member to be restarted or unreachable", reasons)
-			}
-
-			// Stopping the member may have discarded its last responses, so expect
-			// less than the full ten seconds, but more than a few missed probes.
-			fake.Update(func(m *membertest.Member) {
-				if elapsed := time.Since(m.LastStatusAt); elapsed < 6*shortSecond {
-					t.Errorf("drained %v after the last response, want about %v", elapsed, 10*shortSecond)
-				}
-			})
+			waitForDrain(t, tracker, fake)
 			if reason := tracker.ExclusionReason(c.Members[0].Endpoint()); reason != routing.ReasonNone {
 				t.Errorf("the healthy member has exclusion reason %v", reason)
 			}
@@ -140,41 +128,48 @@ func TestRouting_DrainsStoppedMemberUntilItRestarts(t *testing.T) {
 	waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
 }
 
-func TestRouting_DrainsLeaderlessMemberAfterGracePeriod(t *testing.T) {
+// Short elections neither drain a member nor add up.
+func TestRouting_DrainsAfterThreeFailedProbesUntilStable(t *testing.T) {
 	c := membertest.Start(t, 2, 7)
-	cfg := cluster.Config{}
-	cfg.SetTimeUnit(shortSecond)
-	tracker, _ := startAndWaitForRotation(t, c, cfg)
+	tracker, fake := newSteppedTracker(t, c), c.Members[1]
 
-	fake := c.Members[1]
-	lostLeaderAt := time.Now()
-	fake.Update(func(m *membertest.Member) { m.LeaderID = 0 })
-	waitForDrain(t, tracker, fake)
-	if elapsed := time.Since(lostLeaderAt); elapsed < 5*shortSecond {
-		t.Errorf("drained after %v, want at least %v to allow for an election", elapsed, 5*shortSecond)
+	// Each column is a probe. The member is in rotation (.), a fallback (f) or drained (D).
+	const hasLeader = "ynnynnynnnnyyyyy"
+	const wantState = ".ff.ff.ffDDffff."
+	var got string
+	for _, probe := range hasLeader {
+		fake.Update(func(m *membertest.Member) {
+			m.LeaderID = 0
+			if probe == 'y' {
+				m.LeaderID = 1
+			}
+		})
+		tracker.RunProbeRound(t)
+		switch {
+		case isDraining(tracker, fake):
+			got += "D"
+		case tracker.ExclusionReason(fake.Endpoint()) != routing.ReasonNone:
+			got += "f"
+		default:
+			got += "."
+		}
 	}
-
-	fake.Update(func(m *membertest.Member) { m.LeaderID = 1 })
-	waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
+	if got != wantState {
+		t.Errorf("states = %s, want %s", got, wantState)
+	}
 }
 
-// Several short elections must not add up to five seconds without a leader.
-func TestRouting_NewLeaderResetsLeaderlessGracePeriod(t *testing.T) {
-	c := membertest.Start(t, 2, 7)
-	cfg := cluster.Config{}
-	cfg.SetTimeUnit(shortSecond)
-	tracker, _ := startAndWaitForRotation(t, c, cfg)
-
-	fake := c.Members[1]
-	for range 4 {
-		fake.Update(func(m *membertest.Member) { m.LeaderID = 0 })
-		for start := time.Now(); time.Since(start) < 3*shortSecond; time.Sleep(time.Millisecond) {
-			if isDraining(tracker, fake) {
-				t.Fatal("the member was drained during a short election")
-			}
+// Behind a service mesh, the connection stays open while a member is restored on its
+// own. That must not be taken for the removal of its peers.
+func TestRouting_ExcludesMemberRestoredBehindIntermediary(t *testing.T) {
+	c := membertest.Start(t, 3, 100)
+	tracker, fake := newSteppedTracker(t, c), c.Members[0]
+	fake.Update(func(m *membertest.Member) { m.Revision, m.MemberListOverride = 90, []*pb.Member{{ID: 1}} })
+	for range 2 {
+		tracker.RunProbeRound(t)
+		if got := tracker.RoutingDecision().Excluded; !slices.Equal(got, c.Endpoints()[:1]) {
+			t.Fatalf("excluded endpoints = %v, want only %s", got, fake.URL)
 		}
-		fake.Update(func(m *membertest.Member) { m.LeaderID = 1 })
-		waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
 	}
 }
 
@@ -196,8 +191,8 @@ func TestRouting_DrainsRemovedMember(t *testing.T) {
 
 	fake := c.Members[1]
 	fake.Update(func(m *membertest.Member) { m.Removed = true })
-	if reasons := waitForDrain(t, tracker, fake); !slices.Contains(reasons, routing.ReasonRemoved) {
-		t.Errorf("exclusion reasons = %v, want %v among them", reasons, routing.ReasonRemoved)
+	if reasons := waitForDrain(t, tracker, fake); !slices.Contains(reasons, routing.ReasonNotVoter) {
+		t.Errorf("exclusion reasons = %v, want %v among them", reasons, routing.ReasonNotVoter)
 	}
 	fake.Update(func(m *membertest.Member) { m.Removed = false })
 	waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
@@ -252,8 +247,8 @@ func TestRouting_ExcludesMemberOfForeignCluster(t *testing.T) {
 	wiped.Update(func(m *membertest.Member) { m.ID, m.ClusterID, m.MemberListOverride = 9, 200, []*pb.Member{{ID: 9}} })
 	<-excluded
 	waitForLogOnce(t, log, "belongs to cluster c8")
-	if n := tracker.NumReachable(true); n != 2 {
-		t.Errorf("NumReachable(true) = %d, want 2", n)
+	if n := tracker.NumReachable(); n != 2 {
+		t.Errorf("NumReachable() = %d, want 2", n)
 	}
 
 	for _, fake := range c.Members[:2] {
@@ -405,7 +400,7 @@ func TestRouting_ExportsExclusionReasonAsMetric(t *testing.T) {
 
 	waitFor(t, "no exclusions", reasonsAre("", ""))
 	c.Members[1].Update(func(m *membertest.Member) { m.IsLearner = true })
-	waitFor(t, "the second member to be excluded as a learner", reasonsAre("", "learner"))
+	waitFor(t, "the second member to be excluded as a learner", reasonsAre("", "not_voter"))
 	tracker.SetDivergentMembers([]quorum.MemberID{c.Members[0].ID})
-	waitFor(t, "the first member to be excluded as divergent", reasonsAre("divergent", "learner"))
+	waitFor(t, "the first member to be excluded as divergent", reasonsAre("divergent", "not_voter"))
 }

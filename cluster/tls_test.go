@@ -47,10 +47,10 @@ func startTLSCluster(t *testing.T, n int) (*membertest.Cluster, *testkit.CA, *re
 	return membertest.StartTLS(t, n, 7, ca), ca, certs
 }
 
-// waitForConnection waits until the member is in the view and has an epoch.
+// waitForConnection waits until the member is in the view and has a connection.
 func waitForConnection(t *testing.T, tracker *cluster.Tracker, fake *membertest.Member) {
 	t.Helper()
-	waitFor(t, "a connection to "+fake.URL, func() bool { return epochAtEndpoint(tracker, fake.Endpoint()) != 0 })
+	waitFor(t, "a connection to "+fake.URL, func() bool { return connAt(tracker, fake.Endpoint()) != nil })
 }
 
 func TestTLS_ReadsConfiguredAndDiscoveredMembers(t *testing.T) {
@@ -81,14 +81,14 @@ func TestTLS_UsesReloadedCertificateOnNextConnection(t *testing.T) {
 	fake := c.Members[0]
 	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints(), TLSConfigFor: certs.configFor})
 	waitForConnection(t, tracker, fake)
-	firstEpoch := epochAtEndpoint(tracker, fake.Endpoint())
+	firstConn := connAt(tracker, fake.Endpoint())
 	sawCommonName := func(name string) (seen bool) {
 		fake.Update(func(m *membertest.Member) { seen = m.ClientCommonNames[name] })
 		return seen
 	}
 
 	certs.current.Store(ca.ClientTLS(ca.Issue("second")))
-	if resp := readTestKey(t.Context(), tracker.View().Members[0]); resp.Err != nil || resp.Epoch != firstEpoch {
+	if resp := readTestKey(t.Context(), tracker.View().Members[0]); resp.Err != nil || resp.Conn != firstConn {
 		t.Fatalf("a reload ended the connection: %+v", resp)
 	}
 	if !sawCommonName("first") || sawCommonName("second") {
@@ -99,14 +99,14 @@ func TestTLS_UsesReloadedCertificateOnNextConnection(t *testing.T) {
 	waitFor(t, "a connection with the second certificate", func() bool {
 		return sawCommonName("second") && tracker.ExclusionReason(fake.Endpoint()) == routing.ReasonNone
 	})
-	if epoch := epochAtEndpoint(tracker, fake.Endpoint()); epoch <= firstEpoch {
-		t.Errorf("epoch after the restart = %d, want more than %d", epoch, firstEpoch)
+	if firstConn.Alive() {
+		t.Error("the first connection has survived the restart")
 	}
 }
 
 // A member with an untrusted certificate is dialed repeatedly. It must not
 // appear to reconnect with each attempt.
-func TestTLS_FailedHandshakeHasNoEpoch(t *testing.T) {
+func TestTLS_FailedHandshakeHasNoConn(t *testing.T) {
 	c, _, certs := startTLSCluster(t, 1)
 	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints(), TLSConfigFor: certs.configFor})
 	waitForConnection(t, tracker, c.Members[0])
@@ -119,24 +119,23 @@ func TestTLS_FailedHandshakeHasNoEpoch(t *testing.T) {
 
 	member, handshakesBefore := tracker.View().Members[0], certs.numHandshakes.Load()
 	waitFor(t, "more handshakes", func() bool {
-		if epoch := member.Epoch(); epoch != 0 || !tracker.CannotConnect(member) {
-			t.Fatalf("the member appears to be connected, with epoch %d %+v", epoch, tracker.MemberProblem(1))
+		if member.Conn() != nil || !tracker.CannotConnect(member) {
+			t.Fatalf("the member appears to be connected: %+v", tracker.MemberProblem(1))
 		}
 		return certs.numHandshakes.Load() > handshakesBefore+3
 	})
 }
 
-// A connection whose handshake is rejected must not share its epoch with one
-// that serves responses, and must not be reported as lost during a read.
-func TestTLS_RejectedConnectionHasOwnEpochAndIsNotConnLost(t *testing.T) {
+// A connection whose handshake is rejected must not be reported as lost during a read.
+func TestTLS_RejectedConnectionIsNotConnLost(t *testing.T) {
 	c, ca, certs := startTLSCluster(t, 1)
 	fake := c.Members[0]
 	tracker, log := startTracker(t, cluster.Config{Endpoints: c.Endpoints(), TLSConfigFor: certs.configFor})
 	waitForConnection(t, tracker, fake)
-	member, firstEpoch := tracker.View().Members[0], epochAtEndpoint(tracker, fake.Endpoint())
+	member, firstConn := tracker.View().Members[0], connAt(tracker, fake.Endpoint())
 	for range 5 {
-		if resp := readTestKey(t.Context(), member); resp.Err != nil || resp.Epoch != firstEpoch || resp.EpochChanged {
-			t.Fatalf("read = %+v, want a response in epoch %d", resp, firstEpoch)
+		if resp := readTestKey(t.Context(), member); resp.Err != nil || resp.Conn != firstConn {
+			t.Fatalf("read = %+v, want a response on the first connection", resp)
 		}
 	}
 
@@ -147,10 +146,10 @@ func TestTLS_RejectedConnectionHasOwnEpochAndIsNotConnLost(t *testing.T) {
 	untrusted.Certificates = []tls.Certificate{testkit.NewCA(t.TempDir()).Issue("untrusted").Certificate}
 	certs.current.Store(untrusted)
 	fake.Restart(t)
-	waitFor(t, "the first epoch to end", func() bool { return member.Epoch() != firstEpoch })
+	waitFor(t, "the first connection to end", func() bool { return member.Conn() != firstConn })
 
-	maxRejectedEpoch := firstEpoch
-	for before := certs.numHandshakes.Load(); certs.numHandshakes.Load() < before+5; {
+	before := certs.numHandshakes.Load()
+	waitFor(t, "more handshakes", func() bool {
 		resp := readTestKey(t.Context(), member)
 		if resp.Err == nil {
 			t.Fatal("read with an untrusted certificate succeeded")
@@ -158,23 +157,18 @@ func TestTLS_RejectedConnectionHasOwnEpochAndIsNotConnLost(t *testing.T) {
 		if resp.ConnLost {
 			t.Fatalf("a rejected handshake was reported as ConnLost: %v", resp.Err)
 		}
-		// The connection of resp.Epoch may not have loaded its certificate yet, and
-		// could still be accepted. All earlier ones have been rejected.
-		maxRejectedEpoch = max(maxRejectedEpoch, resp.Epoch-1)
-	}
+		return certs.numHandshakes.Load() >= before+5
+	})
 
 	// The clients' certificates may still be valid, so the member stays reachable.
 	waitFor(t, "the rejected handshake to be reported", func() bool {
 		return log.Count("reason=") == 1 &&
 			tracker.ExclusionReason(fake.Endpoint()) == routing.ReasonUnidentified &&
-			tracker.NumReachable(true) == 1
+			tracker.NumReachable() == 1
 	})
 
 	certs.current.Store(ca.ClientTLS(ca.Issue("third")))
 	waitFor(t, "a successful read", func() bool { return readTestKey(t.Context(), member).Err == nil })
-	if epoch := member.Epoch(); epoch <= maxRejectedEpoch {
-		t.Errorf("epoch = %d, want more than %d, which belongs to a rejected connection", epoch, maxRejectedEpoch)
-	}
 }
 
 func TestTLS_ReportsConnLostIfMemberDiesDuringRead(t *testing.T) {

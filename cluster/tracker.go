@@ -2,42 +2,66 @@ package cluster
 
 import (
 	"context"
+	"maps"
 	"slices"
+	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 )
 
 // A Tracker follows the membership and health of one etcd cluster, starting
 // from a list of configured endpoints.
 //
-// The Tracker itself runs the probes and reads the member list. All mutable
-// state belongs to its components. Its methods are safe for concurrent use.
+// Its methods are safe for concurrent use.
 type Tracker struct {
-	cfg       *Config
-	conns     *connPool
-	problems  *problemLog
-	routes    *routeUpdater
-	views     *viewPublisher
-	transfers *transferWatcher
+	cfg           *Config
+	problems      *problemLog
+	transfers     *transferWatcher
+	view          atomic.Pointer[View]
+	statusHandler atomic.Pointer[StatusHandler]
 
+	ready             chan struct{} // closed when the first View is published
 	probed            chan struct{} // closed after the first round of probes
 	initialProbesOnce sync.Once
+	permissionWarning sync.Once // logs only the first denied shadow read
+
+	// byEndpoint is replaced instead of modified, and only by Run.
+	byEndpoint atomic.Pointer[map[endpoint.Endpoint]*prober]
+
+	// routerMu is held while the callbacks in cfg run, so that they receive the
+	// decisions in order. It guards router and divergentIDs.
+	routerMu     sync.Mutex
+	router       routing.Router
+	divergentIDs []quorum.MemberID
+	decision     atomic.Pointer[routing.Decision]
 }
 
 // NewTracker returns a Tracker for the cluster that cfg describes. It does not
 // connect to any endpoint until [Tracker.Run] is called.
 func NewTracker(cfg Config) *Tracker {
 	cfg.setDefaults()
-	t := &Tracker{cfg: &cfg, problems: newProblemLog(cfg.Logger), views: newViewPublisher()}
-	t.probed = make(chan struct{})
-	t.conns = newConnPool(t.cfg, func() { t.cfg.runWithRecover(t.routes.update) })
-	t.routes = newRouteUpdater(t.cfg, t.conns)
-	t.transfers = newTransferWatcher(t.cfg)
+	t := &Tracker{
+		cfg:       &cfg,
+		problems:  newProblemLog(cfg.Logger),
+		transfers: newTransferWatcher(&cfg),
+		ready:     make(chan struct{}),
+		probed:    make(chan struct{}),
+		router:    routing.Router{TimeUnit: cfg.timeUnit},
+	}
+	t.view.Store(&View{})
+	t.decision.Store(&routing.Decision{})
+	t.byEndpoint.Store(&map[endpoint.Endpoint]*prober{})
+	for _, ep := range cfg.Endpoints {
+		t.ensureProber(ep)
+	}
 	return t
 }
 
@@ -56,24 +80,22 @@ func (t *Tracker) SetRecoverer(r Recoverer) { t.cfg.recoverer = r }
 // Endpoints returns the configured endpoints. The caller must not modify them.
 func (t *Tracker) Endpoints() []endpoint.Endpoint { return t.cfg.Endpoints }
 
-// Metrics returns the collectors that the Tracker updates, which may be nil.
-func (t *Tracker) Metrics() *Metrics { return t.cfg.Metrics }
+// A StatusHandler receives a Status response, its connection, and the time at which
+// the request was sent. It must not block.
+type StatusHandler func(conn *Conn, resp *pb.StatusResponse, requestedAt time.Time)
 
-// A statusHandler receives a successful Status response and the time at which
-// the request was sent.
-type statusHandler func(resp Response[*pb.StatusResponse], requestedAt time.Time)
+// OnStatus registers handler for every successful Status response, whether it comes
+// from a probe or from [Member.Status]. It replaces any earlier handler.
+func (t *Tracker) OnStatus(handler StatusHandler) { t.statusHandler.Store(&handler) }
 
-// OnStatus registers fn to be called with every successful Status response,
-// whether it comes from a probe or from [Member.Status], unless the latter
-// reached the wrong member. It replaces any function registered earlier. fn
-// must not block.
-func (t *Tracker) OnStatus(fn func(resp Response[*pb.StatusResponse], requestedAt time.Time)) {
-	handler := statusHandler(fn)
-	t.conns.statusHandler.Store(&handler)
+func (t *Tracker) notifyStatus(conn *Conn, resp *pb.StatusResponse, requestedAt time.Time) {
+	if handler := t.statusHandler.Load(); handler != nil && conn.Alive() {
+		(*handler)(conn, resp, requestedAt)
+	}
 }
 
 // Ready returns a channel that is closed when the first [View] is published.
-func (t *Tracker) Ready() <-chan struct{} { return t.views.ready }
+func (t *Tracker) Ready() <-chan struct{} { return t.ready }
 
 // InitialProbesDone returns a channel that is closed once every endpoint has
 // been probed, and the resulting routes have been passed to [Config.OnRoutes].
@@ -81,7 +103,7 @@ func (t *Tracker) InitialProbesDone() <-chan struct{} { return t.probed }
 
 // View returns the latest view of the cluster. It never returns nil; the view
 // has no members until a member list has been read.
-func (t *Tracker) View() *View { return t.views.latest() }
+func (t *Tracker) View() *View { return t.view.Load() }
 
 // Run probes the endpoints and discovers members until ctx is canceled. It then
 // closes all connections and returns nil.
@@ -108,16 +130,16 @@ func (t *Tracker) Run(ctx context.Context) error {
 // probes run concurrently, so hung members delay the round by only one probe
 // timeout.
 func (t *Tracker) runProbeRound(ctx context.Context) {
-	for _, ep := range slices.Concat(t.cfg.Endpoints, t.routes.knownVoterEndpoints()) {
-		t.ensureConn(ep)
+	for _, ep := range t.knownVoterEndpoints() {
+		t.ensureProber(ep)
 	}
 
-	conns := t.conns.all()
+	probers := t.probers()
 	var group errgroup.Group
-	for _, c := range conns {
+	for _, p := range probers {
 		group.Go(func() error {
-			t.cfg.runWithRecover(func() { t.probe(ctx, c, max(t.cfg.ProbeInterval, t.cfg.timeUnit)) })
-			t.cfg.runWithRecover(t.routes.update)
+			t.cfg.runWithRecover(func() { t.probe(ctx, p, max(t.cfg.ProbeInterval, t.cfg.timeUnit)) })
+			t.updateRoutes()
 			return nil
 		})
 	}
@@ -125,27 +147,48 @@ func (t *Tracker) runProbeRound(ctx context.Context) {
 	t.initialProbesOnce.Do(func() { close(t.probed) })
 
 	if ctx.Err() == nil {
-		t.refreshMembership(ctx, conns)
+		t.refreshMembership(ctx, probers)
 		t.cfg.Metrics.observeExclusions(t.cfg.Endpoints, t.RoutingDecision().Exclusions)
 	}
 }
 
-// ensureConn returns the connection to ep and creates it if necessary. If that
-// fails, it records the problem and returns nil.
-func (t *Tracker) ensureConn(ep endpoint.Endpoint) *endpointConn {
-	c, err := t.conns.getOrCreate(ep)
-	if err != nil {
-		problem := Problem{Kind: ProblemCertificate, URL: ep.String(), Message: err.Error()}
-		t.problems.record(ep.String(), nil, problem)
+func (t *Tracker) newProber(ep endpoint.Endpoint) *prober {
+	p := &prober{
+		cfg:         t.cfg,
+		endpoint:    ep,
+		url:         ep.String(),
+		auth:        t.newAuthSession(),
+		loopToken:   newLoopToken(),
+		requestSlot: make(chan struct{}, 1),
 	}
-	return c
+	p.auth.wouldDowngradeTLS = ep.Scheme == "http" && t.cfg.hasTLSEndpoint()
+	p.state.Store(&probeState{})
+	return p
+}
+
+// proberAt returns nil unless ep is being probed.
+func (t *Tracker) proberAt(ep endpoint.Endpoint) *prober { return (*t.byEndpoint.Load())[ep] }
+
+// probers returns all probers, sorted by URL.
+func (t *Tracker) probers() []*prober {
+	byURL := func(a, b *prober) int { return strings.Compare(a.url, b.url) }
+	return slices.SortedFunc(maps.Values(*t.byEndpoint.Load()), byURL)
+}
+
+func (t *Tracker) ensureProber(ep endpoint.Endpoint) *prober {
+	if t.proberAt(ep) == nil {
+		next := maps.Clone(*t.byEndpoint.Load())
+		next[ep] = t.newProber(ep)
+		t.byEndpoint.Store(&next)
+	}
+	return t.proberAt(ep)
 }
 
 // closeUnusedConns closes all connections except those to the configured
 // endpoints, to known voters and to the URLs in inUse. inUse also holds the
 // keys of the recorded problems that still apply. It is modified.
 func (t *Tracker) closeUnusedConns(inUse map[string]bool) {
-	for _, ep := range slices.Concat(t.cfg.Endpoints, t.routes.knownVoterEndpoints()) {
+	for _, ep := range slices.Concat(t.cfg.Endpoints, t.knownVoterEndpoints()) {
 		inUse[ep.String()] = true
 	}
 	t.closeConnsExcept(func(url string) bool { return inUse[url] })
@@ -157,5 +200,16 @@ func (t *Tracker) closeAllConns() { t.closeConnsExcept(func(string) bool { retur
 // all URLs for which keep returns false.
 func (t *Tracker) closeConnsExcept(keep func(url string) bool) {
 	t.problems.retain(keep)
-	t.conns.closeExcept(keep)
+	next := map[endpoint.Endpoint]*prober{}
+	for _, p := range t.probers() {
+		if keep(p.url) {
+			next[p.endpoint] = p
+			continue
+		}
+		p.auth.close()
+		if conn := p.state.Load().conn; conn != nil {
+			conn.close()
+		}
+	}
+	t.byEndpoint.Store(&next)
 }

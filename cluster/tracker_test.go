@@ -21,25 +21,6 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 )
 
-// An epoch ends as soon as its connection does, not with the next request. The
-// member may come back without its data and as part of another cluster, so it
-// is also taken out of rotation until it has been probed again.
-func TestTracker_EpochEndsWithConnection(t *testing.T) {
-	c := membertest.Start(t, 2, 7)
-	// With this interval, the tracker probes only once.
-	tracker := cluster.NewTracker(cluster.Config{Endpoints: c.Endpoints(), ProbeInterval: time.Hour})
-	runUntilCleanup(t, tracker)
-	waitForMembers(t, tracker, 2)
-	member := tracker.View().Members[0]
-	if member.Epoch() == 0 {
-		t.Fatal("epoch is zero after a successful probe")
-	}
-
-	c.Members[0].Restart(t)
-	waitFor(t, "the epoch to end", func() bool { return member.Epoch() == 0 })
-	waitForExclusionReason(t, tracker, c.Members[0], routing.ReasonRestarted)
-}
-
 func TestTracker_DiscoversAllMembersFromOneEndpoint(t *testing.T) {
 	c := membertest.Start(t, 3, 7)
 	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints()[1:2], DiscoverMembers: true})
@@ -54,7 +35,7 @@ func TestTracker_DiscoversAllMembersFromOneEndpoint(t *testing.T) {
 			t.Errorf("Members[%d] has ID %d and URL %s, want %d and %s", i, m.ID, m.URL, i+1, c.Members[i].URL)
 		}
 		resp := readTestKey(t.Context(), m)
-		if resp.Err != nil || resp.EpochChanged || resp.IDMismatch || resp.Epoch == 0 {
+		if resp.Err != nil || !resp.Conn.Alive() {
 			t.Errorf("read from Members[%d] = %+v, want a valid response", i, resp)
 		}
 	}
@@ -144,8 +125,8 @@ func TestTracker_DoesNotReadThroughLoadBalancer(t *testing.T) {
 	if problems := tracker.Problems(); len(problems) > 0 || log.Count("load balancer") > 0 {
 		t.Errorf("got problems %v although all members were found; log:\n%s", problems, log.String())
 	}
-	if epoch := epochAtEndpoint(tracker, balancer); epoch != 0 {
-		t.Errorf("the load balancer has epoch %d, want 0", epoch)
+	if connAt(tracker, balancer) != nil {
+		t.Error("the load balancer is used as a member")
 	}
 	if reason := tracker.ExclusionReason(balancer); reason != routing.ReasonNone {
 		t.Errorf("exclusion reason = %v, want the load balancer to stay in rotation", reason)
@@ -208,12 +189,12 @@ func TestTracker_ExcludesUnhealthyEndpointsFromRotation(t *testing.T) {
 
 	runUntilCleanup(t, tracker)
 	for i, want := range []routing.ExclusionReason{
-		routing.ReasonNone, routing.ReasonLearner, routing.ReasonNoLeader, routing.ReasonUnidentified,
+		routing.ReasonNone, routing.ReasonNotVoter, routing.ReasonUnhealthy, routing.ReasonUnidentified,
 	} {
 		waitForExclusionReason(t, tracker, c.Members[i], want)
 	}
-	if n := tracker.NumReachable(true); n != 4 {
-		t.Errorf("NumReachable(true) = %d, want 4", n)
+	if n := tracker.NumReachable(); n != 4 {
+		t.Errorf("NumReachable() = %d, want 4", n)
 	}
 
 	healthy.Stop()
@@ -304,7 +285,7 @@ func TestTracker_ReportsWhenAllMembersAreUnreachable(t *testing.T) {
 	}
 	waitFor(t, "no member to be up", func() bool { return numUp() == 0 })
 	waitFor(t, "a warning about each member", func() bool { return log.Count("the endpoint is unreachable") == 3 })
-	if members, reachable := len(tracker.View().Members), tracker.NumReachable(true); members != 3 || reachable != 0 {
+	if members, reachable := len(tracker.View().Members), tracker.NumReachable(); members != 3 || reachable != 0 {
 		t.Errorf("got %d members of which %d are reachable, want 3 and 0", members, reachable)
 	}
 }
@@ -320,7 +301,7 @@ func TestTracker_KeepsMemberWithoutUsableURLInView(t *testing.T) {
 	}{
 		"URL of another member": {
 			func(_ *testing.T, c *membertest.Cluster) []string { return c.URLs()[:1] },
-			cluster.ProblemMemberIDMismatch, "b advertises this URL, but requests to it reach a",
+			cluster.ProblemNoAddress, "b advertises this URL, but requests to it reach a",
 		},
 		"load balancer": {
 			func(t *testing.T, c *membertest.Cluster) []string { return []string{startLoadBalancer(t, c).String()} },
@@ -361,9 +342,9 @@ func TestTracker_KeepsMemberWithoutUsableURLInView(t *testing.T) {
 			if m == nil {
 				t.Fatal("the listed member is missing from the view")
 			}
-			if resp := m.Status(t.Context()); resp.Err == nil || m.Epoch() != 0 || m.LastProbe().Reachable {
-				t.Errorf("got status %+v, epoch %d and probe %+v; want the member to be unreachable",
-					resp, m.Epoch(), m.LastProbe())
+			if resp := m.Status(t.Context()); resp.Err == nil || m.Conn() != nil || m.LastProbe().Reachable {
+				t.Errorf("got status %+v, connection %p and probe %+v; want the member to be unreachable",
+					resp, m.Conn(), m.LastProbe())
 			}
 			if p := tracker.MemberProblem(2); p.Kind != tt.wantKind || !strings.Contains(p.Message, tt.wantMessage) {
 				t.Errorf("MemberProblem(2) = %+v, want kind %q and message %q", p, tt.wantKind, tt.wantMessage)

@@ -70,10 +70,10 @@ type TransferHistory struct {
 }
 
 // SnapshotTransfers reads the snapshot counters from every member's /metrics,
-// which takes up to a second. It skips members whose counters are unreadable.
+// which takes up to three seconds. It skips members whose counters are unreadable.
 func (t *Tracker) SnapshotTransfers(ctx context.Context) TransferHistory {
 	w, view := t.transfers, t.View()
-	ctx, cancel := context.WithTimeout(ctx, w.cfg.timeUnit)
+	ctx, cancel := context.WithTimeout(ctx, 3*w.cfg.timeUnit)
 	defer cancel()
 
 	results := make([]*snapshotCounters, len(view.Members))
@@ -84,7 +84,7 @@ func (t *Tracker) SnapshotTransfers(ctx context.Context) TransferHistory {
 		}
 		wg.Go(func() {
 			w.cfg.runWithRecover(func() {
-				if counters, err := w.fetchSnapshotCounters(ctx, m.conn, m.ID); err == nil {
+				if counters, err := w.fetchSnapshotCounters(ctx, m.prober, m.ID); err == nil {
 					results[i] = &counters
 				}
 			})
@@ -154,7 +154,7 @@ func filterMetricLines(body []byte, names ...string) io.Reader {
 // fetchSnapshotCounters reads and parses /metrics at c, which must be served by
 // the member with the given ID.
 func (w *transferWatcher) fetchSnapshotCounters(
-	ctx context.Context, c *endpointConn, memberID quorum.MemberID,
+	ctx context.Context, c *prober, memberID quorum.MemberID,
 ) (snapshotCounters, error) {
 	families, err := w.fetchMetrics(ctx, c,
 		metricServerID, metricProcessStartTime, metricSnapshotsReceived, metricSnapshotsSent)
@@ -192,7 +192,7 @@ func (w *transferWatcher) fetchSnapshotCounters(
 }
 
 func (w *transferWatcher) fetchMetrics(
-	ctx context.Context, c *endpointConn, names ...string,
+	ctx context.Context, c *prober, names ...string,
 ) (map[string]*dto.MetricFamily, error) {
 	body, err := w.httpGet(ctx, c, "/metrics")
 	if err != nil {
@@ -212,7 +212,7 @@ func (t *Tracker) Quota(ctx context.Context, m *Member) int64 {
 	}
 	ctx, cancel := context.WithTimeout(ctx, 5*t.cfg.timeUnit)
 	defer cancel()
-	families, _ := t.transfers.fetchMetrics(ctx, m.conn, metricQuota)
+	families, _ := t.transfers.fetchMetrics(ctx, m.prober, metricQuota)
 	for _, metric := range families[metricQuota].GetMetric() {
 		quota = int64(metric.GetGauge().GetValue())
 	}
@@ -231,11 +231,11 @@ func onlyLabelValue(m *dto.Metric) string {
 // httpGet returns the body that the endpoint serves at path over HTTP/1.1. It
 // does not use an [http.Transport], which would log the unsolicited HTTP/2
 // frame that a gRPC-only port sends.
-func (w *transferWatcher) httpGet(ctx context.Context, c *endpointConn, path string) ([]byte, error) {
+func (w *transferWatcher) httpGet(ctx context.Context, c *prober, path string) ([]byte, error) {
 	if w.cfg.HTTPGet != nil {
 		return w.cfg.HTTPGet(ctx, c.url, path)
 	}
-	if w.cfg.NewConn != nil {
+	if w.cfg.NewTransport != nil {
 		return nil, errors.New("HTTP requests are not supported with a custom gRPC connection")
 	}
 
@@ -245,14 +245,14 @@ func (w *transferWatcher) httpGet(ctx context.Context, c *endpointConn, path str
 	}
 	req.Close = true
 
-	conn, err := c.dialContext(ctx, c.endpoint.Network(), c.endpoint.Address)
+	conn, err := w.cfg.DialContext(ctx, c.endpoint.Network(), c.endpoint.Address)
 	if err != nil {
 		return nil, err
 	}
 	if deadline, ok := ctx.Deadline(); ok {
 		_ = conn.SetDeadline(deadline)
 	}
-	if c.tlsConfig != nil {
+	if c.endpoint.UsesTLS() {
 		config := w.cfg.TLSConfigFor(c.endpoint.Host(), "http/1.1")
 		if config == nil {
 			return nil, errors.Join(errNoTLSConfig, conn.Close())

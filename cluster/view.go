@@ -3,7 +3,6 @@ package cluster
 import (
 	"slices"
 	"strconv"
-	"sync/atomic"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
@@ -51,27 +50,20 @@ func (v *View) Member(id quorum.MemberID) *Member {
 	return nil
 }
 
-// A viewPublisher holds the latest View. Only the Tracker.Run goroutine
-// publishes views, but any goroutine may read them.
-type viewPublisher struct {
-	view  atomic.Pointer[View]
-	ready chan struct{} // closed when the first View is published
+// Conns returns the result of [Member.Conn] for each of v.Members. While it stays
+// the same, no member has restarted.
+func (v *View) Conns() []*Conn {
+	conns := make([]*Conn, len(v.Members))
+	for i, m := range v.Members {
+		conns[i] = m.Conn()
+	}
+	return conns
 }
 
-func newViewPublisher() *viewPublisher { return &viewPublisher{ready: make(chan struct{})} }
-
-// latest returns the latest View, or an empty one if none has been published.
-func (p *viewPublisher) latest() *View {
-	if view := p.view.Load(); view != nil {
-		return view
-	}
-	return &View{}
-}
-
-func (p *viewPublisher) publish(view *View) {
-	if prev := p.view.Swap(view); prev == nil {
-		close(p.ready)
-	}
+// HasConn reports whether conn is the current connection to the member with that ID.
+func (v *View) HasConn(id quorum.MemberID, conn *Conn) bool {
+	m := v.Member(id)
+	return m != nil && conn != nil && m.Conn() == conn
 }
 
 // FormatID formats a cluster ID or lease ID in hexadecimal, as etcd does.

@@ -11,8 +11,6 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/metadata"
-
-	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
 var (
@@ -22,17 +20,13 @@ var (
 	// ErrWatchCompacted means that a watch fell behind, and that the member
 	// compacted events that it had not sent yet.
 	ErrWatchCompacted = errors.New("the watch fell behind a compaction")
-
-	errWatchSourceChanged = errors.New("a different member or process may be serving the watch")
 )
 
 // A Watch is a watch of all keys on one member. It is not safe for concurrent
 // use.
 type Watch struct {
-	// ConnectionEpoch is the member's connection epoch (see [Member.Epoch]) when
-	// the watch was created. The watch fails if the epoch changes, so all of its
-	// events come from the same etcd process.
-	ConnectionEpoch uint64
+	// Conn identifies the process that sends the events. The watch ends with it.
+	Conn *Conn
 	// CreatedRevision is the member's revision when it confirmed the watch.
 	CreatedRevision int64
 
@@ -53,10 +47,13 @@ type Watch struct {
 // etcd checks the auth token only when a watch is created, so an established
 // watch is not affected when the token expires.
 func (m *Member) Watch(ctx context.Context) (*Watch, error) {
-	w := &Watch{ConnectionEpoch: m.Epoch(), member: m}
+	w := &Watch{Conn: m.Conn(), member: m}
+	if w.Conn == nil {
+		return nil, errNotConnected
+	}
 	ctx = metadata.AppendToOutgoingContext(ctx, rpctypes.MetadataRequireLeaderKey, rpctypes.MetadataHasLeader)
 	var err error
-	w.stream, err = pb.NewWatchClient(m.conn.client).Watch(ctx)
+	w.stream, err = pb.NewWatchClient(w.Conn).Watch(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -89,18 +86,15 @@ func (w *Watch) Next() ([]*mvccpb.Event, error) {
 
 // receive returns the next response. It returns an error if the response
 // cancels the watch, or may not come from the etcd process on which the watch
-// was created, because its header names another member or cluster, or because
-// the connection epoch is zero or has changed.
+// was created.
 func (w *Watch) receive() (*pb.WatchResponse, error) {
 	resp, err := w.stream.Recv()
 	if err != nil {
 		return nil, err
 	}
-	header := resp.GetHeader()
-	isSameMember := header.GetClusterId() == w.member.clusterID && quorum.MemberID(header.GetMemberId()) == w.member.ID
 	switch {
-	case !isSameMember || w.ConnectionEpoch == 0 || w.member.Epoch() != w.ConnectionEpoch:
-		return nil, errWatchSourceChanged
+	case progressOf(resp).identity != identity{w.member.clusterID, w.member.ID} || !w.Conn.Alive():
+		return nil, ErrConnEnded
 	case resp.GetCompactRevision() != 0:
 		return nil, ErrWatchCompacted
 	case resp.GetCanceled():
@@ -117,7 +111,7 @@ func (w *Watch) cancellationError(reason string) error {
 	if !isDenied {
 		return fmt.Errorf("the member canceled the watch: %q", reason)
 	}
-	if problem := w.member.conn.auth.loginProblem.Load(); problem != nil {
+	if problem := w.member.prober.auth.loginProblem.Load(); problem != nil {
 		// Report the login failure instead of ErrWatchDenied, because the watch was
 		// not requested as the configured user.
 		return errors.New(problem.Message)

@@ -10,14 +10,10 @@ import (
 	"github.com/etcd-parallax/parallax/config/endpoint"
 )
 
-// ConnectionSection is the title under which the help lists the flags that all
-// commands share for connecting to etcd.
-const ConnectionSection = "Connection flags"
-
 // connectionSection returns the options for the connection to etcd, bound to
 // the fields of c. Their names and meanings follow those of etcdctl.
 func (c *Config) connectionSection() optionSection {
-	s := newOptionSection(ConnectionSection)
+	s := newOptionSection("Connection flags")
 	s.add(configFileOption, stringValue(&c.ConfigFile, "file"),
 		"YAML configuration file, whose keys are the flag names of \"parallax serve\"; other commands read the "+
 			"connection settings and redact-keys from it")
@@ -47,6 +43,10 @@ func (c *Config) connectionSection() optionSection {
 	s.add("command-timeout", durationValue(&c.CommandTimeout, 0, 24*time.Hour),
 		"how long to wait for an unresponsive member if --wait is not set; it does not limit the total run time. "+
 			"\"parallax serve\" does not need it, because it keeps retrying")
+
+	// These exist for compatibility with etcdctl. A URL scheme and --wait do the same.
+	s.Lookup("insecure-transport").Hidden = true
+	s.Lookup("command-timeout").Hidden = true
 	return s
 }
 
@@ -60,15 +60,11 @@ func RegisterConnectionFlags(flags *pflag.FlagSet) {
 // registerIgnoredEtcdctlFlags adds the flags of etcdctl that Parallax does not
 // need. They are accepted so that an etcdctl command line can be reused.
 func registerIgnoredEtcdctlFlags(flags *pflag.FlagSet) {
-	flags.Bool("cluster", false,
-		"accepted for compatibility with etcdctl; it is unnecessary because Parallax discovers all members by default")
-	flags.Duration("keepalive-time", 0,
-		"accepted for compatibility with etcdctl; it is unnecessary because Parallax probes each member every second")
-	flags.Duration("keepalive-timeout", 0,
-		"accepted for compatibility with etcdctl; it is unnecessary because Parallax reconnects to a member that "+
-			"misses five probes in a row")
+	flags.Bool("cluster", false, "")
+	flags.Duration("keepalive-time", 0, "")
+	flags.Duration("keepalive-timeout", 0, "")
 	for _, name := range []string{"cluster", "keepalive-time", "keepalive-timeout"} {
-		flags.Lookup(name).Annotations = map[string][]string{SectionAnnotation: {ConnectionSection}}
+		flags.Lookup(name).Hidden = true
 	}
 }
 

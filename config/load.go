@@ -46,7 +46,7 @@ func RegisterFlags(flags *pflag.FlagSet) {
 func registerDeferredParseFlags(dst, definitions *pflag.FlagSet) {
 	definitions.VisitAll(func(option *pflag.Flag) {
 		flag := dst.VarPF(&deferredParseFlag{Value: option.Value}, option.Name, "", option.Usage)
-		flag.Annotations = option.Annotations
+		flag.Hidden = option.Hidden
 		if option.Value.Type() == "bool" {
 			flag.NoOptDefVal = "true"
 		}

@@ -18,12 +18,8 @@ const configFileOption = "config"
 // permissions are not checked.
 const passwordOption = "password"
 
-// SectionAnnotation is the key of the flag annotation that holds the title of
-// the section in which the help text lists the flag.
-const SectionAnnotation = "section"
-
-// An optionSection is a group of options. Its name is its title in the help
-// text.
+// An optionSection is a group of options. Its name is its title in the
+// configuration reference.
 type optionSection struct{ *pflag.FlagSet }
 
 func newOptionSection(title string) optionSection {
@@ -33,10 +29,10 @@ func newOptionSection(title string) optionSection {
 }
 
 func (s optionSection) add(name string, value pflag.Value, usage string) {
-	s.VarPF(value, name, "", usage).Annotations = map[string][]string{SectionAnnotation: {s.Name()}}
+	s.Var(value, name, usage)
 }
 
-// FlagSections returns all options, grouped as in the help text. The name of
+// FlagSections returns all options, grouped as in the reference. The name of
 // each FlagSet is the title of its section. The flags are bound to the fields
 // of c, whose current values become the defaults.
 func (c *Config) FlagSections() []*pflag.FlagSet {

@@ -8,6 +8,8 @@ import (
 	"testing"
 
 	"go.yaml.in/yaml/v4"
+
+	"github.com/etcd-parallax/parallax/internal/testutil/metricsdoc"
 )
 
 const rulesFile = "prometheus/parallax.rules.yaml"
@@ -106,6 +108,34 @@ func readRunbookSections(t *testing.T) map[string]string {
 		sections[anchor] = body
 	}
 	return sections
+}
+
+func TestMetrics_AreUsedByAlertDashboardOrRunbook(t *testing.T) {
+	var used []string
+	for _, rule := range readAlerts(t) {
+		used = append(used, parseQuery(rule.Expr).metrics...)
+	}
+	for _, p := range readDashboard(t).Panels {
+		for _, query := range p.Targets {
+			used = append(used, parseQuery(query.Expr).metrics...)
+		}
+	}
+	metrics := metricsdoc.Read(t, "../docs/reference/metrics.md")
+	metricName := regexp.MustCompile(`\bparallax_\w+`)
+	for anchor, section := range readRunbookSections(t) {
+		for _, name := range metricName.FindAllString(section, -1) {
+			if _, ok := metrics[name]; !ok {
+				t.Errorf("runbook section %s uses the unknown metric %s", anchor, name)
+			}
+			used = append(used, name)
+		}
+	}
+
+	for name := range metrics {
+		if !slices.Contains(used, name) && !slices.Contains(used, name+"_bucket") {
+			t.Errorf("no alert, dashboard panel or runbook step uses %s", name)
+		}
+	}
 }
 
 // Every alert must link to a runbook section that mentions the alert by name.

@@ -96,12 +96,12 @@ func TestRouting_LosesNoWritesDuringMemberChurn(t *testing.T) {
 	}
 }
 
-// TestRouting_SuggestsEndpointsAfterMembersMove replaces all members, one at a
+// TestRouting_AcceptsNewEndpointsAfterMembersMove replaces all members, one at a
 // time, with members at new addresses while --endpoints stays unchanged.
 // Clients must be served as long as one of the original members remains, and no
-// write may be lost. After that, the log must suggest a new value for
-// --endpoints, with which clients are served again.
-func TestRouting_SuggestsEndpointsAfterMembersMove(t *testing.T) {
+// write may be lost. After that, a restart with the new addresses in --endpoints
+// must serve clients again.
+func TestRouting_AcceptsNewEndpointsAfterMembersMove(t *testing.T) {
 	t.Parallel()
 	c := cluster.StartT(t, cluster.Options{})
 	opts := parallax.Options{Endpoints: c.Endpoints(), Race: true, Flags: []string{"--data-dir=" + t.TempDir()}}
@@ -124,15 +124,12 @@ func TestRouting_SuggestsEndpointsAfterMembersMove(t *testing.T) {
 		t.Logf("%d replaced", n+1)
 	}
 
-	waitForLogLine(t, p, "no configured endpoint can receive clients", "--endpoints="+strings.Join(c.Endpoints(), ","))
 	if err := p.Close(); err != nil {
 		t.Fatal(err)
 	}
 	opts.Endpoints = c.Endpoints()
 	p = parallax.StartT(t, opts)
-	if _, err := memberIDOfNewConn(t, p); err != nil {
-		t.Errorf("clients are not served at the new addresses: %v", err)
-	}
+	waitForClientsToBeServed(t, p)
 	if lost := w.lostWrites(t, c.Members[0]); len(lost) > 0 {
 		t.Errorf("acknowledged writes are lost: %v", lost)
 	}
@@ -207,12 +204,19 @@ func TestRouting_ToleratesDisagreeingInstances(t *testing.T) {
 			log = since
 		}
 		for _, m := range c.Members {
-			drain := regexp.MustCompile(`(draining|refusing to use) endpoint.*` + regexp.QuoteMeta(m.ClientURL) + `\b`)
-			if n := len(drain.FindAllString(log, -1)); n > 1 {
-				t.Errorf("%s was drained %d times:\n%s", m.Name, n, log)
+			// One drain has a line for each of its reasons.
+			drain := logLineAbout(m, "(draining|refusing to use) endpoint")
+			sequence := []string{drain, logLineAbout(m, "back in rotation"), drain}
+			if regexp.MustCompile(strings.Join(sequence, "(?s:.*)")).MatchString(log) {
+				t.Errorf("%s was drained again after it had returned:\n%s", m.Name, log)
 			}
 		}
 	}
+}
+
+// logLineAbout returns a pattern for a log line whose endpoint is that of m.
+func logLineAbout(m *cluster.Member, message string) string {
+	return message + `.*\bendpoint\W+` + regexp.QuoteMeta(m.ClientURL) + `\b`
 }
 
 // TestRouting_IgnoresClusterThatStartsLater checks that clients stay with their
@@ -347,7 +351,8 @@ func TestRouting_RejectsRebootstrappedFirstMember(t *testing.T) {
 			if id, err := memberIDOfNewConn(t, p); err == nil {
 				t.Errorf("a client is served by %x", id)
 			}
-			waitForLogLine(t, p, "no configured endpoint can receive clients", "--endpoints="+c.Members[1].ClientURL)
+			refusal := regexp.MustCompile(logLineAbout(first, "refusing to use endpoint"))
+			harness.Eventually(t, "the refusal to be logged", func() bool { return refusal.Match(p.Log()) })
 		})
 	}
 }
@@ -417,7 +422,7 @@ func TestRouting_FollowsForcedCluster(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	waitForLogLine(t, p, "switched to another cluster", "same_cluster_id")
+	waitForLogLine(t, p, "switched to another cluster", "recovered")
 	waitForClientsToBeServed(t, p)
 	if log := string(p.Log()); strings.Contains(log, "wiped") || strings.Contains(log, "lost its data") {
 		t.Errorf("the log states a cause that was not observed:\n%s", log)
@@ -443,7 +448,7 @@ func TestRouting_FollowsQuickRemovals(t *testing.T) {
 	harness.WaitForMembers(t, p, 1)
 	waitForRoutingState(t, p, leader, inRotation)
 	waitForClientsToBeServed(t, p)
-	if log := string(p.Log()); strings.Contains(log, "refused to use "+leader.ClientURL) {
+	if log := p.Log(); regexp.MustCompile(logLineAbout(leader, "refusing to use endpoint")).Match(log) {
 		t.Errorf("the remaining member was refused:\n%s", log)
 	}
 }

@@ -42,7 +42,7 @@ func TestEventLog_SurvivesFullDisk(t *testing.T) {
 	must(t, d.Fill())
 	readUntilPublished(t, p, sub, divergentKey(0))
 	waitForGauges(0)
-	waitForStatus(t, p, string(report.CodeIncidentNotSaved))
+	waitForStatus(t, p, string(report.CodeFileError))
 	if text := readyz(t, p); !strings.Contains(text, "cannot write to "+d.Path) {
 		t.Errorf("/readyz does not report the full disk:\n%s", text)
 	}

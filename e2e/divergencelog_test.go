@@ -25,7 +25,7 @@ func TestLog_NamesEachDamagedKeyOnce(t *testing.T) {
 	c := startDivergentCluster(t, numKeys)
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true, NoClientListener: true,
 		Flags: []string{"--scan-interval=1s"}})
-	waitForScannedKeys(t, p, 2*numKeys)
+	waitForScans(t, p, 2)
 	harness.Eventually(t, "all keys to be attributed", func() bool {
 		return harness.SumMetric(t, p, "parallax_member_divergent_keys") == numKeys
 	})
@@ -58,19 +58,21 @@ func TestLog_NamesEachDamagedKeyOnce(t *testing.T) {
 	}
 }
 
-// waitForScannedKeys waits until the scans of p have compared n keys in total.
+// waitForScans waits until p has ended n scans in total.
 // It fails the test only if they stop making progress.
-func waitForScannedKeys(t *testing.T, p *parallax.Process, n float64) {
+func waitForScans(t *testing.T, p *parallax.Process, n float64) {
 	t.Helper()
 	// Scraping is not cheap while there are many findings.
 	tick := time.NewTicker(250 * time.Millisecond)
 	defer tick.Stop()
-	for compared := 0.0; compared < n; {
-		before := compared
+	for passes, reads := 0.0, 0.0; passes < n; {
+		before := reads
 		harness.Eventually(t, "the scan to advance", func() bool {
 			<-tick.C
-			compared = harness.SumMetric(t, p, "parallax_scan_compared_keys_total")
-			return compared > before
+			m := harness.Metrics(t, p)
+			passes = parallax.Sum(m, "parallax_scan_passes_total")
+			reads = parallax.Sum(m, parallax.MemberRequestsMetric, parallax.ScanLabel, parallax.OKLabel)
+			return passes >= n || reads > before
 		})
 	}
 }

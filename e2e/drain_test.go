@@ -19,7 +19,7 @@ import (
 
 // TestDrain_MovesClientsOffHungMember pauses a member with SIGSTOP. Clients of
 // the other members must be unaffected, and new connections must avoid it.
-// After a grace period its own clients are moved, along with their watches, and
+// After three failed probes its own clients are moved, with their watches, and
 // the member is used again once it resumes (the fault isolation guarantee in
 // docs/design/guarantees.md).
 func TestDrain_MovesClientsOffHungMember(t *testing.T) {
@@ -61,14 +61,14 @@ func TestDrain_MovesClientsOffHungMember(t *testing.T) {
 	if err := hung.Pause(); err != nil {
 		t.Fatal(err)
 	}
-	waitForRoutingState(t, p, hung, "unreachable")
+	waitForRoutingState(t, p, hung, "unhealthy")
 	if !newConnsAvoidMember(t, p, hung) {
 		t.Error("new connections go to the hung member")
 	}
 	harness.Eventually(t, "the hung member's connections to close", func() bool {
 		return numProxiedConns(t, p, hung) == 0
 	})
-	if took := time.Since(pausedAt); took < 8*time.Second {
+	if took := time.Since(pausedAt); took < 2*time.Second {
 		t.Errorf("the connections were closed after %v, when the member might only have been slow", took)
 	}
 	for _, client := range stuckClients {
@@ -155,7 +155,7 @@ func TestDrain_UsesLearnerOnlyAsLastResort(t *testing.T) {
 		t.Fatal(err)
 	}
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true})
-	waitForRoutingState(t, p, learner, "learner")
+	waitForRoutingState(t, p, learner, "not_voter")
 	if !newConnsAvoidMember(t, p, learner) {
 		t.Error("new connections go to a learner")
 	}
@@ -163,7 +163,7 @@ func TestDrain_UsesLearnerOnlyAsLastResort(t *testing.T) {
 	if err := voter.Kill(); err != nil {
 		t.Fatal(err)
 	}
-	waitForRoutingState(t, p, voter, "unreachable")
+	waitForRoutingState(t, p, voter, "unhealthy")
 	client := harness.Connect(t, p.ClientURL)
 	if id, err := servingMemberID(t.Context(), client); err != nil || id != learner.ID {
 		t.Fatalf("served by %x, %v; want the learner, which is the only running member", id, err)

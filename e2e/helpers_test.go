@@ -102,7 +102,7 @@ func waitForRoutingState(t *testing.T, p *parallax.Process, m *cluster.Member, r
 		labels := []string{fmt.Sprintf("etcd_endpoint=%q", m.ClientURL)}
 		total := harness.SumMetric(t, p, outOfRotationMetric, labels...)
 		if reason == inRotation {
-			return total == 0 && harness.SumMetric(t, p, "parallax_members") > 0
+			return total == 0 && harness.SumMetric(t, p, "parallax_member_up") > 0
 		}
 		labels = append(labels, fmt.Sprintf("reason=%q", reason))
 		return total > 0 && harness.SumMetric(t, p, outOfRotationMetric, labels...) == total
@@ -237,10 +237,16 @@ func hasVerifiedAllKeys(t *testing.T, p *parallax.Process) bool {
 // every three seconds.
 func waitForMonitorPolls(t *testing.T, p *parallax.Process) {
 	t.Helper()
-	before := harness.SumMetric(t, p, "parallax_monitor_polls_total")
-	harness.Eventually(t, "three more polls", func() bool {
-		return harness.SumMetric(t, p, "parallax_monitor_polls_total") >= before+3
-	})
+	numRequests := func() float64 {
+		return harness.SumMetric(t, p, parallax.MemberRequestsMetric, parallax.MonitorLabel)
+	}
+	for range 3 {
+		// A poll sends several requests, so only one increase per second counts.
+		before, startedAt := numRequests(), time.Now()
+		harness.Eventually(t, "another poll", func() bool {
+			return time.Since(startedAt) >= time.Second && numRequests() > before
+		})
+	}
 }
 
 // must fails the test immediately if any of the errors is not nil.

@@ -93,8 +93,9 @@ func TestLostKeys_ListsWritesThatOnlyDivergentMemberAcknowledged(t *testing.T) {
 	must(m1.Client().Put(ctx, "/only-in-wal", "v"))
 	must(nil, m1.Kill())
 	r, code := harness.RunReport(t, args...)
-	if code != 3 || !r.HasNotice(report.CodeWritesOnlyInWAL) {
+	if code != 3 || !r.HasNotice(report.CodeWALNotCompared) ||
+		!strings.Contains(fmt.Sprint(r.InconclusiveReasons), "did not shut down cleanly") {
 		t.Errorf("after a kill: exit %d with %+v, want 3 and %s",
-			code, r.InconclusiveReasons, report.CodeWritesOnlyInWAL)
+			code, r.InconclusiveReasons, report.CodeWALNotCompared)
 	}
 }

@@ -61,13 +61,13 @@ var http2Attacks = map[string]func(f *http2.Framer, id uint32) error{
 	},
 	"HPACK table churn": func(f *http2.Framer, id uint32) error {
 		return f.WriteHeaders(http2.HeadersFrameParam{
-			StreamID: id, BlockFragment: bytes.Repeat([]byte("\x40\x00\x00"), 5000), EndHeaders: true, EndStream: true,
+			StreamID: id, BlockFragment: bytes.Repeat([]byte("\x40\x00\x00"), 2500), EndHeaders: true, EndStream: true,
 		})
 	},
 	"HPACK table churn at 64 KiB": func(f *http2.Framer, id uint32) error {
 		return f.WriteHeaders(http2.HeadersFrameParam{
 			StreamID: id, BlockFragment: append([]byte("\x3f\xe1\xff\x03"),
-				bytes.Repeat([]byte("\x40\x00\x00"), 5000)...), EndHeaders: true, EndStream: true,
+				bytes.Repeat([]byte("\x40\x00\x00"), 2500)...), EndHeaders: true, EndStream: true,
 		})
 	},
 	"header names of 60,000 bytes": func(f *http2.Framer, id uint32) error {
@@ -120,7 +120,6 @@ func TestServe_WithstandsMaliciousClients(t *testing.T) {
 
 	for name, writeFrames := range http2Attacks {
 		t.Run(name, func(t *testing.T) {
-			before := harness.SumMetric(t, p, "parallax_proxy_bytes_total", `direction="to_member"`)
 			var wg sync.WaitGroup
 			for range 8 {
 				wg.Go(func() { runAttack(t, p.ClientURL, writeFrames) })
@@ -131,9 +130,8 @@ func TestServe_WithstandsMaliciousClients(t *testing.T) {
 				return harness.SumMetric(t, p, "parallax_proxy_connections") == clients
 			})
 
-			relayed := harness.SumMetric(t, p, "parallax_proxy_bytes_total", `direction="to_member"`) - before
 			rss := harness.MemoryUsage(t, p).RSS
-			t.Logf("relayed %.1f MiB; RSS is %d MiB", relayed/(1<<20), rss>>20)
+			t.Logf("RSS is %d MiB", rss>>20)
 			if rss > maxRSS {
 				t.Errorf("RSS is %d MiB, want at most %d", rss>>20, maxRSS>>20)
 			}

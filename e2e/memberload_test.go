@@ -72,17 +72,16 @@ func TestServe_BoundsLoadOnMembers(t *testing.T) {
 		interval                  time.Duration
 		burst                     float64
 	}{
-		{"count", "parallax_shadow_member_reads_total", "/small/", 8000, 4 * time.Millisecond, shadowReadLimit / 10},
-		{"bytes", "parallax_shadow_member_response_bytes_total", "/large/",
-			numLargeKeys, 20 * time.Millisecond, shadowByteLimit},
+		{"count", parallax.MemberRequestsMetric, "/small/", 8000, 4 * time.Millisecond, shadowReadLimit / 10},
+		{"bytes", parallax.MemberBytesMetric, "/large/", numLargeKeys, 20 * time.Millisecond, shadowByteLimit},
 	} {
 		clients := meter.startClients(t, workload.prefix, workload.numKeys, workload.interval)
 		id := fmt.Sprintf(`member_id="%x"`, c.Members[1].ID)
-		initial := harness.SumMetric(t, p, workload.metric, id)
+		initial := harness.SumMetric(t, p, workload.metric, id, parallax.SamplerLabel)
 		harness.Eventually(t, "the initial bursts to be used up", func() bool {
 			m := harness.Metrics(t, p)
-			return parallax.Sum(m, workload.metric, id)-initial > 1.5*workload.burst &&
-				parallax.Sum(m, "parallax_scan_member_response_bytes_total", id) > 1.5*scanByteLimit
+			return parallax.Sum(m, workload.metric, id, parallax.SamplerLabel)-initial > 1.5*workload.burst &&
+				parallax.Sum(m, parallax.MemberBytesMetric, id, parallax.ScanLabel) > 1.5*scanByteLimit
 		})
 
 		begin, before := time.Now(), meter.readCounters(t)
@@ -227,14 +226,15 @@ func (meter *loadMeter) readCounters(t *testing.T) map[uint64]memberLoad {
 func (meter *loadMeter) reportedAndClientLoad(t *testing.T, m *cluster.Member) (e, clientLoad memberLoad) {
 	t.Helper()
 	metrics := harness.Metrics(t, meter.p)
-	sum := func(name string) float64 { return parallax.Sum(metrics, name, fmt.Sprintf(`member_id="%x"`, m.ID)) }
-	e.shadow = componentLoad{
-		sum("parallax_shadow_member_reads_total"), sum("parallax_shadow_member_response_bytes_total"),
+	id := fmt.Sprintf(`member_id="%x"`, m.ID)
+	loadOf := func(component string) componentLoad {
+		return componentLoad{
+			requests: parallax.Sum(metrics, parallax.MemberRequestsMetric, id, component),
+			bytes:    parallax.Sum(metrics, parallax.MemberBytesMetric, id, component),
+		}
 	}
-	e.scan.bytes = sum("parallax_scan_member_response_bytes_total")
-	e.monitor = componentLoad{
-		sum("parallax_monitor_member_requests_total"), sum("parallax_monitor_member_response_bytes_total"),
-	}
+	e.shadow, e.monitor = loadOf(parallax.SamplerLabel), loadOf(parallax.MonitorLabel)
+	e.scan.bytes = loadOf(parallax.ScanLabel).bytes
 	meter.mu.Lock()
 	defer meter.mu.Unlock()
 	return e, meter.clientLoad[m.ID]

@@ -127,10 +127,7 @@ func TestScan_BoundsMemoryWithManyDivergentKeys(t *testing.T) {
 	c := startDivergentCluster(t, numKeys)
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), NoClientListener: true,
 		Flags: []string{"--data-dir=" + t.TempDir()}})
-	waitForScannedKeys(t, p, float64(numKeys))
-	harness.Eventually(t, "the first scan round", func() bool {
-		return harness.SumMetric(t, p, "parallax_scan_passes_total") > 0
-	})
+	waitForScans(t, p, 1)
 	waitForEvent(t, p, func(e parallax.IncidentEvent) bool { return e.Kind == verify.MoreKeys })
 	if keys, n := len(p.DivergentKeys()), numAttributedFindings(p); keys != incident.MaxKeys || n > keys+1 {
 		t.Errorf("the log has %d keys in %d findings, want %d keys and more_keys", keys, n, incident.MaxKeys)

@@ -91,22 +91,24 @@ func TestDrain_MovesClientsOffDefragmentingMember(t *testing.T) {
 			populateKeys(t, c, "/large/", 32, 64<<10)
 			p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Flags: []string{"--shadow=false"}})
 
-			for i, reason := range []string{"stalled", "not_serving"} {
+			for i, state := range []string{"stalled", "not serving"} {
 				m := c.Members[i]
 				waitForRoutingState(t, p, m, inRotation)
 				client := connectThroughProxyTo(t, p, m)
 
 				finish, startedAt := startBlockedDefrag(t, m), time.Now()
-				waitForRoutingState(t, p, m, reason)
+				waitForRoutingState(t, p, m, "unhealthy")
 				if !newConnsAvoidMember(t, p, m) {
-					t.Errorf("new connections go to the member that is %s", reason)
+					t.Errorf("new connections go to the member that is %s", state)
 				}
 				harness.Eventually(t, "the client to be served by another member", func() bool {
 					id, err := servingMemberID(t.Context(), client)
 					return err == nil && id != m.ID
 				})
-				t.Logf("%s: the client had moved after %v", reason, time.Since(startedAt))
+				t.Logf("%s: the client had moved after %v", state, time.Since(startedAt))
 				finish()
+			}
+			for _, m := range c.Members {
 				waitForRoutingState(t, p, m, inRotation)
 			}
 		})
@@ -128,20 +130,20 @@ func TestDrain_KeepsClientsIfAllMembersAreSlow(t *testing.T) {
 		finishers = append(finishers, startBlockedDefrag(t, m))
 	}
 	for _, m := range c.Members {
-		waitForRoutingState(t, p, m, "slow")
+		waitForRoutingState(t, p, m, "unhealthy")
 	}
 	drainedBefore := harness.SumMetric(t, p, "parallax_proxy_connections_drained_total")
 
-	// One member recovers, so that clients could be moved to it.
-	finishers[0]()
-	waitForRoutingState(t, p, c.Members[0], inRotation)
-	for _, m := range c.Members[1:] {
-		waitForRoutingState(t, p, m, "slow")
-	}
+	harness.Eventually(t, "every member to fail more probes than a drain requires", func() bool {
+		return !slices.ContainsFunc(c.Endpoints(), func(url string) bool {
+			since := harness.SumMetric(t, p, outOfRotationMetric, fmt.Sprintf("etcd_endpoint=%q", url))
+			return since == 0 || time.Since(time.Unix(int64(since), 0)) < 4*time.Second
+		})
+	})
 	if n := harness.SumMetric(t, p, "parallax_proxy_connections_drained_total") - drainedBefore; n > 0 {
 		t.Errorf("%v connections were drained, want 0", n)
 	}
-	for _, finish := range finishers[1:] {
+	for _, finish := range finishers {
 		finish()
 	}
 }

@@ -53,9 +53,8 @@ func testReconnectStorm(t *testing.T, members int) {
 		})
 		viaProxy, proxyErr := countServedClients(t, clients, p.ClientURL, c.ClientTLS())
 		direct, directErr := countServedClients(t, clients, c.Endpoints()[0], c.ClientTLS())
-		t.Logf("round %d: of %d clients, %d were served directly and %d through Parallax; %v dials failed",
-			round+1, clients, direct, viaProxy,
-			harness.SumMetric(t, p, "parallax_proxy_dials_total", `result="failed"`))
+		t.Logf("round %d: of %d clients, %d were served directly and %d through Parallax",
+			round+1, clients, direct, viaProxy)
 		if viaProxy < direct {
 			t.Errorf("error through Parallax: %v\ndirect error: %v\n%s", proxyErr, directErr, p.Log())
 		}

@@ -27,10 +27,10 @@ func referenceWatchFlags(more ...string) []string {
 	return append([]string{parallax.WatchCompletenessFlag, "--scan-interval=0"}, more...)
 }
 
-func waitForReferenceWatch(t *testing.T, p *parallax.Process, wantUp float64) {
+func waitForReferenceWatch(t *testing.T, p *parallax.Process, wantUp bool) {
 	t.Helper()
-	harness.Eventually(t, fmt.Sprint("parallax_reference_watch_up to be ", wantUp), func() bool {
-		return harness.SumMetric(t, p, "parallax_reference_watch_up") == wantUp
+	harness.Eventually(t, fmt.Sprint("the reference watch to be up: ", wantUp), func() bool {
+		return (harness.SumMetric(t, p, "parallax_reference_watch_revision") > 0) == wantUp
 	})
 }
 
@@ -97,7 +97,7 @@ func TestReferenceWatch_ReportsUnproxiedDivergentWrite(t *testing.T) {
 		t.Run(tc.name, func(t *testing.T) {
 			startedAt := time.Now()
 			p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Flags: referenceWatchFlags()})
-			waitForReferenceWatch(t, p, 1)
+			waitForReferenceWatch(t, p, true)
 			client := c.Client()
 			if tc.isLoadProxied {
 				client = harness.Connect(t, p.ClientURL)
@@ -119,7 +119,7 @@ func TestReferenceWatch_ReportsUnproxiedDivergentWrite(t *testing.T) {
 			checkWritesCountedOnce(t, p, tc.isLoadProxied)
 
 			id := fmt.Sprintf(`member_id="%x"`, c.Members[0].ID)
-			numReads := harness.SumMetric(t, p, "parallax_shadow_member_reads_total", id)
+			numReads := harness.SumMetric(t, p, parallax.MemberRequestsMetric, parallax.SamplerLabel, id)
 			if limit := shadowReadLimit * (time.Since(startedAt).Seconds() + 1); numReads > limit {
 				t.Errorf("a member received %v reads, want at most %.0f", numReads, limit)
 			}
@@ -214,7 +214,7 @@ func TestReferenceWatch_SurvivesMemberFailuresInObserver(t *testing.T) {
 	p := parallax.StartT(t, parallax.Options{
 		Endpoints: c.Endpoints(), NoClientListener: true, Flags: referenceWatchFlags(),
 	})
-	waitForReferenceWatch(t, p, 1)
+	waitForReferenceWatch(t, p, true)
 	requireDirectWritesChecked(t, c, p)
 
 	// The watch starts on the leader.
@@ -230,7 +230,7 @@ func TestReferenceWatch_SurvivesMemberFailuresInObserver(t *testing.T) {
 	if err := c.StopAll(); err != nil {
 		t.Fatal(err)
 	}
-	waitForReferenceWatch(t, p, 0)
+	waitForReferenceWatch(t, p, false)
 	if err := c.StartAll(t.Context()); err != nil {
 		t.Fatal(err)
 	}
@@ -276,7 +276,7 @@ func TestReferenceWatch_ExplainsMissingPermissionAndRenewsToken(t *testing.T) {
 
 			// This is the permission that the command in the log line grants.
 			must(client.RoleGrantPermission(ctx, "reader", "\x00", "\x00", read))
-			waitForReferenceWatch(t, p, 1)
+			waitForReferenceWatch(t, p, true)
 
 			// Changing a password invalidates the user's tokens.
 			must(client.UserChangePassword(ctx, "parallax", "secret"))
@@ -286,9 +286,9 @@ func TestReferenceWatch_ExplainsMissingPermissionAndRenewsToken(t *testing.T) {
 				return harness.SumMetric(t, p, "parallax_reference_watch_revision") == float64(revision)
 			})
 			must(nil, p.SetShadowPaused(ctx, true))
-			waitForReferenceWatch(t, p, 0)
+			waitForReferenceWatch(t, p, false)
 			must(nil, p.SetShadowPaused(ctx, false))
-			waitForReferenceWatch(t, p, 1)
+			waitForReferenceWatch(t, p, true)
 		})
 	}
 }
@@ -303,7 +303,7 @@ func TestReferenceWatch_ForgetsHistoryAfterRestore(t *testing.T) {
 		t.Fatal(err)
 	}
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Flags: referenceWatchFlags()})
-	waitForReferenceWatch(t, p, 1)
+	waitForReferenceWatch(t, p, true)
 	put := func(key string, n int) (revision int64) {
 		for range n {
 			var err error
@@ -336,7 +336,7 @@ func TestReferenceWatch_ForgetsHistoryAfterRestore(t *testing.T) {
 		return err
 	})
 	harness.Eventually(t, "the client's watch to be checked", func() bool {
-		return harness.SumMetric(t, p, "parallax_watch_lag_seconds_count") > 100
+		return harness.SumMetric(t, p, parallax.GuaranteeChecksMetric, `guarantee="watch_completeness"`) > 100
 	})
 	if err := parallax.CheckNoViolations(harness.Metrics(t, p), parallax.Durability); err != nil {
 		t.Error(err)

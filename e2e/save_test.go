@@ -46,7 +46,7 @@ func TestSave_ReportsDivergenceDespiteFullDisk(t *testing.T) {
 	c := startDivergentCluster(t, 1)
 	populateKeys(t, c, "/large/", 2, 1<<20)
 	harness.ExpectReport(t, []string{"check", endpointsFlag(c), "--save=" + dir}, 1,
-		"snapshot_not_saved", "changed_key "+divergentKey(0)+" on m2")
+		"file_error", "changed_key "+divergentKey(0)+" on m2")
 	if files, err := os.ReadDir(dir); err != nil || len(files) != 1 || files[0].Name() != "report.json" {
 		t.Errorf("got the files %v and %v, want only the report", files, err)
 	}

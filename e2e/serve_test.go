@@ -90,7 +90,9 @@ func TestServe_ReloadsConfigAndPausesShadow(t *testing.T) {
 			return harness.SumMetric(t, p, "parallax_shadow_client_requests_total", `operation="write"`,
 				fmt.Sprintf("decision=%q", outcome))
 		}
-		reads := func() float64 { return harness.SumMetric(t, p, "parallax_shadow_member_reads_total") }
+		reads := func() float64 {
+			return harness.SumMetric(t, p, parallax.MemberRequestsMetric, parallax.SamplerLabel)
+		}
 		callsBefore := calls()
 		readsBefore := reads()
 		harness.Eventually(t, "puts to be "+outcome, func() bool {

@@ -83,14 +83,10 @@ func TestViolations_DoNotOpenIncidentsOrDrainMembers(t *testing.T) {
 			harness.Eventually(t, "the violations and malformed requests to be counted", func() bool {
 				samples := harness.Metrics(t, p)
 				return parallax.Sum(samples, parallax.GuaranteeViolationsMetric, `reason="`+test.reason+`"`) >=
-					numViolations && parallax.Sum(samples, parallax.GuaranteeSkippedMetric, `reason="malformed"`) > 0
+					numViolations && parallax.Sum(samples, parallax.GuaranteeSkippedMetric, `reason="unsupported"`) > 0
 			})
 			// Give Parallax the opportunity to react.
-			countChecks := func() float64 {
-				return harness.SumMetric(t, p, "parallax_monitor_checks_total", `check="revision"`)
-			}
-			target := countChecks() + 2
-			harness.Eventually(t, "two more revision checks", func() bool { return countChecks() >= target })
+			waitForMonitorPolls(t, p)
 			goodClients.WaitForRounds(t, 10)
 			goodClients.Stop(t)
 

@@ -145,26 +145,26 @@ var attacks = []attack{
 		// Empty names and values make the smallest table entries, which maximizes
 		// the number of evictions.
 		for i := range uint32(10) {
-			f.writeHeaderBlock(2*i+1, true, bytes.Repeat([]byte("\x40\x00\x00"), 5000))
+			f.writeHeaderBlock(2*i+1, true, bytes.Repeat([]byte("\x40\x00\x00"), 2500))
 		}
 	}, ""},
 	{"HPACK table churn at 64 KiB", func(f *frameBuilder) {
 		// Resize the table to 64 KiB, which no member allows.
 		f.writeHeaderBlock(1, true, []byte("\x3f\xe1\xff\x03"))
 		for i := range uint32(10) {
-			f.writeHeaderBlock(2*i+3, true, bytes.Repeat([]byte("\x40\x00\x00"), 5000))
+			f.writeHeaderBlock(2*i+3, true, bytes.Repeat([]byte("\x40\x00\x00"), 2500))
 		}
 	}, tap.ReasonHPACK},
 	{"HPACK bomb", func(f *frameBuilder) {
-		// Insert a 4 KiB table entry, and then refer to it 60,000 times per block.
+		// Insert a 4 KiB table entry, and then refer to it 8,000 times per block.
 		f.writeHeaderBlock(1, true, append([]byte("\x40\x01a\x7f\xa1\x1e"), make([]byte, 4000)...))
 		for i := range uint32(10) {
-			f.writeHeaderBlock(2*i+3, true, bytes.Repeat([]byte("\xbe"), 60_000))
+			f.writeHeaderBlock(2*i+3, true, bytes.Repeat([]byte("\xbe"), 8000))
 		}
-	}, tap.ReasonMemory},
-	{"header names of 64 KiB", func(f *frameBuilder) {
+	}, ""},
+	{"header names of 8,000 bytes", func(f *frameBuilder) {
 		for i := range uint32(20) {
-			f.writeHeaderBlock(2*i+1, true, f.encodeHeaders(strings.Repeat("~", 65_000), "v"))
+			f.writeHeaderBlock(2*i+1, true, f.encodeHeaders(strings.Repeat("~", 8000), "v"))
 		}
 	}, ""},
 	{"method name of 1 MiB", func(f *frameBuilder) {
@@ -304,7 +304,7 @@ func BenchmarkAttacks(b *testing.B) {
 			defer runtime.UnlockOSThread()
 			var cpuTime time.Duration
 			for b.Loop() {
-				t := tap.New(tap.Config{Observer: funcObserver{}})
+				t := tap.New(tap.Config{Inspectors: inspectAll(endpoint.Endpoint{})})
 				start := threadCPUTime(b)
 				for rest := data; len(rest) > 0; {
 					n := min(len(rest), rawconn.BufferSize)

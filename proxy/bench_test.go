@@ -21,9 +21,9 @@ import (
 //
 //   - "none" is a direct connection.
 //   - io.Copy: the simplest possible relay, two io.Copy calls that use splice(2).
-//   - untapped: this proxy without an observer.
-//   - ignored: this proxy with an observer that selects no calls.
-//   - captured: this proxy with an observer that captures every call.
+//   - untapped: this proxy without an inspector.
+//   - ignored: this proxy with an inspector that selects no calls.
+//   - inspected: this proxy with an inspector that selects every call.
 //
 // The traffic is valid gRPC, but neither end runs a gRPC library, so the result
 // mostly reflects the relay. The response is 1 KiB for "get" and 500 KiB for
@@ -35,7 +35,7 @@ func BenchmarkRelay(b *testing.B) {
 		name         string
 		responseSize int
 	}{{"get", 1 << 10}, {"list", 500 << 10}} {
-		for _, relay := range []string{"none", "io.Copy", "untapped", "ignored", "captured"} {
+		for _, relay := range []string{"none", "io.Copy", "untapped", "ignored", "inspected"} {
 			b.Run(fmt.Sprintf("load=%s/relay=%s", load.name, relay), func(b *testing.B) {
 				exchange := newUnaryExchange(b, load.responseSize)
 				ep := startMember(b, exchange.runServer)
@@ -47,10 +47,10 @@ func BenchmarkRelay(b *testing.B) {
 					direct := address
 					address = startMember(b, func(c net.Conn) { relayWithIOCopy(b.Context(), c, direct) }).Address
 				case "ignored":
-					p.Observer = funcObserver{requestLimit: func(string) int { return 0 }}
+					p.NewInspectors = inspectNone
 					address = startProxy(b, p)
-				case "captured":
-					p.Observer = funcObserver{}
+				case "inspected":
+					p.NewInspectors = inspectAll
 					address = startProxy(b, p)
 				default:
 					address = startProxy(b, p)

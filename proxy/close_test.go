@@ -11,8 +11,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus/testutil"
-
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/proxy/rawconn"
 )
@@ -113,7 +111,7 @@ func TestShutdown_DeliversResponseToSlowClient(t *testing.T) {
 	pki := newPKI(t)
 	for name, useTLS := range map[string]bool{"plain": false, "TLS": true} {
 		t.Run(name, func(t *testing.T) {
-			p := &Proxy{Observer: funcObserver{}, Metrics: NewMetrics(nil),
+			p := &Proxy{NewInspectors: inspectAll, Metrics: NewMetrics(nil),
 				Endpoints: []endpoint.Endpoint{startMember(t, func(c net.Conn) {
 					// Read the whole request first, or the call would never be seen to
 					// end.
@@ -131,8 +129,8 @@ func TestShutdown_DeliversResponseToSlowClient(t *testing.T) {
 				t.Fatal(err)
 			}
 			size := len(response.bytes())
-			eventually(t, "the response to be forwarded", func() bool {
-				return testutil.ToFloat64(p.Metrics.bytesToClient) == float64(size)
+			waitForConn(t, p, "the response to be forwarded", func(c *conn) bool {
+				return c.http2.hasResponse() && c.isIdle() && !c.writingToClient.Load()
 			})
 
 			shutdownErr := make(chan error, 1)
@@ -171,8 +169,8 @@ func TestRelay_DeliversResponseAfterMemberCloses(t *testing.T) {
 	if _, err := io.WriteString(c, "x"); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the response to be forwarded", func() bool {
-		return testutil.ToFloat64(p.Metrics.bytesToClient) == float64(len(response))
+	waitForConn(t, p, "the response to be forwarded", func(c *conn) bool {
+		return c.copyToClientDone.Load()
 	})
 
 	<-memberClosed // write only after the close, because unread data would turn it into a reset
@@ -217,7 +215,7 @@ func TestShutdown_DoesNotWaitForClientThatIsNotReading(t *testing.T) {
 	pki := newPKI(t)
 	for name, useTLS := range map[string]bool{"plain": false, "TLS": true} {
 		t.Run(name, func(t *testing.T) {
-			p := &Proxy{Endpoints: []endpoint.Endpoint{startGRPCMember(t, &testService{})}, Observer: funcObserver{},
+			p := &Proxy{Endpoints: []endpoint.Endpoint{startGRPCMember(t, &testService{})}, NewInspectors: inspectAll,
 				Metrics: NewMetrics(nil)}
 			var c net.Conn
 			if useTLS {
@@ -346,7 +344,7 @@ func TestShutdown_DeliversHTTP1ResponseToSlowClient(t *testing.T) {
 	} {
 		for _, useTLS := range []bool{false, true} {
 			t.Run(fmt.Sprintf("%s, TLS %v", version, useTLS), func(t *testing.T) {
-				p := &Proxy{Observer: funcObserver{}, Metrics: NewMetrics(nil),
+				p := &Proxy{NewInspectors: inspectAll, Metrics: NewMetrics(nil),
 					Endpoints: []endpoint.Endpoint{startMember(t, func(c net.Conn) {
 						_, _ = c.Read(make([]byte, 100))
 						_, _ = c.Write(append([]byte(header), body...))
@@ -373,8 +371,10 @@ func TestShutdown_DeliversHTTP1ResponseToSlowClient(t *testing.T) {
 					t.Fatal(err)
 				}
 				size := len(header) + len(body)
-				eventually(t, "the response to be forwarded", func() bool {
-					return testutil.ToFloat64(p.Metrics.bytesToClient) == float64(size)
+				waitForConn(t, p, "the response to be forwarded", func(c *conn) bool {
+					c.http1.mu.Lock()
+					defer c.http1.mu.Unlock()
+					return c.copyToClientDone.Load() || c.http1.sawResponse && !c.http1.awaitingResponse
 				})
 				if version == "1.0" {
 					<-halfClosed

@@ -67,7 +67,7 @@ func (c *conn) alpnProtocol(prefix []byte) string {
 	if hasHTTP2Preface(prefix) {
 		return http2.NextProtoTLS
 	}
-	return protocolHTTP1
+	return "http/1.1"
 }
 
 // hasHTTP2Preface reports whether prefix starts with the HTTP/2 client preface
@@ -125,7 +125,6 @@ func (p *Proxy) dialMember(c *conn, prefix []byte) (*rawconn.Conn, endpoint.Endp
 			return nil, endpoint.Endpoint{}
 		}
 
-		p.Metrics.countDial(ep, err)
 		if err == nil {
 			if isHTTP1 {
 				p.lastHTTP1Endpoint.Store(&ep)
@@ -264,4 +263,12 @@ func rotate(endpoints []endpoint.Endpoint, offset uint64) []endpoint.Endpoint {
 	}
 	first := int(offset % uint64(len(endpoints)))
 	return slices.Concat(endpoints[first:], endpoints[:first])
+}
+
+// httpListenerOf returns the address at which the member at ep serves HTTP/1.1.
+func (p *Proxy) httpListenerOf(ep endpoint.Endpoint) endpoint.Endpoint {
+	if i := slices.Index(p.Endpoints, ep); i >= 0 && i < len(p.MemberHTTPEndpoints) {
+		return p.MemberHTTPEndpoints[i]
+	}
+	return ep
 }

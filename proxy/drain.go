@@ -38,7 +38,12 @@ const (
 // (the fault isolation guarantee in docs/design/guarantees.md).
 func (p *Proxy) SetRoutes(routes endpoint.Routes) {
 	p.init()
-	p.routes.Store(&routes)
+	if previous := p.routes.Swap(&routes); len(routes.DrainAtOnce) > len(previous.DrainAtOnce) {
+		select {
+		case p.drainNow <- struct{}{}:
+		default:
+		}
+	}
 	if len(routes.Excluded) == 0 {
 		return
 	}
@@ -107,6 +112,9 @@ func (p *Proxy) RunDrainer(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 			return
+		case <-p.drainNow:
+			ticker.Reset(drainInterval)
+			d.tick()
 		case <-ticker.C:
 			d.tick()
 		}

@@ -14,7 +14,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus/testutil"
 	"golang.org/x/net/http2"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
@@ -29,7 +28,7 @@ func TestDrain_ConcurrentWithConnectAndDisconnect(t *testing.T) {
 		Endpoints: []endpoint.Endpoint{startGRPCMember(t, &testService{}),
 			pki.startGRPCMember(t, &testService{})},
 		MemberTLSConfig: pki.memberTLSConfig,
-		Observer:        funcObserver{}, Metrics: NewMetrics(nil),
+		NewInspectors:   inspectAll, Metrics: NewMetrics(nil),
 	}
 	plainAddr, tlsAddr := startProxy(t, initialized(p)), pki.startProxy(t, p)
 	ctx, cancel := context.WithCancel(t.Context())
@@ -68,8 +67,8 @@ func TestDrain_ConcurrentWithConnectAndDisconnect(t *testing.T) {
 	cancel()
 	drainLoop.Wait()
 	if totalGoAways.Load() == 0 || duplicateGoAways.Load() > 0 {
-		t.Errorf("clients received %d of %v GOAWAY frames; %d connections received more than one",
-			totalGoAways.Load(), testutil.ToFloat64(p.Metrics.goAwaysSent), duplicateGoAways.Load())
+		t.Errorf("clients received %d GOAWAY frames; %d connections received more than one",
+			totalGoAways.Load(), duplicateGoAways.Load())
 	}
 	shutdownCtx, cancel := context.WithTimeout(t.Context(), testTimeout)
 	defer cancel()
@@ -129,7 +128,7 @@ func runShortLivedClient(
 // from the member.
 func TestDrain_AlwaysSendsGoAway(t *testing.T) {
 	const clients = 30
-	p := &Proxy{Observer: funcObserver{}, Metrics: NewMetrics(nil),
+	p := &Proxy{NewInspectors: inspectAll, Metrics: NewMetrics(nil),
 		Endpoints: []endpoint.Endpoint{startMember(t, func(c net.Conn) {
 			f := http2.NewFramer(c, nil)
 			_ = f.WriteSettings()
@@ -143,19 +142,18 @@ func TestDrain_AlwaysSendsGoAway(t *testing.T) {
 			<-t.Context().Done()
 		})}}
 	address := startProxy(t, initialized(p))
-	var reading sync.WaitGroup
-	defer reading.Wait()
+	var conns []*http2Client
 	for range clients {
 		c := dialHTTP2(t, address)
 		c.readUntil(t, http2.FrameSettings)
-		reading.Go(func() { _, _ = io.Copy(io.Discard, c.conn) })
+		conns = append(conns, c)
 	}
 
-	for i, c := range p.openConns() {
+	for _, c := range p.openConns() {
 		c.drain(stateDraining)
-		eventually(t, "the GOAWAY to be sent", func() bool {
-			return testutil.ToFloat64(p.Metrics.goAwaysSent) == float64(i+1)
-		})
+	}
+	for _, c := range conns {
+		c.readUntil(t, http2.FrameGoAway)
 	}
 	p.Close()
 	verifyNoLeaks(t, p)
@@ -171,7 +169,7 @@ func TestDrain_GoAwayNeverSplitsFrame(t *testing.T) {
 		rng := rand.New(rand.NewPCG(seed, 3))
 		sent, memberGoAwayOffset := randomMemberFrames(rng)
 		start := make(chan struct{})
-		p := &Proxy{Observer: funcObserver{}, Metrics: NewMetrics(nil),
+		p := &Proxy{NewInspectors: inspectAll, Metrics: NewMetrics(nil),
 			Endpoints: []endpoint.Endpoint{startMember(t, func(c net.Conn) {
 				<-start
 				for rest := sent; len(rest) > 0; {
@@ -205,9 +203,6 @@ func TestDrain_GoAwayNeverSplitsFrame(t *testing.T) {
 		if !ok {
 			t.Fatalf("seed %d: sent %d bytes, received %d; no valid GOAWAY insertion up to offset %d",
 				seed, len(sent), len(got), offset)
-		}
-		if counted := testutil.ToFloat64(p.Metrics.goAwaysSent); (offset >= 0) != (counted == 1) {
-			t.Errorf("seed %d: GOAWAY at offset %d, but the counter is %v", seed, offset, counted)
 		}
 		p.Close()
 		verifyNoLeaks(t, p)
@@ -278,7 +273,7 @@ func findInsertedGoAway(sent, got []byte, memberGoAwayOffset int) (offset int, o
 // not higher.
 func TestDrain_ForwardsMemberGoAwayAfterInjectedOne(t *testing.T) {
 	stop := make(chan struct{})
-	p := &Proxy{Observer: funcObserver{}, Metrics: NewMetrics(nil),
+	p := &Proxy{NewInspectors: inspectAll, Metrics: NewMetrics(nil),
 		Endpoints: []endpoint.Endpoint{startMember(t, func(c net.Conn) {
 			f := http2.NewFramer(c, c)
 			_ = f.WriteSettings()

@@ -89,7 +89,7 @@ func TestSetRoutes_FailsOverWithStaleRoutes(t *testing.T) {
 func TestDrainer_DrainsInBatches(t *testing.T) {
 	a, b := startGRPCMember(t, &testService{}), startGRPCMember(t, &testService{})
 	var log testkit.LogBuffer
-	p := initialized(&Proxy{Endpoints: []endpoint.Endpoint{a, b}, Observer: funcObserver{}, Metrics: NewMetrics(nil),
+	p := initialized(&Proxy{Endpoints: []endpoint.Endpoint{a, b}, NewInspectors: inspectAll, Metrics: NewMetrics(nil),
 		Logger: log.Logger()})
 	startWatchClients(t, p, 24)
 	if got := p.activeConnCounts(); got[a] != 12 || got[b] != 12 {
@@ -125,7 +125,7 @@ func TestDrainer_DrainsInBatches(t *testing.T) {
 
 func TestDrainer_DrainsBlockedEndpointAtOnce(t *testing.T) {
 	a, b := startGRPCMember(t, &testService{}), startGRPCMember(t, &testService{})
-	p := initialized(&Proxy{Endpoints: []endpoint.Endpoint{a, b}, Observer: funcObserver{}})
+	p := initialized(&Proxy{Endpoints: []endpoint.Endpoint{a, b}, NewInspectors: inspectAll})
 	startWatchClients(t, p, 24)
 
 	routes := drainingRoutes(a, b)
@@ -164,7 +164,7 @@ func TestDrainBatchSize_FinishesWithinDrainTicks(t *testing.T) {
 func TestDrainer_WaitsForCallInFlight(t *testing.T) {
 	s := &testService{callStarted: make(chan struct{}), proceed: make(chan struct{})}
 	a, b := startGRPCMember(t, s), startGRPCMember(t, &testService{})
-	p := initialized(&Proxy{Endpoints: []endpoint.Endpoint{a, b}, Observer: funcObserver{}})
+	p := initialized(&Proxy{Endpoints: []endpoint.Endpoint{a, b}, NewInspectors: inspectAll})
 	p.SetRoutes(endpoint.Routes{Priority: [][]endpoint.Endpoint{{a}, {b}}})
 	address := startProxy(t, p)
 	client := newGRPCClient(t, address)
@@ -233,7 +233,7 @@ func TestDrainer_ForceClosesConnWithStuckCall(t *testing.T) {
 			s := &testService{callStarted: make(chan struct{}), proceed: make(chan struct{})}
 			defer close(s.proceed)
 			a, b = startGRPCMember(t, s), startGRPCMember(t, &testService{})
-			p := initialized(&Proxy{Endpoints: []endpoint.Endpoint{a, b}, Observer: funcObserver{}})
+			p := initialized(&Proxy{Endpoints: []endpoint.Endpoint{a, b}, NewInspectors: inspectAll})
 			p.SetRoutes(endpoint.Routes{Priority: [][]endpoint.Endpoint{{a}, {b}}})
 			client := newGRPCClient(t, startProxy(t, p))
 			callErr := make(chan error, 1)

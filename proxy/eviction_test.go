@@ -6,7 +6,6 @@ import (
 	"testing"
 	"testing/synctest"
 
-	"github.com/prometheus/client_golang/prometheus/testutil"
 	"golang.org/x/net/http2"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
@@ -52,6 +51,7 @@ func TestEviction_ControlFramesDoNotProtectConn(t *testing.T) {
 				l.TLSConfig = func() *tls.Config { return pki.serverConfig("h2") }
 				newClient = pki.newGRPCClient
 			}
+			dials := countDials(p, p.Endpoints[0])
 			address := pki.startProxyWith(t, p, l)
 
 			established := newClient(t, address)
@@ -72,8 +72,7 @@ func TestEviction_ControlFramesDoNotProtectConn(t *testing.T) {
 			}
 			runCalls(t, established, 1, 1)
 
-			dials := p.Metrics.dials.WithLabelValues(p.Endpoints[0].String(), dialResultOK)
-			if n := testutil.ToFloat64(dials); n != maxConns+newClients {
+			if n := dials.Load(); n != maxConns+newClients {
 				t.Errorf("%v member connections, want %d: an established client was evicted", n, maxConns+newClients)
 			}
 			p.Close()

@@ -1,13 +1,10 @@
 package proxy
 
 import (
-	"bufio"
 	"errors"
 	"io"
 	"net"
-	"net/http"
 	"slices"
-	"sync/atomic"
 	"testing"
 
 	"golang.org/x/net/http2"
@@ -48,48 +45,6 @@ func TestHTTPEndpoints_FollowRoutesOfPairedEndpoints(t *testing.T) {
 		t.Errorf("reading from the connection to the excluded member returned %v, want EOF", err)
 	}
 	connect(get, "B")
-}
-
-func TestCheckGateway_ClassifiesResponses(t *testing.T) {
-	const badRequest = "HTTP/1.1 400 Bad Request\r\n\r\n"
-	for name, test := range map[string]struct {
-		response string
-		want     error // nil if no warning is justified
-	}{
-		"working gateway":   {"HTTP/1.1 404 Not Found\r\n\r\n", nil},
-		"common name":       {badRequest + commonNameRejection, errCommonNameRejected},
-		"other bad request": {badRequest + "Client sent an HTTP request to an HTTPS server.", nil},
-		"SETTINGS frame":    {"\x00\x00\x00\x04\x00\x00\x00\x00\x00", errGRPCOnly},
-		"closed connection": {"", nil},
-	} {
-		t.Run(name, func(t *testing.T) {
-			member := startMember(t, func(c net.Conn) {
-				_, _ = http.ReadRequest(bufio.NewReader(c))
-				_, _ = io.WriteString(c, test.response)
-			})
-			p := &Proxy{Endpoints: []endpoint.Endpoint{member}}
-			startProxy(t, p)
-			p.init()
-			err := p.checkGateway(t.Context(), member)
-			for _, problem := range []error{errCommonNameRejected, errGRPCOnly} {
-				if errors.Is(err, problem) != errors.Is(test.want, problem) {
-					t.Errorf("checkGateway() = %v, want %v", err, test.want)
-				}
-			}
-		})
-	}
-}
-
-// If an endpoint points back at the proxy, relaying the check would start a
-// forwarding loop.
-func TestCheckGateway_IsNotRelayedByOwnProxy(t *testing.T) {
-	var wasRelayed atomic.Bool
-	p := &Proxy{Endpoints: []endpoint.Endpoint{startMember(t, func(net.Conn) { wasRelayed.Store(true) })}}
-	self := endpoint.Endpoint{Scheme: "http", Address: startProxy(t, p)}
-	p.init()
-	if p.warnIfJSONGatewayUnusable(t.Context(), self) || wasRelayed.Load() {
-		t.Errorf("the check logged a warning or was relayed (relayed: %v)", wasRelayed.Load())
-	}
 }
 
 func TestHTTP1Connections_StayOnOneMember(t *testing.T) {

@@ -54,7 +54,7 @@ func (c *http2Client) readUntil(t *testing.T, want http2.FrameType) (before []ht
 // Shutdown adds exactly one frame to the stream: a GOAWAY with the maximum
 // stream ID, after the member's SETTINGS. The idle connection is then closed.
 func TestShutdown_InjectsOnlyOneGoAway(t *testing.T) {
-	p := &Proxy{Endpoints: []endpoint.Endpoint{startGRPCMember(t, &testService{})}, Observer: funcObserver{},
+	p := &Proxy{Endpoints: []endpoint.Endpoint{startGRPCMember(t, &testService{})}, NewInspectors: inspectAll,
 		Metrics: NewMetrics(nil)}
 	c := dialHTTP2(t, startProxy(t, p))
 	c.readUntil(t, http2.FrameSettings)
@@ -84,9 +84,6 @@ func TestShutdown_InjectsOnlyOneGoAway(t *testing.T) {
 	if err := <-shutdownErr; err != nil {
 		t.Error(err)
 	}
-	if got := testutil.ToFloat64(p.Metrics.goAwaysSent); got != 1 {
-		t.Errorf("counted %v GOAWAY frames, want 1", got)
-	}
 }
 
 // The GOAWAY is delayed until the member's initial SETTINGS frame is complete,
@@ -94,7 +91,7 @@ func TestShutdown_InjectsOnlyOneGoAway(t *testing.T) {
 // receives it before the SETTINGS never becomes ready.
 func TestShutdown_GoAwayWaitsForMemberSettings(t *testing.T) {
 	memberOutput := make(chan string)
-	p := &Proxy{Metrics: NewMetrics(nil), Observer: funcObserver{},
+	p := &Proxy{Metrics: NewMetrics(nil), NewInspectors: inspectAll,
 		Endpoints: []endpoint.Endpoint{startMember(t, func(c net.Conn) {
 			for s := range memberOutput {
 				_, _ = io.WriteString(c, s)
@@ -115,10 +112,7 @@ func TestShutdown_GoAwayWaitsForMemberSettings(t *testing.T) {
 	})
 
 	const settings = "\x00\x00\x00\x04\x00\x00\x00\x00\x00"
-	for i, part := range []string{settings[:4], settings[4:]} {
-		if got := testutil.ToFloat64(p.Metrics.goAwaysSent); got != 0 {
-			t.Fatalf("the GOAWAY was sent before part %d of the SETTINGS frame", i)
-		}
+	for _, part := range []string{settings[:4], settings[4:]} {
 		memberOutput <- part
 	}
 	if before, _ := c.readUntil(t, http2.FrameGoAway); len(before) != 1 || before[0] != http2.FrameSettings {
@@ -134,7 +128,7 @@ func TestShutdown_GoAwayWaitsForMemberSettings(t *testing.T) {
 // out. Otherwise the call would fail, and the client could not know whether it
 // had been executed.
 func TestShutdown_WaitsForPartiallySentRequest(t *testing.T) {
-	p := &Proxy{Endpoints: []endpoint.Endpoint{startGRPCMember(t, &testService{})}, Observer: funcObserver{},
+	p := &Proxy{Endpoints: []endpoint.Endpoint{startGRPCMember(t, &testService{})}, NewInspectors: inspectAll,
 		Metrics: NewMetrics(nil)}
 	c := dialHTTP2(t, startProxy(t, p))
 	c.readUntil(t, http2.FrameSettings)
@@ -175,7 +169,7 @@ func TestShutdown_WithReplacementKeepsStreamsOpen(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
 	defer cancel()
 	s := &testService{callStarted: make(chan struct{}), proceed: make(chan struct{})}
-	p := &Proxy{Endpoints: []endpoint.Endpoint{startGRPCMember(t, s)}, Observer: funcObserver{}}
+	p := &Proxy{Endpoints: []endpoint.Endpoint{startGRPCMember(t, s)}, NewInspectors: inspectAll}
 	l, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -211,7 +205,7 @@ func TestShutdown_WithReplacementKeepsStreamsOpen(t *testing.T) {
 
 	shutdownErr := make(chan error, 1)
 	go func() { shutdownErr <- p.Shutdown(ctx) }()
-	eventually(t, "the GOAWAY to be sent", func() bool { return testutil.ToFloat64(p.Metrics.goAwaysSent) == 1 })
+	waitForConn(t, p, "the GOAWAY to be sent", func(c *conn) bool { return c.goAwayGraceOver.Load() })
 	if !handedOff {
 		t.Error("Handoff was not called")
 	}

@@ -97,27 +97,28 @@ func newGRPCClient(t testing.TB, address string) pb.TestServiceClient {
 	return pb.NewTestServiceClient(cc)
 }
 
-// A funcObserver is a tap.Observer that delegates to optional functions. By
-// default it captures every call and discards it.
-type funcObserver struct {
-	requestLimit func(method string) int
-	observe      func(tap.Call)
+// callHooks is an inspector that ignores the messages. Its hooks are optional.
+type callHooks struct{ onStart, onEnd func() }
+
+var inspectAll = callHooks{}.inspectors
+
+func inspectNone(endpoint.Endpoint) tap.Inspectors { return tap.Inspectors{} }
+
+func (h callHooks) inspectors(endpoint.Endpoint) tap.Inspectors {
+	return tap.Inspectors{func(string) tap.CallInspector {
+		if h.onStart != nil {
+			h.onStart()
+		}
+		return &h
+	}}
 }
 
-func (o funcObserver) RequestCaptureLimit(method string) int {
-	if o.requestLimit != nil {
-		return o.requestLimit(method)
-	}
-	return tap.MaxBytesPerConn
-}
+func (callHooks) RequestData([]byte, int, bool) bool  { return true }
+func (callHooks) ResponseData([]byte, int, bool) bool { return true }
 
-func (funcObserver) ResponseCaptureOptions(string, []byte) tap.CaptureOptions {
-	return tap.CaptureOptions{MaxBytes: tap.MaxBytesPerConn}
-}
-
-func (o funcObserver) Observe(c tap.Call) {
-	if o.observe != nil {
-		o.observe(c)
+func (h callHooks) End(int, bool) {
+	if h.onEnd != nil {
+		h.onEnd()
 	}
 }
 

@@ -5,7 +5,9 @@ import (
 	"errors"
 	"io"
 	"net"
+	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -163,3 +165,39 @@ var eventually = testkit.Eventually
 
 // testTimeouts are long enough not to expire on a heavily loaded machine.
 var testTimeouts = timeouts{testTimeout, testTimeout, testTimeout, testTimeout}
+
+// countDials counts the attempts of p to connect to ep. Call it before p serves.
+func countDials(p *Proxy, ep endpoint.Endpoint) *atomic.Int64 {
+	dials, dial := new(atomic.Int64), initialized(p).dialContext
+	p.dialContext = func(ctx context.Context, target endpoint.Endpoint) (net.Conn, error) {
+		if target == ep {
+			dials.Add(1)
+		}
+		return dial(ctx, target)
+	}
+	return dials
+}
+
+// countBytes returns a member handler that counts and discards its input.
+func countBytes(total *atomic.Int64) func(net.Conn) {
+	return func(c net.Conn) {
+		for buf := make([]byte, 4<<10); ; {
+			n, err := c.Read(buf)
+			total.Add(int64(n))
+			if err != nil {
+				return
+			}
+		}
+	}
+}
+
+// waitForConn waits until a connection of p has a member and satisfies cond.
+func waitForConn(t *testing.T, p *Proxy, event string, cond func(*conn) bool) {
+	t.Helper()
+	eventually(t, event, func() bool {
+		return slices.ContainsFunc(p.openConns(), func(c *conn) bool {
+			_, ok := c.memberEndpoint()
+			return ok && cond(c)
+		})
+	})
+}

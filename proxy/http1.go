@@ -96,8 +96,8 @@ const (
 	chunkedTerminator = "\r\n0\r\n\r\n"
 
 	// maxHTTP1HeaderBytes limits how much of an unterminated header is buffered.
-	// etcd's response headers are a few hundred bytes long.
-	maxHTTP1HeaderBytes = 64 << 10
+	// The headers of etcd and its clients are far shorter, even with a JWT.
+	maxHTTP1HeaderBytes = 8 << 10
 )
 
 // parse consumes the next bytes of the response.

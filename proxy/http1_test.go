@@ -42,7 +42,7 @@ func TestRelay_HTTP1(t *testing.T) {
 	})
 
 	p := &Proxy{
-		Endpoints: []endpoint.Endpoint{startHTTPMember(t, mux)}, Observer: funcObserver{}, Metrics: NewMetrics(nil),
+		Endpoints: []endpoint.Endpoint{startHTTPMember(t, mux)}, NewInspectors: inspectAll, Metrics: NewMetrics(nil),
 	}
 	url := "http://" + startProxy(t, p)
 	transport := &http.Transport{}

@@ -80,9 +80,6 @@ func verifyNoLeaks(t *testing.T, p *Proxy) {
 			}
 		}
 	}
-	if n := p.tapBudget.UsedBytes(); n != 0 {
-		t.Errorf("%d bytes of the tap budget are still reserved", n)
-	}
 }
 
 // When MaxConnections clients have received responses, further connections are
@@ -412,8 +409,8 @@ func TestProxy_BoundsMemoryOfSilentConns(t *testing.T) {
 		t.Run(fmt.Sprintf("tls=%t", useTLS), func(t *testing.T) {
 			var dials atomic.Int64
 			p := &Proxy{Endpoints: []endpoint.Endpoint{startMember(t, echo)}, dialContext: countingDialer(&dials),
-				Observer: funcObserver{},
-				Metrics:  NewMetrics(nil)}
+				NewInspectors: inspectAll,
+				Metrics:       NewMetrics(nil)}
 			l, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "127.0.0.1:0")
 			if err != nil {
 				t.Fatal(err)

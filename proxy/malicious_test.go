@@ -16,7 +16,6 @@ import (
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/proxy/rawconn"
-	"github.com/etcd-parallax/parallax/proxy/tap"
 )
 
 // A writeRecorder is a member connection that records everything written to it.
@@ -50,7 +49,7 @@ func TestProxy_IsolatesMaliciousClients(t *testing.T) {
 		t.Run(a.name, func(t *testing.T) {
 			var lastDialed atomic.Pointer[writeRecorder]
 			p := &Proxy{
-				Endpoints: []endpoint.Endpoint{startGRPCMember(t, &testService{})}, Observer: funcObserver{},
+				Endpoints: []endpoint.Endpoint{startGRPCMember(t, &testService{})}, NewInspectors: inspectAll,
 				Metrics: NewMetrics(nil), KnownMethods: []string{unaryMethod},
 				// Allow for a heavily loaded machine.
 				timeouts: timeouts{time.Minute, time.Minute, time.Minute, time.Minute},
@@ -64,6 +63,7 @@ func TestProxy_IsolatesMaliciousClients(t *testing.T) {
 					return recorder, nil
 				},
 			}
+			dials := countDials(p, p.Endpoints[0])
 			address := startProxy(t, initialized(p))
 			goodClient := newGRPCClient(t, address)
 			runCalls(t, goodClient, 1, 1) // establish its connection
@@ -105,7 +105,7 @@ func TestProxy_IsolatesMaliciousClients(t *testing.T) {
 			wg.Wait()
 			runCalls(t, goodClient, 1, 1)
 			eventually(t, "the malicious connection to close", attackConnClosed)
-			if n := testutil.ToFloat64(p.Metrics.dials.WithLabelValues(p.Endpoints[0].String(), dialResultOK)); n != 2 {
+			if n := dials.Load(); n != 2 {
 				t.Errorf("%v member connections, want 2: the well-behaved client had to reconnect", n)
 			}
 			p.Close()
@@ -114,17 +114,17 @@ func TestProxy_IsolatesMaliciousClients(t *testing.T) {
 	}
 }
 
-// Whatever a malicious client sends, its connection uses at most 1 MiB in
-// addition to the shared tap budget. The worst case is 16,384 open streams, for
+// Whatever a malicious client sends, its connection uses at most 2 MiB in
+// addition to its inspectors. The worst case is 16,384 open streams, for
 // each of which a member would run a goroutine.
 func TestProxy_BoundsMemoryOfMaliciousClients(t *testing.T) {
-	const conns, maxBytesPerConn, budget = 4, 1 << 20, 2 << 20
+	const conns, maxBytesPerConn = 4, 2 << 20
 	for _, a := range attacks {
 		t.Run(a.name, func(t *testing.T) {
+			var received atomic.Int64
 			p := &Proxy{
-				Endpoints: []endpoint.Endpoint{startMember(t, discardAll)}, Observer: funcObserver{},
-				Metrics:   NewMetrics(nil),
-				tapBudget: tap.NewMemoryBudget(budget),
+				Endpoints: []endpoint.Endpoint{startMember(t, countBytes(&received))}, NewInspectors: inspectAll,
+				Metrics: NewMetrics(nil),
 			}
 			address := startProxy(t, initialized(p))
 			data := a.bytes()
@@ -135,19 +135,16 @@ func TestProxy_BoundsMemoryOfMaliciousClients(t *testing.T) {
 				}
 			}
 			eventually(t, "all data to be forwarded", func() bool {
-				return testutil.ToFloat64(p.Metrics.bytesToMember) == float64(conns*len(data))
+				return received.Load() == int64(conns*len(data))
 			})
 
-			budgetUsed := p.tapBudget.UsedBytes()
-			perConn := (memoryInUse() - before - budgetUsed) / conns
+			perConn := (memoryInUse() - before) / conns
 			runtime.KeepAlive(data) // the baseline includes it
 			if testing.Verbose() {
-				t.Logf("sent %d KiB; each connection uses %d KiB, and the taps use %d KiB of the budget", len(data)>>10,
-					perConn>>10, budgetUsed>>10)
+				t.Logf("sent %d KiB; each connection uses %d KiB", len(data)>>10, perConn>>10)
 			}
-			if perConn > maxBytesPerConn || budgetUsed > budget {
-				t.Errorf("each connection uses %d bytes, want at most %d; the taps use %d, want at most %d",
-					perConn, maxBytesPerConn, budgetUsed, budget)
+			if perConn > maxBytesPerConn {
+				t.Errorf("each connection uses %d bytes, want at most %d", perConn, maxBytesPerConn)
 			}
 			p.Close()
 			verifyNoLeaks(t, p)
@@ -158,7 +155,7 @@ func TestProxy_BoundsMemoryOfMaliciousClients(t *testing.T) {
 // A client that requests a large response and does not read it holds about one
 // buffer, which may be a bulk buffer, and stays connected.
 func TestProxy_BoundsMemoryOfClientsThatDoNotRead(t *testing.T) {
-	const conns, maxBytesPerConn, budget, size = 20, 256<<10 + rawconn.BulkBufferSize, 4 << 20, 32 << 20
+	const conns, maxBytesPerConn, size = 20, 256<<10 + rawconn.BulkBufferSize, 32 << 20
 	pki := newPKI(t)
 	response := newClientFrames()
 	response.out.Reset()
@@ -171,7 +168,7 @@ func TestProxy_BoundsMemoryOfClientsThatDoNotRead(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			var sent atomic.Int64 // total bytes written by the member
 			p := &Proxy{
-				Observer: funcObserver{}, Metrics: NewMetrics(nil), tapBudget: tap.NewMemoryBudget(budget),
+				NewInspectors: inspectAll, Metrics: NewMetrics(nil),
 				Endpoints: []endpoint.Endpoint{startMember(t, func(c net.Conn) {
 					for rest := response.bytes(); len(rest) > 0; {
 						n, err := c.Write(rest[:min(len(rest), 64<<10)])
@@ -207,11 +204,9 @@ func TestProxy_BoundsMemoryOfClientsThatDoNotRead(t *testing.T) {
 				last = sent.Load()
 			}
 
-			budgetUsed := p.tapBudget.UsedBytes()
-			perConn := (memoryInUse() - before - budgetUsed) / conns
-			if perConn > maxBytesPerConn || budgetUsed > budget {
-				t.Errorf("each connection uses %d bytes, want at most %d; the taps use %d, want at most %d",
-					perConn, maxBytesPerConn, budgetUsed, budget)
+			perConn := (memoryInUse() - before) / conns
+			if perConn > maxBytesPerConn {
+				t.Errorf("each connection uses %d bytes, want at most %d", perConn, maxBytesPerConn)
 			}
 			if n := len(p.openConns()); n != conns {
 				t.Errorf("%d connections are open, want %d", n, conns)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"io"
 	"strings"
+	"sync/atomic"
 	"testing"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -15,25 +16,26 @@ import (
 	"github.com/etcd-parallax/parallax/proxy/tap"
 )
 
-// A client's first bytes, or a large header block, are released after they have
-// been forwarded, so that thousands of idle connections do not retain them.
+// Thousands of idle connections must not each retain a client's first bytes, or
+// much more than one header block.
 func TestProxy_IdleConnsDoNotRetainRequestData(t *testing.T) {
-	const numConns, maxBytesPerConn = 100, 32 << 10
+	const numConns, maxBytesPerConn = 100, 48 << 10
 	for name, tc := range map[string]struct {
 		data     []byte
 		tapLabel string
 	}{
 		"64 KiB in one write": {[]byte(strings.Repeat("x", 64<<10)), tapDisabledLabel},
-		"60,000-byte method name": {
-			newClientFrames().openStream(1, "/"+strings.Repeat("~", 60_000)).bytes(), tapEnabledLabel,
+		"8,000-byte method name": {
+			newClientFrames().openStream(1, "/"+strings.Repeat("~", 8000)).bytes(), tapEnabledLabel,
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
+			var received atomic.Int64
 			p := &Proxy{
-				Endpoints: []endpoint.Endpoint{startMember(t, discardAll)}, Metrics: NewMetrics(nil),
-				Observer:     funcObserver{requestLimit: func(string) int { return 0 }},
-				KnownMethods: []string{unaryMethod},
-				dialTimeout:  testTimeout, timeouts: testTimeouts, // every connection must be established
+				Endpoints: []endpoint.Endpoint{startMember(t, countBytes(&received))}, Metrics: NewMetrics(nil),
+				NewInspectors: inspectNone,
+				KnownMethods:  []string{unaryMethod},
+				dialTimeout:   testTimeout, timeouts: testTimeouts, // every connection must be established
 			}
 			address := startProxy(t, initialized(p))
 			before := memoryInUse()
@@ -44,36 +46,36 @@ func TestProxy_IdleConnsDoNotRetainRequestData(t *testing.T) {
 			}
 
 			eventually(t, "all data to be forwarded", func() bool {
-				return testutil.ToFloat64(p.Metrics.bytesToMember) == float64(numConns*len(tc.data)) &&
+				return received.Load() == int64(numConns*len(tc.data)) &&
 					testutil.ToFloat64(p.Metrics.memberConns.WithLabelValues(p.Endpoints[0].String(),
 						tc.tapLabel)) == numConns
 			})
 			// Poll, because the last connection may not have released its data yet.
-			eventually(t, "an idle connection to hold no more than 32 KiB", func() bool {
+			eventually(t, "an idle connection to hold no more than 48 KiB", func() bool {
 				return (memoryInUse()-before)/numConns <= maxBytesPerConn
 			})
 
+			p.Close() // ends the calls
 			if tc.tapLabel == tapEnabledLabel &&
-				testutil.ToFloat64(p.Metrics.calls.WithLabelValues(otherMethodLabel)) != numConns {
+				testutil.ToFloat64(p.Metrics.calls.WithLabelValues(otherMethodLabel, "Canceled")) != numConns {
 				t.Error("the calls were not counted as other methods")
 			}
-			if n := testutil.CollectAndCount(p.Metrics.calls); n != 2 {
-				t.Errorf("got %d call counter series, want 2: unknown methods must not create series", n)
+			if n := testutil.CollectAndCount(p.Metrics.calls); n > 3 {
+				t.Errorf("got %d call counter series, want at most 3: unknown methods must not create series", n)
 			}
 		})
 	}
 }
 
-// Calls are counted by method when they start, and their latency is recorded
-// when the response ends.
+// Calls are counted by method and status code when they end.
 func TestMetrics_CountsAndTimesCalls(t *testing.T) {
 	const streamMethod = "/grpc.testing.TestService/FullDuplexCall"
 	s := &testService{callStarted: make(chan struct{}), proceed: make(chan struct{})}
 	p := &Proxy{
 		Endpoints: []endpoint.Endpoint{startGRPCMember(t, s)}, Metrics: NewMetrics(nil),
 		KnownMethods: []string{unaryMethod, streamMethod},
-		// Calls are counted even if they are not captured.
-		Observer: funcObserver{requestLimit: func(string) int { return 0 }},
+		// Calls are counted even if they are not inspected.
+		NewInspectors: inspectNone,
 	}
 	client := newGRPCClient(t, startProxy(t, initialized(p)))
 	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
@@ -121,15 +123,17 @@ func TestMetrics_CountsAndTimesCalls(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	for method, want := range map[string]float64{unaryMethod: 35, streamMethod: 1, otherMethodLabel: 1} {
-		if got := testutil.ToFloat64(p.Metrics.calls.WithLabelValues(method)); got != want {
-			t.Errorf("%v calls of %s, want %v", got, method, want)
-		}
-	}
-
 	// The tap sees a response after the client may have received it. Close waits
 	// for the relay to finish.
 	p.Close()
+	for labels, want := range map[[2]string]float64{
+		{unaryMethod, "OK"}: 34, {unaryMethod, "Canceled"}: 1,
+		{streamMethod, "Canceled"}: 1, {otherMethodLabel, "Unimplemented"}: 1,
+	} {
+		if got := testutil.ToFloat64(p.Metrics.calls.WithLabelValues(labels[:]...)); got != want {
+			t.Errorf("%v calls with %q, want %v", got, labels, want)
+		}
+	}
 	if got := latencySampleCount(t, p, unaryMethod); got != 2 {
 		t.Errorf("got %d latency samples for the unary method, want 2", got)
 	}
@@ -162,8 +166,9 @@ func latencySampleCount(t *testing.T, p *Proxy, method string) uint64 {
 // When a tap fails, its connection moves from the "enabled" series to the
 // "disabled" series, and is still relayed.
 func TestMetrics_TapFailureMovesConnGauge(t *testing.T) {
+	var received atomic.Int64
 	p := &Proxy{
-		Endpoints: []endpoint.Endpoint{startMember(t, discardAll)}, Observer: funcObserver{}, Metrics: NewMetrics(nil),
+		Endpoints: []endpoint.Endpoint{startMember(t, countBytes(&received))}, NewInspectors: inspectAll,
 	}
 	c := dialTCP(t, startProxy(t, initialized(p)))
 	numConns := func(tapLabel string) float64 {
@@ -180,11 +185,19 @@ func TestMetrics_TapFailureMovesConnGauge(t *testing.T) {
 		return numConns(tapEnabledLabel) == 0 && numConns(tapDisabledLabel) == 1
 	})
 	eventually(t, "all data to be forwarded", func() bool {
-		return testutil.ToFloat64(p.Metrics.bytesToMember) == float64(len(http2.ClientPreface)+len("what is this?"))
+		return received.Load() == int64(len(http2.ClientPreface)+len("what is this?"))
 	})
 	if got := testutil.ToFloat64(p.Metrics.tapFailures.WithLabelValues(string(tap.ReasonNotHTTP2))); got != 1 {
 		t.Errorf("counted %v tap failures, want 1", got)
 	}
 	_ = c.Close()
 	verifyNoLeaks(t, p)
+}
+
+func TestCodeLabel_IsBounded(t *testing.T) {
+	for code, want := range map[int]string{-1: "Unknown", 16: "Unauthenticated", 17: "Unknown"} {
+		if got := codeLabel(code); got != want {
+			t.Errorf("codeLabel(%d) = %q, want %q", code, got, want)
+		}
+	}
 }

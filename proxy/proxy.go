@@ -8,7 +8,7 @@
 //
 // # Observing traffic
 //
-// If [Proxy.Observer] is set, a [tap.Tap] passively decodes gRPC calls from the
+// If [Proxy.NewInspectors] is set, a [tap.Tap] decodes gRPC calls from the
 // relayed bytes. Request bytes are decoded before they are forwarded and
 // response bytes after, so a response is never observed before its request. The
 // tap runs on the relay goroutines, never blocks, and uses bounded memory. If
@@ -42,9 +42,7 @@ import (
 	"context"
 	"crypto/tls"
 	"errors"
-	"fmt"
 	"log/slog"
-	"math/rand/v2"
 	"net"
 	"slices"
 	"sync"
@@ -134,13 +132,9 @@ type Proxy struct {
 	// allowed.
 	AllowedHosts []string
 
-	// Observer receives the gRPC calls decoded from the traffic. If nil, calls
-	// are not decoded.
-	Observer tap.Observer
-
-	// Inspector, if non-nil, examines the messages of the decoded calls. It is
-	// used only if Observer is set.
-	Inspector tap.Inspector
+	// NewInspectors returns the inspectors for a new client connection that is
+	// relayed to ep. If nil, calls are neither decoded nor counted.
+	NewInspectors func(ep endpoint.Endpoint) tap.Inspectors
 
 	// KnownMethods lists the full gRPC method names ("/package.Service/Method")
 	// used as metric label values. All other methods are labeled "other".
@@ -167,13 +161,13 @@ type Proxy struct {
 	Metrics *Metrics
 
 	initOnce sync.Once
+	drainNow chan struct{} // wakes RunDrainer for an endpoint that serves no requests
 
-	routes                    atomic.Pointer[endpoint.Routes] // set by SetRoutes
-	roundRobinCounter         atomic.Uint64                   // incremented for each connection that is routed
-	initialRoutesDeadline     time.Time                       // when connections stop waiting for RoutesReady
-	buffers                   rawconn.BufferPool
-	tapPanicLogged            atomic.Bool // only the first tap panic is logged
-	jsonGatewayProbeUserAgent string      // sent by MonitorJSONGatewayUsability; unique to this Proxy
+	routes                atomic.Pointer[endpoint.Routes] // set by SetRoutes
+	roundRobinCounter     atomic.Uint64                   // incremented for each connection that is routed
+	initialRoutesDeadline time.Time                       // when connections stop waiting for RoutesReady
+	buffers               rawconn.BufferPool
+	tapPanicLogged        atomic.Bool // only the first tap panic is logged
 
 	// lastHTTP1Endpoint is the endpoint of the most recent HTTP/1.1 connection,
 	// or the zero Endpoint if there has been none.
@@ -191,7 +185,6 @@ type Proxy struct {
 	timeouts      timeouts
 	recoveryDelay time.Duration
 	dialContext   func(context.Context, endpoint.Endpoint) (net.Conn, error)
-	tapBudget     *tap.MemoryBudget // memory limit shared by all taps
 
 	// ctx is canceled by Shutdown and Close to abort pending handshakes, dials
 	// and accept backoff.
@@ -210,12 +203,12 @@ type Proxy struct {
 func (p *Proxy) init() {
 	p.initOnce.Do(func() {
 		p.listeners = make(map[*Listener]struct{})
+		p.drainNow = make(chan struct{}, 1)
 		p.conns.MaxConns = p.MaxConnections
 		p.conns.MaxConnsPerIP = p.MaxConnectionsPerIP
 		p.ctx, p.cancel = context.WithCancel(context.Background())
 		p.initialRoutesDeadline = time.Now().Add(maxStartupHold)
 		p.handshakeWarnings = rate.Sometimes{First: 3, Interval: time.Minute}
-		p.jsonGatewayProbeUserAgent = fmt.Sprintf("parallax-gateway-check/%016x", rand.Uint64())
 		p.lastHTTP1Endpoint.Store(new(endpoint.Endpoint))
 		p.routes.Store(&endpoint.Routes{Priority: [][]endpoint.Endpoint{p.Endpoints}})
 
@@ -224,9 +217,6 @@ func (p *Proxy) init() {
 		}
 		if p.Metrics == nil {
 			p.Metrics = NewMetrics(nil)
-		}
-		if p.tapBudget == nil {
-			p.tapBudget = tap.NewMemoryBudget(0)
 		}
 		if p.dialContext == nil {
 			p.dialContext = dialEndpoint
@@ -255,7 +245,7 @@ func (p *Proxy) handleConn(c *conn) {
 	if err != nil {
 		return
 	}
-	if p.isOwnJSONGatewayProbe(prefix) || p.IsSelfConnection != nil && p.IsSelfConnection(prefix) {
+	if p.IsSelfConnection != nil && p.IsSelfConnection(prefix) {
 		p.recordRejection(c, reasonLoop)
 		return
 	}
@@ -303,20 +293,12 @@ func (p *Proxy) handleConn(c *conn) {
 	c.relay(prefix)
 }
 
-// newTap returns a tap for a connection to ep, or nil if there is no Observer.
+// newTap returns a tap for a connection to ep, or nil if calls are not decoded.
 func (p *Proxy) newTap(ep endpoint.Endpoint) *tap.Tap {
-	if p.Observer == nil {
+	if p.NewInspectors == nil {
 		return nil
 	}
-	return tap.New(tap.Config{
-		Endpoint:    ep,
-		Observer:    p.Observer,
-		Inspector:   p.Inspector,
-		Budget:      p.tapBudget,
-		OnSkip:      p.Metrics.countSkippedCall,
-		OnCallStart: p.Metrics.countCall,
-		Clock:       time.Now,
-	})
+	return tap.New(tap.Config{Inspectors: p.NewInspectors(ep), OnCallStart: p.Metrics.startCall, Clock: time.Now})
 }
 
 // recordRejection counts a client connection that is closed without being

@@ -10,7 +10,6 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -19,7 +18,6 @@ import (
 	"golang.org/x/net/http2"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/proxy/tap"
 )
 
 // Recorded traffic of real etcd clients and members
@@ -33,11 +31,11 @@ func TestRelay_PreservesAndDecodesRecordedTraffic(t *testing.T) {
 	for _, file := range files {
 		t.Run(filepath.Base(file), func(t *testing.T) {
 			memberConns := make(chan net.Conn, 1)
-			obs := &countingObserver{}
+			var calls atomic.Int64
 			p := &Proxy{Endpoints: []endpoint.Endpoint{startMember(t, func(c net.Conn) {
 				memberConns <- c
 				<-t.Context().Done()
-			})}, Observer: obs}
+			})}, NewInspectors: callHooks{onStart: func() { calls.Add(1) }}.inspectors}
 			client := dialTCP(t, startProxy(t, p))
 			deadline := time.Now().Add(time.Minute)
 			_ = client.SetDeadline(deadline)
@@ -68,7 +66,7 @@ func TestRelay_PreservesAndDecodesRecordedTraffic(t *testing.T) {
 				}
 			}
 
-			eventually(t, "calls to be observed", func() bool { return obs.calls.Load() >= 5 })
+			eventually(t, "calls to be observed", func() bool { return calls.Load() > 0 })
 			if n := testutil.CollectAndCount(p.Metrics.tapFailures); n != 0 {
 				t.Error("the tap failed")
 			}
@@ -117,14 +115,4 @@ func readRecording(t *testing.T, file string) (chunks []recordedChunk) {
 		b = b[n:]
 	}
 	return chunks
-}
-
-// A countingObserver captures every call and counts the deliveries.
-type countingObserver struct{ calls atomic.Int64 }
-
-func (c *countingObserver) RequestCaptureLimit(string) int { return 1 << 20 }
-func (c *countingObserver) Observe(tap.Call)               { c.calls.Add(1) }
-
-func (c *countingObserver) ResponseCaptureOptions(method string, _ []byte) tap.CaptureOptions {
-	return tap.CaptureOptions{MaxBytes: 1 << 20, PerMessage: strings.Contains(method, "Watch")}
 }

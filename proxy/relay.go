@@ -49,7 +49,6 @@ func (c *conn) copyToMember(b []byte) {
 			return
 		}
 		c.closeIfIdle()
-		c.proxy.Metrics.bytesToMember.Add(float64(len(b)))
 		c.client.ReleaseBuffer()
 
 		var err error
@@ -112,7 +111,6 @@ func (c *conn) copyChunkToClient() bool {
 	// Feed the tap after writing, so that decoding does not delay the response.
 	c.feedTap(tap.ServerToClient, b)
 	c.closeIfIdle()
-	c.proxy.Metrics.bytesToClient.Add(float64(len(b)))
 	c.member.ReleaseBuffer()
 	return true
 }
@@ -190,7 +188,6 @@ func (c *conn) insertGoAway(b []byte) (rest []byte, err error) {
 		if _, err := c.client.Write([]byte(goAwayFrame)); err != nil {
 			return nil, err
 		}
-		c.proxy.Metrics.goAwaysSent.Inc()
 		c.startGoAwayGrace()
 	case c.http2.isGoAwayForbidden():
 		// The member has sent its own GOAWAY, or its output is not valid HTTP/2.

@@ -93,12 +93,6 @@ func TestRelay_PreservesBytes(t *testing.T) {
 			eventually(t, "the connection to close after both half-closes", func() bool {
 				return testutil.ToFloat64(p.Metrics.clientConns) == 0
 			})
-			toMember := testutil.ToFloat64(p.Metrics.bytesToMember)
-			toClient := testutil.ToFloat64(p.Metrics.bytesToClient)
-			if toMember < size || int64(toClient) != sent.n {
-				t.Errorf("counted %v bytes to the member and %v to the client; want at least %d and exactly %d",
-					toMember, toClient, size, sent.n)
-			}
 		})
 	}
 }

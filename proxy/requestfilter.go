@@ -60,14 +60,18 @@ func (p *Proxy) newRequestFilter(l *Listener) *requestFilter {
 // recognized, but browsers cannot send one. A nil filter allows everything.
 func (f *requestFilter) allow(b []byte) bool {
 	for f != nil && !f.done && len(b) > 0 {
-		f.pending = append(f.pending, b...)
-		end := bytes.Index(f.pending, []byte(headerTerminator))
+		b, f.pending = append(f.pending, b...), nil
+		end := bytes.Index(b, []byte(headerTerminator))
 		if end < 0 {
-			return len(f.pending) <= maxHTTP1HeaderBytes
+			if len(b) > maxHTTP1HeaderBytes {
+				return false
+			}
+			f.pending = b
+			return true
 		}
 		end += len(headerTerminator)
 		// The request line is left for the member to validate.
-		requestLine, fields, _ := bytes.Cut(f.pending[:end], []byte("\n"))
+		requestLine, fields, _ := bytes.Cut(b[:end], []byte("\n"))
 		h, err := textproto.NewReader(bufio.NewReader(bytes.NewReader(fields))).ReadMIMEHeader()
 		if err != nil || !f.allowsHost(h.Get("Host")) || f.checkOrigin && isFromWebPage(h) {
 			return false
@@ -76,7 +80,7 @@ func (f *requestFilter) allow(b []byte) bool {
 		isGetOrHead := string(method) == http.MethodGet || string(method) == http.MethodHead
 		hasBody := h.Get("Content-Length") != "" || h.Get("Transfer-Encoding") != ""
 		f.done = !isGetOrHead || hasBody || h.Get("Upgrade") != ""
-		b, f.pending = f.pending[end:], nil
+		b = b[end:]
 	}
 	return true
 }

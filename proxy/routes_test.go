@@ -119,6 +119,7 @@ func TestProxy_RejectsSelfConnection(t *testing.T) {
 	ep := startMember(t, echo)
 	p := &Proxy{Endpoints: []endpoint.Endpoint{ep}, Metrics: NewMetrics(nil),
 		IsSelfConnection: func(prefix []byte) bool { return strings.Contains(string(prefix), "mark") }}
+	dials := countDials(p, ep)
 	address := startProxy(t, p)
 	c := dialTCP(t, address)
 	_, _ = io.WriteString(c, "with a mark")
@@ -126,9 +127,8 @@ func TestProxy_RejectsSelfConnection(t *testing.T) {
 	if !receivesEcho(dialTCP(t, address)) {
 		t.Error("an ordinary client was not served")
 	}
-	dials := testutil.ToFloat64(p.Metrics.dials.WithLabelValues(ep.String(), dialResultOK))
-	if loops := rejectionCount(p, reasonLoop); loops != 1 || dials != 1 {
-		t.Errorf("counted %v loop rejections and %v dials, want 1 of each", loops, dials)
+	if loops := rejectionCount(p, reasonLoop); loops != 1 || dials.Load() != 1 {
+		t.Errorf("counted %v loop rejections and %v dials, want 1 of each", loops, dials.Load())
 	}
 }
 

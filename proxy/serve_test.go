@@ -13,7 +13,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus/testutil"
 	"golang.org/x/net/http2"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
@@ -105,7 +104,6 @@ func TestOutage_IntermittentFailuresAreLoggedOnce(t *testing.T) {
 		acceptErr, dialErr       error
 		wantStartLog, wantEndLog string
 		wantReason               string
-		wantFailedDials          float64 // dial failures attributed to the endpoint
 	}{
 		"EMFILE on accept": {acceptErr: syscall.EMFILE, wantStartLog: "descriptors are exhausted",
 			wantEndLog: "recovered from file descriptor"},
@@ -118,7 +116,7 @@ func TestOutage_IntermittentFailuresAreLoggedOnce(t *testing.T) {
 		"client disconnects before accept": {acceptErr: syscall.ECONNABORTED, wantStartLog: "failed to accept",
 			wantEndLog: "accepting client connections again"},
 		"flapping member": {dialErr: syscall.ECONNREFUSED, wantStartLog: "no etcd endpoint is reachable",
-			wantEndLog: "reaching etcd again", wantReason: reasonNoMember, wantFailedDials: 60},
+			wantEndLog: "reaching etcd again", wantReason: reasonNoMember},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -153,10 +151,6 @@ func TestOutage_IntermittentFailuresAreLoggedOnce(t *testing.T) {
 					t.Errorf("logged the outage %d times and the recovery %d times, want once each:\n%s",
 						starts, recoveries, log.String())
 				}
-				got := testutil.ToFloat64(p.Metrics.dials.WithLabelValues("pipe", dialResultFailed))
-				if got != tc.wantFailedDials {
-					t.Errorf("counted %v failed dials, want %v", got, tc.wantFailedDials)
-				}
 				if tc.wantReason != "" && rejectionCount(p, tc.wantReason) != 60 {
 					t.Errorf("counted %v rejections with reason %s, want 60",
 						rejectionCount(p, tc.wantReason), tc.wantReason)
@@ -183,6 +177,7 @@ func TestServe_ReturnsWhenListenerIsClosed(t *testing.T) {
 func TestDial_FailsOverWhenDialFails(t *testing.T) {
 	dead, alive := unusedEndpoint(t), startMember(t, echo)
 	p := &Proxy{Endpoints: []endpoint.Endpoint{dead, alive}, Metrics: NewMetrics(nil)}
+	dials := countDials(p, dead)
 	address := startProxy(t, p)
 	for range 4 {
 		c := dialTCP(t, address)
@@ -192,12 +187,8 @@ func TestDial_FailsOverWhenDialFails(t *testing.T) {
 			t.Errorf("the client read %q, %v, want its own data", got, err)
 		}
 	}
-	for ep, want := range map[endpoint.Endpoint][2]float64{dead: {0, 2}, alive: {4, 0}} {
-		ok := testutil.ToFloat64(p.Metrics.dials.WithLabelValues(ep.String(), dialResultOK))
-		failed := testutil.ToFloat64(p.Metrics.dials.WithLabelValues(ep.String(), dialResultFailed))
-		if got := [2]float64{ok, failed}; got != want {
-			t.Errorf("%s: successful and failed dials = %v, want %v", ep, got, want)
-		}
+	if n := dials.Load(); n != 2 {
+		t.Errorf("the dead endpoint was dialed %d times, want 2", n)
 	}
 }
 

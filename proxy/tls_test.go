@@ -81,7 +81,7 @@ func TestTLS_OnEitherOrBothSides(t *testing.T) {
 		clientTLS, memberTLS bool
 	}{{"clients", true, false}, {"members", false, true}, {"both", true, true}} {
 		t.Run(tc.name, func(t *testing.T) {
-			p := &Proxy{MemberTLSConfig: pki.memberTLSConfig, Observer: funcObserver{}, Metrics: NewMetrics(nil),
+			p := &Proxy{MemberTLSConfig: pki.memberTLSConfig, NewInspectors: inspectAll, Metrics: NewMetrics(nil),
 				KnownMethods: []string{unaryMethod}}
 			if tc.memberTLS {
 				p.Endpoints = []endpoint.Endpoint{pki.startGRPCMember(t, &testService{})}
@@ -97,7 +97,7 @@ func TestTLS_OnEitherOrBothSides(t *testing.T) {
 			}
 
 			runCalls(t, client, callers, calls)
-			if got := testutil.ToFloat64(p.Metrics.calls.WithLabelValues(unaryMethod)); got != callers*calls {
+			if got := p.Metrics.TotalCalls(); got != callers*calls {
 				t.Errorf("the tap counted %v calls, want %d", got, callers*calls)
 			}
 			if n := testutil.CollectAndCount(p.Metrics.tapFailures); n != 0 {
@@ -140,6 +140,7 @@ func TestTLS_VerifiesMemberCertificate(t *testing.T) {
 	genuine := trusted.startMember(t, func(c *tls.Conn) { _, _ = io.Copy(c, c) })
 	p := &Proxy{Endpoints: []endpoint.Endpoint{impostor, genuine}, MemberTLSConfig: trusted.memberTLSConfig,
 		Metrics: NewMetrics(nil)}
+	dials := countDials(p, impostor)
 	address := startProxy(t, initialized(p))
 	for range 4 {
 		if !receivesEcho(dialTCP(t, address)) {
@@ -147,7 +148,7 @@ func TestTLS_VerifiesMemberCertificate(t *testing.T) {
 		}
 	}
 	// The clients do not use HTTP/2, so later ones go directly to the same member.
-	if got := testutil.ToFloat64(p.Metrics.dials.WithLabelValues(impostor.String(), dialResultFailed)); got != 1 {
+	if got := dials.Load(); got != 1 {
 		t.Errorf("%v failed dials to the untrusted member, want 1", got)
 	}
 }
@@ -199,13 +200,14 @@ func TestDial_FailsOverWhenHandshakeHangs(t *testing.T) {
 		MemberTLSConfig: pki.memberTLSConfig,
 		dialTimeout:     50 * time.Millisecond, Metrics: NewMetrics(nil),
 	}
+	dials := countDials(p, hung)
 	// Retry, because on a busy machine the healthy member may also miss the short
 	// timeout.
 	address := startProxy(t, initialized(p))
 	eventually(t, "a client to be served", func() bool {
-		before := testutil.ToFloat64(p.Metrics.dials.WithLabelValues(hung.String(), dialResultFailed))
+		before := dials.Load()
 		served := receivesEcho(dialTCP(t, address))
-		return served && testutil.ToFloat64(p.Metrics.dials.WithLabelValues(hung.String(), dialResultFailed)) > before
+		return served && dials.Load() > before
 	})
 }
 
@@ -267,13 +269,12 @@ func TestDial_KeepsSlowHandshakeInProgress(t *testing.T) {
 				relayWithPause(t, c, backend, slow.member)
 			})))
 		}
+		dials := countDials(p, p.Endpoints[1])
 		if !receivesEcho(dialTCP(t, startProxy(t, initialized(p)))) {
 			t.Errorf("%s: the client was not served", name)
 		}
-		for _, ep := range p.Endpoints {
-			if n := testutil.ToFloat64(p.Metrics.dials.WithLabelValues(ep.String(), dialResultFailed)); n > 0 {
-				t.Errorf("%s: %v handshakes were abandoned", name, n)
-			}
+		if n := dials.Load(); n > 0 {
+			t.Errorf("%s: %v handshakes were abandoned", name, n)
 		}
 	}
 }
@@ -365,8 +366,8 @@ func TestTLS_SendsCloseNotifyToClient(t *testing.T) {
 		if _, err := io.ReadFull(c, make([]byte, len(http2.ClientPreface))); err != nil {
 			t.Fatal(err)
 		}
-		eventually(t, "the proxy's write to finish", func() bool {
-			return testutil.ToFloat64(p.Metrics.bytesToClient) == float64(len(http2.ClientPreface))
+		waitForConn(t, p, "the proxy's write to finish", func(c *conn) bool {
+			return !c.writingToClient.Load()
 		})
 		go p.Close()
 		if _, err := c.Read(make([]byte, 1)); !errors.Is(err, io.EOF) {
@@ -428,6 +429,7 @@ func TestTLS_PropagatesCloseOfKilledMember(t *testing.T) {
 						_, _ = c.NetConn().Write(tc.trailing)
 						_ = c.NetConn().Close()
 					})}}
+				dials := countDials(p, p.Endpoints[0])
 				var c net.Conn
 				var recorder readRecorder
 				if useTLS {
@@ -439,7 +441,8 @@ func TestTLS_PropagatesCloseOfKilledMember(t *testing.T) {
 
 				_, _ = io.WriteString(c, "x")
 				eventually(t, "the response to be forwarded", func() bool {
-					return testutil.ToFloat64(p.Metrics.bytesToClient) == float64(len(response))
+					conns := p.openConns()
+					return dials.Load() > 0 && (len(conns) == 0 || conns[0].copyToClientDone.Load())
 				})
 				got, err := io.ReadAll(c)
 				if !errors.Is(err, tc.want) || err == nil && !bytes.Equal(got, response) {

@@ -83,12 +83,13 @@ type Redactor interface {
 // an incident, and reports to the cluster tracker which members clients should
 // avoid. Its methods are safe for concurrent use.
 type Detector struct {
-	members       *cluster.Tracker
-	metrics       *sampler.Metrics
-	guard         *guard.Guard
-	breaker       *kvcheck.Breaker // shared by the sampled checks and the scanner
-	sampleChecker *kvcheck.Checker
-	scanChecker   *kvcheck.Checker
+	members           *cluster.Tracker
+	metrics           *sampler.Metrics
+	guard             *guard.Guard
+	breaker           *kvcheck.Breaker // shared by the sampled checks and the scanner
+	sampleChecker     *kvcheck.Checker
+	scanChecker       *kvcheck.Checker
+	durabilityChecker *kvcheck.Checker
 
 	monitor          *monitor.Monitor
 	incident         *incident.Tracker
@@ -114,7 +115,6 @@ func New(cfg Config, tracker *cluster.Tracker) *Detector {
 	}
 	d.guard = guard.New(cfg.Logger, d.metrics.ObservePanic)
 	tracker.SetRecoverer(d.guard)
-	tracker.Metrics().RegisterMemberVecs(d.metrics.MemberVecs()...)
 
 	if cfg.Logger != nil {
 		d.breaker.OnBrokenRead = func(read kvcheck.BrokenRead) {
@@ -129,27 +129,30 @@ func New(cfg Config, tracker *cluster.Tracker) *Detector {
 		Members:   tracker,
 		OnFinding: func(f verify.Finding) { d.incident.Record(f) },
 		OnAlarm:   d.onAlarm,
-		Metrics:   monitor.NewMetrics(cfg.Registerer),
 		Logger:    cfg.Logger,
 		Guard:     d.guard,
 	})
+	cfg.Registerer.MustRegister(d.monitor)
 	d.incident = incident.New(incident.Config{Cluster: d.currentCluster, Monitor: d.monitor, OnEvent: cfg.OnEvent})
 
 	d.sampleChecker = kvcheck.NewChecker(cfg.Limits.Sampled, d.breaker)
 	d.sampleChecker.Guard = d.guard
-	d.sampleChecker.Metrics = d.metrics
 	d.sampleChecker.OnMismatch = d.incident.RecordMismatch
 	d.sampler = sampler.New(sampler.Config{
-		Members:  tracker,
-		Checker:  d.sampleChecker,
-		Incident: d.incident,
-		Monitor:  d.monitor,
-		Metrics:  d.metrics,
+		Members:    tracker,
+		Checker:    d.sampleChecker,
+		Incident:   d.incident,
+		Monitor:    d.monitor,
+		Metrics:    d.metrics,
+		OnVerified: d.onVerified,
 	})
 
 	d.scanner = d.newScanner(cfg)
+	// A rollback is reported even if sampling is off. These reads are rare.
+	d.durabilityChecker = kvcheck.NewChecker(kvcheck.RateLimit{ReadsPerSecond: 10, BytesPerSecond: 1 << 20}, d.breaker)
+	d.durabilityChecker.Guard = d.guard
 	d.guaranteeChecker = guarantee.New(guarantee.Config{
-		DurabilityKeyReader:  d.sampleChecker,
+		DurabilityKeyReader:  d.durabilityChecker,
 		Members:              tracker,
 		RevisionSkewDetector: revisionSkewDetector{d.monitor, d.incident},
 		PanicGuard:           d.guard,
@@ -176,12 +179,16 @@ func (d *Detector) Run(ctx context.Context, hashKey []byte) {
 		d.incident.SetHashKey(hashKey)
 	}
 
-	tasks := []func(context.Context) error{
-		d.pollCluster, d.sampler.Run, d.monitor.Run, d.scanner.Run, d.guaranteeChecker.Run,
+	tasks := map[string]func(context.Context) error{
+		"incident":  d.pollCluster,
+		"sampler":   d.sampler.Run,
+		"monitor":   d.monitor.Run,
+		"scan":      d.scanner.Run,
+		"guarantee": d.guaranteeChecker.Run,
 	}
 	var wg sync.WaitGroup
-	for _, task := range tasks {
-		wg.Go(func() { _ = d.guard.Supervise(ctx, task) })
+	for component, task := range tasks {
+		wg.Go(func() { _ = d.guard.Supervise(cluster.WithComponent(ctx, component), task) })
 	}
 	wg.Wait()
 }

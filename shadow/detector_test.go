@@ -79,10 +79,11 @@ func TestDetector_LogsPanicAndRestartsComponent(t *testing.T) {
 		scanInterval time.Duration
 		// metric counts the work that the component has completed.
 		metric string
+		labels []string
 	}{
-		{"sampler", 0, "parallax_shadow_checks_total"},
-		{"scan", time.Hour, "parallax_scan_passes_total"},
-		{"monitor", 0, "parallax_monitor_polls_total"},
+		{"sampler", 0, "parallax_shadow_checks_total", nil},
+		{"scan", time.Hour, "parallax_scan_passes_total", nil},
+		{"monitor", 0, "parallax_member_requests_total", []string{"monitor"}},
 	} {
 		t.Run(tc.component, func(t *testing.T) {
 			t.Parallel()
@@ -118,9 +119,9 @@ func TestDetector_LogsPanicAndRestartsComponent(t *testing.T) {
 			f.waitFor("the panic to be logged", func() bool {
 				return len(logs) > 0 && strings.Contains(<-logs, "recovered from a panic")
 			})
-			before := sumMetric(t, f.registry, tc.metric)
+			before := sumMetric(t, f.registry, tc.metric, tc.labels...)
 			sample()
-			f.waitFor("more work", func() bool { return sumMetric(t, f.registry, tc.metric) > before })
+			f.waitFor("more work", func() bool { return sumMetric(t, f.registry, tc.metric, tc.labels...) > before })
 			if got := f.numDropped("panic"); got != 1 {
 				t.Errorf("counted %v panics, want 1", got)
 			}
@@ -132,7 +133,7 @@ func TestDetector_ReadsNothingWhilePaused(t *testing.T) {
 	f := newDetectorFixture(t)
 	f.setRecordOnAll(defaultRecord())
 	f.SetPaused(true)
-	if f.Sampler().RequestCaptureLimit(pb.KV_Put_FullMethodName) != 0 {
+	if f.Sampler().NewInspector()(pb.KV_Put_FullMethodName) != nil {
 		t.Error("calls are captured while the detector is paused")
 	}
 	f.Sampler().Observe(f.putCall())

@@ -57,7 +57,7 @@ func newDetectorFixture(t *testing.T) *detectorFixture {
 // the given index is at revision 6. All members return defaultRecord.
 func newFixtureWithLaggingMember(t *testing.T, lagging int) *detectorFixture {
 	// Start all members at the lower revision, because a decrease in revision
-	// would end a member's connection epoch.
+	// would end a member's connection.
 	f := startDetector(t, membertest.Start(t, 3, 6))
 	f.waitForMemberCount(3)
 	f.setRecordOnAll(defaultRecord())

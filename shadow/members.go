@@ -8,6 +8,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/incident"
+	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 )
 
 // pollCluster waits until the member list is known, and then applies the state
@@ -21,7 +22,7 @@ func (d *Detector) pollCluster(ctx context.Context) error {
 	case <-d.members.Ready():
 	}
 
-	var connections cluster.ConnectionWatcher
+	var known []*cluster.Conn
 	ticker := time.NewTicker(time.Second)
 	defer ticker.Stop()
 	for ctx.Err() == nil {
@@ -30,7 +31,8 @@ func (d *Detector) pollCluster(ctx context.Context) error {
 		d.pruneRateLimiters()
 		// A new connection starts a scan, which can rule out only the transfers that
 		// are known by then.
-		if len(connections.Poll(d.members.View())) > 0 || d.incident.NeedsTransfers() {
+		if conns := d.members.View().Conns(); !slices.Equal(conns, known) || d.incident.NeedsTransfers() {
+			known = conns
 			d.readSnapshotTransfers(ctx)
 		}
 		// Until the voters are known, the drains of the previous process stay.
@@ -66,6 +68,7 @@ func (d *Detector) pruneRateLimiters() {
 	if view := d.members.View(); len(view.VoterIDs) > 0 {
 		d.sampleChecker.RetainMembers(view.MemberIDs)
 		d.scanChecker.RetainMembers(view.MemberIDs)
+		d.durabilityChecker.RetainMembers(view.MemberIDs)
 	}
 }
 
@@ -83,5 +86,18 @@ func (d *Detector) readSnapshotTransfers(ctx context.Context) {
 	isNew := func(t quorum.SnapshotTransfer) bool { return !t.ObservedAt.Before(requestedAt) }
 	if slices.ContainsFunc(transfers, isNew) {
 		d.scanner.Trigger()
+	}
+}
+
+// onVerified records the members that have agreed on some keys, if any.
+func (d *Detector) onVerified(res kvcheck.Result, requestedAt time.Time) {
+	view, agreeing := d.members.View(), res.AgreeingMembers()
+	for _, id := range agreeing {
+		if m := view.Member(id); m != nil {
+			m.MarkVerified(requestedAt)
+		}
+	}
+	if quorum.HasMajority(agreeing, view.VoterIDs) {
+		d.guaranteeChecker.ObserveVerifiedKeys(kvcheck.SuccessfulResponses(res.Responses)[0].KVs, requestedAt)
 	}
 }

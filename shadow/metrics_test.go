@@ -9,24 +9,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
-	"github.com/etcd-parallax/parallax/shadow/sampler"
-	"github.com/etcd-parallax/parallax/shadow/verify"
 )
-
-func TestMetrics_DeletesSeriesOfRemovedMember(t *testing.T) {
-	f := newDetectorFixture(t)
-	f.setRecordOnAll(defaultRecord())
-	f.Sampler().Observe(f.putCall())
-	f.waitAndCountChecks(1, sampler.TriggerWrite, verify.Consistent, "")
-	numMetrics := func(memberID string) int { return len(metricNamesForMember(t, f.registry, memberID)) }
-	before := numMetrics("2")
-	if before == 0 {
-		t.Fatal("the member has no metrics")
-	}
-
-	f.cluster.Members[1].Update(func(m *membertest.Member) { m.Removed = true })
-	f.waitFor("only its series to be deleted", func() bool { return numMetrics("2") == 0 && numMetrics("1") == before })
-}
 
 // metricNamesForMember returns the names of the metrics that have a series for
 // the member with the given ID.
@@ -60,7 +43,7 @@ func TestDetector_DeletesAllSeriesOfRemovedMember(t *testing.T) {
 	var metricsPerMember int
 	testkit.Eventually(t, "member 3 to be scanned", func() bool {
 		metricsPerMember = len(metricNamesForMember(t, registry, "3"))
-		return sumMetric(t, registry, "parallax_scan_member_response_bytes_total", "3") > 0 &&
+		return sumMetric(t, registry, "parallax_member_response_bytes_total", "scan", "3") > 0 &&
 			sumMetric(t, registry, "parallax_monitor_member_covered", "3") > 0
 	})
 

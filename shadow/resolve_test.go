@@ -1,6 +1,7 @@
 package shadow
 
 import (
+	"slices"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -76,7 +77,10 @@ func TestDetector_ResolvesRemovedMemberDespiteDeadEndpoint(t *testing.T) {
 		DiscoverMembers: true,
 	}
 	f := startDetectorWithTracker(t, fake, cfg)
-	f.waitFor("three reachable members", func() bool { return f.members.NumReachable(false) == 3 })
+	f.waitFor("three reachable members", func() bool {
+		conns := f.members.View().Conns()
+		return len(conns) == 3 && !slices.Contains(conns, nil)
+	})
 
 	f.dropKeysOnThirdMember()
 	f.Sampler().Observe(f.putCall())
@@ -224,7 +228,9 @@ func TestDetector_ForeignEndpointDoesNotCloseIncident(t *testing.T) {
 				f.startNewDetector()
 			}
 
-			f.waitFor("only the foreign endpoint to respond", func() bool { return f.members.NumReachable(false) == 1 })
+			f.waitFor("the members to be unreachable", func() bool {
+				return !slices.ContainsFunc(f.members.View().Members, (*cluster.Member).IsConnected)
+			})
 			<-time.After(3 * time.Second) // Let the detector poll the members several times.
 			if !f.incident.Snapshot().IsOpen() {
 				t.Error("the incident was closed because a foreign endpoint responded")
@@ -251,7 +257,11 @@ func newFixtureWithOpenIncident(t *testing.T, extraEndpoints ...endpoint.Endpoin
 	f.startNewDetector = func() {
 		cfg := cluster.Config{
 			Endpoints: append(fake.Endpoints(), extraEndpoints...),
-			SavePin:   func(pin routing.ClusterPin) { f.savedClusterPin.Store(&pin) },
+			OnRoutingDecision: func(d routing.Decision) {
+				if d.Pin.ClusterID != 0 {
+					f.savedClusterPin.Store(&d.Pin)
+				}
+			},
 		}
 		f.detectorFixture = startDetectorWithTracker(t, fake, cfg, func(d *Detector) {
 			if f.detectorFixture != nil {

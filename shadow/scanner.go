@@ -3,6 +3,7 @@ package shadow
 import (
 	"context"
 	"slices"
+	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
@@ -19,7 +20,10 @@ func (d *Detector) newScanner(cfg Config) *scan.Scanner {
 			Members:         d.members,
 			Checker:         d.scanChecker,
 			SkewedRevisions: d.skewedRevisions,
-			OnPage:          d.incident.RecordResult,
+			OnPage: func(page kvcheck.Result, requestedAt time.Time) {
+				d.incident.RecordResult(page, requestedAt)
+				d.onVerified(page, requestedAt)
+			},
 		},
 		Incident:   d.incident,
 		BlockedBy:  d.blockingAlarm,

@@ -133,8 +133,8 @@ func TestDetector_OnDemandScanClearsMismatch(t *testing.T) {
 	d, registry := runAllComponents(t, c, 0)
 	numScans := func() float64 { return sumMetric(t, registry, "parallax_scan_passes_total") }
 
-	testkit.Eventually(t, "two monitor polls", func() bool {
-		return sumMetric(t, registry, "parallax_monitor_polls_total") > 1
+	testkit.Eventually(t, "the monitor to settle", func() bool {
+		return len(d.monitor.Coverage()) > 0 && d.monitor.IsSettled()
 	})
 	if numScans() > 0 || sumMetric(t, registry, "parallax_scan_oldest_comparison_timestamp_seconds") > 0 {
 		t.Error("the scanner ran although no incident is open")

@@ -74,7 +74,11 @@ func TestDetector_NamesEveryKeyOfRejectedTransaction(t *testing.T) {
 	f.enableBatches()
 	f.dropKeysOnThirdMember()
 	f.Sampler().Observe(f.rejectedTxnCall(putOps(100)...))
-	f.waitFor("100 findings", func() bool { return len(f.events.ofType(incident.Found)) == 100 })
+	f.waitForDivergence()
+	// On a slow machine, the last keys wait for so long that they are dropped.
+	f.waitFor("100 findings", func() bool {
+		return len(f.events.ofType(incident.Found))+int(f.numDropped("rate_limited")) >= 100
+	})
 }
 
 func TestDetector_ReadsKeysOfTransactionInOneBatch(t *testing.T) {

@@ -61,7 +61,7 @@ func TestDetector_DeduplicatesReadsWhileMemberIsDown(t *testing.T) {
 	f.Sampler().Observe(f.getCall())
 	f.waitAndCountChecks(1, sampler.TriggerRead, verify.Inconclusive, kvcheck.Unreachable.Reason())
 
-	// Allow one more read, because the broken connection changes the epoch.
+	// Allow one more read, because the broken connection is replaced.
 	maxReads := f.numReads(1) + 1
 	for range 100 {
 		f.Sampler().Observe(f.getCall())

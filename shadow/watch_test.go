@@ -5,8 +5,6 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
-
-	"github.com/etcd-parallax/parallax/shadow/sampler"
 )
 
 // A watch event reveals a write that did not pass through the proxy, so its key
@@ -16,16 +14,11 @@ func TestDetector_ChecksKeyOfWatchEvent(t *testing.T) {
 	f := newDetectorFixture(t)
 	f.setRecordOnAll(defaultRecord())
 	f.setRecord(2, recordWithDifferentValue())
-	if f.Sampler().RequestCaptureLimit(method) == 0 ||
-		f.Sampler().ResponseCaptureLimit(method, nil) == 0 || !f.Sampler().NewWatchFilter()() {
-		t.Fatal("watch events are not captured")
-	}
 
 	m := f.cluster.Members[1]
 	resp := &pb.WatchResponse{Header: responseHeader(m, 10), Events: []*mvccpb.Event{{Kv: recordWithKey("a")}}}
-	f.Sampler().Observe(sampler.Call{
-		Method: method, Responses: [][]byte{mustMarshal(resp)}, Code: -1,
-	})
+	encoded := mustMarshal(resp)
+	f.Sampler().NewInspector()(method).ResponseData(encoded, len(encoded), true)
 	f.waitForDivergence()
 	f.checkOnlyDivergentKey("a")
 }

@@ -18,19 +18,24 @@ type Cluster struct {
 	Revision    int64    `json:"revision"`
 	CommitIndex uint64   `json:"raft_index"` // zero if unknown
 
-	// hasSnapshotRestoreProof reports whether an earlier probe response proved that
+	// HasRestoreProof reports whether an earlier probe response proved that
 	// the cluster was restored from a snapshot, which its revision and raft index
-	// may no longer show. See [clusterSelectionState.markSnapshotRestoredMembers].
-	hasSnapshotRestoreProof bool
+	// may no longer show.
+	HasRestoreProof bool `json:"restored,omitempty"`
 }
 
-// wasRestored reports whether c is known to have been restored from a snapshot.
+// ProvesRestore reports whether a cluster must have been restored from a snapshot.
+//
 // A revision above the raft index proves it, because every revision takes at
 // least one raft entry, and a restore keeps the revision but starts a new log.
 // A false result proves nothing: the restore of a snapshot with only a few
 // revisions is not recognized.
+func ProvesRestore(revision int64, commitIndex uint64) bool {
+	return commitIndex > 0 && revision > int64(commitIndex)
+}
+
 func (c Cluster) wasRestored() bool {
-	return c.hasSnapshotRestoreProof || c.CommitIndex > 0 && c.Revision > int64(c.CommitIndex)
+	return c.HasRestoreProof || ProvesRestore(c.Revision, c.CommitIndex)
 }
 
 // hasRestoreNotInheritedFrom reports whether c shows signs of a snapshot
@@ -120,8 +125,8 @@ func rankCandidates(responding []EndpointStatus) []candidateCluster {
 		c := &candidates[i]
 		c.Revision = max(c.Revision, s.Revision)
 		c.CommitIndex = max(c.CommitIndex, s.CommitIndex)
-		c.hasSnapshotRestoreProof = c.hasSnapshotRestoreProof || s.hasSnapshotRestoreProof
-		c.hasLeader = c.hasLeader || s.LeaderlessFor == 0
+		c.HasRestoreProof = c.HasRestoreProof || s.WasRestored && !s.IsLoadBalancer
+		c.hasLeader = c.hasLeader || !s.IsLeaderless
 		c.members = append(c.members, s)
 	}
 
@@ -146,10 +151,9 @@ func rankCandidates(responding []EndpointStatus) []candidateCluster {
 // isResponding reports whether the IDs and the member list in s are current,
 // because the member responded to its latest Status request on a connection
 // that is still open.
-func (s EndpointStatus) isResponding() bool {
-	return s.Probed && s.UnreachableFor == 0 && !s.IsSlow && !s.StatusRejected && !s.MayHaveRestarted &&
-		s.ClusterID != 0 && !s.IsLoop
-}
+func (s EndpointStatus) isResponding() bool { return s.IsCurrent && s.ClusterID != 0 && !s.IsLoop }
+
+func (s EndpointStatus) isProbed() bool { return s.FailedProbes+s.PassedProbes > 0 }
 
 // Cluster returns the facts that the endpoint last reported about its cluster.
 func (s EndpointStatus) Cluster() Cluster {

@@ -46,11 +46,11 @@ type ClusterPin struct {
 	// PreviousCluster is the cluster that was pinned before this one, or nil. It
 	// is remembered so that clients are not switched back to it automatically.
 	PreviousCluster *Cluster `json:"previous,omitempty"`
-	// BlockedFailoverTargets holds the clusters that must not replace this one
-	// automatically, keyed by the endpoints where they responded. It is persisted
-	// because the evidence against them is temporary: the revision of a member
-	// that lost its data, for example, does not stay low.
-	BlockedFailoverTargets map[endpoint.Endpoint]BlockedFailoverTarget `json:"disqualified,omitempty"`
+	// Rejected holds the clusters that must not replace this one automatically, because
+	// they may lack its writes. It is persisted because the evidence is temporary: the
+	// revision of a member that lost its data does not stay low. The key is where the
+	// cluster last responded.
+	Rejected map[endpoint.Endpoint]Cluster `json:"rejected,omitempty"`
 }
 
 // A Voter is a voting member of a cluster.
@@ -63,26 +63,13 @@ type Voter struct {
 	Addresses []endpoint.Endpoint `json:"addresses"`
 }
 
-// A BlockedFailoverTarget records why a cluster must not replace the pinned
-// cluster, to which clients are routed, unless the operator allows it with
-// --accept-cluster.
-type BlockedFailoverTarget struct {
-	ClusterID uint64   `json:"cluster_id"`
-	VoterIDs  []uint64 `json:"voter_ids"`
-	// Reason is RefusalUnrelated if nothing suggests that the cluster has the
-	// clients' data, or RefusalConcurrent if it had a leader at the same time as
-	// the cluster that clients are routed to.
-	Reason ClusterSwitchRefusalReason `json:"reason"`
-	// RevisionWhenBlocked is the revision that this cluster had when it was
-	// ruled out as an automatic replacement for the clients' cluster.
-	RevisionWhenBlocked int64 `json:"revision"`
-}
-
-// appliesTo reports whether c is the disqualified cluster. One shared voter is
-// enough, so that a cluster stays disqualified when members join it.
-func (d BlockedFailoverTarget) appliesTo(c Cluster) bool {
-	return d.ClusterID == c.ID &&
-		slices.ContainsFunc(c.VoterIDs, func(id uint64) bool { return slices.Contains(d.VoterIDs, id) })
+// rejects reports whether c is among p.Rejected. One shared voter is enough, so that
+// a cluster stays rejected when members join it. A later restore gives it a new start.
+func (p ClusterPin) rejects(c Cluster) bool {
+	return slices.ContainsFunc(slices.Collect(maps.Values(p.Rejected)), func(rejected Cluster) bool {
+		return rejected.ID == c.ID && countCommonVoters(c.VoterIDs, rejected.VoterIDs) > 0 &&
+			(rejected.wasRestored() || !c.wasRestored())
+	})
 }
 
 // Validate returns an error if p cannot have been produced by a [Router] that
@@ -110,10 +97,6 @@ func (p ClusterPin) ResetIfEndpointsReplaced(endpoints []endpoint.Endpoint) Clus
 		p = ClusterPin{}
 	}
 	p.ConfiguredEndpoints = slices.Clone(endpoints)
-	p.BlockedFailoverTargets = maps.Clone(p.BlockedFailoverTargets)
-	maps.DeleteFunc(p.BlockedFailoverTargets, func(ep endpoint.Endpoint, _ BlockedFailoverTarget) bool {
-		return !slices.Contains(endpoints, ep)
-	})
 	return p
 }
 
@@ -188,7 +171,7 @@ func (p ClusterPin) withRevisionAndIndex(responding []EndpointStatus) ClusterPin
 // voters of the cluster that p identifies, and that report having a leader.
 func (p ClusterPin) votersReportingLeader(responding []EndpointStatus) []EndpointStatus {
 	return filterEndpoints(responding, func(s EndpointStatus) bool {
-		return p.relationOf(s) == inPinnedCluster && !s.IsLearner && s.LeaderlessFor == 0
+		return p.relationOf(s) == inPinnedCluster && !s.IsLearner && !s.IsLeaderless
 	})
 }
 

@@ -9,7 +9,7 @@ import (
 )
 
 // The scenarios pass the pin directly across a simulated restart, whereas
-// Parallax stores it in cluster.json.
+// Parallax stores it as JSON.
 func TestClusterPin_JSONRoundTrip(t *testing.T) {
 	endpoints := []endpoint.Endpoint{httpEndpoint("10.0.0.1:2379"), httpEndpoint("[::1]:2379")}
 	want := ClusterPin{
@@ -19,9 +19,8 @@ func TestClusterPin_JSONRoundTrip(t *testing.T) {
 		Voters:              []Voter{{ID: 2, Addresses: endpoints[:1]}},
 		LatestCommitIndex:   1200,
 		PreviousCluster:     &Cluster{ID: 7, VoterIDs: []uint64{1 << 63}, Revision: 5, CommitIndex: 9},
-		BlockedFailoverTargets: map[endpoint.Endpoint]BlockedFailoverTarget{
-			endpoints[1]: {ClusterID: 1 << 63, VoterIDs: []uint64{1}, Reason: RefusalUnrelated,
-				RevisionWhenBlocked: 1},
+		Rejected: map[endpoint.Endpoint]Cluster{
+			endpoints[1]: {ID: 1 << 63, VoterIDs: []uint64{1}, Revision: 1, HasRestoreProof: true},
 		},
 	}
 	encoded, err := json.Marshal(want)

@@ -1,9 +1,8 @@
 package routing
 
 import (
-	"maps"
+	"cmp"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
@@ -19,16 +18,11 @@ const AcceptAny = "any"
 type ClusterSwitchReason string
 
 const (
-	// SwitchRestored means that the new cluster's revision has exceeded its raft
-	// index, which proves that it was restored from a snapshot.
-	SwitchRestored ClusterSwitchReason = "restored"
-	// SwitchContinued means that the new cluster has the old cluster's ID and at
-	// least half of its revision, as it does after --force-new-cluster.
-	SwitchContinued ClusterSwitchReason = "same_cluster_id"
-	// SwitchFromEmpty means that the old cluster had no data to protect.
-	SwitchFromEmpty ClusterSwitchReason = "previous_cluster_empty"
-	// SwitchMoreWrites means that the choice of the old cluster was tentative (see
-	// [ClusterPin.IsProvisional]), and the new cluster has more writes.
+	// SwitchRecovered means that the old cluster no longer responds, and that the new
+	// one was restored from a snapshot or continues it after --force-new-cluster.
+	SwitchRecovered ClusterSwitchReason = "recovered"
+	// SwitchMoreWrites means that the old cluster was empty or a tentative choice (see
+	// [ClusterPin.IsProvisional]), and that the new one has at least as many writes.
 	SwitchMoreWrites ClusterSwitchReason = "more_writes"
 	// SwitchAccepted means that --accept-cluster allowed the switch.
 	SwitchAccepted ClusterSwitchReason = "accepted"
@@ -43,24 +37,16 @@ type ClusterSwitch struct {
 
 // A ClusterSwitchRefusalReason explains why clients stay with the cluster that
 // they are routed to (the pinned cluster) instead of being switched to another
-// one that responds at a configured endpoint (the foreign cluster). The values
-// are persisted as part of a [ClusterPin].
+// one that responds at a configured endpoint (the foreign cluster).
 type ClusterSwitchRefusalReason string
 
 const (
-	// RefusalPinnedActive means that clients are not switched to another cluster
-	// because the one that they are routed to may still be running.
-	RefusalPinnedActive ClusterSwitchRefusalReason = "pinned_active"
-	// RefusalNoLeader means that the foreign cluster has no leader.
-	RefusalNoLeader ClusterSwitchRefusalReason = "no_leader"
-	// RefusalUnrelated means that nothing suggests that the foreign cluster has
-	// the clients' data: it is not known to have been restored from a snapshot,
-	// and it has another cluster ID or had less than half of the pinned cluster's
-	// revision. A cluster that started empty looks like this.
-	RefusalUnrelated ClusterSwitchRefusalReason = "unrelated"
-	// RefusalConcurrent means that both clusters had a leader at the same time,
-	// so the foreign one may lack writes that the pinned one has acknowledged.
-	RefusalConcurrent ClusterSwitchRefusalReason = "concurrent"
+	// RefusalWaiting means that the pinned cluster may still be running, or that the
+	// foreign one has no leader yet.
+	RefusalWaiting ClusterSwitchRefusalReason = "waiting"
+	// RefusalRejected means that the foreign cluster may lack the clients' data. It
+	// seems to have started empty, or had a leader while the pinned cluster had one.
+	RefusalRejected ClusterSwitchRefusalReason = "rejected"
 	// RefusalPrevious means that the foreign cluster was pinned before the
 	// current one, and is responding again.
 	RefusalPrevious ClusterSwitchRefusalReason = "previous"
@@ -74,9 +60,6 @@ type ClusterSwitchRefusal struct {
 	// AcceptClusterToken is the value of --accept-cluster that switches to the
 	// cluster as soon as it has a leader.
 	AcceptClusterToken string
-	// RevisionWhenBlocked is the revision that the cluster had when Reason
-	// was first observed. It is set for RefusalUnrelated and RefusalConcurrent.
-	RevisionWhenBlocked int64
 }
 
 // A clusterSelectionState holds everything that [choosePin] carries over from
@@ -92,14 +75,9 @@ type clusterSelectionState struct {
 	// endpoints that reject the probes. If so, bestCandidate is neither pinned nor
 	// preferred for routing.
 	bestMayHaveLostData bool
-	// lastConnEpochInPinnedCluster holds the [EndpointStatus.ProbeConnEpoch] with
-	// which each endpoint last responded as a member of the pinned cluster. A later
-	// response with the same epoch shows that the member has not restarted since.
-	lastConnEpochInPinnedCluster map[endpoint.Endpoint]uint64
-	// lastConnEpochProvingRestore holds the [EndpointStatus.ProbeConnEpoch] with
-	// which each endpoint last proved that its cluster was restored from a
-	// snapshot. The proof stays valid for as long as that probe connection lasts.
-	lastConnEpochProvingRestore map[endpoint.Endpoint]uint64
+	// pinnedConns holds the [EndpointStatus.ConnectedAt] with which each endpoint last
+	// responded as a member of the pinned cluster.
+	pinnedConns map[endpoint.Endpoint]time.Time
 	// splitBrainSinceByClusterPair holds, for each other cluster, the time since
 	// which that cluster and the pinned one have both had a leader. The key is the
 	// result of [newAcceptClusterToken] for the two clusters.
@@ -146,14 +124,13 @@ type clusterSelectionOutcome struct {
 // function: it does not modify its arguments, and its result depends on nothing
 // else.
 func choosePin(state clusterSelectionState, in clusterSelectionInput) (clusterSelectionState, clusterSelectionOutcome) {
-	state.lastConnEpochProvingRestore, in.responding = state.markSnapshotRestoredMembers(in)
 	if state.pin.ClusterID == 0 {
 		state = state.withInitialPin(in)
 	}
 	if state.pin.ClusterID == 0 {
 		return state, clusterSelectionOutcome{}
 	}
-	state = state.updatePinVotersAndProgress(in).recordBlockedFailoverTargets(in)
+	state = state.updatePinVotersAndProgress(in).rejectRivals(in)
 
 	outcome := clusterSelectionOutcome{
 		clusterSwitch: state.findSwitch(in),
@@ -162,20 +139,20 @@ func choosePin(state clusterSelectionState, in clusterSelectionInput) (clusterSe
 	if change := outcome.clusterSwitch; change != nil {
 		pin := state.pin.newPinFor(change.To)
 		pin.LineageID = in.now.UnixNano()
-		if change.Reason == SwitchRestored || change.Reason == SwitchContinued {
+		if change.Reason == SwitchRecovered {
 			pin.LineageID = state.pin.LineageID
 		}
-		if change.Reason == SwitchMoreWrites {
+		if change.Reason == SwitchMoreWrites && state.pin.IsProvisional {
 			pin.IsProvisional = true
 		} else {
 			pin.PreviousCluster = &change.From
 		}
-		if change.Reason == SwitchContinued {
+		if change.Reason == SwitchRecovered && !change.To.hasRestoreNotInheritedFrom(change.From) {
 			// The new cluster continues the data of the old one, so the clusters that
-			// were disqualified still lack part of that data and stay disqualified.
-			pin.BlockedFailoverTargets = state.pin.BlockedFailoverTargets
+			// were rejected still lack part of that data and stay rejected.
+			pin.Rejected = state.pin.Rejected
 		}
-		state = state.withNewPin(pin).updatePinVotersAndProgress(in).recordBlockedFailoverTargets(in)
+		state = clusterSelectionState{pin: pin}.updatePinVotersAndProgress(in).rejectRivals(in)
 	}
 
 	// While the choice of the clients' cluster is provisional, a cluster with more
@@ -185,7 +162,7 @@ func choosePin(state clusterSelectionState, in clusterSelectionInput) (clusterSe
 	// not responded yet, whereas several voters are less likely to form a cluster
 	// by accident.
 	state.pin.IsProvisional = state.pin.IsProvisional && len(state.pin.Voters) == 1 &&
-		in.anyConfiguredEndpoint(func(s EndpointStatus) bool { return !s.isResponding() || s.LeaderlessFor > 0 })
+		in.anyConfiguredEndpoint(func(s EndpointStatus) bool { return !s.isResponding() || s.IsLeaderless })
 
 	for _, c := range in.candidates(state.pin.IsForeign) {
 		for _, ep := range c.endpoints() {
@@ -213,45 +190,14 @@ func (st clusterSelectionState) withInitialPin(in clusterSelectionInput) cluster
 	// wiped member may be the only one that accepts probes.
 	st.bestMayHaveLostData = (len(best.VoterIDs) == 1 || best.wasNeverWritten()) &&
 		in.anyConfiguredEndpoint(func(s EndpointStatus) bool { return s.StatusRejected })
-	if st.bestMayHaveLostData || in.anyConfiguredEndpoint(func(s EndpointStatus) bool { return !s.Probed }) {
+	if st.bestMayHaveLostData || in.anyConfiguredEndpoint(func(s EndpointStatus) bool { return !s.isProbed() }) {
 		return st
 	}
 
 	pin := st.pin.newPinFor(best)
 	pin.LineageID = in.now.UnixNano()
 	pin.IsProvisional = true
-	return st.withNewPin(pin)
-}
-
-// withNewPin returns a state with the given pin. It discards the observations
-// that only have a meaning relative to the previously pinned cluster.
-func (st clusterSelectionState) withNewPin(pin ClusterPin) clusterSelectionState {
-	return clusterSelectionState{pin: pin, lastConnEpochProvingRestore: st.lastConnEpochProvingRestore}
-}
-
-// markSnapshotRestoredMembers returns the next value of
-// st.lastConnEpochProvingRestore, and a copy of in.responding in which
-// hasSnapshotRestoreProof is set for the members known to have been restored
-// from a snapshot. A restore is proved by a revision above the raft index. That
-// proof has to be remembered, because logins and leases add raft entries but no
-// revisions, so it can disappear while the Router is still waiting out
-// in.switchGracePeriod for the old cluster.
-func (st clusterSelectionState) markSnapshotRestoredMembers(
-	in clusterSelectionInput,
-) (lastConnEpochProvingRestore map[endpoint.Endpoint]uint64, markedResponding []EndpointStatus) {
-	epochs := map[endpoint.Endpoint]uint64{}
-	for _, s := range in.statuses {
-		epochs[s.Endpoint] = st.lastConnEpochProvingRestore[s.Endpoint]
-	}
-	responding := slices.Clone(in.responding)
-	for i, s := range responding {
-		if s.Cluster().wasRestored() {
-			epochs[s.Endpoint] = s.ProbeConnEpoch
-		}
-		responding[i].hasSnapshotRestoreProof = s.ProbeConnEpoch != 0 && s.ProbeConnEpoch == epochs[s.Endpoint] &&
-			!s.IsLoadBalancer
-	}
-	return epochs, responding
+	return clusterSelectionState{pin: pin}
 }
 
 // updatePinVotersAndProgress updates the voters, addresses, revision and raft
@@ -261,14 +207,14 @@ func (st clusterSelectionState) updatePinVotersAndProgress(in clusterSelectionIn
 	st.pin = st.pin.withVoters(st.currentVoterIDs(in.responding))
 	st.pin = st.pin.withUpdatedVoterAddresses(in.responding).withRevisionAndIndex(in.responding)
 
-	epochs := map[endpoint.Endpoint]uint64{}
+	conns := map[endpoint.Endpoint]time.Time{}
 	for _, s := range in.statuses {
-		epochs[s.Endpoint] = st.lastConnEpochInPinnedCluster[s.Endpoint]
+		conns[s.Endpoint] = st.pinnedConns[s.Endpoint]
 		if s.isResponding() && s.Voters != nil && st.pin.relationOf(s) == inPinnedCluster {
-			epochs[s.Endpoint] = s.ProbeConnEpoch
+			conns[s.Endpoint] = s.ConnectedAt
 		}
 	}
-	st.lastConnEpochInPinnedCluster = epochs
+	st.pinnedConns = conns
 	return st
 }
 
@@ -277,7 +223,7 @@ func (st clusterSelectionState) updatePinVotersAndProgress(in clusterSelectionIn
 func (st clusterSelectionState) currentVoterIDs(responding []EndpointStatus) []uint64 {
 	pinned := st.pin.Cluster()
 	witnesses := filterEndpoints(responding, func(s EndpointStatus) bool {
-		return s.ClusterID == pinned.ID && !s.IsInClonedCluster && s.LeaderlessFor == 0 &&
+		return s.ClusterID == pinned.ID && !s.IsInClonedCluster && !s.IsLeaderless &&
 			slices.Contains(sortedIDs(s.Voters), uint64(s.MemberID))
 	})
 
@@ -293,8 +239,7 @@ func (st clusterSelectionState) currentVoterIDs(responding []EndpointStatus) []u
 	isConfirmed := containsMajority(memberIDs(st.pin.votersReportingLeader(responding)), pinned.VoterIDs)
 	for _, s := range filterEndpoints(witnesses, st.pin.IsForeign) {
 		listed := sortedIDs(s.Voters)
-		isSameProcess := s.ProbeConnEpoch != 0 && s.ProbeConnEpoch == st.lastConnEpochInPinnedCluster[s.Endpoint] &&
-			!s.IsLoadBalancer
+		isSameProcess := !s.ConnectedAt.IsZero() && s.ConnectedAt.Equal(st.pinnedConns[s.Endpoint]) && !s.IsLoadBalancer
 		isPinnedVoter := slices.Contains(pinned.VoterIDs, uint64(s.MemberID))
 		hasOnlyShrunk := countCommonVoters(listed, pinned.VoterIDs) == len(listed)
 		if isSameProcess && isPinnedVoter && s.Cluster().isContinuationOf(pinned) && (hasOnlyShrunk || !isConfirmed) {
@@ -318,82 +263,43 @@ func (st clusterSelectionState) currentVoterIDs(responding []EndpointStatus) []u
 	return voterIDs
 }
 
-// recordBlockedFailoverTargets adds to [ClusterPin.BlockedFailoverTargets] the
-// other clusters that must not take over the clients later, because they may
-// not have the clients' data. An entry is dropped when its endpoint rejoins the
-// cluster that clients are routed to, because a future restore on that host may
-// produce the same IDs.
-func (st clusterSelectionState) recordBlockedFailoverTargets(in clusterSelectionInput) clusterSelectionState {
-	records := map[endpoint.Endpoint]BlockedFailoverTarget{}
-	maps.Copy(records, st.pin.BlockedFailoverTargets)
-	for _, s := range in.responding {
-		// Forget that a disqualified cluster responded at this endpoint only if the
-		// member there returned its member list. Without the list, a wiped member
-		// looks like a member of the cluster that clients are routed to.
-		if s.Voters != nil && st.pin.relationOf(s) == inPinnedCluster {
-			delete(records, s.Endpoint)
+// rejectRivals adds to [ClusterPin.Rejected] the clusters that may lack the clients'
+// data. It forgets an endpoint that is back in the pinned cluster, because a future
+// recovery there may produce the same IDs.
+func (st clusterSelectionState) rejectRivals(in clusterSelectionInput) clusterSelectionState {
+	rejected := map[endpoint.Endpoint]Cluster{}
+	for _, s := range in.statuses {
+		// Without its member list, a wiped member looks like one of the pinned cluster.
+		isBack := s.isResponding() && s.Voters != nil && st.pin.relationOf(s) == inPinnedCluster
+		if c, ok := st.pin.Rejected[s.Endpoint]; ok && !isBack {
+			rejected[s.Endpoint] = c
 		}
 	}
-	st.pin.BlockedFailoverTargets = records
+	st.pin.Rejected = rejected
 
-	pinned := st.pin.Cluster()
-	votersWithLeader := memberIDs(st.pin.votersReportingLeader(in.responding))
+	pinned, votersWithLeader := st.pin.Cluster(), memberIDs(st.pin.votersReportingLeader(in.responding))
 	concurrentSince := map[string]time.Time{}
 	for _, c := range in.candidates(st.pin.IsForeign) {
-		record, found := st.pin.lookUpBlockedFailoverTarget(c.Cluster)
-		switch {
-		case found:
-		case !c.hasLeader:
-			continue
-		case reasonToAllowSwitch(c.Cluster, pinned) == "":
-			record = BlockedFailoverTarget{Reason: RefusalUnrelated, RevisionWhenBlocked: c.Revision}
-		case len(votersWithLeader) == 0:
-			continue
-		default:
+		// A rejected cluster is recorded again, to follow its membership changes.
+		isRejected := st.pin.rejects(c.Cluster) || c.hasLeader && reasonToAllowSwitch(c.Cluster, pinned) == ""
+		if !isRejected && c.hasLeader && len(votersWithLeader) > 0 {
+			// A short overlap is normal during a recovery: a minority notices only after an
+			// election timeout that it has lost its leader, and a member started with
+			// --force-new-cluster can make its former peers exit.
 			token := newAcceptClusterToken(pinned, c.Cluster)
-			since, ok := st.splitBrainSinceByClusterPair[token]
-			if !ok {
-				since = in.now
-			}
-			concurrentSince[token] = since
-
-			// Unless the conflict is certain, disqualify c only after both clusters have
-			// had a leader for the grace period. A short overlap is normal during a
-			// recovery: a minority notices only after an election timeout that it has
-			// lost its leader, and a member started with --force-new-cluster can make
-			// its former peers exit.
-			isCertain := c.hasRestoreNotInheritedFrom(pinned) && containsMajority(votersWithLeader, pinned.VoterIDs)
-			if !isCertain && in.now.Sub(since) < in.switchGracePeriod {
-				continue
-			}
-			record = BlockedFailoverTarget{Reason: RefusalConcurrent, RevisionWhenBlocked: c.Revision}
+			concurrentSince[token] = cmp.Or(st.splitBrainSinceByClusterPair[token], in.now)
+			isRejected = in.now.Sub(concurrentSince[token]) >= in.switchGracePeriod ||
+				c.hasRestoreNotInheritedFrom(pinned) && containsMajority(votersWithLeader, pinned.VoterIDs)
 		}
-		record.ClusterID, record.VoterIDs = c.ID, c.VoterIDs
-		for _, ep := range c.endpoints() {
-			records[ep] = record
+		if isRejected {
+			// Without the counters, the saved pin does not change with every write.
+			for _, ep := range c.endpoints() {
+				rejected[ep] = Cluster{ID: c.ID, VoterIDs: c.VoterIDs, HasRestoreProof: c.wasRestored()}
+			}
 		}
-	}
-
-	if len(records) == 0 {
-		st.pin.BlockedFailoverTargets = nil
 	}
 	st.splitBrainSinceByClusterPair = concurrentSince
 	return st
-}
-
-// lookUpBlockedFailoverTarget returns the entry of p.BlockedFailoverTargets
-// that prevents clients from being switched to c automatically, if there is
-// one. A cluster that was disqualified as unrelated, for example because it
-// started empty, qualifies again once it has been restored from a snapshot.
-func (p ClusterPin) lookUpBlockedFailoverTarget(c Cluster) (target BlockedFailoverTarget, isBlocked bool) {
-	byURL := func(a, b endpoint.Endpoint) int { return strings.Compare(a.String(), b.String()) }
-	for _, ep := range slices.SortedFunc(maps.Keys(p.BlockedFailoverTargets), byURL) {
-		record := p.BlockedFailoverTargets[ep]
-		if record.appliesTo(c) && (record.Reason != RefusalUnrelated || !c.wasRestored()) {
-			return record, true
-		}
-	}
-	return BlockedFailoverTarget{}, false
 }
 
 // reasonToAllowSwitch returns why c can take the place of pinned, the cluster
@@ -401,12 +307,10 @@ func (p ClusterPin) lookUpBlockedFailoverTarget(c Cluster) (target BlockedFailov
 // suggests that c has that data too.
 func reasonToAllowSwitch(c, pinned Cluster) ClusterSwitchReason {
 	switch {
-	case c.hasRestoreNotInheritedFrom(pinned):
-		return SwitchRestored
-	case c.isContinuationOf(pinned):
-		return SwitchContinued
+	case c.hasRestoreNotInheritedFrom(pinned) || c.isContinuationOf(pinned):
+		return SwitchRecovered
 	case pinned.wasNeverWritten():
-		return SwitchFromEmpty
+		return SwitchMoreWrites
 	}
 	return ""
 }
@@ -443,18 +347,14 @@ func (st clusterSelectionState) findSwitch(in clusterSelectionInput) *ClusterSwi
 func (st clusterSelectionState) switchRefusalFor(c candidateCluster, in clusterSelectionInput) ClusterSwitchRefusal {
 	pinned := st.pin.Cluster()
 	refusal := ClusterSwitchRefusal{AcceptClusterToken: newAcceptClusterToken(pinned, c.Cluster)}
-	record, isDisqualified := st.pin.lookUpBlockedFailoverTarget(c.Cluster)
+
 	switch {
 	case st.pin.PreviousCluster != nil && c.isSameAs(*st.pin.PreviousCluster):
 		refusal.Reason = RefusalPrevious
-	case isDisqualified:
-		refusal.Reason, refusal.RevisionWhenBlocked = record.Reason, record.RevisionWhenBlocked
-	case reasonToAllowSwitch(c.Cluster, pinned) == "":
-		refusal.Reason, refusal.RevisionWhenBlocked = RefusalUnrelated, c.Revision
-	case !c.hasLeader:
-		refusal.Reason = RefusalNoLeader
-	case st.pin.mayHaveLiveVoter(in):
-		refusal.Reason = RefusalPinnedActive
+	case st.pin.rejects(c.Cluster) || reasonToAllowSwitch(c.Cluster, pinned) == "":
+		refusal.Reason = RefusalRejected
+	case !c.hasLeader || st.pin.mayHaveLiveVoter(in):
+		refusal.Reason = RefusalWaiting
 	}
 	return refusal
 }
@@ -467,46 +367,6 @@ func (st clusterSelectionState) switchRefusalFor(c candidateCluster, in clusterS
 // been taken over.
 func (p ClusterPin) mayHaveLiveVoter(in clusterSelectionInput) bool {
 	return slices.ContainsFunc(in.statuses, func(s EndpointStatus) bool {
-		return !p.IsForeign(s) && !s.IsLoop && !s.IsLearner && s.UnreachableFor < in.switchGracePeriod
+		return !p.IsForeign(s) && !s.IsLoop && !s.IsLearner && s.SilentFor < in.switchGracePeriod
 	})
-}
-
-// suggestEndpointsFlag returns a value for --endpoints that includes the voters
-// of p's cluster that respond only at addresses that are not configured, and so
-// receive no clients. It returns nil if there are no such voters.
-func (p ClusterPin) suggestEndpointsFlag(in clusterSelectionInput) []endpoint.Endpoint {
-	var usable []EndpointStatus
-	hasUnreachable := false
-	for _, s := range filterEndpoints(in.statuses, func(s EndpointStatus) bool { return s.Configured }) {
-		switch {
-		case s.IsLoadBalancer:
-			// Do not suggest adding voters to --endpoints, because clients may
-			// already reach all of them through this load balancer.
-			return nil
-		case s.isResponding() && p.relationOf(s) == inPinnedCluster:
-			usable = append(usable, s)
-		case !p.IsForeign(s) && s.UnreachableFor < in.switchGracePeriod:
-			// Suggest nothing yet, because the endpoint may still recover within the
-			// grace period.
-			return nil
-		case !s.isResponding():
-			hasUnreachable = true
-		}
-	}
-	if hasUnreachable && len(usable) > 0 {
-		// Suggest nothing, because clients are being served, and the suggested list
-		// would omit a member that is merely down.
-		return nil
-	}
-
-	numConfigured := len(usable)
-	for _, s := range p.votersReportingLeader(in.responding) {
-		if !s.Configured && !slices.Contains(memberIDs(usable), uint64(s.MemberID)) {
-			usable = append(usable, s)
-		}
-	}
-	if len(usable) == numConfigured {
-		return nil
-	}
-	return endpointsOf(usable)
 }

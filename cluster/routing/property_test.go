@@ -17,8 +17,8 @@ import (
 
 var numSeeds = flag.Uint64("seeds", 0, "number of seeds for each property test, instead of its default")
 
-// Under random member faults, clients are drained only for a lasting reason
-// that is reported, never from the last usable member, and not repeatedly within
+// Under random member faults, clients are drained only for a lasting reason,
+// never from the last usable member, and not repeatedly within
 // a short time. They never write to a foreign cluster.
 //
 // This also holds for two Parallax instances with different views, such as when
@@ -30,7 +30,7 @@ func TestRouter_PropertyDrainsOnlyWithCause(t *testing.T) {
 		base := newScenario()
 		for i := range quorum.MemberID(3) {
 			server := base.serverAt(fmt.Sprint("m", i+1))
-			server.Configured, server.Probed = true, true
+			server.Configured, server.wasProbed = true, true
 			server.IsLocal = i == 0 && rng.IntN(2) == 0
 			server.ClusterID, server.MemberID = 'A', i+1
 			server.Voters = []Voter{{ID: 1}, {ID: 2}, {ID: 3}}
@@ -68,16 +68,17 @@ func injectRandomMemberFault(rng *rand.Rand, s *scenario) {
 	case 0:
 		server.downSince = s.now
 	case 1:
-		server.leaderlessSince = s.now
+		server.IsLeaderless = true
 	case 2:
-		server.IsSlow = !server.IsSlow
+		server.isSlow = !server.isSlow
 	case 3:
 		server.isStalled = !server.isStalled
 	case 4:
-		server.MayHaveRestarted = !server.MayHaveRestarted
+		server.IsDisconnected = !server.IsDisconnected
 	case 5: // the member is wiped and bootstraps a new cluster
 		if server == s.servers[2] && server.isUp() {
 			server.ClusterID, server.Voters, server.Revision = 'B', []Voter{{ID: 3}}, 1
+			server.reconnect()
 		}
 	case 6: // a write
 		for _, m := range s.servers {
@@ -88,8 +89,8 @@ func injectRandomMemberFault(rng *rand.Rand, s *scenario) {
 			}
 		}
 	case 7: // the member recovers
-		server.downSince, server.leaderlessSince = time.Time{}, time.Time{}
-		server.IsSlow, server.isStalled, server.MayHaveRestarted = false, false, false
+		server.downSince, server.IsLeaderless = time.Time{}, false
+		server.isSlow, server.isStalled, server.IsDisconnected = false, false, false
 		server.ClusterID, server.Voters = 'A', []Voter{{ID: 1}, {ID: 2}, {ID: 3}}
 	}
 }
@@ -159,17 +160,8 @@ func (p *proxyInstance) updateAndCheck() string {
 		if violation := p.checkEndpoint(server, prev, decision); violation != "" {
 			return server.String() + " " + violation
 		}
-		ep := server.Endpoint
-		isNewlyRemoved := isDrainedOrExcluded(decision, ep) && !isDrainedOrExcluded(prev, ep)
-		if isNewlyRemoved && !p.exclusions[ep].wasReasonListedInNewDrains {
-			return ep.String() + " is drained without being reported"
-		}
 	}
 	return ""
-}
-
-func isDrainedOrExcluded(decision Decision, ep endpoint.Endpoint) bool {
-	return slices.Contains(decision.Draining, ep) || slices.Contains(decision.Excluded, ep)
 }
 
 // checkEndpoint checks how decision treats one server, and records when the
@@ -201,10 +193,12 @@ func (p *proxyInstance) checkEndpoint(server *fakeServer, prev, decision Decisio
 	// A new divergence is drained at once, even if the member has only just
 	// recovered from an unrelated fault.
 	isNewDivergence := reason == ReasonDivergent && p.lastDrainReason[ep] != ReasonDivergent
+	isUsable := func(other *fakeServer) bool { return p.exclusions[other.Endpoint].Reason <= ReasonRecovering }
+	run := p.probeRuns[ep]
 	switch {
-	case len(decision.Exclusions) == len(p.servers):
-		return "is drained although no endpoint is in rotation"
-	case reason == ReasonSlow || reason == ReasonLagging || reason == ReasonRestarted:
+	case !slices.ContainsFunc(p.servers, isUsable):
+		return "is drained although no endpoint is usable"
+	case reason != ReasonDivergent && (!run.isFailing || p.now.Sub(run.since) < 2*time.Second):
 		return "is drained for the transient reason " + reason.String()
 	case !isNewDivergence && p.lastInRotationAt[ep].After(p.lastDrainedAt[ep]) &&
 		p.now.Sub(p.lastDrainedAt[ep]) < 5*time.Second:
@@ -228,7 +222,7 @@ func TestRouter_PropertyClientsStayWithPinnedCluster(t *testing.T) {
 		sim := &membershipSimulation{scenario: newScenario(), isForeign: map[*fakeServer]bool{}, revision: 1000}
 		for i := range 5 {
 			server := sim.serverAt(fmt.Sprint("m", i+1))
-			server.Configured, server.Probed = true, true
+			server.Configured, server.wasProbed = true, true
 			server.downSince = sim.now
 			sim.configured = append(sim.configured, server.Endpoint)
 		}
@@ -237,7 +231,7 @@ func TestRouter_PropertyClientsStayWithPinnedCluster(t *testing.T) {
 		}
 
 		unrelated := sim.serverAt("localhost")
-		unrelated.Probed = true
+		unrelated.wasProbed = true
 		unrelated.ClusterID, unrelated.MemberID = 'X', 99
 		unrelated.Voters = []Voter{{ID: 99}}
 		unrelated.Revision = 5000
@@ -311,7 +305,7 @@ func (sim *membershipSimulation) addVoter(server *fakeServer) {
 	sim.lastMemberID++
 	sim.voterIDs = append(sim.voterIDs, sim.lastMemberID)
 	server.ClusterID, server.MemberID = 'A', sim.lastMemberID
-	server.ProbeConnEpoch++
+	server.reconnect()
 	server.downSince = time.Time{}
 	delete(sim.isForeign, server)
 	sim.replicateWrite()
@@ -332,9 +326,9 @@ func (sim *membershipSimulation) replicateWrite() {
 			server.CommitIndex += 2
 		case !sim.isVoter(server) || !server.isUp():
 		case !hasLeader:
-			server.leaderlessSince = sim.now
+			server.IsLeaderless = true
 		default:
-			server.leaderlessSince = time.Time{}
+			server.IsLeaderless = false
 			server.Revision = sim.revision
 			server.CommitIndex, server.AppliedIndex = uint64(sim.revision), uint64(sim.revision)
 			server.Voters = nil
@@ -415,11 +409,11 @@ func (sim *membershipSimulation) startAllServers() {
 func (sim *membershipSimulation) restoreSeparately(rng *rand.Rand, server *fakeServer) {
 	sim.hasUnobservedRestore = true
 	sim.isForeign[server] = true
-	server.downSince, server.leaderlessSince = time.Time{}, time.Time{}
+	server.downSince, server.IsLeaderless = time.Time{}, false
 	server.Voters = []Voter{{ID: uint64(server.MemberID)}}
 	server.Revision = rng.Int64N(sim.revision)
 	server.CommitIndex, server.AppliedIndex = 5, 5
-	server.ProbeConnEpoch++
+	server.reconnect()
 	if rng.IntN(2) == 0 {
 		server.ClusterID = 'B'
 	}
@@ -451,8 +445,10 @@ func (sim *membershipSimulation) updateAndCheck(p *proxyInstance) string {
 		}
 	}
 	for _, server := range sim.servers {
-		if isHealthy && sim.isVoter(server) && !slices.Contains(decision.Priority[0], server.Endpoint) {
-			return server.String() + " is a voter of a healthy cluster, but is not in rotation"
+		isRecovering := p.exclusions[server.Endpoint].Reason == ReasonRecovering
+		isPreferred := len(decision.Priority) > 0 && slices.Contains(decision.Priority[0], server.Endpoint)
+		if isHealthy && !isRecovering && sim.isVoter(server) != isPreferred {
+			return server.String() + " must be in rotation exactly if it is a voter of the healthy cluster"
 		}
 	}
 	return ""
@@ -465,17 +461,20 @@ func TestRouter_RoutesOnlyToConfiguredEndpoints(t *testing.T) {
 	voters := []Voter{{ID: 1}, {ID: 2}, {ID: 3}}
 	member := func(id quorum.MemberID, configured bool) EndpointStatus {
 		return EndpointStatus{
-			Endpoint:   httpEndpoint(fmt.Sprint("m", id)),
-			Configured: configured,
-			Probed:     true,
-			ClusterID:  'A',
-			MemberID:   id,
-			Voters:     voters,
+			Endpoint:     httpEndpoint(fmt.Sprint("m", id)),
+			Configured:   configured,
+			PassedProbes: 1,
+			IsCurrent:    true,
+			ClusterID:    'A',
+			MemberID:     id,
+			Voters:       voters,
 		}
 	}
 	for _, unreachableFor := range []time.Duration{0, time.Minute} {
 		m1 := member(1, true)
-		m1.UnreachableFor = unreachableFor
+		if unreachableFor > 0 {
+			m1.SilentFor, m1.FailedProbes, m1.PassedProbes, m1.IsCurrent = unreachableFor, 60, 0, false
+		}
 		decision := new(Router).Update(time.Unix(1e9, 0), []EndpointStatus{m1, member(2, false), member(3, false)}, nil)
 		if got := slices.Concat(decision.Priority...); !slices.Equal(got, []endpoint.Endpoint{httpEndpoint("m1")}) {
 			t.Errorf("m1 unreachable for %v: clients are routed to %v, want only m1", unreachableFor, got)

@@ -36,10 +36,15 @@
 // ago, and has not diverged from the majority. Any other configured endpoint
 // has an [Exclusion]. Depending on the reason, it is then used only as a
 // fallback, has its clients drained, or receives no clients at all.
+//
+// Three failed probes drain a member, or two if it is stalled, provided that a peer
+// has passed three: if the whole cluster is slow, moving clients only adds load. The
+// member returns once it has been stable, which takes longer each time.
 package routing
 
 import (
 	"cmp"
+	"maps"
 	"slices"
 	"time"
 
@@ -61,45 +66,46 @@ type EndpointStatus struct {
 	// client may then reach a different member than the probes do.
 	IsLoadBalancer bool
 
-	// Probed reports whether at least one probe has finished.
-	Probed bool
-	// UnreachableFor is how long the endpoint has not responded in any way, or
-	// zero if it is responding.
-	UnreachableFor time.Duration
-	// IsSlow reports whether the endpoint responds to health checks but does not
-	// respond to Status in time.
-	IsSlow bool
-	// IsStalled reports whether the endpoint is slow while the other endpoints
-	// respond promptly, as it is during a defragmentation. It implies IsSlow.
-	IsStalled bool
-	// IsNotServing reports whether the health check returns NOT_SERVING.
-	IsNotServing bool
-	// StatusRejected reports whether the endpoint is alive, but Status returned
-	// an error or the TLS handshake was rejected.
-	StatusRejected bool
-	// MayHaveRestarted reports whether the probe connection has ended since the
-	// endpoint last responded.
-	MayHaveRestarted bool
-	// ProbeConnEpoch identifies the probe connection, so that a restart of the
-	// member can be ruled out: two responses with the same nonzero epoch come from
-	// the same etcd process.
-	ProbeConnEpoch uint64
+	// FailedProbes and PassedProbes count the latest probes in a row, so at least one
+	// is zero. A probe fails if the endpoint is unreachable, stalled or not serving, or
+	// has no leader.
+	FailedProbes, PassedProbes int
+	// SilentFor is how long the endpoint has not responded in any way.
+	SilentFor time.Duration
+	// StatusRejected reports whether the endpoint is alive, but Status returned an
+	// error or the TLS handshake was rejected.
+	StatusRejected          bool
+	IsLearner, IsLeaderless bool
 
 	// The remaining fields describe the last successful response. ClusterID is
 	// zero if there has been none.
-	ClusterID                 uint64
-	MemberID                  quorum.MemberID
-	Voters                    []Voter // from the member's own list; nil if unknown
-	IsInClonedCluster         bool    // whether its cluster is a separate copy with the same IDs
-	IsLearner                 bool
-	LeaderlessFor             time.Duration // how long the member has reported having no leader
+	ClusterID         uint64
+	MemberID          quorum.MemberID
+	Voters            []Voter // from the member's own list; nil if unknown
+	IsInClonedCluster bool    // whether its cluster is a separate copy with the same IDs
+
 	CommitIndex, AppliedIndex uint64
 	Revision                  int64
 
-	// hasSnapshotRestoreProof reports whether a response on the current probe
-	// connection has proved that the cluster was restored from a snapshot. It is
-	// set by [clusterSelectionState.markSnapshotRestoredMembers].
-	hasSnapshotRestoreProof bool
+	// ConnectedAt is when the connection of that response was opened. While it stays
+	// the same, the member has not restarted.
+	ConnectedAt time.Time
+	// IsDisconnected is set once that connection has ended.
+	IsDisconnected bool
+	// IsCurrent is set while the member goes on responding on that connection.
+	IsCurrent bool
+	// WasRestored is set if a response on that connection has satisfied [ProvesRestore].
+	WasRestored bool
+}
+
+// keepsFailing reports whether enough probes have failed for a drain. One less suffices
+// if the member is reachable and has a leader, as during a defragmentation, because
+// neither a lost packet nor an election explains that.
+func (s EndpointStatus) keepsFailing() bool {
+	if s.SilentFor == 0 && !s.IsLeaderless {
+		return s.FailedProbes >= probesToDrain-1
+	}
+	return s.FailedProbes >= probesToDrain
 }
 
 // An ExclusionReason explains why an endpoint is out of rotation, meaning that
@@ -111,6 +117,9 @@ const (
 	// ReasonNone means that the endpoint is in rotation: it is healthy, and
 	// receives clients normally.
 	ReasonNone ExclusionReason = iota
+	// ReasonRecovering means that the member was drained, and has not been stable for
+	// long enough since.
+	ReasonRecovering
 	// ReasonUnidentified means that the endpoint has not been confirmed as a
 	// member of the cluster that clients are routed to, or that it rejects Status
 	// requests.
@@ -120,24 +129,11 @@ const (
 	ReasonLagging
 	// ReasonDivergent means that the member has diverged from the majority.
 	ReasonDivergent
-	// ReasonRestarted means that the probe connection has ended. The member may
-	// have lost its data, and has to be probed again.
-	ReasonRestarted
-	// ReasonSlow means that the member is alive but does not respond to Status.
-	ReasonSlow
-	// ReasonStalled means that the member is alive, and is the only one that
-	// does not respond to Status.
-	ReasonStalled
-	// ReasonNotServing means that the member's health check returns NOT_SERVING.
-	ReasonNotServing
-	// ReasonUnreachable means that the endpoint does not respond at all.
-	ReasonUnreachable
-	// ReasonNoLeader means that the member reports that it has no leader.
-	ReasonNoLeader
-	// ReasonLearner means that the member is a learner.
-	ReasonLearner
-	// ReasonRemoved means that the member is not in the cluster's member list.
-	ReasonRemoved
+	// ReasonUnhealthy means that probes fail, or that the connection has ended and the
+	// member may have lost its data.
+	ReasonUnhealthy
+	// ReasonNotVoter means that the member is a learner, or has been removed.
+	ReasonNotVoter
 	// ReasonLoop means that the endpoint points back at this Parallax instance.
 	ReasonLoop
 	// ReasonForeignCluster means that the endpoint belongs to another cluster,
@@ -148,17 +144,12 @@ const (
 // reasonStrings holds the metric label of each reason.
 var reasonStrings = [...]string{
 	ReasonNone:           "none",
+	ReasonRecovering:     "recovering",
 	ReasonUnidentified:   "unidentified",
 	ReasonLagging:        "lagging",
 	ReasonDivergent:      "divergent",
-	ReasonRestarted:      "restarted",
-	ReasonSlow:           "slow",
-	ReasonStalled:        "stalled",
-	ReasonNotServing:     "not_serving",
-	ReasonUnreachable:    "unreachable",
-	ReasonNoLeader:       "no_leader",
-	ReasonLearner:        "learner",
-	ReasonRemoved:        "removed",
+	ReasonUnhealthy:      "unhealthy",
+	ReasonNotVoter:       "not_voter",
 	ReasonLoop:           "loop",
 	ReasonForeignCluster: "foreign_cluster",
 }
@@ -166,7 +157,7 @@ var reasonStrings = [...]string{
 // ExclusionReasons returns all reasons except [ReasonNone].
 func ExclusionReasons() []ExclusionReason {
 	var reasons []ExclusionReason
-	for r := ReasonUnidentified; r <= ReasonForeignCluster; r++ {
+	for r := ReasonNone + 1; r <= ReasonForeignCluster; r++ {
 		reasons = append(reasons, r)
 	}
 	return reasons
@@ -179,8 +170,8 @@ func (r ExclusionReason) String() string { return reasonStrings[r] }
 // that it receives new clients only as a fallback, or not at all.
 type Exclusion struct {
 	Endpoint endpoint.Endpoint
-	MemberID quorum.MemberID // zero if unknown
-	Reason   ExclusionReason
+
+	Reason ExclusionReason
 	// Since is when Reason began to apply.
 	Since time.Time
 	// DrainClients reports whether existing client connections to the endpoint
@@ -192,6 +183,9 @@ type Exclusion struct {
 	// cluster. It is set only while a voter responds there whose cluster is not
 	// the one that clients are routed to.
 	ClusterSwitchRefusal ClusterSwitchRefusal
+
+	// drainIndex is the commit index of the cluster when the drain began.
+	drainIndex uint64
 }
 
 // A Decision is the result of [Router.Update].
@@ -200,29 +194,14 @@ type Decision struct {
 	// Exclusions describes the configured endpoints that receive new clients only
 	// as a fallback, or not at all.
 	Exclusions []Exclusion
-	// ServedCluster describes the cluster that clients are routed to. Its ID is
-	// zero if none has been chosen yet.
-	ServedCluster Cluster
-	// LineageID is the [ClusterPin.LineageID] of ServedCluster. It stays the same
-	// when clients are switched to a cluster that was restored from a snapshot or
-	// that continues the old one's data, and changes with any other switch.
-	LineageID int64
-	// SuggestedEndpointsFlag is a value for --endpoints that adds the voters of
-	// ServedCluster that respond only at addresses that are not configured. It is
-	// nil if there are none.
-	SuggestedEndpointsFlag []endpoint.Endpoint
-
-	// The remaining fields describe what has changed since the previous decision.
-
-	// ClusterSwitch is non-nil if clients are now routed to a different cluster.
+	// Pin identifies the cluster that clients are routed to. Its ClusterID is zero if
+	// none has been chosen yet.
+	Pin ClusterPin
+	// ClusterSwitch is set if that has changed since the previous decision.
 	ClusterSwitch *ClusterSwitch
-	// NewDrains holds the exclusions of the endpoints whose clients have just
-	// begun to be drained or refused, or are now drained or refused for a
-	// different reason.
-	NewDrains []Exclusion
-	// BackInRotation holds the endpoints that were drained earlier, and now
-	// receive clients normally again.
-	BackInRotation []endpoint.Endpoint
+	// IsBlind is set while the members refuse the probes, so that clients are routed
+	// by the health checks alone.
+	IsBlind bool
 }
 
 // maxLagSeconds is how long a member may take to apply a committed entry before
@@ -230,14 +209,19 @@ type Decision struct {
 // slow disk causes more lag than this.
 const maxLagSeconds = 10
 
-// Clients are drained from a member only after it has been unreachable, without
-// a leader, or missing from the member list for this long. A leader election
-// takes less time, and so does the propagation of a new member to all member
-// lists.
 const (
+	// probesToDrain outlasts a leader election.
+	probesToDrain = 3
+	// A drained member must pass minProbesToReturn probes in a row, and three times as
+	// many after each further drain. probesToForgive in a row clear its record.
+	minProbesToReturn = 5
+	maxProbesToReturn = 300
+	probesToForgive   = 600
+
+	// unreachableGraceSeconds is how long a silent member may still be running.
 	unreachableGraceSeconds = 10
-	leaderlessGraceSeconds  = 5
-	removedGraceSeconds     = 3
+	// removedGraceSeconds lets a new member appear in all member lists.
+	removedGraceSeconds = 3
 )
 
 // A Router computes routing decisions from successive probe results. The zero
@@ -257,7 +241,8 @@ type Router struct {
 
 	// exclusions has an entry for each configured endpoint that the latest Update
 	// did not consider fit to receive clients normally.
-	exclusions map[endpoint.Endpoint]exclusionState
+	exclusions map[endpoint.Endpoint]Exclusion
+	penalties  map[endpoint.Endpoint]penalty
 	// commitHistory holds recent values of the cluster's commit index, which are
 	// used to detect lagging members. It is sorted by time and has at most one
 	// sample per second. It keeps only one sample that is older than
@@ -270,19 +255,24 @@ type Router struct {
 	clusterSelectionState clusterSelectionState
 }
 
-// exclusionState is what a Router retains between updates about an endpoint
-// that has an [Exclusion].
-type exclusionState struct {
-	Exclusion
-	clusterCommitAtDrainStart uint64 // the cluster's commit index when draining started
-	// wasReasonListedInNewDrains is true once [Decision.NewDrains] has announced
-	// that the endpoint's clients are drained for the current Reason, so that the
-	// announcement is not repeated.
-	wasReasonListedInNewDrains bool
-	// wasListedInNewDrains is true once [Decision.NewDrains] has announced that the
-	// endpoint's clients are drained, even if Reason has changed since. The
-	// endpoint's recovery is then announced too.
-	wasListedInNewDrains bool
+// A penalty keeps a member that fails intermittently from taking clients back.
+type penalty struct {
+	probesToReturn int
+	isActive       bool
+}
+
+// next returns the penalty after a probe. A member that is merely restarting had no
+// clients to drain, and gets none.
+func (p penalty) next(s EndpointStatus, isDrained bool) penalty {
+	switch {
+	case isDrained && !p.isActive && !s.IsDisconnected && s.ClusterID != 0:
+		return penalty{min(max(3*p.probesToReturn, minProbesToReturn), maxProbesToReturn), true}
+	case s.PassedProbes >= probesToForgive:
+		return penalty{}
+	case s.PassedProbes >= p.probesToReturn:
+		p.isActive = false
+	}
+	return p
 }
 
 // A commitSample is the cluster's commit index at one time.
@@ -314,78 +304,65 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 	r.Pin = r.clusterSelectionState.pin
 	r.Pin.DivergentIDs = divergentIDs
 
-	decision := Decision{
-		ServedCluster:          r.Pin.Cluster(),
-		LineageID:              r.Pin.LineageID,
-		SuggestedEndpointsFlag: r.Pin.suggestEndpointsFlag(input),
-		ClusterSwitch:          outcome.clusterSwitch,
-	}
 	minAppliedIndex := r.recordCommitIndex(now, statuses)
 	configured := filterEndpoints(statuses, func(s EndpointStatus) bool { return s.Configured })
+	r.updateExclusions(now, configured, minAppliedIndex)
 
-	// Clients that are moved to another member should not see older data than
-	// before. drainIndex is the highest commit index at which a current drain
-	// began. Clients are drained only if a member has applied that index, and such
-	// members are preferred.
-	var drainIndex uint64
-	exclusions := map[endpoint.Endpoint]exclusionState{}
-	for _, s := range configured {
-		reason, drain := r.exclusionReason(now, s, minAppliedIndex)
-		if r.Pin.isDivergent(s) {
-			// A divergent member is drained whatever else is wrong with it.
-			reason, drain = max(reason, ReasonDivergent), true
-		}
-		if reason == ReasonNone {
-			continue
-		}
-		current := Exclusion{
-			Endpoint:             s.Endpoint,
-			MemberID:             s.MemberID,
-			Reason:               reason,
-			Since:                now,
-			DrainClients:         drain,
-			Status:               s,
-			ClusterSwitchRefusal: outcome.refusals[s.Endpoint],
-		}
-		state := r.exclusions[s.Endpoint].updatedWith(current, r.latestCommitIndex())
-		exclusions[s.Endpoint] = state
-		if drain {
-			drainIndex = max(drainIndex, state.clusterCommitAtDrainStart)
-		}
-	}
-	// The commit index decreases if the cluster is restored from a backup.
-	drainIndex = min(drainIndex, r.latestCommitIndex())
-	prevExclusions := r.exclusions
-	r.exclusions = exclusions
-
+	decision := Decision{Pin: r.Pin, ClusterSwitch: outcome.clusterSwitch}
+	decision.IsBlind = input.anyConfiguredEndpoint(func(s EndpointStatus) bool { return s.StatusRejected }) &&
+		!input.anyConfiguredEndpoint(func(s EndpointStatus) bool {
+			return !s.isProbed() || s.isResponding() && !r.Pin.IsForeign(s)
+		})
 	var hasDrainTarget bool
-	decision.Priority, hasDrainTarget = r.groupByPriority(configured, drainIndex)
-
+	decision.Priority, hasDrainTarget = r.groupByPriority(configured)
 	for _, s := range configured {
-		state, excluded := r.exclusions[s.Endpoint]
-		if !excluded {
-			if prevExclusions[s.Endpoint].wasListedInNewDrains {
-				decision.BackInRotation = append(decision.BackInRotation, s.Endpoint)
-			}
-			continue
-		}
-
+		e, isExcluded := r.exclusions[s.Endpoint]
 		switch {
-		case state.Reason >= ReasonLoop:
+		case !isExcluded:
+			continue
+		case e.Reason >= ReasonLoop:
 			decision.Excluded = append(decision.Excluded, s.Endpoint)
-		case state.DrainClients && hasDrainTarget:
+		case e.DrainClients && hasDrainTarget:
 			decision.Draining = append(decision.Draining, s.Endpoint)
+			if s.keepsFailing() {
+				decision.DrainAtOnce = append(decision.DrainAtOnce, s.Endpoint)
+			}
 		default:
-			state.DrainClients = false
+			e.DrainClients = false
 		}
-		if state.DrainClients && !state.wasReasonListedInNewDrains {
-			decision.NewDrains = append(decision.NewDrains, state.Exclusion)
-			state.wasReasonListedInNewDrains, state.wasListedInNewDrains = true, true
-			r.exclusions[s.Endpoint] = state
-		}
-		decision.Exclusions = append(decision.Exclusions, state.Exclusion)
+		e.ClusterSwitchRefusal = outcome.refusals[s.Endpoint]
+		decision.Exclusions = append(decision.Exclusions, e)
 	}
 	return decision
+}
+
+// updateExclusions replaces r.exclusions and r.penalties.
+func (r *Router) updateExclusions(now time.Time, configured []EndpointStatus, minAppliedIndex uint64) {
+	hasSteadyMember := slices.ContainsFunc(configured, func(s EndpointStatus) bool {
+		return s.PassedProbes >= probesToDrain && !s.IsLearner && !s.IsLoop && !r.Pin.IsForeign(s)
+	})
+	exclusions, penalties := map[endpoint.Endpoint]Exclusion{}, map[endpoint.Endpoint]penalty{}
+	for _, s := range configured {
+		// The clients of a load balancer may be connected to other members.
+		isFailing := s.keepsFailing() && hasSteadyMember && !s.IsLoadBalancer
+		penalties[s.Endpoint] = r.penalties[s.Endpoint].next(s, isFailing)
+
+		e := Exclusion{Endpoint: s.Endpoint, Status: s, Since: now, drainIndex: r.latestCommitIndex()}
+		e.Reason = r.exclusionReason(s, minAppliedIndex, penalties[s.Endpoint].isActive)
+		prev := r.exclusions[s.Endpoint]
+		if e.Reason == prev.Reason {
+			e.Since = prev.Since
+		}
+		if prev.DrainClients {
+			e.drainIndex = min(e.drainIndex, prev.drainIndex) // a restore lowers the index
+		}
+		isNoVoter := s.IsLearner || e.Reason == ReasonNotVoter && now.Sub(e.Since) >= r.seconds(removedGraceSeconds)
+		e.DrainClients = isFailing || isNoVoter && !s.IsLoadBalancer || e.Reason >= ReasonLoop || r.Pin.isDivergent(s)
+		if e.Reason != ReasonNone {
+			exclusions[s.Endpoint] = e
+		}
+	}
+	r.exclusions, r.penalties = exclusions, penalties
 }
 
 // pinOrBestCandidate returns r.Pin or, while the first probes are still running
@@ -405,117 +382,66 @@ func (r *Router) ClusterID() uint64 {
 	return cmp.Or(r.Pin.ClusterID, r.clusterSelectionState.bestCandidate.ID)
 }
 
-// groupByPriority groups the endpoints that may receive new connections, from
-// most to least preferred. Healthy endpoints that have applied the raft index
-// drainIndex come first, local ones before remote ones. Drained clients can be
-// moved to those endpoints, and hasDrainTarget reports whether there are any.
-// The others follow as fallbacks, ordered by exclusion reason. Endpoints that
-// point back at this Parallax instance or belong to another cluster are
-// omitted.
-func (r *Router) groupByPriority(
-	configured []EndpointStatus, drainIndex uint64,
-) (groups [][]endpoint.Endpoint, hasDrainTarget bool) {
-	const (
-		localGroup         = 0
-		remoteGroup        = 1
-		firstFallbackGroup = 2
-	)
-	groups = make([][]endpoint.Endpoint, len(reasonStrings)+1)
-	// If the members refuse the probes, no endpoint can be identified, so none is
-	// in rotation. In that case, the loop accepts an endpoint that is alive but
-	// rejects Status as a target for drained clients.
+// groupByPriority groups the endpoints that may receive new connections, from most
+// to least preferred: local ones in rotation, remote ones, and then the fallbacks by
+// their reason. hasDrainTarget reports whether drained clients have a place to go.
+func (r *Router) groupByPriority(configured []EndpointStatus) (groups [][]endpoint.Endpoint, hasDrainTarget bool) {
+	// Clients that are moved should not see older data than before.
+	var drainIndex uint64
+	for _, e := range r.exclusions {
+		if e.DrainClients {
+			drainIndex = max(drainIndex, e.drainIndex)
+		}
+	}
+
+	const localRank, remoteRank = -2, -1
+	byRank := map[int][]endpoint.Endpoint{}
 	anyInRotation := len(r.exclusions) < len(configured)
 	for _, s := range configured {
-		reason := r.exclusions[s.Endpoint].Reason
-		if reason >= ReasonLoop {
+		reason, isCaughtUp := r.exclusions[s.Endpoint].Reason, s.AppliedIndex >= drainIndex
+		rank := 2 * int(reason)
+		switch {
+		case reason >= ReasonLoop:
 			continue
+		case reason == ReasonNone && isCaughtUp && s.IsLocal:
+			rank, hasDrainTarget = localRank, true
+		case reason == ReasonNone && isCaughtUp:
+			rank, hasDrainTarget = remoteRank, true
+		case reason == ReasonRecovering && isCaughtUp, reason == ReasonUnidentified && s.StatusRejected:
+			hasDrainTarget = hasDrainTarget || !anyInRotation
+		case reason == ReasonUnhealthy && (s.SilentFor > 0 || s.IsDisconnected || r.Pin.isDivergent(s)):
+			rank++ // during an election, all are unhealthy, but these are still worse
 		}
-		group := firstFallbackGroup + int(reason)
-		if reason == ReasonNone && s.AppliedIndex >= drainIndex {
-			hasDrainTarget = true
-			group = remoteGroup
-			if s.IsLocal {
-				group = localGroup
-			}
-		}
-		if reason == ReasonUnidentified && s.StatusRejected && !anyInRotation {
-			hasDrainTarget = true
-		}
-		groups[group] = append(groups[group], s.Endpoint)
+		byRank[rank] = append(byRank[rank], s.Endpoint)
 	}
-	groups = slices.DeleteFunc(groups, func(group []endpoint.Endpoint) bool { return len(group) == 0 })
+	for _, rank := range slices.Sorted(maps.Keys(byRank)) {
+		groups = append(groups, byRank[rank])
+	}
 	return groups, hasDrainTarget
 }
 
-// updatedWith returns s updated with current, the endpoint's latest exclusion.
-// commitIndex is the cluster's commit index, which is saved if a drain may
-// begin now. [Exclusion.Since] is kept as long as the reason stays the same.
-func (s exclusionState) updatedWith(current Exclusion, commitIndex uint64) exclusionState {
-	if s.Reason != current.Reason {
-		return exclusionState{
-			Exclusion:                 current,
-			clusterCommitAtDrainStart: commitIndex,
-			wasListedInNewDrains:      s.wasListedInNewDrains,
-		}
-	}
-	current.Since = s.Since
-	if current.DrainClients && !s.DrainClients { // the grace period has just ended
-		s.clusterCommitAtDrainStart = commitIndex
-	}
-	refusal, prevRefusal := current.ClusterSwitchRefusal, s.ClusterSwitchRefusal
-	if refusal.Reason != "" &&
-		(refusal.Reason != prevRefusal.Reason || refusal.AcceptClusterToken != prevRefusal.AcceptClusterToken) {
-		// The endpoint is drained because it belongs to another cluster. Report the
-		// drain again, because the reason for not switching to that cluster or its
-		// --accept-cluster token has changed, and the operator needs different
-		// advice.
-		s.wasReasonListedInNewDrains = false
-	}
-	s.Exclusion = current
-	return s
-}
-
-// exclusionReason returns why the endpoint of s should not receive clients
-// normally, or ReasonNone if it should, and whether its existing clients should
-// be drained. A member is lagging if it has not applied minAppliedIndex.
-//
-// A load balancer is not drained because of the state of one member behind it,
-// since its clients may be connected to other members. The exception is a
-// member that belongs to a cluster other than the one in r.Pin.
-func (r *Router) exclusionReason(
-	now time.Time, s EndpointStatus, minAppliedIndex uint64,
-) (reason ExclusionReason, drain bool) {
-	switch {
+// exclusionReason returns the worst reason that applies to an endpoint. A member is
+// lagging if it has not applied minAppliedIndex.
+func (r *Router) exclusionReason(s EndpointStatus, minAppliedIndex uint64, hasPenalty bool) ExclusionReason {
+	switch relation := r.Pin.relationOf(s); {
 	case s.IsLoop:
-		return ReasonLoop, true
-	case r.Pin.relationOf(s) == inForeignCluster:
-		return ReasonForeignCluster, true
-	case !s.Probed:
-		return ReasonUnidentified, false
-	case s.UnreachableFor > 0:
-		return ReasonUnreachable, s.UnreachableFor >= r.seconds(unreachableGraceSeconds) && !s.IsLoadBalancer
-	case s.IsLearner:
-		return ReasonLearner, !s.IsLoadBalancer
-	case r.Pin.relationOf(s) == notInMemberList:
-		prev := r.exclusions[s.Endpoint]
-		graceExpired := prev.Reason == ReasonRemoved && now.Sub(prev.Since) >= r.seconds(removedGraceSeconds)
-		return ReasonRemoved, graceExpired && !s.IsLoadBalancer
-	case s.LeaderlessFor > 0:
-		return ReasonNoLeader, s.LeaderlessFor >= r.seconds(leaderlessGraceSeconds) && !s.IsLoadBalancer
-	case s.IsNotServing:
-		return ReasonNotServing, !s.IsLoadBalancer
-	case s.IsStalled:
-		return ReasonStalled, !s.IsLoadBalancer
-	case s.IsSlow:
-		return ReasonSlow, false
-	case s.MayHaveRestarted:
-		return ReasonRestarted, false
+		return ReasonLoop
+	case relation == inForeignCluster:
+		return ReasonForeignCluster
+	case s.IsLearner || relation == notInMemberList:
+		return ReasonNotVoter
+	case s.FailedProbes > 1 || s.IsLeaderless || s.IsDisconnected && !s.StatusRejected:
+		return ReasonUnhealthy
+	case r.Pin.isDivergent(s):
+		return ReasonDivergent
 	case s.StatusRejected || r.pinOrBestCandidate().relationOf(s) != inPinnedCluster:
-		return ReasonUnidentified, false
+		return ReasonUnidentified
 	case s.AppliedIndex < minAppliedIndex && !s.IsLoadBalancer:
-		return ReasonLagging, false
+		return ReasonLagging
+	case hasPenalty:
+		return ReasonRecovering
 	}
-	return ReasonNone, false
+	return ReasonNone
 }
 
 // recordCommitIndex stores in r.commitHistory the current commit index of the
@@ -526,7 +452,7 @@ func (r *Router) recordCommitIndex(now time.Time, statuses []EndpointStatus) (pa
 	var index uint64
 	for _, s := range statuses {
 		if r.pinOrBestCandidate().relationOf(s) == inPinnedCluster &&
-			s.UnreachableFor < r.seconds(unreachableGraceSeconds) {
+			s.SilentFor < r.seconds(unreachableGraceSeconds) {
 			index = max(index, s.CommitIndex)
 		}
 	}

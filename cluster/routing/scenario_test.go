@@ -41,7 +41,7 @@ import (
 //	stalled, leaderless, unreachable
 //	               set the condition from now on
 //
-// The output shows the changes with their times, the groups of endpoints in
+// The output shows the switches with their times, the groups of endpoints in
 // order of preference, and the exclusions with their reasons. Run
 // "go test -rewrite" to update it.
 func TestRouter_Scenarios(t *testing.T) {
@@ -53,14 +53,7 @@ func TestRouter_Scenarios(t *testing.T) {
 
 func TestRouter_DrainsDivergentMemberWithOtherProblems(t *testing.T) {
 	for _, condition := range []string{"slow", "rejects-status", "restarted", "unidentified"} {
-		s := newScenario()
-		for id := 1; id <= 3; id++ {
-			server := s.serverAt(fmt.Sprint("m", id))
-			server.Configured = true
-			s.applyObservation(t, server, fmt.Sprintf("A%d/123", id))
-		}
-		s.updateRouter()
-
+		s := newHealthyScenario(t)
 		m3 := s.serverAt("m3")
 		s.applyObservation(t, m3, condition)
 		s.divergentIDs = []quorum.MemberID{3}
@@ -68,6 +61,67 @@ func TestRouter_DrainsDivergentMemberWithOtherProblems(t *testing.T) {
 			t.Errorf("%s: the divergent member is not drained: %+v", condition, decision)
 		}
 	}
+}
+
+// A member with a slow disk stalls again and again. However long it is well in
+// between, it must not keep taking clients only to have them drained.
+func TestRouter_RarelyDrainsIntermittentlyStalledMember(t *testing.T) {
+	for wellSeconds := 1; wellSeconds <= 50; wellSeconds++ {
+		s := newHealthyScenario(t)
+		m3, numDrains, hasClients := s.serverAt("m3"), 0, true
+		for second := range 101 {
+			m3.isSlow = second%(3+wellSeconds) < 3
+			switch decision := s.tick(); {
+			case slices.Contains(decision.Priority[0], m3.Endpoint):
+				hasClients = true
+			case hasClients && slices.Contains(decision.Draining, m3.Endpoint):
+				hasClients = false
+				numDrains++
+			}
+		}
+		if numDrains < 1 || numDrains > 4 {
+			t.Errorf("%d s between stalls: %d drains in 101 s, want 1 to 4", wellSeconds, numDrains)
+		}
+	}
+}
+
+func TestRouter_PenaltyGrowsUpToLimitAndExpires(t *testing.T) {
+	s := newHealthyScenario(t)
+	m3 := s.serverAt("m3")
+	for i, tt := range []struct{ wellSeconds, want int }{
+		{0, 5}, {0, 15}, {500, 45}, {0, 135}, {0, 300}, {0, 300}, {300, 5},
+	} {
+		for second := range tt.wellSeconds + 3 {
+			m3.isSlow = second >= tt.wellSeconds
+			s.tick()
+		}
+		m3.isSlow = false
+		got := 1
+		for got < 1000 && len(s.tick().Exclusions) > 0 {
+			got++
+		}
+		if got != tt.want {
+			t.Errorf("drain %d: the member returned after %d probes, want %d", i+1, got, tt.want)
+		}
+	}
+}
+
+// newHealthyScenario returns a scenario in which m1, m2 and m3 are in rotation.
+func newHealthyScenario(t *testing.T) scenario {
+	s := newScenario()
+	for id := 1; id <= 3; id++ {
+		server := s.serverAt(fmt.Sprint("m", id))
+		server.Configured = true
+		s.applyObservation(t, server, fmt.Sprintf("A%d/123", id))
+	}
+	s.updateRouter()
+	return s
+}
+
+// tick advances the time by a second, and updates the Router.
+func (s *scenario) tick() Decision {
+	s.now = s.now.Add(time.Second)
+	return s.updateRouter()
 }
 
 // A scenario is a Router together with simulated endpoints and a fake clock.
@@ -80,6 +134,13 @@ type scenario struct {
 	// partitionedSince holds the endpoints that are running but cannot be reached
 	// from this Parallax instance.
 	partitionedSince map[endpoint.Endpoint]time.Time
+	probeRuns        map[endpoint.Endpoint]probeRun
+}
+
+// A probeRun is a series of probes, one per second, that all fail or all pass.
+type probeRun struct {
+	isFailing bool
+	since     time.Time
 }
 
 func newScenario() scenario {
@@ -90,10 +151,14 @@ func newScenario() scenario {
 // A fakeServer is the simulated state of the server at one endpoint.
 type fakeServer struct {
 	EndpointStatus
-	isStalled       bool      // it does not apply new writes
-	downSince       time.Time // zero while it is running
-	leaderlessSince time.Time // zero while it has a leader
+	isStalled bool      // it does not apply new writes
+	downSince time.Time // zero while it is running
+	isSlow    bool      // it responds only to the health check
+	wasProbed bool
 }
+
+// reconnect replaces the connection to the server.
+func (f *fakeServer) reconnect() { f.ConnectedAt, f.WasRestored = f.ConnectedAt.Add(1), false }
 
 func (f *fakeServer) isUp() bool { return f.downSince.IsZero() }
 
@@ -135,14 +200,15 @@ func (s *scenario) runCommand(t *testing.T, d *datadriven.TestData) string {
 				s.applyObservation(t, server, word)
 			}
 			if strings.Contains(line, "/") && !slices.Contains(words, "reconfigured") {
-				server.ProbeConnEpoch++
+				server.reconnect()
 			}
 		}
 	case "accept":
 		s.AcceptClusterFlagValue = d.CmdArgs[0].Vals[0]
 		if s.AcceptClusterFlagValue != AcceptAny {
-			exclusion := s.exclusions[httpEndpoint(s.AcceptClusterFlagValue)]
-			s.AcceptClusterFlagValue = exclusion.ClusterSwitchRefusal.AcceptClusterToken
+			exclusions, ep := s.updateRouter().Exclusions, httpEndpoint(s.AcceptClusterFlagValue)
+			i := slices.IndexFunc(exclusions, func(e Exclusion) bool { return e.Endpoint == ep })
+			s.AcceptClusterFlagValue = exclusions[i].ClusterSwitchRefusal.AcceptClusterToken
 		}
 	case "divergent":
 		s.divergentIDs = nil
@@ -177,10 +243,12 @@ func (s *scenario) runCommand(t *testing.T, d *datadriven.TestData) string {
 				server.downSince = server.downSince.Add(durationArg(t, d))
 			}
 		}
+		for ep, run := range s.probeRuns {
+			s.probeRuns[ep] = probeRun{run.isFailing, run.since.Add(durationArg(t, d))}
+		}
 	case "tick":
 		for end := s.now.Add(durationArg(t, d) - time.Second); s.now.Before(end); {
-			s.now = s.now.Add(time.Second)
-			s.writeChanges(&out, s.updateRouter())
+			s.writeSwitch(&out, s.tick())
 		}
 		s.now = s.now.Add(time.Second)
 	}
@@ -199,7 +267,7 @@ func durationArg(t *testing.T, d *datadriven.TestData) time.Duration {
 
 // applyObservation applies one word of an observe command to server.
 func (s *scenario) applyObservation(t *testing.T, server *fakeServer, word string) {
-	server.Probed = true
+	server.wasProbed = true
 	switch word {
 	case "reconfigured": // handled by runCommand
 	case "unidentified":
@@ -217,30 +285,30 @@ func (s *scenario) applyObservation(t *testing.T, server *fakeServer, word strin
 	case "rejects-status":
 		server.StatusRejected = true
 	case "slow":
-		server.IsSlow = true
+		server.isSlow = true
 	case "restarted":
-		server.MayHaveRestarted = true
+		server.IsDisconnected = true
 	case "stalled":
 		server.isStalled = true
 	case "unreachable":
 		server.downSince = s.now
 	case "leaderless":
-		server.leaderlessSince = s.now
+		server.IsLeaderless = true
 	case "from-a-backup":
 		server.CommitIndex, server.AppliedIndex = 5, 5
 	case "healthy":
-		*server = fakeServer{EndpointStatus: EndpointStatus{
-			Endpoint:       server.Endpoint,
-			Configured:     server.Configured,
-			IsLocal:        server.IsLocal,
-			Probed:         true,
-			ProbeConnEpoch: server.ProbeConnEpoch,
-			ClusterID:      server.ClusterID,
-			MemberID:       server.MemberID,
-			Voters:         server.Voters,
-			Revision:       server.Revision,
-			CommitIndex:    server.CommitIndex,
-			AppliedIndex:   server.AppliedIndex,
+		*server = fakeServer{wasProbed: true, EndpointStatus: EndpointStatus{
+			Endpoint:     server.Endpoint,
+			Configured:   server.Configured,
+			IsLocal:      server.IsLocal,
+			ConnectedAt:  server.ConnectedAt,
+			WasRestored:  server.WasRestored,
+			ClusterID:    server.ClusterID,
+			MemberID:     server.MemberID,
+			Voters:       server.Voters,
+			Revision:     server.Revision,
+			CommitIndex:  server.CommitIndex,
+			AppliedIndex: server.AppliedIndex,
 		}}
 	default:
 		server.setRevisionOrIdentity(t, word)
@@ -275,33 +343,54 @@ func (f *fakeServer) setRevisionOrIdentity(t *testing.T, word string) {
 func (s *scenario) updateRouter() Decision {
 	var statuses []EndpointStatus
 	for _, server := range s.servers {
-		status := server.EndpointStatus
-		if since, ok := s.partitionedSince[server.Endpoint]; ok {
-			status.UnreachableFor = max(s.now.Sub(since), time.Nanosecond)
-		}
-		if !server.isUp() {
-			status.UnreachableFor = max(s.now.Sub(server.downSince), status.UnreachableFor, time.Nanosecond)
-		}
-		if !server.leaderlessSince.IsZero() {
-			status.LeaderlessFor = max(s.now.Sub(server.leaderlessSince), time.Nanosecond)
-		}
-		statuses = append(statuses, status)
+		statuses = append(statuses, s.probe(server))
 	}
 	return s.Update(s.now, statuses, s.divergentIDs)
 }
 
-// writeChanges writes what has changed since the previous decision.
-func (s *scenario) writeChanges(out *strings.Builder, decision Decision) {
+// probe returns what package cluster would report about server.
+func (s *scenario) probe(server *fakeServer) EndpointStatus {
+	server.WasRestored = server.WasRestored || ProvesRestore(server.Revision, server.CommitIndex)
+	status := server.EndpointStatus
+	if !server.wasProbed {
+		return status
+	}
+	if since, ok := s.partitionedSince[server.Endpoint]; ok {
+		status.SilentFor = max(s.now.Sub(since), time.Nanosecond)
+	}
+	if !server.isUp() {
+		status.SilentFor = max(s.now.Sub(server.downSince), status.SilentFor, time.Nanosecond)
+		status.IsDisconnected = true
+	}
+	isMissing := status.SilentFor > 0 || server.isSlow
+	status.StatusRejected = status.StatusRejected && !isMissing
+	status.IsCurrent = !isMissing && !status.IsDisconnected && !status.StatusRejected
+
+	if s.probeRuns == nil {
+		s.probeRuns = map[endpoint.Endpoint]probeRun{}
+	}
+	run, ok := s.probeRuns[server.Endpoint]
+	if isFailing := isMissing || status.IsLeaderless; !ok || isFailing != run.isFailing {
+		run = probeRun{isFailing, s.now}
+		s.probeRuns[server.Endpoint] = run
+	}
+	switch n := 1 + int(s.now.Sub(run.since)/time.Second); {
+	case isMissing:
+		status.FailedProbes = max(n, 2) // a single miss has no effect
+	case run.isFailing:
+		status.FailedProbes = n
+	default:
+		status.PassedProbes = n
+	}
+	return status
+}
+
+// writeSwitch writes the switch to another cluster, if there is one.
+func (s *scenario) writeSwitch(out *strings.Builder, decision Decision) {
 	elapsed := s.now.Sub(s.startedAt)
 	if change := decision.ClusterSwitch; change != nil {
 		fmt.Fprintf(out, "%v: switched from %s to %s (%s)\n",
 			elapsed, formatCluster(change.From), formatCluster(change.To), change.Reason)
-	}
-	for _, e := range decision.NewDrains {
-		fmt.Fprintf(out, "%v: reported %s as %s\n", elapsed, e.Endpoint.Address, formatReason(e))
-	}
-	for _, ep := range decision.BackInRotation {
-		fmt.Fprintf(out, "%v: %s is back in rotation\n", elapsed, ep.Address)
 	}
 }
 
@@ -323,7 +412,7 @@ func formatReason(e Exclusion) string {
 
 // writeDecision writes decision in the output format of the scenario files.
 func (s *scenario) writeDecision(out *strings.Builder, decision Decision) {
-	s.writeChanges(out, decision)
+	s.writeSwitch(out, decision)
 
 	var groups []string
 	for _, group := range decision.Priority {
@@ -334,10 +423,6 @@ func (s *scenario) writeDecision(out *strings.Builder, decision Decision) {
 		groups = append(groups, strings.Join(addresses, " "))
 	}
 	fmt.Fprintf(out, "priority: %s\n", strings.Join(groups, ", then "))
-
-	if decision.SuggestedEndpointsFlag != nil {
-		fmt.Fprintf(out, "suggested endpoints: %v\n", decision.SuggestedEndpointsFlag)
-	}
 
 	for _, e := range decision.Exclusions {
 		fmt.Fprintf(out, "%s: %s since %v", e.Endpoint.Address, formatReason(e), e.Since.Sub(s.startedAt))

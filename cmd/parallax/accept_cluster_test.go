@@ -53,6 +53,7 @@ func TestSIGHUPAcceptsARefusedCluster(t *testing.T) {
 	c.Members[0].Update(func(m *membertest.Member) { m.ClusterID, m.Revision = 100, 1000 })
 	waitFor(t, "a warning about the previous cluster", func() bool {
 		_, status := servetest.HTTPGet(t, "http://"+p.adminAddr+"/v1/status")
-		return reporttest.Decode(t, status).HasNotice(report.CodePreviousClusterReappeared)
+		return reporttest.Decode(t, status).HasNotice(report.CodeEndpointExcluded) &&
+			strings.Contains(status, "used before its last switch")
 	})
 }

@@ -130,7 +130,8 @@ func TestServe_ReportsDivergenceWhileDataDirHangs(t *testing.T) {
 
 			waitFor(t, "a warning that the incident is not saved", func() bool {
 				_, body := servetest.HTTPGet(t, "http://"+adminAddr+"/v1/status")
-				return reporttest.Decode(t, body).HasNotice(report.CodeIncidentNotSaved)
+				return reporttest.Decode(t, body).HasNotice(report.CodeFileError) &&
+					strings.Contains(body, "forget an open incident")
 			})
 		})
 	}

@@ -3,6 +3,7 @@ package main
 import (
 	"bytes"
 	"fmt"
+	"os"
 	"regexp"
 	"slices"
 	"strings"
@@ -102,9 +103,29 @@ func TestStatus_PrintsReportAndExitsWithItsStatus(t *testing.T) {
 	}
 }
 
+// An instance whose admin port is in use keeps running, and another one responds there.
+func TestStatus_SaysWhichInstanceResponded(t *testing.T) {
+	t.Parallel()
+	endpoints := endpointsFlag(membertest.Start(t, 1, 10))
+	first := startServeProcess(t, endpoints)
+	second := startServeProcess(t, endpoints, "--listen-admin-urls=http://"+first.adminAddr)
+	second.waitForLog(t, "HTTP listener failed")
+
+	host, err := os.Hostname()
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, p := range []serveProcess{first, second} {
+		want := fmt.Sprintf("Reported by the proxy with PID %d on %s (http://127.0.0.1:", p.Process.Pid, host)
+		if text, _ := runStatus(t, p.adminAddr); !strings.Contains(strings.Join(strings.Fields(text), " "), want) {
+			t.Errorf("the text does not contain %q:\n%s", want, text)
+		}
+	}
+}
+
 func TestStatus_ReportsUnreachableInstanceAsInconclusive(t *testing.T) {
 	stdout, code := runStatus(t, "127.0.0.1:1", "-o", "json")
-	if r := reporttest.Decode(t, stdout); !r.HasNotice(report.CodeInstanceUnreachable) || code != cli.ExitInconclusive {
+	if r := reporttest.Decode(t, stdout); !r.HasNotice(report.CodeConnectionFailed) || code != cli.ExitInconclusive {
 		t.Errorf("got exit code %d and report %s, want an inconclusive result", code, stdout)
 	}
 }

@@ -24,7 +24,7 @@ tests:
         values: '0+600x600'
       - series: 'parallax_scan_oldest_comparison_timestamp_seconds{etcd_cluster="c", job="p", instance="a"}'
         values: '-172800+600x600'
-      - series: 'parallax_endpoint_excluded_since_timestamp_seconds{etcd_cluster="c", job="p", instance="a", etcd_endpoint="e1", reason="unreachable"}'
+      - series: 'parallax_endpoint_excluded_since_timestamp_seconds{etcd_cluster="c", job="p", instance="a", etcd_endpoint="e1", reason="unhealthy"}'
         values: '0x600'
       - series: 'parallax_proxy_connections_rejected_total{etcd_cluster="c", job="p", instance="a", reason="connection_limit"}'
         values: '3x600'

@@ -68,7 +68,7 @@ groups:
         annotations:
           summary: etcd cluster {{ $labels.etcd_cluster }} has lost committed writes.
           description: >-
-            The cluster no longer has data that it had committed earlier (reason: {{ $labels.reason }}). This is
+            The cluster no longer has data or raft entries that it had committed (reason: {{ $labels.reason }}). This is
             expected if you have just restored it from a backup. Otherwise, its disks were reverted or etcd lost the
             writes. The members can still agree with each other, so replacing a member does not help. Run "parallax
             status" to see the revisions, and restart the clients that cache etcd data, such as kube-apiserver.
@@ -189,6 +189,26 @@ groups:
             Delete the file to resume the checks.
           runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#unverified
 
+      - alert: ParallaxSamplingStopped
+        # Failed writes and deletions of ranges may have no key to check. The decision is "paused" while the checks are
+        # paused or sampling is off. Only voters have an unverified_since series, and a comparison needs two.
+        expr: |
+          sum by (etcd_cluster, job, instance) (
+            increase(parallax_proxy_requests_total{method=~"/etcdserverpb.KV/Put|/etcdserverpb.KV/Txn", code="OK"}[10m])
+          ) > 10
+          and count by (etcd_cluster, job, instance) (parallax_member_unverified_since_timestamp_seconds) > 1
+          unless on (job, instance) increase(parallax_shadow_client_requests_total{decision="paused"}[10m]) > 0
+          unless on (job, instance) increase(parallax_shadow_checks_total{trigger="write"}[10m]) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: Parallax instance {{ $labels.instance }} has stopped checking the keys that clients write.
+          description: >-
+            Clients are writing through this instance, but it compares none of their writes, so a key that differs may
+            go unnoticed until the next full scan. Clients are not affected. Run "parallax runbook overload".
+          runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#overload
+
   - name: parallax-health
     rules:
       - alert: ParallaxDown
@@ -208,12 +228,12 @@ groups:
           runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#down
 
       - alert: ParallaxRejectingClients
-        # This is true if every endpoint is excluded. An unidentified, lagging or divergent member can still respond to
-        # clients, so those reasons do not count.
+        # This is true if every endpoint is excluded. A recovering, unidentified, lagging or divergent member can still
+        # respond to clients, so those reasons do not count.
         expr: |
           min by (etcd_cluster, job, instance) (
             max by (etcd_cluster, job, instance, etcd_endpoint) (
-              parallax_endpoint_excluded_since_timestamp_seconds{reason!~"unidentified|lagging|divergent"}
+              parallax_endpoint_excluded_since_timestamp_seconds{reason!~"recovering|unidentified|lagging|divergent"}
             )
           ) > 0
         for: 2m

@@ -232,12 +232,14 @@ tests:
   - name: Clients have no healthy member only if every endpoint is unable to respond
     interval: 1m
     input_series:
-      - series: 'parallax_endpoint_excluded_since_timestamp_seconds{etcd_cluster="c", job="p", instance="a", etcd_endpoint="e1", reason="unreachable"}'
+      - series: 'parallax_endpoint_excluded_since_timestamp_seconds{etcd_cluster="c", job="p", instance="a", etcd_endpoint="e1", reason="unhealthy"}'
         values: '5x30'
       - series: 'parallax_endpoint_excluded_since_timestamp_seconds{etcd_cluster="c", job="p", instance="a", etcd_endpoint="e2", reason="divergent"}'
         values: '5x9 0x20'
-      - series: 'parallax_endpoint_excluded_since_timestamp_seconds{etcd_cluster="c", job="p", instance="a", etcd_endpoint="e2", reason="no_leader"}'
+      - series: 'parallax_endpoint_excluded_since_timestamp_seconds{etcd_cluster="c", job="p", instance="a", etcd_endpoint="e2", reason="unhealthy"}'
         values: '0x9 600x9 0x10'
+      - series: 'parallax_endpoint_excluded_since_timestamp_seconds{etcd_cluster="c", job="p", instance="a", etcd_endpoint="e2", reason="recovering"}'
+        values: '0x19 1200x10'
     promql_expr_test:
       - expr: 'ALERTS{alertname="ParallaxRejectingClients", alertstate="firing"}'
         eval_time: 11m
@@ -402,4 +404,81 @@ tests:
         exp_samples: []
       - expr: 'ALERTS{alertname="ParallaxWatchEventMissed", alertstate="firing"}'
         eval_time: 6m
+        exp_samples: []
+
+  - name: Sampling has stopped while no write is checked, even if reads are, or if none ever was
+    interval: 1m
+    input_series:
+      - series: 'parallax_proxy_requests_total{etcd_cluster="c", job="p", instance="a", method="/etcdserverpb.KV/Put", code="OK"}'
+        values: '0+60x60'
+      - series: 'parallax_member_unverified_since_timestamp_seconds{etcd_cluster="c", job="p", instance="a", member_id="1"}'
+        values: '0x60'
+      - series: 'parallax_member_unverified_since_timestamp_seconds{etcd_cluster="c", job="p", instance="a", member_id="2"}'
+        values: '0x60'
+      - series: 'parallax_shadow_client_requests_total{etcd_cluster="c", job="p", instance="a", operation="write", decision="paused"}'
+        values: '7x60'
+      - series: 'parallax_shadow_checks_total{etcd_cluster="c", job="p", instance="a", trigger="write"}'
+        values: '0+60x10 600x29 660+60x19'
+      - series: 'parallax_shadow_checks_total{etcd_cluster="c", job="p", instance="a", trigger="read"}'
+        values: '0+60x60'
+      - series: 'parallax_proxy_requests_total{etcd_cluster="c", job="p", instance="never", method="/etcdserverpb.KV/Txn", code="OK"}'
+        values: '0+60x60'
+      - series: 'parallax_member_unverified_since_timestamp_seconds{etcd_cluster="c", job="p", instance="never", member_id="1"}'
+        values: '0x60'
+      - series: 'parallax_member_unverified_since_timestamp_seconds{etcd_cluster="c", job="p", instance="never", member_id="2"}'
+        values: '0x60'
+    promql_expr_test:
+      - expr: 'ALERTS{alertname="ParallaxSamplingStopped", alertstate="firing"}'
+        eval_time: 14m
+        exp_samples: []
+      - expr: 'ALERTS{alertname="ParallaxSamplingStopped", alertstate="firing"}'
+        eval_time: 30m
+        exp_samples:
+          - labels: 'ALERTS{alertname="ParallaxSamplingStopped", alertstate="firing", etcd_cluster="c", job="p", instance="never", severity="warning"}'
+            value: 1
+      - expr: 'ALERTS{alertname="ParallaxSamplingStopped", alertstate="firing"}'
+        eval_time: 38m
+        exp_samples:
+          - labels: 'ALERTS{alertname="ParallaxSamplingStopped", alertstate="firing", etcd_cluster="c", job="p", instance="a", severity="warning"}'
+            value: 1
+          - labels: 'ALERTS{alertname="ParallaxSamplingStopped", alertstate="firing", etcd_cluster="c", job="p", instance="never", severity="warning"}'
+            value: 1
+      - expr: 'ALERTS{alertname="ParallaxSamplingStopped", alertstate="firing"}'
+        eval_time: 45m
+        exp_samples:
+          - labels: 'ALERTS{alertname="ParallaxSamplingStopped", alertstate="firing", etcd_cluster="c", job="p", instance="never", severity="warning"}'
+            value: 1
+
+  - name: Sampling has not stopped if it is paused or off, has one member, or sees no successful writes
+    interval: 1m
+    input_series:
+      - series: 'parallax_proxy_requests_total{etcd_cluster="c", job="p", instance="paused-or-off", method="/etcdserverpb.KV/Put", code="OK"}'
+        values: '0+60x60'
+      - series: 'parallax_member_unverified_since_timestamp_seconds{etcd_cluster="c", job="p", instance="paused-or-off", member_id="1"}'
+        values: '0x60'
+      - series: 'parallax_member_unverified_since_timestamp_seconds{etcd_cluster="c", job="p", instance="paused-or-off", member_id="2"}'
+        values: '0x60'
+      - series: 'parallax_shadow_client_requests_total{etcd_cluster="c", job="p", instance="paused-or-off", operation="write", decision="paused"}'
+        values: '0+60x60'
+      - series: 'parallax_proxy_requests_total{etcd_cluster="c", job="p", instance="single", method="/etcdserverpb.KV/Put", code="OK"}'
+        values: '0+60x60'
+      - series: 'parallax_member_unverified_since_timestamp_seconds{etcd_cluster="c", job="p", instance="single", member_id="1"}'
+        values: '0x60'
+      - series: 'parallax_member_unverified_since_timestamp_seconds{etcd_cluster="c", job="p", instance="observer", member_id="1"}'
+        values: '0x60'
+      - series: 'parallax_member_unverified_since_timestamp_seconds{etcd_cluster="c", job="p", instance="observer", member_id="2"}'
+        values: '0x60'
+      - series: 'parallax_proxy_requests_total{etcd_cluster="c", job="p", instance="denied", method="/etcdserverpb.KV/Put", code="OK"}'
+        values: '5x60'
+      - series: 'parallax_proxy_requests_total{etcd_cluster="c", job="p", instance="denied", method="/etcdserverpb.KV/Put", code="PermissionDenied"}'
+        values: '0+60x60'
+      - series: 'parallax_proxy_requests_total{etcd_cluster="c", job="p", instance="denied", method="/etcdserverpb.KV/Range", code="OK"}'
+        values: '0+60x60'
+      - series: 'parallax_member_unverified_since_timestamp_seconds{etcd_cluster="c", job="p", instance="denied", member_id="1"}'
+        values: '0x60'
+      - series: 'parallax_member_unverified_since_timestamp_seconds{etcd_cluster="c", job="p", instance="denied", member_id="2"}'
+        values: '0x60'
+    promql_expr_test:
+      - expr: 'ALERTS{alertname="ParallaxSamplingStopped", alertstate="firing"}'
+        eval_time: 40m
         exp_samples: []

@@ -42,7 +42,7 @@ func withActiveRules(w workload, guarantees ...string) workload {
 		}
 		return result, p.waitForRuleMetrics(ctx, func(samples map[string]float64) error {
 			skipped := parallax.GuaranteeCounts(samples, parallax.GuaranteeSkippedMetric)
-			if skipped[parallax.WatchOrder+"/oversized"] > 0 {
+			if skipped[parallax.WatchOrder+"/overloaded"] > 0 {
 				return wait.Permanent(fmt.Errorf("the watches exceeded the memory limit of the rules: %v", skipped))
 			}
 			return parallax.CheckRulesRan(samples, guarantees...)
@@ -58,7 +58,7 @@ func (p *runningProxy) waitForRules(ctx context.Context, numMembers int) error {
 		return err
 	}
 	return p.waitForRuleMetrics(ctx, func(samples map[string]float64) error {
-		if p.hasReferenceWatch && parallax.Sum(samples, "parallax_reference_watch_up") == 0 {
+		if p.hasReferenceWatch && parallax.Sum(samples, "parallax_reference_watch_revision") == 0 {
 			return errors.New("the reference watch is not open")
 		}
 		// All clients reach the same member, so one of them is representative.

@@ -70,7 +70,7 @@ func newSections(proxies []proxyConfig, workloads []workload, baseline string) [
 		},
 		baseline: shadowOffName,
 		workloads: []workload{{name: "put", measure: measureCoverage, columns: []column{
-			{figure: verifiedInTimePercent, title: "verified within 2 s, %"},
+			{figure: verifiedPercent, title: "verified, %"},
 			{figure: peakMemory, title: "peak memory, MiB", omitRatio: true},
 			proxyCPUColumn, membersCPUColumn, membersExtraCPUColumn,
 			{figure: putP99, title: "put p99, ms"},

@@ -22,15 +22,15 @@ import (
 
 // These are the names of the figures that describe the verification of writes.
 const (
-	verifiedPerSecond     = "verified-per-second"
-	verifiedInTimePercent = "verified-in-time-percent"
-	proxyCPU              = "proxy-cpu"     // in ms per second
-	membersCPU            = "members-cpu"   // in ms per second, summed over the members
-	leaderCPU             = "leader-cpu"    // in ms per second; the leader serves the reference watch
-	memoryGrowth          = "memory-growth" // in MiB
-	peakMemory            = "peak-memory"   // in MiB
-	putP99                = "put-p99"       // in ms
-	reportDelay           = "report-delay"  // in ms
+	verifiedPerSecond = "verified-per-second"
+	verifiedPercent   = "verified-percent"
+	proxyCPU          = "proxy-cpu"     // in ms per second
+	membersCPU        = "members-cpu"   // in ms per second, summed over the members
+	leaderCPU         = "leader-cpu"    // in ms per second; the leader serves the reference watch
+	memoryGrowth      = "memory-growth" // in MiB
+	peakMemory        = "peak-memory"   // in MiB
+	putP99            = "put-p99"       // in ms
+	reportDelay       = "report-delay"  // in ms
 )
 
 const (
@@ -118,9 +118,9 @@ func measureThroughput(ctx context.Context, b *benchmark, p *runningProxy) (figu
 }
 
 // measureCoverage measures the share of the writes to a busy cluster that
-// Parallax verifies within two seconds. It is a share of all puts that the
-// clients sent, including the warm-up, so a write that Parallax did not observe
-// counts as unverified.
+// Parallax has verified two seconds after the last one. It is a share of all puts
+// that the clients sent, including the warm-up, so a write that Parallax did not
+// observe counts as unverified.
 func measureCoverage(ctx context.Context, b *benchmark, p *runningProxy) (figures, error) {
 	w := writer{proxy: p, perSecond: busyPutsPerSecond}
 	result, err := w.measure(ctx, b)
@@ -137,7 +137,7 @@ func measureCoverage(ctx context.Context, b *benchmark, p *runningProxy) (figure
 		if counts.verified < float64(w.numPuts) && time.Now().Before(deadline) {
 			return fmt.Errorf("%v of %d writes are verified", counts.verified, w.numPuts)
 		}
-		result[verifiedInTimePercent] = 100 * counts.verifiedInTime / float64(w.numPuts)
+		result[verifiedPercent] = 100 * counts.verified / float64(w.numPuts)
 		return nil
 	})
 	return result, err
@@ -202,9 +202,8 @@ func (b *benchmark) damageFollower(ctx context.Context) error {
 // verificationCounts holds the numbers of writes that a Parallax process has
 // found to be equal on all members since it started.
 type verificationCounts struct {
-	hasShadow      bool // false with --shadow=false
-	verified       float64
-	verifiedInTime float64 // within two seconds of the write
+	hasShadow bool // false with --shadow=false
+	verified  float64
 }
 
 // readVerificationCounts reads the counts from Parallax's metrics.
@@ -213,18 +212,10 @@ func (p *runningProxy) readVerificationCounts(ctx context.Context) (verification
 	if err != nil {
 		return verificationCounts{}, err
 	}
-	const (
-		verifiedWrites = "parallax_shadow_verified_writes_total"
-		checkDuration  = "parallax_shadow_check_duration_seconds"
-	)
-	// Each put causes one check. The histogram includes checks with any verdict, so
-	// subtracting all late checks gives a lower bound.
-	verified := parallax.Sum(samples, verifiedWrites)
-	late := parallax.Sum(samples, checkDuration+"_count") - parallax.Sum(samples, checkDuration+"_bucket", `le="2"`)
+	const verifiedWrites = "parallax_shadow_verified_writes_total"
 	return verificationCounts{
-		hasShadow:      hasMetric(samples, verifiedWrites),
-		verified:       verified,
-		verifiedInTime: max(0, verified-late),
+		hasShadow: hasMetric(samples, verifiedWrites),
+		verified:  parallax.Sum(samples, verifiedWrites),
 	}, nil
 }
 

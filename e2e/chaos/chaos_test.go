@@ -63,7 +63,7 @@ func TestChaos_NoFalsePositivesOnHealthyCluster(t *testing.T) {
 			// These minimums hold after a single round, however busy the host
 			// is.
 			if len(r.faultCounts) < 3 || r.sumMetric(checksMetric, `verdict="consistent"`) < 20 ||
-				r.sumMetric(scannedKeysMetric) == 0 || len(r.resourceSamples) == 0 || r.watchCounts["events"] == 0 {
+				r.numScanReads() == 0 || len(r.resourceSamples) == 0 || r.watchCounts["events"] == 0 {
 				t.Error("too few faults or comparisons were run to rule out false positives")
 			}
 		})
@@ -123,7 +123,7 @@ func TestReport_AllowsOnlyViolationsCausedByRestores(t *testing.T) {
 		r := &report{metrics: map[string]float64{}}
 		for _, event := range history {
 			if event == 'r' {
-				r.restoreViolations.recordRestore(r.metrics)
+				r.rollbacks = append(r.rollbacks, &rollback{numEarlierViolations: int(r.metrics[durability])})
 			} else {
 				r.metrics[durability]++
 			}
@@ -141,10 +141,17 @@ func TestReport_AllowsOnlyViolationsCausedByRestores(t *testing.T) {
 }
 
 func TestReport_SummarizesRunAndFailures(t *testing.T) {
+	const switchLine = `{"msg":"switched to another cluster","reason":"accepted"}`
 	r := &report{
 		envConfig:   envConfig{versions: []string{"3.7.3", "3.6.16", "3.6.16"}},
 		faultCounts: map[string]int{"compact": 1, "delay": 2},
 		metrics:     map[string]float64{checksMetric + `{verdict="consistent"}`: 120},
+		parallaxLog: []byte(switchLine),
+		rollbacks: []*rollback{
+			{before: 90, after: 10, recovered: 20},
+			{before: 90, after: 20, recovered: 95, logOffset: len(switchLine)},
+			{before: 99, after: 30, recovered: 40, logOffset: len(switchLine)},
+		},
 	}
 	r.proxiedWorkload.Add(linearizability.Report{Completed: 7, ErrorCounts: map[string]int{"Unavailable": 1}})
 	r.proxiedWorkload.Add(linearizability.Report{Completed: 5, ErrorCounts: map[string]int{"Unavailable": 2}})
@@ -156,6 +163,9 @@ func TestReport_SummarizesRunAndFailures(t *testing.T) {
 		"12 calls completed",
 		"Unavailable:3",
 		"120 checks consistent",
+		"restore 1, from revision 90 to 10: most voters had been replaced",
+		"restore 2, from revision 90 to 20: new writes had reached revision 95",
+		"restore 3, from revision 99 to 30: UNEXPLAINED",
 		"false positives 0",
 	} {
 		if !strings.Contains(text, want) {

@@ -116,41 +116,11 @@ func readAfterWrite(ctx context.Context, writer, reader *clientv3.Client, rng *r
 	return err
 }
 
-// restoreViolations counts the durability violations that the restores of a run
-// have caused. A restore loses acknowledged writes, which Parallax may report
-// once. Other faults can delay that report, up to the next restore.
-type restoreViolations struct {
-	hasRestored bool
-	numEarlier  int // the violations caused by all but the latest restore
-	baseline    int // the number of all durability violations before the latest restore
-}
-
-// recordRestore must be called with current metrics before each restore.
-func (v *restoreViolations) recordRestore(metrics map[string]float64) {
-	*v = restoreViolations{
-		hasRestored: true,
-		numEarlier:  v.count(metrics),
-		baseline:    countDurabilityViolations(metrics),
-	}
-}
-
-// count returns how many of the violations in metrics were caused by restores.
-func (v *restoreViolations) count(metrics map[string]float64) int {
-	if v.hasRestored && countDurabilityViolations(metrics) > v.baseline {
-		return v.numEarlier + 1
-	}
-	return v.numEarlier
-}
-
-func countDurabilityViolations(metrics map[string]float64) int {
-	return int(parallax.Sum(metrics, parallax.GuaranteeViolationsMetric, `guarantee="`+parallax.Durability+`"`))
-}
-
 // checkViolations returns an error if Parallax has reported a violation that is
 // neither an early progress notification nor caused by a restore.
 func (r *report) checkViolations() error {
 	err := parallax.CheckNoViolations(r.metrics, parallax.Durability)
-	if n := countDurabilityViolations(r.metrics) - r.restoreViolations.count(r.metrics); n > 0 {
+	if n := countDurabilityViolations(r.metrics) - r.numReportedRollbacks(); n > 0 {
 		err = errors.Join(err, fmt.Errorf("parallax reported %d durability violations without a restore", n))
 	}
 	if err != nil {

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -195,15 +194,7 @@ func (r *report) runRound(ctx, interrupted context.Context, env *chaosEnv, deadl
 	}
 
 	env.writesLargeValues.Store(false)
-	metrics, err := env.Parallax.Metrics(ctx)
-	if err != nil {
-		return err
-	}
-	r.restoreViolations.recordRestore(metrics)
-	if err := env.restoreCluster(ctx); err != nil {
-		return err
-	}
-	return env.waitForRecovery(ctx)
+	return r.rollBack(ctx, env)
 }
 
 // runCheckCommandLoop runs "parallax check" repeatedly until ctx is done. It
@@ -231,9 +222,6 @@ func (r *report) runCheckCommandLoop(ctx context.Context, args []string) error {
 		// reported a divergence.
 		if ctx.Err() != nil && code != checkExitDivergent {
 			return nil
-		}
-		if bytes.Contains(output, []byte("checking whether it is lagging")) {
-			r.numLagInvestigations++
 		}
 		r.checkExitCodes[code]++
 		if code != checkExitConsistent && code != checkExitInconclusive {

@@ -12,11 +12,8 @@ import (
 	"github.com/etcd-parallax/parallax/e2e/parallax"
 )
 
-// These Parallax metrics count the key comparisons that it has performed.
-const (
-	checksMetric      = "parallax_shadow_checks_total"
-	scannedKeysMetric = "parallax_scan_compared_keys_total"
-)
+// checksMetric counts the comparisons of sampled keys.
+const checksMetric = "parallax_shadow_checks_total"
 
 // A report accumulates the results of injecting faults into one healthy
 // cluster.
@@ -40,10 +37,6 @@ type report struct {
 	// checkExitCodes counts the runs of "parallax check" by exit code.
 	checkExitCodes map[int]int
 
-	// numLagInvestigations counts the runs of "parallax check" whose output
-	// shows that they had to distinguish a lagging member from a divergent one.
-	numLagInvestigations int
-
 	// metrics is the latest scrape of Parallax's metrics.
 	metrics map[string]float64
 
@@ -55,7 +48,8 @@ type report struct {
 	// early progress notifications.
 	violationEvents []string
 
-	restoreViolations restoreViolations
+	rollbacks   []*rollback
+	parallaxLog []byte
 
 	// watchCounts counts what the watch clients have exercised, by feature.
 	watchCounts map[string]int
@@ -65,6 +59,10 @@ type report struct {
 // over the samples that have the given labels.
 func (r *report) sumMetric(name string, labels ...string) float64 {
 	return parallax.Sum(r.metrics, name, labels...)
+}
+
+func (r *report) numScanReads() float64 {
+	return r.sumMetric(parallax.MemberRequestsMetric, parallax.ScanLabel, parallax.OKLabel)
 }
 
 // collectResults updates the report with the environment's current counters,
@@ -87,6 +85,7 @@ func (r *report) collectResults(env *chaosEnv) (err error) {
 			r.violationEvents = append(r.violationEvents, event)
 		}
 	}
+	r.parallaxLog = env.Parallax.Log()
 	r.watchCounts = env.watchStats.snapshot()
 	r.metrics, err = env.Parallax.Metrics(context.Background())
 	return err
@@ -120,12 +119,12 @@ func (r *report) String() string {
 		r.requestsSucceeded, r.requestsFailed)
 	writeRow("  Parallax", "%v", r.proxiedWorkload)
 	writeRow("  direct", "%v", r.directWorkload)
-	writeRow("comparisons", "%.0f checks consistent, %.0f divergent; %.0f keys scanned",
+	writeRow("comparisons", "%.0f checks consistent, %.0f divergent; %.0f reads by the scan",
 		r.sumMetric(checksMetric, `verdict="consistent"`),
 		r.sumMetric(checksMetric, `verdict="divergent"`),
-		r.sumMetric(scannedKeysMetric))
-	writeRow("parallax check", "%d consistent, %d inconclusive; %d investigated a lagging member",
-		r.checkExitCodes[checkExitConsistent], r.checkExitCodes[checkExitInconclusive], r.numLagInvestigations)
+		r.numScanReads())
+	writeRow("parallax check", "%d consistent, %d inconclusive",
+		r.checkExitCodes[checkExitConsistent], r.checkExitCodes[checkExitInconclusive])
 	writeRow("inconclusive", "%v", parallax.InconclusiveByReason(r.metrics))
 	writeRow("watches", "%v", r.watchCounts)
 	writeRow("guarantees", "authentication enabled: %t", r.auth)
@@ -133,7 +132,10 @@ func (r *report) String() string {
 	writeRow("  skipped", "%v", parallax.GuaranteeCounts(r.metrics, parallax.GuaranteeSkippedMetric))
 	writeRow("  violated", "%v; %d caused by %d restores",
 		parallax.GuaranteeCounts(r.metrics, parallax.GuaranteeViolationsMetric),
-		r.restoreViolations.count(r.metrics), r.numRounds)
+		r.numReportedRollbacks(), len(r.rollbacks))
+	for _, line := range r.unreportedRollbacks() {
+		writeRow("  not reported", "%s", line)
+	}
 	writeRow("false positives", "%d", len(r.falsePositives))
 	return b.String()
 }

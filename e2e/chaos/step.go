@@ -120,7 +120,7 @@ func (e *chaosEnv) waitForRecovery(ctx context.Context) error {
 			baseline = &current
 		}
 		return current.keyChecks >= baseline.keyChecks+minKeyChecks &&
-			current.revisionChecks > baseline.revisionChecks &&
+			current.monitorReads > baseline.monitorReads &&
 			(current.fullScans > baseline.fullScans || e.Parallax.IsScanOnHold(ctx))
 	}
 
@@ -132,17 +132,16 @@ func (e *chaosEnv) waitForRecovery(ctx context.Context) error {
 // comparisonCounts holds the numbers of comparisons that Parallax has
 // completed.
 type comparisonCounts struct {
-	keyChecks      float64 // checks of sampled client requests that found the members consistent
-	revisionChecks float64 // revision checks that found the members consistent
-	fullScans      float64 // complete passes of the background scan over all keys
+	keyChecks    float64 // checks of sampled client requests that found the members consistent
+	monitorReads float64 // successful requests for revisions, leases and member lists
+	fullScans    float64 // complete passes of the background scan over all keys
 }
 
 func newComparisonCounts(metrics map[string]float64) comparisonCounts {
 	return comparisonCounts{
-		keyChecks: parallax.Sum(metrics, checksMetric, `verdict="consistent"`),
-		revisionChecks: parallax.Sum(metrics, "parallax_monitor_checks_total",
-			`check="revision"`, `verdict="consistent"`),
-		fullScans: parallax.Sum(metrics, "parallax_scan_passes_total", `result="complete"`),
+		keyChecks:    parallax.Sum(metrics, checksMetric, `verdict="consistent"`),
+		monitorReads: parallax.Sum(metrics, parallax.MemberRequestsMetric, parallax.MonitorLabel, parallax.OKLabel),
+		fullScans:    parallax.Sum(metrics, "parallax_scan_passes_total", `result="complete"`),
 	}
 }
 

@@ -62,7 +62,7 @@ func TestRequireLeader_FailsWithoutLeader(t *testing.T) {
 	// available.
 	proxied := routes[1]
 	harness.Eventually(t, "the member to be leaderless for 8 seconds", func() bool {
-		since := proxied.proxyMetric(t, "parallax_endpoint_excluded_since_timestamp_seconds", `reason="no_leader"`,
+		since := proxied.proxyMetric(t, "parallax_endpoint_excluded_since_timestamp_seconds", `reason="unhealthy"`,
 			"etcd_endpoint="+strconv.Quote(c.Members[0].ClientURL))
 		return since > 0 && time.Since(time.Unix(int64(since), 0)) > 8*time.Second
 	})

@@ -5,6 +5,7 @@ import (
 	"crypto/sha256"
 	"fmt"
 	"math"
+	"os"
 	"strings"
 	"testing"
 	"time"
@@ -162,7 +163,7 @@ func testSlowReader(t *testing.T, r *route) *transcript {
 	tr := new(transcript)
 	prefix := ensureLargeData(t, r)
 	rss := r.proxyRSS(t)
-	sent := r.bytesRelayedToClients(t)
+	sent := r.bytesWrittenByProxy(t)
 	w := r.newFrameConn(t, new(transcript), http2.Setting{ID: http2.SettingInitialWindowSize, Val: math.MaxInt32})
 	w.must(w.framer.WriteWindowUpdate(0, math.MaxInt32-65535))
 	for stream := uint32(1); stream < 2*calls; stream += 2 {
@@ -171,7 +172,7 @@ func testSlowReader(t *testing.T, r *route) *transcript {
 	}
 	if r.parallax != nil {
 		r.waitForRelayToStall(t, sent)
-		relayed := r.bytesRelayedToClients(t) - sent
+		relayed := r.bytesWrittenByProxy(t) - sent
 		rssGrowth := r.proxyRSS(t) - rss
 		t.Logf("%.1f MiB relayed to a client that does not read, %.1f MiB more memory",
 			relayed/(1<<20), rssGrowth/(1<<20))
@@ -209,12 +210,12 @@ func testSlowReader(t *testing.T, r *route) *transcript {
 }
 
 // waitForRelayToStall waits until Parallax has relayed more than 1 MiB beyond
-// before, and then nothing for half a second.
+// before, and then almost nothing for half a second.
 func (r *route) waitForRelayToStall(t *testing.T, before float64) {
 	t.Helper()
 	last, changedAt := before, time.Now()
 	harness.Eventually(t, "the relay to stall", func() bool {
-		if now := r.bytesRelayedToClients(t); now != last {
+		if now := r.bytesWrittenByProxy(t); now > last+64<<10 {
 			last = now
 			changedAt = time.Now()
 		}
@@ -222,14 +223,22 @@ func (r *route) waitForRelayToStall(t *testing.T, before float64) {
 	})
 }
 
-// bytesRelayedToClients returns the number of bytes that Parallax has relayed
-// to clients, or 0 on the direct route.
-func (r *route) bytesRelayedToClients(t *testing.T) float64 {
+// bytesWrittenByProxy returns the number of bytes that Parallax has written,
+// including a few for its own requests, or 0 on the direct route.
+func (r *route) bytesWrittenByProxy(t *testing.T) float64 {
 	t.Helper()
 	if r.parallax == nil {
 		return 0
 	}
-	return r.proxyMetric(t, "parallax_proxy_bytes_total", `direction="to_client"`)
+	stats, err := os.ReadFile(fmt.Sprintf("/proc/%d/io", r.parallax.PID()))
+	if err != nil {
+		t.Fatal(err)
+	}
+	var read, written float64
+	if _, err := fmt.Sscanf(string(stats), "rchar: %f\nwchar: %f", &read, &written); err != nil {
+		t.Fatal(err)
+	}
+	return written
 }
 
 // proxyMetric returns the sum of the matching samples of a Parallax metric.

@@ -25,13 +25,7 @@ import (
 )
 
 const (
-	password = "gateway-test"
-
-	// These are parts of the warnings that Parallax logs.
-	gatewayWarning    = "JSON gateway requests because"
-	commonNameWarning = gatewayWarning + " the certificate in --cert has a common name"
-	grpcOnlyWarning   = gatewayWarning + " the endpoint does not serve HTTP/1.1"
-
+	password   = "gateway-test"
 	putRequest = `{"key":"YQ==","value":"Yg=="}`
 )
 
@@ -44,9 +38,8 @@ func TestGateway_WithAuthenticationAndClientCertificates(t *testing.T) {
 	client := newHTTPClient(t, c)
 	login := fmt.Sprintf(`{"name":"app","password":%q}`, password)
 
-	t.Run("common name causes a warning", func(t *testing.T) {
+	t.Run("common name is rejected", func(t *testing.T) {
 		p := startProxy(t, c, c.Endpoints(), c.ClientFlags()...)
-		waitForLog(t, p, commonNameWarning)
 		_, err := post(t.Context(), client, p.ClientURL+"/v3/auth/authenticate", "", login)
 		if err == nil || !strings.Contains(err.Error(), "CommonName") {
 			t.Errorf("the login returned %v, want etcd to reject the common name", err)
@@ -67,7 +60,6 @@ func TestGateway_WithAuthenticationAndClientCertificates(t *testing.T) {
 			if _, err = post(t.Context(), client, p.ClientURL+"/v3/kv/put", "", putRequest); err == nil {
 				t.Error("a request without a token succeeded")
 			}
-			assertNoGatewayWarning(t, p)
 		})
 	}
 }
@@ -83,10 +75,7 @@ func TestGateway_WithSeparateHTTPURLs(t *testing.T) {
 			opts.Size, opts.Prepare = 1, listenOnHTTPURL
 			c := cluster.StartT(t, opts)
 
-			p := startProxy(t, c, c.Endpoints(), c.ClientFlags()...)
-			waitForLog(t, p, grpcOnlyWarning)
-
-			p = parallax.StartT(t, parallax.Options{Endpoints: []string{httpURL(c.Members[0])},
+			p := parallax.StartT(t, parallax.Options{Endpoints: []string{httpURL(c.Members[0])},
 				Flags: c.ClientFlags(), NoClientListener: true, SkipReadyWait: true})
 			waitForLog(t, p, "if the URL is from etcd's --listen-client-http-urls")
 
@@ -101,7 +90,6 @@ func TestGateway_WithSeparateHTTPURLs(t *testing.T) {
 			if got, err := grpcClient.Get(ctx, "a"); err != nil || got.Count != 1 {
 				t.Errorf("reading the key over gRPC returned %v, %v", got, err)
 			}
-			assertNoGatewayWarning(t, p)
 		})
 	}
 }
@@ -170,13 +158,6 @@ func waitForLog(t *testing.T, p *parallax.Process, text string) {
 		}
 		return nil
 	})
-}
-
-func assertNoGatewayWarning(t *testing.T, p *parallax.Process) {
-	t.Helper()
-	if bytes.Contains(p.Log(), []byte(gatewayWarning)) {
-		t.Error("Parallax warned about a setup that works")
-	}
 }
 
 // endpointLabel returns the label that identifies m in metrics about endpoints.

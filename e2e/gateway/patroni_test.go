@@ -121,7 +121,6 @@ func testPatroni(t *testing.T, install installation, hasHTTPURLs bool) {
 	}
 	for _, n := range []*node{primary, replica} {
 		harness.AssertNoDivergence(t, n.proxy)
-		assertNoGatewayWarning(t, n.proxy)
 	}
 }
 

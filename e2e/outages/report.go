@@ -1,15 +1,16 @@
 package main
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"strings"
 	"time"
 )
 
-// maxExtraOutage is how much longer requests may fail through Parallax than
+// defaultMaxExtraOutage is how much longer requests may fail through Parallax than
 // directly. Parallax waits 10 s for its cluster before it follows another one.
-const maxExtraOutage = 12 * time.Second
+const defaultMaxExtraOutage = 12 * time.Second
 
 // A measurement is what one client experienced during a scenario.
 type measurement struct {
@@ -35,7 +36,7 @@ type verdict string
 
 const (
 	verdictOK          verdict = "ok"
-	verdictUnprotected verdict = "unprotected" // writes were lost, but probes were not permitted
+	verdictUnprotected verdict = "unprotected" // writes were lost or stalled, but probes were not permitted
 	verdictNotMeasured verdict = "FAIL: not measured"
 	verdictLostWrites  verdict = "FAIL: lost writes"
 	verdictNoRecovery  verdict = "FAIL: no recovery"
@@ -45,6 +46,7 @@ const (
 func (v verdict) isFailure() bool { return v != verdictOK && v != verdictUnprotected }
 
 func (r result) verdict() verdict {
+	isLong := r.proxied.outage > r.direct.outage+cmp.Or(r.scenario.maxExtraOutage, defaultMaxExtraOutage)
 	switch {
 	case r.err != nil || !r.direct.isRecovered:
 		return verdictNotMeasured
@@ -52,9 +54,9 @@ func (r result) verdict() verdict {
 		return verdictLostWrites
 	case !r.proxied.isRecovered:
 		return verdictNoRecovery
-	case r.proxied.outage > r.direct.outage+maxExtraOutage:
+	case isLong && (r.auth.permitsProbes() || !r.scenario.needsProbes):
 		return verdictLongOutage
-	case r.proxied.numLost > 0:
+	case isLong || r.proxied.numLost > 0:
 		return verdictUnprotected
 	}
 	return verdictOK

@@ -12,6 +12,13 @@ func TestResult_Verdict(t *testing.T) {
 		return measurement{outage: seconds * time.Second, numLost: numLost, isRecovered: true}
 	}
 	direct := recovered(3, 50)
+	worseBy := func(name string, seconds time.Duration) result {
+		rows, err := selectRows(name)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return result{row: rows[0], proxied: recovered(3+seconds, 0), direct: direct}
+	}
 
 	for name, tc := range map[string]struct {
 		result result
@@ -20,6 +27,10 @@ func TestResult_Verdict(t *testing.T) {
 		"12 s worse":          {result{row: noAuth, proxied: recovered(15, 0), direct: direct}, verdictOK},
 		"13 s worse":          {result{row: noAuth, proxied: recovered(16, 0), direct: direct}, verdictLongOutage},
 		"13 s worse, no user": {result{row: noUser, proxied: recovered(16, 1), direct: direct}, verdictLongOutage},
+		"hung, 3 s worse":     {worseBy("hung/no-user", 3), verdictOK},
+		"hung, 4 s worse":     {worseBy("hung/no-user", 4), verdictLongOutage},
+		"defragment, user":    {worseBy("defragment/with-user", 20), verdictLongOutage},
+		"defragment, no user": {worseBy("defragment/no-user", 20), verdictUnprotected},
 		"no recovery":         {result{row: noAuth, direct: direct}, verdictNoRecovery},
 		"lost write":          {result{row: noAuth, proxied: recovered(0, 1), direct: direct}, verdictLostWrites},
 		"lost write, user":    {result{row: withUser, proxied: recovered(0, 1), direct: direct}, verdictLostWrites},

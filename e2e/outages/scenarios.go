@@ -19,7 +19,7 @@ import (
 const (
 	// stallDuration is how long a member defragments or hangs. A direct client
 	// sends a third of its requests to that member, so the stall has to last
-	// well over 1.5 times maxExtraOutage for a row to fail if Parallax keeps its
+	// well over 1.5 times defaultMaxExtraOutage for a row to fail if Parallax keeps its
 	// client there.
 	stallDuration = 30 * time.Second
 
@@ -45,14 +45,21 @@ type scenario struct {
 	// Parallax's user. Such a scenario is run only if Parallax has a user.
 	changesPassword bool
 
+	// maxExtraOutage replaces defaultMaxExtraOutage, unless it is zero.
+	maxExtraOutage time.Duration
+
+	// needsProbes is set if Parallax notices the fault only with its Status probes, so
+	// that the outage has no limit while the members refuse them.
+	needsProbes bool
+
 	run func(*trial, context.Context) error
 }
 
 // scenarios lists the scenarios in the order of the tables.
 var scenarios = []scenario{
 	{name: "rolling-restart", title: "Rolling restart", run: (*trial).restartEachMember},
-	{name: "defragment", title: "Defragment a follower for 30 s", run: (*trial).defragment},
-	{name: "hung", title: "A follower hangs for 30 s", run: (*trial).hang},
+	{name: "defragment", title: "Defragment a follower for 30 s", needsProbes: true, run: (*trial).defragment},
+	{name: "hung", title: "A follower hangs for 30 s", maxExtraOutage: 3 * time.Second, run: (*trial).hang},
 	{name: "scale-up", title: "Scale from 1 to 3", numFutureMembers: 2, run: (*trial).scaleUp},
 	{name: "scale-down", title: "Scale from 3 to 1", run: (*trial).scaleDown},
 	{name: "replace", title: "Replace every member", run: (*trial).replaceEachMember},

@@ -74,5 +74,7 @@ func (p *Process) WaitDivergentKey(
 func (p *Process) IsScanOnHold(ctx context.Context) bool {
 	var status report.Report
 	body, err := p.adminGet(ctx, "/v1/status")
-	return err == nil && json.Unmarshal(body, &status) == nil && status.HasNotice(report.CodeScanOnHold)
+	// As a warning, and not an inconclusive reason, the code has no other meaning.
+	isOnHold := func(n report.Notice) bool { return n.Code == report.CodeNotYetVerified }
+	return err == nil && json.Unmarshal(body, &status) == nil && slices.ContainsFunc(status.Warnings, isOnHold)
 }

@@ -9,6 +9,21 @@ import (
 	"strings"
 )
 
+// These metrics count the load that the checks put on the members.
+const (
+	MemberRequestsMetric = "parallax_member_requests_total"
+	MemberBytesMetric    = "parallax_member_response_bytes_total"
+)
+
+// These labels select series of [MemberRequestsMetric]. The components also apply to
+// [MemberBytesMetric].
+const (
+	SamplerLabel = `component="sampler"`
+	ScanLabel    = `component="scan"`
+	MonitorLabel = `component="monitor"`
+	OKLabel      = `code="OK"`
+)
+
 // Metrics scrapes /metrics and returns the samples, keyed by `name{labels}`
 // exactly as they appear in the response.
 func (p *Process) Metrics(ctx context.Context) (samples map[string]float64, err error) {

@@ -120,6 +120,9 @@ func (t *trial) startGuaranteeChecks(ctx context.Context) error {
 	if scenario.guarantee == parallax.WatchCompleteness {
 		opts.Flags = []string{parallax.WatchCompletenessFlag}
 	}
+	if scenario.guarantee == parallax.Durability {
+		opts.Flags = []string{"--data-dir=" + t.parallaxDataDir()}
+	}
 	if err := t.startProxyWithOptions(ctx, opts); err != nil {
 		return err
 	}
@@ -127,7 +130,7 @@ func (t *trial) startGuaranteeChecks(ctx context.Context) error {
 	switch scenario.guarantee {
 	case parallax.WatchCompleteness:
 		return t.Parallax.WaitMetrics(ctx, "the reference watch to start", func(samples map[string]float64) bool {
-			return parallax.Sum(samples, "parallax_reference_watch_up") == 1
+			return parallax.Sum(samples, "parallax_reference_watch_revision") > 0
 		})
 	case parallax.LinearizableRead:
 		return t.Parallax.WaitMetrics(ctx, "Parallax to check a read", func(samples map[string]float64) bool {
@@ -173,12 +176,21 @@ func (t *trial) waitForViolation(ctx context.Context) error {
 func (t *trial) verifyNoViolation(ctx context.Context) error {
 	scenario := t.testCase.violation
 	harness.Sleep(ctx, max(violationObservationTime, scenario.reportDelay))
+
+	// A single voter has no recorded key, whose verification would count as a check.
+	// There, a checkpoint that follows the cluster shows that the rule is active.
+	isUncounted := scenario.guarantee == parallax.Durability && len(t.Cluster.Members) == 1
+	if isUncounted {
+		if _, err := t.writeAndWaitUntilRecorded(ctx, "/control"); err != nil {
+			return err
+		}
+	}
 	waitCtx, cancel := context.WithTimeout(ctx, detectionGracePeriod)
 	defer cancel()
 	var counts map[string]int
 	err := t.Parallax.WaitMetrics(waitCtx, "a check of "+scenario.guarantee, func(samples map[string]float64) bool {
 		counts = parallax.GuaranteeCounts(samples, parallax.GuaranteeViolationsMetric)
-		return parallax.CheckRulesRan(samples, scenario.guarantee) == nil
+		return isUncounted || parallax.CheckRulesRan(samples, scenario.guarantee) == nil
 	})
 	if err == nil && len(counts) > 0 {
 		err = fmt.Errorf("false positive in the control run: %v", counts)

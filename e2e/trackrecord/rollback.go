@@ -43,8 +43,8 @@ func reproduceRollback(ctx context.Context, t *trial) (string, error) {
 
 // writeAndWaitUntilRecorded writes key through Parallax after a restart of the
 // members, and waits until Parallax has recorded that a quorum has the write, and
-// has a record to verify after the next restart. It returns the revision of the
-// write.
+// has a record to verify after the next restart, unless there is only one member.
+// It returns the revision of the write.
 func (t *trial) writeAndWaitUntilRecorded(ctx context.Context, key string) (revision int64, err error) {
 	// The client retries a get until it has reconnected, but not a put.
 	if _, err := t.proxyClient.Get(ctx, key); err != nil {
@@ -54,12 +54,14 @@ func (t *trial) writeAndWaitUntilRecorded(ctx context.Context, key string) (revi
 	if err != nil {
 		return 0, err
 	}
-	err = t.Parallax.WaitMetrics(ctx, "Parallax to record the revision", func(samples map[string]float64) bool {
-		return parallax.Sum(samples, "parallax_durability_revision") >= float64(revision) &&
-			parallax.Sum(samples, "parallax_durability_record_revision") > 0
+	err = t.Parallax.WaitCheckpoint(ctx, t.parallaxDataDir(), func(c parallax.Checkpoint) bool {
+		return c.QuorumRevision >= revision && (c.Record != nil || len(t.Cluster.Members) == 1)
 	})
 	return revision, err
 }
+
+// parallaxDataDir returns a directory that is removed together with the cluster.
+func (t *trial) parallaxDataDir() string { return t.Cluster.Members[0].DataDir + "-parallax" }
 
 // describeLostWrites describes a cluster whose revision is below an acknowledged
 // one, and returns "" otherwise. It reads directly from the members, so that

@@ -209,14 +209,13 @@ func (t *trial) stopTraffic() {
 // divergence. If the probes missed a member's restart, the next comparison
 // still runs into a dead connection.
 func (t *trial) waitForReadsFromAllMembers(ctx context.Context) error {
-	const readsMetric = "parallax_shadow_member_reads_total"
 	initialReads := make(map[uint64]float64) // keyed by member ID
 	return t.Parallax.WaitMetrics(ctx, "Parallax to read from every member", func(samples map[string]float64) bool {
 		allResponded := true
 		for _, m := range t.Cluster.Members {
 			memberLabel := fmt.Sprintf(`member_id="%x"`, m.ID)
-			reads := parallax.Sum(samples, readsMetric, memberLabel) -
-				parallax.Sum(samples, readsMetric, memberLabel, `result="unreachable"`)
+			reads := parallax.Sum(samples, parallax.MemberRequestsMetric,
+				memberLabel, parallax.SamplerLabel, parallax.OKLabel)
 			if _, ok := initialReads[m.ID]; !ok {
 				initialReads[m.ID] = reads
 			}

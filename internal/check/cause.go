@@ -53,7 +53,8 @@ func (r *run) likelyCause() (cause report.FailureCause, explanation string) {
 		return report.CauseMemberLost, "a member failed, possibly because it read a damaged key"
 	}
 	for _, c := range causes {
-		if slices.ContainsFunc(c.types, func(t report.DifferenceType) bool { return r.report.DifferenceCounts[t] > 0 }) {
+		wasFound := func(t report.DifferenceType) bool { return r.report.DifferenceCounts[t] > 0 }
+		if slices.ContainsFunc(c.types, wasFound) {
 			return c.cause, c.explanation
 		}
 	}
@@ -68,7 +69,10 @@ func (r *run) likelyCause() (cause report.FailureCause, explanation string) {
 
 // isSplit reports whether another cluster responds at an endpoint or a member's address.
 func (r *run) isSplit() bool {
-	return len(r.foreignEndpoints()) > 0 || slices.ContainsFunc(r.client.View().MemberIDs, func(id quorum.MemberID) bool {
+	if len(r.foreignEndpoints()) > 0 {
+		return true
+	}
+	return slices.ContainsFunc(r.client.View().MemberIDs, func(id quorum.MemberID) bool {
 		return r.client.MemberProblem(id).Kind == cluster.ProblemForeignCluster
 	})
 }
@@ -144,7 +148,8 @@ func (r *run) suggestRepair(membersToKeep []string) {
 	}
 	if r.report.HasNotice(report.CodeNoMajority) || len(divergent) == 0 || !quorum.IsMajority(numKept, numVoters) {
 		r.report.NextCommand = "parallax runbook " + topic
-		r.advice = append(r.advice, "Do not start or restart any member. For the next steps, run: "+r.report.NextCommand)
+		r.advice = append(r.advice,
+			"Do not start or restart any member. For the next steps, run: "+r.report.NextCommand)
 		return
 	}
 
@@ -156,6 +161,7 @@ func (r *run) suggestRepair(membersToKeep []string) {
 	command += " --member="
 	r.report.NextCommand = command + cli.ShellQuote(divergent[0])
 	for _, name := range divergent {
-		r.advice = append(r.advice, "Do not restart "+name+". To replace it, run on its host: "+command+cli.ShellQuote(name))
+		r.advice = append(r.advice,
+			"Do not restart "+name+". To replace it, run on its host: "+command+cli.ShellQuote(name))
 	}
 }

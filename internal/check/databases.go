@@ -41,7 +41,7 @@ type snapshot struct {
 	// Source.DB is nil if the database was not read.
 	database.Source
 	member *cluster.Member
-	epoch  uint64
+	conn   *cluster.Conn
 	// before is a status from before the snapshot was requested.
 	before      *pb.StatusResponse
 	damage      database.DamageError
@@ -55,7 +55,7 @@ func accept[T any](s *snapshot, resp cluster.Response[T]) (T, error) {
 		return resp.Body, errCompacted
 	case resp.Err != nil:
 		return resp.Body, errors.New("a request failed: " + status.Convert(resp.Err).Message())
-	case resp.Epoch != s.epoch || resp.EpochChanged || resp.IDMismatch:
+	case resp.Conn != s.conn:
 		return resp.Body, errReconnected
 	}
 	return resp.Body, nil
@@ -70,7 +70,7 @@ func (s *snapshot) status(ctx context.Context) (*pb.StatusResponse, error) {
 // snapshotOf returns the snapshot that p has of the process of s, or an empty one.
 func (p *pass) snapshotOf(s *snapshot) *snapshot {
 	for _, earlier := range p.snapshots {
-		if earlier.epoch == s.epoch {
+		if earlier.conn == s.conn {
 			return earlier
 		}
 	}
@@ -108,7 +108,7 @@ func (r *run) compareDatabases(ctx context.Context, p, previous *pass) {
 
 	startedAt := time.Now()
 	for i, m := range members {
-		s := &snapshot{Source: database.Source{ID: m.ID}, member: m, epoch: m.Epoch()}
+		s := &snapshot{Source: database.Source{ID: m.ID}, member: m, conn: m.Conn()}
 		p.snapshots = append(p.snapshots, s)
 		p.skip(m.ID, r.readMember(ctx, s, target, func(done, total int64) {
 			fraction := (float64(i) + min(1, float64(done)/float64(total))) / float64(len(members))
@@ -171,13 +171,15 @@ func (r *run) readMember(
 	switch {
 	case errors.As(err, &s.damage):
 		return nil
-	case errors.Is(err, database.ErrPermission), errors.Is(err, database.ErrTooLarge), errors.Is(err, database.ErrTooSlow):
+	case errors.Is(err, database.ErrPermission), errors.Is(err, database.ErrTooLarge),
+		errors.Is(err, database.ErrTooSlow):
 		return lastingError{fmt.Errorf(`%w. To compare the keys without a snapshot, use --read-keys`, err)}
 	case err != nil:
 		return err
 	}
 	if reported := s.before.GetHeader().GetRevision(); db.Revision < reported {
-		s.damage = database.DamageError(fmt.Sprintf("it lacks the records after revision %d, up to %d", db.Revision, reported))
+		s.damage = database.DamageError(
+			fmt.Sprintf("it lacks the records after revision %d, up to %d", db.Revision, reported))
 		return nil
 	}
 	s.DB = db
@@ -230,7 +232,7 @@ func (r *run) download(ctx context.Context, d database.Download) (*database.DB, 
 	// A full disk must not prevent the comparison.
 	db, err := d.Read(ctx, r.pool)
 	if _, isDamaged := errors.AsType[database.DamageError](err); err == nil || isDamaged {
-		r.inconclusivef(report.CodeSnapshotNotSaved, "The snapshot of %s was not saved: %v", d.Member.Name, saveErr)
+		r.inconclusivef(report.CodeFileError, "The snapshot of %s was not saved: %v", d.Member.Name, saveErr)
 	}
 	return db, err
 }
@@ -299,7 +301,8 @@ func (p *pass) compareAuth(previous *pass) {
 			continue
 		}
 		earlier := previous.snapshotOf(s)
-		if earlier.DB != nil && maps.Equal(earlier.Auth, s.Auth) && s.before.GetRaftAppliedIndex() >= previous.logIndex {
+		if earlier.DB != nil && maps.Equal(earlier.Auth, s.Auth) &&
+			s.before.GetRaftAppliedIndex() >= previous.logIndex {
 			stable = append(stable, s.Source)
 		} else {
 			p.skip(s.ID, errAuthChanged)
@@ -314,7 +317,7 @@ func (p *pass) compareAuth(previous *pass) {
 // It reports whether that is known for all.
 func (p *pass) cutAtSkewedRevisions(skewed cluster.RevisionsAtIndex) bool {
 	for _, s := range p.snapshots {
-		if skewed[s.ID].Epoch != s.epoch {
+		if skewed[s.ID].Conn != s.conn {
 			return false
 		}
 		if s.DB != nil {
@@ -356,6 +359,7 @@ func (r *run) checkLeases(db *database.DB, name string) (report.Notice, bool) {
 	if len(orphans) > 1 {
 		keys += " and " + report.Plural(int64(len(orphans)-1), "other key")
 	}
-	return noticef(report.CodeOrphanedLeaseKeys, "In %s, the lease attached to %s no longer exists. Keys in this state "+
-		"never expire, so write or delete them.", name, keys), true
+	return noticef(report.CodeOrphanedLeaseKeys,
+		"In %s, the lease attached to %s no longer exists. Keys in this state "+
+			"never expire, so write or delete them.", name, keys), true
 }

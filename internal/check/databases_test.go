@@ -76,7 +76,7 @@ func (s *snapshotStream) RecvMsg(message any) error {
 }
 
 type snapshotConn struct {
-	cluster.Conn
+	cluster.Transport
 	behavior
 	cluster *snapshotCluster
 	name    string
@@ -107,7 +107,7 @@ func (c snapshotConn) Invoke(ctx context.Context, method string, args, reply any
 	if err := c.errors[method]; err != nil && (!isRange || read.GetRevision() > 0) {
 		return err
 	}
-	err := c.Conn.Invoke(ctx, method, args, reply, opts...)
+	err := c.Transport.Invoke(ctx, method, args, reply, opts...)
 	if resp, ok := reply.(*pb.StatusResponse); ok && err == nil && c.status != nil {
 		c.status(resp)
 	}
@@ -142,9 +142,9 @@ func (c *snapshotCluster) check(args ...string) checkRun {
 	ctx, cancel := context.WithCancel(c.t.Context())
 	defer cancel()
 	c.interrupt, c.numSnapshots = cancel, map[string]int{}
-	system := etcdclient.System{DialMember: func(url string, onOpen, onLost func()) cluster.Conn {
+	system := etcdclient.System{DialMember: func(url string, onLost func()) cluster.Transport {
 		name := c.Members()[slices.Index(c.URLs(), url)].Name
-		return snapshotConn{c.Connect(url, onOpen, onLost), c.behaviors[name], c, name}
+		return snapshotConn{c.Connect(url, onLost), c.behaviors[name], c, name}
 	}}
 	return runCheckOn(ctx, system, append(args, "--endpoints="+c.URLs()[0])...)
 }

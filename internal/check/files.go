@@ -166,8 +166,8 @@ func (r *run) inspectFile(f file) {
 	}
 }
 
-const restoreCaveat = "A restore of the cluster after a snapshot was taken also causes such differences. That snapshot " +
-	"may then be the only copy of the lost writes."
+const restoreCaveat = "A restore of the cluster after a snapshot was taken also causes such differences. " +
+	"That snapshot may then be the only copy of the lost writes."
 
 // compareFiles compares at least two files with each other, and returns the
 // conclusion. Each file that knows the state of a key has one vote on it.
@@ -255,7 +255,8 @@ func (r *run) compareAtSameIndex(files []file) bool {
 		for _, f := range files[i:] {
 			if isAtSameEntry(f) && !f.IsFromOtherCluster(first.DB) {
 				sources = append(sources, f.Source)
-				revisions = verify.AddToGroup(revisions, f.ID, verify.State{Revision: f.Revision, Index: f.ConsistentIndex})
+				state := verify.State{Revision: f.Revision, Index: f.ConsistentIndex}
+				revisions = verify.AddToGroup(revisions, f.ID, state)
 			}
 		}
 		if len(revisions) > 1 {
@@ -279,8 +280,9 @@ func (r *run) compareAtSameIndex(files []file) bool {
 	unconfirmed.AddFindings(&findings, r.formatKey)
 	r.report.SnapshotCheck.UnconfirmedDifferences = unconfirmed.Differences
 	r.details = slices.Concat(r.details, []string{"Unconfirmed differences:"}, unconfirmed.DifferenceLines(r.Verbose))
-	r.inconclusivef(report.CodeMismatchUnconfirmed, "Snapshots that end at the same raft log entry differ. Unless the "+
-		`cluster was restored between them, or runs etcd 3.5.2 or earlier, a member has diverged. Run "parallax check".`)
+	r.inconclusivef(report.CodeNotYetVerified, "Snapshots that end at the same raft log entry differ. Unless the "+
+		`cluster was restored between them, or runs etcd 3.5.2 or earlier, a member has diverged. `+
+		`Run "parallax check".`)
 	return false
 }
 

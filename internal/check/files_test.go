@@ -54,7 +54,7 @@ func TestCheckFiles_ListsUnconfirmedDifferencesOfAllGroups(t *testing.T) {
 	runCheckSnapshot(t,
 		write("a.db", 20), write("b.db", 20, first),
 		write("c.db", 30, first), write("d.db", 30, first, second), "-ojson",
-	).expectFacts(t, 3, "divergent_keys=0", "mismatch_unconfirmed",
+	).expectFacts(t, 3, "divergent_keys=0", "not_yet_verified",
 		"unconfirmed missing_key /first without majority", "unconfirmed missing_key /second without majority")
 }
 

@@ -76,7 +76,7 @@ func (r *run) compareKeys(ctx context.Context, p *pass) {
 			p.skip(id, errStopped)
 		case reason == kvcheck.FutureRevision.Reason():
 			p.skip(id, errLagging)
-		case reason == kvcheck.Unreachable.Reason() || reason == kvcheck.EpochChanged.Reason():
+		case reason == kvcheck.Unreachable.Reason() || reason == kvcheck.ConnChanged.Reason():
 			p.skip(id, errors.New(reason.Message()))
 		case reason != "":
 			p.skip(id, lastingError{errors.New(reason.Message())})

@@ -177,8 +177,9 @@ func (r *run) addCluster() {
 		r.inconclusivef(report.CodeEndpointUnusable, "An address in --endpoints could not be used: %s",
 			r.client.DescribeError(problem))
 	}
-	if !slices.Equal(slices.Sorted(slices.Values(view.MemberIDs)), slices.Sorted(slices.Values(r.pass.view.MemberIDs))) {
-		r.inconclusivef(report.CodeMembershipChanged, "Members were added or removed during the check. Run it again.")
+	comparedIDs := slices.Sorted(slices.Values(r.pass.view.MemberIDs))
+	if !slices.Equal(slices.Sorted(slices.Values(view.MemberIDs)), comparedIDs) {
+		r.inconclusivef(report.CodeNotYetVerified, "Members were added or removed during the check. Run it again.")
 	}
 }
 
@@ -211,7 +212,7 @@ func (r *run) addGaps(ctx context.Context) {
 	if !quorum.IsMajority(numReachable, numVoters) {
 		r.inconclusivef(report.CodeNoQuorum, "Only %d of %d voting members responded. If the others are down, "+
 			`the cluster has lost quorum. See "parallax runbook quorum-lost".`, numReachable, numVoters)
-	} else if !slices.ContainsFunc(r.report.Members, func(m report.Member) bool { return m.Role == report.RoleLeader }) {
+	} else if !slices.ContainsFunc(r.report.Members, isLeader) {
 		r.warnf(report.CodeNoQuorum, "The cluster has no leader. It cannot accept writes until one is elected.")
 	}
 	if len(r.Prefix) > 0 || ctx.Err() != nil {
@@ -296,7 +297,8 @@ func (r *run) addSnapshotTransfers(ctx context.Context) (membersToKeep []string)
 	for _, majority := range majorities {
 		names := etcdclient.MemberNames(r.pass.view, majority)
 		if r.Verbose {
-			r.detailf("The raft snapshot counters of %s %s.", report.JoinWords(names), describeCounters(history, majority))
+			r.detailf("The raft snapshot counters of %s %s.",
+				report.JoinWords(names), describeCounters(history, majority))
 		}
 		t, found := quorum.TransferWithin(majority, history.Transfers)
 		if !found {
@@ -326,3 +328,5 @@ func describeCounters(history cluster.TransferHistory, members []quorum.MemberID
 	}
 	return "reach back to " + latest.UTC().Format(time.RFC3339)
 }
+
+func isLeader(m report.Member) bool { return m.Role == report.RoleLeader }

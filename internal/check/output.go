@@ -68,7 +68,7 @@ func (r *run) saveReport() {
 	var encoded bytes.Buffer
 	_ = r.report.WriteJSON(&encoded) // writing to a buffer never fails
 	if err := os.WriteFile(filepath.Join(r.SaveDir, "report.json"), encoded.Bytes(), 0o600); err != nil {
-		r.inconclusivef(report.CodeSnapshotNotSaved, "The report was not saved: %v", err)
+		r.inconclusivef(report.CodeFileError, "The report was not saved: %v", err)
 		return
 	}
 	r.detailf("The report and the snapshots that could be read are in %s. They contain all values, including secrets.",
@@ -116,7 +116,8 @@ func (r *run) describeMatchingMetadata() string {
 	for _, info := range monitor.PeriodicRules {
 		// A learner serves neither its leases nor its member list.
 		hasLearner := slices.ContainsFunc(r.pass.view.Members, func(m *cluster.Member) bool { return m.IsLearner })
-		if gaps, _ := r.pass.metadata.gaps(info.Rule); gaps == nil && (!hasLearner || info.Rule == verify.RuleRevision) {
+		gaps, _ := r.pass.metadata.gaps(info.Rule)
+		if gaps == nil && (!hasLearner || info.Rule == verify.RuleRevision) {
 			matching = append(matching, info.ComparedData)
 		}
 	}

@@ -34,10 +34,10 @@ type rangeHook = func(ctx context.Context, n int) error
 func runSimulatedCheck(t *testing.T, sim *simulation.Cluster, lastMemberHook rangeHook, args ...string) checkRun {
 	t.Helper()
 	lastMemberURL := sim.URLs()[len(sim.URLs())-1]
-	system := etcdclient.System{DialMember: func(url string, onOpen, onLost func()) cluster.Conn {
-		conn := sim.Connect(url, onOpen, onLost)
+	system := etcdclient.System{DialMember: func(url string, onLost func()) cluster.Transport {
+		conn := sim.Connect(url, onLost)
 		if url == lastMemberURL && lastMemberHook != nil {
-			return &clitest.RangeHookConn{Conn: conn, BeforeRange: lastMemberHook}
+			return &clitest.RangeHookConn{Transport: conn, BeforeRange: lastMemberHook}
 		}
 		return conn
 	}}
@@ -470,7 +470,7 @@ func TestCheck_ComparesLearnerUnderRevisionSkewOnlyDuringWrites(t *testing.T) {
 
 // largeLeaseListConn makes the lease list of a simulated member slow and large.
 type largeLeaseListConn struct {
-	cluster.Conn
+	cluster.Transport
 	delay          time.Duration
 	numExtraLeases int
 	// expiringLeaseID, if not zero, is included in the next response only.
@@ -482,12 +482,12 @@ func (c *largeLeaseListConn) Invoke(
 ) error {
 	list, ok := reply.(*pb.LeaseLeasesResponse)
 	if !ok {
-		return c.Conn.Invoke(ctx, method, args, reply, opts...)
+		return c.Transport.Invoke(ctx, method, args, reply, opts...)
 	}
 	if err := clitest.Delay(c.delay)(ctx, 0); err != nil {
 		return err
 	}
-	if err := c.Conn.Invoke(ctx, method, args, reply, opts...); err != nil {
+	if err := c.Transport.Invoke(ctx, method, args, reply, opts...); err != nil {
 		return err
 	}
 
@@ -516,9 +516,9 @@ func TestCheck_HandlesSlowAndLargeLeaseLists(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				sim := simulation.New(1, 3)
-				system := etcdclient.System{DialMember: func(url string, onOpen, onLost func()) cluster.Conn {
+				system := etcdclient.System{DialMember: func(url string, onLost func()) cluster.Transport {
 					conn := tc.conn
-					conn.Conn = sim.Connect(url, onOpen, onLost)
+					conn.Transport = sim.Connect(url, onLost)
 					if url != sim.URLs()[0] {
 						conn.expiringLeaseID = 0
 					}

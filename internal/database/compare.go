@@ -223,7 +223,9 @@ func (r *Record) state() verify.State {
 		return verify.State{}
 	}
 	return verify.State{
-		KV:       &verify.KV{CreateRevision: r.CreateRevision, ModRevision: r.ModRevision, Version: r.Version, Lease: r.Lease},
+		KV: &verify.KV{
+			CreateRevision: r.CreateRevision, ModRevision: r.ModRevision, Version: r.Version, Lease: r.Lease,
+		},
 		Digest:   digest(r.ValueHash, r.ValueSize),
 		Revision: r.ModRevision,
 	}

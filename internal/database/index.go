@@ -100,7 +100,9 @@ func (c *indexCheck) firstIndexedKey(from, to string) string {
 	}
 	prefix := ""
 	for c.err == nil && !sortsBefore(prefix+"\x00") {
-		next := sort.Search(math.MaxUint8, func(b int) bool { return sortsBefore(prefix + string([]byte{byte(b + 1)})) })
+		next := sort.Search(math.MaxUint8, func(b int) bool {
+			return sortsBefore(prefix + string([]byte{byte(b + 1)}))
+		})
 		prefix += string([]byte{byte(next)})
 	}
 	return prefix

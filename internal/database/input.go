@@ -100,9 +100,11 @@ func ReadFile(ctx context.Context, path string, pool *Pool, onProgress func(done
 		return nil, errors.New(`it is in use by a running etcd; use "parallax check" for a running member`)
 	}
 
-	db, err := readCompressed(io.NewSectionReader(watchedFile{ctx, file, info.Size(), onProgress}, 0, info.Size()), pool)
+	watched := watchedFile{ctx, file, info.Size(), onProgress}
+	db, err := readCompressed(io.NewSectionReader(watched, 0, info.Size()), pool)
 	_, isCorrupt := errors.AsType[flate.CorruptInputError](err)
-	for _, damage := range []error{io.ErrUnexpectedEOF, gzip.ErrChecksum, gzip.ErrHeader, zip.ErrChecksum, zip.ErrFormat} {
+	signsOfDamage := []error{io.ErrUnexpectedEOF, gzip.ErrChecksum, gzip.ErrHeader, zip.ErrChecksum, zip.ErrFormat}
+	for _, damage := range signsOfDamage {
 		if isCorrupt || errors.Is(err, damage) {
 			return nil, damagef("it cannot be decompressed (%v)", err)
 		}

@@ -178,11 +178,13 @@ func (db *DB) StaleMembers() StaleMembers {
 		return !ok || m.isRemoved
 	}
 	const maxMembers = 1000
-	if len(voters) == 0 || len(voters)+len(db.confState.Learners) > maxMembers || slices.ContainsFunc(voters, isUnlisted) {
+	if len(voters) == 0 || len(voters)+len(db.confState.Learners) > maxMembers ||
+		slices.ContainsFunc(voters, isUnlisted) {
 		return stale
 	}
 	// A restore forgets the removed members.
-	isCurrent := slices.ContainsFunc(slices.Collect(maps.Values(db.members)), func(m member) bool { return m.isRemoved })
+	isRemoved := func(m member) bool { return m.isRemoved }
+	isCurrent := slices.ContainsFunc(slices.Collect(maps.Values(db.members)), isRemoved)
 	for _, id := range slices.Sorted(maps.Keys(db.members)) {
 		m := db.members[id]
 		name := cmp.Or(m.Name, id.String())

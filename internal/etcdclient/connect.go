@@ -104,7 +104,7 @@ func (t *Target) startTracker(ctx context.Context, progress *cli.Progress) (*Clu
 		DiscoverMembers: true,
 		DialTimeout:     t.settings.DialTimeout,
 		TLSConfigFor:    tlsFiles.Config,
-		NewConn:         t.DialMember,
+		NewTransport:    t.DialMember,
 		Credentials:     t.Credentials(),
 	}
 	c := &Cluster{
@@ -214,11 +214,11 @@ func (c *Cluster) waitForMembers(ctx context.Context, progress *cli.Progress) {
 // and publishes the view of that cluster later still.
 func (c *Cluster) maySwitchCluster() bool {
 	decision := c.RoutingDecision()
-	if id := decision.ServedCluster.ID; id != 0 && id != c.View().ClusterID {
+	if id := decision.Pin.ClusterID; id != 0 && id != c.View().ClusterID {
 		return true
 	}
 	return slices.ContainsFunc(decision.Exclusions, func(e routing.Exclusion) bool {
-		return e.MemberID == 0 && !c.EndpointProblem(e.Endpoint).IsPermanent()
+		return e.Status.MemberID == 0 && !c.EndpointProblem(e.Endpoint).IsPermanent()
 	})
 }
 

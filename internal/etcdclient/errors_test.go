@@ -156,7 +156,7 @@ func TestDiscoverMembers_ExplainsConnectionFailures(t *testing.T) {
 		},
 		"authentication required": {
 			args: []string{"--endpoints", authEnabled.URLs()[0]},
-			kind: cluster.ProblemAuthRequired,
+			kind: cluster.ProblemRejected,
 			want: authEnabled.URLs()[0] +
 				": etcd requires authentication; set --user and --password-file",
 		},
@@ -167,7 +167,7 @@ func TestDiscoverMembers_ExplainsConnectionFailures(t *testing.T) {
 		},
 		"status request hangs": {
 			args: []string{"--endpoints", hanging.URLs()[0]},
-			kind: cluster.ProblemSlow,
+			kind: cluster.ProblemUnreachable,
 			want: hanging.URLs()[0] + ": ",
 		},
 	} {

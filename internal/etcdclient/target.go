@@ -36,7 +36,7 @@ type System struct {
 
 	// DialMember creates the gRPC connection to a member, and Dial opens a
 	// plain connection to one of its ports. If nil, the real network is used.
-	DialMember func(url string, opened, lost func()) cluster.Conn
+	DialMember func(url string, lost func()) cluster.Transport
 	Dial       func(ctx context.Context, network, address string) (net.Conn, error)
 }
 

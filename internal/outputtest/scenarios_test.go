@@ -147,8 +147,8 @@ func (f *fixture) simulateEmptyCluster(t *testing.T, numMembers int) simulatedCl
 	const seed = 1
 	sim := simulation.New(seed, numMembers)
 	f.args = append(f.args, "--endpoints="+sim.URLs()[0])
-	f.system.DialMember = func(url string, onOpen, onLost func()) cluster.Conn {
-		return snapshotConn{sim.Connect(url, onOpen, onLost)}
+	f.system.DialMember = func(url string, lost func()) cluster.Transport {
+		return snapshotConn{sim.Connect(url, lost)}
 	}
 	f.system.Dial = func(_ context.Context, _, address string) (net.Conn, error) {
 		for _, m := range sim.Members() {

@@ -224,7 +224,7 @@ func currentMemberList(ctx context.Context, m *cluster.Member) []*pb.Member {
 	// because etcd checks permissions only after it has caught up with the
 	// leader.
 	read := m.LinearizableRevision(ctx)
-	if read.IDMismatch || read.Err != nil && status.Code(read.Err) != codes.PermissionDenied {
+	if read.Err != nil && status.Code(read.Err) != codes.PermissionDenied {
 		return nil
 	}
 	return m.MemberList(ctx).Body.GetMembers()

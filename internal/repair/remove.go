@@ -141,7 +141,8 @@ func (r *repair) acceptsConnections(ctx context.Context, m member) bool {
 
 func (r *repair) warnBeforeRemoval(local host.State) {
 	if len(r.kept()) == quorum.MajoritySize(len(r.members.voters())) {
-		r.printf("Warning: Until %s has rejoined, the cluster can lose its quorum if another member fails.\n", r.decision.Name)
+		r.printf("Warning: Until %s has rejoined, the cluster can lose its quorum if another member fails.\n",
+			r.decision.Name)
 		if r.ReadKeys {
 			r.printf("With --read-keys, that includes a crash on an undetected damaged key during a comparison.\n")
 		}

@@ -32,7 +32,9 @@ type Findings struct {
 // Add adds a finding that has been judged, and has digests in place of values.
 func (s *Findings) Add(f verify.Finding) {
 	if s.counts == nil {
-		s.counts, s.divergent, s.tied = DifferenceCounts{}, map[quorum.MemberID]DifferenceCounts{}, map[quorum.MemberID]bool{}
+		s.counts = DifferenceCounts{}
+		s.divergent = map[quorum.MemberID]DifferenceCounts{}
+		s.tied = map[quorum.MemberID]bool{}
 	}
 	kind := DifferenceType(f.Kind)
 	s.counts[kind]++

@@ -67,13 +67,7 @@ const (
 	// CodeHistoryCompacted means that the replaced member has compacted its
 	// history, so values that were overwritten before then cannot be listed.
 	CodeHistoryCompacted NoticeCode = "history_compacted"
-	// CodeWritesOnlyInWAL means that etcd did not shut down cleanly, and may have
-	// acknowledged writes that are in its write-ahead log but not in its database.
-	CodeWritesOnlyInWAL NoticeCode = "writes_only_in_wal"
-	// CodeWALNotChecked means that the member's write-ahead log was not found or
-	// could not be read.
-	CodeWALNotChecked NoticeCode = "wal_not_checked"
-	// CodeValuesNotSaved means that the file for --save-values could not be
-	// written.
-	CodeValuesNotSaved NoticeCode = "values_not_saved"
+	// CodeWALNotCompared means that acknowledged writes may be missing from the list,
+	// because the member's write-ahead log is unreadable or ahead of its database.
+	CodeWALNotCompared NoticeCode = "wal_not_compared"
 )

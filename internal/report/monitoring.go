@@ -2,6 +2,8 @@ package report
 
 // MonitoringStatus describes what a running "parallax serve" is checking.
 type MonitoringStatus struct {
+	// Instance identifies the process that produced the report.
+	Instance Instance `json:"instance"`
 	// Mode says whether the instance relays client traffic.
 	Mode ServeMode `json:"mode"`
 	// CoverageDescriptions describes, in sentences, which data is and is not being
@@ -19,6 +21,17 @@ type MonitoringStatus struct {
 	// NextStep says what the operator should do, and introduces next_command if
 	// there is one. Its wording may change between releases.
 	NextStep string `json:"next_step"`
+}
+
+// An Instance identifies a running "parallax serve". If several are configured
+// with the same admin address, only one of them responds there.
+type Instance struct {
+	// Host is the name of its host or pod.
+	Host string `json:"host"`
+	// PID is its process ID.
+	PID int `json:"pid"`
+	// ListenURLs lists its configured client, admin and metrics URLs, in that order.
+	ListenURLs List[string] `json:"listen_urls"`
 }
 
 // A ServeMode says whether an instance relays client traffic.

@@ -53,8 +53,8 @@ const (
 
 // These codes explain why members could not be compared.
 const (
-	// CodeConnectionFailed means that Parallax could not obtain the member list
-	// from any endpoint.
+	// CodeConnectionFailed means that no endpoint returned a member list, or no
+	// instance responded to "parallax status".
 	CodeConnectionFailed NoticeCode = "connection_failed"
 	// CodeEndpointUnusable means that a configured endpoint does not respond, or
 	// is not a member of the cluster.
@@ -67,9 +67,6 @@ const (
 	// CodeMemberLagging means that the latest writes could not be compared, because
 	// a member has not applied them.
 	CodeMemberLagging NoticeCode = "member_lagging"
-	// CodeMembershipChanged means that members were added or removed during the
-	// comparison.
-	CodeMembershipChanged NoticeCode = "membership_changed"
 	// CodeTooFewMembers means that fewer than two members, or fewer than a majority,
 	// could be compared.
 	CodeTooFewMembers NoticeCode = "too_few_members"
@@ -88,18 +85,13 @@ const (
 	// CodeNoSpareVoter means that keys are not scanned, because the cluster would
 	// lose its quorum if a read crashed a member.
 	CodeNoSpareVoter NoticeCode = "no_spare_voter"
-	// CodeScanIncomplete means that the scan of all keys has not finished.
-	CodeScanIncomplete NoticeCode = "scan_incomplete"
-	// CodeScanOnHold means that the background scan is not reading keys at the
-	// moment.
-	CodeScanOnHold NoticeCode = "scan_on_hold"
+	// CodeNotYetVerified means that a comparison has to finish or be repeated, for
+	// example during a scan, or after a mismatch or a change of members.
+	CodeNotYetVerified NoticeCode = "not_yet_verified"
 	// CodeInterrupted means that the command was canceled before it finished.
 	CodeInterrupted NoticeCode = "interrupted"
 	// CodeNoKeysSelected means that no key matches the requested selection.
 	CodeNoKeysSelected NoticeCode = "no_keys_selected"
-	// CodeMismatchUnconfirmed means that members returned different responses,
-	// but the difference has not been confirmed.
-	CodeMismatchUnconfirmed NoticeCode = "mismatch_unconfirmed"
 )
 
 // These codes describe the state of "parallax serve".
@@ -114,26 +106,15 @@ const (
 	// CodeProbesRefused means that the members refuse the Status probes, so
 	// clients are balanced over the endpoints that are alive.
 	CodeProbesRefused NoticeCode = "probes_refused"
-	// CodePreviousClusterReappeared means that the cluster that Parallax has
-	// switched away from is responding again.
-	CodePreviousClusterReappeared NoticeCode = "previous_cluster_reappeared"
-	// CodeEndpointsOutdated means that no configured endpoint can receive clients,
-	// although the cluster responds at other addresses.
-	CodeEndpointsOutdated NoticeCode = "endpoints_outdated"
-	// CodeClusterFileIgnored means that the saved identity of the cluster was
-	// damaged or unreadable at startup.
-	CodeClusterFileIgnored NoticeCode = "cluster_file_ignored"
+
 	// CodeNotReady means that the instance is failing its readiness check.
 	CodeNotReady NoticeCode = "not_ready"
-	// CodeInstanceUnreachable means that "parallax status" could not obtain a
-	// report from the instance.
-	CodeInstanceUnreachable NoticeCode = "instance_unreachable"
-	// CodeIncidentNotSaved means that the incident cannot be saved in the data
-	// directory, so a restart of Parallax would forget it.
-	CodeIncidentNotSaved NoticeCode = "incident_not_saved"
-	// CodeNotYetVerified means that a comparison is outstanding, for example after a
-	// member has reconnected.
-	CodeNotYetVerified NoticeCode = "not_yet_verified"
+)
+
+const (
+	// CodeFileError means that Parallax could not save a file, or could not load one
+	// from its data directory.
+	CodeFileError NoticeCode = "file_error"
 )
 
 // These codes report violations of etcd's API guarantees.
@@ -141,14 +122,9 @@ const (
 	// CodeDurabilityViolated means that the cluster has lost committed writes, for
 	// example because it was restored from a backup.
 	CodeDurabilityViolated NoticeCode = "durability_violated"
-	// CodeLinearizableReadViolated means that a linearizable read returned stale
-	// data.
-	CodeLinearizableReadViolated NoticeCode = "linearizable_read_violated"
-	// CodeWatchOrderViolated means that a watch received events or progress
-	// notifications out of order.
-	CodeWatchOrderViolated NoticeCode = "watch_order_violated"
-	// CodeWatchCompletenessViolated means that a watch missed an event.
-	CodeWatchCompletenessViolated NoticeCode = "watch_completeness_violated"
+	// CodeGuaranteeViolated means that a linearizable read returned stale data, or
+	// a watch missed events or received them out of order.
+	CodeGuaranteeViolated NoticeCode = "guarantee_violated"
 )
 
 // isUrgent reports whether the condition affects the whole cluster even if its

@@ -40,6 +40,4 @@ const (
 	// CodeOrphanedLeaseKeys means that keys are attached to a lease that does not
 	// exist, so they never expire.
 	CodeOrphanedLeaseKeys NoticeCode = "orphaned_lease_keys"
-	// CodeSnapshotNotSaved means that a file for --save could not be written.
-	CodeSnapshotNotSaved NoticeCode = "snapshot_not_saved"
 )

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"net/http"
+	"os"
 	"slices"
 	"sync"
 	"time"
@@ -29,7 +30,6 @@ func (s *server) newAdminServer() *admin.Server {
 		Gatherer:        prometheus.GathererFunc(s.gatherMetrics),
 		Version:         ReadVersion(),
 		Logger:          s.log,
-		Metrics:         admin.NewMetrics(s.registerer),
 		ReadinessChecks: s.readinessChecks(),
 		StatusLines:     func() []string { return status.SummaryLines(s.statusReport()) },
 	}
@@ -73,7 +73,7 @@ func (s *server) checkListening() error {
 // to its most recent probe. In proxy mode, only the endpoints that can receive
 // clients count.
 func (s *server) checkMemberReachable() error {
-	if s.members.NumReachable(false) == 0 {
+	if !s.members.IsAnyReachable() {
 		return errors.New("no etcd member is reachable; check --endpoints and that etcd is running")
 	}
 	decision := s.members.RoutingDecision()
@@ -103,11 +103,12 @@ func (s *server) statusReport() *report.Report {
 		traffic := &r.Monitoring.Traffic
 		traffic.Sampled, traffic.CompletedComparisons, traffic.DroppedSamples = s.divergenceDetector.TrafficCounts()
 		if s.recorder.isSaveFailing.Load() {
-			r.Warn(report.Noticef(report.CodeIncidentNotSaved,
+			r.Warn(report.Noticef(report.CodeFileError,
 				"Parallax cannot write to %s, so a restart would make it forget an open incident.", s.cfg.DataDir))
 		}
 	}
 
+	r.Monitoring.Instance = s.describeInstance()
 	r.Cluster.Name = s.cfg.ClusterName
 	if id := s.members.View().ClusterID; id != 0 {
 		r.Cluster.ID = cluster.FormatID(id)
@@ -116,21 +117,25 @@ func (s *server) statusReport() *report.Report {
 		r.Monitoring.Traffic.RelayedCalls = s.proxy.Metrics.TotalCalls()
 		s.addClientConnections(r)
 	}
-	if s.members.ReachableMembersRejectStatusRPC() {
-		r.Warn(report.Noticef(report.CodeProbesRefused, "The members refuse Parallax's Status probes, so Parallax "+
-			"balances clients over the endpoints that are alive. It cannot recognize a wiped, restored or "+
-			"divergent member until the members accept its credentials."))
-	}
+
 	for _, check := range s.readinessChecks() {
 		if err := check.Ready(); err != nil {
 			r.Warn(report.Noticef(report.CodeNotReady, "Parallax is not ready: %v.", err))
 		}
 	}
-	for _, notice := range slices.Concat(s.clusterIdentityFile.loadWarnings, s.routingNotices()) {
-		r.Warn(notice)
-	}
+	r.Warnings = slices.Concat(r.Warnings, s.startupWarnings,
+		status.RoutingNotices(s.members.RoutingDecision(), s.proxy != nil))
 	status.SetNextStep(r, s.checkCommand())
 	return r
+}
+
+func (s *server) describeInstance() report.Instance {
+	host, _ := os.Hostname() // the other fields are useful without it
+	instance := report.Instance{Host: host, PID: os.Getpid()}
+	for _, url := range slices.Concat(s.cfg.ListenClientURLs, s.cfg.ListenAdminURLs, s.cfg.ListenMetricsURLs) {
+		instance.ListenURLs = append(instance.ListenURLs, url.String())
+	}
+	return instance
 }
 
 // incidentReport returns only the members and the open incident.
@@ -168,7 +173,7 @@ func (s *server) refreshRevisions(ctx context.Context, r *report.Report) {
 	for _, member := range s.members.View().Members {
 		if m := r.Member(member.ID.String()); m != nil && member.IsUp() {
 			wg.Go(func() {
-				if resp := member.Status(ctx); resp.Err == nil && !resp.IDMismatch {
+				if resp := member.Status(ctx); resp.Err == nil {
 					m.Revision = resp.Body.GetHeader().GetRevision()
 				}
 			})

@@ -16,7 +16,7 @@ import (
 const clusterLabel = "etcd_cluster"
 
 // initMetrics creates the registry and registers the process-wide metrics.
-func (s *server) initMetrics(stderr *AsyncWriter) {
+func (s *server) initMetrics() {
 	s.registry = prometheus.NewRegistry()
 	s.registerer = s.registry
 	if s.cfg.ClusterName != "" {
@@ -26,7 +26,6 @@ func (s *server) initMetrics(stderr *AsyncWriter) {
 		collectors.NewGoCollector(),
 		collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}),
 		newBuildInfoMetric(),
-		newDroppedLinesMetric(stderr),
 	)
 }
 
@@ -64,12 +63,4 @@ func newBuildInfoMetric() prometheus.Collector {
 		Help:        "A constant 1, labeled with the versions of Parallax and of the Go toolchain that built it.",
 		ConstLabels: prometheus.Labels{"version": version.Parallax, "go_version": version.Go},
 	}, func() float64 { return 1 })
-}
-
-// newDroppedLinesMetric returns a counter of the log lines that w has dropped.
-func newDroppedLinesMetric(w *AsyncWriter) prometheus.Collector {
-	return prometheus.NewCounterFunc(prometheus.CounterOpts{
-		Name: "parallax_log_lines_dropped_total",
-		Help: "Total number of log lines that were discarded because stderr was not being read fast enough.",
-	}, func() float64 { return float64(w.droppedLines.Load()) })
 }

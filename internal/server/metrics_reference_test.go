@@ -21,7 +21,6 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/config/tlsreload"
-	"github.com/etcd-parallax/parallax/internal/server/admin"
 	"github.com/etcd-parallax/parallax/internal/testutil/metricsdoc"
 	"github.com/etcd-parallax/parallax/proxy"
 	"github.com/etcd-parallax/parallax/shadow/guarantee"
@@ -62,7 +61,7 @@ func TestMetricsReference_IsUpToDate(t *testing.T) {
 	w.MustRegister(incidentMetricsCollector{})
 	w.printf("\n## Members and periodic checks\n")
 	cluster.NewMetrics(w)
-	monitor.NewMetrics(w)
+	w.MustRegister(new(monitor.Monitor))
 	w.printf("\n## Checks of client traffic\n")
 	sampler.NewMetrics(w)
 	// This adds the one metric of this section that the server registers itself.
@@ -82,8 +81,7 @@ func TestMetricsReference_IsUpToDate(t *testing.T) {
 	w.printf("\n## Parallax process\n")
 	s.newRecorder()
 	tlsreload.NewMetrics(w)
-	admin.NewMetrics(w)
-	w.MustRegister(newDroppedLinesMetric(nil), newBuildInfoMetric())
+	w.MustRegister(newBuildInfoMetric())
 
 	w.printf("\n## Reasons for inconclusive reads\n\n| Value | Meaning |\n|---|---|\n")
 	for pair := range slices.Chunk(w.labelDocs["inconclusive reads"].Content, 2) {
@@ -115,8 +113,8 @@ func TestMetricsReference_ListsAllReasons(t *testing.T) {
 	for _, reason := range routing.ExclusionReasons() {
 		check("parallax_endpoint_excluded_since_timestamp_seconds", "reason", reason.String())
 	}
-	for status := kvcheck.OK; status <= kvcheck.Paused; status++ {
-		check("parallax_shadow_member_reads_total", "result", string(status.Reason()))
+	for status := kvcheck.OK + 1; status <= kvcheck.Paused; status++ {
+		check("parallax_shadow_checks_total", "reason", string(status.Reason()))
 	}
 }
 

@@ -12,8 +12,6 @@ import (
 	"github.com/etcd-parallax/parallax/proxy"
 	"github.com/etcd-parallax/parallax/proxy/listen"
 	"github.com/etcd-parallax/parallax/proxy/tap"
-	"github.com/etcd-parallax/parallax/shadow/guarantee"
-	"github.com/etcd-parallax/parallax/shadow/sampler"
 )
 
 // initProxy opens the client listeners and creates the proxy. It leaves s.proxy
@@ -47,8 +45,10 @@ func (s *server) initProxy(ctx context.Context) error {
 		Metrics:                   proxy.NewMetrics(s.registerer),
 	}
 	if s.cfg.Shadow {
-		s.proxy.Observer = tapObserver{s.divergenceDetector.Sampler()}
-		s.proxy.Inspector = tapInspector{s.divergenceDetector.GuaranteeChecker()}
+		sampler, guarantees := s.divergenceDetector.Sampler(), s.divergenceDetector.GuaranteeChecker()
+		s.proxy.NewInspectors = func(ep endpoint.Endpoint) tap.Inspectors {
+			return tap.Inspectors{sampler.NewInspector(), guarantees.NewInspector(ep)}
+		}
 	}
 	return nil
 }
@@ -107,37 +107,6 @@ func (s *server) drainClients(ctx context.Context) {
 			"timeout", s.cfg.ShutdownTimeout,
 			"hint", "watches reconnect automatically; if other requests failed, increase --shutdown-timeout")
 	}
-}
-
-// tapObserver passes the gRPC calls that the proxy decodes from client traffic
-// to the shadow's sampler. It implements [tap.Observer], so that packages
-// proxy and shadow do not need to import each other.
-type tapObserver struct{ *sampler.Sampler }
-
-func (o tapObserver) ResponseCaptureOptions(method string, request []byte) tap.CaptureOptions {
-	options := tap.CaptureOptions{MaxBytes: o.ResponseCaptureLimit(method, request)}
-	if method == pb.Watch_Watch_FullMethodName {
-		options.PerMessage = true
-		options.ShouldCapture = o.NewWatchFilter()
-	}
-	return options
-}
-
-func (o tapObserver) Observe(call tap.Call) {
-	o.Sampler.Observe(sampler.Call{
-		Method:    call.Method,
-		Request:   call.Request,
-		Responses: call.Responses,
-		Code:      call.StatusCode,
-	})
-}
-
-// tapInspector passes the messages of client calls to the checker of etcd's API
-// guarantees. It implements [tap.Inspector].
-type tapInspector struct{ checker *guarantee.Checker }
-
-func (i tapInspector) StartCall(method string, ep endpoint.Endpoint) tap.CallInspector {
-	return i.checker.StartCall(method, ep)
 }
 
 // etcdGRPCMethods returns the full names of the gRPC methods that etcd serves.

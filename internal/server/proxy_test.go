@@ -27,13 +27,10 @@ func TestNewServer_CapturesWatchesBeforeRun(t *testing.T) {
 	defer s.closeClientListeners()
 
 	const watchMethod = "/etcdserverpb.Watch/Watch"
-	observer := s.proxy.Observer
-	if limit := observer.RequestCaptureLimit(watchMethod); limit <= 0 {
-		t.Errorf("RequestCaptureLimit() = %d, want a positive limit", limit)
-	}
-	options := observer.ResponseCaptureOptions(watchMethod, nil)
-	if options.MaxBytes <= 0 || !options.PerMessage || !options.ShouldCapture() {
-		t.Errorf("ResponseCaptureOptions() = %+v, want each message to be captured", options)
+	for i, inspector := range s.proxy.NewInspectors(cfg.Endpoints[0]) {
+		if inspector(watchMethod) == nil {
+			t.Errorf("inspector %d ignores the watch", i)
+		}
 	}
 }
 

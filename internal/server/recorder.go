@@ -3,11 +3,8 @@ package server
 import (
 	"cmp"
 	"context"
-	"errors"
-	"io/fs"
 	"log/slog"
 	"path/filepath"
-	"reflect"
 	"slices"
 	"strings"
 	"sync"
@@ -207,16 +204,9 @@ func (r *recorder) recordViolation(v guarantee.ViolationEvent) {
 // restoreIncident resumes the incident that a previous process saved at path.
 func (r *recorder) restoreIncident(path string) {
 	s := r.server
-	// After a timeout, the read continues and may still assign to saved and readErr.
-	var state, saved incident.State
-	var readErr error
-	err := errors.New("timed out reading the file")
-	if s.withDiskTimeout(path, func() { saved, readErr = readStateFile[incident.State](path, "incident") }) {
-		state, err = saved, readErr
-	}
-	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+	state, err := loadState[incident.State](s, path, "incident")
+	if err != nil {
 		s.log.Error("failed to load the saved incident; starting without it", "path", path, "error", err)
-		state = incident.State{}
 		if drained := s.members.DivergentMembers(); len(drained) > 0 {
 			state = incident.NewState(s.members.ServedClusterID(), drained)
 		}
@@ -230,36 +220,12 @@ func (r *recorder) restoreIncident(path string) {
 // saveIncident writes the incident to path at once and whenever it changes, until
 // ctx is canceled.
 func (r *recorder) saveIncident(ctx context.Context, path string) {
-	var saved *incident.State
-	for isLast := false; !isLast; {
-		isLast = ctx.Err() != nil
-		if state := r.server.divergenceDetector.Incident().Snapshot().State; !reflect.DeepEqual(&state, saved) {
-			watchdog := time.AfterFunc(saveTimeout, func() { r.onSaveResult(errors.New("the disk is not responding")) })
-			err := writeStateFile(path, "incident", state)
-			watchdog.Stop()
-			r.onSaveResult(err)
-			saved = &state
-			if err != nil {
-				saved = nil
-			}
-		}
-		select {
-		case <-ctx.Done():
-		case <-r.saveNow:
-		case <-time.After(time.Second):
-		}
-	}
-}
-
-func (r *recorder) onSaveResult(err error) {
-	log, path := r.server.log, r.server.cfg.DataDir
-	switch wasFailing := r.isSaveFailing.Swap(err != nil); {
-	case err != nil && !wasFailing:
-		log.Error("failed to save the incident; retrying", "path", path, "error", err,
-			"hint", "check that --data-dir is writable; otherwise a restart makes Parallax forget an incident")
-	case err == nil && wasFailing:
-		log.Info("saved the incident after an earlier failure", "path", path)
-	}
+	stateWriter{
+		path: path, field: "incident",
+		description: "incident", consequence: "Parallax forgets an open incident",
+		interval: time.Second, wake: r.saveNow, isFailing: &r.isSaveFailing,
+		current: func() any { return r.server.divergenceDetector.Incident().Snapshot().State },
+	}.run(ctx, r.server.log)
 }
 
 // checkCommand returns a "parallax check" command for this cluster that can

@@ -24,15 +24,20 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
-// startRecorder starts a recorder that discards its copy of the divergence log.
-// The caller must stop it.
-func startRecorder(t *testing.T, dataDir string, log *slog.Logger) *recorder {
+func newUnstartedServer(dataDir string, log *slog.Logger) *server {
 	cfg := config.Default()
 	cfg.DataDir = dataDir
 	s := &server{cfg: cfg, log: log, stdout: io.Discard, registerer: prometheus.NewRegistry()}
 	s.members = cluster.NewTracker(cluster.Config{})
 	s.redactor = redact.New(nil, false)
 	s.divergenceDetector = s.newDetector()
+	return s
+}
+
+// startRecorder starts a recorder that discards its copy of the divergence log.
+// The caller must stop it.
+func startRecorder(t *testing.T, dataDir string, log *slog.Logger) *recorder {
+	s := newUnstartedServer(dataDir, log)
 	r := s.newRecorder()
 	s.recorder = r
 	r.start(t.Context())

@@ -2,32 +2,25 @@ package server
 
 import (
 	"log/slog"
-	"slices"
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/status"
 )
 
-// A routingLogger logs the changes between routing decisions. It is not safe for
+// A routingLogger logs what changes between routing decisions. It is not safe for
 // concurrent use.
 type routingLogger struct {
 	log *slog.Logger
-	// isProxy is false in observer mode. No clients are routed then, so only the
-	// decisions about which cluster to follow are logged.
+	// isProxy is false for an observer, to which only foreign clusters matter.
 	isProxy bool
 
-	lastSuggestedEndpointsFlag []endpoint.Endpoint
-	// hadNoUsableEndpoint is true if no configured endpoint could receive clients
-	// when lastSuggestedEndpointsFlag was logged.
-	hadNoUsableEndpoint bool
+	// drained holds the logged exclusions of the endpoints that have not returned.
+	drained  map[endpoint.Endpoint]routing.Exclusion
+	wasBlind bool
 }
 
-// logDecision logs the changes that a routing decision makes: a switch to
-// another cluster, endpoints that leave or rejoin the rotation, and new
-// suggestions for --endpoints.
 func (l *routingLogger) logDecision(decision routing.Decision) {
 	if change := decision.ClusterSwitch; change != nil {
 		l.log.Warn("switched to another cluster", "reason", change.Reason, "endpoints", change.NewClusterEndpoints,
@@ -36,43 +29,42 @@ func (l *routingLogger) logDecision(decision routing.Decision) {
 			"detail", status.DescribeClusterSwitch(*change))
 	}
 
-	for _, exclusion := range decision.NewDrains {
-		fields := []any{
-			"endpoint", exclusion.Endpoint, "reason", exclusion.Reason.String(),
-			"detail", status.ExcludedEndpointNotice(exclusion, decision.ServedCluster).Message,
-		}
-		switch {
-		case exclusion.ClusterSwitchRefusal.Reason == routing.RefusalPrevious:
-			l.log.Warn("the previous cluster has reappeared", fields...)
-		case !l.isProxy && exclusion.Reason != routing.ReasonForeignCluster:
-		case slices.Contains(decision.Excluded, exclusion.Endpoint):
-			l.log.Warn("refusing to use endpoint", fields...)
-		default:
-			l.log.Warn("draining endpoint", fields...)
+	drained := map[endpoint.Endpoint]routing.Exclusion{}
+	for _, e := range decision.Exclusions {
+		logged, wasLogged := l.drained[e.Endpoint]
+		hasNewAdvice := e.ClusterSwitchRefusal.Reason != "" && e.ClusterSwitchRefusal != logged.ClusterSwitchRefusal
+		if e.DrainClients && (e.Reason != logged.Reason || hasNewAdvice) {
+			l.logDrain(e, decision.Pin.Cluster())
+			drained[e.Endpoint] = e
+		} else if wasLogged {
+			drained[e.Endpoint] = logged
 		}
 	}
-	if !l.isProxy {
-		return
+	for ep := range l.drained {
+		if _, isOut := drained[ep]; !isOut && l.isProxy {
+			l.log.Info("endpoint is back in rotation", "endpoint", ep)
+		}
 	}
+	l.drained = drained
 
-	for _, ep := range decision.BackInRotation {
-		l.log.Info("endpoint is back in rotation", "endpoint", ep)
+	if l.isProxy && decision.IsBlind && !l.wasBlind {
+		l.log.Warn("members refuse Status probes; balancing clients over the endpoints that are alive",
+			"hint", "Parallax cannot recognize a wiped, restored or divergent member until the members "+
+				"accept its credentials; 'parallax status' shows the error for each endpoint")
 	}
-
-	suggestion, hasNoEndpoint := decision.SuggestedEndpointsFlag, status.IsEndpointsFlagOutdated(decision)
-	if suggestion == nil ||
-		slices.Equal(suggestion, l.lastSuggestedEndpointsFlag) && hasNoEndpoint == l.hadNoUsableEndpoint {
-		return
-	}
-	l.lastSuggestedEndpointsFlag, l.hadNoUsableEndpoint = suggestion, hasNoEndpoint
-	if hasNoEndpoint {
-		l.log.Warn("no configured endpoint can receive clients", "hint", status.SuggestEndpointsFlag(decision))
-	} else {
-		l.log.Warn("some voting members are not in --endpoints", "hint", status.SuggestEndpointsFlag(decision))
-	}
+	l.wasBlind = decision.IsBlind
 }
 
-// routingNotices returns the warnings that explain the current routing decision.
-func (s *server) routingNotices() []report.Notice {
-	return status.RoutingNotices(s.members.RoutingDecision(), s.proxy != nil)
+func (l *routingLogger) logDrain(e routing.Exclusion, pinned routing.Cluster) {
+	log := l.log.With("endpoint", e.Endpoint, "reason", e.Reason.String(),
+		"detail", status.ExcludedEndpointNotice(e, pinned).Message)
+	switch {
+	case e.ClusterSwitchRefusal.Reason == routing.RefusalPrevious:
+		log.Warn("the previous cluster has reappeared")
+	case !l.isProxy && e.Reason != routing.ReasonForeignCluster:
+	case e.Reason >= routing.ReasonLoop:
+		log.Warn("refusing to use endpoint")
+	default:
+		log.Warn("draining endpoint")
+	}
 }

@@ -38,6 +38,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/server/admin"
 	"github.com/etcd-parallax/parallax/proxy"
@@ -118,15 +119,16 @@ type server struct {
 	registerer prometheus.Registerer
 	registry   *prometheus.Registry
 
-	certs               certificates
-	members             *cluster.Tracker
-	proxy               *proxy.Proxy // nil if --listen-client-urls is empty
-	clientListeners     []*proxy.Listener
-	inShutdown          atomic.Bool      // fails the readiness check once shutdown begins
-	divergenceDetector  *shadow.Detector // nil if the shadow is disabled
-	recorder            *recorder        // nil if the shadow is disabled
-	redactor            *redact.Redactor // nil if the shadow is disabled
-	clusterIdentityFile clusterIdentityFile
+	certs              certificates
+	members            *cluster.Tracker
+	proxy              *proxy.Proxy // nil if --listen-client-urls is empty
+	clientListeners    []*proxy.Listener
+	inShutdown         atomic.Bool      // fails the readiness check once shutdown begins
+	divergenceDetector *shadow.Detector // nil if the shadow is disabled
+	recorder           *recorder        // nil if the shadow is disabled
+	redactor           *redact.Redactor // nil if the shadow is disabled
+	// startupWarnings is set before the admin server starts.
+	startupWarnings []report.Notice
 
 	// admin is set by run, after it has begun to serve clients.
 	admin *admin.Server
@@ -143,7 +145,7 @@ func newServer(ctx context.Context, cfg *config.Config, stdout io.Writer, stderr
 	s.logLevel.Set(cfg.LogLevel)
 	s.log = newLogger(stderr, s.logLevel, cfg.LogFormat)
 	s.logConfigWarnings(cfg)
-	s.initMetrics(stderr)
+	s.initMetrics()
 
 	var err error
 	if s.certs, err = newCertificates(cfg, s.log, s.registerer); err != nil {
@@ -198,9 +200,6 @@ func (s *server) newClusterTracker() *cluster.Tracker {
 		// The proxy is created later, but before the tracker runs.
 		cfg.OnRoutes = func(routes endpoint.Routes) { s.proxy.SetRoutes(routes) }
 	}
-	if s.cfg.DataDir != "" {
-		cfg.SavePin = s.clusterIdentityFile.setPin
-	}
 	return cluster.NewTracker(cfg)
 }
 
@@ -237,7 +236,7 @@ func (s *server) run(ctx context.Context, loadConfig func() (*config.Config, err
 	if s.cfg.Shadow {
 		hashKey = s.loadHashKey()
 		s.recorder.start(ctx)
-		s.startDurabilityCheckpointing(detectorCtx, &backgroundWG)
+		s.restoreCheckpoint(detectorCtx, &backgroundWG)
 	}
 	s.admin = s.newAdminServer()
 	backgroundWG.Go(func() { s.admin.Run(backgroundCtx) })
@@ -287,17 +286,14 @@ func (s *server) startClusterTracking(ctx context.Context, wg *sync.WaitGroup) {
 		// If this fails, the certificate watcher logs the error and retries.
 		s.withDiskTimeout(s.cfg.ShadowCert, func() { _, _ = s.certs.shadow.Reload() })
 	}
-	s.loadClusterIdentityFile()
+	s.restorePin(ctx, wg)
 
 	wg.Go(func() { _ = s.members.Run(ctx) }) // returns only when ctx is canceled
 	wg.Go(func() { s.watchQuorum(ctx) })
 	wg.Go(func() { s.certs.watcher.Run(ctx) })
-	if s.clusterIdentityFile.path != "" {
-		wg.Go(func() { s.clusterIdentityFile.runWriter(ctx, s.logClusterIdentitySaveStatus) })
-	}
+
 	if s.proxy != nil {
 		wg.Go(func() { s.proxy.RunDrainer(ctx) })
-		wg.Go(func() { s.proxy.MonitorJSONGatewayUsability(ctx) })
 	}
 }
 

@@ -6,29 +6,17 @@ import (
 	"net"
 	"strings"
 	"testing"
-
-	"golang.org/x/net/http2"
-
-	"github.com/etcd-parallax/parallax/config/endpoint"
 )
-
-// A discardingObserver retains nothing, so that benchmarks measure only the
-// tap.
-type discardingObserver struct{ requestLimit, responseLimit int }
-
-func (o discardingObserver) RequestCaptureLimit(string) int { return o.requestLimit }
-func (o discardingObserver) ResponseCaptureOptions(string, []byte) CaptureOptions {
-	return CaptureOptions{MaxBytes: o.responseLimit}
-}
-func (o discardingObserver) Observe(Call) {}
 
 // A discardingInspector inspects every message, and does nothing with it.
 type discardingInspector struct{}
 
-func (i discardingInspector) StartCall(string, endpoint.Endpoint) CallInspector { return i }
-func (discardingInspector) RequestData([]byte, int, bool) bool                  { return true }
-func (discardingInspector) ResponseData([]byte, int, bool) bool                 { return true }
-func (discardingInspector) End(bool)                                            {}
+func inspectAll(string) CallInspector  { return discardingInspector{} }
+func inspectNone(string) CallInspector { return nil }
+
+func (discardingInspector) RequestData([]byte, int, bool) bool  { return true }
+func (discardingInspector) ResponseData([]byte, int, bool) bool { return true }
+func (discardingInspector) End(int, bool)                       {}
 
 // unaryCallChunks returns the traffic of n unary calls with responses of the
 // given size. They share one connection, as the calls of a real client do, so
@@ -46,13 +34,12 @@ func unaryCallChunks(firstID uint32, n int, size int) []chunk {
 
 // benchmarkFeed repeatedly feeds 1,000 calls to a new tap. One operation is one
 // call.
-func benchmarkFeed(b *testing.B, o Observer, inspector Inspector) {
+func benchmarkFeed(b *testing.B, inspector Inspector) {
 	const calls = 1000
 	chunks := unaryCallChunks(1, calls, 1024)
-	budget := NewMemoryBudget(0)
 	b.ReportAllocs()
 	for n := 0; n < b.N; n += calls {
-		tap := New(Config{Observer: o, Inspector: inspector, Budget: budget})
+		tap := New(Config{Inspectors: Inspectors{inspectNone, inspector}})
 		for _, c := range chunks {
 			tap.Feed(c.dir, c.data)
 		}
@@ -63,19 +50,19 @@ func benchmarkFeed(b *testing.B, o Observer, inspector Inspector) {
 	}
 }
 
-// BenchmarkFeed_IgnoredCall measures calls that the observer does not select.
-func BenchmarkFeed_IgnoredCall(b *testing.B) { benchmarkFeed(b, discardingObserver{0, 0}, nil) }
+// BenchmarkFeed_IgnoredCall measures calls that no inspector selects.
+func BenchmarkFeed_IgnoredCall(b *testing.B) { benchmarkFeed(b, nil) }
 
-// BenchmarkFeed_InspectedCall measures calls that only the inspector selects.
+// BenchmarkFeed_InspectedCall measures calls that one inspector selects.
 func BenchmarkFeed_InspectedCall(b *testing.B) {
-	benchmarkFeed(b, discardingObserver{0, 0}, discardingInspector{})
+	benchmarkFeed(b, inspectAll)
 }
 
 // BenchmarkFeed_InspectedStream measures a message of 1 KiB on a long-lived
 // stream, such as a watch event, when one read returns 16 of them.
 func BenchmarkFeed_InspectedStream(b *testing.B) {
 	const messagesPerRead = 16
-	tap := New(Config{Observer: discardingObserver{}, Inspector: discardingInspector{}})
+	tap := New(Config{Inspectors: Inspectors{inspectNone, inspectAll}})
 	sc := newScript()
 	sc.openStream(1, rangeMethod)
 	sc.startResponse(1)
@@ -86,17 +73,6 @@ func BenchmarkFeed_InspectedStream(b *testing.B) {
 	for n := 0; n < b.N; n += messagesPerRead {
 		tap.Feed(ServerToClient, frames)
 	}
-}
-
-// BenchmarkFeed_RequestOnly measures calls that the observer declines after it
-// has seen the request.
-func BenchmarkFeed_RequestOnly(b *testing.B) {
-	benchmarkFeed(b, discardingObserver{4096, 0}, nil)
-}
-
-// BenchmarkFeed_CapturedCall measures calls that are captured completely.
-func BenchmarkFeed_CapturedCall(b *testing.B) {
-	benchmarkFeed(b, discardingObserver{4096, 1 << 16}, nil)
 }
 
 // BenchmarkRelayWithoutTap measures the minimum cost of relaying the same call
@@ -144,32 +120,16 @@ func BenchmarkRelayWithoutTap(b *testing.B) {
 	}
 }
 
-// Feeding a chunk of response DATA does not allocate, whether or not the call
-// is captured.
-func TestFeed_DataDoesNotAllocate(t *testing.T) {
-	for name, o := range map[string]Observer{
-		"ignored":      discardingObserver{0, 0},
-		"request only": discardingObserver{4096, 0},
-		"captured":     discardingObserver{4096, 1 << 20},
-	} {
-		tap := New(Config{Observer: o, Inspector: discardingInspector{}})
-		tap.propagatePanics = true
-		sc := newScript()
-		sc.openStream(1, rangeMethod)
-		sc.writeData(ClientToServer, 1, false, grpcMessage("key"))
-		sc.startResponse(1)
-		sc.writeData(ServerToClient, 1, false, []byte{0, 0, 8, 0, 0, 'a'}) // the start of a 512 KiB message
-		sc.feedTo(tap)
-		// The header of a 16 KiB frame.
-		tap.Feed(ServerToClient, []byte{0, 0x40, 0, byte(http2.FrameData), 0, 0, 0, 0, 1})
-
-		part := []byte("part of that frame")
-		allocs := testing.AllocsPerRun(100, func() { tap.Feed(ServerToClient, part) })
-		if allocs != 0 {
-			t.Errorf("%s: %v allocations per chunk of DATA", name, allocs)
+func TestFeed_CallDoesNotAllocate(t *testing.T) {
+	const calls, chunksPerCall = 100, 5
+	tap, chunks := New(Config{Inspectors: Inspectors{inspectNone, inspectAll}}), unaryCallChunks(1, calls+1, 1024)
+	allocs := testing.AllocsPerRun(calls, func() {
+		for _, c := range chunks[:chunksPerCall] {
+			tap.Feed(c.dir, c.data)
 		}
-		if capturing := tap.cfg.Budget.UsedBytes() > 1<<19; capturing != (name == "captured") {
-			t.Errorf("%s: capturing the response = %v", name, capturing)
-		}
+		chunks = chunks[chunksPerCall:]
+	})
+	if reason, failed := tap.Failed(); allocs != 0 || failed {
+		t.Errorf("%v allocations per call, and failure reason %q", allocs, reason)
 	}
 }

@@ -95,11 +95,11 @@ func (t *Tap) readFlaglessDataFrames(dir Direction, p *frameParser, b []byte) (n
 		if id%2 == 0 || id > t.highestStreamID || size > len(b)-n {
 			break
 		}
-		if id != streamID && t.numCaptures+t.numInspections > 0 {
+		if id != streamID {
 			s, streamID = t.streams[id], id
 		}
 		if s != nil {
-			t.onStreamData(s, dir, b[n+frameHeaderLen:n+size])
+			s.onData(dir, b[n+frameHeaderLen:n+size])
 		}
 		n += size
 	}
@@ -230,11 +230,10 @@ func (t *Tap) readPayload(dir Direction, p *frameParser, b []byte) ([]byte, Fail
 func (t *Tap) onFrameBody(dir Direction, p *frameParser, body []byte) FailureReason {
 	switch p.frameType {
 	case http2.FrameData:
-		s, reason := t.lookupStream(p.streamID)
-		if s != nil {
-			t.onStreamData(s, dir, body)
+		if s := t.streams[p.streamID]; s != nil {
+			s.onData(dir, body)
 		}
-		return reason
+		return t.checkStreamID(p.streamID)
 	case http2.FrameHeaders, http2.FrameContinuation:
 		p.headers.appendFragment(body)
 	case http2.FrameRSTStream, http2.FrameGoAway:
@@ -248,20 +247,16 @@ func (t *Tap) finishFrame(dir Direction, p *frameParser) FailureReason {
 	switch p.frameType {
 	case http2.FrameData:
 		if p.flags.Has(http2.FlagDataEndStream) {
-			return t.onEndStream(dir, p.streamID)
+			return t.onEndStream(dir, p.streamID, codeNone)
 		}
 	case http2.FrameHeaders, http2.FrameContinuation:
 		if !p.flags.Has(http2.FlagHeadersEndHeaders) {
 			return ""
 		}
-		defer p.headers.releaseBlock()
 		if reason := p.headers.decode(); reason != "" {
 			return reason
 		}
-		if dir == ClientToServer {
-			return t.onRequestHeaders(p.streamID, &p.headers)
-		}
-		return t.onResponseHeaders(p.streamID, &p.headers)
+		return t.onHeaders(dir, p.streamID, &p.headers)
 	case http2.FrameRSTStream:
 		return t.onResetStream(p.streamID)
 	case http2.FrameGoAway:

@@ -1,7 +1,6 @@
 package tap
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"flag"
@@ -9,6 +8,8 @@ import (
 	"io"
 	"os"
 	"os/exec"
+	"slices"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -20,8 +21,6 @@ import (
 	pb "google.golang.org/grpc/interop/grpc_testing"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
-
-	"github.com/etcd-parallax/parallax/config/endpoint"
 )
 
 var recordFlag = flag.Bool("record", false, "record the traffic of real clients in testdata/conversations")
@@ -32,55 +31,36 @@ const (
 	duplexMethod       = "/grpc.testing.TestService/FullDuplexCall"
 )
 
-// A sharedObserver is an Observer that is safe for use by the taps of several
-// connections.
-type sharedObserver struct {
-	options func(method string) CaptureOptions
-
-	mu      sync.Mutex
-	calls   map[string][]Call // keyed by the call ID in the request payload
-	skipped map[string]int    // number of skipped calls for each reason
+// A callLog collects the calls that have ended on several connections.
+type callLog struct {
+	mu    sync.Mutex
+	calls map[string][]*recordedCall // keyed by the call ID in the request payload, or "" without one
 }
 
-func (obs *sharedObserver) RequestCaptureLimit(method string) int {
-	if method == duplexMethod || method == unaryMethod || method == serverStreamMethod {
-		return 1 << 14
+type loggedCall struct {
+	*recordedCall
+	log *callLog
+}
+
+func (c loggedCall) End(code int, wasInterrupted bool) {
+	c.recordedCall.End(code, wasInterrupted)
+	var r pb.SimpleRequest // the streaming request has its payload in the same field
+	if requests := c.messages[ClientToServer]; len(requests) > 0 {
+		_ = proto.Unmarshal([]byte(requests[0]), &r)
 	}
-	return 0
+	id := string(r.GetPayload().GetBody())
+	c.log.mu.Lock()
+	defer c.log.mu.Unlock()
+	c.log.calls[id] = append(c.log.calls[id], c.recordedCall)
 }
 
-func (obs *sharedObserver) ResponseCaptureOptions(method string, _ []byte) CaptureOptions {
-	return obs.options(method)
-}
-
-func (obs *sharedObserver) Observe(c Call) {
-	obs.mu.Lock()
-	defer obs.mu.Unlock()
-	id := "invalid request"
-	if c.Method == unaryMethod {
-		r := new(pb.SimpleRequest)
-		if proto.Unmarshal(c.Request, r) == nil {
-			id = string(r.GetPayload().GetBody())
-		}
-	} else {
-		r := new(pb.StreamingOutputCallRequest)
-		if proto.Unmarshal(c.Request, r) == nil {
-			id = string(r.GetPayload().GetBody())
-		}
-	}
-	obs.calls[id] = append(obs.calls[id], c)
-}
-
-// waitForCalls waits until the call with the given ID has been delivered, and
-// returns the deliveries. i selects the kind of call, as in makeCall. A duplex
-// call has one delivery for each response message.
-func (obs *sharedObserver) waitForCalls(t *testing.T, id string, i int) (calls []Call) {
-	waitFor(t, "the end of call "+id, func() bool {
-		obs.mu.Lock()
-		defer obs.mu.Unlock()
-		calls = obs.calls[id]
-		return len(calls) > 0 && (i%numCallKinds != duplexKind ||
-			len(calls) >= 2*len(streamRequest(id).GetResponseParameters()))
+// waitForCalls waits until a call with the given ID has ended.
+func (log *callLog) waitForCalls(t *testing.T, id string) (calls []*recordedCall) {
+	waitFor(t, "end of call "+id, func() bool {
+		log.mu.Lock()
+		defer log.mu.Unlock()
+		calls = log.calls[id]
+		return len(calls) > 0
 	})
 	return calls
 }
@@ -96,29 +76,19 @@ func waitFor(t *testing.T, event string, done func() bool) {
 	}
 }
 
-// startObservedRelay starts a relay whose taps all report to the returned
-// observer.
-func startObservedRelay(t *testing.T, options func(string) CaptureOptions) (*sharedObserver, *relay) {
-	obs := &sharedObserver{options: options, calls: map[string][]Call{}, skipped: map[string]int{}}
-	return obs, startRelay(t, Config{
-		Endpoint: endpoint.Endpoint{Address: "the member"}, Observer: obs, Budget: NewMemoryBudget(0),
-		OnSkip: func(reason string) {
-			obs.mu.Lock()
-			defer obs.mu.Unlock()
-			obs.skipped[reason]++
-		},
-	})
-}
-
-func captureAll(method string) CaptureOptions {
-	return CaptureOptions{MaxBytes: 32 << 10, PerMessage: method == duplexMethod}
+// startObservedRelay starts a relay whose taps all report to the returned log.
+func startObservedRelay(t *testing.T) (*callLog, *relay) {
+	log := &callLog{calls: map[string][]*recordedCall{}}
+	return log, startRelay(t, Config{Inspectors: Inspectors{func(method string) CallInspector {
+		return loggedCall{&recordedCall{inspector: new(recordingInspector), method: method}, log}
+	}}})
 }
 
 // With grpc-go clients and a grpc-go server making thousands of concurrent
 // calls of every kind, each call is delivered exactly once and with the right
 // contents.
 func TestTap_DecodesConcurrentGRPCCalls(t *testing.T) {
-	obs, r := startObservedRelay(t, captureAll)
+	log, r := startObservedRelay(t)
 	var callers errgroup.Group
 	for conn := range 4 {
 		client := dialRelay(t, r)
@@ -142,17 +112,15 @@ func TestTap_DecodesConcurrentGRPCCalls(t *testing.T) {
 			for i := range 40 {
 				id := fmt.Sprintf("%d/%d/%d", conn, caller, i)
 				if i%numCallKinds != gzipKind {
-					checkCall(t, obs.waitForCalls(t, id, i), id, i)
+					checkCall(t, log.waitForCalls(t, id), id, i)
 				}
 			}
 		}
 	}
 
 	const numCompressed = 4 * 16 * 40 / numCallKinds
-	n := len(obs.calls)
-	if n != 4*16*40-numCompressed || len(obs.skipped) != 1 || obs.skipped[SkippedMalformed] != numCompressed {
-		t.Errorf("%d calls delivered, skipped %v; want %d delivered and %d compressed calls skipped",
-			n, obs.skipped, 4*16*40-numCompressed, numCompressed)
+	if n := len(log.waitForCalls(t, "")); n != numCompressed {
+		t.Errorf("%d calls have no request, want the %d compressed ones", n, numCompressed)
 	}
 	r.checkAndClose(t)
 }
@@ -257,61 +225,47 @@ func recvAll[T any](recv func() (T, error)) error {
 
 // checkCall verifies that calls match the gRPC call that makeCall made with the
 // same id and i.
-func checkCall(t *testing.T, calls []Call, id string, i int) {
+func checkCall(t *testing.T, calls []*recordedCall, id string, i int) {
 	t.Helper()
-	var want []Call
-	call := Call{Method: unaryMethod}
-	response := func(size int32) []byte {
+	var responses []string
+	method, code := unaryMethod, codes.OK
+	response := func(size int32) string {
 		b, err := proto.Marshal(&pb.SimpleResponse{Payload: newPayload(id, size)})
 		if err != nil {
 			t.Fatal(err)
 		}
-		return b
+		return string(b)
 	}
 	switch i % numCallKinds {
 	case unaryKind:
-		call.Responses = [][]byte{response(100)}
+		responses = []string{response(100)}
 	case largeResponseKind:
-		call.Responses, call.Truncated = [][]byte{response(300000)[:32<<10]}, true
+		responses = []string{response(300000)}
 	case errorKind:
-		call.StatusCode = 11
+		code = codes.OutOfRange
 	case canceledKind:
-		call.StatusCode = -1
+		code = codes.Canceled
 	case serverStreamKind, secondServerStreamKind, duplexKind:
 		// The unary and streaming response types both have their payload in field
 		// 1.
-		call.Method = serverStreamMethod
-		call.Responses = [][]byte{response(0), response(10), response(20000), response(1)}
+		method = serverStreamMethod
+		responses = []string{response(0), response(10), response(20000), response(1)}
 	}
-	want = append(want, call)
 	if i%numCallKinds == duplexKind {
-		want = nil
-		for _, m := range append(call.Responses, call.Responses...) {
-			want = append(want, Call{Method: duplexMethod, Responses: [][]byte{m}, StatusCode: -1})
-		}
+		method, responses = duplexMethod, slices.Repeat(responses, 2)
 	}
-
-	if len(calls) != len(want) {
-		t.Fatalf("call %s (kind %d) was delivered %d times, want %d", id, i%numCallKinds, len(calls), len(want))
-	}
-	for n, c := range calls {
-		same := c.Method == want[n].Method && c.StatusCode == want[n].StatusCode &&
-			c.Truncated == want[n].Truncated && c.Endpoint.Address == "the member" &&
-			len(c.Responses) == len(want[n].Responses)
-		for j := 0; same && j < len(c.Responses); j++ {
-			same = bytes.Equal(c.Responses[j], want[n].Responses[j])
-		}
-		if !same {
-			t.Fatalf("call %s (kind %d): delivered %.300q, want %.300q", id, i%numCallKinds, fmt.Sprint(c),
-				fmt.Sprint(want[n]))
-		}
+	c := calls[0]
+	got := c.messages[ServerToClient]
+	if len(calls) != 1 || c.method != method || c.code != int(code) || !slices.Equal(got, responses) {
+		t.Fatalf("call %s ended %d times as %s, %d, %.50q; want once as %s, %d, %.50q",
+			id, len(calls), c.method, c.code, got, method, code, responses)
 	}
 }
 
 // When clients cancel calls at arbitrary times, no response is paired with the
 // wrong request and no stream is leaked.
 func TestTap_HandlesCanceledGRPCCalls(t *testing.T) {
-	obs, r := startObservedRelay(t, captureAll)
+	log, r := startObservedRelay(t)
 	client := dialRelay(t, r)
 	var callers errgroup.Group
 	for caller := range 16 {
@@ -333,7 +287,7 @@ func TestTap_HandlesCanceledGRPCCalls(t *testing.T) {
 	if err := makeCall(t.Context(), client, "last", 0); err != nil {
 		t.Fatal(err)
 	}
-	checkCall(t, obs.waitForCalls(t, "last", 0), "last", 0)
+	checkCall(t, log.waitForCalls(t, "last"), "last", 0)
 	waitFor(t, "end of every stream", func() bool {
 		tap := r.taps[0]
 		tap.mu.Lock()
@@ -341,10 +295,10 @@ func TestTap_HandlesCanceledGRPCCalls(t *testing.T) {
 		return len(tap.streams) == 0
 	})
 
-	for id, calls := range obs.calls {
+	for id, calls := range log.calls {
 		for _, c := range calls {
-			for _, b := range c.Responses {
-				if len(b) > 2 && !bytes.Contains(b, []byte(id)) {
+			for _, b := range c.messages[ServerToClient] {
+				if len(b) > 2 && !strings.Contains(b, id) {
 					t.Fatalf("response %.80q was paired with request %s", b, id)
 				}
 			}
@@ -361,7 +315,7 @@ func TestRecord(t *testing.T) {
 		t.Skip("only with -record")
 	}
 	for name, concurrent := range map[string]int{"grpc-one-by-one": 1, "grpc-interleaved": 8} {
-		obs, r := startObservedRelay(t, captureAll)
+		log, r := startObservedRelay(t)
 		client := dialRelay(t, r)
 		var callers errgroup.Group
 		callers.SetLimit(concurrent)
@@ -372,8 +326,8 @@ func TestRecord(t *testing.T) {
 			t.Fatal(err)
 		}
 		for i := range numCallKinds {
-			if i != gzipKind && i != duplexKind { // makeSmallCall's duplex call has fewer messages
-				obs.waitForCalls(t, fmt.Sprint(i), i)
+			if i != gzipKind {
+				log.waitForCalls(t, fmt.Sprint(i))
 			}
 		}
 		r.saveRecording(t, name)
@@ -388,7 +342,7 @@ func TestRecordEtcd(t *testing.T) {
 	if !*recordFlag || len(args) < 3 {
 		t.Skip("requires -record, a name, a member address and a client command")
 	}
-	_, r := startObservedRelay(t, captureAll)
+	_, r := startObservedRelay(t)
 	r.memberAddr = args[1]
 	client := exec.CommandContext(t.Context(), args[2], args[3:]...)
 	client.Env = append(os.Environ(), "ETCDCTL_ENDPOINTS=http://"+r.listener.Addr().String())

@@ -9,15 +9,14 @@ import (
 // A headerDecoder collects the HEADERS and CONTINUATION fragments of one
 // direction and decodes each complete header block. HPACK is stateful, so it
 // must decode every block on the connection, including those of calls that are
-// not captured.
+// not inspected.
 type headerDecoder struct {
 	streamID  uint32 // stream of the block being collected, or 0 between blocks
 	endStream bool   // the block's HEADERS frame had the END_STREAM flag
 	block     []byte // the encoded block; the buffer is reused
 	hpack     *hpack.Decoder
 
-	headerListSize int // decoded size of the last block that was not cached
-	headerFields       // fields of the most recently decoded block
+	headerFields // fields of the most recently decoded block
 
 	// cache[:cacheLen] holds recently decoded blocks. It is cleared whenever the
 	// HPACK dynamic table may have changed.
@@ -47,10 +46,6 @@ type cachedBlock struct {
 const (
 	headerCacheSize    = 4  // number of cached header blocks per direction
 	maxCachedBlockSize = 24 // longer header blocks are not cached
-
-	// maxRetainedBlockSize is the capacity above which the header block buffer is
-	// freed instead of reused.
-	maxRetainedBlockSize = 4096
 )
 
 func (h *headerDecoder) init() {
@@ -64,22 +59,6 @@ func (h *headerDecoder) startBlock(streamID uint32, endStream bool) {
 	h.streamID = streamID
 	h.endStream = endStream
 	h.block = h.block[:0]
-}
-
-// releaseBlock clears the decoded fields and frees an unusually large block
-// buffer, so that an idle connection does not retain them.
-func (h *headerDecoder) releaseBlock() {
-	if cap(h.block) > maxRetainedBlockSize {
-		h.block = nil
-
-		// The HPACK decoder keeps a reference to its last input. Replace that with
-		// a field from the static table, which does not change the decoder's state.
-		const indexedMethodGET = 0x82
-		h.hpack.SetEmitEnabled(false)
-		_, _ = h.hpack.Write([]byte{indexedMethodGET})
-		_ = h.hpack.Close()
-		h.hpack.SetEmitEnabled(true)
-	}
 	h.headerFields = headerFields{}
 }
 
@@ -99,16 +78,11 @@ func (h *headerDecoder) decode() FailureReason {
 		}
 	}
 
-	h.headerListSize = 0
-	h.headerFields = headerFields{}
 	if _, err := h.hpack.Write(h.block); err != nil {
 		return ReasonHPACK
 	}
 	if err := h.hpack.Close(); err != nil {
 		return ReasonHPACK
-	}
-	if h.headerListSize > maxHeaderListSize {
-		return ReasonMemory
 	}
 	h.updateCache()
 	return ""
@@ -140,13 +114,6 @@ func (h *headerDecoder) updateCache() {
 
 // onField is called by the HPACK decoder for each decoded header field.
 func (h *headerDecoder) onField(f hpack.HeaderField) {
-	h.headerListSize += int(f.Size())
-	if h.headerListSize > maxHeaderListSize {
-		// A single byte can refer to a 64 KiB table entry, so stop emitting fields
-		// now. decode then reports the failure.
-		h.hpack.SetEmitEnabled(false)
-		return
-	}
 	switch f.Name {
 	case ":path":
 		h.path = f.Value
@@ -155,12 +122,12 @@ func (h *headerDecoder) onField(f hpack.HeaderField) {
 	}
 }
 
-// parseStatusCode parses a grpc-status value. It returns -1 if the value is
-// empty or invalid.
+// parseStatusCode parses a grpc-status value. It returns codeNone if the value
+// is empty or invalid.
 func parseStatusCode(s string) int {
 	code, err := strconv.ParseUint(s, 10, 31)
 	if err != nil {
-		return -1
+		return codeNone
 	}
 	return int(code)
 }

@@ -3,15 +3,12 @@ package tap
 import (
 	"bytes"
 	"encoding/binary"
-	"fmt"
 	"os"
 	"testing"
 
 	"go.uber.org/goleak"
 	"golang.org/x/net/http2"
 	"golang.org/x/net/http2/hpack"
-
-	"github.com/etcd-parallax/parallax/config/endpoint"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -138,58 +135,6 @@ func grpcMessage(message string) []byte { return grpcMessageWithFlag(0, message)
 // grpcMessageWithFlag is like grpcMessage, but sets the compression flag byte.
 func grpcMessageWithFlag(flag byte, message string) []byte {
 	return append(binary.BigEndian.AppendUint32([]byte{flag}, uint32(len(message))), message...)
-}
-
-// A recordingObserver is an Observer that records the delivered calls and the
-// skip reasons. By default it captures up to 64 KiB of every request and
-// response.
-type recordingObserver struct {
-	requestLimit func(method string) int                            // optional
-	options      func(method string, request []byte) CaptureOptions // optional
-	calls        []Call
-	skipped      []string
-}
-
-func (obs *recordingObserver) RequestCaptureLimit(method string) int {
-	if obs.requestLimit != nil {
-		return obs.requestLimit(method)
-	}
-	return 1 << 16
-}
-
-func (obs *recordingObserver) ResponseCaptureOptions(method string, request []byte) CaptureOptions {
-	if obs.options != nil {
-		return obs.options(method, request)
-	}
-	return CaptureOptions{MaxBytes: 1 << 16}
-}
-
-func (obs *recordingObserver) Observe(c Call) { obs.calls = append(obs.calls, c) }
-
-// newTap returns a tap that reports to obs and does not recover from panics.
-func (obs *recordingObserver) newTap() *Tap {
-	t := New(Config{
-		Endpoint: endpoint.Endpoint{Address: "127.0.0.1:2379"}, Observer: obs,
-		OnSkip: func(reason string) { obs.skipped = append(obs.skipped, reason) },
-	})
-	t.propagatePanics = true
-	return t
-}
-
-// summary returns one line for each delivered call, followed by one for each
-// skipped call.
-func (obs *recordingObserver) summary() (lines []string) {
-	for _, c := range obs.calls {
-		s := fmt.Sprintf("%s %q → %q code=%d", c.Method, c.Request, c.Responses, c.StatusCode)
-		if c.Truncated {
-			s += " truncated"
-		}
-		lines = append(lines, s)
-	}
-	for _, reason := range obs.skipped {
-		lines = append(lines, "skipped: "+reason)
-	}
-	return lines
 }
 
 // parseRecording parses a recorded connection (testdata/conversations/*.bin).

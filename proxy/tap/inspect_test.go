@@ -7,11 +7,9 @@ import (
 	"testing"
 
 	"github.com/google/go-cmp/cmp"
-
-	"github.com/etcd-parallax/parallax/config/endpoint"
 )
 
-// A recordingInspector is an Inspector that reassembles the messages of every
+// A recordingInspector reassembles the messages of every
 // call. It panics if the tap breaks the contract of CallInspector.
 type recordingInspector struct {
 	maxMessages int  // if positive, an inspection ends after that many messages
@@ -24,12 +22,21 @@ type recordedCall struct {
 	method         string
 	messages       [2][]string // the complete messages, indexed by Direction
 	partial        [2][]byte
+	code           int
 	hasDeclined    bool
 	hasEnded       bool
 	wasInterrupted bool
 }
 
-func (r *recordingInspector) StartCall(method string, _ endpoint.Endpoint) CallInspector {
+// newTap returns a tap that reports to r and does not recover from panics.
+func (r *recordingInspector) newTap() *Tap {
+	// The first inspector leaves each call early, which must not affect r.
+	t := New(Config{Inspectors: Inspectors{(&recordingInspector{maxMessages: 1}).startCall, r.startCall}})
+	t.propagatePanics = true
+	return t
+}
+
+func (r *recordingInspector) startCall(method string) CallInspector {
 	call := &recordedCall{inspector: r, method: method}
 	r.calls = append(r.calls, call)
 	return call
@@ -59,14 +66,14 @@ func (c *recordedCall) record(dir Direction, data []byte, size int, isLast bool)
 	return !c.hasDeclined
 }
 
-func (c *recordedCall) End(wasInterrupted bool) {
+func (c *recordedCall) End(code int, wasInterrupted bool) {
 	if c.hasEnded {
 		panic("End was called twice")
 	}
 	if !wasInterrupted && !c.hasDeclined && len(c.partial[ClientToServer])+len(c.partial[ServerToClient]) > 0 {
 		panic("a partial message was not reported as an interruption")
 	}
-	c.hasEnded, c.wasInterrupted = true, wasInterrupted
+	c.hasEnded, c.code, c.wasInterrupted = true, code, wasInterrupted
 	if c.inspector.panicInEnd {
 		panic("bug in the inspector")
 	}
@@ -76,10 +83,11 @@ func (c *recordedCall) End(wasInterrupted bool) {
 func (r *recordingInspector) summary() (lines []string) {
 	for _, c := range r.calls {
 		state := "open"
+		if c.hasEnded {
+			state = fmt.Sprint("code=", c.code)
+		}
 		if c.wasInterrupted {
-			state = "interrupted"
-		} else if c.hasEnded {
-			state = "ended"
+			state += " interrupted"
 		}
 		requests, responses := c.messages[ClientToServer], c.messages[ServerToClient]
 		lines = append(lines, inspectionSummary(c.method, requests, responses, state))
@@ -88,7 +96,7 @@ func (r *recordingInspector) summary() (lines []string) {
 }
 
 func inspectionSummary(method string, requests, responses []string, state string) string {
-	return fmt.Sprintf("inspected %s %q → %q %s", method, requests, responses, state)
+	return fmt.Sprintf("%s %q → %q %s", method, requests, responses, state)
 }
 
 func TestTap_InspectsMessages(t *testing.T) {
@@ -103,41 +111,41 @@ func TestTap_InspectsMessages(t *testing.T) {
 				sc.writeData(ClientToServer, 1, true, slices.Concat(grpcMessage(""), grpcMessage("b")))
 				sc.sendResponse(1, "x", "", "y")
 			},
-			requests: []string{"a", "", "b"}, responses: []string{"x", "", "y"}, state: "ended",
+			requests: []string{"a", "", "b"}, responses: []string{"x", "", "y"}, state: "code=0",
 		},
 		"request after the end of the response": {
 			write: func(sc *script) {
 				sc.sendTrailers(1, "7", "")
 				sc.writeData(ClientToServer, 1, true, grpcMessage("b"))
 			},
-			requests: []string{"a"}, state: "ended",
+			requests: []string{"a"}, state: "code=7",
 		},
 		"inspector declines": {
 			write:       func(sc *script) { sc.sendResponse(1, "x", "y") },
-			maxMessages: 2, requests: []string{"a"}, responses: []string{"x"}, state: "ended",
+			maxMessages: 2, requests: []string{"a"}, responses: []string{"x"}, state: "code=-1",
 		},
 		"reset between messages": {
 			write:    func(sc *script) { sc.resetStream(ClientToServer, 1) },
-			requests: []string{"a"}, state: "ended",
+			requests: []string{"a"}, state: "code=1",
 		},
 		"reset within a length prefix": {
 			write: func(sc *script) {
 				sc.writeData(ServerToClient, 1, false, []byte{0, 0})
 				sc.resetStream(ServerToClient, 1)
 			},
-			requests: []string{"a"}, state: "interrupted",
+			requests: []string{"a"}, state: "code=1 interrupted",
 		},
 		"compressed message": {
 			write:    func(sc *script) { sc.writeData(ClientToServer, 1, false, grpcMessageWithFlag(1, "b")) },
-			requests: []string{"a"}, state: "interrupted",
+			requests: []string{"a"}, state: "code=-1 interrupted",
 		},
 		"message of 2 GiB": {
 			write:    func(sc *script) { sc.writeData(ClientToServer, 1, false, []byte{0, 0x80, 0, 0, 0}) },
-			requests: []string{"a"}, state: "interrupted",
+			requests: []string{"a"}, state: "code=-1 interrupted",
 		},
 		"tap fails": {
 			write:    func(sc *script) { sc.writeData(ServerToClient, 99, false, []byte{0}) },
-			requests: []string{"a"}, state: "interrupted",
+			requests: []string{"a"}, state: "code=-1 interrupted",
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -148,8 +156,7 @@ func TestTap_InspectsMessages(t *testing.T) {
 			want := []string{inspectionSummary(rangeMethod, tc.requests, tc.responses, tc.state)}
 			for _, size := range []int{1, 1 << 20} {
 				inspector := &recordingInspector{maxMessages: tc.maxMessages}
-				tap := New(Config{Observer: discardingObserver{}, Inspector: inspector})
-				tap.propagatePanics = true
+				tap := inspector.newTap()
 				for _, c := range rechunk(sc.chunks, func() int { return size }) {
 					tap.Feed(c.dir, c.data)
 				}
@@ -173,7 +180,7 @@ func TestTap_RecoversFromPanicInInspector(t *testing.T) {
 			sc.sendResponse(1, "x")
 		}
 		inspector := &recordingInspector{panicInEnd: true}
-		tap := New(Config{Observer: discardingObserver{}, Inspector: inspector})
+		tap := New(Config{Inspectors: Inspectors{inspector.startCall, inspector.startCall}})
 		sc.feedTo(tap)
 		tap.Close()
 
@@ -183,22 +190,5 @@ func TestTap_RecoversFromPanicInInspector(t *testing.T) {
 		if got := inspector.summary(); strings.Contains(fmt.Sprint(got), "open") {
 			t.Errorf("not all inspections have ended: %q", got)
 		}
-	}
-}
-
-func TestTap_LimitsConcurrentInspections(t *testing.T) {
-	sc := newScript()
-	for i := range uint32(maxInspections + 1) {
-		sc.openStream(2*i+1, rangeMethod)
-	}
-	sc.resetStream(ClientToServer, 1)
-	sc.openStream(2*maxInspections+3, rangeMethod)
-	inspector := new(recordingInspector)
-	sc.feedTo(New(Config{Observer: discardingObserver{}, Inspector: inspector}))
-
-	got := inspector.summary()[maxInspections-1:]
-	open := inspectionSummary(rangeMethod, nil, nil, "open")
-	if want := []string{open, inspectionSummary(rangeMethod, nil, nil, "interrupted"), open}; !slices.Equal(got, want) {
-		t.Errorf("the last calls are %q, want %q", got, want)
 	}
 }

@@ -30,8 +30,8 @@ func TestTap_RecordingsAreIndependentOfChunking(t *testing.T) {
 			}
 			chunks := parseRecording(b)
 			want := decodeChunks(t, chunks)
-			if len(want) < 7 {
-				t.Fatalf("captured and inspected only %d calls, want at least 7", len(want))
+			if !strings.Contains(fmt.Sprint(want), `→ ["`) {
+				t.Fatalf("no response was inspected: %q", want)
 			}
 			rapid.Check(t, func(t *rapid.T) {
 				maxSize := rapid.SampledFrom([]int{1, 3, 20, 1000, 100000}).Draw(t, "maximum size")
@@ -45,29 +45,23 @@ func TestTap_RecordingsAreIndependentOfChunking(t *testing.T) {
 	}
 }
 
-// decodeChunks feeds chunks to a new tap and returns the summaries of the
-// observer and the inspector.
+// decodeChunks feeds chunks to a new tap and returns the inspector's summary.
 func decodeChunks(t rapid.TB, chunks []chunk) []string {
-	obs := &recordingObserver{options: func(method string, _ []byte) CaptureOptions {
-		perMessage := strings.Contains(method, "Duplex") || strings.Contains(method, "Watch")
-		return CaptureOptions{MaxBytes: 1000, PerMessage: perMessage}
-	}}
-	tap, inspector := obs.newTap(), new(recordingInspector)
-	tap.cfg.Inspector = inspector
+	inspector := new(recordingInspector)
+	tap := inspector.newTap()
 	for _, c := range chunks {
 		tap.Feed(c.dir, c.data)
 	}
 	if reason, failed := tap.Failed(); failed {
 		t.Fatalf("tap failed with %q", reason)
 	}
-	return append(obs.summary(), inspector.summary()...)
+	return inspector.summary()
 }
 
 // Randomly generated calls are decoded correctly, however the frames of their
 // streams are interleaved.
 func TestTap_DecodesRandomlyInterleavedCalls(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		options := CaptureOptions{MaxBytes: rapid.IntRange(1, 300).Draw(t, "bytes")}
 		sc, want := newScript(), []string{}
 		var streams [][]func() // for each stream, the frames that remain to be written
 		message := rapid.Map(rapid.IntRange(0, 200), func(n int) string { return strings.Repeat("m", n) })
@@ -82,8 +76,7 @@ func TestTap_DecodesRandomlyInterleavedCalls(t *testing.T) {
 			writes = append(writes, randomDataFrames(t, sc, ServerToClient, id, false, responses...)...)
 			writes = append(writes, func() { sc.sendTrailers(id, code, "") })
 			streams = append(streams, writes)
-			want = append(want, expectedSummary(request, responses, options.MaxBytes, code),
-				inspectionSummary(rangeMethod, []string{request}, responses, "ended"))
+			want = append(want, inspectionSummary(rangeMethod, []string{request}, responses, "code="+code))
 		}
 
 		for len(streams) > 0 {
@@ -95,18 +88,17 @@ func TestTap_DecodesRandomlyInterleavedCalls(t *testing.T) {
 			}
 		}
 
-		obs := &recordingObserver{options: func(string, []byte) CaptureOptions { return options }}
-		tap, inspector := obs.newTap(), new(recordingInspector)
-		tap.cfg.Inspector = inspector
+		inspector := new(recordingInspector)
+		tap := inspector.newTap()
 		sc.feedTo(tap)
-		got := append(obs.summary(), inspector.summary()...)
+		got := inspector.summary()
 		slices.Sort(want)
 		slices.Sort(got)
 		if diff := cmp.Diff(want, got); diff != "" {
 			t.Fatalf("decoded calls differ (-want +got):\n%s", diff)
 		}
-		if used := tap.cfg.Budget.UsedBytes(); used != 0 || len(tap.streams) != 0 {
-			t.Fatalf("%d bytes and %d streams were not released", used, len(tap.streams))
+		if len(tap.streams) != 0 {
+			t.Fatalf("%d streams were not released", len(tap.streams))
 		}
 	})
 }
@@ -127,26 +119,4 @@ func randomDataFrames(
 		b = b[n:]
 	}
 	return writes
-}
-
-// expectedSummary returns the line that recordingObserver.summary should
-// produce for a call.
-func expectedSummary(request string, responses []string, maxBytes int, code string) string {
-	kept, truncated := []string{}, false
-	for _, response := range responses {
-		if response != "" && maxBytes == 0 {
-			truncated = true
-			break
-		}
-		if len(response) > maxBytes {
-			kept, truncated = append(kept, response[:maxBytes]), true
-			break
-		}
-		kept, maxBytes = append(kept, response), maxBytes-len(response)
-	}
-	line := fmt.Sprintf("%s %q → %q code=%s", rangeMethod, request, kept, code)
-	if truncated {
-		line += " truncated"
-	}
-	return line
 }

@@ -179,8 +179,7 @@ func dialRelay(t *testing.T, r *relay) testClient {
 	return testClient{pb.NewTestServiceClient(conn), &r.hangingCalls}
 }
 
-// checkAndClose verifies that no tap has failed, closes the taps, and verifies
-// that all their memory was released.
+// checkAndClose verifies that no tap has failed, and closes the taps.
 func (r *relay) checkAndClose(t *testing.T) {
 	for _, tap := range r.taps {
 		waitFor(t, "quiet connection", func() bool {
@@ -197,8 +196,5 @@ func (r *relay) checkAndClose(t *testing.T) {
 			t.Errorf("tap failed with %q", reason)
 		}
 		tap.Close()
-	}
-	if n := r.cfg.Budget.UsedBytes(); n != 0 {
-		t.Errorf("%d bytes of the budget are still reserved", n)
 	}
 }

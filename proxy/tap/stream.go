@@ -1,38 +1,43 @@
 package tap
 
 import (
-	"maps"
-	"slices"
 	"time"
 )
 
-// A stream is the state of one open HTTP/2 stream, which carries one gRPC call.
-// It is tracked whether or not the call is captured. The client and the member
-// end their directions independently.
+const (
+	codeNone     = -1 // the gRPC status is not known
+	codeCanceled = 1  // the gRPC status Canceled
+
+	notTimed time.Duration = -1
+)
+
+// A stream is the state of one HTTP/2 stream, which carries one gRPC call. It is
+// tracked until its response ends, whether or not the call is inspected.
 type stream struct {
-	capture       *capture // nil if the call was not selected, or has been delivered or skipped
-	requestEnded  bool     // the client has sent END_STREAM
-	responseEnded bool     // the member has sent END_STREAM
+	inspectors    [maxInspectors]CallInspector
+	numInspectors uint8            // number of inspectors that are not nil
+	requestEnded  bool             // the client has sent END_STREAM
+	readers       [2]messageReader // indexed by Direction
 
-	inspection *callInspection // nil if the call is not being inspected
-
-	requestEndedAt time.Time           // set only if the call's latency is measured
-	observeLatency func(time.Duration) // returned by Config.OnCallStart; may be nil
+	requestEndedAt time.Time                // set only if the call's latency is measured
+	onEnd          func(int, time.Duration) // returned by Config.OnCallStart; may be nil
 }
 
-// onRequestHeaders handles a header block from the client, which normally opens
-// a new stream.
-func (t *Tap) onRequestHeaders(id uint32, h *headerDecoder) FailureReason {
-	if id%2 == 0 {
-		return ReasonProtocol // clients use the odd stream IDs
-	}
-	if id <= t.highestStreamID {
-		// These are request trailers, or the stream is no longer tracked.
-		if h.endStream {
-			return t.onEndStream(ClientToServer, id)
+// onHeaders handles a header block. Unless it opens a stream, it holds response
+// headers, trailers or both.
+func (t *Tap) onHeaders(dir Direction, id uint32, h *headerDecoder) FailureReason {
+	if dir == ClientToServer && id > t.highestStreamID && id%2 == 1 {
+		if reason := t.startCall(id, h.path); reason != "" {
+			return reason
 		}
-		return ""
 	}
+	if !h.endStream {
+		return t.checkStreamID(id)
+	}
+	return t.onEndStream(dir, id, parseStatusCode(h.grpcStatus))
+}
+
+func (t *Tap) startCall(id uint32, method string) FailureReason {
 	t.highestStreamID = id
 	if id > t.goAwayStreamID {
 		return "" // the member has sent a GOAWAY and will ignore this stream
@@ -44,77 +49,35 @@ func (t *Tap) onRequestHeaders(id uint32, h *headerDecoder) FailureReason {
 	s := t.newStream()
 	t.streams[id] = s
 	if t.cfg.OnCallStart != nil {
-		s.observeLatency = t.cfg.OnCallStart(h.path)
+		s.onEnd = t.cfg.OnCallStart(method)
 	}
-	t.startCapture(s, h)
-	t.startInspection(s, h.path)
-	if h.endStream {
-		t.endRequest(id, s)
-	}
-	return ""
-}
-
-// onResponseHeaders handles a header block from the member: response headers,
-// trailers, or both combined in a trailers-only response.
-func (t *Tap) onResponseHeaders(id uint32, h *headerDecoder) FailureReason {
-	s, reason := t.lookupStream(id)
-	if s == nil || s.responseEnded {
-		return reason
-	}
-	if h.endStream {
-		if s.capture != nil {
-			s.capture.statusCode = parseStatusCode(h.grpcStatus)
+	for i, inspector := range &t.cfg.Inspectors {
+		if inspector != nil {
+			s.inspectors[i] = inspector(method)
 		}
-		t.endResponse(id, s)
-	}
-	return ""
-}
-
-// onStreamData handles DATA payload that was sent in direction dir.
-func (t *Tap) onStreamData(s *stream, dir Direction, data []byte) {
-	if dir == ClientToServer && s.requestEnded || dir == ServerToClient && s.responseEnded {
-		return
-	}
-	if s.capture != nil {
-		if dir == ClientToServer {
-			t.captureRequest(s, data)
-		} else {
-			t.captureResponse(s, data)
+		if s.inspectors[i] != nil {
+			s.numInspectors++
 		}
 	}
-	t.inspectData(s, dir, data)
+	return ""
 }
 
 // onEndStream handles an END_STREAM flag that was sent in direction dir.
-func (t *Tap) onEndStream(dir Direction, id uint32) FailureReason {
-	s, reason := t.lookupStream(id)
-	if s == nil {
-		return reason
-	}
-	if dir == ClientToServer {
-		t.endRequest(id, s)
-	} else {
-		t.endResponse(id, s)
+func (t *Tap) onEndStream(dir Direction, id uint32, code int) FailureReason {
+	switch s := t.streams[id]; {
+	case s == nil:
+		return t.checkStreamID(id)
+	case dir == ClientToServer:
+		s.requestEnded = true
+		if s.onEnd != nil && isTimed(id) {
+			s.requestEndedAt = t.cfg.Clock()
+		}
+	case s.requestEndedAt.IsZero():
+		t.endCall(id, s, code, notTimed)
+	default:
+		t.endCall(id, s, code, t.cfg.Clock().Sub(s.requestEndedAt))
 	}
 	return ""
-}
-
-// endRequest records that the client has ended its direction of the stream.
-func (t *Tap) endRequest(id uint32, s *stream) {
-	if s.requestEnded {
-		return
-	}
-	s.requestEnded = true
-	if s.capture != nil && !s.capture.requestComplete {
-		t.skipCall(s, SkippedIncomplete)
-	}
-	if s.responseEnded {
-		t.removeStream(id, s)
-		return
-	}
-	if s.observeLatency != nil && isTimed(id) {
-		s.requestEndedAt = t.cfg.Clock()
-	}
 }
 
 // isTimed reports whether the latency of the call with this stream ID is
@@ -134,30 +97,13 @@ func isTimed(id uint32) bool {
 	return callNumber*multiplier < threshold
 }
 
-// endResponse records that the member has ended its direction of the stream.
-func (t *Tap) endResponse(id uint32, s *stream) {
-	if s.responseEnded {
-		return
-	}
-	s.responseEnded = true
-	t.endInspection(s, s.inspection.hasPartialMessage())
-	t.deliverIfComplete(s)
-	if s.requestEnded {
-		if s.observeLatency != nil && isTimed(id) {
-			s.observeLatency(t.cfg.Clock().Sub(s.requestEndedAt))
-		}
-		t.removeStream(id, s)
-	}
-}
-
 // onResetStream handles a RST_STREAM frame from either side, which ends both
 // directions of the stream.
 func (t *Tap) onResetStream(id uint32) FailureReason {
-	s, reason := t.lookupStream(id)
-	if s != nil {
-		t.abortStream(id, s)
+	if s := t.streams[id]; s != nil {
+		t.endCall(id, s, codeCanceled, notTimed)
 	}
-	return reason
+	return t.checkStreamID(id)
 }
 
 // onGoAway handles a GOAWAY frame from the member. It aborts the streams above
@@ -168,41 +114,20 @@ func (t *Tap) onGoAway(lastStreamID uint32) {
 		return
 	}
 	t.goAwayStreamID = lastStreamID
-	if lastStreamID >= t.highestStreamID {
-		return
-	}
-	// Sort the IDs, so that calls are reported in the order in which they
-	// started.
-	for _, id := range slices.Sorted(maps.Keys(t.streams)) {
+	for id, s := range t.streams {
 		if id > lastStreamID {
-			t.abortStream(id, t.streams[id])
+			t.endCall(id, s, codeCanceled, notTimed)
 		}
 	}
 }
 
-// abortStream removes a stream that ended abnormally. A captured call is
-// delivered if its request message is complete, and skipped otherwise.
-func (t *Tap) abortStream(id uint32, s *stream) {
-	t.endInspection(s, s.inspection.hasPartialMessage())
-	if s.capture != nil {
-		if s.capture.requestComplete {
-			t.deliver(s)
-		} else {
-			t.skipCall(s, SkippedIncomplete)
-		}
-	}
-	t.removeStream(id, s)
-}
-
-// lookupStream returns the stream with the given ID, or nil if it is no longer
-// tracked. The tap sees each request before the member does, so a frame for a
-// stream that the client has not opened is a protocol error in either
-// direction.
-func (t *Tap) lookupStream(id uint32) (*stream, FailureReason) {
+// checkStreamID fails unless the client has opened the stream. Clients use the
+// odd IDs, and the tap sees each request before the member does.
+func (t *Tap) checkStreamID(id uint32) FailureReason {
 	if id%2 == 0 || id > t.highestStreamID {
-		return nil, ReasonProtocol
+		return ReasonProtocol
 	}
-	return t.streams[id], ""
+	return ""
 }
 
 // newStream returns an empty stream, from the free list if possible.
@@ -215,9 +140,14 @@ func (t *Tap) newStream() *stream {
 	return new(stream)
 }
 
-// removeStream stops tracking s, and adds it to the free list if there is room.
-func (t *Tap) removeStream(id uint32, s *stream) {
+// endCall reports the end of the call on s, and stops tracking it.
+func (t *Tap) endCall(id uint32, s *stream, code int, latency time.Duration) {
+	hasPartialMessage := s.readers[ClientToServer].prefixLen > 0 || s.readers[ServerToClient].prefixLen > 0
+	s.endInspections(code, hasPartialMessage || t.failure.Load() != nil)
 	delete(t.streams, id)
+	if s.onEnd != nil {
+		s.onEnd(code, latency)
+	}
 	if len(t.freeStreams) < maxFreeStreams {
 		*s = stream{}
 		t.freeStreams = append(t.freeStreams, s)

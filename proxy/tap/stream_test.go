@@ -13,10 +13,13 @@ func TestLatencySampleCoversPeriodicClients(t *testing.T) {
 	for _, methods := range []int{1, 2, 3, 4, 8, 16} {
 		timed := map[string]int{}
 		tap := New(Config{
-			Observer: &recordingObserver{},
-			Clock:    time.Now,
-			OnCallStart: func(method string) func(time.Duration) {
-				return func(time.Duration) { timed[method]++ }
+			Clock: time.Now,
+			OnCallStart: func(method string) func(int, time.Duration) {
+				return func(_ int, latency time.Duration) {
+					if latency >= 0 {
+						timed[method]++
+					}
+				}
 			},
 		})
 		sc := newScript()

@@ -16,16 +16,15 @@ const rangeMethod = "/etcdserverpb.KV/Range"
 type scenario struct {
 	name        string
 	write       func(sc *script)
-	options     CaptureOptions // if zero, up to 64 KiB are captured
-	want        []string       // the expected recordingObserver.summary
-	wantFailure FailureReason  // empty if the tap must not fail
+	want        []string      // the expected recordingInspector.summary, unless the tap fails
+	wantFailure FailureReason // empty if the tap must not fail
 }
 
 var scenarios = []scenario{
 	{name: "unary call", write: func(sc *script) {
 		sc.sendRequest(1, rangeMethod, "key")
 		sc.sendResponse(1, "value")
-	}, want: []string{rangeMethod + ` "key" → ["value"] code=0`}},
+	}, want: []string{rangeMethod + ` ["key"] → ["value"] code=0`}},
 
 	{name: "interleaved calls", write: func(sc *script) {
 		sc.sendRequest(1, rangeMethod, "a")
@@ -36,32 +35,32 @@ var scenarios = []scenario{
 		sc.writeData(ServerToClient, 1, false, grpcMessage("A"))
 		sc.sendTrailers(1, "0", "")
 		sc.sendTrailers(3, "0", "")
-	}, want: []string{rangeMethod + ` "a" → ["A"] code=0`, rangeMethod + ` "b" → ["B"] code=0`}},
+	}, want: []string{rangeMethod + ` ["a"] → ["A"] code=0`, rangeMethod + ` ["b"] → ["B"] code=0`}},
 
 	{name: "empty request and response", write: func(sc *script) {
 		sc.sendRequest(1, rangeMethod, "")
 		sc.sendResponse(1, "")
-	}, want: []string{rangeMethod + ` "" → [""] code=0`}},
+	}, want: []string{rangeMethod + ` [""] → [""] code=0`}},
 
 	{name: "trailers-only error response", write: func(sc *script) {
 		sc.sendRequest(1, rangeMethod, "key")
 		sc.writeHeaders(ServerToClient, 1, true, ":status", "200", "content-type", "application/grpc",
 			"grpc-status", "11", "grpc-message", "etcdserver: mvcc: 100%25 %C3%BC, %zz")
-	}, want: []string{rangeMethod + ` "key" → [] code=11`}},
+	}, want: []string{rangeMethod + ` ["key"] → [] code=11`}},
 
 	{name: "error status after a partial response", write: func(sc *script) {
 		sc.sendRequest(1, rangeMethod, "key")
 		sc.startResponse(1)
 		sc.writeData(ServerToClient, 1, false, append(grpcMessage("one"), grpcMessage("two")[:6]...))
 		sc.sendTrailers(1, "14", "gone")
-	}, want: []string{rangeMethod + ` "key" → ["one"] code=14`}},
+	}, want: []string{rangeMethod + ` ["key"] → ["one"] code=14 interrupted`}},
 
 	{name: "OK status in the middle of a message", write: func(sc *script) {
 		sc.sendRequest(1, rangeMethod, "key")
 		sc.startResponse(1)
 		sc.writeData(ServerToClient, 1, false, grpcMessage("one")[:6])
 		sc.sendTrailers(1, "0", "")
-	}, want: []string{"skipped: incomplete"}},
+	}, want: []string{rangeMethod + ` ["key"] → [] code=0 interrupted`}},
 
 	{name: "server stream with messages and prefixes split across DATA frames",
 		write: func(sc *script) {
@@ -73,39 +72,7 @@ var scenarios = []scenario{
 			sc.writeData(ServerToClient, 1, false, grpcMessage("three")[3:7])
 			sc.writeData(ServerToClient, 1, false, grpcMessage("three")[7:])
 			sc.sendTrailers(1, "0", "")
-		}, want: []string{rangeMethod + ` "key" → ["one" "" "three"] code=0`}},
-
-	{name: "MaxBytes reached inside a message", options: CaptureOptions{MaxBytes: 5},
-		write: func(sc *script) {
-			sc.sendRequest(1, rangeMethod, "key")
-			sc.sendResponse(1, "one", "three", "x", "")
-		}, want: []string{rangeMethod + ` "key" → ["one" "th"] code=0 truncated`}},
-
-	{name: "MaxBytes reached between messages", options: CaptureOptions{MaxBytes: 3}, write: func(sc *script) {
-		sc.sendRequest(1, rangeMethod, "key")
-		sc.sendResponse(1, "one", "", "x")
-	}, want: []string{rangeMethod + ` "key" → ["one" ""] code=0 truncated`}},
-
-	{name: "response of exactly MaxBytes", options: CaptureOptions{MaxBytes: 8}, write: func(sc *script) {
-		sc.sendRequest(1, rangeMethod, "key")
-		sc.sendResponse(1, "one", "three")
-	}, want: []string{rangeMethod + ` "key" → ["one" "three"] code=0`}},
-
-	{name: "PerMessage delivers and truncates each message separately",
-		options: CaptureOptions{MaxBytes: 3, PerMessage: true},
-		write: func(sc *script) {
-			sc.openStream(1, rangeMethod)
-			sc.writeData(ClientToServer, 1, false, grpcMessage("watch"))
-			sc.startResponse(1)
-			sc.writeData(ServerToClient, 1, false, append(grpcMessage("one"), grpcMessage("three")...))
-			sc.writeData(ClientToServer, 1, false, grpcMessage("another"))
-			sc.writeData(ServerToClient, 1, false, grpcMessage("six"))
-			sc.sendTrailers(1, "1", "bye")
-		}, want: []string{
-			rangeMethod + ` "watch" → ["one"] code=-1`,
-			rangeMethod + ` "watch" → ["thr"] code=-1 truncated`,
-			rangeMethod + ` "watch" → ["six"] code=-1`,
-		}},
+		}, want: []string{rangeMethod + ` ["key"] → ["one" "" "three"] code=0`}},
 
 	{name: "compressed messages are skipped", write: func(sc *script) {
 		sc.openStream(1, rangeMethod)
@@ -117,19 +84,17 @@ var scenarios = []scenario{
 		sc.sendTrailers(3, "0", "")
 		sc.sendRequest(5, rangeMethod, "key")
 		sc.sendResponse(5, "value")
-	}, want: []string{rangeMethod + ` "key" → ["value"] code=0`, "skipped: malformed", "skipped: malformed"}},
-
-	{name: "request is truncated to the capture limit", write: func(sc *script) {
-		sc.openStream(1, rangeMethod)
-		sc.writeData(ClientToServer, 1, true, grpcMessage(strings.Repeat("k", 1<<16+1)))
-		sc.sendResponse(1, "value")
-	}, want: []string{rangeMethod + ` "` + strings.Repeat("k", 1<<16) + `" → ["value"] code=0`}},
+	}, want: []string{
+		rangeMethod + ` [] → [] code=-1 interrupted`,
+		rangeMethod + ` ["key"] → [] code=-1 interrupted`,
+		rangeMethod + ` ["key"] → ["value"] code=0`,
+	}},
 
 	{name: "not a gRPC message", write: func(sc *script) {
 		sc.openStream(1, rangeMethod)
 		sc.writeData(ClientToServer, 1, true, []byte("{\"key\": \"a\"}"))
 		sc.sendResponse(1, "value")
-	}, want: []string{"skipped: malformed"}},
+	}, want: []string{rangeMethod + ` [] → [] code=-1 interrupted`}},
 
 	{name: "client resets the stream", write: func(sc *script) {
 		sc.sendRequest(1, rangeMethod, "key")
@@ -138,24 +103,24 @@ var scenarios = []scenario{
 		sc.resetStream(ClientToServer, 1)
 		sc.writeData(ServerToClient, 1, false, grpcMessage("two")[6:]) // already in transit at the reset
 		sc.sendTrailers(1, "0", "")
-	}, want: []string{rangeMethod + ` "key" → ["one"] code=-1`}},
+	}, want: []string{rangeMethod + ` ["key"] → ["one"] code=1 interrupted`}},
 
 	{name: "member resets the stream", write: func(sc *script) {
 		sc.sendRequest(1, rangeMethod, "key")
 		sc.resetStream(ServerToClient, 1)
-	}, want: []string{rangeMethod + ` "key" → [] code=-1`}},
+	}, want: []string{rangeMethod + ` ["key"] → [] code=1`}},
 
 	{name: "client resets the stream in the middle of its request", write: func(sc *script) {
 		sc.openStream(1, rangeMethod)
 		sc.writeData(ClientToServer, 1, false, grpcMessage("key")[:6])
 		sc.resetStream(ClientToServer, 1)
-	}, want: []string{"skipped: incomplete"}},
+	}, want: []string{rangeMethod + ` [] → [] code=1 interrupted`}},
 
 	{name: "request without a message", write: func(sc *script) {
 		sc.openStream(1, rangeMethod)
 		sc.writeData(ClientToServer, 1, true, nil)
 		sc.sendResponse(1, "value")
-	}, want: []string{"skipped: incomplete"}},
+	}, want: []string{rangeMethod + ` [] → ["value"] code=0`}},
 
 	{name: "GOAWAY aborts streams above the last stream ID", write: func(sc *script) {
 		sc.sendRequest(1, rangeMethod, "a")
@@ -168,7 +133,10 @@ var scenarios = []scenario{
 		})
 		sc.sendRequest(5, rangeMethod, "c")
 		sc.sendResponse(1, "A")
-	}, want: []string{rangeMethod + ` "b" → [] code=-1`, rangeMethod + ` "a" → ["A"] code=0`}},
+	}, want: []string{
+		rangeMethod + ` ["a"] → ["A"] code=0`,
+		rangeMethod + ` ["b"] → [] code=1`,
+	}},
 
 	{name: "informational headers, unknown frames, padding, priority, continuation", write: func(sc *script) {
 		block := sc.encodeHeaders(ClientToServer, ":path", rangeMethod, ":method", "POST")
@@ -193,7 +161,7 @@ var scenarios = []scenario{
 			return f.WriteDataPadded(1, true, grpcMessage("key")[4:], make([]byte, 1))
 		})
 		sc.sendResponse(1, "value")
-	}, want: []string{rangeMethod + ` "key" → ["value"] code=0`}},
+	}, want: []string{rangeMethod + ` ["key"] → ["value"] code=0`}},
 
 	{name: "padded HEADERS without priority, priority without padding", write: func(sc *script) {
 		for i, priority := range []http2.PriorityParam{{}, {StreamDep: 1 << 20, Weight: 200}} {
@@ -207,7 +175,7 @@ var scenarios = []scenario{
 			sc.writeData(ClientToServer, id, true, grpcMessage("key"))
 			sc.sendResponse(id, "value")
 		}
-	}, want: []string{rangeMethod + ` "key" → ["value"] code=0`, rangeMethod + ` "key" → ["value"] code=0`}},
+	}, want: []string{rangeMethod + ` ["key"] → ["value"] code=0`, rangeMethod + ` ["key"] → ["value"] code=0`}},
 
 	{name: "member HPACK table of 64 KiB", write: func(sc *script) {
 		sc.encoders[ServerToClient].SetMaxDynamicTableSizeLimit(1 << 16)
@@ -215,8 +183,12 @@ var scenarios = []scenario{
 		for i := range uint32(3) {
 			sc.sendRequest(2*i+1, rangeMethod, "key")
 			// The second and third responses refer to the dynamic table.
-			sc.writeHeaders(ServerToClient, 2*i+1, false, ":status", "200", "token", strings.Repeat("t", 20000))
+			sc.writeHeaders(ServerToClient, 2*i+1, false, ":status", "200", "token", strings.Repeat("t", 8000))
 		}
+	}, want: []string{
+		rangeMethod + ` ["key"] → [] open`,
+		rangeMethod + ` ["key"] → [] open`,
+		rangeMethod + ` ["key"] → [] open`,
 	}},
 
 	{name: "client HPACK table exceeds the limit", write: func(sc *script) {
@@ -237,14 +209,14 @@ var scenarios = []scenario{
 		sc.writeData(ClientToServer, 1, false, grpcMessage("key")[:7])
 		sc.sendTrailers(1, "8", "")
 		sc.writeData(ClientToServer, 1, true, grpcMessage("key")[7:])
-	}, want: []string{rangeMethod + ` "key" → [] code=8`}},
+	}, want: []string{rangeMethod + ` [] → [] code=8 interrupted`}},
 
 	{name: "response message before the request is complete", write: func(sc *script) {
 		sc.openStream(1, rangeMethod)
 		sc.writeData(ClientToServer, 1, false, grpcMessage("key")[:7])
 		sc.sendResponse(1, "value")
 		sc.writeData(ClientToServer, 1, true, grpcMessage("key")[7:])
-	}, want: []string{"skipped: incomplete"}},
+	}, want: []string{rangeMethod + ` [] → ["value"] code=0 interrupted`}},
 
 	{name: "response headers on an unopened stream", write: func(sc *script) {
 		sc.sendRequest(1, rangeMethod, "a")
@@ -267,7 +239,7 @@ var scenarios = []scenario{
 		sc.sendRequest(1, rangeMethod, "a")
 		sc.writeHeaders(ServerToClient, 1, false, ":status", "502", "content-type", "text/html")
 		sc.writeData(ServerToClient, 1, true, []byte("<html>"))
-	}, want: []string{"skipped: malformed"}},
+	}, want: []string{rangeMethod + ` ["a"] → [] code=-1 interrupted`}},
 
 	{name: "mix of open, half-closed and reset streams", write: func(sc *script) {
 		sc.sendRequest(1, rangeMethod, "a")
@@ -287,7 +259,16 @@ var scenarios = []scenario{
 		sc.resetStream(ClientToServer, 13)
 		sc.openStream(15, rangeMethod) // response before the request message
 		sc.sendResponse(15, "no")
-	}, want: []string{rangeMethod + ` "c" → [] code=-1`, "skipped: incomplete", "skipped: incomplete"}},
+	}, want: []string{
+		rangeMethod + ` ["a"] → [] open`,
+		rangeMethod + ` ["w"] → [] open`,
+		rangeMethod + ` ["w"] → [] open`,
+		rangeMethod + ` ["x"] → [] open`,
+		rangeMethod + ` [] → [] open`,
+		rangeMethod + ` ["c"] → [] code=1`,
+		rangeMethod + ` [] → [] code=1`,
+		rangeMethod + ` [] → ["no"] code=0`,
+	}},
 
 	{name: "frames on streams that have already ended", write: func(sc *script) {
 		sc.sendRequest(1, rangeMethod, "a")
@@ -301,7 +282,7 @@ var scenarios = []scenario{
 		sc.writeHeaders(ClientToServer, 3, false, ":path", rangeMethod, "new-in-the-table", "x")
 		sc.writeData(ClientToServer, 3, true, grpcMessage("b"))
 		sc.sendResponse(3, "B")
-	}, want: []string{rangeMethod + ` "a" → ["A"] code=0`, rangeMethod + ` "b" → ["B"] code=0`}},
+	}, want: []string{rangeMethod + ` ["a"] → ["A"] code=0`, rangeMethod + ` ["b"] → ["B"] code=0`}},
 }
 
 func TestTap_Scenarios(t *testing.T) {
@@ -313,25 +294,19 @@ func TestTap_Scenarios(t *testing.T) {
 				"frame by frame": sc.chunks,
 				"byte by byte":   rechunk(sc.chunks, func() int { return 1 }),
 			} {
-				obs := &recordingObserver{}
-				if s.options.MaxBytes > 0 {
-					obs.options = func(string, []byte) CaptureOptions { return s.options }
-				}
-				tap := obs.newTap()
+				inspector := new(recordingInspector)
+				tap := inspector.newTap()
 				for _, c := range chunks {
 					tap.Feed(c.dir, c.data)
 				}
 
-				if diff := cmp.Diff(s.want, obs.summary()); diff != "" {
+				if diff := cmp.Diff(s.want, inspector.summary()); diff != "" && s.wantFailure == "" {
 					t.Errorf("%s: observed (-want +got):\n%s", name, diff)
 				}
 				if reason, failed := tap.Failed(); reason != s.wantFailure || failed != (s.wantFailure != "") {
 					t.Errorf("%s: Failed() = %q, %v, want reason %q", name, reason, failed, s.wantFailure)
 				}
 				tap.Close()
-				if n := tap.cfg.Budget.UsedBytes(); n != 0 {
-					t.Errorf("%s: %d bytes of the budget are still reserved", name, n)
-				}
 			}
 		})
 	}

@@ -69,14 +69,6 @@ var violationScenarios = []scenario{
 			"a", strings.Repeat("é", maxHeaderBlockSize/2-8),
 			"b", strings.Repeat("é", maxHeaderBlockSize/2))
 	}, wantFailure: ReasonMemory},
-	{name: "decoded header block too large", write: func(sc *script) {
-		kv := []string{":path", rangeMethod}
-		for range 100 {
-			// All but the first are encoded as short references to the HPACK table.
-			kv = append(kv, "in-the-table", strings.Repeat("a", 3000))
-		}
-		sc.writeHeaders(ClientToServer, 1, false, kv...)
-	}, wantFailure: ReasonMemory},
 	{name: "HTTP/1.1 response", write: func(sc *script) {
 		sc.chunks = sc.chunks[:2] // drop the member's SETTINGS
 		sc.writeRaw(ServerToClient, []byte("HTTP/1.1 400 Bad Request\r\n\r\n"))

@@ -12,8 +12,7 @@
 // hide a violation, but never causes one to be reported.
 //
 // A probe is a Status request that [cluster.Tracker] periodically sends to a
-// member. A connection epoch identifies one connection from Parallax to a
-// member, so all responses within an epoch come from the same etcd process.
+// member.
 package guarantee
 
 import (
@@ -101,46 +100,47 @@ func New(cfg Config) *Checker {
 		violations: newLatestViolationStore(),
 		readRule:   newLinearizableReadState(),
 	}
-	referenceMetrics := newReferenceWatchMetrics(cfg.Registerer)
+	referenceRevision := newReferenceRevisionGauge(cfg.Registerer)
 	if cfg.CheckWatchCompleteness {
-		c.watchCompleteness = newWatchCompletenessRule(c, referenceMetrics)
+		c.watchCompleteness = newWatchCompletenessRule(c, referenceRevision)
 		c.watchState.missingEventChecker = c.watchCompleteness
 	}
 	c.durability = newDurabilityChecker(c)
 	return c
 }
 
-// A CallInspector receives the messages of one gRPC call. Its methods are never
-// called concurrently. They run on the goroutines that relay client traffic, so
-// they must not block.
-//
-// In RequestData and ResponseData, data is the next part of the body of a
-// message, and is valid only until the method returns. messageSize is the
-// length of the whole body, and isLast is true for its last part. Returning
-// false ends the inspection.
-type CallInspector interface {
+// A CallInspector receives the messages of one gRPC call. It is the same type
+// as CallInspector in package proxy/tap, which documents the methods.
+type CallInspector = interface {
 	RequestData(data []byte, messageSize int, isLast bool) (keepInspecting bool)
 	ResponseData(data []byte, messageSize int, isLast bool) (keepInspecting bool)
-
-	// End is called exactly once, even if the inspection has ended early.
-	// wasInterrupted is true if the tap, which passes relayed traffic to the
-	// inspector, could not deliver the whole call, for example because a message
-	// was compressed.
-	End(wasInterrupted bool)
+	End(code int, wasInterrupted bool)
 }
 
-// StartCall returns the inspector for a client's call of a gRPC method that is
-// relayed to ep, or nil if no guarantee is checked for that method.
-func (c *Checker) StartCall(method string, ep endpoint.Endpoint) CallInspector {
+// NewInspector returns a function to be called at the start of each gRPC call
+// on one client connection to ep. That function returns nil if the call is not
+// checked. It and its results must not be used concurrently.
+func (c *Checker) NewInspector(ep endpoint.Endpoint) func(method string) CallInspector {
+	return (&clientConn{checker: c, endpoint: ep}).startCall
+}
+
+// A clientConn holds what the calls of one client connection share.
+type clientConn struct {
+	checker    *Checker
+	endpoint   endpoint.Endpoint
+	numKVCalls int
+}
+
+func (conn *clientConn) startCall(method string) CallInspector {
 	switch method {
 	case pb.Watch_Watch_FullMethodName:
-		return c.startWatchStream(ep)
+		return conn.checker.startWatchStream(conn.endpoint)
 	case pb.KV_Range_FullMethodName:
-		return c.startKVCall(kvRange, ep)
+		return conn.startKVCall(kvRange)
 	case pb.KV_RangeStream_FullMethodName:
-		return c.startKVCall(kvRangeStream, ep)
+		return conn.startKVCall(kvRangeStream)
 	case pb.KV_Put_FullMethodName, pb.KV_DeleteRange_FullMethodName, pb.KV_Txn_FullMethodName:
-		return c.startKVCall(kvWrite, ep)
+		return conn.startKVCall(kvWrite)
 	default:
 		return nil
 	}

@@ -6,25 +6,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
 	"golang.org/x/time/rate"
-)
-
-// These are the reasons for which a [watchSpan], the events that a client's
-// watch received for a range of revisions, is not checked for missing events,
-// or is checked only in part.
-const (
-	// skipNotCovered means that, for some of the revisions to check, no events of
-	// the reference watch (Parallax's own watch of all keys) are available for
-	// comparison.
-	skipNotCovered SkipReason = "not_covered"
-	// skipUnknownHistory means that the member that served the client's watch may
-	// have a different history than the member that served the reference watch,
-	// for example after a restore or a divergence.
-	skipUnknownHistory SkipReason = "unknown_history"
-	// skipOverloaded means that client watches produced work faster than it may be
-	// done, so that maxQueuedSpanBytes, maxComparisonsPerSecond or maxSuspects was
-	// reached.
-	skipOverloaded SkipReason = "overloaded"
 )
 
 const (
@@ -147,7 +130,7 @@ type suspectedViolation struct {
 // received for a range of revisions (a [watchSpan]).
 type watchCompletenessRule struct {
 	checker                *Checker
-	metrics                *referenceWatchMetrics
+	referenceRevision      prometheus.Gauge
 	eventComparisonLimiter *rate.Limiter
 
 	// queueMu guards queue and queuedBytes. It is separate from mu, because the
@@ -175,10 +158,10 @@ type watchCompletenessRule struct {
 	suspects             []suspectedViolation
 }
 
-func newWatchCompletenessRule(c *Checker, metrics *referenceWatchMetrics) *watchCompletenessRule {
+func newWatchCompletenessRule(c *Checker, revision prometheus.Gauge) *watchCompletenessRule {
 	return &watchCompletenessRule{
 		checker:                c,
-		metrics:                metrics,
+		referenceRevision:      revision,
 		eventComparisonLimiter: rate.NewLimiter(maxComparisonsPerSecond, maxComparisonsPerSecond/4),
 		referenceEvents:        referenceEventRing{maxBytes: maxRingBytes},
 	}
@@ -194,7 +177,7 @@ func (r *watchCompletenessRule) submitSpan(span watchSpan) {
 	r.queueMu.Lock()
 	defer r.queueMu.Unlock()
 	if r.queuedBytes+size > maxQueuedSpanBytes {
-		r.checker.recordSkipped(WatchCompleteness, skipOverloaded)
+		r.checker.recordSkipped(WatchCompleteness, SkipOverloaded)
 		return
 	}
 	r.queuedBytes += size
@@ -233,7 +216,7 @@ func (r *watchCompletenessRule) checkForMissingEvents(sample clusterStatusSample
 	if isHistoryUnbroken := r.sameHistoryProcesses.update(sample); !isHistoryUnbroken || historiesDiffer {
 		r.referenceEvents.removeAll()
 		for range r.suspects {
-			r.checker.recordSkipped(WatchCompleteness, skipUnknownHistory)
+			r.checker.recordSkipped(WatchCompleteness, SkipUnknownHistory)
 		}
 		r.suspects = nil
 	}
@@ -256,7 +239,7 @@ func (r *watchCompletenessRule) checkForMissingEvents(sample clusterStatusSample
 			}
 			freedBytes += revisionSpanBytes(&span.watchSpan)
 			if historiesDiffer || !sample.isServedWithoutIntermediary(&span.watchSpan) {
-				r.checker.recordSkipped(WatchCompleteness, skipUnknownHistory)
+				r.checker.recordSkipped(WatchCompleteness, SkipUnknownHistory)
 			} else if reason := r.checkSpan(span, now); reason != "" {
 				r.checker.recordSkipped(WatchCompleteness, reason)
 			}
@@ -277,24 +260,23 @@ func (r *watchCompletenessRule) checkForMissingEvents(sample clusterStatusSample
 // "" otherwise. r.mu must be held.
 func (r *watchCompletenessRule) checkSpan(span *uncheckedRevisionSpan, now time.Time) SkipReason {
 	if !r.sameHistoryProcesses.includesStream(span.memberID, span.streamStartedAt) {
-		return skipUnknownHistory
+		return SkipUnknownHistory
 	}
 	reference := r.referenceEvents.between(span.afterRevision, span.throughRevision)
 	if !r.eventComparisonLimiter.AllowN(now, len(reference)) {
-		return skipOverloaded
+		return SkipOverloaded
 	}
 	verdict := compareSpanToReference(&span.watchSpan, reference)
 	if verdict.hasUnexpectedEvent {
-		return skipUnknownHistory
+		return SkipUnknownHistory
 	}
 	if verdict.numComparedRevisions > 0 {
 		r.checker.recordChecked(WatchCompleteness)
-		r.observeDeliveryLagSeconds(span)
 	}
 
 	if missing := verdict.firstMissingEvent; missing != nil {
 		if len(r.suspects) == maxSuspects {
-			return skipOverloaded
+			return SkipOverloaded
 		}
 		v := Violation{
 			Guarantee: WatchCompleteness,
@@ -312,24 +294,9 @@ func (r *watchCompletenessRule) checkSpan(span *uncheckedRevisionSpan, now time.
 	// for any of its revisions. Revision 1 is not expected, because it is the
 	// empty store and has no event.
 	if verdict.numComparedRevisions < span.throughRevision-max(span.afterRevision, 1) {
-		return skipNotCovered
+		return SkipNotCovered
 	}
 	return ""
-}
-
-// observeDeliveryLagSeconds records in a histogram how much later than the
-// reference watch the client received the oldest new event in span. Events from
-// before the creation of the client's watch are ignored, because the client
-// requested them as history. r.mu must be held.
-func (r *watchCompletenessRule) observeDeliveryLagSeconds(span *uncheckedRevisionSpan) {
-	i := slices.IndexFunc(span.events, func(e watchEvent) bool { return e.revision > span.watchCreatedRevision })
-	if i < 0 {
-		return
-	}
-	revision := span.events[i].revision
-	if entries := r.referenceEvents.between(revision-1, revision); len(entries) > 0 {
-		r.metrics.clientDeliveryLag.Observe(max(0, span.observedAt.Sub(entries[0].receivedAt)).Seconds())
-	}
 }
 
 // reportConfirmedViolations reports each suspected violation once later probes
@@ -343,7 +310,7 @@ func (r *watchCompletenessRule) reportConfirmedViolations(sample clusterStatusSa
 		case r.sameHistoryProcesses.memberAndQuorumRespondedAfter(s.foundAt.Add(suspectHoldTime), s.MemberID, sample):
 			r.checker.reportViolation(s.Violation)
 		case now.Sub(s.foundAt) > maxSuspectAge:
-			r.checker.recordSkipped(WatchCompleteness, skipUnknownHistory)
+			r.checker.recordSkipped(WatchCompleteness, SkipUnknownHistory)
 		default:
 			return false
 		}

@@ -5,6 +5,8 @@ import (
 	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
+
+	"github.com/etcd-parallax/parallax/cluster"
 )
 
 // spanOf returns a span of the revisions in (from, to] in which the watch
@@ -47,7 +49,7 @@ func TestJudgeSpan_FindsOnlyMissingEvents(t *testing.T) {
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			ring := referenceEventRing{maxBytes: maxRingBytes}
-			ring.add(parseEvents(tc.reference), time.Time{})
+			ring.add(parseEvents(tc.reference))
 			got := compareSpanToReference(&tc.span, ring.between(tc.span.afterRevision, tc.span.throughRevision))
 			var missing string
 			if got.firstMissingEvent != nil {
@@ -70,14 +72,14 @@ func TestCompletenessRule_ReportsOnlyWithinOneHistory(t *testing.T) {
 		wantViolation bool
 	}{
 		{"unchanged", func(*clusterStatusSample, *bool) {}, true},
-		{"the source restarts", func(s *clusterStatusSample, _ *bool) { s.members[0].connectionEpoch += 10 }, true},
+		{"the source restarts", func(s *clusterStatusSample, _ *bool) { s.members[0].conn = new(cluster.Conn) }, true},
 		{"revisions are skewed", func(_ *clusterStatusSample, differ *bool) { *differ = true }, false},
 		{"no probe of the member", func(s *clusterStatusSample, _ *bool) {
 			s.members[1].probedAt = time.Time{}
 		}, false},
 		{"a majority restarts", func(s *clusterStatusSample, _ *bool) {
-			s.members[0].connectionEpoch += 10
-			s.members[2].connectionEpoch += 10
+			s.members[0].conn = new(cluster.Conn)
+			s.members[2].conn = new(cluster.Conn)
 		}, false},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
@@ -89,7 +91,7 @@ func TestCompletenessRule_ReportsOnlyWithinOneHistory(t *testing.T) {
 				rule.checkForMissingEvents(sample, false, now)
 				return len(rule.sameHistoryProcesses.processes) == 3
 			})
-			rule.addReferenceEvents(1, sample.members[0].connectionEpoch, parseEvents("11+a 12+a"), now)
+			rule.addReferenceEvents(1, sample.members[0].conn, parseEvents("11+a 12+a"))
 			rule.submitSpan(f.spanFromSecondMember(10, 12, "12+a"))
 			rule.checkForMissingEvents(sample, false, now)
 			if events := f.checker.LatestEvents(); len(rule.suspects) != 1 || len(events) > 0 {

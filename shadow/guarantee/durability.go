@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 )
@@ -24,21 +25,11 @@ type DurabilityCheckpoint struct {
 	ClusterLineageID int64 `json:"lineage"`
 	// QuorumRevision is the highest revision that a quorum has reached.
 	QuorumRevision int64 `json:"revision"`
-	// RecordedKeyStates describes one recent change to a key, in ascending order of
-	// revision. The records reveal a rollback even after new writes have brought
-	// the cluster back to QuorumRevision. A put takes one record. A deletion takes
-	// two, for the states before and after it, because the key may be absent from
-	// another history as well.
-	RecordedKeyStates []CheckpointKeyState `json:"records,omitempty"`
-}
-
-// latestKeyReadRevision returns the highest revision in c.RecordedKeyStates,
-// or 0 if there are no records.
-func (c DurabilityCheckpoint) latestKeyReadRevision() int64 {
-	if len(c.RecordedKeyStates) == 0 {
-		return 0
-	}
-	return c.RecordedKeyStates[len(c.RecordedKeyStates)-1].ReadAtRevision
+	// QuorumIndex is the highest raft index that a quorum has applied.
+	QuorumIndex int64 `json:"raft_index"`
+	// Record describes a recent write, or is nil. It reveals a rollback even after new
+	// writes have brought the cluster back to QuorumRevision and QuorumIndex.
+	Record *CheckpointKeyState `json:"record,omitempty"`
 }
 
 // A CheckpointKeyState is the state that a quorum returned for one key at one
@@ -118,8 +109,8 @@ func quorumRevision(revisions map[quorum.MemberID]int64, voters []quorum.MemberI
 // A memberDurabilityVerdict is the result of testing whether one member's data
 // contradicts a [DurabilityCheckpoint].
 type memberDurabilityVerdict struct {
-	// connectionEpoch identifies the connection on which the member responded.
-	connectionEpoch uint64
+	// conn identifies the connection on which the member responded.
+	conn *cluster.Conn
 	// memberRevision is the revision at which the member responded.
 	memberRevision        int64
 	contradictsCheckpoint bool
@@ -136,7 +127,7 @@ func confirmCommittedWriteLoss(
 	numConfirmed := 0
 	for _, id := range voters {
 		a, b := first[id], second[id]
-		if a.contradictsCheckpoint && b.contradictsCheckpoint && a.connectionEpoch == b.connectionEpoch {
+		if a.contradictsCheckpoint && b.contradictsCheckpoint && a.conn == b.conn {
 			numConfirmed++
 			revision = max(revision, b.memberRevision)
 		}

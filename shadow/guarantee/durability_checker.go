@@ -6,26 +6,23 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus"
-
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 )
 
 const (
+	// durabilityRequestTimeout allows a linearizable read to wait for an election.
+	durabilityRequestTimeout = 2 * time.Second
 	// durabilityPollInterval is how often the revisions in the members' latest
 	// probes (periodic Status responses) are compared with the
 	// [DurabilityCheckpoint]. The comparison itself sends no requests.
 	durabilityPollInterval = 500 * time.Millisecond
-	// keyStateRefreshInterval is the minimum time between two attempts to refresh
-	// the key states in the [DurabilityCheckpoint]. An attempt verifies that a
-	// quorum does not contradict the recorded states, and then replaces them with
-	// those of a more recently written or deleted key, if there is one.
+	// keyStateRefreshInterval is the least time between two verifications of the record.
 	keyStateRefreshInterval = 5 * time.Second
 	// maxVerifyAttempts is the number of inconclusive attempts to verify the
-	// checkpoint's RecordedKeyStates after which they may be replaced anyway. Their
-	// key may have become unreadable, for example because a permission was revoked.
+	// checkpoint's record after which it may be replaced anyway. Its key
+	// may have become unreadable, for example because a permission was revoked.
 	maxVerifyAttempts = 12
 	// maxRecordKeyBytes is the length of the longest key that is recorded in a
 	// checkpoint. It keeps the checkpoint small.
@@ -43,49 +40,44 @@ func (c *Checker) RestoreCheckpoint(checkpoint DurabilityCheckpoint) {
 	c.durability.setCheckpoint(checkpoint)
 }
 
+// A verifiedKey is a record on which a quorum has agreed.
+type verifiedKey struct {
+	kvcheck.KV
+	requestedAt time.Time
+}
+
+// ObserveVerifiedKeys offers records that a majority has returned to requests sent
+// at requestedAt. The newest becomes part of the checkpoint. It does not block.
+func (c *Checker) ObserveVerifiedKeys(kvs []kvcheck.KV, requestedAt time.Time) {
+	for _, kv := range kvs {
+		newest := c.durability.candidate.Load()
+		if len(kv.Key) <= maxRecordKeyBytes && (newest == nil || kv.ModRevision > newest.ModRevision) {
+			c.durability.candidate.Store(&verifiedKey{kv, requestedAt})
+		}
+	}
+}
+
 // A durabilityChecker maintains a [DurabilityCheckpoint] and tests the cluster
-// against it. All fields but checkpoint belong to the goroutine that calls run.
+// against it. The fields that are not atomic belong to the goroutine that calls run.
 type durabilityChecker struct {
 	checker    *Checker
 	checkpoint atomic.Pointer[DurabilityCheckpoint]
+	// candidate may replace the record of the checkpoint.
+	candidate atomic.Pointer[verifiedKey]
 
-	// checkpointResetAt is when the checkpoint was last discarded. Probes that
-	// were sent earlier are ignored, because they may describe the history from
-	// before a rollback, or another cluster.
+	// checkpointResetAt is when the checkpoint was last discarded. Earlier requests may
+	// describe the history from before a rollback, or another cluster.
 	checkpointResetAt time.Time
-	// reconnectWatcher detects members that have reconnected, and that may
-	// therefore have restarted with different data.
-	reconnectWatcher cluster.ConnectionWatcher
-	// nextKeyStateRefreshAt is the earliest time at which the checkpoint's
-	// RecordedKeyStates may be verified and replaced again.
+	// conns holds the connections over which the record was last verified.
+	conns                 []*cluster.Conn
 	nextKeyStateRefreshAt time.Time
-	// verifyAttemptsLeft is the number of attempts that remain to verify that the
-	// cluster's history still contains the key states recorded in the
-	// [DurabilityCheckpoint]. The countdown starts when a member reconnects or an
-	// attempt is inconclusive. It is 0 if no verification is pending.
-	verifyAttemptsLeft int
-	// lastOwnWatchRevision is the latest revision for which findLatestChange
-	// opened a watch to learn which key the revision changed. No revision is
-	// watched twice.
-	lastOwnWatchRevision int64
-	// watchMemberRoundRobin counts the watches that findLatestChange has opened. It
-	// is used to open them on the members in turn.
-	watchMemberRoundRobin int
+	// inconclusiveAttempts counts the latest failures to verify the record.
+	inconclusiveAttempts int
 }
 
 func newDurabilityChecker(c *Checker) *durabilityChecker {
 	d := &durabilityChecker{checker: c}
 	d.setCheckpoint(DurabilityCheckpoint{})
-	c.cfg.Registerer.MustRegister(
-		prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-			Name: "parallax_durability_revision",
-			Help: "Highest revision that a quorum has reached, below which a rollback is reported.",
-		}, func() float64 { return float64(d.checkpoint.Load().QuorumRevision) }),
-		prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-			Name: "parallax_durability_record_revision",
-			Help: "Revision of the record that reveals a rollback after further writes, or 0 if there is none.",
-		}, func() float64 { return float64(d.checkpoint.Load().latestKeyReadRevision()) }),
-	)
 	return d
 }
 
@@ -108,15 +100,13 @@ func (d *durabilityChecker) run(ctx context.Context) error {
 	}
 }
 
-// poll raises the checkpoint's QuorumRevision to the revision that a quorum has
-// reached. If the quorum appears to be below it instead, poll verifies whether
-// the cluster has lost writes. Otherwise, it verifies and renews the
-// checkpoint's RecordedKeyStates when that is due.
+// poll raises the checkpoint to what a quorum has reached. If the quorum appears to be
+// below it instead, poll verifies whether the cluster has lost writes.
 func (d *durabilityChecker) poll(ctx context.Context) {
 	members := d.checker.cfg.Members
-	view, pinned := members.View(), members.RoutingDecision()
-	isPinnedVoter := func(id quorum.MemberID) bool { return slices.Contains(pinned.ServedCluster.VoterIDs, uint64(id)) }
-	if view.ClusterID != pinned.ServedCluster.ID || !isMajorityOf(view.VoterIDs, isPinnedVoter) {
+	view, pinned := members.View(), members.RoutingDecision().Pin
+	isPinnedVoter := func(id quorum.MemberID) bool { return slices.Contains(pinned.Cluster().VoterIDs, uint64(id)) }
+	if view.ClusterID != pinned.ClusterID || !isMajorityOf(view.VoterIDs, isPinnedVoter) {
 		// Skip this poll, because the voters are unknown, or because Parallax has
 		// switched to serving another cluster and the view still describes the
 		// previous one.
@@ -128,24 +118,30 @@ func (d *durabilityChecker) poll(ctx context.Context) {
 		return
 	}
 
-	reached := quorumRevision(d.observedRevisions(view), view.VoterIDs)
-	if reached > checkpoint.QuorumRevision {
-		checkpoint.QuorumRevision = reached
+	revisions, indexes := d.observedProgress(view)
+	revision, index := quorumRevision(revisions, view.VoterIDs), quorumRevision(indexes, view.VoterIDs)
+	if revision == 0 {
+		return
+	}
+	if index >= checkpoint.QuorumIndex {
+		checkpoint.QuorumRevision, checkpoint.QuorumIndex = max(checkpoint.QuorumRevision, revision), index
 		d.setCheckpoint(checkpoint)
 	}
-	if len(d.reconnectWatcher.Poll(view)) > 0 {
-		d.reconnectWatcher.ForgetRemoved(view)
-		d.verifyAttemptsLeft = maxVerifyAttempts
+	// A member that was restored at the very revision of the checkpoint has lost nothing.
+	resumesIntact := func(id quorum.MemberID) bool {
+		return revisions[id] == checkpoint.QuorumRevision && indexes[id] < checkpoint.QuorumIndex
 	}
-
 	switch {
-	case reached == 0 || d.checker.cfg.PanicGuard.IsPaused():
-	case reached < checkpoint.QuorumRevision:
-		d.verifyNoRollback(ctx, view, checkpoint.QuorumRevision)
-	case !time.Now().Before(d.nextKeyStateRefreshAt) &&
-		(d.verifyAttemptsLeft > 0 || d.mayHaveUncheckpointedWrite(reached)):
-		d.nextKeyStateRefreshAt = time.Now().Add(keyStateRefreshInterval)
-		d.verifyAndRenewCheckpoint(ctx, view, reached)
+	case d.checker.cfg.PanicGuard.IsPaused():
+	case revision < checkpoint.QuorumRevision:
+		d.verifyProgress(ctx, view, ReasonRevisionRollback)
+	case isMajorityOf(view.VoterIDs, resumesIntact):
+		checkpoint.QuorumIndex, d.checkpointResetAt = 0, time.Now()
+		d.setCheckpoint(checkpoint)
+	case index < checkpoint.QuorumIndex:
+		d.verifyProgress(ctx, view, ReasonLogRollback)
+	case !time.Now().Before(d.nextKeyStateRefreshAt):
+		d.renewRecord(ctx, view)
 	}
 }
 
@@ -164,31 +160,33 @@ func (d *durabilityChecker) resetCheckpoint(clusterLineageID int64) {
 	d.checker.takeHighestAckedRevision()
 	d.checkpointResetAt = time.Now()
 	d.nextKeyStateRefreshAt = time.Time{}
-	d.lastOwnWatchRevision = 0
+	d.candidate.Store(nil)
 }
 
-// observedRevisions returns the revision that each member reported in its
-// latest probe, omitting probes from before the checkpoint was reset. The
-// highest revision of a client's write since the previous call also counts, for
-// the member that acknowledged that write.
-func (d *durabilityChecker) observedRevisions(view *cluster.View) map[quorum.MemberID]int64 {
-	revisions := map[quorum.MemberID]int64{}
+// observedProgress returns the revision and applied index in each member's latest
+// probe, omitting probes from before the checkpoint was reset. The highest revision
+// of a client's write since the previous call also counts, for the member that
+// acknowledged that write.
+func (d *durabilityChecker) observedProgress(view *cluster.View) (revisions, indexes map[quorum.MemberID]int64) {
+	revisions, indexes = map[quorum.MemberID]int64{}, map[quorum.MemberID]int64{}
 	for _, m := range view.Members {
 		if probe := m.LastProbe(); probe.RequestedAt.After(d.checkpointResetAt) {
 			revisions[m.ID] = probe.Status.GetHeader().GetRevision()
+			// A single voter reports an entry as committed before it is on disk.
+			indexes[m.ID] = int64(probe.Status.GetRaftAppliedIndex())
 		}
 	}
 	if write, ok := d.checker.takeHighestAckedRevision(); ok && write.ClusterID == view.ClusterID {
 		revisions[write.MemberID] = max(revisions[write.MemberID], write.Revision)
 	}
-	return revisions
+	return revisions, indexes
 }
 
 // availableVoters returns the voters that responded to their latest probe and
 // had a leader, or nil if they are not a majority.
 func availableVoters(view *cluster.View) []*cluster.Member {
 	voters := slices.DeleteFunc(slices.Clone(view.Members), func(m *cluster.Member) bool {
-		return !slices.Contains(view.VoterIDs, m.ID) || m.ConnectedFor() == 0 || m.LastProbe().Status.GetLeader() == 0
+		return !slices.Contains(view.VoterIDs, m.ID) || !m.IsUp()
 	})
 	if !quorum.IsMajority(len(voters), len(view.VoterIDs)) {
 		return nil
@@ -196,19 +194,31 @@ func availableVoters(view *cluster.View) []*cluster.Member {
 	return voters
 }
 
-// verifyNoRollback checks that the cluster has not been rolled back below
-// minRevision, a revision that a quorum had reached earlier. It sends
-// linearizable reads to the voters, and reports a [ReasonRevisionRollback]
-// violation if a majority returns a lower revision twice in a row.
-func (d *durabilityChecker) verifyNoRollback(ctx context.Context, view *cluster.View, minRevision int64) {
-	violation := Violation{Guarantee: Durability, Reason: ReasonRevisionRollback, MinAllowedRevision: minRevision}
+// verifyProgress reports a violation if a majority stays below the revision or, for
+// [ReasonLogRollback], the raft index of the checkpoint. A linearizable read rules
+// out that a member is merely lagging.
+func (d *durabilityChecker) verifyProgress(ctx context.Context, view *cluster.View, reason ViolationReason) {
+	checkpoint := d.checkpoint.Load()
+	violation := Violation{Guarantee: Durability, Reason: reason, MinAllowedRevision: checkpoint.QuorumRevision}
 	d.verifyCheckpointOnVoters(view, violation, func(m *cluster.Member) (memberDurabilityVerdict, bool) {
-		resp := d.checker.cfg.DurabilityKeyReader.LinearizableRevision(ctx, m)
-		result := memberDurabilityVerdict{
-			connectionEpoch: resp.Epoch, memberRevision: resp.Revision,
-			contradictsCheckpoint: resp.Revision < minRevision,
+		ctx, cancel := context.WithTimeout(ctx, durabilityRequestTimeout)
+		defer cancel()
+		release, err := m.AcquireRequestSlot(ctx)
+		if err != nil {
+			return memberDurabilityVerdict{}, false
 		}
-		return result, resp.Revision > 0
+		defer release()
+
+		read := m.LinearizableRevision(ctx)
+		verdict := memberDurabilityVerdict{conn: read.Conn, memberRevision: read.Body.GetHeader().GetRevision()}
+		verdict.contradictsCheckpoint = verdict.memberRevision < checkpoint.QuorumRevision
+		if read.Err != nil || reason != ReasonLogRollback {
+			return verdict, read.Err == nil
+		}
+		after := m.Status(ctx)
+		index := max(after.Body.GetRaftIndex(), after.Body.GetRaftAppliedIndex())
+		verdict.contradictsCheckpoint = int64(index) < checkpoint.QuorumIndex
+		return verdict, after.Err == nil && after.Conn == read.Conn
 	})
 }
 
@@ -236,7 +246,7 @@ func (d *durabilityChecker) verifyKeyState(
 		}
 		contradicts := record.isContradictedBy(newKeyState(resp.KVs), revision)
 		verdict := memberDurabilityVerdict{
-			connectionEpoch: resp.Epoch, memberRevision: revision, contradictsCheckpoint: contradicts,
+			conn: resp.Conn, memberRevision: revision, contradictsCheckpoint: contradicts,
 		}
 		return verdict, isSuccessfulUnambiguousRead(resp)
 	})
@@ -282,7 +292,7 @@ func (d *durabilityChecker) verifyCheckpointOnVoters(
 
 	revision, isLost := confirmCommittedWriteLoss(first, testVoters(), view.VoterIDs)
 	lineage := d.checkpoint.Load().ClusterLineageID
-	if !isLost || lineage != d.checker.cfg.Members.RoutingDecision().LineageID {
+	if !isLost || lineage != d.checker.cfg.Members.RoutingDecision().Pin.LineageID {
 		return verificationInconclusive
 	}
 	violation.Revision = revision
@@ -292,130 +302,43 @@ func (d *durabilityChecker) verifyCheckpointOnVoters(
 	return verificationFailed
 }
 
-// mayHaveUncheckpointedWrite reports whether a key may have been written or
-// deleted since the key states in the checkpoint were recorded. That is the
-// case if revisionOnQuorum, the revision that a quorum has reached, is higher
-// than the revisions of those states, of the empty store, and of the last
-// change that findLatestChange tried to find.
-func (d *durabilityChecker) mayHaveUncheckpointedWrite(revisionOnQuorum int64) bool {
-	const emptyRevision = 1
-	return revisionOnQuorum >
-		max(d.lastOwnWatchRevision, d.checkpoint.Load().latestKeyReadRevision(), emptyRevision)
-}
-
-// verifyAndRenewCheckpoint verifies that the cluster still agrees with the
-// checkpoint's RecordedKeyStates, and replaces them with the records of a more
-// recent change, if there is one. revisionOnQuorum is the revision that a
-// quorum has reached. The new records are read before the old ones are
-// verified. In the opposite order, a rollback between the two steps would go
-// unnoticed.
-func (d *durabilityChecker) verifyAndRenewCheckpoint(ctx context.Context, view *cluster.View, revisionOnQuorum int64) {
-	if d.checker.cfg.DurabilityKeyReader.Breaker.Status() != kvcheck.OK {
-		// Do not use up the attempts to verify the records.
-		d.verifyAttemptsLeft = maxVerifyAttempts
+// renewRecord verifies the record if a member has reconnected or a newer key has been
+// verified, and then replaces it. The new key was read before the old one. In the
+// opposite order, a rollback between the two would go unnoticed.
+func (d *durabilityChecker) renewRecord(ctx context.Context, view *cluster.View) {
+	checkpoint, candidate, conns := *d.checkpoint.Load(), d.candidate.Load(), view.Conns()
+	if candidate != nil && candidate.requestedAt.Before(d.checkpointResetAt) {
+		d.candidate.Store(nil)
+		return
+	}
+	old := checkpoint.Record
+	isNewer := candidate != nil && (old == nil || candidate.ModRevision > old.ReadAtRevision)
+	if !isNewer && (old == nil || slices.Equal(conns, d.conns)) {
 		return
 	}
 
-	var records []CheckpointKeyState
-	if d.mayHaveUncheckpointedWrite(revisionOnQuorum) {
-		if change, found := d.findLatestChange(ctx, view); found {
-			records = d.readKeyStatesFromQuorum(ctx, view, change)
+	if old != nil {
+		if d.checker.cfg.DurabilityKeyReader.Breaker.Status() != kvcheck.OK {
+			return
+		}
+		d.nextKeyStateRefreshAt = time.Now().Add(keyStateRefreshInterval)
+		d.inconclusiveAttempts++
+		result := d.verifyKeyState(ctx, view, *old)
+		if result == verificationFailed || result != verificationPassed && d.inconclusiveAttempts < maxVerifyAttempts {
+			return
 		}
 	}
-
-	checkpoint := *d.checkpoint.Load()
-	verify := func(record CheckpointKeyState) durabilityResult { return d.verifyKeyState(ctx, view, record) }
-	if mayReplace := d.verifyKeyStates(checkpoint.RecordedKeyStates, verify); !mayReplace {
-		return
-	}
-	if records != nil {
-		checkpoint.RecordedKeyStates = records
-		checkpoint.QuorumRevision = max(checkpoint.QuorumRevision, checkpoint.latestKeyReadRevision())
+	d.conns, d.inconclusiveAttempts = conns, 0
+	if isNewer {
+		isLater := func(conn *cluster.Conn) bool { return conn != nil && conn.OpenedAt().After(candidate.requestedAt) }
+		if slices.ContainsFunc(conns, isLater) {
+			d.conns = nil // a restore may already have lost the new record
+		}
+		checkpoint.Record = &CheckpointKeyState{
+			Key: candidate.Key, ReadAtRevision: candidate.ModRevision, State: newKeyState([]kvcheck.KV{candidate.KV}),
+		}
 		d.setCheckpoint(checkpoint)
 	}
-}
-
-// verifyKeyStates makes one attempt to verify the checkpoint's records, by
-// calling verify for each. It reports whether they may be replaced with newer
-// ones, which is the case if all of them passed, or if this was the last of
-// maxVerifyAttempts inconclusive attempts.
-func (d *durabilityChecker) verifyKeyStates(
-	records []CheckpointKeyState, verify func(CheckpointKeyState) durabilityResult,
-) (mayReplace bool) {
-	isConclusive := true
-	for _, record := range records {
-		switch verify(record) {
-		case verificationFailed:
-			return false
-		case verificationInconclusive:
-			isConclusive = false
-		case verificationPassed:
-		}
-	}
-	if isConclusive {
-		d.verifyAttemptsLeft = 0
-		return true
-	}
-	if d.verifyAttemptsLeft == 0 {
-		d.verifyAttemptsLeft = maxVerifyAttempts
-	}
-	d.verifyAttemptsLeft--
-	return d.verifyAttemptsLeft == 0
-}
-
-// findLatestChange returns a key that was written or deleted at the latest
-// revision that a quorum has reached, which it learns by briefly watching one
-// member. That request may crash the member, so each revision is requested only
-// once.
-func (d *durabilityChecker) findLatestChange(ctx context.Context, view *cluster.View) (kvcheck.KeyHistoryEvent, bool) {
-	voters, reader := availableVoters(view), d.checker.cfg.DurabilityKeyReader
-	revisions := map[quorum.MemberID]int64{}
-	for i, revision := range reader.CurrentRevisions(ctx, voters, false) {
-		revisions[voters[i].ID] = revision
-	}
-	revision := quorumRevision(revisions, view.VoterIDs)
-	if revision <= d.lastOwnWatchRevision {
-		return kvcheck.KeyHistoryEvent{}, false
-	}
-	d.lastOwnWatchRevision = revision
-	// Ask only a member that is exactly at this revision. A member that is further
-	// ahead would load all of its later changes too, and etcd blocks writes while
-	// it does so.
-	voters = slices.DeleteFunc(voters, func(m *cluster.Member) bool { return revisions[m.ID] != revision })
-	d.watchMemberRoundRobin++
-	change, found := reader.KeyChangedAtRevision(ctx, voters[d.watchMemberRoundRobin%len(voters)], revision)
-	return change, found && len(change.Key) <= maxRecordKeyBytes
-}
-
-// readKeyStatesFromQuorum reads the changed key from the available voters, and
-// returns its state at change.Revision, preceded for a deletion by its state
-// one revision earlier. It returns nil unless a quorum agrees on each state.
-func (d *durabilityChecker) readKeyStatesFromQuorum(
-	ctx context.Context, view *cluster.View, change kvcheck.KeyHistoryEvent,
-) []CheckpointKeyState {
-	revisions := []int64{change.Revision}
-	if change.IsDeletion {
-		revisions = []int64{change.Revision - 1, change.Revision}
-	}
-
-	var records []CheckpointKeyState
-	for _, revision := range revisions {
-		votes := map[KeyState]int{}
-		for _, m := range availableVoters(view) {
-			if resp := d.readKey(ctx, m, change.Key, revision); isSuccessfulUnambiguousRead(resp) {
-				votes[newKeyState(resp.KVs)]++
-			}
-		}
-		for state, n := range votes {
-			if quorum.IsMajority(n, len(view.VoterIDs)) {
-				records = append(records, CheckpointKeyState{Key: change.Key, ReadAtRevision: revision, State: state})
-			}
-		}
-	}
-	if len(records) < len(revisions) {
-		return nil
-	}
-	return records
 }
 
 func (d *durabilityChecker) readKey(

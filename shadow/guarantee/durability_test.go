@@ -66,9 +66,9 @@ func TestQuorumRevision_IgnoresMinority(t *testing.T) {
 
 func TestConfirmedLoss_RequiresSameQuorumTwice(t *testing.T) {
 	type round = map[quorum.MemberID]memberDurabilityVerdict
-	lost := memberDurabilityVerdict{connectionEpoch: 1, memberRevision: 5, contradictsCheckpoint: true}
-	reconnected := memberDurabilityVerdict{connectionEpoch: 2, memberRevision: 5, contradictsCheckpoint: true}
-	intact := memberDurabilityVerdict{connectionEpoch: 1, memberRevision: 9}
+	lost := memberDurabilityVerdict{conn: &conns[1], memberRevision: 5, contradictsCheckpoint: true}
+	reconnected := memberDurabilityVerdict{conn: &conns[2], memberRevision: 5, contradictsCheckpoint: true}
+	intact := memberDurabilityVerdict{conn: &conns[1], memberRevision: 9}
 	for _, tt := range []struct {
 		name          string
 		first, second round
@@ -84,20 +84,6 @@ func TestConfirmedLoss_RequiresSameQuorumTwice(t *testing.T) {
 		revision, got := confirmCommittedWriteLoss(tt.first, tt.second, []quorum.MemberID{1, 2, 3})
 		if got != tt.want || got && revision != lost.memberRevision {
 			t.Errorf("%s: got %d, %v, want %v", tt.name, revision, got, tt.want)
-		}
-	}
-}
-
-func TestVerifyKeyStates_GivesUpOnUnreadableKey(t *testing.T) {
-	inconclusive := func(CheckpointKeyState) durabilityResult { return verificationInconclusive }
-	// A put takes one record, and a deletion takes two.
-	for _, numRecords := range []int{1, 2} {
-		var d durabilityChecker
-		for attempt := 1; attempt <= maxVerifyAttempts; attempt++ {
-			got := d.verifyKeyStates(make([]CheckpointKeyState, numRecords), inconclusive)
-			if want := attempt == maxVerifyAttempts; got != want {
-				t.Errorf("%d records, attempt %d: mayReplace = %v, want %v", numRecords, attempt, got, want)
-			}
 		}
 	}
 }

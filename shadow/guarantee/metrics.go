@@ -9,7 +9,7 @@ import (
 // Reasons lists the ways in which each guarantee can be violated. The caller
 // must not modify it.
 var Reasons = map[APIGuarantee][]ViolationReason{
-	Durability:       {ReasonRevisionRollback, ReasonHistoryRewritten},
+	Durability:       {ReasonRevisionRollback, ReasonLogRollback, ReasonHistoryRewritten},
 	LinearizableRead: {ReasonStaleRevision},
 	WatchOrder: {
 		ReasonEventBeforeStartRevision, ReasonEventOutOfOrder, ReasonEventAfterProgressNotification,
@@ -51,7 +51,7 @@ func newMetrics(r prometheus.Registerer) *metrics {
 	// Series start at zero, so that graphs show their first increment.
 	for _, name := range Names {
 		m.checks[name] = checks.WithLabelValues(string(name))
-		m.skippedChecks.WithLabelValues(string(name), string(SkipMalformed))
+		m.skippedChecks.WithLabelValues(string(name), string(SkipUnsupported))
 		for _, reason := range Reasons[name] {
 			m.violations.WithLabelValues(string(name), string(reason))
 			m.lastViolationAt.WithLabelValues(string(name), string(reason))

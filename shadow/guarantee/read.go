@@ -48,16 +48,15 @@ type RevisionSkewDetector interface {
 }
 
 // A revisionHighWatermark is the highest revision that a member has returned,
-// to clients or to Parallax's probes, in one connection epoch (the lifetime of
-// one connection from Parallax to the member). A later linearizable read for
-// which another member returns a lower revision is suspected to be stale. Only
+// to clients or to Parallax's probes, during one [cluster.Conn]. A later linearizable
+// read for which another member returns a lower revision is suspected to be stale. Only
 // responses to requests that were sent after createdAt may raise the watermark,
 // because an earlier request may have been served by an earlier etcd process.
 type revisionHighWatermark struct {
-	clusterID       uint64
-	memberID        quorum.MemberID
-	connectionEpoch uint64
-	createdAt       time.Time
+	clusterID uint64
+	memberID  quorum.MemberID
+	conn      *cluster.Conn
+	createdAt time.Time
 	// revision is the highest header revision in the member's responses to clients
 	// and probes, or 0 if none has been observed since createdAt.
 	revision atomic.Int64
@@ -139,14 +138,14 @@ func (s *linearizableReadState) updateRevisionWatermarks(view *cluster.View) {
 	previous := *s.liveRevisionWatermarks.Load()
 	var next []*revisionHighWatermark
 	for _, member := range view.Members {
-		epoch := member.Epoch()
-		if epoch == 0 {
+		conn := member.Conn()
+		if conn == nil {
 			continue
 		}
 		i := indexOfWatermark(previous, view.ClusterID, member.ID)
-		if i < 0 || previous[i].connectionEpoch != epoch {
+		if i < 0 || previous[i].conn != conn {
 			next = append(next,
-				&revisionHighWatermark{clusterID: view.ClusterID, memberID: member.ID, connectionEpoch: epoch,
+				&revisionHighWatermark{clusterID: view.ClusterID, memberID: member.ID, conn: conn,
 					createdAt: time.Now()})
 			continue
 		}
@@ -175,7 +174,7 @@ func (c *Checker) confirmSuspectedReads(ctx context.Context) {
 	for range len(s.suspects) {
 		suspect := <-s.suspects
 		if len(s.unconfirmedReads) == maxSuspectedReads {
-			c.recordSkipped(LinearizableRead, SkipUnconfirmedRead)
+			c.recordSkipped(LinearizableRead, SkipNotCovered)
 			continue
 		}
 		s.unconfirmedReads = append(s.unconfirmedReads, unconfirmedStaleRead{suspectedRead: suspect})
@@ -201,7 +200,7 @@ func (c *Checker) confirmSuspectedReads(ctx context.Context) {
 		case skipReason != "":
 			c.recordSkipped(LinearizableRead, skipReason)
 		case read.numConfirmationAttempts >= maxConfirmationAttempts:
-			c.recordSkipped(LinearizableRead, SkipUnconfirmedRead)
+			c.recordSkipped(LinearizableRead, SkipNotCovered)
 		default:
 			return false
 		}
@@ -214,9 +213,9 @@ func (c *Checker) confirmSuspectedReads(ctx context.Context) {
 // those members only if shouldQueryMembers is true.
 func (c *Checker) collectReadEvidence(ctx context.Context, shouldQueryMembers bool) staleReadEvidence {
 	evidence := staleReadEvidence{
-		hasRevisionSkew:  c.cfg.RevisionSkewDetector.HasRevisionSkew(),
-		connectionEpochs: map[quorum.MemberID]uint64{},
-		statusRevisions:  map[quorum.MemberID]cluster.EpochRevision{},
+		hasRevisionSkew: c.cfg.RevisionSkewDetector.HasRevisionSkew(),
+		conns:           map[quorum.MemberID]*cluster.Conn{},
+		statusRevisions: map[quorum.MemberID]cluster.ConnRevision{},
 	}
 
 	var responded []*cluster.Member
@@ -236,35 +235,33 @@ func (c *Checker) collectReadEvidence(ctx context.Context, shouldQueryMembers bo
 		evidence.revisionsAtIndex = c.cfg.RevisionSkewDetector.RevisionsAtIndex(ctx, responded)
 	}
 
-	// The connection epochs are read last, because the requests above may have
+	// The connections are read last, because the requests above may have
 	// revealed that a member has restarted.
 	for _, member := range c.cfg.Members.View().Members {
-		evidence.connectionEpochs[member.ID] = member.Epoch()
+		evidence.conns[member.ID] = member.Conn()
 	}
 	return evidence
 }
 
-// requestCurrentRevision returns the member's current revision and connection
-// epoch, from a Status request. It returns false if shadow reads are paused, if
-// the request fails, or if the response cannot be attributed to the member and
-// to one connection epoch.
+// requestCurrentRevision returns the member's revision from a Status request. It
+// returns false if shadow reads are paused or the request fails.
 func (c *Checker) requestCurrentRevision(
 	ctx context.Context, member *cluster.Member,
-) (revisionAndConnEpoch cluster.EpochRevision, ok bool) {
+) (revision cluster.ConnRevision, ok bool) {
 	ctx, cancel := context.WithTimeout(ctx, confirmationRequestTimeout)
 	defer cancel()
 	release, err := member.AcquireRequestSlot(ctx)
 	if err != nil {
-		return cluster.EpochRevision{}, false
+		return cluster.ConnRevision{}, false
 	}
 	defer release()
 	if c.cfg.PanicGuard.IsPaused() {
-		return cluster.EpochRevision{}, false
+		return cluster.ConnRevision{}, false
 	}
 
 	resp := member.Status(ctx)
-	if resp.Err != nil || resp.EpochChanged || resp.IDMismatch {
-		return cluster.EpochRevision{}, false
+	if resp.Err != nil {
+		return cluster.ConnRevision{}, false
 	}
-	return cluster.EpochRevision{Epoch: resp.Epoch, Revision: resp.Body.GetHeader().GetRevision()}, true
+	return cluster.ConnRevision{Conn: resp.Conn, Revision: resp.Body.GetHeader().GetRevision()}, true
 }

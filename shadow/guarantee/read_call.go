@@ -4,7 +4,6 @@ import (
 	"sync"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/config/endpoint"
 )
 
 // A kvCallKind identifies how the messages of a KV method are interpreted.
@@ -16,14 +15,16 @@ const (
 	kvRangeStream                   // RangeStream
 )
 
+// maxKVCalls limits the KV calls of one connection that are inspected at a time.
+const maxKVCalls = 1 << 10
+
 // A kvCall is the [CallInspector] for one call of the KV service. It raises the
 // [revisionHighWatermark] of the serving member to the revision of the response
 // and, if the call is a linearizable read, checks whether the read was stale.
 // Instances are reused, so that a call causes no allocation.
 type kvCall struct {
-	checker  *Checker
-	kind     kvCallKind
-	endpoint endpoint.Endpoint
+	*clientConn
+	kind kvCallKind
 
 	// liveRevisionWatermarks tracks the highest revision that each member has
 	// returned, for the members that were connected when the call started. For a
@@ -48,9 +49,15 @@ type kvCall struct {
 // startKVCall returns the inspector for a client's KV call. It must be called
 // before the member receives the request, so that a read is compared only with
 // revisions that were returned before the read was sent.
-func (c *Checker) startKVCall(kind kvCallKind, ep endpoint.Endpoint) CallInspector {
+func (conn *clientConn) startKVCall(kind kvCallKind) CallInspector {
+	c := conn.checker
+	if conn.numKVCalls >= maxKVCalls {
+		c.recordSkipped(LinearizableRead, SkipOverloaded)
+		return nil
+	}
+	conn.numKVCalls++
 	call := c.readRule.freeCalls.Get().(*kvCall)
-	call.checker, call.kind, call.endpoint = c, kind, ep
+	call.clientConn, call.kind = conn, kind
 	call.liveRevisionWatermarks = *c.readRule.liveRevisionWatermarks.Load()
 	if kind != kvWrite {
 		for _, mark := range call.liveRevisionWatermarks {
@@ -69,7 +76,7 @@ func (call *kvCall) RequestData(data []byte, _ int, isLast bool) (keepInspecting
 		return true
 	}
 	if call.hasRequestEnded || !call.requestScanner.scan(data) || isLast && !call.requestScanner.isAtFieldBoundary() {
-		return call.skip(SkipMalformed)
+		return call.skip(SkipUnsupported)
 	}
 	call.hasRequestEnded = isLast
 	return !call.requestScanner.isSerializable
@@ -79,7 +86,7 @@ func (call *kvCall) RequestData(data []byte, _ int, isLast bool) (keepInspecting
 // has seen the response header.
 func (call *kvCall) ResponseData(data []byte, _ int, isLast bool) (keepInspecting bool) {
 	if call.kind != kvWrite && !call.hasRequestEnded {
-		return call.skip(SkipMalformed)
+		return call.skip(SkipUnsupported)
 	}
 	if call.isSkippingResponseMessage {
 		call.isSkippingResponseMessage = !isLast
@@ -106,17 +113,18 @@ func (call *kvCall) ResponseData(data []byte, _ int, isLast bool) (keepInspectin
 	}
 	header, ok := parseLeadingHeader(data)
 	if !ok {
-		return call.skip(SkipMalformed)
+		return call.skip(SkipUnsupported)
 	}
 	call.observeHeader(header)
 	return false
 }
 
 // End implements [CallInspector].
-func (call *kvCall) End(wasInterrupted bool) {
+func (call *kvCall) End(_ int, wasInterrupted bool) {
 	if wasInterrupted {
-		call.skip(SkipInterrupted)
+		call.skip(SkipOverloaded)
 	}
+	call.numKVCalls--
 	freeCalls := &call.checker.readRule.freeCalls
 	*call = kvCall{memberRevisionsAtStart: call.memberRevisionsAtStart[:0]}
 	freeCalls.Put(call)
@@ -157,12 +165,12 @@ func (call *kvCall) observeHeader(header kvResponseHeader) {
 	select {
 	case c.readRule.suspects <- suspectedRead{
 		endpoint: call.endpoint,
-		earlierResponse: responseHeaderSummary{sourceMark.memberID, sourceMark.connectionEpoch,
+		earlierResponse: responseHeaderSummary{sourceMark.memberID, sourceMark.conn,
 			call.memberRevisionsAtStart[source]},
-		readResponse: responseHeaderSummary{serverMark.memberID, serverMark.connectionEpoch, header.revision},
+		readResponse: responseHeaderSummary{serverMark.memberID, serverMark.conn, header.revision},
 	}:
 	default:
-		call.skip(SkipUnconfirmedRead)
+		call.skip(SkipNotCovered)
 	}
 }
 

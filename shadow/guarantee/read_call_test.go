@@ -59,7 +59,7 @@ func kvResponses(method string, memberID quorum.MemberID, revision int64) [][]by
 // finishKVCall passes the messages of a call to its inspector as the tap would,
 // in parts of at most partSize bytes.
 func finishKVCall(call CallInspector, partSize int, request []byte, responses [][]byte) {
-	defer call.End(false)
+	defer call.End(0, false)
 	for i := range 1 + len(responses) {
 		message, isRequest := request, i == 0
 		if !isRequest {
@@ -78,16 +78,16 @@ func finishKVCall(call CallInspector, partSize int, request []byte, responses []
 
 // serveKVCall makes c observe a complete call. Reads are linearizable.
 func serveKVCall(c *Checker, method string, memberID quorum.MemberID, revision int64) {
-	finishKVCall(c.StartCall(method, kvEndpoint), 1<<14, linearizableRequest, kvResponses(method, memberID, revision))
+	finishKVCall(startCall(c, method), 1<<14, linearizableRequest, kvResponses(method, memberID, revision))
 }
 
 // newCheckerWithWatermarks returns a Checker that has seen the members 1 to 3 at
-// revision 10. Each member's epoch equals its ID.
+// revision 10. Each member's ID is its index in conns.
 func newCheckerWithWatermarks() *Checker {
 	c := New(Config{Registerer: prometheus.NewRegistry()})
 	var marks []*revisionHighWatermark
 	for id := range quorum.MemberID(3) {
-		mark := &revisionHighWatermark{clusterID: kvClusterID, memberID: id + 1, connectionEpoch: uint64(id + 1)}
+		mark := &revisionHighWatermark{clusterID: kvClusterID, memberID: id + 1, conn: &conns[id+1]}
 		mark.raise(10)
 		marks = append(marks, mark)
 	}
@@ -109,14 +109,16 @@ func countSkippedReads(c *Checker, reason SkipReason) int {
 func TestKVCall_SuspectsReadBelowEarlierResponse(t *testing.T) {
 	reads := []string{pb.KV_Range_FullMethodName, pb.KV_RangeStream_FullMethodName}
 	writes := []string{pb.KV_Put_FullMethodName, pb.KV_DeleteRange_FullMethodName, pb.KV_Txn_FullMethodName}
-	want := []suspectedRead{{kvEndpoint, responseHeaderSummary{1, 1, 11}, responseHeaderSummary{2, 2, 10}}}
+	want := []suspectedRead{
+		{kvEndpoint, responseHeaderSummary{1, &conns[1], 11}, responseHeaderSummary{2, &conns[2], 10}},
+	}
 	for _, earlier := range slices.Concat(writes, reads) {
 		for _, read := range reads {
 			for _, partSize := range []int{1, 7, maxHeaderPrefixLen - 1, maxHeaderPrefixLen, 1 << 14} {
 				c := newCheckerWithWatermarks()
 				responses := kvResponses(earlier, 1, 11)
-				finishKVCall(c.StartCall(earlier, kvEndpoint), partSize, linearizableRequest, responses)
-				finishKVCall(c.StartCall(read, kvEndpoint), partSize, linearizableRequest, kvResponses(read, 2, 10))
+				finishKVCall(startCall(c, earlier), partSize, linearizableRequest, responses)
+				finishKVCall(startCall(c, read), partSize, linearizableRequest, kvResponses(read, 2, 10))
 				if got := takeSuspectedReads(c); !slices.Equal(got, want) {
 					t.Errorf("%s, then %s, in parts of %d: suspected %+v, want %+v", earlier, read, partSize, got, want)
 				}
@@ -129,16 +131,16 @@ func TestKVCall_DoesNotSuspectPermittedReads(t *testing.T) {
 	const put, get, txn = pb.KV_Put_FullMethodName, pb.KV_Range_FullMethodName, pb.KV_Txn_FullMethodName
 	for name, run := range map[string]func(*Checker){
 		"read that is concurrent with the write": func(c *Checker) {
-			read := c.StartCall(get, kvEndpoint)
+			read := startCall(c, get)
 			serveKVCall(c, put, 1, 11)
 			finishKVCall(read, 100, linearizableRequest, kvResponses(get, 2, 10))
 		},
 		"serializable read": func(c *Checker) {
 			serveKVCall(c, put, 1, 11)
-			finishKVCall(c.StartCall(get, kvEndpoint), 100, serializableRequest, kvResponses(get, 2, 10))
+			finishKVCall(startCall(c, get), 100, serializableRequest, kvResponses(get, 2, 10))
 		},
 		"read after a serializable read from a cache": func(c *Checker) {
-			finishKVCall(c.StartCall(get, kvEndpoint), 100, serializableRequest, kvResponses(get, 1, 500))
+			finishKVCall(startCall(c, get), 100, serializableRequest, kvResponses(get, 1, 500))
 			serveKVCall(c, get, 2, 10)
 		},
 		"transaction": func(c *Checker) {
@@ -148,11 +150,11 @@ func TestKVCall_DoesNotSuspectPermittedReads(t *testing.T) {
 		"read after a write to another cluster": func(c *Checker) {
 			header := &pb.ResponseHeader{ClusterId: 7, MemberId: 1, Revision: 99}
 			response := encodeKVMessage(&pb.PutResponse{Header: header})
-			finishKVCall(c.StartCall(put, kvEndpoint), 100, nil, [][]byte{response})
+			finishKVCall(startCall(c, put), 100, nil, [][]byte{response})
 			serveKVCall(c, get, 2, 10)
 		},
 		"read after a late response from before a restore": func(c *Checker) {
-			write := c.StartCall(put, kvEndpoint)
+			write := startCall(c, put)
 			c.readRule.liveRevisionWatermarks.Store(newCheckerWithWatermarks().readRule.liveRevisionWatermarks.Load())
 			finishKVCall(write, 100, nil, kvResponses(put, 1, 500))
 			serveKVCall(c, get, 2, 10)
@@ -180,13 +182,13 @@ func TestKVCall_CountsMalformedCalls(t *testing.T) {
 		},
 		"response before the request": func(call CallInspector) {
 			call.ResponseData(stale[0], len(stale[0]), true)
-			call.End(false)
+			call.End(0, false)
 		},
 	} {
 		c := newCheckerWithWatermarks()
 		serveKVCall(c, pb.KV_Put_FullMethodName, 1, 11)
-		run(c.StartCall(get, kvEndpoint))
-		suspects, skipped := takeSuspectedReads(c), countSkippedReads(c, SkipMalformed)
+		run(startCall(c, get))
+		suspects, skipped := takeSuspectedReads(c), countSkippedReads(c, SkipUnsupported)
 		if len(suspects) > 0 || skipped != 1 {
 			t.Errorf("%s: suspected %+v and skipped %d calls, want only one skipped call", name, suspects, skipped)
 		}
@@ -199,7 +201,7 @@ func TestKVCall_DropsSuspectedReadsIfQueueIsFull(t *testing.T) {
 	for range maxSuspectedReads + 3 {
 		serveKVCall(c, pb.KV_Range_FullMethodName, 2, 10)
 	}
-	if got := countSkippedReads(c, SkipUnconfirmedRead); got != 3 {
+	if got := countSkippedReads(c, SkipNotCovered); got != 3 {
 		t.Errorf("dropped %d reads, want 3", got)
 	}
 }
@@ -218,22 +220,26 @@ func TestTakeAcknowledged_ReturnsHighestWriteOnce(t *testing.T) {
 	}
 }
 
-// A rangeInspector passes the calls of one method from a tap to a Checker, and
-// captures nothing.
-type rangeInspector struct {
-	tap.Observer
-	checker *Checker
-	method  string
-}
-
-func (rangeInspector) RequestCaptureLimit(string) int { return 0 }
-
-func (i rangeInspector) StartCall(method string, ep endpoint.Endpoint) tap.CallInspector {
-	if method != i.method {
-		return nil
+func TestKVCall_IsLimitedPerConnection(t *testing.T) {
+	const put = pb.KV_Put_FullMethodName
+	c := New(Config{Registerer: prometheus.NewRegistry()})
+	start := c.NewInspector(kvEndpoint)
+	var last CallInspector
+	for range maxKVCalls {
+		start(pb.Watch_Watch_FullMethodName) // does not count
+		last = start(put)
 	}
-	return i.checker.StartCall(method, ep)
+	if last == nil || start(put) != nil || c.NewInspector(kvEndpoint)(put) == nil {
+		t.Fatalf("want exactly %d calls to be inspected on each connection", maxKVCalls)
+	}
+	last.End(0, false)
+	if start(put) == nil {
+		t.Error("a call that has ended still counts")
+	}
 }
+
+// startCall starts a call on a new connection.
+func startCall(c *Checker, method string) CallInspector { return c.NewInspector(kvEndpoint)(method) }
 
 // The rule finds the header in traffic that was recorded from real members. The
 // Checker has no watermarks, so it then skips the read as from an unknown member.
@@ -248,8 +254,12 @@ func TestKVCall_ParsesRecordedReads(t *testing.T) {
 			t.Fatal(err)
 		}
 		c := New(Config{Registerer: prometheus.NewRegistry()})
-		inspector := rangeInspector{checker: c, method: method}
-		decoder := tap.New(tap.Config{Observer: inspector, Inspector: inspector})
+		decoder := tap.New(tap.Config{Inspectors: tap.Inspectors{func(called string) CallInspector {
+			if called != method {
+				return nil
+			}
+			return startCall(c, method)
+		}}})
 		for len(recording) > 0 {
 			// Each chunk has a direction, a length of four bytes, and the data.
 			dir, end := tap.ServerToClient, 5+binary.BigEndian.Uint32(recording[1:])
@@ -261,7 +271,7 @@ func TestKVCall_ParsesRecordedReads(t *testing.T) {
 		}
 		decoder.Close()
 
-		parsed, malformed := countSkippedReads(c, SkipUnknownMember), countSkippedReads(c, SkipMalformed)
+		parsed, malformed := countSkippedReads(c, SkipNotCovered), countSkippedReads(c, SkipUnsupported)
 		if parsed == 0 || malformed > 0 {
 			t.Errorf("%s: %d headers were parsed, and %d calls were malformed", file, parsed, malformed)
 		}
@@ -282,8 +292,8 @@ func FuzzKVCall(f *testing.F) {
 		run := func(partSize int) ([]suspectedRead, int) {
 			c := newCheckerWithWatermarks()
 			serveKVCall(c, pb.KV_Put_FullMethodName, 1, 1000)
-			finishKVCall(c.StartCall(method, kvEndpoint), partSize, linearizableRequest, responses)
-			return takeSuspectedReads(c), countSkippedReads(c, SkipMalformed)
+			finishKVCall(startCall(c, method), partSize, linearizableRequest, responses)
+			return takeSuspectedReads(c), countSkippedReads(c, SkipUnsupported)
 		}
 		want, wantSkipped := run(1 << 30)
 		if got, skipped := run(1 + int(partSize)); !slices.Equal(got, want) || skipped != wantSkipped {
@@ -296,7 +306,8 @@ func FuzzKVCall(f *testing.F) {
 func kvCallWorkloads() map[string]func() {
 	workload := func(method string, request []byte, memberID quorum.MemberID) func() {
 		c, responses := newCheckerWithWatermarks(), kvResponses(method, memberID, 1<<30)
-		return func() { finishKVCall(c.StartCall(method, kvEndpoint), 1<<14, request, responses) }
+		start := c.NewInspector(kvEndpoint)
+		return func() { finishKVCall(start(method), 1<<14, request, responses) }
 	}
 	put := encodeKVMessage(&pb.PutRequest{Key: kvRecords[0].Key, Value: kvRecords[0].Value})
 	return map[string]func(){

@@ -21,13 +21,13 @@ func judgeRead(
 	memberRevisionsAtStart []int64, servingMemberIndex int, revision int64,
 ) (aheadMemberIndex int, skipReason SkipReason) {
 	if servingMemberIndex < 0 || memberRevisionsAtStart[servingMemberIndex] == 0 {
-		return -1, SkipUnknownMember
+		return -1, SkipNotCovered
 	}
 	if revision < memberRevisionsAtStart[servingMemberIndex] {
 		// The revision of a running process never decreases, however stale its reads
 		// are. The response must therefore come from a restored member or a copy of
 		// the cluster, and is not judged as a stale read.
-		return -1, SkipMemberChanged
+		return -1, SkipUnknownHistory
 	}
 
 	aheadMemberIndex = -1
@@ -41,12 +41,12 @@ func judgeRead(
 }
 
 // A responseHeaderSummary is a revision that a member returned in a response
-// header, together with the member's connection epoch at the time, which
+// header, together with the member's connection at the time, which
 // identifies the etcd process that responded.
 type responseHeaderSummary struct {
-	memberID        quorum.MemberID
-	connectionEpoch uint64
-	revision        int64
+	memberID quorum.MemberID
+	conn     *cluster.Conn
+	revision int64
 }
 
 // A suspectedRead is a linearizable read that returned a lower revision than
@@ -78,13 +78,12 @@ func (r suspectedRead) violation() Violation {
 type staleReadEvidence struct {
 	// hasRevisionSkew is true if the members' revisions are known to have diverged.
 	hasRevisionSkew bool
-	// connectionEpochs holds the current connection epoch of each member. The epoch
-	// changes whenever Parallax reconnects to the member, so an unchanged epoch
-	// shows that the etcd process has not restarted.
-	connectionEpochs map[quorum.MemberID]uint64
+	// conns holds the current connection of each member. If it is unchanged, the etcd
+	// process has not restarted.
+	conns map[quorum.MemberID]*cluster.Conn
 	// statusRevisions holds the responses to Status requests that were sent after
 	// the read had been served. Members that did not respond are absent.
-	statusRevisions map[quorum.MemberID]cluster.EpochRevision
+	statusRevisions map[quorum.MemberID]cluster.ConnRevision
 	// revisionsAtIndex holds the revision that each member had after applying the
 	// same raft log entry. It is nil if these revisions are unknown.
 	revisionsAtIndex cluster.RevisionsAtIndex
@@ -95,20 +94,20 @@ type staleReadEvidence struct {
 // that explanation. The results are false and "" if more evidence is needed.
 func confirmStaleRead(read suspectedRead, evidence staleReadEvidence) (isConfirmed bool, skipReason SkipReason) {
 	if evidence.hasRevisionSkew {
-		return false, SkipRevisionSkew
+		return false, SkipUnknownHistory
 	}
 
 	isComplete := true
 	for _, served := range []responseHeaderSummary{read.earlierResponse, read.readResponse} {
 		status, hasResponded := evidence.statusRevisions[served.memberID]
-		if evidence.connectionEpochs[served.memberID] != served.connectionEpoch {
-			return false, SkipMemberChanged
+		if evidence.conns[served.memberID] != served.conn {
+			return false, SkipUnknownHistory
 		}
-		if hasResponded && (status.Epoch != served.connectionEpoch || status.Revision < served.revision) {
-			return false, SkipMemberChanged
+		if hasResponded && (status.Conn != served.conn || status.Revision < served.revision) {
+			return false, SkipUnknownHistory
 		}
 		isComplete = isComplete && hasResponded &&
-			evidence.revisionsAtIndex[served.memberID].Epoch == served.connectionEpoch
+			evidence.revisionsAtIndex[served.memberID].Conn == served.conn
 	}
 	if !isComplete {
 		return false, ""
@@ -116,7 +115,7 @@ func confirmStaleRead(read suspectedRead, evidence staleReadEvidence) (isConfirm
 
 	revision := evidence.revisionsAtIndex[read.earlierResponse.memberID].Revision
 	if revision != evidence.revisionsAtIndex[read.readResponse.memberID].Revision {
-		return false, SkipRevisionSkew
+		return false, SkipUnknownHistory
 	}
 	// The two members have the same revision at the same log index. That confirms
 	// the stale read only if this revision is at least that of the earlier

@@ -54,7 +54,7 @@ func (f *readFixture) RevisionsAtIndex(_ context.Context, members []*cluster.Mem
 	revisions := cluster.RevisionsAtIndex{}
 	for _, member := range members {
 		f.members[member.ID-1].Update(func(m *membertest.Member) {
-			revisions[m.ID] = cluster.EpochRevision{Epoch: member.Epoch(), Revision: m.Revision}
+			revisions[m.ID] = cluster.ConnRevision{Conn: member.Conn(), Revision: m.Revision}
 		})
 	}
 	return revisions
@@ -149,7 +149,7 @@ func TestLinearizableRead_IsSilentIfRevisionsAreSkewed(t *testing.T) {
 	f := newReadFixture(t)
 	f.suspectRead()
 	f.setRevisions(21, 20, 20)
-	f.decide(SkipRevisionSkew)
+	f.decide(SkipUnknownHistory)
 }
 
 // The restored cluster has passed the floor by the time of the confirmation.
@@ -160,7 +160,7 @@ func TestLinearizableRead_IsSilentAcrossRestore(t *testing.T) {
 	for _, m := range f.members {
 		m.Restart(t)
 	}
-	f.decide(SkipMemberChanged)
+	f.decide(SkipUnknownHistory)
 }
 
 // The connections stay open, as they do behind etcd grpc-proxy. Checking resumes
@@ -169,7 +169,7 @@ func TestLinearizableRead_IsSilentAcrossRestoreBehindIntermediary(t *testing.T) 
 	f := newReadFixture(t)
 	f.suspectRead()
 	f.setRevisions(5, 5, 5)
-	f.decide(SkipMemberChanged)
+	f.decide(SkipUnknownHistory)
 
 	f.awaitWatermarks(5, 5, 5)
 	serveKVCall(f.Checker, pb.KV_Range_FullMethodName, 2, 5)
@@ -182,7 +182,7 @@ func TestLinearizableRead_BacksOffAndDropsUnconfirmedRead(t *testing.T) {
 	f := newReadFixture(t)
 	f.hasNoCommonIndex = true
 	f.suspectRead()
-	f.decide(SkipUnconfirmedRead)
+	f.decide(SkipNotCovered)
 	if f.numComparisons == 0 || f.numComparisons > 7 {
 		t.Errorf("compared the members %d times, want 1 to 7", f.numComparisons)
 	}
@@ -196,7 +196,7 @@ func TestLinearizableRead_DoesNotQueryMembersWhilePaused(t *testing.T) {
 	if _, ok := f.requestCurrentRevision(t.Context(), f.cfg.Members.View().Members[0]); ok {
 		t.Error("sent a Status request")
 	}
-	f.decide(SkipUnconfirmedRead)
+	f.decide(SkipNotCovered)
 	if f.numComparisons > 0 {
 		t.Errorf("compared the members %d times", f.numComparisons)
 	}

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"github.com/etcd-parallax/parallax/cluster"
@@ -49,32 +50,11 @@ type ReferenceEventObserver interface {
 	ObserveReferenceWatchEvents(source quorum.MemberID, events []*mvccpb.Event)
 }
 
-// referenceWatchMetrics holds the metrics of the reference watch. They stay at
-// zero if it is disabled.
-type referenceWatchMetrics struct {
-	isUp, revision    prometheus.Gauge
-	clientDeliveryLag prometheus.Histogram
-}
-
-func newReferenceWatchMetrics(r prometheus.Registerer) *referenceWatchMetrics {
-	m := &referenceWatchMetrics{
-		isUp: prometheus.NewGauge(prometheus.GaugeOpts{
-			Name: "parallax_reference_watch_up",
-			Help: "Whether the reference watch of --check-watch-completeness is established (1) or not (0).",
-		}),
-		revision: prometheus.NewGauge(prometheus.GaugeOpts{
-			Name: "parallax_reference_watch_revision",
-			Help: "Revision that the reference watch of --check-watch-completeness has reached.",
-		}),
-		clientDeliveryLag: prometheus.NewHistogram(prometheus.HistogramOpts{
-			Name: "parallax_watch_lag_seconds",
-			Help: "Time by which the oldest new event of a watch response reached the client later than the " +
-				"reference watch of --check-watch-completeness.",
-			Buckets: []float64{.001, .005, .025, .1, .25, 1, 2.5, 10, 60},
-		}),
-	}
-	r.MustRegister(m.isUp, m.revision, m.clientDeliveryLag)
-	return m
+func newReferenceRevisionGauge(r prometheus.Registerer) prometheus.Gauge {
+	return promauto.With(r).NewGauge(prometheus.GaugeOpts{
+		Name: "parallax_reference_watch_revision",
+		Help: "Revision that the reference watch of --check-watch-completeness has reached, or 0 while there is none.",
+	})
 }
 
 // runReferenceWatch maintains the reference watch, Parallax's own watch of all
@@ -148,7 +128,7 @@ func (r *watchCompletenessRule) chooseReferenceMember(
 	defer r.mu.Unlock()
 	var chosen quorum.MemberID
 	for _, m := range sample.members {
-		if !m.isVoter || m.leaderAndTerm.leaderID == 0 || !r.sameHistoryProcesses.contains(m.id, m.connectionEpoch) {
+		if !m.isVoter || m.leaderAndTerm.leaderID == 0 || !r.sameHistoryProcesses.contains(m.id, m.conn) {
 			continue
 		}
 		if chosen == 0 || chosen == lastFailedSourceID ||
@@ -203,7 +183,7 @@ func (r *watchCompletenessRule) watchReferenceMember(ctx context.Context, source
 func (r *watchCompletenessRule) canWatch(source *cluster.Member) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return source.LastProbe().Reachable && r.sameHistoryProcesses.contains(source.ID, source.Epoch())
+	return source.LastProbe().Reachable && r.sameHistoryProcesses.contains(source.ID, source.Conn())
 }
 
 // receiveReferenceEvents creates the reference watch on source, and passes its
@@ -218,11 +198,10 @@ func (r *watchCompletenessRule) receiveReferenceEvents(
 	}
 	advanceTo := func(revision int64) {
 		position.Store(max(position.Load(), revision))
-		r.metrics.revision.Set(float64(position.Load()))
+		r.referenceRevision.Set(float64(position.Load()))
 	}
 	advanceTo(watch.CreatedRevision)
-	r.metrics.isUp.Set(1)
-	defer r.metrics.isUp.Set(0)
+	defer r.referenceRevision.Set(0)
 
 	for {
 		events, err := watch.Next()
@@ -232,7 +211,7 @@ func (r *watchCompletenessRule) receiveReferenceEvents(
 		if len(events) == 0 {
 			continue
 		}
-		if !r.addReferenceEvents(source.ID, watch.ConnectionEpoch, events, time.Now()) {
+		if !r.addReferenceEvents(source.ID, watch.Conn, events) {
 			return errSourceLost
 		}
 		r.checker.cfg.ReferenceEventObserver.ObserveReferenceWatchEvents(source.ID, events)
@@ -241,18 +220,18 @@ func (r *watchCompletenessRule) receiveReferenceEvents(
 }
 
 // addReferenceEvents adds events from the reference watch to r.referenceEvents.
-// The member ID and the connection epoch identify the etcd process that sent
+// The member ID and the connection identify the etcd process that sent
 // them. If that process is not known to share the cluster's history (see
 // [sameHistoryProcessSet]), addReferenceEvents adds nothing and returns false.
 func (r *watchCompletenessRule) addReferenceEvents(
-	id quorum.MemberID, epoch uint64, events []*mvccpb.Event, now time.Time,
+	id quorum.MemberID, conn *cluster.Conn, events []*mvccpb.Event,
 ) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if !r.sameHistoryProcesses.contains(id, epoch) {
+	if !r.sameHistoryProcesses.contains(id, conn) {
 		return false
 	}
-	r.referenceEvents.add(events, now)
+	r.referenceEvents.add(events)
 	return true
 }
 

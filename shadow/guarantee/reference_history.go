@@ -12,25 +12,16 @@ import (
 // one history, so that a revision identifies the same write on all of them.
 // Watch events may be compared only between such processes. A restore keeps the
 // cluster and member IDs but reuses revisions, so a process is identified by
-// its connection epoch (see [cluster.Member.Epoch]), which changes whenever
-// Parallax has to reconnect to the member.
+// its [cluster.Conn].
 //
 // A set lasts as long as its processes include a majority of the voters,
 // because a restored cluster needs a majority of new processes.
 type sameHistoryProcessSet struct {
-	processes map[quorum.MemberID]etcdProcessIncarnation
+	processes map[quorum.MemberID]*cluster.Conn
 	// formedAt is the time by which Parallax had connected to all of the etcd
 	// processes that initially formed this set. Processes that are later found to
 	// share the set's history do not change it.
 	formedAt time.Time
-}
-
-// An etcdProcessIncarnation identifies the etcd process of one member in a
-// [sameHistoryProcessSet] by Parallax's connection to it: the connection epoch,
-// and the time at which that epoch began.
-type etcdProcessIncarnation struct {
-	connectionEpoch uint64
-	connectedAt     time.Time
 }
 
 // A leaderAndTerm identifies a leader's term in office.
@@ -41,17 +32,14 @@ type leaderAndTerm struct {
 
 // A memberStatusSample is the state of a connected member at one time.
 type memberStatusSample struct {
-	id              quorum.MemberID
-	connectionEpoch uint64
-	isVoter         bool
+	id      quorum.MemberID
+	conn    *cluster.Conn
+	isVoter bool
 
-	// The remaining fields are zero unless the member responded to the last probe,
-	// and has returned a status on the current connection. connectedAt is when
-	// that connection was established, and probedAt is when the probe was sent.
-	// leaderAndTerm and revision are from the member's status.
-	connectedAt, probedAt time.Time
-	leaderAndTerm         leaderAndTerm
-	revision              int64
+	// The remaining fields are zero unless the member responded to the last probe.
+	probedAt      time.Time // when the probe was sent
+	leaderAndTerm leaderAndTerm
+	revision      int64
 }
 
 // A clusterStatusSample is the state of the cluster at one time.
@@ -70,15 +58,14 @@ func sampleClusterStatus(view *cluster.View) clusterStatusSample {
 		}
 	}
 	for _, m := range view.Members {
-		s := memberStatusSample{id: m.ID, connectionEpoch: m.Epoch(), isVoter: !m.IsLearner}
-		probe, age := m.LastProbe(), m.ConnectedFor()
-		connectedAt := time.Now().Add(-age)
-		if age > 0 && probe.Status != nil && probe.RequestedAt.After(connectedAt) {
-			s.connectedAt, s.probedAt = connectedAt, probe.RequestedAt
+		s := memberStatusSample{id: m.ID, conn: m.Conn(), isVoter: !m.IsLearner}
+		probe := m.LastProbe()
+		if s.conn != nil && probe.Reachable {
+			s.probedAt = probe.RequestedAt
 			s.leaderAndTerm = leaderAndTerm{quorum.MemberID(probe.Status.GetLeader()), probe.Status.GetRaftTerm()}
 			s.revision = probe.Status.GetHeader().GetRevision()
 		}
-		if s.connectionEpoch != 0 && s.connectionEpoch == m.Epoch() {
+		if s.conn != nil && s.conn == m.Conn() {
 			sample.members = append(sample.members, s)
 		}
 	}
@@ -106,11 +93,9 @@ func (s clusterStatusSample) isServedWithoutIntermediary(span *watchSpan) bool {
 	return m != nil && m.ID == span.memberID && s.view.ClusterID == span.clusterID
 }
 
-// contains reports whether the etcd process that the member ID and the
-// connection epoch identify is one of the processes in g, which are known to
-// share one history.
-func (g *sameHistoryProcessSet) contains(id quorum.MemberID, connectionEpoch uint64) bool {
-	return connectionEpoch != 0 && g.processes[id].connectionEpoch == connectionEpoch
+// contains reports whether conn leads to the member's process in g.
+func (g *sameHistoryProcessSet) contains(id quorum.MemberID, conn *cluster.Conn) bool {
+	return conn != nil && g.processes[id] == conn
 }
 
 // update removes from g the etcd processes that are no longer connected, and
@@ -122,21 +107,21 @@ func (g *sameHistoryProcessSet) contains(id quorum.MemberID, connectionEpoch uin
 // and term, if there is one, and returns false. Events from before that point
 // must not be compared with later ones.
 func (g *sameHistoryProcessSet) update(sample clusterStatusSample) (isHistoryUnbroken bool) {
-	isKnown := func(m memberStatusSample) bool { return g.contains(m.id, m.connectionEpoch) }
+	isKnown := func(m memberStatusSample) bool { return g.contains(m.id, m.conn) }
 	isHistoryUnbroken = sample.hasMajority(isKnown)
 
-	next := map[quorum.MemberID]etcdProcessIncarnation{}
+	next := map[quorum.MemberID]*cluster.Conn{}
 	for _, m := range sample.members {
 		isVouchedFor := m.leaderAndTerm.leaderID != 0 && sample.hasMajority(func(other memberStatusSample) bool {
 			return other.leaderAndTerm == m.leaderAndTerm && (isKnown(other) || !isHistoryUnbroken)
 		})
 		switch {
 		case isHistoryUnbroken && isKnown(m):
-			next[m.id] = g.processes[m.id]
+			next[m.id] = m.conn
 		case isVouchedFor:
-			next[m.id] = etcdProcessIncarnation{connectionEpoch: m.connectionEpoch, connectedAt: m.connectedAt}
-			if !isHistoryUnbroken && m.connectedAt.After(g.formedAt) {
-				g.formedAt = m.connectedAt
+			next[m.id] = m.conn
+			if !isHistoryUnbroken && m.conn.OpenedAt().After(g.formedAt) {
+				g.formedAt = m.conn.OpenedAt()
 			}
 		}
 	}
@@ -151,8 +136,8 @@ func (g *sameHistoryProcessSet) update(sample clusterStatusSample) (isHistoryUnb
 // processes of g. An older stream can still deliver buffered responses of a
 // process from before a restore.
 func (g *sameHistoryProcessSet) includesStream(id quorum.MemberID, openedAt time.Time) bool {
-	process, found := g.processes[id]
-	return found && (openedAt.After(process.connectedAt) || openedAt.After(g.formedAt))
+	conn, found := g.processes[id]
+	return found && (openedAt.After(conn.OpenedAt()) || openedAt.After(g.formedAt))
 }
 
 // memberAndQuorumRespondedAfter reports whether the given member and a majority
@@ -163,7 +148,7 @@ func (g *sameHistoryProcessSet) memberAndQuorumRespondedAfter(
 	t time.Time, id quorum.MemberID, sample clusterStatusSample,
 ) bool {
 	hasResponded := func(m memberStatusSample) bool {
-		return g.contains(m.id, m.connectionEpoch) && m.probedAt.After(t)
+		return g.contains(m.id, m.conn) && m.probedAt.After(t)
 	}
 	isMember := func(m memberStatusSample) bool { return m.id == id && hasResponded(m) }
 	return sample.hasMajority(hasResponded) && slices.ContainsFunc(sample.members, isMember)

@@ -4,17 +4,16 @@ import (
 	"testing"
 	"time"
 
+	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
-// voter returns a voter that follows leaderID in term 2. It connected
-// at the Unix time that equals its epoch.
-func voter(id quorum.MemberID, epoch uint64, leaderID quorum.MemberID) memberStatusSample {
-	return memberStatusSample{
-		id: id, connectionEpoch: epoch, isVoter: true,
-		connectedAt:   time.Unix(int64(epoch), 0),
-		leaderAndTerm: leaderAndTerm{leaderID: leaderID, term: 2},
-	}
+// conns provides distinct connections, which can only be compared.
+var conns [16]cluster.Conn
+
+// voter returns a voter that follows leaderID in term 2. conn is an index in conns.
+func voter(id quorum.MemberID, conn int, leaderID quorum.MemberID) memberStatusSample {
+	return memberStatusSample{id: id, conn: &conns[conn], isVoter: true, leaderAndTerm: leaderAndTerm{leaderID, 2}}
 }
 
 // threeVoters returns a sample of a cluster with three voters, of which the
@@ -49,16 +48,36 @@ func TestSameHistoryProcessSet_Update(t *testing.T) {
 }
 
 func TestSameHistoryProcessSet_IncludesOnlyStreamsOpenedSinceItFormed(t *testing.T) {
+	f := newReferenceFixture(t)
 	var l sameHistoryProcessSet
-	l.update(threeVoters(voter(1, 10, 1), voter(2, 20, 1), voter(3, 30, 1)))
-	l.update(threeVoters(voter(1, 10, 1), voter(2, 20, 1), voter(3, 50, 1)))
-	for _, tc := range []struct {
+	reconnect := func(id quorum.MemberID) (conn *cluster.Conn) {
+		start := time.Now()
+		f.waitFor("a new connection", func() bool {
+			conn = f.tracker.View().Member(id).Conn()
+			if conn != nil && !conn.OpenedAt().After(start) {
+				f.fakes[id-1].Restart(t)
+				return false
+			}
+			return conn != nil
+		})
+		return conn
+	}
+	a, b, c := voter(1, 1, 1), voter(2, 2, 1), voter(3, 3, 1)
+	a.conn, c.conn = reconnect(1), reconnect(3)
+	formedAt := c.conn.OpenedAt()
+	l.update(threeVoters(a, b, c))
+	c.conn = reconnect(3)
+	l.update(threeVoters(a, b, c))
+	for i, tc := range []struct {
 		id        quorum.MemberID
-		startedAt int64
+		startedAt time.Time
 		want      bool
-	}{{1, 9, false}, {1, 11, true}, {3, 29, false}, {3, 31, true}, {4, 60, false}} {
-		if got := l.includesStream(tc.id, time.Unix(tc.startedAt, 0)); got != tc.want {
-			t.Errorf("includesStream(%d, %d) = %v, want %v", tc.id, tc.startedAt, got, tc.want)
+	}{
+		{1, a.conn.OpenedAt(), false}, {1, formedAt, true},
+		{3, formedAt, false}, {3, c.conn.OpenedAt(), true}, {4, time.Now(), false},
+	} {
+		if got := l.includesStream(tc.id, tc.startedAt); got != tc.want {
+			t.Errorf("case %d: includesStream() = %v, want %v", i, got, tc.want)
 		}
 	}
 }

@@ -3,7 +3,6 @@ package guarantee
 import (
 	"slices"
 	"sort"
-	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 )
@@ -24,8 +23,7 @@ const (
 // to decide whether a client's watch should have received the event too.
 type referenceWatchEvent struct {
 	watchEvent
-	key        string
-	receivedAt time.Time
+	key string
 }
 
 // A referenceEventRing is a size-limited buffer of the latest events of the
@@ -49,7 +47,7 @@ type referenceEventRing struct {
 // add appends the events of one response, and evicts the oldest revisions to
 // stay within r.maxBytes. It ignores revisions that are not above all earlier
 // ones, which a lagging member or etcd issue 15271 can deliver.
-func (r *referenceEventRing) add(events []*mvccpb.Event, now time.Time) {
+func (r *referenceEventRing) add(events []*mvccpb.Event) {
 	for len(events) > 0 {
 		revision := events[0].GetKv().GetModRevision()
 		n := 1
@@ -57,7 +55,7 @@ func (r *referenceEventRing) add(events []*mvccpb.Event, now time.Time) {
 			n++
 		}
 		if revision > r.latestRevision {
-			r.addRevision(revision, events[:n], now)
+			r.addRevision(revision, events[:n])
 		}
 		events = events[n:]
 	}
@@ -67,7 +65,7 @@ func (r *referenceEventRing) add(events []*mvccpb.Event, now time.Time) {
 // revisions to stay within r.maxBytes. It keeps only the last event of each
 // key: a transaction can change a key twice, and a compaction at its revision
 // legitimately removes the earlier change, so a client may not receive it.
-func (r *referenceEventRing) addRevision(revision int64, events []*mvccpb.Event, now time.Time) {
+func (r *referenceEventRing) addRevision(revision int64, events []*mvccpb.Event) {
 	r.latestRevision = revision
 	seen := map[string]bool{}
 	for _, event := range slices.Backward(events) {
@@ -81,7 +79,7 @@ func (r *referenceEventRing) addRevision(revision int64, events []*mvccpb.Event,
 			keyHash:  hashKey(event.GetKv().GetKey()),
 			isDelete: event.GetType() == mvccpb.Event_DELETE,
 		}
-		r.entries = append(r.entries, referenceWatchEvent{watchEvent: id, key: key, receivedAt: now})
+		r.entries = append(r.entries, referenceWatchEvent{watchEvent: id, key: key})
 		r.numBytes += ringEntryOverhead + len(key)
 	}
 

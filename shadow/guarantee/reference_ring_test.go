@@ -5,7 +5,6 @@ import (
 	"strconv"
 	"strings"
 	"testing"
-	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 )
@@ -50,7 +49,7 @@ func TestReferenceEventRing_Add(t *testing.T) {
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			ring := referenceEventRing{maxBytes: maxBytes}
-			ring.add(parseEvents(tc.events), time.Time{})
+			ring.add(parseEvents(tc.events))
 			if got := formatEntries(ring.between(0, 100)...); got != tc.want || ring.numBytes > maxBytes {
 				t.Errorf("the ring holds %q in %d bytes, want %q in at most %d", got, ring.numBytes, tc.want, maxBytes)
 			}

@@ -65,6 +65,10 @@ const (
 	// quorum returned at most [Violation.Revision] to linearizable reads after a
 	// quorum had reached the higher [Violation.MinAllowedRevision].
 	ReasonRevisionRollback ViolationReason = "revision_rollback"
+	// ReasonLogRollback means that the raft index of a quorum has decreased, although
+	// its revision has not, as after a restore with --bump-revision. The cluster had
+	// reached [Violation.MinAllowedRevision] before.
+	ReasonLogRollback ViolationReason = "log_rollback"
 
 	// ReasonHistoryRewritten means that a quorum contradicts the state that a
 	// quorum had earlier returned for [Violation.Key] at
@@ -77,45 +81,23 @@ const (
 // metric label, so it must be a constant.
 type SkipReason string
 
-// These are the skip reasons that are not specific to one guarantee.
 const (
-	// SkipMalformed means that a message was invalid, or that members might
-	// decode it differently than Parallax does.
-	SkipMalformed SkipReason = "malformed"
+	// SkipUnsupported means that a message was invalid, or that members might
+	// interpret it differently than Parallax does. An example is a watch whose ID is
+	// negative or may have belonged to a canceled watch.
+	SkipUnsupported SkipReason = "unsupported"
 
-	// SkipOversized means that a message, a watch or a stream exceeded a memory
-	// limit.
-	SkipOversized SkipReason = "oversized"
+	// SkipOverloaded means that a limit on memory or work was reached, or that the
+	// tap could not deliver all of a call.
+	SkipOverloaded SkipReason = "overloaded"
 
-	// SkipInterrupted means that the tap, which passes relayed traffic to a
-	// [CallInspector], could not deliver all of a call.
-	SkipInterrupted SkipReason = "interrupted"
-)
+	// SkipNotCovered means that there was nothing to compare with in time: no
+	// revision from a member, or no events from the reference watch.
+	SkipNotCovered SkipReason = "not_covered"
 
-// SkipUnsupportedWatch means that a watch has a negative start revision, or an
-// ID that is negative or may have belonged to a canceled watch. The other
-// watches of its stream are still checked.
-const SkipUnsupportedWatch SkipReason = "unsupported_watch"
-
-// These are the skip reasons of [LinearizableRead].
-const (
-	// SkipUnknownMember means that Parallax had no earlier revision from the
-	// member that served the read, or was not connected to that member.
-	SkipUnknownMember SkipReason = "unknown_member"
-
-	// SkipMemberChanged means that a read returned an unexpectedly low revision,
-	// but that one of the members involved may have been restarted, restored or
-	// replaced by a copy.
-	SkipMemberChanged SkipReason = "member_changed"
-
-	// SkipRevisionSkew means that a read appeared to be stale, but that the
-	// members' revisions have diverged, which is reported separately as an
-	// incident.
-	SkipRevisionSkew SkipReason = "revision_skew"
-
-	// SkipUnconfirmedRead means that a read appeared to be stale, but that the
-	// members could not be compared in time, or too many such reads were waiting.
-	SkipUnconfirmedRead SkipReason = "unconfirmed_read"
+	// SkipUnknownHistory means that the members involved may have different
+	// histories, because one may have been restarted or restored, or has diverged.
+	SkipUnknownHistory SkipReason = "unknown_history"
 )
 
 // A Violation describes a response that contradicts one of etcd's API

@@ -21,10 +21,6 @@ type watchSpan struct {
 	// [missingEventChecker.submitSpan] has returned.
 	events []watchEvent
 
-	// watchCreatedRevision is the member's revision when it created the watch.
-	// Events up to that revision are history that the client requested, so their
-	// age does not indicate lag.
-	watchCreatedRevision int64
 	// streamStartedAt is when the client opened the watch stream. A stream does
 	// not survive a restart of its member, and therefore not a restore either.
 	streamStartedAt time.Time

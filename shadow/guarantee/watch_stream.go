@@ -134,7 +134,7 @@ type watchStream struct {
 func (c *Checker) startWatchStream(ep endpoint.Endpoint) CallInspector {
 	budget := streamMemoryBudget{totalReservedBytes: &c.watchState.usedBytes}
 	if !budget.reserve(streamOverhead) {
-		c.recordWatchSkipped(SkipOversized)
+		c.recordWatchSkipped(SkipOverloaded)
 		return nil
 	}
 	s := &watchStream{checker: c, endpoint: ep, budget: budget, watches: map[int64]*watch{}, highestCanceledID: -1}
@@ -166,9 +166,9 @@ func (s *watchStream) stopChecking(reason SkipReason) (keepInspecting bool) {
 }
 
 // End implements [CallInspector].
-func (s *watchStream) End(wasInterrupted bool) {
+func (s *watchStream) End(_ int, wasInterrupted bool) {
 	if wasInterrupted && !s.isCheckingStopped {
-		s.stopChecking(SkipInterrupted)
+		s.stopChecking(SkipOverloaded)
 	}
 	s.budget.release(s.budget.streamReservedBytes)
 }
@@ -176,16 +176,13 @@ func (s *watchStream) End(wasInterrupted bool) {
 // RequestData implements [CallInspector].
 func (s *watchStream) RequestData(data []byte, messageSize int, isLast bool) (keepInspecting bool) {
 	if messageSize > maxWatchRequestSize {
-		return s.stopChecking(SkipOversized)
+		return s.stopChecking(SkipOverloaded)
 	}
 	if s.partialRequest == nil && isLast {
 		return s.handleRequest(data)
 	}
-	if s.partialRequest == nil {
-		if !s.budget.reserve(messageSize) {
-			return s.stopChecking(SkipOversized)
-		}
-		s.partialRequest = make([]byte, 0, messageSize)
+	if !s.budget.reserve(len(data)) {
+		return s.stopChecking(SkipOverloaded)
 	}
 	s.partialRequest = append(s.partialRequest, data...)
 	if !isLast {
@@ -200,7 +197,7 @@ func (s *watchStream) RequestData(data []byte, messageSize int, isLast bool) (ke
 func (s *watchStream) handleRequest(message []byte) (keepInspecting bool) {
 	req, ok := decodeWatchRequest(message)
 	if !ok {
-		return s.stopChecking(SkipMalformed)
+		return s.stopChecking(SkipUnsupported)
 	}
 	switch union := req.RequestUnion.(type) {
 	case *pb.WatchRequest_CreateRequest:
@@ -224,7 +221,7 @@ func (s *watchStream) handleCreateRequest(req *pb.WatchCreateRequest) (keepInspe
 		// progress notifications. etcd accepts this ID, so stop checking the stream:
 		// the watch's own notifications would be indistinguishable from stream-wide
 		// ones.
-		return s.stopChecking(SkipMalformed)
+		return s.stopChecking(SkipUnsupported)
 	}
 	s.numCreateRequests++
 	w := &watch{
@@ -238,7 +235,7 @@ func (s *watchStream) handleCreateRequest(req *pb.WatchCreateRequest) (keepInspe
 	if !s.budget.reserve(w.reservedBytes()) {
 		// Skip only this watch and keep checking the stream, because the memory
 		// shortage may be brief and may have been caused by another client.
-		s.checker.recordWatchSkipped(SkipOversized)
+		s.checker.recordWatchSkipped(SkipOverloaded)
 		return true
 	}
 	s.pendingCreates.PushBack(w)
@@ -257,14 +254,14 @@ func (s *watchStream) removeWatch(id int64) {
 // ResponseData implements [CallInspector].
 func (s *watchStream) ResponseData(data []byte, messageSize int, isLast bool) (keepInspecting bool) {
 	if !s.scanner.scan(data, messageSize, isLast) {
-		return s.stopChecking(SkipMalformed)
+		return s.stopChecking(SkipUnsupported)
 	}
 	if !isLast {
 		return true
 	}
 	r := &s.scanner.response
 	if !s.isWellFormedResponse(r) {
-		return s.stopChecking(SkipMalformed)
+		return s.stopChecking(SkipUnsupported)
 	}
 	s.isInFragmentedResponse, s.fragmentedWatchID = r.isFragment, r.watchID
 
@@ -326,13 +323,13 @@ func (s *watchStream) handleCreated(r *watchResponse) {
 	// this watch itself.
 	if r.watchID <= s.highestCanceledID || w.position.startRevision < 0 {
 		s.budget.release(w.reservedBytes())
-		s.checker.recordWatchSkipped(SkipUnsupportedWatch)
+		s.checker.recordWatchSkipped(SkipUnsupported)
 		return
 	}
 	if len(s.watches) == s.peakWatchCount {
 		if !s.budget.reserve(mapEntryOverhead) {
 			s.budget.release(w.reservedBytes())
-			s.checker.recordWatchSkipped(SkipOversized)
+			s.checker.recordWatchSkipped(SkipOverloaded)
 			return
 		}
 		s.peakWatchCount++
@@ -379,7 +376,7 @@ func (s *watchStream) handleEvents(r *watchResponse) {
 		switch {
 		case r.isFragment || w.selector == nil:
 		case s.currentResponseEvents.hasOverflowed:
-			s.checker.recordSkipped(WatchCompleteness, SkipOversized)
+			s.checker.recordSkipped(WatchCompleteness, SkipOverloaded)
 			w.completenessCursorRevision = max(w.completenessCursorRevision, r.lastEventRevision)
 		case !slices.IsSortedFunc(s.currentResponseEvents.events, compareRevisions):
 			// Events that are out of order violate watch_order, and a watchSpan requires
@@ -456,15 +453,14 @@ func (s *watchStream) submitSpan(w *watch, throughRevision int64, events []watch
 		events = events[1:]
 	}
 	s.checker.watchState.missingEventChecker.submitSpan(watchSpan{
-		selector:             w.selector,
-		afterRevision:        w.completenessCursorRevision,
-		throughRevision:      throughRevision,
-		events:               events,
-		watchCreatedRevision: w.createdRevision,
-		streamStartedAt:      s.startedAt,
-		endpoint:             s.endpoint,
-		clusterID:            s.scanner.response.clusterID,
-		memberID:             quorum.MemberID(s.scanner.response.memberID),
+		selector:        w.selector,
+		afterRevision:   w.completenessCursorRevision,
+		throughRevision: throughRevision,
+		events:          events,
+		streamStartedAt: s.startedAt,
+		endpoint:        s.endpoint,
+		clusterID:       s.scanner.response.clusterID,
+		memberID:        quorum.MemberID(s.scanner.response.memberID),
 	})
 	w.completenessCursorRevision = throughRevision
 }

@@ -119,7 +119,7 @@ func newWatchFixture(tb testing.TB) *watchFixture {
 }
 
 func (f *watchFixture) openStream() {
-	f.stream = f.checker.StartCall(pb.Watch_Watch_FullMethodName, watchEndpoint)
+	f.stream = f.checker.NewInspector(watchEndpoint)(pb.Watch_Watch_FullMethodName)
 }
 
 // feed passes messages to the stream, and reports whether it accepted them all.
@@ -156,7 +156,7 @@ func (f *watchFixture) createWatches(n int) {
 // end ends the stream, and verifies that no memory remains reserved.
 func (f *watchFixture) end() {
 	f.tb.Helper()
-	f.stream.End(false)
+	f.stream.End(-1, false)
 	if got := f.checker.watchState.usedBytes.Load(); got != 0 {
 		f.tb.Errorf("%d bytes are reserved after the end of the stream", got)
 	}
@@ -344,7 +344,7 @@ func TestWatchStream_AcceptsLegitimateBehavior(t *testing.T) {
 				if got := f.formatSpans(); got != tc.wantSpans {
 					t.Errorf("got spans %q, want %q", got, tc.wantSpans)
 				}
-				if got := f.skipped(WatchOrder, SkipUnsupportedWatch); got != tc.wantUnsupported {
+				if got := f.skipped(WatchOrder, SkipUnsupported); got != tc.wantUnsupported {
 					t.Errorf("got %v unsupported watches, want %v", got, tc.wantUnsupported)
 				}
 			}
@@ -486,7 +486,7 @@ func TestWatchStream_DescribesSpan(t *testing.T) {
 	if want := (watchEvent{3, hashKey([]byte("k")), true}); got.events[0] != want {
 		t.Errorf("got event %+v, want %+v", got.events[0], want)
 	}
-	if got.watchCreatedRevision != 10 || got.streamStartedAt.IsZero() || got.endpoint != watchEndpoint ||
+	if got.streamStartedAt.IsZero() || got.endpoint != watchEndpoint ||
 		got.clusterID != 1<<63+1 || got.memberID != 1<<63+2 {
 		t.Errorf("got span %+v, want the origin of the watch", got)
 	}
@@ -497,19 +497,21 @@ func TestWatchStream_StopsAtUnexpectedMessage(t *testing.T) {
 		script watchScript
 		want   SkipReason
 	}{
-		"create response without a request": {watchScript{createdResponse(1, 10)}, SkipMalformed},
-		"create response with an ID in use": {watchScript{createRequest(0), createdResponse(0, 10)}, SkipMalformed},
+		"create response without a request": {watchScript{createdResponse(1, 10)}, SkipUnsupported},
+		"create response with an ID in use": {watchScript{createRequest(0), createdResponse(0, 10)}, SkipUnsupported},
 		"create response without a header": {
-			watchScript{createRequest(0), &pb.WatchResponse{WatchId: 1, Created: true}}, SkipMalformed,
+			watchScript{createRequest(0), &pb.WatchResponse{WatchId: 1, Created: true}}, SkipUnsupported,
 		},
-		"empty response":          {watchScript{&pb.WatchResponse{}}, SkipMalformed},
-		"event without a key":     {watchScript{&pb.WatchResponse{Events: []*mvccpb.Event{{}}}}, SkipMalformed},
-		"interleaved fragments":   {watchScript{fragmentResponse(0, 11), eventsResponse(1, 11)}, SkipMalformed},
-		"progress in fragments":   {watchScript{fragmentResponse(0, 11), progressResponse(0, 11)}, SkipMalformed},
-		"watch with the ID of -1": {watchScript{createRequestWith(&pb.WatchCreateRequest{WatchId: -1})}, SkipMalformed},
+		"empty response":        {watchScript{&pb.WatchResponse{}}, SkipUnsupported},
+		"event without a key":   {watchScript{&pb.WatchResponse{Events: []*mvccpb.Event{{}}}}, SkipUnsupported},
+		"interleaved fragments": {watchScript{fragmentResponse(0, 11), eventsResponse(1, 11)}, SkipUnsupported},
+		"progress in fragments": {watchScript{fragmentResponse(0, 11), progressResponse(0, 11)}, SkipUnsupported},
+		"watch with the ID of -1": {
+			watchScript{createRequestWith(&pb.WatchCreateRequest{WatchId: -1})}, SkipUnsupported,
+		},
 		"oversized key": {
 			watchScript{createRequestWith(&pb.WatchCreateRequest{Key: make([]byte, maxWatchRequestSize)})},
-			SkipOversized,
+			SkipOverloaded,
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -528,8 +530,8 @@ func TestWatchStream_StopsAtUnexpectedMessage(t *testing.T) {
 
 func TestWatchStream_CountsInterruption(t *testing.T) {
 	f := newWatchFixture(t)
-	f.stream.End(true)
-	if got := f.skipped(WatchOrder, SkipInterrupted); got != 1 {
+	f.stream.End(-1, true)
+	if got := f.skipped(WatchOrder, SkipOverloaded); got != 1 {
 		t.Errorf("got %v interrupted streams, want 1", got)
 	}
 }
@@ -570,7 +572,7 @@ func TestWatchStream_SkipsSpanOfOversizedResponse(t *testing.T) {
 		t.Errorf("%d bytes are reserved after the response, want %d", got, before)
 	}
 	f.mustFeed(eventsResponse(0, 12))
-	if got, want := f.formatSpans(), "11-12[12]"; got != want || f.skipped(WatchCompleteness, SkipOversized) != 1 {
+	if got, want := f.formatSpans(), "11-12[12]"; got != want || f.skipped(WatchCompleteness, SkipOverloaded) != 1 {
 		t.Errorf("got spans %q, want %q and one skipped response", got, want)
 	}
 }
@@ -629,7 +631,7 @@ func TestWatchStream_SkipsOnlyNewWatchesWhileMemoryIsExhausted(t *testing.T) {
 	if got, want := f.formatSpans(), "2-3[3]"; got != want {
 		t.Errorf("got spans %q, want %q", got, want)
 	}
-	if got := f.skipped(WatchOrder, SkipOversized); got != 3 {
+	if got := f.skipped(WatchOrder, SkipOverloaded); got != 3 {
 		t.Errorf("got %v skipped watches, want 3", got)
 	}
 }

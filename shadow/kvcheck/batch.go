@@ -68,7 +68,7 @@ func exceedsRequestLimit(err error) bool {
 // is true if the request exceeded a size limit.
 func (c *Checker) readBatch(ctx context.Context, m *cluster.Member,
 	keys []Range, sampledAt time.Time) (resp Response, body *pb.TxnResponse, isTooLarge bool) {
-	resp = Response{MemberID: m.ID, Epoch: m.Epoch(), Status: Unreachable}
+	resp = Response{MemberID: m.ID, Conn: m.Conn(), Status: Unreachable}
 	if !m.CanBatch() {
 		return resp, nil, false
 	}
@@ -82,7 +82,7 @@ func (c *Checker) readBatch(ctx context.Context, m *cluster.Member,
 		raw := m.PinnedBatch(ctx, reads)
 		if errors.Is(raw.Err, cluster.ErrBatchUnsupported) {
 			// The connection was replaced while the request was waiting.
-			return EpochChanged
+			return ConnChanged
 		}
 		status := classifyResponse(raw)
 		isTooLarge = exceedsRequestLimit(raw.Err)
@@ -90,7 +90,7 @@ func (c *Checker) readBatch(ctx context.Context, m *cluster.Member,
 		if raw.ConnLost {
 			c.Breaker.trip(m, keys[0])
 		}
-		resp.Epoch, body = raw.Epoch, raw.Body
+		resp.Conn, body = raw.Conn, raw.Body
 		if status == OK && !isValidBatchResponse(body, keys) {
 			return InvalidResponse
 		}

@@ -29,7 +29,7 @@ func runWithBreaker(t *testing.T, size int, test func(f breakerFixture)) {
 	synctest.Test(t, func(t *testing.T) {
 		sim := simulation.New(1, size)
 		cfg := cluster.Config{DiscoverMembers: true, ProbeInterval: probeDelay / 4,
-			NewConn: func(url string, opened, lost func()) cluster.Conn { return sim.Connect(url, opened, lost) }}
+			NewTransport: func(url string, lost func()) cluster.Transport { return sim.Connect(url, lost) }}
 		for _, url := range sim.URLs() {
 			cfg.Endpoints = append(cfg.Endpoints,
 				endpoint.Endpoint{Scheme: "http", Address: strings.TrimPrefix(url, "http://")})

@@ -45,8 +45,6 @@ type Checker struct {
 	// Guard recovers from panics. No requests are sent while it is paused. It may
 	// be nil.
 	Guard *guard.Guard
-	// Metrics, if not nil, counts requests and responses.
-	Metrics Metrics
 	// OnMismatch, if not nil, is called as soon as two members return different
 	// data for the same range and revision, before that is confirmed. It must not block.
 	OnMismatch func()
@@ -59,15 +57,6 @@ type Checker struct {
 	mu sync.Mutex
 	// throttles holds each member's rate limiters and backoff, by member ID.
 	throttles map[quorum.MemberID]*throttle
-}
-
-// Metrics counts the requests of a [Checker].
-type Metrics interface {
-	// ObserveRequest is called with the outcome of every RPC that was sent.
-	ObserveRequest(memberID quorum.MemberID, status ReadStatus)
-	// ObserveResponse is called with the size of every response to a Range
-	// request or a batch.
-	ObserveResponse(memberID quorum.MemberID, bytes int)
 }
 
 // NewChecker returns a Checker with the given per-member rate limit and
@@ -194,7 +183,7 @@ func (c *Checker) notifyIfMismatched(req rangeRequest, responses []Response, lat
 // readMember sends one Range request to m, subject to the rate limit and the
 // breaker, and validates the response.
 func (c *Checker) readMember(ctx context.Context, m *cluster.Member, req rangeRequest) Response {
-	resp := Response{MemberID: m.ID, Epoch: m.Epoch()}
+	resp := Response{MemberID: m.ID, Conn: m.Conn()}
 	atIndex := req.memberRevisions[m.ID]
 	if atIndex.Revision > 0 {
 		req.Revision = atIndex.Revision
@@ -216,15 +205,15 @@ func (c *Checker) readMember(ctx context.Context, m *cluster.Member, req rangeRe
 		if raw.ConnLost {
 			c.Breaker.trip(m, req.Range)
 		}
-		resp.Epoch = raw.Epoch
+		resp.Conn = raw.Conn
 
 		switch {
 		case status != OK:
 			return status
 		case !isValidResponse(raw.Body, req.Range, req.Limit):
 			return InvalidResponse
-		case atIndex.Revision > 0 && atIndex.Epoch != raw.Epoch:
-			return EpochChanged
+		case atIndex.Revision > 0 && atIndex.Conn != raw.Conn:
+			return ConnChanged
 		}
 		resp.setRecords(raw.Body, req.Range)
 		return OK
@@ -240,17 +229,14 @@ func (c *Checker) readMember(ctx context.Context, m *cluster.Member, req rangeRe
 	return resp
 }
 
-// chargeByteRateLimit counts a response of the given size toward m's byte limit
-// and the metrics, and returns the number of bytes that it counted.
+// chargeByteRateLimit counts a response of the given size toward m's byte limit,
+// and returns the number of bytes that it counted.
 func (c *Checker) chargeByteRateLimit(m *cluster.Member, status ReadStatus, bytes int) (chargedBytes int) {
 	if status == ResourceExhausted {
 		// The number of bytes received is unknown, so assume the maximum.
 		bytes = cluster.MaxResponseBytes
 	}
 	c.throttleFor(m.ID).chargeBytes(bytes)
-	if c.Metrics != nil {
-		c.Metrics.ObserveResponse(m.ID, bytes)
-	}
 	return bytes
 }
 
@@ -319,11 +305,7 @@ func (c *Checker) throttleAndSend(ctx context.Context, m *cluster.Member, policy
 
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	status := send(ctx)
-	if c.Metrics != nil {
-		c.Metrics.ObserveRequest(m.ID, status)
-	}
-	return status
+	return send(ctx)
 }
 
 // CommonRevision returns the highest revision that all responding members have
@@ -361,9 +343,7 @@ func (c *Checker) currentRevision(ctx context.Context, m *cluster.Member, ignore
 			return InvalidResponse
 		}
 		revision = reported
-		// The epoch does not matter, because the result only selects a revision
-		// to read at.
-		return classifyResponse(cluster.Response[any]{Err: resp.Err})
+		return classifyResponse(resp)
 	})
 	return revision
 }

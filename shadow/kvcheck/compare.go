@@ -7,15 +7,14 @@
 // rate limit, sends one request at a time to each member, backs off from slow
 // members, and uses a [Breaker] to contain reads that crash etcd.
 //
-// # Epochs and confirmation
+// # Confirmation
 //
-// A connection epoch identifies one TCP connection to a member. Two responses
-// are attributed to the same member process only if they have the same epoch.
+// Two responses come from the same process only if they have the same [cluster.Conn].
 // Member and cluster IDs survive a restore, so only the connection
 // distinguishes a member from its own restored backup.
 //
 // A mismatch is reported only after a second round of reads has confirmed it.
-// Each member involved must return the same data again, in the same epoch,
+// Each member involved must return the same data again, on the same connection,
 // after the last response of the first round. This shows that the members were
 // running at the same time, so the mismatch is not between the state before a
 // restore and the state after it.

@@ -325,7 +325,7 @@ func TestCompareAtIndex_RequiresUnchangedSkew(t *testing.T) {
 				if id == 3 {
 					at.Revision += skewChange
 				}
-				revisions[id] = cluster.EpochRevision{Epoch: at.Epoch, Revision: at.Revision + 5}
+				revisions[id] = cluster.ConnRevision{Conn: at.Conn, Revision: at.Revision + 5}
 			}
 		}
 	}
@@ -358,10 +358,10 @@ func TestCompareAtIndex_RequiresUnchangedSkew(t *testing.T) {
 			revisions := cluster.RevisionsAtIndex{}
 			for i, m := range f.members {
 				f.setRecords(i, newRecord("b", "", 4))
-				revisions[m.ID] = cluster.EpochRevision{Epoch: m.Epoch(), Revision: 10}
+				revisions[m.ID] = cluster.ConnRevision{Conn: m.Conn(), Revision: 10}
 			}
 			f.cluster.Members[2].Update(func(m *membertest.Member) { m.Revision = 11 })
-			revisions[3] = cluster.EpochRevision{Epoch: f.members[2].Epoch(), Revision: 11}
+			revisions[3] = cluster.ConnRevision{Conn: f.members[2].Conn(), Revision: 11}
 			f.setRecords(2, newRecord("a", "x", 11), newRecord("b", "", 4))
 			if tc.isSecondMemberDown {
 				f.cluster.Members[1].Update(func(m *membertest.Member) {

@@ -56,8 +56,7 @@ var reasonMessages = map[Reason]string{
 	Timeout.Reason():          "the request timed out",
 	ResourceExhausted.Reason(): fmt.Sprintf("the response was larger than %d MiB, or the member is overloaded",
 		cluster.MaxResponseBytes>>20),
-	EpochChanged.Reason(): "the connection to the member was interrupted",
-	IDMismatch.Reason():   "the response came from a different member or cluster than expected",
+	ConnChanged.Reason(): "the connection to the member was interrupted",
 	InvalidResponse.Reason(): "the member returned an invalid response; either a stored record is corrupt, " +
 		"or the server at its address is not etcd",
 	BackingOff.Reason():   "Parallax is backing off because the member recently responded slowly",

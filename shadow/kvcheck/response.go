@@ -2,6 +2,7 @@ package kvcheck
 
 import (
 	"bytes"
+	"errors"
 	"slices"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -47,11 +48,9 @@ const (
 	// ResourceExhausted means that the response exceeded the size limit, or that
 	// the member is overloaded.
 	ResourceExhausted
-	// EpochChanged means that the connection to the member was replaced during
+	// ConnChanged means that the connection to the member was replaced during
 	// the request.
-	EpochChanged
-	// IDMismatch means that the response had an unexpected cluster or member ID.
-	IDMismatch
+	ConnChanged
 	// InvalidResponse means that no etcd server could have produced the response,
 	// even with a corrupt store, or that its ambiguous keys prevent a comparison.
 	// See [Response.AmbiguousKeys].
@@ -83,8 +82,7 @@ var reasonByStatus = [...]Reason{
 	Unreachable:       "unreachable",
 	Timeout:           "timeout",
 	ResourceExhausted: "resource_exhausted",
-	EpochChanged:      "connection_changed",
-	IDMismatch:        "id_mismatch",
+	ConnChanged:       "connection_changed",
 	InvalidResponse:   "invalid_response",
 	BackingOff:        "backing_off",
 	RateLimited:       "rate_limited",
@@ -100,9 +98,8 @@ func (s ReadStatus) Reason() Reason { return reasonByStatus[s] }
 // A Response is the outcome of reading a [Range] from one member.
 type Response struct {
 	MemberID quorum.MemberID
-	// Epoch identifies the connection that carried the response. It is 0 if
-	// there was no connection.
-	Epoch  uint64
+	// Conn carried the response. It is nil if there was no connection.
+	Conn   *cluster.Conn
 	Status ReadStatus
 	// KVs holds the records in ascending key order. It is set only if Status is
 	// OK.
@@ -129,10 +126,8 @@ func (resp *Response) setRecords(body *pb.RangeResponse, r Range) {
 // classifyResponse returns the ReadStatus for the outcome of an RPC.
 func classifyResponse[T any](resp cluster.Response[T]) ReadStatus {
 	switch {
-	case resp.EpochChanged:
-		return EpochChanged
-	case resp.Err == nil && resp.IDMismatch:
-		return IDMismatch
+	case errors.Is(resp.Err, cluster.ErrConnEnded):
+		return ConnChanged
 	case resp.Err == nil:
 		return OK
 	}

@@ -46,9 +46,7 @@ func TestClassifyResponse(t *testing.T) {
 		want ReadStatus
 	}{
 		{rpcResult{}, OK},
-		{rpcResult{EpochChanged: true}, EpochChanged},
-		{rpcResult{EpochChanged: true, Err: membertest.ErrFutureRev}, EpochChanged},
-		{rpcResult{IDMismatch: true}, IDMismatch},
+		{rpcResult{Err: cluster.ErrConnEnded}, ConnChanged},
 		{rpcResult{Err: membertest.ErrFutureRev}, FutureRevision},
 		{rpcResult{Err: membertest.ErrCompacted}, Compacted},
 		{failure(codes.OutOfRange, "something else"), ServerError},
@@ -124,7 +122,7 @@ func TestCompareResponses_ReportsCorruptKeyAsMissing(t *testing.T) {
 	} {
 		var responses []Response
 		for i, keys := range [][]string{healthyKeys, tc.returnedKeys} {
-			resp := Response{MemberID: quorum.MemberID(i + 1), Epoch: 1}
+			resp := Response{MemberID: quorum.MemberID(i + 1), Conn: new(cluster.Conn)}
 			resp.KVs, resp.AmbiguousKeys = normalizeKVs(rangeAToD, KVsFromProto(recordsWithKeys(keys...)))
 			responses = append(responses, resp)
 		}
@@ -160,7 +158,7 @@ func FuzzCompareResponses(f *testing.F) {
 			if proto.Unmarshal(encoded, &body) != nil {
 				return // gRPC would reject this response.
 			}
-			resp := Response{MemberID: quorum.MemberID(i + 1), Epoch: 1, Status: InvalidResponse}
+			resp := Response{MemberID: quorum.MemberID(i + 1), Conn: new(cluster.Conn), Status: InvalidResponse}
 			if isValidResponse(&body, r, limit) {
 				resp.Status = OK
 				resp.KVs, resp.AmbiguousKeys = normalizeKVs(r, KVsFromProto(body.GetKvs()))

@@ -12,7 +12,7 @@ import (
 //
 // first holds the responses from which d was derived. latest holds responses
 // from the same members, each read at its own current revision. d counts as
-// revision skew if, in latest and in the same connection epochs, the same
+// revision skew if, in latest and on the same connections, the same
 // groups of members differ only in the key's create and mod revisions.
 func AsRevisionSkew(d verify.Finding, first, latest []Response) (verify.Finding, bool) {
 	if d.DiffersOnlyInRevisions() {
@@ -24,7 +24,7 @@ func AsRevisionSkew(d verify.Finding, first, latest []Response) (verify.Finding,
 		for _, id := range g.Members {
 			original, _ := findResponse(first, id)
 			resp, found := findResponse(latest, id)
-			if !found || resp.Status != OK || resp.Epoch != original.Epoch {
+			if !found || resp.Status != OK || resp.Conn != original.Conn {
 				return d, false
 			}
 			responses = append(responses, resp)

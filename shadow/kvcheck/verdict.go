@@ -74,11 +74,11 @@ func resultWithoutMismatch(all, successful []Response) Result {
 }
 
 // SuccessfulResponses returns the responses that can be compared, which are the
-// ones with the status OK and a connection epoch.
+// ones with the status OK and a connection.
 func SuccessfulResponses(responses []Response) []Response {
 	var successful []Response
 	for _, resp := range responses {
-		if resp.Status == OK && resp.Epoch != 0 {
+		if resp.Status == OK && resp.Conn != nil {
 			successful = append(successful, resp)
 		}
 	}
@@ -86,8 +86,8 @@ func SuccessfulResponses(responses []Response) []Response {
 }
 
 // confirmedResponses returns the responses from the first round whose member
-// returned the same record for key in the second round, in the same connection
-// epoch. If any response is not confirmed, it also returns the reason for the
+// returned the same record for key in the second round, on the same connection.
+// If any response is not confirmed, it also returns the reason for the
 // last such response.
 func confirmedResponses(first, second []Response, key []byte) ([]Response, Reason) {
 	var confirmed []Response
@@ -99,8 +99,8 @@ func confirmedResponses(first, second []Response, key []byte) ([]Response, Reaso
 			reason = NotConfirmed
 		case reread.Status != OK:
 			reason = reread.Status.Reason()
-		case reread.Epoch != resp.Epoch:
-			reason = EpochChanged.Reason()
+		case reread.Conn != resp.Conn:
+			reason = ConnChanged.Reason()
 		case verify.DifferingFields(findKV(resp.KVs, key), findKV(reread.KVs, key)) != 0:
 			reason = ChangedOnReread
 		default:

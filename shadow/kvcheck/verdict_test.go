@@ -9,6 +9,7 @@ import (
 
 	"github.com/cockroachdb/datadriven"
 
+	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -17,7 +18,7 @@ import (
 // Each scenario lists the members' responses in up to three rounds of reads:
 //
 //	compare key=a [end=c] rev=7 [voters=A,B,C]
-//	A@1 a=red/3,7,2,0      member A in epoch 1 returns a record, written as
+//	A@1 a=red/3,7,2,0      member A on connection 1 returns a record, written as
 //	                       key=value/create,mod,version[,lease]
 //	B@1 -                  member B does not have the key
 //	C@1 future_revision    the read from member C fails with this status
@@ -84,19 +85,22 @@ func parseScenario(t *testing.T, d *datadriven.TestData) verdictScenario {
 	return s
 }
 
-// parseMemberAndEpoch parses a word such as "A@1".
-func parseMemberAndEpoch(t *testing.T, word string) (memberID quorum.MemberID, epoch uint64) {
-	name, epochText, ok := strings.Cut(word, "@")
-	epoch, err := strconv.ParseUint(epochText, 10, 64)
+// conns provides the numbered connections of the scenarios. Number 0 is none.
+var conns = []*cluster.Conn{nil, {}, {}, {}, {}}
+
+// parseMemberAndConn parses a word such as "A@1".
+func parseMemberAndConn(t *testing.T, word string) (memberID quorum.MemberID, conn *cluster.Conn) {
+	name, number, ok := strings.Cut(word, "@")
+	i, err := strconv.ParseUint(number, 10, 64)
 	if !ok || err != nil || len(name) != 1 {
-		t.Fatalf("got %q, want MEMBER@EPOCH", word)
+		t.Fatalf("got %q, want MEMBER@CONNECTION", word)
 	}
-	return quorum.MemberID(name[0] - 'A' + 1), epoch
+	return quorum.MemberID(name[0] - 'A' + 1), conns[i]
 }
 
 func parseResponse(t *testing.T, words []string) Response {
 	var resp Response
-	resp.MemberID, resp.Epoch = parseMemberAndEpoch(t, words[0])
+	resp.MemberID, resp.Conn = parseMemberAndConn(t, words[0])
 	if i := slices.Index(reasonByStatus[:], Reason(words[1])); i > 0 {
 		resp.Status = ReadStatus(i)
 		return resp
@@ -140,7 +144,7 @@ func formatResult(res Result, voterIDs []quorum.MemberID) string {
 		for _, g := range d.Groups {
 			fmt.Fprintf(&b, "  %s: %s\n", formatMemberIDs(g.Members), formatKV(g.KV))
 		}
-		if minority := verify.Attribute(d, voterIDs).Minority(); len(minority) > 0 {
+		if minority := verify.Attribute(d, voterIDs); len(minority) > 0 {
 			fmt.Fprintf(&b, "  minority: %s\n", formatMemberIDs(minority))
 		} else {
 			b.WriteString("  no majority\n")

@@ -82,7 +82,6 @@ func (m *Monitor) updateAlarms(view *cluster.View) {
 		if previous[a] {
 			continue
 		}
-		m.cfg.Metrics.setAlarm(a, true)
 		m.alarmLogger(a).Warn("etcd raised an alarm", "hint", "see 'parallax runbook alarm'")
 		if m.cfg.OnAlarm != nil {
 			m.cfg.OnAlarm(a.alarmType)
@@ -90,7 +89,6 @@ func (m *Monitor) updateAlarms(view *cluster.View) {
 	}
 	for a := range previous {
 		if !current[a] {
-			m.cfg.Metrics.setAlarm(a, false)
 			m.alarmLogger(a).Info("etcd alarm was cleared")
 		}
 	}

@@ -25,8 +25,8 @@ type RuleCoverage struct {
 	// Unsupported is set if the member's etcd version lacks the request.
 	Unsupported bool
 
-	err   error
-	epoch uint64 // the member's connection at the time
+	err  error
+	conn *cluster.Conn // the member's connection at the time
 }
 
 type coverageKey struct {
@@ -50,7 +50,7 @@ func (m *Monitor) Coverage() []RuleCoverage {
 // current connection. m.mu must be held.
 func (m *Monitor) hasFailed(rule verify.Rule, member *cluster.Member) bool {
 	c := m.coverage[coverageKey{rule, member.ID}]
-	return c.err != nil && !errors.Is(c.err, errUnreachable) && c.epoch == member.Epoch()
+	return c.err != nil && !errors.Is(c.err, errUnreachable) && c.conn == member.Conn()
 }
 
 // recordOutcome updates the coverage after a request that the rule depends on,
@@ -59,7 +59,7 @@ func (m *Monitor) recordOutcome(rule verify.Rule, member *cluster.Member, err er
 	if errors.Is(err, errNoResult) {
 		return
 	}
-	c := RuleCoverage{Rule: rule, MemberID: member.ID, err: err, epoch: member.Epoch()}
+	c := RuleCoverage{Rule: rule, MemberID: member.ID, err: err, conn: member.Conn()}
 	rejection := describeRejection(err)
 	switch {
 	case err == nil:
@@ -85,7 +85,6 @@ func (m *Monitor) recordOutcome(rule verify.Rule, member *cluster.Member, err er
 		logger.Warn("skipping a consistency check on one member")
 	}
 	m.coverage[key] = c
-	m.cfg.Metrics.setCoverage(rule, member.ID, err == nil)
 }
 
 // describeRejection describes an error that a retry would most likely return

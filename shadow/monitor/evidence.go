@@ -49,7 +49,7 @@ func (e *evidence) addStatus(s StatusSample, requestedAt, now time.Time) *ledger
 	l := e.ledgers[s.MemberID]
 	if l != nil && requestedAt.Before(l.updatedAt) {
 		// Overlapping requests may be served in either order, and give no bound.
-		if s.Epoch != l.latest.Epoch {
+		if s.Conn != l.latest.Conn {
 			return nil
 		}
 		return l

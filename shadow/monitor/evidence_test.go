@@ -6,20 +6,25 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
+
+// conns provides distinct connections, which can only be compared.
+var conns [3]cluster.Conn
 
 // parseStatus parses "A1 10 21/20": member A on its first connection is at
 // revision 10, commit index 21 and applied index 20. It also returns what follows.
 func parseStatus(t *testing.T, text string) (s StatusSample, rest []string) {
 	t.Helper()
 	var name rune
-	_, err := fmt.Sscanf(text, "%c%d %d %d/%d", &name, &s.Epoch, &s.Revision, &s.RaftIndex, &s.AppliedIndex)
+	var conn int
+	_, err := fmt.Sscanf(text, "%c%d %d %d/%d", &name, &conn, &s.Revision, &s.RaftIndex, &s.AppliedIndex)
 	if err != nil {
 		t.Fatalf("parsing %q: %v", text, err)
 	}
-	s.MemberID = quorum.MemberID(name - 'A' + 1)
+	s.MemberID, s.Conn = quorum.MemberID(name-'A'+1), &conns[conn]
 	return s, strings.Fields(text)[3:]
 }
 
@@ -116,7 +121,7 @@ func TestEvidence_Lists(t *testing.T) {
 			if !r.lists[tt.rule].isInDoubt() {
 				t.Error("lists that never agreed are not in doubt")
 			}
-			r.observe(StatusSample{MemberID: 2, Epoch: 2, Revision: 1})
+			r.observe(StatusSample{MemberID: 2, Conn: new(cluster.Conn), Revision: 1})
 			if r.lists[tt.rule].isInDoubt() {
 				t.Error("a mismatch outlived its connection")
 			}

@@ -9,7 +9,6 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
@@ -44,7 +43,7 @@ func FuzzStatus(f *testing.F) {
 		for _, sameOrder := range []bool{true, false} {
 			r := newRecorder()
 			record := func(memberID quorum.MemberID, resp *pb.StatusResponse) {
-				sample := newStatusSample(cluster.Response[*pb.StatusResponse]{Body: resp, Epoch: 1})
+				sample := newStatusSample(&conns[1], resp)
 				sample.MemberID = memberID
 				r.observe(sample)
 			}

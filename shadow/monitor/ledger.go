@@ -7,6 +7,7 @@ import (
 	"sort"
 	"time"
 
+	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -14,7 +15,7 @@ import (
 // A StatusSample holds the fields of one Status response that the rules use.
 type StatusSample struct {
 	MemberID     quorum.MemberID
-	Epoch        uint64 // identifies the connection on which the response arrived
+	Conn         *cluster.Conn // the connection on which the response arrived
 	Revision     int64
 	RaftIndex    uint64 // the member's commit index
 	AppliedIndex uint64
@@ -25,7 +26,7 @@ type StatusSample struct {
 // isValid reports whether s could have come from etcd. The upper limit keeps
 // sums of revisions and indexes from overflowing.
 func (s StatusSample) isValid() bool {
-	return s.Epoch != 0 && s.Revision > 0 && max(uint64(s.Revision), s.RaftIndex, s.AppliedIndex) < 1<<62
+	return s.Conn != nil && s.Revision > 0 && max(uint64(s.Revision), s.RaftIndex, s.AppliedIndex) < 1<<62
 }
 
 // A ledger holds what one etcd process has revealed about its revision after
@@ -62,7 +63,7 @@ const maxBounds = 512
 // l unchanged, if applying log entries cannot have led to s.
 func (l *ledger) add(s StatusSample, now time.Time) bool {
 	previous := l.latest
-	if s.Epoch != previous.Epoch || s.Revision < previous.Revision ||
+	if s.Conn != previous.Conn || s.Revision < previous.Revision ||
 		s.RaftIndex < previous.RaftIndex || s.AppliedIndex < previous.AppliedIndex {
 		return false
 	}

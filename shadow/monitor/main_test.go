@@ -43,15 +43,17 @@ func newHarness(t *testing.T, updates ...func(*membertest.Member)) *harness {
 	for _, update := range updates {
 		h.Members[2].Update(update)
 	}
-	tracker := cluster.NewTracker(cluster.Config{Endpoints: h.Endpoints(), ProbeInterval: 50 * time.Millisecond})
+	tracker := cluster.NewTracker(cluster.Config{
+		Endpoints: h.Endpoints(), ProbeInterval: 50 * time.Millisecond, Metrics: cluster.NewMetrics(h.registry),
+	})
 	h.Monitor = New(Config{
 		Members:        tracker,
 		OnFinding:      func(f verify.Finding) { h.findings = append(h.findings, f.Judge(tracker.View().VoterIDs)) },
 		OnAlarm:        func(alarmType string) { h.raisedAlarms = append(h.raisedAlarms, alarmType) },
-		Metrics:        NewMetrics(h.registry),
 		Logger:         h.log.Logger(),
 		RequestTimeout: time.Minute,
 	})
+	h.registry.MustRegister(h.Monitor)
 
 	var wg sync.WaitGroup
 	wg.Go(func() { _ = tracker.Run(t.Context()) })
@@ -59,7 +61,7 @@ func newHarness(t *testing.T, updates ...func(*membertest.Member)) *harness {
 	for id := range quorum.MemberID(3) {
 		testkit.Eventually(t, "a probe of each member", func() bool {
 			member := tracker.View().Member(id + 1)
-			return member != nil && member.LastProbe().Reachable
+			return member != nil && member.IsConnected()
 		})
 	}
 	return h
@@ -109,5 +111,5 @@ func (h *harness) sumMetric(name string, labelValues ...string) float64 {
 // numRequests returns the number of requests that the Monitor has sent with the
 // given metric label values.
 func (h *harness) numRequests(labelValues ...string) float64 {
-	return h.sumMetric("parallax_monitor_member_requests_total", labelValues...)
+	return h.sumMetric("parallax_member_requests_total", labelValues...)
 }

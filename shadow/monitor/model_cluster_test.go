@@ -3,6 +3,7 @@ package monitor
 import (
 	"slices"
 
+	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
@@ -10,7 +11,7 @@ import (
 // entries, persists its state with a delay, and can crash and restart.
 type replica struct {
 	id        quorum.MemberID
-	epoch     uint64 // incremented at each start
+	conn      *cluster.Conn // replaced at each start
 	isLearner bool
 	isRunning bool
 
@@ -102,7 +103,7 @@ func (c *modelCluster) commitEntry(e logEntry) {
 
 func (c *modelCluster) startReplica(r *replica) {
 	r.isRunning = true
-	r.epoch++
+	r.conn = new(cluster.Conn)
 	r.store = r.disk.store.clone()
 	r.membership = r.disk.membership
 

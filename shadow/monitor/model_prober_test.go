@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -14,7 +15,7 @@ import (
 // pending request, which fails if the replica stops.
 type pendingRequest struct {
 	steps []requestStep
-	epoch uint64
+	conn  *cluster.Conn
 }
 
 // A requestStep performs one atomic part of a request. It returns false if it
@@ -76,7 +77,7 @@ type statusCall struct {
 }
 
 func (p *prober) startRequest(r *replica, steps ...requestStep) {
-	r.request = &pendingRequest{steps: steps, epoch: r.epoch}
+	r.request = &pendingRequest{steps: steps, conn: r.conn}
 }
 
 // advanceRequest runs the next step of the replica's pending request, if any.
@@ -85,7 +86,7 @@ func (p *prober) advanceRequest(r *replica) {
 	if request == nil {
 		return
 	}
-	if !r.isRunning || r.epoch != request.epoch {
+	if !r.isRunning || r.conn != request.conn {
 		r.request = nil
 		return
 	}
@@ -203,7 +204,7 @@ func (p *prober) startLinearizableRead(r *replica) {
 		if r.appliedIndex < readIndex {
 			return false
 		}
-		if l := p.ledgers[r.id]; l != nil && l.latest.Epoch == r.epoch {
+		if l := p.ledgers[r.id]; l != nil && l.latest.Conn == r.conn {
 			l.trust(p.now())
 		}
 		return true
@@ -236,6 +237,6 @@ func (r *replica) rangeAt(revision int64) kvcheck.Response {
 		return kvcheck.Response{MemberID: r.id, Status: kvcheck.Unreachable}
 	}
 	resp := r.store.rangeAt(revision)
-	resp.MemberID, resp.Epoch = r.id, r.epoch
+	resp.MemberID, resp.Conn = r.id, r.conn
 	return resp
 }

@@ -28,7 +28,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/cluster"
@@ -43,8 +42,6 @@ type Config struct {
 	OnFinding func(verify.Finding)
 	// OnAlarm, if not nil, is called when etcd raises "CORRUPT" or "NOSPACE".
 	OnAlarm func(alarmType string)
-	// Metrics holds the collectors to update. If nil, none are exported.
-	Metrics *Metrics
 	// Logger receives alarms and rejected requests. If nil, nothing is logged.
 	Logger *slog.Logger
 	// Guard, if not nil, recovers from panics and can pause all requests.
@@ -90,9 +87,6 @@ const (
 
 // New returns a Monitor. It does no I/O.
 func New(cfg Config) *Monitor {
-	if cfg.Metrics == nil {
-		cfg.Metrics = NewMetrics(prometheus.NewRegistry())
-	}
 	cfg.Logger = cmp.Or(cfg.Logger, slog.New(slog.DiscardHandler))
 	cfg.PollInterval = cmp.Or(cfg.PollInterval, time.Second)
 	cfg.ListInterval = cmp.Or(cfg.ListInterval, 10*time.Second)
@@ -156,12 +150,9 @@ func (m *Monitor) recordProbes(ctx context.Context) {
 	}
 	const queueSize = 64
 	probes := make(chan probe, queueSize)
-	m.cfg.Members.OnStatus(func(resp cluster.Response[*pb.StatusResponse], requestedAt time.Time) {
-		if resp.EpochChanged {
-			return
-		}
+	m.cfg.Members.OnStatus(func(conn *cluster.Conn, resp *pb.StatusResponse, requestedAt time.Time) {
 		select {
-		case probes <- probe{newStatusSample(resp), requestedAt}:
+		case probes <- probe{newStatusSample(conn, resp), requestedAt}:
 		default:
 		}
 	})
@@ -170,7 +161,7 @@ func (m *Monitor) recordProbes(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		case p := <-probes:
-			if m.cfg.Members.View().HasEpoch(p.sample.MemberID, p.sample.Epoch) {
+			if m.cfg.Members.View().HasConn(p.sample.MemberID, p.sample.Conn) {
 				m.cfg.Guard.RunWithRecover(func() { m.recordStatus(p.sample, p.requestedAt) })
 			}
 		}
@@ -201,7 +192,7 @@ func (m *Monitor) poll(ctx context.Context) {
 	if len(view.Members) == 0 || m.cfg.Guard.IsPaused() {
 		return
 	}
-	m.cfg.Metrics.polls.Inc()
+
 	m.checkRevisions(ctx, view)
 	m.updateAlarms(view)
 	if m.hasNewLedger.Swap(false) {
@@ -218,13 +209,12 @@ func (m *Monitor) poll(ctx context.Context) {
 // coverage of removed members. m.mu must be held.
 func (m *Monitor) prune(view *cluster.View) {
 	for id, l := range m.evidence.ledgers {
-		if !view.HasEpoch(id, l.latest.Epoch) {
+		if !view.HasConn(id, l.latest.Conn) {
 			m.evidence.forget(id)
 		}
 	}
 	for key := range m.coverage {
 		if view.Member(key.memberID) == nil {
-			m.cfg.Metrics.deleteMemberSeries(key.memberID)
 			delete(m.coverage, key)
 		}
 	}
@@ -238,7 +228,7 @@ func (m *Monitor) awaitsListing(view *cluster.View, rule verify.Rule) bool {
 			return false
 		}
 		l := m.evidence.ledgers[member.ID]
-		return m.evidence.lists[rule].latest[l] == nil || l.latest.Epoch != member.Epoch()
+		return m.evidence.lists[rule].latest[l] == nil || l.latest.Conn != member.Conn()
 	})
 }
 
@@ -254,7 +244,7 @@ func (m *Monitor) awaitsRevision(view *cluster.View) bool {
 // isRespondingVoter reports whether member is a connected voter whose latest
 // Status request has not failed. m.mu must be held.
 func (m *Monitor) isRespondingVoter(member *cluster.Member) bool {
-	return !member.IsLearner && member.ConnectedFor() != 0 && !m.hasFailed(verify.RuleRevision, member)
+	return !member.IsLearner && member.IsConnected() && !m.hasFailed(verify.RuleRevision, member)
 }
 
 // IsSettled reports whether the monitor has read the revision and the lists of

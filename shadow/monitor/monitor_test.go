@@ -73,9 +73,9 @@ func applyWrite(m *membertest.Member) {
 
 func TestMonitor_LagIsInconclusiveAndHasBoundedCost(t *testing.T) {
 	h := newHarness(t, func(m *membertest.Member) { m.Revision, m.AppliedIndex, m.Leases = 95, 990, nil })
-	h.pollOnce()
+	h.checkRevisions(t.Context(), h.cfg.Members.View())
 	// Besides the bursts, there is one Status request and one linearizable read.
-	if n := h.numRequests("revision", "1"); n > 26 {
+	if n := h.numRequests("1"); n > 26 {
 		t.Errorf("the revision check sent %v requests to one member, want at most 26", n)
 	}
 	h.pollUntil("two unverified pairs", func() bool { return len(h.Summary().UnverifiedPairs) == 2 })
@@ -192,7 +192,9 @@ func TestMonitor_OnlyForgetsRemovedMembersWhilePaused(t *testing.T) {
 	h.cfg.Guard = guard.New(nil, nil)
 	h.cfg.Guard.SetPaused(true)
 	h.Members[2].Update(func(m *membertest.Member) { m.Removed = true })
-	h.pollUntil("the member's metrics to be deleted", func() bool { return h.numRequests("3") == 0 })
+	h.pollUntil("the member's metrics to be deleted", func() bool {
+		return h.sumMetric("parallax_monitor_member_covered", "3") == 0
+	})
 	h.RevisionsAtIndex(t.Context(), h.cfg.Members.View().Members)
 	if n := h.numRequests("1") - before; n != 0 {
 		t.Errorf("got %v requests while paused, want 0", n)
@@ -247,7 +249,7 @@ func TestRun_PollsWhenProbesRevealGap(t *testing.T) {
 	wg.Go(func() { _ = h.Run(t.Context()) })
 	t.Cleanup(wg.Wait)
 	testkit.Eventually(t, "the triggered poll", func() bool {
-		return h.sumMetric("parallax_monitor_checks_total", "revision") >= 2
+		return len(h.trigger) == 0 && h.IsSettled()
 	})
 
 	h.Members[0].Update(applyWrite)

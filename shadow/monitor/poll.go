@@ -40,14 +40,12 @@ const (
 // checkRevisions samples the members until they are seen to agree or to differ.
 func (m *Monitor) checkRevisions(ctx context.Context, view *cluster.View) {
 	var gaps map[pair]verify.Finding
-	startedAt, areEqual := time.Now(), false
+	startedAt := time.Now()
 	m.sampleUntil(ctx, view.Members, func(ledgers []*ledger) bool {
 		gaps = maps.Clone(m.evidence.gaps)
-		areEqual = len(ledgers) > 1 && unmatchedPairs(ledgers, startedAt) == nil
-		return areEqual || len(gaps) > 0 || len(ledgers) < 2
+		return len(gaps) > 0 || unmatchedPairs(ledgers, startedAt) == nil
 	})
 	if len(gaps) == 0 {
-		m.conclude(verify.RuleRevision, nil, areEqual)
 		return
 	}
 
@@ -60,7 +58,7 @@ func (m *Monitor) checkRevisions(ctx context.Context, view *cluster.View) {
 		return numGrouped == len(ledgers)
 	})
 	confirmGaps(gaps, responded)
-	m.conclude(verify.RuleRevision, mergeGaps(gaps, groups, view.VoterIDs), false)
+	m.report(mergeGaps(gaps, groups, view.VoterIDs))
 	m.withLock(func() {
 		for p := range gaps {
 			delete(m.evidence.gaps, p)
@@ -101,10 +99,10 @@ func (m *Monitor) RevisionsAtIndex(ctx context.Context, members []*cluster.Membe
 		found := cluster.RevisionsAtIndex{}
 		for _, g := range groups {
 			for _, id := range g.Members {
-				found[id] = cluster.EpochRevision{Epoch: m.evidence.ledgers[id].latest.Epoch, Revision: g.Revision}
+				found[id] = cluster.ConnRevision{Conn: m.evidence.ledgers[id].latest.Conn, Revision: g.Revision}
 			}
 		}
-		isMissingVoter := func(member *cluster.Member) bool { return !member.IsLearner && found[member.ID].Epoch == 0 }
+		isMissingVoter := func(member *cluster.Member) bool { return !member.IsLearner && found[member.ID].Conn == nil }
 		if !slices.ContainsFunc(members, isMissingVoter) {
 			result = found
 		}
@@ -121,7 +119,7 @@ func (m *Monitor) sampleUntil(ctx context.Context, members []*cluster.Member, do
 	var responsive []*cluster.Member
 	m.forEach(ctx, members, func(member *cluster.Member) {
 		requestedAt := time.Now()
-		_, l := m.fetchStatus(ctx, member, verify.RuleRevision)
+		_, l := m.fetchStatus(ctx, member)
 		if l == nil {
 			return
 		}
@@ -145,7 +143,7 @@ func (m *Monitor) sampleUntil(ctx context.Context, members []*cluster.Member, do
 	for n := 0; !isDone() && n < maxBursts && time.Now().Before(deadline); n++ {
 		m.forEach(ctx, responsive, func(member *cluster.Member) {
 			for range burstSize {
-				if _, l := m.fetchStatus(ctx, member, verify.RuleRevision); l == nil {
+				if _, l := m.fetchStatus(ctx, member); l == nil {
 					return
 				}
 			}
@@ -187,7 +185,7 @@ func (m *Monitor) checkLists(ctx context.Context, view *cluster.View, rule verif
 		voters = responsive
 		m.withLock(func() { findings, hasUnproved = m.evidence.lists[rule].findings(sources) })
 	}
-	m.conclude(rule, findings, len(sources) > 1 && !hasUnproved)
+	m.report(findings)
 
 	interval := m.cfg.ListInterval
 	if hasUnproved || len(findings) > 0 || len(sources) < numVoters {
@@ -218,15 +216,8 @@ func (m *Monitor) stretch(rule verify.Rule, interval time.Duration) time.Duratio
 	return stretched
 }
 
-// conclude reports the findings of a round, and counts its verdict.
-func (m *Monitor) conclude(rule verify.Rule, findings []verify.Finding, areEqual bool) {
-	verdict := verify.Inconclusive
-	if areEqual {
-		verdict = verify.Consistent
-	}
+func (m *Monitor) report(findings []verify.Finding) {
 	for _, f := range findings {
 		m.cfg.OnFinding(f)
-		verdict = verify.Divergent
 	}
-	m.cfg.Metrics.observeRound(rule, verdict)
 }

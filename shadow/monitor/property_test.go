@@ -197,7 +197,7 @@ func (p *prober) assertHealthyMembersAgree(t *rapid.T) {
 func (r *replica) status() StatusSample {
 	return StatusSample{
 		MemberID:     r.id,
-		Epoch:        r.epoch,
+		Conn:         r.conn,
 		LeaderID:     1,
 		IsLearner:    r.isLearner,
 		Revision:     r.store.revision,

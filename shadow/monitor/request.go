@@ -61,10 +61,9 @@ func (m *Monitor) forEach(ctx context.Context, members []*cluster.Member, f func
 // is paused or stopping, or it is unknown which process responded.
 var errNoResult = errors.New("the request has no result")
 
-// send calls rpc, which is a method of member, and counts it under rule.
+// send calls rpc, which is a method of a member.
 func send[T any](
-	ctx context.Context, m *Monitor, member *cluster.Member, rule verify.Rule, timeout time.Duration,
-	rpc func(context.Context) cluster.Response[T],
+	ctx context.Context, m *Monitor, timeout time.Duration, rpc func(context.Context) cluster.Response[T],
 ) cluster.Response[T] {
 	if m.cfg.Guard.IsPaused() || ctx.Err() != nil {
 		return cluster.Response[T]{Err: errNoResult}
@@ -72,35 +71,33 @@ func send[T any](
 	rpcCtx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	resp := rpc(rpcCtx)
-	m.cfg.Metrics.observeRequest(rule, member.ID, resp.Err, resp.Bytes)
-	if ctx.Err() != nil || resp.EpochChanged || resp.Err == nil && resp.IDMismatch {
+	if ctx.Err() != nil || errors.Is(resp.Err, cluster.ErrConnEnded) {
 		resp.Err = errNoResult
 	}
 	return resp
 }
 
-// fetchStatus requests and records the member's status on behalf of rule. The
-// ledger is nil if that fails.
-func (m *Monitor) fetchStatus(ctx context.Context, member *cluster.Member, rule verify.Rule) (StatusSample, *ledger) {
+// fetchStatus requests and records the member's status. The ledger is nil if that fails.
+func (m *Monitor) fetchStatus(ctx context.Context, member *cluster.Member) (StatusSample, *ledger) {
 	requestedAt := time.Now()
-	resp := send(ctx, m, member, rule, m.cfg.RequestTimeout, member.Status)
+	resp := send(ctx, m, m.cfg.RequestTimeout, member.Status)
 	m.recordOutcome(verify.RuleRevision, member, resp.Err)
 	if resp.Err != nil {
 		return StatusSample{}, nil
 	}
-	sample := newStatusSample(resp)
+	sample := newStatusSample(resp.Conn, resp.Body)
 	return sample, m.recordStatus(sample, requestedAt)
 }
 
-func newStatusSample(resp cluster.Response[*pb.StatusResponse]) StatusSample {
+func newStatusSample(conn *cluster.Conn, resp *pb.StatusResponse) StatusSample {
 	return StatusSample{
-		MemberID:     quorum.MemberID(resp.Body.GetHeader().GetMemberId()),
-		Epoch:        resp.Epoch,
-		Revision:     resp.Body.GetHeader().GetRevision(),
-		RaftIndex:    resp.Body.GetRaftIndex(),
-		AppliedIndex: resp.Body.GetRaftAppliedIndex(),
-		LeaderID:     quorum.MemberID(resp.Body.GetLeader()),
-		IsLearner:    resp.Body.GetIsLearner(),
+		MemberID:     quorum.MemberID(resp.GetHeader().GetMemberId()),
+		Conn:         conn,
+		Revision:     resp.GetHeader().GetRevision(),
+		RaftIndex:    resp.GetRaftIndex(),
+		AppliedIndex: resp.GetRaftAppliedIndex(),
+		LeaderID:     quorum.MemberID(resp.GetLeader()),
+		IsLearner:    resp.GetIsLearner(),
 	}
 }
 
@@ -115,11 +112,11 @@ func (m *Monitor) establishTrust(ctx context.Context, member *cluster.Member, l 
 	if skip || member.IsLearner {
 		return
 	}
-	resp := send(ctx, m, member, verify.RuleRevision, m.cfg.RequestTimeout, member.LinearizableRevision)
+	resp := send(ctx, m, m.cfg.RequestTimeout, member.LinearizableRevision)
 	m.withLock(func() {
 		l.retryTrustAt = time.Now().Add(retryInterval)
 		l.isReadRejected = describeRejection(resp.Err) != ""
-		if resp.Err == nil && resp.Epoch == l.latest.Epoch {
+		if resp.Err == nil && resp.Conn == l.latest.Conn {
 			l.trust(time.Now())
 		}
 	})
@@ -137,21 +134,21 @@ func (m *Monitor) readList(
 	}
 	defer release()
 
-	before, source := m.fetchStatus(ctx, voter, rule)
+	before, source := m.fetchStatus(ctx, voter)
 	for d := minCatchUpDelay; source != nil && before.AppliedIndex < minIndex && d <= maxCatchUpDelay; d *= 2 {
 		sleep(ctx, d)
-		before, source = m.fetchStatus(ctx, voter, rule)
+		before, source = m.fetchStatus(ctx, voter)
 	}
 	if source == nil {
 		return nil, StatusSample{}
 	}
 
 	l := &listing{source: source, requestedAt: time.Now()}
-	epoch, err := m.fetchList(ctx, voter, rule, l)
+	conn, err := m.fetchList(ctx, voter, rule, l)
 	m.recordOutcome(rule, voter, err)
 	lists, canPlace := m.evidence.lists[rule], false
 	m.withLock(func() {
-		if err == nil && epoch == before.Epoch && m.evidence.ledgers[voter.ID] == source {
+		if err == nil && conn == before.Conn && m.evidence.ledgers[voter.ID] == source {
 			lists.add(l)
 			canPlace = source.isTrusted
 		} else if describeRejection(err) != "" {
@@ -162,7 +159,7 @@ func (m *Monitor) readList(
 		return nil, StatusSample{}
 	}
 
-	after, sourceAfter := m.fetchStatus(ctx, voter, rule)
+	after, sourceAfter := m.fetchStatus(ctx, voter)
 	if sourceAfter != source {
 		return nil, StatusSample{}
 	}
@@ -173,17 +170,17 @@ func (m *Monitor) readList(
 // fetchList stores the voter's leases or member list in l.
 func (m *Monitor) fetchList(
 	ctx context.Context, voter *cluster.Member, rule verify.Rule, l *listing,
-) (epoch uint64, err error) {
+) (conn *cluster.Conn, err error) {
 	if rule == verify.RuleLease {
-		resp := send(ctx, m, voter, rule, leaseListTimeout, voter.LeaseLeases)
+		resp := send(ctx, m, leaseListTimeout, voter.LeaseLeases)
 		for _, lease := range resp.Body.GetLeases() {
 			l.ids = append(l.ids, uint64(lease.GetID()))
 		}
 		slices.Sort(l.ids)
-		return resp.Epoch, resp.Err
+		return resp.Conn, resp.Err
 	}
 
-	resp := send(ctx, m, voter, rule, m.cfg.RequestTimeout, voter.MemberList)
+	resp := send(ctx, m, m.cfg.RequestTimeout, voter.MemberList)
 	for _, entry := range resp.Body.GetMembers() {
 		l.ids = append(l.ids, entry.GetID())
 		l.members = append(l.members, MemberInfo{
@@ -195,5 +192,5 @@ func (m *Monitor) fetchList(
 	}
 	slices.Sort(l.ids)
 	slices.SortFunc(l.members, func(a, b MemberInfo) int { return cmp.Compare(a.ID, b.ID) })
-	return resp.Epoch, resp.Err
+	return resp.Conn, resp.Err
 }

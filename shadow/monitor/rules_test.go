@@ -1,6 +1,7 @@
 package monitor
 
 import (
+	"slices"
 	"testing"
 )
 
@@ -22,7 +23,7 @@ func TestEveryRule_RunsInFirstPoll(t *testing.T) {
 	h := newHarness(t)
 	h.pollOnce()
 	for _, info := range PeriodicRules {
-		if h.sumMetric("parallax_monitor_checks_total", string(info.Rule)) == 0 {
+		if !slices.ContainsFunc(h.Coverage(), func(c RuleCoverage) bool { return c.Rule == info.Rule }) {
 			t.Errorf("monitor.go: poll does not run a round of %s", info.Rule)
 		}
 	}

@@ -105,7 +105,7 @@ func (l *loop) dropIfObsolete(t *task) bool {
 // compareBatch returns an unconfirmed result for each task, or nil if the voters
 // cannot serve the batch.
 func (l *loop) compareBatch(ctx context.Context, voters []*cluster.Member, tasks []*task) []kvcheck.Result {
-	cannotBatch := func(m *cluster.Member) bool { return m.ConnectedFor() > 0 && !m.CanBatch() }
+	cannotBatch := func(m *cluster.Member) bool { return m.IsConnected() && !m.CanBatch() }
 	switch {
 	case len(slices.DeleteFunc(slices.Clone(voters), l.cfg.Members.CannotConnect)) < 2:
 		return slices.Repeat([]kvcheck.Result{{Reason: kvcheck.TooFewMembers}}, len(tasks))
@@ -189,12 +189,7 @@ func (l *loop) record(t *task, res kvcheck.Result, startedAt time.Time) {
 	if res.Verdict != verify.Consistent {
 		return
 	}
-	view := l.cfg.Members.View()
-	for _, resp := range res.Responses {
-		if m := view.Member(resp.MemberID); m != nil {
-			m.MarkVerified(startedAt)
-		}
-	}
+	l.cfg.OnVerified(res, startedAt)
 	if t.version != 0 {
 		l.cache.Add(t.cacheKey(), startedAt.Add(verifiedTTL))
 	}

@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/golang-lru/v2/simplelru"
+
+	"github.com/etcd-parallax/parallax/cluster"
 )
 
 const (
@@ -54,9 +56,9 @@ type loop struct {
 	retries   []retry // oldest first
 	recheckAt time.Time
 
-	// epochs identifies the members' connections. The remaining fields are reset
+	// conns holds the members' connections. The remaining fields are reset
 	// when it changes, because a member may have restarted.
-	epochs    []uint64
+	conns     []*cluster.Conn
 	batchSize int
 	// cache holds the time until which a version of a key is not sampled.
 	cache *simplelru.LRU[cacheKey, time.Time]
@@ -120,12 +122,8 @@ func (l *loop) waitForWork(ctx context.Context) {
 }
 
 func (l *loop) resetAfterReconnect() {
-	var epochs []uint64
-	for _, m := range l.cfg.Members.View().Members {
-		epochs = append(epochs, m.Epoch())
-	}
-	if !slices.Equal(epochs, l.epochs) {
-		l.epochs, l.batchSize = epochs, maxBatchKeys
+	if conns := l.cfg.Members.View().Conns(); !slices.Equal(conns, l.conns) {
+		l.conns, l.batchSize = conns, maxBatchKeys
 		l.cache.Purge()
 	}
 }

@@ -1,6 +1,6 @@
 // Package sampler compares the keys that clients use across the voting members.
 //
-// The proxy asks the [Sampler] which calls to capture, and puts them in one
+// The [Sampler] copies some of the calls that the proxy shows it into one
 // bounded queue. One loop decodes them, and reads their keys from each member in
 // a batch. A key that differs is then confirmed on its own. A key that could not
 // be compared is retried once, and then dropped and counted. Sampling is best
@@ -16,7 +16,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"golang.org/x/time/rate"
 
@@ -34,7 +33,7 @@ type Call struct {
 	Method    string
 	Request   []byte
 	Responses [][]byte
-	// Code is the gRPC status code, or -1 if the stream was reset.
+	// Code is the gRPC status code, or -1 if it is not known.
 	Code int
 }
 
@@ -46,6 +45,8 @@ type Config struct {
 	Incident *incident.Tracker
 	Monitor  *monitor.Monitor
 	Metrics  *Metrics
+	// OnVerified receives each comparison in which all voters agreed.
+	OnVerified func(res kvcheck.Result, requestedAt time.Time)
 }
 
 // A Sampler selects client calls and compares their keys. Its methods are safe
@@ -56,6 +57,8 @@ type Sampler struct {
 	limiters    atomic.Pointer[map[Trigger]*rate.Limiter]
 	queue       chan sample
 	queuedBytes atomic.Int64
+	// reservedBytes is the memory of the captures that are not queued yet.
+	reservedBytes atomic.Int64
 	// isBehind is set if the latest sample had waited longer than maxQueueDelay.
 	isBehind atomic.Bool
 }
@@ -74,11 +77,6 @@ const (
 
 	// maxQueueDelay is the wait in the queue beyond which nothing is captured.
 	maxQueueDelay = 2 * time.Second
-
-	// A prefix of a message is enough, because keys are encoded before values.
-	captureBytes          = 64 << 10
-	txnCaptureBytes       = 512 << 10
-	singleKeyCaptureBytes = 4 << 10
 
 	// bytesPerCapture is the number of captured bytes that count as another call.
 	bytesPerCapture = 8 << 10
@@ -140,51 +138,6 @@ func (s *Sampler) admit(trigger Trigger) bool {
 	}
 	s.cfg.Metrics.countCalls(trigger, decision, 1)
 	return decision == sampled
-}
-
-// RequestCaptureLimit decides whether to capture a call of the given gRPC
-// method. It returns the number of request bytes to capture, or 0.
-func (s *Sampler) RequestCaptureLimit(method string) int {
-	switch trigger := triggerFor(method); {
-	case trigger == TriggerWatch && s.limiters.Load() != nil:
-		return captureBytes // each response is decided on separately
-	case trigger == "" || !s.admit(trigger):
-		return 0
-	case method == pb.KV_Txn_FullMethodName:
-		return txnCaptureBytes
-	}
-	return captureBytes
-}
-
-// ResponseCaptureLimit returns the number of bytes to capture of the response to
-// a captured request, or of each message of a watch.
-func (s *Sampler) ResponseCaptureLimit(method string, request []byte) int {
-	if triggerFor(method) == TriggerRead && !(field{data: request}).get(rangeEndField).isSet() {
-		return singleKeyCaptureBytes
-	}
-	return captureBytes
-}
-
-// NewWatchFilter returns a function that decides whether to capture the next
-// response of one Watch call. It is not safe for concurrent use.
-//
-// With many watchers, asking the rate limiter would be much of the cost of a
-// response. After each refusal in a row, the filter therefore skips one more.
-func (s *Sampler) NewWatchFilter() func() bool {
-	const maxSkipped = 15
-	numToSkip, numSkipped := 0, 0
-	return func() bool {
-		if numSkipped < numToSkip {
-			numSkipped++
-			return false
-		}
-		s.cfg.Metrics.countCalls(TriggerWatch, dropRateLimited, numSkipped)
-		numToSkip, numSkipped = min(numToSkip+1, maxSkipped), 0
-		if s.admit(TriggerWatch) {
-			numToSkip = 0
-		}
-		return numToSkip == 0
-	}
 }
 
 // Observe queues a captured call, or drops it if the queue is full.

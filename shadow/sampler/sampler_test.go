@@ -40,8 +40,8 @@ func TestSampler_LimitsCaptures(t *testing.T) {
 			s, got := newIdleSampler(readsPerSecond), 0
 			for range 10_000 {
 				time.Sleep(time.Millisecond)
-				s.RequestCaptureLimit(rangeMethod) // Reads must not crowd out writes.
-				if s.RequestCaptureLimit(putMethod) > 0 {
+				s.NewInspector()(rangeMethod) // Reads must not crowd out writes.
+				if s.NewInspector()(putMethod) != nil {
 					got++
 				}
 			}

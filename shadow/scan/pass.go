@@ -89,8 +89,8 @@ type Result struct {
 	Oversized [][]byte
 
 	expectedKeys int64
-	// epochs holds the connection of each member at the start.
-	epochs    map[quorum.MemberID]uint64
+	// connections holds the connection of each member at the start.
+	conns     map[quorum.MemberID]*cluster.Conn
 	splitKeys [][]byte
 }
 
@@ -124,11 +124,11 @@ func (p Pass) Run(ctx context.Context, previous Result) (Result, error) {
 		StartedAt:    time.Now(),
 		Missed:       map[quorum.MemberID]kvcheck.Reason{},
 		expectedKeys: previous.Keys,
-		epochs:       map[quorum.MemberID]uint64{},
+		conns:        map[quorum.MemberID]*cluster.Conn{},
 	}
 	for _, m := range p.Members.View().Members {
-		w.epochs[m.ID] = m.Epoch()
-		if !isReachable(m) {
+		w.conns[m.ID] = m.Conn()
+		if !m.IsConnected() {
 			w.miss(m.ID, kvcheck.Unreachable.Reason())
 		}
 	}
@@ -175,16 +175,12 @@ func (w *walk) chooseRevision(ctx context.Context) (highest int64) {
 	return revisions[len(revisions)-1]
 }
 
-func isReachable(m *cluster.Member) bool {
-	return m.Epoch() != 0 && m.LastProbe().Reachable && m.LastProbe().Status != nil
-}
-
 // membersToRead includes members that have missed a page, because they may differ
 // on another, unless they would hold up the pass.
 func (w *walk) membersToRead() []*cluster.Member {
 	return slices.DeleteFunc(slices.Clone(w.Members.View().Members), func(m *cluster.Member) bool {
 		failsSlowly := w.Missed[m.ID] != "" && w.failures[m.ID] > 0 && w.Checker.Cooldown(m) > 0
-		return !isReachable(m) || failsSlowly || w.failures[m.ID] >= 2*maxTries || w.timesOutOnMostPages(m.ID)
+		return !m.IsConnected() || failsSlowly || w.failures[m.ID] >= 2*maxTries || w.timesOutOnMostPages(m.ID)
 	})
 }
 
@@ -197,7 +193,7 @@ func (w *walk) miss(id quorum.MemberID, reason kvcheck.Reason) {
 }
 
 func (w *walk) missAll(reason kvcheck.Reason) {
-	for id := range w.epochs {
+	for id := range w.conns {
 		w.miss(id, reason)
 	}
 }
@@ -290,7 +286,7 @@ func (w *walk) read(ctx context.Context, keys kvcheck.Range) kvcheck.Result {
 // judge returns the members that are still covered but were not compared on page.
 func (w *walk) judge(page kvcheck.Result) map[quorum.MemberID]kvcheck.Reason {
 	failed := map[quorum.MemberID]kvcheck.Reason{}
-	for id := range w.epochs {
+	for id := range w.conns {
 		failed[id] = kvcheck.Unreachable.Reason()
 	}
 	numRead := len(kvcheck.SuccessfulResponses(page.Responses))
@@ -314,8 +310,8 @@ func (w *walk) judge(page kvcheck.Result) map[quorum.MemberID]kvcheck.Reason {
 			failed[id] = kvcheck.AuthDiverged
 		case resp.Status != kvcheck.OK:
 			failed[id] = resp.Status.Reason()
-		case resp.Epoch != w.epochs[id]:
-			w.miss(id, kvcheck.EpochChanged.Reason())
+		case resp.Conn != w.conns[id]:
+			w.miss(id, kvcheck.ConnChanged.Reason())
 		case len(resp.AmbiguousKeys) > 0:
 			failed[id] = kvcheck.InvalidResponse.Reason()
 		case numRead < 2:

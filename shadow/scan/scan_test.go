@@ -82,11 +82,11 @@ func simulate(t *testing.T, test func(*testing.T, *fixture)) {
 		sim := simulation.New(1, 3)
 		sim.MaxResponseBytes = 64 << 10
 		f := &fixture{t: t, cluster: sim, m3: sim.Members()[2], client: sim.ConnectClient(sim.URLs()[0])}
-		cfg := cluster.Config{NewConn: func(url string, opened, lost func()) cluster.Conn {
+		cfg := cluster.Config{NewTransport: func(url string, lost func()) cluster.Transport {
 			if url == f.m3.URL {
-				return faultyConn{sim.Connect(url, opened, lost), f}
+				return faultyConn{sim.Connect(url, lost), f}
 			}
-			return sim.Connect(url, opened, lost)
+			return sim.Connect(url, lost)
 		}}
 		for _, url := range sim.URLs() {
 			cfg.Endpoints = append(cfg.Endpoints,

@@ -58,8 +58,8 @@ type Incident interface {
 // up has not been covered since the last trigger: a new connection, a mismatch, or
 // a call of [Scanner.Trigger]. Its methods are safe for concurrent use.
 type Scanner struct {
-	cfg     Config
-	metrics *metrics
+	cfg    Config
+	passes *prometheus.CounterVec
 	// allowance holds the microseconds for which a pass may skip its pauses.
 	allowance *rate.Limiter
 
@@ -73,7 +73,7 @@ type Scanner struct {
 // A coverage says since when every key has been compared over one connection.
 type coverage struct {
 	since time.Time
-	epoch uint64
+	conn  *cluster.Conn
 }
 
 // New returns a Scanner and registers its metrics. It does no I/O.
@@ -83,8 +83,7 @@ func New(cfg Config) *Scanner {
 		allowance: rate.NewLimiter(rate.Every(urgentDuty*time.Microsecond), int(day.Microseconds()/urgentDuty)),
 		coverage:  map[quorum.MemberID]coverage{},
 	}
-	s.metrics = newMetrics(s)
-	cfg.Checker.Metrics = s.metrics
+	s.registerMetrics()
 	return s
 }
 
@@ -162,18 +161,11 @@ func (s *Scanner) runPass(ctx context.Context, previous Result) (Result, error) 
 	pass.OnPage = func(page kvcheck.Result, requestedAt time.Time) {
 		pageTime, cooldown = time.Since(requestedAt), 0
 		pause = min(routineDuty*pageTime/time.Duration(max(1, len(page.Responses))), timePerPage) - pageTime
-		agreeing := page.AgreeingMembers()
 		for _, resp := range kvcheck.SuccessfulResponses(page.Responses) {
-			m := pass.Members.View().Member(resp.MemberID)
-			if m == nil {
-				continue
-			}
-			cooldown = max(cooldown, pass.Checker.Cooldown(m))
-			if agreeing != nil {
-				m.MarkVerified(time.Now())
+			if m := pass.Members.View().Member(resp.MemberID); m != nil {
+				cooldown = max(cooldown, pass.Checker.Cooldown(m))
 			}
 		}
-		s.metrics.observePage(page)
 		s.cfg.OnPage(page, requestedAt)
 	}
 	pass.BeforePage = func(ctx context.Context, current Result) error {
@@ -196,12 +188,12 @@ func (s *Scanner) runPass(ctx context.Context, previous Result) (Result, error) 
 func (s *Scanner) finish(result Result) {
 	view := s.cfg.Members.View()
 	covered := map[quorum.MemberID]coverage{}
-	for id, epoch := range result.epochs {
+	for id, conn := range result.conns {
 		if result.Missed[id] == "" && view.Member(id) != nil {
-			covered[id] = coverage{result.StartedAt, epoch}
+			covered[id] = coverage{result.StartedAt, conn}
 		}
 	}
-	s.metrics.observePass(len(covered) == len(view.MemberIDs) && len(result.Oversized) == 0)
+	s.countPass(len(covered) == len(view.MemberIDs) && len(result.Oversized) == 0)
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -219,7 +211,7 @@ func (s *Scanner) Coverage() map[quorum.MemberID]time.Time {
 	defer s.mu.Unlock()
 	since := map[quorum.MemberID]time.Time{}
 	for id, c := range s.coverage {
-		if s.cfg.Members.View().HasEpoch(id, c.epoch) {
+		if s.cfg.Members.View().HasConn(id, c.conn) {
 			since[id] = c.since
 		}
 	}
@@ -229,10 +221,9 @@ func (s *Scanner) Coverage() map[quorum.MemberID]time.Time {
 // lastTrigger returns the time after which a pass must have started.
 func (s *Scanner) lastTrigger() time.Time {
 	triggers := []time.Time{s.cfg.Incident.RescanAfter()}
-	now := time.Now()
-	for _, m := range s.cfg.Members.View().Members {
-		if isReachable(m) {
-			triggers = append(triggers, now.Add(-m.ConnectedFor()))
+	for _, conn := range s.cfg.Members.View().Conns() {
+		if conn != nil {
+			triggers = append(triggers, conn.OpenedAt())
 		}
 	}
 	s.mu.Lock()
@@ -245,7 +236,7 @@ func (s *Scanner) isUrgent() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return slices.ContainsFunc(s.cfg.Members.View().Members, func(m *cluster.Member) bool {
-		return isReachable(m) && (!since[m.ID].After(trigger) || s.missReason(m.ID) != "")
+		return m.IsConnected() && (!since[m.ID].After(trigger) || s.missReason(m.ID) != "")
 	})
 }
 
@@ -291,7 +282,7 @@ func (s *Scanner) Status() Status {
 	defer s.mu.Unlock()
 	status.Oversized = s.previous.Oversized
 	for _, id := range view.MemberIDs {
-		if m := view.Member(id); m == nil || !isReachable(m) {
+		if m := view.Member(id); m == nil || !m.IsConnected() {
 			status.Missed[id] = kvcheck.Unreachable.Reason()
 		} else if reason := s.missReason(id); reason != "" {
 			status.Missed[id] = reason

@@ -128,16 +128,6 @@ const (
 	Voter
 )
 
-// Partition returns a divergence that has one group for each list of member
-// IDs, and no other details. That is all that [Attribute] needs.
-func Partition(groups ...[]quorum.MemberID) Finding {
-	d := Finding{Groups: make([]Group, len(groups))}
-	for i, ids := range groups {
-		d.Groups[i].Members = slices.Clone(ids)
-	}
-	return d
-}
-
 // AddToGroup adds a member to the group with the given state, which it appends if
 // necessary. It must not be used for the states of a key.
 func AddToGroup(groups []Group, id quorum.MemberID, state State) []Group {

@@ -49,7 +49,7 @@ func (k Kind) IsSingleKey() bool { return k == MissingKey || k == ExtraKey || k 
 // Judge returns f with Divergent set according to [Attribute], and with Kind set
 // unless the check has chosen it.
 func (f Finding) Judge(voterIDs []quorum.MemberID) Finding {
-	f.Divergent = Attribute(f, voterIDs).Minority()
+	f.Divergent = Attribute(f, voterIDs)
 	switch {
 	case f.Rule == RuleIntegrity:
 		f.Divergent = f.Members()

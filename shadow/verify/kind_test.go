@@ -12,7 +12,7 @@ func TestJudge(t *testing.T) {
 		return Finding{Rule: RuleKey, Fields: FieldPresence, Groups: groups}
 	}
 	third := func(rule Rule, fields FieldMask) Finding {
-		return Finding{Rule: rule, Fields: fields, Groups: Partition(ids{3}, ids{1, 2}).Groups}
+		return Finding{Rule: rule, Fields: fields, Groups: []Group{{Members: ids{3}}, {Members: ids{1, 2}}}}
 	}
 	for _, tt := range []struct {
 		name                        string

@@ -51,7 +51,7 @@ Exit codes:
 	// The other commands accept this flag only for compatibility with etcdctl.
 	clusterFlag := cmd.Flags().Lookup("cluster")
 	clusterFlag.Usage = `compare the file with the cluster that "parallax check" would use; --endpoints implies this`
-	clusterFlag.Annotations = nil
+	clusterFlag.Hidden = false
 
 	cmd.Args = requireExistingFiles
 	cmd.RunE = func(cmd *cobra.Command, paths []string) error {
@@ -59,7 +59,8 @@ Exit codes:
 			return err
 		}
 
-		f.WithCluster = clusterFlag.Value.String() == "true" || f.PrintRestoreCommands || cmd.Flags().Changed("endpoints")
+		f.WithCluster = clusterFlag.Value.String() == "true" || f.PrintRestoreCommands ||
+			cmd.Flags().Changed("endpoints")
 		if f.WithCluster && len(paths) > 1 {
 			return cli.UsageErrorf("--cluster, --endpoints and --restore-commands need a single snapshot; " +
 				"omit them to compare several with each other")

@@ -20,7 +20,7 @@ import (
 
 var update = flag.Bool("update", false, "regenerate commands.md and configuration.md in docs/reference")
 
-// allCommands returns the root command and all commands that its help lists.
+// allCommands returns the root command and its subcommands, except those that cobra adds.
 func allCommands(t *testing.T) []*cobra.Command {
 	t.Helper()
 	stderr := server.NewAsyncWriter(io.Discard)
@@ -30,7 +30,7 @@ func allCommands(t *testing.T) []*cobra.Command {
 	var visit func(*cobra.Command)
 	visit = func(cmd *cobra.Command) {
 		commands = append(commands, cmd)
-		for _, sub := range subcommands(cmd) {
+		for _, sub := range cmd.Commands() {
 			visit(sub)
 		}
 	}
@@ -38,11 +38,18 @@ func allCommands(t *testing.T) []*cobra.Command {
 	return commands
 }
 
-func TestHelp_StartsWithSummaryAndExamples(t *testing.T) {
+func helpText(cmd *cobra.Command) string {
+	var b strings.Builder
+	cmd.SetOut(&b)
+	cmd.HelpFunc()(cmd, nil)
+	return b.String()
+}
+
+func TestHelp_StartsWithSummaryAndHasExamples(t *testing.T) {
 	for _, cmd := range allCommands(t) {
-		lines := strings.Split(helpText(cmd), "\n")
-		if lines[0] == "." || lines[2] != "Examples:" || strings.HasPrefix(cmd.Long, cmd.Short) {
-			t.Errorf("%s: want one summary line followed by examples, got:\n%s", cmd.CommandPath(), helpText(cmd))
+		help := helpText(cmd)
+		if !strings.HasPrefix(help, cmd.Short+".\n") || !strings.Contains(help, "\nExamples:\n") {
+			t.Errorf("%s: want a summary line and examples, got:\n%s", cmd.CommandPath(), help)
 		}
 	}
 }
@@ -92,31 +99,26 @@ func TestReferenceDocsAreUpToDate(t *testing.T) {
 	}
 }
 
-// commandReference returns the help of each command as Markdown. The connection
-// flags are listed only once.
+// commandReference returns the help of each command as Markdown, without the
+// connection flags.
 func commandReference(commands []*cobra.Command) string {
 	var b strings.Builder
 	b.WriteString("# Command reference\n\nThis page contains the `--help` output of every command. To set flags " +
 		"through environment variables\nor a file, see [Configuration](configuration.md).\n\n")
-	for _, cmd := range subcommands(commands[0]) {
+	for _, cmd := range commands[0].Commands() {
 		fmt.Fprintf(&b, "- [`%s`](#parallax-%s): %s.\n", cmd.CommandPath(), cmd.Name(), cmd.Short)
 	}
 
-	var connectionHelp string
+	b.WriteString("- `parallax completion`: Generate a shell completion script; see its `--help`.\n")
+
 	for _, cmd := range commands {
-		help, note := helpText(cmd), ""
-		for _, flags := range flagSections(cmd) {
-			if flags.Name() == config.ConnectionSection {
-				connectionHelp = flags.FlagUsagesWrapped(helpColumns)
-				help = strings.Replace(help, "\n"+flags.Name()+":\n"+connectionHelp, "", 1)
-				note = "\nThis command also accepts the [connection flags](#connection-flags).\n"
-			}
+		note := ""
+		if cmd.Flags().Lookup("endpoints") != nil {
+			config.Default().ConnectionFlags().VisitAll(func(f *pflag.Flag) { cmd.Flag(f.Name).Hidden = true })
+			note = "\nThis command also accepts the [connection flags](configuration.md#connection-flags).\n"
 		}
-		fmt.Fprintf(&b, "\n## %s\n\n```text\n%s```\n%s", cmd.CommandPath(), help, note)
+		fmt.Fprintf(&b, "\n## %s\n\n```text\n%s```\n%s", cmd.CommandPath(), helpText(cmd), note)
 	}
-	fmt.Fprintf(&b, "\n## Connection flags\n\nAll commands that connect to etcd accept these "+
-		"flags.\n\n```text\n%s```\n",
-		connectionHelp)
 	return b.String()
 }
 

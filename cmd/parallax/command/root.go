@@ -111,9 +111,8 @@ clients. Its checks never modify your data.`,
 	root.SetOut(stdout)
 	root.SetErr(stderr)
 	root.SetVersionTemplate("{{.Version}}\n")
+	root.SetUsageTemplate(strings.ReplaceAll(root.UsageTemplate(), ".FlagUsages ", ".FlagUsagesWrapped 100 "))
 	root.SetFlagErrorFunc(explainFlagError)
-	root.SetHelpFunc(func(cmd *cobra.Command, _ []string) { _, _ = io.WriteString(cmd.OutOrStdout(), helpText(cmd)) })
-	root.SetHelpCommand(newHelp())
 	root.Flags().Bool("version", false, "print the version of Parallax")
 
 	localSystem := etcdclient.System{Environ: environ}
@@ -129,8 +128,18 @@ clients. Its checks never modify your data.`,
 		NewLog(environ, stdout, stderr.Unbuffered()),
 		newVersion(),
 	)
-	addCompletion(root)
+	prepareHelp(root)
 	return root
+}
+
+// prepareHelp starts the help of cmd and its subcommands with their summary, which
+// cobra omits if there is a long description, and keeps related flags together.
+func prepareHelp(cmd *cobra.Command) {
+	cmd.Long = cmd.Short + ".\n\n" + cmd.Long
+	cmd.Flags().SortFlags = false
+	for _, sub := range cmd.Commands() {
+		prepareHelp(sub)
+	}
 }
 
 // explainFlagError converts an error from parsing flags into a usage error that

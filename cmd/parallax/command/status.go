@@ -106,7 +106,7 @@ func fetchStatus(ctx context.Context, urls []endpoint.Endpoint) *report.Report {
 
 	r := report.New(time.Now())
 	r.Summary = "could not get a report from a running Parallax instance"
-	r.MarkInconclusive(report.Noticef(report.CodeInstanceUnreachable,
+	r.MarkInconclusive(report.Noticef(report.CodeConnectionFailed,
 		`The status request failed: %v. Check that "parallax serve" is running on this host, and that --admin `+
 			`matches its --listen-admin-urls. To compare the members without a running instance, use "parallax check".`,
 		err))

@@ -194,7 +194,7 @@ func (r *run) findLostKeys(ctx context.Context) error {
 		return nil
 	}
 	if err := r.exportValues(ctx, losses, spool); err != nil {
-		return withCode(report.CodeValuesNotSaved, fmt.Errorf("the values were not saved: %w", err))
+		return withCode(report.CodeFileError, fmt.Errorf("the values were not saved: %w", err))
 	}
 	r.report.LostKeys.SavedValuesPath = filepath.Clean(r.ValuesOutputPath)
 	return nil
@@ -208,7 +208,7 @@ func (r *run) checkStoppedMemberWAL(db *database.DB) (dbHasAllWrites bool) {
 	walDir := cmp.Or(r.WALDir, filepath.Join(filepath.Dir(r.replacedDBPath), "..", "wal"))
 	wal, err := readWAL(walDir, db.ConsistentIndex)
 	if err != nil {
-		notice := report.Noticef(report.CodeWALNotChecked, "The write-ahead log was not checked (%v). If etcd "+
+		notice := report.Noticef(report.CodeWALNotCompared, "The write-ahead log was not checked (%v). If etcd "+
 			"was killed, or the file is a copy from a running member, the member's last writes are not in it.", err)
 		// A missing log is only a warning, because a snapshot file has none. A log
 		// that exists but cannot be read may hold lost writes, so it makes the
@@ -222,7 +222,7 @@ func (r *run) checkStoppedMemberWAL(db *database.DB) (dbHasAllWrites bool) {
 	}
 	r.replacedID = wal.memberID
 	if wal.numWritesOnlyInWAL > 0 {
-		r.report.MarkInconclusive(report.Noticef(report.CodeWritesOnlyInWAL, "etcd did not shut down cleanly. Its "+
+		r.report.MarkInconclusive(report.Noticef(report.CodeWALNotCompared, "etcd did not shut down cleanly. Its "+
 			"write-ahead log has %s from its clients that it may have acknowledged, but that its database lacks. "+
 			"To see them, run etcd-dump-logs with --start-index=%d.",
 			report.Plural(wal.numWritesOnlyInWAL, "write request"), db.ConsistentIndex+1))
@@ -261,7 +261,7 @@ func (r *run) reference(ctx context.Context, index uint64) (*cluster.Member, err
 	const timeout = 10 * time.Second
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	if read := m.LinearizableRevision(ctx); read.Err != nil || read.IDMismatch {
+	if read := m.LinearizableRevision(ctx); read.Err != nil {
 		return nil, withCode(report.CodeMemberLagging, errors.New("the kept member is not known to have applied all "+
 			"the raft log entries that the replaced member has. Try again when the cluster has a quorum"))
 	}
@@ -307,7 +307,8 @@ type loss struct {
 func findLosses(c comparison, replaced, current *database.DB) []loss {
 	var losses []loss
 	for _, rec := range current.Records {
-		if rec.CreateRevision <= c.lostDeletionCreateRevisionCutoff && c.lostDeletionCandidates[newWriteFingerprint(rec)] {
+		if rec.CreateRevision <= c.lostDeletionCreateRevisionCutoff &&
+			c.lostDeletionCandidates[newWriteFingerprint(rec)] {
 			deletion := &database.Record{Key: rec.Key, Position: database.Position{IsTombstone: true}}
 			losses = append(losses, loss{lostWrite{kind: report.LossDeletion}, deletion, rec})
 		}

@@ -303,8 +303,8 @@ func TestRun_DamagedWALIsInconclusive(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, "a=1")
 	writeFile(t, filepath.Join(f.memberDir, "wal", firstSegment), []byte("not a WAL segment"))
-	if r := f.expectReport(3); !r.HasNotice(report.CodeWALNotChecked) {
-		t.Errorf("reasons = %v, want %s", r.InconclusiveReasons, report.CodeWALNotChecked)
+	if r := f.expectReport(3); !r.HasNotice(report.CodeWALNotCompared) {
+		t.Errorf("reasons = %v, want %s", r.InconclusiveReasons, report.CodeWALNotCompared)
 	}
 }
 

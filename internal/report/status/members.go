@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
@@ -40,7 +39,7 @@ func Members(tracker *cluster.Tracker) []report.Member {
 
 			// A member that has reconnected may have restarted with different
 			// data, so an earlier verification no longer counts.
-			if !probe.Reachable || time.Since(probe.VerifiedAt) <= member.ConnectedFor() {
+			if conn := member.Conn(); !probe.Reachable || conn != nil && !probe.VerifiedAt.Before(conn.OpenedAt()) {
 				m.LastVerifiedAt.Time = probe.VerifiedAt
 			}
 			if probe.Reachable {

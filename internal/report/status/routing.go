@@ -19,18 +19,19 @@ import (
 const watchCacheAdvice = "Restart any client that used this endpoint and caches watch results, such as kube-apiserver."
 
 // RoutingNotices returns a warning for each endpoint that is out of rotation,
-// and one if --endpoints is out of date. Without a proxy, only the endpoints of
+// and one if the members refuse the probes. Without a proxy, only the endpoints of
 // other clusters are reported, because those are not compared either.
 func RoutingNotices(decision routing.Decision, isProxy bool) []report.Notice {
 	var notices []report.Notice
 	for _, e := range decision.Exclusions {
 		if isProxy || e.Reason == routing.ReasonForeignCluster {
-			notices = append(notices, ExcludedEndpointNotice(e, decision.ServedCluster))
+			notices = append(notices, ExcludedEndpointNotice(e, decision.Pin.Cluster()))
 		}
 	}
-	if isProxy && IsEndpointsFlagOutdated(decision) {
-		notices = append(notices,
-			report.Noticef(report.CodeEndpointsOutdated, "%s", SuggestEndpointsFlag(decision)))
+	if isProxy && decision.IsBlind {
+		notices = append(notices, report.Noticef(report.CodeProbesRefused, "The members refuse Parallax's Status "+
+			"probes, so Parallax balances clients over the endpoints that are alive. It cannot recognize a wiped, "+
+			"restored or divergent member until the members accept its credentials."))
 	}
 	return notices
 }
@@ -46,12 +47,8 @@ func ExcludedEndpointNotice(e routing.Exclusion, pinned routing.Cluster) report.
 		action = "has been moving clients away from %s"
 	}
 
-	code := report.CodeEndpointExcluded
-	if e.ClusterSwitchRefusal.Reason == routing.RefusalPrevious {
-		code = report.CodePreviousClusterReappeared
-	}
 	condition, advice := describeExclusion(e, pinned)
-	return report.Noticef(code, "Parallax %s since %s, because %s. %s",
+	return report.Noticef(report.CodeEndpointExcluded, "Parallax %s since %s, because %s. %s",
 		fmt.Sprintf(action, e.Endpoint), e.Since.UTC().Format(time.RFC3339), condition, advice)
 }
 
@@ -76,23 +73,18 @@ func describeExclusion(e routing.Exclusion, pinned routing.Cluster) (condition, 
 	case routing.ReasonDivergent:
 		return member + " has diverged from the majority",
 			`Run "parallax check" for the repair command. ` + watchCacheAdvice
-	case routing.ReasonRestarted:
-		return "Parallax's connection to it has closed", "It returns to rotation once it responds again."
-	case routing.ReasonSlow:
-		return member + " does not respond to Status requests in time", "Check the member's disk and CPU load."
-	case routing.ReasonStalled:
-		return member + " lets requests time out, although the other members respond",
-			"This is expected during a defragmentation. Otherwise, check the member's disk and log."
-	case routing.ReasonNotServing:
-		return member + " reports NOT_SERVING in its gRPC health check",
-			"This is expected during a defragmentation. Otherwise, check the member's log."
-	case routing.ReasonUnreachable:
-		return "it does not respond", "Check that etcd is running there and that the network path to it works."
-	case routing.ReasonNoLeader:
-		return member + " has no leader", "Check that it can reach a majority of its peers."
-	case routing.ReasonLearner:
-		return member + " is a learner", "It returns to rotation once it is a voting member."
-	case routing.ReasonRemoved:
+	case routing.ReasonRecovering:
+		return member + " has recently failed its probes", "It returns to rotation once it has been stable."
+	case routing.ReasonUnhealthy:
+		if s.IsLeaderless && s.IsCurrent {
+			return member + " has no leader", "Check that it can reach a majority of its peers."
+		}
+		return member + " does not respond, or not in time", "This is expected during a restart or a " +
+			"defragmentation. Otherwise, check that etcd is running, its disk and its log."
+	case routing.ReasonNotVoter:
+		if s.IsLearner {
+			return member + " is a learner", "It returns to rotation once it is a voting member."
+		}
 		return fmt.Sprintf("%s is not a voter of %s", member, describeCluster(pinned)),
 			"If the member is no longer needed, update --endpoints."
 	case routing.ReasonLoop:
@@ -115,7 +107,7 @@ func describeOtherClusterEndpoint(e routing.Exclusion, pinned routing.Cluster) (
 		sentences = append(sentences, "The two have the same IDs but different raft logs.")
 	}
 	if e.ClusterSwitchRefusal.Reason != "" {
-		sentences = append(sentences, describeClusterSwitchRefusal(e, pinned), fmt.Sprintf(
+		sentences = append(sentences, describeClusterSwitchRefusal(e), fmt.Sprintf(
 			"If that cluster has the data that clients should use, set --accept-cluster=%s; "+
 				"clients then no longer see data that only the current cluster has.",
 			e.ClusterSwitchRefusal.AcceptClusterToken))
@@ -126,25 +118,17 @@ func describeOtherClusterEndpoint(e routing.Exclusion, pinned routing.Cluster) (
 
 // describeClusterSwitchRefusal returns a sentence that says why the endpoint's
 // cluster has not replaced the pinned one.
-func describeClusterSwitchRefusal(e routing.Exclusion, pinned routing.Cluster) string {
-	const refused = "Parallax will not switch to that cluster automatically, because "
+func describeClusterSwitchRefusal(e routing.Exclusion) string {
 	switch e.ClusterSwitchRefusal.Reason {
 	case routing.RefusalPrevious:
 		return "That is the cluster that Parallax used before its last switch, and it is responding again. " +
 			"Each cluster may have writes that the other lacks, and Parallax does not switch back automatically."
-	case routing.RefusalConcurrent:
-		return refused + "both clusters have had a leader at the same time."
-	case routing.RefusalUnrelated:
-		if e.Status.ClusterID != pinned.ID {
-			return refused + "it has another ID and shows no sign of a restore from a snapshot."
-		}
-		return refused + fmt.Sprintf("it was seen at revision %d, less than half of the current cluster's, "+
-			"and shows no sign of a restore from a snapshot.", e.ClusterSwitchRefusal.RevisionWhenBlocked)
-	case routing.RefusalNoLeader:
-		return "That cluster has no leader, so Parallax cannot switch to it yet."
+	case routing.RefusalRejected:
+		return "Parallax will not switch to that cluster automatically, because it may lack the clients' writes: it " +
+			"shows no sign of being recovered from the current one, or both have had a leader at the same time."
 	default:
-		return "Parallax will switch to that cluster once no endpoint that may belong to the current one has " +
-			"responded for 10 seconds, unless both clusters keep a leader."
+		return "Parallax will switch to that cluster once it has a leader, and no endpoint that may belong to the " +
+			"current one has responded for 10 seconds, unless both clusters keep a leader."
 	}
 }
 
@@ -170,44 +154,16 @@ func describeCluster(c routing.Cluster) string {
 func DescribeClusterSwitch(change routing.ClusterSwitch) string {
 	var reason string
 	switch change.Reason {
-	case routing.SwitchRestored:
-		reason = "the old cluster no longer responds, and the new one was restored from a snapshot " +
-			"(it reported a revision above its raft index)"
-	case routing.SwitchContinued:
-		reason = "the old cluster no longer responds, and the new one has the same ID and at least half of the revision"
-	case routing.SwitchFromEmpty:
-		reason = "the old cluster no longer responds, and was empty"
+	case routing.SwitchRecovered:
+		reason = "the old cluster no longer responds, and the new one was restored from a snapshot or continues it"
 	case routing.SwitchMoreWrites:
-		reason = "the old cluster was chosen before every endpoint had responded, and the new one has more writes"
+		reason = "the old cluster was empty, or was chosen before every endpoint had responded"
 	case routing.SwitchAccepted:
 		reason = "--accept-cluster allows it"
 	}
 	return fmt.Sprintf("Parallax has switched from %s to %s, because %s. "+
 		"Restart any client that caches watch results, such as kube-apiserver.",
 		describeCluster(change.From), describeCluster(change.To), reason)
-}
-
-// IsEndpointsFlagOutdated reports whether the cluster that Parallax has chosen
-// to serve responds, but only at addresses that are not in --endpoints.
-func IsEndpointsFlagOutdated(decision routing.Decision) bool {
-	for _, ep := range slices.Concat(decision.Priority...) {
-		if slices.Contains(decision.SuggestedEndpointsFlag, ep) {
-			return false
-		}
-	}
-	return decision.SuggestedEndpointsFlag != nil
-}
-
-// SuggestEndpointsFlag says how to use the voters that are not in
-// --endpoints. decision.SuggestedEndpointsFlag must not be empty.
-func SuggestEndpointsFlag(decision routing.Decision) string {
-	var urls []string
-	for _, ep := range decision.SuggestedEndpointsFlag {
-		urls = append(urls, ep.String())
-	}
-	return fmt.Sprintf("Voters of %s respond at addresses that are not in --endpoints. "+
-		"To send clients to them, restart Parallax with --endpoints=%s",
-		describeCluster(decision.ServedCluster), strings.Join(urls, ","))
 }
 
 // DescribeNoUsableEndpoint returns the text of the readiness failure for an
@@ -222,14 +178,14 @@ func DescribeNoUsableEndpoint(decision routing.Decision) string {
 				e.Endpoint, token)
 		}
 	}
-	return text + `; run "parallax status" for details`
+	return text + `; if the members have moved, update --endpoints; run "parallax status" for details`
 }
 
 // ClusterIdentityIgnoredNotice returns the warning that the file at path, which
 // records the identity of the cluster that Parallax served before it restarted,
 // was ignored because loading it failed with err.
 func ClusterIdentityIgnoredNotice(path string, err error) report.Notice {
-	return report.Noticef(report.CodeClusterFileIgnored,
+	return report.Noticef(report.CodeFileError,
 		"Parallax could not load %s at startup (%v), so it chose a cluster from the endpoints alone. "+
 			"Check that it uses the cluster that you expect, and check the disk.", path, err)
 }

@@ -19,10 +19,10 @@ var update = flag.Bool("update", false, "rewrite the golden files in testdata")
 func TestRoutingNotices_ExplainEveryReason(t *testing.T) {
 	m1 := endpoint.Endpoint{Scheme: "http", Address: "m1:2379"}
 	decision := routing.Decision{
-		ServedCluster: routing.Cluster{
-			ID: 0xa, VoterIDs: []uint64{1, 2, 3}, Revision: 1000, CommitIndex: 1200,
+		Pin: routing.ClusterPin{
+			ClusterID: 0xa, Voters: []routing.Voter{{ID: 1}, {ID: 2}, {ID: 3}},
+			LatestRevision: 1000, LatestCommitIndex: 1200,
 		},
-		SuggestedEndpointsFlag: []endpoint.Endpoint{{Scheme: "http", Address: "m2:2379"}},
 	}
 	exclusion := routing.Exclusion{
 		Endpoint: m1,
@@ -35,12 +35,11 @@ func TestRoutingNotices_ExplainEveryReason(t *testing.T) {
 		decision.Exclusions = append(decision.Exclusions, exclusion)
 	}
 	for _, reason := range []routing.ClusterSwitchRefusalReason{
-		routing.RefusalPinnedActive, routing.RefusalNoLeader, routing.RefusalUnrelated, routing.RefusalConcurrent,
-		routing.RefusalPrevious,
+		routing.RefusalWaiting, routing.RefusalRejected, routing.RefusalPrevious,
 	} {
 		exclusion.Reason = routing.ReasonForeignCluster
 		exclusion.ClusterSwitchRefusal = routing.ClusterSwitchRefusal{
-			Reason: reason, AcceptClusterToken: "3f9c2a71d0b4", RevisionWhenBlocked: 1,
+			Reason: reason, AcceptClusterToken: "3f9c2a71d0b4",
 		}
 		decision.Exclusions = append(decision.Exclusions, exclusion)
 	}

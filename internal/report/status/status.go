@@ -226,7 +226,7 @@ func addFullScan(r *report.Report, checks *DivergenceDetectorState) {
 	}
 
 	if scan.BlockedBy != "" && !lacksSpareVoter && !checks.IsPausedByOperator {
-		r.Warn(report.Noticef(report.CodeScanOnHold, "The full scan is on hold: %s.", scan.BlockedBy.Message()))
+		r.Warn(report.Noticef(report.CodeNotYetVerified, "The full scan is on hold: %s.", scan.BlockedBy.Message()))
 	}
 	if len(checks.OversizedKeys) > 0 {
 		r.Warn(report.OversizedNotice(len(checks.OversizedKeys), checks.OversizedKeys[0]))
@@ -244,10 +244,10 @@ func addFullScan(r *report.Report, checks *DivergenceDetectorState) {
 		// Add no reason about the scan. Whatever made the report inconclusive or
 		// divergent also explains why the scan has not finished.
 	case scan.Verdict != verify.Consistent:
-		r.MarkInconclusive(report.Noticef(report.CodeScanIncomplete,
+		r.MarkInconclusive(report.Noticef(report.CodeNotYetVerified,
 			"The full scan is not finished: %d%% of the keys have been compared.", int(100*scan.Progress)))
 	case age > max(minScanValidity, 3*checks.ScanInterval):
-		r.MarkInconclusive(report.Noticef(report.CodeScanIncomplete,
+		r.MarkInconclusive(report.Noticef(report.CodeNotYetVerified,
 			"The full scan is overdue: some keys have not been compared for %s.",
 			report.Plural(int64(age.Hours()/24), "day")))
 	}
@@ -315,8 +315,6 @@ func summarizeInconclusive(r *report.Report) string {
 		return "no difference has been found, but key comparisons are paused"
 	case report.CodeNoSpareVoter:
 		return "no difference has been found, but the full scan is waiting until a voter can be spared"
-	case report.CodeScanIncomplete:
-		return "no difference has been found so far, but the full scan has not finished"
 	}
 	return "no difference has been found, but Parallax has not fully verified " + names
 }

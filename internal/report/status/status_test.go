@@ -129,19 +129,19 @@ func TestFillReport_DecidesStatus(t *testing.T) {
 		}, inconclusive, codes{report.CodeMemberNotCompared}, report.MemberUnverified},
 		{"scan not started", func(f *fixture) {
 			f.Detector.Scan = scan.Status{}
-		}, inconclusive, codes{report.CodeScanIncomplete}, ""},
+		}, inconclusive, codes{report.CodeNotYetVerified}, ""},
 		{"scan in progress", func(f *fixture) {
 			f.Detector.Scan = scan.Status{Verdict: verify.Inconclusive, Progress: 0.4}
-		}, inconclusive, codes{report.CodeScanIncomplete}, ""},
+		}, inconclusive, codes{report.CodeNotYetVerified}, ""},
 		{"scan found a difference that is not yet an incident", func(f *fixture) {
 			f.Detector.Scan.Verdict = verify.Divergent
-		}, inconclusive, codes{report.CodeScanIncomplete}, ""},
+		}, inconclusive, codes{report.CodeNotYetVerified}, ""},
 		{"scan on hold", func(f *fixture) {
 			f.Detector.Scan.BlockedBy = kvcheck.ReadsSuspended.Reason()
-		}, consistent, codes{report.CodeScanOnHold}, ""},
+		}, consistent, codes{report.CodeNotYetVerified}, ""},
 		{"scan overdue", func(f *fixture) {
 			f.Detector.Scan.OldestComparisonAt = f.CreatedAt.Add(-73 * time.Hour)
-		}, inconclusive, codes{report.CodeScanIncomplete}, ""},
+		}, inconclusive, codes{report.CodeNotYetVerified}, ""},
 		{"member known only from a restored incident", func(f *fixture) {
 			f.Members = slices.Delete(f.Members, 1, 2)
 			state := incident.State{ID: "a", OpenedAt: f.CreatedAt.Time, Suspects: []quorum.MemberID{2}}
@@ -204,7 +204,9 @@ func TestWriteText_StatesLimitsOfResult(t *testing.T) {
 			s := incident.Snapshot{State: incident.State{ID: "a", OpenedAt: f.CreatedAt.Time}}
 			kinds := slices.Repeat([]verify.Kind{verify.MissingKey}, 150)
 			for _, kind := range append(kinds, verify.KeyRevisionMismatch, verify.MoreKeys) {
-				finding := verify.Partition([]quorum.MemberID{1, 3}, []quorum.MemberID{2})
+				finding := verify.Finding{
+					Groups: []verify.Group{{Members: []quorum.MemberID{1, 3}}, {Members: []quorum.MemberID{2}}},
+				}
 				finding.Rule, finding.Kind, finding.Key = verify.RuleKey, kind, []byte("/a")
 				s.Findings = append(s.Findings, &finding)
 			}

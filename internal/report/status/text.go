@@ -3,6 +3,7 @@ package status
 import (
 	"fmt"
 	"io"
+	"strings"
 	"time"
 
 	"github.com/etcd-parallax/parallax/internal/report"
@@ -16,6 +17,8 @@ func WriteText(w io.Writer, r *report.Report, verbose, color bool) error {
 			r.Incident.ID, formatTime(r.Incident.OpenedAt)))
 	}
 	if m := r.Monitoring; m != nil {
+		details = append(details, fmt.Sprintf("Reported by the %s with PID %d on %s (%s).",
+			m.Mode, m.Instance.PID, m.Instance.Host, strings.Join(m.Instance.ListenURLs, ", ")))
 		if m.FullScan != nil {
 			details = append(details, describeFullScan(m.FullScan))
 		}

@@ -28,13 +28,13 @@ var guaranteeTexts = map[guarantee.APIGuarantee]struct {
 		"the cluster has lost committed writes", report.CodeDurabilityViolated, "rollback",
 	},
 	guarantee.LinearizableRead: {
-		"a linearizable read returned stale data", report.CodeLinearizableReadViolated, "stale-read",
+		"a linearizable read returned stale data", report.CodeGuaranteeViolated, "stale-read",
 	},
 	guarantee.WatchOrder: {
-		"a watch received responses out of order", report.CodeWatchOrderViolated, "watch-order",
+		"a watch received responses out of order", report.CodeGuaranteeViolated, "watch-order",
 	},
 	guarantee.WatchCompleteness: {
-		"a watch missed an event", report.CodeWatchCompletenessViolated, "missed-event",
+		"a watch missed an event", report.CodeGuaranteeViolated, "missed-event",
 	},
 }
 
@@ -102,6 +102,9 @@ func describeViolation(v guarantee.Violation, servedBy string) string {
 	case guarantee.ReasonRevisionRollback:
 		return fmt.Sprintf("The cluster is at revision %d, although it had reached revision %d. "+
 			"It may have been restored from a backup.", v.Revision, v.MinAllowedRevision)
+	case guarantee.ReasonLogRollback:
+		return fmt.Sprintf("The raft index of the cluster has decreased, so it was restored from a backup or reset. "+
+			"It had reached revision %d, and has lost any writes after that backup.", v.MinAllowedRevision)
 	case guarantee.ReasonHistoryRewritten:
 		return fmt.Sprintf("The cluster no longer has the data that it had at revision %d. "+
 			"It may have been restored from a backup.", v.MinAllowedRevision)

@@ -76,7 +76,7 @@ func TestAddViolations_WarnsWithoutChangingStatus(t *testing.T) {
 
 		if status.Status != report.StatusConsistent || status.Members[0].Status != report.MemberOK ||
 			len(status.Monitoring.Violations) != 1 ||
-			status.HasNotice(report.CodeWatchOrderViolated) != test.wantWarning {
+			status.HasNotice(report.CodeGuaranteeViolated) != test.wantWarning {
 			t.Errorf("%s: unexpected report: %s", name, report.JSONLine(status))
 		}
 	}

@@ -71,9 +71,6 @@ type Server struct {
 	// listeners also serve /debug/pprof/.
 	Logger *slog.Logger
 
-	// Metrics counts rejected requests and connections. It must not be nil.
-	Metrics *Metrics
-
 	// These override the default delays between attempts to listen, for tests.
 	initialRetryDelay time.Duration
 	maxRetryDelay     time.Duration
@@ -140,7 +137,7 @@ func (s *Server) listenWithRetry(ctx context.Context, url endpoint.Endpoint, kin
 		if err == nil {
 			s.Logger.Info("HTTP listener started", "listener", kind, "address", listener.Addr().String())
 			delay = initialDelay
-			err = s.serve(ctx, listener, s.newRequestGuard(listener, handler))
+			err = s.serve(ctx, listener, newRequestGuard(listener, handler))
 		}
 		if ctx.Err() != nil {
 			return
@@ -165,7 +162,7 @@ func (s *Server) serve(ctx context.Context, listener *listen.Listener, handler h
 	server := &http.Server{
 		Handler:           handler,
 		BaseContext:       func(net.Listener) context.Context { return requestCtx },
-		ConnState:         newConnLimiter(s.Metrics, s.MaxConnections).onConnState,
+		ConnState:         newConnLimiter(s.MaxConnections).onConnState,
 		ReadHeaderTimeout: readHeaderTimeout,
 		ReadTimeout:       readTimeout,
 		WriteTimeout:      writeTimeout,

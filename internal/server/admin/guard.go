@@ -15,15 +15,14 @@ import (
 // flush and set deadlines.
 type requestGuard struct {
 	next      http.Handler
-	metrics   *Metrics
 	checkHost bool // whether to reject DNS names in the Host header
 }
 
-func (s *Server) newRequestGuard(listener *listen.Listener, next http.Handler) *requestGuard {
+func newRequestGuard(listener *listen.Listener, next http.Handler) *requestGuard {
 	// The Host header is checked only on loopback. Other addresses can be
 	// reached under any DNS name that the operator has assigned.
 	address, isTCP := listener.Addr().(*net.TCPAddr)
-	return &requestGuard{next: next, metrics: s.Metrics, checkHost: isTCP && address.IP.IsLoopback()}
+	return &requestGuard{next: next, checkHost: isTCP && address.IP.IsLoopback()}
 }
 
 func (g *requestGuard) ServeHTTP(w http.ResponseWriter, r *http.Request) {
@@ -38,25 +37,19 @@ func (g *requestGuard) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 
 	switch {
 	case g.checkHost && !isSafeFromDNSRebinding(r.Host):
-		g.reject(w, reasonHost, http.StatusMisdirectedRequest,
+		writeText(w, http.StatusMisdirectedRequest,
 			"To prevent DNS rebinding attacks, this listener rejects requests that use a host name other than "+
 				"localhost. Use localhost or an IP address such as 127.0.0.1.\n")
 	case isCrossOrigin(r):
-		g.reject(w, reasonCrossOrigin, http.StatusForbidden,
+		writeText(w, http.StatusForbidden,
 			"Cross-origin requests are not allowed. Open this URL directly in your browser, or use a client "+
 				"such as curl.\n")
 	case r.Method != http.MethodGet && r.Method != http.MethodHead:
 		header.Set("Allow", "GET, HEAD")
-		g.reject(w, reasonMethod, http.StatusMethodNotAllowed, "This API is read-only. Use GET or HEAD.\n")
+		writeText(w, http.StatusMethodNotAllowed, "This API is read-only. Use GET or HEAD.\n")
 	default:
 		g.next.ServeHTTP(w, r)
 	}
-}
-
-// reject writes an error response and counts it under the given reason.
-func (g *requestGuard) reject(w http.ResponseWriter, reason string, status int, message string) {
-	g.metrics.rejected.WithLabelValues(reason).Inc()
-	writeText(w, status, message)
 }
 
 // isSafeFromDNSRebinding reports whether a Host header is an IP address,

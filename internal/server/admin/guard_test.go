@@ -34,9 +34,6 @@ func TestRequestGuard_RejectsDNSRebinding(t *testing.T) {
 			t.Errorf("a health check without a Host got %s", got)
 		}
 	}
-	if got := srv.numRejected(reasonHost); got != 28 {
-		t.Errorf("%v rejections were counted, want 28", got)
-	}
 }
 
 // A fakeListener implements only the Addr method of net.Listener.
@@ -52,7 +49,7 @@ func (l fakeListener) Addr() net.Addr { return l.address }
 func TestRequestGuard_ChecksHostOnlyOnLoopback(t *testing.T) {
 	s, _ := newTestServer()
 	for ip, want := range map[string]int{"10.1.2.3": 200, "::": 200, "127.0.0.1": 421, "127.8.8.8": 421, "::1": 421} {
-		g := s.newRequestGuard(&listen.Listener{Listener: fakeListener{address: &net.TCPAddr{IP: net.ParseIP(ip)}}},
+		g := newRequestGuard(&listen.Listener{Listener: fakeListener{address: &net.TCPAddr{IP: net.ParseIP(ip)}}},
 			s.newHandler(metricsListener))
 		w := httptest.NewRecorder()
 		g.ServeHTTP(w, httptest.NewRequest(http.MethodGet, "http://parallax.kube-system.svc:23794/metrics", nil))

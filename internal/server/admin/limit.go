@@ -16,19 +16,16 @@ import (
 // The limits also keep such a flood from using up the file descriptors and the
 // memory that the proxy needs for etcd clients.
 type connLimiter struct {
-	metrics *Metrics
-
 	mu    sync.Mutex
 	conns connlimit.Limiter[net.Conn]
 }
 
-func newConnLimiter(metrics *Metrics, maxConns int) *connLimiter {
+func newConnLimiter(maxConns int) *connLimiter {
 	// With 1,024 connections this allows 256 per address. That is twice the
 	// maximum number of readers of the event stream, which may all be local.
 	const perIPDivisor = 4
 	return &connLimiter{
-		metrics: metrics,
-		conns:   connlimit.Limiter[net.Conn]{MaxConns: maxConns, MaxConnsPerIP: maxConns / perIPDivisor},
+		conns: connlimit.Limiter[net.Conn]{MaxConns: maxConns, MaxConnsPerIP: maxConns / perIPDivisor},
 	}
 }
 
@@ -42,7 +39,6 @@ func (l *connLimiter) onConnState(conn net.Conn, state http.ConnState) {
 		if exceeded == connlimit.LimitNone {
 			return
 		}
-		l.metrics.rejected.WithLabelValues(reasonTooManyConns).Inc()
 		// The HTTP server notices the closed connection and reports
 		// StateClosed.
 		_ = evicted.Close()

@@ -3,12 +3,11 @@ package admin
 import (
 	"errors"
 	"fmt"
+	"io"
 	"net"
 	"net/http"
 	"testing"
 	"time"
-
-	"github.com/prometheus/client_golang/prometheus/testutil"
 )
 
 const maxConnsPerIP = 20
@@ -30,8 +29,7 @@ func (c *fakeConn) Close() error {
 // The total limit protects the file descriptors and memory that etcd clients
 // need. The per-IP limit keeps one address from locking out the others.
 func TestConnLimiter_EnforcesTotalAndPerIPLimits(t *testing.T) {
-	metrics := NewMetrics(nil)
-	limiter := newConnLimiter(metrics, 4*maxConnsPerIP)
+	limiter := newConnLimiter(4 * maxConnsPerIP)
 	var conns []*fakeConn
 	connect := func(remoteIP net.IP) *fakeConn {
 		conn := &fakeConn{remoteIP: remoteIP}
@@ -67,9 +65,6 @@ func TestConnLimiter_EnforcesTotalAndPerIPLimits(t *testing.T) {
 	if !connect(net.IPv4(10, 0, 0, 3)).closed {
 		t.Error("the total limit was exceeded")
 	}
-	if got := testutil.ToFloat64(metrics.rejected.WithLabelValues(reasonTooManyConns)); got != 5 {
-		t.Errorf("%v rejections were counted, want 5", got)
-	}
 	for _, conn := range conns[1:] {
 		if !conn.closed {
 			limiter.onConnState(conn, http.StateClosed)
@@ -95,14 +90,18 @@ func TestServer_EvictsIdleConnectionsForProbes(t *testing.T) {
 			"idle after a request": "GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n",
 		} {
 			t.Run(listener+", "+name, func(t *testing.T) {
-				rejectedBefore := srv.numRejected(reasonTooManyConns)
-				for range maxConnsPerIP + 50 {
+				closed := make(chan struct{}, maxConnsPerIP+50)
+				for range cap(closed) {
 					conn, err := net.Dial("tcp", address)
 					if err != nil {
 						t.Fatal(err)
 					}
 					t.Cleanup(func() { closeQuietly(conn) })
 					_, _ = fmt.Fprint(conn, payload)
+					go func() {
+						_, _ = io.Copy(io.Discard, conn)
+						closed <- struct{}{}
+					}()
 				}
 				for range 20 {
 					conn, err := net.Dial("tcp", address)
@@ -117,7 +116,9 @@ func TestServer_EvictsIdleConnectionsForProbes(t *testing.T) {
 					}
 					closeQuietly(conn)
 				}
-				if srv.numRejected(reasonTooManyConns) == rejectedBefore {
+				select {
+				case <-closed:
+				case <-time.After(testTimeout):
 					t.Error("no connection was evicted")
 				}
 			})

@@ -12,7 +12,6 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/client_golang/prometheus/testutil"
 	"go.uber.org/goleak"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
@@ -56,7 +55,7 @@ type testServer struct {
 func newTestServer() (*Server, *serverLog) {
 	log := new(serverLog)
 	return &Server{
-		Gatherer: prometheus.NewRegistry(), Metrics: NewMetrics(nil),
+		Gatherer:          prometheus.NewRegistry(),
 		Logger:            slog.New(slog.NewTextHandler(log, &slog.HandlerOptions{Level: slog.LevelDebug})),
 		initialRetryDelay: time.Millisecond, maxRetryDelay: 20 * time.Millisecond,
 	}, log
@@ -95,10 +94,6 @@ func startServer(t *testing.T, edit func(*Server)) *testServer {
 		return (srv.adminAddr != "" || len(s.AdminURLs) == 0) && (srv.metricsAddr != "" || len(s.MetricsURLs) == 0)
 	})
 	return srv
-}
-
-func (srv *testServer) numRejected(reason string) float64 {
-	return testutil.ToFloat64(srv.Metrics.rejected.WithLabelValues(reason))
 }
 
 // An httpResult is an HTTP response whose body has been read completely.

@@ -11,6 +11,8 @@ etcd_endpoint:
   "": One of the URLs in `--endpoints`.
 method:
   "": The full gRPC method name, such as `/etcdserverpb.KV/Range`, or `other` for a method that etcd 3.7 does not have.
+code:
+  "": The gRPC status code, such as `OK` or `Unavailable`.
 version:
   "": The Parallax version.
 go_version:
@@ -25,34 +27,27 @@ verdict:
   inconclusive: The data could not be compared on all members.
 reason:
   "": Empty unless the verdict is inconclusive. See [the reasons](#reasons-for-inconclusive-reads).
-result:
-  ok: The member returned the data.
-  "": Why the read failed or was not sent. See [the reasons](#reasons-for-inconclusive-reads).
 
 parallax_member_divergent_keys type:
   missing_key: The majority has the key, and the member does not.
   extra_key: The member has the key, and the majority does not.
   changed_key: The key has a different value, version or lease on the member.
-parallax_members role:
-  voter: A voting member.
-  learner: A non-voting member.
 parallax_endpoint_excluded_since_timestamp_seconds reason:
   unidentified: The endpoint has not yet been confirmed as a member of the cluster, or it rejects status requests.
   lagging: The member has not applied the entries that were committed 10 seconds ago.
   divergent: The member has diverged from the majority.
-  restarted: The member may have restarted, and has not been probed since.
-  slow: The member accepts connections but does not respond to status requests in time.
-  unreachable: The endpoint does not respond.
-  no_leader: The member has no leader.
-  stalled: The member is alive, and is the only one on which the probes time out, as during a defragmentation.
-  not_serving: The member reports NOT_SERVING in its gRPC health check.
-  learner: The member is a learner.
-  removed: The member has been removed from the cluster.
+  unhealthy: The member does not respond in time, is not serving, has no leader, or may have just restarted.
+  recovering: The member was drained, and has not been stable for long enough since.
+  not_voter: The member is a learner, or has been removed from the cluster.
   loop: The endpoint points back to this Parallax instance.
   foreign_cluster: The endpoint belongs to a different cluster, for example because the member's data was wiped.
-parallax_monitor_member_requests_total result:
-  ok: The request succeeded.
-  failed: The request returned an error or timed out.
+component:
+  sampler: Checks of client traffic.
+  scan: The full scan.
+  monitor: The comparisons of revisions, leases and member lists.
+  guarantee: Checks of etcd's API guarantees.
+  incident: The tracking of an incident.
+  other: Any other request, such as those for a status report.
 parallax_etcd_alarm_active alarm:
   CORRUPT: etcd's own corruption check found a mismatch.
   NOSPACE: The database has reached its size quota.
@@ -68,6 +63,8 @@ parallax_shadow_client_requests_total decision:
 parallax_shadow_samples_dropped_total reason:
   recently_verified: This version of the key was compared recently, so no check is needed.
   queue_full: The queue of pending checks was full.
+  memory: A copy of the request or response would have exceeded the memory limit for sampling.
+  incomplete: A message was compressed, or the request ended in the middle of one.
   rate_limited: The key could not be compared in time within the rate limit.
   broken_read: A member disconnected during a read, which this key may have caused.
   unsafe: The client did not read the key, and reads that might crash a member are on hold.
@@ -87,9 +84,6 @@ parallax_scan_verdict verdict:
 parallax_scan_passes_total result:
   complete: Every key was compared on all members.
   partial: A member missed some keys, or a value was too large to read.
-parallax_proxy_bytes_total direction:
-  to_member: From clients to etcd.
-  to_client: From etcd to clients.
 parallax_proxy_connections_rejected_total reason:
   connection_limit: The number of open connections had reached `--max-connections`.
   per_ip_limit: The client's IP address already had 90% of `--max-connections`.
@@ -103,19 +97,12 @@ parallax_proxy_connections_rejected_total reason:
 parallax_proxy_member_connections tap:
   enabled: Parallax inspects the traffic to choose keys to check.
   disabled: Parallax only relays the traffic, because it is HTTP/1.1, inspection failed, or `--shadow=false` is set.
-parallax_proxy_dials_total result:
-  ok: The connection was established.
-  failed: The connection or its TLS handshake failed.
 parallax_proxy_tap_failures_total reason:
   not_http2: The client does not use HTTP/2, which is normal for `curl` and the JSON gateway.
   protocol: A frame violated the HTTP/2 or gRPC protocol.
   hpack: An HTTP/2 header block could not be decoded.
   memory: The connection had too many open streams, or its headers were too large.
   panic: Parallax recovered from an internal error. Please report this as a bug.
-parallax_proxy_requests_skipped_total reason:
-  memory: The copy would have exceeded the memory limit for inspection.
-  malformed: The message was compressed, or was not a gRPC message.
-  incomplete: The stream ended in the middle of a message.
 parallax_tls_certificate_expiry_timestamp_seconds role:
   listener: Used for connections from clients (`--cert-file`, `--trusted-ca-file`).
   member: Used for connections to etcd members (`--cert`, `--cacert`).
@@ -123,11 +110,6 @@ parallax_tls_certificate_expiry_timestamp_seconds role:
 parallax_tls_certificate_expiry_timestamp_seconds type:
   leaf: The certificate that Parallax presents.
   ca: The certificate in the CA file that expires first.
-parallax_admin_rejections_total reason:
-  method_not_allowed: The request used an HTTP method that is not allowed.
-  cross_origin: The request came from a web page on another site.
-  host_not_allowed: The Host header was not allowed, which protects against DNS rebinding.
-  connection_limit: An idle connection was closed to make room for a new one.
 
 # The values of kvcheck.Reason, which several metrics share.
 inconclusive reads:
@@ -159,6 +141,7 @@ guarantee:
   watch_completeness: A watch does not skip any event. It is checked only with `--check-watch-completeness`.
 parallax_guarantee_violations_total reason:
   revision_rollback: The cluster's revision is lower than it was before (`durability`).
+  log_rollback: The cluster's raft index is lower than it was before, as after a restore with `--bump-revision` (`durability`).
   history_rewritten: A committed write is missing or different, although the cluster has reached its revision (`durability`).
   stale_revision: A read returned a lower revision than the cluster had already returned (`linearizable_read`).
   event_before_start_revision: An event was older than the start revision of its watch (`watch_order`).
@@ -170,15 +153,7 @@ parallax_guarantee_violations_total reason:
 parallax_guarantee_last_violation_timestamp_seconds reason:
   "": The same values as for `parallax_guarantee_violations_total`.
 parallax_guarantee_skipped_total reason:
-  malformed: A message was invalid, or members might decode it differently than Parallax does.
-  oversized: A message or a stream exceeded a memory limit.
-  not_covered: The reference watch did not receive some of the revisions that a client's watch advanced over, or no longer keeps them.
-  unknown_history: The client's member may have a different history than the reference watch, because of a possible restore or a divergence.
-  overloaded: Watch responses arrived faster than they could be compared with the reference watch.
-  unsupported_watch: A watch had a negative ID or start revision, or may have reused the ID of a canceled watch.
-  unknown_member: Parallax had no earlier revision from the member that served a read.
-  member_changed: A member may have been restarted, restored or replaced.
-  revision_skew: The members' revisions have diverged, which is reported as an incident.
-  unconfirmed_read: A read appeared to be stale, but the members could not be compared in time.
-  interrupted: Parallax could not observe the whole call, for example because a message was compressed.
-  "": Another condition under which the [rule](../design/api-guarantees.md) does not apply.
+  unsupported: A message was invalid, or members might interpret it differently than Parallax does.
+  overloaded: A limit on memory or work was reached, or Parallax could not observe the whole call.
+  not_covered: There was no revision from a member, or no events from the reference watch, to compare with in time.
+  unknown_history: A member may have been restarted or restored, or has diverged.

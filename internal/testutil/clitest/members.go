@@ -154,7 +154,7 @@ func StartClusterWithSecrets(t *testing.T) *membertest.Cluster {
 // A RangeHookConn wraps a connection to a member, so that tests can delay or
 // fail the requests that read keys.
 type RangeHookConn struct {
-	cluster.Conn
+	cluster.Transport
 
 	// BeforeRange is called before each Range request that is not count-only.
 	// The argument n numbers these requests, starting at 1. If BeforeRange
@@ -177,7 +177,7 @@ func (c *RangeHookConn) Invoke(ctx context.Context, method string, args, reply a
 			return err
 		}
 	}
-	return c.Conn.Invoke(ctx, method, args, reply, opts...)
+	return c.Transport.Invoke(ctx, method, args, reply, opts...)
 }
 
 // Delay returns a hook for [RangeHookConn] that delays each request by d. If

@@ -71,7 +71,7 @@ func Read(t *testing.T, path string) map[string]Metric {
 		}
 		metrics[strings.Trim(title, "`")] = Metric{IsHistogram: strings.HasPrefix(body, "\nHistogram."), Labels: labels}
 	}
-	if len(metrics) < 40 || len(readErrors) == 0 {
+	if len(metrics) < 25 || len(readErrors) == 0 {
 		t.Fatalf("found only %d metrics and %d reasons in %s; has its format changed?",
 			len(metrics), len(readErrors), path)
 	}

@@ -27,8 +27,7 @@ import (
 type verdictAuditor struct {
 	h *harness
 
-	mu    sync.Mutex
-	conns []*recordingConn
+	mu sync.Mutex
 	// rangeResponses groups recent Range RPCs by key range and revision.
 	rangeResponses map[string][]recordedRPC
 	// rangeOrder lists the keys of rangeResponses, oldest first.
@@ -52,8 +51,7 @@ type verdictAuditor struct {
 // the member's current state.
 type responseOrigin struct {
 	member *Member
-	url    string
-	epoch  uint64
+	conn   *recordingConn
 	// processExited identifies the process. It is nil if there is no
 	// connection.
 	processExited chan struct{}
@@ -102,12 +100,6 @@ func newVerdictAuditor(h *harness) *verdictAuditor {
 		contradictionAdded: make(chan struct{}, 1),
 		violations:         map[string]string{},
 	}
-}
-
-func (v *verdictAuditor) addConn(c *recordingConn) {
-	v.mu.Lock()
-	defer v.mu.Unlock()
-	v.conns = append(v.conns, c)
 }
 
 // observe compares the response of a completed RPC with earlier responses.
@@ -324,15 +316,10 @@ func (v *verdictAuditor) activeContradictions() []contradiction {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 
-	isCurrent := map[responseOrigin]bool{}
-	for _, c := range v.conns {
-		// Skip connections to the cloned cluster, which has a separate lock.
-		if c.cluster == sim {
-			isCurrent[c.originLocked()] = true
-		}
-	}
+	// The cloned cluster has a separate lock.
+	isCurrent := func(o responseOrigin) bool { return o.conn.cluster == sim && o.conn.originLocked() == o }
 	v.contradictions = slices.DeleteFunc(v.contradictions, func(c contradiction) bool {
-		if !isCurrent[c.a] || !isCurrent[c.b] || c.a.log != sim.log {
+		if !isCurrent(c.a) || !isCurrent(c.b) || c.a.log != sim.log {
 			return true
 		}
 		a, b := c.a.member, c.b.member

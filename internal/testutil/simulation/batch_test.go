@@ -72,7 +72,7 @@ func TestServeBatch_FailsAsAWhole(t *testing.T) {
 					}})
 				}
 				tt.prepare(m, req.Success[1].GetRequestRange())
-				conn := c.Connect(m.URL, func() {}, func() {})
+				conn := c.Connect(m.URL, func() {})
 				_, err := pb.NewKVClient(conn).Txn(t.Context(), req)
 				if status.Code(err) != tt.wantCode || isUnsafe != tt.wantUnsafe {
 					t.Errorf("error = %v, reported as unsafe = %t; want code %v, %t",

@@ -2,7 +2,6 @@ package simulation
 
 import (
 	"fmt"
-	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -51,16 +50,11 @@ func (h *harness) countVerifiedWrites() int {
 // countPlainReads returns the number of Range requests at a revision that
 // Parallax has sent to all members.
 func (h *harness) countPlainReads() (n int) {
-	// The durability rule reads one key at each revision that it has watched.
-	h.cluster.mu.Lock()
-	watched := slices.Clone(h.cluster.watchedRevisions)
-	h.cluster.mu.Unlock()
-
 	h.recorder.mu.Lock()
 	defer h.recorder.mu.Unlock()
 	for _, call := range h.recorder.rpcs {
 		req, ok := call.request.(*pb.RangeRequest)
-		if ok && req.GetRevision() > 0 && !slices.Contains(watched, req.GetRevision()) {
+		if ok && req.GetRevision() > 0 {
 			n++
 		}
 	}

@@ -42,49 +42,28 @@ func (c *client) invoke(m *Member, method string, req, resp proto.Message) error
 		c.conns[m.URL] = conn
 	}
 
-	callSampler := c.h.detector.Sampler()
-	var capturedRequest []byte
-	responseLimit := 0
-	if requestLimit := callSampler.RequestCaptureLimit(method); requestLimit > 0 {
-		encoded := mustMarshal(req)
-		capturedRequest = encoded[:min(len(encoded), requestLimit)]
-		responseLimit = callSampler.ResponseCaptureLimit(method, capturedRequest)
-	}
-
+	capture := c.h.detector.Sampler().NewInspector()(method)
 	ctx, cancel := context.WithTimeout(c.h.ctx, 5*time.Second)
 	defer cancel()
 	err := conn.Invoke(ctx, method, req, resp)
-	if err == nil {
-		c.inspectWrite(m, method, req, resp)
+	// Reads are omitted, because the "stale reads" disruption really violates linearizability.
+	if err == nil && method != pb.KV_Range_FullMethodName {
+		inspect(c.h.detector.GuaranteeChecker().NewInspector(m.endpoint())(method), req, resp, nil)
 	}
-	if responseLimit == 0 {
-		return err
-	}
-
-	call := sampler.Call{Method: method, Request: capturedRequest, Code: int(status.Code(err))}
-	if err == nil {
-		encoded := mustMarshal(resp)
-		call.Responses = [][]byte{encoded[:min(len(encoded), responseLimit)]}
-	}
-	callSampler.Observe(call)
+	inspect(capture, req, resp, err)
 	return err
 }
 
-// inspectWrite passes a successful write to the guarantee checker. Reads are
-// omitted, because the "stale reads" disruption really violates linearizability.
-func (c *client) inspectWrite(m *Member, method string, req, resp proto.Message) {
-	if method == pb.KV_Range_FullMethodName {
-		return
-	}
-	inspector := c.h.detector.GuaranteeChecker().StartCall(method, m.endpoint())
+// inspect shows a call to inspector, which may be nil.
+func inspect(inspector sampler.CallInspector, req, resp proto.Message, err error) {
 	if inspector == nil {
 		return
 	}
 	request, response := mustMarshal(req), mustMarshal(resp)
-	if inspector.RequestData(request, len(request), true) {
+	if inspector.RequestData(request, len(request), true) && err == nil {
 		inspector.ResponseData(response, len(response), true)
 	}
-	inspector.End(false)
+	inspector.End(int(status.Code(err)), false)
 }
 
 func mustMarshal(m proto.Message) []byte {
@@ -343,10 +322,8 @@ func (c *client) runWatcher(ctx context.Context) {
 		}
 		var resp *pb.WatchResponse
 		resp, lastIndex = m.WatchEventsSince(lastIndex)
-		if len(resp.Events) > 0 && c.h.detector.Sampler().NewWatchFilter()() {
-			c.h.detector.Sampler().Observe(sampler.Call{
-				Method: pb.Watch_Watch_FullMethodName, Responses: [][]byte{mustMarshal(resp)},
-			})
+		if len(resp.Events) > 0 {
+			inspect(c.h.detector.Sampler().NewInspector()(pb.Watch_Watch_FullMethodName), &pb.WatchRequest{}, resp, nil)
 		}
 	}
 }

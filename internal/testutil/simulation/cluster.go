@@ -71,11 +71,8 @@ type Cluster struct {
 	numMembersCreated quorum.MemberID
 	// numRollbacks counts the restores that lost a revision.
 	numRollbacks int
-	// watchedRevisions holds the start revision of every watch.
-	watchedRevisions []int64
-	// maxWatchBacklog is the most revisions by which a member has been ahead of
-	// the start revision of a watch.
-	maxWatchBacklog int64
+	// numLogRollbacks counts the other restores that lowered the raft index.
+	numLogRollbacks int
 }
 
 // A raftLog is one history of the cluster. Restoring the cluster from a backup

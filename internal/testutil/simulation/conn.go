@@ -13,15 +13,12 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// A Conn is a client connection to whichever member listens at a URL. Like a
-// gRPC ClientConn, it breaks when the member's process exits, and reconnects
-// automatically.
+// A Conn is a connection to whichever member listens at a URL. It is established
+// on first use, and breaks when the member's process exits.
 type Conn struct {
 	cluster *Cluster
 	url     string
-	// onOpen is called whenever the connection is established.
-	onOpen func()
-	// onLost is called whenever the connection breaks.
+	// onLost is called when a connection of Parallax fails or breaks.
 	onLost func()
 	// isClient is true for connections of clients other than Parallax.
 	isClient bool
@@ -33,37 +30,39 @@ type Conn struct {
 	processExited chan struct{}
 	// numBreaks counts how often the connection has broken.
 	numBreaks int
+	// isEnded is set once the connection cannot be established again.
+	isEnded bool
 }
 
 var _ grpc.ClientConnInterface = (*Conn)(nil)
 
-// Connect returns a connection to url for use by Parallax. It is established on
-// first use. onOpen is called each time that the connection is established,
-// before any request is sent, and onLost each time that it breaks. Both are
-// called with the cluster's lock held.
-func (c *Cluster) Connect(url string, onOpen, onLost func()) *Conn {
+// Connect returns a connection to url for use by Parallax. It never reconnects.
+// onLost is called, with the cluster's lock held, if it fails to connect or breaks.
+func (c *Cluster) Connect(url string, onLost func()) *Conn {
+	return c.addConn(&Conn{cluster: c, url: url, onLost: onLost})
+}
+
+// ConnectClient returns a connection to url for an ordinary etcd client. It
+// reconnects as needed, and is not affected by [Member.SetBlackholed].
+func (c *Cluster) ConnectClient(url string) *Conn {
+	return c.addConn(&Conn{cluster: c, url: url, isClient: true})
+}
+
+func (c *Cluster) addConn(conn *Conn) *Conn {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	conn := &Conn{cluster: c, url: url, onOpen: onOpen, onLost: onLost}
 	c.conns = append(c.conns, conn)
 	return conn
 }
 
-// ConnectClient returns a connection to url for an ordinary etcd client. It is
-// not affected by [Member.SetBlackholed].
-func (c *Cluster) ConnectClient(url string) *Conn {
-	noop := func() {}
-	conn := c.Connect(url, noop, noop)
-	conn.isClient = true
-	return conn
-}
-
-// Close disconnects c and stops it from reconnecting automatically.
+// Close ends c, and fails the calls that are in progress.
 func (c *Conn) Close() error {
 	c.cluster.mu.Lock()
 	defer c.cluster.mu.Unlock()
 	c.processExited = nil
 	c.member = nil
+	c.numBreaks++
+	c.isEnded = true
 	c.cluster.conns = slices.DeleteFunc(c.cluster.conns, func(other *Conn) bool { return other == c })
 	return nil
 }
@@ -78,37 +77,31 @@ func (c *Cluster) breakConnections(m *Member) {
 		if conn.member == m && conn.processExited != nil {
 			conn.processExited = nil
 			conn.numBreaks++
-			conn.onLost()
+			conn.lose()
 		}
 	}
 }
 
-// scheduleReconnects makes the broken connections to the URL of m reconnect
-// after a random delay, which stands for gRPC's backoff.
-func (c *Cluster) scheduleReconnects(m *Member) {
-	for _, conn := range c.conns {
-		if conn.url != m.URL || conn.processExited != nil {
-			continue
-		}
-		time.AfterFunc(c.randomDelay(time.Second), func() {
-			c.mu.Lock()
-			defer c.mu.Unlock()
-			if slices.Contains(c.conns, conn) {
-				_ = conn.ensureConnected()
-			}
-		})
+// lose ends c, unless it belongs to an ordinary client.
+func (c *Conn) lose() {
+	if !c.isClient {
+		c.isEnded = true
+		c.onLost()
 	}
 }
 
 // ensureConnected connects c to the process that now listens at its URL. The
 // cluster's lock must be held.
 func (c *Conn) ensureConnected() error {
+	if c.isEnded {
+		return status.Error(codes.Unavailable, "connection error: the connection has ended")
+	}
 	m := c.cluster.memberAt(c.url)
 	if m == nil || !m.isUp {
+		if !c.cluster.BehindServiceMesh {
+			c.lose()
+		}
 		return status.Error(codes.Unavailable, "connection error: nobody listens at "+c.url)
-	}
-	if c.processExited == nil || c.member != m && !c.cluster.BehindServiceMesh {
-		c.onOpen()
 	}
 	c.member = m
 	c.processExited = m.exited
@@ -126,15 +119,11 @@ func (c *Cluster) memberAt(url string) *Member {
 	return nil
 }
 
-// NewStream supports only a watch that requests the events of one past revision.
-// Use [Member.WatchEventsSince] instead of any other watch.
+// NewStream always fails. Use [Member.WatchEventsSince] instead of a watch.
 func (c *Conn) NewStream(
-	ctx context.Context, _ *grpc.StreamDesc, method string, _ ...grpc.CallOption,
+	_ context.Context, _ *grpc.StreamDesc, method string, _ ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
-	if method != pb.Watch_Watch_FullMethodName {
-		return nil, status.Error(codes.Unimplemented, "the model has no stream "+method)
-	}
-	return &pastEventsStream{ctx: ctx, conn: c}, nil
+	return nil, status.Error(codes.Unimplemented, "the model has no stream "+method)
 }
 
 // An rpc is a unary call that is in progress. Its methods acquire the cluster's
@@ -151,7 +140,7 @@ type rpc struct {
 
 // Invoke performs a unary RPC. Simulated time passes while the request and the
 // response are in transit, during which the member may fail.
-func (c *Conn) Invoke(ctx context.Context, method string, args, reply any, opts ...grpc.CallOption) error {
+func (c *Conn) Invoke(ctx context.Context, method string, args, reply any, _ ...grpc.CallOption) error {
 	if err := ctx.Err(); err != nil {
 		return status.FromContextError(err).Err()
 	}
@@ -171,14 +160,6 @@ func (c *Conn) Invoke(ctx context.Context, method string, args, reply any, opts 
 	bytesPerSecond := c.member.bytesPerSecond
 	c.cluster.mu.Unlock()
 
-	// Like gRPC, consult per-call credentials once the connection is chosen.
-	for _, opt := range opts {
-		if perCall, ok := opt.(grpc.PerRPCCredsCallOption); ok {
-			if _, err := perCall.Creds.GetRequestMetadata(ctx); err != nil {
-				return status.Error(codes.Internal, err.Error())
-			}
-		}
-	}
 	if err := r.sleepAndAwaitMember(requestDelay); err != nil {
 		return err
 	}

@@ -25,13 +25,19 @@ func (h *harness) countViolations() map[guarantee.ViolationReason]int {
 
 // watchForFalseViolations records a finding as soon as there is a violation that
 // no rollback accounts for. Each rollback accounts for one violation of
-// durability. It returns when ctx ends.
+// durability, and a restore that only lowers the raft index for one log_rollback.
+// It returns when ctx ends.
 func (h *harness) watchForFalseViolations(ctx context.Context) {
 	for ; ctx.Err() == nil; time.Sleep(time.Second) {
 		events := h.detector.GuaranteeChecker().LatestEvents()
-		numUnreported := int64(h.cluster.NumRollbacks())
+		h.cluster.mu.Lock()
+		numUnreported, numLogRollbacks := int64(h.cluster.numRollbacks), int64(h.cluster.numLogRollbacks)
+		h.cluster.mu.Unlock()
 		for _, event := range events {
 			numUnreported -= event.TotalViolations
+			if event.Reason == guarantee.ReasonLogRollback {
+				numUnreported += min(event.TotalViolations, numLogRollbacks)
+			}
 			if event.Guarantee != guarantee.Durability || numUnreported < 0 {
 				h.mu.Lock()
 				h.findings = append(h.findings, finding{text: fmt.Sprintf("false violation among %+v", events)})
@@ -42,8 +48,8 @@ func (h *harness) watchForFalseViolations(ctx context.Context) {
 	}
 }
 
-// A durabilityTest controls a cluster that has 20 keys, a backup of them, and
-// no client that the detector observes.
+// A durabilityTest controls a cluster that has 20 keys and a backup of them. Its
+// writes bypass the proxy.
 type durabilityTest struct {
 	*harness
 	backup    *Backup
@@ -71,6 +77,21 @@ func (d *durabilityTest) writeAndSettle(n int) {
 	time.Sleep(settleTime)
 }
 
+// writeAndRecord puts n new keys, and reads the last through the proxy, so that it
+// becomes the record of the checkpoint.
+func (d *durabilityTest) writeAndRecord(n int) {
+	d.write(n)
+	d.newClient(1).get(fmt.Sprint("k", d.numWrites))
+	time.Sleep(settleTime)
+}
+
+// disableSampling has the effect of --shadow-max-reads-per-second=0.
+func (d *durabilityTest) disableSampling() {
+	limits := defaultLimits
+	limits.Sampled.ReadsPerSecond = 0
+	d.detector.SetLimits(limits)
+}
+
 // unobserved calls f while the detector cannot reach any member.
 func (d *durabilityTest) unobserved(f func()) {
 	for _, m := range d.cluster.Members() {
@@ -85,11 +106,11 @@ func (d *durabilityTest) unobserved(f func()) {
 // rollBackAndWrite loses ten writes, and lets the restored cluster write past
 // them and call then before the detector can reach it.
 func (d *durabilityTest) rollBackAndWrite(opts RestoreOptions, then func()) {
-	d.writeAndSettle(10)
+	d.writeAndRecord(10)
 	d.unobserved(func() {
 		d.cluster.Restore(d.backup, opts)
 		d.numWrites -= 5 // Some of the lost keys are written again, at other revisions.
-		d.write(30)
+		d.write(50)
 		then()
 	})
 }
@@ -156,8 +177,28 @@ var durabilityScenarios = []struct {
 		time.Sleep(settleTime)
 		d.unobserved(func() {
 			d.cluster.Restore(d.backup, RestoreOptions{})
-			d.write(30)
+			d.write(50)
 		})
+	}},
+	{name: "restore with a bumped revision", want: guarantee.ReasonLogRollback, run: func(d *durabilityTest) {
+		d.writeAndRecord(100)
+		d.cluster.Restore(d.backup, RestoreOptions{BumpRevision: 1000})
+	}},
+	{name: "restore without sampling", want: guarantee.ReasonRevisionRollback, run: func(d *durabilityTest) {
+		d.disableSampling()
+		d.writeAndSettle(10)
+		d.cluster.Restore(d.backup, RestoreOptions{})
+	}},
+	{name: "written past without sampling", want: guarantee.ReasonHistoryRewritten, run: func(d *durabilityTest) {
+		d.rollBackAndWrite(RestoreOptions{}, d.disableSampling)
+	}},
+	{name: "record replaces an unreadable one", want: guarantee.ReasonHistoryRewritten, run: func(d *durabilityTest) {
+		for _, m := range d.cluster.Members() {
+			m.ForbidReads([]byte("k20"))
+		}
+		d.writeAndRecord(1)
+		time.Sleep(settleTime)
+		d.rollBackAndWrite(RestoreOptions{}, func() {})
 	}},
 	{name: "restore while paused", want: guarantee.ReasonRevisionRollback, run: func(d *durabilityTest) {
 		d.detector.SetPaused(true)
@@ -200,6 +241,7 @@ var durabilityScenarios = []struct {
 	}},
 	{name: "member that runs ahead is restored with the others", sizes: []int{3}, run: func(d *durabilityTest) {
 		d.runAhead()
+		time.Sleep(settleTime)
 		d.cluster.Restore(d.cluster.Backup(), RestoreOptions{})
 	}},
 	{name: "unrelated cluster is accepted", run: func(d *durabilityTest) {
@@ -215,11 +257,15 @@ func TestDetector_ReportsEachRollbackOnce(t *testing.T) {
 		if sizes == nil {
 			sizes = []int{1, 3}
 		}
+		if scenario.want == guarantee.ReasonHistoryRewritten {
+			sizes = []int{3} // no key of a single member is verified, so it has no record
+		}
 		for _, size := range sizes {
 			t.Run(fmt.Sprintf("%s/%d members", scenario.name, size), func(t *testing.T) {
 				simulate(t, *seedFlag, size, func(h *harness) {
 					d := &durabilityTest{harness: h}
-					d.writeAndSettle(20)
+					d.writeAndSettle(19)
+					d.writeAndRecord(1)
 					d.backup = h.cluster.Backup()
 
 					scenario.run(d)
@@ -246,29 +292,4 @@ func TestDetector_ReportsEachRollbackOnce(t *testing.T) {
 			})
 		}
 	}
-}
-
-// etcd blocks writes while it loads all changes since a watch's start revision.
-func TestDetector_DoesNotWatchFromOldRevision(t *testing.T) {
-	const writeInterval, lag, maxBacklog = 25 * time.Millisecond, 500 * time.Millisecond, 5
-	simulate(t, *seedFlag, 3, func(h *harness) {
-		d := &durabilityTest{harness: h}
-		d.writeAndSettle(1)
-		for _, m := range h.cluster.Members()[1:] {
-			m.SetReplicationLag(lag)
-		}
-		for range settleTime / writeInterval {
-			d.write(1)
-			time.Sleep(writeInterval)
-		}
-
-		h.cluster.mu.Lock()
-		defer h.cluster.mu.Unlock()
-		if n := len(h.cluster.watchedRevisions); n < 4 {
-			t.Errorf("got %d watches, want at least 4", n)
-		}
-		if got := h.cluster.maxWatchBacklog; got > maxBacklog {
-			t.Errorf("a watch started %d revisions in the past, want at most %d", got, maxBacklog)
-		}
-	})
 }

@@ -11,6 +11,8 @@ import (
 	"time"
 
 	dto "github.com/prometheus/client_model/go"
+
+	"github.com/etcd-parallax/parallax/cluster"
 )
 
 var (
@@ -127,7 +129,7 @@ func simulateHealthyCluster(t *testing.T, seed uint64) (findings []finding, fini
 
 		time.Sleep(15 * time.Second) // Wait for reports that are still pending.
 		findings = h.takeFindings()
-	})
+	}, func(h *harness) { h.trackerConfig.Metrics = cluster.NewMetrics(h.registry) })
 	return findings, finished
 }
 
@@ -147,7 +149,7 @@ func (h *harness) runMetadataChecks(ctx context.Context, meanInterval time.Durat
 
 // No disruption may cause a healthy cluster to be reported as divergent (the no
 // false positives guarantee in docs/design/guarantees.md), and only a restore
-// that loses writes may cause a violation.
+// may cause a violation.
 func TestDetector_NoFalsePositivesUnderDisruption(t *testing.T) {
 	stats := newRunStats()
 	for stats.numRuns < numRuns(2, 20) || *weekFlag && !stats.coversWeek() {
@@ -192,7 +194,7 @@ type runStats struct {
 	// saturatedTime is the total duration of the simulations in which the
 	// detector used most of its rate limit on some member.
 	saturatedTime time.Duration
-	// verdictCounts counts the checks by rule, verdict and reason.
+	// verdictCounts counts the checks by verdict and reason.
 	verdictCounts map[string]int
 }
 
@@ -233,11 +235,11 @@ func (s *runStats) add(h *harness) {
 	readsByMember := map[string]float64{}
 	for _, family := range h.gatherMetrics() {
 		for _, m := range family.GetMetric() {
-			if family.GetName() == "parallax_shadow_member_reads_total" {
+			if family.GetName() == "parallax_member_requests_total" && labelValue(m, "component") == "sampler" {
 				readsByMember[labelValue(m, "member_id")] += m.GetCounter().GetValue()
 			}
 			if verdict := labelValue(m, "verdict"); verdict != "" {
-				key := strings.TrimSuffix(labelValue(m, "check")+" "+verdict+": "+labelValue(m, "reason"), ": ")
+				key := strings.TrimSuffix(verdict+": "+labelValue(m, "reason"), ": ")
 				s.verdictCounts[key] += int(m.GetCounter().GetValue())
 			}
 		}
@@ -288,7 +290,7 @@ func (s *runStats) summary() string {
 func (s *runStats) String() string {
 	text := s.summary() + fmt.Sprintf("\n%9d rollbacks, with %d violations", s.numRollbacks, s.numViolations)
 	for _, verdict := range slices.Sorted(maps.Keys(s.verdictCounts)) {
-		text += fmt.Sprintf("\n%9d %s", s.verdictCounts[verdict], strings.TrimSpace(verdict))
+		text += fmt.Sprintf("\n%9d %s", s.verdictCounts[verdict], verdict)
 	}
 	return text
 }

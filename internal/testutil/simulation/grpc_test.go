@@ -95,7 +95,7 @@ func (n *grpcNetwork) listenerAt(url string) (*memberListener, error) {
 	}
 
 	l := &memberListener{Listener: bufconn.Listen(64 << 10)}
-	l.backend = n.cluster.Connect(url, func() {}, l.closeAll)
+	l.backend = n.cluster.Connect(url, l.closeAll)
 	n.cluster.mu.Lock()
 	err := l.backend.ensureConnected()
 	n.cluster.mu.Unlock()
@@ -280,7 +280,9 @@ var connectionScenarios = []struct {
 			if err := n.expectNoFindingsFor(5 * time.Second); err != nil {
 				return fmt.Errorf("responses from two different processes were compared: %w", err)
 			}
-			if n.countInconclusive(kvcheck.EpochChanged.Reason()) == 0 {
+			// The reason depends on whether a probe has already reconnected.
+			numUnreachable := n.countInconclusive(kvcheck.Unreachable.Reason())
+			if numUnreachable+n.countInconclusive(kvcheck.ConnChanged.Reason()) == 0 {
 				return errors.New("the member did not restart between the two reads")
 			}
 			n.beforeRequest.Store(nil)
@@ -318,10 +320,7 @@ var connectionScenarios = []struct {
 			if err := n.expectNoFindingsFor(10 * time.Second); err != nil {
 				return err
 			}
-			// The reason depends on whether gRPC has already reconnected.
-			numFailed := n.countInconclusive(kvcheck.Unreachable.Reason()) +
-				n.countInconclusive(kvcheck.EpochChanged.Reason())
-			if numFailed == 0 {
+			if n.countInconclusive(kvcheck.Unreachable.Reason()) == 0 {
 				return errors.New("the response was not interrupted")
 			}
 			return n.expectNewFaultIsDetected(c, m3)
@@ -363,7 +362,7 @@ func TestDetector_GRPCConnectionScenarios(t *testing.T) {
 			n := &grpcNetwork{listenersByURL: map[string]*memberListener{}}
 			useGRPC := func(h *harness) {
 				n.harness = h
-				h.trackerConfig.NewConn = nil
+				h.trackerConfig.NewTransport = nil
 				h.trackerConfig.DialContext = n.dial
 			}
 			simulate(t, 1, 3, func(h *harness) {

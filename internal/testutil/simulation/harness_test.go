@@ -210,7 +210,7 @@ func (h *harness) serveMetrics(_ context.Context, url, _ string) ([]byte, error)
 // newTrackerConfig returns the configuration of a tracker that has the
 // endpoints of members and whose RPCs are recorded.
 func (h *harness) newTrackerConfig(discoverMembers bool, members ...*Member) cluster.Config {
-	cfg := cluster.Config{DiscoverMembers: discoverMembers, NewConn: h.newRecordingConn}
+	cfg := cluster.Config{DiscoverMembers: discoverMembers, NewTransport: h.newRecordingConn}
 	for _, m := range members {
 		cfg.Endpoints = append(cfg.Endpoints, m.endpoint())
 	}

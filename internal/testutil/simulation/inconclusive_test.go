@@ -61,26 +61,14 @@ var inconclusiveScenarios = []struct {
 		c.putRandomKey()
 		time.Sleep(time.Second)
 	}},
-	// m3 has diverged, and reconnects between its first response and the
-	// confirming read, while the check is waiting for a slow member.
-	{kvcheck.EpochChanged.Reason(), func(h *harness, c *client, m3 *Member) {
-		if !m3.HasInjectedFault() {
-			h.mustInject(faultCorruptValue, m3)
-			h.randomizeValues(c, m3, "k")
+	// Another cluster briefly responds on the same connections, as it can behind an intermediary.
+	{kvcheck.ConnChanged.Reason(), func(h *harness, c *client, m3 *Member) {
+		c.putRandomKey()
+		for _, d := range []time.Duration{batchWindow - 50*time.Millisecond, 100 * time.Millisecond} {
+			time.Sleep(d)
+			m3.withCurrentState(func(time.Time) { h.cluster.clusterID ^= 1 })
 		}
-		h.cluster.Members()[1].SetLatency(200 * time.Millisecond)
-		c.get("k1")
-		for range 25 {
-			time.Sleep(150 * time.Millisecond)
-			m3.DropConnections()
-		}
-	}},
-	{kvcheck.IDMismatch.Reason(), func(h *harness, c *client, _ *Member) {
-		h.cluster.Restore(h.cluster.Backup(), RestoreOptions{NewIDs: true})
-		for range 5 {
-			c.putRandomKey()
-		}
-		time.Sleep(20 * time.Second)
+		time.Sleep(5100 * time.Millisecond)
 	}},
 	{droppedAfterBrokenRead, provokeBrokenRead},
 	{kvcheck.RateLimited.Reason(), func(h *harness, c *client, _ *Member) {

@@ -364,7 +364,6 @@ func (m *Member) Start() {
 		}
 		// The leader's first message takes a while to arrive.
 		m.delayCommitsUntil(now.Add(m.cluster.randomDelay(time.Second)))
-		m.cluster.scheduleReconnects(m)
 	})
 }
 
@@ -424,13 +423,9 @@ func (m *Member) SetBlackholed(blackholed bool) {
 	m.withCurrentState(func(time.Time) { m.isBlackholed = blackholed })
 }
 
-// DropConnections breaks all client connections to the member. They reconnect
-// after a short delay, as gRPC does.
+// DropConnections breaks all client connections to the member.
 func (m *Member) DropConnections() {
-	m.withCurrentState(func(time.Time) {
-		m.cluster.breakConnections(m)
-		m.cluster.scheduleReconnects(m)
-	})
+	m.withCurrentState(func(time.Time) { m.cluster.breakConnections(m) })
 }
 
 // SetLatency adds d to the round-trip time of every RPC to the member.

@@ -58,11 +58,14 @@ var mutants = []mutant{
 		message:  msgFalsePositive,
 	},
 	{
-		name:     "reconnecting starts a new connection epoch",
-		file:     "cluster/conn.go",
-		original: `c.netConn.Store(netConn)`,
-		mutated: `c.netConn.Store(netConn)
-			if MUTATED && c.epoch.Load() != 0 { c.endedEpoch.Store(0); return }`,
+		name:     "a Conn never redials",
+		file:     "cluster/transport.go",
+		original: `c.transport = p.cfg.NewTransport(p.url, func() { c.lose(true) })`,
+		mutated: `var dial func()
+			dial = func() {
+				c.transport = p.cfg.NewTransport(p.url, func() { if MUTATED { go dial() } else { c.lose(true) } })
+			}
+			dial()`,
 		test:    scenarioTest + "rollback_that_only_the_new_connections",
 		seed:    1,
 		message: msgFalsePositive,
@@ -70,10 +73,10 @@ var mutants = []mutant{
 	// This condition matters only if a service mesh hides a restore, which the
 	// random disruptions exclude.
 	{
-		name:     "a member that goes backwards starts a new connection epoch",
+		name:     "a member that goes backwards ends its Conn",
 		file:     "cluster/conn.go",
-		original: `reported.memberID == before.memberID && reported.isBehind(before)`,
-		mutated:  `!MUTATED && reported.memberID == before.memberID && reported.isBehind(before)`,
+		original: `reported.isBehind(before)`,
+		mutated:  `!MUTATED && reported.isBehind(before)`,
 		test:     scenarioTest + "rollback_to_disk_snapshots",
 		seed:     1,
 		message:  msgFalsePositive,

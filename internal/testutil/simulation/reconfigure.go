@@ -54,7 +54,6 @@ func (c *Cluster) AddLearner(predecessor *Member) *Member {
 	m.isUp = true
 	m.startedAt = now
 	m.firstSnapshotAt = now.Add(c.randomDelay(10 * time.Second))
-	c.scheduleReconnects(m)
 	return m
 }
 
@@ -192,6 +191,8 @@ type RestoreOptions struct {
 	// back to disk snapshots does. Otherwise, the log starts over, as it does
 	// after "etcdutl snapshot restore".
 	KeepRaftIndex bool
+	// BumpRevision is added to the revision, as by --bump-revision with --mark-compacted.
+	BumpRevision int64
 }
 
 // Restore kills all members, replaces their data with backup, and starts them
@@ -212,9 +213,15 @@ func (c *Cluster) replaceLogWithBackup(backup *Backup, opts RestoreOptions) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
+	index := backup.index
+	if !opts.KeepRaftIndex {
+		index = uint64(len(c.members)) + 1
+	}
 	history := c.log.fullHistory()
 	if len(history) > len(backup.history) || !slices.Equal(history, backup.history[:len(history)]) {
 		c.numRollbacks++
+	} else if index < c.log.lastIndex() {
+		c.numLogRollbacks++
 	}
 	if opts.NewIDs {
 		c.clusterID++
@@ -228,12 +235,12 @@ func (c *Cluster) replaceLogWithBackup(backup *Backup, opts RestoreOptions) {
 	}
 	slices.SortFunc(memberList, func(a, b *pb.Member) int { return int(a.ID) - int(b.ID) })
 
-	index := backup.index
-	if !opts.KeepRaftIndex {
-		index = uint64(len(c.members)) + 1
-	}
 	restored := backup.store.cloneAt(backup.index)
 	restored.states[0].members = memberList
+	if opts.BumpRevision > 0 {
+		restored.states[0].revision += opts.BumpRevision
+		restored.states[0].compactRevision = restored.states[0].revision
+	}
 	c.log = newRaftLog(restored, index)
 	c.log.history = backup.history
 

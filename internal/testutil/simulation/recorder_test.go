@@ -39,25 +39,16 @@ type recordingConn struct {
 	*Conn
 	recorder *rpcRecorder
 	auditor  *verdictAuditor
-	// epoch counts how often the connection has been established. It is guarded
-	// by the cluster's lock.
-	epoch uint64
 }
 
 // newRecordingConn connects Parallax to the member at url, which may belong to
 // the cloned cluster.
-func (h *harness) newRecordingConn(url string, onOpen, onLost func()) cluster.Conn {
+func (h *harness) newRecordingConn(url string, onLost func()) cluster.Transport {
 	target := h.cluster
 	if h.clonedCluster != nil && slices.Contains(h.clonedCluster.URLs(), url) {
 		target = h.clonedCluster
 	}
-	c := &recordingConn{recorder: h.recorder, auditor: h.auditor}
-	c.Conn = target.Connect(url, func() {
-		c.epoch++
-		onOpen()
-	}, onLost)
-	h.auditor.addConn(c)
-	return c
+	return &recordingConn{Conn: target.Connect(url, onLost), recorder: h.recorder, auditor: h.auditor}
 }
 
 // origin returns the origin of a response that arrives on c now.
@@ -69,7 +60,7 @@ func (c *recordingConn) origin() responseOrigin {
 
 // originLocked is like origin, but requires the cluster's lock to be held.
 func (c *recordingConn) originLocked() responseOrigin {
-	origin := responseOrigin{member: c.member, url: c.url, epoch: c.epoch, processExited: c.processExited}
+	origin := responseOrigin{member: c.member, conn: c, processExited: c.processExited}
 	if c.member != nil {
 		origin.log = c.member.log
 	}

@@ -63,8 +63,6 @@ func (r *rpc) serve(method string, args, reply any) error {
 	switch req := args.(type) {
 	case *grpc_health_v1.HealthCheckRequest:
 		return r.serveHealthCheck(reply.(*grpc_health_v1.HealthCheckResponse))
-	case *pb.WatchCreateRequest:
-		return r.servePastEvents(req, reply.(*pb.WatchResponse))
 	case *pb.LeaseLeasesRequest:
 		r.serveLeaseLeases(reply.(*pb.LeaseLeasesResponse))
 		return nil

@@ -47,7 +47,7 @@ var ErrWrongMember = errors.New("a different member responded at this member's a
 // A Client sends administrative requests to one member. It is not safe for
 // concurrent use.
 type Client struct {
-	conn        cluster.Conn
+	conn        cluster.Transport
 	clusterID   uint64
 	memberID    quorum.MemberID
 	credentials *cluster.Credentials // nil if no user is configured
@@ -82,9 +82,9 @@ func New(c *etcdclient.Cluster, connectTo quorum.MemberID, onRetry func(reason s
 	return client, nil
 }
 
-func dial(c *etcdclient.Cluster, ep endpoint.Endpoint) (cluster.Conn, error) {
+func dial(c *etcdclient.Cluster, ep endpoint.Endpoint) (cluster.Transport, error) {
 	if c.DialMember != nil {
-		return c.DialMember(ep.String(), func() {}, func() {}), nil
+		return c.DialMember(ep.String(), func() {}), nil
 	}
 	transport, authority := insecure.NewCredentials(), ep.Authority()
 	if ep.UsesTLS() {

@@ -1,0 +1,191 @@
+package cluster
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"net"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/net/http2"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
+)
+
+// MaxResponseBytes limits the size of a response to a shadow read (the bounded
+// resources guarantee in docs/design/guarantees.md). A larger response fails
+// with ResourceExhausted, and the check is inconclusive. The limit leaves room
+// for the largest value that etcd accepts by default, 1.5 MiB.
+const MaxResponseBytes = 8 << 20
+
+// flowControlWindow is the HTTP/2 window size in bytes. It limits how much of a
+// response a member can send before gRPC has read the message length.
+const flowControlWindow = 1 << 20
+
+var errNoRedial = errors.New("the connection has ended")
+
+// newConn returns a connection that dials with its first request. tlsConfigFor is
+// used only if the endpoint requires TLS.
+func (p *prober) newConn(tlsConfigFor TLSConfigFunc) *Conn {
+	c := &Conn{openedAt: time.Now()}
+	if p.cfg.NewTransport != nil {
+		c.transport = p.cfg.NewTransport(p.url, func() { c.lose(true) })
+		return c
+	}
+	d := &dialer{TransportCredentials: insecure.NewCredentials(), prober: p, conn: c, tlsConfigFor: tlsConfigFor}
+	// gRPC would parse the real address as a URL, so the target is a placeholder.
+	client, err := grpc.NewClient("passthrough:///member",
+		grpc.WithAuthority(p.endpoint.Authority()),
+		grpc.WithTransportCredentials(d),
+		grpc.WithContextDialer(d.dial),
+		grpc.WithUnaryInterceptor(p.auth.interceptUnary),
+		grpc.WithStreamInterceptor(p.auth.interceptStream),
+		grpc.WithConnectParams(grpc.ConnectParams{
+			Backoff:           backoff.DefaultConfig,
+			MinConnectTimeout: p.cfg.DialTimeout,
+		}),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(MaxResponseBytes)),
+		grpc.WithDisableServiceConfig(),
+		grpc.WithDisableRetry(),
+		grpc.WithIdleTimeout(0),
+		// Without a static window, gRPC sends a PING after each response.
+		grpc.WithStaticStreamWindowSize(flowControlWindow),
+		grpc.WithStaticConnWindowSize(flowControlWindow),
+		grpc.WithUserAgent("parallax"),
+	)
+	if err != nil {
+		panic("cluster: invalid gRPC options: " + err.Error())
+	}
+	c.transport = client
+	return c
+}
+
+// A dialer opens the one network connection of a Conn. It implements
+// [credentials.TransportCredentials], to see the errors that gRPC reduces to text.
+type dialer struct {
+	credentials.TransportCredentials // for plaintext
+	*prober
+	conn         *Conn
+	tlsConfigFor TLSConfigFunc
+	hasDialed    atomic.Bool
+}
+
+// fail ends the Conn before it has become usable.
+func (d *dialer) fail(err error) error {
+	d.conn.connectErr.CompareAndSwap(nil, &err)
+	d.conn.lose(false)
+	return err
+}
+
+func (d *dialer) dial(ctx context.Context, _ string) (net.Conn, error) {
+	if d.hasDialed.Swap(true) {
+		d.conn.lose(false)
+		return nil, errNoRedial
+	}
+	netConn, err := d.cfg.DialContext(ctx, d.endpoint.Network(), d.endpoint.Address)
+	if err != nil {
+		return nil, d.fail(err)
+	}
+	local, isTCP := netConn.LocalAddr().(*net.TCPAddr)
+	remote, _ := netConn.RemoteAddr().(*net.TCPAddr)
+	d.conn.isLocal.Store(!isTCP || remote != nil && (remote.IP.IsLoopback() || remote.IP.Equal(local.IP)))
+	return netConn, nil
+}
+
+func (d *dialer) ClientHandshake(
+	ctx context.Context, _ string, rawConn net.Conn,
+) (net.Conn, credentials.AuthInfo, error) {
+	creds, serverName := d.TransportCredentials, d.endpoint.Host()
+	if d.endpoint.UsesTLS() {
+		config := d.tlsConfigFor(serverName, "h2", string(d.loopToken))
+		if config == nil {
+			return nil, nil, d.fail(errNoTLSConfig)
+		}
+		// gRPC verifies the name that it is passed, and ignores config.ServerName.
+		creds, serverName = credentials.NewTLS(config), cmp.Or(config.ServerName, serverName)
+	}
+	conn, info, err := creds.ClientHandshake(ctx, serverName, rawConn)
+	if err != nil {
+		return nil, nil, d.fail(err)
+	}
+	return &monitoredConn{Conn: conn, owner: d}, info, nil
+}
+
+// Info makes gRPC send ":scheme: https" on TLS connections. Without it, etcd
+// 3.6 and earlier ignore the client certificate and its common name.
+func (d *dialer) Info() credentials.ProtocolInfo {
+	if d.endpoint.UsesTLS() {
+		return credentials.ProtocolInfo{SecurityProtocol: "tls"}
+	}
+	return d.TransportCredentials.Info()
+}
+
+func (d *dialer) Clone() credentials.TransportCredentials { return d }
+
+// A monitoredConn ends its Conn when the connection breaks. This
+// distinguishes a read that crashed a member from a read that was sent to a
+// member that was already down.
+//
+// It wraps the TLS layer, so a TLS close_notify also counts as the end of the
+// connection. A connection on which the member never sent any HTTP/2 data has
+// not served a read, and is not counted as broken. That is the case when the
+// member rejects the client certificate, which shows only on the first read.
+type monitoredConn struct {
+	net.Conn
+	owner         *dialer
+	receivedHTTP2 atomic.Bool
+}
+
+func (m *monitoredConn) Read(b []byte) (int, error) {
+	n, err := m.Conn.Read(b)
+	if !m.receivedHTTP2.Load() {
+		err = m.checkFirstRead(b[:n], err)
+	}
+	m.recordError(err)
+	return n, err
+}
+
+// checkFirstRead inspects the result of the first read and returns the error
+// that Read should return. If the server responded with HTTP/1 or with a TLS
+// alert, the error describes that and makes gRPC stop reading.
+func (m *monitoredConn) checkFirstRead(data []byte, err error) error {
+	tlsAlertPrefix := []byte{21, 3} // record type and major version
+	switch {
+	case bytes.HasPrefix(data, []byte("HTTP/1.")):
+		err = errHTTP1Response
+	case !m.owner.endpoint.UsesTLS() && bytes.HasPrefix(data, tlsAlertPrefix):
+		err = errTLSRequired
+	case len(data) > 0:
+		m.receivedHTTP2.Store(true)
+		return err
+	}
+	if err != nil && !errors.Is(err, net.ErrClosed) {
+		return m.owner.fail(err)
+	}
+	return err
+}
+
+// Write appends the loop token to the HTTP/2 client preface, and passes all
+// other data through unchanged.
+func (m *monitoredConn) Write(b []byte) (int, error) {
+	if string(b) == http2.ClientPreface {
+		if _, err := m.Conn.Write(m.owner.prefaceWithLoopToken()); err != nil {
+			m.recordError(err)
+			return 0, err
+		}
+		return len(b), nil
+	}
+	n, err := m.Conn.Write(b)
+	m.recordError(err)
+	return n, err
+}
+
+func (m *monitoredConn) recordError(err error) {
+	if err != nil {
+		m.owner.conn.lose(m.receivedHTTP2.Load() && !errors.Is(err, net.ErrClosed))
+	}
+}

@@ -1,0 +1,145 @@
+package server
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"reflect"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/etcd-parallax/parallax/cluster/routing"
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/report/redact"
+	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
+	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
+	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/shadow/guarantee"
+)
+
+func TestServer_IgnoresDamagedStateFiles(t *testing.T) {
+	t.Parallel()
+	rewrite := func(edit func([]byte) []byte) func(string) error {
+		return func(path string) error {
+			data, err := os.ReadFile(path)
+			return errors.Join(err, os.WriteFile(path, edit(data), 0o600))
+		}
+	}
+	for name, damage := range map[string]func(path string) error{
+		"truncated":    rewrite(func(data []byte) []byte { return data[:len(data)/2] }),
+		"empty object": rewrite(func([]byte) []byte { return []byte("{}") }),
+		"wrong digit": rewrite(func(data []byte) []byte {
+			return bytes.Replace(data, []byte(`"cluster_id": 100`), []byte(`"cluster_id": 101`), 1)
+		}),
+		"no voters": func(path string) error {
+			return writeStateFile(path, "pin", routing.ClusterPin{ClusterID: 1})
+		},
+		"directory": func(path string) error { return errors.Join(os.Remove(path), os.Mkdir(path, 0o700)) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			c := membertest.Start(t, 1, 10)
+			dataDir := t.TempDir()
+			path := filepath.Join(dataDir, "cluster.json")
+			pin := routing.ClusterPin{
+				ClusterID: 100, Voters: []routing.Voter{{ID: 1}}, LatestRevision: 10,
+				ConfiguredEndpoints: c.Endpoints(),
+			}
+			if err := errors.Join(writeStateFile(path, "pin", pin), damage(path)); err != nil {
+				t.Fatal(err)
+			}
+
+			if err := os.Mkdir(filepath.Join(dataDir, "durability.json"), 0o700); err != nil {
+				t.Fatal(err)
+			}
+
+			_, clientAddr, adminAddr := startServer(t, "--endpoints="+c.Members[0].URL, "--data-dir="+dataDir)
+			waitFor(t, "the member to be in rotation", func() bool {
+				return exclusionReason(t, adminAddr, c.Members[0]) == ""
+			})
+			servingMemberID(t, servetest.NewKVClient(t, clientAddr))
+			_, body := servetest.HTTPGet(t, "http://"+adminAddr+"/v1/status")
+			if !reporttest.Decode(t, body).HasNotice(report.CodeFileError) {
+				t.Errorf("the status report does not mention the file:\n%s", body)
+			}
+		})
+	}
+}
+
+func TestStateWriter_RetriesAndSavesPrivatelyAtShutdown(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var log testkit.LogBuffer
+		var state atomic.Uint64
+		w := stateWriter{
+			path: filepath.Join(t.TempDir(), "state.json"), field: "state", interval: time.Second,
+			current: func() any { return state.Load() }, isFailing: new(atomic.Bool),
+		}
+		expectSaved := func() {
+			t.Helper()
+			synctest.Wait()
+			if got, err := readStateFile[uint64](w.path, w.field); err != nil || got != state.Load() {
+				t.Errorf("the file holds %d (error: %v), want %d", got, err, state.Load())
+			}
+		}
+		if err := os.Mkdir(w.path, 0o700); err != nil {
+			t.Fatal(err)
+		}
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		go w.run(ctx, log.Logger())
+		time.Sleep(3 * w.interval)
+		synctest.Wait()
+		if n := strings.Count(log.String(), "level=ERROR"); n != 1 {
+			t.Errorf("got %d errors, want 1:\n%s", n, log.String())
+		}
+
+		if err := os.Remove(w.path); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(w.interval)
+		expectSaved()
+
+		state.Store(1<<63 + 1) // not representable as a float64
+		cancel()
+		expectSaved()
+		if info, err := os.Stat(w.path); err != nil || info.Mode().Perm() != 0o600 {
+			t.Errorf("os.Stat() = %+v, %v; want mode 0600", info, err)
+		}
+	})
+}
+
+// An earlier process, with other --redact-keys, has saved the record.
+func TestCheckpoint_OmitsRecordOfRedactedKey(t *testing.T) {
+	for key, isKept := range map[string]bool{"<\xff>": true, "/registry/secrets/a/b": false, "/private/a": false} {
+		synctest.Test(t, func(t *testing.T) { // a slow disk must not cause a timeout
+			s := newUnstartedServer(t.TempDir(), slog.New(slog.DiscardHandler))
+			s.redactor = redact.New([]string{"/private/"}, false)
+			path := filepath.Join(s.cfg.DataDir, "durability.json")
+			want := guarantee.DurabilityCheckpoint{
+				ClusterLineageID: 1, QuorumRevision: 700, QuorumIndex: 800,
+				Record: &guarantee.CheckpointKeyState{Key: []byte(key), ReadAtRevision: 7},
+			}
+			if err := writeStateFile(path, "checkpoint", want); err != nil {
+				t.Fatal(err)
+			}
+			s.restoreCheckpoint(t.Context(), new(sync.WaitGroup))
+			synctest.Wait()
+
+			if !isKept {
+				want.Record = nil
+			}
+			got, err := readStateFile[guarantee.DurabilityCheckpoint](path, "checkpoint")
+			if err != nil || !reflect.DeepEqual(got, want) {
+				t.Errorf("%q: the file holds %+v (error: %v), want %+v", key, got, err, want)
+			}
+		})
+	}
+}
