@@ -149,7 +149,7 @@ linters:
           msg: only the tap and the shadow recover from panics
         # Update this pattern when Member.PinnedRange, PinnedRangeKeysOnly or PinnedBatch is renamed.
         - pattern: \.Pinned
-          msg: read keys through shadow/kvcheck, which enforces the rate limits
+          msg: read keys through shadow/compare, which enforces the rate limits
     gocyclo:
       min-complexity: 25 # the highest complexity that is allowed
     lll:
@@ -197,7 +197,7 @@ linters:
         linters: [forbidigo, gochecknoinits]
       - {path: '^cmd/parallax/[^/]+$', linters: [forbidigo], text: '`os\.Exit`'}
       - {path: '^(proxy/tap|shadow/guard|cluster)/[^/]+$', linters: [forbidigo], text: '`recover`'}
-      - {path: '^shadow/kvcheck/[^/]+$', linters: [forbidigo], text: '\.Pinned'}
+      - {path: '^shadow/compare/[^/]+$', linters: [forbidigo], text: '\.Pinned'}
 formatters:
   enable:
     - gofmt

@@ -9,7 +9,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -35,7 +35,7 @@ func TestDetector_RetriesKeyOnLaggingMember(t *testing.T) {
 func TestDetector_CheckIsInconclusiveIfMemberKeepsLagging(t *testing.T) {
 	f := newFixtureWithLaggingMember(t, 2)
 	f.Sampler().Observe(f.putCall())
-	if f.waitAndCountChecks(1, sampler.TriggerWrite, verify.Inconclusive, kvcheck.FutureRevision.Reason()) != 1 {
+	if f.waitAndCountChecks(1, sampler.TriggerWrite, verify.Inconclusive, compare.FutureRevision.Reason()) != 1 {
 		t.Fatal("the check was not counted as inconclusive because of lag")
 	}
 	if got := f.numReads(2); got != 2 {

@@ -7,7 +7,7 @@
 //   - The scanner (package scan) repeatedly compares all keys.
 //   - The monitor (package monitor) polls revisions, leases and member lists.
 //
-// The first two read keys through package kvcheck, which confirms mismatches
+// The first two read keys through package compare, which confirms mismatches
 // with a second read. All three report to package incident, which tracks the
 // divergences that are currently known.
 //
@@ -28,10 +28,10 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/guarantee"
 	"github.com/etcd-parallax/parallax/shadow/guard"
 	"github.com/etcd-parallax/parallax/shadow/incident"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
 	"github.com/etcd-parallax/parallax/shadow/scan"
@@ -66,7 +66,7 @@ type Config struct {
 // Limits bounds the load that a [Detector] puts on each member.
 type Limits struct {
 	// Sampled limits the reads that check the keys that clients use.
-	Sampled kvcheck.RateLimit
+	Sampled compare.RateLimit
 	// ScanBytesPerSecond limits the scanner's reads. If it is not positive, they
 	// are not limited.
 	ScanBytesPerSecond int64
@@ -86,10 +86,10 @@ type Detector struct {
 	members           *cluster.Tracker
 	metrics           *sampler.Metrics
 	guard             *guard.Guard
-	breaker           *kvcheck.Breaker // shared by the sampled checks and the scanner
-	sampleChecker     *kvcheck.Checker
-	scanChecker       *kvcheck.Checker
-	durabilityChecker *kvcheck.Checker
+	breaker           *compare.Breaker // shared by the sampled checks and the scanner
+	sampleChecker     *compare.Checker
+	scanChecker       *compare.Checker
+	durabilityChecker *compare.Checker
 
 	monitor          *monitor.Monitor
 	incident         *incident.Tracker
@@ -111,13 +111,13 @@ func New(cfg Config, tracker *cluster.Tracker) *Detector {
 	d := &Detector{
 		members: tracker,
 		metrics: sampler.NewMetrics(cfg.Registerer),
-		breaker: kvcheck.NewBreaker(tracker),
+		breaker: compare.NewBreaker(tracker),
 	}
 	d.guard = guard.New(cfg.Logger, d.metrics.ObservePanic)
 	tracker.SetRecoverer(d.guard)
 
 	if cfg.Logger != nil {
-		d.breaker.OnBrokenRead = func(read kvcheck.BrokenRead) {
+		d.breaker.OnBrokenRead = func(read compare.BrokenRead) {
 			cfg.Logger.Warn("a member disconnected during a read; pausing the full scan",
 				"member", read.Member.Name, "member_id", read.Member.ID.String(),
 				"first_key", cfg.Redactor.QuotedKey(read.Range.Key, 0), "revision", read.Range.Revision,
@@ -135,7 +135,7 @@ func New(cfg Config, tracker *cluster.Tracker) *Detector {
 	cfg.Registerer.MustRegister(d.monitor)
 	d.incident = incident.New(incident.Config{Cluster: d.currentCluster, Monitor: d.monitor, OnEvent: cfg.OnEvent})
 
-	d.sampleChecker = kvcheck.NewChecker(cfg.Limits.Sampled, d.breaker)
+	d.sampleChecker = compare.NewChecker(cfg.Limits.Sampled, d.breaker)
 	d.sampleChecker.Guard = d.guard
 	d.sampleChecker.OnMismatch = d.incident.RecordMismatch
 	d.sampler = sampler.New(sampler.Config{
@@ -149,7 +149,7 @@ func New(cfg Config, tracker *cluster.Tracker) *Detector {
 
 	d.scanner = d.newScanner(cfg)
 	// A rollback is reported even if sampling is off. These reads are rare.
-	d.durabilityChecker = kvcheck.NewChecker(kvcheck.RateLimit{ReadsPerSecond: 10, BytesPerSecond: 1 << 20}, d.breaker)
+	d.durabilityChecker = compare.NewChecker(compare.RateLimit{ReadsPerSecond: 10, BytesPerSecond: 1 << 20}, d.breaker)
 	d.durabilityChecker.Guard = d.guard
 	d.guaranteeChecker = guarantee.New(guarantee.Config{
 		DurabilityKeyReader:  d.durabilityChecker,

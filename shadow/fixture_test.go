@@ -19,8 +19,8 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/incident"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -28,7 +28,7 @@ import (
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 // unlimitedRates is too high for any test to reach.
-var unlimitedRates = kvcheck.RateLimit{ReadsPerSecond: 1e6, BytesPerSecond: 1e9}
+var unlimitedRates = compare.RateLimit{ReadsPerSecond: 1e6, BytesPerSecond: 1e9}
 
 // A detectorFixture runs a Detector's sampled checks against a cluster of fake
 // members. The monitor and the scanner do not run, so that tests can count
@@ -49,7 +49,7 @@ type detectorFixture struct {
 func newDetectorFixture(t *testing.T) *detectorFixture {
 	f := startDetector(t, membertest.Start(t, 3, 10))
 	f.waitForMemberCount(3)
-	f.waitFor("a voter to spare", func() bool { return f.breaker.Status() == kvcheck.OK })
+	f.waitFor("a voter to spare", func() bool { return f.breaker.Status() == compare.OK })
 	return f
 }
 
@@ -174,7 +174,7 @@ func (f *detectorFixture) checkOnlyDivergentKey(key string) {
 // waitAndCountChecks waits until at least minTotal checks have completed. It
 // returns the number of checks with the given trigger, verdict and reason.
 func (f *detectorFixture) waitAndCountChecks(minTotal int, trigger sampler.Trigger, verdict verify.Verdict,
-	reason kvcheck.Reason) float64 {
+	reason compare.Reason) float64 {
 	f.t.Helper()
 	f.waitFor(fmt.Sprint(minTotal, " completed checks"), func() bool {
 		return f.numCompletedChecks() >= minTotal
@@ -280,7 +280,7 @@ func (f *detectorFixture) setKeys(i int, keys ...string) *fakeStore {
 }
 
 func (s *fakeStore) serveRange(_ context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error) {
-	requested := kvcheck.Range{Key: req.GetKey(), End: req.GetRangeEnd()}
+	requested := compare.Range{Key: req.GetKey(), End: req.GetRangeEnd()}
 	resp := &pb.RangeResponse{}
 	for _, kv := range s.kvs {
 		if !requested.ContainsKey(kv.GetKey()) {

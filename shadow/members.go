@@ -7,8 +7,8 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/incident"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 )
 
 // pollCluster waits until the member list is known, and then applies the state
@@ -90,7 +90,7 @@ func (d *Detector) readSnapshotTransfers(ctx context.Context) {
 }
 
 // onVerified records the members that have agreed on some keys, if any.
-func (d *Detector) onVerified(res kvcheck.Result, requestedAt time.Time) {
+func (d *Detector) onVerified(res compare.Result, requestedAt time.Time) {
 	view, agreeing := d.members.View(), res.AgreeingMembers()
 	for _, id := range agreeing {
 		if m := view.Member(id); m != nil {
@@ -98,6 +98,6 @@ func (d *Detector) onVerified(res kvcheck.Result, requestedAt time.Time) {
 		}
 	}
 	if quorum.HasMajority(agreeing, view.VoterIDs) {
-		d.guaranteeChecker.ObserveVerifiedKeys(kvcheck.SuccessfulResponses(res.Responses)[0].KVs, requestedAt)
+		d.guaranteeChecker.ObserveVerifiedKeys(compare.SuccessfulResponses(res.Responses)[0].KVs, requestedAt)
 	}
 }

@@ -10,7 +10,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 )
 
 // Both checkers must forget a removed member, but not the remaining ones. An
@@ -20,13 +20,13 @@ func TestDetector_DiscardsRateLimitersOfRemovedMember(t *testing.T) {
 	f.setRecordOnAll(defaultRecord())
 	members := f.members.View().Members
 	remaining, removed := members[0], members[2]
-	isRateLimited := func(c *kvcheck.Checker, m *cluster.Member) bool {
-		r := kvcheck.Range{Key: []byte("a"), Revision: 7}
-		return c.ReadPage(t.Context(), m, r, kvcheck.Options{SampledAt: time.Now()}).Status == kvcheck.RateLimited
+	isRateLimited := func(c *compare.Checker, m *cluster.Member) bool {
+		r := compare.Range{Key: []byte("a"), Revision: 7}
+		return c.ReadPage(t.Context(), m, r, compare.Options{SampledAt: time.Now()}).Status == compare.RateLimited
 	}
-	checkers := []*kvcheck.Checker{f.sampleChecker, f.scanChecker}
+	checkers := []*compare.Checker{f.sampleChecker, f.scanChecker}
 	for _, c := range checkers {
-		c.SetRateLimit(kvcheck.RateLimit{ReadsPerSecond: 1e-6, BytesPerSecond: 1e9})
+		c.SetRateLimit(compare.RateLimit{ReadsPerSecond: 1e-6, BytesPerSecond: 1e9})
 		f.waitFor("the rate limits to be exhausted", func() bool {
 			return isRateLimited(c, remaining) && isRateLimited(c, removed)
 		})

@@ -12,8 +12,8 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/incident"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -31,7 +31,7 @@ func TestDetector_ResolvesDeletedKeyOnceMemberIsReachable(t *testing.T) {
 	f.cluster.Members[2].Stop()
 	f.setRecordOnAll(nil)
 	numFailedRechecks := func() float64 {
-		return f.waitAndCountChecks(1, sampler.TriggerRecheck, verify.Inconclusive, kvcheck.Unreachable.Reason())
+		return f.waitAndCountChecks(1, sampler.TriggerRecheck, verify.Inconclusive, compare.Unreachable.Reason())
 	}
 	before := numFailedRechecks()
 	f.waitFor("a recheck without the stopped member", func() bool {

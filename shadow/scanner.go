@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/scan"
 )
 
@@ -20,7 +20,7 @@ func (d *Detector) newScanner(cfg Config) *scan.Scanner {
 			Members:         d.members,
 			Checker:         d.scanChecker,
 			SkewedRevisions: d.skewedRevisions,
-			OnPage: func(page kvcheck.Result, requestedAt time.Time) {
+			OnPage: func(page compare.Result, requestedAt time.Time) {
 				d.incident.RecordResult(page, requestedAt)
 				d.onVerified(page, requestedAt)
 			},
@@ -42,10 +42,10 @@ func (d *Detector) onAlarm(alarmType string) {
 
 // blockingAlarm holds the scan during a NOSPACE alarm. The operator then
 // defragments the members, which do not respond in the meantime.
-func (d *Detector) blockingAlarm() kvcheck.Reason {
+func (d *Detector) blockingAlarm() compare.Reason {
 	for _, alarmTypes := range d.monitor.Alarms() {
 		if slices.Contains(alarmTypes, "NOSPACE") {
-			return kvcheck.NoSpaceAlarm
+			return compare.NoSpaceAlarm
 		}
 	}
 	return ""

@@ -14,8 +14,8 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/incident"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -93,7 +93,7 @@ func TestDetector_NoSpaceAlarmBlocksScanAndCorruptAlarmExpeditesIt(t *testing.T)
 			m.Update(func(m *membertest.Member) { m.StatusErrors = alarms })
 		}
 	}
-	isBlocked := func() bool { return d.ScanStatus().BlockedBy == kvcheck.NoSpaceAlarm }
+	isBlocked := func() bool { return d.ScanStatus().BlockedBy == compare.NoSpaceAlarm }
 
 	testkit.Eventually(t, "the first scan", completedScans(1))
 	testkit.Eventually(t, "a consistent scan", func() bool { return d.ScanStatus().Verdict == verify.Consistent })

@@ -7,8 +7,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/incident"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -103,7 +103,7 @@ func TestDetector_ReadsKeysOfTransactionInOneBatch(t *testing.T) {
 func TestDetector_DropsUnreadKeyUnlessVoterCanBeSpared(t *testing.T) {
 	f := newDetectorFixture(t)
 	f.cluster.Members[2].Stop()
-	f.waitFor("no voter to spare", func() bool { return f.breaker.Status() != kvcheck.OK })
+	f.waitFor("no voter to spare", func() bool { return f.breaker.Status() != compare.OK })
 	f.Sampler().Observe(f.rejectedTxnCall(putOp("a")))
 	f.waitFor("the key to be dropped", func() bool { return f.numDropped("unsafe") == 1 })
 	if got := f.numReads(0) + f.numReads(1); got != 0 {

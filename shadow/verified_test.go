@@ -3,7 +3,7 @@ package shadow
 import (
 	"testing"
 
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -59,7 +59,7 @@ func TestDetector_DeduplicatesReadsWhileMemberIsDown(t *testing.T) {
 	f.setRecordOnAll(defaultRecord())
 	f.cluster.Members[2].Stop()
 	f.Sampler().Observe(f.getCall())
-	f.waitAndCountChecks(1, sampler.TriggerRead, verify.Inconclusive, kvcheck.Unreachable.Reason())
+	f.waitAndCountChecks(1, sampler.TriggerRead, verify.Inconclusive, compare.Unreachable.Reason())
 
 	// Allow one more read, because the broken connection is replaced.
 	maxReads := f.numReads(1) + 1

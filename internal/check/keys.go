@@ -9,7 +9,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/scan"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -21,7 +21,7 @@ const BrokenReadWarning = "If the read crashed that member, reading the same key
 // compareKeys runs one pass of the background scan.
 func (r *run) compareKeys(ctx context.Context, p *pass) {
 	// A page can be tried several times, and only its best try counts.
-	var best kvcheck.Result
+	var best compare.Result
 	flush := func() {
 		for _, f := range best.Differences {
 			for i, g := range f.Groups {
@@ -29,7 +29,7 @@ func (r *run) compareKeys(ctx context.Context, p *pass) {
 			}
 			p.add(f)
 		}
-		best = kvcheck.Result{}
+		best = compare.Result{}
 	}
 	var numPages int64
 	result, err := scan.Pass{
@@ -37,7 +37,7 @@ func (r *run) compareKeys(ctx context.Context, p *pass) {
 		Checker:         scan.NewChecker(r.rate(), r.client.Breaker),
 		Prefix:          r.Prefix,
 		SkewedRevisions: p.metadata.skewedRevisions,
-		OnPage: func(page kvcheck.Result, _ time.Time) {
+		OnPage: func(page compare.Result, _ time.Time) {
 			if page.Verdict == verify.Divergent {
 				best = page
 			}
@@ -74,9 +74,9 @@ func (r *run) compareKeys(ctx context.Context, p *pass) {
 		switch reason := result.Missed[id]; {
 		case err != nil:
 			p.skip(id, errStopped)
-		case reason == kvcheck.FutureRevision.Reason():
+		case reason == compare.FutureRevision.Reason():
 			p.skip(id, errLagging)
-		case reason == kvcheck.Unreachable.Reason() || reason == kvcheck.ConnChanged.Reason():
+		case reason == compare.Unreachable.Reason() || reason == compare.ConnChanged.Reason():
 			p.skip(id, errors.New(reason.Message()))
 		case reason != "":
 			p.skip(id, lastingError{errors.New(reason.Message())})
@@ -88,16 +88,16 @@ func (r *run) compareKeys(ctx context.Context, p *pass) {
 
 // awaitSpareVoter returns errStopped unless keys may be read within --wait.
 func (r *run) awaitSpareVoter(ctx context.Context, p *pass) error {
-	var status kvcheck.ReadStatus
+	var status compare.ReadStatus
 	etcdclient.PollUntil(ctx, r.memberWait(), func() bool {
 		status = r.client.Breaker.Status()
-		return status != kvcheck.NoSpareVoter
+		return status != compare.NoSpareVoter
 	})
-	if status == kvcheck.NoSpareVoter {
+	if status == compare.NoSpareVoter {
 		p.notices = append(p.notices, noticef(report.CodeNoSpareVoter, "Not all keys were compared: %s. Omit "+
 			"--read-keys, or accept the risk of losing quorum with --force.", status.Reason().Message()))
 	}
-	if status != kvcheck.OK {
+	if status != compare.OK {
 		return errStopped
 	}
 	return nil

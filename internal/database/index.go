@@ -6,7 +6,7 @@ import (
 	"math"
 	"sort"
 
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -39,7 +39,7 @@ func (db *DB) CheckIndex(prefix []byte, count CountFunc) (map[string]verify.Kind
 		faults:            map[string]verify.Kind{},
 		remainingRequests: 2*len(live)/keysPerCount + maxSearchRequests,
 	}
-	c.checkRange(cmp.Or(string(prefix), lowestKey), cmp.Or(string(kvcheck.PrefixEnd(prefix)), endOfKeys), live)
+	c.checkRange(cmp.Or(string(prefix), lowestKey), cmp.Or(string(compare.PrefixEnd(prefix)), endOfKeys), live)
 	return c.faults, c.err
 }
 

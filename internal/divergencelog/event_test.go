@@ -13,9 +13,9 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report/status"
 	"github.com/etcd-parallax/parallax/internal/testutil/incidentlogtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/guarantee"
 	"github.com/etcd-parallax/parallax/shadow/incident"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -30,7 +30,7 @@ var (
 
 // missingKey returns the event for a key that member 2 of three lacks.
 func missingKey(key string) incident.Event {
-	present := verify.State{KV: &kvcheck.KV{Value: []byte("hunter2"), CreateRevision: 3, ModRevision: 459, Version: 3}}
+	present := verify.State{KV: &compare.KV{Value: []byte("hunter2"), CreateRevision: 3, ModRevision: 459, Version: 3}}
 	groups := []verify.Group{{Members: []quorum.MemberID{1, 3}, State: present}, {Members: []quorum.MemberID{2}}}
 	groups[0] = groups[0].WithoutValue([]byte("key"))
 	f := verify.Finding{

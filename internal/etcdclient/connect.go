@@ -17,7 +17,7 @@ import (
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/config/tlsreload"
 	"github.com/etcd-parallax/parallax/internal/cli"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 )
 
 const (
@@ -45,7 +45,7 @@ type Cluster struct {
 	*Target
 
 	// Breaker must be used for all key reads from this cluster.
-	Breaker *kvcheck.Breaker
+	Breaker *compare.Breaker
 
 	// TLSFiles provides the TLS configuration for connections to the members.
 	TLSFiles *tlsreload.Client
@@ -112,7 +112,7 @@ func (t *Target) startTracker(ctx context.Context, progress *cli.Progress) (*Clu
 		Tracker:  cluster.NewTracker(cfg),
 		TLSFiles: tlsFiles,
 	}
-	c.Breaker = kvcheck.NewOneShotBreaker(c.Tracker)
+	c.Breaker = compare.NewOneShotBreaker(c.Tracker)
 	if t.Force {
 		c.Breaker.Force()
 	}

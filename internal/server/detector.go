@@ -3,7 +3,7 @@ package server
 import (
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/shadow"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 )
 
 // newDetector returns the detector for s.members. It does not access the data
@@ -31,6 +31,6 @@ const meanBytesPerRead = (2 << 20) / 50.0
 // detectorLimits returns the read rate limits that cfg specifies.
 func detectorLimits(cfg *config.Config) shadow.Limits {
 	readsPerSecond := cfg.ShadowMaxReadsPerSecond
-	sampled := kvcheck.RateLimit{ReadsPerSecond: readsPerSecond, BytesPerSecond: readsPerSecond * meanBytesPerRead}
+	sampled := compare.RateLimit{ReadsPerSecond: readsPerSecond, BytesPerSecond: readsPerSecond * meanBytesPerRead}
 	return shadow.Limits{Sampled: sampled, ScanBytesPerSecond: cfg.ScanMaxBytesPerSecond}
 }

@@ -23,8 +23,8 @@ import (
 	"github.com/etcd-parallax/parallax/config/tlsreload"
 	"github.com/etcd-parallax/parallax/internal/testutil/metricsdoc"
 	"github.com/etcd-parallax/parallax/proxy"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/guarantee"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
 	"github.com/etcd-parallax/parallax/shadow/scan"
@@ -113,7 +113,7 @@ func TestMetricsReference_ListsAllReasons(t *testing.T) {
 	for _, reason := range routing.ExclusionReasons() {
 		check("parallax_endpoint_excluded_since_timestamp_seconds", "reason", reason.String())
 	}
-	for status := kvcheck.OK + 1; status <= kvcheck.Paused; status++ {
+	for status := compare.OK + 1; status <= compare.Paused; status++ {
 		check("parallax_shadow_checks_total", "reason", string(status.Reason()))
 	}
 }

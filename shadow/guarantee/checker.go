@@ -25,8 +25,8 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/guard"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 )
 
 // Config configures a [Checker].
@@ -41,9 +41,9 @@ type Config struct {
 	RevisionSkewDetector RevisionSkewDetector
 
 	// DurabilityKeyReader sends the reads that check [Durability] to the members.
-	// They are subject to its rate limit and its [kvcheck.Breaker]. If nil,
+	// They are subject to its rate limit and its [compare.Breaker]. If nil,
 	// durability is not checked.
-	DurabilityKeyReader *kvcheck.Checker
+	DurabilityKeyReader *compare.Checker
 
 	// PanicGuard recovers from panics, and reports whether shadow reads, which are
 	// the requests that Parallax sends for its own checks, are paused. It may be

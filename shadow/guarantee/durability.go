@@ -8,7 +8,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 )
 
 // A DurabilityCheckpoint holds facts about a cluster's history that a quorum of
@@ -53,7 +53,7 @@ type KeyState struct {
 
 // newKeyState returns the state of a key, given the key-value pairs that a read
 // of only that key returned.
-func newKeyState(singleKeyResult []kvcheck.KV) KeyState {
+func newKeyState(singleKeyResult []compare.KV) KeyState {
 	if len(singleKeyResult) == 0 {
 		return KeyState{}
 	}

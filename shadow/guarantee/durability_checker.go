@@ -8,7 +8,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 )
 
 const (
@@ -42,13 +42,13 @@ func (c *Checker) RestoreCheckpoint(checkpoint DurabilityCheckpoint) {
 
 // A verifiedKey is a record on which a quorum has agreed.
 type verifiedKey struct {
-	kvcheck.KV
+	compare.KV
 	requestedAt time.Time
 }
 
 // ObserveVerifiedKeys offers records that a majority has returned to requests sent
 // at requestedAt. The newest becomes part of the checkpoint. It does not block.
-func (c *Checker) ObserveVerifiedKeys(kvs []kvcheck.KV, requestedAt time.Time) {
+func (c *Checker) ObserveVerifiedKeys(kvs []compare.KV, requestedAt time.Time) {
 	for _, kv := range kvs {
 		newest := c.durability.candidate.Load()
 		if len(kv.Key) <= maxRecordKeyBytes && (newest == nil || kv.ModRevision > newest.ModRevision) {
@@ -237,7 +237,7 @@ func (d *durabilityChecker) verifyKeyState(
 	return d.verifyCheckpointOnVoters(view, violation, func(m *cluster.Member) (memberDurabilityVerdict, bool) {
 		revision := record.ReadAtRevision
 		resp := d.readKey(ctx, m, record.Key, revision)
-		if resp.Status == kvcheck.Compacted {
+		if resp.Status == compare.Compacted {
 			revision = d.checker.cfg.DurabilityKeyReader.CurrentRevisions(ctx, []*cluster.Member{m}, false)[0]
 			if revision < record.ReadAtRevision {
 				return memberDurabilityVerdict{}, false
@@ -318,7 +318,7 @@ func (d *durabilityChecker) renewRecord(ctx context.Context, view *cluster.View)
 	}
 
 	if old != nil {
-		if d.checker.cfg.DurabilityKeyReader.Breaker.Status() != kvcheck.OK {
+		if d.checker.cfg.DurabilityKeyReader.Breaker.Status() != compare.OK {
 			return
 		}
 		d.nextKeyStateRefreshAt = time.Now().Add(keyStateRefreshInterval)
@@ -335,7 +335,7 @@ func (d *durabilityChecker) renewRecord(ctx context.Context, view *cluster.View)
 			d.conns = nil // a restore may already have lost the new record
 		}
 		checkpoint.Record = &CheckpointKeyState{
-			Key: candidate.Key, ReadAtRevision: candidate.ModRevision, State: newKeyState([]kvcheck.KV{candidate.KV}),
+			Key: candidate.Key, ReadAtRevision: candidate.ModRevision, State: newKeyState([]compare.KV{candidate.KV}),
 		}
 		d.setCheckpoint(checkpoint)
 	}
@@ -343,13 +343,13 @@ func (d *durabilityChecker) renewRecord(ctx context.Context, view *cluster.View)
 
 func (d *durabilityChecker) readKey(
 	ctx context.Context, m *cluster.Member, key []byte, revision int64,
-) kvcheck.Response {
-	keyRange := kvcheck.Range{Key: key, Revision: revision}
-	return d.checker.cfg.DurabilityKeyReader.ReadPage(ctx, m, keyRange, kvcheck.Options{})
+) compare.Response {
+	keyRange := compare.Range{Key: key, Revision: revision}
+	return d.checker.cfg.DurabilityKeyReader.ReadPage(ctx, m, keyRange, compare.Options{})
 }
 
 // isSuccessfulUnambiguousRead reports whether resp shows the state of the
 // requested key.
-func isSuccessfulUnambiguousRead(resp kvcheck.Response) bool {
-	return resp.Status == kvcheck.OK && len(resp.AmbiguousKeys) == 0
+func isSuccessfulUnambiguousRead(resp compare.Response) bool {
+	return resp.Status == compare.OK && len(resp.AmbiguousKeys) == 0
 }

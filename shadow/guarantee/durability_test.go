@@ -4,12 +4,12 @@ import (
 	"testing"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 )
 
 func TestKeyRecord_IsContradictedBy(t *testing.T) {
 	state := func(createRevision, modRevision, version int64, value string) KeyState {
-		return newKeyState([]kvcheck.KV{
+		return newKeyState([]compare.KV{
 			{CreateRevision: createRevision, ModRevision: modRevision, Version: version, Value: []byte(value)},
 		})
 	}

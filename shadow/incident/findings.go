@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -119,7 +119,7 @@ func (t *Tracker) store(s subject, f *verify.Finding) {
 
 // RecordResult records the findings of a comparison of keys that began at
 // requestedAt. A comparison of a single key can also end that key's finding.
-func (t *Tracker) RecordResult(res kvcheck.Result, requestedAt time.Time) {
+func (t *Tracker) RecordResult(res compare.Result, requestedAt time.Time) {
 	for _, f := range res.Differences {
 		t.Record(f)
 	}

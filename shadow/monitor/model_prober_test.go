@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -214,27 +214,27 @@ func (p *prober) startLinearizableRead(r *replica) {
 // startKeyCheck queues the steps of a key check: read all keys at the given
 // revision from each replica in sequence, repeat that, and compare the results.
 func (p *prober) startKeyCheck(revision int64) {
-	rounds := make([][]kvcheck.Response, 2)
+	rounds := make([][]compare.Response, 2)
 	for i := range rounds {
 		for _, r := range p.replicas {
 			p.keyCheckSteps = append(p.keyCheckSteps, func() { rounds[i] = append(rounds[i], r.rangeAt(revision)) })
 		}
 	}
 	p.keyCheckSteps = append(p.keyCheckSteps, func() {
-		result := kvcheck.CompareResponses(allKeysAt(revision), rounds[0], rounds[1])
+		result := compare.Responses(allKeysAt(revision), rounds[0], rounds[1])
 		p.findings = append(p.findings, result.Differences...)
 	})
 }
 
-func allKeysAt(revision int64) kvcheck.Range {
-	return kvcheck.Range{Key: []byte("a"), End: []byte("z"), Revision: revision}
+func allKeysAt(revision int64) compare.Range {
+	return compare.Range{Key: []byte("a"), End: []byte("z"), Revision: revision}
 }
 
 // rangeAt returns the replica's response to a read of all keys at the given
 // revision.
-func (r *replica) rangeAt(revision int64) kvcheck.Response {
+func (r *replica) rangeAt(revision int64) compare.Response {
 	if !r.isRunning {
-		return kvcheck.Response{MemberID: r.id, Status: kvcheck.Unreachable}
+		return compare.Response{MemberID: r.id, Status: compare.Unreachable}
 	}
 	resp := r.store.rangeAt(revision)
 	resp.MemberID, resp.Conn = r.id, r.conn

@@ -6,7 +6,7 @@ import (
 	"strconv"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 )
 
 // This file models etcd's replicated state machine for the property tests: a
@@ -205,15 +205,15 @@ func (s *storeState) leaseIDs() []uint64 {
 }
 
 // rangeAt returns the response to a read of all keys at the given revision.
-func (s *storeState) rangeAt(revision int64) kvcheck.Response {
+func (s *storeState) rangeAt(revision int64) compare.Response {
 	switch {
 	case revision > s.revision:
-		return kvcheck.Response{Status: kvcheck.FutureRevision}
+		return compare.Response{Status: compare.FutureRevision}
 	case revision < s.compactRevision:
-		return kvcheck.Response{Status: kvcheck.Compacted}
+		return compare.Response{Status: compare.Compacted}
 	}
 
-	var resp kvcheck.Response
+	var resp compare.Response
 	for key, history := range s.keys {
 		var visible *keyVersion
 		for i := range history {
@@ -222,7 +222,7 @@ func (s *storeState) rangeAt(revision int64) kvcheck.Response {
 			}
 		}
 		if visible != nil && !visible.deleted {
-			resp.KVs = append(resp.KVs, kvcheck.KV{
+			resp.KVs = append(resp.KVs, compare.KV{
 				Key:            []byte{byte('a' + key)},
 				Value:          []byte(strconv.Itoa(visible.value)),
 				Lease:          int64(visible.leaseID),

@@ -9,7 +9,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -253,8 +253,8 @@ func (p *prober) verifyRevisionCheckWhenIdle(t *rapid.T, a, b *replica) {
 // reads never produces a divergent verdict.
 func (p *prober) verifyKeyCheck(t *rapid.T, a, b *replica) {
 	for revision := int64(2); revision <= max(a.store.revision, b.store.revision); revision++ {
-		responses := []kvcheck.Response{a.rangeAt(revision), b.rangeAt(revision)}
-		bothSucceeded := responses[0].Status == kvcheck.OK && responses[1].Status == kvcheck.OK
+		responses := []compare.Response{a.rangeAt(revision), b.rangeAt(revision)}
+		bothSucceeded := responses[0].Status == compare.OK && responses[1].Status == compare.OK
 		want := verify.Inconclusive
 		if bothSucceeded && equalKVs(responses[0].KVs, responses[1].KVs) {
 			want = verify.Consistent
@@ -262,16 +262,16 @@ func (p *prober) verifyKeyCheck(t *rapid.T, a, b *replica) {
 			want = verify.Divergent
 		}
 
-		if got := kvcheck.CompareResponses(allKeysAt(revision), responses, responses).Verdict; got != want {
+		if got := compare.Responses(allKeysAt(revision), responses, responses).Verdict; got != want {
 			t.Fatalf("revision %d: got verdict %v, want %v; responses: %+v", revision, got, want, responses)
 		}
-		if kvcheck.CompareResponses(allKeysAt(revision), responses, nil).Verdict == verify.Divergent {
+		if compare.Responses(allKeysAt(revision), responses, nil).Verdict == verify.Divergent {
 			t.Fatalf("revision %d: divergent verdict without a second round of reads", revision)
 		}
 	}
 }
 
-func equalKVs(a, b []kvcheck.KV) bool {
+func equalKVs(a, b []compare.KV) bool {
 	formattedByKey := make(map[string]string)
 	for _, kv := range a {
 		formattedByKey[string(kv.Key)] = fmt.Sprint(kv)

@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -35,13 +35,13 @@ func (l *loop) compare(ctx context.Context, tasks []*task) {
 	voters, startedAt := l.voters(), time.Now()
 
 	var singles, repeats, again []*task
-	finish := func(t *task, res kvcheck.Result) {
+	finish := func(t *task, res compare.Result) {
 		switch {
 		case ctx.Err() != nil: // the errors are not the members'
 		case !t.isRetry && needsRetry(t, res):
 			l.cfg.Incident.RecordResult(res, startedAt)
 			again = append(again, t)
-			if kvcheck.AnyHasStatus(res.Responses, kvcheck.Compacted) || res.Reason == kvcheck.Compacted.Reason() {
+			if compare.AnyHasStatus(res.Responses, compare.Compacted) || res.Reason == compare.Compacted.Reason() {
 				t.revision, t.unverifiedKeys = 0, nil // the write itself can no longer be read
 			}
 		default:
@@ -90,7 +90,7 @@ func (l *loop) dropIfObsolete(t *task) bool {
 		reason = dropPaused
 	case !t.observedAt.After(broken.At):
 		reason = dropBrokenRead // it may be the key that crashed a member
-	case t.size == unknownSize && l.cfg.Checker.Breaker.Status() != kvcheck.OK:
+	case t.size == unknownSize && l.cfg.Checker.Breaker.Status() != compare.OK:
 		reason = dropUnsafe // the client did not read the record, so it may be fatal
 	case time.Since(t.observedAt) > maxTaskAge:
 		reason = dropRateLimited
@@ -104,18 +104,18 @@ func (l *loop) dropIfObsolete(t *task) bool {
 
 // compareBatch returns an unconfirmed result for each task, or nil if the voters
 // cannot serve the batch.
-func (l *loop) compareBatch(ctx context.Context, voters []*cluster.Member, tasks []*task) []kvcheck.Result {
+func (l *loop) compareBatch(ctx context.Context, voters []*cluster.Member, tasks []*task) []compare.Result {
 	cannotBatch := func(m *cluster.Member) bool { return m.IsConnected() && !m.CanBatch() }
 	switch {
 	case len(slices.DeleteFunc(slices.Clone(voters), l.cfg.Members.CannotConnect)) < 2:
-		return slices.Repeat([]kvcheck.Result{{Reason: kvcheck.TooFewMembers}}, len(tasks))
+		return slices.Repeat([]compare.Result{{Reason: compare.TooFewMembers}}, len(tasks))
 	case len(tasks) == 0 || slices.ContainsFunc(voters, cannotBatch):
 		return nil
 	}
 	commonRevision := sync.OnceValue(func() int64 { return l.cfg.Checker.CommonRevision(ctx, voters) })
-	keys := make([]kvcheck.Range, len(tasks))
+	keys := make([]compare.Range, len(tasks))
 	for i, t := range tasks {
-		keys[i] = kvcheck.Range{Key: t.key, Revision: t.revision}
+		keys[i] = compare.Range{Key: t.key, Revision: t.revision}
 		if t.revision == 0 {
 			keys[i].Revision = commonRevision()
 		}
@@ -124,7 +124,7 @@ func (l *loop) compareBatch(ctx context.Context, voters []*cluster.Member, tasks
 		}
 	}
 	results, err := l.cfg.Checker.CompareBatch(ctx, voters, keys, tasks[0].observedAt)
-	if errors.Is(err, kvcheck.ErrBatchTooLarge) {
+	if errors.Is(err, compare.ErrBatchTooLarge) {
 		l.batchSize = max(1, len(keys)/2)
 	}
 	return results
@@ -132,25 +132,25 @@ func (l *loop) compareBatch(ctx context.Context, voters []*cluster.Member, tasks
 
 // needsSingleRead reports whether a read of t alone can add to its result from a
 // batch, which confirms nothing, and fails as a whole for one key's sake.
-func (l *loop) needsSingleRead(t *task, res kvcheck.Result) bool {
+func (l *loop) needsSingleRead(t *task, res compare.Result) bool {
 	// A member that missed a write cannot serve the other keys' revisions.
-	mayBeSkewed := kvcheck.AnyHasStatus(res.Responses, kvcheck.FutureRevision)
-	if res.Reason == kvcheck.NotConfirmed || t.revision == 0 && (mayBeSkewed || l.cfg.Incident.HasRevisionSkew()) {
+	mayBeSkewed := compare.AnyHasStatus(res.Responses, compare.FutureRevision)
+	if res.Reason == compare.NotConfirmed || t.revision == 0 && (mayBeSkewed || l.cfg.Incident.HasRevisionSkew()) {
 		return true
 	}
-	return kvcheck.AnyHasStatus(res.Responses, kvcheck.ResourceExhausted) ||
-		kvcheck.AnyHasStatus(res.Responses, kvcheck.PermissionDenied) && len(res.AgreeingMembers()) == 0
+	return compare.AnyHasStatus(res.Responses, compare.ResourceExhausted) ||
+		compare.AnyHasStatus(res.Responses, compare.PermissionDenied) && len(res.AgreeingMembers()) == 0
 }
 
 // compareSingle compares one key, and confirms a mismatch.
-func (l *loop) compareSingle(ctx context.Context, members []*cluster.Member, t *task) kvcheck.Result {
-	r, opts := kvcheck.Range{Key: t.key, Revision: t.revision}, kvcheck.Options{}
+func (l *loop) compareSingle(ctx context.Context, members []*cluster.Member, t *task) compare.Result {
+	r, opts := compare.Range{Key: t.key, Revision: t.revision}, compare.Options{}
 	if t.trigger != TriggerRecheck {
 		opts.SampledAt = t.observedAt
 	}
 	if r.Revision == 0 {
 		if r.Revision = l.cfg.Checker.CommonRevision(ctx, members); r.Revision == 0 {
-			return kvcheck.Result{Reason: kvcheck.TooFewMembers}
+			return compare.Result{Reason: compare.TooFewMembers}
 		}
 	}
 	res := l.cfg.Checker.Compare(ctx, members, r, opts)
@@ -162,19 +162,19 @@ func (l *loop) compareSingle(ctx context.Context, members []*cluster.Member, t *
 }
 
 // needsRetry reports whether comparing t a second later may show more than res.
-func needsRetry(t *task, res kvcheck.Result) bool {
-	if kvcheck.AnyHasStatus(res.Responses, kvcheck.FutureRevision) ||
-		kvcheck.AnyHasStatus(res.Responses, kvcheck.Compacted) {
+func needsRetry(t *task, res compare.Result) bool {
+	if compare.AnyHasStatus(res.Responses, compare.FutureRevision) ||
+		compare.AnyHasStatus(res.Responses, compare.Compacted) {
 		return true
 	}
 	// The effect of a failed write can lie beyond the revision that was compared.
-	return res.Verdict != verify.Divergent && (t.trigger == TriggerFailedWrite || kvcheck.HasMismatch(res.Responses))
+	return res.Verdict != verify.Divergent && (t.trigger == TriggerFailedWrite || compare.HasMismatch(res.Responses))
 }
 
 // recheck compares a few divergent keys again, on learners too.
 func (l *loop) recheck(ctx context.Context) {
 	for _, key := range l.cfg.Incident.KeysToRecheck(keysPerRecheck) {
-		if l.limiter(TriggerRead) == nil || l.cfg.Checker.Breaker.Status() != kvcheck.OK {
+		if l.limiter(TriggerRead) == nil || l.cfg.Checker.Breaker.Status() != compare.OK {
 			return
 		}
 		t := &task{key: key, trigger: TriggerRecheck, observedAt: time.Now()}
@@ -183,7 +183,7 @@ func (l *loop) recheck(ctx context.Context) {
 }
 
 // record reports the final result of a task whose reads began at startedAt.
-func (l *loop) record(t *task, res kvcheck.Result, startedAt time.Time) {
+func (l *loop) record(t *task, res compare.Result, startedAt time.Time) {
 	l.cfg.Incident.RecordResult(res, startedAt)
 	l.cfg.Metrics.countCheck(t, res)
 	if res.Verdict != verify.Consistent {

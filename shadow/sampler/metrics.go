@@ -6,7 +6,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
 
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -96,7 +96,7 @@ func (m *Metrics) countDrops(reason outcome, n int) {
 	}
 }
 
-func (m *Metrics) countCheck(t *task, res kvcheck.Result) {
+func (m *Metrics) countCheck(t *task, res compare.Result) {
 	m.checks.WithLabelValues(string(t.trigger), res.Verdict.String(), string(res.Reason)).Inc()
 	if res.Verdict != verify.Inconclusive {
 		m.numCompared.Add(1)

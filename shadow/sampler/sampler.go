@@ -21,8 +21,8 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/incident"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 )
 
@@ -41,12 +41,12 @@ type Call struct {
 type Config struct {
 	Members *cluster.Tracker
 	// Checker reads the keys. Change its rate limit only with [Sampler.SetRateLimit].
-	Checker  *kvcheck.Checker
+	Checker  *compare.Checker
 	Incident *incident.Tracker
 	Monitor  *monitor.Monitor
 	Metrics  *Metrics
 	// OnVerified receives each comparison in which all voters agreed.
-	OnVerified func(res kvcheck.Result, requestedAt time.Time)
+	OnVerified func(res compare.Result, requestedAt time.Time)
 }
 
 // A Sampler selects client calls and compares their keys. Its methods are safe
@@ -101,7 +101,7 @@ func New(cfg Config) *Sampler {
 
 // SetRateLimit changes the load on each member, and with it the rate at which
 // calls are captured. If either rate is not positive, sampling is off.
-func (s *Sampler) SetRateLimit(limit kvcheck.RateLimit) {
+func (s *Sampler) SetRateLimit(limit compare.RateLimit) {
 	s.cfg.Checker.SetRateLimit(limit)
 	if limit.ReadsPerSecond <= 0 || limit.BytesPerSecond <= 0 {
 		s.limiters.Store(nil)

@@ -7,14 +7,14 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 )
 
 // newIdleSampler returns a Sampler that does not run. The tests of package
 // shadow run one against members.
 func newIdleSampler(readsPerSecond float64) *Sampler {
-	limit := kvcheck.RateLimit{ReadsPerSecond: readsPerSecond, BytesPerSecond: 1e6}
-	return New(Config{Checker: kvcheck.NewChecker(limit, nil), Metrics: NewMetrics(prometheus.NewRegistry())})
+	limit := compare.RateLimit{ReadsPerSecond: readsPerSecond, BytesPerSecond: 1e6}
+	return New(Config{Checker: compare.NewChecker(limit, nil), Metrics: NewMetrics(prometheus.NewRegistry())})
 }
 
 func TestSampler_BoundsQueue(t *testing.T) {

@@ -17,7 +17,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -42,17 +42,17 @@ const (
 
 // RateLimit returns the limit of a scan for each member: bytesPerSecond, and 100
 // reads per second. If bytesPerSecond is not positive, neither is limited.
-func RateLimit(bytesPerSecond int64) kvcheck.RateLimit {
+func RateLimit(bytesPerSecond int64) compare.RateLimit {
 	const readsPerSecond, unlimited = 100, 1e12
 	if bytesPerSecond <= 0 {
-		return kvcheck.RateLimit{ReadsPerSecond: unlimited, BytesPerSecond: unlimited}
+		return compare.RateLimit{ReadsPerSecond: unlimited, BytesPerSecond: unlimited}
 	}
-	return kvcheck.RateLimit{ReadsPerSecond: readsPerSecond, BytesPerSecond: float64(bytesPerSecond)}
+	return compare.RateLimit{ReadsPerSecond: readsPerSecond, BytesPerSecond: float64(bytesPerSecond)}
 }
 
 // NewChecker returns a checker with the timeout and the [RateLimit] of a scan.
-func NewChecker(bytesPerSecond int64, breaker *kvcheck.Breaker) *kvcheck.Checker {
-	checker := kvcheck.NewChecker(RateLimit(bytesPerSecond), breaker)
+func NewChecker(bytesPerSecond int64, breaker *compare.Breaker) *compare.Checker {
+	checker := compare.NewChecker(RateLimit(bytesPerSecond), breaker)
 	checker.ReadTimeout = readTimeout
 	return checker
 }
@@ -60,7 +60,7 @@ func NewChecker(bytesPerSecond int64, breaker *kvcheck.Breaker) *kvcheck.Checker
 // A Pass describes one comparison of all keys. Only Prefix is optional.
 type Pass struct {
 	Members *cluster.Tracker
-	Checker *kvcheck.Checker
+	Checker *compare.Checker
 	// Prefix selects the keys that start with it.
 	Prefix []byte
 	// SkewedRevisions returns each member's revision after the same log entry. It
@@ -70,7 +70,7 @@ type Pass struct {
 	// the checker refuses reads, it must block or return an error, which ends the pass.
 	BeforePage func(context.Context, Result) error
 	// OnPage receives the outcome of each try, so it may see a key repeatedly.
-	OnPage func(page kvcheck.Result, requestedAt time.Time)
+	OnPage func(page compare.Result, requestedAt time.Time)
 }
 
 // A Result describes a pass. The divergent keys themselves go to [Pass.OnPage].
@@ -83,7 +83,7 @@ type Result struct {
 	// Bytes is the size of the responses of all members.
 	Keys, DivergentKeys, Pages, Bytes int64
 	// Missed holds the reason for each member that the pass does not cover.
-	Missed map[quorum.MemberID]kvcheck.Reason
+	Missed map[quorum.MemberID]compare.Reason
 	// Oversized lists up to 100 keys whose values are too large to read. The rest of
 	// their records was compared.
 	Oversized [][]byte
@@ -122,14 +122,14 @@ func (p Pass) Run(ctx context.Context, previous Result) (Result, error) {
 	w.splitter.splitKeys = slices.Clone(previous.splitKeys)
 	w.Result = Result{
 		StartedAt:    time.Now(),
-		Missed:       map[quorum.MemberID]kvcheck.Reason{},
+		Missed:       map[quorum.MemberID]compare.Reason{},
 		expectedKeys: previous.Keys,
 		conns:        map[quorum.MemberID]*cluster.Conn{},
 	}
 	for _, m := range p.Members.View().Members {
 		w.conns[m.ID] = m.Conn()
 		if !m.IsConnected() {
-			w.miss(m.ID, kvcheck.Unreachable.Reason())
+			w.miss(m.ID, compare.Unreachable.Reason())
 		}
 	}
 	highest := w.chooseRevision(ctx)
@@ -137,13 +137,13 @@ func (p Pass) Run(ctx context.Context, previous Result) (Result, error) {
 		return w.Result, ctx.Err()
 	}
 
-	cursor, end := p.Prefix, kvcheck.PrefixEnd(p.Prefix)
+	cursor, end := p.Prefix, compare.PrefixEnd(p.Prefix)
 	if len(cursor) == 0 {
 		cursor = []byte{0}
 	}
 	for cursor != nil && isBeforeEnd(cursor, end) {
 		if len(w.membersToRead()) < 2 || w.Revision == 0 {
-			w.missAll(kvcheck.TooFewMembers)
+			w.missAll(compare.TooFewMembers)
 			break
 		}
 		keys := w.nextRange(cursor, end)
@@ -188,11 +188,11 @@ func (w *walk) timesOutOnMostPages(id quorum.MemberID) bool {
 	return w.timeouts[id] > maxTries+w.Pages/2
 }
 
-func (w *walk) miss(id quorum.MemberID, reason kvcheck.Reason) {
+func (w *walk) miss(id quorum.MemberID, reason compare.Reason) {
 	w.Missed[id] = cmp.Or(w.Missed[id], reason)
 }
 
-func (w *walk) missAll(reason kvcheck.Reason) {
+func (w *walk) missAll(reason compare.Reason) {
 	for id := range w.conns {
 		w.miss(id, reason)
 	}
@@ -200,7 +200,7 @@ func (w *walk) missAll(reason kvcheck.Reason) {
 
 // nextRange returns the range of the page at cursor. etcd walks its index to the
 // end of a range regardless of the limit, which matters unless there are few keys.
-func (w *walk) nextRange(cursor, end []byte) kvcheck.Range {
+func (w *walk) nextRange(cursor, end []byte) compare.Range {
 	pageEnd := fallbackRangeEnd(cursor)
 	if w.expectedKeys > splitKeyThreshold {
 		pageEnd = w.splitter.nextEnd(cursor, w.limit)
@@ -211,16 +211,16 @@ func (w *walk) nextRange(cursor, end []byte) kvcheck.Range {
 	if pageEnd == nil {
 		pageEnd = []byte{0}
 	}
-	return kvcheck.Range{Key: cursor, End: pageEnd}
+	return compare.Range{Key: cursor, End: pageEnd}
 }
 
 // comparePage compares the first keys of a range. It retries for the members that
 // are still covered.
-func (w *walk) comparePage(ctx context.Context, keys kvcheck.Range) (kvcheck.Result, error) {
+func (w *walk) comparePage(ctx context.Context, keys compare.Range) (compare.Result, error) {
 	var spent time.Duration
 	for try := 1; ; {
 		if err := w.BeforePage(ctx, w.Result); err != nil {
-			return kvcheck.Result{}, err
+			return compare.Result{}, err
 		}
 		requestedAt := time.Now()
 		page := w.read(ctx, keys)
@@ -235,7 +235,7 @@ func (w *walk) comparePage(ctx context.Context, keys kvcheck.Range) (kvcheck.Res
 
 		spent += time.Since(requestedAt)
 		failed := w.judge(page)
-		isCompacted := kvcheck.AnyHasStatus(page.Responses, kvcheck.Compacted)
+		isCompacted := compare.AnyHasStatus(page.Responses, compare.Compacted)
 		if len(failed) == 0 && !isCompacted || try == maxTries || spent >= 2*readTimeout {
 			maps.Copy(w.Missed, failed)
 			return page, nil
@@ -246,7 +246,7 @@ func (w *walk) comparePage(ctx context.Context, keys kvcheck.Range) (kvcheck.Res
 		if isCompacted {
 			w.chooseRevision(ctx)
 		}
-		if kvcheck.AnyHasStatus(page.Responses, kvcheck.Timeout) {
+		if compare.AnyHasStatus(page.Responses, compare.Timeout) {
 			w.limit = 1
 		}
 		try++
@@ -254,18 +254,18 @@ func (w *walk) comparePage(ctx context.Context, keys kvcheck.Range) (kvcheck.Res
 }
 
 // wasRefused reports whether a request was not sent, through no member's fault.
-func wasRefused(page kvcheck.Result) bool {
-	refusals := []kvcheck.ReadStatus{kvcheck.Paused, kvcheck.NoSpareVoter, kvcheck.ReadsSuspended}
-	return slices.ContainsFunc(refusals, func(status kvcheck.ReadStatus) bool {
-		return page.Reason == status.Reason() || kvcheck.AnyHasStatus(page.Responses, status)
+func wasRefused(page compare.Result) bool {
+	refusals := []compare.ReadStatus{compare.Paused, compare.NoSpareVoter, compare.ReadsSuspended}
+	return slices.ContainsFunc(refusals, func(status compare.ReadStatus) bool {
+		return page.Reason == status.Reason() || compare.AnyHasStatus(page.Responses, status)
 	})
 }
 
 // read compares a page once, and shrinks it until the responses fit.
-func (w *walk) read(ctx context.Context, keys kvcheck.Range) kvcheck.Result {
+func (w *walk) read(ctx context.Context, keys compare.Range) compare.Result {
 	members := w.membersToRead()
 	keys.Revision = w.Revision
-	opts := kvcheck.Options{Limit: w.limit, IgnoreBackoff: true}
+	opts := compare.Options{Limit: w.limit, IgnoreBackoff: true}
 	for {
 		page := w.Checker.CompareAtIndex(ctx, members, keys, opts, w.SkewedRevisions)
 		if len(page.Responses) == 0 {
@@ -274,7 +274,7 @@ func (w *walk) read(ctx context.Context, keys kvcheck.Range) kvcheck.Result {
 		for _, resp := range page.Responses {
 			w.Bytes += int64(resp.Bytes)
 		}
-		if opts.KeysOnly || !kvcheck.AnyHasStatus(page.Responses, kvcheck.ResourceExhausted) {
+		if opts.KeysOnly || !compare.AnyHasStatus(page.Responses, compare.ResourceExhausted) {
 			w.limit = opts.Limit
 			return page
 		}
@@ -284,52 +284,52 @@ func (w *walk) read(ctx context.Context, keys kvcheck.Range) kvcheck.Result {
 }
 
 // judge returns the members that are still covered but were not compared on page.
-func (w *walk) judge(page kvcheck.Result) map[quorum.MemberID]kvcheck.Reason {
-	failed := map[quorum.MemberID]kvcheck.Reason{}
+func (w *walk) judge(page compare.Result) map[quorum.MemberID]compare.Reason {
+	failed := map[quorum.MemberID]compare.Reason{}
 	for id := range w.conns {
-		failed[id] = kvcheck.Unreachable.Reason()
+		failed[id] = compare.Unreachable.Reason()
 	}
-	numRead := len(kvcheck.SuccessfulResponses(page.Responses))
-	isUnconfirmed := page.Reason != "" && kvcheck.HasMismatch(page.Responses)
+	numRead := len(compare.SuccessfulResponses(page.Responses))
+	isUnconfirmed := page.Reason != "" && compare.HasMismatch(page.Responses)
 	for _, resp := range page.Responses {
 		id := resp.MemberID
 		w.failures[id]++
-		if resp.Status == kvcheck.OK {
+		if resp.Status == compare.OK {
 			w.failures[id] = 0
 		}
-		if resp.Status == kvcheck.Timeout {
+		if resp.Status == compare.Timeout {
 			w.timeouts[id]++
 		}
 		if w.timesOutOnMostPages(id) {
-			w.miss(id, kvcheck.Timeout.Reason())
+			w.miss(id, compare.Timeout.Reason())
 		}
 		// A difference omits the members that missed the confirming round.
 		omitsMember := func(f verify.Finding) bool { return !slices.Contains(f.Members(), id) }
 		switch {
-		case resp.Status == kvcheck.PermissionDenied && numRead > 0:
-			failed[id] = kvcheck.AuthDiverged
-		case resp.Status != kvcheck.OK:
+		case resp.Status == compare.PermissionDenied && numRead > 0:
+			failed[id] = compare.AuthDiverged
+		case resp.Status != compare.OK:
 			failed[id] = resp.Status.Reason()
 		case resp.Conn != w.conns[id]:
-			w.miss(id, kvcheck.ConnChanged.Reason())
+			w.miss(id, compare.ConnChanged.Reason())
 		case len(resp.AmbiguousKeys) > 0:
-			failed[id] = kvcheck.InvalidResponse.Reason()
+			failed[id] = compare.InvalidResponse.Reason()
 		case numRead < 2:
-			failed[id] = kvcheck.TooFewMembers
+			failed[id] = compare.TooFewMembers
 		case isUnconfirmed || slices.ContainsFunc(page.Differences, omitsMember):
-			failed[id] = kvcheck.NotConfirmed
+			failed[id] = compare.NotConfirmed
 		default:
 			delete(failed, id)
 		}
 	}
-	maps.DeleteFunc(failed, func(id quorum.MemberID, _ kvcheck.Reason) bool { return w.Missed[id] != "" })
+	maps.DeleteFunc(failed, func(id quorum.MemberID, _ compare.Reason) bool { return w.Missed[id] != "" })
 	return failed
 }
 
 // observe counts a page for which keys was requested, and sizes the next one.
-func (w *walk) observe(keys kvcheck.Range, page kvcheck.Result) {
-	var fullest kvcheck.Response
-	responses := kvcheck.SuccessfulResponses(page.Responses)
+func (w *walk) observe(keys compare.Range, page compare.Result) {
+	var fullest compare.Response
+	responses := compare.SuccessfulResponses(page.Responses)
 	for _, resp := range responses {
 		if len(resp.KVs) >= len(fullest.KVs) {
 			fullest = resp

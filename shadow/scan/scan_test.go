@@ -21,8 +21,8 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/testutil/simulation"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/incident"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -95,7 +95,7 @@ func simulate(t *testing.T, test func(*testing.T, *fixture)) {
 		tracker := cluster.NewTracker(cfg)
 		f.Pass = Pass{
 			Members:         tracker,
-			Checker:         NewChecker(1<<20, kvcheck.NewBreaker(tracker)),
+			Checker:         NewChecker(1<<20, compare.NewBreaker(tracker)),
 			SkewedRevisions: func(context.Context, []*cluster.Member) cluster.RevisionsAtIndex { return nil },
 			BeforePage:      func(context.Context, Result) error { return nil },
 			OnPage:          f.recordPage,
@@ -107,7 +107,7 @@ func simulate(t *testing.T, test func(*testing.T, *fixture)) {
 	})
 }
 
-func (f *fixture) recordPage(page kvcheck.Result, _ time.Time) {
+func (f *fixture) recordPage(page compare.Result, _ time.Time) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if string(page.Range.Key) == "\x00" {
@@ -264,14 +264,14 @@ func (f *fixture) startScanner(interval time.Duration) *Scanner {
 		OnEvent: func(incident.Event) {},
 	})
 	f.Checker.OnMismatch = incidents.RecordMismatch
-	f.OnPage = func(page kvcheck.Result, requestedAt time.Time) {
+	f.OnPage = func(page compare.Result, requestedAt time.Time) {
 		f.recordPage(page, requestedAt)
 		incidents.RecordResult(page, requestedAt)
 	}
 	s := New(Config{
 		Pass:       f.Pass,
 		Incident:   incidents,
-		BlockedBy:  func() kvcheck.Reason { return "" },
+		BlockedBy:  func() compare.Reason { return "" },
 		Interval:   interval,
 		Registerer: prometheus.NewRegistry(),
 	})

@@ -13,7 +13,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -37,7 +37,7 @@ type Config struct {
 	Incident Incident
 	// BlockedBy returns the reason why the scan must wait, or "". The Scanner also
 	// waits while the checker refuses reads.
-	BlockedBy func() kvcheck.Reason
+	BlockedBy func() compare.Reason
 	// Interval is the time within which every key should be compared. If it is zero,
 	// the Scanner reads only while the incident needs a scan.
 	Interval   time.Duration
@@ -139,13 +139,13 @@ func (s *Scanner) wait(ctx context.Context, until time.Time, isDue func() bool) 
 	}
 }
 
-func (s *Scanner) blockedBy() kvcheck.Reason {
+func (s *Scanner) blockedBy() compare.Reason {
 	switch status := s.cfg.Checker.Breaker.Status(); {
 	case s.cfg.Checker.Guard.IsPaused():
-		return kvcheck.Paused.Reason()
+		return compare.Paused.Reason()
 	case s.cfg.Interval == 0 && !s.cfg.Incident.NeedsScan():
-		return kvcheck.ScanDisabled
-	case status != kvcheck.OK:
+		return compare.ScanDisabled
+	case status != compare.OK:
 		return status.Reason()
 	}
 	return s.cfg.BlockedBy()
@@ -158,10 +158,10 @@ func (s *Scanner) runPass(ctx context.Context, previous Result) (Result, error) 
 	timePerPage := s.interval() / 2 / time.Duration(previous.Pages+1)
 
 	pass := s.cfg.Pass
-	pass.OnPage = func(page kvcheck.Result, requestedAt time.Time) {
+	pass.OnPage = func(page compare.Result, requestedAt time.Time) {
 		pageTime, cooldown = time.Since(requestedAt), 0
 		pause = min(routineDuty*pageTime/time.Duration(max(1, len(page.Responses))), timePerPage) - pageTime
-		for _, resp := range kvcheck.SuccessfulResponses(page.Responses) {
+		for _, resp := range compare.SuccessfulResponses(page.Responses) {
 			if m := pass.Members.View().Member(resp.MemberID); m != nil {
 				cooldown = max(cooldown, pass.Checker.Cooldown(m))
 			}
@@ -242,7 +242,7 @@ func (s *Scanner) isUrgent() bool {
 
 // missReason returns why a member has missed the current or the previous pass, or
 // "". s.mu must be held.
-func (s *Scanner) missReason(id quorum.MemberID) kvcheck.Reason {
+func (s *Scanner) missReason(id quorum.MemberID) compare.Reason {
 	return cmp.Or(s.current.Missed[id], s.previous.Missed[id])
 }
 
@@ -259,11 +259,11 @@ type Status struct {
 	OldestComparisonAt time.Time
 	// Missed holds the members that are down, or have missed a page of the current
 	// or the previous pass.
-	Missed map[quorum.MemberID]kvcheck.Reason
+	Missed map[quorum.MemberID]compare.Reason
 	// Oversized is that of the previous [Result].
 	Oversized [][]byte
 	// BlockedBy is the reason why the scan is waiting, if it is.
-	BlockedBy kvcheck.Reason
+	BlockedBy compare.Reason
 }
 
 // Status returns the state of the scan. It does no I/O.
@@ -272,7 +272,7 @@ func (s *Scanner) Status() Status {
 	if len(view.Members) == 0 {
 		return Status{}
 	}
-	status := Status{BlockedBy: s.blockedBy(), Missed: map[quorum.MemberID]kvcheck.Reason{}}
+	status := Status{BlockedBy: s.blockedBy(), Missed: map[quorum.MemberID]compare.Reason{}}
 	since, trigger, isInDoubt := s.Coverage(), s.lastTrigger(), s.cfg.Incident.IsInDoubt()
 	if len(since) == len(view.MemberIDs) {
 		status.OldestComparisonAt = slices.MinFunc(slices.Collect(maps.Values(since)), time.Time.Compare)
@@ -283,7 +283,7 @@ func (s *Scanner) Status() Status {
 	status.Oversized = s.previous.Oversized
 	for _, id := range view.MemberIDs {
 		if m := view.Member(id); m == nil || !m.IsConnected() {
-			status.Missed[id] = kvcheck.Unreachable.Reason()
+			status.Missed[id] = compare.Unreachable.Reason()
 		} else if reason := s.missReason(id); reason != "" {
 			status.Missed[id] = reason
 		}

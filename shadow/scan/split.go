@@ -4,7 +4,7 @@ import (
 	"bytes"
 	"slices"
 
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 )
 
 const (
@@ -112,7 +112,7 @@ func (s *splitter) nextEnd(from []byte, limit int64) []byte {
 	if excess := s.sparsePages - maxSparsePages; excess > 0 && s.remaining == 0 {
 		// Halve the common prefix of each further page, so that the number of
 		// reads is logarithmic rather than linear in the length of the keys.
-		wider := kvcheck.PrefixEnd(from[:max(1, commonPrefixLen(from, end)>>excess)])
+		wider := compare.PrefixEnd(from[:max(1, commonPrefixLen(from, end)>>excess)])
 		if wider != nil && end != nil && isBeforeEnd(end, wider) {
 			end = wider
 		}
@@ -150,7 +150,7 @@ func (s *splitter) estimateEnd(from []byte, wantKeys int64) []byte {
 	n := len(from)
 	s.endPosition = min(n, len(s.positions)) - 1
 	switch {
-	case bytes.Equal(from, kvcheck.NextKey(s.lastKey)):
+	case bytes.Equal(from, compare.NextKey(s.lastKey)):
 		from = s.lastKey
 	case n <= len(s.positions) && len(s.positions[n-1].firstKey) > n:
 		// from is a new prefix. Assume that its first key has the same suffix as the
@@ -245,7 +245,7 @@ func (s *splitter) keysPerByte(pos int) int64 {
 
 // observePage updates the statistics with the keys returned for a range that ends at
 // end. remaining is the number of keys in the range that were not returned.
-func (s *splitter) observePage(kvs []kvcheck.KV, end []byte, remaining int64) {
+func (s *splitter) observePage(kvs []compare.KV, end []byte, remaining int64) {
 	for _, kv := range kvs {
 		key := kv.Key
 

@@ -15,7 +15,7 @@ import (
 	"testing"
 
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 )
 
 var kubernetesResources = []string{
@@ -83,9 +83,9 @@ func (s *splitter) simulateScan(keys [][]byte, limit int) (walkLengths []int, nu
 		}
 		numInRange := last - first
 		numInPage := min(numInRange, limit)
-		var page []kvcheck.KV
+		var page []compare.KV
 		for _, key := range keys[first : first+numInPage] {
-			page = append(page, kvcheck.KV{Key: key})
+			page = append(page, compare.KV{Key: key})
 		}
 		s.observePage(page, end, int64(numInRange-numInPage))
 		walkLengths = append(walkLengths, numInRange)
@@ -93,7 +93,7 @@ func (s *splitter) simulateScan(keys [][]byte, limit int) (walkLengths []int, nu
 
 		from = end
 		if numInPage < numInRange {
-			from = kvcheck.NextKey(keys[first+numInPage-1])
+			from = compare.NextKey(keys[first+numInPage-1])
 		}
 	}
 	return walkLengths, numReturned

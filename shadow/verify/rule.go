@@ -4,7 +4,7 @@ package verify
 // output and in metric labels.
 type Rule string
 
-// The consistency checks. Package kvcheck implements the key check, and package
+// The consistency checks. Package compare implements the key check, and package
 // monitor the others. Each must have an entry in monitor.Rules.
 const (
 	RuleRevision   Rule = "revision"

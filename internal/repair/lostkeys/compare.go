@@ -136,10 +136,10 @@ type historyComparer struct {
 	lastCommonWrite commonWrite
 }
 
-// compare finds the writes of the replaced member that are not in ref, the
+// compareHistories finds the writes of the replaced member that are not in ref, the
 // history of the members whose data is kept. ref must reflect every raft log
 // entry that the replaced member has applied.
-func compare(replaced *history, ref keptMembersHistory) comparison {
+func compareHistories(replaced *history, ref keptMembersHistory) comparison {
 	c := historyComparer{replacedHistory: replaced, keptHistory: ref, compactedRanges: ref.compactedRanges()}
 	c.lostWrites, c.lostDeletionCandidates = map[writeFingerprint]lostWrite{}, map[writeFingerprint]bool{}
 	c.lostDeletionCreateRevisionCutoff = math.MaxInt64

@@ -183,7 +183,7 @@ func (r *run) findLostKeys(ctx context.Context) error {
 	}
 	ref := keptMembersHistory{fromDownloadedSnapshot: newHistory(current)}
 	ref.fromPreCompactionSnapshot = r.readPreCompactionSnapshot(ctx, ref.fromDownloadedSnapshot)
-	losses := findLosses(compare(newHistory(replaced), ref), replaced, current)
+	losses := findLosses(compareHistories(newHistory(replaced), ref), replaced, current)
 
 	r.report.LostKeys = &report.LostKeysResult{
 		ReplacedMemberDBPath: r.replacedDBPath, ReferenceMemberID: referenceMember.ID.String(),

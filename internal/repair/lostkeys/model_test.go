@@ -11,7 +11,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/etcd-parallax/parallax/internal/database"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 )
 
 // A store models the MVCC store of one member.
@@ -22,7 +22,7 @@ type store struct {
 }
 
 type modelRecord struct {
-	kvcheck.KV
+	compare.KV
 	IsTombstone bool
 	// isCommon is true if the other member applied the same write.
 	isCommon bool
@@ -54,7 +54,7 @@ func (s *store) get(key string) *modelRecord {
 // apply puts a key, or deletes it if value is empty. It returns the new record,
 // or nil if there was nothing to delete.
 func (s *store) apply(key, value string) *modelRecord {
-	rec := modelRecord{KV: kvcheck.KV{Key: []byte(key), ModRevision: s.revision() + 1}, IsTombstone: value == ""}
+	rec := modelRecord{KV: compare.KV{Key: []byte(key), ModRevision: s.revision() + 1}, IsTombstone: value == ""}
 	switch previous := s.get(key); {
 	case previous == nil && rec.IsTombstone:
 		return nil
@@ -162,7 +162,7 @@ func (m *model) compare() comparison {
 	if m.earlier != nil {
 		ref.fromPreCompactionSnapshot = m.earlier.history()
 	}
-	return compare(m.replaced.history(), ref)
+	return compareHistories(m.replaced.history(), ref)
 }
 
 // drawModel generates the writes of a divergence, followed by those that the

@@ -11,7 +11,7 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 )
 
 // These path segments precede names that may themselves be credentials. They
@@ -149,7 +149,7 @@ func (r *Redactor) Range(start, end []byte) (from, to []byte) {
 		from = start[:n]
 	}
 	if n := r.visibleLen(string(end)); n < len(end) {
-		to = kvcheck.PrefixEnd(end[:n])
+		to = compare.PrefixEnd(end[:n])
 	}
 	return from, to
 }

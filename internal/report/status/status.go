@@ -16,7 +16,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/shadow"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/scan"
 	"github.com/etcd-parallax/parallax/shadow/verify"
@@ -207,7 +207,7 @@ const minScanValidity = 3 * 24 * time.Hour
 // addFullScan describes the background scan. A scan is also in progress after a
 // member has reconnected, because it may have restarted with different data.
 func addFullScan(r *report.Report, checks *DivergenceDetectorState) {
-	lacksSpareVoter := checks.Scan.BlockedBy == kvcheck.NoSpareVoter.Reason()
+	lacksSpareVoter := checks.Scan.BlockedBy == compare.NoSpareVoter.Reason()
 	if lacksSpareVoter {
 		r.MarkInconclusive(report.Noticef(report.CodeNoSpareVoter,
 			"The full scan is on hold: %s. If you made the cluster smaller on purpose, restart Parallax.",

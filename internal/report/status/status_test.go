@@ -11,8 +11,8 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/incident"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/scan"
 	"github.com/etcd-parallax/parallax/shadow/verify"
@@ -97,7 +97,7 @@ func TestFillReport_DecidesStatus(t *testing.T) {
 			f.Detector = nil
 		}, inconclusive, codes{report.CodeChecksDisabled}, report.MemberUnverified},
 		{"no spare voter", func(f *fixture) {
-			f.Detector.Scan.BlockedBy = kvcheck.NoSpareVoter.Reason()
+			f.Detector.Scan.BlockedBy = compare.NoSpareVoter.Reason()
 		}, inconclusive, codes{report.CodeNoSpareVoter}, ""},
 		{"paused", func(f *fixture) {
 			f.Detector.IsPausedByOperator = true
@@ -105,7 +105,7 @@ func TestFillReport_DecidesStatus(t *testing.T) {
 		{"unreachable member is reported once", func(f *fixture) {
 			f.disconnect("2")
 			f.skipLeaseCheck(2)
-			f.Detector.Scan.Missed = map[quorum.MemberID]kvcheck.Reason{2: kvcheck.Unreachable.Reason()}
+			f.Detector.Scan.Missed = map[quorum.MemberID]compare.Reason{2: compare.Unreachable.Reason()}
 		}, inconclusive, codes{report.CodeMemberUnreachable}, report.MemberUnreachable},
 		{"lost quorum", func(f *fixture) {
 			f.disconnect("2")
@@ -137,7 +137,7 @@ func TestFillReport_DecidesStatus(t *testing.T) {
 			f.Detector.Scan.Verdict = verify.Divergent
 		}, inconclusive, codes{report.CodeNotYetVerified}, ""},
 		{"scan on hold", func(f *fixture) {
-			f.Detector.Scan.BlockedBy = kvcheck.ReadsSuspended.Reason()
+			f.Detector.Scan.BlockedBy = compare.ReadsSuspended.Reason()
 		}, consistent, codes{report.CodeNotYetVerified}, ""},
 		{"scan overdue", func(f *fixture) {
 			f.Detector.Scan.OldestComparisonAt = f.CreatedAt.Add(-73 * time.Hour)

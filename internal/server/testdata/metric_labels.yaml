@@ -111,7 +111,7 @@ parallax_tls_certificate_expiry_timestamp_seconds type:
   leaf: The certificate that Parallax presents.
   ca: The certificate in the CA file that expires first.
 
-# The values of kvcheck.Reason, which several metrics share.
+# The values of compare.Reason, which several metrics share.
 inconclusive reads:
   future_revision: The member had not yet applied the requested revision.
   compacted: The member had already compacted the requested revision.

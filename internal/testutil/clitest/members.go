@@ -19,7 +19,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 )
 
 // KeyValue returns a record for a key that was created at revision 3 and has
@@ -108,7 +108,7 @@ func ServeRecords(revision, compactedRevision int64, history ...*mvccpb.KeyValue
 // replayHistory returns the keys in the range of req that exist at its
 // revision.
 func replayHistory(history []*mvccpb.KeyValue, req *pb.RangeRequest) []*mvccpb.KeyValue {
-	requested := kvcheck.Range{Key: req.GetKey(), End: req.GetRangeEnd()}
+	requested := compare.Range{Key: req.GetKey(), End: req.GetRangeEnd()}
 	var kvs []*mvccpb.KeyValue
 	for _, write := range history {
 		isTooNew := req.GetRevision() > 0 && write.ModRevision > req.GetRevision()

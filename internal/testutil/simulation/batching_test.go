@@ -12,7 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/etcd-parallax/parallax/cluster"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 )
 
 const (
@@ -245,14 +245,14 @@ func TestCompareBatch_ReportsMismatchForAnyMemberOrder(t *testing.T) {
 			t.Fatal(err)
 		}
 		time.Sleep(time.Second)
-		var keys []kvcheck.Range
+		var keys []compare.Range
 		for i := range numKeys {
-			keys = append(keys, kvcheck.Range{Key: []byte(burstKey(i)), Revision: 2})
+			keys = append(keys, compare.Range{Key: []byte(burstKey(i)), Revision: 2})
 		}
 		m := h.tracker.View().Members
 		for _, members := range [][]*cluster.Member{{m[0], m[1]}, {m[1], m[0]}} {
 			numMismatches := 0
-			checker := kvcheck.NewChecker(defaultLimits.Sampled, kvcheck.NewBreaker(h.tracker))
+			checker := compare.NewChecker(defaultLimits.Sampled, compare.NewBreaker(h.tracker))
 			checker.OnMismatch = func() { numMismatches++ }
 			_, _ = checker.CompareBatch(h.ctx, members, keys, time.Now())
 			if numMismatches != 1 {

@@ -14,7 +14,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -226,7 +226,7 @@ func (ft *faultTrial) repairAndWaitForClose() {
 	var pausedFor time.Duration
 	for start := time.Now(); h.incidentStatus().IsOpen(); time.Sleep(time.Second) {
 		ft.verifyFinding(h.incidentStatus())
-		if h.detector.ScanStatus().BlockedBy == kvcheck.ReadsSuspended.Reason() {
+		if h.detector.ScanStatus().BlockedBy == compare.ReadsSuspended.Reason() {
 			pausedFor = min(pausedFor+time.Second, maxScanPause)
 		}
 		if time.Since(start)-pausedFor <= 10*time.Minute {

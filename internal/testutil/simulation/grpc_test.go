@@ -26,7 +26,7 @@ import (
 	"google.golang.org/grpc/test/bufconn"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 )
 
 // A grpcNetwork connects Parallax to the simulated members through real gRPC
@@ -281,8 +281,8 @@ var connectionScenarios = []struct {
 				return fmt.Errorf("responses from two different processes were compared: %w", err)
 			}
 			// The reason depends on whether a probe has already reconnected.
-			numUnreachable := n.countInconclusive(kvcheck.Unreachable.Reason())
-			if numUnreachable+n.countInconclusive(kvcheck.ConnChanged.Reason()) == 0 {
+			numUnreachable := n.countInconclusive(compare.Unreachable.Reason())
+			if numUnreachable+n.countInconclusive(compare.ConnChanged.Reason()) == 0 {
 				return errors.New("the member did not restart between the two reads")
 			}
 			n.beforeRequest.Store(nil)
@@ -320,7 +320,7 @@ var connectionScenarios = []struct {
 			if err := n.expectNoFindingsFor(10 * time.Second); err != nil {
 				return err
 			}
-			if n.countInconclusive(kvcheck.Unreachable.Reason()) == 0 {
+			if n.countInconclusive(compare.Unreachable.Reason()) == 0 {
 				return errors.New("the response was not interrupted")
 			}
 			return n.expectNewFaultIsDetected(c, m3)

@@ -28,8 +28,8 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil/incidentlogtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 	"github.com/etcd-parallax/parallax/shadow"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/incident"
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/scan"
 	"github.com/etcd-parallax/parallax/shadow/verify"
@@ -122,7 +122,7 @@ type harness struct {
 
 // defaultLimits are the default rate limits of Parallax's configuration.
 var defaultLimits = shadow.Limits{
-	Sampled:            kvcheck.RateLimit{ReadsPerSecond: 50, BytesPerSecond: 2 << 20},
+	Sampled:            compare.RateLimit{ReadsPerSecond: 50, BytesPerSecond: 2 << 20},
 	ScanBytesPerSecond: 1 << 20,
 }
 
@@ -517,7 +517,7 @@ func (h *harness) runCheck(tracker *cluster.Tracker) ([]verify.Finding, error) {
 
 	m, found := compareMetadata(ctx, tracker)
 	hasSkew := slices.ContainsFunc(found, func(f verify.Finding) bool { return f.Rule == verify.RuleRevision })
-	breaker := kvcheck.NewOneShotBreaker(tracker)
+	breaker := compare.NewOneShotBreaker(tracker)
 	breaker.Force()
 	_, err := scan.Pass{
 		Members: tracker,
@@ -529,7 +529,7 @@ func (h *harness) runCheck(tracker *cluster.Tracker) ([]verify.Finding, error) {
 			return m.RevisionsAtIndex(ctx, members)
 		},
 		BeforePage: func(ctx context.Context, _ scan.Result) error { return ctx.Err() },
-		OnPage:     func(page kvcheck.Result, _ time.Time) { found = append(found, page.Differences...) },
+		OnPage:     func(page compare.Result, _ time.Time) { found = append(found, page.Differences...) },
 	}.Run(ctx, scan.Result{})
 	return found, err
 }

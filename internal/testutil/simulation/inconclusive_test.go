@@ -9,7 +9,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
-	"github.com/etcd-parallax/parallax/shadow/kvcheck"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -17,15 +17,15 @@ import (
 // function that provokes it. The functions do not always succeed, so the test
 // repeats each one until the reason has been counted often enough.
 var inconclusiveScenarios = []struct {
-	reason  kvcheck.Reason
+	reason  compare.Reason
 	provoke func(h *harness, c *client, m3 *Member)
 }{
-	{kvcheck.FutureRevision.Reason(), func(_ *harness, c *client, m3 *Member) {
+	{compare.FutureRevision.Reason(), func(_ *harness, c *client, m3 *Member) {
 		m3.SetReplicationLag(time.Minute)
 		c.putRandomKey()
 		time.Sleep(3 * time.Second)
 	}},
-	{kvcheck.Compacted.Reason(), func(_ *harness, c *client, m3 *Member) {
+	{compare.Compacted.Reason(), func(_ *harness, c *client, m3 *Member) {
 		// The others compact the only revisions that m3 can serve.
 		m3.SetReplicationLag(time.Minute)
 		c.putRandomKey()
@@ -33,20 +33,20 @@ var inconclusiveScenarios = []struct {
 		c.compact(0)
 		time.Sleep(3 * time.Second)
 	}},
-	{kvcheck.PermissionDenied.Reason(), provokeReadError(rpctypes.ErrGRPCPermissionDenied)},
-	{kvcheck.ServerError.Reason(), provokeReadError(rpctypes.ErrGRPCCorrupt)},
-	{kvcheck.ResourceExhausted.Reason(), func(h *harness, c *client, m3 *Member) {
+	{compare.PermissionDenied.Reason(), provokeReadError(rpctypes.ErrGRPCPermissionDenied)},
+	{compare.ServerError.Reason(), provokeReadError(rpctypes.ErrGRPCCorrupt)},
+	{compare.ResourceExhausted.Reason(), func(h *harness, c *client, m3 *Member) {
 		provokeReadError(rpctypes.ErrGRPCRequestTooManyRequests)(h, c, m3)
 		// The size of the failed response is unknown, so the read uses up the
 		// rate limit for a while.
 		time.Sleep(10 * time.Second)
 	}},
-	{kvcheck.Unreachable.Reason(), func(_ *harness, c *client, m3 *Member) {
+	{compare.Unreachable.Reason(), func(_ *harness, c *client, m3 *Member) {
 		m3.Kill()
 		c.putRandomKey()
 		time.Sleep(time.Second)
 	}},
-	{kvcheck.Timeout.Reason(), func(_ *harness, c *client, m3 *Member) {
+	{compare.Timeout.Reason(), func(_ *harness, c *client, m3 *Member) {
 		m3.SetPaused(true)
 		c.putRandomKey()
 		time.Sleep(5 * time.Second)
@@ -54,7 +54,7 @@ var inconclusiveScenarios = []struct {
 		c.putRandomKey()
 		time.Sleep(5 * time.Second)
 	}},
-	{kvcheck.BackingOff.Reason(), func(_ *harness, c *client, m3 *Member) {
+	{compare.BackingOff.Reason(), func(_ *harness, c *client, m3 *Member) {
 		m3.SetLatency(700 * time.Millisecond)
 		c.putRandomKey()
 		time.Sleep(900 * time.Millisecond)
@@ -62,7 +62,7 @@ var inconclusiveScenarios = []struct {
 		time.Sleep(time.Second)
 	}},
 	// Another cluster briefly responds on the same connections, as it can behind an intermediary.
-	{kvcheck.ConnChanged.Reason(), func(h *harness, c *client, m3 *Member) {
+	{compare.ConnChanged.Reason(), func(h *harness, c *client, m3 *Member) {
 		c.putRandomKey()
 		for _, d := range []time.Duration{batchWindow - 50*time.Millisecond, 100 * time.Millisecond} {
 			time.Sleep(d)
@@ -71,7 +71,7 @@ var inconclusiveScenarios = []struct {
 		time.Sleep(5100 * time.Millisecond)
 	}},
 	{droppedAfterBrokenRead, provokeBrokenRead},
-	{kvcheck.RateLimited.Reason(), func(h *harness, c *client, _ *Member) {
+	{compare.RateLimited.Reason(), func(h *harness, c *client, _ *Member) {
 		limits := defaultLimits
 		limits.Sampled.BytesPerSecond = 1
 		h.detector.SetLimits(limits)
@@ -79,7 +79,7 @@ var inconclusiveScenarios = []struct {
 		c.putRandomKey()
 		time.Sleep(time.Minute)
 	}},
-	{kvcheck.Paused.Reason(), func(h *harness, c *client, m3 *Member) {
+	{compare.Paused.Reason(), func(h *harness, c *client, m3 *Member) {
 		m3.SetLatency(100 * time.Millisecond)
 		c.putRandomKey()
 		time.Sleep(batchWindow + 50*time.Millisecond)
@@ -88,17 +88,17 @@ var inconclusiveScenarios = []struct {
 		h.detector.SetPaused(false)
 	}},
 	// This scenario runs on a cluster with one member.
-	{kvcheck.TooFewMembers, func(_ *harness, c *client, _ *Member) {
+	{compare.TooFewMembers, func(_ *harness, c *client, _ *Member) {
 		c.putRandomKey()
 		time.Sleep(time.Second)
 	}},
 	// This scenario runs on a cluster to which nothing has ever been written.
-	{kvcheck.NoRevision, func(_ *harness, c *client, _ *Member) {
+	{compare.NoRevision, func(_ *harness, c *client, _ *Member) {
 		c.sendRejectedTxn()
 		time.Sleep(10 * time.Second)
 	}},
 	// m3 responds to a read of one key with the record of a different key.
-	{kvcheck.InvalidResponse.Reason(), func(h *harness, c *client, m3 *Member) {
+	{compare.InvalidResponse.Reason(), func(h *harness, c *client, m3 *Member) {
 		name := c.randomUnusedKey()
 		if !m3.HasInjectedFault() {
 			h.mustInject(faultPhantomKey, m3)
@@ -113,7 +113,7 @@ var inconclusiveScenarios = []struct {
 		time.Sleep(time.Second)
 	}},
 	// m3 returns a different value every time that it is read.
-	{kvcheck.ChangedOnReread, func(h *harness, c *client, m3 *Member) {
+	{compare.ChangedOnReread, func(h *harness, c *client, m3 *Member) {
 		if !m3.HasInjectedFault() {
 			h.mustInject(faultCorruptValue, m3)
 		}
@@ -152,7 +152,7 @@ func provokeBrokenRead(_ *harness, c *client, m3 *Member) {
 
 // countInconclusive returns how many checks were inconclusive for the given
 // reason, according to the metrics.
-func (h *harness) countInconclusive(reason kvcheck.Reason) int {
+func (h *harness) countInconclusive(reason compare.Reason) int {
 	n := 0
 	for _, family := range h.gatherMetrics() {
 		for _, m := range family.GetMetric() {
@@ -191,28 +191,28 @@ func (c *client) putRandomKey() { c.putRandomValue(fmt.Sprint("k", c.rng.IntN(10
 func TestDetector_CountsEveryInconclusiveReason(t *testing.T) {
 	// NotConfirmed is omitted, because it is only the intermediate result of a
 	// check whose confirming read is still to come.
-	var uncovered []kvcheck.Reason
-	for status := kvcheck.OK + 1; status <= kvcheck.Paused; status++ {
-		if status != kvcheck.NoSpareVoter && status != kvcheck.ReadsSuspended { // see droppedAfterBrokenRead
+	var uncovered []compare.Reason
+	for status := compare.OK + 1; status <= compare.Paused; status++ {
+		if status != compare.NoSpareVoter && status != compare.ReadsSuspended { // see droppedAfterBrokenRead
 			uncovered = append(uncovered, status.Reason())
 		}
 	}
-	uncovered = append(uncovered, kvcheck.TooFewMembers, kvcheck.NoRevision, kvcheck.ChangedOnReread)
+	uncovered = append(uncovered, compare.TooFewMembers, compare.NoRevision, compare.ChangedOnReread)
 
 	wantCount := min(numRuns(1, 1), 100)
 	for _, scenario := range inconclusiveScenarios {
 		reason := scenario.reason
-		uncovered = slices.DeleteFunc(uncovered, func(r kvcheck.Reason) bool { return r == reason })
+		uncovered = slices.DeleteFunc(uncovered, func(r compare.Reason) bool { return r == reason })
 		t.Run(string(reason), func(t *testing.T) {
 			numMembers := 4
-			if reason == kvcheck.TooFewMembers {
+			if reason == compare.TooFewMembers {
 				numMembers = 1
 			}
 			simulate(t, *seedFlag, numMembers, func(h *harness) {
 				c := h.newClient(0)
 				m3 := h.cluster.Members()[min(2, numMembers-1)]
 				time.Sleep(5 * time.Second)
-				if reason != kvcheck.NoRevision {
+				if reason != compare.NoRevision {
 					c.putInitialKeys()
 				}
 				for attempt := 0; attempt < 20*wantCount && h.countInconclusive(reason) < wantCount; attempt++ {

@@ -50,7 +50,7 @@ const (
 var mutants = []mutant{
 	{
 		name:     "key check confirms a mismatch by reading again",
-		file:     "shadow/kvcheck/verdict.go",
+		file:     "shadow/compare/verdict.go",
 		original: `confirmedResponses(successful, second, key)`,
 		mutated:  `confirmedResponses(successful, second, key); if MUTATED { confirmed = successful }`,
 		test:     grpcTest + "member_restarts_between",

@@ -1,4 +1,4 @@
-package kvcheck
+package compare
 
 import (
 	"bytes"

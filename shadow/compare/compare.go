@@ -1,7 +1,7 @@
-// Package kvcheck implements the key check: it reads a range of keys from every
+// Package compare implements the key check: it reads a range of keys from every
 // etcd member at the same revision and reports the keys that differ.
 //
-// [CompareResponses] turns the members' responses into a [Result]. It is a pure
+// [Responses] turns the members' responses into a [Result]. It is a pure
 // function that uses no clock, network, randomness or logging. A [Checker]
 // obtains the responses and protects the members while doing so. It enforces a
 // rate limit, sends one request at a time to each member, backs off from slow
@@ -32,7 +32,7 @@
 //
 // The scenarios in testdata/verdicts.txt illustrate these rules, and
 // docs/design/detection.md explains why they are correct.
-package kvcheck
+package compare
 
 import (
 	"context"
@@ -118,7 +118,7 @@ func (r Result) NumKeys() int {
 // no claim about the members that did not respond.
 func (r Result) AgreeingMembers() []quorum.MemberID {
 	successful := SuccessfulResponses(r.Responses)
-	if r.KeysOnly || CompareResponses(r.Range, successful, nil).Verdict != verify.Consistent {
+	if r.KeysOnly || Responses(r.Range, successful, nil).Verdict != verify.Consistent {
 		return nil
 	}
 	var ids []quorum.MemberID
@@ -241,7 +241,7 @@ func (c *Checker) CompareAtIndex(ctx context.Context, members []*cluster.Member,
 // buildResult returns the complete Result for the responses to req, which cover
 // the range compared. second is nil if there has been only one round.
 func (req rangeRequest) buildResult(compared Range, first, second []Response) Result {
-	res := CompareResponses(compared, first, second)
+	res := Responses(compared, first, second)
 	res.Range = compared
 	res.Responses = first
 	res.KeysOnly = req.KeysOnly

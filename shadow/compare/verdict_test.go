@@ -1,4 +1,4 @@
-package kvcheck
+package compare
 
 import (
 	"fmt"
@@ -14,7 +14,7 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
-// TestCompareResponses_Scenarios runs the data-driven scenarios in testdata.
+// TestResponses_Scenarios runs the data-driven scenarios in testdata.
 // Each scenario lists the members' responses in up to three rounds of reads:
 //
 //	compare key=a [end=c] rev=7 [voters=A,B,C]
@@ -27,11 +27,11 @@ import (
 //
 // The members A to E have the IDs 1 to 5. Run "go test -rewrite" to update the
 // expected output.
-func TestCompareResponses_Scenarios(t *testing.T) {
+func TestResponses_Scenarios(t *testing.T) {
 	datadriven.Walk(t, "testdata", func(t *testing.T, path string) {
 		datadriven.RunTest(t, path, func(t *testing.T, d *datadriven.TestData) string {
 			s := parseScenario(t, d)
-			res := CompareResponses(s.keyRange, s.firstRound, s.secondRound)
+			res := Responses(s.keyRange, s.firstRound, s.secondRound)
 			for i, diff := range res.Differences {
 				if skewed, ok := AsRevisionSkew(diff, s.firstRound, s.latestRound); ok {
 					res.Differences[i] = skewed

@@ -1,4 +1,4 @@
-package kvcheck
+package compare
 
 import (
 	"errors"
@@ -106,7 +106,7 @@ func TestIsValidResponse_AcceptsCorruptRecordsOnly(t *testing.T) {
 // If the key field of a record is corrupted on a running member, the original
 // key is reported as missing. The corrupt key itself is not reported if it
 // duplicates another key or lies outside the requested range.
-func TestCompareResponses_ReportsCorruptKeyAsMissing(t *testing.T) {
+func TestResponses_ReportsCorruptKeyAsMissing(t *testing.T) {
 	healthyKeys := []string{"a", "b", "c"}
 	for _, tc := range []struct {
 		returnedKeys          []string
@@ -127,7 +127,7 @@ func TestCompareResponses_ReportsCorruptKeyAsMissing(t *testing.T) {
 			responses = append(responses, resp)
 		}
 
-		res := CompareResponses(rangeAToD, responses, responses)
+		res := Responses(rangeAToD, responses, responses)
 		var divergentKeys []string
 		for _, d := range res.Differences {
 			divergentKeys = append(divergentKeys, string(d.Key))
@@ -140,9 +140,9 @@ func TestCompareResponses_ReportsCorruptKeyAsMissing(t *testing.T) {
 	}
 }
 
-// FuzzCompareResponses validates and compares arbitrary encoded responses from
+// FuzzResponses validates and compares arbitrary encoded responses from
 // two members.
-func FuzzCompareResponses(f *testing.F) {
+func FuzzResponses(f *testing.F) {
 	encode := func(keys ...string) []byte {
 		b, _ := proto.Marshal(rangeResponseWithKeys(keys...))
 		return b
@@ -169,7 +169,7 @@ func FuzzCompareResponses(f *testing.F) {
 			responses = append(responses, resp)
 		}
 
-		res := CompareResponses(r, responses, responses)
+		res := Responses(r, responses, responses)
 		for _, resp := range responses {
 			if resp.Status != OK && res.Verdict == verify.Consistent {
 				t.Errorf("verdict is consistent, although the response of member %d is invalid", resp.MemberID)

@@ -1,4 +1,4 @@
-package kvcheck
+package compare
 
 import (
 	"bytes"
@@ -10,7 +10,7 @@ import (
 
 func inconclusiveResult(reason Reason) Result { return Result{Reason: reason} }
 
-// CompareResponses returns the verdict on two rounds of responses for r. It
+// Responses returns the verdict on two rounds of responses for r. It
 // sets only the Verdict, Reason and Differences of the result.
 //
 // A serializable Range at a revision R ≥ 2 is a pure function of the raft log.
@@ -24,7 +24,7 @@ func inconclusiveResult(reason Reason) Result { return Result{Reason: reason} }
 // second is nil if the members have been read only once. A mismatch is then
 // inconclusive with the reason [NotConfirmed], and the caller should perform a
 // second round.
-func CompareResponses(r Range, first, second []Response) Result {
+func Responses(r Range, first, second []Response) Result {
 	if r.Revision < minComparableRevision {
 		return inconclusiveResult(NoRevision)
 	}
