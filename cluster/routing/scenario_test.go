@@ -236,16 +236,7 @@ func (s *scenario) runCommand(t *testing.T, d *datadriven.TestData) string {
 			AcceptClusterFlagValue: s.AcceptClusterFlagValue,
 		}
 	case "pause":
-		// Package cluster does not count time in which no probes were sent.
-		s.now = s.now.Add(durationArg(t, d))
-		for _, server := range s.servers {
-			if !server.isUp() {
-				server.downSince = server.downSince.Add(durationArg(t, d))
-			}
-		}
-		for ep, run := range s.probeRuns {
-			s.probeRuns[ep] = probeRun{run.isFailing, run.since.Add(durationArg(t, d))}
-		}
+		s.pause(durationArg(t, d))
 	case "tick":
 		for end := s.now.Add(durationArg(t, d) - time.Second); s.now.Before(end); {
 			s.writeSwitch(&out, s.tick())
@@ -254,6 +245,19 @@ func (s *scenario) runCommand(t *testing.T, d *datadriven.TestData) string {
 	}
 	s.writeDecision(&out, s.updateRouter())
 	return out.String()
+}
+
+// pause lets time pass without probes, which package cluster does not count.
+func (s *scenario) pause(d time.Duration) {
+	s.now = s.now.Add(d)
+	for _, server := range s.servers {
+		if !server.isUp() {
+			server.downSince = server.downSince.Add(d)
+		}
+	}
+	for ep, run := range s.probeRuns {
+		s.probeRuns[ep] = probeRun{run.isFailing, run.since.Add(d)}
+	}
 }
 
 // durationArg parses the first argument of a command as a duration.

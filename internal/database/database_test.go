@@ -182,7 +182,8 @@ func TestRead_FindsDamagedPages(t *testing.T) {
 	}
 	leafID := littleEndian.Uint64(branch[24:])
 	leaf, freelist := page(leafID), page(littleEndian.Uint64(meta[48:]))
-	secondRecord := leaf[bytes.Index(leaf, revisionKey(3)):]
+	before, _, _ := bytes.Cut(leaf, revisionKey(3))
+	secondRecord := leaf[len(before):]
 	malformed := fmt.Sprintf("page %d is malformed", leafID)
 
 	for name, tc := range map[string]struct {
@@ -340,7 +341,8 @@ func TestReadFile_RecognizesFormatsAndBadCopies(t *testing.T) {
 func TestReadFile_DoesNotBlock(t *testing.T) {
 	pipe, locked := filepath.Join(t.TempDir(), "pipe"), writeFile(t, encodeKeys(1, 1))
 	mustSucceed(t, syscall.Mkfifo(pipe, 0o600))
-	defer must(bbolt.Open(locked, 0o600, nil)).Close()
+	lockHolder := must(bbolt.Open(locked, 0o600, nil))
+	defer func() { mustSucceed(t, lockHolder.Close()) }()
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	for path, want := range map[string]string{
