@@ -90,6 +90,7 @@ func TestHealth_FailsOverWithoutCredentials(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			c, cfg := setUp(t)
+			cfg.SetTimeUnit(time.Second) // a probe can take two TLS handshakes
 			tracker, _ := startTracker(t, cfg)
 			waitFor(t, "the refusal to be reported", func() bool { return tracker.RoutingDecision().IsBlind })
 			waitUntilPreferred(t, tracker, c.Members...)

@@ -12,8 +12,12 @@ import (
 
 func TestMember_LeaseLeasesSizeLimit(t *testing.T) {
 	c := membertest.Start(t, 1, 7)
-	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
-	waitForMembers(t, tracker, 1)
+	// Further probes could time out behind the large responses, and end the connection.
+	tracker := cluster.NewTracker(cluster.Config{Endpoints: c.Endpoints()})
+	waitFor(t, "the member", func() bool {
+		tracker.RunProbeRound(t)
+		return len(tracker.View().Members) == 1
+	})
 
 	member := tracker.View().Members[0]
 	for count, want := range map[int]codes.Code{900_000: codes.OK, 1_500_000: codes.ResourceExhausted} {
