@@ -35,11 +35,13 @@ func TestSIGHUPAcceptsARefusedCluster(t *testing.T) {
 	waitForReadyz(http.StatusOK)
 
 	c.Members[0].Update(func(m *membertest.Member) { m.ClusterID, m.Revision = 200, 1 })
-	body := waitForReadyz(http.StatusServiceUnavailable)
-	match := regexp.MustCompile(`--accept-cluster=(\w+)`).FindStringSubmatch(body)
-	if match == nil {
-		t.Fatalf("/readyz does not print the flag:\n%s", body)
-	}
+	// The check already fails when the connection ends, before a probe identifies the cluster.
+	var match []string
+	waitFor(t, "/readyz to print the flag", func() bool {
+		body := waitForReadyz(http.StatusServiceUnavailable)
+		match = regexp.MustCompile(`--accept-cluster=(\w+)`).FindStringSubmatch(body)
+		return match != nil
+	})
 	waitFor(t, "the log to print the flag", func() bool { return strings.Contains(p.stderr.String(), match[0]) })
 
 	if err := os.WriteFile(configFile, []byte("accept-cluster: '"+match[1]+"'\n"), 0o600); err != nil {
