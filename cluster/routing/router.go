@@ -37,7 +37,7 @@
 // has an [Exclusion]. Depending on the reason, it is then used only as a
 // fallback, has its clients drained, or receives no clients at all.
 //
-// Three failed probes drain a member, or two if it is stalled, provided that a peer
+// Three failed probes drain a member, or two if only it is stalled, provided that a peer
 // has passed three: if the whole cluster is slow, moving clients only adds load. The
 // member returns once it has been stable, which takes longer each time.
 package routing
@@ -99,10 +99,13 @@ type EndpointStatus struct {
 }
 
 // keepsFailing reports whether enough probes have failed for a drain. One less suffices
-// if the member is reachable and has a leader, as during a defragmentation, because
-// neither a lost packet nor an election explains that.
-func (s EndpointStatus) keepsFailing() bool {
-	if s.SilentFor == 0 && !s.IsLeaderless {
+// if the member is reachable and has a leader while all others are steady, as during a
+// defragmentation, because no lost packet, election or general overload explains that.
+func (s EndpointStatus) keepsFailing(configured []EndpointStatus) bool {
+	hasUnsteadyPeer := slices.ContainsFunc(configured, func(peer EndpointStatus) bool {
+		return peer.Endpoint != s.Endpoint && peer.PassedProbes < probesToDrain
+	})
+	if s.SilentFor == 0 && !s.IsLeaderless && !hasUnsteadyPeer {
 		return s.FailedProbes >= probesToDrain-1
 	}
 	return s.FailedProbes >= probesToDrain
@@ -324,7 +327,7 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 			decision.Excluded = append(decision.Excluded, s.Endpoint)
 		case e.DrainClients && hasDrainTarget:
 			decision.Draining = append(decision.Draining, s.Endpoint)
-			if s.keepsFailing() {
+			if s.keepsFailing(configured) {
 				decision.DrainAtOnce = append(decision.DrainAtOnce, s.Endpoint)
 			}
 		default:
@@ -344,7 +347,7 @@ func (r *Router) updateExclusions(now time.Time, configured []EndpointStatus, mi
 	exclusions, penalties := map[endpoint.Endpoint]Exclusion{}, map[endpoint.Endpoint]penalty{}
 	for _, s := range configured {
 		// The clients of a load balancer may be connected to other members.
-		isFailing := s.keepsFailing() && hasSteadyMember && !s.IsLoadBalancer
+		isFailing := s.keepsFailing(configured) && hasSteadyMember && !s.IsLoadBalancer
 		penalties[s.Endpoint] = r.penalties[s.Endpoint].next(s, isFailing)
 
 		e := Exclusion{Endpoint: s.Endpoint, Status: s, Since: now, drainIndex: r.latestCommitIndex()}
