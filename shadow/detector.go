@@ -149,8 +149,7 @@ func New(cfg Config, tracker *cluster.Tracker) *Detector {
 
 	d.scanner = d.newScanner(cfg)
 	// A rollback is reported even if sampling is off. These reads are rare.
-	d.durabilityChecker = compare.NewChecker(compare.RateLimit{ReadsPerSecond: 10, BytesPerSecond: 1 << 20}, d.breaker)
-	d.durabilityChecker.Guard = d.guard
+	d.durabilityChecker = d.sampleChecker.WithRateLimit(compare.RateLimit{ReadsPerSecond: 10, BytesPerSecond: 1 << 20})
 	d.guaranteeChecker = guarantee.New(guarantee.Config{
 		DurabilityKeyReader:  d.durabilityChecker,
 		Members:              tracker,

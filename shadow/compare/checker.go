@@ -52,7 +52,7 @@ type Checker struct {
 	ReadTimeout time.Duration
 
 	rateLimit atomic.Pointer[RateLimit]
-	recent    recentRecords
+	recent    *recentRecords
 
 	mu sync.Mutex
 	// throttles holds each member's rate limiters and backoff, by member ID.
@@ -62,9 +62,19 @@ type Checker struct {
 // NewChecker returns a Checker with the given per-member rate limit and
 // breaker.
 func NewChecker(limit RateLimit, breaker *Breaker) *Checker {
-	c := &Checker{Breaker: breaker}
+	c := &Checker{Breaker: breaker, recent: new(recentRecords)}
 	c.SetRateLimit(limit)
 	return c
+}
+
+// WithRateLimit returns a Checker like c that has a rate limit of its own. A response
+// to one of them that differs from a recent response to the other is a mismatch.
+func (c *Checker) WithRateLimit(limit RateLimit) *Checker {
+	other := &Checker{
+		Breaker: c.Breaker, Guard: c.Guard, OnMismatch: c.OnMismatch, ReadTimeout: c.ReadTimeout, recent: c.recent,
+	}
+	other.SetRateLimit(limit)
+	return other
 }
 
 // RateLimit returns the current per-member rate limit.

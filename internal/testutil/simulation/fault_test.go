@@ -404,6 +404,15 @@ func TestDetector_AttributesInjectedFaults(t *testing.T) {
 	runFaultTrials(t, numRuns(4, 3*len(Faults())), nil)
 }
 
+// With this seed, the durability rule is often the first to read the damaged key. The
+// auditor then fails the test if the cluster is still reported as consistent.
+func TestDetector_NoticesMismatchInDurabilityRecord(t *testing.T) {
+	testkit.SkipIfShort(t)
+	for range 5 {
+		runFaultTrial(t, 755, nil).reportFailure(t)
+	}
+}
+
 // Faults must also be attributed while another member cannot be compared
 // normally. All subtests use the same seeds, so the detection times that they
 // log show whether a degraded member causes a delay.
