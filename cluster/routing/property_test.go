@@ -195,10 +195,14 @@ func (p *proxyInstance) checkEndpoint(server *fakeServer, prev, decision Decisio
 	isNewDivergence := reason == ReasonDivergent && p.lastDrainReason[ep] != ReasonDivergent
 	isUsable := func(other *fakeServer) bool { return p.exclusions[other.Endpoint].Reason <= ReasonRecovering }
 	run := p.probeRuns[ep]
+	minFailure := 2 * time.Second
+	if s := decision.Exclusions[i].Status; s.FailedProbes >= 2 && s.SilentFor == 0 && !s.IsLeaderless {
+		minFailure = 0 // two probes suffice for a stalled member
+	}
 	switch {
 	case !slices.ContainsFunc(p.servers, isUsable):
 		return "is drained although no endpoint is usable"
-	case reason != ReasonDivergent && (!run.isFailing || p.now.Sub(run.since) < 2*time.Second):
+	case reason != ReasonDivergent && (!run.isFailing || p.now.Sub(run.since) < minFailure):
 		return "is drained for the transient reason " + reason.String()
 	case !isNewDivergence && p.lastInRotationAt[ep].After(p.lastDrainedAt[ep]) &&
 		p.now.Sub(p.lastDrainedAt[ep]) < 5*time.Second:
