@@ -28,7 +28,7 @@ linters:
         # Only the end-to-end tests may depend on etcd's client and server.
         dependencies:
           list-mode: lax
-          files: ["$all", "!${base-path}/e2e/**"]
+          files: ["$all", "!${base-path}/tests/**"]
           deny:
             - {pkg: go.etcd.io/etcd/client/v3, desc: use the stubs in go.etcd.io/etcd/api}
             - {pkg: go.etcd.io/etcd/server/v3, desc: the product does not link etcd's server}
@@ -115,16 +115,18 @@ linters:
         # them, such as internal/check and internal/runbook, have a plain API.
         commands:
           list-mode: lax
-          files: ["${base-path}/internal/**", "!$test", "!${base-path}/internal/testutil/**"]
+          files: ["${base-path}/internal/**", "!$test", "!${base-path}/internal/{testutil,etcdtest,simtest}/**"]
           deny:
             - {pkg: github.com/spf13/cobra, desc: define commands in cmd/parallax/command}
             - {pkg: github.com/etcd-parallax/parallax/cmd, desc: imports point downward only}
         # Everything that is linked into the parallax binary.
         product:
           list-mode: lax
-          files: ["$all", "!$test", "!${base-path}/e2e/**", "!${base-path}/internal/testutil/**"]
+          files: ["$all", "!$test", "!${base-path}/tests/**", "!${base-path}/internal/{testutil,etcdtest,simtest}/**"]
           deny:
             - {pkg: github.com/etcd-parallax/parallax/internal/testutil, desc: only tests may import it}
+            - {pkg: github.com/etcd-parallax/parallax/internal/etcdtest, desc: only tests may import it}
+            - {pkg: github.com/etcd-parallax/parallax/internal/simtest, desc: only tests may import it}
             - {pkg: go.etcd.io/bbolt, desc: a corrupt file can crash bbolt; use internal/database}
     errcheck:
       # There is nothing useful to do about an error from Close, provided that the
@@ -193,7 +195,7 @@ linters:
       # The functions in a test table share a signature, even if some never fail.
       - {path: _test\.go, linters: [unparam], text: is always nil}
       # The bans apply to the product, not to tests and their helpers.
-      - path: _test\.go$|^(e2e|internal/testutil)/
+      - path: _test\.go$|^(tests|internal/(testutil|etcdtest|simtest))/
         linters: [forbidigo, gochecknoinits]
       - {path: '^cmd/parallax/[^/]+$', linters: [forbidigo], text: '`os\.Exit`'}
       - {path: '^(proxy/tap|shadow/guard|cluster)/[^/]+$', linters: [forbidigo], text: '`recover`'}

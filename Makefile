@@ -20,7 +20,7 @@ NO_RACE  = $(if $(filter true,$(CI)),$(error the race detector needs gcc, and CI
 export CGO_ENABLED := 0
 
 # The Go modules: the product, and the end-to-end tests.
-MODULES := . e2e
+MODULES := . tests
 
 # Record the commit in the binary only if git can read the checkout.
 VCS := $(shell git status >/dev/null 2>&1 && echo auto || echo false)
@@ -103,7 +103,7 @@ $(RELEASE_BINARIES): bin/parallax-%:
 demo: ## Reproduce a real etcd inconsistency on three members and
 ## watch Parallax detect it. KEEP=1 leaves it running.
 	@echo "Building the demo..."
-	@cd e2e && $(GO) build -o bin/demo ./demo && exec bin/demo $(if $(KEEP),--keep)
+	@cd tests && $(GO) build -o bin/demo ./cmd/demo && exec bin/demo $(if $(KEEP),--keep)
 
 ##@ Test
 
@@ -117,12 +117,12 @@ PARALLELISM := -p 4 -parallel 8
 test: ## Run the quick unit tests and the smoke tests before each
 ## commit (2 minutes; the first run also builds etcd 3.6).
 	$(GO) test $(PARALLELISM) -short ./...
-	cd e2e && $(GO) run ./cmd/build -smoke && $(GO) test -count=1 -short ./smoke ./contract
+	cd tests && $(GO) run ./cmd/build -smoke && $(GO) test -count=1 -short ./e2e/smoke ./contract
 
 # The slowest package comes first, so that it runs while other tests wait.
 .PHONY: test-long
 test-long: ## Run all unit tests, the long simulations and the mutants.
-	$(GO) test $(PARALLELISM) -timeout 20m ./internal/testutil/simulation ./...
+	$(GO) test $(PARALLELISM) -timeout 20m ./internal/simtest ./...
 
 .PHONY: test-full
 test-full: test test-long test-race test-e2e ## Run test, test-long, test-race and test-e2e (30 minutes).
@@ -136,8 +136,8 @@ SEQUENTIAL_PACKAGES := docs|deploy|config|config/endpoint|config/secretfile|inte
 .PHONY: test-race
 test-race: ## Run the tests of concurrent code with the race detector.
 ifdef RACE
-	CGO_ENABLED=1 $(GO) test -race -vet=off -short ./internal/testutil/simulation -run='^(TestDetector_NoFalsePositivesUnderDisruption|TestDetector_AttributesInjectedFaults)$$'
-	CGO_ENABLED=1 $(GO) test -race -vet=off -short $$($(GO) list ./... | grep -vE '^[^/]+/[^/]+/parallax(/($(SEQUENTIAL_PACKAGES)|internal/testutil/simulation))?$$')
+	CGO_ENABLED=1 $(GO) test -race -vet=off -short ./internal/simtest -run='^(TestDetector_NoFalsePositivesUnderDisruption|TestDetector_AttributesInjectedFaults)$$'
+	CGO_ENABLED=1 $(GO) test -race -vet=off -short $$($(GO) list ./... | grep -vE '^[^/]+/[^/]+/parallax(/($(SEQUENTIAL_PACKAGES)|internal/simtest))?$$')
 else
 	$(NO_RACE)
 endif
@@ -146,7 +146,7 @@ endif
 test-e2e: ## Run the other end-to-end tests on etcd 3.4 to 3.7, with the
 ## race detector in Parallax. E2E_ETCD=ends selects 3.5 and 3.7.
 	$(if $(RACE),,$(NO_RACE))
-	cd e2e && $(GO) run ./cmd/build && $(if $(RACE),E2E_RACE=1) $(GO) test -count=1 -p 2 -timeout 40m $$($(GO) list ./... | grep -v '/e2e/smoke$$')
+	cd tests && $(GO) run ./cmd/build && $(if $(RACE),E2E_RACE=1) $(GO) test -count=1 -p 2 -timeout 40m $$($(GO) list ./... | grep -v '/tests/e2e/smoke$$')
 
 .PHONY: fuzz
 fuzz: ## Run every fuzz test for DURATION (default 10s), one per
@@ -155,15 +155,15 @@ fuzz: ## Run every fuzz test for DURATION (default 10s), one per
 
 .PHONY: e2e-kube
 e2e-kube: ## Run a real kube-apiserver through Parallax. Needs micromamba.
-	cd e2e && $(GO) build -o bin/kube ./kube && exec bin/kube
+	cd tests && $(GO) build -o bin/kube ./e2e/kube && exec bin/kube
 
 .PHONY: test-kubernetes
 test-kubernetes: ## Run the image, the manifests and the chart on a real kubeadm
-## cluster (up to an hour). Needs root; see e2e/README.md.
+## cluster (up to an hour). Needs root; see tests/README.md.
 ## RUN=Observer selects tests, and KEEP=1 keeps the cluster.
-	@e2e/kubernetes/cluster.sh e2e/bin/_kubeadm check
+	@tests/kubernetes/cluster.sh tests/bin/_kubeadm check
 	$(MAKE) image RELEASE_PLATFORMS=linux-amd64
-	cd e2e/kubernetes && $(GO) test -count=1 -timeout=2h -failfast -v -run='/$(RUN)' -args -kubeadm $(if $(KEEP),-keep)
+	cd tests/kubernetes && $(GO) test -count=1 -timeout=2h -failfast -v -run='/$(RUN)' -args -kubeadm $(if $(KEEP),-keep)
 
 # promtool is built without service discovery, which rule tests do not need.
 # That leaves a third of the modules and saves minutes.
@@ -222,7 +222,7 @@ ACTIONLINT ?= $(GO) run github.com/rhysd/actionlint/cmd/actionlint@v$(ACTIONLINT
 .PHONY: lint-ci
 lint-ci: ## Check the shell scripts with shellcheck, which must be
 ## installed, and the GitHub workflows with actionlint.
-	shellcheck .ci/* deploy/kubernetes/kubeadm/back deploy/kubernetes/kubeadm/upgrade e2e/kubernetes/cluster.sh
+	shellcheck .ci/* deploy/kubernetes/kubeadm/back deploy/kubernetes/kubeadm/upgrade tests/kubernetes/cluster.sh
 	$(ACTIONLINT) .github/workflows/*.yml
 
 .PHONY: vulncheck
@@ -255,7 +255,7 @@ reference: ## Generate docs/reference from the code.
 .PHONY: pictures
 pictures: ## Take the status page screenshots in docs/images. Needs Chromium.
 	@set -e; dir=$$(mktemp -d); trap "rm -rf $$dir" EXIT; \
-	(cd e2e && PARALLAX_SCREENSHOTS=$$dir $(GO) test -count=1 -run='TestStatusPage/layout' ./browser); \
+	(cd tests && PARALLAX_SCREENSHOTS=$$dir $(GO) test -count=1 -run='TestStatusPage/layout' ./e2e/browser); \
 	for name in healthy divergent; do cp $$dir/status-$$name-desktop.png docs/images/status-$$name.png; done
 
 ##@ Set up
@@ -263,7 +263,7 @@ pictures: ## Take the status page screenshots in docs/images. Needs Chromium.
 .PHONY: prebuild
 prebuild: ## Build what other targets build on first use: every etcd
 ## version, the linter and the release. Also installs Kubernetes.
-	cd e2e && $(GO) run ./cmd/build -all
+	cd tests && $(GO) run ./cmd/build -all
 	$(MAKE) lint release vet-darwin RELEASE_PLATFORMS=$(LINUX_PLATFORM)
 
 # INSTALL installs a Debian package unless a program of that name exists. It is
@@ -278,4 +278,4 @@ browser: ## Install Chromium for the status page tests (Debian, as root).
 buildah: ## Install buildah for image-check (Debian, as root).
 	@$(call INSTALL,buildah)
 
-include e2e/lab.mk
+include tests/lab.mk

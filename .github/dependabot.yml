@@ -1,8 +1,8 @@
 version: 2
 updates:
-  # e2e imports the root module, so one pull request has to update both.
+  # The tests module imports the root module, so one pull request has to update both.
   - package-ecosystem: gomod
-    directories: [/, /e2e, /tools/release]
+    directories: [/, /tests, /tools/release]
     schedule: {interval: weekly}
     groups:
       go-modules:
@@ -12,7 +12,7 @@ updates:
   # linter in /tools must be a version that conda-forge has. They are listed
   # here to turn off security updates as well.
   - package-ecosystem: gomod
-    directories: [/e2e/etcd/*, /e2e/prometheus-operator, /tools, /tools/prometheus]
+    directories: [/tests/versions/*, /tests/versions/prometheus-operator, /tools, /tools/prometheus]
     schedule: {interval: monthly}
     open-pull-requests-limit: 0
     ignore:

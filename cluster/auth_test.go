@@ -16,8 +16,8 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/routing"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 // credentialsWithPasswordFile returns credentials for the user "parallax". The
@@ -37,14 +37,14 @@ func writePrivateFile(t *testing.T, path, content string) {
 
 // enableAuth makes all members require the user "parallax" with the password
 // "secret".
-func enableAuth(c *membertest.Cluster) {
+func enableAuth(c *etcdtest.Cluster) {
 	for _, fake := range c.Members {
-		fake.Update(func(m *membertest.Member) { m.User, m.Password = "parallax", "secret" })
+		fake.Update(func(m *etcdtest.Member) { m.User, m.Password = "parallax", "secret" })
 	}
 }
 
 // numLogins returns how many Authenticate requests the member has received.
-func numLogins(fake *membertest.Member) int {
+func numLogins(fake *etcdtest.Member) int {
 	return numCalls(fake, pb.Auth_Authenticate_FullMethodName)
 }
 
@@ -52,9 +52,9 @@ func numLogins(fake *membertest.Member) int {
 // a tracker with the correct password, and waits until the tracker has logged
 // in. configure is applied to the member first.
 func startLoggedInTracker(
-	t *testing.T, configure func(*membertest.Member),
-) (*membertest.Member, *cluster.Tracker, *testkit.LogBuffer) {
-	c := membertest.Start(t, 1, 7)
+	t *testing.T, configure func(*etcdtest.Member),
+) (*etcdtest.Member, *cluster.Tracker, *testutil.LogBuffer) {
+	c := etcdtest.Start(t, 1, 7)
 	enableAuth(c)
 	fake := c.Members[0]
 	fake.Update(configure)
@@ -69,24 +69,24 @@ func startLoggedInTracker(
 // A token is replaced on each new connection, when it expires, and when the
 // users or roles change.
 func TestAuth_RenewsInvalidToken(t *testing.T) {
-	restart := func(fake *membertest.Member) { fake.Restart(t) }
-	bumpAuthRevision := func(fake *membertest.Member) {
-		fake.Update(func(m *membertest.Member) { m.AuthRevision++ })
+	restart := func(fake *etcdtest.Member) { fake.Restart(t) }
+	bumpAuthRevision := func(fake *etcdtest.Member) {
+		fake.Update(func(m *etcdtest.Member) { m.AuthRevision++ })
 	}
 	for _, tt := range []struct {
 		name       string
 		useJWT     bool
-		invalidate func(*membertest.Member)
+		invalidate func(*etcdtest.Member)
 		wantLogins int // including the initial one
 	}{
 		{"restart with simple token", false, restart, 2},
 		{"restart with JWT", true, restart, 2},
-		{"token expired", false, (*membertest.Member).ExpireTokens, 2},
+		{"token expired", false, (*etcdtest.Member).ExpireTokens, 2},
 		{"auth revision changed", false, bumpAuthRevision, 2},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()
-			fake, tracker, _ := startLoggedInTracker(t, func(m *membertest.Member) { m.JWT = tt.useJWT })
+			fake, tracker, _ := startLoggedInTracker(t, func(m *etcdtest.Member) { m.JWT = tt.useJWT })
 			tt.invalidate(fake)
 			waitFor(t, "a successful read", func() bool {
 				return readTestKey(t.Context(), tracker.View().Members[0]).Err == nil
@@ -101,9 +101,9 @@ func TestAuth_RenewsInvalidToken(t *testing.T) {
 
 // After a restore, etcd blocks on a simple token that was issued before it.
 func TestAuth_DiscardsTokenFromBeforeRestore(t *testing.T) {
-	fake, tracker, _ := startLoggedInTracker(t, func(m *membertest.Member) { m.HangOnUnknownToken = true })
+	fake, tracker, _ := startLoggedInTracker(t, func(m *etcdtest.Member) { m.HangOnUnknownToken = true })
 	fake.Stop()
-	fake.Update(func(m *membertest.Member) { m.Revision = 1000 })
+	fake.Update(func(m *etcdtest.Member) { m.Revision = 1000 })
 	fake.Listen(t, fake.Addr())
 	waitFor(t, "a Status response from the restored member", func() bool {
 		return tracker.View().Members[0].LastProbe().Status.GetHeader().GetRevision() == 1000
@@ -112,13 +112,13 @@ func TestAuth_DiscardsTokenFromBeforeRestore(t *testing.T) {
 
 // A busy member can need longer for bcrypt than the probe timeout allows.
 func TestAuth_LoginOutlivesProbeTimeout(t *testing.T) {
-	c := membertest.Start(t, 2, 7)
+	c := etcdtest.Start(t, 2, 7)
 	enableAuth(c)
 	fake, gate := c.Members[0], make(chan struct{})
-	fake.Update(func(m *membertest.Member) { m.LoginGate = gate })
+	fake.Update(func(m *etcdtest.Member) { m.LoginGate = gate })
 	// The second member's login never completes. The tracker must still shut
 	// down without leaking a goroutine, which TestMain checks.
-	c.Members[1].Update(func(m *membertest.Member) { m.LoginGate = make(chan struct{}) })
+	c.Members[1].Update(func(m *etcdtest.Member) { m.LoginGate = make(chan struct{}) })
 	cfg := cluster.Config{Endpoints: c.Endpoints(), Credentials: credentialsWithPasswordFile(t, "secret")}
 	cfg.SetTimeUnit(shortSecond)
 	tracker, _ := startTracker(t, cfg)
@@ -144,8 +144,8 @@ func TestAuth_LoginOutlivesProbeTimeout(t *testing.T) {
 // Until the next login has finished, the rejection of an expired token is no
 // evidence about the user's permissions.
 func TestAuth_ExpiredTokenIsNotReportedAsPermissionError(t *testing.T) {
-	fake, tracker, _ := startLoggedInTracker(t, func(*membertest.Member) {})
-	fake.Update(func(m *membertest.Member) { m.LoginGate = make(chan struct{}) })
+	fake, tracker, _ := startLoggedInTracker(t, func(*etcdtest.Member) {})
+	fake.Update(func(m *etcdtest.Member) { m.LoginGate = make(chan struct{}) })
 	fake.ExpireTokens()
 
 	ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
@@ -161,7 +161,7 @@ func TestAuth_ExpiredTokenIsNotReportedAsPermissionError(t *testing.T) {
 // A wrong password must put almost no load on the member, however many requests
 // the shadow sends. A corrected password file takes effect without a restart.
 func TestAuth_RateLimitsLoginsWithWrongPassword(t *testing.T) {
-	c := membertest.Start(t, 1, 7)
+	c := etcdtest.Start(t, 1, 7)
 	enableAuth(c)
 	fake := c.Members[0]
 	credentials := credentialsWithPasswordFile(t, "not-this-one")
@@ -190,7 +190,7 @@ func TestAuth_RateLimitsLoginsWithWrongPassword(t *testing.T) {
 }
 
 func TestAuth_LoginProblemClearsWhenAuthIsDisabled(t *testing.T) {
-	c := membertest.Start(t, 1, 7)
+	c := etcdtest.Start(t, 1, 7)
 	cfg := cluster.Config{Endpoints: c.Endpoints(), Credentials: credentialsWithPasswordFile(t, "not-this-one")}
 	tracker, _ := startTracker(t, cfg)
 	waitForMembers(t, tracker, 1)
@@ -200,7 +200,7 @@ func TestAuth_LoginProblemClearsWhenAuthIsDisabled(t *testing.T) {
 		return tracker.MemberProblem(1).Kind == cluster.ProblemRejected
 	})
 
-	c.Members[0].Update(func(m *membertest.Member) { m.User = "" })
+	c.Members[0].Update(func(m *etcdtest.Member) { m.User = "" })
 	waitFor(t, "a successful read", func() bool {
 		return readTestKey(t.Context(), tracker.View().Members[0]).Err == nil
 	})
@@ -208,7 +208,7 @@ func TestAuth_LoginProblemClearsWhenAuthIsDisabled(t *testing.T) {
 }
 
 func TestAuth_ConcurrentRequestsShareOneLogin(t *testing.T) {
-	fake, tracker, _ := startLoggedInTracker(t, func(*membertest.Member) {})
+	fake, tracker, _ := startLoggedInTracker(t, func(*etcdtest.Member) {})
 	loginsBefore := numLogins(fake)
 	fake.ExpireTokens()
 
@@ -250,7 +250,7 @@ func TestAuth_LogsUnusablePasswordFile(t *testing.T) {
 		{dir, "not a regular file"},
 		{public, "is accessible to other users"},
 	} {
-		c := membertest.Start(t, 1, 7)
+		c := etcdtest.Start(t, 1, 7)
 		enableAuth(c)
 		_, log := startTracker(t, cluster.Config{
 			Endpoints:   c.Endpoints(),
@@ -264,7 +264,7 @@ func TestAuth_LogsUnusablePasswordFile(t *testing.T) {
 }
 
 func TestAuth_LogsHintIfCredentialsAreMissing(t *testing.T) {
-	c := membertest.Start(t, 1, 7)
+	c := etcdtest.Start(t, 1, 7)
 	enableAuth(c)
 	tracker, log := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
 
@@ -275,7 +275,7 @@ func TestAuth_LogsHintIfCredentialsAreMissing(t *testing.T) {
 }
 
 func TestAuth_LogsMissingReadPermissionOnce(t *testing.T) {
-	fake, tracker, log := startLoggedInTracker(t, func(m *membertest.Member) {
+	fake, tracker, log := startLoggedInTracker(t, func(m *etcdtest.Member) {
 		m.ReadErr = status.Error(codes.PermissionDenied, "etcdserver: permission denied")
 	})
 	for range 3 {
@@ -295,9 +295,9 @@ func TestAuth_LogsMissingReadPermissionOnce(t *testing.T) {
 
 // The confidentiality guarantee also covers failed logins and lost connections.
 func TestAuth_NeverLogsPasswordOrToken(t *testing.T) {
-	c := membertest.Start(t, 2, 7)
+	c := etcdtest.Start(t, 2, 7)
 	enableAuth(c)
-	c.Members[1].Update(func(m *membertest.Member) { m.Password = "token-another" })
+	c.Members[1].Update(func(m *etcdtest.Member) { m.Password = "token-another" })
 	cfg := cluster.Config{Endpoints: c.Endpoints(), Credentials: credentialsWithPasswordFile(t, "secret")}
 	tracker, log := startTracker(t, cfg)
 	waitFor(t, "one successful and one failed login", func() bool {
@@ -316,14 +316,14 @@ func TestAuth_NeverLogsPasswordOrToken(t *testing.T) {
 }
 
 func TestAuth_LogsInAtVoterToReadLearner(t *testing.T) {
-	c := membertest.Start(t, 2, 7)
+	c := etcdtest.Start(t, 2, 7)
 	enableAuth(c)
 	voter, learner := c.Members[0], c.Members[1]
-	learner.Update(func(m *membertest.Member) {
+	learner.Update(func(m *etcdtest.Member) {
 		m.IsLearner = true
 		m.MethodErrors = map[string]error{pb.Auth_Authenticate_FullMethodName: rpctypes.ErrGRPCNotSupportedForLearner}
 	})
-	voter.Update(func(m *membertest.Member) {
+	voter.Update(func(m *etcdtest.Member) {
 		m.MutateResponse = func(resp any) {
 			if login, ok := resp.(*pb.AuthenticateResponse); ok {
 				learner.AcceptToken(login.GetToken())

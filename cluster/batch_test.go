@@ -13,19 +13,19 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/etcd-parallax/parallax/cluster"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 )
 
 var testBatch = []cluster.KeyAtRevision{{Key: []byte("a"), Revision: 7}, {Key: []byte("b"), Revision: 6}}
 
 // startBatchMember starts a fake member that supports batches and has the key
 // "b", and a tracker for it. The member requires cfg.Credentials, if any.
-func startBatchMember(t *testing.T, cfg cluster.Config) (*membertest.Member, *cluster.Member) {
+func startBatchMember(t *testing.T, cfg cluster.Config) (*etcdtest.Member, *cluster.Member) {
 	t.Helper()
-	c := membertest.Start(t, 1, 7)
-	c.Members[0].Update(func(m *membertest.Member) {
+	c := etcdtest.Start(t, 1, 7)
+	c.Members[0].Update(func(m *etcdtest.Member) {
 		m.Version = "3.5.7"
-		m.RangeFunc = membertest.ServeKVs(&mvccpb.KeyValue{Key: []byte("b")})
+		m.RangeFunc = etcdtest.ServeKVs(&mvccpb.KeyValue{Key: []byte("b")})
 		if cfg.Credentials != nil {
 			m.User, m.Password = cfg.Credentials.User, cfg.Credentials.Password
 		}
@@ -42,7 +42,7 @@ func TestPinnedBatch_IsSentOnlyToUnaffectedVoters(t *testing.T) {
 	fake, member := startBatchMember(t, cluster.Config{})
 	check := func(version string, isLearner, wantSent bool) {
 		t.Helper()
-		fake.Update(func(m *membertest.Member) { m.Version, m.IsLearner = version, isLearner })
+		fake.Update(func(m *etcdtest.Member) { m.Version, m.IsLearner = version, isLearner })
 		waitFor(t, "a probe to report version "+version, func() bool {
 			reported := member.LastProbe().Status
 			return reported.GetVersion() == version && reported.GetIsLearner() == isLearner
@@ -79,9 +79,9 @@ func TestPinnedBatch_IsSentOnlyToUnaffectedVoters(t *testing.T) {
 // A member that is shutting down sends GOAWAY but keeps the connection open. gRPC
 // would send new calls to the next process, which may run another version.
 func TestPinnedBatch_IsNotSentOnNewConnection(t *testing.T) {
-	c := membertest.Start(t, 1, 7)
+	c := etcdtest.Start(t, 1, 7)
 	fake := c.Members[0]
-	fake.Update(func(m *membertest.Member) { m.Version = "3.5.7" })
+	fake.Update(func(m *etcdtest.Member) { m.Version = "3.5.7" })
 	tracker := newSteppedTracker(t, c)
 	member := tracker.View().Member(1)
 
@@ -91,9 +91,9 @@ func TestPinnedBatch_IsNotSentOnNewConnection(t *testing.T) {
 	defer wg.Wait()
 	defer cancelRead()
 	readStarted := make(chan struct{})
-	fake.Update(func(m *membertest.Member) {
+	fake.Update(func(m *etcdtest.Member) {
 		m.RangeFunc = func(ctx context.Context, _ *pb.RangeRequest) (*pb.RangeResponse, error) {
-			fake.Update(func(m *membertest.Member) { m.RangeFunc = nil })
+			fake.Update(func(m *etcdtest.Member) { m.RangeFunc = nil })
 			close(readStarted)
 			<-ctx.Done()
 			return nil, ctx.Err()
@@ -105,7 +105,7 @@ func TestPinnedBatch_IsNotSentOnNewConnection(t *testing.T) {
 	waitFor(t, "the connection to end", func() bool {
 		return member.Status(t.Context()).Err != nil && member.Conn() == nil
 	})
-	fake.Update(func(m *membertest.Member) { m.Version = "3.5.5" })
+	fake.Update(func(m *etcdtest.Member) { m.Version = "3.5.5" })
 	fake.Listen(t, fake.Addr())
 
 	for range 2 {
@@ -123,19 +123,19 @@ func TestPinnedBatch_IsNotSentOnNewConnection(t *testing.T) {
 // the requests with code Unavailable.
 func TestCanBatch_RequiresStatusAfterMemberWasUnavailable(t *testing.T) {
 	fake, member := startBatchMember(t, cluster.Config{})
-	fake.Update(func(m *membertest.Member) { m.StatusErr = status.Error(codes.Unavailable, "no healthy upstream") })
+	fake.Update(func(m *etcdtest.Member) { m.StatusErr = status.Error(codes.Unavailable, "no healthy upstream") })
 	waitFor(t, "a probe to fail", func() bool { return !member.LastProbe().Reachable })
 	if member.CanBatch() {
 		t.Error("CanBatch() = true while the member is unavailable")
 	}
-	fake.Update(func(m *membertest.Member) { m.StatusErr = nil })
+	fake.Update(func(m *etcdtest.Member) { m.StatusErr = nil })
 	waitFor(t, "batches to be allowed again", member.CanBatch)
 }
 
 func TestPinnedBatch_AuthenticatesLikeRange(t *testing.T) {
 	fake, member := startBatchMember(t, cluster.Config{Credentials: &cluster.Credentials{User: "u", Password: "p"}})
 	// Keep the probes from renewing the token, so that the batch has to.
-	fake.Update(func(m *membertest.Member) {
+	fake.Update(func(m *etcdtest.Member) {
 		unimplemented := status.Error(codes.Unimplemented, "disabled by the test")
 		m.MethodErrors = map[string]error{
 			pb.Maintenance_Status_FullMethodName: unimplemented,
@@ -156,7 +156,7 @@ func TestPinnedBatch_AuthenticatesLikeRange(t *testing.T) {
 		t.Errorf("responses = %v, want none for the first key and one for the second", results)
 	}
 
-	fake.Update(func(m *membertest.Member) { m.ReadErr = rpctypes.ErrGRPCPermissionDenied })
+	fake.Update(func(m *etcdtest.Member) { m.ReadErr = rpctypes.ErrGRPCPermissionDenied })
 	if err := member.PinnedBatch(t.Context(), testBatch).Err; status.Code(err) != codes.PermissionDenied {
 		t.Errorf("error for a forbidden key = %v, want code PermissionDenied", err)
 	}

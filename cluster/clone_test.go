@@ -9,13 +9,13 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 )
 
 // startOriginalAndClone starts two three-member clusters that have the same
 // IDs, revision and raft indexes.
-func startOriginalAndClone(t *testing.T) (original, clone *membertest.Cluster) {
-	original, clone = membertest.Start(t, 3, 7), membertest.Start(t, 3, 7)
+func startOriginalAndClone(t *testing.T) (original, clone *etcdtest.Cluster) {
+	original, clone = etcdtest.Start(t, 3, 7), etcdtest.Start(t, 3, 7)
 	for _, fake := range slices.Concat(original.Members, clone.Members) {
 		fake.Update(advanceRaftLog)
 	}
@@ -23,7 +23,7 @@ func startOriginalAndClone(t *testing.T) (original, clone *membertest.Cluster) {
 }
 
 // advanceRaftLog simulates 50 more committed and applied log entries.
-func advanceRaftLog(m *membertest.Member) {
+func advanceRaftLog(m *etcdtest.Member) {
 	m.RaftIndex += 50
 	m.AppliedIndex += 50
 }
@@ -37,7 +37,7 @@ func isReportedAsClone(tracker *cluster.Tracker, ep endpoint.Endpoint) bool {
 
 // readsFromCluster returns a condition that is true while the tracker reaches
 // all three members at the URLs of c.
-func readsFromCluster(tracker *cluster.Tracker, c *membertest.Cluster) func() bool {
+func readsFromCluster(tracker *cluster.Tracker, c *etcdtest.Cluster) func() bool {
 	return func() bool {
 		members := tracker.View().Members
 		return len(members) == 3 && !slices.ContainsFunc(members, func(m *cluster.Member) bool {
@@ -53,13 +53,13 @@ func TestTracker_DetectsClonedCluster(t *testing.T) {
 	for name, tt := range map[string]struct {
 		// changeClone is applied to each member of the clone. If it is nil, two
 		// members of the original are stopped instead.
-		changeClone func(m *membertest.Member)
+		changeClone func(m *etcdtest.Member)
 		wantClones  int
 	}{
-		"shorter log":        {func(m *membertest.Member) { m.RaftIndex, m.AppliedIndex = 4, 4 }, 1},
-		"longer log":         {func(m *membertest.Member) { m.RaftIndex, m.AppliedIndex = 60, 60 }, 1},
-		"different revision": {func(m *membertest.Member) { m.Revision = 9 }, 1},
-		"identical so far":   {func(*membertest.Member) {}, 0},
+		"shorter log":        {func(m *etcdtest.Member) { m.RaftIndex, m.AppliedIndex = 4, 4 }, 1},
+		"longer log":         {func(m *etcdtest.Member) { m.RaftIndex, m.AppliedIndex = 60, 60 }, 1},
+		"different revision": {func(m *etcdtest.Member) { m.Revision = 9 }, 1},
+		"identical so far":   {func(*etcdtest.Member) {}, 0},
 		"original stopped":   {nil, 0},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -107,27 +107,27 @@ func TestTracker_DetectsClonedCluster(t *testing.T) {
 // connection.
 func TestTracker_RetriesInconclusiveCloneCheck(t *testing.T) {
 	for name, tt := range map[string]struct {
-		hideClone, revealClone func(original, clone *membertest.Cluster)
+		hideClone, revealClone func(original, clone *etcdtest.Cluster)
 	}{
 		"original is busy": {
-			func(original, clone *membertest.Cluster) {
+			func(original, clone *etcdtest.Cluster) {
 				clone.Members[1].Update(advanceRaftLog)
-				original.Members[1].Update(func(m *membertest.Member) { m.HangStatus = true })
+				original.Members[1].Update(func(m *etcdtest.Member) { m.HangStatus = true })
 			},
-			func(original, _ *membertest.Cluster) {
-				original.Members[1].Update(func(m *membertest.Member) { m.HangStatus = false })
+			func(original, _ *etcdtest.Cluster) {
+				original.Members[1].Update(func(m *etcdtest.Member) { m.HangStatus = false })
 			},
 		},
 		"original is down": {
-			func(original, clone *membertest.Cluster) {
+			func(original, clone *etcdtest.Cluster) {
 				clone.Members[1].Update(advanceRaftLog)
 				original.Members[1].Stop()
 			},
-			func(original, _ *membertest.Cluster) { original.Members[1].Listen(t, original.Members[1].Addr()) },
+			func(original, _ *etcdtest.Cluster) { original.Members[1].Listen(t, original.Members[1].Addr()) },
 		},
 		"clone receives writes later": {
-			func(*membertest.Cluster, *membertest.Cluster) {},
-			func(_, clone *membertest.Cluster) { clone.Members[1].Update(advanceRaftLog) },
+			func(*etcdtest.Cluster, *etcdtest.Cluster) {},
+			func(_, clone *etcdtest.Cluster) { clone.Members[1].Update(advanceRaftLog) },
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -158,7 +158,7 @@ func TestTracker_HungMemberDoesNotDelayOtherCloneChecks(t *testing.T) {
 	for _, fake := range clone.Members {
 		fake.Update(advanceRaftLog)
 	}
-	original.Members[2].Update(func(m *membertest.Member) { m.HangStatus = true })
+	original.Members[2].Update(func(m *etcdtest.Member) { m.HangStatus = true })
 	tracker, _ := startTracker(t, cluster.Config{
 		Endpoints: []endpoint.Endpoint{
 			original.Members[0].Endpoint(), clone.Members[2].Endpoint(), clone.Members[1].Endpoint(),
@@ -229,7 +229,7 @@ func TestTracker_SkipsCloneCheckWithoutDiscovery(t *testing.T) {
 	})
 	waitForMemberListCalls(t, original.Members[:1], 3)
 
-	unconfigured := []*membertest.Member{original.Members[1], original.Members[2], clone.Members[0], clone.Members[2]}
+	unconfigured := []*etcdtest.Member{original.Members[1], original.Members[2], clone.Members[0], clone.Members[2]}
 	for _, fake := range unconfigured {
 		if n := numCalls(fake, pb.Maintenance_Status_FullMethodName); n > 0 {
 			t.Errorf("%s is not configured, but received %d Status requests", fake.URL, n)

@@ -10,13 +10,13 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/routing"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 )
 
 // A Conn ends as soon as it breaks, not with the next request. The member may come
 // back without its data, so it is out of rotation until it has been probed again.
 func TestConn_EndsWhenBrokenAndNeverRedials(t *testing.T) {
-	c := membertest.Start(t, 2, 7)
+	c := etcdtest.Start(t, 2, 7)
 	tracker := newSteppedTracker(t, c)
 	member := tracker.View().Member(1)
 	conn, restartedAt := member.Conn(), time.Now()
@@ -44,21 +44,21 @@ func TestConn_EndsWhenBrokenAndNeverRedials(t *testing.T) {
 // restarts. After a decrease, the whole cluster may have been restored.
 func TestConn_EndsWhenIDChangesOrCounterDecreases(t *testing.T) {
 	for name, tt := range map[string]struct {
-		change                   func(*membertest.Member)
+		change                   func(*etcdtest.Member)
 		wantEnded, wantPeerEnded bool
 	}{
-		"unchanged":           {func(*membertest.Member) {}, false, false},
-		"higher revision":     {func(m *membertest.Member) { m.Revision++ }, false, false},
-		"error":               {func(m *membertest.Member) { m.StatusErr = rpctypes.ErrGRPCTimeout }, false, false},
-		"other member":        {func(m *membertest.Member) { m.ID++ }, true, false},
-		"other cluster":       {func(m *membertest.Member) { m.ClusterID++ }, true, false},
-		"lower revision":      {func(m *membertest.Member) { m.Revision-- }, true, true},
-		"lower raft index":    {func(m *membertest.Member) { m.RaftIndex-- }, true, true},
-		"lower applied index": {func(m *membertest.Member) { m.AppliedIndex-- }, true, true},
+		"unchanged":           {func(*etcdtest.Member) {}, false, false},
+		"higher revision":     {func(m *etcdtest.Member) { m.Revision++ }, false, false},
+		"error":               {func(m *etcdtest.Member) { m.StatusErr = rpctypes.ErrGRPCTimeout }, false, false},
+		"other member":        {func(m *etcdtest.Member) { m.ID++ }, true, false},
+		"other cluster":       {func(m *etcdtest.Member) { m.ClusterID++ }, true, false},
+		"lower revision":      {func(m *etcdtest.Member) { m.Revision-- }, true, true},
+		"lower raft index":    {func(m *etcdtest.Member) { m.RaftIndex-- }, true, true},
+		"lower applied index": {func(m *etcdtest.Member) { m.AppliedIndex-- }, true, true},
 	} {
 		t.Run(name, func(t *testing.T) {
-			c := membertest.Start(t, 2, 100)
-			c.Members[1].Update(func(m *membertest.Member) { m.RaftIndex, m.AppliedIndex = 200, 190 })
+			c := etcdtest.Start(t, 2, 100)
+			c.Members[1].Update(func(m *etcdtest.Member) { m.RaftIndex, m.AppliedIndex = 200, 190 })
 			view := newSteppedTracker(t, c).View()
 			conn, peerConn := view.Member(2).Conn(), view.Member(1).Conn()
 
@@ -76,11 +76,11 @@ func TestConn_EndsWhenIDChangesOrCounterDecreases(t *testing.T) {
 }
 
 func TestConn_SurvivesReorderedResponses(t *testing.T) {
-	c := membertest.Start(t, 1, 100)
+	c := etcdtest.Start(t, 1, 100)
 	fake, member := c.Members[0], newSteppedTracker(t, c).View().Member(1)
 	responseBuilt, sendResponse := make(chan struct{}), make(chan struct{})
 	delayed := make(chan cluster.Response[*pb.LeaseLeasesResponse])
-	fake.Update(func(m *membertest.Member) {
+	fake.Update(func(m *etcdtest.Member) {
 		m.MutateResponse = func(resp any) {
 			if _, ok := resp.(*pb.LeaseLeasesResponse); ok {
 				close(responseBuilt)
@@ -90,7 +90,7 @@ func TestConn_SurvivesReorderedResponses(t *testing.T) {
 	})
 	go func() { delayed <- member.LeaseLeases(t.Context()) }()
 	<-responseBuilt
-	fake.Update(func(m *membertest.Member) { m.Revision++ })
+	fake.Update(func(m *etcdtest.Member) { m.Revision++ })
 	newer := member.Status(t.Context())
 	close(sendResponse)
 

@@ -17,21 +17,21 @@ import (
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/shadow/guard"
 )
 
 // shortProxyConfig returns the configuration of a tracker that routes clients
 // to the members of c, and has short timeouts.
-func shortProxyConfig(c *membertest.Cluster) cluster.Config {
+func shortProxyConfig(c *etcdtest.Cluster) cluster.Config {
 	cfg := cluster.Config{Endpoints: c.Endpoints(), OnRoutes: func(endpoint.Routes) {}}
 	cfg.SetTimeUnit(shortSecond)
 	return cfg
 }
 
 // waitUntilPreferred waits until new connections go to exactly these members.
-func waitUntilPreferred(t *testing.T, tracker *cluster.Tracker, members ...*membertest.Member) {
+func waitUntilPreferred(t *testing.T, tracker *cluster.Tracker, members ...*etcdtest.Member) {
 	t.Helper()
 	var want []endpoint.Endpoint
 	for _, m := range members {
@@ -44,29 +44,29 @@ func waitUntilPreferred(t *testing.T, tracker *cluster.Tracker, members ...*memb
 }
 
 func TestHealth_FailsOverWithoutCredentials(t *testing.T) {
-	setups := map[string]func(*testing.T) (*membertest.Cluster, cluster.Config){
-		"no user": func(t *testing.T) (*membertest.Cluster, cluster.Config) {
-			c := membertest.Start(t, 3, 7)
+	setups := map[string]func(*testing.T) (*etcdtest.Cluster, cluster.Config){
+		"no user": func(t *testing.T) (*etcdtest.Cluster, cluster.Config) {
+			c := etcdtest.Start(t, 3, 7)
 			enableAuth(c)
 			return c, shortProxyConfig(c)
 		},
-		"wrong password": func(t *testing.T) (*membertest.Cluster, cluster.Config) {
-			c := membertest.Start(t, 3, 7)
+		"wrong password": func(t *testing.T) (*etcdtest.Cluster, cluster.Config) {
+			c := etcdtest.Start(t, 3, 7)
 			enableAuth(c)
 			cfg := shortProxyConfig(c)
 			cfg.Credentials = credentialsWithPasswordFile(t, "not-this-one")
 			return c, cfg
 		},
-		"missing certificate": func(t *testing.T) (*membertest.Cluster, cluster.Config) {
+		"missing certificate": func(t *testing.T) (*etcdtest.Cluster, cluster.Config) {
 			c, _, certs := startTLSCluster(t, 3)
 			cfg := shortProxyConfig(c)
 			cfg.TLSConfigFor = func(string, ...string) *tls.Config { return nil }
 			cfg.RelayTLSConfigFor = certs.configFor
 			return c, cfg
 		},
-		"untrusted certificate": func(t *testing.T) (*membertest.Cluster, cluster.Config) {
+		"untrusted certificate": func(t *testing.T) (*etcdtest.Cluster, cluster.Config) {
 			c, _, certs := startTLSCluster(t, 3)
-			untrusted := testkit.NewCA(t.TempDir()).Issue("untrusted").Certificate
+			untrusted := testutil.NewCA(t.TempDir()).Issue("untrusted").Certificate
 			cfg := shortProxyConfig(c)
 			cfg.TLSConfigFor = func(host string, protos ...string) *tls.Config {
 				config := certs.configFor(host, protos...).Clone()
@@ -78,12 +78,12 @@ func TestHealth_FailsOverWithoutCredentials(t *testing.T) {
 		},
 	}
 	faults := []struct {
-		apply func(*membertest.Member)
+		apply func(*etcdtest.Member)
 		want  routing.ExclusionReason
 	}{
-		{func(m *membertest.Member) { m.IsLearner = true }, routing.ReasonNotVoter},
-		{func(m *membertest.Member) { m.NotServing = true }, routing.ReasonUnhealthy},
-		{func(m *membertest.Member) { m.LeaderID = 0 }, routing.ReasonUnhealthy},
+		{func(m *etcdtest.Member) { m.IsLearner = true }, routing.ReasonNotVoter},
+		{func(m *etcdtest.Member) { m.NotServing = true }, routing.ReasonUnhealthy},
+		{func(m *etcdtest.Member) { m.LeaderID = 0 }, routing.ReasonUnhealthy},
 	}
 
 	for name, setUp := range setups {
@@ -100,7 +100,7 @@ func TestHealth_FailsOverWithoutCredentials(t *testing.T) {
 				fake.Update(fault.apply)
 				waitForExclusionReason(t, tracker, fake, fault.want)
 				waitForDrain(t, tracker, fake)
-				fake.Update(func(m *membertest.Member) { m.IsLearner, m.NotServing, m.LeaderID = false, false, 1 })
+				fake.Update(func(m *etcdtest.Member) { m.IsLearner, m.NotServing, m.LeaderID = false, false, 1 })
 				waitUntilPreferred(t, tracker, c.Members...)
 			}
 
@@ -113,7 +113,7 @@ func TestHealth_FailsOverWithoutCredentials(t *testing.T) {
 }
 
 func TestHealth_FailsOverWhileStatusHandlerPanics(t *testing.T) {
-	c := membertest.Start(t, 2, 7)
+	c := etcdtest.Start(t, 2, 7)
 	cfg := shortProxyConfig(c)
 	cfg.ProbeInterval = 20 * time.Millisecond
 	tracker := cluster.NewTracker(cfg)
@@ -122,25 +122,25 @@ func TestHealth_FailsOverWhileStatusHandlerPanics(t *testing.T) {
 	runUntilCleanup(t, tracker)
 	waitUntilPreferred(t, tracker, c.Members...)
 
-	c.Members[1].Update(func(m *membertest.Member) { m.NotServing = true })
+	c.Members[1].Update(func(m *etcdtest.Member) { m.NotServing = true })
 	waitForDrain(t, tracker, c.Members[1])
 }
 
 func TestHealth_FallsBackToStatusIfUnimplemented(t *testing.T) {
-	c := membertest.Start(t, 2, 7)
+	c := etcdtest.Start(t, 2, 7)
 	fake := c.Members[1]
-	fake.Update(func(m *membertest.Member) {
+	fake.Update(func(m *etcdtest.Member) {
 		m.MethodErrors = map[string]error{
 			grpc_health_v1.Health_Check_FullMethodName: status.Error(codes.Unimplemented, "unknown service"),
 		}
 	})
 	tracker, _ := startAndWaitForRotation(t, c, shortProxyConfig(c))
 
-	fake.Update(func(m *membertest.Member) { m.LeaderID = 0 })
+	fake.Update(func(m *etcdtest.Member) { m.LeaderID = 0 })
 	waitForExclusionReason(t, tracker, fake, routing.ReasonUnhealthy)
-	fake.Update(func(m *membertest.Member) { m.LeaderID = 1 })
+	fake.Update(func(m *etcdtest.Member) { m.LeaderID = 1 })
 	waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
-	fake.Update(func(m *membertest.Member) { m.HangStatus = true })
+	fake.Update(func(m *etcdtest.Member) { m.HangStatus = true })
 	waitForExclusionReason(t, tracker, fake, routing.ReasonUnhealthy)
 }
 
@@ -168,7 +168,7 @@ func dialSlowCloseConn(ctx context.Context, network, address string) (net.Conn, 
 // succeeds.
 func TestHealth_DrainsStalledMember(t *testing.T) {
 	t.Parallel()
-	c := membertest.Start(t, 3, 7)
+	c := etcdtest.Start(t, 3, 7)
 	enableAuth(c)
 	cfg := shortProxyConfig(c)
 	cfg.Credentials = credentialsWithPasswordFile(t, "secret")
@@ -179,7 +179,7 @@ func TestHealth_DrainsStalledMember(t *testing.T) {
 	// On a busy machine, any member may have been slow while the tracker started.
 	warning := fake.URL + ` reason="the endpoint accepts connections, but its Status requests time out"`
 	numWarnings := log.Count(warning)
-	fake.Update(func(m *membertest.Member) { m.HangStatus, m.LoginGate = true, gate })
+	fake.Update(func(m *etcdtest.Member) { m.HangStatus, m.LoginGate = true, gate })
 	waitForDrain(t, tracker, fake)
 	if got := tracker.RoutingDecision().DrainAtOnce; !slices.Contains(got, fake.Endpoint()) {
 		t.Errorf("DrainAtOnce = %v, want the stalled member", got)
@@ -192,20 +192,20 @@ func TestHealth_DrainsStalledMember(t *testing.T) {
 	waitFor(t, "more probes", func() bool { return numCalls(fake, pb.Maintenance_Status_FullMethodName) > before+2 })
 	waitForExclusionReason(t, tracker, fake, routing.ReasonUnhealthy)
 
-	fake.Update(func(m *membertest.Member) { m.HangStatus = false })
+	fake.Update(func(m *etcdtest.Member) { m.HangStatus = false })
 	close(gate)
 	waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
 }
 
 func TestHealth_DoesNotDrainSlowCluster(t *testing.T) {
-	c := membertest.Start(t, 3, 7)
+	c := etcdtest.Start(t, 3, 7)
 	tracker := newSteppedTracker(t, c)
 	for _, fake := range c.Members {
-		fake.Update(func(m *membertest.Member) { m.StatusErr = status.Error(codes.DeadlineExceeded, "slow") })
+		fake.Update(func(m *etcdtest.Member) { m.StatusErr = status.Error(codes.DeadlineExceeded, "slow") })
 	}
 	for round := range 8 {
 		if round == 6 { // one member recovers, but is not steady yet
-			c.Members[0].Update(func(m *membertest.Member) { m.StatusErr = nil })
+			c.Members[0].Update(func(m *etcdtest.Member) { m.StatusErr = nil })
 		}
 		tracker.RunProbeRound(t)
 		if draining := tracker.RoutingDecision().Draining; len(draining) > 0 {
@@ -221,10 +221,10 @@ func TestHealth_DoesNotDrainSlowCluster(t *testing.T) {
 // An endpoint must not stay excluded because of what it reported before it
 // restarted, if it now refuses to identify itself.
 func TestHealth_RefusingEndpointLosesOldIdentity(t *testing.T) {
-	c := membertest.Start(t, 3, 7)
+	c := etcdtest.Start(t, 3, 7)
 	tracker, _ := startAndWaitForRotation(t, c, shortProxyConfig(c))
 	wiped := c.Members[2]
-	wiped.Update(func(m *membertest.Member) { m.ID, m.ClusterID, m.MemberListOverride = 9, 200, []*pb.Member{{ID: 9}} })
+	wiped.Update(func(m *etcdtest.Member) { m.ID, m.ClusterID, m.MemberListOverride = 9, 200, []*pb.Member{{ID: 9}} })
 	waitForExclusionReason(t, tracker, wiped, routing.ReasonForeignCluster)
 
 	enableAuth(c)

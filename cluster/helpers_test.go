@@ -15,8 +15,8 @@ import (
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -27,12 +27,12 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 const shortSecond = 250 * time.Millisecond
 
 // waitFor waits until a condition is true, and fails the test on a timeout.
-var waitFor = testkit.Eventually
+var waitFor = testutil.Eventually
 
 // startTracker runs a tracker with a short probe interval until the test ends,
 // and returns it and its log.
-func startTracker(t *testing.T, cfg cluster.Config) (*cluster.Tracker, *testkit.LogBuffer) {
-	log := &testkit.LogBuffer{}
+func startTracker(t *testing.T, cfg cluster.Config) (*cluster.Tracker, *testutil.LogBuffer) {
+	log := &testutil.LogBuffer{}
 	cfg.Logger = log.Logger()
 	cfg.ProbeInterval = 20 * time.Millisecond
 	tracker := cluster.NewTracker(cfg)
@@ -64,7 +64,7 @@ func waitForFirstView(t *testing.T, tracker *cluster.Tracker) {
 }
 
 // waitForLogOnce waits until text appears exactly once in log.
-func waitForLogOnce(t *testing.T, log *testkit.LogBuffer, text string) {
+func waitForLogOnce(t *testing.T, log *testutil.LogBuffer, text string) {
 	t.Helper()
 	waitFor(t, fmt.Sprintf("%q to be logged once", text), func() bool { return log.Count(text) == 1 })
 }
@@ -72,7 +72,7 @@ func waitForLogOnce(t *testing.T, log *testkit.LogBuffer, text string) {
 // waitForExclusionReason waits until the member's endpoint is out of rotation
 // for the given reason, or is in rotation if want is routing.ReasonNone.
 func waitForExclusionReason(
-	t *testing.T, tracker *cluster.Tracker, fake *membertest.Member, want routing.ExclusionReason,
+	t *testing.T, tracker *cluster.Tracker, fake *etcdtest.Member, want routing.ExclusionReason,
 ) {
 	t.Helper()
 	waitFor(t, fake.URL+" to have exclusion reason "+want.String(), func() bool {
@@ -82,7 +82,7 @@ func waitForExclusionReason(
 
 // waitForMemberListCalls waits until each member has received n more MemberList
 // requests.
-func waitForMemberListCalls(t *testing.T, members []*membertest.Member, n int) {
+func waitForMemberListCalls(t *testing.T, members []*etcdtest.Member, n int) {
 	t.Helper()
 	for _, fake := range members {
 		before := numCalls(fake, pb.Cluster_MemberList_FullMethodName)
@@ -93,8 +93,8 @@ func waitForMemberListCalls(t *testing.T, members []*membertest.Member, n int) {
 }
 
 // numCalls returns how many requests for a gRPC method the member has received.
-func numCalls(fake *membertest.Member, method string) (n int) {
-	fake.Update(func(m *membertest.Member) { n = m.CallCounts[method] })
+func numCalls(fake *etcdtest.Member, method string) (n int) {
+	fake.Update(func(m *etcdtest.Member) { n = m.CallCounts[method] })
 	return n
 }
 
@@ -114,7 +114,7 @@ func connAt(tracker *cluster.Tracker, ep endpoint.Endpoint) *cluster.Conn {
 
 // newSteppedTracker returns a tracker that has probed c once, and does so again only
 // when the test calls RunProbeRound. Its requests do not time out.
-func newSteppedTracker(t *testing.T, c *membertest.Cluster) *cluster.Tracker {
+func newSteppedTracker(t *testing.T, c *etcdtest.Cluster) *cluster.Tracker {
 	cfg := cluster.Config{Endpoints: c.Endpoints(), DialTimeout: time.Minute}
 	cfg.SetTimeUnit(time.Minute)
 	tracker := cluster.NewTracker(cfg)
@@ -124,7 +124,7 @@ func newSteppedTracker(t *testing.T, c *membertest.Cluster) *cluster.Tracker {
 
 // startLoadBalancer starts a round-robin TCP load balancer in front of all
 // members of c and returns its endpoint.
-func startLoadBalancer(t *testing.T, c *membertest.Cluster) endpoint.Endpoint {
+func startLoadBalancer(t *testing.T, c *etcdtest.Cluster) endpoint.Endpoint {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -163,8 +163,8 @@ func startLoadBalancer(t *testing.T, c *membertest.Cluster) endpoint.Endpoint {
 
 // crashOnRead makes the member stop in the middle of its next Range request, as
 // etcd does when a record is in its index but missing from its backend.
-func crashOnRead(fake *membertest.Member) {
-	fake.Update(func(m *membertest.Member) {
+func crashOnRead(fake *etcdtest.Member) {
+	fake.Update(func(m *etcdtest.Member) {
 		m.RangeFunc = func(ctx context.Context, _ *pb.RangeRequest) (*pb.RangeResponse, error) {
 			go m.Stop()
 			<-ctx.Done()

@@ -9,7 +9,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/cluster"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 )
 
 // An implausibly large member list must not cause connections (the bounded
@@ -29,8 +29,8 @@ func TestTracker_RejectsOversizedMemberList(t *testing.T) {
 		"reports 10000 members":  makeList(10_000, 1),
 		"with 10000 client URLs": makeList(1, 10_000),
 	} {
-		c := membertest.Start(t, 3, 7)
-		c.Members[0].Update(func(m *membertest.Member) { m.MemberListOverride = list })
+		c := etcdtest.Start(t, 3, 7)
+		c.Members[0].Update(func(m *etcdtest.Member) { m.MemberListOverride = list })
 		cfg := cluster.Config{Endpoints: c.Endpoints(), DiscoverMembers: true}
 		goroutinesBefore := runtime.NumGoroutine()
 		tracker, log := startTracker(t, cfg)
@@ -48,8 +48,8 @@ func TestTracker_RejectsOversizedMemberList(t *testing.T) {
 }
 
 func TestTracker_ReportsProblemIfOnlyMemberListIsOversized(t *testing.T) {
-	c := membertest.Start(t, 1, 7)
-	c.Members[0].Update(func(m *membertest.Member) {
+	c := etcdtest.Start(t, 1, 7)
+	c.Members[0].Update(func(m *etcdtest.Member) {
 		m.MemberListOverride = slices.Repeat([]*pb.Member{{ID: 1}}, 10_000)
 	})
 	tracker, log := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
@@ -62,9 +62,9 @@ func TestTracker_ReportsProblemIfOnlyMemberListIsOversized(t *testing.T) {
 // Entries without a URL, with an invalid URL or with a duplicate ID do not
 // prevent the discovery of the other members.
 func TestTracker_ToleratesMalformedMemberListEntries(t *testing.T) {
-	c := membertest.Start(t, 2, 7)
+	c := etcdtest.Start(t, 2, 7)
 	for _, fake := range c.Members {
-		fake.Update(func(m *membertest.Member) {
+		fake.Update(func(m *etcdtest.Member) {
 			m.MemberListOverride = []*pb.Member{
 				{ID: 1, ClientURLs: []string{c.Members[0].URL}},
 				{ID: 2, ClientURLs: []string{"", "http://", c.Members[1].URL}},

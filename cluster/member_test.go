@@ -7,11 +7,11 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/etcd-parallax/parallax/cluster"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 )
 
 func TestMember_LeaseLeasesSizeLimit(t *testing.T) {
-	c := membertest.Start(t, 1, 7)
+	c := etcdtest.Start(t, 1, 7)
 	// Further probes could time out behind the large responses, and end the connection.
 	tracker := cluster.NewTracker(cluster.Config{Endpoints: c.Endpoints()})
 	waitFor(t, "the member", func() bool {
@@ -25,7 +25,7 @@ func TestMember_LeaseLeasesSizeLimit(t *testing.T) {
 		for i := range leases {
 			leases[i] = 1<<62 + int64(i) // as long as the IDs that etcd generates
 		}
-		c.Members[0].Update(func(m *membertest.Member) { m.Leases = leases })
+		c.Members[0].Update(func(m *etcdtest.Member) { m.Leases = leases })
 		if got := status.Code(member.LeaseLeases(t.Context()).Err); got != want {
 			t.Errorf("%d leases: code %s, want %s", count, got, want)
 		}

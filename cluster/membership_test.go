@@ -8,24 +8,24 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 )
 
 // simulateEtcd34 makes all members report version 3.4, with an applied index
 // that equals their commit index.
-func simulateEtcd34(c *membertest.Cluster) {
+func simulateEtcd34(c *etcdtest.Cluster) {
 	for _, fake := range c.Members {
-		fake.Update(func(m *membertest.Member) { m.Version, m.RaftIndex, m.AppliedIndex = "3.4.23", 100, 100 })
+		fake.Update(func(m *etcdtest.Member) { m.Version, m.RaftIndex, m.AppliedIndex = "3.4.23", 100, 100 })
 	}
 }
 
 // setMemberList makes the member return a list of voters with the given IDs.
-func setMemberList(fake *membertest.Member, ids ...uint64) {
+func setMemberList(fake *etcdtest.Member, ids ...uint64) {
 	var list []*pb.Member
 	for _, id := range ids {
 		list = append(list, &pb.Member{ID: id})
 	}
-	fake.Update(func(m *membertest.Member) { m.MemberListOverride = list })
+	fake.Update(func(m *etcdtest.Member) { m.MemberListOverride = list })
 }
 
 // hasVoters returns a condition that is true while the tracker's view has
@@ -38,7 +38,7 @@ func hasVoters(tracker *cluster.Tracker, ids ...quorum.MemberID) func() bool {
 // voters count as known only if all members list the same ones and a quorum of
 // them has applied its commit index.
 func TestTracker_Etcd34VotersRequireAgreementAndCaughtUpQuorum(t *testing.T) {
-	c := membertest.Start(t, 3, 7)
+	c := etcdtest.Start(t, 3, 7)
 	simulateEtcd34(c)
 	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
 	waitFor(t, "three voters", hasVoters(tracker, 1, 2, 3))
@@ -56,14 +56,14 @@ func TestTracker_Etcd34VotersRequireAgreementAndCaughtUpQuorum(t *testing.T) {
 	}
 	waitFor(t, "four voters", hasVoters(tracker, 1, 2, 3, 4))
 
-	c.Members[2].Update(func(m *membertest.Member) { m.RaftIndex = 200 })
+	c.Members[2].Update(func(m *etcdtest.Member) { m.RaftIndex = 200 })
 	waitFor(t, "unknown voters while only two of four are caught up", hasVoters(tracker))
-	c.Members[2].Update(func(m *membertest.Member) { m.AppliedIndex = 200 })
+	c.Members[2].Update(func(m *etcdtest.Member) { m.AppliedIndex = 200 })
 	waitFor(t, "known voters once three of four are caught up", hasVoters(tracker, 1, 2, 3, 4))
 }
 
 func TestTracker_Etcd34VotersUnknownIfOnlyMinorityIsReachable(t *testing.T) {
-	c := membertest.Start(t, 2, 7)
+	c := etcdtest.Start(t, 2, 7)
 	simulateEtcd34(c)
 	for _, fake := range c.Members {
 		setMemberList(fake, 1, 2, 3, 4, 5)
@@ -80,10 +80,10 @@ func TestTracker_Etcd34VotersUnknownIfOnlyMinorityIsReachable(t *testing.T) {
 // During an upgrade from etcd 3.4, the linearizable list of an upgraded member
 // takes precedence over the local lists of the others.
 func TestTracker_PrefersLinearizableMemberList(t *testing.T) {
-	c := membertest.Start(t, 3, 7)
+	c := etcdtest.Start(t, 3, 7)
 	simulateEtcd34(c)
 	setMemberList(c.Members[0], 1, 2) // an outdated list
-	c.Members[1].Update(func(m *membertest.Member) { m.Version = "3.5.35" })
+	c.Members[1].Update(func(m *etcdtest.Member) { m.Version = "3.5.35" })
 	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
 	waitFor(t, "three voters", hasVoters(tracker, 1, 2, 3))
 
@@ -96,7 +96,7 @@ func TestTracker_PrefersLinearizableMemberList(t *testing.T) {
 }
 
 func TestTracker_KeepsVotersThatOnlyOneMemberRepeats(t *testing.T) {
-	c := membertest.Start(t, 3, 7)
+	c := etcdtest.Start(t, 3, 7)
 	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
 	waitFor(t, "three voters", hasVoters(tracker, 1, 2, 3))
 
@@ -113,7 +113,7 @@ func TestTracker_KeepsVotersThatOnlyOneMemberRepeats(t *testing.T) {
 // A zombie entry in one member's list (etcd #19557) must not raise the quorum
 // size or take the place of a real member.
 func TestTracker_IgnoresVoterListedByOnlyOneMember(t *testing.T) {
-	c := membertest.Start(t, 3, 7)
+	c := etcdtest.Start(t, 3, 7)
 	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
 	waitFor(t, "three voters", hasVoters(tracker, 1, 2, 3))
 

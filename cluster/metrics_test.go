@@ -9,7 +9,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/etcd-parallax/parallax/cluster"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 )
 
 const unverifiedSinceMetric = "parallax_member_unverified_since_timestamp_seconds"
@@ -38,7 +38,7 @@ func metricByMember(t *testing.T, registry *prometheus.Registry, name string) ma
 }
 
 func TestMetrics_ReportsSinceWhenMembersAreUnverified(t *testing.T) {
-	c := membertest.Start(t, 3, 7)
+	c := etcdtest.Start(t, 3, 7)
 	registry := prometheus.NewRegistry()
 	startedAt := float64(time.Now().Unix())
 	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints(), Metrics: cluster.NewMetrics(registry)})
@@ -60,7 +60,7 @@ func TestMetrics_ReportsSinceWhenMembersAreUnverified(t *testing.T) {
 // The series of a removed member are deleted, even if a read that was in flight
 // recreates one. Those of a member that is merely unreachable are kept.
 func TestMetrics_DeletesSeriesOfRemovedMember(t *testing.T) {
-	c := membertest.Start(t, 3, 7)
+	c := etcdtest.Start(t, 3, 7)
 	registry := prometheus.NewRegistry()
 	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints(), Metrics: cluster.NewMetrics(registry)})
 	waitForMembers(t, tracker, 3)
@@ -85,12 +85,12 @@ func TestMetrics_DeletesSeriesOfRemovedMember(t *testing.T) {
 	}
 	waitFor(t, "series for three members", func() bool { return hasSeriesExactlyFor("1", "2", "3") })
 
-	c.Members[1].Update(func(m *membertest.Member) { m.Removed = true })
+	c.Members[1].Update(func(m *etcdtest.Member) { m.Removed = true })
 	waitFor(t, "the removed member's series to be deleted", func() bool { return hasSeriesExactlyFor("1", "3") })
 	members[1].Status(t.Context())
 	waitFor(t, "the recreated series to be deleted", func() bool { return hasSeriesExactlyFor("1", "3") })
 
-	c.Members[2].Update(func(m *membertest.Member) { m.StatusErr = status.Error(codes.Unavailable, "away") })
+	c.Members[2].Update(func(m *etcdtest.Member) { m.StatusErr = status.Error(codes.Unavailable, "away") })
 	waitFor(t, "member 3 to be down", func() bool {
 		return metricByMember(t, registry, "parallax_member_up")["3"] == 0
 	})
@@ -98,7 +98,7 @@ func TestMetrics_DeletesSeriesOfRemovedMember(t *testing.T) {
 		t.Error("the series of an unreachable member were deleted")
 	}
 
-	c.Members[1].Update(func(m *membertest.Member) { m.Removed = false })
+	c.Members[1].Update(func(m *etcdtest.Member) { m.Removed = false })
 	waitFor(t, "member 2 to be listed again", func() bool {
 		return len(metricByMember(t, registry, "parallax_member_up")) == 3
 	})
@@ -110,8 +110,8 @@ func TestMetrics_DeletesSeriesOfRemovedMember(t *testing.T) {
 
 // Learners are not compared, so they must not appear to be overdue.
 func TestMetrics_OmitsUnverifiedTimeOfLearner(t *testing.T) {
-	c := membertest.Start(t, 3, 7)
-	c.Members[2].Update(func(m *membertest.Member) { m.IsLearner = true })
+	c := etcdtest.Start(t, 3, 7)
+	c.Members[2].Update(func(m *etcdtest.Member) { m.IsLearner = true })
 	registry := prometheus.NewRegistry()
 	startTracker(t, cluster.Config{Endpoints: c.Endpoints(), Metrics: cluster.NewMetrics(registry)})
 	waitFor(t, "three members", func() bool { return len(metricByMember(t, registry, "parallax_member_up")) == 3 })
@@ -119,7 +119,7 @@ func TestMetrics_OmitsUnverifiedTimeOfLearner(t *testing.T) {
 		t.Errorf("timestamps = %v, want only the two voters", got)
 	}
 
-	c.Members[2].Update(func(m *membertest.Member) { m.IsLearner = false })
+	c.Members[2].Update(func(m *etcdtest.Member) { m.IsLearner = false })
 	waitFor(t, "a timestamp for the promoted member", func() bool {
 		return len(metricByMember(t, registry, unverifiedSinceMetric)) == 3
 	})

@@ -5,13 +5,13 @@ import (
 	"errors"
 	"testing"
 
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 // A member that recovers from a hang first accepts connections again, and only
 // then responds. That intermediate state must not cause a second warning.
 func TestProblemLog_LogsAnOutageOnce(t *testing.T) {
-	var log testkit.LogBuffer
+	var log testutil.LogBuffer
 	problems := newProblemLog(log.Logger())
 	member := &Member{ID: 0x1a, Name: "m2"}
 	for i, kind := range []ProblemKind{ProblemUnreachable, ProblemUnreachable, ""} {

@@ -12,8 +12,8 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 // startClosingServer starts a server that reads once from each connection,
@@ -52,9 +52,9 @@ func TestProblem_IsPermanent(t *testing.T) {
 	}
 	failsLoginWith := func(code codes.Code, message string) startFunc {
 		return func(t *testing.T) endpoint.Endpoint {
-			c := membertest.Start(t, 1, 7)
+			c := etcdtest.Start(t, 1, 7)
 			enableAuth(c)
-			c.Members[0].Update(func(m *membertest.Member) {
+			c.Members[0].Update(func(m *etcdtest.Member) {
 				m.MethodErrors = map[string]error{pb.Auth_Authenticate_FullMethodName: status.Error(code, message)}
 			})
 			return c.Endpoints()[0]
@@ -86,7 +86,7 @@ func TestProblem_IsPermanent(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			certs := &reloadableTLSConfig{}
-			ca := testkit.NewCA(t.TempDir())
+			ca := testutil.NewCA(t.TempDir())
 			certs.current.Store(ca.ClientTLS(ca.Issue("first")))
 			ep := tt.startServer(t)
 			tracker, _ := startTracker(t, cluster.Config{

@@ -16,7 +16,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 )
 
 // The test calls every method of etcd's API, both as a unary call and as a
@@ -79,7 +79,7 @@ func TestConn_RefusesAllMethodsExceptReads(t *testing.T) {
 }
 
 func TestConn_RefusesAllTransactionsExceptReadBatches(t *testing.T) {
-	fake := membertest.Start(t, 1, 7).Members[0]
+	fake := etcdtest.Start(t, 1, 7).Members[0]
 	conn := cluster.NewConnForTest(t, fake.Endpoint())
 	kv := pb.NewKVClient(conn)
 

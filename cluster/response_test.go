@@ -9,7 +9,7 @@ import (
 	"google.golang.org/grpc/health/grpc_health_v1"
 
 	"github.com/etcd-parallax/parallax/cluster"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 )
 
 // sendMetadataRequests sends m each request that does not read keys. It returns
@@ -74,7 +74,7 @@ func TestTracker_SendsOnlyReadRequests(t *testing.T) {
 		},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			c := membertest.Start(t, 3, 7)
+			c := etcdtest.Start(t, 3, 7)
 			cfg := cluster.Config{
 				Endpoints:       c.Endpoints()[:1],
 				DiscoverMembers: true,
@@ -97,7 +97,7 @@ func TestTracker_SendsOnlyReadRequests(t *testing.T) {
 				allowed = append(allowed, pb.Auth_Authenticate_FullMethodName)
 			}
 			for _, fake := range c.Members {
-				fake.Update(func(m *membertest.Member) {
+				fake.Update(func(m *etcdtest.Member) {
 					for method := range m.CallCounts {
 						if !slices.Contains(allowed, method) {
 							t.Errorf("unexpected call of %s", method)

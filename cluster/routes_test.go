@@ -18,15 +18,15 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 // startAndWaitForRotation starts a tracker with all endpoints of c, waits until
 // they are all in rotation, and returns the tracker and its log.
 func startAndWaitForRotation(
-	t *testing.T, c *membertest.Cluster, cfg cluster.Config,
-) (*cluster.Tracker, *testkit.LogBuffer) {
+	t *testing.T, c *etcdtest.Cluster, cfg cluster.Config,
+) (*cluster.Tracker, *testutil.LogBuffer) {
 	t.Helper()
 	cfg.Endpoints = c.Endpoints()
 	tracker, log := startTracker(t, cfg)
@@ -37,13 +37,13 @@ func startAndWaitForRotation(
 }
 
 // isDraining reports whether clients are being drained from the member.
-func isDraining(tracker *cluster.Tracker, fake *membertest.Member) bool {
+func isDraining(tracker *cluster.Tracker, fake *etcdtest.Member) bool {
 	return slices.Contains(tracker.RoutingDecision().Draining, fake.Endpoint())
 }
 
 // waitForDrain waits until clients are being drained from the member. It
 // returns the sequence of exclusion reasons that it observed while waiting.
-func waitForDrain(t *testing.T, tracker *cluster.Tracker, fake *membertest.Member) []routing.ExclusionReason {
+func waitForDrain(t *testing.T, tracker *cluster.Tracker, fake *etcdtest.Member) []routing.ExclusionReason {
 	t.Helper()
 	var reasons []routing.ExclusionReason
 	deadline := time.Now().Add(20 * time.Second)
@@ -90,9 +90,9 @@ func listenWithoutResponding(t *testing.T, addr string) (stop func()) {
 }
 
 func TestRouting_DrainsHungMember(t *testing.T) {
-	plaintextCluster := membertest.Start(t, 2, 7)
+	plaintextCluster := etcdtest.Start(t, 2, 7)
 	tlsCluster, _, certs := startTLSCluster(t, 2)
-	for name, c := range map[string]*membertest.Cluster{"plaintext": plaintextCluster, "tls": tlsCluster} {
+	for name, c := range map[string]*etcdtest.Cluster{"plaintext": plaintextCluster, "tls": tlsCluster} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			cfg := cluster.Config{TLSConfigFor: certs.configFor}
@@ -116,7 +116,7 @@ func TestRouting_DrainsHungMember(t *testing.T) {
 }
 
 func TestRouting_DrainsStoppedMemberUntilItRestarts(t *testing.T) {
-	c := membertest.Start(t, 2, 7)
+	c := etcdtest.Start(t, 2, 7)
 	cfg := cluster.Config{}
 	cfg.SetTimeUnit(shortSecond)
 	tracker, _ := startAndWaitForRotation(t, c, cfg)
@@ -130,7 +130,7 @@ func TestRouting_DrainsStoppedMemberUntilItRestarts(t *testing.T) {
 
 // Short elections neither drain a member nor add up.
 func TestRouting_DrainsAfterThreeFailedProbesUntilStable(t *testing.T) {
-	c := membertest.Start(t, 2, 7)
+	c := etcdtest.Start(t, 2, 7)
 	tracker, fake := newSteppedTracker(t, c), c.Members[1]
 
 	// Each column is a probe. The member is in rotation (.), a fallback (f) or drained (D).
@@ -138,7 +138,7 @@ func TestRouting_DrainsAfterThreeFailedProbesUntilStable(t *testing.T) {
 	const wantState = ".ff.ff.ffDDffff."
 	var got string
 	for _, probe := range hasLeader {
-		fake.Update(func(m *membertest.Member) {
+		fake.Update(func(m *etcdtest.Member) {
 			m.LeaderID = 0
 			if probe == 'y' {
 				m.LeaderID = 1
@@ -162,9 +162,9 @@ func TestRouting_DrainsAfterThreeFailedProbesUntilStable(t *testing.T) {
 // Behind a service mesh, the connection stays open while a member is restored on its
 // own. That must not be taken for the removal of its peers.
 func TestRouting_ExcludesMemberRestoredBehindIntermediary(t *testing.T) {
-	c := membertest.Start(t, 3, 100)
+	c := etcdtest.Start(t, 3, 100)
 	tracker, fake := newSteppedTracker(t, c), c.Members[0]
-	fake.Update(func(m *membertest.Member) { m.Revision, m.MemberListOverride = 90, []*pb.Member{{ID: 1}} })
+	fake.Update(func(m *etcdtest.Member) { m.Revision, m.MemberListOverride = 90, []*pb.Member{{ID: 1}} })
 	for range 2 {
 		tracker.RunProbeRound(t)
 		if got := tracker.RoutingDecision().Excluded; !slices.Equal(got, c.Endpoints()[:1]) {
@@ -174,38 +174,38 @@ func TestRouting_ExcludesMemberRestoredBehindIntermediary(t *testing.T) {
 }
 
 func TestRouting_DrainsLearnerUntilPromoted(t *testing.T) {
-	c := membertest.Start(t, 2, 7)
+	c := etcdtest.Start(t, 2, 7)
 	tracker, _ := startAndWaitForRotation(t, c, cluster.Config{})
 
 	fake := c.Members[1]
-	fake.Update(func(m *membertest.Member) { m.IsLearner = true })
+	fake.Update(func(m *etcdtest.Member) { m.IsLearner = true })
 	waitForDrain(t, tracker, fake)
-	fake.Update(func(m *membertest.Member) { m.IsLearner = false })
+	fake.Update(func(m *etcdtest.Member) { m.IsLearner = false })
 	waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
 }
 
 // The removed member keeps running and still reports a leader.
 func TestRouting_DrainsRemovedMember(t *testing.T) {
-	c := membertest.Start(t, 3, 7)
+	c := etcdtest.Start(t, 3, 7)
 	tracker, _ := startAndWaitForRotation(t, c, cluster.Config{})
 
 	fake := c.Members[1]
-	fake.Update(func(m *membertest.Member) { m.Removed = true })
+	fake.Update(func(m *etcdtest.Member) { m.Removed = true })
 	if reasons := waitForDrain(t, tracker, fake); !slices.Contains(reasons, routing.ReasonNotVoter) {
 		t.Errorf("exclusion reasons = %v, want %v among them", reasons, routing.ReasonNotVoter)
 	}
-	fake.Update(func(m *membertest.Member) { m.Removed = false })
+	fake.Update(func(m *etcdtest.Member) { m.Removed = false })
 	waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
 }
 
 func TestRouting_IgnoresRemovalReportedOnlyByMemberItself(t *testing.T) {
-	c := membertest.Start(t, 2, 7)
+	c := etcdtest.Start(t, 2, 7)
 	fake := c.Members[0]
 	cfg := cluster.Config{Endpoints: c.Endpoints()[:1]} // the second member is never probed
 	tracker, _ := startTracker(t, cfg)
 	waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
 
-	fake.Update(func(m *membertest.Member) { m.Removed = true })
+	fake.Update(func(m *etcdtest.Member) { m.Removed = true })
 	for start := time.Now(); time.Since(start) < 2*time.Second; time.Sleep(time.Millisecond) {
 		if reason := tracker.ExclusionReason(fake.Endpoint()); reason != routing.ReasonNone {
 			t.Fatalf("exclusion reason = %v, want the member to stay in rotation", reason)
@@ -216,12 +216,12 @@ func TestRouting_IgnoresRemovalReportedOnlyByMemberItself(t *testing.T) {
 // The clients of a load balancer may be connected to different members than the
 // probes are.
 func TestRouting_DoesNotDrainLoadBalancer(t *testing.T) {
-	c := membertest.Start(t, 3, 7)
+	c := etcdtest.Start(t, 3, 7)
 	tracker, log := startTracker(t, cluster.Config{Endpoints: []endpoint.Endpoint{startLoadBalancer(t, c)}})
 	waitForLogOnce(t, log, "load balancer")
 
 	for _, fake := range c.Members {
-		fake.Update(func(m *membertest.Member) { m.IsLearner = true })
+		fake.Update(func(m *etcdtest.Member) { m.IsLearner = true })
 	}
 	for start := time.Now(); time.Since(start) < time.Second; time.Sleep(time.Millisecond) {
 		if len(tracker.RoutingDecision().Draining) > 0 {
@@ -233,7 +233,7 @@ func TestRouting_DoesNotDrainLoadBalancer(t *testing.T) {
 // A wiped member bootstraps a new cluster. It is healthy, but must not receive
 // clients, even while the real members are down.
 func TestRouting_ExcludesMemberOfForeignCluster(t *testing.T) {
-	c := membertest.Start(t, 3, 7)
+	c := etcdtest.Start(t, 3, 7)
 	wiped, wipedEndpoint := c.Members[2], c.Members[2].Endpoint()
 	excluded := make(chan struct{})
 	signalExcluded := sync.OnceFunc(func() { close(excluded) })
@@ -244,7 +244,7 @@ func TestRouting_ExcludesMemberOfForeignCluster(t *testing.T) {
 	}}
 	tracker, log := startAndWaitForRotation(t, c, cfg)
 
-	wiped.Update(func(m *membertest.Member) { m.ID, m.ClusterID, m.MemberListOverride = 9, 200, []*pb.Member{{ID: 9}} })
+	wiped.Update(func(m *etcdtest.Member) { m.ID, m.ClusterID, m.MemberListOverride = 9, 200, []*pb.Member{{ID: 9}} })
 	<-excluded
 	waitForLogOnce(t, log, "belongs to cluster c8")
 	if n := tracker.NumReachable(); n != 2 {
@@ -261,7 +261,7 @@ func TestRouting_ExcludesMemberOfForeignCluster(t *testing.T) {
 		t.Errorf("exclusion reason while the others are down = %v, want %v", reason, routing.ReasonForeignCluster)
 	}
 
-	wiped.Update(func(m *membertest.Member) { m.ID, m.ClusterID, m.MemberListOverride = 3, 100, nil })
+	wiped.Update(func(m *etcdtest.Member) { m.ID, m.ClusterID, m.MemberListOverride = 3, 100, nil })
 	for _, fake := range c.Members[:2] {
 		fake.Listen(t, fake.Addr())
 	}
@@ -273,13 +273,13 @@ func TestRouting_ExcludesMemberOfForeignCluster(t *testing.T) {
 // A member that returns after most of its peers have been replaced looks
 // foreign until it has caught up with the member list.
 func TestRouting_RereadsOutdatedMemberList(t *testing.T) {
-	c := membertest.Start(t, 3, 7)
+	c := etcdtest.Start(t, 3, 7)
 	tracker, _ := startAndWaitForRotation(t, c, cluster.Config{})
 
 	fake := c.Members[2]
-	fake.Update(func(m *membertest.Member) { m.MemberListOverride = []*pb.Member{{ID: 3}, {ID: 8}, {ID: 9}} })
+	fake.Update(func(m *etcdtest.Member) { m.MemberListOverride = []*pb.Member{{ID: 3}, {ID: 8}, {ID: 9}} })
 	waitForExclusionReason(t, tracker, fake, routing.ReasonForeignCluster)
-	fake.Update(func(m *membertest.Member) { m.MemberListOverride = nil })
+	fake.Update(func(m *etcdtest.Member) { m.MemberListOverride = nil })
 	waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
 }
 
@@ -292,7 +292,7 @@ func TestRouting_ProbeResponseClearsLoopMark(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			c, _, certs := startTLSCluster(t, 1)
-			c.Members[0].Update(func(m *membertest.Member) { m.StatusErr = statusErr })
+			c.Members[0].Update(func(m *etcdtest.Member) { m.StatusErr = statusErr })
 			cfg := cluster.Config{Endpoints: c.Endpoints()}
 
 			var tracker *cluster.Tracker
@@ -327,7 +327,7 @@ func TestRouting_ProbeResponseClearsLoopMark(t *testing.T) {
 
 // Divergence is a property of the member ID, not of the endpoint.
 func TestRouting_DrainsDivergentMemberByID(t *testing.T) {
-	c := membertest.Start(t, 3, 7)
+	c := etcdtest.Start(t, 3, 7)
 	tracker, _ := startAndWaitForRotation(t, c, cluster.Config{})
 
 	divergent := c.Members[1]
@@ -344,16 +344,16 @@ func TestRouting_DrainsDivergentMemberByID(t *testing.T) {
 		}
 	}
 
-	divergent.Update(func(m *membertest.Member) { m.ID = 4 }) // a replacement at the same URL
+	divergent.Update(func(m *etcdtest.Member) { m.ID = 4 }) // a replacement at the same URL
 	waitForExclusionReason(t, tracker, divergent, routing.ReasonNone)
-	divergent.Update(func(m *membertest.Member) { m.ID = 2 })
+	divergent.Update(func(m *etcdtest.Member) { m.ID = 2 })
 	waitForExclusionReason(t, tracker, divergent, routing.ReasonDivergent)
 	tracker.SetDivergentMembers(nil)
 	waitForExclusionReason(t, tracker, divergent, routing.ReasonNone)
 }
 
 func TestRouting_KeepsDivergentMemberIfConfigured(t *testing.T) {
-	c := membertest.Start(t, 3, 7)
+	c := etcdtest.Start(t, 3, 7)
 	tracker, _ := startAndWaitForRotation(t, c, cluster.Config{RouteToDivergentMembers: true})
 
 	divergent := c.Members[1]
@@ -364,7 +364,7 @@ func TestRouting_KeepsDivergentMemberIfConfigured(t *testing.T) {
 }
 
 func TestRouting_ExportsExclusionReasonAsMetric(t *testing.T) {
-	c := membertest.Start(t, 2, 7)
+	c := etcdtest.Start(t, 2, 7)
 	registry := prometheus.NewRegistry()
 	cfg := cluster.Config{Metrics: cluster.NewMetrics(registry)}
 	earliest := time.Now().Add(-time.Second)
@@ -372,7 +372,7 @@ func TestRouting_ExportsExclusionReasonAsMetric(t *testing.T) {
 
 	// exportedReasons concatenates the reason labels of the member's nonzero
 	// series.
-	exportedReasons := func(fake *membertest.Member) (reasons string) {
+	exportedReasons := func(fake *etcdtest.Member) (reasons string) {
 		families, err := registry.Gather()
 		if err != nil {
 			t.Fatal(err)
@@ -399,7 +399,7 @@ func TestRouting_ExportsExclusionReasonAsMetric(t *testing.T) {
 	}
 
 	waitFor(t, "no exclusions", reasonsAre("", ""))
-	c.Members[1].Update(func(m *membertest.Member) { m.IsLearner = true })
+	c.Members[1].Update(func(m *etcdtest.Member) { m.IsLearner = true })
 	waitFor(t, "the second member to be excluded as a learner", reasonsAre("", "not_voter"))
 	tracker.SetDivergentMembers([]quorum.MemberID{c.Members[0].ID})
 	waitFor(t, "the first member to be excluded as divergent", reasonsAre("divergent", "not_voter"))

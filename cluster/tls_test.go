@@ -15,8 +15,8 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 // reloadableTLSConfig is a fake of tlsreload.Client. A test can replace the
@@ -40,15 +40,15 @@ func (r *reloadableTLSConfig) configFor(_ string, protos ...string) *tls.Config 
 
 // startTLSCluster starts n members that require a client certificate. The
 // returned configuration has one with the common name "first".
-func startTLSCluster(t *testing.T, n int) (*membertest.Cluster, *testkit.CA, *reloadableTLSConfig) {
-	ca := testkit.NewCA(t.TempDir())
+func startTLSCluster(t *testing.T, n int) (*etcdtest.Cluster, *testutil.CA, *reloadableTLSConfig) {
+	ca := testutil.NewCA(t.TempDir())
 	certs := &reloadableTLSConfig{}
 	certs.current.Store(ca.ClientTLS(ca.Issue("first")))
-	return membertest.StartTLS(t, n, 7, ca), ca, certs
+	return etcdtest.StartTLS(t, n, 7, ca), ca, certs
 }
 
 // waitForConnection waits until the member is in the view and has a connection.
-func waitForConnection(t *testing.T, tracker *cluster.Tracker, fake *membertest.Member) {
+func waitForConnection(t *testing.T, tracker *cluster.Tracker, fake *etcdtest.Member) {
 	t.Helper()
 	waitFor(t, "a connection to "+fake.URL, func() bool { return connAt(tracker, fake.Endpoint()) != nil })
 }
@@ -83,7 +83,7 @@ func TestTLS_UsesReloadedCertificateOnNextConnection(t *testing.T) {
 	waitForConnection(t, tracker, fake)
 	firstConn := connAt(tracker, fake.Endpoint())
 	sawCommonName := func(name string) (seen bool) {
-		fake.Update(func(m *membertest.Member) { seen = m.ClientCommonNames[name] })
+		fake.Update(func(m *etcdtest.Member) { seen = m.ClientCommonNames[name] })
 		return seen
 	}
 
@@ -111,7 +111,7 @@ func TestTLS_FailedHandshakeHasNoConn(t *testing.T) {
 	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints(), TLSConfigFor: certs.configFor})
 	waitForConnection(t, tracker, c.Members[0])
 
-	certs.current.Store(testkit.NewCA(t.TempDir()).ClientTLS())
+	certs.current.Store(testutil.NewCA(t.TempDir()).ClientTLS())
 	c.Members[0].Restart(t)
 	waitFor(t, "a certificate problem", func() bool {
 		return tracker.MemberProblem(1).Kind == cluster.ProblemCertificate
@@ -143,7 +143,7 @@ func TestTLS_RejectedConnectionIsNotConnLost(t *testing.T) {
 	// 1.3, the rejection arrives after the client has completed its handshake,
 	// when requests may already be waiting on the connection.
 	untrusted := ca.ClientTLS(ca.Issue("second"))
-	untrusted.Certificates = []tls.Certificate{testkit.NewCA(t.TempDir()).Issue("untrusted").Certificate}
+	untrusted.Certificates = []tls.Certificate{testutil.NewCA(t.TempDir()).Issue("untrusted").Certificate}
 	certs.current.Store(untrusted)
 	fake.Restart(t)
 	waitFor(t, "the first connection to end", func() bool { return member.Conn() != firstConn })
@@ -201,8 +201,8 @@ func TestTLS_MissingCertificatesDoNotMakeMemberUnreachable(t *testing.T) {
 // etcd 3.6 and earlier use the client certificate and its common name only if
 // the :scheme pseudo-header is https.
 func TestTLS_SendsHTTPSSchemeHeader(t *testing.T) {
-	ca := testkit.NewCA(t.TempDir())
-	serverConfig := ca.ServerTLS(ca.Issue("member", testkit.WithHosts("127.0.0.1")))
+	ca := testutil.NewCA(t.TempDir())
+	serverConfig := ca.ServerTLS(ca.Issue("member", testutil.WithHosts("127.0.0.1")))
 	serverConfig.NextProtos = []string{"h2"}
 	listener, err := tls.Listen("tcp", "127.0.0.1:0", serverConfig)
 	if err != nil {
@@ -265,7 +265,7 @@ func TestTLS_NeverDialsAdvertisedPlaintextURL(t *testing.T) {
 
 	c, _, certs := startTLSCluster(t, 4)
 	for _, fake := range c.Members {
-		fake.Update(func(m *membertest.Member) {
+		fake.Update(func(m *etcdtest.Member) {
 			m.MemberListOverride = []*pb.Member{
 				{ID: 1, ClientURLs: []string{c.Members[0].URL}},
 				{ID: 2, ClientURLs: []string{plaintextURL}},
@@ -300,7 +300,7 @@ func TestTLS_NeverDialsAdvertisedPlaintextURL(t *testing.T) {
 // the password if another endpoint uses https.
 func TestTLS_WithholdsPasswordFromPlaintextEndpoint(t *testing.T) {
 	c, _, certs := startTLSCluster(t, 1)
-	plaintext := membertest.Start(t, 2, 7)
+	plaintext := etcdtest.Start(t, 2, 7)
 	enableAuth(plaintext)
 	_, log := startTracker(t, cluster.Config{
 		Endpoints:    append(c.Endpoints(), plaintext.Members[1].Endpoint()),
@@ -318,9 +318,9 @@ func TestTLS_WithholdsPasswordFromPlaintextEndpoint(t *testing.T) {
 // as a TLS downgrade, even though the other endpoints use https.
 func TestTLS_ConfiguredPlaintextEndpointIsReportedAsUnreachable(t *testing.T) {
 	c, _, certs := startTLSCluster(t, 1)
-	stopped := membertest.Start(t, 1, 7).Members[0]
+	stopped := etcdtest.Start(t, 1, 7).Members[0]
 	stopped.Stop()
-	c.Members[0].Update(func(m *membertest.Member) {
+	c.Members[0].Update(func(m *etcdtest.Member) {
 		m.MemberListOverride = []*pb.Member{
 			{ID: 1, ClientURLs: []string{c.Members[0].URL}},
 			{ID: 2, ClientURLs: []string{stopped.URL}},

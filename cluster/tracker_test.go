@@ -18,11 +18,11 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 )
 
 func TestTracker_DiscoversAllMembersFromOneEndpoint(t *testing.T) {
-	c := membertest.Start(t, 3, 7)
+	c := etcdtest.Start(t, 3, 7)
 	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints()[1:2], DiscoverMembers: true})
 	waitForMembers(t, tracker, 3)
 
@@ -46,18 +46,18 @@ func TestTracker_DiscoversAllMembersFromOneEndpoint(t *testing.T) {
 // member ID in the responses shows that both addresses are the same member.
 func TestTracker_CountsMemberWithTwoAddressesOnce(t *testing.T) {
 	// The IPv4-mapped IPv6 form of an address reaches the same listener.
-	aliasOf := func(fake *membertest.Member) string {
+	aliasOf := func(fake *etcdtest.Member) string {
 		host, port, _ := strings.Cut(fake.Addr(), ":")
 		return "[::ffff:" + host + "]:" + port
 	}
-	c := membertest.Start(t, 3, 7)
+	c := etcdtest.Start(t, 3, 7)
 	var list []*pb.Member
 	for _, fake := range c.Members {
 		alias := "http://" + aliasOf(fake)
 		list = append(list, &pb.Member{ID: uint64(fake.ID), ClientURLs: []string{alias, fake.URL}})
 	}
 	for _, fake := range c.Members {
-		fake.Update(func(m *membertest.Member) { m.MemberListOverride = list })
+		fake.Update(func(m *etcdtest.Member) { m.MemberListOverride = list })
 	}
 
 	alias := endpoint.Endpoint{Scheme: "http", Address: aliasOf(c.Members[1])}
@@ -73,7 +73,7 @@ func TestTracker_CountsMemberWithTwoAddressesOnce(t *testing.T) {
 }
 
 func TestTracker_WithoutDiscoveryUsesOnlyConfiguredEndpoints(t *testing.T) {
-	c := membertest.Start(t, 3, 7)
+	c := etcdtest.Start(t, 3, 7)
 	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints()[:2]})
 	waitForFirstView(t, tracker)
 
@@ -94,7 +94,7 @@ func TestTracker_WithoutDiscoveryUsesOnlyConfiguredEndpoints(t *testing.T) {
 }
 
 func TestResponse_ConnLostOnlyIfMemberDiesDuringRead(t *testing.T) {
-	c := membertest.Start(t, 2, 7)
+	c := etcdtest.Start(t, 2, 7)
 	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
 	waitForMembers(t, tracker, 2)
 
@@ -109,7 +109,7 @@ func TestResponse_ConnLostOnlyIfMemberDiesDuringRead(t *testing.T) {
 }
 
 func TestTracker_DoesNotReadThroughLoadBalancer(t *testing.T) {
-	c := membertest.Start(t, 3, 7)
+	c := etcdtest.Start(t, 3, 7)
 	balancer := startLoadBalancer(t, c)
 	tracker, log := startTracker(t, cluster.Config{Endpoints: []endpoint.Endpoint{balancer}, DiscoverMembers: true})
 	waitFor(t, "three members at their own URLs", func() bool {
@@ -135,7 +135,7 @@ func TestTracker_DoesNotReadThroughLoadBalancer(t *testing.T) {
 
 // Helm charts make each member advertise a Service in addition to its own URL.
 func TestTracker_DoesNotWarnAboutAdvertisedServiceURL(t *testing.T) {
-	c := membertest.Start(t, 3, 7)
+	c := etcdtest.Start(t, 3, 7)
 	const unreachableService = "http://127.0.0.1:1"
 	services := []string{startLoadBalancer(t, c).String(), unreachableService}
 	var list []*pb.Member
@@ -143,7 +143,7 @@ func TestTracker_DoesNotWarnAboutAdvertisedServiceURL(t *testing.T) {
 		list = append(list, &pb.Member{ID: uint64(i + 1), Name: url, ClientURLs: append([]string{url}, services...)})
 	}
 	for _, fake := range c.Members {
-		fake.Update(func(m *membertest.Member) { m.MemberListOverride = list })
+		fake.Update(func(m *etcdtest.Member) { m.MemberListOverride = list })
 	}
 	tracker, log := startTracker(t, cluster.Config{Endpoints: c.Endpoints()[:1], DiscoverMembers: true})
 	waitFor(t, "several probe rounds", func() bool {
@@ -155,11 +155,11 @@ func TestTracker_DoesNotWarnAboutAdvertisedServiceURL(t *testing.T) {
 }
 
 func TestTracker_IgnoresKineAndForeignEndpoints(t *testing.T) {
-	c := membertest.Start(t, 3, 7)
-	kine := membertest.Start(t, 1, 7).Members[0]
-	kine.Update(func(m *membertest.Member) { m.ID, m.ClusterID = 0, 0 })
-	foreign := membertest.Start(t, 1, 7).Members[0]
-	foreign.Update(func(m *membertest.Member) { m.ID, m.ClusterID = 9, 200 })
+	c := etcdtest.Start(t, 3, 7)
+	kine := etcdtest.Start(t, 1, 7).Members[0]
+	kine.Update(func(m *etcdtest.Member) { m.ID, m.ClusterID = 0, 0 })
+	foreign := etcdtest.Start(t, 1, 7).Members[0]
+	foreign.Update(func(m *etcdtest.Member) { m.ID, m.ClusterID = 9, 200 })
 	cfg := cluster.Config{Endpoints: append(c.Endpoints(), kine.Endpoint(), foreign.Endpoint())}
 	tracker, log := startTracker(t, cfg)
 	waitForMembers(t, tracker, 3)
@@ -175,10 +175,10 @@ func TestTracker_IgnoresKineAndForeignEndpoints(t *testing.T) {
 }
 
 func TestTracker_ExcludesUnhealthyEndpointsFromRotation(t *testing.T) {
-	c := membertest.Start(t, 4, 7)
-	c.Members[1].Update(func(m *membertest.Member) { m.IsLearner = true })
-	c.Members[2].Update(func(m *membertest.Member) { m.LeaderID = 0 })
-	c.Members[3].Update(func(m *membertest.Member) {
+	c := etcdtest.Start(t, 4, 7)
+	c.Members[1].Update(func(m *etcdtest.Member) { m.IsLearner = true })
+	c.Members[2].Update(func(m *etcdtest.Member) { m.LeaderID = 0 })
+	c.Members[3].Update(func(m *etcdtest.Member) {
 		m.StatusErr = status.Error(codes.PermissionDenied, "etcdserver: permission denied")
 	})
 	healthy := c.Members[0]
@@ -206,7 +206,7 @@ func TestTracker_ExcludesUnhealthyEndpointsFromRotation(t *testing.T) {
 }
 
 func TestTracker_KeepsUnreachableMemberInView(t *testing.T) {
-	c := membertest.Start(t, 3, 7)
+	c := etcdtest.Start(t, 3, 7)
 	cfg := cluster.Config{Endpoints: c.Endpoints()[:1], DiscoverMembers: true}
 	c.Members[2].Stop() // before it is ever reached
 	tracker, log := startTracker(t, cfg)
@@ -220,12 +220,12 @@ func TestTracker_KeepsUnreachableMemberInView(t *testing.T) {
 
 // The bounded load guarantee allows one shadow request in flight per member.
 func TestMember_AllowsOneRequestInFlight(t *testing.T) {
-	c := membertest.Start(t, 2, 7)
+	c := etcdtest.Start(t, 2, 7)
 	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
 	waitForMembers(t, tracker, 2)
 
 	var inFlight, maxInFlight atomic.Int64
-	c.Members[0].Update(func(m *membertest.Member) {
+	c.Members[0].Update(func(m *etcdtest.Member) {
 		m.RangeFunc = func(context.Context, *pb.RangeRequest) (*pb.RangeResponse, error) {
 			n := inFlight.Add(1)
 			for {
@@ -269,7 +269,7 @@ func TestMember_AllowsOneRequestInFlight(t *testing.T) {
 }
 
 func TestTracker_ReportsWhenAllMembersAreUnreachable(t *testing.T) {
-	c := membertest.Start(t, 3, 7)
+	c := etcdtest.Start(t, 3, 7)
 	registry := prometheus.NewRegistry()
 	tracker, log := startTracker(t, cluster.Config{Endpoints: c.Endpoints(), Metrics: cluster.NewMetrics(registry)})
 	numUp := func() (sum float64) {
@@ -295,40 +295,40 @@ func TestTracker_ReportsWhenAllMembersAreUnreachable(t *testing.T) {
 func TestTracker_KeepsMemberWithoutUsableURLInView(t *testing.T) {
 	for name, tt := range map[string]struct {
 		// clientURLs returns the URLs that the second member advertises.
-		clientURLs  func(t *testing.T, c *membertest.Cluster) []string
+		clientURLs  func(t *testing.T, c *etcdtest.Cluster) []string
 		wantKind    cluster.ProblemKind
 		wantMessage string
 	}{
 		"URL of another member": {
-			func(_ *testing.T, c *membertest.Cluster) []string { return c.URLs()[:1] },
+			func(_ *testing.T, c *etcdtest.Cluster) []string { return c.URLs()[:1] },
 			cluster.ProblemNoAddress, "b advertises this URL, but requests to it reach a",
 		},
 		"load balancer": {
-			func(t *testing.T, c *membertest.Cluster) []string { return []string{startLoadBalancer(t, c).String()} },
+			func(t *testing.T, c *etcdtest.Cluster) []string { return []string{startLoadBalancer(t, c).String()} },
 			cluster.ProblemUnsupportedEndpoint, "a load balancer",
 		},
 		"URL of another cluster": {
-			func(t *testing.T, _ *membertest.Cluster) []string {
-				other := membertest.Start(t, 1, 7)
-				other.Members[0].Update(func(m *membertest.Member) { m.ClusterID = 200 })
+			func(t *testing.T, _ *etcdtest.Cluster) []string {
+				other := etcdtest.Start(t, 1, 7)
+				other.Members[0].Update(func(m *etcdtest.Member) { m.ClusterID = 200 })
 				return other.URLs()
 			},
 			cluster.ProblemForeignCluster, "the other endpoints belong to cluster",
 		},
 		"Unix socket": {
-			func(*testing.T, *membertest.Cluster) []string { return []string{"unix:///run/etcd"} },
+			func(*testing.T, *etcdtest.Cluster) []string { return []string{"unix:///run/etcd"} },
 			cluster.ProblemNoAddress, "client URL is invalid",
 		},
 		"no URL": {
-			func(*testing.T, *membertest.Cluster) []string { return nil },
+			func(*testing.T, *etcdtest.Cluster) []string { return nil },
 			cluster.ProblemNoAddress, "does not advertise a client URL",
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			c := membertest.Start(t, 2, 7)
+			c := etcdtest.Start(t, 2, 7)
 			urls := tt.clientURLs(t, c)
 			for _, fake := range c.Members {
-				fake.Update(func(m *membertest.Member) {
+				fake.Update(func(m *etcdtest.Member) {
 					m.MemberListOverride = []*pb.Member{
 						{ID: 1, Name: "a", ClientURLs: c.URLs()[:1]},
 						{ID: 2, Name: "b", ClientURLs: urls},
@@ -364,9 +364,9 @@ func TestTracker_KeepsMemberWithoutUsableURLInView(t *testing.T) {
 // After three of five members have failed permanently, the operator needs to
 // compare the survivors in order to choose which of them to keep.
 func TestTracker_FindsMembersWithoutQuorum(t *testing.T) {
-	c := membertest.Start(t, 5, 7)
+	c := etcdtest.Start(t, 5, 7)
 	for _, fake := range c.Members[:2] {
-		fake.Update(func(m *membertest.Member) {
+		fake.Update(func(m *etcdtest.Member) {
 			m.LeaderID = 0
 			m.FailLinearizableList = true
 		})

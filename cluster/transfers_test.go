@@ -10,7 +10,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 )
 
 // fakeMetricsServer provides the /metrics responses of members through
@@ -41,7 +41,7 @@ func (f *fakeMetricsServer) numRequests() int {
 // setMetrics sets the member's response. startTime is in Unix seconds. If
 // series is not empty, the response includes that snapshot counter with the
 // value count; the prefix "etcd_network_snapshot_" is added.
-func (f *fakeMetricsServer) setMetrics(fake *membertest.Member, startTime int, series string, count int) {
+func (f *fakeMetricsServer) setMetrics(fake *etcdtest.Member, startTime int, series string, count int) {
 	body := serverIDMetric(fake.ID)
 	body += fmt.Sprintf("# TYPE process_start_time_seconds gauge\nprocess_start_time_seconds %d\n", startTime)
 	if series != "" {
@@ -60,7 +60,7 @@ func serverIDMetric(id quorum.MemberID) string {
 }
 
 func TestSnapshotTransfers_TracksTransfersAcrossMemberRestarts(t *testing.T) {
-	c := membertest.Start(t, 3, 7)
+	c := etcdtest.Start(t, 3, 7)
 	metrics := &fakeMetricsServer{bodyByURL: map[string]string{}}
 	for _, fake := range c.Members[:2] {
 		metrics.setMetrics(fake, 1000, "", 0)
@@ -107,7 +107,7 @@ func TestSnapshotTransfers_TracksTransfersAcrossMemberRestarts(t *testing.T) {
 // Most lines of /metrics are skipped. An invalid response must still be
 // rejected instead of being read as "no transfers".
 func TestSnapshotTransfers_RejectsInvalidMetrics(t *testing.T) {
-	c := membertest.Start(t, 5, 7)
+	c := etcdtest.Start(t, 5, 7)
 	metrics := &fakeMetricsServer{bodyByURL: map[string]string{
 		c.Members[0].URL: "a 1\n" + serverIDMetric(1) + "c 3\n",    // valid
 		c.Members[1].URL: "a 1\n" + serverIDMetric(2) + "c{cut=",   // truncated
@@ -125,16 +125,16 @@ func TestSnapshotTransfers_RejectsInvalidMetrics(t *testing.T) {
 }
 
 func TestSnapshotTransfers_SkipsUnreadableCountersAndRetries(t *testing.T) {
-	c := membertest.Start(t, 3, 7)
-	c.Members[0].Update(func(m *membertest.Member) { m.NoMetrics = true })
-	c.Members[1].Update(func(m *membertest.Member) { m.MetricsResponse = "HTTP/1.1 503 Unavailable\r\n\r\n" })
+	c := etcdtest.Start(t, 3, 7)
+	c.Members[0].Update(func(m *etcdtest.Member) { m.NoMetrics = true })
+	c.Members[1].Update(func(m *etcdtest.Member) { m.MetricsResponse = "HTTP/1.1 503 Unavailable\r\n\r\n" })
 	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
 	waitForMembers(t, tracker, 3)
 	waitFor(t, "only the third member's counters to be read", func() bool {
 		return len(tracker.SnapshotTransfers(t.Context()).CountedSince) == 1
 	})
 
-	c.Members[1].Update(func(m *membertest.Member) { m.MetricsResponse, m.SnapshotsFrom = "", []quorum.MemberID{1} })
+	c.Members[1].Update(func(m *etcdtest.Member) { m.MetricsResponse, m.SnapshotsFrom = "", []quorum.MemberID{1} })
 	waitFor(t, "the transfer from 1 to 2", func() bool {
 		got := tracker.SnapshotTransfers(t.Context()).Transfers
 		return len(got) == 1 && got[0].From == 1 && got[0].To == 2

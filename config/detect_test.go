@@ -12,7 +12,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 // nodeFixturesDir has a directory for each installer, with the files that
@@ -308,7 +308,7 @@ func TestApplyDetectedEtcd_RejectsUntrustedFiles(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			root := copyNodeFixtures(t, "external")
 			if err := makeUntrusted(filepath.Join(root, apiServerManifest)); errors.Is(err, fs.ErrPermission) {
-				testkit.MissingPrerequisite(t, "changing the owner of a file requires root: %v", err)
+				testutil.MissingPrerequisite(t, "changing the owner of a file requires root: %v", err)
 			} else if err != nil {
 				t.Fatal(err)
 			}

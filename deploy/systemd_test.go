@@ -11,7 +11,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/etcd-parallax/parallax/config"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 func TestSystemdService_EnvironmentIsValidConfig(t *testing.T) {
@@ -31,7 +31,7 @@ func TestSystemdService_EnvironmentIsValidConfig(t *testing.T) {
 }
 
 func TestSystemdUnits_PassSystemdAnalyze(t *testing.T) {
-	testkit.RequireProgram(t, "systemd-analyze")
+	testutil.RequireProgram(t, "systemd-analyze")
 	units, err := filepath.Glob("systemd/*")
 	if err != nil || len(units) != 3 {
 		t.Fatalf("found units %q, want 3: %v", units, err)

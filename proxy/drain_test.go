@@ -11,7 +11,7 @@ import (
 	pb "google.golang.org/grpc/interop/grpc_testing"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 // drainingRoutes returns routes that drain the endpoint from and prefer the
@@ -88,7 +88,7 @@ func TestSetRoutes_FailsOverWithStaleRoutes(t *testing.T) {
 // there is another endpoint to go to.
 func TestDrainer_DrainsInBatches(t *testing.T) {
 	a, b := startGRPCMember(t, &testService{}), startGRPCMember(t, &testService{})
-	var log testkit.LogBuffer
+	var log testutil.LogBuffer
 	p := initialized(&Proxy{Endpoints: []endpoint.Endpoint{a, b}, NewInspectors: inspectAll, Metrics: NewMetrics(nil),
 		Logger: log.Logger()})
 	startWatchClients(t, p, 24)
@@ -139,7 +139,7 @@ func TestDrainer_DrainsBlockedEndpointAtOnce(t *testing.T) {
 
 // wantDrainLogged checks that log has n lines about draining loopback clients
 // from ep.
-func wantDrainLogged(t *testing.T, log *testkit.LogBuffer, ep endpoint.Endpoint, n int) {
+func wantDrainLogged(t *testing.T, log *testutil.LogBuffer, ep endpoint.Endpoint, n int) {
 	t.Helper()
 	line := fmt.Sprintf(`endpoint=%s clients=[127.0.0.1] hint="no action is needed unless`, ep)
 	if got := log.Count(line); got != n {

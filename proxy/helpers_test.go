@@ -15,7 +15,7 @@ import (
 	"golang.org/x/net/http2"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -161,7 +161,7 @@ func readMemberNameAfter(t testing.TB, address, request string) string {
 }
 
 // eventually polls a condition until it holds, and fails the test on timeout.
-var eventually = testkit.Eventually
+var eventually = testutil.Eventually
 
 // testTimeouts are long enough not to expire on a heavily loaded machine.
 var testTimeouts = timeouts{testTimeout, testTimeout, testTimeout, testTimeout}

@@ -12,7 +12,7 @@ import (
 	pb "google.golang.org/grpc/interop/grpc_testing"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/proxy/tap"
 )
 
@@ -43,7 +43,7 @@ func TestInspector_FailuresDoNotAffectClients(t *testing.T) {
 			"at the end":   {onEnd: func() { panic("boom") }},
 		} {
 			t.Run(name, func(t *testing.T) {
-				var log testkit.LogBuffer
+				var log testutil.LogBuffer
 				p := &Proxy{
 					Endpoints: []endpoint.Endpoint{startGRPCMember(t, &testService{})}, NewInspectors: o.inspectors,
 					Logger:  log.Logger(),

@@ -18,7 +18,7 @@ import (
 	"golang.org/x/net/http2"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 // countingDialer returns a dial function that increments n for every dial.
@@ -142,7 +142,7 @@ func TestEviction_PrefersUnprotectedConns(t *testing.T) {
 		"only a ClientHello":        {useTLS: true, input: string(pki.clientHello)},
 	} {
 		t.Run(name, func(t *testing.T) {
-			var log testkit.LogBuffer
+			var log testutil.LogBuffer
 			p := &Proxy{Endpoints: []endpoint.Endpoint{startMember(t, func(c net.Conn) {
 				b := make([]byte, 1)
 				for {
@@ -286,7 +286,7 @@ func TestProxy_TimesOutStalledClients(t *testing.T) {
 				client, proxySide := net.Pipe()
 				defer client.Close()
 				var dials atomic.Int64
-				var log testkit.LogBuffer
+				var log testutil.LogBuffer
 				p := &Proxy{Endpoints: []endpoint.Endpoint{{Scheme: "http", Address: "127.0.0.1:1"}},
 					dialContext: countingDialer(&dials), Metrics: NewMetrics(nil), Logger: log.Logger(),
 					timeouts: timeouts{handshake: timeout, firstBytes: timeout}}

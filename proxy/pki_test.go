@@ -16,7 +16,7 @@ import (
 	pb "google.golang.org/grpc/interop/grpc_testing"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 // A testPKI is a certificate authority together with certificates for the
@@ -37,10 +37,10 @@ const (
 
 func newPKI(t testing.TB) *testPKI {
 	t.Helper()
-	ca := testkit.NewCA(t.TempDir())
+	ca := testutil.NewCA(t.TempDir())
 	p := &testPKI{roots: ca.Pool(), certs: make(map[string]tls.Certificate)}
 	for _, name := range []string{proxyName, memberName, clientName} {
-		p.certs[name] = ca.Issue(name, testkit.WithHosts("127.0.0.1")).Certificate
+		p.certs[name] = ca.Issue(name, testutil.WithHosts("127.0.0.1")).Certificate
 	}
 	var hello bytes.Buffer
 	_ = tls.Client(writeOnlyConn{&hello}, p.clientConfig("h2")).Handshake()

@@ -11,7 +11,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 // With only 200 ephemeral ports, each of which stays in TIME_WAIT for a minute
@@ -37,7 +37,7 @@ func TestDial_ReusesPortsInTimeWait(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			var log testkit.LogBuffer
+			var log testutil.LogBuffer
 			p := &Proxy{Endpoints: []endpoint.Endpoint{startMemberOn(t, l, echo)}, Logger: log.Logger()}
 			socket := filepath.Join(t.TempDir(), "clients") // so that the test's clients use no ports
 			clientListener, err := (&net.ListenConfig{}).Listen(t.Context(), "unix", socket)

@@ -13,7 +13,7 @@ import (
 	"golang.org/x/net/http2"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 // Writes to a member of another cluster would be lost. When its endpoint is
@@ -134,7 +134,7 @@ func TestProxy_RejectsSelfConnection(t *testing.T) {
 
 func TestSetRoutes_LogsClientsOfExcludedEndpoint(t *testing.T) {
 	ep := startMember(t, echo)
-	var log testkit.LogBuffer
+	var log testutil.LogBuffer
 	p := initialized(&Proxy{Endpoints: []endpoint.Endpoint{ep}, Logger: log.Logger()})
 	if !receivesEcho(dialTCP(t, startProxy(t, p))) {
 		t.Fatal("the client is not served")

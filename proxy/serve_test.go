@@ -16,7 +16,7 @@ import (
 	"golang.org/x/net/http2"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 // An acceptResult is what one call to fakeListener.Accept returns.
@@ -57,7 +57,7 @@ func (l *fakeListener) Addr() net.Addr { return &net.TCPAddr{} }
 // second, and logs the outage once.
 func TestServe_BacksOffAfterAcceptErrors(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var log testkit.LogBuffer
+		var log testutil.LogBuffer
 		client, proxySide := net.Pipe()
 		dialed := make(chan time.Time, 1)
 		p := &Proxy{
@@ -120,7 +120,7 @@ func TestOutage_IntermittentFailuresAreLoggedOnce(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				var log testkit.LogBuffer
+				var log testutil.LogBuffer
 				var failing atomic.Bool
 				p := &Proxy{Endpoints: []endpoint.Endpoint{{Address: "pipe"}}, Logger: log.Logger(),
 					Metrics: NewMetrics(nil), dialContext: func(context.Context, endpoint.Endpoint) (net.Conn, error) {

@@ -20,7 +20,7 @@ import (
 	pb "google.golang.org/grpc/interop/grpc_testing"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 // The proxy offers the member the ALPN protocol that the client negotiated or,
@@ -160,7 +160,7 @@ func TestTLS_LogsRejectedProxyCertificate(t *testing.T) {
 	trusted, untrusted := newPKI(t), newPKI(t)
 	for version, wantLog := range map[uint16]string{tls.VersionTLS12: "no etcd endpoint is reachable",
 		tls.VersionTLS13: "etcd rejected Parallax's TLS handshake"} {
-		var log testkit.LogBuffer
+		var log testutil.LogBuffer
 		var memberTrustsProxy atomic.Bool
 		p := &Proxy{MemberTLSConfig: trusted.memberTLSConfig, Logger: log.Logger(), recoveryDelay: time.Millisecond,
 			Endpoints: []endpoint.Endpoint{withHTTPS(startMember(t, func(c net.Conn) {

@@ -8,7 +8,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
 	"github.com/etcd-parallax/parallax/shadow/verify"
@@ -18,10 +18,10 @@ func TestDetector_RetriesKeyOnLaggingMember(t *testing.T) {
 	f := newDetectorFixture(t)
 	f.setRecordOnAll(nil)
 	var hasCaughtUp atomic.Bool
-	f.cluster.Members[2].Update(func(m *membertest.Member) {
+	f.cluster.Members[2].Update(func(m *etcdtest.Member) {
 		m.RangeFunc = func(context.Context, *pb.RangeRequest) (*pb.RangeResponse, error) {
 			if !hasCaughtUp.Swap(true) {
-				return nil, membertest.ErrFutureRev
+				return nil, etcdtest.ErrFutureRev
 			}
 			return &pb.RangeResponse{}, nil
 		}
@@ -51,12 +51,12 @@ func TestDetector_RetriesAtNewerRevisionAfterCompaction(t *testing.T) {
 		var readsAtTaskRevision atomic.Int64
 		for i := range f.cluster.Members {
 			f.setRecord(i, defaultRecord())
-			f.cluster.Members[i].Update(func(m *membertest.Member) {
+			f.cluster.Members[i].Update(func(m *etcdtest.Member) {
 				serveRecord := m.RangeFunc
 				m.RangeFunc = func(ctx context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error) {
 					switch {
 					case req.GetRevision() == 7 && readsAtTaskRevision.Add(1) > int64(3*roundsBeforeCompaction):
-						return nil, membertest.ErrCompacted
+						return nil, etcdtest.ErrCompacted
 					case i == 2: // The key is missing on the third member.
 						return &pb.RangeResponse{}, nil
 					}
@@ -74,7 +74,7 @@ func TestDetector_RetriesAtNewerRevisionAfterCompaction(t *testing.T) {
 func TestDetector_ConfirmsMismatchOnSlowMember(t *testing.T) {
 	f := newDetectorFixture(t)
 	f.setRecordOnAll(defaultRecord())
-	f.cluster.Members[2].Update(func(m *membertest.Member) {
+	f.cluster.Members[2].Update(func(m *etcdtest.Member) {
 		m.RangeFunc = func(context.Context, *pb.RangeRequest) (*pb.RangeResponse, error) {
 			time.Sleep(550 * time.Millisecond) // A read counts as slow after 500 ms.
 			return &pb.RangeResponse{}, nil

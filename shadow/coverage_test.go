@@ -3,7 +3,7 @@ package shadow
 import (
 	"testing"
 
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 )
 
 func TestDetector_CountsWriteAsVerifiedOnlyIfAllMembersAgree(t *testing.T) {
@@ -33,8 +33,8 @@ func TestDetector_CountsWriteAsVerifiedOnlyIfAllMembersAgree(t *testing.T) {
 }
 
 func TestDetector_VerifiesWritesWithoutLearner(t *testing.T) {
-	fake := membertest.Start(t, 4, 10)
-	fake.Members[3].Update(func(m *membertest.Member) { m.IsLearner, m.Revision = true, 2 })
+	fake := etcdtest.Start(t, 4, 10)
+	fake.Members[3].Update(func(m *etcdtest.Member) { m.IsLearner, m.Revision = true, 2 })
 	f := startDetector(t, fake)
 	f.waitForMemberCount(4)
 	f.enableBatches()

@@ -10,7 +10,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
 	"github.com/etcd-parallax/parallax/shadow/verify"
@@ -35,7 +35,7 @@ func TestDetector_ContinuesSampledChecksAfterBrokenRead(t *testing.T) {
 	f := newDetectorFixture(t)
 	f.setRecordOnAll(defaultRecord())
 	crashing := f.cluster.Members[2]
-	crashing.Update(func(m *membertest.Member) {
+	crashing.Update(func(m *etcdtest.Member) {
 		m.RangeFunc = func(ctx context.Context, _ *pb.RangeRequest) (*pb.RangeResponse, error) {
 			go m.Stop()
 			<-ctx.Done()
@@ -87,18 +87,18 @@ func TestDetector_LogsPanicAndRestartsComponent(t *testing.T) {
 	} {
 		t.Run(tc.component, func(t *testing.T) {
 			t.Parallel()
-			f := &detectorFixture{t: t, cluster: membertest.Start(t, 3, 10)}
+			f := &detectorFixture{t: t, cluster: etcdtest.Start(t, 3, 10)}
 			for i, m := range f.cluster.Members {
-				m.Update(func(m *membertest.Member) { m.RaftIndex, m.AppliedIndex = 20, 20 })
+				m.Update(func(m *etcdtest.Member) { m.RaftIndex, m.AppliedIndex = 20, 20 })
 				f.setKeys(i)
 			}
 			if tc.component == "sampler" { // NOSPACE keeps the scan from finding the key first.
-				f.cluster.Members[0].Update(func(m *membertest.Member) {
+				f.cluster.Members[0].Update(func(m *etcdtest.Member) {
 					m.StatusErrors = []string{"memberID:1 alarm:NOSPACE "}
 				})
 			}
 			if tc.component == "monitor" {
-				f.cluster.Members[2].Update(func(m *membertest.Member) { m.Revision++ })
+				f.cluster.Members[2].Update(func(m *etcdtest.Member) { m.Revision++ })
 			} else {
 				f.setKeys(2, "a")
 			}

@@ -17,8 +17,8 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
@@ -36,7 +36,7 @@ var unlimitedRates = compare.RateLimit{ReadsPerSecond: 1e6, BytesPerSecond: 1e9}
 type detectorFixture struct {
 	*Detector
 	t        *testing.T
-	cluster  *membertest.Cluster
+	cluster  *etcdtest.Cluster
 	registry *prometheus.Registry
 	events   eventLog
 	// stopDetector stops the Detector and its cluster tracker, but not the
@@ -47,7 +47,7 @@ type detectorFixture struct {
 // newDetectorFixture starts three members at revision 10 and a Detector for
 // them.
 func newDetectorFixture(t *testing.T) *detectorFixture {
-	f := startDetector(t, membertest.Start(t, 3, 10))
+	f := startDetector(t, etcdtest.Start(t, 3, 10))
 	f.waitForMemberCount(3)
 	f.waitFor("a voter to spare", func() bool { return f.breaker.Status() == compare.OK })
 	return f
@@ -58,25 +58,25 @@ func newDetectorFixture(t *testing.T) *detectorFixture {
 func newFixtureWithLaggingMember(t *testing.T, lagging int) *detectorFixture {
 	// Start all members at the lower revision, because a decrease in revision
 	// would end a member's connection.
-	f := startDetector(t, membertest.Start(t, 3, 6))
+	f := startDetector(t, etcdtest.Start(t, 3, 6))
 	f.waitForMemberCount(3)
 	f.setRecordOnAll(defaultRecord())
 	for i, m := range f.cluster.Members {
 		if i != lagging {
-			m.Update(func(m *membertest.Member) { m.Revision = 10 })
+			m.Update(func(m *etcdtest.Member) { m.Revision = 10 })
 		}
 	}
 	return f
 }
 
 // startDetector starts a Detector for an existing fake cluster.
-func startDetector(t *testing.T, fake *membertest.Cluster) *detectorFixture {
+func startDetector(t *testing.T, fake *etcdtest.Cluster) *detectorFixture {
 	return startDetectorWithTracker(t, fake, cluster.Config{Endpoints: fake.Endpoints()})
 }
 
 // startDetectorWithTracker is like startDetector, but creates the cluster
 // tracker from trackerConfig. The configure functions are applied before it runs.
-func startDetectorWithTracker(t *testing.T, fake *membertest.Cluster, trackerConfig cluster.Config,
+func startDetectorWithTracker(t *testing.T, fake *etcdtest.Cluster, trackerConfig cluster.Config,
 	configure ...func(*Detector)) *detectorFixture {
 	f := &detectorFixture{t: t, cluster: fake, registry: prometheus.NewRegistry()}
 	trackerConfig.ProbeInterval = 50 * time.Millisecond
@@ -195,7 +195,7 @@ func (f *detectorFixture) numCompletedChecks() int {
 // enableBatches makes the members report a version of etcd that serves batches.
 func (f *detectorFixture) enableBatches() {
 	for _, m := range f.cluster.Members {
-		m.Update(func(m *membertest.Member) { m.Version = "3.6.16" })
+		m.Update(func(m *etcdtest.Member) { m.Version = "3.6.16" })
 	}
 	f.waitFor("the voters to serve batches", func() bool {
 		cannotBatch := func(m *cluster.Member) bool { return !m.IsLearner && !m.CanBatch() }
@@ -205,7 +205,7 @@ func (f *detectorFixture) enableBatches() {
 
 // numReads returns the number of Range requests that member i has received.
 func (f *detectorFixture) numReads(i int) (n int) {
-	f.cluster.Members[i].Update(func(m *membertest.Member) { n = m.NumReads })
+	f.cluster.Members[i].Update(func(m *etcdtest.Member) { n = m.NumReads })
 	return n
 }
 
@@ -213,7 +213,7 @@ func (f *detectorFixture) numReads(i int) (n int) {
 // the members have received.
 func (f *detectorFixture) numMemberListRequests() (n int) {
 	for _, m := range f.cluster.Members {
-		m.Update(func(m *membertest.Member) { n += m.CallCounts[pb.Cluster_MemberList_FullMethodName] })
+		m.Update(func(m *etcdtest.Member) { n += m.CallCounts[pb.Cluster_MemberList_FullMethodName] })
 	}
 	return n
 }
@@ -240,7 +240,7 @@ func recordWithDifferentValue() *mvccpb.KeyValue {
 // setRecord makes member i return a copy of kv for whichever key is requested.
 // If kv is nil, the member has no keys.
 func (f *detectorFixture) setRecord(i int, kv *mvccpb.KeyValue) {
-	f.cluster.Members[i].Update(func(m *membertest.Member) {
+	f.cluster.Members[i].Update(func(m *etcdtest.Member) {
 		m.RangeFunc = func(_ context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error) {
 			if kv == nil {
 				return &pb.RangeResponse{}, nil
@@ -275,7 +275,7 @@ func (f *detectorFixture) setKeys(i int, keys ...string) *fakeStore {
 	for _, key := range keys {
 		s.kvs = append(s.kvs, recordWithKey(key))
 	}
-	f.cluster.Members[i].Update(func(m *membertest.Member) { m.RangeFunc = s.serveRange })
+	f.cluster.Members[i].Update(func(m *etcdtest.Member) { m.RangeFunc = s.serveRange })
 	return s
 }
 
@@ -304,7 +304,7 @@ func mustMarshal(m proto.Message) []byte {
 }
 
 // responseHeader returns the header that m sends at the given revision.
-func responseHeader(m *membertest.Member, revision int64) *pb.ResponseHeader {
+func responseHeader(m *etcdtest.Member, revision int64) *pb.ResponseHeader {
 	return &pb.ResponseHeader{ClusterId: m.ClusterID, MemberId: uint64(m.ID), Revision: revision}
 }
 

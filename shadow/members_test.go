@@ -9,7 +9,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/routing"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 )
 
@@ -32,7 +32,7 @@ func TestDetector_DiscardsRateLimitersOfRemovedMember(t *testing.T) {
 		})
 	}
 
-	f.cluster.Members[2].Update(func(m *membertest.Member) { m.Removed = true })
+	f.cluster.Members[2].Update(func(m *etcdtest.Member) { m.Removed = true })
 	for _, c := range checkers {
 		f.waitFor("the removed member's limiter to be discarded", func() bool { return !isRateLimited(c, removed) })
 		if !isRateLimited(c, remaining) {
@@ -45,7 +45,7 @@ func TestDetector_DiscardsRateLimitersOfRemovedMember(t *testing.T) {
 // tracker is blocked, so that a fault in the checks cannot delay clients (the
 // fault isolation guarantee in docs/design/guarantees.md).
 func TestDetector_BlockedIncidentTrackerDoesNotBlockRouting(t *testing.T) {
-	f := startDetector(t, membertest.Start(t, 3, 10))
+	f := startDetector(t, etcdtest.Start(t, 3, 10))
 	f.waitForMemberCount(3)
 	f.dropKeysOnThirdMember()
 	divergent := f.cluster.Members[2]

@@ -7,8 +7,8 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 // metricNamesForMember returns the names of the metrics that have a series for
@@ -37,18 +37,18 @@ func metricNamesForMember(t *testing.T, registry *prometheus.Registry, memberID 
 // the metrics of every package.
 func TestDetector_DeletesAllSeriesOfRemovedMember(t *testing.T) {
 	t.Parallel()
-	c := membertest.Start(t, 3, 10)
+	c := etcdtest.Start(t, 3, 10)
 	_, registry := runAllComponents(t, c, 24*time.Hour)
 
 	var metricsPerMember int
-	testkit.Eventually(t, "member 3 to be scanned", func() bool {
+	testutil.Eventually(t, "member 3 to be scanned", func() bool {
 		metricsPerMember = len(metricNamesForMember(t, registry, "3"))
 		return sumMetric(t, registry, "parallax_member_response_bytes_total", "scan", "3") > 0 &&
 			sumMetric(t, registry, "parallax_monitor_member_covered", "3") > 0
 	})
 
-	c.Members[2].Update(func(m *membertest.Member) { m.Removed = true })
-	testkit.Eventually(t, "the series of member 3 to be deleted", func() bool {
+	c.Members[2].Update(func(m *etcdtest.Member) { m.Removed = true })
+	testutil.Eventually(t, "the series of member 3 to be deleted", func() bool {
 		return len(metricNamesForMember(t, registry, "3")) == 0
 	})
 	if got := len(metricNamesForMember(t, registry, "1")); got < metricsPerMember {

@@ -11,7 +11,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
@@ -55,7 +55,7 @@ func TestDetector_ResolvesDivergenceDespiteUninvolvedUnreachableMember(t *testin
 		memberList = append(memberList, &pb.Member{ID: uint64(i + 1), Name: url, ClientURLs: []string{url}})
 	}
 	for _, m := range f.cluster.Members {
-		m.Update(func(m *membertest.Member) { m.MemberListOverride = memberList })
+		m.Update(func(m *etcdtest.Member) { m.MemberListOverride = memberList })
 	}
 	f.waitForMemberCount(4)
 	f.breaker.Force() // Rechecks continue, as they would in a larger cluster.
@@ -71,7 +71,7 @@ func TestDetector_ResolvesDivergenceDespiteUninvolvedUnreachableMember(t *testin
 // The divergent member is identified, and removing it resolves the divergence.
 func TestDetector_ResolvesRemovedMemberDespiteDeadEndpoint(t *testing.T) {
 	t.Parallel()
-	fake := membertest.Start(t, 3, 10)
+	fake := etcdtest.Start(t, 3, 10)
 	cfg := cluster.Config{
 		Endpoints:       []endpoint.Endpoint{fake.Members[0].Endpoint(), {Scheme: "http", Address: "127.0.0.1:1"}},
 		DiscoverMembers: true,
@@ -87,7 +87,7 @@ func TestDetector_ResolvesRemovedMemberDespiteDeadEndpoint(t *testing.T) {
 	f.waitForDivergence()
 	f.checkOnlyDivergentKey("a")
 
-	fake.Members[2].Update(func(m *membertest.Member) { m.Removed = true })
+	fake.Members[2].Update(func(m *etcdtest.Member) { m.Removed = true })
 	f.waitUntilDivergenceResolved()
 }
 
@@ -106,7 +106,7 @@ func newMemberList(numLearners int, ids ...uint64) (members []*pb.Member) {
 func (f *detectorFixture) setVersionAndLagFirstMember(version string) {
 	for i, m := range f.cluster.Members {
 		var changedAt time.Time
-		m.Update(func(m *membertest.Member) {
+		m.Update(func(m *etcdtest.Member) {
 			m.Version = version
 			m.RaftIndex = 100
 			if i == 0 {
@@ -116,7 +116,7 @@ func (f *detectorFixture) setVersionAndLagFirstMember(version string) {
 			changedAt = time.Now()
 		})
 		f.waitFor("the next status probe", func() (wasProbed bool) {
-			m.Update(func(m *membertest.Member) { wasProbed = m.LastStatusAt.After(changedAt) })
+			m.Update(func(m *etcdtest.Member) { wasProbed = m.LastStatusAt.After(changedAt) })
 			return wasProbed
 		})
 	}
@@ -127,7 +127,7 @@ func (f *detectorFixture) setVersionAndLagFirstMember(version string) {
 // confirms that.
 func TestDetector_UnconfirmedMemberListDoesNotResolveDivergence(t *testing.T) {
 	t.Parallel()
-	withoutThirdMember := func(m *membertest.Member) { m.MemberListOverride = newMemberList(0, 1, 2) }
+	withoutThirdMember := func(m *etcdtest.Member) { m.MemberListOverride = newMemberList(0, 1, 2) }
 	for name, injectFault := range map[string]func(f *detectorFixture){
 		"3.4 member that is replaying its log": func(f *detectorFixture) {
 			f.setVersionAndLagFirstMember("3.4.23")
@@ -135,13 +135,13 @@ func TestDetector_UnconfirmedMemberListDoesNotResolveDivergence(t *testing.T) {
 		},
 		"3.4 member that was partitioned before a learner joined": func(f *detectorFixture) {
 			f.setVersionAndLagFirstMember("3.4.23")
-			f.cluster.Members[2].Update(func(m *membertest.Member) { m.IsLearner = true })
-			f.cluster.Members[1].Update(func(m *membertest.Member) { m.MemberListOverride = newMemberList(1, 1, 2, 3) })
+			f.cluster.Members[2].Update(func(m *etcdtest.Member) { m.IsLearner = true })
+			f.cluster.Members[1].Update(func(m *etcdtest.Member) { m.MemberListOverride = newMemberList(1, 1, 2, 3) })
 			f.cluster.Members[0].Update(withoutThirdMember)
 		},
 		"learner": func(f *detectorFixture) {
 			f.setVersionAndLagFirstMember("3.4.23")
-			f.cluster.Members[0].Update(func(m *membertest.Member) {
+			f.cluster.Members[0].Update(func(m *etcdtest.Member) {
 				m.IsLearner = true
 				withoutThirdMember(m)
 			})
@@ -183,7 +183,7 @@ func TestDetector_AbandonsIncidentAfterClusterRestore(t *testing.T) {
 			}
 			for _, m := range f.cluster.Members {
 				m.Stop()
-				m.Update(func(m *membertest.Member) {
+				m.Update(func(m *etcdtest.Member) {
 					m.ID += 10
 					m.ClusterID = 200
 					m.RaftIndex = 3 // a restore starts a new log
@@ -212,8 +212,8 @@ func TestDetector_ForeignEndpointDoesNotCloseIncident(t *testing.T) {
 	t.Parallel()
 	for name, restartDetector := range map[string]bool{"detector running": false, "detector stopped": true} {
 		t.Run(name, func(t *testing.T) {
-			foreign := membertest.Start(t, 1, 10)
-			foreign.Members[0].Update(func(m *membertest.Member) {
+			foreign := etcdtest.Start(t, 1, 10)
+			foreign.Members[0].Update(func(m *etcdtest.Member) {
 				m.ID = 77
 				m.ClusterID = 200
 			})
@@ -252,7 +252,7 @@ type restartableFixture struct {
 // newFixtureWithOpenIncident returns a fixture with an open incident, because
 // the key "a" is missing on the third member.
 func newFixtureWithOpenIncident(t *testing.T, extraEndpoints ...endpoint.Endpoint) *restartableFixture {
-	fake := membertest.Start(t, 3, 10)
+	fake := etcdtest.Start(t, 3, 10)
 	f := new(restartableFixture)
 	f.startNewDetector = func() {
 		cfg := cluster.Config{

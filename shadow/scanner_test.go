@@ -11,9 +11,9 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/config"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/verify"
@@ -23,7 +23,7 @@ import (
 // detectorFixture, it includes the monitor and the scanner. The hooks can
 // change its configuration.
 func runAllComponents(
-	t *testing.T, c *membertest.Cluster, scanInterval time.Duration, hooks ...func(*Config),
+	t *testing.T, c *etcdtest.Cluster, scanInterval time.Duration, hooks ...func(*Config),
 ) (*Detector, *prometheus.Registry) {
 	registry := prometheus.NewRegistry()
 	tracker := cluster.NewTracker(cluster.Config{
@@ -83,57 +83,57 @@ func sumMetric(t *testing.T, registry *prometheus.Registry, name string, labelVa
 // immediately, and must not block it.
 func TestDetector_NoSpaceAlarmBlocksScanAndCorruptAlarmExpeditesIt(t *testing.T) {
 	t.Parallel()
-	c := membertest.Start(t, 3, 10)
+	c := etcdtest.Start(t, 3, 10)
 	d, registry := runAllComponents(t, c, 24*time.Hour)
 	completedScans := func(n float64) func() bool {
 		return func() bool { return sumMetric(t, registry, "parallax_scan_passes_total", "complete") >= n }
 	}
 	setAlarms := func(alarms ...string) {
 		for _, m := range c.Members {
-			m.Update(func(m *membertest.Member) { m.StatusErrors = alarms })
+			m.Update(func(m *etcdtest.Member) { m.StatusErrors = alarms })
 		}
 	}
 	isBlocked := func() bool { return d.ScanStatus().BlockedBy == compare.NoSpaceAlarm }
 
-	testkit.Eventually(t, "the first scan", completedScans(1))
-	testkit.Eventually(t, "a consistent scan", func() bool { return d.ScanStatus().Verdict == verify.Consistent })
+	testutil.Eventually(t, "the first scan", completedScans(1))
+	testutil.Eventually(t, "a consistent scan", func() bool { return d.ScanStatus().Verdict == verify.Consistent })
 
 	setAlarms("memberID:2 alarm:NOSPACE ")
-	testkit.Eventually(t, "the NOSPACE alarm", func() bool {
+	testutil.Eventually(t, "the NOSPACE alarm", func() bool {
 		return sumMetric(t, registry, "parallax_etcd_alarm_active", "NOSPACE") == 1
 	})
 	// Without the CORRUPT alarm, the next scan would not start for a minute.
 	setAlarms("memberID:2 alarm:NOSPACE ", "memberID:3 alarm:CORRUPT ")
-	testkit.Eventually(t, "the scanner to be blocked", isBlocked)
+	testutil.Eventually(t, "the scanner to be blocked", isBlocked)
 
 	// A lagging member may not report the alarm yet.
-	c.Members[0].Update(func(m *membertest.Member) { m.StatusErrors = nil })
+	c.Members[0].Update(func(m *etcdtest.Member) { m.StatusErrors = nil })
 	if d.blockingAlarm() == "" {
 		t.Error("the scanner may read although two members report NOSPACE")
 	}
 
 	setAlarms("memberID:3 alarm:CORRUPT ")
-	testkit.Eventually(t, "the second scan", completedScans(2))
+	testutil.Eventually(t, "the second scan", completedScans(2))
 	if isBlocked() || sumMetric(t, registry, "parallax_etcd_alarm_active", "CORRUPT") != 1 {
 		t.Error("want the scanner to be unblocked while the CORRUPT alarm is still reported")
 	}
 
 	// The last status of a stopped member must not block the scanner forever.
 	setAlarms("memberID:3 alarm:NOSPACE ")
-	testkit.Eventually(t, "the second NOSPACE alarm", isBlocked)
+	testutil.Eventually(t, "the second NOSPACE alarm", isBlocked)
 	c.Members[2].Stop()
 	setAlarms()
-	testkit.Eventually(t, "the scanner to be unblocked", func() bool { return d.blockingAlarm() == "" })
+	testutil.Eventually(t, "the scanner to be unblocked", func() bool { return d.blockingAlarm() == "" })
 }
 
 // With --scan-interval=0, the scanner runs only after members have differed.
 func TestDetector_OnDemandScanClearsMismatch(t *testing.T) {
 	t.Parallel()
-	c := membertest.Start(t, 3, 10)
+	c := etcdtest.Start(t, 3, 10)
 	d, registry := runAllComponents(t, c, 0)
 	numScans := func() float64 { return sumMetric(t, registry, "parallax_scan_passes_total") }
 
-	testkit.Eventually(t, "the monitor to settle", func() bool {
+	testutil.Eventually(t, "the monitor to settle", func() bool {
 		return len(d.monitor.Coverage()) > 0 && d.monitor.IsSettled()
 	})
 	if numScans() > 0 || sumMetric(t, registry, "parallax_scan_oldest_comparison_timestamp_seconds") > 0 {
@@ -141,5 +141,5 @@ func TestDetector_OnDemandScanClearsMismatch(t *testing.T) {
 	}
 
 	d.incident.RecordMismatch()
-	testkit.Eventually(t, "the scan to finish", func() bool { return !d.incident.NeedsScan() && numScans() > 0 })
+	testutil.Eventually(t, "the scan to finish", func() bool { return !d.incident.NeedsScan() && numScans() > 0 })
 }

@@ -12,7 +12,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 var numSeeds = flag.Uint64("seeds", 0, "number of seeds for each property test, instead of its default")
@@ -24,7 +24,7 @@ var numSeeds = flag.Uint64("seeds", 0, "number of seeds for each property test, 
 // This also holds for two Parallax instances with different views, such as when
 // only one of them is partitioned from a member or considers it divergent.
 func TestRouter_PropertyDrainsOnlyWithCause(t *testing.T) {
-	testkit.SkipIfShort(t)
+	testutil.SkipIfShort(t)
 	for seed := range cmp.Or(*numSeeds, 300) {
 		rng := rand.New(rand.NewPCG(seed, 0))
 		base := newScenario()
@@ -220,7 +220,7 @@ func (p *proxyInstance) checkEndpoint(server *fakeServer, prev, decision Decisio
 // Parallax instances are partitioned from different members, and an unrelated
 // etcd runs at the address that all members advertise.
 func TestRouter_PropertyClientsStayWithPinnedCluster(t *testing.T) {
-	testkit.SkipIfShort(t)
+	testutil.SkipIfShort(t)
 	for seed := range cmp.Or(*numSeeds, 100) {
 		rng := rand.New(rand.NewPCG(seed, 1))
 		sim := &membershipSimulation{scenario: newScenario(), isForeign: map[*fakeServer]bool{}, revision: 1000}

@@ -9,8 +9,8 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 )
@@ -22,7 +22,7 @@ func TestSIGHUPAcceptsARefusedCluster(t *testing.T) {
 	if err := os.WriteFile(configFile, []byte("log-level: info\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	c := membertest.Start(t, 1, 1000)
+	c := etcdtest.Start(t, 1, 1000)
 	p := startServeProcess(t, "--config="+configFile, endpointsFlag(c))
 	waitForReadyz := func(want int) (body string) {
 		waitFor(t, "/readyz to return "+http.StatusText(want), func() bool {
@@ -34,7 +34,7 @@ func TestSIGHUPAcceptsARefusedCluster(t *testing.T) {
 	}
 	waitForReadyz(http.StatusOK)
 
-	c.Members[0].Update(func(m *membertest.Member) { m.ClusterID, m.Revision = 200, 1 })
+	c.Members[0].Update(func(m *etcdtest.Member) { m.ClusterID, m.Revision = 200, 1 })
 	// The check already fails when the connection ends, before a probe identifies the cluster.
 	var match []string
 	waitFor(t, "/readyz to print the flag", func() bool {
@@ -52,7 +52,7 @@ func TestSIGHUPAcceptsARefusedCluster(t *testing.T) {
 	}
 	waitForReadyz(http.StatusOK)
 
-	c.Members[0].Update(func(m *membertest.Member) { m.ClusterID, m.Revision = 100, 1000 })
+	c.Members[0].Update(func(m *etcdtest.Member) { m.ClusterID, m.Revision = 100, 1000 })
 	waitFor(t, "a warning about the previous cluster", func() bool {
 		_, status := servetest.HTTPGet(t, "http://"+p.adminAddr+"/v1/status")
 		return reporttest.Decode(t, status).HasNotice(report.CodeEndpointExcluded) &&

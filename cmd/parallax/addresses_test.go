@@ -12,10 +12,10 @@ import (
 	"github.com/etcd-parallax/parallax/cmd/parallax/command"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
 // Every command must accept, and be able to connect to, the same spellings of
@@ -46,12 +46,12 @@ func TestCommands_AcceptSameAddressForms(t *testing.T) {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()
 			if tt.listenAddr == "[::1]:0" && ipv6Err != nil {
-				testkit.MissingPrerequisite(t, "IPv6 loopback: %v", ipv6Err)
+				testutil.MissingPrerequisite(t, "IPv6 loopback: %v", ipv6Err)
 			}
 			isSocket := tt.listenAddr == socketPath
 
-			member := membertest.Start(t, 1, 10).Members[0]
-			member.Update(func(m *membertest.Member) { m.RangeFunc = serveAnyKey })
+			member := etcdtest.Start(t, 1, 10).Members[0]
+			member.Update(func(m *etcdtest.Member) { m.RangeFunc = serveAnyKey })
 			member.Stop()
 			member.Listen(t, tt.listenAddr)
 

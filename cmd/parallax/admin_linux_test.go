@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 )
 
@@ -16,7 +16,7 @@ import (
 // not lock out other scrapers.
 func TestMetrics_SurviveClientsThatNeverRead(t *testing.T) {
 	t.Parallel()
-	p := startServeProcess(t, endpointsFlag(membertest.Start(t, 1, 10)), "--listen-metrics-urls=http://127.0.0.1:0")
+	p := startServeProcess(t, endpointsFlag(etcdtest.Start(t, 1, 10)), "--listen-metrics-urls=http://127.0.0.1:0")
 	addr := servetest.WaitForAddress(t, p.stderr, servetest.MetricsListenerLog)
 
 	requests := func(path string, n int) string {

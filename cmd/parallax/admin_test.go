@@ -7,7 +7,7 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 )
 
@@ -21,7 +21,7 @@ func TestSIGHUPChangesTheLogLevel(t *testing.T) {
 		}
 	}
 	setLevel("info")
-	p := startServeProcess(t, "--config="+configFile, endpointsFlag(membertest.Start(t, 1, 10)))
+	p := startServeProcess(t, "--config="+configFile, endpointsFlag(etcdtest.Start(t, 1, 10)))
 	pprofStatus := func() int {
 		status, _ := servetest.HTTPGet(t, "http://"+p.adminAddr+"/debug/pprof/")
 		return status
@@ -38,7 +38,7 @@ func TestSIGHUPChangesTheLogLevel(t *testing.T) {
 }
 
 func TestAdminAndMetricsListenersServeTheirOwnPaths(t *testing.T) {
-	p := startServeProcess(t, endpointsFlag(membertest.Start(t, 1, 10)), "--listen-metrics-urls=http://127.0.0.1:0")
+	p := startServeProcess(t, endpointsFlag(etcdtest.Start(t, 1, 10)), "--listen-metrics-urls=http://127.0.0.1:0")
 	metricsAddr := servetest.WaitForAddress(t, p.stderr, servetest.MetricsListenerLog)
 	for url, want := range map[string]int{
 		p.adminAddr + "/version": http.StatusOK,

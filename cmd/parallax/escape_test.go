@@ -12,11 +12,11 @@ import (
 
 	"github.com/etcd-parallax/parallax/cmd/parallax/command"
 	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
 const hostileKey = "/registry/configmaps/default/" + servetest.HostileText
@@ -24,16 +24,16 @@ const hostileKey = "/registry/configmaps/default/" + servetest.HostileText
 // startHostileCluster starts three members that include terminal and shell
 // escape sequences in their names, versions, alarms and peer URLs. The third
 // member has a different value for a key that includes them too.
-func startHostileCluster(t *testing.T) *membertest.Cluster {
-	c := membertest.Start(t, 3, 10)
+func startHostileCluster(t *testing.T) *etcdtest.Cluster {
+	c := etcdtest.Start(t, 3, 10)
 	for i := range c.Members {
 		value := "majority"
 		if i == 2 {
 			value = "minority"
 		}
-		c.Members[i].Update(func(m *membertest.Member) {
+		c.Members[i].Update(func(m *etcdtest.Member) {
 			m.Version, m.StatusErrors = "3.6.0"+servetest.HostileText, []string{servetest.HostileText}
-			m.RangeFunc = membertest.ServeKVs(clitest.KeyValue("/a", "same"),
+			m.RangeFunc = etcdtest.ServeKVs(clitest.KeyValue("/a", "same"),
 				clitest.KeyValue(hostileKey, value))
 			for j, url := range c.URLs() {
 				m.MemberListOverride = append(m.MemberListOverride, &pb.Member{
@@ -50,24 +50,24 @@ func startHostileCluster(t *testing.T) *membertest.Cluster {
 
 // hostileScenarios modify the cluster so that the commands take different code
 // paths that print text received from etcd.
-var hostileScenarios = map[string]func(*membertest.Cluster){
-	"minority differs": func(*membertest.Cluster) {},
-	"no majority":      func(c *membertest.Cluster) { c.Members[1].Stop() },
-	"status error": func(c *membertest.Cluster) {
-		c.Members[1].Update(func(m *membertest.Member) {
+var hostileScenarios = map[string]func(*etcdtest.Cluster){
+	"minority differs": func(*etcdtest.Cluster) {},
+	"no majority":      func(c *etcdtest.Cluster) { c.Members[1].Stop() },
+	"status error": func(c *etcdtest.Cluster) {
+		c.Members[1].Update(func(m *etcdtest.Member) {
 			m.StatusErr = status.Error(codes.Internal, servetest.HostileText)
 		})
 	},
-	"lease error": func(c *membertest.Cluster) {
-		c.Members[1].Update(func(m *membertest.Member) {
+	"lease error": func(c *etcdtest.Cluster) {
+		c.Members[1].Update(func(m *etcdtest.Member) {
 			m.MethodErrors = map[string]error{
 				pb.Lease_LeaseLeases_FullMethodName: status.Error(codes.PermissionDenied, servetest.HostileText),
 			}
 		})
 	},
-	"invalid client URL": func(c *membertest.Cluster) {
+	"invalid client URL": func(c *etcdtest.Cluster) {
 		for _, m := range c.Members {
-			m.Update(func(m *membertest.Member) {
+			m.Update(func(m *etcdtest.Member) {
 				m.MemberListOverride[1].ClientURLs = []string{"http://" + servetest.HostileText}
 			})
 		}
@@ -90,7 +90,7 @@ func TestCommandsEscapeTextFromEtcd(t *testing.T) {
 				{"check", "--verbose", "--read-keys", "--force"},
 				{"check", "--verbose", "--save", filepath.Join(dir, "evidence")},
 			} {
-				var output testkit.LogBuffer
+				var output testutil.LogBuffer
 				args = append(args, "--endpoints="+c.URLs()[0], "--wait=1s")
 				command.Run(t.Context(), args, nil, &output, &output)
 				servetest.CheckEscaped(t, strings.Join(args, " "), output.String())
@@ -106,7 +106,7 @@ func TestCommandsEscapeTextFromEtcd(t *testing.T) {
 func TestRepairEscapesTextFromEtcd(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct {
-		cluster      *membertest.Cluster
+		cluster      *etcdtest.Cluster
 		member, want string
 	}{
 		{startRepairableHostileCluster(t), "3", "This command will:"},
@@ -114,7 +114,7 @@ func TestRepairEscapesTextFromEtcd(t *testing.T) {
 		{startHostileCluster(t), "1", "was not found to differ"},
 		{startHostileCluster(t), "unknown", "the members are "},
 	} {
-		var output testkit.LogBuffer
+		var output testutil.LogBuffer
 		command.Run(t.Context(), dryRunArgs(t, tc.cluster, tc.member), nil, &output, &output)
 		servetest.CheckEscaped(t, "repair remove", output.String())
 		if !strings.Contains(output.String(), tc.want) || !strings.Contains(output.String(), "INJECTED") {
@@ -125,10 +125,10 @@ func TestRepairEscapesTextFromEtcd(t *testing.T) {
 
 // startRepairableHostileCluster is like startHostileCluster, but the peer URLs
 // and the name of the third member are plain, as etcd's flags need them to be.
-func startRepairableHostileCluster(t *testing.T) *membertest.Cluster {
+func startRepairableHostileCluster(t *testing.T) *etcdtest.Cluster {
 	c := startHostileCluster(t)
 	for _, m := range c.Members {
-		m.Update(func(m *membertest.Member) {
+		m.Update(func(m *etcdtest.Member) {
 			m.MemberListOverride[2].Name = "m3"
 			for _, listed := range m.MemberListOverride {
 				listed.PeerURLs[0] = strings.TrimSuffix(listed.PeerURLs[0], "/"+servetest.HostileText)
@@ -139,7 +139,7 @@ func startRepairableHostileCluster(t *testing.T) *membertest.Cluster {
 }
 
 // dryRunArgs returns the arguments that preview the removal of a member of c.
-func dryRunArgs(t *testing.T, c *membertest.Cluster, member string) []string {
+func dryRunArgs(t *testing.T, c *etcdtest.Cluster, member string) []string {
 	return []string{
 		"repair", "remove", "--manual", "--dry-run", "--member=" + member, "--repair-dir=" + t.TempDir(),
 		"--wait=1m", "--endpoints=" + c.URLs()[0],
@@ -148,11 +148,11 @@ func dryRunArgs(t *testing.T, c *membertest.Cluster, member string) []string {
 
 func TestConnectionErrorEscapesTextFromEtcd(t *testing.T) {
 	t.Parallel()
-	c := membertest.Start(t, 1, 10)
-	c.Members[0].Update(func(m *membertest.Member) {
+	c := etcdtest.Start(t, 1, 10)
+	c.Members[0].Update(func(m *etcdtest.Member) {
 		m.StatusErr = status.Error(codes.Internal, servetest.HostileText)
 	})
-	var output testkit.LogBuffer
+	var output testutil.LogBuffer
 	code := command.Run(t.Context(), []string{"check", "--endpoints=" + c.URLs()[0]}, nil, &output, &output)
 	if code != cli.ExitInconclusive || !strings.Contains(output.String(), "INJECTED") {
 		t.Errorf("exit code %d, want %d with the member's error:\n%s", code, cli.ExitInconclusive, &output)
@@ -168,7 +168,7 @@ func TestServeEscapesTextFromEtcd(t *testing.T) {
 			c := startHostileCluster(t)
 			setUp(c)
 			// With a member missing, /readyz names it in every scenario.
-			c.Members[0].Update(func(m *membertest.Member) {
+			c.Members[0].Update(func(m *etcdtest.Member) {
 				learner := &pb.Member{ID: 4, Name: servetest.HostileText, IsLearner: true}
 				m.MemberListOverride = append(m.MemberListOverride, learner)
 			})

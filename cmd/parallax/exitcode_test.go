@@ -9,7 +9,7 @@ import (
 	"os/exec"
 	"strconv"
 
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 // exitCodeMain implements the script command "exitcode N COMMAND [ARG...]". It
@@ -27,7 +27,7 @@ func exitCodeMain() {
 	cmd.Stdout = os.Stdout
 	cmd.Stderr = io.MultiWriter(os.Stderr, &stderr)
 	runErr := cmd.Run()
-	if err := testkit.CheckNoCrash(stderr.Bytes()); err != nil {
+	if err := testutil.CheckNoCrash(stderr.Bytes()); err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		os.Exit(1)
 	}

@@ -25,22 +25,22 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/etcd-parallax/parallax/cmd/parallax/command"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
 // testTimeout is generous because the host may be heavily loaded.
 const testTimeout = time.Minute
 
-var waitFor = testkit.Eventually
+var waitFor = testutil.Eventually
 
 // closeQuietly closes c and ignores the error, since c may already be closed.
 func closeQuietly(c io.Closer) { _ = c.Close() }
 
 // startServer runs the serve command in the test process until the test ends.
 // Its client and admin listeners use free loopback ports.
-func startServer(t *testing.T, args ...string) (divergenceLog *testkit.LogBuffer, clientAddr, adminAddr string) {
+func startServer(t *testing.T, args ...string) (divergenceLog *testutil.LogBuffer, clientAddr, adminAddr string) {
 	t.Helper()
 	return startServerWithAdminURL(t, "http://127.0.0.1:0", args...)
 }
@@ -49,13 +49,13 @@ func startServer(t *testing.T, args ...string) (divergenceLog *testkit.LogBuffer
 // listener.
 func startServerWithAdminURL(
 	t *testing.T, adminURL string, args ...string,
-) (divergenceLog *testkit.LogBuffer, clientAddr, adminAddr string) {
+) (divergenceLog *testutil.LogBuffer, clientAddr, adminAddr string) {
 	t.Helper()
 	args = slices.Concat([]string{"serve"}, args,
 		[]string{"--listen-admin-urls=" + adminURL, "--listen-client-urls=http://127.0.0.1:0"})
 
-	var log testkit.LogBuffer
-	divergenceLog = new(testkit.LogBuffer)
+	var log testutil.LogBuffer
+	divergenceLog = new(testutil.LogBuffer)
 	ctx, cancel := context.WithCancel(context.Background())
 	exitCode := make(chan int, 1)
 	go func() { exitCode <- command.Run(ctx, args, nil, divergenceLog, &log) }()
@@ -93,7 +93,7 @@ func linkParallaxBinary(t *testing.T) string {
 // A serveProcess is "parallax serve" running as a child process.
 type serveProcess struct {
 	*exec.Cmd
-	stdout, stderr        *testkit.LogBuffer
+	stdout, stderr        *testutil.LogBuffer
 	clientAddr, adminAddr string
 }
 
@@ -114,7 +114,7 @@ func startServeProcessAfter(t *testing.T, setup string, args ...string) servePro
 		"serve", "--listen-client-urls=http://127.0.0.1:0", "--listen-admin-urls=http://127.0.0.1:0",
 	}
 	cmd := exec.Command("sh", append(shellArgs, args...)...)
-	p := serveProcess{Cmd: cmd, stdout: new(testkit.LogBuffer), stderr: new(testkit.LogBuffer)}
+	p := serveProcess{Cmd: cmd, stdout: new(testutil.LogBuffer), stderr: new(testutil.LogBuffer)}
 	cmd.Stdout, cmd.Stderr = p.stdout, p.stderr
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
@@ -122,7 +122,7 @@ func startServeProcessAfter(t *testing.T, setup string, args ...string) servePro
 
 	// Cleanups run in reverse order, so this one sees the complete log.
 	t.Cleanup(func() {
-		if err := testkit.CheckNoCrash([]byte(p.stderr.String())); err != nil {
+		if err := testutil.CheckNoCrash([]byte(p.stderr.String())); err != nil {
 			t.Error(err)
 		}
 		servetest.CheckEvents(t, p.stdout.String())
@@ -215,16 +215,16 @@ func serveAnyKey(_ context.Context, req *pb.RangeRequest) (*pb.RangeResponse, er
 }
 
 // startConsistentCluster starts three fake members that use serveAnyKey.
-func startConsistentCluster(t *testing.T) *membertest.Cluster {
-	c := membertest.Start(t, 3, 10)
+func startConsistentCluster(t *testing.T) *etcdtest.Cluster {
+	c := etcdtest.Start(t, 3, 10)
 	for _, m := range c.Members {
-		m.Update(func(m *membertest.Member) { m.RangeFunc = serveAnyKey })
+		m.Update(func(m *etcdtest.Member) { m.RangeFunc = serveAnyKey })
 	}
 	return c
 }
 
 // endpointsFlag returns an --endpoints flag with all members of c.
-func endpointsFlag(c *membertest.Cluster) string { return "--endpoints=" + strings.Join(c.URLs(), ",") }
+func endpointsFlag(c *etcdtest.Cluster) string { return "--endpoints=" + strings.Join(c.URLs(), ",") }
 
 // newReadRequest returns a serializable read of key at revision 10, which is
 // the revision of the fake members in these tests.

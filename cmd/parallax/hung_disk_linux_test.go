@@ -14,10 +14,10 @@ import (
 
 	"github.com/etcd-parallax/parallax/cmd/parallax/command"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
 // mountHungFS mounts a FUSE file system that never serves requests, so that
@@ -32,7 +32,7 @@ func mountHungFS(t *testing.T) (dir string, abort func()) {
 		err = syscall.Mount("hung", dir, "fuse", 0, options)
 	}
 	if err != nil {
-		testkit.MissingPrerequisite(t, "mounting a FUSE file system: %v", err)
+		testutil.MissingPrerequisite(t, "mounting a FUSE file system: %v", err)
 	}
 
 	abort = func() { _ = device.Close() }

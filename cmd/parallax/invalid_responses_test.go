@@ -14,7 +14,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/etcd-parallax/parallax/cluster"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 )
 
 // A responseMutator modifies a response of a fake member in place, and reports
@@ -106,7 +106,7 @@ func TestServe_IgnoresInvalidResponses(t *testing.T) {
 	startBackgroundReads(t, p.clientAddr)
 
 	restoreFaultyMember := func() {
-		faulty.Update(func(m *membertest.Member) { m.MutateResponse = nil })
+		faulty.Update(func(m *etcdtest.Member) { m.MutateResponse = nil })
 		waitFor(t, "all members to be compared", func() bool {
 			metrics := p.scrapeMetrics(t)
 			return strings.Contains(metrics, `parallax_unmonitored_members{etcd_cluster="64"} 0`) &&
@@ -127,7 +127,7 @@ func TestServe_IgnoresInvalidResponses(t *testing.T) {
 
 	for fault, mutate := range invalidResponseMutators {
 		restoreFaultyMember()
-		faulty.Update(func(m *membertest.Member) {
+		faulty.Update(func(m *etcdtest.Member) {
 			m.MutateResponse = func(response any) {
 				// A slow probe causes a gRPC health check, whose response has no header.
 				if _, ok := response.(interface{ GetHeader() *pb.ResponseHeader }); ok && mutate(response) {
@@ -154,7 +154,7 @@ func TestServe_IgnoresInvalidResponses(t *testing.T) {
 			kv.ModRevision, kv.CreateRevision, kv.Version = 1<<60, 1<<61, -1
 		}
 	})
-	faulty.Update(func(m *membertest.Member) { m.MutateResponse = func(response any) { corruptRevisions(response) } })
+	faulty.Update(func(m *etcdtest.Member) { m.MutateResponse = func(response any) { corruptRevisions(response) } })
 	waitFor(t, "a corrupt key to be reported", func() bool { return strings.Contains(p.stdout.String(), `"/k/`) })
 }
 

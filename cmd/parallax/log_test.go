@@ -13,21 +13,21 @@ import (
 
 	"github.com/etcd-parallax/parallax/cmd/parallax/command"
 	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/incidentlogtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
 // runLog runs "parallax log", and returns its combined output and exit code.
 func runLog(t *testing.T, args ...string) (string, int) {
-	var output testkit.LogBuffer
+	var output testutil.LogBuffer
 	code := command.Run(t.Context(), append([]string{"log"}, args...), nil, &output, &output)
 	return output.String(), code
 }
 
 // followLog runs "parallax log --follow -o json" until the test ends.
-func followLog(t *testing.T, adminURL string) (stdout, stderr *testkit.LogBuffer) {
-	stdout, stderr = new(testkit.LogBuffer), new(testkit.LogBuffer)
+func followLog(t *testing.T, adminURL string) (stdout, stderr *testutil.LogBuffer) {
+	stdout, stderr = new(testutil.LogBuffer), new(testutil.LogBuffer)
 	args, exitCode := []string{"log", "--follow", "-o", "json", "--admin=" + adminURL}, make(chan int)
 	go func() { exitCode <- command.Run(t.Context(), args, nil, stdout, stderr) }()
 	t.Cleanup(func() {

@@ -14,7 +14,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 )
 
@@ -136,7 +136,7 @@ func TestServe_BreaksForwardingLoops(t *testing.T) {
 // Another Parallax instance whose member is up is a valid endpoint. It must
 // become usable again after an outage of all members has caused a loop.
 func TestServe_RoutesThroughAnotherInstance(t *testing.T) {
-	c := membertest.Start(t, 1, 10)
+	c := etcdtest.Start(t, 1, 10)
 	portA, portB := freePort(t), freePort(t)
 	first := startServeProcessOnPort(t, portA, "--endpoints=http://127.0.0.1:"+freePort(t)+",http://127.0.0.1:"+portB)
 	second := startServeProcessOnPort(t, portB, "--endpoints="+c.URLs()[0]+",http://127.0.0.1:"+portA)
@@ -166,7 +166,7 @@ func TestServe_SkipsMemberThatAdvertisesProxyAddress(t *testing.T) {
 	c := startConsistentCluster(t)
 	setMemberList := func(extra ...*pb.Member) {
 		for _, m := range c.Members {
-			m.Update(func(m *membertest.Member) {
+			m.Update(func(m *etcdtest.Member) {
 				m.MemberListOverride = append([]*pb.Member{
 					{ID: 1, ClientURLs: []string{c.Members[0].URL}},
 					{ID: 2, ClientURLs: []string{c.Members[1].URL}},

@@ -11,10 +11,10 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/encoding/gzip"
 
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/metricsdoc"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
 // The server must export exactly the documented metrics, with documented label
@@ -27,9 +27,9 @@ func TestServe_ExportsDocumentedMetrics(t *testing.T) {
 	// an alarm, a connection that is not HTTP/2, or a compressed request.
 	c := servetest.StartDivergentCluster(t, "/a")
 	for _, m := range c.Members {
-		m.Update(func(m *membertest.Member) { m.StatusErrors = []string{"memberID:3 alarm:CORRUPT "} })
+		m.Update(func(m *etcdtest.Member) { m.StatusErrors = []string{"memberID:3 alarm:CORRUPT "} })
 	}
-	cert := testkit.NewCA(t.TempDir()).Issue("parallax")
+	cert := testutil.NewCA(t.TempDir()).Issue("parallax")
 	p := startServeProcess(t, endpointsFlag(c), "--allow-unauthenticated-clients",
 		"--cert="+cert.CertFile, "--key="+cert.KeyFile)
 	p.waitUntilReady(t)

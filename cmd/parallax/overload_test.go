@@ -13,13 +13,13 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 )
 
 // While the members are slow to serve the shadow's reads and it falls behind,
 // client latency must stay comparable to that of an instance without a shadow,
-// and the dropped checks must be counted. The bound is loose; e2e/bench makes
+// and the dropped checks must be counted. The bound is loose; tests/cmd/bench makes
 // precise measurements on an otherwise idle host.
 func TestServe_SaturatedShadowDoesNotSlowClients(t *testing.T) {
 	const (
@@ -31,9 +31,9 @@ func TestServe_SaturatedShadowDoesNotSlowClients(t *testing.T) {
 		// its queue would not fill up.
 		shadowReadDelay = 300 * time.Millisecond
 	)
-	c := membertest.Start(t, 3, 10)
+	c := etcdtest.Start(t, 3, 10)
 	for _, m := range c.Members {
-		m.Update(func(m *membertest.Member) {
+		m.Update(func(m *etcdtest.Member) {
 			m.RangeFunc = func(ctx context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error) {
 				md, _ := metadata.FromIncomingContext(ctx)
 				if isShadowRead := strings.Contains(fmt.Sprint(md.Get("user-agent")), "parallax"); isShadowRead {

@@ -13,9 +13,9 @@ import (
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
 // The configuration file may set redact-keys, so a command that cannot read
@@ -51,7 +51,7 @@ func TestUnusableConfigFileIsUsageError(t *testing.T) {
 
 func TestRepairRedactsKeys(t *testing.T) {
 	t.Parallel()
-	var output testkit.LogBuffer
+	var output testutil.LogBuffer
 	environ := []string{"PARALLAX_REDACT_KEYS=/registry/"}
 	code := command.Run(t.Context(), dryRunArgs(t, startRepairableHostileCluster(t), "3"), environ, &output, &output)
 	got := output.String()

@@ -12,7 +12,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/grpc"
 
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 )
 
@@ -88,9 +88,9 @@ func TestServe_BoundsMemoryForLargeResponses(t *testing.T) {
 			Key: []byte{'/', byte('A' + i)}, Value: make([]byte, 1<<20), CreateRevision: 3, ModRevision: 3, Version: 1,
 		})
 	}
-	c := membertest.Start(t, 3, 10)
+	c := etcdtest.Start(t, 3, 10)
 	for _, m := range c.Members {
-		m.Update(func(m *membertest.Member) {
+		m.Update(func(m *etcdtest.Member) {
 			m.RangeFunc = func(context.Context, *pb.RangeRequest) (*pb.RangeResponse, error) {
 				return &pb.RangeResponse{Kvs: kvs}, nil
 			}

@@ -10,17 +10,17 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/cmd/parallax/command"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
 // The first SIGTERM starts a graceful shutdown, which waits for a pending call.
 // A second SIGTERM must terminate the process immediately.
 func TestServe_SecondSIGTERMTerminatesImmediately(t *testing.T) {
-	c := membertest.Start(t, 1, 10)
+	c := etcdtest.Start(t, 1, 10)
 	callStarted := make(chan struct{})
-	c.Members[0].Update(func(m *membertest.Member) {
+	c.Members[0].Update(func(m *etcdtest.Member) {
 		m.RangeFunc = func(ctx context.Context, _ *pb.RangeRequest) (*pb.RangeResponse, error) {
 			close(callStarted)
 			<-ctx.Done()
@@ -48,7 +48,7 @@ func TestServe_SecondSIGTERMTerminatesImmediately(t *testing.T) {
 // SIGTERM, which cancels the context, must stop serve even while it is blocked
 // reading its configuration, here from a pipe that is never written to.
 func TestServe_StopsWhileReadingConfig(t *testing.T) {
-	pipe := testkit.IdlePipe(t)
+	pipe := testutil.IdlePipe(t)
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 

@@ -13,25 +13,25 @@ import (
 
 	"github.com/etcd-parallax/parallax/cmd/parallax/command"
 	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
 // A probe takes the admin address from the environment. It must
 // not load the rest of the configuration, so that a configuration error cannot
 // fail the probe of a healthy process.
 func TestStatus_ProbesReadinessAndLiveness(t *testing.T) {
-	c := membertest.Start(t, 1, 10)
+	c := etcdtest.Start(t, 1, 10)
 	_, _, adminAddr := startServer(t, endpointsFlag(c))
 	environ := []string{
 		"PARALLAX_LISTEN_ADMIN_URLS=http://" + adminAddr,
 		"PARALLAX_CONFIG=/no/such/file",
 		"PARALLAX_MAX_CONNECTIONS=nonsense",
 	}
-	var output testkit.LogBuffer
+	var output testutil.LogBuffer
 	probe := func(args ...string) int {
 		return command.Run(t.Context(), append([]string{"status"}, args...), environ, &output, &output)
 	}
@@ -64,7 +64,7 @@ func TestStatus_ProbesReadinessAndLiveness(t *testing.T) {
 func runStatus(t *testing.T, adminAddr string, args ...string) (string, int) {
 	t.Helper()
 	var stdout bytes.Buffer
-	var stderr testkit.LogBuffer
+	var stderr testutil.LogBuffer
 	args = append([]string{"status", "--admin=http://" + adminAddr}, args...)
 	code := command.Run(t.Context(), args, nil, &stdout, &stderr)
 	return stdout.String(), code
@@ -84,7 +84,7 @@ func TestStatus_PrintsReportAndExitsWithItsStatus(t *testing.T) {
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()
-			c := membertest.Start(t, 3, 10)
+			c := etcdtest.Start(t, 3, 10)
 			for i, value := range []string{"v", "v", tt.valueOnThird} {
 				servetest.SetKeys(c.Members[i], value, "/k")
 			}
@@ -106,7 +106,7 @@ func TestStatus_PrintsReportAndExitsWithItsStatus(t *testing.T) {
 // An instance whose admin port is in use keeps running, and another one responds there.
 func TestStatus_SaysWhichInstanceResponded(t *testing.T) {
 	t.Parallel()
-	endpoints := endpointsFlag(membertest.Start(t, 1, 10))
+	endpoints := endpointsFlag(etcdtest.Start(t, 1, 10))
 	first := startServeProcess(t, endpoints)
 	second := startServeProcess(t, endpoints, "--listen-admin-urls=http://"+first.adminAddr)
 	second.waitForLog(t, "HTTP listener failed")

@@ -13,8 +13,8 @@ import (
 
 	"github.com/etcd-parallax/parallax/cmd/parallax/command"
 	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
 // If the reader of stdout exits, the divergence log cannot be written, but
@@ -92,7 +92,7 @@ func TestCommands_IgnoreClosedStdout(t *testing.T) {
 		cmd.Stdout, cmd.Stderr = writer, &stderr
 		_ = cmd.Run() // the exit code is checked below
 		closeQuietly(writer)
-		if err := testkit.CheckNoCrash([]byte(stderr.String())); err != nil {
+		if err := testutil.CheckNoCrash([]byte(stderr.String())); err != nil {
 			t.Errorf("%s: %v", command, err)
 		}
 

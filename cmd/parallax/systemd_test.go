@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 )
 
 // In a unit with Type=notify, serve must notify systemd when it is ready, when
@@ -40,7 +40,7 @@ func TestServe_NotifiesSystemd(t *testing.T) {
 		_ = os.RemoveAll(dir)
 	})
 
-	p := startServeProcessAfter(t, "export NOTIFY_SOCKET="+socketPath, endpointsFlag(membertest.Start(t, 1, 10)))
+	p := startServeProcessAfter(t, "export NOTIFY_SOCKET="+socketPath, endpointsFlag(etcdtest.Start(t, 1, 10)))
 	expectNotification("READY=1")
 	if err := p.Process.Signal(syscall.SIGHUP); err != nil {
 		t.Fatal(err)

@@ -14,19 +14,19 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/etcd-parallax/parallax/cmd/parallax/command"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
 func TestServe_FailsIfCRLFileIsMissing(t *testing.T) {
-	pair := testkit.NewCA(t.TempDir()).Issue("server")
+	pair := testutil.NewCA(t.TempDir()).Issue("server")
 	args := []string{
 		"serve", "--listen-client-urls=https://127.0.0.1:0", "--cert-file=" + pair.CertFile,
 		"--key-file=" + pair.KeyFile, "--trusted-ca-file=" + pair.CertFile, "--client-crl-file=/none",
 	}
 
-	var output testkit.LogBuffer
+	var output testutil.LogBuffer
 	code := command.Run(t.Context(), args, nil, &output, &output)
 	if code != command.ExitFailure || !strings.Contains(output.String(), "revocation list file /none does not exist") {
 		t.Errorf("exit code = %d, want %d and an error about the file: %s", code, command.ExitFailure, output.String())
@@ -37,9 +37,9 @@ func TestServe_FailsIfCRLFileIsMissing(t *testing.T) {
 // clients and become ready anyway. The shadow must connect once they appear.
 func TestServe_StartsWithoutShadowCertificate(t *testing.T) {
 	t.Parallel()
-	ca := testkit.NewCA(t.TempDir())
-	c := membertest.StartTLS(t, 1, 10, ca)
-	c.Members[0].Update(func(m *membertest.Member) { m.RangeFunc = serveAnyKey })
+	ca := testutil.NewCA(t.TempDir())
+	c := etcdtest.StartTLS(t, 1, 10, ca)
+	c.Members[0].Update(func(m *etcdtest.Member) { m.RangeFunc = serveAnyKey })
 	proxyCert := ca.Issue("clients")
 	p := startServeProcess(t, endpointsFlag(c), "--insecure-skip-tls-verify", "--allow-unauthenticated-clients",
 		"--cert="+proxyCert.CertFile, "--key="+proxyCert.KeyFile,
@@ -61,8 +61,8 @@ func TestServe_StartsWithoutShadowCertificate(t *testing.T) {
 func TestServe_WarnsOfFailedClientHandshakes(t *testing.T) {
 	t.Parallel()
 	const message, numAttempts = "client TLS handshake failed", 100
-	ca := testkit.NewCA(t.TempDir())
-	server := ca.Issue("server", testkit.WithHosts("127.0.0.1"))
+	ca := testutil.NewCA(t.TempDir())
+	server := ca.Issue("server", testutil.WithHosts("127.0.0.1"))
 	anonymous := ca.ClientTLS()
 	anonymous.ServerName = "127.0.0.1"
 
@@ -75,7 +75,7 @@ func TestServe_WarnsOfFailedClientHandshakes(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			p := startServeProcess(t, endpointsFlag(membertest.Start(t, 1, 10)),
+			p := startServeProcess(t, endpointsFlag(etcdtest.Start(t, 1, 10)),
 				"--listen-client-urls=https://127.0.0.1:0", "--cert-file="+server.CertFile,
 				"--key-file="+server.KeyFile, "--trusted-ca-file="+ca.CertFile)
 			p.waitForLog(t, "tls=true") // p.clientAddr is the plaintext listener

@@ -8,7 +8,7 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 func TestReadLine_RejectsOwnFileThatGroupCanRead(t *testing.T) {
@@ -92,7 +92,7 @@ func TestRead_RejectsUnsafeOrInvalidFiles(t *testing.T) {
 	t.Run("writable by another group", func(t *testing.T) {
 		foreign := createFile("other-group", 0o660)
 		if err := os.Chown(foreign, -1, 54321); err != nil {
-			testkit.MissingPrerequisite(t, "changing the group of a file requires root: %v", err)
+			testutil.MissingPrerequisite(t, "changing the group of a file requires root: %v", err)
 		}
 		if _, err := Read("token file", foreign, 7); err == nil ||
 			!strings.Contains(err.Error(), "is accessible to other users") {

@@ -11,7 +11,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 // The error for each kind of invalid file must name the file and the remedy,
@@ -170,7 +170,7 @@ func dropRoot(t *testing.T) {
 	t.Helper()
 	const unprivilegedUID = 65534
 	if err := syscall.Seteuid(unprivilegedUID); err != nil {
-		testkit.MissingPrerequisite(t, "switching to an unprivileged user: %v", err)
+		testutil.MissingPrerequisite(t, "switching to an unprivileged user: %v", err)
 	}
 	t.Cleanup(func() {
 		if err := syscall.Seteuid(0); err != nil {

@@ -14,7 +14,7 @@ import (
 
 	"go.uber.org/goleak"
 
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -22,7 +22,7 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 // A testCA is a certificate authority that returns certificates as PEM data
 // instead of file paths.
 type testCA struct {
-	*testkit.CA
+	*testutil.CA
 	pem []byte // the CA certificate
 }
 
@@ -32,9 +32,9 @@ type pemKeyPair struct{ cert, key []byte }
 // issuePEM issues a certificate. The first name is its common name, and the
 // others are its DNS names and IP addresses. If edit is not nil, it modifies
 // the certificate before it is signed.
-func (ca *testCA) issuePEM(t testing.TB, edit testkit.CertOption, names ...string) pemKeyPair {
+func (ca *testCA) issuePEM(t testing.TB, edit testutil.CertOption, names ...string) pemKeyPair {
 	t.Helper()
-	options := []testkit.CertOption{testkit.WithHosts(names[1:]...)}
+	options := []testutil.CertOption{testutil.WithHosts(names[1:]...)}
 	if edit != nil {
 		options = append(options, edit)
 	}
@@ -42,9 +42,9 @@ func (ca *testCA) issuePEM(t testing.TB, edit testkit.CertOption, names ...strin
 	return pemKeyPair{mustReadFile(t, p.CertFile), mustReadFile(t, p.KeyFile)}
 }
 
-func newTestCA(t testing.TB, name string, options ...testkit.CertOption) *testCA {
+func newTestCA(t testing.TB, name string, options ...testutil.CertOption) *testCA {
 	t.Helper()
-	ca := testkit.NewCA(t.TempDir(), append(options, testkit.WithCommonName(name))...)
+	ca := testutil.NewCA(t.TempDir(), append(options, testutil.WithCommonName(name))...)
 	return &testCA{ca, mustReadFile(t, ca.CertFile)}
 }
 
@@ -196,7 +196,7 @@ func checkError(t testing.TB, err error, want string) {
 
 // A logRecorder captures log output, so that a test can check it incrementally.
 type logRecorder struct {
-	testkit.LogBuffer
+	testutil.LogBuffer
 	offset int // how much of the log readNewLines has already returned
 }
 

@@ -13,7 +13,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/testutil"
 
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 // mustReload calls r.Reload, and fails the test unless it succeeds and reports
@@ -258,7 +258,7 @@ func TestWatcher_TriggerReloadPollsImmediately(t *testing.T) {
 func TestWatcher_ReportsExpiry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const day = 24 * time.Hour
-		ca, earlierCA := newTestCA(t, "ca"), newTestCA(t, "short", testkit.WithExpiry(time.Now().Add(3650*day)))
+		ca, earlierCA := newTestCA(t, "ca"), newTestCA(t, "short", testutil.WithExpiry(time.Now().Add(3650*day)))
 		validFor := func(lifetime time.Duration) func(*x509.Certificate) {
 			return func(c *x509.Certificate) { c.NotBefore, c.NotAfter = time.Now(), time.Now().Add(lifetime) }
 		}

@@ -13,7 +13,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 func parseLeaf(t *testing.T, p pemKeyPair) *x509.Certificate {
@@ -57,7 +57,7 @@ func TestCRL_RejectsRevokedClients(t *testing.T) {
 	sameSerial := otherCA.issuePEM(t, useSerialOfAlice, "same serial")
 
 	// Carol's certificate is issued by an intermediate CA.
-	intermediate := ca.issuePEM(t, testkit.AsCA, "intermediate")
+	intermediate := ca.issuePEM(t, testutil.AsCA, "intermediate")
 	intermediateKeyPair, err := tls.X509KeyPair(intermediate.cert, intermediate.key)
 	if err != nil {
 		t.Fatal(err)

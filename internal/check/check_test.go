@@ -14,10 +14,10 @@ import (
 
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
 func TestCheck_ListsDivergentKeysInEveryFormat(t *testing.T) {
@@ -51,7 +51,7 @@ func TestCheck_ReportsAlarmsFirst(t *testing.T) {
 	t.Parallel()
 	c := clitest.StartCluster(t)
 	for _, m := range c.Members {
-		m.Update(func(m *membertest.Member) {
+		m.Update(func(m *etcdtest.Member) {
 			m.StatusErrors = []string{"memberID:2 alarm:NOSPACE ", "alarm:CORRUPT "}
 		})
 	}
@@ -113,7 +113,7 @@ func TestCheck_RejectsInvalidArguments(t *testing.T) {
 
 func TestCheck_ReadsEndpointsFromEnvironment(t *testing.T) {
 	t.Parallel()
-	c := membertest.Start(t, 3, 1)
+	c := etcdtest.Start(t, 3, 1)
 	var out bytes.Buffer
 	cmd := Command(etcdclient.System{Environ: []string{"ETCDCTL_ENDPOINTS=" + c.URLs()[1]}}, &out, io.Discard)
 	cmd.SetArgs([]string{})
@@ -144,7 +144,7 @@ func TestCheck_EmptySelectionIsInconclusive(t *testing.T) {
 // that no member has a key, and it compares revisions, leases and member lists.
 func TestCheck_EmptyClusterPassesWithNote(t *testing.T) {
 	t.Parallel()
-	run := runCheck(t, "--endpoints="+membertest.Start(t, 3, 1).URLs()[0], "--output=json")
+	run := runCheck(t, "--endpoints="+etcdtest.Start(t, 3, 1).URLs()[0], "--output=json")
 	run.expectFacts(t, 0, "empty_cluster")
 	run.expect(t, 0, "leases, member lists, users and roles also match")
 }
@@ -154,10 +154,10 @@ func TestCheck_EmptyClusterPassesWithNote(t *testing.T) {
 // --endpoints is plaintext.
 func TestCheck_UsesTLSFlagsForMembersDiscoveredOverPlaintext(t *testing.T) {
 	t.Parallel()
-	ca := testkit.NewCA(t.TempDir())
-	c, clientCert := membertest.StartTLS(t, 3, 5, ca), ca.Issue("client")
+	ca := testutil.NewCA(t.TempDir())
+	c, clientCert := etcdtest.StartTLS(t, 3, 5, ca), ca.Issue("client")
 	for _, m := range c.Members {
-		m.Update(func(m *membertest.Member) { m.RangeFunc = clitest.ServeThousandKeys() })
+		m.Update(func(m *etcdtest.Member) { m.RangeFunc = clitest.ServeThousandKeys() })
 	}
 
 	// Relay a plaintext port to the first member.

@@ -23,17 +23,17 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/simtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
-	"github.com/etcd-parallax/parallax/internal/testutil/simulation"
 	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
 )
 
 // A snapshotCluster adds snapshots to a simulated cluster, whose members have
 // clitest.BaseRecords. It must be used in a synctest bubble.
 type snapshotCluster struct {
-	*simulation.Cluster
+	*simtest.Cluster
 	t *testing.T
 	// behaviors holds the deviations of each member, by name.
 	behaviors    map[string]behavior
@@ -115,7 +115,7 @@ func (c snapshotConn) Invoke(ctx context.Context, method string, args, reply any
 }
 
 func newSnapshotCluster(t *testing.T, behaviors map[string]behavior) *snapshotCluster {
-	c := &snapshotCluster{Cluster: simulation.New(1, 3), t: t, behaviors: behaviors}
+	c := &snapshotCluster{Cluster: simtest.New(1, 3), t: t, behaviors: behaviors}
 	for _, kv := range clitest.BaseRecords() {
 		c.put(string(kv.Key))
 	}
@@ -394,7 +394,7 @@ func TestCheck_SummarizesEachKeyAndCountsBeyondLimit(t *testing.T) {
 func TestCheck_ReadsQuotaFromMetrics(t *testing.T) {
 	t.Parallel()
 	c := clitest.StartCluster(t)
-	c.Members[2].Update(func(m *membertest.Member) {
+	c.Members[2].Update(func(m *etcdtest.Member) {
 		m.SnapshotData = make([]byte, 1000)
 		m.MetricsResponse = "HTTP/1.1 200 OK\r\n\r\n# TYPE etcd_server_quota_backend_bytes gauge\n" +
 			"etcd_server_quota_backend_bytes 1.024e+03\n"

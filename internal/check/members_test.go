@@ -13,16 +13,16 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 )
 
 func TestCheck_InconclusiveWhenMembersCannotBeFullyCompared(t *testing.T) {
 	t.Parallel()
 	t.Run("the cluster has one member", func(t *testing.T) {
 		t.Parallel()
-		c := membertest.Start(t, 1, 10)
+		c := etcdtest.Start(t, 1, 10)
 		runCheck(t, "--endpoints", c.URLs()[0], "-ojson").expectFacts(t, 3, "too_few_members", "A unverified")
 	})
 	t.Run("all members are stopped", func(t *testing.T) {
@@ -61,7 +61,7 @@ func TestCheck_DetectsRevisionSkewInIdleCluster(t *testing.T) {
 			t.Parallel()
 			c := clitest.StartCluster(t)
 			for i, m := range c.Members {
-				m.Update(func(m *membertest.Member) {
+				m.Update(func(m *etcdtest.Member) {
 					m.Revision = tc.revisions[i]
 					m.RaftIndex, m.AppliedIndex = 20, 20
 				})
@@ -82,7 +82,7 @@ func TestCheck_ListsKeysWrittenAfterSkippedEntry(t *testing.T) {
 		if i == 1 {
 			revision, kvs = 11, []*mvccpb.KeyValue{put("/first", 3), put("/next", 11)}
 		}
-		m.Update(func(m *membertest.Member) {
+		m.Update(func(m *etcdtest.Member) {
 			m.Revision = revision
 			m.RaftIndex, m.AppliedIndex = 20, 20
 			clitest.ServeRecords(revision, 0, kvs...)(m)
@@ -104,7 +104,7 @@ func TestCheck_InconclusiveWithEndpointsOfTwoClusters(t *testing.T) {
 	t.Parallel()
 	first, second := clitest.StartCluster(t), clitest.StartCluster(t)
 	for _, m := range second.Members {
-		m.Update(func(m *membertest.Member) {
+		m.Update(func(m *etcdtest.Member) {
 			m.ClusterID = 200
 			m.ID += 10
 		})
@@ -133,7 +133,7 @@ func TestCheck_ExplainsMissingReadPermission(t *testing.T) {
 	t.Parallel()
 	c := clitest.StartCluster(t)
 	for _, m := range c.Members {
-		m.Update(func(m *membertest.Member) {
+		m.Update(func(m *etcdtest.Member) {
 			m.RangeFunc = func(context.Context, *pb.RangeRequest) (*pb.RangeResponse, error) {
 				return nil, status.Error(codes.PermissionDenied, "etcdserver: permission denied")
 			}
@@ -154,7 +154,7 @@ func TestCheck_VerdictWhenLeasesCannotBeListed(t *testing.T) {
 	} {
 		c := clitest.StartCluster(t)
 		for _, m := range c.Members {
-			m.Update(func(m *membertest.Member) {
+			m.Update(func(m *etcdtest.Member) {
 				m.MethodErrors = map[string]error{pb.Lease_LeaseLeases_FullMethodName: leaseErr}
 			})
 		}
@@ -179,26 +179,26 @@ func TestCheck_InconclusiveWhenListedMemberHasNoUsableURL(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		// advertisedURL returns the client URL of the third member.
-		advertisedURL func(c *membertest.Cluster) string
+		advertisedURL func(c *etcdtest.Cluster) string
 		wantReason    string
 	}{
 		"URL of another member": {
-			advertisedURL: func(c *membertest.Cluster) string { return c.URLs()[0] },
+			advertisedURL: func(c *etcdtest.Cluster) string { return c.URLs()[0] },
 			wantReason:    ": c advertises this URL, but requests to it reach a",
 		},
 		"Unix socket": {
-			advertisedURL: func(*membertest.Cluster) string { return "unix:///run/etcd" },
+			advertisedURL: func(*etcdtest.Cluster) string { return "unix:///run/etcd" },
 			wantReason:    "unix:///run/etcd: the member's advertised client URL is invalid",
 		},
 		"empty URL": {
-			advertisedURL: func(*membertest.Cluster) string { return "" },
+			advertisedURL: func(*etcdtest.Cluster) string { return "" },
 			wantReason:    "client URL is invalid",
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			c := clitest.StartCluster(t)
 			for _, m := range c.Members {
-				m.Update(func(m *membertest.Member) {
+				m.Update(func(m *etcdtest.Member) {
 					m.MemberListOverride = []*pb.Member{
 						{ID: 1, Name: "a", ClientURLs: c.URLs()[:1]},
 						{ID: 2, Name: "b", ClientURLs: c.URLs()[1:2]},
@@ -235,9 +235,9 @@ func TestCheck_BlamesNoMemberWithoutQuorum(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			c := membertest.Start(t, 5, 10)
+			c := etcdtest.Start(t, 5, 10)
 			for i, divergentKeys := range [][]int{nil, tc.divergentKeys} {
-				c.Members[i].Update(func(m *membertest.Member) {
+				c.Members[i].Update(func(m *etcdtest.Member) {
 					m.LeaderID = 0
 					m.FailLinearizableList = true
 					m.RangeFunc = clitest.ServeThousandKeys(divergentKeys...)
@@ -259,8 +259,8 @@ func TestCheck_DetectsEndpointOfClonedCluster(t *testing.T) {
 	t.Parallel()
 	original, clone := clitest.StartCluster(t), clitest.StartCluster(t)
 	for i := range clone.Members {
-		original.Members[i].Update(func(m *membertest.Member) { m.RaftIndex, m.AppliedIndex = 20, 20 })
-		clone.Members[i].Update(func(m *membertest.Member) {
+		original.Members[i].Update(func(m *etcdtest.Member) { m.RaftIndex, m.AppliedIndex = 20, 20 })
+		clone.Members[i].Update(func(m *etcdtest.Member) {
 			m.RaftIndex, m.AppliedIndex, m.RangeFunc = 4, 4, clitest.ServeThousandKeys(7)
 		})
 	}
@@ -285,7 +285,7 @@ func TestCheck_WaitsForUnstartedMember(t *testing.T) {
 	c := clitest.StartCluster(t)
 	setThirdMember := func(third *pb.Member) {
 		for _, m := range c.Members {
-			m.Update(func(m *membertest.Member) {
+			m.Update(func(m *etcdtest.Member) {
 				m.MemberListOverride = []*pb.Member{
 					{ID: 1, Name: "A", ClientURLs: c.URLs()[:1]},
 					{ID: 2, Name: "B", ClientURLs: c.URLs()[1:2]},
@@ -319,15 +319,15 @@ func TestCheck_PrefersRunningClusterOverSingleRestoredMember(t *testing.T) {
 	for name, delay := range map[string]time.Duration{"prompt": 0, "first probe times out": 1500 * time.Millisecond} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			c, restored := clitest.StartCluster(t), membertest.Start(t, 1, 10)
-			restored.Members[0].Update(func(m *membertest.Member) {
+			c, restored := clitest.StartCluster(t), etcdtest.Start(t, 1, 10)
+			restored.Members[0].Update(func(m *etcdtest.Member) {
 				m.ClusterID, m.ID, m.LeaderID = 200, 11, 11
 				// A restore keeps the revision, but starts a new raft log.
 				m.RaftIndex, m.AppliedIndex = 4, 4
 			})
 			running := c.Members[1]
-			running.Update(func(m *membertest.Member) { m.HangStatus = delay > 0 })
-			time.AfterFunc(delay, func() { running.Update(func(m *membertest.Member) { m.HangStatus = false }) })
+			running.Update(func(m *etcdtest.Member) { m.HangStatus = delay > 0 })
+			time.AfterFunc(delay, func() { running.Update(func(m *etcdtest.Member) { m.HangStatus = false }) })
 
 			runCheck(t, "--endpoints="+restored.URLs()[0]+","+running.URL, "--rate", "0", "--wait", "1m", "-ojson").
 				expectFacts(t, 3, "keys_compared=1000", "A ok", "B ok", "C ok")
@@ -339,7 +339,7 @@ func TestCheck_ReportsWrongPasswordAsLoginFailure(t *testing.T) {
 	t.Parallel() // The test spends most of its time waiting.
 	c := clitest.StartCluster(t)
 	for _, m := range c.Members {
-		m.Update(func(m *membertest.Member) {
+		m.Update(func(m *etcdtest.Member) {
 			m.MethodErrors = map[string]error{
 				pb.Auth_Authenticate_FullMethodName:    rpctypes.ErrGRPCAuthFailed,
 				pb.KV_Range_FullMethodName:             rpctypes.ErrGRPCUserEmpty,
@@ -364,7 +364,7 @@ func TestCheck_ReportsEndpointOfRemovedMember(t *testing.T) {
 	memberList := []*pb.Member{{ID: 1, Name: "A", ClientURLs: c.URLs()[:1]},
 		{ID: 2, Name: "B", ClientURLs: c.URLs()[1:2]}}
 	for _, m := range c.Members {
-		m.Update(func(m *membertest.Member) { m.MemberListOverride = memberList })
+		m.Update(func(m *etcdtest.Member) { m.MemberListOverride = memberList })
 	}
 	c.Members[2].Stop()
 	const want = "; this endpoint is not in the member list, so its member may have been removed or may not have " +

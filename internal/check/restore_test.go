@@ -13,9 +13,9 @@ import (
 
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/internal/database"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
 )
 
@@ -136,7 +136,7 @@ func TestRestoreInstructions_MatchLocalInstallation(t *testing.T) {
 // In --initial-cluster, etcd requires the member's name before each of its
 // URLs.
 func TestRestoreInstructions_ListEveryPeerURL(t *testing.T) {
-	endpoint := clitest.StartClusterWith(t, func(m *membertest.Member) {
+	endpoint := clitest.StartClusterWith(t, func(m *etcdtest.Member) {
 		clitest.ServeRecords(12, 0, clitest.BaseRecords(clitest.KeyValueAt("/new", "", 12))...)(m)
 		m.MemberListOverride = []*pb.Member{
 			{ID: 1, Name: "a", ClientURLs: []string{m.URL}, PeerURLs: []string{"http://a:1", "http://b:1"}},

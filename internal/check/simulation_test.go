@@ -19,9 +19,9 @@ import (
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/simtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
-	"github.com/etcd-parallax/parallax/internal/testutil/simulation"
 )
 
 // A rangeHook is called before the nth range request to a member, counting from
@@ -31,7 +31,7 @@ type rangeHook = func(ctx context.Context, n int) error
 // runSimulatedCheck runs "parallax check --read-keys" against a simulated cluster.
 // If lastMemberHook is non-nil, it intercepts the range requests to the last
 // member.
-func runSimulatedCheck(t *testing.T, sim *simulation.Cluster, lastMemberHook rangeHook, args ...string) checkRun {
+func runSimulatedCheck(t *testing.T, sim *simtest.Cluster, lastMemberHook rangeHook, args ...string) checkRun {
 	t.Helper()
 	lastMemberURL := sim.URLs()[len(sim.URLs())-1]
 	system := etcdclient.System{DialMember: func(url string, onLost func()) cluster.Transport {
@@ -58,16 +58,16 @@ func runCheckOn(ctx context.Context, system etcdclient.System, args ...string) c
 }
 
 // injectFaultByName injects the simulation fault with the given name into m.
-func injectFaultByName(t *testing.T, sim *simulation.Cluster, name string, m *simulation.Member) {
+func injectFaultByName(t *testing.T, sim *simtest.Cluster, name string, m *simtest.Member) {
 	t.Helper()
-	for _, fault := range simulation.Faults() {
+	for _, fault := range simtest.Faults() {
 		if fault.Name == name && !sim.InjectFault(fault, m) {
 			t.Fatalf("failed to inject the fault %q", name)
 		}
 	}
 }
 
-// These are the names of faults in package simulation.
+// These are the names of faults in package simtest.
 const (
 	faultRemovedMemberListed = "a member listed that was removed"
 	faultLeaseLost           = "a lease lost"
@@ -91,8 +91,8 @@ func TestCheck_FinishesDespiteSlowOrFailingMember(t *testing.T) {
 	}
 	tooManyRequests := failWith(codes.ResourceExhausted, "etcdserver: too many requests")
 	hang := clitest.Delay(time.Hour)
-	restartEvery := func(interval time.Duration) func(context.Context, *simulation.Member) {
-		return func(ctx context.Context, m *simulation.Member) {
+	restartEvery := func(interval time.Duration) func(context.Context, *simtest.Member) {
+		return func(ctx context.Context, m *simtest.Member) {
 			for ctx.Err() == nil {
 				time.Sleep(interval)
 				m.Kill()
@@ -104,7 +104,7 @@ func TestCheck_FinishesDespiteSlowOrFailingMember(t *testing.T) {
 	for name, tc := range map[string]struct {
 		args []string
 		// disrupt, if non-nil, acts on the last member while the check runs.
-		disrupt   func(context.Context, *simulation.Member)
+		disrupt   func(context.Context, *simtest.Member)
 		rangeHook rangeHook
 		// wantSkipReason is empty if the member must be compared in full.
 		wantSkipReason string
@@ -145,7 +145,7 @@ func TestCheck_FinishesDespiteSlowOrFailingMember(t *testing.T) {
 			maxDuration:    time.Minute,
 		},
 		"member is paused during the scan": {
-			disrupt: func(_ context.Context, m *simulation.Member) {
+			disrupt: func(_ context.Context, m *simtest.Member) {
 				time.Sleep(time.Second)
 				m.SetPaused(true)
 			},
@@ -161,7 +161,7 @@ func TestCheck_FinishesDespiteSlowOrFailingMember(t *testing.T) {
 			maxDuration:    time.Minute,
 		},
 		"member restarts once": {
-			disrupt: func(_ context.Context, m *simulation.Member) {
+			disrupt: func(_ context.Context, m *simtest.Member) {
 				time.Sleep(3 * time.Second)
 				m.Kill()
 				m.Start()
@@ -172,7 +172,7 @@ func TestCheck_FinishesDespiteSlowOrFailingMember(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				sim := simulation.New(1, 3)
+				sim := simtest.New(1, 3)
 				client := sim.ConnectClient(sim.URLs()[0])
 				for i := range 2000 {
 					put := &pb.PutRequest{Key: fmt.Appendf(nil, "/registry/pods/ns%02d/pod-%05d", i%20, i)}
@@ -213,7 +213,7 @@ func TestCheck_FinishesDespiteSlowOrFailingMember(t *testing.T) {
 
 // startLeaseWorkload starts clients that each grant leases, write keys and
 // revoke leases a few hundred times a second, until stop is called.
-func startLeaseWorkload(t *testing.T, sim *simulation.Cluster, numClients int) (stop func()) {
+func startLeaseWorkload(t *testing.T, sim *simtest.Cluster, numClients int) (stop func()) {
 	ctx, cancel := context.WithCancel(t.Context())
 	var wg sync.WaitGroup
 	for client := range numClients {
@@ -249,7 +249,7 @@ func TestCheck_ComparesLeasesAndMemberLists(t *testing.T) {
 		// fault, if set, is injected into the second member.
 		fault string
 		// prepare, if non-nil, modifies the cluster before the fault is injected.
-		prepare      func(*simulation.Cluster)
+		prepare      func(*simtest.Cluster)
 		keepWriting  bool
 		args         []string
 		wantExitCode int
@@ -266,12 +266,12 @@ func TestCheck_ComparesLeasesAndMemberLists(t *testing.T) {
 			maxDuration: 5 * time.Second,
 		},
 		"healthy with a slow member": {
-			prepare:     func(c *simulation.Cluster) { c.Members()[2].SetLatency(520 * time.Millisecond) },
+			prepare:     func(c *simtest.Cluster) { c.Members()[2].SetLatency(520 * time.Millisecond) },
 			wantOutput:  []string{"CONSISTENT", metadataConsistent},
 			maxDuration: 2 * time.Minute,
 		},
 		"healthy with a learner": {
-			prepare:     func(c *simulation.Cluster) { c.AddLearner(nil) },
+			prepare:     func(c *simtest.Cluster) { c.AddLearner(nil) },
 			wantOutput:  []string{"CONSISTENT", "on 4 members"},
 			maxDuration: 10 * time.Second,
 		},
@@ -304,7 +304,7 @@ func TestCheck_ComparesLeasesAndMemberLists(t *testing.T) {
 		},
 		"a removed member is still listed and another member is paused": {
 			fault:        faultRemovedMemberListed,
-			prepare:      func(c *simulation.Cluster) { c.Members()[2].SetPaused(true) },
+			prepare:      func(c *simtest.Cluster) { c.Members()[2].SetPaused(true) },
 			wantExitCode: 1,
 			wantOutput:   []string{"DIVERGENT", "entry dead ", "http://m3.test:2379: the endpoint is unreachable"},
 			maxDuration:  time.Minute,
@@ -318,7 +318,7 @@ func TestCheck_ComparesLeasesAndMemberLists(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				sim := simulation.New(1, 3)
+				sim := simtest.New(1, 3)
 				stopWorkload := startLeaseWorkload(t, sim, 4)
 				defer stopWorkload()
 				time.Sleep(time.Second)
@@ -345,7 +345,7 @@ func TestCheck_ComparesLeasesAndMemberLists(t *testing.T) {
 // startPutWorkload writes the key that keyFor returns for each iteration, at
 // the given interval, until stop is called.
 func startPutWorkload(
-	t *testing.T, sim *simulation.Cluster, url string, interval time.Duration, keyFor func(i int) []byte,
+	t *testing.T, sim *simtest.Cluster, url string, interval time.Duration, keyFor func(i int) []byte,
 ) (stop func()) {
 	ctx, cancel := context.WithCancel(t.Context())
 	conn := sim.ConnectClient(url)
@@ -369,25 +369,25 @@ func startPutWorkload(
 func TestCheck_WaitForUnreachableMemberIsAnnouncedAndBounded(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
-		disrupt  func(*simulation.Member)
+		disrupt  func(*simtest.Member)
 		args     []string
 		wantWait time.Duration
 	}{
-		"all members are healthy": {disrupt: func(*simulation.Member) {}},
-		"member is down":          {disrupt: (*simulation.Member).Kill, wantWait: 5 * time.Second},
+		"all members are healthy": {disrupt: func(*simtest.Member) {}},
+		"member is down":          {disrupt: (*simtest.Member).Kill, wantWait: 5 * time.Second},
 		"member is paused": {
-			disrupt:  func(m *simulation.Member) { m.SetPaused(true) },
+			disrupt:  func(m *simtest.Member) { m.SetPaused(true) },
 			wantWait: 5 * time.Second,
 		},
 		"member is blackholed and the wait is shortened": {
-			disrupt:  func(m *simulation.Member) { m.SetBlackholed(true) },
+			disrupt:  func(m *simtest.Member) { m.SetBlackholed(true) },
 			args:     []string{"--wait=2s"},
 			wantWait: 2 * time.Second,
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				sim := simulation.New(1, 3)
+				sim := simtest.New(1, 3)
 				oneOfTenKeys := func(i int) []byte { return fmt.Append(nil, i%10) }
 				stopWorkload := startPutWorkload(t, sim, sim.URLs()[0], time.Millisecond, oneOfTenKeys)
 				defer stopWorkload()
@@ -424,7 +424,7 @@ func TestCheck_WaitForUnreachableMemberIsAnnouncedAndBounded(t *testing.T) {
 func TestCheck_ReportsUnreadableSnapshotCountersForMetadataDivergence(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		sim := simulation.New(1, 3) // Simulated members do not serve /metrics.
+		sim := simtest.New(1, 3) // Simulated members do not serve /metrics.
 		stopWorkload := startLeaseWorkload(t, sim, 1)
 		time.Sleep(time.Second)
 		stopWorkload()
@@ -443,14 +443,14 @@ func TestCheck_ComparesLearnerUnderRevisionSkewOnlyDuringWrites(t *testing.T) {
 	for name, keepWriting := range map[string]bool{"with writes": true, "idle": false} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				sim := simulation.New(1, 3)
+				sim := simtest.New(1, 3)
 				sim.AddLearner(nil)
 				time.Sleep(15 * time.Second)
 				newKey := func(i int) []byte { return fmt.Append(nil, i) }
 				stopWorkload := startPutWorkload(t, sim, sim.URLs()[1], 20*time.Millisecond, newKey)
 				defer stopWorkload()
 				time.Sleep(time.Second)
-				if skipEntry := simulation.Faults()[0]; !sim.InjectFault(skipEntry, sim.Members()[0]) {
+				if skipEntry := simtest.Faults()[0]; !sim.InjectFault(skipEntry, sim.Members()[0]) {
 					t.Fatal("failed to make the member skip an entry")
 				}
 				time.Sleep(time.Second)
@@ -515,7 +515,7 @@ func TestCheck_HandlesSlowAndLargeLeaseLists(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				sim := simulation.New(1, 3)
+				sim := simtest.New(1, 3)
 				system := etcdclient.System{DialMember: func(url string, onLost func()) cluster.Transport {
 					conn := tc.conn
 					conn.Transport = sim.Connect(url, onLost)
@@ -540,7 +540,7 @@ func TestCheck_CrashesAtMostOneMember(t *testing.T) {
 	for _, rateFlag := range []string{"--rate=8MiB", "--rate=0"} {
 		t.Run(rateFlag, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				sim := simulation.New(1, 5)
+				sim := simtest.New(1, 5)
 				client := sim.ConnectClient(sim.URLs()[0])
 				for i := range 3000 {
 					put := &pb.PutRequest{Key: fmt.Appendf(nil, "/k/%04d", i)}
@@ -574,7 +574,7 @@ func TestCheck_NamesMemberAlthoughAnotherStalledOnce(t *testing.T) {
 	t.Parallel()
 	for stalledRead := 1; stalledRead <= 6; stalledRead++ {
 		synctest.Test(t, func(t *testing.T) {
-			sim := simulation.New(1, 3)
+			sim := simtest.New(1, 3)
 			put := &pb.PutRequest{Key: []byte("/key"), Value: []byte("value")}
 			_ = sim.ConnectClient(sim.URLs()[0]).Invoke(t.Context(), pb.KV_Put_FullMethodName, put, &pb.PutResponse{})
 			injectFaultByName(t, sim, "a record changed", sim.Members()[0])

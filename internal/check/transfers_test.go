@@ -7,17 +7,17 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 )
 
 // startClusterWithExtraKeyOnC starts the members A, B and C, of which only C has
 // the key /extra.
-func startClusterWithExtraKeyOnC(t *testing.T) *membertest.Cluster {
+func startClusterWithExtraKeyOnC(t *testing.T) *etcdtest.Cluster {
 	t.Helper()
-	c := membertest.Start(t, 3, 12)
+	c := etcdtest.Start(t, 3, 12)
 	c.Members[0].Update(clitest.ServeRecords(12, 0, clitest.BaseRecords()...))
 	c.Members[1].Update(clitest.ServeRecords(12, 0, clitest.BaseRecords()...))
 	c.Members[2].Update(clitest.ServeRecords(12, 0, clitest.BaseRecords(clitest.KeyValueAt("/extra", "v", 12))...))
@@ -36,7 +36,7 @@ func TestCheck_SuggestsKeepAfterSnapshotTransferWithinMajority(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			c := startClusterWithExtraKeyOnC(t)
-			c.Members[tc.receiver].Update(func(m *membertest.Member) { m.SnapshotsFrom = []quorum.MemberID{1} })
+			c.Members[tc.receiver].Update(func(m *etcdtest.Member) { m.SnapshotsFrom = []quorum.MemberID{1} })
 
 			var out, stderr strings.Builder
 			err := clitest.Execute(t.Context(), Command(etcdclient.System{}, &out, &stderr),
@@ -59,7 +59,7 @@ func TestVerbose_SaysHowFarBackSnapshotCountersReach(t *testing.T) {
 	t.Parallel()
 	c := startClusterWithExtraKeyOnC(t)
 	for i, m := range c.Members {
-		m.Update(func(m *membertest.Member) {
+		m.Update(func(m *etcdtest.Member) {
 			m.MetricsResponse = fmt.Sprintf("HTTP/1.1 200 OK\r\n\r\netcd_server_id{server_id=%q} 1\n"+
 				"# TYPE process_start_time_seconds gauge\nprocess_start_time_seconds %d\n", m.ID, 1_700_000_000+i)
 		})

@@ -45,7 +45,7 @@ type Bug struct {
 	// and any other branch never received it. It is empty if there is no fix.
 	FixedIn []string
 	// Detectability is whether Parallax detects the bug. It is "shown" exactly if
-	// e2e/trackrecord has a test case for the issue.
+	// tests/robustness/trackrecord has a test case for the issue.
 	Detectability report.BugDetectability
 	// DetectingRules names Parallax's consistency checks that detect the bug, such
 	// as "key". Each either compares the members with each other or verifies one

@@ -14,9 +14,9 @@ import (
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
 // connectWithFlags connects to the cluster that args select, and closes the
@@ -72,7 +72,7 @@ func TestConnect_RejectsInvalidFlags(t *testing.T) {
 // member does before it has started.
 func TestConnect_WaitsForStartingMember(t *testing.T) {
 	t.Parallel()
-	m := membertest.Start(t, 1, 5).Members[0]
+	m := etcdtest.Start(t, 1, 5).Members[0]
 	url := "http://" + m.Addr()
 	m.Stop()
 	connected := make(chan error, 1)
@@ -93,8 +93,8 @@ func TestConnect_WaitsForStartingMember(t *testing.T) {
 
 func TestConnect_AuthenticatesWithPasswordFile(t *testing.T) {
 	t.Parallel()
-	c := membertest.Start(t, 1, 5)
-	c.Members[0].Update(func(m *membertest.Member) { m.User, m.Password = "root", "right" })
+	c := etcdtest.Start(t, 1, 5)
+	c.Members[0].Update(func(m *etcdtest.Member) { m.User, m.Password = "root", "right" })
 	_, err := connectWithFlags(t, "--endpoints", c.URLs()[0], "--user", "unknown", "--password-file",
 		clitest.WriteFile(t, "password", "wrong\n"))
 	if err == nil || !strings.Contains(err.Error(),
@@ -138,9 +138,9 @@ func TestConnect_StopsWhenCanceled(t *testing.T) {
 }
 
 func TestLocalInstallation_DetectsTalosByClientCertificate(t *testing.T) {
-	ca := testkit.NewCA(t.TempDir())
+	ca := testutil.NewCA(t.TempDir())
 	for name, want := range map[string]string{"talos": config.InstallerTalos, "root": ""} {
-		pair := ca.Issue(name, testkit.WithCommonName(name))
+		pair := ca.Issue(name, testutil.WithCommonName(name))
 		tracker := cluster.NewTracker(cluster.Config{})
 		c := Cluster{Tracker: tracker, Target: &Target{System: System{RootDir: t.TempDir()}}}
 		c.TLSOptions.Cert, c.TLSOptions.Key = pair.CertFile, pair.KeyFile

@@ -14,32 +14,32 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/internal/cli"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 // Each kind of connection failure must be reported in a single line that names
 // the file or the address that is at fault.
 func TestDiscoverMembers_ExplainsConnectionFailures(t *testing.T) {
 	t.Parallel()
-	ca, otherCA, yesterday := testkit.NewCA(t.TempDir()), testkit.NewCA(t.TempDir()), time.Now().Add(-24*time.Hour)
-	forLoopback, expired := testkit.WithHosts("127.0.0.1"), testkit.WithExpiry(yesterday)
+	ca, otherCA, yesterday := testutil.NewCA(t.TempDir()), testutil.NewCA(t.TempDir()), time.Now().Add(-24*time.Hour)
+	forLoopback, expired := testutil.WithHosts("127.0.0.1"), testutil.WithExpiry(yesterday)
 	client, expiredClient, otherCAClient := ca.Issue("client"), ca.Issue("old-client", expired), otherCA.Issue("client")
-	startTLSMember := func(cert testkit.KeyPair) string {
-		return membertest.StartWithTLSConfig(t, 1, 5, ca.ServerTLS(cert)).URLs()[0]
+	startTLSMember := func(cert testutil.KeyPair) string {
+		return etcdtest.StartWithTLSConfig(t, 1, 5, ca.ServerTLS(cert)).URLs()[0]
 	}
 
 	tlsURL := startTLSMember(ca.Issue("member", forLoopback))
-	plaintext := membertest.Start(t, 1, 5)
+	plaintext := etcdtest.Start(t, 1, 5)
 	peerPort := httptest.NewServer(http.NotFoundHandler()) // serves only HTTP/1, like rafthttp
 	t.Cleanup(peerPort.Close)
-	authEnabled := membertest.Start(t, 1, 5)
-	authEnabled.Members[0].Update(func(m *membertest.Member) {
+	authEnabled := etcdtest.Start(t, 1, 5)
+	authEnabled.Members[0].Update(func(m *etcdtest.Member) {
 		m.StatusErr = status.Error(codes.InvalidArgument, "etcdserver: user name is empty")
 	})
-	failing, hanging := membertest.Start(t, 1, 5), membertest.Start(t, 1, 5)
-	failing.Members[0].Update(func(m *membertest.Member) { m.StatusErr = status.Error(codes.Internal, "no") })
-	hanging.Members[0].Update(func(m *membertest.Member) { m.HangStatus = true })
+	failing, hanging := etcdtest.Start(t, 1, 5), etcdtest.Start(t, 1, 5)
+	failing.Members[0].Update(func(m *etcdtest.Member) { m.StatusErr = status.Error(codes.Internal, "no") })
+	hanging.Members[0].Update(func(m *etcdtest.Member) { m.HangStatus = true })
 
 	// This listener closes each connection after the first read, as a plaintext
 	// etcd port does when it receives a TLS handshake.
@@ -68,7 +68,7 @@ func TestDiscoverMembers_ExplainsConnectionFailures(t *testing.T) {
 	// one.
 	const closedPortURL = "http://127.0.0.1:1"
 
-	tlsFlags := func(url string, cert testkit.KeyPair) []string {
+	tlsFlags := func(url string, cert testutil.KeyPair) []string {
 		return []string{"--endpoints", url, "--cacert", ca.CertFile, "--cert", cert.CertFile, "--key", cert.KeyFile}
 	}
 	for name, tt := range map[string]struct {
@@ -112,7 +112,7 @@ func TestDiscoverMembers_ExplainsConnectionFailures(t *testing.T) {
 			want: ": the server certificate expired on " + yesterday.UTC().Format(time.DateOnly),
 		},
 		"member certificate for another host": {
-			args: tlsFlags(startTLSMember(ca.Issue("elsewhere", testkit.WithHosts("etcd.example"))), client),
+			args: tlsFlags(startTLSMember(ca.Issue("elsewhere", testutil.WithHosts("etcd.example"))), client),
 			kind: cluster.ProblemCertificate,
 			want: ": the server certificate is valid for etcd.example, but not for 127.0.0.1; use one of those " +
 				"addresses, " +

@@ -13,12 +13,12 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/internal/simtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
-	"github.com/etcd-parallax/parallax/internal/testutil/simulation"
 	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
 )
 
-// These constants are the names of faults in [simulation.Faults].
+// These constants are the names of faults in [simtest.Faults].
 const (
 	faultMissingKey     = "a key lost"
 	faultExtraKey       = "a key added"
@@ -137,7 +137,7 @@ func (f *fixture) addSnapshotFile(t *testing.T, name string, records []*mvccpb.K
 // A simulatedCluster is a simulated cluster with helpers that return only once
 // it is idle again, so that the output does not depend on scheduling.
 type simulatedCluster struct {
-	*simulation.Cluster
+	*simtest.Cluster
 	t *testing.T
 }
 
@@ -145,7 +145,7 @@ type simulatedCluster struct {
 // and makes it the target of the command.
 func (f *fixture) simulateEmptyCluster(t *testing.T, numMembers int) simulatedCluster {
 	const seed = 1
-	sim := simulation.New(seed, numMembers)
+	sim := simtest.New(seed, numMembers)
 	f.args = append(f.args, "--endpoints="+sim.URLs()[0])
 	f.system.DialMember = func(url string, lost func()) cluster.Transport {
 		return snapshotConn{sim.Connect(url, lost)}
@@ -203,9 +203,9 @@ func (c simulatedCluster) letSettle() {
 	}
 }
 
-func (c simulatedCluster) findMember(name string) *simulation.Member {
+func (c simulatedCluster) findMember(name string) *simtest.Member {
 	members := c.Members()
-	i := slices.IndexFunc(members, func(m *simulation.Member) bool { return m.Name == name })
+	i := slices.IndexFunc(members, func(m *simtest.Member) bool { return m.Name == name })
 	if i < 0 {
 		c.t.Fatalf("no member is named %q", name)
 	}
@@ -219,13 +219,13 @@ func (c simulatedCluster) stopMember(name string) {
 
 // injectFault gives all of the named members the same faulty state.
 func (c simulatedCluster) injectFault(faultName string, memberNames ...string) {
-	faults := simulation.Faults()
-	i := slices.IndexFunc(faults, func(fault simulation.Fault) bool { return fault.Name == faultName })
+	faults := simtest.Faults()
+	i := slices.IndexFunc(faults, func(fault simtest.Fault) bool { return fault.Name == faultName })
 	if i < 0 {
 		c.t.Fatalf("no fault is named %q", faultName)
 	}
 
-	var members []*simulation.Member
+	var members []*simtest.Member
 	for _, name := range memberNames {
 		members = append(members, c.findMember(name))
 	}

@@ -7,7 +7,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 
-	"github.com/etcd-parallax/parallax/internal/testutil/simulation"
+	"github.com/etcd-parallax/parallax/internal/simtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
 )
 
@@ -15,7 +15,7 @@ var memberIDs = []string{"1001", "1002", "1003"}
 
 // A snapshotConn adds the Snapshot method to a simulated member. It rebuilds the
 // history from reads, so no key may have been deleted or compacted.
-type snapshotConn struct{ *simulation.Conn }
+type snapshotConn struct{ *simtest.Conn }
 
 func (c snapshotConn) NewStream(
 	ctx context.Context, _ *grpc.StreamDesc, _ string, _ ...grpc.CallOption,

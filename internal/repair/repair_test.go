@@ -12,9 +12,9 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/repair/host"
 	"github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 )
 
 func peerURLs(n int) []string { return []string{fmt.Sprintf("http://host%d", n)} }
@@ -56,7 +56,7 @@ func connectToFake(t *testing.T) *etcdclient.Cluster {
 	var target etcdclient.Target
 	flags := pflag.NewFlagSet("", pflag.ContinueOnError)
 	target.AddFlags(flags, etcdclient.System{RootDir: t.TempDir()})
-	args := []string{"--wait=2m", "--endpoints=" + membertest.Start(t, 1, 1).URLs()[0]}
+	args := []string{"--wait=2m", "--endpoints=" + etcdtest.Start(t, 1, 1).URLs()[0]}
 	if err := errors.Join(flags.Parse(args), target.LoadConnectionSettings()); err != nil {
 		t.Fatal(err)
 	}

@@ -9,8 +9,8 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/etcd-parallax/parallax/config"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -18,7 +18,7 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 // testTimeout is generous because the host may be heavily loaded.
 const testTimeout = time.Minute
 
-var waitFor = testkit.Eventually
+var waitFor = testutil.Eventually
 
 // configFromFlags returns the configuration for the given flags of the serve
 // command, with an empty environment.
@@ -38,13 +38,13 @@ func configFromFlags(t *testing.T, args ...string) *config.Config {
 
 // startServer runs a server with the given flags until the test ends. Its
 // client and admin listeners use free loopback ports.
-func startServer(t *testing.T, args ...string) (divergenceLog *testkit.LogBuffer, clientAddr, adminAddr string) {
+func startServer(t *testing.T, args ...string) (divergenceLog *testutil.LogBuffer, clientAddr, adminAddr string) {
 	t.Helper()
 	args = append(args, "--listen-admin-urls=http://127.0.0.1:0", "--listen-client-urls=http://127.0.0.1:0")
 	cfg := configFromFlags(t, args...)
 
-	var log testkit.LogBuffer
-	divergenceLog = new(testkit.LogBuffer)
+	var log testutil.LogBuffer
+	divergenceLog = new(testutil.LogBuffer)
 	stderr := NewAsyncWriter(&log)
 	ctx, cancel := context.WithCancel(context.Background())
 	s, err := newServer(ctx, cfg, divergenceLog, stderr)

@@ -7,7 +7,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 )
 
@@ -16,7 +16,7 @@ import (
 // listens, before the rest of the shadow has been set up.
 func TestNewServer_CapturesWatchesBeforeRun(t *testing.T) {
 	cfg := config.Default()
-	cfg.Endpoints = membertest.Start(t, 1, 10).Endpoints()
+	cfg.Endpoints = etcdtest.Start(t, 1, 10).Endpoints()
 	cfg.ListenClientURLs = []endpoint.Endpoint{{Scheme: "http", Address: "127.0.0.1:0"}}
 	stderr := NewAsyncWriter(io.Discard)
 	defer stderr.Close(testTimeout)
@@ -37,7 +37,7 @@ func TestNewServer_CapturesWatchesBeforeRun(t *testing.T) {
 func TestServer_PassesHostWhitelistToProxy(t *testing.T) {
 	t.Parallel()
 	_, clientAddr, _ := startServer(t,
-		"--endpoints="+membertest.Start(t, 1, 10).URLs()[0], "--host-whitelist=etcd.prod")
+		"--endpoints="+etcdtest.Start(t, 1, 10).URLs()[0], "--host-whitelist=etcd.prod")
 	if status, body := servetest.HTTPGet(t, "http://"+clientAddr+"/version"); status != http.StatusMisdirectedRequest {
 		t.Errorf("a request for an unlisted host got %d %s, want 421", status, body)
 	}

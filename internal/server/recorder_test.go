@@ -19,7 +19,7 @@ import (
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -61,7 +61,7 @@ func TestRecorder_RetriesSavingIncident(t *testing.T) {
 // The operational log must name each divergent member and its first divergent
 // key, which is often found a little later. Other findings must not be logged.
 func TestRecorder_LogsFirstKeyOfEachMember(t *testing.T) {
-	var log testkit.LogBuffer
+	var log testutil.LogBuffer
 	r := startRecorder(t, "", log.Logger())
 	record := func(eventType incident.EventType, f *verify.Finding) {
 		r.recordEvent(incident.Event{Type: eventType, ClusterID: 0x64, IncidentID: "a", Finding: f})
@@ -124,7 +124,7 @@ func TestRecorder_RestoresOnlyIntactIncident(t *testing.T) {
 				if err := os.WriteFile(path, []byte(content), 0o600); err != nil {
 					t.Fatal(err)
 				}
-				var log testkit.LogBuffer
+				var log testutil.LogBuffer
 				r := startRecorder(t, filepath.Dir(path), log.Logger())
 				r.stop()
 

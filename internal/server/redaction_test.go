@@ -9,8 +9,8 @@ import (
 	"testing"
 
 	"github.com/etcd-parallax/parallax/config"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
 // The names of Kubernetes Secrets and of keys that match --redact-keys must not
@@ -27,7 +27,7 @@ func TestServer_RedactsKeysInAllOutputs(t *testing.T) {
 		"--endpoints="+strings.Join(c.URLs(), ","), "--listen-admin-urls=http://127.0.0.1:0", "--log-level=debug",
 		"--redact-keys=/app/", "--data-dir="+dataDir, "--divergence-log="+logFile)
 
-	var log testkit.LogBuffer
+	var log testutil.LogBuffer
 	stderr := NewAsyncWriter(&log)
 	defer stderr.Close(testTimeout)
 	ctx, cancel := context.WithCancel(t.Context())

@@ -14,8 +14,8 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 )
@@ -34,7 +34,7 @@ func servingMemberID(t *testing.T, kv pb.KVClient) quorum.MemberID {
 
 // exclusionReason returns the reason why the endpoint of m is out of rotation,
 // according to the metrics. It returns "" if the endpoint is in rotation.
-func exclusionReason(t *testing.T, adminAddr string, m *membertest.Member) string {
+func exclusionReason(t *testing.T, adminAddr string, m *etcdtest.Member) string {
 	t.Helper()
 	_, metrics := servetest.HTTPGet(t, "http://"+adminAddr+"/metrics")
 	pattern := regexp.MustCompile(fmt.Sprintf(
@@ -77,7 +77,7 @@ func TestServer_DrainsDivergentMember(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			c := membertest.Start(t, tt.numMembers, 10)
+			c := etcdtest.Start(t, tt.numMembers, 10)
 			divergent := c.Members[tt.numMembers-1]
 			endpoints := c.URLs()[tt.numMembers-tt.numEndpoints:]
 			divergenceLog, clientAddr, adminAddr := startServer(t, "--endpoints="+strings.Join(endpoints, ","))
@@ -166,7 +166,7 @@ func TestServer_DrainsDivergentMember(t *testing.T) {
 // member. The shadow is paused in the second run, so nothing is compared again.
 func TestServer_ExcludesDivergentMemberAfterRestart(t *testing.T) {
 	t.Parallel()
-	c := membertest.Start(t, 3, 10)
+	c := etcdtest.Start(t, 3, 10)
 	for _, m := range c.Members {
 		servetest.SetKeys(m, "v", "/k")
 	}
@@ -195,7 +195,7 @@ func TestServer_ExcludesDivergentMemberAfterRestart(t *testing.T) {
 // does. Clients must be refused even though that member is the only endpoint.
 func TestServer_ExcludesRebootstrappedMemberAfterRestart(t *testing.T) {
 	t.Parallel()
-	c := membertest.Start(t, 3, 1000)
+	c := etcdtest.Start(t, 3, 1000)
 	first := c.Members[0]
 	dataDir := t.TempDir()
 	args := []string{"--endpoints=" + first.URL, "--data-dir=" + dataDir}
@@ -208,7 +208,7 @@ func TestServer_ExcludesRebootstrappedMemberAfterRestart(t *testing.T) {
 		})
 	})
 
-	first.Update(func(m *membertest.Member) {
+	first.Update(func(m *etcdtest.Member) {
 		m.Revision = 1
 		m.MemberListOverride = []*pb.Member{{ID: uint64(m.ID)}}
 	})
@@ -226,16 +226,16 @@ func TestServer_ExcludesRebootstrappedMemberAfterRestart(t *testing.T) {
 
 func TestServe_DrainsDespiteUnreadableSnapshotCounters(t *testing.T) {
 	t.Parallel()
-	for name, breakMetrics := range map[string]func(*membertest.Member){
-		"port serves only gRPC": func(m *membertest.Member) { m.NoMetrics = true },
-		"status 503":            func(m *membertest.Member) { m.MetricsResponse = "HTTP/1.1 503 Unavailable\r\n\r\n" },
-		"metrics of another program": func(m *membertest.Member) {
+	for name, breakMetrics := range map[string]func(*etcdtest.Member){
+		"port serves only gRPC": func(m *etcdtest.Member) { m.NoMetrics = true },
+		"status 503":            func(m *etcdtest.Member) { m.MetricsResponse = "HTTP/1.1 503 Unavailable\r\n\r\n" },
+		"metrics of another program": func(m *etcdtest.Member) {
 			m.MetricsResponse = "HTTP/1.1 200 OK\r\n\r\nenvoy_server_live 1\n"
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			c := membertest.Start(t, 3, 10)
+			c := etcdtest.Start(t, 3, 10)
 			for i, value := range []string{"v", "v", "another"} {
 				servetest.SetKeys(c.Members[i], value, "/k")
 				c.Members[i].Update(breakMetrics)

@@ -16,12 +16,12 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster/routing"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 	"github.com/etcd-parallax/parallax/shadow/guarantee"
 )
 
@@ -46,7 +46,7 @@ func TestServer_IgnoresDamagedStateFiles(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			c := membertest.Start(t, 1, 10)
+			c := etcdtest.Start(t, 1, 10)
 			dataDir := t.TempDir()
 			path := filepath.Join(dataDir, "cluster.json")
 			pin := routing.ClusterPin{
@@ -76,7 +76,7 @@ func TestServer_IgnoresDamagedStateFiles(t *testing.T) {
 
 func TestStateWriter_RetriesAndSavesPrivatelyAtShutdown(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var log testkit.LogBuffer
+		var log testutil.LogBuffer
 		var state atomic.Uint64
 		w := stateWriter{
 			path: filepath.Join(t.TempDir(), "state.json"), field: "state", interval: time.Second,

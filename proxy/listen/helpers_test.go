@@ -12,7 +12,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -137,7 +137,7 @@ func startLoadGenerator(t *testing.T, clients int, network, address string) *loa
 func (load *loadGenerator) waitForResponses(t *testing.T) {
 	t.Helper()
 	want := load.succeeded.Load() + 20
-	testkit.Eventually(t, "more responses", func() bool { return load.succeeded.Load() >= want })
+	testutil.Eventually(t, "more responses", func() bool { return load.succeeded.Load() >= want })
 }
 
 func (load *loadGenerator) stop() {

@@ -11,7 +11,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 // testTimeout limits how long a test waits for an expected event.
@@ -21,8 +21,8 @@ const testTimeout = 20 * time.Second
 // 127.0.0.1.
 func newTLSConfigs(tb testing.TB) (server, client *tls.Config) {
 	tb.Helper()
-	ca := testkit.NewCA(tb.TempDir())
-	member := ca.Issue("member", testkit.WithHosts("127.0.0.1"))
+	ca := testutil.NewCA(tb.TempDir())
+	member := ca.Issue("member", testutil.WithHosts("127.0.0.1"))
 	server = &tls.Config{Certificates: []tls.Certificate{member.Certificate}, DynamicRecordSizingDisabled: true}
 	client = &tls.Config{RootCAs: ca.Pool(), ServerName: "127.0.0.1", DynamicRecordSizingDisabled: true}
 	return server, client

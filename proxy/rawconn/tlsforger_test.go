@@ -16,7 +16,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 // TLS record content types, and one handshake message type, that the tests use.
@@ -52,7 +52,7 @@ func newTLSForger(tb testing.TB, pool *BufferPool) (*Conn, *tlsForger) {
 	client.KeyLogWriter = &secrets
 	conn, peer := transport{tlsVersion: tls.VersionTLS13}.handshake(tb, pool, local, remote, server, client)
 	if suite := peer.ConnectionState().CipherSuite; suite != tls.TLS_AES_128_GCM_SHA256 {
-		testkit.MissingPrerequisite(tb, "hardware AES: crypto/tls negotiated %s", tls.CipherSuiteName(suite))
+		testutil.MissingPrerequisite(tb, "hardware AES: crypto/tls negotiated %s", tls.CipherSuiteName(suite))
 	}
 
 	f := &tlsForger{conn: remote}

@@ -12,12 +12,12 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"pgregory.net/rapid"
 
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 // The decoded calls do not depend on how the bytes are split into reads.
 func TestTap_RecordingsAreIndependentOfChunking(t *testing.T) {
-	testkit.SkipIfShort(t)
+	testutil.SkipIfShort(t)
 	files, err := filepath.Glob("testdata/conversations/*.bin")
 	if err != nil || len(files) == 0 {
 		t.Fatalf("no recorded conversations: %v", err)

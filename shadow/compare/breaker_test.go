@@ -11,13 +11,13 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/internal/testutil/simulation"
+	"github.com/etcd-parallax/parallax/internal/simtest"
 )
 
 // breakerFixture is a Breaker that tracks a simulated cluster.
 type breakerFixture struct {
 	*Breaker
-	cluster *simulation.Cluster
+	cluster *simtest.Cluster
 }
 
 // probeDelay is long enough for the probes to notice any change of the cluster.
@@ -27,7 +27,7 @@ const probeDelay = 10 * time.Second
 // of members, using fake time.
 func runWithBreaker(t *testing.T, size int, test func(f breakerFixture)) {
 	synctest.Test(t, func(t *testing.T) {
-		sim := simulation.New(1, size)
+		sim := simtest.New(1, size)
 		cfg := cluster.Config{DiscoverMembers: true, ProbeInterval: probeDelay / 4,
 			NewTransport: func(url string, lost func()) cluster.Transport { return sim.Connect(url, lost) }}
 		for _, url := range sim.URLs() {

@@ -11,8 +11,8 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/etcd-parallax/parallax/cluster"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/shadow/guard"
 )
 
@@ -21,8 +21,8 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 // newTestChecker starts three fake members at revision 10, and returns a
 // Checker with the given rate limit, the fake cluster and the members to read
 // from.
-func newTestChecker(t *testing.T, limit RateLimit) (*Checker, *membertest.Cluster, []*cluster.Member) {
-	fake := membertest.Start(t, 3, 10)
+func newTestChecker(t *testing.T, limit RateLimit) (*Checker, *etcdtest.Cluster, []*cluster.Member) {
+	fake := etcdtest.Start(t, 3, 10)
 	tracker := cluster.NewTracker(cluster.Config{Endpoints: fake.Endpoints(), ProbeInterval: 50 * time.Millisecond})
 	ctx, cancel := context.WithCancel(t.Context())
 	var wg sync.WaitGroup
@@ -31,7 +31,7 @@ func newTestChecker(t *testing.T, limit RateLimit) (*Checker, *membertest.Cluste
 		cancel()
 		wg.Wait()
 	})
-	testkit.Eventually(t, "three members", func() bool { return len(tracker.View().Members) == 3 })
+	testutil.Eventually(t, "three members", func() bool { return len(tracker.View().Members) == 3 })
 
 	checker := NewChecker(limit, NewOneShotBreaker(tracker))
 	// A late probe on a busy machine must not block reads.
@@ -48,7 +48,7 @@ func TestChecker_RechecksPauseAndBreakerBeforeSending(t *testing.T) {
 		t.Run(string(want.Reason()), func(t *testing.T) {
 			checker, fake, members := newTestChecker(t, RateLimit{ReadsPerSecond: 50, BytesPerSecond: 1 << 20})
 			received := make(chan struct{}, 1)
-			fake.Members[0].Update(func(m *membertest.Member) {
+			fake.Members[0].Update(func(m *etcdtest.Member) {
 				m.RangeFunc = func(context.Context, *pb.RangeRequest) (*pb.RangeResponse, error) {
 					received <- struct{}{}
 					return &pb.RangeResponse{}, nil
@@ -65,7 +65,7 @@ func TestChecker_RechecksPauseAndBreakerBeforeSending(t *testing.T) {
 			responses := make(chan Response)
 			go func() { responses <- checker.readMember(t.Context(), m, rangeRequest{Range: r}) }()
 			limiter := checker.throttleFor(m.ID).readLimiter
-			testkit.Eventually(t, "the read to pass the rate limiter", func() bool {
+			testutil.Eventually(t, "the read to pass the rate limiter", func() bool {
 				return limiter.Tokens() < float64(limiter.Burst())
 			})
 
@@ -88,7 +88,7 @@ func TestChecker_ChargesOversizedResponseToRateLimit(t *testing.T) {
 	// The byte rate is too low for the limiter to recover during the test.
 	checker, fake, members := newTestChecker(t, RateLimit{ReadsPerSecond: 1e6, BytesPerSecond: 1 << 10})
 	for _, m := range fake.Members {
-		m.Update(func(m *membertest.Member) {
+		m.Update(func(m *etcdtest.Member) {
 			m.RangeFunc = func(context.Context, *pb.RangeRequest) (*pb.RangeResponse, error) {
 				oversized := &mvccpb.KeyValue{Key: []byte("a"), Value: make([]byte, cluster.MaxResponseBytes+1)}
 				return &pb.RangeResponse{Kvs: []*mvccpb.KeyValue{oversized}}, nil
@@ -111,7 +111,7 @@ func TestChecker_ChargesOversizedResponseToRateLimit(t *testing.T) {
 func TestReadPage_SendsLimitAndReturnsTotalCount(t *testing.T) {
 	checker, fake, members := newTestChecker(t, RateLimit{ReadsPerSecond: 1e6, BytesPerSecond: 1 << 20})
 	for i, m := range fake.Members {
-		m.Update(func(m *membertest.Member) {
+		m.Update(func(m *etcdtest.Member) {
 			m.RangeFunc = func(_ context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error) {
 				if string(req.GetKey()) != "a" || string(req.GetRangeEnd()) != "c" || req.GetLimit() != 1 ||
 					req.GetRevision() != 7 || !req.GetSerializable() {

@@ -18,7 +18,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/shadow/backoff"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -26,7 +26,7 @@ import (
 // A compareFixture is a Checker for three fake members with scripted responses.
 type compareFixture struct {
 	*Checker
-	cluster *membertest.Cluster
+	cluster *etcdtest.Cluster
 	members []*cluster.Member
 
 	mu sync.Mutex
@@ -54,7 +54,7 @@ func (f *compareFixture) firstMemberRequests() []*pb.RangeRequest {
 
 // setRangeHandler makes handler serve all Range requests to member i.
 func (f *compareFixture) setRangeHandler(i int, handler rangeHandler) {
-	f.cluster.Members[i].Update(func(m *membertest.Member) {
+	f.cluster.Members[i].Update(func(m *etcdtest.Member) {
 		m.RangeFunc = func(_ context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error) {
 			f.mu.Lock()
 			f.requests[i] = append(f.requests[i], req)
@@ -74,7 +74,7 @@ func (f *compareFixture) setRecords(i int, kvs ...*mvccpb.KeyValue) {
 // the given records, which must be sorted by key.
 func serveRecords(kvs ...*mvccpb.KeyValue) rangeHandler {
 	return func(_ int, req *pb.RangeRequest) (*pb.RangeResponse, error) {
-		return membertest.ServeKVs(kvs...)(context.Background(), req)
+		return etcdtest.ServeKVs(kvs...)(context.Background(), req)
 	}
 }
 
@@ -360,11 +360,11 @@ func TestCompareAtIndex_RequiresUnchangedSkew(t *testing.T) {
 				f.setRecords(i, newRecord("b", "", 4))
 				revisions[m.ID] = cluster.ConnRevision{Conn: m.Conn(), Revision: 10}
 			}
-			f.cluster.Members[2].Update(func(m *membertest.Member) { m.Revision = 11 })
+			f.cluster.Members[2].Update(func(m *etcdtest.Member) { m.Revision = 11 })
 			revisions[3] = cluster.ConnRevision{Conn: f.members[2].Conn(), Revision: 11}
 			f.setRecords(2, newRecord("a", "x", 11), newRecord("b", "", 4))
 			if tc.isSecondMemberDown {
-				f.cluster.Members[1].Update(func(m *membertest.Member) {
+				f.cluster.Members[1].Update(func(m *etcdtest.Member) {
 					m.ReadErr = status.Error(codes.Unavailable, "")
 				})
 			}
@@ -398,7 +398,7 @@ func TestCompare_ComparesOthersWhileMemberLags(t *testing.T) {
 		f.setRecords(0, newRecord("a", "x", 3))
 		f.setRecords(1, newRecord("a", tt.secondValue, 3))
 		f.setRangeHandler(2, func(int, *pb.RangeRequest) (*pb.RangeResponse, error) {
-			return nil, membertest.ErrFutureRev
+			return nil, etcdtest.ErrFutureRev
 		})
 		res := f.compareAllMembers(t, rangeAToC, Options{})
 		if res.Verdict != tt.want || !slices.Equal(res.AgreeingMembers(), tt.wantAgreeing) {

@@ -14,7 +14,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -47,8 +47,8 @@ func TestClassifyResponse(t *testing.T) {
 	}{
 		{rpcResult{}, OK},
 		{rpcResult{Err: cluster.ErrConnEnded}, ConnChanged},
-		{rpcResult{Err: membertest.ErrFutureRev}, FutureRevision},
-		{rpcResult{Err: membertest.ErrCompacted}, Compacted},
+		{rpcResult{Err: etcdtest.ErrFutureRev}, FutureRevision},
+		{rpcResult{Err: etcdtest.ErrCompacted}, Compacted},
 		{failure(codes.OutOfRange, "something else"), ServerError},
 		{failure(codes.PermissionDenied, "etcdserver: permission denied"), PermissionDenied},
 		{failure(codes.Unauthenticated, "etcdserver: invalid auth token"), PermissionDenied},

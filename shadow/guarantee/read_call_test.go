@@ -17,7 +17,7 @@ import (
 	"github.com/etcd-parallax/parallax/proxy/tap"
 )
 
-// kvClusterID is the ID of the fake clusters of package membertest.
+// kvClusterID is the ID of the fake clusters of package etcdtest.
 const kvClusterID = 100
 
 var (

@@ -10,7 +10,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/cluster"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/shadow/guard"
 )
 
@@ -21,7 +21,7 @@ import (
 type readFixture struct {
 	*Checker
 	t       *testing.T
-	members []*membertest.Member
+	members []*etcdtest.Member
 
 	hasNoCommonIndex bool
 	numComparisons   int
@@ -29,7 +29,7 @@ type readFixture struct {
 
 // newReadFixture returns a fixture whose watermarks are at revision 10.
 func newReadFixture(t *testing.T) *readFixture {
-	fake := membertest.Start(t, 3, 10)
+	fake := etcdtest.Start(t, 3, 10)
 	tracker := cluster.NewTracker(cluster.Config{Endpoints: fake.Endpoints(), ProbeInterval: 50 * time.Millisecond})
 	f := &readFixture{t: t, members: fake.Members}
 	f.Checker = New(Config{
@@ -53,7 +53,7 @@ func (f *readFixture) RevisionsAtIndex(_ context.Context, members []*cluster.Mem
 	}
 	revisions := cluster.RevisionsAtIndex{}
 	for _, member := range members {
-		f.members[member.ID-1].Update(func(m *membertest.Member) {
+		f.members[member.ID-1].Update(func(m *etcdtest.Member) {
 			revisions[m.ID] = cluster.ConnRevision{Conn: member.Conn(), Revision: m.Revision}
 		})
 	}
@@ -62,7 +62,7 @@ func (f *readFixture) RevisionsAtIndex(_ context.Context, members []*cluster.Mem
 
 func (f *readFixture) setRevisions(revisions ...int64) {
 	for i, revision := range revisions {
-		f.members[i].Update(func(m *membertest.Member) { m.Revision = revision })
+		f.members[i].Update(func(m *etcdtest.Member) { m.Revision = revision })
 	}
 }
 

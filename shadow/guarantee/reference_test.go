@@ -14,14 +14,14 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 )
 
 // A referenceFixture is a Checker with the reference watch enabled, for three
 // fake members at revision 10. The rule does not run until run is called.
 type referenceFixture struct {
 	t       *testing.T
-	fakes   []*membertest.Member
+	fakes   []*etcdtest.Member
 	tracker *cluster.Tracker
 	checker *Checker
 	wg      sync.WaitGroup
@@ -33,7 +33,7 @@ type referenceFixture struct {
 
 // A servedWatch is the member's side of a reference watch.
 type servedWatch struct {
-	fake   *membertest.Member
+	fake   *etcdtest.Member
 	stream pb.Watch_WatchServer
 }
 
@@ -43,10 +43,10 @@ func (w servedWatch) send(resp *pb.WatchResponse) {
 }
 
 func newReferenceFixture(t *testing.T) *referenceFixture {
-	fake := membertest.Start(t, 3, 10)
+	fake := etcdtest.Start(t, 3, 10)
 	f := &referenceFixture{t: t, fakes: fake.Members, watches: make(chan servedWatch, 100)}
 	for _, m := range f.fakes {
-		m.Update(func(m *membertest.Member) {
+		m.Update(func(m *etcdtest.Member) {
 			m.WatchFunc = func(stream pb.Watch_WatchServer) error { return f.serveWatch(servedWatch{m, stream}) }
 		})
 	}
@@ -125,7 +125,7 @@ func TestReferenceWatch_IsCreatedAgainOnAnotherMember(t *testing.T) {
 		},
 		"stall": func(f *referenceFixture, _ servedWatch) {
 			for _, m := range f.fakes {
-				m.Update(func(m *membertest.Member) { m.Revision = 20 })
+				m.Update(func(m *etcdtest.Member) { m.Revision = 20 })
 			}
 		},
 	} {

@@ -11,8 +11,8 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -20,25 +20,25 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 // A harness connects a Monitor to three fake members. The test does the polling.
 type harness struct {
-	*membertest.Cluster
+	*etcdtest.Cluster
 	*Monitor
 	t            *testing.T
-	log          *testkit.LogBuffer
+	log          *testutil.LogBuffer
 	registry     *prometheus.Registry
 	findings     []verify.Finding // of the latest poll
 	raisedAlarms []string
 }
 
 // newHarness starts the members, and applies updates to the third before it connects.
-func newHarness(t *testing.T, updates ...func(*membertest.Member)) *harness {
+func newHarness(t *testing.T, updates ...func(*etcdtest.Member)) *harness {
 	h := &harness{
-		Cluster:  membertest.Start(t, 3, 100),
+		Cluster:  etcdtest.Start(t, 3, 100),
 		t:        t,
-		log:      &testkit.LogBuffer{},
+		log:      &testutil.LogBuffer{},
 		registry: prometheus.NewRegistry(),
 	}
 	for _, m := range h.Members {
-		m.Update(func(m *membertest.Member) { m.RaftIndex, m.AppliedIndex, m.Leases = 1000, 1000, []int64{-5, 7} })
+		m.Update(func(m *etcdtest.Member) { m.RaftIndex, m.AppliedIndex, m.Leases = 1000, 1000, []int64{-5, 7} })
 	}
 	for _, update := range updates {
 		h.Members[2].Update(update)
@@ -59,7 +59,7 @@ func newHarness(t *testing.T, updates ...func(*membertest.Member)) *harness {
 	wg.Go(func() { _ = tracker.Run(t.Context()) })
 	t.Cleanup(wg.Wait)
 	for id := range quorum.MemberID(3) {
-		testkit.Eventually(t, "a probe of each member", func() bool {
+		testutil.Eventually(t, "a probe of each member", func() bool {
 			member := tracker.View().Member(id + 1)
 			return member != nil && member.IsConnected()
 		})
@@ -76,7 +76,7 @@ func (h *harness) pollOnce() {
 
 func (h *harness) pollUntil(description string, done func() bool) {
 	h.t.Helper()
-	testkit.Eventually(h.t, description, func() bool {
+	testutil.Eventually(h.t, description, func() bool {
 		h.pollOnce()
 		return done()
 	})

@@ -15,8 +15,8 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/shadow/guard"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -30,16 +30,16 @@ func addZombie(resp any) {
 func TestMonitor_NamesDivergentMemberAndNoticesRepair(t *testing.T) {
 	for _, tt := range []struct {
 		name    string
-		damage  func(*membertest.Member)
+		damage  func(*etcdtest.Member)
 		rule    verify.Rule
 		subject string
 	}{
-		{"skipped entry", func(m *membertest.Member) { m.Revision-- }, verify.RuleRevision, ""},
-		{"repeated entry", func(m *membertest.Member) { m.Revision++ }, verify.RuleRevision, ""},
-		{"idle learner", func(m *membertest.Member) { m.Revision, m.IsLearner = 99, true }, verify.RuleRevision, ""},
-		{"lost lease", func(m *membertest.Member) { m.Leases = []int64{7} }, verify.RuleLease, "fffffffffffffffb"},
-		{"extra lease", func(m *membertest.Member) { m.Leases = []int64{8, 7, -5} }, verify.RuleLease, "8"},
-		{"zombie", func(m *membertest.Member) { m.MutateResponse = addZombie }, verify.RuleMembership, "dead"},
+		{"skipped entry", func(m *etcdtest.Member) { m.Revision-- }, verify.RuleRevision, ""},
+		{"repeated entry", func(m *etcdtest.Member) { m.Revision++ }, verify.RuleRevision, ""},
+		{"idle learner", func(m *etcdtest.Member) { m.Revision, m.IsLearner = 99, true }, verify.RuleRevision, ""},
+		{"lost lease", func(m *etcdtest.Member) { m.Leases = []int64{7} }, verify.RuleLease, "fffffffffffffffb"},
+		{"extra lease", func(m *etcdtest.Member) { m.Leases = []int64{8, 7, -5} }, verify.RuleLease, "8"},
+		{"zombie", func(m *etcdtest.Member) { m.MutateResponse = addZombie }, verify.RuleMembership, "dead"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			h := newHarness(t, tt.damage)
@@ -49,7 +49,7 @@ func TestMonitor_NamesDivergentMemberAndNoticesRepair(t *testing.T) {
 				t.Fatalf("got %+v, want member 3 to differ in %s %q", f, tt.rule, tt.subject)
 			}
 
-			h.Members[2].Update(func(m *membertest.Member) {
+			h.Members[2].Update(func(m *etcdtest.Member) {
 				m.Revision, m.Leases, m.MutateResponse = 100, []int64{-5, 7}, nil
 			})
 			h.Members[2].Restart(t)
@@ -65,14 +65,14 @@ func TestMonitor_NamesDivergentMemberAndNoticesRepair(t *testing.T) {
 	}
 }
 
-func applyWrite(m *membertest.Member) {
+func applyWrite(m *etcdtest.Member) {
 	m.Revision++
 	m.RaftIndex++
 	m.AppliedIndex++
 }
 
 func TestMonitor_LagIsInconclusiveAndHasBoundedCost(t *testing.T) {
-	h := newHarness(t, func(m *membertest.Member) { m.Revision, m.AppliedIndex, m.Leases = 95, 990, nil })
+	h := newHarness(t, func(m *etcdtest.Member) { m.Revision, m.AppliedIndex, m.Leases = 95, 990, nil })
 	h.checkRevisions(t.Context(), h.cfg.Members.View())
 	// Besides the bursts, there is one Status request and one linearizable read.
 	if n := h.numRequests("1"); n > 26 {
@@ -85,7 +85,7 @@ func TestMonitor_LagIsInconclusiveAndHasBoundedCost(t *testing.T) {
 }
 
 func TestMonitor_BoundsFindingsForManyLeases(t *testing.T) {
-	h := newHarness(t, func(m *membertest.Member) {
+	h := newHarness(t, func(m *etcdtest.Member) {
 		for id := range int64(4 * maxMismatchesPerPair) {
 			m.Leases = append(m.Leases, 100+id)
 		}
@@ -98,7 +98,7 @@ func TestMonitor_BoundsFindingsForManyLeases(t *testing.T) {
 
 // An untrusted member's list cannot be placed in the log, so it proves nothing.
 func TestMonitor_IsNotSettledByUnreadOrUnprovedLists(t *testing.T) {
-	h := newHarness(t, func(m *membertest.Member) {
+	h := newHarness(t, func(m *etcdtest.Member) {
 		m.MethodErrors = map[string]error{pb.KV_Range_FullMethodName: rpctypes.ErrGRPCPermissionDenied}
 	})
 	if h.IsSettled() {
@@ -106,7 +106,7 @@ func TestMonitor_IsNotSettledByUnreadOrUnprovedLists(t *testing.T) {
 	}
 	h.pollUntil("the monitor to settle", h.IsSettled)
 
-	h.Members[2].Update(func(m *membertest.Member) { m.MutateResponse = addZombie })
+	h.Members[2].Update(func(m *etcdtest.Member) { m.MutateResponse = addZombie })
 	h.pollUntil("the mismatch", func() bool { return !h.IsSettled() })
 	if len(h.findings) > 0 {
 		t.Errorf("got findings %+v, want none", h.findings)
@@ -121,7 +121,7 @@ func TestMonitor_IsNotSettledUntilNewLedgerIsCompared(t *testing.T) {
 	for _, m := range h.Members {
 		m.Update(applyWrite)
 	}
-	h.Members[2].Update(func(m *membertest.Member) { m.Revision++ })
+	h.Members[2].Update(func(m *etcdtest.Member) { m.Revision++ })
 	for _, rule := range listRules {
 		h.checkLists(t.Context(), h.cfg.Members.View(), rule)
 	}
@@ -132,7 +132,7 @@ func TestMonitor_IsNotSettledUntilNewLedgerIsCompared(t *testing.T) {
 }
 
 func TestMonitor_IsNotSettledByFailedLinearizableRead(t *testing.T) {
-	h := newHarness(t, func(m *membertest.Member) {
+	h := newHarness(t, func(m *etcdtest.Member) {
 		m.Revision++
 		m.MethodErrors = map[string]error{pb.KV_Range_FullMethodName: rpctypes.ErrGRPCLeaderChanged}
 	})
@@ -149,7 +149,7 @@ func TestMonitor_RejectedRequestsReduceCoverage(t *testing.T) {
 		"does not support":  status.Error(codes.Unimplemented, "unknown method"),
 	} {
 		t.Run(wantReason, func(t *testing.T) {
-			h := newHarness(t, func(m *membertest.Member) {
+			h := newHarness(t, func(m *etcdtest.Member) {
 				m.MethodErrors = map[string]error{pb.Lease_LeaseLeases_FullMethodName: err}
 			})
 			h.pollOnce()
@@ -168,7 +168,7 @@ func TestMonitor_RejectedRequestsReduceCoverage(t *testing.T) {
 }
 
 func TestMonitor_ReportsAlarmOnceWhileMemberResponds(t *testing.T) {
-	h := newHarness(t, func(m *membertest.Member) {
+	h := newHarness(t, func(m *etcdtest.Member) {
 		m.StatusErrors = []string{"etcdserver: no leader", "memberID:255  alarm:CORRUPT "}
 	})
 	h.pollOnce()
@@ -191,7 +191,7 @@ func TestMonitor_OnlyForgetsRemovedMembersWhilePaused(t *testing.T) {
 
 	h.cfg.Guard = guard.New(nil, nil)
 	h.cfg.Guard.SetPaused(true)
-	h.Members[2].Update(func(m *membertest.Member) { m.Removed = true })
+	h.Members[2].Update(func(m *etcdtest.Member) { m.Removed = true })
 	h.pollUntil("the member's metrics to be deleted", func() bool {
 		return h.sumMetric("parallax_monitor_member_covered", "3") == 0
 	})
@@ -217,7 +217,7 @@ func TestMonitor_SkipsMemberWithRequestInFlight(t *testing.T) {
 }
 
 func TestMonitor_TrustsLearnerOnlyAfterWrite(t *testing.T) {
-	h := newHarness(t, func(m *membertest.Member) { m.IsLearner, m.Revision = true, 90 })
+	h := newHarness(t, func(m *etcdtest.Member) { m.IsLearner, m.Revision = true, 90 })
 	waitForRevisions := func(voter, learner int64) {
 		t.Helper()
 		h.pollUntil("the revisions at one index", func() bool {
@@ -231,7 +231,7 @@ func TestMonitor_TrustsLearnerOnlyAfterWrite(t *testing.T) {
 	}
 	waitForRevisions(101, 91)
 
-	h.Members[2].Update(func(m *membertest.Member) {
+	h.Members[2].Update(func(m *etcdtest.Member) {
 		if m.CallCounts[pb.KV_Range_FullMethodName]+m.CallCounts[pb.Lease_LeaseLeases_FullMethodName] > 0 {
 			t.Errorf("the learner received requests that it cannot serve: %v", m.CallCounts)
 		}
@@ -248,11 +248,11 @@ func TestRun_PollsWhenProbesRevealGap(t *testing.T) {
 	var wg sync.WaitGroup
 	wg.Go(func() { _ = h.Run(t.Context()) })
 	t.Cleanup(wg.Wait)
-	testkit.Eventually(t, "the triggered poll", func() bool {
+	testutil.Eventually(t, "the triggered poll", func() bool {
 		return len(h.trigger) == 0 && h.IsSettled()
 	})
 
 	h.Members[0].Update(applyWrite)
-	h.Members[2].Update(func(m *membertest.Member) { m.RaftIndex, m.AppliedIndex = 1001, 1001 })
-	testkit.Eventually(t, "a finding", isFound.Load)
+	h.Members[2].Update(func(m *etcdtest.Member) { m.RaftIndex, m.AppliedIndex = 1001, 1001 })
+	testutil.Eventually(t, "a finding", isFound.Load)
 }

@@ -20,7 +20,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/internal/testutil/simulation"
+	"github.com/etcd-parallax/parallax/internal/simtest"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
@@ -36,9 +36,9 @@ func key(i int) string { return fmt.Sprintf("/k/%05d", i) }
 type fixture struct {
 	Pass
 	t       *testing.T
-	cluster *simulation.Cluster
-	m3      *simulation.Member
-	client  *simulation.Conn
+	cluster *simtest.Cluster
+	m3      *simtest.Member
+	client  *simtest.Conn
 	wg      sync.WaitGroup
 
 	mu sync.Mutex
@@ -52,7 +52,7 @@ type fixture struct {
 
 // A faultyConn is the connection to m3.
 type faultyConn struct {
-	*simulation.Conn
+	*simtest.Conn
 	*fixture
 }
 
@@ -79,7 +79,7 @@ func (c faultyConn) Invoke(ctx context.Context, method string, args, reply any, 
 
 func simulate(t *testing.T, test func(*testing.T, *fixture)) {
 	synctest.Test(t, func(t *testing.T) {
-		sim := simulation.New(1, 3)
+		sim := simtest.New(1, 3)
 		sim.MaxResponseBytes = 64 << 10
 		f := &fixture{t: t, cluster: sim, m3: sim.Members()[2], client: sim.ConnectClient(sim.URLs()[0])}
 		cfg := cluster.Config{NewTransport: func(url string, lost func()) cluster.Transport {
@@ -195,7 +195,7 @@ func TestPass_ComparesEveryKey(t *testing.T) {
 		{name: "skewed revisions", setup: func(f *fixture) {
 			f.corruptKey = ""
 			f.SkewedRevisions = monitor.New(monitor.Config{Members: f.Members}).RevisionsAtIndex
-			for _, fault := range simulation.Faults() {
+			for _, fault := range simtest.Faults() {
 				if fault.Name == "an entry skipped" {
 					f.cluster.InjectFault(fault, f.m3)
 				}

@@ -14,7 +14,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 )
 
@@ -103,7 +103,7 @@ func (s *splitter) simulateScan(keys [][]byte, limit int) (walkLengths []int, nu
 // first scan may have some long walks where it enters an unknown part of the
 // key space, but the second should have almost none.
 func TestSplitter_LimitsIndexEntriesVisited(t *testing.T) {
-	testkit.SkipIfShort(t)
+	testutil.SkipIfShort(t)
 	for name, generate := range keyGenerators {
 		t.Run(name, func(t *testing.T) {
 			numKeys := 100_000

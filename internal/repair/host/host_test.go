@@ -15,7 +15,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 var update = flag.Bool("update", false, "rewrite the golden files")
@@ -181,7 +181,7 @@ func TestHost_RepeatedCallChangesNothing(t *testing.T) {
 // A fault is injected before one operation of each command, and the command is
 // then run again. This is repeated for every operation.
 func TestHost_ContinuesAfterFaultAtAnyOperation(t *testing.T) {
-	testkit.SkipIfShort(t)
+	testutil.SkipIfShort(t)
 	for _, fault := range []string{"full disk", "interrupt", "power loss"} {
 		for _, l := range allLayouts() {
 			t.Run(fault, func(t *testing.T) {

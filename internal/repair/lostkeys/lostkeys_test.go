@@ -16,9 +16,9 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
 )
@@ -31,7 +31,7 @@ type fixture struct {
 	t     *testing.T
 	model *model
 	// kept is A, the only member that serves a snapshot.
-	kept *membertest.Member
+	kept *etcdtest.Member
 	// root is the host's root directory, and tempDir its $TMPDIR.
 	root, tempDir string
 	// memberDir holds the replaced member's data. It is the only entry of root.
@@ -46,8 +46,8 @@ func newFixture(t *testing.T, script string) *fixture {
 	if err != nil {
 		t.Fatal(err)
 	}
-	f.kept = membertest.Start(t, 2, 100).Members[0]
-	f.kept.Update(func(m *membertest.Member) { m.SnapshotData = db })
+	f.kept = etcdtest.Start(t, 2, 100).Members[0]
+	f.kept.Update(func(m *etcdtest.Member) { m.SnapshotData = db })
 	return f
 }
 
@@ -183,7 +183,7 @@ func TestRun_IgnoresEarlierSnapshotOfDivergentMember(t *testing.T) {
 func TestRun_SendsOnlyReadsThatCannotCrashMember(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, "R:a=1")
-	f.kept.Update(func(m *membertest.Member) {
+	f.kept.Update(func(m *etcdtest.Member) {
 		m.RangeFunc = func(_ context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error) {
 			t.Errorf("a member received %v", req)
 			return &pb.RangeResponse{}, nil
@@ -196,17 +196,17 @@ func TestRun_IncompleteComparisonIsInconclusive(t *testing.T) {
 	t.Parallel()
 	for code, prepare := range map[report.NoticeCode]func(*fixture){
 		report.CodeMemberNotCompared: func(f *fixture) {
-			f.kept.Update(func(m *membertest.Member) {
+			f.kept.Update(func(m *etcdtest.Member) {
 				m.MethodErrors = map[string]error{
 					pb.Maintenance_Snapshot_FullMethodName: rpctypes.ErrGRPCPermissionDenied,
 				}
 			})
 		},
 		report.CodeSnapshotDamaged: func(f *fixture) {
-			f.kept.Update(func(m *membertest.Member) { m.SnapshotData = m.SnapshotData[:8192] })
+			f.kept.Update(func(m *etcdtest.Member) { m.SnapshotData = m.SnapshotData[:8192] })
 		},
 		report.CodeMemberLagging: func(f *fixture) {
-			f.kept.Update(func(m *membertest.Member) { m.AppliedIndex, m.ReadErr = 9, rpctypes.ErrGRPCTimeout })
+			f.kept.Update(func(m *etcdtest.Member) { m.AppliedIndex, m.ReadErr = 9, rpctypes.ErrGRPCTimeout })
 		},
 	} {
 		t.Run(string(code), func(t *testing.T) {
@@ -227,7 +227,7 @@ func TestRun_LeavesNoFilesWhenInterrupted(t *testing.T) {
 	f := newFixture(t, "R:a=1")
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
-	f.kept.Update(func(m *membertest.Member) {
+	f.kept.Update(func(m *etcdtest.Member) {
 		m.MutateResponse = func(resp any) {
 			if _, isSnapshot := resp.(*pb.SnapshotResponse); isSnapshot {
 				cancel()

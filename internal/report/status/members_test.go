@@ -11,18 +11,18 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 // Members returns every entry of the member list, together with that
 // member's latest Status response.
 func TestMembers_ReportsLatestStatusOfEachMember(t *testing.T) {
-	fakeCluster := membertest.Start(t, 3, 100)
+	fakeCluster := etcdtest.Start(t, 3, 100)
 	var memberList []*pb.Member
 	for i, m := range fakeCluster.Members {
-		m.Update(func(m *membertest.Member) {
+		m.Update(func(m *etcdtest.Member) {
 			m.RaftIndex, m.AppliedIndex = 1000, 1000-uint64(i)
 			m.Version = "3.6.16"
 		})
@@ -32,7 +32,7 @@ func TestMembers_ReportsLatestStatusOfEachMember(t *testing.T) {
 	// A learner that has not started yet has neither a name nor a client URL.
 	memberList = append(memberList, &pb.Member{ID: 255, IsLearner: true})
 	for _, m := range fakeCluster.Members {
-		m.Update(func(m *membertest.Member) { m.MemberListOverride = memberList })
+		m.Update(func(m *etcdtest.Member) { m.MemberListOverride = memberList })
 	}
 
 	tracker := cluster.NewTracker(cluster.Config{
@@ -46,7 +46,7 @@ func TestMembers_ReportsLatestStatusOfEachMember(t *testing.T) {
 	defer wg.Wait()
 	defer cancel()
 
-	testkit.Eventually(t, "all three voters to respond", func() bool {
+	testutil.Eventually(t, "all three voters to respond", func() bool {
 		members := Members(tracker)
 		return len(members) == 4 &&
 			!slices.ContainsFunc(members[1:], func(m report.Member) bool { return m.Status != report.MemberOK })
@@ -82,7 +82,7 @@ func TestMembers_ReportsLatestStatusOfEachMember(t *testing.T) {
 	}
 
 	fakeCluster.Members[1].Stop()
-	testkit.Eventually(t, "member b to be unreachable", func() bool {
+	testutil.Eventually(t, "member b to be unreachable", func() bool {
 		return Members(tracker)[2].Status == report.MemberUnreachable
 	})
 	if b := Members(tracker)[2]; b.Revision != 100 {

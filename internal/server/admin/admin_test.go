@@ -15,7 +15,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 // registerTestCounter makes s serve a single metric, parallax_test_total.
@@ -176,7 +176,7 @@ func TestHandlerPanicIsLoggedAsError(t *testing.T) {
 		t.Fatalf("got %s, want a closed connection", response.Status)
 	}
 	log := srv.log.String()
-	if !strings.Contains(log, "level=ERROR") || testkit.CheckNoCrash([]byte(log)) == nil {
+	if !strings.Contains(log, "level=ERROR") || testutil.CheckNoCrash([]byte(log)) == nil {
 		t.Errorf("the log has no error with a stack trace:\n%s", log)
 	}
 	if strings.Contains(log, "secret") {

@@ -15,7 +15,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -23,13 +23,13 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 // testTimeout is generous because the host may be heavily loaded.
 const testTimeout = time.Minute
 
-var waitFor = testkit.Eventually
+var waitFor = testutil.Eventually
 
 // closeQuietly closes c and ignores the error, since c may already be closed.
 func closeQuietly(c io.Closer) { _ = c.Close() }
 
 // A serverLog captures the log output of a Server.
-type serverLog struct{ testkit.LogBuffer }
+type serverLog struct{ testutil.LogBuffer }
 
 // listenerAddr returns the address that the listener of the given kind has
 // logged, or "" if it has not started yet.

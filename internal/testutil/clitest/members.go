@@ -17,7 +17,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/etcd-parallax/parallax/cluster"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 )
@@ -40,16 +40,16 @@ func ServeThousandKeys(divergentKeys ...int) func(context.Context, *pb.RangeRequ
 		}
 		kvs = append(kvs, KeyValue(fmt.Sprintf("/k/%04d", i), value))
 	}
-	return membertest.ServeKVs(kvs...)
+	return etcdtest.ServeKVs(kvs...)
 }
 
 // StartCluster starts three fake members that use [ServeThousandKeys]. The
 // third member has a different value for the keys whose numbers are listed in
 // divergentKeys.
-func StartCluster(t *testing.T, divergentKeys ...int) *membertest.Cluster {
-	c := membertest.Start(t, 3, 10)
+func StartCluster(t *testing.T, divergentKeys ...int) *etcdtest.Cluster {
+	c := etcdtest.Start(t, 3, 10)
 	for i, m := range c.Members {
-		m.Update(func(m *membertest.Member) {
+		m.Update(func(m *etcdtest.Member) {
 			m.RangeFunc = ServeThousandKeys()
 			if i == 2 {
 				m.RangeFunc = ServeThousandKeys(divergentKeys...)
@@ -86,8 +86,8 @@ func WriteSnapshot(t *testing.T, name string, contents snapshottest.Contents) st
 // given revision, and to serve Range requests and snapshots from history, which lists
 // the writes in revision order, and a record with version 0 is a deletion.
 // Reads below compactedRevision fail.
-func ServeRecords(revision, compactedRevision int64, history ...*mvccpb.KeyValue) func(m *membertest.Member) {
-	return func(m *membertest.Member) {
+func ServeRecords(revision, compactedRevision int64, history ...*mvccpb.KeyValue) func(m *etcdtest.Member) {
+	return func(m *etcdtest.Member) {
 		m.Revision, m.Database.CompactRevision, m.Database.Records = revision, compactedRevision, history
 		m.RangeFunc = func(_ context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error) {
 			if req.GetRevision() > 0 && req.GetRevision() < compactedRevision {
@@ -125,8 +125,8 @@ func replayHistory(history []*mvccpb.KeyValue, req *pb.RangeRequest) []*mvccpb.K
 
 // StartClusterWith starts a fake cluster with one member for each of the
 // configure functions, and returns the URL of the first member.
-func StartClusterWith(t *testing.T, configure ...func(*membertest.Member)) string {
-	c := membertest.Start(t, len(configure), 1)
+func StartClusterWith(t *testing.T, configure ...func(*etcdtest.Member)) string {
+	c := etcdtest.Start(t, len(configure), 1)
 	for i, m := range c.Members {
 		m.Update(configure[i])
 	}
@@ -136,17 +136,17 @@ func StartClusterWith(t *testing.T, configure ...func(*membertest.Member)) strin
 // StartClusterWithSecrets starts three fake members with four keys, two of
 // which are Kubernetes Secrets. The third member is missing /app/tenant-aaaa
 // and one of the Secrets.
-func StartClusterWithSecrets(t *testing.T) *membertest.Cluster {
-	c := membertest.Start(t, 3, 10)
+func StartClusterWithSecrets(t *testing.T) *etcdtest.Cluster {
+	c := etcdtest.Start(t, 3, 10)
 	keys := []*mvccpb.KeyValue{
 		KeyValue("/app/tenant-aaaa", "v"), KeyValue("/registry/pods/default/web", "v"),
 		KeyValue("/registry/secrets/default/token-bbbb", "v"), KeyValue("/registry/secrets/default/token-cccc", "v"),
 	}
 	for _, m := range c.Members {
-		m.Update(func(m *membertest.Member) { m.RangeFunc = membertest.ServeKVs(keys...) })
+		m.Update(func(m *etcdtest.Member) { m.RangeFunc = etcdtest.ServeKVs(keys...) })
 	}
-	c.Members[2].Update(func(m *membertest.Member) {
-		m.RangeFunc = membertest.ServeKVs(keys[1], keys[3])
+	c.Members[2].Update(func(m *etcdtest.Member) {
+		m.RangeFunc = etcdtest.ServeKVs(keys[1], keys[3])
 	})
 	return c
 }

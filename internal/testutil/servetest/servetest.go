@@ -17,16 +17,16 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/incidentlogtest"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
 )
 
 // StartDivergentCluster starts three fake members. The first two store the
 // given keys, and the third is missing them.
-func StartDivergentCluster(t *testing.T, keys ...string) *membertest.Cluster {
-	c := membertest.Start(t, 3, 10)
+func StartDivergentCluster(t *testing.T, keys ...string) *etcdtest.Cluster {
+	c := etcdtest.Start(t, 3, 10)
 	for _, m := range c.Members[:2] {
 		SetKeys(m, "v", keys...)
 	}
@@ -35,8 +35,8 @@ func StartDivergentCluster(t *testing.T, keys ...string) *membertest.Cluster {
 
 // SetKeys replaces the contents of the fake member m with the given keys, which
 // all have the same value.
-func SetKeys(m *membertest.Member, value string, keys ...string) {
-	m.Update(func(m *membertest.Member) {
+func SetKeys(m *etcdtest.Member, value string, keys ...string) {
+	m.Update(func(m *etcdtest.Member) {
 		m.RangeFunc = func(_ context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error) {
 			resp := &pb.RangeResponse{}
 			for _, key := range keys {
@@ -79,7 +79,7 @@ func NewKVClient(t *testing.T, address string) pb.KVClient {
 // httpClient has its own transport, because closing any httptest.Server closes
 // the idle connections of the default one. A process that has run out of file
 // descriptors cannot accept a replacement.
-var httpClient = &http.Client{Transport: &http.Transport{}, Timeout: testkit.WaitTimeout}
+var httpClient = &http.Client{Transport: &http.Transport{}, Timeout: testutil.WaitTimeout}
 
 // HTTPGet fetches url and returns the status code and body of the response. It
 // fails the test if no response is received, or if the response contains an
@@ -130,9 +130,9 @@ const (
 
 // WaitForAddress waits until prefix appears in log, and returns the listener
 // address that follows it.
-func WaitForAddress(t *testing.T, log *testkit.LogBuffer, prefix string) string {
+func WaitForAddress(t *testing.T, log *testutil.LogBuffer, prefix string) string {
 	t.Helper()
-	testkit.Eventually(t, prefix, func() bool { return strings.Contains(log.String(), prefix) })
+	testutil.Eventually(t, prefix, func() bool { return strings.Contains(log.String(), prefix) })
 	_, rest, _ := strings.Cut(log.String(), prefix)
 	return strings.Fields(rest)[0]
 }

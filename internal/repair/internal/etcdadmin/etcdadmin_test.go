@@ -11,12 +11,12 @@ import (
 
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
-	"github.com/etcd-parallax/parallax/internal/testutil/membertest"
-	"github.com/etcd-parallax/parallax/internal/testutil/testkit"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 // newClient returns a client for the first member of fake.
-func newClient(t *testing.T, fake *membertest.Cluster, args ...string) *Client {
+func newClient(t *testing.T, fake *etcdtest.Cluster, args ...string) *Client {
 	t.Helper()
 	var target etcdclient.Target
 	flags := pflag.NewFlagSet("", pflag.ContinueOnError)
@@ -41,10 +41,10 @@ func newClient(t *testing.T, fake *membertest.Cluster, args ...string) *Client {
 // The fake member does not implement MemberRemove, but says so only after it
 // has accepted the certificate and the token.
 func TestClient_UsesTLSAndLogsIn(t *testing.T) {
-	ca := testkit.NewCA(t.TempDir())
+	ca := testutil.NewCA(t.TempDir())
 	cert := ca.Issue("operator")
-	fake := membertest.StartTLS(t, 1, 1, ca)
-	fake.Members[0].Update(func(m *membertest.Member) { m.User, m.Password = "root", "secret" })
+	fake := etcdtest.StartTLS(t, 1, 1, ca)
+	fake.Members[0].Update(func(m *etcdtest.Member) { m.User, m.Password = "root", "secret" })
 	for _, serverName := range []string{"", "127.0.0.1"} {
 		client := newClient(t, fake, "--cacert="+ca.CertFile, "--cert="+cert.CertFile, "--key="+cert.KeyFile,
 			"--user=root:secret", "--tls-server-name="+serverName)
@@ -55,15 +55,15 @@ func TestClient_UsesTLSAndLogsIn(t *testing.T) {
 }
 
 func TestClient_SendsNoChangeToAnotherClusterOrMember(t *testing.T) {
-	for name, replace := range map[string]func(*membertest.Member){
-		"cluster": func(m *membertest.Member) { m.ClusterID++ },
-		"member":  func(m *membertest.Member) { m.ID++ },
+	for name, replace := range map[string]func(*etcdtest.Member){
+		"cluster": func(m *etcdtest.Member) { m.ClusterID++ },
+		"member":  func(m *etcdtest.Member) { m.ID++ },
 	} {
-		fake := membertest.Start(t, 1, 1)
+		fake := etcdtest.Start(t, 1, 1)
 		client := newClient(t, fake)
 		fake.Members[0].Update(replace)
 		err := client.Remove(t.Context(), 2)
-		fake.Members[0].Update(func(m *membertest.Member) {
+		fake.Members[0].Update(func(m *etcdtest.Member) {
 			if n := m.CallCounts[pb.Cluster_MemberRemove_FullMethodName]; n > 0 || !errors.Is(err, ErrWrongMember) {
 				t.Errorf("another %s received %d requests, and the error is %v", name, n, err)
 			}

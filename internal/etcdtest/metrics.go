@@ -1,0 +1,62 @@
+package etcdtest
+
+import (
+	"bufio"
+	"cmp"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"strings"
+
+	"google.golang.org/grpc/credentials"
+)
+
+// metricsCredentials are plaintext transport credentials that serve HTTP/1.1
+// requests with the member's metrics, as the client port of etcd does, and pass
+// all other connections on to gRPC.
+type metricsCredentials struct {
+	credentials.TransportCredentials
+	member *Member
+}
+
+func (c metricsCredentials) ServerHandshake(conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	r := bufio.NewReader(conn)
+	first, err := r.Peek(1)
+	if err != nil {
+		return nil, nil, err
+	}
+	response, served := c.member.metricsHTTPResponse()
+	if first[0] != 'G' || !served { // HTTP/2 begins with "PRI"
+		return c.TransportCredentials.ServerHandshake(bufferedConn{conn, r})
+	}
+	if _, err := http.ReadRequest(r); err != nil {
+		return nil, nil, err
+	}
+	_, err = io.WriteString(conn, response)
+	return nil, nil, errors.Join(err, errors.New("not a gRPC connection")) // gRPC closes it
+}
+
+// metricsHTTPResponse returns the member's raw HTTP response to /metrics, and
+// whether it serves that path at all.
+func (m *Member) metricsHTTPResponse() (response string, served bool) {
+	m.Lock()
+	defer m.Unlock()
+	var b strings.Builder
+	b.WriteString("HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n")
+	b.WriteString("# TYPE etcd_network_snapshot_receive_success counter\n")
+	for _, from := range m.SnapshotsFrom {
+		fmt.Fprintf(&b, "etcd_network_snapshot_receive_success{From=\"%s\"} 1\n", from)
+	}
+	fmt.Fprintf(&b, "# TYPE etcd_server_id gauge\netcd_server_id{server_id=\"%s\"} 1\n", m.ID)
+	return cmp.Or(m.MetricsResponse, b.String()), !m.NoMetrics
+}
+
+// A bufferedConn is a connection whose first bytes have been read into r.
+type bufferedConn struct {
+	net.Conn
+	r *bufio.Reader
+}
+
+func (c bufferedConn) Read(p []byte) (int, error) { return c.r.Read(p) }

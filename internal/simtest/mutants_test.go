@@ -1,0 +1,315 @@
+package simtest
+
+import (
+	"encoding/json"
+	"flag"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/etcd-parallax/parallax/internal/testutil"
+)
+
+var findSeedsFlag = flag.Int("find-seeds", 0,
+	"number of seeds, starting at -seed, among which TestMutants looks for a replacement for an unreliable seed")
+
+// A mutant is a source edit that removes one necessary condition from a
+// consistency check. The simulation must fail for every mutant. Otherwise a
+// passing simulation would prove nothing about that condition.
+type mutant struct {
+	// name states the condition that the mutant removes.
+	name string
+	// file is the path of the source file, relative to the repository root.
+	file string
+	// original is the source text to replace. It must occur exactly once.
+	original string
+	// mutated replaces original. All mutants are compiled into one binary, so
+	// it must behave like original unless the boolean MUTATED is true.
+	mutated string
+
+	// test is the -run pattern of the test that must fail.
+	test string
+	// disruption, if set, is the only disruption in a randomized test. Many
+	// more seeds then catch the mutant.
+	disruption string
+	// seed is the value of -seed with which it fails.
+	seed uint64
+	// message is text that the output of the failed test must contain.
+	message string
+}
+
+const (
+	randomRunTest = "TestDetector_NoFalsePositivesUnderDisruption"
+	scenarioTest  = "TestDetector_RegressionScenarios/"
+	grpcTest      = "TestDetector_GRPCConnectionScenarios/"
+)
+
+var mutants = []mutant{
+	{
+		name:     "key check confirms a mismatch by reading again",
+		file:     "shadow/compare/verdict.go",
+		original: `confirmedResponses(successful, second, key)`,
+		mutated:  `confirmedResponses(successful, second, key); if MUTATED { confirmed = successful }`,
+		test:     grpcTest + "member_restarts_between",
+		seed:     1,
+		message:  msgFalsePositive,
+	},
+	{
+		name:     "a Conn never redials",
+		file:     "cluster/transport.go",
+		original: `c.transport = p.cfg.NewTransport(p.url, func() { c.lose(true) })`,
+		mutated: `var dial func()
+			dial = func() {
+				c.transport = p.cfg.NewTransport(p.url, func() { if MUTATED { go dial() } else { c.lose(true) } })
+			}
+			dial()`,
+		test:    scenarioTest + "rollback_that_only_the_new_connections",
+		seed:    1,
+		message: msgFalsePositive,
+	},
+	// This condition matters only if a service mesh hides a restore, which the
+	// random disruptions exclude.
+	{
+		name:     "a member that goes backwards ends its Conn",
+		file:     "cluster/conn.go",
+		original: `reported.isBehind(before)`,
+		mutated:  `!MUTATED && reported.isBehind(before)`,
+		test:     scenarioTest + "rollback_to_disk_snapshots",
+		seed:     1,
+		message:  msgFalsePositive,
+	},
+	{
+		name:     "revision check requires a trusted commit index",
+		file:     "shadow/monitor/ledger.go",
+		original: `l.isTrusted || s.Revision > previous.Revision`,
+		mutated:  `MUTATED || l.isTrusted || s.Revision > previous.Revision`,
+		test:     scenarioTest + "restart_with_a_commit_index_below",
+		seed:     1,
+		message:  msgFalsePositive,
+	},
+	{
+		name:     "revision check confirms both samples with later ones",
+		file:     "shadow/monitor/poll.go",
+		original: `confirmGaps(gaps, responded)`,
+		mutated:  `if !MUTATED { confirmGaps(gaps, responded) }`,
+		test:     scenarioTest + "rollback_that_hides",
+		seed:     1,
+		message:  msgFalsePositive,
+	},
+	{
+		name:     "list check counts the entries that could explain a mismatch",
+		file:     "shadow/monitor/lists.go",
+		original: `m.nonWrites > atMost`,
+		mutated:  `MUTATED || m.nonWrites > atMost`,
+		test:     grpcTest + "lease_exists_only_while",
+		seed:     1,
+		message:  msgFalsePositive,
+	},
+	{
+		name:       "list check reports only proved mismatches",
+		file:       "shadow/monitor/lists.go",
+		original:   `m.proofs < requiredProofs`,
+		mutated:    `!MUTATED && m.proofs < requiredProofs`,
+		test:       randomRunTest,
+		disruption: "lag across a membership change",
+		seed:       1,
+		message:    msgFalsePositive,
+	},
+	{
+		name:       "list check counts only reads in log order",
+		file:       "shadow/monitor/lists.go",
+		original:   `before.AppliedIndex < m.commit`,
+		mutated:    `!MUTATED && before.AppliedIndex < m.commit`,
+		test:       randomRunTest,
+		disruption: "lag across a membership change",
+		seed:       1,
+		message:    msgFalsePositive,
+	},
+	{
+		name:     "an unproved list mismatch leaves the monitor unsettled",
+		file:     "shadow/monitor/monitor.go",
+		original: `lists.isInDoubt() ||`,
+		mutated:  `!MUTATED && lists.isInDoubt() ||`,
+		test:     scenarioTest + "removed_member_reappears",
+		seed:     1,
+		message:  msgFalseAllClear,
+	},
+	{
+		name:     "an unsettled monitor prevents a consistent verdict",
+		file:     "shadow/incident/incident.go",
+		original: `return !t.cfg.Monitor.IsSettled()`,
+		mutated:  `return !MUTATED && !t.cfg.Monitor.IsSettled()`,
+		test:     scenarioTest + "removed_member_reappears",
+		seed:     1,
+		message:  msgFalseAllClear,
+	},
+	{
+		name:     "an unconfirmed key mismatch prevents a consistent verdict",
+		file:     "shadow/incident/incident.go",
+		original: `RecordMismatch() {`,
+		mutated:  `RecordMismatch() { if MUTATED { return }`,
+		test:     scenarioTest + "write_is_applied_with_a_wrong_value_just_before",
+		seed:     1,
+		message:  msgFalseAllClear,
+	},
+	{
+		name:     "scan compares values",
+		file:     "shadow/scan/pass.go",
+		original: `Limit: w.limit,`,
+		mutated:  `Limit: w.limit, KeysOnly: MUTATED,`,
+		test:     scenarioTest + "check_finds_a_divergence",
+		seed:     1,
+		message:  "divergent keys that the check found",
+	},
+	{
+		name:     "scan does not cover a member that missed a page",
+		file:     "shadow/scan/pass.go",
+		original: `maps.Copy(w.Missed, failed)`,
+		mutated:  `if !MUTATED { maps.Copy(w.Missed, failed) }`,
+		test:     scenarioTest + "member_that_rejects_the_scan",
+		seed:     1,
+		message:  "consistent before the member was scanned",
+	},
+	{
+		name:     "a single read ends no finding while revisions are skewed",
+		file:     "shadow/incident/findings.go",
+		original: `|| t.hasRevisionSkew()`,
+		mutated:  `|| !MUTATED && t.hasRevisionSkew()`,
+		test:     scenarioTest + "skipped_write_of_a_constantly",
+		seed:     1,
+		message:  "triggered another scan",
+	},
+}
+
+// A seed fixes the cluster and its disruptions, but not the order in which
+// goroutines run, so it catches a mutant only with some probability. A seed is
+// pinned if it does so in reliableStreak consecutive runs. Even if it then works
+// only a third of the time, maxAttempts runs miss less than once in 100,000.
+const (
+	reliableStreak = 5
+	maxAttempts    = 30
+)
+
+// TestMutants checks that each mutant's test passes without the mutant and fails
+// with it. If a change makes a seed ineffective, "make mutant-seeds" finds another.
+func TestMutants(t *testing.T) {
+	testutil.SkipIfShort(t)
+	t.Parallel()
+	binary := buildMutants(t)
+	for _, m := range mutants {
+		t.Run(m.name, func(t *testing.T) {
+			if *findSeedsFlag > 0 {
+				m.findSeed(t, binary)
+				return
+			}
+			if out, err := m.runTest(t, binary, false); err != nil {
+				t.Fatalf("the test fails without the mutant: %v\n%s", err, out)
+			}
+			for attempt := range maxAttempts {
+				if m.isCaught(t, binary) {
+					t.Logf("caught in run %d", attempt+1)
+					return
+				}
+			}
+			t.Errorf(`%s with seed %d missed the mutant %d times; try "make mutant-seeds"`, m.test, m.seed, maxAttempts)
+		})
+	}
+}
+
+// findSeed logs a seed that catches m reliably. It tries the pinned one first.
+func (m mutant) findSeed(t *testing.T, binary string) {
+	for i := range uint64(*findSeedsFlag) + 1 {
+		streak := 0
+		for streak < reliableStreak && m.isCaught(t, binary) {
+			streak++
+		}
+		if streak > 0 {
+			t.Logf("seed %d caught the mutant in %d of %d consecutive runs", m.seed, streak, reliableStreak)
+		}
+		if streak == reliableStreak {
+			return
+		}
+		m.seed = *seedFlag + i
+	}
+	t.Error("no seed is reliable: try more seeds, or write a scenario")
+}
+
+func (m mutant) isCaught(t *testing.T, binary string) bool {
+	out, err := m.runTest(t, binary, true)
+	return err != nil && strings.Contains(out, m.message)
+}
+
+// runTest runs the mutant's test once, and returns its output.
+func (m mutant) runTest(t *testing.T, binary string, isMutated bool) (string, error) {
+	cmd := exec.CommandContext(t.Context(), binary,
+		"-test.run="+m.test, "-test.timeout=5m", "-runs=1", fmt.Sprint("-seed=", m.seed),
+		"-disruption="+m.disruption)
+	if isMutated {
+		cmd.Env = append(os.Environ(), "MUTANT="+m.name)
+	}
+	out, err := cmd.CombinedOutput()
+	return string(out), err
+}
+
+// mutantSwitchSource is the format of a file that is added to each mutated
+// package.
+const mutantSwitchSource = `package %s
+import "os"
+var activeMutant = os.Getenv("MUTANT")
+`
+
+// buildMutants builds this package's tests with all mutants, and returns the
+// path of the binary. The environment variable MUTANT activates one by name.
+func buildMutants(t *testing.T) string {
+	sources := map[string]string{}
+	for _, m := range mutants {
+		path := filepath.Join("../..", m.file)
+		if sources[path] == "" {
+			source, err := os.ReadFile(path)
+			if err != nil {
+				t.Fatal(err)
+			}
+			sources[path] = string(source)
+		}
+		if n := strings.Count(sources[path], m.original); n != 1 {
+			t.Fatalf("%q occurs %d times in %s, want 1: update the mutant", m.original, n, m.file)
+		}
+		mutated := strings.ReplaceAll(m.mutated, "MUTATED", fmt.Sprintf("(activeMutant == %q)", m.name))
+		sources[path] = strings.Replace(sources[path], m.original, mutated, 1)
+
+		dir := filepath.Dir(path)
+		sources[filepath.Join(dir, "mutant.go")] = fmt.Sprintf(mutantSwitchSource, filepath.Base(dir))
+	}
+
+	binary := filepath.Join(t.TempDir(), "mutants.test")
+	build := exec.Command("go", "test", "-c", "-vet=off", "-ldflags=-s", "-overlay="+writeOverlay(t, sources),
+		"-o="+binary)
+	if out, err := build.CombinedOutput(); err != nil {
+		t.Fatalf("the mutants do not compile: %v\n%s", err, out)
+	}
+	return binary
+}
+
+// writeOverlay returns the path of a file for the go command's -overlay flag,
+// which gives each path in sources the corresponding content.
+func writeOverlay(t *testing.T, sources map[string]string) string {
+	write := func(content []byte) string {
+		path := filepath.Join(t.TempDir(), "overlay")
+		if err := os.WriteFile(path, content, 0o600); err != nil {
+			t.Fatal(err)
+		}
+		return path
+	}
+	replacements := map[string]string{}
+	for path, source := range sources {
+		replacements[path] = write([]byte(source))
+	}
+	overlay, err := json.Marshal(map[string]any{"Replace": replacements})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return write(overlay)
+}

@@ -1,0 +1,74 @@
+// Package testutil provides helpers that are shared by the unit and end-to-end
+// tests: a certificate authority, a log buffer, polling for a condition, and
+// checks for missing prerequisites and for crashes.
+package testutil
+
+import (
+	"log/slog"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync"
+	"syscall"
+	"testing"
+	"time"
+)
+
+// WaitTimeout is the default limit for waiting in tests. It allows for a
+// heavily loaded machine, and for messages that Parallax logs only once a
+// minute.
+const WaitTimeout = 2 * time.Minute
+
+// Eventually polls cond until it returns true. If that takes longer than
+// [WaitTimeout], it fails the test with the given description of the condition.
+func Eventually(t testing.TB, description string, cond func() bool) {
+	t.Helper()
+	for deadline := time.Now().Add(WaitTimeout); !cond(); time.Sleep(10 * time.Millisecond) {
+		if time.Now().After(deadline) {
+			t.Fatalf("timed out after %v waiting for: %s", WaitTimeout, description)
+		}
+	}
+}
+
+// A LogBuffer collects log output and can be read while it is being written.
+// The zero value is ready to use, and all methods are safe for concurrent use.
+type LogBuffer struct {
+	mu   sync.Mutex
+	text strings.Builder
+}
+
+// Write appends p to the buffer.
+func (l *LogBuffer) Write(p []byte) (int, error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.text.Write(p)
+}
+
+// String returns everything that has been written so far.
+func (l *LogBuffer) String() string {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.text.String()
+}
+
+// Count returns the number of occurrences of text in the buffer.
+func (l *LogBuffer) Count(text string) int { return strings.Count(l.String(), text) }
+
+// Logger returns a logger that writes to the buffer in text format.
+func (l *LogBuffer) Logger() *slog.Logger { return slog.New(slog.NewTextHandler(l, nil)) }
+
+// IdlePipe returns the path of a FIFO that has a writer but never receives any
+// data, so that reading from it blocks until the test ends.
+func IdlePipe(t testing.TB) string {
+	t.Helper()
+	path := filepath.Join(t.TempDir(), "pipe")
+	if err := syscall.Mkfifo(path, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	writer, err := os.OpenFile(path, os.O_RDWR, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { writer.Close() })
+	return path
+}

@@ -1,0 +1,163 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/tests/cmd/bench/osstat"
+	"github.com/etcd-parallax/parallax/tests/framework/binary"
+	"github.com/etcd-parallax/parallax/tests/framework/load"
+	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+	"github.com/etcd-parallax/parallax/tests/framework/process"
+)
+
+const (
+	elapsedSeconds = "elapsed-seconds"
+	putMax         = "put-max" // in ms
+
+	idleName   = "idle"
+	hashKVName = "hashkv"
+
+	largePutsPerSecond = 100
+	// comparisonTimeout limits one comparison of all keys.
+	comparisonTimeout = 30 * time.Minute
+)
+
+// newLargeSections returns the sections that compare all keys of a large database.
+func newLargeSections(numKeys int) []*section {
+	setup := fmt.Sprintf(" of %d keys of 1 KiB, during %d puts per second.", numKeys, largePutsPerSecond)
+	columns := []column{
+		{figure: elapsedSeconds, title: "time, s"},
+		{figure: peakMemory, title: "peak memory, MiB"},
+		{figure: putP99, title: "put p99, ms"},
+		{figure: putMax, title: "slowest put, ms"},
+	}
+	relay := shadowOffConfig.command // only carries the puts
+	return []*section{{
+		name:        "check",
+		description: "One comparison" + setup,
+		isLarge:     true,
+		proxies: []proxyConfig{
+			{idleName, "no comparison", relay},
+			{hashKVName, "`etcdctl endpoint hashkv`", relay},
+			{parallaxName, "`parallax check`", relay},
+		},
+		baseline:  parallaxName + olderSuffix,
+		workloads: []workload{{name: "put", measure: duringPuts(measureCheck), columns: columns}},
+	}, {
+		name:        "scan",
+		description: "The first background scan" + setup,
+		isLarge:     true,
+		proxies: []proxyConfig{
+			{idleName, "`parallax serve` without the scan", defaultParallaxConfig.command},
+			{parallaxName, "`parallax serve`", parallaxCommand()},
+		},
+		baseline:  parallaxName + olderSuffix,
+		workloads: []workload{{name: "put", measure: duringPuts(measureScan), columns: columns}},
+	}}
+}
+
+// A comparison returns once all keys are compared, with the peak memory in bytes of
+// the process that compared them.
+type comparison func(context.Context, *benchmark, *runningProxy) (peakBytes int64, err error)
+
+// duringPuts measures a comparison, and the puts that are sent while it runs.
+func duringPuts(compare comparison) func(context.Context, *benchmark, *runningProxy) (figures, error) {
+	return func(ctx context.Context, b *benchmark, p *runningProxy) (figures, error) {
+		ctx, cancel := context.WithTimeout(ctx, comparisonTimeout)
+		defer cancel()
+		comparing, finish := context.WithCancel(context.Background())
+		result := figures{}
+		var err error
+		go func() {
+			defer finish()
+			if p.name == idleName {
+				err = sleep(ctx, 10*b.measureDuration)
+				return
+			}
+			start := time.Now()
+			var peakBytes int64
+			peakBytes, err = compare(ctx, b, p)
+			result[elapsedSeconds], result[peakMemory] = time.Since(start).Seconds(), float64(peakBytes)/(1<<20)
+		}()
+
+		var requests load.Requests
+		keys := b.bulkKeys()
+		load.RunAtRate(comparing, largePutsPerSecond, comparisonTimeout, func(scheduledAt time.Time) {
+			requests.Do(ctx, p.clients[0], scheduledAt, clientv3.OpPut(keys.RandomKey(), keys.Value(0)))
+		})
+		<-comparing.Done()
+		requests.Wait()
+		result[putP99] = milliseconds(requests.WriteQuantile(0.99))
+		result[putMax] = milliseconds(slices.Max(append(requests.WriteLatencies, 0)))
+		return result, errors.Join(err, requests.Err)
+	}
+}
+
+func sleep(ctx context.Context, d time.Duration) error {
+	select {
+	case <-ctx.Done():
+	case <-time.After(d):
+	}
+	return ctx.Err()
+}
+
+// measureCheck runs the command of p's row, which must succeed.
+func measureCheck(ctx context.Context, b *benchmark, p *runningProxy) (peakBytes int64, err error) {
+	path, args := p.path, []string{"check"}
+	if p.name == hashKVName {
+		args = []string{"endpoint", "hashkv", "--command-timeout=" + comparisonTimeout.String()}
+		if path, err = binary.Etcdctl(ctx); err != nil {
+			return 0, err
+		}
+	}
+	var output testutil.LogBuffer
+	command, err := process.Start(process.Spec{
+		Path:            path,
+		Args:            append(args, "--endpoints="+strings.Join(b.cluster.Endpoints(), ",")),
+		Stdout:          &output,
+		Stderr:          &output,
+		DropEnvPrefixes: []string{"ETCD", "PARALLAX_", "GOMAXPROCS", "GOGC", "GOMEMLIMIT"},
+	})
+	if err != nil {
+		return 0, err
+	}
+	// The peak that wait4 reports would include this process's memory from before the exec.
+	for command.Running() {
+		if memory, err := osstat.ReadMemory(command.PID()); err == nil {
+			peakBytes = max(peakBytes, memory.Peak)
+		}
+		if err := sleep(ctx, 10*time.Millisecond); err != nil {
+			return 0, errors.Join(err, command.Kill())
+		}
+	}
+	if command.ExitCode() != 0 {
+		return 0, fmt.Errorf("%s: %s", command.State(), output.String())
+	}
+	return peakBytes, nil
+}
+
+// measureScan waits until p has completed its first scan.
+func measureScan(ctx context.Context, _ *benchmark, p *runningProxy) (peakBytes int64, err error) {
+	for sleep(ctx, time.Second) == nil {
+		samples, err := p.scrapeMetrics(ctx)
+		if err != nil {
+			return 0, err
+		}
+		// Older binaries call the scan "scrub".
+		for _, name := range []string{"parallax_scan_passes_total", "parallax_scrub_full_scans_total"} {
+			if parallax.Sum(samples, name, `result="complete"`) > 0 {
+				memory, err := osstat.ReadMemory(p.PID())
+				return memory.Peak, err
+			}
+		}
+	}
+	return 0, ctx.Err()
+}

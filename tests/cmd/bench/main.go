@@ -1,0 +1,131 @@
+// Command bench measures the overhead of Parallax and how many writes it
+// verifies. In the same run, it compares Parallax with other proxies and,
+// optionally, with an older Parallax binary. "make bench" runs it.
+//
+// It prints one Markdown table per section to stdout, with one row per proxy
+// configuration, and its progress to stderr. A round measures every cell of a
+// table once, and the table shows the median of all rounds.
+//
+// The exit status only indicates whether the benchmark ran. No thresholds are
+// applied to the results.
+package main
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"os"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/etcd-parallax/parallax/tests/framework/command"
+)
+
+func main() {
+	if len(os.Args) > 1 && os.Args[1] == relaySubcommand {
+		fmt.Fprintln(os.Stderr, "relay:", runTCPRelay(os.Args[2], os.Args[3]))
+		os.Exit(1)
+	}
+	command.Main(func(ctx context.Context) error {
+		b, err := parseFlags(os.Args[1:])
+		if err != nil {
+			return err
+		}
+		return b.run(ctx)
+	})
+}
+
+// parseFlags returns a benchmark that is configured by the command-line
+// arguments.
+func parseFlags(args []string) (*benchmark, error) {
+	b := &benchmark{out: os.Stdout, logf: command.Logf}
+	flags := flag.NewFlagSet("bench", flag.ContinueOnError)
+	flags.IntVar(&b.rounds, "rounds", 15, "number of times to repeat each measurement")
+	flags.DurationVar(&b.measureDuration, "measured", 500*time.Millisecond,
+		"duration of one measurement of the get and put workloads; the others use a multiple")
+	flags.BoolVar(&b.quick, "quick", false, "take minimal measurements, only to check that the benchmark works")
+	olderParallaxPath := flags.String("before", "", "`path` of another Parallax binary to measure in extra rows")
+	flags.StringVar(&b.haproxyPath, "haproxy", "haproxy", "`path` of the HAProxy binary")
+	sectionFilter := flags.String("sections", "",
+		"run only the sections with these `names`: "+strings.Join(namesOf(newSections(nil, nil, "")), " ")+
+			"; or, on a large database: "+strings.Join(namesOf(newLargeSections(0)), " "))
+	numLargeKeys := flags.Int("keys", 500_000, "number of keys in the large database")
+	baseline := flags.String("baseline", relayName,
+		"`name` of the proxy that the overhead section compares the others with")
+	proxyFilter := flags.String("rows", "",
+		"in the overhead section, measure only the proxies with these `names`: "+
+			strings.Join(namesOf(allProxyConfigs), " "))
+	workloadFilter := flags.String("workloads", "",
+		"in the overhead section, run only the workloads with these `names`: "+
+			strings.Join(namesOf(allWorkloads), " "))
+	if err := flags.Parse(args); err != nil {
+		return nil, err
+	}
+	if flags.NArg() > 0 || b.rounds < 1 || b.measureDuration <= 0 || *numLargeKeys < 1 {
+		return nil, fmt.Errorf("want no positional arguments (got %q) and positive numbers", flags.Args())
+	}
+	if b.quick {
+		b.measureDuration = 10 * time.Millisecond
+	}
+
+	proxies, proxiesErr := selectByName(allProxyConfigs, *proxyFilter)
+	_, baselineErr := selectByName(allProxyConfigs, *baseline)
+	workloads, workloadsErr := selectByName(allWorkloads, *workloadFilter)
+	sections := newSections(proxies, workloads, *baseline)
+	if *sectionFilter != "" {
+		sections = append(sections, newLargeSections(*numLargeKeys)...)
+	}
+	sections, sectionsErr := selectByName(sections, *sectionFilter)
+	if err := errors.Join(proxiesErr, baselineErr, workloadsErr, sectionsErr); err != nil {
+		return nil, err
+	}
+	if sections[0].isLarge {
+		b.numLargeKeys = *numLargeKeys
+	}
+	for _, s := range sections {
+		if s.isLarge != sections[0].isLarge {
+			return nil, fmt.Errorf("sections %s and %s need different data, so run them separately", sections[0], s)
+		}
+		if err := s.skipHAProxyIfMissing(b.haproxyPath); err != nil {
+			return nil, err
+		}
+		if *olderParallaxPath != "" {
+			program, err := os.ReadFile(*olderParallaxPath)
+			if err != nil {
+				return nil, err
+			}
+			s.addOlderParallax(*olderParallaxPath, bytes.Contains(program, []byte("scrub-interval")))
+		}
+	}
+	b.sections = sections
+	return b, nil
+}
+
+// namesOf returns the names by which flags refer to the given sections, proxies
+// or workloads.
+func namesOf[T fmt.Stringer](items []T) []string {
+	var names []string
+	for _, item := range items {
+		names = append(names, item.String())
+	}
+	return names
+}
+
+// selectByName returns the items that are named in filter, in their original
+// order. The names are separated by commas or spaces. An empty filter selects
+// all items.
+func selectByName[T fmt.Stringer](items []T, filter string) ([]T, error) {
+	wanted := strings.FieldsFunc(filter, func(r rune) bool { return r == ',' || r == ' ' })
+	known := namesOf(items)
+	for _, name := range wanted {
+		if !slices.Contains(known, name) {
+			return nil, fmt.Errorf("unknown name %q; valid names are %s", name, strings.Join(known, " "))
+		}
+	}
+	return slices.DeleteFunc(slices.Clone(items), func(item T) bool {
+		return len(wanted) > 0 && !slices.Contains(wanted, item.String())
+	}), nil
+}

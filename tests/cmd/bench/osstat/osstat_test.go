@@ -1,0 +1,79 @@
+package osstat_test
+
+import (
+	"os"
+	"os/exec"
+	"runtime"
+	"testing"
+	"time"
+
+	"github.com/etcd-parallax/parallax/tests/cmd/bench/osstat"
+)
+
+func TestCPU_DistinguishesBusyFromIdleProcess(t *testing.T) {
+	const (
+		minBusyTime    = 100 * time.Millisecond
+		maxIdleTime    = 50 * time.Millisecond
+		nonexistentPID = 1<<22 + 1 // above the highest PID that Linux allows
+	)
+	busyPID := startBashScript(t, "while :; do :; done")
+	idlePID := startBashScript(t, "read forever")
+
+	deadline := time.Now().Add(20 * time.Second)
+	for {
+		cpuTime, err := osstat.CPU(busyPID)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if cpuTime > minBusyTime {
+			break
+		}
+		if time.Now().After(deadline) {
+			t.Fatalf("CPU(busy) = %v, want more than %v", cpuTime, minBusyTime)
+		}
+	}
+
+	if cpuTime, err := osstat.CPU(idlePID); err != nil || cpuTime > maxIdleTime {
+		t.Errorf("CPU(idle) = %v, %v; want at most %v", cpuTime, err, maxIdleTime)
+	}
+	if cpuTime, err := osstat.CPU(busyPID, idlePID); err != nil || cpuTime < minBusyTime {
+		t.Errorf("CPU(busy, idle) = %v, %v; want at least %v", cpuTime, err, minBusyTime)
+	}
+	if _, err := osstat.CPU(nonexistentPID); err == nil {
+		t.Error("CPU succeeded for a nonexistent process, want an error")
+	}
+}
+
+func TestReadMemory_PeakIncludesAllocation(t *testing.T) {
+	// Write to the whole allocation, so that its pages become resident.
+	block := make([]byte, 64<<20)
+	for i := range block {
+		block[i] = 1
+	}
+
+	memory, err := osstat.ReadMemory(os.Getpid())
+	if err != nil || memory.Peak < int64(len(block)) {
+		t.Fatalf("ReadMemory() = %+v, %v; want a peak of at least %d bytes", memory, err, len(block))
+	}
+	runtime.KeepAlive(block)
+}
+
+// startBashScript runs script until the test finishes, and returns the PID of
+// the shell.
+func startBashScript(t *testing.T, script string) int {
+	cmd := exec.Command("bash", "-c", script)
+	// Keep stdin open, so that a script that reads from it blocks.
+	stdin, err := cmd.StdinPipe()
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := cmd.Start(); err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() {
+		stdin.Close()
+		_ = cmd.Process.Kill()
+		_ = cmd.Wait() // the error "signal: killed" is expected
+	})
+	return cmd.Process.Pid
+}

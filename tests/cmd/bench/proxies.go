@@ -1,0 +1,237 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"path/filepath"
+	"time"
+
+	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/tests/framework/cluster"
+	"github.com/etcd-parallax/parallax/tests/framework/load"
+	"github.com/etcd-parallax/parallax/tests/framework/process"
+	"github.com/etcd-parallax/parallax/tests/framework/wait"
+)
+
+// A proxyConfig describes one proxy to measure. It forms one row of the results
+// table.
+type proxyConfig struct {
+	name  string // identifies the proxy in the -rows flag
+	title string // the row heading in the results table
+
+	// command returns the command line of a proxy that listens at
+	// p.listenAddress and forwards to the etcd leader.
+	command func(b *benchmark, p *runningProxy) (path string, args []string)
+}
+
+// String returns the name that identifies the proxy in flags and error
+// messages.
+func (c proxyConfig) String() string { return c.name }
+
+const (
+	// relayName is the name of the plain TCP relay, which does only the work
+	// that every proxy has to do.
+	relayName = "relay"
+
+	haproxyName   = "haproxy"
+	parallaxName  = "parallax"
+	shadowOffName = "parallax-off"
+	pausedName    = "parallax-paused"
+
+	// olderSuffix is appended to the name of a row to form the name of the same
+	// row for the binary in the -before flag.
+	olderSuffix = "-before"
+
+	// backgroundReadersName is the name of the control for the "parallax-scan"
+	// row. Parallax's background scan is off, and ordinary clients read from
+	// each member at the scan's full rate instead. The two rows therefore
+	// differ only in which process does the reading.
+	backgroundReadersName = "readers"
+
+	// disableScanFlag turns off Parallax's background scan of all keys, to
+	// approximate its steady state. The first scan runs at full rate as soon as
+	// Parallax starts, so it would dominate in a process that lives for only a
+	// few seconds.
+	disableScanFlag = "--scan-interval=0"
+
+	// connectionsPerProxy is the number of client connections that carry a
+	// workload.
+	connectionsPerProxy = 4
+)
+
+var (
+	shadowOffConfig = proxyConfig{shadowOffName, "**Parallax**, `--shadow=false`", parallaxCommand("--shadow=false")}
+
+	defaultParallaxConfig = proxyConfig{parallaxName, "**Parallax**, defaults", parallaxCommand(disableScanFlag)}
+)
+
+// allProxyConfigs lists the proxies of the overhead section in the order in
+// which its table shows them.
+var allProxyConfigs = []proxyConfig{
+	{relayName, "plain Go relay (`io.Copy`)", tcpRelayCommand},
+	{"relay-again", "the same relay again, to show the noise", tcpRelayCommand},
+	{"gateway", "`etcd gateway`", etcdGatewayCommand},
+	{haproxyName, "HAProxy in TCP mode", haproxyCommand},
+	{"grpc-proxy", "`etcd grpc-proxy`", etcdGRPCProxyCommand},
+	shadowOffConfig,
+	{pausedName, "**Parallax**, reads paused, tap on", pausedParallaxCommand},
+	defaultParallaxConfig,
+	{"parallax-scan", "**Parallax**, scan at its full rate", parallaxCommand("--scan-interval=1s")},
+	{
+		backgroundReadersName,
+		"**Parallax**, defaults, plus ordinary clients that read as much as the scan",
+		parallaxCommand(disableScanFlag),
+	},
+}
+
+func tcpRelayCommand(b *benchmark, p *runningProxy) (string, []string) {
+	return "/proc/self/exe", []string{relaySubcommand, p.listenAddress, b.leaderAddress}
+}
+
+func etcdGatewayCommand(b *benchmark, p *runningProxy) (string, []string) {
+	return b.etcdPath, []string{
+		"gateway", "start",
+		"--endpoints=" + b.leaderAddress,
+		"--listen-addr=" + p.listenAddress,
+	}
+}
+
+func etcdGRPCProxyCommand(b *benchmark, p *runningProxy) (string, []string) {
+	return b.etcdPath, []string{
+		"grpc-proxy", "start",
+		"--endpoints=http://" + b.leaderAddress,
+		"--listen-addr=" + p.listenAddress,
+		"--advertise-client-url=" + p.listenAddress,
+		"--data-dir=" + p.dir,
+	}
+}
+
+// haproxyCommand runs HAProxy in the foreground. HAProxy reads its
+// configuration only from files, so a shell passes it on standard input and
+// then replaces itself with HAProxy.
+func haproxyCommand(b *benchmark, p *runningProxy) (string, []string) {
+	const script = `exec "$0" -db -f /dev/stdin <<EOF
+global
+  maxconn 100
+listen etcd
+  mode tcp
+  timeout connect 5s
+  timeout client 1h
+  timeout server 1h
+  bind $1
+  server leader $2
+EOF`
+	return "/bin/sh", []string{"-c", script, b.haproxyPath, p.listenAddress, b.leaderAddress}
+}
+
+// pausedParallaxCommand runs Parallax with the shadow's reads paused. Any
+// existing file serves as the pause file.
+func pausedParallaxCommand(b *benchmark, p *runningProxy) (string, []string) {
+	return parallaxCommand(disableScanFlag, "--shadow-pause-file="+p.logPath())(b, p)
+}
+
+// parallaxCommand returns a function that builds the command line of
+// "parallax serve" with additional flags.
+func parallaxCommand(extraFlags ...string) func(*benchmark, *runningProxy) (string, []string) {
+	return func(b *benchmark, p *runningProxy) (string, []string) {
+		p.adminURL = "http://" + b.nextListenAddress()
+		return b.parallaxPath, append([]string{
+			"serve",
+			"--listen-client-urls=http://" + p.listenAddress,
+			"--endpoints=http://" + b.leaderAddress,
+			"--listen-admin-urls=" + p.adminURL,
+			"--log-level=warn",
+		}, extraFlags...)
+	}
+}
+
+// A runningProxy is a proxy process and the clients that are connected to it.
+type runningProxy struct {
+	*process.Process
+	name          string // of its row
+	path          string // of its binary
+	listenAddress string
+	adminURL      string // empty unless the proxy is Parallax
+	isOlderBinary bool   // the proxy is the binary in the -before flag
+	dir           string // contains the proxy's log and any data files
+	clients       load.Clients
+
+	hasReferenceWatch bool // Parallax checks watch completeness
+}
+
+// startProxy starts a proxy process, and returns once each of its clients has
+// completed a request.
+func (b *benchmark) startProxy(ctx context.Context, cfg proxyConfig) (p *runningProxy, err error) {
+	p = &runningProxy{name: cfg.name, listenAddress: b.nextListenAddress()}
+	p.dir, err = os.MkdirTemp(b.tempDir, cfg.name+"-")
+	if err != nil {
+		return nil, err
+	}
+	logFile, err := os.Create(p.logPath())
+	if err != nil {
+		return nil, err
+	}
+	defer logFile.Close()
+
+	path, args := cfg.command(b, p)
+	p.path = path
+	p.Process, err = process.Start(process.Spec{
+		Path:            path,
+		Args:            args,
+		Stdout:          logFile,
+		Stderr:          logFile,
+		DropEnvPrefixes: []string{"ETCD_", "PARALLAX_", "GOMAXPROCS", "GOGC", "GOMEMLIMIT"},
+	})
+	if err != nil {
+		return nil, err
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, load.RequestTimeout)
+	defer cancel()
+	err = p.waitUntilListening(ctx)
+	if err == nil {
+		p.clients, err = load.Connect(ctx, "http://"+p.listenAddress, connectionsPerProxy)
+	}
+	if err != nil {
+		return nil, errors.Join(err, p.checkRunning(), p.Kill())
+	}
+	return p, nil
+}
+
+func (p *runningProxy) waitUntilListening(ctx context.Context) error {
+	return wait.Until(ctx, "the proxy to listen", func() error {
+		if err := p.checkRunning(); err != nil {
+			return wait.Permanent(err)
+		}
+		conn, err := (&net.Dialer{}).DialContext(ctx, "tcp", p.listenAddress)
+		if err != nil {
+			return err
+		}
+		return conn.Close()
+	})
+}
+
+// stop terminates the proxy, and returns an error if its log shows a crash. A
+// proxy that is still draining connections after the grace period is killed,
+// which is not treated as an error.
+func (p *runningProxy) stop() error {
+	const gracePeriod = 3 * time.Second
+	_ = p.Terminate(gracePeriod)
+	killErr := p.Kill()
+	log, err := os.ReadFile(p.logPath())
+	return errors.Join(killErr, err, testutil.CheckNoCrash(log))
+}
+
+func (p *runningProxy) logPath() string { return filepath.Join(p.dir, "log") }
+
+// checkRunning returns an error that includes the end of the proxy's log if the
+// proxy has exited.
+func (p *runningProxy) checkRunning() error {
+	if p.Running() {
+		return nil
+	}
+	return fmt.Errorf("the proxy exited unexpectedly (%s): %s", p.State(), cluster.TailLog(p.logPath(), 10))
+}

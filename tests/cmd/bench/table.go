@@ -1,0 +1,119 @@
+package main
+
+import (
+	"fmt"
+	"runtime"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/etcd-parallax/parallax/tests/framework/binary"
+)
+
+// A resultTable holds the measured values of one section for each combination
+// of proxy and figure, one per round.
+type resultTable map[tableCell][]float64
+
+// A tableCell identifies a combination of a proxy and a figure by their names.
+type tableCell struct{ proxy, figure string }
+
+// A column describes how a table shows one figure.
+type column struct {
+	figure string
+	title  string
+
+	// isExtra subtracts the value of the row with --shadow=false, which leaves
+	// the cost of the shadow.
+	isExtra bool
+
+	// omitRatio leaves out the ratio to the section's baseline.
+	omitRatio bool
+}
+
+// values returns the values that col shows for a proxy, one per round.
+func (t resultTable) values(proxy string, col column) []float64 {
+	values := slices.Clone(t[tableCell{proxy: proxy, figure: col.figure}])
+	if !col.isExtra {
+		return values
+	}
+	if proxy == shadowOffName {
+		return nil
+	}
+	for round := range values {
+		values[round] -= t[tableCell{proxy: shadowOffName, figure: col.figure}][round]
+	}
+	return values
+}
+
+// formatCell formats the median of a cell's measurements. If the baseline was
+// measured too, it appends the median ratio to the baseline. Each ratio
+// compares two values from the same round, so that changes in the host's speed
+// between rounds cancel out.
+func (t resultTable) formatCell(proxy, baseline string, col column) string {
+	values := t.values(proxy, col)
+	if len(values) == 0 {
+		return "n/a"
+	}
+	value := median(values)
+	decimals := 0
+	if value < 100 {
+		decimals = 1
+	}
+	text := fmt.Sprintf("%.*f", decimals, value)
+
+	var ratios []float64
+	for round, baselineValue := range t.values(baseline, col) {
+		if baselineValue > 0 {
+			ratios = append(ratios, values[round]/baselineValue)
+		}
+	}
+	if len(ratios) > 0 && !col.omitRatio {
+		text += fmt.Sprintf(" (%.2f)", median(ratios))
+	}
+	return text
+}
+
+func median(values []float64) float64 {
+	sorted := slices.Sorted(slices.Values(values))
+	return (sorted[(len(sorted)-1)/2] + sorted[len(sorted)/2]) / 2
+}
+
+// printEnvironment writes the sentence that precedes the tables.
+func (b *benchmark) printEnvironment() error {
+	_, err := fmt.Fprintf(b.out, "Medians of %d rounds on %s, with %d cores, %s, and three members of etcd %s "+
+		"that do not sync their files.\n",
+		b.rounds, time.Now().Format(time.DateOnly), runtime.NumCPU(), runtime.Version(), binary.Etcd36)
+	return err
+}
+
+// format returns the results of a section as a Markdown table, in the form that
+// docs/design/measurements.md quotes.
+func (t resultTable) format(s *section) string {
+	var text strings.Builder
+	fmt.Fprintf(&text, "\nSection `%s`: %s", s, s.description)
+	if i := s.proxyIndex(s.baseline); i >= 0 {
+		fmt.Fprintf(&text, " Ratios in parentheses are to the row \"%s\".", s.proxies[i].title)
+	}
+
+	var columns []column
+	for _, w := range s.workloads {
+		columns = append(columns, w.columns...)
+	}
+	text.WriteString("\n\n| |")
+	for _, col := range columns {
+		fmt.Fprintf(&text, " %s |", col.title)
+	}
+	text.WriteString("\n|---|" + strings.Repeat("---|", len(columns)) + "\n")
+
+	for _, cfg := range s.proxies {
+		fmt.Fprintf(&text, "| %s |", cfg.title)
+		for _, col := range columns {
+			fmt.Fprintf(&text, " %s |", t.formatCell(cfg.name, s.baseline, col))
+		}
+		text.WriteString("\n")
+	}
+	if s.note != "" {
+		fmt.Fprintf(&text, "\n%s\n", s.note)
+	}
+	return text.String()
+}

@@ -1,0 +1,271 @@
+package main
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"os"
+	"strings"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/etcd-parallax/parallax/tests/cmd/bench/osstat"
+	"github.com/etcd-parallax/parallax/tests/framework/fault"
+	"github.com/etcd-parallax/parallax/tests/framework/load"
+	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+	"github.com/etcd-parallax/parallax/tests/framework/wait"
+)
+
+// These are the names of the figures that describe the verification of writes.
+const (
+	verifiedPerSecond = "verified-per-second"
+	verifiedPercent   = "verified-percent"
+	proxyCPU          = "proxy-cpu"     // in ms per second
+	membersCPU        = "members-cpu"   // in ms per second, summed over the members
+	leaderCPU         = "leader-cpu"    // in ms per second; the leader serves the reference watch
+	memoryGrowth      = "memory-growth" // in MiB
+	peakMemory        = "peak-memory"   // in MiB
+	putP99            = "put-p99"       // in ms
+	reportDelay       = "report-delay"  // in ms
+)
+
+const (
+	busyPutsPerSecond  = 2000
+	quietPutsPerSecond = 40
+)
+
+var (
+	// distinctKeys are written in order, so that each Parallax process sees a
+	// key only once. The set is not populated in advance, and has no fixed size.
+	distinctKeys = load.KeySet{Prefix: "/bench/distinct/", ValueSize: 1 << 10}
+
+	// divergentKeys holds the one key that damageFollower removes from a member.
+	divergentKeys = load.KeySet{Prefix: "/bench/divergent/", Count: 1, ValueSize: 1 << 10}
+)
+
+// A writer puts distinct keys through Parallax at a fixed rate.
+type writer struct {
+	proxy     *runningProxy
+	perSecond int
+	numPuts   int
+}
+
+// run sends puts for the given duration, and waits for their responses.
+func (w *writer) run(ctx context.Context, duration time.Duration) *load.Requests {
+	var requests load.Requests
+	load.RunAtRate(ctx, w.perSecond, duration, func(scheduledAt time.Time) {
+		op := clientv3.OpPut(distinctKeys.Key(w.numPuts), distinctKeys.Value(w.numPuts))
+		requests.Do(ctx, w.proxy.clients[w.numPuts%len(w.proxy.clients)], scheduledAt, op)
+		w.numPuts++
+	})
+	requests.Wait()
+	return &requests
+}
+
+// measure returns the figures that all verification workloads share. After a
+// warm-up, it measures for four times the value of the -measured flag.
+func (w *writer) measure(ctx context.Context, b *benchmark) (figures, error) {
+	if err := w.proxy.waitForMembers(ctx, len(b.cluster.Members)); err != nil {
+		return nil, err
+	}
+	// The warm-up uses up the initial burst of Parallax's rate limiters, and
+	// covers its one-time scrape of each member's /metrics.
+	if err := w.run(ctx, 2*b.measureDuration).Err; err != nil {
+		return nil, err
+	}
+
+	// The CPU times are read between the scrapes, to exclude their cost.
+	countsBefore, countsErr := w.proxy.readVerificationCounts(ctx)
+	proxyBefore, proxyErr := osstat.CPU(w.proxy.PID())
+	membersBefore, membersErr := osstat.CPU(b.cluster.PIDs()...)
+	leaderBefore, leaderErr := osstat.CPU(b.leader.PID())
+	if err := errors.Join(countsErr, proxyErr, membersErr, leaderErr); err != nil {
+		return nil, err
+	}
+	start := time.Now()
+	requests := w.run(ctx, 4*b.measureDuration)
+	seconds := time.Since(start).Seconds()
+	proxyAfter, proxyErr := osstat.CPU(w.proxy.PID())
+	membersAfter, membersErr := osstat.CPU(b.cluster.PIDs()...)
+	leaderAfter, leaderErr := osstat.CPU(b.leader.PID())
+	countsAfter, countsErr := w.proxy.readVerificationCounts(ctx)
+	memory, memoryErr := osstat.ReadMemory(w.proxy.PID())
+
+	result := figures{
+		proxyCPU:   milliseconds(proxyAfter-proxyBefore) / seconds,
+		membersCPU: milliseconds(membersAfter-membersBefore) / seconds,
+		leaderCPU:  milliseconds(leaderAfter-leaderBefore) / seconds,
+		peakMemory: float64(memory.Peak) / (1 << 20),
+		putP99:     milliseconds(requests.WriteQuantile(0.99)),
+	}
+	if countsAfter.hasShadow {
+		result[verifiedPerSecond] = (countsAfter.verified - countsBefore.verified) / seconds
+	}
+	return result, errors.Join(requests.Err, proxyErr, membersErr, leaderErr, countsErr, memoryErr)
+}
+
+func milliseconds(d time.Duration) float64 { return 1000 * d.Seconds() }
+
+// measureThroughput measures how many writes Parallax verifies on a busy
+// cluster.
+func measureThroughput(ctx context.Context, b *benchmark, p *runningProxy) (figures, error) {
+	w := writer{proxy: p, perSecond: busyPutsPerSecond}
+	return w.measure(ctx, b)
+}
+
+// measureCoverage measures the share of the writes to a busy cluster that
+// Parallax has verified two seconds after the last one. It is a share of all puts
+// that the clients sent, including the warm-up, so a write that Parallax did not
+// observe counts as unverified.
+func measureCoverage(ctx context.Context, b *benchmark, p *runningProxy) (figures, error) {
+	w := writer{proxy: p, perSecond: busyPutsPerSecond}
+	result, err := w.measure(ctx, b)
+	if _, hasShadow := result[verifiedPerSecond]; err != nil || !hasShadow {
+		return result, err
+	}
+
+	deadline := time.Now().Add(2 * time.Second)
+	err = wait.Until(ctx, "the last writes to be verified", func() error {
+		counts, err := p.readVerificationCounts(ctx)
+		if err != nil {
+			return wait.Permanent(err)
+		}
+		if counts.verified < float64(w.numPuts) && time.Now().Before(deadline) {
+			return fmt.Errorf("%v of %d writes are verified", counts.verified, w.numPuts)
+		}
+		result[verifiedPercent] = 100 * counts.verified / float64(w.numPuts)
+		return nil
+	})
+	return result, err
+}
+
+// measureQuietCluster measures the cost of Parallax on a quiet cluster. While
+// the puts continue, it then writes the key that damageFollower removed, and
+// measures the time until the key appears in the divergence log.
+func measureQuietCluster(ctx context.Context, b *benchmark, p *runningProxy) (figures, error) {
+	w := writer{proxy: p, perSecond: quietPutsPerSecond}
+	result, err := w.measure(ctx, b)
+	if _, hasShadow := result[verifiedPerSecond]; err != nil || !hasShadow {
+		return result, err
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, load.RequestTimeout)
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		w.run(ctx, load.RequestTimeout)
+	}()
+	defer func() {
+		cancel()
+		<-done
+	}()
+
+	key := divergentKeys.Key(0)
+	start := time.Now()
+	if _, err := p.clients[0].Put(ctx, key, divergentKeys.Value(0)); err != nil {
+		return nil, err
+	}
+	err = wait.Until(ctx, "the divergent key to be reported", func() error {
+		log, err := os.ReadFile(p.logPath())
+		if err == nil && !bytes.Contains(log, fmt.Appendf(nil, `"key":%q`, key)) {
+			return errors.New("the key is not in the divergence log")
+		}
+		return err
+	})
+	result[reportDelay] = milliseconds(time.Since(start))
+	return result, err
+}
+
+// damageFollower removes a key from the database of one follower. Every later
+// put of the key then gives it a different version and create revision on that
+// member, while the members' revisions stay equal. Parallax can therefore find
+// the divergence only by comparing the key.
+func (b *benchmark) damageFollower(ctx context.Context) error {
+	leader, err := b.cluster.Leader(ctx)
+	if err != nil {
+		return err
+	}
+	follower := b.cluster.OtherMembers(leader)[0]
+	if err := follower.Stop(); err != nil {
+		return err
+	}
+	if err := fault.DeleteKey(follower.DBPath(), divergentKeys.Key(0)); err != nil {
+		return err
+	}
+	return follower.Start(ctx)
+}
+
+// verificationCounts holds the numbers of writes that a Parallax process has
+// found to be equal on all members since it started.
+type verificationCounts struct {
+	hasShadow bool // false with --shadow=false
+	verified  float64
+}
+
+// readVerificationCounts reads the counts from Parallax's metrics.
+func (p *runningProxy) readVerificationCounts(ctx context.Context) (verificationCounts, error) {
+	samples, err := p.scrapeMetrics(ctx)
+	if err != nil {
+		return verificationCounts{}, err
+	}
+	const verifiedWrites = "parallax_shadow_verified_writes_total"
+	return verificationCounts{
+		hasShadow: hasMetric(samples, verifiedWrites),
+		verified:  parallax.Sum(samples, verifiedWrites),
+	}, nil
+}
+
+// hasMetric reports whether samples contains a series of the named metric.
+func hasMetric(samples map[string]float64, name string) bool {
+	for series := range samples {
+		if seriesName, _, _ := strings.Cut(series, "{"); seriesName == name {
+			return true
+		}
+	}
+	return false
+}
+
+// waitForMembers waits until Parallax reports that n members are up. With
+// --shadow=false, there is nothing to wait for.
+func (p *runningProxy) waitForMembers(ctx context.Context, n int) error {
+	ctx, cancel := context.WithTimeout(ctx, load.RequestTimeout)
+	defer cancel()
+	return wait.Until(ctx, "Parallax to reach all members", func() error {
+		samples, err := p.scrapeMetrics(ctx)
+		if err != nil || !hasMetric(samples, "parallax_shadow_paused") {
+			return err
+		}
+		if up := parallax.Sum(samples, "parallax_member_up"); up != float64(n) {
+			return fmt.Errorf("%v of %d members are up", up, n)
+		}
+		return nil
+	})
+}
+
+// scrapeMetrics returns the current Prometheus samples of Parallax.
+func (p *runningProxy) scrapeMetrics(ctx context.Context) (map[string]float64, error) {
+	ctx, cancel := context.WithTimeout(ctx, load.RequestTimeout)
+	defer cancel()
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, p.adminURL+"/metrics", nil)
+	if err != nil {
+		return nil, err
+	}
+	req.Close = true
+	resp, err := http.DefaultClient.Do(req)
+	if err != nil {
+		return nil, err
+	}
+	defer resp.Body.Close()
+	if resp.StatusCode != http.StatusOK {
+		return nil, fmt.Errorf("scrape metrics: %s", resp.Status)
+	}
+	body, err := io.ReadAll(resp.Body)
+	if err != nil {
+		return nil, err
+	}
+	return parallax.ParseMetrics(body)
+}

@@ -1,0 +1,62 @@
+// Command build builds any missing etcd binaries and tools that the end-to-end
+// tests need, and prints its progress.
+//
+// "make test" runs it before the tests, because the first build takes several
+// minutes, during which "go test" would print nothing.
+package main
+
+import (
+	"context"
+	"flag"
+
+	"github.com/etcd-parallax/parallax/tests/framework/binary"
+	"github.com/etcd-parallax/parallax/tests/framework/command"
+)
+
+func main() {
+	smoke := flag.Bool("smoke", false, "build only the binaries that 'make test' needs")
+	all := flag.Bool("all", false, "also build the binaries that 'make track-record' and 'make e2e-kube' need")
+	flag.Parse()
+	command.Main(func(ctx context.Context) error { return build(ctx, *smoke, *all) })
+}
+
+// build builds the binaries in the order in which CI needs them.
+func build(ctx context.Context, smoke, all bool) error {
+	if _, err := binary.Etcdctl(ctx); err != nil {
+		return err
+	}
+	if err := buildEtcd(ctx, binary.Etcd36); err != nil {
+		return err
+	}
+	if smoke {
+		return nil
+	}
+
+	if _, err := binary.Etcdutl(ctx); err != nil {
+		return err
+	}
+	// Some tests request etcd 3.4.13 and 3.5.5 explicitly.
+	versions := append(binary.EtcdVersions(), binary.Etcd34, binary.Etcd355)
+	if err := buildEtcd(ctx, versions...); err != nil {
+		return err
+	}
+	if !all {
+		return nil
+	}
+
+	err := buildEtcd(ctx, binary.Etcd3521, binary.Etcd343, binary.Etcd33, binary.Etcd32)
+	if err != nil {
+		return err
+	}
+	_, err = binary.Kubernetes(ctx, "kube-apiserver")
+	return err
+}
+
+func buildEtcd(ctx context.Context, versions ...string) error {
+	for _, version := range versions {
+		if _, err := binary.Etcd(ctx, version); err != nil {
+			return err
+		}
+	}
+	return nil
+}

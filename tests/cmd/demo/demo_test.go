@@ -1,0 +1,289 @@
+package main
+
+import (
+	"bufio"
+	"bytes"
+	"context"
+	"errors"
+	"io"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"go.uber.org/goleak"
+)
+
+// runAsDemoEnvVar names the environment variable that makes the test binary run
+// the demo instead of the tests.
+const runAsDemoEnvVar = "PARALLAX_DEMO"
+
+func TestMain(m *testing.M) {
+	if os.Getenv(runAsDemoEnvVar) != "" {
+		main()
+	}
+	goleak.VerifyTestMain(m)
+}
+
+var (
+	// successLineRE matches the last line of a successful demo.
+	successLineRE = regexp.MustCompile(`(?m)^demo: Parallax detected the divergence in \d+ ms\n\z`)
+
+	// keepInstructionsRE captures the status page URL and the three shell
+	// commands that --keep prints.
+	keepInstructionsRE = regexp.MustCompile(
+		`(?m)^   (http://\S+/)\n   (export .*)\n   (parallax check)\n   (kill -9 .*; rm -rf .*)\n`)
+)
+
+// With --keep, etcd and Parallax keep running after the demo exits, and the
+// commands that it prints work. CI covers the demo without --keep by running
+// "make demo".
+func TestDemo_KeepFlagLeavesUsableCluster(t *testing.T) {
+	t.Parallel()
+	d := startDemo(t, "--keep")
+	out, code := d.wait(t)
+	instructions := keepInstructionsRE.FindStringSubmatch(out)
+	if code != 0 || !successLineRE.MatchString(out) || instructions == nil {
+		d.killLeftoverProcesses(t)
+		t.Fatalf("got exit code %d, last line %q and instructions %q; want a successful run",
+			code, lastLine(out), instructions)
+	}
+	if strings.Contains(out, "\x1b") {
+		t.Error("the output contains color escape sequences, although it is not a terminal")
+	}
+	for _, want := range []string{
+		"Error: etcdserver: mvcc: required revision is a future revision",
+		"is healthy",
+		"DIVERGENT: ",
+		`"kind":"missing_key","key":"` + checkoutKey + `"`,
+		" and 0 failed.",
+	} {
+		if !strings.Contains(out, want) {
+			t.Errorf("the output does not contain %q", want)
+		}
+	}
+	if n := len(d.leftoverPIDs(t)); n != 4 {
+		t.Errorf("%d processes are running, want 3 members and Parallax", n)
+	}
+
+	statusPageURL, exportCmd := instructions[1], instructions[2]
+	checkCmd, stopCmd := instructions[3], instructions[4]
+	client := http.Client{Transport: &http.Transport{DisableKeepAlives: true}, Timeout: 10 * time.Second}
+	if resp, err := client.Get(statusPageURL); err != nil || resp.StatusCode != http.StatusOK {
+		t.Errorf("GET %s = %v, %v; want status 200", statusPageURL, resp, err)
+	} else {
+		resp.Body.Close()
+	}
+
+	output, err := exec.CommandContext(t.Context(), "sh", "-c", exportCmd+"\n"+checkCmd).Output()
+	if exitErr, ok := errors.AsType[*exec.ExitError](err); !ok || exitErr.ExitCode() != 1 {
+		t.Errorf("%s: got error %v, want exit code 1\n%s", checkCmd, err, output)
+	}
+	assertMatchesReadmeExample(t, string(output))
+	for _, want := range []string{"parallax runbook apply", "18667", "parallax repair remove "} {
+		if !strings.Contains(string(output), want) {
+			t.Errorf("the output of %s does not contain %q:\n%s", checkCmd, want, output)
+		}
+	}
+
+	if output, err := exec.Command("sh", "-c", stopCmd).CombinedOutput(); err != nil {
+		d.killLeftoverProcesses(t)
+		t.Errorf("%s: %v %s", stopCmd, err, output)
+	}
+	d.assertCleanedUp(t)
+}
+
+// assertMatchesReadmeExample checks that every line of the "parallax check"
+// example in README.md appears in checkOutput. It ignores numbers, hashes,
+// member names, roles and column widths, which vary between runs.
+func assertMatchesReadmeExample(t *testing.T, checkOutput string) {
+	t.Helper()
+	readme, err := os.ReadFile("../../../README.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	_, example, _ := strings.Cut(string(readme), "\n$ parallax check\n")
+	example, _, found := strings.Cut(example, "```")
+	if !found || example == "" {
+		t.Fatal("README.md has no example output of parallax check")
+	}
+
+	variableParts := regexp.MustCompile(`m\d(, m\d)*|[0-9a-f]{32}|[-+]?\d+|leader|follower|lower|higher`)
+	padding := regexp.MustCompile(` +`)
+	normalize := func(text string) string {
+		return padding.ReplaceAllString(variableParts.ReplaceAllString(text, "#"), " ")
+	}
+	// Whether a key differs only in revision numbers depends on the clients' timing.
+	revisionOnlyNote := regexp.MustCompile(` \(and \d+ more only in revision numbers\)`)
+	checkOutput = "\n" + normalize(revisionOnlyNote.ReplaceAllString(checkOutput, ""))
+	for line := range strings.Lines(normalize(example)) {
+		if !strings.Contains(checkOutput, "\n"+strings.TrimSuffix(line, "\n")) {
+			t.Errorf("README.md shows the line %q, but parallax check printed:%s", line, checkOutput)
+		}
+	}
+}
+
+func TestDemo_CleansUpAfterInterrupt(t *testing.T) {
+	t.Parallel()
+	for _, args := range [][]string{nil, {"--keep"}} {
+		d := startDemo(t, args...)
+		d.waitForLinePrefix(t, "4. ")
+		if err := d.cmd.Process.Signal(os.Interrupt); err != nil {
+			t.Fatal(err)
+		}
+
+		out, code := d.wait(t)
+		if want := "demo: interrupt signal received"; code != 1 || lastLine(out) != want {
+			t.Errorf("got exit code %d and last line %q, want 1 and %q", code, lastLine(out), want)
+		}
+		d.assertCleanedUp(t)
+	}
+}
+
+// If Parallax does not report the divergence in time, the demo fails and prints
+// Parallax's log. The test forces this with a detection timeout of one
+// microsecond.
+func TestDemo_FailsIfDivergenceIsNotDetectedInTime(t *testing.T) {
+	file, err := os.CreateTemp(t.TempDir(), "out")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer file.Close()
+
+	code := runDemo(t.Context(), options{detectionTimeout: time.Microsecond}, newTerminal(file))
+	out, err := os.ReadFile(file.Name())
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	want := "demo: the divergence was not detected within 1µs"
+	if code != 1 || !strings.HasPrefix(lastLine(string(out)), want) {
+		t.Errorf("got exit code %d and last line %q, want 1 and prefix %q", code, lastLine(string(out)), want)
+	}
+	if !bytes.Contains(out, []byte("serving clients")) {
+		t.Error("the output does not include Parallax's log")
+	}
+}
+
+// A demoProcess is a demo that runs as a child process of the test.
+type demoProcess struct {
+	cmd    *exec.Cmd
+	stdout *bufio.Reader
+	output strings.Builder // everything that has been read from stdout so far
+
+	// tempDir is the demo's TMPDIR. The processes that the demo starts inherit
+	// that variable, which lets the test find them in /proc.
+	tempDir string
+}
+
+func startDemo(t *testing.T, args ...string) *demoProcess {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
+	t.Cleanup(cancel)
+
+	d := &demoProcess{tempDir: t.TempDir()}
+	d.cmd = exec.CommandContext(ctx, os.Args[0], args...)
+	d.cmd.Env = append(os.Environ(), runAsDemoEnvVar+"=1", "TMPDIR="+d.tempDir)
+	d.cmd.Cancel = func() error { return d.cmd.Process.Signal(syscall.SIGTERM) }
+	d.cmd.Stderr = os.Stderr
+	stdout, err := d.cmd.StdoutPipe()
+	if err != nil {
+		t.Fatal(err)
+	}
+	d.stdout = bufio.NewReader(stdout)
+
+	if err := d.cmd.Start(); err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() {
+		if t.Failed() {
+			t.Logf("output of demo %v:\n%s", args, d.output.String())
+		}
+	})
+	return d
+}
+
+// waitForLinePrefix reads the demo's output up to the first line that starts
+// with prefix.
+func (d *demoProcess) waitForLinePrefix(t *testing.T, prefix string) {
+	t.Helper()
+	for {
+		line, err := d.stdout.ReadString('\n')
+		d.output.WriteString(line)
+		if err != nil {
+			t.Fatalf("no output line starts with %q: %v", prefix, err)
+		}
+		if strings.HasPrefix(line, prefix) {
+			return
+		}
+	}
+}
+
+// wait waits for the demo to exit, and returns its complete output and its exit
+// code.
+func (d *demoProcess) wait(t *testing.T) (out string, exitCode int) {
+	t.Helper()
+	if _, err := io.Copy(&d.output, d.stdout); err != nil {
+		t.Error(err)
+	}
+	_ = d.cmd.Wait() // the caller checks the exit code
+	return d.output.String(), d.cmd.ProcessState.ExitCode()
+}
+
+// leftoverPIDs returns the IDs of the processes that the demo started and that
+// are still running.
+func (d *demoProcess) leftoverPIDs(t *testing.T) []string {
+	t.Helper()
+	environFiles, err := filepath.Glob("/proc/[0-9]*/environ")
+	if err != nil || len(environFiles) == 0 {
+		t.Fatalf("no processes found in /proc: %v", err)
+	}
+
+	var pids []string
+	for _, file := range environFiles {
+		environ, err := os.ReadFile(file) // empty for a zombie process
+		if err == nil && bytes.Contains(environ, []byte("TMPDIR="+d.tempDir+"\x00")) {
+			pids = append(pids, filepath.Base(filepath.Dir(file)))
+		}
+	}
+	return pids
+}
+
+// killLeftoverProcesses kills any processes that the demo left running, so that
+// they do not affect later tests.
+func (d *demoProcess) killLeftoverProcesses(t *testing.T) {
+	if pids := d.leftoverPIDs(t); len(pids) > 0 {
+		// Ignore errors, because a process may have exited in the meantime.
+		_ = exec.Command("kill", append([]string{"-9"}, pids...)...).Run()
+	}
+}
+
+// assertCleanedUp checks that none of the demo's processes or temporary files
+// remain.
+func (d *demoProcess) assertCleanedUp(t *testing.T) {
+	t.Helper()
+	// SIGKILL is delivered asynchronously, so give killed processes some time
+	// to exit.
+	deadline := time.Now().Add(10 * time.Second)
+	for len(d.leftoverPIDs(t)) > 0 && time.Now().Before(deadline) {
+		time.Sleep(10 * time.Millisecond)
+	}
+
+	if pids := d.leftoverPIDs(t); len(pids) > 0 {
+		d.killLeftoverProcesses(t)
+		t.Errorf("processes are still running: %v", pids)
+	}
+	if entries, err := os.ReadDir(d.tempDir); err != nil || len(entries) > 0 {
+		t.Errorf("temporary files were not removed: %v, %v", entries, err)
+	}
+}
+
+func lastLine(out string) string {
+	lines := strings.Split(strings.TrimRight(out, "\n"), "\n")
+	return lines[len(lines)-1]
+}

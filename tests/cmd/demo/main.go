@@ -1,0 +1,89 @@
+// Command demo demonstrates Parallax on a real three-member etcd cluster. One
+// ordinary transaction triggers https://github.com/etcd-io/etcd/issues/18667
+// and makes the members diverge. etcd's own health checks still pass, but
+// Parallax reports the divergent key and member.
+//
+//	cd tests && go run ./demo [--keep]
+//
+// The exit status is 0 if Parallax reported the divergence. Otherwise it is 1,
+// and the last line of the output gives the reason.
+package main
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"os"
+	"os/signal"
+	"strings"
+	"syscall"
+	"time"
+)
+
+const defaultDetectionTimeout = 10 * time.Second
+
+func main() { os.Exit(run(os.Args[1:], os.Stdout)) }
+
+// options configures the demo.
+type options struct {
+	// keepRunning leaves etcd and Parallax running after the demo has finished.
+	keepRunning bool
+
+	// detectionTimeout is how long Parallax may take to report the divergence,
+	// measured from when the transaction is sent.
+	detectionTimeout time.Duration
+}
+
+func run(args []string, out *os.File) (exitCode int) {
+	opts, err := parseFlags(args)
+	if errors.Is(err, flag.ErrHelp) {
+		return 0
+	}
+	if err != nil {
+		return 2
+	}
+
+	// Handle SIGPIPE too, so that "make demo | head" still removes the
+	// temporary directory.
+	ctx, stop := signal.NotifyContext(context.Background(),
+		os.Interrupt, syscall.SIGTERM, syscall.SIGHUP, syscall.SIGPIPE)
+	defer stop()
+	return runDemo(ctx, opts, newTerminal(out))
+}
+
+func parseFlags(args []string) (options, error) {
+	opts := options{detectionTimeout: defaultDetectionTimeout}
+	flags := flag.NewFlagSet("demo", flag.ContinueOnError)
+	flags.BoolVar(&opts.keepRunning, "keep", false,
+		"leave etcd and Parallax running after the demo, and print commands for exploring the cluster")
+	err := flags.Parse(args)
+	if err == nil && flags.NArg() > 0 {
+		err = fmt.Errorf("unexpected argument %q: the demo accepts only the --keep flag", flags.Arg(0))
+		_, _ = fmt.Fprintln(flags.Output(), err)
+	}
+	return opts, err
+}
+
+// runDemo runs all steps of the demo, cleans up, and prints the outcome as the
+// last line of output.
+func runDemo(ctx context.Context, opts options, term *terminal) (exitCode int) {
+	d := &demo{terminal: term, opts: opts}
+	detectionLatency, err := d.runSteps(ctx)
+	if err != nil && ctx.Err() != nil {
+		err = context.Cause(ctx)
+	}
+	if errors.Is(err, errNotDetected) {
+		d.printParallaxLogTail()
+	}
+
+	err = errors.Join(err, d.finish())
+	if err != nil {
+		summary, details, _ := strings.Cut(err.Error(), "\n")
+		term.printOutput(details)
+		_, _ = fmt.Fprintf(term.out, "demo: %s\n", summary)
+		return 1
+	}
+	_, _ = fmt.Fprintf(term.out, "demo: Parallax detected the divergence in %d ms\n", detectionLatency.Milliseconds())
+	return 0
+}

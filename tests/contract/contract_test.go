@@ -1,0 +1,111 @@
+// Package contract tests that Parallax is transparent to etcd clients.
+//
+// The same test cases run over several routes: directly to a member, and
+// through each kind of Parallax listener. Each case records what the client
+// observed in a transcript, and the transcript of the direct route is the
+// expected result for all others.
+//
+// "Point N" refers to the numbered list of client expectations in
+// docs/design/contract.md.
+package contract
+
+import (
+	"testing"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.uber.org/goleak"
+
+	"github.com/etcd-parallax/parallax/tests/framework/binary"
+	"github.com/etcd-parallax/parallax/tests/framework/cluster"
+)
+
+func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+
+// parallelUnlessShort skips the test in short mode, and otherwise marks it as
+// parallel. Short mode runs only TestContract, with a single configuration.
+func parallelUnlessShort(t *testing.T) {
+	t.Helper()
+	if testing.Short() {
+		t.Skip("skipped in short mode")
+	}
+	t.Parallel()
+}
+
+// TestContract runs the suite directly and through Parallax, with TLS on the
+// client side, the member side, both sides and neither.
+func TestContract(t *testing.T) {
+	if testing.Short() {
+		compareRoutes(t, binary.Etcd36, true, "https")
+		return
+	}
+	for _, version := range binary.AllEtcdVersions() {
+		for name, secure := range map[string]bool{"plain": false, "TLS": true} {
+			t.Run(version+"/"+name, func(t *testing.T) {
+				t.Parallel()
+				compareRoutes(t, version, secure, "http", "https", "unix")
+			})
+		}
+	}
+}
+
+// TestConnection_StaysWithOneMember covers points 5 and 6 in a cluster of mixed
+// versions. All responses on a connection must come from one member and carry
+// its ID and version, and connections must be spread over all members.
+func TestConnection_StaysWithOneMember(t *testing.T) {
+	parallelUnlessShort(t)
+	c := cluster.StartT(t, cluster.Options{Versions: []string{binary.Etcd35, binary.Etcd36, binary.Etcd36}})
+	r := startProxyRoutes(t, c, reserveProxyIP(t), []string{"http"})[0]
+	seen := make(map[uint64]bool)
+	for range 6 {
+		conn := r.newGRPCConn(t)
+		var id uint64
+		for range 5 {
+			status, err := pb.NewMaintenanceClient(conn).Status(testContext(t), new(pb.StatusRequest))
+			if err != nil {
+				t.Fatal(err)
+			}
+			got, err := pb.NewKVClient(conn).Range(testContext(t), &pb.RangeRequest{Key: []byte("k")})
+			if err != nil {
+				t.Fatal(err)
+			}
+			if id == 0 {
+				id = status.Header.MemberId
+			}
+			m := memberByID(c, id)
+			if m == nil || got.Header.MemberId != id || status.Header.MemberId != id || status.Version != m.Version ||
+				got.Header.ClusterId != status.Header.ClusterId {
+				t.Fatalf("the connection to %x has status %v and header %v", id, status, got.Header)
+			}
+		}
+		seen[id] = true
+	}
+	if len(seen) != 3 {
+		t.Errorf("six connections went to %d of three members", len(seen))
+	}
+}
+
+func memberByID(c *cluster.Cluster, id uint64) *cluster.Member {
+	for _, m := range c.Members {
+		if m.ID == id {
+			return m
+		}
+	}
+	return nil
+}
+
+// TestStreamLimit_IsEnforcedByMember checks that a connection can carry as many
+// streams as the member allows, and that it is the member that handles any
+// excess.
+func TestStreamLimit_IsEnforcedByMember(t *testing.T) {
+	parallelUnlessShort(t)
+	c := cluster.StartT(t, cluster.Options{Size: 1, ExtraFlags: []string{"--max-concurrent-streams=5"}})
+	var want *transcript
+	for _, r := range append([]*route{directRoute(c)}, startProxyRoutes(t, c, reserveProxyIP(t), []string{"http"})...) {
+		got := testExceedingStreamLimit(t, r)
+		testWaitingForFreeStream(t, r)
+		if want == nil {
+			want = got
+		}
+		want.assertMatches(t, got)
+	}
+}

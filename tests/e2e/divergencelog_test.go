@@ -1,0 +1,186 @@
+package e2e
+
+import (
+	"bytes"
+	"errors"
+	"strings"
+	"testing"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/tests/framework/binary"
+	"github.com/etcd-parallax/parallax/tests/framework/cluster"
+	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+)
+
+// TestLog_NamesEachDamagedKeyOnce lets two scans find the same 5,000 keys. Each
+// key must get one short line, which is the same on stdout and over HTTP.
+func TestLog_NamesEachDamagedKeyOnce(t *testing.T) {
+	t.Parallel()
+	const numKeys, maxLineBytes = 5000, 1 << 10
+	c := startDivergentCluster(t, numKeys)
+	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true, NoClientListener: true,
+		Flags: []string{"--scan-interval=1s"}})
+	waitForScans(t, p, 2)
+	harness.Eventually(t, "all keys to be attributed", func() bool {
+		return harness.SumMetric(t, p, "parallax_member_divergent_keys") == numKeys
+	})
+	// The shutdown waits only briefly for lines that have not been printed yet.
+	harness.Eventually(t, "all findings to be printed", func() bool { return numAttributedFindings(p) >= numKeys })
+	served := harness.HTTPGet(t, p.AdminURL+"/v1/log", nil)
+	must(t, p.Close())
+
+	var printed []byte
+	longest := 0
+	for _, r := range p.Records() {
+		printed = append(append(printed, r.Raw...), '\n')
+		longest = max(longest, len(r.Raw)+1)
+	}
+	t.Logf("%d lines, %d bytes, longest line: %d bytes", len(p.Records()), len(printed), longest)
+	if longest >= maxLineBytes {
+		t.Errorf("want lines below %d bytes", maxLineBytes)
+	}
+	if !bytes.Equal(printed, served) {
+		t.Errorf("stdout differs from the %d bytes of /v1/log", len(served))
+	}
+	if n := numAttributedFindings(p); n != numKeys {
+		t.Errorf("got %d findings, want one for each of %d keys", n, numKeys)
+	}
+	logged := p.DivergentKeys()
+	for i := range numKeys {
+		if e := logged[divergentKey(i)]; e.Kind != verify.ChangedKey || e.DivergentMemberNames() != c.Members[1].Name {
+			t.Fatalf("want %s to be changed on %s, got: %v", divergentKey(i), c.Members[1].Name, e)
+		}
+	}
+}
+
+// waitForScans waits until p has ended n scans in total.
+// It fails the test only if they stop making progress.
+func waitForScans(t *testing.T, p *parallax.Process, n float64) {
+	t.Helper()
+	// Scraping is not cheap while there are many findings.
+	tick := time.NewTicker(250 * time.Millisecond)
+	defer tick.Stop()
+	for passes, reads := 0.0, 0.0; passes < n; {
+		before := reads
+		harness.Eventually(t, "the scan to advance", func() bool {
+			<-tick.C
+			m := harness.Metrics(t, p)
+			passes = parallax.Sum(m, "parallax_scan_passes_total")
+			reads = parallax.Sum(m, parallax.MemberRequestsMetric, parallax.ScanLabel, parallax.OKLabel)
+			return passes >= n || reads > before
+		})
+	}
+}
+
+// numAttributedFindings counts the printed findings that name a divergent member.
+// If a healthy member times out, a finding without a majority precedes one of them.
+func numAttributedFindings(p *parallax.Process) (n int) {
+	for _, r := range p.Records() {
+		if len(r.Decode().Divergent) > 0 {
+			n++
+		}
+	}
+	return n
+}
+
+// TestLog_NamesAllKeysOfFailedTransaction loses 100 keys in one transaction.
+func TestLog_NamesAllKeysOfFailedTransaction(t *testing.T) {
+	t.Parallel()
+	const numKeys = 100
+	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd36})
+	populateKeys(t, c, "/k/", 1, 1)
+	divergent := c.Members[0]
+	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true})
+	harness.Eventually(t, "the scan to finish", func() bool { return hasVerifiedAllKeys(t, p) })
+	loseKeys(t, connectToMember(t, p, divergent), numKeys)
+	for i := range numKeys {
+		assertKeyReported(t, p, numberedKey("/lost/", i), verify.MissingKey, divergent)
+	}
+	if n := len(p.DivergentKeys()); n != numKeys {
+		t.Errorf("the log names %d keys, want %d", n, numKeys)
+	}
+}
+
+// loseKeys uses etcd issue 18667 to write n numbered keys below /lost/ on all
+// members except the one that serves client.
+func loseKeys(t *testing.T, client *clientv3.Client, n int) {
+	t.Helper()
+	var ops []clientv3.Op
+	for i := range n {
+		ops = append(ops, clientv3.OpPut(numberedKey("/lost/", i), "v"))
+	}
+	ops = append(ops, clientv3.OpGet("a", clientv3.WithRev(1_000_000)))
+	if _, err := client.Txn(t.Context()).Then(ops...).Commit(); !errors.Is(err, rpctypes.ErrFutureRev) {
+		t.Fatalf("the transaction returned %v, want %v", err, rpctypes.ErrFutureRev)
+	}
+}
+
+// TestStatus_ReflectsPrecedingWrites requests the status right after 20 writes.
+func TestStatus_ReflectsPrecedingWrites(t *testing.T) {
+	t.Parallel()
+	const numWrites, numRoundsInARow = 20, 3
+	env := harness.Start(t, harness.Options{})
+	p := env.Parallax
+	client := harness.Connect(t, p.ClientURL)
+
+	// A member that responds slowly is shown with the revision of its last probe,
+	// so one round may fail. Probes alone do not make several in a row succeed.
+	numCurrent := 0
+	harness.Eventually(t, "current revisions in consecutive rounds", func() bool {
+		var revision int64
+		for i := range numWrites {
+			resp, err := client.Put(t.Context(), numberedKey("/k/", i), "v")
+			must(t, err)
+			revision = resp.Header.Revision
+		}
+		must(t, env.Cluster.WaitApplied(t.Context()))
+		r, _ := harness.RunReport(t, "status", "--admin="+p.AdminURL)
+		if traffic := r.Monitoring.Traffic; traffic.RelayedCalls == 0 || len(r.Members) != 3 {
+			t.Fatalf("got traffic %+v and %d members after %d writes", traffic, len(r.Members), numWrites)
+		}
+		numCurrent++
+		for _, m := range r.Members {
+			if m.Revision != revision {
+				t.Logf("%s is shown at revision %d instead of %d", m.Name, m.Revision, revision)
+				numCurrent = 0
+			}
+		}
+		return numCurrent == numRoundsInARow
+	})
+}
+
+// TestCounts_AgreeAcrossOutputs loses two keys and then writes four, which differ
+// only in their revisions. Every output must count two keys.
+func TestCounts_AgreeAcrossOutputs(t *testing.T) {
+	t.Parallel()
+	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd36})
+	loseKeys(t, c.Members[0].Client(), 2)
+	for i := range 4 {
+		_, err := c.Put(t.Context(), numberedKey("/later/", i), "v")
+		must(t, err)
+	}
+	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true, NoClientListener: true})
+	waitForEvent(t, p, func(e parallax.IncidentEvent) bool { return e.Kind == verify.KeyRevisionMismatch })
+	for i := range 2 {
+		assertKeyReported(t, p, numberedKey("/lost/", i), verify.MissingKey, c.Members[0])
+	}
+	waitForMonitorPolls(t, p)
+
+	for source, n := range map[string]int{
+		"the log":             len(p.DivergentKeys()),
+		"the status":          int(harness.StatusReport(t, p).DifferenceCounts.TotalKeys()),
+		"the members' metric": int(harness.SumMetric(t, p, "parallax_member_divergent_keys")),
+	} {
+		if n != 2 {
+			t.Errorf("%s counts %d keys, want 2", source, n)
+		}
+	}
+	if r, _ := harness.RunReport(t, "check", endpointsFlag(c)); !strings.Contains(r.Summary, " 2 of 6 keys") {
+		t.Errorf("check does not count 2 of 6 keys: %s", r.Summary)
+	}
+}

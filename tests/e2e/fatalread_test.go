@@ -1,0 +1,239 @@
+package e2e
+
+import (
+	"context"
+	"slices"
+	"testing"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
+	"github.com/etcd-parallax/parallax/tests/framework/binary"
+	"github.com/etcd-parallax/parallax/tests/framework/cluster"
+	"github.com/etcd-parallax/parallax/tests/framework/fault"
+	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+)
+
+// fatalKeys are keys that crash any member that reads them. The tests write
+// enough keys between the two that they fall into different pages.
+var fatalKeys = []string{"/a/fatal", "/z/fatal"}
+
+// TestFatalRead_QuorumStaysUp runs each kind of reader against a cluster in
+// which reading a key makes etcd exit (etcd issue 22376). At most one member may
+// be down at any time.
+func TestFatalRead_QuorumStaysUp(t *testing.T) {
+	t.Parallel()
+	readers := map[string]func(*testing.T, *cluster.Cluster){
+		"read-keys":  readWithCheck,
+		"snapshots":  readWithSnapshots,
+		"instances":  readWithThreeInstances,
+		"supervised": readUnderSupervisor,
+		"sampled":    readWithSampler,
+	}
+	for _, version := range binary.EtcdVersions() {
+		for name, read := range readers {
+			t.Run(version+"/"+name, func(t *testing.T) {
+				t.Parallel()
+				read(t, startWithFatalKeys(t, version))
+			})
+		}
+	}
+}
+
+func startWithFatalKeys(t *testing.T, version string) *cluster.Cluster {
+	t.Helper()
+	c := cluster.StartT(t, cluster.Options{Version: version})
+	if err := fault.ReproduceIssue22376(t.Context(), c.Client(), fatalKeys...); err != nil {
+		t.Fatal(err)
+	}
+	for _, m := range c.Members {
+		harness.Eventually(t, m.Name+" to finish the compaction", func() bool {
+			return logContains(t, m, "finished scheduled compaction")
+		})
+	}
+	populateKeys(t, c, "/m/", 2000, 10)
+	return c
+}
+
+// readWithCheck runs "check --read-keys", which stops one member, and then runs
+// further checks while that member is down.
+func readWithCheck(t *testing.T, c *cluster.Cluster) {
+	r, code := harness.RunReport(t, "check", "--read-keys", endpointsFlag(c), "--wait=5s")
+	crashed := requireOneCrash(t, c)
+	if facts := reporttest.Facts(r); code != 3 || slices.Contains(facts, crashed.Name+" ok") {
+		t.Errorf("got exit code %d and %q, want 3 and that %s is not ok", code, facts, crashed.Name)
+	}
+	if r.Cause != report.CauseMemberLost || r.NextCommand != "parallax runbook member-lost" {
+		t.Errorf("got cause %q and next command %q, want a lost member and its runbook", r.Cause, r.NextCommand)
+	}
+
+	args := []string{"check", endpointsFlag(c), "--wait=2s"}
+	harness.ExpectReport(t, append(args, "--read-keys"), 3, "no_spare_voter")
+	others := c.OtherMembers(crashed)
+	harness.ExpectReport(t, args, 1, "missing_record "+fatalKeys[0]+" on "+others[0].Name+","+others[1].Name)
+	requireOneCrash(t, c)
+
+	harness.ExpectReport(t, append(args, "--read-keys", "--force"), 3)
+	harness.Eventually(t, "the forced check to stop another member", func() bool { return len(exitedMembers(c)) == 2 })
+}
+
+// readWithSnapshots runs the commands that read databases, which name the keys and
+// stop no member. It then follows their advice, and heals the keys with a put.
+func readWithSnapshots(t *testing.T, c *cluster.Cluster) {
+	var facts []string
+	for _, key := range fatalKeys {
+		facts = append(facts, "missing_record "+key+" on m1,m2,m3")
+	}
+	files := checkAndSave(t, c, facts...)
+	harness.ExpectReport(t, []string{"check-snapshot", files[0], endpointsFlag(c)}, 1, facts...)
+	reporttest.ExpectFacts(t, expectCause(t, c, 1, report.CauseIndex), facts...)
+
+	for _, key := range fatalKeys {
+		_, err := c.Put(t.Context(), key, "healed")
+		must(t, err)
+	}
+	must(t, c.WaitApplied(t.Context()), c.Members[2].Restart(t.Context()))
+	harness.ExpectReport(t, []string{"check", endpointsFlag(c)}, 0, "keys_compared=2002")
+	harness.ExpectReport(t, []string{"check", "--read-keys", endpointsFlag(c)}, 0, "keys_compared=2002")
+}
+
+func readWithThreeInstances(t *testing.T, c *cluster.Cluster) {
+	instances := startThreeInstances(t, c)
+	requireOneCrash(t, c)
+	for _, p := range instances {
+		harness.Eventually(t, "the scan to wait for the member", func() bool {
+			requireQuorumRunning(t, c)
+			return harness.StatusReport(t, p).HasNotice("no_spare_voter")
+		})
+	}
+	waitForMonitorPolls(t, instances[0])
+	requireOneCrash(t, c)
+}
+
+// readUnderSupervisor restarts each member that exits, as systemd or the kubelet
+// would. A restarted member no longer has the fatal keys, so the next scan gets
+// one member further, until all members agree.
+func readUnderSupervisor(t *testing.T, c *cluster.Cluster) {
+	const restartDelay = 2 * time.Second
+	instances := startThreeInstances(t, c)
+	for range c.Members {
+		requireOneCrash(t, c)
+		harness.Sleep(t.Context(), restartDelay)
+		must(t, requireOneCrash(t, c).Launch(t.Context()))
+	}
+	harness.Eventually(t, "an instance to complete its scan", func() bool {
+		return slices.ContainsFunc(instances, func(p *parallax.Process) bool { return hasVerifiedAllKeys(t, p) })
+	})
+}
+
+// startThreeInstances starts three instances at nearly the same time.
+func startThreeInstances(t *testing.T, c *cluster.Cluster) []*parallax.Process {
+	t.Helper()
+	var instances []*parallax.Process
+	for range 3 {
+		p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), SkipReadyWait: true})
+		harness.Metrics(t, p) // waits for the admin listener
+		instances = append(instances, p)
+	}
+	return instances
+}
+
+func readWithSampler(t *testing.T, c *cluster.Cluster) {
+	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Flags: []string{"--scan-interval=0"}})
+	harness.WaitForMembers(t, p, 3)
+
+	// Parallax samples the keys in the branch of a transaction that was not
+	// taken. etcd does not read them, so only Parallax can make a member exit.
+	client := harness.Connect(t, p.ClientURL)
+	numDropped := func() float64 {
+		return harness.SumMetric(t, p, "parallax_shadow_samples_dropped_total", `reason="unsafe"`)
+	}
+	hasCrashed := func() bool { return len(exitedMembers(c)) > 0 }
+	// The keys are dropped unread if a probe has just failed.
+	harness.Eventually(t, "a sampled key to stop a member", func() bool {
+		before := numDropped()
+		_, err := client.Txn(t.Context()).
+			If(clientv3.Compare(clientv3.Version("/absent"), ">", 0)).
+			Then(clientv3.OpPut(fatalKeys[0], "v"), clientv3.OpPut(fatalKeys[1], "v")).
+			Commit()
+		must(t, err)
+		harness.Eventually(t, "a crash or a dropped key", func() bool { return hasCrashed() || numDropped() > before })
+		return hasCrashed()
+	})
+	requireOneCrash(t, c)
+	waitForMonitorPolls(t, p) // a retry would stop another member
+	requireOneCrash(t, c)
+}
+
+// requireOneCrash waits until a member has exited on a fatal read, verifies that
+// the other members accept writes, and returns that member.
+func requireOneCrash(t *testing.T, c *cluster.Cluster) *cluster.Member {
+	t.Helper()
+	harness.Eventually(t, "a member to exit", func() bool { return len(exitedMembers(c)) > 0 })
+	harness.Eventually(t, "the remaining members to accept a write", func() bool {
+		requireQuorumRunning(t, c)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		_, err := c.Client().Put(ctx, "/quorum", "up")
+		return err == nil
+	})
+	crashed := exitedMembers(c)[0]
+	if !logContains(t, crashed, "range failed to find revision pair") {
+		t.Fatalf("%s did not exit because of the missing record", crashed.Name)
+	}
+	return crashed
+}
+
+func requireQuorumRunning(t *testing.T, c *cluster.Cluster) {
+	t.Helper()
+	if exited := exitedMembers(c); len(exited) > 1 {
+		t.Fatalf("quorum is lost: %s and %s have exited", exited[0].Name, exited[1].Name)
+	}
+}
+
+func exitedMembers(c *cluster.Cluster) []*cluster.Member {
+	return slices.DeleteFunc(slices.Clone(c.Members), (*cluster.Member).Running)
+}
+
+// TestSampling_ContinuesAfterMemberDiesDuringRead kills a member while Parallax
+// is waiting for its response, which looks like a fatal read. The keys that
+// clients use must still be compared on the other members, also the second time.
+func TestSampling_ContinuesAfterMemberDiesDuringRead(t *testing.T) {
+	t.Parallel()
+	const numKeys, hangDuration = 20, 700 * time.Millisecond
+	env := harness.Start(t, harness.Options{})
+	c, p := env.Cluster, env.Parallax
+	leader, damaged, killed := c.Members[0], c.Members[1], c.Members[2]
+	populateKeys(t, c, "/used/", numKeys, 10)
+
+	for round := range 2 {
+		must(t, c.StartAll(t.Context()), c.MoveLeader(t.Context(), leader))
+		harness.WaitForMembers(t, p, 3)
+		writers := harness.StartTraffic(t.Context())
+		t.Cleanup(writers.Stop)
+		for range c.Members {
+			client := harness.Connect(t, p.ClientURL)
+			writers.Go(10*time.Millisecond, func(ctx context.Context, n int) error {
+				_, err := client.Put(ctx, numberedKey("/used/", n%numKeys), "v")
+				return err
+			})
+		}
+		must(t, writers.WaitForRequests(t.Context(), 200), killed.Pause())
+		harness.Sleep(t.Context(), hangDuration)
+		must(t, killed.Kill(), c.WaitReady(t.Context()))
+		writers.Stop()
+
+		key := numberedKey("/used/", round)
+		corruptValue(t, c, damaged, key)
+		reader := harness.Connect(t, p.ClientURL)
+		harness.Eventually(t, key+" to be reported", func() bool {
+			_, _ = reader.Get(t.Context(), key, clientv3.WithSerializable()) // retried on error
+			return slices.ContainsFunc(harness.StatusReport(t, p).Differences, func(d report.Difference) bool {
+				return d.Key == key
+			})
+		})
+	}
+}

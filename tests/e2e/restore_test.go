@@ -1,0 +1,98 @@
+package e2e
+
+import (
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/etcd-parallax/parallax/tests/framework/binary"
+	"github.com/etcd-parallax/parallax/tests/framework/cluster"
+	"github.com/etcd-parallax/parallax/tests/framework/harness"
+)
+
+// TestRestore_AlwaysAdvancesRevision restores a cluster three times with the
+// commands that "parallax check-snapshot FILE" prints: twice with the same snapshot, and
+// once with a snapshot of the restored cluster. Each restore must continue
+// above every revision that clients have seen, so that existing watches fail
+// with a compaction error instead of silently missing events.
+func TestRestore_AlwaysAdvancesRevision(t *testing.T) {
+	for _, version := range binary.EtcdVersions() {
+		t.Run(version, func(t *testing.T) {
+			t.Parallel()
+			b := &backupFixture{t: t, c: cluster.StartT(t, cluster.Options{Version: version}), dir: t.TempDir()}
+			b.put("/a", "first")
+			monday := b.saveSnapshot(b.c.Members[0], "monday.db")
+			highest := int64(0)
+			for i, file := range []string{monday, monday, ""} {
+				highest = max(highest, b.put("/a", fmt.Sprint("round ", i)))
+				watch := harness.Connect(t, b.c.Endpoints()...).Watch(t.Context(), "/a", clientv3.WithRev(highest))
+				if first := <-watch; len(first.Events) != 1 {
+					t.Fatalf("the first watch response is %+v, want one event", first)
+				}
+				if file == "" { // use a snapshot of the already restored cluster
+					file = b.saveSnapshot(b.c.Members[1], "tuesday.db")
+				}
+				for range 20 {
+					highest = b.put("/b", "more")
+				}
+
+				out, _ := harness.RunParallax(t, "check-snapshot", file, "--restore-commands",
+					"--endpoints="+b.c.Endpoints()[0])
+				b.runRestoreCommands(out)
+				revision := b.put("/a", "restored")
+				t.Logf("restore %d: revision %d comes after %d", i+1, revision, highest)
+				if revision <= highest {
+					t.Fatal("the revision did not advance, so the watch would silently miss new writes")
+				}
+				if next := <-watch; next.CompactRevision == 0 { // a compaction error makes clients list again
+					t.Errorf("restore %d: the watch continued without a compaction error: %+v", i+1, next)
+				}
+			}
+		})
+	}
+}
+
+// dataDirFlag matches the --data-dir flag of a printed restore command.
+var dataDirFlag = regexp.MustCompile(` --data-dir \S+ `)
+
+// runRestoreCommands finds the etcdutl command for each member in the output of
+// "parallax check-snapshot", restores the member with it, and restarts the cluster.
+func (b *backupFixture) runRestoreCommands(output string) {
+	b.t.Helper()
+	etcdutl, err := binary.Etcdutl(b.t.Context())
+	if err != nil {
+		b.t.Fatal(err)
+	}
+	for _, m := range b.c.Members {
+		if err := m.Kill(); err != nil { // a graceful stop would wait for the open watch
+			b.t.Fatal(err)
+		}
+
+		_, line, found := strings.Cut(output, "  etcdutl ")
+		for found && !strings.Contains(line[:strings.IndexByte(line, '\n')], " --name "+m.Name+" ") {
+			_, line, found = strings.Cut(line, "  etcdutl ")
+		}
+		if !found {
+			b.t.Fatalf("no restore command for %s in\n%s", m.Name, output)
+		}
+		line, _, _ = strings.Cut(line, "\n")
+		line = dataDirFlag.ReplaceAllString(line, " --data-dir "+m.DataDir+" ")
+
+		if err := os.Rename(m.DataDir, filepath.Join(b.t.TempDir(), "moved")); err != nil {
+			b.t.Fatal(err)
+		}
+		if out, err := exec.CommandContext(b.t.Context(), "bash", "-c", etcdutl+" "+line).CombinedOutput(); err != nil {
+			b.t.Fatalf("%v\n%s\n%s", err, line, out)
+		}
+		m.ID = 0
+	}
+	if err := b.c.StartAll(b.t.Context()); err != nil {
+		b.t.Fatal(err)
+	}
+}

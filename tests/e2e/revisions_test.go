@@ -1,0 +1,152 @@
+package e2e
+
+import (
+	"errors"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/tests/framework/binary"
+	"github.com/etcd-parallax/parallax/tests/framework/cluster"
+	"github.com/etcd-parallax/parallax/tests/framework/fault"
+	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+)
+
+// skipLogEntries stops m, advances its consistent index by the given number of
+// entries, calls do, and starts m again. The member therefore never applies the
+// entries that do appends to the log.
+func skipLogEntries(t *testing.T, m *cluster.Member, entries int64, do func() error) {
+	t.Helper()
+	err := errors.Join(m.Stop(), fault.ShiftConsistentIndex(m.DBPath(), entries), do(), m.Start(t.Context()))
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// TestServe_FindsSkippedWritesOnLearner has a learner skip two writes on an
+// otherwise idle cluster. Parallax must detect this while the member is still a
+// learner, and its first event must not call the cluster consistent.
+func TestServe_FindsSkippedWritesOnLearner(t *testing.T) {
+	t.Parallel()
+	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd36})
+	populateKeys(t, c, "/learner/", 20, 10)
+	learner, err := c.Add(t.Context(), true)
+	if err != nil {
+		t.Fatal(err)
+	}
+	skipLogEntries(t, learner, 2, func() error {
+		_, err1 := c.Put(t.Context(), "/one", "v")
+		_, err2 := c.Put(t.Context(), "/two", "v")
+		return errors.Join(err1, err2)
+	})
+
+	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true, NoClientListener: true})
+	waitForEvent(t, p, func(e parallax.IncidentEvent) bool {
+		return e.Kind == verify.RevisionOffset && e.DivergentMemberNames() == learner.Name &&
+			e.GroupOf(learner.Name).Revision == e.GroupOf(c.Members[0].Name).Revision-2
+	})
+	log := harness.HTTPGet(t, p.AdminURL+"/v1/log", nil)
+	if first, _, _ := strings.Cut(string(log), "\n"); !strings.Contains(first, `"event":"opened"`) {
+		t.Errorf("the first event does not open an incident: %s", first)
+	}
+
+	r, code := harness.RunReport(t, "check", "--endpoints="+c.Endpoints()[0])
+	if code != 1 || r.Cause != report.CauseApply || !strings.HasSuffix(r.NextCommand, " --member="+learner.Name) {
+		t.Errorf("exit %d\n%s", code, report.JSONLine(r))
+	}
+}
+
+// TestCheck_FindsRestoreFromDifferentSnapshots restores each member from a
+// different snapshot. No two members agree, so no repair may be suggested.
+func TestCheck_FindsRestoreFromDifferentSnapshots(t *testing.T) {
+	t.Parallel()
+	b := &backupFixture{t: t, c: cluster.StartT(t, cluster.Options{Version: binary.Etcd36}), dir: t.TempDir()}
+	etcdutl, err := binary.Etcdutl(t.Context())
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	var files, initialCluster []string
+	for _, m := range b.c.Members {
+		populateKeys(t, b.c, "/of/"+m.Name+"/", 1, 10)
+		for range 300 {
+			b.put("/counter", m.Name)
+		}
+		files = append(files, b.saveSnapshot(m, m.Name+".db"))
+		initialCluster = append(initialCluster, m.Name+"="+m.PeerURL)
+	}
+
+	if err := b.c.StopAll(); err != nil {
+		t.Fatal(err)
+	}
+	for i, m := range b.c.Members {
+		restore := exec.CommandContext(t.Context(), etcdutl, "snapshot", "restore", files[i],
+			"--data-dir="+m.DataDir, "--name="+m.Name,
+			"--initial-cluster="+strings.Join(initialCluster, ","), "--initial-advertise-peer-urls="+m.PeerURL)
+		if err := os.Rename(m.DataDir, filepath.Join(t.TempDir(), "old")); err != nil {
+			t.Fatal(err)
+		}
+		if out, err := restore.CombinedOutput(); err != nil {
+			t.Fatalf("%v\n%s", err, out)
+		}
+		m.ID = 0
+	}
+	if err := b.c.StartAll(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+
+	r, code := harness.RunReport(t, "check", "--endpoints="+b.c.Endpoints()[0])
+	if code != 1 || r.NextCommand != "parallax runbook no-majority" {
+		t.Errorf("exit %d\n%s", code, report.JSONLine(r))
+	}
+}
+
+// TestCheck_ReportsPermissionMismatch has a member skip the log entry that
+// grants read permission to a role, so that it denies a read that the other
+// members allow.
+func TestCheck_ReportsPermissionMismatch(t *testing.T) {
+	t.Parallel()
+	const reader, password = "reader", "secret"
+	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd36, ExtraFlags: []string{"--bcrypt-cost=4"}})
+	populateKeys(t, c, "/all/", 20, 10)
+	ctx, admin := t.Context(), c.Client()
+	grant := func() error {
+		_, err := admin.RoleGrantPermission(ctx, reader, "\x00", "\x00", clientv3.PermissionType(clientv3.PermRead))
+		return err
+	}
+	_, err1 := admin.UserAdd(ctx, "root", password)
+	_, err2 := admin.UserGrantRole(ctx, "root", "root")
+	_, err3 := admin.RoleAdd(ctx, reader)
+	_, err4 := admin.UserAdd(ctx, reader, password)
+	_, err5 := admin.UserGrantRole(ctx, reader, reader)
+	if err := errors.Join(err1, err2, err3, err4, err5); err != nil {
+		t.Fatal(err)
+	}
+
+	// The grant must be the next entry that the member would apply. Stopping the
+	// leader would make its successor append an entry first.
+	must(t, c.WaitApplied(ctx))
+	divergent := pickFollower(t, c)
+	skipLogEntries(t, divergent, 1, grant)
+	if _, err := admin.AuthEnable(ctx); err != nil {
+		t.Fatal(err)
+	}
+
+	passwordFile := filepath.Join(t.TempDir(), "password")
+	if err := os.WriteFile(passwordFile, []byte(password), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	out, code := harness.RunParallax(t, "check", "--read-keys", "--endpoints="+c.Endpoints()[0],
+		"--user="+reader, "--password-file="+passwordFile)
+	if code != 3 || !strings.Contains(out, divergent.Name) ||
+		!strings.Contains(out, "its users or roles have diverged") {
+		t.Errorf("exit %d\n%s", code, out)
+	}
+}

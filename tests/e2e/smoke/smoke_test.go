@@ -1,0 +1,176 @@
+// Package smoke tests each of Parallax's main features once, against real etcd
+// members. "make test" runs it, together with part of package contract.
+package smoke
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
+	"syscall"
+	"testing"
+
+	"go.uber.org/goleak"
+
+	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/tests/framework/binary"
+	"github.com/etcd-parallax/parallax/tests/framework/cluster"
+	"github.com/etcd-parallax/parallax/tests/framework/fault"
+	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/loopback"
+	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+)
+
+func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+
+const etcdVersion = binary.Etcd36
+
+// TestServe_ReportsNothingOnHealthyCluster checks that there are no false
+// positives under client load, both with the default limits and when the
+// traffic far exceeds the shadow's rate limit.
+func TestServe_ReportsNothingOnHealthyCluster(t *testing.T) {
+	t.Parallel()
+	env := harness.Start(t, harness.Options{Cluster: cluster.Options{Version: etcdVersion}})
+	throttled := parallax.StartT(t, parallax.Options{
+		Endpoints: env.Cluster.Endpoints(), Race: true,
+		Flags: []string{"--shadow-max-reads-per-second=1"},
+	})
+
+	for _, p := range []*parallax.Process{env.Parallax, throttled} {
+		clients := harness.StartCheckingClients(t, p.ClientURL, "/healthy/"+fmt.Sprint(p.PID()), 3)
+		if p == throttled {
+			harness.Eventually(t, "requests to be skipped by the rate limit", func() bool {
+				return harness.SumMetric(t, p, "parallax_shadow_client_requests_total", `decision="rate_limited"`) > 0
+			})
+		} else {
+			harness.Eventually(t, "key checks and a scan round", func() bool {
+				return harness.SumMetric(t, p, "parallax_shadow_checks_total", `verdict="consistent"`) > 100 &&
+					harness.SumMetric(t, p, "parallax_scan_passes_total") > 0
+			})
+		}
+		clients.WaitForRounds(t, 100)
+		clients.Stop(t)
+		harness.AssertNoDivergence(t, p)
+	}
+}
+
+// TestServe_ReportsSkippedWrite reproduces etcd issue 18667, in which an
+// ordinary transaction leaves a key missing on the member that received it. The
+// divergence becomes visible with the next write.
+func TestServe_ReportsSkippedWrite(t *testing.T) {
+	t.Parallel()
+	env := harness.Start(t, harness.Options{Cluster: cluster.Options{Version: etcdVersion}})
+	clients := harness.StartWriter(t, env.Parallax.ClientURL, 20)
+	clients.WaitForRounds(t, 5)
+
+	if err := fault.ReproduceIssue18667(t.Context(), harness.Connect(t, env.Parallax.ClientURL), "/known",
+		"/refused", "v"); err != nil {
+		t.Fatal(err)
+	}
+	waitForDivergentMember(t, env.Parallax, "/refused", verify.MissingKey)
+	clients.Stop(t)
+}
+
+// TestServe_ReportsAndPersistsMissingKey checks that a key that one member has
+// lost is reported once a client reads it, that Parallax's log and /readyz
+// mention it too, and that the incident is still open after Parallax is killed
+// and restarted.
+func TestServe_ReportsAndPersistsMissingKey(t *testing.T) {
+	t.Parallel()
+	dataDir := t.TempDir()
+	flags := []string{"--data-dir=" + dataDir, "--scan-interval=0"}
+	env := harness.Start(t, harness.Options{Cluster: cluster.Options{Version: etcdVersion},
+		Parallax: parallax.Options{Flags: flags}})
+	client := harness.Connect(t, env.Parallax.ClientURL)
+	if _, err := client.Put(t.Context(), "/lost", "v"); err != nil {
+		t.Fatal(err)
+	}
+	harness.EditDB(t, env.Cluster, env.Cluster.Members[1], func(db string) error {
+		return fault.DeleteKey(db, "/lost")
+	})
+	harness.WaitForMembers(t, env.Parallax, 3)
+
+	// A single read may not be enough, because its check is inconclusive if
+	// Parallax has only just reconnected to the member.
+	harness.Eventually(t, "the divergence to be detected", func() bool {
+		_, err := client.Get(t.Context(), "/lost")
+		return err == nil && harness.SumMetric(t, env.Parallax, "parallax_member_divergent") > 0
+	})
+	member := waitForDivergentMember(t, env.Parallax, "/lost", verify.MissingKey)
+	if member != env.Cluster.Members[1].Name {
+		t.Errorf("the divergence was attributed to the wrong member, %s", member)
+	}
+
+	name := env.Cluster.Members[1].Name
+	logEntry := regexp.MustCompile(`has diverged from the majority.* member=` + name + ` .* example_key=/lost `)
+	harness.Eventually(t, "the log to mention the key", func() bool { return logEntry.Match(env.Parallax.Log()) })
+	harness.Eventually(t, "/readyz?verbose to mention the key", func() bool {
+		readyz := harness.HTTPGet(t, env.Parallax.AdminURL+"/readyz?verbose", nil)
+		return bytes.Contains(readyz, []byte("/lost is missing on "+name))
+	})
+
+	// The incident is saved in the background, after it has been logged.
+	incidentID := env.Parallax.DivergentKeys()["/lost"].Incident
+	harness.Eventually(t, "the incident to be saved", func() bool {
+		saved, _ := os.ReadFile(filepath.Join(dataDir, "incident.json"))
+		return bytes.Contains(saved, []byte(incidentID))
+	})
+	if err := env.Parallax.Kill(); err != nil {
+		t.Fatal(err)
+	}
+	restarted := parallax.StartT(t, parallax.Options{Endpoints: env.Cluster.Endpoints(), Flags: flags})
+	harness.Eventually(t, "the incident to be open after a restart", func() bool {
+		return harness.SumMetric(t, restarted, "parallax_member_divergent_keys", `type="missing_key"`,
+			fmt.Sprintf("member_name=%q", env.Cluster.Members[1].Name)) == 1
+	})
+}
+
+// TestRestart_HandoffIsInvisibleToClients hands the port over to a new Parallax
+// process under load. No request may fail, and no watch may miss an event.
+func TestRestart_HandoffIsInvisibleToClients(t *testing.T) {
+	t.Parallel()
+	c := cluster.StartT(t, cluster.Options{Version: etcdVersion})
+	ip, err := loopback.Address(23790)
+	if err != nil {
+		t.Fatal(err)
+	}
+	url := loopback.URL("http", ip, 23790)
+	start := func() *parallax.Process {
+		return parallax.StartT(t, harness.WithClientURL(url,
+			parallax.Options{Endpoints: c.Endpoints(), Race: true,
+				Flags: []string{"--reuse-port", "--shutdown-timeout=2s"}}))
+	}
+
+	p := start()
+	clients := harness.StartCheckingClients(t, url, "/checked", 3)
+	for range 2 {
+		clients.WaitForRounds(t, 20)
+		next := start()
+		if err := p.Signal(syscall.SIGTERM); err != nil {
+			t.Fatal(err)
+		}
+		<-p.Done()
+		p = next
+	}
+	clients.WaitForRounds(t, 20)
+	clients.Stop(t)
+}
+
+// waitForDivergentMember waits until Parallax reports the key with the given
+// kind of mismatch, and returns the name of the one member that has diverged
+// from the majority.
+func waitForDivergentMember(t *testing.T, p *parallax.Process, key string, wantKind verify.Kind) string {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), harness.WaitTimeout)
+	defer cancel()
+	reported, _, err := p.WaitDivergentKey(ctx, key)
+	if err != nil {
+		t.Fatalf("%v; metrics %v", err, harness.Metrics(t, p))
+	}
+	if reported.Kind != wantKind || len(reported.Divergent) != 1 {
+		t.Fatalf("want the key to be %s on exactly one member, got %+v", wantKind, reported)
+	}
+	return reported.Divergent[0]
+}

@@ -1,0 +1,209 @@
+package e2e
+
+import (
+	"strings"
+	"testing"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
+	"github.com/etcd-parallax/parallax/tests/framework/binary"
+	"github.com/etcd-parallax/parallax/tests/framework/cluster"
+	"github.com/etcd-parallax/parallax/tests/framework/fault"
+	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+)
+
+// TestSnapshotTransfer_OnlyGoodMemberKeepsClients damages the leader, which then
+// sends a snapshot to a follower. The two outvote the only good member. Parallax
+// must report that majority with a warning, and must not act on it.
+func TestSnapshotTransfer_OnlyGoodMemberKeepsClients(t *testing.T) {
+	t.Parallel()
+	for _, version := range binary.EtcdVersions() {
+		t.Run(version, func(t *testing.T) {
+			t.Parallel()
+			c := cluster.StartT(t, cluster.Options{Version: version, TLS: version == binary.Etcd37,
+				ExtraFlags: shortLogFlags(version)})
+			good, receiver, damaged := c.Members[0], c.Members[1], c.Members[2]
+			key := numberedKey("/copied/", 7)
+			populateKeys(t, c, "/copied/", 300, 10)
+			harness.EditDB(t, c, damaged, func(db string) error { return fault.DeleteKey(db, key) })
+
+			// Start Parallax before the transfer, so that it sees the counters change.
+			leaveBehind(t, c, damaged, receiver)
+			p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true,
+				Flags: append(c.ClientFlags(), "--allow-unauthenticated-clients")})
+			client := connectToMember(t, p, good)
+			must(t, receiver.Start(t.Context()), c.WaitApplied(t.Context()))
+
+			facts := []string{"extra_key " + key + " on " + good.Name, "snapshot_transfer"}
+			harness.ExpectReport(t, append([]string{"check", endpointsFlag(c)}, c.ClientFlags()...), 1, facts...)
+			waitForStatus(t, p, facts...)
+			harness.ExpectReport(t, []string{"status", "--admin=" + p.AdminURL}, 1, facts...)
+			assertKeepsClients(t, p, good, client)
+		})
+	}
+}
+
+// connectToMember returns a client whose connection Parallax relays to m.
+func connectToMember(t *testing.T, p *parallax.Process, m *cluster.Member) (client *clientv3.Client) {
+	t.Helper()
+	harness.Eventually(t, "a new connection to reach "+m.Name, func() bool {
+		client = harness.Connect(t, p.ClientURL)
+		if id, err := servingMemberID(t.Context(), client); err == nil && id == m.ID {
+			return true
+		}
+		_ = client.Close()
+		return false
+	})
+	return client
+}
+
+// assertKeepsClients gives Parallax time to drain m, and then verifies that m
+// still serves client.
+func assertKeepsClients(t *testing.T, p *parallax.Process, m *cluster.Member, client *clientv3.Client) {
+	t.Helper()
+	waitForMonitorPolls(t, p)
+	got, err := client.Get(t.Context(), "/served", clientv3.WithSerializable())
+	must(t, err)
+	if got.Header.MemberId != m.ID {
+		t.Errorf("the client of %s was moved to member %x", m.Name, got.Header.MemberId)
+	}
+	if harness.SumMetric(t, p, outOfRotationMetric, `reason="divergent"`) > 0 {
+		t.Error("serve drains a member")
+	}
+}
+
+// shortLogFlags returns flags that make a leader discard its log early, so that
+// it sends a snapshot to a member that missed a few dozen entries.
+func shortLogFlags(version string) []string {
+	if version < binary.Etcd36 {
+		return []string{"--snapshot-count=10", "--experimental-snapshot-catchup-entries=10"}
+	}
+	return []string{"--snapshot-count=10", "--snapshot-catchup-entries=10"}
+}
+
+// truncateLog writes enough for members with [shortLogFlags] to discard all
+// earlier raft entries.
+func truncateLog(t *testing.T, c *cluster.Cluster) {
+	t.Helper()
+	for range 40 {
+		_, err := c.Put(t.Context(), "/filler", "v")
+		must(t, err)
+	}
+}
+
+// leaveBehind stops receiver, and arranges for sender to send it a snapshot
+// when it starts again.
+func leaveBehind(t *testing.T, c *cluster.Cluster, sender, receiver *cluster.Member) {
+	t.Helper()
+	must(t, c.MoveLeader(t.Context(), sender), receiver.Stop(), c.WaitReady(t.Context()))
+	truncateLog(t, c)
+}
+
+// transferSnapshot makes sender send a snapshot to receiver.
+func transferSnapshot(t *testing.T, c *cluster.Cluster, sender, receiver *cluster.Member) {
+	t.Helper()
+	leaveBehind(t, c, sender, receiver)
+	must(t, receiver.Start(t.Context()), c.WaitApplied(t.Context()))
+}
+
+// TestSnapshotTransfer_CopiedRevisionOffsetDrainsNoMember is like
+// [TestSnapshotTransfer_OnlyGoodMemberKeepsClients], but the snapshot passes on
+// a revision offset, and does so before Parallax starts.
+func TestSnapshotTransfer_CopiedRevisionOffsetDrainsNoMember(t *testing.T) {
+	t.Parallel()
+	c := cluster.StartT(t, cluster.Options{ExtraFlags: shortLogFlags(binary.Etcd36)})
+	damaged, receiver, good := c.Members[0], c.Members[1], c.Members[2]
+	populateKeys(t, c, "/copied/", 10, 10)
+	harness.EditDB(t, c, damaged, fault.DropLatestRevision)
+	transferSnapshot(t, c, damaged, receiver)
+	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true})
+	client := connectToMember(t, p, good)
+	_, err := client.Put(t.Context(), "/new", "v")
+	must(t, err)
+
+	facts := []string{good.Name + " divergent", "snapshot_transfer"}
+	harness.ExpectReport(t, []string{"check", endpointsFlag(c)}, 1, facts...)
+	waitForStatus(t, p, facts...)
+	assertKeepsClients(t, p, good, client)
+}
+
+// TestSnapshotTransfer_CheckNamesMemberOfGrownCluster grows a cluster as
+// "kubeadm join" does, so that m1 sends a snapshot to each of the other members.
+// The warning applies only if m1 is part of the majority.
+func TestSnapshotTransfer_CheckNamesMemberOfGrownCluster(t *testing.T) {
+	t.Parallel()
+	for i, name := range []string{"m1", "m2", "m3"} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			// The strict check would delay each new member by five seconds.
+			c := cluster.StartT(t, cluster.Options{Size: 1,
+				ExtraFlags: append(shortLogFlags(binary.Etcd36), "--strict-reconfig-check=false")})
+			populateKeys(t, c, "/copied/", 10, 10)
+			truncateLog(t, c)
+			for range 2 {
+				must(t, c.MoveLeader(t.Context(), c.Members[0]))
+				m, err := c.Add(t.Context(), true)
+				must(t, err)
+				must(t, c.Promote(t.Context(), m))
+			}
+			key := numberedKey("/copied/", 7)
+			corruptValue(t, c, c.Members[i], key)
+
+			r, code := harness.RunReport(t, "check", endpointsFlag(c))
+			reporttest.ExpectFacts(t, r, name+" divergent", "divergent_keys=1")
+			if got, want := r.HasNotice(report.CodeSnapshotTransfer), name != "m1"; code != 1 || got != want {
+				t.Errorf("exit code = %d, has warning = %t; want 1, %t", code, got, want)
+			}
+		})
+	}
+}
+
+// TestSnapshotTransfer_ExpiresAfterFullComparison checks that a transfer no
+// longer prevents a drain once a later scan has found all members consistent.
+func TestSnapshotTransfer_ExpiresAfterFullComparison(t *testing.T) {
+	t.Parallel()
+	c := cluster.StartT(t, cluster.Options{ExtraFlags: shortLogFlags(binary.Etcd36)})
+	populateKeys(t, c, "/copied/", 10, 10)
+	transferSnapshot(t, c, c.Members[0], c.Members[1])
+	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true})
+	harness.Eventually(t, "the scan to finish", func() bool { return hasVerifiedAllKeys(t, p) })
+	waitForMonitorPolls(t, p) // revisions, leases and member lists are compared too
+
+	corruptValue(t, c, c.Members[2], numberedKey("/copied/", 7))
+	assertDrainedWithoutWarning(t, p, c.Members[2])
+}
+
+// TestSnapshotTransfer_UnreadableCountersDoNotPreventDrain runs members with
+// --listen-client-http-urls, as RKE2 does. Their client port then does not serve
+// /metrics.
+func TestSnapshotTransfer_UnreadableCountersDoNotPreventDrain(t *testing.T) {
+	t.Parallel()
+	for name, secure := range map[string]bool{"plaintext": false, "TLS": true} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			c := cluster.StartT(t, cluster.Options{TLS: secure, Prepare: func(m *cluster.Member) error {
+				httpURL := strings.TrimSuffix(m.ClientURL, "79") + "78"
+				m.Flags = []string{"--listen-client-http-urls=" + httpURL}
+				return nil
+			}})
+			populateKeys(t, c, "/k/", 10, 10)
+			corruptValue(t, c, c.Members[2], numberedKey("/k/", 7))
+			p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true,
+				Flags: append(c.ClientFlags(), "--allow-unauthenticated-clients")})
+			assertDrainedWithoutWarning(t, p, c.Members[2])
+		})
+	}
+}
+
+func assertDrainedWithoutWarning(t *testing.T, p *parallax.Process, m *cluster.Member) {
+	t.Helper()
+	waitForStatus(t, p, m.Name+" divergent")
+	waitForRoutingState(t, p, m, "divergent")
+	harness.Eventually(t, "new connections to avoid "+m.Name, func() bool { return newConnsAvoidMember(t, p, m) })
+	if r := harness.StatusReport(t, p); r.HasNotice(report.CodeSnapshotTransfer) {
+		t.Errorf("the status warns of a snapshot transfer: %v", r.Warnings)
+	}
+}

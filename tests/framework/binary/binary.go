@@ -1,0 +1,214 @@
+// Package binary builds the programs that the end-to-end tests run and caches
+// them in tests/bin.
+//
+// etcd is built from source. Each directory tests/versions/v* is a Go module whose
+// go.mod and go.sum pin one version. Kubernetes is installed from conda-forge.
+package binary
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"os"
+	"path/filepath"
+	"runtime"
+	"strings"
+	"sync"
+
+	"github.com/etcd-parallax/parallax/tests/framework/testcache"
+)
+
+// These etcd versions are pinned by a module in tests/versions.
+const (
+	// Etcd34 is the newest 3.4 release whose source is available from the Go
+	// module proxy. etcd 3.4 is no longer maintained, so only the core of the
+	// contract test suite runs against it.
+	Etcd34 = "3.4.13"
+
+	// Etcd35, Etcd36 and Etcd37 are the versions that are tested in full.
+	Etcd35 = "3.5.35"
+	Etcd36 = "3.6.16"
+	Etcd37 = "3.7.3"
+
+	// The following versions have data inconsistency bugs, which the
+	// trackrecord command reproduces.
+	Etcd32   = "3.2.26" // etcd issue 11689
+	Etcd343  = "3.4.3"  // etcd issues 11651 and 11613
+	Etcd355  = "3.5.5"  // etcd issues 14685, 15220, 15271, 17529 and 18089
+	Etcd3521 = "3.5.21" // etcd issues 14009, 20221 and 20418, and pull request 20693
+
+	// Etcd33 is the version that a 3.2 member is upgraded to in order to
+	// reproduce etcd issue 11689.
+	Etcd33 = "3.3.18"
+)
+
+// etcdctlVersion is the version of etcdctl and etcdutl that is used with every
+// server version. Its module lists both programs as tools.
+const etcdctlVersion = Etcd36
+
+// EtcdVersions returns the etcd versions that the full test suite runs against,
+// oldest first. If E2E_ETCD=ends is set, it returns only the oldest and the
+// newest. Tests use it instead of keeping their own version lists.
+func EtcdVersions() []string {
+	known := KnownEtcdVersions()
+	if oldestAndNewestOnly() {
+		return []string{known[0], known[len(known)-1]}
+	}
+	return known
+}
+
+// KnownEtcdVersions returns the fully tested etcd versions, oldest first,
+// regardless of the E2E_ETCD environment variable.
+func KnownEtcdVersions() []string { return []string{Etcd35, Etcd36, Etcd37} }
+
+// AllEtcdVersions returns [EtcdVersions] preceded by etcd 3.4, which is only
+// partially tested. If E2E_ETCD=ends is set, etcd 3.4 is omitted.
+func AllEtcdVersions() []string {
+	if oldestAndNewestOnly() {
+		return EtcdVersions()
+	}
+	return append([]string{Etcd34}, EtcdVersions()...)
+}
+
+func oldestAndNewestOnly() bool { return os.Getenv("E2E_ETCD") == "ends" }
+
+// RaceEnabled reports whether E2E_RACE is set, which requests a Parallax binary
+// built with the race detector. It is independent of "go test -race", because
+// the tests themselves do not need the detector and run faster without it.
+func RaceEnabled() bool { return os.Getenv("E2E_RACE") != "" }
+
+// Etcd returns the path of the etcd server binary for a version such as
+// "3.6.16", building it first if necessary.
+func Etcd(ctx context.Context, version string) (string, error) {
+	pkg := "go.etcd.io/etcd/server/v3"
+	var env []string
+	switch {
+	case version < "3.3":
+		pkg = "github.com/coreos/etcd"
+		// When built with a newer Go toolchain, etcd 3.2 crashes at startup in
+		// github.com/ugorji/go.
+		env = []string{"GOTOOLCHAIN=go1.21.13"}
+	case version < "3.4":
+		pkg = "github.com/coreos/etcd"
+	case version < "3.5":
+		pkg = "go.etcd.io/etcd" // etcd was a single module before 3.5
+	}
+	return buildPinned(ctx, version, "etcd", pkg, env...)
+}
+
+// Etcdctl returns the path of the etcdctl binary, building it if necessary.
+func Etcdctl(ctx context.Context) (string, error) {
+	return buildPinned(ctx, etcdctlVersion, "etcdctl", "go.etcd.io/etcd/etcdctl/v3")
+}
+
+// Etcdutl returns the path of the etcdutl binary, building it if necessary.
+func Etcdutl(ctx context.Context) (string, error) {
+	return buildPinned(ctx, etcdctlVersion, "etcdutl", "go.etcd.io/etcd/etcdutl/v3")
+}
+
+// buildPinned builds pkg as tests/bin/<version>/<name> and returns that path.
+// A pinned version never changes, so an existing binary is reused.
+func buildPinned(ctx context.Context, version, name, pkg string, env ...string) (string, error) {
+	root, err := sourceRoot()
+	if err != nil {
+		return "", err
+	}
+	module := filepath.Join(root, "versions", "v"+version)
+	if _, err := os.Stat(filepath.Join(module, "go.mod")); err != nil {
+		return "", fmt.Errorf("%s %s: module %s not found; add it or use one of %s",
+			name, version, module, strings.Join(KnownEtcdVersions(), ", "))
+	}
+	target := filepath.Join(root, "bin", version, name)
+	if _, err := os.Stat(target); err == nil {
+		return target, nil
+	}
+
+	unlock, err := lockBuild(ctx, root, version)
+	if err != nil {
+		return "", err
+	}
+	defer unlock()
+	if _, err := os.Stat(target); err == nil {
+		return target, nil // another process built it while this one waited for the lock
+	}
+
+	// etcd and etcdctl are compiled with the same compiler flags as Parallax,
+	// so that the demo compiles their shared dependencies only once.
+	flags := []string{"-ldflags=-s -w"}
+
+	// Announce the build, because the calling test would otherwise seem to
+	// hang.
+	fmt.Fprintf(os.Stderr, "building %s %s, which takes a minute or two\n", name, version)
+	if err := goBuild(ctx, module, target+".new", pkg, flags, append(env, "CGO_ENABLED=0")...); err != nil {
+		return "", err
+	}
+	return target, os.Rename(target+".new", target)
+}
+
+// parallaxPaths caches the results of [Parallax], keyed by its race argument.
+// Running "go build" takes about a second even if no source file has changed.
+var parallaxPaths sync.Map
+
+// Parallax builds cmd/parallax from this source tree and returns the path of
+// the binary. If race is true, it enables the race detector, which requires a C
+// compiler. Later calls in the same process reuse the result.
+func Parallax(ctx context.Context, race bool) (string, error) {
+	if path, ok := parallaxPaths.Load(race); ok {
+		return path.(string), nil
+	}
+	name, cgo := "parallax", "CGO_ENABLED=0"
+	var flags []string
+	if race {
+		name, cgo = "parallax-race", "CGO_ENABLED=1"
+		flags = []string{"-race"}
+	}
+
+	root, err := sourceRoot()
+	if err != nil {
+		return "", err
+	}
+	unlock, err := lockBuild(ctx, root, "parallax")
+	if err != nil {
+		return "", err
+	}
+	defer unlock()
+
+	output := filepath.Join(root, "bin", "build", name)
+	if err := goBuild(ctx, filepath.Dir(root), output, "./cmd/parallax", flags, cgo); err != nil {
+		return "", err
+	}
+
+	// The go command may write its output in place, and another test process
+	// may be about to execute the binary, so publish it with an atomic rename.
+	target := filepath.Join(root, "bin", name)
+	link := target + ".new"
+	// An earlier link is left behind if the binary was unchanged, because
+	// renaming a file onto another hard link to itself does nothing.
+	_ = os.Remove(link)
+	if err := os.Link(output, link); err != nil {
+		return "", err
+	}
+	if err := os.Rename(link, target); err != nil {
+		return "", err
+	}
+	parallaxPaths.Store(race, target)
+	return target, nil
+}
+
+// sourceRoot returns the path of the tests directory, which it derives from the
+// location of this source file.
+//
+// Every request for a program passes through here, so it also keeps the calling
+// test out of the test cache.
+func sourceRoot() (string, error) {
+	if err := testcache.Disable(); err != nil {
+		return "", err
+	}
+	_, file, _, _ := runtime.Caller(0)
+	root := filepath.Join(filepath.Dir(file), "../..")
+	goMod, err := os.ReadFile(filepath.Join(root, "go.mod"))
+	if err != nil || !bytes.Contains(goMod, []byte("/parallax/tests\n")) {
+		return "", fmt.Errorf("tests module not found at %q: build the tests in the source tree, without -trimpath", root)
+	}
+	return root, nil
+}

@@ -1,0 +1,30 @@
+package binary
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"os/exec"
+	"path/filepath"
+)
+
+// PrometheusOperator downloads the Prometheus operator version pinned in
+// tests/versions/prometheus-operator/go.mod and returns its source directory. The operator
+// is not built, because tests only need its custom resource definitions.
+func PrometheusOperator(ctx context.Context) (string, error) {
+	root, err := sourceRoot()
+	if err != nil {
+		return "", err
+	}
+
+	const modulePath = "github.com/prometheus-operator/prometheus-operator"
+	cmd := exec.CommandContext(ctx, "go", "mod", "download", "-json", modulePath)
+	cmd.Dir = filepath.Join(root, "versions", "prometheus-operator")
+	out, err := cmd.Output()
+
+	var module struct{ Dir, Error string }
+	if json.Unmarshal(out, &module) != nil || module.Dir == "" {
+		return "", fmt.Errorf("download the Prometheus operator: %s, %w", module.Error, err)
+	}
+	return module.Dir, err
+}

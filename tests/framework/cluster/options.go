@@ -1,0 +1,101 @@
+package cluster
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/etcd-parallax/parallax/tests/framework/binary"
+)
+
+const (
+	defaultSize            = 3
+	defaultElectionTimeout = 500 * time.Millisecond
+)
+
+// Options configures a cluster. The zero value is three members of etcd 3.6.
+type Options struct {
+	// Version is the etcd version of all members, such as "3.5.35". The default
+	// is binary.Etcd36.
+	Version string
+
+	// Versions lists one etcd version per member, for a mixed-version cluster.
+	// If it is set, Version and Size are ignored.
+	Versions []string
+
+	// Size is the number of members. The default is 3.
+	Size int
+
+	// ExtraFlags are passed to every member. They come after the flags that
+	// this package sets, and therefore override them.
+	ExtraFlags []string
+
+	// Dir is the directory for the members' data and logs. Close does not
+	// remove it. If Dir is empty, a temporary directory is used, which Close
+	// removes.
+	Dir string
+
+	// KeepRunning leaves the members running if this process exits without
+	// calling Close.
+	KeepRunning bool
+
+	// ElectionTimeout is the raft election timeout. The heartbeat interval is a
+	// tenth of it. The default is 500 ms, half of etcd's default, so that tests
+	// spend less time waiting for a new leader.
+	ElectionTimeout time.Duration
+
+	// TLS enables mutual TLS on the client URLs, with certificates issued by
+	// Cluster.CA. Peer connections never use TLS.
+	TLS bool
+
+	// ExtraSANs lists additional addresses for which the members' certificate
+	// is valid, such as the address of a proxy that passes TLS through.
+	ExtraSANs []string
+
+	// Prepare, if non-nil, is called for each member before its first start. It
+	// may modify the member, for example to set Flags or DataDir.
+	Prepare func(*Member) error
+
+	// Fsync makes the members sync their files to disk. By default, etcd 3.5
+	// and later run with --unsafe-no-fsync. That is safe even if a member is
+	// killed, because the kernel keeps the written data unless the host itself
+	// crashes.
+	Fsync bool
+}
+
+// withDefaults returns a copy of o in which Versions and ElectionTimeout are
+// set.
+func (o Options) withDefaults() Options {
+	if o.Versions == nil {
+		version := cmp.Or(o.Version, binary.Etcd36)
+		o.Versions = slices.Repeat([]string{version}, cmp.Or(o.Size, defaultSize))
+	}
+	o.ElectionTimeout = cmp.Or(o.ElectionTimeout, defaultElectionTimeout)
+	return o
+}
+
+// flags returns the command-line flags that apply the options to a member of
+// the given etcd version.
+func (o Options) flags(version string) []string {
+	electionMillis := o.ElectionTimeout.Milliseconds()
+	flags := []string{
+		fmt.Sprintf("--heartbeat-interval=%d", electionMillis/10),
+		fmt.Sprintf("--election-timeout=%d", electionMillis),
+	}
+	if !o.Fsync && version >= "3.5" {
+		flags = append(flags, "--unsafe-no-fsync")
+	}
+	return append(flags, o.ExtraFlags...)
+}
+
+// CorruptCheckFlag returns the flag that makes the given etcd version run its
+// periodic corruption check at the given interval while it is the leader. The
+// check is available in etcd 3.3 and later.
+func CorruptCheckFlag(version string, interval time.Duration) string {
+	flag := "--corrupt-check-time="
+	if version < binary.Etcd36 {
+		flag = "--experimental-corrupt-check-time="
+	}
+	return flag + interval.String()
+}

@@ -1,0 +1,253 @@
+// Package harness provides the shared setup and assertions for end-to-end
+// tests: an etcd cluster, a Parallax instance in front of it, and background
+// clients.
+//
+//	env := harness.Start(t, harness.Options{})
+//	clients := harness.StartCheckingClients(t, env.Parallax.ClientURL, "/k", 3)
+//	clients.WaitForRounds(t, 100)
+//	clients.Stop(t)
+//	harness.AssertNoDivergence(t, env.Parallax)
+//
+// Programs that have no [testing.TB] use [New], [Env.StartParallax] and
+// [Env.Close] instead, which return errors.
+//
+// # Background clients
+//
+// [StrictClients] fail the test on the first error, and those started by
+// [StartCheckingClients] also verify every response. [Traffic] only counts
+// errors and keeps going. For clients that record a history and check it with
+// Porcupine, see package linearizability.
+package harness
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"io"
+	"net/http"
+	"os/exec"
+	"slices"
+	"testing"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
+
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
+	"github.com/etcd-parallax/parallax/tests/cmd/bench/osstat"
+	"github.com/etcd-parallax/parallax/tests/framework/binary"
+	"github.com/etcd-parallax/parallax/tests/framework/cluster"
+	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+)
+
+// WaitTimeout is how long [Eventually] waits for its condition.
+const WaitTimeout = testutil.WaitTimeout
+
+// RequestTimeout limits a single client request. It is generous, because tests
+// look for requests that fail or hang rather than for slow ones.
+const RequestTimeout = 20 * time.Second
+
+// Eventually polls a condition until it is true, and fails the test if that
+// takes longer than [WaitTimeout].
+var Eventually = testutil.Eventually
+
+// WithClientURL returns a copy of opts that makes Parallax listen for clients
+// only at url. Each instance still gets its own admin URL.
+func WithClientURL(url string, opts parallax.Options) parallax.Options {
+	opts.NoClientListener = true // replace the default listener with the flag below
+	opts.Flags = append([]string{"--listen-client-urls=" + url}, opts.Flags...)
+	return opts
+}
+
+// EditDB stops m, calls edit with the path of its database, restarts m, and
+// waits until the cluster is ready. It fails the test on any error.
+func EditDB(t testing.TB, c *cluster.Cluster, m *cluster.Member, edit func(dbPath string) error) {
+	t.Helper()
+	ctx := t.Context()
+
+	// Make an unrelated key the most recent write, so that the edit does not
+	// change the member's revision.
+	_, err := c.Put(ctx, "/last", "v")
+	if err := errors.Join(err, c.WaitApplied(ctx)); err != nil {
+		t.Fatal(err)
+	}
+
+	// Transfer leadership first, so that clients do not wait for an election.
+	leader, err := c.Leader(ctx)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if leader == m && len(c.Members) > 1 {
+		if err := errors.Join(c.MoveLeader(ctx, c.OtherMembers(m)[0]), c.WaitReady(ctx)); err != nil {
+			t.Fatal(err)
+		}
+	}
+
+	if err := m.Stop(); err != nil {
+		t.Fatal(err)
+	}
+	if err := edit(m.DBPath()); err != nil {
+		t.Fatal(err)
+	}
+	if err := m.Start(ctx); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// AssertNoDivergence fails the test if Parallax has reported a divergence.
+func AssertNoDivergence(t testing.TB, p *parallax.Process) {
+	t.Helper()
+	for _, r := range p.Records() {
+		t.Errorf("Parallax reported a divergence in a healthy cluster: %s", r.Raw)
+	}
+}
+
+// AssertNoViolations fails the test if Parallax has reported a violation of an
+// API guarantee, other than an early progress notification.
+func AssertNoViolations(t testing.TB, p *parallax.Process) {
+	t.Helper()
+	if err := parallax.CheckNoViolations(Metrics(t, p)); err != nil {
+		t.Error(err)
+		for _, r := range p.Violations() {
+			t.Logf("%s", r.Raw)
+		}
+	}
+}
+
+// WaitForMembers waits until Parallax reports that n members are up and that it
+// can query every member of the cluster.
+func WaitForMembers(t testing.TB, p *parallax.Process, n int) {
+	t.Helper()
+	Eventually(t, "Parallax to reach all members", func() bool {
+		samples := Metrics(t, p)
+		return parallax.Sum(samples, "parallax_member_up") == float64(n) &&
+			parallax.Sum(samples, "parallax_unmonitored_members") == 0
+	})
+}
+
+// Connect returns an etcd client that is closed when the test finishes.
+func Connect(t testing.TB, endpoints ...string) *clientv3.Client {
+	t.Helper()
+	c, err := clientv3.New(clientv3.Config{Endpoints: endpoints, DialTimeout: 10 * time.Second, Logger: zap.NewNop()})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = c.Close() })
+	return c
+}
+
+// Metrics returns the current Prometheus samples of a Parallax instance.
+func Metrics(t testing.TB, p *parallax.Process) map[string]float64 {
+	t.Helper()
+	samples, err := p.Metrics(context.Background())
+	if err != nil {
+		t.Fatal(err)
+	}
+	return samples
+}
+
+// SumMetric scrapes Parallax and returns the sum of all samples of the named
+// metric that have the given labels. See [parallax.Sum].
+func SumMetric(t testing.TB, p *parallax.Process, name string, labels ...string) float64 {
+	t.Helper()
+	return parallax.Sum(Metrics(t, p), name, labels...)
+}
+
+// MemberMetrics returns the current Prometheus samples of an etcd member.
+func MemberMetrics(t testing.TB, c *cluster.Cluster, m *cluster.Member) map[string]float64 {
+	t.Helper()
+	samples, err := parallax.ParseMetrics(HTTPGet(t, m.ClientURL+"/metrics", c.ClientTLS()))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return samples
+}
+
+// HTTPGet fetches url and returns the response body. It fails the test unless
+// the status is 200 OK. tlsConfig may be nil.
+func HTTPGet(t testing.TB, url string, tlsConfig *tls.Config) []byte {
+	t.Helper()
+	client := &http.Client{
+		// Disable keep-alives, because the goroutines of an idle connection
+		// would be reported as leaked.
+		Transport: &http.Transport{TLSClientConfig: tlsConfig, DisableKeepAlives: true},
+		Timeout:   RequestTimeout,
+	}
+	resp, err := client.Get(url)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer resp.Body.Close()
+
+	body, err := io.ReadAll(resp.Body)
+	if err != nil || resp.StatusCode != http.StatusOK {
+		t.Fatalf("GET %s: status %s, error %v, body: %s", url, resp.Status, err, body)
+	}
+	validateReports(t, resp.Request.URL.Path, body)
+	return body
+}
+
+// RunParallax runs a parallax subcommand and returns its combined stdout and
+// stderr and its exit code. It fails the test if the output shows a crash.
+func RunParallax(t testing.TB, args ...string) (out string, exitCode int) {
+	t.Helper()
+	path, err := binary.Parallax(t.Context(), false)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	cmd := exec.CommandContext(t.Context(), path, args...)
+	output, err := cmd.CombinedOutput()
+	if cmd.ProcessState == nil {
+		t.Fatal(err)
+	}
+	if err := testutil.CheckNoCrash(output); err != nil {
+		t.Error(err)
+	}
+	return string(output), cmd.ProcessState.ExitCode()
+}
+
+// RunReport runs parallax with --output=json, and returns the validated report
+// and the exit code. It fails the test if the command has not ended after
+// [WaitTimeout].
+func RunReport(t testing.TB, args ...string) (r *report.Report, exitCode int) {
+	t.Helper()
+	path, err := binary.Parallax(t.Context(), false)
+	if err != nil {
+		t.Fatal(err)
+	}
+	var stderr testutil.LogBuffer
+	ctx, cancel := context.WithTimeout(t.Context(), WaitTimeout)
+	defer cancel()
+	cmd := exec.CommandContext(ctx, path, append(slices.Clone(args), "--output=json")...)
+	cmd.Stderr = &stderr
+	stdout, runErr := cmd.Output()
+	if r, err = reporttest.Parse(stdout); err != nil {
+		t.Fatalf("%v (%v)\n%s%s", err, runErr, stdout, stderr.String())
+	}
+	return r, cmd.ProcessState.ExitCode()
+}
+
+// ExpectReport runs parallax as [RunReport] does, and verifies its exit code and
+// that its report has the given facts (see [reporttest.Facts]).
+func ExpectReport(t testing.TB, args []string, wantCode int, facts ...string) {
+	t.Helper()
+	r, code := RunReport(t, args...)
+	if code != wantCode {
+		t.Errorf("%v: exit code %d, want %d: %s\n%v", args, code, wantCode, r.Summary, r.InconclusiveReasons)
+	}
+	reporttest.ExpectFacts(t, r, facts...)
+}
+
+// MemoryUsage returns the current and peak resident memory of a Parallax
+// process.
+func MemoryUsage(t testing.TB, p *parallax.Process) osstat.Memory {
+	t.Helper()
+	memory, err := osstat.ReadMemory(p.PID())
+	if err != nil {
+		t.Fatal(err)
+	}
+	return memory
+}

@@ -1,0 +1,166 @@
+// Package kubernetes runs the released image, the manifests and the Helm chart
+// on a real kubeadm cluster, with the commands in the documentation. The script
+// cluster.sh creates the cluster, and "make test-kubernetes" runs the tests.
+package kubernetes
+
+import (
+	"flag"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"syscall"
+	"testing"
+
+	"github.com/etcd-parallax/parallax/tests/framework/binary"
+)
+
+var (
+	runKubeadm = flag.Bool("kubeadm", false, "run the tests on a kubeadm cluster (needs root and cgroups v1)")
+	keep       = flag.Bool("keep", false, "reuse a running cluster, and leave it running")
+)
+
+const (
+	repoRoot = "../.."
+
+	// clusterDir holds the nodes' files. The go command ignores a directory
+	// whose name starts with an underscore.
+	clusterDir = "../bin/_kubeadm"
+
+	registry = "ghcr.io/etcd-parallax"
+)
+
+// The tests share one cluster, because creating it takes minutes.
+func TestKubeadm(t *testing.T) {
+	if !*runKubeadm {
+		t.Skip(`run "make test-kubernetes"`)
+	}
+	startCluster(t)
+	installRelease(t)
+
+	t.Run("Check", testCheck)
+	t.Run("CronJob", testCronJob)
+	t.Run("Systemd", testSystemd)
+	t.Run("Monitoring", testMonitoring)
+	t.Run("ExternalEtcd", testExternalEtcd)
+	t.Run("StatefulSet", testStatefulSet)
+	t.Run("Observer", testObserver)
+	t.Run("RepairSystemd", testRepairSystemd)
+	t.Run("RepairDeadMember", testRepairDeadMember)
+	t.Run("RepairLeader", testRepairLeader)
+	// This test comes last, because it leaves a member damaged.
+	t.Run("StaticPod", testStaticPod)
+}
+
+func startCluster(t *testing.T) {
+	t.Helper()
+	runClusterScript(t, "check")
+	lock := lockCluster(t)
+	if !*keep {
+		startGuard(t, lock)
+	}
+	t.Cleanup(func() {
+		if t.Failed() {
+			saveLogs(t)
+		}
+	})
+	if _, err := cp1.try(t, "true"); err == nil && *keep {
+		return
+	}
+
+	kubeadm, err := binary.Kubernetes(t.Context(), "kubeadm")
+	must(t, err)
+	etcd, err := binary.Etcd(t.Context(), binary.Etcd36)
+	must(t, err)
+	_, err = binary.Etcdctl(t.Context())
+	must(t, err)
+	t.Setenv("KUBERNETES_BIN", filepath.Dir(kubeadm))
+	t.Setenv("ETCD_BIN", filepath.Dir(etcd))
+	runClusterScript(t, "down")
+	runClusterScript(t, "up")
+}
+
+func lockCluster(t *testing.T) *os.File {
+	t.Helper()
+	must(t, os.MkdirAll(clusterDir, 0o755))
+	lock, err := os.Create(filepath.Join(clusterDir, "lock"))
+	must(t, err)
+	t.Cleanup(func() { lock.Close() })
+	if err := syscall.Flock(int(lock.Fd()), syscall.LOCK_EX|syscall.LOCK_NB); err != nil {
+		t.Fatalf("another run is using %s; wait for it to finish: %v", clusterDir, err)
+	}
+	return lock
+}
+
+// guardPID is the process group of the guard, or zero if there is none.
+var guardPID int
+
+// startGuard starts a process that removes the cluster when the test ends. It
+// waits for a pipe to close, so it also acts after a signal, a panic or a
+// timeout. It holds the lock until it is done.
+func startGuard(t *testing.T, lock *os.File) {
+	t.Helper()
+	guard := exec.Command("./cluster.sh", clusterDir, "guard")
+	guard.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
+	guard.ExtraFiles = []*os.File{lock}
+	pipe, err := guard.StdinPipe()
+	must(t, err)
+	must(t, guard.Start())
+	guardPID = guard.Process.Pid
+	t.Cleanup(func() {
+		pipe.Close()
+		if err := guard.Wait(); err != nil {
+			t.Errorf("failed to remove the cluster; run ./cluster.sh %s down: %v", clusterDir, err)
+		}
+	})
+}
+
+func runClusterScript(t *testing.T, args ...string) {
+	t.Helper()
+	cmd := exec.Command("./cluster.sh", append([]string{clusterDir}, args...)...)
+	cmd.Stdout, cmd.Stderr = t.Output(), t.Output()
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: guardPID != 0, Pgid: guardPID}
+	if err := cmd.Run(); err != nil {
+		t.Fatalf("cluster.sh %s: %v", args, err)
+	}
+}
+
+// installRelease copies the files that the documentation refers to into the
+// working directory of each node, and installs the image and the binary.
+func installRelease(t *testing.T) {
+	t.Helper()
+	for _, n := range nodes {
+		must(t, os.RemoveAll(n.hostPath(workDir)))
+		must(t, os.CopyFS(n.hostPath(workDir), os.DirFS("testdata")))
+		must(t, os.CopyFS(n.hostPath(workDir+"/deploy"), os.DirFS(repoRoot+"/deploy")))
+		n.writeFile(t, "parallax-image.tar", readFile(t, repoRoot+"/bin/parallax-image.tar"))
+		n.writeFile(t, "bin/parallax", readFile(t, repoRoot+"/bin/parallax-linux-amd64"))
+		n.run(t, kubernetesPage.block(t, "images import"))
+		n.run(t, "install bin/parallax /usr/local/bin/")
+	}
+}
+
+// saveLogs writes the journal and the container logs of each node to a file
+// that outlives the cluster.
+func saveLogs(t *testing.T) {
+	t.Helper()
+	for _, n := range nodes {
+		logs, _ := n.try(t, "journalctl; tail -n 300 /var/log/containers/*") // the node may be down
+		path := filepath.Join(clusterDir, n.name()+".log")
+		must(t, os.WriteFile(path, []byte(logs), 0o600))
+		t.Logf("saved the logs of %s in %s", n.name(), path)
+	}
+}
+
+func readFile(t *testing.T, path string) string {
+	t.Helper()
+	content, err := os.ReadFile(path)
+	must(t, err)
+	return string(content)
+}
+
+func must(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}

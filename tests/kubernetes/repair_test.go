@@ -1,0 +1,155 @@
+package kubernetes
+
+import (
+	"encoding/base64"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/etcd-parallax/parallax/tests/framework/binary"
+)
+
+const (
+	repairComplete = `Repair complete`
+	listManifests  = "cksum /etc/kubernetes/manifests/*; test ! -e /etc/kubernetes/parallax-repair"
+	kubeadmDB      = "/var/lib/etcd/member/snap/db"
+)
+
+// answering returns a script that runs command in a terminal, and types the answers.
+func answering(command string, answers ...string) string {
+	return "script -qec \"" + command + "\" /dev/null <<<'" + strings.Join(answers, "\n") + "'"
+}
+
+// editMember calls edit while the static Pod's etcd is stopped.
+func editMember(t *testing.T, n node, edit func()) {
+	t.Helper()
+	n.run(t, "systemctl stop kubelet; crictl stop --timeout 30 "+n.containerID(t, "etcd"))
+	edit()
+	n.run(t, "systemctl start kubelet")
+}
+
+func testRepairLeader(t *testing.T) {
+	manifests := cp3.run(t, listManifests)
+	cp3.runFailing(t, divergingTxn("/key")+localEtcdctl+"txn", "future revision")
+	cp3.run(t, lostTxn("/key")+localEtcdctl+"txn", "SUCCESS")
+
+	remove := suggestedCommand(t, cp1, "parallax check")
+	cp1.run(t, "! "+remove+" --yes", "run the command on the host of cp3")
+	cp1.run(t, "! parallax repair remove --yes", "not found to differ")
+
+	cp3.run(t, "! "+answering(remove, "cp3", "n"), "stays stopped")
+	start := time.Now()
+	cp3.run(t, "parallax repair undo --yes")
+	t.Logf("undo took %.0f s", time.Since(start).Seconds())
+	cp3.run(t, localKubectl+"get node cp3")
+	cp3.run(t, localEtcdctl+"get /lost", "^value$")
+
+	id := cp3.run(t, localEtcdctl+"member list | awk -F, '/cp3/ {print $1}'")
+	cp3.waitFor(t, localEtcdctl+"--endpoints "+etcdEndpoints+" move-leader "+id)
+	start = time.Now()
+	output := cp3.run(t, answering(remove, "cp3", "y"), "is now the leader", "LOST KEYS")
+	cp3.run(t, "cat /var/lib/parallax-repair/*/lost-writes-*", base64.StdEncoding.EncodeToString([]byte("/lost")))
+	output += "\n" + cp3.run(t, answering("parallax repair rejoin", "y"), repairComplete)
+	t.Logf("the repair took %.0f s, and printed %d lines:\n%s",
+		time.Since(start).Seconds(), strings.Count(output, "\n")+1, output)
+	checkNodeRepaired(t, cp3, manifests)
+}
+
+func checkNodeRepaired(t *testing.T, n node, manifests string) {
+	t.Helper()
+	n.run(t, localKubectl+"get nodes")
+	n.run(t, "parallax check --wait 1m", consistent, "3 members")
+	n.run(t, "ls /var/lib/etcd/member.*/snap/db")
+	if got := n.run(t, listManifests); got != manifests {
+		t.Errorf("the repair changed the manifests from:\n%s\nto:\n%s", manifests, got)
+	}
+}
+
+// Without data, the first node's etcd would create a cluster of its own.
+func testRepairDeadMember(t *testing.T) {
+	manifests := cp1.run(t, listManifests)
+	editMember(t, cp1, func() { cp1.run(t, "dd if=/dev/zero of="+kubeadmDB+" bs=64k count=1 conv=notrunc") })
+	cp1.reboot(t)
+	flags := cp1.run(t, `(! parallax check) 2>&1 | grep -o -e '--endpoints=URL.*\.key'`)
+	flags = strings.Replace(flags, "URL", "https://"+cp2.ip()+":2379", 1)
+	cp1.run(t, "parallax repair remove --yes "+flags, "were NOT listed")
+
+	cp1.reboot(t)
+	cp1.run(t, "test ! -e /var/lib/etcd/member; ! pgrep -x etcd")
+	cp1.run(t, "parallax repair rejoin --yes", repairComplete)
+	checkNodeRepaired(t, cp1, manifests)
+}
+
+func testRepairSystemd(t *testing.T) {
+	etcd, err := binary.Etcd(t.Context(), binary.Etcd36)
+	must(t, err)
+	for _, n := range nodes {
+		n.writeFile(t, "etcd", readFile(t, etcd))
+		n.run(t, `install etcd /usr/local/bin/; cp events.service /etc/systemd/system/
+			systemctl daemon-reload; systemctl start --no-block events`)
+		n.cleanUp(t, "systemctl stop events; rm -rf /var/lib/events*")
+	}
+	const (
+		endpoints = " --endpoints http://127.0.0.1:3379"
+		flags     = " --unit events" + endpoints
+		remove    = "parallax repair remove" + flags
+	)
+	cp2.waitFor(t, "etcdctl put /first value"+endpoints)
+	cp2.waitFor(t, "parallax check"+endpoints, consistent)
+	unit := cp2.run(t, "systemctl cat events")
+	cp2.runFailing(t, divergingTxn("/key")+"etcdctl txn"+endpoints, "future revision")
+	cp2.run(t, lostTxn("/key")+"etcdctl txn"+endpoints, "SUCCESS")
+
+	cp2.run(t, "! "+answering(remove, "cp2", "n"), "stays stopped")
+	cp2.run(t, "! systemctl start events", "[Aa]ssertion")
+	cp2.run(t, "parallax repair undo --yes"+flags)
+	cp2.waitFor(t, "etcdctl get /lost"+endpoints, "^value$")
+
+	cp2.run(t, remove+" --yes", "^/lost +1 ")
+	cp2.run(t, "parallax repair rejoin --yes"+flags, repairComplete)
+	if got := cp2.run(t, "systemctl cat events"); got != unit {
+		t.Errorf("the repair changed the unit to:\n%s", got)
+	}
+	cp2.run(t, "systemctl restart events; parallax check --wait 1m"+endpoints, consistent, "3 members")
+}
+
+// divergingTxn returns the start of a pipeline for "etcdctl txn". Every member
+// writes the key, except the one that serves the request (etcd issue 18667).
+func divergingTxn(key string) string {
+	return `printf '\nput ` + key + ` value\nget a --rev=1000000\n\n\n' | `
+}
+
+// lostTxn is like divergingTxn, but only a member without the key writes /lost.
+func lostTxn(missingKey string) string {
+	return `printf 'version("` + missingKey + `") = "0"\n\nput /lost value\n\n\n' | `
+}
+
+// repairStatefulSet follows the documentation to replace etcd-1, which alone has /lost.
+func repairStatefulSet(t *testing.T) {
+	defer startPortForwards(t, cp1, statefulSetPage.block(t, "port-forward pod/etcd-0"))()
+	documented := func(text string) string {
+		return "export PARALLAX_USER=root PARALLAX_PASSWORD=secret\n" +
+			runbookPage.block(t, "12379") + "\n" +
+			strings.ReplaceAll(runbookPage.block(t, text), "busybox", "local.invalid/pause:3.10.1")
+	}
+	// follow runs a repair command, and the documented action when it asks for one.
+	follow := func(command, action string, patterns ...string) {
+		cp1.writeFile(t, "action.sh", documented(action))
+		cp1.run(t, documented(command)+` --yes --timeout 3m | while read -r line; do
+			echo "$line"
+			[[ $line != ACTION:* ]] || bash -e action.sh </dev/null
+		done`, patterns...)
+	}
+	const describeKeptPods = "kubectl -n demo get pods etcd-0 etcd-2 -o jsonpath={..containerID}"
+	before := cp1.run(t, describeKeptPods)
+
+	cp1.run(t, documented("kubectl -n demo debug"))
+	follow("repair remove --manual --member etcd-1", "set image", "were NOT listed")
+	cp1.runFailing(t, documented("--file old-data"), "^/lost +1 ")
+	follow("repair rejoin --manual --member etcd-1", "OnDelete", repairComplete)
+	cp1.run(t, documented("rollout undo"))
+	cp1.waitFor(t, statefulSetPage.block(t, "PARALLAX_PASSWORD=$("), consistent, "3 members")
+	if cp1.run(t, describeKeptPods) != before {
+		t.Error("the repair restarted a member that it keeps")
+	}
+}

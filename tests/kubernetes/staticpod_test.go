@@ -1,0 +1,305 @@
+package kubernetes
+
+import (
+	"encoding/json"
+	"fmt"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/etcd-parallax/parallax/tests/framework/fault"
+	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+)
+
+const (
+	staticPodManifest = "deploy/kubernetes/kubeadm/parallax.yaml"
+	scrapeMetrics     = "curl -sf http://127.0.0.1:23794/metrics"
+
+	// lostNode has no kubelet, so nothing writes it again after it is lost.
+	lostNode    = "worker-1"
+	lostNodeKey = "/registry/minions/" + lostNode
+)
+
+// Each step continues from the state that the previous one has left.
+func testStaticPod(t *testing.T) {
+	cp1.run(t, `echo '{"apiVersion": "v1", "kind": "Node", "metadata": {"name": "`+lostNode+`"}}' | kubectl apply -f -`)
+	for _, step := range []struct {
+		name string
+		run  func(*testing.T)
+	}{
+		{"Install", testInstall},
+		{"RouteTraffic", testRouteTraffic},
+		{"RollingRestart", testRollingRestart},
+		{"RenewCertificates", testRenewCertificates},
+		{"Upgrade", testUpgrade},
+		{"Crash", testCrash},
+		{"Reboot", testReboot},
+		{"LostNode", testLostNode},
+		{"StaleCache", testStaleCache},
+		{"RollBack", testRollBack},
+	} {
+		if !t.Run(step.name, step.run) {
+			return
+		}
+	}
+}
+
+// The static Pod must start while the observer still runs on the same node.
+func testInstall(t *testing.T) {
+	installObserver(t)
+	for _, n := range nodes {
+		writeManifest(t, n)
+		n.run(t, kubernetesPage.block(t, "/usr/local/sbin/parallax-back"))
+	}
+	cp1.waitFor(t, kubernetesPage.block(t, "parallax=static-pod"), "cp1 +1/1", "cp2 +1/1", "cp3 +1/1")
+	for _, n := range nodes {
+		n.waitFor(t, "parallax status", consistent)
+	}
+	cp1.waitFor(t, observerStatus(t), consistent)
+	cp1.run(t, kubernetesPage.block(t, "delete -k deploy/kubernetes/observer"))
+	checkPauseFile(t, cp1, "parallax status")
+}
+
+// writeManifest edits the node's copy of the manifest as an operator would.
+func writeManifest(t *testing.T, n node, extraFlags ...string) {
+	t.Helper()
+	endpoints := strings.ReplaceAll(kubernetesPage.block(t, "--endpoints=https://127.0.0.1:2379,"), "10.0.", "10.77.")
+	flags := strings.Join(append([]string{endpoints}, extraFlags...), "\n        - ")
+	manifest := readFile(t, repoRoot+"/"+staticPodManifest)
+	n.writeFile(t, staticPodManifest, strings.Replace(manifest, "--endpoints=https://127.0.0.1:2379", flags, 1))
+}
+
+func testRouteTraffic(t *testing.T) {
+	configureAPIServers(t, kubernetesPage.block(t, "name: etcd-servers-overrides"))
+	regenerateAPIServer(t, cp1)
+	configureAPIServers(t, kubernetesPage.block(t, "name: etcd-servers,"))
+	for _, n := range nodes {
+		regenerateAPIServer(t, n)
+		n.run(t, "pgrep -a kube-apiserver", `--etcd-servers=https://127.0.0.1:23790\b`)
+		n.waitFor(t, scrapeMetrics, `^parallax_shadow_verified_writes_total\S* [1-9]`)
+	}
+	cp1.run(t, "parallax check", consistent)
+}
+
+// configureAPIServers replaces the apiServer section of kubeadm's configuration.
+func configureAPIServers(t *testing.T, section string) {
+	t.Helper()
+	const kubectl = localKubectl + "-n kube-system "
+	config := cp1.run(t, kubectl+"get configmap kubeadm-config -o jsonpath={.data.ClusterConfiguration}", "^apiServer:")
+	config = regexp.MustCompile(`(?m)^apiServer:.*(\n .*)*`).ReplaceAllLiteralString(config, section)
+	patch, err := json.Marshal(map[string]any{"data": map[string]string{"ClusterConfiguration": config}})
+	must(t, err)
+	cp1.writeFile(t, "patch.json", string(patch))
+	cp1.run(t, kubectl+"patch configmap kubeadm-config --patch-file patch.json")
+}
+
+func regenerateAPIServer(t *testing.T, n node) {
+	t.Helper()
+	const describeEtcd = "pgrep -x etcd; cat /etc/kubernetes/manifests/etcd.yaml"
+	before := n.run(t, describeEtcd)
+	n.run(t, kubernetesPage.block(t, "kubeadm upgrade node"))
+	n.waitForAPIServer(t)
+	n.waitFor(t, scrapeMetrics, `^parallax_proxy_member_connections\S* [1-9]`)
+	if after := n.run(t, describeEtcd); after != before {
+		t.Errorf("kubeadm restarted or changed etcd on %s; before:\n%s\nafter:\n%s", n.name(), before, after)
+	}
+}
+
+func testRollingRestart(t *testing.T) {
+	cp1.run(t, "kubectl apply -f web.yaml; kubectl rollout status deploy/web")
+	cp1.cleanUp(t, "kubectl delete --ignore-not-found -f web.yaml")
+	result := probeAPI(t, cp1, func() {
+		for _, n := range nodes {
+			n.waitFor(t, "kubectl set env deploy/web ROUND="+n.name())
+			n.run(t, "crictl stop --timeout 30 "+n.containerID(t, "etcd"))
+			n.waitFor(t, localEtcdctl+"endpoint health")
+			n.waitFor(t, "kubectl rollout status deploy/web")
+		}
+	})
+	t.Logf("rolling restart of etcd: %v", result)
+	checkAllConsistent(t)
+}
+
+func checkAllConsistent(t *testing.T) {
+	t.Helper()
+	for _, n := range nodes {
+		n.waitFor(t, "parallax status", consistent)
+		checkNoFindings(t, n, "parallax log")
+	}
+}
+
+func testRenewCertificates(t *testing.T) {
+	const metric = "parallax_tls_certificate_expiry_timestamp_seconds"
+	before, err := parallax.ParseMetrics([]byte(cp1.run(t, scrapeMetrics, metric) + "\n"))
+	must(t, err)
+	cp1.run(t, runbookPage.block(t, "kubeadm certs renew"))
+	for _, role := range []string{`role="listener"`, `role="member"`} {
+		cp1.waitFor(t, fmt.Sprintf(`%s | awk '/^%s.*%s.*leaf/ && $2 > %f'`,
+			scrapeMetrics, metric, role, parallax.Sum(before, metric, role, `type="leaf"`)), metric)
+	}
+}
+
+func upgrade(t *testing.T, n node, extraFlags ...string) {
+	t.Helper()
+	writeManifest(t, n, extraFlags...)
+	n.run(t, kubernetesPage.block(t, "parallax-upgrade "+staticPodManifest))
+}
+
+func testUpgrade(t *testing.T) {
+	apiServer, proxy := cp1.containerID(t, "kube-apiserver"), cp1.containerID(t, "parallax")
+	writeManifest(t, cp1, "--no-such-flag")
+	cp1.runFailing(t, "TIMEOUT_SECONDS=15 parallax-upgrade "+staticPodManifest, "no-such-flag", "was not changed")
+	writeManifest(t, cp1, "--client-cert-allowed-cn=other")
+	cp1.runFailing(t, "parallax-upgrade "+staticPodManifest, "changes the client listener")
+	if cp1.containerID(t, "parallax") != proxy {
+		t.Error("an invalid manifest stopped the proxy")
+	}
+
+	// Some Pod must listen on the client port at all times.
+	cp1.run(t, `rm -f port-was-closed; systemd-run --unit=port-check --same-dir \
+		sh -c 'while sleep 0.2; do ss -Hltn sport 23790 | grep -q . || touch port-was-closed; done'`)
+	result := probeAPI(t, cp1, func() { upgrade(t, cp1, "--cluster-name=upgraded") })
+	t.Logf("upgrade of Parallax: %v", result)
+	cp1.run(t, scrapeMetrics, `etcd_cluster="upgraded"`)
+
+	// Kill the script while the standby is the only proxy, and run it again.
+	resumed := probeAPI(t, cp1, func() {
+		cp1.run(t, "parallax-upgrade "+staticPodManifest+` &
+			while [ -e /etc/kubernetes/manifests/parallax.yaml ]; do kill -0 $!; sleep 0.02; done
+			kill -KILL $!
+			flock /run/parallax-upgrade.lock true`)
+		upgrade(t, cp1, "--cluster-name=resumed")
+	})
+	t.Logf("interrupted and repeated upgrade: %v", resumed)
+	cp1.run(t, scrapeMetrics, `etcd_cluster="resumed"`)
+
+	cp1.run(t, "systemctl stop port-check")
+	cp1.run(t, "! ls port-was-closed")
+	for _, err := range append(result.failures, resumed.failures...) {
+		t.Errorf("an API request failed: %v", err)
+	}
+	if cp1.containerID(t, "kube-apiserver") != apiServer {
+		t.Error("kube-apiserver was restarted")
+	}
+	checkAllConsistent(t)
+}
+
+func testCrash(t *testing.T) {
+	apiServer := cp2.containerID(t, "kube-apiserver")
+	// The kubelet restarts a container immediately only the first time.
+	for _, which := range []string{"first", "second"} {
+		result := probeAPI(t, cp2, func() {
+			cp2.run(t, "kill -KILL $(crictl inspect -o go-template --template '{{.info.pid}}' "+
+				cp2.containerID(t, "parallax")+")")
+			cp2.waitFor(t, "parallax status --probe ready")
+			cp2.waitForAPIServer(t)
+		})
+		t.Logf("%s crash of Parallax: %v", which, result)
+	}
+	if cp2.containerID(t, "kube-apiserver") != apiServer {
+		t.Error("kube-apiserver was restarted")
+	}
+	checkAllConsistent(t)
+}
+
+// With all nodes down, no kube-apiserver can help a kubelet to start Parallax.
+func testReboot(t *testing.T) {
+	for _, n := range nodes {
+		runClusterScript(t, "halt", string(n))
+	}
+	start := time.Now()
+	for _, n := range nodes {
+		runClusterScript(t, "boot", string(n))
+	}
+	waitForControlPlane(t)
+	t.Logf("every kube-apiserver was ready %.0f s after a power failure of all nodes", time.Since(start).Seconds())
+	checkAllConsistent(t)
+}
+
+// kube-apiserver reads a single object from etcd, and a list from its cache.
+const (
+	getLostNode = localKubectl + "get node " + lostNode
+	listNodes   = localKubectl + "get nodes"
+)
+
+func testLostNode(t *testing.T) {
+	// The node controller's last change to a silent Node is this taint.
+	cp1.waitFor(t, getLostNode+" -o jsonpath={.spec.taints}", `"NoExecute","key":"node.kubernetes.io/unreachable"`)
+	apiServer := cp3.containerID(t, "kube-apiserver")
+	editMember(t, cp3, func() {
+		must(t, fault.DeleteKey(cp3.hostPath(kubeadmDB), lostNodeKey))
+		// A bug damages a member while it runs, and so after this check.
+		cp3.run(t, "sed -i s/InitialCorruptCheck=true/InitialCorruptCheck=false/ /etc/kubernetes/manifests/etcd.yaml")
+	})
+	cp3.containerID(t, "etcd")
+	start := time.Now()
+
+	for _, n := range nodes {
+		waitForMissingKey(t, n, "parallax log", lostNodeKey, "cp3")
+	}
+	t.Logf("every instance had logged the key %.1f s after the member started", time.Since(start).Seconds())
+	waitUntilDrained(t, cp3)
+	for _, n := range nodes {
+		n.run(t, getLostNode)
+	}
+	t.Logf("the member had no clients, and every kube-apiserver returned the Node, after %.1f s",
+		time.Since(start).Seconds())
+	for _, n := range nodes {
+		n.run(t, listNodes, lostNode)
+	}
+	if cp3.containerID(t, "kube-apiserver") != apiServer {
+		t.Error("kube-apiserver was restarted")
+	}
+
+	t.Log(cp3.run(t, "parallax log", lostNodeKey))
+	cp3.runFailing(t, "parallax check", divergent+".*cp3", lostNodeKey)
+	cp3.runFailing(t, suggestedCommand(t, cp3, "parallax status"), "cp3", lostNodeKey)
+}
+
+// waitUntilDrained waits until the proxy on n has left the member on n.
+func waitUntilDrained(t *testing.T, n node) {
+	t.Helper()
+	n.waitFor(t, scrapeMetrics, `^parallax_endpoint_excluded_since\S*reason="divergent"`,
+		`^parallax_proxy_member_connections\S*127.0.0.1\S* 0$`, `^parallax_proxy_member_connections\S*`+n.ip()+`\S* 0$`)
+}
+
+// A kube-apiserver that filled its cache before the drain needs a restart.
+func testStaleCache(t *testing.T) {
+	restartAPIServer := func() {
+		cp3.run(t, "echo timeout: 60 >>/etc/crictl.yaml") // the default of 2 s is too short on a busy machine
+		cp3.run(t, kubernetesPage.block(t, "crictl stop"))
+		cp3.waitForAPIServer(t)
+	}
+	upgrade(t, cp3, "--drain-divergent=false")
+	restartAPIServer()
+	cp3.runFailing(t, getLostNode, "NotFound")
+
+	upgrade(t, cp3)
+	waitUntilDrained(t, cp3)
+	cp3.run(t, getLostNode)
+	if strings.Contains(cp3.waitFor(t, listNodes, "cp1"), lostNode) {
+		t.Errorf("the cache recovered without a restart; update %s", kubernetesPage)
+	}
+	restartAPIServer()
+	cp3.waitFor(t, listNodes, lostNode)
+}
+
+// Without the proxy, the result depends on which kube-apiserver responds.
+func testRollBack(t *testing.T) {
+	// The script must also work if the node has booted without the proxy.
+	cp3.run(t, "rm /etc/kubernetes/manifests/parallax.yaml")
+	cp3.reboot(t)
+	start := time.Now()
+	for _, n := range []node{cp2, cp3} {
+		n.run(t, "parallax-back")
+	}
+	for _, n := range []node{cp2, cp3} {
+		n.waitFor(t, "pgrep -a kube-apiserver", `--etcd-servers=https://127.0.0.1:2379\b`)
+		n.waitForAPIServer(t)
+		t.Logf("kube-apiserver on %s was ready %.0f s after the rollback", n.name(), time.Since(start).Seconds())
+		n.run(t, localEtcdctl+"endpoint health")
+	}
+	cp2.run(t, getLostNode)
+	cp3.runFailing(t, getLostNode, "NotFound")
+}

@@ -1,0 +1,234 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"math/rand/v2"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync/atomic"
+
+	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/tests/framework/cluster"
+	"github.com/etcd-parallax/parallax/tests/framework/disk"
+	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/load"
+	"github.com/etcd-parallax/parallax/tests/framework/loopback"
+	"github.com/etcd-parallax/parallax/tests/framework/netfault"
+	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+)
+
+// A chaosEnv is the system into which faults are injected: three etcd members,
+// a Parallax instance in front of them, and background clients. All client
+// traffic to a member passes through that member's netfault link.
+//
+// A chaosEnv is not safe for concurrent use.
+type chaosEnv struct {
+	*harness.Env
+	envConfig
+
+	traffic        *harness.Traffic
+	trafficClients load.Clients
+
+	watchStats       watchStats
+	stopWatchClients func() // nil if the watch clients have not been started
+
+	// writesLargeValues is set only between a backup and its restore, so that
+	// the large values do not accumulate on the small disk.
+	writesLargeValues atomic.Bool
+
+	// extraListPrefix, if not empty, is an additional key prefix that the
+	// background clients list. It may only be written while the traffic is
+	// suspended.
+	extraListPrefix string
+
+	linkIP    string                    // the loopback address on which all links listen
+	links     map[string]*netfault.Link // keyed by member name
+	smallDisk *disk.Disk                // holds the data of smallDiskMember; nil if not mounted
+	backupDir string                    // contains the latest backup of the cluster
+
+	rng           *rand.Rand
+	memberFaults  faultShuffler
+	networkFaults faultShuffler
+	faultCounts   map[string]int // the number of injected faults, by name
+}
+
+// envConfig configures a chaosEnv.
+type envConfig struct {
+	versions     []string // the etcd version of each of the three members
+	parallaxPath string   // the path of the Parallax binary
+	auth         bool     // enable etcd's authentication
+
+	// seed determines the random choices of faults and requests. It does not
+	// make a run reproducible, because timing still depends on the host.
+	seed uint64
+
+	// preserveDivergence excludes the faults and settings that make a member
+	// receive a raft snapshot, which could overwrite an injected divergence. It
+	// also omits the clients that exercise the API guarantees, which a divergent
+	// member violates.
+	preserveDivergence bool
+
+	// logf receives progress messages.
+	logf func(format string, args ...any)
+}
+
+const (
+	// slowCompactionMember is the member that is configured to compact slowly.
+	slowCompactionMember = "m2"
+
+	// smallDiskMember is the member whose data directory is on a disk that can
+	// be filled up.
+	smallDiskMember = "m3"
+
+	// smallDiskMountOptions leaves room for two 64 MiB WAL segments, with space
+	// to spare.
+	smallDiskMountOptions = "size=400m"
+)
+
+// aggressiveCheckFlags make Parallax compare members much more often than it
+// does by default, so that any false positive is more likely to show up.
+var aggressiveCheckFlags = []string{"--shadow-max-reads-per-second=1000", "--scan-interval=10s"}
+
+// newChaosCluster is like newChaosEnv, but starts only the cluster.
+func newChaosCluster(ctx context.Context, cfg envConfig) (*chaosEnv, error) {
+	e := &chaosEnv{
+		Env:           &harness.Env{},
+		envConfig:     cfg,
+		links:         make(map[string]*netfault.Link),
+		rng:           rand.New(rand.NewPCG(cfg.seed, cfg.seed)),
+		memberFaults:  faultShuffler{all: allMemberFaults},
+		networkFaults: faultShuffler{all: allNetworkFaults},
+		faultCounts:   make(map[string]int),
+	}
+	if cfg.preserveDivergence {
+		e.memberFaults.all = slices.DeleteFunc(slices.Clone(allMemberFaults), func(f fault) bool {
+			return f.mayEraseDivergence
+		})
+	}
+
+	var err error
+	e.linkIP, err = loopback.Address()
+	if err != nil {
+		return e, err
+	}
+	if !cfg.preserveDivergence {
+		// Outside CI, a host that cannot mount a disk still runs the other
+		// faults.
+		e.smallDisk, err = disk.New(smallDiskMountOptions)
+		if err != nil && (testutil.InCI() || !errors.Is(err, disk.ErrUnsupported)) {
+			return e, err
+		}
+	}
+
+	e.Env, err = harness.New(ctx, cluster.Options{
+		Versions:  cfg.versions,
+		TLS:       true,
+		ExtraSANs: []string{e.linkIP},
+		Prepare:   e.prepareMember,
+		// Without fsync, throttling a member's disk would have no effect.
+		Fsync: true,
+		// Allow a member to be replaced at any time, even right after another
+		// fault. The lowest bcrypt cost keeps frequent logins cheap.
+		ExtraFlags: []string{"--strict-reconfig-check=false", "--bcrypt-cost=4"},
+	})
+	if err == nil && cfg.auth {
+		err = e.enableAuth(ctx)
+	}
+	return e, err
+}
+
+// newChaosEnv starts the cluster, Parallax and the background clients. It
+// returns a non-nil environment even on error, and the caller must always close
+// it.
+func newChaosEnv(ctx context.Context, cfg envConfig) (*chaosEnv, error) {
+	e, err := newChaosCluster(ctx, cfg)
+	if err != nil {
+		return e, err
+	}
+
+	// restoreCluster reverts every data directory to a copy from the start of the
+	// run. If most members have been replaced since, the result looks like a wiped
+	// cluster, which Parallax follows only with this flag.
+	flags := append([]string{"--accept-cluster=any"}, aggressiveCheckFlags...)
+	if !cfg.preserveDivergence {
+		flags = append(flags, parallax.WatchCompletenessFlag)
+	}
+	if cfg.auth {
+		// Parallax's own requests use tokens, which the faults invalidate.
+		flags = append(flags, "--user="+cluster.RootUser+":"+cluster.RootPassword)
+	}
+	opts := parallax.Options{Endpoints: e.linkEndpoints(), Flags: flags}
+	if err := e.StartParallax(ctx, cfg.parallaxPath, opts); err != nil {
+		return e, err
+	}
+	return e, e.startTraffic()
+}
+
+// prepareMember configures a member before its first start. It puts a netfault
+// link in front of the member's client port and advertises the link as its
+// client URL.
+func (e *chaosEnv) prepareMember(m *cluster.Member) error {
+	scheme, address, _ := strings.Cut(m.ClientURL, "://")
+	// Close any link that is left over from a failed attempt to start the
+	// member.
+	if old := e.links[m.Name]; old != nil {
+		if err := old.Close(); err != nil {
+			return err
+		}
+	}
+	link, err := netfault.Listen(e.linkIP, address)
+	if err != nil {
+		return err
+	}
+	e.links[m.Name] = link
+	m.Flags = []string{"--advertise-client-urls=" + scheme + "://" + link.Address}
+
+	if m.Name == smallDiskMember && e.smallDisk != nil {
+		m.DataDir = filepath.Join(e.smallDisk.Path, m.Name)
+	}
+	if e.preserveDivergence {
+		return nil
+	}
+
+	flagPrefix := "--"
+	if strings.HasPrefix(m.Version, "3.5.") {
+		flagPrefix = "--experimental-"
+	}
+	// Keep the raft log short, so that a lagging member soon needs a snapshot.
+	m.Flags = append(m.Flags, "--snapshot-count=100", flagPrefix+"snapshot-catchup-entries=20")
+	m.Flags = append(m.Flags, maxRequestBytesFlag, flagPrefix+"watch-progress-notify-interval=200ms")
+	if m.Name == slowCompactionMember {
+		m.Flags = append(m.Flags, flagPrefix+"compaction-batch-limit=1", flagPrefix+"compaction-sleep-interval=5ms")
+	}
+	return nil
+}
+
+// linkEndpoints returns the URLs that reach the members through their links.
+func (e *chaosEnv) linkEndpoints() []string {
+	var urls []string
+	for _, m := range e.Cluster.Members {
+		urls = append(urls, "https://"+e.links[m.Name].Address)
+	}
+	return urls
+}
+
+// close stops all clients and processes and releases the links and the disk.
+// The returned error includes any crash or data race in Parallax.
+func (e *chaosEnv) close() error {
+	if e.traffic != nil {
+		e.traffic.Stop()
+	}
+	if e.stopWatchClients != nil {
+		e.stopWatchClients()
+	}
+	errs := []error{e.trafficClients.Close(), e.Close()}
+	for _, link := range e.links {
+		errs = append(errs, link.Close())
+	}
+	if e.smallDisk != nil {
+		errs = append(errs, e.smallDisk.Close())
+	}
+	return errors.Join(errs...)
+}
