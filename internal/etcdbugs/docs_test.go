@@ -2,7 +2,6 @@ package etcdbugs
 
 import (
 	"cmp"
-	"flag"
 	"fmt"
 	"os"
 	"regexp"
@@ -12,9 +11,8 @@ import (
 
 	"github.com/etcd-parallax/parallax/docs"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
-
-var update = flag.Bool("update", false, "rewrite the generated files instead of comparing them")
 
 const countsFormat = "Of %d known correctness bugs in etcd, detection is shown for %d, inferred for %d, " +
 	"and %d are undetected."
@@ -103,14 +101,7 @@ func TestGeneratedDocs_AreUpToDate(t *testing.T) {
 		readmePath: counts.ReplaceAllLiteralString(string(readme), formatCounts()),
 		pagePath:   formatPage(),
 	} {
-		if *update {
-			if err := os.WriteFile(path, []byte(want), 0o644); err != nil {
-				t.Fatal(err)
-			}
-		}
-		if got, err := os.ReadFile(path); err != nil || string(got) != want {
-			t.Errorf(`%s is out of date (read error: %v); run "make reference"`, path, err)
-		}
+		testutil.Golden(t, path, want)
 	}
 }
 

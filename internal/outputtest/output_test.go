@@ -10,9 +10,7 @@ package outputtest
 
 import (
 	"errors"
-	"flag"
 	"fmt"
-	"os"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -20,16 +18,13 @@ import (
 	"testing"
 	"testing/synctest"
 
-	"github.com/google/go-cmp/cmp"
-
 	"github.com/etcd-parallax/parallax/cmd/parallax/command"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 )
-
-var updateFlag = flag.Bool("update", false, "rewrite the golden files in testdata")
 
 // A scenario describes the state of a cluster or of snapshot files.
 type scenario struct {
@@ -67,23 +62,7 @@ func testCommand(t *testing.T, s scenario, format, goldenPath string) {
 	var got string
 	synctest.Test(t, func(t *testing.T) { got = runCommand(t, s, format) })
 
-	if *updateFlag {
-		if err := os.MkdirAll(filepath.Dir(goldenPath), 0o755); err != nil {
-			t.Fatal(err)
-		}
-		if err := os.WriteFile(goldenPath, []byte(got), 0o644); err != nil {
-			t.Fatal(err)
-		}
-		return
-	}
-
-	want, err := os.ReadFile(goldenPath)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if diff := cmp.Diff(strings.Split(string(want), "\n"), strings.Split(got, "\n")); diff != "" {
-		t.Errorf("output differs from %s (-want +got); if that is intended, run with -update:\n%s", goldenPath, diff)
-	}
+	testutil.Golden(t, goldenPath, got)
 }
 
 // runCommand sets up the scenario and runs its command. It returns the

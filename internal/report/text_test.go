@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/internal/escape"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 // newDivergentReport returns a report in which cp1 has lost a key, has an old
@@ -55,10 +56,10 @@ func formatText(t *testing.T, r *Report, opts TextOptions) string {
 func TestWriteText_MatchesGoldenFiles(t *testing.T) {
 	r := newDivergentReport()
 	advice := []string{`Do not restart any member. Run "parallax check" for the repair command.`}
-	checkGeneratedFile(t, "testdata/divergent.golden", formatText(t, r, TextOptions{AdviceLines: advice}))
+	testutil.Golden(t, "testdata/divergent.golden", formatText(t, r, TextOptions{AdviceLines: advice}))
 
 	r.Differences = r.Differences[18:]
-	checkGeneratedFile(t, "testdata/divergent-verbose.golden", formatText(t, r, TextOptions{Verbose: true}))
+	testutil.Golden(t, "testdata/divergent-verbose.golden", formatText(t, r, TextOptions{Verbose: true}))
 }
 
 func TestWriteText_UsesColorOnlyOnRequest(t *testing.T) {

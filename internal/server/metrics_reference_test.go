@@ -1,7 +1,6 @@
 package server
 
 import (
-	"flag"
 	"fmt"
 	"log/slog"
 	"os"
@@ -13,7 +12,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/google/go-cmp/cmp"
 	"github.com/prometheus/client_golang/prometheus"
 	"go.yaml.in/yaml/v4"
 
@@ -21,6 +19,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/config/tlsreload"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/metricsdoc"
 	"github.com/etcd-parallax/parallax/proxy"
 	"github.com/etcd-parallax/parallax/shadow/compare"
@@ -29,8 +28,6 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/sampler"
 	"github.com/etcd-parallax/parallax/shadow/scan"
 )
-
-var update = flag.Bool("update", false, "regenerate the reference documents")
 
 const metricsReferencePath = "../../docs/reference/metrics.md"
 
@@ -88,18 +85,7 @@ func TestMetricsReference_IsUpToDate(t *testing.T) {
 		w.printf("| `%s` | %s |\n", pair[0].Value, pair[1].Value)
 	}
 
-	if *update {
-		if err := os.WriteFile(metricsReferencePath, []byte(w.markdown.String()), 0o600); err != nil {
-			t.Fatal(err)
-		}
-	}
-	got, err := os.ReadFile(metricsReferencePath)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if diff := cmp.Diff(w.markdown.String(), string(got)); diff != "" {
-		t.Errorf("%s is out of date; run make reference (-want +got):\n%s", metricsReferencePath, diff)
-	}
+	testutil.Golden(t, metricsReferencePath, w.markdown.String())
 }
 
 // Most reasons are rare, so a test of a running server would not see them.

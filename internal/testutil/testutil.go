@@ -1,6 +1,6 @@
 // Package testutil provides helpers that are shared by the unit and end-to-end
-// tests: a certificate authority, a log buffer, polling for a condition, and
-// checks for missing prerequisites and for crashes.
+// tests: a certificate authority, golden files, a log buffer, polling for a
+// condition, and checks for missing prerequisites and for crashes.
 package testutil
 
 import (

@@ -3,7 +3,6 @@ package host
 import (
 	"context"
 	"errors"
-	"flag"
 	"os"
 	"path/filepath"
 	"slices"
@@ -17,8 +16,6 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/testutil"
 )
-
-var update = flag.Bool("update", false, "rewrite the golden files")
 
 var errInjected = errors.New("injected failure")
 
@@ -324,14 +321,7 @@ func TestJoin_KeepsTemporaryConfigUntilMemberHasData(t *testing.T) {
 
 		got := m.read(manifestPath) + m.read(dropInPath) + m.read(filepath.Dir(dropInPath)+"/parallax-repair.yaml")
 		path := "testdata/join-" + m.name + ".txt"
-		if *update {
-			m.must(os.WriteFile(path, []byte(got), 0o600))
-		}
-		want, err := os.ReadFile(path)
-		m.must(err)
-		if diff := cmp.Diff(string(want), got); diff != "" {
-			t.Errorf("%s differs; run with -update to accept the change (-want +got):\n%s", path, diff)
-		}
+		testutil.Golden(t, path, got)
 	}, kubeadm(), debian(), configFile())
 }
 

@@ -2,7 +2,6 @@ package lostkeys
 
 import (
 	"context"
-	"flag"
 	"fmt"
 	"io"
 	"os"
@@ -10,7 +9,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/google/go-cmp/cmp"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
@@ -18,12 +16,11 @@ import (
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
 )
-
-var update = flag.Bool("update", false, "rewrite the golden files in testdata")
 
 // A fixture is a host with the data of the replaced member 9, and a cluster of the
 // fake members A and B, which have the IDs 1 and 2.
@@ -102,16 +99,7 @@ func (f *fixture) expectGolden(name string, wantCode int, args ...string) {
 		f.t.Errorf("%s: exit code %d, want %d", name, code, wantCode)
 	}
 	path := filepath.Join("testdata", name+".txt")
-	if *update {
-		writeFile(f.t, path, []byte(got))
-	}
-	want, err := os.ReadFile(path)
-	if err != nil {
-		f.t.Fatal(err)
-	}
-	if diff := cmp.Diff(string(want), got); diff != "" {
-		f.t.Errorf("%s differs; run the test with -update to accept the change (-want +got):\n%s", path, diff)
-	}
+	testutil.Golden(f.t, path, got)
 }
 
 func TestRun_ListsLostWrites(t *testing.T) {

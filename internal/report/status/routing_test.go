@@ -1,20 +1,15 @@
 package status
 
 import (
-	"flag"
 	"fmt"
-	"os"
 	"strings"
 	"testing"
 	"time"
 
-	"github.com/google/go-cmp/cmp"
-
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
-
-var update = flag.Bool("update", false, "rewrite the golden files in testdata")
 
 func TestRoutingNotices_ExplainEveryReason(t *testing.T) {
 	m1 := endpoint.Endpoint{Scheme: "http", Address: "m1:2379"}
@@ -51,16 +46,5 @@ func TestRoutingNotices_ExplainEveryReason(t *testing.T) {
 	fmt.Fprintln(&got, DescribeNoUsableEndpoint(decision))
 
 	const path = "testdata/routing.golden"
-	if *update {
-		if err := os.WriteFile(path, []byte(got.String()), 0o600); err != nil {
-			t.Fatal(err)
-		}
-	}
-	want, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if diff := cmp.Diff(string(want), got.String()); diff != "" {
-		t.Errorf("wording changed; run the test with -update (-want +got):\n%s", diff)
-	}
+	testutil.Golden(t, path, got.String())
 }

@@ -1,0 +1,41 @@
+package testutil
+
+import (
+	"flag"
+	"os"
+	"path/filepath"
+	"testing"
+
+	"github.com/google/go-cmp/cmp"
+)
+
+var shouldUpdate bool
+
+func init() {
+	// The demo and the benchmark also import this package, and must not get the flag.
+	if testing.Testing() {
+		flag.BoolVar(&shouldUpdate, "update", false, "rewrite golden and generated files instead of comparing them")
+	}
+}
+
+// Golden fails the test unless the file at path contains exactly got. With the
+// -update flag, it writes got to the file instead.
+func Golden(t testing.TB, path, got string) {
+	t.Helper()
+	if shouldUpdate {
+		if err := os.MkdirAll(filepath.Dir(path), 0o750); err != nil {
+			t.Fatal(err)
+		}
+		if err := os.WriteFile(path, []byte(got), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		return
+	}
+	want, err := os.ReadFile(filepath.Clean(path))
+	if err != nil {
+		t.Fatal(err)
+	}
+	if diff := cmp.Diff(string(want), got); diff != "" {
+		t.Errorf("%s differs; run the test with -update to accept the change (-want +got):\n%s", path, diff)
+	}
+}
