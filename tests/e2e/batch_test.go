@@ -17,6 +17,7 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/load"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
 
@@ -38,7 +39,7 @@ func TestBatch_NeverReachesAffectedVersion(t *testing.T) {
 
 			// The writes continue during the downgrade, which may fail some of them.
 			client := harness.Connect(t, p.ClientURL)
-			traffic := harness.StartTraffic(t.Context())
+			traffic := load.Start(t.Context())
 			defer traffic.Stop()
 			traffic.Go(10*time.Millisecond, func(ctx context.Context, n int) error {
 				_, err := client.Put(ctx, numberedKey("/batch/", n), "v")
@@ -184,7 +185,7 @@ func TestBatch_MemberSurvivesCancellationAndCompaction(t *testing.T) {
 			t.Parallel()
 			c, member := startBatchReader(t, version)
 			etcd := c.Members[0]
-			traffic := harness.StartTraffic(t.Context())
+			traffic := load.Start(t.Context())
 			defer traffic.Stop()
 			traffic.Go(2*time.Millisecond, func(ctx context.Context, n int) error {
 				resp, err := c.Client().Put(ctx, numberedKey("/batch/", n%keysPerBatch), "v")

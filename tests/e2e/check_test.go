@@ -169,7 +169,7 @@ func TestCheck_EndsWithoutCommonRevision(t *testing.T) {
 func TestCheck_NamesMemberOnEtcd34(t *testing.T) {
 	t.Parallel()
 	if !slices.Contains(binary.AllEtcdVersions(), binary.Etcd34) {
-		t.Skip("E2E_ETCD excludes etcd 3.4")
+		t.Skip("etcd 3.4 is tested only with FULL=1")
 	}
 	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd34})
 	populateKeys(t, c, "/k/", 300, 10)

@@ -19,6 +19,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/load"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 	"github.com/etcd-parallax/parallax/tests/robustness/linearizability"
 )
@@ -26,12 +27,12 @@ import (
 // trackingWriter writes distinct keys, each on a new connection, and records
 // the writes that were acknowledged.
 type trackingWriter struct {
-	*harness.Traffic
+	*load.Traffic
 	acknowledged []string // must not be read until Stop has returned
 }
 
 func startTrackingWriter(t *testing.T, prefix string, urls ...string) *trackingWriter {
-	w := &trackingWriter{Traffic: harness.StartTraffic(t.Context())}
+	w := &trackingWriter{Traffic: load.Start(t.Context())}
 	t.Cleanup(w.Stop)
 	w.Go(10*time.Millisecond, func(ctx context.Context, n int) error {
 		client, err := clientv3.New(clientv3.Config{Endpoints: urls, Logger: zap.NewNop()})
@@ -167,13 +168,13 @@ func TestRouting_ToleratesDisagreeingInstances(t *testing.T) {
 		Endpoints: c.Endpoints(), Race: true,
 		Flags: []string{"--shadow=false", "--data-dir=" + dataDir, "--accept-cluster=any"},
 	})
-	load, err := linearizability.Start(t.Context(), linearizability.Options{
+	workload, err := linearizability.Start(t.Context(), linearizability.Options{
 		Endpoints: []string{first.ClientURL, second.ClientURL}, Prefix: "/linear/",
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer func() { _ = load.Close() }()
+	defer func() { _ = workload.Close() }()
 
 	waitForRoutingState(t, first, divergent, "divergent")
 	waitForRoutingState(t, second, divergent, inRotation)
@@ -184,13 +185,13 @@ func TestRouting_ToleratesDisagreeingInstances(t *testing.T) {
 	for _, p := range []*parallax.Process{first, second} {
 		waitForRoutingState(t, p, wiped, "foreign_cluster")
 	}
-	goal := load.NumCompleted() + 300
-	harness.Eventually(t, "clients to make progress", func() bool { return load.NumCompleted() > goal })
+	goal := workload.NumCompleted() + 300
+	harness.Eventually(t, "clients to make progress", func() bool { return workload.NumCompleted() > goal })
 	if err := errors.Join(wiped.Kill(), c.Replace(t.Context(), wiped, false)); err != nil {
 		t.Fatal(err)
 	}
 
-	report := load.Stop()
+	report := workload.Stop()
 	t.Log(report)
 	if report.Violation != nil {
 		t.Error(report.Violation)

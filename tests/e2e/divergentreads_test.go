@@ -17,6 +17,7 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/inject"
+	"github.com/etcd-parallax/parallax/tests/framework/load"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
 
@@ -128,7 +129,7 @@ func TestDrain_StopsDivergentReads(t *testing.T) {
 				perSecond:       map[string][]responseCounts{},
 				lastDivergentAt: map[string]time.Time{},
 			}
-			readers := harness.StartTraffic(t.Context())
+			readers := load.Start(t.Context())
 			defer readers.Stop()
 			readAndRecord := func(ctx context.Context, client *clientv3.Client, connKind string) error {
 				got, err := listKeys(ctx, client)
@@ -202,7 +203,7 @@ func TestDrain_SurvivesRestart(t *testing.T) {
 	waitForRoutingState(t, p, divergent, "divergent")
 
 	var divergentReads atomic.Int64
-	readers := harness.StartTraffic(t.Context())
+	readers := load.Start(t.Context())
 	defer readers.Stop()
 	for range numClients {
 		readers.Go(5*time.Millisecond, func(ctx context.Context, _ int) error {

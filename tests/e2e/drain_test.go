@@ -14,6 +14,7 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/load"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
 
@@ -199,7 +200,7 @@ func TestRouting_NeverUsesForeignCluster(t *testing.T) {
 	}
 
 	var acknowledged []string
-	writer := harness.StartTraffic(t.Context())
+	writer := load.Start(t.Context())
 	defer writer.Stop()
 
 	// Each write uses a new connection.

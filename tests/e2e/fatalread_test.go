@@ -14,7 +14,9 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/fault"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/load"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
 // fatalKeys are keys that crash any member that reads them. The tests write
@@ -121,7 +123,7 @@ func readUnderSupervisor(t *testing.T, c *cluster.Cluster) {
 	instances := startThreeInstances(t, c)
 	for range c.Members {
 		requireOneCrash(t, c)
-		harness.Sleep(t.Context(), restartDelay)
+		wait.Sleep(t.Context(), restartDelay)
 		must(t, requireOneCrash(t, c).Launch(t.Context()))
 	}
 	harness.Eventually(t, "an instance to complete its scan", func() bool {
@@ -212,7 +214,7 @@ func TestSampling_ContinuesAfterMemberDiesDuringRead(t *testing.T) {
 	for round := range 2 {
 		must(t, c.StartAll(t.Context()), c.MoveLeader(t.Context(), leader))
 		harness.WaitForMembers(t, p, 3)
-		writers := harness.StartTraffic(t.Context())
+		writers := load.Start(t.Context())
 		t.Cleanup(writers.Stop)
 		for range c.Members {
 			client := harness.Connect(t, p.ClientURL)
@@ -222,7 +224,7 @@ func TestSampling_ContinuesAfterMemberDiesDuringRead(t *testing.T) {
 			})
 		}
 		must(t, writers.WaitForRequests(t.Context(), 200), killed.Pause())
-		harness.Sleep(t.Context(), hangDuration)
+		wait.Sleep(t.Context(), hangDuration)
 		must(t, killed.Kill(), c.WaitReady(t.Context()))
 		writers.Stop()
 

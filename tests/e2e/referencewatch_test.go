@@ -18,7 +18,9 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/load"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
 // referenceWatchFlags enables the reference watch, and disables the full scan so
@@ -64,7 +66,7 @@ func startPacedWriters(t *testing.T, client *clientv3.Client) (numWrites *atomic
 	var wg sync.WaitGroup
 	for i := range numWriters {
 		wg.Go(func() {
-			harness.Sleep(ctx, time.Duration(i)*time.Millisecond) // spreads the writes evenly
+			wait.Sleep(ctx, time.Duration(i)*time.Millisecond) // spreads the writes evenly
 			ticker := time.NewTicker(numWriters * time.Millisecond)
 			defer ticker.Stop()
 			for ctx.Err() == nil {
@@ -329,7 +331,7 @@ func TestReferenceWatch_ForgetsHistoryAfterRestore(t *testing.T) {
 
 	// The checks continue for longer than a violation is withheld.
 	harness.Connect(t, p.ClientURL).Watch(ctx, "/old", clientv3.WithRev(2))
-	traffic := harness.StartTraffic(ctx)
+	traffic := load.Start(ctx)
 	defer traffic.Stop()
 	traffic.Go(50*time.Millisecond, func(ctx context.Context, _ int) error {
 		_, err := c.Put(ctx, "/old", "v")

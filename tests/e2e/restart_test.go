@@ -16,9 +16,11 @@ import (
 
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/load"
 	"github.com/etcd-parallax/parallax/tests/framework/loopback"
 	"github.com/etcd-parallax/parallax/tests/framework/netfault"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
 // roundTripTimes are the simulated client latencies: on the same host, and in
@@ -105,7 +107,7 @@ func countInterruptedWrites(t *testing.T, url string, watch bool, restart func()
 	t.Helper()
 	const clients, writersPerClient = 8, 4
 	var interrupted atomic.Int64
-	writers := harness.StartTraffic(t.Context())
+	writers := load.Start(t.Context())
 	defer writers.Stop()
 	for i := range clients {
 		client := harness.Connect(t, url)
@@ -181,7 +183,7 @@ func TestRestart_HandoffInterruptsNoGatewayRequest(t *testing.T) {
 					// Without a pause, Go's HTTP client may reuse the
 					// connection before it notices that it was closed right
 					// after the response.
-					harness.Sleep(t.Context(), 5*time.Millisecond)
+					wait.Sleep(t.Context(), 5*time.Millisecond)
 					return nil
 				})
 			}

@@ -8,11 +8,11 @@ import (
 	"testing"
 	"time"
 
-	"github.com/etcd-parallax/parallax/tests/cmd/bench/osstat"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+	"github.com/etcd-parallax/parallax/tests/framework/process"
 )
 
 // TestServe_StartsBeforeMembers checks that Parallax starts while all members
@@ -55,7 +55,7 @@ func TestServe_StartsWithLittleCPU(t *testing.T) {
 	const limit = 300 * time.Millisecond
 	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd36})
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints()})
-	if spent, err := osstat.CPU(p.PID()); err != nil || spent > limit {
+	if spent, err := process.CPU(p.PID()); err != nil || spent > limit {
 		t.Errorf("startup took %v of CPU time, error %v", spent, err)
 	}
 }

@@ -12,6 +12,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/load"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
 
@@ -28,7 +29,7 @@ func TestDrain_DoesNotFlapOnSlowDisk(t *testing.T) {
 	slow := pickFollower(t, c)
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints()})
 	connectThroughProxyTo(t, p, slow)
-	writer := harness.StartTraffic(t.Context())
+	writer := load.Start(t.Context())
 	defer writer.Stop()
 	client := c.OtherMembers(slow)[0].Client()
 	writer.Go(50*time.Millisecond, func(ctx context.Context, _ int) error {

@@ -10,7 +10,6 @@ import (
 	"os"
 	"strconv"
 	"strings"
-	"sync"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -208,21 +207,12 @@ func (b *benchmark) startBackgroundReaders(ctx context.Context) (stop func()) {
 		keysPerPage    = 82 // each value has 10 KiB
 	)
 	keys := b.bulkKeys()
-	ctx, cancel := context.WithCancel(ctx)
-	var wg sync.WaitGroup
+	// Errors are ignored, because a failing member also fails the measurements.
+	readers := load.Start(ctx)
 	for _, m := range b.cluster.Members {
-		wg.Go(func() {
-			firstKey := 0
-			load.RunAtRate(ctx, pagesPerSecond, time.Hour, func(time.Time) {
-				// Errors are ignored here, because a failing member also fails
-				// the measurements.
-				_, _ = m.Client().Do(ctx, keys.ListOp(firstKey, keysPerPage, clientv3.WithSerializable()))
-				firstKey = (firstKey + keysPerPage) % (keys.Count - keysPerPage)
-			})
-		})
+		readers.GoAtRate(pagesPerSecond, load.Forever, load.Clients{m.Client()}.Send(func(n int) clientv3.Op {
+			return keys.ListOp(n*keysPerPage%(keys.Count-keysPerPage), keysPerPage, clientv3.WithSerializable())
+		}))
 	}
-	return func() {
-		cancel()
-		wg.Wait()
-	}
+	return readers.Stop
 }

@@ -7,9 +7,9 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"github.com/etcd-parallax/parallax/tests/cmd/bench/osstat"
 	"github.com/etcd-parallax/parallax/tests/framework/load"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+	"github.com/etcd-parallax/parallax/tests/framework/process"
 	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
@@ -87,7 +87,7 @@ func measureWatchMemory(ctx context.Context, b *benchmark, p *runningProxy) (flo
 	const numEvents = 10
 	ctx, cancel := context.WithTimeout(ctx, 3*load.RequestTimeout)
 	defer cancel()
-	before, err := osstat.ReadMemory(p.PID())
+	before, err := process.ReadMemory(p.PID())
 	if err != nil {
 		return 0, err
 	}
@@ -105,6 +105,6 @@ func measureWatchMemory(ctx context.Context, b *benchmark, p *runningProxy) (flo
 			return 0, err
 		}
 	}
-	after, err := osstat.ReadMemory(p.PID())
+	after, err := process.ReadMemory(p.PID())
 	return (float64(after.RSS) - float64(before.RSS)) / (1 << 20), err
 }

@@ -4,18 +4,17 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"strings"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/etcd-parallax/parallax/internal/testutil"
-	"github.com/etcd-parallax/parallax/tests/cmd/bench/osstat"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/load"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 	"github.com/etcd-parallax/parallax/tests/framework/process"
+	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
 const (
@@ -73,39 +72,30 @@ func duringPuts(compare comparison) func(context.Context, *benchmark, *runningPr
 	return func(ctx context.Context, b *benchmark, p *runningProxy) (figures, error) {
 		ctx, cancel := context.WithTimeout(ctx, comparisonTimeout)
 		defer cancel()
-		comparing, finish := context.WithCancel(context.Background())
+		keys := b.bulkKeys()
+		puts := startAtRate(ctx, largePutsPerSecond, load.Forever, p.clients[:1].Send(func(int) clientv3.Op {
+			return clientv3.OpPut(keys.RandomKey(), keys.Value(0))
+		}))
+
 		result := figures{}
 		var err error
-		go func() {
-			defer finish()
-			if p.name == idleName {
-				err = sleep(ctx, 10*b.measureDuration)
-				return
-			}
+		if p.name == idleName {
+			err = sleep(ctx, 10*b.measureDuration)
+		} else {
 			start := time.Now()
 			var peakBytes int64
 			peakBytes, err = compare(ctx, b, p)
 			result[elapsedSeconds], result[peakMemory] = time.Since(start).Seconds(), float64(peakBytes)/(1<<20)
-		}()
-
-		var requests load.Requests
-		keys := b.bulkKeys()
-		load.RunAtRate(comparing, largePutsPerSecond, comparisonTimeout, func(scheduledAt time.Time) {
-			requests.Do(ctx, p.clients[0], scheduledAt, clientv3.OpPut(keys.RandomKey(), keys.Value(0)))
-		})
-		<-comparing.Done()
-		requests.Wait()
-		result[putP99] = milliseconds(requests.WriteQuantile(0.99))
-		result[putMax] = milliseconds(slices.Max(append(requests.WriteLatencies, 0)))
-		return result, errors.Join(err, requests.Err)
+		}
+		puts.Finish()
+		result[putP99] = milliseconds(puts.Latency(0.99))
+		result[putMax] = milliseconds(puts.Latency(1))
+		return result, errors.Join(err, puts.Err())
 	}
 }
 
 func sleep(ctx context.Context, d time.Duration) error {
-	select {
-	case <-ctx.Done():
-	case <-time.After(d):
-	}
+	wait.Sleep(ctx, d)
 	return ctx.Err()
 }
 
@@ -131,7 +121,7 @@ func measureCheck(ctx context.Context, b *benchmark, p *runningProxy) (peakBytes
 	}
 	// The peak that wait4 reports would include this process's memory from before the exec.
 	for command.Running() {
-		if memory, err := osstat.ReadMemory(command.PID()); err == nil {
+		if memory, err := process.ReadMemory(command.PID()); err == nil {
 			peakBytes = max(peakBytes, memory.Peak)
 		}
 		if err := sleep(ctx, 10*time.Millisecond); err != nil {
@@ -154,7 +144,7 @@ func measureScan(ctx context.Context, _ *benchmark, p *runningProxy) (peakBytes 
 		// Older binaries call the scan "scrub".
 		for _, name := range []string{"parallax_scan_passes_total", "parallax_scrub_full_scans_total"} {
 			if parallax.Sum(samples, name, `result="complete"`) > 0 {
-				memory, err := osstat.ReadMemory(p.PID())
+				memory, err := process.ReadMemory(p.PID())
 				return memory.Peak, err
 			}
 		}

@@ -13,10 +13,10 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"github.com/etcd-parallax/parallax/tests/cmd/bench/osstat"
 	"github.com/etcd-parallax/parallax/tests/framework/fault"
 	"github.com/etcd-parallax/parallax/tests/framework/load"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+	"github.com/etcd-parallax/parallax/tests/framework/process"
 	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
@@ -54,16 +54,20 @@ type writer struct {
 	numPuts   int
 }
 
+// start starts to send puts for the given duration.
+func (w *writer) start(ctx context.Context, duration time.Duration) *load.Traffic {
+	first := w.numPuts
+	return startAtRate(ctx, w.perSecond, duration, w.proxy.clients.Send(func(n int) clientv3.Op {
+		return clientv3.OpPut(distinctKeys.Key(first+n), distinctKeys.Value(first+n))
+	}))
+}
+
 // run sends puts for the given duration, and waits for their responses.
-func (w *writer) run(ctx context.Context, duration time.Duration) *load.Requests {
-	var requests load.Requests
-	load.RunAtRate(ctx, w.perSecond, duration, func(scheduledAt time.Time) {
-		op := clientv3.OpPut(distinctKeys.Key(w.numPuts), distinctKeys.Value(w.numPuts))
-		requests.Do(ctx, w.proxy.clients[w.numPuts%len(w.proxy.clients)], scheduledAt, op)
-		w.numPuts++
-	})
-	requests.Wait()
-	return &requests
+func (w *writer) run(ctx context.Context, duration time.Duration) *load.Traffic {
+	puts := w.start(ctx, duration)
+	puts.Wait()
+	w.numPuts += int(puts.Succeeded.Load())
+	return puts
 }
 
 // measure returns the figures that all verification workloads share. After a
@@ -74,38 +78,38 @@ func (w *writer) measure(ctx context.Context, b *benchmark) (figures, error) {
 	}
 	// The warm-up uses up the initial burst of Parallax's rate limiters, and
 	// covers its one-time scrape of each member's /metrics.
-	if err := w.run(ctx, 2*b.measureDuration).Err; err != nil {
+	if err := w.run(ctx, 2*b.measureDuration).Err(); err != nil {
 		return nil, err
 	}
 
 	// The CPU times are read between the scrapes, to exclude their cost.
 	countsBefore, countsErr := w.proxy.readVerificationCounts(ctx)
-	proxyBefore, proxyErr := osstat.CPU(w.proxy.PID())
-	membersBefore, membersErr := osstat.CPU(b.cluster.PIDs()...)
-	leaderBefore, leaderErr := osstat.CPU(b.leader.PID())
+	proxyBefore, proxyErr := process.CPU(w.proxy.PID())
+	membersBefore, membersErr := process.CPU(b.cluster.PIDs()...)
+	leaderBefore, leaderErr := process.CPU(b.leader.PID())
 	if err := errors.Join(countsErr, proxyErr, membersErr, leaderErr); err != nil {
 		return nil, err
 	}
 	start := time.Now()
 	requests := w.run(ctx, 4*b.measureDuration)
 	seconds := time.Since(start).Seconds()
-	proxyAfter, proxyErr := osstat.CPU(w.proxy.PID())
-	membersAfter, membersErr := osstat.CPU(b.cluster.PIDs()...)
-	leaderAfter, leaderErr := osstat.CPU(b.leader.PID())
+	proxyAfter, proxyErr := process.CPU(w.proxy.PID())
+	membersAfter, membersErr := process.CPU(b.cluster.PIDs()...)
+	leaderAfter, leaderErr := process.CPU(b.leader.PID())
 	countsAfter, countsErr := w.proxy.readVerificationCounts(ctx)
-	memory, memoryErr := osstat.ReadMemory(w.proxy.PID())
+	memory, memoryErr := process.ReadMemory(w.proxy.PID())
 
 	result := figures{
 		proxyCPU:   milliseconds(proxyAfter-proxyBefore) / seconds,
 		membersCPU: milliseconds(membersAfter-membersBefore) / seconds,
 		leaderCPU:  milliseconds(leaderAfter-leaderBefore) / seconds,
 		peakMemory: float64(memory.Peak) / (1 << 20),
-		putP99:     milliseconds(requests.WriteQuantile(0.99)),
+		putP99:     milliseconds(requests.Latency(0.99)),
 	}
 	if countsAfter.hasShadow {
 		result[verifiedPerSecond] = (countsAfter.verified - countsBefore.verified) / seconds
 	}
-	return result, errors.Join(requests.Err, proxyErr, membersErr, leaderErr, countsErr, memoryErr)
+	return result, errors.Join(requests.Err(), proxyErr, membersErr, leaderErr, countsErr, memoryErr)
 }
 
 func milliseconds(d time.Duration) float64 { return 1000 * d.Seconds() }
@@ -154,15 +158,8 @@ func measureQuietCluster(ctx context.Context, b *benchmark, p *runningProxy) (fi
 	}
 
 	ctx, cancel := context.WithTimeout(ctx, load.RequestTimeout)
-	done := make(chan struct{})
-	go func() {
-		defer close(done)
-		w.run(ctx, load.RequestTimeout)
-	}()
-	defer func() {
-		cancel()
-		<-done
-	}()
+	defer cancel()
+	defer w.start(ctx, load.Forever).Stop()
 
 	key := divergentKeys.Key(0)
 	start := time.Now()

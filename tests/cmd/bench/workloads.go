@@ -3,14 +3,13 @@ package main
 import (
 	"context"
 	"errors"
-	"sync/atomic"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"golang.org/x/sync/errgroup"
 
-	"github.com/etcd-parallax/parallax/tests/cmd/bench/osstat"
 	"github.com/etcd-parallax/parallax/tests/framework/load"
+	"github.com/etcd-parallax/parallax/tests/framework/process"
+	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
 // A workload is a request pattern to measure.
@@ -105,12 +104,12 @@ func measureCPUPerRequest(numWorkers int, durationFactor float64, newOp func(n i
 			return 0, err
 		}
 
-		cpuBefore, err := osstat.CPU(p.PID())
+		cpuBefore, err := process.CPU(p.PID())
 		if err != nil {
 			return 0, err
 		}
 		numRequests, loadErr := p.runClosedLoop(ctx, numWorkers, duration, newOp)
-		cpuAfter, cpuErr := osstat.CPU(p.PID())
+		cpuAfter, cpuErr := process.CPU(p.PID())
 		cpuMicros := float64((cpuAfter - cpuBefore).Microseconds())
 		return cpuMicros / float64(max(1, numRequests)), errors.Join(loadErr, cpuErr)
 	}
@@ -130,27 +129,29 @@ func (p *runningProxy) runClosedLoop(
 	timeout := time.AfterFunc(duration+load.RequestTimeout, cancel)
 	defer timeout.Stop()
 
-	var completed atomic.Int64
-	group, ctx := errgroup.WithContext(ctx)
+	traffic := load.Start(ctx)
+	traffic.Timeout = 0
 	for worker := range numWorkers {
-		group.Go(func() error {
-			client := p.clients[worker%len(p.clients)]
-			end := time.Now().Add(duration)
-			for n := worker; n == worker || time.Now().Before(end); n += numWorkers {
-				resp, err := client.Do(ctx, newOp(n))
-				if err != nil {
-					return err
-				}
-				if getResp := resp.Get(); getResp != nil && len(getResp.Kvs) == 0 {
-					return errors.New("a read returned no keys")
-				}
-				completed.Add(1)
+		client := p.clients[worker%len(p.clients)]
+		traffic.Go(0, func(ctx context.Context, n int) error {
+			resp, err := client.Do(ctx, newOp(worker+n*numWorkers))
+			if getResp := resp.Get(); getResp != nil && len(getResp.Kvs) == 0 {
+				return errors.New("a read returned no keys")
 			}
-			return nil
+			return err
 		})
 	}
-	err := group.Wait()
-	return int(completed.Load()), err
+	wait.Sleep(ctx, duration)
+	traffic.Finish()
+	return int(traffic.Succeeded.Load()), errors.Join(traffic.Err(), ctx.Err())
+}
+
+// startAtRate starts traffic that calls op at a fixed rate.
+func startAtRate(ctx context.Context, perSecond int, duration time.Duration, op load.Operation) *load.Traffic {
+	traffic := load.Start(ctx)
+	traffic.Timeout = load.RequestTimeout
+	traffic.GoAtRate(perSecond, duration, op)
+	return traffic
 }
 
 // numWatches returns n, or a much smaller number in quick mode.
@@ -200,7 +201,7 @@ func measureCPUPerWatchEvent(ctx context.Context, b *benchmark, p *runningProxy)
 		return 0, err
 	}
 
-	cpuBefore, err := osstat.CPU(p.PID())
+	cpuBefore, err := process.CPU(p.PID())
 	if err != nil {
 		return 0, err
 	}
@@ -213,7 +214,7 @@ func measureCPUPerWatchEvent(ctx context.Context, b *benchmark, p *runningProxy)
 			return 0, err
 		}
 	}
-	cpuAfter, err := osstat.CPU(p.PID())
+	cpuAfter, err := process.CPU(p.PID())
 	return float64((cpuAfter - cpuBefore).Microseconds()) / float64(numPuts*len(watches)), err
 }
 
@@ -223,9 +224,17 @@ func measureCPUPerWatchEvent(ctx context.Context, b *benchmark, p *runningProxy)
 // the -measured flag.
 func measureP99UpdateLatency(ctx context.Context, b *benchmark, p *runningProxy) (float64, error) {
 	const readsPerSecond, updatesPerSecond = 300, 100
+	measure := func(duration time.Duration) (float64, error) {
+		reads := startAtRate(ctx, readsPerSecond, duration, p.clients.Send(getPutKeys.ReadOp))
+		updates := startAtRate(ctx, updatesPerSecond, duration, p.clients.Send(getPutKeys.UpdateOp))
+		reads.Wait()
+		updates.Wait()
+		return milliseconds(updates.Latency(0.99)), errors.Join(reads.Err(), updates.Err(), ctx.Err())
+	}
 	// The warm-up is meant to cover Parallax's one-time scrape of each member's
 	// /metrics, which happens one second after it starts.
-	warmUp := getPutKeys.RunTraffic(ctx, p.clients, readsPerSecond, updatesPerSecond, 2*b.measureDuration)
-	measured := getPutKeys.RunTraffic(ctx, p.clients, readsPerSecond, updatesPerSecond, 4*b.measureDuration)
-	return 1000 * measured.WriteQuantile(0.99).Seconds(), errors.Join(warmUp.Err, measured.Err)
+	if _, err := measure(2 * b.measureDuration); err != nil {
+		return 0, err
+	}
+	return measure(4 * b.measureDuration)
 }

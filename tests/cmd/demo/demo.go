@@ -17,6 +17,7 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/load"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
@@ -45,7 +46,7 @@ type demo struct {
 	parallaxPath string
 	etcdctlPath  string
 	client       *clientv3.Client // connects through Parallax
-	traffic      *harness.Traffic
+	traffic      *load.Traffic
 
 	// completed means that the demo reached its last step without being
 	// interrupted. Otherwise, the --keep flag is ignored.
@@ -169,10 +170,10 @@ func (d *demo) startTraffic(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	d.traffic = harness.StartTraffic(ctx)
+	d.traffic = load.Start(ctx)
 	for _, key := range []string{"/registry/pods/default/web-0", cartKey, "/registry/minions/node-1"} {
 		d.traffic.Go(100*time.Millisecond, func(ctx context.Context, n int) error {
-			return harness.CompareAndSwap(ctx, d.client, key, fmt.Sprintf(`{"status":{"observed":%d}}`, n))
+			return load.CompareAndSwap(ctx, d.client, key, fmt.Sprintf(`{"status":{"observed":%d}}`, n))
 		})
 	}
 	return d.showMembersConsistent(ctx)

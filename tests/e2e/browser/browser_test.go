@@ -16,7 +16,7 @@ import (
 	"github.com/chromedp/chromedp"
 
 	"github.com/etcd-parallax/parallax/internal/testutil"
-	"github.com/etcd-parallax/parallax/tests/framework/testcache"
+	"github.com/etcd-parallax/parallax/tests/framework/binary"
 )
 
 // headlessBrowser is a running headless Chromium.
@@ -25,7 +25,7 @@ type headlessBrowser struct{ ctx context.Context }
 // startBrowser starts a browser that runs until the test ends.
 func startBrowser(t *testing.T) *headlessBrowser {
 	t.Helper()
-	if err := testcache.Disable(); err != nil {
+	if err := binary.DisableTestCache(); err != nil {
 		t.Fatal(err)
 	}
 	ctx, cancel := chromedp.NewContext(context.Background(), chromedp.WithAllocatorOptions(

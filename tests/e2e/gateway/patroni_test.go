@@ -309,7 +309,7 @@ func (n *node) runSQL(ctx context.Context, statements string) (string, error) {
 	ctx, cancel := context.WithTimeout(ctx, harness.WaitTimeout)
 	defer cancel()
 	// Callers poll, and starting psql in a tight loop would occupy a whole core.
-	harness.Sleep(ctx, 200*time.Millisecond)
+	wait.Sleep(ctx, 200*time.Millisecond)
 	url := fmt.Sprintf("postgresql://postgres:%s@%s:%d/postgres?sslmode=disable", password, n.ip, postgresPort)
 	out, err := exec.CommandContext(ctx, filepath.Join(n.binDir, "psql"),
 		"--no-psqlrc", "--quiet", "--tuples-only", "--no-align", "--command="+statements, url).CombinedOutput()

@@ -15,7 +15,6 @@ import (
 
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/command"
-	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
@@ -162,7 +161,7 @@ func (w *configMapWriter) createConfigMaps(ctx context.Context, worker int) {
 		status, _, err := w.send(ctx, http.MethodPost, collectionPath, object{"metadata": object{"name": name}})
 		if err != nil || status != http.StatusCreated {
 			// Avoid a busy loop if requests are rejected immediately.
-			harness.Sleep(ctx, 10*time.Millisecond)
+			wait.Sleep(ctx, 10*time.Millisecond)
 			continue
 		}
 		w.mu.Lock()

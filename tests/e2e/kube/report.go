@@ -8,8 +8,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/etcd-parallax/parallax/tests/cmd/bench/osstat"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+	"github.com/etcd-parallax/parallax/tests/framework/process"
 )
 
 // A result holds the measurements for one connection mode.
@@ -20,8 +20,8 @@ type result struct {
 	apiServerMetrics map[string]float64
 
 	// The following fields are empty in direct mode.
-	proxyIdleMemory osstat.Memory // Parallax's memory use before the workload
-	proxyUsage      string        // Parallax's memory and CPU use, formatted for the report
+	proxyIdleMemory process.Memory // Parallax's memory use before the workload
+	proxyUsage      string         // Parallax's memory and CPU use, formatted for the report
 
 	// missingNodeSummary is the text that testMissingNode returned, if it ran.
 	missingNodeSummary string
@@ -56,8 +56,8 @@ func (r *result) collectMetrics(ctx context.Context, w *workload, proxy *paralla
 		return nil
 	}
 
-	memory, memoryErr := osstat.ReadMemory(proxy.process.PID())
-	cpuTime, cpuErr := osstat.CPU(proxy.process.PID())
+	memory, memoryErr := process.ReadMemory(proxy.process.PID())
+	cpuTime, cpuErr := process.CPU(proxy.process.PID())
 	cpuPercent := 100 * cpuTime.Seconds() / time.Since(proxy.startedAt).Seconds()
 	r.proxyUsage = fmt.Sprintf("%d, %d MiB; %.0f %% of a core", r.proxyIdleMemory.RSS>>20, memory.RSS>>20, cpuPercent)
 	return errors.Join(memoryErr, cpuErr, proxy.checkNoDivergence(), proxy.checkGuarantees(ctx))

@@ -12,9 +12,9 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/etcd-parallax/parallax/tests/cmd/bench/osstat"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/command"
+	"github.com/etcd-parallax/parallax/tests/framework/process"
 	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
@@ -71,7 +71,7 @@ func runScenario(ctx context.Context, binaries binaryPaths, mode connectionMode)
 
 	r := result{mode: mode}
 	if proxy != nil {
-		r.proxyIdleMemory, err = osstat.ReadMemory(proxy.process.PID())
+		r.proxyIdleMemory, err = process.ReadMemory(proxy.process.PID())
 		if err != nil {
 			return r, err
 		}

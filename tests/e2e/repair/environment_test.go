@@ -29,6 +29,7 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/fault"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/load"
 	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
@@ -95,7 +96,7 @@ type environment struct {
 	credentials  []string
 	repairDir    string
 
-	writers *harness.Traffic
+	writers *load.Traffic
 	// acknowledged maps each key to the last value that a member acknowledged.
 	acknowledged sync.Map
 }
@@ -188,7 +189,7 @@ func (e *environment) startWriters() {
 	if e.writers != nil {
 		return
 	}
-	e.writers = harness.StartTraffic(e.Context())
+	e.writers = load.Start(e.Context())
 	e.Cleanup(e.writers.Stop)
 	for _, m := range e.Members {
 		client := m.Client()

@@ -16,6 +16,7 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/fault"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/load"
 )
 
 // TestRepair checks that each failure is either repaired, or refused with the
@@ -154,7 +155,7 @@ func retryAfterIssue18667(e *environment) {
 	key, rejected, acknowledged := e.key("sole"), private+"-1", private+"-2"
 	if e.m3.Version < binary.Etcd37 {
 		e.must(fault.ReproduceIssue18667(e.Context(), e.m3.Client(), e.key(0), key, rejected))
-		e.must(harness.CompareAndSwap(e.Context(), e.m3.Client(), key, acknowledged))
+		e.must(load.CompareAndSwap(e.Context(), e.m3.Client(), key, acknowledged))
 	} else {
 		// The bug is fixed, so the same state has to be forged.
 		e.put(key, rejected)

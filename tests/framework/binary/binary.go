@@ -15,7 +15,7 @@ import (
 	"strings"
 	"sync"
 
-	"github.com/etcd-parallax/parallax/tests/framework/testcache"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 // These etcd versions are pinned by a module in tests/versions.
@@ -31,7 +31,7 @@ const (
 	Etcd37 = "3.7.3"
 
 	// The following versions have data inconsistency bugs, which the
-	// trackrecord command reproduces.
+	// track record reproduces.
 	Etcd32   = "3.2.26" // etcd issue 11689
 	Etcd343  = "3.4.3"  // etcd issues 11651 and 11613
 	Etcd355  = "3.5.5"  // etcd issues 14685, 15220, 15271, 17529 and 18089
@@ -46,31 +46,33 @@ const (
 // server version. Its module lists both programs as tools.
 const etcdctlVersion = Etcd36
 
-// EtcdVersions returns the etcd versions that the full test suite runs against,
-// oldest first. If E2E_ETCD=ends is set, it returns only the oldest and the
-// newest. Tests use it instead of keeping their own version lists.
+// EtcdVersions returns the etcd versions that tests run against. These are the
+// comma-separated versions in PARALLAXTEST_ETCD, which make sets from ETCD. The
+// default is the oldest and the newest of [KnownEtcdVersions], or all with FULL=1.
 func EtcdVersions() []string {
-	known := KnownEtcdVersions()
-	if oldestAndNewestOnly() {
-		return []string{known[0], known[len(known)-1]}
+	if list := os.Getenv(versionsEnvVar); list != "" {
+		return strings.Split(list, ",")
 	}
-	return known
+	known := KnownEtcdVersions()
+	if testutil.IsFull() {
+		return known
+	}
+	return []string{known[0], known[len(known)-1]}
 }
 
-// KnownEtcdVersions returns the fully tested etcd versions, oldest first,
-// regardless of the E2E_ETCD environment variable.
+const versionsEnvVar = "PARALLAXTEST_ETCD"
+
+// KnownEtcdVersions returns the fully tested etcd versions, oldest first.
 func KnownEtcdVersions() []string { return []string{Etcd35, Etcd36, Etcd37} }
 
-// AllEtcdVersions returns [EtcdVersions] preceded by etcd 3.4, which is only
-// partially tested. If E2E_ETCD=ends is set, etcd 3.4 is omitted.
+// AllEtcdVersions returns [EtcdVersions]. With FULL=1 and without ETCD, they are
+// preceded by etcd 3.4, which is only partially tested.
 func AllEtcdVersions() []string {
-	if oldestAndNewestOnly() {
+	if !testutil.IsFull() || os.Getenv(versionsEnvVar) != "" {
 		return EtcdVersions()
 	}
 	return append([]string{Etcd34}, EtcdVersions()...)
 }
-
-func oldestAndNewestOnly() bool { return os.Getenv("E2E_ETCD") == "ends" }
 
 // RaceEnabled reports whether E2E_RACE is set, which requests a Parallax binary
 // built with the race detector. It is independent of "go test -race", because
@@ -201,7 +203,7 @@ func Parallax(ctx context.Context, race bool) (string, error) {
 // Every request for a program passes through here, so it also keeps the calling
 // test out of the test cache.
 func sourceRoot() (string, error) {
-	if err := testcache.Disable(); err != nil {
+	if err := DisableTestCache(); err != nil {
 		return "", err
 	}
 	_, file, _, _ := runtime.Caller(0)

@@ -18,7 +18,7 @@ import (
 func StartCheckingClients(t testing.TB, endpoint, prefix string, n int) *StrictClients {
 	t.Helper()
 	clients := NewStrictClients(t)
-	ctx := clients.traffic.ctx
+	ctx := clients.ctx
 	for i := range n {
 		c := &checkingClient{client: Connect(t, endpoint)}
 		generation := 0

@@ -9,13 +9,18 @@ import (
 	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"github.com/etcd-parallax/parallax/tests/framework/load"
+	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
 // StrictClients is a group of background clients that must not see any error.
 // The first error stops all of them, and [StrictClients.Stop] reports it as a
 // test failure.
 type StrictClients struct {
-	traffic *Traffic
+	traffic *load.Traffic
+	ctx     context.Context // done once the clients are being stopped
+	cancel  context.CancelFunc
 
 	errOnce  sync.Once
 	firstErr error // safe to read after the traffic has stopped
@@ -26,8 +31,12 @@ type StrictClients struct {
 // only if the test calls [StrictClients.Stop].
 func NewStrictClients(t testing.TB) *StrictClients {
 	t.Helper()
-	c := &StrictClients{traffic: StartTraffic(context.Background())}
-	t.Cleanup(c.traffic.Stop)
+	ctx, cancel := context.WithCancel(context.Background())
+	c := &StrictClients{traffic: load.Start(ctx), ctx: ctx, cancel: cancel}
+	t.Cleanup(func() {
+		cancel()
+		c.traffic.Wait()
+	})
 	return c
 }
 
@@ -39,7 +48,7 @@ func (c *StrictClients) Go(round func(n int) error) {
 		err := round(n)
 		if err != nil {
 			c.errOnce.Do(func() { c.firstErr = fmt.Errorf("round %d: %w", n, err) })
-			c.traffic.cancel()
+			c.cancel()
 		}
 		return err
 	})
@@ -52,7 +61,7 @@ func (c *StrictClients) WaitForRounds(t testing.TB, n int64) {
 	t.Helper()
 	target := c.traffic.Succeeded.Load() + n
 	Eventually(t, fmt.Sprintf("the clients to complete %d rounds", n), func() bool {
-		return c.traffic.Succeeded.Load() >= target || c.traffic.ctx.Err() != nil
+		return c.traffic.Succeeded.Load() >= target || c.ctx.Err() != nil
 	})
 }
 
@@ -60,7 +69,8 @@ func (c *StrictClients) WaitForRounds(t testing.TB, n int64) {
 // no round was completed.
 func (c *StrictClients) Stop(t testing.TB) {
 	t.Helper()
-	c.traffic.Stop()
+	c.cancel()
+	c.traffic.Wait()
 	if c.firstErr != nil {
 		t.Errorf("a background client failed: %v", c.firstErr)
 	}
@@ -83,7 +93,7 @@ func StartWriter(t testing.TB, endpoint string, perSecond int) *StrictClients {
 		if isTimeoutOrLeaderChange(err) {
 			err = nil
 		}
-		Sleep(writer.traffic.ctx, time.Second/time.Duration(perSecond))
+		wait.Sleep(writer.ctx, time.Second/time.Duration(perSecond))
 		return err
 	})
 	return writer

@@ -14,7 +14,7 @@
 // # Background clients
 //
 // [StrictClients] fail the test on the first error, and those started by
-// [StartCheckingClients] also verify every response. [Traffic] only counts
+// [StartCheckingClients] also verify every response. Package load only counts
 // errors and keeps going. For clients that record a history and check it with
 // Porcupine, see package linearizability.
 package harness
@@ -36,10 +36,10 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
-	"github.com/etcd-parallax/parallax/tests/cmd/bench/osstat"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+	"github.com/etcd-parallax/parallax/tests/framework/process"
 )
 
 // WaitTimeout is how long [Eventually] waits for its condition.
@@ -243,9 +243,9 @@ func ExpectReport(t testing.TB, args []string, wantCode int, facts ...string) {
 
 // MemoryUsage returns the current and peak resident memory of a Parallax
 // process.
-func MemoryUsage(t testing.TB, p *parallax.Process) osstat.Memory {
+func MemoryUsage(t testing.TB, p *parallax.Process) process.Memory {
 	t.Helper()
-	memory, err := osstat.ReadMemory(p.PID())
+	memory, err := process.ReadMemory(p.PID())
 	if err != nil {
 		t.Fatal(err)
 	}

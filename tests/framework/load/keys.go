@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"strings"
-	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"golang.org/x/sync/errgroup"
@@ -47,36 +46,14 @@ func (k KeySet) UpdateOp(i int) clientv3.Op {
 	)
 }
 
-// RunTraffic reads and updates the keys at the given rates for the given
-// duration, in a mix that resembles Kubernetes. About one read in 50 is a range
-// read. It returns the results after all requests have finished.
-func (k KeySet) RunTraffic(
-	ctx context.Context, clients Clients, readsPerSecond, updatesPerSecond int, duration time.Duration,
-) *Requests {
-	const (
-		requestsPerList = 50
-		keysPerList     = 50
-	)
-	var requests Requests
-	rate := readsPerSecond + updatesPerSecond
-	n := 0
-	RunAtRate(ctx, rate, duration, func(scheduledAt time.Time) {
-		// Spread the updates evenly: send one whenever the number of updates
-		// that are due after n requests reaches the next integer.
-		isUpdate := n*updatesPerSecond/rate != (n+1)*updatesPerSecond/rate
-
-		op := clientv3.OpGet(k.RandomKey())
-		switch {
-		case isUpdate:
-			op = k.UpdateOp(n)
-		case n%requestsPerList == 0:
-			op = k.ListOp(rand.IntN(k.Count-keysPerList), keysPerList)
-		}
-		requests.Do(ctx, clients[n%len(clients)], scheduledAt, op)
-		n++
-	})
-	requests.Wait()
-	return &requests
+// ReadOp returns the n-th read in a mix that resembles Kubernetes: one in 50 is a
+// range read, and the others read a random key.
+func (k KeySet) ReadOp(n int) clientv3.Op {
+	const readsPerList, keysPerList = 50, 50
+	if n%readsPerList == 0 {
+		return k.ListOp(rand.IntN(k.Count-keysPerList), keysPerList)
+	}
+	return clientv3.OpGet(k.RandomKey())
 }
 
 // Populate writes all keys of the set, using concurrent transactions.

@@ -1,138 +1,194 @@
-// Package load generates etcd load for benchmarks and fault tests.
+// Package load sends requests to etcd in the background of tests and benchmarks.
 //
-// The load is open-loop: each request is sent at its scheduled time, whether or
-// not earlier requests have finished. Latency is measured from that time.
+//	traffic := load.Start(ctx)
+//	defer traffic.Stop()
+//	traffic.Go(10*time.Millisecond, load.Put(client, "/keys/", 100))
+//	err := traffic.WaitForRequests(ctx, 500)
 package load
 
 import (
 	"context"
-	"errors"
+	"fmt"
+	"math"
 	"math/rand/v2"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
-	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.uber.org/zap"
-	"golang.org/x/sync/errgroup"
+	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
-// RequestTimeout limits a single request. It is much longer than any request is
-// expected to take.
-const RequestTimeout = 20 * time.Second
+// Forever is the duration of a worker that runs until it is stopped.
+const Forever time.Duration = math.MaxInt64
 
-// maxSetupConcurrency limits the number of concurrent requests while clients
-// are being connected or keys are being populated.
-const maxSetupConcurrency = 16
+// minDelayAfterFailure keeps a worker from spinning while its operations fail.
+const minDelayAfterFailure = 20 * time.Millisecond
 
-// Clients is a set of etcd clients, each with its own connection.
-type Clients []*clientv3.Client
+// An Operation sends one or more requests. Each worker counts n up from 0.
+type Operation func(ctx context.Context, n int) error
 
-// Connect creates n clients for url. It completes one request on each client
-// before it returns, so that connection setup does not distort a measurement.
-func Connect(ctx context.Context, url string, n int) (Clients, error) {
-	clients := make(Clients, n)
-	var group errgroup.Group
-	group.SetLimit(maxSetupConcurrency)
-	for i := range clients {
-		group.Go(func() (err error) {
-			clients[i], err = clientv3.New(clientv3.Config{Endpoints: []string{url}, Logger: zap.NewNop()})
-			if err != nil {
-				return err
+// Traffic is a group of workers that repeat operations regardless of errors. Its
+// methods are safe for concurrent use.
+type Traffic struct {
+	// Timeout limits each operation, unless it is zero. [Start] sets it to two
+	// seconds, so that a worker does not stay blocked on a paused member. Change
+	// it only before adding the first worker.
+	Timeout time.Duration
+
+	// Succeeded and Failed count the operations of all workers. Operations that
+	// fail because the traffic is being stopped are not counted.
+	Succeeded, Failed atomic.Int64
+
+	operationCtx, workerCtx         context.Context
+	cancelOperations, cancelWorkers context.CancelFunc
+	wg                              sync.WaitGroup
+	suspendMu                       sync.RWMutex // read-locked during each operation; write-locked by Suspend
+
+	mu        sync.Mutex
+	firstErr  error
+	latencies []time.Duration
+}
+
+// Start returns a group without workers. Canceling ctx stops the group.
+func Start(ctx context.Context) *Traffic {
+	t := &Traffic{Timeout: 2 * time.Second}
+	t.operationCtx, t.cancelOperations = context.WithCancel(ctx)
+	t.workerCtx, t.cancelWorkers = context.WithCancel(t.operationCtx)
+	return t
+}
+
+// Go adds a worker that calls op in a loop, at least once. Between calls, it sleeps
+// for a random time that averages meanDelay.
+func (t *Traffic) Go(meanDelay time.Duration, op Operation) {
+	t.wg.Go(func() {
+		for n := 0; n == 0 || t.workerCtx.Err() == nil; n++ {
+			delay := rand.N(2*meanDelay + 1)
+			if !t.call(op, n) {
+				delay = max(delay, minDelayAfterFailure)
 			}
-			ctx, cancel := context.WithTimeout(ctx, RequestTimeout)
-			defer cancel()
-			_, err = clients[i].Get(ctx, "/", clientv3.WithCountOnly())
-			return err
-		})
-	}
-	if err := group.Wait(); err != nil {
-		return nil, errors.Join(err, clients.Close())
-	}
-	return clients, nil
-}
-
-// Close closes all clients.
-func (clients Clients) Close() error {
-	var errs []error
-	for _, c := range clients {
-		if c != nil {
-			errs = append(errs, c.Close())
-		}
-	}
-	return errors.Join(errs...)
-}
-
-// Requests sends requests asynchronously and collects their results. The zero
-// value is ready to use. Read the exported fields only after [Requests.Wait].
-type Requests struct {
-	// WriteLatencies holds the latency of each successful write, measured from
-	// its scheduled time. Wait sorts it in ascending order.
-	WriteLatencies []time.Duration
-
-	// NumReads is the number of successful reads.
-	NumReads int
-
-	// Err is the error of the last request that failed, or nil if none did.
-	Err error
-
-	mu sync.Mutex
-	wg sync.WaitGroup
-}
-
-// Do sends op in a new goroutine and records the result. The latency of a write
-// is measured from scheduledAt.
-func (r *Requests) Do(ctx context.Context, client *clientv3.Client, scheduledAt time.Time, op clientv3.Op) {
-	r.wg.Go(func() {
-		ctx, cancel := context.WithTimeout(ctx, RequestTimeout)
-		defer cancel()
-		_, err := client.Do(ctx, op)
-		latency := time.Since(scheduledAt)
-
-		r.mu.Lock()
-		defer r.mu.Unlock()
-		switch {
-		case err != nil:
-			r.Err = err
-		case op.IsGet():
-			r.NumReads++
-		default:
-			r.WriteLatencies = append(r.WriteLatencies, latency)
+			if delay > 0 {
+				wait.Sleep(t.workerCtx, delay)
+			}
 		}
 	})
 }
 
-// Wait waits for all requests to finish and sorts WriteLatencies.
-func (r *Requests) Wait() {
-	r.wg.Wait()
-	slices.Sort(r.WriteLatencies)
-}
-
-// WriteQuantile returns the q-quantile of the write latencies, for 0 <= q < 1,
-// or 0 if no write succeeded. Call [Requests.Wait] first.
-func (r *Requests) WriteQuantile(q float64) time.Duration {
-	if len(r.WriteLatencies) == 0 {
-		return 0
-	}
-	return r.WriteLatencies[int(q*float64(len(r.WriteLatencies)))]
-}
-
-// RunAtRate calls f perSecond times per second, for the given duration or until
-// ctx is done. It passes the time for which the call was scheduled.
+// GoAtRate adds a worker that starts op perSecond times per second for the given
+// duration, whether or not earlier calls have returned.
 //
 // Each call is scheduled at a random point within its time slot. With a fixed
 // period, periodic work in the proxy could coincide with every request or with
-// none of them, which would bias the measurement.
-func RunAtRate(ctx context.Context, perSecond int, duration time.Duration, f func(scheduledAt time.Time)) {
-	slotLength := float64(time.Second) / float64(perSecond)
+// none of them, which would bias a measurement.
+func (t *Traffic) GoAtRate(perSecond int, duration time.Duration, op Operation) {
+	slot := time.Second / time.Duration(perSecond)
 	start := time.Now()
-	for i := range int(float64(duration) / slotLength) {
-		scheduledAt := start.Add(time.Duration((float64(i) + rand.Float64()) * slotLength))
-		select {
-		case <-ctx.Done():
-			return
-		case <-time.After(time.Until(scheduledAt)):
+	t.wg.Go(func() {
+		for n := range int(duration / slot) {
+			scheduledAt := start.Add(time.Duration(n)*slot + rand.N(slot))
+			wait.Sleep(t.workerCtx, time.Until(scheduledAt))
+			if t.workerCtx.Err() != nil {
+				return
+			}
+			t.wg.Go(func() {
+				if t.call(op, n) {
+					t.recordLatency(time.Since(scheduledAt))
+				}
+			})
 		}
-		f(scheduledAt)
+	})
+}
+
+// call calls op once, counts the result, and reports whether it succeeded.
+func (t *Traffic) call(op Operation, n int) bool {
+	t.suspendMu.RLock()
+	defer t.suspendMu.RUnlock()
+	ctx := t.operationCtx
+	if t.Timeout > 0 {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, t.Timeout)
+		defer cancel()
 	}
+
+	err := op(ctx, n)
+	switch {
+	case err == nil:
+		t.Succeeded.Add(1)
+	case t.operationCtx.Err() == nil:
+		t.recordFailure(err)
+	}
+	return err == nil
+}
+
+func (t *Traffic) recordFailure(err error) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.Failed.Add(1) == 1 {
+		t.firstErr = err
+	}
+}
+
+func (t *Traffic) recordLatency(latency time.Duration) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.latencies = append(t.latencies, latency)
+}
+
+// Err returns the first error that was counted in Failed, or nil.
+func (t *Traffic) Err() error {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.firstErr
+}
+
+// Latency returns a quantile, between 0 and 1, of the latencies of the successful
+// calls by [Traffic.GoAtRate], or 0 if there were none. A latency is measured from
+// the time for which the call was scheduled.
+func (t *Traffic) Latency(quantile float64) time.Duration {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	n := len(t.latencies)
+	if n == 0 {
+		return 0
+	}
+	slices.Sort(t.latencies)
+	return t.latencies[min(n-1, int(quantile*float64(n)))]
+}
+
+// WaitForRequests waits until n more operations have succeeded.
+func (t *Traffic) WaitForRequests(ctx context.Context, n int64) error {
+	target := t.Succeeded.Load() + n
+	return wait.Until(ctx, "clients to make progress", func() error {
+		if remaining := target - t.Succeeded.Load(); remaining > 0 {
+			return fmt.Errorf("%d of %d requests remain", remaining, n)
+		}
+		return nil
+	})
+}
+
+// Suspend waits for the operations in progress to finish, and blocks new ones until
+// [Traffic.Resume] is called.
+func (t *Traffic) Suspend() { t.suspendMu.Lock() }
+
+// Resume lets the workers continue after [Traffic.Suspend].
+func (t *Traffic) Resume() { t.suspendMu.Unlock() }
+
+// Stop stops the workers, cancels the operations in progress, and waits for them to
+// return. It may be called more than once.
+func (t *Traffic) Stop() {
+	t.cancelOperations()
+	t.Wait()
+}
+
+// Finish is like [Traffic.Stop], but lets the operations in progress complete.
+func (t *Traffic) Finish() {
+	t.cancelWorkers()
+	t.Wait()
+}
+
+// Wait waits until the durations of all workers have elapsed and their operations
+// have returned. No worker may be added afterwards.
+func (t *Traffic) Wait() {
+	t.wg.Wait()
+	t.cancelOperations()
 }

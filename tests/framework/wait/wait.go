@@ -39,3 +39,13 @@ type permanentError struct{ error }
 // Permanent wraps err so that [Until] returns it immediately instead of
 // retrying.
 func Permanent(err error) error { return permanentError{err} }
+
+// Sleep blocks for d or until ctx is done. Use it only if the delay is part of
+// the scenario, such as the duration of a fault. To wait for a condition, use
+// [Until].
+func Sleep(ctx context.Context, d time.Duration) {
+	select {
+	case <-ctx.Done():
+	case <-time.After(d):
+	}
+}

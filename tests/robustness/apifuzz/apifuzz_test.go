@@ -23,6 +23,7 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -68,7 +69,7 @@ func TestRandomRequests_CauseNoFalsePositives(t *testing.T) {
 					}
 				})
 			}
-			harness.Sleep(ctx, fuzzDuration(t))
+			wait.Sleep(ctx, fuzzDuration(t))
 			rulesErr := p.WaitRulesRan(ctx)
 			// The test proves nothing unless Parallax has checked some keys. It drops
 			// samples that it cannot check promptly, so the requests must continue.

@@ -18,7 +18,7 @@ import (
 
 	checkreport "github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
-	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/load"
 )
 
 var numChecks = flag.Int("checks", 0, `number of runs of "parallax check" under chaos`)
@@ -56,7 +56,7 @@ func (e *chaosEnv) runChecksUnderChaos(t *testing.T, n int) error {
 	const checksPerStep = 5
 	client := e.Cluster.Client()
 	rng := rand.New(rand.NewPCG(e.seed, 0))
-	e.traffic = harness.StartTraffic(t.Context())
+	e.traffic = load.Start(t.Context())
 	e.traffic.Go(20*time.Millisecond, func(ctx context.Context, _ int) error {
 		return e.sendRandomRequest(ctx, client, rng, 0)
 	})

@@ -28,7 +28,7 @@ type chaosEnv struct {
 	*harness.Env
 	envConfig
 
-	traffic        *harness.Traffic
+	traffic        *load.Traffic
 	trafficClients load.Clients
 
 	watchStats       watchStats

@@ -15,8 +15,8 @@ import (
 
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/tests/framework/command"
-	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+	"github.com/etcd-parallax/parallax/tests/framework/wait"
 	"github.com/etcd-parallax/parallax/tests/robustness/linearizability"
 )
 
@@ -227,7 +227,7 @@ func (r *report) runCheckCommandLoop(ctx context.Context, args []string) error {
 		if code != checkExitConsistent && code != checkExitInconclusive {
 			return fmt.Errorf("parallax check exited with status %d: %w:\n%s", code, err, output)
 		}
-		harness.Sleep(ctx, time.Second)
+		wait.Sleep(ctx, time.Second)
 	}
 	return nil
 }

@@ -8,7 +8,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/disk"
-	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
 // allMemberFaults lists the faults and maintenance operations that affect the
@@ -226,7 +226,7 @@ func (e *chaosEnv) fillMemberDisk(ctx context.Context) error {
 	m := e.Cluster.Members[2] // this is smallDiskMember
 	start := time.Now()
 	for m.Running() && time.Since(start) < exitTimeout {
-		harness.Sleep(ctx, 20*time.Millisecond)
+		wait.Sleep(ctx, 20*time.Millisecond)
 	}
 
 	if err := e.smallDisk.Free(); err != nil {

@@ -10,8 +10,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
 // busyHostTimeout limits operations that normally take seconds, but can take
@@ -98,7 +98,7 @@ func (e *chaosEnv) injectFault(ctx context.Context, f fault) error {
 
 // sleepUpToMillis sleeps for a random time of less than maxMillis milliseconds.
 func (e *chaosEnv) sleepUpToMillis(ctx context.Context, maxMillis int) {
-	harness.Sleep(ctx, time.Duration(e.rng.IntN(maxMillis))*time.Millisecond)
+	wait.Sleep(ctx, time.Duration(e.rng.IntN(maxMillis))*time.Millisecond)
 }
 
 // waitForRecovery clears all network faults and waits until the cluster is

@@ -7,10 +7,9 @@ import (
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"google.golang.org/grpc"
 
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
-	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/load"
 )
 
 // numTrafficClients is the number of background clients. Each has its own
@@ -20,7 +19,7 @@ const numTrafficClients = 3
 // startTraffic starts background clients that send Kubernetes-like requests
 // through Parallax.
 func (e *chaosEnv) startTraffic() error {
-	e.traffic = harness.StartTraffic(context.Background())
+	e.traffic = load.Start(context.Background())
 	for i := range numTrafficClients {
 		c, err := e.connectToParallax()
 		if err != nil {
@@ -81,7 +80,7 @@ func (e *chaosEnv) sendRandomRequest(ctx context.Context, c *clientv3.Client, rn
 			_, err = c.Get(ctx, e.extraListPrefix, clientv3.WithPrefix())
 		}
 	default:
-		err = harness.CompareAndSwap(ctx, c, key, value)
+		err = load.CompareAndSwap(ctx, c, key, value)
 	}
 	return err
 }

@@ -14,7 +14,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
-	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
 const (
@@ -99,7 +99,7 @@ func (e *chaosEnv) startWatchClients() error {
 			for ctx.Err() == nil {
 				// Faults make streams fail. The client then opens a new stream.
 				_ = e.runWatchStream(ctx, c, rng)
-				harness.Sleep(ctx, 100*time.Millisecond)
+				wait.Sleep(ctx, 100*time.Millisecond)
 			}
 		})
 	}
@@ -153,7 +153,7 @@ func (e *chaosEnv) runWatchStream(ctx context.Context, c *clientv3.Client, rng *
 				return err
 			}
 		}
-		harness.Sleep(ctx, randomDuration(rng, maxDelay))
+		wait.Sleep(ctx, randomDuration(rng, maxDelay))
 	}
 	return nil
 }
@@ -201,7 +201,7 @@ func (s *watchStream) receive(ctx context.Context, rng *rand.Rand) {
 		s.mu.Unlock()
 
 		if s.isSlow && rng.IntN(200) == 0 {
-			harness.Sleep(ctx, randomDuration(rng, 4*time.Second))
+			wait.Sleep(ctx, randomDuration(rng, 4*time.Second))
 		}
 	}
 }

@@ -11,6 +11,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"github.com/etcd-parallax/parallax/tests/framework/load"
 )
 
 const (
@@ -23,9 +25,6 @@ const (
 	// makes the later ones more expensive to check.
 	keyLifetime = time.Second
 
-	// operationTimeout limits how long an injected fault can block a client.
-	operationTimeout = 2 * time.Second
-
 	// leaseTTLSeconds is long enough that no lease expires while its key is in
 	// use.
 	leaseTTLSeconds = 3600
@@ -35,16 +34,15 @@ const (
 // operation, which may take effect at any time after it was invoked.
 const neverReturned = math.MaxInt64
 
-// runClient performs random operations, one at a time, until ctx is done.
-func (w *Workload) runClient(ctx context.Context, clientID int, c *clientv3.Client) {
+// newClientOperation returns the operation that one client repeats. Its errors are
+// part of the history, so it does not return them.
+func (w *Workload) newClientOperation(clientID int, c *clientv3.Client) load.Operation {
 	rng := rand.New(rand.NewPCG(uint64(clientID), rand.Uint64()))
-	for ctx.Err() == nil {
+	return func(ctx context.Context, _ int) error {
 		keyGeneration := time.Since(w.startedAt) / keyLifetime
 		key := fmt.Sprintf("%s%06d-%d", w.opts.Prefix, keyGeneration, rng.IntN(numActiveKeys))
-
-		opCtx, cancel := context.WithTimeout(ctx, operationTimeout)
-		w.doRandomOperation(opCtx, clientID, c, rng, key)
-		cancel()
+		w.doRandomOperation(ctx, clientID, c, rng, key)
+		return nil
 	}
 }
 

@@ -24,9 +24,9 @@ import (
 	"time"
 
 	"github.com/anishathalye/porcupine"
-	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
+	"github.com/etcd-parallax/parallax/tests/framework/load"
 	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
@@ -59,7 +59,8 @@ type Options struct {
 // recorded.
 type Workload struct {
 	opts         Options
-	clients      []*clientv3.Client
+	clients      load.Clients
+	traffic      *load.Traffic
 	cancel       context.CancelFunc
 	wg           sync.WaitGroup
 	startedAt    time.Time
@@ -134,6 +135,7 @@ func Start(ctx context.Context, opts Options) (*Workload, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	w := &Workload{
 		opts:        opts,
+		traffic:     load.Start(ctx),
 		cancel:      cancel,
 		startedAt:   time.Now(),
 		errorCounts: make(map[string]int),
@@ -148,7 +150,7 @@ func Start(ctx context.Context, opts Options) (*Workload, error) {
 	}
 
 	for i, c := range w.clients[:numOperationClients] {
-		w.wg.Go(func() { w.runClient(ctx, i, c) })
+		w.traffic.Go(0, w.newClientOperation(i, c))
 	}
 	watchClient := w.clients[numOperationClients]
 	w.wg.Go(func() { w.watcher.run(ctx, watchClient) })
@@ -189,13 +191,11 @@ func (w *Workload) Stop() Report {
 // workload has already been stopped.
 func (w *Workload) Close() error {
 	w.cancel()
+	w.traffic.Wait()
 	w.wg.Wait()
-	var errs []error
-	for _, c := range w.clients {
-		errs = append(errs, c.Close())
-	}
+	err := w.clients.Close()
 	w.clients = nil
-	return errors.Join(errs...)
+	return err
 }
 
 // attemptedValues returns the set of values that a watch event may contain:

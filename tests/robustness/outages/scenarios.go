@@ -12,7 +12,6 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
-	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
@@ -151,7 +150,7 @@ func (t *trial) hang(ctx context.Context) error {
 	if err := m.Pause(); err != nil {
 		return err
 	}
-	harness.Sleep(ctx, stallDuration)
+	wait.Sleep(ctx, stallDuration)
 	return m.Resume()
 }
 
@@ -298,7 +297,7 @@ func runForeignMembers(ctx context.Context, members ...*cluster.Member) error {
 	if err != nil {
 		return err
 	}
-	harness.Sleep(ctx, foreignDuration)
+	wait.Sleep(ctx, foreignDuration)
 	for _, m := range members {
 		if !m.Running() {
 			return fmt.Errorf("%s exited early:\n%s", m.Name, cluster.TailLog(m.LogPath, 5))

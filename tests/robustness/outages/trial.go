@@ -13,7 +13,6 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
-	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
@@ -221,7 +220,7 @@ func (t *trial) measure(ctx context.Context) (proxied, direct measurement, err e
 	if err := t.scenario.run(t, ctx); err != nil {
 		return proxied, direct, err
 	}
-	harness.Sleep(ctx, minObservation)
+	wait.Sleep(ctx, minObservation)
 	// A client that is still not served is a result, not an error.
 	_ = t.waitUntilServed(ctx)
 	t.proxied.stop()

@@ -11,12 +11,13 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
+	"github.com/etcd-parallax/parallax/tests/framework/load"
 )
 
 const (
-	// writeInterval is the time between the starts of two writes. A write does
-	// not wait for the previous one, so timeouts do not lower the rate.
-	writeInterval = 200 * time.Millisecond
+	// writesPerSecond is the rate at which writes start. A write does not wait for
+	// the previous one, so timeouts do not lower the rate.
+	writesPerSecond = 5
 
 	// writeTimeout is how long a write may take before it counts as failed.
 	writeTimeout = time.Second
@@ -44,18 +45,18 @@ type writerConfig struct {
 // A writer puts distinct keys at a constant rate, and records the outcomes.
 type writer struct {
 	writerConfig
-	client *clientv3.Client
-	cancel context.CancelFunc
-	wg     sync.WaitGroup
+	client  *clientv3.Client
+	traffic *load.Traffic
 
-	mu          sync.Mutex
-	token       string
-	ackedKeys   []string
-	outage      time.Duration
-	lastErr     error
-	numInARow   int    // writes that have succeeded since the last failure
-	servingID   uint64 // the member that last responded to the long-lived client
-	isLoggingIn bool   // refreshToken is running
+	mu        sync.Mutex
+	token     string
+	ackedKeys []string
+	outage    time.Duration
+	lastErr   error
+	numInARow int    // writes that have succeeded since the last failure
+	servingID uint64 // the member that last responded to the long-lived client
+
+	refreshMu sync.Mutex // held while refreshToken runs
 }
 
 // startWriter starts a writer. The caller must call stop.
@@ -64,64 +65,49 @@ func startWriter(ctx context.Context, config writerConfig) (*writer, error) {
 	if err != nil {
 		return nil, err
 	}
-	w := &writer{writerConfig: config, client: client}
-	ctx, w.cancel = context.WithCancel(ctx)
-	w.wg.Go(func() { w.run(ctx) })
+	w := &writer{writerConfig: config, client: client, traffic: load.Start(ctx)}
+	w.traffic.Timeout = 0 // a write and the login after it each have their own
+	w.traffic.GoAtRate(writesPerSecond, load.Forever, w.writeAndRecord)
 	return w, nil
 }
 
 // stop stops the writer and closes its client. It may be called more than once.
 func (w *writer) stop() {
-	w.cancel()
-	w.wg.Wait()
+	w.traffic.Stop()
 	_ = w.client.Close()
 }
 
-func (w *writer) run(ctx context.Context) {
-	ticker := time.NewTicker(writeInterval)
-	defer ticker.Stop()
-	previousAt := time.Now()
-	for n := 0; ; n++ {
-		select {
-		case <-ctx.Done():
-			return
-		case <-ticker.C:
-		}
-		// A write accounts for the time since the previous one. On a busy host,
-		// that can be more than writeInterval.
-		now := time.Now()
-		period := now.Sub(previousAt)
-		previousAt = now
-		w.wg.Go(func() { w.writeAndRecord(ctx, n, period) })
-	}
-}
-
-// writeAndRecord performs the n-th write. If it fails, period is added to the
-// outage.
-func (w *writer) writeAndRecord(ctx context.Context, n int, period time.Duration) {
+func (w *writer) writeAndRecord(ctx context.Context, n int) error {
 	key := fmt.Sprint(w.prefix, n)
 	usesNewConn := w.opensNewConns && n%2 == 1
 	resp, err := w.write(ctx, key, usesNewConn)
-	if err != nil && ctx.Err() != nil {
-		return // the writer was stopped
+	if err != nil {
+		w.handleFailure(ctx, err)
+		return err
 	}
 
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if err == nil {
-		w.ackedKeys = append(w.ackedKeys, key)
-		w.numInARow++
-		if !usesNewConn {
-			w.servingID = resp.Header.MemberId
-		}
-		return
+	w.ackedKeys = append(w.ackedKeys, key)
+	w.numInARow++
+	if !usesNewConn {
+		w.servingID = resp.Header.MemberId
 	}
-	w.outage += period
+	return nil
+}
+
+// handleFailure adds the time slot of a failed write to the outage.
+func (w *writer) handleFailure(ctx context.Context, err error) {
+	if ctx.Err() != nil {
+		return // the writer was stopped
+	}
+	w.mu.Lock()
+	w.outage += time.Second / writesPerSecond
 	w.lastErr = err
 	w.numInARow = 0
-	if w.needsAuth && !w.isLoggingIn {
-		w.isLoggingIn = true
-		w.wg.Go(func() { w.refreshToken(ctx) })
+	w.mu.Unlock()
+	if w.needsAuth {
+		w.refreshToken(ctx)
 	}
 }
 
@@ -157,6 +143,10 @@ func (w *writer) write(ctx context.Context, key string, usesNewConn bool) (_ *cl
 // using that token. Both clients would then fail until they are restarted,
 // which would hide any outage that Parallax adds.
 func (w *writer) refreshToken(ctx context.Context) {
+	if !w.refreshMu.TryLock() {
+		return
+	}
+	defer w.refreshMu.Unlock()
 	ctx, cancel := context.WithTimeout(ctx, writeTimeout)
 	defer cancel()
 	// A login on the long-lived client would take a turn in its round robin, and
@@ -165,10 +155,6 @@ func (w *writer) refreshToken(ctx context.Context) {
 		_ = w.login(ctx, client) // the next failed write tries again
 		_ = client.Close()
 	}
-
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.isLoggingIn = false
 }
 
 func (w *writer) login(ctx context.Context, client *clientv3.Client) error {

@@ -11,7 +11,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
-	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
 // describeEtcdCorruptionCheck enables etcd's own periodic corruption check on
@@ -76,7 +76,7 @@ func (t *trial) runEtcdCorruptionCheck(ctx context.Context, leader *cluster.Memb
 				alarmedIDs = append(alarmedIDs, alarm.MemberID)
 			}
 		}
-		harness.Sleep(ctx, checkInterval)
+		wait.Sleep(ctx, checkInterval)
 	}
 
 	leader.Flags = nil

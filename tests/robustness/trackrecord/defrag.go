@@ -12,7 +12,6 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
-	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/inject"
 	"github.com/etcd-parallax/parallax/tests/framework/load"
 )
@@ -71,10 +70,10 @@ func reproduce14685(ctx context.Context, t *trial) error {
 func crashDuringDefragUnderLoad(ctx context.Context, t *trial, m *cluster.Member) error {
 	const numWriters, keysPerWriter = 4, 5
 	peerClient := t.Cluster.OtherMembers(m)[0].Client()
-	stress := harness.StartTraffic(ctx)
+	stress := load.Start(ctx)
 	defer stress.Stop()
 	for i := range numWriters {
-		stress.Go(0, putRoundRobin(peerClient, fmt.Sprintf("%s%d/", stressPrefix, i), keysPerWriter))
+		stress.Go(0, load.Put(peerClient, fmt.Sprintf("%s%d/", stressPrefix, i), keysPerWriter))
 	}
 	if err := stress.WaitForRequests(ctx, 200); err != nil {
 		return err

@@ -11,6 +11,7 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
 const (
@@ -163,7 +164,7 @@ func (t *trial) waitForViolation(ctx context.Context) error {
 		return fmt.Errorf("the client received %s, but Parallax did not report %s: %w", t.anomaly, name, err)
 	}
 
-	harness.Sleep(ctx, violationObservationTime)
+	wait.Sleep(ctx, violationObservationTime)
 	samples, err := t.Parallax.Metrics(ctx)
 	if err == nil && parallax.GuaranteeCounts(samples, parallax.GuaranteeViolationsMetric)[name] == 0 {
 		err = fmt.Errorf("parallax logged the violation %s, but did not count it", name)
@@ -175,7 +176,7 @@ func (t *trial) waitForViolation(ctx context.Context) error {
 // and that it reports no violation of any guarantee.
 func (t *trial) verifyNoViolation(ctx context.Context) error {
 	scenario := t.testCase.violation
-	harness.Sleep(ctx, max(violationObservationTime, scenario.reportDelay))
+	wait.Sleep(ctx, max(violationObservationTime, scenario.reportDelay))
 
 	// A single voter has no recorded key, whose verification would count as a check.
 	// There, a checkpoint that follows the cluster shows that the rule is active.
@@ -245,7 +246,7 @@ func poll(ctx context.Context, isDone func() (bool, error)) error {
 		if done, err := isDone(); done || err != nil {
 			return err
 		}
-		harness.Sleep(ctx, pollInterval)
+		wait.Sleep(ctx, pollInterval)
 	}
 	return context.Cause(ctx)
 }

@@ -6,8 +6,8 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
-	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/inject"
+	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
 // reproduce14009 reproduces etcd issue 14009 (k3s issue 11992), which affects
@@ -77,7 +77,7 @@ func crashAndForceNewCluster(ctx context.Context, t *trial) (*cluster.Member, er
 	killErr := leader.Kill()
 	// Let the survivor commit the write to its database, which etcd does every
 	// 100 ms.
-	harness.Sleep(ctx, 300*time.Millisecond)
+	wait.Sleep(ctx, 300*time.Millisecond)
 	if err := errors.Join(killErr, survivor.Kill()); err != nil {
 		return nil, err
 	}

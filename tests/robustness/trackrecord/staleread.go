@@ -9,7 +9,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
-	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
 const (
@@ -175,7 +175,7 @@ func (t *trial) connectThroughProxy(ctx context.Context, m *cluster.Member) (*cl
 			return c, nil
 		}
 		otherClients = append(otherClients, c)
-		harness.Sleep(ctx, 50*time.Millisecond)
+		wait.Sleep(ctx, 50*time.Millisecond)
 	}
 	return nil, fmt.Errorf("no connection through Parallax reached %s", m.Name)
 }

@@ -15,6 +15,7 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/inject"
+	"github.com/etcd-parallax/parallax/tests/framework/load"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
 
@@ -42,7 +43,7 @@ type trial struct {
 	round        int  // counts from 0
 
 	proxyClient *clientv3.Client // connects through Parallax; nil until startProxy is called
-	traffic     *harness.Traffic // nil until startTraffic is called
+	traffic     *load.Traffic    // nil until startTraffic is called
 
 	peers   peerNetwork // unused unless the test case relays peer traffic
 	anomaly string      // describes the incorrect response that a client received
@@ -167,8 +168,8 @@ func (t *trial) startTraffic(ctx context.Context, listPrefix string) error {
 	if err := t.WaitMembersUp(ctx); err != nil {
 		return err
 	}
-	t.traffic = harness.StartTraffic(ctx)
-	t.traffic.Go(50*time.Millisecond, putRoundRobin(t.proxyClient, trafficPrefix, 10))
+	t.traffic = load.Start(ctx)
+	t.traffic.Go(50*time.Millisecond, load.Put(t.proxyClient, trafficPrefix, 10))
 	if err := t.waitForReadsFromAllMembers(ctx); err != nil {
 		return err
 	}
@@ -178,20 +179,8 @@ func (t *trial) startTraffic(ctx context.Context, listPrefix string) error {
 	if t.divergentMember != nil && !t.testCase.RevisionsDiverge {
 		t.markDetectable(t.divergentMember)
 	}
-	t.traffic.Go(250*time.Millisecond, func(ctx context.Context, _ int) error {
-		_, err := t.proxyClient.Get(ctx, listPrefix, clientv3.WithPrefix())
-		return err
-	})
+	t.traffic.Go(250*time.Millisecond, load.Get(t.proxyClient, listPrefix, clientv3.WithPrefix()))
 	return nil
-}
-
-// putRoundRobin returns a request function for harness.Traffic that cycles
-// through numKeys keys under prefix and writes a new value each time.
-func putRoundRobin(c *clientv3.Client, prefix string, numKeys int) func(context.Context, int) error {
-	return func(ctx context.Context, n int) error {
-		_, err := c.Put(ctx, fmt.Sprintf("%s%02d", prefix, n%numKeys), fmt.Sprint("value ", n))
-		return err
-	}
 }
 
 // stopTraffic stops the background traffic, if it is running.

@@ -11,7 +11,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
-	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/load"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
 
@@ -129,7 +129,7 @@ func attempt20693(ctx context.Context, t *trial) (string, error) {
 	}
 
 	// Only a later event shows the client that an event is missing.
-	traffic := harness.StartTraffic(ctx)
+	traffic := load.Start(ctx)
 	defer traffic.Stop()
 	traffic.Go(50*time.Millisecond, func(ctx context.Context, _ int) error {
 		_, err := t.putRepeatedly(ctx, key, 1)

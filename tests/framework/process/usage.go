@@ -1,6 +1,4 @@
-// Package osstat reads the CPU time and resident memory of other processes from
-// the Linux kernel.
-package osstat
+package process
 
 import (
 	"fmt"

@@ -1,4 +1,4 @@
-package osstat_test
+package process_test
 
 import (
 	"os"
@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/etcd-parallax/parallax/tests/cmd/bench/osstat"
+	"github.com/etcd-parallax/parallax/tests/framework/process"
 )
 
 func TestCPU_DistinguishesBusyFromIdleProcess(t *testing.T) {
@@ -21,7 +21,7 @@ func TestCPU_DistinguishesBusyFromIdleProcess(t *testing.T) {
 
 	deadline := time.Now().Add(20 * time.Second)
 	for {
-		cpuTime, err := osstat.CPU(busyPID)
+		cpuTime, err := process.CPU(busyPID)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -33,13 +33,13 @@ func TestCPU_DistinguishesBusyFromIdleProcess(t *testing.T) {
 		}
 	}
 
-	if cpuTime, err := osstat.CPU(idlePID); err != nil || cpuTime > maxIdleTime {
+	if cpuTime, err := process.CPU(idlePID); err != nil || cpuTime > maxIdleTime {
 		t.Errorf("CPU(idle) = %v, %v; want at most %v", cpuTime, err, maxIdleTime)
 	}
-	if cpuTime, err := osstat.CPU(busyPID, idlePID); err != nil || cpuTime < minBusyTime {
+	if cpuTime, err := process.CPU(busyPID, idlePID); err != nil || cpuTime < minBusyTime {
 		t.Errorf("CPU(busy, idle) = %v, %v; want at least %v", cpuTime, err, minBusyTime)
 	}
-	if _, err := osstat.CPU(nonexistentPID); err == nil {
+	if _, err := process.CPU(nonexistentPID); err == nil {
 		t.Error("CPU succeeded for a nonexistent process, want an error")
 	}
 }
@@ -51,7 +51,7 @@ func TestReadMemory_PeakIncludesAllocation(t *testing.T) {
 		block[i] = 1
 	}
 
-	memory, err := osstat.ReadMemory(os.Getpid())
+	memory, err := process.ReadMemory(os.Getpid())
 	if err != nil || memory.Peak < int64(len(block)) {
 		t.Fatalf("ReadMemory() = %+v, %v; want a peak of at least %d bytes", memory, err, len(block))
 	}

@@ -1,0 +1,57 @@
+package load
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
+	"golang.org/x/sync/errgroup"
+)
+
+// RequestTimeout limits a single request. It is much longer than any request is
+// expected to take.
+const RequestTimeout = 20 * time.Second
+
+// maxSetupConcurrency limits the number of concurrent requests while clients
+// are being connected or keys are being populated.
+const maxSetupConcurrency = 16
+
+// Clients is a set of etcd clients, each with its own connection.
+type Clients []*clientv3.Client
+
+// Connect creates n clients for url. It completes one request on each client
+// before it returns, so that connection setup does not distort a measurement.
+func Connect(ctx context.Context, url string, n int) (Clients, error) {
+	clients := make(Clients, n)
+	var group errgroup.Group
+	group.SetLimit(maxSetupConcurrency)
+	for i := range clients {
+		group.Go(func() (err error) {
+			clients[i], err = clientv3.New(clientv3.Config{Endpoints: []string{url}, Logger: zap.NewNop()})
+			if err != nil {
+				return err
+			}
+			ctx, cancel := context.WithTimeout(ctx, RequestTimeout)
+			defer cancel()
+			_, err = clients[i].Get(ctx, "/", clientv3.WithCountOnly())
+			return err
+		})
+	}
+	if err := group.Wait(); err != nil {
+		return nil, errors.Join(err, clients.Close())
+	}
+	return clients, nil
+}
+
+// Close closes all clients.
+func (clients Clients) Close() error {
+	var errs []error
+	for _, c := range clients {
+		if c != nil {
+			errs = append(errs, c.Close())
+		}
+	}
+	return errors.Join(errs...)
+}
