@@ -8,6 +8,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/protobuf/encoding/protowire"
 
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -67,7 +68,9 @@ func TestDetector_AmbiguousRequestCausesNoFalsePositive(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			f := newDetectorFixture(t)
 			for i := range f.cluster.Members {
-				f.setKeys(i).kvs = []*mvccpb.KeyValue{written, neighbor}
+				f.cluster.Members[i].Update(func(m *etcdtest.Member) {
+					m.RangeFunc = etcdtest.ServeKVs(written, neighbor)
+				})
 			}
 			resp := &pb.TxnResponse{
 				Header:    &pb.ResponseHeader{MemberId: 1, Revision: 7},

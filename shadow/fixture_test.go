@@ -266,33 +266,13 @@ func (f *detectorFixture) dropKeysOnThirdMember() {
 	f.setRecord(2, nil)
 }
 
-// A fakeStore holds the records of a fake member, sorted by key.
-type fakeStore struct{ kvs []*mvccpb.KeyValue }
-
 // setKeys makes member i store exactly the given keys, which must be sorted.
-func (f *detectorFixture) setKeys(i int, keys ...string) *fakeStore {
-	s := &fakeStore{}
+func (f *detectorFixture) setKeys(i int, keys ...string) {
+	var kvs []*mvccpb.KeyValue
 	for _, key := range keys {
-		s.kvs = append(s.kvs, recordWithKey(key))
+		kvs = append(kvs, recordWithKey(key))
 	}
-	f.cluster.Members[i].Update(func(m *etcdtest.Member) { m.RangeFunc = s.serveRange })
-	return s
-}
-
-func (s *fakeStore) serveRange(_ context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error) {
-	requested := compare.Range{Key: req.GetKey(), End: req.GetRangeEnd()}
-	resp := &pb.RangeResponse{}
-	for _, kv := range s.kvs {
-		if !requested.ContainsKey(kv.GetKey()) {
-			continue
-		}
-		resp.Count++
-		if req.GetLimit() == 0 || resp.Count <= req.GetLimit() {
-			resp.Kvs = append(resp.Kvs, proto.Clone(kv).(*mvccpb.KeyValue))
-		}
-	}
-	resp.More = resp.Count > int64(len(resp.Kvs))
-	return resp, nil
+	f.cluster.Members[i].Update(func(m *etcdtest.Member) { m.RangeFunc = etcdtest.ServeKVs(kvs...) })
 }
 
 func mustMarshal(m proto.Message) []byte {

@@ -14,9 +14,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil"
-	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
-	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
 )
 
 const hostileKey = "/registry/configmaps/default/" + servetest.HostileText
@@ -33,8 +31,8 @@ func startHostileCluster(t *testing.T) *etcdtest.Cluster {
 		}
 		c.Members[i].Update(func(m *etcdtest.Member) {
 			m.Version, m.StatusErrors = "3.6.0"+servetest.HostileText, []string{servetest.HostileText}
-			m.RangeFunc = etcdtest.ServeKVs(clitest.KeyValue("/a", "same"),
-				clitest.KeyValue(hostileKey, value))
+			m.RangeFunc = etcdtest.ServeKVs(etcdtest.KeyValue("/a", "same"),
+				etcdtest.KeyValue(hostileKey, value))
 			for j, url := range c.URLs() {
 				m.MemberListOverride = append(m.MemberListOverride, &pb.Member{
 					ID:         uint64(j + 1),
@@ -81,7 +79,7 @@ func TestCommandsEscapeTextFromEtcd(t *testing.T) {
 			t.Parallel()
 			c, dir := startHostileCluster(t), t.TempDir()
 			setUp(c)
-			backup := clitest.WriteSnapshot(t, "backup.db", snapshottest.Contents{})
+			backup := etcdtest.TempSnapshot(t, "backup.db", etcdtest.Database{})
 			var allOutput strings.Builder
 			for _, args := range [][]string{
 				{"check"},

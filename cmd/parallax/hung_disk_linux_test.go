@@ -13,9 +13,9 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/etcd-parallax/parallax/cmd/parallax/command"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil"
-	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 )
@@ -53,7 +53,7 @@ func TestServe_SurvivesHungFileSystem(t *testing.T) {
 	hungDir, abortHungFS := mountHungFS(t)
 	hungPath := func(name string) string { return filepath.Join(hungDir, name) }
 	c := startConsistentCluster(t)
-	configFile := clitest.WriteFile(t, "p.yaml", "{}")
+	configFile := testutil.WriteFile(t, "p.yaml", "{}")
 	p := startServeProcess(t, "--config="+configFile, endpointsFlag(c),
 		"--data-dir="+hungPath("data"), "--divergence-log="+hungPath("log"), "--shadow-pause-file="+hungPath("pause"))
 
@@ -115,7 +115,7 @@ func TestServe_ReportsDivergenceWhileDataDirHangs(t *testing.T) {
 			t.Parallel()
 			hungDir, abortHungFS := mountHungFS(t)
 			divergenceLog, clientAddr, adminAddr := startServer(t,
-				endpointsFlag(servetest.StartDivergentCluster(t, "/a")), "--data-dir="+hungDir)
+				endpointsFlag(etcdtest.StartDivergent(t, "/a")), "--data-dir="+hungDir)
 			t.Cleanup(abortHungFS)
 
 			kv := servetest.NewKVClient(t, clientAddr)

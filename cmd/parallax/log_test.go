@@ -13,9 +13,9 @@ import (
 
 	"github.com/etcd-parallax/parallax/cmd/parallax/command"
 	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/incidentlogtest"
-	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 )
 
 // runLog runs "parallax log", and returns its combined output and exit code.
@@ -40,7 +40,7 @@ func followLog(t *testing.T, adminURL string) (stdout, stderr *testutil.LogBuffe
 
 func TestLog_PrintsLinesOfInstance(t *testing.T) {
 	t.Parallel()
-	stdout, _, adminAddr := startServer(t, endpointsFlag(servetest.StartDivergentCluster(t, "/a")))
+	stdout, _, adminAddr := startServer(t, endpointsFlag(etcdtest.StartDivergent(t, "/a")))
 	waitFor(t, "the finding", func() bool { return strings.Contains(stdout.String(), `"divergent":["`) })
 	admin := "--admin=http://" + adminAddr
 
@@ -68,7 +68,7 @@ func TestLog_FollowsAcrossRestart(t *testing.T) {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = os.RemoveAll(dir) })
-	c, adminURL := servetest.StartDivergentCluster(t, "/a"), "unix://"+dir+"/admin.sock"
+	c, adminURL := etcdtest.StartDivergent(t, "/a"), "unix://"+dir+"/admin.sock"
 	followed, stderr := followLog(t, adminURL)
 	waitFor(t, "the command to wait", func() bool { return strings.Contains(stderr.String(), "Waiting for") })
 
@@ -149,7 +149,7 @@ func TestLog_ExplainsFailures(t *testing.T) {
 // As in "parallax log --follow | head -1", the command must end without a reader.
 func TestLog_StopsFollowingIfStdoutIsClosed(t *testing.T) {
 	t.Parallel()
-	_, _, adminAddr := startServer(t, endpointsFlag(servetest.StartDivergentCluster(t, "/a")))
+	_, _, adminAddr := startServer(t, endpointsFlag(etcdtest.StartDivergent(t, "/a")))
 	reader, writer, err := os.Pipe()
 	if err != nil {
 		t.Fatal(err)

@@ -25,7 +25,7 @@ func TestServe_ExportsDocumentedMetrics(t *testing.T) {
 
 	// Some metrics exist only once there is something to report: a certificate,
 	// an alarm, a connection that is not HTTP/2, or a compressed request.
-	c := servetest.StartDivergentCluster(t, "/a")
+	c := etcdtest.StartDivergent(t, "/a")
 	for _, m := range c.Members {
 		m.Update(func(m *etcdtest.Member) { m.StatusErrors = []string{"memberID:3 alarm:CORRUPT "} })
 	}

@@ -13,26 +13,25 @@ import (
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil"
-	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
-	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
 )
 
 // The configuration file may set redact-keys, so a command that cannot read
 // all of it must not print any key.
 func TestUnusableConfigFileIsUsageError(t *testing.T) {
 	t.Parallel()
-	c := clitest.StartClusterWithSecrets(t)
-	backup := clitest.WriteSnapshot(t, "a.db", snapshottest.Contents{})
-	otherBackup := clitest.WriteSnapshot(t, "b.db", snapshottest.Contents{})
-	file := func(content string) string { return "PARALLAX_CONFIG=" + clitest.WriteFile(t, "config.yaml", content) }
+	c := etcdtest.StartWithSecrets(t)
+	backup := etcdtest.TempSnapshot(t, "a.db", etcdtest.Database{})
+	otherBackup := etcdtest.TempSnapshot(t, "b.db", etcdtest.Database{})
+	file := func(content string) string { return "PARALLAX_CONFIG=" + testutil.WriteFile(t, "config.yaml", content) }
 	for name, variable := range map[string]string{
 		"missing file":        "PARALLAX_CONFIG=" + filepath.Join(t.TempDir(), "missing.yaml"),
 		"syntax error":        file("redact-keys: [/app/\n"),
 		"second document":     file("log-level: info\n---\nredact-keys: [/app/]\n"),
 		"duplicate option":    file("redact-keys: [/other/]\nredact-keys: [/app/]\n"),
 		"unknown option":      file("log-level: info\nhide-keys: [/app/]\n"),
-		"misspelled variable": "PARALLAX_CONFGI=" + clitest.WriteFile(t, "config.yaml", "redact-keys: [/app/]\n"),
+		"misspelled variable": "PARALLAX_CONFGI=" + testutil.WriteFile(t, "config.yaml", "redact-keys: [/app/]\n"),
 	} {
 		for _, args := range [][]string{
 			{"check", "--endpoints=" + c.URLs()[0]},
@@ -62,7 +61,7 @@ func TestRepairRedactsKeys(t *testing.T) {
 }
 
 func TestRedactKeysMeansTheSameInAllCommands(t *testing.T) {
-	file := "PARALLAX_CONFIG=" + clitest.WriteFile(t, "config.yaml", `redact-keys: ["/a,b/", '/"c"/']`)
+	file := "PARALLAX_CONFIG=" + testutil.WriteFile(t, "config.yaml", `redact-keys: ["/a,b/", '/"c"/']`)
 	for _, tt := range []struct {
 		name          string
 		args, environ []string

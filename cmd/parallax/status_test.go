@@ -86,7 +86,7 @@ func TestStatus_PrintsReportAndExitsWithItsStatus(t *testing.T) {
 			t.Parallel()
 			c := etcdtest.Start(t, 3, 10)
 			for i, value := range []string{"v", "v", tt.valueOnThird} {
-				servetest.SetKeys(c.Members[i], value, "/k")
+				c.Members[i].SetKeys(value, "/k")
 			}
 			_, _, adminAddr := startServer(t, append(tt.flags, endpointsFlag(c))...)
 
@@ -132,7 +132,7 @@ func TestStatus_ReportsUnreachableInstanceAsInconclusive(t *testing.T) {
 
 func TestStatus_ShowsVerdictKeysMembersAndNextStep(t *testing.T) {
 	t.Parallel()
-	stdout, _, adminAddr := startServer(t, endpointsFlag(servetest.StartDivergentCluster(t, "/a", "/b")))
+	stdout, _, adminAddr := startServer(t, endpointsFlag(etcdtest.StartDivergent(t, "/a", "/b")))
 	waitFor(t, "both keys", func() bool { return strings.Count(stdout.String(), `"divergent":["`) == 2 })
 	want := regexp.MustCompile(`(?s)^DIVERGENT: [^\n]*2 keys differ.*\n/b .*\n` +
 		`MEMBER +ROLE +REVISION +CLIENTS +STATUS\n.*\n  parallax check [^\n]*\n$`)

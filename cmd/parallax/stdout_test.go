@@ -13,6 +13,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cmd/parallax/command"
 	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 )
@@ -27,7 +28,7 @@ func TestServe_SurvivesClosedStdout(t *testing.T) {
 
 	// Descriptor 3 is a temporary reader, without which opening would block.
 	redirectToClosedPipe := "exec 3<>" + fifo + " 1>" + fifo + " 3<&-"
-	p := startServeProcessAfter(t, redirectToClosedPipe, endpointsFlag(servetest.StartDivergentCluster(t, "/a")))
+	p := startServeProcessAfter(t, redirectToClosedPipe, endpointsFlag(etcdtest.StartDivergent(t, "/a")))
 	p.waitForLog(t, "failed to write the divergence log")
 
 	kv := servetest.NewKVClient(t, p.clientAddr)
@@ -56,7 +57,7 @@ func TestServe_SurvivesBlockedStdout(t *testing.T) {
 
 	// The cleanup of the process checks that it exits with code 0.
 	p := startServeProcessAfter(t, "exec 1>"+fifo,
-		endpointsFlag(servetest.StartDivergentCluster(t, "/a")), "--data-dir="+t.TempDir())
+		endpointsFlag(etcdtest.StartDivergent(t, "/a")), "--data-dir="+t.TempDir())
 	logUnusable := regexp.MustCompile(`parallax_divergence_log_writable.* 0\n`)
 	waitFor(t, "the divergence log to be reported as unusable", func() bool {
 		return logUnusable.MatchString(p.scrapeMetrics(t))
@@ -67,7 +68,7 @@ func TestServe_SurvivesBlockedStdout(t *testing.T) {
 // with the code for its result and must not print an error about the pipe.
 func TestCommands_IgnoreClosedStdout(t *testing.T) {
 	t.Parallel()
-	clusterFlags := "--wait=1m " + endpointsFlag(servetest.StartDivergentCluster(t, "/a", "/b"))
+	clusterFlags := "--wait=1m " + endpointsFlag(etcdtest.StartDivergent(t, "/a", "/b"))
 	binary := linkParallaxBinary(t)
 
 	for command, want := range map[string]int{

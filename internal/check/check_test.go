@@ -17,12 +17,11 @@ import (
 	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
-	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
 )
 
 func TestCheck_ListsDivergentKeysInEveryFormat(t *testing.T) {
 	t.Parallel()
-	c := clitest.StartCluster(t, 7, 900)
+	c := etcdtest.StartWithThousandKeys(t, 7, 900)
 	args := []string{"--endpoints", c.URLs()[0], "--rate", "0", "--limit=10", "--wait=9s", "--verbose"}
 
 	text := runCheck(t, args...)
@@ -49,7 +48,7 @@ func TestCheck_ListsDivergentKeysInEveryFormat(t *testing.T) {
 
 func TestCheck_ReportsAlarmsFirst(t *testing.T) {
 	t.Parallel()
-	c := clitest.StartCluster(t)
+	c := etcdtest.StartWithThousandKeys(t)
 	for _, m := range c.Members {
 		m.Update(func(m *etcdtest.Member) {
 			m.StatusErrors = []string{"memberID:2 alarm:NOSPACE ", "alarm:CORRUPT "}
@@ -68,7 +67,7 @@ func TestCheck_PrintsReportWithoutReachableMember(t *testing.T) {
 	t.Parallel()
 	args := []string{"--endpoints=127.0.0.1:1", "--wait=0s", "-ojson"}
 	runCheck(t, args...).expectFacts(t, 3, "connection_failed")
-	runCheckSnapshot(t, append(args, writeSnapshotFile(t, "backup.db", clitest.BaseRecords()))...).
+	runCheckSnapshot(t, append(args, writeSnapshotFile(t, "backup.db", etcdtest.BaseRecords()))...).
 		expectFacts(t, 3, "connection_failed", "backup.db unverified")
 }
 
@@ -82,7 +81,7 @@ func TestCheck_PrintsReportIfInterruptedBeforeConnecting(t *testing.T) {
 }
 
 func TestCheck_PointsToCheckSnapshotForFiles(t *testing.T) {
-	file := writeSnapshotFile(t, "backup.db", clitest.BaseRecords())
+	file := writeSnapshotFile(t, "backup.db", etcdtest.BaseRecords())
 	err := clitest.Execute(t.Context(), Command(etcdclient.System{}, io.Discard, io.Discard), file)
 	if clitest.ExitCode(err) != cli.ExitUsage || !strings.Contains(err.Error(), "parallax check-snapshot "+file) {
 		t.Errorf("error = %v, want a usage error that suggests check-snapshot", err)
@@ -91,7 +90,7 @@ func TestCheck_PointsToCheckSnapshotForFiles(t *testing.T) {
 
 func TestCheck_HeadlineStatesSelectedKeyRange(t *testing.T) {
 	t.Parallel()
-	c := clitest.StartCluster(t, 7, 900)
+	c := etcdtest.StartWithThousandKeys(t, 7, 900)
 
 	for _, method := range methods {
 		runCheck(t, "--endpoints", c.URLs()[0], "--prefix=/k/00", method).
@@ -124,9 +123,9 @@ func TestCheck_ReadsEndpointsFromEnvironment(t *testing.T) {
 
 func TestCheck_EmptySelectionIsInconclusive(t *testing.T) {
 	t.Parallel()
-	endpoints := "--endpoints=" + clitest.StartCluster(t).URLs()[0]
-	backup := writeSnapshotFile(t, "backup.db", clitest.BaseRecords())
-	empty := clitest.WriteSnapshot(t, "empty.db", snapshottest.Contents{})
+	endpoints := "--endpoints=" + etcdtest.StartWithThousandKeys(t).URLs()[0]
+	backup := writeSnapshotFile(t, "backup.db", etcdtest.BaseRecords())
+	empty := etcdtest.TempSnapshot(t, "empty.db", etcdtest.Database{})
 	for _, method := range methods {
 		runCheck(t, endpoints, "--prefix=/registry/nodes/", "-ojson", method).expectFacts(t, 3, "no_keys_selected")
 	}
@@ -157,7 +156,7 @@ func TestCheck_UsesTLSFlagsForMembersDiscoveredOverPlaintext(t *testing.T) {
 	ca := testutil.NewCA(t.TempDir())
 	c, clientCert := etcdtest.StartTLS(t, 3, 5, ca), ca.Issue("client")
 	for _, m := range c.Members {
-		m.Update(func(m *etcdtest.Member) { m.RangeFunc = clitest.ServeThousandKeys() })
+		m.Update(func(m *etcdtest.Member) { m.RangeFunc = etcdtest.ServeThousandKeys() })
 	}
 
 	// Relay a plaintext port to the first member.

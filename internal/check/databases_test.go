@@ -26,12 +26,10 @@ import (
 	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/simtest"
-	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
-	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
 )
 
 // A snapshotCluster adds snapshots to a simulated cluster, whose members have
-// clitest.BaseRecords. It must be used in a synctest bubble.
+// etcdtest.BaseRecords. It must be used in a synctest bubble.
 type snapshotCluster struct {
 	*simtest.Cluster
 	t *testing.T
@@ -53,7 +51,7 @@ type behavior struct {
 // A snapshotStream sends its contents one page at a time.
 type snapshotStream struct {
 	grpc.ClientStream
-	snapshottest.Contents
+	etcdtest.Database
 	cluster *snapshotCluster
 	// number counts the snapshots of the member, starting at 1.
 	number       int
@@ -71,8 +69,8 @@ func (s *snapshotStream) RecvMsg(message any) error {
 	if !ok || s.unread.Len() == 0 {
 		return io.EOF
 	}
-	resp.Blob = s.unread.Next(snapshottest.PageSize)
-	return clitest.Delay(max(s.delayPerPage, time.Millisecond))(s.ctx, 0)
+	resp.Blob = s.unread.Next(etcdtest.PageSize)
+	return delayRanges(max(s.delayPerPage, time.Millisecond))(s.ctx, 0)
 }
 
 type snapshotConn struct {
@@ -94,7 +92,7 @@ func (c snapshotConn) NewStream(
 	if c.snapshot != nil {
 		c.snapshot(s)
 	}
-	data, err := snapshottest.Encode(s.Contents)
+	data, err := etcdtest.EncodeSnapshot(s.Contents)
 	s.unread = bytes.NewBuffer(data)
 	return s, cmp.Or(err, c.errors[method])
 }
@@ -116,7 +114,7 @@ func (c snapshotConn) Invoke(ctx context.Context, method string, args, reply any
 
 func newSnapshotCluster(t *testing.T, behaviors map[string]behavior) *snapshotCluster {
 	c := &snapshotCluster{Cluster: simtest.New(1, 3), t: t, behaviors: behaviors}
-	for _, kv := range clitest.BaseRecords() {
+	for _, kv := range etcdtest.BaseRecords() {
 		c.put(string(kv.Key))
 	}
 	return c
@@ -133,7 +131,7 @@ func (c *snapshotCluster) put(key string) {
 
 func (c *snapshotCluster) records() (records []*mvccpb.KeyValue) {
 	for i, key := range c.writtenKeys {
-		records = append(records, clitest.KeyValueAt(key, "a secret", int64(i)+2))
+		records = append(records, etcdtest.KeyValueAt(key, "a secret", int64(i)+2))
 	}
 	return records
 }
@@ -246,7 +244,7 @@ func TestCheck_JudgesDatabases(t *testing.T) {
 		"role from an entry that the others have not applied": {
 			m3: always(func(s *snapshotStream) {
 				addRole(s)
-				maps.Copy(s.ExtraEntries, snapshottest.ConsistentIndexEntries(1000))
+				maps.Copy(s.ExtraEntries, etcdtest.ConsistentIndexEntries(1000))
 			}),
 			exitCode: 3, fact: "member_not_compared",
 		},
@@ -255,7 +253,7 @@ func TestCheck_JudgesDatabases(t *testing.T) {
 		},
 		"old revision": {
 			m3: always(func(s *snapshotStream) {
-				s.Records = slices.Insert(s.Records, 0, clitest.KeyValueAt("/k/4", "old", 2))
+				s.Records = slices.Insert(s.Records, 0, etcdtest.KeyValueAt("/k/4", "old", 2))
 			}),
 			exitCode: 1, fact: "changed_history /k/4 on m3", cause: "storage",
 		},
@@ -291,7 +289,7 @@ func TestCheck_WaitsForLaggingMember(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newSnapshotCluster(t, map[string]behavior{
-			"m3": always(func(s *snapshotStream) { s.Records = clitest.BaseRecords() }),
+			"m3": always(func(s *snapshotStream) { s.Records = etcdtest.BaseRecords() }),
 		})
 		c.Members()[2].SetReplicationLag(2 * time.Minute)
 		c.put("/new")
@@ -308,7 +306,7 @@ func TestCheck_WaitsForLaggingMember(t *testing.T) {
 func TestCheck_NamesKeyThatIsOnlyInIndex(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		lost := always(func(s *snapshotStream) { s.Records = clitest.BaseRecords(&mvccpb.KeyValue{ModRevision: 13}) })
+		lost := always(func(s *snapshotStream) { s.Records = etcdtest.BaseRecords(&mvccpb.KeyValue{ModRevision: 13}) })
 		c := newSnapshotCluster(t, map[string]behavior{"m1": lost, "m2": lost, "m3": lost})
 		c.put("/lost")
 		c.put("/registry/secrets/default/token")
@@ -375,10 +373,10 @@ func TestCheck_ListsKnownBugsOnlyIfVerbose(t *testing.T) {
 
 func TestCheck_SummarizesEachKeyAndCountsBeyondLimit(t *testing.T) {
 	t.Parallel()
-	put := clitest.KeyValueAt
-	majority := clitest.ServeRecords(9, 0, put("\x01", "", 2), put("CONSISTENT: 0", "", 3), put("late", "", 4))
-	minority := clitest.ServeRecords(9, 0, put("ghost", "", 2), put("late", "", 5))
-	endpoints := "--endpoints=" + clitest.StartClusterWith(t, majority, majority, minority)
+	put := etcdtest.KeyValueAt
+	majority := etcdtest.ServeRecords(9, 0, put("\x01", "", 2), put("CONSISTENT: 0", "", 3), put("late", "", 4))
+	minority := etcdtest.ServeRecords(9, 0, put("ghost", "", 2), put("late", "", 5))
+	endpoints := "--endpoints=" + etcdtest.StartWith(t, majority, majority, minority)
 
 	run := runCheck(t, endpoints, "--wait=1m", "--verbose")
 	run.stdout = regexp.MustCompile("  +").ReplaceAllString(run.stdout, "|")
@@ -393,7 +391,7 @@ func TestCheck_SummarizesEachKeyAndCountsBeyondLimit(t *testing.T) {
 // etcd 3.5 does not report its quota in Status.
 func TestCheck_ReadsQuotaFromMetrics(t *testing.T) {
 	t.Parallel()
-	c := clitest.StartCluster(t)
+	c := etcdtest.StartWithThousandKeys(t)
 	c.Members[2].Update(func(m *etcdtest.Member) {
 		m.SnapshotData = make([]byte, 1000)
 		m.MetricsResponse = "HTTP/1.1 200 OK\r\n\r\n# TYPE etcd_server_quota_backend_bytes gauge\n" +

@@ -8,15 +8,15 @@ import (
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
-	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
-	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 // writeSnapshotFile writes a snapshot with the given records to a temporary
 // directory, and returns its path.
 func writeSnapshotFile(t *testing.T, name string, records []*mvccpb.KeyValue) string {
 	t.Helper()
-	return clitest.WriteSnapshot(t, name, snapshottest.Contents{Records: records})
+	return etcdtest.TempSnapshot(t, name, etcdtest.Database{Records: records})
 }
 
 // copyFile copies the file at path, and returns the path of the copy.
@@ -26,17 +26,17 @@ func copyFile(t *testing.T, path string) string {
 	if err != nil {
 		t.Fatal(err)
 	}
-	return clitest.WriteFile(t, "copy.db", string(content))
+	return testutil.WriteFile(t, "copy.db", string(content))
 }
 
 func tombstoneRecord(key string, revision int64) *mvccpb.KeyValue {
 	return &mvccpb.KeyValue{Key: []byte(key), ModRevision: revision}
 }
 
-// corruptRecords returns clitest.BaseRecords with a different value for /k/4.
+// corruptRecords returns etcdtest.BaseRecords with a different value for /k/4.
 func corruptRecords() []*mvccpb.KeyValue {
-	records := clitest.BaseRecords()
-	records[4] = clitest.KeyValueAt("/k/4", "another secret", 6)
+	records := etcdtest.BaseRecords()
+	records[4] = etcdtest.KeyValueAt("/k/4", "another secret", 6)
 	return records
 }
 
@@ -45,12 +45,12 @@ func corruptRecords() []*mvccpb.KeyValue {
 func TestCheckFiles_ListsUnconfirmedDifferencesOfAllGroups(t *testing.T) {
 	t.Parallel()
 	write := func(name string, index uint64, records ...*mvccpb.KeyValue) string {
-		return clitest.WriteSnapshot(t, name, snapshottest.Contents{
-			Records:      clitest.BaseRecords(records...),
-			ExtraEntries: snapshottest.ConsistentIndexEntries(index),
+		return etcdtest.TempSnapshot(t, name, etcdtest.Database{
+			Records:      etcdtest.BaseRecords(records...),
+			ExtraEntries: etcdtest.ConsistentIndexEntries(index),
 		})
 	}
-	first, second := clitest.KeyValueAt("/first", "", 12), clitest.KeyValueAt("/second", "", 13)
+	first, second := etcdtest.KeyValueAt("/first", "", 12), etcdtest.KeyValueAt("/second", "", 13)
 	runCheckSnapshot(t,
 		write("a.db", 20), write("b.db", 20, first),
 		write("c.db", 30, first), write("d.db", 30, first, second), "-ojson",
@@ -64,23 +64,23 @@ func TestCheckSnapshot_AcceptsDataDirectory(t *testing.T) {
 	if err := os.MkdirAll(filepath.Join(dataDir, "member", "snap"), 0o700); err != nil {
 		t.Fatal(err)
 	}
-	snapshottest.Write(t, filepath.Join(dataDir, "member", "snap", "db"),
-		snapshottest.Contents{Records: clitest.BaseRecords(), OmitChecksum: true})
+	etcdtest.WriteSnapshot(t, filepath.Join(dataDir, "member", "snap", "db"),
+		etcdtest.Database{Records: etcdtest.BaseRecords(), OmitChecksum: true})
 
 	runCheckSnapshot(t, dataDir).expect(t, 3, "WAL was not checked")
-	endpoint := clitest.StartClusterWith(t, clitest.ServeRecords(11, 0, clitest.BaseRecords()...))
+	endpoint := etcdtest.StartWith(t, etcdtest.ServeRecords(11, 0, etcdtest.BaseRecords()...))
 	runCheckSnapshot(t, "-ojson", "--endpoints", endpoint, dataDir).
 		expectFacts(t, 3, "db matching=A", "snapshot_no_checksum")
 	runCheckSnapshot(t, "-ojson", filepath.Join(dataDir, "member"), writeSnapshotFile(t, "a.db", corruptRecords())).
 		expectFacts(t, 1, "changed_key /k/4 without majority")
 }
 
-// writeBackups writes variants of clitest.BaseRecords, and returns their paths by name.
+// writeBackups writes variants of etcdtest.BaseRecords, and returns their paths by name.
 func writeBackups(t *testing.T) map[string]string {
-	updated := clitest.BaseRecords(clitest.KeyValueAt("/k/1", "new", 12))
-	paths := map[string]string{"text": clitest.WriteFile(t, "text", "text")}
-	for name, contents := range map[string]snapshottest.Contents{
-		"good":      {Records: clitest.BaseRecords(), MemberIDs: []string{"1"}},
+	updated := etcdtest.BaseRecords(etcdtest.KeyValueAt("/k/1", "new", 12))
+	paths := map[string]string{"text": testutil.WriteFile(t, "text", "text")}
+	for name, contents := range map[string]etcdtest.Database{
+		"good":      {Records: etcdtest.BaseRecords(), MemberIDs: []string{"1"}},
 		"corrupt":   {Records: corruptRecords()},
 		"foreign":   {Records: corruptRecords(), MemberIDs: []string{"f"}},
 		"newer":     {Records: updated},
@@ -88,7 +88,7 @@ func writeBackups(t *testing.T) map[string]string {
 		"rewritten": {Records: updated[10:], CompactRevision: 12},
 		"damaged":   {Records: updated, ExtraEntries: undecodableLease},
 	} {
-		paths[name] = clitest.WriteSnapshot(t, name, contents)
+		paths[name] = etcdtest.TempSnapshot(t, name, contents)
 	}
 	return paths
 }
@@ -130,12 +130,12 @@ func TestCheckSnapshot_ComparesFilesOffline(t *testing.T) {
 func TestCheckSnapshot_ComparesFileWithCluster(t *testing.T) {
 	t.Parallel()
 	paths := writeBackups(t)
-	good := clitest.ServeRecords(11, 0, clitest.BaseRecords()...)
-	compacted := clitest.ServeRecords(12, 12, clitest.BaseRecords(clitest.KeyValueAt("/k/1", "new", 12))...)
+	good := etcdtest.ServeRecords(11, 0, etcdtest.BaseRecords()...)
+	compacted := etcdtest.ServeRecords(12, 12, etcdtest.BaseRecords(etcdtest.KeyValueAt("/k/1", "new", 12))...)
 	endpoints := map[string]string{
-		"healthy":   clitest.StartClusterWith(t, good, good, good),
-		"divergent": clitest.StartClusterWith(t, good, good, clitest.ServeRecords(11, 0, corruptRecords()...)),
-		"compacted": clitest.StartClusterWith(t, compacted, compacted, compacted),
+		"healthy":   etcdtest.StartWith(t, good, good, good),
+		"divergent": etcdtest.StartWith(t, good, good, etcdtest.ServeRecords(11, 0, corruptRecords()...)),
+		"compacted": etcdtest.StartWith(t, compacted, compacted, compacted),
 	}
 	runCheckSnapshot(t, paths["good"], paths["newer"], "--endpoints", endpoints["healthy"]).expectUsageError(t)
 	for _, tc := range []struct {

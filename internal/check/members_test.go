@@ -15,6 +15,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 )
 
@@ -27,7 +28,7 @@ func TestCheck_InconclusiveWhenMembersCannotBeFullyCompared(t *testing.T) {
 	})
 	t.Run("all members are stopped", func(t *testing.T) {
 		t.Parallel()
-		c := clitest.StartCluster(t)
+		c := etcdtest.StartWithThousandKeys(t)
 		for _, m := range c.Members {
 			m.Stop()
 		}
@@ -59,7 +60,7 @@ func TestCheck_DetectsRevisionSkewInIdleCluster(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			c := clitest.StartCluster(t)
+			c := etcdtest.StartWithThousandKeys(t)
 			for i, m := range c.Members {
 				m.Update(func(m *etcdtest.Member) {
 					m.Revision = tc.revisions[i]
@@ -75,8 +76,8 @@ func TestCheck_DetectsRevisionSkewInIdleCluster(t *testing.T) {
 // writes whose revisions have shifted as a result.
 func TestCheck_ListsKeysWrittenAfterSkippedEntry(t *testing.T) {
 	t.Parallel()
-	c := clitest.StartCluster(t)
-	put := func(key string, revision int64) *mvccpb.KeyValue { return clitest.KeyValueAt(key, "v", revision) }
+	c := etcdtest.StartWithThousandKeys(t)
+	put := func(key string, revision int64) *mvccpb.KeyValue { return etcdtest.KeyValueAt(key, "v", revision) }
 	for i, m := range c.Members {
 		revision, kvs := int64(12), []*mvccpb.KeyValue{put("/first", 3), put("/lost", 11), put("/next", 12)}
 		if i == 1 {
@@ -85,7 +86,7 @@ func TestCheck_ListsKeysWrittenAfterSkippedEntry(t *testing.T) {
 		m.Update(func(m *etcdtest.Member) {
 			m.Revision = revision
 			m.RaftIndex, m.AppliedIndex = 20, 20
-			clitest.ServeRecords(revision, 0, kvs...)(m)
+			etcdtest.ServeRecords(revision, 0, kvs...)(m)
 		})
 	}
 
@@ -102,7 +103,7 @@ func TestCheck_ListsKeysWrittenAfterSkippedEntry(t *testing.T) {
 // cluster the user meant.
 func TestCheck_InconclusiveWithEndpointsOfTwoClusters(t *testing.T) {
 	t.Parallel()
-	first, second := clitest.StartCluster(t), clitest.StartCluster(t)
+	first, second := etcdtest.StartWithThousandKeys(t), etcdtest.StartWithThousandKeys(t)
 	for _, m := range second.Members {
 		m.Update(func(m *etcdtest.Member) {
 			m.ClusterID = 200
@@ -119,7 +120,7 @@ func TestCheck_InconclusiveWithEndpointsOfTwoClusters(t *testing.T) {
 
 func TestCheck_ReportsStoppedMemberAndComparesOthers(t *testing.T) {
 	t.Parallel()
-	c := clitest.StartCluster(t)
+	c := etcdtest.StartWithThousandKeys(t)
 	c.Members[2].Stop()
 
 	run := runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "--wait", "2s", "--output", "json")
@@ -131,7 +132,7 @@ func TestCheck_ReportsStoppedMemberAndComparesOthers(t *testing.T) {
 
 func TestCheck_ExplainsMissingReadPermission(t *testing.T) {
 	t.Parallel()
-	c := clitest.StartCluster(t)
+	c := etcdtest.StartWithThousandKeys(t)
 	for _, m := range c.Members {
 		m.Update(func(m *etcdtest.Member) {
 			m.RangeFunc = func(context.Context, *pb.RangeRequest) (*pb.RangeResponse, error) {
@@ -152,7 +153,7 @@ func TestCheck_VerdictWhenLeasesCannotBeListed(t *testing.T) {
 		"INCONCLUSIVE": rpctypes.ErrGRPCPermissionDenied,
 		"CONSISTENT":   status.Error(codes.Unimplemented, "unknown method"),
 	} {
-		c := clitest.StartCluster(t)
+		c := etcdtest.StartWithThousandKeys(t)
 		for _, m := range c.Members {
 			m.Update(func(m *etcdtest.Member) {
 				m.MethodErrors = map[string]error{pb.Lease_LeaseLeases_FullMethodName: leaseErr}
@@ -196,7 +197,7 @@ func TestCheck_InconclusiveWhenListedMemberHasNoUsableURL(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			c := clitest.StartCluster(t)
+			c := etcdtest.StartWithThousandKeys(t)
 			for _, m := range c.Members {
 				m.Update(func(m *etcdtest.Member) {
 					m.MemberListOverride = []*pb.Member{
@@ -240,7 +241,7 @@ func TestCheck_BlamesNoMemberWithoutQuorum(t *testing.T) {
 				c.Members[i].Update(func(m *etcdtest.Member) {
 					m.LeaderID = 0
 					m.FailLinearizableList = true
-					m.RangeFunc = clitest.ServeThousandKeys(divergentKeys...)
+					m.RangeFunc = etcdtest.ServeThousandKeys(divergentKeys...)
 				})
 			}
 			for _, m := range c.Members[2:] {
@@ -257,11 +258,11 @@ func TestCheck_BlamesNoMemberWithoutQuorum(t *testing.T) {
 // gives it away, no member is blamed.
 func TestCheck_DetectsEndpointOfClonedCluster(t *testing.T) {
 	t.Parallel()
-	original, clone := clitest.StartCluster(t), clitest.StartCluster(t)
+	original, clone := etcdtest.StartWithThousandKeys(t), etcdtest.StartWithThousandKeys(t)
 	for i := range clone.Members {
 		original.Members[i].Update(func(m *etcdtest.Member) { m.RaftIndex, m.AppliedIndex = 20, 20 })
 		clone.Members[i].Update(func(m *etcdtest.Member) {
-			m.RaftIndex, m.AppliedIndex, m.RangeFunc = 4, 4, clitest.ServeThousandKeys(7)
+			m.RaftIndex, m.AppliedIndex, m.RangeFunc = 4, 4, etcdtest.ServeThousandKeys(7)
 		})
 	}
 	run := runCheck(t, "--endpoints", original.URLs()[0]+","+clone.URLs()[1])
@@ -271,7 +272,7 @@ func TestCheck_DetectsEndpointOfClonedCluster(t *testing.T) {
 
 func TestCheck_ReportsEachUnreachableMemberWhenOnlyOneResponds(t *testing.T) {
 	t.Parallel()
-	c := clitest.StartCluster(t)
+	c := etcdtest.StartWithThousandKeys(t)
 	c.Members[1].Stop()
 	c.Members[2].Stop()
 	runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "--wait", "1s", "-ojson").expectFacts(t, 3,
@@ -282,7 +283,7 @@ func TestCheck_ReportsEachUnreachableMemberWhenOnlyOneResponds(t *testing.T) {
 // has been added but has not started yet.
 func TestCheck_WaitsForUnstartedMember(t *testing.T) {
 	t.Parallel()
-	c := clitest.StartCluster(t)
+	c := etcdtest.StartWithThousandKeys(t)
 	setThirdMember := func(third *pb.Member) {
 		for _, m := range c.Members {
 			m.Update(func(m *etcdtest.Member) {
@@ -295,7 +296,7 @@ func TestCheck_WaitsForUnstartedMember(t *testing.T) {
 		}
 	}
 	setThirdMember(&pb.Member{})
-	stderr := &clitest.OutputTrigger{
+	stderr := &outputTrigger{
 		Substring: "was added to the cluster but has never started; waiting up to 1m0s (--wait)",
 		Action:    func() { setThirdMember(&pb.Member{Name: "C", ClientURLs: c.URLs()[2:]}) },
 	}
@@ -319,7 +320,7 @@ func TestCheck_PrefersRunningClusterOverSingleRestoredMember(t *testing.T) {
 	for name, delay := range map[string]time.Duration{"prompt": 0, "first probe times out": 1500 * time.Millisecond} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			c, restored := clitest.StartCluster(t), etcdtest.Start(t, 1, 10)
+			c, restored := etcdtest.StartWithThousandKeys(t), etcdtest.Start(t, 1, 10)
 			restored.Members[0].Update(func(m *etcdtest.Member) {
 				m.ClusterID, m.ID, m.LeaderID = 200, 11, 11
 				// A restore keeps the revision, but starts a new raft log.
@@ -337,7 +338,7 @@ func TestCheck_PrefersRunningClusterOverSingleRestoredMember(t *testing.T) {
 
 func TestCheck_ReportsWrongPasswordAsLoginFailure(t *testing.T) {
 	t.Parallel() // The test spends most of its time waiting.
-	c := clitest.StartCluster(t)
+	c := etcdtest.StartWithThousandKeys(t)
 	for _, m := range c.Members {
 		m.Update(func(m *etcdtest.Member) {
 			m.MethodErrors = map[string]error{
@@ -348,7 +349,7 @@ func TestCheck_ReportsWrongPasswordAsLoginFailure(t *testing.T) {
 		})
 	}
 	args := []string{"--endpoints", c.URLs()[0], "--user", "root", "--password-file",
-		clitest.WriteFile(t, "password", "wrong\n")}
+		testutil.WriteFile(t, "password", "wrong\n")}
 	code, out := clitest.Run(t, Command, append(args, "--rate", "0")...)
 	if code != 3 || strings.Count(out, " password.") != 3 ||
 		!strings.Contains(out, "no keys could be compared") {
@@ -360,7 +361,7 @@ func TestCheck_ReportsWrongPasswordAsLoginFailure(t *testing.T) {
 // cluster had a third member. The result must then be inconclusive.
 func TestCheck_ReportsEndpointOfRemovedMember(t *testing.T) {
 	t.Parallel() // The test spends most of its time waiting.
-	c := clitest.StartCluster(t)
+	c := etcdtest.StartWithThousandKeys(t)
 	memberList := []*pb.Member{{ID: 1, Name: "A", ClientURLs: c.URLs()[:1]},
 		{ID: 2, Name: "B", ClientURLs: c.URLs()[1:2]}}
 	for _, m := range c.Members {
@@ -376,4 +377,21 @@ func TestCheck_ReportsEndpointOfRemovedMember(t *testing.T) {
 	if code, out := clitest.Run(t, Command, "--endpoints", c.URLs()[0]); code != 0 {
 		t.Errorf("check without the removed endpoint: exit %d\n%s", code, out)
 	}
+}
+
+// An outputTrigger is an [io.Writer] that calls Action the first time a write
+// contains Substring. It discards the output.
+type outputTrigger struct {
+	Substring string
+	Action    func()
+	Fired     bool // whether Action has been called
+}
+
+// Write implements [io.Writer].
+func (o *outputTrigger) Write(b []byte) (int, error) {
+	if !o.Fired && strings.Contains(string(b), o.Substring) {
+		o.Fired = true
+		o.Action()
+	}
+	return len(b), nil
 }

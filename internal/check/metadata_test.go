@@ -5,32 +5,31 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
-	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
 )
 
 func TestCheckFiles_ComparesLeasesAuthAndMembership(t *testing.T) {
-	leasedKey := clitest.KeyValueAt("/leased", "", 12)
+	leasedKey := etcdtest.KeyValueAt("/leased", "", 12)
 	leasedKey.Lease = 7
-	records := clitest.BaseRecords(leasedKey)
+	records := etcdtest.BaseRecords(leasedKey)
 
-	withoutLease := snapshottest.Contents{
+	withoutLease := etcdtest.Database{
 		Records:          records,
 		MemberIDs:        []string{"1", "2"},
 		RemovedMemberIDs: []string{"4"},
 	}
-	withLeaseTTL := func(seconds byte) snapshottest.Contents {
+	withLeaseTTL := func(seconds byte) etcdtest.Database {
 		const leaseKey = "\x00\x00\x00\x00\x00\x00\x00\x07"
 		encodedLease := string([]byte{0x08, 7, 0x10, seconds}) // leasepb.Lease{ID: 7, TTL: seconds}
 		contents := withoutLease
-		contents.ExtraEntries = snapshottest.ConsistentIndexEntries(20)
+		contents.ExtraEntries = etcdtest.ConsistentIndexEntries(20)
 		contents.ExtraEntries["lease"] = map[string]string{leaseKey: encodedLease}
 		return contents
 	}
 	healthy := withLeaseTTL(60)
 	// In this file's member list, member 2 is a learner.
-	withConfState := func(clusterVersion, confState string) snapshottest.Contents {
+	withConfState := func(clusterVersion, confState string) etcdtest.Database {
 		contents := withLeaseTTL(60)
 		contents.ExtraEntries["cluster"] = map[string]string{"clusterVersion": clusterVersion}
 		contents.ExtraEntries["meta"] = map[string]string{"confState": confState}
@@ -40,21 +39,21 @@ func TestCheckFiles_ComparesLeasesAuthAndMembership(t *testing.T) {
 	withAuthEnabled := withLeaseTTL(60)
 	withAuthEnabled.ExtraEntries["auth"] = map[string]string{"authEnabled": "\x01"}
 
-	skippedWrite := snapshottest.Contents{
-		Records:      clitest.BaseRecords(),
+	skippedWrite := etcdtest.Database{
+		Records:      etcdtest.BaseRecords(),
 		MemberIDs:    []string{"1", "2"},
-		ExtraEntries: snapshottest.ConsistentIndexEntries(20),
+		ExtraEntries: etcdtest.ConsistentIndexEntries(20),
 	}
-	appliedWriteAtIndex := func(index uint64) snapshottest.Contents {
-		return snapshottest.Contents{
-			Records:      clitest.BaseRecords(clitest.KeyValueAt("/k2", "", 12)),
+	appliedWriteAtIndex := func(index uint64) etcdtest.Database {
+		return etcdtest.Database{
+			Records:      etcdtest.BaseRecords(etcdtest.KeyValueAt("/k2", "", 12)),
 			MemberIDs:    []string{"1", "2"},
-			ExtraEntries: snapshottest.ConsistentIndexEntries(index),
+			ExtraEntries: etcdtest.ConsistentIndexEntries(index),
 		}
 	}
 
 	for name, tc := range map[string]struct {
-		first, second snapshottest.Contents
+		first, second etcdtest.Database
 		wantExitCode  int
 		wantFact      string
 	}{
@@ -71,7 +70,7 @@ func TestCheckFiles_ComparesLeasesAuthAndMembership(t *testing.T) {
 		},
 		"lease expired between the snapshots": {
 			healthy,
-			snapshottest.Contents{
+			etcdtest.Database{
 				Records:   append(slices.Clone(records), tombstoneRecord("/leased", 13)),
 				MemberIDs: []string{"1"},
 			},
@@ -103,8 +102,8 @@ func TestCheckFiles_ComparesLeasesAuthAndMembership(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Chdir(t.TempDir())
-			snapshottest.Write(t, "one.db", tc.first)
-			snapshottest.Write(t, "other.db", tc.second)
+			etcdtest.WriteSnapshot(t, "one.db", tc.first)
+			etcdtest.WriteSnapshot(t, "other.db", tc.second)
 
 			got := runCheckSnapshot(t, "-ojson", "one.db", "other.db").expectFacts(t, tc.wantExitCode, tc.wantFact)
 			if code := report.CodeOrphanedLeaseKeys; got.HasNotice(code) && tc.wantFact != string(code) {
@@ -130,16 +129,16 @@ func TestCheckFiles_MemberMissingFromConfStateIsOnlyAWarning(t *testing.T) {
 		`{"voters":[1],"learners":[2]}`: false,
 		`{"voters":[8,9]}`:              false, // The cluster was restored with a new token.
 	} {
-		suspect := clitest.WriteSnapshot(t, "suspect.db", snapshottest.Contents{
-			Records:   clitest.BaseRecords(),
+		suspect := etcdtest.TempSnapshot(t, "suspect.db", etcdtest.Database{
+			Records:   etcdtest.BaseRecords(),
 			MemberIDs: []string{"1", "2"},
 			ExtraEntries: map[string]map[string]string{
 				"meta":    {"confState": confState},
 				"members": {"2": `{"id":2,"name":"zombie"}`},
 			},
 		})
-		other := clitest.WriteSnapshot(t, "other.db",
-			snapshottest.Contents{Records: clitest.BaseRecords(), MemberIDs: []string{"1"}})
+		other := etcdtest.TempSnapshot(t, "other.db",
+			etcdtest.Database{Records: etcdtest.BaseRecords(), MemberIDs: []string{"1"}})
 
 		run := runCheckSnapshot(t, suspect, other)
 		if warned := strings.Contains(run.stdout, "zombie"); run.exitCode != 0 || warned != wantWarning {

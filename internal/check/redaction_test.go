@@ -4,13 +4,13 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
-	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
 )
 
 func TestCheck_RedactsKeyNamesInEveryFormat(t *testing.T) {
 	t.Parallel()
-	c := clitest.StartClusterWithSecrets(t)
+	c := etcdtest.StartWithSecrets(t)
 	for name, tc := range map[string]struct {
 		flags                 []string
 		wantShown, wantHidden []string
@@ -66,13 +66,13 @@ func TestCheck_RedactsKeyNamesInEveryFormat(t *testing.T) {
 func TestCheck_RedactsSecretsAlikeInMembersAndFiles(t *testing.T) {
 	t.Parallel() // The test spends most of its time waiting.
 	const lostKey, nextKey = "/registry/secrets/shop/lost", "/registry/secrets/shop/next"
-	correctRecords := clitest.BaseRecords(clitest.KeyValueAt(lostKey, "v", 12), clitest.KeyValueAt(nextKey, "v", 13))
-	divergentRecords := clitest.BaseRecords(clitest.KeyValueAt(nextKey, "v", 12))
-	endpoint := clitest.StartClusterWith(t,
-		clitest.ServeRecords(13, 0, divergentRecords...),
-		clitest.ServeRecords(13, 0, correctRecords...),
-		clitest.ServeRecords(13, 0, correctRecords...))
-	file := clitest.WriteSnapshot(t, "a.db", snapshottest.Contents{Records: divergentRecords})
+	correctRecords := etcdtest.BaseRecords(etcdtest.KeyValueAt(lostKey, "v", 12), etcdtest.KeyValueAt(nextKey, "v", 13))
+	divergentRecords := etcdtest.BaseRecords(etcdtest.KeyValueAt(nextKey, "v", 12))
+	endpoint := etcdtest.StartWith(t,
+		etcdtest.ServeRecords(13, 0, divergentRecords...),
+		etcdtest.ServeRecords(13, 0, correctRecords...),
+		etcdtest.ServeRecords(13, 0, correctRecords...))
+	file := etcdtest.TempSnapshot(t, "a.db", etcdtest.Database{Records: divergentRecords})
 	for source, getOutput := range map[string]func() string{
 		"check": func() string {
 			_, out := clitest.Run(t, Command, "--endpoints", endpoint, "--verbose")

@@ -15,15 +15,13 @@ import (
 	"github.com/etcd-parallax/parallax/internal/database"
 	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
-	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
 )
 
 // openTestBackup writes and opens a snapshot file, and returns it as if it had
 // been compared with members whose highest revision is maxMemberRevision.
-func openTestBackup(t *testing.T, contents snapshottest.Contents, maxMemberRevision int64) restore {
+func openTestBackup(t *testing.T, contents etcdtest.Database, maxMemberRevision int64) restore {
 	t.Helper()
-	path := clitest.WriteSnapshot(t, "backup.db", contents)
+	path := etcdtest.TempSnapshot(t, "backup.db", contents)
 	db, err := database.ReadFile(t.Context(), path, database.NewPool(database.DefaultMemoryLimit), nil)
 	if err != nil {
 		t.Fatal(err)
@@ -35,27 +33,27 @@ func openTestBackup(t *testing.T, contents snapshottest.Contents, maxMemberRevis
 // from whichever file.
 func TestRevisionBump_ExceedsAllRevisionsOfFileAndMembers(t *testing.T) {
 	const headroom = 1_000_000_000
-	base := snapshottest.Contents{Records: clitest.BaseRecords()}
+	base := etcdtest.Database{Records: etcdtest.BaseRecords()}
 	for name, tc := range map[string]struct {
-		file              snapshottest.Contents
+		file              etcdtest.Database
 		maxMemberRevision int64
 	}{
 		"first restore":                   {base, 5000},
 		"second restore of the same file": {base, headroom + 5000},
 		"third restore of the same file":  {base, 2*headroom + 5000},
 		"file was taken between two restores": {
-			snapshottest.Contents{
-				Records:         clitest.BaseRecords(&mvccpb.KeyValue{ModRevision: headroom + 11}),
+			etcdtest.Database{
+				Records:         etcdtest.BaseRecords(&mvccpb.KeyValue{ModRevision: headroom + 11}),
 				CompactRevision: headroom + 11,
 			},
 			2*headroom + 5000,
 		},
 		"file is newer than the members": {
-			snapshottest.Contents{Records: clitest.BaseRecords(clitest.KeyValueAt("/new", "", 2*headroom))},
+			etcdtest.Database{Records: etcdtest.BaseRecords(etcdtest.KeyValueAt("/new", "", 2*headroom))},
 			5000,
 		},
 		"newest records of the file were compacted": {
-			snapshottest.Contents{Records: clitest.BaseRecords(), CompactRevision: 3 * headroom},
+			etcdtest.Database{Records: etcdtest.BaseRecords(), CompactRevision: 3 * headroom},
 			5000,
 		},
 	} {
@@ -94,7 +92,7 @@ func TestRestoreInstructions_MatchLocalInstallation(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	b := openTestBackup(t, snapshottest.Contents{Records: clitest.BaseRecords()}, 12)
+	b := openTestBackup(t, etcdtest.Database{Records: etcdtest.BaseRecords()}, 12)
 	members := []*pb.Member{
 		{Name: "a", PeerURLs: []string{"https://10.0.0.1:2380"}},
 		{Name: "b", PeerURLs: []string{"https://10.0.0.2:2380"}},
@@ -136,13 +134,13 @@ func TestRestoreInstructions_MatchLocalInstallation(t *testing.T) {
 // In --initial-cluster, etcd requires the member's name before each of its
 // URLs.
 func TestRestoreInstructions_ListEveryPeerURL(t *testing.T) {
-	endpoint := clitest.StartClusterWith(t, func(m *etcdtest.Member) {
-		clitest.ServeRecords(12, 0, clitest.BaseRecords(clitest.KeyValueAt("/new", "", 12))...)(m)
+	endpoint := etcdtest.StartWith(t, func(m *etcdtest.Member) {
+		etcdtest.ServeRecords(12, 0, etcdtest.BaseRecords(etcdtest.KeyValueAt("/new", "", 12))...)(m)
 		m.MemberListOverride = []*pb.Member{
 			{ID: 1, Name: "a", ClientURLs: []string{m.URL}, PeerURLs: []string{"http://a:1", "http://b:1"}},
 		}
 	})
-	file := writeSnapshotFile(t, "backup.db", clitest.BaseRecords())
+	file := writeSnapshotFile(t, "backup.db", etcdtest.BaseRecords())
 	runCheckSnapshot(t, "--endpoints", endpoint, "--restore-commands", file).expect(t, 0,
 		" --initial-cluster a=http://a:1,a=http://b:1 ",
 		" --initial-advertise-peer-urls http://a:1,http://b:1 ")

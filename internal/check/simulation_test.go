@@ -37,7 +37,7 @@ func runSimulatedCheck(t *testing.T, sim *simtest.Cluster, lastMemberHook rangeH
 	system := etcdclient.System{DialMember: func(url string, onLost func()) cluster.Transport {
 		conn := sim.Connect(url, onLost)
 		if url == lastMemberURL && lastMemberHook != nil {
-			return &clitest.RangeHookConn{Transport: conn, BeforeRange: lastMemberHook}
+			return &rangeHookConn{Transport: conn, beforeRange: lastMemberHook}
 		}
 		return conn
 	}}
@@ -90,7 +90,7 @@ func TestCheck_FinishesDespiteSlowOrFailingMember(t *testing.T) {
 		return func(context.Context, int) error { return status.Error(code, message) }
 	}
 	tooManyRequests := failWith(codes.ResourceExhausted, "etcdserver: too many requests")
-	hang := clitest.Delay(time.Hour)
+	hang := delayRanges(time.Hour)
 	restartEvery := func(interval time.Duration) func(context.Context, *simtest.Member) {
 		return func(ctx context.Context, m *simtest.Member) {
 			for ctx.Err() == nil {
@@ -110,12 +110,12 @@ func TestCheck_FinishesDespiteSlowOrFailingMember(t *testing.T) {
 		wantSkipReason string
 		maxDuration    time.Duration
 	}{
-		"reads take 480ms": {rangeHook: clitest.Delay(480 * time.Millisecond), maxDuration: time.Minute},
-		"reads take 520ms": {rangeHook: clitest.Delay(520 * time.Millisecond), maxDuration: time.Minute},
-		"reads take 3s":    {rangeHook: clitest.Delay(3 * time.Second), maxDuration: 6 * time.Minute},
-		"reads take 9s":    {rangeHook: clitest.Delay(9 * time.Second), maxDuration: 20 * time.Minute},
+		"reads take 480ms": {rangeHook: delayRanges(480 * time.Millisecond), maxDuration: time.Minute},
+		"reads take 520ms": {rangeHook: delayRanges(520 * time.Millisecond), maxDuration: time.Minute},
+		"reads take 3s":    {rangeHook: delayRanges(3 * time.Second), maxDuration: 6 * time.Minute},
+		"reads take 9s":    {rangeHook: delayRanges(9 * time.Second), maxDuration: 20 * time.Minute},
 		"reads take 20s": {
-			rangeHook: clitest.Delay(20 * time.Second), wantSkipReason: "timed out", maxDuration: time.Minute,
+			rangeHook: delayRanges(20 * time.Second), wantSkipReason: "timed out", maxDuration: time.Minute,
 		},
 		"every other read hangs": {
 			rangeHook: everyOtherRead(hang), wantSkipReason: "timed out", maxDuration: 3 * time.Minute,
@@ -149,14 +149,14 @@ func TestCheck_FinishesDespiteSlowOrFailingMember(t *testing.T) {
 				time.Sleep(time.Second)
 				m.SetPaused(true)
 			},
-			rangeHook:      clitest.Delay(100 * time.Millisecond),
+			rangeHook:      delayRanges(100 * time.Millisecond),
 			args:           []string{"--force"},
 			wantSkipReason: "is unreachable",
 			maxDuration:    time.Minute,
 		},
 		"member keeps restarting": {
 			disrupt:        restartEvery(3 * time.Second),
-			rangeHook:      clitest.Delay(300 * time.Millisecond),
+			rangeHook:      delayRanges(300 * time.Millisecond),
 			wantSkipReason: "m3 was not fully compared",
 			maxDuration:    time.Minute,
 		},
@@ -166,7 +166,7 @@ func TestCheck_FinishesDespiteSlowOrFailingMember(t *testing.T) {
 				m.Kill()
 				m.Start()
 			},
-			rangeHook:   clitest.Delay(300 * time.Millisecond),
+			rangeHook:   delayRanges(300 * time.Millisecond),
 			maxDuration: time.Minute,
 		},
 	} {
@@ -484,7 +484,7 @@ func (c *largeLeaseListConn) Invoke(
 	if !ok {
 		return c.Transport.Invoke(ctx, method, args, reply, opts...)
 	}
-	if err := clitest.Delay(c.delay)(ctx, 0); err != nil {
+	if err := delayRanges(c.delay)(ctx, 0); err != nil {
 		return err
 	}
 	if err := c.Transport.Invoke(ctx, method, args, reply, opts...); err != nil {
@@ -580,11 +580,53 @@ func TestCheck_NamesMemberAlthoughAnotherStalledOnce(t *testing.T) {
 			injectFaultByName(t, sim, "a record changed", sim.Members()[0])
 			stallOnce := func(ctx context.Context, n int) error {
 				if n == stalledRead {
-					return clitest.Delay(time.Hour)(ctx, n)
+					return delayRanges(time.Hour)(ctx, n)
 				}
 				return nil
 			}
 			runSimulatedCheck(t, sim, stallOnce, "--wait=1m").expect(t, 1, "m1 differs from the majority")
 		})
+	}
+}
+
+// A rangeHookConn wraps a connection to a member, so that tests can delay or
+// fail the requests that read keys.
+type rangeHookConn struct {
+	cluster.Transport
+
+	// beforeRange is called before each Range request that is not count-only.
+	// The argument n numbers these requests, starting at 1. If beforeRange
+	// returns an error, the request fails with that error.
+	beforeRange func(ctx context.Context, n int) error
+
+	mu          sync.Mutex
+	numRequests int
+}
+
+// Invoke calls beforeRange if args is a Range request that reads keys, and then
+// forwards the call to the wrapped connection.
+func (c *rangeHookConn) Invoke(ctx context.Context, method string, args, reply any, opts ...grpc.CallOption) error {
+	if r, ok := args.(*pb.RangeRequest); ok && !r.GetCountOnly() {
+		c.mu.Lock()
+		c.numRequests++
+		n := c.numRequests
+		c.mu.Unlock()
+		if err := c.beforeRange(ctx, n); err != nil {
+			return err
+		}
+	}
+	return c.Transport.Invoke(ctx, method, args, reply, opts...)
+}
+
+// delayRanges returns a hook for [rangeHookConn] that delays each request by d. If
+// the request is canceled first, the hook returns a gRPC error.
+func delayRanges(d time.Duration) func(context.Context, int) error {
+	return func(ctx context.Context, _ int) error {
+		select {
+		case <-time.After(d):
+			return nil
+		case <-ctx.Done():
+			return status.FromContextError(ctx.Err()).Err()
+		}
 	}
 }

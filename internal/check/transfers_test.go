@@ -18,9 +18,9 @@ import (
 func startClusterWithExtraKeyOnC(t *testing.T) *etcdtest.Cluster {
 	t.Helper()
 	c := etcdtest.Start(t, 3, 12)
-	c.Members[0].Update(clitest.ServeRecords(12, 0, clitest.BaseRecords()...))
-	c.Members[1].Update(clitest.ServeRecords(12, 0, clitest.BaseRecords()...))
-	c.Members[2].Update(clitest.ServeRecords(12, 0, clitest.BaseRecords(clitest.KeyValueAt("/extra", "v", 12))...))
+	c.Members[0].Update(etcdtest.ServeRecords(12, 0, etcdtest.BaseRecords()...))
+	c.Members[1].Update(etcdtest.ServeRecords(12, 0, etcdtest.BaseRecords()...))
+	c.Members[2].Update(etcdtest.ServeRecords(12, 0, etcdtest.BaseRecords(etcdtest.KeyValueAt("/extra", "v", 12))...))
 	return c
 }
 

@@ -13,7 +13,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/database"
-	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -133,8 +133,8 @@ func TestCompare_FindsEveryDifferenceThatClientsCanSee(t *testing.T) {
 	}
 }
 
-func load(contents snapshottest.Contents) *database.DB {
-	return must(read(must(snapshottest.Encode(contents))))
+func load(contents etcdtest.Database) *database.DB {
+	return must(read(must(etcdtest.EncodeSnapshot(contents))))
 }
 
 func put(key string, revision int64) *mvccpb.KeyValue {
@@ -143,8 +143,8 @@ func put(key string, revision int64) *mvccpb.KeyValue {
 
 func TestCompare_ComparesUnchangedKeysWithoutCommonRevision(t *testing.T) {
 	// The keys of one revision can be in any order.
-	old := load(snapshottest.Contents{Records: []*mvccpb.KeyValue{put("a", 2), put("b", 2), put("changed", 4)}})
-	compacting := load(snapshottest.Contents{
+	old := load(etcdtest.Database{Records: []*mvccpb.KeyValue{put("a", 2), put("b", 2), put("changed", 4)}})
+	compacting := load(etcdtest.Database{
 		Records:      []*mvccpb.KeyValue{put("b", 2), put("a", 2), put("lost", 3), put("changed", 9)},
 		ExtraEntries: map[string]map[string]string{"meta": {"scheduledCompactRev": string(revisionKey(9))}},
 	})
@@ -176,7 +176,7 @@ func TestCompareAuth_IgnoresOnlyPasswordsAndOrder(t *testing.T) {
 		{"auth", "authEnabled", "\x00", "\x01", "setting"},
 	} {
 		with := func(value string) *database.DB {
-			return load(snapshottest.Contents{ExtraEntries: map[string]map[string]string{tc.bucket: {tc.key: value}}})
+			return load(etcdtest.Database{ExtraEntries: map[string]map[string]string{tc.bucket: {tc.key: value}}})
 		}
 		var got string
 		for _, f := range database.CompareAuth(sourcesOf(with(tc.first), with(tc.second))) {

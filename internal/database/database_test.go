@@ -27,11 +27,11 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/etcd-parallax/parallax/internal/database"
-	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
-const pageSize = snapshottest.PageSize
+const pageSize = etcdtest.PageSize
 
 var littleEndian = binary.LittleEndian
 
@@ -67,13 +67,13 @@ func writeFile(t *testing.T, data []byte) string {
 // encodeKeys returns a database without a checksum, whose key number i has the
 // revision i+2.
 func encodeKeys(numKeys, valueSize int) []byte {
-	contents := snapshottest.Contents{OmitChecksum: true, Leases: []int64{7}, MemberIDs: []string{"1"}}
+	contents := etcdtest.Database{OmitChecksum: true, Leases: []int64{7}, MemberIDs: []string{"1"}}
 	for i := range int64(numKeys) {
 		contents.Records = append(contents.Records, &mvccpb.KeyValue{
 			Key: fmt.Appendf(nil, "/secret/%05d", i), Value: make([]byte, valueSize), ModRevision: i + 2, Version: 1,
 		})
 	}
-	return must(snapshottest.Encode(contents))
+	return must(etcdtest.EncodeSnapshot(contents))
 }
 
 func revisionKey(revision int64) []byte {

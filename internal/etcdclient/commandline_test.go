@@ -11,14 +11,14 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/etcd-parallax/parallax/internal/cli"
-	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 // A printed command must work when pasted into the same shell, so it repeats the
 // flags that were passed, but no variables.
 func TestCommandLine_PreservesConnectionSettings(t *testing.T) {
 	t.Parallel()
-	passwordFile := clitest.WriteFile(t, "a password", "secret\n")
+	passwordFile := testutil.WriteFile(t, "a password", "secret\n")
 	for name, tt := range map[string]struct {
 		environ, args []string
 		check         string
@@ -81,7 +81,7 @@ func newKubeadmRoot(t *testing.T, etcdFlags ...string) string {
 // one, but detect their own etcd.
 func TestPortableCommandLine_IncludesSettingsUnlessDetected(t *testing.T) {
 	const url = "https://10.0.0.2:2379"
-	password := clitest.WriteFile(t, "password", "secret\n")
+	password := testutil.WriteFile(t, "password", "secret\n")
 	root := newKubeadmRoot(t, "--listen-client-urls=https://127.0.0.1:2379,https://10.0.0.1:2379",
 		"--trusted-ca-file=/pki/ca.crt", "--cert-file=/pki/server.crt", "--key-file=/pki/server.key")
 	for name, tt := range map[string]struct {

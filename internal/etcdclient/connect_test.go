@@ -35,7 +35,7 @@ func connectWithFlags(t *testing.T, args ...string) (*Cluster, error) {
 }
 
 func TestConnect_RejectsInvalidFlags(t *testing.T) {
-	passwordFile := clitest.WriteFile(t, "password", "secret\n")
+	passwordFile := testutil.WriteFile(t, "password", "secret\n")
 	for _, tt := range []struct {
 		name, want string
 		args       []string
@@ -96,14 +96,14 @@ func TestConnect_AuthenticatesWithPasswordFile(t *testing.T) {
 	c := etcdtest.Start(t, 1, 5)
 	c.Members[0].Update(func(m *etcdtest.Member) { m.User, m.Password = "root", "right" })
 	_, err := connectWithFlags(t, "--endpoints", c.URLs()[0], "--user", "unknown", "--password-file",
-		clitest.WriteFile(t, "password", "wrong\n"))
+		testutil.WriteFile(t, "password", "wrong\n"))
 	if err == nil || !strings.Contains(err.Error(),
 		"authentication as user unknown failed: etcdserver: authentication failed") ||
 		strings.Contains(err.Error(), "wrong") {
 		t.Errorf("got %v, want an authentication error that omits the password", err)
 	}
 	got, err := connectWithFlags(t, "--endpoints", c.URLs()[0], "--user", "root", "--password-file",
-		clitest.WriteFile(t, "password", "right\n"))
+		testutil.WriteFile(t, "password", "right\n"))
 	if err != nil || len(got.View().Members) != 1 {
 		t.Errorf("with the correct password: error %v, want a cluster with one member", err)
 	}

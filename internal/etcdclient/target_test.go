@@ -7,6 +7,7 @@ import (
 
 	"github.com/spf13/pflag"
 
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 )
 
@@ -26,7 +27,7 @@ func resolveTarget(t *testing.T, environ []string, args ...string) (*Target, err
 // Flags take precedence over PARALLAX_ variables, which take precedence over
 // etcdctl's variables.
 func TestResolve_ReadsEnvironment(t *testing.T) {
-	passwordFile := clitest.WriteFile(t, "password", "secret\n")
+	passwordFile := testutil.WriteFile(t, "password", "secret\n")
 	for name, tt := range map[string]struct {
 		environ, args  []string
 		endpoint       string
@@ -65,7 +66,7 @@ func TestResolve_ReadsEnvironment(t *testing.T) {
 			endpoint: "https://a:1",
 		},
 		"configuration file": {
-			args:     []string{"--config=" + clitest.WriteFile(t, "p.yaml", "endpoints: e:1")},
+			args:     []string{"--config=" + testutil.WriteFile(t, "p.yaml", "endpoints: e:1")},
 			endpoint: "http://e:1",
 		},
 		"empty etcdctl variable is ignored": {

@@ -1,5 +1,6 @@
-// Package etcdtest provides fake etcd members for tests. They are real gRPC
-// servers on loopback addresses whose responses the test controls.
+// Package etcdtest provides fake etcd members and snapshot files for tests. The
+// members are real gRPC servers on loopback addresses whose responses the test
+// controls.
 //
 // The fakes produce behavior that is hard to trigger in a real etcd, such as
 // responding with another member's ID, crashing during a read, or compacting
@@ -35,7 +36,6 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/testutil"
-	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
 )
 
 // A Cluster is a group of fake etcd members that list each other as members.
@@ -83,7 +83,7 @@ type Member struct {
 	Leases []int64
 	// Database describes the database that Snapshot streams. Its revision and leases
 	// are the member's. If it has no Records, it gets the keys that RangeFunc serves.
-	Database snapshottest.Contents
+	Database Database
 	// SnapshotData, if non-nil, is streamed instead. It must not have a checksum.
 	SnapshotData []byte
 
@@ -439,7 +439,7 @@ func (m *Member) encodeDatabase(ctx context.Context) ([]byte, error) {
 			contents.MemberIDs = append(contents.MemberIDs, quorum.MemberID(i+1).String())
 		}
 	}
-	return snapshottest.Encode(contents)
+	return EncodeSnapshot(contents)
 }
 
 // LeaseLeases implements the Lease service. It returns m.Leases.

@@ -3,9 +3,11 @@ package etcdtest
 import (
 	"bytes"
 	"context"
+	"slices"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 )
 
 // ServeKVs returns a [Member.RangeFunc] that serves the same key-value pairs at
@@ -38,4 +40,54 @@ func rangeContains(req *pb.RangeRequest, key []byte) bool {
 		return bytes.Equal(key, start)
 	}
 	return bytes.Compare(key, start) >= 0 && (string(end) == "\x00" || bytes.Compare(key, end) < 0)
+}
+
+// SetKeys replaces the contents of m with the given keys, which must be sorted
+// and all have the same value.
+func (m *Member) SetKeys(value string, keys ...string) {
+	var kvs []*mvccpb.KeyValue
+	for _, key := range keys {
+		kvs = append(kvs, KeyValue(key, value))
+	}
+	m.Update(func(m *Member) { m.RangeFunc = ServeKVs(kvs...) })
+}
+
+// ServeRecords returns a function that configures a fake member to be at the
+// given revision, and to serve Range requests and snapshots from history, which lists
+// the writes in revision order, and a record with version 0 is a deletion.
+// Reads below compactedRevision fail.
+func ServeRecords(revision, compactedRevision int64, history ...*mvccpb.KeyValue) func(m *Member) {
+	return func(m *Member) {
+		m.Revision, m.Database.CompactRevision, m.Database.Records = revision, compactedRevision, history
+		m.RangeFunc = func(_ context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error) {
+			if req.GetRevision() > 0 && req.GetRevision() < compactedRevision {
+				return nil, rpctypes.ErrGRPCCompacted
+			}
+
+			kvs := keysAtRevision(history, req)
+			resp := &pb.RangeResponse{Count: int64(len(kvs))}
+			if req.GetLimit() > 0 && int64(len(kvs)) > req.GetLimit() {
+				kvs, resp.More = kvs[:req.GetLimit()], true
+			}
+			resp.Kvs = kvs
+			return resp, nil
+		}
+	}
+}
+
+// keysAtRevision returns the keys in the range of req that exist at its
+// revision.
+func keysAtRevision(history []*mvccpb.KeyValue, req *pb.RangeRequest) []*mvccpb.KeyValue {
+	var kvs []*mvccpb.KeyValue
+	for _, write := range history {
+		isTooNew := req.GetRevision() > 0 && write.ModRevision > req.GetRevision()
+		if isTooNew || !rangeContains(req, write.Key) {
+			continue
+		}
+		kvs = slices.DeleteFunc(kvs, func(kv *mvccpb.KeyValue) bool { return bytes.Equal(kv.Key, write.Key) })
+		if write.Version > 0 {
+			kvs = append(kvs, write)
+		}
+	}
+	return kvs
 }

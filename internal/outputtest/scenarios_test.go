@@ -13,9 +13,8 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/simtest"
-	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
-	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
 )
 
 // These constants are the names of faults in [simtest.Faults].
@@ -94,20 +93,20 @@ var scenarios = []scenario{
 		c.stopMember("m5")
 	}},
 	{name: "file-intact", hasFiles: true, setUp: func(t *testing.T, f *fixture) {
-		f.addSnapshotFile(t, "backup.db", clitest.BaseRecords())
+		f.addSnapshotFile(t, "backup.db", etcdtest.BaseRecords())
 	}},
 	{name: "files-equal", hasFiles: true, setUp: func(t *testing.T, f *fixture) {
-		f.addSnapshotFile(t, "m1.db", clitest.BaseRecords())
-		f.addSnapshotFile(t, "m2.db", clitest.BaseRecords())
-		f.addSnapshotFile(t, "m3.db", clitest.BaseRecords())
+		f.addSnapshotFile(t, "m1.db", etcdtest.BaseRecords())
+		f.addSnapshotFile(t, "m2.db", etcdtest.BaseRecords())
+		f.addSnapshotFile(t, "m3.db", etcdtest.BaseRecords())
 	}},
 	{name: "files-one-differs", hasFiles: true, setUp: func(t *testing.T, f *fixture) {
-		f.addSnapshotFile(t, "m1.db", clitest.BaseRecords())
-		f.addSnapshotFile(t, "m2.db", clitest.BaseRecords())
+		f.addSnapshotFile(t, "m1.db", etcdtest.BaseRecords())
+		f.addSnapshotFile(t, "m2.db", etcdtest.BaseRecords())
 		f.addSnapshotFile(t, "m3.db", recordsWithDifferentValue())
 	}},
 	{name: "file-matches-cluster", hasFiles: true, setUp: func(t *testing.T, f *fixture) {
-		f.addSnapshotFile(t, "backup.db", clitest.BaseRecords())
+		f.addSnapshotFile(t, "backup.db", etcdtest.BaseRecords())
 		f.simulateCluster(t, 3).put("/k/0", "written after the backup")
 	}},
 	{name: "file-differs-from-cluster", hasFiles: true, setUp: func(t *testing.T, f *fixture) {
@@ -115,23 +114,23 @@ var scenarios = []scenario{
 		f.simulateCluster(t, 3)
 	}},
 	{name: "file-and-divergent-cluster", hasFiles: true, setUp: func(t *testing.T, f *fixture) {
-		f.addSnapshotFile(t, "backup.db", clitest.BaseRecords())
+		f.addSnapshotFile(t, "backup.db", etcdtest.BaseRecords())
 		f.simulateCluster(t, 3).injectFault(faultDifferentValue, "m3")
 	}},
 }
 
-// recordsWithDifferentValue returns [clitest.BaseRecords] with another value
+// recordsWithDifferentValue returns [etcdtest.BaseRecords] with another value
 // for /k/4.
 func recordsWithDifferentValue() []*mvccpb.KeyValue {
-	records := clitest.BaseRecords()
+	records := etcdtest.BaseRecords()
 	records[4].Value = []byte("another secret")
 	return records
 }
 
 // addSnapshotFile writes a snapshot file and adds it to the arguments.
 func (f *fixture) addSnapshotFile(t *testing.T, name string, records []*mvccpb.KeyValue) {
-	contents := snapshottest.Contents{Records: records, MemberIDs: memberIDs}
-	f.args = append(f.args, snapshottest.Write(t, filepath.Join(f.tempDir, name), contents))
+	contents := etcdtest.Database{Records: records, MemberIDs: memberIDs}
+	f.args = append(f.args, etcdtest.WriteSnapshot(t, filepath.Join(f.tempDir, name), contents))
 }
 
 // A simulatedCluster is a simulated cluster with helpers that return only once
@@ -163,10 +162,10 @@ func (f *fixture) simulateEmptyCluster(t *testing.T, numMembers int) simulatedCl
 }
 
 // simulateCluster is like simulateEmptyCluster, but also writes the keys of
-// [clitest.BaseRecords] and grants a lease that outlives the test.
+// [etcdtest.BaseRecords] and grants a lease that outlives the test.
 func (f *fixture) simulateCluster(t *testing.T, numMembers int) simulatedCluster {
 	c := f.simulateEmptyCluster(t, numMembers)
-	for _, record := range clitest.BaseRecords() {
+	for _, record := range etcdtest.BaseRecords() {
 		c.put(string(record.Key), string(record.Value))
 	}
 	const leaseID, ttlSeconds = 0x1ea5e, 24 * 60 * 60

@@ -7,8 +7,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/simtest"
-	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
 )
 
 var memberIDs = []string{"1001", "1002", "1003"}
@@ -20,7 +20,7 @@ type snapshotConn struct{ *simtest.Conn }
 func (c snapshotConn) NewStream(
 	ctx context.Context, _ *grpc.StreamDesc, _ string, _ ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
-	contents := snapshottest.Contents{MemberIDs: memberIDs}
+	contents := etcdtest.Database{MemberIDs: memberIDs}
 	for revision := int64(1); ; revision++ {
 		resp, err := pb.NewKVClient(c).Range(ctx,
 			&pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, Revision: revision, Serializable: true})
@@ -33,7 +33,7 @@ func (c snapshotConn) NewStream(
 			}
 		}
 		if revision == resp.Header.Revision {
-			blob, err := snapshottest.Encode(contents)
+			blob, err := etcdtest.EncodeSnapshot(contents)
 			return &snapshotStream{blob: blob}, err
 		}
 	}

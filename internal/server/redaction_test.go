@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/etcd-parallax/parallax/config"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 )
@@ -20,7 +21,7 @@ func TestServer_RedactsKeysInAllOutputs(t *testing.T) {
 		redactedAppKey = "/app/<redacted, created at revision 3>"
 		redactedSecret = "/registry/secrets/default/<redacted, created at revision 3>"
 	)
-	c := servetest.StartDivergentCluster(t,
+	c := etcdtest.StartDivergent(t,
 		"/app/tenant-aaaa", "/registry/pods/default/web", "/registry/secrets/default/token-bbbb")
 	dataDir, logFile := t.TempDir(), filepath.Join(t.TempDir(), "log")
 	cfg := configFromFlags(t,

@@ -109,7 +109,7 @@ func TestServer_DrainsDivergentMember(t *testing.T) {
 				if i >= tt.numMembers-tt.numDivergent {
 					value = "another"
 				}
-				servetest.SetKeys(m, value, "/k")
+				m.SetKeys(value, "/k")
 			}
 			waitFor(t, "an incident", func() bool {
 				servingMemberID(t, oldClients[0])
@@ -150,7 +150,7 @@ func TestServer_DrainsDivergentMember(t *testing.T) {
 				return
 			}
 
-			servetest.SetKeys(divergent, "v", "/k")
+			divergent.SetKeys("v", "/k")
 			waitFor(t, "the member to be back in rotation", func() bool {
 				servingMemberID(t, oldClients[0])
 				return exclusionReason(t, adminAddr, divergent) == ""
@@ -168,10 +168,10 @@ func TestServer_ExcludesDivergentMemberAfterRestart(t *testing.T) {
 	t.Parallel()
 	c := etcdtest.Start(t, 3, 10)
 	for _, m := range c.Members {
-		servetest.SetKeys(m, "v", "/k")
+		m.SetKeys("v", "/k")
 	}
 	divergent := c.Members[2]
-	servetest.SetKeys(divergent, "another", "/k")
+	divergent.SetKeys("another", "/k")
 
 	dataDir, pauseFile := t.TempDir(), filepath.Join(t.TempDir(), "paused")
 	for _, name := range []string{"first run", "second run"} {
@@ -237,7 +237,7 @@ func TestServe_DrainsDespiteUnreadableSnapshotCounters(t *testing.T) {
 			t.Parallel()
 			c := etcdtest.Start(t, 3, 10)
 			for i, value := range []string{"v", "v", "another"} {
-				servetest.SetKeys(c.Members[i], value, "/k")
+				c.Members[i].SetKeys(value, "/k")
 				c.Members[i].Update(breakMetrics)
 			}
 

@@ -1,7 +1,6 @@
 package server
 
 import (
-	"net"
 	"strings"
 	"testing"
 
@@ -10,21 +9,20 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/incidentlogtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 )
 
-// A repeatingWatchServer sends the same event twice to each watch.
-type repeatingWatchServer struct{ pb.UnimplementedWatchServer }
-
-func (repeatingWatchServer) Watch(stream pb.Watch_WatchServer) error {
+// serveRepeatedEvent sends the same event twice to each watch.
+func serveRepeatedEvent(stream pb.Watch_WatchServer) error {
 	request, err := stream.Recv()
 	if err != nil {
 		return err
 	}
-	header := &pb.ResponseHeader{ClusterId: 1, MemberId: 1, Revision: 5}
+	header := &pb.ResponseHeader{ClusterId: 100, MemberId: 1, Revision: 5}
 	events := []*mvccpb.Event{{Kv: &mvccpb.KeyValue{Key: request.GetCreateRequest().GetKey(), ModRevision: 5}}}
 	for _, response := range []*pb.WatchResponse{
 		{Header: header, Created: true}, {Header: header, Events: events}, {Header: header, Events: events},
@@ -38,15 +36,9 @@ func (repeatingWatchServer) Watch(stream pb.Watch_WatchServer) error {
 }
 
 func TestServer_ReportsViolationWithoutIncident(t *testing.T) {
-	listener, err := new(net.ListenConfig).Listen(t.Context(), "tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	member := grpc.NewServer()
-	pb.RegisterWatchServer(member, repeatingWatchServer{})
-	go func() { _ = member.Serve(listener) }()
-	t.Cleanup(member.Stop)
-	divergenceLog, clientAddr, adminAddr := startServer(t, "--endpoints=http://"+listener.Addr().String())
+	member := etcdtest.Start(t, 1, 5).Members[0]
+	member.Update(func(m *etcdtest.Member) { m.WatchFunc = serveRepeatedEvent })
+	divergenceLog, clientAddr, adminAddr := startServer(t, "--endpoints="+member.URL)
 
 	conn, err := grpc.NewClient(clientAddr, grpc.WithTransportCredentials(insecure.NewCredentials()))
 	if err != nil {

@@ -72,3 +72,14 @@ func IdlePipe(t testing.TB) string {
 	t.Cleanup(func() { writer.Close() })
 	return path
 }
+
+// WriteFile creates a file with the given name and content in a new temporary
+// directory, and returns its path.
+func WriteFile(t *testing.T, name, content string) string {
+	t.Helper()
+	path := filepath.Join(t.TempDir(), name)
+	if err := os.WriteFile(path, []byte(content), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	return path
+}

@@ -19,7 +19,6 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
-	"github.com/etcd-parallax/parallax/internal/testutil/snapshottest"
 )
 
 // A fixture is a host with the data of the replaced member 9, and a cluster of the
@@ -52,9 +51,9 @@ func (f *fixture) writeDatabase(path string, s *store) string {
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
 		f.t.Fatal(err)
 	}
-	return snapshottest.Write(f.t, path, snapshottest.Contents{
+	return etcdtest.WriteSnapshot(f.t, path, etcdtest.Database{
 		Records: s.keyValues(), CompactRevision: s.compactRevision, OmitChecksum: true,
-		ExtraEntries: snapshottest.ConsistentIndexEntries(10),
+		ExtraEntries: etcdtest.ConsistentIndexEntries(10),
 	})
 }
 

@@ -1,13 +1,10 @@
-// Package clitest runs parallax commands in tests, and provides fake clusters
-// and snapshot files for them to inspect.
+// Package clitest runs parallax commands in tests.
 package clitest
 
 import (
 	"context"
 	"errors"
 	"io"
-	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 
@@ -52,32 +49,4 @@ func Run[System any](t *testing.T, newCommand Constructor[System], args ...strin
 	)
 	err := Execute(t.Context(), newCommand(zeroSystem, &out, io.Discard), args...)
 	return ExitCode(err), out.String()
-}
-
-// WriteFile creates a file with the given name and content in a new temporary
-// directory, and returns its path.
-func WriteFile(t *testing.T, name, content string) string {
-	t.Helper()
-	path := filepath.Join(t.TempDir(), name)
-	if err := os.WriteFile(path, []byte(content), 0o600); err != nil {
-		t.Fatal(err)
-	}
-	return path
-}
-
-// An OutputTrigger is an [io.Writer] that calls Action the first time a write
-// contains Substring. It discards the output.
-type OutputTrigger struct {
-	Substring string
-	Action    func()
-	Fired     bool // whether Action has been called
-}
-
-// Write implements [io.Writer].
-func (o *OutputTrigger) Write(b []byte) (int, error) {
-	if !o.Fired && strings.Contains(string(b), o.Substring) {
-		o.Fired = true
-		o.Action()
-	}
-	return len(b), nil
 }

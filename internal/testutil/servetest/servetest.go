@@ -4,7 +4,6 @@
 package servetest
 
 import (
-	"context"
 	"io"
 	"net/http"
 	"strings"
@@ -13,55 +12,13 @@ import (
 	"unicode/utf8"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
-	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/incidentlogtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 )
-
-// StartDivergentCluster starts three fake members. The first two store the
-// given keys, and the third is missing them.
-func StartDivergentCluster(t *testing.T, keys ...string) *etcdtest.Cluster {
-	c := etcdtest.Start(t, 3, 10)
-	for _, m := range c.Members[:2] {
-		SetKeys(m, "v", keys...)
-	}
-	return c
-}
-
-// SetKeys replaces the contents of the fake member m with the given keys, which
-// all have the same value.
-func SetKeys(m *etcdtest.Member, value string, keys ...string) {
-	m.Update(func(m *etcdtest.Member) {
-		m.RangeFunc = func(_ context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error) {
-			resp := &pb.RangeResponse{}
-			for _, key := range keys {
-				if !inRange(key, req) {
-					continue
-				}
-				resp.Count++
-				if req.GetLimit() == 0 || resp.Count <= req.GetLimit() {
-					resp.Kvs = append(resp.Kvs, &mvccpb.KeyValue{
-						Key: []byte(key), Value: []byte(value), CreateRevision: 3, ModRevision: 3, Version: 1,
-					})
-				}
-			}
-			return resp, nil
-		}
-	})
-}
-
-func inRange(key string, req *pb.RangeRequest) bool {
-	start, end := string(req.GetKey()), string(req.GetRangeEnd())
-	if end == "" {
-		return key == start
-	}
-	return key >= start && (end == "\x00" || key < end)
-}
 
 // NewKVClient returns a KV client with its own connection to address. The
 // connection is closed when the test ends.

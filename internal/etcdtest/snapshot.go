@@ -1,6 +1,4 @@
-// Package snapshottest writes etcd snapshot files for tests. It uses bbolt and
-// the same bucket layout as etcd.
-package snapshottest
+package etcdtest
 
 import (
 	"crypto/sha256"
@@ -17,11 +15,12 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// PageSize is the size of a page in the files.
+// PageSize is the size of a page in a snapshot.
 const PageSize = 4096
 
-// Contents describes the snapshot file to write.
-type Contents struct {
+// A Database describes the contents of a snapshot, which is written with bbolt
+// in the same bucket layout as etcd uses.
+type Database struct {
 	// Records lists the writes in ascending order of ModRevision. A record with
 	// Version 0 is written as a tombstone. One without a key is written as the
 	// empty record that "etcdutl snapshot restore --bump-revision" creates.
@@ -42,37 +41,37 @@ type Contents struct {
 	ExtraEntries map[string]map[string]string
 }
 
-// ConsistentIndexEntries returns the [Contents.ExtraEntries] of a member that
+// ConsistentIndexEntries returns the [Database.ExtraEntries] of a member that
 // has applied the raft log up to index, in term 2.
 func ConsistentIndexEntries(index uint64) map[string]map[string]string {
 	encode := func(n uint64) string { return string(binary.BigEndian.AppendUint64(nil, n)) }
 	return map[string]map[string]string{"meta": {"consistent_index": encode(index), "term": encode(2)}}
 }
 
-// Write writes a snapshot file to path, and returns path.
-func Write(t testing.TB, path string, contents Contents) string {
+// WriteSnapshot writes a snapshot file to path, and returns path.
+func WriteSnapshot(t testing.TB, path string, contents Database) string {
 	t.Helper()
-	if err := write(path, contents); err != nil {
+	if err := writeDatabase(path, contents); err != nil {
 		t.Fatal(err)
 	}
 	return path
 }
 
-// Encode returns the bytes of the file that [Write] would create.
-func Encode(contents Contents) ([]byte, error) {
-	dir, err := os.MkdirTemp("", "snapshottest")
+// EncodeSnapshot returns the bytes of the file that [WriteSnapshot] would create.
+func EncodeSnapshot(contents Database) ([]byte, error) {
+	dir, err := os.MkdirTemp("", "etcdtest")
 	if err != nil {
 		return nil, err
 	}
 	defer func() { _ = os.RemoveAll(dir) }()
 	path := filepath.Join(dir, "db")
-	if err := write(path, contents); err != nil {
+	if err := writeDatabase(path, contents); err != nil {
 		return nil, err
 	}
 	return os.ReadFile(path)
 }
 
-func write(path string, contents Contents) error {
+func writeDatabase(path string, contents Database) error {
 	db, err := bbolt.Open(path, 0o600, &bbolt.Options{
 		NoSync: true, NoGrowSync: true, NoFreelistSync: true, FreelistType: bbolt.FreelistMapType, PageSize: PageSize,
 	})
@@ -87,7 +86,7 @@ func write(path string, contents Contents) error {
 }
 
 // createBuckets creates etcd's buckets and fills them.
-func createBuckets(tx *bbolt.Tx, contents Contents) error {
+func createBuckets(tx *bbolt.Tx, contents Database) error {
 	keysByBucket := map[string][]string{
 		"alarm":           nil,
 		"auth":            nil,
@@ -183,4 +182,10 @@ func appendChecksum(path string) error {
 	// Reading has moved the file offset to the end.
 	_, err = file.Write(hash.Sum(nil))
 	return err
+}
+
+// TempSnapshot writes a snapshot file with the given name and contents to a
+// new temporary directory, and returns its path.
+func TempSnapshot(t *testing.T, name string, contents Database) string {
+	return WriteSnapshot(t, filepath.Join(t.TempDir(), name), contents)
 }
