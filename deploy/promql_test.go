@@ -11,7 +11,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/collectors"
 
-	"github.com/etcd-parallax/parallax/internal/testutil/metricsdoc"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 // commonLabels may be used with any metric. Prometheus adds job and instance,
@@ -20,10 +20,10 @@ var commonLabels = []string{"etcd_cluster", "job", "instance"}
 
 // exportedMetrics returns, by name, the metrics that result from scraping
 // Parallax: those in the reference, the Go and process metrics, and "up".
-func exportedMetrics(t *testing.T) map[string]metricsdoc.Metric {
+func exportedMetrics(t *testing.T) map[string]testutil.Metric {
 	t.Helper()
-	metrics := map[string]metricsdoc.Metric{"up": {}}
-	for name, info := range metricsdoc.Read(t, "../docs/reference/metrics.md") {
+	metrics := map[string]testutil.Metric{"up": {}}
+	for name, info := range testutil.ReadMetricsReference(t, "../docs/reference/metrics.md") {
 		metrics[name] = info
 		if info.IsHistogram {
 			metrics[name+"_count"] = info
@@ -44,7 +44,7 @@ func exportedMetrics(t *testing.T) map[string]metricsdoc.Metric {
 		t.Fatal(err)
 	}
 	for _, family := range families {
-		metrics[family.GetName()] = metricsdoc.Metric{}
+		metrics[family.GetName()] = testutil.Metric{}
 	}
 	return metrics
 }
@@ -106,7 +106,7 @@ func parseQuery(expr string) parsedQuery {
 
 // validateQuery returns a message for each metric, label or label value that a
 // PromQL expression uses but that is not in known.
-func validateQuery(expr string, known map[string]metricsdoc.Metric) (problems []string) {
+func validateQuery(expr string, known map[string]testutil.Metric) (problems []string) {
 	query := parseQuery(expr)
 	if len(query.metrics) == 0 {
 		return []string{"the query uses no metric"}
@@ -147,7 +147,7 @@ func validateQuery(expr string, known map[string]metricsdoc.Metric) (problems []
 
 // The dashboard and rule tests rely on validateQuery, so check that it can fail.
 func TestValidateQuery_ReportsUnknownMetricsAndLabels(t *testing.T) {
-	known := map[string]metricsdoc.Metric{
+	known := map[string]testutil.Metric{
 		"a_total": {Labels: map[string][]string{"reason": {"queue", "panic"}}},
 		"b":       {},
 	}

@@ -9,7 +9,7 @@ import (
 
 	"go.yaml.in/yaml/v4"
 
-	"github.com/etcd-parallax/parallax/internal/testutil/metricsdoc"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 const rulesFile = "prometheus/parallax.rules.yaml"
@@ -120,7 +120,7 @@ func TestMetrics_AreUsedByAlertDashboardOrRunbook(t *testing.T) {
 			used = append(used, parseQuery(query.Expr).metrics...)
 		}
 	}
-	metrics := metricsdoc.Read(t, "../docs/reference/metrics.md")
+	metrics := testutil.ReadMetricsReference(t, "../docs/reference/metrics.md")
 	metricName := regexp.MustCompile(`\bparallax_\w+`)
 	for anchor, section := range readRunbookSections(t) {
 		for _, name := range metricName.FindAllString(section, -1) {

@@ -15,7 +15,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil"
-	"github.com/etcd-parallax/parallax/internal/testutil/incidentlogtest"
+	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 )
 
 // runLog runs "parallax log", and returns its combined output and exit code.
@@ -45,7 +45,7 @@ func TestLog_PrintsLinesOfInstance(t *testing.T) {
 	admin := "--admin=http://" + adminAddr
 
 	first, rest, _ := strings.Cut(stdout.String(), "\n")
-	opened := incidentlogtest.RequireValidLine(t, []byte(first+"\n"))
+	opened := servetest.DecodeEvent(t, []byte(first+"\n"))
 	for after, want := range map[int64]string{0: stdout.String(), opened.Seq: rest} {
 		if got, code := runLog(t, admin, "-o", "json", fmt.Sprint("--after=", after)); got != want || code != 0 {
 			t.Errorf("--after=%d: exit code %d with output:\n%swant:\n%s", after, code, got, want)

@@ -13,7 +13,6 @@ import (
 
 	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil"
-	"github.com/etcd-parallax/parallax/internal/testutil/metricsdoc"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 )
 
@@ -21,7 +20,7 @@ import (
 // values. "make alerts-check" sets PROMTOOL, which also lints the output.
 func TestServe_ExportsDocumentedMetrics(t *testing.T) {
 	t.Parallel()
-	documented := metricsdoc.Read(t, "../../docs/reference/metrics.md")
+	documented := testutil.ReadMetricsReference(t, "../../docs/reference/metrics.md")
 
 	// Some metrics exist only once there is something to report: a certificate,
 	// an alarm, a connection that is not HTTP/2, or a compressed request.
@@ -81,7 +80,7 @@ func sendHTTP1Request(t *testing.T, address string) {
 	}
 }
 
-func checkSamplesAreDocumented(t *testing.T, output string, documented map[string]metricsdoc.Metric) {
+func checkSamplesAreDocumented(t *testing.T, output string, documented map[string]testutil.Metric) {
 	t.Helper()
 	samplePattern := regexp.MustCompile(`(?m)^(parallax_\w+?)(?:_bucket|_sum|_count)?[{ ](.*)$`)
 	labelPattern := regexp.MustCompile(`(\w+)="(.*?)"`)

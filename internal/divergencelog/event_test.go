@@ -11,7 +11,6 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/report/status"
-	"github.com/etcd-parallax/parallax/internal/testutil/incidentlogtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/guarantee"
@@ -51,7 +50,7 @@ func encode(t *testing.T, e divergencelog.Event) string {
 	t.Helper()
 	e.Seq = 42
 	line := report.JSONLine(&e)
-	servetest.CheckEscaped(t, "event", string(line)+incidentlogtest.RequireValidLine(t, line).String())
+	servetest.CheckEscaped(t, "event", string(line)+servetest.DecodeEvent(t, line).String())
 	return string(line)
 }
 

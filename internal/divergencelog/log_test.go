@@ -17,7 +17,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/internal/divergencelog"
 	"github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/internal/testutil/incidentlogtest"
+	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 )
 
@@ -44,7 +44,7 @@ func checkLines(t *testing.T, lines *bytes.Buffer, want string) {
 		}
 		n := int64(1)
 		if e.Type == divergencelog.Dropped {
-			n = incidentlogtest.RequireValidLine(t, line).Count
+			n = servetest.DecodeEvent(t, line).Count
 		}
 		if previous.Seq != 0 && e.Seq != previous.Seq+n {
 			t.Fatalf("seq %d is followed by %s", previous.Seq, line)

@@ -20,7 +20,6 @@ import (
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/config/tlsreload"
 	"github.com/etcd-parallax/parallax/internal/testutil"
-	"github.com/etcd-parallax/parallax/internal/testutil/metricsdoc"
 	"github.com/etcd-parallax/parallax/proxy"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/guarantee"
@@ -90,7 +89,7 @@ func TestMetricsReference_IsUpToDate(t *testing.T) {
 
 // Most reasons are rare, so a test of a running server would not see them.
 func TestMetricsReference_ListsAllReasons(t *testing.T) {
-	metrics := metricsdoc.Read(t, metricsReferencePath)
+	metrics := testutil.ReadMetricsReference(t, metricsReferencePath)
 	check := func(metric, label, value string) {
 		if !metrics[metric].Allows(label, value) {
 			t.Errorf("%s=%q of %s is missing from testdata/metric_labels.yaml", label, value, metric)

@@ -11,7 +11,6 @@ import (
 
 	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/internal/testutil/incidentlogtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 )
@@ -56,7 +55,7 @@ func TestServer_ReportsViolationWithoutIncident(t *testing.T) {
 	}
 
 	waitFor(t, "a line in the divergence log", func() bool { return strings.HasSuffix(divergenceLog.String(), "\n") })
-	event := incidentlogtest.RequireValidLine(t, []byte(divergenceLog.String()))
+	event := servetest.DecodeEvent(t, []byte(divergenceLog.String()))
 	if event.Guarantee != report.GuaranteeWatchOrder || event.Key != "/registry/secrets/default/<redacted>" {
 		t.Errorf("want a watch_order violation with a redacted key, got %s", divergenceLog)
 	}

@@ -26,7 +26,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/report/status"
 	"github.com/etcd-parallax/parallax/internal/testutil"
-	"github.com/etcd-parallax/parallax/internal/testutil/incidentlogtest"
+	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 	"github.com/etcd-parallax/parallax/shadow"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/incident"
@@ -291,7 +291,7 @@ func (h *harness) recordEvent(e incident.Event) {
 	event.Seq = 1
 	line, err := json.Marshal(event)
 	if err == nil {
-		_, err = incidentlogtest.ParseLine(append(line, '\n'))
+		_, err = servetest.ParseEvent(append(line, '\n'))
 	}
 	if err != nil {
 		panic(fmt.Sprintf("invalid event: %v: %s", err, line))

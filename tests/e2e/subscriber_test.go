@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/internal/divergencelog"
-	"github.com/etcd-parallax/parallax/internal/testutil/incidentlogtest"
+	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
@@ -87,7 +87,7 @@ func (s *eventSubscriber) follow(ctx context.Context, client *http.Client) error
 		if !json.Valid(scanner.Bytes()) {
 			return nil // Parallax was killed in the middle of a line
 		}
-		decoded, err := incidentlogtest.ParseLine([]byte(scanner.Text() + "\n"))
+		decoded, err := servetest.ParseEvent([]byte(scanner.Text() + "\n"))
 		if err != nil {
 			s.t.Errorf("%v: %s", err, scanner.Text())
 			continue

@@ -1,6 +1,5 @@
-// Package servetest contains the helpers that are shared by the tests of
-// package server and the tests of the serve command: simple key spaces for fake
-// members, and clients for a running Parallax instance.
+// Package servetest provides clients for a running Parallax instance, and
+// validates its divergence log and its other output.
 package servetest
 
 import (
@@ -16,7 +15,6 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/etcd-parallax/parallax/internal/testutil"
-	"github.com/etcd-parallax/parallax/internal/testutil/incidentlogtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 )
 
@@ -71,7 +69,7 @@ func HTTPGet(t *testing.T, url string) (status int, body string) {
 func CheckEvents(t *testing.T, divergenceLog string) {
 	t.Helper()
 	for line := range strings.Lines(divergenceLog) {
-		if _, err := incidentlogtest.ParseLine([]byte(line)); err != nil {
+		if _, err := ParseEvent([]byte(line)); err != nil {
 			t.Errorf("invalid event: %v\n%s", err, line)
 		}
 	}

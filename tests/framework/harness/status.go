@@ -5,8 +5,8 @@ import (
 	"testing"
 
 	"github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/internal/testutil/incidentlogtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
+	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
 
@@ -26,7 +26,7 @@ func validateReports(t testing.TB, path string, body []byte) {
 		reporttest.Decode(t, body)
 	case "/v1/log":
 		for line := range bytes.Lines(body) {
-			incidentlogtest.RequireValidLine(t, line)
+			servetest.DecodeEvent(t, line)
 		}
 	}
 }

@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/internal/divergencelog"
-	"github.com/etcd-parallax/parallax/internal/testutil/incidentlogtest"
+	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 )
 
 // A Record is one line of the divergence log that Parallax writes to stdout.
@@ -88,7 +88,7 @@ func (c *recordCollector) Write(b []byte) (int, error) {
 		record := Record{Raw: bytes.Clone(line), ReceivedAt: time.Now()}
 		c.partialLine = rest
 
-		event, err := incidentlogtest.ParseLine(append(bytes.Clone(line), '\n'))
+		event, err := servetest.ParseEvent(append(bytes.Clone(line), '\n'))
 		if err != nil {
 			c.parseErrs = append(c.parseErrs, fmt.Errorf("invalid record on stdout: %q: %w", line, err))
 			continue

@@ -1,6 +1,4 @@
-// Package metricsdoc parses docs/reference/metrics.md, so that tests can check
-// queries and scraped output against the documented metrics.
-package metricsdoc
+package testutil
 
 import (
 	"os"
@@ -10,7 +8,7 @@ import (
 	"testing"
 )
 
-// A Metric is the entry for one metric family.
+// A Metric is the entry for one metric family in docs/reference/metrics.md.
 type Metric struct {
 	IsHistogram bool
 
@@ -34,8 +32,9 @@ var (
 	rowPattern = regexp.MustCompile("(?m)^\\| `(\\w+)` \\| (?:`(\\w+)` \\|)?(.*)$")
 )
 
-// Read returns the metric families in the reference at path, keyed by name.
-func Read(t *testing.T, path string) map[string]Metric {
+// ReadMetricsReference returns the metric families in the reference at path,
+// keyed by name.
+func ReadMetricsReference(t *testing.T, path string) map[string]Metric {
 	t.Helper()
 	doc, err := os.ReadFile(path) //nolint:gosec // the path is a constant in a test
 	if err != nil {

@@ -1,5 +1,4 @@
-// Package incidentlogtest validates the lines of the divergence log.
-package incidentlogtest
+package servetest
 
 import (
 	"bytes"
@@ -31,17 +30,17 @@ type Fataler interface {
 	Fatalf(format string, args ...any)
 }
 
-// RequireValidLine is like [ParseLine], but fails the test if the line is
+// DecodeEvent is like [ParseEvent], but fails the test if the line is
 // invalid.
-func RequireValidLine(t Fataler, line []byte) *divergencelog.Event {
-	event, err := ParseLine(line)
+func DecodeEvent(t Fataler, line []byte) *divergencelog.Event {
+	event, err := ParseEvent(line)
 	if err != nil {
 		t.Fatalf("%v: %s", err, line)
 	}
 	return event
 }
 
-// ParseLine decodes a newline-terminated event. It returns an error unless the
+// ParseEvent decodes a newline-terminated event. It returns an error unless the
 // event matches the published schema, has no unknown fields, has the fields that
 // its type requires, and can pass through common log pipelines intact.
 //
@@ -49,7 +48,7 @@ func RequireValidLine(t Fataler, line []byte) *divergencelog.Event {
 // Fluent Bit stops reading a file at a line of more than 32 KiB. A field whose
 // name log agents use for Pod metadata is dropped or causes the entire line to be
 // rejected.
-func ParseLine(line []byte) (*divergencelog.Event, error) {
+func ParseEvent(line []byte) (*divergencelog.Event, error) {
 	if len(line) >= maxLineBytes || bytes.IndexByte(line, '\n') != len(line)-1 || !utf8.Valid(line) {
 		return nil, fmt.Errorf("got %d bytes, want one line of valid UTF-8 below %d bytes", len(line), maxLineBytes)
 	}
