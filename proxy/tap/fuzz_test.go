@@ -4,8 +4,6 @@ import (
 	"bytes"
 	"encoding/binary"
 	"math/rand/v2"
-	"os"
-	"path/filepath"
 	"slices"
 	"testing"
 
@@ -15,27 +13,15 @@ import (
 
 // FuzzFeed checks that no input makes the tap panic or leave a call
 // unfinished, and that the result does not depend on how the input is split into
-// chunks. The seeds are the recordings in testdata/conversations (see
-// parseRecording) and all scenarios.
+// chunks. The seeds are all scenarios, and traffic of real clients in
+// testdata/fuzz.
 func FuzzFeed(f *testing.F) {
-	files, err := filepath.Glob("testdata/conversations/*.bin")
-	if err != nil {
-		f.Fatal(err)
-	}
-	for i, file := range files {
-		b, err := os.ReadFile(file)
-		if err != nil {
-			f.Fatal(err)
-		}
-		f.Add(b, uint64(i))
-	}
-
 	for i, s := range slices.Concat(scenarios, violationScenarios) {
 		sc := newScript()
 		s.write(sc)
 		var b []byte
 		for _, s := range sc.chunks {
-			b = appendRecording(b, s)
+			b = appendChunk(b, s)
 		}
 		if len(b) < 10000 {
 			f.Add(b, uint64(i))
@@ -43,7 +29,7 @@ func FuzzFeed(f *testing.F) {
 	}
 
 	f.Fuzz(func(t *testing.T, b []byte, seed uint64) {
-		chunks := parseRecording(b)
+		chunks := parseChunks(b)
 		rng := rand.New(rand.NewPCG(seed, 0))
 		maxSize := 1 + rng.IntN(40)
 		want, wantFailure := feedWithSeed(t, chunks, seed)
@@ -163,4 +149,34 @@ func splitMessages(b []byte) (messages []string, isValid bool) {
 		messages, b = append(messages, string(b[5:end])), b[end:]
 	}
 	return messages, len(b) == 0
+}
+
+// parseChunks parses the input of FuzzFeed, in which each chunk is encoded as:
+//
+//	1 byte   'U' (client to member) or 'D' (member to client)
+//	4 bytes  length of the data, big endian
+//	the data
+//
+// Truncated input is read as far as possible, and any first byte other than 'U'
+// is treated as 'D'.
+func parseChunks(b []byte) (chunks []chunk) {
+	for len(b) > 5 {
+		dir := ServerToClient
+		if b[0] == 'U' {
+			dir = ClientToServer
+		}
+		n := binary.BigEndian.Uint32(b[1:])
+		b = b[5:]
+		n = uint32(min(uint64(n), uint64(len(b))))
+		chunks = append(chunks, chunk{dir, b[:n]})
+		b = b[n:]
+	}
+	return chunks
+}
+
+// appendChunk appends c to b in the format that parseChunks reads.
+func appendChunk(b []byte, c chunk) []byte {
+	b = append(b, "UD"[c.dir])
+	b = binary.BigEndian.AppendUint32(b, uint32(len(c.data)))
+	return append(b, c.data...)
 }

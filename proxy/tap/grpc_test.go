@@ -3,11 +3,8 @@ package tap
 import (
 	"context"
 	"errors"
-	"flag"
 	"fmt"
 	"io"
-	"os"
-	"os/exec"
 	"slices"
 	"strings"
 	"sync"
@@ -22,8 +19,6 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 )
-
-var recordFlag = flag.Bool("record", false, "record the traffic of real clients in testdata/conversations")
 
 const (
 	unaryMethod        = "/grpc.testing.TestService/UnaryCall"
@@ -305,78 +300,4 @@ func TestTap_HandlesCanceledGRPCCalls(t *testing.T) {
 		}
 	}
 	r.checkAndClose(t)
-}
-
-// TestRecord regenerates the grpc-*.bin recordings, which seed FuzzFeed and are
-// read by TestTap_RecordingsAreIndependentOfChunking. It runs only with
-// -record.
-func TestRecord(t *testing.T) {
-	if !*recordFlag {
-		t.Skip("only with -record")
-	}
-	for name, concurrent := range map[string]int{"grpc-one-by-one": 1, "grpc-interleaved": 8} {
-		log, r := startObservedRelay(t)
-		client := dialRelay(t, r)
-		var callers errgroup.Group
-		callers.SetLimit(concurrent)
-		for i := range numCallKinds {
-			callers.Go(func() error { return makeSmallCall(t.Context(), client, fmt.Sprint(i), i) })
-		}
-		if err := callers.Wait(); err != nil {
-			t.Fatal(err)
-		}
-		for i := range numCallKinds {
-			if i != gzipKind {
-				log.waitForCalls(t, fmt.Sprint(i))
-			}
-		}
-		r.saveRecording(t, name)
-	}
-}
-
-// TestRecordEtcd records the first connection of any etcd client to a member:
-//
-//	go test ./proxy/tap -run TestRecordEtcd -args -record etcd-NAME 127.0.0.1:2379 etcdctl put key value
-func TestRecordEtcd(t *testing.T) {
-	args := flag.Args()
-	if !*recordFlag || len(args) < 3 {
-		t.Skip("requires -record, a name, a member address and a client command")
-	}
-	_, r := startObservedRelay(t)
-	r.memberAddr = args[1]
-	client := exec.CommandContext(t.Context(), args[2], args[3:]...)
-	client.Env = append(os.Environ(), "ETCDCTL_ENDPOINTS=http://"+r.listener.Addr().String())
-	output, err := client.CombinedOutput()
-	// Save the recording even if the client failed, because it may still be a
-	// useful seed.
-	t.Logf("the client exited: %v\n%s", err, output)
-	r.saveRecording(t, args[0])
-}
-
-// makeSmallCall is like makeCall, but uses small responses to keep the
-// recordings small.
-func makeSmallCall(ctx context.Context, c testClient, id string, i int) error {
-	switch i % numCallKinds {
-	case largeResponseKind, serverStreamKind, secondServerStreamKind, duplexKind:
-		r := &pb.StreamingOutputCallRequest{Payload: &pb.Payload{Body: []byte(id)}}
-		for _, n := range []int32{0, 10, 200} {
-			r.ResponseParameters = append(r.ResponseParameters, &pb.ResponseParameters{Size: n})
-		}
-		if i%numCallKinds == duplexKind {
-			s, err := c.FullDuplexCall(ctx)
-			if err != nil {
-				return err
-			}
-			if err := errors.Join(s.Send(r), s.Send(r), s.CloseSend()); err != nil {
-				return err
-			}
-			return recvAll(s.Recv)
-		}
-		s, err := c.StreamingOutputCall(ctx, r)
-		if err != nil {
-			return err
-		}
-		return recvAll(s.Recv)
-	}
-	return makeCall(ctx, c, id, i)
 }

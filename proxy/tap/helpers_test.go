@@ -3,7 +3,6 @@ package tap
 import (
 	"bytes"
 	"encoding/binary"
-	"os"
 	"testing"
 
 	"go.uber.org/goleak"
@@ -135,44 +134,4 @@ func grpcMessage(message string) []byte { return grpcMessageWithFlag(0, message)
 // grpcMessageWithFlag is like grpcMessage, but sets the compression flag byte.
 func grpcMessageWithFlag(flag byte, message string) []byte {
 	return append(binary.BigEndian.AppendUint32([]byte{flag}, uint32(len(message))), message...)
-}
-
-// parseRecording parses a recorded connection (testdata/conversations/*.bin).
-// The file contains the chunks in the order in which they were fed to a tap,
-// each encoded as:
-//
-//	1 byte   'U' (client to member) or 'D' (member to client)
-//	4 bytes  length of the data, big endian
-//	the data
-//
-// Because the fuzzer also generates this format, a truncated file is read as
-// far as possible, and any first byte other than 'U' is treated as 'D'.
-func parseRecording(b []byte) (chunks []chunk) {
-	for len(b) > 5 {
-		dir := ServerToClient
-		if b[0] == 'U' {
-			dir = ClientToServer
-		}
-		n := binary.BigEndian.Uint32(b[1:])
-		b = b[5:]
-		n = uint32(min(uint64(n), uint64(len(b))))
-		chunks = append(chunks, chunk{dir, b[:n]})
-		b = b[n:]
-	}
-	return chunks
-}
-
-// appendRecording appends c to b in the format that parseRecording reads.
-func appendRecording(b []byte, c chunk) []byte {
-	b = append(b, "UD"[c.dir])
-	b = binary.BigEndian.AppendUint32(b, uint32(len(c.data)))
-	return append(b, c.data...)
-}
-
-func writeRecording(file string, chunks []chunk) error {
-	var b []byte
-	for _, c := range chunks {
-		b = appendRecording(b, c)
-	}
-	return os.WriteFile(file, b, 0o644)
 }

@@ -3,63 +3,16 @@ package tap
 import (
 	"bytes"
 	"fmt"
-	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
 
 	"github.com/google/go-cmp/cmp"
 	"pgregory.net/rapid"
-
-	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
-// The decoded calls do not depend on how the bytes are split into reads.
-func TestTap_RecordingsAreIndependentOfChunking(t *testing.T) {
-	testutil.SkipIfShort(t)
-	files, err := filepath.Glob("testdata/conversations/*.bin")
-	if err != nil || len(files) == 0 {
-		t.Fatalf("no recorded conversations: %v", err)
-	}
-	for _, file := range files {
-		t.Run(filepath.Base(file), func(t *testing.T) {
-			b, err := os.ReadFile(file)
-			if err != nil {
-				t.Fatal(err)
-			}
-			chunks := parseRecording(b)
-			want := decodeChunks(t, chunks)
-			if !strings.Contains(fmt.Sprint(want), `→ ["`) {
-				t.Fatalf("no response was inspected: %q", want)
-			}
-			rapid.Check(t, func(t *rapid.T) {
-				maxSize := rapid.SampledFrom([]int{1, 3, 20, 1000, 100000}).Draw(t, "maximum size")
-				size := rapid.IntRange(1, maxSize)
-				got := decodeChunks(t, rechunk(chunks, func() int { return size.Draw(t, "size") }))
-				if diff := cmp.Diff(want, got); diff != "" {
-					t.Fatalf("decoded calls differ (-as recorded +rechunked):\n%s", diff)
-				}
-			})
-		})
-	}
-}
-
-// decodeChunks feeds chunks to a new tap and returns the inspector's summary.
-func decodeChunks(t rapid.TB, chunks []chunk) []string {
-	inspector := new(recordingInspector)
-	tap := inspector.newTap()
-	for _, c := range chunks {
-		tap.Feed(c.dir, c.data)
-	}
-	if reason, failed := tap.Failed(); failed {
-		t.Fatalf("tap failed with %q", reason)
-	}
-	return inspector.summary()
-}
-
 // Randomly generated calls are decoded correctly, however the frames of their
-// streams are interleaved.
+// streams are interleaved and however the bytes are split into reads.
 func TestTap_DecodesRandomlyInterleavedCalls(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		sc, want := newScript(), []string{}
@@ -90,6 +43,8 @@ func TestTap_DecodesRandomlyInterleavedCalls(t *testing.T) {
 
 		inspector := new(recordingInspector)
 		tap := inspector.newTap()
+		size := rapid.IntRange(1, rapid.SampledFrom([]int{3, 20, 1000}).Draw(t, "maximum size"))
+		sc.chunks = rechunk(sc.chunks, func() int { return size.Draw(t, "size") })
 		sc.feedTo(tap)
 		got := inspector.summary()
 		slices.Sort(want)

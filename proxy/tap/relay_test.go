@@ -78,9 +78,8 @@ type relay struct {
 
 	hangingCalls sync.Map // shared with the testServer
 
-	mu     sync.Mutex
-	taps   []*Tap
-	chunks []chunk // the traffic of the first connection, if -record is set
+	mu   sync.Mutex
+	taps []*Tap
 }
 
 func startRelay(t *testing.T, cfg Config) *relay {
@@ -105,7 +104,7 @@ func startRelay(t *testing.T, cfg Config) *relay {
 }
 
 func (r *relay) serve() {
-	for n := 0; ; n++ {
+	for {
 		client, err := r.listener.Accept()
 		if err != nil {
 			return
@@ -120,26 +119,8 @@ func (r *relay) serve() {
 		r.mu.Lock()
 		r.taps = append(r.taps, tap)
 		r.mu.Unlock()
-		feed := func(dir Direction, b []byte) {
-			if n == 0 && *recordFlag {
-				r.mu.Lock()
-				defer r.mu.Unlock()
-				r.chunks = append(r.chunks, chunk{dir, bytes.Clone(b)})
-			}
-			tap.Feed(dir, b)
-		}
-		r.wg.Go(func() { copyConn(client, member, func(b []byte) { feed(ClientToServer, b) }, nil) })
-		r.wg.Go(func() { copyConn(member, client, nil, func(b []byte) { feed(ServerToClient, b) }) })
-	}
-}
-
-// saveRecording writes the traffic of the first connection to
-// testdata/conversations.
-func (r *relay) saveRecording(t *testing.T, name string) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if err := writeRecording("testdata/conversations/"+name+".bin", r.chunks); err != nil {
-		t.Fatal(err)
+		r.wg.Go(func() { copyConn(client, member, func(b []byte) { tap.Feed(ClientToServer, b) }, nil) })
+		r.wg.Go(func() { copyConn(member, client, nil, func(b []byte) { tap.Feed(ServerToClient, b) }) })
 	}
 }
 

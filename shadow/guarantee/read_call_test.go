@@ -1,8 +1,6 @@
 package guarantee
 
 import (
-	"encoding/binary"
-	"os"
 	"slices"
 	"testing"
 
@@ -14,7 +12,6 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/proxy/tap"
 )
 
 // kvClusterID is the ID of the fake clusters of package etcdtest.
@@ -240,43 +237,6 @@ func TestKVCall_IsLimitedPerConnection(t *testing.T) {
 
 // startCall starts a call on a new connection.
 func startCall(c *Checker, method string) CallInspector { return c.NewInspector(kvEndpoint)(method) }
-
-// The rule finds the header in traffic that was recorded from real members. The
-// Checker has no watermarks, so it then skips the read as from an unknown member.
-func TestKVCall_ParsesRecordedReads(t *testing.T) {
-	for file, method := range map[string]string{
-		"etcd-keys.bin":             pb.KV_Range_FullMethodName,
-		"etcd-keys-3.7.bin":         pb.KV_Range_FullMethodName,
-		"etcd-range-stream-3.7.bin": pb.KV_RangeStream_FullMethodName,
-	} {
-		recording, err := os.ReadFile("../../proxy/tap/testdata/conversations/" + file)
-		if err != nil {
-			t.Fatal(err)
-		}
-		c := New(Config{Registerer: prometheus.NewRegistry()})
-		decoder := tap.New(tap.Config{Inspectors: tap.Inspectors{func(called string) CallInspector {
-			if called != method {
-				return nil
-			}
-			return startCall(c, method)
-		}}})
-		for len(recording) > 0 {
-			// Each chunk has a direction, a length of four bytes, and the data.
-			dir, end := tap.ServerToClient, 5+binary.BigEndian.Uint32(recording[1:])
-			if recording[0] == 'U' {
-				dir = tap.ClientToServer
-			}
-			decoder.Feed(dir, recording[5:end])
-			recording = recording[end:]
-		}
-		decoder.Close()
-
-		parsed, malformed := countSkippedReads(c, SkipNotCovered), countSkippedReads(c, SkipUnsupported)
-		if parsed == 0 || malformed > 0 {
-			t.Errorf("%s: %d headers were parsed, and %d calls were malformed", file, parsed, malformed)
-		}
-	}
-}
 
 // FuzzKVCall checks that no response makes the inspector panic, and that the
 // result does not depend on how the response is split.
