@@ -1,8 +1,6 @@
 package routing
 
 import (
-	"cmp"
-	"flag"
 	"fmt"
 	"math/rand/v2"
 	"slices"
@@ -15,7 +13,13 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
-var numSeeds = flag.Uint64("seeds", 0, "number of seeds for each property test, instead of its default")
+// numSeeds returns n, or ten times as many with FULL=1.
+func numSeeds(n uint64) uint64 {
+	if testutil.IsFull() {
+		return 10 * n
+	}
+	return n
+}
 
 // Under random member faults, clients are drained only for a lasting reason,
 // never from the last usable member, and not repeatedly within
@@ -25,7 +29,7 @@ var numSeeds = flag.Uint64("seeds", 0, "number of seeds for each property test, 
 // only one of them is partitioned from a member or considers it divergent.
 func TestRouter_PropertyDrainsOnlyWithCause(t *testing.T) {
 	testutil.SkipIfShort(t)
-	for seed := range cmp.Or(*numSeeds, 300) {
+	for seed := range numSeeds(300) {
 		rng := rand.New(rand.NewPCG(seed, 0))
 		base := newScenario()
 		for i := range quorum.MemberID(3) {
@@ -221,7 +225,7 @@ func (p *proxyInstance) checkEndpoint(server *fakeServer, prev, decision Decisio
 // etcd runs at the address that all members advertise.
 func TestRouter_PropertyClientsStayWithPinnedCluster(t *testing.T) {
 	testutil.SkipIfShort(t)
-	for seed := range cmp.Or(*numSeeds, 100) {
+	for seed := range numSeeds(100) {
 		rng := rand.New(rand.NewPCG(seed, 1))
 		sim := &membershipSimulation{scenario: newScenario(), isForeign: map[*fakeServer]bool{}, revision: 1000}
 		for i := range 5 {

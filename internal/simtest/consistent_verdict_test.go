@@ -12,7 +12,7 @@ import (
 // The absence of findings is not enough. Within two minutes, both the event log
 // and the status page must report a healthy cluster as consistent.
 func TestDetector_ReportsHealthyClusterConsistent(t *testing.T) {
-	for seed := *seedFlag; seed < *seedFlag+20; seed++ {
+	for seed := firstSeed(); seed < firstSeed()+20; seed++ {
 		rng := newScenarioRNG(seed)
 		numMembers := pickRandom(rng, 2, 3, 5, 7)
 		opsPerSecond := pickRandom(rng, 0.1, 2, 20, 100)
@@ -75,7 +75,7 @@ func TestDetector_NonKeyDivergenceIsNeverReportedConsistent(t *testing.T) {
 // The cluster must stay consistent while clients grant leases continuously and
 // one member applies the grants later than the others.
 func TestLeaseCheck_ChurnIsNotAMismatch(t *testing.T) {
-	simulate(t, *seedFlag, 3, func(h *harness) {
+	simulate(t, firstSeed(), 3, func(h *harness) {
 		h.cluster.Members()[2].SetReplicationLag(80 * time.Millisecond)
 		ctx, cancel := context.WithCancel(h.ctx)
 		defer cancel()
@@ -107,7 +107,7 @@ func TestLeaseCheck_ChurnIsNotAMismatch(t *testing.T) {
 // An unconfirmed lease mismatch must end when the affected member is removed,
 // even if the cluster still has a learner, which does not list its leases.
 func TestLeaseCheck_MismatchEndsWhenMemberIsRemoved(t *testing.T) {
-	simulate(t, *seedFlag, 3, func(h *harness) {
+	simulate(t, firstSeed(), 3, func(h *harness) {
 		_ = grantLeaseDirectly(h.ctx, h.connectDirectly(h.cluster.Members()[0]), 100_000)
 		h.newClient(0).put("k1", "v")
 		m2 := h.cluster.Members()[1]
@@ -141,7 +141,7 @@ func TestLeaseCheck_MismatchEndsWhenMemberIsRemoved(t *testing.T) {
 // A new connection may lead to another process, which has to be compared again.
 // Until then, the status must not suggest that the members have differed.
 func TestStatus_IsNotYetVerifiedAfterReconnection(t *testing.T) {
-	simulate(t, *seedFlag, 3, func(h *harness) {
+	simulate(t, firstSeed(), 3, func(h *harness) {
 		h.newClient(0).putInitialKeys()
 		time.Sleep(2 * time.Minute)
 		m3 := h.cluster.Members()[2]

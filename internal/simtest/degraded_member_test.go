@@ -96,7 +96,7 @@ func TestDetector_DegradedMemberDoesNotDelayDetection(t *testing.T) {
 	for _, degradation := range degradations {
 		t.Run(degradation.name, func(t *testing.T) {
 			var detectionTimes []time.Duration
-			for seed := *seedFlag; seed < *seedFlag+3; seed++ {
+			for seed := firstSeed(); seed < firstSeed()+3; seed++ {
 				simulate(t, seed, 5, func(h *harness) {
 					c := h.newClient(0)
 					faulty, bystander := h.cluster.Members()[3], h.cluster.Members()[4]
@@ -168,7 +168,7 @@ func TestDetector_SlowMemberDoesNotHideDivergence(t *testing.T) {
 // key can still be read quickly. The scan must not make the sampled checks back
 // off from the members.
 func TestDetector_SlowScanDoesNotSuspendSampledChecks(t *testing.T) {
-	simulate(t, *seedFlag, 3, func(h *harness) {
+	simulate(t, firstSeed(), 3, func(h *harness) {
 		c := h.newClient(0)
 		value := strings.Repeat("v", 32<<10)
 		for i := range 400 {
@@ -199,7 +199,7 @@ func TestIncident_ClosesDespiteDegradedMember(t *testing.T) {
 	for _, degradation := range degradations {
 		for _, fault := range []string{faultCorruptValue, faultSkippedEntry} {
 			t.Run(fault+"/"+degradation.name, func(t *testing.T) {
-				simulate(t, *seedFlag, 5, func(h *harness) {
+				simulate(t, firstSeed(), 5, func(h *harness) {
 					c := h.newClient(0)
 					faulty, bystander := h.cluster.Members()[3], h.cluster.Members()[4]
 					c.putPodKeys(2000)

@@ -2,7 +2,6 @@ package simtest
 
 import (
 	"context"
-	"flag"
 	"fmt"
 	"slices"
 	"time"
@@ -10,8 +9,6 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 )
-
-var disruptionFlag = flag.String("disruption", "", "name of the only disruption to cause; empty selects all")
 
 // A disruption is an event that can happen to a healthy cluster without making
 // its members diverge.
@@ -319,7 +316,7 @@ func (h *harness) replaceMember(m *Member, d time.Duration, reuseURLs bool) bool
 // mean interval of up to maxMeanInterval.
 func (h *harness) runDisruptions(ctx context.Context, maxMeanInterval time.Duration, excluded ...string) {
 	kinds := slices.DeleteFunc(slices.Clone(disruptions), func(d disruption) bool {
-		return slices.Contains(excluded, d.name) || *disruptionFlag != "" && d.name != *disruptionFlag
+		return slices.Contains(excluded, d.name) || h.onlyDisruption != "" && d.name != h.onlyDisruption
 	})
 	if len(kinds) == 0 {
 		<-ctx.Done()

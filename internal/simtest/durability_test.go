@@ -262,7 +262,7 @@ func TestDetector_ReportsEachRollbackOnce(t *testing.T) {
 		}
 		for _, size := range sizes {
 			t.Run(fmt.Sprintf("%s/%d members", scenario.name, size), func(t *testing.T) {
-				simulate(t, *seedFlag, size, func(h *harness) {
+				simulate(t, firstSeed(), size, func(h *harness) {
 					d := &durabilityTest{harness: h}
 					d.writeAndSettle(19)
 					d.writeAndRecord(1)

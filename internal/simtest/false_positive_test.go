@@ -2,7 +2,6 @@ package simtest
 
 import (
 	"context"
-	"flag"
 	"fmt"
 	"maps"
 	"slices"
@@ -13,29 +12,25 @@ import (
 	dto "github.com/prometheus/client_model/go"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
-var (
-	seedFlag = flag.Uint64("seed", 1, "seed of the first simulation; each further simulation increments it")
-	weekFlag = flag.Bool("week", false, "simulate a week, including a day of traffic that saturates the rate limit "+
-		"and half a day of frequent disruptions")
-	runsFlag = flag.Int("runs", 0, "number of simulations in each randomized test; 0 selects the test's default")
-)
+// firstSeed returns the seed of a test's first simulation. Each further
+// simulation increments it.
+func firstSeed() uint64 { return testutil.Seed(1) }
 
-// numRuns returns the number of simulations for a randomized test: the value of
-// -runs if it is set, and otherwise short or full, depending on -short. It never
-// depends on the speed of the host.
-func numRuns(short, full int) int {
+// numRuns returns the number of simulations for a randomized test: short with
+// -short, full with FULL=1, and otherwise long. It never depends on the speed of
+// the host.
+func numRuns(short, long, full int) int {
 	switch {
-	case *runsFlag > 0:
-		return *runsFlag
 	case testing.Short():
 		return short
+	case testutil.IsFull():
+		return full
 	}
-	return full
+	return long
 }
-
-const day = 24 * time.Hour
 
 // A runProfile describes the duration, the traffic and the frequency of
 // disruptions in one simulation of a healthy cluster.
@@ -91,15 +86,17 @@ var runProfiles = [numProfiles]runProfile{
 
 // simulateHealthyCluster disrupts a cluster that has no injected fault. It
 // returns the findings, all of which are false positives, and the harness.
-func simulateHealthyCluster(t *testing.T, seed uint64) (findings []finding, finished *harness) {
+// onlyDisruption is the name of a disruption, or empty for all of them.
+func simulateHealthyCluster(t *testing.T, seed uint64, onlyDisruption string) (findings []finding, finished *harness) {
 	rng := newScenarioRNG(seed)
 	numMembers := pickRandom(rng, 1, 2, 3, 3, 3, 3, 4, 5, 5, 7)
 	simulate(t, seed, numMembers, func(h *harness) {
 		finished = h
+		h.onlyDisruption = onlyDisruption
 		h.cluster.Version = pickRandom(rng, "3.4.45", "3.5.35", etcd36Alpha, "3.6.16", "3.7.3")
 		h.cluster.BehindServiceMesh = rng.IntN(5) == 0
 		profile := runProfiles[seed/seedsPerProfile%numProfiles]
-		if *disruptionFlag != "" {
+		if onlyDisruption != "" {
 			// A single kind of disruption recurs often enough in a cheaper run.
 			profile.duration, profile.trafficRates = 90*time.Second, []float64{2, 20}
 		}
@@ -149,20 +146,20 @@ func (h *harness) runMetadataChecks(ctx context.Context, meanInterval time.Durat
 
 // No disruption may cause a healthy cluster to be reported as divergent (the no
 // false positives guarantee in docs/design/guarantees.md), and only a restore
-// may cause a violation.
+// may cause a violation. DURATION sets the simulated time, such as 168h for a week.
 func TestDetector_NoFalsePositivesUnderDisruption(t *testing.T) {
 	stats := newRunStats()
-	for stats.numRuns < numRuns(2, 20) || *weekFlag && !stats.coversWeek() {
-		profile, seed := profileDisrupted, *seedFlag
-		if *weekFlag {
-			// A week uses all profiles, regardless of which -seed
-			// selects.
-			profile = stats.nextProfileForWeek()
+	duration := testutil.Duration(0)
+	for duration == 0 && stats.numRuns < numRuns(2, 20, 300) || !stats.covers(duration) {
+		profile, seed := profileDisrupted, firstSeed()
+		if duration > 0 {
+			// Use all profiles, regardless of which one SEED selects.
+			profile = stats.nextProfile()
 			seed = seed%seedsPerProfile + uint64(profile*seedsPerProfile)
 		}
 		seed += uint64(stats.runsByProfile[profile])
 
-		findings, h := simulateHealthyCluster(t, seed)
+		findings, h := simulateHealthyCluster(t, seed, "")
 		stats.runsByProfile[profile]++
 		stats.add(h)
 		if len(findings) > 0 {
@@ -173,11 +170,18 @@ func TestDetector_NoFalsePositivesUnderDisruption(t *testing.T) {
 			t.Error(describeRerun(seed))
 			break
 		}
-		if *weekFlag && stats.numRuns%100 == 0 {
+		if duration > 0 && stats.numRuns%100 == 0 {
 			fmt.Println(stats.summary())
 		}
 	}
 	t.Log(stats)
+}
+
+// The seed is one with which TestMutants catches the mutants of the list check.
+func TestDetector_ToleratesLagAcrossMembershipChanges(t *testing.T) {
+	if findings, _ := simulateHealthyCluster(t, 1, "lag across a membership change"); len(findings) > 0 {
+		t.Errorf("%s: %s", msgFalsePositive, findings[0].text)
+	}
 }
 
 // runStats accumulates statistics over several simulations.
@@ -202,13 +206,15 @@ func newRunStats() *runStats {
 	return &runStats{startedAt: time.Now(), verdictCounts: map[string]int{}}
 }
 
-// coversWeek reports whether the simulations add up to a week, including a day
-// at the rate limit.
-func (s *runStats) coversWeek() bool { return s.simulatedTime >= 7*day && s.saturatedTime >= day }
+// covers reports whether the simulations add up to d, a seventh of which was at
+// the rate limit.
+func (s *runStats) covers(d time.Duration) bool {
+	return s.simulatedTime >= d && s.saturatedTime >= d/7
+}
 
-// nextProfileForWeek returns the profile to run next, such that a seventh of
+// nextProfile returns the profile to run next, such that a seventh of
 // the simulated time is saturated and a fourteenth has frequent disruptions.
-func (s *runStats) nextProfileForWeek() int {
+func (s *runStats) nextProfile() int {
 	disruptedTime := time.Duration(s.runsByProfile[profileDisrupted]) * runProfiles[profileDisrupted].duration
 	switch {
 	case 7*s.saturatedTime <= s.simulatedTime:

@@ -401,7 +401,7 @@ func (ft *faultTrial) verifyFinding(f finding) {
 // Every injected fault must be attributed to the right members, nothing else
 // may be reported, and the incident must close after the repair.
 func TestDetector_AttributesInjectedFaults(t *testing.T) {
-	runFaultTrials(t, numRuns(4, 3*len(Faults())), nil)
+	runFaultTrials(t, numRuns(4, 3*len(Faults()), 1000), nil)
 }
 
 // With this seed, the durability rule is often the first to read the damaged key. The
@@ -427,7 +427,7 @@ func TestDetector_AttributesInjectedFaultsDespiteDegradedMember(t *testing.T) {
 		{"lagging", func(m *Member) { m.SetReplicationLag(15 * time.Second) }},
 		{"denies read permission", func(m *Member) { m.FailReads(rpctypes.ErrGRPCPermissionDenied) }},
 	} {
-		t.Run(tt.name, func(t *testing.T) { runFaultTrials(t, numRuns(3, 3), tt.degrade) })
+		t.Run(tt.name, func(t *testing.T) { runFaultTrials(t, numRuns(3, 3, 10), tt.degrade) })
 	}
 }
 
@@ -438,7 +438,7 @@ func runFaultTrials(t *testing.T, numTrials int, degrade func(*Member)) {
 	stats := newRunStats()
 	outcomeCounts := map[string]int{}
 	var timesToDetect, timesToAttribute []time.Duration
-	for seed := *seedFlag; stats.numRuns < numTrials; seed++ {
+	for seed := firstSeed(); stats.numRuns < numTrials; seed++ {
 		ft := runFaultTrial(t, seed, degrade)
 		stats.add(ft.h)
 		outcomeCounts[string(ft.outcome)]++

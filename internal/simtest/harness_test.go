@@ -118,6 +118,9 @@ type harness struct {
 	// allClears holds the events that closed an incident or declared the cluster
 	// consistent.
 	allClears []incident.Event
+
+	// onlyDisruption, if set, names the only kind that runDisruptions causes.
+	onlyDisruption string
 }
 
 // defaultLimits are the default rate limits of Parallax's configuration.
@@ -151,7 +154,7 @@ func simulate(t *testing.T, seed uint64, numMembers int, run func(h *harness), c
 // describeRerun returns instructions for repeating a simulation.
 func describeRerun(seed uint64) string {
 	return fmt.Sprintf("to repeat the disruptions, with different goroutine scheduling:\n"+
-		"\tgo test ./internal/simtest -run TEST -v -args -runs=1 -seed=%d", seed)
+		"\tmake test-long RUN=TEST SEED=%d", seed)
 }
 
 // withoutScan disables periodic scans, as --scan-interval=0 does, so that

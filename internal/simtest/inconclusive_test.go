@@ -199,7 +199,7 @@ func TestDetector_CountsEveryInconclusiveReason(t *testing.T) {
 	}
 	uncovered = append(uncovered, compare.TooFewMembers, compare.NoRevision, compare.ChangedOnReread)
 
-	wantCount := min(numRuns(1, 1), 100)
+	wantCount := numRuns(1, 1, 100)
 	for _, scenario := range inconclusiveScenarios {
 		reason := scenario.reason
 		uncovered = slices.DeleteFunc(uncovered, func(r compare.Reason) bool { return r == reason })
@@ -208,7 +208,7 @@ func TestDetector_CountsEveryInconclusiveReason(t *testing.T) {
 			if reason == compare.TooFewMembers {
 				numMembers = 1
 			}
-			simulate(t, *seedFlag, numMembers, func(h *harness) {
+			simulate(t, firstSeed(), numMembers, func(h *harness) {
 				c := h.newClient(0)
 				m3 := h.cluster.Members()[min(2, numMembers-1)]
 				time.Sleep(5 * time.Second)
@@ -228,7 +228,7 @@ func TestDetector_CountsEveryInconclusiveReason(t *testing.T) {
 					}
 				}
 				if t.Failed() {
-					t.Error(describeRerun(*seedFlag))
+					t.Error(describeRerun(firstSeed()))
 				}
 			})
 		})

@@ -2,7 +2,6 @@ package simtest
 
 import (
 	"encoding/json"
-	"flag"
 	"fmt"
 	"os"
 	"os/exec"
@@ -13,38 +12,10 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
-var findSeedsFlag = flag.Int("find-seeds", 0,
-	"number of seeds, starting at -seed, among which TestMutants looks for a replacement for an unreliable seed")
-
-// A mutant is a source edit that removes one necessary condition from a
-// consistency check. The simulation must fail for every mutant. Otherwise a
-// passing simulation would prove nothing about that condition.
-type mutant struct {
-	// name states the condition that the mutant removes.
-	name string
-	// file is the path of the source file, relative to the repository root.
-	file string
-	// original is the source text to replace. It must occur exactly once.
-	original string
-	// mutated replaces original. All mutants are compiled into one binary, so
-	// it must behave like original unless the boolean MUTATED is true.
-	mutated string
-
-	// test is the -run pattern of the test that must fail.
-	test string
-	// disruption, if set, is the only disruption in a randomized test. Many
-	// more seeds then catch the mutant.
-	disruption string
-	// seed is the value of -seed with which it fails.
-	seed uint64
-	// message is text that the output of the failed test must contain.
-	message string
-}
-
 const (
-	randomRunTest = "TestDetector_NoFalsePositivesUnderDisruption"
-	scenarioTest  = "TestDetector_RegressionScenarios/"
-	grpcTest      = "TestDetector_GRPCConnectionScenarios/"
+	laggingTest  = "TestDetector_ToleratesLagAcrossMembershipChanges"
+	scenarioTest = "TestDetector_RegressionScenarios/"
+	grpcTest     = "TestDetector_GRPCConnectionScenarios/"
 )
 
 var mutants = []mutant{
@@ -54,7 +25,6 @@ var mutants = []mutant{
 		original: `confirmedResponses(successful, second, key)`,
 		mutated:  `confirmedResponses(successful, second, key); if MUTATED { confirmed = successful }`,
 		test:     grpcTest + "member_restarts_between",
-		seed:     1,
 		message:  msgFalsePositive,
 	},
 	{
@@ -67,7 +37,6 @@ var mutants = []mutant{
 			}
 			dial()`,
 		test:    scenarioTest + "rollback_that_only_the_new_connections",
-		seed:    1,
 		message: msgFalsePositive,
 	},
 	// This condition matters only if a service mesh hides a restore, which the
@@ -78,7 +47,6 @@ var mutants = []mutant{
 		original: `reported.isBehind(before)`,
 		mutated:  `!MUTATED && reported.isBehind(before)`,
 		test:     scenarioTest + "rollback_to_disk_snapshots",
-		seed:     1,
 		message:  msgFalsePositive,
 	},
 	{
@@ -87,7 +55,6 @@ var mutants = []mutant{
 		original: `l.isTrusted || s.Revision > previous.Revision`,
 		mutated:  `MUTATED || l.isTrusted || s.Revision > previous.Revision`,
 		test:     scenarioTest + "restart_with_a_commit_index_below",
-		seed:     1,
 		message:  msgFalsePositive,
 	},
 	{
@@ -96,7 +63,6 @@ var mutants = []mutant{
 		original: `confirmGaps(gaps, responded)`,
 		mutated:  `if !MUTATED { confirmGaps(gaps, responded) }`,
 		test:     scenarioTest + "rollback_that_hides",
-		seed:     1,
 		message:  msgFalsePositive,
 	},
 	{
@@ -105,28 +71,23 @@ var mutants = []mutant{
 		original: `m.nonWrites > atMost`,
 		mutated:  `MUTATED || m.nonWrites > atMost`,
 		test:     grpcTest + "lease_exists_only_while",
-		seed:     1,
 		message:  msgFalsePositive,
 	},
 	{
-		name:       "list check reports only proved mismatches",
-		file:       "shadow/monitor/lists.go",
-		original:   `m.proofs < requiredProofs`,
-		mutated:    `!MUTATED && m.proofs < requiredProofs`,
-		test:       randomRunTest,
-		disruption: "lag across a membership change",
-		seed:       1,
-		message:    msgFalsePositive,
+		name:     "list check reports only proved mismatches",
+		file:     "shadow/monitor/lists.go",
+		original: `m.proofs < requiredProofs`,
+		mutated:  `!MUTATED && m.proofs < requiredProofs`,
+		test:     laggingTest,
+		message:  msgFalsePositive,
 	},
 	{
-		name:       "list check counts only reads in log order",
-		file:       "shadow/monitor/lists.go",
-		original:   `before.AppliedIndex < m.commit`,
-		mutated:    `!MUTATED && before.AppliedIndex < m.commit`,
-		test:       randomRunTest,
-		disruption: "lag across a membership change",
-		seed:       1,
-		message:    msgFalsePositive,
+		name:     "list check counts only reads in log order",
+		file:     "shadow/monitor/lists.go",
+		original: `before.AppliedIndex < m.commit`,
+		mutated:  `!MUTATED && before.AppliedIndex < m.commit`,
+		test:     laggingTest,
+		message:  msgFalsePositive,
 	},
 	{
 		name:     "an unproved list mismatch leaves the monitor unsettled",
@@ -134,7 +95,6 @@ var mutants = []mutant{
 		original: `lists.isInDoubt() ||`,
 		mutated:  `!MUTATED && lists.isInDoubt() ||`,
 		test:     scenarioTest + "removed_member_reappears",
-		seed:     1,
 		message:  msgFalseAllClear,
 	},
 	{
@@ -143,7 +103,6 @@ var mutants = []mutant{
 		original: `return !t.cfg.Monitor.IsSettled()`,
 		mutated:  `return !MUTATED && !t.cfg.Monitor.IsSettled()`,
 		test:     scenarioTest + "removed_member_reappears",
-		seed:     1,
 		message:  msgFalseAllClear,
 	},
 	{
@@ -152,7 +111,6 @@ var mutants = []mutant{
 		original: `RecordMismatch() {`,
 		mutated:  `RecordMismatch() { if MUTATED { return }`,
 		test:     scenarioTest + "write_is_applied_with_a_wrong_value_just_before",
-		seed:     1,
 		message:  msgFalseAllClear,
 	},
 	{
@@ -161,7 +119,6 @@ var mutants = []mutant{
 		original: `Limit: w.limit,`,
 		mutated:  `Limit: w.limit, KeysOnly: MUTATED,`,
 		test:     scenarioTest + "check_finds_a_divergence",
-		seed:     1,
 		message:  "divergent keys that the check found",
 	},
 	{
@@ -170,7 +127,6 @@ var mutants = []mutant{
 		original: `maps.Copy(w.Missed, failed)`,
 		mutated:  `if !MUTATED { maps.Copy(w.Missed, failed) }`,
 		test:     scenarioTest + "member_that_rejects_the_scan",
-		seed:     1,
 		message:  "consistent before the member was scanned",
 	},
 	{
@@ -179,32 +135,23 @@ var mutants = []mutant{
 		original: `|| t.hasRevisionSkew()`,
 		mutated:  `|| !MUTATED && t.hasRevisionSkew()`,
 		test:     scenarioTest + "skipped_write_of_a_constantly",
-		seed:     1,
 		message:  "triggered another scan",
 	},
 }
 
 // A seed fixes the cluster and its disruptions, but not the order in which
-// goroutines run, so it catches a mutant only with some probability. A seed is
-// pinned if it does so in reliableStreak consecutive runs. Even if it then works
-// only a third of the time, maxAttempts runs miss less than once in 100,000.
-const (
-	reliableStreak = 5
-	maxAttempts    = 30
-)
+// goroutines run, so it catches a mutant only with some probability. Even if it
+// works only a third of the time, maxAttempts runs miss less than once in 100,000.
+const maxAttempts = 30
 
 // TestMutants checks that each mutant's test passes without the mutant and fails
-// with it. If a change makes a seed ineffective, "make mutant-seeds" finds another.
+// with it.
 func TestMutants(t *testing.T) {
 	testutil.SkipIfShort(t)
 	t.Parallel()
 	binary := buildMutants(t)
 	for _, m := range mutants {
 		t.Run(m.name, func(t *testing.T) {
-			if *findSeedsFlag > 0 {
-				m.findSeed(t, binary)
-				return
-			}
 			if out, err := m.runTest(t, binary, false); err != nil {
 				t.Fatalf("the test fails without the mutant: %v\n%s", err, out)
 			}
@@ -214,27 +161,9 @@ func TestMutants(t *testing.T) {
 					return
 				}
 			}
-			t.Errorf(`%s with seed %d missed the mutant %d times; try "make mutant-seeds"`, m.test, m.seed, maxAttempts)
+			t.Errorf("%s missed the mutant %d times", m.test, maxAttempts)
 		})
 	}
-}
-
-// findSeed logs a seed that catches m reliably. It tries the pinned one first.
-func (m mutant) findSeed(t *testing.T, binary string) {
-	for i := range uint64(*findSeedsFlag) + 1 {
-		streak := 0
-		for streak < reliableStreak && m.isCaught(t, binary) {
-			streak++
-		}
-		if streak > 0 {
-			t.Logf("seed %d caught the mutant in %d of %d consecutive runs", m.seed, streak, reliableStreak)
-		}
-		if streak == reliableStreak {
-			return
-		}
-		m.seed = *seedFlag + i
-	}
-	t.Error("no seed is reliable: try more seeds, or write a scenario")
 }
 
 func (m mutant) isCaught(t *testing.T, binary string) bool {
@@ -244,9 +173,7 @@ func (m mutant) isCaught(t *testing.T, binary string) bool {
 
 // runTest runs the mutant's test once, and returns its output.
 func (m mutant) runTest(t *testing.T, binary string, isMutated bool) (string, error) {
-	cmd := exec.CommandContext(t.Context(), binary,
-		"-test.run="+m.test, "-test.timeout=5m", "-runs=1", fmt.Sprint("-seed=", m.seed),
-		"-disruption="+m.disruption)
+	cmd := exec.CommandContext(t.Context(), binary, "-test.run="+m.test, "-test.timeout=5m")
 	if isMutated {
 		cmd.Env = append(os.Environ(), "MUTANT="+m.name)
 	}
