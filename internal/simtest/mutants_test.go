@@ -12,6 +12,26 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
+// A mutant is a source edit that removes one necessary condition from a
+// consistency check. The simulation must fail for every mutant. Otherwise a
+// passing simulation would prove nothing about that condition.
+type mutant struct {
+	// name states the condition that the mutant removes.
+	name string
+	// file is the path of the source file, relative to the repository root.
+	file string
+	// original is the source text to replace. It must occur exactly once.
+	original string
+	// mutated replaces original. All mutants are compiled into one binary, so
+	// it must behave like original unless the boolean MUTATED is true.
+	mutated string
+
+	// test is the -run pattern of the test that must fail.
+	test string
+	// message is text that the output of the failed test must contain.
+	message string
+}
+
 const (
 	laggingTest  = "TestDetector_ToleratesLagAcrossMembershipChanges"
 	scenarioTest = "TestDetector_RegressionScenarios/"
