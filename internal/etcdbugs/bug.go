@@ -53,9 +53,6 @@ type Bug struct {
 	DetectingRules []string
 	// Causes lists the kinds of failure that the bug can lead to.
 	Causes []report.FailureCause
-	// ChangelogCaveat documents versions that do not follow from etcd's changelogs
-	// alone.
-	ChangelogCaveat string
 }
 
 // Affects reports whether the given etcd version has the bug. It returns false

@@ -17,7 +17,7 @@ import (
 const countsFormat = "Of %d known correctness bugs in etcd, detection is shown for %d, inferred for %d, " +
 	"and %d are undetected."
 
-const pageIntroduction = `<!-- Generated from internal/etcdbugs by "make reference". Do not edit. -->
+const pageIntroduction = `<!-- Generated from internal/etcdbugs by "make generate". Do not edit. -->
 
 # Known etcd bugs
 
@@ -26,34 +26,16 @@ responses. To list the bugs that affect your cluster, run 'parallax check --verb
 
 %s
 
-| Status | Meaning |
-|---|---|
-| shown | 'make track-record' reproduces the bug on an affected version, and Parallax reports it. |
-| inferred | Detection follows from the rules, but has not been tested against this bug. |
-| undetected | No rule detects the bug. |
+Detection is *shown* if 'make test-robustness RUN=TrackRecord FULL=1' reproduces the bug and Parallax reports it, and
+*inferred* if it follows from the named rules but has not been tested. The rules 'watch_order', 'linearizable_read' and
+'watch_completeness' need the proxy, and the last one is opt-in.
 
-The rules 'key', 'revision', 'lease' and 'membership' compare the members with each other. The others check etcd's API
-guarantees. 'watch_order', 'linearizable_read' and 'watch_completeness' need the proxy, and the last one is opt-in.
+The versions come from etcd's changelogs up to August 2026, or from its source where
+[the table](../../internal/etcdbugs/table.go) notes that. Unless an origin is given, assume that every release before
+the fix is affected, including older release branches.
 
-## How to read the versions
-
-The versions come from etcd's changelogs up to August 2026 and, where a [note](#notes) explains it, from etcd's source.
-
-| Case | How Parallax treats it |
-|---|---|
-| The origin of a bug is unknown | Every release before the fix is assumed to be affected. |
-| A release branch is older than all fixed versions | It never received the fix, so a later branch is named. |
-| A release branch is newer than all fixed versions | It contains the fix. |
-| A member runs a pre-release | It is assumed to have the new bugs of its release, but not the new fixes. |
-| A member runs a release branch that is newer than this table | Only bugs without a known fix are listed. |
-| The version of a member is unknown | No bugs are listed for that member. |
-
-In the last three cases, the report includes a caveat.
-
-## Bugs
-
-| Issue | Description | Introduced in | Fixed in | Status | Rules |
-|---|---|---|---|---|---|
+| Issue | Description | Fixed in | Detection |
+|---|---|---|---|
 `
 
 func formatCounts() string {
@@ -66,23 +48,23 @@ func formatCounts() string {
 }
 
 func formatPage() string {
-	var page, notes strings.Builder
+	var page strings.Builder
 	// A raw string cannot contain backquotes, so the template uses apostrophes.
 	introduction := regexp.MustCompile(`(^|\s)'([^']+)'`).ReplaceAllString(pageIntroduction, "$1`$2`")
 	fmt.Fprintf(&page, introduction, formatCounts())
 	for _, bug := range All() {
-		rules := "none"
+		detection := string(bug.Detectability)
 		if len(bug.DetectingRules) > 0 {
-			rules = "`" + strings.Join(bug.DetectingRules, "`, `") + "`"
+			detection += ": `" + strings.Join(bug.DetectingRules, "`, `") + "`"
 		}
-		fmt.Fprintf(&page, "| [%d](%s) | %s | %s | %s | %s | %s |\n", bug.Issue, issueURL(bug.Issue), bug.Description,
-			cmp.Or(strings.Join(bug.IntroducedIn, ", "), "unknown"),
-			cmp.Or(strings.Join(bug.FixedIn, ", "), "**no known fix**"), bug.Detectability, rules)
-		if bug.ChangelogCaveat != "" {
-			fmt.Fprintf(&notes, "- **%d:** %s\n", bug.Issue, bug.ChangelogCaveat)
+		versions := cmp.Or(strings.Join(bug.FixedIn, ", "), "**no known fix**")
+		if len(bug.IntroducedIn) > 0 {
+			versions += " (introduced in " + strings.Join(bug.IntroducedIn, ", ") + ")"
 		}
+		fmt.Fprintf(&page, "| [%d](%s) | %s | %s | %s |\n",
+			bug.Issue, issueURL(bug.Issue), bug.Description, versions, detection)
 	}
-	return page.String() + "\n## Notes\n\n" + notes.String()
+	return page.String()
 }
 
 // The reference page and the counts in the README are generated from the table.

@@ -6,9 +6,9 @@ import "github.com/etcd-parallax/parallax/internal/report"
 const newestBranch = "3.7.0"
 
 // All returns the known bugs, ordered by issue number. The versions come from
-// etcd's changelogs, unless the ChangelogCaveat of a bug names another source.
+// etcd's changelogs, unless the comment on a bug names another source.
 //
-// After changing the table, run "make reference", which also updates the counts
+// After changing the table, run "make generate", which also updates the counts
 // in the README.
 func All() []Bug {
 	return []Bug{{
@@ -37,13 +37,13 @@ func All() []Bug {
 		DetectingRules: []string{ruleKey, ruleRevision},
 		Causes:         []report.FailureCause{report.CauseLease, report.CauseApply},
 	}, {
-		Issue:           12535,
-		Description:     "A member loses leases with negative IDs when it restarts, so it never deletes their keys.",
-		FixedIn:         []string{"3.4.20", "3.5.3"},
-		Detectability:   report.DetectionInferred,
-		DetectingRules:  []string{ruleLease, ruleKey, ruleRevision},
-		Causes:          []report.FailureCause{report.CauseLease, report.CauseApply},
-		ChangelogCaveat: "The changelog does not list the fix in 3.5.3, but that release contains the commit.",
+		Issue:          12535,
+		Description:    "A member loses leases with negative IDs when it restarts, so it never deletes their keys.",
+		FixedIn:        []string{"3.4.20", "3.5.3"},
+		Detectability:  report.DetectionInferred,
+		DetectingRules: []string{ruleLease, ruleKey, ruleRevision},
+		Causes:         []report.FailureCause{report.CauseLease, report.CauseApply},
+		// The changelog does not list the fix in 3.5.3, but that release contains the commit.
 	}, {
 		Issue:          13196,
 		Description:    "Removed members can reappear in the member list, and then cannot be removed again.",
@@ -59,14 +59,14 @@ func All() []Bug {
 		FixedIn:       []string{"3.4.20", "3.5.2"},
 		Detectability: report.DetectionUndetected,
 	}, {
-		Issue:           13514,
-		Description:     "A member that is downgraded to 3.4 and then upgraded again can end up with different data.",
-		IntroducedIn:    []string{"3.5.0"},
-		FixedIn:         []string{"3.5.3"},
-		Detectability:   report.DetectionInferred,
-		DetectingRules:  []string{ruleKey, ruleRevision},
-		Causes:          []report.FailureCause{report.CauseApply},
-		ChangelogCaveat: "The changelog does not list the fix in 3.5.3, but that release contains the commit.",
+		Issue:          13514,
+		Description:    "A member that is downgraded to 3.4 and then upgraded again can end up with different data.",
+		IntroducedIn:   []string{"3.5.0"},
+		FixedIn:        []string{"3.5.3"},
+		Detectability:  report.DetectionInferred,
+		DetectingRules: []string{ruleKey, ruleRevision},
+		Causes:         []report.FailureCause{report.CauseApply},
+		// The changelog does not list the fix in 3.5.3, but that release contains the commit.
 	}, {
 		Issue: 13766,
 		Description: "If a member is killed under load, it can skip raft log entries, which leaves its revision " +
@@ -99,18 +99,18 @@ func All() []Bug {
 		Detectability:  report.DetectionShown,
 		DetectingRules: []string{ruleKey, ruleRevision},
 		Causes:         []report.FailureCause{report.CauseApply},
-		ChangelogCaveat: "The fix is attributed from its commit, because the changelog does not name this issue. The " +
-			"bug was reported for 3.5; 3.4 discards entries in the same way.",
+		// The fix is attributed from its commit, because the changelog does not name this issue. The bug was
+		// reported for 3.5; 3.4 discards entries in the same way.
 	}, {
 		Issue: 14355,
 		Description: "A member does not load its users' permissions when it restarts, and then rejects writes from" +
 			" every user except root.",
-		IntroducedIn:    []string{"3.4.20"},
-		FixedIn:         []string{"3.4.21"},
-		Detectability:   report.DetectionInferred,
-		DetectingRules:  []string{ruleKey, ruleRevision},
-		Causes:          []report.FailureCause{report.CauseApply},
-		ChangelogCaveat: "No 3.5 release is affected, because 3.5.5 contains both the faulty change and its fix.",
+		IntroducedIn:   []string{"3.4.20"},
+		FixedIn:        []string{"3.4.21"},
+		Detectability:  report.DetectionInferred,
+		DetectingRules: []string{ruleKey, ruleRevision},
+		Causes:         []report.FailureCause{report.CauseApply},
+		// No 3.5 release is affected, because 3.5.5 contains both the faulty change and its fix.
 	}, {
 		Issue: 14370,
 		Description: "A cluster with one member can acknowledge a write before it is on disk, and lose it in a " +
@@ -137,13 +137,13 @@ func All() []Bug {
 		DetectingRules: []string{ruleKey, ruleRevision},
 		Causes:         []report.FailureCause{report.CauseApply},
 	}, {
-		Issue:           15220,
-		Description:     "A requested progress notification can overtake events that the watch has not received yet.",
-		IntroducedIn:    []string{"3.3.14"},
-		FixedIn:         []string{"3.4.25", "3.5.8"},
-		Detectability:   report.DetectionShown,
-		DetectingRules:  []string{ruleWatchOrder},
-		ChangelogCaveat: "Progress requests were added in 3.3.14.",
+		Issue:          15220,
+		Description:    "A requested progress notification can overtake events that the watch has not received yet.",
+		IntroducedIn:   []string{"3.3.14"},
+		FixedIn:        []string{"3.4.25", "3.5.8"},
+		Detectability:  report.DetectionShown,
+		DetectingRules: []string{ruleWatchOrder},
+		// Progress requests were added in 3.3.14.
 	}, {
 		Issue: 15247,
 		Description: "A former leader that was blocked on its disk can revoke leases that clients are still " +
@@ -160,9 +160,9 @@ func All() []Bug {
 		Issue: 17158,
 		Description: "Deleted metadata, such as a user or a role, can remain readable until the next database " +
 			"commit.",
-		FixedIn:         []string{"3.4.30", "3.5.12"},
-		Detectability:   report.DetectionUndetected,
-		ChangelogCaveat: "The changelog does not list the fix in 3.4.30, but that release contains the commit.",
+		FixedIn:       []string{"3.4.30", "3.5.12"},
+		Detectability: report.DetectionUndetected,
+		// The changelog does not list the fix in 3.4.30, but that release contains the commit.
 	}, {
 		Issue:         17507,
 		Description:   "A progress request can remain unanswered until the watch receives an event.",
@@ -201,12 +201,12 @@ func All() []Bug {
 		Issue: 18799,
 		Description: "If an operation in a write transaction fails, a member can persist the earlier operations " +
 			"before it exits.",
-		IntroducedIn:    []string{"3.5.5"},
-		FixedIn:         []string{"3.5.17"},
-		Detectability:   report.DetectionInferred,
-		DetectingRules:  []string{ruleKey, ruleRevision},
-		Causes:          []report.FailureCause{report.CauseApply},
-		ChangelogCaveat: "The code that ends the transaction before the exit was added in 3.5.5, and is not in 3.4.",
+		IntroducedIn:   []string{"3.5.5"},
+		FixedIn:        []string{"3.5.17"},
+		Detectability:  report.DetectionInferred,
+		DetectingRules: []string{ruleKey, ruleRevision},
+		Causes:         []report.FailureCause{report.CauseApply},
+		// The code that ends the transaction before the exit was added in 3.5.5, and is not in 3.4.
 	}, {
 		Issue: 19179,
 		Description: "If a member is killed while it compacts at the revision of a deletion, a watch from that " +
@@ -218,12 +218,12 @@ func All() []Bug {
 		Issue: 19557,
 		Description: "Promoted members can turn back into learners during the upgrade to 3.6. Upgrade to 3.5.26 or" +
 			" later first.",
-		IntroducedIn:    []string{"3.5.1"},
-		FixedIn:         []string{"3.5.20"},
-		Detectability:   report.DetectionInferred,
-		DetectingRules:  []string{ruleMembership},
-		Causes:          []report.FailureCause{report.CauseMembership},
-		ChangelogCaveat: "3.5.24 contains a further fix for promotions that an earlier version did not persist.",
+		IntroducedIn:   []string{"3.5.1"},
+		FixedIn:        []string{"3.5.20"},
+		Detectability:  report.DetectionInferred,
+		DetectingRules: []string{ruleMembership},
+		Causes:         []report.FailureCause{report.CauseMembership},
+		// 3.5.24 contains a further fix for promotions that an earlier version did not persist.
 	}, {
 		Issue: 20221,
 		Description: "A watch that starts at a future revision can receive a progress notification for an earlier " +
@@ -259,12 +259,12 @@ func All() []Bug {
 		FixedIn:       []string{"3.4.38", "3.5.23", "3.6.5"},
 		Detectability: report.DetectionUndetected,
 	}, {
-		Issue:           20693,
-		Description:     "A watch from revision -1 can make the watches of other clients miss events.",
-		FixedIn:         []string{"3.4.38", "3.5.24", "3.6.6"},
-		Detectability:   report.DetectionShown,
-		DetectingRules:  []string{ruleWatchCompleteness},
-		ChangelogCaveat: "The changelogs do not list the fix, but these releases contain the commit.",
+		Issue:          20693,
+		Description:    "A watch from revision -1 can make the watches of other clients miss events.",
+		FixedIn:        []string{"3.4.38", "3.5.24", "3.6.6"},
+		Detectability:  report.DetectionShown,
+		DetectingRules: []string{ruleWatchCompleteness},
+		// The changelogs do not list the fix, but these releases contain the commit.
 	}, {
 		Issue:          20967,
 		Description:    "Removed members can reappear during the upgrade to 3.6. Upgrade to 3.5.26 or later first.",
@@ -280,12 +280,12 @@ func All() []Bug {
 		Detectability:  report.DetectionInferred,
 		DetectingRules: []string{ruleLinearizableRead},
 	}, {
-		Issue:           21694,
-		Description:     "Updating the peer URLs of a learner also promotes it to a voter.",
-		IntroducedIn:    []string{"3.4.0"},
-		FixedIn:         []string{"3.5.31", "3.6.12"},
-		Detectability:   report.DetectionUndetected,
-		ChangelogCaveat: "The changelog lists no fix for 3.4, and 3.4.45 has the faulty code.",
+		Issue:         21694,
+		Description:   "Updating the peer URLs of a learner also promotes it to a voter.",
+		IntroducedIn:  []string{"3.4.0"},
+		FixedIn:       []string{"3.5.31", "3.6.12"},
+		Detectability: report.DetectionUndetected,
+		// The changelog lists no fix for 3.4, and 3.4.45 has the faulty code.
 	}, {
 		Issue:         22209,
 		Description:   "A range request with keys_only omits the lease of each key.",
@@ -299,7 +299,7 @@ func All() []Bug {
 		Detectability:  report.DetectionShown,
 		DetectingRules: []string{ruleIntegrity},
 		Causes:         []report.FailureCause{report.CauseIndex, report.CauseMemberLost},
-		ChangelogCaveat: "The fix for #18089 introduced this bug. It was backported to 3.4.34, where the bug has not " +
-			"been reproduced.",
+		// The fix for #18089 introduced this bug. It was backported to 3.4.34, where the bug has not been
+		// reproduced.
 	}}
 }

@@ -25,12 +25,23 @@ func (m Metric) Allows(label, value string) bool {
 }
 
 var (
-	headingPattern = regexp.MustCompile(`(?m)^#+ `)
+	// metricPattern matches a metric's name, its labels, its help, and the nested
+	// list that describes its own labels.
+	metricPattern = regexp.MustCompile("(?m)^- \\*\\*`(\\w+)`\\*\\*(?: `\\{(.*?)\\}`)?: (.*)\n((?:  .*\n)*)")
 
-	// rowPattern matches the first two cells of a table row. The second group
-	// is empty unless the second cell is a label value.
-	rowPattern = regexp.MustCompile("(?m)^\\| `(\\w+)` \\| (?:`(\\w+)` \\|)?(.*)$")
+	// labelPattern matches a list item with a label and, optionally, its values.
+	labelPattern = regexp.MustCompile("(?m)^ *- `(\\w+)(?:=([\\w|]+))?`")
+
+	namePattern = regexp.MustCompile(`\w+`)
 )
+
+func parseLabels(list string) map[string][]string {
+	labels := map[string][]string{}
+	for _, item := range labelPattern.FindAllStringSubmatch(list, -1) {
+		labels[item[1]] = append(labels[item[1]], namePattern.FindAllString(item[2], -1)...)
+	}
+	return labels
+}
 
 // ReadMetricsReference returns the metric families in the reference at path,
 // keyed by name.
@@ -40,39 +51,22 @@ func ReadMetricsReference(t *testing.T, path string) map[string]Metric {
 	if err != nil {
 		t.Fatal(err)
 	}
-	sections := map[string]string{}
-	for _, section := range headingPattern.Split(string(doc), -1) {
-		title, body, _ := strings.Cut(section, "\n")
-		sections[title] = body
-	}
-
-	var readErrors []string
-	for _, row := range rowPattern.FindAllStringSubmatch(sections["Reasons for inconclusive reads"], -1) {
-		readErrors = append(readErrors, row[1])
-	}
+	_, commonList, _ := strings.Cut(string(doc), "\n## Common labels\n")
+	common := parseLabels(commonList)
 
 	metrics := map[string]Metric{}
-	for title, body := range sections {
-		if !strings.HasPrefix(title, "`parallax_") {
-			continue
-		}
-		labels := map[string][]string{}
-		for _, row := range rowPattern.FindAllStringSubmatch(body, -1) {
-			label, value, meaning := row[1], row[2], row[3]
-			values := labels[label]
-			if value != "" {
-				values = append(values, value)
+	for _, entry := range metricPattern.FindAllStringSubmatch(string(doc), -1) {
+		name, labelNames, help, labels := entry[1], entry[2], entry[3], parseLabels(entry[4])
+		for _, label := range namePattern.FindAllString(labelNames, -1) {
+			if _, ok := labels[label]; !ok {
+				labels[label] = common[label]
 			}
-			if strings.Contains(meaning, "(#reasons-for-inconclusive-reads)") {
-				values = append(values, readErrors...)
-			}
-			labels[label] = values
 		}
-		metrics[strings.Trim(title, "`")] = Metric{IsHistogram: strings.HasPrefix(body, "\nHistogram."), Labels: labels}
+		metrics[name] = Metric{IsHistogram: strings.HasSuffix(help, "This is a histogram."), Labels: labels}
 	}
-	if len(metrics) < 25 || len(readErrors) == 0 {
-		t.Fatalf("found only %d metrics and %d reasons in %s; has its format changed?",
-			len(metrics), len(readErrors), path)
+	if len(metrics) < 25 || len(common["verdict"]) == 0 {
+		t.Fatalf("found only %d metrics and the common labels %v in %s; has its format changed?",
+			len(metrics), common, path)
 	}
 	return metrics
 }

@@ -1,37 +1,20 @@
 # The meaning of metric labels and their values, for docs/reference/metrics.md.
-# Run "make reference" after changing this file.
+# Run "make generate" after changing this file.
 #
-# A key is "LABEL" or "METRIC LABEL"; the latter takes precedence. The value ""
-# describes values that are not listed individually.
-member_id:
-  "": The member's ID in hexadecimal, as `etcdctl member list` shows it.
-member_name:
-  "": The member's name, or its ID if it has no name.
-etcd_endpoint:
-  "": One of the URLs in `--endpoints`.
-method:
-  "": The full gRPC method name, such as `/etcdserverpb.KV/Range`, or `other` for a method that etcd 3.7 does not have.
-code:
-  "": The gRPC status code, such as `OK` or `Unavailable`.
-version:
-  "": The Parallax version.
-go_version:
-  "": The Go version.
-check:
-  revision: Compares the revisions of members that have applied the same raft entries.
-  lease: Compares which leases exist on each member.
-  membership: Compares the member lists.
-verdict:
-  consistent: The members have the same data.
-  divergent: The members have different data.
-  inconclusive: The data could not be compared on all members.
-reason:
-  "": Empty unless the verdict is inconclusive. See [the reasons](#reasons-for-inconclusive-reads).
+# A key is "LABEL" or "METRIC LABEL"; the latter takes precedence. Its entry is
+# a map from values to their meanings, a list of values that need no explanation,
+# or a description of a label that can have any value.
+member_id: The member's ID in hexadecimal, as `etcdctl member list` shows it.
+member_name: The member's name, or its ID if it has no name.
+etcd_endpoint: One of the URLs in `--endpoints`.
+method: The full gRPC method name, such as `/etcdserverpb.KV/Range`, or `other` for a method that etcd 3.7 does not have.
+code: The gRPC status code, such as `OK` or `Unavailable`.
+version: The Parallax version.
+go_version: The Go version.
+check: [revision, lease, membership]
+verdict: [consistent, divergent, inconclusive]
 
-parallax_member_divergent_keys type:
-  missing_key: The majority has the key, and the member does not.
-  extra_key: The member has the key, and the majority does not.
-  changed_key: The key has a different value, version or lease on the member.
+parallax_member_divergent_keys type: [missing_key, extra_key, changed_key]
 parallax_endpoint_excluded_since_timestamp_seconds reason:
   unidentified: The endpoint has not yet been confirmed as a member of the cluster, or it rejects status requests.
   lagging: The member has not applied the entries that were committed 10 seconds ago.
@@ -48,9 +31,7 @@ component:
   guarantee: Checks of etcd's API guarantees.
   incident: The tracking of an incident.
   other: Any other request, such as those for a status report.
-parallax_etcd_alarm_active alarm:
-  CORRUPT: etcd's own corruption check found a mismatch.
-  NOSPACE: The database has reached its size quota.
+parallax_etcd_alarm_active alarm: [CORRUPT, NOSPACE]
 parallax_shadow_client_requests_total operation:
   read: A request that reads keys.
   write: A request that writes or deletes keys.
@@ -77,10 +58,6 @@ parallax_shadow_checks_total trigger:
   watch: The key appeared in a watch event.
   reference_watch: The key appeared in the reference watch (`--check-watch-completeness`), and the proxy had not captured the write.
   recheck: Parallax compared a known divergent key again.
-parallax_scan_verdict verdict:
-  consistent: Every key was the same on all members when it was last compared.
-  divergent: At least one key differs between members.
-  inconclusive: No difference is confirmed, but some keys or members still have to be compared.
 parallax_scan_passes_total result:
   complete: Every key was compared on all members.
   partial: A member missed some keys, or a value was too large to read.
@@ -111,8 +88,8 @@ parallax_tls_certificate_expiry_timestamp_seconds type:
   leaf: The certificate that Parallax presents.
   ca: The certificate in the CA file that expires first.
 
-# The values of compare.Reason, which several metrics share.
-inconclusive reads:
+# These are the values of compare.Reason.
+parallax_shadow_checks_total reason:
   future_revision: The member had not yet applied the requested revision.
   compacted: The member had already compacted the requested revision.
   permission_denied: The etcd user of Parallax is not allowed to read the keys.
@@ -150,10 +127,13 @@ parallax_guarantee_violations_total reason:
   stale_progress_notification: A progress notification had a lower revision than its watch had reached (`watch_order`).
   missing_event: A watch did not receive an event (`watch_completeness`).
   early_progress_notification: A new watch received a progress notification that was requested before it was created (`watch_order`). This is a known race in current etcd versions, and fires no alert.
-parallax_guarantee_last_violation_timestamp_seconds reason:
-  "": The same values as for `parallax_guarantee_violations_total`.
+parallax_guarantee_last_violation_timestamp_seconds reason: The same values as for `parallax_guarantee_violations_total`.
 parallax_guarantee_skipped_total reason:
   unsupported: A message was invalid, or members might interpret it differently than Parallax does.
   overloaded: A limit on memory or work was reached, or Parallax could not observe the whole call.
   not_covered: There was no revision from a member, or no events from the reference watch, to compare with in time.
   unknown_history: A member may have been restarted or restored, or has diverged.
+parallax_scan_verdict verdict:
+  consistent: Every key was the same on all members when it was last compared.
+  divergent: At least one key differs between members.
+  inconclusive: No difference is confirmed, but some keys or members still have to be compared.
