@@ -1,4 +1,4 @@
-package main
+package kube
 
 import (
 	"bytes"
@@ -99,4 +99,11 @@ func (c *apiClient) sendWithRetry(
 		return nil
 	})
 	return status, err
+}
+
+// create adds an object that has only a name to the collection at path.
+func (c *apiClient) create(ctx context.Context, path, name string) error {
+	body := object{"metadata": object{"name": name}}
+	_, err := c.sendWithRetry(ctx, http.MethodPost, path, body, nil, http.StatusConflict)
+	return err
 }

@@ -1,19 +1,21 @@
-package main
+package kube
 
 import (
 	"context"
 	"crypto/x509"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
+	"testing"
 	"time"
 
 	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
+	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/loopback"
 	"github.com/etcd-parallax/parallax/tests/framework/process"
 	"github.com/etcd-parallax/parallax/tests/framework/wait"
@@ -37,73 +39,40 @@ const (
 // administrator rights.
 type controlPlane struct {
 	*apiClient
-	binaries  binaryPaths
-	dir       string // holds the logs, certificates and kubeconfig files
-	storage   storageConfig
-	ip        string
-	ca        *testutil.CA
-	processes []*process.Process // kube-apiserver is first
+	dir          string // holds the logs, certificates and kubeconfig files
+	storageFlags []string
+	ip           string
+	ca           *testutil.CA
+	processes    map[string]*process.Process // by the name of the component
 }
 
-// A storageConfig specifies how kube-apiserver connects to etcd.
-type storageConfig struct {
-	urls []string
-
-	// certSource is the etcd cluster whose CA and client certificate
-	// kube-apiserver uses. It is nil for a Unix socket, which has no TLS.
-	certSource *cluster.Cluster
-
-	// keyPrefix is the value of --etcd-prefix. If it is empty, kube-apiserver
-	// uses its default.
-	keyPrefix string
+// storageFlags returns the flags that make kube-apiserver reach etcd at urls.
+func storageFlags(etcd *cluster.Cluster, urls ...string) []string {
+	flags := []string{"--etcd-servers=" + strings.Join(urls, ",")}
+	if strings.HasPrefix(urls[0], "unix:") {
+		return flags
+	}
+	return append(flags,
+		"--etcd-cafile="+etcd.CA.CertFile,
+		"--etcd-certfile="+etcd.ClientPair.CertFile,
+		"--etcd-keyfile="+etcd.ClientPair.KeyFile,
+	)
 }
 
-// flags returns the kube-apiserver flags for s.
-func (s storageConfig) flags() []string {
-	flags := []string{"--etcd-servers=" + strings.Join(s.urls, ",")}
-	if s.keyPrefix != "" {
-		flags = append(flags, "--etcd-prefix="+s.keyPrefix)
-	}
-	if s.certSource != nil {
-		flags = append(flags,
-			"--etcd-cafile="+s.certSource.CA.CertFile,
-			"--etcd-certfile="+s.certSource.ClientPair.CertFile,
-			"--etcd-keyfile="+s.certSource.ClientPair.KeyFile,
-		)
-	}
-	return flags
-}
-
-// startControlPlane starts a kube-apiserver and waits until it is ready. If
-// withControllers is true, it also starts a controller manager and a scheduler.
-func startControlPlane(
-	ctx context.Context, binaries binaryPaths, dir string, storage storageConfig, withControllers bool,
-) (_ *controlPlane, err error) {
-	p := &controlPlane{binaries: binaries, dir: dir, storage: storage}
-	defer func() {
-		if err != nil {
-			err = errors.Join(err, p.close())
-		}
-	}()
-
-	p.ip, err = loopback.Address(apiServerPort, controllerManagerPort, schedulerPort)
-	if err != nil {
-		return nil, err
-	}
-	p.ca = testutil.NewCA(filepath.Join(dir, "pki"))
+// startControlPlane starts a kube-apiserver without controllers, and waits until it is ready.
+func startControlPlane(t *testing.T, storageFlags []string) *controlPlane {
+	t.Helper()
+	ip, err := loopback.Address(apiServerPort, controllerManagerPort, schedulerPort)
+	harness.Must(t, err)
+	p := &controlPlane{dir: t.TempDir(), storageFlags: storageFlags, ip: ip, processes: map[string]*process.Process{}}
+	p.ca = testutil.NewCA(filepath.Join(p.dir, "pki"))
 	adminCert := p.ca.Issue("admin", func(cert *x509.Certificate) {
 		// Kubernetes treats the certificate's organizations as the user's groups.
 		cert.Subject.Organization = []string{"system:masters"}
 	})
 	p.apiClient = newAPIClient(p.apiServerURL(), p.ca, adminCert)
-
-	if err := p.startAPIServer(ctx); err != nil {
-		return p, err
-	}
-	if !withControllers {
-		return p, nil
-	}
-	return p, p.startControllers()
+	p.startAPIServer(t)
+	return p
 }
 
 func (p *controlPlane) apiServerURL() string {
@@ -111,11 +80,12 @@ func (p *controlPlane) apiServerURL() string {
 }
 
 // startAPIServer starts kube-apiserver and waits until it is ready. It may be
-// called again after close.
-func (p *controlPlane) startAPIServer(ctx context.Context) error {
+// called again after stopAPIServer.
+func (p *controlPlane) startAPIServer(t *testing.T) {
+	t.Helper()
 	serverCert := p.ca.Issue("apiserver", testutil.WithHosts(p.ip))
 	tokenKeys := p.ca.Issue("tokens")
-	flags := append(p.storage.flags(),
+	flags := append(slices.Clone(p.storageFlags),
 		"--bind-address="+p.ip,
 		"--advertise-address="+p.ip,
 		fmt.Sprint("--secure-port=", apiServerPort),
@@ -134,22 +104,31 @@ func (p *controlPlane) startAPIServer(ctx context.Context) error {
 		// encounter compactions during the test.
 		"--etcd-compaction-interval=1m",
 	)
-	if err := p.startComponent("kube-apiserver", flags...); err != nil {
-		return err
-	}
+	p.startComponent(t, "kube-apiserver", flags...)
+	harness.Must(t, p.waitReady(t.Context()))
+}
 
+// waitReady waits until kube-apiserver is ready. It fails if a component has exited.
+func (p *controlPlane) waitReady(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	return wait.Until(ctx, "kube-apiserver to be ready", func() error {
-		if server := p.processes[0]; !server.Running() {
-			return wait.Permanent(fmt.Errorf("it exited (%s); see %s", server.State(), p.logPath("kube-apiserver")))
+		if err := p.checkRunning(); err != nil {
+			return wait.Permanent(err)
 		}
 		return p.checkReady(ctx)
 	})
 }
 
+func (p *controlPlane) stopAPIServer(t *testing.T) {
+	t.Helper()
+	harness.Must(t, p.processes["kube-apiserver"].Terminate(stopTimeout))
+	p.httpClient.CloseIdleConnections()
+}
+
 // startControllers starts kube-controller-manager and kube-scheduler.
-func (p *controlPlane) startControllers() error {
+func (p *controlPlane) startControllers(t *testing.T) {
+	t.Helper()
 	for name, flags := range map[string][]string{
 		"kube-controller-manager": {
 			fmt.Sprint("--secure-port=", controllerManagerPort),
@@ -162,16 +141,11 @@ func (p *controlPlane) startControllers() error {
 		"kube-scheduler": {fmt.Sprint("--secure-port=", schedulerPort)},
 	} {
 		kubeconfig, err := p.writeKubeconfig(name)
-		if err != nil {
-			return err
-		}
+		harness.Must(t, err)
 		flags = append(flags, "--kubeconfig="+kubeconfig, "--bind-address="+p.ip, "--leader-elect=false",
 			"--kube-api-qps=300", "--kube-api-burst=600")
-		if err := p.startComponent(name, flags...); err != nil {
-			return err
-		}
+		p.startComponent(t, name, flags...)
 	}
-	return nil
 }
 
 // writeKubeconfig issues a client certificate for a control plane component,
@@ -203,48 +177,36 @@ func (p *controlPlane) writeKubeconfig(component string) (string, error) {
 	return path, os.WriteFile(path, content, 0o600)
 }
 
-func (p *controlPlane) logPath(component string) string {
-	return filepath.Join(p.dir, component+".log")
-}
-
-// startComponent starts the named Kubernetes binary and sends its output to a
-// log file.
-func (p *controlPlane) startComponent(name string, flags ...string) error {
-	log, err := os.Create(p.logPath(name))
-	if err != nil {
-		return err
-	}
+// startComponent starts the named Kubernetes program, and kills it when the test finishes.
+func (p *controlPlane) startComponent(t *testing.T, name string, flags ...string) {
+	t.Helper()
+	path, err := binary.Kubernetes(t.Context(), name)
+	harness.Must(t, err)
+	log, err := os.Create(filepath.Join(p.dir, name+".log"))
+	harness.Must(t, err)
 	defer log.Close()
 
-	proc, err := process.Start(process.Spec{Path: p.binaries[name], Args: flags, Stdout: log, Stderr: log})
-	if err != nil {
-		return err
-	}
-	p.processes = append(p.processes, proc)
-	return nil
+	proc, err := process.Start(process.Spec{Path: path, Args: flags, Stdout: log, Stderr: log})
+	harness.Must(t, err)
+	p.processes[name] = proc
+	t.Cleanup(func() {
+		if t.Failed() {
+			t.Logf("last log lines of %s:\n%s", name, cluster.TailLog(log.Name(), 20))
+		}
+		if proc.Running() {
+			harness.Must(t, proc.Kill())
+		}
+	})
 }
 
 // checkRunning returns an error if any control plane process has exited.
 // kube-apiserver exits if it cannot reach etcd on startup, and the other
 // components can exit if they cannot reach kube-apiserver.
 func (p *controlPlane) checkRunning() error {
-	for _, proc := range p.processes {
+	for name, proc := range p.processes {
 		if !proc.Running() {
-			return fmt.Errorf("a control plane process exited (%s); the logs are in %s", proc.State(), p.dir)
+			return fmt.Errorf("%s exited (%s)", name, proc.State())
 		}
 	}
 	return nil
-}
-
-// close stops all control plane processes, with kube-apiserver last.
-func (p *controlPlane) close() error {
-	var errs []error
-	for _, proc := range slices.Backward(p.processes) {
-		errs = append(errs, proc.Terminate(stopTimeout))
-	}
-	p.processes = nil
-	if p.apiClient != nil {
-		p.httpClient.CloseIdleConnections()
-	}
-	return errors.Join(errs...)
 }

@@ -1,251 +1,137 @@
-package main
+// Package kube tests Parallax between real etcd members and a real kube-apiserver with
+// its controller manager and scheduler. It needs micromamba to install them.
+package kube
 
 import (
 	"context"
 	"errors"
-	"fmt"
-	"maps"
-	"os"
-	"path/filepath"
-	"strings"
+	"net/http"
+	"os/exec"
+	"testing"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
+	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
-	"github.com/etcd-parallax/parallax/tests/framework/command"
-	"github.com/etcd-parallax/parallax/tests/framework/process"
-	"github.com/etcd-parallax/parallax/tests/framework/wait"
+	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/load"
+	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
 
-const (
-	// reconcileTimeout is how long the controllers may take to reach the desired
-	// state. It is long because they delete a namespace one object at a time.
-	reconcileTimeout = 5 * time.Minute
+// scenarioTimeout allows for a busy host, and for the controllers, which delete a
+// namespace one object at a time.
+const scenarioTimeout = 10 * time.Minute
 
-	// updatesBetweenFaults is how many updates must succeed before and after
-	// each injected fault.
-	updatesBetweenFaults = 1000
-)
+// TestKubeAPIServer checks that Parallax is transparent to a control plane while a member
+// is killed and Parallax is restarted, and that it finds a Node that a member has lost.
+func TestKubeAPIServer(t *testing.T) {
+	requireKubernetes(t)
 
-// runScenario starts a new etcd cluster and a control plane that connects to it
-// in the given mode, runs the workload, and returns the measurements.
-func runScenario(ctx context.Context, binaries binaryPaths, mode connectionMode) (_ result, err error) {
-	dir, err := os.MkdirTemp("", "parallax-kube-")
-	if err != nil {
-		return result{}, err
-	}
-	defer func() {
-		// Keep the logs after a failure.
-		if err == nil {
-			err = os.RemoveAll(dir)
+	var baseline *requestCounts // nil unless the subtest "direct" has run
+	t.Run("direct", func(t *testing.T) {
+		harness.SkipUnlessFull(t)
+		env := harness.StartCluster(t, clusterOptions())
+		plane := startControlPlane(t, storageFlags(env.Cluster, env.Cluster.Endpoints()...))
+		baseline = new(runWorkload(t, plane, env.Cluster))
+	})
+
+	runThroughProxy := func(t *testing.T, proxy *proxyEnv) *controlPlane {
+		plane := startControlPlane(t, storageFlags(proxy.Cluster, proxy.clientURL))
+		got := runWorkload(t, plane, proxy.Cluster, func() { proxy.restart(t) })
+		proxy.assertNoDivergence(t)
+		proxy.assertGuaranteesHold(t)
+
+		// Killing a member makes some requests fail even without Parallax.
+		if baseline != nil && got.failed > 2*baseline.failed+got.total/100 {
+			t.Errorf("%v of %v etcd requests failed, compared with %v of %v without Parallax",
+				got.failed, got.total, baseline.failed, baseline.total)
 		}
-	}()
+		return plane
+	}
+	t.Run("https", func(t *testing.T) {
+		proxy := startHTTPSProxy(t)
+		plane := runThroughProxy(t, proxy)
+		testMissingNode(t, plane, proxy)
+	})
+	t.Run("unix", func(t *testing.T) {
+		harness.SkipUnlessFull(t)
+		runThroughProxy(t, startUnixProxy(t))
+	})
 
-	command.Logf("%s: starting three etcd members with TLS, and a control plane", mode)
-	etcd, err := cluster.Start(ctx, cluster.Options{TLS: true})
-	if err != nil {
-		return result{}, err
-	}
-	defer func() { err = errors.Join(err, etcd.Close()) }()
-
-	storage := storageConfig{urls: etcd.Endpoints(), certSource: etcd}
-	var proxy *parallaxProxy
-	if mode != modeDirect {
-		proxy, err = startProxy(ctx, binaries["parallax"], dir, mode, etcd)
-		if err != nil {
-			return result{}, err
-		}
-		defer func() { err = errors.Join(err, proxy.close()) }()
-		storage.urls = []string{proxy.clientURL}
-		if mode == modeUnix {
-			storage.certSource = nil
-		}
-	}
-
-	plane, err := startControlPlane(ctx, binaries, filepath.Join(dir, "plane"), storage, true)
-	if err != nil {
-		return result{}, err
-	}
-	defer func() { err = errors.Join(err, plane.close()) }()
-
-	r := result{mode: mode}
-	if proxy != nil {
-		r.proxyIdleMemory, err = process.ReadMemory(proxy.process.PID())
-		if err != nil {
-			return r, err
-		}
-	}
-	if err := r.runWorkload(ctx, plane, etcd, proxy); err != nil {
-		return r, err
-	}
-	if mode == connectionModes[len(connectionModes)-1] {
-		r.missingNodeSummary, err = testMissingNode(ctx, plane, etcd, proxy)
-	}
-	return r, err
+	t.Run("member churn and restore", func(t *testing.T) {
+		harness.SkipUnlessFull(t)
+		proxy := startHTTPSProxy(t)
+		plane := startControlPlane(t, storageFlags(proxy.Cluster, proxy.clientURL))
+		testMemberChurn(t, plane, proxy.Cluster)
+		testRestore(t, plane, proxy.Cluster)
+		proxy.assertNoDivergence(t)
+	})
 }
 
-// runWorkload creates objects, updates them while faults are injected, deletes
-// a namespace, and verifies the final state. It takes a minute or two, and
-// stores its measurements in r. The proxy is nil in direct mode.
-func (r *result) runWorkload(
-	ctx context.Context, plane *controlPlane, etcd *cluster.Cluster, proxy *parallaxProxy,
-) error {
-	w := &workload{apiClient: plane.apiClient}
-	start := time.Now()
-	if err := w.createObjects(ctx); err != nil {
-		return err
+func requireKubernetes(t *testing.T) {
+	t.Helper()
+	_, err := binary.Kubernetes(t.Context(), "kube-apiserver")
+	if errors.Is(err, exec.ErrNotFound) {
+		testutil.MissingPrerequisite(t, "%v", err)
 	}
-	faults := "a member is killed"
-	if proxy != nil {
-		faults += " and Parallax is restarted"
-	}
-	command.Logf("%s: created the objects in %v; updating them while %s",
-		r.mode, time.Since(start).Round(time.Second), faults)
+	harness.Must(t, err)
+}
 
-	stop := make(chan struct{})
-	var group errgroup.Group
-	group.Go(func() error { return w.updateConfigMaps(ctx, stop) })
-	group.Go(func() error {
-		defer close(stop)
-		return injectFaults(ctx, w, etcd, proxy)
-	})
-	start = time.Now()
-	if err := group.Wait(); err != nil {
-		return err
-	}
-	r.updatesPerSecond = float64(w.numUpdates.Load()) / time.Since(start).Seconds()
+// clusterOptions returns the settings that kubeadm uses.
+func clusterOptions() cluster.Options {
+	return cluster.Options{TLS: true, ElectionTimeout: time.Second}
+}
 
-	command.Logf("%s: made %d updates; deleting a namespace", r.mode, w.numUpdates.Load())
-	if err := w.deleteLastNamespace(ctx); err != nil {
-		return err
-	}
-	reconcileCtx, cancel := context.WithTimeout(ctx, reconcileTimeout)
+// runWorkload creates objects, and updates them while the etcd leader is killed and
+// started again and during each extra fault. It then deletes a namespace, and verifies
+// the final state.
+func runWorkload(t *testing.T, plane *controlPlane, etcd *cluster.Cluster, extraFaults ...func()) requestCounts {
+	ctx, cancel := context.WithTimeout(t.Context(), scenarioTimeout)
 	defer cancel()
-	if err := r.waitForControllers(reconcileCtx, w); err != nil {
-		return err
+	w := &workload{apiClient: plane.apiClient, numNamespaces: 2}
+	updatesBetweenFaults := int64(250)
+	if testutil.IsFull() {
+		w.numNamespaces, updatesBetweenFaults = 5, 1000
+	}
+	plane.startControllers(t)
+	harness.Must(t, w.createObjects(ctx))
+
+	updates := load.Start(ctx)
+	defer updates.Stop()
+	updates.Timeout = 0 // an update is retried until it is acknowledged
+	for worker := range numWorkers {
+		updates.Go(0, w.updateOperation(worker))
 	}
 
-	if err := w.checkNoLostUpdates(ctx); err != nil {
-		return err
-	}
-	if err := plane.checkRunning(); err != nil {
-		return err
-	}
-	return r.collectMetrics(ctx, w, proxy)
-}
-
-// injectFaults kills the etcd leader, starts it again, and then restarts
-// Parallax, unless proxy is nil. The workload must make progress before and
-// after each step.
-func injectFaults(ctx context.Context, w *workload, etcd *cluster.Cluster, proxy *parallaxProxy) error {
 	leader, err := etcd.Leader(ctx)
-	if err != nil {
-		return err
+	harness.Must(t, err, updates.WaitForRequests(ctx, updatesBetweenFaults))
+	faults := []func(){
+		func() { harness.Must(t, leader.Kill()) },
+		func() { harness.Must(t, leader.Start(ctx)) },
 	}
-	steps := []func() error{
-		leader.Kill,
-		func() error { return leader.Start(ctx) },
+	for _, injectFault := range append(faults, extraFaults...) {
+		injectFault()
+		harness.Must(t, updates.WaitForRequests(ctx, updatesBetweenFaults))
 	}
-	if proxy != nil {
-		steps = append(steps, func() error { return proxy.restart(ctx) })
-	}
-
-	for _, step := range steps {
-		if err := w.waitForProgress(ctx); err != nil {
-			return err
-		}
-		if err := step(); err != nil {
-			return err
-		}
-	}
-	return w.waitForProgress(ctx)
+	updates.Finish()
+	harness.Must(t, updates.Err(), w.deleteLastNamespace(ctx))
+	harness.Must(t, w.waitForControllers(ctx), w.checkNoLostUpdates(ctx), plane.checkRunning())
+	return countEtcdRequests(t, plane)
 }
 
-// waitForProgress waits until updatesBetweenFaults more updates have succeeded.
-func (w *workload) waitForProgress(ctx context.Context) error {
-	target := w.numUpdates.Load() + updatesBetweenFaults
-	return wait.Until(ctx, "more updates to succeed", func() error {
-		if n := w.numUpdates.Load(); n < target {
-			return fmt.Errorf("%d of %d", n, target)
-		}
-		return nil
-	})
-}
+// requestCounts counts the requests that kube-apiserver has sent to etcd.
+type requestCounts struct{ total, failed float64 }
 
-// expectedObjectCounts returns the number of objects that each API collection
-// should contain after the workload has deleted one namespace.
-func expectedObjectCounts() map[string]int {
-	const remainingNamespaces = numNamespaces - 1
-	want := map[string]int{"/api/v1/nodes": numNodes, "/api/v1/namespaces": remainingNamespaces}
-	for _, resource := range namespacedResources {
-		clusterWidePath := strings.Replace(resource.pathFormat, "/namespaces/%s", "", 1)
-		want[clusterWidePath] = resource.count * remainingNamespaces
+func countEtcdRequests(t *testing.T, plane *controlPlane) requestCounts {
+	t.Helper()
+	status, body, err := plane.send(t.Context(), http.MethodGet, "/metrics", nil)
+	if err != nil || status != http.StatusOK {
+		t.Fatalf("GET /metrics: status %d, error %v", status, err)
 	}
-	want["/apis/apps/v1/replicasets"] = want["/apis/apps/v1/deployments"]
-	want["/api/v1/pods"] = want["/apis/apps/v1/deployments"] * replicasPerDeployment
-	return want
-}
-
-// waitForControllers waits until the controllers, the scheduler and the garbage
-// collector have reached the desired state: each collection has the expected
-// number of objects, where only Pods that are bound to a Node count. It stores
-// the total in r.numObjects.
-func (r *result) waitForControllers(ctx context.Context, w *workload) error {
-	want := expectedObjectCounts()
-	var lastMismatch error
-	err := wait.Until(ctx, "the controllers to finish", func() error {
-		got := make(map[string]int)
-		for path := range want {
-			items, err := w.listObjects(ctx, path)
-			if err != nil {
-				return wait.Permanent(err)
-			}
-			for _, item := range items {
-				if path != "/api/v1/pods" || isScheduled(item) {
-					got[path]++
-				}
-			}
-		}
-		if !maps.Equal(got, want) {
-			lastMismatch = fmt.Errorf("got object counts %v, want %v", got, want)
-			return lastMismatch
-		}
-
-		r.numObjects = 0
-		for _, n := range got {
-			r.numObjects += n
-		}
-		return nil
-	})
-	if err != nil {
-		return errors.Join(err, lastMismatch)
+	samples, err := parallax.ParseMetrics(body)
+	harness.Must(t, err)
+	return requestCounts{
+		total:  parallax.Sum(samples, "etcd_requests_total"),
+		failed: parallax.Sum(samples, "etcd_request_errors_total"),
 	}
-	return nil
-}
-
-// isScheduled reports whether pod is bound to a Node.
-func isScheduled(pod object) bool {
-	spec, ok := pod["spec"].(object)
-	return ok && spec["nodeName"] != nil
-}
-
-// checkNoLostUpdates checks that every remaining ConfigMap contains the value
-// of its last acknowledged update. kube-apiserver serves the list from its
-// watch cache, so this also detects a lost watch event.
-func (w *workload) checkNoLostUpdates(ctx context.Context) error {
-	configMaps, err := w.listObjects(ctx, "/api/v1/configmaps")
-	if err != nil {
-		return err
-	}
-	for _, configMap := range configMaps {
-		metadata := configMap["metadata"].(object)
-		path := fmt.Sprintf("/api/v1/namespaces/%s/configmaps/%s", metadata["namespace"], metadata["name"])
-		want, wasUpdated := w.lastAckedRound.Load(path)
-		got := configMap["data"].(object)[roundField]
-		if wasUpdated && got != fmt.Sprint(want) {
-			return fmt.Errorf("%s contains round %v, but round %v was acknowledged", path, got, want)
-		}
-	}
-	return nil
 }

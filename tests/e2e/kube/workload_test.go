@@ -1,30 +1,31 @@
-package main
+package kube
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"maps"
 	"net/http"
 	"strconv"
 	"strings"
 	"sync"
-	"sync/atomic"
 
 	"golang.org/x/sync/errgroup"
+
+	"github.com/etcd-parallax/parallax/tests/framework/load"
+	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
-// The size of the workload. It results in a few thousand objects, including the
-// ReplicaSets and Pods that the controllers create.
 const (
 	numWorkers             = 8 // number of concurrent clients
 	numNodes               = 5
-	numNamespaces          = 5
 	configMapsPerNamespace = 300
 	replicasPerDeployment  = 3
 )
 
-// roundField is the ConfigMap data field in which updateConfigMaps stores the
+// roundField is the ConfigMap data field in which updateConfigMap stores the
 // number of its current round of updates.
-const roundField = "turn"
+const roundField = "round"
 
 // namespacedResources describes the objects that the workload creates in each
 // namespace.
@@ -42,10 +43,10 @@ var namespacedResources = []struct {
 
 // workloadLabels are set on every object that the workload creates, and are
 // inherited by the ReplicaSets and Pods of its Deployments.
-var workloadLabels = object{"from": "e2e-kube"}
+var workloadLabels = object{"from": "workload"}
 
 // workloadLabelQuery is the URL query that selects objects by workloadLabels.
-const workloadLabelQuery = "?labelSelector=from%3De2e-kube"
+const workloadLabelQuery = "?labelSelector=from%3Dworkload"
 
 func newConfigMap() object {
 	return object{"data": object{roundField: "0", "text": strings.Repeat("x", 1000)}}
@@ -91,13 +92,11 @@ func namespaceName(i int) string { return fmt.Sprint("team-", i) }
 // updates the API server has acknowledged.
 type workload struct {
 	*apiClient
+	numNamespaces int
 
 	// lastAckedRound maps the API path of a ConfigMap to the round number that
 	// its last acknowledged update wrote.
 	lastAckedRound sync.Map
-
-	// numUpdates counts the acknowledged updates.
-	numUpdates atomic.Int64
 }
 
 // createObjects creates the Nodes and namespaces, and then the objects in each
@@ -117,14 +116,14 @@ func (w *workload) createObjects(ctx context.Context) error {
 	for i := range numNodes {
 		create(&clusterScoped, "/api/v1/nodes", fmt.Sprint("worker-", i), newNode())
 	}
-	for i := range numNamespaces {
+	for i := range w.numNamespaces {
 		create(&clusterScoped, "/api/v1/namespaces", namespaceName(i), object{})
 	}
 	if err := clusterScoped.Wait(); err != nil {
 		return err
 	}
 
-	for n := range numNamespaces {
+	for n := range w.numNamespaces {
 		for _, resource := range namespacedResources {
 			path := fmt.Sprintf(resource.pathFormat, namespaceName(n))
 			for i := range resource.count {
@@ -135,35 +134,21 @@ func (w *workload) createObjects(ctx context.Context) error {
 	return namespaced.Wait()
 }
 
-// updateConfigMaps runs numWorkers concurrent update loops until stop is closed.
-func (w *workload) updateConfigMaps(ctx context.Context, stop <-chan struct{}) error {
-	var group errgroup.Group
-	for worker := range numWorkers {
-		group.Go(func() error { return w.runUpdateLoop(ctx, worker, stop) })
-	}
-	return group.Wait()
-}
-
-// runUpdateLoop is the loop of one worker. In each round, it writes the round
-// number to each ConfigMap assigned to it, and then lists some Secrets. No two
+// updateOperation returns the operation of one worker. In each round, it lists some
+// Secrets, and writes the round number to each ConfigMap that is assigned to it. No two
 // workers update the same ConfigMap.
-func (w *workload) runUpdateLoop(ctx context.Context, worker int, stop <-chan struct{}) error {
-	secretsPath := fmt.Sprintf("/api/v1/namespaces/%s/secrets?limit=10", namespaceName(worker%numNamespaces))
-	for round := 1; ; round++ {
-		for i := worker; i < configMapsPerNamespace; i += numWorkers {
-			select {
-			case <-stop:
-				return nil
-			default:
-			}
-			path := fmt.Sprintf("/api/v1/namespaces/%s/configmaps/o%d", namespaceName(i%numNamespaces), i)
-			if err := w.updateConfigMap(ctx, path, round); err != nil {
+func (w *workload) updateOperation(worker int) load.Operation {
+	const updatesPerRound = configMapsPerNamespace / numWorkers
+	return func(ctx context.Context, n int) error {
+		round, step := 1+n/updatesPerRound, n%updatesPerRound
+		i := worker*updatesPerRound + step
+		namespacePath := "/api/v1/namespaces/" + namespaceName(i%w.numNamespaces)
+		if step == 0 {
+			if _, err := w.sendWithRetry(ctx, http.MethodGet, namespacePath+"/secrets?limit=10", nil, nil); err != nil {
 				return err
 			}
 		}
-		if _, err := w.sendWithRetry(ctx, http.MethodGet, secretsPath, nil, nil); err != nil {
-			return err
-		}
+		return w.updateConfigMap(ctx, fmt.Sprint(namespacePath, "/configmaps/o", i), round)
 	}
 }
 
@@ -183,7 +168,6 @@ func (w *workload) updateConfigMap(ctx context.Context, path string, round int) 
 		}
 		if status != http.StatusConflict {
 			w.lastAckedRound.Store(path, round)
-			w.numUpdates.Add(1)
 			return nil
 		}
 	}
@@ -192,7 +176,7 @@ func (w *workload) updateConfigMap(ctx context.Context, path string, round int) 
 // deleteLastNamespace requests the deletion of one namespace. The controllers
 // then delete its objects and their dependents in the background.
 func (w *workload) deleteLastNamespace(ctx context.Context) error {
-	path := "/api/v1/namespaces/" + namespaceName(numNamespaces-1)
+	path := "/api/v1/namespaces/" + namespaceName(w.numNamespaces-1)
 	_, err := w.sendWithRetry(ctx, http.MethodDelete, path, nil, nil, http.StatusNotFound, http.StatusConflict)
 	return err
 }
@@ -216,4 +200,75 @@ func (w *workload) listObjects(ctx context.Context, path string) (items []object
 			return items, nil
 		}
 	}
+}
+
+// expectedObjectCounts returns the number of objects that each API collection
+// should contain after the workload has deleted one namespace.
+func (w *workload) expectedObjectCounts() map[string]int {
+	remainingNamespaces := w.numNamespaces - 1
+	want := map[string]int{"/api/v1/nodes": numNodes, "/api/v1/namespaces": remainingNamespaces}
+	for _, resource := range namespacedResources {
+		clusterWidePath := strings.Replace(resource.pathFormat, "/namespaces/%s", "", 1)
+		want[clusterWidePath] = resource.count * remainingNamespaces
+	}
+	want["/apis/apps/v1/replicasets"] = want["/apis/apps/v1/deployments"]
+	want["/api/v1/pods"] = want["/apis/apps/v1/deployments"] * replicasPerDeployment
+	return want
+}
+
+// waitForControllers waits until the controllers, the scheduler and the garbage
+// collector have reached the desired state: each collection has the expected
+// number of objects, where only Pods that are bound to a Node count.
+func (w *workload) waitForControllers(ctx context.Context) error {
+	want := w.expectedObjectCounts()
+	var lastMismatch error
+	err := wait.Until(ctx, "the controllers to finish", func() error {
+		got := make(map[string]int)
+		for path := range want {
+			items, err := w.listObjects(ctx, path)
+			if err != nil {
+				return wait.Permanent(err)
+			}
+			for _, item := range items {
+				if path != "/api/v1/pods" || isScheduled(item) {
+					got[path]++
+				}
+			}
+		}
+		if !maps.Equal(got, want) {
+			lastMismatch = fmt.Errorf("got object counts %v, want %v", got, want)
+			return lastMismatch
+		}
+		return nil
+	})
+	if err != nil {
+		return errors.Join(err, lastMismatch)
+	}
+	return nil
+}
+
+// isScheduled reports whether pod is bound to a Node.
+func isScheduled(pod object) bool {
+	spec, ok := pod["spec"].(object)
+	return ok && spec["nodeName"] != nil
+}
+
+// checkNoLostUpdates checks that every remaining ConfigMap contains the value
+// of its last acknowledged update. kube-apiserver serves the list from its
+// watch cache, so this also detects a lost watch event.
+func (w *workload) checkNoLostUpdates(ctx context.Context) error {
+	configMaps, err := w.listObjects(ctx, "/api/v1/configmaps")
+	if err != nil {
+		return err
+	}
+	for _, configMap := range configMaps {
+		metadata := configMap["metadata"].(object)
+		path := fmt.Sprintf("/api/v1/namespaces/%s/configmaps/%s", metadata["namespace"], metadata["name"])
+		want, wasUpdated := w.lastAckedRound.Load(path)
+		got := configMap["data"].(object)[roundField]
+		if wasUpdated && got != fmt.Sprint(want) {
+			return fmt.Errorf("%s contains round %v, but round %v was acknowledged", path, got, want)
+		}
+	}
+	return nil
 }
