@@ -73,7 +73,7 @@ func TestRequireLeader_FailsWithoutLeader(t *testing.T) {
 
 // TestMemberFailure_ClosesOnlyItsConnections covers point 12. When a member is
 // killed, the connections to it must close and all others must stay open. That
-// no write is duplicated or lost is tested in tests/robustness/linearizability.
+// no write is duplicated or lost is tested in tests/robustness.
 func TestMemberFailure_ClosesOnlyItsConnections(t *testing.T) {
 	parallelUnlessShort(t)
 	c := cluster.StartT(t, cluster.Options{})

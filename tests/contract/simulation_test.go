@@ -1,7 +1,4 @@
-// Package model tests that the simulated cluster in
-// internal/simtest behaves like real etcd, by sending the same
-// random requests to both and comparing the responses.
-package model
+package contract
 
 import (
 	"cmp"
@@ -11,7 +8,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
@@ -21,14 +17,18 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/etcd-parallax/parallax/internal/simtest"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 )
 
-// numRequests is the number of random requests that are sent per etcd version.
-const numRequests = 2000
+// numRandomRequests is the number of random requests that are sent per etcd version.
+const numRandomRequests = 2000
 
+// TestSimulation_MatchesRealEtcd sends the same random requests to etcd and to the
+// simulated cluster in internal/simtest, and compares the responses.
 func TestSimulation_MatchesRealEtcd(t *testing.T) {
+	parallelUnlessShort(t)
 	for _, version := range []string{binary.Etcd36, binary.Etcd37} {
 		t.Run(version, func(t *testing.T) {
 			t.Parallel()
@@ -41,7 +41,7 @@ func TestSimulation_MatchesRealEtcd(t *testing.T) {
 			}
 			defer func() { _ = etcd.Close() }()
 
-			seed := uint64(time.Now().UnixNano())
+			seed := testutil.Seed(rand.Uint64())
 			t.Log("seed", seed)
 			simulated := simtest.New(seed, 1)
 			simulated.Version = version
@@ -53,7 +53,7 @@ func TestSimulation_MatchesRealEtcd(t *testing.T) {
 				baseRevision:  baseRevision,
 				allowKeysOnly: version != binary.Etcd37,
 			}
-			for n := range numRequests {
+			for n := range numRandomRequests {
 				c := gen.nextCall()
 				want, got := c.invoke(t.Context(), etcd), c.invoke(t.Context(), model)
 				if want != got {
@@ -183,7 +183,7 @@ func (g requestGenerator) randomRevision() int64 {
 	if g.IntN(4) > 0 {
 		return 0
 	}
-	return g.baseRevision + g.Int64N(numRequests) - 100
+	return g.baseRevision + g.Int64N(numRandomRequests) - 100
 }
 
 func (g requestGenerator) rangeRequest() *pb.RangeRequest {
@@ -299,6 +299,6 @@ func (g requestGenerator) nextCall() rpcCall {
 		return rpcCall{pb.Lease_LeaseLeases_FullMethodName, &pb.LeaseLeasesRequest{}, &pb.LeaseLeasesResponse{}}
 	}
 	return rpcCall{pb.KV_Compact_FullMethodName,
-		&pb.CompactionRequest{Revision: g.baseRevision + g.Int64N(numRequests)},
+		&pb.CompactionRequest{Revision: g.baseRevision + g.Int64N(numRandomRequests)},
 		&pb.CompactionResponse{}}
 }

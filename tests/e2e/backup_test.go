@@ -23,6 +23,7 @@ import (
 // TestCheck_VerifiesBackups runs "parallax check-snapshot" on snapshots of real members.
 // Each kind of problem is paired with a healthy control.
 func TestCheck_VerifiesBackups(t *testing.T) {
+	t.Parallel()
 	for _, version := range binary.AllEtcdVersions() {
 		t.Run(version, func(t *testing.T) {
 			t.Parallel()
@@ -122,16 +123,17 @@ func TestCheck_VerifiesFilesOnTheirOwn(t *testing.T) {
 		branch, lease := b.saveSnapshot(m, "branch.db"), b.saveSnapshot(m, "lease.db")
 
 		copies := t.TempDir()
-		must(t, b.c.Backup(t.Context(), copies))
+		harness.Must(t, b.c.Backup(t.Context(), copies))
 		dataDir := filepath.Join(copies, m.Name)
-		must(t, os.Truncate(filepath.Join(dataDir, "member/wal/0000000000000000-0000000000000000.wal"), 10))
+		harness.Must(t, os.Truncate(filepath.Join(dataDir, "member/wal/0000000000000000-0000000000000000.wal"), 10))
 		expect(3, "The WAL was not checked", dataDir, endpointsFlag(b.c))
 
-		must(t, m.Kill())
+		harness.Must(t, m.Kill())
 		for _, file := range append(compress(t, intact), intact) {
 			expect(0, "is intact: its checksum, pages and records are valid", file)
 		}
-		must(t, fault.EditSnapshot(branch, fault.FlipBranchKey), fault.EditSnapshot(lease, fault.AddMalformedLease))
+		harness.Must(t, fault.EditSnapshot(branch, fault.FlipBranchKey))
+		harness.Must(t, fault.EditSnapshot(lease, fault.AddMalformedLease))
 		expect(1, "branch.db is damaged", branch)
 		expect(1, "lease.db is damaged", lease)
 	})
@@ -141,15 +143,15 @@ func TestCheck_VerifiesFilesOnTheirOwn(t *testing.T) {
 func compress(t *testing.T, path string) []string {
 	t.Helper()
 	data, err := os.ReadFile(path)
-	must(t, err)
+	harness.Must(t, err)
 	var gzipped, zipped bytes.Buffer
 	gzipWriter, zipWriter := gzip.NewWriter(&gzipped), zip.NewWriter(&zipped)
 	_, err = gzipWriter.Write(data)
-	must(t, err, gzipWriter.Close(), os.WriteFile(path+".gz", gzipped.Bytes(), 0o600))
+	harness.Must(t, err, gzipWriter.Close(), os.WriteFile(path+".gz", gzipped.Bytes(), 0o600))
 	entry, err := zipWriter.Create(filepath.Base(path))
-	must(t, err)
+	harness.Must(t, err)
 	_, err = entry.Write(data)
-	must(t, err, zipWriter.Close(), os.WriteFile(path+".zip", zipped.Bytes(), 0o600))
+	harness.Must(t, err, zipWriter.Close(), os.WriteFile(path+".zip", zipped.Bytes(), 0o600))
 	return []string{path + ".gz", path + ".zip"}
 }
 
@@ -313,7 +315,7 @@ func (b *backupFixture) put(key, value string) (revision int64) {
 func (b *backupFixture) saveSnapshot(m *cluster.Member, name string) string {
 	b.t.Helper()
 	path := filepath.Join(b.dir, name)
-	must(b.t, m.SaveSnapshot(b.t.Context(), path))
+	harness.Must(b.t, m.SaveSnapshot(b.t.Context(), path))
 	return path
 }
 
@@ -335,6 +337,7 @@ func (b *backupFixture) expectFact(wantCode int, fact string, files ...string) {
 // removed member that is still in the database has the same effect (etcd issue
 // 20967).
 func TestCheck_FindsStaleMemberListInFiles(t *testing.T) {
+	t.Parallel()
 	for _, version := range append(binary.EtcdVersions(), binary.Etcd355) {
 		t.Run(version, func(t *testing.T) {
 			t.Parallel()

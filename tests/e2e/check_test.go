@@ -1,74 +1,23 @@
 package e2e
 
 import (
-	"flag"
 	"fmt"
-	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"golang.org/x/sync/errgroup"
 
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/fault"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
-	"github.com/etcd-parallax/parallax/tests/framework/load"
 )
-
-var numBenchmarkKeys = flag.Int("keys", 100_000, "number of 1 KiB keys that BenchmarkCheck compares")
-
-// BenchmarkCheck compares the speed of "parallax check" with a baseline of one
-// client per member. The baseline clients read the same keys concurrently and
-// know all page boundaries in advance.
-//
-//	cd tests && go test -run '^$' -bench Check -benchtime 5x -timeout 0 -args -keys 1000000
-func BenchmarkCheck(b *testing.B) {
-	const perPage = 1000
-	keySet := load.KeySet{Prefix: "/registry/pods/default/pod-", Count: *numBenchmarkKeys, ValueSize: 1 << 10}
-	c := cluster.StartT(b, cluster.Options{ExtraFlags: []string{"--quota-backend-bytes=8589934592",
-		"--snapshot-count=10000"}})
-	if err := keySet.Populate(b.Context(), c.Client()); err != nil {
-		b.Fatal(err)
-	}
-
-	var baselineTime, checkTime time.Duration
-	for b.Loop() {
-		start := time.Now()
-		var clients errgroup.Group
-		for _, m := range c.Members {
-			clients.Go(func() error {
-				for i := 0; i < keySet.Count; i += perPage {
-					if _, err := m.Client().Do(b.Context(),
-						keySet.ListOp(i, perPage, clientv3.WithSerializable())); err != nil {
-						return err
-					}
-				}
-				return nil
-			})
-		}
-		if err := clients.Wait(); err != nil {
-			b.Fatal(err)
-		}
-		baselineTime += time.Since(start)
-
-		start = time.Now()
-		if out, exitCode := harness.RunParallax(b, "check", "--endpoints="+strings.Join(c.Endpoints(), ","),
-			"--rate=0"); exitCode != 0 {
-			b.Fatalf("exit code %d: %s", exitCode, out)
-		}
-		checkTime += time.Since(start)
-	}
-	b.ReportMetric(checkTime.Seconds()/float64(b.N), "s/check")
-	b.ReportMetric(baselineTime.Seconds()/checkTime.Seconds(), "times-as-fast")
-}
 
 // TestCheck_FailsOnLeaseOrMembershipMismatch uses "parallax check" as a gate
 // after an upgrade. It must fail if a member has lost a lease (etcd issue
 // 12535) or lists a member that was removed (etcd issue 20967).
 func TestCheck_FailsOnLeaseOrMembershipMismatch(t *testing.T) {
+	t.Parallel()
 	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd36})
 	grant, err := c.Client().Grant(t.Context(), 3600)
 	if err != nil {
@@ -149,14 +98,14 @@ func TestCheck_EndsWithoutCommonRevision(t *testing.T) {
 	c := cluster.StartT(t, cluster.Options{})
 	for i := range 3 * numLost {
 		_, err := c.Put(t.Context(), numberedKey("/k/", i), "v")
-		must(t, err)
+		harness.Must(t, err)
 	}
 	harness.EditDB(t, c, c.Members[2], func(db string) error { return fault.DropLatestRevisions(db, numLost) })
 	m1 := c.Members[0]
 	put, err := m1.Client().Put(t.Context(), "/compacted", "v")
-	must(t, err)
+	harness.Must(t, err)
 	_, err = m1.Client().Compact(t.Context(), put.Header.Revision, clientv3.WithCompactPhysical())
-	must(t, err)
+	harness.Must(t, err)
 
 	writer := harness.StartWriter(t, m1.ClientURL, 1)
 	harness.ExpectReport(t, []string{"check", endpointsFlag(c)}, 1,
@@ -168,9 +117,6 @@ func TestCheck_EndsWithoutCommonRevision(t *testing.T) {
 // member list. Confirming its voters can take longer than comparing its keys.
 func TestCheck_NamesMemberOnEtcd34(t *testing.T) {
 	t.Parallel()
-	if !slices.Contains(binary.AllEtcdVersions(), binary.Etcd34) {
-		t.Skip("etcd 3.4 is tested only with FULL=1")
-	}
 	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd34})
 	populateKeys(t, c, "/k/", 300, 10)
 	corruptValue(t, c, c.Members[2], numberedKey("/k/", 7))

@@ -19,9 +19,9 @@ import (
 
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/linearizability"
 	"github.com/etcd-parallax/parallax/tests/framework/load"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
-	"github.com/etcd-parallax/parallax/tests/robustness/linearizability"
 )
 
 // trackingWriter writes distinct keys, each on a new connection, and records
@@ -71,7 +71,7 @@ func (w *trackingWriter) lostWrites(t *testing.T, m *cluster.Member) (missing []
 // TestRouting_LosesNoWritesDuringMemberChurn pauses a member, wipes one, moves
 // one to another address, and restores one on its own, all without changing
 // --endpoints. No write that was acknowledged on a new connection may be lost.
-// Long-lived connections are tested in tests/robustness/linearizability.
+// Long-lived connections are tested in tests/robustness.
 func TestRouting_LosesNoWritesDuringMemberChurn(t *testing.T) {
 	t.Parallel()
 	c := cluster.StartT(t, cluster.Options{})
@@ -81,7 +81,7 @@ func TestRouting_LosesNoWritesDuringMemberChurn(t *testing.T) {
 	}
 	writer := startTrackingWriter(t, "/through/", p.ClientURL)
 
-	// Apply each kind of disruption once. tests/robustness/linearizability applies every
+	// Apply each kind of disruption once. tests/robustness applies every
 	// kind to every member.
 	for n := range 4 {
 		err := c.Disrupt(t.Context(), n, func(what string) error {

@@ -38,6 +38,7 @@ const (
 // directory. The same holds for the name of a Kubernetes Secret (the
 // confidentiality guarantee in docs/design/guarantees.md).
 func TestServe_NeverExposesSecrets(t *testing.T) {
+	t.Parallel()
 	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd36, ExtraFlags: []string{"--bcrypt-cost=4"}})
 	if _, err := c.Put(t.Context(), secretKey, secretValue); err != nil {
 		t.Fatal(err)
@@ -97,7 +98,7 @@ func TestServe_NeverExposesSecrets(t *testing.T) {
 	for source, text := range outputs {
 		assertNoSecrets(t, source, text, secrets)
 	}
-	must(t, p.Close()) // a running instance renames files during the walk
+	harness.Must(t, p.Close()) // a running instance renames files during the walk
 	err := filepath.WalkDir(dataDir, func(path string, e fs.DirEntry, err error) error {
 		if err != nil || e.IsDir() {
 			return err

@@ -12,6 +12,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
@@ -21,12 +22,12 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/netfault"
 )
 
-// runOnVersions runs test in parallel on every etcd version if -all-kinds is set,
+// runOnVersions runs test in parallel on every etcd version with FULL=1,
 // and otherwise only on the newest.
 func runOnVersions(t *testing.T, name string, test func(t *testing.T, version string)) {
-	versions := binary.KnownEtcdVersions()
-	if !*runAllScenarios {
-		versions = versions[len(versions)-1:]
+	versions := binary.EtcdVersionsOr(binary.Etcd37)
+	if testutil.IsFull() {
+		versions = binary.EtcdVersions()
 	}
 	for _, version := range versions {
 		t.Run(name+"/"+version, func(t *testing.T) {
@@ -83,15 +84,15 @@ func TestCheck_NamesInjectedDamage(t *testing.T) {
 		"18667":         {report.CauseApply, report.MissingKey, "/18667/put"},
 	}
 	for _, s := range append(inject.Scenarios(), inject.Issue18667Scenario()) {
-		if !*runAllScenarios && s.ID != "tombstone" && s.ID != "lease" {
-			continue
-		}
 		runOnVersions(t, s.ID, func(t *testing.T, version string) {
+			if s.ID != "tombstone" && s.ID != "lease" {
+				harness.SkipUnlessFull(t)
+			}
 			if s.ID == "18667" && version == binary.Etcd37 {
 				t.Skip("etcd 3.7 does not have this bug")
 			}
 			c := cluster.StartT(t, cluster.Options{Version: version})
-			must(t, c.MoveLeader(t.Context(), c.Members[0]), s.Inject(t.Context(), c, c.Members[2], true))
+			harness.Must(t, c.MoveLeader(t.Context(), c.Members[0]), s.Inject(t.Context(), c, c.Members[2], true))
 			want := wants[s.ID]
 			expectDifference(t, expectCause(t, c, 1, want.cause), want.kind, want.key)
 		})
@@ -108,17 +109,17 @@ func TestCheck_NamesDamageUnderRunningMember(t *testing.T) {
 		populateKeys(t, c, "/k/", 3000, 100)
 		m3 := c.Members[2]
 		_, err := m3.Client().Defragment(t.Context(), m3.ClientURL)
-		must(t, err)
+		harness.Must(t, err)
 
 		_, err = fault.RenameRecord(m3.DBPath(), key, newKey)
-		must(t, err)
+		harness.Must(t, err)
 		r := expectCause(t, c, 1, report.CauseStorage)
 		expectDifference(t, r, report.MissingRecord, key)
 		expectDifference(t, r, report.MissingIndexEntry, newKey)
 
 		for _, damage := range []func(dbPath, key string) (int, error){fault.GarbleRecord, fault.ZeroPage} {
 			page, err := damage(m3.DBPath(), newKey)
-			must(t, err)
+			harness.Must(t, err)
 			r := expectCause(t, c, 1, report.CauseStorage)
 			expectDifference(t, r, report.DamagedDatabase, fmt.Sprint("page ", page))
 		}
@@ -142,7 +143,7 @@ func TestCheck_NamesDamagedOldRevision(t *testing.T) {
 		}
 
 		_, err := b.c.Client().Compact(t.Context(), r.Scan.MaxComparedRevision)
-		must(t, err, b.c.WaitApplied(t.Context()))
+		harness.Must(t, err, b.c.WaitApplied(t.Context()))
 		harness.ExpectReport(t, []string{"check", endpointsFlag(b.c)}, 0)
 	})
 }
@@ -164,11 +165,11 @@ func TestCheck_NamesAuthDifferences(t *testing.T) {
 				clientv3.PermissionType(clientv3.PermWrite))
 			_, err3 := admin.UserAdd(ctx, "alice", testPassword)
 			_, err4 := admin.UserGrantRole(ctx, "alice", "writer")
-			must(t, err1, err2, err3, err4)
+			harness.Must(t, err1, err2, err3, err4)
 			harness.EditDB(t, c, c.Members[2], edit)
 			passwordFile := filepath.Join(t.TempDir(), "password")
-			must(t, c.EnableAuth(ctx), c.WaitApplied(ctx))
-			must(t, os.WriteFile(passwordFile, []byte(cluster.RootPassword), 0o600))
+			harness.Must(t, c.EnableAuth(ctx), c.WaitApplied(ctx))
+			harness.Must(t, os.WriteFile(passwordFile, []byte(cluster.RootPassword), 0o600))
 
 			r := expectCause(t, c, 1, report.CauseAuth, "--user="+cluster.RootUser, "--password-file="+passwordFile)
 			expectDifference(t, r, report.AuthMismatch, subject)
@@ -187,7 +188,7 @@ func TestCheck_NamesSplitCluster(t *testing.T) {
 		b.put("/a", "first")
 		file := b.saveSnapshot(b.c.Members[0], "backup.db")
 		for _, m := range b.c.Members {
-			must(t, m.BootstrapNewCluster(t.Context(), file))
+			harness.Must(t, m.BootstrapNewCluster(t.Context(), file))
 		}
 		for _, m := range b.c.Members {
 			harness.Eventually(t, m.Name+" to serve reads", func() bool {
@@ -217,14 +218,14 @@ func TestCheck_NamesFailedReplication(t *testing.T) {
 		ctx, m1, m3 := t.Context(), c.Members[0], c.Members[2]
 		populateKeys(t, c, "/k/", 10, 10)
 		// While m3 is paused, only the others can connect to each other again.
-		must(t, c.MoveLeader(ctx, m1), m3.Pause(), links[2].Close())
+		harness.Must(t, c.MoveLeader(ctx, m1), m3.Pause(), links[2].Close())
 		links[0].Reset()
 		links[1].Reset()
 		harness.Eventually(t, "a write without m3", func() bool {
 			_, err := m1.Client().Put(ctx, "/missed", "v")
 			return err == nil
 		})
-		must(t, c.WaitApplied(ctx), links[0].Close(), links[1].Close(), m3.Resume())
+		harness.Must(t, c.WaitApplied(ctx), links[0].Close(), links[1].Close(), m3.Resume())
 
 		reporttest.ExpectFacts(t, expectCause(t, c, 3, report.CauseReplication, "--wait=3s"), "member_lagging for m3")
 	})
@@ -247,7 +248,7 @@ func raiseAlarm(t *testing.T, c *cluster.Cluster, alarm pb.AlarmType) {
 	for _, m := range c.Members {
 		_, err := pb.NewMaintenanceClient(m.Client().ActiveConnection()).Alarm(t.Context(),
 			&pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: c.Members[2].ID, Alarm: alarm})
-		must(t, err)
+		harness.Must(t, err)
 	}
 }
 
@@ -259,7 +260,7 @@ func TestCheck_SparesNearlyFullMember(t *testing.T) {
 	populateKeys(t, c, "/k/", 20, 100_000)
 	m3 := c.Members[2]
 	m3.Flags = []string{"--quota-backend-bytes=2200000"}
-	must(t, m3.Restart(t.Context()))
+	harness.Must(t, m3.Restart(t.Context()))
 
 	r := expectCause(t, c, 3, "")
 	reporttest.ExpectFacts(t, r, "m1 ok", "m2 ok", "m3 unverified", "keys_compared=20")

@@ -23,6 +23,7 @@ import (
 // write. It must write the incident and every line once there is space (the fault
 // isolation guarantee in docs/design/guarantees.md).
 func TestEventLog_SurvivesFullDisk(t *testing.T) {
+	t.Parallel()
 	c := startDivergentCluster(t, 2)
 	d := newDisk(t, "size=256k")
 	logPath := filepath.Join(d.Path, "divergence.jsonl")
@@ -39,7 +40,7 @@ func TestEventLog_SurvivesFullDisk(t *testing.T) {
 		}
 	}
 
-	must(t, d.Fill())
+	harness.Must(t, d.Fill())
 	readUntilPublished(t, p, sub, divergentKey(0))
 	waitForGauges(0)
 	waitForStatus(t, p, string(report.CodeFileError))
@@ -47,7 +48,7 @@ func TestEventLog_SurvivesFullDisk(t *testing.T) {
 		t.Errorf("/readyz does not report the full disk:\n%s", text)
 	}
 
-	must(t, d.Free())
+	harness.Must(t, d.Free())
 	waitForGauges(1)
 	saved, err := os.ReadFile(filepath.Join(d.Path, "incident.json"))
 	if id := sub.receivedEvents()[0].Incident; !bytes.Contains(saved, []byte(id)) {
@@ -69,7 +70,7 @@ func readUntilPublished(t *testing.T, p *parallax.Process, s *eventSubscriber, k
 	client := harness.Connect(t, p.ClientURL)
 	harness.Eventually(t, key+" in the event stream", func() bool {
 		_, err := client.Get(t.Context(), key)
-		must(t, err)
+		harness.Must(t, err)
 		return slices.ContainsFunc(s.receivedEvents(), mentionsKey(key))
 	})
 }

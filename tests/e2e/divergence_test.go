@@ -101,6 +101,7 @@ func TestScan_FindsColdKeysAfterMemberRestart(t *testing.T) {
 // later write. In that case the members do not differ at any revision that all
 // of them have.
 func TestServe_FindsSkippedWriteOnIdleCluster(t *testing.T) {
+	t.Parallel()
 	for name, bypass := range map[string]bool{"through Parallax": false, "bypassing Parallax": true} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -187,6 +188,7 @@ func TestServe_FindsZombieMember(t *testing.T) {
 // serve and "check --read-keys" need only a user with read access to all keys.
 // Without that flag, check must suggest it.
 func TestAuth_ReadOnlyUserIsSufficient(t *testing.T) {
+	t.Parallel()
 	for _, version := range binary.EtcdVersions() {
 		t.Run(version, func(t *testing.T) {
 			t.Parallel()

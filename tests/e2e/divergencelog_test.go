@@ -32,7 +32,7 @@ func TestLog_NamesEachDamagedKeyOnce(t *testing.T) {
 	// The shutdown waits only briefly for lines that have not been printed yet.
 	harness.Eventually(t, "all findings to be printed", func() bool { return numAttributedFindings(p) >= numKeys })
 	served := harness.HTTPGet(t, p.AdminURL+"/v1/log", nil)
-	must(t, p.Close())
+	harness.Must(t, p.Close())
 
 	var printed []byte
 	longest := 0
@@ -135,10 +135,10 @@ func TestStatus_ReflectsPrecedingWrites(t *testing.T) {
 		var revision int64
 		for i := range numWrites {
 			resp, err := client.Put(t.Context(), numberedKey("/k/", i), "v")
-			must(t, err)
+			harness.Must(t, err)
 			revision = resp.Header.Revision
 		}
-		must(t, env.Cluster.WaitApplied(t.Context()))
+		harness.Must(t, env.Cluster.WaitApplied(t.Context()))
 		r, _ := harness.RunReport(t, "status", "--admin="+p.AdminURL)
 		if traffic := r.Monitoring.Traffic; traffic.RelayedCalls == 0 || len(r.Members) != 3 {
 			t.Fatalf("got traffic %+v and %d members after %d writes", traffic, len(r.Members), numWrites)
@@ -162,7 +162,7 @@ func TestCounts_AgreeAcrossOutputs(t *testing.T) {
 	loseKeys(t, c.Members[0].Client(), 2)
 	for i := range 4 {
 		_, err := c.Put(t.Context(), numberedKey("/later/", i), "v")
-		must(t, err)
+		harness.Must(t, err)
 	}
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true, NoClientListener: true})
 	waitForEvent(t, p, func(e parallax.IncidentEvent) bool { return e.Kind == verify.KeyRevisionMismatch })

@@ -2,7 +2,6 @@ package e2e
 
 import (
 	"context"
-	"flag"
 	"fmt"
 	"strings"
 	"sync"
@@ -20,9 +19,6 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/load"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
-
-var runAllScenarios = flag.Bool("all-kinds", false,
-	"inject every kind of damage, check it on every etcd version, and measure memory with 200,000 divergent keys")
 
 // responseCounts holds the number of divergent and correct responses.
 type responseCounts struct{ divergent, correct int }
@@ -86,12 +82,12 @@ func TestDrain_StopsDivergentReads(t *testing.T) {
 		if scenario.ID == "lease" {
 			continue // the keys do not differ until the lease expires
 		}
-		if !*runAllScenarios && scenario.ID != "value" && scenario.ID != "18667" {
-			// Draining works the same way for every scenario, and
-			// tests/robustness/trackrecord tests that each one is detected.
-			continue
-		}
 		t.Run(scenario.ID, func(t *testing.T) {
+			// Draining works the same way for every scenario, and the track record
+			// shows that each one is detected.
+			if scenario.ID != "value" && scenario.ID != "18667" {
+				harness.SkipUnlessFull(t)
+			}
 			c := cluster.StartT(t, cluster.Options{})
 			divergent := pickFollower(t, c)
 			p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true})
@@ -221,9 +217,9 @@ func TestDrain_SurvivesRestart(t *testing.T) {
 		})
 	}
 	for range numRestarts {
-		must(t, p.Close())
+		harness.Must(t, p.Close())
 		p = parallax.StartT(t, options)
-		must(t, readers.WaitForRequests(t.Context(), 5*numClients))
+		harness.Must(t, readers.WaitForRequests(t.Context(), 5*numClients))
 	}
 	readers.Stop()
 	if n := divergentReads.Load(); n > 0 {

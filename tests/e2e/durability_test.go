@@ -50,7 +50,7 @@ func TestDurability_ReportsRestoreAcrossRestart(t *testing.T) {
 			observe := func(want map[string]int) {
 				t.Helper()
 				p := parallax.StartT(t, opts)
-				must(t, p.WaitCheckpoint(t.Context(), dataDir, func(saved parallax.Checkpoint) bool {
+				harness.Must(t, p.WaitCheckpoint(t.Context(), dataDir, func(saved parallax.Checkpoint) bool {
 					if saved.Record == nil || saved.Record.ReadAtRevision != revision {
 						return false
 					}
@@ -113,11 +113,11 @@ func TestDurability_ReportsRestoreWhileRunning(t *testing.T) {
 			for i := range 100 {
 				revision = b.put(numberedKey("/lost/", i), "v")
 			}
-			must(t, p.WaitCheckpoint(t.Context(), dataDir, func(saved parallax.Checkpoint) bool {
+			harness.Must(t, p.WaitCheckpoint(t.Context(), dataDir, func(saved parallax.Checkpoint) bool {
 				return saved.QuorumRevision == revision
 			}))
 
-			must(t, c.RestoreSnapshot(t.Context(), snapshot, tt.restoreFlags...))
+			harness.Must(t, c.RestoreSnapshot(t.Context(), snapshot, tt.restoreFlags...))
 			harness.Eventually(t, "the rollback to be logged", func() bool { return len(p.Violations()) > 0 })
 			got := parallax.GuaranteeCounts(harness.Metrics(t, p), parallax.GuaranteeViolationsMetric)
 			if want := map[string]int{"durability/" + tt.want: 1}; !maps.Equal(got, want) {

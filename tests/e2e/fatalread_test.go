@@ -95,9 +95,9 @@ func readWithSnapshots(t *testing.T, c *cluster.Cluster) {
 
 	for _, key := range fatalKeys {
 		_, err := c.Put(t.Context(), key, "healed")
-		must(t, err)
+		harness.Must(t, err)
 	}
-	must(t, c.WaitApplied(t.Context()), c.Members[2].Restart(t.Context()))
+	harness.Must(t, c.WaitApplied(t.Context()), c.Members[2].Restart(t.Context()))
 	harness.ExpectReport(t, []string{"check", endpointsFlag(c)}, 0, "keys_compared=2002")
 	harness.ExpectReport(t, []string{"check", "--read-keys", endpointsFlag(c)}, 0, "keys_compared=2002")
 }
@@ -124,7 +124,7 @@ func readUnderSupervisor(t *testing.T, c *cluster.Cluster) {
 	for range c.Members {
 		requireOneCrash(t, c)
 		wait.Sleep(t.Context(), restartDelay)
-		must(t, requireOneCrash(t, c).Launch(t.Context()))
+		harness.Must(t, requireOneCrash(t, c).Launch(t.Context()))
 	}
 	harness.Eventually(t, "an instance to complete its scan", func() bool {
 		return slices.ContainsFunc(instances, func(p *parallax.Process) bool { return hasVerifiedAllKeys(t, p) })
@@ -161,7 +161,7 @@ func readWithSampler(t *testing.T, c *cluster.Cluster) {
 			If(clientv3.Compare(clientv3.Version("/absent"), ">", 0)).
 			Then(clientv3.OpPut(fatalKeys[0], "v"), clientv3.OpPut(fatalKeys[1], "v")).
 			Commit()
-		must(t, err)
+		harness.Must(t, err)
 		harness.Eventually(t, "a crash or a dropped key", func() bool { return hasCrashed() || numDropped() > before })
 		return hasCrashed()
 	})
@@ -212,7 +212,7 @@ func TestSampling_ContinuesAfterMemberDiesDuringRead(t *testing.T) {
 	populateKeys(t, c, "/used/", numKeys, 10)
 
 	for round := range 2 {
-		must(t, c.StartAll(t.Context()), c.MoveLeader(t.Context(), leader))
+		harness.Must(t, c.StartAll(t.Context()), c.MoveLeader(t.Context(), leader))
 		harness.WaitForMembers(t, p, 3)
 		writers := load.Start(t.Context())
 		t.Cleanup(writers.Stop)
@@ -223,9 +223,9 @@ func TestSampling_ContinuesAfterMemberDiesDuringRead(t *testing.T) {
 				return err
 			})
 		}
-		must(t, writers.WaitForRequests(t.Context(), 200), killed.Pause())
+		harness.Must(t, writers.WaitForRequests(t.Context(), 200), killed.Pause())
 		wait.Sleep(t.Context(), hangDuration)
-		must(t, killed.Kill(), c.WaitReady(t.Context()))
+		harness.Must(t, killed.Kill(), c.WaitReady(t.Context()))
 		writers.Stop()
 
 		key := numberedKey("/used/", round)

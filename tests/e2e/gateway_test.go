@@ -1,9 +1,6 @@
-// Package gateway tests clients of etcd's JSON gateway, such as Patroni and
-// APISIX, through Parallax and with real members.
-package gateway
+package e2e
 
 import (
-	"bytes"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -34,12 +31,12 @@ const (
 func TestGateway_WithAuthenticationAndClientCertificates(t *testing.T) {
 	t.Parallel()
 	c := cluster.StartT(t, cluster.Options{Size: 1, TLS: true})
-	enableAuth(t, c)
+	enableGatewayAuth(t, c)
 	client := newHTTPClient(t, c)
 	login := fmt.Sprintf(`{"name":"app","password":%q}`, password)
 
 	t.Run("common name is rejected", func(t *testing.T) {
-		p := startProxy(t, c, c.Endpoints(), c.ClientFlags()...)
+		p := startGatewayProxy(t, c, c.Endpoints(), c.ClientFlags()...)
 		_, err := post(t.Context(), client, p.ClientURL+"/v3/auth/authenticate", "", login)
 		if err == nil || !strings.Contains(err.Error(), "CommonName") {
 			t.Errorf("the login returned %v, want etcd to reject the common name", err)
@@ -51,12 +48,12 @@ func TestGateway_WithAuthenticationAndClientCertificates(t *testing.T) {
 		"shadow certificate": {"--shadow-cert=" + c.ClientPair.CertFile, "--shadow-key=" + c.ClientPair.KeyFile},
 	} {
 		t.Run("no common name and a "+name, func(t *testing.T) {
-			p := startProxy(t, c, c.Endpoints(), append(anonymousCertFlags(c), identityFlags...)...)
+			p := startGatewayProxy(t, c, c.Endpoints(), append(anonymousCertFlags(c), identityFlags...)...)
 			harness.WaitForMembers(t, p, 1)
 			session, err := post(t.Context(), client, p.ClientURL+"/v3/auth/authenticate", "", login)
-			must(t, err)
+			harness.Must(t, err)
 			_, err = post(t.Context(), client, p.ClientURL+"/v3/kv/put", session.Token, putRequest)
-			must(t, err)
+			harness.Must(t, err)
 			if _, err = post(t.Context(), client, p.ClientURL+"/v3/kv/put", "", putRequest); err == nil {
 				t.Error("a request without a token succeeded")
 			}
@@ -77,13 +74,13 @@ func TestGateway_WithSeparateHTTPURLs(t *testing.T) {
 
 			p := parallax.StartT(t, parallax.Options{Endpoints: []string{httpURL(c.Members[0])},
 				Flags: c.ClientFlags(), NoClientListener: true, SkipReadyWait: true})
-			waitForLog(t, p, "if the URL is from etcd's --listen-client-http-urls")
+			waitForLogLine(t, p, "if the URL is from etcd's --listen-client-http-urls")
 
-			p = startProxy(t, c, c.Endpoints(), append(c.ClientFlags(), httpEndpointsFlag(c.Members...))...)
+			p = startGatewayProxy(t, c, c.Endpoints(), append(c.ClientFlags(), httpEndpointsFlag(c.Members...))...)
 			_, err := post(t.Context(), newHTTPClient(t, c), p.ClientURL+"/v3/kv/put", "", putRequest)
-			must(t, err)
+			harness.Must(t, err)
 			grpcClient, err := cluster.Connect([]string{p.ClientURL}, c.ClientTLS())
-			must(t, err)
+			harness.Must(t, err)
 			defer func() { _ = grpcClient.Close() }()
 			ctx, cancel := context.WithTimeout(t.Context(), harness.WaitTimeout)
 			defer cancel()
@@ -100,18 +97,18 @@ func TestGateway_SeparateHTTPURLsFailOverWithinCluster(t *testing.T) {
 	foreign := cluster.StartT(t, cluster.Options{Size: 1, Prepare: listenOnHTTPURL})
 	for range 10 { // Parallax chooses the cluster with the most writes
 		_, err := c.Put(t.Context(), "k", "v")
-		must(t, err)
+		harness.Must(t, err)
 	}
-	p := startProxy(t, c, append(foreign.Endpoints(), c.Endpoints()...),
+	p := startGatewayProxy(t, c, append(foreign.Endpoints(), c.Endpoints()...),
 		httpEndpointsFlag(append(foreign.Members, c.Members...)...))
-	must(t, p.WaitMetrics(t.Context(), "the foreign member to be excluded", func(m map[string]float64) bool {
+	harness.Must(t, p.WaitMetrics(t.Context(), "the foreign member to be excluded", func(m map[string]float64) bool {
 		const metric = "parallax_endpoint_excluded_since_timestamp_seconds"
 		return parallax.Sum(m, metric, endpointLabel(foreign.Members[0]), `reason="foreign_cluster"`) > 0
 	}))
 
 	client := newHTTPClient(t, c)
 	first, err := post(t.Context(), client, p.ClientURL+"/v3/kv/put", "", putRequest)
-	must(t, err)
+	harness.Must(t, err)
 	i := slices.IndexFunc(c.Members, func(m *cluster.Member) bool { return m.ID == first.Header.MemberID })
 	if i < 0 {
 		t.Fatalf("the write reached member %x, which is not in the cluster", first.Header.MemberID)
@@ -119,13 +116,13 @@ func TestGateway_SeparateHTTPURLsFailOverWithinCluster(t *testing.T) {
 	used, others := c.Members[i], c.OtherMembers(c.Members[i])
 
 	// Without an election, not even the first request after the failure may fail.
-	must(t, c.MoveLeader(t.Context(), others[0]))
-	must(t, used.Kill())
+	harness.Must(t, c.MoveLeader(t.Context(), others[0]))
+	harness.Must(t, used.Kill())
 	_, err = post(t.Context(), client, p.ClientURL+"/v3/kv/put", "", putRequest)
-	must(t, err)
+	harness.Must(t, err)
 
 	for _, m := range others {
-		must(t, m.Kill())
+		harness.Must(t, m.Kill())
 	}
 	if _, err = post(t.Context(), client, p.ClientURL+"/v3/kv/put", "", putRequest); err == nil {
 		t.Error("a write succeeded although only the foreign cluster is running")
@@ -135,29 +132,12 @@ func TestGateway_SeparateHTTPURLsFailOverWithinCluster(t *testing.T) {
 	}
 }
 
-func must(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
-
 // waitUntil fails the test unless check returns nil before the timeout.
 func waitUntil(t *testing.T, description string, check func() error) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), harness.WaitTimeout)
 	defer cancel()
-	must(t, wait.Until(ctx, description, check))
-}
-
-func waitForLog(t *testing.T, p *parallax.Process, text string) {
-	t.Helper()
-	waitUntil(t, "a log message", func() error {
-		if !bytes.Contains(p.Log(), []byte(text)) {
-			return fmt.Errorf("the log does not contain %q", text)
-		}
-		return nil
-	})
+	harness.Must(t, wait.Until(ctx, description, check))
 }
 
 // endpointLabel returns the label that identifies m in metrics about endpoints.
@@ -179,14 +159,14 @@ func httpEndpointsFlag(members ...*cluster.Member) string {
 	return "--http-endpoints=" + strings.Join(urls, ",")
 }
 
-// enableAuth enables authentication, with the user "app", which may write all
+// enableGatewayAuth enables authentication, with the user "app", which may write all
 // keys, and the user "parallax", which may only read them.
-func enableAuth(t *testing.T, c *cluster.Cluster) {
+func enableGatewayAuth(t *testing.T, c *cluster.Cluster) {
 	t.Helper()
 	client, ctx := c.Client(), t.Context()
 	check := func(_ any, err error) {
 		t.Helper()
-		must(t, err)
+		harness.Must(t, err)
 	}
 	for _, name := range []string{"root", "app", "parallax"} {
 		check(client.UserAdd(ctx, name, password))
@@ -196,7 +176,7 @@ func enableAuth(t *testing.T, c *cluster.Cluster) {
 	check(client.RoleGrantPermission(ctx, "app", "\x00", "\x00", clientv3.PermissionType(clientv3.PermReadWrite)))
 	check(client.RoleGrantPermission(ctx, "parallax", "\x00", "\x00", clientv3.PermissionType(clientv3.PermRead)))
 	check(client.AuthEnable(ctx))
-	must(t, c.WaitApplied(ctx))
+	harness.Must(t, c.WaitApplied(ctx))
 }
 
 // anonymousCertFlags returns the flags that make Parallax connect to c with a
@@ -206,14 +186,14 @@ func anonymousCertFlags(c *cluster.Cluster) []string {
 	return []string{"--cacert=" + c.CA.CertFile, "--cert=" + pair.CertFile, "--key=" + pair.KeyFile}
 }
 
-// startProxy starts Parallax. If c uses TLS, the listener requires a client
+// startGatewayProxy starts Parallax. If c uses TLS, the listener requires a client
 // certificate from the CA of c.
-func startProxy(t *testing.T, c *cluster.Cluster, endpoints []string, flags ...string) *parallax.Process {
+func startGatewayProxy(t *testing.T, c *cluster.Cluster, endpoints []string, flags ...string) *parallax.Process {
 	t.Helper()
 	opts := parallax.Options{Endpoints: endpoints, Flags: flags}
 	if c.CA != nil {
 		ip, err := loopback.Address(23790, 23791, 23792)
-		must(t, err)
+		harness.Must(t, err)
 		pair := c.CA.Issue("listener-"+ip, testutil.WithHosts(ip))
 		opts.IP, opts.ClientSchemes = ip, []string{"https"}
 		opts.Flags = append(opts.Flags,
@@ -230,8 +210,8 @@ func newHTTPClient(t *testing.T, c *cluster.Cluster) *http.Client {
 	return &http.Client{Transport: transport, Timeout: harness.WaitTimeout}
 }
 
-// A response holds the fields of a gateway response that the tests use.
-type response struct {
+// A gatewayResponse holds the fields of a gateway response that the tests use.
+type gatewayResponse struct {
 	Header struct {
 		MemberID uint64 `json:"member_id,string"`
 	}
@@ -240,7 +220,7 @@ type response struct {
 
 // post sends a gateway request. It names the host as a client of a Kubernetes
 // Service would, and returns an error unless the status is 200.
-func post(ctx context.Context, client *http.Client, url, token, body string) (result response, err error) {
+func post(ctx context.Context, client *http.Client, url, token, body string) (result gatewayResponse, err error) {
 	req, err := http.NewRequestWithContext(ctx, http.MethodPost, url, strings.NewReader(body))
 	if err != nil {
 		return result, err

@@ -3,7 +3,6 @@ package e2e
 import (
 	"bytes"
 	"context"
-	"errors"
 	"fmt"
 	"os"
 	"slices"
@@ -246,13 +245,5 @@ func waitForMonitorPolls(t *testing.T, p *parallax.Process) {
 		harness.Eventually(t, "another poll", func() bool {
 			return time.Since(startedAt) >= time.Second && numRequests() > before
 		})
-	}
-}
-
-// must fails the test immediately if any of the errors is not nil.
-func must(t *testing.T, errs ...error) {
-	t.Helper()
-	if err := errors.Join(errs...); err != nil {
-		t.Fatal(err)
 	}
 }

@@ -5,28 +5,25 @@ import (
 	"math/rand/v2"
 	"os"
 	"path/filepath"
-	"strconv"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/loopback"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
-
-// defaultNumKills is the number of times that Parallax is killed with SIGKILL,
-// unless the environment variable PARALLAX_KILLS overrides it.
-const defaultNumKills = 6
 
 // TestEventLog_SurvivesSIGKILL kills Parallax at random moments while keys are
 // found divergent and then repaired. All events must belong to a single
 // incident that is opened once, and a subscriber that resumes after each restart
 // must receive them in order.
 func TestEventLog_SurvivesSIGKILL(t *testing.T) {
-	kills := defaultNumKills
-	if n, err := strconv.Atoi(os.Getenv("PARALLAX_KILLS")); err == nil {
-		kills = n
+	t.Parallel()
+	kills := 6
+	if testutil.IsFull() {
+		kills = 30
 	}
 	const maxKeysPerRun = 40
 	c := startDivergentCluster(t, (kills+2)*maxKeysPerRun)
@@ -48,7 +45,7 @@ func TestEventLog_SurvivesSIGKILL(t *testing.T) {
 			return strings.Contains(string(saved), sub.receivedEvents()[0].Incident)
 		})
 		next = detectAndRepairKeys(t, p, next, next+maxKeysPerRun, time.Duration(100+rand.IntN(2400))*time.Millisecond)
-		must(t, p.Kill(), p.Close())
+		harness.Must(t, p.Kill(), p.Close())
 	}
 
 	readUntilPublished(t, parallax.StartT(t, options), sub, divergentKey(next))

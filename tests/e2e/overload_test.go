@@ -16,6 +16,7 @@ import (
 	"golang.org/x/net/http2/hpack"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 	etcd "github.com/etcd-parallax/parallax/tests/framework/binary"
@@ -121,7 +122,7 @@ func TestServe_ServesClientsUnderOverload(t *testing.T) {
 func TestScan_BoundsMemoryWithManyDivergentKeys(t *testing.T) {
 	const maxRSS = 150 << 20
 	numKeys := 2 * incident.MaxKeys
-	if *runAllScenarios {
+	if testutil.IsFull() {
 		numKeys = 200_000
 	}
 	c := startDivergentCluster(t, numKeys)

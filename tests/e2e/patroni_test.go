@@ -1,9 +1,8 @@
-package gateway
+package e2e
 
 import (
 	"context"
 	"errors"
-	"flag"
 	"fmt"
 	"net/http"
 	"os"
@@ -25,8 +24,6 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/process"
 	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
-
-var runPatroni = flag.Bool("patroni", false, "run the test that needs Patroni and PostgreSQL")
 
 const (
 	patroniPath = "/usr/bin/patroni"
@@ -79,10 +76,8 @@ watchdog: {mode: "off"}
 // keep its role while the member that it uses is killed. It is then killed
 // itself, and the replica must take over.
 func TestPatroni_FailsOverThroughParallax(t *testing.T) {
-	if !*runPatroni {
-		t.Skip(`run "make e2e-patroni"`)
-	}
-	install := findInstallation(t)
+	harness.SkipUnlessFull(t)
+	install := findPatroni(t)
 	t.Run("one client URL", func(t *testing.T) { testPatroni(t, install, false) })
 	t.Run("separate HTTP URLs", func(t *testing.T) { testPatroni(t, install, true) })
 }
@@ -93,22 +88,22 @@ func testPatroni(t *testing.T, install installation, hasHTTPURLs bool) {
 		opts.Prepare = listenOnHTTPURL
 	}
 	c := cluster.StartT(t, opts)
-	enableAuth(t, c)
+	enableGatewayAuth(t, c)
 	flags := append(anonymousCertFlags(c), "--user=parallax:"+password)
 	if hasHTTPURLs {
 		flags = append(flags, httpEndpointsFlag(c.Members...))
 	}
 
-	primary := startNode(t, install, c, "pg1", flags)
+	primary := startPatroniNode(t, install, c, "pg1", flags)
 	primary.waitForSQL(t, "SELECT 1", "1")
-	replica := startNode(t, install, c, "pg2", flags)
+	replica := startPatroniNode(t, install, c, "pg2", flags)
 	_, err := primary.runSQL(t.Context(), "CREATE TABLE t (n int); INSERT INTO t VALUES (1)")
-	must(t, err)
+	harness.Must(t, err)
 	replica.waitForSQL(t, "SELECT count(*) FROM t", "1")
 
 	assertSurvivesMemberLoss(t, c, primary)
 	_, err = primary.runSQL(t.Context(), "INSERT INTO t VALUES (2)")
-	must(t, err)
+	harness.Must(t, err)
 	replica.waitForSQL(t, "SELECT count(*) FROM t", "2")
 
 	killedAt := time.Now()
@@ -119,7 +114,7 @@ func testPatroni(t *testing.T, install installation, hasHTTPURLs bool) {
 	if holder, _ := readLeaderKey(t, c); holder != "pg2" {
 		t.Errorf("the leader key names %q, want pg2", holder)
 	}
-	for _, n := range []*node{primary, replica} {
+	for _, n := range []*patroniNode{primary, replica} {
 		harness.AssertNoDivergence(t, n.proxy)
 	}
 }
@@ -130,14 +125,14 @@ func testPatroni(t *testing.T, install installation, hasHTTPURLs bool) {
 //
 // The other members are restarted first, as in a rolling restart. They then no
 // longer accept Patroni's token, so it also has to log in again.
-func assertSurvivesMemberLoss(t *testing.T, c *cluster.Cluster, primary *node) {
+func assertSurvivesMemberLoss(t *testing.T, c *cluster.Cluster, primary *patroniNode) {
 	t.Helper()
 	_, revision := readLeaderKey(t, c)
 	used := primary.memberInUse(t, c)
 	for _, m := range c.OtherMembers(used) {
-		must(t, m.Restart(t.Context()))
+		harness.Must(t, m.Restart(t.Context()))
 	}
-	must(t, used.Kill())
+	harness.Must(t, used.Kill())
 	killedAt := time.Now()
 	numWrites := 0
 	waitUntil(t, "Patroni to use etcd for longer than the TTL", func() error {
@@ -164,7 +159,7 @@ func readLeaderKey(t *testing.T, c *cluster.Cluster) (holder string, revision in
 	ctx, cancel := context.WithTimeout(t.Context(), harness.WaitTimeout)
 	defer cancel()
 	got, err := c.Client().Get(ctx, leaderKey)
-	must(t, err)
+	harness.Must(t, err)
 	if len(got.Kvs) == 0 {
 		t.Fatal("the leader key does not exist")
 	}
@@ -177,8 +172,8 @@ type installation struct {
 	credential *syscall.Credential // nil unless the test runs as root, which PostgreSQL refuses
 }
 
-// findInstallation fails the test if a prerequisite is missing.
-func findInstallation(t *testing.T) (install installation) {
+// findPatroni fails the test if a prerequisite is missing.
+func findPatroni(t *testing.T) (install installation) {
 	t.Helper()
 	const advice = "see the section on Patroni in tests/README.md"
 	servers, _ := filepath.Glob("/usr/lib/postgresql/*/bin/postgres") // the pattern is valid
@@ -202,34 +197,36 @@ func findInstallation(t *testing.T) (install installation) {
 
 	if os.Geteuid() == 0 {
 		account, err := user.Lookup("postgres")
-		must(t, err)
+		harness.Must(t, err)
 		uid, uidErr := strconv.ParseUint(account.Uid, 10, 32)
 		gid, gidErr := strconv.ParseUint(account.Gid, 10, 32)
-		must(t, errors.Join(uidErr, gidErr))
+		harness.Must(t, errors.Join(uidErr, gidErr))
 		install.credential = &syscall.Credential{Uid: uint32(uid), Gid: uint32(gid)}
 	}
 	return install
 }
 
-// A node is one Patroni process, with its PostgreSQL server and its proxy.
-type node struct {
+// A patroniNode is one Patroni process, with its PostgreSQL server and its proxy.
+type patroniNode struct {
 	installation
 	ip, dir string
 	proxy   *parallax.Process
 	patroni *process.Process // nil after kill
 }
 
-func startNode(t *testing.T, install installation, c *cluster.Cluster, name string, proxyFlags []string) *node {
+func startPatroniNode(
+	t *testing.T, install installation, c *cluster.Cluster, name string, proxyFlags []string,
+) *patroniNode {
 	t.Helper()
-	n := &node{installation: install, proxy: startProxy(t, c, c.Endpoints(), proxyFlags...)}
+	n := &patroniNode{installation: install, proxy: startGatewayProxy(t, c, c.Endpoints(), proxyFlags...)}
 	var err error
 	n.ip, err = loopback.Address(postgresPort, restPort)
-	must(t, err)
+	harness.Must(t, err)
 
 	// The parent of t.TempDir is not accessible to other users.
 	n.dir, err = os.MkdirTemp("", "patroni-")
-	must(t, err)
-	t.Cleanup(func() { must(t, os.RemoveAll(n.dir)) })
+	harness.Must(t, err)
+	t.Cleanup(func() { harness.Must(t, os.RemoveAll(n.dir)) })
 	n.chown(t, n.dir)
 
 	pair := c.CA.Issue(name, testutil.WithCommonName(""))
@@ -237,7 +234,7 @@ func startNode(t *testing.T, install installation, c *cluster.Cluster, name stri
 		"ca.crt": c.CA.CertFile, "client.crt": pair.CertFile, "client.key": pair.KeyFile,
 	} {
 		content, err := os.ReadFile(source)
-		must(t, err)
+		harness.Must(t, err)
 		n.writeFile(t, file, content)
 	}
 	config := n.writeFile(t, "patroni.yml", fmt.Appendf(nil, patroniConfig, name, n.ip, n.dir,
@@ -245,7 +242,7 @@ func startNode(t *testing.T, install installation, c *cluster.Cluster, name stri
 		postgresPort, restPort))
 
 	log, err := os.Create(filepath.Join(t.TempDir(), "patroni.log"))
-	must(t, err)
+	harness.Must(t, err)
 	defer func() { _ = log.Close() }()
 	// Patroni and PostgreSQL need a working directory that they can access.
 	n.patroni, err = process.Start(process.Spec{
@@ -253,7 +250,7 @@ func startNode(t *testing.T, install installation, c *cluster.Cluster, name stri
 		Env: []string{"HOME=" + n.dir}, DropEnvPrefixes: []string{"PATRONI", "PG"},
 		Stdout: log, Stderr: log, Credential: n.credential,
 	})
-	must(t, err)
+	harness.Must(t, err)
 	t.Cleanup(func() {
 		if t.Failed() {
 			t.Logf("last log lines of %s:\n%s", name, cluster.TailLog(log.Name(), 80))
@@ -263,30 +260,30 @@ func startNode(t *testing.T, install installation, c *cluster.Cluster, name stri
 	return n
 }
 
-func (n *node) writeFile(t *testing.T, name string, content []byte) (path string) {
+func (n *patroniNode) writeFile(t *testing.T, name string, content []byte) (path string) {
 	t.Helper()
 	path = filepath.Join(n.dir, name)
-	must(t, os.WriteFile(path, content, 0o600))
+	harness.Must(t, os.WriteFile(path, content, 0o600))
 	n.chown(t, path)
 	return path
 }
 
 // chown gives path to the user that runs Patroni.
-func (n *node) chown(t *testing.T, path string) {
+func (n *patroniNode) chown(t *testing.T, path string) {
 	t.Helper()
 	if n.credential != nil {
-		must(t, os.Chown(path, int(n.credential.Uid), int(n.credential.Gid)))
+		harness.Must(t, os.Chown(path, int(n.credential.Uid), int(n.credential.Gid)))
 	}
 }
 
 // kill stops the node as a failure of its host would, so Patroni cannot release
 // the leader key. PostgreSQL outlives Patroni, and is stopped separately.
-func (n *node) kill(t *testing.T) {
+func (n *patroniNode) kill(t *testing.T) {
 	t.Helper()
 	if n.patroni == nil {
 		return
 	}
-	must(t, n.patroni.Kill())
+	harness.Must(t, n.patroni.Kill())
 	n.patroni = nil
 
 	dataDir := filepath.Join(n.dir, "data")
@@ -305,7 +302,7 @@ func (n *node) kill(t *testing.T) {
 
 // runSQL runs statements on the node's PostgreSQL server, and returns the rows
 // that they produce.
-func (n *node) runSQL(ctx context.Context, statements string) (string, error) {
+func (n *patroniNode) runSQL(ctx context.Context, statements string) (string, error) {
 	ctx, cancel := context.WithTimeout(ctx, harness.WaitTimeout)
 	defer cancel()
 	// Callers poll, and starting psql in a tight loop would occupy a whole core.
@@ -320,7 +317,7 @@ func (n *node) runSQL(ctx context.Context, statements string) (string, error) {
 }
 
 // waitForSQL runs statements repeatedly until they produce want.
-func (n *node) waitForSQL(t *testing.T, statements, want string) {
+func (n *patroniNode) waitForSQL(t *testing.T, statements, want string) {
 	t.Helper()
 	waitUntil(t, statements, func() error {
 		got, err := n.runSQL(t.Context(), statements)
@@ -332,7 +329,7 @@ func (n *node) waitForSQL(t *testing.T, statements, want string) {
 }
 
 // etcdLastSeenAt returns when Patroni last communicated with etcd.
-func (n *node) etcdLastSeenAt(ctx context.Context) (time.Time, error) {
+func (n *patroniNode) etcdLastSeenAt(ctx context.Context) (time.Time, error) {
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, loopback.URL("http", n.ip, restPort)+"/patroni", nil)
 	if err != nil {
 		return time.Time{}, err
@@ -347,7 +344,7 @@ func (n *node) etcdLastSeenAt(ctx context.Context) (time.Time, error) {
 
 // memberInUse returns the member to which the node's proxy is relaying
 // connections. It fails the test unless there is exactly one.
-func (n *node) memberInUse(t *testing.T, c *cluster.Cluster) *cluster.Member {
+func (n *patroniNode) memberInUse(t *testing.T, c *cluster.Cluster) *cluster.Member {
 	t.Helper()
 	samples := harness.Metrics(t, n.proxy)
 	var used []*cluster.Member

@@ -53,9 +53,16 @@ func testReconnectStorm(t *testing.T, members int) {
 		})
 		viaProxy, proxyErr := countServedClients(t, clients, p.ClientURL, c.ClientTLS())
 		direct, directErr := countServedClients(t, clients, c.Endpoints()[0], c.ClientTLS())
-		t.Logf("round %d: of %d clients, %d were served directly and %d through Parallax",
-			round+1, clients, direct, viaProxy)
-		if viaProxy < direct {
+
+		// A busy host can starve one member until it fails its probes. Parallax then
+		// rightly asks that member's clients to reconnect, which these never do.
+		drained := int64(harness.SumMetric(t, p, "parallax_proxy_connections_drained_total"))
+		t.Logf("round %d: of %d clients, %d were served directly and %d through Parallax, which drained %d",
+			round+1, clients, direct, viaProxy, drained)
+		if members == 1 && drained > 0 {
+			t.Error("Parallax drained the only member")
+		}
+		if viaProxy+drained < direct {
 			t.Errorf("error through Parallax: %v\ndirect error: %v\n%s", proxyErr, directErr, p.Log())
 		}
 		if err := p.Close(); err != nil {

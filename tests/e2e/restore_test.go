@@ -22,6 +22,7 @@ import (
 // above every revision that clients have seen, so that existing watches fail
 // with a compaction error instead of silently missing events.
 func TestRestore_AlwaysAdvancesRevision(t *testing.T) {
+	t.Parallel()
 	for _, version := range binary.EtcdVersions() {
 		t.Run(version, func(t *testing.T) {
 			t.Parallel()

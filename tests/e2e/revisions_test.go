@@ -132,7 +132,7 @@ func TestCheck_ReportsPermissionMismatch(t *testing.T) {
 
 	// The grant must be the next entry that the member would apply. Stopping the
 	// leader would make its successor append an entry first.
-	must(t, c.WaitApplied(ctx))
+	harness.Must(t, c.WaitApplied(ctx))
 	divergent := pickFollower(t, c)
 	skipLogEntries(t, divergent, 1, grant)
 	if _, err := admin.AuthEnable(ctx); err != nil {

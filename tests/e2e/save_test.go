@@ -21,7 +21,7 @@ func checkAndSave(t *testing.T, c *cluster.Cluster, facts ...string) []string {
 	harness.ExpectReport(t, []string{"check", endpointsFlag(c), "--save=" + dir}, 1, facts...)
 	reportPath := filepath.Join(dir, "report.json")
 	saved, err := os.ReadFile(reportPath)
-	must(t, err)
+	harness.Must(t, err)
 	reporttest.ExpectFacts(t, reporttest.Decode(t, saved), facts...)
 
 	files, err := filepath.Glob(filepath.Join(dir, "*.db"))
@@ -30,7 +30,7 @@ func checkAndSave(t *testing.T, c *cluster.Cluster, facts ...string) []string {
 	}
 	for _, path := range append([]string{dir, reportPath}, files...) {
 		info, err := os.Stat(path)
-		must(t, err)
+		harness.Must(t, err)
 		if info.Mode().Perm()&0o077 != 0 {
 			t.Errorf("%s has the mode %v", path, info.Mode())
 		}
@@ -59,12 +59,13 @@ func TestSave_CapturesSkippedEntryUnderLoad(t *testing.T) {
 	c := cluster.StartT(t, cluster.Options{})
 	populateKeys(t, c, "/quiet/", 20, 10)
 	writer := harness.StartWriter(t, c.Endpoints()[1], 100)
-	must(t, fault.ReproduceIssue18667(t.Context(), c.Members[0].Client(), numberedKey("/quiet/", 1), "/k2", "v"))
+	harness.Must(t,
+		fault.ReproduceIssue18667(t.Context(), c.Members[0].Client(), numberedKey("/quiet/", 1), "/k2", "v"))
 	writer.WaitForRounds(t, 50)
 	files := checkAndSave(t, c, "missing_key /k2 on m1")
 	writer.Stop(t)
 
-	must(t, c.Close())
+	harness.Must(t, c.Close())
 	harness.ExpectReport(t, append([]string{"check-snapshot"}, files...), 1,
 		"missing_key /k2 on "+filepath.Base(files[0]))
 }
@@ -82,8 +83,9 @@ func TestSave_FindsSkippedLastEntry(t *testing.T) {
 			b := &backupFixture{t: t, c: cluster.StartT(t, cluster.Options{Version: version}), dir: t.TempDir()}
 			populateKeys(t, b.c, "/quiet/", 20, 10)
 			m1 := b.c.Members[0]
-			must(t, fault.ReproduceIssue18667(t.Context(), m1.Client(), numberedKey("/quiet/", 1), "/k2", "v"))
-			must(t, b.c.WaitApplied(t.Context()))
+			harness.Must(t,
+				fault.ReproduceIssue18667(t.Context(), m1.Client(), numberedKey("/quiet/", 1), "/k2", "v"))
+			harness.Must(t, b.c.WaitApplied(t.Context()))
 			var files []string
 			for _, m := range b.c.Members {
 				files = append(files, b.saveSnapshot(m, m.Name+".db"))

@@ -101,7 +101,7 @@ func TestScan_RescansAfterEachRestart(t *testing.T) {
 	waitForMonitorPolls(t, p)
 	harness.ExpectReport(t, []string{"status", "--admin=" + p.AdminURL}, 1)
 
-	must(t, c.Members[2].Start(t.Context()))
+	harness.Must(t, c.Members[2].Start(t.Context()))
 	harness.Eventually(t, "the incident to close", func() bool { return hasVerifiedAllKeys(t, p) })
 }
 

@@ -50,7 +50,7 @@ func TestServe_StartsBeforeMembers(t *testing.T) {
 
 // TestServe_StartsWithLittleCPU checks that Parallax becomes ready within 300
 // ms of CPU time if the members are up. CPU time, unlike wall time, does not
-// depend on how busy the machine is. "make e2e-kube" prints the wall time.
+// depend on how busy the machine is.
 func TestServe_StartsWithLittleCPU(t *testing.T) {
 	const limit = 300 * time.Millisecond
 	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd36})

@@ -3,27 +3,24 @@ package e2e
 import (
 	"bytes"
 	"context"
-	"flag"
 	"fmt"
 	"os/exec"
 	"regexp"
 	"testing"
 	"time"
 
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/load"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
 
-var runsSlowDisk = flag.Bool("slow-disk", false, "run TestDrain_DoesNotFlapOnSlowDisk (2 minutes; needs strace)")
-
 // TestDrain_DoesNotFlapOnSlowDisk delays each fdatasync of a follower by 1.5 s, so that
 // it fails some probes and passes others.
 func TestDrain_DoesNotFlapOnSlowDisk(t *testing.T) {
-	if !*runsSlowDisk {
-		t.Skip("pass -slow-disk to run this test")
-	}
+	harness.SkipUnlessFull(t)
+	testutil.RequireProgram(t, "strace")
 	const window, maxDrains = 101 * time.Second, 4
 	c := cluster.StartT(t, cluster.Options{Fsync: true})
 	slow := pickFollower(t, c)
@@ -31,11 +28,7 @@ func TestDrain_DoesNotFlapOnSlowDisk(t *testing.T) {
 	connectThroughProxyTo(t, p, slow)
 	writer := load.Start(t.Context())
 	defer writer.Stop()
-	client := c.OtherMembers(slow)[0].Client()
-	writer.Go(50*time.Millisecond, func(ctx context.Context, _ int) error {
-		_, err := client.Put(ctx, "/key", "v")
-		return err
-	})
+	writer.Go(50*time.Millisecond, load.Put(c.OtherMembers(slow)[0].Client(), "/key/", 1))
 
 	ctx, cancel := context.WithTimeout(t.Context(), window)
 	defer cancel()

@@ -1,6 +1,4 @@
-// Package smoke tests each of Parallax's main features once, against real etcd
-// members. "make test" runs it, together with part of package contract.
-package smoke
+package e2e
 
 import (
 	"bytes"
@@ -12,10 +10,7 @@ import (
 	"syscall"
 	"testing"
 
-	"go.uber.org/goleak"
-
 	"github.com/etcd-parallax/parallax/shadow/verify"
-	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/fault"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
@@ -23,16 +18,15 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
 
-func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+// The smoke tests exercise each main feature once. "make test" selects them by name,
+// and builds only the default version of etcd for them.
 
-const etcdVersion = binary.Etcd36
-
-// TestServe_ReportsNothingOnHealthyCluster checks that there are no false
+// TestSmoke_ReportsNothingOnHealthyCluster checks that there are no false
 // positives under client load, both with the default limits and when the
 // traffic far exceeds the shadow's rate limit.
-func TestServe_ReportsNothingOnHealthyCluster(t *testing.T) {
+func TestSmoke_ReportsNothingOnHealthyCluster(t *testing.T) {
 	t.Parallel()
-	env := harness.Start(t, harness.Options{Cluster: cluster.Options{Version: etcdVersion}})
+	env := harness.Start(t, harness.Options{})
 	throttled := parallax.StartT(t, parallax.Options{
 		Endpoints: env.Cluster.Endpoints(), Race: true,
 		Flags: []string{"--shadow-max-reads-per-second=1"},
@@ -56,12 +50,12 @@ func TestServe_ReportsNothingOnHealthyCluster(t *testing.T) {
 	}
 }
 
-// TestServe_ReportsSkippedWrite reproduces etcd issue 18667, in which an
+// TestSmoke_ReportsSkippedWrite reproduces etcd issue 18667, in which an
 // ordinary transaction leaves a key missing on the member that received it. The
 // divergence becomes visible with the next write.
-func TestServe_ReportsSkippedWrite(t *testing.T) {
+func TestSmoke_ReportsSkippedWrite(t *testing.T) {
 	t.Parallel()
-	env := harness.Start(t, harness.Options{Cluster: cluster.Options{Version: etcdVersion}})
+	env := harness.Start(t, harness.Options{})
 	clients := harness.StartWriter(t, env.Parallax.ClientURL, 20)
 	clients.WaitForRounds(t, 5)
 
@@ -73,16 +67,15 @@ func TestServe_ReportsSkippedWrite(t *testing.T) {
 	clients.Stop(t)
 }
 
-// TestServe_ReportsAndPersistsMissingKey checks that a key that one member has
+// TestSmoke_ReportsAndPersistsMissingKey checks that a key that one member has
 // lost is reported once a client reads it, that Parallax's log and /readyz
 // mention it too, and that the incident is still open after Parallax is killed
 // and restarted.
-func TestServe_ReportsAndPersistsMissingKey(t *testing.T) {
+func TestSmoke_ReportsAndPersistsMissingKey(t *testing.T) {
 	t.Parallel()
 	dataDir := t.TempDir()
 	flags := []string{"--data-dir=" + dataDir, "--scan-interval=0"}
-	env := harness.Start(t, harness.Options{Cluster: cluster.Options{Version: etcdVersion},
-		Parallax: parallax.Options{Flags: flags}})
+	env := harness.Start(t, harness.Options{Parallax: parallax.Options{Flags: flags}})
 	client := harness.Connect(t, env.Parallax.ClientURL)
 	if _, err := client.Put(t.Context(), "/lost", "v"); err != nil {
 		t.Fatal(err)
@@ -127,11 +120,11 @@ func TestServe_ReportsAndPersistsMissingKey(t *testing.T) {
 	})
 }
 
-// TestRestart_HandoffIsInvisibleToClients hands the port over to a new Parallax
+// TestSmoke_HandoffIsInvisibleToClients hands the port over to a new Parallax
 // process under load. No request may fail, and no watch may miss an event.
-func TestRestart_HandoffIsInvisibleToClients(t *testing.T) {
+func TestSmoke_HandoffIsInvisibleToClients(t *testing.T) {
 	t.Parallel()
-	c := cluster.StartT(t, cluster.Options{Version: etcdVersion})
+	c := cluster.StartT(t, cluster.Options{})
 	ip, err := loopback.Address(23790)
 	if err != nil {
 		t.Fatal(err)

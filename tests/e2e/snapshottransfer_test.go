@@ -35,7 +35,7 @@ func TestSnapshotTransfer_OnlyGoodMemberKeepsClients(t *testing.T) {
 			p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true,
 				Flags: append(c.ClientFlags(), "--allow-unauthenticated-clients")})
 			client := connectToMember(t, p, good)
-			must(t, receiver.Start(t.Context()), c.WaitApplied(t.Context()))
+			harness.Must(t, receiver.Start(t.Context()), c.WaitApplied(t.Context()))
 
 			facts := []string{"extra_key " + key + " on " + good.Name, "snapshot_transfer"}
 			harness.ExpectReport(t, append([]string{"check", endpointsFlag(c)}, c.ClientFlags()...), 1, facts...)
@@ -66,7 +66,7 @@ func assertKeepsClients(t *testing.T, p *parallax.Process, m *cluster.Member, cl
 	t.Helper()
 	waitForMonitorPolls(t, p)
 	got, err := client.Get(t.Context(), "/served", clientv3.WithSerializable())
-	must(t, err)
+	harness.Must(t, err)
 	if got.Header.MemberId != m.ID {
 		t.Errorf("the client of %s was moved to member %x", m.Name, got.Header.MemberId)
 	}
@@ -90,7 +90,7 @@ func truncateLog(t *testing.T, c *cluster.Cluster) {
 	t.Helper()
 	for range 40 {
 		_, err := c.Put(t.Context(), "/filler", "v")
-		must(t, err)
+		harness.Must(t, err)
 	}
 }
 
@@ -98,7 +98,7 @@ func truncateLog(t *testing.T, c *cluster.Cluster) {
 // when it starts again.
 func leaveBehind(t *testing.T, c *cluster.Cluster, sender, receiver *cluster.Member) {
 	t.Helper()
-	must(t, c.MoveLeader(t.Context(), sender), receiver.Stop(), c.WaitReady(t.Context()))
+	harness.Must(t, c.MoveLeader(t.Context(), sender), receiver.Stop(), c.WaitReady(t.Context()))
 	truncateLog(t, c)
 }
 
@@ -106,7 +106,7 @@ func leaveBehind(t *testing.T, c *cluster.Cluster, sender, receiver *cluster.Mem
 func transferSnapshot(t *testing.T, c *cluster.Cluster, sender, receiver *cluster.Member) {
 	t.Helper()
 	leaveBehind(t, c, sender, receiver)
-	must(t, receiver.Start(t.Context()), c.WaitApplied(t.Context()))
+	harness.Must(t, receiver.Start(t.Context()), c.WaitApplied(t.Context()))
 }
 
 // TestSnapshotTransfer_CopiedRevisionOffsetDrainsNoMember is like
@@ -122,7 +122,7 @@ func TestSnapshotTransfer_CopiedRevisionOffsetDrainsNoMember(t *testing.T) {
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true})
 	client := connectToMember(t, p, good)
 	_, err := client.Put(t.Context(), "/new", "v")
-	must(t, err)
+	harness.Must(t, err)
 
 	facts := []string{good.Name + " divergent", "snapshot_transfer"}
 	harness.ExpectReport(t, []string{"check", endpointsFlag(c)}, 1, facts...)
@@ -144,10 +144,10 @@ func TestSnapshotTransfer_CheckNamesMemberOfGrownCluster(t *testing.T) {
 			populateKeys(t, c, "/copied/", 10, 10)
 			truncateLog(t, c)
 			for range 2 {
-				must(t, c.MoveLeader(t.Context(), c.Members[0]))
+				harness.Must(t, c.MoveLeader(t.Context(), c.Members[0]))
 				m, err := c.Add(t.Context(), true)
-				must(t, err)
-				must(t, c.Promote(t.Context(), m))
+				harness.Must(t, err)
+				harness.Must(t, c.Promote(t.Context(), m))
 			}
 			key := numberedKey("/copied/", 7)
 			corruptValue(t, c, c.Members[i], key)

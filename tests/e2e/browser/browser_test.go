@@ -64,7 +64,7 @@ func findChromium(t *testing.T) string {
 			return path
 		}
 	}
-	testutil.MissingPrerequisite(t, "Chromium is not in PATH (on Debian, run make browser)")
+	testutil.MissingPrerequisite(t, "Chromium is not in PATH")
 	return ""
 }
 
@@ -157,7 +157,7 @@ func (tab *browserTab) emulateScreen(width int, scheme string) {
 }
 
 // screenshotDirEnv is the environment variable that names a directory for
-// screenshots.
+// screenshots. The pictures in docs/images are the desktop ones of TestStatusPage/layout.
 const screenshotDirEnv = "PARALLAX_SCREENSHOTS"
 
 // saveScreenshot saves a screenshot of the whole page if the environment

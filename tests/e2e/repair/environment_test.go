@@ -10,7 +10,6 @@ import (
 	"crypto/rand"
 	"encoding/json"
 	"errors"
-	"flag"
 	"fmt"
 	"maps"
 	"os"
@@ -33,11 +32,6 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
-var (
-	runAll      = flag.Bool("all", false, "run all cases instead of a selection")
-	etcdVersion = flag.String("etcd", "", "the etcd version of all cases (default: each version in turn)")
-)
-
 const (
 	// private is part of every value and Secret name, and must never be printed.
 	private      = "hunter2"
@@ -50,7 +44,7 @@ const (
 // A testCase damages a healthy cluster, and must leave it healthy again.
 type testCase struct {
 	name string
-	// runsByDefault selects the case even without -all.
+	// runsByDefault selects the case even without FULL=1.
 	runsByDefault bool
 
 	size    int    // the default is 3
@@ -68,17 +62,15 @@ type testCase struct {
 func runCases(t *testing.T, cases []testCase) {
 	t.Parallel()
 	path, err := binary.Parallax(t.Context(), binary.RaceEnabled())
-	if err != nil {
-		t.Fatal(err)
-	}
+	harness.Must(t, err)
 	versions := binary.EtcdVersions()
 	for i, c := range cases {
-		if !c.runsByDefault && !*runAll {
-			continue
-		}
 		t.Run(c.name, func(t *testing.T) {
+			if !c.runsByDefault {
+				harness.SkipUnlessFull(t)
+			}
 			t.Parallel()
-			e := newEnvironment(t, c, path, cmp.Or(*etcdVersion, versions[i%len(versions)]))
+			e := newEnvironment(t, c, path, versions[i%len(versions)])
 			c.run(e)
 			e.assertHealthy()
 		})
