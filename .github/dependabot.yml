@@ -12,7 +12,7 @@ updates:
   # linter in /tools must be a version that conda-forge has. They are listed
   # here to turn off security updates as well.
   - package-ecosystem: gomod
-    directories: [/tests/versions/*, /tests/versions/prometheus-operator, /tools, /tools/prometheus]
+    directories: [/tests/versions/*, /tools, /tools/prometheus]
     schedule: {interval: monthly}
     open-pull-requests-limit: 0
     ignore:

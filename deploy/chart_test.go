@@ -62,7 +62,7 @@ func helmTemplate(t *testing.T, release, example string, args ...string) (string
 	t.Helper()
 	helm := os.Getenv("HELM")
 	if helm == "" {
-		t.Skip("HELM is not set: make chart-check sets it")
+		t.Skip("HELM is not set: make test-deploy sets it")
 	}
 	args = append([]string{
 		"template", release, chartDir, "--namespace=ns", "--kube-version=1.36.0",
@@ -262,7 +262,7 @@ func TestChart_QuotesNames(t *testing.T) {
 func TestChart_RulesFileIsUpToDate(t *testing.T) {
 	const generatedFile = chartDir + "/files/rules.yaml"
 	if !reflect.DeepEqual(readYAMLDocuments[any](t, generatedFile), readYAMLDocuments[any](t, rulesFile)) {
-		t.Errorf("%s does not match %s; run make rules", generatedFile, rulesFile)
+		t.Errorf("%s does not match %s; run make generate", generatedFile, rulesFile)
 	}
 }
 

@@ -101,7 +101,7 @@ func TestDashboard_DoesNotShowMissingDataAsHealthy(t *testing.T) {
 }
 
 // The first panel may show a cluster as consistent only on current evidence.
-// This test runs as part of "make alerts-check".
+// This test runs as part of "make test-deploy".
 func TestDashboard_FirstPanelShowsVerdict(t *testing.T) {
 	promtool := requirePromtool(t)
 	const consistent, inconclusive, divergent = 0, 1, 2
@@ -172,7 +172,7 @@ func requirePromtool(t *testing.T) string {
 	t.Helper()
 	promtool := os.Getenv("PROMTOOL")
 	if promtool == "" {
-		t.Skip("PROMTOOL is not set: make alerts-check sets it")
+		t.Skip("PROMTOOL is not set: make test-deploy sets it")
 	}
 	return promtool
 }
@@ -273,7 +273,7 @@ func checkPanelQueries(t *testing.T, p panel) {
 }
 
 // promtool checks rule files but not dashboards, so this test wraps each query
-// in a recording rule. It runs as part of "make alerts-check".
+// in a recording rule. It runs as part of "make test-deploy".
 func TestDashboard_QueriesAreValidPromQL(t *testing.T) {
 	promtool := requirePromtool(t)
 

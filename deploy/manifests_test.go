@@ -169,6 +169,6 @@ func TestManifests_PrometheusRuleIsUpToDate(t *testing.T) {
 	source := readYAMLDocuments[map[string]any](t, rulesFile)[0]
 	generated := readYAMLDocuments[map[string]any](t, generatedFile)[0]
 	if !reflect.DeepEqual(generated["spec"], any(source)) {
-		t.Errorf("%s does not match %s; run make rules", generatedFile, rulesFile)
+		t.Errorf("%s does not match %s; run make generate", generatedFile, rulesFile)
 	}
 }

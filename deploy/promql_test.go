@@ -74,7 +74,7 @@ type parsedQuery struct {
 }
 
 // parseQuery extracts the metrics and labels from a PromQL expression. It only
-// tokenizes the expression; "make alerts-check" checks the syntax with promtool.
+// tokenizes the expression; "make test-deploy" checks the syntax with promtool.
 func parseQuery(expr string) parsedQuery {
 	query := parsedQuery{matchers: map[string][]string{}}
 	for _, selector := range selectorPattern.FindAllStringSubmatch(expr, -1) {

@@ -9,20 +9,19 @@ jobs:
   long-tests:
     name: make ${{ matrix.make }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 150
+    timeout-minutes: 240
     strategy:
       fail-fast: false
       matrix:
         make:
-          - test-e2e
-          - track-record demo
-          - repair
-          - chaos storms
-          - simulate simulate-beside
-          - simulate-week
-          - e2e-kube
-          - alerts-check chart-check image-check
-          - release-check COLD=1
+          - lint FULL=1
+          - test-race
+          - test-long FULL=1
+          - test-long RUN=NoFalsePositivesUnderDisruption DURATION=168h
+          - test-e2e FULL=1
+          - test-robustness FULL=1
+          - test-robustness RUN=Chaos_NoFalsePositives DURATION=1h
+          - test-deploy FULL=1
           - fuzz DURATION=2m
     env:
       # TestThrottleWrites_DelaysFsync throttles a disk with cgroup v1, which these runners do not have.
@@ -34,10 +33,15 @@ jobs:
       - uses: actions/setup-go@v6
         with: {go-version-file: go.mod, cache-dependency-path: "**/go.sum"}
       - uses: mamba-org/setup-micromamba@v2
-        if: matrix.make == 'e2e-kube'
+        if: startsWith(matrix.make, 'test-e2e')
+      - name: Install Patroni and strace
+        if: startsWith(matrix.make, 'test-e2e')
+        run: |
+          sudo apt-get -q update
+          sudo apt-get -qy install --no-install-recommends patroni postgresql python3-etcd strace
       # Each night simulates different clusters. Seeds of a million or more select other traffic profiles.
       - name: Choose the first seed
-        if: startsWith(matrix.make, 'simulate')
+        if: startsWith(matrix.make, 'test-long')
         run: echo "SEED=$((GITHUB_RUN_NUMBER % 999 * 1000 + 1))" | tee -a "$GITHUB_ENV"
       # GitHub sets CI=true, so the tests that need root would fail without it.
       - run: sudo --preserve-env env "PATH=$PATH" make --keep-going ${{ matrix.make }}
@@ -52,4 +56,4 @@ jobs:
         with: {persist-credentials: false}
       - uses: actions/setup-go@v6
         with: {go-version-file: go.mod}
-      - run: make vulncheck
+      - run: go run golang.org/x/vuln/cmd/govulncheck@v1.11.0 ./...

@@ -1,3 +1,4 @@
+# Runs the same targets as .ci/run.
 name: Test
 on:
   pull_request:
@@ -12,18 +13,28 @@ concurrency:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 30
+    timeout-minutes: 40
     strategy:
       fail-fast: false
       matrix:
-        target: [test, test-long, test-race]
+        target:
+          - test
+          - test-long
+          - test-e2e
+          - test-robustness
+          - build demo
+          - test-deploy RUN='alerts|chart'
     env:
-      GOFLAGS: -count=1 # the restored build cache also contains test results
+      # The restored build cache also contains test results. The skipped test needs
+      # cgroup v1, which these runners do not have.
+      GOFLAGS: -count=1 -skip=^TestThrottleWrites_DelaysFsync$
     steps:
       - uses: actions/checkout@v5
         with: {persist-credentials: false}
       - uses: actions/setup-go@v6
         with: {go-version-file: go.mod, cache-dependency-path: "**/go.sum"}
+      - uses: mamba-org/setup-micromamba@v2
+        if: matrix.target == 'test-e2e'
       # GitHub sets CI=true, so the tests that need root would fail without it.
       - run: sudo --preserve-env env "PATH=$PATH" make ${{ matrix.target }}
   lint:
@@ -34,4 +45,5 @@ jobs:
         with: {persist-credentials: false}
       - uses: actions/setup-go@v6
         with: {go-version-file: go.mod, cache-dependency-path: "**/go.sum"}
-      - run: make lint lint-ci vet-darwin chart-check
+      - run: make lint
+      - run: .ci/lint-scripts

@@ -17,7 +17,7 @@ import (
 )
 
 // The server must export exactly the documented metrics, with documented label
-// values. "make alerts-check" sets PROMTOOL, which also lints the output.
+// values. "make test-deploy" sets PROMTOOL, which also lints the output.
 func TestServe_ExportsDocumentedMetrics(t *testing.T) {
 	t.Parallel()
 	documented := testutil.ReadMetricsReference(t, "../../docs/reference/metrics.md")

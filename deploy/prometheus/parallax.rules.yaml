@@ -3,7 +3,7 @@
 # Alerts about an etcd cluster are aggregated by the etcd_cluster label, so each fires once, however many Parallax
 # instances monitor the cluster. Rules that share a name differ in their severity or reason label.
 #
-# After changing this file, run "make rules reference alerts-check".
+# After changing this file, run "make generate test-deploy RUN=alerts".
 groups:
   - name: parallax-divergence
     rules:

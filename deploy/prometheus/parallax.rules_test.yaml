@@ -1,4 +1,4 @@
-# Unit tests for parallax.rules.yaml. Run them with "make alerts-check".
+# Unit tests for parallax.rules.yaml. Run them with "make test-deploy".
 rule_files: [parallax.rules.yaml]
 evaluation_interval: 1m
 

@@ -6,7 +6,7 @@
 // wherever it occurs.
 //
 // The JSON Schema in docs/reference is generated from the types in this package,
-// and their doc comments become its descriptions. Run "make reference" after
+// and their doc comments become its descriptions. Run "make generate" after
 // changing either.
 //
 // A report holds text that comes from etcd, such as key and member names, without

@@ -15,9 +15,16 @@ import (
 
 func main() {
 	smoke := flag.Bool("smoke", false, "build only the binaries that 'make test' needs")
-	all := flag.Bool("all", false, "also build the binaries that 'make track-record' and 'make e2e-kube' need")
+	all := flag.Bool("all", false, "also build the old etcd versions that the full track record needs")
+	kubernetes := flag.Bool("kubernetes", false, "only install Kubernetes, which needs micromamba")
 	flag.Parse()
-	command.Main(func(ctx context.Context) error { return build(ctx, *smoke, *all) })
+	command.Main(func(ctx context.Context) error {
+		if *kubernetes {
+			_, err := binary.Kubernetes(ctx, "kube-apiserver")
+			return err
+		}
+		return build(ctx, *smoke, *all)
+	})
 }
 
 // build builds the binaries in the order in which CI needs them.
@@ -43,13 +50,7 @@ func build(ctx context.Context, smoke, all bool) error {
 	if !all {
 		return nil
 	}
-
-	err := buildEtcd(ctx, binary.Etcd3521, binary.Etcd343, binary.Etcd33, binary.Etcd32)
-	if err != nil {
-		return err
-	}
-	_, err = binary.Kubernetes(ctx, "kube-apiserver")
-	return err
+	return buildEtcd(ctx, binary.Etcd3521, binary.Etcd343, binary.Etcd33, binary.Etcd32)
 }
 
 func buildEtcd(ctx context.Context, versions ...string) error {
