@@ -178,7 +178,7 @@ type page string
 
 const (
 	kubernetesPage  page = "docs/kubernetes.md"
-	operationsPage  page = "docs/operations.md"
+	operationsPage  page = "docs/proxy.md"
 	runbookPage     page = "docs/runbook.md"
 	statefulSetPage page = "docs/statefulset.md"
 )

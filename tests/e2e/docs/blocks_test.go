@@ -19,7 +19,7 @@ const repoRoot = "../../.."
 // from, in the order in which they are tested.
 func operatorDocuments(t *testing.T) []string {
 	t.Helper()
-	paths := []string{"README.md", "SECURITY.md"}
+	paths := []string{"README.md"}
 	pages, err := filepath.Glob(filepath.Join(repoRoot, "docs", "*.md"))
 	if err != nil || len(pages) == 0 {
 		t.Fatalf("no pages in docs: %v", err)

@@ -1,4 +1,4 @@
-// Package docs runs the commands in README.md, SECURITY.md and docs/ against
+// Package docs runs the commands in README.md and docs/ against
 // real clusters, as a reader would type them. Example addresses, paths and
 // placeholders are replaced with those of the test environment.
 package docs
@@ -18,7 +18,7 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 // reason. Commands that start with make need no entry: they run with -n, which
 // only checks that the target exists, and CI runs the targets themselves.
 var skippedCommands = map[string]string{
-	"sudo parallax check":                    "see TestCheck_DetectsEtcdOnControlPlaneNode",
+	"docker ":                                "there is no Docker",
 	"crictl ":                                "there is no kubelet",
 	"timeout 120 sh -c 'until crictl ":       "there is no kubelet",
 	"export ETCDCTL_CACERT=/etc/kubernetes/": "there is no control-plane node",
@@ -30,12 +30,12 @@ var skippedCommands = map[string]string{
 	"mkdir -p /var/lib/parallax && touch ": "see make test-kubernetes",
 	"mkdir -p /etc/kubernetes/":            "there is no control-plane node",
 	"mv /etc/kubernetes/":                  "there is no control-plane node",
-	"systemctl disable --now etcd":         "etcd is not a systemd unit",
-	"systemctl enable --now etcd":          "etcd is not a systemd unit",
+	"sudo install -d -o ":                  "only root can change the owner",
 
 	// These commands need a cluster in a particular state.
 	"etcdctl --endpoints=$KEEP alarm disarm &&":   "see TestRunbook_DisarmsAlarmCausedByOldRevisions",
 	"etcdctl --endpoints=$KEEP put ":              "see TestRunbook_HealsKeyThatIsOnlyInIndex",
+	"etcdctl --endpoints=$KEEP compaction ":       "see TestRunbook_RecoversFromNoSpaceAlarm",
 	"cp -aT /var/lib/etcd ":                       "see TestRunbook_RepairsWhileAnotherMemberIsDown",
 	"parallax check-snapshot /var/lib/etcd-copy ": "see TestRunbook_RepairsWhileAnotherMemberIsDown",
 	"parallax repair ":                            "see TestRunbook_RepairsWhileAnotherMemberIsDown",
@@ -77,6 +77,10 @@ func TestDocumentedCommands_Succeed(t *testing.T) {
 		t.Run(document, func(t *testing.T) {
 			r := &docRunner{T: t, testEnv: newEnvWithClusters(t)}
 			defer r.stopServer()
+			if document == "docs/runbook.md" {
+				// This stands in for the detection of etcd on a control plane node.
+				r.variables = "export PARALLAX_ENDPOINTS=" + r.target.ClientURL + "\n"
+			}
 			for _, c := range commands {
 				t.Logf("%s:%d", document, c.line)
 				r.runCommand(c.text)

@@ -52,6 +52,8 @@ func (e *testEnv) substitutions() []string {
 	endpoints := func(c *cluster.Cluster) string { return strings.Join(c.Endpoints(), ",") }
 	pairs := []string{
 		"http://127.0.0.1:2379,http://10.0.0.2:2379,http://10.0.0.3:2379", endpoints(e.plainCluster),
+		"$PARALLAX_ENDPOINTS", endpoints(e.plainCluster), // exported by the demo
+		"IP:127.0.0.1", "IP:" + e.ip,
 		"http://127.0.0.1:23790", "http://" + e.ip + ":23790",
 		"https://127.0.0.1:23790", "https://" + e.ip + ":23790",
 		"http://127.0.0.1:23791", "http://" + e.ip + ":23791",
@@ -59,7 +61,6 @@ func (e *testEnv) substitutions() []string {
 		"https://10.0.0.1:2379", e.plainCluster.Members[0].ClientURL,
 		"https://10.0.0.2:2379", e.plainCluster.Members[1].ClientURL,
 		"https://10.0.0.3:2379", e.target.ClientURL,
-		"http://127.0.0.1:2379", e.plainCluster.Members[0].ClientURL,
 
 		"/etc/kubernetes/pki/etcd/server.crt", e.serverCert.CertFile,
 		"/etc/kubernetes/pki/etcd/server.key", e.serverCert.KeyFile,
@@ -166,13 +167,13 @@ func (r *docRunner) manualSteps(text string) (before, after func()) {
 			}
 			r.runToCompletion("until parallax status >/dev/null; [ $? -ne 3 ]; do sleep 0.2; done")
 		}
-	case strings.Contains(text, "parallax log") && r.server == nil:
-		before = func() {
-			if !r.isDivergent {
-				r.must(r.injectDivergence(r.Context()))
-			}
-			r.startServer("bin/parallax serve --endpoints " + r.target.ClientURL)
+	case text == "parallax log --follow":
+		// The README promises that the log names the key.
+		after = func() {
+			r.runToCompletion("until parallax log | grep 'web-1: the key is missing'; do sleep 0.2; done")
 		}
+	case r.server == nil && (strings.Contains(text, "parallax log") || strings.Contains(text, ":23791/")):
+		before = func() { r.startServer("parallax serve --endpoints " + r.target.ClientURL) }
 	}
 	return before, after
 }
@@ -267,6 +268,7 @@ func newEnv(t *testing.T) *testEnv {
 	t.Helper()
 	testutil.RequireProgram(t, "curl")
 	testutil.RequireProgram(t, "jq")
+	testutil.RequireProgram(t, "openssl")
 	e := &testEnv{}
 	var err error
 
@@ -318,7 +320,7 @@ func (e *testEnv) installPrograms(ctx context.Context) error {
 	}
 
 	bin := filepath.Join(e.dir, "bin")
-	e.environ = append(os.Environ(), "PATH="+bin+":"+os.Getenv("PATH"), "ROOT="+absRoot,
+	e.environ = append(os.Environ(), "PATH="+bin+":"+os.Getenv("PATH"), "ROOT="+absRoot, "TMPDIR="+e.dir,
 		"PARALLAX_LISTEN_ADMIN_URLS=http://"+e.ip+":23791")
 	err = os.Mkdir(bin, 0o700)
 	for name, path := range map[string]string{"parallax": parallaxPath, "etcdctl": etcdctl, "etcdutl": etcdutl} {

@@ -13,8 +13,8 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/fault"
 )
 
-// TestEtcdCorruptionChecks verifies what docs/concepts.md says about etcd's own
-// corruption checks. It enables all of them and has a follower skip a write.
+// TestEtcdCorruptionChecks verifies what docs/how-it-works.md says about etcd's
+// own corruption checks. It enables all of them and has a follower skip a write.
 func TestEtcdCorruptionChecks(t *testing.T) {
 	t.Parallel()
 	c := cluster.StartT(t, cluster.Options{

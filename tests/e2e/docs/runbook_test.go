@@ -23,7 +23,6 @@ import (
 
 // The tests in this file run the runbook's state-changing commands in the
 // situation that each is meant for, and check that it has the intended effect.
-// docs/design/commands.md lists these commands.
 
 // newRunnerWithCluster starts a cluster with some keys and returns a runner for
 // it. The last member is the target.
