@@ -6,7 +6,7 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/prometheus/client_golang/prometheus/testutil"
+	promtest "github.com/prometheus/client_golang/prometheus/testutil"
 	"golang.org/x/net/http2"
 	pb "google.golang.org/grpc/interop/grpc_testing"
 
@@ -117,7 +117,7 @@ func TestDrainer_DrainsInBatches(t *testing.T) {
 			return p.activeConnCounts()[a] == remaining
 		})
 	}
-	if got := testutil.ToFloat64(p.Metrics.drainedConns.WithLabelValues(a.String())); got != 12 {
+	if got := promtest.ToFloat64(p.Metrics.drainedConns.WithLabelValues(a.String())); got != 12 {
 		t.Errorf("counted %v drained connections, want 12", got)
 	}
 	wantDrainLogged(t, &log, a, 3) // one line for each batch

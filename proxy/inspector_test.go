@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus/testutil"
+	promtest "github.com/prometheus/client_golang/prometheus/testutil"
 	pb "google.golang.org/grpc/interop/grpc_testing"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
@@ -50,7 +50,7 @@ func TestInspector_FailuresDoNotAffectClients(t *testing.T) {
 					Metrics: NewMetrics(nil),
 				}
 				runCallsOnNewConns(t, startProxy(t, p), 3, 4, 50)
-				if got := testutil.ToFloat64(p.Metrics.tapFailures.WithLabelValues(string(tap.ReasonPanic))); got != 3 {
+				if got := promtest.ToFloat64(p.Metrics.tapFailures.WithLabelValues(string(tap.ReasonPanic))); got != 3 {
 					t.Errorf("counted %v tap panics, want 3", got)
 				}
 				if log.Count("traffic inspection panicked") != 1 ||
@@ -69,7 +69,7 @@ func TestInspector_FailuresDoNotAffectClients(t *testing.T) {
 			Endpoints: []endpoint.Endpoint{startGRPCMember(t, &testService{})}, NewInspectors: o.inspectors,
 		}
 		runCallsOnNewConns(t, startProxy(t, p), 2, 8, 25)
-		if got := testutil.CollectAndCount(p.Metrics.tapFailures); got != 0 {
+		if got := promtest.CollectAndCount(p.Metrics.tapFailures); got != 0 {
 			t.Errorf("got %d tap failure series, want none", got)
 		}
 	})

@@ -14,7 +14,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus/testutil"
+	promtest "github.com/prometheus/client_golang/prometheus/testutil"
 	"golang.org/x/net/http2"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
@@ -32,7 +32,7 @@ func countingDialer(n *atomic.Int64) func(context.Context, endpoint.Endpoint) (n
 // rejectionCount returns the number of client connections that p has rejected
 // for the given reason.
 func rejectionCount(p *Proxy, reason string) float64 {
-	return testutil.ToFloat64(p.Metrics.rejectedConns.WithLabelValues(reason))
+	return promtest.ToFloat64(p.Metrics.rejectedConns.WithLabelValues(reason))
 }
 
 // receivesEcho writes one byte to c and reports whether a byte comes back,
@@ -65,7 +65,7 @@ func initialized(p *Proxy) *Proxy {
 // checks that no connection state, gauge value or tap memory remains.
 func verifyNoLeaks(t *testing.T, p *Proxy) {
 	t.Helper()
-	eventually(t, "all connections to close", func() bool { return testutil.ToFloat64(p.Metrics.clientConns) == 0 })
+	eventually(t, "all connections to close", func() bool { return promtest.ToFloat64(p.Metrics.clientConns) == 0 })
 	p.Close()
 
 	p.mu.Lock()
@@ -75,7 +75,7 @@ func verifyNoLeaks(t *testing.T, p *Proxy) {
 	}
 	for _, ep := range p.Endpoints {
 		for _, tapLabel := range []string{tapEnabledLabel, tapDisabledLabel} {
-			if n := testutil.ToFloat64(p.Metrics.memberConns.WithLabelValues(ep.String(), tapLabel)); n != 0 {
+			if n := promtest.ToFloat64(p.Metrics.memberConns.WithLabelValues(ep.String(), tapLabel)); n != 0 {
 				t.Errorf("%v connections to %s are still counted as %s", n, ep, tapLabel)
 			}
 		}

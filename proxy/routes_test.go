@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus/testutil"
+	promtest "github.com/prometheus/client_golang/prometheus/testutil"
 	"golang.org/x/net/http2"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
@@ -51,7 +51,7 @@ func TestSetRoutes_ClosesConnsToExcludedEndpoint(t *testing.T) {
 			t.Fatal("a connection to the excluded endpoint is still open")
 		}
 	}
-	drained := testutil.ToFloat64(p.Metrics.drainedConns.WithLabelValues(foreign.String()))
+	drained := promtest.ToFloat64(p.Metrics.drainedConns.WithLabelValues(foreign.String()))
 	if numForeign == 0 || drained != float64(numForeign) {
 		t.Errorf("counted %v drained connections, want %d", drained, numForeign)
 	}

@@ -15,7 +15,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus/testutil"
+	promtest "github.com/prometheus/client_golang/prometheus/testutil"
 	"golang.org/x/net/http2"
 	pb "google.golang.org/grpc/interop/grpc_testing"
 
@@ -100,7 +100,7 @@ func TestTLS_OnEitherOrBothSides(t *testing.T) {
 			if got := p.Metrics.TotalCalls(); got != callers*calls {
 				t.Errorf("the tap counted %v calls, want %d", got, callers*calls)
 			}
-			if n := testutil.CollectAndCount(p.Metrics.tapFailures); n != 0 {
+			if n := promtest.CollectAndCount(p.Metrics.tapFailures); n != 0 {
 				t.Error("the tap failed")
 			}
 			p.Close()

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/client_golang/prometheus/testutil"
+	promtest "github.com/prometheus/client_golang/prometheus/testutil"
 
 	"github.com/etcd-parallax/parallax/internal/testutil"
 )
@@ -273,7 +273,7 @@ func TestWatcher_ReportsExpiry(t *testing.T) {
 		w, log := startWatcher(t, server, time.Minute)
 		checkExpiryMetric := func(certType string, want time.Time) {
 			t.Helper()
-			got := testutil.ToFloat64(w.Metrics.expiry.WithLabelValues("listener", certType))
+			got := promtest.ToFloat64(w.Metrics.expiry.WithLabelValues("listener", certType))
 			if got != float64(want.Unix()) {
 				t.Errorf("%s expires at %v; want %v", certType, time.Unix(int64(got), 0), want)
 			}
@@ -302,10 +302,10 @@ func TestMetricsLint(t *testing.T) {
 	reg := prometheus.NewRegistry()
 	m := NewMetrics(reg)
 	m.setExpiry("listener", Expiry{Cert: time.Now(), CA: time.Now()})
-	if problems, err := testutil.GatherAndLint(reg); err != nil || len(problems) > 0 {
+	if problems, err := promtest.GatherAndLint(reg); err != nil || len(problems) > 0 {
 		t.Error(problems, err)
 	}
-	if n, err := testutil.GatherAndCount(reg); err != nil || n != 2 {
+	if n, err := promtest.GatherAndCount(reg); err != nil || n != 2 {
 		t.Errorf("%d series, %v", n, err)
 	}
 }

@@ -92,7 +92,7 @@ func (c snapshotConn) NewStream(
 	if c.snapshot != nil {
 		c.snapshot(s)
 	}
-	data, err := etcdtest.EncodeSnapshot(s.Contents)
+	data, err := etcdtest.EncodeSnapshot(s.Database)
 	s.unread = bytes.NewBuffer(data)
 	return s, cmp.Or(err, c.errors[method])
 }
