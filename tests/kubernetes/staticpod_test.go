@@ -253,8 +253,9 @@ func testLostNode(t *testing.T) {
 	}
 
 	t.Log(cp3.run(t, "parallax log", lostNodeKey))
-	cp3.runFailing(t, "parallax check", divergent+".*cp3", lostNodeKey)
-	cp3.runFailing(t, suggestedCommand(t, cp3, "parallax status"), "cp3", lostNodeKey)
+	// The damage spreads with every write, and the short table has only ten keys.
+	cp3.runFailing(t, "parallax check --verbose", divergent+".*cp3", lostNodeKey)
+	cp3.runFailing(t, suggestedCommand(t, cp3, "parallax status")+" --verbose", "cp3", lostNodeKey)
 }
 
 // waitUntilDrained waits until the proxy on n has left the member on n.
