@@ -219,7 +219,7 @@ func (r *run) addGaps(ctx context.Context) {
 		return
 	}
 
-	for _, info := range monitor.PeriodicRules {
+	for _, info := range monitor.Rules {
 		// The revisions of all keys were compared, even if those of the stores were not.
 		switch gaps, isUnsupported := r.pass.metadata.gaps(info.Rule); {
 		case len(gaps) == 0 || info.Rule == verify.RuleRevision:

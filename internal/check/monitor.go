@@ -2,7 +2,6 @@ package check
 
 import (
 	"context"
-	"maps"
 	"slices"
 	"time"
 
@@ -48,13 +47,17 @@ func compareMetadata(ctx context.Context, members *cluster.Tracker) *metadata {
 	startedAt := time.Now()
 	m.monitor.RunUntil(ctx, func(summary monitor.Summary) bool {
 		m.summary, m.view = summary, members.View()
-		hasSkew := m.has(verify.RuleRevision)
-		needsSamples := len(summary.UnverifiedPairs) > 0 && !hasSkew ||
-			m.unreadVoters(verify.RuleLease) != nil || m.unreadVoters(verify.RuleMembership) != nil
+		needsSamples, listsDiffer := m.isInDoubt(verify.RuleRevision), false
+		for _, info := range monitor.Rules {
+			if info.Rule != verify.RuleRevision {
+				needsSamples = needsSamples || m.unreadVoters(info.Rule) != nil
+				listsDiffer = listsDiffer || m.isInDoubt(info.Rule)
+			}
+		}
 		switch elapsed := time.Since(startedAt); {
 		case elapsed > maxDuration:
 			return true
-		case m.isInDoubt(verify.RuleLease), m.isInDoubt(verify.RuleMembership):
+		case listsDiffer:
 			return false
 		case slices.ContainsFunc(m.findings, m.awaitsTieBreaker) && elapsed <= catchUpTimeout:
 			return false
@@ -87,7 +90,6 @@ func (m *metadata) awaitSkewedRevisions(ctx context.Context, members []*cluster.
 
 // addFinding prefers the finding that covers the most members.
 func (m *metadata) addFinding(found verify.Finding) {
-
 	i := slices.IndexFunc(m.findings, func(f verify.Finding) bool {
 		return f.Rule == found.Rule && f.Subject == found.Subject
 	})
@@ -117,15 +119,7 @@ func (m *metadata) hasResponded(id quorum.MemberID) bool {
 // have. Learners reject the requests.
 func (m *metadata) unreadVoters(rule verify.Rule) (ids []quorum.MemberID) {
 	for _, member := range m.view.Members {
-		isRead := false
-		switch rule {
-		case verify.RuleRevision:
-			isRead = !slices.Contains(m.summary.UntrustedMembers, member.ID)
-		case verify.RuleLease:
-			_, isRead = m.summary.LeaseCounts[member.ID]
-		case verify.RuleMembership:
-			isRead = len(m.summary.MemberLists[member.ID]) > 0
-		}
+		isRead := slices.Contains(m.summary.ReadFrom[rule], member.ID)
 		if !isRead && !member.IsLearner && m.hasResponded(member.ID) {
 			ids = append(ids, member.ID)
 		}
@@ -135,21 +129,7 @@ func (m *metadata) unreadVoters(rule verify.Rule) (ids []quorum.MemberID) {
 
 // isInDoubt reports whether a mismatch is neither confirmed nor resolved.
 func (m *metadata) isInDoubt(rule verify.Rule) bool {
-	switch {
-	case m.has(rule):
-		return false
-	case rule == verify.RuleRevision:
-		return len(m.summary.UnverifiedPairs) > 0
-	case rule == verify.RuleLease:
-		return len(m.summary.LeaseCounts) > 1 && !m.summary.LeasesEqual
-	}
-	isSameEntry := func(a, b monitor.MemberInfo) bool {
-		return a.ID == b.ID && a.IsLearner == b.IsLearner && slices.Equal(a.PeerURLs, b.PeerURLs)
-	}
-	lists := slices.Collect(maps.Values(m.summary.MemberLists))
-	return slices.ContainsFunc(lists, func(list []monitor.MemberInfo) bool {
-		return !slices.EqualFunc(list, lists[0], isSameEntry)
-	})
+	return m.summary.InDoubt[rule] && !m.has(rule)
 }
 
 // gaps explains why a rule could not compare all members, or returns nil.

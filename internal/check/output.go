@@ -113,7 +113,7 @@ func (r *run) summarizeMembers() string {
 
 func (r *run) describeMatchingMetadata() string {
 	var matching []string
-	for _, info := range monitor.PeriodicRules {
+	for _, info := range monitor.Rules {
 		// A learner serves neither its leases nor its member list.
 		hasLearner := slices.ContainsFunc(r.pass.view.Members, func(m *cluster.Member) bool { return m.IsLearner })
 		gaps, _ := r.pass.metadata.gaps(info.Rule)
@@ -207,14 +207,12 @@ func describeCounts(counts report.DifferenceCounts, numCompared int64) string {
 			report.RevisionOffset, report.DamagedDatabase, report.MissingRecord, report.MissingIndexEntry:
 		case report.ChangedHistory:
 			subjects = append(subjects, "old revisions of "+report.Plural(counts[kind], "key"))
-		case report.LeaseMismatch:
-			subjects = append(subjects, report.Plural(counts[kind], "lease"))
 		case report.MemberListMismatch:
 			subjects = append(subjects, "the member list")
 		case report.AuthMismatch:
 			subjects = append(subjects, "the auth data")
 		default:
-			subjects = append(subjects, string(kind))
+			subjects = append(subjects, report.Plural(counts[kind], cmp.Or(verify.Kind(kind).Item(), string(kind))))
 		}
 	}
 	return report.JoinWords(subjects)

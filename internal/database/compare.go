@@ -255,7 +255,7 @@ func CompareLeases(sources []Source) []verify.Finding {
 	return compareItems(sources, verify.RuleLease, func(db *DB) map[string]verify.State {
 		states := map[string]verify.State{}
 		for id, ttl := range db.LeaseTTLs {
-			states[strconv.FormatUint(uint64(id), 16)] = verify.State{HasLease: true, LeaseTTL: ttl}
+			states[strconv.FormatUint(uint64(id), 16)] = verify.State{IsListed: true, LeaseTTL: ttl}
 		}
 		return states
 	})

@@ -19,18 +19,22 @@ func DescribeState(rule verify.Rule, s verify.State) string {
 		return "has the damage"
 	case verify.RuleRevision:
 		return describeRevision(s)
-	case verify.RuleLease:
-		if s.LeaseTTL != 0 {
-			return fmt.Sprintf("has the lease with a TTL of %ds", s.LeaseTTL)
-		}
-		if s.HasLease {
-			return "has the lease"
-		}
-		return "does not have the lease"
 	case verify.RuleMembership:
 		return describeMemberListEntry(s.Entry)
 	}
-	return ""
+	return describeItem(rule.Kind().Item(), s)
+}
+
+func describeItem(item string, s verify.State) string {
+	switch {
+	case item == "":
+		return ""
+	case s.LeaseTTL != 0:
+		return fmt.Sprintf("has the lease with a TTL of %ds", s.LeaseTTL)
+	case s.IsListed:
+		return "has the " + item
+	}
+	return "does not have the " + item
 }
 
 func describeRevision(s verify.State) string {

@@ -11,6 +11,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/etcd-parallax/parallax/internal/escape"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // maxListedDifferences limits the rows of the table of differences unless
@@ -214,17 +215,13 @@ func describeSubject(d Difference) string {
 	switch d.Type {
 	case RevisionOffset:
 		return "store revision"
-	case LeaseMismatch:
-		return "lease " + d.NonKeySubject
-	case MemberListMismatch:
-		return "member list entry " + d.NonKeySubject
 	case AuthMismatch:
 		return "auth " + d.NonKeySubject
 	case DamagedDatabase:
 		return "database"
 	}
 	if d.Key == "" {
-		return strings.TrimSpace(string(d.Type) + " " + d.NonKeySubject)
+		return strings.TrimSpace(cmp.Or(verify.Kind(d.Type).Item(), string(d.Type)) + " " + d.NonKeySubject)
 	}
 	return QuoteIfResemblesVerdict(d.Key)
 }

@@ -30,7 +30,7 @@ func newEvidence() *evidence {
 		gaps:    map[pair]verify.Finding{},
 		lists:   map[verify.Rule]*listEvidence{},
 	}
-	for _, rule := range listRules {
+	for _, rule := range listRules() {
 		e.lists[rule] = &listEvidence{
 			rule:       rule,
 			latest:     map[*ledger]*listing{},

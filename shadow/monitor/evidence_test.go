@@ -106,7 +106,7 @@ func TestEvidence_Lists(t *testing.T) {
 						l.ids = []uint64{7}
 					}
 					if len(item) > 1 {
-						l.members = []MemberInfo{{ID: 7, IsLearner: item[0] == "learner", PeerURLs: item[1:]}}
+						l.members = []memberInfo{{ID: 7, IsLearner: item[0] == "learner", PeerURLs: item[1:]}}
 					}
 					r.lists[tt.rule].add(l)
 					r.lists[tt.rule].place(l.source, s, s)

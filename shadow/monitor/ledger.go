@@ -177,18 +177,17 @@ func groupByRevision(ledgers []*ledger, since time.Time) (best []verify.Group, n
 	return best, numGrouped
 }
 
-// unmatchedPairs returns the pairs of members that have not been observed at
+// allPairsMatch reports whether every two members have been observed at
 // the same revision after the same entry since the given time.
-func unmatchedPairs(ledgers []*ledger, since time.Time) []MemberPair {
-	var pairs []MemberPair
+func allPairsMatch(ledgers []*ledger, since time.Time) bool {
 	for i, b := range ledgers {
 		for _, a := range ledgers[:i] {
 			if groups, n := groupByRevision([]*ledger{a, b}, since); n < 2 || len(groups) > 1 {
-				pairs = append(pairs, MemberPair{a.latest.MemberID, b.latest.MemberID})
+				return false
 			}
 		}
 	}
-	return pairs
+	return true
 }
 
 func addToGroup(groups []verify.Group, l *ledger, state verify.State) []verify.Group {

@@ -12,16 +12,11 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
-// listRules are the rules that compare a list, which each member serves from
-// its own state.
-var listRules = []verify.Rule{verify.RuleLease, verify.RuleMembership}
-
-// MemberInfo is one entry of a MemberList response.
-type MemberInfo struct {
-	ID        quorum.MemberID `json:"id"`
-	Name      string          `json:"name"`
-	IsLearner bool            `json:"learner"`
-	PeerURLs  []string        `json:"peer_urls"` // sorted
+// memberInfo is one entry of a MemberList response.
+type memberInfo struct {
+	ID        quorum.MemberID
+	IsLearner bool
+	PeerURLs  []string // sorted
 }
 
 // A listing is one member's leases or member list.
@@ -29,7 +24,7 @@ type listing struct {
 	source      *ledger
 	requestedAt time.Time
 	ids         []uint64     // sorted
-	members     []MemberInfo // in the order of ids; nil for leases
+	members     []memberInfo // in the order of ids; nil for other lists
 }
 
 // state returns what l says about one lease or member. Names and client URLs
@@ -37,7 +32,7 @@ type listing struct {
 func (l *listing) state(id uint64) verify.State {
 	i, found := slices.BinarySearch(l.ids, id)
 	if !found || l.members == nil {
-		return verify.State{HasLease: found}
+		return verify.State{IsListed: found}
 	}
 	entry := verify.MemberListEntry{Role: verify.Voter, PeerURLs: strings.Join(l.members[i].PeerURLs, ",")}
 	if l.members[i].IsLearner {

@@ -179,11 +179,11 @@ func (m *membershipState) apply(e logEntry) {
 }
 
 // memberList returns what a MemberList request would return.
-func (m membershipState) memberList() []MemberInfo {
-	var members []MemberInfo
+func (m membershipState) memberList() []memberInfo {
+	var members []memberInfo
 	for i, role := range m.roles {
 		if role == roleLearner || role == roleVoter {
-			members = append(members, MemberInfo{
+			members = append(members, memberInfo{
 				ID:        quorum.MemberID(i + 1),
 				IsLearner: role == roleLearner,
 				PeerURLs:  []string{strconv.Itoa(int(m.peerURLs[i]))},

@@ -198,7 +198,7 @@ func (m *Monitor) poll(ctx context.Context) {
 	if m.hasNewLedger.Swap(false) {
 		clear(m.nextListAt) // the member may have restarted with other lists
 	}
-	for _, rule := range listRules {
+	for _, rule := range listRules() {
 		if !time.Now().Before(m.nextListAt[rule]) {
 			m.checkLists(ctx, view, rule)
 		}

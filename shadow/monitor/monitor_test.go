@@ -78,8 +78,8 @@ func TestMonitor_LagIsInconclusiveAndHasBoundedCost(t *testing.T) {
 	if n := h.numRequests("1"); n > 26 {
 		t.Errorf("the revision check sent %v requests to one member, want at most 26", n)
 	}
-	h.pollUntil("two unverified pairs", func() bool { return len(h.Summary().UnverifiedPairs) == 2 })
-	if len(h.findings) > 0 || h.IsSettled() || h.Summary().LeasesEqual {
+	h.pollUntil("unverified revisions", func() bool { return h.Summary().InDoubt[verify.RuleRevision] })
+	if len(h.findings) > 0 || h.IsSettled() || !h.Summary().InDoubt[verify.RuleLease] {
 		t.Errorf("findings: %+v, settled: %t, summary: %+v", h.findings, h.IsSettled(), h.Summary())
 	}
 }
@@ -122,7 +122,7 @@ func TestMonitor_IsNotSettledUntilNewLedgerIsCompared(t *testing.T) {
 		m.Update(applyWrite)
 	}
 	h.Members[2].Update(func(m *etcdtest.Member) { m.Revision++ })
-	for _, rule := range listRules {
+	for _, rule := range listRules() {
 		h.checkLists(t.Context(), h.cfg.Members.View(), rule)
 	}
 	if h.IsSettled() {

@@ -43,7 +43,7 @@ func (m *Monitor) checkRevisions(ctx context.Context, view *cluster.View) {
 	startedAt := time.Now()
 	m.sampleUntil(ctx, view.Members, func(ledgers []*ledger) bool {
 		gaps = maps.Clone(m.evidence.gaps)
-		return len(gaps) > 0 || unmatchedPairs(ledgers, startedAt) == nil
+		return len(gaps) > 0 || allPairsMatch(ledgers, startedAt)
 	})
 	if len(gaps) == 0 {
 		return

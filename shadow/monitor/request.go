@@ -144,7 +144,7 @@ func (m *Monitor) readList(
 	}
 
 	l := &listing{source: source, requestedAt: time.Now()}
-	conn, err := m.fetchList(ctx, voter, rule, l)
+	conn, err := InfoFor(rule).fetchList(m, ctx, voter, l)
 	m.recordOutcome(rule, voter, err)
 	lists, canPlace := m.evidence.lists[rule], false
 	m.withLock(func() {
@@ -167,30 +167,26 @@ func (m *Monitor) readList(
 	return source, after
 }
 
-// fetchList stores the voter's leases or member list in l.
-func (m *Monitor) fetchList(
-	ctx context.Context, voter *cluster.Member, rule verify.Rule, l *listing,
-) (conn *cluster.Conn, err error) {
-	if rule == verify.RuleLease {
-		resp := send(ctx, m, leaseListTimeout, voter.LeaseLeases)
-		for _, lease := range resp.Body.GetLeases() {
-			l.ids = append(l.ids, uint64(lease.GetID()))
-		}
-		slices.Sort(l.ids)
-		return resp.Conn, resp.Err
+func (m *Monitor) fetchLeases(ctx context.Context, voter *cluster.Member, l *listing) (*cluster.Conn, error) {
+	resp := send(ctx, m, leaseListTimeout, voter.LeaseLeases)
+	for _, lease := range resp.Body.GetLeases() {
+		l.ids = append(l.ids, uint64(lease.GetID()))
 	}
+	slices.Sort(l.ids)
+	return resp.Conn, resp.Err
+}
 
+func (m *Monitor) fetchMemberList(ctx context.Context, voter *cluster.Member, l *listing) (*cluster.Conn, error) {
 	resp := send(ctx, m, m.cfg.RequestTimeout, voter.MemberList)
 	for _, entry := range resp.Body.GetMembers() {
 		l.ids = append(l.ids, entry.GetID())
-		l.members = append(l.members, MemberInfo{
+		l.members = append(l.members, memberInfo{
 			ID:        quorum.MemberID(entry.GetID()),
-			Name:      entry.GetName(),
 			IsLearner: entry.GetIsLearner(),
 			PeerURLs:  slices.Sorted(slices.Values(entry.GetPeerURLs())),
 		})
 	}
 	slices.Sort(l.ids)
-	slices.SortFunc(l.members, func(a, b MemberInfo) int { return cmp.Compare(a.ID, b.ID) })
+	slices.SortFunc(l.members, func(a, b memberInfo) int { return cmp.Compare(a.ID, b.ID) })
 	return resp.Conn, resp.Err
 }

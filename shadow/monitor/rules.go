@@ -1,8 +1,10 @@
 package monitor
 
 import (
+	"context"
 	"slices"
 
+	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -18,29 +20,29 @@ type RuleInfo struct {
 	// RequiredPermission describes the access that Parallax needs for the check
 	// if authentication is enabled, as a noun phrase that follows "requires".
 	RequiredPermission string
+
+	// fetchList is set if the check compares a list that each member serves from its
+	// own state. It fills the listing, and returns the connection that served it.
+	fetchList func(*Monitor, context.Context, *cluster.Member, *listing) (*cluster.Conn, error)
 }
 
-// Rules describes all checks. To add one, declare its rule in package verify,
-// add an entry here and run the following tests, which report what else is
-// missing:
-//
-//	go test ./shadow/monitor ./internal/... -run EveryRule
+// Rules describes the checks that a [Monitor] runs. To compare another list, declare
+// its rule and kind in package verify, add an entry here, and add the kind to the
+// documented values of report.DifferenceType.
 var Rules = []RuleInfo{{
 	Rule:               verify.RuleRevision,
 	ComparedData:       "revisions",
 	RequiredPermission: permissionAnyUser,
 }, {
-	Rule:               verify.RuleKey,
-	ComparedData:       "keys accessed by clients",
-	RequiredPermission: permissionReadAll,
-}, {
 	Rule:               verify.RuleLease,
 	ComparedData:       "leases",
 	RequiredPermission: permissionReadAll,
+	fetchList:          (*Monitor).fetchLeases,
 }, {
 	Rule:               verify.RuleMembership,
 	ComparedData:       "member lists",
 	RequiredPermission: permissionAnyUser,
+	fetchList:          (*Monitor).fetchMemberList,
 }}
 
 const (
@@ -48,11 +50,15 @@ const (
 	permissionReadAll = "read permission on all keys"
 )
 
-// PeriodicRules lists the checks that a [Monitor] runs: all except the key
-// check.
-var PeriodicRules = slices.DeleteFunc(slices.Clone(Rules), func(info RuleInfo) bool {
-	return info.Rule == verify.RuleKey
-})
+// listRules returns the rules that compare a list.
+func listRules() (rules []verify.Rule) {
+	for _, info := range Rules {
+		if info.fetchList != nil {
+			rules = append(rules, info.Rule)
+		}
+	}
+	return rules
+}
 
 // InfoFor returns the rule's entry in [Rules]. It panics if there is none, so
 // that an unregistered rule is never reported with the text of another.

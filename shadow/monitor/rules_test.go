@@ -22,7 +22,7 @@ func TestEveryRule_HasDescriptions(t *testing.T) {
 func TestEveryRule_RunsInFirstPoll(t *testing.T) {
 	h := newHarness(t)
 	h.pollOnce()
-	for _, info := range PeriodicRules {
+	for _, info := range Rules {
 		if !slices.ContainsFunc(h.Coverage(), func(c RuleCoverage) bool { return c.Rule == info.Rule }) {
 			t.Errorf("monitor.go: poll does not run a round of %s", info.Rule)
 		}

@@ -18,30 +18,14 @@ type Summary struct {
 	// on its current connection, by member ID.
 	LatestStatus map[quorum.MemberID]StatusSample
 
-	// UntrustedMembers lists the members for which it is unknown which log
-	// entries their state reflects, because they have neither been seen to
-	// apply a write nor served a linearizable read.
-	UntrustedMembers []quorum.MemberID
+	// ReadFrom lists, for each rule, the members whose data it has. Revisions count
+	// only once it is known which log entries a member's state reflects, because it
+	// has applied a write or served a linearizable read.
+	ReadFrom map[verify.Rule][]quorum.MemberID
 
-	// UnverifiedPairs lists the pairs of members that could not be shown to
-	// have the same revision after the same log entry. That does not prove that
-	// they differ.
-	UnverifiedPairs []MemberPair
-
-	// LeaseCounts holds the number of leases on each member, by member ID.
-	LeaseCounts map[quorum.MemberID]int
-
-	// LeasesEqual reports whether every lease from the first round has at some
-	// point been found on either all members or none.
-	LeasesEqual bool
-
-	// MemberLists holds the member list that each member returned, by member ID.
-	MemberLists map[quorum.MemberID][]MemberInfo
-}
-
-// A MemberPair identifies two members.
-type MemberPair struct {
-	A, B quorum.MemberID
+	// InDoubt is set for each rule that could not show those members to be equal.
+	// That does not prove that they differ.
+	InDoubt map[verify.Rule]bool
 }
 
 // RevisionsDiffer reports whether the members' latest Status responses have
@@ -72,12 +56,16 @@ func (m *Monitor) Summary() Summary {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.prune(m.cfg.Members.View())
-	leases := m.evidence.lists[verify.RuleLease]
 	s := Summary{
 		LatestStatus: map[quorum.MemberID]StatusSample{},
-		LeaseCounts:  map[quorum.MemberID]int{},
-		LeasesEqual:  len(leases.latest) > 1 && !leases.isInDoubt(),
-		MemberLists:  map[quorum.MemberID][]MemberInfo{},
+		ReadFrom:     map[verify.Rule][]quorum.MemberID{},
+		InDoubt:      map[verify.Rule]bool{},
+	}
+	for rule, lists := range m.evidence.lists {
+		s.InDoubt[rule] = lists.isInDoubt()
+		for source := range lists.latest {
+			s.ReadFrom[rule] = append(s.ReadFrom[rule], source.latest.MemberID)
+		}
 	}
 	var trusted []*ledger
 	for _, id := range slices.Sorted(maps.Keys(m.evidence.ledgers)) {
@@ -85,21 +73,14 @@ func (m *Monitor) Summary() Summary {
 		s.LatestStatus[id] = l.latest
 		if l.isTrusted {
 			trusted = append(trusted, l)
-		} else {
-			s.UntrustedMembers = append(s.UntrustedMembers, id)
-		}
-		if listing := leases.latest[l]; listing != nil {
-			s.LeaseCounts[id] = len(listing.ids)
-		}
-		if listing := m.evidence.lists[verify.RuleMembership].latest[l]; listing != nil {
-			s.MemberLists[id] = listing.members
+			s.ReadFrom[verify.RuleRevision] = append(s.ReadFrom[verify.RuleRevision], id)
 		}
 	}
 	// Without writes, trusted members have served a linearizable read, so equal
 	// revisions are enough. An idle member that has received a snapshot does not
 	// report its applied index, and could not be matched otherwise.
 	if !m.lastWriteAt.IsZero() || s.RevisionsDiffer() {
-		s.UnverifiedPairs = unmatchedPairs(trusted, time.Time{})
+		s.InDoubt[verify.RuleRevision] = !allPairsMatch(trusted, time.Time{})
 	}
 	return s
 }

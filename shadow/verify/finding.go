@@ -78,8 +78,8 @@ type State struct {
 	Index     uint64
 	IndexKind IndexKind
 
-	// HasLease is set by the lease check if the lease exists.
-	HasLease bool
+	// IsListed is set if an item without further state, such as a lease, exists.
+	IsListed bool
 	// LeaseTTL is in seconds. It is zero unless the lease was read from a database.
 	LeaseTTL int64
 	// IsAuthEnabled is set by the auth check, which uses Revision for the auth revision,

@@ -1,7 +1,6 @@
 package verify
 
 import (
-	"cmp"
 	"slices"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
@@ -57,17 +56,9 @@ func (f Finding) Judge(voterIDs []quorum.MemberID) Finding {
 	case f.Rule == RuleKey:
 		f.Kind = f.keyKind()
 	default:
-		// An unknown rule must not be shown as another.
-		f.Kind = cmp.Or(kindByRule[f.Rule], Kind(f.Rule))
+		f.Kind = f.Rule.Kind()
 	}
 	return f
-}
-
-var kindByRule = map[Rule]Kind{
-	RuleRevision:   RevisionOffset,
-	RuleLease:      LeaseMismatch,
-	RuleMembership: MemberListMismatch,
-	RuleAuth:       AuthMismatch,
 }
 
 func (f Finding) keyKind() Kind {

@@ -1,5 +1,7 @@
 package verify
 
+import "cmp"
+
 // A Rule identifies a consistency check. Its value is the name that is used in
 // output and in metric labels.
 type Rule string
@@ -20,3 +22,29 @@ const (
 	// the members that have the damage, and need no majority.
 	RuleIntegrity Rule = "integrity"
 )
+
+// singleKindRules describes the rules that produce only one kind of finding.
+var singleKindRules = map[Rule]struct {
+	kind Kind
+	item string
+}{
+	RuleRevision:   {kind: RevisionOffset},
+	RuleAuth:       {kind: AuthMismatch},
+	RuleLease:      {kind: LeaseMismatch, item: "lease"},
+	RuleMembership: {kind: MemberListMismatch, item: "member list entry"},
+}
+
+// Kind returns the kind of r's findings. If there is no single kind, it returns
+// the name of r, so that an unknown rule is never shown as another.
+func (r Rule) Kind() Kind { return cmp.Or(singleKindRules[r].kind, Kind(r)) }
+
+// Item returns the noun, such as "lease", by which output calls the subject of a
+// finding of kind k. It is empty unless the subject is an item of a list.
+func (k Kind) Item() string {
+	for _, rule := range singleKindRules {
+		if rule.kind == k {
+			return rule.item
+		}
+	}
+	return ""
+}

@@ -114,10 +114,11 @@ func (n Namer) describe(f *verify.Finding, key string) string {
 	case verify.RevisionOffset:
 		return "the revision differs by " + report.FormatCount(f.RevisionGap) + " " + where +
 			" after the same raft entries" + suffix
-	case verify.LeaseMismatch:
-		return "lease " + f.Subject + " " + presence + suffix
 	case verify.MemberListMismatch:
 		return "member " + f.Subject + " is listed differently " + where + suffix
+	}
+	if item := f.Kind.Item(); item != "" {
+		return item + " " + f.Subject + " " + presence + suffix
 	}
 	return string(f.Kind) + " " + where + suffix
 }
