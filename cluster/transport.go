@@ -7,6 +7,7 @@ import (
 	"errors"
 	"net"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"golang.org/x/net/http2"
@@ -174,14 +175,24 @@ func (m *monitoredConn) checkFirstRead(data []byte, err error) error {
 func (m *monitoredConn) Write(b []byte) (int, error) {
 	if string(b) == http2.ClientPreface {
 		if _, err := m.Conn.Write(m.owner.prefaceWithLoopToken()); err != nil {
-			m.recordError(err)
+			m.recordWriteError(err)
 			return 0, err
 		}
 		return len(b), nil
 	}
 	n, err := m.Conn.Write(b)
-	m.recordError(err)
+	m.recordWriteError(err)
 	return n, err
+}
+
+// recordWriteError reads the reason for a rejection before gRPC closes the
+// connection. A member sends its TLS alert and then resets the connection, so a
+// write can fail while the alert is still unread.
+func (m *monitoredConn) recordWriteError(err error) {
+	if !m.receivedHTTP2.Load() && (errors.Is(err, syscall.EPIPE) || errors.Is(err, syscall.ECONNRESET)) {
+		_, _ = m.Read(make([]byte, len("HTTP/1.1")))
+	}
+	m.recordError(err)
 }
 
 func (m *monitoredConn) recordError(err error) {
