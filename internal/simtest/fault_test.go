@@ -67,8 +67,8 @@ type faultTrial struct {
 	timeToDetect time.Duration
 	// timeToOutcome is the time until the fault was attributed or disappeared.
 	timeToOutcome time.Duration
-	// blockedByDegradedMember is true if the incident could not close because
-	// the degraded member could not be compared.
+	// blockedByDegradedMember is true if the incident could not close until the
+	// degraded member recovered.
 	blockedByDegradedMember bool
 	// lastStatus is the last incident status seen before the outcome.
 	lastStatus string
@@ -232,28 +232,27 @@ func (ft *faultTrial) repairAndWaitForClose() {
 		if time.Since(start)-pausedFor <= 10*time.Minute {
 			continue
 		}
-		if ft.isBlockedByDegradedMember() {
-			ft.blockedByDegradedMember = true
-			return
+		if !ft.blockedByDegradedMember && ft.isBlockedByDegradedMember() {
+			ft.blockedByDegradedMember, start = true, time.Now()
+			h.degradedMember.SetLatency(0)
+			h.degradedMember.SetReplicationLag(0)
+			h.degradedMember.FailReads(nil)
+			continue
 		}
 		ft.outcome = outcomeNeverClosed
-		ft.falseReports = append(ft.falseReports, fmt.Sprintf("the incident is still open: %s %v; scan: %+v",
-			h.incidentStatus().summary, h.statusReport().InconclusiveReasons, h.detector.ScanStatus()))
+		ft.falseReports = append(ft.falseReports, fmt.Sprintf("the incident is still open: suspects %v, %v; scan: %+v",
+			h.incidentStatus().Suspects, h.statusReport().InconclusiveReasons, h.detector.ScanStatus()))
 		return
 	}
 }
 
-// isBlockedByDegradedMember reports whether only an unattributed revision gap
-// keeps the incident open while the degraded member is impaired. That member
-// can be part of such a divergence, and is then never observed at the same raft
-// index as the others, so the gap cannot be cleared.
+// isBlockedByDegradedMember reports whether the degraded member is a suspect,
+// because it was part of a tie. The incident must then stay open until that
+// member can be compared.
 func (ft *faultTrial) isBlockedByDegradedMember() bool {
 	degraded := ft.h.degradedMember
-	open := ft.h.incidentStatus().Findings
-	if degraded == nil || len(open) != 1 {
-		return false
-	}
-	return len(open[0].Divergent) == 0 && open[0].Rule == verify.RuleRevision && !degraded.isUnimpaired()
+	return degraded != nil && !degraded.isUnimpaired() &&
+		slices.Contains(ft.h.names.Members(ft.h.incidentStatus().Suspects), degraded.Name)
 }
 
 // updateGroundTruth records how the stores have diverged and which members are
@@ -283,6 +282,10 @@ func (ft *faultTrial) updateGroundTruth() {
 		minority = correct
 	case 2*len(correct) > correctVoters:
 		minority = faulty
+	}
+	// Until its next probe, Parallax counts the voters from before the fault.
+	if len(ft.minorities) == 0 && 2*len(faulty) > correctVoters {
+		ft.minorities = append(ft.minorities, correct)
 	}
 	if n := len(ft.minorities); n == 0 || !slices.Equal(ft.minorities[n-1], minority) {
 		ft.minorities = append(ft.minorities, minority)
