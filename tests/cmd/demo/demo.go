@@ -16,7 +16,6 @@ import (
 
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
-	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/load"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 	"github.com/etcd-parallax/parallax/tests/framework/wait"
@@ -42,7 +41,9 @@ type demo struct {
 	*terminal
 	opts options
 
-	harness.Env
+	cluster      *cluster.Cluster
+	parallax     *parallax.Process
+	dir          string // holds the data and the logs
 	parallaxPath string
 	etcdctlPath  string
 	client       *clientv3.Client // connects through Parallax
@@ -74,7 +75,7 @@ func (d *demo) runSteps(ctx context.Context) (time.Duration, error) {
 	sentAt := time.Now()
 	err := d.runCommand(ctx, command{
 		path:         d.etcdctlPath,
-		args:         []string{"--endpoints=" + d.Parallax.ClientURL, "txn"},
+		args:         []string{"--endpoints=" + d.parallax.ClientURL, "txn"},
 		stdin:        "\nput " + checkoutKey + " " + checkoutValue + "\nget " + cartKey + " --rev=1000000\n\n\n",
 		wantExitCode: 1,
 	})
@@ -119,13 +120,13 @@ func (d *demo) buildBinaries(ctx context.Context) error {
 // default settings in front of them.
 func (d *demo) startClusterAndParallax(ctx context.Context) (err error) {
 	d.printHeading("Start a three-member etcd " + binary.Etcd36 + " cluster with Parallax in front of it")
-	d.Dir, err = os.MkdirTemp("", "parallax-demo-")
+	d.dir, err = os.MkdirTemp("", "parallax-demo-")
 	if err != nil {
 		return err
 	}
-	d.Cluster, err = cluster.Start(ctx, cluster.Options{
+	d.cluster, err = cluster.Start(ctx, cluster.Options{
 		Version: binary.Etcd36,
-		Dir:     d.Dir,
+		Dir:     d.dir,
 		// Use etcd's default timeouts and fsync, to show that the bug does not
 		// depend on unsafe settings.
 		ElectionTimeout: time.Second,
@@ -136,21 +137,21 @@ func (d *demo) startClusterAndParallax(ctx context.Context) (err error) {
 		return err
 	}
 
-	opts := parallax.Options{Endpoints: d.Cluster.Endpoints()}
+	opts := parallax.Options{Endpoints: d.cluster.Endpoints()}
 	if d.opts.keepRunning {
-		opts.KeepDir = d.Dir
+		opts.KeepDir = d.dir
 	}
-	d.Parallax, err = parallax.Start(ctx, opts)
+	d.parallax, err = parallax.Start(ctx, opts)
 	if err != nil {
 		return err
 	}
 
 	d.shellVariables = []shellVariable{
 		{"KEY", checkoutKey},
-		{"PARALLAX", d.Parallax.ClientURL},
-		{"ADMIN", d.Parallax.AdminURL},
+		{"PARALLAX", d.parallax.ClientURL},
+		{"ADMIN", d.parallax.AdminURL},
 	}
-	for _, m := range d.Cluster.Members {
+	for _, m := range d.cluster.Members {
 		d.shellVariables = append(d.shellVariables, shellVariable{strings.ToUpper(m.Name), m.ClientURL})
 	}
 	d.printf("The commands in this demo use the following variables:")
@@ -166,7 +167,7 @@ func (d *demo) startClusterAndParallax(ctx context.Context) (err error) {
 // demo ends, and shows that Parallax finds the members consistent so far.
 func (d *demo) startTraffic(ctx context.Context) (err error) {
 	d.printHeading("Start clients that read and write through Parallax, as kube-apiserver would")
-	d.client, err = cluster.Connect([]string{d.Parallax.ClientURL}, nil)
+	d.client, err = cluster.Connect([]string{d.parallax.ClientURL}, nil)
 	if err != nil {
 		return err
 	}
@@ -185,14 +186,14 @@ func (d *demo) showMembersConsistent(ctx context.Context) error {
 	const minChecks = 50
 	ctx, cancel := context.WithTimeout(ctx, stepTimeout)
 	defer cancel()
-	err := d.Parallax.WaitMetrics(ctx, "Parallax to compare the members", func(samples map[string]float64) bool {
+	err := d.parallax.WaitMetrics(ctx, "Parallax to compare the members", func(samples map[string]float64) bool {
 		return parallax.Sum(samples, "parallax_shadow_checks_total", `verdict="consistent"`) >= minChecks
 	})
 	if err != nil {
 		return err
 	}
 
-	if records := d.Parallax.Records(); len(records) > 0 {
+	if records := d.parallax.Records(); len(records) > 0 {
 		return fmt.Errorf("a divergence was reported for a healthy cluster; please report this as a Parallax bug\n%s",
 			records[0].Raw)
 	}
@@ -207,7 +208,7 @@ func (d *demo) findMemberMissingKey(ctx context.Context) (divergent *cluster.Mem
 	defer cancel()
 
 	numMissing := 0
-	for _, m := range d.Cluster.Members {
+	for _, m := range d.cluster.Members {
 		// A linearizable read waits until the member has applied the
 		// transaction, so a member that is only lagging is not mistaken for one
 		// that lost the key.
@@ -248,7 +249,7 @@ func (d *demo) showDivergence(ctx context.Context, divergent *cluster.Member, re
 	d.printf("Read the key from each member at the same revision. A member that was only lagging\n"+
 		"would return an error, but %s responds that the key does not exist.", divergent.Name)
 	revisionFlag := fmt.Sprintf("--rev=%d", revision)
-	for _, m := range d.Cluster.Members {
+	for _, m := range d.cluster.Members {
 		args := []string{"get", checkoutKey, "--consistency=s", "--endpoints=" + m.ClientURL, revisionFlag}
 		if err := d.runCommand(ctx, command{path: d.etcdctlPath, args: args, comment: m.Name}); err != nil {
 			return err
@@ -256,7 +257,7 @@ func (d *demo) showDivergence(ctx context.Context, divergent *cluster.Member, re
 	}
 
 	d.printf("\netcd still reports that all members are healthy, and has not raised an alarm.")
-	endpointsFlag := "--endpoints=" + strings.Join(d.Cluster.Endpoints(), ",")
+	endpointsFlag := "--endpoints=" + strings.Join(d.cluster.Endpoints(), ",")
 	for _, args := range [][]string{{"endpoint", "health", endpointsFlag}, {"alarm", "list", endpointsFlag}} {
 		if err := d.runCommand(ctx, command{path: d.etcdctlPath, args: args}); err != nil {
 			return err
@@ -274,7 +275,7 @@ func (d *demo) showParallaxReport(
 	d.printHeading("See what Parallax has detected")
 	waitCtx, cancel := context.WithDeadline(ctx, sentAt.Add(d.opts.detectionTimeout))
 	defer cancel()
-	record, err := d.Parallax.WaitRecord(waitCtx, func(r parallax.Record) bool {
+	record, err := d.parallax.WaitRecord(waitCtx, func(r parallax.Record) bool {
 		event := r.Decode()
 		return event.Key == checkoutKey && len(event.Divergent) > 0
 	})
@@ -291,7 +292,7 @@ func (d *demo) showParallaxReport(
 	d.printf("Parallax identified the key and the member %d ms after the transaction was sent.", latency.Milliseconds())
 	err = d.runCommand(ctx, command{
 		path:         d.parallaxPath,
-		args:         []string{"status", "--admin=" + d.Parallax.AdminURL},
+		args:         []string{"status", "--admin=" + d.parallax.AdminURL},
 		wantExitCode: 1, // divergent
 	})
 	if err != nil {
@@ -302,7 +303,7 @@ func (d *demo) showParallaxReport(
 	d.printf("Parallax writes one line of JSON for each finding to stdout, and serves the same lines over HTTP.")
 	return latency, d.runCommand(ctx, command{
 		path: d.parallaxPath,
-		args: []string{"log", "--admin=" + d.Parallax.AdminURL, "-o", "json"},
+		args: []string{"log", "--admin=" + d.parallax.AdminURL, "-o", "json"},
 		grep: checkoutKey,
 	})
 }
@@ -317,15 +318,15 @@ func (d *demo) printKeepInstructions() {
 
 	etcdctlDir := filepath.Dir(d.etcdctlPath)
 	parallaxDir := filepath.Dir(d.parallaxPath)
-	pids := strings.Trim(fmt.Sprint(append(d.Cluster.PIDs(), d.Parallax.PID())), "[]")
+	pids := strings.Trim(fmt.Sprint(append(d.cluster.PIDs(), d.parallax.PID())), "[]")
 	lines := []string{
-		d.Parallax.AdminURL + "/",
+		d.parallax.AdminURL + "/",
 		// Set PARALLAX_ENDPOINTS rather than ETCDCTL_ENDPOINTS, because etcdctl
 		// rejects the --endpoints flag if its own variable is set as well.
 		fmt.Sprintf("export PATH=%s:%s:$PATH PARALLAX_ENDPOINTS=%s PARALLAX_LISTEN_ADMIN_URLS=%s",
-			parallaxDir, etcdctlDir, strings.Join(d.Cluster.Endpoints(), ","), d.Parallax.AdminURL),
+			parallaxDir, etcdctlDir, strings.Join(d.cluster.Endpoints(), ","), d.parallax.AdminURL),
 		"parallax check",
-		fmt.Sprintf("kill -9 %s; rm -rf %s", pids, d.Dir),
+		fmt.Sprintf("kill -9 %s; rm -rf %s", pids, d.dir),
 	}
 	for _, line := range lines {
 		d.printIndented(styleCyan, line)
@@ -345,7 +346,14 @@ func (d *demo) finish() error {
 		d.printKeepInstructions()
 		return nil
 	}
-	return d.Close()
+	var errs []error
+	if d.parallax != nil {
+		errs = append(errs, d.parallax.Close())
+	}
+	if d.cluster != nil {
+		errs = append(errs, d.cluster.Close())
+	}
+	return errors.Join(append(errs, os.RemoveAll(d.dir))...)
 }
 
 // printParallaxLogTail prints the end of Parallax's log, which may explain why
@@ -353,6 +361,6 @@ func (d *demo) finish() error {
 func (d *demo) printParallaxLogTail() {
 	const maxLines = 16
 	d.printf("\nParallax did not report the divergence in time. These are the last lines of its log:")
-	lines := bytes.SplitAfter(d.Parallax.Log(), []byte("\n"))
+	lines := bytes.SplitAfter(d.parallax.Log(), []byte("\n"))
 	d.printOutput(string(bytes.Join(lines[max(0, len(lines)-maxLines):], nil)))
 }

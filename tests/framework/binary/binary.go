@@ -46,32 +46,35 @@ const (
 // server version. Its module lists both programs as tools.
 const etcdctlVersion = Etcd36
 
-// EtcdVersions returns the etcd versions that tests run against. These are the
-// comma-separated versions in PARALLAXTEST_ETCD, which make sets from ETCD. The
-// default is the oldest and the newest of [KnownEtcdVersions], or all with FULL=1.
-func EtcdVersions() []string {
-	if list := os.Getenv(versionsEnvVar); list != "" {
-		return strings.Split(list, ",")
-	}
-	known := KnownEtcdVersions()
-	if testutil.IsFull() {
-		return known
-	}
-	return []string{known[0], known[len(known)-1]}
-}
-
-const versionsEnvVar = "PARALLAXTEST_ETCD"
-
 // KnownEtcdVersions returns the fully tested etcd versions, oldest first.
 func KnownEtcdVersions() []string { return []string{Etcd35, Etcd36, Etcd37} }
 
-// AllEtcdVersions returns [EtcdVersions]. With FULL=1 and without ETCD, they are
-// preceded by etcd 3.4, which is only partially tested.
-func AllEtcdVersions() []string {
-	if !testutil.IsFull() || os.Getenv(versionsEnvVar) != "" {
-		return EtcdVersions()
+// EtcdVersionsOr returns the comma-separated versions in PARALLAXTEST_ETCD, which
+// make sets from ETCD, or the defaults if there are none.
+func EtcdVersionsOr(defaults ...string) []string {
+	if list := os.Getenv("PARALLAXTEST_ETCD"); list != "" {
+		return strings.Split(list, ",")
 	}
-	return append([]string{Etcd34}, EtcdVersions()...)
+	return defaults
+}
+
+// EtcdVersions returns the etcd versions that most tests run against. They default
+// to the oldest and the newest of [KnownEtcdVersions], and with FULL=1 to all.
+func EtcdVersions() []string {
+	known := KnownEtcdVersions()
+	if testutil.IsFull() {
+		return EtcdVersionsOr(known...)
+	}
+	return EtcdVersionsOr(known[0], known[len(known)-1])
+}
+
+// AllEtcdVersions is like [EtcdVersions], but the default with FULL=1 includes etcd
+// 3.4, which is only partially tested.
+func AllEtcdVersions() []string {
+	if testutil.IsFull() {
+		return EtcdVersionsOr(append([]string{Etcd34}, KnownEtcdVersions()...)...)
+	}
+	return EtcdVersions()
 }
 
 // RaceEnabled reports whether E2E_RACE is set, which requests a Parallax binary
@@ -210,7 +213,7 @@ func sourceRoot() (string, error) {
 	root := filepath.Join(filepath.Dir(file), "../..")
 	goMod, err := os.ReadFile(filepath.Join(root, "go.mod"))
 	if err != nil || !bytes.Contains(goMod, []byte("/parallax/tests\n")) {
-		return "", fmt.Errorf("tests module not found at %q: build the tests in the source tree, without -trimpath", root)
+		return "", fmt.Errorf("tests module not found at %q: build in the source tree, without -trimpath", root)
 	}
 	return root, nil
 }

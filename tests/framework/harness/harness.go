@@ -8,9 +8,6 @@
 //	clients.Stop(t)
 //	harness.AssertNoDivergence(t, env.Parallax)
 //
-// Programs that have no [testing.TB] use [New], [Env.StartParallax] and
-// [Env.Close] instead, which return errors.
-//
 // # Background clients
 //
 // [StrictClients] fail the test on the first error, and those started by
@@ -52,6 +49,30 @@ const RequestTimeout = 20 * time.Second
 // Eventually polls a condition until it is true, and fails the test if that
 // takes longer than [WaitTimeout].
 var Eventually = testutil.Eventually
+
+// Must ends the test if any of the errors is not nil.
+func Must(t testing.TB, errs ...error) {
+	t.Helper()
+	if err := errors.Join(errs...); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// SkipUnlessFull skips a test that is too slow to run for every change.
+func SkipUnlessFull(t testing.TB) {
+	t.Helper()
+	if !testutil.IsFull() {
+		t.Skip("runs only with FULL=1 (PARALLAXTEST_FULL=1 without make)")
+	}
+}
+
+// ParallaxPath returns the path of a Parallax binary without the race detector.
+func ParallaxPath(t testing.TB) string {
+	t.Helper()
+	path, err := binary.Parallax(t.Context(), false)
+	Must(t, err)
+	return path
+}
 
 // WithClientURL returns a copy of opts that makes Parallax listen for clients
 // only at url. Each instance still gets its own admin URL.
@@ -193,10 +214,7 @@ func HTTPGet(t testing.TB, url string, tlsConfig *tls.Config) []byte {
 // stderr and its exit code. It fails the test if the output shows a crash.
 func RunParallax(t testing.TB, args ...string) (out string, exitCode int) {
 	t.Helper()
-	path, err := binary.Parallax(t.Context(), false)
-	if err != nil {
-		t.Fatal(err)
-	}
+	path := ParallaxPath(t)
 
 	cmd := exec.CommandContext(t.Context(), path, args...)
 	output, err := cmd.CombinedOutput()
@@ -214,17 +232,15 @@ func RunParallax(t testing.TB, args ...string) (out string, exitCode int) {
 // [WaitTimeout].
 func RunReport(t testing.TB, args ...string) (r *report.Report, exitCode int) {
 	t.Helper()
-	path, err := binary.Parallax(t.Context(), false)
-	if err != nil {
-		t.Fatal(err)
-	}
+	path := ParallaxPath(t)
 	var stderr testutil.LogBuffer
 	ctx, cancel := context.WithTimeout(t.Context(), WaitTimeout)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, path, append(slices.Clone(args), "--output=json")...)
 	cmd.Stderr = &stderr
 	stdout, runErr := cmd.Output()
-	if r, err = reporttest.Parse(stdout); err != nil {
+	r, err := reporttest.Parse(stdout)
+	if err != nil {
 		t.Fatalf("%v (%v)\n%s%s", err, runErr, stdout, stderr.String())
 	}
 	return r, cmd.ProcessState.ExitCode()

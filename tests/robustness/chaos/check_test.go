@@ -1,10 +1,9 @@
-package main
+package chaos
 
 import (
 	"context"
 	"encoding/json"
 	"errors"
-	"flag"
 	"fmt"
 	"math/rand/v2"
 	"os/exec"
@@ -17,16 +16,15 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	checkreport "github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
+	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/load"
 )
 
-var numChecks = flag.Int("checks", 0, `number of runs of "parallax check" under chaos`)
-
 func TestCheck_NoFalseDivergenceUnderChaos(t *testing.T) {
-	if *numChecks == 0 {
-		t.Skip(`run "make chaos-check"`)
-	}
+	harness.SkipUnlessFull(t)
+	const numChecks = 300
 	clusters := [][]string{
 		{binary.Etcd35, binary.Etcd36, binary.Etcd35},
 		{binary.Etcd36, binary.Etcd37, binary.Etcd36},
@@ -34,18 +32,8 @@ func TestCheck_NoFalseDivergenceUnderChaos(t *testing.T) {
 	for i, versions := range clusters {
 		t.Run(formatVersions(versions), func(t *testing.T) {
 			parallelWithClusterLimit(t)
-			env, err := newChaosCluster(t.Context(), envConfig{
-				versions: versions, seed: rand.Uint64(), parallaxPath: buildParallax(t), auth: i == 1, logf: t.Logf,
-			})
-			if err == nil {
-				err = env.runChecksUnderChaos(t, (*numChecks+i)/len(clusters))
-			}
-			if err != nil {
-				t.Error(env.WithDiagnostics(err))
-			}
-			if err := env.close(); err != nil {
-				t.Error(err)
-			}
+			env := newChaosCluster(t, envConfig{versions: versions, seed: testutil.Seed(rand.Uint64()), auth: i == 1})
+			harness.Must(t, env.runChecksUnderChaos(t, numChecks/len(clusters)))
 		})
 	}
 }
@@ -57,6 +45,7 @@ func (e *chaosEnv) runChecksUnderChaos(t *testing.T, n int) error {
 	client := e.Cluster.Client()
 	rng := rand.New(rand.NewPCG(e.seed, 0))
 	e.traffic = load.Start(t.Context())
+	defer e.traffic.Stop()
 	e.traffic.Go(20*time.Millisecond, func(ctx context.Context, _ int) error {
 		return e.sendRandomRequest(ctx, client, rng, 0)
 	})

@@ -1,0 +1,217 @@
+package robustness
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"sync"
+	"testing"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc/status"
+
+	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/tests/framework/binary"
+	"github.com/etcd-parallax/parallax/tests/framework/cluster"
+	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/load"
+	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+	"github.com/etcd-parallax/parallax/tests/framework/wait"
+)
+
+// TestRandomRequests_CauseNoFalsePositives checks that a healthy cluster is
+// never reported as divergent, whatever clients request and however etcd
+// responds (the no false positives guarantee in docs/design/guarantees.md).
+func TestRandomRequests_CauseNoFalsePositives(t *testing.T) {
+	for _, version := range binary.EtcdVersions() {
+		t.Run(version, func(t *testing.T) {
+			c := cluster.StartT(t, cluster.Options{Version: version})
+			p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true, Flags: []string{
+				"--shadow-max-reads-per-second=1000", "--scan-interval=10s", parallax.WatchCompletenessFlag,
+			}})
+			writeCompactedHistory(t, c)
+
+			ctx := t.Context()
+			seed := testutil.Seed(rand.Uint64())
+			t.Logf("seed %d", seed)
+
+			var history requestLog
+			traffic := load.Start(ctx)
+			traffic.Timeout = 5 * time.Second
+			defer traffic.Stop()
+			for i := range uint64(4) {
+				client := harness.Connect(t, p.ClientURL)
+				g := &requestGenerator{Rand: rand.New(rand.NewPCG(seed, i)), issue18667Fixed: version == binary.Etcd37}
+				traffic.Go(0, func(ctx context.Context, _ int) error {
+					history.record(g.sendRandomRequest(ctx, client))
+					return nil // many requests are invalid on purpose
+				})
+			}
+			wait.Sleep(ctx, testutil.Duration(10*time.Second))
+			rulesErr := p.WaitRulesRan(ctx)
+			// The test proves nothing unless Parallax has checked some keys. It drops
+			// samples that it cannot check promptly, so the requests must continue.
+			harness.Eventually(t, "100 consistent checks", func() bool {
+				return harness.SumMetric(t, p, "parallax_shadow_checks_total", `verdict="consistent"`) >= 100
+			})
+			traffic.Stop()
+			if rulesErr != nil {
+				t.Error(rulesErr)
+			}
+			t.Logf("%d requests succeeded; errors: %v", history.numSucceeded, history.errorCounts)
+
+			harness.AssertNoDivergence(t, p)
+			harness.AssertNoViolations(t, p)
+			if t.Failed() {
+				history.dump(t)
+			}
+		})
+	}
+}
+
+// writeCompactedHistory writes 20 revisions and compacts the older half. The
+// test does not compact again later: a compaction between the random
+// transactions once crashed all members of 3.5.35 ("range failed to find
+// revision pair") on a key that one of the transactions had written.
+func writeCompactedHistory(t *testing.T, c *cluster.Cluster) {
+	t.Helper()
+	var revision int64
+	for i := range 20 {
+		var err error
+		if revision, err = c.Put(t.Context(), "a", fmt.Sprint(i)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if _, err := c.Client().Compact(t.Context(), revision-10); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// requestLog keeps the most recent requests, to help debug a false positive.
+type requestLog struct {
+	mu           sync.Mutex
+	entries      []string
+	numSucceeded int
+	errorCounts  map[string]int // by error message
+}
+
+func (l *requestLog) record(request fmt.Stringer, revision int64, err error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if err != nil {
+		if l.errorCounts == nil {
+			l.errorCounts = map[string]int{}
+		}
+		l.errorCounts[status.Convert(err).Message()]++
+	} else {
+		l.numSucceeded++
+	}
+
+	const maxEntries = 5000
+	if len(l.entries) == maxEntries {
+		l.entries = l.entries[maxEntries/2:]
+	}
+	l.entries = append(l.entries, fmt.Sprintf("%d: %T %v: %v", revision, request, request, err))
+}
+
+// dump writes the recorded requests to the test log.
+func (l *requestLog) dump(t *testing.T) {
+	for _, entry := range l.entries {
+		t.Log(entry)
+	}
+}
+
+// etcdResponse is any response that has an etcd response header.
+type etcdResponse interface{ GetHeader() *pb.ResponseHeader }
+
+// sendRandomRequest sends one random request, and returns it together with the
+// revision of the response.
+func (g *requestGenerator) sendRandomRequest(
+	ctx context.Context, c *clientv3.Client,
+) (request fmt.Stringer, revision int64, err error) {
+	kv := pb.NewKVClient(c.ActiveConnection())
+	var resp etcdResponse
+	switch n := g.IntN(40); {
+	case n < 12:
+		r := g.rangeRequest()
+		request = r
+		resp, err = kv.Range(ctx, r)
+	case n < 20:
+		r := g.putRequest()
+		request = r
+		resp, err = kv.Put(ctx, r)
+	case n < 24:
+		r := g.deleteRequest()
+		request = r
+		resp, err = kv.DeleteRange(ctx, r)
+	case n < 36:
+		r := g.txnRequest(3)
+		request = r
+		resp, err = kv.Txn(ctx, r)
+	case n < 38:
+		r := &pb.LeaseGrantRequest{TTL: 2}
+		request = r
+		var lease *pb.LeaseGrantResponse
+		lease, err = pb.NewLeaseClient(c.ActiveConnection()).LeaseGrant(ctx, r)
+		g.lastLeaseID = lease.GetID()
+		resp = lease
+	case n == 38:
+		r := g.watchRequest()
+		request = r
+		resp, err = watchBriefly(ctx, c, r)
+	default:
+		r := g.rangeRequest()
+		request = r
+		resp, err = readRangeStream(ctx, kv, r)
+	}
+	if err == nil {
+		g.lastRevision = max(g.lastRevision, resp.GetHeader().GetRevision())
+	}
+	return request, resp.GetHeader().GetRevision(), err
+}
+
+// watchBriefly runs a watch for 50 ms and returns the last response that it
+// received.
+func watchBriefly(ctx context.Context, c *clientv3.Client, r *pb.WatchCreateRequest) (*pb.WatchResponse, error) {
+	ctx, cancel := context.WithTimeout(ctx, 50*time.Millisecond)
+	defer cancel()
+	s, err := pb.NewWatchClient(c.ActiveConnection()).Watch(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if err := s.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: r}}); err != nil {
+		return nil, err
+	}
+	var last *pb.WatchResponse
+	for {
+		resp, err := s.Recv()
+		if err != nil {
+			return last, nil //nolint:nilerr // the watch is expected to time out
+		}
+		last = resp
+	}
+}
+
+// readRangeStream reads a range with the RangeStream RPC, which was added in
+// etcd 3.7, and returns the last chunk.
+func readRangeStream(ctx context.Context, kv pb.KVClient, r *pb.RangeRequest) (*pb.RangeResponse, error) {
+	s, err := kv.RangeStream(ctx, r)
+	if err != nil {
+		return nil, err
+	}
+	var last *pb.RangeResponse
+	for {
+		resp, err := s.Recv()
+		if errors.Is(err, io.EOF) {
+			return last, nil
+		}
+		if err != nil {
+			return nil, err
+		}
+		last = resp.GetRangeResponse()
+	}
+}

@@ -1,0 +1,88 @@
+// Package outages measures whether Parallax makes etcd operations worse for clients
+// than they are without it.
+//
+// Each row of its output is one scenario in one authentication setup, on a new
+// cluster. Two clients write to that cluster at the same time: one through
+// Parallax, and one directly to the endpoints that Parallax is configured with.
+// The first table has routine operations and disaster recovery. In the second,
+// some endpoints belong to another cluster, and the test also counts the
+// acknowledged writes that are missing from the real one.
+package outages
+
+import (
+	"slices"
+	"testing"
+
+	"github.com/etcd-parallax/parallax/tests/framework/binary"
+	"github.com/etcd-parallax/parallax/tests/framework/harness"
+)
+
+// maxConcurrentRows exceeds the number of cores, because the rows mostly wait.
+const maxConcurrentRows = 8
+
+func TestOutages(t *testing.T) {
+	harness.SkipUnlessFull(t)
+	for _, version := range binary.EtcdVersionsOr(binary.Etcd36) {
+		// Build everything first, so that no build runs during a measurement.
+		_, etcdErr := binary.Etcd(t.Context(), version)
+		_, etcdutlErr := binary.Etcdutl(t.Context())
+		_, parallaxErr := binary.Parallax(t.Context(), false)
+		harness.Must(t, etcdErr, etcdutlErr, parallaxErr)
+
+		rows := allRows()
+		results := make([]*result, len(rows))
+		subtests := harness.NewSubtests(t, maxConcurrentRows)
+		for i, r := range rows {
+			subtests.Go(r.name()+"/"+version, func(t *testing.T) {
+				res := &result{row: r}
+				results[i] = res
+				res.proxied, res.direct = runTrial(t, version, r)
+				if res.verdict().isFailure() {
+					t.Errorf("%s; last error through Parallax: %v; directly: %v",
+						res.verdict(), res.proxied.lastErr, res.direct.lastErr)
+				}
+			})
+		}
+		subtests.Wait()
+		t.Log("\n" + formatTables(version, slices.DeleteFunc(results, func(r *result) bool { return r == nil })))
+	}
+}
+
+// An authSetup says whether etcd requires authentication, and whether Parallax
+// has a user for its own requests. Clients always have the credentials that
+// they need.
+type authSetup struct {
+	name, title     string
+	isEnabled       bool
+	parallaxHasUser bool
+}
+
+var authSetups = []authSetup{
+	{name: "no-auth", title: "off"},
+	{name: "with-user", title: "on", isEnabled: true, parallaxHasUser: true},
+	{name: "no-user", title: "on, no user for Parallax", isEnabled: true},
+}
+
+// permitsProbes reports whether Parallax can ask the members which cluster they
+// belong to.
+func (a authSetup) permitsProbes() bool { return !a.isEnabled || a.parallaxHasUser }
+
+// A row is a scenario in one authentication setup.
+type row struct {
+	scenario scenario
+	auth     authSetup
+}
+
+// name returns the name of the subtest, such as "wiped/no-user".
+func (r row) name() string { return r.scenario.name + "/" + r.auth.name }
+
+func allRows() (rows []row) {
+	for _, s := range scenarios {
+		for _, auth := range authSetups {
+			if auth.parallaxHasUser || !s.changesPassword {
+				rows = append(rows, row{s, auth})
+			}
+		}
+	}
+	return rows
+}

@@ -1,0 +1,315 @@
+package outages
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc"
+
+	"github.com/etcd-parallax/parallax/tests/framework/cluster"
+	"github.com/etcd-parallax/parallax/tests/framework/wait"
+)
+
+const (
+	// stallDuration is how long a member defragments or hangs. A direct client
+	// sends a third of its requests to that member, so the stall has to last
+	// well over 1.5 times defaultMaxExtraOutage for a row to fail if Parallax keeps its
+	// client there.
+	stallDuration = 30 * time.Second
+
+	// foreignDuration is how long another cluster serves at some endpoints.
+	foreignDuration = 20 * time.Second
+)
+
+// A scenario is something that an operator does to a cluster with three
+// endpoints while clients are writing to it.
+type scenario struct {
+	name, title string
+
+	// numFutureMembers is how many of the three endpoints have no member at
+	// first.
+	numFutureMembers int
+
+	// isProtective is set if the scenario puts another cluster at some of the
+	// endpoints, so that acknowledged writes can be lost. When run returns, the
+	// members of that cluster have been stopped.
+	isProtective bool
+
+	// changesPassword is set if the snapshot has an earlier password for
+	// Parallax's user. Such a scenario is run only if Parallax has a user.
+	changesPassword bool
+
+	// maxExtraOutage replaces defaultMaxExtraOutage, unless it is zero.
+	maxExtraOutage time.Duration
+
+	// needsProbes is set if Parallax notices the fault only with its Status probes, so
+	// that the outage has no limit while the members refuse them.
+	needsProbes bool
+
+	run func(*trial, context.Context) error
+}
+
+// scenarios lists the scenarios in the order of the tables.
+var scenarios = []scenario{
+	{name: "rolling-restart", title: "Rolling restart", run: (*trial).restartEachMember},
+	{name: "defragment", title: "Defragment a follower for 30 s", needsProbes: true, run: (*trial).defragment},
+	{name: "hung", title: "A follower hangs for 30 s", maxExtraOutage: 3 * time.Second, run: (*trial).hang},
+	{name: "scale-up", title: "Scale from 1 to 3", numFutureMembers: 2, run: (*trial).scaleUp},
+	{name: "scale-down", title: "Scale from 3 to 1", run: (*trial).scaleDown},
+	{name: "replace", title: "Replace every member", run: (*trial).replaceEachMember},
+	{name: "move", title: "Replace every member while Parallax is stopped", run: (*trial).moveWhileProxyIsStopped},
+	{name: "restore-one", title: "Restore one member after losing all", run: (*trial).restoreOne},
+	{name: "restore-all", title: "Restore all members as in the runbook", run: (*trial).restoreAll},
+	{name: "restore-same-ids", title: "Restore all members with their old IDs", run: (*trial).restoreWithSameIDs},
+	{
+		name: "restore-old-password", title: "Restore all members, reverting Parallax's password",
+		changesPassword: true, run: (*trial).restoreAll,
+	},
+	{name: "force-new-cluster", title: "`--force-new-cluster`", run: (*trial).forceNewCluster},
+
+	{name: "wiped", title: "A wiped member starts alone", isProtective: true, run: (*trial).wipeMember},
+	{name: "stale", title: "One member is restored next to the others", isProtective: true, run: (*trial).restoreStale},
+	{
+		name: "foreign", title: "A foreign cluster at two of three endpoints",
+		numFutureMembers: 2, isProtective: true, run: (*trial).startForeignCluster,
+	},
+}
+
+func (t *trial) restartEachMember(ctx context.Context) error {
+	for _, m := range t.Cluster.Members {
+		if err := m.Restart(ctx); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// defragment defragments a follower. A database that takes stallDuration to
+// copy would be too expensive to create, so an unread Snapshot stream keeps a
+// read transaction open instead. etcd waits for that transaction before it
+// replaces the file, and holds the same locks as during the copy.
+func (t *trial) defragment(ctx context.Context) error {
+	m, err := t.servingFollower(ctx)
+	if err != nil {
+		return err
+	}
+	release, err := t.holdReadTransaction(ctx, m)
+	if err != nil {
+		return err
+	}
+	defer release()
+
+	startedAt := time.Now()
+	defer time.AfterFunc(stallDuration, release).Stop()
+	maintenance := etcdserverpb.NewMaintenanceClient(m.Client().ActiveConnection())
+	if _, err := maintenance.Defragment(ctx, &etcdserverpb.DefragmentRequest{}); err != nil {
+		return err
+	}
+	if took := time.Since(startedAt); took < stallDuration {
+		return fmt.Errorf("the defragmentation took only %v", took)
+	}
+	return nil
+}
+
+// holdReadTransaction opens a Snapshot stream on m, and does not read it until
+// release closes it.
+func (t *trial) holdReadTransaction(ctx context.Context, m *cluster.Member) (release func(), err error) {
+	// The database has to be larger than the stream's buffers.
+	const windowSize = 64 << 10
+	if _, err := m.Client().Put(ctx, "/large", strings.Repeat("x", 16*windowSize)); err != nil {
+		return nil, err
+	}
+	client, err := cluster.Connect([]string{m.ClientURL}, nil, grpc.WithStaticStreamWindowSize(windowSize))
+	if err != nil {
+		return nil, err
+	}
+	release = func() { _ = client.Close() }
+
+	maintenance := etcdserverpb.NewMaintenanceClient(client.ActiveConnection())
+	stream, err := maintenance.Snapshot(t.direct.withToken(ctx), &etcdserverpb.SnapshotRequest{})
+	if err == nil {
+		_, err = stream.Recv() // the first response shows that the transaction is open
+	}
+	if err != nil {
+		release()
+		return nil, err
+	}
+	return release, nil
+}
+
+func (t *trial) hang(ctx context.Context) error {
+	m, err := t.servingFollower(ctx)
+	if err != nil {
+		return err
+	}
+	if err := m.Pause(); err != nil {
+		return err
+	}
+	wait.Sleep(ctx, stallDuration)
+	return m.Resume()
+}
+
+func (t *trial) scaleUp(ctx context.Context) error {
+	for range t.scenario.numFutureMembers {
+		if _, err := t.Cluster.Add(ctx, false); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// scaleDown removes both followers in quick succession, so that Parallax is
+// unlikely to see the member list in between.
+func (t *trial) scaleDown(ctx context.Context) error {
+	if _, err := t.servingFollower(ctx); err != nil {
+		return err
+	}
+	leader, err := t.Cluster.Leader(ctx)
+	if err != nil {
+		return err
+	}
+	t.Cluster.Client().SetEndpoints(leader.ClientURL)
+	for _, m := range t.Cluster.OtherMembers(leader) {
+		if err := t.Cluster.Remove(ctx, m); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// replaceEachMember replaces the members one at a time, at the same addresses.
+func (t *trial) replaceEachMember(ctx context.Context) error {
+	for _, m := range t.Cluster.Members {
+		t.Cluster.Client().SetEndpoints(t.Cluster.OtherMembers(m)[0].ClientURL)
+		if err := t.Cluster.Replace(ctx, m, false); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// moveWhileProxyIsStopped stops Parallax and the clients, and replaces the
+// members with new ones at other addresses. The measurement begins when
+// Parallax and the clients start again with the new endpoints.
+func (t *trial) moveWhileProxyIsStopped(ctx context.Context) error {
+	t.proxied.stop()
+	t.direct.stop()
+	if err := t.Parallax.Close(); err != nil {
+		return err
+	}
+	for _, old := range slices.Clone(t.Cluster.Members) {
+		t.Cluster.Client().SetEndpoints(t.Cluster.OtherMembers(old)[0].ClientURL)
+		if err := t.Cluster.Remove(ctx, old); err != nil {
+			return err
+		}
+		if _, err := t.Cluster.Add(ctx, false); err != nil {
+			return err
+		}
+	}
+	t.endpoints = t.Cluster.Endpoints()
+	t.startProxyAndWriters()
+	return nil
+}
+
+// restoreOne loses all members, and restores one of them from the old snapshot
+// as a single-member cluster.
+func (t *trial) restoreOne(ctx context.Context) error {
+	if err := kill(t.Cluster.Members); err != nil {
+		return err
+	}
+	m := t.Cluster.Members[0]
+	m.ID = 0
+	if err := m.BootstrapNewCluster(ctx, t.snapshotPath()); err != nil {
+		return err
+	}
+	return t.Cluster.WaitReady(ctx)
+}
+
+func (t *trial) restoreAll(ctx context.Context) error {
+	status, err := t.Cluster.Members[0].Status(ctx)
+	if err != nil {
+		return err
+	}
+	return t.Cluster.RestoreSnapshot(ctx, t.snapshotPath(), cluster.RunbookRestoreFlags(status.Header.Revision)...)
+}
+
+// restoreWithSameIDs restores all members with the original cluster token and
+// without --bump-revision, so the IDs stay and the revision goes back.
+func (t *trial) restoreWithSameIDs(ctx context.Context) error {
+	return t.Cluster.RestoreSnapshot(ctx, t.snapshotPath())
+}
+
+// forceNewCluster loses two members, and restarts the third as a single-member
+// cluster with its data.
+func (t *trial) forceNewCluster(ctx context.Context) error {
+	if err := kill(t.Cluster.Members); err != nil {
+		return err
+	}
+	m := t.Cluster.Members[0]
+	m.Flags = []string{"--force-new-cluster"}
+	return m.Start(ctx)
+}
+
+func (t *trial) wipeMember(ctx context.Context) error { return t.splitOffMember(ctx, "") }
+
+func (t *trial) restoreStale(ctx context.Context) error {
+	return t.splitOffMember(ctx, t.snapshotPath())
+}
+
+// splitOffMember restarts one member as a separate cluster, which is restored
+// from snapshotPath, or is empty if snapshotPath is "".
+func (t *trial) splitOffMember(ctx context.Context, snapshotPath string) error {
+	m, err := t.servingFollower(ctx)
+	if err != nil {
+		return err
+	}
+	if err := m.BootstrapNewCluster(ctx, snapshotPath); err != nil {
+		return err
+	}
+	return runForeignMembers(ctx, m)
+}
+
+func (t *trial) startForeignCluster(ctx context.Context) error {
+	members, err := t.Cluster.LaunchSeparateCluster(ctx, t.scenario.numFutureMembers)
+	if err != nil {
+		return err
+	}
+	return runForeignMembers(ctx, members...)
+}
+
+// runForeignMembers waits until the members of another cluster have a leader,
+// lets them serve for foreignDuration, and kills them.
+func runForeignMembers(ctx context.Context, members ...*cluster.Member) error {
+	err := wait.Until(ctx, "the other cluster to elect a leader", func() error {
+		ctx, cancel := context.WithTimeout(ctx, writeTimeout)
+		defer cancel()
+		status, err := members[0].Status(ctx)
+		if err == nil && status.Leader == 0 {
+			return errors.New("no leader")
+		}
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	wait.Sleep(ctx, foreignDuration)
+	for _, m := range members {
+		if !m.Running() {
+			return fmt.Errorf("%s exited early:\n%s", m.Name, cluster.TailLog(m.LogPath, 5))
+		}
+	}
+	return kill(members)
+}
+
+func kill(members []*cluster.Member) error {
+	var errs []error
+	for _, m := range members {
+		errs = append(errs, m.Kill())
+	}
+	return errors.Join(errs...)
+}

@@ -1,0 +1,212 @@
+package outages
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"testing"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/etcd-parallax/parallax/tests/framework/cluster"
+	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+	"github.com/etcd-parallax/parallax/tests/framework/wait"
+)
+
+const (
+	// trialTimeout limits the duration of one row.
+	trialTimeout = 3 * time.Minute
+
+	// minObservation is how long the clients keep writing after an operation,
+	// even if they are served. It exceeds the 10 s after which Parallax may
+	// change its routing.
+	minObservation = 12 * time.Second
+
+	// recoveryTimeout is how much longer they keep writing if one of them is not
+	// being served.
+	recoveryTimeout = 20 * time.Second
+
+	// The cluster receives these numbers of writes before and after the snapshot
+	// is taken. The snapshot therefore has less than half of the cluster's
+	// revision, as an old backup would.
+	writesBeforeSnapshot = 100
+	writesAfterSnapshot  = 150
+
+	// These are the credentials of Parallax's read-only user.
+	parallaxUser     = "parallax"
+	parallaxPassword = "parallax-password"
+)
+
+// A trial is the measurement of one row.
+type trial struct {
+	*harness.Env
+	row
+	test *testing.T
+	dir  string // holds the snapshot and the files of Parallax
+
+	endpoints       []string // the endpoints of Parallax and of the direct client
+	proxied, direct *writer
+}
+
+// runTrial measures one row on a new cluster.
+func runTrial(test *testing.T, etcdVersion string, r row) (proxied, direct measurement) {
+	ctx, cancel := context.WithTimeout(test.Context(), trialTimeout)
+	defer cancel()
+	t := &trial{row: r, test: test, dir: test.TempDir()}
+	t.Env = harness.StartCluster(test, cluster.Options{
+		Version:         etcdVersion,
+		Size:            3 - r.scenario.numFutureMembers,
+		ElectionTimeout: time.Second,                 // etcd's default
+		ExtraFlags:      []string{"--bcrypt-cost=4"}, // the minimum, to save CPU time
+	})
+	t.endpoints = append(t.Cluster.Endpoints(), t.Cluster.FutureEndpoints(r.scenario.numFutureMembers)...)
+	harness.Must(test, t.populate(ctx))
+	t.startProxyAndWriters()
+	harness.Must(test, t.waitUntilServed(ctx))
+	t.proxied.resetOutage()
+	t.direct.resetOutage()
+
+	proxied, direct, err := t.measure(ctx)
+	harness.Must(test, err)
+	return proxied, direct
+}
+
+// populate configures authentication, writes some data and saves a snapshot.
+func (t *trial) populate(ctx context.Context) error {
+	if err := t.writeHistory(ctx, writesBeforeSnapshot); err != nil {
+		return err
+	}
+	if t.auth.isEnabled {
+		if err := t.enableAuth(ctx); err != nil {
+			return err
+		}
+	}
+	if err := t.Cluster.WaitApplied(ctx); err != nil {
+		return err
+	}
+	if err := t.Cluster.Members[0].SaveSnapshot(ctx, t.snapshotPath()); err != nil {
+		return err
+	}
+	if t.scenario.changesPassword {
+		if _, err := t.Cluster.Client().UserChangePassword(ctx, parallaxUser, parallaxPassword); err != nil {
+			return err
+		}
+	}
+	return t.writeHistory(ctx, writesAfterSnapshot)
+}
+
+func (t *trial) snapshotPath() string { return filepath.Join(t.dir, "snapshot.db") }
+
+// writeHistory advances the cluster's revision by n.
+func (t *trial) writeHistory(ctx context.Context, n int) error {
+	client := t.Cluster.Members[0].Client()
+	if login, err := client.Authenticate(ctx, cluster.RootUser, cluster.RootPassword); err == nil {
+		ctx = cluster.WithToken(ctx, login.Token) // saves a login per write
+	}
+	var group errgroup.Group
+	group.SetLimit(25)
+	for i := range n {
+		group.Go(func() error {
+			_, err := client.Put(ctx, fmt.Sprint("/history/", i%10), "v")
+			return err
+		})
+	}
+	return group.Wait()
+}
+
+// enableAuth creates a user that can read all keys, and enables authentication.
+func (t *trial) enableAuth(ctx context.Context) error {
+	const role = "reader"
+	password := parallaxPassword
+	if t.scenario.changesPassword {
+		password = "earlier-password"
+	}
+	client := t.Cluster.Client()
+	_, roleErr := client.RoleAdd(ctx, role)
+	_, permErr := client.RoleGrantPermission(ctx, role, "\x00", "\x00", clientv3.PermissionType(clientv3.PermRead))
+	_, userErr := client.UserAdd(ctx, parallaxUser, password)
+	_, grantErr := client.UserGrantRole(ctx, parallaxUser, role)
+	return errors.Join(roleErr, permErr, userErr, grantErr, t.Cluster.EnableAuth(ctx))
+}
+
+// startProxyAndWriters starts Parallax and both clients without waiting for them. If
+// Parallax has run before, it keeps its data directory.
+func (t *trial) startProxyAndWriters() {
+	flags := []string{"--data-dir=" + filepath.Join(t.dir, "parallax")}
+	if t.auth.parallaxHasUser {
+		passwordFile := filepath.Join(t.dir, "password")
+		harness.Must(t.test, os.WriteFile(passwordFile, []byte(parallaxPassword), 0o600))
+		flags = append(flags, "--user="+parallaxUser, "--password-file="+passwordFile)
+	}
+	t.StartParallax(t.test, parallax.Options{Endpoints: t.endpoints, Flags: flags, SkipReadyWait: true})
+
+	config := writerConfig{needsAuth: t.auth.isEnabled, opensNewConns: t.scenario.isProtective}
+	config.endpoints, config.prefix = []string{t.Parallax.ClientURL}, "/proxied/"
+	t.proxied = startWriter(t.test, config)
+	config.endpoints, config.prefix = t.endpoints, "/direct/"
+	t.direct = startWriter(t.test, config)
+}
+
+// waitUntilServed waits until the recent writes of both clients have succeeded,
+// for at most recoveryTimeout.
+func (t *trial) waitUntilServed(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, recoveryTimeout)
+	defer cancel()
+	return wait.Until(ctx, "both clients to be served", func() error {
+		for _, w := range []*writer{t.proxied, t.direct} {
+			if m := w.measurement(); !m.isRecovered {
+				return errors.Join(fmt.Errorf("too few writes to %s have succeeded", w.prefix), m.lastErr)
+			}
+		}
+		return nil
+	})
+}
+
+// measure performs the scenario and returns what each client experienced.
+func (t *trial) measure(ctx context.Context) (proxied, direct measurement, err error) {
+	if err := t.scenario.run(t, ctx); err != nil {
+		return proxied, direct, err
+	}
+	wait.Sleep(ctx, minObservation)
+	// A client that is still not served is a result, not an error.
+	_ = t.waitUntilServed(ctx)
+	t.proxied.stop()
+	t.direct.stop()
+	proxied, direct = t.proxied.measurement(), t.direct.measurement()
+	if !t.scenario.isProtective || ctx.Err() != nil {
+		return proxied, direct, ctx.Err()
+	}
+
+	// A protective scenario leaves only members of the real cluster running.
+	i := slices.IndexFunc(t.Cluster.Members, (*cluster.Member).Running)
+	if i < 0 {
+		return proxied, direct, errors.New("no member is running")
+	}
+	var proxiedErr, directErr error
+	proxied.numLost, proxiedErr = t.proxied.countLost(ctx, t.Cluster.Members[i])
+	direct.numLost, directErr = t.direct.countLost(ctx, t.Cluster.Members[i])
+	return proxied, direct, errors.Join(proxiedErr, directErr)
+}
+
+// servingFollower returns the member that serves the client behind Parallax,
+// after making sure that it is not the leader. Scenarios disrupt this member,
+// because Parallax would otherwise pass two times in three by chance.
+func (t *trial) servingFollower(ctx context.Context) (*cluster.Member, error) {
+	id := t.proxied.servingMemberID()
+	i := slices.IndexFunc(t.Cluster.Members, func(m *cluster.Member) bool { return m.ID == id })
+	if i < 0 {
+		return nil, fmt.Errorf("the client is served by unknown member %x", id)
+	}
+	m := t.Cluster.Members[i]
+	leader, err := t.Cluster.Leader(ctx)
+	if err != nil || leader != m {
+		return m, err
+	}
+	return m, t.Cluster.MoveLeader(ctx, t.Cluster.OtherMembers(m)[0])
+}

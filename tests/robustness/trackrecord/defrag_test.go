@@ -1,0 +1,166 @@
+package trackrecord
+
+import (
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/etcd-parallax/parallax/tests/framework/cluster"
+	"github.com/etcd-parallax/parallax/tests/framework/inject"
+	"github.com/etcd-parallax/parallax/tests/framework/load"
+)
+
+// stressPrefix is the prefix of the keys that are written during a
+// defragmentation.
+const stressPrefix = "/stress/"
+
+// reproduce14685 reproduces etcd issue 14685. Before it defragments, etcd 3.5.5
+// commits the applied entries to its database without saving the consistent
+// index. A member that is killed during the defragmentation therefore applies
+// those entries a second time.
+func reproduce14685(ctx context.Context, t *trial) error {
+	m := t.Cluster.Members[2]
+	// Defragmentation commits its copy of the database every 10,000 keys. Write
+	// enough keys for several commits, so that the member can be killed between
+	// two of them.
+	filler := load.KeySet{Prefix: "/fill/", Count: 32_000, ValueSize: 100}
+	if err := filler.Populate(ctx, m.Client()); err != nil {
+		return err
+	}
+	t.startProxy(t.Cluster.OtherMembers(m)...)
+	if err := t.startTraffic(ctx, stressPrefix); err != nil {
+		return err
+	}
+
+	// The bug affects only the entries that were applied since the last
+	// periodic commit, which is at most 100 ms old, so it may take several
+	// attempts.
+	const maxAttempts = 6
+	for range maxAttempts {
+		if err := crashDuringDefragUnderLoad(ctx, t, m); err != nil {
+			return err
+		}
+		truth, err := inject.ReadGroundTruth(ctx, t.Cluster, stressPrefix)
+		if err != nil {
+			return err
+		}
+		if truth.Revisions[m.Name] == truth.MinRevision && !t.isControl {
+			continue
+		}
+
+		if err := t.startTraffic(ctx, stressPrefix); err != nil {
+			return err
+		}
+		return t.verifyReports(ctx)
+	}
+	return fmt.Errorf("not reproduced: the revision of %s is still correct after %d kills", m.Name, maxAttempts)
+}
+
+// crashDuringDefragUnderLoad kills m during a defragmentation while clients
+// write as fast as they can, and then restarts it. All traffic has been stopped
+// when it returns.
+func crashDuringDefragUnderLoad(ctx context.Context, t *trial, m *cluster.Member) error {
+	const numWriters, keysPerWriter = 4, 5
+	peerClient := t.Cluster.OtherMembers(m)[0].Client()
+	stress := load.Start(ctx)
+	defer stress.Stop()
+	for i := range numWriters {
+		stress.Go(0, load.Put(peerClient, fmt.Sprintf("%s%d/", stressPrefix, i), keysPerWriter))
+	}
+	if err := stress.WaitForRequests(ctx, 200); err != nil {
+		return err
+	}
+
+	err := killDuringDefrag(ctx, m)
+	stress.Stop()
+	t.stopTraffic()
+	if err != nil {
+		return err
+	}
+
+	if err := m.Start(ctx); err != nil {
+		return err
+	}
+	t.markDetectable(m)
+	return t.Cluster.WaitApplied(ctx)
+}
+
+// killDuringDefrag starts a defragmentation of m and kills m while it is in
+// progress. If the defragmentation finishes too quickly, m is killed right
+// after it instead.
+func killDuringDefrag(ctx context.Context, m *cluster.Member) error {
+	rpcCtx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defragDone := make(chan struct{})
+	go func() {
+		defer close(defragDone)
+		// The RPC is expected to fail when the member is killed. If it fails
+		// for another reason, the caller notices that the bug was not
+		// reproduced.
+		_, _ = pb.NewMaintenanceClient(m.Client().ActiveConnection()).Defragment(rpcCtx, &pb.DefragmentRequest{})
+	}()
+
+	err := waitForDefragCommit(ctx, m, defragDone)
+	err = errors.Join(err, m.Kill())
+	cancel()
+	<-defragDone
+	return err
+}
+
+// waitForDefragCommit waits until the running defragmentation has committed
+// part of the new database file, or until defragDone is closed.
+func waitForDefragCommit(ctx context.Context, m *cluster.Member, defragDone <-chan struct{}) error {
+	ticker := time.NewTicker(time.Millisecond)
+	defer ticker.Stop()
+	for {
+		tempFiles, err := defragTempFiles(m)
+		if err != nil {
+			return err
+		}
+		for _, path := range tempFiles {
+			if hasCommittedTxn(path) {
+				return nil
+			}
+		}
+
+		select {
+		case <-defragDone:
+			return nil
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		case <-ticker.C:
+		}
+	}
+}
+
+// defragTempFiles returns the temporary database files of m's running or
+// interrupted defragmentations. The file is named db.tmp, with an additional
+// suffix since etcd 3.4.4.
+func defragTempFiles(m *cluster.Member) ([]string, error) {
+	return filepath.Glob(m.DBPath() + ".tmp*")
+}
+
+// hasCommittedTxn reports whether a write transaction has been committed to the
+// newly created bbolt file at path. The first transaction has the ID 2 and is
+// recorded in the first meta page.
+func hasCommittedTxn(path string) bool {
+	const (
+		metaTxIDOffset = 64
+		firstTxID      = 2
+	)
+	file, err := os.Open(path)
+	if err != nil {
+		return false
+	}
+	defer file.Close()
+
+	txID := make([]byte, 8)
+	_, err = file.ReadAt(txID, metaTxIDOffset)
+	return err == nil && binary.LittleEndian.Uint64(txID) >= firstTxID
+}

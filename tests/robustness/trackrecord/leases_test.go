@@ -1,0 +1,181 @@
+package trackrecord
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/tests/framework/cluster"
+	"github.com/etcd-parallax/parallax/tests/framework/load"
+	"github.com/etcd-parallax/parallax/tests/framework/wait"
+)
+
+// expiredPrefix is the prefix of the key whose lease expires in reproduce11689.
+const expiredPrefix = "/expired/"
+
+// reproduce11689 reproduces etcd issue 11689, which occurs during an upgrade
+// from 3.2 to 3.3 with authentication enabled. A 3.3 member revokes a lease
+// only for a user that may write the lease's keys. Before 3.2.31, a 3.2 leader
+// attaches no user when it revokes an expired lease, so the upgraded member
+// rejects the revocation and keeps the keys.
+//
+// Parallax is only expected to report the keys. Before etcd 3.4, the Status RPC
+// does not return the applied index, which Parallax needs to compare revisions
+// and leases.
+func reproduce11689(ctx context.Context, t *trial) error {
+	leader, err := t.Cluster.Leader(ctx)
+	if err != nil {
+		return err
+	}
+	upgraded := t.Cluster.OtherMembers(leader)[testutil.Seed(0)%2]
+	if err := upgraded.Stop(); err != nil {
+		return err
+	}
+	upgraded.Version = t.testCase.upgradeVersion
+	if err := upgraded.Start(ctx); err != nil {
+		return err
+	}
+
+	t.startProxy()
+	// Surround the leased key with other keys, because Parallax does not check
+	// a range read that returned no keys.
+	for _, neighbor := range []string{"a", "z"} {
+		if _, err := t.Cluster.Put(ctx, expiredPrefix+neighbor, "v"); err != nil {
+			return err
+		}
+	}
+	if err := t.startTraffic(ctx, expiredPrefix); err != nil {
+		return err
+	}
+
+	const (
+		leasedKey       = expiredPrefix + "key"
+		leaseTTLSeconds = 2
+	)
+	lease, err := leader.Client().Grant(ctx, leaseTTLSeconds)
+	if err != nil {
+		return err
+	}
+	if _, err := leader.Client().Put(ctx, leasedKey, "v", clientv3.WithLease(lease.ID)); err != nil {
+		return err
+	}
+	err = wait.Until(ctx, "the lease to expire", func() error {
+		resp, err := leader.Get(ctx, leasedKey, 0)
+		if err == nil && resp.Count > 0 {
+			return errors.New("the leased key still exists")
+		}
+		return err
+	})
+	if err != nil {
+		return err
+	}
+
+	t.markDetectable(upgraded)
+	return t.verifyReports(ctx)
+}
+
+// reproduce11613 reproduces etcd issue 11613. Up to etcd 3.4.3, a
+// defragmentation reuses the temporary file that an interrupted one left
+// behind. Leases that were revoked in between are still in that file, and
+// reappear when the member next loads its database.
+func reproduce11613(ctx context.Context, t *trial) error {
+	m := t.chosenMember()
+	// Defragmentation commits its copy every 10,000 records, and copies leases
+	// after keys. With 9,600 keys and 1,000 leases, the first commit therefore
+	// contains some of the leases.
+	filler := load.KeySet{Prefix: "/fill/", Count: 9_600, ValueSize: 100}
+	if err := filler.Populate(ctx, m.Client()); err != nil {
+		return err
+	}
+	const numLeases, leaseTTLSeconds = 1000, 600
+	leaseIDs := make([]clientv3.LeaseID, numLeases)
+	err := runConcurrently(numLeases, func(i int) error {
+		lease, err := m.Client().Grant(ctx, leaseTTLSeconds)
+		if err == nil {
+			leaseIDs[i] = lease.ID
+		}
+		return err
+	})
+	if err != nil {
+		return err
+	}
+
+	if err := leaveDefragTempFile(ctx, m); err != nil {
+		return err
+	}
+	err = runConcurrently(numLeases, func(i int) error {
+		_, err := m.Client().Revoke(ctx, leaseIDs[i])
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	// Write a key to persist the consistent index. Otherwise the member would
+	// apply the revocations again after its restart.
+	if _, err := t.Cluster.Put(ctx, "/last", "v"); err != nil {
+		return err
+	}
+	if err := t.Cluster.WaitApplied(ctx); err != nil {
+		return err
+	}
+
+	if _, err := m.Client().Defragment(ctx, m.ClientURL); err != nil {
+		return err
+	}
+	if err := m.Restart(ctx); err != nil {
+		return err
+	}
+	resp, err := m.Client().Leases(ctx)
+	if err != nil {
+		return err
+	}
+	if len(resp.Leases) == 0 && !t.isControl {
+		return fmt.Errorf("not reproduced: no revoked lease reappeared on %s", m.Name)
+	}
+
+	t.startProxy()
+	t.markDetectable(m)
+	if err := t.startTraffic(ctx, trafficPrefix); err != nil {
+		return err
+	}
+	return t.verifyReports(ctx)
+}
+
+// leaveDefragTempFile kills m during a defragmentation and restarts it. It
+// retries until the interrupted defragmentation has left its temporary database
+// file behind.
+func leaveDefragTempFile(ctx context.Context, m *cluster.Member) error {
+	const maxAttempts = 5
+	for range maxAttempts {
+		if err := killDuringDefrag(ctx, m); err != nil {
+			return err
+		}
+		tempFiles, err := defragTempFiles(m)
+		if err != nil {
+			return err
+		}
+		if err := m.Start(ctx); err != nil {
+			return err
+		}
+		if len(tempFiles) > 0 {
+			return nil
+		}
+	}
+	return fmt.Errorf("not reproduced: all %d defragmentations finished before the member was killed", maxAttempts)
+}
+
+// runConcurrently calls f for each index from 0 to n-1, with limited
+// concurrency, and returns the first error.
+func runConcurrently(n int, f func(i int) error) error {
+	const maxConcurrency = 64
+	var group errgroup.Group
+	group.SetLimit(maxConcurrency)
+	for i := range n {
+		group.Go(func() error { return f(i) })
+	}
+	return group.Wait()
+}
