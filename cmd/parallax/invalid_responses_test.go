@@ -93,7 +93,20 @@ var invalidResponseMutators = map[string]responseMutator{
 // One member sends many kinds of invalid responses. Parallax must keep running,
 // keep its memory bounded, and not report a divergence because of them. It must
 // still report a key whose stored revisions are corrupt.
+//
+// Each kind gets its own process. On a busy host, large responses are slow, and
+// the backoff from the member would otherwise grow from one kind to the next.
 func TestServe_IgnoresInvalidResponses(t *testing.T) {
+	for name, mutate := range invalidResponseMutators {
+		t.Run(name, func(t *testing.T) { testInvalidResponses(t, mutate) })
+	}
+	t.Run("garbage after valid frames", func(t *testing.T) { testInvalidResponses(t, nil) })
+}
+
+// testInvalidResponses applies mutate to the responses of one member. If mutate
+// is nil, it appends garbage to them instead.
+func testInvalidResponses(t *testing.T, mutate responseMutator) {
+	t.Parallel()
 	const maxMemoryMiB = 256
 	c := startConsistentCluster(t)
 	faulty := c.Members[2]
@@ -113,20 +126,12 @@ func TestServe_IgnoresInvalidResponses(t *testing.T) {
 				countMembersUp(metrics) == 3
 		})
 	}
-	checkNoIncident := func(fault string) {
-		if events := p.stdout.String(); strings.Contains(events, `"event":"opened"`) {
-			t.Fatalf("%s: an invalid response opened an incident: %s", fault, events)
-		}
-	}
-	var numInjected atomic.Int64
-	waitForInjectedFaults := func(fault string) {
-		numInjected.Store(0)
-		waitFor(t, "five invalid responses: "+fault, func() bool { return numInjected.Load() >= 5 })
-		checkNoIncident(fault)
-	}
+	restoreFaultyMember()
 
-	for fault, mutate := range invalidResponseMutators {
-		restoreFaultyMember()
+	var numInjected atomic.Int64
+	if mutate == nil {
+		garbage.injectionCounter.Store(&numInjected)
+	} else {
 		faulty.Update(func(m *etcdtest.Member) {
 			m.MutateResponse = func(response any) {
 				// A slow probe causes a gRPC health check, whose response has no header.
@@ -135,16 +140,14 @@ func TestServe_IgnoresInvalidResponses(t *testing.T) {
 				}
 			}
 		})
-		waitForInjectedFaults(fault)
 	}
-
-	restoreFaultyMember()
-	garbage.injectionCounter.Store(&numInjected)
-	waitForInjectedFaults("garbage after valid frames")
+	waitFor(t, "five invalid responses", func() bool { return numInjected.Load() >= 5 })
 	garbage.injectionCounter.Store(nil)
 
 	restoreFaultyMember()
-	checkNoIncident("after all faults")
+	if events := p.stdout.String(); strings.Contains(events, `"event":"opened"`) {
+		t.Fatalf("an invalid response opened an incident: %s", events)
+	}
 	if used := p.memoryMiB(t); used > maxMemoryMiB {
 		t.Errorf("memory use = %.0f MiB, want at most %d", used, maxMemoryMiB)
 	}
