@@ -17,6 +17,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
+	"github.com/etcd-parallax/parallax/tests/framework/harness"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -38,9 +39,14 @@ func TestContract(t *testing.T) {
 		compareRoutes(t, binary.Etcd36, true, "https")
 		return
 	}
-	for _, version := range binary.AllEtcdVersions() {
+	versions := binary.AllEtcdVersions()
+	for i, version := range versions {
 		for name, secure := range map[string]bool{"plain": false, "TLS": true} {
 			t.Run(version+"/"+name, func(t *testing.T) {
+				// By default, the versions alternate between plaintext and TLS members.
+				if len(versions) > 1 && secure != (i%2 == 1) {
+					harness.SkipUnlessFull(t)
+				}
 				t.Parallel()
 				compareRoutes(t, version, secure, "http", "https", "unix")
 			})

@@ -56,6 +56,10 @@ func newFakeNode(t *testing.T, binaryPath string, c *cluster.Cluster, distributi
 		return errors.Join(err, os.WriteFile(path, content, 0o600))
 	}))
 
+	// A process that another test forks would inherit the open file, and executing the
+	// copy would then fail with ETXTBSY (go.dev/issue/22315).
+	syscall.ForkLock.RLock()
+	defer syscall.ForkLock.RUnlock()
 	content, err := os.ReadFile(binaryPath)
 	n.must(errors.Join(err, os.WriteFile(filepath.Join(n.root, "parallax"), content, 0o755)))
 	return n
@@ -88,6 +92,7 @@ func (n fakeNode) run(uid int, args ...string) (exitCode int, stdout, stderr str
 // flags on a control-plane node, and that it explains the problem if etcd cannot
 // be detected.
 func TestCheck_DetectsEtcdOnControlPlaneNode(t *testing.T) {
+	t.Parallel()
 	binaryPath, err := binary.Parallax(t.Context(), false)
 	if err != nil {
 		t.Fatal(err)

@@ -14,12 +14,25 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/fault"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
+
+// patientElectionTimeout keeps the leader in place while a test saturates the host. An
+// election would fail requests whether or not they pass through Parallax.
+const patientElectionTimeout = 3 * time.Second
+
+// testSize returns full with FULL=1, and otherwise normal.
+func testSize(normal, full int) int {
+	if testutil.IsFull() {
+		return full
+	}
+	return normal
+}
 
 // numberedKey returns prefix followed by i, padded so that keys sort in numeric
 // order.

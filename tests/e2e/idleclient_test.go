@@ -14,7 +14,6 @@ import (
 	"golang.org/x/net/http2"
 	"golang.org/x/net/http2/hpack"
 
-	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
@@ -62,10 +61,7 @@ func TestServe_WithstandsIdleClients(t *testing.T) {
 			t.Run(fmt.Sprintf("%s headers of %d bytes", protocol, size), func(t *testing.T) {
 				// At this rate, 4,300 connections use half of the chart's memory limit.
 				const maxBytesPerConn = 60 << 10
-				conns := 500
-				if testutil.IsFull() {
-					conns = 4300
-				}
+				conns := testSize(500, 4300)
 				p := start(t, "--host-whitelist=etcd") // HTTP/1.1 headers are not buffered otherwise
 				before := harness.MemoryUsage(t, p).RSS
 				for n := 1; n <= conns; n++ {

@@ -9,7 +9,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/loopback"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
@@ -21,10 +20,7 @@ import (
 // must receive them in order.
 func TestEventLog_SurvivesSIGKILL(t *testing.T) {
 	t.Parallel()
-	kills := 6
-	if testutil.IsFull() {
-		kills = 30
-	}
+	kills := testSize(6, 30)
 	const maxKeysPerRun = 40
 	c := startDivergentCluster(t, (kills+2)*maxKeysPerRun)
 	ip, err := loopback.Address(23790, 23791)

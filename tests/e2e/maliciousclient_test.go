@@ -13,7 +13,6 @@ import (
 	"golang.org/x/net/http2"
 	"golang.org/x/net/http2/hpack"
 
-	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
@@ -110,7 +109,7 @@ var rangeHeaderBlock = func() []byte {
 // docs/design/guarantees.md).
 func TestServe_WithstandsMaliciousClients(t *testing.T) {
 	const maxRSS = 96 << 20 // checked after each attack; Parallax starts at 25 MiB
-	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd36})
+	c := cluster.StartT(t, cluster.Options{ElectionTimeout: patientElectionTimeout})
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints()})
 	harness.WaitForMembers(t, p, 3)
 	const clients = 3

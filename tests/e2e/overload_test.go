@@ -16,7 +16,6 @@ import (
 	"golang.org/x/net/http2/hpack"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 	etcd "github.com/etcd-parallax/parallax/tests/framework/binary"
@@ -33,6 +32,7 @@ import (
 // in docs/design/guarantees.md). Latency is measured separately by tests/cmd/bench,
 // which needs an idle machine.
 func TestServe_ServesClientsUnderOverload(t *testing.T) {
+	harness.SkipUnlessFull(t)
 	const (
 		numWatches     = 4000
 		numSubscribers = 100
@@ -121,10 +121,7 @@ func TestServe_ServesClientsUnderOverload(t *testing.T) {
 // name them all (the bounded resources guarantee in docs/design/guarantees.md).
 func TestScan_BoundsMemoryWithManyDivergentKeys(t *testing.T) {
 	const maxRSS = 150 << 20
-	numKeys := 2 * incident.MaxKeys
-	if testutil.IsFull() {
-		numKeys = 200_000
-	}
+	numKeys := testSize(2*incident.MaxKeys, 200_000)
 	c := startDivergentCluster(t, numKeys)
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), NoClientListener: true,
 		Flags: []string{"--data-dir=" + t.TempDir()}})

@@ -33,8 +33,8 @@ func TestRestart_AcceptsReconnectStorm(t *testing.T) {
 }
 
 func testReconnectStorm(t *testing.T, members int) {
-	const clients, rounds = 300, 3
-	c := cluster.StartT(t, cluster.Options{Size: members, TLS: true})
+	const clients = 300
+	c := cluster.StartT(t, cluster.Options{Size: members, TLS: true, ElectionTimeout: patientElectionTimeout})
 	ip, err := loopback.Address(23790, 23791, 23792)
 	if err != nil {
 		t.Fatal(err)
@@ -45,7 +45,7 @@ func testReconnectStorm(t *testing.T, members int) {
 		Flags: append(c.ClientFlags(),
 			"--cert-file="+serverCert.CertFile, "--key-file="+serverCert.KeyFile, "--trusted-ca-file="+c.CA.CertFile),
 	}
-	for round := range rounds {
+	for round := range testSize(1, 3) {
 		p := parallax.StartT(t, opts)
 		harness.Eventually(t, "Parallax to listen", func() bool {
 			conn, err := net.Dial("tcp", hostPort(p.ClientURL))

@@ -60,7 +60,7 @@ func unusedURL(t *testing.T) string {
 // latency and with the shadow enabled or disabled.
 func TestRestart_InterruptsNoMoreWritesThanEtcd(t *testing.T) {
 	t.Parallel()
-	const rounds = 3
+	rounds := testSize(1, 3)
 	for _, roundTrip := range roundTripTimes {
 		t.Run(roundTrip.String(), func(t *testing.T) {
 			t.Parallel()

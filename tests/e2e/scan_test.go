@@ -109,6 +109,7 @@ func TestScan_RescansAfterEachRestart(t *testing.T) {
 // values. etcd builds a whole response before Parallax can refuse it, so a page
 // size that suits the small keys would exhaust a member's memory.
 func TestScan_BoundsMemberHeap(t *testing.T) {
+	harness.SkipUnlessFull(t)
 	const maxGrowthMiB = 250
 	// The short log keeps the values out of the members' heaps.
 	c := cluster.StartT(t, cluster.Options{Size: 2,

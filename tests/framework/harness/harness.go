@@ -48,7 +48,20 @@ const RequestTimeout = 20 * time.Second
 
 // Eventually polls a condition until it is true, and fails the test if that
 // takes longer than [WaitTimeout].
-var Eventually = testutil.Eventually
+//
+// Most conditions scrape another process, so it polls less often during a long wait.
+// Otherwise, a few waiting tests would occupy a core.
+func Eventually(t testing.TB, description string, cond func() bool) {
+	t.Helper()
+	const minInterval, maxInterval = 10 * time.Millisecond, 50 * time.Millisecond
+	deadline := time.Now().Add(WaitTimeout)
+	for interval := minInterval; !cond(); interval = min(interval+time.Millisecond, maxInterval) {
+		if time.Now().After(deadline) {
+			t.Fatalf("timed out after %v waiting for: %s", WaitTimeout, description)
+		}
+		time.Sleep(interval)
+	}
+}
 
 // Must ends the test if any of the errors is not nil.
 func Must(t testing.TB, errs ...error) {
