@@ -21,7 +21,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/etcd-parallax/parallax/tests/framework/command"
+	"github.com/etcd-parallax/parallax/tests/framework/process"
 )
 
 func main() {
@@ -29,7 +29,7 @@ func main() {
 		fmt.Fprintln(os.Stderr, "relay:", runTCPRelay(os.Args[2], os.Args[3]))
 		os.Exit(1)
 	}
-	command.Main(func(ctx context.Context) error {
+	process.Main(func(ctx context.Context) error {
 		b, err := parseFlags(os.Args[1:])
 		if err != nil {
 			return err
@@ -41,7 +41,7 @@ func main() {
 // parseFlags returns a benchmark that is configured by the command-line
 // arguments.
 func parseFlags(args []string) (*benchmark, error) {
-	b := &benchmark{out: os.Stdout, logf: command.Logf}
+	b := &benchmark{out: os.Stdout, logf: logProgress}
 	flags := flag.NewFlagSet("bench", flag.ContinueOnError)
 	flags.IntVar(&b.rounds, "rounds", 15, "number of times to repeat each measurement")
 	flags.DurationVar(&b.measureDuration, "measured", 500*time.Millisecond,
@@ -128,4 +128,12 @@ func selectByName[T fmt.Stringer](items []T, filter string) ([]T, error) {
 	return slices.DeleteFunc(slices.Clone(items), func(item T) bool {
 		return len(wanted) > 0 && !slices.Contains(wanted, item.String())
 	}), nil
+}
+
+var startedAt = time.Now()
+
+// logProgress writes a progress message to stderr, prefixed with the number of seconds
+// since the program started.
+func logProgress(format string, args ...any) {
+	fmt.Fprintf(os.Stderr, "%6.1f s  %s\n", time.Since(startedAt).Seconds(), fmt.Sprintf(format, args...))
 }

@@ -10,7 +10,7 @@ import (
 	"flag"
 
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
-	"github.com/etcd-parallax/parallax/tests/framework/command"
+	"github.com/etcd-parallax/parallax/tests/framework/process"
 )
 
 func main() {
@@ -18,7 +18,7 @@ func main() {
 	all := flag.Bool("all", false, "also build the old etcd versions that the full track record needs")
 	kubernetes := flag.Bool("kubernetes", false, "only install Kubernetes, which needs micromamba")
 	flag.Parse()
-	command.Main(func(ctx context.Context) error {
+	process.Main(func(ctx context.Context) error {
 		if *kubernetes {
 			_, err := binary.Kubernetes(ctx, "kube-apiserver")
 			return err

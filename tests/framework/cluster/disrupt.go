@@ -57,10 +57,6 @@ func changeMemberAddress(ctx context.Context, c *Cluster, m *Member) error {
 	return c.ChangeAddress(ctx, m)
 }
 
-// NumDisruptions returns the number of combinations of a member and a kind of
-// disruption. See [Cluster.Disrupt].
-func (c *Cluster) NumDisruptions() int { return len(disruptions) * len(c.Members) }
-
 // Disrupt applies a temporary fault to one member and then undoes it.
 // Successive values of n rotate through the members and through the faults: the
 // member is paused, wiped, moved to another address, or restored as a separate

@@ -1,6 +1,4 @@
-// Package command provides the signal handling, exit status and progress
-// logging that the commands in the e2e module share.
-package command
+package process
 
 import (
 	"context"
@@ -11,11 +9,10 @@ import (
 	"os/signal"
 	"path/filepath"
 	"syscall"
-	"time"
 )
 
-// Main calls run. If run returns an error other than [flag.ErrHelp], Main
-// prints it and exits with status 1.
+// Main runs a program that starts child processes. If run returns an error other
+// than [flag.ErrHelp], Main prints it and exits with status 1.
 //
 // The first SIGINT, SIGTERM or SIGHUP cancels the context, so that run can shut
 // down gracefully. A second signal terminates the process immediately, and the
@@ -32,12 +29,4 @@ func Main(run func(context.Context) error) {
 		fmt.Fprintf(os.Stderr, "%s: %v\n", filepath.Base(os.Args[0]), err)
 		os.Exit(1)
 	}
-}
-
-var startedAt = time.Now()
-
-// Logf writes a progress message to stderr, prefixed with the number of seconds
-// since the program started.
-func Logf(format string, args ...any) {
-	fmt.Fprintf(os.Stderr, "%6.1f s  %s\n", time.Since(startedAt).Seconds(), fmt.Sprintf(format, args...))
 }
