@@ -161,6 +161,7 @@ func TestAuth_ExpiredTokenIsNotReportedAsPermissionError(t *testing.T) {
 // A wrong password must put almost no load on the member, however many requests
 // the shadow sends. A corrected password file takes effect without a restart.
 func TestAuth_RateLimitsLoginsWithWrongPassword(t *testing.T) {
+	t.Parallel()
 	c := etcdtest.Start(t, 1, 7)
 	enableAuth(c)
 	fake := c.Members[0]

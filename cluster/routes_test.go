@@ -186,6 +186,7 @@ func TestRouting_DrainsLearnerUntilPromoted(t *testing.T) {
 
 // The removed member keeps running and still reports a leader.
 func TestRouting_DrainsRemovedMember(t *testing.T) {
+	t.Parallel()
 	c := etcdtest.Start(t, 3, 7)
 	tracker, _ := startAndWaitForRotation(t, c, cluster.Config{})
 
@@ -199,6 +200,7 @@ func TestRouting_DrainsRemovedMember(t *testing.T) {
 }
 
 func TestRouting_IgnoresRemovalReportedOnlyByMemberItself(t *testing.T) {
+	t.Parallel()
 	c := etcdtest.Start(t, 2, 7)
 	fake := c.Members[0]
 	cfg := cluster.Config{Endpoints: c.Endpoints()[:1]} // the second member is never probed
@@ -216,6 +218,7 @@ func TestRouting_IgnoresRemovalReportedOnlyByMemberItself(t *testing.T) {
 // The clients of a load balancer may be connected to different members than the
 // probes are.
 func TestRouting_DoesNotDrainLoadBalancer(t *testing.T) {
+	t.Parallel()
 	c := etcdtest.Start(t, 3, 7)
 	tracker, log := startTracker(t, cluster.Config{Endpoints: []endpoint.Endpoint{startLoadBalancer(t, c)}})
 	waitForLogOnce(t, log, "load balancer")

@@ -24,6 +24,7 @@ func encodeBytesField(number protowire.Number, value []byte) []byte {
 // occurs twice in a message, etcd up to 3.6 keeps the last occurrence, whereas
 // the protobuf standard merges both. All members store the same result.
 func TestDetector_AmbiguousRequestCausesNoFalsePositive(t *testing.T) {
+	t.Parallel()
 	const (
 		successField  = 2  // TxnRequest.success
 		rangeOpField  = 1  // RequestOp.request_range

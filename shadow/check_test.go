@@ -15,6 +15,7 @@ import (
 )
 
 func TestDetector_RetriesKeyOnLaggingMember(t *testing.T) {
+	t.Parallel()
 	f := newDetectorFixture(t)
 	f.setRecordOnAll(nil)
 	var hasCaughtUp atomic.Bool
@@ -33,6 +34,7 @@ func TestDetector_RetriesKeyOnLaggingMember(t *testing.T) {
 }
 
 func TestDetector_CheckIsInconclusiveIfMemberKeepsLagging(t *testing.T) {
+	t.Parallel()
 	f := newFixtureWithLaggingMember(t, 2)
 	f.Sampler().Observe(f.putCall())
 	if f.waitAndCountChecks(1, sampler.TriggerWrite, verify.Inconclusive, compare.FutureRevision.Reason()) != 1 {
@@ -46,6 +48,7 @@ func TestDetector_CheckIsInconclusiveIfMemberKeepsLagging(t *testing.T) {
 // The task's revision may be compacted while the task is queued, or between the
 // two rounds of reads. The divergence must then be found at a newer revision.
 func TestDetector_RetriesAtNewerRevisionAfterCompaction(t *testing.T) {
+	t.Parallel()
 	for roundsBeforeCompaction := range 2 {
 		f := newDetectorFixture(t)
 		var readsAtTaskRevision atomic.Int64
@@ -72,6 +75,7 @@ func TestDetector_RetriesAtNewerRevisionAfterCompaction(t *testing.T) {
 // A slow member is in backoff after its first response, but its mismatch must
 // still be confirmed.
 func TestDetector_ConfirmsMismatchOnSlowMember(t *testing.T) {
+	t.Parallel()
 	f := newDetectorFixture(t)
 	f.setRecordOnAll(defaultRecord())
 	f.cluster.Members[2].Update(func(m *etcdtest.Member) {

@@ -17,6 +17,7 @@ import (
 // compared key executes the other branch. Every key in a transaction is
 // therefore checked, whether or not it was written.
 func TestDetector_ChecksEveryKeyInTransaction(t *testing.T) {
+	t.Parallel()
 	compare := func(key string) []*pb.Compare { return []*pb.Compare{{Key: []byte(key)}} }
 	ops := func(ops ...*pb.RequestOp) []*pb.RequestOp { return ops }
 	for name, txn := range map[string]*pb.TxnRequest{
@@ -70,6 +71,7 @@ func putOps(n int) (ops []*pb.RequestOp) {
 }
 
 func TestDetector_NamesEveryKeyOfRejectedTransaction(t *testing.T) {
+	t.Parallel()
 	f := newDetectorFixture(t)
 	f.enableBatches()
 	f.dropKeysOnThirdMember()

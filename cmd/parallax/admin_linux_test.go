@@ -9,12 +9,14 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 )
 
 // Clients that pipeline requests for /metrics and never read the responses must
 // not lock out other scrapers.
 func TestMetrics_SurviveClientsThatNeverRead(t *testing.T) {
+	testutil.SkipIfShort(t)
 	t.Parallel()
 	p := startServeProcess(t, endpointsFlag(etcdtest.Start(t, 1, 10)), "--listen-metrics-urls=http://127.0.0.1:0")
 	addr := servetest.WaitForAddress(t, p.stderr, servetest.MetricsListenerLog)

@@ -146,7 +146,8 @@ func TestServer_DrainsDivergentMember(t *testing.T) {
 			} else if strings.Contains(readyz, "Restart any client that used this endpoint") != wantExcluded {
 				t.Errorf("want advice about watch caches exactly if the member has diverged, got:\n%s", readyz)
 			}
-			if !wantExcluded {
+			// The member takes a minute to return.
+			if !wantExcluded || testing.Short() {
 				return
 			}
 
