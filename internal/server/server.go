@@ -181,8 +181,7 @@ func (s *server) newClusterTracker() *cluster.Tracker {
 		RouteToDivergentMembers: !s.cfg.DrainDivergent || !s.cfg.Shadow,
 
 		// rawconn.Dial finds a local port even when client connections have
-		// used up the ephemeral ports. docs/design/decisions.md has
-		// measurements of the CPU time that WrapNetConn saves.
+		// used up the ephemeral ports. WrapNetConn saves CPU time.
 		DialContext: func(ctx context.Context, network, address string) (net.Conn, error) {
 			conn, err := rawconn.Dial(ctx, network, address)
 			if err != nil {

@@ -8,7 +8,7 @@
 // because a member can reject a request without doing its work.
 //
 // Latency depends on the request as well as on the member, so each sender keeps
-// its own [State] for each member. See docs/design/decisions.md.
+// its own [State] for each member.
 package backoff
 
 import "time"

@@ -1,7 +1,7 @@
 // Package inject makes one member of a running cluster diverge from its peers,
 // and verifies that Parallax reports the divergence correctly.
 //
-// A [Scenario] is one of the faults listed in docs/design/detection.md,
+// A [Scenario] is a fault, such as a changed value or a skipped log entry,
 // together with the findings that Parallax is expected to report for it. The
 // ground truth is the data that the members actually store, read directly from
 // each of them.
