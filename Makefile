@@ -201,7 +201,7 @@ test-e2e: ## Test the binary with real members, clients and kube-apiserver.
 .PHONY: test-robustness
 test-robustness: BUILD_FLAGS := $(if $(IS_FULL),-all)
 test-robustness: ## Reproduce real etcd bugs, and inject faults into real clusters.
-	$(TEST_WITH_ETCD) -p 2 ./robustness/...
+	$(TEST_WITH_ETCD) -p $(if $(IS_FULL),1,2) ./robustness/...
 
 .PHONY: test-deploy deploy-alerts deploy-chart deploy-image deploy-release
 test-deploy: ## Check the alerts, the chart, the image (needs root and buildah)
