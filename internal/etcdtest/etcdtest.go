@@ -103,9 +103,6 @@ type Member struct {
 	JWT bool
 	// LoginGate, if non-nil, blocks Authenticate until it is closed.
 	LoginGate chan struct{}
-	// HangLinearizableReads makes linearizable reads block before their
-	// permissions are checked, as they do during a defragmentation.
-	HangLinearizableReads bool
 	// HangOnUnknownToken makes a request with an unknown token block until it is
 	// canceled, as etcd does with a simple token from before a restore.
 	HangOnUnknownToken bool
@@ -288,9 +285,6 @@ func (m *Member) intercept(
 		err = injected
 	}
 	hang := m.HangOnUnknownToken && errors.Is(err, rpctypes.ErrGRPCInvalidAuthToken)
-	if read, ok := req.(*pb.RangeRequest); ok && !read.GetSerializable() && m.HangLinearizableReads {
-		hang = true
-	}
 	m.Unlock()
 	if hang {
 		<-ctx.Done()

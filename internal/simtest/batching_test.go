@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 )
 
@@ -358,6 +359,7 @@ func TestBatch_OversizedResponseFallsBackToIndividualReads(t *testing.T) {
 // Confirming every key takes minutes. That must neither delay the first report,
 // nor stop the batches, nor exceed the rate limit.
 func TestBatch_HandlesThousandsOfDifferingKeys(t *testing.T) {
+	testutil.SkipIfShort(t)
 	const numKeys, writesPerSecond = 3000, 1000
 	simulate(t, 1, 3, func(h *harness) {
 		time.Sleep(5 * time.Second)
