@@ -33,7 +33,8 @@ func TestRestart_AcceptsReconnectStorm(t *testing.T) {
 }
 
 func testReconnectStorm(t *testing.T, members int) {
-	const clients = 300
+	// On a host that other tests saturate, 300 handshakes can outlast the dial timeout.
+	clients := testSize(50, 300)
 	c := cluster.StartT(t, cluster.Options{Size: members, TLS: true, ElectionTimeout: patientElectionTimeout})
 	ip, err := loopback.Address(23790, 23791, 23792)
 	if err != nil {
