@@ -174,10 +174,11 @@ func (g *requestGenerator) sendRandomRequest(
 	return request, resp.GetHeader().GetRevision(), err
 }
 
-// watchBriefly runs a watch for 50 ms and returns the last response that it
-// received.
+// watchBriefly runs a watch for 50 ms plus five round trips, so that it also receives
+// events on a busy host, and returns its last response.
 func watchBriefly(ctx context.Context, c *clientv3.Client, r *pb.WatchCreateRequest) (*pb.WatchResponse, error) {
-	ctx, cancel := context.WithTimeout(ctx, 50*time.Millisecond)
+	start := time.Now()
+	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	s, err := pb.NewWatchClient(c.ActiveConnection()).Watch(ctx)
 	if err != nil {
@@ -186,11 +187,15 @@ func watchBriefly(ctx context.Context, c *clientv3.Client, r *pb.WatchCreateRequ
 	if err := s.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: r}}); err != nil {
 		return nil, err
 	}
-	var last *pb.WatchResponse
+	last, err := s.Recv()
+	if err != nil {
+		return nil, err
+	}
+	defer time.AfterFunc(50*time.Millisecond+5*time.Since(start), cancel).Stop()
 	for {
 		resp, err := s.Recv()
 		if err != nil {
-			return last, nil //nolint:nilerr // the watch is expected to time out
+			return last, nil //nolint:nilerr // the watch is expected to be canceled
 		}
 		last = resp
 	}

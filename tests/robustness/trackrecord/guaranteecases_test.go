@@ -20,6 +20,7 @@ func violationTestCases() []testCase {
 			fixedVersion: binary.Etcd35,
 			reproduce:    runViolationScenario,
 			violation:    &scenario,
+			isSlow:       scenario.relayPeerTraffic,
 		}
 		if etcdIssue == "" {
 			r.fixedVersion = version // the control omits the fault instead
