@@ -191,7 +191,8 @@ func watchBriefly(ctx context.Context, c *clientv3.Client, r *pb.WatchCreateRequ
 	if err != nil {
 		return nil, err
 	}
-	defer time.AfterFunc(50*time.Millisecond+5*time.Since(start), cancel).Stop()
+	timer := time.AfterFunc(50*time.Millisecond+5*time.Since(start), cancel)
+	defer timer.Stop()
 	for {
 		resp, err := s.Recv()
 		if err != nil {
