@@ -187,6 +187,7 @@ func TestRouting_ToleratesDisagreeingInstances(t *testing.T) {
 	}
 	goal := workload.NumCompleted() + 300
 	harness.Eventually(t, "clients to make progress", func() bool { return workload.NumCompleted() > goal })
+	logBeforeReplacement := string(first.Log())
 	if err := errors.Join(wiped.Kill(), c.Replace(t.Context(), wiped, false)); err != nil {
 		t.Fatal(err)
 	}
@@ -208,7 +209,13 @@ func TestRouting_ToleratesDisagreeingInstances(t *testing.T) {
 			// One drain has a line for each of its reasons.
 			drain := logLineAbout(m, "(draining|refusing to use) endpoint")
 			sequence := []string{drain, logLineAbout(m, "back in rotation"), drain}
-			if regexp.MustCompile(strings.Join(sequence, "(?s:.*)")).MatchString(log) {
+			checked := log
+			if p == first && m == divergent {
+				// Its drain applies only while the other voters are a majority, and
+				// the replacement briefly leaves two voters.
+				checked = logBeforeReplacement
+			}
+			if regexp.MustCompile(strings.Join(sequence, "(?s:.*)")).MatchString(checked) {
 				t.Errorf("%s was drained again after it had returned:\n%s", m.Name, log)
 			}
 		}

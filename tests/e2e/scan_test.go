@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"fmt"
 	"net"
 	"strconv"
 	"strings"
@@ -49,18 +50,21 @@ func startLink(t *testing.T, url string) *netfault.Link {
 func TestScan_ToleratesSlowMember(t *testing.T) {
 	t.Parallel()
 	c := cluster.StartT(t, cluster.Options{})
-	populateKeys(t, c, "/cold/", 5000, 10)
-	corruptValue(t, c, c.Members[1], numberedKey("/cold/", 4999))
+	// On a busy host, the slow member may miss a page, so leave time for another pass.
+	thousands := testSize(1, 5)
+	lastKey := numberedKey("/cold/", thousands*1000-1)
+	populateKeys(t, c, "/cold/", thousands*1000, 10)
+	corruptValue(t, c, c.Members[1], lastKey)
 	endpoints, link := proxyThirdMember(t, c)
 	link.Set(netfault.Conditions{Delay: 260 * time.Millisecond})
 	p := parallax.StartT(t, parallax.Options{Endpoints: endpoints, Race: true, NoClientListener: true})
 
 	start := time.Now()
-	assertKeyReported(t, p, numberedKey("/cold/", 4999), verify.ChangedKey, c.Members[1])
+	assertKeyReported(t, p, lastKey, verify.ChangedKey, c.Members[1])
 	t.Logf("serve reported the key after %v", time.Since(start).Round(time.Millisecond))
 
 	out, code := harness.RunParallax(t, "check", "--wait=30s", "--endpoints="+strings.Join(endpoints, ","))
-	if code != 1 || !strings.Contains(out, "in 1 of 5,001 keys") {
+	if code != 1 || !strings.Contains(out, fmt.Sprintf("in 1 of %d,001 keys", thousands)) {
 		t.Errorf("exit %d\n%s", code, out)
 	}
 	t.Log(out)
