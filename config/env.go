@@ -1,9 +1,7 @@
 package config
 
 import (
-	"cmp"
 	"errors"
-	"slices"
 	"strings"
 
 	"github.com/spf13/pflag"
@@ -114,39 +112,26 @@ func loadFileAndEnv(flags *pflag.FlagSet, environ []string) (*loader, error) {
 	return l, nil
 }
 
-// optionsByFlag maps the flags that [ApplyEnv] fills in to the corresponding
-// options of "parallax serve".
-var optionsByFlag = map[string]string{"admin": "listen-admin-urls", "redact-keys": "redact-keys"}
-
-// ApplyEnv fills in --admin and --redact-keys of a command other than serve
-// from the PARALLAX_* environment variables and the configuration file. Flags
-// that were given on the command line are left unchanged. For the connection
-// flags, see [LoadConnection].
+// ApplyRedactKeys fills in --redact-keys of a command other than serve from
+// PARALLAX_REDACT_KEYS or the configuration file, unless it was given on the
+// command line. For the connection flags, see [LoadConnection].
 //
-// If only is not empty, just the flags in it are filled in. Invalid environment
-// variables are ignored unless they apply to one of the flags being filled in,
-// but any problem in the configuration file is an error. The returned function
-// reports whether any source has set a flag.
-func ApplyEnv(flags *pflag.FlagSet, environ []string, only ...string) (isSet func(flag string) bool, err error) {
+// Other invalid environment variables are ignored, but any problem in the
+// configuration file is an error.
+func ApplyRedactKeys(flags *pflag.FlagSet, environ []string) error {
 	l, err := loadFileAndEnv(flags, environ)
 	if err != nil {
-		return nil, err
+		return err
 	}
 
-	wasSet := map[string]bool{}
-	flags.VisitAll(func(flag *pflag.Flag) {
-		wasSet[flag.Name] = flag.Changed
-		name, hasOption := optionsByFlag[flag.Name]
-		if !hasOption || flag.Changed || len(only) > 0 && !slices.Contains(only, flag.Name) {
-			return
-		}
-		switch option := l.options.Lookup(name); {
-		case l.invalidOptions[name] != nil:
-			err = cmp.Or(err, l.invalidOptions[name])
-		case option.Changed:
-			wasSet[flag.Name] = true
-			err = cmp.Or(err, flag.Value.Set(option.Value.String()))
-		}
-	})
-	return func(flag string) bool { return wasSet[flag] }, err
+	const name = "redact-keys"
+	switch flag, option := flags.Lookup(name), l.options.Lookup(name); {
+	case flag == nil || flag.Changed:
+		return nil
+	case l.invalidOptions[name] != nil:
+		return l.invalidOptions[name]
+	case option.Changed:
+		return flag.Value.Set(option.Value.String())
+	}
+	return nil
 }

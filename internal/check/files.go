@@ -31,7 +31,7 @@ func RunSnapshots(ctx context.Context, o *Options, paths []string, stdout, stder
 		if err := o.LoadConnectionSettings(); err != nil {
 			return err
 		}
-	} else if _, err := config.ApplyEnv(o.Flags, o.Environ, "redact-keys"); err != nil {
+	} else if err := config.ApplyRedactKeys(o.Flags, o.Environ); err != nil {
 		return cli.UsageErrorf("%w", err)
 	}
 	r, err := o.newRun(cli.NewProgress(stderr))

@@ -101,7 +101,7 @@ func (t *Target) loadConnectionSettings() error {
 	if err != nil {
 		return err
 	}
-	if _, err := config.ApplyEnv(t.Flags, t.Environ); err != nil {
+	if err := config.ApplyRedactKeys(t.Flags, t.Environ); err != nil {
 		return err
 	}
 	t.settings = *loaded
