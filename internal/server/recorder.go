@@ -256,25 +256,19 @@ func (s *server) loadHashKey() []byte {
 		return nil
 	}
 
-	// The key is passed through a channel because the function below keeps
-	// running after a timeout.
-	loaded := make(chan []byte, 1)
-	s.withDiskTimeout(filepath.Join(s.cfg.DataDir, "hash.key"), func() {
-		storedKey, err := redact.LoadOrCreateHMACKey(s.cfg.DataDir)
-		if err != nil {
+	// After a timeout, load continues and may still assign to key.
+	var key []byte
+	load := func() {
+		var err error
+		if key, err = redact.LoadOrCreateHMACKey(s.cfg.DataDir); err != nil {
 			s.log.Error("failed to load the key for hashing values; hashes will not match those of other runs",
 				"error", err, "hint", "make --data-dir readable and writable, then restart Parallax")
-			return
 		}
-		loaded <- storedKey
-	})
-
-	select {
-	case key := <-loaded:
-		return key
-	default:
+	}
+	if !s.withDiskTimeout(filepath.Join(s.cfg.DataDir, "hash.key"), load) {
 		return nil
 	}
+	return key
 }
 
 // checkFlags returns the flags for the check command that incidents

@@ -40,7 +40,6 @@ import (
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
-	"github.com/etcd-parallax/parallax/internal/server/admin"
 	"github.com/etcd-parallax/parallax/proxy"
 	"github.com/etcd-parallax/parallax/proxy/rawconn"
 	"github.com/etcd-parallax/parallax/shadow"
@@ -129,9 +128,6 @@ type server struct {
 	redactor           *redact.Redactor // nil if the shadow is disabled
 	// startupWarnings is set before the admin server starts.
 	startupWarnings []report.Notice
-
-	// admin is set by run, after it has begun to serve clients.
-	admin *admin.Server
 }
 
 // newServer creates the components that are needed to serve clients, and opens
@@ -237,8 +233,8 @@ func (s *server) run(ctx context.Context, loadConfig func() (*config.Config, err
 		s.recorder.start(ctx)
 		s.restoreCheckpoint(detectorCtx, &backgroundWG)
 	}
-	s.admin = s.newAdminServer()
-	backgroundWG.Go(func() { s.admin.Run(backgroundCtx) })
+	adminServer := s.newAdminServer()
+	backgroundWG.Go(func() { adminServer.Run(backgroundCtx) })
 	backgroundWG.Go(func() { s.reloadOnSIGHUP(backgroundCtx, loadConfig, sighup) })
 
 	if s.divergenceDetector != nil {
