@@ -1,6 +1,7 @@
 package etcdclient
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -51,15 +52,10 @@ type Cluster struct {
 	TLSFiles *tlsreload.Client
 
 	// CaughtUp reports whether Connect finished waiting before its timeout,
-	// with no member still unreachable, leaderless or behind CatchUpTarget.
+	// with no member still unreachable, leaderless or behind the others.
 	// Connect does not wait for members that are unreachable because of a
 	// permanent problem, so CaughtUp can be true despite them.
 	CaughtUp bool
-
-	// CatchUpTarget is the status of the member with the highest applied index
-	// at the time when all members became reachable. If they never did, it is
-	// from shortly after Connect began to wait.
-	CatchUpTarget *pb.StatusResponse
 
 	// Close closes all connections and waits for the tracker to stop.
 	Close func()
@@ -145,7 +141,7 @@ func (c *Cluster) discoverMembers(ctx context.Context, progress *cli.Progress) e
 			return false
 		}
 		if time.Since(startedAt) > quietPeriod {
-			c.ReportWaiting(progress, c.DescribeError(problem))
+			c.reportWaiting(progress, c.DescribeError(problem))
 		}
 		return time.Since(startedAt) < c.WaitTimeout
 	}
@@ -168,34 +164,31 @@ func (c *Cluster) discoverMembers(ctx context.Context, progress *cli.Progress) e
 }
 
 // waitForMembers waits up to c.WaitTimeout for every member to be reachable and
-// caught up, and sets c.CaughtUp and c.CatchUpTarget.
+// caught up, and sets c.CaughtUp.
 //
 // It also waits for endpoints that are not in the member list. After a cluster
 // reset, only one member is listed at first, and the others rejoin one by one.
 func (c *Cluster) waitForMembers(ctx context.Context, progress *cli.Progress) {
 	startedAt := time.Now()
-	targetIsFinal := false
+	// target is the status of the member with the highest applied index at the time
+	// when all members became reachable.
+	var target *pb.StatusResponse
 	PollUntil(ctx, c.WaitTimeout, func() bool {
 		// This comes first, so that the rest sees the view of the chosen cluster.
 		maySwitch := c.maySwitchCluster()
-		waitingFor := c.DescribeUnreachable()
+		waitingFor := c.describeUnreachable()
 		if waitingFor == nil && maySwitch {
 			waitingFor = []string{"an endpoint has not reported its cluster's members yet"}
 		}
-		allReachable := waitingFor == nil
-
-		// Stop moving the target once all members are reachable, so that
-		// continuing writes cannot keep them behind forever.
-		if !targetIsFinal && (allReachable || time.Since(startedAt) < quietPeriod) {
-			c.CatchUpTarget = c.mostAdvancedStatus()
-			targetIsFinal = allReachable
-		}
-		if allReachable {
-			waitingFor = c.describeLagging()
+		if waitingFor == nil {
+			// The target does not move, so that continuing writes cannot keep a member
+			// behind forever.
+			target = cmp.Or(target, c.mostAdvancedStatus())
+			waitingFor = c.describeLagging(target)
 		}
 
 		if time.Since(startedAt) > quietPeriod {
-			c.ReportWaiting(progress, waitingFor...)
+			c.reportWaiting(progress, waitingFor...)
 		}
 		c.CaughtUp = waitingFor == nil
 		return c.CaughtUp
@@ -222,17 +215,17 @@ func (c *Cluster) maySwitchCluster() bool {
 	})
 }
 
-// ReportWaiting prints each of the reasons why the command is waiting for a
+// reportWaiting prints each of the reasons why the command is waiting for a
 // member, unless progress has already printed it.
-func (c *Cluster) ReportWaiting(progress *cli.Progress, reasons ...string) {
+func (c *Cluster) reportWaiting(progress *cli.Progress, reasons ...string) {
 	for _, reason := range reasons {
 		progress.PrintOnce(fmt.Sprintf("%s; waiting up to %v (--wait)", reason, c.WaitTimeout))
 	}
 }
 
-// DescribeUnreachable returns a sentence for each member or endpoint that is
+// describeUnreachable returns a sentence for each member or endpoint that is
 // unreachable but may still become reachable. It returns nil if there are none.
-func (c *Cluster) DescribeUnreachable() []string {
+func (c *Cluster) describeUnreachable() []string {
 	var descriptions []string
 	view := c.View()
 	memberURLs := map[string]bool{}
@@ -313,13 +306,13 @@ func (c *Cluster) mostAdvancedStatus() *pb.StatusResponse {
 }
 
 // describeLagging returns a sentence for each member that has no leader or is
-// behind c.CatchUpTarget.
+// behind target.
 //
 // A member is behind only if both its applied index and its revision are lower.
 // After receiving a raft snapshot, a member reports an old index until it
 // applies the next entry, and a divergent member may have a lower revision
 // permanently.
-func (c *Cluster) describeLagging() []string {
+func (c *Cluster) describeLagging(target *pb.StatusResponse) []string {
 	var descriptions []string
 	view := c.View()
 	for _, member := range view.Members {
@@ -329,8 +322,8 @@ func (c *Cluster) describeLagging() []string {
 			// for.
 		case status.GetLeader() == 0:
 			descriptions = append(descriptions, MemberName(view, member.ID)+" has no leader")
-		case status.GetRaftAppliedIndex() < c.CatchUpTarget.GetRaftAppliedIndex() &&
-			status.GetHeader().GetRevision() < c.CatchUpTarget.GetHeader().GetRevision():
+		case status.GetRaftAppliedIndex() < target.GetRaftAppliedIndex() &&
+			status.GetHeader().GetRevision() < target.GetHeader().GetRevision():
 			descriptions = append(descriptions, MemberName(view, member.ID)+" has not caught up with the other "+
 				"members")
 		}
