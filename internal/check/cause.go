@@ -7,7 +7,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/etcdbugs"
 	"github.com/etcd-parallax/parallax/internal/report"
 )
@@ -156,12 +156,12 @@ func (r *run) suggestRepair(membersToKeep []string) {
 	command := r.PortableCommandLine(urls, "repair remove",
 		"cluster", "limit", "output", "prefix", "rate", "restore-commands", "save", "verbose", "wait")
 	if membersToKeep != nil {
-		command += " --keep=" + cli.ShellQuote(strings.Join(membersToKeep, ","))
+		command += " --keep=" + escape.ShellWord(strings.Join(membersToKeep, ","))
 	}
 	command += " --member="
-	r.report.NextCommand = command + cli.ShellQuote(divergent[0])
+	r.report.NextCommand = command + escape.ShellWord(divergent[0])
 	for _, name := range divergent {
 		r.advice = append(r.advice,
-			"Do not restart "+name+". To replace it, run on its host: "+command+cli.ShellQuote(name))
+			"Do not restart "+name+". To replace it, run on its host: "+command+escape.ShellWord(name))
 	}
 }

@@ -19,6 +19,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/database"
+	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
@@ -355,7 +356,7 @@ func (r *run) checkLeases(db *database.DB, name string) (report.Notice, bool) {
 	if len(orphans) == 0 {
 		return report.Notice{}, false
 	}
-	keys := cli.ShellQuote(r.formatKey([]byte(orphans[0].Key), orphans[0].CreateRevision))
+	keys := escape.ShellWord(r.formatKey([]byte(orphans[0].Key), orphans[0].CreateRevision))
 	if len(orphans) > 1 {
 		keys += " and " + report.Plural(int64(len(orphans)-1), "other key")
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/database"
+	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -89,7 +90,7 @@ func (r *run) listFiles(paths []string) error {
 		isSameFile := func(other os.FileInfo) bool { return os.SameFile(other, infos[i]) }
 		if j := slices.IndexFunc(infos[:i], isSameFile); j >= 0 {
 			return cli.UsageErrorf("%s and %s are the same file; pass each snapshot only once",
-				cli.EscapeText(paths[j]), cli.EscapeText(path))
+				escape.Text(paths[j]), escape.Text(path))
 		}
 		r.report.Snapshots = append(r.report.Snapshots, report.Snapshot{Name: path, Status: report.SnapshotUnverified})
 	}

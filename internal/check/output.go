@@ -38,7 +38,7 @@ func (r *run) print(ctx context.Context, w io.Writer) error {
 	r.report.Scan.DurationSeconds = duration.Seconds()
 	if len(r.Prefix) > 0 {
 		prefix, _ := r.redactor.Range(r.Prefix, nil)
-		r.report.Scan.KeySelectionDescription = "keys with the prefix " + cli.ShellQuote(cli.FormatKey(prefix))
+		r.report.Scan.KeySelectionDescription = "keys with the prefix " + escape.ShellWord(cli.FormatKey(prefix))
 		r.report.Summary += " (limited to " + r.report.Scan.KeySelectionDescription + ")"
 	}
 	if r.SaveDir != "" {

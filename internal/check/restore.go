@@ -11,7 +11,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/config"
-	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
@@ -68,7 +68,7 @@ func (r restore) instructions(
 		if resetCommand == "" || !r.file.HasChecksum || err != nil {
 			return intro, nil, nil
 		}
-		return intro + " Run this command on the first server:", []string{resetCommand + cli.ShellQuote(absPath)}, nil
+		return intro + " Run this command on the first server:", []string{resetCommand + escape.ShellWord(absPath)}, nil
 	}
 
 	maxRevision, bump := r.revisionBump()
@@ -127,7 +127,7 @@ func (r restore) etcdutlRestoreCommands(
 	}
 	extraFlags := ""
 	if local.WALDir != "" {
-		extraFlags = " --wal-dir " + cli.ShellQuote(local.WALDir)
+		extraFlags = " --wal-dir " + escape.ShellWord(local.WALDir)
 	}
 	if !r.file.HasChecksum {
 		extraFlags += " --skip-hash-check"
@@ -138,12 +138,12 @@ func (r restore) etcdutlRestoreCommands(
 		commands = append(commands, fmt.Sprintf("etcdutl snapshot restore %s --name %s --initial-cluster %s "+
 			"--initial-cluster-token restored-%s"+
 			" --initial-advertise-peer-urls %s --data-dir %s --bump-revision %d --mark-compacted%s",
-			cli.ShellQuote(r.file.entry.Name),
-			cli.ShellQuote(cmp.Or(m.GetName(), "NAME")),
-			cli.ShellQuote(strings.Join(initialCluster, ",")),
+			escape.ShellWord(r.file.entry.Name),
+			escape.ShellWord(cmp.Or(m.GetName(), "NAME")),
+			escape.ShellWord(strings.Join(initialCluster, ",")),
 			now.UTC().Format("20060102-150405"),
-			cli.ShellQuote(strings.Join(m.GetPeerURLs(), ",")),
-			cli.ShellQuote(cmp.Or(local.DataDir, "DATA_DIR")),
+			escape.ShellWord(strings.Join(m.GetPeerURLs(), ",")),
+			escape.ShellWord(cmp.Or(local.DataDir, "DATA_DIR")),
 			bump,
 			extraFlags))
 	}

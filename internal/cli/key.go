@@ -48,9 +48,6 @@ func ParseKey(flagName, value string) ([]byte, error) {
 	return key, nil
 }
 
-// ShellQuote quotes s as a single shell word. See [escape.ShellWord].
-func ShellQuote(s string) string { return escape.ShellWord(s) }
-
 // RedactionFlags holds the flags that control which key names are redacted in
 // the output of a command.
 type RedactionFlags struct {

@@ -1,6 +1,10 @@
 package cli
 
-import "testing"
+import (
+	"testing"
+
+	"github.com/etcd-parallax/parallax/internal/escape"
+)
 
 // A printed key must identify its bytes unambiguously, and must be usable as
 // the value of a flag.
@@ -18,7 +22,7 @@ func TestFormatKey_RoundTripsThroughParseKey(t *testing.T) {
 		"a\ufe0f":          "base64:Ye+4jw==",
 	} {
 		formatted := FormatKey([]byte(key))
-		if got := ShellQuote(formatted); got != want {
+		if got := escape.ShellWord(formatted); got != want {
 			t.Errorf("%q is formatted as %s, want %s", key, got, want)
 		}
 		if parsed, err := ParseKey("prefix", formatted); err != nil || string(parsed) != key {

@@ -3,8 +3,6 @@ package cli
 import (
 	"fmt"
 	"time"
-
-	"github.com/etcd-parallax/parallax/internal/escape"
 )
 
 // FormatSize formats a number of bytes in KiB, MiB or GiB.
@@ -21,6 +19,3 @@ func FormatSize(numBytes int64) string {
 
 // FormatTime formats t in UTC with a precision of one minute.
 func FormatTime(t time.Time) string { return t.UTC().Format("2006-01-02 15:04 UTC") }
-
-// EscapeText escapes untrusted text for output on one line. See [escape.Text].
-func EscapeText(s string) string { return escape.Text(s) }

@@ -6,7 +6,7 @@ import (
 
 	"github.com/spf13/pflag"
 
-	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/escape"
 )
 
 // CommandLine returns a shell command that runs the given parallax subcommand
@@ -41,7 +41,7 @@ func (t *Target) PortableCommandLine(urls []string, subcommand string, omitFlags
 	if isDetected {
 		return command
 	}
-	return command + " --endpoints=" + cli.ShellQuote(strings.Join(urls, ","))
+	return command + " --endpoints=" + escape.ShellWord(strings.Join(urls, ","))
 }
 
 func (t *Target) formatCommandLine(includeFlag func(*pflag.Flag) bool, subcommand string, omitFlags ...string) string {
@@ -63,7 +63,7 @@ func (t *Target) formatCommandLine(includeFlag func(*pflag.Flag) bool, subcomman
 		if list, ok := f.Value.(pflag.SliceValue); ok {
 			value = strings.Join(list.GetSlice(), ",")
 		}
-		words = append(words, "--"+f.Name+"="+cli.ShellQuote(value))
+		words = append(words, "--"+f.Name+"="+escape.ShellWord(value))
 	})
 	return strings.Join(words, " ")
 }

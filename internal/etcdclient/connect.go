@@ -18,6 +18,7 @@ import (
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/config/tlsreload"
 	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 )
 
@@ -352,7 +353,7 @@ func PollUntil(ctx context.Context, timeout time.Duration, condition func() bool
 // printing. If the name is unknown, it returns the ID in hexadecimal.
 func MemberName(view *cluster.View, id quorum.MemberID) string {
 	if member := view.Member(id); member != nil && member.Name != "" {
-		return cli.EscapeText(member.Name)
+		return escape.Text(member.Name)
 	}
 	return id.String()
 }

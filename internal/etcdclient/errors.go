@@ -11,7 +11,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/config/tlsreload"
-	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/escape"
 )
 
 // discoveryError returns an error that explains, for each endpoint, why it did
@@ -35,7 +35,7 @@ func (c *Cluster) discoveryError() error {
 			{"cacert", c.TLSOptions.CACert}, {"cert", c.TLSOptions.Cert}, {"key", c.TLSOptions.Key},
 		} {
 			if flag[1] != "" {
-				flags += " --" + flag[0] + "=" + cli.ShellQuote(flag[1])
+				flags += " --" + flag[0] + "=" + escape.ShellWord(flag[1])
 			}
 		}
 		reasons = append(reasons, "if this host's member is down, add "+flags+" with the client URL of another")
@@ -69,7 +69,7 @@ func (t *Target) DescribeError(problem cluster.Problem) string {
 	}
 
 	// Escaped here because the result becomes one line of a multi-line error.
-	return cli.EscapeText(strings.TrimPrefix(problem.URL+": "+message, ": "))
+	return escape.Text(strings.TrimPrefix(problem.URL+": "+message, ": "))
 }
 
 // isTLSSchemeMismatch reports whether problem is a failure to connect to an

@@ -9,6 +9,7 @@ import (
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/internal/check"
 	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 )
 
@@ -118,5 +119,5 @@ func rejectArgsWithHint(cmd *cobra.Command, args []string) error {
 			"To select keys, use --prefix", rejectArgs(cmd, args))
 	}
 	return cli.UsageErrorf("\"parallax check\" compares the members of a live cluster and does not accept files. "+
-		"To check a snapshot, run: parallax check-snapshot %s", cli.ShellQuote(args[0]))
+		"To check a snapshot, run: parallax check-snapshot %s", escape.ShellWord(args[0]))
 }
