@@ -9,8 +9,10 @@ package connlimit
 
 import (
 	"container/list"
+	"maps"
 	"net"
 	"net/netip"
+	"slices"
 )
 
 // A Limiter tracks open connections of type C. When a limit is reached, it
@@ -129,13 +131,7 @@ func (l *Limiter[C]) Remove(c C) {
 }
 
 // All returns the tracked connections in unspecified order.
-func (l *Limiter[C]) All() []C {
-	all := make([]C, 0, len(l.conns))
-	for c := range l.conns {
-		all = append(all, c)
-	}
-	return all
-}
+func (l *Limiter[C]) All() []C { return slices.Collect(maps.Keys(l.conns)) }
 
 // ClientIP returns the remote IP address of c, for use with [Limiter.Add].
 //
