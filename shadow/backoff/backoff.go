@@ -11,7 +11,10 @@
 // its own [State] for each member.
 package backoff
 
-import "time"
+import (
+	"context"
+	"time"
+)
 
 // SlowThreshold is the latency at which a request counts as slow.
 const SlowThreshold = 500 * time.Millisecond
@@ -47,3 +50,11 @@ func (s *State) IsActive(now time.Time) bool { return now.Before(s.until) }
 // SlowLatency returns the latency of the latest request if that request was
 // slow, and zero otherwise.
 func (s *State) SlowLatency() time.Duration { return s.slowLatency }
+
+// Sleep blocks for the duration d or until ctx is canceled.
+func Sleep(ctx context.Context, d time.Duration) {
+	select {
+	case <-ctx.Done():
+	case <-time.After(d):
+	}
+}

@@ -31,6 +31,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/shadow/backoff"
 	"github.com/etcd-parallax/parallax/shadow/guard"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -123,7 +124,7 @@ func (m *Monitor) Run(ctx context.Context) error {
 	for ctx.Err() == nil {
 		startedAt := time.Now()
 		m.poll(ctx)
-		sleep(ctx, min(minPollGap, m.cfg.PollInterval))
+		backoff.Sleep(ctx, min(minPollGap, m.cfg.PollInterval))
 
 		interval := m.cfg.PollInterval
 		m.withLock(func() {
@@ -289,11 +290,4 @@ func (m *Monitor) withLock(f func()) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	f()
-}
-
-func sleep(ctx context.Context, d time.Duration) {
-	select {
-	case <-ctx.Done():
-	case <-time.After(d):
-	}
 }

@@ -12,6 +12,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/shadow/backoff"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -136,7 +137,7 @@ func (m *Monitor) readList(
 
 	before, source := m.fetchStatus(ctx, voter)
 	for d := minCatchUpDelay; source != nil && before.AppliedIndex < minIndex && d <= maxCatchUpDelay; d *= 2 {
-		sleep(ctx, d)
+		backoff.Sleep(ctx, d)
 		before, source = m.fetchStatus(ctx, voter)
 	}
 	if source == nil {

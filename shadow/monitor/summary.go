@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/shadow/backoff"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -47,7 +48,7 @@ func (m *Monitor) RunUntil(ctx context.Context, done func(Summary) bool) {
 		if done(m.Summary()) {
 			return
 		}
-		sleep(ctx, m.cfg.PollInterval)
+		backoff.Sleep(ctx, m.cfg.PollInterval)
 	}
 }
 

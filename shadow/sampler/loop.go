@@ -10,6 +10,7 @@ import (
 	"github.com/hashicorp/golang-lru/v2/simplelru"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/shadow/backoff"
 )
 
 const (
@@ -162,7 +163,7 @@ func (l *loop) nextBatch(ctx context.Context) []*task {
 			if len(l.queue) > 0 {
 				l.accept(<-l.queue)
 			} else if wait := time.Until(dueAt); wait > 0 {
-				sleep(ctx, min(wait, fillInterval))
+				backoff.Sleep(ctx, min(wait, fillInterval))
 			} else {
 				break
 			}
@@ -190,18 +191,11 @@ func (l *loop) nextBatch(ctx context.Context) []*task {
 		}
 		wait = max(wait, delay-time.Since(t.observedAt))
 	}
-	sleep(ctx, wait)
+	backoff.Sleep(ctx, wait)
 	return batch
 }
 
 func (t *task) supersedes(other *task) bool {
 	return t.revision == other.revision && t.trigger == TriggerWrite && other.trigger != TriggerWrite &&
 		t.version == other.version && bytes.Equal(t.key, other.key)
-}
-
-func sleep(ctx context.Context, d time.Duration) {
-	select {
-	case <-ctx.Done():
-	case <-time.After(d):
-	}
 }

@@ -17,6 +17,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/shadow/backoff"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -229,7 +230,7 @@ func (w *walk) comparePage(ctx context.Context, keys compare.Range) (compare.Res
 			return page, ctx.Err()
 		}
 		if wasRefused(page) {
-			sleep(ctx, minRetryDelay)
+			backoff.Sleep(ctx, minRetryDelay)
 			continue
 		}
 
@@ -241,7 +242,7 @@ func (w *walk) comparePage(ctx context.Context, keys compare.Range) (compare.Res
 			return page, nil
 		}
 		if !isCompacted || try > 1 {
-			sleep(ctx, minRetryDelay<<(try-1))
+			backoff.Sleep(ctx, minRetryDelay<<(try-1))
 		}
 		if isCompacted {
 			w.chooseRevision(ctx)
@@ -359,12 +360,5 @@ func (w *walk) observe(keys compare.Range, page compare.Result) {
 		const pagesPerSecond = 8
 		target := min(targetPageBytes, int64(w.Checker.RateLimit().BytesPerSecond/pagesPerSecond))
 		w.limit = max(1, min(w.limit, target*numKeys/max(1, int64(fullest.Bytes))))
-	}
-}
-
-func sleep(ctx context.Context, d time.Duration) {
-	select {
-	case <-ctx.Done():
-	case <-time.After(d):
 	}
 }

@@ -13,6 +13,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/shadow/backoff"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -112,7 +113,7 @@ func (s *Scanner) Run(ctx context.Context) error {
 			break
 		}
 		// A member may be ahead of the revision of the pass. Let the monitor see that first.
-		sleep(ctx, time.Until(result.StartedAt.Add(pollInterval)))
+		backoff.Sleep(ctx, time.Until(result.StartedAt.Add(pollInterval)))
 		s.finish(result)
 
 		previous, retryDelay = result, min(max(2*retryDelay, pollInterval), routineInterval)
@@ -130,11 +131,11 @@ func (s *Scanner) wait(ctx context.Context, until time.Time, isDue func() bool) 
 	for ctx.Err() == nil {
 		switch {
 		case s.blockedBy() != "":
-			sleep(ctx, pollInterval)
+			backoff.Sleep(ctx, pollInterval)
 		case !time.Now().Before(until) || isDue():
 			return
 		default:
-			sleep(ctx, min(pollInterval, time.Until(until)))
+			backoff.Sleep(ctx, min(pollInterval, time.Until(until)))
 		}
 	}
 }
@@ -174,7 +175,7 @@ func (s *Scanner) runPass(ctx context.Context, previous Result) (Result, error) 
 		s.current = current
 		s.mu.Unlock()
 
-		sleep(ctx, cooldown)
+		backoff.Sleep(ctx, cooldown)
 		s.wait(ctx, time.Now().Add(pause), func() bool {
 			return s.isUrgent() && s.allowance.AllowN(time.Now(), int(pageTime.Microseconds()))
 		})
