@@ -12,14 +12,10 @@ type Range struct {
 	Revision int64
 }
 
-// Overlaps reports whether the two ranges have a key in common. It ignores
-// their revisions.
-func (r Range) Overlaps(other Range) bool {
-	return other.endsAfter(r.Key) && r.endsAfter(other.Key)
-}
-
 // ContainsKey reports whether key lies in the range.
-func (r Range) ContainsKey(key []byte) bool { return r.Overlaps(Range{Key: key}) }
+func (r Range) ContainsKey(key []byte) bool {
+	return bytes.Compare(key, r.Key) >= 0 && r.endsAfter(key)
+}
 
 // endsAfter reports whether key sorts before the exclusive end of the range.
 func (r Range) endsAfter(key []byte) bool {
@@ -34,26 +30,6 @@ func (r Range) endsAfter(key []byte) bool {
 
 // isOpenEnded reports whether the range extends to the end of the key space.
 func (r Range) isOpenEnded() bool { return bytes.Equal(r.End, []byte{0}) }
-
-// containsRange reports whether other lies entirely within r.
-func (r Range) containsRange(other Range) bool {
-	switch {
-	case !r.ContainsKey(other.Key):
-		return false
-	case len(other.End) == 0 || r.isOpenEnded():
-		return true
-	}
-	return len(r.End) > 0 && !other.isOpenEnded() && bytes.Compare(other.End, r.End) <= 0
-}
-
-// TruncateTo returns the part of r that resp covers. If resp was truncated by a
-// limit, that part ends with the last key in resp. Otherwise it is all of r.
-func (r Range) TruncateTo(resp Response) Range {
-	if n := len(resp.KVs); len(r.End) > 0 && n > 0 && resp.Count > int64(n) {
-		r.End = NextKey(resp.KVs[n-1].Key)
-	}
-	return r
-}
 
 // spanning returns the smallest range at r's revision that contains all of
 // keys, which must be sorted and not empty.
@@ -79,8 +55,8 @@ func truncateToShortest(r Range, responses []Response) Range {
 			responses[i].Status = InvalidResponse
 			continue
 		}
-		if covered := r.TruncateTo(resp); r.containsRange(covered) {
-			r = covered
+		if last := resp.KVs[len(resp.KVs)-1].Key; len(r.End) > 0 && r.endsAfter(last) {
+			r.End = NextKey(last)
 		}
 	}
 	truncateResponses(responses, r)
