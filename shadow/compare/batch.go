@@ -78,7 +78,7 @@ func (c *Checker) readBatch(ctx context.Context, m *cluster.Member,
 	}
 
 	policy := sendPolicy{readsKeys: true, sampledAt: sampledAt}
-	resp.Status = c.sendWithBackoff(ctx, m, policy, func(ctx context.Context) ReadStatus {
+	resp.Status = c.throttleAndSend(ctx, m, policy, func(ctx context.Context) ReadStatus {
 		raw := m.PinnedBatch(ctx, reads)
 		if errors.Is(raw.Err, cluster.ErrBatchUnsupported) {
 			// The connection was replaced while the request was waiting.

@@ -204,7 +204,7 @@ func (c *Checker) readMember(ctx context.Context, m *cluster.Member, req rangeRe
 	}
 
 	policy := sendPolicy{readsKeys: true, sampledAt: req.SampledAt, ignoreBackoff: req.IgnoreBackoff}
-	resp.Status = c.sendWithBackoff(ctx, m, policy, func(ctx context.Context) ReadStatus {
+	resp.Status = c.throttleAndSend(ctx, m, policy, func(ctx context.Context) ReadStatus {
 		read := m.PinnedRange
 		if req.KeysOnly {
 			read = m.PinnedRangeKeysOnly
@@ -275,22 +275,10 @@ func (c *Checker) refusalReason(t *throttle, policy sendPolicy) ReadStatus {
 	return OK
 }
 
-// sendWithBackoff is like throttleAndSend, and also backs off from m if the
-// request is slow.
-func (c *Checker) sendWithBackoff(ctx context.Context, m *cluster.Member, policy sendPolicy,
-	send func(context.Context) ReadStatus) ReadStatus {
-	return c.throttleAndSend(ctx, m, policy, func(ctx context.Context) ReadStatus {
-		startedAt := time.Now()
-		status := send(ctx)
-		c.throttleFor(m.ID).recordLatency(time.Since(startedAt), status, time.Now())
-		return status
-	})
-}
-
 // throttleAndSend calls send, which sends one request to m, once the rate
 // limit allows it and no other request to m is in flight. The reasons to refuse
 // a request can change during the wait, so they are checked both before and
-// after it.
+// after it. A slow request starts a backoff from m.
 func (c *Checker) throttleAndSend(ctx context.Context, m *cluster.Member, policy sendPolicy,
 	send func(context.Context) ReadStatus) ReadStatus {
 	t := c.throttleFor(m.ID)
@@ -315,7 +303,10 @@ func (c *Checker) throttleAndSend(ctx context.Context, m *cluster.Member, policy
 
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	return send(ctx)
+	startedAt := time.Now()
+	status := send(ctx)
+	t.recordLatency(time.Since(startedAt), status, time.Now())
+	return status
 }
 
 // CommonRevision returns the highest revision that all responding members have
@@ -346,7 +337,7 @@ func (c *Checker) CurrentRevisions(ctx context.Context, members []*cluster.Membe
 // currentRevision returns the current revision of m, or 0 if it is not
 // available.
 func (c *Checker) currentRevision(ctx context.Context, m *cluster.Member, ignoreBackoff bool) (revision int64) {
-	c.sendWithBackoff(ctx, m, sendPolicy{ignoreBackoff: ignoreBackoff}, func(ctx context.Context) ReadStatus {
+	c.throttleAndSend(ctx, m, sendPolicy{ignoreBackoff: ignoreBackoff}, func(ctx context.Context) ReadStatus {
 		resp := m.Status(ctx)
 		reported := resp.Body.GetHeader().GetRevision()
 		if resp.Err == nil && reported < 1 { // Even an empty store is at revision 1.
