@@ -6,11 +6,11 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"golang.org/x/sync/errgroup"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
 )
@@ -29,7 +29,7 @@ const maxCloneCheckSeconds = 60
 // responses are inconclusive.
 func (t *Tracker) detectClones(ctx context.Context, probers []*prober, clusterID uint64, list []*pb.Member) bool {
 	var found atomic.Bool
-	var group errgroup.Group
+	var wg sync.WaitGroup
 	for _, p := range probers {
 		m := t.memberDueForCloneCheck(p, clusterID, list)
 		for _, url := range m.GetClientURLs() {
@@ -37,7 +37,7 @@ func (t *Tracker) detectClones(ctx context.Context, probers []*prober, clusterID
 			if err != nil || t.cfg.wouldDowngradeTLS(ep) {
 				continue
 			}
-			group.Go(func() error {
+			wg.Go(func() {
 				t.cfg.runWithRecover(func() {
 					if !t.haveDifferentRaftLogs(ctx, p, ep) {
 						return
@@ -47,11 +47,10 @@ func (t *Tracker) detectClones(ctx context.Context, probers []*prober, clusterID
 						"so list only one of them in --endpoints", m.GetName(), url))
 					found.Store(true)
 				})
-				return nil
 			})
 		}
 	}
-	_ = group.Wait()
+	wg.Wait()
 	return found.Load()
 }
 

@@ -7,10 +7,10 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"golang.org/x/sync/errgroup"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config/endpoint"
@@ -219,14 +219,13 @@ func (t *Tracker) fetchMemberLists(
 	ctx context.Context, probers []*prober, req *pb.MemberListRequest, clusterID uint64,
 ) []*pb.MemberListResponse {
 	responses := make([]*pb.MemberListResponse, len(probers))
-	var group errgroup.Group
+	var wg sync.WaitGroup
 	for i, p := range probers {
-		group.Go(func() error {
+		wg.Go(func() {
 			t.cfg.runWithRecover(func() { responses[i] = t.fetchMemberList(ctx, p, req, clusterID) })
-			return nil
 		})
 	}
-	_ = group.Wait()
+	wg.Wait()
 	return responses
 }
 

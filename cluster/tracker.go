@@ -10,7 +10,6 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"golang.org/x/sync/errgroup"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/cluster/routing"
@@ -135,15 +134,14 @@ func (t *Tracker) runProbeRound(ctx context.Context) {
 	}
 
 	probers := t.probers()
-	var group errgroup.Group
+	var wg sync.WaitGroup
 	for _, p := range probers {
-		group.Go(func() error {
+		wg.Go(func() {
 			t.cfg.runWithRecover(func() { t.probe(ctx, p, max(t.cfg.ProbeInterval, t.cfg.timeUnit)) })
 			t.updateRoutes()
-			return nil
 		})
 	}
-	_ = group.Wait()
+	wg.Wait()
 	t.initialProbesOnce.Do(func() { close(t.probed) })
 
 	if ctx.Err() == nil {
