@@ -13,14 +13,9 @@ import (
 	"google.golang.org/grpc/metadata"
 )
 
-var (
-	// ErrWatchDenied means that a member refused a watch because Parallax's user
-	// is not permitted to read all keys, or because Parallax has no user.
-	ErrWatchDenied = errors.New("permission to watch all keys was denied")
-	// ErrWatchCompacted means that a watch fell behind, and that the member
-	// compacted events that it had not sent yet.
-	ErrWatchCompacted = errors.New("the watch fell behind a compaction")
-)
+// ErrWatchDenied means that a member refused a watch because Parallax's user
+// is not permitted to read all keys, or because Parallax has no user.
+var ErrWatchDenied = errors.New("permission to watch all keys was denied")
 
 // A Watch is a watch of all keys on one member. It is not safe for concurrent
 // use.
@@ -96,7 +91,7 @@ func (w *Watch) receive() (*pb.WatchResponse, error) {
 	case progressOf(resp).identity != identity{w.member.clusterID, w.member.ID} || !w.Conn.Alive():
 		return nil, ErrConnEnded
 	case resp.GetCompactRevision() != 0:
-		return nil, ErrWatchCompacted
+		return nil, errors.New("the watch fell behind a compaction")
 	case resp.GetCanceled():
 		return nil, w.cancellationError(resp.GetCancelReason())
 	}
