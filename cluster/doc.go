@@ -30,9 +30,11 @@
 // requests (the read-only access guarantee in docs/design/guarantees.md):
 //
 //   - Range, Status, MemberList, LeaseLeases and grpc.health.v1.Health/Check;
+//   - Txn, only with serializable reads of single keys;
+//   - Watch, only with --check-watch-completeness;
 //   - Snapshot, only for "parallax check" and "parallax repair";
 //   - Authenticate, only with [Credentials], when a member rejects a request as
-//     unauthenticated or before a Snapshot stream is opened.
+//     unauthenticated or before a stream is opened.
 //
 // A successful Authenticate appends an entry to the raft log, but changes no
 // key, lease, member, user or setting.
