@@ -159,7 +159,7 @@ func New(cfg Config, tracker *cluster.Tracker) *Detector {
 		Logger:               cfg.Logger,
 
 		CheckWatchCompleteness: cfg.CheckWatchCompleteness,
-		ReferenceEventObserver: d.sampler,
+		OnReferenceEvents:      d.sampler.ObserveReferenceWatchEvents,
 		HistoriesDiffer:        d.incident.HistoriesMayDiffer,
 	})
 	return d

@@ -22,6 +22,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/config/endpoint"
@@ -60,12 +61,13 @@ type Config struct {
 	// CheckWatchCompleteness enables the rule for [WatchCompleteness], which
 	// compares the events of clients' watches with those of the reference watch,
 	// Parallax's own watch of all keys. [Checker.Run] then requires
-	// ReferenceEventObserver and HistoriesDiffer.
+	// OnReferenceEvents and HistoriesDiffer.
 	CheckWatchCompleteness bool
 
-	// ReferenceEventObserver receives the events of the reference watch, which
+	// OnReferenceEvents receives the events of the reference watch, which
 	// Parallax opens on all keys if CheckWatchCompleteness is set.
-	ReferenceEventObserver ReferenceEventObserver
+	// It must not block, modify the events or retain them.
+	OnReferenceEvents func([]*mvccpb.Event)
 
 	// HistoriesDiffer reports whether the members are known or suspected to have
 	// different keys or revisions, which could explain an event that is missing

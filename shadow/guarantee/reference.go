@@ -42,14 +42,6 @@ var (
 	errReferenceStalled = errors.New("the watch fell behind the majority of the members")
 )
 
-// A ReferenceEventObserver receives the events of the reference watch, which is
-// Parallax's own watch of all keys on one member.
-type ReferenceEventObserver interface {
-	// ObserveReferenceWatchEvents receives the events of one watch response from the
-	// member with the ID source. It must not block, modify events or retain them.
-	ObserveReferenceWatchEvents(source quorum.MemberID, events []*mvccpb.Event)
-}
-
 func newReferenceRevisionGauge(r prometheus.Registerer) prometheus.Gauge {
 	return promauto.With(r).NewGauge(prometheus.GaugeOpts{
 		Name: "parallax_reference_watch_revision",
@@ -187,7 +179,7 @@ func (r *watchCompletenessRule) canWatch(source *cluster.Member) bool {
 }
 
 // receiveReferenceEvents creates the reference watch on source, and passes its
-// events to r.referenceEvents and the [ReferenceEventObserver] until the watch
+// events to r.referenceEvents and [Config.OnReferenceEvents] until the watch
 // fails. It stores the highest revision that the watch has reached in position.
 func (r *watchCompletenessRule) receiveReferenceEvents(
 	ctx context.Context, source *cluster.Member, position *atomic.Int64,
@@ -214,7 +206,7 @@ func (r *watchCompletenessRule) receiveReferenceEvents(
 		if !r.addReferenceEvents(source.ID, watch.Conn, events) {
 			return errSourceLost
 		}
-		r.checker.cfg.ReferenceEventObserver.ObserveReferenceWatchEvents(source.ID, events)
+		r.checker.cfg.OnReferenceEvents(events)
 		advanceTo(events[len(events)-1].GetKv().GetModRevision())
 	}
 }

@@ -13,7 +13,6 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"github.com/etcd-parallax/parallax/cluster"
-	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/etcdtest"
 )
 
@@ -55,7 +54,7 @@ func newReferenceFixture(t *testing.T) *referenceFixture {
 		Members:                f.tracker,
 		Registerer:             prometheus.NewRegistry(),
 		CheckWatchCompleteness: true,
-		ReferenceEventObserver: f,
+		OnReferenceEvents:      f.ObserveReferenceWatchEvents,
 		HistoriesDiffer:        func() bool { return false },
 	})
 	t.Cleanup(f.wg.Wait)
@@ -78,7 +77,7 @@ func (f *referenceFixture) serveWatch(w servedWatch) error {
 	return nil
 }
 
-func (f *referenceFixture) ObserveReferenceWatchEvents(_ quorum.MemberID, events []*mvccpb.Event) {
+func (f *referenceFixture) ObserveReferenceWatchEvents(events []*mvccpb.Event) {
 	f.numObserved.Add(int64(len(events)))
 }
 

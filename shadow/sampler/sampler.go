@@ -20,7 +20,6 @@ import (
 	"golang.org/x/time/rate"
 
 	"github.com/etcd-parallax/parallax/cluster"
-	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
@@ -155,7 +154,7 @@ func (s *Sampler) Observe(call Call) {
 // ObserveReferenceWatchEvents samples one response of Parallax's own watch of
 // all keys, which also shows the writes that bypass the proxy. It does not
 // retain events.
-func (s *Sampler) ObserveReferenceWatchEvents(_ quorum.MemberID, events []*mvccpb.Event) {
+func (s *Sampler) ObserveReferenceWatchEvents(events []*mvccpb.Event) {
 	const taskOverheadBytes = 128
 	var next sample
 	for _, event := range events {
