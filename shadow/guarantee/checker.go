@@ -42,8 +42,8 @@ type Config struct {
 	RevisionSkewDetector RevisionSkewDetector
 
 	// DurabilityKeyReader sends the reads that check [Durability] to the members.
-	// They are subject to its rate limit and its [compare.Breaker]. If nil,
-	// durability is not checked.
+	// They are subject to its rate limit and its [compare.Breaker]. It is required
+	// by [Checker.Run].
 	DurabilityKeyReader *compare.Checker
 
 	// PanicGuard recovers from panics, and reports whether shadow reads, which are
@@ -148,17 +148,14 @@ func (conn *clientConn) startCall(method string) CallInspector {
 	}
 }
 
-// Run runs the background tasks that check [LinearizableRead] and, if they are
-// enabled, [WatchCompleteness] and [Durability]. These tasks send their own
+// Run runs the background tasks that check [LinearizableRead], [Durability]
+// and, if it is enabled, [WatchCompleteness]. These tasks send their own
 // requests to the members. One that panics or returns early is restarted. Once
 // ctx is canceled, Run waits for them to finish. It always returns nil.
 func (c *Checker) Run(ctx context.Context) error {
-	tasks := []func(context.Context) error{c.runStaleReadDetection}
+	tasks := []func(context.Context) error{c.runStaleReadDetection, c.durability.run}
 	if c.watchCompleteness != nil {
 		tasks = append(tasks, c.watchCompleteness.runReferenceWatch, c.watchCompleteness.runChecks)
-	}
-	if c.cfg.DurabilityKeyReader != nil {
-		tasks = append(tasks, c.durability.run)
 	}
 
 	var wg sync.WaitGroup
