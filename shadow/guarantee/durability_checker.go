@@ -176,8 +176,8 @@ func (d *durabilityChecker) observedProgress(view *cluster.View) (revisions, ind
 			indexes[m.ID] = int64(probe.Status.GetRaftAppliedIndex())
 		}
 	}
-	if write, ok := d.checker.takeHighestAckedRevision(); ok && write.ClusterID == view.ClusterID {
-		revisions[write.MemberID] = max(revisions[write.MemberID], write.Revision)
+	if write, ok := d.checker.takeHighestAckedRevision(); ok && write.clusterID == view.ClusterID {
+		revisions[write.memberID] = max(revisions[write.memberID], write.revision)
 	}
 	return revisions, indexes
 }

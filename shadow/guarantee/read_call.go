@@ -2,8 +2,6 @@ package guarantee
 
 import (
 	"sync"
-
-	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
 // A kvCallKind identifies how the messages of a KV method are interpreted.
@@ -174,41 +172,33 @@ func (call *kvCall) observeHeader(header kvResponseHeader) {
 	}
 }
 
-// An AcknowledgedRevision is the header revision of a response to a client's
-// Put, DeleteRange or Txn request. The cluster has committed that revision,
-// unless the member's revision has diverged.
-type AcknowledgedRevision struct {
-	ClusterID uint64
-	MemberID  quorum.MemberID
-	Revision  int64
-}
-
 // acknowledgedWrites holds the highest revision of a client's write since the
 // [durabilityChecker] last called [Checker.takeHighestAckedRevision]. Unlike a
 // [revisionHighWatermark], it is kept when the connection to the member ends,
 // because the writes just before a crash are the most likely to be lost.
 type acknowledgedWrites struct {
 	mu      sync.Mutex // acquired by relay goroutines, so it must be held only briefly
-	highest AcknowledgedRevision
+	highest kvResponseHeader
 }
 
 func (a *acknowledgedWrites) record(header kvResponseHeader) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if header.revision > a.highest.Revision || header.clusterID != a.highest.ClusterID {
-		a.highest = AcknowledgedRevision{header.clusterID, header.memberID, header.revision}
+	if header.revision > a.highest.revision || header.clusterID != a.highest.clusterID {
+		a.highest = header
 	}
 }
 
 // takeHighestAckedRevision returns the highest revision in a response to a
 // client's write since the previous call, and false if there is none. If
 // several clusters have responded, the result belongs to the cluster that
-// responded last.
-func (c *Checker) takeHighestAckedRevision() (AcknowledgedRevision, bool) {
+// responded last. That cluster has committed the revision, unless the member's
+// revision has diverged.
+func (c *Checker) takeHighestAckedRevision() (kvResponseHeader, bool) {
 	a := &c.readRule.ackedWrites
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	highest := a.highest
-	a.highest = AcknowledgedRevision{}
-	return highest, highest.Revision > 0
+	a.highest = kvResponseHeader{}
+	return highest, highest.revision > 0
 }

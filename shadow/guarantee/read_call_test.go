@@ -209,7 +209,7 @@ func TestTakeAcknowledged_ReturnsHighestWriteOnce(t *testing.T) {
 	serveKVCall(c, pb.KV_Txn_FullMethodName, 2, 13)
 	serveKVCall(c, pb.KV_DeleteRange_FullMethodName, 3, 12)
 	serveKVCall(c, pb.KV_Range_FullMethodName, 3, 14)
-	if got, ok := c.takeHighestAckedRevision(); !ok || got != (AcknowledgedRevision{kvClusterID, 2, 13}) {
+	if got, ok := c.takeHighestAckedRevision(); !ok || got != (kvResponseHeader{kvClusterID, 2, 13}) {
 		t.Errorf("got %+v, %v; want revision 13 from member 2", got, ok)
 	}
 	if got, ok := c.takeHighestAckedRevision(); ok {
