@@ -363,6 +363,15 @@ func (ft *faultTrial) keyReallyDiverges(f *verify.Finding) bool {
 	ft.h.cluster.mu.Lock()
 	defer ft.h.cluster.mu.Unlock()
 	key := string(f.Key)
+	// With a revision offset, each member is read at its own revision after one entry.
+	correct, faulty := ft.correctStore, ft.faultyStore
+	lastIndex := min(correct.lastIndex(), faulty.lastIndex())
+	for index := max(correct.firstIndex, faulty.firstIndex); index <= lastIndex; index++ {
+		a, b := correct.stateAt(index).revision, faulty.stateAt(index).revision
+		if (a == f.Revision || b == f.Revision) && !recordsEqual(correct.recordAt(key, a), faulty.recordAt(key, b)) {
+			return true
+		}
+	}
 	return f.Revision < ft.correctStore.latestState().compactRevision ||
 		!recordsEqual(ft.correctStore.recordAt(key, f.Revision), ft.faultyStore.recordAt(key, f.Revision))
 }
