@@ -36,6 +36,9 @@ const (
 	// that every proxy has to do.
 	relayName = "relay"
 
+	// directName is the name of the row whose clients bypass an idle relay.
+	directName = "direct"
+
 	haproxyName   = "haproxy"
 	parallaxName  = "parallax"
 	shadowOffName = "parallax-off"
@@ -71,6 +74,7 @@ var (
 // allProxyConfigs lists the proxies of the overhead section in the order in
 // which its table shows them.
 var allProxyConfigs = []proxyConfig{
+	{directName, "no proxy", tcpRelayCommand},
 	{relayName, "plain Go relay (`io.Copy`)", tcpRelayCommand},
 	{"relay-again", "the same relay again, to show the noise", tcpRelayCommand},
 	{"gateway", "`etcd gateway`", etcdGatewayCommand},
@@ -192,6 +196,9 @@ func (b *benchmark) startProxy(ctx context.Context, cfg proxyConfig) (p *running
 	ctx, cancel := context.WithTimeout(ctx, load.RequestTimeout)
 	defer cancel()
 	err = p.waitUntilListening(ctx)
+	if cfg.name == directName {
+		p.listenAddress = b.leaderAddress
+	}
 	if err == nil {
 		p.clients, err = load.Connect(ctx, "http://"+p.listenAddress, connectionsPerProxy)
 	}

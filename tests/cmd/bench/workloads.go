@@ -81,7 +81,11 @@ var allWorkloads = []workload{
 	putWorkload,
 	singleColumnWorkload("list-500", "list 500 × 1 KiB", measureCPUPerRequest(8, 1.5, listAllOp)),
 	watchWorkload,
-	singleColumnWorkload("p99", "txn p99, ms", measureP99UpdateLatency),
+	{
+		name:    "latency",
+		columns: []column{{figure: "p50", title: "txn p50, µs"}, {figure: "p99", title: "txn p99, µs"}},
+		measure: measureUpdateLatency,
+	},
 }
 
 func randomGetOp(int) clientv3.Op { return clientv3.OpGet(getPutKeys.RandomKey()) }
@@ -218,23 +222,26 @@ func measureCPUPerWatchEvent(ctx context.Context, b *benchmark, p *runningProxy)
 	return float64((cpuAfter - cpuBefore).Microseconds()) / float64(numPuts*len(watches)), err
 }
 
-// measureP99UpdateLatency returns the 99th percentile latency of update
-// transactions, in milliseconds, under traffic like that of a small Kubernetes
+// measureUpdateLatency returns the median and 99th percentile latency of update
+// transactions, in microseconds, under traffic like that of a small Kubernetes
 // cluster. After a warm-up, the measurement runs for four times the value of
 // the -measured flag.
-func measureP99UpdateLatency(ctx context.Context, b *benchmark, p *runningProxy) (float64, error) {
+func measureUpdateLatency(ctx context.Context, b *benchmark, p *runningProxy) (figures, error) {
 	const readsPerSecond, updatesPerSecond = 300, 100
-	measure := func(duration time.Duration) (float64, error) {
+	measure := func(duration time.Duration) (figures, error) {
 		reads := startAtRate(ctx, readsPerSecond, duration, p.clients.Send(getPutKeys.ReadOp))
 		updates := startAtRate(ctx, updatesPerSecond, duration, p.clients.Send(getPutKeys.UpdateOp))
 		reads.Wait()
 		updates.Wait()
-		return milliseconds(updates.Latency(0.99)), errors.Join(reads.Err(), updates.Err(), ctx.Err())
+		return figures{
+			"p50": float64(updates.Latency(0.5).Microseconds()),
+			"p99": float64(updates.Latency(0.99).Microseconds()),
+		}, errors.Join(reads.Err(), updates.Err(), ctx.Err())
 	}
 	// The warm-up is meant to cover Parallax's one-time scrape of each member's
 	// /metrics, which happens one second after it starts.
 	if _, err := measure(2 * b.measureDuration); err != nil {
-		return 0, err
+		return nil, err
 	}
 	return measure(4 * b.measureDuration)
 }
