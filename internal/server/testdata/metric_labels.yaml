@@ -99,7 +99,6 @@ parallax_shadow_checks_total reason:
   timeout: The member did not respond in time.
   resource_exhausted: The response was too large, or the member is overloaded.
   connection_changed: The connection to the member was replaced during the read, so the member may have restarted.
-  id_mismatch: The response had an unexpected cluster ID or member ID.
   invalid_response: The response was malformed, for example because it contained the same key twice.
   backing_off: The read was not sent, because the member has recently been slow.
   rate_limited: The read was not sent, because it would have exceeded the rate limit for the member.
