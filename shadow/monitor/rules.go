@@ -1,10 +1,12 @@
 package monitor
 
 import (
+	"cmp"
 	"context"
 	"slices"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -72,4 +74,28 @@ func ruleIndex(r verify.Rule) int {
 		panic("monitor: rule " + string(r) + " is not in Rules")
 	}
 	return i
+}
+
+func (m *Monitor) fetchLeases(ctx context.Context, voter *cluster.Member, l *listing) (*cluster.Conn, error) {
+	resp := send(ctx, m, leaseListTimeout, voter.LeaseLeases)
+	for _, lease := range resp.Body.GetLeases() {
+		l.ids = append(l.ids, uint64(lease.GetID()))
+	}
+	slices.Sort(l.ids)
+	return resp.Conn, resp.Err
+}
+
+func (m *Monitor) fetchMemberList(ctx context.Context, voter *cluster.Member, l *listing) (*cluster.Conn, error) {
+	resp := send(ctx, m, m.cfg.RequestTimeout, voter.MemberList)
+	for _, entry := range resp.Body.GetMembers() {
+		l.ids = append(l.ids, entry.GetID())
+		l.members = append(l.members, memberInfo{
+			ID:        quorum.MemberID(entry.GetID()),
+			IsLearner: entry.GetIsLearner(),
+			PeerURLs:  slices.Sorted(slices.Values(entry.GetPeerURLs())),
+		})
+	}
+	slices.Sort(l.ids)
+	slices.SortFunc(l.members, func(a, b memberInfo) int { return cmp.Compare(a.ID, b.ID) })
+	return resp.Conn, resp.Err
 }
