@@ -196,7 +196,7 @@ TEST_WITH_ETCD = cd tests && $(GO) run ./cmd/build $(BUILD_FLAGS) && $(if $(IS_F
 
 .PHONY: test-e2e
 test-e2e: ## Test the binary with real members, clients and kube-apiserver.
-	$(TEST_WITH_ETCD) -p 2 -parallel $(if $(IS_FULL),2,4) ./e2e/... ./contract ./framework/... ./cmd/... ./kubernetes
+	$(TEST_WITH_ETCD) -p 2 -parallel $(if $(IS_FULL),2,3) ./e2e/... ./contract ./framework/... ./cmd/... ./kubernetes
 
 .PHONY: test-robustness
 test-robustness: BUILD_FLAGS := $(if $(IS_FULL),-all)

@@ -49,8 +49,16 @@ func populateKeys(t *testing.T, c *cluster.Cluster, prefix string, numKeys, valu
 			ops = append(ops, clientv3.OpPut(numberedKey(prefix, i), value))
 			batchBytes += valueSize
 		}
-		if _, err := c.Client().Txn(t.Context()).Then(ops...).Commit(); err != nil {
-			t.Fatal(err)
+		// The writes can overload the host, and an election drops a proposal.
+		const maxAttempts = 3
+		for attempt := 1; ; attempt++ {
+			_, err := c.Client().Txn(t.Context()).Then(ops...).Commit()
+			if err == nil {
+				break
+			}
+			if attempt == maxAttempts {
+				t.Fatal(err)
+			}
 		}
 	}
 	if err := c.WaitApplied(t.Context()); err != nil {

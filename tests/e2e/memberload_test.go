@@ -49,7 +49,7 @@ func TestServe_BoundsLoadOnMembers(t *testing.T) {
 	t.Parallel()
 	const smallValueSize, window = 100, 7 * time.Second
 	const numLargeKeys = int((2*window+20*time.Second)/time.Second) * scanByteLimit / largeValueSize
-	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd36,
+	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd36, ElectionTimeout: patientElectionTimeout,
 		ExtraFlags: []string{"--quota-backend-bytes=8589934592"}})
 	populateKeys(t, c, "/large/", numLargeKeys, largeValueSize)
 	populateKeys(t, c, "/small/", 8000, smallValueSize)
