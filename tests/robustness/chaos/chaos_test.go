@@ -61,9 +61,11 @@ func TestChaos_NoFalsePositivesOnHealthyCluster(t *testing.T) {
 			t.Log(r)
 			harness.Must(t, err)
 
+			// The count of a member's reads is deleted when the member is replaced.
+			hasScanned := r.numScanReads() > 0 || newComparisonCounts(r.metrics).fullScans > 0
 			// These minimums hold after a single round, however busy the host is.
 			if len(r.faultCounts) < 3 || r.sumMetric(checksMetric, `verdict="consistent"`) < 20 ||
-				r.numScanReads() == 0 || len(r.resourceSamples) == 0 || r.watchCounts["events"] == 0 {
+				!hasScanned || len(r.resourceSamples) == 0 || r.watchCounts["events"] == 0 {
 				t.Error("too few faults or comparisons were run to rule out false positives")
 			}
 			if isSoak {
