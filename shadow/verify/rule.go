@@ -7,7 +7,7 @@ import "cmp"
 type Rule string
 
 // The consistency checks. Package compare implements the key check, and package
-// monitor the others. Each must have an entry in monitor.Rules.
+// monitor the others, which are listed in monitor.Rules.
 const (
 	RuleRevision   Rule = "revision"
 	RuleKey        Rule = "key"
