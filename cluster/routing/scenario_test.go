@@ -43,7 +43,7 @@ import (
 //
 // The output shows the switches with their times, the groups of endpoints in
 // order of preference, and the exclusions with their reasons. Run
-// "go test -rewrite" to update it.
+// "go test -update" to rewrite it.
 func TestRouter_Scenarios(t *testing.T) {
 	datadriven.Walk(t, "testdata", func(t *testing.T, path string) {
 		s := newScenario()

@@ -4,6 +4,7 @@ import (
 	"flag"
 	"os"
 	"path/filepath"
+	"strconv"
 	"testing"
 
 	"github.com/google/go-cmp/cmp"
@@ -14,8 +15,21 @@ var shouldUpdate bool
 func init() {
 	// The demo and the benchmark also import this package, and must not get the flag.
 	if testing.Testing() {
-		flag.BoolVar(&shouldUpdate, "update", false, "rewrite golden and generated files instead of comparing them")
+		flag.BoolFunc("update", "rewrite golden, scenario and generated files instead of comparing them", setUpdate)
 	}
+}
+
+// setUpdate sets the -update flag. In tests that use the datadriven package, it also
+// sets that package's -rewrite flag, so that one flag updates all expected output.
+func setUpdate(value string) (err error) {
+	shouldUpdate, err = strconv.ParseBool(value)
+	if err != nil {
+		return err
+	}
+	if rewrite := flag.Lookup("rewrite"); rewrite != nil {
+		return rewrite.Value.Set(value)
+	}
+	return nil
 }
 
 // Golden fails the test unless the file at path contains exactly got. With the

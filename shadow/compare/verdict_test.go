@@ -25,7 +25,7 @@ import (
 //	reread                 starts the confirming round
 //	latest                 starts the round at each member's own revision
 //
-// The members A to E have the IDs 1 to 5. Run "go test -rewrite" to update the
+// The members A to E have the IDs 1 to 5. Run "go test -update" to rewrite the
 // expected output.
 func TestResponses_Scenarios(t *testing.T) {
 	datadriven.Walk(t, "testdata", func(t *testing.T, path string) {
