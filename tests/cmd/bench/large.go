@@ -141,12 +141,9 @@ func measureScan(ctx context.Context, _ *benchmark, p *runningProxy) (peakBytes 
 		if err != nil {
 			return 0, err
 		}
-		// Older binaries call the scan "scrub".
-		for _, name := range []string{"parallax_scan_passes_total", "parallax_scrub_full_scans_total"} {
-			if parallax.Sum(samples, name, `result="complete"`) > 0 {
-				memory, err := process.ReadMemory(p.PID())
-				return memory.Peak, err
-			}
+		if parallax.Sum(samples, "parallax_scan_passes_total", `result="complete"`) > 0 {
+			memory, err := process.ReadMemory(p.PID())
+			return memory.Peak, err
 		}
 	}
 	return 0, ctx.Err()

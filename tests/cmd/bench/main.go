@@ -11,7 +11,6 @@
 package main
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"flag"
@@ -93,11 +92,10 @@ func parseFlags(args []string) (*benchmark, error) {
 			return nil, err
 		}
 		if *olderParallaxPath != "" {
-			program, err := os.ReadFile(*olderParallaxPath)
-			if err != nil {
+			if _, err := os.Stat(*olderParallaxPath); err != nil {
 				return nil, err
 			}
-			s.addOlderParallax(*olderParallaxPath, bytes.Contains(program, []byte("scrub-interval")))
+			s.addOlderParallax(*olderParallaxPath)
 		}
 	}
 	b.sections = sections

@@ -133,9 +133,8 @@ func (s *section) proxyIndex(name string) int {
 }
 
 // addOlderParallax adds rows that run the Parallax binary at path with the same
-// flags as the section's main Parallax rows. saysScrub means that the binary
-// calls the scan "scrub".
-func (s *section) addOlderParallax(path string, saysScrub bool) {
+// flags as the section's main Parallax rows.
+func (s *section) addOlderParallax(path string) {
 	for _, name := range []string{pausedName, parallaxName} {
 		i := s.proxyIndex(name)
 		if i < 0 {
@@ -148,9 +147,6 @@ func (s *section) addOlderParallax(path string, saysScrub bool) {
 			command: func(b *benchmark, p *runningProxy) (string, []string) {
 				p.isOlderBinary = true
 				_, args := current.command(b, p)
-				if i := slices.Index(args, disableScanFlag); i >= 0 && saysScrub {
-					args[i] = "--scrub-interval=0"
-				}
 				return path, args
 			},
 		})
