@@ -8,7 +8,6 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"sync"
 	"testing"
 	"time"
 
@@ -22,6 +21,7 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/fault"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/load"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
 
@@ -243,17 +243,15 @@ func TestScan_FindsDivergenceDespiteStuckMember(t *testing.T) {
 	}
 	t.Cleanup(func() { _ = root.Close() })
 
-	ctx, stop := context.WithCancel(t.Context())
-	var writerWG sync.WaitGroup
-	t.Cleanup(func() {
-		stop()
-		writerWG.Wait()
-	})
-	writerWG.Go(func() {
-		const writesPerSecond = 46
-		for tick := time.NewTicker(time.Second / writesPerSecond); ctx.Err() == nil; <-tick.C {
-			_, _ = root.Put(ctx, "/busy", "v") // fails while there is no leader
-		}
+	const writesPerSecond = 46
+	ticks := time.Tick(time.Second / writesPerSecond)
+	writer := load.Start(t.Context())
+	writer.Timeout = 0
+	t.Cleanup(writer.Stop)
+	writer.Go(0, func(ctx context.Context, _ int) error {
+		_, err := root.Put(ctx, "/busy", "v") // fails while there is no leader
+		<-ticks
+		return err
 	})
 
 	harness.Eventually(t, "the stuck member to fall behind", func() bool {

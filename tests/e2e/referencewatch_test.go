@@ -8,7 +8,6 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -60,27 +59,24 @@ func startPacedWriters(t *testing.T, client *clientv3.Client) (numWrites *atomic
 	// On a busy host, all pending writes complete together. They must be a small
 	// part of a batch, or their events and responses end up in different batches.
 	const numWriters = 20
-	ctx, cancel := context.WithCancel(t.Context())
 	value := strings.Repeat("v", 1<<10)
 	numWrites = new(atomic.Int64)
-	var wg sync.WaitGroup
+	writers := load.Start(t.Context())
+	writers.Timeout = 0
+	t.Cleanup(writers.Stop)
 	for i := range numWriters {
-		wg.Go(func() {
-			wait.Sleep(ctx, time.Duration(i)*time.Millisecond) // spreads the writes evenly
-			ticker := time.NewTicker(numWriters * time.Millisecond)
-			defer ticker.Stop()
-			for ctx.Err() == nil {
-				<-ticker.C
-				_, _ = client.Put(ctx, numberedKey("/load/", int(numWrites.Add(1)%5000)), value)
+		var ticks <-chan time.Time
+		writers.Go(0, func(ctx context.Context, n int) error {
+			if n == 0 {
+				wait.Sleep(ctx, time.Duration(i)*time.Millisecond) // spreads the writes evenly
+				ticks = time.Tick(numWriters * time.Millisecond)
 			}
+			<-ticks
+			_, err := client.Put(ctx, numberedKey("/load/", int(numWrites.Add(1)%5000)), value)
+			return err
 		})
 	}
-	stop = func() {
-		cancel()
-		wg.Wait()
-	}
-	t.Cleanup(stop)
-	return numWrites, stop
+	return numWrites, writers.Stop
 }
 
 // Each case rewrites a key with ignore_value, which makes the member that holds
