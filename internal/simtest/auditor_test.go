@@ -21,7 +21,7 @@ import (
 
 // A verdictAuditor checks that Parallax never reports a cluster as consistent
 // while it has received responses that contradict each other. It compares all
-// responses independently of the detector, and watches the event log and the
+// responses independently of the detector, and watches the divergence log and the
 // status page. Every harness has one, but it sees no responses in tests that
 // use real gRPC connections.
 type verdictAuditor struct {

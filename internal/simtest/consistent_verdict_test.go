@@ -9,7 +9,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
-// The absence of findings is not enough. Within two minutes, both the event log
+// The absence of findings is not enough. Within two minutes, both the divergence log
 // and the status page must report a healthy cluster as consistent.
 func TestDetector_ReportsHealthyClusterConsistent(t *testing.T) {
 	for seed := firstSeed(); seed < firstSeed()+20; seed++ {
@@ -28,7 +28,7 @@ func TestDetector_ReportsHealthyClusterConsistent(t *testing.T) {
 			for start := time.Now(); !isReportedConsistent(); time.Sleep(time.Second) {
 				if time.Since(start) > 2*time.Minute {
 					t.Errorf("seed %d, %d members, %v operations per second: not reported as consistent; "+
-						"event log: %v, status page: %q",
+						"divergence log: %v, status page: %q",
 						seed, numMembers, opsPerSecond, h.allClearEvents(), h.statusReport().Summary)
 					return
 				}

@@ -13,7 +13,7 @@
 //     binary.
 //
 // The output is reproducible: the same binaries produce the same bytes. "make
-// image-check" verifies that the image matches the image built from the
+// test-deploy" verifies that the image matches the image built from the
 // Dockerfile.
 package main
 
