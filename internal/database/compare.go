@@ -31,7 +31,7 @@ type Counts struct {
 // A cursor holds the current key of one source.
 type cursor struct {
 	Source
-	history   history
+	history   History
 	remaining Records
 	// record is the state of the key at the revision that is being compared.
 	record *Record
@@ -175,7 +175,7 @@ func compareOldRecords(key string, cursors []*cursor, upTo int64) *verify.Findin
 		next := upTo
 		for _, c := range cursors {
 			c.seek(revision)
-			if n := c.history.countUpTo(revision); n < len(c.history) {
+			if n := c.history.CountUpTo(revision); n < len(c.history) {
 				next = min(next, c.history[n].Revision)
 			}
 		}
@@ -193,12 +193,12 @@ func compareOldRecords(key string, cursors []*cursor, upTo int64) *verify.Findin
 func preferRenumbered(f *verify.Finding, cursors []*cursor) *verify.Finding {
 	newest := &Record{}
 	for _, c := range cursors {
-		if n := c.history.countUpTo(f.Revision); n > 0 && c.history[n-1].Revision > newest.Revision {
+		if n := c.history.CountUpTo(f.Revision); n > 0 && c.history[n-1].Revision > newest.Revision {
 			newest = c.history[n-1]
 		}
 	}
 	for _, c := range cursors {
-		fromCurrent := c.history[max(0, c.history.countUpTo(f.Revision)-1):]
+		fromCurrent := c.history[max(0, c.history.CountUpTo(f.Revision)-1):]
 		if !slices.ContainsFunc(fromCurrent, func(r *Record) bool { return r.Content == newest.Content }) {
 			return f
 		}

@@ -93,30 +93,47 @@ func (rs Records) Live() Records {
 
 // Latest returns the last record of key, or nil if the key does not exist.
 func (rs Records) Latest(key string) *Record {
-	h, _ := rs.WithPrefix([]byte(key)).cut(key)
-	return h.at(math.MaxInt64)
+	return rs.History(key).at(math.MaxInt64)
+}
+
+// History returns the part of rs that belongs to key.
+func (rs Records) History(key string) History {
+	start := sort.Search(len(rs), func(i int) bool { return rs[i].Key >= key })
+	h, _ := rs[start:].cut(key)
+	return h
+}
+
+// ByKey is an iterator over each key of rs and its history.
+func (rs Records) ByKey(yield func(string, History) bool) {
+	for len(rs) > 0 {
+		h, rest := rs.cut(rs[0].Key)
+		if !yield(h[0].Key, h) {
+			return
+		}
+		rs = rest
+	}
 }
 
 // cut splits off the leading records that belong to key.
-func (rs Records) cut(key string) (history, Records) {
+func (rs Records) cut(key string) (History, Records) {
 	n := 0
 	for n < len(rs) && rs[n].Key == key {
 		n++
 	}
-	return history(rs[:n]), rs[n:]
+	return History(rs[:n]), rs[n:]
 }
 
-// A history holds the records of one key, oldest first.
-type history []*Record
+// A History holds the records of one key, oldest first.
+type History []*Record
 
-// countUpTo returns the number of records at or before revision.
-func (h history) countUpTo(revision int64) int {
+// CountUpTo returns the number of records at or before revision.
+func (h History) CountUpTo(revision int64) int {
 	return sort.Search(len(h), func(i int) bool { return h[i].Revision > revision })
 }
 
 // at returns what a read at revision would return, which is nil for no key.
-func (h history) at(revision int64) *Record {
-	if n := h.countUpTo(revision); n > 0 && !h[n-1].IsTombstone {
+func (h History) at(revision int64) *Record {
+	if n := h.CountUpTo(revision); n > 0 && !h[n-1].IsTombstone {
 		return h[n-1]
 	}
 	return nil

@@ -1,6 +1,10 @@
 package lostkeys
 
-import "slices"
+import (
+	"slices"
+
+	"github.com/etcd-parallax/parallax/internal/database"
+)
 
 // unmatched marks, in the result of [alignWrites], a write that has no
 // counterpart on the other member.
@@ -18,11 +22,11 @@ const maxAlignmentCells = 1 << 22
 // The order matters because contents repeat. All deletions are alike, and a
 // deletion that only one member applied must not be explained by an earlier one
 // that both applied.
-func alignWrites(replacedMemberWrites, keptMemberWrites []writeFingerprint) (keptIndexes []int) {
+func alignWrites(replacedMemberWrites, keptMemberWrites database.History) (keptIndexes []int) {
 	keptIndexes = slices.Repeat([]int{unmatched}, len(replacedMemberWrites))
 	start := 0
 	for start < min(len(replacedMemberWrites), len(keptMemberWrites)) &&
-		replacedMemberWrites[start].contentHash == keptMemberWrites[start].contentHash {
+		contentHash(replacedMemberWrites[start]) == contentHash(keptMemberWrites[start]) {
 		keptIndexes[start] = start
 		start++
 	}
@@ -47,7 +51,7 @@ func alignWrites(replacedMemberWrites, keptMemberWrites []writeFingerprint) (kep
 }
 
 // A writeMatchCandidate is the content hash of a write (see
-// [writeFingerprint]), and the write's position among one member's writes to
+// [contentHash]), and the write's position among one member's writes to
 // the same key.
 type writeMatchCandidate struct {
 	contentHash       uint64
@@ -58,22 +62,22 @@ type writeMatchCandidate struct {
 // content hash also occurs in the other member's writes to it. It ignores the
 // first numAlreadyMatched writes on both sides.
 func writesWithSharedContent(
-	writes, otherMemberWrites []writeFingerprint, numAlreadyMatched int,
+	writes, otherMemberWrites database.History, numAlreadyMatched int,
 ) []writeMatchCandidate {
 	counts := countByContentHash(otherMemberWrites[numAlreadyMatched:])
 	var shared []writeMatchCandidate
 	for i := numAlreadyMatched; i < len(writes); i++ {
-		if counts[writes[i].contentHash] > 0 {
-			shared = append(shared, writeMatchCandidate{writes[i].contentHash, i})
+		if counts[contentHash(writes[i])] > 0 {
+			shared = append(shared, writeMatchCandidate{contentHash(writes[i]), i})
 		}
 	}
 	return shared
 }
 
-func countByContentHash(writes []writeFingerprint) map[uint64]int {
+func countByContentHash(writes database.History) map[uint64]int {
 	counts := map[uint64]int{}
 	for _, w := range writes {
-		counts[w.contentHash]++
+		counts[contentHash(w)]++
 	}
 	return counts
 }

@@ -3,12 +3,17 @@ package lostkeys
 import (
 	"slices"
 	"testing"
+
+	"github.com/etcd-parallax/parallax/internal/database"
 )
 
-func writesWithContents(contents string) []writeFingerprint {
-	var writes []writeFingerprint
+func writesWithContents(contents string) database.History {
+	var writes database.History
 	for _, content := range contents {
-		writes = append(writes, writeFingerprint{contentHash: uint64(content)})
+		writes = append(writes, &database.Record{
+			Position: database.Position{IsTombstone: content == 0},
+			Content:  database.Content{ValueHash: uint64(content)},
+		})
 	}
 	return writes
 }

@@ -5,12 +5,17 @@ import (
 	"math"
 	"slices"
 
+	"github.com/etcd-parallax/parallax/internal/database"
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
 // A lostWrite describes a write that is in the replaced member's database, but
 // not in the known history of the members whose data is kept.
 type lostWrite struct {
+	// record is a tombstone without a revision if the replaced member has compacted it.
+	record *database.Record
+	// kept is nil if the kept member does not have the key.
+	kept *database.Record
 	kind report.LostWriteType
 	// isLossConfirmed is false if the kept members may have applied the write and
 	// then compacted it.
@@ -22,41 +27,25 @@ type lostWrite struct {
 	earliestPossibleLossRevision int64
 }
 
-// A comparison is the result of [compare]: the writes that are, or may be, lost
-// when the replaced member's data is discarded.
-type comparison struct {
-	// lostWrites holds the lost writes of the replaced member.
-	lostWrites map[writeFingerprint]lostWrite
-
-	// lostDeletionCandidates holds the candidates for lost deletions: the kept
-	// members' latest write to each existing key of which the replaced member has
-	// no record. It is filled only if the replaced member has compacted its
-	// history. That member may have deleted such a key and then compacted the
-	// tombstone, but only if the key's create revision on the kept members is at
-	// most lostDeletionCreateRevisionCutoff.
-	lostDeletionCandidates           map[writeFingerprint]bool
-	lostDeletionCreateRevisionCutoff int64
-}
-
 // A keptMembersHistory holds the writes that the members whose data the repair
 // keeps are known to have applied.
 type keptMembersHistory struct {
 	// fromDownloadedSnapshot is the history read from a snapshot that this run has
 	// downloaded from one of the kept members.
-	fromDownloadedSnapshot *history
+	fromDownloadedSnapshot *database.DB
 	// fromPreCompactionSnapshot is an earlier state of the same history, or nil. It
 	// supplies writes that have since been compacted.
-	fromPreCompactionSnapshot *history
+	fromPreCompactionSnapshot *database.DB
 }
 
 // writesTo returns the known writes to a key, oldest first.
-func (r keptMembersHistory) writesTo(key uint64) []writeFingerprint {
-	current := r.fromDownloadedSnapshot.writesTo(key)
+func (r keptMembersHistory) writesTo(key string) database.History {
+	current := r.fromDownloadedSnapshot.Records.History(key)
 	if r.fromPreCompactionSnapshot == nil {
 		return current
 	}
-	return slices.Concat(r.fromPreCompactionSnapshot.writesTo(key),
-		current[countWritesUpTo(current, r.fromPreCompactionSnapshot.revision):])
+	return slices.Concat(r.fromPreCompactionSnapshot.Records.History(key),
+		current[current.CountUpTo(r.fromPreCompactionSnapshot.Revision):])
 }
 
 // compactedRanges returns the ranges of the kept members' revisions for which r
@@ -72,10 +61,10 @@ func (r keptMembersHistory) compactedRanges() []*compactedRevisionRange {
 		}
 	}
 	if r.fromPreCompactionSnapshot == nil {
-		add(0, r.fromDownloadedSnapshot.compactRevision)
+		add(0, r.fromDownloadedSnapshot.CompactRevision)
 	} else {
-		add(0, r.fromPreCompactionSnapshot.compactRevision)
-		add(r.fromPreCompactionSnapshot.revision, r.fromDownloadedSnapshot.compactRevision)
+		add(0, r.fromPreCompactionSnapshot.CompactRevision)
+		add(r.fromPreCompactionSnapshot.Revision, r.fromDownloadedSnapshot.CompactRevision)
 	}
 	return gaps
 }
@@ -127,52 +116,55 @@ func (g *compactedRevisionRange) mayOverlap(first, last int64) bool {
 
 // A historyComparer holds the temporary state of compare.
 type historyComparer struct {
-	comparison
-	replacedHistory *history
+	lostWrites      []lostWrite
+	replacedHistory *database.DB
 	keptHistory     keptMembersHistory
 	compactedRanges []*compactedRevisionRange
 	// lastCommonWrite is the latest write, by the replaced member's revision, that
 	// both the replaced member and the kept members are known to have applied.
 	lastCommonWrite commonWrite
+	// lostDeletionCreateRevisionCutoff is the highest create revision, on the kept
+	// members, of a key whose tombstone the replaced member may have compacted.
+	lostDeletionCreateRevisionCutoff int64
 }
 
 // compareHistories finds the writes of the replaced member that are not in ref, the
 // history of the members whose data is kept. ref must reflect every raft log
-// entry that the replaced member has applied.
-func compareHistories(replaced *history, ref keptMembersHistory) comparison {
+// entry that the replaced member has applied. The result is in the order of writing.
+func compareHistories(replaced *database.DB, ref keptMembersHistory) []lostWrite {
 	c := historyComparer{replacedHistory: replaced, keptHistory: ref, compactedRanges: ref.compactedRanges()}
-	c.lostWrites, c.lostDeletionCandidates = map[writeFingerprint]lostWrite{}, map[writeFingerprint]bool{}
 	c.lostDeletionCreateRevisionCutoff = math.MaxInt64
-	for key, writes := range replaced.allWritesByKeyHash() {
+	for key, writes := range replaced.Records.ByKey {
 		c.compareKey(key, writes)
 	}
 
 	// Confirm each loss that cannot lie in a range that the kept members have
 	// compacted. This needs a second pass, because the ranges are located in the
 	// replaced member's history by the common writes of all keys.
-	for w, l := range c.lostWrites {
+	for i, l := range c.lostWrites {
 		if !slices.ContainsFunc(c.compactedRanges, func(g *compactedRevisionRange) bool {
-			return g.mayOverlap(l.earliestPossibleLossRevision, w.revision)
+			return g.mayOverlap(l.earliestPossibleLossRevision, l.record.Revision)
 		}) {
-			l.isLossConfirmed = true
-			c.lostWrites[w] = l
+			c.lostWrites[i].isLossConfirmed = true
 		}
 	}
-	if replaced.compactRevision > 0 {
+	if replaced.CompactRevision > 0 {
 		c.findLostDeletionCandidates()
 	}
-	return c.comparison
+	slices.SortStableFunc(c.lostWrites, func(a, b lostWrite) int { return a.record.Compare(b.record.Position) })
+	return c.lostWrites
 }
 
-// compareKey compares the replaced member's writes to the key with the given
-// hash with the kept members' writes to it. It records the writes that are
-// lost, and those that both sides applied (see [commonWrite]).
-func (c *historyComparer) compareKey(keyHash uint64, replacedMemberWrites []writeFingerprint) {
-	keptMemberWrites := c.keptHistory.writesTo(keyHash)
-	retained := c.keptHistory.fromDownloadedSnapshot.writesTo(keyHash)
+// compareKey compares the replaced member's writes to a key with the kept
+// members' writes to it. It records the writes that are lost, and those
+// that both sides applied (see [commonWrite]).
+func (c *historyComparer) compareKey(key string, replacedMemberWrites database.History) {
+	keptMemberWrites := c.keptHistory.writesTo(key)
+	retained := c.keptHistory.fromDownloadedSnapshot.Records.History(key)
+	current := database.Records(retained).Latest(key)
 	var currentContent uint64 = tombstone
-	if len(retained) > 0 {
-		currentContent = retained[len(retained)-1].contentHash
+	if current != nil {
+		currentContent = contentHash(current)
 	}
 	replacedCounts, keptCounts := countByContentHash(replacedMemberWrites), countByContentHash(keptMemberWrites)
 
@@ -186,10 +178,11 @@ func (c *historyComparer) compareKey(keyHash uint64, replacedMemberWrites []writ
 	firstRevisions := map[uint64]int64{}
 	for i, match := range alignWrites(replacedMemberWrites, keptMemberWrites) {
 		w := replacedMemberWrites[i]
-		firstRevisions[w.contentHash] = cmp.Or(firstRevisions[w.contentHash], w.revision)
+		content := contentHash(w)
+		firstRevisions[content] = cmp.Or(firstRevisions[content], w.Revision)
 		switch {
 		case match != unmatched:
-			if w.contentHash == tombstone || replacedCounts[w.contentHash] > 1 || keptCounts[w.contentHash] > 1 {
+			if w.IsTombstone || replacedCounts[content] > 1 || keptCounts[content] > 1 {
 				// The replaced member's write w has a counterpart on the kept members, so
 				// it is not lost. However, deletions and repeated values are not unique, so
 				// the two may be different writes with equal content. Do not use them to
@@ -197,27 +190,29 @@ func (c *historyComparer) compareKey(keyHash uint64, replacedMemberWrites []writ
 				continue
 			}
 			clear(firstRevisions)
-			revision := keptMemberWrites[match].revision
-			c.addCommonWrite(commonWrite{replacedMemberRevision: w.revision, keptMemberRevision: revision})
-			if len(retained) > 0 && revision >= retained[0].revision {
+			revision := keptMemberWrites[match].Revision
+			c.addCommonWrite(commonWrite{replacedMemberRevision: w.Revision, keptMemberRevision: revision})
+			if len(retained) > 0 && revision >= retained[0].Revision {
 				completeAfter = min(completeAfter, revision)
 			}
 
-		case w.contentHash == currentContent:
+		case content == currentContent:
 			// The write does not count as lost, because the key's current state on the
 			// kept members is the one that the write would have produced.
 
-		case i > 0 && w.contentHash == replacedMemberWrites[i-1].contentHash:
+		case i > 0 && content == contentHash(replacedMemberWrites[i-1]):
 			// The write does not count as lost, because it only repeats the replaced
 			// member's previous write to the key.
 
 		default:
 			lastOnReplaced := replacedMemberWrites[len(replacedMemberWrites)-1]
-			c.lostWrites[w] = lostWrite{
+			c.lostWrites = append(c.lostWrites, lostWrite{
+				record:                       w,
+				kept:                         current,
 				kind:                         classifyLoss(w, lastOnReplaced, currentContent),
-				isLossConfirmed:              completeAfter < w.revision,
-				earliestPossibleLossRevision: firstRevisions[w.contentHash],
-			}
+				isLossConfirmed:              completeAfter < w.Revision,
+				earliestPossibleLossRevision: firstRevisions[content],
+			})
 		}
 	}
 }
@@ -226,11 +221,11 @@ func (c *historyComparer) compareKey(keyHash uint64, replacedMemberWrites []writ
 // member's last write to the key. keptContentHash is the content hash of the
 // key's current value on the kept members, or [tombstone] if they do not have
 // the key.
-func classifyLoss(lost, lastOnReplaced writeFingerprint, keptContentHash uint64) report.LostWriteType {
+func classifyLoss(lost, lastOnReplaced *database.Record, keptContentHash uint64) report.LostWriteType {
 	switch {
-	case lost.contentHash == tombstone:
+	case lost.IsTombstone:
 		return report.LossDeletion
-	case lost.contentHash != lastOnReplaced.contentHash:
+	case contentHash(lost) != contentHash(lastOnReplaced):
 		return report.LossOverwrittenValue
 	case keptContentHash == tombstone:
 		return report.LossExtraKey
@@ -245,7 +240,7 @@ func (c *historyComparer) addCommonWrite(a commonWrite) {
 	if a.replacedMemberRevision > c.lastCommonWrite.replacedMemberRevision {
 		c.lastCommonWrite = a
 	}
-	if a.replacedMemberRevision >= c.replacedHistory.compactRevision {
+	if a.replacedMemberRevision >= c.replacedHistory.CompactRevision {
 		// Both sides applied write a, and the replaced member did so at or after its
 		// compaction revision. Any key whose tombstone that member has compacted was
 		// therefore created before write a, on the kept members too.
@@ -253,7 +248,7 @@ func (c *historyComparer) addCommonWrite(a commonWrite) {
 	}
 }
 
-// findLostDeletionCandidates sets c.lostDeletionCandidates to the keys that
+// findLostDeletionCandidates adds an unconfirmed loss for the keys that
 // exist on the kept members, but of which the replaced member has no record.
 // That member may have deleted such a key and compacted the tombstone, provided
 // that the key's create revision is at most c.lostDeletionCreateRevisionCutoff.
@@ -262,11 +257,13 @@ func (c *historyComparer) addCommonWrite(a commonWrite) {
 func (c *historyComparer) findLostDeletionCandidates() {
 	if c.lostDeletionCreateRevisionCutoff == math.MaxInt64 {
 		offset := c.lastCommonWrite.keptMemberRevision - c.lastCommonWrite.replacedMemberRevision
-		c.lostDeletionCreateRevisionCutoff = c.replacedHistory.compactRevision + max(offset, 0) - 1
+		c.lostDeletionCreateRevisionCutoff = c.replacedHistory.CompactRevision + max(offset, 0) - 1
 	}
-	for key, writes := range c.keptHistory.fromDownloadedSnapshot.allWritesByKeyHash() {
-		if last := writes[len(writes)-1]; last.contentHash != tombstone && len(c.replacedHistory.writesTo(key)) == 0 {
-			c.lostDeletionCandidates[last] = true
+	for _, kept := range c.keptHistory.fromDownloadedSnapshot.Records.Live() {
+		hasRecord := len(c.replacedHistory.Records.History(kept.Key)) > 0
+		if !hasRecord && kept.CreateRevision <= c.lostDeletionCreateRevisionCutoff {
+			deletion := &database.Record{Key: kept.Key, Position: database.Position{IsTombstone: true}}
+			c.lostWrites = append(c.lostWrites, lostWrite{record: deletion, kept: kept, kind: report.LossDeletion})
 		}
 	}
 }

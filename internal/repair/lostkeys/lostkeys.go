@@ -181,9 +181,9 @@ func (r *run) findLostKeys(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("failed to read %s: %w", escape.Text(referenceMember.Name), err)
 	}
-	ref := keptMembersHistory{fromDownloadedSnapshot: newHistory(current)}
+	ref := keptMembersHistory{fromDownloadedSnapshot: current}
 	ref.fromPreCompactionSnapshot = r.readPreCompactionSnapshot(ctx, ref.fromDownloadedSnapshot)
-	losses := findLosses(compareHistories(newHistory(replaced), ref), replaced, current)
+	losses := compareHistories(replaced, ref)
 
 	r.report.LostKeys = &report.LostKeysResult{
 		ReplacedMemberDBPath: r.replacedDBPath, ReferenceMemberID: referenceMember.ID.String(),
@@ -274,9 +274,9 @@ func (r *run) reference(ctx context.Context, index uint64) (*cluster.Member, err
 // It returns nil if there is no such snapshot, if keptMemberHistory has never
 // been compacted, or, with a warning, if the snapshot is unreadable or does not
 // match keptMemberHistory.
-func (r *run) readPreCompactionSnapshot(ctx context.Context, keptMemberHistory *history) (olderHistory *history) {
+func (r *run) readPreCompactionSnapshot(ctx context.Context, keptMemberHistory *database.DB) *database.DB {
 	path := r.PreCompactionSnapshotPath
-	if path == "" || keptMemberHistory.compactRevision == 0 {
+	if path == "" || keptMemberHistory.CompactRevision == 0 {
 		return nil
 	}
 	db, err := r.readFile(ctx, path)
@@ -284,47 +284,18 @@ func (r *run) readPreCompactionSnapshot(ctx context.Context, keptMemberHistory *
 		r.report.Warn(report.Noticef(report.CodeSnapshotUnreadable, "The earlier snapshot was not used: %v.", err))
 		return nil
 	}
-	olderHistory = newHistory(db)
-	if !olderHistory.isEarlierStateOf(keptMemberHistory) {
+	if !isEarlierState(db, keptMemberHistory) {
 		r.report.Warn(report.Noticef(report.CodeHistoryForked, "%s was not used, because its history differs "+
 			"from that of the kept members. It may have been taken from a divergent member.", path))
 		return nil
 	}
 	r.usedPreCompactionSnapshot = true
-	return olderHistory
-}
-
-// A loss is a lost write with its records.
-type loss struct {
-	lostWrite
-	// record is a tombstone without a revision if the replaced member has compacted it.
-	record *database.Record
-	// kept is nil if the kept member does not have the key.
-	kept *database.Record
-}
-
-// findLosses returns the records behind the hashes in c, in the order of writing.
-func findLosses(c comparison, replaced, current *database.DB) []loss {
-	var losses []loss
-	for _, rec := range current.Records {
-		if rec.CreateRevision <= c.lostDeletionCreateRevisionCutoff &&
-			c.lostDeletionCandidates[newWriteFingerprint(rec)] {
-			deletion := &database.Record{Key: rec.Key, Position: database.Position{IsTombstone: true}}
-			losses = append(losses, loss{lostWrite{kind: report.LossDeletion}, deletion, rec})
-		}
-	}
-	for _, rec := range replaced.Records {
-		if lost, isLost := c.lostWrites[newWriteFingerprint(rec)]; isLost {
-			losses = append(losses, loss{lost, rec, current.Records.Latest(rec.Key)})
-		}
-	}
-	slices.SortStableFunc(losses, func(a, b loss) int { return a.record.Compare(b.record.Position) })
-	return losses
+	return db
 }
 
 // listKeys summarizes the losses by key, and redacts the names. Confirmed losses come
 // first, and among those, values that the replaced member later overwrote come last.
-func (r *run) listKeys(losses []loss) []report.LostKey {
+func (r *run) listKeys(losses []lostWrite) []report.LostKey {
 	byName, createRevisions := map[string]report.LostKey{}, map[string]int64{}
 	for _, l := range losses {
 		name := l.record.Key
@@ -358,7 +329,7 @@ func (r *run) listKeys(losses []loss) []report.LostKey {
 }
 
 // exportValues reads both databases again, now for the values of the losses.
-func (r *run) exportValues(ctx context.Context, losses []loss, spool *os.File) error {
+func (r *run) exportValues(ctx context.Context, losses []lostWrite, spool *os.File) error {
 	values := map[*database.Record][]byte{}
 	for _, l := range losses {
 		values[l.record], values[l.kept] = nil, nil

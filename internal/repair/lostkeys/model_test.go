@@ -90,12 +90,13 @@ func (s *store) retained() []modelRecord {
 	return retained
 }
 
-func (s *store) history() *history {
+func (s *store) history() *database.DB {
 	db := &database.DB{Revision: s.revision(), CompactRevision: s.compactRevision}
 	for _, rec := range s.retained() {
 		db.Records = append(db.Records, rec.stored())
 	}
-	return newHistory(db)
+	slices.SortStableFunc(db.Records, func(a, b *database.Record) int { return strings.Compare(a.Key, b.Key) })
+	return db
 }
 
 func (s *store) keyValues() []*mvccpb.KeyValue {
@@ -157,7 +158,7 @@ func (m *model) apply(step string) {
 	}
 }
 
-func (m *model) compare() comparison {
+func (m *model) compare() []lostWrite {
 	ref := keptMembersHistory{fromDownloadedSnapshot: m.kept.history()}
 	if m.earlier != nil {
 		ref.fromPreCompactionSnapshot = m.earlier.history()
@@ -202,13 +203,8 @@ func (s *store) has(rec modelRecord, match func(modelRecord) bool) bool {
 	})
 }
 
-func isKeyListed(c comparison, rec modelRecord) bool {
-	for w := range c.lostWrites {
-		if w.keyHash == newWriteFingerprint(rec.stored()).keyHash {
-			return true
-		}
-	}
-	return false
+func isKeyListed(c []lostWrite, rec modelRecord) bool {
+	return slices.ContainsFunc(c, func(l lostWrite) bool { return l.record.Key == string(rec.Key) })
 }
 
 func TestCompare_AgreesWithModelIfValuesAreUnique(t *testing.T) {
@@ -216,12 +212,13 @@ func TestCompare_AgreesWithModelIfValuesAreUnique(t *testing.T) {
 		m := drawModel(t, true)
 		c := m.compare()
 		for _, rec := range m.replaced.retained() {
-			l, isListed := c.lostWrites[newWriteFingerprint(rec.stored())]
+			i := slices.IndexFunc(c, func(l lostWrite) bool { return *l.record == *rec.stored() })
+			isListed, isConfirmed := i >= 0, i >= 0 && c[i].isLossConfirmed
 			isOwnDeletion := func(other modelRecord) bool { return other.IsTombstone && !other.isCommon }
 			switch {
-			case isListed && !l.isLossConfirmed && m.kept.compactRevision == 0:
+			case isListed && !isConfirmed && m.kept.compactRevision == 0:
 				t.Fatalf("revision %d is unconfirmed without a compaction", rec.ModRevision)
-			case rec.isCommon && l.isLossConfirmed && (!rec.IsTombstone || !m.replaced.has(rec, isOwnDeletion)):
+			case rec.isCommon && isConfirmed && (!rec.IsTombstone || !m.replaced.has(rec, isOwnDeletion)):
 				// Deletions are alike, so one may be listed in place of another.
 				t.Fatalf("revision %d is reported as lost, but both members applied it", rec.ModRevision)
 			case rec.isCommon:
@@ -232,7 +229,7 @@ func TestCompare_AgreesWithModelIfValuesAreUnique(t *testing.T) {
 				t.Fatalf("the lost deletion at revision %d is not listed", rec.ModRevision)
 			}
 		}
-		if m.earlier != nil && !m.earlier.history().isEarlierStateOf(m.kept.history()) {
+		if m.earlier != nil && !isEarlierState(m.earlier.history(), m.kept.history()) {
 			t.Fatal("a snapshot of the kept member is rejected")
 		}
 	})
