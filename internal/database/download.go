@@ -186,7 +186,7 @@ func (c *blobCodec) Unmarshal(data mem.BufferSlice, message any) error {
 	data.CopyTo(c.buffer)
 	var header []byte
 	var remaining int64
-	if resp, ok := message.(*pb.SnapshotResponse); !ok || !decode(c.buffer, &header, &remaining, &resp.Blob) {
+	if resp, ok := message.(*pb.SnapshotResponse); !ok || !Decode(c.buffer, &header, &remaining, &resp.Blob) {
 		return errors.New("the response is malformed")
 	}
 	return nil

@@ -38,11 +38,11 @@ func (db *DB) addEntry(bucket string, key, value []byte) (isValid bool) {
 	switch bucket {
 	case "lease":
 		var id, ttl int64
-		isValid = decode(value, &id, &ttl, &ignored)
+		isValid = Decode(value, &id, &ttl, &ignored)
 		db.LeaseTTLs[id] = ttl
 		return isValid && len(key) == uint64Size && binary.BigEndian.Uint64(key) == uint64(id)
 	case "alarm":
-		return decode(key, &ignored, &ignored)
+		return Decode(key, &ignored, &ignored)
 	case "members", "members_removed":
 		var id quorum.MemberID
 		m := member{isRemoved: bucket == "members_removed"}
@@ -115,8 +115,8 @@ func (db *DB) addUser(key, value []byte) (isValid bool) {
 		sum += hashBytes(role)
 		return utf8.Valid(role)
 	}
-	checkOptions := func(options []byte) bool { return decode(options, new(int64)) }
-	isValid = decode(value, &name, &password, addRole, checkOptions)
+	checkOptions := func(options []byte) bool { return Decode(options, new(int64)) }
+	isValid = Decode(value, &name, &password, addRole, checkOptions)
 	db.Auth["user "+string(key)] = sum
 	return isValid && bytes.Equal(name, key)
 }
@@ -127,10 +127,10 @@ func (db *DB) addRole(key, value []byte) (isValid bool) {
 	var name []byte
 	var sum uint64
 	seen := map[[3]uint64]bool{}
-	isValid = decode(value, &name, func(encoded []byte) bool {
+	isValid = Decode(value, &name, func(encoded []byte) bool {
 		var access int64
 		var from, to []byte
-		ok := decode(encoded, &access, &from, &to)
+		ok := Decode(encoded, &access, &from, &to)
 		if permission := [3]uint64{uint64(access), hashBytes(from), hashBytes(to)}; !seen[permission] {
 			seen[permission] = true
 			sum += maphash.Comparable(seed, permission)

@@ -194,7 +194,7 @@ func (p *Pool) intern(position Position, encoded []byte) *Record {
 
 	var key, value []byte
 	r := &Record{Position: position}
-	if !decode(encoded, &key, &r.CreateRevision, &r.ModRevision, &r.Version, &value, &r.Lease) {
+	if !Decode(encoded, &key, &r.CreateRevision, &r.ModRevision, &r.Version, &value, &r.Lease) {
 		return nil
 	}
 	if known != nil {
@@ -224,11 +224,12 @@ func (p *Pool) dropUnused(used []*Record) {
 	p.added = nil
 }
 
-// decode parses a protobuf message without copying. It stores field number i+1 in
+// Decode parses a protobuf message without copying. It stores field number i+1 in
 // fields[i], which is an *int64, a *[]byte, or a func([]byte) bool for a repeated
 // or nested field. Like the decoder of etcd 3.5, and unlike package proto, it
-// rejects a known field that has the wrong wire type.
-func decode(message []byte, fields ...any) (isValid bool) {
+// rejects a known field that has the wrong wire type. The fields that precede a
+// malformed one are still stored.
+func Decode(message []byte, fields ...any) (isValid bool) {
 	for len(message) > 0 {
 		number, wireType, size := protowire.ConsumeField(message)
 		if size < 0 || !number.IsValid() {

@@ -11,10 +11,10 @@ import (
 	"strings"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/database"
 )
 
 // A walTailSummary describes the end of a stopped member's write-ahead log.
@@ -25,20 +25,12 @@ type walTailSummary struct {
 	numWritesOnlyInWAL int64
 }
 
-// These constants come from etcd's packages wal and walpb, and from raftpb.
+// These constants come from etcd's packages wal and walpb, and from raftpb. Parallax
+// does not link those modules, so it decodes their messages by field number.
 const (
 	walMetadataRecord = 1
 	walEntryRecord    = 2
-
-	recordTypeField = 1
-	recordDataField = 3
-
-	metadataMemberIDField = 1
-
-	entryTypeField  = 1
-	entryIndexField = 3
-	entryDataField  = 4
-	normalEntry     = 0
+	normalEntry       = 0
 
 	// maxWALRecordSize is far above the size of any request that etcd accepts.
 	maxWALRecordSize = 256 << 20
@@ -75,15 +67,18 @@ func readWAL(dir string, consistentIndex uint64) (walTailSummary, error) {
 
 	var summary walTailSummary
 	for _, path := range segments {
-		err := readWALSegment(path, func(recordType uint64, data []byte) {
+		err := readWALSegment(path, func(recordType int64, data []byte) {
 			switch recordType {
 			case walMetadataRecord:
-				summary.memberID = quorum.MemberID(decodeWALMessage(data).varints[metadataMemberIDField])
+				var id int64
+				database.Decode(data, &id)
+				summary.memberID = quorum.MemberID(id)
 			case walEntryRecord:
-				entry := decodeWALMessage(data)
-				if wasKilled && entry.varints[entryIndexField] > consistentIndex &&
-					entry.varints[entryTypeField] == normalEntry &&
-					isWriteProposedBy(summary.memberID, entry.bytes[entryDataField]) {
+				var entryType, term, index int64
+				var request []byte
+				database.Decode(data, &entryType, &term, &index, &request)
+				if wasKilled && uint64(index) > consistentIndex && entryType == normalEntry &&
+					isWriteProposedBy(summary.memberID, request) {
 					summary.numWritesOnlyInWAL++
 				}
 			}
@@ -113,7 +108,7 @@ func isWriteProposedBy(member quorum.MemberID, entryData []byte) bool {
 
 // readWALSegment calls visit for each record of a segment. A partly written
 // record ends the segment, as it does for etcd.
-func readWALSegment(path string, visit func(recordType uint64, data []byte)) error {
+func readWALSegment(path string, visit func(recordType int64, data []byte)) error {
 	if info, err := os.Stat(path); err != nil || !info.Mode().IsRegular() {
 		return fmt.Errorf("%s is not a regular file", path)
 	}
@@ -139,8 +134,10 @@ func readWALSegment(path string, visit func(recordType uint64, data []byte)) err
 		if _, err := io.ReadFull(reader, frame); err != nil {
 			return ignoreEOF(err)
 		}
-		record := decodeWALMessage(frame[:size])
-		visit(record.varints[recordTypeField], record.bytes[recordDataField])
+		var recordType, checksum int64
+		var data []byte
+		database.Decode(frame[:size], &recordType, &checksum, &data)
+		visit(recordType, data)
 	}
 }
 
@@ -149,33 +146,4 @@ func ignoreEOF(err error) error {
 		return nil
 	}
 	return err
-}
-
-// walMessageFields holds the first fields of a protobuf message, by field
-// number.
-type walMessageFields struct {
-	varints [entryDataField + 1]uint64
-	bytes   [entryDataField + 1][]byte
-}
-
-// decodeWALMessage decodes a message up to its first malformed field. The
-// generated types are in modules of etcd that Parallax does not link.
-func decodeWALMessage(message []byte) walMessageFields {
-	var fields walMessageFields
-	for len(message) > 0 {
-		number, wireType, size := protowire.ConsumeField(message)
-		if size < 0 {
-			break
-		}
-		_, _, tagSize := protowire.ConsumeTag(message)
-		switch value := message[tagSize:size]; {
-		case int(number) >= len(fields.varints):
-		case wireType == protowire.VarintType:
-			fields.varints[number], _ = protowire.ConsumeVarint(value)
-		case wireType == protowire.BytesType:
-			fields.bytes[number], _ = protowire.ConsumeBytes(value)
-		}
-		message = message[size:]
-	}
-	return fields
 }

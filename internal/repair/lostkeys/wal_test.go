@@ -16,6 +16,13 @@ import (
 
 const firstSegment = "0000000000000000-0000000000000000.wal"
 
+// These are field numbers of etcd's messages.
+const (
+	recordTypeField, recordDataField = 1, 3
+	entryIndexField, entryDataField  = 3, 4
+	metadataMemberIDField            = 1
+)
+
 func varintField(number protowire.Number, value uint64) []byte {
 	return protowire.AppendVarint(protowire.AppendTag(nil, number, protowire.VarintType), value)
 }
