@@ -113,11 +113,11 @@ func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
 	r := &run{Options: o, progress: cli.NewProgress(stderr)}
 	var err error
 	if r.client, err = o.Connect(ctx, r.progress); err != nil {
-		return cli.WriteFailureReport(stdout, o.OutputFormat, report.CodeConnectionFailed, err)
+		r.report, err = report.New(time.Now()), withCode(report.CodeConnectionFailed, err)
+	} else {
+		defer r.client.Close()
+		err = r.findLostKeys(ctx)
 	}
-	defer r.client.Close()
-
-	err = r.findLostKeys(ctx)
 	if exitErr, ok := errors.AsType[cli.ExitError](err); ok && exitErr.Code == cli.ExitUsage {
 		return err
 	}
