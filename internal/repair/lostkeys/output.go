@@ -99,11 +99,7 @@ func (r *run) print(stdout io.Writer) error {
 	if r.OutputFormat == "json" {
 		return r.report.WriteJSON(stdout)
 	}
-	text := formatText(r.report, textOptions{
-		verbose:                   r.Verbose,
-		usedPreCompactionSnapshot: r.usedPreCompactionSnapshot,
-	})
-	_, err := io.WriteString(stdout, text)
+	_, err := io.WriteString(stdout, r.formatText())
 	return err
 }
 
@@ -153,38 +149,33 @@ func countUnconfirmed(keys []report.LostKey) int64 {
 	return n
 }
 
-type textOptions struct {
-	verbose                   bool
-	usedPreCompactionSnapshot bool
-}
-
-// formatText renders r as text, with the verdict on the last line.
-// [setStatusAndSummary] must have been called on r.
-func formatText(r *report.Report, opts textOptions) string {
+// formatText renders the report as text, with the verdict on the last line.
+// [setStatusAndSummary] must have been called on it.
+func (r *run) formatText() string {
 	var heading, table, notices, advice []string
-	for _, reason := range r.InconclusiveReasons {
+	for _, reason := range r.report.InconclusiveReasons {
 		notices = append(notices, "Not verified: "+reason.Message)
 	}
-	for _, warning := range r.Warnings {
+	for _, warning := range r.report.Warnings {
 		notices = append(notices, "Warning: "+warning.Message)
 	}
 	verdict := "INCONCLUSIVE"
-	if result := r.LostKeys; result != nil {
-		heading, table, advice = formatHeading(r), formatKeys(r, opts), formatAdvice(result, opts)
+	if result := r.report.LostKeys; result != nil {
+		heading, table, advice = r.formatHeading(), r.formatKeys(), r.formatAdvice()
 		switch {
-		case r.Status == report.StatusDivergent && !result.Keys[0].LossConfirmed:
+		case r.report.Status == report.StatusDivergent && !result.Keys[0].LossConfirmed:
 			verdict = "POSSIBLY LOST KEYS"
-		case r.Status == report.StatusDivergent:
+		case r.report.Status == report.StatusDivergent:
 			verdict = "LOST KEYS"
-		case r.Status == report.StatusConsistent && result.IsListFinal:
+		case r.report.Status == report.StatusConsistent && result.IsListFinal:
 			verdict = "NO LOST KEYS"
-		case r.Status == report.StatusConsistent:
+		case r.report.Status == report.StatusConsistent:
 			verdict = "NO LOST KEYS SO FAR"
 		}
 	}
 
 	var paragraphs []string
-	for _, lines := range [][]string{heading, table, notices, append(advice, verdict+": "+r.Summary+".")} {
+	for _, lines := range [][]string{heading, table, notices, append(advice, verdict+": "+r.report.Summary+".")} {
 		var paragraph strings.Builder
 		for _, line := range lines {
 			paragraph.WriteString(escape.Text(line) + "\n")
@@ -196,17 +187,17 @@ func formatText(r *report.Report, opts textOptions) string {
 	return strings.Join(paragraphs, "\n")
 }
 
-func formatHeading(r *report.Report) []string {
-	result := r.LostKeys
+func (r *run) formatHeading() []string {
+	result := r.report.LostKeys
 	return []string{fmt.Sprintf("Compared the history of %s in %s with that of %s.", replacedMemberName(result),
-		result.ReplacedMemberDBPath, r.MemberNames([]string{result.ReferenceMemberID})[0])}
+		result.ReplacedMemberDBPath, r.report.MemberNames([]string{result.ReferenceMemberID})[0])}
 }
 
-func formatKeys(r *report.Report, opts textOptions) []string {
-	result := r.LostKeys
-	replaced, kept := replacedMemberName(result), r.MemberNames([]string{result.ReferenceMemberID})[0]
+func (r *run) formatKeys() []string {
+	result := r.report.LostKeys
+	replaced, kept := replacedMemberName(result), r.report.MemberNames([]string{result.ReferenceMemberID})[0]
 	listed := result.Keys
-	if !opts.verbose {
+	if !r.Verbose {
 		listed = listed[:min(len(listed), maxListedKeys)]
 	}
 	var rows [][]string
@@ -242,12 +233,13 @@ func describeLoss(key report.LostKey, replaced, kept string) string {
 	return text
 }
 
-func formatAdvice(result *report.LostKeysResult, opts textOptions) []string {
+func (r *run) formatAdvice() []string {
+	result := r.report.LostKeys
 	var lines []string
 	if countUnconfirmed(result.Keys) > 0 {
 		lines = append(lines,
 			"Unconfirmed: a compaction has removed the history that would show whether the write is lost.")
-		if !opts.usedPreCompactionSnapshot {
+		if !r.usedPreCompactionSnapshot {
 			lines = append(lines, "To narrow the list, pass the snapshot that the repair saved with --snapshot FILE.")
 		}
 	}
