@@ -7,8 +7,6 @@ import (
 	"fmt"
 	"io"
 
-	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/config/tlsreload"
 	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/report"
 )
@@ -75,24 +73,4 @@ func NewJSONEncoder(w io.Writer, indent string) *json.Encoder {
 	encoder.SetEscapeHTML(false)
 	encoder.SetIndent("", indent)
 	return encoder
-}
-
-// ParseEndpoints parses the addresses that were passed to the flag flagName. An
-// address without a scheme uses https if any of tlsOptions is set, and http
-// otherwise. An invalid address or an empty list is a usage error.
-//
-// TLS options are allowed even if all addresses use http, because they also
-// apply to the members that are discovered from the member list.
-func ParseEndpoints(
-	flagName string, addresses []string, tlsOptions tlsreload.ClientOptions,
-) ([]endpoint.Endpoint, error) {
-	endpoints, err := endpoint.ParseList(endpoint.Server, addresses)
-	if err != nil {
-		return nil, UsageErrorf("%s: %w", flagName, err)
-	}
-	endpoints = endpoint.WithDefaultScheme(endpoints, tlsOptions != tlsreload.ClientOptions{})
-	if len(endpoints) == 0 {
-		return nil, UsageErrorf("%s is empty; specify at least one address as %s", flagName, endpoint.Server)
-	}
-	return endpoints, nil
 }

@@ -14,11 +14,9 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/config/tlsreload"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/divergencelog"
 	"github.com/etcd-parallax/parallax/internal/escape"
-	"github.com/etcd-parallax/parallax/internal/httpget"
 )
 
 // reconnectDelay is the time between two attempts of "parallax log --follow".
@@ -52,7 +50,7 @@ Exit codes:
 	cmd.Flags().Int64Var(&p.after, "after", 0, "skip the lines up to this `SEQ`, which is the seq field of -o json")
 
 	cmd.RunE = func(cmd *cobra.Command, _ []string) (err error) {
-		if p.urls, err = cli.ParseEndpoints("--admin", *addresses, tlsreload.ClientOptions{}); err != nil {
+		if p.urls, err = parseAdminURLs(*addresses); err != nil {
 			return err
 		}
 		return p.run(cmd.Context())
@@ -75,16 +73,16 @@ type logPrinter struct {
 func (p *logPrinter) run(ctx context.Context) error {
 	for {
 		err := p.printResponse(ctx)
-		statusErr, isRejected := errors.AsType[httpget.StatusError](err)
+		statusErr, isRejected := errors.AsType[httpStatusError](err)
 		_, isFinal := errors.AsType[cli.ExitError](err)
 		switch {
 		case isFinal || err == nil && !p.follow:
 			return err
 		case p.follow && ctx.Err() != nil:
 			return nil
-		case statusErr.StatusCode == http.StatusBadRequest && !p.hasConnected:
+		case statusErr == http.StatusBadRequest && !p.hasConnected:
 			return cli.UsageErrorf("--after: %w", err)
-		case statusErr.StatusCode == http.StatusBadRequest:
+		case statusErr == http.StatusBadRequest:
 			p.after = 0 // the instance has restarted with its clock set back
 		case !p.follow || isRejected && !p.hasConnected:
 			return cli.ExitError{Code: cli.ExitInconclusive, Err: fmt.Errorf("cannot read the divergence log: %w. "+

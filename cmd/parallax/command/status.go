@@ -6,6 +6,8 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net"
+	"net/http"
 	"strings"
 	"time"
 
@@ -13,9 +15,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/config/tlsreload"
 	"github.com/etcd-parallax/parallax/internal/cli"
-	"github.com/etcd-parallax/parallax/internal/httpget"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/status"
 )
@@ -67,7 +67,7 @@ succeeds and 1 if it fails. A divergence does not fail a probe.`,
 		"check only whether the instance is ready (/readyz) or running (/livez)")
 
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		urls, err := cli.ParseEndpoints("--admin", *addresses, tlsreload.ClientOptions{})
+		urls, err := parseAdminURLs(*addresses)
 		if err != nil {
 			return err
 		}
@@ -118,6 +118,18 @@ func addAdminFlag(cmd *cobra.Command, environ []string) *[]string {
 		"admin `URLs` of the instance (its --listen-admin-urls), which are tried in order")
 }
 
+// parseAdminURLs parses the value of --admin. Any error is a usage error.
+func parseAdminURLs(addresses []string) ([]endpoint.Endpoint, error) {
+	urls, err := endpoint.ParseList(endpoint.Server, addresses)
+	if err != nil {
+		return nil, cli.UsageErrorf("--admin: %w", err)
+	}
+	if len(urls) == 0 {
+		return nil, cli.UsageErrorf("--admin is empty; specify at least one address as %s", endpoint.Server)
+	}
+	return endpoint.WithDefaultScheme(urls, false), nil
+}
+
 // getFromAdminAPI is like openAdminAPI, and reads the body.
 func getFromAdminAPI(ctx context.Context, urls []endpoint.Endpoint, path string) ([]byte, error) {
 	body, err := openAdminAPI(ctx, urls, path)
@@ -129,26 +141,52 @@ func getFromAdminAPI(ctx context.Context, urls []endpoint.Endpoint, path string)
 }
 
 // openAdminAPI requests path from each URL in turn, and returns the body of the
-// first response. If that is not 200 OK, the error wraps an [httpget.StatusError].
+// first response. If that is not 200 OK, the error wraps an [httpStatusError].
 func openAdminAPI(ctx context.Context, urls []endpoint.Endpoint, path string) (io.ReadCloser, error) {
-	tlsClient, err := tlsreload.NewClient(tlsreload.ClientOptions{})
+	var failures []string
+	for _, url := range urls {
+		response, err := httpGet(ctx, url, path)
+		if err != nil {
+			failures = append(failures, fmt.Sprintf("cannot connect to %s: %v", url, err))
+			continue
+		}
+		if response.StatusCode == http.StatusOK {
+			return response.Body, nil
+		}
+
+		// A read error is ignored because the status code is the main information.
+		const maxErrorBodyBytes = 4 << 10
+		body, _ := io.ReadAll(io.LimitReader(response.Body, maxErrorBodyBytes))
+		_ = response.Body.Close()
+		return nil, fmt.Errorf("%s%s returned HTTP status %w: %s", url, path, httpStatusError(response.StatusCode),
+			strings.ReplaceAll(strings.TrimSpace(string(body)), "\n", "; "))
+	}
+	return nil, errors.New(strings.Join(failures, "; "))
+}
+
+// An httpStatusError is a status code other than 200 OK.
+type httpStatusError int
+
+func (e httpStatusError) Error() string { return fmt.Sprintf("%d %s", int(e), http.StatusText(int(e))) }
+
+// httpGet requests path from target over a new connection. It follows no redirects.
+func httpGet(ctx context.Context, target endpoint.Endpoint, path string) (*http.Response, error) {
+	scheme := "http://"
+	if target.UsesTLS() {
+		scheme = "https://"
+	}
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, scheme+target.Authority()+path, nil)
 	if err != nil {
 		return nil, err
 	}
-
-	var failures []string
-	for _, url := range urls {
-		body, err := httpget.Get(ctx, url, path, tlsClient)
-		if err == nil {
-			return body, nil
-		}
-		if statusErr, ok := errors.AsType[httpget.StatusError](err); ok {
-			return nil, fmt.Errorf("%s%s returned HTTP status %w: %s", url, path, statusErr,
-				strings.ReplaceAll(strings.TrimSpace(statusErr.Body), "\n", "; "))
-		}
-		failures = append(failures, fmt.Sprintf("cannot connect to %s: %v", url, err))
+	transport := &http.Transport{
+		DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
+			return (&net.Dialer{Timeout: statusTimeout}).DialContext(ctx, target.Network(), target.Address)
+		},
+		TLSHandshakeTimeout: statusTimeout,
+		DisableKeepAlives:   true,
 	}
-	return nil, errors.New(strings.Join(failures, "; "))
+	return transport.RoundTrip(request)
 }
 
 // defaultAdminURLs returns the admin and metrics URLs on which an instance
