@@ -284,7 +284,6 @@ func (s *server) startClusterTracking(ctx context.Context, wg *sync.WaitGroup) {
 	s.restorePin(ctx, wg)
 
 	wg.Go(func() { _ = s.members.Run(ctx) }) // returns only when ctx is canceled
-	wg.Go(func() { s.watchQuorum(ctx) })
 	wg.Go(func() { s.certs.watcher.Run(ctx) })
 
 	if s.proxy != nil {
