@@ -166,7 +166,7 @@ func FromViolation(v guarantee.ViolationEvent, clusterID uint64, names status.Na
 		Revision:         v.Revision,
 		ExpectedRevision: v.MinAllowedRevision,
 		Count:            v.TotalViolations,
-		Summary:          names.Violation(v).Message,
+		Summary:          names.Violation(v),
 	}
 	out.Key, out.KeyTruncated = names.Key(v.Key, 0)
 	if v.MemberID != 0 {

@@ -6,18 +6,12 @@ type MonitoringStatus struct {
 	Instance Instance `json:"instance"`
 	// Mode says whether the instance relays client traffic.
 	Mode ServeMode `json:"mode"`
-	// CoverageDescriptions describes, in sentences, which data is and is not being
-	// compared.
-	CoverageDescriptions List[string] `json:"coverage"`
 	// FullScan describes the background scan of all keys. It is absent if
 	// periodic scans are disabled.
 	FullScan *FullScanStatus `json:"full_scan,omitempty"`
 
 	// Traffic counts client requests since the instance started.
 	Traffic TrafficCounts `json:"traffic"`
-	// Violations lists the latest logged violation of each guarantee and reason
-	// since the instance started. Violations do not affect the status.
-	Violations List[Violation] `json:"violations"`
 	// NextStep says what the operator should do, and introduces next_command if
 	// there is one. Its wording may change between releases.
 	NextStep string `json:"next_step"`
@@ -62,17 +56,8 @@ type FullScanStatus struct {
 	OversizedKeys List[string] `json:"oversized_keys"`
 }
 
-// TrafficCounts counts client requests, and the comparisons that they
-// triggered.
+// TrafficCounts counts client requests. The metrics have the details.
 type TrafficCounts struct {
 	// RelayedCalls is the number of gRPC calls that were relayed to etcd.
 	RelayedCalls int64 `json:"relayed"`
-	// Sampled is the number of calls and watch responses that were selected for
-	// comparison.
-	Sampled int64 `json:"sampled"`
-	// CompletedComparisons is the number of comparisons that were completed.
-	CompletedComparisons int64 `json:"compared"`
-	// DroppedSamples is the number of samples that were discarded without a
-	// comparison.
-	DroppedSamples int64 `json:"dropped"`
 }

@@ -100,8 +100,6 @@ func (s *server) statusReport() *report.Report {
 		status.FillReport(r, obs)
 		status.AddViolations(r, s.divergenceDetector.GuaranteeChecker().LatestEvents(), s.recorder.names)
 
-		traffic := &r.Monitoring.Traffic
-		traffic.Sampled, traffic.CompletedComparisons, traffic.DroppedSamples = s.divergenceDetector.TrafficCounts()
 		if s.recorder.isSaveFailing.Load() {
 			r.Warn(report.Noticef(report.CodeFileError,
 				"Parallax cannot write to %s, so a restart would make it forget an open incident.", s.cfg.DataDir))

@@ -62,7 +62,7 @@ succeeds and 1 if it fails. A divergence does not fail a probe.`,
 	addresses := addAdminFlag(cmd, environ)
 	addOutputFlag(cmd, &format, "output format", "text", "json")
 	verbose := cmd.Flags().BoolP("verbose", "v", false,
-		"also show which data is compared, and keys that differ only in revision numbers")
+		"also show what each member stores, and keys that differ only in revision numbers")
 	cmd.Flags().Var(config.EnumValue(&probe, "ready|live", "ready", "live"), "probe",
 		"check only whether the instance is ready (/readyz) or running (/livez)")
 

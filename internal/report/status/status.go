@@ -74,7 +74,7 @@ func ReadDetectorState(detector *shadow.Detector, scanInterval time.Duration, na
 // FillReport turns r into a status report. On entry, r must list the members as
 // [Members] returns them, and describe the open incident if there is one.
 func FillReport(r *report.Report, instance InstanceState) {
-	r.Monitoring = &report.MonitoringStatus{Mode: instance.Mode, CoverageDescriptions: describeWhatIsCompared(instance)}
+	r.Monitoring = &report.MonitoringStatus{Mode: instance.Mode}
 	addClusterHealth(r, instance)
 	if instance.Detector == nil {
 		r.MarkInconclusive(report.Noticef(report.CodeChecksDisabled,
@@ -317,36 +317,4 @@ func summarizeInconclusive(r *report.Report) string {
 		return "no difference has been found, but the full scan is waiting until a voter can be spared"
 	}
 	return "no difference has been found, but Parallax has not fully verified " + names
-}
-
-// describeWhatIsCompared lists which kinds of data the configuration compares.
-// Members on which that is currently impossible are reported as inconclusive
-// reasons.
-func describeWhatIsCompared(instance InstanceState) []string {
-	if instance.Detector == nil {
-		return []string{"Parallax relays client traffic, but does not compare the members."}
-	}
-	lines := []string{"Revisions, leases and member lists are compared continuously."}
-	if instance.Mode == report.ModeProxy {
-		lines = append(lines, "Keys in gRPC requests through this proxy are sampled and compared. "+
-			"Requests to the JSON gateway, and clients that bypass the proxy, are not sampled.")
-	} else {
-		lines = append(lines, "Client requests are not sampled, because this instance is not a proxy.")
-	}
-	if interval := instance.Detector.ScanInterval; interval != 0 {
-		return append(lines, "A full scan aims to compare every key at least once every "+formatInterval(interval)+".")
-	}
-	return append(lines, "Periodic full scans are disabled (--scan-interval=0), "+
-		"so keys that are not sampled are not compared.")
-}
-
-// formatInterval formats whole hours and minutes without trailing zero units.
-func formatInterval(d time.Duration) string {
-	switch {
-	case d%time.Hour == 0:
-		return fmt.Sprintf("%dh", d/time.Hour)
-	case d%time.Minute == 0:
-		return fmt.Sprintf("%dm", d/time.Minute)
-	}
-	return d.String()
 }

@@ -179,21 +179,6 @@ func TestFillReport_DecidesStatus(t *testing.T) {
 	}
 }
 
-// Only gRPC calls through the proxy are sampled, so the coverage must not claim
-// the keys of other clients.
-func TestFillReport_CoverageNamesUnsampledClients(t *testing.T) {
-	for mode, want := range map[report.ServeMode]string{
-		report.ModeProxy:    "JSON gateway, and clients that bypass the proxy, are not sampled",
-		report.ModeObserver: "Client requests are not sampled",
-	} {
-		f := newFixture()
-		f.Mode = mode
-		if got := strings.Join(SummaryLines(f.complete(t)), "\n"); !strings.Contains(got, want) {
-			t.Errorf("%s: the summary does not contain %q:\n%s", mode, want, got)
-		}
-	}
-}
-
 func TestWriteText_StatesLimitsOfResult(t *testing.T) {
 	for want, modify := range map[string]func(*fixture){
 		"but periodic full scans are disabled": func(f *fixture) { f.Detector.ScanInterval = 0 },

@@ -22,9 +22,6 @@ func WriteText(w io.Writer, r *report.Report, verbose, color bool) error {
 		if m.FullScan != nil {
 			details = append(details, describeFullScan(m.FullScan))
 		}
-		if verbose {
-			details = append(details, m.CoverageDescriptions...)
-		}
 		advice = append(advice, m.NextStep)
 	}
 	if r.NextCommand != "" {
@@ -39,9 +36,6 @@ func WriteText(w io.Writer, r *report.Report, verbose, color bool) error {
 // to its checks. They are not escaped.
 func SummaryLines(r *report.Report) []string {
 	var lines []string
-	for _, line := range r.Monitoring.CoverageDescriptions {
-		lines = append(lines, "monitoring: "+line)
-	}
 	if scan := r.Monitoring.FullScan; scan != nil {
 		lines = append(lines, "monitoring: "+describeFullScan(scan))
 	}

@@ -43,12 +43,10 @@ func RunbookCommand(g guarantee.APIGuarantee) string {
 	return "parallax runbook " + guaranteeTexts[g].runbookTopic
 }
 
-// AddViolations lists events in a status report, and adds a warning for each
-// recent violation that needs attention. It does not change the status.
+// AddViolations adds a warning to a status report for each recent violation that
+// needs attention. It does not change the status. The divergence log has all.
 func AddViolations(status *report.Report, events []guarantee.ViolationEvent, names Namer) {
 	for _, e := range events {
-		violation := names.Violation(e)
-		status.Monitoring.Violations = append(status.Monitoring.Violations, violation)
 		if e.Reason == guarantee.ReasonEarlyProgressNotification ||
 			status.CreatedAt.Sub(e.DetectedAt) > violationWarningPeriod {
 			continue
@@ -58,41 +56,30 @@ func AddViolations(status *report.Report, events []guarantee.ViolationEvent, nam
 		warning := report.Noticef(texts.code,
 			`At %s UTC, Parallax detected that %s (%s since startup). %s For next steps, run "parallax runbook %s".`,
 			e.DetectedAt.UTC().Format(time.DateTime), texts.summary, report.Plural(e.TotalViolations, "violation"),
-			violation.Message, texts.runbookTopic)
-		if violation.MemberID != "" {
-			warning = warning.WithMembers(violation.MemberID)
+			names.Violation(e), texts.runbookTopic)
+		if e.MemberID != 0 {
+			warning = warning.WithMembers(e.MemberID.String())
 		}
 		status.Warn(warning)
 	}
 }
 
-// Violation describes e for a report.
-func (n Namer) Violation(e guarantee.ViolationEvent) report.Violation {
-	out := report.Violation{
-		Guarantee:          report.Guarantee(e.Guarantee),
-		ReasonCode:         string(e.Reason),
-		DetectedAt:         report.Time{Time: e.DetectedAt},
-		CountSinceStartup:  e.TotalViolations,
-		Revision:           e.Revision,
-		MinAllowedRevision: e.MinAllowedRevision,
-	}
-
+// Violation explains e in one or more sentences.
+func (n Namer) Violation(e guarantee.ViolationEvent) string {
 	servedBy := "an unknown member"
-	if e.Endpoint != (endpoint.Endpoint{}) {
-		out.Endpoint = truncate(e.Endpoint.String(), maxEndpointLen)
-		servedBy = out.Endpoint
-	}
-	if e.MemberID != 0 {
-		out.MemberID = e.MemberID.String()
+	switch {
+	case e.MemberID != 0:
 		servedBy = "member " + n.Member(e.MemberID)
+	case e.Endpoint != (endpoint.Endpoint{}):
+		servedBy = truncate(e.Endpoint.String(), maxEndpointLen)
 	}
 
-	out.Message = escape.Text(describeViolation(e.Violation, servedBy))
+	message := escape.Text(describeViolation(e.Violation, servedBy))
 	if len(e.Key) > 0 {
-		out.Key, _ = n.Key(e.Key, 0)
-		out.Message += " The affected key is " + truncate(out.Key, maxExampleKeyLen) + "."
+		key, _ := n.Key(e.Key, 0)
+		message += " The affected key is " + truncate(key, maxExampleKeyLen) + "."
 	}
-	return out
+	return message
 }
 
 // describeViolation returns the sentences that explain v, without its key.

@@ -32,7 +32,7 @@ var testNames = Namer{
 func TestViolation_ExplainsEveryReason(t *testing.T) {
 	for _, name := range guarantee.Names {
 		for _, reason := range guarantee.Reasons[name] {
-			message := testNames.Violation(newViolationEvent(name, reason, "")).Message
+			message := testNames.Violation(newViolationEvent(name, reason, ""))
 			if strings.Contains(message, string(reason)) {
 				t.Errorf("%s has only the generic message %q", reason, message)
 			}
@@ -75,7 +75,6 @@ func TestAddViolations_WarnsWithoutChangingStatus(t *testing.T) {
 		AddViolations(status, []guarantee.ViolationEvent{e}, testNames)
 
 		if status.Status != report.StatusConsistent || status.Members[0].Status != report.MemberOK ||
-			len(status.Monitoring.Violations) != 1 ||
 			status.HasNotice(report.CodeGuaranteeViolated) != test.wantWarning {
 			t.Errorf("%s: unexpected report: %s", name, report.JSONLine(status))
 		}
