@@ -233,9 +233,6 @@ func (d *Detector) RuleCoverage() []monitor.RuleCoverage { return d.monitor.Cove
 // ScanStatus returns the result of [scan.Scanner.Status].
 func (d *Detector) ScanStatus() scan.Status { return d.scanner.Status() }
 
-// TrafficCounts returns the result of [sampler.Metrics.Totals].
-func (d *Detector) TrafficCounts() (sampled, compared, dropped int64) { return d.metrics.Totals() }
-
 // revisionSkewDetector implements [guarantee.RevisionSkewDetector].
 type revisionSkewDetector struct {
 	*monitor.Monitor

@@ -1,13 +1,10 @@
 package sampler
 
 import (
-	"sync/atomic"
-
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
 
 	"github.com/etcd-parallax/parallax/shadow/compare"
-	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // An outcome says what became of a call or key. It is a metric label value.
@@ -33,8 +30,6 @@ type Metrics struct {
 	drops          *prometheus.CounterVec
 	checks         *prometheus.CounterVec
 	verifiedWrites prometheus.Counter
-
-	numSampled, numCompared, numDropped atomic.Int64
 }
 
 // NewMetrics registers the metrics with r. It panics if that fails.
@@ -73,32 +68,17 @@ func NewMetrics(r prometheus.Registerer) *Metrics {
 	return m
 }
 
-// Totals returns the number of calls that were sampled, of keys with a
-// conclusive verdict, and of samples that were dropped without being duplicates.
-func (m *Metrics) Totals() (calls, compared, dropped int64) {
-	return m.numSampled.Load(), m.numCompared.Load(), m.numDropped.Load()
-}
-
 // ObservePanic counts a panic anywhere in the shadow.
 func (m *Metrics) ObservePanic() { m.countDrops(dropPanic, 1) }
 
 func (m *Metrics) countCalls(trigger Trigger, decision outcome, n int) {
 	m.calls[trigger][decision].Add(float64(n))
-	if decision == sampled {
-		m.numSampled.Add(int64(n))
-	}
 }
 
 func (m *Metrics) countDrops(reason outcome, n int) {
 	m.drops.WithLabelValues(string(reason)).Add(float64(n))
-	if reason != dropRecentlyVerified {
-		m.numDropped.Add(int64(n))
-	}
 }
 
 func (m *Metrics) countCheck(t *task, res compare.Result) {
 	m.checks.WithLabelValues(string(t.trigger), res.Verdict.String(), string(res.Reason)).Inc()
-	if res.Verdict != verify.Inconclusive {
-		m.numCompared.Add(1)
-	}
 }

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	promtest "github.com/prometheus/client_golang/prometheus/testutil"
 
 	"github.com/etcd-parallax/parallax/shadow/compare"
 )
@@ -26,7 +27,8 @@ func TestSampler_BoundsQueue(t *testing.T) {
 		}
 		(&loop{Sampler: s}).accept(<-s.queue) // This makes room for exactly one more.
 		s.Observe(call)
-		if _, _, dropped := s.cfg.Metrics.Totals(); len(s.queue) != capacity || dropped != 3 {
+		dropped := int(promtest.ToFloat64(s.cfg.Metrics.drops.WithLabelValues(string(dropQueueFull))))
+		if len(s.queue) != capacity || dropped != 3 {
 			t.Errorf("calls of %d bytes: queued %d and dropped %d, want %d and 3",
 				size, len(s.queue), dropped, capacity)
 		}
