@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
-	"io"
 	"io/fs"
 	"os"
 	"path/filepath"
@@ -16,6 +15,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/config/smallfile"
 )
 
 // An etcdDetectionFile is a file on a Kubernetes control-plane node that
@@ -226,15 +226,9 @@ func readTrustedFile(path string) ([]byte, error) {
 		maxSize        = 1 << 20
 		firstRegularID = 1000 // UID_MIN in login.defs; lower IDs are system accounts
 	)
-	// O_NONBLOCK prevents the open from blocking on a FIFO that has no writer.
-	f, err := os.OpenFile(path, os.O_RDONLY|syscall.O_NONBLOCK, 0)
+	content, info, err := smallfile.Read(path, maxSize)
 	if err != nil {
-		return nil, err //nolint:wrapcheck // the error includes the path
-	}
-	defer f.Close()
-	info, err := f.Stat()
-	if err != nil {
-		return nil, err //nolint:wrapcheck // the error includes the path
+		return nil, fmt.Errorf("%s: %w", path, err)
 	}
 
 	stat, mode := info.Sys().(*syscall.Stat_t), info.Mode()
@@ -242,13 +236,13 @@ func readTrustedFile(path string) ([]byte, error) {
 	writableByOtherGroup := mode&0o020 != 0 && stat.Gid >= firstRegularID && int(stat.Gid) != os.Getegid()
 	worldWritable := mode&0o002 != 0
 	switch {
-	case !mode.IsRegular() || info.Size() > maxSize:
-		return nil, fmt.Errorf("%s is not a regular file, or is larger than 1 MiB", path)
+	case !mode.IsRegular():
+		return nil, fmt.Errorf("%s is not a regular file", path)
 	case ownedByOtherUser, writableByOtherGroup, worldWritable:
 		return nil, fmt.Errorf("%s is not trusted because a user other than root can modify it (owner UID %d, "+
 			"mode %s)", path, stat.Uid, mode.Perm())
 	}
-	return io.ReadAll(io.LimitReader(f, maxSize)) //nolint:wrapcheck // the error includes the path
+	return content, nil
 }
 
 // runningAPIServerSources returns the command lines of the kube-apiserver
