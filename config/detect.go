@@ -228,7 +228,7 @@ func readTrustedFile(path string) ([]byte, error) {
 	)
 	content, info, err := smallfile.Read(path, maxSize)
 	if err != nil {
-		return nil, fmt.Errorf("%s: %w", path, err)
+		return nil, &fs.PathError{Op: "open", Path: path, Err: err}
 	}
 
 	stat, mode := info.Sys().(*syscall.Stat_t), info.Mode()
