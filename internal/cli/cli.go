@@ -3,11 +3,8 @@
 package cli
 
 import (
-	"encoding/json"
 	"fmt"
-	"io"
 
-	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
@@ -64,13 +61,4 @@ func ExitErrorFor(r *report.Report, writeErr error) error {
 		return ExitError{Code: ExitDivergent}
 	}
 	return ExitError{Code: ExitInconclusive}
-}
-
-// NewJSONEncoder returns an encoder for JSON that is printed to a terminal. It
-// escapes unprintable characters, but not the HTML characters <, > and &.
-func NewJSONEncoder(w io.Writer, indent string) *json.Encoder {
-	encoder := json.NewEncoder(escape.JSONWriter(w))
-	encoder.SetEscapeHTML(false)
-	encoder.SetIndent("", indent)
-	return encoder
 }

@@ -8,6 +8,7 @@
 package escape
 
 import (
+	"encoding/json"
 	"fmt"
 	"io"
 	"regexp"
@@ -131,6 +132,15 @@ func JSON(encoded []byte) []byte {
 		}
 	}
 	return out
+}
+
+// WriteJSON writes v as indented JSON. It escapes unprintable characters, but not
+// the HTML characters <, > and &, which occur in redacted key names.
+func WriteJSON(w io.Writer, v any) error {
+	encoder := json.NewEncoder(JSONWriter(w))
+	encoder.SetEscapeHTML(false)
+	encoder.SetIndent("", "  ")
+	return encoder.Encode(v)
 }
 
 // JSONWriter returns a writer that passes each write through [JSON]. A write

@@ -137,12 +137,7 @@ func (r *Report) MemberNames(ids []string) []string {
 }
 
 // WriteJSON writes r as indented JSON that is safe to print on a terminal.
-func (r *Report) WriteJSON(w io.Writer) error {
-	encoder := json.NewEncoder(escape.JSONWriter(w))
-	encoder.SetEscapeHTML(false)
-	encoder.SetIndent("", "  ")
-	return encoder.Encode(r)
-}
+func (r *Report) WriteJSON(w io.Writer) error { return escape.WriteJSON(w, r) }
 
 // JSONLine encodes a report or an event as one newline-terminated line that
 // is safe to print on a terminal.

@@ -4,7 +4,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/etcd-parallax/parallax/config"
-	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/escape"
 )
 
 // newConfig returns the "parallax config" command, whose subcommand
@@ -53,7 +53,7 @@ If the configuration is invalid, the command lists all errors and exits with cod
 		if err != nil {
 			return err
 		}
-		return cli.NewJSONEncoder(cmd.OutOrStdout(), "  ").Encode(values)
+		return escape.WriteJSON(cmd.OutOrStdout(), values)
 	}
 	cmd.AddCommand(printCmd)
 	return cmd

@@ -5,7 +5,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/server"
 )
 
@@ -20,7 +20,7 @@ func newVersion() *cobra.Command {
 		Args:    rejectArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if format == "json" {
-				return cli.NewJSONEncoder(cmd.OutOrStdout(), "  ").Encode(server.ReadVersion())
+				return escape.WriteJSON(cmd.OutOrStdout(), server.ReadVersion())
 			}
 			_, err := fmt.Fprintln(cmd.OutOrStdout(), server.ReadVersion())
 			return err
