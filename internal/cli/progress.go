@@ -16,12 +16,6 @@ import (
 //
 // A Progress is not safe for concurrent use.
 type Progress struct {
-
-	// EphemeralMessages makes PrintOnce use the status line, so that its messages
-	// do not remain on the screen. They are omitted if the output is not a
-	// terminal.
-	EphemeralMessages bool
-
 	out          io.Writer
 	isTerminal   bool
 	lastUpdateAt time.Time
@@ -70,7 +64,10 @@ func (p *Progress) Update(text string) {
 		escape.Fprintf(p.out, "parallax: %s\n", text)
 		return
 	}
-	p.showStatusLine(text)
+	// Truncate the text at the edge of the terminal. If it wrapped, Clear would
+	// erase only its last row.
+	p.Clear()
+	_, _ = io.WriteString(p.out, ansiDisableWrapping+escape.Text(text)+ansiEnableWrapping)
 }
 
 // Estimate shows text with the fraction, from 0 to 1, that a task has done since
@@ -89,22 +86,9 @@ func (p *Progress) Reading(name string) func(done, total int64) {
 	return func(done, total int64) { p.Estimate("reading "+name, float64(done)/float64(total), startedAt) }
 }
 
-func (p *Progress) showStatusLine(text string) {
-	// Truncate the text at the edge of the terminal. If it wrapped, Clear would
-	// erase only its last row.
-	p.Clear()
-	_, _ = io.WriteString(p.out, ansiDisableWrapping+escape.Text(text)+ansiEnableWrapping)
-}
-
 // PrintOnce prints text on a line that is not overwritten, unless it has
 // printed the same text before.
 func (p *Progress) PrintOnce(text string) {
-	if p.EphemeralMessages {
-		if p.isTerminal {
-			p.showStatusLine(text)
-		}
-		return
-	}
 	if slices.Contains(p.printedOnce, text) {
 		return
 	}

@@ -91,7 +91,6 @@ func (o *Options) execute(
 		return err
 	}
 	r := &repair{Options: o, out: stdout, progress: cli.NewProgress(stderr)}
-	r.progress.EphemeralMessages = true
 	r.machine = &host.Host{OS: host.LocalOS{RootDir: o.RootDir}, Unit: o.Unit, StartTimeout: o.Timeout}
 	if o.Manual {
 		r.machine = operator{r}
