@@ -139,7 +139,7 @@ func (p *Proxy) dialMember(c *conn, prefix []byte) (*rawconn.Conn, endpoint.Endp
 		errs = errors.New("every endpoint belongs to another cluster or points back to this Parallax instance")
 	}
 	p.recordRejection(c, reasonNoMember)
-	if p.memberOutage.recordFailure() {
+	if p.memberLogLimiter.Allow() {
 		p.Logger.Error("closing client connections because no etcd endpoint is reachable",
 			"error", errs, "hint", dialErrorAdvice(errs))
 	}

@@ -173,18 +173,18 @@ type Proxy struct {
 	// or the zero Endpoint if there has been none.
 	lastHTTP1Endpoint atomic.Pointer[endpoint.Endpoint]
 
-	// These deduplicate the log messages about recurring failures.
-	fdOutage        outage // file descriptors are exhausted
-	connLimitOutage outage // a connection limit is reached
-	memberOutage    outage // no endpoint is reachable, or a member rejects the proxy's certificate
+	// These limit the log messages about recurring failures.
+	acceptLogLimiter    *rate.Limiter // Accept fails
+	fdLogLimiter        *rate.Limiter // file descriptors are exhausted
+	connLimitLogLimiter *rate.Limiter // a connection limit is reached
+	memberLogLimiter    *rate.Limiter // no endpoint is reachable, or a member rejects the proxy's certificate
 
 	handshakeWarnings rate.Sometimes // limits the warnings about failed client handshakes
 
 	// Tests may override these fields. init sets the defaults.
-	dialTimeout   time.Duration
-	timeouts      timeouts
-	recoveryDelay time.Duration
-	dialContext   func(context.Context, endpoint.Endpoint) (net.Conn, error)
+	dialTimeout time.Duration
+	timeouts    timeouts
+	dialContext func(context.Context, endpoint.Endpoint) (net.Conn, error)
 
 	// ctx is canceled by Shutdown and Close to abort pending handshakes, dials
 	// and accept backoff.
@@ -208,6 +208,10 @@ func (p *Proxy) init() {
 		p.conns.MaxConnsPerIP = p.MaxConnectionsPerIP
 		p.ctx, p.cancel = context.WithCancel(context.Background())
 		p.initialRoutesDeadline = time.Now().Add(maxStartupHold)
+		p.acceptLogLimiter = newLogLimiter()
+		p.fdLogLimiter = newLogLimiter()
+		p.connLimitLogLimiter = newLogLimiter()
+		p.memberLogLimiter = newLogLimiter()
 		p.handshakeWarnings = rate.Sometimes{First: 3, Interval: time.Minute}
 		p.lastHTTP1Endpoint.Store(new(endpoint.Endpoint))
 		p.routes.Store(&endpoint.Routes{Priority: [][]endpoint.Endpoint{p.Endpoints}})
@@ -227,7 +231,6 @@ func (p *Proxy) init() {
 		for _, timeout := range []*time.Duration{&t.handshake, &t.firstBytes, &t.connect, &t.clientClose} {
 			*timeout = cmp.Or(*timeout, defaultTimeout)
 		}
-		p.recoveryDelay = cmp.Or(p.recoveryDelay, defaultRecoveryDelay)
 
 		p.Metrics.initLabels(p.Endpoints, p.KnownMethods)
 	})

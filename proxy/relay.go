@@ -88,9 +88,8 @@ func (c *conn) copyChunkToClient() bool {
 		c.handleMemberReadError(err)
 		return false
 	}
-	if len(b) > 0 && !c.memberSentData {
+	if len(b) > 0 {
 		c.memberSentData = true
-		c.proxy.reportMemberReachable(c)
 	}
 
 	c.writingToClient.Store(true)

@@ -41,7 +41,6 @@ func (p *Proxy) Serve(l *Listener) error {
 	defer p.removeListener(l)
 
 	var backoff time.Duration
-	var acceptOutage outage
 	for {
 		client, err := l.Accept()
 		switch {
@@ -58,7 +57,7 @@ func (p *Proxy) Serve(l *Listener) error {
 			// Other errors are temporary: file descriptors or memory are exhausted,
 			// or a client disconnected before it was accepted. Returning would leave
 			// the address unserved until the process restarts.
-			p.reportAcceptError(l, &acceptOutage, err)
+			p.reportAcceptError(l, err)
 			backoff = min(max(2*backoff, minAcceptBackoff), maxAcceptBackoff)
 			sleep(p.ctx, backoff)
 		}
@@ -72,19 +71,16 @@ const (
 	maxAcceptBackoff = time.Second
 )
 
-// reportAcceptError logs a temporary Accept error on l, once per outage.
-func (p *Proxy) reportAcceptError(l *Listener, acceptOutage *outage, err error) {
+// reportAcceptError logs a temporary Accept error on l, at most once a minute.
+func (p *Proxy) reportAcceptError(l *Listener, err error) {
 	if p.reportFDExhaustion(err) {
 		// The client is still in the accept queue, but will most likely time out.
 		p.Metrics.countRejection(reasonFDExhausted)
 		return
 	}
-	if acceptOutage.recordFailure() {
+	if p.acceptLogLimiter.Allow() {
 		p.Logger.Warn("failed to accept a client connection; retrying", "address", l.Addr(), "error", err)
 	}
-	acceptOutage.scheduleRecovery(p.recoveryDelay, func() {
-		p.Logger.Info("accepting client connections again", "address", l.Addr())
-	})
 }
 
 // sleep blocks for the duration d or until ctx is canceled.

@@ -85,38 +85,29 @@ func TestServe_BacksOffAfterAcceptErrors(t *testing.T) {
 		if took := (<-dialed).Sub(start); took != 13275*time.Millisecond {
 			t.Errorf("accepted after %v, want 13.275s", took)
 		}
-		time.Sleep(2 * defaultRecoveryDelay)
-		failed := log.Count("descriptors are exhausted")
-		recovered := log.Count("recovered from file descriptor")
-		if failed != 1 || recovered != 1 {
-			t.Errorf("logged the outage %d times and the recovery %d times, want once each:\n%s",
-				failed, recovered, log.String())
+		if n := log.Count("descriptors are exhausted"); n != 1 {
+			t.Errorf("logged the outage %d times, want once:\n%s", n, log.String())
 		}
 		_ = client.Close()
 	})
 }
 
-// Every second connection fails for a minute, and then all succeed. That is a
-// single outage, so its start, with the cause, and its end are each logged
-// once.
+// Every second connection fails for a minute, and then all succeed. The cause is
+// logged once.
 func TestOutage_IntermittentFailuresAreLoggedOnce(t *testing.T) {
 	for name, tc := range map[string]struct {
-		acceptErr, dialErr       error
-		wantStartLog, wantEndLog string
-		wantReason               string
+		acceptErr, dialErr error
+		wantLog            string
+		wantReason         string
 	}{
-		"EMFILE on accept": {acceptErr: syscall.EMFILE, wantStartLog: "descriptors are exhausted",
-			wantEndLog: "recovered from file descriptor"},
-		"EMFILE on dial": {dialErr: syscall.EMFILE, wantStartLog: "descriptors are exhausted",
-			wantEndLog: "recovered from file descriptor",
+		"EMFILE on accept": {acceptErr: syscall.EMFILE, wantLog: "descriptors are exhausted"},
+		"EMFILE on dial": {dialErr: syscall.EMFILE, wantLog: "descriptors are exhausted",
 			wantReason: reasonFDExhausted},
-		"ENFILE on dial": {dialErr: syscall.ENFILE, wantStartLog: "descriptors are exhausted",
-			wantEndLog: "recovered from file descriptor",
+		"ENFILE on dial": {dialErr: syscall.ENFILE, wantLog: "descriptors are exhausted",
 			wantReason: reasonFDExhausted},
-		"client disconnects before accept": {acceptErr: syscall.ECONNABORTED, wantStartLog: "failed to accept",
-			wantEndLog: "accepting client connections again"},
-		"flapping member": {dialErr: syscall.ECONNREFUSED, wantStartLog: "no etcd endpoint is reachable",
-			wantEndLog: "reaching etcd again", wantReason: reasonNoMember},
+		"client disconnects before accept": {acceptErr: syscall.ECONNABORTED, wantLog: "failed to accept"},
+		"flapping member": {dialErr: syscall.ECONNREFUSED, wantLog: "no etcd endpoint is reachable",
+			wantReason: reasonNoMember},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -146,10 +137,8 @@ func TestOutage_IntermittentFailuresAreLoggedOnce(t *testing.T) {
 					_ = client.Close()
 				}
 
-				starts, recoveries := log.Count(tc.wantStartLog), log.Count(tc.wantEndLog)
-				if starts != 1 || recoveries != 1 || log.Count("\n") != 2 {
-					t.Errorf("logged the outage %d times and the recovery %d times, want once each:\n%s",
-						starts, recoveries, log.String())
+				if log.Count(tc.wantLog) != 1 || log.Count("\n") != 1 {
+					t.Errorf("want only one line, with %q:\n%s", tc.wantLog, log.String())
 				}
 				if tc.wantReason != "" && rejectionCount(p, tc.wantReason) != 60 {
 					t.Errorf("counted %v rejections with reason %s, want 60",

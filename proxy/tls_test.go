@@ -162,7 +162,7 @@ func TestTLS_LogsRejectedProxyCertificate(t *testing.T) {
 		tls.VersionTLS13: "etcd rejected Parallax's TLS handshake"} {
 		var log testutil.LogBuffer
 		var memberTrustsProxy atomic.Bool
-		p := &Proxy{MemberTLSConfig: trusted.memberTLSConfig, Logger: log.Logger(), recoveryDelay: time.Millisecond,
+		p := &Proxy{MemberTLSConfig: trusted.memberTLSConfig, Logger: log.Logger(),
 			Endpoints: []endpoint.Endpoint{withHTTPS(startMember(t, func(c net.Conn) {
 				config := trusted.serverConfig("http/1.1")
 				config.ClientAuth, config.MaxVersion = tls.RequireAndVerifyClientCert, version
@@ -184,8 +184,8 @@ func TestTLS_LogsRejectedProxyCertificate(t *testing.T) {
 		}
 
 		memberTrustsProxy.Store(true)
-		eventually(t, "the recovery to be logged", func() bool {
-			return receivesEcho(dialTCP(t, address)) && log.Count("reaching etcd again") == 1
+		eventually(t, "a client to be served", func() bool {
+			return receivesEcho(dialTCP(t, address))
 		})
 	}
 }
