@@ -236,8 +236,8 @@ func (r *run) setKeysCompared(f file, counts database.Counts) {
 		r.inconclusivef(report.CodeSnapshotNotCompared, "No key of %s could be compared, because nothing else has "+
 			"the revisions at which they were written.", f.entry.Name)
 	default:
-		r.detailf("%s of %s could not be compared, because nothing else has the same revisions.",
-			report.Plural(numSkipped, "key"), f.entry.Name)
+		r.detailf("%s of %s could not be compared, because nothing else has the same revisions, or the "+
+			"comparison ended at an earlier difference.", report.Plural(numSkipped, "key"), f.entry.Name)
 	}
 }
 

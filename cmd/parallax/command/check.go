@@ -39,7 +39,8 @@ func NewCheck(localSystem etcdclient.System, stdout, stderr io.Writer) *cobra.Co
 		Long: `The check compares revisions, leases and member lists. It then streams a snapshot from each member in
 turn, verifies its pages and the member's index, and compares the history of every key, the users
 and the roles. That is as safe as "etcdctl snapshot save": it modifies nothing, and cannot crash a
-damaged member. Do not defragment a member in the meantime. With --prefix, only keys are compared.
+damaged member. Do not defragment a member in the meantime. With --prefix, only the revisions and
+the selected keys are compared.
 
 A snapshot needs the root role if authentication is enabled, memory for each key, and 10% of free
 quota. --read-keys needs only permission to read the keys, and also finds an index entry that points
