@@ -60,6 +60,10 @@ func (t *Target) formatCommandLine(includeFlag func(*pflag.Flag) bool, subcomman
 			return
 		}
 		value := f.Value.String()
+		if f.Value.Type() == "bool" && value == "true" {
+			words = append(words, "--"+f.Name)
+			return
+		}
 		if list, ok := f.Value.(pflag.SliceValue); ok {
 			value = strings.Join(list.GetSlice(), ",")
 		}
