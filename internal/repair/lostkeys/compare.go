@@ -120,6 +120,9 @@ type historyComparer struct {
 	replacedHistory *database.DB
 	keptHistory     keptMembersHistory
 	compactedRanges []*compactedRevisionRange
+	// possibleRepeats holds the losses that mayRepeatOldValue has found. They are
+	// never confirmed.
+	possibleRepeats []lostWrite
 	// lastCommonWrite is the latest write, by the replaced member's revision, that
 	// both the replaced member and the kept members are known to have applied.
 	lastCommonWrite commonWrite
@@ -148,6 +151,7 @@ func compareHistories(replaced *database.DB, ref keptMembersHistory) []lostWrite
 			c.lostWrites[i].isLossConfirmed = true
 		}
 	}
+	c.lostWrites = append(c.lostWrites, c.possibleRepeats...)
 	if replaced.CompactRevision > 0 {
 		c.findLostDeletionCandidates()
 	}
@@ -181,6 +185,11 @@ func (c *historyComparer) compareKey(key string, replacedMemberWrites database.H
 		content := contentHash(w)
 		firstRevisions[content] = cmp.Or(firstRevisions[content], w.Revision)
 		switch {
+		case match != unmatched && content != currentContent && len(replacedMemberWrites) == 1 &&
+			c.mayRepeatOldValue(w, keptMemberWrites[match:]):
+			kind := classifyLoss(w, w, currentContent)
+			c.possibleRepeats = append(c.possibleRepeats, lostWrite{record: w, kept: current, kind: kind})
+
 		case match != unmatched:
 			if w.IsTombstone || replacedCounts[content] > 1 || keptCounts[content] > 1 {
 				// The replaced member's write w has a counterpart on the kept members, so
@@ -215,6 +224,14 @@ func (c *historyComparer) compareKey(key string, replacedMemberWrites database.H
 			})
 		}
 	}
+}
+
+// mayRepeatOldValue reports whether w may be a later write than kept[0], although
+// they have the same content. That happens if only the replaced member changed a key
+// back to an earlier value, and then compacted the writes that would show it.
+func (c *historyComparer) mayRepeatOldValue(w *database.Record, kept database.History) bool {
+	wasOverwritten := len(kept) > 1 && kept[1].Revision <= w.Revision
+	return w.Revision <= c.replacedHistory.CompactRevision && (wasOverwritten || w.Version > kept[0].Version)
 }
 
 // classifyLoss returns the type of a lost write. lastOnReplaced is the replaced

@@ -123,6 +123,8 @@ func TestRun_ListsLostWrites(t *testing.T) {
 		"compaction after the stop":    {"a=1 b=1 R:b=2 K:a=2 K:compact", "b different_value, a different_value?"},
 		"earlier snapshot":             {"a=1 R:b=1 c=1 d=1 snapshot K:a=2 K:c=2 K:compact", "b extra_key"},
 		"deletion that was compacted":  {"a=1 a= a=2 K:a=3 K:compact b=1 b=2 a= K:a=4", "a deletion?"},
+		"return to an old value":       {"a=1 a=2 R:a=1 b=1 snapshot compact", "a different_value?"},
+		"return of a deleted key":      {"a=1 a= R:a=1 b=1 snapshot compact", "a extra_key?"},
 		"write after the snapshot":     {"a=1 snapshot a=2 K:a=3 K:compact", "a different_value?"},
 	} {
 		t.Run(name, func(t *testing.T) {
