@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
@@ -80,6 +81,11 @@ func (r restore) instructions(
 		"commands for every restore: reusing them would roll the revision back, and watches would miss events.",
 		maxRevision)}
 
+	// A restore makes every member a voter.
+	if slices.ContainsFunc(members, (*pb.Member).GetIsLearner) {
+		members = slices.DeleteFunc(slices.Clone(members), (*pb.Member).GetIsLearner)
+		notes = append(notes, "Learners are not restored. Add them to the new cluster afterward.")
+	}
 	if local.DataDir == "" {
 		notes = append(notes, "Replace DATA_DIR with the member's data directory, which must be empty.")
 	} else if len(members) > 1 {

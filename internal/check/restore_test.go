@@ -75,6 +75,18 @@ func TestRevisionBump_ExceedsAllRevisionsOfFileAndMembers(t *testing.T) {
 	}
 }
 
+func TestRestoreInstructions_OmitLearners(t *testing.T) {
+	b := openTestBackup(t, etcdtest.Database{Records: etcdtest.BaseRecords()}, 12)
+	members := []*pb.Member{
+		{Name: "voter", PeerURLs: []string{"https://10.0.0.1:2380"}},
+		{Name: "standby", PeerURLs: []string{"https://10.0.0.2:2380"}, IsLearner: true},
+	}
+	_, commands, _ := b.instructions(members, config.LocalInstallation{}, time.Now())
+	if len(commands) != 1 || strings.Contains(commands[0], "standby") {
+		t.Errorf("got the commands %q, want one that lists only the voter", commands)
+	}
+}
+
 // The instructions must suit the local etcd installation. A distribution that
 // manages etcd itself would ignore a directory written by etcdutl, and an
 // unknown data directory must not be guessed.
