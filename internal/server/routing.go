@@ -50,7 +50,7 @@ func (l *routingLogger) logDecision(decision routing.Decision) {
 	if l.isProxy && decision.IsBlind && !l.wasBlind {
 		l.log.Warn("members refuse Status probes; balancing clients over the endpoints that are alive",
 			"hint", "Parallax cannot recognize a wiped, restored or divergent member until the members "+
-				"accept its credentials; 'parallax status' shows the error for each endpoint")
+				"accept its credentials; the error for each endpoint is logged separately")
 	}
 	l.wasBlind = decision.IsBlind
 }
