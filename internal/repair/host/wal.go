@@ -5,12 +5,9 @@ import (
 	"fmt"
 	"path/filepath"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"google.golang.org/protobuf/encoding/protowire"
-	"google.golang.org/protobuf/proto"
-
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config"
+	"github.com/etcd-parallax/parallax/internal/database"
 )
 
 // A walIdentity holds the member and cluster IDs that a write-ahead log (WAL)
@@ -75,21 +72,11 @@ func parseWALIdentity(segment []byte) walIdentity {
 		record, segment = segment[:length], segment[length+padding:]
 	}
 
-	const dataField = 3
-	for len(record) > 0 {
-		number, wireType, length := protowire.ConsumeField(record)
-		if length < 0 {
-			break
-		}
-		if number == dataField && wireType == protowire.BytesType {
-			data, _ := protowire.ConsumeBytes(record[protowire.SizeTag(number):])
-			var metadata pb.Metadata
-			if proto.Unmarshal(data, &metadata) != nil {
-				break
-			}
-			return walIdentity{quorum.MemberID(metadata.GetNodeID()), metadata.GetClusterID()}
-		}
-		record = record[length:]
+	var recordType, checksum, memberID, clusterID int64
+	var metadata []byte
+	if !database.Decode(record, &recordType, &checksum, &metadata) ||
+		!database.Decode(metadata, &memberID, &clusterID) {
+		return walIdentity{}
 	}
-	return walIdentity{}
+	return walIdentity{quorum.MemberID(memberID), uint64(clusterID)}
 }
