@@ -75,7 +75,7 @@ func TestCommands_IgnoreClosedStdout(t *testing.T) {
 		"check " + clusterFlags:               cli.ExitDivergent,
 		"check --output=json " + clusterFlags: cli.ExitDivergent,
 		"runbook":                             command.ExitOK,
-		"runbook collect":                     command.ExitOK,
+		"runbook evidence":                    command.ExitOK,
 		"help serve":                          command.ExitOK,
 		"config print":                        command.ExitOK,
 		"version --output=json":               command.ExitOK,
