@@ -18,7 +18,7 @@ import (
 func newLogLimiter() *rate.Limiter { return rate.NewLimiter(rate.Every(time.Minute), 1) }
 
 // reportFDExhaustion reports whether err means that file descriptors are
-// exhausted, and if so logs the outage. Such an error is not caused by the
+// exhausted, and if so logs it. Such an error is not caused by the
 // member, and trying another endpoint would not help.
 func (p *Proxy) reportFDExhaustion(err error) bool {
 	if !errors.Is(err, syscall.EMFILE) && !errors.Is(err, syscall.ENFILE) {
@@ -32,7 +32,7 @@ func (p *Proxy) reportFDExhaustion(err error) bool {
 }
 
 // reportConnLimit counts a new connection that exceeded a connection limit, and
-// logs the outage.
+// logs it.
 func (p *Proxy) reportConnLimit(exceeded connlimit.Limit, client net.Addr) {
 	reason, limit := reasonConnLimit, p.MaxConnections
 	if exceeded == connlimit.LimitPerIP {
@@ -64,7 +64,7 @@ func (p *Proxy) reportHandshakeFailure(c *conn, err error) {
 		"hint", "check that the client uses https, trusts --cert-file, and has a certificate from --trusted-ca-file")
 }
 
-// reportTLSAlert logs an outage if err is a TLS alert. It is called when a
+// reportTLSAlert logs err if it is a TLS alert. It is called when a
 // member ends a connection without having sent any data.
 //
 // In TLS 1.3 the client's side of the handshake completes before the server

@@ -54,7 +54,7 @@ func (l *fakeListener) Close() error {
 func (l *fakeListener) Addr() net.Addr { return &net.TCPAddr{} }
 
 // After EMFILE errors, Serve keeps accepting with a backoff that grows to one
-// second, and logs the outage once.
+// second, and logs the failure once.
 func TestServe_BacksOffAfterAcceptErrors(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var log testutil.LogBuffer
@@ -86,7 +86,7 @@ func TestServe_BacksOffAfterAcceptErrors(t *testing.T) {
 			t.Errorf("accepted after %v, want 13.275s", took)
 		}
 		if n := log.Count("descriptors are exhausted"); n != 1 {
-			t.Errorf("logged the outage %d times, want once:\n%s", n, log.String())
+			t.Errorf("logged the failure %d times, want once:\n%s", n, log.String())
 		}
 		_ = client.Close()
 	})
@@ -94,7 +94,7 @@ func TestServe_BacksOffAfterAcceptErrors(t *testing.T) {
 
 // Every second connection fails for a minute, and then all succeed. The cause is
 // logged once.
-func TestOutage_IntermittentFailuresAreLoggedOnce(t *testing.T) {
+func TestServe_LogsIntermittentFailuresOnce(t *testing.T) {
 	for name, tc := range map[string]struct {
 		acceptErr, dialErr error
 		wantLog            string
