@@ -212,7 +212,10 @@ func (p *proxyInstance) checkEndpoint(server *fakeServer, prev, decision Decisio
 		p.now.Sub(p.lastDrainedAt[ep]) < 5*time.Second:
 		return "is drained twice within five seconds"
 	}
-	p.lastDrainedAt[ep], p.lastDrainReason[ep] = p.now, reason
+	// A member that has closed its connections has no clients to drain.
+	if !decision.Exclusions[i].Status.IsDisconnected {
+		p.lastDrainedAt[ep], p.lastDrainReason[ep] = p.now, reason
+	}
 	return ""
 }
 
