@@ -81,9 +81,9 @@ func TestServer_DrainsDivergentMember(t *testing.T) {
 			divergent := c.Members[tt.numMembers-1]
 			endpoints := c.URLs()[tt.numMembers-tt.numEndpoints:]
 			divergenceLog, clientAddr, adminAddr := startServer(t, "--endpoints="+strings.Join(endpoints, ","))
-			waitFor(t, "the member to be in rotation", func() bool {
-				return exclusionReason(t, adminAddr, divergent) == ""
-			})
+			for _, m := range c.Members[tt.numMembers-tt.numEndpoints:] {
+				waitFor(t, m.URL+" to be in rotation", func() bool { return exclusionReason(t, adminAddr, m) == "" })
+			}
 
 			countOnDivergent := func(clients []pb.KVClient) (n int) {
 				for _, kv := range clients {
