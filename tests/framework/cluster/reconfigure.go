@@ -3,11 +3,14 @@ package cluster
 import (
 	"context"
 	"errors"
+	"fmt"
 	"os"
 	"slices"
 	"strings"
 
+	"go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
 // Add adds a new voter or learner, starts it, and waits until the cluster is
@@ -81,6 +84,10 @@ func (c *Cluster) addToMembership(ctx context.Context, m *Member, learner bool) 
 		return err
 	}
 
+	if err := c.waitUntilListed(ctx, m); err != nil {
+		return err
+	}
+
 	peers := []string{m.Name + "=" + m.PeerURL}
 	for _, other := range c.OtherMembers(m) {
 		peers = append(peers, other.Name+"="+other.PeerURL)
@@ -88,6 +95,33 @@ func (c *Cluster) addToMembership(ctx context.Context, m *Member, learner bool) 
 	m.initialCluster = strings.Join(peers, ",")
 	m.initialClusterState = "existing"
 	return nil
+}
+
+// waitUntilListed waits until the running voters have applied the addition of m. A
+// new member fetches the member list from any peer, and exits if it is not in it.
+func (c *Cluster) waitUntilListed(ctx context.Context, m *Member) error {
+	// The entry of a member that has never started has no name.
+	isNewEntry := func(entry *etcdserverpb.Member) bool {
+		return entry.Name == "" && slices.Contains(entry.PeerURLs, m.PeerURL)
+	}
+	return poll(ctx, "all voters to list "+m.Name, func(ctx context.Context) error {
+		for _, other := range c.OtherMembers(m) {
+			if !other.isActive() {
+				continue
+			}
+			if status, err := other.Status(ctx); err == nil && status.IsLearner {
+				continue // a learner refuses MemberList
+			}
+			resp, err := other.client.MemberList(ctx, clientv3.WithSerializable())
+			if err != nil {
+				return fmt.Errorf("%s: %w", other.Name, err)
+			}
+			if !slices.ContainsFunc(resp.Members, isNewEntry) {
+				return fmt.Errorf("%s does not list it", other.Name)
+			}
+		}
+		return nil
+	})
 }
 
 // removeFromMembership calls MemberRemove for m, retrying until it succeeds.
