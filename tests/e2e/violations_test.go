@@ -282,6 +282,9 @@ func (s *watchStream) receivesProgressBeforeEvent(id int64) bool {
 		case resp.WatchId == clientv3.InvalidWatchID && isCreated:
 			progressRevision = resp.Header.Revision
 		case resp.WatchId == id && len(resp.Events) > 0:
+			// Parallax inspects a response after it has relayed it, and not at all if the
+			// stream has been canceled by then. A later response shows that it has finished.
+			s.put("/barrier", "v")
 			return resp.Events[0].Kv.ModRevision <= progressRevision
 		}
 	}
