@@ -135,11 +135,13 @@ func (r *report) runRound(ctx context.Context, env *chaosEnv, deadline time.Time
 //
 // Every other run uses --wait=0s and so gives members no time to catch up. The
 // command then has to distinguish temporary lag from a permanent revision
-// offset.
+// offset. Every third run uses --read-keys. That tests the scan, which "parallax
+// serve" pauses for most of a long run because members keep crashing.
 func (r *report) runCheckCommandLoop(ctx context.Context, parallaxPath string, args []string) error {
 	for n := 0; ctx.Err() == nil; n++ {
 		runCtx, cancel := context.WithTimeout(ctx, checkCommandTimeout)
-		cmd := exec.CommandContext(runCtx, parallaxPath, append(args, fmt.Sprintf("--wait=%ds", n%2))...)
+		flags := []string{fmt.Sprintf("--wait=%ds", n%2), fmt.Sprintf("--read-keys=%t", n%3 == 2)}
+		cmd := exec.CommandContext(runCtx, parallaxPath, slices.Concat(args, flags)...)
 		cmd.Env = []string{} // keep environment variables from configuring the command
 		cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) }
 		cmd.WaitDelay = busyHostTimeout
