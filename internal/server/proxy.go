@@ -80,7 +80,12 @@ func (s *server) closeClientListeners() {
 // until drainClients shuts down the proxy, which closes the listeners.
 func (s *server) serveClients(wg *sync.WaitGroup) {
 	if s.proxy != nil && s.proxy.MaxConnections < s.cfg.MaxConnections {
-		s.log.Warn("lowered the client connection limit to fit the open file limit",
+		// Common open file limits lower the default slightly, which needs no action.
+		log := s.log.Info
+		if s.proxy.MaxConnections < s.cfg.MaxConnections/2 {
+			log = s.log.Warn
+		}
+		log("lowered the client connection limit to fit the open file limit",
 			"open_file_limit", openFileLimit(), "max_connections", s.proxy.MaxConnections,
 			"hint", "raise the open file limit (ulimit -n, or LimitNOFILE in systemd), or lower --max-connections")
 	}
