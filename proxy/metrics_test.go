@@ -10,6 +10,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/testutil"
 	"golang.org/x/net/http2"
+	"google.golang.org/grpc"
 	pb "google.golang.org/grpc/interop/grpc_testing"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
@@ -71,8 +72,17 @@ func TestProxy_IdleConnsDoNotRetainRequestData(t *testing.T) {
 func TestMetrics_CountsAndTimesCalls(t *testing.T) {
 	const streamMethod = "/grpc.testing.TestService/FullDuplexCall"
 	s := &testService{callStarted: make(chan struct{}), proceed: make(chan struct{})}
+	canceledCallEnded := make(chan struct{}, 1)
+	member := startGRPCMember(t, s, grpc.UnaryInterceptor(
+		func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
+			resp, err := handle(ctx, req)
+			if ctx.Err() != nil {
+				canceledCallEnded <- struct{}{}
+			}
+			return resp, err
+		}))
 	p := &Proxy{
-		Endpoints: []endpoint.Endpoint{startGRPCMember(t, s)}, Metrics: NewMetrics(nil),
+		Endpoints: []endpoint.Endpoint{member}, Metrics: NewMetrics(nil),
 		KnownMethods: []string{unaryMethod, streamMethod},
 		// Calls are counted even if they are not inspected.
 		NewInspectors: inspectNone,
@@ -107,6 +117,7 @@ func TestMetrics_CountsAndTimesCalls(t *testing.T) {
 	if err := <-callErr; err == nil {
 		t.Error("the canceled call succeeded")
 	}
+	<-canceledCallEnded // its handler could otherwise take the next call's signal to proceed
 	completeCalls(21)
 
 	if _, err := client.EmptyCall(ctx, &pb.Empty{}); err == nil {

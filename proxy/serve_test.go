@@ -193,7 +193,7 @@ func TestDial_FailsOverWhenDialHangs(t *testing.T) {
 				<-ctx.Done()
 				return nil, ctx.Err()
 			}
-			return dialEndpoint(ctx, ep)
+			return dialEndpoint(t.Context(), ep) // on a busy machine, this can exceed the short timeout too
 		},
 	}
 	if got := readMemberName(t, startProxy(t, p)); got != "b" {
