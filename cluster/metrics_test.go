@@ -100,7 +100,8 @@ func TestMetrics_DeletesSeriesOfRemovedMember(t *testing.T) {
 
 	c.Members[1].Update(func(m *etcdtest.Member) { m.Removed = false })
 	waitFor(t, "member 2 to be listed again", func() bool {
-		return len(metricByMember(t, registry, "parallax_member_up")) == 3
+		return len(metricByMember(t, registry, "parallax_member_up")) == 3 &&
+			len(metricByMember(t, registry, unverifiedSinceMetric)) == 3
 	})
 	members[1].Status(t.Context())
 	if !hasSeriesExactlyFor("1", "2", "3") {

@@ -95,10 +95,12 @@ func TestProblem_IsPermanent(t *testing.T) {
 				Credentials:  &cluster.Credentials{User: "parallax", Password: "secret"},
 			})
 
+			var p cluster.Problem
 			waitFor(t, "the problem to be reported", func() bool {
-				return strings.Contains(tracker.EndpointProblem(ep).Message, tt.wantMessage)
+				p = tracker.EndpointProblem(ep)
+				return strings.Contains(p.Message, tt.wantMessage)
 			})
-			if p := tracker.EndpointProblem(ep); p.IsPermanent() != tt.wantPermanent {
+			if p.IsPermanent() != tt.wantPermanent {
 				t.Errorf("IsPermanent() = %t, want %t for %+v", p.IsPermanent(), tt.wantPermanent, p)
 			}
 		})
