@@ -60,6 +60,7 @@ func TestServer_RedactsKeysInAllOutputs(t *testing.T) {
 	if err := <-runErr; err != nil {
 		t.Error(err)
 	}
+	stderr.Close(testTimeout) // flushes the log
 	outputs["operational log"] = log.String()
 	persisted, err := os.ReadFile(filepath.Join(dataDir, "incident.json"))
 	if err != nil {

@@ -132,11 +132,17 @@ func TestServer_DrainsDivergentMember(t *testing.T) {
 				return countOnDivergent(oldClients) == wantClients
 			})
 
-			_, metrics := servetest.HTTPGet(t, "http://"+adminAddr+"/metrics")
 			drainedSeries := fmt.Sprintf(
 				`parallax_proxy_connections_drained_total{etcd_endpoint="%s",etcd_cluster="64"} 1`, divergent.URL)
-			if drained := strings.Contains(metrics, drainedSeries); drained == tt.wantKeepsClients {
-				t.Errorf("drained connection counted = %v, want %v", drained, !tt.wantKeepsClients)
+			isDrainCounted := func() bool {
+				_, metrics := servetest.HTTPGet(t, "http://"+adminAddr+"/metrics")
+				return strings.Contains(metrics, drainedSeries)
+			}
+			if !tt.wantKeepsClients {
+				// The client can reconnect before the drainer has counted it.
+				waitFor(t, "the drained connection to be counted", isDrainCounted)
+			} else if isDrainCounted() {
+				t.Error("a drained connection was counted, want none")
 			}
 
 			wantExcluded := tt.wantExclusionReason != ""
