@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -18,6 +19,9 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 )
 
+// triedPorts keeps freePort from returning a port twice before it is in use.
+var triedPorts sync.Map
+
 // freePort returns an unused port for an instance whose address must be known
 // before it starts. The port is below the kernel's ephemeral range, so that a
 // test that listens on port 0 cannot take it in the meantime.
@@ -25,6 +29,9 @@ func freePort(t *testing.T) string {
 	t.Helper()
 	for range 100 {
 		port := strconv.Itoa(20_000 + rand.IntN(12_000))
+		if _, wasTried := triedPorts.LoadOrStore(port, true); wasTried {
+			continue
+		}
 		if listener, err := net.Listen("tcp", "127.0.0.1:"+port); err == nil {
 			_ = listener.Close()
 			return port
