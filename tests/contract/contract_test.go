@@ -61,6 +61,11 @@ func TestConnection_StaysWithOneMember(t *testing.T) {
 	parallelUnlessShort(t)
 	c := cluster.StartT(t, cluster.Options{Versions: []string{binary.Etcd35, binary.Etcd36, binary.Etcd36}})
 	r := startProxyRoutes(t, c, reserveProxyIP(t), []string{"http"})[0]
+	// Parallax is ready as soon as one member responds.
+	harness.WaitForMembers(t, r.parallax, len(c.Members))
+	harness.Eventually(t, "all members to be in rotation", func() bool {
+		return r.proxyMetric(t, "parallax_endpoint_excluded_since_timestamp_seconds") == 0
+	})
 	seen := make(map[uint64]bool)
 	for range 6 {
 		conn := r.newGRPCConn(t)

@@ -41,6 +41,7 @@ func TestCheck_VerifiesBackups(t *testing.T) {
 			if _, err := b.c.Client().Compact(t.Context(), revision); err != nil {
 				t.Fatal(err)
 			}
+			harness.Must(t, b.c.WaitApplied(t.Context()))
 			b.expectFact(0, "monday.db keys_compared=4", monday)
 
 			// A backup of a corrupted member is detected.

@@ -259,6 +259,12 @@ func TestDrain_MovesClientsOffForeignMember(t *testing.T) {
 	if err := stopped.Kill(); err != nil {
 		t.Fatal(err)
 	}
+	// If the foreign member missed the first probe, Parallax would pin the only
+	// cluster that responds.
+	harness.Eventually(t, "the foreign member to become a leader", func() bool {
+		status, err := foreign.Status(t.Context())
+		return err == nil && status.Leader != 0
+	})
 	// While the remaining member still reports a leader, Parallax would pin the
 	// right cluster at once.
 	remaining := c.Members[1]
@@ -280,7 +286,8 @@ func TestDrain_MovesClientsOffForeignMember(t *testing.T) {
 		return numProxiedConns(t, p, foreign) == 0
 	})
 	foreignLabel := fmt.Sprintf("etcd_endpoint=%q", foreign.ClientURL)
-	if harness.SumMetric(t, p, "parallax_proxy_connections_drained_total", foreignLabel) == 0 {
-		t.Error("no connection was counted as moved")
-	}
+	// Parallax counts a connection after it has closed it.
+	harness.Eventually(t, "a connection to be counted as moved", func() bool {
+		return harness.SumMetric(t, p, "parallax_proxy_connections_drained_total", foreignLabel) > 0
+	})
 }

@@ -116,7 +116,7 @@ func TestGateway_SeparateHTTPURLsFailOverWithinCluster(t *testing.T) {
 	used, others := c.Members[i], c.OtherMembers(c.Members[i])
 
 	// Without an election, not even the first request after the failure may fail.
-	harness.Must(t, c.MoveLeader(t.Context(), others[0]))
+	harness.Must(t, c.MoveLeader(t.Context(), others[0]), c.WaitReady(t.Context()))
 	harness.Must(t, used.Kill())
 	_, err = post(t.Context(), client, p.ClientURL+"/v3/kv/put", "", putRequest)
 	harness.Must(t, err)

@@ -120,10 +120,12 @@ func waitForRoutingState(t *testing.T, p *parallax.Process, m *cluster.Member, r
 	t.Helper()
 	harness.Eventually(t, m.Name+" to be "+reason, func() bool {
 		labels := []string{fmt.Sprintf("etcd_endpoint=%q", m.ClientURL)}
-		total := harness.SumMetric(t, p, outOfRotationMetric, labels...)
 		if reason == inRotation {
-			return total == 0 && harness.SumMetric(t, p, "parallax_member_up") > 0
+			// The order matters: both metrics are absent until the first probes have ended.
+			return harness.SumMetric(t, p, "parallax_member_up") > 0 &&
+				harness.SumMetric(t, p, outOfRotationMetric, labels...) == 0
 		}
+		total := harness.SumMetric(t, p, outOfRotationMetric, labels...)
 		labels = append(labels, fmt.Sprintf("reason=%q", reason))
 		return total > 0 && harness.SumMetric(t, p, outOfRotationMetric, labels...) == total
 	})

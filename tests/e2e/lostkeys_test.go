@@ -68,6 +68,7 @@ func TestLostKeys_ListsWritesThatOnlyDivergentMemberAcknowledged(t *testing.T) {
 	earlier, values := filepath.Join(t.TempDir(), "m2.db"), filepath.Join(t.TempDir(), "lost.jsonl")
 	must(nil, m2.SaveSnapshot(ctx, earlier))
 	must(nil, m1.Stop())
+	must(nil, c.WaitReady(ctx)) // m2 must not forward the next write to m1
 	must(m2.Client().Put(ctx, "/updated-later", "after the stop"))
 	lost := []string{
 		"/deleted deletion confirmed=true",
