@@ -8,6 +8,7 @@ import (
 	"strings"
 	"testing"
 
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/etcd-parallax/parallax/internal/report"
@@ -138,6 +139,11 @@ func TestCheck_ReportsPermissionMismatch(t *testing.T) {
 	if _, err := admin.AuthEnable(ctx); err != nil {
 		t.Fatal(err)
 	}
+	// Until the member has applied that entry, it allows every serializable read.
+	harness.Eventually(t, divergent.Name+" to require a user", func() bool {
+		_, err := divergent.Get(ctx, "/", 0)
+		return errors.Is(err, rpctypes.ErrUserEmpty)
+	})
 
 	passwordFile := filepath.Join(t.TempDir(), "password")
 	if err := os.WriteFile(passwordFile, []byte(password), 0o600); err != nil {

@@ -147,8 +147,13 @@ func TestRunbook_DisarmsAlarmCausedByOldRevisions(t *testing.T) {
 			r.setRunbookVariables()
 			r.runToCompletion("parallax check --endpoints $ALL -o json | tee report.json")
 			r.runToCompletion(`grep -q changed_history report.json && ! grep 'repair remove' report.json || exit 2`)
-			r.runRunbookCommand("alarm", "alarm disarm &&")
+
+			// A check that is in progress during the compaction raises the alarm again
+			// afterwards, so start right after one has finished.
 			numChecks := func() int { return countInLog(t, leader, "finished peer corruption check") }
+			numEarlier := numChecks()
+			harness.Eventually(t, "a corruption check to finish", func() bool { return numChecks() > numEarlier })
+			r.runRunbookCommand("alarm", "alarm disarm &&")
 			for before := numChecks(); numChecks() < before+2; {
 				pollDelay(t)
 			}
@@ -206,6 +211,10 @@ func TestRunbook_RecoversFromNoSpaceAlarm(t *testing.T) {
 					continue
 				}
 				for _, r.target = range r.plainCluster.Members {
+					// Each member compacts in the background, and has no space to free until then.
+					harness.Eventually(t, r.target.Name+" to finish the compaction", func() bool {
+						return countInLog(t, r.target, "finished scheduled compaction") > 0
+					})
 					r.runCommand(c.text)
 				}
 			}

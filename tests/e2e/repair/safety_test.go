@@ -191,6 +191,7 @@ func withholdConsent(e *environment) {
 	}
 
 	e.command("remove", e.m3, "--yes").declineAt(askStop).declineAt(askRemove).expect(0)
+	e.assertMembers(2, 0) // waits until m1 has applied the removal, which m2 may have acknowledged
 	e.command("rejoin", e.m3, "--dry-run").expectNoChange(0, "as a learner")
 	e.command("rejoin", e.m3).declineAt(askProceed).expectNoChange(exitDeclined)
 	e.command("rejoin", e.m3).expect(0)
