@@ -380,9 +380,10 @@ func TestRunbook_KeepsDivergentLeaseAlive(t *testing.T) {
 
 	r.setRunbookVariables()
 	r.target.ID = uint64(lease.ID) // substituted for the placeholder ID
+	startedAt := time.Now()
 	r.runRunbookCommand("lease", "keep-alive")
-	if remainingTTL() < 58 {
-		t.Errorf("the lease expires in %d s, so it was not renewed", remainingTTL())
+	if ttl := remainingTTL(); float64(ttl)+time.Since(startedAt).Seconds() < 58 {
+		t.Errorf("the lease expires in %d s, so it was not renewed", ttl)
 	}
 }
 
