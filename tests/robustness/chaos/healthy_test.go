@@ -63,7 +63,10 @@ func runHealthyChaos(ctx context.Context, env *chaosEnv, duration time.Duration)
 	if err != nil {
 		return r, err
 	}
-	return r, parallax.CheckRulesRan(r.metrics)
+	if err := r.awaitLastRollback(ctx, env); err != nil {
+		return r, err
+	}
+	return r, errors.Join(r.err(), parallax.CheckRulesRan(r.metrics))
 }
 
 // runRound backs up the cluster, injects faults while clients record their

@@ -44,6 +44,20 @@ func (r *report) rollBack(ctx context.Context, env *chaosEnv) error {
 	return err
 }
 
+// awaitLastRollback gives Parallax time to report the last restore, which no further
+// round follows, and collects the results again.
+func (r *report) awaitLastRollback(ctx context.Context, env *chaosEnv) error {
+	ctx, cancel := context.WithTimeout(ctx, roundDuration)
+	defer cancel()
+	b := r.rollbacks[len(r.rollbacks)-1]
+	// After a timeout, the report lists the rollback as unexplained.
+	_ = env.Parallax.WaitMetrics(ctx, "the last rollback to be reported", func(metrics map[string]float64) bool {
+		return countDurabilityViolations(metrics) > b.numEarlierViolations ||
+			b.explain(env.Parallax.Log()[b.logOffset:]) != unexplained
+	})
+	return r.collectResults(env)
+}
+
 // revision returns the revision of the first member that responds, or zero.
 func (e *chaosEnv) revision(ctx context.Context) int64 {
 	for _, m := range e.Cluster.Members {
@@ -69,6 +83,8 @@ func (r *report) unreportedRollbacks() (lines []string) {
 	return lines
 }
 
+const unexplained = "UNEXPLAINED"
+
 // explain says why Parallax has not reported b, given its log up to the next restore.
 func (b *rollback) explain(log []byte) string {
 	switch {
@@ -79,7 +95,7 @@ func (b *rollback) explain(log []byte) string {
 		return fmt.Sprintf("new writes had reached revision %d when Parallax had compared the members again, "+
 			"which can hide the rollback", b.recovered)
 	}
-	return "UNEXPLAINED"
+	return unexplained
 }
 
 func (r *report) numReportedRollbacks() int { return len(r.rollbacks) - len(r.unreportedRollbacks()) }
