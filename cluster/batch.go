@@ -23,8 +23,7 @@ type KeyAtRevision struct {
 }
 
 // CanBatch reports whether [Member.PinnedBatch] would currently send a
-// request. That requires a Status response on the current [Conn]
-// in
+// request. That requires a Status response on the current [Conn] in
 // which the member reported that it is a voter and runs a version of etcd that
 // a read-only transaction cannot crash. CanBatch does no I/O.
 func (m *Member) CanBatch() bool { return m.canBatchOn(m.Conn()) }

@@ -2,8 +2,8 @@ package cluster
 
 import "github.com/etcd-parallax/parallax/cluster/quorum"
 
-// An ConnRevision is the revision that a member had after applying a given
-// raft log entry, and the connection in which that was observed.
+// A ConnRevision is the revision that a member had after applying a given
+// raft log entry, and the connection on which that was observed.
 type ConnRevision struct {
 	Conn     *Conn
 	Revision int64
