@@ -143,7 +143,7 @@ func (t *Tracker) probe(ctx context.Context, p *prober, timeout time.Duration) {
 	} else {
 		next.recordError(p)
 	}
-	next.count(min(next.probedAt.Sub(cmp.Or(prev.probedAt, requestedAt)), 2*timeout))
+	next.count(min(next.probedAt.Sub(cmp.Or(prev.probedAt, requestedAt)), 2*timeout), t.cfg.ProbeInterval)
 	if !isNoResponse(err) {
 		p.isLoop.Store(false) // last, because the connections of identify may set it
 	}
@@ -193,7 +193,7 @@ func (s *probeState) recordError(p *prober) {
 
 // count adds the last probe to the counts. elapsed is the time since the one before,
 // which the caller caps, because this process may have been suspended.
-func (s *probeState) count(elapsed time.Duration) {
+func (s *probeState) count(elapsed, probeInterval time.Duration) {
 	run := func(n *int, continues bool) {
 		*n++
 		if !continues {
@@ -210,7 +210,9 @@ func (s *probeState) count(elapsed time.Duration) {
 	run(&s.failed, hasFailed)
 	run(&s.passed, !hasFailed)
 
-	s.silentFor += max(elapsed, 1)
+	// Without rounding, ten intervals often add up to just under the ten seconds that
+	// precede a switch to another cluster, and clients wait for an eleventh probe.
+	s.silentFor += max(elapsed.Round(probeInterval/4), 1)
 	if !isNoResponse(s.err) || s.health != healthNoResponse {
 		s.silentFor = 0
 	}
