@@ -1,8 +1,8 @@
-// Package smallfile reads and writes small files, such as a configuration, a
+// Package smallfile reads small files, such as a configuration, a
 // certificate or a password.
 //
 // Reads are limited in size and duration, even if the path turns out to be a
-// pipe, a device or a hung file system. Writes are atomic.
+// pipe, a device or a hung file system.
 package smallfile
 
 import (
@@ -11,8 +11,6 @@ import (
 	"io"
 	"io/fs"
 	"os"
-	"path/filepath"
-	"strings"
 	"sync"
 	"syscall"
 	"time"
@@ -133,47 +131,5 @@ func (r *pendingRead) run(path string, maxSize int, deadline time.Time) {
 		r.err = fmt.Errorf("the file is larger than the limit of %d bytes", maxSize)
 	case len(r.content) == 0 && r.info.Mode()&fs.ModeNamedPipe != 0:
 		r.err = errors.New("the file is a pipe that no process is writing to")
-	}
-}
-
-// WriteAtomic creates or replaces the file at path with the given content and
-// mode 0600. A reader sees either the old content or all of the new content,
-// even after an error or a power failure.
-func WriteAtomic(path string, content []byte) error {
-	dir, tempPrefix := filepath.Dir(path), filepath.Base(path)+".part-"
-	removeStaleTempFiles(dir, tempPrefix)
-
-	temp, err := os.CreateTemp(dir, tempPrefix+"*")
-	if err != nil {
-		return err
-	}
-	_, err = temp.Write(content)
-	err = errors.Join(err, temp.Sync(), temp.Close())
-	if err == nil {
-		err = os.Rename(temp.Name(), path)
-	}
-	if err != nil {
-		return errors.Join(err, os.Remove(temp.Name()))
-	}
-
-	// Sync the directory to make the rename durable.
-	dirFile, err := os.Open(dir)
-	if err != nil {
-		return err
-	}
-	return errors.Join(dirFile.Sync(), dirFile.Close())
-}
-
-// removeStaleTempFiles removes the temporary files that killed processes have
-// left in dir, on a best-effort basis.
-func removeStaleTempFiles(dir, prefix string) {
-	entries, _ := os.ReadDir(dir)
-	for _, entry := range entries {
-		if !strings.HasPrefix(entry.Name(), prefix) {
-			continue
-		}
-		if info, err := entry.Info(); err == nil && time.Since(info.ModTime()) > time.Minute {
-			_ = os.Remove(filepath.Join(dir, entry.Name()))
-		}
 	}
 }

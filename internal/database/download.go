@@ -20,6 +20,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/config/atomicfile"
 )
 
 // DefaultBytesPerSecond is the recommended rate of a [Download]. A lower one is not
@@ -85,15 +86,7 @@ func (d Download) Copy(ctx context.Context, file *os.File) error {
 // Save copies the snapshot to a file that only its owner can read. The file gets
 // its name, and replaces any other, only when it is complete.
 func (d Download) Save(ctx context.Context, path string) error {
-	partial := filepath.Join(filepath.Dir(path), "partial-"+filepath.Base(path))
-	file, err := os.OpenFile(partial, os.O_WRONLY|os.O_CREATE|os.O_TRUNC, 0o600)
-	if err != nil {
-		return err
-	}
-	if err := errors.Join(d.Copy(ctx, file), file.Sync(), file.Close()); err != nil {
-		return errors.Join(err, os.Remove(partial))
-	}
-	return os.Rename(partial, path)
+	return atomicfile.Replace(path, func(file *os.File) error { return d.Copy(ctx, file) })
 }
 
 func (d Download) size() int64 { return d.Member.LastProbe().Status.GetDbSize() }

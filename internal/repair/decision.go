@@ -16,6 +16,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config"
+	"github.com/etcd-parallax/parallax/config/atomicfile"
 	"github.com/etcd-parallax/parallax/config/smallfile"
 	"github.com/etcd-parallax/parallax/internal/report"
 )
@@ -119,7 +120,7 @@ func (r *repair) saveDecision() error {
 	if _, err := os.Stat(r.decisionPath()); err == nil {
 		return nil
 	}
-	return smallfile.WriteAtomic(r.decisionPath(), report.JSONLine(r.decision))
+	return atomicfile.Replace(r.decisionPath(), atomicfile.Bytes(report.JSONLine(r.decision)))
 }
 
 func (r *repair) archiveDecision() error {

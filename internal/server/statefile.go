@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster/routing"
+	"github.com/etcd-parallax/parallax/config/atomicfile"
 	"github.com/etcd-parallax/parallax/config/smallfile"
 	"github.com/etcd-parallax/parallax/internal/report/status"
 	"github.com/etcd-parallax/parallax/shadow/guarantee"
@@ -65,7 +66,7 @@ func writeStateFile(path, field string, state any) error {
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
 		return err
 	}
-	return smallfile.WriteAtomic(path, append(data, '\n'))
+	return atomicfile.Replace(path, atomicfile.Bytes(append(data, '\n')))
 }
 
 // loadState reads a state file, but does not wait long for a hung disk. The state is

@@ -42,6 +42,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/config/atomicfile"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/database"
 	"github.com/etcd-parallax/parallax/internal/escape"
@@ -88,9 +89,7 @@ type run struct {
 	progress *cli.Progress
 	redactor *redact.Redactor
 	pool     *database.Pool
-	// exportFile is nil unless the lost writes are to be saved.
-	exportFile *valuesExportFile
-	report     *report.Report
+	report   *report.Report
 
 	// replacedID is the ID in the write-ahead log, or zero if that is unreadable.
 	replacedID     quorum.MemberID
@@ -151,10 +150,9 @@ func (r *run) findLostKeys(ctx context.Context) error {
 	}
 	var spool *os.File
 	if r.ValuesOutputPath != "" {
-		if r.exportFile, err = createValuesFile(r.ValuesOutputPath); err != nil {
-			return cli.UsageErrorf("the lost values need a new file in a writable directory: %w", err)
+		if err := requireNewFile(r.ValuesOutputPath); err != nil {
+			return err
 		}
-		defer r.exportFile.close()
 		// Which of the kept member's values are needed is known only after the comparison.
 		if spool, err = createUnlinkedFile(r.tempDir()); err != nil {
 			return fmt.Errorf("failed to store a temporary snapshot (TMPDIR selects the directory): %w", err)
@@ -190,7 +188,7 @@ func (r *run) findLostKeys(ctx context.Context) error {
 		IsListFinal: isFinal, Keys: r.listKeys(losses),
 	}
 	r.addReplacedMemberToReport(replaced, current)
-	if r.exportFile == nil {
+	if r.ValuesOutputPath == "" {
 		return nil
 	}
 	if err := r.exportValues(ctx, losses, spool); err != nil {
@@ -343,19 +341,5 @@ func (r *run) exportValues(ctx context.Context, losses []lostWrite, spool *os.Fi
 			return err
 		}
 	}
-	for _, l := range losses {
-		rec := l.record
-		if len(values[rec]) != rec.ValueSize {
-			return errors.New("the old database has changed while it was read")
-		}
-		line := LostWriteExportRecord{
-			Key: []byte(rec.Key), CreateRevision: rec.CreateRevision, ModRevision: rec.Revision, Version: rec.Version,
-			Value: values[rec], Lease: rec.Lease, Deleted: rec.IsTombstone, LossConfirmed: l.isLossConfirmed,
-		}
-		if l.kept != nil {
-			line.KeptMemberValue = &KeptMemberValue{ModRevision: l.kept.ModRevision, Value: values[l.kept]}
-		}
-		r.exportFile.add(line)
-	}
-	return r.exportFile.commit()
+	return atomicfile.Create(r.ValuesOutputPath, func(file *os.File) error { return writeValues(file, losses, values) })
 }

@@ -308,3 +308,10 @@ func TestRun_ReadsSeparateWAL(t *testing.T) {
 		t.Errorf("result = %+v, want a final one", got)
 	}
 }
+
+func expectFileCount(t *testing.T, dir string, want int) {
+	t.Helper()
+	if entries, err := os.ReadDir(dir); err != nil || len(entries) != want {
+		t.Errorf("%s contains %v (error: %v), want %d files", dir, entries, err, want)
+	}
+}

@@ -1,12 +1,17 @@
 package lostkeys
 
 import (
-	"bufio"
 	"encoding/json"
 	"errors"
+	"io"
 	"io/fs"
 	"os"
 	"path/filepath"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/database"
 )
 
 // A LostWriteExportRecord is one line of the file that --save-values writes. It
@@ -38,50 +43,40 @@ type KeptMemberValue struct {
 	Value       []byte `json:"value,omitempty"`
 }
 
-// A valuesExportFile is the file to which --save-values writes the lost writes.
-// It is written as a temporary file with mode 0600, which receives its final
-// name only once it is complete.
-type valuesExportFile struct {
-	path string
-	temp *os.File
-	// buffer remembers the first write error until commit.
-	buffer *bufio.Writer
-}
-
-// createValuesFile prepares to write a new file at path. It fails if anything
-// exists there, even a dangling symbolic link. The caller must call close.
-func createValuesFile(path string) (*valuesExportFile, error) {
-	if _, err := os.Lstat(path); err == nil {
-		return nil, &fs.PathError{Op: "create", Path: path, Err: fs.ErrExist}
-	} else if !errors.Is(err, fs.ErrNotExist) {
-		return nil, err
+// requireNewFile returns an error unless a file can be created at path. It fails if
+// anything exists there, even a dangling symbolic link.
+func requireNewFile(path string) error {
+	_, err := os.Lstat(path)
+	switch {
+	case err == nil:
+		err = fs.ErrExist
+	case errors.Is(err, fs.ErrNotExist):
+		err = unix.Access(filepath.Dir(path), unix.W_OK)
 	}
-	temp, err := os.CreateTemp(filepath.Dir(path), ".parallax-partial-")
 	if err != nil {
-		return nil, err
+		return cli.UsageErrorf("the lost values need a new file in a writable directory: %s: %w", path, err)
 	}
-	return &valuesExportFile{path: path, temp: temp, buffer: bufio.NewWriter(temp)}, nil
+	return nil
 }
 
-func (f *valuesExportFile) add(w LostWriteExportRecord) {
-	_ = json.NewEncoder(f.buffer).Encode(w) // Only writing can fail, which commit reports.
-}
-
-// commit flushes the file to disk, and gives it its final name, f.path.
-func (f *valuesExportFile) commit() error {
-	if err := f.buffer.Flush(); err != nil {
-		return err
+// writeValues writes one line for each loss. values holds the value of each record.
+func writeValues(w io.Writer, losses []lostWrite, values map[*database.Record][]byte) error {
+	encoder := json.NewEncoder(w)
+	for _, l := range losses {
+		rec := l.record
+		if len(values[rec]) != rec.ValueSize {
+			return errors.New("the old database has changed while it was read")
+		}
+		line := LostWriteExportRecord{
+			Key: []byte(rec.Key), CreateRevision: rec.CreateRevision, ModRevision: rec.Revision, Version: rec.Version,
+			Value: values[rec], Lease: rec.Lease, Deleted: rec.IsTombstone, LossConfirmed: l.isLossConfirmed,
+		}
+		if l.kept != nil {
+			line.KeptMemberValue = &KeptMemberValue{ModRevision: l.kept.ModRevision, Value: values[l.kept]}
+		}
+		if err := encoder.Encode(line); err != nil {
+			return err
+		}
 	}
-	if err := f.temp.Sync(); err != nil {
-		return err
-	}
-	// Unlike a rename, a link fails if the name has been taken in the meantime.
-	return os.Link(f.temp.Name(), f.path)
-}
-
-// close closes the file and removes its temporary name. That deletes the file
-// unless commit has succeeded.
-func (f *valuesExportFile) close() {
-	_ = f.temp.Close()
-	_ = os.Remove(f.temp.Name())
+	return nil
 }

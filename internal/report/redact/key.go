@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 
+	"github.com/etcd-parallax/parallax/config/atomicfile"
 	"github.com/etcd-parallax/parallax/config/secretfile"
 )
 
@@ -48,20 +49,8 @@ func LoadOrCreateHMACKey(dir string) ([]byte, error) {
 		return nil, err
 	}
 
-	// Write a temporary file and hard-link it into place. Unlike a rename, the
-	// link fails if another process has created the key in the meantime, and
-	// both processes then use that key.
-	tempFile, err := os.CreateTemp(dir, "hash.key-*")
-	if err != nil {
-		return nil, err
-	}
-	defer func() { _ = os.Remove(tempFile.Name()) }()
-	_, err = tempFile.Write(key)
-	if err := errors.Join(err, tempFile.Sync(), tempFile.Close()); err != nil {
-		return nil, err
-	}
-
-	err = os.Link(tempFile.Name(), path)
+	// If another process has created the key in the meantime, both use that key.
+	err = atomicfile.Create(path, atomicfile.Bytes(key))
 	if errors.Is(err, fs.ErrExist) {
 		return LoadOrCreateHMACKey(dir)
 	}
