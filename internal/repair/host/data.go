@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/database"
 )
 
 // dataPaths locates the data of one member.
@@ -90,7 +91,7 @@ type dataDirInventory struct {
 	// been moved aside. liveWALIdentity identifies the member whose WAL is there,
 	// and hasMemberDir is true if livePaths.memberDir exists.
 	livePaths       dataPaths
-	liveWALIdentity walIdentity
+	liveWALIdentity database.WALIdentity
 	hasMemberDir    bool
 
 	// movedAsideMemberDirs and movedAsideWALDirs list the member directories and
@@ -116,7 +117,7 @@ func takeInventory(sys OS, live dataPaths) (*dataDirInventory, error) {
 			return nil, err
 		}
 	}
-	if inv.liveWALIdentity.memberID != 0 {
+	if inv.liveWALIdentity.MemberID != 0 {
 		return inv, nil
 	}
 
@@ -124,8 +125,8 @@ func takeInventory(sys OS, live dataPaths) (*dataDirInventory, error) {
 	// is small and lists no members, which is what etcd leaves after it fails to
 	// join (tested with 3.4 to 3.7). Any other database belongs to a member whose
 	// WAL is elsewhere or lost.
-	database, err := readFile(sys, live.databasePath())
-	if len(database) == maxFileSize || bytes.Contains(database, []byte(`"peerURLs"`)) {
+	content, err := readFile(sys, live.databasePath())
+	if len(content) == maxFileSize || bytes.Contains(content, []byte(`"peerURLs"`)) {
 		return nil, fmt.Errorf("%s belongs to a member, but there is no WAL in %s to identify it. %s",
 			live.databasePath(), live.walDir(), renameAdvice)
 	}
@@ -186,7 +187,7 @@ func (inv *dataDirInventory) lastMovedAside(id quorum.MemberID) dataPaths {
 // disk is a copy that can be interrupted. It is renamed last, because it
 // identifies the member to which the data belongs.
 func (inv *dataDirInventory) moveAside() error {
-	id := inv.liveWALIdentity.memberID
+	id := inv.liveWALIdentity.MemberID
 	lastDir, lastWAL := lastSequenceNumber(inv.movedAsideMemberDirs, id), lastSequenceNumber(inv.movedAsideWALDirs, id)
 	g := savedDataDir{id, max(lastDir, lastWAL) + 1}
 	if !inv.hasMemberDir && lastDir > lastWAL {
@@ -210,7 +211,7 @@ func (inv *dataDirInventory) moveAside() error {
 // moveBack undoes the last moveAside of the member's data, in reverse order. If
 // it returns nil, etcd finds that member's database and WAL.
 func (inv *dataDirInventory) moveBack(id quorum.MemberID) error {
-	live, old, owner := inv.livePaths, inv.lastMovedAside(id), inv.liveWALIdentity.memberID
+	live, old, owner := inv.livePaths, inv.lastMovedAside(id), inv.liveWALIdentity.MemberID
 	if owner == id && inv.hasMemberDir {
 		return nil
 	}
@@ -221,7 +222,7 @@ func (inv *dataDirInventory) moveBack(id quorum.MemberID) error {
 		return fmt.Errorf("the member's database is missing: %w", err)
 	}
 	if owner != id {
-		if moved, err := readWALIdentity(inv.sys, old.walDir()); moved.memberID != id {
+		if moved, err := readWALIdentity(inv.sys, old.walDir()); moved.MemberID != id {
 			return errors.Join(fmt.Errorf("the member's WAL is not in %s", old.walDir()), err)
 		}
 	}

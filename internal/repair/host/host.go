@@ -96,11 +96,11 @@ func (h *Host) Inspect(ctx context.Context) (State, error) {
 	return State{
 		Name:                etcd.settings.memberName(),
 		PeerURLs:            etcd.settings.advertisedPeerURLs(),
-		MemberID:            owner.memberID,
-		ClusterID:           owner.clusterID,
+		MemberID:            owner.MemberID,
+		ClusterID:           owner.ClusterID,
 		OldMemberID:         oldID,
 		IsRunning:           isRunning,
-		IsStopped:           isStopped && owner.memberID == 0 && !etcd.data.hasMemberDir,
+		IsStopped:           isStopped && owner.MemberID == 0 && !etcd.data.hasMemberDir,
 		IsStaticPod:         isStaticPod,
 		RestoreRestartsEtcd: isStaticPod && etcd.repairModification == configTemporary,
 	}, err
@@ -160,7 +160,7 @@ func (h *Host) Join(ctx context.Context, id quorum.MemberID, initialCluster stri
 	if etcd.data.hasMovedAsideData(id) {
 		return errors.New("the learner's data has been moved aside, so it cannot start again")
 	}
-	if etcd.data.liveWALIdentity.memberID != id {
+	if etcd.data.liveWALIdentity.MemberID != id {
 		// An etcd that fails to join leaves an empty database.
 		if err := etcd.data.moveAside(); err != nil {
 			return err
@@ -191,7 +191,7 @@ func (h *Host) Resume(ctx context.Context, id quorum.MemberID, skipCorruptCheck 
 
 func (h *Host) isRunningAs(ctx context.Context, id quorum.MemberID) (bool, error) {
 	etcd, err := h.loadEtcd(ctx)
-	if err != nil || etcd.repairModification == configHeld || etcd.data.liveWALIdentity.memberID != id {
+	if err != nil || etcd.repairModification == configHeld || etcd.data.liveWALIdentity.MemberID != id {
 		return false, err
 	}
 	return etcd.data.isInUse()
@@ -218,11 +218,11 @@ func (h *Host) AwaitStart(ctx context.Context, id quorum.MemberID, isReady func(
 			return false, nil
 		}
 		owner, err := readWALIdentity(h.OS, etcd.data.livePaths.walDir())
-		if err != nil || owner.memberID == 0 {
+		if err != nil || owner.MemberID == 0 {
 			return false, err
 		}
-		if owner.memberID != id {
-			return false, errors.Join(fmt.Errorf("it became member %s instead", owner.memberID), etcd.stop(ctx))
+		if owner.MemberID != id {
+			return false, errors.Join(fmt.Errorf("it became member %s instead", owner.MemberID), etcd.stop(ctx))
 		}
 		return isReady(), nil
 	})
@@ -239,7 +239,7 @@ func (h *Host) RestoreConfig(ctx context.Context) error {
 		return err
 	}
 	// With its original settings and no data, etcd could create a new cluster.
-	if etcd.repairModification == configHeld || etcd.data.liveWALIdentity.memberID == 0 {
+	if etcd.repairModification == configHeld || etcd.data.liveWALIdentity.MemberID == 0 {
 		return errors.New("the member does not run on this host, so etcd's configuration was not restored")
 	}
 	return etcd.restore(ctx)

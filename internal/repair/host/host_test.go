@@ -14,6 +14,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/database"
 	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
@@ -119,7 +120,7 @@ func (m *machine) hasTree(dir string, want map[string]string) {
 func (m *machine) hasOldData(p dataPaths) {
 	m.t.Helper()
 	if m.read(p.databasePath()) != `"peerURLs" of `+oldID.String() ||
-		m.read(p.walDir()+"/0-0.wal") != walSegment(walIdentity{oldID, clusterID}) {
+		m.read(p.walDir()+"/0-0.wal") != walSegment(database.WALIdentity{MemberID: oldID, ClusterID: clusterID}) {
 		m.t.Errorf("the member's data is not in %v", p)
 	}
 }
@@ -253,7 +254,7 @@ func TestStop_KeepsEarlierData(t *testing.T) {
 	forEach(t, func(t *testing.T, m *machine) {
 		first, second := m.movedPaths("."+oldID.String()), m.movedPaths("."+oldID.String()+".2")
 		m.run(stop)
-		m.writeData(walIdentity{oldID, clusterID})
+		m.writeData(database.WALIdentity{MemberID: oldID, ClusterID: clusterID})
 		m.run(stop)
 		m.hasOldData(first)
 		m.hasOldData(second)
@@ -303,7 +304,7 @@ func TestHost_NeverStartsVoterWithoutItsData(t *testing.T) {
 	t.Run("other data is in the way", func(t *testing.T) {
 		forEach(t, func(_ *testing.T, m *machine) {
 			m.run(stop)
-			m.writeData(walIdentity{strayID, clusterID + 1})
+			m.writeData(database.WALIdentity{MemberID: strayID, ClusterID: clusterID + 1})
 			m.refuses(resume, nil)
 		})
 	})

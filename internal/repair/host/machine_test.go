@@ -20,6 +20,7 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/database"
 )
 
 const (
@@ -151,7 +152,7 @@ func newMachine(t *testing.T, l layout) *machine {
 	for path, content := range l.files {
 		m.write(path, content)
 	}
-	m.writeData(walIdentity{oldID, clusterID})
+	m.writeData(database.WALIdentity{MemberID: oldID, ClusterID: clusterID})
 	m.reboot()
 	t.Cleanup(m.kill)
 	return m
@@ -188,17 +189,17 @@ func (m *machine) read(path string) string {
 	return string(content)
 }
 
-func walSegment(id walIdentity) string {
-	metadata := protowire.AppendVarint([]byte{0x08}, uint64(id.memberID))
-	metadata = protowire.AppendVarint(append(metadata, 0x10), id.clusterID)
+func walSegment(id database.WALIdentity) string {
+	metadata := protowire.AppendVarint([]byte{0x08}, uint64(id.MemberID))
+	metadata = protowire.AppendVarint(append(metadata, 0x10), id.ClusterID)
 	record := protowire.AppendBytes([]byte("\x08\x01\x10\x07\x1a"), metadata)
 	segment := []byte("\x04\x00\x00\x00\x00\x00\x00\x84\x08\x04\x10\x00\x00\x00\x00\x00")
 	return string(append(binary.LittleEndian.AppendUint64(segment, uint64(len(record))), record...))
 }
 
-func (m *machine) writeData(id walIdentity) {
+func (m *machine) writeData(id database.WALIdentity) {
 	m.write(m.paths().walDir()+"/0-0.wal", walSegment(id))
-	m.write(m.paths().databasePath(), `"peerURLs" of `+id.memberID.String())
+	m.write(m.paths().databasePath(), `"peerURLs" of `+id.MemberID.String())
 }
 
 // tree returns the mode and content of everything below dir.
@@ -304,24 +305,24 @@ func (m *machine) startEtcd() {
 	id, err := readWALIdentity(m.local, m.paths().walDir())
 	m.must(err)
 	switch {
-	case id.memberID == oldID && m.isDivergent &&
+	case id.MemberID == oldID && m.isDivergent &&
 		(s["experimental-initial-corrupt-check"] == "true" || s["feature-gates"] == "InitialCorruptCheck=true"):
 		return
-	case id.memberID != 0:
+	case id.MemberID != 0:
 	case s["initial-cluster-state"] == "existing" && s["initial-cluster"] == allPeers:
-		id = walIdentity{learnerID, clusterID}
+		id = database.WALIdentity{MemberID: learnerID, ClusterID: clusterID}
 		m.writeData(id)
 	default:
 		if !m.mayBootstrap {
 			m.t.Error("etcd started without data, and bootstrapped a new cluster")
 		}
-		id = walIdentity{strayID, clusterID + 1}
+		id = database.WALIdentity{MemberID: strayID, ClusterID: clusterID + 1}
 		m.writeData(id)
 	}
 	m.database, err = m.local.Open(m.paths().databasePath())
 	m.must(err)
 	m.must(syscall.Flock(int(m.database.Fd()), syscall.LOCK_EX|syscall.LOCK_NB))
-	m.runningAs = id.memberID
+	m.runningAs = id.MemberID
 	m.numStarts++
 }
 

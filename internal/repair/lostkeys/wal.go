@@ -2,10 +2,9 @@ package lostkeys
 
 import (
 	"bufio"
-	"encoding/binary"
+	"cmp"
 	"errors"
 	"fmt"
-	"io"
 	"os"
 	"path/filepath"
 	"strings"
@@ -24,17 +23,6 @@ type walTailSummary struct {
 	// acknowledged although they are not in its database.
 	numWritesOnlyInWAL int64
 }
-
-// These constants come from etcd's packages wal and walpb, and from raftpb. Parallax
-// does not link those modules, so it decodes their messages by field number.
-const (
-	walMetadataRecord = 1
-	walEntryRecord    = 2
-	normalEntry       = 0
-
-	// maxWALRecordSize is far above the size of any request that etcd accepts.
-	maxWALRecordSize = 256 << 20
-)
 
 // readWAL examines the log in dir, which belongs to a database that includes
 // the entries up to consistentIndex.
@@ -67,24 +55,8 @@ func readWAL(dir string, consistentIndex uint64) (walTailSummary, error) {
 
 	var summary walTailSummary
 	for _, path := range segments {
-		err := readWALSegment(path, func(recordType int64, data []byte) {
-			switch recordType {
-			case walMetadataRecord:
-				var id int64
-				database.Decode(data, &id)
-				summary.memberID = quorum.MemberID(id)
-			case walEntryRecord:
-				var entryType, term, index int64
-				var request []byte
-				database.Decode(data, &entryType, &term, &index, &request)
-				if wasKilled && uint64(index) > consistentIndex && entryType == normalEntry &&
-					isWriteProposedBy(summary.memberID, request) {
-					summary.numWritesOnlyInWAL++
-				}
-			}
-		})
-		if err != nil {
-			return walTailSummary{}, err
+		if err := summary.addSegment(path, wasKilled, consistentIndex); err != nil {
+			return walTailSummary{}, fmt.Errorf("%s: %w", path, err)
 		}
 	}
 	if summary.memberID == 0 {
@@ -93,24 +65,10 @@ func readWAL(dir string, consistentIndex uint64) (walTailSummary, error) {
 	return summary, nil
 }
 
-// isWriteProposedBy reports whether entryData, the payload of a raft log entry,
-// is a request that can change keys, and that the member received from a
-// client. The first two bytes of a request's ID are the last two of that
-// member's ID (etcd's package idutil).
-func isWriteProposedBy(member quorum.MemberID, entryData []byte) bool {
-	var req pb.InternalRaftRequest
-	if proto.Unmarshal(entryData, &req) != nil {
-		return false
-	}
-	isWrite := req.GetPut() != nil || req.GetDeleteRange() != nil || req.GetTxn() != nil || req.GetLeaseRevoke() != nil
-	return isWrite && uint16(req.GetHeader().GetID()>>48) == uint16(member)
-}
-
-// readWALSegment calls visit for each record of a segment. A partly written
-// record ends the segment, as it does for etcd.
-func readWALSegment(path string, visit func(recordType int64, data []byte)) error {
+// addSegment adds the segment at path to s.
+func (s *walTailSummary) addSegment(path string, wasKilled bool, consistentIndex uint64) error {
 	if info, err := os.Stat(path); err != nil || !info.Mode().IsRegular() {
-		return fmt.Errorf("%s is not a regular file", path)
+		return errors.New("it is not a regular file")
 	}
 	file, err := os.Open(path)
 	if err != nil {
@@ -118,32 +76,23 @@ func readWALSegment(path string, visit func(recordType int64, data []byte)) erro
 	}
 	defer file.Close()
 
-	reader := bufio.NewReader(file)
-	for {
-		// The low 56 bits of a frame's header are the length of its record, which
-		// is padded to a multiple of 8 bytes. Unused space is filled with zeros.
-		var header uint64
-		if err := binary.Read(reader, binary.LittleEndian, &header); err != nil || header == 0 {
-			return ignoreEOF(err)
+	numWrites := map[uint16]int64{} // by proposer
+	identity, err := database.ReadWALSegment(bufio.NewReader(file), func(index uint64, encoded []byte) {
+		var req pb.InternalRaftRequest
+		if wasKilled && index > consistentIndex && proto.Unmarshal(encoded, &req) == nil && isWrite(&req) {
+			numWrites[proposerOf(&req)]++
 		}
-		size := header & (1<<56 - 1)
-		if size > maxWALRecordSize {
-			return fmt.Errorf("%s is damaged", path)
-		}
-		frame := make([]byte, (size+7)&^7)
-		if _, err := io.ReadFull(reader, frame); err != nil {
-			return ignoreEOF(err)
-		}
-		var recordType, checksum int64
-		var data []byte
-		database.Decode(frame[:size], &recordType, &checksum, &data)
-		visit(recordType, data)
-	}
-}
-
-func ignoreEOF(err error) error {
-	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
-		return nil
-	}
+	})
+	s.memberID = cmp.Or(identity.MemberID, s.memberID)
+	s.numWritesOnlyInWAL += numWrites[uint16(s.memberID)]
 	return err
 }
+
+// isWrite reports whether req can change keys.
+func isWrite(req *pb.InternalRaftRequest) bool {
+	return req.GetPut() != nil || req.GetDeleteRange() != nil || req.GetTxn() != nil || req.GetLeaseRevoke() != nil
+}
+
+// proposerOf returns the last two bytes of the ID of the member that received req
+// from a client. They are the first two of the request's ID (etcd's package idutil).
+func proposerOf(req *pb.InternalRaftRequest) uint16 { return uint16(req.GetHeader().GetID() >> 48) }

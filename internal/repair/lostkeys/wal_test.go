@@ -16,6 +16,9 @@ import (
 
 const firstSegment = "0000000000000000-0000000000000000.wal"
 
+// These are the types of etcd's WAL records.
+const walMetadataRecord, walEntryRecord = 1, 2
+
 // These are field numbers of etcd's messages.
 const (
 	recordTypeField, recordDataField = 1, 3
