@@ -10,39 +10,40 @@ import (
 	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/etcdbugs"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // causes maps the types of difference to their likely cause. The first match wins,
 // because skipped entries also explain divergent keys and leases.
 var causes = []struct {
-	types       []report.DifferenceType
+	types       []verify.Kind
 	cause       report.FailureCause
 	explanation string
 }{
-	{[]report.DifferenceType{report.DamagedDatabase}, report.CauseStorage, "a member's database file is damaged"},
+	{[]verify.Kind{verify.DamagedDatabase}, report.CauseStorage, "a member's database file is damaged"},
 	{
-		[]report.DifferenceType{report.RevisionOffset, report.KeyRevisionMismatch}, report.CauseApply,
+		[]verify.Kind{verify.RevisionOffset, verify.KeyRevisionMismatch}, report.CauseApply,
 		"a member skipped or repeated raft log entries",
 	},
 	{
-		[]report.DifferenceType{report.AuthMismatch}, report.CauseAuth,
+		[]verify.Kind{verify.AuthMismatch}, report.CauseAuth,
 		"the members have different auth data, so one can reject a write that the others apply",
 	},
 	{
-		[]report.DifferenceType{report.MissingKey, report.ExtraKey, report.KeyContentMismatch}, report.CauseStorage,
+		[]verify.Kind{verify.MissingKey, verify.ExtraKey, verify.ChangedKey}, report.CauseStorage,
 		"a member's stored data is damaged, or it applied a write differently",
 	},
 	{
-		[]report.DifferenceType{report.MissingRecord, report.MissingIndexEntry}, report.CauseIndex,
+		[]verify.Kind{verify.MissingRecord, verify.MissingIndexEntry}, report.CauseIndex,
 		"a member's in-memory index does not match its database",
 	},
-	{[]report.DifferenceType{report.LeaseMismatch}, report.CauseLease, "a lease exists on only some members"},
+	{[]verify.Kind{verify.LeaseMismatch}, report.CauseLease, "a lease exists on only some members"},
 	{
-		[]report.DifferenceType{report.MemberListMismatch}, report.CauseMembership,
+		[]verify.Kind{verify.MemberListMismatch}, report.CauseMembership,
 		"a member missed a change of the membership",
 	},
 	{
-		[]report.DifferenceType{report.ChangedHistory}, report.CauseStorage,
+		[]verify.Kind{verify.ChangedHistory}, report.CauseStorage,
 		"a record was damaged on a member, and has since been superseded",
 	},
 }
@@ -53,7 +54,7 @@ func (r *run) likelyCause() (cause report.FailureCause, explanation string) {
 		return report.CauseMemberLost, "a member failed, possibly because it read a damaged key"
 	}
 	for _, c := range causes {
-		wasFound := func(t report.DifferenceType) bool { return r.report.DifferenceCounts[t] > 0 }
+		wasFound := func(t verify.Kind) bool { return r.report.DifferenceCounts[t] > 0 }
 		if slices.ContainsFunc(c.types, wasFound) {
 			return c.cause, c.explanation
 		}
@@ -94,14 +95,14 @@ func (r *run) explainCause() {
 	if cause == report.CauseMemberLost {
 		r.advice = append(r.advice, BrokenReadWarning)
 	}
-	if counts[report.MissingRecord] > 0 {
+	if counts[verify.MissingRecord] > 0 {
 		r.advice = append(r.advice, "Do not read a key that is only in the index, because the member would exit. A "+
 			"restart silently loses the key, and backups do not have it. Writing the key first, with a plain put, "+
 			"heals it.",
 			"Before that put, stop every client that watches the key with prev_kv, such as kube-apiserver. Each "+
 				"member that serves such a watch would exit.")
 	}
-	if counts[report.ChangedHistory] > 0 && r.pass.findings.IsEmpty() {
+	if counts[verify.ChangedHistory] > 0 && r.pass.findings.IsEmpty() {
 		r.advice = append(r.advice, fmt.Sprintf("The current keys agree, and a compaction at revision %d removes the "+
 			"old ones. Until then, a restart can fail etcd's initial corruption check.", r.pass.revision))
 	}

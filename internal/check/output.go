@@ -145,10 +145,10 @@ func (r *run) namesWithStatus(status report.MemberStatus) []string {
 func (r *run) describeDivergence() string {
 	var clauses, differing, badDatabase, badIndex []string
 	for _, m := range r.report.Members {
-		if m.DifferenceCounts[report.DamagedDatabase] > 0 {
+		if m.DifferenceCounts[verify.DamagedDatabase] > 0 {
 			badDatabase = append(badDatabase, m.DisplayName())
 		}
-		if m.DifferenceCounts[report.MissingRecord]+m.DifferenceCounts[report.MissingIndexEntry] > 0 {
+		if m.DifferenceCounts[verify.MissingRecord]+m.DifferenceCounts[verify.MissingIndexEntry] > 0 {
 			badIndex = append(badIndex, m.DisplayName())
 		}
 		if describeCounts(m.DifferenceCounts, 0) != "" {
@@ -189,7 +189,7 @@ func (r *run) describeMinority(names []string, majorities [][]quorum.MemberID) s
 func describeCounts(counts report.DifferenceCounts, numCompared int64) string {
 	var subjects []string
 	if total := counts.TotalKeys(); total > 0 {
-		numRenumbered := counts[report.KeyRevisionMismatch]
+		numRenumbered := counts[verify.KeyRevisionMismatch]
 		keys := report.FormatCount(cmp.Or(total-numRenumbered, total)) + " of " +
 			report.Plural(max(total, numCompared), "key")
 		if numRenumbered == total {
@@ -198,21 +198,21 @@ func describeCounts(counts report.DifferenceCounts, numCompared int64) string {
 			keys += " (and " + report.FormatCount(numRenumbered) + " more only in revision numbers)"
 		}
 		subjects = append(subjects, keys)
-	} else if counts[report.RevisionOffset] > 0 {
+	} else if counts[verify.RevisionOffset] > 0 {
 		subjects = append(subjects, "the store revision")
 	}
 	for _, kind := range slices.Sorted(maps.Keys(counts)) {
 		switch kind {
-		case report.MissingKey, report.ExtraKey, report.KeyContentMismatch, report.KeyRevisionMismatch,
-			report.RevisionOffset, report.DamagedDatabase, report.MissingRecord, report.MissingIndexEntry:
-		case report.ChangedHistory:
+		case verify.MissingKey, verify.ExtraKey, verify.ChangedKey, verify.KeyRevisionMismatch,
+			verify.RevisionOffset, verify.DamagedDatabase, verify.MissingRecord, verify.MissingIndexEntry:
+		case verify.ChangedHistory:
 			subjects = append(subjects, "old revisions of "+report.Plural(counts[kind], "key"))
-		case report.MemberListMismatch:
+		case verify.MemberListMismatch:
 			subjects = append(subjects, "the member list")
-		case report.AuthMismatch:
+		case verify.AuthMismatch:
 			subjects = append(subjects, "the auth data")
 		default:
-			subjects = append(subjects, report.Plural(counts[kind], cmp.Or(verify.Kind(kind).Item(), string(kind))))
+			subjects = append(subjects, report.Plural(counts[kind], cmp.Or(kind.Item(), string(kind))))
 		}
 	}
 	return report.JoinWords(subjects)

@@ -30,7 +30,7 @@ type Event struct {
 	// Kind says how the members differ, in a divergence event.
 	Kind verify.Kind `json:"kind,omitempty"`
 	// Guarantee is the API guarantee of a violation event.
-	Guarantee report.Guarantee `json:"guarantee,omitempty"`
+	Guarantee guarantee.APIGuarantee `json:"guarantee,omitempty"`
 	// Reason says how the guarantee was violated, as in the reason label of
 	// parallax_guarantee_violations_total.
 	Reason string `json:"reason,omitempty"`
@@ -161,7 +161,7 @@ func FromViolation(v guarantee.ViolationEvent, clusterID uint64, names status.Na
 		Time:             report.Time{Time: v.DetectedAt},
 		Type:             Violation,
 		Cluster:          names.Cluster(clusterID),
-		Guarantee:        report.Guarantee(v.Guarantee),
+		Guarantee:        v.Guarantee,
 		Reason:           string(v.Reason),
 		Revision:         v.Revision,
 		ExpectedRevision: v.MinAllowedRevision,

@@ -10,6 +10,7 @@ import (
 	"slices"
 
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // The rules that can detect a bug. The first six examine the data of the members,
@@ -96,7 +97,7 @@ func (b *Bug) matchesSymptoms(r *report.Report) bool {
 	// A bug that applies entries incorrectly also matches the symptoms of storage
 	// corruption. The two look alike once the members' revisions are equal again,
 	// which can happen with etcd #11651. It cannot damage a page, however.
-	resemblesApply := cause == report.CauseStorage && r.DifferenceCounts[report.DamagedDatabase] == 0
+	resemblesApply := cause == report.CauseStorage && r.DifferenceCounts[verify.DamagedDatabase] == 0
 	return slices.Contains(b.Causes, cause) || resemblesApply && slices.Contains(b.Causes, report.CauseApply)
 }
 

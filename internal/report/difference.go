@@ -1,10 +1,12 @@
 package report
 
+import "github.com/etcd-parallax/parallax/shadow/verify"
+
 // A Difference is one key, lease, revision or setting on which members or
 // snapshot files disagree. It never contains the value of a key.
 type Difference struct {
 	// Type says what differs.
-	Type DifferenceType `json:"type"`
+	Type verify.Kind `json:"type"`
 	// Key is the key that differs. A key that is not printable, or that starts
 	// with "base64:", is written as "base64:" followed by its encoding. Sensitive
 	// parts are replaced by a placeholder such as "<redacted, created at revision
@@ -26,47 +28,6 @@ type Difference struct {
 	// other.
 	AgreeingGroups List[AgreeingGroup] `json:"groups"`
 }
-
-// A DifferenceType says what differs between members.
-type DifferenceType string
-
-const (
-	// MissingKey means that the majority has the key and the divergent member
-	// does not. Without a majority, it means that only some members have the key.
-	MissingKey DifferenceType = "missing_key"
-	// ExtraKey means that the divergent member has a key that the majority does
-	// not have.
-	ExtraKey DifferenceType = "extra_key"
-	// KeyContentMismatch means that the key's value, version or lease differs.
-	KeyContentMismatch DifferenceType = "changed_key"
-	// KeyRevisionMismatch means that only the key's create or mod revision
-	// differs. This happens to every key that is written while a member has a
-	// revision offset.
-	KeyRevisionMismatch DifferenceType = "key_revision_mismatch"
-	// RevisionOffset means that members have different revisions after applying
-	// the same raft log entries.
-	RevisionOffset DifferenceType = "revision_offset"
-	// LeaseMismatch means that a lease exists on only some members.
-	LeaseMismatch DifferenceType = "lease_mismatch"
-	// MemberListMismatch means that the members disagree on an entry of the
-	// member list.
-	MemberListMismatch DifferenceType = "member_list_mismatch"
-	// AuthMismatch means that a user, a role, the auth revision or whether
-	// authentication is enabled differs. Passwords are not compared.
-	AuthMismatch DifferenceType = "auth_mismatch"
-	// ChangedHistory means that the key differs only at an old revision.
-	ChangedHistory DifferenceType = "changed_history"
-	// MissingRecord means that the key is in a member's index, but not in its
-	// database. All members can have this damage at once.
-	MissingRecord DifferenceType = "missing_record"
-	// MissingIndexEntry means that the key is in a member's database, but not in its index.
-	MissingIndexEntry DifferenceType = "missing_index_entry"
-	// DamagedDatabase means that a page or a record of a member's database is malformed.
-	DamagedDatabase DifferenceType = "damaged_database"
-	// MoreKeys occurs only among the counts of a status. It means that more keys
-	// differ than an incident names.
-	MoreKeys DifferenceType = "more_keys"
-)
 
 // An AgreeingGroup is a set of members or snapshot files that agree on the
 // subject of a difference.
@@ -107,9 +68,9 @@ type KeyMetadata struct {
 
 // DifferenceCounts holds the number of differences of each type that occurs. A
 // status does not count key_revision_mismatch, of which it lists one example.
-type DifferenceCounts map[DifferenceType]int64
+type DifferenceCounts map[verify.Kind]int64
 
 // TotalKeys returns the number of keys whose current records differ.
 func (c DifferenceCounts) TotalKeys() int64 {
-	return c[MissingKey] + c[ExtraKey] + c[KeyContentMismatch] + c[KeyRevisionMismatch]
+	return c[verify.MissingKey] + c[verify.ExtraKey] + c[verify.ChangedKey] + c[verify.KeyRevisionMismatch]
 }

@@ -36,9 +36,9 @@ func (s *Findings) Add(f verify.Finding) {
 		s.divergent = map[quorum.MemberID]DifferenceCounts{}
 		s.tied = map[quorum.MemberID]bool{}
 	}
-	kind := DifferenceType(f.Kind)
+	kind := f.Kind
 	s.counts[kind]++
-	if kind != MoreKeys && (s.MaxPerKind == 0 || s.counts[kind] <= int64(s.MaxPerKind)) {
+	if kind != verify.MoreKeys && (s.MaxPerKind == 0 || s.counts[kind] <= int64(s.MaxPerKind)) {
 		s.listed = append(s.listed, f)
 	}
 	for _, id := range f.Suspects() {
@@ -171,7 +171,7 @@ func (r *Report) SourceNames(ids []quorum.MemberID) []string {
 }
 
 func (r *Report) difference(f verify.Finding, formatKey KeyFormatter) Difference {
-	d := Difference{Type: DifferenceType(f.Kind), ComparedAtRevision: f.Revision, NonKeySubject: f.Subject}
+	d := Difference{Type: f.Kind, ComparedAtRevision: f.Revision, NonKeySubject: f.Subject}
 	d.DivergentMemberIDs, d.DivergentSnapshotNames = r.splitSources(f.Divergent)
 	if len(f.Key) > 0 {
 		d.Key = formatKey(f.Key, f.MaxCreateRevision())

@@ -31,7 +31,7 @@ fields and codes without changing the schema version, but do not remove a field 
 `
 
 func TestReferenceDocIsUpToDate(t *testing.T) {
-	g := newSchemaGenerator(t)
+	g := newSchemaGenerator(t, "../../shadow/verify/kind.go")
 	schema := g.schemaFor(reflect.TypeFor[Report]())
 	g.definitions["Report"].Properties["schema"].Const = jsonschema.Ptr[any](Schema)
 	testutil.Golden(t, "../../docs/reference/report.schema.json", g.document(Schema, schema))
@@ -197,7 +197,7 @@ func (g *schemaGenerator) document(title string, root *jsonschema.Schema) string
 func (g *schemaGenerator) codeTables() string {
 	var b strings.Builder
 	for _, section := range []struct{ title, typeName string }{
-		{"Types of differences", "DifferenceType"},
+		{"Types of differences", "Kind"},
 		{"Causes", "FailureCause"},
 		{"Warnings and reasons for an inconclusive result", "NoticeCode"},
 	} {

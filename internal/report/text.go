@@ -149,9 +149,9 @@ func (r *Report) DifferenceLines(verbose bool) []string {
 func (r *Report) differencesToList(verbose bool) []Difference {
 	rank := func(d Difference) int {
 		switch {
-		case d.Type == KeyRevisionMismatch || d.Type == ChangedHistory:
+		case d.Type == verify.KeyRevisionMismatch || d.Type == verify.ChangedHistory:
 			return 2
-		case d.Type == DamagedDatabase || d.Type == MissingRecord:
+		case d.Type == verify.DamagedDatabase || d.Type == verify.MissingRecord:
 			return -1
 		case d.Key != "":
 			return 0
@@ -163,7 +163,7 @@ func (r *Report) differencesToList(verbose bool) []Difference {
 	if verbose {
 		return listed
 	}
-	listed = slices.DeleteFunc(listed, func(d Difference) bool { return d.Type == KeyRevisionMismatch })
+	listed = slices.DeleteFunc(listed, func(d Difference) bool { return d.Type == verify.KeyRevisionMismatch })
 	return listed[:min(len(listed), maxListedDifferences)]
 }
 
@@ -174,8 +174,8 @@ func (r *Report) omittedDifferenceLines(listed []Difference, verbose bool) []str
 	for _, d := range listed {
 		omitted[d.Type]--
 	}
-	numRevisionOnly := omitted[KeyRevisionMismatch]
-	numOthers := -numRevisionOnly - omitted[MoreKeys]
+	numRevisionOnly := omitted[verify.KeyRevisionMismatch]
+	numOthers := -numRevisionOnly - omitted[verify.MoreKeys]
 	for _, n := range omitted {
 		numOthers += n
 	}
@@ -190,7 +190,7 @@ func (r *Report) omittedDifferenceLines(listed []Difference, verbose bool) []str
 			return
 		}
 		line := FormatCount(n) + " "
-		if omitted[MoreKeys] > 0 {
+		if omitted[verify.MoreKeys] > 0 {
 			line = "At least " + line
 		}
 		if len(listed) > 0 {
@@ -213,15 +213,15 @@ func (r *Report) joinMemberAndFileNames(memberIDs, snapshotNames []string) strin
 
 func describeSubject(d Difference) string {
 	switch d.Type {
-	case RevisionOffset:
+	case verify.RevisionOffset:
 		return "store revision"
-	case AuthMismatch:
+	case verify.AuthMismatch:
 		return "auth " + d.NonKeySubject
-	case DamagedDatabase:
+	case verify.DamagedDatabase:
 		return "database"
 	}
 	if d.Key == "" {
-		return strings.TrimSpace(cmp.Or(verify.Kind(d.Type).Item(), string(d.Type)) + " " + d.NonKeySubject)
+		return strings.TrimSpace(cmp.Or(d.Type.Item(), string(d.Type)) + " " + d.NonKeySubject)
 	}
 	return QuoteIfResemblesVerdict(d.Key)
 }
@@ -240,11 +240,11 @@ func QuoteIfResemblesVerdict(key string) string {
 func (r *Report) describeProblem(d Difference) string {
 	hasMajority := len(d.DivergentMemberIDs)+len(d.DivergentSnapshotNames) > 0
 	switch d.Type {
-	case MissingKey, ExtraKey:
+	case verify.MissingKey, verify.ExtraKey:
 		switch {
 		case !hasMajority:
 			return "missing on " + cmp.Or(r.membersAndFilesWithoutKey(d), "some members")
-		case d.Type == ExtraKey:
+		case d.Type == verify.ExtraKey:
 			return "extra key"
 		case len(d.AgreeingGroups) > 2:
 			// Some divergent members do not have the key, and others have a different
@@ -252,26 +252,26 @@ func (r *Report) describeProblem(d Difference) string {
 			return "missing on " + r.membersAndFilesWithoutKey(d) + ", different on the others"
 		}
 		return "missing"
-	case KeyContentMismatch:
+	case verify.ChangedKey:
 		return differingFieldName(d.AgreeingGroups) + " differs"
-	case KeyRevisionMismatch:
+	case verify.KeyRevisionMismatch:
 		return "revision numbers differ"
-	case ChangedHistory:
+	case verify.ChangedHistory:
 		return fmt.Sprintf("differed at the old revision %d", d.ComparedAtRevision)
-	case MissingRecord:
+	case verify.MissingRecord:
 		return "in the index, but not in the database"
-	case MissingIndexEntry:
+	case verify.MissingIndexEntry:
 		return "in the database, but not in the index"
-	case DamagedDatabase:
+	case verify.DamagedDatabase:
 		return d.NonKeySubject
-	case AuthMismatch:
+	case verify.AuthMismatch:
 		// A hash or an auth revision means nothing without that of the others.
 		var states []string
 		for _, g := range d.AgreeingGroups {
 			states = append(states, r.joinMemberAndFileNames(g.MemberIDs, g.SnapshotNames)+": "+g.DataDescription)
 		}
 		return "differs (" + strings.Join(states, "; ") + ")"
-	case RevisionOffset:
+	case verify.RevisionOffset:
 		if len(d.DivergentMemberIDs) == 1 {
 			if m := r.Member(d.DivergentMemberIDs[0]); m != nil && m.RevisionOffset != 0 {
 				return describeRevisionOffset(m.RevisionOffset)

@@ -8,6 +8,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // newDivergentReport returns a report in which cp1 has lost a key, has an old
@@ -21,7 +22,7 @@ func newDivergentReport() *Report {
 		{ID: "a2", Name: "cp2", Role: RoleLeader, Revision: 61, Status: MemberOK},
 		{ID: "a3", Name: "cp3", Role: RoleFollower, Revision: 61, Status: MemberOK},
 	}
-	add := func(diffType DifferenceType, key string, majority, minority *KeyMetadata) {
+	add := func(diffType verify.Kind, key string, majority, minority *KeyMetadata) {
 		r.DifferenceCounts[diffType]++
 		r.Differences = append(r.Differences, Difference{
 			Type: diffType, Key: key, DivergentMemberIDs: []string{"a1"},
@@ -36,10 +37,10 @@ func newDivergentReport() *Report {
 			ModRevision: revision}
 	}
 	for i := range int64(20) {
-		add(KeyRevisionMismatch, fmt.Sprint("/later/", i), record("aa", 41+i), record("aa", 29+i))
+		add(verify.KeyRevisionMismatch, fmt.Sprint("/later/", i), record("aa", 41+i), record("aa", 29+i))
 	}
-	add(MissingKey, "/registry/pods/default/web-1", record("bb", 7), nil)
-	add(KeyContentMismatch, "/registry/leases/kube-node-lease/node1", record("cc", 8), record("dd", 8))
+	add(verify.MissingKey, "/registry/pods/default/web-1", record("bb", 7), nil)
+	add(verify.ChangedKey, "/registry/leases/kube-node-lease/node1", record("cc", 8), record("dd", 8))
 	r.Warn(r.AlarmNotice("NOSPACE", "a2"))
 	return r
 }

@@ -5,6 +5,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // Keys are deliberately not a label. They can be sensitive, and their number is
@@ -58,7 +59,7 @@ func (c incidentMetricsCollector) Collect(out chan<- prometheus.Metric) {
 		name, counts := escape.Text(m.DisplayName()), m.DifferenceCounts
 		gauge(memberDivergentDesc, oneIf(m.Status == report.MemberDivergent), m.ID, name)
 		gauge(revisionOffsetDesc, m.RevisionOffset, m.ID, name)
-		for _, kind := range []report.DifferenceType{report.MissingKey, report.ExtraKey, report.KeyContentMismatch} {
+		for _, kind := range []verify.Kind{verify.MissingKey, verify.ExtraKey, verify.ChangedKey} {
 			gauge(divergentKeysDesc, counts[kind], m.ID, name, string(kind))
 		}
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
+	"github.com/etcd-parallax/parallax/shadow/guarantee"
 )
 
 // serveRepeatedEvent sends the same event twice to each watch.
@@ -56,7 +57,7 @@ func TestServer_ReportsViolationWithoutIncident(t *testing.T) {
 
 	waitFor(t, "a line in the divergence log", func() bool { return strings.HasSuffix(divergenceLog.String(), "\n") })
 	event := servetest.DecodeEvent(t, []byte(divergenceLog.String()))
-	if event.Guarantee != report.GuaranteeWatchOrder || event.Key != "/registry/secrets/default/<redacted>" {
+	if event.Guarantee != guarantee.WatchOrder || event.Key != "/registry/secrets/default/<redacted>" {
 		t.Errorf("want a watch_order violation with a redacted key, got %s", divergenceLog)
 	}
 

@@ -5,21 +5,6 @@ import (
 	"github.com/etcd-parallax/parallax/config/endpoint"
 )
 
-// An APIGuarantee identifies one of etcd's API guarantees in metrics and
-// events.
-type APIGuarantee string
-
-// These are the guarantees that a [Checker] checks.
-const (
-	Durability        APIGuarantee = "durability"
-	LinearizableRead  APIGuarantee = "linearizable_read"
-	WatchOrder        APIGuarantee = "watch_order"
-	WatchCompleteness APIGuarantee = "watch_completeness"
-)
-
-// Names lists all guarantees. The caller must not modify it.
-var Names = []APIGuarantee{Durability, LinearizableRead, WatchOrder, WatchCompleteness}
-
 // A ViolationReason describes how a guarantee was violated. It is used as a
 // metric label, so it must be one of the constants in this file.
 type ViolationReason string

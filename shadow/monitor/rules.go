@@ -29,8 +29,7 @@ type RuleInfo struct {
 }
 
 // Rules describes the checks that a [Monitor] runs. To compare another list, declare
-// its rule and kind in package verify, add an entry here, and add the kind to the
-// documented values of report.DifferenceType.
+// its rule and kind in package verify, and add an entry here.
 var Rules = []RuleInfo{{
 	Rule:               verify.RuleRevision,
 	ComparedData:       "revisions",

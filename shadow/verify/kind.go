@@ -11,35 +11,42 @@ type Kind string
 
 // The kinds of findings.
 const (
-	// MissingKey means that the divergent members lack a key. Without a majority,
-	// it means that only some members have it.
+	// MissingKey means that the majority has the key and the divergent member
+	// does not. Without a majority, it means that only some members have the key.
 	MissingKey Kind = "missing_key"
-	// ExtraKey means that the divergent members have a key that the majority lacks.
+	// ExtraKey means that the divergent member has a key that the majority does
+	// not have.
 	ExtraKey Kind = "extra_key"
-	// ChangedKey means that a key's value, version or lease differs.
+	// ChangedKey means that the key's value, version or lease differs.
 	ChangedKey Kind = "changed_key"
-	// KeyRevisionMismatch means that only a key's create or mod revision differs,
-	// as it does for every key that is written during a RevisionOffset.
+	// KeyRevisionMismatch means that only the key's create or mod revision
+	// differs. This happens to every key that is written while a member has a
+	// revision offset.
 	KeyRevisionMismatch Kind = "key_revision_mismatch"
-	// MoreKeys stands for the keys that differ beyond those that an incident names.
-	MoreKeys Kind = "more_keys"
-	// RevisionOffset means that the store revision differs after the same log entry.
+	// RevisionOffset means that members have different revisions after applying
+	// the same raft log entries.
 	RevisionOffset Kind = "revision_offset"
-	// LeaseMismatch means that only some members have a lease.
+	// LeaseMismatch means that a lease exists on only some members.
 	LeaseMismatch Kind = "lease_mismatch"
-	// MemberListMismatch means that an entry of the member list differs.
+	// MemberListMismatch means that the members disagree on an entry of the
+	// member list.
 	MemberListMismatch Kind = "member_list_mismatch"
-	// ChangedHistory means that a key differs only at revisions that are superseded.
-	ChangedHistory Kind = "changed_history"
-	// AuthMismatch means that a user, a role, the auth revision or the setting differs.
+	// AuthMismatch means that a user, a role, the auth revision or whether
+	// authentication is enabled differs. Passwords are not compared.
 	AuthMismatch Kind = "auth_mismatch"
-	// MissingRecord means that a key is in a member's index, but not in its database.
-	// The member exits if any client reads it (etcd #22376).
+	// ChangedHistory means that the key differs only at an old revision.
+	ChangedHistory Kind = "changed_history"
+	// MissingRecord means that the key is in a member's index, but not in its
+	// database, so the member exits if it reads the key (etcd #22376). All members
+	// can have this damage at once.
 	MissingRecord Kind = "missing_record"
-	// MissingIndexEntry means that a key is in a member's database, but not in its index.
+	// MissingIndexEntry means that the key is in a member's database, but not in its index.
 	MissingIndexEntry Kind = "missing_index_entry"
-	// DamagedDatabase means that a page or a record is malformed.
+	// DamagedDatabase means that a page or a record of a member's database is malformed.
 	DamagedDatabase Kind = "damaged_database"
+	// MoreKeys means that more keys differ than an incident names. In a report, it
+	// occurs only among the counts of a status.
+	MoreKeys Kind = "more_keys"
 )
 
 // IsSingleKey reports whether a finding of kind k stands for exactly one key.

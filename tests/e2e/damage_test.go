@@ -14,6 +14,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/fault"
@@ -55,7 +56,7 @@ func expectCause(
 
 // expectDifference verifies that only m3 is divergent, and that it has a difference
 // of the given type whose key or subject contains text.
-func expectDifference(t *testing.T, r *report.Report, want report.DifferenceType, text string) {
+func expectDifference(t *testing.T, r *report.Report, want verify.Kind, text string) {
 	t.Helper()
 	reporttest.ExpectFacts(t, r, "m1 ok", "m2 ok", "m3 divergent")
 	if !slices.ContainsFunc(r.Differences, func(d report.Difference) bool {
@@ -69,19 +70,19 @@ func TestCheck_NamesInjectedDamage(t *testing.T) {
 	t.Parallel()
 	wants := map[string]struct {
 		cause report.FailureCause
-		kind  report.DifferenceType
+		kind  verify.Kind
 		key   string
 	}{
-		"value":         {report.CauseStorage, report.KeyContentMismatch, "/edited/key"},
-		"records":       {report.CauseStorage, report.MissingKey, "/edited/key"},
-		"ghost":         {report.CauseStorage, report.ExtraKey, "/edited/key"},
-		"tombstone":     {report.CauseStorage, report.ExtraKey, "/edited/key"},
-		"newest":        {report.CauseApply, report.MissingKey, "/dropped/key"},
-		"index-ahead":   {report.CauseApply, report.MissingKey, "/skipped/"},
-		"index-back":    {report.CauseApply, report.KeyContentMismatch, "/repeated/09"},
-		"lease":         {report.CauseLease, report.LeaseMismatch, ""},
-		"lease-revoked": {report.CauseApply, report.ExtraKey, "/leased/key"},
-		"18667":         {report.CauseApply, report.MissingKey, "/18667/put"},
+		"value":         {report.CauseStorage, verify.ChangedKey, "/edited/key"},
+		"records":       {report.CauseStorage, verify.MissingKey, "/edited/key"},
+		"ghost":         {report.CauseStorage, verify.ExtraKey, "/edited/key"},
+		"tombstone":     {report.CauseStorage, verify.ExtraKey, "/edited/key"},
+		"newest":        {report.CauseApply, verify.MissingKey, "/dropped/key"},
+		"index-ahead":   {report.CauseApply, verify.MissingKey, "/skipped/"},
+		"index-back":    {report.CauseApply, verify.ChangedKey, "/repeated/09"},
+		"lease":         {report.CauseLease, verify.LeaseMismatch, ""},
+		"lease-revoked": {report.CauseApply, verify.ExtraKey, "/leased/key"},
+		"18667":         {report.CauseApply, verify.MissingKey, "/18667/put"},
 	}
 	for _, s := range append(inject.Scenarios(), inject.Issue18667Scenario()) {
 		runOnVersions(t, s.ID, func(t *testing.T, version string) {
@@ -114,14 +115,14 @@ func TestCheck_NamesDamageUnderRunningMember(t *testing.T) {
 		_, err = fault.RenameRecord(m3.DBPath(), key, newKey)
 		harness.Must(t, err)
 		r := expectCause(t, c, 1, report.CauseStorage)
-		expectDifference(t, r, report.MissingRecord, key)
-		expectDifference(t, r, report.MissingIndexEntry, newKey)
+		expectDifference(t, r, verify.MissingRecord, key)
+		expectDifference(t, r, verify.MissingIndexEntry, newKey)
 
 		for _, damage := range []func(dbPath, key string) (int, error){fault.GarbleRecord, fault.ZeroPage} {
 			page, err := damage(m3.DBPath(), newKey)
 			harness.Must(t, err)
 			r := expectCause(t, c, 1, report.CauseStorage)
-			expectDifference(t, r, report.DamagedDatabase, fmt.Sprint("page ", page))
+			expectDifference(t, r, verify.DamagedDatabase, fmt.Sprint("page ", page))
 		}
 	})
 }
@@ -137,7 +138,7 @@ func TestCheck_NamesDamagedOldRevision(t *testing.T) {
 		b.put("/a", "second")
 
 		r := expectCause(t, b.c, 1, report.CauseStorage)
-		expectDifference(t, r, report.ChangedHistory, "/a")
+		expectDifference(t, r, verify.ChangedHistory, "/a")
 		if len(r.Differences) != 1 || r.Differences[0].ComparedAtRevision != damaged {
 			t.Errorf("got %+v, want one difference at revision %d", r.Differences, damaged)
 		}
@@ -172,7 +173,7 @@ func TestCheck_NamesAuthDifferences(t *testing.T) {
 			harness.Must(t, os.WriteFile(passwordFile, []byte(cluster.RootPassword), 0o600))
 
 			r := expectCause(t, c, 1, report.CauseAuth, "--user="+cluster.RootUser, "--password-file="+passwordFile)
-			expectDifference(t, r, report.AuthMismatch, subject)
+			expectDifference(t, r, verify.AuthMismatch, subject)
 			if len(r.Differences) != 1 {
 				t.Errorf("want only one difference in %q", reporttest.Facts(r))
 			}

@@ -47,9 +47,9 @@ func AddIncident(r *report.Report, s incident.Snapshot, names Namer) {
 		return name
 	})
 	// One such finding stands for an unknown number of keys.
-	delete(r.DifferenceCounts, report.KeyRevisionMismatch)
+	delete(r.DifferenceCounts, verify.KeyRevisionMismatch)
 	for _, m := range r.Members {
-		delete(m.DifferenceCounts, report.KeyRevisionMismatch)
+		delete(m.DifferenceCounts, verify.KeyRevisionMismatch)
 	}
 	r.Summary = names.summarize(s, r.DifferenceCounts)
 
@@ -79,7 +79,7 @@ func (n Namer) summarize(s incident.Snapshot, counts report.DifferenceCounts) st
 	first := s.Findings[max(i, 0)]
 	summary := n.describe(first, n.Subject(first))
 	switch numKeys := counts.TotalKeys(); {
-	case counts[report.MoreKeys] > 0:
+	case counts[verify.MoreKeys] > 0:
 		return summary + "; more than " + report.FormatCount(numKeys) + " keys differ in all"
 	case numKeys > 1:
 		return summary + "; " + report.FormatCount(numKeys) + " keys differ in all"
