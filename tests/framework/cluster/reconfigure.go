@@ -100,6 +100,12 @@ func (c *Cluster) addToMembership(ctx context.Context, m *Member, learner bool) 
 // waitUntilListed waits until the running voters have applied the addition of m. A
 // new member fetches the member list from any peer, and exits if it is not in it.
 func (c *Cluster) waitUntilListed(ctx context.Context, m *Member) error {
+	// A sole member has applied the addition before it responds. Until a second
+	// voter starts, it also lacks the quorum that a login needs.
+	if len(c.OtherMembers(m)) == 1 {
+		return nil
+	}
+
 	// The entry of a member that has never started has no name.
 	isNewEntry := func(entry *etcdserverpb.Member) bool {
 		return entry.Name == "" && slices.Contains(entry.PeerURLs, m.PeerURL)
