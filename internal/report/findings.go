@@ -36,16 +36,15 @@ func (s *Findings) Add(f verify.Finding) {
 		s.divergent = map[quorum.MemberID]DifferenceCounts{}
 		s.tied = map[quorum.MemberID]bool{}
 	}
-	kind := f.Kind
-	s.counts[kind]++
-	if kind != verify.MoreKeys && (s.MaxPerKind == 0 || s.counts[kind] <= int64(s.MaxPerKind)) {
+	s.counts[f.Kind]++
+	if f.Kind != verify.MoreKeys && (s.MaxPerKind == 0 || s.counts[f.Kind] <= int64(s.MaxPerKind)) {
 		s.listed = append(s.listed, f)
 	}
 	for _, id := range f.Suspects() {
 		if len(f.Divergent) == 0 {
 			s.tied[id] = true
 		} else {
-			s.divergent[id] = addCounts(s.divergent[id], DifferenceCounts{kind: 1})
+			s.divergent[id] = addCounts(s.divergent[id], DifferenceCounts{f.Kind: 1})
 		}
 	}
 	if majority := f.Majority(); majority != nil {
