@@ -27,7 +27,6 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/etcd-parallax/parallax/cluster"
-	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/guarantee"
 	"github.com/etcd-parallax/parallax/shadow/guard"
@@ -225,7 +224,7 @@ func (d *Detector) GuaranteeChecker() *guarantee.Checker { return d.guaranteeChe
 func (d *Detector) Guard() *guard.Guard { return d.guard }
 
 // Alarms returns the active etcd alarms. See [monitor.Monitor.Alarms].
-func (d *Detector) Alarms() map[quorum.MemberID][]string { return d.monitor.Alarms() }
+func (d *Detector) Alarms() monitor.Alarms { return d.monitor.Alarms() }
 
 // RuleCoverage returns the result of [monitor.Monitor.Coverage].
 func (d *Detector) RuleCoverage() []monitor.RuleCoverage { return d.monitor.Coverage() }

@@ -2,7 +2,6 @@ package shadow
 
 import (
 	"context"
-	"slices"
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
@@ -43,10 +42,8 @@ func (d *Detector) onAlarm(alarmType string) {
 // blockingAlarm holds the scan during a NOSPACE alarm. The operator then
 // defragments the members, which do not respond in the meantime.
 func (d *Detector) blockingAlarm() compare.Reason {
-	for _, alarmTypes := range d.monitor.Alarms() {
-		if slices.Contains(alarmTypes, "NOSPACE") {
-			return compare.NoSpaceAlarm
-		}
+	if d.monitor.Alarms()["NOSPACE"] != nil {
+		return compare.NoSpaceAlarm
 	}
 	return ""
 }

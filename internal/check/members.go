@@ -3,7 +3,6 @@ package check
 import (
 	"context"
 	"errors"
-	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -161,18 +160,7 @@ func (r *run) addCluster() {
 	view := r.client.View()
 	r.report.Cluster.ID, r.report.Members = cluster.FormatID(view.ClusterID), status.Members(r.client.Tracker)
 
-	alarms := monitor.ReportedAlarms(view)
-	for _, alarm := range slices.Sorted(maps.Keys(alarms)) {
-		var memberIDs []string
-		for _, id := range alarms[alarm] {
-			memberIDs = append(memberIDs, id.String())
-		}
-		if notice := r.report.AlarmNotice(alarm, memberIDs...); alarm == "CORRUPT" {
-			r.report.MarkInconclusive(notice)
-		} else {
-			r.report.Warn(notice)
-		}
-	}
+	r.report.AddAlarms(monitor.ReportedAlarms(view))
 	for _, problem := range append(r.client.UnreachableNonMembers(), r.foreignEndpoints()...) {
 		r.inconclusivef(report.CodeEndpointUnusable, "An address in --endpoints could not be used: %s",
 			r.client.DescribeError(problem))

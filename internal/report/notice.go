@@ -2,7 +2,10 @@ package report
 
 import (
 	"fmt"
+	"maps"
+	"slices"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/escape"
 )
 
@@ -133,10 +136,27 @@ func (c NoticeCode) isUrgent() bool {
 	return c == CodeAlarmActive || c == CodeNoQuorum || c == CodeDurabilityViolated
 }
 
-// AlarmNotice returns the warning for an active etcd alarm, such as "NOSPACE",
-// which says what the alarm blocks. The alarm was raised for the members with the
-// given IDs, which r should already list.
-func (r *Report) AlarmNotice(alarm string, memberIDs ...string) Notice {
+// AddAlarms reports etcd's active alarms, which map each type, such as "NOSPACE", to
+// the members that it was raised for. r should already list those. A CORRUPT alarm is
+// etcd's own finding that members differ, so it rules out a consistent status.
+func (r *Report) AddAlarms(alarms map[string][]quorum.MemberID) {
+	for _, alarm := range slices.Sorted(maps.Keys(alarms)) {
+		var memberIDs []string
+		for _, id := range alarms[alarm] {
+			if id != 0 { // etcd could not attribute the alarm
+				memberIDs = append(memberIDs, id.String())
+			}
+		}
+		if notice := r.alarmNotice(alarm, memberIDs); alarm == "CORRUPT" {
+			r.MarkInconclusive(notice)
+		} else {
+			r.Warn(notice)
+		}
+	}
+}
+
+// alarmNotice says what an alarm blocks.
+func (r *Report) alarmNotice(alarm string, memberIDs []string) Notice {
 	var effect string
 	switch alarm {
 	case "NOSPACE":

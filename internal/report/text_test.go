@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/shadow/verify"
@@ -41,7 +42,7 @@ func newDivergentReport() *Report {
 	}
 	add(verify.MissingKey, "/registry/pods/default/web-1", record("bb", 7), nil)
 	add(verify.ChangedKey, "/registry/leases/kube-node-lease/node1", record("cc", 8), record("dd", 8))
-	r.Warn(r.AlarmNotice("NOSPACE", "a2"))
+	r.AddAlarms(map[string][]quorum.MemberID{"NOSPACE": {0xa2}})
 	return r
 }
 

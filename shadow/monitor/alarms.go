@@ -1,6 +1,7 @@
 package monitor
 
 import (
+	"iter"
 	"log/slog"
 	"regexp"
 	"slices"
@@ -10,21 +11,19 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
-// An alarm is an etcd alarm that is raised for a member.
-type alarm struct {
-	memberID  quorum.MemberID
-	alarmType string // "CORRUPT" or "NOSPACE"
-}
+// Alarms maps each active type of alarm, "CORRUPT" or "NOSPACE", to the sorted IDs
+// of the members that it was raised for. etcd uses the ID zero if it cannot
+// attribute an alarm to a member.
+type Alarms map[string][]quorum.MemberID
 
 // alarmPattern matches an alarm in the errors field of a Status response, such
 // as "memberID:10501334649042878790 alarm:CORRUPT". The whitespace varies
 // between protobuf libraries, and even between builds.
 var alarmPattern = regexp.MustCompile(`^(?:memberID:(\d+)\s+)?alarm:(CORRUPT|NOSPACE)\s*$`)
 
-// parseAlarms returns the alarms in the errors field of a Status response and
-// ignores all other errors.
-func parseAlarms(statusErrors []string) []alarm {
-	var alarms []alarm
+// add adds the alarms in the errors field of a Status response, and ignores all
+// other errors.
+func (a Alarms) add(statusErrors []string) {
 	for _, text := range statusErrors {
 		match := alarmPattern.FindStringSubmatch(text)
 		if match == nil {
@@ -32,88 +31,68 @@ func parseAlarms(statusErrors []string) []alarm {
 		}
 		// The protobuf text format omits a member ID of zero.
 		id, err := strconv.ParseUint("0"+match[1], 10, 64)
-		if err == nil {
-			alarms = append(alarms, alarm{quorum.MemberID(id), match[2]})
+		alarm := match[2]
+		if i, found := slices.BinarySearch(a[alarm], quorum.MemberID(id)); err == nil && !found {
+			a[alarm] = slices.Insert(a[alarm], i, quorum.MemberID(id))
+		}
+	}
+}
+
+// ReportedAlarms returns the alarms in the latest probes of the members of view. It
+// ignores unreachable members, whose last response may be out of date.
+func ReportedAlarms(view *cluster.View) Alarms {
+	alarms := Alarms{}
+	for _, member := range view.Members {
+		if probe := member.LastProbe(); probe.Reachable {
+			alarms.add(probe.Status.GetErrors())
 		}
 	}
 	return alarms
 }
 
-// ReportedAlarms returns the alarms in the latest probes of the reachable members
-// of view. It maps each type of alarm to the members that it was raised for. That
-// list is empty if etcd could not attribute the alarm to a member.
-func ReportedAlarms(view *cluster.View) (alarmedMembersByType map[string][]quorum.MemberID) {
-	alarmedMembersByType = map[string][]quorum.MemberID{}
-	for _, member := range view.Members {
-		probe := member.LastProbe()
-		if !probe.Reachable {
-			continue
-		}
-		for _, a := range parseAlarms(probe.Status.GetErrors()) {
-			ids := alarmedMembersByType[a.alarmType]
-			if a.memberID != 0 && !slices.Contains(ids, a.memberID) {
-				ids = append(ids, a.memberID)
-			}
-			alarmedMembersByType[a.alarmType] = ids
-		}
-	}
-	return alarmedMembersByType
-}
-
-// updateAlarms logs the alarms that were raised or cleared since the previous
-// poll. It ignores unreachable members, whose last response may be out of date.
+// updateAlarms logs the alarms that were raised or cleared since the previous poll.
 func (m *Monitor) updateAlarms(view *cluster.View) {
-	current, anyResponded := map[alarm]bool{}, false
-	for _, member := range view.Members {
-		if probe := member.LastProbe(); probe.Reachable {
-			anyResponded = true
-			for _, a := range parseAlarms(probe.Status.GetErrors()) {
-				current[a] = true
-			}
-		}
-	}
-	if !anyResponded {
+	if !slices.ContainsFunc(view.Members, func(member *cluster.Member) bool { return member.LastProbe().Reachable }) {
 		return
 	}
-
-	var previous map[alarm]bool
-	m.withLock(func() { previous, m.alarms = m.alarms, current })
-	for a := range current {
-		if previous[a] {
-			continue
-		}
-		m.alarmLogger(a).Warn("etcd raised an alarm", "hint", "see 'parallax runbook alarm'")
+	previous, current := m.Alarms(), ReportedAlarms(view)
+	m.withLock(func() { m.alarms = current })
+	for alarm, id := range current.except(previous) {
+		m.alarmLogger(alarm, id).Warn("etcd raised an alarm", "hint", "see 'parallax runbook alarm'")
 		if m.cfg.OnAlarm != nil {
-			m.cfg.OnAlarm(a.alarmType)
+			m.cfg.OnAlarm(alarm)
 		}
 	}
-	for a := range previous {
-		if !current[a] {
-			m.alarmLogger(a).Info("etcd alarm was cleared")
+	for alarm, id := range previous.except(current) {
+		m.alarmLogger(alarm, id).Info("etcd alarm was cleared")
+	}
+}
+
+// except yields the type and the member of each alarm that is in a but not in other.
+func (a Alarms) except(other Alarms) iter.Seq2[string, quorum.MemberID] {
+	return func(yield func(string, quorum.MemberID) bool) {
+		for alarm, ids := range a {
+			for _, id := range ids {
+				if !slices.Contains(other[alarm], id) && !yield(alarm, id) {
+					return
+				}
+			}
 		}
 	}
 }
 
-// alarmLogger returns a logger whose fields identify a and its member.
-func (m *Monitor) alarmLogger(a alarm) *slog.Logger {
-	logger := m.cfg.Logger.With("alarm", a.alarmType)
-	if member := m.cfg.Members.View().Member(a.memberID); member != nil {
+func (m *Monitor) alarmLogger(alarm string, id quorum.MemberID) *slog.Logger {
+	logger := m.cfg.Logger.With("alarm", alarm)
+	if member := m.cfg.Members.View().Member(id); member != nil {
 		logger = logger.With("member", member.Name)
 	}
-	return logger.With("member_id", a.memberID.String())
+	return logger.With("member_id", id.String())
 }
 
-// Alarms returns the sorted types of the active etcd alarms, keyed by the ID of
-// the member for which they were raised. It may be called concurrently with
-// Run.
-func (m *Monitor) Alarms() map[quorum.MemberID][]string {
+// Alarms returns the alarms that were active in the latest poll in which a member
+// responded. The caller must not modify them.
+func (m *Monitor) Alarms() Alarms {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-
-	byMember := map[quorum.MemberID][]string{}
-	for a := range m.alarms {
-		byMember[a.memberID] = append(byMember[a.memberID], a.alarmType)
-		slices.Sort(byMember[a.memberID])
-	}
-	return byMember
+	return m.alarms
 }

@@ -28,8 +28,8 @@ func (m *Monitor) Collect(out chan<- prometheus.Metric) {
 		out <- prometheus.MustNewConstMetric(coverageDesc, prometheus.GaugeValue, covered,
 			string(c.Rule), c.MemberID.String())
 	}
-	for id, alarmTypes := range m.Alarms() {
-		for _, alarmType := range alarmTypes {
+	for alarmType, ids := range m.Alarms() {
+		for _, id := range ids {
 			out <- prometheus.MustNewConstMetric(alarmDesc, prometheus.GaugeValue, 1, id.String(), alarmType)
 		}
 	}

@@ -73,7 +73,7 @@ type Monitor struct {
 	evidence    *evidence
 	lastWriteAt time.Time // when a member's revision was last seen to change
 	coverage    map[coverageKey]RuleCoverage
-	alarms      map[alarm]bool
+	alarms      Alarms
 }
 
 const (

@@ -173,7 +173,8 @@ func TestMonitor_ReportsAlarmOnceWhileMemberResponds(t *testing.T) {
 	})
 	h.pollOnce()
 	h.pollUntil("the alarm", func() bool {
-		return len(h.Alarms()[255]) == 1 && h.sumMetric("parallax_etcd_alarm_active", "ff", "CORRUPT") == 1
+		return slices.Contains(h.Alarms()["CORRUPT"], 255) &&
+			h.sumMetric("parallax_etcd_alarm_active", "ff", "CORRUPT") == 1
 	})
 	h.Members[2].Stop()
 	h.pollUntil("the alarm to end", func() bool {

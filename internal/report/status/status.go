@@ -38,8 +38,8 @@ type DivergenceDetectorState struct {
 	IsPausedByOperator bool
 	// IsInDoubt is true while a mismatch or a new connection awaits a comparison.
 	IsInDoubt bool
-	// Alarms holds the names of the active etcd alarms of each member.
-	Alarms map[quorum.MemberID][]string
+	// Alarms holds etcd's active alarms.
+	Alarms monitor.Alarms
 	// MemberCoverageByRule records which members the revision, lease and membership
 	// checks can query.
 	MemberCoverageByRule []monitor.RuleCoverage
@@ -81,7 +81,8 @@ func FillReport(r *report.Report, instance InstanceState) {
 			"Consistency checks are disabled (--shadow=false)."))
 		markReachableMembersUnverified(r)
 	} else {
-		addAlarms(r, instance.Detector.Alarms)
+		r.AddAlarms(instance.Detector.Alarms)
+		withdrawOK(r, formatIDs(instance.Detector.Alarms["CORRUPT"]))
 		addDetectorProblems(r, instance.Detector)
 		addFullScan(r, instance.Detector)
 	}
@@ -126,25 +127,6 @@ func addClusterHealth(r *report.Report, instance InstanceState) {
 	case !hasLeader:
 		r.Warn(report.Noticef(report.CodeNoQuorum,
 			"No reachable member has a leader. Without a leader, the cluster cannot accept writes."))
-	}
-}
-
-// addAlarms reports the active etcd alarms. A CORRUPT alarm is etcd's own finding
-// that members differ, so it rules out a consistent status.
-func addAlarms(r *report.Report, alarmsByMember map[quorum.MemberID][]string) {
-	membersByAlarm := map[string][]string{}
-	for _, id := range slices.Sorted(maps.Keys(alarmsByMember)) {
-		for _, alarm := range alarmsByMember[id] {
-			membersByAlarm[alarm] = append(membersByAlarm[alarm], id.String())
-		}
-	}
-	for _, alarm := range slices.Sorted(maps.Keys(membersByAlarm)) {
-		notice := r.AlarmNotice(alarm, membersByAlarm[alarm]...)
-		if alarm == "CORRUPT" {
-			markUnverified(r, notice)
-		} else {
-			r.Warn(notice)
-		}
 	}
 }
 
@@ -257,7 +239,11 @@ func addFullScan(r *report.Report, checks *DivergenceDetectorState) {
 // members that it concerns.
 func markUnverified(r *report.Report, reason report.Notice) {
 	r.MarkInconclusive(reason)
-	for _, id := range reason.MemberIDs {
+	withdrawOK(r, reason.MemberIDs)
+}
+
+func withdrawOK(r *report.Report, memberIDs []string) {
+	for _, id := range memberIDs {
 		if m := r.Member(id); m != nil && m.Status == report.MemberOK {
 			m.Status = report.MemberUnverified
 		}
@@ -306,6 +292,9 @@ func summarizeInconclusive(r *report.Report) string {
 	case report.CodeTooFewMembers:
 		return "the cluster has only one member"
 	case report.CodeAlarmActive:
+		if names == "" {
+			return "etcd has raised the CORRUPT alarm"
+		}
 		return "etcd has raised the CORRUPT alarm for " + names
 	case report.CodeNotYetVerified:
 		return "no difference has been confirmed, but the members are not yet verified"

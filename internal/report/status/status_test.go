@@ -154,10 +154,10 @@ func TestFillReport_DecidesStatus(t *testing.T) {
 			f.Detector.OversizedKeys = []string{"/big"}
 		}, consistent, codes{report.CodeValueTooLarge}, ""},
 		{"CORRUPT alarm", func(f *fixture) {
-			f.Detector.Alarms = map[quorum.MemberID][]string{2: {"CORRUPT"}}
+			f.Detector.Alarms = monitor.Alarms{"CORRUPT": {2}}
 		}, inconclusive, codes{report.CodeAlarmActive}, report.MemberUnverified},
 		{"NOSPACE alarm", func(f *fixture) {
-			f.Detector.Alarms = map[quorum.MemberID][]string{1: {"NOSPACE"}, 2: {"NOSPACE"}}
+			f.Detector.Alarms = monitor.Alarms{"NOSPACE": {1, 2}}
 		}, consistent, codes{report.CodeAlarmActive}, report.MemberOK},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -204,5 +204,18 @@ func TestWriteText_StatesLimitsOfResult(t *testing.T) {
 		if err := WriteText(&text, f.complete(t), false, false); err != nil || !strings.Contains(text.String(), want) {
 			t.Errorf("the text does not contain %q (error: %v):\n%s", want, err, &text)
 		}
+	}
+}
+
+// etcd raises the alarm for member 0 if its own check finds no majority.
+func TestFillReport_NamesNoMemberForUnattributedAlarm(t *testing.T) {
+	f := newFixture()
+	f.Detector.Alarms = monitor.Alarms{"CORRUPT": {0}}
+	r := f.complete(t)
+	if r.Status != report.StatusInconclusive || r.Summary != "etcd has raised the CORRUPT alarm" {
+		t.Fatalf("got status %s with summary %q, want an inconclusive one that names no member", r.Status, r.Summary)
+	}
+	if ids := r.InconclusiveReasons[0].MemberIDs; len(ids) > 0 {
+		t.Errorf("the alarm concerns the members %v, want none", ids)
 	}
 }
