@@ -1,13 +1,14 @@
 // Package atomicfile writes files that are either complete or absent, even after
 // an error, a kill or a power failure. Only their owner can read them.
 //
-// The content goes to a hidden temporary file in the same directory, which gets
-// its final name once it has been synced. If a process is killed before then, the
-// next write to the same path frees the space of its temporary file.
+// The content goes to a temporary file in the same directory, which gets its final
+// name once it has been synced. If a process is killed before then, the next write to
+// the same path frees the space of its temporary file. That file is not hidden, since
+// it can be large and hold secrets, and its name starts with "partial-", so that a
+// search for the beginning of the final name does not find it.
 package atomicfile
 
 import (
-	"errors"
 	"os"
 	"path/filepath"
 	"strings"
@@ -34,8 +35,9 @@ func Replace(path string, content Content) error { return write(path, content, o
 func Create(path string, content Content) error { return write(path, content, os.Link) }
 
 func write(path string, content Content, publish func(from, to string) error) error {
-	dir, tempPrefix := filepath.Dir(path), "."+filepath.Base(path)+".part-"
+	dir, tempPrefix := filepath.Dir(path), "partial-"+filepath.Base(path)+".tmp-"
 	removeAbandoned(dir, tempPrefix)
+	defer syncDir(dir) // after the temporary name has been removed
 
 	temp, err := os.CreateTemp(dir, tempPrefix+"*")
 	if err != nil {
@@ -52,16 +54,16 @@ func write(path string, content Content, publish func(from, to string) error) er
 	if err := temp.Sync(); err != nil {
 		return err
 	}
-	if err := publish(temp.Name(), path); err != nil {
-		return err
-	}
+	return publish(temp.Name(), path)
+}
 
-	// Sync the directory to make the new name durable.
-	dirFile, err := os.Open(dir)
-	if err != nil {
-		return err
+// syncDir makes the names in dir durable, on a best-effort basis: a writable directory
+// may be unreadable, and some file systems cannot sync one.
+func syncDir(dir string) {
+	if file, err := os.Open(dir); err == nil {
+		_ = file.Sync()
+		_ = file.Close()
 	}
-	return errors.Join(dirFile.Sync(), dirFile.Close())
 }
 
 // removeAbandoned removes the temporary files that killed processes have left in

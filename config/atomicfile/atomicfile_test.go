@@ -73,7 +73,8 @@ func TestReplace_KeepsOldContentAfterError(t *testing.T) {
 func TestReplace_RemovesOnlyAbandonedTemporaryFiles(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "incident[1]") // not a valid pattern for itself
 	path := filepath.Join(dir, "state")
-	err := errors.Join(os.Mkdir(dir, 0o700), os.WriteFile(filepath.Join(dir, ".state.part-7"), []byte("x"), 0o600))
+	abandoned := filepath.Join(dir, "partial-state.tmp-7")
+	err := errors.Join(os.Mkdir(dir, 0o700), os.WriteFile(abandoned, []byte("x"), 0o600))
 	if err != nil {
 		t.Fatal(err)
 	}
