@@ -39,23 +39,28 @@ func (a Alarms) add(statusErrors []string) {
 }
 
 // ReportedAlarms returns the alarms in the latest probes of the members of view. It
-// ignores unreachable members, whose last response may be out of date.
+// ignores unreachable members, whose last response may be out of date, and returns nil
+// if no member is reachable.
 func ReportedAlarms(view *cluster.View) Alarms {
-	alarms := Alarms{}
+	alarms, isKnown := Alarms{}, false
 	for _, member := range view.Members {
 		if probe := member.LastProbe(); probe.Reachable {
 			alarms.add(probe.Status.GetErrors())
+			isKnown = true
 		}
+	}
+	if !isKnown {
+		return nil
 	}
 	return alarms
 }
 
 // updateAlarms logs the alarms that were raised or cleared since the previous poll.
 func (m *Monitor) updateAlarms(view *cluster.View) {
-	if !slices.ContainsFunc(view.Members, func(member *cluster.Member) bool { return member.LastProbe().Reachable }) {
+	previous, current := m.Alarms(), ReportedAlarms(view)
+	if current == nil {
 		return
 	}
-	previous, current := m.Alarms(), ReportedAlarms(view)
 	m.withLock(func() { m.alarms = current })
 	for alarm, id := range current.except(previous) {
 		m.alarmLogger(alarm, id).Warn("etcd raised an alarm", "hint", "see 'parallax runbook alarm'")
