@@ -39,8 +39,8 @@ func readWALIdentity(sys OS, dir string) (database.WALIdentity, error) {
 		}
 	}
 	if hasSegments {
-		return database.WALIdentity{}, fmt.Errorf("the WAL in %s is damaged, so Parallax cannot tell which member it belongs "+
-			"to. %s", dir, renameAdvice)
+		return database.WALIdentity{}, fmt.Errorf(
+			"the WAL in %s is damaged, so Parallax cannot tell which member it belongs to. %s", dir, renameAdvice)
 	}
 	return database.WALIdentity{}, nil
 }
