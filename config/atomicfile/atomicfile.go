@@ -3,9 +3,11 @@
 //
 // The content goes to a temporary file in the same directory, which gets its final
 // name once it has been synced. If a process is killed before then, the next write to
-// the same path frees the space of its temporary file. That file is not hidden, since
-// it can be large and hold secrets, and its name starts with "partial-", so that a
-// search for the beginning of the final name does not find it.
+// the same path removes the temporary file, unless it is empty.
+//
+// A temporary file is not hidden, because it can be large and hold secrets. Its name
+// starts with "partial-", so that callers that match file names by prefix do not
+// mistake it for the complete file.
 package atomicfile
 
 import (

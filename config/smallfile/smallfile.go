@@ -1,5 +1,5 @@
-// Package smallfile reads small files, such as a configuration, a
-// certificate or a password.
+// Package smallfile reads small files, such as a configuration, a certificate or
+// a password.
 //
 // Reads are limited in size and duration, even if the path turns out to be a
 // pipe, a device or a hung file system.

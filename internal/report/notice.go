@@ -136,14 +136,18 @@ func (c NoticeCode) isUrgent() bool {
 	return c == CodeAlarmActive || c == CodeNoQuorum || c == CodeDurabilityViolated
 }
 
-// AddAlarms reports etcd's active alarms, which map each type, such as "NOSPACE", to
-// the members that it was raised for. r should already list those. A CORRUPT alarm is
-// etcd's own finding that members differ, so it rules out a consistent status.
+// AddAlarms reports etcd's active alarms. The argument maps each type of alarm, such
+// as "NOSPACE", to the members for which it was raised. r should already list those
+// members. The ID zero is omitted, because etcd uses it for an alarm that it cannot
+// attribute to a member.
+//
+// A CORRUPT alarm is etcd's own finding that members differ, so it rules out a
+// consistent status.
 func (r *Report) AddAlarms(alarms map[string][]quorum.MemberID) {
 	for _, alarm := range slices.Sorted(maps.Keys(alarms)) {
 		var memberIDs []string
 		for _, id := range alarms[alarm] {
-			if id != 0 { // etcd could not attribute the alarm
+			if id != 0 {
 				memberIDs = append(memberIDs, id.String())
 			}
 		}
@@ -155,7 +159,7 @@ func (r *Report) AddAlarms(alarms map[string][]quorum.MemberID) {
 	}
 }
 
-// alarmNotice says what an alarm blocks.
+// alarmNotice returns a notice that explains which requests an alarm blocks.
 func (r *Report) alarmNotice(alarm string, memberIDs []string) Notice {
 	var effect string
 	switch alarm {

@@ -6,7 +6,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
-// A Kind says how members differ. Its value is the name that is used in output.
+// A Kind describes how members differ. Its value is the name that is used in output.
 type Kind string
 
 // The kinds of findings.
@@ -38,7 +38,7 @@ const (
 	ChangedHistory Kind = "changed_history"
 	// MissingRecord means that the key is in a member's index, but not in its
 	// database, so the member exits if it reads the key (etcd #22376). All members
-	// can have this damage at once.
+	// can have the same damage.
 	MissingRecord Kind = "missing_record"
 	// MissingIndexEntry means that the key is in a member's database, but not in its index.
 	MissingIndexEntry Kind = "missing_index_entry"

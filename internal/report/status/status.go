@@ -82,7 +82,7 @@ func FillReport(r *report.Report, instance InstanceState) {
 		markReachableMembersUnverified(r)
 	} else {
 		r.AddAlarms(instance.Detector.Alarms)
-		withdrawOK(r, formatIDs(instance.Detector.Alarms["CORRUPT"]))
+		markMembersUnverified(r, formatIDs(instance.Detector.Alarms["CORRUPT"]))
 		addDetectorProblems(r, instance.Detector)
 		addFullScan(r, instance.Detector)
 	}
@@ -239,10 +239,11 @@ func addFullScan(r *report.Report, checks *DivergenceDetectorState) {
 // members that it concerns.
 func markUnverified(r *report.Report, reason report.Notice) {
 	r.MarkInconclusive(reason)
-	withdrawOK(r, reason.MemberIDs)
+	markMembersUnverified(r, reason.MemberIDs)
 }
 
-func withdrawOK(r *report.Report, memberIDs []string) {
+// markMembersUnverified changes the status of the given members from OK to unverified.
+func markMembersUnverified(r *report.Report, memberIDs []string) {
 	for _, id := range memberIDs {
 		if m := r.Member(id); m != nil && m.Status == report.MemberOK {
 			m.Status = report.MemberUnverified

@@ -213,7 +213,7 @@ func TestFillReport_NamesNoMemberForUnattributedAlarm(t *testing.T) {
 	f.Detector.Alarms = monitor.Alarms{"CORRUPT": {0}}
 	r := f.complete(t)
 	if r.Status != report.StatusInconclusive || r.Summary != "etcd has raised the CORRUPT alarm" {
-		t.Fatalf("got status %s with summary %q, want an inconclusive one that names no member", r.Status, r.Summary)
+		t.Fatalf("got status %s with summary %q, want an inconclusive status without a member", r.Status, r.Summary)
 	}
 	if ids := r.InconclusiveReasons[0].MemberIDs; len(ids) > 0 {
 		t.Errorf("the alarm concerns the members %v, want none", ids)

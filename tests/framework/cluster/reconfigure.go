@@ -100,8 +100,9 @@ func (c *Cluster) addToMembership(ctx context.Context, m *Member, learner bool) 
 // waitUntilListed waits until the running voters have applied the addition of m. A
 // new member fetches the member list from any peer, and exits if it is not in it.
 func (c *Cluster) waitUntilListed(ctx context.Context, m *Member) error {
-	// A sole member has applied the addition before it responds. Until a second
-	// voter starts, it also lacks the quorum that a login needs.
+	// A single member applies the addition before it responds, so there is nothing
+	// to wait for. If m is a voter, the wait would also fail with authentication,
+	// because there is no quorum for a login until m starts.
 	if len(c.OtherMembers(m)) == 1 {
 		return nil
 	}
