@@ -181,8 +181,8 @@ func TestHealth_DrainsStalledMember(t *testing.T) {
 	numWarnings := log.Count(warning)
 	fake.Update(func(m *etcdtest.Member) { m.HangStatus, m.LoginGate = true, gate })
 	waitForDrain(t, tracker, fake)
-	if got := tracker.RoutingDecision().DrainAtOnce; !slices.Contains(got, fake.Endpoint()) {
-		t.Errorf("DrainAtOnce = %v, want the stalled member", got)
+	if got := tracker.RoutingDecision().Actions; got[fake.Endpoint()] != endpoint.Redirect {
+		t.Errorf("Actions = %v, want a redirect from the stalled member", got)
 	}
 	waitFor(t, "the stall to be logged once", func() bool { return log.Count(warning) == numWarnings+1 })
 
@@ -208,12 +208,12 @@ func TestHealth_DoesNotDrainSlowCluster(t *testing.T) {
 			c.Members[0].Update(func(m *etcdtest.Member) { m.StatusErr = nil })
 		}
 		tracker.RunProbeRound(t)
-		if draining := tracker.RoutingDecision().Draining; len(draining) > 0 {
+		if draining := tracker.RoutingDecision().Actions; len(draining) > 0 {
 			t.Fatalf("round %d: draining %v", round, draining)
 		}
 	}
 	tracker.RunProbeRound(t)
-	if got := tracker.RoutingDecision().Draining; !slices.Equal(got, c.Endpoints()[1:]) {
+	if got := tracker.RoutingDecision().Actions; len(got) != 2 || got[c.Endpoints()[0]] != endpoint.Keep {
 		t.Errorf("draining %v once a member is steady, want the other two", got)
 	}
 }

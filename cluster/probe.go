@@ -60,9 +60,10 @@ type probeState struct {
 	isRefused bool
 
 	// These fields count the latest probes in a row. Status got no response in a miss.
-	// A probe fails if the member could not have served a client.
-	misses, errors, failed, passed int
-	// silentFor is the time for which probes have got no response of any kind.
+	// A probe fails if the member could not have served a client, and is silent if it
+	// got no response of any kind.
+	misses, errors, failed, passed, silent int
+	// silentFor is the time that the silent probes span.
 	silentFor time.Duration
 
 	// These fields describe the last successful Status request.
@@ -209,11 +210,12 @@ func (s *probeState) count(elapsed, probeInterval time.Duration) {
 	hasFailed := s.misses > 0 && !s.isRefused || s.isLeaderless || s.health == healthNotServing
 	run(&s.failed, hasFailed)
 	run(&s.passed, !hasFailed)
+	run(&s.silent, isNoResponse(s.err) && s.health == healthNoResponse)
 
 	// Without rounding, ten intervals often add up to just under the ten seconds that
 	// precede a switch to another cluster, and clients wait for an eleventh probe.
 	s.silentFor += max(elapsed.Round(probeInterval/4), 1)
-	if !isNoResponse(s.err) || s.health != healthNoResponse {
+	if s.silent == 0 {
 		s.silentFor = 0
 	}
 }

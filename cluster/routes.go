@@ -89,6 +89,7 @@ func (p *prober) routingStatus() routing.EndpointStatus {
 		IsLoadBalancer: state.isLoadBalancer,
 		FailedProbes:   state.failed,
 		PassedProbes:   state.passed,
+		SilentProbes:   state.silent,
 		SilentFor:      state.silentFor,
 		// That includes a login that has not completed yet.
 		StatusRejected: state.isRefused || state.err != nil && state.misses == 0,

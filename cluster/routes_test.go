@@ -38,7 +38,7 @@ func startAndWaitForRotation(
 
 // isDraining reports whether clients are being drained from the member.
 func isDraining(tracker *cluster.Tracker, fake *etcdtest.Member) bool {
-	return slices.Contains(tracker.RoutingDecision().Draining, fake.Endpoint())
+	return tracker.RoutingDecision().Actions[fake.Endpoint()] != endpoint.Keep
 }
 
 // waitForDrain waits until clients are being drained from the member. It
@@ -167,7 +167,7 @@ func TestRouting_ExcludesMemberRestoredBehindIntermediary(t *testing.T) {
 	fake.Update(func(m *etcdtest.Member) { m.Revision, m.MemberListOverride = 90, []*pb.Member{{ID: 1}} })
 	for range 2 {
 		tracker.RunProbeRound(t)
-		if got := tracker.RoutingDecision().Excluded; !slices.Equal(got, c.Endpoints()[:1]) {
+		if got := refusedEndpoints(tracker.RoutingDecision().Routes); !slices.Equal(got, c.Endpoints()[:1]) {
 			t.Fatalf("excluded endpoints = %v, want only %s", got, fake.URL)
 		}
 	}
@@ -227,7 +227,7 @@ func TestRouting_DoesNotDrainLoadBalancer(t *testing.T) {
 		fake.Update(func(m *etcdtest.Member) { m.IsLearner = true })
 	}
 	for start := time.Now(); time.Since(start) < time.Second; time.Sleep(time.Millisecond) {
-		if len(tracker.RoutingDecision().Draining) > 0 {
+		if len(tracker.RoutingDecision().Actions) > 0 {
 			t.Fatal("the load balancer was drained")
 		}
 	}
@@ -241,7 +241,7 @@ func TestRouting_ExcludesMemberOfForeignCluster(t *testing.T) {
 	excluded := make(chan struct{})
 	signalExcluded := sync.OnceFunc(func() { close(excluded) })
 	cfg := cluster.Config{OnRoutes: func(routes endpoint.Routes) {
-		if slices.Contains(routes.Excluded, wipedEndpoint) {
+		if slices.Contains(refusedEndpoints(routes), wipedEndpoint) {
 			signalExcluded()
 		}
 	}}
@@ -311,7 +311,7 @@ func TestRouting_ProbeResponseClearsLoopMark(t *testing.T) {
 			}
 			cfg.OnRoutes = func(routes endpoint.Routes) {
 				numUpdates.Add(1)
-				if len(routes.Excluded) > 0 {
+				if len(refusedEndpoints(routes)) > 0 {
 					numUpdatesWithLoop.Add(1)
 				}
 			}
@@ -406,4 +406,14 @@ func TestRouting_ExportsExclusionReasonAsMetric(t *testing.T) {
 	waitFor(t, "the second member to be excluded as a learner", reasonsAre("", "not_voter"))
 	tracker.SetDivergentMembers([]quorum.MemberID{c.Members[0].ID})
 	waitFor(t, "the first member to be excluded as divergent", reasonsAre("divergent", "not_voter"))
+}
+
+// refusedEndpoints returns the endpoints that get no clients, not even as a last resort.
+func refusedEndpoints(routes endpoint.Routes) (refused []endpoint.Endpoint) {
+	for ep, action := range routes.Actions {
+		if action == endpoint.Close && !slices.Contains(slices.Concat(routes.Priority...), ep) {
+			refused = append(refused, ep)
+		}
+	}
+	return refused
 }

@@ -42,6 +42,7 @@ type conn struct {
 	writingToClient  atomic.Bool // the request tracker may have seen bytes that are not written yet
 	copyToClientDone atomic.Bool // nothing more will be written to the client
 	goAwayGraceOver  atomic.Bool // the client has had time to receive the GOAWAY
+	wasDrained       atomic.Bool // the connection has been counted as drained
 
 	state atomic.Int32 // a connState; written only with mu held
 

@@ -2,6 +2,7 @@ package proxy
 
 import (
 	"context"
+	"maps"
 	"net"
 	"slices"
 	"time"
@@ -13,78 +14,62 @@ const (
 	// drainInterval is the time between two ticks of the drainer.
 	drainInterval = time.Second
 
-	// drainTicks is the number of ticks over which the connections to an endpoint
-	// are drained, with at least minDrainBatch connections per tick. Spreading
-	// them out avoids overloading the remaining members: each new kube-apiserver
-	// connection re-creates its watches.
-	drainTicks    = 15
-	minDrainBatch = 5
-
 	// forceCloseTicks is the number of ticks after which a draining connection is
 	// closed even if a request is still in flight, provided that its endpoint is
 	// still being drained. etcd itself times out a request after seven seconds,
 	// but a member that is hung never responds.
 	forceCloseTicks = 7
+	// leaseCloseTicks replaces forceCloseTicks for a connection that renews leases.
+	// One stuck request would otherwise outlast a lease of ten seconds.
+	leaseCloseTicks = 2
 )
 
 // SetRoutes sets the endpoints that client connections are routed to. Before
 // the first call, all of [Proxy.Endpoints] are used in round-robin order.
 //
-// Open connections to an excluded endpoint are closed immediately, because
-// anything written through them would be lost. Connections to a draining
-// endpoint are moved gradually by [Proxy.RunDrainer].
+// It carries out [endpoint.Close] before it returns, and leaves the other actions
+// to [Proxy.RunDrainer]. The caller must not modify routes afterward.
 //
 // If the caller stalls or stops, the proxy keeps using the most recent routes
 // (the fault isolation guarantee in docs/design/guarantees.md).
 func (p *Proxy) SetRoutes(routes endpoint.Routes) {
 	p.init()
-	if previous := p.routes.Swap(&routes); len(routes.DrainAtOnce) > len(previous.DrainAtOnce) {
-		select {
-		case p.drainNow <- struct{}{}:
-		default:
-		}
-	}
-	if len(routes.Excluded) == 0 {
+	if previous := p.routes.Swap(&routes); maps.Equal(routes.Actions, previous.Actions) {
 		return
 	}
-
-	closed := map[endpoint.Endpoint][]*conn{}
-	for _, c := range p.openConns() {
-		ep, ok := c.memberEndpoint()
-		if !ok || !slices.Contains(routes.Excluded, ep) {
+	for ep, conns := range p.connsByEndpoint() {
+		if routes.Actions[ep] != endpoint.Close {
 			continue
 		}
-		if p.closeExcluded(c, ep) {
-			closed[ep] = append(closed[ep], c)
+		var closed []*conn
+		for _, c := range conns {
+			if c.close() {
+				closed = append(closed, c)
+			}
 		}
+		p.recordDrained(ep, endpoint.Close, closed)
 	}
-	for ep, conns := range closed {
-		p.logDrained(ep, conns)
+	select {
+	case p.actionsChanged <- struct{}{}:
+	default:
 	}
 }
 
-// closeExcluded closes and counts a connection to the excluded endpoint ep. It
-// returns false if the connection was already closed.
-func (p *Proxy) closeExcluded(c *conn, ep endpoint.Endpoint) bool {
-	if !c.close() {
-		return false
-	}
-	p.Metrics.drainedConns.WithLabelValues(ep.String()).Inc()
-	return true
-}
-
-// maxClientsPerLine limits the length of the lines that logDrained writes.
+// maxClientsPerLine limits the length of the lines that recordDrained writes.
 const maxClientsPerLine = 100
 
-// logDrained logs the addresses of clients that are being moved away from ep.
+// recordDrained counts connections that are leaving ep, and logs their addresses.
 //
 // A watch cache that was filled from a member with different data stays wrong
 // after the client reconnects, because the client resumes its watch instead of
 // listing again. The proxy knows neither the member's data nor which clients
 // keep a cache, so every line carries the same advice.
-func (p *Proxy) logDrained(ep endpoint.Endpoint, conns []*conn) {
+func (p *Proxy) recordDrained(ep endpoint.Endpoint, action endpoint.Action, conns []*conn) {
 	var clients []string
 	for _, c := range conns {
+		if !c.wasDrained.Swap(true) {
+			p.Metrics.drainedConns.WithLabelValues(ep.String()).Inc()
+		}
 		client := "unix"
 		if addr, ok := c.accepted.RemoteAddr().(*net.TCPAddr); ok {
 			client = addr.IP.String()
@@ -93,16 +78,16 @@ func (p *Proxy) logDrained(ep endpoint.Endpoint, conns []*conn) {
 	}
 	slices.Sort(clients)
 	for chunk := range slices.Chunk(slices.Compact(clients), maxClientsPerLine) {
-		p.Logger.Warn("draining client connections", "endpoint", ep, "clients", chunk,
+		p.Logger.Warn("draining client connections", "action", action.String(), "endpoint", ep, "clients", chunk,
 			"hint", "no action is needed unless this member has diverged; "+
 				"in that case, restart the clients that cache watch results, such as kube-apiserver")
 	}
 }
 
-// RunDrainer gradually moves client connections away from the endpoints that
-// the current routes list as draining, until ctx is canceled. A member that is
-// hung or has lost its leader can still respond to keepalive pings, so its
-// clients would otherwise stay connected while their requests fail.
+// RunDrainer redirects and drains connections as the current routes specify, until
+// ctx is canceled. A member that is stalled or has lost its leader can still
+// respond to keepalive pings, so its clients would otherwise stay connected while
+// their requests fail.
 func (p *Proxy) RunDrainer(ctx context.Context) {
 	p.init()
 	ticker := time.NewTicker(drainInterval)
@@ -112,9 +97,9 @@ func (p *Proxy) RunDrainer(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 			return
-		case <-p.drainNow:
+		case <-p.actionsChanged:
 			ticker.Reset(drainInterval)
-			d.tick()
+			d.applyActions()
 		case <-ticker.C:
 			d.tick()
 		}
@@ -124,26 +109,22 @@ func (p *Proxy) RunDrainer(ctx context.Context) {
 // A drainer holds the state that RunDrainer keeps between ticks.
 type drainer struct {
 	*Proxy
-	connTicks     map[*conn]int             // ticks since each open connection began draining
-	endpointTicks map[endpoint.Endpoint]int // ticks since each endpoint began draining
+	connTicks map[*conn]int // ticks since each open connection began draining
 }
 
-func newDrainer(p *Proxy) *drainer {
-	return &drainer{Proxy: p, connTicks: map[*conn]int{}, endpointTicks: map[endpoint.Endpoint]int{}}
-}
+func newDrainer(p *Proxy) *drainer { return &drainer{Proxy: p, connTicks: map[*conn]int{}} }
 
-// tick advances the connections that are already draining, and then starts
-// draining the next batch of connections to each draining endpoint.
+// tick advances the connections that are draining, and then applies the actions
+// to those that have opened, or begun to renew leases, since the last tick.
 func (d *drainer) tick() {
-	routes := d.routes.Load()
-
+	actions := d.routes.Load().Actions
 	for c := range d.connTicks {
 		d.connTicks[c]++
-		ep, open := c.memberEndpoint()
-		switch {
-		case !open:
+		isOverdue := d.connTicks[c] >= forceCloseTicks || d.connTicks[c] >= leaseCloseTicks && c.renewsLeases()
+		switch ep, isOpen := c.memberEndpoint(); {
+		case !isOpen:
 			delete(d.connTicks, c)
-		case d.connTicks[c] >= forceCloseTicks && shouldDrain(ep, routes):
+		case isOverdue && actions[ep] >= endpoint.Redirect:
 			// Requests in flight fail, as they would if the member had crashed.
 			c.close()
 		case !d.isShuttingDown():
@@ -154,66 +135,62 @@ func (d *drainer) tick() {
 			c.drain(stateClosing)
 		}
 	}
+	d.applyActions()
+}
 
-	for ep := range d.endpointTicks {
-		if !slices.Contains(routes.Draining, ep) {
-			delete(d.endpointTicks, ep)
-		}
+// applyActions sends a GOAWAY on each connection that must leave its member, and
+// starts counting the ticks of those that are drained.
+func (d *drainer) applyActions() {
+	actions := d.routes.Load().Actions
+	if len(actions) == 0 {
+		return
 	}
-
-	activeConns := d.activeConnsByEndpoint()
-	for _, ep := range routes.Draining {
-		var conns []*conn
-		if shouldDrain(ep, routes) {
-			conns = activeConns[ep]
-		}
-		batch := conns[:min(len(conns), drainBatchSize(len(conns), d.endpointTicks[ep]))]
-		if slices.Contains(routes.DrainAtOnce, ep) {
-			batch = conns
-		}
-		d.endpointTicks[ep]++
-		for _, c := range batch {
+	for ep, conns := range d.connsByEndpoint() {
+		started := map[endpoint.Action][]*conn{}
+		for _, c := range conns {
+			action := c.effectiveAction(actions[ep])
+			switch _, isDraining := d.connTicks[c]; {
+			case action == endpoint.Drain && !isDraining:
+				d.connTicks[c] = 0
+			case action != endpoint.Redirect || c.state.Load() != stateActive:
+				continue
+			}
 			c.drain(stateDraining)
-			d.connTicks[c] = 0
-			d.Metrics.drainedConns.WithLabelValues(ep.String()).Inc()
+			started[action] = append(started[action], c)
 		}
-		d.logDrained(ep, batch)
+		for action, leaving := range started {
+			d.recordDrained(ep, action, leaving)
+		}
 	}
 }
 
-// drainBatchSize returns how many connections to drain on this tick so that all
-// are drained within drainTicks. The result may exceed remainingConns.
-func drainBatchSize(remainingConns, elapsedTicks int) int {
-	remainingTicks := max(1, drainTicks-elapsedTicks)
-	return max(minDrainBatch, (remainingConns+remainingTicks-1)/remainingTicks)
+// effectiveAction returns what the action for its endpoint means for c. A stalled
+// member cannot renew leases, and only a tap can tell that c has none. HTTP/1.1
+// has neither a working tap nor a GOAWAY.
+func (c *conn) effectiveAction(action endpoint.Action) endpoint.Action {
+	if action == endpoint.Redirect && (c.tapDisabled.Load() || c.renewsLeases()) {
+		return endpoint.Drain
+	}
+	return action
 }
 
-// shouldDrain reports whether ep is listed as draining and its clients have
-// another endpoint to go to.
-func shouldDrain(ep endpoint.Endpoint, routes *endpoint.Routes) bool {
-	acceptsClients := func(other endpoint.Endpoint) bool { return !slices.Contains(routes.Draining, other) }
-	return slices.Contains(routes.Draining, ep) &&
-		slices.ContainsFunc(slices.Concat(routes.Priority...), acceptsClients)
-}
+func (c *conn) renewsLeases() bool { return !c.tapDisabled.Load() && c.tap.HasLeaseKeepAlive() }
 
 // NumConnsByEndpoint returns the number of open client connections that are
 // relayed to each member endpoint, including those that are being drained.
 func (p *Proxy) NumConnsByEndpoint() map[endpoint.Endpoint]int {
 	counts := make(map[endpoint.Endpoint]int)
-	for _, c := range p.openConns() {
-		if ep, ok := c.memberEndpoint(); ok {
-			counts[ep]++
-		}
+	for ep, conns := range p.connsByEndpoint() {
+		counts[ep] = len(conns)
 	}
 	return counts
 }
 
-// activeConnsByEndpoint returns the connections in stateActive, grouped by
-// their member endpoint.
-func (p *Proxy) activeConnsByEndpoint() map[endpoint.Endpoint][]*conn {
+// connsByEndpoint groups the open connections that have a member by its endpoint.
+func (p *Proxy) connsByEndpoint() map[endpoint.Endpoint][]*conn {
 	byEndpoint := make(map[endpoint.Endpoint][]*conn)
 	for _, c := range p.openConns() {
-		if ep, ok := c.memberEndpoint(); ok && c.state.Load() == stateActive {
+		if ep, ok := c.memberEndpoint(); ok {
 			byEndpoint[ep] = append(byEndpoint[ep], c)
 		}
 	}

@@ -8,16 +8,20 @@ import (
 
 	promtest "github.com/prometheus/client_golang/prometheus/testutil"
 	"golang.org/x/net/http2"
+	"google.golang.org/grpc"
 	pb "google.golang.org/grpc/interop/grpc_testing"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/proxy/tap"
 )
+
+type actions = map[endpoint.Endpoint]endpoint.Action
 
 // drainingRoutes returns routes that drain the endpoint from and prefer the
 // others.
 func drainingRoutes(from endpoint.Endpoint, others ...endpoint.Endpoint) endpoint.Routes {
-	return endpoint.Routes{Priority: [][]endpoint.Endpoint{others, {from}}, Draining: []endpoint.Endpoint{from}}
+	return endpoint.Routes{Priority: [][]endpoint.Endpoint{others, {from}}, Actions: actions{from: endpoint.Drain}}
 }
 
 // startWatchClients serves p and connects the given number of gRPC clients, one
@@ -64,8 +68,12 @@ func (p *Proxy) numActiveConns() (n int) {
 func (p *Proxy) activeConnCounts() map[endpoint.Endpoint]int {
 	p.init() // Serve may not have started yet
 	n := make(map[endpoint.Endpoint]int)
-	for ep, conns := range p.activeConnsByEndpoint() {
-		n[ep] = len(conns)
+	for ep, conns := range p.connsByEndpoint() {
+		for _, c := range conns {
+			if c.state.Load() == stateActive {
+				n[ep]++
+			}
+		}
 	}
 	return n
 }
@@ -84,56 +92,116 @@ func TestSetRoutes_FailsOverWithStaleRoutes(t *testing.T) {
 	}
 }
 
-// The connections to a draining endpoint are moved in batches, and only if
-// there is another endpoint to go to.
-func TestDrainer_DrainsInBatches(t *testing.T) {
+func TestDrainer_DrainsAllConnsAtOnce(t *testing.T) {
 	a, b := startGRPCMember(t, &testService{}), startGRPCMember(t, &testService{})
 	var log testutil.LogBuffer
-	p := initialized(&Proxy{Endpoints: []endpoint.Endpoint{a, b}, NewInspectors: inspectAll, Metrics: NewMetrics(nil),
-		Logger: log.Logger()})
+	p := initialized(&Proxy{Endpoints: []endpoint.Endpoint{a, b}, NewInspectors: inspectAll, Logger: log.Logger()})
 	startWatchClients(t, p, 24)
-	if got := p.activeConnCounts(); got[a] != 12 || got[b] != 12 {
-		t.Fatalf("connections per endpoint = %v, want 12 each", got)
-	}
 
 	d := newDrainer(p)
-	for name, routes := range map[string]endpoint.Routes{
-		"endpoint is demoted but not draining": {Priority: [][]endpoint.Endpoint{{b}, {a}}},
-		"no other endpoint": {Priority: [][]endpoint.Endpoint{{a}},
-			Draining: []endpoint.Endpoint{a}},
-		"all endpoints are draining": {Priority: [][]endpoint.Endpoint{{a, b}}, Draining: []endpoint.Endpoint{a, b}},
-	} {
-		p.SetRoutes(routes)
-		d.tick()
-		if got := p.activeConnCounts(); got[a] != 12 || got[b] != 12 || len(d.connTicks) != 0 {
-			t.Fatalf("%s: connections per endpoint = %v with %d draining, want none moved", name, got, len(d.connTicks))
-		}
+	p.SetRoutes(endpoint.Routes{Priority: [][]endpoint.Endpoint{{b}, {a}}})
+	d.tick()
+	if got := p.activeConnCounts(); got[a] != 12 || got[b] != 12 {
+		t.Fatalf("connections per endpoint = %v after one was only demoted, want 12 each", got)
 	}
 
 	p.SetRoutes(drainingRoutes(a, b))
-	for tick, remaining := range []int{7, 2, 0, 0} {
-		d.tick()
-		eventually(t, fmt.Sprintf("%d connections to remain after tick %d", remaining, tick), func() bool {
-			return p.activeConnCounts()[a] == remaining
-		})
+	d.tick()
+	if n := p.activeConnCounts()[a]; n != 0 {
+		t.Errorf("%d connections remain after one tick, want 0", n)
 	}
+	d.tick()
+	eventually(t, "the watches to move", func() bool { return p.NumConnsByEndpoint()[b] == 24 })
 	if got := promtest.ToFloat64(p.Metrics.drainedConns.WithLabelValues(a.String())); got != 12 {
 		t.Errorf("counted %v drained connections, want 12", got)
 	}
-	wantDrainLogged(t, &log, a, 3) // one line for each batch
+	wantDrainLogged(t, &log, a, 1)
 }
 
-func TestDrainer_DrainsBlockedEndpointAtOnce(t *testing.T) {
-	a, b := startGRPCMember(t, &testService{}), startGRPCMember(t, &testService{})
-	p := initialized(&Proxy{Endpoints: []endpoint.Endpoint{a, b}, NewInspectors: inspectAll})
-	startWatchClients(t, p, 24)
+const (
+	watchMethod     = "/etcdserverpb.Watch/Watch"
+	keepAliveMethod = "/etcdserverpb.Lease/LeaseKeepAlive"
+)
 
-	routes := drainingRoutes(a, b)
-	routes.DrainAtOnce = routes.Draining
-	p.SetRoutes(routes)
-	newDrainer(p).tick()
-	if n := p.activeConnCounts()[a]; n != 0 {
-		t.Errorf("%d connections remain after one tick, want 0", n)
+// startEchoMember starts a gRPC server that echoes the messages of any stream.
+func startEchoMember(t *testing.T) endpoint.Endpoint {
+	return startGRPCMember(t, &testService{}, grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
+		for {
+			var message pb.Payload
+			if err := stream.RecvMsg(&message); err != nil {
+				return err
+			}
+			if err := stream.SendMsg(&message); err != nil {
+				return err
+			}
+		}
+	}))
+}
+
+// openStream opens a stream to a member from startEchoMember, without using it.
+func openStream(t *testing.T, cc *grpc.ClientConn, method string) grpc.ClientStream {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
+	t.Cleanup(cancel)
+	stream, err := cc.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, method)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return stream
+}
+
+// exchange sends one message, and returns the error of receiving its echo.
+func exchange(stream grpc.ClientStream) error {
+	_ = stream.SendMsg(&pb.Payload{}) // RecvMsg returns the cause of a failure
+	return stream.RecvMsg(&pb.Payload{})
+}
+
+func TestDrainer_Redirect(t *testing.T) {
+	for _, tt := range []struct {
+		name       string
+		method     string
+		inspectors func(endpoint.Endpoint) tap.Inspectors
+		then       endpoint.Action
+		ticks      int
+		wantOpen   bool
+	}{
+		{"keeps a watch", watchMethod, inspectNone, endpoint.Redirect, 2 * forceCloseTicks, true},
+		{"drains a lease early", keepAliveMethod, inspectNone, endpoint.Redirect, leaseCloseTicks, false},
+		{"drains without a tap", watchMethod, nil, endpoint.Redirect, forceCloseTicks, false},
+		{"is followed by a drain", watchMethod, inspectNone, endpoint.Drain, forceCloseTicks + 1, false},
+		{"is followed by a close", watchMethod, inspectNone, endpoint.Close, 0, false},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			a, b := startEchoMember(t), startEchoMember(t)
+			p := &Proxy{Endpoints: []endpoint.Endpoint{a, b}, NewInspectors: tt.inspectors}
+			cc := newGRPCConn(t, startProxy(t, p))
+			openStream(t, cc, "/stuck/Request")
+			stream := openStream(t, cc, tt.method)
+			if err := exchange(stream); err != nil {
+				t.Fatal(err)
+			}
+
+			d, priority := newDrainer(p), [][]endpoint.Endpoint{{b}, {a}}
+			p.SetRoutes(endpoint.Routes{Priority: priority, Actions: actions{a: endpoint.Redirect}})
+			d.tick()
+			eventually(t, "new requests to move", func() bool {
+				if _, err := pb.NewTestServiceClient(cc).UnaryCall(t.Context(), &pb.SimpleRequest{}); err != nil {
+					t.Fatalf("the redirect failed a request: %v", err)
+				}
+				return p.NumConnsByEndpoint()[b] == 1
+			})
+
+			p.SetRoutes(endpoint.Routes{Priority: priority, Actions: actions{a: tt.then}})
+			for range tt.ticks {
+				d.tick()
+			}
+			if err := exchange(stream); (err == nil) != tt.wantOpen {
+				t.Errorf("the old stream returned %v, want it open: %t", err, tt.wantOpen)
+			}
+			if got := promtest.ToFloat64(p.Metrics.drainedConns.WithLabelValues(a.String())); got != 1 {
+				t.Errorf("the connection was counted %v times, want once", got)
+			}
+		})
 	}
 }
 
@@ -144,19 +212,6 @@ func wantDrainLogged(t *testing.T, log *testutil.LogBuffer, ep endpoint.Endpoint
 	line := fmt.Sprintf(`endpoint=%s clients=[127.0.0.1] hint="no action is needed unless`, ep)
 	if got := log.Count(line); got != n {
 		t.Errorf("got %d lines with %s, want %d:\n%s", got, line, n, log)
-	}
-}
-
-// Any number of connections is drained within 15 ticks.
-func TestDrainBatchSize_FinishesWithinDrainTicks(t *testing.T) {
-	for _, clients := range []int{1, 74, 75, 2000} {
-		remaining, ticks := clients, 0
-		for ; remaining > 0; ticks++ {
-			remaining -= min(remaining, drainBatchSize(remaining, ticks))
-		}
-		if ticks > 15 {
-			t.Errorf("draining %d clients takes %d ticks, want at most 15", clients, ticks)
-		}
 	}
 }
 
@@ -198,24 +253,6 @@ func TestDrainer_WaitsForCallInFlight(t *testing.T) {
 		t.Errorf("the call was interrupted: %v", err)
 	}
 	eventually(t, "the last connection to close", func() bool { return len(p.openConns()) == 0 })
-}
-
-// A drained client would only reconnect to the same endpoint.
-func TestDrainer_KeepsConnsToOnlyEndpoint(t *testing.T) {
-	only := startMember(t, echo)
-	p := initialized(&Proxy{Endpoints: []endpoint.Endpoint{only}})
-	c := dialTCP(t, startProxy(t, p))
-	if !receivesEcho(c) {
-		t.Fatal("the client is not served")
-	}
-	d := newDrainer(p)
-	p.SetRoutes(drainingRoutes(only))
-	for range forceCloseTicks + 2 {
-		d.tick()
-	}
-	if !receivesEcho(c) {
-		t.Error("the connection to the only endpoint was closed")
-	}
 }
 
 // A call without a deadline could wait forever for a hung member. The drainer

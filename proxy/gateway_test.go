@@ -40,7 +40,7 @@ func TestHTTPEndpoints_FollowRoutesOfPairedEndpoints(t *testing.T) {
 	connect(http2.ClientPreface, "a")
 	established := connect(get, "A")
 
-	p.SetRoutes(endpoint.Routes{Priority: [][]endpoint.Endpoint{{down}, {b}}, Excluded: []endpoint.Endpoint{a}})
+	p.SetRoutes(endpoint.Routes{Priority: [][]endpoint.Endpoint{{down}, {b}}, Actions: actions{a: endpoint.Close}})
 	if _, err := established.Read(make([]byte, 1)); !errors.Is(err, io.EOF) {
 		t.Errorf("reading from the connection to the excluded member returned %v, want EOF", err)
 	}

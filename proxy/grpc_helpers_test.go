@@ -88,13 +88,18 @@ func startGRPCMember(t testing.TB, s *testService, options ...grpc.ServerOption)
 
 func newGRPCClient(t testing.TB, address string) pb.TestServiceClient {
 	t.Helper()
+	return pb.NewTestServiceClient(newGRPCConn(t, address))
+}
+
+func newGRPCConn(t testing.TB, address string) *grpc.ClientConn {
+	t.Helper()
 	cc, err := grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(64<<20)))
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = cc.Close() })
-	return pb.NewTestServiceClient(cc)
+	return cc
 }
 
 // callHooks is an inspector that ignores the messages. Its hooks are optional.

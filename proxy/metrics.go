@@ -71,7 +71,7 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 			Help: "Number of client connections that are being relayed to the etcd endpoint.",
 		}, []string{"etcd_endpoint", "tap"}),
 		drainedConns: newCounterVec("parallax_proxy_connections_drained_total",
-			"Total number of connections that Parallax closed to move their clients away from the etcd endpoint.",
+			"Total number of connections that Parallax redirected, drained or closed to leave the etcd endpoint.",
 			"etcd_endpoint"),
 		tapFailures: newCounterVec("parallax_proxy_tap_failures_total",
 			"Total number of client connections that Parallax stopped inspecting but continued to relay, by reason.",

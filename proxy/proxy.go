@@ -22,6 +22,7 @@
 // injects. The proxy tracks frame boundaries and open streams so that it can
 // insert the GOAWAY safely and close the connection once no RPC is in flight.
 // An HTTP/1.1 connection is closed together with a response instead.
+// [endpoint.Action] lists the ways in which connections leave a member.
 //
 // # Failover
 //
@@ -44,7 +45,6 @@ import (
 	"errors"
 	"log/slog"
 	"net"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -160,8 +160,8 @@ type Proxy struct {
 	// collectors are used.
 	Metrics *Metrics
 
-	initOnce sync.Once
-	drainNow chan struct{} // wakes RunDrainer for an endpoint that serves no requests
+	initOnce       sync.Once
+	actionsChanged chan struct{} // wakes RunDrainer
 
 	routes                atomic.Pointer[endpoint.Routes] // set by SetRoutes
 	roundRobinCounter     atomic.Uint64                   // incremented for each connection that is routed
@@ -203,7 +203,7 @@ type Proxy struct {
 func (p *Proxy) init() {
 	p.initOnce.Do(func() {
 		p.listeners = make(map[*Listener]struct{})
-		p.drainNow = make(chan struct{}, 1)
+		p.actionsChanged = make(chan struct{}, 1)
 		p.conns.MaxConns = p.MaxConnections
 		p.conns.MaxConnsPerIP = p.MaxConnectionsPerIP
 		p.ctx, p.cancel = context.WithCancel(context.Background())
@@ -281,10 +281,10 @@ func (p *Proxy) handleConn(c *conn) {
 	if !c.attach(member, ep, t) {
 		return // the connection was closed or shut down during the dial
 	}
-	// SetRoutes closes only attached connections, so check whether ep was
-	// excluded while this connection was being dialed.
-	if slices.Contains(p.routes.Load().Excluded, ep) {
-		p.closeExcluded(c, ep)
+	// SetRoutes closes only attached connections, and the routes may have changed
+	// while this one was being dialed.
+	if p.routes.Load().Actions[ep] == endpoint.Close {
+		p.recordRejection(c, reasonNoMember)
 		return
 	}
 

@@ -39,7 +39,7 @@ func TestSetRoutes_ClosesConnsToExcludedEndpoint(t *testing.T) {
 		}
 	}
 
-	routes := endpoint.Routes{Priority: [][]endpoint.Endpoint{{valid}}, Excluded: []endpoint.Endpoint{foreign}}
+	routes := endpoint.Routes{Priority: [][]endpoint.Endpoint{{valid}}, Actions: actions{foreign: endpoint.Close}}
 	var wg sync.WaitGroup
 	for range 8 { // concurrent calls must count each connection only once
 		wg.Go(func() { p.SetRoutes(routes) })
@@ -93,7 +93,7 @@ func TestSetRoutes_NeverFallsBackToExcludedEndpoint(t *testing.T) {
 	unreachable, excluded := unusedEndpoint(t), startMember(t, respondWith("b"))
 	p := initialized(&Proxy{Endpoints: []endpoint.Endpoint{unreachable, excluded}})
 	p.SetRoutes(endpoint.Routes{
-		Priority: [][]endpoint.Endpoint{{unreachable}}, Excluded: []endpoint.Endpoint{excluded},
+		Priority: [][]endpoint.Endpoint{{unreachable}}, Actions: actions{excluded: endpoint.Close},
 	})
 	c := dialTCP(t, startProxy(t, p))
 	_, _ = io.WriteString(c, "?")
@@ -105,7 +105,7 @@ func TestSetRoutes_ExcludesEndpointDuringDial(t *testing.T) {
 	foreign := startMember(t, echo)
 	p := &Proxy{Endpoints: []endpoint.Endpoint{foreign}}
 	p.dialContext = func(ctx context.Context, ep endpoint.Endpoint) (net.Conn, error) {
-		p.SetRoutes(endpoint.Routes{Excluded: []endpoint.Endpoint{foreign}})
+		p.SetRoutes(endpoint.Routes{Actions: actions{foreign: endpoint.Close}})
 		return dialEndpoint(ctx, ep)
 	}
 	c := dialTCP(t, startProxy(t, p))
@@ -140,7 +140,7 @@ func TestSetRoutes_LogsClientsOfExcludedEndpoint(t *testing.T) {
 		t.Fatal("the client is not served")
 	}
 	for range 2 {
-		p.SetRoutes(endpoint.Routes{Excluded: []endpoint.Endpoint{ep}})
+		p.SetRoutes(endpoint.Routes{Actions: actions{ep: endpoint.Close}})
 	}
 	wantDrainLogged(t, &log, ep, 1)
 }

@@ -176,7 +176,7 @@ func (p *proxyInstance) checkEndpoint(server *fakeServer, prev, decision Decisio
 	if server.ClusterID == 'A' && !p.isPartitionedFrom(server) && !isRoutable {
 		return "belongs to the pinned cluster, but is not even a fallback"
 	}
-	if server.ClusterID != 'A' && p.canReach(server) && !slices.Contains(decision.Excluded, ep) {
+	if server.ClusterID != 'A' && p.canReach(server) && !isRefused(decision, ep) {
 		return "belongs to a foreign cluster, but is not excluded"
 	}
 
@@ -185,7 +185,7 @@ func (p *proxyInstance) checkEndpoint(server *fakeServer, prev, decision Decisio
 		p.lastInRotationAt[ep] = p.now
 		return ""
 	}
-	if !slices.Contains(decision.Draining, ep) || slices.Contains(prev.Draining, ep) {
+	if !isDrained(decision, ep) || isDrained(prev, ep) {
 		return ""
 	}
 
@@ -450,7 +450,7 @@ func (sim *membershipSimulation) updateAndCheck(p *proxyInstance) string {
 		if sim.isVoter(server) && !p.canReach(server) {
 			isHealthy = false
 		}
-		isExcluded := slices.Contains(decision.Excluded, server.Endpoint)
+		isExcluded := isRefused(decision, server.Endpoint)
 		if sim.isForeign[server] && server.Configured && p.canReach(server) && !isExcluded {
 			return server.String() + " belongs to a foreign cluster, but is not excluded"
 		}
@@ -491,4 +491,13 @@ func TestRouter_RoutesOnlyToConfiguredEndpoints(t *testing.T) {
 			t.Errorf("m1 unreachable for %v: clients are routed to %v, want only m1", unreachableFor, got)
 		}
 	}
+}
+
+// isRefused reports whether ep must have no clients, not even as a last resort.
+func isRefused(d Decision, ep endpoint.Endpoint) bool {
+	return d.Actions[ep] == endpoint.Close && !slices.Contains(slices.Concat(d.Priority...), ep)
+}
+
+func isDrained(d Decision, ep endpoint.Endpoint) bool {
+	return d.Actions[ep] != endpoint.Keep && !isRefused(d, ep)
 }

@@ -40,6 +40,17 @@
 // Three failed probes drain a member, or two if only it is stalled, provided that a peer
 // has passed three: if the whole cluster is slow, moving clients only adds load. The
 // member returns once it has been stable, which takes longer each time.
+//
+// # Leaving a member
+//
+// If they have somewhere else to go, the connections to a drained member get the
+// first [endpoint.Action] that applies:
+//
+//   - They are closed if it is divergent or silent, because every further response
+//     is wrong or will never come. Those to a foreign member are always closed.
+//   - They are drained if it has no leader, is not a voter, or has been stalled for
+//     a minute, because its watches will not recover.
+//   - They are redirected if it is alive but stalled.
 package routing
 
 import (
@@ -70,8 +81,10 @@ type EndpointStatus struct {
 	// is zero. A probe fails if the endpoint is unreachable, stalled or not serving, or
 	// has no leader.
 	FailedProbes, PassedProbes int
-	// SilentFor is how long the endpoint has not responded in any way.
-	SilentFor time.Duration
+	// SilentProbes counts the latest probes in a row that got no response of any kind,
+	// and SilentFor is the time that they span.
+	SilentProbes int
+	SilentFor    time.Duration
 	// StatusRejected reports whether the endpoint is alive, but Status returned an
 	// error or the TLS handshake was rejected.
 	StatusRejected          bool
@@ -177,9 +190,8 @@ type Exclusion struct {
 	Reason ExclusionReason
 	// Since is when Reason began to apply.
 	Since time.Time
-	// DrainClients reports whether existing client connections to the endpoint
-	// are drained or closed.
-	DrainClients bool
+	// Action says what happens to the open connections to the endpoint.
+	Action endpoint.Action
 	// Status holds the observations that led to Reason.
 	Status EndpointStatus
 	// ClusterSwitchRefusal explains why clients are not switched to the endpoint's
@@ -225,6 +237,9 @@ const (
 	unreachableGraceSeconds = 10
 	// removedGraceSeconds lets a new member appear in all member lists.
 	removedGraceSeconds = 3
+	// stalledGraceSeconds is how long watches stay on a stalled member. It outlasts
+	// most defragmentations.
+	stalledGraceSeconds = 60
 )
 
 // A Router computes routing decisions from successive probe results. The zero
@@ -316,22 +331,23 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 		!input.anyConfiguredEndpoint(func(s EndpointStatus) bool {
 			return !s.isProbed() || s.isResponding() && !r.Pin.IsForeign(s)
 		})
-	var hasDrainTarget bool
-	decision.Priority, hasDrainTarget = r.groupByPriority(configured)
+	drainIndex := r.drainIndex()
+	decision.Priority = r.groupByPriority(configured, drainIndex)
+	decision.Actions = map[endpoint.Endpoint]endpoint.Action{}
 	for _, s := range configured {
 		e, isExcluded := r.exclusions[s.Endpoint]
-		switch {
-		case !isExcluded:
+		if !isExcluded {
 			continue
-		case e.Reason >= ReasonLoop:
-			decision.Excluded = append(decision.Excluded, s.Endpoint)
-		case e.DrainClients && hasDrainTarget:
-			decision.Draining = append(decision.Draining, s.Endpoint)
-			if s.keepsFailing(configured) {
-				decision.DrainAtOnce = append(decision.DrainAtOnce, s.Endpoint)
-			}
-		default:
-			e.DrainClients = false
+		}
+		minIndex := drainIndex
+		if r.Pin.isDivergent(s) {
+			minIndex = 0 // older data is better than wrong data
+		}
+		if e.Reason < ReasonLoop && !r.hasDrainTarget(configured, minIndex) {
+			e.Action = endpoint.Keep
+		}
+		if e.Action != endpoint.Keep {
+			decision.Actions[s.Endpoint] = e.Action
 		}
 		e.ClusterSwitchRefusal = outcome.refusals[s.Endpoint]
 		decision.Exclusions = append(decision.Exclusions, e)
@@ -356,16 +372,33 @@ func (r *Router) updateExclusions(now time.Time, configured []EndpointStatus, mi
 		if e.Reason == prev.Reason {
 			e.Since = prev.Since
 		}
-		if prev.DrainClients {
+		if prev.Action != endpoint.Keep {
 			e.drainIndex = min(e.drainIndex, prev.drainIndex) // a restore lowers the index
 		}
-		isNoVoter := s.IsLearner || e.Reason == ReasonNotVoter && now.Sub(e.Since) >= r.seconds(removedGraceSeconds)
-		e.DrainClients = isFailing || isNoVoter && !s.IsLoadBalancer || e.Reason >= ReasonLoop || r.Pin.isDivergent(s)
+		e.Action = r.action(e, now.Sub(e.Since), isFailing)
 		if e.Reason != ReasonNone {
 			exclusions[s.Endpoint] = e
 		}
 	}
 	r.exclusions, r.penalties = exclusions, penalties
+}
+
+// action returns what happens to the connections of an endpoint whose exclusion has
+// lasted for the given time, provided that they have somewhere else to go.
+func (r *Router) action(e Exclusion, elapsed time.Duration, isFailing bool) endpoint.Action {
+	s := e.Status
+	isRemoved := e.Reason == ReasonNotVoter && elapsed >= r.seconds(removedGraceSeconds)
+	switch {
+	case e.Reason >= ReasonLoop, r.Pin.isDivergent(s), isFailing && s.SilentProbes >= probesToDrain:
+		return endpoint.Close
+	case (s.IsLearner || isRemoved) && !s.IsLoadBalancer:
+		return endpoint.Drain
+	case !isFailing:
+		return endpoint.Keep
+	case s.IsLeaderless || elapsed >= r.seconds(stalledGraceSeconds):
+		return endpoint.Drain
+	}
+	return endpoint.Redirect
 }
 
 // pinOrBestCandidate returns r.Pin or, while the first probes are still running
@@ -385,42 +418,82 @@ func (r *Router) ClusterID() uint64 {
 	return cmp.Or(r.Pin.ClusterID, r.clusterSelectionState.bestCandidate.ID)
 }
 
-// groupByPriority groups the endpoints that may receive new connections, from most
-// to least preferred: local ones in rotation, remote ones, and then the fallbacks by
-// their reason. hasDrainTarget reports whether drained clients have a place to go.
-func (r *Router) groupByPriority(configured []EndpointStatus) (groups [][]endpoint.Endpoint, hasDrainTarget bool) {
-	// Clients that are moved should not see older data than before.
-	var drainIndex uint64
+// drainIndex returns the index that a member must have applied so that the clients
+// that are moved to it do not see older data than before.
+func (r *Router) drainIndex() (index uint64) {
 	for _, e := range r.exclusions {
-		if e.DrainClients {
-			drainIndex = max(drainIndex, e.drainIndex)
+		if e.Action != endpoint.Keep {
+			index = max(index, e.drainIndex)
 		}
 	}
+	return index
+}
 
-	const localRank, remoteRank = -2, -1
-	byRank := map[int][]endpoint.Endpoint{}
+// hasDrainTarget reports whether drained clients have a member to go to that has
+// applied minIndex.
+func (r *Router) hasDrainTarget(configured []EndpointStatus, minIndex uint64) bool {
 	anyInRotation := len(r.exclusions) < len(configured)
-	for _, s := range configured {
-		reason, isCaughtUp := r.exclusions[s.Endpoint].Reason, s.AppliedIndex >= drainIndex
-		rank := 2 * int(reason)
-		switch {
-		case reason >= ReasonLoop:
-			continue
-		case reason == ReasonNone && isCaughtUp && s.IsLocal:
-			rank, hasDrainTarget = localRank, true
-		case reason == ReasonNone && isCaughtUp:
-			rank, hasDrainTarget = remoteRank, true
-		case reason == ReasonRecovering && isCaughtUp, reason == ReasonUnidentified && s.StatusRejected:
-			hasDrainTarget = hasDrainTarget || !anyInRotation
-		case reason == ReasonUnhealthy && (s.SilentFor > 0 || s.IsDisconnected || r.Pin.isDivergent(s)):
-			rank++ // during an election, all are unhealthy, but these are still worse
+	return slices.ContainsFunc(configured, func(s EndpointStatus) bool {
+		switch r.exclusions[s.Endpoint].Reason {
+		case ReasonNone:
+			return s.AppliedIndex >= minIndex
+		case ReasonRecovering:
+			return !anyInRotation && s.AppliedIndex >= minIndex
+		case ReasonUnidentified:
+			return !anyInRotation && s.StatusRejected
 		}
-		byRank[rank] = append(byRank[rank], s.Endpoint)
+		return false
+	})
+}
+
+// groupByPriority groups the endpoints that may receive new connections by their
+// rank, from most to least preferred.
+func (r *Router) groupByPriority(configured []EndpointStatus, drainIndex uint64) (groups [][]endpoint.Endpoint) {
+	byRank := map[rank][]endpoint.Endpoint{}
+	for _, s := range configured {
+		if rank := r.rankOf(s, drainIndex); rank.reason < ReasonLoop {
+			byRank[rank] = append(byRank[rank], s.Endpoint)
+		}
 	}
-	for _, rank := range slices.Sorted(maps.Keys(byRank)) {
+	for _, rank := range slices.SortedFunc(maps.Keys(byRank), rank.compare) {
 		groups = append(groups, byRank[rank])
 	}
-	return groups, hasDrainTarget
+	return groups
+}
+
+// A rank orders endpoints by their exclusion, and then by their drawbacks.
+type rank struct {
+	reason    ExclusionReason
+	drawbacks int // a set of the following bits
+}
+
+// Each drawback outweighs all earlier ones together.
+const (
+	drawbackRemote = 1 << iota
+	drawbackBehind
+	// drawbackUnusable sets a member apart during an election, when all are unhealthy.
+	drawbackUnusable
+)
+
+func (a rank) compare(b rank) int {
+	return cmp.Or(cmp.Compare(a.reason, b.reason), cmp.Compare(a.drawbacks, b.drawbacks))
+}
+
+func (r *Router) rankOf(s EndpointStatus, drainIndex uint64) rank {
+	result := rank{reason: r.exclusions[s.Endpoint].Reason}
+	add := func(drawback int, applies bool) {
+		if applies {
+			result.drawbacks |= drawback
+		}
+	}
+	switch result.reason {
+	case ReasonNone:
+		add(drawbackRemote, !s.IsLocal)
+		add(drawbackBehind, s.AppliedIndex < drainIndex)
+	case ReasonUnhealthy:
+		add(drawbackUnusable, s.SilentFor > 0 || s.IsDisconnected || r.Pin.isDivergent(s))
+	}
+	return result
 }
 
 // exclusionReason returns the worst reason that applies to an endpoint. A member is

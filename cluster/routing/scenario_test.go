@@ -57,7 +57,7 @@ func TestRouter_DrainsDivergentMemberWithOtherProblems(t *testing.T) {
 		m3 := s.serverAt("m3")
 		s.applyObservation(t, m3, condition)
 		s.divergentIDs = []quorum.MemberID{3}
-		if decision := s.updateRouter(); !slices.Contains(decision.Draining, m3.Endpoint) {
+		if decision := s.updateRouter(); decision.Actions[m3.Endpoint] != endpoint.Close {
 			t.Errorf("%s: the divergent member is not drained: %+v", condition, decision)
 		}
 	}
@@ -74,7 +74,7 @@ func TestRouter_RarelyDrainsIntermittentlyStalledMember(t *testing.T) {
 			switch decision := s.tick(); {
 			case slices.Contains(decision.Priority[0], m3.Endpoint):
 				hasClients = true
-			case hasClients && slices.Contains(decision.Draining, m3.Endpoint):
+			case hasClients && decision.Actions[m3.Endpoint] != endpoint.Keep:
 				hasClients = false
 				numDrains++
 			}
@@ -366,6 +366,9 @@ func (s *scenario) probe(server *fakeServer) EndpointStatus {
 		status.SilentFor = max(s.now.Sub(server.downSince), status.SilentFor, time.Nanosecond)
 		status.IsDisconnected = true
 	}
+	if status.SilentFor > 0 {
+		status.SilentProbes = 1 + int(status.SilentFor/time.Second)
+	}
 	isMissing := status.SilentFor > 0 || server.isSlow
 	status.StatusRejected = status.StatusRejected && !isMissing
 	status.IsCurrent = !isMissing && !status.IsDisconnected && !status.StatusRejected
@@ -430,11 +433,8 @@ func (s *scenario) writeDecision(out *strings.Builder, decision Decision) {
 
 	for _, e := range decision.Exclusions {
 		fmt.Fprintf(out, "%s: %s since %v", e.Endpoint.Address, formatReason(e), e.Since.Sub(s.startedAt))
-		switch {
-		case slices.Contains(decision.Draining, e.Endpoint):
-			out.WriteString("; draining")
-		case slices.Contains(decision.Excluded, e.Endpoint):
-			out.WriteString("; excluded")
+		if action := decision.Actions[e.Endpoint]; action != endpoint.Keep {
+			fmt.Fprintf(out, "; %s", action)
 		}
 		out.WriteString("\n")
 	}

@@ -7,13 +7,28 @@ type Routes struct {
 	// preferred. A connection goes to the first endpoint that is reachable.
 	// Endpoints in the same group are used in round-robin order.
 	Priority [][]Endpoint
-	// Draining lists the endpoints whose existing clients are moved to other
-	// endpoints, a few at a time.
-	Draining []Endpoint
-	// DrainAtOnce lists the endpoints that serve no requests. If one of them is
-	// also in Draining, all of its clients are moved at the same time.
-	DrainAtOnce []Endpoint
-	// Excluded lists the endpoints that must not have any clients. Existing
-	// connections to them are closed immediately.
-	Excluded []Endpoint
+	// Actions holds the endpoints whose open connections must leave.
+	Actions map[Endpoint]Action
 }
+
+// An Action says what happens to the open connections to an endpoint. The higher
+// the value, the more it disrupts the clients.
+type Action int
+
+const (
+	// Keep leaves the connections alone.
+	Keep Action = iota
+	// Redirect moves new requests away from a stalled member. Open watches stay,
+	// because they could not resume after a compaction. A connection that may be
+	// renewing a lease is drained instead.
+	Redirect
+	// Drain moves new requests, and closes each connection when it is idle.
+	Drain
+	// Close closes the connections at once, and fails the requests in flight.
+	Close
+)
+
+var actionNames = [...]string{Keep: "keep", Redirect: "redirect", Drain: "drain", Close: "close"}
+
+// String returns the name of a in lower case.
+func (a Action) String() string { return actionNames[a] }

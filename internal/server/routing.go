@@ -33,7 +33,7 @@ func (l *routingLogger) logDecision(decision routing.Decision) {
 	for _, e := range decision.Exclusions {
 		logged, wasLogged := l.drained[e.Endpoint]
 		hasNewAdvice := e.ClusterSwitchRefusal.Reason != "" && e.ClusterSwitchRefusal != logged.ClusterSwitchRefusal
-		if e.DrainClients && (e.Reason != logged.Reason || hasNewAdvice) {
+		if e.Action != endpoint.Keep && (e.Reason != logged.Reason || hasNewAdvice) {
 			l.logDrain(e, decision.Pin.Cluster())
 			drained[e.Endpoint] = e
 		} else if wasLogged {

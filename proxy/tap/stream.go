@@ -9,6 +9,8 @@ const (
 	codeCanceled = 1  // the gRPC status Canceled
 
 	notTimed time.Duration = -1
+
+	leaseKeepAliveMethod = "/etcdserverpb.Lease/LeaseKeepAlive"
 )
 
 // A stream is the state of one HTTP/2 stream, which carries one gRPC call. It is
@@ -17,6 +19,7 @@ type stream struct {
 	inspectors    [maxInspectors]CallInspector
 	numInspectors uint8            // number of inspectors that are not nil
 	requestEnded  bool             // the client has sent END_STREAM
+	renewsLeases  bool             // the method is LeaseKeepAlive
 	readers       [2]messageReader // indexed by Direction
 
 	requestEndedAt time.Time                // set only if the call's latency is measured
@@ -47,6 +50,7 @@ func (t *Tap) startCall(id uint32, method string) FailureReason {
 	}
 
 	s := t.newStream()
+	s.renewsLeases = method == leaseKeepAliveMethod
 	t.streams[id] = s
 	if t.cfg.OnCallStart != nil {
 		s.onEnd = t.cfg.OnCallStart(method)

@@ -169,6 +169,19 @@ func (t *Tap) Failed() (FailureReason, bool) {
 	return "", false
 }
 
+// HasLeaseKeepAlive reports whether a LeaseKeepAlive stream is open. It returns
+// false after the tap has failed or been closed.
+func (t *Tap) HasLeaseKeepAlive() bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, s := range t.streams {
+		if s.renewsLeases {
+			return true
+		}
+	}
+	return false
+}
+
 // PanicStack returns the stack trace of the panic that made the tap fail, or
 // nil if there was none. The panic value is discarded, because it could contain
 // client data (the confidentiality guarantee in docs/design/guarantees.md).

@@ -8,6 +8,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/routing"
+	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
@@ -43,7 +44,7 @@ func ExcludedEndpointNotice(e routing.Exclusion, pinned routing.Cluster) report.
 	switch {
 	case e.Reason >= routing.ReasonLoop:
 		action = "has refused to use %s"
-	case e.DrainClients:
+	case e.Action != endpoint.Keep:
 		action = "has been moving clients away from %s"
 	}
 
