@@ -23,7 +23,6 @@ import (
 type Tracker struct {
 	cfg           *Config
 	problems      *problemLog
-	transfers     *transferWatcher
 	view          atomic.Pointer[View]
 	statusHandler atomic.Pointer[StatusHandler]
 
@@ -48,12 +47,11 @@ type Tracker struct {
 func NewTracker(cfg Config) *Tracker {
 	cfg.setDefaults()
 	t := &Tracker{
-		cfg:       &cfg,
-		problems:  newProblemLog(cfg.Logger),
-		transfers: newTransferWatcher(&cfg),
-		ready:     make(chan struct{}),
-		probed:    make(chan struct{}),
-		router:    routing.Router{TimeUnit: cfg.timeUnit},
+		cfg:      &cfg,
+		problems: newProblemLog(cfg.Logger),
+		ready:    make(chan struct{}),
+		probed:   make(chan struct{}),
+		router:   routing.Router{TimeUnit: cfg.timeUnit},
 	}
 	t.view.Store(&View{})
 	t.decision.Store(&routing.Decision{})

@@ -9,7 +9,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"maps"
 	"net/http"
 	"slices"
 	"strconv"
@@ -23,37 +22,12 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
-// A transferWatcher records the raft snapshot transfers between members. etcd
-// sends a snapshot of its database to a member that is too far behind to replay
-// the log. The sender and the receiver both count transfers in /metrics, but
-// only since their process started, so the watcher retains what it has seen.
-type transferWatcher struct {
-	cfg *Config
-
-	mu               sync.Mutex
-	countersByMember map[quorum.MemberID]snapshotCounters // from the last successful read
-	observed         []quorum.SnapshotTransfer            // the latest for each sender and receiver
-}
-
-func newTransferWatcher(cfg *Config) *transferWatcher {
-	return &transferWatcher{cfg: cfg, countersByMember: map[quorum.MemberID]snapshotCounters{}}
-}
-
-// A memberPair identifies the sender and the receiver of a snapshot by ID.
-type memberPair struct{ from, to quorum.MemberID }
-
-// snapshotCounters holds the snapshot metrics of one etcd process.
+// snapshotCounters holds the snapshot metrics of one etcd process. etcd sends a
+// snapshot of its database to a member that is too far behind to replay the log.
+// Both count the transfer in /metrics, but only until they restart.
 type snapshotCounters struct {
 	processStartedAt time.Time
-	numTransfers     map[memberPair]float64
-}
-
-// isSameProcess reports whether the member appears not to have restarted
-// between two reads. The kernel derives a start time from the current clock, so
-// it varies slightly.
-func (c snapshotCounters) isSameProcess(prev snapshotCounters) bool {
-	const tolerance = 2 * time.Second
-	return c.processStartedAt.Sub(prev.processStartedAt).Abs() < tolerance
+	transfers        []quorum.SnapshotTransfer
 }
 
 // maxMetricsBytes limits the size of a member's /metrics response (the bounded
@@ -62,7 +36,7 @@ const maxMetricsBytes = 8 << 20
 
 // A TransferHistory holds what is known about a cluster's snapshot transfers.
 type TransferHistory struct {
-	// Transfers includes those that members reported before they restarted.
+	// Transfers lists a transfer twice if both of its members have counted it.
 	Transfers []quorum.SnapshotTransfer
 	// CountedSince holds the start time of each member's etcd process, which is
 	// how far back its counters reach. It is zero if they could not be read.
@@ -72,8 +46,8 @@ type TransferHistory struct {
 // SnapshotTransfers reads the snapshot counters from every member's /metrics,
 // which takes up to three seconds. It skips members whose counters are unreadable.
 func (t *Tracker) SnapshotTransfers(ctx context.Context) TransferHistory {
-	w, view := t.transfers, t.View()
-	ctx, cancel := context.WithTimeout(ctx, 3*w.cfg.timeUnit)
+	view := t.View()
+	ctx, cancel := context.WithTimeout(ctx, 3*t.cfg.timeUnit)
 	defer cancel()
 
 	results := make([]*snapshotCounters, len(view.Members))
@@ -83,8 +57,8 @@ func (t *Tracker) SnapshotTransfers(ctx context.Context) TransferHistory {
 			continue
 		}
 		wg.Go(func() {
-			w.cfg.runWithRecover(func() {
-				if counters, err := w.fetchSnapshotCounters(ctx, m.prober, m.ID); err == nil {
+			t.cfg.runWithRecover(func() {
+				if counters, err := t.fetchSnapshotCounters(ctx, m.prober, m.ID); err == nil {
 					results[i] = &counters
 				}
 			})
@@ -92,37 +66,14 @@ func (t *Tracker) SnapshotTransfers(ctx context.Context) TransferHistory {
 	}
 	wg.Wait()
 
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	countedSince := map[quorum.MemberID]time.Time{}
+	history := TransferHistory{CountedSince: map[quorum.MemberID]time.Time{}}
 	for i, m := range view.Members {
 		if counters := results[i]; counters != nil {
-			w.storeCounters(m.ID, *counters)
-			countedSince[m.ID] = counters.processStartedAt
+			history.Transfers = append(history.Transfers, counters.transfers...)
+			history.CountedSince[m.ID] = counters.processStartedAt
 		}
 	}
-	maps.DeleteFunc(w.countersByMember, func(id quorum.MemberID, _ snapshotCounters) bool {
-		return view.Member(id) == nil
-	})
-	return TransferHistory{Transfers: slices.Clone(w.observed), CountedSince: countedSince}
-}
-
-// storeCounters records a transfer for each of a member's counters that has
-// increased. w.mu must be held.
-func (w *transferWatcher) storeCounters(memberID quorum.MemberID, counters snapshotCounters) {
-	prev := w.countersByMember[memberID]
-	w.countersByMember[memberID] = counters
-	for pair, n := range counters.numTransfers {
-		if n == 0 || counters.isSameProcess(prev) && n == prev.numTransfers[pair] {
-			continue
-		}
-		w.observed = slices.DeleteFunc(w.observed, func(known quorum.SnapshotTransfer) bool {
-			return known.From == pair.from && known.To == pair.to
-		})
-		w.observed = append(w.observed, quorum.SnapshotTransfer{From: pair.from, To: pair.to, ObservedAt: time.Now()})
-	}
-	// Bound the memory use by dropping the oldest transfers.
-	w.observed = w.observed[max(0, len(w.observed)-maxMembers):]
+	return history
 }
 
 // Names of the etcd metrics that are needed to detect snapshot transfers.
@@ -153,10 +104,10 @@ func filterMetricLines(body []byte, names ...string) io.Reader {
 
 // fetchSnapshotCounters reads and parses /metrics at c, which must be served by
 // the member with the given ID.
-func (w *transferWatcher) fetchSnapshotCounters(
+func (t *Tracker) fetchSnapshotCounters(
 	ctx context.Context, c *prober, memberID quorum.MemberID,
 ) (snapshotCounters, error) {
-	families, err := w.fetchMetrics(ctx, c,
+	families, err := t.fetchMetrics(ctx, c,
 		metricServerID, metricProcessStartTime, metricSnapshotsReceived, metricSnapshotsSent)
 	if err != nil {
 		return snapshotCounters{}, err
@@ -170,31 +121,34 @@ func (w *transferWatcher) fetchSnapshotCounters(
 		return snapshotCounters{}, errors.New("the metrics have no " + metricServerID + " series for this member")
 	}
 
-	counters := snapshotCounters{numTransfers: map[memberPair]float64{}}
+	var counters snapshotCounters
 	for _, m := range families[metricProcessStartTime].GetMetric() {
 		counters.processStartedAt = time.UnixMilli(int64(m.GetGauge().GetValue() * 1000))
 	}
-	addCounts := func(name string, pairWith func(peerID quorum.MemberID) memberPair) {
-		for _, m := range families[name].GetMetric() {
-			peerID, err := strconv.ParseUint(onlyLabelValue(m), 16, 64)
-			if err == nil && len(counters.numTransfers) < maxMembers {
-				counters.numTransfers[pairWith(quorum.MemberID(peerID))] += m.GetCounter().GetValue()
-			}
-		}
+	for _, id := range countedPeers(families[metricSnapshotsReceived]) {
+		counters.transfers = append(counters.transfers, quorum.SnapshotTransfer{From: id, To: memberID})
 	}
-	addCounts(metricSnapshotsReceived, func(peerID quorum.MemberID) memberPair {
-		return memberPair{from: peerID, to: memberID}
-	})
-	addCounts(metricSnapshotsSent, func(peerID quorum.MemberID) memberPair {
-		return memberPair{from: memberID, to: peerID}
-	})
+	for _, id := range countedPeers(families[metricSnapshotsSent]) {
+		counters.transfers = append(counters.transfers, quorum.SnapshotTransfer{From: memberID, To: id})
+	}
 	return counters, nil
 }
 
-func (w *transferWatcher) fetchMetrics(
+// countedPeers returns the members for which a counter of snapshots is not zero.
+func countedPeers(family *dto.MetricFamily) (ids []quorum.MemberID) {
+	for _, m := range family.GetMetric() {
+		id, err := strconv.ParseUint(onlyLabelValue(m), 16, 64)
+		if err == nil && m.GetCounter().GetValue() > 0 && len(ids) < maxMembers {
+			ids = append(ids, quorum.MemberID(id))
+		}
+	}
+	return ids
+}
+
+func (t *Tracker) fetchMetrics(
 	ctx context.Context, c *prober, names ...string,
 ) (map[string]*dto.MetricFamily, error) {
-	body, err := w.httpGet(ctx, c, "/metrics")
+	body, err := t.httpGet(ctx, c, "/metrics")
 	if err != nil {
 		return nil, err
 	}
@@ -212,7 +166,7 @@ func (t *Tracker) Quota(ctx context.Context, m *Member) int64 {
 	}
 	ctx, cancel := context.WithTimeout(ctx, 5*t.cfg.timeUnit)
 	defer cancel()
-	families, _ := t.transfers.fetchMetrics(ctx, m.prober, metricQuota)
+	families, _ := t.fetchMetrics(ctx, m.prober, metricQuota)
 	for _, metric := range families[metricQuota].GetMetric() {
 		quota = int64(metric.GetGauge().GetValue())
 	}
@@ -231,11 +185,11 @@ func onlyLabelValue(m *dto.Metric) string {
 // httpGet returns the body that the endpoint serves at path over HTTP/1.1. It
 // does not use an [http.Transport], which would log the unsolicited HTTP/2
 // frame that a gRPC-only port sends.
-func (w *transferWatcher) httpGet(ctx context.Context, c *prober, path string) ([]byte, error) {
-	if w.cfg.HTTPGet != nil {
-		return w.cfg.HTTPGet(ctx, c.url, path)
+func (t *Tracker) httpGet(ctx context.Context, c *prober, path string) ([]byte, error) {
+	if t.cfg.HTTPGet != nil {
+		return t.cfg.HTTPGet(ctx, c.url, path)
 	}
-	if w.cfg.NewTransport != nil {
+	if t.cfg.NewTransport != nil {
 		return nil, errors.New("HTTP requests are not supported with a custom gRPC connection")
 	}
 
@@ -245,7 +199,7 @@ func (w *transferWatcher) httpGet(ctx context.Context, c *prober, path string) (
 	}
 	req.Close = true
 
-	conn, err := w.cfg.DialContext(ctx, c.endpoint.Network(), c.endpoint.Address)
+	conn, err := t.cfg.DialContext(ctx, c.endpoint.Network(), c.endpoint.Address)
 	if err != nil {
 		return nil, err
 	}
@@ -253,7 +207,7 @@ func (w *transferWatcher) httpGet(ctx context.Context, c *prober, path string) (
 		_ = conn.SetDeadline(deadline)
 	}
 	if c.endpoint.UsesTLS() {
-		config := w.cfg.TLSConfigFor(c.endpoint.Host(), "http/1.1")
+		config := t.cfg.TLSConfigFor(c.endpoint.Host(), "http/1.1")
 		if config == nil {
 			return nil, errors.Join(errNoTLSConfig, conn.Close())
 		}

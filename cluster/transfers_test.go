@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -59,7 +60,7 @@ func serverIDMetric(id quorum.MemberID) string {
 	return fmt.Sprintf("# TYPE etcd_server_id gauge\netcd_server_id{server_id=\"%s\"} 1\n", id)
 }
 
-func TestSnapshotTransfers_TracksTransfersAcrossMemberRestarts(t *testing.T) {
+func TestSnapshotTransfers_ReadsCounters(t *testing.T) {
 	c := etcdtest.Start(t, 3, 7)
 	metrics := &fakeMetricsServer{bodyByURL: map[string]string{}}
 	for _, fake := range c.Members[:2] {
@@ -78,29 +79,11 @@ func TestSnapshotTransfers_TracksTransfersAcrossMemberRestarts(t *testing.T) {
 		t.Fatalf("got %+v, want no transfers, and start times of 1000 and zero for members 1 and 3", history)
 	}
 
-	transfersAfter := func(startTime, numSent int) []quorum.SnapshotTransfer {
-		metrics.setMetrics(c.Members[0], startTime, `send_success{To="3"}`, numSent)
-		return tracker.SnapshotTransfers(t.Context()).Transfers
-	}
-	prev := transfersAfter(1000, 1)
-	if len(prev) != 1 || prev[0].From != 1 || prev[0].To != 3 {
-		t.Fatalf("transfers = %+v, want one from 1 to 3", prev)
-	}
-	for _, step := range []struct {
-		name               string
-		startTime, numSent int
-		wantNew            bool
-	}{
-		{"the start time varies by a second", 1001, 1, false},
-		{"the same count after a restart", 2000, 1, true},
-		{"a higher count", 2000, 2, true},
-		{"a restart resets the count", 3000, 0, false},
-	} {
-		got := transfersAfter(step.startTime, step.numSent)
-		if len(got) != 1 || got[0].ObservedAt.After(prev[0].ObservedAt) != step.wantNew {
-			t.Fatalf("%s: got %+v after %+v, want one transfer (new: %v)", step.name, got, prev, step.wantNew)
+	for numSent, want := range [][]quorum.SnapshotTransfer{nil, {{From: 1, To: 3}}} {
+		metrics.setMetrics(c.Members[0], 1000, `send_success{To="3"}`, numSent)
+		if got := tracker.SnapshotTransfers(t.Context()).Transfers; !slices.Equal(got, want) {
+			t.Errorf("with a count of %d, transfers = %+v, want %+v", numSent, got, want)
 		}
-		prev = got
 	}
 }
 

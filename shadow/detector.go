@@ -95,6 +95,8 @@ type Detector struct {
 	sampler          *sampler.Sampler
 	scanner          *scan.Scanner
 	guaranteeChecker *guarantee.Checker
+
+	incidentChanged chan struct{} // wakes pollCluster
 }
 
 // New returns a Detector for the members of tracker. It must be called before
@@ -111,6 +113,8 @@ func New(cfg Config, tracker *cluster.Tracker) *Detector {
 		members: tracker,
 		metrics: sampler.NewMetrics(cfg.Registerer),
 		breaker: compare.NewBreaker(tracker),
+
+		incidentChanged: make(chan struct{}, 1),
 	}
 	d.guard = guard.New(cfg.Logger, d.metrics.ObservePanic)
 	tracker.SetRecoverer(d.guard)
@@ -132,7 +136,17 @@ func New(cfg Config, tracker *cluster.Tracker) *Detector {
 		Guard:     d.guard,
 	})
 	cfg.Registerer.MustRegister(d.monitor)
-	d.incident = incident.New(incident.Config{Cluster: d.currentCluster, Monitor: d.monitor, OnEvent: cfg.OnEvent})
+	d.incident = incident.New(incident.Config{
+		Cluster: d.currentCluster,
+		Monitor: d.monitor,
+		OnEvent: func(e incident.Event) {
+			cfg.OnEvent(e)
+			select {
+			case d.incidentChanged <- struct{}{}:
+			default:
+			}
+		},
+	})
 
 	d.sampleChecker = compare.NewChecker(cfg.Limits.Sampled, d.breaker)
 	d.sampleChecker.Guard = d.guard

@@ -2,10 +2,8 @@ package shadow
 
 import (
 	"context"
-	"slices"
 	"time"
 
-	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/incident"
@@ -13,8 +11,8 @@ import (
 
 // pollCluster waits until the member list is known, and then applies the state
 // of the cluster to the other components once a second until ctx is canceled.
-// It also passes the divergent members to the cluster tracker, which drains
-// them. It always returns nil.
+// After that, and after each finding, it passes the divergent members to the
+// cluster tracker, which drains them. It always returns nil.
 func (d *Detector) pollCluster(ctx context.Context) error {
 	select {
 	case <-ctx.Done():
@@ -22,29 +20,24 @@ func (d *Detector) pollCluster(ctx context.Context) error {
 	case <-d.members.Ready():
 	}
 
-	var known []*cluster.Conn
 	ticker := time.NewTicker(time.Second)
 	defer ticker.Stop()
-	for ctx.Err() == nil {
-		d.incident.RecordCoverage(d.scanner.Coverage())
-		d.incident.Update()
-		d.pruneRateLimiters()
-		// A new connection starts a scan, which can rule out only the transfers that
-		// are known by then.
-		if conns := d.members.View().Conns(); !slices.Equal(conns, known) || d.incident.NeedsTransfers() {
-			known = conns
-			d.readSnapshotTransfers(ctx)
-		}
+	d.incident.Update()
+	for {
 		// Until the voters are known, the drains of the previous process stay.
 		if drained, isKnown := d.incident.Drained(); isKnown {
 			d.members.SetDivergentMembers(drained)
 		}
 		select {
 		case <-ctx.Done():
+			return nil
+		case <-d.incidentChanged:
 		case <-ticker.C:
+			d.incident.RecordCoverage(d.scanner.Coverage())
+			d.incident.Update()
+			d.pruneRateLimiters()
 		}
 	}
-	return nil
 }
 
 func (d *Detector) currentCluster() incident.Cluster {
@@ -69,23 +62,6 @@ func (d *Detector) pruneRateLimiters() {
 		d.sampleChecker.RetainMembers(view.MemberIDs)
 		d.scanChecker.RetainMembers(view.MemberIDs)
 		d.durabilityChecker.RetainMembers(view.MemberIDs)
-	}
-}
-
-// readSnapshotTransfers passes the members' snapshot transfers to the incident
-// tracker. A transfer can prevent a drain until a later scan finds all members
-// equal, so a new one triggers a scan.
-func (d *Detector) readSnapshotTransfers(ctx context.Context) {
-	requestedAt := time.Now()
-	transfers := d.members.SnapshotTransfers(ctx).Transfers
-	if ctx.Err() != nil {
-		return
-	}
-	d.incident.RecordTransfers(transfers, requestedAt)
-
-	isNew := func(t quorum.SnapshotTransfer) bool { return !t.ObservedAt.Before(requestedAt) }
-	if slices.ContainsFunc(transfers, isNew) {
-		d.scanner.Trigger()
 	}
 }
 

@@ -4,7 +4,6 @@ package quorum
 
 import (
 	"slices"
-	"time"
 )
 
 // A SnapshotTransfer records that etcd replaced the database of member To with
@@ -12,13 +11,11 @@ import (
 // receiver inherits any corruption from the sender.
 type SnapshotTransfer struct {
 	From, To MemberID
-	// ObservedAt is when the transfer first appeared in a member's counters.
-	ObservedAt time.Time
 }
 
 // TransferWithin returns the first of the transfers whose sender and receiver
 // are both among members, or false if there is none. A majority with such a
-// transfer is reported like any other, but Parallax does not act on it.
+// transfer is reported like any other, but a repair does not rely on it.
 func TransferWithin(members []MemberID, transfers []SnapshotTransfer) (SnapshotTransfer, bool) {
 	for _, t := range transfers {
 		if slices.Contains(members, t.From) && slices.Contains(members, t.To) {

@@ -21,10 +21,7 @@ func TestIncidentCollector_ExportsEveryMember(t *testing.T) {
 		{Members: []quorum.MemberID{1}, State: verify.State{Revision: 9}},
 	}
 	findings := func(divergent []quorum.MemberID, kinds ...verify.Kind) incident.Snapshot {
-		s := incident.Snapshot{State: incident.State{ID: "a", Divergent: map[quorum.MemberID]incident.Drain{}}}
-		for _, id := range divergent {
-			s.Divergent[id] = incident.Drain{}
-		}
+		s := incident.Snapshot{State: incident.State{ID: "a", Divergent: divergent}}
 		for _, kind := range kinds {
 			s.Findings = append(s.Findings, &verify.Finding{Kind: kind, Divergent: divergent, Groups: groups})
 		}

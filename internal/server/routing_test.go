@@ -231,35 +231,24 @@ func TestServer_ExcludesRebootstrappedMemberAfterRestart(t *testing.T) {
 	}
 }
 
-func TestServe_DrainsDespiteUnreadableSnapshotCounters(t *testing.T) {
+func TestServe_DrainsDespiteSnapshotTransferWithinMajority(t *testing.T) {
 	t.Parallel()
-	for name, breakMetrics := range map[string]func(*etcdtest.Member){
-		"port serves only gRPC": func(m *etcdtest.Member) { m.NoMetrics = true },
-		"status 503":            func(m *etcdtest.Member) { m.MetricsResponse = "HTTP/1.1 503 Unavailable\r\n\r\n" },
-		"metrics of another program": func(m *etcdtest.Member) {
-			m.MetricsResponse = "HTTP/1.1 200 OK\r\n\r\nenvoy_server_live 1\n"
-		},
-	} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			c := etcdtest.Start(t, 3, 10)
-			for i, value := range []string{"v", "v", "another"} {
-				c.Members[i].SetKeys(value, "/k")
-				c.Members[i].Update(breakMetrics)
-			}
+	c := etcdtest.Start(t, 3, 10)
+	for i, value := range []string{"v", "v", "another"} {
+		c.Members[i].SetKeys(value, "/k")
+	}
+	c.Members[1].Update(func(m *etcdtest.Member) { m.SnapshotsFrom = append(m.SnapshotsFrom, 1) })
 
-			divergenceLog, _, adminAddr := startServer(t, "--endpoints="+strings.Join(c.URLs(), ","))
-			waitFor(t, "the divergent member to be excluded", func() bool {
-				return exclusionReason(t, adminAddr, c.Members[2]) == "divergent"
-			})
-			waitFor(t, "the minority to be logged", func() bool {
-				return strings.Contains(divergenceLog.String(), `"divergent":["`)
-			})
-			_, body := servetest.HTTPGet(t, "http://"+adminAddr+"/v1/status")
-			r := reporttest.Decode(t, body)
-			if r.Member("3").Status != report.MemberDivergent || r.HasNotice(report.CodeSnapshotTransfer) {
-				t.Errorf("want member 3 to be divergent, without a warning of a snapshot transfer:\n%s", body)
-			}
-		})
+	divergenceLog, _, adminAddr := startServer(t, "--endpoints="+strings.Join(c.URLs(), ","))
+	waitFor(t, "the divergent member to be excluded", func() bool {
+		return exclusionReason(t, adminAddr, c.Members[2]) == "divergent"
+	})
+	waitFor(t, "the minority to be logged", func() bool {
+		return strings.Contains(divergenceLog.String(), `"divergent":["`)
+	})
+	_, body := servetest.HTTPGet(t, "http://"+adminAddr+"/v1/status")
+	r := reporttest.Decode(t, body)
+	if r.Member("3").Status != report.MemberDivergent || r.HasNotice(report.CodeSnapshotTransfer) {
+		t.Errorf("want member 3 to be divergent, without a warning of a snapshot transfer:\n%s", body)
 	}
 }

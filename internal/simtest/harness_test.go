@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"maps"
 	"math/rand/v2"
 	"runtime"
 	"runtime/debug"
@@ -192,22 +191,7 @@ func newHarness(seed uint64, numMembers int) *harness {
 	}
 	h.auditor = newVerdictAuditor(h)
 	h.trackerConfig = h.newTrackerConfig(true, h.cluster.Members()...)
-	h.trackerConfig.HTTPGet = h.serveMetrics
 	return h
-}
-
-// serveMetrics returns the /metrics page of the member at url. The page reports
-// no snapshot transfers.
-func (h *harness) serveMetrics(_ context.Context, url, _ string) ([]byte, error) {
-	members := h.cluster.Members()
-	i := slices.IndexFunc(members, func(m *Member) bool { return m.URL == url })
-	if i < 0 {
-		return nil, fmt.Errorf("no member at %s", url)
-	}
-
-	h.cluster.mu.Lock()
-	defer h.cluster.mu.Unlock()
-	return fmt.Appendf(nil, "etcd_server_id{server_id=%q} 1\n", members[i].ID.String()), nil
 }
 
 // newTrackerConfig returns the configuration of a tracker that has the
@@ -338,7 +322,7 @@ func (h *harness) incidentStatus() finding {
 	r := h.incidentReport(s)
 	return finding{
 		Snapshot: s,
-		blamed:   h.names.Members(slices.Collect(maps.Keys(s.Divergent))),
+		blamed:   h.names.Members(s.Divergent),
 		summary:  r.Summary,
 		text:     string(report.JSONLine(r)),
 	}
@@ -465,7 +449,7 @@ func (h *harness) expectIncidentClosedAfter(d time.Duration) error {
 }
 
 // batchWindow is how long a key waits for its batch to fill.
-const batchWindow = 400 * time.Millisecond
+const batchWindow = 100 * time.Millisecond
 
 // killDuringRead kills members while the detector is reading k1 from them.
 func (h *harness) killDuringRead(c *client, members ...*Member) {

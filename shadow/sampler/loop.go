@@ -23,9 +23,9 @@ const (
 	maxBatchBytes = 512 << 10
 	assumedSize   = maxBatchBytes / 4
 
-	// batchWindow is how long a key waits for its batch to fill. It leaves time to
-	// confirm a difference within a second of the write.
-	batchWindow = 400 * time.Millisecond
+	// batchWindow is how long a key waits for its batch to fill. Until the batch is
+	// compared, a divergent member goes on acknowledging writes that will be lost.
+	batchWindow = 100 * time.Millisecond
 	// fillInterval is how often the queue is emptied meanwhile, which is cheaper
 	// than waking up for each call.
 	fillInterval = 50 * time.Millisecond

@@ -22,17 +22,12 @@ func AddIncident(r *report.Report, s incident.Snapshot, names Namer) {
 	r.Status = report.StatusDivergent
 	r.Incident = &report.Incident{ID: s.ID, OpenedAt: report.Time{Time: s.OpenedAt}}
 
-	var withheld []quorum.MemberID
 	for _, id := range s.Suspects {
 		m := findOrAddMember(r, id)
-		drain, isDivergent := s.Divergent[id]
-		if isDivergent {
+		if slices.Contains(s.Divergent, id) {
 			m.Status = report.MemberDivergent
 		} else if m.Status == report.MemberOK {
 			m.Status = report.MemberUnverified
-		}
-		if drain.Status == incident.DrainWithheld {
-			withheld = append(withheld, id)
 		}
 	}
 	findings := report.Findings{MaxPerKind: maxDifferencesPerKind}
@@ -52,13 +47,6 @@ func AddIncident(r *report.Report, s incident.Snapshot, names Namer) {
 		delete(m.DifferenceCounts, verify.KeyRevisionMismatch)
 	}
 	r.Summary = names.summarize(s, r.DifferenceCounts)
-
-	if len(withheld) > 0 {
-		r.Warn(report.Noticef(report.CodeSnapshotTransfer,
-			"Parallax does not move clients away from %s, because one member of the majority received its data from "+
-				`another in a raft snapshot, including any damage. See "parallax runbook sides".`,
-			report.JoinWords(names.Members(withheld))).WithMembers(formatIDs(withheld)...))
-	}
 }
 
 // findOrAddMember returns the report's entry for a member. A restored incident
@@ -102,7 +90,7 @@ func SetNextStep(r *report.Report, checkCommand string) {
 	case r.Status == report.StatusDivergent:
 		r.Monitoring.NextStep = "Do not restart any member. For the cause and the repair command, run:"
 		r.NextCommand = checkCommand
-		if advice := r.MoveClientsAdvice(); advice != nil && !r.HasNotice(report.CodeSnapshotTransfer) {
+		if advice := r.MoveClientsAdvice(); advice != nil {
 			if r.Monitoring.Mode == report.ModeProxy {
 				advice[0] = "Keep all clients off the divergent members, also those that bypass Parallax."
 			}
