@@ -101,7 +101,8 @@ type Group struct {
 	// ValueHash is a keyed hash of the value. Hashes are comparable only within one
 	// process, or among processes that use the same data directory.
 	ValueHash string `json:"value_hash,omitempty"`
-	// Revision is the store revision, for the kind revision_offset.
+	// Revision is the store revision, for the kind revision_offset. It is absent if
+	// writes were too frequent to determine it. The first group is then ahead of the second.
 	Revision int64 `json:"revision,omitempty"`
 	// Entry describes the entry in words, for the kind member_list_mismatch.
 	Entry string `json:"entry,omitempty"`

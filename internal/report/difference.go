@@ -43,7 +43,8 @@ type AgreeingGroup struct {
 	// does not have the key, or if the difference does not concern a key.
 	Record *KeyMetadata `json:"record,omitempty"`
 	// StoreRevision is the group's store revision, in a difference of type
-	// revision_offset.
+	// revision_offset. It is absent if writes were too frequent to determine it. The
+	// members are then only known to be on the same side of the gap.
 	StoreRevision int64 `json:"revision,omitempty"`
 }
 

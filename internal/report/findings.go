@@ -137,10 +137,15 @@ func (r *Report) AddFindings(s *Findings, formatKey KeyFormatter) {
 }
 
 func (r *Report) setRevisionOffsets(f verify.Finding) {
+	majority := f.Majority()
 	for _, g := range f.Groups {
+		offset := g.Revision - majority.Revision
+		if g.Side != majority.Side {
+			offset = int64(g.Side) * f.RevisionGap
+		}
 		for _, id := range g.Members {
 			if m := r.Member(id.String()); m != nil {
-				m.RevisionOffset = g.Revision - f.Majority().Revision
+				m.RevisionOffset = offset
 			}
 		}
 	}

@@ -225,7 +225,8 @@ type Member struct {
 	Revision int64 `json:"revision,omitempty"`
 	// RevisionOffset is the member's revision minus the majority's after both
 	// have applied the same raft log entries. It is 0 unless such a difference was
-	// confirmed. Unlike replication lag, an offset does not go away by itself.
+	// confirmed. Unlike replication lag, an offset does not go away by itself. If the
+	// groups of that difference have no revisions, the true offset may be further from 0.
 	RevisionOffset int64 `json:"revision_offset"`
 	// DifferenceCounts counts the differences between this member and the
 	// majority. It is absent if there are none.

@@ -38,11 +38,11 @@ func describeItem(item string, s verify.State) string {
 }
 
 func describeRevision(s verify.State) string {
-	switch s.IndexKind {
-	case verify.CommitIndex:
-		return fmt.Sprintf("revision %d at raft commit index %d", s.Revision, s.Index)
-	case verify.AppliedIndex:
-		return fmt.Sprintf("revision %d at raft applied index %d", s.Revision, s.Index)
+	switch s.Side {
+	case verify.Ahead:
+		return "a higher revision after the same raft entries"
+	case verify.Behind:
+		return "a lower revision after the same raft entries"
 	}
 	return fmt.Sprintf("revision %d after applying raft entry %d", s.Revision, s.Index)
 }

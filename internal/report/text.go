@@ -274,7 +274,7 @@ func (r *Report) describeProblem(d Difference) string {
 	case verify.RevisionOffset:
 		if len(d.DivergentMemberIDs) == 1 {
 			if m := r.Member(d.DivergentMemberIDs[0]); m != nil && m.RevisionOffset != 0 {
-				return describeRevisionOffset(m.RevisionOffset)
+				return describeRevisionOffset(m.RevisionOffset, d.AgreeingGroups[0].StoreRevision != 0)
 			}
 		}
 		return "differs (not replication lag)"
@@ -291,12 +291,16 @@ func (r *Report) describeProblem(d Difference) string {
 // describeRevisionOffset describes a confirmed revision offset. The revisions
 // were measured after the members had applied the same raft entries, so the
 // offset is not replication lag and will not go away by itself.
-func describeRevisionOffset(offsetFromMajority int64) string {
+func describeRevisionOffset(offsetFromMajority int64, isExact bool) string {
 	distance, direction := offsetFromMajority, "higher"
 	if distance < 0 {
 		distance, direction = -distance, "lower"
 	}
-	return FormatCount(distance) + " " + direction + " than the majority (not replication lag)"
+	text := FormatCount(distance) + " " + direction + " than the majority (not replication lag)"
+	if !isExact {
+		return "at least " + text
+	}
+	return text
 }
 
 // membersAndFilesWithoutKey lists the members and files that do not have the

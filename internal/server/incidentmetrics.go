@@ -19,7 +19,7 @@ var (
 		[]string{"member_id", "member_name", "type"}, nil)
 	revisionOffsetDesc = prometheus.NewDesc("parallax_member_revision_offset",
 		"The member's revision minus the majority's revision after applying the same raft entries, "+
-			"which is 0 in a consistent cluster.",
+			"which is 0 in a consistent cluster, and can understate the gap under load.",
 		[]string{"member_id", "member_name"}, nil)
 	noMajorityDesc = prometheus.NewDesc("parallax_divergence_without_majority",
 		"Whether members have different data and no majority of them agrees (1) or not (0).", nil, nil)

@@ -67,7 +67,8 @@ func TestRecorder_LogsFirstKeyOfEachMember(t *testing.T) {
 		r.recordEvent(incident.Event{Type: eventType, ClusterID: 0x64, IncidentID: "a", Finding: f})
 	}
 	find := func(kind verify.Kind, key string, divergent ...quorum.MemberID) {
-		record(incident.Found, &verify.Finding{Kind: kind, Key: []byte(key), Divergent: divergent})
+		groups := []verify.Group{{Members: divergent}}
+		record(incident.Found, &verify.Finding{Kind: kind, Key: []byte(key), Divergent: divergent, Groups: groups})
 	}
 	record(incident.Opened, nil)
 	find(verify.RevisionOffset, "", 2)

@@ -410,7 +410,8 @@ func (h *harness) expectNewFaultIsDetected(c *client, m *Member) error {
 }
 
 // expectRevisionGap returns an error unless the incident reports that the
-// revision of m exceeds the majority's by gap, which may be negative.
+// revision of m exceeds the majority's by gap, which may be negative. For a
+// learner, which is not trusted while idle, that may be a bound.
 func (h *harness) expectRevisionGap(m *Member, gap int64) error {
 	status := h.incidentStatus()
 	hasGap := func(f *verify.Finding) bool {
@@ -418,7 +419,11 @@ func (h *harness) expectRevisionGap(m *Member, gap int64) error {
 			return false
 		}
 		return slices.ContainsFunc(f.Groups, func(g verify.Group) bool {
-			return slices.Contains(g.Members, m.ID) && g.Revision-f.Majority().Revision == gap
+			got := g.Revision - f.Majority().Revision
+			if g.Side != 0 && h.tracker.View().Member(m.ID).IsLearner {
+				got = int64(g.Side) * f.RevisionGap
+			}
+			return slices.Contains(g.Members, m.ID) && got == gap
 		})
 	}
 	if !slices.ContainsFunc(status.Findings, hasGap) {

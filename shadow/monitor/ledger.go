@@ -131,11 +131,8 @@ func findGap(ahead, behind *ledger) (verify.Finding, bool) {
 	if b.applied == 0 || low <= b.revision {
 		return verify.Finding{}, false
 	}
-	index := uint64(b.applied)
-	groups := addToGroup(nil, ahead, verify.State{Revision: low, Index: index, IndexKind: verify.CommitIndex})
-	groups = addToGroup(groups, behind,
-		verify.State{Revision: b.revision, Index: index, IndexKind: verify.AppliedIndex})
-	return verify.Finding{Rule: verify.RuleRevision, Groups: groups, RevisionGap: low - b.revision}, true
+	aheadID, behindID := ahead.latest.MemberID, behind.latest.MemberID
+	return newGap([]quorum.MemberID{aheadID}, []quorum.MemberID{behindID}, low-b.revision), true
 }
 
 // groupByRevision groups members by their exact revision after one log entry,

@@ -1,14 +1,12 @@
 package monitor
 
 import (
-	"cmp"
 	"context"
 	"maps"
 	"slices"
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
-	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/backoff"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -52,11 +50,13 @@ func (m *Monitor) checkRevisions(ctx context.Context, view *cluster.View) {
 	// A gap concerns two members. To find a majority, observe all at one entry.
 	var groups []verify.Group
 	foundAt := time.Now()
-	responded := m.sampleUntil(ctx, view.Members, func(ledgers []*ledger) bool {
+	m.sampleUntil(ctx, view.Members, func(ledgers []*ledger) bool {
+		maps.Copy(gaps, m.evidence.gaps)
 		var numGrouped int
 		groups, numGrouped = groupByRevision(ledgers, foundAt)
 		return numGrouped == len(ledgers)
 	})
+	responded := m.sampleUntil(ctx, view.Members, func([]*ledger) bool { return true })
 	confirmGaps(gaps, responded)
 	m.report(mergeGaps(gaps, groups, view.VoterIDs))
 	m.withLock(func() {
@@ -64,27 +64,6 @@ func (m *Monitor) checkRevisions(ctx context.Context, view *cluster.View) {
 			delete(m.evidence.gaps, p)
 		}
 	})
-}
-
-// mergeGaps returns one finding for all confirmed gaps, or nil if there are
-// none. groups is the result of a later call of groupByRevision.
-func mergeGaps(gaps map[pair]verify.Finding, groups []verify.Group, voterIDs []quorum.MemberID) []verify.Finding {
-	if len(gaps) == 0 {
-		return nil
-	}
-	f := slices.MaxFunc(slices.Collect(maps.Values(gaps)), func(a, b verify.Finding) int {
-		return cmp.Compare(a.RevisionGap, b.RevisionGap)
-	})
-	ahead, behind := f.Groups[0].Members[0], f.Groups[1].Members[0]
-	switch {
-	case len(groups) > 1:
-		f.Groups, f.RevisionGap = groups, groups[0].Revision-groups[len(groups)-1].Revision
-	case len(groups) == 1 && !slices.Contains(voterIDs, behind) &&
-		slices.Contains(groups[0].Members, ahead) && !slices.Contains(groups[0].Members, behind):
-		// An idle learner is never trusted, so its exact revision is unknown.
-		f.Groups[0].Members = groups[0].Members
-	}
-	return []verify.Finding{f}
 }
 
 // RevisionsAtIndex returns the revisions of members after one and the same log

@@ -73,10 +73,11 @@ type State struct {
 	// Revision is the store revision that the revision check observed. For a
 	// key, [Group.WithoutValue] sets it to the mod revision.
 	Revision int64
-	// Index is the raft index to which the revision check has tied Revision, in
-	// the way that IndexKind describes.
-	Index     uint64
-	IndexKind IndexKind
+	// Index is the raft entry after which the members had exactly that store revision.
+	Index uint64
+	// Side replaces Revision and Index if the revision check has only bounds. The
+	// members of such a group are not known to agree with each other.
+	Side Side
 
 	// IsListed is set if an item without further state, such as a lease, exists.
 	IsListed bool
@@ -93,19 +94,13 @@ type State struct {
 // IsAbsent reports whether the member lacks the key, lease or member list entry.
 func (s State) IsAbsent() bool { return s == State{} }
 
-// An IndexKind describes how a store revision relates to a raft index.
-type IndexKind uint8
+// A Side is one side of a gap between revisions. It is zero if they are known exactly.
+type Side int8
 
+// Each side is the sign of its members' offset from those on the other.
 const (
-	// ExactIndex means that the member was at the revision immediately after it
-	// had applied the entry with that index.
-	ExactIndex IndexKind = iota
-	// CommitIndex means that the member had reached the revision at or before
-	// that index.
-	CommitIndex
-	// AppliedIndex means that the member was at the revision when it had applied
-	// at least the entries up to that index.
-	AppliedIndex
+	Behind Side = -1
+	Ahead  Side = 1
 )
 
 // A MemberListEntry describes how one member lists another.

@@ -112,8 +112,11 @@ func (n Namer) describe(f *verify.Finding, key string) string {
 		return "more keys differ " + where + " than the " + report.FormatCount(incident.MaxKeys) +
 			" that an incident names" + suffix
 	case verify.RevisionOffset:
-		return "the revision differs by " + report.FormatCount(f.RevisionGap) + " " + where +
-			" after the same raft entries" + suffix
+		gap := report.FormatCount(f.RevisionGap)
+		if f.Groups[0].Side != 0 {
+			gap = "at least " + gap
+		}
+		return "the revision differs by " + gap + " " + where + " after the same raft entries" + suffix
 	case verify.MemberListMismatch:
 		return "member " + f.Subject + " is listed differently " + where + suffix
 	}
