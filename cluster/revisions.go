@@ -26,26 +26,3 @@ func (r RevisionsAtIndex) Max() int64 {
 	}
 	return highest
 }
-
-// AdvancedEqually returns the members whose revisions grew by the same amount
-// between r and later without a change of connection, provided that they are a
-// majority of r. Otherwise it returns nil.
-//
-// A member outside that majority may be rejecting writes that the others apply.
-// It may also have received a snapshot in between, in which case its earlier
-// revision no longer describes its data.
-func (r RevisionsAtIndex) AdvancedEqually(later RevisionsAtIndex) []quorum.MemberID {
-	idsByAdvance := map[int64][]quorum.MemberID{}
-	for id, before := range r {
-		if after, ok := later[id]; ok && after.Conn == before.Conn {
-			advance := after.Revision - before.Revision
-			idsByAdvance[advance] = append(idsByAdvance[advance], id)
-		}
-	}
-	for _, ids := range idsByAdvance {
-		if quorum.IsMajority(len(ids), len(r)) {
-			return ids
-		}
-	}
-	return nil
-}

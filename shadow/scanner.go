@@ -1,10 +1,8 @@
 package shadow
 
 import (
-	"context"
 	"time"
 
-	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/scan"
 )
@@ -16,9 +14,10 @@ func (d *Detector) newScanner(cfg Config) *scan.Scanner {
 	d.scanChecker.OnMismatch = d.incident.RecordMismatch
 	return scan.New(scan.Config{
 		Pass: scan.Pass{
-			Members:         d.members,
-			Checker:         d.scanChecker,
-			SkewedRevisions: d.skewedRevisions,
+			Members:          d.members,
+			Checker:          d.scanChecker,
+			HasRevisionSkew:  d.incident.HasRevisionSkew,
+			RevisionsAtIndex: d.monitor.RevisionsAtIndex,
 			OnPage: func(page compare.Result, requestedAt time.Time) {
 				d.incident.RecordResult(page, requestedAt)
 				d.onVerified(page, requestedAt)
@@ -46,11 +45,4 @@ func (d *Detector) blockingAlarm() compare.Reason {
 		return compare.NoSpaceAlarm
 	}
 	return ""
-}
-
-func (d *Detector) skewedRevisions(ctx context.Context, members []*cluster.Member) cluster.RevisionsAtIndex {
-	if !d.incident.HasRevisionSkew() {
-		return nil
-	}
-	return d.monitor.RevisionsAtIndex(ctx, members)
 }

@@ -33,10 +33,11 @@ func (r *run) compareKeys(ctx context.Context, p *pass) {
 	}
 	var numPages int64
 	result, err := scan.Pass{
-		Members:         r.client.Tracker,
-		Checker:         scan.NewChecker(r.rate(), r.client.Breaker),
-		Prefix:          r.Prefix,
-		SkewedRevisions: p.metadata.skewedRevisions,
+		Members:          r.client.Tracker,
+		Checker:          scan.NewChecker(r.rate(), r.client.Breaker),
+		Prefix:           r.Prefix,
+		HasRevisionSkew:  func() bool { return p.metadata.has(verify.RuleRevision) },
+		RevisionsAtIndex: p.metadata.monitor.RevisionsAtIndex,
 		OnPage: func(page compare.Result, _ time.Time) {
 			if page.Verdict == verify.Divergent {
 				best = page

@@ -68,22 +68,17 @@ func compareMetadata(ctx context.Context, members *cluster.Tracker) *metadata {
 	return m
 }
 
-// skewedRevisions returns each member's revision after the same log entry, or nil
-// if those are not known to differ or cannot be determined.
-func (m *metadata) skewedRevisions(ctx context.Context, members []*cluster.Member) cluster.RevisionsAtIndex {
+// awaitSkewedRevisions returns each member's revision after the same log entry, or nil
+// if those are not known to differ, or writes keep them from being determined.
+func (m *metadata) awaitSkewedRevisions(ctx context.Context, members []*cluster.Member) cluster.RevisionsAtIndex {
 	if !m.has(verify.RuleRevision) {
 		return nil
 	}
-	return m.monitor.RevisionsAtIndex(ctx, members)
-}
-
-// awaitSkewedRevisions retries skewedRevisions, which writes can defeat.
-func (m *metadata) awaitSkewedRevisions(ctx context.Context, members []*cluster.Member) cluster.RevisionsAtIndex {
 	const timeout = 3 * time.Second
 	var revisions cluster.RevisionsAtIndex
 	etcdclient.PollUntil(ctx, timeout, func() bool {
-		revisions = m.skewedRevisions(ctx, members)
-		return revisions != nil || !m.has(verify.RuleRevision)
+		revisions = m.monitor.RevisionsAtIndex(ctx, members)
+		return revisions != nil
 	})
 	return revisions
 }

@@ -512,16 +512,12 @@ func (h *harness) runCheck(tracker *cluster.Tracker) ([]verify.Finding, error) {
 	breaker := compare.NewOneShotBreaker(tracker)
 	breaker.Force()
 	_, err := scan.Pass{
-		Members: tracker,
-		Checker: scan.NewChecker(0, breaker),
-		SkewedRevisions: func(ctx context.Context, members []*cluster.Member) cluster.RevisionsAtIndex {
-			if !hasSkew {
-				return nil
-			}
-			return m.RevisionsAtIndex(ctx, members)
-		},
-		BeforePage: func(ctx context.Context, _ scan.Result) error { return ctx.Err() },
-		OnPage:     func(page compare.Result, _ time.Time) { found = append(found, page.Differences...) },
+		Members:          tracker,
+		Checker:          scan.NewChecker(0, breaker),
+		HasRevisionSkew:  func() bool { return hasSkew },
+		RevisionsAtIndex: m.RevisionsAtIndex,
+		BeforePage:       func(ctx context.Context, _ scan.Result) error { return ctx.Err() },
+		OnPage:           func(page compare.Result, _ time.Time) { found = append(found, page.Differences...) },
 	}.Run(ctx, scan.Result{})
 	return found, err
 }

@@ -198,15 +198,10 @@ func (c *Checker) confirmMismatch(ctx context.Context, members []*cluster.Member
 // CompareAtIndex compares a range on members whose revisions are known to be
 // skewed, meaning that they reach different revisions by applying the same raft
 // log entries. No single revision is comparable on such members, so each is
-// read at the revision that it had at a common log index, as returned by
-// revisionsAtIndex.
-//
-// Before reporting a divergence, CompareAtIndex calls revisionsAtIndex again to
-// verify that the skew has not changed, which it would if a member had received
-// a snapshot during the comparison.
+// read at the revision that it had at a common log index. Members that are
+// missing from revisions are not read.
 func (c *Checker) CompareAtIndex(ctx context.Context, members []*cluster.Member, r Range, opts Options,
-	revisionsAtIndex func(context.Context, []*cluster.Member) cluster.RevisionsAtIndex) Result {
-	revisions := revisionsAtIndex(ctx, members)
+	revisions cluster.RevisionsAtIndex) Result {
 	// A member that has just responded slowly would otherwise be in backoff.
 	opts.IgnoreBackoff = true
 	r.Revision = max(r.Revision, revisions.Max())
@@ -216,26 +211,7 @@ func (c *Checker) CompareAtIndex(ctx context.Context, members []*cluster.Member,
 	if len(members) == 0 {
 		return Result{Reason: FutureRevision.Reason(), Range: r}
 	}
-
-	res := c.compare(ctx, members, rangeRequest{Range: r, Options: opts, memberRevisions: revisions})
-	if res.Verdict != verify.Divergent {
-		return res
-	}
-	stableIDs := revisions.AdvancedEqually(revisionsAtIndex(ctx, members))
-	if len(stableIDs) == len(members) {
-		return res
-	}
-
-	// A member's skew can keep changing, for example because it rejects client
-	// writes. That must not hide a divergence between the other members.
-	members = slices.DeleteFunc(members, func(m *cluster.Member) bool { return !slices.Contains(stableIDs, m.ID) })
-	if len(members) > 1 {
-		res = c.CompareAtIndex(ctx, members, r, opts, revisionsAtIndex)
-		if res.Verdict == verify.Divergent {
-			return res
-		}
-	}
-	return Result{Reason: FutureRevision.Reason(), Range: r}
+	return c.compare(ctx, members, rangeRequest{Range: r, Options: opts, memberRevisions: revisions})
 }
 
 // buildResult returns the complete Result for the responses to req, which cover

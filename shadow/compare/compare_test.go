@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"fmt"
-	"maps"
 	"slices"
 	"strings"
 	"sync"
@@ -314,45 +313,8 @@ func TestCompare_OversizedResponseDoesNotHideOtherDivergence(t *testing.T) {
 	}
 }
 
-// Members with skewed revisions are each read at their own revision. A
-// divergence is reported only if the skew is the same after the comparison.
-func TestCompareAtIndex_RequiresUnchangedSkew(t *testing.T) {
-	// advance adds 5 to every member's revision, and changes the skew of member 3
-	// by skewChange.
-	advance := func(skewChange int64) func(cluster.RevisionsAtIndex) {
-		return func(revisions cluster.RevisionsAtIndex) {
-			for id, at := range revisions {
-				if id == 3 {
-					at.Revision += skewChange
-				}
-				revisions[id] = cluster.ConnRevision{Conn: at.Conn, Revision: at.Revision + 5}
-			}
-		}
-	}
-	for name, tc := range map[string]struct {
-		isSecondMemberDown bool
-		// updateRevisions changes the revisions after each query.
-		updateRevisions func(cluster.RevisionsAtIndex)
-		want            verify.Verdict
-	}{
-		"all members advance equally": {
-			updateRevisions: advance(0),
-			want:            verify.Divergent,
-		},
-		"a snapshot transfer removes the skew": {
-			updateRevisions: advance(-1),
-			want:            verify.Inconclusive,
-		},
-		"later revisions are unknown": {
-			updateRevisions: func(revisions cluster.RevisionsAtIndex) { clear(revisions) },
-			want:            verify.Inconclusive,
-		},
-		"one member is unreachable": {
-			isSecondMemberDown: true,
-			updateRevisions:    advance(0),
-			want:               verify.Divergent,
-		},
-	} {
+func TestCompareAtIndex_ReadsEachMemberAtItsOwnRevision(t *testing.T) {
+	for name, isSecondMemberDown := range map[string]bool{"all respond": false, "one is unreachable": true} {
 		t.Run(name, func(t *testing.T) {
 			f := newCompareFixture(t)
 			revisions := cluster.RevisionsAtIndex{}
@@ -363,22 +325,15 @@ func TestCompareAtIndex_RequiresUnchangedSkew(t *testing.T) {
 			f.cluster.Members[2].Update(func(m *etcdtest.Member) { m.Revision = 11 })
 			revisions[3] = cluster.ConnRevision{Conn: f.members[2].Conn(), Revision: 11}
 			f.setRecords(2, newRecord("a", "x", 11), newRecord("b", "", 4))
-			if tc.isSecondMemberDown {
+			if isSecondMemberDown {
 				f.cluster.Members[1].Update(func(m *etcdtest.Member) {
 					m.ReadErr = status.Error(codes.Unavailable, "")
 				})
 			}
 
-			res := f.CompareAtIndex(t.Context(), f.members, Range{Key: []byte("a")}, Options{},
-				func(context.Context, []*cluster.Member) cluster.RevisionsAtIndex {
-					defer tc.updateRevisions(revisions)
-					return maps.Clone(revisions)
-				})
-			if res.Verdict != tc.want {
-				t.Fatalf("got %+v, want the verdict %s", res, tc.want)
-			}
-			if res.Verdict == verify.Divergent && (len(res.Differences) != 1 || res.Differences[0].Revision != 11) {
-				t.Errorf("got %+v, want one difference at revision 11", res.Differences)
+			res := f.CompareAtIndex(t.Context(), f.members, Range{Key: []byte("a")}, Options{}, revisions)
+			if res.Verdict != verify.Divergent || len(res.Differences) != 1 || res.Differences[0].Revision != 11 {
+				t.Errorf("got %+v, want one difference at revision 11", res)
 			}
 		})
 	}

@@ -156,7 +156,7 @@ func (l *loop) compareSingle(ctx context.Context, members []*cluster.Member, t *
 	res := l.cfg.Checker.Compare(ctx, members, r, opts)
 	if t.revision == 0 && res.Verdict != verify.Divergent && l.cfg.Incident.HasRevisionSkew() {
 		// The common revision hides the latest writes of the members that are ahead.
-		return l.cfg.Checker.CompareAtIndex(ctx, members, r, opts, l.cfg.Monitor.RevisionsAtIndex)
+		return l.cfg.Checker.CompareAtIndex(ctx, members, r, opts, l.cfg.Monitor.RevisionsAtIndex(ctx, members))
 	}
 	return res
 }

@@ -64,9 +64,10 @@ type Pass struct {
 	Checker *compare.Checker
 	// Prefix selects the keys that start with it.
 	Prefix []byte
-	// SkewedRevisions returns each member's revision after the same log entry. It
-	// returns nil unless those are known to differ and could be determined.
-	SkewedRevisions func(context.Context, []*cluster.Member) cluster.RevisionsAtIndex
+	// HasRevisionSkew reports whether members are known to have different revisions
+	// after the same log entry. RevisionsAtIndex then returns those, or nil if it cannot.
+	HasRevisionSkew  func() bool
+	RevisionsAtIndex func(context.Context, []*cluster.Member) cluster.RevisionsAtIndex
 	// BeforePage is called with the result so far before each try of a page. While
 	// the checker refuses reads, it must block or return an error, which ends the pass.
 	BeforePage func(context.Context, Result) error
@@ -105,6 +106,9 @@ type walk struct {
 	Pass
 	Result
 	splitter splitter
+	// skewed replaces Revision while revisions are skewed. It is kept from page to page,
+	// because members are rarely seen at the same entry under load.
+	skewed cluster.RevisionsAtIndex
 	// limit is the key limit of the next page.
 	limit         int64
 	largestRecord int64
@@ -241,6 +245,7 @@ func (w *walk) comparePage(ctx context.Context, keys compare.Range) (compare.Res
 			maps.Copy(w.Missed, failed)
 			return page, nil
 		}
+		w.skewed = nil
 		if !isCompacted || try > 1 {
 			backoff.Sleep(ctx, minRetryDelay<<(try-1))
 		}
@@ -266,9 +271,14 @@ func wasRefused(page compare.Result) bool {
 func (w *walk) read(ctx context.Context, keys compare.Range) compare.Result {
 	members := w.membersToRead()
 	keys.Revision = w.Revision
+	if !w.HasRevisionSkew() {
+		w.skewed = nil
+	} else if w.skewed == nil {
+		w.skewed = w.RevisionsAtIndex(ctx, members)
+	}
 	opts := compare.Options{Limit: w.limit, IgnoreBackoff: true}
 	for {
-		page := w.Checker.CompareAtIndex(ctx, members, keys, opts, w.SkewedRevisions)
+		page := w.Checker.CompareAtIndex(ctx, members, keys, opts, w.skewed)
 		if len(page.Responses) == 0 {
 			page = w.Checker.Compare(ctx, members, keys, opts)
 		}

@@ -96,7 +96,7 @@ func simulate(t *testing.T, test func(*testing.T, *fixture)) {
 		f.Pass = Pass{
 			Members:         tracker,
 			Checker:         NewChecker(1<<20, compare.NewBreaker(tracker)),
-			SkewedRevisions: func(context.Context, []*cluster.Member) cluster.RevisionsAtIndex { return nil },
+			HasRevisionSkew: func() bool { return false },
 			BeforePage:      func(context.Context, Result) error { return nil },
 			OnPage:          f.recordPage,
 		}
@@ -194,7 +194,8 @@ func TestPass_ComparesEveryKey(t *testing.T) {
 		}},
 		{name: "skewed revisions", setup: func(f *fixture) {
 			f.corruptKey = ""
-			f.SkewedRevisions = monitor.New(monitor.Config{Members: f.Members}).RevisionsAtIndex
+			f.HasRevisionSkew = func() bool { return true }
+			f.RevisionsAtIndex = monitor.New(monitor.Config{Members: f.Members}).RevisionsAtIndex
 			for _, fault := range simtest.Faults() {
 				if fault.Name == "an entry skipped" {
 					f.cluster.InjectFault(fault, f.m3)
