@@ -29,7 +29,7 @@ func (t *Tracker) updateRoutes() {
 		})
 		statuses := make([]routing.EndpointStatus, len(probers))
 		for i, p := range probers {
-			statuses[i] = p.routingStatus()
+			statuses[i] = t.routingStatus(p)
 		}
 
 		decision := t.router.Update(time.Now(), statuses, t.divergentIDs)
@@ -80,13 +80,14 @@ func (t *Tracker) knownVoterEndpoints() []endpoint.Endpoint {
 }
 
 // routingStatus converts the state of the endpoint to the router's input.
-func (p *prober) routingStatus() routing.EndpointStatus {
+func (t *Tracker) routingStatus(p *prober) routing.EndpointStatus {
 	state := p.state.Load()
 	s := routing.EndpointStatus{
 		Endpoint:       p.endpoint,
 		Configured:     slices.Contains(p.cfg.Endpoints, p.endpoint),
 		IsLoop:         p.isLoop.Load(),
 		IsLoadBalancer: state.isLoadBalancer,
+		IsUnchecked:    t.awaitsCheck(state) && !t.cfg.RouteToDivergentMembers,
 		FailedProbes:   state.failed,
 		PassedProbes:   state.passed,
 		SilentProbes:   state.silent,

@@ -31,6 +31,9 @@ type Tracker struct {
 	initialProbesOnce sync.Once
 	permissionWarning sync.Once // logs only the first denied shadow read
 
+	checksEnabled atomic.Bool
+	checkRequests chan struct{}
+
 	// byEndpoint is replaced instead of modified, and only by Run.
 	byEndpoint atomic.Pointer[map[endpoint.Endpoint]*prober]
 
@@ -52,6 +55,8 @@ func NewTracker(cfg Config) *Tracker {
 		ready:    make(chan struct{}),
 		probed:   make(chan struct{}),
 		router:   routing.Router{TimeUnit: cfg.timeUnit},
+
+		checkRequests: make(chan struct{}, 1),
 	}
 	t.view.Store(&View{})
 	t.decision.Store(&routing.Decision{})
@@ -136,6 +141,7 @@ func (t *Tracker) runProbeRound(ctx context.Context) {
 	for _, p := range probers {
 		wg.Go(func() {
 			t.cfg.runWithRecover(func() { t.probe(ctx, p, max(t.cfg.ProbeInterval, t.cfg.timeUnit)) })
+			t.requestCheck(p.state.Load())
 			t.updateRoutes()
 		})
 	}

@@ -147,6 +147,8 @@ func New(cfg Config, tracker *cluster.Tracker) *Detector {
 			}
 		},
 	})
+	d.monitor.CheckNewConns(d.incident)
+	tracker.SetChecksEnabled(true)
 
 	d.sampleChecker = compare.NewChecker(cfg.Limits.Sampled, d.breaker)
 	d.sampleChecker.Guard = d.guard
@@ -218,6 +220,7 @@ func (d *Detector) SetPaused(paused bool) {
 		d.scanner.Trigger()
 	}
 	d.guard.SetPaused(paused)
+	d.members.SetChecksEnabled(!paused)
 }
 
 // IsPaused reports whether shadow reads are paused.

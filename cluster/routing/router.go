@@ -35,7 +35,9 @@
 // the pinned cluster, has a leader, has applied the commit index of ten seconds
 // ago, and has not diverged from the majority. Any other configured endpoint
 // has an [Exclusion]. Depending on the reason, it is then used only as a
-// fallback, has its clients drained, or receives no clients at all.
+// fallback, has its clients drained, or receives no clients at all. Among the endpoints
+// in rotation, new clients prefer those that have been checked since they last
+// restarted, and then the local ones.
 //
 // Three failed probes drain a member, or two if only it is stalled, provided that a peer
 // has passed three: if the whole cluster is slow, moving clients only adds load. The
@@ -71,6 +73,9 @@ type EndpointStatus struct {
 	Configured bool
 	// IsLocal reports whether the endpoint is on this host.
 	IsLocal bool
+	// IsUnchecked reports whether the member may have restarted, and its data is about
+	// to be compared with that of the others.
+	IsUnchecked bool
 	// IsLoop reports whether the endpoint points back at this Parallax instance.
 	IsLoop bool
 	// IsLoadBalancer reports whether several members respond at the endpoint. A
@@ -471,6 +476,7 @@ type rank struct {
 const (
 	drawbackRemote = 1 << iota
 	drawbackBehind
+	drawbackUnchecked
 	// drawbackUnusable sets a member apart during an election, when all are unhealthy.
 	drawbackUnusable
 )
@@ -490,6 +496,7 @@ func (r *Router) rankOf(s EndpointStatus, drainIndex uint64) rank {
 	case ReasonNone:
 		add(drawbackRemote, !s.IsLocal)
 		add(drawbackBehind, s.AppliedIndex < drainIndex)
+		add(drawbackUnchecked, s.IsUnchecked)
 	case ReasonUnhealthy:
 		add(drawbackUnusable, s.SilentFor > 0 || s.IsDisconnected || r.Pin.isDivergent(s))
 	}

@@ -38,7 +38,7 @@ import (
 //	unidentified   forgets the identity
 //	healthy        clears all conditions except local
 //	local, learner, balancer, loop, clone, rejects-status, slow, restarted,
-//	stalled, leaderless, unreachable
+//	stalled, leaderless, unreachable, unchecked
 //	               set the condition from now on
 //
 // The output shows the switches with their times, the groups of endpoints in
@@ -278,6 +278,8 @@ func (s *scenario) applyObservation(t *testing.T, server *fakeServer, word strin
 		server.ClusterID, server.MemberID, server.Voters = 0, 0, nil
 	case "local":
 		server.IsLocal = true
+	case "unchecked":
+		server.IsUnchecked = true
 	case "learner":
 		server.IsLearner = true
 	case "balancer":

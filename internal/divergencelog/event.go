@@ -104,6 +104,8 @@ type Group struct {
 	// Revision is the store revision, for the kind revision_offset. It is absent if
 	// writes were too frequent to determine it. The first group is then ahead of the second.
 	Revision int64 `json:"revision,omitempty"`
+	// Keys is the number of keys, for the kind key_count_mismatch.
+	Keys *int64 `json:"keys,omitempty"`
 	// Entry describes the entry in words, for the kind member_list_mismatch.
 	Entry string `json:"entry,omitempty"`
 }
@@ -149,6 +151,8 @@ func (e *Event) setFinding(f *verify.Finding, names status.Namer) {
 			}
 		case f.Kind == verify.RevisionOffset:
 			group.Revision = g.Revision
+		case f.Kind == verify.KeyCountMismatch:
+			group.Keys = new(g.KeyCount)
 		case f.Kind == verify.MemberListMismatch:
 			group.Entry = report.DescribeState(f.Rule, g.State)
 		}

@@ -183,6 +183,9 @@ func (r *Report) difference(f verify.Finding, formatKey KeyFormatter) Difference
 	for _, g := range f.Groups {
 		group := AgreeingGroup{Record: keyMetadata(g.State), DataDescription: DescribeState(f.Rule, g.State)}
 		group.MemberIDs, group.SnapshotNames = r.splitSources(g.Members)
+		if f.Kind == verify.KeyCountMismatch {
+			group.DataDescription = Plural(g.KeyCount, "key")
+		}
 		if f.Rule == verify.RuleRevision {
 			group.StoreRevision = g.Revision
 		}

@@ -215,6 +215,8 @@ func describeSubject(d Difference) string {
 	switch d.Type {
 	case verify.RevisionOffset:
 		return "store revision"
+	case verify.KeyCountMismatch:
+		return "number of keys"
 	case verify.AuthMismatch:
 		return "auth " + d.NonKeySubject
 	case verify.DamagedDatabase:
@@ -264,8 +266,8 @@ func (r *Report) describeProblem(d Difference) string {
 		return "in the database, but not in the index"
 	case verify.DamagedDatabase:
 		return d.NonKeySubject
-	case verify.AuthMismatch:
-		// A hash or an auth revision means nothing without that of the others.
+	case verify.AuthMismatch, verify.KeyCountMismatch:
+		// A hash, an auth revision or a count means nothing without that of the others.
 		var states []string
 		for _, g := range d.AgreeingGroups {
 			states = append(states, r.joinMemberAndFileNames(g.MemberIDs, g.SnapshotNames)+": "+g.DataDescription)

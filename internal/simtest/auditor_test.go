@@ -131,9 +131,9 @@ func (v *verdictAuditor) observe(call recordedRPC) {
 }
 
 // observeRange compares resp with the other responses for the same key range
-// and revision.
+// and revision. Counts are compared only with each other.
 func (v *verdictAuditor) observeRange(call recordedRPC, req *pb.RangeRequest, resp *pb.RangeResponse) {
-	rangeID := fmt.Sprintf("%q %q %d", req.GetKey(), req.GetRangeEnd(), req.GetRevision())
+	rangeID := fmt.Sprintf("%q %q %d %t", req.GetKey(), req.GetRangeEnd(), req.GetRevision(), req.GetCountOnly())
 	if v.rangeResponses[rangeID] == nil {
 		v.rangeOrder = append(v.rangeOrder, rangeID)
 		if len(v.rangeOrder) > maxTrackedRanges {
@@ -142,7 +142,13 @@ func (v *verdictAuditor) observeRange(call recordedRPC, req *pb.RangeRequest, re
 		}
 	}
 	for _, other := range v.rangeResponses[rangeID] {
-		for _, key := range mismatchedKeys(resp, other.response.(*pb.RangeResponse)) {
+		otherResp := other.response.(*pb.RangeResponse)
+		if req.GetCountOnly() && resp.GetCount() != otherResp.GetCount() {
+			v.addContradiction("the number of keys", call, other, func(a, b *store) bool {
+				return a.countAt(farFutureRevision) != b.countAt(farFutureRevision)
+			})
+		}
+		for _, key := range mismatchedKeys(resp, otherResp) {
 			v.addContradiction(fmt.Sprintf("key %s", key), call, other, func(a, b *store) bool {
 				return !recordsEqual(a.latestRecord(key), b.latestRecord(key))
 			})

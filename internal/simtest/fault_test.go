@@ -376,6 +376,32 @@ func (ft *faultTrial) keyReallyDiverges(f *verify.Finding) bool {
 		!recordsEqual(ft.correctStore.recordAt(key, f.Revision), ft.faultyStore.recordAt(key, f.Revision))
 }
 
+// countsAreTrue reports whether f has the different numbers of keys that the two
+// stores had at its revision. It assumes so if that revision has been compacted.
+func (ft *faultTrial) countsAreTrue(f *verify.Finding) bool {
+	ft.h.cluster.mu.Lock()
+	defer ft.h.cluster.mu.Unlock()
+	if f.Revision < ft.correctStore.latestState().compactRevision {
+		return true
+	}
+	var got []int64
+	for _, g := range f.Groups {
+		got = append(got, g.KeyCount)
+	}
+	a, b := ft.correctStore.countAt(f.Revision), ft.faultyStore.countAt(f.Revision)
+	return a != b && (slices.Equal(got, []int64{a, b}) || slices.Equal(got, []int64{b, a}))
+}
+
+// countAt returns the number of keys at revision.
+func (s *store) countAt(revision int64) (n int64) {
+	for _, k := range s.keys {
+		if k.atRevision(revision) != nil {
+			n++
+		}
+	}
+	return n
+}
+
 // recordAt returns the record of the named key at revision, or nil.
 func (s *store) recordAt(name string, revision int64) *mvccpb.KeyValue {
 	if k := s.keysByName[name]; k != nil {
@@ -396,7 +422,11 @@ func (ft *faultTrial) verifyFinding(f finding) {
 			d.Kind == verify.KeyRevisionMismatch && !ft.everDiverged[verify.RuleRevision] {
 			ft.falseReports = append(ft.falseReports, fmt.Sprintf("there is no %s: %s", d.Kind, f.text))
 		}
-		if d.Rule == verify.RuleKey && !ft.keyReallyDiverges(d) {
+		if d.Kind == verify.KeyCountMismatch {
+			if !ft.countsAreTrue(d) {
+				ft.falseReports = append(ft.falseReports, "the numbers of keys are wrong: "+f.text)
+			}
+		} else if d.Rule == verify.RuleKey && !ft.keyReallyDiverges(d) {
 			ft.falseReports = append(ft.falseReports,
 				fmt.Sprintf("key %s has not diverged at revision %d: %s", d.Key, d.Revision, f.text))
 		}

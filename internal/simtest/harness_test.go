@@ -346,7 +346,7 @@ type divergentKey struct {
 func (h *harness) divergentKeys() []divergentKey {
 	var keys []divergentKey
 	for _, f := range h.incidents.Snapshot().Findings {
-		if f.Rule == verify.RuleKey {
+		if f.Rule == verify.RuleKey && f.Kind != verify.KeyCountMismatch {
 			keys = append(keys, divergentKey{Key: string(f.Key), Members: h.names.Members(f.Divergent)})
 		}
 	}

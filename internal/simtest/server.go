@@ -199,9 +199,9 @@ func (r *rpc) serveRange(req *pb.RangeRequest, resp *pb.RangeResponse) error {
 	return err
 }
 
-// crashesOn reports whether serving req makes the member exit.
+// crashesOn reports whether serving req makes the member exit. A count reads no record.
 func (m *Member) crashesOn(req *pb.RangeRequest) bool {
-	return len(m.crashKeys) > 0 &&
+	return len(m.crashKeys) > 0 && !req.GetCountOnly() &&
 		slices.ContainsFunc(m.store.keysInRange(req.GetKey(), req.GetRangeEnd()), m.isCrashKey)
 }
 

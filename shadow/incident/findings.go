@@ -77,7 +77,7 @@ func (t *Tracker) Record(f verify.Finding) {
 	f = f.Judge(c.Voters)
 	t.open.markDivergent(f)
 	switch {
-	case f.Kind == verify.KeyRevisionMismatch:
+	case f.Kind == verify.KeyRevisionMismatch || f.Kind == verify.KeyCountMismatch:
 		s = subject{kind: f.Kind}
 	case t.open.bySubject[s] != nil:
 	case f.Rule == verify.RuleKey && t.open.numNamed[f.Rule] == MaxKeys:

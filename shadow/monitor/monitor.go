@@ -1,6 +1,7 @@
 // Package monitor polls etcd members for divergences that comparing keys cannot
 // reveal: different revisions after the same raft log entry, and different
-// leases or member lists. It also reports etcd's alarms.
+// leases or member lists. It also counts the keys of a member that may have
+// restarted, and reports etcd's alarms.
 //
 // The rules rest on these facts, in which revAt(i) is the revision of a healthy
 // member after log entry i:
@@ -29,6 +30,7 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"golang.org/x/time/rate"
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/shadow/backoff"
@@ -69,6 +71,11 @@ type Monitor struct {
 	nextListAt   map[verify.Rule]time.Time
 	hasNewLedger atomic.Bool
 
+	incident Incident // nil unless keys are counted
+	// countTries holds the tries that each connection has used up. Only poll uses it.
+	countTries   map[*cluster.Conn]int
+	countLimiter *rate.Limiter
+
 	mu          sync.Mutex
 	evidence    *evidence
 	lastWriteAt time.Time // when a member's revision was last seen to change
@@ -98,6 +105,9 @@ func New(cfg Config) *Monitor {
 		nextListAt: map[verify.Rule]time.Time{},
 		evidence:   newEvidence(),
 		coverage:   map[coverageKey]RuleCoverage{},
+
+		countTries:   map[*cluster.Conn]int{},
+		countLimiter: rate.NewLimiter(rate.Every(countInterval), countBurst),
 	}
 }
 
@@ -135,6 +145,7 @@ func (m *Monitor) Run(ctx context.Context) error {
 		select {
 		case <-ctx.Done():
 		case <-m.trigger:
+		case <-m.cfg.Members.CheckRequests():
 		case <-time.After(interval - time.Since(startedAt)):
 		}
 	}
@@ -186,7 +197,7 @@ func (m *Monitor) recordStatus(s StatusSample, requestedAt time.Time) *ledger {
 	return l
 }
 
-// poll compares the revisions, and the lists that are due.
+// poll compares the revisions, and the key counts and lists that are due.
 func (m *Monitor) poll(ctx context.Context) {
 	view := m.cfg.Members.View()
 	m.withLock(func() { m.prune(view) })
@@ -194,7 +205,9 @@ func (m *Monitor) poll(ctx context.Context) {
 		return
 	}
 
+	caughtUp := m.prepareCount(ctx, view)
 	m.checkRevisions(ctx, view)
+	m.checkCounts(ctx, view, caughtUp)
 	m.updateAlarms(view)
 	if m.hasNewLedger.Swap(false) {
 		clear(m.nextListAt) // the member may have restarted with other lists

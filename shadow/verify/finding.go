@@ -79,6 +79,9 @@ type State struct {
 	// members of such a group are not known to agree with each other.
 	Side Side
 
+	// KeyCount is the number of keys at Revision, in a finding of kind KeyCountMismatch.
+	KeyCount int64
+
 	// IsListed is set if an item without further state, such as a lease, exists.
 	IsListed bool
 	// LeaseTTL is in seconds. It is zero unless the lease was read from a database.

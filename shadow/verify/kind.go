@@ -23,6 +23,9 @@ const (
 	// differs. This happens to every key that is written while a member has a
 	// revision offset.
 	KeyRevisionMismatch Kind = "key_revision_mismatch"
+	// KeyCountMismatch means that members have different numbers of keys at the same
+	// revision. The next scan names the keys.
+	KeyCountMismatch Kind = "key_count_mismatch"
 	// RevisionOffset means that members have different revisions after applying
 	// the same raft log entries.
 	RevisionOffset Kind = "revision_offset"

@@ -108,6 +108,8 @@ func (n Namer) describe(f *verify.Finding, key string) string {
 		return key + " has different content " + where + suffix
 	case verify.KeyRevisionMismatch:
 		return "keys such as " + n.Subject(f) + " differ only in revision numbers " + where + suffix
+	case verify.KeyCountMismatch:
+		return "the number of keys differs " + where + suffix
 	case verify.MoreKeys:
 		return "more keys differ " + where + " than the " + report.FormatCount(incident.MaxKeys) +
 			" that an incident names" + suffix

@@ -98,6 +98,7 @@ function describeDifference({ type, key, subject, member_ids: divergentIDs }) {
   if (type === 'missing_key' && divergentIDs.length === 0) return [name, 'missing on some members'];
   switch (type) {
     case 'key_revision_mismatch': return [element('span', {}, 'Keys such as ', name), 'only revision numbers differ'];
+    case 'key_count_mismatch': return ['Number of keys', 'differs'];
     case 'revision_offset': return ['Store revision', 'differs (not replication lag)'];
     case 'lease_mismatch': return [`Lease ${subject}`, 'not on all members'];
     case 'member_list_mismatch': return [`Member ${subject}`, 'listed differently'];

@@ -1,0 +1,149 @@
+package monitor
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"slices"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/shadow/verify"
+)
+
+// Counting keys locks a member's index, so it is limited both for each connection and
+// over time. See "Counting keys" in docs/design/detection.md.
+const (
+	maxCountTries = 3
+	countBurst    = 3
+	countInterval = 5 * time.Second
+	countTimeout  = 5 * time.Second
+)
+
+// An Incident knows whether members differ. See package incident.
+type Incident interface {
+	HasRevisionSkew() bool
+	RecordMismatch()
+}
+
+// CheckNewConns makes the Monitor compare the number of keys whenever a voter has a new
+// connection, and pass those that agree to [cluster.Tracker.MarkChecked]. It must be
+// called before [Monitor.Run].
+func (m *Monitor) CheckNewConns(incident Incident) { m.incident = incident }
+
+type rangeResponse = cluster.Response[*pb.RangeResponse]
+
+// rangeResponses holds the successful responses to one request.
+type rangeResponses map[*cluster.Member]rangeResponse
+
+// prepareCount waits for the voters to apply what the cluster has committed, and
+// returns the responses of those that have. It returns nil unless a count is due.
+func (m *Monitor) prepareCount(ctx context.Context, view *cluster.View) rangeResponses {
+	maps.DeleteFunc(m.countTries, func(conn *cluster.Conn, _ int) bool { return !conn.Alive() })
+	voters := slices.DeleteFunc(slices.Clone(view.Members), func(member *cluster.Member) bool {
+		return !member.IsUp() || !slices.Contains(view.VoterIDs, member.ID)
+	})
+	isDue := func(voters []*cluster.Member) bool {
+		isNew := func(voter *cluster.Member) bool { return m.countTries[voter.Conn()] < maxCountTries }
+		return len(voters) > 1 && quorum.IsMajority(len(voters), len(view.VoterIDs)) &&
+			slices.ContainsFunc(voters, isNew)
+	}
+	if m.incident == nil || !isDue(voters) || m.incident.HasRevisionSkew() || m.countLimiter.Tokens() < 1 {
+		return nil
+	}
+	caughtUp := m.rangeOnEach(ctx, voters, m.cfg.RequestTimeout, (*cluster.Member).LinearizableRevision)
+	if !isDue(slices.Collect(maps.Keys(caughtUp))) {
+		return nil
+	}
+	return caughtUp
+}
+
+// checkCounts compares the number of keys on the voters that have caught up.
+func (m *Monitor) checkCounts(ctx context.Context, view *cluster.View, caughtUp rangeResponses) {
+	if len(caughtUp) == 0 || m.incident.HasRevisionSkew() || !m.countLimiter.Allow() {
+		return
+	}
+	var revisions []int64
+	for _, resp := range caughtUp {
+		revisions = append(revisions, resp.Body.GetHeader().GetRevision())
+		m.countTries[resp.Conn]++
+	}
+	revision := max(1, slices.Min(revisions)) // zero would select each member's own
+
+	counts := m.countKeys(ctx, caughtUp, revision)
+	if len(counts.groupByCount(revision)) > 1 {
+		m.incident.RecordMismatch()
+		repeated := m.countKeys(ctx, counts, revision)
+		maps.DeleteFunc(counts, func(voter *cluster.Member, first rangeResponse) bool {
+			second, ok := repeated[voter]
+			return !ok || second.Body.GetCount() != first.Body.GetCount()
+		})
+	}
+	groups := counts.groupByCount(revision)
+	if len(groups) > 1 {
+		m.cfg.OnFinding(verify.Finding{
+			Rule: verify.RuleKey, Kind: verify.KeyCountMismatch, Revision: revision, Groups: groups,
+		})
+	}
+	if len(groups) == 0 || !quorum.HasMajority(groups[0].Members, view.VoterIDs) {
+		return
+	}
+	var checked []*cluster.Conn
+	for voter, resp := range counts {
+		m.countTries[resp.Conn] = maxCountTries
+		if slices.Contains(groups[0].Members, voter.ID) {
+			checked = append(checked, resp.Conn)
+		}
+	}
+	m.cfg.Members.MarkChecked(checked...)
+}
+
+// countKeys counts all keys at a revision on the processes that sent earlier.
+func (m *Monitor) countKeys(ctx context.Context, earlier rangeResponses, revision int64) rangeResponses {
+	count := func(voter *cluster.Member, ctx context.Context) rangeResponse {
+		return voter.CountKeys(ctx, []byte{0}, []byte{0}, revision)
+	}
+	counts := m.rangeOnEach(ctx, slices.Collect(maps.Keys(earlier)), countTimeout, count)
+	maps.DeleteFunc(counts, func(voter *cluster.Member, resp rangeResponse) bool {
+		isValid := resp.Body.GetCount() >= 0 && resp.Body.GetHeader().GetRevision() >= revision
+		return !isValid || resp.Conn != earlier[voter].Conn
+	})
+	return counts
+}
+
+// rangeOnEach sends one request to each voter. A voter that denies it cannot be
+// checked, and so does not have to wait for that.
+func (m *Monitor) rangeOnEach(ctx context.Context, voters []*cluster.Member, timeout time.Duration,
+	rpc func(*cluster.Member, context.Context) rangeResponse) rangeResponses {
+	responses := rangeResponses{}
+	m.forEach(ctx, voters, func(voter *cluster.Member) {
+		resp := send(ctx, m, timeout, func(ctx context.Context) rangeResponse { return rpc(voter, ctx) })
+		m.withLock(func() { responses[voter] = resp })
+	})
+	var denied []*cluster.Conn
+	for voter, resp := range responses {
+		if describeRejection(resp.Err) != "" {
+			denied = append(denied, resp.Conn)
+			m.countTries[resp.Conn] = maxCountTries
+		}
+		if resp.Err != nil {
+			delete(responses, voter)
+		}
+	}
+	m.cfg.Members.MarkChecked(denied...)
+	return responses
+}
+
+// groupByCount groups the members by their number of keys, the largest group first.
+func (r rangeResponses) groupByCount(revision int64) (groups []verify.Group) {
+	for member, resp := range r {
+		groups = verify.AddToGroup(groups, member.ID, verify.State{Revision: revision, KeyCount: resp.Body.GetCount()})
+	}
+	slices.SortFunc(groups, func(a, b verify.Group) int {
+		return cmp.Or(cmp.Compare(len(b.Members), len(a.Members)), cmp.Compare(b.KeyCount, a.KeyCount))
+	})
+	return groups
+}
