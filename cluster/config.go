@@ -53,6 +53,7 @@ type Config struct {
 	// OnRoutes is called with the endpoints that should receive client
 	// connections, after each probe and whenever a connection ends or the
 	// divergent members change. It is nil if Parallax does not serve clients.
+	// During the call, [Tracker.RoutingDecision] returns the same routes.
 	OnRoutes func(endpoint.Routes)
 
 	// RouteToDivergentMembers keeps members in rotation after they have diverged

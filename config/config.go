@@ -56,6 +56,7 @@ type Config struct {
 	AllowUnauthenticatedClients bool
 	HostWhitelist               []string
 	MaxConnections              int
+	ResetWatches                bool
 	ReusePort                   bool
 	ShutdownTimeout             time.Duration
 

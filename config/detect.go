@@ -332,7 +332,7 @@ func detectEtcd(root string) (detected *detectedEtcd, notes []string, err error)
 	usedEtcds := slices.DeleteFunc(slices.Clone(localEtcds), func(etcd *detectedEtcd) bool {
 		return !apiServer.connectsTo(etcd)
 	})
-	usesRemoteEtcd := slices.ContainsFunc(apiServer.urls, func(ep endpoint.Endpoint) bool { return !isLoopback(ep) })
+	usesRemoteEtcd := slices.ContainsFunc(apiServer.urls, func(ep endpoint.Endpoint) bool { return !ep.IsLoopback() })
 	switch {
 	case len(usedEtcds) == 1:
 		detected = usedEtcds[0]

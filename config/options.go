@@ -102,6 +102,9 @@ func (c *Config) FlagSections() []*pflag.FlagSet {
 	s.add("drain-divergent", boolValue(&c.DrainDivergent),
 		"move clients away from a member that has diverged from the majority; with --drain-divergent=false, "+
 			"Parallax reports the member but keeps sending clients to it")
+	s.add("reset-watches", boolValue(&c.ResetWatches),
+		"after a divergent member is drained, end all watches with etcd's compaction error, so that clients reload "+
+			"their caches; recommended for kube-apiserver, but it fails clients that wait for a lock or an election")
 	s.add("shadow-pause-file", stringValue(&c.ShadowPauseFile, "file"),
 		"pause all reads of keys for consistency checks while this file exists; client traffic is not affected")
 	s.add("shadow-cert", stringValue(&c.ShadowCert, "file"),

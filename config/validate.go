@@ -46,6 +46,10 @@ func (l *loader) resetIneffectiveOptions() {
 			"trusted-ca-file client-crl-file client-cert-allowed-cn http-endpoints", "--listen-client-urls is not set",
 		},
 		{
+			len(l.ListenClientURLs) == 0 || !l.Shadow || !l.DrainDivergent,
+			"reset-watches", "it requires --listen-client-urls, --shadow and --drain-divergent",
+		},
+		{
 			!hasScheme(l.ListenClientURLs, "unix") && !hasScheme(l.ListenAdminURLs, "unix"),
 			"unix-socket-mode", "Parallax does not listen on a Unix socket",
 		},
@@ -264,12 +268,5 @@ func reachesListener(ep, listener endpoint.Endpoint) bool {
 	if err != nil || !addr.Addr().IsUnspecified() {
 		return false
 	}
-	return isLoopback(ep) && strings.HasSuffix(ep.Address, fmt.Sprintf(":%d", addr.Port()))
-}
-
-// isLoopback reports whether ep is localhost, a loopback IP address or a Unix
-// socket.
-func isLoopback(ep endpoint.Endpoint) bool {
-	ip, _ := netip.ParseAddr(ep.Host())
-	return ep.Host() == "localhost" || ip.IsLoopback()
+	return ep.IsLoopback() && strings.HasSuffix(ep.Address, fmt.Sprintf(":%d", addr.Port()))
 }

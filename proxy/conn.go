@@ -34,9 +34,13 @@ type conn struct {
 	filter *requestFilter // nil if requests are not checked
 
 	// Once relaying has started, only the copyToClient goroutine uses these.
-	memberSentData bool // data arrived from the member, so it accepted the proxy's connection
-	protected      bool // the connection is exempt from eviction; see protectFromEviction
-	goAwayHandled  bool // a GOAWAY was sent to the client, or none can be sent
+	memberSentData bool     // data arrived from the member, so it accepted the proxy's connection
+	protected      bool     // the connection is exempt from eviction; see protectFromEviction
+	goAwayHandled  bool     // a GOAWAY was sent to the client, or none can be sent
+	watchesToEnd   []uint32 // the streams that a reset has yet to end
+
+	joinedReset     atomic.Pointer[time.Time] // the Proxy.resetUntil of the latest reset that applied
+	selectedWatches atomic.Pointer[[]uint32]  // replaces watchesToEnd
 
 	tapDisabled      atomic.Bool // there is no tap or it has failed, so bytes are only relayed
 	writingToClient  atomic.Bool // the request tracker may have seen bytes that are not written yet
@@ -116,6 +120,26 @@ func (c *conn) memberEndpoint() (ep endpoint.Endpoint, ok bool) {
 	return c.endpoint, c.member != nil && c.state.Load() != stateClosed
 }
 
+// A Client identifies the program at the other end of a connection.
+type Client struct {
+	// Address is an IP address without a port, or "unix".
+	Address string
+	// CommonName is that of its certificate, if any. It may hold any bytes.
+	CommonName string
+}
+
+// identify returns the client of a connection whose handshake is complete.
+func (c *conn) identify() Client {
+	client := Client{Address: "unix"}
+	if addr, ok := c.accepted.RemoteAddr().(*net.TCPAddr); ok {
+		client.Address = addr.IP.String()
+	}
+	if state := c.client.TLSState(); state != nil && len(state.PeerCertificates) > 0 {
+		client.CommonName = state.PeerCertificates[0].Subject.CommonName
+	}
+	return client
+}
+
 // drain starts moving the client off this connection. target is stateDraining
 // or stateClosing. drain may be called at any time and more than once.
 func (c *conn) drain(target connState) {
@@ -129,9 +153,7 @@ func (c *conn) drain(target connState) {
 		// Nothing has been forwarded yet, so no request is interrupted.
 		c.close()
 	case member != nil:
-		// Only copyToClient may write to the client. A read deadline in the past
-		// wakes it, so that it sends the GOAWAY.
-		_ = member.SetReadDeadline(time.Unix(1, 0))
+		c.wakeCopyToClient()
 		c.closeIfIdle()
 	}
 }

@@ -3,7 +3,6 @@ package proxy
 import (
 	"context"
 	"maps"
-	"net"
 	"slices"
 	"time"
 
@@ -27,16 +26,18 @@ const (
 // SetRoutes sets the endpoints that client connections are routed to. Before
 // the first call, all of [Proxy.Endpoints] are used in round-robin order.
 //
-// It carries out [endpoint.Close] before it returns, and leaves the other actions
-// to [Proxy.RunDrainer]. The caller must not modify routes afterward.
+// It carries out [endpoint.Close], and returns the client of each connection that it
+// has closed. The other actions are left to [Proxy.RunDrainer]. The caller must not
+// modify routes afterward.
 //
 // If the caller stalls or stops, the proxy keeps using the most recent routes
 // (the fault isolation guarantee in docs/design/guarantees.md).
-func (p *Proxy) SetRoutes(routes endpoint.Routes) {
+func (p *Proxy) SetRoutes(routes endpoint.Routes) map[endpoint.Endpoint][]Client {
 	p.init()
 	if previous := p.routes.Swap(&routes); maps.Equal(routes.Actions, previous.Actions) {
-		return
+		return nil
 	}
+	clients := map[endpoint.Endpoint][]Client{}
 	for ep, conns := range p.connsByEndpoint() {
 		if routes.Actions[ep] != endpoint.Close {
 			continue
@@ -45,6 +46,7 @@ func (p *Proxy) SetRoutes(routes endpoint.Routes) {
 		for _, c := range conns {
 			if c.close() {
 				closed = append(closed, c)
+				clients[ep] = append(clients[ep], c.identify())
 			}
 		}
 		p.recordDrained(ep, endpoint.Close, closed)
@@ -53,34 +55,24 @@ func (p *Proxy) SetRoutes(routes endpoint.Routes) {
 	case p.actionsChanged <- struct{}{}:
 	default:
 	}
+	return clients
 }
 
 // maxClientsPerLine limits the length of the lines that recordDrained writes.
 const maxClientsPerLine = 100
 
 // recordDrained counts connections that are leaving ep, and logs their addresses.
-//
-// A watch cache that was filled from a member with different data stays wrong
-// after the client reconnects, because the client resumes its watch instead of
-// listing again. The proxy knows neither the member's data nor which clients
-// keep a cache, so every line carries the same advice.
 func (p *Proxy) recordDrained(ep endpoint.Endpoint, action endpoint.Action, conns []*conn) {
 	var clients []string
 	for _, c := range conns {
 		if !c.wasDrained.Swap(true) {
 			p.Metrics.drainedConns.WithLabelValues(ep.String()).Inc()
 		}
-		client := "unix"
-		if addr, ok := c.accepted.RemoteAddr().(*net.TCPAddr); ok {
-			client = addr.IP.String()
-		}
-		clients = append(clients, client)
+		clients = append(clients, c.identify().Address)
 	}
 	slices.Sort(clients)
 	for chunk := range slices.Chunk(slices.Compact(clients), maxClientsPerLine) {
-		p.Logger.Warn("draining client connections", "action", action.String(), "endpoint", ep, "clients", chunk,
-			"hint", "no action is needed unless this member has diverged; "+
-				"in that case, restart the clients that cache watch results, such as kube-apiserver")
+		p.Logger.Info("draining client connections", "action", action.String(), "endpoint", ep, "clients", chunk)
 	}
 }
 
@@ -184,6 +176,31 @@ func (p *Proxy) NumConnsByEndpoint() map[endpoint.Endpoint]int {
 		counts[ep] = len(conns)
 	}
 	return counts
+}
+
+// EndpointsUsedSince returns the endpoints to which a client connection has been
+// relayed at any time since t.
+func (p *Proxy) EndpointsUsedSince(t time.Time) (used []endpoint.Endpoint) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for ep, u := range p.usage {
+		if u.conns > 0 || !u.changedAt.Before(t) {
+			used = append(used, ep)
+		}
+	}
+	return used
+}
+
+// A usage is the number of connections that are relayed to one endpoint.
+type usage struct {
+	conns     int
+	changedAt time.Time
+}
+
+func (p *Proxy) addUsage(ep endpoint.Endpoint, conns int) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.usage[ep] = usage{conns: p.usage[ep].conns + conns, changedAt: time.Now()}
 }
 
 // connsByEndpoint groups the open connections that have a member by its endpoint.

@@ -1,6 +1,7 @@
 package proxy
 
 import (
+	"cmp"
 	"encoding/binary"
 	"sync"
 	"time"
@@ -10,9 +11,8 @@ import (
 	"github.com/etcd-parallax/parallax/proxy/tap"
 )
 
-// goAwayFrame is the only data that the proxy ever adds to a relayed stream. It
-// instructs the client to open no new streams on the connection. Its last
-// stream ID is the maximum, so no request that was already sent is refused. A
+// goAwayFrame instructs the client to open no new streams on the connection. Its
+// last stream ID is the maximum, so no request that was already sent is refused. A
 // server sends the same frame to start a graceful shutdown (RFC 9113, Section
 // 6.8).
 const goAwayFrame = "\x00\x00\x08" + // payload length
@@ -108,6 +108,15 @@ func (t *http2Tracker) findGoAwayOffset(b []byte) (offset int, ok bool) {
 	defer t.mu.Unlock()
 	offset = t.scan(tap.ServerToClient, b, true)
 	return offset, t.canInsertGoAway()
+}
+
+// memberFrameRemaining returns the number of bytes that will complete the header or
+// the payload of the member's current frame. It is at least 1.
+func (t *http2Tracker) memberFrameRemaining() int {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	s := &t.scanners[tap.ServerToClient]
+	return cmp.Or(s.payloadRemaining, frameHeaderLen-s.headerLen)
 }
 
 // isGoAwayForbidden reports whether a GOAWAY can never be inserted on this

@@ -18,8 +18,9 @@
 //
 // To drain a connection is to make its client reconnect without failing the
 // requests in flight. [Proxy.Shutdown] and [Proxy.RunDrainer] do this by
-// sending the client an HTTP/2 GOAWAY, which is the only frame that the proxy
-// injects. The proxy tracks frame boundaries and open streams so that it can
+// sending the client an HTTP/2 GOAWAY. Apart from the trailers of
+// [Proxy.ResetWatches], that is the only frame that the proxy inserts.
+// The proxy tracks frame boundaries and open streams so that it can
 // insert the GOAWAY safely and close the connection once no RPC is in flight.
 // An HTTP/1.1 connection is closed together with a response instead.
 // [endpoint.Action] lists the ways in which connections leave a member.
@@ -152,6 +153,10 @@ type Proxy struct {
 	// connections are not held.
 	RoutesReady <-chan struct{}
 
+	// OnResetFailure, if not nil, is called for a connection whose watches
+	// [Proxy.ResetWatches] cannot end. It must not block.
+	OnResetFailure func(Client)
+
 	// Logger receives state changes. Per-connection events are logged at debug
 	// level. If nil, logs are discarded.
 	Logger *slog.Logger
@@ -164,6 +169,7 @@ type Proxy struct {
 	actionsChanged chan struct{} // wakes RunDrainer
 
 	routes                atomic.Pointer[endpoint.Routes] // set by SetRoutes
+	resetUntil            atomic.Pointer[time.Time]       // until when new connections join the latest reset
 	roundRobinCounter     atomic.Uint64                   // incremented for each connection that is routed
 	initialRoutesDeadline time.Time                       // when connections stop waiting for RoutesReady
 	buffers               rawconn.BufferPool
@@ -196,6 +202,7 @@ type Proxy struct {
 	closed     bool // new listeners and connections are rejected
 	listeners  map[*Listener]struct{}
 	conns      connlimit.Limiter[*conn]
+	usage      map[endpoint.Endpoint]usage
 	connWG     sync.WaitGroup // counts handleConn goroutines
 }
 
@@ -203,6 +210,7 @@ type Proxy struct {
 func (p *Proxy) init() {
 	p.initOnce.Do(func() {
 		p.listeners = make(map[*Listener]struct{})
+		p.usage = make(map[endpoint.Endpoint]usage)
 		p.actionsChanged = make(chan struct{}, 1)
 		p.conns.MaxConns = p.MaxConnections
 		p.conns.MaxConnsPerIP = p.MaxConnectionsPerIP
@@ -293,6 +301,9 @@ func (p *Proxy) handleConn(c *conn) {
 	p.Metrics.memberConnGauge(c.endpoint, c.tapDisabled.Load()).Inc()
 	defer func() { p.Metrics.memberConnGauge(c.endpoint, c.tapDisabled.Load()).Dec() }()
 
+	p.addUsage(ep, 1)
+	defer p.addUsage(ep, -1)
+	c.joinReset()
 	c.relay(prefix)
 }
 

@@ -16,8 +16,8 @@ import (
 // have finished. prefix holds the bytes that were already read from the client.
 //
 // Each side receives exactly the bytes that the other sent, except for the
-// GOAWAY that is inserted when the connection is drained (the transparency
-// guarantee in docs/design/guarantees.md).
+// GOAWAY that is inserted when the connection is drained, and the trailers of
+// [Proxy.ResetWatches] (the transparency guarantee in docs/design/guarantees.md).
 func (c *conn) relay(prefix []byte) {
 	var wg sync.WaitGroup
 	wg.Go(c.copyToClient)
@@ -81,7 +81,7 @@ func (c *conn) copyToClient() {
 func (c *conn) copyChunkToClient() bool {
 	b, err := c.member.ReadChunk()
 	if errors.Is(err, os.ErrDeadlineExceeded) {
-		// drain interrupted the read. Continue with no data, to send the GOAWAY.
+		// wakeCopyToClient interrupted the read. Continue with no data.
 		err = c.member.SetReadDeadline(time.Time{})
 	}
 	if err != nil {
@@ -93,7 +93,7 @@ func (c *conn) copyChunkToClient() bool {
 	}
 
 	c.writingToClient.Store(true)
-	err = c.writeToClient(b)
+	err = c.forwardEndingWatches(b)
 	c.writingToClient.Store(false)
 	if err != nil {
 		// Do not close anything yet. A side that no longer accepts writes may have
@@ -107,11 +107,23 @@ func (c *conn) copyChunkToClient() bool {
 		return false
 	}
 
-	// Feed the tap after writing, so that decoding does not delay the response.
-	c.feedTap(tap.ServerToClient, b)
 	c.closeIfIdle()
 	c.member.ReleaseBuffer()
 	return true
+}
+
+// wakeCopyToClient makes copyToClient, which alone may write to the client, look for
+// frames to insert. c must have a member.
+func (c *conn) wakeCopyToClient() { _ = c.member.SetReadDeadline(time.Unix(1, 0)) }
+
+// forwardToClient writes b to the client. It feeds the tap afterward, so that decoding
+// does not delay the response.
+func (c *conn) forwardToClient(b []byte) error {
+	if err := c.writeToClient(b); err != nil {
+		return err
+	}
+	c.feedTap(tap.ServerToClient, b)
+	return nil
 }
 
 // feedTap passes b to the connection's tap, and disables the tap if it has
@@ -144,7 +156,7 @@ func (c *conn) writeToClient(b []byte) error {
 		}
 	}
 	if len(b) == 0 {
-		return nil // drain interrupted the read, or insertGoAway wrote everything
+		return nil // the read was interrupted, or insertGoAway wrote everything
 	}
 
 	// onResponseBytes must see every chunk, so it is called before draining is

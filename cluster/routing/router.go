@@ -224,6 +224,15 @@ type Decision struct {
 	IsBlind bool
 }
 
+// IsDrained reports whether a member is among the divergent ones, and clients have been
+// able to leave it.
+func (d Decision) IsDrained(id quorum.MemberID) bool {
+	keepsClients := func(e Exclusion) bool {
+		return e.Status.MemberID == id && !e.Status.IsLoadBalancer && e.Action != endpoint.Close
+	}
+	return slices.Contains(d.Pin.DivergentIDs, id) && !slices.ContainsFunc(d.Exclusions, keepsClients)
+}
+
 // maxLagSeconds is how long a member may take to apply a committed entry before
 // it is used only as a fallback ([ReasonLagging]). A snapshot transfer or a
 // slow disk causes more lag than this.

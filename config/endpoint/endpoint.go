@@ -62,6 +62,12 @@ func (e Endpoint) Network() string {
 // UsesTLS reports whether connections to the endpoint use TLS.
 func (e Endpoint) UsesTLS() bool { return e.Scheme == "https" }
 
+// IsLoopback reports whether e is localhost, a loopback IP address or a Unix socket.
+func (e Endpoint) IsLoopback() bool {
+	ip, _ := netip.ParseAddr(e.Host())
+	return e.Host() == "localhost" || ip.IsLoopback()
+}
+
 // Host returns the host name or IP address that a server certificate must be
 // valid for, without a trailing dot or an IPv6 zone. It returns "localhost" for
 // a Unix socket.

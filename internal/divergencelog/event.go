@@ -25,7 +25,7 @@ type Event struct {
 	Type EventType `json:"event"`
 	// Cluster is the value of --cluster-name, or else the cluster ID in hexadecimal.
 	Cluster string `json:"cluster,omitempty"`
-	// Incident identifies the incident of an opened, divergence or resolved event.
+	// Incident identifies the incident that the event belongs to, if any.
 	Incident string `json:"incident,omitempty"`
 	// Kind says how the members differ, in a divergence event.
 	Kind verify.Kind `json:"kind,omitempty"`
@@ -50,14 +50,17 @@ type Event struct {
 	// Divergent names the members that differ from the majority, in a divergence
 	// event. It is empty if there is no majority.
 	Divergent []string `json:"divergent,omitzero"`
-	// Member names the member that violated a guarantee, if it is known.
+	// Member names the member that was drained or caused a reset, or the one that
+	// violated a guarantee, if it is known.
 	Member string `json:"member,omitempty"`
 	// Verified names the members that were found equal, in a resolved or verified
 	// event. It is empty if an incident was closed without verifying a repair.
 	Verified []string `json:"verified,omitzero"`
-	// Count is the number of events that were dropped, or the number of violations
-	// with this reason since the process started.
+	// Count is the number of events that were dropped, of connections that were
+	// drained, or of violations with this reason since the process started.
 	Count int64 `json:"count,omitempty"`
+	// Clients lists up to 20 of the clients whose connections were drained.
+	Clients []report.Client `json:"clients,omitempty"`
 	// Summary describes the event in words, which may change between releases.
 	Summary string `json:"summary"`
 	// Groups divides the members that responded by what they store.
@@ -73,6 +76,11 @@ const (
 	// Divergence reports one finding. It is repeated only if its kind or its
 	// divergent members change, or Parallax restarts.
 	Divergence EventType = "divergence"
+	// Drained means that the proxy has closed the connections to a divergent member.
+	Drained EventType = "drained"
+	// WatchesReset means that the proxy has begun to end its clients' watches, so that
+	// they discard what they may have cached from a divergent member.
+	WatchesReset EventType = "watches_reset"
 	// Resolved means that the incident was closed.
 	Resolved EventType = "resolved"
 	// Violation means that a response violated one of etcd's API guarantees.

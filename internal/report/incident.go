@@ -7,4 +7,47 @@ type Incident struct {
 	ID string `json:"id"`
 	// OpenedAt is when the first difference was confirmed.
 	OpenedAt Time `json:"opened_at"`
+	// Drain describes what the proxy did for its clients. It is absent unless this
+	// process has drained a divergent member.
+	Drain *Drain `json:"drain,omitempty"`
 }
+
+// A Drain describes how a proxy has moved its clients away from divergent members.
+type Drain struct {
+	// DrainedAt is when the first of those members was drained.
+	DrainedAt Time `json:"drained_at"`
+	// Connections is the number of client connections that were closed.
+	Connections int64 `json:"connections"`
+	// Clients lists up to 20 of the clients that had those connections.
+	Clients List[Client] `json:"clients"`
+	// Caches says what has become of the data that the proxy's clients had cached.
+	Caches CacheState `json:"caches"`
+	// NotReset lists up to 20 clients whose watches a reset could not end. They need
+	// a restart if they cache data.
+	NotReset List[Client] `json:"not_reset"`
+}
+
+// A CacheState says whether clients may still hold data from a divergent member.
+type CacheState string
+
+const (
+	// CachesUnaffected means that no client can have used the member since it was last
+	// found to be consistent.
+	CachesUnaffected CacheState = "unaffected"
+	// CachesReset means that the clients' watches were ended, so that they list again.
+	CachesReset CacheState = "reset"
+	// CachesStale means that clients that cache data need a restart, because
+	// --reset-watches is not set.
+	CachesStale CacheState = "stale"
+)
+
+// A Client is a program that connects to the proxy.
+type Client struct {
+	// Address is its IP address, or "unix".
+	Address string `json:"address"`
+	// CommonName is the start of the common name in its certificate, if it has one.
+	CommonName string `json:"common_name,omitempty"`
+}
+
+// MaxClients is the length at which a list of clients is cut.
+const MaxClients = 20

@@ -115,6 +115,9 @@ func (s *server) statusReport() *report.Report {
 		r.Monitoring.Traffic.RelayedCalls = s.proxy.Metrics.TotalCalls()
 		s.addClientConnections(r)
 	}
+	if s.containment != nil && r.Incident != nil {
+		r.Incident.Drain = s.containment.drainOf(r.Incident.ID)
+	}
 
 	for _, check := range s.readinessChecks() {
 		if err := check.Ready(); err != nil {

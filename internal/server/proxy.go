@@ -49,8 +49,17 @@ func (s *server) initProxy(ctx context.Context) error {
 		s.proxy.NewInspectors = func(ep endpoint.Endpoint) tap.Inspectors {
 			return tap.Inspectors{sampler.NewInspector(), guarantees.NewInspector(ep)}
 		}
+		s.containment = s.newContainment()
+		s.proxy.OnResetFailure = s.containment.onResetFailure
 	}
 	return nil
+}
+
+func (s *server) setRoutes(routes endpoint.Routes) {
+	closed := s.proxy.SetRoutes(routes)
+	if s.containment != nil {
+		s.containment.observe(routingUpdate{Decision: s.members.RoutingDecision(), closed: closed})
+	}
 }
 
 func (s *server) openClientListener(ctx context.Context, address endpoint.Endpoint) (*proxy.Listener, error) {

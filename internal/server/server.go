@@ -37,7 +37,6 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/config"
-	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/proxy"
@@ -126,6 +125,7 @@ type server struct {
 	divergenceDetector *shadow.Detector // nil if the shadow is disabled
 	recorder           *recorder        // nil if the shadow is disabled
 	redactor           *redact.Redactor // nil if the shadow is disabled
+	containment        *containment     // nil without the shadow or the proxy
 	// startupWarnings is set before the admin server starts.
 	startupWarnings []report.Notice
 }
@@ -193,7 +193,7 @@ func (s *server) newClusterTracker() *cluster.Tracker {
 	}
 	if len(s.cfg.ListenClientURLs) > 0 {
 		// The proxy is created later, but before the tracker runs.
-		cfg.OnRoutes = func(routes endpoint.Routes) { s.proxy.SetRoutes(routes) }
+		cfg.OnRoutes = s.setRoutes
 	}
 	return cluster.NewTracker(cfg)
 }
@@ -244,6 +244,10 @@ func (s *server) run(ctx context.Context, loadConfig func() (*config.Config, err
 			s.divergenceDetector.SetPaused(true)
 		}
 		backgroundWG.Go(func() { s.watchPauseFile(backgroundCtx) })
+		if s.containment != nil {
+			restored := s.members.DivergentMembers()
+			detectorWG.Go(func() { s.containment.run(detectorCtx, restored) })
+		}
 		detectorWG.Go(func() { s.divergenceDetector.Run(detectorCtx, hashKey) })
 	}
 

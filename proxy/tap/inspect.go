@@ -66,7 +66,7 @@ func (s *stream) onData(dir Direction, data []byte) {
 		return
 	}
 	msg := &s.readers[dir]
-	for len(data) > 0 && s.numInspectors > 0 {
+	for len(data) > 0 && (s.numInspectors > 0 || s.isWatch) {
 		if msg.prefixLen < messagePrefixLen {
 			n := copy(msg.prefix[msg.prefixLen:], data)
 			data = data[n:]
@@ -77,15 +77,14 @@ func (s *stream) onData(dir Direction, data []byte) {
 			msg.remaining = msg.size()
 			if isCompressed := msg.prefix[0] != 0; isCompressed || msg.remaining > math.MaxInt32 {
 				s.endInspections(codeNone, true)
-				return
 			}
 			if len(data) == 0 && msg.remaining > 0 {
 				return
 			}
 		}
 
-		n := min(int(msg.remaining), len(data))
-		msg.remaining -= uint32(n)
+		n := min(msg.remaining, uint32(len(data)))
+		msg.remaining -= n
 		if msg.remaining == 0 {
 			msg.prefixLen = 0
 		}

@@ -11,16 +11,19 @@ const (
 	notTimed time.Duration = -1
 
 	leaseKeepAliveMethod = "/etcdserverpb.Lease/LeaseKeepAlive"
+	watchMethod          = "/etcdserverpb.Watch/Watch"
 )
 
 // A stream is the state of one HTTP/2 stream, which carries one gRPC call. It is
 // tracked until its response ends, whether or not the call is inspected.
 type stream struct {
-	inspectors    [maxInspectors]CallInspector
-	numInspectors uint8            // number of inspectors that are not nil
-	requestEnded  bool             // the client has sent END_STREAM
-	renewsLeases  bool             // the method is LeaseKeepAlive
-	readers       [2]messageReader // indexed by Direction
+	inspectors      [maxInspectors]CallInspector
+	numInspectors   uint8            // number of inspectors that are not nil
+	requestEnded    bool             // the client has sent END_STREAM
+	responseStarted bool             // the member has sent its response headers
+	renewsLeases    bool             // the method is LeaseKeepAlive
+	isWatch         bool             // the method is Watch, so messages are followed even without an inspector
+	readers         [2]messageReader // indexed by Direction
 
 	requestEndedAt time.Time                // set only if the call's latency is measured
 	onEnd          func(int, time.Duration) // returned by Config.OnCallStart; may be nil
@@ -35,6 +38,9 @@ func (t *Tap) onHeaders(dir Direction, id uint32, h *headerDecoder) FailureReaso
 		}
 	}
 	if !h.endStream {
+		if s := t.streams[id]; s != nil && dir == ServerToClient {
+			s.responseStarted = true
+		}
 		return t.checkStreamID(id)
 	}
 	return t.onEndStream(dir, id, parseStatusCode(h.grpcStatus))
@@ -50,7 +56,7 @@ func (t *Tap) startCall(id uint32, method string) FailureReason {
 	}
 
 	s := t.newStream()
-	s.renewsLeases = method == leaseKeepAliveMethod
+	s.renewsLeases, s.isWatch = method == leaseKeepAliveMethod, method == watchMethod
 	t.streams[id] = s
 	if t.cfg.OnCallStart != nil {
 		s.onEnd = t.cfg.OnCallStart(method)

@@ -182,6 +182,32 @@ func (t *Tap) HasLeaseKeepAlive() bool {
 	return false
 }
 
+// Watches returns the IDs of the open Watch streams, in no particular order.
+func (t *Tap) Watches() (ids []uint32) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for id, s := range t.streams {
+		if s.isWatch {
+			ids = append(ids, id)
+		}
+	}
+	return ids
+}
+
+// CanEndWatch reports whether the trailers of a Watch stream may directly follow the
+// member's bytes so far, which must end between two frames and between two of the
+// stream's messages. isOpen is false once the stream has ended or the tap has failed.
+func (t *Tap) CanEndWatch(id uint32) (canEnd, isOpen bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	s, p := t.streams[id], &t.parsers[ServerToClient]
+	if s == nil || !s.isWatch {
+		return false, false
+	}
+	isBetweenFrames := !p.inPayload && p.headerLen == 0 && p.headers.streamID == 0
+	return isBetweenFrames && s.responseStarted && s.readers[ServerToClient].prefixLen == 0, true
+}
+
 // PanicStack returns the stack trace of the panic that made the tap fail, or
 // nil if there was none. The panic value is discarded, because it could contain
 // client data (the confidentiality guarantee in docs/design/guarantees.md).

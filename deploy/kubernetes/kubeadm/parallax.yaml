@@ -32,6 +32,8 @@ spec:
         - --cacert=/etc/kubernetes/pki/etcd/ca.crt
         - --cert=/etc/kubernetes/pki/etcd/healthcheck-client.crt
         - --key=/etc/kubernetes/pki/etcd/healthcheck-client.key
+        # Make kube-apiserver reload its caches after a member has diverged.
+        - --reset-watches
         # The script "upgrade" depends on the next three flags.
         - --reuse-port
         - --listen-admin-urls=http://127.0.0.1:23791

@@ -72,8 +72,7 @@ func describeExclusion(e routing.Exclusion, pinned routing.Cluster) (condition, 
 		return fmt.Sprintf("%s is more than 10 seconds behind (it has applied raft index %d of %d)",
 			member, s.AppliedIndex, pinned.CommitIndex), "It returns to rotation once it has caught up."
 	case routing.ReasonDivergent:
-		return member + " has diverged from the majority",
-			`Run "parallax check" for the repair command. ` + watchCacheAdvice
+		return member + " has diverged from the majority", `Run "parallax check" for the repair command.`
 	case routing.ReasonRecovering:
 		return member + " has recently failed its probes", "It returns to rotation once it has been stable."
 	case routing.ReasonUnhealthy:

@@ -15,6 +15,9 @@ func WriteText(w io.Writer, r *report.Report, verbose, color bool) error {
 	if r.Incident != nil {
 		details = append(details, fmt.Sprintf(`Incident %s has been open since %s. "parallax log" lists its findings.`,
 			r.Incident.ID, formatTime(r.Incident.OpenedAt)))
+		if r.Incident.Drain != nil {
+			details = append(details, "Clients: "+describeDrain(r.Incident.Drain)+".")
+		}
 	}
 	if m := r.Monitoring; m != nil {
 		details = append(details, fmt.Sprintf("Reported by the %s with PID %d on %s (%s).",

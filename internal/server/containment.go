@@ -1,0 +1,220 @@
+package server
+
+import (
+	"context"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/cluster/routing"
+	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/internal/divergencelog"
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/report/status"
+	"github.com/etcd-parallax/parallax/proxy"
+)
+
+// A containment follows up on the drain of a divergent member: it records which clients
+// were moved, and resets their watches. See "Resetting watches" in
+// docs/design/guarantees.md. Routing never waits for it.
+type containment struct {
+	server  *server
+	updates chan routingUpdate
+
+	// Only run uses these. drained holds the divergent members whose first drain has
+	// been handled, by this process or an earlier one.
+	drained []quorum.MemberID
+	repeats map[quorum.MemberID]*repeatedReset
+
+	mu         sync.Mutex
+	incidentID string // the incident that drain describes
+	drain      report.Drain
+}
+
+// A routingUpdate is a decision, and the connections that the proxy has closed for it.
+type routingUpdate struct {
+	routing.Decision
+	closed map[endpoint.Endpoint][]proxy.Client
+}
+
+// A repeatedReset waits for the cluster to pass the last revision that clients can have
+// seen on a member. The clients of kube-apiserver list again only if its own new list
+// is beyond their revision.
+type repeatedReset struct {
+	closedAt time.Time
+	revision int64
+	isFinal  bool // revision comes from a probe after closedAt
+}
+
+func (s *server) newContainment() *containment {
+	const queueSize = 256 // about a minute of probes
+	return &containment{
+		server:  s,
+		updates: make(chan routingUpdate, queueSize),
+		repeats: map[quorum.MemberID]*repeatedReset{},
+	}
+}
+
+// observe passes u to run. It does not block.
+func (c *containment) observe(u routingUpdate) {
+	select {
+	case c.updates <- u:
+	default:
+	}
+}
+
+// run handles routing updates until ctx is canceled. restored lists the members that
+// an earlier process has drained.
+func (c *containment) run(ctx context.Context, restored []quorum.MemberID) {
+	c.drained = restored
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case u := <-c.updates:
+			c.server.divergenceDetector.Guard().RunWithRecover(func() { c.handle(u) })
+		}
+	}
+}
+
+func (c *containment) handle(u routingUpdate) {
+	var drained []quorum.MemberID
+	for _, id := range u.Pin.DivergentIDs {
+		var closed []proxy.Client
+		for _, e := range u.Exclusions {
+			if e.Status.MemberID == id {
+				closed = append(closed, u.closed[e.Endpoint]...)
+			}
+		}
+		wasDrained := slices.Contains(c.drained, id)
+		if len(closed) > 0 || u.IsDrained(id) && !wasDrained {
+			c.onDrained(id, closed)
+		}
+		if wasDrained || u.IsDrained(id) {
+			drained = append(drained, id)
+		}
+	}
+	c.drained = drained
+	c.repeatResets(u.Pin.DivergentIDs)
+}
+
+// onDrained records that the given connections to a member were closed, and begins a
+// reset if one is needed.
+func (c *containment) onDrained(id quorum.MemberID, closed []proxy.Client) {
+	s := c.server
+	caches := report.CachesStale
+	switch {
+	case len(closed) == 0 && !c.mayHaveServedClients(id):
+		caches = report.CachesUnaffected
+	case s.cfg.ResetWatches:
+		caches = report.CachesReset
+	}
+	c.addToDrain(s.divergenceDetector.Incident().Snapshot().ID, closed, caches)
+
+	event := c.newEvent(divergencelog.Drained, id)
+	event.Count, event.Clients = int64(len(closed)), status.AddClients(nil, closed...)
+	event.Summary = status.DescribeMove(event.Count, event.Clients) + " away from " + event.Member
+	s.recorder.log.Append(event)
+
+	switch caches {
+	case report.CachesReset:
+		c.reset(id, "clients list again, because they may have cached data from "+event.Member)
+		c.repeats[id] = &repeatedReset{closedAt: time.Now()}
+	case report.CachesStale:
+		s.log.Warn("clients may have cached data from a divergent member", "member", event.Member,
+			"hint", "restart the clients that cache data, such as kube-apiserver; --reset-watches avoids that")
+	}
+}
+
+// mayHaveServedClients reports whether a client of this process may have used a member
+// since its last clean scan began. A remote client may have done so through another
+// instance, and before the first scan, any client through the previous process.
+func (c *containment) mayHaveServedClients(id quorum.MemberID) bool {
+	s := c.server
+	verifiedAt := s.divergenceDetector.Incident().VerifiedAt()
+	isRemote := func(listener endpoint.Endpoint) bool { return !listener.IsLoopback() }
+	if verifiedAt.IsZero() || slices.ContainsFunc(s.cfg.ListenClientURLs, isRemote) {
+		return true
+	}
+	return slices.ContainsFunc(s.proxy.EndpointsUsedSince(verifiedAt), func(ep endpoint.Endpoint) bool {
+		m := s.members.View().MemberAt(ep)
+		return m == nil || m.ID == id
+	})
+}
+
+// repeatResets begins the second resets that are due, and drops those that the first
+// makes unnecessary.
+func (c *containment) repeatResets(divergentIDs []quorum.MemberID) {
+	var clusterRevision int64
+	for _, m := range c.server.members.View().Members {
+		probe := m.LastProbe()
+		revision := probe.Status.GetHeader().GetRevision()
+		if r := c.repeats[m.ID]; r != nil && !r.isFinal {
+			r.revision, r.isFinal = max(r.revision, revision), probe.RequestedAt.After(r.closedAt)
+		}
+		if m.IsUp() && !slices.Contains(divergentIDs, m.ID) {
+			clusterRevision = max(clusterRevision, revision)
+		}
+	}
+	for id, r := range c.repeats {
+		switch {
+		case clusterRevision <= r.revision:
+		case time.Since(r.closedAt) >= proxy.ResetDelay:
+			c.reset(id, "clients list once more, because the cluster has passed the last revision that they saw")
+			delete(c.repeats, id)
+		case r.isFinal:
+			delete(c.repeats, id)
+		}
+	}
+}
+
+func (c *containment) reset(id quorum.MemberID, summary string) {
+	c.server.proxy.ResetWatches()
+	event := c.newEvent(divergencelog.WatchesReset, id)
+	event.Summary = summary
+	c.server.recorder.log.Append(event)
+	c.server.log.Warn("resetting all watches", "member", event.Member, "summary", summary)
+}
+
+// onResetFailure records and logs a client whose watches could not be ended.
+func (c *containment) onResetFailure(client proxy.Client) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	named := status.AddClients(nil, client)[0]
+	if !slices.Contains(c.drain.NotReset, named) {
+		c.server.log.Warn("cannot reset the watches of a client whose traffic is not decoded",
+			"client", named.Address, "common_name", named.CommonName, "hint", "restart it if it caches data")
+	}
+	c.drain.NotReset = status.AddClients(c.drain.NotReset, client)
+}
+
+func (c *containment) newEvent(eventType divergencelog.EventType, id quorum.MemberID) divergencelog.Event {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	names := c.server.recorder.names
+	return divergencelog.Event{
+		Time: report.Time{Time: time.Now()}, Type: eventType, Incident: c.incidentID,
+		Cluster: names.Cluster(c.server.members.View().ClusterID), Member: names.Member(id),
+	}
+}
+
+func (c *containment) addToDrain(incidentID string, closed []proxy.Client, caches report.CacheState) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if incidentID != c.incidentID || c.drain.Caches == report.CachesUnaffected {
+		c.incidentID, c.drain = incidentID, report.Drain{DrainedAt: report.Time{Time: time.Now()}, Caches: caches}
+	}
+	c.drain.Connections += int64(len(closed))
+	c.drain.Clients = status.AddClients(c.drain.Clients, closed...)
+}
+
+// drainOf returns what has been done during an incident, or nil if nothing has.
+func (c *containment) drainOf(incidentID string) *report.Drain {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if incidentID != c.incidentID {
+		return nil
+	}
+	return new(c.drain)
+}
