@@ -131,7 +131,9 @@ func (s *authSession) interceptUnary(
 	if method == pb.KV_Range_FullMethodName || method == pb.KV_Txn_FullMethodName {
 		switch status.Code(err) {
 		case codes.PermissionDenied:
-			s.onPermissionDenied()
+			if read, _ := req.(*pb.RangeRequest); string(read.GetKey()) != nonexistentKey {
+				s.onPermissionDenied()
+			}
 		case codes.OK:
 			// If the last login failed, authentication has been disabled since.
 			s.loginProblem.Store(nil)

@@ -2,10 +2,14 @@ package cluster
 
 import (
 	"context"
+	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
 )
 
 // A healthResult is the outcome of a gRPC health check.
@@ -29,6 +33,9 @@ const (
 	// healthTLSRejected means that a server is listening, but one side did not
 	// accept the other's certificate.
 	healthTLSRejected
+	// healthStalled means that the endpoint passed the health check, but did not respond
+	// to a linearizable read.
+	healthStalled
 )
 
 // checkHealth determines whether the endpoint is alive and can serve clients.
@@ -57,8 +64,7 @@ func (p *prober) checkHealth(ctx context.Context, conn *Conn) healthResult {
 // etcd's own interceptor, which rejects it on a learner and, because of the
 // metadata, on a member without a leader.
 func sendHealthCheck(ctx context.Context, conn *Conn) healthResult {
-	ctx = metadata.AppendToOutgoingContext(ctx, rpctypes.MetadataRequireLeaderKey, rpctypes.MetadataHasLeader)
-	resp, err := grpc_health_v1.NewHealthClient(conn).Check(ctx, &grpc_health_v1.HealthCheckRequest{})
+	resp, err := grpc_health_v1.NewHealthClient(conn).Check(withRequireLeader(ctx), &grpc_health_v1.HealthCheckRequest{})
 	switch {
 	case resp.GetStatus() == grpc_health_v1.HealthCheckResponse_SERVING:
 		return healthServing
@@ -72,6 +78,22 @@ func sendHealthCheck(ctx context.Context, conn *Conn) healthResult {
 		return healthNoResponse
 	}
 	return healthUnsupported
+}
+
+// isStalled reports whether a linearizable read gets no response by the deadline of ctx,
+// because the member cannot reach its leader or apply entries. A refusal is a response,
+// and etcd checks permissions only after that wait, so the read needs no credentials.
+func isStalled(ctx context.Context, conn *Conn) bool {
+	_, err := pb.NewKVClient(conn).Range(withRequireLeader(ctx), newLinearizableRequest())
+	// The member can notice the deadline first, and then reports it with any code.
+	deadline, _ := ctx.Deadline()
+	isLoggingIn := status.Code(err) == codes.Aborted
+	return err != nil && !isLoggingIn && !time.Now().Before(deadline)
+}
+
+// withRequireLeader makes a member without a leader reject a request at once.
+func withRequireLeader(ctx context.Context) context.Context {
+	return metadata.AppendToOutgoingContext(ctx, rpctypes.MetadataRequireLeaderKey, rpctypes.MetadataHasLeader)
 }
 
 // isCertificateError reports whether a certificate was rejected or is not loaded.

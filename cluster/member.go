@@ -172,8 +172,11 @@ const nonexistentKey = "\x00parallax\x00absent"
 // The request adds no raft log entry. A learner rejects it, and a member
 // without a leader waits until there is one.
 func (m *Member) LinearizableRevision(ctx context.Context) Response[*pb.RangeResponse] {
-	return m.sendRange(ctx,
-		&pb.RangeRequest{Key: []byte(nonexistentKey), CountOnly: true})
+	return m.sendRange(ctx, newLinearizableRequest())
+}
+
+func newLinearizableRequest() *pb.RangeRequest {
+	return &pb.RangeRequest{Key: []byte(nonexistentKey), CountOnly: true}
 }
 
 // MaxLeaseListBytes limits the size of a LeaseLeases response to about 1.4

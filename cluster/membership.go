@@ -78,7 +78,7 @@ func (t *Tracker) fetchMembership(
 		case state.err != nil || !p.belongsTo(clusterID) || state.status.GetIsLearner():
 		case state.hasOnlyLocalMemberList():
 			localOnly = append(localOnly, p)
-		case state.isLeaderless:
+		case state.isLeaderless || state.health == healthStalled:
 			// A linearizable request would block and delay the round.
 		default:
 			linearizable = append(linearizable, p)

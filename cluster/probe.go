@@ -115,7 +115,8 @@ func (t *Tracker) connect(p *prober) *Conn {
 }
 
 // probe sends a health check, which needs no credentials, and a Status request,
-// which identifies the member. It stores the results in p.state.
+// which identifies the member. If there are clients to route, it also sends a voter
+// a linearizable read. It stores the results in p.state.
 func (t *Tracker) probe(ctx context.Context, p *prober, timeout time.Duration) {
 	probeCtx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
@@ -125,7 +126,12 @@ func (t *Tracker) probe(ctx context.Context, p *prober, timeout time.Duration) {
 	defer p.state.Store(&next)
 
 	var health healthResult
-	var healthCheck sync.WaitGroup
+	var isReadStalled bool
+	var healthCheck, read sync.WaitGroup
+	defer read.Wait()
+	if t.cfg.OnRoutes != nil && !prev.isLearner {
+		read.Go(func() { t.cfg.runWithRecover(func() { isReadStalled = isStalled(probeCtx, next.conn) }) })
+	}
 	healthCheck.Go(func() { t.cfg.runWithRecover(func() { health = p.checkHealth(probeCtx, next.conn) }) })
 	requestedAt := time.Now()
 	resp, err := pb.NewMaintenanceClient(next.conn).Status(probeCtx, &pb.StatusRequest{})
@@ -143,6 +149,10 @@ func (t *Tracker) probe(ctx context.Context, p *prober, timeout time.Duration) {
 		p.identify(probeCtx, prev, &next)
 	} else {
 		next.recordError(p)
+	}
+	read.Wait()
+	if isReadStalled && (health == healthServing || health == healthUnsupported) {
+		next.health = healthStalled
 	}
 	next.count(min(next.probedAt.Sub(cmp.Or(prev.probedAt, requestedAt)), 2*timeout), t.cfg.ProbeInterval)
 	if !isNoResponse(err) {
@@ -207,7 +217,8 @@ func (s *probeState) count(elapsed, probeInterval time.Duration) {
 	run(&s.misses, isNoResponse(s.err) || isLoginStalled)
 	run(&s.errors, s.err != nil)
 
-	hasFailed := s.misses > 0 && !s.isRefused || s.isLeaderless || s.health == healthNotServing
+	hasFailed := s.misses > 0 && !s.isRefused || s.isLeaderless ||
+		s.health == healthNotServing || s.health == healthStalled
 	run(&s.failed, hasFailed)
 	run(&s.passed, !hasFailed)
 	run(&s.silent, isNoResponse(s.err) && s.health == healthNoResponse)

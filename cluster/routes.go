@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"cmp"
 	"slices"
 	"time"
 
@@ -109,7 +108,6 @@ func (t *Tracker) routingStatus(p *prober) routing.EndpointStatus {
 	s.ClusterID, s.MemberID, s.Voters = state.clusterID, state.memberID, state.voters
 	s.IsInClonedCluster, s.WasRestored = state.isClone, state.wasRestored
 	s.Revision, s.CommitIndex = state.status.GetHeader().GetRevision(), state.status.GetRaftIndex()
-	s.AppliedIndex = cmp.Or(state.status.GetRaftAppliedIndex(), s.CommitIndex)
 	return s
 }
 

@@ -88,7 +88,6 @@ func injectRandomMemberFault(rng *rand.Rand, s *scenario) {
 		for _, m := range s.servers {
 			if !m.isStalled && m.isUp() && m.ClusterID == 'A' {
 				m.CommitIndex = max(s.servers[0].CommitIndex, s.servers[1].CommitIndex, s.servers[2].CommitIndex) + 1
-				m.AppliedIndex = m.CommitIndex
 				m.Revision = 1000 + int64(m.CommitIndex)
 			}
 		}
@@ -341,7 +340,7 @@ func (sim *membershipSimulation) replicateWrite() {
 		default:
 			server.IsLeaderless = false
 			server.Revision = sim.revision
-			server.CommitIndex, server.AppliedIndex = uint64(sim.revision), uint64(sim.revision)
+			server.CommitIndex = uint64(sim.revision)
 			server.Voters = nil
 			for _, id := range sim.voterIDs {
 				addresses := []endpoint.Endpoint{httpEndpoint("localhost")}
@@ -423,7 +422,7 @@ func (sim *membershipSimulation) restoreSeparately(rng *rand.Rand, server *fakeS
 	server.downSince, server.IsLeaderless = time.Time{}, false
 	server.Voters = []Voter{{ID: uint64(server.MemberID)}}
 	server.Revision = rng.Int64N(sim.revision)
-	server.CommitIndex, server.AppliedIndex = 5, 5
+	server.CommitIndex = 5
 	server.reconnect()
 	if rng.IntN(2) == 0 {
 		server.ClusterID = 'B'

@@ -32,8 +32,8 @@
 // # Rotation
 //
 // A configured endpoint is in rotation if it responds to probes, is a voter of
-// the pinned cluster, has a leader, has applied the commit index of ten seconds
-// ago, and has not diverged from the majority. Any other configured endpoint
+// the pinned cluster, has a leader, serves linearizable reads,
+// and has not diverged from the majority. Any other configured endpoint
 // has an [Exclusion]. Depending on the reason, it is then used only as a
 // fallback, has its clients drained, or receives no clients at all. Among the endpoints
 // in rotation, new clients prefer those that have been checked since they last
@@ -102,8 +102,8 @@ type EndpointStatus struct {
 	Voters            []Voter // from the member's own list; nil if unknown
 	IsInClonedCluster bool    // whether its cluster is a separate copy with the same IDs
 
-	CommitIndex, AppliedIndex uint64
-	Revision                  int64
+	CommitIndex uint64
+	Revision    int64
 
 	// ConnectedAt is when the connection of that response was opened. While it stays
 	// the same, the member has not restarted.
@@ -145,9 +145,6 @@ const (
 	// member of the cluster that clients are routed to, or that it rejects Status
 	// requests.
 	ReasonUnidentified
-	// ReasonLagging means that the member has not yet applied all entries that the
-	// cluster had committed ten seconds ago.
-	ReasonLagging
 	// ReasonDivergent means that the member has diverged from the majority.
 	ReasonDivergent
 	// ReasonUnhealthy means that probes fail, or that the connection has ended and the
@@ -167,7 +164,6 @@ var reasonStrings = [...]string{
 	ReasonNone:           "none",
 	ReasonRecovering:     "recovering",
 	ReasonUnidentified:   "unidentified",
-	ReasonLagging:        "lagging",
 	ReasonDivergent:      "divergent",
 	ReasonUnhealthy:      "unhealthy",
 	ReasonNotVoter:       "not_voter",
@@ -203,9 +199,6 @@ type Exclusion struct {
 	// cluster. It is set only while a voter responds there whose cluster is not
 	// the one that clients are routed to.
 	ClusterSwitchRefusal ClusterSwitchRefusal
-
-	// drainIndex is the commit index of the cluster when the drain began.
-	drainIndex uint64
 }
 
 // A Decision is the result of [Router.Update].
@@ -232,11 +225,6 @@ func (d Decision) IsDrained(id quorum.MemberID) bool {
 	}
 	return slices.Contains(d.Pin.DivergentIDs, id) && !slices.ContainsFunc(d.Exclusions, keepsClients)
 }
-
-// maxLagSeconds is how long a member may take to apply a committed entry before
-// it is used only as a fallback ([ReasonLagging]). A snapshot transfer or a
-// slow disk causes more lag than this.
-const maxLagSeconds = 10
 
 const (
 	// probesToDrain outlasts a leader election.
@@ -275,11 +263,6 @@ type Router struct {
 	// did not consider fit to receive clients normally.
 	exclusions map[endpoint.Endpoint]Exclusion
 	penalties  map[endpoint.Endpoint]penalty
-	// commitHistory holds recent values of the cluster's commit index, which are
-	// used to detect lagging members. It is sorted by time and has at most one
-	// sample per second. It keeps only one sample that is older than
-	// maxLagSeconds.
-	commitHistory []commitSample
 
 	// clusterSelectionState is the state of the policy that chooses the clients'
 	// cluster. Update copies Router.Pin into it before it runs the policy, and
@@ -307,12 +290,6 @@ func (p penalty) next(s EndpointStatus, isDrained bool) penalty {
 	return p
 }
 
-// A commitSample is the cluster's commit index at one time.
-type commitSample struct {
-	observedAt time.Time
-	index      uint64
-}
-
 // seconds returns n seconds, scaled by r.TimeUnit.
 func (r *Router) seconds(n int) time.Duration {
 	return time.Duration(n) * cmp.Or(r.TimeUnit, time.Second)
@@ -336,28 +313,22 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 	r.Pin = r.clusterSelectionState.pin
 	r.Pin.DivergentIDs = divergentIDs
 
-	minAppliedIndex := r.recordCommitIndex(now, statuses)
 	configured := filterEndpoints(statuses, func(s EndpointStatus) bool { return s.Configured })
-	r.updateExclusions(now, configured, minAppliedIndex)
+	r.updateExclusions(now, configured)
 
 	decision := Decision{Pin: r.Pin, ClusterSwitch: outcome.clusterSwitch}
 	decision.IsBlind = input.anyConfiguredEndpoint(func(s EndpointStatus) bool { return s.StatusRejected }) &&
 		!input.anyConfiguredEndpoint(func(s EndpointStatus) bool {
 			return !s.isProbed() || s.isResponding() && !r.Pin.IsForeign(s)
 		})
-	drainIndex := r.drainIndex()
-	decision.Priority = r.groupByPriority(configured, drainIndex)
+	decision.Priority = r.groupByPriority(configured)
 	decision.Actions = map[endpoint.Endpoint]endpoint.Action{}
 	for _, s := range configured {
 		e, isExcluded := r.exclusions[s.Endpoint]
 		if !isExcluded {
 			continue
 		}
-		minIndex := drainIndex
-		if r.Pin.isDivergent(s) {
-			minIndex = 0 // older data is better than wrong data
-		}
-		if e.Reason < ReasonLoop && !r.hasDrainTarget(configured, minIndex) {
+		if e.Reason < ReasonLoop && !r.hasDrainTarget(configured, r.Pin.isDivergent(s)) {
 			e.Action = endpoint.Keep
 		}
 		if e.Action != endpoint.Keep {
@@ -370,7 +341,7 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 }
 
 // updateExclusions replaces r.exclusions and r.penalties.
-func (r *Router) updateExclusions(now time.Time, configured []EndpointStatus, minAppliedIndex uint64) {
+func (r *Router) updateExclusions(now time.Time, configured []EndpointStatus) {
 	hasSteadyMember := slices.ContainsFunc(configured, func(s EndpointStatus) bool {
 		return s.PassedProbes >= probesToDrain && !s.IsLearner && !s.IsLoop && !r.Pin.IsForeign(s)
 	})
@@ -380,14 +351,10 @@ func (r *Router) updateExclusions(now time.Time, configured []EndpointStatus, mi
 		isFailing := s.keepsFailing(configured) && hasSteadyMember && !s.IsLoadBalancer
 		penalties[s.Endpoint] = r.penalties[s.Endpoint].next(s, isFailing)
 
-		e := Exclusion{Endpoint: s.Endpoint, Status: s, Since: now, drainIndex: r.latestCommitIndex()}
-		e.Reason = r.exclusionReason(s, minAppliedIndex, penalties[s.Endpoint].isActive)
-		prev := r.exclusions[s.Endpoint]
-		if e.Reason == prev.Reason {
+		e := Exclusion{Endpoint: s.Endpoint, Status: s, Since: now}
+		e.Reason = r.exclusionReason(s, penalties[s.Endpoint].isActive)
+		if prev := r.exclusions[s.Endpoint]; e.Reason == prev.Reason {
 			e.Since = prev.Since
-		}
-		if prev.Action != endpoint.Keep {
-			e.drainIndex = min(e.drainIndex, prev.drainIndex) // a restore lowers the index
 		}
 		e.Action = r.action(e, now.Sub(e.Since), isFailing)
 		if e.Reason != ReasonNone {
@@ -432,40 +399,24 @@ func (r *Router) ClusterID() uint64 {
 	return cmp.Or(r.Pin.ClusterID, r.clusterSelectionState.bestCandidate.ID)
 }
 
-// drainIndex returns the index that a member must have applied so that the clients
-// that are moved to it do not see older data than before.
-func (r *Router) drainIndex() (index uint64) {
-	for _, e := range r.exclusions {
-		if e.Action != endpoint.Keep {
-			index = max(index, e.drainIndex)
-		}
-	}
-	return index
-}
-
-// hasDrainTarget reports whether drained clients have a member to go to that has
-// applied minIndex.
-func (r *Router) hasDrainTarget(configured []EndpointStatus, minIndex uint64) bool {
+// hasDrainTarget reports whether drained clients have a member to go to. So that they do
+// not see older data there, it must have passed its last probe, unless their own member
+// is divergent.
+func (r *Router) hasDrainTarget(configured []EndpointStatus, isDivergent bool) bool {
 	anyInRotation := len(r.exclusions) < len(configured)
 	return slices.ContainsFunc(configured, func(s EndpointStatus) bool {
-		switch r.exclusions[s.Endpoint].Reason {
-		case ReasonNone:
-			return s.AppliedIndex >= minIndex
-		case ReasonRecovering:
-			return !anyInRotation && s.AppliedIndex >= minIndex
-		case ReasonUnidentified:
-			return !anyInRotation && s.StatusRejected
-		}
-		return false
+		reason := r.exclusions[s.Endpoint].Reason
+		isFallback := reason == ReasonRecovering || reason == ReasonUnidentified && s.StatusRejected
+		return (reason == ReasonNone || isFallback && !anyInRotation) && (s.FailedProbes == 0 || isDivergent)
 	})
 }
 
 // groupByPriority groups the endpoints that may receive new connections by their
 // rank, from most to least preferred.
-func (r *Router) groupByPriority(configured []EndpointStatus, drainIndex uint64) (groups [][]endpoint.Endpoint) {
+func (r *Router) groupByPriority(configured []EndpointStatus) (groups [][]endpoint.Endpoint) {
 	byRank := map[rank][]endpoint.Endpoint{}
 	for _, s := range configured {
-		if rank := r.rankOf(s, drainIndex); rank.reason < ReasonLoop {
+		if rank := r.rankOf(s); rank.reason < ReasonLoop {
 			byRank[rank] = append(byRank[rank], s.Endpoint)
 		}
 	}
@@ -484,7 +435,7 @@ type rank struct {
 // Each drawback outweighs all earlier ones together.
 const (
 	drawbackRemote = 1 << iota
-	drawbackBehind
+	drawbackFailedProbe
 	drawbackUnchecked
 	// drawbackUnusable sets a member apart during an election, when all are unhealthy.
 	drawbackUnusable
@@ -494,7 +445,7 @@ func (a rank) compare(b rank) int {
 	return cmp.Or(cmp.Compare(a.reason, b.reason), cmp.Compare(a.drawbacks, b.drawbacks))
 }
 
-func (r *Router) rankOf(s EndpointStatus, drainIndex uint64) rank {
+func (r *Router) rankOf(s EndpointStatus) rank {
 	result := rank{reason: r.exclusions[s.Endpoint].Reason}
 	add := func(drawback int, applies bool) {
 		if applies {
@@ -504,7 +455,7 @@ func (r *Router) rankOf(s EndpointStatus, drainIndex uint64) rank {
 	switch result.reason {
 	case ReasonNone:
 		add(drawbackRemote, !s.IsLocal)
-		add(drawbackBehind, s.AppliedIndex < drainIndex)
+		add(drawbackFailedProbe, s.FailedProbes > 0)
 		add(drawbackUnchecked, s.IsUnchecked)
 	case ReasonUnhealthy:
 		add(drawbackUnusable, s.SilentFor > 0 || s.IsDisconnected || r.Pin.isDivergent(s))
@@ -512,9 +463,8 @@ func (r *Router) rankOf(s EndpointStatus, drainIndex uint64) rank {
 	return result
 }
 
-// exclusionReason returns the worst reason that applies to an endpoint. A member is
-// lagging if it has not applied minAppliedIndex.
-func (r *Router) exclusionReason(s EndpointStatus, minAppliedIndex uint64, hasPenalty bool) ExclusionReason {
+// exclusionReason returns the worst reason that applies to an endpoint.
+func (r *Router) exclusionReason(s EndpointStatus, hasPenalty bool) ExclusionReason {
 	switch relation := r.Pin.relationOf(s); {
 	case s.IsLoop:
 		return ReasonLoop
@@ -528,46 +478,8 @@ func (r *Router) exclusionReason(s EndpointStatus, minAppliedIndex uint64, hasPe
 		return ReasonDivergent
 	case s.StatusRejected || r.pinOrBestCandidate().relationOf(s) != inPinnedCluster:
 		return ReasonUnidentified
-	case s.AppliedIndex < minAppliedIndex && !s.IsLoadBalancer:
-		return ReasonLagging
 	case hasPenalty:
 		return ReasonRecovering
 	}
 	return ReasonNone
 }
-
-// recordCommitIndex stores in r.commitHistory the current commit index of the
-// cluster that clients are routed to. It returns the commit index of
-// maxLagSeconds ago, which a member must have applied in order not to count as
-// lagging, or zero if the history is shorter than that.
-func (r *Router) recordCommitIndex(now time.Time, statuses []EndpointStatus) (pastIndex uint64) {
-	var index uint64
-	for _, s := range statuses {
-		if r.pinOrBestCandidate().relationOf(s) == inPinnedCluster &&
-			s.SilentFor < r.seconds(unreachableGraceSeconds) {
-			index = max(index, s.CommitIndex)
-		}
-	}
-
-	last := len(r.commitHistory) - 1
-	switch {
-	case last >= 0 && index < r.commitHistory[last].index:
-		// The cluster was restored or replaced, so the history no longer applies.
-		r.commitHistory = []commitSample{{now, index}}
-	case last < 0 || now.Sub(r.commitHistory[last].observedAt) >= r.seconds(1):
-		r.commitHistory = append(r.commitHistory, commitSample{now, index})
-	}
-
-	maxLag := r.seconds(maxLagSeconds)
-	for len(r.commitHistory) > 1 && now.Sub(r.commitHistory[1].observedAt) >= maxLag {
-		r.commitHistory = r.commitHistory[1:]
-	}
-	if oldest := r.commitHistory[0]; now.Sub(oldest.observedAt) >= maxLag {
-		return oldest.index
-	}
-	return 0
-}
-
-// latestCommitIndex returns the cluster's commit index from the newest sample
-// that recordCommitIndex has stored.
-func (r *Router) latestCommitIndex() uint64 { return r.commitHistory[len(r.commitHistory)-1].index }

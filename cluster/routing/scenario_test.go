@@ -151,7 +151,7 @@ func newScenario() scenario {
 // A fakeServer is the simulated state of the server at one endpoint.
 type fakeServer struct {
 	EndpointStatus
-	isStalled bool      // it does not apply new writes
+	isStalled bool      // it neither applies new writes nor serves linearizable reads
 	downSince time.Time // zero while it is running
 	isSlow    bool      // it responds only to the health check
 	wasProbed bool
@@ -222,7 +222,6 @@ func (s *scenario) runCommand(t *testing.T, d *datadriven.TestData) string {
 		for _, server := range s.servers {
 			if server.ClusterID == s.servers[0].ClusterID && !server.isStalled && server.isUp() {
 				server.Revision += int64(n)
-				server.AppliedIndex += uint64(n)
 				server.CommitIndex += uint64(n)
 			}
 		}
@@ -301,20 +300,19 @@ func (s *scenario) applyObservation(t *testing.T, server *fakeServer, word strin
 	case "leaderless":
 		server.IsLeaderless = true
 	case "from-a-backup":
-		server.CommitIndex, server.AppliedIndex = 5, 5
+		server.CommitIndex = 5
 	case "healthy":
 		*server = fakeServer{wasProbed: true, EndpointStatus: EndpointStatus{
-			Endpoint:     server.Endpoint,
-			Configured:   server.Configured,
-			IsLocal:      server.IsLocal,
-			ConnectedAt:  server.ConnectedAt,
-			WasRestored:  server.WasRestored,
-			ClusterID:    server.ClusterID,
-			MemberID:     server.MemberID,
-			Voters:       server.Voters,
-			Revision:     server.Revision,
-			CommitIndex:  server.CommitIndex,
-			AppliedIndex: server.AppliedIndex,
+			Endpoint:    server.Endpoint,
+			Configured:  server.Configured,
+			IsLocal:     server.IsLocal,
+			ConnectedAt: server.ConnectedAt,
+			WasRestored: server.WasRestored,
+			ClusterID:   server.ClusterID,
+			MemberID:    server.MemberID,
+			Voters:      server.Voters,
+			Revision:    server.Revision,
+			CommitIndex: server.CommitIndex,
 		}}
 	default:
 		server.setRevisionOrIdentity(t, word)
@@ -328,7 +326,7 @@ func (f *fakeServer) setRevisionOrIdentity(t *testing.T, word string) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		f.Revision, f.CommitIndex, f.AppliedIndex = int64(n), uint64(n), uint64(n)
+		f.Revision, f.CommitIndex = int64(n), uint64(n)
 		return
 	}
 
@@ -379,7 +377,7 @@ func (s *scenario) probe(server *fakeServer) EndpointStatus {
 		s.probeRuns = map[endpoint.Endpoint]probeRun{}
 	}
 	run, ok := s.probeRuns[server.Endpoint]
-	if isFailing := isMissing || status.IsLeaderless; !ok || isFailing != run.isFailing {
+	if isFailing := isMissing || status.IsLeaderless || server.isStalled; !ok || isFailing != run.isFailing {
 		run = probeRun{isFailing, s.now}
 		s.probeRuns[server.Endpoint] = run
 	}

@@ -228,12 +228,12 @@ groups:
           runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#down
 
       - alert: ParallaxRejectingClients
-        # This is true if every endpoint is excluded. A recovering, unidentified, lagging or divergent member can still
+        # This is true if every endpoint is excluded. A recovering, unidentified or divergent member can still
         # respond to clients, so those reasons do not count.
         expr: |
           min by (etcd_cluster, job, instance) (
             max by (etcd_cluster, job, instance, etcd_endpoint) (
-              parallax_endpoint_excluded_since_timestamp_seconds{reason!~"recovering|unidentified|lagging|divergent"}
+              parallax_endpoint_excluded_since_timestamp_seconds{reason!~"recovering|unidentified|divergent"}
             )
           ) > 0
         for: 2m

@@ -68,9 +68,6 @@ func describeExclusion(e routing.Exclusion, pinned routing.Cluster) (condition, 
 			return "it rejects Parallax's Status requests", "Check the user and the certificates that Parallax uses."
 		}
 		return "it has not been identified as a member of the cluster", "It returns to rotation once it has."
-	case routing.ReasonLagging:
-		return fmt.Sprintf("%s is more than 10 seconds behind (it has applied raft index %d of %d)",
-			member, s.AppliedIndex, pinned.CommitIndex), "It returns to rotation once it has caught up."
 	case routing.ReasonDivergent:
 		return member + " has diverged from the majority", `Run "parallax check" for the repair command.`
 	case routing.ReasonRecovering:
@@ -80,7 +77,7 @@ func describeExclusion(e routing.Exclusion, pinned routing.Cluster) (condition, 
 			return member + " has no leader", "Check that it can reach a majority of its peers."
 		}
 		return member + " does not respond, or not in time", "This is expected during a restart or a " +
-			"defragmentation. Otherwise, check that etcd is running, its disk and its log."
+			"defragmentation. Otherwise, check that etcd is running, its disk, its peer network and its log."
 	case routing.ReasonNotVoter:
 		if s.IsLearner {
 			return member + " is a learner", "It returns to rotation once it is a voting member."

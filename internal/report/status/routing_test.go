@@ -23,7 +23,7 @@ func TestRoutingNotices_ExplainEveryReason(t *testing.T) {
 		Endpoint: m1,
 		Since:    time.Date(2026, 12, 26, 12, 0, 0, 0, time.UTC),
 		Status: routing.EndpointStatus{
-			ClusterID: 0xa, MemberID: 1, Voters: []routing.Voter{{ID: 1}}, Revision: 900, AppliedIndex: 950,
+			ClusterID: 0xa, MemberID: 1, Voters: []routing.Voter{{ID: 1}}, Revision: 900,
 		},
 	}
 	for _, exclusion.Reason = range routing.ExclusionReasons() {

@@ -17,7 +17,6 @@ verdict: [consistent, divergent, inconclusive]
 parallax_member_divergent_keys type: [missing_key, extra_key, changed_key]
 parallax_endpoint_excluded_since_timestamp_seconds reason:
   unidentified: The endpoint has not yet been confirmed as a member of the cluster, or it rejects status requests.
-  lagging: The member has not applied the entries that were committed 10 seconds ago.
   divergent: The member has diverged from the majority.
   unhealthy: The member does not respond in time, is not serving, has no leader, or may have just restarted.
   recovering: The member was drained, and has not been stable for long enough since.
