@@ -153,6 +153,13 @@ func (t *Tracker) SetAcceptClusterFlagValue(configuredValue string) {
 	t.router.AcceptClusterFlagValue = configuredValue
 }
 
+// SetIncidentOpen sets [routing.Router.IsIncidentOpen], starting with the next probe.
+func (t *Tracker) SetIncidentOpen(isOpen bool) {
+	t.routerMu.Lock()
+	defer t.routerMu.Unlock()
+	t.router.IsIncidentOpen = isOpen
+}
+
 // SetDivergentMembers replaces the list of members that have diverged from the
 // majority, so that clients are drained from them. If the list has changed, the
 // routes are updated immediately.

@@ -144,7 +144,7 @@ func (d *drainer) applyActions() {
 			switch _, isDraining := d.connTicks[c]; {
 			case action == endpoint.Drain && !isDraining:
 				d.connTicks[c] = 0
-			case action != endpoint.Redirect || c.state.Load() != stateActive:
+			case action == endpoint.Keep || action >= endpoint.Drain || c.state.Load() != stateActive:
 				continue
 			}
 			c.drain(stateDraining)
@@ -160,7 +160,10 @@ func (d *drainer) applyActions() {
 // member cannot renew leases, and only a tap can tell that c has none. HTTP/1.1
 // has neither a working tap nor a GOAWAY.
 func (c *conn) effectiveAction(action endpoint.Action) endpoint.Action {
-	if action == endpoint.Redirect && (c.tapDisabled.Load() || c.renewsLeases()) {
+	switch {
+	case action == endpoint.Return && c.http2 == nil:
+		return endpoint.Keep
+	case action == endpoint.Redirect && (c.tapDisabled.Load() || c.renewsLeases()):
 		return endpoint.Drain
 	}
 	return action

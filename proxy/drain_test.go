@@ -305,3 +305,26 @@ func TestDrainer_ForceClosesConnWithStuckCall(t *testing.T) {
 		})
 	}
 }
+
+func TestDrainer_ReturnKeepsLeasesAndHTTP1(t *testing.T) {
+	a, b := startEchoMember(t), startEchoMember(t)
+	gateway := startMember(t, echo)
+	p := &Proxy{Endpoints: []endpoint.Endpoint{a, b}, MemberHTTPEndpoints: []endpoint.Endpoint{gateway, gateway}}
+	address := startProxy(t, p)
+	http1, stream := dialTCP(t, address), openStream(t, newGRPCConn(t, address), keepAliveMethod)
+	if err := exchange(stream); err != nil || !receivesEcho(http1) {
+		t.Fatalf("the clients are not served: %v", err)
+	}
+
+	d := newDrainer(p)
+	p.SetRoutes(endpoint.Routes{Priority: [][]endpoint.Endpoint{{b}, {a}}, Actions: actions{a: endpoint.Return}})
+	for range 2 * forceCloseTicks {
+		d.tick()
+	}
+	if n := p.activeConnCounts()[a]; n != 1 {
+		t.Errorf("%d connections still take requests, want only that of HTTP/1.1", n)
+	}
+	if err := exchange(stream); err != nil || !receivesEcho(http1) {
+		t.Errorf("a connection was closed: %v", err)
+	}
+}

@@ -24,6 +24,7 @@ func (d *Detector) pollCluster(ctx context.Context) error {
 	defer ticker.Stop()
 	d.incident.Update()
 	for {
+		d.members.SetIncidentOpen(d.incident.IsOpen())
 		// Until the voters are known, the drains of the previous process stay.
 		if drained, isKnown := d.incident.Drained(); isKnown {
 			d.members.SetDivergentMembers(drained)

@@ -53,6 +53,9 @@
 //   - They are drained if it has no leader, is not a voter, or has been stalled for
 //     a minute, because its watches will not recover.
 //   - They are redirected if it is alive but stalled.
+//
+// Clients return to a preferred endpoint once it has been in rotation for a minute and
+// no incident is open. Endpoints of equal preference are not rebalanced.
 package routing
 
 import (
@@ -242,6 +245,8 @@ const (
 	// stalledGraceSeconds is how long watches stay on a stalled member. It outlasts
 	// most defragmentations.
 	stalledGraceSeconds = 60
+	// returnSeconds is how long a preferred member is in rotation before clients return.
+	returnSeconds = 60
 )
 
 // A Router computes routing decisions from successive probe results. The zero
@@ -255,6 +260,9 @@ type Router struct {
 	// It is a [ClusterSwitchRefusal.AcceptClusterToken], [AcceptAny] or empty, and
 	// may be changed between calls to Update.
 	AcceptClusterFlagValue string
+	// IsIncidentOpen keeps clients from returning to a preferred member, which may be
+	// the one that differs. It may be changed between calls to Update.
+	IsIncidentOpen bool
 	// TimeUnit replaces one second in all of the Router's time limits, so that
 	// tests can run faster. Zero means one second.
 	TimeUnit time.Duration
@@ -263,6 +271,8 @@ type Router struct {
 	// did not consider fit to receive clients normally.
 	exclusions map[endpoint.Endpoint]Exclusion
 	penalties  map[endpoint.Endpoint]penalty
+	// inRotationSince has an entry for each endpoint without an exclusion.
+	inRotationSince map[endpoint.Endpoint]time.Time
 
 	// clusterSelectionState is the state of the policy that chooses the clients'
 	// cluster. Update copies Router.Pin into it before it runs the policy, and
@@ -322,7 +332,7 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 			return !s.isProbed() || s.isResponding() && !r.Pin.IsForeign(s)
 		})
 	decision.Priority = r.groupByPriority(configured)
-	decision.Actions = map[endpoint.Endpoint]endpoint.Action{}
+	decision.Actions = r.returnActions(now, configured)
 	for _, s := range configured {
 		e, isExcluded := r.exclusions[s.Endpoint]
 		if !isExcluded {
@@ -340,12 +350,13 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 	return decision
 }
 
-// updateExclusions replaces r.exclusions and r.penalties.
+// updateExclusions replaces r.exclusions, r.penalties and r.inRotationSince.
 func (r *Router) updateExclusions(now time.Time, configured []EndpointStatus) {
 	hasSteadyMember := slices.ContainsFunc(configured, func(s EndpointStatus) bool {
 		return s.PassedProbes >= probesToDrain && !s.IsLearner && !s.IsLoop && !r.Pin.IsForeign(s)
 	})
 	exclusions, penalties := map[endpoint.Endpoint]Exclusion{}, map[endpoint.Endpoint]penalty{}
+	inRotationSince := map[endpoint.Endpoint]time.Time{}
 	for _, s := range configured {
 		// The clients of a load balancer may be connected to other members.
 		isFailing := s.keepsFailing(configured) && hasSteadyMember && !s.IsLoadBalancer
@@ -359,9 +370,30 @@ func (r *Router) updateExclusions(now time.Time, configured []EndpointStatus) {
 		e.Action = r.action(e, now.Sub(e.Since), isFailing)
 		if e.Reason != ReasonNone {
 			exclusions[s.Endpoint] = e
+		} else {
+			inRotationSince[s.Endpoint] = cmp.Or(r.inRotationSince[s.Endpoint], now)
 		}
 	}
-	r.exclusions, r.penalties = exclusions, penalties
+	r.exclusions, r.penalties, r.inRotationSince = exclusions, penalties, inRotationSince
+}
+
+// returnActions returns [endpoint.Return] for each endpoint whose clients should go back
+// to a preferred one. The result is not nil.
+func (r *Router) returnActions(now time.Time, configured []EndpointStatus) map[endpoint.Endpoint]endpoint.Action {
+	actions := map[endpoint.Endpoint]endpoint.Action{}
+	for _, target := range configured {
+		since, isInRotation := r.inRotationSince[target.Endpoint]
+		isSettled := isInRotation && now.Sub(since) >= r.seconds(returnSeconds)
+		if !isSettled || target.IsUnchecked || target.PassedProbes < probesToDrain || r.IsIncidentOpen {
+			continue
+		}
+		for _, s := range configured {
+			if s.lastingDrawbacks() > target.lastingDrawbacks() {
+				actions[s.Endpoint] = endpoint.Return
+			}
+		}
+	}
+	return actions
 }
 
 // action returns what happens to the connections of an endpoint whose exclusion has
@@ -445,6 +477,14 @@ func (a rank) compare(b rank) int {
 	return cmp.Or(cmp.Compare(a.reason, b.reason), cmp.Compare(a.drawbacks, b.drawbacks))
 }
 
+// lastingDrawbacks returns the drawbacks that do not depend on the member's health.
+func (s EndpointStatus) lastingDrawbacks() (drawbacks int) {
+	if !s.IsLocal {
+		drawbacks |= drawbackRemote
+	}
+	return drawbacks
+}
+
 func (r *Router) rankOf(s EndpointStatus) rank {
 	result := rank{reason: r.exclusions[s.Endpoint].Reason}
 	add := func(drawback int, applies bool) {
@@ -454,7 +494,7 @@ func (r *Router) rankOf(s EndpointStatus) rank {
 	}
 	switch result.reason {
 	case ReasonNone:
-		add(drawbackRemote, !s.IsLocal)
+		result.drawbacks = s.lastingDrawbacks()
 		add(drawbackFailedProbe, s.FailedProbes > 0)
 		add(drawbackUnchecked, s.IsUnchecked)
 	case ReasonUnhealthy:

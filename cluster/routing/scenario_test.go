@@ -21,6 +21,7 @@ import (
 //	endpoints of=(m1,m2)   sets --endpoints
 //	observe                changes the probe results of one endpoint per line
 //	divergent of=(3)       sets the IDs of the divergent members
+//	incident open|closed   sets whether an incident is open
 //	write n=100            advances all members of the first endpoint's cluster,
 //	                       unless they are stalled or unreachable
 //	tick 10s               advances the time, with one update per second
@@ -216,6 +217,8 @@ func (s *scenario) runCommand(t *testing.T, d *datadriven.TestData) string {
 			id, _ := strconv.Atoi(arg)
 			s.divergentIDs = append(s.divergentIDs, quorum.MemberID(id))
 		}
+	case "incident":
+		s.IsIncidentOpen = d.HasArg("open")
 	case "write":
 		var n int
 		d.ScanArgs(t, "n", &n)
@@ -437,5 +440,13 @@ func (s *scenario) writeDecision(out *strings.Builder, decision Decision) {
 			fmt.Fprintf(out, "; %s", action)
 		}
 		out.WriteString("\n")
+	}
+	for _, server := range s.servers {
+		isListed := slices.ContainsFunc(decision.Exclusions, func(e Exclusion) bool {
+			return e.Endpoint == server.Endpoint
+		})
+		if action := decision.Actions[server.Endpoint]; action != endpoint.Keep && !isListed {
+			fmt.Fprintf(out, "%s: %s\n", server.Address, action)
+		}
 	}
 }

@@ -18,6 +18,9 @@ type Action int
 const (
 	// Keep leaves the connections alone.
 	Keep Action = iota
+	// Return moves new requests from a healthy member to a preferred one. Open streams
+	// and HTTP/1.1 connections stay.
+	Return
 	// Redirect moves new requests away from a stalled member. Open watches stay,
 	// because they could not resume after a compaction. A connection that may be
 	// renewing a lease is drained instead.
@@ -28,7 +31,7 @@ const (
 	Close
 )
 
-var actionNames = [...]string{Keep: "keep", Redirect: "redirect", Drain: "drain", Close: "close"}
+var actionNames = [...]string{Keep: "keep", Return: "return", Redirect: "redirect", Drain: "drain", Close: "close"}
 
 // String returns the name of a in lower case.
 func (a Action) String() string { return actionNames[a] }
