@@ -22,6 +22,10 @@ type Config struct {
 	// cluster's member list. If false, it connects only to Endpoints.
 	DiscoverMembers bool
 
+	// FailoverToDiscovered is [routing.Router.FailoverToDiscovered]. It requires
+	// DiscoverMembers.
+	FailoverToDiscovered bool
+
 	// DialTimeout limits each connection attempt. Zero means two seconds.
 	DialTimeout time.Duration
 

@@ -54,7 +54,7 @@ func NewTracker(cfg Config) *Tracker {
 		problems: newProblemLog(cfg.Logger),
 		ready:    make(chan struct{}),
 		probed:   make(chan struct{}),
-		router:   routing.Router{TimeUnit: cfg.timeUnit},
+		router:   routing.Router{TimeUnit: cfg.timeUnit, FailoverToDiscovered: cfg.FailoverToDiscovered},
 
 		checkRequests: make(chan struct{}, 1),
 	}

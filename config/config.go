@@ -57,6 +57,7 @@ type Config struct {
 	HostWhitelist               []string
 	MaxConnections              int
 	ResetWatches                bool
+	FailoverToDiscovered        bool
 	ReusePort                   bool
 	ShutdownTimeout             time.Duration
 

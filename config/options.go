@@ -62,6 +62,9 @@ func (c *Config) FlagSections() []*pflag.FlagSet {
 		"comma-separated URLs from the members' --listen-client-http-urls, one for each of --endpoints and in the "+
 			"same order; HTTP/1.1 clients, such as those of the JSON gateway, are relayed to these (default: the "+
 			"URLs in --endpoints)")
+	s.add("failover-to-discovered", boolValue(&c.FailoverToDiscovered),
+		"also relay clients to the cluster's other voting members, at the client URLs that they advertise, while "+
+			"no member in --endpoints is healthy")
 	s.add("cert-file", stringValue(&c.CertFile, "file"),
 		"TLS certificate that the https:// listeners present to clients")
 	s.add("key-file", stringValue(&c.KeyFile, "file"),

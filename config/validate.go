@@ -25,6 +25,7 @@ func (l *loader) validate() {
 	l.validateEndpointsNotEmpty()
 	l.validateAddresses()
 	l.validateHTTPAndGRPCPairing()
+	l.validateFailover()
 	l.validateClientAuth()
 }
 
@@ -43,7 +44,8 @@ func (l *loader) resetIneffectiveOptions() {
 		},
 		{
 			len(l.ListenClientURLs) == 0,
-			"trusted-ca-file client-crl-file client-cert-allowed-cn http-endpoints", "--listen-client-urls is not set",
+			"trusted-ca-file client-crl-file client-cert-allowed-cn http-endpoints failover-to-discovered",
+			"--listen-client-urls is not set",
 		},
 		{
 			len(l.ListenClientURLs) == 0 || !l.Shadow || !l.DrainDivergent,
@@ -163,6 +165,16 @@ func (l *loader) validateHTTPAndGRPCPairing() {
 			l.addConflictf("--http-endpoints pairs %s with %s, but it matches another URL in --endpoints; list the "+
 				"members in the same order in both flags", httpEndpoint, paired)
 		}
+	}
+}
+
+func (l *loader) validateFailover() {
+	if l.FailoverToDiscovered && len(l.HTTPEndpoints) > 0 {
+		l.addConflictf("--failover-to-discovered and --http-endpoints cannot be used together, because members do " +
+			"not advertise their HTTP URLs; remove the former, and list every member instead")
+	}
+	if l.FailoverToDiscovered && !l.DiscoverMembers {
+		l.addConflictf("--failover-to-discovered cannot be used with --discover-members=false; remove one of them")
 	}
 }
 

@@ -183,7 +183,7 @@ func (p *Proxy) dialAndHandshake(
 	ctx context.Context, ep endpoint.Endpoint, protocol string, hasFallback bool,
 ) (*rawconn.Conn, error) {
 	timeout := p.timeouts.connect
-	if len(p.Endpoints) > 1 {
+	if len(p.Endpoints) > 1 || len(slices.Concat(p.routes.Load().Priority...)) > 1 {
 		// Use the short timeout even for the last endpoint. Its host may be down,
 		// and the client is better off reconnecting, because another endpoint may
 		// have recovered by then.

@@ -196,6 +196,12 @@ const (
 // is known to belong to a cluster other than the one that p identifies.
 func (p ClusterPin) IsForeign(s EndpointStatus) bool { return p.relationOf(s) == inForeignCluster }
 
+// hasVoter reports whether the member that last responded at the endpoint of s is one
+// of the pinned voters.
+func (p ClusterPin) hasVoter(s EndpointStatus) bool {
+	return !p.IsForeign(s) && slices.Contains(sortedIDs(p.Voters), uint64(s.MemberID))
+}
+
 // relationOf returns how the member that last responded at the endpoint of s
 // relates to the pinned cluster, which is the one that p identifies.
 //

@@ -31,13 +31,14 @@
 //
 // # Rotation
 //
-// A configured endpoint is in rotation if it responds to probes, is a voter of
+// The candidates for clients are the configured endpoints and, optionally, the
+// discovered voters. A candidate is in rotation if it responds to probes, is a voter of
 // the pinned cluster, has a leader, serves linearizable reads,
-// and has not diverged from the majority. Any other configured endpoint
+// and has not diverged from the majority. Any other candidate
 // has an [Exclusion]. Depending on the reason, it is then used only as a
 // fallback, has its clients drained, or receives no clients at all. Among the endpoints
 // in rotation, new clients prefer those that have been checked since they last
-// restarted, and then the local ones.
+// restarted, then the configured ones, and then the local ones.
 //
 // Three failed probes drain a member, or two if only it is stalled, provided that a peer
 // has passed three: if the whole cluster is slow, moving clients only adds load. The
@@ -72,7 +73,8 @@ import (
 type EndpointStatus struct {
 	endpoint.Endpoint
 	// Configured reports whether the endpoint is in --endpoints. Endpoints that
-	// were discovered from the member list never receive clients.
+	// were discovered from the member list receive clients only with
+	// [Router.FailoverToDiscovered].
 	Configured bool
 	// IsLocal reports whether the endpoint is on this host.
 	IsLocal bool
@@ -122,8 +124,8 @@ type EndpointStatus struct {
 // keepsFailing reports whether enough probes have failed for a drain. One less suffices
 // if the member is reachable and has a leader while all others are steady, as during a
 // defragmentation, because no lost packet, election or general overload explains that.
-func (s EndpointStatus) keepsFailing(configured []EndpointStatus) bool {
-	hasUnsteadyPeer := slices.ContainsFunc(configured, func(peer EndpointStatus) bool {
+func (s EndpointStatus) keepsFailing(candidates []EndpointStatus) bool {
+	hasUnsteadyPeer := slices.ContainsFunc(candidates, func(peer EndpointStatus) bool {
 		return peer.Endpoint != s.Endpoint && peer.PassedProbes < probesToDrain
 	})
 	if s.SilentFor == 0 && !s.IsLeaderless && !hasUnsteadyPeer {
@@ -186,7 +188,7 @@ func ExclusionReasons() []ExclusionReason {
 // String returns the name of r in metric labels.
 func (r ExclusionReason) String() string { return reasonStrings[r] }
 
-// An Exclusion describes a configured endpoint that is out of rotation, meaning
+// An Exclusion describes an endpoint that is out of rotation, meaning
 // that it receives new clients only as a fallback, or not at all.
 type Exclusion struct {
 	Endpoint endpoint.Endpoint
@@ -207,7 +209,7 @@ type Exclusion struct {
 // A Decision is the result of [Router.Update].
 type Decision struct {
 	endpoint.Routes
-	// Exclusions describes the configured endpoints that receive new clients only
+	// Exclusions describes the endpoints that receive new clients only
 	// as a fallback, or not at all.
 	Exclusions []Exclusion
 	// Pin identifies the cluster that clients are routed to. Its ClusterID is zero if
@@ -218,6 +220,9 @@ type Decision struct {
 	// IsBlind is set while the members refuse the probes, so that clients are routed
 	// by the health checks alone.
 	IsBlind bool
+	// LacksFailover is set if the cluster has several voters, but all endpoints that
+	// clients could use lead to the same one.
+	LacksFailover bool
 }
 
 // IsDrained reports whether a member is among the divergent ones, and clients have been
@@ -260,6 +265,9 @@ type Router struct {
 	// It is a [ClusterSwitchRefusal.AcceptClusterToken], [AcceptAny] or empty, and
 	// may be changed between calls to Update.
 	AcceptClusterFlagValue string
+	// FailoverToDiscovered lets clients use the pinned cluster's other voters too, while
+	// they are in rotation. They rank below the configured endpoints.
+	FailoverToDiscovered bool
 	// IsIncidentOpen keeps clients from returning to a preferred member, which may be
 	// the one that differs. It may be changed between calls to Update.
 	IsIncidentOpen bool
@@ -267,12 +275,15 @@ type Router struct {
 	// tests can run faster. Zero means one second.
 	TimeUnit time.Duration
 
-	// exclusions has an entry for each configured endpoint that the latest Update
+	// exclusions has an entry for each candidate that the latest Update
 	// did not consider fit to receive clients normally.
 	exclusions map[endpoint.Endpoint]Exclusion
 	penalties  map[endpoint.Endpoint]penalty
 	// inRotationSince has an entry for each endpoint without an exclusion.
 	inRotationSince map[endpoint.Endpoint]time.Time
+	// adopted holds the discovered endpoints that may have clients, and when each was last
+	// among the statuses.
+	adopted map[endpoint.Endpoint]time.Time
 
 	// clusterSelectionState is the state of the policy that chooses the clients'
 	// cluster. Update copies Router.Pin into it before it runs the policy, and
@@ -323,22 +334,22 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 	r.Pin = r.clusterSelectionState.pin
 	r.Pin.DivergentIDs = divergentIDs
 
-	configured := filterEndpoints(statuses, func(s EndpointStatus) bool { return s.Configured })
-	r.updateExclusions(now, configured)
+	candidates := r.selectCandidates(input)
+	r.updateExclusions(now, candidates)
 
 	decision := Decision{Pin: r.Pin, ClusterSwitch: outcome.clusterSwitch}
 	decision.IsBlind = input.anyConfiguredEndpoint(func(s EndpointStatus) bool { return s.StatusRejected }) &&
 		!input.anyConfiguredEndpoint(func(s EndpointStatus) bool {
 			return !s.isProbed() || s.isResponding() && !r.Pin.IsForeign(s)
 		})
-	decision.Priority = r.groupByPriority(configured)
-	decision.Actions = r.returnActions(now, configured)
-	for _, s := range configured {
+	decision.Priority = r.groupByPriority(candidates)
+	decision.Actions = r.returnActions(now, candidates)
+	for _, s := range candidates {
 		e, isExcluded := r.exclusions[s.Endpoint]
 		if !isExcluded {
 			continue
 		}
-		if e.Reason < ReasonLoop && !r.hasDrainTarget(configured, r.Pin.isDivergent(s)) {
+		if e.Reason < ReasonLoop && !r.hasDrainTarget(candidates, r.Pin.isDivergent(s)) {
 			e.Action = endpoint.Keep
 		}
 		if e.Action != endpoint.Keep {
@@ -347,19 +358,21 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 		e.ClusterSwitchRefusal = outcome.refusals[s.Endpoint]
 		decision.Exclusions = append(decision.Exclusions, e)
 	}
+	r.drainForgotten(now, decision.Actions)
+	decision.LacksFailover = r.lacksFailover(candidates)
 	return decision
 }
 
 // updateExclusions replaces r.exclusions, r.penalties and r.inRotationSince.
-func (r *Router) updateExclusions(now time.Time, configured []EndpointStatus) {
-	hasSteadyMember := slices.ContainsFunc(configured, func(s EndpointStatus) bool {
+func (r *Router) updateExclusions(now time.Time, candidates []EndpointStatus) {
+	hasSteadyMember := slices.ContainsFunc(candidates, func(s EndpointStatus) bool {
 		return s.PassedProbes >= probesToDrain && !s.IsLearner && !s.IsLoop && !r.Pin.IsForeign(s)
 	})
 	exclusions, penalties := map[endpoint.Endpoint]Exclusion{}, map[endpoint.Endpoint]penalty{}
 	inRotationSince := map[endpoint.Endpoint]time.Time{}
-	for _, s := range configured {
+	for _, s := range candidates {
 		// The clients of a load balancer may be connected to other members.
-		isFailing := s.keepsFailing(configured) && hasSteadyMember && !s.IsLoadBalancer
+		isFailing := s.keepsFailing(candidates) && hasSteadyMember && !s.IsLoadBalancer
 		penalties[s.Endpoint] = r.penalties[s.Endpoint].next(s, isFailing)
 
 		e := Exclusion{Endpoint: s.Endpoint, Status: s, Since: now}
@@ -379,15 +392,15 @@ func (r *Router) updateExclusions(now time.Time, configured []EndpointStatus) {
 
 // returnActions returns [endpoint.Return] for each endpoint whose clients should go back
 // to a preferred one. The result is not nil.
-func (r *Router) returnActions(now time.Time, configured []EndpointStatus) map[endpoint.Endpoint]endpoint.Action {
+func (r *Router) returnActions(now time.Time, candidates []EndpointStatus) map[endpoint.Endpoint]endpoint.Action {
 	actions := map[endpoint.Endpoint]endpoint.Action{}
-	for _, target := range configured {
+	for _, target := range candidates {
 		since, isInRotation := r.inRotationSince[target.Endpoint]
 		isSettled := isInRotation && now.Sub(since) >= r.seconds(returnSeconds)
 		if !isSettled || target.IsUnchecked || target.PassedProbes < probesToDrain || r.IsIncidentOpen {
 			continue
 		}
-		for _, s := range configured {
+		for _, s := range candidates {
 			if s.lastingDrawbacks() > target.lastingDrawbacks() {
 				actions[s.Endpoint] = endpoint.Return
 			}
@@ -434,21 +447,22 @@ func (r *Router) ClusterID() uint64 {
 // hasDrainTarget reports whether drained clients have a member to go to. So that they do
 // not see older data there, it must have passed its last probe, unless their own member
 // is divergent.
-func (r *Router) hasDrainTarget(configured []EndpointStatus, isDivergent bool) bool {
-	anyInRotation := len(r.exclusions) < len(configured)
-	return slices.ContainsFunc(configured, func(s EndpointStatus) bool {
+func (r *Router) hasDrainTarget(candidates []EndpointStatus, isDivergent bool) bool {
+	anyInRotation := len(r.exclusions) < len(candidates)
+	return slices.ContainsFunc(candidates, func(s EndpointStatus) bool {
 		reason := r.exclusions[s.Endpoint].Reason
 		isFallback := reason == ReasonRecovering || reason == ReasonUnidentified && s.StatusRejected
-		return (reason == ReasonNone || isFallback && !anyInRotation) && (s.FailedProbes == 0 || isDivergent)
+		return (reason == ReasonNone || isFallback && s.Configured && !anyInRotation) &&
+			(s.FailedProbes == 0 || isDivergent)
 	})
 }
 
 // groupByPriority groups the endpoints that may receive new connections by their
 // rank, from most to least preferred.
-func (r *Router) groupByPriority(configured []EndpointStatus) (groups [][]endpoint.Endpoint) {
+func (r *Router) groupByPriority(candidates []EndpointStatus) (groups [][]endpoint.Endpoint) {
 	byRank := map[rank][]endpoint.Endpoint{}
-	for _, s := range configured {
-		if rank := r.rankOf(s); rank.reason < ReasonLoop {
+	for _, s := range candidates {
+		if rank := r.rankOf(s); rank.reason == ReasonNone || s.Configured && rank.reason < ReasonLoop {
 			byRank[rank] = append(byRank[rank], s.Endpoint)
 		}
 	}
@@ -467,6 +481,7 @@ type rank struct {
 // Each drawback outweighs all earlier ones together.
 const (
 	drawbackRemote = 1 << iota
+	drawbackDiscovered
 	drawbackFailedProbe
 	drawbackUnchecked
 	// drawbackUnusable sets a member apart during an election, when all are unhealthy.
@@ -481,6 +496,9 @@ func (a rank) compare(b rank) int {
 func (s EndpointStatus) lastingDrawbacks() (drawbacks int) {
 	if !s.IsLocal {
 		drawbacks |= drawbackRemote
+	}
+	if !s.Configured {
+		drawbacks |= drawbackDiscovered
 	}
 	return drawbacks
 }

@@ -22,6 +22,7 @@ import (
 //	observe                changes the probe results of one endpoint per line
 //	divergent of=(3)       sets the IDs of the divergent members
 //	incident open|closed   sets whether an incident is open
+//	failover-to-discovered sets the flag of that name
 //	write n=100            advances all members of the first endpoint's cluster,
 //	                       unless they are stalled or unreachable
 //	tick 10s               advances the time, with one update per second
@@ -39,7 +40,7 @@ import (
 //	unidentified   forgets the identity
 //	healthy        clears all conditions except local
 //	local, learner, balancer, loop, clone, rejects-status, slow, restarted,
-//	stalled, leaderless, unreachable, unchecked
+//	stalled, leaderless, unreachable, unchecked, tls, forgotten
 //	               set the condition from now on
 //
 // The output shows the switches with their times, the groups of endpoints in
@@ -152,10 +153,11 @@ func newScenario() scenario {
 // A fakeServer is the simulated state of the server at one endpoint.
 type fakeServer struct {
 	EndpointStatus
-	isStalled bool      // it neither applies new writes nor serves linearizable reads
-	downSince time.Time // zero while it is running
-	isSlow    bool      // it responds only to the health check
-	wasProbed bool
+	isStalled   bool      // it neither applies new writes nor serves linearizable reads
+	downSince   time.Time // zero while it is running
+	isSlow      bool      // it responds only to the health check
+	wasProbed   bool
+	isForgotten bool // it is no longer probed
 }
 
 // reconnect replaces the connection to the server.
@@ -219,6 +221,8 @@ func (s *scenario) runCommand(t *testing.T, d *datadriven.TestData) string {
 		}
 	case "incident":
 		s.IsIncidentOpen = d.HasArg("open")
+	case "failover-to-discovered":
+		s.FailoverToDiscovered = true
 	case "write":
 		var n int
 		d.ScanArgs(t, "n", &n)
@@ -282,6 +286,10 @@ func (s *scenario) applyObservation(t *testing.T, server *fakeServer, word strin
 		server.IsLocal = true
 	case "unchecked":
 		server.IsUnchecked = true
+	case "tls":
+		server.Scheme = "https"
+	case "forgotten":
+		server.isForgotten = true
 	case "learner":
 		server.IsLearner = true
 	case "balancer":
@@ -350,7 +358,9 @@ func (f *fakeServer) setRevisionOrIdentity(t *testing.T, word string) {
 func (s *scenario) updateRouter() Decision {
 	var statuses []EndpointStatus
 	for _, server := range s.servers {
-		statuses = append(statuses, s.probe(server))
+		if !server.isForgotten {
+			statuses = append(statuses, s.probe(server))
+		}
 	}
 	return s.Update(s.now, statuses, s.divergentIDs)
 }
@@ -433,6 +443,9 @@ func (s *scenario) writeDecision(out *strings.Builder, decision Decision) {
 		groups = append(groups, strings.Join(addresses, " "))
 	}
 	fmt.Fprintf(out, "priority: %s\n", strings.Join(groups, ", then "))
+	if decision.LacksFailover {
+		out.WriteString("no failover\n")
+	}
 
 	for _, e := range decision.Exclusions {
 		fmt.Fprintf(out, "%s: %s since %v", e.Endpoint.Address, formatReason(e), e.Since.Sub(s.startedAt))

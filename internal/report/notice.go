@@ -109,6 +109,8 @@ const (
 	// CodeProbesRefused means that the members refuse the Status probes, so
 	// clients are balanced over the endpoints that are alive.
 	CodeProbesRefused NoticeCode = "probes_refused"
+	// CodeNoFailover means that the proxy can use only one member of a larger cluster.
+	CodeNoFailover NoticeCode = "no_failover"
 
 	// CodeNotReady means that the instance is failing its readiness check.
 	CodeNotReady NoticeCode = "not_ready"

@@ -17,8 +17,8 @@ type routingLogger struct {
 	isProxy bool
 
 	// drained holds the logged exclusions of the endpoints that have not returned.
-	drained  map[endpoint.Endpoint]routing.Exclusion
-	wasBlind bool
+	drained                  map[endpoint.Endpoint]routing.Exclusion
+	wasBlind, lackedFailover bool
 }
 
 func (l *routingLogger) logDecision(decision routing.Decision) {
@@ -52,7 +52,11 @@ func (l *routingLogger) logDecision(decision routing.Decision) {
 			"hint", "Parallax cannot recognize a wiped, restored or divergent member until the members "+
 				"accept its credentials; the error for each endpoint is logged separately")
 	}
-	l.wasBlind = decision.IsBlind
+	if l.isProxy && decision.LacksFailover && !l.lackedFailover {
+		l.log.Warn("clients can use only one member of the cluster", "voters", len(decision.Pin.Voters),
+			"hint", "list the others in --endpoints, or set --failover-to-discovered")
+	}
+	l.wasBlind, l.lackedFailover = decision.IsBlind, decision.LacksFailover
 }
 
 func (l *routingLogger) logDrain(e routing.Exclusion, pinned routing.Cluster) {

@@ -166,7 +166,7 @@ func (s *server) newClusterTracker() *cluster.Tracker {
 	buffers := &rawconn.BufferPool{}
 	cfg := cluster.Config{
 		Endpoints:         s.cfg.Endpoints,
-		DiscoverMembers:   s.cfg.DiscoverMembers && s.cfg.Shadow,
+		DiscoverMembers:   s.cfg.DiscoverMembers && (s.cfg.Shadow || s.cfg.FailoverToDiscovered),
 		DialTimeout:       s.cfg.DialTimeout,
 		TLSConfigFor:      s.certs.shadow.Config,
 		Logger:            s.log,
@@ -174,6 +174,7 @@ func (s *server) newClusterTracker() *cluster.Tracker {
 		OnRoutingDecision: (&routingLogger{log: s.log, isProxy: len(s.cfg.ListenClientURLs) > 0}).logDecision,
 
 		RelayTLSConfigFor:       s.certs.member.Config,
+		FailoverToDiscovered:    s.cfg.FailoverToDiscovered,
 		RouteToDivergentMembers: !s.cfg.DrainDivergent || !s.cfg.Shadow,
 
 		// rawconn.Dial finds a local port even when client connections have

@@ -25,10 +25,10 @@ spec:
         - --cert-file=/etc/kubernetes/pki/etcd/server.crt
         - --key-file=/etc/kubernetes/pki/etcd/server.key
         - --trusted-ca-file=/etc/kubernetes/pki/etcd/ca.crt
-        # Append the addresses of all etcd members, for example
-        # https://10.0.0.1:2379,https://10.0.0.2:2379. Parallax prefers the
-        # member on this node.
+        # Parallax prefers the member on this node, and finds the others in the
+        # member list.
         - --endpoints=https://127.0.0.1:2379
+        - --failover-to-discovered
         - --cacert=/etc/kubernetes/pki/etcd/ca.crt
         - --cert=/etc/kubernetes/pki/etcd/healthcheck-client.crt
         - --key=/etc/kubernetes/pki/etcd/healthcheck-client.key

@@ -20,7 +20,7 @@ import (
 const watchCacheAdvice = "Restart any client that used this endpoint and caches watch results, such as kube-apiserver."
 
 // RoutingNotices returns a warning for each endpoint that is out of rotation,
-// and one if the members refuse the probes. Without a proxy, only the endpoints of
+// and for anything else that limits failover. Without a proxy, only the endpoints of
 // other clusters are reported, because those are not compared either.
 func RoutingNotices(decision routing.Decision, isProxy bool) []report.Notice {
 	var notices []report.Notice
@@ -33,6 +33,11 @@ func RoutingNotices(decision routing.Decision, isProxy bool) []report.Notice {
 		notices = append(notices, report.Noticef(report.CodeProbesRefused, "The members refuse Parallax's Status "+
 			"probes, so Parallax balances clients over the endpoints that are alive. It cannot recognize a wiped, "+
 			"restored or divergent member until the members accept its credentials."))
+	}
+	if isProxy && decision.LacksFailover {
+		notices = append(notices, report.Noticef(report.CodeNoFailover, "Clients can use only one of the %d voting "+
+			"members, and cannot leave it if it fails or diverges. List the others in --endpoints, or set "+
+			"--failover-to-discovered and check that they can be reached.", len(decision.Pin.Voters)))
 	}
 	return notices
 }
