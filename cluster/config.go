@@ -38,6 +38,9 @@ type Config struct {
 	// the proxy uses for client traffic. Health checks fall back to it while the
 	// Tracker's own connection fails. If nil, TLSConfigFor is used.
 	RelayTLSConfigFor TLSConfigFunc
+	// HasRelayCertificate is set if clients are relayed with another certificate than
+	// the Tracker uses, or with none.
+	HasRelayCertificate bool
 
 	// Credentials are used if the cluster has authentication enabled.
 	// If nil, the Tracker never logs in.

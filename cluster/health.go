@@ -45,10 +45,14 @@ const (
 // The check normally uses the same connection as all other requests. If that
 // connection cannot be established, the cause may be Parallax's own client
 // certificate. The check then opens a temporary connection with the certificate
-// that relayed connections use.
+// that relayed connections use. If that is another certificate, it also does so
+// regularly, and until it is accepted.
 func (p *prober) checkHealth(ctx context.Context, conn *Conn) healthResult {
 	result := sendHealthCheck(ctx, conn)
-	if result != healthNoResponse || !p.endpoint.UsesTLS() || ctx.Err() != nil {
+	const probesPerRelayCheck = 30
+	isRelayCheckDue := p.cfg.HasRelayCertificate &&
+		(!p.state.Load().acceptsClients() || conn.passedProbes.Load()%probesPerRelayCheck == 0)
+	if result != healthNoResponse && !isRelayCheckDue || !p.endpoint.UsesTLS() || ctx.Err() != nil {
 		return result
 	}
 	temp := p.newConn(p.cfg.RelayTLSConfigFor)

@@ -276,6 +276,12 @@ func (p *prober) detectLoadBalancer(ctx context.Context, memberID quorum.MemberI
 // isReachable reports whether the last probe received any kind of response.
 func (s *probeState) isReachable() bool { return !s.probedAt.IsZero() && s.silentFor == 0 }
 
+// acceptsClients reports whether the last probe received a response that a relayed
+// connection would have received too.
+func (s *probeState) acceptsClients() bool {
+	return s.health != healthNoResponse && s.health != healthTLSRejected
+}
+
 // hasOnlyLocalMemberList reports whether the member runs etcd 3.3 or 3.4, which have
 // no linearizable MemberList.
 func (s *probeState) hasOnlyLocalMemberList() bool {

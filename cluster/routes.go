@@ -182,9 +182,16 @@ func (t *Tracker) IsReachable(ep endpoint.Endpoint) bool {
 	return p != nil && p.state.Load().isReachable()
 }
 
-// IsAnyReachable reports whether a configured or discovered endpoint is reachable.
-func (t *Tracker) IsAnyReachable() bool {
-	return slices.ContainsFunc(t.probers(), func(p *prober) bool { return p.state.Load().isReachable() })
+// AcceptingEndpoints returns the configured and discovered endpoints that responded to
+// their last health check. That requires the TLS settings of relayed connections to be
+// right, but none of Parallax's own credentials.
+func (t *Tracker) AcceptingEndpoints() (endpoints []endpoint.Endpoint) {
+	for _, p := range t.probers() {
+		if p.state.Load().acceptsClients() {
+			endpoints = append(endpoints, p.endpoint)
+		}
+	}
+	return endpoints
 }
 
 // votersWithAddresses returns the voters in list with their valid client URLs.

@@ -14,6 +14,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/status"
 	"github.com/etcd-parallax/parallax/internal/server/admin"
@@ -70,14 +71,16 @@ func (s *server) checkListening() error {
 }
 
 // checkMemberReachable is a readiness check that fails if no member responded
-// to its most recent probe. In proxy mode, only the endpoints that can receive
-// clients count.
+// to its most recent probe, other than by rejecting the TLS handshake. In proxy mode,
+// only the endpoints that can receive clients count.
 func (s *server) checkMemberReachable() error {
-	if !s.members.IsAnyReachable() {
-		return errors.New("no etcd member is reachable; check --endpoints and that etcd is running")
+	accepting := s.members.AcceptingEndpoints()
+	if len(accepting) == 0 {
+		return errors.New("no etcd member is reachable; check --endpoints, the TLS flags and that etcd is running")
 	}
+	isAccepting := func(ep endpoint.Endpoint) bool { return slices.Contains(accepting, ep) }
 	decision := s.members.RoutingDecision()
-	if s.proxy != nil && !slices.ContainsFunc(slices.Concat(decision.Priority...), s.members.IsReachable) {
+	if s.proxy != nil && !slices.ContainsFunc(slices.Concat(decision.Priority...), isAccepting) {
 		return errors.New(status.DescribeNoUsableEndpoint(decision))
 	}
 	return nil

@@ -195,6 +195,7 @@ func (s *server) newClusterTracker() *cluster.Tracker {
 	if len(s.cfg.ListenClientURLs) > 0 {
 		// The proxy is created later, but before the tracker runs.
 		cfg.OnRoutes = s.setRoutes
+		cfg.HasRelayCertificate = s.cfg.ShadowCert != ""
 	}
 	return cluster.NewTracker(cfg)
 }
