@@ -76,8 +76,8 @@ func (c *Config) FlagSections() []*pflag.FlagSet {
 		"certificate revocation list (PEM or DER) signed by a CA in --trusted-ca-file; clients with a revoked "+
 			"certificate cannot connect, but existing connections stay open")
 	s.add("client-cert-allowed-cn", nameListValue(&c.ClientCertAllowedCNs),
-		"accept only client certificates that have one of these comma-separated common names (default: accept "+
-			"any name)")
+		"accept only client certificates that have one of these comma-separated common names, or any name with *; "+
+			"required if both --cert and --trusted-ca-file are set")
 	s.add("tls-min-version", EnumValue(&c.TLSMinVersion, "TLS1.2|TLS1.3", tls.VersionTLS12, tls.VersionTLS13),
 		"minimum TLS version that the https:// listeners accept")
 	s.add("unix-socket-mode", fileModeValue(&c.UnixSocketMode),

@@ -27,6 +27,7 @@ func (l *loader) validate() {
 	l.validateHTTPAndGRPCPairing()
 	l.validateFailover()
 	l.validateClientAuth()
+	l.validateAllowedNames()
 }
 
 // resetIneffectiveOptions warns about options that have no effect. It resets
@@ -216,12 +217,21 @@ func (l *loader) validateClientAuth() {
 	}
 }
 
+// validateAllowedNames requires the operator to say which certificates may act as --cert.
+// If etcd identifies users by certificate, any client of the CA would become that user.
+func (l *loader) validateAllowedNames() {
+	if l.Cert != "" && l.hasTLSEndpoint() && l.TrustedCAFile != "" && len(l.ClientCertAllowedCNs) == 0 {
+		l.addConflictf("every client with a certificate from --trusted-ca-file would get the etcd permissions of %s "+
+			"(--cert); list the common names that may have them in --client-cert-allowed-cn, or set it to '*'", l.Cert)
+	}
+}
+
 const (
 	unauthenticatedListenerFormat = "listener %s does not authenticate clients, so any process that can connect " +
 		"to it " +
 		`would get the etcd permissions of %s (--cert).
 Do one of the following:
-  - Require client certificates: use an https:// listener with --trusted-ca-file.
+  - Require client certificates: use an https:// listener with --trusted-ca-file and --client-cert-allowed-cn.
   - Listen on a Unix socket: --listen-client-urls unix:///PATH
   - Accept the risk: --allow-unauthenticated-clients`
 

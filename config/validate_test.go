@@ -19,7 +19,7 @@ const (
 	unixListenerFlag  = "--listen-client-urls=unix:///run/p.sock"
 	httpsEndpointFlag = "--endpoints=https://10.0.0.1:2379"
 	serverCertFlags   = "--cert-file=a.crt --key-file=a.key"
-	clientCAFlags     = serverCertFlags + " --trusted-ca-file=ca.crt"
+	clientCAFlags     = serverCertFlags + " --trusted-ca-file=ca.crt --client-cert-allowed-cn=*"
 	clientCertFlags   = "--cert=p.crt --key=p.key"
 	allowUnauthFlag   = "--allow-unauthenticated-clients"
 )
@@ -31,7 +31,8 @@ func TestValidate_RejectsConflictingOptions(t *testing.T) {
 	const (
 		unauthenticatedSuffix = " does not authenticate clients, so any process that can connect to it would get " +
 			"the etcd permissions of p.crt (--cert).\nDo one of the following:\n  - Require client " +
-			"certificates: use an https:// listener with --trusted-ca-file.\n  - Listen on a Unix socket: " +
+			"certificates: use an https:// listener with --trusted-ca-file and --client-cert-allowed-cn.\n" +
+			"  - Listen on a Unix socket: " +
 			"--listen-client-urls unix:///PATH\n  - Accept the risk: --allow-unauthenticated-clients"
 	)
 	for _, tt := range []struct {
@@ -57,6 +58,15 @@ func TestValidate_RejectsConflictingOptions(t *testing.T) {
 			"--client-crl-file requires --trusted-ca-file; set both flags or neither"},
 		{"allowed common names without a CA", httpsListenerFlag + " " + serverCertFlags + " --client-cert-allowed-cn=a",
 			"--client-cert-allowed-cn requires --trusted-ca-file; set both flags or neither"},
+		{"any client of the CA would act as --cert", httpsListenerFlag + " " + serverCertFlags + " " +
+			httpsEndpointFlag + " " + clientCertFlags + " --trusted-ca-file=ca.crt",
+			"every client with a certificate from --trusted-ca-file would get the etcd permissions of p.crt " +
+				"(--cert); list the common names that may have them in --client-cert-allowed-cn, or set it to '*'"},
+		{"discovered and HTTP endpoints", httpListenerFlag + " --failover-to-discovered --http-endpoints=a:2",
+			"--failover-to-discovered and --http-endpoints cannot be used together, because members do not " +
+				"advertise their HTTP URLs; remove the former, and list every member instead"},
+		{"failover without discovery", httpListenerFlag + " --failover-to-discovered --discover-members=false",
+			"--failover-to-discovered cannot be used with --discover-members=false; remove one of them"},
 		{"too few HTTP endpoints", httpListenerFlag + " --endpoints=a:1,b:1 --http-endpoints=a:2",
 			"--http-endpoints and --endpoints have different numbers of URLs (1 and 2); list each member once in " +
 				"both flags, in the same order"},

@@ -27,6 +27,7 @@ type ServerOptions struct {
 
 	// AllowedCNs, if not empty, admits only clients whose certificate has one
 	// of these common names.
+	// The name "*" matches any certificate.
 	AllowedCNs []string
 
 	// MinVersion is the minimum TLS version. If zero, TLS 1.2 is used.
@@ -95,7 +96,7 @@ func (o *ServerOptions) buildConfig(files parsedFiles) *tls.Config {
 // the common name of the client's verified certificate.
 func (o *ServerOptions) verifyCommonName(state tls.ConnectionState) error {
 	hasAllowedCN := func(chain []*x509.Certificate) bool {
-		return slices.Contains(o.AllowedCNs, chain[0].Subject.CommonName)
+		return slices.Contains(o.AllowedCNs, "*") || slices.Contains(o.AllowedCNs, chain[0].Subject.CommonName)
 	}
 	if len(o.AllowedCNs) > 0 && !slices.ContainsFunc(state.VerifiedChains, hasAllowedCN) {
 		return errors.New("the common name of the client's certificate is not listed in --client-cert-allowed-cn")

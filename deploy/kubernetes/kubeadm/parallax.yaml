@@ -25,6 +25,7 @@ spec:
         - --cert-file=/etc/kubernetes/pki/etcd/server.crt
         - --key-file=/etc/kubernetes/pki/etcd/server.key
         - --trusted-ca-file=/etc/kubernetes/pki/etcd/ca.crt
+        - --client-cert-allowed-cn=kube-apiserver-etcd-client,kube-etcd-healthcheck-client
         # Parallax prefers the member on this node, and finds the others in the
         # member list.
         - --endpoints=https://127.0.0.1:2379
