@@ -41,14 +41,16 @@ const (
 	emptyStoreRevision = 1
 )
 
-// RateLimit returns the limit of a scan for each member: bytesPerSecond, and 100
-// reads per second. If bytesPerSecond is not positive, neither is limited.
+// RateLimit returns the limit of a scan for each member: bytesPerSecond, and from 2 to
+// 100 reads per second in proportion to it, because a small page costs a member nearly
+// as much as a full one. If bytesPerSecond is not positive, neither is limited.
 func RateLimit(bytesPerSecond int64) compare.RateLimit {
-	const readsPerSecond, unlimited = 100, 1e12
+	const minReads, maxReads, bytesPerRead, unlimited = 2, 100, 40 << 10, 1e12
 	if bytesPerSecond <= 0 {
 		return compare.RateLimit{ReadsPerSecond: unlimited, BytesPerSecond: unlimited}
 	}
-	return compare.RateLimit{ReadsPerSecond: readsPerSecond, BytesPerSecond: float64(bytesPerSecond)}
+	reads := min(max(float64(bytesPerSecond)/bytesPerRead, minReads), maxReads)
+	return compare.RateLimit{ReadsPerSecond: reads, BytesPerSecond: float64(bytesPerSecond)}
 }
 
 // NewChecker returns a checker with the timeout and the [RateLimit] of a scan.
@@ -367,8 +369,8 @@ func (w *walk) observe(keys compare.Range, page compare.Result) {
 	}
 	w.limit = min(4*w.limit, maxPageKeys, maxPageBytes/max(1, w.largestRecord))
 	if numKeys > 0 {
-		const pagesPerSecond = 8
-		target := min(targetPageBytes, int64(w.Checker.RateLimit().BytesPerSecond/pagesPerSecond))
+		// A lower rate means fewer pages. They shrink only to fit into a second's budget.
+		target := min(targetPageBytes, int64(w.Checker.RateLimit().BytesPerSecond))
 		w.limit = max(1, min(w.limit, target*numKeys/max(1, int64(fullest.Bytes))))
 	}
 }

@@ -27,6 +27,9 @@ spec:
             - --listen-metrics-urls=http://0.0.0.0:23794
             - --data-dir=/var/lib/parallax
             - --shadow-pause-file=/etc/parallax/pause/paused
+            # Every instance scans all keys, so many must share the members'
+            # capacity.
+            - --scan-max-bytes-per-second=256KiB
             - --log-format=json
           envFrom:
             # This ConfigMap must set PARALLAX_ENDPOINTS, and can set other
