@@ -180,7 +180,19 @@ func (r *run) checkMembers(ctx context.Context) {
 
 // A Comparison is the result of [Compare].
 type Comparison struct {
-	*report.Report
+	// Findings holds the differences that need a repair.
+	Findings report.Findings
+	// Compared lists the members whose keys were all compared, and that still respond.
+	Compared []quorum.MemberID
+	// InconclusiveReasons says what else was not compared, or casts doubt on the result.
+	InconclusiveReasons []report.Notice
+	// HasBrokenRead is true if a member disconnected while its keys were read.
+	HasBrokenRead bool
+	// HasSnapshotTransfer is true if one member of a majority has its data from another.
+	HasSnapshotTransfer bool
+
+	// Report and the remaining fields are only for display.
+	Report *report.Report
 	// Minor holds the differences that no repair is needed for: old revisions, and
 	// index entries without a record. They are not part of Report.
 	Minor *report.Report
@@ -210,7 +222,21 @@ func Compare(
 
 	minor := &report.Report{Members: status.Members(client.Tracker)}
 	minor.AddFindings(&r.pass.minor, r.formatKey)
-	return Comparison{r.report, minor, r.details}, ctx.Err()
+	c := Comparison{
+		Findings:            r.pass.findings,
+		InconclusiveReasons: r.report.InconclusiveReasons,
+		HasBrokenRead:       r.report.HasNotice(report.CodeBrokenRead),
+		HasSnapshotTransfer: r.report.HasNotice(report.CodeSnapshotTransfer),
+		Report:              r.report,
+		Minor:               minor,
+		Details:             r.details,
+	}
+	for _, id := range r.pass.view.MemberIDs {
+		if m := client.View().Member(id); m != nil && m.LastProbe().Reachable && r.pass.gaps[id] == nil {
+			c.Compared = append(c.Compared, id)
+		}
+	}
+	return c, ctx.Err()
 }
 
 func (r *run) formatKey(key []byte, createRevision int64) string {

@@ -4,13 +4,11 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"strings"
 	"time"
 
 	"github.com/etcd-parallax/parallax/internal/check"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/repair/host"
-	"github.com/etcd-parallax/parallax/internal/report"
 )
 
 // identify returns the member that the command refers to. If that member has
@@ -108,9 +106,9 @@ func (r *repair) candidatesToKeep(target member) (memberList, error) {
 	case len(others) == 0:
 		return nil, refuse("foreign-cluster", "%s is the only voter of its cluster. If it has split off from "+
 			"another, pass that cluster's members with --endpoints", target)
-	case !r.isMajority(others):
+	case !others.isMajorityOf(r.members):
 		return nil, refuse("quorum-lost", "the cluster would have no quorum without %s", target)
-	case !r.isMajority(keep):
+	case !keep.isMajorityOf(r.members):
 		down := others.filter(func(m member) bool { return !m.inSync })
 		return nil, refuse("member-down", "without %s, a majority needs %s, which Parallax cannot use. Do not start a "+
 			"member that is down until you have copied its data and stopped the divergent member, which could "+
@@ -130,7 +128,7 @@ func (r *repair) candidatesToKeep(target member) (memberList, error) {
 		chosen = append(chosen, keep.named(name)...)
 	}
 	keep = keep.filter(func(m member) bool { return chosen.withID(m.id).isListed() })
-	if !r.isMajority(keep) {
+	if !keep.isMajorityOf(r.members) {
 		return nil, refuse("sides", "--keep must name a majority of the voters")
 	}
 	return keep, nil
@@ -149,31 +147,12 @@ func (r *repair) proveDivergence(ctx context.Context, target member, candidates 
 	if err != nil {
 		return nil, err
 	}
-	keep := candidates.filter(func(m member) bool {
-		status := statusOf(result.Report, m)
-		return status != report.MemberDivergent && status != report.MemberConflicting
-	})
-
-	switch {
-	case result.HasNotice(report.CodeBrokenRead):
-		return nil, errBrokenRead
-	case result.HasNotice(report.CodeNoMajority) && !hasTieAmong(result.Report, candidates):
-		return nil, refuse("unverified", "the members differ, but not all of %s responded in time to show which is "+
-			"right; run the command again", candidates)
-	case result.HasNotice(report.CodeNoMajority):
-		return nil, refuse("no-majority", "%s", result.Summary)
-	case statusOf(result.Report, target) == report.MemberUnverified:
-		return nil, refuse("unverified", "%s was left alone, because the members could not be compared. %s",
-			target, describeGap(result.Report, memberList{target}))
-	case statusOf(result.Report, target) != report.MemberDivergent:
+	if !result.Findings.IsSuspect(target.id) {
 		r.warnAboutMinor(result)
-		return nil, refuse("replace", "%s was not found to differ from the majority, so it was left alone. "+
-			"The result was: %s", target, result.Summary)
-	case !r.isMajority(keep):
-		return nil, refuse("no-majority", "the members to keep do not agree: %s", result.Summary)
-	case result.HasNotice(report.CodeSnapshotTransfer) && len(r.Keep) == 0:
-		return nil, refuse("sides", "one of %s received its data from another in a raft snapshot, so the majority may "+
-			"be wrong. To keep their data, add --keep=%s", keep, strings.Join(keep.names(), ","))
+	}
+	keep, err := requireDivergent(result, target, candidates, r.members, len(r.Keep) > 0)
+	if err != nil {
+		return nil, err
 	}
 
 	r.printf("%s differs from %s. These are the first differences:\n", target, keep)
@@ -181,7 +160,7 @@ func (r *repair) proveDivergence(ctx context.Context, target member, candidates 
 	for _, line := range result.Details {
 		r.printf("%s\n", line)
 	}
-	if !result.HasNotice(report.CodeSnapshotTransfer) {
+	if !result.HasSnapshotTransfer {
 		r.printf("No member of the majority is known to have copied its data from another.\n")
 	}
 	return keep, nil

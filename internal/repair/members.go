@@ -87,6 +87,11 @@ func (l memberList) at(peerURLs []string) member {
 
 func (l memberList) voters() memberList { return l.filter(member.isVoter) }
 
+// isMajorityOf reports whether l has a majority of the voters in all.
+func (l memberList) isMajorityOf(all memberList) bool {
+	return quorum.HasMajority(l.ids(), all.voters().ids())
+}
+
 // leader returns zero unless the cluster has a quorum.
 func (l memberList) leader() quorum.MemberID {
 	return l.find(func(m member) bool { return m.inSync }).leader
@@ -120,10 +125,6 @@ func (r *repair) occupant() member {
 // kept returns the members to keep that are still listed.
 func (r *repair) kept() memberList {
 	return r.members.filter(func(m member) bool { return slices.Contains(r.decision.Keep, m.id) })
-}
-
-func (r *repair) isMajority(l memberList) bool {
-	return quorum.HasMajority(l.ids(), r.members.voters().ids())
 }
 
 // connect returns new connections, after waiting for members that are down.
@@ -254,14 +255,7 @@ func (r *repair) recheck(ctx context.Context, occupant member) error {
 		if now := r.occupant(); now.id != occupant.id || now.isLearner != occupant.isLearner {
 			return errors.New("the member list has changed")
 		}
-		if down := r.kept().filter(func(m member) bool { return !m.inSync }); len(down) > 0 {
-			return refuse("member-down", "the repair needs every member that it keeps, and cannot use %s. If a port "+
-				"forward has ended, start it and run the command again", down)
-		}
-		if !r.isMajority(r.kept()) {
-			return refuse("repair-resume", "the members to keep (%s) are no longer a majority", r.kept())
-		}
-		return nil
+		return requireKeptQuorum(r.kept(), r.members)
 	})
 }
 

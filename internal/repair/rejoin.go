@@ -201,7 +201,7 @@ func (r *repair) restoreConfig(ctx context.Context) error {
 	id := r.occupant().id
 	err = r.observeUntil(ctx, func() error {
 		others := r.members.filter(func(m member) bool { return m.inSync && m.id != id })
-		if local.RestoreRestartsEtcd && !r.isMajority(others) {
+		if local.RestoreRestartsEtcd && !others.isMajorityOf(r.members) {
 			return refuse("repair-resume", "this phase restarts %s, and the other members would have no quorum. Run "+
 				"the command again when they are all back", r.decision.Name)
 		}

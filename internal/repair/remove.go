@@ -237,8 +237,8 @@ func (r *repair) removeMember(ctx context.Context) error {
 	if err := r.recheck(ctx, target); err != nil {
 		return err
 	}
-	if r.occupant().responds() {
-		return refuse("repair", "%s is running again, and may have accepted more writes; repeat the command", target)
+	if err := requireStopped(r.occupant()); err != nil {
+		return err
 	}
 	if err := r.change(func(admin *etcdadmin.Client) error { return admin.Remove(ctx, target.id) }); err != nil {
 		return fmt.Errorf("failed to remove the member: %w", err)

@@ -14,7 +14,6 @@ import (
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/repair/host"
-	"github.com/etcd-parallax/parallax/internal/report"
 )
 
 func peerURLs(n int) []string { return []string{fmt.Sprintf("http://host%d", n)} }
@@ -139,36 +138,6 @@ func TestCandidatesToKeep(t *testing.T) {
 		keep, err := r.candidatesToKeep(r.members.withID(quorum.MemberID(len(test.members))))
 		if got := outcome(t, keep.names(), err); got != test.want {
 			t.Errorf("%s with --keep=%v: got %q (error: %v), want %q", test.members, test.keep, got, err, test.want)
-		}
-	}
-}
-
-func TestDescribeGap(t *testing.T) {
-	reason := func(code report.NoticeCode, ids ...string) []report.Notice {
-		return []report.Notice{{Code: code, Message: "A reason.", MemberIDs: ids}}
-	}
-	// Only m1 is required.
-	for name, test := range map[string]struct {
-		status  report.MemberStatus
-		reasons []report.Notice
-		wantGap bool
-	}{
-		"agrees":            {report.MemberOK, nil, false},
-		"differs":           {report.MemberDivergent, nil, false},
-		"unverified":        {report.MemberUnverified, nil, true},
-		"unreachable":       {report.MemberUnreachable, nil, true},
-		"not in the report": {"", nil, true},
-		"general reason":    {report.MemberOK, reason(report.CodeInterrupted), true},
-		"lags":              {report.MemberOK, reason(report.CodeMemberLagging, "2", "1"), true},
-		"another lags":      {report.MemberOK, reason(report.CodeMemberLagging, "2"), false},
-		"unusable endpoint": {report.MemberOK, reason(report.CodeEndpointUnusable), false},
-	} {
-		result := &report.Report{InconclusiveReasons: test.reasons}
-		if test.status != "" {
-			result.Members = []report.Member{{ID: "1", Status: test.status}}
-		}
-		if gap := describeGap(result, newMembers("v")); (gap != "") != test.wantGap {
-			t.Errorf("%s: got %q, want a gap: %t", name, gap, test.wantGap)
 		}
 	}
 }

@@ -71,6 +71,15 @@ func (s *Findings) IsEmpty() bool { return len(s.counts) == 0 }
 // IsDivergent reports whether a member is damaged, or differs from a majority.
 func (s *Findings) IsDivergent(id quorum.MemberID) bool { return s.divergent[id] != nil }
 
+// IsSuspect reports whether a member is divergent, or part of a finding without a majority.
+func (s *Findings) IsSuspect(id quorum.MemberID) bool { return s.IsDivergent(id) || s.tied[id] }
+
+// HasTie reports whether any finding has no majority.
+func (s *Findings) HasTie() bool { return len(s.tied) > 0 }
+
+// Listed returns the findings that were kept. The caller must not modify them.
+func (s *Findings) Listed() []verify.Finding { return s.listed }
+
 // Covers reports whether s says as much as other: it has a finding if other does, and
 // a key or another kind of difference for every member for which other does.
 func (s *Findings) Covers(other *Findings) bool {

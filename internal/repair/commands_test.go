@@ -1,0 +1,139 @@
+package repair
+
+import (
+	"context"
+	"errors"
+	"io"
+	"strings"
+	"testing"
+
+	"github.com/spf13/pflag"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"github.com/etcd-parallax/parallax/internal/check"
+	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
+)
+
+// A fakeRepair is a repair of a stopped member of a fake cluster. Member 1 is the
+// leader, and rejects every change after counting it.
+type fakeRepair struct {
+	t       *testing.T
+	options Options
+	kept    []*etcdtest.Member
+	target  *etcdtest.Member
+	// spare is not in the member list.
+	spare *etcdtest.Member
+
+	// disrupt is called when the phase whose title starts with phase begins.
+	phase   string
+	disrupt func(*fakeRepair)
+}
+
+func newFakeRepair(t *testing.T, numKept int) *fakeRepair {
+	c := etcdtest.Start(t, numKept+2, 10)
+	for _, m := range c.Members {
+		m.SetKeys("right", "/key")
+	}
+	f := &fakeRepair{t: t, kept: c.Members[:numKept], target: c.Members[numKept], spare: c.Members[numKept+1]}
+	f.target.Stop()
+	f.spare.Update(func(m *etcdtest.Member) { m.Removed = true })
+
+	d := &decision{
+		ClusterID: c.ID, MemberID: f.target.ID, Name: "target", PeerURLs: peerURLs(1), NumVoters: numKept + 1,
+	}
+	for _, m := range f.kept {
+		d.Keep, d.Endpoints = append(d.Keep, m.ID), append(d.Endpoints, m.URL)
+	}
+	f.options = Options{
+		Method: check.DefaultMethod(), Manual: true, Member: d.Name, Dir: t.TempDir(), Timeout: DefaultTimeout,
+	}
+	f.options.Confirm.AssumeYes = true
+	flags := pflag.NewFlagSet("", pflag.ContinueOnError)
+	f.options.Target.AddFlags(flags, etcdclient.System{RootDir: t.TempDir()})
+	args := []string{"--endpoints=" + strings.Join(d.Endpoints, ",")}
+	r := &repair{Options: &f.options, decision: d}
+	if err := errors.Join(flags.Parse(args), r.saveDecision()); err != nil {
+		t.Fatal(err)
+	}
+	return f
+}
+
+// Write receives the output of the command.
+func (f *fakeRepair) Write(line []byte) (int, error) {
+	if f.disrupt != nil && strings.Contains(string(line), "] "+f.phase) {
+		f.disrupt(f)
+	}
+	return f.t.Output().Write(line)
+}
+
+// expect runs a command. It must call the gRPC method if wantTopic is empty, and
+// otherwise refuse without calling it.
+func (f *fakeRepair) expect(
+	command func(context.Context, *Options, io.Writer, io.Writer) error, method, wantTopic string,
+) {
+	f.t.Helper()
+	err := command(f.t.Context(), &f.options, f, io.Discard)
+	if refused, _ := errors.AsType[refusal](err); refused.topic != wantTopic {
+		f.t.Errorf("got the runbook section %q, want %q; error: %v", refused.topic, wantTopic, err)
+	}
+	f.kept[0].Update(func(leader *etcdtest.Member) {
+		if n := leader.CallCounts[method]; (n > 0) != (wantTopic == "") {
+			f.t.Errorf("the leader received %d calls of %s; error: %v", n, method, err)
+		}
+	})
+}
+
+func (f *fakeRepair) corruptKept()   { f.kept[1].SetKeys("wrong", "/key") }
+func (f *fakeRepair) restartTarget() { f.target.Restart(f.t) }
+func (f *fakeRepair) addVoter()      { f.spare.Update(func(m *etcdtest.Member) { m.Removed = false }) }
+
+func (f *fakeRepair) isolateKept() {
+	f.kept[1].Update(func(m *etcdtest.Member) { m.ReadErr = rpctypes.ErrGRPCTimeout })
+}
+
+func TestRemove_RemovesMemberOnlyIfSafe(t *testing.T) {
+	t.Parallel()
+	for name, test := range map[string]struct {
+		phase     string
+		disrupt   func(*fakeRepair)
+		wantTopic string
+	}{
+		"safe":                         {},
+		"kept members disagree":        {"Compare", (*fakeRepair).corruptKept, "no-majority"},
+		"kept member is cut off early": {"Compare", (*fakeRepair).isolateKept, "member-down"},
+		"kept member is cut off":       {"Remove", (*fakeRepair).isolateKept, "member-down"},
+		"kept members lose majority":   {"Remove", (*fakeRepair).addVoter, "repair-resume"},
+		"member runs again":            {"Remove", (*fakeRepair).restartTarget, "repair"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			f := newFakeRepair(t, 2)
+			f.phase, f.disrupt = test.phase, test.disrupt
+			f.expect(Remove, pb.Cluster_MemberRemove_FullMethodName, test.wantTopic)
+		})
+	}
+}
+
+// The alarms are the first thing that Rejoin changes.
+func TestRejoin_ChangesClusterOnlyIfVotersAgree(t *testing.T) {
+	t.Parallel()
+	for name, test := range map[string]struct {
+		numKept   int
+		disrupt   func(*fakeRepair)
+		wantTopic string
+	}{
+		"all agree":           {numKept: 2},
+		"two disagree":        {2, (*fakeRepair).corruptKept, "no-majority"},
+		"one of four differs": {4, (*fakeRepair).corruptKept, "repair"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			f := newFakeRepair(t, test.numKept)
+			f.target.Update(func(m *etcdtest.Member) { m.Removed = true })
+			f.phase, f.disrupt = "Compare", test.disrupt
+			f.expect(Rejoin, pb.Maintenance_Alarm_FullMethodName, test.wantTopic)
+		})
+	}
+}

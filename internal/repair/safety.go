@@ -1,0 +1,124 @@
+package repair
+
+// This file has the conditions under which a repair may go on. They do no I/O, and
+// use the report of a comparison only to word a refusal.
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/check"
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/shadow/verify"
+)
+
+// requireKeptQuorum fails unless the kept members are all in sync, and a majority.
+func requireKeptQuorum(kept, all memberList) error {
+	if down := kept.filter(func(m member) bool { return !m.inSync }); len(down) > 0 {
+		return refuse("member-down", "the repair needs every member that it keeps, and cannot use %s. If a port "+
+			"forward has ended, start it and run the command again", down)
+	}
+	if !kept.isMajorityOf(all) {
+		return refuse("repair-resume", "the members to keep (%s) are no longer a majority", kept)
+	}
+	return nil
+}
+
+func requireStopped(target member) error {
+	if target.responds() {
+		return refuse("repair", "%s is running again, and may have accepted more writes; repeat the command", target)
+	}
+	return nil
+}
+
+// requireDivergent fails unless target differs from a majority of the voters. It
+// returns the candidates that were not found to differ, which need not agree.
+// isChosen says that the operator has named the candidates.
+func requireDivergent(
+	c check.Comparison, target member, candidates, all memberList, isChosen bool,
+) (memberList, error) {
+	keep := candidates.filter(func(m member) bool { return !c.Findings.IsSuspect(m.id) })
+	switch isDivergent := c.Findings.IsDivergent(target.id); {
+	case c.HasBrokenRead:
+		return nil, errBrokenRead
+	case c.Findings.HasTie() && !hasTieAmong(c, candidates):
+		return nil, refuse("unverified", "the members differ, but not all of %s responded in time to show which is "+
+			"right; run the command again", candidates)
+	case c.Findings.HasTie():
+		return nil, refuse("no-majority", "%s", c.Report.Summary)
+	case !isDivergent && !slices.Contains(c.Compared, target.id):
+		return nil, refuse("unverified", "%s was left alone, because the members could not be compared. %s",
+			target, describeGap(c, memberList{target}))
+	case !isDivergent:
+		return nil, refuse("replace", "%s was not found to differ from the majority, so it was left alone. "+
+			"The result was: %s", target, c.Report.Summary)
+	case !keep.isMajorityOf(all):
+		return nil, refuse("no-majority", "the members to keep do not agree: %s", c.Report.Summary)
+	case c.HasSnapshotTransfer && !isChosen:
+		return nil, refuse("sides", "one of %s received its data from another in a raft snapshot, so the majority may "+
+			"be wrong. To keep their data, add --keep=%s", keep, strings.Join(keep.names(), ","))
+	}
+	return keep, nil
+}
+
+// agreeingMajority returns the kept members that agree, and whether they are a
+// majority. Only a complete comparison shows agreement. Sharing a group in a
+// finding does not, because that covers one subject, or only a bound on a revision.
+func agreeingMajority(c check.Comparison, kept, all memberList) (memberList, bool) {
+	agreeing := kept.filter(func(m member) bool {
+		return slices.Contains(c.Compared, m.id) && !c.Findings.IsSuspect(m.id)
+	})
+	return agreeing, agreeing.isMajorityOf(all)
+}
+
+func requireNoFindings(c check.Comparison) error {
+	switch {
+	case c.Findings.HasTie():
+		return refuse("no-majority", "%s", c.Report.Summary)
+	case !c.Findings.IsEmpty():
+		return refuse("repair", `%s. Run "parallax repair remove" for each member that differs, and then run this `+
+			"command again", c.Report.Summary)
+	}
+	return nil
+}
+
+// harmlessReasons make a check inconclusive, although all members were compared.
+var harmlessReasons = []report.NoticeCode{
+	report.CodeEndpointUnusable, report.CodeAlarmActive, report.CodeOrphanedLeaseKeys,
+}
+
+// describeGap explains why the comparison of the required members is
+// incomplete, or returns "" if it is complete.
+func describeGap(c check.Comparison, required memberList) string {
+	isRequired := func(id string) bool { return len(required.named(id)) > 0 }
+	for _, reason := range c.InconclusiveReasons {
+		concernsOnlyOthers := len(reason.MemberIDs) > 0 && !slices.ContainsFunc(reason.MemberIDs, isRequired)
+		if !concernsOnlyOthers && !slices.Contains(harmlessReasons, reason.Code) {
+			return reason.Message
+		}
+	}
+	for _, m := range required {
+		if !slices.Contains(c.Compared, m.id) && !c.Findings.IsSuspect(m.id) {
+			return fmt.Sprintf("%s was not fully compared.", m)
+		}
+	}
+	if c.Findings.HasTie() && !hasTieAmong(c, required) {
+		return "They differ, but not all responded in time to show which is right."
+	}
+	return ""
+}
+
+// hasTieAmong reports whether a finding has no majority although all the given
+// members were compared, and disagree. Any other tie may be due to a slow member.
+func hasTieAmong(c check.Comparison, members memberList) bool {
+	hasAll := func(ids []quorum.MemberID) bool {
+		return !slices.ContainsFunc(members, func(m member) bool { return !slices.Contains(ids, m.id) })
+	}
+	return slices.ContainsFunc(c.Findings.Listed(), func(f verify.Finding) bool {
+		// They can share a group without being its majority if the voters were not known.
+		shareGroup := slices.ContainsFunc(f.Groups, func(g verify.Group) bool { return hasAll(g.Members) })
+		return len(f.Divergent) == 0 && hasAll(f.Members()) && !shareGroup
+	})
+}
