@@ -60,6 +60,10 @@ type testCase struct {
 }
 
 func runCases(t *testing.T, cases []testCase) {
+	// A test whose subtests are all skipped would be reported as passed.
+	if !slices.ContainsFunc(cases, func(c testCase) bool { return c.runsByDefault }) {
+		harness.SkipUnlessFull(t)
+	}
 	t.Parallel()
 	path, err := binary.Parallax(t.Context(), binary.RaceEnabled())
 	harness.Must(t, err)
