@@ -76,7 +76,19 @@ func TestDetector_RetriesAtNewerRevisionAfterCompaction(t *testing.T) {
 // still be confirmed.
 func TestDetector_ConfirmsMismatchOnSlowMember(t *testing.T) {
 	t.Parallel()
-	f := newDetectorFixture(t)
+	for name, version := range map[string]string{"batched": "3.6.16", "unbatched": "3.5.6"} {
+		t.Run(name, func(t *testing.T) { testMismatchOnSlowMember(t, version) })
+	}
+}
+
+func testMismatchOnSlowMember(t *testing.T, version string) {
+	fake := etcdtest.Start(t, 3, 10)
+	for _, m := range fake.Members {
+		m.Update(func(m *etcdtest.Member) { m.Version = version })
+	}
+	f := startDetector(t, fake)
+	f.waitForMemberCount(3)
+	f.waitFor("a voter to spare", func() bool { return f.breaker.Status() == compare.OK })
 	f.setRecordOnAll(defaultRecord())
 	f.cluster.Members[2].Update(func(m *etcdtest.Member) {
 		m.RangeFunc = func(context.Context, *pb.RangeRequest) (*pb.RangeResponse, error) {

@@ -51,7 +51,9 @@ func (l *loop) compare(ctx context.Context, tasks []*task) {
 
 	results := l.compareBatch(ctx, voters, tasks)
 	for _, i := range rand.Perm(len(tasks)) {
-		switch t := tasks[i]; {
+		t := tasks[i]
+		t.hasMismatch = results != nil && results[i].Reason == compare.NotConfirmed
+		switch {
 		case results != nil && !l.needsSingleRead(t, results[i]):
 			finish(t, results[i])
 		case t.trigger == TriggerFailedWrite:
@@ -144,7 +146,8 @@ func (l *loop) needsSingleRead(t *task, res compare.Result) bool {
 
 // compareSingle compares one key, and confirms a mismatch.
 func (l *loop) compareSingle(ctx context.Context, members []*cluster.Member, t *task) compare.Result {
-	r, opts := compare.Range{Key: t.key, Revision: t.revision}, compare.Options{}
+	// A slow member is in backoff because of the very batch that showed its mismatch.
+	r, opts := compare.Range{Key: t.key, Revision: t.revision}, compare.Options{IgnoreBackoff: t.hasMismatch}
 	if t.trigger != TriggerRecheck {
 		opts.SampledAt = t.observedAt
 	}

@@ -48,6 +48,8 @@ type task struct {
 	trigger    Trigger
 	observedAt time.Time
 	isRetry    bool
+	// hasMismatch is set if the members differed on the key in the latest batch.
+	hasMismatch bool
 	// unverifiedKeys, if not nil, is shared by the tasks of one write request.
 	unverifiedKeys *int
 }
