@@ -37,7 +37,7 @@ func TestDetector_VerifiesWritesWithoutLearner(t *testing.T) {
 	fake.Members[3].Update(func(m *etcdtest.Member) { m.IsLearner, m.Revision = true, 2 })
 	f := startDetector(t, fake)
 	f.waitForMemberCount(4)
-	f.enableBatches()
+	f.waitForBatchSupport()
 	f.Sampler().Observe(f.putCall())
 	f.waitFor("the write to be verified", func() bool {
 		return sumMetric(t, f.registry, "parallax_shadow_verified_writes_total") == 1

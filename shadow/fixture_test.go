@@ -192,11 +192,7 @@ func (f *detectorFixture) numCompletedChecks() int {
 	return int(sumMetric(f.t, f.registry, "parallax_shadow_checks_total"))
 }
 
-// enableBatches makes the members report a version of etcd that serves batches.
-func (f *detectorFixture) enableBatches() {
-	for _, m := range f.cluster.Members {
-		m.Update(func(m *etcdtest.Member) { m.Version = "3.6.16" })
-	}
+func (f *detectorFixture) waitForBatchSupport() {
 	f.waitFor("the voters to serve batches", func() bool {
 		cannotBatch := func(m *cluster.Member) bool { return !m.IsLearner && !m.CanBatch() }
 		return !slices.ContainsFunc(f.members.View().Members, cannotBatch)

@@ -73,7 +73,7 @@ func putOps(n int) (ops []*pb.RequestOp) {
 func TestDetector_NamesEveryKeyOfRejectedTransaction(t *testing.T) {
 	t.Parallel()
 	f := newDetectorFixture(t)
-	f.enableBatches()
+	f.waitForBatchSupport()
 	f.dropKeysOnThirdMember()
 	f.Sampler().Observe(f.rejectedTxnCall(putOps(100)...))
 	f.waitForDivergence()
@@ -86,7 +86,7 @@ func TestDetector_NamesEveryKeyOfRejectedTransaction(t *testing.T) {
 func TestDetector_ReadsKeysOfTransactionInOneBatch(t *testing.T) {
 	const numKeys = 100
 	f := newDetectorFixture(t)
-	f.enableBatches()
+	f.waitForBatchSupport()
 	header := responseHeader(f.cluster.Members[0], 7)
 	result := &pb.ResponseOp{Response: &pb.ResponseOp_ResponsePut{ResponsePut: &pb.PutResponse{Header: header}}}
 	resp := &pb.TxnResponse{Header: header, Succeeded: true}

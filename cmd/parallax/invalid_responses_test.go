@@ -22,15 +22,26 @@ import (
 type responseMutator func(response any) bool
 
 // mutateRanges returns a responseMutator that applies mutate to every Range
-// response that contains at least one key.
+// response that contains at least one key, or to the first such response in a batch.
 func mutateRanges(mutate func(*pb.RangeResponse)) responseMutator {
 	return func(response any) bool {
-		r, ok := response.(*pb.RangeResponse)
-		if !ok || len(r.Kvs) == 0 {
-			return false
+		var ranges []*pb.RangeResponse
+		switch r := response.(type) {
+		case *pb.RangeResponse:
+			ranges = append(ranges, r)
+		case *pb.TxnResponse:
+			for _, op := range r.Responses {
+				op.GetResponseRange().Header = r.Header // only this header identifies the member
+				ranges = append(ranges, op.GetResponseRange())
+			}
 		}
-		mutate(r)
-		return true
+		for _, r := range ranges {
+			if len(r.Kvs) > 0 {
+				mutate(r)
+				return true
+			}
+		}
+		return false
 	}
 }
 

@@ -38,6 +38,9 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
+// defaultVersion is a current release, so that tests take the same paths as most users.
+const defaultVersion = "3.6.16"
+
 // A Cluster is a group of fake etcd members that list each other as members.
 type Cluster struct {
 	ID        uint64
@@ -177,7 +180,10 @@ func randomLoopbackHost() string {
 func startCluster(t testing.TB, n int, revision int64, host string, tlsConfig *tls.Config) *Cluster {
 	c := &Cluster{ID: 100, tlsConfig: tlsConfig}
 	for i := range n {
-		m := &Member{ID: quorum.MemberID(i + 1), ClusterID: c.ID, Revision: revision, LeaderID: 1, cluster: c}
+		m := &Member{
+			ID: quorum.MemberID(i + 1), ClusterID: c.ID, Revision: revision, LeaderID: 1, Version: defaultVersion,
+			cluster: c,
+		}
 		c.Members = append(c.Members, m)
 	}
 	// Start the servers only once c.Members is complete, because they read it.
