@@ -58,6 +58,9 @@ func TestServe_BoundsLoadOnMembers(t *testing.T) {
 	for i := range 10 {
 		corruptedKeys = append(corruptedKeys, numberedKey("/large/", i*numLargeKeys/10))
 	}
+	// In full batches, the clients' keys would need far fewer requests than the limit.
+	// The flag takes effect when EditDB restarts the member.
+	c.Members[2].Flags = []string{"--max-txn-ops=1"}
 	harness.EditDB(t, c, c.Members[2], func(db string) error { return fault.ChangeValues(db, "other", corruptedKeys) })
 
 	// Only the first member serves clients. Parallax discovers the other two,
