@@ -191,6 +191,18 @@ else
 	$(RACE_TEST) ./...
 endif
 
+# These packages have the goroutines of "parallax serve".
+SHORT_RACE_PACKAGES := ./shadow/... ./cluster ./proxy/... ./internal/server ./config/tlsreload
+
+.PHONY: test-race-short
+test-race-short: ## The same, for only the proxy, the shadow and the cluster.
+	$(RACE_TEST) $(SHORT_RACE_PACKAGES)
+
+# CI fills the build cache with this while other tests wait.
+.PHONY: race-dependencies
+race-dependencies:
+	CGO_ENABLED=1 $(GO) build -race $(SHORT_RACE_PACKAGES)
+
 # etcd is built first, so that the builds do not count toward any timeout.
 TEST_WITH_ETCD = cd tests && $(GO) run ./cmd/build $(BUILD_FLAGS) && $(if $(IS_FULL),E2E_RACE=1) $(TEST)
 

@@ -20,6 +20,8 @@ jobs:
         target:
           - test
           - test-long
+          - test-race-short
+          - fuzz DURATION=3s
           - test-e2e
           - test-robustness
           - build demo
@@ -37,6 +39,9 @@ jobs:
         if: matrix.target == 'test-e2e'
       # GitHub sets CI=true, so the tests that need root would fail without it.
       - run: sudo --preserve-env env "PATH=$PATH" make ${{ matrix.target }}
+      - name: Print the inputs that made a fuzzer fail
+        if: failure()
+        run: git ls-files -z --others -- '*/testdata/fuzz/*' | sudo xargs -0 --no-run-if-empty tail -v -n +1
   lint:
     runs-on: ubuntu-24.04
     timeout-minutes: 20

@@ -78,9 +78,10 @@ func TestChaos_NoFalsePositivesOnHealthyCluster(t *testing.T) {
 // Despite concurrent faults, Parallax reports the divergent member and its keys, and
 // reports nothing else. The trials have consecutive seeds, starting at SEED.
 func TestChaos_DetectsInjectedDivergence(t *testing.T) {
-	harness.SkipUnlessFull(t)
-	const numTrials = 10
-	firstSeed := testutil.Seed(uint64(rand.Uint32()))
+	numTrials, firstSeed := 2, testutil.Seed(1)
+	if testutil.IsFull() {
+		numTrials, firstSeed = 10, testutil.Seed(uint64(rand.Uint32()))
+	}
 	for i := range uint64(numTrials) {
 		trial := newDivergenceTrial(firstSeed+i, uniformClusters(binary.EtcdVersions()))
 		t.Run(fmt.Sprint("seed-", trial.seed), func(t *testing.T) {

@@ -20,8 +20,15 @@ import (
 // maxConcurrentRows exceeds the number of cores, because the rows mostly wait.
 const maxConcurrentRows = 8
 
+// defaultRows run even without FULL=1: a restart, a stall and a foreign member.
+var defaultRows = []string{"rolling-restart/no-auth", "defragment/no-auth", "wiped/with-user"}
+
 func TestOutages(t *testing.T) {
-	harness.SkipUnlessFull(t)
+	for _, name := range defaultRows {
+		if !slices.ContainsFunc(allRows(), func(r row) bool { return r.name() == name }) {
+			t.Fatalf("there is no row %s", name)
+		}
+	}
 	for _, version := range binary.EtcdVersionsOr(binary.Etcd36) {
 		// Build everything first, so that no build runs during a measurement.
 		_, etcdErr := binary.Etcd(t.Context(), version)
@@ -34,6 +41,9 @@ func TestOutages(t *testing.T) {
 		subtests := harness.NewSubtests(t, maxConcurrentRows)
 		for i, r := range rows {
 			subtests.Go(r.name()+"/"+version, func(t *testing.T) {
+				if !slices.Contains(defaultRows, r.name()) {
+					harness.SkipUnlessFull(t)
+				}
 				res := &result{row: r}
 				results[i] = res
 				res.proxied, res.direct = runTrial(t, version, r)
