@@ -64,6 +64,39 @@ func TestEvent_Format(t *testing.T) {
 	}
 }
 
+func TestEvent_DescribesCountsAndBounds(t *testing.T) {
+	voters := []quorum.MemberID{1, 2, 3}
+	groups := func(majority, minority verify.State) []verify.Group {
+		return []verify.Group{{Members: voters[:2], State: majority}, {Members: voters[2:], State: minority}}
+	}
+	for _, tt := range []struct {
+		finding verify.Finding
+		want    string
+	}{
+		{
+			verify.Finding{
+				Rule: verify.RuleKey, Kind: verify.KeyCountMismatch, Revision: 9,
+				Groups: groups(verify.State{Revision: 9, KeyCount: 1}, verify.State{Revision: 9}),
+			},
+			`"key_count_mismatch","revision":9,"divergent":["m3"],"summary":"the number of keys differs on m3",` +
+				`"groups":[{"members":["m1","m2"],"keys":1},{"members":["m3"],"keys":0}]`,
+		},
+		{
+			verify.Finding{
+				Rule: verify.RuleRevision, RevisionGap: 5,
+				Groups: groups(verify.State{Side: verify.Ahead}, verify.State{Side: verify.Behind}),
+			},
+			`by at least 5 on m3 after the same raft entries","groups":[{"members":["m1","m2"]},{"members":["m3"]}]`,
+		},
+	} {
+		e := missingKey("")
+		e.Finding = new(tt.finding.Judge(voters))
+		if got := encode(t, divergencelog.FromIncident(e, names)); !strings.Contains(got, tt.want) {
+			t.Errorf("%s does not contain %s", got, tt.want)
+		}
+	}
+}
+
 func TestEvent_DistinguishesOutcomes(t *testing.T) {
 	tie, scanned := missingKey("/a"), []quorum.MemberID{2, 1}
 	tie.Finding.Divergent = nil

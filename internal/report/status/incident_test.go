@@ -1,0 +1,47 @@
+package status
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/report/redact"
+	"github.com/etcd-parallax/parallax/shadow/incident"
+	"github.com/etcd-parallax/parallax/shadow/verify"
+)
+
+func TestAddIncident_DistinguishesBoundFromExactGap(t *testing.T) {
+	ahead, behind := verify.State{Side: verify.Ahead}, verify.State{Side: verify.Behind}
+	for _, tt := range []struct {
+		majority, minority   verify.State
+		wantSummary, wantRow string
+	}{
+		{verify.State{Revision: 9}, verify.State{Revision: 4}, "differs by 5 on 3", "  5 lower"},
+		{ahead, behind, "differs by at least 5 on 3", "at least 5 lower"},
+		{behind, ahead, "differs by at least 5 on 3", "at least 5 higher"},
+	} {
+		voters := []quorum.MemberID{1, 2, 3}
+		f := verify.Finding{Rule: verify.RuleRevision, RevisionGap: 5, Groups: []verify.Group{
+			{Members: voters[:2], State: tt.majority}, {Members: voters[2:], State: tt.minority},
+		}}.Judge(voters)
+		s := incident.Snapshot{State: incident.State{ID: "a", Suspects: voters}, Findings: []*verify.Finding{&f}}
+		r := report.New(time.Now())
+		AddIncident(r, s, Namer{MemberName: quorum.MemberID.String, Redactor: redact.New(nil, false)})
+
+		var text strings.Builder
+		if err := r.WriteText(&text, report.TextOptions{}); err != nil {
+			t.Fatal(err)
+		}
+		if !strings.Contains(r.Summary, tt.wantSummary) || !strings.Contains(text.String(), tt.wantRow) {
+			t.Errorf("want %q and %q in:\n%s", tt.wantSummary, tt.wantRow, &text)
+		}
+		for _, g := range r.Differences[0].AgreeingGroups {
+			hasNumber := g.StoreRevision != 0 || strings.ContainsAny(g.DataDescription, "0123456789")
+			if hasNumber != (tt.majority.Side == 0) {
+				t.Errorf("%s: got the group %+v, want a revision only if it is exact", tt.wantRow, g)
+			}
+		}
+	}
+}
