@@ -24,12 +24,16 @@ type Clients []*clientv3.Client
 // Connect creates n clients for url. It completes one request on each client
 // before it returns, so that connection setup does not distort a measurement.
 func Connect(ctx context.Context, url string, n int) (Clients, error) {
+	return connect(ctx, []string{url}, n)
+}
+
+func connect(ctx context.Context, endpoints []string, n int) (Clients, error) {
 	clients := make(Clients, n)
 	var group errgroup.Group
 	group.SetLimit(maxSetupConcurrency)
 	for i := range clients {
 		group.Go(func() (err error) {
-			clients[i], err = clientv3.New(clientv3.Config{Endpoints: []string{url}, Logger: zap.NewNop()})
+			clients[i], err = clientv3.New(clientv3.Config{Endpoints: endpoints, Logger: zap.NewNop()})
 			if err != nil {
 				return err
 			}

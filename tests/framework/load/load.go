@@ -4,6 +4,8 @@
 //	defer traffic.Stop()
 //	traffic.Go(10*time.Millisecond, load.Put(client, "/keys/", 100))
 //	err := traffic.WaitForRequests(ctx, 500)
+//
+// A [Conditional] load also measures what a fault does to its clients.
 package load
 
 import (

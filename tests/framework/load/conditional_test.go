@@ -1,0 +1,91 @@
+package load_test
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/etcd-parallax/parallax/tests/framework/cluster"
+	"github.com/etcd-parallax/parallax/tests/framework/fault"
+	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/load"
+	"github.com/etcd-parallax/parallax/tests/framework/loopback"
+	"github.com/etcd-parallax/parallax/tests/framework/netfault"
+)
+
+// measure calls disrupt under a load whose reference is the last member of c.
+func measure(t *testing.T, c *cluster.Cluster, opts load.ConditionalOptions, disrupt func()) load.Harm {
+	t.Helper()
+	opts.Reference, opts.Prefix = c.Members[len(c.Members)-1].Client(), "/app/"
+	opts.Timeout = harness.RequestTimeout
+	opts.ListsPerSecond, opts.Caches, opts.Leases = 50, 1, 1
+	l, err := load.StartConditional(t.Context(), opts)
+	harness.Must(t, err)
+	defer l.Stop()
+
+	disrupt()
+	target := l.Responses() + 100
+	harness.Eventually(t, "more responses", func() bool { return l.Responses() >= target })
+	harm, err := l.Finish(t.Context())
+	harness.Must(t, err)
+	t.Log(harm)
+	return harm
+}
+
+func TestConditional_FindsNoHarmInHealthyCluster(t *testing.T) {
+	t.Parallel()
+	c := cluster.StartT(t, cluster.Options{Size: 1})
+	h := measure(t, c, load.ConditionalOptions{
+		Endpoints: c.Endpoints(), Clients: 3, WritesPerSecond: 100, CompactInterval: 100 * time.Millisecond,
+	}, func() {})
+	if h.Writes == 0 || h.Reads == 0 ||
+		h.LostWrites+h.WrongReads+h.FailedRequests+h.CanceledWatches+h.StaleEntries+h.LostLeases > 0 {
+		t.Error("want writes and reads, and no harm")
+	}
+}
+
+func TestConditional_CountsHarmOfDivergentMember(t *testing.T) {
+	t.Parallel()
+	c := cluster.StartT(t, cluster.Options{})
+	m := c.Members[0]
+	var faultAt time.Time
+	h := measure(t, c, load.ConditionalOptions{Endpoints: []string{m.ClientURL}, WritesPerSecond: 100}, func() {
+		harness.Must(t, fault.ReproduceIssue18667(t.Context(), m.Client(), "/read", "/app/skipped", "v"))
+		faultAt = time.Now()
+	})
+	if h.LostWrites == 0 || h.WrongReads == 0 || h.StaleEntries == 0 {
+		t.Error("want lost writes, wrong reads and stale entries")
+	}
+	if len(h.LastServed) != 1 || !h.LastServed[m.ID].RequestAt.After(faultAt) {
+		t.Errorf("LastServed = %v, want only member %d, after %v", h.LastServed, m.ID, faultAt)
+	}
+}
+
+func TestConditional_CountsHarmOfOutage(t *testing.T) {
+	t.Parallel()
+	c := cluster.StartT(t, cluster.Options{Size: 1})
+	ip, err := loopback.Address()
+	harness.Must(t, err)
+	link, err := netfault.Listen(ip, strings.TrimPrefix(c.Members[0].ClientURL, "http://"))
+	harness.Must(t, err)
+	defer func() { _ = link.Close() }()
+
+	var outage time.Duration
+	h := measure(t, c, load.ConditionalOptions{Endpoints: []string{link.Address}}, func() {
+		startedAt := time.Now()
+		link.Set(netfault.Conditions{Reject: true})
+		defer link.Set(netfault.Conditions{})
+
+		leases, err := c.Client().Leases(t.Context())
+		harness.Must(t, err)
+		_, revokeErr := c.Client().Revoke(t.Context(), leases.Leases[0].ID)
+		_, firstErr := c.Put(t.Context(), "/app/missed", "1")
+		revision, secondErr := c.Put(t.Context(), "/app/missed", "2")
+		_, compactErr := c.Client().Compact(t.Context(), revision)
+		harness.Must(t, revokeErr, firstErr, secondErr, compactErr)
+		outage = time.Since(startedAt)
+	})
+	if h.CanceledWatches != 1 || h.LostLeases != 1 || h.StaleEntries != 0 || h.LongestSilence < outage {
+		t.Errorf("want one canceled watch, one lost lease, no stale entry, and a silence of at least %v", outage)
+	}
+}

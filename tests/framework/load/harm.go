@@ -1,0 +1,122 @@
+package load
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/etcd-parallax/parallax/tests/framework/wait"
+)
+
+// catchUpTimeout is how long after the last write a cache is considered stale.
+const catchUpTimeout = 5 * time.Second
+
+// Harm is what the clients of a [Conditional] load have experienced.
+type Harm struct {
+	Writes     int // acknowledged writes; a failed comparison is not one
+	LostWrites int // acknowledged writes that the reference never applied
+
+	Reads      int // lists that were answered, other than those of caches
+	WrongReads int // lists whose keys or values differ from those of the reference
+
+	FailedRequests int   // writes and reads that returned an error or timed out
+	FirstError     error // the error of the first of them
+
+	CanceledWatches int // times that a cache had to list again
+	StaleEntries    int // keys that were missing, extra or outdated at the end, in all caches
+
+	// LongestSilence is the longest time for which a cache received nothing. It
+	// is meaningful only if the load writes.
+	LongestSilence time.Duration
+
+	LostLeases int // leases that expired, or that their client gave up
+
+	// LastServed has an entry for the ID of each member that answered a write or a read.
+	LastServed map[uint64]Exchange
+}
+
+// An Exchange holds the latest times at which a client began a request that a member
+// answered, and received such an answer.
+type Exchange struct{ RequestAt, ResponseAt time.Time }
+
+// String summarizes the harm in one line.
+func (h Harm) String() string {
+	text := fmt.Sprintf("%d of %d writes lost, %d of %d reads wrong, %d watches canceled, longest silence %v, "+
+		"%d cache entries stale, %d leases lost, %d requests failed",
+		h.LostWrites, h.Writes, h.WrongReads, h.Reads, h.CanceledWatches, h.LongestSilence.Round(time.Millisecond),
+		h.StaleEntries, h.LostLeases, h.FailedRequests)
+	if h.FirstError != nil {
+		text += fmt.Sprintf(" (%v)", h.FirstError)
+	}
+	return text
+}
+
+// Finish lets the requests in progress complete, compares what the clients saw with the
+// reference, and stops the load. It gives the caches up to five seconds to catch up.
+// The cluster must have a quorum. An error means that the measurement failed.
+func (c *Conditional) Finish(ctx context.Context) (Harm, error) {
+	defer c.Stop()
+	var harm Harm
+	for _, cache := range c.caches {
+		harm.LongestSilence = max(harm.LongestSilence, cache.longestSilence())
+	}
+	c.traffic.Finish()
+
+	ctx, cancel := context.WithTimeout(ctx, RequestTimeout+catchUpTimeout)
+	defer cancel()
+	if err := c.completeHistory(ctx); err != nil {
+		return Harm{}, err
+	}
+	harm.Writes, harm.LostWrites = len(c.acknowledged), c.history.countLost(c.acknowledged)
+	harm.Reads, harm.WrongReads = len(c.lists), c.history.countWrong(c.lists)
+	harm.FailedRequests, harm.FirstError = int(c.traffic.Failed.Load()), c.traffic.Err()
+	harm.LastServed = c.lastServed
+
+	for _, l := range c.leases {
+		resp, err := c.opts.Reference.TimeToLive(ctx, l.id)
+		if err != nil {
+			return Harm{}, fmt.Errorf("look up a lease: %w", err)
+		}
+		if resp.TTL < 0 || l.abandoned.Load() {
+			harm.LostLeases++
+		}
+	}
+
+	harm.StaleEntries = c.countStaleEntries(ctx)
+	for _, cache := range c.caches {
+		harm.CanceledWatches += int(cache.canceledWatches.Load())
+	}
+	return harm, nil
+}
+
+// completeHistory writes a last key and waits for its event. That key also exposes a
+// quiet watch that no longer works.
+func (c *Conditional) completeHistory(ctx context.Context) error {
+	var revision int64
+	return wait.Until(ctx, "the history of the reference", func() error {
+		if revision == 0 {
+			resp, err := c.opts.Reference.Put(ctx, c.opts.Prefix+"end", time.Now().String())
+			if err != nil {
+				return err
+			}
+			revision = resp.Header.Revision
+		}
+		return c.history.checkReached(revision)
+	})
+}
+
+func (c *Conditional) countStaleEntries(ctx context.Context) int {
+	const pollInterval = 50 * time.Millisecond
+	ctx, cancel := context.WithTimeout(ctx, catchUpTimeout)
+	defer cancel()
+	for {
+		truth, stale := c.history.currentValues(), 0
+		for _, cache := range c.caches {
+			stale += cache.countStale(truth)
+		}
+		if stale == 0 || ctx.Err() != nil {
+			return stale
+		}
+		wait.Sleep(ctx, pollInterval)
+	}
+}

@@ -1,0 +1,131 @@
+package load
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"hash/maphash"
+	"maps"
+	"sort"
+	"sync"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/etcd-parallax/parallax/tests/framework/wait"
+)
+
+var digestSeed = maphash.MakeSeed()
+
+// A keyspace is a copy of the keys under a prefix.
+type keyspace struct {
+	values map[string]string
+	digest uint64 // the sum of the hashes of all entries
+}
+
+func newKeyspace(list *clientv3.GetResponse) *keyspace {
+	k := &keyspace{values: make(map[string]string, len(list.Kvs))}
+	for _, kv := range list.Kvs {
+		k.apply(&clientv3.Event{Type: clientv3.EventTypePut, Kv: kv})
+	}
+	return k
+}
+
+func (k *keyspace) apply(e *clientv3.Event) {
+	key, value := string(e.Kv.Key), string(e.Kv.Value)
+	if old, ok := k.values[key]; ok {
+		k.digest -= maphash.Comparable(digestSeed, [2]string{key, old})
+		delete(k.values, key)
+	}
+	if e.Type == clientv3.EventTypePut {
+		k.digest += maphash.Comparable(digestSeed, [2]string{key, value})
+		k.values[key] = value
+	}
+}
+
+// A history records the changes to a prefix on the reference. It does so as they
+// happen, because a compaction may discard them before the load ends.
+type history struct {
+	mu      sync.Mutex
+	current *keyspace
+	states  []listResult    // the correct list at the start and after each event
+	written map[string]bool // the values of all events
+	err     error           // why the watch ended
+}
+
+func newHistory(list *clientv3.GetResponse) *history {
+	current := newKeyspace(list)
+	return &history{
+		current: current,
+		states:  []listResult{{revision: list.Header.Revision, digest: current.digest}},
+		written: make(map[string]bool),
+	}
+}
+
+func (h *history) follow(watch clientv3.WatchChan) {
+	var err error
+	for resp := range watch {
+		err = resp.Err()
+		h.record(resp.Events)
+	}
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.err = cmp.Or(err, context.Canceled)
+}
+
+func (h *history) record(events []*clientv3.Event) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for _, e := range events {
+		h.current.apply(e)
+		h.written[string(e.Kv.Value)] = true
+		h.states = append(h.states, listResult{revision: e.Kv.ModRevision, digest: h.current.digest})
+	}
+}
+
+func (h *history) revision() int64 {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.states[len(h.states)-1].revision
+}
+
+// checkReached is a condition for [wait.Until].
+func (h *history) checkReached(revision int64) error {
+	if h.revision() >= revision {
+		return nil
+	}
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.err != nil {
+		return wait.Permanent(h.err)
+	}
+	return fmt.Errorf("no event for revision %d", revision)
+}
+
+func (h *history) currentValues() map[string]string {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return maps.Clone(h.current.values)
+}
+
+func (h *history) countLost(values []string) (n int) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for _, value := range values {
+		if !h.written[value] {
+			n++
+		}
+	}
+	return n
+}
+
+func (h *history) countWrong(lists []listResult) (n int) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for _, list := range lists {
+		next := sort.Search(len(h.states), func(i int) bool { return h.states[i].revision > list.revision })
+		if h.states[next-1].digest != list.digest {
+			n++
+		}
+	}
+	return n
+}
