@@ -104,8 +104,8 @@ func TestContainment_LogsLostKeysWhileGapGrows(t *testing.T) {
 	g.finish(t)
 }
 
-// TestContainment_NamesMemberWhileGapGrows writes so often that no two members are
-// seen at the same raft index.
+// TestContainment_NamesMemberWhileGapGrows writes so often that the members are
+// rarely seen at the same raft index.
 func TestContainment_NamesMemberWhileGapGrows(t *testing.T) {
 	t.Parallel()
 	g := startGrowingGap(t, testSize(300, 500))
@@ -164,8 +164,14 @@ func (g *growingGap) finish(t *testing.T) {
 	harness.Eventually(t, "the member to be drained", func() bool {
 		return harness.SumMetric(t, g.parallax, outOfRotationMetric, `reason="divergent"`) > 0
 	})
-	if !newConnsAvoidMember(t, g.parallax, g.member) {
-		t.Error("new connections go to the divergent member")
+	for range 2 * len(g.endpoints) {
+		harness.Eventually(t, "a new connection to be served", func() bool {
+			id, err := memberIDOfNewConn(t, g.parallax)
+			if id == g.member.ID {
+				t.Error("a new connection went to the divergent member")
+			}
+			return err == nil
+		})
 	}
 	if harm := finishLoad(t, g.load); harm.LostWrites > 0 || harm.StaleEntries > 0 {
 		t.Errorf("%d writes are lost, and %d cache entries are stale", harm.LostWrites, harm.StaleEntries)

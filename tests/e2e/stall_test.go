@@ -57,7 +57,9 @@ func TestStall_DefragmentationExpiresNoLease(t *testing.T) {
 	populateKeys(t, c, "/large/", 32, 64<<10)
 	p := startVerified(t, c.Endpoints())
 	m := pickFollower(t, c)
-	l := startLoad(t, p, c.OtherMembers(m)[0], load.ConditionalOptions{Clients: 12, Leases: 12, Caches: 12})
+	l := startLoad(t, p, c.OtherMembers(m)[0], load.ConditionalOptions{
+		Clients: 12, Leases: 12, Caches: 12, ListsPerSecond: 12, Timeout: 10 * time.Second,
+	})
 	requireClients(t, p, m)
 
 	finish := startBlockedDefrag(t, m)
