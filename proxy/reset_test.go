@@ -1,0 +1,232 @@
+package proxy
+
+import (
+	"bytes"
+	"encoding/binary"
+	"errors"
+	"io"
+	"math/rand/v2"
+	"net"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"golang.org/x/net/http2"
+	"golang.org/x/net/http2/hpack"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/etcd-parallax/parallax/config/endpoint"
+)
+
+func TestResetWatches_EndsOnlyWatchesOfGRPCClient(t *testing.T) {
+	t.Parallel()
+	p := &Proxy{Endpoints: []endpoint.Endpoint{startEchoMember(t)}, NewInspectors: inspectNone}
+	cc := newGRPCConn(t, startProxy(t, p))
+	watch, lease := openStream(t, cc, watchMethod), openStream(t, cc, keepAliveMethod)
+	if err := errors.Join(exchange(watch), exchange(lease)); err != nil {
+		t.Fatal(err)
+	}
+
+	p.ResetWatches()
+	want := status.Error(codes.OutOfRange, "etcdserver: mvcc: required revision has been compacted")
+	if err := watch.RecvMsg(nil); !errors.Is(err, want) {
+		t.Errorf("the watch ended with %v, want %v", err, want)
+	}
+	if err := errors.Join(exchange(lease), exchange(openStream(t, cc, watchMethod))); err != nil {
+		t.Errorf("the connection is unusable after the reset: %v", err)
+	}
+}
+
+// A frameScript builds one direction of an HTTP/2 connection.
+type frameScript struct {
+	bytes.Buffer
+	*http2.Framer
+}
+
+func newFrameScript(preface string) *frameScript {
+	s := new(frameScript)
+	s.Framer = http2.NewFramer(&s.Buffer, nil)
+	s.WriteString(preface)
+	_ = s.WriteSettings()
+	return s
+}
+
+// header adds a block with one field, which spans two frames.
+func (s *frameScript) header(id uint32, name, value string) {
+	var block bytes.Buffer
+	_ = hpack.NewEncoder(&block).WriteField(hpack.HeaderField{Name: name, Value: value, Sensitive: true})
+	_ = s.WriteHeaders(http2.HeadersFrameParam{StreamID: id, BlockFragment: block.Next(1)})
+	_ = s.WriteContinuation(id, true, block.Bytes())
+}
+
+// A scriptedConn is a connection through a proxy in simulated time.
+type scriptedConn struct {
+	client, member      net.Conn
+	requests, responses *frameScript
+	received            bytes.Buffer // by the client
+}
+
+func newScriptedConn(t *testing.T, p *Proxy) *scriptedConn {
+	c := &scriptedConn{requests: newFrameScript(http2.ClientPreface), responses: newFrameScript("")}
+	c.client, c.member = servePipes(t, p)
+	go func() { _, _ = io.Copy(io.Discard, c.member) }()
+	go func() { _, _ = io.Copy(struct{ io.Writer }{&c.received}, c.client) }()
+	_, _ = c.requests.WriteTo(c.client)
+	return c
+}
+
+func (c *scriptedConn) request(id uint32, method string) {
+	c.requests.header(id, ":path", method)
+	_, _ = c.requests.WriteTo(c.client)
+	synctest.Wait()
+}
+
+func (c *scriptedConn) startWatch(id uint32) {
+	c.request(id, watchMethod)
+	c.responses.header(id, ":status", "200")
+	_, _ = c.responses.WriteTo(c.member)
+}
+
+func TestResetWatches_AppliesOnceWithinWindow(t *testing.T) {
+	for name, tt := range map[string]struct {
+		beforeConn, beforeWatch time.Duration
+		want                    int
+	}{
+		"the client resumes at once":    {0, 0, 1},
+		"it reconnects late":            {resetWindow - time.Second, time.Second, 1},
+		"it lists for a long time":      {0, resetWindow - time.Second, 1},
+		"it connects after the reset":   {resetWindow, 0, 0},
+		"it watches only after the end": {0, resetWindow + time.Second, 0},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				p := &Proxy{NewInspectors: inspectNone, Endpoints: []endpoint.Endpoint{{Address: "pipe"}}}
+				p.ResetWatches()
+				time.Sleep(tt.beforeConn)
+				c := newScriptedConn(t, p)
+				time.Sleep(tt.beforeWatch)
+				c.startWatch(1)
+				time.Sleep(ResetDelay + time.Millisecond)
+				c.startWatch(3)
+				time.Sleep(time.Minute)
+				synctest.Wait()
+				if got := bytes.Count(c.received.Bytes(), []byte(compactedTrailers)); got != tt.want {
+					t.Errorf("%d watches were ended, want %d", got, tt.want)
+				}
+			})
+		})
+	}
+}
+
+func TestResetWatches_ReportsClientWithoutTap(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		failures := make(chan Client, 10)
+		p := &Proxy{OnResetFailure: func(c Client) { failures <- c }}
+		newScriptedConn(t, p).startWatch(1)
+		p.ResetWatches()
+		time.Sleep(time.Minute)
+		if len(failures) != 1 {
+			t.Errorf("%d failures were reported, want 1", len(failures))
+		}
+	})
+}
+
+// addRandomResponses interleaves messages on the streams 1, 3 and 5, in frames that can
+// be padded and can end anywhere. It returns each stream's offsets between messages.
+func addRandomResponses(s *frameScript, rng *rand.Rand, sizes []byte) map[uint32][]int {
+	boundaries, unsent := map[uint32][]int{1: {0}, 3: {0}, 5: {0}}, map[uint32][]byte{1: nil, 3: nil, 5: nil}
+	randomID := func() uint32 { return 1 + 2*rng.Uint32N(3) }
+	for _, size := range sizes {
+		id, isCompressed := randomID(), size%2
+		unsent[id] = binary.BigEndian.AppendUint32(append(unsent[id], isCompressed), uint32(size))
+		unsent[id] = append(unsent[id], make([]byte, size)...)
+		boundaries[id] = append(boundaries[id], len(unsent[id]))
+	}
+	for hasStarted := map[uint32]bool{}; len(unsent) > 0; {
+		id := randomID()
+		if !hasStarted[id] {
+			s.header(id, ":status", "200")
+			hasStarted[id] = true
+		}
+		n := min(len(unsent[id]), rng.IntN(40))
+		paddings := [][]byte{nil, make([]byte, rng.IntN(4))}
+		_ = s.WriteDataPadded(id, false, unsent[id][:n], paddings[rng.IntN(2)])
+		if unsent[id] = unsent[id][n:]; len(unsent[id]) == 0 {
+			delete(unsent, id)
+		}
+	}
+	return boundaries
+}
+
+// Wherever a reset and a GOAWAY meet the member's bytes, the client receives all of those
+// bytes, and one valid end of each watch.
+func FuzzResetWatches(f *testing.F) {
+	for seed := range uint64(50) {
+		f.Add(seed, []byte{0, 1, 200, 7, 64, 255, 30, 0})
+	}
+	f.Fuzz(func(t *testing.T, seed uint64, sizes []byte) {
+		synctest.Test(t, func(t *testing.T) {
+			rng, p := rand.New(rand.NewPCG(seed, 0)), &Proxy{NewInspectors: inspectAll}
+			c := newScriptedConn(t, p)
+			c.request(1, watchMethod)
+			c.request(3, keepAliveMethod)
+			c.request(5, watchMethod)
+			boundaries := addRandomResponses(c.responses, rng, sizes[:min(len(sizes), 64)])
+			sent := bytes.Clone(c.responses.Bytes())
+
+			_, _ = c.member.Write(c.responses.Next(1 + rng.IntN(len(sent))))
+			p.ResetWatches()
+			time.Sleep(ResetDelay)
+			if rng.IntN(2) == 0 {
+				p.openConns()[0].drain(stateDraining)
+			}
+			for c.responses.Len() > 0 {
+				_, _ = c.member.Write(c.responses.Next(1 + rng.IntN(100)))
+			}
+			synctest.Wait()
+
+			relayed, ended := removeInsertedFrames(t, c.received.Bytes(), boundaries)
+			if slices.Sort(ended); !slices.Equal(ended, []uint32{1, 5}) {
+				t.Errorf("the streams %v were ended, want 1 and 5", ended)
+			}
+			if !bytes.Equal(relayed, sent) {
+				t.Errorf("the client received\n%x\nbut the member sent\n%x", relayed, sent)
+			}
+		})
+	})
+}
+
+// removeInsertedFrames returns received without trailers and GOAWAY, and the streams of the
+// trailers. It fails unless these follow the headers, and are at one of the boundaries.
+func removeInsertedFrames(t *testing.T, received []byte, boundaries map[uint32][]int) (relayed []byte, ended []uint32) {
+	framer, offsets := http2.NewFramer(nil, bytes.NewReader(received)), map[uint32]int{}
+	for len(received) > 0 {
+		frame, err := framer.ReadFrame()
+		if err != nil {
+			t.Fatalf("the client received invalid HTTP/2: %v", err)
+		}
+		header := frame.Header()
+		raw := received[:frameHeaderLen+header.Length]
+		received = received[len(raw):]
+		switch frame := frame.(type) {
+		case *http2.GoAwayFrame:
+			continue
+		case *http2.DataFrame:
+			offsets[header.StreamID] += len(frame.Data())
+		case *http2.HeadersFrame:
+			if !frame.StreamEnded() {
+				offsets[header.StreamID] = 0
+				break
+			}
+			if offset, ok := offsets[header.StreamID]; !ok || !slices.Contains(boundaries[header.StreamID], offset) {
+				t.Errorf("stream %d was ended before its headers or within a message, at %d", header.StreamID, offset)
+			}
+			ended = append(ended, header.StreamID)
+			continue
+		}
+		relayed = append(relayed, raw...)
+	}
+	return relayed, ended
+}
