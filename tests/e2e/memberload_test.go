@@ -101,6 +101,32 @@ func TestServe_BoundsLoadOnMembers(t *testing.T) {
 	if n := harness.SumMetric(t, p, "parallax_scan_passes_total"); n > 0 {
 		t.Error("the scan completed a round, so it may not have run at its rate limit throughout")
 	}
+
+	harness.Must(t, p.Close())
+	assertLowRequestLimit(t, c)
+}
+
+// assertLowRequestLimit uses a limit of one request per second, because a busy
+// machine stays below the default even without a limiter.
+func assertLowRequestLimit(t *testing.T, c *cluster.Cluster) {
+	t.Helper()
+	p := parallax.StartT(t, parallax.Options{
+		Endpoints: c.Endpoints()[:1], Flags: []string{"--shadow-max-reads-per-second=1", "--scan-interval=0"},
+	})
+	harness.WaitForMembers(t, p, 3)
+	meter := loadMeter{c: c, p: p, clientLoad: map[uint64]memberLoad{}}
+	begin := time.Now()
+	defer meter.startClients(t, "/small/", 8000, 4*time.Millisecond).Stop(t)
+
+	var load memberLoad
+	harness.Eventually(t, "ten requests of the sampler", func() bool {
+		load, _ = meter.reportedAndClientLoad(t, c.Members[1])
+		return load.shadow.requests >= 10
+	})
+	const slack = 2 // the burst, and one request from before the clients started
+	if seconds := time.Since(begin).Seconds(); load.shadow.requests > seconds+slack {
+		t.Errorf("the sampler sent %.0f requests in %.1f s, want one per second", load.shadow.requests, seconds)
+	}
 }
 
 // loadMeter measures the load on each member as seen by the member, by the
