@@ -388,6 +388,11 @@ func TestCheck_WaitForUnreachableMemberIsAnnouncedAndBounded(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				sim := simtest.New(1, 3)
+				// Replication takes up to 10 ms. With a shorter round trip, a pass could begin
+				// before any follower has the leader's last reported write, and be repeated.
+				for _, m := range sim.Members() {
+					m.SetLatency(20 * time.Millisecond)
+				}
 				oneOfTenKeys := func(i int) []byte { return fmt.Append(nil, i%10) }
 				stopWorkload := startPutWorkload(t, sim, sim.URLs()[0], time.Millisecond, oneOfTenKeys)
 				defer stopWorkload()
