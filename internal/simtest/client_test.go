@@ -241,13 +241,17 @@ func (c *client) compareAndSwap(key []byte) {
 	if len(current.Kvs) > 0 {
 		modRevision = current.Kvs[0].ModRevision
 	}
-	c.sendTxn(c.randomMember(), &pb.TxnRequest{
+	c.sendTxn(c.randomMember(), conditionalPut(key, c.randomValue(), modRevision))
+}
+
+func conditionalPut(key, value []byte, modRevision int64) *pb.TxnRequest {
+	return &pb.TxnRequest{
 		Compare: []*pb.Compare{{
 			Key: key, Target: pb.Compare_MOD, TargetUnion: &pb.Compare_ModRevision{ModRevision: modRevision},
 		}},
-		Success: []*pb.RequestOp{putOp(key, c.randomValue())},
+		Success: []*pb.RequestOp{putOp(key, value)},
 		Failure: []*pb.RequestOp{getOp(key, 0)},
-	})
+	}
 }
 
 // performLeaseOperation either revokes a lease, or grants one and attaches a

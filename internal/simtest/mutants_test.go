@@ -35,6 +35,7 @@ type mutant struct {
 const (
 	laggingTest  = "TestDetector_ToleratesLagAcrossMembershipChanges"
 	scenarioTest = "TestDetector_RegressionScenarios/"
+	countTest    = "TestDetector_CountsKeys/"
 	grpcTest     = "TestDetector_GRPCConnectionScenarios/"
 )
 
@@ -156,6 +157,121 @@ var mutants = []mutant{
 		mutated:  `|| !MUTATED && t.hasRevisionSkew()`,
 		test:     scenarioTest + "skipped_write_of_a_constantly",
 		message:  "triggered another scan",
+	},
+	{
+		name:     "a finding reroutes without a tick",
+		file:     "shadow/members.go",
+		original: `case <-d.incidentChanged:`,
+		mutated:  `case <-map[bool]chan struct{}{false: d.incidentChanged}[MUTATED]:`,
+		test:     "TestDetector_ReroutesOnceAndWithoutDelay",
+		message:  "after 0 routing updates",
+	},
+	{
+		name:     "further findings cause no routing update",
+		file:     "cluster/routes.go",
+		original: `slices.Equal(ids, t.DivergentMembers())`,
+		mutated:  `!MUTATED && slices.Equal(ids, t.DivergentMembers())`,
+		test:     "TestDetector_ReroutesOnceAndWithoutDelay",
+		message:  "want close after 1",
+	},
+	{
+		name:     "bounds attribute a revision gap",
+		file:     "shadow/monitor/gaps.go",
+		original: `findings != nil`,
+		mutated:  `!MUTATED && findings != nil`,
+		test:     "TestDetector_AttributesGrowingGap/1",
+		message:  "the gap is not attributed",
+	},
+	{
+		name:     "scan reports keys although the gap has changed",
+		file:     "shadow/scan/pass.go",
+		original: `if len(page.Responses) == 0 {`,
+		mutated: `if MUTATED && w.skewed != nil && !maps.Equal(w.skewed, w.RevisionsAtIndex(ctx, members)) {
+				page.Differences = nil
+			}
+			if len(page.Responses) == 0 {`,
+		test:    "TestDetector_NamesKeysWhileGapGrows",
+		message: "was not named",
+	},
+	{
+		name:     "different key counts are a finding",
+		file:     "shadow/monitor/count.go",
+		original: `if len(groups) > 1`,
+		mutated:  `if !MUTATED && len(groups) > 1`,
+		test:     countTest + "member_without_a_key",
+		message:  "the number of keys was not reported",
+	},
+	{
+		name:     "key count confirms a mismatch by counting again",
+		file:     "shadow/monitor/count.go",
+		original: `return !ok || second`,
+		mutated:  `return !ok || !MUTATED && second`,
+		test:     countTest + "count_that_is_not_repeated",
+		message:  msgFalsePositive,
+	},
+	{
+		name:     "keys are counted at a common revision",
+		file:     "shadow/monitor/count.go",
+		original: `return voter.CountKeys(`,
+		mutated:  `revision := revision; if MUTATED { revision = 0 }; return voter.CountKeys(`,
+		test:     countTest + "write_during",
+		message:  msgFalsePositive,
+	},
+	{
+		name:     "keys are counted at a limited rate",
+		file:     "shadow/monitor/count.go",
+		original: `!m.countLimiter.Allow()`,
+		mutated:  `!MUTATED && !m.countLimiter.Allow()`,
+		test:     countTest + "new_connections",
+		message:  "the keys were counted",
+	},
+	{
+		name:     "keys are not counted during a revision gap",
+		file:     "shadow/monitor/count.go",
+		original: `== 0 || m.incident.HasRevisionSkew()`,
+		mutated:  `== 0 || !MUTATED && m.incident.HasRevisionSkew()`,
+		test:     countTest + "nothing_is_counted",
+		message:  "the keys were counted",
+	},
+	{
+		name:     "an unchecked member ranks lower",
+		file:     "cluster/routes.go",
+		original: `t.awaitsCheck(state)`,
+		mutated:  `!MUTATED && t.awaitsCheck(state)`,
+		test:     countTest + "member_waits",
+		message:  "got new clients: true",
+	},
+	{
+		name:     "ten probes end the wait for a check",
+		file:     "cluster/checked.go",
+		original: `conn.passedProbes.Load() <= maxUncheckedProbes`,
+		mutated:  `(MUTATED || conn.passedProbes.Load() <= maxUncheckedProbes)`,
+		test:     countTest + "member_waits",
+		message:  "got new clients: false",
+	},
+	{
+		name:     "equal counts end the wait for a check",
+		file:     "shadow/monitor/count.go",
+		original: `m.cfg.Members.MarkChecked(checked...)`,
+		mutated:  `if !MUTATED { m.cfg.Members.MarkChecked(checked...) }`,
+		test:     countTest + "healthy_member",
+		message:  "got new clients: false",
+	},
+	{
+		name:     "a denied count ends the wait for a check",
+		file:     "shadow/monitor/count.go",
+		original: `m.cfg.Members.MarkChecked(denied...)`,
+		mutated:  `if !MUTATED { m.cfg.Members.MarkChecked(denied...) }`,
+		test:     countTest + "for_a_denied",
+		message:  "got new clients: false",
+	},
+	{
+		name:     "a pause ends the wait for a check",
+		file:     "shadow/detector.go",
+		original: `SetChecksEnabled(!paused)`,
+		mutated:  `SetChecksEnabled(MUTATED || !paused)`,
+		test:     countTest + "for_paused",
+		message:  "got new clients: false",
 	},
 }
 
