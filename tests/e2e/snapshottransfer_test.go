@@ -138,17 +138,8 @@ func TestSnapshotTransfer_CheckNamesMemberOfGrownCluster(t *testing.T) {
 	for i, name := range []string{"m1", "m2", "m3"} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			// The strict check would delay each new member by five seconds.
-			c := cluster.StartT(t, cluster.Options{Size: 1,
-				ExtraFlags: append(shortLogFlags(binary.Etcd36), "--strict-reconfig-check=false")})
+			c := startGrownCluster(t)
 			populateKeys(t, c, "/copied/", 10, 10)
-			truncateLog(t, c)
-			for range 2 {
-				harness.Must(t, c.MoveLeader(t.Context(), c.Members[0]))
-				m, err := c.Add(t.Context(), true)
-				harness.Must(t, err)
-				harness.Must(t, c.Promote(t.Context(), m))
-			}
 			key := numberedKey("/copied/", 7)
 			corruptValue(t, c, c.Members[i], key)
 
