@@ -16,9 +16,9 @@ import (
 
 // TestContainment_LosesNoWriteAfterSkippedWrite reproduces etcd issue 18667. From then
 // on, the member returns wrong revisions, so it alone would accept the second update
-// of a key. All of its clients must have left before they send one.
+// of a key. All of its clients must have left before they send one. The test is not
+// parallel, because other tests could delay Parallax by that long.
 func TestContainment_LosesNoWriteAfterSkippedWrite(t *testing.T) {
-	t.Parallel()
 	const numClients = 180
 	secondsPerUpdate := testSize(4, 2)
 	c := startPatientCluster(t)
@@ -96,7 +96,6 @@ func startGrownCluster(t *testing.T) *cluster.Cluster {
 }
 
 func TestContainment_LogsLostKeysWhileGapGrows(t *testing.T) {
-	t.Parallel()
 	g := startGrowingGap(t, 100)
 	for i := range numLostKeys {
 		assertKeyReported(t, g.parallax, numberedKey(lostPrefix, i), verify.MissingKey, g.member)
@@ -107,7 +106,6 @@ func TestContainment_LogsLostKeysWhileGapGrows(t *testing.T) {
 // TestContainment_NamesMemberWhileGapGrows writes so often that the members are
 // rarely seen at the same raft index.
 func TestContainment_NamesMemberWhileGapGrows(t *testing.T) {
-	t.Parallel()
 	g := startGrowingGap(t, testSize(300, 500))
 	named, endpoints := g.member.Name+" divergent", "--endpoints="+strings.Join(g.endpoints, ",")
 
@@ -129,7 +127,8 @@ const (
 
 // A growingGap is a cluster under conditional load, in which one member has restarted
 // without its last writes. That member rejects nearly every update, and so falls
-// further behind with each.
+// further behind with each. Its tests are not parallel, because a saturated host
+// would add far more latency than they intend.
 type growingGap struct {
 	member    *cluster.Member
 	endpoints []string // reach the members with a round trip of 20 ms
