@@ -41,7 +41,8 @@ func followLog(t *testing.T, adminURL string) (stdout, stderr *testutil.LogBuffe
 func TestLog_PrintsLinesOfInstance(t *testing.T) {
 	t.Parallel()
 	stdout, _, adminAddr := startServer(t, endpointsFlag(etcdtest.StartDivergent(t, "/a")))
-	waitFor(t, "the finding", func() bool { return strings.Contains(stdout.String(), `"divergent":["`) })
+	waitForFindings(t, stdout)
+	waitFor(t, "the drain", func() bool { return strings.Contains(stdout.String(), `"event":"drained"`) })
 	admin := "--admin=http://" + adminAddr
 
 	first, rest, _ := strings.Cut(stdout.String(), "\n")
@@ -76,7 +77,8 @@ func TestLog_FollowsAcrossRestart(t *testing.T) {
 	for _, name := range []string{"first instance", "second instance"} {
 		t.Run(name, func(t *testing.T) {
 			stdout, _, _ := startServerWithAdminURL(t, adminURL, endpointsFlag(c), "--data-dir="+dir)
-			waitFor(t, "the finding", func() bool { return strings.Contains(stdout.String(), `"divergent":["`) })
+			waitForFindings(t, stdout)
+			waitFor(t, "the drain", func() bool { return strings.Contains(followed.String(), `"event":"drained"`) })
 			waitFor(t, "each line exactly once", func() bool { return followed.String() == earlier+stdout.String() })
 			earlier = followed.String()
 		})
@@ -167,5 +169,16 @@ func TestLog_StopsFollowingIfStdoutIsClosed(t *testing.T) {
 	code := command.Run(ctx, []string{"log", "--follow", "--admin=http://" + adminAddr}, nil, writer, &stderr)
 	if ctx.Err() != nil || code != command.ExitOK || strings.Contains(stderr.String(), "pipe") {
 		t.Errorf("exit code %d (%v), want a prompt and silent exit: %s", code, ctx.Err(), &stderr)
+	}
+}
+
+// waitForFindings waits until the scan and the key count have both attributed the
+// lost key /a, which they do in either order.
+func waitForFindings(t *testing.T, log fmt.Stringer) {
+	t.Helper()
+	for _, subject := range []string{`"/a"`, `"key_count_mismatch"`} {
+		waitFor(t, "the finding on "+subject, func() bool {
+			return strings.Contains(log.String(), subject+`,"revision":10,"divergent":["`)
+		})
 	}
 }

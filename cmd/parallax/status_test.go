@@ -133,7 +133,7 @@ func TestStatus_ReportsUnreachableInstanceAsInconclusive(t *testing.T) {
 func TestStatus_ShowsVerdictKeysMembersAndNextStep(t *testing.T) {
 	t.Parallel()
 	stdout, _, adminAddr := startServer(t, endpointsFlag(etcdtest.StartDivergent(t, "/a", "/b")))
-	waitFor(t, "both keys", func() bool { return strings.Count(stdout.String(), `"divergent":["`) == 2 })
+	waitFor(t, "both keys", func() bool { return strings.Count(stdout.String(), `the key is missing on C"`) == 2 })
 	want := regexp.MustCompile(`(?s)^DIVERGENT: [^\n]*2 keys differ.*\n/b .*\n` +
 		`MEMBER +ROLE +REVISION +CLIENTS +STATUS\n.*\n  parallax check [^\n]*\n$`)
 	if text, _ := runStatus(t, adminAddr); !want.MatchString(text) {
