@@ -30,6 +30,7 @@ func TestEventLog_SurvivesFullDisk(t *testing.T) {
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true,
 		Flags: []string{"--data-dir=" + d.Path, "--divergence-log=" + logPath, "--scan-interval=0"}})
 	writer := harness.StartWriter(t, p.ClientURL, 40)
+	writer.AllowDisconnects(1)
 	sub := subscribe(t, p.AdminURL)
 	waitForGauges := func(want float64) {
 		t.Helper()

@@ -177,7 +177,7 @@ func TestServe_FindsZombieMember(t *testing.T) {
 	divergent := c.Members[1]
 	harness.EditDB(t, c, divergent, fault.AddZombieMember)
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true})
-	harness.StartWriter(t, p.ClientURL, 20)
+	harness.StartWriter(t, p.ClientURL, 20).AllowDisconnects(1)
 
 	waitForEvent(t, p, func(e parallax.IncidentEvent) bool {
 		return e.Kind == verify.MemberListMismatch && e.DivergentMemberNames() == divergent.Name

@@ -151,6 +151,7 @@ func TestDrain_StopsDivergentReads(t *testing.T) {
 				})
 			}
 			writer = harness.StartWriter(t, p.ClientURL, 20)
+			writer.AllowDisconnects(1)
 
 			waitForRoutingState(t, p, divergent, "divergent")
 			detectedAt := time.Now()

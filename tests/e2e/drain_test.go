@@ -28,9 +28,7 @@ func TestDrain_MovesClientsOffHungMember(t *testing.T) {
 	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd36})
 	hung := pickFollower(t, c)
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true})
-	for _, m := range c.Members {
-		waitForRoutingState(t, p, m, inRotation)
-	}
+	waitForEvenRouting(t, p, len(c.Members))
 
 	healthyClients := harness.NewStrictClients(t)
 	var stuckClients []*clientv3.Client
@@ -102,8 +100,8 @@ func TestDrain_MovesClientsOffHungMember(t *testing.T) {
 }
 
 // TestDrain_MovesClientsOffDivergentMember checks that the clients of a
-// divergent member are moved to other members without a failed request, and
-// that the member receives new connections after it is repaired.
+// divergent member are moved to other members with at most one failed request
+// each, and that the member receives new connections after its repair.
 func TestDrain_MovesClientsOffDivergentMember(t *testing.T) {
 	t.Parallel()
 	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd36})
@@ -114,14 +112,13 @@ func TestDrain_MovesClientsOffDivergentMember(t *testing.T) {
 	corruptValue(t, c, divergent, "/odd")
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true,
 		Flags: []string{"--scan-interval=0"}})
-	for _, m := range c.Members {
-		waitForRoutingState(t, p, m, inRotation)
-	}
+	waitForEvenRouting(t, p, len(c.Members))
 	clients := harness.StartCheckingClients(t, p.ClientURL, "/checked", 6)
 	if n := numProxiedConns(t, p, divergent); n != 2 {
 		t.Errorf("the member has %v connections of 6, want 2", n)
 	}
 
+	clients.AllowDisconnects(2)
 	reader := harness.Connect(t, p.ClientURL)
 	harness.Eventually(t, "the key to be compared", func() bool {
 		_, err := reader.Get(t.Context(), "/odd")

@@ -197,7 +197,8 @@ func startGatewayProxy(t *testing.T, c *cluster.Cluster, endpoints []string, fla
 		pair := c.CA.Issue("listener-"+ip, testutil.WithHosts(ip))
 		opts.IP, opts.ClientSchemes = ip, []string{"https"}
 		opts.Flags = append(opts.Flags,
-			"--cert-file="+pair.CertFile, "--key-file="+pair.KeyFile, "--trusted-ca-file="+c.CA.CertFile)
+			"--cert-file="+pair.CertFile, "--key-file="+pair.KeyFile, "--trusted-ca-file="+c.CA.CertFile,
+			"--client-cert-allowed-cn=*")
 	}
 	return parallax.StartT(t, opts)
 }

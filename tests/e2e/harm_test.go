@@ -26,14 +26,24 @@ func startVerified(t *testing.T, endpoints []string, flags ...string) *parallax.
 	t.Helper()
 	p := parallax.StartT(t, parallax.Options{Endpoints: endpoints, Flags: flags})
 	harness.Eventually(t, "the scan to finish", func() bool { return hasVerifiedAllKeys(t, p) })
+	waitForEvenRouting(t, p, len(endpoints))
+	return p
+}
+
+// waitForEvenRouting waits until new connections reach n members. A member that is in
+// rotation gets none while only the others have been checked. p must have no clients.
+func waitForEvenRouting(t *testing.T, p *parallax.Process, n int) {
+	t.Helper()
 	reached := make(map[uint64]bool)
 	harness.Eventually(t, "new connections to reach all members", func() bool {
 		if id, err := memberIDOfNewConn(t, p); err == nil {
 			reached[id] = true
 		}
-		return len(reached) == len(endpoints)
+		return len(reached) == n
 	})
-	return p
+	harness.Eventually(t, "those connections to close", func() bool {
+		return harness.SumMetric(t, p, "parallax_proxy_member_connections") == 0
+	})
 }
 
 // startLoad starts a conditional load through p, and stops it when the test finishes.

@@ -43,7 +43,7 @@ func testReconnectStorm(t *testing.T, members int) {
 	serverCert := c.CA.Issue("parallax", testutil.WithHosts(ip))
 	opts := parallax.Options{
 		Endpoints: c.Endpoints(), IP: ip, ClientSchemes: []string{"https"}, SkipReadyWait: true,
-		Flags: append(c.ClientFlags(),
+		Flags: append(c.ClientFlags(), "--client-cert-allowed-cn="+cluster.ClientCommonName,
 			"--cert-file="+serverCert.CertFile, "--key-file="+serverCert.KeyFile, "--trusted-ca-file="+c.CA.CertFile),
 	}
 	for round := range testSize(1, 3) {

@@ -58,6 +58,7 @@ func TestSmoke_ReportsSkippedWrite(t *testing.T) {
 	env := harness.Start(t, harness.Options{})
 	clients := harness.StartWriter(t, env.Parallax.ClientURL, 20)
 	clients.WaitForRounds(t, 5)
+	clients.AllowDisconnects(1)
 
 	if err := fault.ReproduceIssue18667(t.Context(), harness.Connect(t, env.Parallax.ClientURL), "/known",
 		"/refused", "v"); err != nil {
@@ -87,9 +88,9 @@ func TestSmoke_ReportsAndPersistsMissingKey(t *testing.T) {
 
 	// A single read may not be enough, because its check is inconclusive if
 	// Parallax has only just reconnected to the member.
-	harness.Eventually(t, "the divergence to be detected", func() bool {
+	harness.Eventually(t, "the key to be reported", func() bool {
 		_, err := client.Get(t.Context(), "/lost")
-		return err == nil && harness.SumMetric(t, env.Parallax, "parallax_member_divergent") > 0
+		return err == nil && len(env.Parallax.DivergentKeys()["/lost"].Divergent) > 0
 	})
 	member := waitForDivergentMember(t, env.Parallax, "/lost", verify.MissingKey)
 	if member != env.Cluster.Members[1].Name {

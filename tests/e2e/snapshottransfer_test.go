@@ -15,10 +15,10 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
 
-// TestSnapshotTransfer_OnlyGoodMemberKeepsClients damages the leader, which then
-// sends a snapshot to a follower. The two outvote the only good member. Parallax
-// must report that majority with a warning, and must not act on it.
-func TestSnapshotTransfer_OnlyGoodMemberKeepsClients(t *testing.T) {
+// TestSnapshotTransfer_CheckWarnsOfDamagedMajority damages the leader, which then
+// sends a snapshot to a follower. The two outvote the only good member. The proxy
+// follows that majority, but check must add a warning.
+func TestSnapshotTransfer_CheckWarnsOfDamagedMajority(t *testing.T) {
 	t.Parallel()
 	for _, version := range binary.EtcdVersions() {
 		t.Run(version, func(t *testing.T) {
@@ -30,18 +30,15 @@ func TestSnapshotTransfer_OnlyGoodMemberKeepsClients(t *testing.T) {
 			populateKeys(t, c, "/copied/", 300, 10)
 			harness.EditDB(t, c, damaged, func(db string) error { return fault.DeleteKey(db, key) })
 
-			// Start Parallax before the transfer, so that it sees the counters change.
 			leaveBehind(t, c, damaged, receiver)
 			p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true,
 				Flags: append(c.ClientFlags(), "--allow-unauthenticated-clients")})
-			client := connectToMember(t, p, good)
 			harness.Must(t, receiver.Start(t.Context()), c.WaitApplied(t.Context()))
 
 			facts := []string{"extra_key " + key + " on " + good.Name, "snapshot_transfer"}
 			harness.ExpectReport(t, append([]string{"check", endpointsFlag(c)}, c.ClientFlags()...), 1, facts...)
-			waitForStatus(t, p, facts...)
-			harness.ExpectReport(t, []string{"status", "--admin=" + p.AdminURL}, 1, facts...)
-			assertKeepsClients(t, p, good, client)
+			waitForStatus(t, p, facts[0])
+			assertDrainedWithoutWarning(t, p, good)
 		})
 	}
 }
@@ -58,21 +55,6 @@ func connectToMember(t *testing.T, p *parallax.Process, m *cluster.Member) (clie
 		return false
 	})
 	return client
-}
-
-// assertKeepsClients gives Parallax time to drain m, and then verifies that m
-// still serves client.
-func assertKeepsClients(t *testing.T, p *parallax.Process, m *cluster.Member, client *clientv3.Client) {
-	t.Helper()
-	waitForMonitorPolls(t, p)
-	got, err := client.Get(t.Context(), "/served", clientv3.WithSerializable())
-	harness.Must(t, err)
-	if got.Header.MemberId != m.ID {
-		t.Errorf("the client of %s was moved to member %x", m.Name, got.Header.MemberId)
-	}
-	if harness.SumMetric(t, p, outOfRotationMetric, `reason="divergent"`) > 0 {
-		t.Error("serve drains a member")
-	}
 }
 
 // shortLogFlags returns flags that make a leader discard its log early, so that
@@ -109,10 +91,10 @@ func transferSnapshot(t *testing.T, c *cluster.Cluster, sender, receiver *cluste
 	harness.Must(t, receiver.Start(t.Context()), c.WaitApplied(t.Context()))
 }
 
-// TestSnapshotTransfer_CopiedRevisionOffsetDrainsNoMember is like
-// [TestSnapshotTransfer_OnlyGoodMemberKeepsClients], but the snapshot passes on
+// TestSnapshotTransfer_CheckWarnsOfCopiedRevisionOffset is like
+// [TestSnapshotTransfer_CheckWarnsOfDamagedMajority], but the snapshot passes on
 // a revision offset, and does so before Parallax starts.
-func TestSnapshotTransfer_CopiedRevisionOffsetDrainsNoMember(t *testing.T) {
+func TestSnapshotTransfer_CheckWarnsOfCopiedRevisionOffset(t *testing.T) {
 	t.Parallel()
 	c := cluster.StartT(t, cluster.Options{ExtraFlags: shortLogFlags(binary.Etcd36)})
 	damaged, receiver, good := c.Members[0], c.Members[1], c.Members[2]
@@ -120,14 +102,12 @@ func TestSnapshotTransfer_CopiedRevisionOffsetDrainsNoMember(t *testing.T) {
 	harness.EditDB(t, c, damaged, fault.DropLatestRevision)
 	transferSnapshot(t, c, damaged, receiver)
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true})
-	client := connectToMember(t, p, good)
-	_, err := client.Put(t.Context(), "/new", "v")
+	_, err := c.Put(t.Context(), "/new", "v")
 	harness.Must(t, err)
 
 	facts := []string{good.Name + " divergent", "snapshot_transfer"}
 	harness.ExpectReport(t, []string{"check", endpointsFlag(c)}, 1, facts...)
-	waitForStatus(t, p, facts...)
-	assertKeepsClients(t, p, good, client)
+	assertDrainedWithoutWarning(t, p, good)
 }
 
 // TestSnapshotTransfer_CheckNamesMemberOfGrownCluster grows a cluster as
@@ -152,25 +132,10 @@ func TestSnapshotTransfer_CheckNamesMemberOfGrownCluster(t *testing.T) {
 	}
 }
 
-// TestSnapshotTransfer_ExpiresAfterFullComparison checks that a transfer no
-// longer prevents a drain once a later scan has found all members consistent.
-func TestSnapshotTransfer_ExpiresAfterFullComparison(t *testing.T) {
-	t.Parallel()
-	c := cluster.StartT(t, cluster.Options{ExtraFlags: shortLogFlags(binary.Etcd36)})
-	populateKeys(t, c, "/copied/", 10, 10)
-	transferSnapshot(t, c, c.Members[0], c.Members[1])
-	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true})
-	harness.Eventually(t, "the scan to finish", func() bool { return hasVerifiedAllKeys(t, p) })
-	waitForMonitorPolls(t, p) // revisions, leases and member lists are compared too
-
-	corruptValue(t, c, c.Members[2], numberedKey("/copied/", 7))
-	assertDrainedWithoutWarning(t, p, c.Members[2])
-}
-
-// TestSnapshotTransfer_UnreadableCountersDoNotPreventDrain runs members with
+// TestSnapshotTransfer_CheckToleratesUnreadableCounters runs members with
 // --listen-client-http-urls, as RKE2 does. Their client port then does not serve
 // /metrics.
-func TestSnapshotTransfer_UnreadableCountersDoNotPreventDrain(t *testing.T) {
+func TestSnapshotTransfer_CheckToleratesUnreadableCounters(t *testing.T) {
 	t.Parallel()
 	for name, secure := range map[string]bool{"plaintext": false, "TLS": true} {
 		t.Run(name, func(t *testing.T) {
@@ -182,9 +147,11 @@ func TestSnapshotTransfer_UnreadableCountersDoNotPreventDrain(t *testing.T) {
 			}})
 			populateKeys(t, c, "/k/", 10, 10)
 			corruptValue(t, c, c.Members[2], numberedKey("/k/", 7))
-			p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true,
-				Flags: append(c.ClientFlags(), "--allow-unauthenticated-clients")})
-			assertDrainedWithoutWarning(t, p, c.Members[2])
+			r, code := harness.RunReport(t, append([]string{"check", endpointsFlag(c)}, c.ClientFlags()...)...)
+			reporttest.ExpectFacts(t, r, c.Members[2].Name+" divergent")
+			if code != 1 || r.HasNotice(report.CodeSnapshotTransfer) {
+				t.Errorf("exit code = %d, warnings = %v; want 1 and no snapshot transfer", code, r.Warnings)
+			}
 		})
 	}
 }

@@ -136,7 +136,8 @@ func (s *eventSubscriber) assertSingleOpenIncident(t *testing.T) {
 	for i, event := range events {
 		valid := event.Type == divergencelog.Opened
 		if i > 0 {
-			valid = event.IsFinding() && event.Seq > events[i-1].Seq && event.Incident == events[0].Incident
+			valid = (event.IsFinding() || event.Type == divergencelog.Drained) &&
+				event.Seq > events[i-1].Seq && event.Incident == events[0].Incident
 		}
 		if !valid {
 			t.Errorf("unexpected event %d: %s", i+1, event.raw)

@@ -35,7 +35,7 @@ func StartCheckingClients(t testing.TB, endpoint, prefix string, n int) *StrictC
 			switch {
 			case ctx.Err() != nil && errors.Is(err, errWatchClosed):
 				return nil // stopping the clients canceled the watch
-			case isTimeoutOrLeaderChange(err):
+			case clients.tolerates(err):
 				switchToNewKey()
 				return nil
 			}

@@ -5,10 +5,13 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/etcd-parallax/parallax/tests/framework/load"
 	"github.com/etcd-parallax/parallax/tests/framework/wait"
@@ -21,6 +24,8 @@ type StrictClients struct {
 	traffic *load.Traffic
 	ctx     context.Context // done once the clients are being stopped
 	cancel  context.CancelFunc
+
+	allowedDisconnects atomic.Int64
 
 	errOnce  sync.Once
 	firstErr error // safe to read after the traffic has stopped
@@ -52,6 +57,14 @@ func (c *StrictClients) Go(round func(n int) error) {
 		}
 		return err
 	})
+}
+
+// AllowDisconnects lets n requests of [StartWriter] or [StartCheckingClients] fail because
+// their connection has ended. Parallax closes those to a divergent member at once.
+func (c *StrictClients) AllowDisconnects(n int64) { c.allowedDisconnects.Add(n) }
+
+func (c *StrictClients) tolerates(err error) bool {
+	return isTimeoutOrLeaderChange(err) || status.Code(err) == codes.Unavailable && c.allowedDisconnects.Add(-1) >= 0
 }
 
 // WaitForRounds waits until the clients have completed n more rounds in total.
@@ -90,7 +103,7 @@ func StartWriter(t testing.TB, endpoint string, perSecond int) *StrictClients {
 		ctx, cancel := context.WithTimeout(context.Background(), RequestTimeout)
 		defer cancel()
 		_, err := client.Put(ctx, fmt.Sprintf("/written/%03d", n%numKeys), fmt.Sprint(n))
-		if isTimeoutOrLeaderChange(err) {
+		if writer.tolerates(err) {
 			err = nil
 		}
 		wait.Sleep(writer.ctx, time.Second/time.Duration(perSecond))

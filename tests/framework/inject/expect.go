@@ -82,6 +82,11 @@ func (f ExpectedFinding) matches(event parallax.IncidentEvent, key, member strin
 	return event.Key == key && (len(f.MismatchKinds) == 0 || slices.Contains(f.MismatchKinds, event.Kind))
 }
 
+// mayChangeKeyCount reports whether the expected keys may be missing or extra.
+func (f ExpectedFinding) mayChangeKeyCount() bool {
+	return f.KeyPrefix != "" && !slices.Equal(f.MismatchKinds, []verify.Kind{verify.ChangedKey})
+}
+
 // categoryOf returns the category to which findings of the given kind belong.
 func categoryOf(kind verify.Kind) string {
 	switch {
@@ -132,14 +137,22 @@ func (e Expectations) unexpectedReason(event parallax.IncidentEvent, member stri
 		return "the incident was closed, but the member is still divergent"
 	case divergencelog.Dropped:
 		return "events were dropped, so they cannot be verified"
+	case divergencelog.Drained, divergencelog.WatchesReset:
+		if event.Member != member {
+			return "the divergent member is " + member
+		}
+		return ""
 	}
 
 	allowed := []string{string(verify.KeyRevisionMismatch)}
 	if e.RevisionsDiverge {
-		allowed = append(allowed, "keys", "revision_offset", "leases")
+		allowed = append(allowed, "keys", "revision_offset", "leases", string(verify.KeyCountMismatch))
 	}
 	for _, f := range e.Findings {
 		allowed = append(allowed, f.Category)
+		if f.mayChangeKeyCount() {
+			allowed = append(allowed, string(verify.KeyCountMismatch))
+		}
 	}
 	if names := event.DivergentMemberNames(); names != "" && names != member {
 		return "the divergent member is " + member

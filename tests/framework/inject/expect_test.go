@@ -65,6 +65,7 @@ func TestExpectations_RejectFalseReports(t *testing.T) {
 		return scenarios[slices.IndexFunc(scenarios, func(s Scenario) bool { return s.ID == id })]
 	}
 	unrelatedKeyEvent := strings.Replace(keyEvent, "/edited/", "/load/", 1)
+	const countEvent = `{"event":"divergence","kind":"key_count_mismatch","divergent":["m2"]}`
 
 	tests := map[string]struct {
 		scenarioID, line string
@@ -80,6 +81,11 @@ func TestExpectations_RejectFalseReports(t *testing.T) {
 		"incident closed while divergent":      {"value", `{"event":"resolved"}`, true},
 		"unrelated key after a lost revision":  {"newest", unrelatedKeyEvent, false},
 		"lease mismatch after a lost revision": {"newest", leaseEvent, false},
+		"key count after a lost key":           {"records", countEvent, false},
+		"key count after a value change":       {"value", countEvent, true},
+		"key count on wrong member":            {"records", strings.ReplaceAll(countEvent, "m2", "m1"), true},
+		"drain":                                {"value", `{"event":"drained","member":"m2"}`, false},
+		"drain of wrong member":                {"value", `{"event":"drained","member":"m1"}`, true},
 	}
 	for name, tt := range tests {
 		reason := scenarioByID(tt.scenarioID).unexpectedReason(decodeEvent(t, tt.line), "m2")

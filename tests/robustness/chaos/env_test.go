@@ -158,7 +158,8 @@ func newChaosEnv(t *testing.T, cfg envConfig) *chaosEnv {
 	// cluster, which Parallax follows only with this flag.
 	flags := append([]string{"--accept-cluster=any"}, aggressiveCheckFlags...)
 	if !cfg.preserveDivergence {
-		flags = append(flags, parallax.WatchCompletenessFlag)
+		// A reset is logged, and so counts as a false positive.
+		flags = append(flags, parallax.WatchCompletenessFlag, "--reset-watches")
 	}
 	if cfg.auth {
 		// Parallax's own requests use tokens, which the faults invalidate.
