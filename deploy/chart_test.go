@@ -135,6 +135,9 @@ func TestChart_RejectsMistakes(t *testing.T) {
 		{"observer", "podMonitor.enabled=false", "set podMonitor.enabled=true"},
 		{"observer", "fullnameOverride=1st", "must start with a letter"},
 		{"cronjob", "podMonitor.enabled=true", "exports no metrics"},
+		{"proxy", "extraArgs={--client-cert-allowed-cn=*}", "set proxy.tls.allowedCommonNames instead"},
+		{"proxy", "proxy.tls.allowedCommonNames=null", "set proxy.tls.allowedCommonNames to"},
+		{"proxy", "proxy.tls.clientCA.secretName=,etcd.clientCertificate.secretName=", "requires client certificates"},
 		{"proxy", "proxy.replicas=0", "/proxy/replicas"},
 		{"proxy", "proxy.tls.secretName=", "clientCA requires TLS"},
 		{"proxy", "proxy.tls.clientCA.secretName=", "proxy.allowUnauthenticatedClients=true"},
@@ -158,7 +161,8 @@ func TestChart_PassesValidFlagsAndMountedFiles(t *testing.T) {
 		{"observer", "extraArgs={--scan-interval=12h}", 1},
 		{"observer", "image.repository=registry:5000/parallax,persistence.size=0.5G", 1},
 		{"proxy", "clusterName=a: b", 6},
-		{"proxy", waiver, 3},
+		{"proxy", "proxy.tls.allowedCommonNames={*},proxy.resetWatches=true,proxy.failoverToDiscovered=true", 6},
+		{"proxy", waiver + ",proxy.tls.allowedCommonNames=null", 3},
 	} {
 		objects := renderChart(t, "a", tt.example, "--set="+tt.set)
 		pod := decodeSpec[chartStatefulSet](t, objects["StatefulSet"]).Template.Spec
@@ -190,6 +194,24 @@ func TestChart_PassesValidFlagsAndMountedFiles(t *testing.T) {
 		}
 		if files != tt.wantFiles {
 			t.Errorf("%s: the Pod mounts %d files, want %d", tt.set, files, tt.wantFiles)
+		}
+	}
+}
+
+func TestChart_SetsProxyFlagsOnlyOnRequest(t *testing.T) {
+	argsWith := func(helmArgs ...string) []string {
+		set := decodeSpec[chartStatefulSet](t, renderChart(t, "a", "proxy", helmArgs...)["StatefulSet"])
+		return set.Template.Spec.Containers[0].Args
+	}
+	defaults := argsWith()
+	for set, want := range map[string]string{
+		"proxy.resetWatches=true":            "--reset-watches",
+		"proxy.failoverToDiscovered=true":    "--failover-to-discovered",
+		"proxy.tls.allowedCommonNames={a,b}": "--client-cert-allowed-cn=a,b",
+	} {
+		added := slices.DeleteFunc(argsWith("--set="+set), func(a string) bool { return slices.Contains(defaults, a) })
+		if !slices.Equal(added, []string{want}) {
+			t.Errorf("%s adds %q, want %s", set, added, want)
 		}
 	}
 }

@@ -37,6 +37,13 @@ etcd:
 # These values apply only in proxy mode.
 proxy:
   replicas: 2
+  # Ends all watches after a divergent member is drained, so that clients reload
+  # their caches. Set it for kube-apiserver, but not for clients that wait for a
+  # lock or an election, because they would fail.
+  resetWatches: false
+  # Relays clients to the URLs that the other voters advertise, while no member
+  # in endpoints is healthy.
+  failoverToDiscovered: false
   tls:
     # A Secret with the tls.crt and tls.key that the proxy presents to clients.
     # If empty, the proxy accepts plain HTTP.
@@ -45,6 +52,9 @@ proxy:
     clientCA:
       secretName: ""
       key: ca.crt
+    # The common names of the client certificates that are accepted, or ["*"]
+    # for all. Required if both clientCA and etcd.clientCertificate are set.
+    allowedCommonNames: []
   # Allows etcd.clientCertificate without proxy.tls.clientCA. Every Pod that can
   # reach the proxy then has the etcd permissions of that certificate.
   allowUnauthenticatedClients: false

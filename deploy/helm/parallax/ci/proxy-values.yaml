@@ -11,5 +11,6 @@ proxy:
   tls:
     secretName: parallax-server
     clientCA: {secretName: etcd-ca}
+    allowedCommonNames: [my-app]
 podMonitor: {enabled: true}
 prometheusRule: {enabled: true}

@@ -63,6 +63,15 @@ file has the flag that refers to it, its key in the Secret, and its file name.
 {{- if eq .Values.mode "proxy" }}
 - --listen-client-urls={{ include "parallax.listenerScheme" . }}://0.0.0.0:23790
 - --shutdown-timeout=20s
+{{- if .Values.proxy.resetWatches }}
+- --reset-watches
+{{- end }}
+{{- if .Values.proxy.failoverToDiscovered }}
+- --failover-to-discovered
+{{- end }}
+{{- with .Values.proxy.tls.allowedCommonNames }}
+- {{ print "--client-cert-allowed-cn=" (join "," .) | quote }}
+{{- end }}
 {{- if .Values.proxy.allowUnauthenticatedClients }}
 - --allow-unauthenticated-clients
 {{- end }}

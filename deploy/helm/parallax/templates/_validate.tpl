@@ -41,6 +41,7 @@ bypass the checks in this file. Each maps to the value that replaces it.
 {{- $valueByFlag := dict
   "--allow-unauthenticated-clients" "proxy.allowUnauthenticatedClients"
   "--cert" "etcd.clientCertificate"
+  "--client-cert-allowed-cn" "proxy.tls.allowedCommonNames"
   "--endpoints" "endpoints"
   "--listen-client-urls" "mode=proxy"
   "--trusted-ca-file" "proxy.tls.clientCA" -}}
@@ -64,6 +65,13 @@ bypass the checks in this file. Each maps to the value that replaces it.
     {{- fail (print "every Pod that can reach the proxy would have the etcd permissions of etcd.clientCertificate; "
       "set proxy.tls.secretName and proxy.tls.clientCA.secretName to verify clients, "
       "or set proxy.allowUnauthenticatedClients=true to accept this risk") -}}
+  {{- end -}}
+  {{- if and $etcd.clientCertificate.secretName $proxy.tls.clientCA.secretName (not $proxy.tls.allowedCommonNames) -}}
+    {{- fail (print "every client with a certificate from proxy.tls.clientCA would have the etcd permissions of "
+      "etcd.clientCertificate; set proxy.tls.allowedCommonNames to the names that may have them, or to {*}") -}}
+  {{- end -}}
+  {{- if and $proxy.tls.allowedCommonNames (not $proxy.tls.clientCA.secretName) -}}
+    {{- fail "proxy.tls.allowedCommonNames requires client certificates; set proxy.tls.clientCA.secretName" -}}
   {{- end -}}
 {{- end -}}
 
