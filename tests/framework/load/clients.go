@@ -2,6 +2,7 @@ package load
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
 	"time"
 
@@ -24,16 +25,20 @@ type Clients []*clientv3.Client
 // Connect creates n clients for url. It completes one request on each client
 // before it returns, so that connection setup does not distort a measurement.
 func Connect(ctx context.Context, url string, n int) (Clients, error) {
-	return connect(ctx, []string{url}, n)
+	return connect(ctx, []string{url}, nil, n)
 }
 
-func connect(ctx context.Context, endpoints []string, n int) (Clients, error) {
+func newClient(endpoints []string, tlsConfig *tls.Config) (*clientv3.Client, error) {
+	return clientv3.New(clientv3.Config{Endpoints: endpoints, TLS: tlsConfig, Logger: zap.NewNop()})
+}
+
+func connect(ctx context.Context, endpoints []string, tlsConfig *tls.Config, n int) (Clients, error) {
 	clients := make(Clients, n)
 	var group errgroup.Group
 	group.SetLimit(maxSetupConcurrency)
 	for i := range clients {
 		group.Go(func() (err error) {
-			clients[i], err = clientv3.New(clientv3.Config{Endpoints: endpoints, Logger: zap.NewNop()})
+			clients[i], err = newClient(endpoints, tlsConfig)
 			if err != nil {
 				return err
 			}

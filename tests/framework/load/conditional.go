@@ -3,16 +3,17 @@ package load
 import (
 	"cmp"
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.uber.org/zap"
 )
 
 // writesPerCreation is the mean number of writes of which one creates a key.
@@ -21,8 +22,11 @@ const writesPerCreation = 10
 // ConditionalOptions configures a [Conditional] load. Endpoints, Reference and
 // Prefix are required. An activity whose rate, count or interval is zero is omitted.
 type ConditionalOptions struct {
-	// Endpoints lists the plaintext URLs that every client uses.
+	// Endpoints lists the URLs that every client uses.
 	Endpoints []string
+
+	// TLS is required if those URLs use TLS.
+	TLS *tls.Config
 
 	// Reference is connected directly to one or more members that stay correct. Their
 	// history is the truth. They may restart, but the measurement fails if another
@@ -47,6 +51,9 @@ type ConditionalOptions struct {
 
 	// Keys is the number of keys that are updated. The default is one for each client.
 	Keys int
+
+	// ValueSize is the number of bytes to which values are padded, up to a million.
+	ValueSize int
 
 	// ListsPerSecond is the total rate of linearizable reads of the whole prefix.
 	ListsPerSecond int
@@ -146,7 +153,7 @@ func StartConditional(ctx context.Context, opts ConditionalOptions) (*Conditiona
 }
 
 func (c *Conditional) setUp(ctx context.Context) (err error) {
-	c.clients, err = connect(ctx, c.opts.Endpoints, c.opts.Clients)
+	c.clients, err = connect(ctx, c.opts.Endpoints, c.opts.TLS, c.opts.Clients)
 	if err != nil {
 		return err
 	}
@@ -228,7 +235,7 @@ func (c *Conditional) write(ctx context.Context, n int) error {
 	}
 	defer w.mu.Unlock()
 
-	value, startedAt := fmt.Sprint("write ", n), time.Now()
+	value, startedAt := fmt.Sprintf("%-*s", c.opts.ValueSize, fmt.Sprint("write ", n)), time.Now()
 	resp, err := c.client(i).Txn(ctx).
 		If(clientv3.Compare(clientv3.ModRevision(key), "=", w.modRevision)).
 		Then(clientv3.OpPut(key, value)).
@@ -256,7 +263,7 @@ func (c *Conditional) write(ctx context.Context, n int) error {
 func (c *Conditional) list(ctx context.Context, n int) (err error) {
 	client := c.client(n)
 	if c.opts.ListOnNewConnection {
-		client, err = clientv3.New(clientv3.Config{Endpoints: c.opts.Endpoints, Logger: zap.NewNop()})
+		client, err = newClient(c.opts.Endpoints, c.opts.TLS)
 		if err != nil {
 			return err
 		}
@@ -287,6 +294,12 @@ func (c *Conditional) recordResponseLocked(header *etcdserverpb.ResponseHeader, 
 		last.RequestAt = startedAt
 	}
 	c.lastServed[header.MemberId] = last
+}
+
+// HasReloaded reports whether every cache has had to list again at least n times. It is
+// safe for concurrent use.
+func (c *Conditional) HasReloaded(n int64) bool {
+	return !slices.ContainsFunc(c.caches, func(cache *cache) bool { return cache.canceledWatches.Load() < n })
 }
 
 // Responses returns how many writes and lists have been answered so far. It is safe
