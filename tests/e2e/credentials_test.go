@@ -1,0 +1,104 @@
+package e2e
+
+import (
+	"context"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/tests/framework/cluster"
+	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/loopback"
+	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+)
+
+// TestReadiness_MatchesWhetherClientsAreServed starts a proxy with various wrong credentials.
+func TestReadiness_MatchesWhetherClientsAreServed(t *testing.T) {
+	t.Parallel()
+	c := cluster.StartT(t, cluster.Options{Size: 1, TLS: true, ExtraFlags: cheapLogins})
+	enableAuth(t, c)
+	otherCA := testutil.NewCA(t.TempDir())
+	good, bad := c.ClientPair, otherCA.Issue("client")
+	cert := func(prefix string, pair testutil.KeyPair) []string {
+		return []string{prefix + "cert=" + pair.CertFile, prefix + "key=" + pair.KeyFile}
+	}
+
+	cases := harness.NewSubtests(t, 3)
+	defer cases.Wait()
+	for _, tc := range []struct {
+		name      string
+		flags     []string
+		wantReady bool
+	}{
+		{"wrong CA", append(cert("--", good), "--cacert="+otherCA.CertFile), false},
+		{"no certificate", nil, false},
+		{"wrong certificate", cert("--", bad), false},
+		{"wrong certificate for clients", slices.Concat(cert("--", bad), cert("--shadow-", good)), false},
+		{"wrong certificate for the shadow", slices.Concat(cert("--", good), cert("--shadow-", bad)), true},
+		{"wrong password", append(cert("--", good), "--user=root:wrong"), true},
+	} {
+		cases.Go(tc.name, func(t *testing.T) {
+			p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), SkipReadyWait: true,
+				Flags: append([]string{"--cacert=" + c.CA.CertFile, "--allow-unauthenticated-clients"}, tc.flags...)})
+			harness.Eventually(t, "the first probe to end", func() bool {
+				return harness.SumMetric(t, p, "parallax_member_up")+harness.SumMetric(t, p, outOfRotationMetric) > 0
+			})
+			if tc.wantReady {
+				harness.Must(t, p.WaitReady(t.Context()))
+				connectToMember(t, p, c.Members[0])
+				return
+			}
+			for range 2 {
+				if _, err := memberIDOfNewConn(t, p); err == nil {
+					t.Error("a client was served")
+				}
+				if out, code := harness.RunParallax(t, "status", "--probe=ready", "--admin="+p.AdminURL); code == 0 {
+					t.Errorf("the proxy is ready: %s", out)
+				}
+			}
+		})
+	}
+}
+
+// TestAuth_OnlyAllowedNamesActAsProxy gives Parallax the certificate of root, and connects
+// with certificates from the same CA that have no permissions of their own.
+func TestAuth_OnlyAllowedNamesActAsProxy(t *testing.T) {
+	t.Parallel()
+	c := cluster.StartT(t, cluster.Options{Size: 1, TLS: true, ExtraFlags: cheapLogins})
+	enableAuth(t, c)
+	canRead := func(url, name string) bool {
+		ctx, cancel := context.WithTimeout(t.Context(), harness.RequestTimeout)
+		defer cancel()
+		pair := c.CA.Issue(name, testutil.WithCommonName(name))
+		return rangeWithoutReconnect(ctx, hostPort(url), c.CA.ClientTLS(pair)) == nil
+	}
+	if canRead(c.Members[0].ClientURL, "tenant") {
+		t.Fatal("the tenant can read directly")
+	}
+
+	ip, err := loopback.Address(23790, 23791, 23792)
+	harness.Must(t, err)
+	pair := c.CA.Issue("listener", testutil.WithHosts(ip))
+	flags := append(c.ClientFlags(),
+		"--cert-file="+pair.CertFile, "--key-file="+pair.KeyFile, "--trusted-ca-file="+c.CA.CertFile)
+	opts := parallax.Options{Endpoints: c.Endpoints(), IP: ip, ClientSchemes: []string{"https"}, Flags: flags}
+	p, err := parallax.Start(t.Context(), opts)
+	if err == nil {
+		harness.Must(t, p.Close())
+	}
+	if err == nil || !strings.Contains(err.Error(), "--client-cert-allowed-cn") {
+		t.Errorf("starting without allowed names: got %v, want an error that names the flag", err)
+	}
+
+	for _, allowed := range []string{"app", "*"} {
+		opts.Flags = append(slices.Clone(flags), "--client-cert-allowed-cn="+allowed)
+		p := parallax.StartT(t, opts)
+		for name, want := range map[string]bool{"app": true, "tenant": allowed == "*"} {
+			if got := canRead(p.ClientURL, name); got != want {
+				t.Errorf("with %s allowed, %s can read = %t, want %t", allowed, name, got, want)
+			}
+		}
+		harness.Must(t, p.Close())
+	}
+}
