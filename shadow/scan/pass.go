@@ -38,6 +38,9 @@ const (
 	minRetryDelay = 200 * time.Millisecond
 	readTimeout   = 10 * time.Second
 
+	// After maxSearches for a common log entry, each try of a page gets only one.
+	maxSearches = 20
+
 	emptyStoreRevision = 1
 )
 
@@ -110,7 +113,8 @@ type walk struct {
 	splitter splitter
 	// skewed replaces Revision while revisions are skewed. It is kept from page to page,
 	// because members are rarely seen at the same entry under load.
-	skewed cluster.RevisionsAtIndex
+	skewed   cluster.RevisionsAtIndex
+	searches int // for skewed
 	// limit is the key limit of the next page.
 	limit         int64
 	largestRecord int64
@@ -273,11 +277,7 @@ func wasRefused(page compare.Result) bool {
 func (w *walk) read(ctx context.Context, keys compare.Range) compare.Result {
 	members := w.membersToRead()
 	keys.Revision = w.Revision
-	if !w.HasRevisionSkew() {
-		w.skewed = nil
-	} else if w.skewed == nil {
-		w.skewed = w.RevisionsAtIndex(ctx, members)
-	}
+	w.updateSkewed(ctx, members)
 	opts := compare.Options{Limit: w.limit, IgnoreBackoff: true}
 	for {
 		page := w.Checker.CompareAtIndex(ctx, members, keys, opts, w.skewed)
@@ -293,6 +293,22 @@ func (w *walk) read(ctx context.Context, keys compare.Range) compare.Result {
 		}
 		opts.KeysOnly = opts.Limit == 1
 		opts.Limit = (opts.Limit + 3) / 4
+	}
+}
+
+// updateSkewed sets w.skewed for the next try of a page. Without it, a member that is
+// behind would fail the page, so the search is repeated, but only so often in a pass.
+func (w *walk) updateSkewed(ctx context.Context, members []*cluster.Member) {
+	if !w.HasRevisionSkew() {
+		w.skewed = nil
+		return
+	}
+	for w.skewed == nil {
+		w.skewed = w.RevisionsAtIndex(ctx, members)
+		w.searches++
+		if w.searches >= maxSearches {
+			return
+		}
 	}
 }
 
