@@ -149,9 +149,11 @@ func TestServer_DrainsDivergentMember(t *testing.T) {
 			_, readyz := servetest.HTTPGet(t, "http://"+adminAddr+"/readyz?verbose")
 			if strings.Contains(readyz, divergent.URL+" ") != wantExcluded {
 				t.Errorf("want /readyz to name the endpoint exactly if it is excluded, got:\n%s", readyz)
-			} else if strings.Contains(readyz, "Restart any client that used this endpoint") != wantExcluded {
-				t.Errorf("want advice about watch caches exactly if the member has diverged, got:\n%s", readyz)
 			}
+			waitFor(t, "advice about caches exactly if the member was drained", func() bool {
+				_, status := servetest.HTTPGet(t, "http://"+adminAddr+"/v1/status")
+				return strings.Contains(status, `"stale"`) != tt.wantKeepsClients
+			})
 			// The member takes a minute to return.
 			if !wantExcluded || testing.Short() {
 				return
