@@ -56,6 +56,7 @@ func (m *Monitor) prepareCount(ctx context.Context, view *cluster.View) rangeRes
 	}
 	caughtUp := m.rangeOnEach(ctx, voters, m.cfg.RequestTimeout, (*cluster.Member).LinearizableRevision)
 	if !isDue(slices.Collect(maps.Keys(caughtUp))) {
+		m.countLimiter.Allow() // a member that stays behind must not hold up every poll
 		return nil
 	}
 	return caughtUp
