@@ -79,10 +79,6 @@ type Config struct {
 	// must call lost when it fails to connect or breaks. If nil, gRPC is used.
 	NewTransport func(url string, lost func()) Transport
 
-	// HTTPGet returns the body that the member at url serves at path, for
-	// simulations that have no network. If nil, a real HTTP request is sent.
-	HTTPGet func(ctx context.Context, url, path string) ([]byte, error)
-
 	// timeUnit is one second, or a shorter duration in tests. Most timeouts in
 	// this package are multiples of it.
 	timeUnit time.Duration

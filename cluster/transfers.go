@@ -186,9 +186,6 @@ func onlyLabelValue(m *dto.Metric) string {
 // does not use an [http.Transport], which would log the unsolicited HTTP/2
 // frame that a gRPC-only port sends.
 func (t *Tracker) httpGet(ctx context.Context, c *prober, path string) ([]byte, error) {
-	if t.cfg.HTTPGet != nil {
-		return t.cfg.HTTPGet(ctx, c.url, path)
-	}
 	if t.cfg.NewTransport != nil {
 		return nil, errors.New("HTTP requests are not supported with a custom gRPC connection")
 	}
