@@ -266,7 +266,7 @@ type Router struct {
 	// may be changed between calls to Update.
 	AcceptClusterFlagValue string
 	// FailoverToDiscovered lets clients use the pinned cluster's other voters too, while
-	// they are in rotation. They rank below the configured endpoints.
+	// they respond as such. They rank below the configured endpoints.
 	FailoverToDiscovered bool
 	// IsIncidentOpen keeps clients from returning to a preferred member, which may be
 	// the one that differs. It may be changed between calls to Update.
@@ -452,9 +452,18 @@ func (r *Router) hasDrainTarget(candidates []EndpointStatus, isDivergent bool) b
 	return slices.ContainsFunc(candidates, func(s EndpointStatus) bool {
 		reason := r.exclusions[s.Endpoint].Reason
 		isFallback := reason == ReasonRecovering || reason == ReasonUnidentified && s.StatusRejected
-		return (reason == ReasonNone || isFallback && s.Configured && !anyInRotation) &&
+		return (reason == ReasonNone || isFallback && r.admits(s) && !anyInRotation) &&
 			(s.FailedProbes == 0 || isDivergent)
 	})
+}
+
+// admits reports whether an endpoint may get new clients, if only as a fallback. A
+// discovered one must be responding as a voter of the pinned cluster.
+func (r *Router) admits(s EndpointStatus) bool {
+	if s.Configured {
+		return r.exclusions[s.Endpoint].Reason < ReasonLoop
+	}
+	return s.isResponding() && !s.IsLearner && r.Pin.hasVoter(s) && !r.Pin.isDivergent(s)
 }
 
 // groupByPriority groups the endpoints that may receive new connections by their
@@ -462,7 +471,7 @@ func (r *Router) hasDrainTarget(candidates []EndpointStatus, isDivergent bool) b
 func (r *Router) groupByPriority(candidates []EndpointStatus) (groups [][]endpoint.Endpoint) {
 	byRank := map[rank][]endpoint.Endpoint{}
 	for _, s := range candidates {
-		if rank := r.rankOf(s); rank.reason == ReasonNone || s.Configured && rank.reason < ReasonLoop {
+		if rank := r.rankOf(s); r.admits(s) {
 			byRank[rank] = append(byRank[rank], s.Endpoint)
 		}
 	}
