@@ -57,11 +57,14 @@ func (p *prober) checkHealth(ctx context.Context, conn *Conn) healthResult {
 	}
 	temp := p.newConn(p.cfg.RelayTLSConfigFor)
 	defer temp.close()
-	result = sendHealthCheck(ctx, temp)
-	if result == healthNoResponse && p.isCertificateError(temp.connectError()) {
+	relayed := sendHealthCheck(ctx, temp)
+	switch {
+	case relayed == healthNoResponse && p.isCertificateError(temp.connectError()):
 		return healthTLSRejected
+	case ctx.Err() != nil:
+		return result // a slow handshake says nothing about the certificate
 	}
-	return result
+	return relayed
 }
 
 // sendHealthCheck calls grpc.health.v1.Health/Check. The request passes through

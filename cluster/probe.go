@@ -218,7 +218,7 @@ func (s *probeState) count(elapsed, probeInterval time.Duration) {
 	run(&s.errors, s.err != nil)
 
 	hasFailed := s.misses > 0 && !s.isRefused || s.isLeaderless ||
-		s.health == healthNotServing || s.health == healthStalled
+		s.health == healthNotServing || s.health == healthStalled || s.err == nil && !s.acceptsClients()
 	run(&s.failed, hasFailed)
 	run(&s.passed, !hasFailed)
 	run(&s.silent, isNoResponse(s.err) && s.health == healthNoResponse)
