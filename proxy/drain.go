@@ -90,7 +90,9 @@ func (p *Proxy) RunDrainer(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		case <-p.actionsChanged:
-			ticker.Reset(drainInterval)
+			if len(d.connTicks) == 0 {
+				ticker.Reset(drainInterval)
+			}
 			d.applyActions()
 		case <-ticker.C:
 			d.tick()
@@ -141,11 +143,14 @@ func (d *drainer) applyActions() {
 		started := map[endpoint.Action][]*conn{}
 		for _, c := range conns {
 			action := c.effectiveAction(actions[ep])
-			switch _, isDraining := d.connTicks[c]; {
-			case action == endpoint.Drain && !isDraining:
-				d.connTicks[c] = 0
-			case action == endpoint.Keep || action >= endpoint.Drain || c.state.Load() != stateActive:
+			_, isDraining := d.connTicks[c]
+			needsDrain := action == endpoint.Drain && !isDraining
+			needsGoAway := (action == endpoint.Return || action == endpoint.Redirect) && c.state.Load() == stateActive
+			if !needsDrain && !needsGoAway {
 				continue
+			}
+			if needsDrain {
+				d.connTicks[c] = 0
 			}
 			c.drain(stateDraining)
 			started[action] = append(started[action], c)
@@ -161,13 +166,18 @@ func (d *drainer) applyActions() {
 // has neither a working tap nor a GOAWAY.
 func (c *conn) effectiveAction(action endpoint.Action) endpoint.Action {
 	switch {
-	case action == endpoint.Return && c.http2 == nil:
+	case action == endpoint.Return && (c.http2 == nil || c.isFallback || c.needsRequests()):
 		return endpoint.Keep
-	case action == endpoint.Redirect && (c.tapDisabled.Load() || c.renewsLeases()):
+	case action == endpoint.Redirect && (c.tapDisabled.Load() || c.renewsLeases() || c.needsRequests()):
 		return endpoint.Drain
 	}
 	return action
 }
+
+// needsRequests reports whether a stream depends on other requests to the same member. A
+// simple token expires on each member that does not see it for five minutes, and the
+// Watch stream would then reject every new watch.
+func (c *conn) needsRequests() bool { return !c.tapDisabled.Load() && c.tap.HasSimpleTokenWatch() }
 
 func (c *conn) renewsLeases() bool { return !c.tapDisabled.Load() && c.tap.HasLeaseKeepAlive() }
 

@@ -10,6 +10,7 @@ import (
 	"golang.org/x/net/http2"
 	"google.golang.org/grpc"
 	pb "google.golang.org/grpc/interop/grpc_testing"
+	"google.golang.org/grpc/metadata"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/testutil"
@@ -139,9 +140,9 @@ func startEchoMember(t *testing.T) endpoint.Endpoint {
 }
 
 // openStream opens a stream to a member from startEchoMember, without using it.
-func openStream(t *testing.T, cc *grpc.ClientConn, method string) grpc.ClientStream {
+func openStream(t *testing.T, cc *grpc.ClientConn, method string, headers ...string) grpc.ClientStream {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
+	ctx, cancel := context.WithTimeout(metadata.AppendToOutgoingContext(t.Context(), headers...), testTimeout)
 	t.Cleanup(cancel)
 	stream, err := cc.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, method)
 	if err != nil {
@@ -326,5 +327,45 @@ func TestDrainer_ReturnKeepsLeasesAndHTTP1(t *testing.T) {
 	}
 	if err := exchange(stream); err != nil || !receivesEcho(http1) {
 		t.Errorf("a connection was closed: %v", err)
+	}
+}
+
+// A simple token would expire on a member that keeps the watch but gets no requests.
+func TestDrainer_KeepsSimpleTokenWatchWithItsRequests(t *testing.T) {
+	for token, wantTogether := range map[string]bool{"simple.42": true, "json.web.token": false} {
+		a, b := startEchoMember(t), startEchoMember(t)
+		p := &Proxy{Endpoints: []endpoint.Endpoint{a, b}, NewInspectors: inspectNone}
+		watch := openStream(t, newGRPCConn(t, startProxy(t, p)), watchMethod, "token", token)
+		if err := exchange(watch); err != nil {
+			t.Fatal(err)
+		}
+		d, priority := newDrainer(p), [][]endpoint.Endpoint{{b}, {a}}
+		p.SetRoutes(endpoint.Routes{Priority: priority, Actions: actions{a: endpoint.Return}})
+		d.tick()
+		requestsStayed := p.activeConnCounts()[a] == 1
+
+		p.SetRoutes(endpoint.Routes{Priority: priority, Actions: actions{a: endpoint.Redirect}})
+		for range forceCloseTicks + 1 {
+			d.tick()
+		}
+		if watchMoved := exchange(watch) != nil; requestsStayed != wantTogether || watchMoved != wantTogether {
+			t.Errorf("%s: requests stayed in a return: %t; the watch moved in a redirect: %t; want both %t",
+				token, requestsStayed, watchMoved, wantTogether)
+		}
+	}
+}
+
+func TestDrainer_DoesNotReturnToUnreachableEndpoint(t *testing.T) {
+	preferred, other := unusedEndpoint(t), startEchoMember(t)
+	p := &Proxy{Endpoints: []endpoint.Endpoint{preferred, other}}
+	p.SetRoutes(endpoint.Routes{
+		Priority: [][]endpoint.Endpoint{{preferred}, {other}}, Actions: actions{other: endpoint.Return},
+	})
+	if err := exchange(openStream(t, newGRPCConn(t, startProxy(t, p)), watchMethod)); err != nil {
+		t.Fatal(err)
+	}
+	newDrainer(p).tick()
+	if p.activeConnCounts()[other] != 1 {
+		t.Error("the client was sent back to an endpoint that it cannot reach")
 	}
 }

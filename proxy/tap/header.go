@@ -2,6 +2,7 @@ package tap
 
 import (
 	"strconv"
+	"strings"
 
 	"golang.org/x/net/http2/hpack"
 )
@@ -29,6 +30,8 @@ type headerDecoder struct {
 type headerFields struct {
 	path       string // the :path pseudo-header, which is the gRPC method
 	grpcStatus string
+	// hasSimpleToken is set if there is an auth token other than a JWT.
+	hasSimpleToken bool
 }
 
 // A cachedBlock is an encoded header block together with its decoded fields.
@@ -119,6 +122,8 @@ func (h *headerDecoder) onField(f hpack.HeaderField) {
 		h.path = f.Value
 	case "grpc-status":
 		h.grpcStatus = f.Value
+	case "token", "authorization":
+		h.hasSimpleToken = strings.Count(f.Value, ".") == 1
 	}
 }
 

@@ -18,11 +18,12 @@ const (
 // tracked until its response ends, whether or not the call is inspected.
 type stream struct {
 	inspectors      [maxInspectors]CallInspector
-	numInspectors   uint8            // number of inspectors that are not nil
-	requestEnded    bool             // the client has sent END_STREAM
-	responseStarted bool             // the member has sent its response headers
-	renewsLeases    bool             // the method is LeaseKeepAlive
-	isWatch         bool             // the method is Watch, so messages are followed even without an inspector
+	numInspectors   uint8 // number of inspectors that are not nil
+	requestEnded    bool  // the client has sent END_STREAM
+	responseStarted bool  // the member has sent its response headers
+	renewsLeases    bool  // the method is LeaseKeepAlive
+	isWatch         bool  // the method is Watch, so messages are followed even without an inspector
+	hasSimpleToken  bool
 	readers         [2]messageReader // indexed by Direction
 
 	requestEndedAt time.Time                // set only if the call's latency is measured
@@ -33,7 +34,7 @@ type stream struct {
 // headers, trailers or both.
 func (t *Tap) onHeaders(dir Direction, id uint32, h *headerDecoder) FailureReason {
 	if dir == ClientToServer && id > t.highestStreamID && id%2 == 1 {
-		if reason := t.startCall(id, h.path); reason != "" {
+		if reason := t.startCall(id, h.path, h.hasSimpleToken); reason != "" {
 			return reason
 		}
 	}
@@ -46,7 +47,7 @@ func (t *Tap) onHeaders(dir Direction, id uint32, h *headerDecoder) FailureReaso
 	return t.onEndStream(dir, id, parseStatusCode(h.grpcStatus))
 }
 
-func (t *Tap) startCall(id uint32, method string) FailureReason {
+func (t *Tap) startCall(id uint32, method string, hasSimpleToken bool) FailureReason {
 	t.highestStreamID = id
 	if id > t.goAwayStreamID {
 		return "" // the member has sent a GOAWAY and will ignore this stream
@@ -57,6 +58,7 @@ func (t *Tap) startCall(id uint32, method string) FailureReason {
 
 	s := t.newStream()
 	s.renewsLeases, s.isWatch = method == leaseKeepAliveMethod, method == watchMethod
+	s.hasSimpleToken = hasSimpleToken
 	t.streams[id] = s
 	if t.cfg.OnCallStart != nil {
 		s.onEnd = t.cfg.OnCallStart(method)

@@ -172,22 +172,23 @@ func (t *Tap) Failed() (FailureReason, bool) {
 // HasLeaseKeepAlive reports whether a LeaseKeepAlive stream is open. It returns
 // false after the tap has failed or been closed.
 func (t *Tap) HasLeaseKeepAlive() bool {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	for _, s := range t.streams {
-		if s.renewsLeases {
-			return true
-		}
-	}
-	return false
+	return len(t.findStreams(func(s *stream) bool { return s.renewsLeases })) > 0
+}
+
+// HasSimpleTokenWatch is like HasLeaseKeepAlive for a Watch stream that has one of
+// etcd's simple auth tokens.
+func (t *Tap) HasSimpleTokenWatch() bool {
+	return len(t.findStreams(func(s *stream) bool { return s.isWatch && s.hasSimpleToken })) > 0
 }
 
 // Watches returns the IDs of the open Watch streams, in no particular order.
-func (t *Tap) Watches() (ids []uint32) {
+func (t *Tap) Watches() []uint32 { return t.findStreams(func(s *stream) bool { return s.isWatch }) }
+
+func (t *Tap) findStreams(match func(*stream) bool) (ids []uint32) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for id, s := range t.streams {
-		if s.isWatch {
+		if match(s) {
 			ids = append(ids, id)
 		}
 	}
