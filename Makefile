@@ -136,15 +136,20 @@ lint: ## Check go.mod and run golangci-lint in both modules.
 	done
 	$(if $(IS_FULL),GOOS=darwin GOARCH=arm64 $(GO) vet ./...)
 
+# The benchmark and the outage tests compare Parallax with HAProxy. They report it
+# themselves if the download has failed.
+WITH_HAPROXY := PATH="$$PATH:$(CURDIR)/tests/bin/haproxy"
+
+.PHONY: haproxy
+haproxy:
+	-command -v haproxy || tests/framework/haproxy/unpack tests/bin/haproxy
+
 .PHONY: bench
-bench: ## Measure the overhead of Parallax and of other proxies, and how
-## many writes Parallax verifies (15 minutes). Example options:
+bench: haproxy ## Measure the cost of Parallax and of other proxies, and what a
+## divergence does to their clients (25 minutes). Example options:
 ## SECTIONS=overhead ROUNDS=10 BEFORE=/path/to/older/parallax
 ## For the list of sections: go run -C tests ./cmd/bench -h
-ifneq ($(findstring overhead,$(or $(SECTIONS),overhead)),)
-	-command -v haproxy || tests/cmd/bench/unpack-haproxy tests/bin/haproxy
-endif
-	cd tests && $(GO) build -o bin/bench ./cmd/bench && PATH="$$PATH:$$PWD/bin/haproxy" exec bin/bench \
+	cd tests && $(GO) build -o bin/bench ./cmd/bench && $(WITH_HAPROXY) exec bin/bench \
 		-rounds $(or $(ROUNDS),4) -measured 1s -sections '$(SECTIONS)' -before '$(abspath $(BEFORE))' \
 		-baseline gateway -rows relay,gateway,haproxy,grpc-proxy,parallax-off,parallax-paused,parallax \
 		-workloads get,put,list-500,watch-1000

@@ -8,6 +8,7 @@ import (
 	"math/rand/v2"
 	"net"
 	"os"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -32,15 +33,16 @@ type benchmark struct {
 	sections        []*section
 	numLargeKeys    int // zero unless the sections need the large database
 
-	parallaxPath  string // the path of the Parallax binary
-	etcdPath      string // the path of the etcd binary
-	haproxyPath   string // the path of the HAProxy binary
-	tempDir       string
-	cluster       *cluster.Cluster
-	leader        *cluster.Member
-	leaderAddress string // the host:port of the etcd leader, to which all proxies forward
-	proxyIP       string // the loopback address on which the proxies listen
-	lastProxyPort int    // the port that nextListenAddress returned last
+	parallaxPath      string // the path of the Parallax binary
+	olderParallaxPath string // the value of the -before flag
+	etcdPath          string // the path of the etcd binary
+	haproxyPath       string // the path of the HAProxy binary
+	tempDir           string
+	cluster           *cluster.Cluster
+	leader            *cluster.Member
+	leaderAddress     string // the host:port of the etcd leader, to which all proxies forward
+	proxyIP           string // the loopback address on which the proxies listen
+	lastProxyPort     int    // the port that nextListenAddress returned last
 
 	out  io.Writer                        // receives the results tables
 	logf func(format string, args ...any) // receives progress messages
@@ -73,10 +75,12 @@ func (b *benchmark) run(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	if err := b.startCluster(ctx); err != nil {
-		return err
+	if slices.ContainsFunc(b.sections, func(s *section) bool { return s.trials == nil }) {
+		if err := b.startCluster(ctx); err != nil {
+			return err
+		}
+		defer func() { err = errors.Join(err, b.cluster.Close()) }()
 	}
-	defer func() { err = errors.Join(err, b.cluster.Close()) }()
 
 	if err := b.printEnvironment(); err != nil {
 		return err
@@ -96,7 +100,18 @@ func (b *benchmark) runSection(ctx context.Context, s *section) error {
 			return err
 		}
 	}
-	results := make(resultTable)
+	results, run := make(resultTable), b.runRounds
+	if s.trials != nil {
+		run = b.runTrials
+	}
+	if err := run(ctx, s, results); err != nil {
+		return err
+	}
+	_, err := io.WriteString(b.out, results.format(s))
+	return err
+}
+
+func (b *benchmark) runRounds(ctx context.Context, s *section, results resultTable) error {
 	for round := range b.rounds {
 		start := time.Now()
 		if err := b.runRound(ctx, s, results); err != nil {
@@ -104,8 +119,7 @@ func (b *benchmark) runSection(ctx context.Context, s *section) error {
 		}
 		b.logf("%s: round %d of %d took %v", s, round+1, b.rounds, time.Since(start).Round(time.Second))
 	}
-	_, err := io.WriteString(b.out, results.format(s))
-	return err
+	return nil
 }
 
 // nextListenAddress returns a host:port for a proxy to listen on. Every call
@@ -171,10 +185,7 @@ func (b *benchmark) runRound(ctx context.Context, s *section, results resultTabl
 			if err != nil {
 				return fmt.Errorf("%s, %s: %w", cfg, w, err)
 			}
-			for figure, value := range values {
-				cell := tableCell{proxy: cfg.name, figure: figure}
-				results[cell] = append(results[cell], value)
-			}
+			results.add(cfg.name, values)
 		}
 	}
 	return nil

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -29,7 +30,7 @@ const (
 	comparisonTimeout = 30 * time.Minute
 )
 
-// newLargeSections returns the sections that compare all keys of a large database.
+// newLargeSections returns the sections that need a large database.
 func newLargeSections(numKeys int) []*section {
 	setup := fmt.Sprintf(" of %d keys of 1 KiB, during %d puts per second.", numKeys, largePutsPerSecond)
 	columns := []column{
@@ -60,6 +61,19 @@ func newLargeSections(numKeys int) []*section {
 		},
 		baseline:  parallaxName + olderSuffix,
 		workloads: []workload{{name: "put", measure: duringPuts(measureScan), columns: columns}},
+	}, {
+		name: "restart",
+		description: "A follower restarts without one" + setup + " The puts go to the leader. They are measured " +
+			"from when the follower can serve until it is drained, and for at least 3 s.",
+		isLarge: true,
+		proxies: []proxyConfig{
+			{shadowOffName, shadowOffConfig.title, withAllEndpoints("--shadow=false")},
+			{parallaxName, defaultParallaxConfig.title, withAllEndpoints()},
+		},
+		workloads: []workload{{name: "put", measure: measureRestart, columns: []column{
+			{figure: elapsedSeconds, title: "time until it is drained, s"},
+			{figure: putMax, title: "slowest put, ms"},
+		}}},
 	}}
 }
 
@@ -147,4 +161,69 @@ func measureScan(ctx context.Context, _ *benchmark, p *runningProxy) (peakBytes 
 		}
 	}
 	return 0, ctx.Err()
+}
+
+// withAllEndpoints is like parallaxCommand, but lets Parallax route to every member.
+func withAllEndpoints(extraFlags ...string) func(*benchmark, *runningProxy) (string, []string) {
+	return func(b *benchmark, p *runningProxy) (string, []string) {
+		path, args := parallaxCommand(extraFlags...)(b, p)
+		i := slices.IndexFunc(args, func(arg string) bool { return strings.HasPrefix(arg, "--endpoints=") })
+		args[i] = "--endpoints=" + strings.Join(b.cluster.Endpoints(), ",")
+		return path, args
+	}
+}
+
+// measureRestart restarts a follower without the key that a scan reaches last, and
+// measures the time until it is drained. It leaves the members consistent.
+func measureRestart(ctx context.Context, b *benchmark, p *runningProxy) (figures, error) {
+	const key, minDuration = "/zzz", 3 * time.Second
+	ctx, cancel := context.WithTimeout(ctx, comparisonTimeout)
+	defer cancel()
+	client, keys := b.leader.Client(), b.bulkKeys()
+	if _, err := client.Put(ctx, key, "v"); err != nil {
+		return nil, err
+	}
+	put := load.Clients{client}.Send(func(int) clientv3.Op { return clientv3.OpPut(keys.RandomKey(), keys.Value(0)) })
+	earlierPuts := startAtRate(ctx, largePutsPerSecond, load.Forever, put)
+	defer earlierPuts.Stop()
+	// Parallax also counts the keys when it starts, and limits how often it does so.
+	err := errors.Join(earlierPuts.WaitForRequests(ctx, 5*largePutsPerSecond), b.cluster.WaitApplied(ctx))
+	if err != nil {
+		return nil, err
+	}
+	if err := restartWithoutKey(ctx, b.cluster.OtherMembers(b.leader)[0], key); err != nil {
+		return nil, err
+	}
+
+	servingAt := time.Now()
+	puts := startAtRate(ctx, largePutsPerSecond, load.Forever, put)
+	defer puts.Stop()
+	earlierPuts.Finish()
+	result := figures{}
+	if p.name != shadowOffName {
+		if err := p.waitForDrain(ctx); err != nil {
+			return nil, err
+		}
+		result[elapsedSeconds] = time.Since(servingAt).Seconds()
+	}
+	wait.Sleep(ctx, minDuration-time.Since(servingAt))
+	puts.Finish()
+	result[putMax] = milliseconds(puts.Latency(1))
+
+	// Without the put, the deletion would not advance the follower's revision.
+	_, putErr := client.Put(ctx, key, "v")
+	_, deleteErr := client.Delete(ctx, key)
+	return result, errors.Join(puts.Err(), putErr, deleteErr, b.cluster.WaitApplied(ctx))
+}
+
+// waitForDrain waits until Parallax avoids a member because it is divergent.
+func (p *runningProxy) waitForDrain(ctx context.Context) error {
+	const excluded = "parallax_endpoint_excluded_since_timestamp_seconds"
+	for sleep(ctx, 50*time.Millisecond) == nil {
+		samples, err := p.scrapeMetrics(ctx)
+		if err != nil || parallax.Sum(samples, excluded, `reason="divergent"`) > 0 {
+			return err
+		}
+	}
+	return ctx.Err()
 }

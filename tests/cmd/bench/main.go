@@ -1,10 +1,11 @@
-// Command bench measures the overhead of Parallax and how many writes it
-// verifies. In the same run, it compares Parallax with other proxies and,
-// optionally, with an older Parallax binary. "make bench" runs it.
+// Command bench measures the overhead of Parallax, how many writes it verifies,
+// and what a divergence does to clients. In the same run, it compares Parallax with
+// other proxies and, optionally, with an older Parallax binary. "make bench" runs it.
 //
 // It prints one Markdown table per section to stdout, with one row per proxy
 // configuration, and its progress to stderr. A round measures every cell of a
-// table once, and the table shows the median of all rounds.
+// table once, and the table shows the median of all rounds. The sections that start
+// a new cluster for each measurement have a fixed number of runs instead.
 //
 // The exit status only indicates whether the benchmark ran. No thresholds are
 // applied to the results.
@@ -46,7 +47,7 @@ func parseFlags(args []string) (*benchmark, error) {
 	flags.DurationVar(&b.measureDuration, "measured", 500*time.Millisecond,
 		"duration of one measurement of the get and put workloads; the others use a multiple")
 	flags.BoolVar(&b.quick, "quick", false, "take minimal measurements, only to check that the benchmark works")
-	olderParallaxPath := flags.String("before", "", "`path` of another Parallax binary to measure in extra rows")
+	flags.StringVar(&b.olderParallaxPath, "before", "", "`path` of another Parallax binary to measure in extra rows")
 	flags.StringVar(&b.haproxyPath, "haproxy", "haproxy", "`path` of the HAProxy binary")
 	sectionFilter := flags.String("sections", "",
 		"run only the sections with these `names`: "+strings.Join(namesOf(newSections(nil, nil, "")), " ")+
@@ -91,11 +92,11 @@ func parseFlags(args []string) (*benchmark, error) {
 		if err := s.skipHAProxyIfMissing(b.haproxyPath); err != nil {
 			return nil, err
 		}
-		if *olderParallaxPath != "" {
-			if _, err := os.Stat(*olderParallaxPath); err != nil {
+		if b.olderParallaxPath != "" {
+			if _, err := os.Stat(b.olderParallaxPath); err != nil {
 				return nil, err
 			}
-			s.addOlderParallax(*olderParallaxPath)
+			s.addOlderParallax(b.olderParallaxPath)
 		}
 	}
 	b.sections = sections

@@ -24,6 +24,9 @@ type section struct {
 	// selected, and only with other such sections.
 	isLarge bool
 
+	// trials, if non-nil, replaces the workloads and the commands of the proxies.
+	trials *trialPlan
+
 	// prepare, if non-nil, is called before the first round.
 	prepare func(*benchmark, context.Context) error
 }
@@ -46,7 +49,7 @@ func newSections(proxies []proxyConfig, workloads []workload, baseline string) [
 		membersCPUColumn      = column{figure: membersCPU, title: "CPU of all members"}
 		membersExtraCPUColumn = column{figure: membersCPU, title: "their extra CPU", isExtra: true}
 	)
-	return []*section{{
+	sections := []*section{{
 		name:        "overhead",
 		description: "CPU time of the proxy in µs per request, unless the column names another unit.",
 		proxies:     proxies,
@@ -59,6 +62,14 @@ func newSections(proxies []proxyConfig, workloads []workload, baseline string) [
 		baseline:    parallaxName + olderSuffix,
 		workloads: []workload{{name: "put", measure: measureThroughput, columns: []column{
 			{figure: verifiedPerSecond, title: "keys verified per second"},
+			proxyCPUColumn, proxyExtraCPUColumn, membersCPUColumn, membersExtraCPUColumn,
+		}}},
+	}, {
+		name:        "typical",
+		description: "100 puts per second to distinct keys of 1 KiB, at the default limits." + units,
+		proxies:     []proxyConfig{shadowOffConfig, defaultParallaxConfig},
+		baseline:    parallaxName + olderSuffix,
+		workloads: []workload{{name: "put", measure: measureTypicalCluster, columns: []column{
 			proxyCPUColumn, proxyExtraCPUColumn, membersCPUColumn, membersExtraCPUColumn,
 		}}},
 	}, {
@@ -113,7 +124,7 @@ func newSections(proxies []proxyConfig, workloads []workload, baseline string) [
 			membersCPUColumn,
 		}})},
 	}, {
-		// This section is the last one, because it leaves a member divergent.
+		// This is the last section on the shared cluster, because it leaves a member divergent.
 		name:        "quiet",
 		description: "40 puts per second to distinct keys of 1 KiB, at the default limits." + units,
 		proxies:     []proxyConfig{shadowOffConfig, defaultParallaxConfig},
@@ -125,6 +136,7 @@ func newSections(proxies []proxyConfig, workloads []workload, baseline string) [
 			{figure: reportDelay, title: "time to report a divergent key, ms", omitRatio: true},
 		}}},
 	}}
+	return slices.Concat(sections, newHarmSections(), []*section{newInstancesSection()})
 }
 
 // proxyIndex returns the index of the named proxy in s.proxies, or -1.

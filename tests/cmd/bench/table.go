@@ -28,6 +28,16 @@ type column struct {
 
 	// omitRatio leaves out the ratio to the section's baseline.
 	omitRatio bool
+
+	// isMax shows the largest value instead of the median.
+	isMax bool
+}
+
+func (t resultTable) add(proxy string, values figures) {
+	for figure, value := range values {
+		cell := tableCell{proxy: proxy, figure: figure}
+		t[cell] = append(t[cell], value)
+	}
 }
 
 // values returns the values that col shows for a proxy, one per round.
@@ -55,6 +65,9 @@ func (t resultTable) formatCell(proxy, baseline string, col column) string {
 		return "n/a"
 	}
 	value := median(values)
+	if col.isMax {
+		value = slices.Max(values)
+	}
 	decimals := 0
 	if value < 100 {
 		decimals = 1
@@ -96,6 +109,11 @@ func (t resultTable) format(s *section) string {
 	}
 
 	var columns []column
+	if s.trials != nil {
+		columns = s.trials.columns
+		fmt.Fprintf(&text, " Runs, instead of rounds: %d of Parallax, and %d of each other row.",
+			len(t.values(parallaxName, columns[0])), len(t.values(s.proxies[0].name, columns[0])))
+	}
 	for _, w := range s.workloads {
 		columns = append(columns, w.columns...)
 	}

@@ -13,7 +13,6 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"github.com/etcd-parallax/parallax/tests/framework/fault"
 	"github.com/etcd-parallax/parallax/tests/framework/load"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 	"github.com/etcd-parallax/parallax/tests/framework/process"
@@ -34,8 +33,9 @@ const (
 )
 
 const (
-	busyPutsPerSecond  = 2000
-	quietPutsPerSecond = 40
+	busyPutsPerSecond    = 2000
+	typicalPutsPerSecond = 100
+	quietPutsPerSecond   = 40
 )
 
 var (
@@ -121,6 +121,12 @@ func measureThroughput(ctx context.Context, b *benchmark, p *runningProxy) (figu
 	return w.measure(ctx, b)
 }
 
+// measureTypicalCluster measures the cost of Parallax when its batches are small.
+func measureTypicalCluster(ctx context.Context, b *benchmark, p *runningProxy) (figures, error) {
+	w := writer{proxy: p, perSecond: typicalPutsPerSecond}
+	return w.measure(ctx, b)
+}
+
 // measureCoverage measures the share of the writes to a busy cluster that
 // Parallax has verified two seconds after the last one. It is a share of all puts
 // that the clients sent, including the warm-up, so a write that Parallax did not
@@ -186,14 +192,7 @@ func (b *benchmark) damageFollower(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	follower := b.cluster.OtherMembers(leader)[0]
-	if err := follower.Stop(); err != nil {
-		return err
-	}
-	if err := fault.DeleteKey(follower.DBPath(), divergentKeys.Key(0)); err != nil {
-		return err
-	}
-	return follower.Start(ctx)
+	return restartWithoutKey(ctx, b.cluster.OtherMembers(leader)[0], divergentKeys.Key(0))
 }
 
 // verificationCounts holds the numbers of writes that a Parallax process has
@@ -245,9 +244,22 @@ func (p *runningProxy) waitForMembers(ctx context.Context, n int) error {
 
 // scrapeMetrics returns the current Prometheus samples of Parallax.
 func (p *runningProxy) scrapeMetrics(ctx context.Context) (map[string]float64, error) {
+	return scrape(ctx, p.adminURL)
+}
+
+func scrape(ctx context.Context, baseURL string) (map[string]float64, error) {
+	body, err := httpGet(ctx, baseURL+"/metrics")
+	if err != nil {
+		return nil, err
+	}
+	return parallax.ParseMetrics(body)
+}
+
+// httpGet fetches url on a new connection, and fails unless the status is 200 OK.
+func httpGet(ctx context.Context, url string) ([]byte, error) {
 	ctx, cancel := context.WithTimeout(ctx, load.RequestTimeout)
 	defer cancel()
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, p.adminURL+"/metrics", nil)
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
 	if err != nil {
 		return nil, err
 	}
@@ -258,11 +270,7 @@ func (p *runningProxy) scrapeMetrics(ctx context.Context) (map[string]float64, e
 	}
 	defer resp.Body.Close()
 	if resp.StatusCode != http.StatusOK {
-		return nil, fmt.Errorf("scrape metrics: %s", resp.Status)
+		return nil, fmt.Errorf("get %s: %s", url, resp.Status)
 	}
-	body, err := io.ReadAll(resp.Body)
-	if err != nil {
-		return nil, err
-	}
-	return parallax.ParseMetrics(body)
+	return io.ReadAll(resp.Body)
 }

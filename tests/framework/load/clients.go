@@ -4,11 +4,14 @@ import (
 	"context"
 	"crypto/tls"
 	"errors"
+	"fmt"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 	"golang.org/x/sync/errgroup"
+
+	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
 // RequestTimeout limits a single request. It is much longer than any request is
@@ -63,4 +66,24 @@ func (clients Clients) Close() error {
 		}
 	}
 	return errors.Join(errs...)
+}
+
+// WaitForMembers waits until new connections to the proxy at url have reached n members.
+func WaitForMembers(ctx context.Context, url string, n int) error {
+	reached := make(map[uint64]bool)
+	return wait.Until(ctx, "new connections to reach all members", func() error {
+		clients, err := Connect(ctx, url, 1)
+		if err != nil {
+			return err
+		}
+		resp, err := clients[0].Get(ctx, "/")
+		if err := errors.Join(err, clients.Close()); err != nil {
+			return err
+		}
+		reached[resp.Header.MemberId] = true
+		if len(reached) < n {
+			return fmt.Errorf("they have reached %d of %d", len(reached), n)
+		}
+		return nil
+	})
 }
