@@ -310,6 +310,17 @@ func (c *Conditional) Responses() int {
 	return c.numResponses
 }
 
+// Suspend waits for the writes and lists in progress, and holds back new ones until
+// [Conditional.Resume] is called.
+func (c *Conditional) Suspend() { c.traffic.Suspend() }
+
+// Resume sends the requests that were held back, and lets the load continue.
+func (c *Conditional) Resume() { c.traffic.Resume() }
+
+// ReferenceRevision returns the last revision that the reference has sent. Another
+// client may compact up to it without failing the measurement.
+func (c *Conditional) ReferenceRevision() int64 { return c.history.revision() }
+
 // Stop ends the load without a result. It may be called more than once, and after
 // [Conditional.Finish].
 func (c *Conditional) Stop() {

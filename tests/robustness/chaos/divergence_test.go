@@ -10,7 +10,10 @@ import (
 
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
+	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/inject"
+	"github.com/etcd-parallax/parallax/tests/framework/load"
+	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
 
 // detectionTimeout is how long Parallax may take to report the injected
@@ -18,7 +21,7 @@ import (
 const detectionTimeout = 90 * time.Second
 
 // A divergenceTrial makes one member diverge in the middle of a series of other
-// faults, and checks that Parallax reports it correctly.
+// faults, and checks that Parallax reports it correctly and then protects the clients.
 type divergenceTrial struct {
 	seed                 uint64
 	versions             []string // the etcd version of each member
@@ -57,9 +60,10 @@ func (t *divergenceTrial) String() string {
 		t.scenario.ID, t.memberIndex+1, t.stepsBeforeInjection, t.scenario.Description)
 }
 
-// run returns nil if Parallax reported the injected divergence correctly and
-// reported nothing else.
+// run returns nil if Parallax reported the injected divergence correctly, reported
+// nothing else, and contained it.
 func (t *divergenceTrial) run(ctx context.Context) error {
+	t.env.conditional = t.startLoad(ctx, "/during/")
 	if err := t.runChaosSteps(ctx, t.stepsBeforeInjection); err != nil {
 		return err
 	}
@@ -75,7 +79,55 @@ func (t *divergenceTrial) run(ctx context.Context) error {
 
 	// Run one more step, because Parallax could still follow up with an
 	// incorrect report.
-	return errors.Join(t.runChaosSteps(ctx, 1), t.checkNoFalseReports())
+	if err := t.runChaosSteps(ctx, 1); err != nil {
+		return errors.Join(err, t.checkNoFalseReports())
+	}
+
+	// This harm is only logged, because the other faults can delay the detection, or
+	// leave the clients no other member.
+	harm, err := t.env.conditional.Finish(ctx)
+	t.env.t.Log("during the faults:", harm)
+	return errors.Join(err, t.checkContained(ctx), t.checkNoFalseReports())
+}
+
+// startLoad starts a conditional load through Parallax, under which a revision gap keeps
+// growing. It stops when the test finishes.
+func (t *divergenceTrial) startLoad(ctx context.Context, prefix string) *load.Conditional {
+	l, err := load.StartConditional(ctx, load.ConditionalOptions{
+		Endpoints: []string{t.env.Parallax.ClientURL},
+		Reference: t.env.Cluster.OtherMembers(t.divergentMember())[0].Client(),
+		Prefix:    prefix,
+		Clients:   6, Keys: 24, Caches: 3, WritesPerSecond: 50, ListsPerSecond: 5,
+	})
+	harness.Must(t.env.t, err)
+	t.env.t.Cleanup(l.Stop)
+	return l
+}
+
+// checkContained waits until only the divergent member is out of rotation, and returns
+// an error if clients still reach it or see wrong data.
+func (t *divergenceTrial) checkContained(ctx context.Context) error {
+	const excluded = "parallax_endpoint_excluded_since_timestamp_seconds"
+	ctx, cancel := context.WithTimeout(ctx, detectionTimeout)
+	defer cancel()
+	err := t.env.Parallax.WaitMetrics(ctx, "the member to be drained", func(samples map[string]float64) bool {
+		divergent := parallax.Sum(samples, excluded, `reason="divergent"`)
+		return divergent > 0 && divergent == parallax.Sum(samples, excluded)
+	})
+	if err != nil {
+		return err
+	}
+
+	l := t.startLoad(ctx, "/after/")
+	harness.Eventually(t.env.t, "the load to make progress", func() bool { return l.Responses() >= 100 })
+	harm, err := l.Finish(ctx)
+	if _, ok := harm.LastServed[t.divergentMember().ID]; ok {
+		return fmt.Errorf("the drained member served clients: %v", harm)
+	}
+	if harm.LostWrites > 0 || harm.WrongReads > 0 || harm.StaleEntries > 0 {
+		return fmt.Errorf("after the drain: %v", harm)
+	}
+	return err
 }
 
 // runChaosSteps runs n chaos steps and then waits until the cluster is ready.
@@ -94,6 +146,8 @@ func (t *divergenceTrial) runChaosSteps(ctx context.Context, n int) error {
 func (t *divergenceTrial) injectDivergence(ctx context.Context) error {
 	t.env.traffic.Suspend()
 	defer t.env.traffic.Resume()
+	t.env.conditional.Suspend()
+	defer t.env.conditional.Resume()
 	t.env.extraListPrefix = t.scenario.Prefix
 
 	// Nothing has been injected yet, so any report up to now is a false

@@ -32,6 +32,7 @@ type chaosEnv struct {
 	t            *testing.T
 	parallaxPath string // the binary that runs "parallax check"
 	traffic      *load.Traffic
+	conditional  *load.Conditional // nil unless a divergence is injected
 	watchStats   watchStats
 
 	// writesLargeValues is set only between a backup and its restore, so that

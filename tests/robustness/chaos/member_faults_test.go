@@ -149,6 +149,9 @@ func (e *chaosEnv) compact(ctx context.Context) error {
 		return faultSkippedError("the member is not ready or has too few revisions")
 	}
 	revision := status.Header.Revision - int64(e.rng.IntN(maxRetainedRevisions))
+	if e.conditional != nil {
+		revision = min(revision, e.conditional.ReferenceRevision())
+	}
 	if _, err := m.Client().Compact(ctx, revision); err != nil {
 		return errRejectedByEtcd
 	}
