@@ -209,15 +209,16 @@ race-dependencies:
 	CGO_ENABLED=1 $(GO) build -race $(SHORT_RACE_PACKAGES)
 
 # etcd is built first, so that the builds do not count toward any timeout.
-TEST_WITH_ETCD = cd tests && $(GO) run ./cmd/build $(BUILD_FLAGS) && $(if $(IS_FULL),E2E_RACE=1) $(TEST)
+TEST_WITH_ETCD = cd tests && $(GO) run ./cmd/build $(BUILD_FLAGS) && $(if $(IS_FULL),E2E_RACE=1) \
+	$(WITH_HAPROXY) $(TEST)
 
 .PHONY: test-e2e
-test-e2e: ## Test the binary with real members, clients and kube-apiserver.
+test-e2e: haproxy ## Test the binary with real members, clients and kube-apiserver.
 	$(TEST_WITH_ETCD) -p 2 -parallel $(if $(IS_FULL),2,3) ./e2e/... ./contract ./framework/... ./cmd/... ./kubernetes
 
 .PHONY: test-robustness
 test-robustness: BUILD_FLAGS := $(if $(IS_FULL),-all)
-test-robustness: ## Reproduce real etcd bugs, and inject faults into real clusters.
+test-robustness: haproxy ## Reproduce real etcd bugs, and inject faults into real clusters.
 	$(TEST_WITH_ETCD) -p $(if $(IS_FULL),1,2) ./robustness/...
 
 .PHONY: test-deploy deploy-alerts deploy-chart deploy-image deploy-release

@@ -44,6 +44,9 @@ jobs:
         if: startsWith(matrix.make, 'test-long')
         run: echo "SEED=$((GITHUB_RUN_NUMBER % 999 * 1000 + 1))" | tee -a "$GITHUB_ENV"
       # GitHub sets CI=true, so the tests that need root would fail without it.
+      # make downloads HAProxy, which needs current package lists.
+      - run: sudo apt-get -q update
+        if: startsWith(matrix.make, 'test-robustness')
       - run: sudo --preserve-env env "PATH=$PATH" make --keep-going ${{ matrix.make }}
       - name: Print the inputs that made a fuzzer fail
         if: failure()

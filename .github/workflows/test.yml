@@ -37,6 +37,9 @@ jobs:
         with: {go-version-file: go.mod, cache-dependency-path: "**/go.sum"}
       - uses: mamba-org/setup-micromamba@v2
         if: matrix.target == 'test-e2e'
+      # make downloads HAProxy, which needs current package lists.
+      - run: sudo apt-get -q update
+        if: matrix.target == 'test-e2e' || matrix.target == 'test-robustness'
       # GitHub sets CI=true, so the tests that need root would fail without it.
       - run: sudo --preserve-env env "PATH=$PATH" make ${{ matrix.target }}
       - name: Print the inputs that made a fuzzer fail

@@ -24,7 +24,6 @@ func TestMain(m *testing.M) {
 // This smoke test runs each workload once on each proxy, to check that the
 // benchmark still works. It does not check the measured values.
 func TestBenchmark_RunsEveryWorkloadOnEveryProxy(t *testing.T) {
-	t.Setenv("CI", "") // CI does not install HAProxy, so allow that row to be skipped
 	b, err := parseFlags([]string{"-quick", "-rounds=1"})
 	if err != nil {
 		t.Fatal(err)

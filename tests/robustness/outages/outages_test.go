@@ -2,11 +2,13 @@
 // than they are without it.
 //
 // Each row of its output is one scenario in one authentication setup, on a new
-// cluster. Two clients write to that cluster at the same time: one through
-// Parallax, and one directly to the endpoints that Parallax is configured with.
-// The first table has routine operations and disaster recovery. In the second,
-// some endpoints belong to another cluster, and the test also counts the
-// acknowledged writes that are missing from the real one.
+// cluster. Clients use that cluster by three routes at the same time: directly,
+// through HAProxy, and through Parallax.
+//
+// The first table shows the harm that ordinary events do to a conditional load. The
+// second shows for how long a single writer fails, also with authentication and in
+// disaster recovery. In the third, some endpoints belong to another cluster, and the
+// test also counts the acknowledged writes that are missing from the real one.
 package outages
 
 import (
@@ -46,7 +48,7 @@ func TestOutages(t *testing.T) {
 				}
 				res := &result{row: r}
 				results[i] = res
-				res.proxied, res.direct = runTrial(t, version, r)
+				*res = runTrial(t, version, r)
 				if res.verdict().isFailure() {
 					t.Errorf("%s; last error through Parallax: %v; directly: %v",
 						res.verdict(), res.proxied.lastErr, res.direct.lastErr)
@@ -86,9 +88,15 @@ type row struct {
 // name returns the name of the subtest, such as "wiped/no-user".
 func (r row) name() string { return r.scenario.name + "/" + r.auth.name }
 
+// measuresHarm reports whether the row runs the conditional load, which cannot log in.
+func (r row) measuresHarm() bool { return r.scenario.load != nil && !r.auth.isEnabled }
+
 func allRows() (rows []row) {
 	for _, s := range scenarios {
 		for _, auth := range authSetups {
+			if auth.isEnabled && s.omitsAuth {
+				continue
+			}
 			if auth.parallaxHasUser || !s.changesPassword {
 				rows = append(rows, row{s, auth})
 			}

@@ -7,13 +7,15 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/etcd-parallax/parallax/tests/framework/load"
 )
 
 // defaultMaxExtraOutage is how much longer requests may fail through Parallax than
 // directly. Parallax waits 10 s for its cluster before it follows another one.
 const defaultMaxExtraOutage = 12 * time.Second
 
-// A measurement is what one client experienced during a scenario.
+// A measurement is what the clients of one route experienced during a scenario.
 type measurement struct {
 	outage      time.Duration // the time that the failed writes account for
 	isRecovered bool          // writes were succeeding again at the end
@@ -21,12 +23,14 @@ type measurement struct {
 
 	numAcked int
 	numLost  int // counted only in protective scenarios
+
+	harm load.Harm // zero unless the row measures harm
 }
 
 // A result is the outcome of one row.
 type result struct {
 	row
-	proxied, direct measurement
+	direct, haproxy, proxied measurement
 }
 
 // A verdict is the last column of a row.
@@ -37,6 +41,7 @@ const (
 	verdictUnprotected verdict = "unprotected" // writes were lost or stalled, but probes were not permitted
 	verdictNotMeasured verdict = "FAIL: not measured"
 	verdictLostWrites  verdict = "FAIL: lost writes"
+	verdictWrongData   verdict = "FAIL: wrong data"
 	verdictNoRecovery  verdict = "FAIL: no recovery"
 	verdictLongOutage  verdict = "FAIL: outage too long"
 )
@@ -44,14 +49,20 @@ const (
 func (v verdict) isFailure() bool { return v != verdictOK && v != verdictUnprotected }
 
 func (r result) verdict() verdict {
-	isLong := r.proxied.outage > r.direct.outage+cmp.Or(r.scenario.maxExtraOutage, defaultMaxExtraOutage)
+	baseline, harm := r.direct, r.proxied.harm
+	if r.scenario.abandonsEndpoints {
+		baseline = measurement{isRecovered: r.direct.numAcked > 0}
+	}
+	isLong := r.proxied.outage > baseline.outage+cmp.Or(r.scenario.maxExtraOutage, defaultMaxExtraOutage)
 	switch {
-	case !r.direct.isRecovered:
+	case !baseline.isRecovered:
 		return verdictNotMeasured
-	case r.proxied.numLost > 0 && r.auth.permitsProbes():
+	case r.proxied.numLost > 0 && r.auth.permitsProbes(), harm.LostWrites > 0:
 		return verdictLostWrites
 	case !r.proxied.isRecovered:
 		return verdictNoRecovery
+	case harm.WrongReads > 0 || harm.StaleEntries > 0:
+		return verdictWrongData
 	case isLong && (r.auth.permitsProbes() || !r.scenario.needsProbes):
 		return verdictLongOutage
 	case isLong || r.proxied.numLost > 0:
@@ -68,45 +79,56 @@ func (m measurement) formatOutage() string {
 	return text
 }
 
-func (m measurement) formatLost() string { return fmt.Sprintf("%d of %d", m.numLost, m.numAcked) }
-
-// formatTables returns one Markdown table for the operations and one for the
-// protective scenarios, omitting a table without rows.
-func formatTables(etcdVersion string, results []*result) string {
-	var operations, protective [][]string
-	for _, r := range results {
-		figures := []string{r.proxied.formatOutage(), r.direct.formatOutage()}
-		table := &operations
-		if r.scenario.isProtective {
-			figures = append(figures, r.proxied.formatLost(), r.direct.formatLost())
-			table = &protective
-		}
-		if r.direct.numAcked == 0 {
-			clear(figures)
-		}
-		cells := append([]string{r.scenario.title, r.auth.title}, figures...)
-		*table = append(*table, append(cells, string(r.verdict())))
-	}
-
-	var tables []string
-	if len(operations) > 0 {
-		tables = append(tables, formatTable(operations, "Operation (etcd "+etcdVersion+")", "Authentication",
-			"Failed through Parallax", "Failed directly", "Result"))
-	}
-	if len(protective) > 0 {
-		tables = append(tables, formatTable(protective, "Mistake (etcd "+etcdVersion+")", "Authentication",
-			"Failed through Parallax", "Failed directly", "Lost through Parallax", "Lost directly", "Result"))
-	}
-	return strings.Join(tables, "\n")
+func (m measurement) formatLost() string {
+	return fmt.Sprintf("%s / %d of %d", m.formatOutage(), m.numLost, m.numAcked)
 }
 
-func formatTable(rows [][]string, header ...string) string {
-	var b strings.Builder
-	fmt.Fprintf(&b, "| %s |\n|%s\n", strings.Join(header, " | "), strings.Repeat("---|", len(header)))
-	for _, cells := range rows {
-		fmt.Fprintf(&b, "| %s |\n", strings.Join(cells, " | "))
+func (m measurement) formatHarm() string {
+	h := m.harm
+	return fmt.Sprintf("%d / %d / %.1f s / %d",
+		h.FailedRequests, h.CanceledWatches, h.LongestSilence.Seconds(), h.LostLeases)
+}
+
+// A table has one column for each route.
+type table struct {
+	caption    string
+	includes   func(row) bool
+	formatCell func(measurement) string
+}
+
+var tables = []table{{
+	"Failed requests / canceled watches / longest silence of a watch / lost leases",
+	row.measuresHarm, measurement.formatHarm,
+}, {
+	"Time for which a writer failed",
+	func(r row) bool { return !r.scenario.isProtective }, measurement.formatOutage,
+}, {
+	"Time for which a writer failed / acknowledged writes that it lost",
+	func(r row) bool { return r.scenario.isProtective }, measurement.formatLost,
+}}
+
+// formatTables returns the tables that have rows, in Markdown.
+func formatTables(etcdVersion string, results []*result) string {
+	const header = "| Event | Authentication | Direct | HAProxy | Parallax | Result |\n|---|---|---|---|---|---|\n"
+	var text strings.Builder
+	for _, t := range tables {
+		var rows strings.Builder
+		for _, r := range results {
+			if !t.includes(r.row) {
+				continue
+			}
+			cells := []string{t.formatCell(r.direct), t.formatCell(r.haproxy), t.formatCell(r.proxied)}
+			if r.direct.numAcked == 0 {
+				clear(cells)
+			}
+			fmt.Fprintf(&rows, "| %s | %s | %s | %s |\n",
+				r.scenario.title, r.auth.title, strings.Join(cells, " | "), r.verdict())
+		}
+		if rows.Len() > 0 {
+			fmt.Fprintf(&text, "%s (etcd %s):\n\n%s%s\n", t.caption, etcdVersion, header, &rows)
+		}
 	}
-	return b.String()
+	return text.String()
 }
 
 func TestResult_Verdict(t *testing.T) {
@@ -119,6 +141,14 @@ func TestResult_Verdict(t *testing.T) {
 		rows := allRows()
 		i := slices.IndexFunc(rows, func(r row) bool { return r.name() == name })
 		return result{row: rows[i], proxied: recovered(3+seconds, 0), direct: direct}
+	}
+	harmed := func(harm load.Harm) result {
+		return result{row: noAuth, proxied: measurement{isRecovered: true, harm: harm}, direct: direct}
+	}
+	moved := func(seconds time.Duration) result {
+		stranded := measurement{outage: time.Minute, numAcked: 1}
+		return result{row: row{scenario: scenario{abandonsEndpoints: true}},
+			proxied: recovered(seconds, 0), direct: stranded}
 	}
 
 	for name, tc := range map[string]struct {
@@ -136,6 +166,11 @@ func TestResult_Verdict(t *testing.T) {
 		"lost write":          {result{row: noAuth, proxied: recovered(0, 1), direct: direct}, verdictLostWrites},
 		"lost write, user":    {result{row: withUser, proxied: recovered(0, 1), direct: direct}, verdictLostWrites},
 		"lost write, no user": {result{row: noUser, proxied: recovered(0, 1), direct: direct}, verdictUnprotected},
+		"lost update":         {harmed(load.Harm{LostWrites: 1}), verdictLostWrites},
+		"wrong list":          {harmed(load.Harm{WrongReads: 1}), verdictWrongData},
+		"stale cache":         {harmed(load.Harm{StaleEntries: 1}), verdictWrongData},
+		"moved, 12 s":         {moved(12), verdictOK},
+		"moved, 13 s":         {moved(13), verdictLongOutage},
 		"no baseline":         {result{row: noAuth, proxied: recovered(0, 0)}, verdictNotMeasured},
 	} {
 		if got := tc.result.verdict(); got != tc.want {

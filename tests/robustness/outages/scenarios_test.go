@@ -9,9 +9,12 @@ import (
 	"time"
 
 	"go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
 
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
+	"github.com/etcd-parallax/parallax/tests/framework/load"
+	"github.com/etcd-parallax/parallax/tests/framework/netfault"
 	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
@@ -24,6 +27,21 @@ const (
 
 	// foreignDuration is how long another cluster serves at some endpoints.
 	foreignDuration = 20 * time.Second
+
+	// peerLossDuration exceeds the minute after which watches leave a stalled member.
+	peerLossDuration = 80 * time.Second
+)
+
+// In these loads, each client has a watch and a lease of 10 s.
+var (
+	defaultLoad = &load.ConditionalOptions{
+		Clients: 6, Caches: 6, Leases: 6, WritesPerSecond: 10, ListsPerSecond: 2, Timeout: writeTimeout,
+	}
+
+	// The requests of patientLoad keep a connection to a silent member from becoming idle.
+	patientLoad = &load.ConditionalOptions{
+		Clients: 24, Caches: 24, Leases: 24, WritesPerSecond: 4, ListsPerSecond: 8, Timeout: 10 * time.Second,
+	}
 )
 
 // A scenario is something that an operator does to a cluster with three
@@ -51,17 +69,60 @@ type scenario struct {
 	// that the outage has no limit while the members refuse them.
 	needsProbes bool
 
+	// load is the conditional load on each route. It is nil if the scenario stops the
+	// clients or rewrites the history, which the load needs to judge responses.
+	load *load.ConditionalOptions
+
+	// omitsAuth is set if the scenario runs only without authentication.
+	omitsAuth bool
+
+	// hasLocalMember configures Parallax as on a kubeadm node: it prefers the first
+	// member, and discovers the others.
+	hasLocalMember bool
+
+	// abandonsEndpoints is set if no member remains at the original endpoints, so that
+	// only the clients of Parallax can recover.
+	abandonsEndpoints bool
+
+	needsPeerLinks bool
+
 	run func(*trial, context.Context) error
 }
 
 // scenarios lists the scenarios in the order of the tables.
 var scenarios = []scenario{
-	{name: "rolling-restart", title: "Rolling restart", run: (*trial).restartEachMember},
-	{name: "defragment", title: "Defragment a follower for 30 s", needsProbes: true, run: (*trial).defragment},
-	{name: "hung", title: "A follower hangs for 30 s", maxExtraOutage: 3 * time.Second, run: (*trial).hang},
-	{name: "scale-up", title: "Scale from 1 to 3", numFutureMembers: 2, run: (*trial).scaleUp},
-	{name: "scale-down", title: "Scale from 3 to 1", run: (*trial).scaleDown},
-	{name: "replace", title: "Replace every member", run: (*trial).replaceEachMember},
+	{name: "rolling-restart", title: "Rolling restart", load: defaultLoad, run: (*trial).restartEachMember},
+	{
+		name: "return", title: "Rolling restart, and the return to the local member",
+		load: defaultLoad, omitsAuth: true, hasLocalMember: true, run: (*trial).restartAndReturn,
+	},
+	{
+		name: "maintenance", title: "Compact, and defragment each member for 5 s",
+		load: defaultLoad, omitsAuth: true, run: (*trial).compactAndDefragment,
+	},
+	{
+		name: "defragment", title: "Defragment a follower for 30 s",
+		load: defaultLoad, needsProbes: true, run: (*trial).defragmentFollower,
+	},
+	{
+		name: "hung", title: "A follower hangs for 30 s",
+		load: defaultLoad, maxExtraOutage: 3 * time.Second, run: (*trial).hang,
+	},
+	{
+		name: "silent", title: "A follower hangs for 30 s, and 24 clients have a timeout of 10 s",
+		load: patientLoad, omitsAuth: true, run: (*trial).hang,
+	},
+	{
+		name: "peer-port", title: "A follower's peer port is unreachable for 80 s",
+		load: defaultLoad, omitsAuth: true, needsPeerLinks: true, run: (*trial).blockPeerPort,
+	},
+	{name: "scale-up", title: "Scale from 1 to 3", load: defaultLoad, numFutureMembers: 2, run: (*trial).scaleUp},
+	{name: "scale-down", title: "Scale from 3 to 1", load: defaultLoad, run: (*trial).scaleDown},
+	{name: "replace", title: "Replace every member", load: defaultLoad, run: (*trial).replaceEachMember},
+	{
+		name: "new-addresses", title: "Replace every member at a new address, and reconfigure nothing",
+		load: defaultLoad, omitsAuth: true, hasLocalMember: true, abandonsEndpoints: true, run: (*trial).moveEachMember,
+	},
 	{name: "move", title: "Replace every member while Parallax is stopped", run: (*trial).moveWhileProxyIsStopped},
 	{name: "restore-one", title: "Restore one member after losing all", run: (*trial).restoreOne},
 	{name: "restore-all", title: "Restore all members as in the runbook", run: (*trial).restoreAll},
@@ -89,15 +150,70 @@ func (t *trial) restartEachMember(ctx context.Context) error {
 	return nil
 }
 
-// defragment defragments a follower. A database that takes stallDuration to
-// copy would be too expensive to create, so an unread Snapshot stream keeps a
-// read transaction open instead. etcd waits for that transaction before it
-// replaces the file, and holds the same locks as during the copy.
-func (t *trial) defragment(ctx context.Context) error {
+// restartAndReturn restarts the local member last, and waits until it serves the
+// writer behind Parallax again.
+func (t *trial) restartAndReturn(ctx context.Context) error {
+	local := t.Cluster.Members[0]
+	for _, m := range t.Cluster.OtherMembers(local) {
+		if err := m.Restart(ctx); err != nil {
+			return err
+		}
+	}
+	if err := local.Stop(); err != nil {
+		return err
+	}
+	if err := t.waitForWriterOn(ctx, t.Cluster.OtherMembers(local)...); err != nil {
+		return err
+	}
+	if err := local.Start(ctx); err != nil {
+		return err
+	}
+	return t.waitForWriterOn(ctx, local)
+}
+
+func (t *trial) waitForWriterOn(ctx context.Context, members ...*cluster.Member) error {
+	return wait.Until(ctx, "the writer behind Parallax to move", func() error {
+		id := t.proxied.servingMemberID()
+		if !slices.ContainsFunc(members, func(m *cluster.Member) bool { return m.ID == id }) {
+			return fmt.Errorf("it is served by member %x", id)
+		}
+		return nil
+	})
+}
+
+func (t *trial) compactAndDefragment(ctx context.Context) error {
+	// The writes leave the quiet watches behind, and let the others start.
+	if err := t.direct.traffic.WaitForRequests(ctx, stableWrites); err != nil {
+		return err
+	}
+	revision, err := t.Cluster.Put(ctx, "/last", "v")
+	if err != nil {
+		return err
+	}
+	if _, err := t.Cluster.Client().Compact(ctx, revision, clientv3.WithCompactPhysical()); err != nil {
+		return err
+	}
+	for _, m := range t.Cluster.Members {
+		if err := t.defragment(ctx, m, 5*time.Second); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (t *trial) defragmentFollower(ctx context.Context) error {
 	m, err := t.servingFollower(ctx)
 	if err != nil {
 		return err
 	}
+	return t.defragment(ctx, m, stallDuration)
+}
+
+// defragment defragments m for the duration d. A database that takes so long to
+// copy would be too expensive to create, so an unread Snapshot stream keeps a
+// read transaction open instead. etcd waits for that transaction before it
+// replaces the file, and holds the same locks as during the copy.
+func (t *trial) defragment(ctx context.Context, m *cluster.Member, d time.Duration) error {
 	release, err := t.holdReadTransaction(ctx, m)
 	if err != nil {
 		return err
@@ -105,12 +221,12 @@ func (t *trial) defragment(ctx context.Context) error {
 	defer release()
 
 	startedAt := time.Now()
-	defer time.AfterFunc(stallDuration, release).Stop()
+	defer time.AfterFunc(d, release).Stop()
 	maintenance := etcdserverpb.NewMaintenanceClient(m.Client().ActiveConnection())
 	if _, err := maintenance.Defragment(ctx, &etcdserverpb.DefragmentRequest{}); err != nil {
 		return err
 	}
-	if took := time.Since(startedAt); took < stallDuration {
+	if took := time.Since(startedAt); took < d {
 		return fmt.Errorf("the defragmentation took only %v", took)
 	}
 	return nil
@@ -152,6 +268,19 @@ func (t *trial) hang(ctx context.Context) error {
 	}
 	wait.Sleep(ctx, stallDuration)
 	return m.Resume()
+}
+
+// blockPeerPort leaves a follower that hears the leader but cannot answer, because a
+// member sends its raft messages over the connections that its peers have opened.
+func (t *trial) blockPeerPort(ctx context.Context) error {
+	m, err := t.servingFollower(ctx)
+	if err != nil {
+		return err
+	}
+	t.peerLinks[m].Set(netfault.Conditions{Blackhole: true})
+	wait.Sleep(ctx, peerLossDuration)
+	t.peerLinks[m].Set(netfault.Conditions{})
+	return nil
 }
 
 func (t *trial) scaleUp(ctx context.Context) error {
@@ -197,11 +326,22 @@ func (t *trial) replaceEachMember(ctx context.Context) error {
 // members with new ones at other addresses. The measurement begins when
 // Parallax and the clients start again with the new endpoints.
 func (t *trial) moveWhileProxyIsStopped(ctx context.Context) error {
-	t.proxied.stop()
-	t.direct.stop()
+	for _, r := range t.routes() {
+		r.stop()
+	}
 	if err := t.Parallax.Close(); err != nil {
 		return err
 	}
+	if err := t.moveEachMember(ctx); err != nil {
+		return err
+	}
+	t.endpoints = t.Cluster.Endpoints()
+	t.startProxiesAndWriters()
+	return nil
+}
+
+// moveEachMember replaces the members one at a time, at new addresses.
+func (t *trial) moveEachMember(ctx context.Context) error {
 	for _, old := range slices.Clone(t.Cluster.Members) {
 		t.Cluster.Client().SetEndpoints(t.Cluster.OtherMembers(old)[0].ClientURL)
 		if err := t.Cluster.Remove(ctx, old); err != nil {
@@ -211,8 +351,6 @@ func (t *trial) moveWhileProxyIsStopped(ctx context.Context) error {
 			return err
 		}
 	}
-	t.endpoints = t.Cluster.Endpoints()
-	t.startProxyAndWriters()
 	return nil
 }
 

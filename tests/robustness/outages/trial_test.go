@@ -7,21 +7,26 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
+	"github.com/etcd-parallax/parallax/tests/framework/haproxy"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/loopback"
+	"github.com/etcd-parallax/parallax/tests/framework/netfault"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
 const (
 	// trialTimeout limits the duration of one row.
-	trialTimeout = 3 * time.Minute
+	trialTimeout = 4 * time.Minute
 
 	// minObservation is how long the clients keep writing after an operation,
 	// even if they are served. It exceeds the 10 s after which Parallax may
@@ -50,31 +55,61 @@ type trial struct {
 	test *testing.T
 	dir  string // holds the snapshot and the files of Parallax
 
-	endpoints       []string // the endpoints of Parallax and of the direct client
-	proxied, direct *writer
+	haproxyPath string
+	endpoints   []string                           // the endpoints of the proxies and of the direct clients
+	peerLinks   map[*cluster.Member]*netfault.Link // empty unless the scenario needs them
+
+	direct, haproxy, proxied route
 }
 
 // runTrial measures one row on a new cluster.
-func runTrial(test *testing.T, etcdVersion string, r row) (proxied, direct measurement) {
+func runTrial(test *testing.T, etcdVersion string, r row) result {
 	ctx, cancel := context.WithTimeout(test.Context(), trialTimeout)
 	defer cancel()
-	t := &trial{row: r, test: test, dir: test.TempDir()}
+	t := &trial{row: r, test: test, dir: test.TempDir(), peerLinks: make(map[*cluster.Member]*netfault.Link)}
+	t.haproxyPath = testutil.RequireProgram(test, "haproxy")
 	t.Env = harness.StartCluster(test, cluster.Options{
 		Version:         etcdVersion,
 		Size:            3 - r.scenario.numFutureMembers,
 		ElectionTimeout: time.Second,                 // etcd's default
 		ExtraFlags:      []string{"--bcrypt-cost=4"}, // the minimum, to save CPU time
+		Prepare:         t.addPeerLink,
 	})
 	t.endpoints = append(t.Cluster.Endpoints(), t.Cluster.FutureEndpoints(r.scenario.numFutureMembers)...)
 	harness.Must(test, t.populate(ctx))
-	t.startProxyAndWriters()
-	harness.Must(test, t.waitUntilServed(ctx))
-	t.proxied.resetOutage()
-	t.direct.resetOutage()
+	t.startProxiesAndWriters()
+	t.alignWriters()
+	harness.Must(test, waitUntilServed(ctx, t.routes()...))
+	if r.measuresHarm() {
+		t.startLoads(ctx)
+	}
+	for _, route := range t.routes() {
+		route.resetOutage()
+	}
 
-	proxied, direct, err := t.measure(ctx)
+	res, err := t.measure(ctx)
 	harness.Must(test, err)
-	return proxied, direct
+	return res
+}
+
+// addPeerLink puts a link in front of the peer port of m, if the scenario needs one.
+func (t *trial) addPeerLink(m *cluster.Member) error {
+	if !t.scenario.needsPeerLinks {
+		return nil
+	}
+	ip, err := loopback.Address()
+	if err != nil {
+		return err
+	}
+	link, err := netfault.Listen(ip, strings.TrimPrefix(m.PeerURL, "http://"))
+	if err != nil {
+		return err
+	}
+	t.test.Cleanup(func() { harness.Must(t.test, link.Close()) })
+	t.peerLinks[m] = link
+	m.Flags = append(m.Flags, "--listen-peer-urls="+m.PeerURL)
+	m.PeerURL = "http://" + link.Address
+	return nil
 }
 
 // populate configures authentication, writes some data and saves a snapshot.
@@ -135,63 +170,69 @@ func (t *trial) enableAuth(ctx context.Context) error {
 	return errors.Join(roleErr, permErr, userErr, grantErr, t.Cluster.EnableAuth(ctx))
 }
 
-// startProxyAndWriters starts Parallax and both clients without waiting for them. If
+// startProxiesAndWriters starts the proxies and the writers without waiting for them. If
 // Parallax has run before, it keeps its data directory.
-func (t *trial) startProxyAndWriters() {
+func (t *trial) startProxiesAndWriters() {
 	flags := []string{"--data-dir=" + filepath.Join(t.dir, "parallax")}
 	if t.auth.parallaxHasUser {
 		passwordFile := filepath.Join(t.dir, "password")
 		harness.Must(t.test, os.WriteFile(passwordFile, []byte(parallaxPassword), 0o600))
 		flags = append(flags, "--user="+parallaxUser, "--password-file="+passwordFile)
 	}
-	t.StartParallax(t.test, parallax.Options{Endpoints: t.endpoints, Flags: flags, SkipReadyWait: true})
+	endpoints := t.endpoints
+	if t.scenario.hasLocalMember {
+		endpoints, flags = endpoints[:1], append(flags, "--failover-to-discovered")
+	}
+	t.StartParallax(t.test, parallax.Options{Endpoints: endpoints, Flags: flags, SkipReadyWait: true})
+	balancer, err := haproxy.Start(t.test.Context(), t.haproxyPath, t.endpoints)
+	harness.Must(t.test, err)
+	t.test.Cleanup(func() { harness.Must(t.test, balancer.Kill()) })
 
 	config := writerConfig{needsAuth: t.auth.isEnabled, opensNewConns: t.scenario.isProtective}
 	config.endpoints, config.prefix = []string{t.Parallax.ClientURL}, "/proxied/"
-	t.proxied = startWriter(t.test, config)
+	t.proxied.writer = startWriter(t.test, config)
+	config.endpoints, config.prefix = []string{balancer.ClientURL}, "/haproxy/"
+	t.haproxy.writer = startWriter(t.test, config)
 	config.endpoints, config.prefix = t.endpoints, "/direct/"
-	t.direct = startWriter(t.test, config)
+	t.direct.writer = startWriter(t.test, config)
 }
 
-// waitUntilServed waits until the recent writes of both clients have succeeded,
+// waitUntilServed waits until the recent writes on the routes have succeeded,
 // for at most recoveryTimeout.
-func (t *trial) waitUntilServed(ctx context.Context) error {
+func waitUntilServed(ctx context.Context, routes ...*route) error {
 	ctx, cancel := context.WithTimeout(ctx, recoveryTimeout)
 	defer cancel()
-	return wait.Until(ctx, "both clients to be served", func() error {
-		for _, w := range []*writer{t.proxied, t.direct} {
-			if m := w.measurement(); !m.isRecovered {
-				return errors.Join(fmt.Errorf("too few writes to %s have succeeded", w.prefix), m.lastErr)
+	return wait.Until(ctx, "the writers to be served", func() error {
+		for _, r := range routes {
+			if m := r.measurement(); !m.isRecovered {
+				return errors.Join(fmt.Errorf("too few writes to %s have succeeded", r.prefix), m.lastErr)
 			}
 		}
 		return nil
 	})
 }
 
-// measure performs the scenario and returns what each client experienced.
-func (t *trial) measure(ctx context.Context) (proxied, direct measurement, err error) {
+// measure performs the scenario and returns what the clients experienced.
+func (t *trial) measure(ctx context.Context) (result, error) {
+	res := result{row: t.row}
 	if err := t.scenario.run(t, ctx); err != nil {
-		return proxied, direct, err
+		return res, err
 	}
 	wait.Sleep(ctx, minObservation)
 	// A client that is still not served is a result, not an error.
-	_ = t.waitUntilServed(ctx)
-	t.proxied.stop()
-	t.direct.stop()
-	proxied, direct = t.proxied.measurement(), t.direct.measurement()
-	if !t.scenario.isProtective || ctx.Err() != nil {
-		return proxied, direct, ctx.Err()
-	}
+	_ = waitUntilServed(ctx, t.routes()...)
 
-	// A protective scenario leaves only members of the real cluster running.
-	i := slices.IndexFunc(t.Cluster.Members, (*cluster.Member).Running)
-	if i < 0 {
-		return proxied, direct, errors.New("no member is running")
+	var group errgroup.Group
+	for r, m := range map[*route]*measurement{
+		&t.direct: &res.direct, &t.haproxy: &res.haproxy, &t.proxied: &res.proxied,
+	} {
+		group.Go(func() (err error) {
+			*m, err = t.finish(ctx, r)
+			return err
+		})
 	}
-	var proxiedErr, directErr error
-	proxied.numLost, proxiedErr = t.proxied.countLost(ctx, t.Cluster.Members[i])
-	direct.numLost, directErr = t.direct.countLost(ctx, t.Cluster.Members[i])
-	return proxied, direct, errors.Join(proxiedErr, directErr)
+	err := group.Wait()
+	return res, err
 }
 
 // servingFollower returns the member that serves the client behind Parallax,
