@@ -83,6 +83,12 @@ func (c *cache) markUpdatedLocked() {
 	c.updatedAt = time.Now()
 }
 
+func (c *cache) resetSilence() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.updatedAt, c.longestGap = time.Now(), 0
+}
+
 func (c *cache) longestSilence() time.Duration {
 	c.mu.Lock()
 	defer c.mu.Unlock()

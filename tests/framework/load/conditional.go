@@ -14,6 +14,7 @@ import (
 
 	"go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"golang.org/x/sync/errgroup"
 )
 
 // writesPerCreation is the mean number of writes of which one creates a key.
@@ -165,6 +166,15 @@ func (c *Conditional) setUp(ctx context.Context) (err error) {
 	c.history = newHistory(initial)
 	c.background.Go(func() { c.history.follow(watch) })
 
+	// A first renewal takes up to half a second.
+	var leases errgroup.Group
+	for i := range c.opts.Leases {
+		leases.Go(func() error { return c.holdLease(ctx, c.client(i)) })
+	}
+	if err := leases.Wait(); err != nil {
+		return err
+	}
+
 	for i := range c.opts.Caches {
 		cache := &cache{client: c.client(i), prefix: c.opts.Prefix}
 		watch, err := cache.reload(ctx, RequestTimeout)
@@ -174,10 +184,8 @@ func (c *Conditional) setUp(ctx context.Context) (err error) {
 		c.caches = append(c.caches, cache)
 		c.background.Go(func() { cache.follow(ctx, watch, c.traffic.Timeout) })
 	}
-	for i := range c.opts.Leases {
-		if err := c.holdLease(ctx, c.client(i)); err != nil {
-			return err
-		}
+	for _, cache := range c.caches {
+		cache.resetSilence() // nothing was written during the setup
 	}
 	return nil
 }
@@ -201,6 +209,8 @@ func (c *Conditional) holdLease(ctx context.Context, client *clientv3.Client) er
 	}
 
 	l := &lease{id: granted.ID}
+	c.mu.Lock()
+	defer c.mu.Unlock()
 	c.leases = append(c.leases, l)
 	c.background.Go(func() {
 		for range renewals {
