@@ -6,7 +6,7 @@ import (
 	"fmt"
 	"slices"
 
-	clientv3 "go.etcd.io/etcd/client/v3"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
@@ -34,20 +34,28 @@ func (t *trial) startLoads(ctx context.Context) {
 	if !t.scenario.hasLocalMember {
 		harness.Must(t.test, load.WaitForMembers(ctx, t.Parallax.ClientURL, len(t.Cluster.Members)))
 	}
-	for _, r := range t.routes() {
-		r.busy = t.startLoad(ctx, r, reference, "/busy", *t.scenario.load)
-		r.quiet = t.startLoad(ctx, r, reference, "/quiet", load.ConditionalOptions{Clients: 6, Caches: 6})
+	start := func(r *route, prefix string, opts load.ConditionalOptions) (*load.Conditional, error) {
+		opts.Endpoints, opts.Reference, opts.Prefix = r.endpoints, reference, prefix+r.prefix
+		l, err := load.StartConditional(ctx, opts)
+		if err == nil {
+			t.test.Cleanup(l.Stop)
+		}
+		return l, err
 	}
-}
 
-func (t *trial) startLoad(
-	ctx context.Context, r *route, reference *clientv3.Client, prefix string, opts load.ConditionalOptions,
-) *load.Conditional {
-	opts.Endpoints, opts.Reference, opts.Prefix = r.endpoints, reference, prefix+r.prefix
-	l, err := load.StartConditional(ctx, opts)
-	harness.Must(t.test, err)
-	t.test.Cleanup(l.Stop)
-	return l
+	// The routes start together, so that they are measured for the same time.
+	var group errgroup.Group
+	for _, r := range t.routes() {
+		group.Go(func() (err error) {
+			r.quiet, err = start(r, "/quiet", load.ConditionalOptions{Clients: 6, Caches: 6})
+			if err != nil {
+				return err
+			}
+			r.busy, err = start(r, "/busy", *t.scenario.load)
+			return err
+		})
+	}
+	harness.Must(t.test, group.Wait())
 }
 
 // finish stops the clients of r, and returns what they experienced.
