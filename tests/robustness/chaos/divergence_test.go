@@ -107,6 +107,11 @@ func (t *divergenceTrial) startLoad(ctx context.Context, prefix string) *load.Co
 // checkContained waits until only the divergent member is out of rotation, and returns
 // an error if clients still reach it or see wrong data.
 func (t *divergenceTrial) checkContained(ctx context.Context) error {
+	affectsReads := func(f inject.ExpectedFinding) bool { return f.Category != "leases" }
+	if !slices.ContainsFunc(t.scenario.Findings, affectsReads) {
+		return nil // a member that differs only in its leases keeps its clients
+	}
+
 	const excluded = "parallax_endpoint_excluded_since_timestamp_seconds"
 	ctx, cancel := context.WithTimeout(ctx, detectionTimeout)
 	defer cancel()
