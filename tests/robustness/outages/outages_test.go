@@ -19,8 +19,8 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
 )
 
-// maxConcurrentRows exceeds the number of cores, because the rows mostly wait.
-const maxConcurrentRows = 8
+// maxConcurrentRows leaves two cores half idle, because a row uses about a quarter of one.
+const maxConcurrentRows = 4
 
 // defaultRows run even without FULL=1: a restart, a stall and a foreign member.
 var defaultRows = []string{"rolling-restart/no-auth", "defragment/no-auth", "wiped/with-user"}
