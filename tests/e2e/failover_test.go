@@ -233,12 +233,13 @@ func TestFailover_NeverUsesDiscoveredForeignCluster(t *testing.T) {
 	writer.Go(20*time.Millisecond, load.Put(client, "/written/", 1))
 
 	wipeAndBootstrap(t, foreign)
-	waitForRoutingState(t, p, foreign, "foreign_cluster")
+	waitForLogLine(t, p, "endpoint="+foreign.ClientURL, "reason=foreign_cluster")
 	harness.Must(t, c.Members[1].Kill())
-	id, err := servingMemberID(t.Context(), foreign.Client())
+	resp, err := foreign.Client().Get(t.Context(), "/written/")
 	harness.Must(t, err)
-	assertNeverServedBy(t, p, id)
-	if resp, err := foreign.Client().Get(t.Context(), "/written/", clientv3.WithPrefix()); err != nil || resp.Count > 0 {
+	assertNeverServedBy(t, p, resp.Header.MemberId)
+	resp, err = foreign.Client().Get(t.Context(), "/written/", clientv3.WithPrefix())
+	if err != nil || resp.Count > 0 {
 		t.Errorf("the foreign cluster has %v (error %v), want no keys", resp, err)
 	}
 }
@@ -260,7 +261,7 @@ func TestFailover_NeverDropsTLS(t *testing.T) {
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints()[:1],
 		Flags: append(c.ClientFlags(), failoverFlag, "--allow-unauthenticated-clients")})
 	harness.Eventually(t, "m2 to be discovered", func() bool {
-		return harness.SumMetric(t, p, "parallax_member_up", `member_name="m2"`) == 1
+		return harness.SumMetric(t, p, "parallax_member_up", fmt.Sprintf("member_id=%q", c.Members[1].HexID())) == 1
 	})
 
 	harness.Must(t, c.Members[0].Kill(), c.WaitReady(t.Context()))

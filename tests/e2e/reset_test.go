@@ -47,7 +47,7 @@ func TestReset_HealsCaches(t *testing.T) {
 			wait.Sleep(t.Context(), rand.N(time.Second))
 			skipWrite(t, m)
 			waitForReloads(t, l, 1)
-			waitForResponses(t, l, 5)
+			waitForResponses(t, l, 30)
 			if harm := finishLoad(t, l); harm.StaleEntries > 0 {
 				t.Errorf("%d cache entries are stale", harm.StaleEntries)
 			}
