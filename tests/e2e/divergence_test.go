@@ -259,8 +259,7 @@ func TestScan_FindsDivergenceDespiteStuckMember(t *testing.T) {
 		return m != nil && m.RevisionOffset < -10
 	})
 
-	// The stuck member never reaches the revision of this key, so the key
-	// cannot be compared on it.
+	// The stuck member never gets this key, so its finding can name both members.
 	var written *clientv3.PutResponse
 	harness.Eventually(t, "a key to be written", func() bool {
 		written, err = root.Put(t.Context(), "/quiet", "v")
@@ -272,7 +271,8 @@ func TestScan_FindsDivergenceDespiteStuckMember(t *testing.T) {
 	})
 	editDBWithoutWaiting(t, divergent, func(db string) error { return fault.ChangeValue(db, "/quiet", "other") })
 	waitForEvent(t, p, func(e parallax.IncidentEvent) bool {
-		return e.Key == "/quiet" && e.Kind == verify.ChangedKey && slices.Contains(e.Divergent, divergent.Name)
+		return e.Key == "/quiet" && e.GroupOf(divergent.Name).ValueHash != "" &&
+			slices.Contains(e.Divergent, divergent.Name)
 	})
 }
 
