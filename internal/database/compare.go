@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"crypto/rand"
 	"maps"
+	"math"
 	"slices"
 	"strconv"
 
@@ -149,6 +150,7 @@ func compareRecords(key string, cursors []*cursor, revision int64) *verify.Findi
 	}
 
 	f := &verify.Finding{Rule: verify.RuleKey, Key: []byte(key), Revision: revision}
+	f.WriteRevision = firstUnsharedWrite(cursors)
 	var records []*Record
 	for _, c := range cursors {
 		i := slices.IndexFunc(records, c.record.equal)
@@ -161,6 +163,28 @@ func compareRecords(key string, cursors []*cursor, revision int64) *verify.Findi
 	}
 	slices.SortStableFunc(f.Groups, func(a, b verify.Group) int { return len(b.Members) - len(a.Members) })
 	return f
+}
+
+// firstUnsharedWrite returns the revision of the oldest record that some source lacks
+// under any revision, or zero if there is none since the latest compaction.
+func firstUnsharedWrite(cursors []*cursor) (revision int64) {
+	var compacted int64
+	for _, c := range cursors {
+		compacted = max(compacted, c.CompactRevision)
+	}
+	for _, c := range cursors {
+		has := map[Content]bool{}
+		for _, r := range c.history {
+			has[r.Content] = true
+		}
+		isUnshared := func(r *Record) bool { return r.Revision > compacted && !has[r.Content] }
+		for _, other := range cursors {
+			if i := slices.IndexFunc(other.history, isUnshared); i >= 0 {
+				revision = min(cmp.Or(revision, math.MaxInt64), other.history[i].Revision)
+			}
+		}
+	}
+	return revision
 }
 
 // compareOldRecords returns a finding for the first revision, up to the given one,

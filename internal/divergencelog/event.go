@@ -129,6 +129,9 @@ func FromIncident(e incident.Event, names status.Namer) Event {
 	case incident.Resolved:
 		out.Type, out.Verified = Resolved, names.Members(e.Scanned)
 		out.Summary = report.JoinWords(out.Verified) + " have the same data again"
+		if e.MayShareDamage {
+			out.Summary += status.SharedDamageWarning
+		}
 	case incident.Abandoned:
 		out.Type, out.Verified = Resolved, []string{}
 		out.Summary = "no repair was verified, because the cluster was replaced or only one member remains"

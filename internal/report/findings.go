@@ -16,13 +16,14 @@ import (
 // some. The zero value keeps all. It is not safe for concurrent use.
 type Findings struct {
 	// MaxPerKind limits the findings of each kind that are listed, so that a flood of
-	// one kind cannot hide another. Zero means no limit.
+	// one kind cannot hide another. The earliest are kept. Zero means no limit.
 	MaxPerKind int
 	// Majorities holds each distinct set of members that formed a majority.
 	Majorities [][]quorum.MemberID
 
-	listed []verify.Finding
-	counts DifferenceCounts
+	listed   []verify.Finding
+	counts   DifferenceCounts
+	prefixes prefixCounts
 	// divergent holds the counts of the members that differ from a majority.
 	divergent map[quorum.MemberID]DifferenceCounts
 	// tied holds the members that are part of a finding without a majority.
@@ -32,13 +33,19 @@ type Findings struct {
 // Add adds a finding that has been judged, and has digests in place of values.
 func (s *Findings) Add(f verify.Finding) {
 	if s.counts == nil {
-		s.counts = DifferenceCounts{}
+		s.counts, s.prefixes = DifferenceCounts{}, prefixCounts{}
 		s.divergent = map[quorum.MemberID]DifferenceCounts{}
 		s.tied = map[quorum.MemberID]bool{}
 	}
 	s.counts[f.Kind]++
-	if f.Kind != verify.MoreKeys && (s.MaxPerKind == 0 || s.counts[f.Kind] <= int64(s.MaxPerKind)) {
+	if f.Kind.IsSingleKey() {
+		s.prefixes.add(f.Key)
+	}
+	if f.Kind != verify.MoreKeys {
 		s.listed = append(s.listed, f)
+	}
+	if s.MaxPerKind > 0 && len(s.listed) > 2*s.MaxPerKind*len(s.counts) {
+		s.listed = s.Listed()
 	}
 	for _, id := range f.Suspects() {
 		if len(f.Divergent) == 0 {
@@ -77,8 +84,17 @@ func (s *Findings) IsSuspect(id quorum.MemberID) bool { return s.IsDivergent(id)
 // HasTie reports whether any finding has no majority.
 func (s *Findings) HasTie() bool { return len(s.tied) > 0 }
 
-// Listed returns the findings that were kept. The caller must not modify them.
-func (s *Findings) Listed() []verify.Finding { return s.listed }
+// Listed returns the findings that are kept, in the order of [verify.CompareByWrite].
+func (s *Findings) Listed() (listed []verify.Finding) {
+	numByKind := map[verify.Kind]int{}
+	for _, f := range slices.SortedStableFunc(slices.Values(s.listed), verify.CompareByWrite) {
+		numByKind[f.Kind]++
+		if s.MaxPerKind == 0 || numByKind[f.Kind] <= s.MaxPerKind {
+			listed = append(listed, f)
+		}
+	}
+	return listed
+}
 
 // Covers reports whether s says as much as other: it has a finding if other does, and
 // a key or another kind of difference for every member for which other does.
@@ -116,7 +132,7 @@ func (r *Report) AddFindings(s *Findings, formatKey KeyFormatter) {
 	}
 	r.Status = StatusDivergent
 	r.DifferenceCounts = addCounts(r.DifferenceCounts, s.counts)
-	for _, f := range s.listed {
+	for _, f := range s.Listed() {
 		r.Differences = append(r.Differences, r.difference(f, formatKey))
 		if f.Kind == verify.RevisionOffset && f.Majority() != nil {
 			r.setRevisionOffsets(f)
@@ -185,6 +201,7 @@ func (r *Report) SourceNames(ids []quorum.MemberID) []string {
 
 func (r *Report) difference(f verify.Finding, formatKey KeyFormatter) Difference {
 	d := Difference{Type: f.Kind, ComparedAtRevision: f.Revision, NonKeySubject: f.Subject}
+	d.WriteRevision = f.WriteRevision
 	d.DivergentMemberIDs, d.DivergentSnapshotNames = r.splitSources(f.Divergent)
 	if len(f.Key) > 0 {
 		d.Key = formatKey(f.Key, f.MaxCreateRevision())

@@ -7,9 +7,23 @@ type Incident struct {
 	ID string `json:"id"`
 	// OpenedAt is when the first difference was confirmed.
 	OpenedAt Time `json:"opened_at"`
+	// ResolvedAt is when the incident was closed. It is absent while it is open.
+	ResolvedAt Time `json:"resolved_at,omitzero"`
+	// EarliestKey is the known difference whose write came first. It need not be the cause.
+	EarliestKey string `json:"earliest_key,omitempty"`
+	// Account tells the story of the incident. Its wording may change between releases.
+	Account List[AccountLine] `json:"account"`
 	// Drain describes what the proxy did for its clients. It is absent unless this
 	// process has drained a divergent member.
 	Drain *Drain `json:"drain,omitempty"`
+}
+
+// An AccountLine answers one question about an incident.
+type AccountLine struct {
+	// Label is one word, such as "Detected".
+	Label string `json:"label"`
+	// Text is a phrase without a final period.
+	Text string `json:"text"`
 }
 
 // A Drain describes how a proxy has moved its clients away from divergent members.

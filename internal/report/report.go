@@ -62,6 +62,9 @@ type Report struct {
 
 	// Incident describes the incident that "parallax serve" has open.
 	Incident *Incident `json:"incident,omitempty"`
+	// LastIncident describes the incident that it has closed last, until the next one
+	// opens or it restarts.
+	LastIncident *Incident `json:"last_incident,omitempty"`
 
 	// Scan describes the comparison of keys by a command that runs once.
 	Scan *ScanSummary `json:"scan,omitempty"`

@@ -118,8 +118,9 @@ func (s *server) statusReport() *report.Report {
 		r.Monitoring.Traffic.RelayedCalls = s.proxy.Metrics.TotalCalls()
 		s.addClientConnections(r)
 	}
-	if s.containment != nil && r.Incident != nil {
-		r.Incident.Drain = s.containment.drainOf(r.Incident.ID)
+	if s.divergenceDetector != nil {
+		account := s.divergenceDetector.Incident().Account()
+		status.AddAccount(r, account, s.containment.drainOf(account.ID), s.recorder.names)
 	}
 
 	for _, check := range s.readinessChecks() {

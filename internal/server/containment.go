@@ -209,8 +209,12 @@ func (c *containment) addToDrain(incidentID string, closed []proxy.Client, cache
 	c.drain.Clients = status.AddClients(c.drain.Clients, closed...)
 }
 
-// drainOf returns what has been done during an incident, or nil if nothing has.
+// drainOf returns what has been done during an incident, or nil if nothing has. c may
+// be nil.
 func (c *containment) drainOf(incidentID string) *report.Drain {
+	if c == nil {
+		return nil
+	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if incidentID != c.incidentID {

@@ -75,7 +75,7 @@ func (t *Tracker) Record(f verify.Finding) {
 	}
 
 	f = f.Judge(c.Voters)
-	t.open.markDivergent(f)
+	t.open.markDivergent(f, c.Voters)
 	switch {
 	case f.Kind == verify.KeyRevisionMismatch || f.Kind == verify.KeyCountMismatch:
 		s = subject{kind: f.Kind}
@@ -102,6 +102,9 @@ func (t *Tracker) store(s subject, f *verify.Finding) {
 	e.confirmedAt = time.Now()
 	if !e.hasEnded && len(f.Divergent) == 0 && len(e.finding.Divergent) > 0 {
 		return // a tie never replaces a majority
+	}
+	if e.finding != nil && f.Kind.IsSingleKey() {
+		f.WriteRevision = min(f.WriteRevision, e.finding.WriteRevision)
 	}
 	// A gap that changes means that another write was applied differently. It can
 	// change with every write, and the scan must still come to rest.

@@ -24,6 +24,9 @@ type State struct {
 	// Drained holds the divergent members that clients should avoid. The others differ
 	// only in their leases or member lists, which does not change what clients read.
 	Drained []quorum.MemberID `json:"drained,omitempty"`
+	// MayShareDamage is set once a majority of the voters has been divergent. The damage
+	// may have spread in raft snapshots, so agreement no longer shows that it is gone.
+	MayShareDamage bool `json:"may_share_damage,omitempty"`
 	// ListItems holds one lease and one member list entry that differed, if any.
 	ListItems map[verify.Rule]string `json:"list_items,omitempty"`
 }
@@ -37,8 +40,9 @@ func NewState(clusterID uint64, drained []quorum.MemberID) State {
 // IsOpen reports whether s describes an incident.
 func (s State) IsOpen() bool { return s.ID != "" }
 
-func (s *State) markDivergent(f verify.Finding) {
+func (s *State) markDivergent(f verify.Finding, voterIDs []quorum.MemberID) {
 	s.Divergent = union(s.Divergent, f.Divergent)
+	s.MayShareDamage = s.MayShareDamage || quorum.HasMajority(s.Divergent, voterIDs)
 	if f.Rule == verify.RuleKey || f.Rule == verify.RuleRevision {
 		s.Drained = union(s.Drained, f.Divergent)
 	}
@@ -112,6 +116,37 @@ func (t *Tracker) Snapshot() Snapshot {
 		}
 	}
 	return s
+}
+
+// An Account describes all that has happened in an incident. Unlike a [Snapshot], it
+// includes removed members and findings that have ended.
+type Account struct {
+	State
+	// Findings holds the latest finding on each subject. It must not be modified.
+	Findings []*verify.Finding
+	// ClosedAt is zero while the incident is open. IsVerified is set if it closed because
+	// the members agreed again.
+	ClosedAt   time.Time
+	IsVerified bool
+}
+
+// Account returns the account of the open incident, or else of the last one. Its ID is
+// empty if this process has had none.
+func (t *Tracker) Account() Account {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.open == nil {
+		return t.closed
+	}
+	return t.open.account()
+}
+
+func (i *incident) account() Account {
+	a := Account{State: i.State}
+	for _, e := range i.entries {
+		a.Findings = append(a.Findings, e.finding)
+	}
+	return a
 }
 
 // Restore resumes the incident of an earlier process, if s is open. Its findings

@@ -46,6 +46,10 @@ type Finding struct {
 	Key      []byte
 	Revision int64
 	Fields   FieldMask
+	// WriteRevision is the revision of the oldest known record of Key that only one side
+	// has, not counting the stale one that it replaced. Unless the check has read the
+	// key's history, [Finding.Judge] takes it from the newest record in Groups.
+	WriteRevision int64
 
 	// RevisionGap is set by the revision check. It is a lower bound on the
 	// difference between the groups' revisions.

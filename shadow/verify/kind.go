@@ -1,6 +1,7 @@
 package verify
 
 import (
+	"cmp"
 	"slices"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
@@ -55,8 +56,8 @@ const (
 // IsSingleKey reports whether a finding of kind k stands for exactly one key.
 func (k Kind) IsSingleKey() bool { return k == MissingKey || k == ExtraKey || k == ChangedKey }
 
-// Judge returns f with Divergent set according to [Attribute], and with Kind set
-// unless the check has chosen it.
+// Judge returns f with Divergent set according to [Attribute], and with Kind and
+// WriteRevision set unless the check has chosen them.
 func (f Finding) Judge(voterIDs []quorum.MemberID) Finding {
 	f.Divergent = Attribute(f, voterIDs)
 	switch {
@@ -68,7 +69,31 @@ func (f Finding) Judge(voterIDs []quorum.MemberID) Finding {
 	default:
 		f.Kind = f.Rule.Kind()
 	}
+	if f.WriteRevision == 0 {
+		for _, g := range f.Groups {
+			f.WriteRevision = max(f.WriteRevision, g.modRevision())
+		}
+	}
 	return f
+}
+
+func (s State) modRevision() int64 {
+	if s.KV == nil {
+		return 0
+	}
+	return s.KV.ModRevision
+}
+
+// CompareByWrite orders judged findings by their WriteRevision. A member that skips a
+// write gives its revision to the next, so among equals, the majority's write is first.
+func CompareByWrite(a, b Finding) int {
+	rank := func(f Finding) int {
+		if majority := f.Majority(); majority != nil && majority.modRevision() >= f.WriteRevision {
+			return 0
+		}
+		return 1
+	}
+	return cmp.Or(cmp.Compare(a.WriteRevision, b.WriteRevision), cmp.Compare(rank(a), rank(b)))
 }
 
 func (f Finding) keyKind() Kind {

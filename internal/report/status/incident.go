@@ -34,13 +34,7 @@ func AddIncident(r *report.Report, s incident.Snapshot, names Namer) {
 	for _, f := range s.Findings {
 		findings.Add(*f)
 	}
-	r.AddFindings(&findings, func(key []byte, createRevision int64) string {
-		name, isTruncated := names.Key(key, createRevision)
-		if isTruncated {
-			name += "…"
-		}
-		return name
-	})
+	r.AddFindings(&findings, names.formatKey)
 	// One such finding stands for an unknown number of keys.
 	delete(r.DifferenceCounts, verify.KeyRevisionMismatch)
 	for _, m := range r.Members {

@@ -5,6 +5,8 @@ import (
 	"slices"
 	"unicode/utf8"
 
+	lru "github.com/hashicorp/golang-lru/v2"
+
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/cli"
@@ -33,13 +35,17 @@ type Namer struct {
 	Redactor *redact.Redactor
 }
 
-// NewNamer returns a Namer for the current members of tracker.
+// NewNamer returns a Namer for the members of tracker. It remembers the names that it has
+// returned, because the account of an incident outlives a divergent member.
 func NewNamer(clusterName string, tracker *cluster.Tracker, redactor *redact.Redactor) Namer {
+	const maxNames = 256
+	known, _ := lru.New[quorum.MemberID, string](maxNames) // fails only for an invalid size
 	return Namer{ClusterName: clusterName, Redactor: redactor, MemberName: func(id quorum.MemberID) string {
 		if m := tracker.View().Member(id); m != nil {
-			return m.Name
+			known.Add(id, m.Name)
 		}
-		return ""
+		name, _ := known.Get(id)
+		return name
 	}}
 }
 
@@ -71,6 +77,15 @@ func (n Namer) Members(ids []quorum.MemberID) []string {
 func (n Namer) Key(key []byte, createRevision int64) (name string, isTruncated bool) {
 	redacted := n.Redactor.Key(string(key), createRevision)
 	return cli.FormatKey([]byte(cut(redacted, maxKeyLen))), len(redacted) > maxKeyLen
+}
+
+// formatKey is like Key, and marks a key that was cut.
+func (n Namer) formatKey(key []byte, createRevision int64) string {
+	name, isTruncated := n.Key(key, createRevision)
+	if isTruncated {
+		name += "…"
+	}
+	return name
 }
 
 // Subject returns the lease ID or member ID of f, or the beginning of its key.

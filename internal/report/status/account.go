@@ -1,0 +1,94 @@
+package status
+
+import (
+	"fmt"
+	"time"
+
+	"github.com/etcd-parallax/parallax/internal/escape"
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/shadow/incident"
+)
+
+// SharedDamageWarning follows the statement that the members agree again, if
+// [incident.State.MayShareDamage] is set.
+const SharedDamageWarning = `, but it may be damaged data, because a majority was divergent at some time; ` +
+	`see "parallax runbook sides"`
+
+// AddAccount adds the account of the open or the last incident to r, after
+// [AddIncident]. drain is nil unless a proxy has drained a member.
+func AddAccount(r *report.Report, a incident.Account, drain *report.Drain, names Namer) {
+	if a.ID == "" {
+		return
+	}
+	out := &report.Incident{
+		ID: a.ID, OpenedAt: report.Time{Time: a.OpenedAt}, ResolvedAt: report.Time{Time: a.ClosedAt}, Drain: drain,
+	}
+	if r.Incident != nil {
+		r.Incident = out
+	} else if !a.ClosedAt.IsZero() {
+		r.LastIncident = out
+	}
+	add := func(label, text string) {
+		if text != "" {
+			out.Account = append(out.Account, report.AccountLine{Label: label, Text: escape.Text(text)})
+		}
+	}
+	findings := report.Findings{MaxPerKind: 1}
+	for _, f := range a.Findings {
+		findings.Add(*f)
+	}
+
+	add("Detected", formatPast(a.OpenedAt, r.CreatedAt.Time))
+	if f := findings.EarliestKey(); f != nil {
+		out.EarliestKey = names.formatKey(f.Key, f.MaxCreateRevision())
+		add("Earliest", fmt.Sprintf("%s (revision %d)", names.describe(f, out.EarliestKey), f.WriteRevision))
+	} else if len(a.Findings) > 0 {
+		add("Earliest", names.Describe(a.Findings[0]))
+	}
+	add("Also", findings.DescribeOtherKeys(names.formatKey))
+	if drain != nil {
+		add("Clients", describeDrain(drain))
+	} else if len(a.Drained) > 0 {
+		add("Clients", "unknown, because this process has moved none; one that used "+
+			report.JoinWords(names.Members(a.Drained))+" may have cached wrong data")
+	}
+	if len(a.Drained) > 0 {
+		add("Writes", `unknown here; "parallax repair remove" lists those that only a divergent member accepted`)
+	}
+	add("Resolved", describeResolution(a, r.CreatedAt.Time))
+}
+
+// describeResolution returns "" if the incident is open.
+func describeResolution(a incident.Account, now time.Time) string {
+	if a.ClosedAt.IsZero() {
+		return ""
+	}
+	text := formatPast(a.ClosedAt, now)
+	if !a.IsVerified {
+		return text + "; no repair was verified, because the cluster was replaced or only one member remains"
+	}
+	text += "; the members had the same data again"
+	if a.MayShareDamage {
+		text += SharedDamageWarning
+	}
+	return text
+}
+
+// formatPast returns a phrase such as "2026-12-29 03:27:38 UTC, 4 minutes ago".
+func formatPast(t, now time.Time) string {
+	return t.UTC().Format(time.DateTime) + " UTC, " + formatAge(now.Sub(t))
+}
+
+func formatAge(age time.Duration) string {
+	const day = 24 * time.Hour
+	unit, name := time.Second, "second"
+	switch {
+	case age >= 2*day:
+		unit, name = day, "day"
+	case age >= 2*time.Hour:
+		unit, name = time.Hour, "hour"
+	case age >= 2*time.Minute:
+		unit, name = time.Minute, "minute"
+	}
+	return report.Plural(int64(max(age, 0)/unit), name) + " ago"
+}
