@@ -20,9 +20,9 @@ const (
 )
 
 // Handler serves the log as newline-delimited JSON. The query parameter "after"
-// skips the events up to that sequence number, and "follow=true" keeps the
-// response open for new ones. An invalid query gets status 400, and too many
-// readers get 503. The caller is responsible for access control.
+// skips the events up to that sequence number, "tail" skips all but that many, and
+// "follow=true" keeps the response open for new ones. An invalid query gets status
+// 400, and too many readers get 503. The caller is responsible for access control.
 func (l *Log) Handler() http.Handler {
 	var numReaders atomic.Int64
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -78,6 +78,7 @@ func (l *Log) parseQuery(rawQuery string) (after int64, follow bool, err error) 
 	l.mu.Lock()
 	lastSeq := l.lastSeq
 	l.mu.Unlock()
+	var beforeTail int64
 	for name := range params {
 		switch value := params.Get(name); name {
 		case "after":
@@ -86,13 +87,19 @@ func (l *Log) parseQuery(rawQuery string) (after int64, follow bool, err error) 
 					`invalid value %.40q for "after": use the seq of an event, up to %d, or 0 for all events`,
 					value, lastSeq)
 			}
+		case "tail":
+			n, err := strconv.ParseUint(value, 10, 32)
+			if err != nil {
+				return 0, false, fmt.Errorf(`invalid value %.40q for "tail": use a number of events`, value)
+			}
+			beforeTail = lastSeq - int64(n)
 		case "follow":
 			if follow, err = strconv.ParseBool(value); err != nil {
 				return 0, false, fmt.Errorf(`invalid value %.40q for "follow": use true or false`, value)
 			}
 		default:
-			return 0, false, fmt.Errorf(`unknown query parameter %.40q: use "after" or "follow"`, name)
+			return 0, false, fmt.Errorf(`unknown query parameter %.40q: use "after", "tail" or "follow"`, name)
 		}
 	}
-	return after, follow, nil
+	return max(after, beforeTail), follow, nil
 }

@@ -37,7 +37,7 @@ Exit codes:
   2  The command line is invalid.
   3  The log could not be read or printed.`,
 		Example: `  # Watch for divergences
-  parallax log --follow
+  parallax log --tail 10 --follow
 
   # List the keys that differ
   parallax log -o json | jq -r 'select(.event == "divergence") | .key // empty'`,
@@ -48,6 +48,7 @@ Exit codes:
 	addOutputFlag(cmd, &p.format, "output format", "text", "json")
 	cmd.Flags().BoolVarP(&p.follow, "follow", "f", false, "keep printing new lines until interrupted")
 	cmd.Flags().Int64Var(&p.after, "after", 0, "skip the lines up to this `SEQ`, which is the seq field of -o json")
+	cmd.Flags().Uint32Var(&p.tail, "tail", 0, "start with the last `N` lines, or with all if 0")
 
 	cmd.RunE = func(cmd *cobra.Command, _ []string) (err error) {
 		if p.urls, err = parseAdminURLs(*addresses); err != nil {
@@ -64,6 +65,7 @@ type logPrinter struct {
 	urls           []endpoint.Endpoint
 	format         string
 	follow         bool
+	tail           uint32
 
 	after          int64 // the sequence number of the last line that was printed
 	hasConnected   bool
@@ -106,7 +108,11 @@ func (p *logPrinter) printResponse(ctx context.Context) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	timeout := time.AfterFunc(statusTimeout, func() { cancel(errors.New("the instance did not respond")) })
-	body, err := openAdminAPI(ctx, p.urls, fmt.Sprintf("/v1/log?after=%d&follow=%t", p.after, p.follow))
+	path := fmt.Sprintf("/v1/log?after=%d&follow=%t", p.after, p.follow)
+	if p.tail > 0 && !p.hasConnected { // a reconnection must not skip lines
+		path += fmt.Sprintf("&tail=%d", p.tail)
+	}
+	body, err := openAdminAPI(ctx, p.urls, path)
 	timeout.Stop()
 	if err != nil {
 		return err
