@@ -181,7 +181,10 @@ func (r *run) findLostKeys(ctx context.Context) error {
 	}
 	ref := keptMembersHistory{fromDownloadedSnapshot: current}
 	ref.fromPreCompactionSnapshot = r.readPreCompactionSnapshot(ctx, ref.fromDownloadedSnapshot)
-	losses := compareHistories(replaced, ref)
+	// After a compaction, every key that both sides have deleted would be unconfirmed.
+	losses := slices.DeleteFunc(compareHistories(replaced, ref), func(l lostWrite) bool {
+		return !l.isLossConfirmed && l.kept == nil && replaced.Records.Latest(l.record.Key) == nil
+	})
 
 	r.report.LostKeys = &report.LostKeysResult{
 		ReplacedMemberDBPath: r.replacedDBPath, ReferenceMemberID: referenceMember.ID.String(),

@@ -125,6 +125,8 @@ func TestRun_ListsLostWrites(t *testing.T) {
 		"deletion that was compacted":  {"a=1 a= a=2 K:a=3 K:compact b=1 b=2 a= K:a=4", "a deletion?"},
 		"return to an old value":       {"a=1 a=2 R:a=1 b=1 snapshot compact", "a different_value?"},
 		"return of a deleted key":      {"a=1 a= R:a=1 b=1 snapshot compact", "a extra_key?"},
+		"deleted on both, compacted":   {"a=1 a= b=1 K:compact", ""},
+		"deleted on both, but lost":    {"a=1 R:a=2 a=", "a overwritten_value"},
 		"write after the snapshot":     {"a=1 snapshot a=2 K:a=3 K:compact", "a different_value?"},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -286,6 +288,8 @@ func TestRun_PrintsShortRedactedAndEscapedTable(t *testing.T) {
 	if _, out := f.run(t.Context(), "--verbose"); !strings.Contains(out, "/k/24") {
 		t.Errorf("--verbose does not list the last key:\n%s", out)
 	}
+
+	newFixture(t, "a=1 b=1 R:b=2 K:a=2 K:compact").expectGolden("partly-confirmed", 1)
 }
 
 func TestRun_DamagedWALIsInconclusive(t *testing.T) {

@@ -119,11 +119,11 @@ func setStatusAndSummary(r *report.Report) {
 		r.Summary = fmt.Sprintf("%s has data that the kept members lack, for %s", name,
 			report.Plural(numConfirmed, "key"))
 		if numUnconfirmed > 0 {
-			r.Summary += fmt.Sprintf(", and possibly for %s more", report.FormatCount(numUnconfirmed))
+			r.Summary += fmt.Sprintf("; for %s more, it is unknown whether a write was lost",
+				report.FormatCount(numUnconfirmed))
 		}
 	case numUnconfirmed > 0:
-		r.Summary = fmt.Sprintf("%s may have data that the kept members lack, for %s",
-			name, report.Plural(numUnconfirmed, "key"))
+		r.Summary = fmt.Sprintf("for %s, it is unknown whether a write was lost", report.Plural(numUnconfirmed, "key"))
 	case r.Status == report.StatusInconclusive:
 		r.Summary = "the result is incomplete, so keys may have been lost"
 		return
@@ -164,7 +164,7 @@ func (r *run) formatText() string {
 		heading, table, advice = r.formatHeading(), r.formatKeys(), r.formatAdvice()
 		switch {
 		case r.report.Status == report.StatusDivergent && !result.Keys[0].LossConfirmed:
-			verdict = "POSSIBLY LOST KEYS"
+			verdict = "NO CONFIRMED LOST KEYS"
 		case r.report.Status == report.StatusDivergent:
 			verdict = "LOST KEYS"
 		case r.report.Status == report.StatusConsistent && result.IsListFinal:
@@ -196,9 +196,10 @@ func (r *run) formatHeading() []string {
 func (r *run) formatKeys() []string {
 	result := r.report.LostKeys
 	replaced, kept := replacedMemberName(result), r.report.MemberNames([]string{result.ReferenceMemberID})[0]
-	listed := result.Keys
+	listed := result.Keys // the confirmed ones come first
+	numConfirmed := int64(len(listed)) - countUnconfirmed(listed)
 	if !r.Verbose {
-		listed = listed[:min(len(listed), maxListedKeys)]
+		listed = listed[:min(numConfirmed, maxListedKeys)]
 	}
 	var rows [][]string
 	for _, key := range listed {
@@ -208,9 +209,9 @@ func (r *run) formatKeys() []string {
 		})
 	}
 	lines := report.FormatTable([]string{"KEY", "WRITES", "WHAT IS LOST"}, rows)
-	if len(listed) < len(result.Keys) {
+	if int64(len(listed)) < numConfirmed {
 		lines = append(lines, fmt.Sprintf("Only %d of %s are shown (\"lost-keys --verbose\" lists all).",
-			len(listed), report.Plural(int64(len(result.Keys)), "key")))
+			len(listed), report.Plural(numConfirmed, "key")))
 	}
 	return lines
 }
@@ -238,12 +239,12 @@ func (r *run) formatAdvice() []string {
 	var lines []string
 	if countUnconfirmed(result.Keys) > 0 {
 		lines = append(lines,
-			"Unconfirmed: a compaction has removed the history that would show whether the write is lost.")
+			`A compaction has removed the history of some keys ("lost-keys --verbose" lists them as unconfirmed).`)
 		if !r.usedPreCompactionSnapshot {
 			lines = append(lines, "To narrow the list, pass the snapshot that the repair saved with --snapshot FILE.")
 		}
 	}
-	if len(result.Keys) > 0 {
+	if len(result.Keys) > 0 && result.Keys[0].LossConfirmed {
 		lines = append(lines,
 			"Each entry is a client's write that only this member applied, or a record that was corrupted on it.",
 			`Parallax writes nothing back. To decide what to restore, see "parallax runbook lost-keys".`)
