@@ -3,7 +3,6 @@ package check
 import (
 	"fmt"
 	"slices"
-	"strings"
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
@@ -121,7 +120,8 @@ func (r *run) explainCause() {
 
 // suggestRepair adds the command that removes each divergent member or, if the
 // others are not a majority that agrees, a command that prints the runbook.
-func (r *run) suggestRepair(membersToKeep []string) {
+func (r *run) suggestRepair() {
+	r.advice = append(r.advice, r.report.MoveLeaderAdvice()...)
 	r.advice = append(r.advice, r.report.MoveClientsAdvice()...)
 	if r.report.HasNotice(report.CodeBrokenRead) {
 		return // the repair would repeat that read
@@ -156,9 +156,6 @@ func (r *run) suggestRepair(membersToKeep []string) {
 
 	command := r.PortableCommandLine(urls, "repair remove",
 		"cluster", "limit", "output", "prefix", "rate", "restore-commands", "save", "verbose", "wait")
-	if membersToKeep != nil {
-		command += " --keep=" + escape.ShellWord(strings.Join(membersToKeep, ","))
-	}
 	command += " --member="
 	r.report.NextCommand = command + escape.ShellWord(divergent[0])
 	for _, name := range divergent {

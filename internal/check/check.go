@@ -170,9 +170,9 @@ func (r *run) connect(ctx context.Context) error {
 // checkMembers compares the members, and reports all findings with their cause.
 func (r *run) checkMembers(ctx context.Context) {
 	r.compareMembers(ctx)
-	membersToKeep := r.addSnapshotTransfers(ctx)
+	r.addSnapshotTransfers(ctx)
 	if !r.pass.findings.IsEmpty() {
-		r.suggestRepair(membersToKeep)
+		r.suggestRepair()
 	}
 	r.report.AddFindings(&r.pass.minor, r.formatKey)
 	r.explainCause()

@@ -273,12 +273,11 @@ func (r *run) requireSomethingCompared() {
 	}
 }
 
-// addSnapshotTransfers warns if there was a snapshot transfer within a majority. If
-// that is the only majority, it returns its names, which a repair needs in --keep.
-func (r *run) addSnapshotTransfers(ctx context.Context) (membersToKeep []string) {
+// addSnapshotTransfers warns if there was a snapshot transfer within a majority.
+func (r *run) addSnapshotTransfers(ctx context.Context) {
 	majorities := r.pass.findings.Majorities
 	if len(majorities) == 0 {
-		return nil
+		return
 	}
 	// An interrupted check still names a majority, and so needs the warning.
 	history := r.client.SnapshotTransfers(context.WithoutCancel(ctx))
@@ -295,12 +294,8 @@ func (r *run) addSnapshotTransfers(ctx context.Context) (membersToKeep []string)
 		r.warnf(report.CodeSnapshotTransfer, "%s received its data from %s in a raft snapshot, including any damage, "+
 			`so the majority may be wrong. Read "parallax runbook sides" before you repair.`,
 			etcdclient.MemberName(r.pass.view, t.To), etcdclient.MemberName(r.pass.view, t.From))
-		if len(majorities) > 1 {
-			return nil
-		}
-		return names
+		return
 	}
-	return nil
 }
 
 func describeCounters(history cluster.TransferHistory, members []quorum.MemberID) string {

@@ -48,8 +48,8 @@ func TestCheck_SuggestsKeepAfterSnapshotTransferWithinMajority(t *testing.T) {
 			if got.HasNotice(report.CodeSnapshotTransfer) != tc.wantWarning {
 				t.Errorf("warnings = %v, want snapshot_transfer: %v", got.Warnings, tc.wantWarning)
 			}
-			if strings.HasSuffix(got.NextCommand, " --keep=A,B --member=C") != tc.wantWarning {
-				t.Errorf("next command = %q, want --keep=A,B: %v", got.NextCommand, tc.wantWarning)
+			if strings.Contains(got.NextCommand, "--keep") {
+				t.Errorf("next command = %q, want --keep to be left to the operator", got.NextCommand)
 			}
 		})
 	}

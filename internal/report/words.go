@@ -2,8 +2,11 @@ package report
 
 import (
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
+
+	"github.com/etcd-parallax/parallax/internal/escape"
 )
 
 // Plural formats n followed by noun, and appends "s" to the noun unless n is 1.
@@ -32,6 +35,26 @@ func JoinWords(words []string) string {
 	}
 	last := len(words) - 1
 	return strings.Join(words[:last], ", ") + " and " + words[last]
+}
+
+// MoveLeaderAdvice returns the lines that advise the operator to take the leadership
+// from a divergent member. It returns nil if the leader is not divergent, or if it is
+// in doubt that the other members are correct.
+func (r *Report) MoveLeaderAdvice() []string {
+	find := func(role RaftRole, status MemberStatus) int {
+		return slices.IndexFunc(r.Members, func(m Member) bool { return m.Role == role && m.Status == status })
+	}
+	from, to := find(RoleLeader, MemberDivergent), find(RoleFollower, MemberOK)
+	if to < 0 {
+		to = find(RoleFollower, MemberUnverified)
+	}
+	if from < 0 || to < 0 || r.MoveClientsAdvice() == nil || r.HasNotice(CodeSnapshotTransfer) {
+		return nil
+	}
+	leader, successor := r.Members[from], r.Members[to]
+	return []string{fmt.Sprintf("%s is the leader, and can copy its data to the others. First make %s the leader "+
+		`with "etcdctl --endpoints=%s move-leader %s".`,
+		leader.DisplayName(), successor.DisplayName(), escape.ShellWord(leader.Endpoint), successor.ID)}
 }
 
 // MoveClientsAdvice returns the lines that advise the operator to move clients off
