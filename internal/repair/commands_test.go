@@ -116,6 +116,16 @@ func TestRemove_RemovesMemberOnlyIfSafe(t *testing.T) {
 	}
 }
 
+func TestRemove_NamesMissingDataDirBeforeFirstPhase(t *testing.T) {
+	t.Parallel()
+	var out strings.Builder
+	err := Remove(t.Context(), &newFakeRepair(t, 2).options, &out, io.Discard)
+	before, _, found := strings.Cut(out.String(), "] Compare")
+	if !found || !strings.Contains(before, "--data-dir") {
+		t.Errorf("--data-dir is not named before the first phase (error: %v):\n%s", err, &out)
+	}
+}
+
 // The alarms are the first thing that Rejoin changes.
 func TestRejoin_ChangesClusterOnlyIfVotersAgree(t *testing.T) {
 	t.Parallel()

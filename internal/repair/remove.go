@@ -140,6 +140,10 @@ func (r *repair) acceptsConnections(ctx context.Context, m member) bool {
 }
 
 func (r *repair) warnBeforeRemoval(local host.State) {
+	if r.Manual && r.DataDir == "" && !r.hasFile(lostWritesPrefix) {
+		r.printf("Warning: Without --data-dir, the writes that only %s has cannot be listed. If its data is on this "+
+			"host, repeat the command with that flag.\n", r.decision.Name)
+	}
 	if len(r.kept()) == quorum.MajoritySize(len(r.members.voters())) {
 		r.printf("Warning: Until %s has rejoined, the cluster can lose its quorum if another member fails.\n",
 			r.decision.Name)
@@ -194,8 +198,12 @@ func (r *repair) listLostWrites(ctx context.Context) error {
 		return err
 	}
 	if dbPath == "" {
-		r.printf("Warning: The lost writes were NOT listed, because this host has no data of %s. If it exists "+
-			"elsewhere, see \"parallax runbook lost-keys\".\n", r.decision.Name)
+		reason := "this host has no data of " + r.decision.Name
+		if r.Manual && r.DataDir == "" {
+			reason = "--data-dir is not set"
+		}
+		r.printf("Warning: The lost writes were NOT listed, because %s. If the data still exists, "+
+			"see \"parallax runbook lost-keys\".\n", reason)
 		return nil
 	}
 	if err := r.observeUntil(ctx, nil); err != nil {
