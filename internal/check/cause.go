@@ -115,6 +115,9 @@ func (r *run) explainCause() {
 		r.advice = append(r.advice, "For the next steps, run: "+r.report.NextCommand)
 	default:
 		r.report.NextCommand = "parallax runbook unverified"
+		if r.namesWithStatus(report.MemberUnreachable) != nil {
+			r.advice = append(r.advice, "If a member is down or does not start, run: "+r.report.NextCommand)
+		}
 	}
 }
 
