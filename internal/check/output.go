@@ -59,9 +59,13 @@ func (r *run) print(ctx context.Context, w io.Writer) error {
 	if r.heading != "" {
 		escape.Fprintf(w, "%s\n\n", r.heading)
 	}
-	return cli.ExitErrorFor(r.report, r.report.WriteText(w, report.TextOptions{
+	opts := report.TextOptions{
 		Verbose: r.Verbose, Color: cli.UseColor(), LinesAfterTables: r.details, AdviceLines: r.advice,
-	}))
+	}
+	if r.report.Status == report.StatusConsistent && r.client == nil && len(r.report.Snapshots) == 1 {
+		opts.Verdict = "INTACT" // nothing was compared
+	}
+	return cli.ExitErrorFor(r.report, r.report.WriteText(w, opts))
 }
 
 func (r *run) saveReport() {

@@ -124,7 +124,7 @@ const (
 
 // These codes report violations of etcd's API guarantees.
 const (
-	// CodeDurabilityViolated means that the cluster has lost committed writes, for
+	// CodeDurabilityViolated means that the cluster may have lost committed writes, for
 	// example because it was restored from a backup.
 	CodeDurabilityViolated NoticeCode = "durability_violated"
 	// CodeGuaranteeViolated means that a linearizable read returned stale data, or

@@ -23,6 +23,8 @@ type TextOptions struct {
 	// Verbose lists every difference in the report, with what each group of
 	// members holds.
 	Verbose bool
+	// Verdict, if set, replaces the status as the first word of the verdict.
+	Verdict string
 	// VerdictFirst prints the verdict, then the differences, and then the members.
 	VerdictFirst bool
 	// Color highlights statuses with ANSI escape sequences.
@@ -40,7 +42,7 @@ type TextOptions struct {
 // By default, the last line is the verdict.
 func (r *Report) WriteText(w io.Writer, opts TextOptions) error {
 	urgent, notices := r.noticeLines(opts.Color)
-	verdict := colorize(strings.ToUpper(string(r.Status)), string(r.Status), opts.Color) + ": " +
+	verdict := colorize(cmp.Or(opts.Verdict, strings.ToUpper(string(r.Status))), string(r.Status), opts.Color) + ": " +
 		escape.Text(r.Summary) + "."
 
 	members, differences := r.memberTable(opts.Color), r.DifferenceLines(opts.Verbose)

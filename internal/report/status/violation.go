@@ -53,6 +53,9 @@ func AddViolations(status *report.Report, events []guarantee.ViolationEvent, nam
 		}
 
 		texts := guaranteeTexts[e.Guarantee]
+		if e.Reason == guarantee.ReasonLogRollback { // the backup may have had every write
+			texts.summary = "the cluster was restored, and may have lost writes"
+		}
 		warning := report.Noticef(texts.code,
 			`At %s UTC, Parallax detected that %s (%s since startup). %s For next steps, run "parallax runbook %s".`,
 			e.DetectedAt.UTC().Format(time.DateTime), texts.summary, report.Plural(e.TotalViolations, "violation"),
@@ -91,7 +94,7 @@ func describeViolation(v guarantee.Violation, servedBy string) string {
 			"It may have been restored from a backup.", v.Revision, v.MinAllowedRevision)
 	case guarantee.ReasonLogRollback:
 		return fmt.Sprintf("The raft index of the cluster has decreased, so it was restored from a backup or reset. "+
-			"It had reached revision %d, and has lost any writes after that backup.", v.MinAllowedRevision)
+			"It had reached revision %d, and any writes after that backup are lost.", v.MinAllowedRevision)
 	case guarantee.ReasonHistoryRewritten:
 		return fmt.Sprintf("The cluster no longer has the data that it had at revision %d. "+
 			"It may have been restored from a backup.", v.MinAllowedRevision)

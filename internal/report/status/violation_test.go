@@ -80,3 +80,17 @@ func TestAddViolations_WarnsWithoutChangingStatus(t *testing.T) {
 		}
 	}
 }
+
+func TestViolations_ClaimLossOnlyIfProved(t *testing.T) {
+	for reason, want := range map[guarantee.ViolationReason]string{
+		guarantee.ReasonLogRollback:      "was restored, and may have lost writes",
+		guarantee.ReasonRevisionRollback: "has lost committed writes",
+	} {
+		e := newViolationEvent(guarantee.Durability, reason, "")
+		status := report.New(e.DetectedAt)
+		AddViolations(status, []guarantee.ViolationEvent{e}, testNames)
+		if got := status.Warnings[0].Message; !strings.Contains(got, want) {
+			t.Errorf("%s: got %q, want %q in it", reason, got, want)
+		}
+	}
+}
