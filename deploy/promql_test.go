@@ -14,9 +14,9 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
-// commonLabels may be used with any metric. Prometheus adds job and instance,
+// commonLabels may be used with any metric. Prometheus adds job, instance, pod and node,
 // and etcd_cluster is the value of --cluster-name or else the cluster ID.
-var commonLabels = []string{"etcd_cluster", "job", "instance"}
+var commonLabels = []string{"etcd_cluster", "job", "instance", "pod", "node"}
 
 // exportedMetrics returns, by name, the metrics that result from scraping
 // Parallax: those in the reference, the Go and process metrics, and "up".

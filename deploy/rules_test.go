@@ -39,14 +39,17 @@ func readAlerts(t *testing.T) []prometheusRule {
 	return rules
 }
 
-// resultLabels returns the labels that the outermost aggregation in expr keeps.
-// It takes them from the first "by" clause.
-func resultLabels(expr string) []string {
-	clause := regexp.MustCompile(`\bby\s*\(([^)]*)\)`).FindStringSubmatch(expr)
-	if clause == nil {
-		return nil
+// resultLabels returns the labels of the metrics in expr, except for those that its
+// first "without" clause drops.
+func resultLabels(expr string, metrics map[string]testutil.Metric) []string {
+	labels := slices.Clone(commonLabels)
+	for _, name := range parseQuery(expr).metrics {
+		for label := range metrics[name].Labels {
+			labels = append(labels, label)
+		}
 	}
-	return identifierPattern.FindAllString(clause[1], -1)
+	dropped := identifierPattern.FindAllString(regexp.MustCompile(`\bwithout\s*\([^)]*\)`).FindString(expr), -1)
+	return slices.DeleteFunc(labels, func(label string) bool { return slices.Contains(dropped, label) })
 }
 
 func TestPrometheusRules_UseKnownMetrics(t *testing.T) {
@@ -68,7 +71,7 @@ func TestAlerts_HaveSeverityAndValidAnnotations(t *testing.T) {
 			t.Errorf("%s has severity %q, want critical or warning", rule.Alert, severity)
 		}
 
-		labels := resultLabels(rule.Expr)
+		labels := resultLabels(rule.Expr, exportedMetrics(t))
 		for _, annotation := range []string{"summary", "description", "runbook_url"} {
 			text := rule.Annotations[annotation]
 			if text == "" {

@@ -16,6 +16,8 @@ tests:
         values: '0x600'
       - series: 'parallax_shadow_paused{etcd_cluster="c", job="p", instance="a"}'
         values: '0x600'
+      - series: 'parallax_member_up{etcd_cluster="c", job="p", instance="a", member_id="2"}'
+        values: '1x600'
       - series: 'parallax_unmonitored_members{etcd_cluster="c", job="p", instance="a"}'
         values: '0x600'
       - series: 'parallax_shadow_checks_total{etcd_cluster="c", job="p", instance="a", verdict="consistent"}'
@@ -39,21 +41,15 @@ tests:
         eval_time: 4d
         exp_samples: []
 
-  - name: In an idle cluster, a member is stale after two days, and the full scan after three
+  - name: In an idle cluster, a member is stale after two days
     interval: 10m
     input_series:
-      - series: 'parallax_shadow_paused{etcd_cluster="c", job="p", instance="a"}'
+      - series: 'parallax_shadow_paused{etcd_cluster="c", cluster="c", job="p", instance="a"}'
         values: '0x600'
-      - series: 'parallax_shadow_checks_total{etcd_cluster="c", job="p", instance="a", verdict="consistent"}'
-        values: '7x600'
-      - series: 'parallax_member_unverified_since_timestamp_seconds{etcd_cluster="c", job="p", instance="a", member_id="1"}'
+      - series: 'parallax_member_up{etcd_cluster="c", cluster="c", job="p", instance="a", member_id="1"}'
+        values: '1x600'
+      - series: 'parallax_member_unverified_since_timestamp_seconds{etcd_cluster="c", cluster="c", job="p", instance="a", member_id="1"}'
         values: '0x600'
-      - series: 'parallax_scan_oldest_comparison_timestamp_seconds{etcd_cluster="c", job="p", instance="a"}'
-        values: '0x600'
-      - series: 'parallax_scan_oldest_comparison_timestamp_seconds{etcd_cluster="c", job="p", instance="b"}'
-        values: '-50000x600'
-      - series: 'parallax_scan_oldest_comparison_timestamp_seconds{etcd_cluster="other", job="p", instance="z"}'
-        values: '0+600x600'
     promql_expr_test:
       - expr: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing"}'
         eval_time: 2d
@@ -61,19 +57,36 @@ tests:
       - expr: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing"}'
         eval_time: 49h
         exp_samples:
-          - labels: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing", etcd_cluster="c", job="p", member_id="1", reason="member_unverified", severity="warning"}'
+          - labels: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing", etcd_cluster="c", cluster="c", job="p", severity="warning"}'
             value: 1
+
+  - name: A scan is overdue after three days, unless it is merely slow
+    interval: 10m
+    input_series:
+      - series: 'parallax_scan_oldest_comparison_timestamp_seconds{etcd_cluster="slow", cluster="slow", job="p", instance="a"}'
+        values: '0x600'
+      - series: 'parallax_member_response_bytes_total{etcd_cluster="slow", cluster="slow", job="p", instance="a", member_id="1", component="scan"}'
+        values: '0+157286400x600'
+      - series: 'parallax_scan_oldest_comparison_timestamp_seconds{etcd_cluster="stuck", cluster="stuck", job="p", instance="a"}'
+        values: '0x600'
+      - series: 'parallax_member_response_bytes_total{etcd_cluster="stuck", cluster="stuck", job="p", instance="a", member_id="1", component="scan"}'
+        values: '9x600'
+      - series: 'parallax_scan_oldest_comparison_timestamp_seconds{etcd_cluster="partial", cluster="partial", job="p", instance="a"}'
+        values: '0x600'
+      - series: 'parallax_member_response_bytes_total{etcd_cluster="partial", cluster="partial", job="p", instance="a", member_id="1", component="scan"}'
+        values: '0+9000x600'
+      - series: 'parallax_scan_passes_total{etcd_cluster="partial", cluster="partial", job="p", instance="a", result="partial"}'
+        values: '0+1x600'
+    promql_expr_test:
       - expr: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing"}'
         eval_time: 3d
-        exp_samples:
-          - labels: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing", etcd_cluster="c", job="p", member_id="1", reason="member_unverified", severity="warning"}'
-            value: 1
+        exp_samples: []
       - expr: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing"}'
         eval_time: 73h
         exp_samples:
-          - labels: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing", etcd_cluster="c", job="p", member_id="1", reason="member_unverified", severity="warning"}'
+          - labels: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing", etcd_cluster="stuck", cluster="stuck", job="p", severity="warning"}'
             value: 1
-          - labels: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing", etcd_cluster="c", job="p", reason="scan_overdue", severity="warning"}'
+          - labels: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing", etcd_cluster="partial", cluster="partial", job="p", severity="warning"}'
             value: 1
 
   - name: Instances with --shadow=false do not report unverified members

@@ -3,11 +3,11 @@ rule_files: [parallax.rules.yaml]
 evaluation_interval: 1m
 
 tests:
-  - name: A divergent member fires one alert for all instances, which survives a restart of Parallax
+  - name: A divergent member fires one alert for all instances, which outlasts a short gap and ends promptly
     interval: 1m
     input_series:
       - series: 'parallax_member_divergent{etcd_cluster="c", job="p", instance="a", member_id="2", member_name="m2"}'
-        values: '0x4 1x9 0x4 1x9 0x30'
+        values: '0x4 1x12 0 1x10 0x30'
       - series: 'parallax_member_divergent{etcd_cluster="c", job="p", instance="b", member_id="2", member_name="m2"}'
         values: '0x6 1x7 0x45'
       - series: 'parallax_member_divergent{etcd_cluster="c", job="p", instance="a", member_id="1", member_name="m1"}'
@@ -34,12 +34,12 @@ tests:
           - labels: 'ALERTS{alertname="ParallaxMemberDivergent", alertstate="firing", etcd_cluster="c", job="p", member_id="2", member_name="m2", severity="critical"}'
             value: 1
       - expr: 'ALERTS{alertname="ParallaxMemberDivergent", alertstate="firing"}'
-        eval_time: 38m
+        eval_time: 29m
         exp_samples:
           - labels: 'ALERTS{alertname="ParallaxMemberDivergent", alertstate="firing", etcd_cluster="c", job="p", member_id="2", member_name="m2", severity="critical"}'
             value: 1
       - expr: 'ALERTS{alertname="ParallaxMemberDivergent", alertstate="firing"}'
-        eval_time: 42m
+        eval_time: 31m
         exp_samples: []
     alert_rule_test:
       - alertname: ParallaxMemberDivergent
@@ -51,9 +51,8 @@ tests:
               description: >-
                 Member m2 (ID 2) stores different data than the majority of the members. Its clients can get wrong
                 results, and writes that it acknowledges can be lost, so act now. Do not restart any member, because a
-                restart does not repair the data. Run "parallax log" next to Parallax to see what differs. Run
-                "parallax check" for the cause and the command that replaces the member. Run it as root on a control
-                plane node, or pass --endpoints for any other etcd.
+                restart does not repair the data. Run "parallax status" next to Parallax to
+                see what differs, which clients were affected, and what to do next.
               runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#divergent
 
   - name: A divergence without a majority fires only if it lasts
@@ -76,12 +75,12 @@ tests:
           - labels: 'ALERTS{alertname="ParallaxDivergenceWithoutMajority", alertstate="firing", etcd_cluster="c", job="p", severity="critical"}'
             value: 1
       - expr: 'ALERTS{alertname="ParallaxDivergenceWithoutMajority", alertstate="firing"}'
-        eval_time: 25m
+        eval_time: 20m
         exp_samples:
           - labels: 'ALERTS{alertname="ParallaxDivergenceWithoutMajority", alertstate="firing", etcd_cluster="c", job="p", severity="critical"}'
             value: 1
       - expr: 'ALERTS{alertname="ParallaxDivergenceWithoutMajority", alertstate="firing"}'
-        eval_time: 35m
+        eval_time: 21m
         exp_samples: []
 
   - name: Each etcd alarm fires one alert
@@ -117,74 +116,174 @@ tests:
                 defragment it, and then disarm the alarm.
               runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#alarm
 
-  - name: In a busy cluster, a member is stale if no instance has verified it for an hour
+  - name: Clusters with the same ID and addresses are told apart by their target labels
     interval: 1m
     input_series:
-      - series: 'parallax_shadow_paused{etcd_cluster="c", job="p", instance="a"}'
+      - series: 'parallax_member_divergent{etcd_cluster="c", cluster="c", job="p", instance="a", pod="a", team="t"}'
+        values: '1x5'
+      - series: 'parallax_member_divergent{etcd_cluster="c", cluster="c", job="p", instance="b", pod="b", team="t"}'
+        values: '1x5'
+      - series: 'parallax_member_divergent{etcd_cluster="c", cluster="d", job="p", instance="a"}'
+        values: '0x5'
+    promql_expr_test:
+      - expr: 'ALERTS{alertname="ParallaxMemberDivergent", alertstate="firing"}'
+        eval_time: 1m
+        exp_samples:
+          - labels: 'ALERTS{alertname="ParallaxMemberDivergent", alertstate="firing", etcd_cluster="c", cluster="c", job="p", team="t", severity="critical"}'
+            value: 1
+
+  - name: In a busy cluster, some instance must verify each member within an hour
+    interval: 1m
+    input_series:
+      - series: 'parallax_shadow_paused{etcd_cluster="c", cluster="c", job="p", instance="a"}'
         values: '0x90'
-      - series: 'parallax_shadow_paused{etcd_cluster="c", job="p", instance="b"}'
-        values: '0x90'
-      - series: 'parallax_shadow_checks_total{etcd_cluster="c", job="p", instance="a", verdict="consistent"}'
+      - series: 'parallax_member_up{etcd_cluster="c", cluster="c", job="p", instance="a", member_id="1"}'
+        values: '1x90'
+      - series: 'parallax_shadow_checks_total{etcd_cluster="c", cluster="c", job="p", instance="a", verdict="consistent"}'
         values: '0+10x90'
-      - series: 'parallax_member_unverified_since_timestamp_seconds{etcd_cluster="c", job="p", instance="a", member_id="1"}'
-        values: '0x90'
-      - series: 'parallax_member_unverified_since_timestamp_seconds{etcd_cluster="c", job="p", instance="b", member_id="1"}'
-        values: '0+60x90'
-      - series: 'parallax_member_unverified_since_timestamp_seconds{etcd_cluster="c", job="p", instance="a", member_id="2"}'
+      - series: 'parallax_member_unverified_since_timestamp_seconds{etcd_cluster="c", cluster="c", job="p", instance="a", member_id="1"}'
         values: '0x79 4800+60x10'
-      - series: 'parallax_member_unverified_since_timestamp_seconds{etcd_cluster="c", job="p", instance="b", member_id="2"}'
+      - series: 'parallax_shadow_paused{etcd_cluster="d", cluster="d", job="p", instance="a"}'
         values: '0x90'
+      - series: 'parallax_member_up{etcd_cluster="d", cluster="d", job="p", instance="a", member_id="1"}'
+        values: '1x90'
+      - series: 'parallax_shadow_checks_total{etcd_cluster="d", cluster="d", job="p", instance="a", verdict="consistent"}'
+        values: '0+10x90'
+      - series: 'parallax_member_unverified_since_timestamp_seconds{etcd_cluster="d", cluster="d", job="p", instance="a", member_id="1"}'
+        values: '0x79 4800+60x10'
+      - series: 'parallax_member_unverified_since_timestamp_seconds{etcd_cluster="d", cluster="d", job="p", instance="b", member_id="1"}'
+        values: '0+60x90'
     promql_expr_test:
       - expr: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing"}'
         eval_time: 60m
         exp_samples: []
       - expr: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing"}'
-        eval_time: 70m
+        eval_time: 62m
         exp_samples:
-          - labels: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing", etcd_cluster="c", job="p", member_id="2", reason="member_unverified", severity="warning"}'
+          - labels: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing", etcd_cluster="c", cluster="c", job="p", severity="warning"}'
             value: 1
       - expr: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing"}'
         eval_time: 81m
         exp_samples: []
 
-  - name: A member is unmonitored if no instance has a URL for it
+  - name: A cluster is not verified if it is paused, or no instance has a URL for a member or reaches it
     interval: 1m
     input_series:
-      - series: 'parallax_shadow_paused{etcd_cluster="c", job="p", instance="a"}'
-        values: '0x60'
-      - series: 'parallax_shadow_paused{etcd_cluster="c", job="p", instance="b"}'
-        values: '0x60'
-      - series: 'parallax_unmonitored_members{etcd_cluster="c", job="p", instance="a"}'
-        values: '1x60'
-      - series: 'parallax_unmonitored_members{etcd_cluster="c", job="p", instance="b"}'
-        values: '0x19 1x40'
+      - series: 'parallax_shadow_paused{etcd_cluster="paused", cluster="paused", job="p", instance="a"}'
+        values: '1x90'
+      - series: 'parallax_member_up{etcd_cluster="paused", cluster="paused", job="p", instance="a", member_id="1"}'
+        values: '1x90'
+      - series: 'parallax_shadow_paused{etcd_cluster="no-url", cluster="no-url", job="p", instance="a"}'
+        values: '0x90'
+      - series: 'parallax_member_up{etcd_cluster="no-url", cluster="no-url", job="p", instance="a", member_id="1"}'
+        values: '1x90'
+      - series: 'parallax_unmonitored_members{etcd_cluster="no-url", cluster="no-url", job="p", instance="a"}'
+        values: '1x90'
+      - series: 'parallax_shadow_paused{etcd_cluster="down", cluster="down", job="p", instance="a"}'
+        values: '0x90'
+      - series: 'parallax_member_up{etcd_cluster="down", cluster="down", job="p", instance="a", member_id="1"}'
+        values: '1x90'
+      - series: 'parallax_member_up{etcd_cluster="down", cluster="down", job="p", instance="a", member_id="2"}'
+        values: '0x90'
+      - series: 'parallax_shadow_paused{etcd_cluster="c", cluster="c", job="p", instance="a"}'
+        values: '0x90'
+      - series: 'parallax_member_up{etcd_cluster="c", cluster="c", job="p", instance="a", member_id="1"}'
+        values: '1x90'
+      - series: 'parallax_shadow_paused{etcd_cluster="c", cluster="c", job="p", instance="b"}'
+        values: '0x90'
+      - series: 'parallax_member_up{etcd_cluster="c", cluster="c", job="p", instance="b", member_id="1"}'
+        values: '1x90'
+      - series: 'parallax_unmonitored_members{etcd_cluster="c", cluster="c", job="p", instance="a"}'
+        values: '1x90'
+      - series: 'parallax_unmonitored_members{etcd_cluster="c", cluster="c", job="p", instance="b"}'
+        values: '0x90'
     promql_expr_test:
       - expr: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing"}'
-        eval_time: 30m
+        eval_time: 44m
         exp_samples: []
       - expr: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing"}'
-        eval_time: 36m
+        eval_time: 46m
         exp_samples:
-          - labels: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing", etcd_cluster="c", job="p", reason="member_unmonitored", severity="warning"}'
+          - labels: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing", etcd_cluster="paused", cluster="paused", job="p", severity="warning"}'
+            value: 1
+          - labels: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing", etcd_cluster="no-url", cluster="no-url", job="p", severity="warning"}'
+            value: 1
+          - labels: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing", etcd_cluster="down", cluster="down", job="p", severity="warning"}'
             value: 1
 
-  - name: A pause fires after an hour
+  - name: An instance with a wrong CA fires within an hour, even if it does not know the cluster ID
     interval: 1m
     input_series:
-      - series: 'parallax_shadow_paused{etcd_cluster="c", job="p", instance="a"}'
-        values: '1x70 0x10'
+      - series: 'parallax_shadow_paused{etcd_cluster="healthy", cluster="healthy", job="p", instance="a"}'
+        values: '0x90'
+      - series: 'parallax_member_up{etcd_cluster="healthy", cluster="healthy", job="p", instance="a", member_id="1"}'
+        values: '1x90'
+      - series: 'parallax_shadow_paused{etcd_cluster="c", cluster="c", job="p", instance="a"}'
+        values: '0x90'
+      - series: 'parallax_member_up{etcd_cluster="c", cluster="c", job="p", instance="a", member_id="1"}'
+        values: '1x90'
+      - series: 'parallax_shadow_paused{etcd_cluster="c", cluster="c", job="p", instance="b"}'
+        values: '0x90'
+      - series: 'parallax_shadow_paused{cluster="d", job="p", instance="a"}'
+        values: '0x90'
     promql_expr_test:
       - expr: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing"}'
-        eval_time: 59m
-        exp_samples: []
-      - expr: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing"}'
-        eval_time: 61m
+        eval_time: 46m
         exp_samples:
-          - labels: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing", etcd_cluster="c", job="p", instance="a", reason="paused", severity="warning"}'
+          - labels: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing", etcd_cluster="c", cluster="c", job="p", severity="warning"}'
             value: 1
+          - labels: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing", cluster="d", job="p", severity="warning"}'
+            value: 1
+
+  - name: The loss of a cluster's only instance fires within an hour, but a new Pod or cluster ID does not
+    interval: 1m
+    input_series:
+      - series: 'parallax_shadow_paused{etcd_cluster="gone", cluster="gone", job="p", instance="a"}'
+        values: '0x9 stale'
+      - series: 'parallax_member_up{etcd_cluster="gone", cluster="gone", job="p", instance="a", member_id="1"}'
+        values: '1x9 stale'
+      - series: 'parallax_shadow_paused{etcd_cluster="moved", cluster="moved", job="p", instance="a"}'
+        values: '0x9 stale'
+      - series: 'parallax_member_up{etcd_cluster="moved", cluster="moved", job="p", instance="a", member_id="1"}'
+        values: '1x9 stale'
+      - series: 'parallax_shadow_paused{etcd_cluster="moved", cluster="moved", job="p", instance="b"}'
+        values: '0x90'
+      - series: 'parallax_member_up{etcd_cluster="moved", cluster="moved", job="p", instance="b", member_id="1"}'
+        values: '1x90'
+      - series: 'parallax_shadow_paused{cluster="moved", job="p", instance="a"}'
+        values: '0 stale'
+      - series: 'parallax_shadow_paused{etcd_cluster="old", cluster="restored", job="p", instance="a"}'
+        values: '0x9 stale'
+      - series: 'parallax_member_up{etcd_cluster="old", cluster="restored", job="p", instance="a", member_id="1"}'
+        values: '1x9 stale'
+      - series: 'parallax_shadow_paused{etcd_cluster="restored", cluster="restored", job="p", instance="a"}'
+        values: '0x90'
+      - series: 'parallax_member_up{etcd_cluster="restored", cluster="restored", job="p", instance="a", member_id="1"}'
+        values: '1x90'
+      - series: 'parallax_build_info{etcd_cluster="restored", cluster="restored", job="p", instance="a", version="1"}'
+        values: '1x90'
+    promql_expr_test:
       - expr: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing"}'
-        eval_time: 72m
-        exp_samples: []
+        eval_time: 56m
+        exp_samples:
+          - labels: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing", etcd_cluster="gone", cluster="gone", job="p", severity="warning"}'
+            value: 1
+
+  - name: A discovered endpoint serves the clients while every configured one is excluded
+    interval: 1m
+    input_series:
+      - series: 'parallax_endpoint_excluded_since_timestamp_seconds{etcd_cluster="c", cluster="c", job="p", instance="a", etcd_endpoint="configured", reason="unhealthy"}'
+        values: '5x9'
+      - series: 'parallax_endpoint_excluded_since_timestamp_seconds{etcd_cluster="d", cluster="d", job="p", instance="a", etcd_endpoint="configured", reason="unhealthy"}'
+        values: '5x9'
+      - series: 'parallax_endpoint_excluded_since_timestamp_seconds{etcd_cluster="d", cluster="d", job="p", instance="a", etcd_endpoint="discovered", reason="unhealthy"}'
+        values: '0x9'
+    promql_expr_test:
+      - expr: 'ALERTS{alertname="ParallaxRejectingClients", alertstate="firing"}'
+        eval_time: 5m
+        exp_samples:
+          - labels: 'ALERTS{alertname="ParallaxRejectingClients", alertstate="firing", etcd_cluster="c", cluster="c", job="p", instance="a", reason="no_healthy_member", severity="critical"}'
+            value: 1
 
   - name: Only targets that were Parallax instances count as down, and a removed target does not
     interval: 1m

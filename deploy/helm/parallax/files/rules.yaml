@@ -3,9 +3,9 @@ groups:
   - name: parallax-divergence
     rules:
       - alert: ParallaxMemberDivergent
-        expr: max by (etcd_cluster, job, member_id, member_name) (parallax_member_divergent) == 1
-        # A restarted Parallax may have to find the divergence again. Do not resolve the alert in the meantime.
-        keep_firing_for: 10m
+        expr: max without (instance, pod, node) (parallax_member_divergent) == 1
+        # This outlasts a failed scrape or a quick restart of Parallax.
+        keep_firing_for: 1m
         labels:
           severity: critical
         annotations:
@@ -13,16 +13,15 @@ groups:
           description: >-
             Member {{ $labels.member_name }} (ID {{ $labels.member_id }}) stores different data than the majority of the
             members. Its clients can get wrong results, and writes that it acknowledges can be lost, so act now. Do not
-            restart any member, because a restart does not repair the data. Run "parallax log" next to Parallax to see
-            what differs. Run "parallax check" for the cause and the command that replaces the member. Run it as root on
-            a control plane node, or pass --endpoints for any other etcd.
+            restart any member, because a restart does not repair the data. Run "parallax status" next to Parallax to
+            see what differs, which clients were affected, and what to do next.
           runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#divergent
 
       - alert: ParallaxDivergenceWithoutMajority
-        expr: max by (etcd_cluster, job) (parallax_divergence_without_majority) == 1
+        expr: max without (instance, pod, node) (parallax_divergence_without_majority) == 1
         # A member that is briefly unreachable can settle the majority when it responds again.
         for: 1m
-        keep_firing_for: 10m
+        keep_firing_for: 1m
         labels:
           severity: critical
         annotations:
@@ -35,7 +34,7 @@ groups:
           runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#no-majority
 
       - alert: ParallaxEtcdAlarmActive
-        expr: max by (etcd_cluster, job, member_id, alarm) (parallax_etcd_alarm_active) == 1
+        expr: max without (instance, pod, node) (parallax_etcd_alarm_active) == 1
         labels:
           severity: critical
         annotations:
@@ -55,13 +54,15 @@ groups:
     rules:
       - alert: ParallaxWritesLost
         expr: |
-          time() - max by (etcd_cluster, job, reason) (
+          time() - max without (instance, pod, node, guarantee) (
             max_over_time(parallax_guarantee_last_violation_timestamp_seconds{guarantee="durability"}[1h]) > 0
           ) < 3600
         labels:
           severity: critical
         annotations:
-          summary: etcd cluster {{ $labels.etcd_cluster }} has lost committed writes.
+          summary: >-
+            etcd cluster {{ $labels.etcd_cluster }} {{ if eq $labels.reason "log_rollback" }}was restored, and may have
+            lost{{ else }}has lost committed{{ end }} writes.
           description: >-
             The cluster no longer has data or raft entries that it had committed (reason: {{ $labels.reason }}). This is
             expected if you have just restored it from a backup. Otherwise, its disks were reverted or etcd lost the
@@ -71,7 +72,7 @@ groups:
 
       - alert: ParallaxStaleRead
         expr: |
-          time() - max by (etcd_cluster, job, reason) (
+          time() - max without (instance, pod, node, guarantee) (
             max_over_time(parallax_guarantee_last_violation_timestamp_seconds{guarantee="linearizable_read"}[1d]) > 0
           ) < 24 * 3600
         labels:
@@ -87,7 +88,7 @@ groups:
       - alert: ParallaxWatchOutOfOrder
         # The excluded reason is a known race in current etcd versions, which no upgrade fixes.
         expr: |
-          time() - max by (etcd_cluster, job, reason) (
+          time() - max without (instance, pod, node, guarantee) (
             max_over_time(parallax_guarantee_last_violation_timestamp_seconds{guarantee="watch_order", reason!="early_progress_notification"}[1d]) > 0
           ) < 24 * 3600
         labels:
@@ -102,7 +103,7 @@ groups:
 
       - alert: ParallaxWatchEventMissed
         expr: |
-          time() - max by (etcd_cluster, job, reason) (
+          time() - max without (instance, pod, node, guarantee) (
             max_over_time(parallax_guarantee_last_violation_timestamp_seconds{guarantee="watch_completeness", reason!="early_progress_notification"}[1d]) > 0
           ) < 24 * 3600
         labels:
@@ -120,80 +121,61 @@ groups:
   - name: parallax-verification
     rules:
       - alert: ParallaxVerificationStale
-        # While client traffic is being checked, every member should be verified within an hour. In an idle cluster,
-        # only the full scan verifies members, at least once per --scan-interval (24 hours by default).
+        # The conditions are, in this order:
+        #  - An instance is paused, or reaches no member.
+        #  - The cluster's last instance has disappeared within a day. A target whose cluster ID has changed has not.
+        #  - No instance has a URL for every member, or none reaches a certain member.
+        #  - A member is not verified although client traffic is checked, or has not been for two scan intervals.
+        #  - The scan is three intervals old, and either stands still or skips keys.
+        # If you raise --scan-interval above 24 hours, replace 24 below.
         expr: |
-          (
-            time() - max by (etcd_cluster, job, member_id) (
-              parallax_member_unverified_since_timestamp_seconds and on (job, instance) parallax_shadow_paused
-            ) > 3600
-            and on (etcd_cluster, job) sum by (etcd_cluster, job) (increase(parallax_shadow_checks_total[1h])) > 20
+          group without (instance, pod, node, member_id) (
+            parallax_shadow_paused == 1
+            or (parallax_shadow_paused unless ignoring (member_id) parallax_member_up == 1)
+            or (
+              max_over_time(parallax_shadow_paused{etcd_cluster!=""}[1d])
+              unless ignoring (etcd_cluster, version, go_version) parallax_build_info
+              unless ignoring (instance, pod, node) parallax_shadow_paused
+            )
+            or (
+              min without (instance, pod, node) (parallax_unmonitored_members and parallax_shadow_paused) > 0
+              or max without (instance, pod, node) (parallax_member_up) == 0
+              or (
+                time() - max without (instance, pod, node) (parallax_member_unverified_since_timestamp_seconds) > 15 * 60
+                and ignoring (member_id) sum without (instance, pod, node, trigger, verdict, reason) (
+                  increase(parallax_shadow_checks_total[15m])
+                ) > 5
+              )
+              or time() - max without (instance, pod, node) (parallax_member_unverified_since_timestamp_seconds) > 2 * 24 * 3600
+            ) and ignoring (instance, pod, node, member_id) parallax_shadow_paused
+            or (
+              time() - max without (instance, pod, node) (parallax_scan_oldest_comparison_timestamp_seconds) > 3 * 24 * 3600
+              unless ignoring (instance, pod, node, member_id, component) (
+                increase(parallax_member_response_bytes_total{component="scan"}[1h]) > 0
+                unless ignoring (member_id, component, result) increase(parallax_scan_passes_total{result="partial"}[3d]) > 0
+              )
+            )
           )
-          or time() - max by (etcd_cluster, job, member_id) (
-            parallax_member_unverified_since_timestamp_seconds and on (job, instance) parallax_shadow_paused
-          ) > 2 * 24 * 3600
-        for: 5m
+        for: 45m
         labels:
           severity: warning
-          reason: member_unverified
         annotations:
-          summary: Parallax has not recently verified member {{ $labels.member_id }} of etcd cluster {{ $labels.etcd_cluster }}.
+          summary: Parallax is not fully verifying {{ with $labels.etcd_cluster }}etcd cluster {{ . }}{{ else }}the etcd cluster of job {{ $labels.job }}{{ end }}.
           description: >-
-            No check in the last {{ $value | humanizeDuration }} has confirmed that this member has the same data as the
-            others. The member may be unreachable, lagging or divergent. Run "parallax status" to see the cause.
-          runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#unverified
-
-      - alert: ParallaxVerificationStale
-        expr: min by (etcd_cluster, job) (parallax_unmonitored_members and on (job, instance) parallax_shadow_paused) > 0
-        for: 15m
-        labels:
-          severity: warning
-          reason: member_unmonitored
-        annotations:
-          summary: Parallax cannot check every member of etcd cluster {{ $labels.etcd_cluster }}.
-          description: >-
-            Parallax has no usable client URL for {{ $value }} of the members, so it would not notice if their data
-            diverged. Run "parallax status" to see which members are affected, and add their URLs to --endpoints.
-          runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#unverified
-
-      - alert: ParallaxVerificationStale
-        # If a full scan takes 24 hours, a comparison can be 48 hours old. If you increase --scan-interval, set this
-        # threshold to three times the interval.
-        expr: time() - max by (etcd_cluster, job) (parallax_scan_oldest_comparison_timestamp_seconds) > 3 * 24 * 3600
-        for: 15m
-        labels:
-          severity: warning
-          reason: scan_overdue
-        annotations:
-          summary: The full scan of etcd cluster {{ $labels.etcd_cluster }} is overdue.
-          description: >-
-            Some keys have not been compared on all members for {{ $value | humanizeDuration }}, so corruption of rarely
-            used keys could go unnoticed. Run "parallax status" to see what the scan is waiting for.
-          runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#unverified
-
-      - alert: ParallaxVerificationStale
-        expr: max by (etcd_cluster, job, instance) (parallax_shadow_paused) == 1
-        for: 1h
-        labels:
-          severity: warning
-          reason: paused
-        annotations:
-          summary: Consistency checks on Parallax instance {{ $labels.instance }} have been paused for over an hour.
-          description: >-
-            Parallax does not compare keys while the file named by --shadow-pause-file exists. Clients are not affected.
-            Delete the file to resume the checks.
+            A divergence could go unnoticed. Check that Parallax is running, and run "parallax status" next to each
+            instance to see the cause.
           runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#unverified
 
       - alert: ParallaxSamplingStopped
         # Failed writes and deletions of ranges may have no key to check. The decision is "paused" while the checks are
         # paused or sampling is off. Only voters have an unverified_since series, and a comparison needs two.
         expr: |
-          sum by (etcd_cluster, job, instance) (
+          sum without (method, code) (
             increase(parallax_proxy_requests_total{method=~"/etcdserverpb.KV/Put|/etcdserverpb.KV/Txn", code="OK"}[10m])
           ) > 10
-          and count by (etcd_cluster, job, instance) (parallax_member_unverified_since_timestamp_seconds) > 1
-          unless on (job, instance) increase(parallax_shadow_client_requests_total{decision="paused"}[10m]) > 0
-          unless on (job, instance) increase(parallax_shadow_checks_total{trigger="write"}[10m]) > 0
+          and count without (member_id) (parallax_member_unverified_since_timestamp_seconds) > 1
+          unless ignoring (operation, decision) increase(parallax_shadow_client_requests_total{decision="paused"}[10m]) > 0
+          unless ignoring (trigger, verdict, reason) increase(parallax_shadow_checks_total{trigger="write"}[10m]) > 0
         for: 15m
         labels:
           severity: warning
@@ -210,7 +192,7 @@ groups:
         # This covers every target that has exported Parallax metrics in the last day. A target that was removed from
         # Prometheus does not fire the alert, unless no Parallax instance is left.
         expr: |
-          (max by (job, instance) (up == 0) and max by (job, instance) (max_over_time(parallax_build_info[1d])))
+          (up == 0 and ignoring (etcd_cluster, version, go_version) max_over_time(parallax_build_info[1d]))
           or absent(parallax_build_info)
         for: 5m
         labels:
@@ -226,8 +208,8 @@ groups:
         # This is true if every endpoint is excluded. A recovering, unidentified or divergent member can still
         # respond to clients, so those reasons do not count.
         expr: |
-          min by (etcd_cluster, job, instance) (
-            max by (etcd_cluster, job, instance, etcd_endpoint) (
+          min without (etcd_endpoint) (
+            max without (reason) (
               parallax_endpoint_excluded_since_timestamp_seconds{reason!~"recovering|unidentified|divergent"}
             )
           ) > 0
@@ -238,15 +220,13 @@ groups:
         annotations:
           summary: Parallax instance {{ $labels.instance }} has no healthy etcd member to route clients to.
           description: >-
-            Every member in --endpoints is unresponsive, has no leader, is a learner or does not belong to the cluster,
+            Every member that it may use is unresponsive, has no leader, is a learner or does not belong to the cluster,
             so client requests are probably failing. Run "parallax status" to see the state of each member.
           runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#clients
 
       - alert: ParallaxRejectingClients
         expr: |
-          sum by (etcd_cluster, job, instance, reason) (
-            increase(parallax_proxy_connections_rejected_total{reason=~"connection_limit|per_ip_limit|file_descriptor_limit|no_member|tls_handshake"}[5m])
-          ) > 0
+          increase(parallax_proxy_connections_rejected_total{reason=~"connection_limit|per_ip_limit|file_descriptor_limit|no_member|tls_handshake"}[5m]) > 0
         for: 10m
         labels:
           severity: warning
@@ -263,8 +243,8 @@ groups:
 
       - alert: ParallaxDivergenceLogFailing
         expr: |
-          min by (etcd_cluster, job, instance) (parallax_divergence_log_writable) == 0
-          or min by (etcd_cluster, job, instance) (parallax_divergence_log_durable) == 0
+          parallax_divergence_log_writable == 0
+          or parallax_divergence_log_durable == 0
         for: 5m
         labels:
           severity: warning
@@ -279,7 +259,7 @@ groups:
       - alert: ParallaxCertificateExpiring
         # The warning ends when the critical alert below begins.
         expr: |
-          min by (etcd_cluster, job, instance, role, type) (parallax_tls_certificate_expiry_timestamp_seconds) - time()
+          parallax_tls_certificate_expiry_timestamp_seconds - time()
             < 14 * 24 * 3600 >= 3 * 24 * 3600
         labels:
           severity: warning
@@ -293,7 +273,7 @@ groups:
 
       - alert: ParallaxCertificateExpiring
         expr: |
-          min by (etcd_cluster, job, instance, role, type) (parallax_tls_certificate_expiry_timestamp_seconds) - time()
+          parallax_tls_certificate_expiry_timestamp_seconds - time()
             < 3 * 24 * 3600
         labels:
           severity: critical
