@@ -29,8 +29,8 @@ type Metrics struct {
 	dataUnverifiedSince     *prometheus.GaugeVec
 	excludedSince           *prometheus.GaugeVec
 
-	// These maps are keyed by member ID, and used only by the Tracker.Run
-	// goroutine.
+	// These fields are used only by the Tracker.Run goroutine.
+	exportedEndpoints  []endpoint.Endpoint
 	firstSeenAsVoterAt map[quorum.MemberID]time.Time
 	lastSeenAt         map[quorum.MemberID]time.Time
 }
@@ -157,12 +157,19 @@ func (m *Metrics) pruneDepartedMembers(current []*Member, now time.Time) {
 	}
 }
 
-// observeExclusions exports, for each configured endpoint and each exclusion
-// reason, the Unix time since which that reason has applied, or zero.
-func (m *Metrics) observeExclusions(endpoints []endpoint.Endpoint, exclusions []routing.Exclusion) {
+// observeExclusions exports, for each endpoint that is configured or gets clients,
+// the Unix time since which each exclusion reason has applied, or zero.
+func (m *Metrics) observeExclusions(configured []endpoint.Endpoint, d routing.Decision) {
 	if m == nil {
 		return
 	}
+	endpoints, exclusions := append(slices.Concat(d.Priority...), configured...), d.Exclusions
+	for _, ep := range m.exportedEndpoints {
+		if !slices.Contains(endpoints, ep) {
+			m.excludedSince.DeletePartialMatch(prometheus.Labels{"etcd_endpoint": ep.String()})
+		}
+	}
+	m.exportedEndpoints = endpoints
 	for _, ep := range endpoints {
 		for _, reason := range routing.ExclusionReasons() {
 			matches := func(e routing.Exclusion) bool { return e.Endpoint == ep && e.Reason == reason }

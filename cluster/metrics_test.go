@@ -1,6 +1,8 @@
 package cluster_test
 
 import (
+	"fmt"
+	"strings"
 	"testing"
 	"time"
 
@@ -124,4 +126,24 @@ func TestMetrics_OmitsUnverifiedTimeOfLearner(t *testing.T) {
 	waitFor(t, "a timestamp for the promoted member", func() bool {
 		return len(metricByMember(t, registry, unverifiedSinceMetric)) == 3
 	})
+}
+
+// The alert for a proxy without a healthy member fires if all exported endpoints are excluded.
+func TestMetrics_IncludeDiscoveredEndpointsWhileTheyGetClients(t *testing.T) {
+	c := etcdtest.Start(t, 3, 7)
+	registry := prometheus.NewRegistry()
+	startTracker(t, cluster.Config{
+		Endpoints: c.Endpoints()[:1], DiscoverMembers: true, FailoverToDiscovered: true,
+		Metrics: cluster.NewMetrics(registry),
+	})
+	isExported := func() bool {
+		families, err := registry.Gather()
+		if err != nil {
+			t.Fatal(err)
+		}
+		return strings.Contains(fmt.Sprint(families), `"`+c.Members[2].URL+`"`)
+	}
+	waitFor(t, "the discovered endpoint", isExported)
+	c.Members[2].Stop()
+	waitFor(t, "its series to be deleted", func() bool { return !isExported() })
 }

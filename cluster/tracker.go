@@ -150,7 +150,7 @@ func (t *Tracker) runProbeRound(ctx context.Context) {
 
 	if ctx.Err() == nil {
 		t.refreshMembership(ctx, probers)
-		t.cfg.Metrics.observeExclusions(t.cfg.Endpoints, t.RoutingDecision().Exclusions)
+		t.cfg.Metrics.observeExclusions(t.cfg.Endpoints, t.RoutingDecision())
 	}
 }
 
