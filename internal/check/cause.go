@@ -12,7 +12,7 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
-// causes maps the types of difference to their likely cause. The first match wins,
+// causes maps the kinds of difference to their likely cause. The first match wins,
 // because skipped entries also explain divergent keys and leases.
 var causes = []struct {
 	types       []verify.Kind

@@ -6,7 +6,7 @@ import "github.com/etcd-parallax/parallax/shadow/verify"
 // snapshot files disagree. It never contains the value of a key.
 type Difference struct {
 	// Type says what differs.
-	Type verify.Kind `json:"type"`
+	Type verify.Kind `json:"kind"`
 	// Key is the key that differs. A key that is not printable, or that starts
 	// with "base64:", is written as "base64:" followed by its encoding. Sensitive
 	// parts are replaced by a placeholder such as "<redacted, created at revision
@@ -23,10 +23,10 @@ type Difference struct {
 	WriteRevision int64 `json:"write_revision,omitempty"`
 	// DivergentMemberIDs lists the members that differ from the majority. It is
 	// empty if there is no majority, or if only snapshot files differ.
-	DivergentMemberIDs List[string] `json:"member_ids"`
+	DivergentMemberIDs List[string] `json:"divergent_ids"`
 	// DivergentSnapshotNames lists the snapshot files that differ from the majority
 	// or from the cluster.
-	DivergentSnapshotNames List[string] `json:"snapshot_names"`
+	DivergentSnapshotNames List[string] `json:"divergent_snapshot_names"`
 	// AgreeingGroups divides the members or files into groups that agree with each
 	// other.
 	AgreeingGroups List[AgreeingGroup] `json:"groups"`
@@ -45,7 +45,7 @@ type AgreeingGroup struct {
 	// Record describes the key as the group stores it. It is absent if the group
 	// does not have the key, or if the difference does not concern a key.
 	Record *KeyMetadata `json:"record,omitempty"`
-	// StoreRevision is the group's store revision, in a difference of type
+	// StoreRevision is the group's store revision, in a difference of kind
 	// revision_offset. It is absent if writes were too frequent to determine it. The
 	// members are then only known to be on the same side of the gap.
 	StoreRevision int64 `json:"revision,omitempty"`

@@ -33,7 +33,7 @@ type LostKey struct {
 	Key string `json:"key"`
 	// Type identifies the lost write as an extra key, a different current
 	// value, a value that was later overwritten, or a deletion.
-	Type LostWriteType `json:"type"`
+	Type LostWriteType `json:"kind"`
 	// LossConfirmed is false if a compaction has removed the history that would
 	// show whether the write is lost.
 	LossConfirmed bool `json:"confirmed"`

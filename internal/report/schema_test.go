@@ -197,7 +197,7 @@ func (g *schemaGenerator) document(title string, root *jsonschema.Schema) string
 func (g *schemaGenerator) codeTables() string {
 	var b strings.Builder
 	for _, section := range []struct{ title, typeName string }{
-		{"Types of differences", "Kind"},
+		{"Kinds of differences", "Kind"},
 		{"Causes", "FailureCause"},
 		{"Warnings and reasons for an inconclusive result", "NoticeCode"},
 	} {

@@ -15,8 +15,8 @@ var (
 		"Whether the member has differed from the majority during the open incident (1) or not (0).",
 		[]string{"member_id", "member_name"}, nil)
 	divergentKeysDesc = prometheus.NewDesc("parallax_member_divergent_keys",
-		"Number of keys found so far in which the member differs from the majority, by type of difference.",
-		[]string{"member_id", "member_name", "type"}, nil)
+		"Number of keys found so far in which the member differs from the majority, by kind of difference.",
+		[]string{"member_id", "member_name", "kind"}, nil)
 	revisionOffsetDesc = prometheus.NewDesc("parallax_member_revision_offset",
 		"The member's revision minus the majority's revision after applying the same raft entries, "+
 			"which is 0 in a consistent cluster, and can understate the gap under load.",

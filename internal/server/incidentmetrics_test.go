@@ -42,7 +42,7 @@ func TestIncidentCollector_ExportsEveryMember(t *testing.T) {
 		"keys and revision": {findings(m1, verify.MissingKey, verify.MissingKey, verify.RevisionOffset), []string{
 			`parallax_member_divergent{member_id="1",member_name="m1"} 1`,
 			`parallax_member_divergent{member_id="2",member_name="2"} 0`,
-			`parallax_member_divergent_keys{member_id="1",member_name="m1",type="missing_key"} 2`,
+			`parallax_member_divergent_keys{kind="missing_key",member_id="1",member_name="m1"} 2`,
 			`parallax_member_revision_offset{member_id="1",member_name="m1"} -1`,
 			`parallax_divergence_without_majority 0`,
 		}},

@@ -116,7 +116,7 @@ func TestSmoke_ReportsAndPersistsMissingKey(t *testing.T) {
 	}
 	restarted := parallax.StartT(t, parallax.Options{Endpoints: env.Cluster.Endpoints(), Flags: flags})
 	harness.Eventually(t, "the incident to be open after a restart", func() bool {
-		return harness.SumMetric(t, restarted, "parallax_member_divergent_keys", `type="missing_key"`,
+		return harness.SumMetric(t, restarted, "parallax_member_divergent_keys", `kind="missing_key"`,
 			fmt.Sprintf("member_name=%q", env.Cluster.Members[1].Name)) == 1
 	})
 }

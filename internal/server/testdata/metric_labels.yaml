@@ -14,7 +14,7 @@ go_version: The Go version.
 check: [revision, lease, membership]
 verdict: [consistent, divergent, inconclusive]
 
-parallax_member_divergent_keys type: [missing_key, extra_key, changed_key]
+parallax_member_divergent_keys kind: [missing_key, extra_key, changed_key]
 parallax_endpoint_excluded_since_timestamp_seconds reason:
   unidentified: The endpoint has not yet been confirmed as a member of the cluster, or it rejects status requests.
   divergent: The member has diverged from the majority.

@@ -7,7 +7,7 @@ const requestTimeoutMs = 5000;
 
 // Longer lists would push the members out of view. The divergence log has all findings.
 const maxKeyRows = 10;
-const maxRowsPerOtherType = 3;
+const maxRowsPerOtherKind = 3;
 
 const headlines = {
   consistent: '✓ Consistent',
@@ -17,7 +17,7 @@ const headlines = {
   loading: 'Loading…',
 };
 
-// keyProblems holds the types of differences that stand for exactly one key. Only those count as differing keys.
+// keyProblems holds the kinds of differences that stand for exactly one key. Only those count as differing keys.
 const keyProblems = { missing_key: 'missing', extra_key: 'extra key', changed_key: 'different content' };
 
 // memberStatuses holds a label and a CSS class for each status.
@@ -93,16 +93,16 @@ function describeContext({ incident, monitoring: { full_scan: scan } }) {
 }
 
 // describeDifference returns what differs, and how.
-function describeDifference({ type, key, subject, member_ids: divergentIDs }) {
+function describeDifference({ kind, key, subject, divergent_ids: divergentIDs }) {
   const name = element('code', {}, key ?? subject);
-  if (type === 'missing_key' && divergentIDs.length === 0) return [name, 'missing on some members'];
-  switch (type) {
+  if (kind === 'missing_key' && divergentIDs.length === 0) return [name, 'missing on some members'];
+  switch (kind) {
     case 'key_revision_mismatch': return [element('span', {}, 'Keys such as ', name), 'only revision numbers differ'];
     case 'key_count_mismatch': return ['Number of keys', 'differs'];
     case 'revision_offset': return ['Store revision', 'differs (not replication lag)'];
     case 'lease_mismatch': return [`Lease ${subject}`, 'not on all members'];
     case 'member_list_mismatch': return [`Member ${subject}`, 'listed differently'];
-    default: return [name, keyProblems[type] ?? type];
+    default: return [name, keyProblems[kind] ?? kind];
   }
 }
 
@@ -111,11 +111,11 @@ function differenceRow(report, difference) {
   // The bdi elements keep right-to-left text in a name from reordering the rest.
   const summary = element('summary', {}, element('span', {},
     element('bdi', { dir: 'ltr' }, subject),
-    element('bdi', { dir: 'ltr', class: 'error' }, memberNames(report, difference.member_ids) || 'no majority'),
+    element('bdi', { dir: 'ltr', class: 'error' }, memberNames(report, difference.divergent_ids) || 'no majority'),
     element('span', {}, problem)));
   const groups = difference.groups.map((group) => element('p', { class: 'note' },
     element('b', {}, element('bdi', {}, memberNames(report, group.member_ids))), `: ${group.description}`));
-  const id = difference.type in keyProblems ? `key ${difference.key}` : `${difference.type} ${difference.subject}`;
+  const id = difference.kind in keyProblems ? `key ${difference.key}` : `${difference.kind} ${difference.subject}`;
   return element('li', { 'data-id': id }, element('details', {}, summary, ...groups));
 }
 
@@ -132,10 +132,10 @@ function renderDifferences(report) {
     [counts.member_list_mismatch, 'member list difference'],
   ].filter(([n]) => n > 0).map((count) => plural(...count)).join(', '));
 
-  const keys = differences.filter((d) => d.type in keyProblems).slice(0, maxKeyRows);
-  const otherTypes = new Set(differences.map((d) => d.type).filter((type) => !(type in keyProblems)));
-  const others = [...otherTypes]
-    .flatMap((type) => differences.filter((d) => d.type === type).slice(0, maxRowsPerOtherType));
+  const keys = differences.filter((d) => d.kind in keyProblems).slice(0, maxKeyRows);
+  const otherKinds = new Set(differences.map((d) => d.kind).filter((kind) => !(kind in keyProblems)));
+  const others = [...otherKinds]
+    .flatMap((kind) => differences.filter((d) => d.kind === kind).slice(0, maxRowsPerOtherKind));
   setChildren(byId('differences'), [...keys, ...others].map((d) => differenceRow(report, d)));
   setText('omitted', keys.length < numKeys ? `This list shows ${keys.length} of the keys.` : '');
   byId('differences-section').hidden = differences.length === 0;
@@ -169,7 +169,7 @@ function render(report) {
   byId('report').hidden = false;
 
   // The summary may begin with a key, whose case must not change.
-  const startsWithKey = report.differences.some((d) => d.type in keyProblems);
+  const startsWithKey = report.differences.some((d) => d.kind in keyProblems);
   const summary = startsWithKey ? report.summary : report.summary.replace(/^(?!etcd)./, (c) => c.toUpperCase());
   renderVerdict(report.status,
     { summary: `${summary}.`, context: describeContext(report), numWarnings: report.warnings.length });
