@@ -187,3 +187,26 @@ func TestCompareAuth_IgnoresOnlyPasswordsAndOrder(t *testing.T) {
 		}
 	}
 }
+
+func TestCompare_DatesKeyByFirstUnsharedWrite(t *testing.T) {
+	put := func(revision, version int64, value uint64) *database.Record {
+		return &database.Record{
+			Key: "k", Position: database.Position{Revision: revision}, CreateRevision: 2, ModRevision: revision,
+			Content: database.Content{Version: version, ValueHash: value},
+		}
+	}
+	old := put(2, 1, 1)
+	deletion := &database.Record{Key: "k", Position: database.Position{Revision: 9, IsTombstone: true}}
+	for name, histories := range map[string][2]database.Records{
+		"skipped update":   {{old, put(9, 2, 2)}, {old}},
+		"skipped deletion": {{old, deletion}, {old}},
+		"hot key":          {{old, put(9, 2, 2), put(20, 3, 3)}, {old, put(19, 2, 3)}},
+		"renumbered write": {{old, put(5, 2, 2), put(9, 3, 3)}, {old, put(4, 2, 2)}},
+	} {
+		findings := compare(sourcesOf(&database.DB{Revision: lastRevision, Records: histories[0]},
+			&database.DB{Revision: lastRevision, Records: histories[1]}))
+		if len(findings) != 1 || findings[0].WriteRevision != 9 {
+			t.Errorf("%s: got %+v, want one finding with the write revision 9", name, findings)
+		}
+	}
+}
