@@ -97,6 +97,7 @@ type Detector struct {
 	guaranteeChecker *guarantee.Checker
 
 	incidentChanged chan struct{} // wakes pollCluster
+	verifiedKeys    hourCounter
 }
 
 // New returns a Detector for the members of tracker. It must be called before
@@ -248,6 +249,10 @@ func (d *Detector) RuleCoverage() []monitor.RuleCoverage { return d.monitor.Cove
 
 // ScanStatus returns the result of [scan.Scanner.Status].
 func (d *Detector) ScanStatus() scan.Status { return d.scanner.Status() }
+
+// RecentKeys returns how many keys the sampler and the scan have found to be equal in
+// the last hour. A key counts each time.
+func (d *Detector) RecentKeys() int64 { return d.verifiedKeys.sum() }
 
 // revisionSkewDetector implements [guarantee.RevisionSkewDetector].
 type revisionSkewDetector struct {

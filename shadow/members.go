@@ -75,6 +75,8 @@ func (d *Detector) onVerified(res compare.Result, requestedAt time.Time) {
 		}
 	}
 	if quorum.HasMajority(agreeing, view.VoterIDs) {
-		d.guaranteeChecker.ObserveVerifiedKeys(compare.SuccessfulResponses(res.Responses)[0].KVs, requestedAt)
+		kvs := compare.SuccessfulResponses(res.Responses)[0].KVs
+		d.verifiedKeys.add(len(kvs))
+		d.guaranteeChecker.ObserveVerifiedKeys(kvs, requestedAt)
 	}
 }

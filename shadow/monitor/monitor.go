@@ -201,6 +201,7 @@ func (m *Monitor) recordStatus(s StatusSample, requestedAt time.Time) *ledger {
 func (m *Monitor) poll(ctx context.Context) {
 	view := m.cfg.Members.View()
 	m.withLock(func() { m.prune(view) })
+	m.updateAlarms(view) // sends no request, so it is not paused
 	if len(view.Members) == 0 || m.cfg.Guard.IsPaused() {
 		return
 	}
@@ -208,7 +209,6 @@ func (m *Monitor) poll(ctx context.Context) {
 	caughtUp := m.prepareCount(ctx, view)
 	m.checkRevisions(ctx, view)
 	m.checkCounts(ctx, view, caughtUp)
-	m.updateAlarms(view)
 	if m.hasNewLedger.Swap(false) {
 		clear(m.nextListAt) // the member may have restarted with other lists
 	}

@@ -69,6 +69,7 @@ type Scanner struct {
 	// current equals previous between two passes.
 	current, previous Result
 	coverage          map[quorum.MemberID]coverage
+	coveredKeys       int64
 }
 
 // A coverage says since when every key has been compared over one connection.
@@ -200,8 +201,15 @@ func (s *Scanner) finish(result Result) {
 	defer s.mu.Unlock()
 	s.current, s.previous = result, result
 	maps.DeleteFunc(s.coverage, func(id quorum.MemberID, _ coverage) bool { return view.Member(id) == nil })
-	if quorum.IsMajority(len(covered), len(view.Members)) {
-		maps.Copy(s.coverage, covered)
+	if !quorum.IsMajority(len(covered), len(view.Members)) {
+		return
+	}
+	maps.Copy(s.coverage, covered)
+	s.coveredKeys = result.Keys
+	if result.Pages == 0 { // a new cluster has no page on which its members could agree
+		for id := range covered {
+			view.Member(id).MarkVerified(result.StartedAt)
+		}
 	}
 }
 
@@ -258,6 +266,8 @@ type Status struct {
 	// OldestComparisonAt is the time since which every key has been compared on
 	// every member. It is zero if there is none.
 	OldestComparisonAt time.Time
+	// Keys is the number of keys in the latest pass that covered a majority.
+	Keys int64
 	// Missed holds the members that are down, or have missed a page of the current
 	// or the previous pass.
 	Missed map[quorum.MemberID]compare.Reason
@@ -281,7 +291,7 @@ func (s *Scanner) Status() Status {
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	status.Oversized = s.previous.Oversized
+	status.Keys, status.Oversized = s.coveredKeys, s.previous.Oversized
 	for _, id := range view.MemberIDs {
 		if m := view.Member(id); m == nil || !m.IsConnected() {
 			status.Missed[id] = compare.Unreachable.Reason()
