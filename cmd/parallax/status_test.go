@@ -88,7 +88,7 @@ func TestStatus_PrintsReportAndExitsWithItsStatus(t *testing.T) {
 			for i, value := range []string{"v", "v", tt.valueOnThird} {
 				c.Members[i].SetKeys(value, "/k")
 			}
-			_, _, adminAddr := startServer(t, append(tt.flags, endpointsFlag(c))...)
+			_, _, adminAddr := startServer(t, append(tt.flags, endpointsFlag(c), "--cluster-name=prod")...)
 
 			waitFor(t, "the status "+string(tt.wantStatus), func() bool {
 				stdout, code := runStatus(t, adminAddr, "-o", "json")
@@ -96,7 +96,7 @@ func TestStatus_PrintsReportAndExitsWithItsStatus(t *testing.T) {
 				return r.Status == tt.wantStatus && code == tt.wantExitCode && len(r.Members) == 3
 			})
 			text, _ := runStatus(t, adminAddr)
-			if want := strings.ToUpper(string(tt.wantStatus)) + ": "; !strings.HasPrefix(text, want) {
+			if want := "prod: " + strings.ToUpper(string(tt.wantStatus)) + ". "; !strings.HasPrefix(text, want) {
 				t.Errorf("the text does not start with %q:\n%s", want, text)
 			}
 		})
@@ -134,11 +134,32 @@ func TestStatus_ShowsVerdictKeysMembersAndNextStep(t *testing.T) {
 	t.Parallel()
 	stdout, _, adminAddr := startServer(t, endpointsFlag(etcdtest.StartDivergent(t, "/a", "/b")))
 	waitFor(t, "both keys", func() bool { return strings.Count(stdout.String(), `the key is missing on C"`) == 2 })
-	want := regexp.MustCompile(`(?s)^DIVERGENT: [^\n]*2 keys differ.*\n/b .*\n` +
+	want := regexp.MustCompile(`(?s)^\w+: DIVERGENT\. \w+ differs from .*\nEarliest +/a .*\nAlso +1 key\n.*` +
 		`MEMBER +ROLE +REVISION +CLIENTS +STATUS\n.*\n  parallax check [^\n]*\n$`)
 	if text, _ := runStatus(t, adminAddr); !want.MatchString(text) {
 		t.Errorf("the text does not match %s:\n%s", want, text)
 	}
+}
+
+func TestStatus_ShowsAlarmWhilePaused(t *testing.T) {
+	t.Parallel()
+	c := etcdtest.Start(t, 3, 10)
+	pauseFile := t.TempDir() + "/paused"
+	if err := os.WriteFile(pauseFile, nil, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	_, _, adminAddr := startServer(t, endpointsFlag(c), "--shadow-pause-file="+pauseFile)
+	waitForStatusText(t, adminAddr, "comparisons are paused")
+	c.Members[0].Update(func(m *etcdtest.Member) { m.StatusErrors = []string{"alarm:NOSPACE"} })
+	waitForStatusText(t, adminAddr, "NOSPACE")
+}
+
+func waitForStatusText(t *testing.T, adminAddr, want string) {
+	t.Helper()
+	waitFor(t, "the status to contain "+want, func() bool {
+		text, _ := runStatus(t, adminAddr)
+		return strings.Contains(text, want)
+	})
 }
 
 func TestStatus_CountsClientConnections(t *testing.T) {

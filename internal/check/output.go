@@ -60,7 +60,8 @@ func (r *run) print(ctx context.Context, w io.Writer) error {
 		escape.Fprintf(w, "%s\n\n", r.heading)
 	}
 	opts := report.TextOptions{
-		Verbose: r.Verbose, Color: cli.UseColor(), LinesAfterTables: r.details, AdviceLines: r.advice,
+		Verbose: r.Verbose, Color: cli.UseColor(), Width: cli.TerminalWidth(),
+		LinesAfterTables: r.details, AdviceLines: r.advice,
 	}
 	if r.report.Status == report.StatusConsistent && r.client == nil && len(r.report.Snapshots) == 1 {
 		opts.Verdict = "INTACT" // nothing was compared

@@ -132,6 +132,7 @@ func (r *Report) AddFindings(s *Findings, formatKey KeyFormatter) {
 	}
 	r.Status = StatusDivergent
 	r.DifferenceCounts = addCounts(r.DifferenceCounts, s.counts)
+	r.OtherKeys = cmp.Or(r.OtherKeys, s.DescribeOtherKeys(formatKey))
 	for _, f := range s.Listed() {
 		r.Differences = append(r.Differences, r.difference(f, formatKey))
 		if f.Kind == verify.RevisionOffset && f.Majority() != nil {

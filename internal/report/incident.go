@@ -18,9 +18,9 @@ type Incident struct {
 	Drain *Drain `json:"drain,omitempty"`
 }
 
-// An AccountLine answers one question about an incident.
+// An AccountLine answers one question about an incident or an instance.
 type AccountLine struct {
-	// Label is one word, such as "Detected".
+	// Label is a word or two, such as "Detected".
 	Label string `json:"label"`
 	// Text is a phrase without a final period.
 	Text string `json:"text"`

@@ -9,6 +9,11 @@ type MonitoringStatus struct {
 	// FullScan describes the background scan of all keys. It is absent if
 	// periodic scans are disabled.
 	FullScan *FullScanStatus `json:"full_scan,omitempty"`
+	// RecentKeys is the number of keys that were compared and found to be equal in the
+	// last hour. A key counts each time.
+	RecentKeys int64 `json:"recent_keys"`
+	// Activity describes recent_keys and full_scan. Its wording may change between releases.
+	Activity List[AccountLine] `json:"activity"`
 
 	// Traffic counts client requests since the instance started.
 	Traffic TrafficCounts `json:"traffic"`
@@ -52,6 +57,8 @@ type FullScanStatus struct {
 	// compared on every member at or after this time. It is absent until a scan has
 	// covered all keys.
 	AllKeysVerifiedSince Time `json:"verified_since,omitzero"`
+	// Keys is the number of keys in the last full scan.
+	Keys int64 `json:"keys"`
 	// OversizedKeys lists up to 100 keys whose values are too large to compare.
 	OversizedKeys List[string] `json:"oversized_keys"`
 }

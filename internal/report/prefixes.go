@@ -50,7 +50,7 @@ func (s *Findings) EarliestKey() *verify.Finding {
 // DescribeOtherKeys sums up the keys that differ apart from the earliest, as in "9 keys:
 // 7 in /registry/pods/, 2 elsewhere". It returns "" if there are none.
 func (s *Findings) DescribeOtherKeys(formatKey KeyFormatter) string {
-	remaining := s.counts.TotalKeys() - s.counts[verify.KeyRevisionMismatch] - 1
+	remaining := s.counts[verify.MissingKey] + s.counts[verify.ExtraKey] + s.counts[verify.ChangedKey] - 1
 	if remaining <= 0 {
 		return ""
 	}
@@ -72,6 +72,9 @@ func (s *Findings) DescribeOtherKeys(formatKey KeyFormatter) string {
 	})
 	if len(names) == 0 {
 		return text
+	}
+	if byName[names[0]] == remaining {
+		return text + " in " + names[0]
 	}
 
 	const maxNamed = 3

@@ -52,6 +52,9 @@ type Report struct {
 	// DifferenceCounts counts all confirmed differences, including those that
 	// are not listed.
 	DifferenceCounts DifferenceCounts `json:"difference_counts"`
+	// OtherKeys groups the keys that differ by prefix, apart from the earliest. Its wording
+	// may change between releases.
+	OtherKeys string `json:"other_keys,omitempty"`
 	// InconclusiveReasons explains what could not be compared. An inconclusive
 	// report has at least one reason, and a divergent report may have some.
 	InconclusiveReasons List[Notice] `json:"inconclusive_reasons"`

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"maps"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -25,8 +26,11 @@ type TextOptions struct {
 	Verbose bool
 	// Verdict, if set, replaces the status as the first word of the verdict.
 	Verdict string
-	// VerdictFirst prints the verdict, then the differences, and then the members.
+	// VerdictFirst prints the verdict and the account of an incident before the members,
+	// and lists differences only if Verbose is set.
 	VerdictFirst bool
+	// Width is the number of columns at which sentences wrap. Zero means no limit.
+	Width int
 	// Color highlights statuses with ANSI escape sequences.
 	Color bool
 	// LinesAfterTables holds lines that are specific to the command. They are
@@ -42,15 +46,18 @@ type TextOptions struct {
 // By default, the last line is the verdict.
 func (r *Report) WriteText(w io.Writer, opts TextOptions) error {
 	urgent, notices := r.noticeLines(opts.Color)
-	verdict := colorize(cmp.Or(opts.Verdict, strings.ToUpper(string(r.Status))), string(r.Status), opts.Color) + ": " +
-		escape.Text(r.Summary) + "."
-
+	status := colorize(cmp.Or(opts.Verdict, strings.ToUpper(string(r.Status))), string(r.Status), opts.Color)
 	members, differences := r.memberTable(opts.Color), r.DifferenceLines(opts.Verbose)
 	details, advice := escapeAll(opts.LinesAfterTables), escapeAll(opts.AdviceLines)
 	var sections [][]string
 	if opts.VerdictFirst {
-		sections = [][]string{{verdict}, urgent, differences, members, details, notices, advice}
+		if !opts.Verbose {
+			differences = nil
+		}
+		sections = slices.Concat([][]string{{r.headline(status)}, urgent}, r.accountSections(opts.Width),
+			[][]string{differences, members, details, notices, advice})
 	} else {
+		verdict := status + ": " + escape.Text(r.Summary) + "."
 		sections = [][]string{
 			urgent, members, r.snapshotTable(opts.Color), differences, details, notices, append(advice, verdict),
 		}
@@ -58,12 +65,70 @@ func (r *Report) WriteText(w io.Writer, opts TextOptions) error {
 
 	var paragraphs []string
 	for _, lines := range sections {
+		for i, line := range lines {
+			// Commands are indented, and the columns of a table are two spaces apart.
+			if !strings.Contains(line, "  ") {
+				lines[i] = wrap("", line, opts.Width)
+			}
+		}
 		if len(lines) > 0 {
 			paragraphs = append(paragraphs, strings.Join(lines, "\n")+"\n")
 		}
 	}
 	_, err := io.WriteString(w, strings.Join(paragraphs, "\n"))
 	return err
+}
+
+// headline returns a line such as "prod: DIVERGENT. m2 differs from m1 and m3."
+func (r *Report) headline(status string) string {
+	summary := escape.Text(r.Summary) + "."
+	// A summary of differences begins with a member's name, whose case must not change.
+	if len(r.Differences) == 0 && !strings.HasPrefix(summary, "etcd") {
+		summary = strings.ToUpper(summary[:1]) + summary[1:]
+	}
+	if name := cmp.Or(r.Cluster.Name, r.Cluster.ID); name != "" {
+		status = escape.Text(name) + ": " + status
+	}
+	return status + ". " + summary
+}
+
+// accountSections describes the open incident, or else the recent work and the last one.
+func (r *Report) accountSections(width int) (sections [][]string) {
+	add := func(account []AccountLine, lines ...string) {
+		for _, line := range account {
+			lines = append(lines, wrap(fmt.Sprintf("%-9s  ", escape.Text(line.Label)), escape.Text(line.Text), width))
+		}
+		sections = append(sections, lines)
+	}
+	if r.Incident != nil {
+		add(r.Incident.Account)
+	}
+	if r.Monitoring != nil && len(r.Differences) == 0 {
+		add(r.Monitoring.Activity)
+	}
+	if r.LastIncident != nil {
+		add(r.LastIncident.Account, "Last incident ("+escape.Text(r.LastIncident.ID)+"):")
+	}
+	return sections
+}
+
+// wordPattern matches a word and the spaces before it. A command is one word, and ends
+// with the line unless it is quoted.
+var wordPattern = regexp.MustCompile(` *(?:(?:parallax|etcdctl|sudo) .*|(?:"[^"]*"|[^ ])+)`)
+
+// wrap returns label and text in lines of at most width columns, unless a word is longer
+// or width is zero. Further lines are aligned with the end of the label.
+func wrap(label, text string, width int) string {
+	var lines []string
+	line := label
+	for i, word := range wordPattern.FindAllString(text, -1) {
+		if i > 0 && width > 0 && utf8.RuneCountInString(line+word) > width {
+			lines = append(lines, line)
+			line, word = strings.Repeat(" ", len(label)), strings.TrimLeft(word, " ")
+		}
+		line += word
+	}
+	return strings.Join(append(lines, line), "\n")
 }
 
 // noticeLines formats the inconclusive reasons and warnings, and separates the
@@ -202,6 +267,9 @@ func (r *Report) omittedDifferenceLines(listed []Difference, verbose bool) []str
 			plural = singular
 		}
 		lines = append(lines, line+plural+ending)
+	}
+	if numOthers > 0 && r.OtherKeys != "" {
+		lines = append(lines, "The earliest key is listed first, and is followed by "+escape.Text(r.OtherKeys)+".")
 	}
 	add(numOthers, "difference is not shown", "differences are not shown")
 	add(numRevisionOnly, "key differs only in revision numbers", "keys differ only in revision numbers")

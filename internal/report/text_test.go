@@ -91,3 +91,25 @@ func TestWriteText_EscapesUntrustedText(t *testing.T) {
 		}
 	}
 }
+
+func TestWriteText_WrapsOnlySentences(t *testing.T) {
+	const command = "parallax repair remove --endpoints=http://m1:2379 --member=m1"
+	r := newDivergentReport()
+	opts := TextOptions{AdviceLines: []string{
+		`For the next steps, see "parallax runbook apply".`, "Run: " + command, "  env A=b " + command,
+	}}
+	plain := formatText(t, r, opts)
+	opts.Width = 36
+	text := formatText(t, r, opts)
+	for _, want := range []string{
+		"see\n\"parallax runbook apply\".\n", "Run:\n" + command + "\n  env A=b " + command + "\n",
+		r.DifferenceLines(false)[1], "DIVERGENT: cp1 differs from the\nmajority",
+	} {
+		if !strings.Contains(text, want) {
+			t.Errorf("the text does not contain %q:\n%s", want, text)
+		}
+	}
+	if fmt.Sprint(strings.Fields(text)) != fmt.Sprint(strings.Fields(plain)) {
+		t.Errorf("wrapping has changed the words:\n%s", text)
+	}
+}

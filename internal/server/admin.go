@@ -14,6 +14,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/status"
@@ -129,9 +130,17 @@ func (s *server) statusReport() *report.Report {
 		}
 	}
 	r.Warnings = slices.Concat(r.Warnings, s.startupWarnings,
-		status.RoutingNotices(s.members.RoutingDecision(), s.proxy != nil))
+		status.RoutingNotices(s.members.RoutingDecision(), s.proxy != nil, s.memberName))
 	status.SetNextStep(r, s.checkCommand())
 	return r
+}
+
+// memberName returns the name of a current member, or else its ID.
+func (s *server) memberName(id quorum.MemberID) string {
+	if m := s.members.View().Member(id); m != nil && m.Name != "" {
+		return m.Name
+	}
+	return id.String()
 }
 
 func (s *server) describeInstance() report.Instance {

@@ -4,6 +4,7 @@ import (
 	"log/slog"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/report/status"
@@ -12,7 +13,8 @@ import (
 // A routingLogger logs what changes between routing decisions. It is not safe for
 // concurrent use.
 type routingLogger struct {
-	log *slog.Logger
+	log        *slog.Logger
+	memberName func(quorum.MemberID) string
 	// isProxy is false for an observer, to which only foreign clusters matter.
 	isProxy bool
 
@@ -61,7 +63,7 @@ func (l *routingLogger) logDecision(decision routing.Decision) {
 
 func (l *routingLogger) logDrain(e routing.Exclusion, pinned routing.Cluster) {
 	log := l.log.With("endpoint", e.Endpoint, "reason", e.Reason.String(),
-		"detail", status.ExcludedEndpointNotice(e, pinned).Message)
+		"detail", status.ExcludedEndpointNotice(e, pinned, l.memberName).Message)
 	switch {
 	case e.ClusterSwitchRefusal.Reason == routing.RefusalPrevious:
 		log.Warn("the previous cluster has reappeared")

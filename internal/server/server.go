@@ -165,13 +165,15 @@ func newServer(ctx context.Context, cfg *config.Config, stdout io.Writer, stderr
 func (s *server) newClusterTracker() *cluster.Tracker {
 	buffers := &rawconn.BufferPool{}
 	cfg := cluster.Config{
-		Endpoints:         s.cfg.Endpoints,
-		DiscoverMembers:   s.cfg.DiscoverMembers && (s.cfg.Shadow || s.cfg.FailoverToDiscovered),
-		DialTimeout:       s.cfg.DialTimeout,
-		TLSConfigFor:      s.certs.shadow.Config,
-		Logger:            s.log,
-		Metrics:           cluster.NewMetrics(s.registerer),
-		OnRoutingDecision: (&routingLogger{log: s.log, isProxy: len(s.cfg.ListenClientURLs) > 0}).logDecision,
+		Endpoints:       s.cfg.Endpoints,
+		DiscoverMembers: s.cfg.DiscoverMembers && (s.cfg.Shadow || s.cfg.FailoverToDiscovered),
+		DialTimeout:     s.cfg.DialTimeout,
+		TLSConfigFor:    s.certs.shadow.Config,
+		Logger:          s.log,
+		Metrics:         cluster.NewMetrics(s.registerer),
+		OnRoutingDecision: (&routingLogger{
+			log: s.log, memberName: s.memberName, isProxy: len(s.cfg.ListenClientURLs) > 0,
+		}).logDecision,
 
 		RelayTLSConfigFor:       s.certs.member.Config,
 		FailoverToDiscovered:    s.cfg.FailoverToDiscovered,

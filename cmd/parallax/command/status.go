@@ -61,8 +61,7 @@ succeeds and 1 if it fails. A divergence does not fail a probe.`,
 	var format, probe string
 	addresses := addAdminFlag(cmd, environ)
 	addOutputFlag(cmd, &format, "output format", "text", "json")
-	verbose := cmd.Flags().BoolP("verbose", "v", false,
-		"also show what each member stores, and keys that differ only in revision numbers")
+	verbose := cmd.Flags().BoolP("verbose", "v", false, "also list the differences, and what each member stores")
 	cmd.Flags().Var(config.EnumValue(&probe, "ready|live", "ready", "live"), "probe",
 		"check only whether the instance is ready (/readyz) or running (/livez)")
 
@@ -85,7 +84,8 @@ succeeds and 1 if it fails. A divergence does not fail a probe.`,
 		if format == "json" {
 			err = r.WriteJSON(stdout)
 		} else {
-			err = status.WriteText(stdout, r, *verbose, cli.UseColor())
+			err = status.WriteText(stdout, r,
+				report.TextOptions{Verbose: *verbose, Color: cli.UseColor(), Width: cli.TerminalWidth()})
 		}
 		return cli.ExitErrorFor(r, err)
 	}

@@ -38,6 +38,7 @@ func AddAccount(r *report.Report, a incident.Account, drain *report.Drain, names
 		findings.Add(*f)
 	}
 
+	add("Resolved", describeResolution(a, r.CreatedAt.Time))
 	add("Detected", formatPast(a.OpenedAt, r.CreatedAt.Time))
 	if f := findings.EarliestKey(); f != nil {
 		out.EarliestKey = names.formatKey(f.Key, f.MaxCreateRevision())
@@ -53,9 +54,8 @@ func AddAccount(r *report.Report, a incident.Account, drain *report.Drain, names
 			report.JoinWords(names.Members(a.Drained))+" may have cached wrong data")
 	}
 	if len(a.Drained) > 0 {
-		add("Writes", `unknown here; "parallax repair remove" lists those that only a divergent member accepted`)
+		add("Writes", "whether any were lost is unknown here; the output of the repair lists them")
 	}
-	add("Resolved", describeResolution(a, r.CreatedAt.Time))
 }
 
 // describeResolution returns "" if the incident is open.

@@ -40,7 +40,7 @@ func AddIncident(r *report.Report, s incident.Snapshot, names Namer) {
 	for _, m := range r.Members {
 		delete(m.DifferenceCounts, verify.KeyRevisionMismatch)
 	}
-	r.Summary = names.summarize(s, r.DifferenceCounts)
+	r.Summary = names.summarize(s, &findings)
 }
 
 // findOrAddMember returns the report's entry for a member. A restored incident
@@ -52,21 +52,23 @@ func findOrAddMember(r *report.Report, id quorum.MemberID) *report.Member {
 	return r.Member(id.String())
 }
 
-// summarize describes the first key that differs, or else the first finding.
-func (n Namer) summarize(s incident.Snapshot, counts report.DifferenceCounts) string {
-	if len(s.Findings) == 0 {
-		return "no difference is known at the moment, but the incident stays open until the members are verified again"
+// summarize says which members differ from which, or else what the incident waits for.
+func (n Namer) summarize(s incident.Snapshot, findings *report.Findings) string {
+	list := func(ids []quorum.MemberID) string { return report.JoinWords(slices.Compact(n.Members(ids))) }
+	isCleared := func(id quorum.MemberID) bool { return !findings.IsDivergent(id) }
+	divergent := slices.DeleteFunc(slices.Clone(s.Suspects), isCleared)
+	others := slices.DeleteFunc(slices.Concat(findings.Majorities...), findings.IsDivergent)
+	switch {
+	case len(s.Suspects) == 0:
+		return "the divergent member was removed, and Parallax is waiting for a full scan to verify the cluster"
+	case findings.IsEmpty():
+		return "Parallax is waiting for a full scan to show whether the data still differs on " + list(s.Suspects)
+	case len(divergent) == 0 || len(others) == 0:
+		return list(s.Suspects) + " differ, and no majority agrees"
+	case len(divergent) == 1:
+		return list(divergent) + " differs from " + list(others)
 	}
-	i := slices.IndexFunc(s.Findings, func(f *verify.Finding) bool { return f.Kind.IsSingleKey() })
-	first := s.Findings[max(i, 0)]
-	summary := n.describe(first, n.Subject(first))
-	switch numKeys := counts.TotalKeys(); {
-	case counts[verify.MoreKeys] > 0:
-		return summary + "; more than " + report.FormatCount(numKeys) + " keys differ in all"
-	case numKeys > 1:
-		return summary + "; " + report.FormatCount(numKeys) + " keys differ in all"
-	}
-	return summary
+	return list(divergent) + " differ from " + list(others)
 }
 
 func formatIDs(ids []quorum.MemberID) []string {
@@ -80,7 +82,11 @@ func formatIDs(ids []quorum.MemberID) []string {
 // SetNextStep chooses the one action that a complete status report recommends.
 // checkCommand is the "parallax check" command for this cluster.
 func SetNextStep(r *report.Report, checkCommand string) {
+	isDivergent := func(m report.Member) bool { return m.Status == report.MemberDivergent }
 	switch {
+	case r.Incident != nil && len(r.Differences) == 0 && !slices.ContainsFunc(r.Members, isDivergent):
+		r.Monitoring.NextStep = `If a removed member is not back yet, run "parallax repair rejoin" on its host. See:`
+		r.NextCommand = "parallax runbook repair"
 	case r.Status == report.StatusDivergent:
 		r.Monitoring.NextStep = "Do not restart any member. For the cause and the repair command, run:"
 		r.NextCommand = checkCommand
@@ -99,6 +105,8 @@ func SetNextStep(r *report.Report, checkCommand string) {
 		r.Monitoring.NextStep, r.NextCommand = "If this status lasts, see:", "parallax runbook unverified"
 	case len(r.Warnings) > 0:
 		r.Monitoring.NextStep = "Review the warnings above."
+	case r.LastIncident != nil:
+		r.Monitoring.NextStep = "Review the last incident above, if you have not done so yet."
 	default:
 		r.Monitoring.NextStep = "No action is needed."
 	}

@@ -28,13 +28,15 @@ func TestAddIncident_DistinguishesBoundFromExactGap(t *testing.T) {
 		}}.Judge(voters)
 		s := incident.Snapshot{State: incident.State{ID: "a", Suspects: voters}, Findings: []*verify.Finding{&f}}
 		r := report.New(time.Now())
-		AddIncident(r, s, Namer{MemberName: quorum.MemberID.String, Redactor: redact.New(nil, false)})
+		names := Namer{MemberName: quorum.MemberID.String, Redactor: redact.New(nil, false)}
+		AddIncident(r, s, names)
+		AddAccount(r, incident.Account{State: s.State, Findings: s.Findings}, nil, names)
 
 		var text strings.Builder
-		if err := r.WriteText(&text, report.TextOptions{}); err != nil {
+		if err := WriteText(&text, r, report.TextOptions{Verbose: true}); err != nil {
 			t.Fatal(err)
 		}
-		if !strings.Contains(r.Summary, tt.wantSummary) || !strings.Contains(text.String(), tt.wantRow) {
+		if !strings.Contains(text.String(), tt.wantSummary) || !strings.Contains(text.String(), tt.wantRow) {
 			t.Errorf("want %q and %q in:\n%s", tt.wantSummary, tt.wantRow, &text)
 		}
 		for _, g := range r.Differences[0].AgreeingGroups {

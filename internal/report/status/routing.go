@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/report"
@@ -22,11 +23,11 @@ const watchCacheAdvice = "Restart any client that used this endpoint and caches 
 // RoutingNotices returns a warning for each endpoint that is out of rotation,
 // and for anything else that limits failover. Without a proxy, only the endpoints of
 // other clusters are reported, because those are not compared either.
-func RoutingNotices(decision routing.Decision, isProxy bool) []report.Notice {
+func RoutingNotices(decision routing.Decision, isProxy bool, name func(quorum.MemberID) string) []report.Notice {
 	var notices []report.Notice
 	for _, e := range decision.Exclusions {
 		if isProxy || e.Reason == routing.ReasonForeignCluster {
-			notices = append(notices, ExcludedEndpointNotice(e, decision.Pin.Cluster()))
+			notices = append(notices, ExcludedEndpointNotice(e, decision.Pin.Cluster(), name))
 		}
 	}
 	if isProxy && decision.IsBlind {
@@ -44,27 +45,29 @@ func RoutingNotices(decision routing.Decision, isProxy bool) []report.Notice {
 
 // ExcludedEndpointNotice explains how Parallax treats an endpoint that is out
 // of rotation, what it has observed there, and what the operator can do.
-func ExcludedEndpointNotice(e routing.Exclusion, pinned routing.Cluster) report.Notice {
-	action := "has used %s only as a last resort"
+func ExcludedEndpointNotice(
+	e routing.Exclusion, pinned routing.Cluster, name func(quorum.MemberID) string,
+) report.Notice {
+	action := "has used %s only as a last resort since %s"
 	switch {
 	case e.Reason >= routing.ReasonLoop:
-		action = "has refused to use %s"
+		action = "has refused to use %s since %s"
 	case e.Action != endpoint.Keep:
-		action = "has been moving clients away from %s"
+		action = "took %s out of rotation at %s and moved its clients away"
 	}
 
-	condition, advice := describeExclusion(e, pinned)
-	return report.Noticef(report.CodeEndpointExcluded, "Parallax %s since %s, because %s. %s",
-		fmt.Sprintf(action, e.Endpoint), e.Since.UTC().Format(time.RFC3339), condition, advice)
+	condition, advice := describeExclusion(e, pinned, name(e.Status.MemberID))
+	return report.Noticef(report.CodeEndpointExcluded, "Parallax %s, because %s. %s",
+		fmt.Sprintf(action, e.Endpoint, e.Since.UTC().Format(time.DateTime)+" UTC"), condition, advice)
 }
 
 // describeExclusion returns a clause that states why e is out of rotation, and
 // complete sentences that say what happens next or what the operator can do.
-func describeExclusion(e routing.Exclusion, pinned routing.Cluster) (condition, advice string) {
+func describeExclusion(e routing.Exclusion, pinned routing.Cluster, name string) (condition, advice string) {
 	s := e.Status
 	member := "it"
 	if s.MemberID != 0 {
-		member = "member " + s.MemberID.String()
+		member = "member " + name
 	}
 
 	switch e.Reason {
@@ -74,7 +77,7 @@ func describeExclusion(e routing.Exclusion, pinned routing.Cluster) (condition, 
 		}
 		return "it has not been identified as a member of the cluster", "It returns to rotation once it has."
 	case routing.ReasonDivergent:
-		return member + " has diverged from the majority", `Run "parallax check" for the repair command.`
+		return member + " has diverged from the majority", "It returns to rotation once it is repaired."
 	case routing.ReasonRecovering:
 		return member + " has recently failed its probes", "It returns to rotation once it has been stable."
 	case routing.ReasonUnhealthy:

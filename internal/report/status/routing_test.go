@@ -39,8 +39,11 @@ func TestRoutingNotices_ExplainEveryReason(t *testing.T) {
 		decision.Exclusions = append(decision.Exclusions, exclusion)
 	}
 
+	exclusion.Reason, exclusion.Action = routing.ReasonDivergent, endpoint.Close
+	decision.Exclusions = append(decision.Exclusions, exclusion)
+
 	var got strings.Builder
-	for _, notice := range RoutingNotices(decision, true) {
+	for _, notice := range RoutingNotices(decision, true, testNames.Member) {
 		fmt.Fprintf(&got, "%s: %s\n", notice.Code, notice.Message)
 	}
 	fmt.Fprintln(&got, DescribeNoUsableEndpoint(decision))

@@ -43,6 +43,8 @@ type DivergenceDetectorState struct {
 	// MemberCoverageByRule records which members the revision, lease and membership
 	// checks can query.
 	MemberCoverageByRule []monitor.RuleCoverage
+	// RecentKeys is the result of [shadow.Detector.RecentKeys].
+	RecentKeys int64
 
 	// ScanInterval is the time within which the background scan compares all
 	// keys, or zero if periodic scans are disabled.
@@ -61,6 +63,7 @@ func ReadDetectorState(detector *shadow.Detector, scanInterval time.Duration, na
 		IsInDoubt:            detector.Incident().IsInDoubt(),
 		Alarms:               detector.Alarms(),
 		MemberCoverageByRule: detector.RuleCoverage(),
+		RecentKeys:           detector.RecentKeys(),
 		ScanInterval:         scanInterval,
 		Scan:                 detector.ScanStatus(),
 	}
@@ -85,6 +88,8 @@ func FillReport(r *report.Report, instance InstanceState) {
 		markMembersUnverified(r, formatIDs(instance.Detector.Alarms["CORRUPT"]))
 		addDetectorProblems(r, instance.Detector)
 		addFullScan(r, instance.Detector)
+		r.Monitoring.RecentKeys = instance.Detector.RecentKeys
+		r.Monitoring.Activity = describeActivity(r.Monitoring, r.CreatedAt.Time)
 	}
 
 	switch r.Status {
@@ -192,7 +197,7 @@ func addFullScan(r *report.Report, checks *DivergenceDetectorState) {
 	lacksSpareVoter := checks.Scan.BlockedBy == compare.NoSpareVoter.Reason()
 	if lacksSpareVoter {
 		r.MarkInconclusive(report.Noticef(report.CodeNoSpareVoter,
-			"The full scan is on hold: %s. If you made the cluster smaller on purpose, restart Parallax.",
+			"The full scan is on hold: %s. If the cluster is meant to stay this small, restart Parallax.",
 			checks.Scan.BlockedBy.Message()))
 	}
 	if checks.ScanInterval == 0 {
@@ -204,6 +209,7 @@ func addFullScan(r *report.Report, checks *DivergenceDetectorState) {
 		InProgress:           scan.Verdict == verify.Inconclusive,
 		FractionCompared:     scan.Progress,
 		AllKeysVerifiedSince: report.Time{Time: scan.OldestComparisonAt},
+		Keys:                 scan.Keys,
 		OversizedKeys:        checks.OversizedKeys,
 	}
 

@@ -185,7 +185,7 @@ func TestWriteText_StatesLimitsOfResult(t *testing.T) {
 		"but the full scan skipped 1 large value": func(f *fixture) {
 			f.Detector.OversizedKeys = []string{"/big"}
 		},
-		"more than 150 keys differ": func(f *fixture) {
+		"more than 149 keys": func(f *fixture) {
 			s := incident.Snapshot{State: incident.State{ID: "a", OpenedAt: f.CreatedAt.Time}}
 			kinds := slices.Repeat([]verify.Kind{verify.MissingKey}, 150)
 			for _, kind := range append(kinds, verify.KeyRevisionMismatch, verify.MoreKeys) {
@@ -196,12 +196,14 @@ func TestWriteText_StatesLimitsOfResult(t *testing.T) {
 				s.Findings = append(s.Findings, &finding)
 			}
 			AddIncident(f.Report, s, testNames)
+			AddAccount(f.Report, incident.Account{State: s.State, Findings: s.Findings}, nil, testNames)
 		},
 	} {
 		f := newFixture()
 		modify(f)
 		var text strings.Builder
-		if err := WriteText(&text, f.complete(t), false, false); err != nil || !strings.Contains(text.String(), want) {
+		err := WriteText(&text, f.complete(t), report.TextOptions{})
+		if err != nil || !strings.Contains(text.String(), want) {
 			t.Errorf("the text does not contain %q (error: %v):\n%s", want, err, &text)
 		}
 	}

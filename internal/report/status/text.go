@@ -9,38 +9,36 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
-// WriteText writes a status report as "parallax status" prints it.
-func WriteText(w io.Writer, r *report.Report, verbose, color bool) error {
+// WriteText writes a status report as "parallax status" prints it. Only Verbose, Color
+// and Width are taken from opts.
+func WriteText(w io.Writer, r *report.Report, opts report.TextOptions) error {
 	var details, advice []string
 	if r.Incident != nil {
-		details = append(details, fmt.Sprintf(`Incident %s has been open since %s. "parallax log" lists its findings.`,
-			r.Incident.ID, formatTime(r.Incident.OpenedAt)))
-		if r.Incident.Drain != nil {
-			details = append(details, "Clients: "+describeDrain(r.Incident.Drain)+".")
-		}
+		details = append(details, fmt.Sprintf(`For the differences in incident %s, use --verbose or "parallax log".`,
+			r.Incident.ID))
 	}
 	if m := r.Monitoring; m != nil {
 		details = append(details, fmt.Sprintf("Reported by the %s with PID %d on %s (%s).",
 			m.Mode, m.Instance.PID, m.Instance.Host, strings.Join(m.Instance.ListenURLs, ", ")))
-		if m.FullScan != nil {
-			details = append(details, describeFullScan(m.FullScan))
-		}
 		advice = append(advice, m.NextStep)
 	}
 	if r.NextCommand != "" {
 		advice = append(advice, "  "+r.NextCommand)
 	}
-	return r.WriteText(w, report.TextOptions{
-		Verbose: verbose, Color: color, VerdictFirst: true, LinesAfterTables: details, AdviceLines: advice,
-	})
+	opts.VerdictFirst, opts.LinesAfterTables, opts.AdviceLines = true, details, advice
+	return r.WriteText(w, opts)
 }
 
 // SummaryLines returns a status report as the lines that /readyz?verbose appends
 // to its checks. They are not escaped.
 func SummaryLines(r *report.Report) []string {
 	var lines []string
-	if scan := r.Monitoring.FullScan; scan != nil {
-		lines = append(lines, "monitoring: "+describeFullScan(scan))
+	account := r.Monitoring.Activity
+	if r.Incident != nil {
+		account = r.Incident.Account
+	}
+	for _, line := range account {
+		lines = append(lines, strings.ToLower(line.Label)+": "+line.Text)
 	}
 	for _, reason := range r.InconclusiveReasons {
 		lines = append(lines, "not verified: "+reason.Message)
@@ -51,15 +49,19 @@ func SummaryLines(r *report.Report) []string {
 	return append(lines, string(r.Status)+": "+r.Summary)
 }
 
-func describeFullScan(scan *report.FullScanStatus) string {
-	text := "No full scan has completed since the members last connected."
+// describeActivity returns the evidence that the members are being compared.
+func describeActivity(m *report.MonitoringStatus, now time.Time) []report.AccountLine {
+	lines := []report.AccountLine{{Label: "Compared", Text: report.Plural(m.RecentKeys, "key") + " in the last hour"}}
+	scan := m.FullScan
+	if scan == nil {
+		return lines
+	}
+	text := "none since the members last connected"
 	if !scan.AllKeysVerifiedSince.IsZero() {
-		text = "Last full scan: " + formatTime(scan.AllKeysVerifiedSince) + "."
+		text = report.Plural(scan.Keys, "key") + ", " + formatAge(now.Sub(scan.AllKeysVerifiedSince.Time))
 	}
 	if scan.InProgress && scan.FractionCompared < 1 {
-		text += fmt.Sprintf(" The current scan is about %d%% complete.", int(100*scan.FractionCompared))
+		text += fmt.Sprintf("; the current scan is about %d%% complete", int(100*scan.FractionCompared))
 	}
-	return text
+	return append(lines, report.AccountLine{Label: "Last scan", Text: text})
 }
-
-func formatTime(t report.Time) string { return t.UTC().Format(time.DateTime) + " UTC" }

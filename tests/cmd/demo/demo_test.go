@@ -59,7 +59,7 @@ func TestDemo_KeepFlagLeavesUsableCluster(t *testing.T) {
 	for _, want := range []string{
 		"Error: etcdserver: mvcc: required revision is a future revision",
 		"is healthy",
-		"DIVERGENT: ",
+		": DIVERGENT. ",
 		`"kind":"missing_key","key":"` + checkoutKey + `"`,
 		" and 0 failed.",
 	} {

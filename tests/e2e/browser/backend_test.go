@@ -79,6 +79,10 @@ func consistentReport() *report.Report {
 	r.Monitoring = &report.MonitoringStatus{
 		Mode:     report.ModeProxy,
 		FullScan: &report.FullScanStatus{FractionCompared: 1, AllKeysVerifiedSince: r.CreatedAt},
+		Activity: []report.AccountLine{
+			{Label: "Compared", Text: "48,112 keys in the last hour"},
+			{Label: "Last scan", Text: "9,310 keys, 12 minutes ago"},
+		},
 	}
 	status.SetNextStep(r, checkCommand)
 	return r
@@ -88,14 +92,27 @@ func consistentReport() *report.Report {
 func divergentReport(findings ...*verify.Finding) *report.Report {
 	r := consistentReport()
 	r.Members[1].ClientConnections = new(0)
-	state := incident.State{
-		ID: "770c91d2", OpenedAt: time.Now(),
-		Suspects: []quorum.MemberID{2}, Divergent: map[quorum.MemberID]incident.Drain{2: {}},
-	}
-	status.AddIncident(r, incident.Snapshot{State: state, Findings: findings},
-		status.Namer{MemberName: memberName, Redactor: &redact.Redactor{}})
-	status.SetNextStep(r, checkCommand)
+	a := newAccount(findings...)
+	status.AddIncident(r, incident.Snapshot{State: a.State, Findings: findings}, names)
+	addAccount(r, a)
 	return r
+}
+
+var names = status.Namer{MemberName: memberName, Redactor: &redact.Redactor{}}
+
+func newAccount(findings ...*verify.Finding) incident.Account {
+	ids := []quorum.MemberID{2}
+	return incident.Account{Findings: findings, State: incident.State{
+		ID: "770c91d2", OpenedAt: time.Now().Add(-40 * time.Minute), Suspects: ids, Divergent: ids, Drained: ids,
+	}}
+}
+
+func addAccount(r *report.Report, a incident.Account) {
+	status.AddAccount(r, a, &report.Drain{
+		DrainedAt: report.Time{Time: a.OpenedAt}, Connections: 42, Caches: report.CachesReset,
+		Clients: []report.Client{{Address: "127.0.0.1", CommonName: "kube-apiserver-etcd-client"}},
+	}, names)
+	status.SetNextStep(r, checkCommand)
 }
 
 // keyFinding returns a finding in which etcd-2 differs from the other members.
@@ -113,7 +130,7 @@ func keyFinding(kind verify.Kind, key string) *verify.Finding {
 		minority.State = stored(118_052, 2)
 	}
 	return &verify.Finding{
-		Rule: verify.RuleKey, Kind: kind, Key: []byte(key), Revision: storeRevision,
+		Rule: verify.RuleKey, Kind: kind, Key: []byte(key), Revision: storeRevision, WriteRevision: 120_300,
 		Divergent: minority.Members, Groups: []verify.Group{majority, minority},
 	}
 }

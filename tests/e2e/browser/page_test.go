@@ -5,6 +5,7 @@ import (
 	"net/http"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/chromedp/chromedp"
 	"github.com/chromedp/chromedp/kb"
@@ -21,6 +22,7 @@ func TestStatusPage(t *testing.T) {
 	for name, test := range map[string]func(*testing.T, *browserTab, *fakeBackend){
 		"layout when healthy":        testHealthyLayout,
 		"layout when divergent":      testDivergentLayout,
+		"layout when resolved":       testResolvedLayout,
 		"layout with many keys":      testManyKeysLayout,
 		"layout with notices":        testNoticesLayout,
 		"kinds and counts":           testKindsAndCounts,
@@ -74,13 +76,13 @@ func (tab *browserTab) expandFirstDifference() {
 	tab.waitUntil("the details to open", "document.querySelector('details[open]')")
 }
 
-// checkLayouts checks that the page is no wider than a desktop or a phone screen, and that the first three
-// differences are visible without scrolling. It saves a screenshot of each screen in both color schemes.
+// checkLayouts checks that the page is no wider than a desktop or a phone screen, and that the first four
+// lines of the account are visible without scrolling. It saves a screenshot of each screen in both color schemes.
 func checkLayouts(t *testing.T, tab *browserTab, name string) {
 	t.Helper()
 	const (
 		overflowsJS      = "[...document.querySelectorAll('html, section')].some((e) => e.scrollWidth > e.clientWidth)"
-		needsScrollingJS = "[...document.querySelectorAll('summary')].slice(0, 3)" +
+		needsScrollingJS = "[...document.querySelectorAll('dd')].slice(0, 4)" +
 			".some((e) => e.getBoundingClientRect().bottom + scrollY > innerHeight)"
 	)
 	tab.eval("document.activeElement.blur()")
@@ -91,7 +93,7 @@ func checkLayouts(t *testing.T, tab *browserTab, name string) {
 				t.Errorf("the page is wider than the %s screen", screen)
 			}
 			if tab.eval(needsScrollingJS).(bool) {
-				t.Errorf("the first keys are below the end of the %s screen", screen)
+				t.Errorf("the account is below the end of the %s screen", screen)
 			}
 			tab.saveScreenshot("status-" + name + "-" + screen + suffix)
 		}
@@ -103,6 +105,7 @@ func testHealthyLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	tab.open(b.url)
 	tab.waitForTexts("h2", "✓ Consistent", "Members", "Next step")
 	tab.waitForSubstring("#summary", "All 3 members")
+	tab.waitForTexts("#cluster, dd", "prod-eu-3", "48,112 keys in the last hour", "9,310 keys, 12 minutes ago")
 	tab.waitForSubstring("#members", "etcd-1 leader OK 41 120417")
 	tab.waitForTexts("#next-step, #next-command, #warning-count", "No action is needed.")
 	checkLayouts(t, tab, "healthy")
@@ -113,7 +116,9 @@ func testDivergentLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 		missingKey("/registry/minions/worker-007"), keyFinding(verify.ChangedKey, "/registry/pods/shop/cart-7f9c"))
 	b.setStatus(r)
 	tab.open(b.url)
-	tab.waitForTexts("h2", "≠ Divergent", "2 keys differ", "Members", "Next step")
+	tab.waitForTexts("h2", "≠ Divergent", "Incident 770c91d2", "2 keys differ", "Members", "Next step")
+	tab.waitForTexts("#summary", "etcd-2 differs from etcd-1 and etcd-3.")
+	tab.waitForTexts("dt", "Detected", "Earliest", "Also", "Clients", "Writes")
 	tab.waitForTexts("details",
 		"/registry/minions/worker-007 etcd-2 missing", "/registry/pods/shop/cart-7f9c etcd-2 different content")
 	tab.waitForSubstring("#members", "etcd-2 follower Divergent 0 120417")
@@ -124,6 +129,18 @@ func testDivergentLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 
 	b.setStatus(consistentReport())
 	tab.waitForTexts("h2, .error, #next-command", "✓ Consistent", "Members", "Next step")
+}
+
+func testResolvedLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
+	r, a := consistentReport(), newAccount(missingKey("/registry/minions/worker-007"))
+	a.ClosedAt, a.IsVerified = time.Now().Add(-10*time.Minute), true
+	addAccount(r, a)
+	b.setStatus(r)
+	tab.open(b.url)
+	tab.waitForTexts("h2", "✓ Consistent", "Last incident 770c91d2", "Members", "Next step")
+	tab.waitForSubstring("#account", "worker-007 is missing on etcd-2")
+	tab.waitForSubstring("#account", "the members had the same data again")
+	checkLayouts(t, tab, "resolved")
 }
 
 func testManyKeysLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
@@ -171,14 +188,13 @@ func testKindsAndCounts(_ *testing.T, tab *browserTab, b *fakeBackend) {
 	tab.waitForTexts("summary",
 		"lower etcd-2 extra key",
 		"/tie no majority missing on some members",
-		"Keys such as /a etcd-2 only revision numbers differ",
 		"Store revision no majority differs (not replication lag)",
 		"Lease 1f no majority not on all members",
 		"Member 2e no majority listed differently",
+		"Keys such as /a etcd-2 only revision numbers differ",
 		"/b etcd-2 unknown_kind")
-	tab.waitForTexts("#key-count, #counts",
-		"2 keys differ", "1 missing key, 1 extra key, 1 mismatched lease, 1 member list difference")
-	tab.waitForSubstring("#summary", "lower ")
+	tab.waitForTexts("#key-count", "2 keys differ")
+	tab.waitForSubstring("#account", "Earliest lower ")
 	tab.assertNoBrowserErrors()
 }
 
@@ -190,6 +206,7 @@ func testUntrustedText(t *testing.T, tab *browserTab, b *fakeBackend) {
 		"#cluster": &r.Cluster.Name, "#summary": &r.Summary, "#next-command": &r.NextCommand,
 		"#members": &r.Members[1].Name, "#notices": &r.Warnings[0].Message, "summary code": &r.Differences[0].Key,
 		"details p:first-of-type": &r.Differences[0].AgreeingGroups[0].DataDescription,
+		"#account":                &r.Incident.Account[0].Text,
 	}
 	for _, field := range fields {
 		*field = markup + "\u202e"

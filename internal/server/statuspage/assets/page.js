@@ -32,7 +32,6 @@ const memberStatuses = {
 const byId = (id) => document.getElementById(id);
 const formatCount = (n) => n.toLocaleString('en');
 const plural = (n, one, many = `${one}s`) => `${formatCount(n)} ${n === 1 ? one : many}`;
-const formatTime = (timestamp) => `${timestamp.slice(0, 10)} ${timestamp.slice(11, 19)} UTC`;
 const memberNames = (report, ids) => ids.map((id) => report.members.find((m) => m.id === id)?.name || id).join(', ');
 
 // printable escapes control and formatting characters, which could hide or reorder the surrounding text.
@@ -75,7 +74,7 @@ function renderVerdict(state, { summary = '', context = '', numWarnings = 0 } = 
   const headline = headlines[state] ?? state;
   const warnings = numWarnings > 0 ? plural(numWarnings, 'warning') : '';
   document.body.dataset.state = state;
-  document.title = [headline, warnings, 'Parallax'].filter(Boolean).join(' · ');
+  document.title = [headline, byId('cluster').textContent, warnings, 'Parallax'].filter(Boolean).join(' · ');
   setText('headline', headline);
   setText('summary', summary);
   setText('context', context);
@@ -83,13 +82,10 @@ function renderVerdict(state, { summary = '', context = '', numWarnings = 0 } = 
   byId('warning-count').hidden = !warnings;
 }
 
-function describeContext({ incident, monitoring: { full_scan: scan } }) {
-  if (incident) return `Incident ${incident.id} has been open since ${formatTime(incident.opened_at)}.`;
-  if (!scan) return '';
-  const last = scan.verified_since ? `Last full scan: ${formatTime(scan.verified_since)}.` :
-    'No full scan has completed since the members last connected.';
-  if (!scan.in_progress || scan.progress >= 1) return last;
-  return `${last} The current scan is about ${Math.floor(100 * scan.progress)}% complete.`;
+function renderAccount(id, lines) {
+  setChildren(byId(id), lines.map(({ label, text }) => element('div', { 'data-id': label },
+    element('dt', {}, label), element('dd', {}, text))));
+  byId(id).parentElement.hidden = lines.length === 0;
 }
 
 // describeDifference returns what differs, and how.
@@ -124,13 +120,6 @@ function renderDifferences(report) {
   const numKeys = (counts.missing_key ?? 0) + (counts.extra_key ?? 0) + (counts.changed_key ?? 0);
   const keyCount = `${counts.more_keys ? 'More than ' : ''}${plural(numKeys, 'key differs', 'keys differ')}`;
   setText('key-count', numKeys > 0 ? keyCount : 'Differences');
-  setText('counts', [
-    [counts.missing_key, 'missing key'],
-    [counts.extra_key, 'extra key'],
-    [counts.changed_key, 'key with different content', 'keys with different content'],
-    [counts.lease_mismatch, 'mismatched lease'],
-    [counts.member_list_mismatch, 'member list difference'],
-  ].filter(([n]) => n > 0).map((count) => plural(...count)).join(', '));
 
   const keys = differences.filter((d) => d.kind in keyProblems).slice(0, maxKeyRows);
   const otherKinds = new Set(differences.map((d) => d.kind).filter((kind) => !(kind in keyProblems)));
@@ -159,6 +148,11 @@ function renderMembers({ members, monitoring }) {
 
 function render(report) {
   setText('cluster', report.cluster.name || report.cluster.id);
+  const incident = report.incident ?? report.last_incident;
+  const hasDifferences = report.differences.length > 0;
+  setText('incident', incident && `${report.incident ? 'Incident' : 'Last incident'} ${incident.id}`);
+  renderAccount('account', incident?.account ?? []);
+  renderAccount('activity', hasDifferences ? [] : report.monitoring.activity);
   renderDifferences(report);
   renderMembers(report);
   const notices = [...report.warnings, ...report.inconclusive_reasons];
@@ -168,11 +162,9 @@ function render(report) {
   setText('next-command', report.next_command);
   byId('report').hidden = false;
 
-  // The summary may begin with a key, whose case must not change.
-  const startsWithKey = report.differences.some((d) => d.kind in keyProblems);
-  const summary = startsWithKey ? report.summary : report.summary.replace(/^(?!etcd)./, (c) => c.toUpperCase());
-  renderVerdict(report.status,
-    { summary: `${summary}.`, context: describeContext(report), numWarnings: report.warnings.length });
+  // A summary of differences begins with a member's name, whose case must not change.
+  const summary = hasDifferences ? report.summary : report.summary.replace(/^(?!etcd)./, (c) => c.toUpperCase());
+  renderVerdict(report.status, { summary: `${summary}.`, numWarnings: report.warnings.length });
 }
 
 async function fetchStatus() {

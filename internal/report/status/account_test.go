@@ -1,0 +1,137 @@
+package status
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/escape"
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/report/redact"
+	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/proxy"
+	"github.com/etcd-parallax/parallax/shadow/compare"
+	"github.com/etcd-parallax/parallax/shadow/incident"
+	"github.com/etcd-parallax/parallax/shadow/verify"
+)
+
+// keyOn2 returns a finding on a key that m2 and the others have last modified at the
+// given revisions. Zero means that it does not exist.
+func keyOn2(key string, majority, minority int64) *verify.Finding {
+	f := verify.Finding{Rule: verify.RuleKey, Key: []byte(key), Fields: verify.FieldValue, Groups: []verify.Group{
+		{Members: []quorum.MemberID{1, 3}}, {Members: []quorum.MemberID{2}},
+	}}
+	for i, revision := range []int64{majority, minority} {
+		if revision == 0 {
+			f.Fields = verify.FieldPresence
+		} else {
+			f.Groups[i].KV = &verify.KV{ModRevision: revision}
+		}
+	}
+	return new(f.Judge([]quorum.MemberID{1, 2, 3}))
+}
+
+func (f *fixture) newAccount(findings ...*verify.Finding) incident.Account {
+	ids := []quorum.MemberID{2}
+	return incident.Account{Findings: findings, State: incident.State{
+		ID: "770c91d2", OpenedAt: f.CreatedAt.Add(-3 * time.Hour), Suspects: ids, Divergent: ids, Drained: ids,
+	}}
+}
+
+func TestWriteText_FollowsIncident(t *testing.T) {
+	var text strings.Builder
+	for _, stage := range []string{"healthy", "divergent", "restarted", "removed", "resolved", "shared damage"} {
+		f := newFixture()
+		f.Cluster.Name, f.Detector.RecentKeys, f.Detector.Scan.Keys = "prod-eu-3", 48_112, 9310
+		a := f.newAccount(keyOn2("/registry/pods/a", 12, 11), keyOn2("/registry/deployments/shop/checkout", 9, 0))
+		drain := &report.Drain{
+			DrainedAt: report.Time{Time: a.OpenedAt}, Connections: 61, Caches: report.CachesReset,
+			Clients: []report.Client{{Address: "127.0.0.1", CommonName: "kube-apiserver-etcd-client"}},
+		}
+		var s incident.Snapshot
+		switch stage {
+		case "healthy":
+			a = incident.Account{}
+		case "divergent":
+			s.State, s.Findings = a.State, a.Findings
+		case "restarted":
+			s.State, a.Findings, drain = a.State, nil, nil
+		case "removed":
+			s.ID, s.OpenedAt, f.Members = a.ID, a.OpenedAt, []report.Member{f.Members[0], f.Members[2]}
+			f.Detector.Scan.BlockedBy = compare.NoSpareVoter.Reason()
+		default:
+			a.ClosedAt, a.IsVerified, a.MayShareDamage = f.CreatedAt.Add(-time.Hour), true, stage != "resolved"
+		}
+		AddIncident(f.Report, s, testNames)
+		AddAccount(f.Report, a, drain, testNames)
+		r := f.complete(t)
+		r.Monitoring.Instance = report.Instance{Host: "m1", PID: 7, ListenURLs: []string{"http://127.0.0.1:23790"}}
+		SetNextStep(r, "parallax check")
+		fmt.Fprintf(&text, "-- %s --\n", stage)
+		if err := WriteText(&text, r, report.TextOptions{Width: 100}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	testutil.Golden(t, "testdata/incident.golden", text.String())
+}
+
+// describeFindings returns the report of an open incident, and its verbose text.
+func describeFindings(t *testing.T, names Namer, findings ...*verify.Finding) (*report.Report, string) {
+	t.Helper()
+	f := newFixture()
+	a := f.newAccount(findings...)
+	AddIncident(f.Report, incident.Snapshot{State: a.State, Findings: findings}, names)
+	AddAccount(f.Report, a, nil, names)
+	var text strings.Builder
+	if err := WriteText(&text, f.complete(t), report.TextOptions{Verbose: true}); err != nil {
+		t.Fatal(err)
+	}
+	return f.Report, text.String()
+}
+
+func TestAddAccount_LeadsWithEarliestKey(t *testing.T) {
+	var flood []*verify.Finding
+	for i := range int64(3 * maxDifferencesPerKind) {
+		flood = append(flood, keyOn2(fmt.Sprint("/later/", i), 20+i, 0))
+	}
+	for name, others := range map[string][]*verify.Finding{
+		"a later write replaces an older record": {keyOn2("/a", 20, 2)},
+		"the next write takes the same revision": {keyOn2("/a", 0, 10)},
+		"more findings than are listed":          flood,
+	} {
+		r, _ := describeFindings(t, testNames, slices.Concat(others, []*verify.Finding{keyOn2("/z", 10, 0)}, flood)...)
+		if r.Incident.EarliestKey != "/z" || r.Differences[0].Key != "/z" {
+			t.Errorf("%s: %s is earliest and %s is first, want /z", name, r.Incident.EarliestKey, r.Differences[0].Key)
+		}
+	}
+}
+
+func TestAddAccount_GroupsRedactedKeys(t *testing.T) {
+	names := Namer{MemberName: testNames.MemberName, Redactor: redact.New([]string{"/users/"}, false)}
+	var findings []*verify.Finding
+	for i, key := range []string{
+		"/users/hidden0/a", "/users/hidden1/a", "/users/hidden2/a", "/registry/secrets/ns/hidden", "plain",
+	} {
+		findings = append(findings, keyOn2(key, int64(10+i), 0))
+	}
+	const want = "4 keys: 2 in /users/, 1 in /registry/secrets/, 1 elsewhere"
+	r, text := describeFindings(t, names, findings...)
+	if r.OtherKeys != want || !strings.Contains(text, want) || strings.Contains(text, "hidden") {
+		t.Errorf("want %q and no hidden name in %q and in:\n%s", want, r.OtherKeys, text)
+	}
+}
+
+func TestAddClients_BoundsAndEscapesCommonNames(t *testing.T) {
+	var clients []report.Client
+	for i := range 2 * report.MaxClients {
+		name := fmt.Sprint(i, "\x1b[2J\nCONSISTENT\u202e", strings.Repeat("x", 10_000))
+		clients = AddClients(clients, proxy.Client{Address: "10.0.0.1", CommonName: name})
+	}
+	text := DescribeMove(40, clients)
+	if len(clients) != report.MaxClients || len(text) > 500 || !escape.IsPrintable(text) {
+		t.Errorf("got %d clients, described as %q", len(clients), text)
+	}
+}
