@@ -107,3 +107,32 @@ func (c *apiClient) create(ctx context.Context, path, name string) error {
 	_, err := c.sendWithRetry(ctx, http.MethodPost, path, body, nil, http.StatusConflict)
 	return err
 }
+
+// get decodes the object at path into out. It does not retry.
+func (c *apiClient) get(ctx context.Context, path string, out any) error {
+	status, body, err := c.send(ctx, http.MethodGet, path, nil)
+	if err != nil {
+		return err
+	}
+	if status != http.StatusOK {
+		return fmt.Errorf("status %d: %s", status, body)
+	}
+	return json.Unmarshal(body, out)
+}
+
+// list returns the resource version of each object at path, by name. It does not retry.
+func (c *apiClient) list(ctx context.Context, path string) (map[string]string, error) {
+	var list struct {
+		Items []struct {
+			Metadata struct{ Name, ResourceVersion string }
+		}
+	}
+	if err := c.get(ctx, path, &list); err != nil {
+		return nil, err
+	}
+	versions := make(map[string]string)
+	for _, item := range list.Items {
+		versions[item.Metadata.Name] = item.Metadata.ResourceVersion
+	}
+	return versions, nil
+}

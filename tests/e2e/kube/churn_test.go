@@ -53,8 +53,7 @@ func testMemberChurn(t *testing.T, plane *controlPlane, etcd *cluster.Cluster) {
 	}
 	writers.Stop()
 
-	const prefix = "/registry/configmaps/" + churnNamespace + "/"
-	stored, err := etcd.Client().Get(ctx, prefix, clientv3.WithPrefix(), clientv3.WithKeysOnly())
+	stored, err := etcd.Client().Get(ctx, configMapPrefix, clientv3.WithPrefix(), clientv3.WithKeysOnly())
 	harness.Must(t, err)
 	for _, kv := range stored.Kvs {
 		acknowledged.Delete(path.Base(string(kv.Key)))

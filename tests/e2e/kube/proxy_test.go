@@ -29,25 +29,32 @@ type proxyEnv struct {
 // startHTTPSProxy starts Parallax with mutual TLS and its default rules.
 func startHTTPSProxy(t *testing.T) *proxyEnv {
 	t.Helper()
-	env := harness.StartCluster(t, clusterOptions())
+	return startHTTPSProxyFor(t, harness.StartCluster(t, clusterOptions()), parallax.Options{})
+}
+
+// startHTTPSProxyFor is like startHTTPSProxy, but takes a cluster and further options.
+func startHTTPSProxyFor(t *testing.T, env *harness.Env, options parallax.Options) *proxyEnv {
+	t.Helper()
 	ip, err := loopback.Address(proxyPort)
 	harness.Must(t, err)
 	cert := env.Cluster.CA.Issue("parallax", testutil.WithHosts(ip))
-	return startProxy(t, env, loopback.URL("https", ip, proxyPort),
+	options.Flags = append(options.Flags,
 		"--cert-file="+cert.CertFile, "--key-file="+cert.KeyFile, "--trusted-ca-file="+env.Cluster.CA.CertFile,
-		"--reuse-port", "--shutdown-timeout=5s")
+		"--client-cert-allowed-cn=*", "--reuse-port", "--shutdown-timeout=5s")
+	return startProxy(t, env, loopback.URL("https", ip, proxyPort), options)
 }
 
 // startUnixProxy starts Parallax on a Unix socket, with the reference watch.
 func startUnixProxy(t *testing.T) *proxyEnv {
 	t.Helper()
 	url := "unix://" + filepath.Join(t.TempDir(), "etcd.sock")
-	return startProxy(t, harness.StartCluster(t, clusterOptions()), url, parallax.WatchCompletenessFlag)
+	options := parallax.Options{Flags: []string{parallax.WatchCompletenessFlag}}
+	return startProxy(t, harness.StartCluster(t, clusterOptions()), url, options)
 }
 
-func startProxy(t *testing.T, env *harness.Env, url string, flags ...string) *proxyEnv {
+func startProxy(t *testing.T, env *harness.Env, url string, options parallax.Options) *proxyEnv {
 	t.Helper()
-	options := harness.WithClientURL(url, parallax.Options{Flags: flags})
+	options = harness.WithClientURL(url, options)
 	env.StartParallax(t, options)
 	return &proxyEnv{Env: env, clientURL: url, options: options}
 }
