@@ -241,8 +241,8 @@ func (r *repair) finish(ctx context.Context) error {
 
 	r.printf("The snapshot and any lost writes are in %s. Delete them and the old data when you have reviewed them.\n",
 		r.filePath(""))
-	r.printf("Restart the clients that may have cached data from %s, such as Kubernetes controllers and API servers.\n",
-		r.decision.Name)
+	r.printf("Restart the clients that may have cached data from %s, unless a proxy has reset their watches; "+
+		"see \"parallax runbook kubernetes\".\n", r.decision.Name)
 	switch {
 	case len(alarms) == 0:
 		r.printf("Repair complete: the voters are %s.\n", r.members.voters())
