@@ -16,6 +16,10 @@ const (
 	staticPodManifest = "deploy/kubernetes/kubeadm/parallax.yaml"
 	scrapeMetrics     = "curl -sf http://127.0.0.1:23794/metrics"
 
+	// proxyEtcdctl uses the node's static Pod.
+	proxyEtcdctl = "etcdctl --endpoints=https://127.0.0.1:23790 --cacert=/etc/kubernetes/pki/etcd/ca.crt " +
+		"--cert=/etc/kubernetes/pki/etcd/healthcheck-client.crt --key=/etc/kubernetes/pki/etcd/healthcheck-client.key "
+
 	// lostNode has no kubelet, so nothing writes it again after it is lost.
 	lostNode    = "worker-1"
 	lostNodeKey = "/registry/minions/" + lostNode
@@ -30,13 +34,14 @@ func testStaticPod(t *testing.T) {
 	}{
 		{"Install", testInstall},
 		{"RouteTraffic", testRouteTraffic},
+		{"Failover", testFailover},
 		{"RollingRestart", testRollingRestart},
 		{"RenewCertificates", testRenewCertificates},
 		{"Upgrade", testUpgrade},
 		{"Crash", testCrash},
 		{"Reboot", testReboot},
-		{"LostNode", testLostNode},
 		{"StaleCache", testStaleCache},
+		{"LostNode", testLostNode},
 		{"RollBack", testRollBack},
 	} {
 		if !t.Run(step.name, step.run) {
@@ -49,7 +54,6 @@ func testStaticPod(t *testing.T) {
 func testInstall(t *testing.T) {
 	installObserver(t)
 	for _, n := range nodes {
-		writeManifest(t, n)
 		n.run(t, kubernetesPage.block(t, "/usr/local/sbin/parallax-back"))
 	}
 	cp1.waitFor(t, kubernetesPage.block(t, "parallax=static-pod"), "cp1 +1/1", "cp2 +1/1", "cp3 +1/1")
@@ -61,13 +65,13 @@ func testInstall(t *testing.T) {
 	checkPauseFile(t, cp1, "parallax status")
 }
 
-// writeManifest edits the node's copy of the manifest as an operator would.
+// writeManifest replaces the node's copy of the manifest with one that has the extra flags.
 func writeManifest(t *testing.T, n node, extraFlags ...string) {
 	t.Helper()
-	endpoints := strings.ReplaceAll(kubernetesPage.block(t, "--endpoints=https://127.0.0.1:2379,"), "10.0.", "10.77.")
-	flags := strings.Join(append([]string{endpoints}, extraFlags...), "\n        - ")
+	const lastFlag = "--log-format=json"
+	flags := strings.Join(append([]string{lastFlag}, extraFlags...), "\n        - ")
 	manifest := readFile(t, repoRoot+"/"+staticPodManifest)
-	n.writeFile(t, staticPodManifest, strings.Replace(manifest, "--endpoints=https://127.0.0.1:2379", flags, 1))
+	n.writeFile(t, staticPodManifest, strings.Replace(manifest, lastFlag, flags, 1))
 }
 
 func testRouteTraffic(t *testing.T) {
@@ -104,6 +108,52 @@ func regenerateAPIServer(t *testing.T, n node) {
 	if after := n.run(t, describeEtcd); after != before {
 		t.Errorf("kubeadm restarted or changed etcd on %s; before:\n%s\nafter:\n%s", n.name(), before, after)
 	}
+}
+
+// The manifest names only the local member, so the proxy has to discover the others.
+func testFailover(t *testing.T) {
+	apiServer := cp2.containerID(t, "kube-apiserver")
+	waitForLocalWrite(t, cp2)
+	result := probeAPI(t, cp2, func() {
+		editMember(t, cp2, func() {
+			cp2.waitFor(t, countConnections("127.0.0.1"), "^0$")
+			cp2.waitFor(t, localKubectl+"create configmap failover-$RANDOM")
+			cp2.waitForAPIServer(t)
+			cp2.run(t, "! pgrep -x etcd")
+		})
+		cp2.waitFor(t, localEtcdctl+"endpoint health")
+		start := time.Now()
+		waitForLocalWrite(t, cp2)
+		t.Logf("requests returned %.0f s after the member was healthy", time.Since(start).Seconds())
+	})
+	t.Logf("failover and return: %v", result)
+	if cp2.containerID(t, "kube-apiserver") != apiServer {
+		t.Error("kube-apiserver was restarted")
+	}
+	checkAllConsistent(t)
+}
+
+// countConnections returns a script that prints how many connections the proxy relays to ip.
+func countConnections(ip string) string {
+	return scrapeMetrics + ` | awk '/^parallax_proxy_member_connections.*` + ip + `:/ {n += $NF} END {print n + 0}'`
+}
+
+// waitForLocalWrite waits until the member on n receives a write from the kube-apiserver
+// on n. It recognizes the write by its size.
+func waitForLocalWrite(t *testing.T, n node) {
+	t.Helper()
+	n.waitFor(t, countConnections("127.0.0.1"), "^[1-9]")
+	n.waitFor(t, `received() {
+			curl -sf http://127.0.0.1:2381/metrics |
+				awk '/^etcd_network_client_grpc_received_bytes_total/ {printf "%d", $2}'
+		}
+		size=200000 name=large-$RANDOM
+		head -c $size /dev/zero >large
+		before=$(received)
+		`+localKubectl+`create configmap $name --from-file=large
+		after=$(received)
+		`+localKubectl+`delete configmap $name --wait=false
+		((after - before >= size))`)
 }
 
 func testRollingRestart(t *testing.T) {
@@ -223,67 +273,100 @@ const (
 	listNodes   = localKubectl + "get nodes"
 )
 
-func testLostNode(t *testing.T) {
+// countCacheLoads prints how often the local kube-apiserver has filled its cache of Nodes.
+const countCacheLoads = localKubectl + "get --raw=/metrics | " +
+	`grep '^apiserver_watch_cache_initializations_total.*resource="nodes"'`
+
+// maxAttempts limits the restarts that are meant to connect kube-apiserver to its local
+// member. On a busy machine, a slow probe can send it to another one.
+const maxAttempts = 3
+
+// The member on cp3 loses a Node, and the kube-apiserver there lists from it. That cache
+// must heal without a restart, and those on the other nodes must not be reloaded.
+func testStaleCache(t *testing.T) {
 	// The node controller's last change to a silent Node is this taint.
 	cp1.waitFor(t, getLostNode+" -o jsonpath={.spec.taints}", `"NoExecute","key":"node.kubernetes.io/unreachable"`)
-	apiServer := cp3.containerID(t, "kube-apiserver")
+	cacheLoads := make(map[node]string)
+	for _, n := range []node{cp1, cp2} {
+		avoidMember(t, n, cp3)
+		n.waitFor(t, listNodes, lostNode)
+		cacheLoads[n] = n.waitFor(t, countCacheLoads)
+	}
+
+	cp3.run(t, "touch /var/lib/parallax/paused")
+	cp3.waitFor(t, scrapeMetrics, `^parallax_shadow_paused\S* 1$`)
 	editMember(t, cp3, func() {
 		must(t, fault.DeleteKey(cp3.hostPath(kubeadmDB), lostNodeKey))
 		// A bug damages a member while it runs, and so after this check.
 		cp3.run(t, "sed -i s/InitialCorruptCheck=true/InitialCorruptCheck=false/ /etc/kubernetes/manifests/etcd.yaml")
 	})
-	cp3.containerID(t, "etcd")
-	start := time.Now()
+	fillStaleCache(t, cp3)
+	apiServer := cp3.containerID(t, "kube-apiserver")
 
-	for _, n := range nodes {
-		waitForMissingKey(t, n, "parallax log", lostNodeKey, "cp3")
-	}
-	t.Logf("every instance had logged the key %.1f s after the member started", time.Since(start).Seconds())
-	waitUntilDrained(t, cp3)
-	for _, n := range nodes {
-		n.run(t, getLostNode)
-	}
-	t.Logf("the member had no clients, and every kube-apiserver returned the Node, after %.1f s",
-		time.Since(start).Seconds())
-	for _, n := range nodes {
-		n.run(t, listNodes, lostNode)
-	}
+	cp3.run(t, "rm /var/lib/parallax/paused")
+	start := time.Now()
+	cp3.waitFor(t, countConnections("127.0.0.1"), "^0$")
+	t.Logf("the member had no clients %.1f s after the checks resumed", time.Since(start).Seconds())
+	cp3.waitFor(t, localKubectl+"get --raw='/api/v1/nodes?resourceVersion=0'", lostNode)
+	cp3.waitFor(t, listNodes, lostNode)
+	t.Logf("the lists were correct after %.1f s", time.Since(start).Seconds())
+	cp3.waitFor(t, "parallax log -o json", `"drained"`, `"watches_reset"`)
 	if cp3.containerID(t, "kube-apiserver") != apiServer {
 		t.Error("kube-apiserver was restarted")
+	}
+
+	for n, before := range cacheLoads {
+		if log := n.waitFor(t, "parallax log -o json", `"drained"`); strings.Contains(log, `"watches_reset"`) {
+			t.Errorf("%s reset its watches, although it had not used the member:\n%s", n.name(), log)
+		}
+		n.waitFor(t, listNodes, lostNode)
+		if after := n.waitFor(t, countCacheLoads); after != before {
+			t.Errorf("kube-apiserver on %s reloaded its cache: got %s, want %s", n.name(), after, before)
+		}
+	}
+}
+
+// avoidMember replaces the proxy on n with one that has no client on the given member.
+// Watches that failed over in an earlier step would otherwise still be there.
+func avoidMember(t *testing.T, n, member node) {
+	t.Helper()
+	for range maxAttempts {
+		upgrade(t, n)
+		n.waitFor(t, "parallax status", consistent)
+		if n.run(t, countConnections(member.ip())) == "0" {
+			return
+		}
+	}
+	t.Fatalf("the proxy on %s keeps using the member on %s", n.name(), member.name())
+}
+
+// fillStaleCache restarts the control plane on n, so that it lists from its damaged member.
+func fillStaleCache(t *testing.T, n node) {
+	t.Helper()
+	n.run(t, "echo timeout: 60 >>/etc/crictl.yaml") // the default of 2 s is too short on a busy machine
+	for range maxAttempts {
+		n.waitFor(t, proxyEtcdctl+"get --count-only -w fields "+lostNodeKey, `"Count" : 0$`)
+		n.run(t, runbookPage.block(t, "kube-apiserver|kube-controller-manager"))
+		n.waitForAPIServer(t)
+		if !strings.Contains(n.waitFor(t, listNodes, "cp1"), lostNode) {
+			return
+		}
+	}
+	t.Fatalf("kube-apiserver on %s does not list from its local member", n.name())
+}
+
+// Every instance must report the Node that was lost in the previous step, and hide the loss.
+func testLostNode(t *testing.T) {
+	for _, n := range nodes {
+		waitForMissingKey(t, n, "parallax log", lostNodeKey, "cp3")
+		n.waitFor(t, scrapeMetrics, `^parallax_endpoint_excluded_since\S*reason="divergent"\S* [1-9]`)
+		n.run(t, getLostNode)
 	}
 
 	t.Log(cp3.run(t, "parallax log", lostNodeKey))
 	// The damage spreads with every write, and the short table has only ten keys.
 	cp3.runFailing(t, "parallax check --verbose", divergent+".*cp3", lostNodeKey)
 	cp3.runFailing(t, suggestedCommand(t, cp3, "parallax status")+" --verbose", "cp3", lostNodeKey)
-}
-
-// waitUntilDrained waits until the proxy on n has left the member on n.
-func waitUntilDrained(t *testing.T, n node) {
-	t.Helper()
-	n.waitFor(t, scrapeMetrics, `^parallax_endpoint_excluded_since\S*reason="divergent"`,
-		`^parallax_proxy_member_connections\S*127.0.0.1\S* 0$`, `^parallax_proxy_member_connections\S*`+n.ip()+`\S* 0$`)
-}
-
-// A kube-apiserver that filled its cache before the drain needs a restart.
-func testStaleCache(t *testing.T) {
-	restartAPIServer := func() {
-		cp3.run(t, "echo timeout: 60 >>/etc/crictl.yaml") // the default of 2 s is too short on a busy machine
-		cp3.run(t, kubernetesPage.block(t, "crictl stop"))
-		cp3.waitForAPIServer(t)
-	}
-	upgrade(t, cp3, "--drain-divergent=false")
-	restartAPIServer()
-	cp3.runFailing(t, getLostNode, "NotFound")
-
-	upgrade(t, cp3)
-	waitUntilDrained(t, cp3)
-	cp3.run(t, getLostNode)
-	if strings.Contains(cp3.waitFor(t, listNodes, "cp1"), lostNode) {
-		t.Errorf("the cache recovered without a restart; update %s", kubernetesPage)
-	}
-	restartAPIServer()
-	cp3.waitFor(t, listNodes, lostNode)
 }
 
 // Without the proxy, the result depends on which kube-apiserver responds.

@@ -26,6 +26,7 @@ func testExternalEtcd(t *testing.T) {
 	cp1.run(t, kubectl+`create secret tls server --cert server.crt --key server.key
 		helm -n parallax get values parallax -o yaml | helm -n parallax install proxy deploy/helm/parallax -f - \
 			--set mode=proxy,proxy.replicas=1,persistence.enabled=false \
+			--set 'proxy.tls.allowedCommonNames={kube-apiserver-etcd-client}' \
 			--set proxy.tls.secretName=server,proxy.tls.clientCA.secretName=parallax-etcd`)
 	cp1.run(t, documented("PARALLAX_ENDPOINTS"))
 	cp1.writeFile(t, "sidecar/kustomization.yaml",
