@@ -203,6 +203,9 @@ func TestReset_SkipsInstanceThatHasNotUsedMember(t *testing.T) {
 	m := c.Members[2]
 	used := startVerified(t, c.Endpoints(), resetFlag)
 	unused := startVerified(t, c.Endpoints()[:2], resetFlag, failoverFlag)
+	for _, p := range []*parallax.Process{used, unused} {
+		waitForLogLine(t, p, "full scan found all members consistent") // up to a second after the status
+	}
 	l := startLoad(t, unused, c.Members[0], load.ConditionalOptions{Caches: 1, WritesPerSecond: 10})
 	harness.Must(t, connectToMember(t, used, m).ActiveConnection().Close())
 	harness.Eventually(t, "the connection to close", func() bool { return numProxiedConns(t, used, m) == 0 })
