@@ -50,8 +50,11 @@ func TestServe_FindsSkippedWritesOnLearner(t *testing.T) {
 
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true, NoClientListener: true})
 	waitForEvent(t, p, func(e parallax.IncidentEvent) bool {
-		return e.Kind == verify.RevisionOffset && e.DivergentMemberNames() == learner.Name &&
-			e.GroupOf(learner.Name).Revision == e.GroupOf(c.Members[0].Name).Revision-2
+		return e.Kind == verify.RevisionOffset && e.DivergentMemberNames() == learner.Name
+	})
+	// The event has no revisions, because only a bound is proved for an idle learner.
+	harness.Eventually(t, "the status to show the offset", func() bool {
+		return harness.StatusReport(t, p).Member(learner.HexID()).RevisionOffset == -2
 	})
 	log := harness.HTTPGet(t, p.AdminURL+"/v1/log", nil)
 	if first, _, _ := strings.Cut(string(log), "\n"); !strings.Contains(first, `"event":"opened"`) {
