@@ -71,7 +71,8 @@ func (p *prober) checkHealth(ctx context.Context, conn *Conn) healthResult {
 // etcd's own interceptor, which rejects it on a learner and, because of the
 // metadata, on a member without a leader.
 func sendHealthCheck(ctx context.Context, conn *Conn) healthResult {
-	resp, err := grpc_health_v1.NewHealthClient(conn).Check(withRequireLeader(ctx), &grpc_health_v1.HealthCheckRequest{})
+	ctx = withRequireLeader(ctx)
+	resp, err := grpc_health_v1.NewHealthClient(conn).Check(ctx, &grpc_health_v1.HealthCheckRequest{})
 	switch {
 	case resp.GetStatus() == grpc_health_v1.HealthCheckResponse_SERVING:
 		return healthServing

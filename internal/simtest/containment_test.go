@@ -33,7 +33,7 @@ func TestDetector_ReroutesOnceAndWithoutDelay(t *testing.T) {
 				Rule: verify.RuleKey, Key: fmt.Append(nil, i), Fields: verify.FieldPresence, Groups: groups,
 			})
 			synctest.Wait()
-			action := h.tracker.RoutingDecision().Routes.Actions[m[2].endpoint()]
+			action := h.tracker.RoutingDecision().Actions[m[2].endpoint()]
 			if n := numUpdates.Load(); action != endpoint.Close || n != 1 {
 				t.Errorf("finding %d: action %v after %d routing updates, want close after 1", i, action, n)
 				return

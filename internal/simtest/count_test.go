@@ -113,7 +113,7 @@ var countScenarios = map[string]func(f *countFixture) error{
 			f.expectCounts(f.m1, 1, 1), f.expectCounts(f.m3, 1, 1))
 	},
 	"member without a key gets no clients": func(f *countFixture) error {
-		f.restart(loseKeyNamed("k7"))
+		f.restart(loseKeyK7())
 		if err := f.expectPreferredAfter(2*time.Minute, false); err != nil {
 			return err
 		}
@@ -124,7 +124,7 @@ var countScenarios = map[string]func(f *countFixture) error{
 		return f.waitForKeyBlamedOn("k7", f.m3, time.Second)
 	},
 	"only a scan ends the finding": func(f *countFixture) error {
-		f.restart(loseKeyNamed("k7"))
+		f.restart(loseKeyK7())
 		for start := time.Now(); !hasCountMismatch(f.incidentStatus()); time.Sleep(time.Millisecond) {
 			if time.Since(start) > checkTime {
 				return errors.New("the number of keys was not reported")

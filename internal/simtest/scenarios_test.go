@@ -534,7 +534,7 @@ var regressionScenarios = []regressionScenario{
 				h.setPendingFault(m5, skipPut)
 				time.Sleep(time.Second)
 			}
-			h.cluster.InjectFault(loseKeyNamed("k7"), m4)
+			h.cluster.InjectFault(loseKeyK7(), m4)
 			if err := h.waitForKeyBlamedOn("k7", m4, 2*time.Minute); err != nil {
 				return err
 			}
@@ -568,7 +568,7 @@ var regressionScenarios = []regressionScenario{
 			time.Sleep(30 * time.Second)
 
 			m4.Kill()
-			h.cluster.InjectFault(loseKeyNamed("k7"), m4)
+			h.cluster.InjectFault(loseKeyK7(), m4)
 			m4.Start()
 			return h.waitForKeyBlamedOn("k7", m4, 2*time.Minute)
 		},
@@ -806,10 +806,10 @@ func (h *harness) expectRollbackBehindMeshIsTolerated() error {
 	return h.expectNoFindingsFor(time.Minute)
 }
 
-// loseKeyNamed returns a fault that erases the named key.
-func loseKeyNamed(name string) Fault {
+// loseKeyK7 returns a fault that erases the key k7.
+func loseKeyK7() Fault {
 	return Fault{corruptNow: func(s *store, _ *rand.Rand) bool {
-		s.eraseKey(s.keysByName[name])
+		s.eraseKey(s.keysByName["k7"])
 		return true
 	}}
 }
