@@ -6,7 +6,6 @@ package repair
 import (
 	"fmt"
 	"slices"
-	"strings"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/check"
@@ -58,7 +57,7 @@ func requireDivergent(
 		return nil, refuse("no-majority", "the members to keep do not agree: %s", c.Report.Summary)
 	case c.HasSnapshotTransfer && !isChosen:
 		return nil, refuse("sides", "one of %s received its data from another in a raft snapshot, so the majority may "+
-			"be wrong. To keep their data, add --keep=%s", keep, strings.Join(keep.names(), ","))
+			"be wrong. Once you know which members are right, name them in --keep", keep)
 	}
 	return keep, nil
 }

@@ -96,9 +96,6 @@ func SetNextStep(r *report.Report, checkCommand string) {
 			}
 			r.Monitoring.NextStep = advice[0] + " " + r.Monitoring.NextStep
 		}
-		if advice := r.MoveLeaderAdvice(); advice != nil {
-			r.Monitoring.NextStep = advice[0] + " " + r.Monitoring.NextStep
-		}
 	case r.HasNotice(report.CodeAlarmActive):
 		r.Monitoring.NextStep, r.NextCommand = "To deal with the alarm, see:", "parallax runbook alarm"
 	case r.Status == report.StatusInconclusive:

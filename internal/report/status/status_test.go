@@ -221,16 +221,3 @@ func TestFillReport_NamesNoMemberForUnattributedAlarm(t *testing.T) {
 		t.Errorf("the alarm concerns the members %v, want none", ids)
 	}
 }
-
-func TestSetNextStep_MovesDivergentLeaderFirst(t *testing.T) {
-	r := &report.Report{Status: report.StatusDivergent, Monitoring: &report.MonitoringStatus{}}
-	r.Members = []report.Member{
-		{ID: "1", Role: report.RoleLeader, Status: report.MemberDivergent},
-		{ID: "2", Role: report.RoleFollower, Status: report.MemberUnreachable},
-		{ID: "3", Role: report.RoleFollower, Status: report.MemberUnverified},
-	}
-	SetNextStep(r, "parallax check")
-	if first, _, _ := strings.Cut(r.Monitoring.NextStep, "Move clients"); !strings.Contains(first, "move-leader 3") {
-		t.Errorf("got %q, want the leadership to be moved to member 3 first", r.Monitoring.NextStep)
-	}
-}
