@@ -97,6 +97,10 @@ func (c *containment) handle(u routingUpdate) {
 	}
 	c.drained = drained
 	c.repeatResets(u.Pin.DivergentIDs)
+
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.drain.IsResetPending = len(c.repeats) > 0
 }
 
 // onDrained records that the given connections to a member were closed, and begins a
@@ -110,7 +114,7 @@ func (c *containment) onDrained(id quorum.MemberID, closed []proxy.Client) {
 	case s.cfg.ResetWatches:
 		caches = report.CachesReset
 	}
-	c.addToDrain(s.divergenceDetector.Incident().Snapshot().ID, closed, caches)
+	c.addToDrain(s.divergenceDetector.Incident().Account().ID, closed, caches)
 
 	event := c.newEvent(divergencelog.Drained, id)
 	event.Count, event.Clients = int64(len(closed)), status.AddClients(nil, closed...)

@@ -54,7 +54,7 @@ func AddAccount(r *report.Report, a incident.Account, drain *report.Drain, names
 			report.JoinWords(names.Members(a.Drained))+" may have cached wrong data")
 	}
 	if len(a.Drained) > 0 {
-		add("Writes", "whether any were lost is unknown here; the output of the repair lists them")
+		add("Writes", "whether any were lost is unknown here; the repair lists those that it can confirm")
 	}
 }
 

@@ -59,6 +59,8 @@ func describeDrain(d *report.Drain) string {
 		return "none has used a divergent member through this instance"
 	case d.Caches == report.CachesStale:
 		return text + "; restart the clients that cache data, such as kube-apiserver"
+	case d.IsResetPending:
+		return text + ", and the reset of watches is not complete until the cluster passes the member's revision"
 	case len(d.NotReset) > 0:
 		return text + ", and watches were reset, except that a cache in " + describeClients(d.NotReset) +
 			" needs a restart"

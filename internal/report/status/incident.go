@@ -85,7 +85,8 @@ func SetNextStep(r *report.Report, checkCommand string) {
 	isDivergent := func(m report.Member) bool { return m.Status == report.MemberDivergent }
 	switch {
 	case r.Incident != nil && len(r.Differences) == 0 && !slices.ContainsFunc(r.Members, isDivergent):
-		r.Monitoring.NextStep = `If a removed member is not back yet, run "parallax repair rejoin" on its host. See:`
+		r.Monitoring.NextStep = "Do not restart any member. " +
+			`If a removed member is not back yet, run "parallax repair rejoin" on its host. See:`
 		r.NextCommand = "parallax runbook repair"
 	case r.Status == report.StatusDivergent:
 		r.Monitoring.NextStep = "Do not restart any member. For the cause and the repair command, run:"
