@@ -97,6 +97,8 @@ type run struct {
 	// usedPreCompactionSnapshot is true if the comparison used an older snapshot of
 	// a kept member (see [Options.PreCompactionSnapshotPath]).
 	usedPreCompactionSnapshot bool
+	// omitsDeletedKeys is set if unconfirmed keys were left out because both sides deleted them.
+	omitsDeletedKeys bool
 }
 
 // ErrUnreadable means that the replaced member's database cannot be read.
@@ -182,9 +184,11 @@ func (r *run) findLostKeys(ctx context.Context) error {
 	ref := keptMembersHistory{fromDownloadedSnapshot: current}
 	ref.fromPreCompactionSnapshot = r.readPreCompactionSnapshot(ctx, ref.fromDownloadedSnapshot)
 	// After a compaction, every key that both sides have deleted would be unconfirmed.
-	losses := slices.DeleteFunc(compareHistories(replaced, ref), func(l lostWrite) bool {
+	candidates := compareHistories(replaced, ref)
+	losses := slices.DeleteFunc(candidates, func(l lostWrite) bool {
 		return !l.isLossConfirmed && l.kept == nil && replaced.Records.Latest(l.record.Key) == nil
 	})
+	r.omitsDeletedKeys = len(losses) < len(candidates)
 
 	r.report.LostKeys = &report.LostKeysResult{
 		ReplacedMemberDBPath: r.replacedDBPath, ReferenceMemberID: referenceMember.ID.String(),

@@ -244,6 +244,9 @@ func (r *run) formatAdvice() []string {
 			lines = append(lines, "To narrow the list, pass the snapshot that the repair saved with --snapshot FILE.")
 		}
 	}
+	if r.omitsDeletedKeys {
+		lines = append(lines, "This result omits keys that both sides have deleted, and whose history was compacted.")
+	}
 	if len(result.Keys) > 0 && result.Keys[0].LossConfirmed {
 		lines = append(lines,
 			"Each entry is a client's write that only this member applied, or a record that was corrupted on it.",
