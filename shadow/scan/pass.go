@@ -27,8 +27,8 @@ const (
 	// response before Parallax can reject it as too large, and its heap grows by
 	// about four times that size.
 	maxPageKeys = 50
-	// targetPageBytes lets a response fit into the largest buffer that gRPC reuses.
-	targetPageBytes = 900 << 10
+	// targetPageBytes limits how long a page holds up sampled reads on a slow link.
+	targetPageBytes = 512 << 10
 	// maxPageBytes bounds a page whose records are all as large as the largest so far.
 	maxPageBytes = 64 << 20
 
