@@ -498,5 +498,5 @@ func isRefused(d Decision, ep endpoint.Endpoint) bool {
 }
 
 func isDrained(d Decision, ep endpoint.Endpoint) bool {
-	return d.Actions[ep] != endpoint.Keep && !isRefused(d, ep)
+	return d.Actions[ep] >= endpoint.Redirect && !isRefused(d, ep)
 }
