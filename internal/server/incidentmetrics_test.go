@@ -10,6 +10,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/report/status"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/verify"
@@ -56,7 +57,8 @@ func TestIncidentCollector_ExportsEveryMember(t *testing.T) {
 	} {
 		r := report.New(time.Now())
 		r.Members = []report.Member{{ID: "1", Name: "m1"}, {ID: "2"}, {ID: "3", Name: "m\xff"}}
-		status.AddIncident(r, tt.snapshot, status.Namer{MemberName: quorum.MemberID.String})
+		names := status.Namer{MemberName: quorum.MemberID.String, Redactor: redact.New(nil, false)}
+		status.AddIncident(r, tt.snapshot, names)
 		collector := incidentMetricsCollector{report: func() *report.Report { return r }}
 		got, err := testutil.CollectAndFormat(collector, expfmt.TypeTextPlain,
 			"parallax_member_divergent", "parallax_member_divergent_keys", "parallax_member_revision_offset",
