@@ -321,7 +321,8 @@ func TestChart_AlertsDifferFromSourceOnlyInJobMatcher(t *testing.T) {
 const severalReleasesTest = `
 rule_files: [%s]
 tests:
-  - input_series:
+  - interval: 1m
+    input_series:
       - {series: 'parallax_member_divergent{job="ns/a-parallax", member_id="1"}', values: 1x10}
       - {series: 'parallax_build_info{job="ns/a-parallax"}', values: 1x10}
       - {series: 'parallax_build_info{job="ns/b-parallax"}', values: 1x10}
