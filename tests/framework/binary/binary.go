@@ -26,9 +26,9 @@ const (
 	Etcd34 = "3.4.13"
 
 	// Etcd35, Etcd36 and Etcd37 are the versions that are tested in full.
-	Etcd35 = "3.5.35"
-	Etcd36 = "3.6.16"
-	Etcd37 = "3.7.3"
+	Etcd35 = "3.5.36"
+	Etcd36 = "3.6.17"
+	Etcd37 = "3.7.4"
 
 	// The following versions have data inconsistency bugs, which the
 	// track record reproduces.
@@ -83,7 +83,7 @@ func AllEtcdVersions() []string {
 func RaceEnabled() bool { return os.Getenv("E2E_RACE") != "" }
 
 // Etcd returns the path of the etcd server binary for a version such as
-// "3.6.16", building it first if necessary.
+// "3.6.17", building it first if necessary.
 func Etcd(ctx context.Context, version string) (string, error) {
 	pkg := "go.etcd.io/etcd/server/v3"
 	var env []string
