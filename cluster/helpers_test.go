@@ -122,9 +122,9 @@ func newSteppedTracker(t *testing.T, c *etcdtest.Cluster) *cluster.Tracker {
 	return tracker
 }
 
-// startLoadBalancer starts a round-robin TCP load balancer in front of all
-// members of c and returns its endpoint.
-func startLoadBalancer(t *testing.T, c *etcdtest.Cluster) endpoint.Endpoint {
+// startLoadBalancer starts a round-robin TCP load balancer in front of the
+// members and returns its endpoint.
+func startLoadBalancer(t *testing.T, members []*etcdtest.Member) endpoint.Endpoint {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -142,7 +142,7 @@ func startLoadBalancer(t *testing.T, c *etcdtest.Cluster) endpoint.Endpoint {
 			if err != nil {
 				return
 			}
-			backend, err := net.Dial("tcp", c.Members[i%len(c.Members)].Addr())
+			backend, err := net.Dial("tcp", members[i%len(members)].Addr())
 			if err != nil {
 				_ = client.Close()
 				continue
@@ -153,7 +153,7 @@ func startLoadBalancer(t *testing.T, c *etcdtest.Cluster) endpoint.Endpoint {
 	})
 	t.Cleanup(func() {
 		_ = listener.Close()
-		for _, fake := range c.Members {
+		for _, fake := range members {
 			fake.Stop()
 		}
 		wg.Wait()

@@ -220,16 +220,25 @@ func TestRouting_IgnoresRemovalReportedOnlyByMemberItself(t *testing.T) {
 func TestRouting_DoesNotDrainLoadBalancer(t *testing.T) {
 	t.Parallel()
 	c := etcdtest.Start(t, 3, 7)
-	tracker, log := startTracker(t, cluster.Config{Endpoints: []endpoint.Endpoint{startLoadBalancer(t, c)}})
+	steady, balanced := c.Members[0], c.Members[1:]
+	balancer := startLoadBalancer(t, balanced)
+	tracker, log := startTracker(t, cluster.Config{
+		Endpoints: []endpoint.Endpoint{balancer, steady.Endpoint(), balanced[0].Endpoint()},
+	})
 	waitForLogOnce(t, log, "load balancer")
 
-	for _, fake := range c.Members {
-		fake.Update(func(m *etcdtest.Member) { m.IsLearner = true })
+	for _, fake := range balanced {
+		fake.Update(func(m *etcdtest.Member) { m.LeaderID = 0 })
 	}
-	for start := time.Now(); time.Since(start) < time.Second; time.Sleep(time.Millisecond) {
-		if len(tracker.RoutingDecision().Actions) > 0 {
-			t.Fatal("the load balancer was drained")
-		}
+	var decision routing.Decision
+	waitFor(t, "the drain of a member that fails as the load balancer does", func() bool {
+		decision = tracker.RoutingDecision()
+		keepsFailing := func(e routing.Exclusion) bool { return e.Endpoint == balancer && e.Status.FailedProbes > 3 }
+		return slices.ContainsFunc(decision.Exclusions, keepsFailing) &&
+			decision.Actions[balanced[0].Endpoint()] == endpoint.Drain
+	})
+	if action := decision.Actions[balancer]; action != endpoint.Keep {
+		t.Errorf("the action for the load balancer is %v, want its connections to be kept", action)
 	}
 }
 
