@@ -335,7 +335,7 @@ func (t *Tracker) explainMissingConn(m *pb.Member, clusterID uint64, list []*pb.
 			problem.Message = "the member's advertised client URL is invalid: " + err.Error()
 		case p != nil && p.currentProblem(clusterID).Kind != "":
 			problem = p.currentProblem(clusterID)
-		case p != nil && p.state.Load().memberID != 0:
+		case p != nil && p.state.Load().respondsAsOtherThan(quorum.MemberID(m.GetID())):
 			otherID := p.state.Load().memberID
 			otherName := cmp.Or(findMember(list, otherID).GetName(), otherID.String())
 
@@ -538,8 +538,8 @@ func (p *prober) currentProblem(clusterID uint64) Problem {
 	case state.err == nil && clusterID != 0 && state.clusterID != 0 && state.clusterID != clusterID:
 		return problem(ProblemForeignCluster, fmt.Sprintf(
 			"the endpoint belongs to cluster %x, but the other endpoints belong to cluster %x; "+
-				"remove it from --endpoints, or see 'parallax runbook foreign-cluster' if it used "+
-				"to be a member", state.clusterID, clusterID))
+				"see 'parallax runbook foreign-cluster' if it used to be a member, and otherwise "+
+				"correct --endpoints", state.clusterID, clusterID))
 	}
 	return Problem{URL: p.url}
 }

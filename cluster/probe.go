@@ -276,6 +276,10 @@ func (p *prober) detectLoadBalancer(ctx context.Context, memberID quorum.MemberI
 // isReachable reports whether the last probe received any kind of response.
 func (s *probeState) isReachable() bool { return !s.probedAt.IsZero() && s.silentFor == 0 }
 
+func (s *probeState) respondsAsOtherThan(id quorum.MemberID) bool {
+	return s.err == nil && s.memberID != 0 && s.memberID != id
+}
+
 // acceptsClients reports whether the last probe received a response that a relayed
 // connection would have received too.
 func (s *probeState) acceptsClients() bool {

@@ -110,7 +110,7 @@ func TestResponse_ConnLostOnlyIfMemberDiesDuringRead(t *testing.T) {
 
 func TestTracker_DoesNotReadThroughLoadBalancer(t *testing.T) {
 	c := etcdtest.Start(t, 3, 7)
-	balancer := startLoadBalancer(t, c)
+	balancer := startLoadBalancer(t, c.Members)
 	tracker, log := startTracker(t, cluster.Config{Endpoints: []endpoint.Endpoint{balancer}, DiscoverMembers: true})
 	waitFor(t, "three members at their own URLs", func() bool {
 		n := 0
@@ -137,7 +137,7 @@ func TestTracker_DoesNotReadThroughLoadBalancer(t *testing.T) {
 func TestTracker_DoesNotWarnAboutAdvertisedServiceURL(t *testing.T) {
 	c := etcdtest.Start(t, 3, 7)
 	const unreachableService = "http://127.0.0.1:1"
-	services := []string{startLoadBalancer(t, c).String(), unreachableService}
+	services := []string{startLoadBalancer(t, c.Members).String(), unreachableService}
 	var list []*pb.Member
 	for i, url := range c.URLs() {
 		list = append(list, &pb.Member{ID: uint64(i + 1), Name: url, ClientURLs: append([]string{url}, services...)})
@@ -304,7 +304,9 @@ func TestTracker_KeepsMemberWithoutUsableURLInView(t *testing.T) {
 			cluster.ProblemNoAddress, "b advertises this URL, but requests to it reach a",
 		},
 		"load balancer": {
-			func(t *testing.T, c *etcdtest.Cluster) []string { return []string{startLoadBalancer(t, c).String()} },
+			func(t *testing.T, c *etcdtest.Cluster) []string {
+				return []string{startLoadBalancer(t, c.Members).String()}
+			},
 			cluster.ProblemUnsupportedEndpoint, "a load balancer",
 		},
 		"URL of another cluster": {
