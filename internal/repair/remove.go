@@ -72,17 +72,21 @@ func (r *repair) remove(ctx context.Context) error {
 	if r.Manual {
 		stopTitle = "Wait for you to stop " + name
 	}
+	removeTitle := "Remove " + name + " from the cluster"
+	if !r.Confirm.AssumeYes {
+		removeTitle += ", if you answer yes"
+	}
 	phases := r.announce([]phase{
 		// A member that is down may be needed to break a tie, so it is left alone
 		// until the others are known to agree. A running one is stopped first.
 		{compareTitle, !isRunning, recheck(r.verifyKept)},
-		{"Save a snapshot of the data to keep", !r.hasFile(snapshotFile), recheck(r.saveSnapshot)},
+		{"Save a snapshot of the data to keep in " + r.Dir, !r.hasFile(snapshotFile), recheck(r.saveSnapshot)},
 		{"Test that the data fits into memory", needsStop && isRunning && !r.ReadKeys, r.requireComparable},
 		{"Stop this node's kube-apiserver", needsStop && local.IsStaticPod, recheck(r.machine.StopAPIServer)},
 		{stopTitle, needsStop, recheck(r.stop)},
 		{compareTitle, isRunning, recheck(r.verifyKept)},
 		{"List the writes that only " + name + " had", needsList, r.listLostWrites},
-		{"Remove " + name + " from the cluster, if you answer yes", target.isListed(), r.removeMember},
+		{removeTitle, target.isListed(), r.removeMember},
 	})
 	r.warnBeforeRemoval(local)
 	if ok, err := r.Confirm.AskForName(ctx, r.out, name); !ok {
@@ -159,8 +163,7 @@ func (r *repair) warnBeforeRemoval(local host.State) {
 	if local.IsStaticPod {
 		r.printf("Warning: This node serves no API requests until the repair ends, and may become NotReady, which " +
 			"evicts its Pods after five minutes. The kubelet is restarted if it does not stop a static Pod.\n")
-		r.printf("You need not stop the controllers, but restart them afterward. " +
-			"See \"parallax runbook kubernetes\".\n")
+		r.printf("You need not stop the controllers. See \"parallax runbook kubernetes\".\n")
 	}
 }
 

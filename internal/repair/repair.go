@@ -145,8 +145,8 @@ func exitError(ctx context.Context, err error) error {
 		err = errors.New("interrupted; run the command again to continue")
 	case isRefusal:
 	case errors.Is(err, host.ErrUnsupported):
-		err = refuse("repair-manual", "%v. Run the command on the member's host, or add --manual --member NAME to "+
-			"stop and start etcd yourself", err)
+		err = refuse("repair-manual", "%v. Run the command on the member's host, or stop and start etcd yourself "+
+			"with --manual, which takes the member's name in --member and its data directory in --data-dir", err)
 	case errors.Is(err, fs.ErrPermission):
 		err = fmt.Errorf("%w; run the command as root", err)
 	default:

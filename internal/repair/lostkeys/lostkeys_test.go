@@ -147,6 +147,11 @@ func TestRun_ListsLostWrites(t *testing.T) {
 	}
 }
 
+func TestRun_SaysThatItOmitsDeletedKeys(t *testing.T) {
+	t.Parallel()
+	newFixture(t, "a=1 a= b=1 K:compact").expectGolden("deleted-on-both", 0)
+}
+
 func TestRun_RequiresFileAndAnotherMemberToKeep(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, "K:a=1 R:a=2")

@@ -255,9 +255,10 @@ func (r *run) formatAdvice() []string {
 	switch {
 	case len(result.Keys) == 0:
 	case result.SavedValuesPath != "":
-		lines = append(lines, "The lost values, which may include secrets, are in "+result.SavedValuesPath+".")
+		lines = append(lines,
+			"The values of these keys, which may include secrets, are in "+result.SavedValuesPath+".")
 	default:
-		lines = append(lines, "To save the lost values, add --save-values FILE.")
+		lines = append(lines, "To save the values of these keys, add --save-values FILE.")
 	}
 	if result.IsListFinal {
 		return lines
