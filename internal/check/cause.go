@@ -165,4 +165,7 @@ func (r *run) suggestRepair() {
 		r.advice = append(r.advice,
 			"Do not restart "+name+". To replace it, run on its host: "+command+escape.ShellWord(name))
 	}
+	if !r.IsDetected() {
+		r.advice = append(r.advice, "Unless kubeadm or systemd runs etcd there, add --manual --data-dir=DIR.")
+	}
 }

@@ -23,7 +23,7 @@ func (t *Target) CommandLine(subcommand string, omitFlags ...string) string {
 // environment. Detected endpoints and certificates are omitted, because each
 // node detects its own.
 func (t *Target) PortableCommandLine(urls []string, subcommand string, omitFlags ...string) string {
-	isDetected := len(t.detectionNotes) > 0
+	isDetected := t.IsDetected()
 	includeFlag := func(f *pflag.Flag) bool {
 		switch f.Name {
 		case "cacert", "cert", "key", "insecure-skip-tls-verify", "tls-server-name":

@@ -29,7 +29,7 @@ func (c *Cluster) discoveryError() error {
 		reasons = append(reasons, c.detectionErr.Error())
 	}
 
-	if len(c.detectionNotes) > 0 {
+	if c.IsDetected() {
 		flags := "--endpoints=URL"
 		for _, flag := range [][2]string{
 			{"cacert", c.TLSOptions.CACert}, {"cert", c.TLSOptions.Cert}, {"key", c.TLSOptions.Key},

@@ -177,3 +177,7 @@ func (t *Target) AcceptsConnections(ctx context.Context, url string) bool {
 	_ = conn.Close()
 	return true
 }
+
+// IsDetected reports whether connection settings were taken from an etcd installation
+// on this host.
+func (t *Target) IsDetected() bool { return len(t.detectionNotes) > 0 }

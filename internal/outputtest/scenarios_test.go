@@ -39,6 +39,9 @@ var scenarios = []scenario{
 	{name: "missing-key", setUp: func(t *testing.T, f *fixture) {
 		f.simulateCluster(t, 3).injectFault(faultMissingKey, "m3")
 	}},
+	{name: "divergent-leader", setUp: func(t *testing.T, f *fixture) {
+		f.simulateCluster(t, 3).injectFault(faultMissingKey, "m1")
+	}},
 	{name: "extra-key", setUp: func(t *testing.T, f *fixture) {
 		f.simulateCluster(t, 3).injectFault(faultExtraKey, "m3")
 	}},

@@ -82,8 +82,8 @@ func (r *Report) MoveClientsAdvice() []string {
 		return nil
 	}
 
-	return []string{"Move clients off " + JoinWords(divergent) +
-		" now. Writes that only a divergent member accepts are lost when it is replaced."}
+	return []string{"Move clients off " + JoinWords(divergent) + " now, unless a Parallax proxy has done so. " +
+		"Writes that only a divergent member accepts are lost when it is replaced."}
 }
 
 // DescribeKeyMetadata describes a stored key, such as "8 bytes, hash 4e21a070,

@@ -14,7 +14,6 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/etcd-parallax/parallax/cluster"
-	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/status"
@@ -99,10 +98,10 @@ func (s *server) statusReport() *report.Report {
 	if s.divergenceDetector == nil {
 		status.FillReport(r, obs)
 	} else {
-		obs.Detector = status.ReadDetectorState(s.divergenceDetector, s.cfg.ScanInterval, s.recorder.names)
-		status.AddIncident(r, s.divergenceDetector.Incident().Snapshot(), s.recorder.names)
+		obs.Detector = status.ReadDetectorState(s.divergenceDetector, s.cfg.ScanInterval, s.names)
+		status.AddIncident(r, s.divergenceDetector.Incident().Snapshot(), s.names)
 		status.FillReport(r, obs)
-		status.AddViolations(r, s.divergenceDetector.GuaranteeChecker().LatestEvents(), s.recorder.names)
+		status.AddViolations(r, s.divergenceDetector.GuaranteeChecker().LatestEvents(), s.names)
 
 		if s.recorder.isSaveFailing.Load() {
 			r.Warn(report.Noticef(report.CodeFileError,
@@ -121,7 +120,7 @@ func (s *server) statusReport() *report.Report {
 	}
 	if s.divergenceDetector != nil {
 		account := s.divergenceDetector.Incident().Account()
-		status.AddAccount(r, account, s.containment.drainOf(account.ID), s.recorder.names)
+		status.AddAccount(r, account, s.containment.drainOf(account.ID), s.names)
 	}
 
 	for _, check := range s.readinessChecks() {
@@ -130,17 +129,9 @@ func (s *server) statusReport() *report.Report {
 		}
 	}
 	r.Warnings = slices.Concat(r.Warnings, s.startupWarnings,
-		status.RoutingNotices(s.members.RoutingDecision(), s.proxy != nil, s.memberName))
+		status.RoutingNotices(s.members.RoutingDecision(), s.proxy != nil, s.names.Member))
 	status.SetNextStep(r, s.checkCommand())
 	return r
-}
-
-// memberName returns the name of a current member, or else its ID.
-func (s *server) memberName(id quorum.MemberID) string {
-	if m := s.members.View().Member(id); m != nil && m.Name != "" {
-		return m.Name
-	}
-	return id.String()
 }
 
 func (s *server) describeInstance() report.Instance {
@@ -156,7 +147,7 @@ func (s *server) describeInstance() report.Instance {
 func (s *server) incidentReport() *report.Report {
 	r := report.New(time.Now())
 	r.Members = status.Members(s.members)
-	status.AddIncident(r, s.divergenceDetector.Incident().Snapshot(), s.recorder.names)
+	status.AddIncident(r, s.divergenceDetector.Incident().Snapshot(), s.names)
 	return r
 }
 

@@ -56,7 +56,8 @@ func (s *server) newContainment() *containment {
 	}
 }
 
-// observe passes u to run. It does not block.
+// observe passes u to run. It does not block. If the queue is full, a later update still
+// shows that a member is drained, and only the list of closed connections is lost.
 func (c *containment) observe(u routingUpdate) {
 	select {
 	case c.updates <- u:
@@ -181,22 +182,25 @@ func (c *containment) reset(id quorum.MemberID, summary string) {
 	c.server.log.Warn("resetting all watches", "member", event.Member, "summary", summary)
 }
 
-// onResetFailure records and logs a client whose watches could not be ended.
+// onResetFailure records a client whose watches could not be ended. It logs each client
+// that the status lists.
 func (c *containment) onResetFailure(client proxy.Client) {
 	c.mu.Lock()
-	defer c.mu.Unlock()
-	named := status.AddClients(nil, client)[0]
-	if !slices.Contains(c.drain.NotReset, named) {
+	numListed := len(c.drain.NotReset)
+	c.drain.NotReset = status.AddClients(c.drain.NotReset, client)
+	added := c.drain.NotReset[numListed:]
+	c.mu.Unlock()
+
+	for _, named := range added {
 		c.server.log.Warn("cannot reset the watches of a client whose traffic is not decoded",
 			"client", named.Address, "common_name", named.CommonName, "hint", "restart it if it caches data")
 	}
-	c.drain.NotReset = status.AddClients(c.drain.NotReset, client)
 }
 
 func (c *containment) newEvent(eventType divergencelog.EventType, id quorum.MemberID) divergencelog.Event {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	names := c.server.recorder.names
+	names := c.server.names
 	return divergencelog.Event{
 		Time: report.Time{Time: time.Now()}, Type: eventType, Incident: c.incidentID,
 		Cluster: names.Cluster(c.server.members.View().ClusterID), Member: names.Member(id),

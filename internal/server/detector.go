@@ -13,7 +13,7 @@ func (s *server) newDetector() *shadow.Detector {
 		Limits:       detectorLimits(s.cfg),
 		ScanInterval: s.cfg.ScanInterval,
 		OnEvent:      s.recorder.recordEvent,
-		Redactor:     s.redactor,
+		Redactor:     s.names.Redactor,
 		Registerer:   s.registerer,
 		Logger:       s.log,
 

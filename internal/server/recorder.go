@@ -35,7 +35,6 @@ const (
 // operational log, and saves the incident for the next process.
 type recorder struct {
 	server *server
-	names  status.Namer
 	log    *divergencelog.Log
 	file   *divergencelog.File // nil if the log is written to stdout
 
@@ -60,7 +59,6 @@ type announcement struct {
 func (s *server) newRecorder() *recorder {
 	r := &recorder{
 		server:    s,
-		names:     status.NewNamer(s.cfg.ClusterName, s.members, s.redactor),
 		log:       divergencelog.New(),
 		announced: map[announcement]bool{},
 		saveNow:   make(chan struct{}, 1),
@@ -137,7 +135,7 @@ func (r *recorder) onOutputResult(err error) {
 
 // recordEvent logs an event of the incident. It does not block.
 func (r *recorder) recordEvent(e incident.Event) {
-	line := divergencelog.FromIncident(e, r.names)
+	line := divergencelog.FromIncident(e, r.server.names)
 	r.log.Append(line)
 
 	log := r.server.log.With("cluster", line.Cluster)
@@ -179,17 +177,17 @@ func (r *recorder) announce(log *slog.Logger, f *verify.Finding, line divergence
 	for _, id := range f.Divergent {
 		if isNew(id) {
 			log.Error("etcd member has diverged from the majority",
-				withDetails("member", r.names.Member(id), "member_id", id.String())...)
+				withDetails("member", r.server.names.Member(id), "member_id", id.String())...)
 		}
 	}
 	if len(f.Divergent) == 0 && isNew(0) {
 		log.Error("etcd members have different data and there is no majority",
-			withDetails("members", strings.Join(r.names.Members(f.Members()), ","))...)
+			withDetails("members", strings.Join(r.server.names.Members(f.Members()), ","))...)
 	}
 }
 
 func (r *recorder) recordViolation(v guarantee.ViolationEvent) {
-	line := divergencelog.FromViolation(v, r.server.members.View().ClusterID, r.names)
+	line := divergencelog.FromViolation(v, r.server.members.View().ClusterID, r.server.names)
 	r.log.Append(line)
 
 	level := slog.LevelError

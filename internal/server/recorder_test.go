@@ -19,6 +19,7 @@ import (
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
+	"github.com/etcd-parallax/parallax/internal/report/status"
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/verify"
@@ -29,7 +30,7 @@ func newUnstartedServer(dataDir string, log *slog.Logger) *server {
 	cfg.DataDir = dataDir
 	s := &server{cfg: cfg, log: log, stdout: io.Discard, registerer: prometheus.NewRegistry()}
 	s.members = cluster.NewTracker(cluster.Config{})
-	s.redactor = redact.New(nil, false)
+	s.names = status.NewNamer("", s.members, redact.New(nil, false))
 	s.divergenceDetector = s.newDetector()
 	return s
 }

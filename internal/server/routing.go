@@ -4,7 +4,6 @@ import (
 	"log/slog"
 
 	"github.com/etcd-parallax/parallax/cluster"
-	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/report/status"
@@ -13,8 +12,8 @@ import (
 // A routingLogger logs what changes between routing decisions. It is not safe for
 // concurrent use.
 type routingLogger struct {
-	log        *slog.Logger
-	memberName func(quorum.MemberID) string
+	log   *slog.Logger
+	names *status.Namer
 	// isProxy is false for an observer, to which only foreign clusters matter.
 	isProxy bool
 
@@ -63,7 +62,7 @@ func (l *routingLogger) logDecision(decision routing.Decision) {
 
 func (l *routingLogger) logDrain(e routing.Exclusion, pinned routing.Cluster) {
 	log := l.log.With("endpoint", e.Endpoint, "reason", e.Reason.String(),
-		"detail", status.ExcludedEndpointNotice(e, pinned, l.memberName).Message)
+		"detail", status.ExcludedEndpointNotice(e, pinned, l.names.Member).Message)
 	switch {
 	case e.ClusterSwitchRefusal.Reason == routing.RefusalPrevious:
 		log.Warn("the previous cluster has reappeared")

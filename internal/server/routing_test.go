@@ -147,7 +147,7 @@ func TestServer_DrainsDivergentMember(t *testing.T) {
 
 			wantExcluded := tt.wantExclusionReason != ""
 			_, readyz := servetest.HTTPGet(t, "http://"+adminAddr+"/readyz?verbose")
-			if strings.Contains(readyz, divergent.URL+" ") != wantExcluded {
+			if strings.Contains(readyz, divergent.URL+",") != wantExcluded {
 				t.Errorf("want /readyz to name the endpoint exactly if it is excluded, got:\n%s", readyz)
 			}
 			waitFor(t, "advice about caches exactly if the member was drained", func() bool {

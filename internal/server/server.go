@@ -39,6 +39,7 @@ import (
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
+	"github.com/etcd-parallax/parallax/internal/report/status"
 	"github.com/etcd-parallax/parallax/proxy"
 	"github.com/etcd-parallax/parallax/proxy/rawconn"
 	"github.com/etcd-parallax/parallax/shadow"
@@ -124,8 +125,8 @@ type server struct {
 	inShutdown         atomic.Bool      // fails the readiness check once shutdown begins
 	divergenceDetector *shadow.Detector // nil if the shadow is disabled
 	recorder           *recorder        // nil if the shadow is disabled
-	redactor           *redact.Redactor // nil if the shadow is disabled
-	containment        *containment     // nil without the shadow or the proxy
+	names              status.Namer
+	containment        *containment // nil without the shadow or the proxy
 	// startupWarnings is set before the admin server starts.
 	startupWarnings []report.Notice
 }
@@ -150,8 +151,8 @@ func newServer(ctx context.Context, cfg *config.Config, stdout io.Writer, stderr
 
 	s.members = s.newClusterTracker()
 	s.members.SetAcceptClusterFlagValue(cfg.AcceptCluster)
+	s.names = status.NewNamer(cfg.ClusterName, s.members, redact.New(cfg.RedactKeys, false))
 	if cfg.Shadow {
-		s.redactor = redact.New(cfg.RedactKeys, false)
 		s.recorder = s.newRecorder()
 		s.divergenceDetector = s.newDetector()
 	} else {
@@ -172,7 +173,7 @@ func (s *server) newClusterTracker() *cluster.Tracker {
 		Logger:          s.log,
 		Metrics:         cluster.NewMetrics(s.registerer),
 		OnRoutingDecision: (&routingLogger{
-			log: s.log, memberName: s.memberName, isProxy: len(s.cfg.ListenClientURLs) > 0,
+			log: s.log, names: &s.names, isProxy: len(s.cfg.ListenClientURLs) > 0,
 		}).logDecision,
 
 		RelayTLSConfigFor:       s.certs.member.Config,

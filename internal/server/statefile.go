@@ -194,7 +194,7 @@ func (s *server) restoreCheckpoint(ctx context.Context, wg *sync.WaitGroup) {
 				return nil
 			}
 			// A record has the full name of its key, and a hash of the value.
-			if checkpoint.Record != nil && s.redactor.ShouldRedact(string(checkpoint.Record.Key)) {
+			if checkpoint.Record != nil && s.names.Redactor.ShouldRedact(string(checkpoint.Record.Key)) {
 				checkpoint.Record = nil
 			}
 			return checkpoint

@@ -121,7 +121,7 @@ func TestCheckpoint_OmitsRecordOfRedactedKey(t *testing.T) {
 	for key, isKept := range map[string]bool{"<\xff>": true, "/registry/secrets/a/b": false, "/private/a": false} {
 		synctest.Test(t, func(t *testing.T) { // a slow disk must not cause a timeout
 			s := newUnstartedServer(t.TempDir(), slog.New(slog.DiscardHandler))
-			s.redactor = redact.New([]string{"/private/"}, false)
+			s.names.Redactor = redact.New([]string{"/private/"}, false)
 			path := filepath.Join(s.cfg.DataDir, "durability.json")
 			want := guarantee.DurabilityCheckpoint{
 				ClusterLineageID: 1, QuorumRevision: 700, QuorumIndex: 800,

@@ -184,6 +184,9 @@ func TestReset_RepeatsOnceWhenClusterPassesMember(t *testing.T) {
 	putNumberedKeys(t, c, "/level/", lead)
 	waitForMonitorPolls(t, p)
 	assertResets(t, p, 1)
+	if !harness.StatusReport(t, p).Incident.Drain.IsResetPending {
+		t.Error("the status does not say that another reset is pending")
+	}
 
 	putNumberedKeys(t, c, "/beyond/", 1)
 	waitForReloads(t, l, 2)

@@ -42,7 +42,11 @@ func AddAccount(r *report.Report, a incident.Account, drain *report.Drain, names
 	add("Detected", formatPast(a.OpenedAt, r.CreatedAt.Time))
 	if f := findings.EarliestKey(); f != nil {
 		out.EarliestKey = names.formatKey(f.Key, f.MaxCreateRevision())
-		add("Earliest", fmt.Sprintf("%s (revision %d)", names.describe(f, out.EarliestKey), f.WriteRevision))
+		text := names.describe(f, out.EarliestKey)
+		if !a.ClosedAt.IsZero() {
+			text = out.EarliestKey + " differed on " + report.JoinWords(names.Members(f.Suspects()))
+		}
+		add("Earliest", fmt.Sprintf("%s (revision %d)", text, f.WriteRevision))
 	} else if len(a.Findings) > 0 {
 		add("Earliest", names.Describe(a.Findings[0]))
 	}

@@ -23,15 +23,15 @@ func AddClients(list []report.Client, clients ...proxy.Client) []report.Client {
 	return list
 }
 
-// DescribeMove returns a clause such as "2 connections of app (10.0.0.1) were moved".
+// DescribeMove returns a clause such as "2 connections from app (10.0.0.1) were moved".
 func DescribeMove(connections int64, clients []report.Client) string {
 	switch connections {
 	case 0:
 		return "no connection had to be moved"
 	case 1:
-		return "1 connection of " + describeClients(clients) + " was moved"
+		return "1 connection from " + describeClients(clients) + " was moved"
 	}
-	return report.Plural(connections, "connection") + " of " + describeClients(clients) + " were moved"
+	return report.Plural(connections, "connection") + " from " + describeClients(clients) + " were moved"
 }
 
 func describeClients(clients []report.Client) string {

@@ -48,17 +48,19 @@ func RoutingNotices(decision routing.Decision, isProxy bool, name func(quorum.Me
 func ExcludedEndpointNotice(
 	e routing.Exclusion, pinned routing.Cluster, name func(quorum.MemberID) string,
 ) report.Notice {
-	action := "has used %s only as a last resort since %s"
+	action := "uses %s only as a last resort"
 	switch {
 	case e.Reason >= routing.ReasonLoop:
-		action = "has refused to use %s since %s"
+		action = "refuses to use %s"
+	case e.Action == endpoint.Redirect:
+		action = "has moved new requests away from %s"
 	case e.Action != endpoint.Keep:
-		action = "took %s out of rotation at %s and moved its clients away"
+		action = "has moved its clients away from %s"
 	}
 
 	condition, advice := describeExclusion(e, pinned, name(e.Status.MemberID))
-	return report.Noticef(report.CodeEndpointExcluded, "Parallax %s, because %s. %s",
-		fmt.Sprintf(action, e.Endpoint, e.Since.UTC().Format(time.DateTime)+" UTC"), condition, advice)
+	return report.Noticef(report.CodeEndpointExcluded, "Parallax %s, because %s (since %s UTC). %s",
+		fmt.Sprintf(action, e.Endpoint), condition, e.Since.UTC().Format(time.DateTime), advice)
 }
 
 // describeExclusion returns a clause that states why e is out of rotation, and
@@ -90,8 +92,7 @@ func describeExclusion(e routing.Exclusion, pinned routing.Cluster, name string)
 		if s.IsLearner {
 			return member + " is a learner", "It returns to rotation once it is a voting member."
 		}
-		return fmt.Sprintf("%s is not a voter of %s", member, describeCluster(pinned)),
-			"If the member is no longer needed, update --endpoints."
+		return member + " is not in the member list", "If no member will return at that address, update --endpoints."
 	case routing.ReasonLoop:
 		return "it points back to this Parallax instance", "Correct --endpoints."
 	case routing.ReasonForeignCluster:

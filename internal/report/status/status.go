@@ -196,9 +196,12 @@ const minScanValidity = 3 * 24 * time.Hour
 func addFullScan(r *report.Report, checks *DivergenceDetectorState) {
 	lacksSpareVoter := checks.Scan.BlockedBy == compare.NoSpareVoter.Reason()
 	if lacksSpareVoter {
-		r.MarkInconclusive(report.Noticef(report.CodeNoSpareVoter,
-			"The full scan is on hold: %s. If the cluster is meant to stay this small, restart Parallax.",
-			checks.Scan.BlockedBy.Message()))
+		reason := report.Noticef(report.CodeNoSpareVoter, "The full scan is on hold: %s.",
+			checks.Scan.BlockedBy.Message())
+		if r.Incident == nil { // otherwise, a repair is the likely cause
+			reason.Message += " If the cluster is meant to stay this small, restart Parallax."
+		}
+		r.MarkInconclusive(reason)
 	}
 	if checks.ScanInterval == 0 {
 		return

@@ -13,7 +13,7 @@ import (
 // and Width are taken from opts.
 func WriteText(w io.Writer, r *report.Report, opts report.TextOptions) error {
 	var details, advice []string
-	if r.Incident != nil {
+	if r.Incident != nil && len(r.Differences) > 0 && !opts.Verbose {
 		details = append(details, fmt.Sprintf(`For the differences in incident %s, use --verbose or "parallax log".`,
 			r.Incident.ID))
 	}
