@@ -33,7 +33,7 @@ container. The log has one line for each key that differs. An instance keeps its
 With --follow, the command waits for new lines, and reconnects if the instance restarts or the connection breaks.
 
 Exit codes:
-  0  The log was printed, whatever it says.
+  0  The log was printed, regardless of its contents.
   2  The command line is invalid.
   3  The log could not be read or printed.`,
 		Example: `  # Watch for divergences

@@ -39,7 +39,7 @@ type Options struct {
 // AddFlags adds --yes and --dry-run to fs.
 func (o *Options) AddFlags(fs *pflag.FlagSet) {
 	fs.BoolVar(&o.DryRun, "dry-run", false, "list the phases, but do not change anything")
-	fs.BoolVarP(&o.AssumeYes, "yes", "y", false, "do not ask for confirmation")
+	fs.BoolVarP(&o.AssumeYes, "yes", "y", false, "do not prompt for confirmation")
 }
 
 // Ask writes a yes-or-no question such as "Proceed?" to out, and reports whether

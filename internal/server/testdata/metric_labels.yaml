@@ -6,7 +6,7 @@
 # or a description of a label that can have any value.
 member_id: The member's ID in hexadecimal, as `etcdctl member list` shows it.
 member_name: The member's name, or its ID if it has no name.
-etcd_endpoint: One of the URLs in `--endpoints`, or one that `--failover-to-discovered` has added.
+etcd_endpoint: One of the URLs in `--endpoints`, or a URL that `--failover-to-discovered` has added.
 method: The full gRPC method name, such as `/etcdserverpb.KV/Range`, or `other` for a method that etcd 3.7 does not have.
 code: The gRPC status code, such as `OK` or `Unavailable`.
 version: The Parallax version.
