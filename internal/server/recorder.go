@@ -269,8 +269,8 @@ func (s *server) loadHashKey() []byte {
 	return key
 }
 
-// checkFlags returns the flags for the check command that incidents
-// suggest, so that it reaches the same members and redacts the same keys.
+// checkFlags returns the flags for the check command that the operational log and
+// the status suggest, so that it reaches the same members and redacts the same keys.
 func checkFlags(cfg *config.Config) []string {
 	flags := checkTLSFlags(cfg)
 	if cfg.User != "" {

@@ -11,7 +11,10 @@
 //     between members) to the divergence log.
 //   - The divergence log is a stream of JSON events on stdout or in a file. The
 //     operational log is the ordinary log on stderr.
-//   - The cluster file persists the identity of the cluster that is served.
+//   - The containment records which clients were moved away from a divergent
+//     member, and resets their watches.
+//   - The state files in the data directory hold the pinned cluster, the open
+//     incident and the durability checkpoint.
 //
 // Client traffic must not depend on the shadow, the admin listeners, the logs
 // or the data directory (the fault isolation guarantee in
@@ -47,8 +50,8 @@ import (
 )
 
 const (
-	// stopTimeout limits each of the shutdown phases that follow the draining
-	// of clients. One of these phases flushes the divergence log.
+	// stopTimeout limits the wait for the detector during shutdown, and then the
+	// wait for the background tasks.
 	stopTimeout = 3 * time.Second
 
 	// diskTimeout is how long startup waits for a file that is not needed to
@@ -270,8 +273,6 @@ func (s *server) run(ctx context.Context, loadConfig func() (*config.Config, err
 		s.recorder.stop()
 	}
 
-	// The admin port is released only now, so that a reader that reconnects to
-	// a replacement process on the same port finds the complete log there.
 	stopBackground()
 	backgroundStopped := runWithTimeout(stopTimeout, backgroundWG.Wait)
 
@@ -283,7 +284,7 @@ func (s *server) run(ctx context.Context, loadConfig func() (*config.Config, err
 }
 
 // startClusterTracking starts the goroutines that probe the members, reload
-// certificates, update the cluster file, and drain clients from endpoints that
+// certificates, save the pinned cluster, and drain clients from endpoints that
 // are taken out of rotation. They run until ctx is canceled.
 func (s *server) startClusterTracking(ctx context.Context, wg *sync.WaitGroup) {
 	if !s.certs.shadow.Loaded() {

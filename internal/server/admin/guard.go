@@ -68,7 +68,7 @@ func isSafeFromDNSRebinding(host string) bool {
 // isCrossOrigin reports whether a browser sent r on behalf of a page from
 // another origin, according to the Origin and Sec-Fetch headers. Following a
 // link is exempt. Embedding is not: even if the other page cannot read the
-// responses, it could use up the slots for readers of the event stream.
+// responses, it could use up the slots for readers of the divergence log.
 func isCrossOrigin(r *http.Request) bool {
 	if origin := r.Header.Get("Origin"); origin != "" && origin != "http://"+r.Host && origin != "https://"+r.Host {
 		return true

@@ -22,7 +22,7 @@ type connLimiter struct {
 
 func newConnLimiter(maxConns int) *connLimiter {
 	// With 1,024 connections this allows 256 per address. That is twice the
-	// maximum number of readers of the event stream, which may all be local.
+	// maximum number of readers of the divergence log, which may all be local.
 	const perIPDivisor = 4
 	return &connLimiter{
 		conns: connlimit.Limiter[net.Conn]{MaxConns: maxConns, MaxConnsPerIP: maxConns / perIPDivisor},
