@@ -58,7 +58,7 @@ type Config struct {
 	Metrics *Metrics
 
 	// OnRoutes is called with the endpoints that should receive client
-	// connections, after each probe and whenever a connection ends or the
+	// connections, after each probe and whenever a connection ends or the checked or
 	// divergent members change. It is nil if Parallax does not serve clients.
 	// During the call, [Tracker.RoutingDecision] returns the same routes.
 	OnRoutes func(endpoint.Routes)

@@ -2,7 +2,8 @@
 // requests to them.
 //
 // A [Tracker] probes every known endpoint with a gRPC health check and a Status
-// request, by default once a second, and then reads the member list. It
+// request, by default once a second, and then reads the member list. If there are
+// clients to route, the probe of a voter includes a linearizable read. The Tracker
 // publishes the result as an immutable [View], whose [Member] values are used
 // to send requests. After each probe it also decides, with package routing,
 // which endpoints receive client connections.

@@ -13,7 +13,7 @@ import (
 
 // updateRoutes passes the state of all endpoints to the router, and publishes its
 // decision. It is called after each probe, when a connection is lost, and when the
-// divergent members change.
+// checked or divergent members change.
 func (t *Tracker) updateRoutes() {
 	t.cfg.runWithRecover(func() {
 		t.routerMu.Lock()

@@ -5,7 +5,8 @@
 // The [Detector] runs three sources of results:
 //   - The sampler (package sampler) compares the keys that clients use.
 //   - The scanner (package scan) repeatedly compares all keys.
-//   - The monitor (package monitor) polls revisions, leases and member lists.
+//   - The monitor (package monitor) polls revisions, leases and member lists,
+//     and counts the keys after a member has restarted.
 //
 // The first two read keys through package compare, which confirms mismatches
 // with a second read. All three report to package incident, which tracks the
