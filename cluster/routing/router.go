@@ -526,6 +526,11 @@ func (r *Router) rankOf(s EndpointStatus) rank {
 		add(drawbackUnchecked, s.IsUnchecked)
 	case ReasonUnhealthy:
 		add(drawbackUnusable, s.SilentFor > 0 || s.IsDisconnected || r.Pin.isDivergent(s))
+		// Waiting for the end of an election is better than using a divergent member.
+		isElecting := result.drawbacks == 0 && s.IsLeaderless && s.FailedProbes <= probesToDrain
+		if isElecting && len(r.Pin.DivergentIDs) > 0 {
+			return rank{ReasonRecovering, drawbackFailedProbe}
+		}
 	}
 	return result
 }
