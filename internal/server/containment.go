@@ -97,6 +97,9 @@ func (c *containment) handle(u routingUpdate) {
 		}
 	}
 	c.drained = drained
+	if u.ClusterSwitch != nil {
+		clear(c.repeats) // their revisions are those of the old cluster
+	}
 	c.repeatResets(u.Pin.DivergentIDs)
 
 	c.mu.Lock()
