@@ -198,15 +198,17 @@ func TestReset_RepeatsOnceWhenClusterPassesMember(t *testing.T) {
 	}
 }
 
-// TestReset_SkipsInstanceThatHasNotUsedMember runs two instances, of which neither has
-// a connection to the member when it diverges, but one has had a connection earlier.
+// TestReset_SkipsInstanceThatHasNotUsedMember runs three instances, of which none has
+// a connection to the member when it diverges. One has had a connection earlier, and one
+// admits remote clients, which may have used the member through another instance.
 func TestReset_SkipsInstanceThatHasNotUsedMember(t *testing.T) {
 	t.Parallel()
 	c := startPatientCluster(t)
 	m := c.Members[2]
 	used := startVerified(t, c.Endpoints(), resetFlag)
 	unused := startVerified(t, c.Endpoints()[:2], resetFlag, failoverFlag)
-	for _, p := range []*parallax.Process{used, unused} {
+	exposed := startVerified(t, c.Endpoints(), resetFlag, "--listen-client-urls=http://0.0.0.0:0")
+	for _, p := range []*parallax.Process{used, unused, exposed} {
 		waitForLogLine(t, p, "full scan found all members consistent") // up to a second after the status
 	}
 	l := startLoad(t, unused, c.Members[0], load.ConditionalOptions{Caches: 1, WritesPerSecond: 10})
@@ -215,6 +217,7 @@ func TestReset_SkipsInstanceThatHasNotUsedMember(t *testing.T) {
 
 	skipWrite(t, m)
 	assertCacheState(t, used, report.CachesReset)
+	assertCacheState(t, exposed, report.CachesReset)
 	assertCacheState(t, unused, report.CachesUnaffected)
 	waitForMonitorPolls(t, unused)
 	assertResets(t, unused, 0)
