@@ -5,8 +5,8 @@ import "github.com/etcd-parallax/parallax/shadow/verify"
 // A Difference is one key, lease, revision or setting on which members or
 // snapshot files disagree. It never contains the value of a key.
 type Difference struct {
-	// Type says what differs.
-	Type verify.Kind `json:"kind"`
+	// Kind says what differs.
+	Kind verify.Kind `json:"kind"`
 	// Key is the key that differs. A key that is not printable, or that starts
 	// with "base64:", is written as "base64:" followed by its encoding. Sensitive
 	// parts are replaced by a placeholder such as "<redacted, created at revision

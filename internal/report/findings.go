@@ -201,7 +201,7 @@ func (r *Report) SourceNames(ids []quorum.MemberID) []string {
 }
 
 func (r *Report) difference(f verify.Finding, formatKey KeyFormatter) Difference {
-	d := Difference{Type: f.Kind, ComparedAtRevision: f.Revision, NonKeySubject: f.Subject}
+	d := Difference{Kind: f.Kind, ComparedAtRevision: f.Revision, NonKeySubject: f.Subject}
 	d.WriteRevision = f.WriteRevision
 	d.DivergentMemberIDs, d.DivergentSnapshotNames = r.splitSources(f.Divergent)
 	if len(f.Key) > 0 {

@@ -31,9 +31,9 @@ type LostKeysResult struct {
 type LostKey struct {
 	// Key is the key, encoded and redacted as in a difference.
 	Key string `json:"key"`
-	// Type identifies the lost write as an extra key, a different current
+	// Kind identifies the lost write as an extra key, a different current
 	// value, a value that was later overwritten, or a deletion.
-	Type LostWriteType `json:"kind"`
+	Kind LostWriteKind `json:"kind"`
 	// LossConfirmed is false if a compaction has removed the history that would
 	// show whether the write is lost.
 	LossConfirmed bool `json:"confirmed"`
@@ -45,21 +45,21 @@ type LostKey struct {
 	NumLostWrites int64 `json:"writes"`
 }
 
-// A LostWriteType says what kind of write is lost.
-type LostWriteType string
+// A LostWriteKind says what kind of write is lost.
+type LostWriteKind string
 
 const (
 	// LossExtraKey means that the replaced member has a key that the kept members
 	// do not have.
-	LossExtraKey LostWriteType = "extra_key"
+	LossExtraKey LostWriteKind = "extra_key"
 	// LossDifferentValue means that the key has another value or lease on the kept
 	// members.
-	LossDifferentValue LostWriteType = "different_value"
+	LossDifferentValue LostWriteKind = "different_value"
 	// LossOverwrittenValue means that the lost value was later overwritten or
 	// deleted on the replaced member too.
-	LossOverwrittenValue LostWriteType = "overwritten_value"
+	LossOverwrittenValue LostWriteKind = "overwritten_value"
 	// LossDeletion means that only the replaced member deleted the key.
-	LossDeletion LostWriteType = "deletion"
+	LossDeletion LostWriteKind = "deletion"
 )
 
 // These codes are reported by "parallax repair lost-keys".

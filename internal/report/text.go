@@ -216,9 +216,9 @@ func (r *Report) DifferenceLines(verbose bool) []string {
 func (r *Report) differencesToList(verbose bool) []Difference {
 	rank := func(d Difference) int {
 		switch {
-		case d.Type == verify.KeyRevisionMismatch || d.Type == verify.ChangedHistory:
+		case d.Kind == verify.KeyRevisionMismatch || d.Kind == verify.ChangedHistory:
 			return 2
-		case d.Type == verify.DamagedDatabase || d.Type == verify.MissingRecord:
+		case d.Kind == verify.DamagedDatabase || d.Kind == verify.MissingRecord:
 			return -1
 		case d.Key != "":
 			return 0
@@ -230,7 +230,7 @@ func (r *Report) differencesToList(verbose bool) []Difference {
 	if verbose {
 		return listed
 	}
-	listed = slices.DeleteFunc(listed, func(d Difference) bool { return d.Type == verify.KeyRevisionMismatch })
+	listed = slices.DeleteFunc(listed, func(d Difference) bool { return d.Kind == verify.KeyRevisionMismatch })
 	return listed[:min(len(listed), maxListedDifferences)]
 }
 
@@ -239,7 +239,7 @@ func (r *Report) omittedDifferenceLines(listed []Difference, verbose bool) []str
 	omitted := DifferenceCounts{}
 	maps.Copy(omitted, r.DifferenceCounts)
 	for _, d := range listed {
-		omitted[d.Type]--
+		omitted[d.Kind]--
 	}
 	numRevisionOnly := omitted[verify.KeyRevisionMismatch]
 	numOthers := -numRevisionOnly - omitted[verify.MoreKeys]
@@ -282,7 +282,7 @@ func (r *Report) joinMemberAndFileNames(memberIDs, snapshotNames []string) strin
 }
 
 func describeSubject(d Difference) string {
-	switch d.Type {
+	switch d.Kind {
 	case verify.RevisionOffset:
 		return "store revision"
 	case verify.KeyCountMismatch:
@@ -293,7 +293,7 @@ func describeSubject(d Difference) string {
 		return "database"
 	}
 	if d.Key == "" {
-		return strings.TrimSpace(cmp.Or(d.Type.Item(), string(d.Type)) + " " + d.NonKeySubject)
+		return strings.TrimSpace(cmp.Or(d.Kind.Item(), string(d.Kind)) + " " + d.NonKeySubject)
 	}
 	return QuoteIfResemblesVerdict(d.Key)
 }
@@ -311,12 +311,12 @@ func QuoteIfResemblesVerdict(key string) string {
 // describeProblem says in a few words how the divergent members differ.
 func (r *Report) describeProblem(d Difference) string {
 	hasMajority := len(d.DivergentMemberIDs)+len(d.DivergentSnapshotNames) > 0
-	switch d.Type {
+	switch d.Kind {
 	case verify.MissingKey, verify.ExtraKey:
 		switch {
 		case !hasMajority:
 			return "missing on " + cmp.Or(r.membersAndFilesWithoutKey(d), "some members")
-		case d.Type == verify.ExtraKey:
+		case d.Kind == verify.ExtraKey:
 			return "extra key"
 		case len(d.AgreeingGroups) > 2:
 			// Some divergent members do not have the key, and others have a different

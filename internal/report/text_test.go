@@ -26,7 +26,7 @@ func newDivergentReport() *Report {
 	add := func(diffType verify.Kind, key string, majority, minority *KeyMetadata) {
 		r.DifferenceCounts[diffType]++
 		r.Differences = append(r.Differences, Difference{
-			Type: diffType, Key: key, DivergentMemberIDs: []string{"a1"},
+			Kind: diffType, Key: key, DivergentMemberIDs: []string{"a1"},
 			AgreeingGroups: []AgreeingGroup{
 				{MemberIDs: []string{"a2", "a3"}, Record: majority, DataDescription: DescribeKeyMetadata(majority)},
 				{MemberIDs: []string{"a1"}, Record: minority, DataDescription: DescribeKeyMetadata(minority)},

@@ -60,7 +60,7 @@ func expectDifference(t *testing.T, r *report.Report, want verify.Kind, text str
 	t.Helper()
 	reporttest.ExpectFacts(t, r, "m1 ok", "m2 ok", "m3 divergent")
 	if !slices.ContainsFunc(r.Differences, func(d report.Difference) bool {
-		return d.Type == want && strings.Contains(d.Key+d.NonKeySubject, text)
+		return d.Kind == want && strings.Contains(d.Key+d.NonKeySubject, text)
 	}) {
 		t.Errorf("want a %s with %q in %q", want, text, reporttest.Facts(r))
 	}

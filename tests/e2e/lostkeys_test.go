@@ -41,7 +41,7 @@ func TestLostKeys_ListsWritesThatOnlyDivergentMemberAcknowledged(t *testing.T) {
 		}
 		var keys []string
 		for _, key := range r.LostKeys.Keys {
-			keys = append(keys, fmt.Sprintf("%s %s confirmed=%t", key.Key, key.Type, key.LossConfirmed))
+			keys = append(keys, fmt.Sprintf("%s %s confirmed=%t", key.Key, key.Kind, key.LossConfirmed))
 		}
 		if code != 1 || !r.LostKeys.IsListFinal || !slices.Equal(keys, wantKeys) ||
 			r.LostKeys.ReplacedMemberID != m1.HexID() || r.LostKeys.ReferenceMemberID != m2.HexID() {

@@ -16,7 +16,7 @@ type lostWrite struct {
 	record *database.Record
 	// kept is nil if the kept member does not have the key.
 	kept *database.Record
-	kind report.LostWriteType
+	kind report.LostWriteKind
 	// isLossConfirmed is false if the kept members may have applied the write and
 	// then compacted it.
 	isLossConfirmed bool
@@ -238,7 +238,7 @@ func (c *historyComparer) mayRepeatOldValue(w *database.Record, kept database.Hi
 // member's last write to the key. keptContentHash is the content hash of the
 // key's current value on the kept members, or [tombstone] if they do not have
 // the key.
-func classifyLoss(lost, lastOnReplaced *database.Record, keptContentHash uint64) report.LostWriteType {
+func classifyLoss(lost, lastOnReplaced *database.Record, keptContentHash uint64) report.LostWriteKind {
 	switch {
 	case lost.IsTombstone:
 		return report.LossDeletion

@@ -312,7 +312,7 @@ func (r *run) listKeys(losses []lostWrite) []report.LostKey {
 		key.Key = cli.FormatKey([]byte(r.redactor.Key(name, createRevisions[name])))
 		key.NumLostWrites++
 		if l.isLossConfirmed || !key.LossConfirmed {
-			key.Type, key.LossConfirmed, key.LostWriteRevision = l.kind, l.isLossConfirmed, l.record.Revision
+			key.Kind, key.LossConfirmed, key.LostWriteRevision = l.kind, l.isLossConfirmed, l.record.Revision
 		}
 		byName[name] = key
 	}
@@ -322,7 +322,7 @@ func (r *run) listKeys(losses []lostWrite) []report.LostKey {
 		switch {
 		case !key.LossConfirmed:
 			return 2
-		case key.Type == report.LossOverwrittenValue:
+		case key.Kind == report.LossOverwrittenValue:
 			return 1
 		}
 		return 0

@@ -138,7 +138,7 @@ func TestRun_ListsLostWrites(t *testing.T) {
 			}
 			var got []string
 			for _, key := range f.expectReport(min(len(test.want), 1), args...).LostKeys.Keys {
-				got = append(got, fmt.Sprint(key.Key, " ", key.Type, map[bool]string{false: "?"}[key.LossConfirmed]))
+				got = append(got, fmt.Sprint(key.Key, " ", key.Kind, map[bool]string{false: "?"}[key.LossConfirmed]))
 			}
 			if strings.Join(got, ", ") != test.want {
 				t.Errorf("listed %q, want %q", got, test.want)

@@ -218,7 +218,7 @@ func (r *run) formatKeys() []string {
 
 func describeLoss(key report.LostKey, replaced, kept string) string {
 	var text string
-	switch key.Type {
+	switch key.Kind {
 	case report.LossExtraKey:
 		text = fmt.Sprintf("the key, which %s has and %s does not", replaced, kept)
 	case report.LossDifferentValue:

@@ -62,7 +62,7 @@ func Facts(r *report.Report) []string {
 }
 
 func differenceFact(r *report.Report, d report.Difference) string {
-	fact := strings.TrimSpace(string(d.Type) + " " + d.Key + d.NonKeySubject)
+	fact := strings.TrimSpace(string(d.Kind) + " " + d.Key + d.NonKeySubject)
 	sources := r.MemberNames(d.DivergentMemberIDs)
 	for _, name := range d.DivergentSnapshotNames {
 		sources = append(sources, filepath.Base(name))

@@ -77,7 +77,7 @@ func (t *trial) verifyLatentDamage(ctx context.Context, subject string, damaged 
 	var got, want []string
 	for _, d := range r.Differences {
 		for _, name := range r.MemberNames(d.DivergentMemberIDs) {
-			got = append(got, fmt.Sprintf("%s: %s %s", name, d.Type, d.Key+d.NonKeySubject))
+			got = append(got, fmt.Sprintf("%s: %s %s", name, d.Kind, d.Key+d.NonKeySubject))
 		}
 	}
 	for _, m := range damaged {
