@@ -156,7 +156,8 @@ var parallaxPaths sync.Map
 
 // Parallax builds cmd/parallax from this source tree and returns the path of
 // the binary. If race is true, it enables the race detector, which requires a C
-// compiler. Later calls in the same process reuse the result.
+// compiler. If GOCOVERDIR is set, the binary writes its coverage there. Later calls in
+// the same process reuse the result.
 func Parallax(ctx context.Context, race bool) (string, error) {
 	if path, ok := parallaxPaths.Load(race); ok {
 		return path.(string), nil
@@ -166,6 +167,9 @@ func Parallax(ctx context.Context, race bool) (string, error) {
 	if race {
 		name, cgo = "parallax-race", "CGO_ENABLED=1"
 		flags = []string{"-race"}
+	}
+	if os.Getenv("GOCOVERDIR") != "" {
+		flags = append(flags, "-cover", "-covermode=atomic")
 	}
 
 	root, err := sourceRoot()
