@@ -95,6 +95,12 @@ func (c *cache) longestSilence() time.Duration {
 	return max(c.longestGap, time.Since(c.updatedAt))
 }
 
+func (c *cache) value(key string) string {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.keys.values[key]
+}
+
 func (c *cache) countStale(truth map[string]string) (n int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -66,6 +66,10 @@ type ConditionalOptions struct {
 	// lists it again whenever its watch ends.
 	Caches int
 
+	// WaitForLastWrite makes [Conditional.Finish] count the stale entries as soon as every
+	// cache has received the last write, and fail if one does not receive it.
+	WaitForLastWrite bool
+
 	// Leases is the number of leases that are kept alive.
 	Leases int
 

@@ -11,6 +11,9 @@ import (
 // catchUpTimeout is how long after the last write a cache is considered stale.
 const catchUpTimeout = 5 * time.Second
 
+// lastKey follows the prefix in the key of the last write.
+const lastKey = "end"
+
 // Harm is what the clients of a [Conditional] load have experienced.
 type Harm struct {
 	Writes     int // acknowledged writes; a failed comparison is not one
@@ -52,7 +55,7 @@ func (h Harm) String() string {
 }
 
 // Finish lets the requests in progress complete, compares what the clients saw with the
-// reference, and stops the load. It gives the caches up to five seconds to catch up.
+// reference, and stops the load. By default, the caches get five seconds to catch up.
 // The cluster must have a quorum. An error means that the measurement failed.
 func (c *Conditional) Finish(ctx context.Context) (Harm, error) {
 	defer c.Stop()
@@ -82,6 +85,11 @@ func (c *Conditional) Finish(ctx context.Context) (Harm, error) {
 		}
 	}
 
+	if c.opts.WaitForLastWrite {
+		if err := wait.Until(ctx, "the caches to catch up", c.checkLastWriteCached); err != nil {
+			return Harm{}, err
+		}
+	}
 	harm.StaleEntries = c.countStaleEntries(ctx)
 	for _, cache := range c.caches {
 		harm.CanceledWatches += int(cache.canceledWatches.Load())
@@ -95,7 +103,7 @@ func (c *Conditional) completeHistory(ctx context.Context) error {
 	var revision int64
 	return wait.Until(ctx, "the history of the reference", func() error {
 		if revision == 0 {
-			resp, err := c.opts.Reference.Put(ctx, c.opts.Prefix+"end", time.Now().String())
+			resp, err := c.opts.Reference.Put(ctx, c.opts.Prefix+lastKey, time.Now().String())
 			if err != nil {
 				return err
 			}
@@ -103,6 +111,17 @@ func (c *Conditional) completeHistory(ctx context.Context) error {
 		}
 		return c.history.checkReached(revision)
 	})
+}
+
+func (c *Conditional) checkLastWriteCached() error {
+	key := c.opts.Prefix + lastKey
+	want := c.history.currentValues()[key]
+	for i, cache := range c.caches {
+		if cache.value(key) != want {
+			return fmt.Errorf("cache %d has not received the last write", i)
+		}
+	}
+	return nil
 }
 
 func (c *Conditional) countStaleEntries(ctx context.Context) int {
@@ -114,7 +133,7 @@ func (c *Conditional) countStaleEntries(ctx context.Context) int {
 		for _, cache := range c.caches {
 			stale += cache.countStale(truth)
 		}
-		if stale == 0 || ctx.Err() != nil {
+		if stale == 0 || c.opts.WaitForLastWrite || ctx.Err() != nil {
 			return stale
 		}
 		wait.Sleep(ctx, pollInterval)
