@@ -111,8 +111,8 @@ $(RELEASE_BINARIES): bin/parallax-%:
 	$(PIN_TOOLCHAIN) GOOS=$(word 1,$(subst -, ,$*)) GOARCH=$(word 2,$(subst -, ,$*)) $(BUILD) -o $@ ./cmd/parallax
 
 .PHONY: demo
-demo: ## Reproduce a real etcd inconsistency on three members and
-## watch Parallax detect it. KEEP=1 leaves it running.
+demo: ## Show what a real etcd bug does to clients, directly and
+## through Parallax. KEEP=1 leaves Parallax and etcd running.
 	@echo "Building the demo..."
 	@cd tests && $(GO) build -o bin/demo ./cmd/demo && exec bin/demo $(if $(KEEP),--keep)
 

@@ -2,36 +2,27 @@ package main
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
 
-	clientv3 "go.etcd.io/etcd/client/v3"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
-	"github.com/etcd-parallax/parallax/tests/framework/cluster"
-	"github.com/etcd-parallax/parallax/tests/framework/load"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
-// The transaction that triggers the etcd bug reads cartKey and writes
-// checkoutValue to checkoutKey.
-const (
-	cartKey       = "/registry/deployments/default/cart"
-	checkoutKey   = "/registry/deployments/default/checkout"
-	checkoutValue = `{"spec":{"replicas":3,"image":"checkout:v2"}}`
-)
-
-// stepTimeout limits a step of the demo that takes a second or two on an idle
-// host.
-const stepTimeout = time.Minute
+// runTimeout limits the steps after the build, which take a few seconds on an
+// idle host.
+const runTimeout = 3 * time.Minute
 
 // errNotDetected means that Parallax did not report the divergent key in time.
 var errNotDetected = errors.New("the divergence was not detected")
@@ -41,58 +32,63 @@ type demo struct {
 	*terminal
 	opts options
 
-	cluster      *cluster.Cluster
+	// Each route has its own cluster, so that the clients of one cannot affect
+	// the results of the other.
+	direct, proxied route
+
 	parallax     *parallax.Process
 	dir          string // holds the data and the logs
 	parallaxPath string
 	etcdctlPath  string
-	client       *clientv3.Client // connects through Parallax
-	traffic      *load.Traffic
 
 	// completed means that the demo reached its last step without being
-	// interrupted. Otherwise, the --keep flag is ignored.
+	// interrupted or losing its output. Otherwise, the --keep flag is ignored.
 	completed bool
 }
 
 // runSteps runs the demo, and returns the time from sending the transaction
-// until Parallax reported the divergence.
+// until Parallax reported the divergent key.
 func (d *demo) runSteps(ctx context.Context) (time.Duration, error) {
-	d.printf("This demo triggers a real etcd bug that leaves one member with different data.\n" +
-		"etcd's own health checks do not notice the problem, but Parallax does.")
 	if err := d.buildBinaries(ctx); err != nil {
 		return 0, err
 	}
-	if err := d.startClusterAndParallax(ctx); err != nil {
-		return 0, err
-	}
-	if err := d.startTraffic(ctx); err != nil {
-		return 0, err
-	}
-
-	d.printHeading("Trigger etcd bug #18667 with a single transaction")
-	d.printf("The transaction writes one key, and then reads another at a revision that does not exist yet.\n" +
-		"etcd should reject the whole transaction. See https://github.com/etcd-io/etcd/issues/18667.")
-	sentAt := time.Now()
-	err := d.runCommand(ctx, command{
-		path:         d.etcdctlPath,
-		args:         []string{"--endpoints=" + d.parallax.ClientURL, "txn"},
-		stdin:        "\nput " + checkoutKey + " " + checkoutValue + "\nget " + cartKey + " --rev=1000000\n\n\n",
-		wantExitCode: 1,
-	})
-	if err != nil {
+	ctx, cancel := context.WithTimeout(ctx, runTimeout)
+	defer cancel()
+	if err := d.startRoutes(ctx); err != nil {
 		return 0, err
 	}
 
-	divergent, revision, err := d.findMemberMissingKey(ctx)
+	d.printHeading("Trigger a real bug in both clusters: https://github.com/etcd-io/etcd/issues/18667")
+	d.printf("One transaction writes %s and reads at a future revision.\n"+
+		"%s rejects it, but the other two members apply the write.", checkoutKey, d.direct.local().Name)
+	if err := d.onBothRoutes(ctx, (*route).triggerBug); err != nil {
+		return 0, err
+	}
+	latency, err := d.waitForDetection(ctx)
 	if err != nil {
 		return 0, err
 	}
-	if err := d.showDivergence(ctx, divergent, revision); err != nil {
-		return 0, err
+	for _, step := range []func(context.Context) error{d.finishLoads, d.showHealth, d.showLog} {
+		if err := step(ctx); err != nil {
+			return 0, err
+		}
 	}
-	detectionLatency, err := d.showParallaxReport(ctx, divergent, sentAt)
-	d.completed = ctx.Err() == nil
-	return detectionLatency, err
+	d.printHarm()
+
+	// The other figures depend on the speed of the host.
+	if n := d.proxied.harm.StaleEntries; n > 0 {
+		return 0, fmt.Errorf("%d cache entries are stale, although Parallax has reset the watches", n)
+	}
+	d.completed = ctx.Err() == nil && d.writeErr == nil
+	return latency, nil
+}
+
+// onBothRoutes calls f for both routes at the same time.
+func (d *demo) onBothRoutes(ctx context.Context, f func(*route, context.Context) error) error {
+	var group errgroup.Group
+	group.Go(func() error { return f(&d.direct, ctx) })
+	group.Go(func() error { return f(&d.proxied, ctx) })
+	return group.Wait()
 }
 
 // buildBinaries builds Parallax, etcd and etcdctl, unless they are already up
@@ -116,215 +112,174 @@ func (d *demo) buildBinaries(ctx context.Context) error {
 	return group.Wait()
 }
 
-// startClusterAndParallax starts three etcd members, and Parallax with its
-// default settings in front of them.
-func (d *demo) startClusterAndParallax(ctx context.Context) (err error) {
-	d.printHeading("Start a three-member etcd " + binary.Etcd36 + " cluster with Parallax in front of it")
+// startRoutes starts the clusters, Parallax and the clients.
+func (d *demo) startRoutes(ctx context.Context) (err error) {
+	d.printHeading("Run the same workload on two three-member clusters of etcd " + binary.Etcd36)
 	d.dir, err = os.MkdirTemp("", "parallax-demo-")
 	if err != nil {
 		return err
 	}
-	d.cluster, err = cluster.Start(ctx, cluster.Options{
-		Version: binary.Etcd36,
-		Dir:     d.dir,
-		// Use etcd's default timeouts and fsync, to show that the bug does not
-		// depend on unsafe settings.
-		ElectionTimeout: time.Second,
-		Fsync:           true,
-		KeepRunning:     d.opts.keepRunning,
+	err = d.onBothRoutes(ctx, func(r *route, ctx context.Context) error {
+		return r.startCluster(ctx, d.dir, d.opts.keepRunning && r == &d.proxied)
 	})
 	if err != nil {
 		return err
 	}
 
-	opts := parallax.Options{Endpoints: d.cluster.Endpoints()}
-	if d.opts.keepRunning {
-		opts.KeepDir = d.dir
-	}
-	d.parallax, err = parallax.Start(ctx, opts)
-	if err != nil {
+	d.printf("%d clients send %d conditional writes and %d lists per second, and one keeps a watch cache.\n"+
+		"Like kubeadm's kube-apiserver, they use one member, %s. (Clients of all three lose fewer writes.)\n"+
+		"They reach it directly in one cluster, and through Parallax in the other:",
+		numClients, writesPerSecond, listsPerSecond, d.direct.local().Name)
+	if err := d.startParallax(ctx); err != nil {
 		return err
 	}
-
-	d.shellVariables = []shellVariable{
-		{"KEY", checkoutKey},
-		{"PARALLAX", d.parallax.ClientURL},
-		{"ADMIN", d.parallax.AdminURL},
-	}
-	for _, m := range d.cluster.Members {
-		d.shellVariables = append(d.shellVariables, shellVariable{strings.ToUpper(m.Name), m.ClientURL})
-	}
-	d.printf("The commands in this demo use the following variables:")
-	for _, v := range d.shellVariables {
-		d.printOutput(v.String())
-	}
-	d.printCommand(
-		"parallax serve --endpoints=$M1,$M2,$M3 \\\n  --listen-client-urls=$PARALLAX --listen-admin-urls=$ADMIN")
-	return nil
-}
-
-// startTraffic starts clients that read and write through Parallax until the
-// demo ends, and shows that Parallax finds the members consistent so far.
-func (d *demo) startTraffic(ctx context.Context) (err error) {
-	d.printHeading("Start clients that read and write through Parallax, as kube-apiserver would")
-	d.client, err = cluster.Connect([]string{d.parallax.ClientURL}, nil)
-	if err != nil {
+	if err := d.startProxiedLoad(ctx); err != nil {
 		return err
 	}
-	d.traffic = load.Start(ctx)
-	for _, key := range []string{"/registry/pods/default/web-0", cartKey, "/registry/minions/node-1"} {
-		d.traffic.Go(100*time.Millisecond, func(ctx context.Context, n int) error {
-			return load.CompareAndSwap(ctx, d.client, key, fmt.Sprintf(`{"status":{"observed":%d}}`, n))
-		})
-	}
-	return d.showMembersConsistent(ctx)
-}
-
-// showMembersConsistent waits until Parallax has compared the members a number
-// of times, and returns an error if it has reported a divergence.
-func (d *demo) showMembersConsistent(ctx context.Context) error {
-	const minChecks = 50
-	ctx, cancel := context.WithTimeout(ctx, stepTimeout)
-	defer cancel()
-	err := d.parallax.WaitMetrics(ctx, "Parallax to compare the members", func(samples map[string]float64) bool {
-		return parallax.Sum(samples, "parallax_shadow_checks_total", `verdict="consistent"`) >= minChecks
-	})
-	if err != nil {
+	if err := d.direct.startLoad(ctx, d.direct.local().ClientURL); err != nil {
 		return err
 	}
-
+	if err := d.onBothRoutes(ctx, (*route).warmUp); err != nil {
+		return err
+	}
 	if records := d.parallax.Records(); len(records) > 0 {
 		return fmt.Errorf("a divergence was reported for a healthy cluster; please report this as a Parallax bug\n%s",
 			records[0].Raw)
 	}
-	d.printf("Parallax has compared the members %d times so far and has found no differences.", minChecks)
 	return nil
 }
 
-// findMemberMissingKey returns the member that did not apply the transaction's
-// put, and the revision at which the other members applied it.
-func (d *demo) findMemberMissingKey(ctx context.Context) (divergent *cluster.Member, revision int64, err error) {
-	ctx, cancel := context.WithTimeout(ctx, stepTimeout)
-	defer cancel()
-
-	numMissing := 0
-	for _, m := range d.cluster.Members {
-		// A linearizable read waits until the member has applied the
-		// transaction, so a member that is only lagging is not mistaken for one
-		// that lost the key.
-		resp, err := m.Client().Get(ctx, checkoutKey)
-		switch {
-		case err != nil:
-			return nil, 0, fmt.Errorf("failed to read %s from member %s: %w", checkoutKey, m.Name, err)
-		case len(resp.Kvs) == 0:
-			divergent = m
-			numMissing++
-		default:
-			revision = resp.Kvs[0].ModRevision
-		}
+// startParallax starts a proxy that routes clients as the static Pod for kubeadm
+// does, and waits until it has compared the members.
+func (d *demo) startParallax(ctx context.Context) (err error) {
+	local := d.proxied.local()
+	opts := parallax.Options{
+		Endpoints: []string{local.ClientURL},
+		Flags:     []string{"--failover-to-discovered", "--reset-watches"},
 	}
-	if numMissing != 1 {
-		return nil, 0, fmt.Errorf("failed to reproduce etcd bug #18667: "+
-			"the key should be missing on exactly one member, but is missing on %d", numMissing)
+	if d.opts.keepRunning {
+		opts.KeepDir = d.dir
 	}
-
-	// The divergent member is one revision behind its peers, so it can serve a
-	// read at the revision of the put only after a client has written again.
-	err = wait.Until(ctx, "the clients to write another key", func() error {
-		resp, err := divergent.Client().Get(ctx, checkoutKey)
-		if err == nil && resp.Header.Revision < revision {
-			return fmt.Errorf("member %s is still at revision %d", divergent.Name, resp.Header.Revision)
-		}
+	d.printCommand(fmt.Sprintf("parallax serve --endpoints=$%s %s ...",
+		strings.ToUpper(local.Name), strings.Join(opts.Flags, " ")))
+	d.parallax, err = parallax.Start(ctx, opts)
+	if err != nil {
 		return err
+	}
+	return d.parallax.WaitMetrics(ctx, "Parallax to compare the members", func(samples map[string]float64) bool {
+		return parallax.Sum(samples, "parallax_scan_verdict", `verdict="consistent"`) > 0
 	})
-	return divergent, revision, err
 }
 
-// showDivergence uses etcdctl to show that the members return different data at
-// the same revision, while etcd's health check passes and no alarm is raised.
-func (d *demo) showDivergence(ctx context.Context, divergent *cluster.Member, revision int64) error {
-	d.printf("The client received an error, and %s, which handled the request, did not write the key.\n"+
-		"However, the other two members did write it.", divergent.Name)
-	d.printHeading("Confirm that the members now have different data")
-	d.printf("Read the key from each member at the same revision. A member that was only lagging\n"+
-		"would return an error, but %s responds that the key does not exist.", divergent.Name)
-	revisionFlag := fmt.Sprintf("--rev=%d", revision)
-	for _, m := range d.cluster.Members {
-		args := []string{"get", checkoutKey, "--consistency=s", "--endpoints=" + m.ClientURL, revisionFlag}
-		if err := d.runCommand(ctx, command{path: d.etcdctlPath, args: args, comment: m.Name}); err != nil {
+// startProxiedLoad starts the clients of Parallax. It starts over if one reaches
+// another member than the local one, because that client would escape the bug.
+func (d *demo) startProxiedLoad(ctx context.Context) error {
+	const metric = "parallax_proxy_member_connections"
+	label := fmt.Sprintf("etcd_endpoint=%q", d.proxied.local().ClientURL)
+	return wait.Until(ctx, "all clients to reach the local member", func() error {
+		d.proxied.stopLoad()
+		if err := d.proxied.startLoad(ctx, d.parallax.ClientURL); err != nil {
 			return err
 		}
-	}
-
-	d.printf("\netcd still reports that all members are healthy, and has not raised an alarm.")
-	endpointsFlag := "--endpoints=" + strings.Join(d.cluster.Endpoints(), ",")
-	for _, args := range [][]string{{"endpoint", "health", endpointsFlag}, {"alarm", "list", endpointsFlag}} {
-		if err := d.runCommand(ctx, command{path: d.etcdctlPath, args: args}); err != nil {
+		samples, err := d.parallax.Metrics(ctx)
+		if err != nil {
 			return err
 		}
-	}
-	return nil
+		if local, all := parallax.Sum(samples, metric, label), parallax.Sum(samples, metric); local < all {
+			return fmt.Errorf("it has %v of %v connections", local, all)
+		}
+		return nil
+	})
 }
 
-// showParallaxReport waits for Parallax to report the divergent key, checks
-// that it names the right member, and shows the status and the log line. It
-// returns the time from sentAt until the divergence was logged.
-func (d *demo) showParallaxReport(
-	ctx context.Context, divergent *cluster.Member, sentAt time.Time,
-) (time.Duration, error) {
-	d.printHeading("See what Parallax has detected")
-	waitCtx, cancel := context.WithDeadline(ctx, sentAt.Add(d.opts.detectionTimeout))
+// waitForDetection waits for Parallax to report the divergent key, checks that it
+// names the right member, and returns how long that took.
+func (d *demo) waitForDetection(ctx context.Context) (time.Duration, error) {
+	ctx, cancel := context.WithTimeout(ctx, d.opts.detectionTimeout)
 	defer cancel()
-	record, err := d.parallax.WaitRecord(waitCtx, func(r parallax.Record) bool {
+	record, err := d.parallax.WaitRecord(ctx, func(r parallax.Record) bool {
 		event := r.Decode()
 		return event.Key == checkoutKey && len(event.Divergent) > 0
 	})
-	latency := record.ReceivedAt.Sub(sentAt)
+	latency := record.ReceivedAt.Sub(d.proxied.triggeredAt)
 	if err != nil || latency > d.opts.detectionTimeout {
 		return 0, fmt.Errorf("%w within %v: %w", errNotDetected, d.opts.detectionTimeout,
-			errors.Join(err, waitCtx.Err()))
+			cmp.Or(err, context.DeadlineExceeded))
 	}
 
-	if names := record.Decode().Divergent; !slices.Equal(names, []string{divergent.Name}) {
+	want := d.proxied.local().Name
+	if names := record.Decode().Divergent; !slices.Equal(names, []string{want}) {
 		return 0, fmt.Errorf("the key %s is missing on member %s, but Parallax attributed the difference to %q",
-			checkoutKey, divergent.Name, names)
+			checkoutKey, want, names)
 	}
-	d.printf("Parallax identified the key and the member %d ms after the transaction was sent.", latency.Milliseconds())
-	err = d.runCommand(ctx, command{
-		path:         d.parallaxPath,
-		args:         []string{"status", "--admin=" + d.parallax.AdminURL},
-		wantExitCode: 1, // divergent
+	return latency, nil
+}
+
+// finishLoads ends both workloads once Parallax has reset the watches.
+func (d *demo) finishLoads(ctx context.Context) error {
+	err := wait.Until(ctx, "Parallax to reset the watches", func() error {
+		if !d.proxied.load.HasReloaded(1) {
+			return errors.New("the cache has not reloaded")
+		}
+		return nil
 	})
 	if err != nil {
-		return 0, err
+		return err
 	}
+	return d.onBothRoutes(ctx, (*route).finishLoad)
+}
 
-	d.printHeading("Find the key in the divergence log")
-	d.printf("Parallax writes one line of JSON for each finding to stdout, and serves the same lines over HTTP.")
-	return latency, d.runCommand(ctx, command{
-		path: d.parallaxPath,
-		args: []string{"log", "--admin=" + d.parallax.AdminURL, "-o", "json"},
-		grep: checkoutKey,
+func (d *demo) showHealth(ctx context.Context) error {
+	local := d.direct.local()
+	d.printf("%s now has different data, yet it passes etcd's health check:", local.Name)
+	return d.runCommand(ctx, command{
+		path: d.etcdctlPath,
+		args: []string{"endpoint", "health", "--endpoints=" + local.ClientURL},
+		env:  []string{"ETCDCTL_DIAL_TIMEOUT=1m", "ETCDCTL_COMMAND_TIMEOUT=1m"},
 	})
+}
+
+func (d *demo) showLog(ctx context.Context) error {
+	d.printHeading("See what Parallax did")
+	return d.runCommand(ctx, command{
+		path: d.parallaxPath,
+		args: []string{"log"},
+		env:  []string{"PARALLAX_LISTEN_ADMIN_URLS=" + d.parallax.AdminURL},
+		grep: regexp.MustCompile("checkout|drained|reset"),
+	})
+}
+
+func (d *demo) printHarm() {
+	d.printHeading(fmt.Sprintf("Compare what the clients saw, until %.1f s after the bug",
+		d.direct.finishedAt.Sub(d.direct.triggeredAt).Seconds()))
+	const format = "%-26s %12v %18v"
+	row := func(title string, cell func(*route) any) { d.printf(format, title, cell(&d.direct), cell(&d.proxied)) }
+	d.printf(format, "", "Directly", "Through Parallax")
+	row("Last response from "+d.direct.local().Name, func(r *route) any {
+		return fmt.Sprintf("%+d ms", r.harm.LastServed[r.local().ID].ResponseAt.Sub(r.triggeredAt).Milliseconds())
+	})
+	row("Failed requests", func(r *route) any { return r.harm.FailedRequests })
+	row("Wrong lists", func(r *route) any { return fmt.Sprint(r.harm.WrongReads, " of ", r.harm.Reads) })
+	row("Acknowledged writes lost", func(r *route) any { return fmt.Sprint(r.harm.LostWrites, " of ", r.harm.Writes) })
+	row("Stale cache entries", func(r *route) any { return r.harm.StaleEntries })
 }
 
 // printKeepInstructions prints the URL of the status page, followed by shell
 // commands for inspecting and finally stopping the processes that --keep leaves
 // running.
 func (d *demo) printKeepInstructions() {
-	d.printHeading("Explore the cluster, which is still running")
-	d.printf("Open the status page at the URL below, and try the commands that follow it in a shell.\n" +
-		"When you are done, run the last command to stop etcd and Parallax and delete their data.\n\n")
+	d.printHeading("Explore Parallax and its cluster, which are still running")
+	d.printf("Open the status page, and try these commands. The last one stops and deletes everything.")
 
 	etcdctlDir := filepath.Dir(d.etcdctlPath)
 	parallaxDir := filepath.Dir(d.parallaxPath)
-	pids := strings.Trim(fmt.Sprint(append(d.cluster.PIDs(), d.parallax.PID())), "[]")
+	pids := strings.Trim(fmt.Sprint(append(d.proxied.cluster.PIDs(), d.parallax.PID())), "[]")
 	lines := []string{
 		d.parallax.AdminURL + "/",
 		// Set PARALLAX_ENDPOINTS rather than ETCDCTL_ENDPOINTS, because etcdctl
 		// rejects the --endpoints flag if its own variable is set as well.
 		fmt.Sprintf("export PATH=%s:%s:$PATH PARALLAX_ENDPOINTS=%s PARALLAX_LISTEN_ADMIN_URLS=%s",
-			parallaxDir, etcdctlDir, strings.Join(d.cluster.Endpoints(), ","), d.parallax.AdminURL),
+			parallaxDir, etcdctlDir, strings.Join(d.proxied.cluster.Endpoints(), ","), d.parallax.AdminURL),
 		"parallax check",
 		fmt.Sprintf("kill -9 %s; rm -rf %s", pids, d.dir),
 	}
@@ -333,27 +288,20 @@ func (d *demo) printKeepInstructions() {
 	}
 }
 
-// finish stops the clients and then stops etcd and Parallax and removes their
-// files. With --keep, it leaves them running and prints instructions instead.
+// finish stops all clients and processes, and removes their files. With --keep,
+// it leaves Parallax and its cluster running, and prints instructions instead.
 func (d *demo) finish() error {
-	if d.traffic != nil {
-		d.traffic.Stop()
-		_ = d.client.Close() // only reports that the client's context was canceled
-		d.printf("\nThe background clients have stopped: %d requests succeeded and %d failed.",
-			d.traffic.Succeeded.Load(), d.traffic.Failed.Load())
-	}
+	d.direct.stopLoad()
+	d.proxied.stopLoad()
+	err := d.direct.stopCluster()
 	if d.opts.keepRunning && d.completed {
 		d.printKeepInstructions()
-		return nil
+		return err
 	}
-	var errs []error
 	if d.parallax != nil {
-		errs = append(errs, d.parallax.Close())
+		err = errors.Join(err, d.parallax.Close())
 	}
-	if d.cluster != nil {
-		errs = append(errs, d.cluster.Close())
-	}
-	return errors.Join(append(errs, os.RemoveAll(d.dir))...)
+	return errors.Join(err, d.proxied.stopCluster(), os.RemoveAll(d.dir))
 }
 
 // printParallaxLogTail prints the end of Parallax's log, which may explain why

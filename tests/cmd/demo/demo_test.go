@@ -32,7 +32,7 @@ func TestMain(m *testing.M) {
 
 var (
 	// successLineRE matches the last line of a successful demo.
-	successLineRE = regexp.MustCompile(`(?m)^demo: Parallax detected the divergence in \d+ ms\n\z`)
+	successLineRE = regexp.MustCompile(`(?m)^demo: Parallax named the key and the member in \d+ ms\n\z`)
 
 	// keepInstructionsRE captures the status page URL and the three shell
 	// commands that --keep prints.
@@ -57,15 +57,17 @@ func TestDemo_KeepFlagLeavesUsableCluster(t *testing.T) {
 		t.Error("the output contains color escape sequences, although it is not a terminal")
 	}
 	for _, want := range []string{
-		"Error: etcdserver: mvcc: required revision is a future revision",
 		"is healthy",
-		": DIVERGENT. ",
-		`"kind":"missing_key","key":"` + checkoutKey + `"`,
-		" and 0 failed.",
+		checkoutKey + ": the key is missing on m2",
+		"  drained  ",
+		"Acknowledged writes lost",
 	} {
 		if !strings.Contains(out, want) {
 			t.Errorf("the output does not contain %q", want)
 		}
+	}
+	if !regexp.MustCompile(`Stale cache entries +[1-9]\d* +0\n`).MatchString(out) {
+		t.Error("want stale cache entries directly, and none through Parallax")
 	}
 	if n := len(d.leftoverPIDs(t)); n != 4 {
 		t.Errorf("%d processes are running, want 3 members and Parallax", n)
@@ -85,7 +87,11 @@ func TestDemo_KeepFlagLeavesUsableCluster(t *testing.T) {
 		t.Errorf("%s: got error %v, want exit code 1\n%s", checkCmd, err, output)
 	}
 	assertMatchesReadmeExample(t, string(output))
-	for _, want := range []string{"parallax runbook apply", "18667", "parallax repair remove "} {
+	for _, want := range []string{
+		`Likely cause: a member skipped or repeated raft log entries. See "parallax runbook apply".`,
+		"18667",
+		"parallax repair remove ",
+	} {
 		if !strings.Contains(string(output), want) {
 			t.Errorf("the output of %s does not contain %q:\n%s", checkCmd, want, output)
 		}
@@ -132,7 +138,7 @@ func TestDemo_CleansUpAfterInterrupt(t *testing.T) {
 	t.Parallel()
 	for _, args := range [][]string{nil, {"--keep"}} {
 		d := startDemo(t, args...)
-		d.waitForLinePrefix(t, "4. ")
+		d.waitForLinePrefix(t, "3. ")
 		if err := d.cmd.Process.Signal(os.Interrupt); err != nil {
 			t.Fatal(err)
 		}

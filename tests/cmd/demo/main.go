@@ -1,12 +1,13 @@
-// Command demo demonstrates Parallax on a real three-member etcd cluster. One
-// ordinary transaction triggers https://github.com/etcd-io/etcd/issues/18667
-// and makes the members diverge. etcd's own health checks still pass, but
-// Parallax reports the divergent key and member.
+// Command demo runs the same workload on two real etcd clusters, directly on one
+// and through Parallax on the other. One ordinary transaction triggers
+// https://github.com/etcd-io/etcd/issues/18667 in each, and the demo prints
+// Parallax's log and the harm that the clients suffered.
 //
-//	cd tests && go run ./demo [--keep]
+//	cd tests && go run ./cmd/demo [--keep]
 //
-// The exit status is 0 if Parallax reported the divergence. Otherwise it is 1,
-// and the last line of the output gives the reason.
+// The exit status is 0 if Parallax named the key and the member, and its client's
+// cache was correct in the end. Otherwise it is 1, and the last line of the output
+// gives the reason.
 package main
 
 import (
@@ -21,7 +22,7 @@ import (
 	"time"
 )
 
-const defaultDetectionTimeout = 10 * time.Second
+const defaultDetectionTimeout = 2 * time.Minute
 
 func main() { os.Exit(run(os.Args[1:], os.Stdout)) }
 
@@ -44,10 +45,10 @@ func run(args []string, out *os.File) (exitCode int) {
 		return 2
 	}
 
-	// Handle SIGPIPE too, so that "make demo | head" still removes the
-	// temporary directory.
-	ctx, stop := signal.NotifyContext(context.Background(),
-		os.Interrupt, syscall.SIGTERM, syscall.SIGHUP, syscall.SIGPIPE)
+	// Survive SIGPIPE, so that "make demo | head" still cleans up. It must not end
+	// the demo, because it also arrives when Parallax closes a client's connection.
+	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM, syscall.SIGHUP)
 	defer stop()
 	return runDemo(ctx, opts, newTerminal(out))
 }
@@ -84,6 +85,7 @@ func runDemo(ctx context.Context, opts options, term *terminal) (exitCode int) {
 		_, _ = fmt.Fprintf(term.out, "demo: %s\n", summary)
 		return 1
 	}
-	_, _ = fmt.Fprintf(term.out, "demo: Parallax detected the divergence in %d ms\n", detectionLatency.Milliseconds())
+	_, _ = fmt.Fprintf(term.out, "\ndemo: Parallax named the key and the member in %d ms\n",
+		detectionLatency.Milliseconds())
 	return 0
 }

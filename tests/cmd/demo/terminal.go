@@ -1,33 +1,22 @@
 package main
 
 import (
-	"bytes"
 	"context"
 	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"strings"
 )
 
 // A terminal prints the demo's output, in color if the output supports it.
-//
-// It ignores write errors. If the output is closed, the process receives SIGHUP
-// or SIGPIPE, which shuts the demo down gracefully.
 type terminal struct {
 	out         *os.File
 	useColor    bool
 	numHeadings int
-
-	// shellVariables are substituted for their values in the displayed
-	// commands, to keep those short.
-	shellVariables []shellVariable
+	writeErr    error // of the last indented line
 }
-
-type shellVariable struct{ name, value string }
-
-// String returns the variable as a shell assignment.
-func (v shellVariable) String() string { return v.name + "=" + v.value }
 
 func newTerminal(file *os.File) *terminal {
 	info, err := file.Stat()
@@ -51,7 +40,7 @@ func (t *terminal) printIndented(style, text string) {
 		if t.useColor && style != stylePlain {
 			line = "\x1b[" + style + "m" + line + "\x1b[0m"
 		}
-		_, _ = fmt.Fprintln(t.out, line)
+		_, t.writeErr = fmt.Fprintln(t.out, line)
 	}
 }
 
@@ -68,83 +57,47 @@ func (t *terminal) printf(format string, args ...any) {
 
 // printCommand prints a command as it would appear at a shell prompt.
 func (t *terminal) printCommand(commandLine string) {
-	t.printIndented(styleCyan, "$ "+strings.ReplaceAll(commandLine, "\n", "\n> "))
+	t.printIndented(styleCyan, "$ "+commandLine)
 }
 
 // printOutput prints secondary text, such as the output of another program, in
 // a dim style.
 func (t *terminal) printOutput(text string) { t.printIndented(styleDim, text) }
 
-// etcdClientLogLevel makes etcdctl's client library log only errors. Its
-// warnings would repeat, in JSON, the messages that etcdctl prints itself.
-var etcdClientLogLevel = shellVariable{"ETCD_CLIENT_DEBUG", "error"}
-
 // A command is an invocation of etcdctl or Parallax that the demo displays and
 // runs.
 type command struct {
-	path         string // of the executable
-	args         []string
-	stdin        string // displayed as a here-document
-	comment      string // displayed as a shell comment after the command
-	grep         string // if set, only the lines that contain it are displayed
-	wantExitCode int
+	path string // of the executable
+	args []string
+	env  []string       // additional variables, which are not displayed
+	grep *regexp.Regexp // if set, only the lines that match are displayed
 }
 
-// runCommand prints the command, runs it and prints its output. It returns an
-// error if the exit code is not the expected one.
-func (d *demo) runCommand(ctx context.Context, c command) error {
+// runCommand prints the command, runs it and prints its output.
+func (t *terminal) runCommand(ctx context.Context, c command) error {
 	commandLine := filepath.Base(c.path) + " " + strings.Join(c.args, " ")
-	displayed := commandLine
-	if c.stdin != "" {
-		displayed += " <<END\n" + c.stdin + "END"
+	if c.grep != nil {
+		commandLine += fmt.Sprintf(" | grep -E '%s'", c.grep)
 	}
-	if c.grep != "" {
-		displayed += " | grep " + c.grep
-	}
-	for _, v := range d.shellVariables {
-		displayed = strings.ReplaceAll(displayed, v.value, "$"+v.name)
-	}
-	if c.comment != "" {
-		displayed = fmt.Sprintf("%-65s # %s", displayed, c.comment)
-	}
-	d.printCommand(displayed)
+	t.printCommand(commandLine)
 
 	cmd := exec.CommandContext(ctx, c.path, c.args...)
 	// Drop the user's ETCDCTL_* and PARALLAX_* variables, which would change
 	// what the displayed command does.
-	for _, entry := range append(os.Environ(), etcdClientLogLevel.String()) {
+	for _, entry := range os.Environ() {
 		if !strings.HasPrefix(entry, "ETCDCTL_") && !strings.HasPrefix(entry, "PARALLAX_") {
 			cmd.Env = append(cmd.Env, entry)
 		}
 	}
-	cmd.Stdin = strings.NewReader(c.stdin)
+	cmd.Env = append(cmd.Env, c.env...)
 	output, err := cmd.CombinedOutput()
-	if c.grep != "" && err == nil {
-		if output = linesContaining(output, c.grep); len(output) == 0 {
-			return fmt.Errorf("the output of %q does not mention %s", commandLine, c.grep)
+	if err != nil {
+		return fmt.Errorf("failed to run %q: %w\n%s", commandLine, err, output)
+	}
+	for line := range strings.Lines(string(output)) {
+		if c.grep == nil || c.grep.MatchString(line) {
+			t.printOutput(line)
 		}
-	}
-	if len(output) == 0 {
-		output = []byte("(no output)")
-	}
-	d.printOutput(string(output))
-
-	if cmd.ProcessState == nil || !cmd.ProcessState.Exited() {
-		return fmt.Errorf("failed to run %q: %w", commandLine, err)
-	}
-	if code := cmd.ProcessState.ExitCode(); code != c.wantExitCode {
-		return fmt.Errorf("the command %q exited with code %d, but the demo expected %d",
-			commandLine, code, c.wantExitCode)
 	}
 	return nil
-}
-
-func linesContaining(text []byte, substring string) []byte {
-	var matches []byte
-	for line := range bytes.Lines(text) {
-		if bytes.Contains(line, []byte(substring)) {
-			matches = append(matches, line...)
-		}
-	}
-	return matches
 }
