@@ -53,7 +53,9 @@ func TestLog_PrintsLinesOfInstance(t *testing.T) {
 		}
 	}
 	text, code := runLog(t, admin)
-	for _, want := range []string{"opened      incident " + opened.Incident, "divergence  /a: the key is missing"} {
+	for _, want := range []string{
+		"opened         incident " + opened.Incident, "divergence     /a: the key is missing",
+	} {
 		if code != command.ExitOK || !strings.Contains(text, want) {
 			t.Errorf("exit code %d, want 0 and %q in:\n%s", code, want, text)
 		}

@@ -204,5 +204,5 @@ func (e Event) String() string {
 		}
 		text = fmt.Sprintf("%s%s: %s at revision %d", e.Key, ellipsis, text, e.Revision)
 	}
-	return escape.Text(fmt.Sprintf("%s  %-10s  %s", e.Time.UTC().Format(time.RFC3339), e.Type, text))
+	return escape.Text(fmt.Sprintf("%s  %-13s  %s", e.Time.UTC().Format(time.RFC3339), e.Type, text))
 }
