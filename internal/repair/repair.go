@@ -16,6 +16,7 @@ import (
 	"io"
 	"io/fs"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
@@ -25,6 +26,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/repair/confirm"
 	"github.com/etcd-parallax/parallax/internal/repair/host"
+	"github.com/etcd-parallax/parallax/internal/report"
 )
 
 // DefaultTimeout is the recommended value for [Options.Timeout].
@@ -190,7 +192,9 @@ func (r *repair) runPhases(ctx context.Context, phases []phase) error {
 // printf escapes its arguments. A closed output does not abort a repair.
 func (r *repair) printf(format string, args ...any) {
 	r.progress.Clear()
-	escape.Fprintf(r.out, format, args...)
+	var text strings.Builder
+	escape.Fprintf(&text, format, args...)
+	_, _ = io.WriteString(r.out, report.WrapSentences(text.String(), cli.TerminalWidth()))
 }
 
 // commandLine returns another repair command with the flags of this one.

@@ -65,17 +65,11 @@ func (r *Report) WriteText(w io.Writer, opts TextOptions) error {
 
 	var paragraphs []string
 	for _, lines := range sections {
-		for i, line := range lines {
-			// Commands are indented, and the columns of a table are two spaces apart.
-			if !strings.Contains(line, "  ") {
-				lines[i] = wrap("", line, opts.Width)
-			}
-		}
 		if len(lines) > 0 {
 			paragraphs = append(paragraphs, strings.Join(lines, "\n")+"\n")
 		}
 	}
-	_, err := io.WriteString(w, strings.Join(paragraphs, "\n"))
+	_, err := io.WriteString(w, WrapSentences(strings.Join(paragraphs, "\n"), opts.Width))
 	return err
 }
 
@@ -110,6 +104,19 @@ func (r *Report) accountSections(width int) (sections [][]string) {
 		add(r.LastIncident.Account, "Last incident ("+escape.Text(r.LastIncident.ID)+"):")
 	}
 	return sections
+}
+
+// WrapSentences breaks the lines of text between words, so that they fit into width
+// columns. Zero means no limit. It leaves tables and commands as they are.
+func WrapSentences(text string, width int) string {
+	lines := strings.Split(text, "\n")
+	for i, line := range lines {
+		// Commands are indented, and the columns of a table are two spaces apart.
+		if !strings.Contains(line, "  ") {
+			lines[i] = wrap("", line, width)
+		}
+	}
+	return strings.Join(lines, "\n")
 }
 
 // wordPattern matches a word and the spaces before it. A command is one word, and ends

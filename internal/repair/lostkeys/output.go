@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/database"
 	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/report"
@@ -99,7 +100,7 @@ func (r *run) print(stdout io.Writer) error {
 	if r.OutputFormat == "json" {
 		return r.report.WriteJSON(stdout)
 	}
-	_, err := io.WriteString(stdout, r.formatText())
+	_, err := io.WriteString(stdout, report.WrapSentences(r.formatText(), cli.TerminalWidth()))
 	return err
 }
 
