@@ -155,13 +155,13 @@ func (r *repair) proveDivergence(ctx context.Context, target member, candidates 
 		return nil, err
 	}
 
-	r.printf("%s differs from %s. These are the first differences:\n", target, keep)
+	r.printf("%s differs from %s. The comparison stopped at:\n", target, keep)
 	r.printExamples(result.Report)
 	for _, line := range result.Details {
 		r.printf("%s\n", line)
 	}
 	if !result.HasSnapshotTransfer {
-		r.printf("No member of the majority is known to have copied its data from another.\n")
+		r.printf("There is no sign that the members to keep agree only because one copied another.\n")
 	}
 	return keep, nil
 }

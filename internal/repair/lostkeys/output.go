@@ -165,7 +165,7 @@ func (r *run) formatText() string {
 		heading, table, advice = r.formatHeading(), r.formatKeys(), r.formatAdvice()
 		switch {
 		case r.report.Status == report.StatusDivergent && !result.Keys[0].LossConfirmed:
-			verdict = "NO CONFIRMED LOST KEYS"
+			verdict = "LOSS UNKNOWN"
 		case r.report.Status == report.StatusDivergent:
 			verdict = "LOST KEYS"
 		case r.report.Status == report.StatusConsistent && result.IsListFinal:
@@ -211,7 +211,7 @@ func (r *run) formatKeys() []string {
 	}
 	lines := report.FormatTable([]string{"KEY", "WRITES", "WHAT IS LOST"}, rows)
 	if int64(len(listed)) < numConfirmed {
-		lines = append(lines, fmt.Sprintf("Only %d of %s are shown (\"lost-keys --verbose\" lists all).",
+		lines = append(lines, fmt.Sprintf("Only %d of %s are shown (\"repair lost-keys --verbose\" lists all).",
 			len(listed), report.Plural(numConfirmed, "key")))
 	}
 	return lines
@@ -240,7 +240,7 @@ func (r *run) formatAdvice() []string {
 	var lines []string
 	if countUnconfirmed(result.Keys) > 0 {
 		lines = append(lines,
-			`A compaction has removed the history of some keys ("lost-keys --verbose" lists them as unconfirmed).`)
+			`A compaction has removed the history of some keys ("repair lost-keys --verbose" lists them).`)
 		if !r.usedPreCompactionSnapshot {
 			lines = append(lines, "To narrow the list, pass the snapshot that the repair saved with --snapshot FILE.")
 		}
