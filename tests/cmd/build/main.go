@@ -50,7 +50,8 @@ func build(ctx context.Context, smoke, all bool) error {
 	if !all {
 		return nil
 	}
-	return buildEtcd(ctx, binary.Etcd3521, binary.Etcd343, binary.Etcd33, binary.Etcd32)
+	return buildEtcd(ctx,
+		binary.Etcd3521, binary.Etcd3513, binary.Etcd352, binary.Etcd343, binary.Etcd33, binary.Etcd32)
 }
 
 func buildEtcd(ctx context.Context, versions ...string) error {

@@ -34,7 +34,9 @@ const (
 	// track record reproduces.
 	Etcd32   = "3.2.26" // etcd issue 11689
 	Etcd343  = "3.4.3"  // etcd issues 11651 and 11613
-	Etcd355  = "3.5.5"  // etcd issues 14685, 15220, 15271, 17529 and 18089
+	Etcd352  = "3.5.2"  // etcd issues 12535 and 13766
+	Etcd355  = "3.5.5"  // etcd issues 14571, 14685, 15220, 15271, 17529 and 18089
+	Etcd3513 = "3.5.13" // etcd issue 17780
 	Etcd3521 = "3.5.21" // etcd issues 14009, 20221 and 20418, and pull request 20693
 
 	// Etcd33 is the version that a 3.2 member is upgraded to in order to
