@@ -40,7 +40,7 @@ func All() []Bug {
 		Issue:          12535,
 		Description:    "A member loses leases with negative IDs when it restarts, so it never deletes their keys.",
 		FixedIn:        []string{"3.4.20", "3.5.3"},
-		Detectability:  report.DetectionInferred,
+		Detectability:  report.DetectionShown,
 		DetectingRules: []string{ruleLease, ruleKey, ruleRevision},
 		Causes:         []report.FailureCause{report.CauseLease, report.CauseApply},
 		// The changelog does not list the fix in 3.5.3, but that release contains the commit.
@@ -73,7 +73,7 @@ func All() []Bug {
 			"lower than the others.",
 		IntroducedIn:   []string{"3.5.0"},
 		FixedIn:        []string{"3.5.3"},
-		Detectability:  report.DetectionInferred,
+		Detectability:  report.DetectionShown,
 		DetectingRules: []string{ruleKey, ruleRevision},
 		Causes:         []report.FailureCause{report.CauseApply},
 	}, {
@@ -124,7 +124,7 @@ func All() []Bug {
 			" reject writes that the others apply.",
 		IntroducedIn:   []string{"3.4.20", "3.5.5"},
 		FixedIn:        []string{"3.4.22", "3.5.6"},
-		Detectability:  report.DetectionInferred,
+		Detectability:  report.DetectionShown,
 		DetectingRules: []string{ruleKey, ruleRevision},
 		Causes:         []report.FailureCause{report.CauseApply},
 	}, {
@@ -179,7 +179,7 @@ func All() []Bug {
 		Issue:          17780,
 		Description:    "If a member is killed during compaction, it can restart with a lower revision.",
 		FixedIn:        []string{"3.4.32", "3.5.14"},
-		Detectability:  report.DetectionInferred,
+		Detectability:  report.DetectionShown,
 		DetectingRules: []string{ruleKey, ruleRevision},
 		Causes:         []report.FailureCause{report.CauseApply},
 	}, {
@@ -223,7 +223,6 @@ func All() []Bug {
 		Detectability:  report.DetectionInferred,
 		DetectingRules: []string{ruleMembership},
 		Causes:         []report.FailureCause{report.CauseMembership},
-		// 3.5.24 contains a further fix for promotions that an earlier version did not persist.
 	}, {
 		Issue: 20221,
 		Description: "A watch that starts at a future revision can receive a progress notification for an earlier " +
@@ -265,6 +264,16 @@ func All() []Bug {
 		Detectability:  report.DetectionShown,
 		DetectingRules: []string{ruleWatchCompleteness},
 		// The changelogs do not list the fix, but these releases contain the commit.
+	}, {
+		Issue: 20793,
+		Description: "The loss of a learner's promotion can spread to new members through raft " +
+			"snapshots, and make the upgrade to 3.6 fail.",
+		IntroducedIn:   []string{"3.5.1"},
+		FixedIn:        []string{"3.5.24"},
+		Detectability:  report.DetectionInferred,
+		DetectingRules: []string{ruleMembership},
+		Causes:         []report.FailureCause{report.CauseMembership},
+		// The incorrect member list comes from #19557, so the origin is the same.
 	}, {
 		Issue:          20967,
 		Description:    "Removed members can reappear during the upgrade to 3.6. Upgrade to 3.5.26 or later first.",

@@ -41,6 +41,9 @@ type reproduction struct {
 	// enableAuth turns on TLS and etcd authentication in the cluster.
 	enableAuth bool
 
+	// flags are passed to every member, unless violation is set.
+	flags []string
+
 	// reproduce starts Parallax, causes the fault, and verifies Parallax's
 	// reports.
 	reproduce func(context.Context, *trial) error
@@ -156,10 +159,54 @@ func allTestCases() []testCase {
 		etcdIssue:    "14685",
 		description:  "SIGKILL in the middle of an online defragmentation, under load",
 		fixedVersion: binary.Etcd35,
-		reproduce:    reproduce14685,
+		reproduce:    trigger14685.reproduce,
 		isSlow:       true,
 		Expectations: withDivergentRevisions(revisionGap),
 		checkPrefix:  stressPrefix,
+	}, binary.Etcd355)
+
+	add(reproduction{
+		id:           "13766",
+		etcdIssue:    "13766",
+		description:  "SIGKILL while clients send transactions that compare many keys",
+		fixedVersion: binary.Etcd35,
+		reproduce:    trigger13766.reproduce,
+		isSlow:       true,
+		Expectations: withDivergentRevisions(revisionGap),
+		checkPrefix:  stressPrefix,
+	}, binary.Etcd352)
+
+	add(reproduction{
+		id:           "17780",
+		etcdIssue:    "17780",
+		description:  "SIGKILL after a compaction has removed the newest records, with periodic commits postponed",
+		fixedVersion: binary.Etcd35,
+		reproduce:    reproduce17780,
+		Expectations: withDivergentRevisions(revisionGap),
+		checkPrefix:  "/",
+	}, binary.Etcd3513)
+
+	add(reproduction{
+		id:           "12535",
+		etcdIssue:    "12535",
+		description:  "a lease with a negative ID, a restart of one member, and a revocation: its key stays there",
+		fixedVersion: binary.Etcd35,
+		reproduce:    reproduce12535,
+		Expectations: withDivergentRevisions(inject.ExpectKeys(revokedPrefix, verify.ExtraKey), revisionGap),
+		checkPrefix:  revokedPrefix,
+	}, binary.Etcd352)
+
+	add(reproduction{
+		id:           "14571",
+		etcdIssue:    "14571",
+		description:  "authentication on, a member that joins through a raft snapshot, and a write by an ordinary user",
+		fixedVersion: binary.Etcd35,
+		enableAuth:   true,
+		// The second flag saves the wait until a new cluster accepts membership changes.
+		flags:        []string{"--snapshot-count=5", "--strict-reconfig-check=false"},
+		reproduce:    reproduce14571,
+		Expectations: withDivergentRevisions(inject.ExpectKeys(permittedPrefix, verify.MissingKey), revisionGap),
+		checkPrefix:  permittedPrefix,
 	}, binary.Etcd355)
 
 	add(reproduction{

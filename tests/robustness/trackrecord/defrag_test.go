@@ -12,59 +12,24 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
-	"github.com/etcd-parallax/parallax/tests/framework/inject"
 	"github.com/etcd-parallax/parallax/tests/framework/load"
 )
 
-// stressPrefix is the prefix of the keys that are written during a
-// defragmentation.
-const stressPrefix = "/stress/"
-
-// reproduce14685 reproduces etcd issue 14685. Before it defragments, etcd 3.5.5
+// trigger14685 triggers etcd issue 14685. Before it defragments, etcd 3.5.5
 // commits the applied entries to its database without saving the consistent
 // index. A member that is killed during the defragmentation therefore applies
-// those entries a second time.
-func reproduce14685(ctx context.Context, t *trial) error {
-	m := t.Cluster.Members[2]
+// those entries a second time. That affects only the entries since the last
+// periodic commit, which is at most 100 ms old.
+var trigger14685 = trigger{
 	// Defragmentation commits its copy of the database every 10,000 keys. Write
 	// enough keys for several commits, so that the member can be killed between
 	// two of them.
-	filler := load.KeySet{Prefix: "/fill/", Count: 32_000, ValueSize: 100}
-	if err := filler.Populate(ctx, m.Client()); err != nil {
-		return err
-	}
-	t.startProxy(t.Cluster.OtherMembers(m)...)
-	if err := t.startTraffic(ctx, stressPrefix); err != nil {
-		return err
-	}
-
-	// The bug affects only the entries that were applied since the last
-	// periodic commit, which is at most 100 ms old, so it may take several
-	// attempts.
-	const maxAttempts = 6
-	for range maxAttempts {
-		if err := crashDuringDefragUnderLoad(ctx, t, m); err != nil {
-			return err
-		}
-		truth, err := inject.ReadGroundTruth(ctx, t.Cluster, stressPrefix)
-		if err != nil {
-			return err
-		}
-		if truth.Revisions[m.Name] == truth.MinRevision && !t.isControl {
-			continue
-		}
-
-		if err := t.startTraffic(ctx, stressPrefix); err != nil {
-			return err
-		}
-		return t.verifyReports(ctx)
-	}
-	return fmt.Errorf("not reproduced: the revision of %s is still correct after %d kills", m.Name, maxAttempts)
+	filler:  load.KeySet{Prefix: "/fill/", Count: 32_000, ValueSize: 100},
+	attempt: crashDuringDefragUnderLoad,
 }
 
 // crashDuringDefragUnderLoad kills m during a defragmentation while clients
-// write as fast as they can, and then restarts it. All traffic has been stopped
-// when it returns.
+// write as fast as they can, and then restarts it.
 func crashDuringDefragUnderLoad(ctx context.Context, t *trial, m *cluster.Member) error {
 	const numWriters, keysPerWriter = 4, 5
 	peerClient := t.Cluster.OtherMembers(m)[0].Client()
@@ -77,18 +42,11 @@ func crashDuringDefragUnderLoad(ctx context.Context, t *trial, m *cluster.Member
 		return err
 	}
 
-	err := killDuringDefrag(ctx, m)
+	if err := killDuringDefrag(ctx, m); err != nil {
+		return err
+	}
 	stress.Stop()
-	t.stopTraffic()
-	if err != nil {
-		return err
-	}
-
-	if err := m.Start(ctx); err != nil {
-		return err
-	}
-	t.markDetectable(m)
-	return t.Cluster.WaitApplied(ctx)
+	return t.restartAfterCrash(ctx, m)
 }
 
 // killDuringDefrag starts a defragmentation of m and kills m while it is in

@@ -48,18 +48,22 @@ func reproduce22376(ctx context.Context, t *trial) error {
 		return err
 	}
 	for _, m := range t.Cluster.Members {
-		err := wait.Until(ctx, "the compaction on "+m.Name, func() error {
-			log, err := os.ReadFile(m.LogPath)
-			if err == nil && !bytes.Contains(log, []byte("finished scheduled compaction")) {
-				return errors.New("it has not finished")
-			}
-			return err
-		})
-		if err != nil {
+		if err := waitForCompaction(ctx, m); err != nil {
 			return err
 		}
 	}
 	return t.verifyLatentDamage(ctx, key, t.Cluster.Members...)
+}
+
+// waitForCompaction waits until m has logged the end of its first compaction.
+func waitForCompaction(ctx context.Context, m *cluster.Member) error {
+	return wait.Until(ctx, "the compaction on "+m.Name, func() error {
+		log, err := os.ReadFile(m.LogPath)
+		if err == nil && !bytes.Contains(log, []byte("finished scheduled compaction")) {
+			return errors.New("it has not finished")
+		}
+		return err
+	})
 }
 
 // verifyLatentDamage verifies that "parallax check" reports the subject on exactly

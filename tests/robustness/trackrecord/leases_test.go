@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"golang.org/x/sync/errgroup"
 
@@ -75,6 +76,38 @@ func reproduce11689(ctx context.Context, t *trial) error {
 	}
 
 	t.markDetectable(upgraded)
+	return t.verifyReports(ctx)
+}
+
+// revokedPrefix is the prefix of the key whose lease is revoked in reproduce12535.
+const revokedPrefix = "/revoked/"
+
+// reproduce12535 reproduces etcd issue 12535. Up to etcd 3.5.2, a member does not
+// load leases with negative IDs when it starts. It therefore keeps their keys when
+// they are revoked.
+func reproduce12535(ctx context.Context, t *trial) error {
+	const leaseID, leaseTTLSeconds = -7, 600
+	m := t.chosenMember()
+	client := t.Cluster.OtherMembers(m)[0].Client()
+	grant := &pb.LeaseGrantRequest{ID: leaseID, TTL: leaseTTLSeconds}
+	if _, err := pb.NewLeaseClient(client.ActiveConnection()).LeaseGrant(ctx, grant); err != nil {
+		return err
+	}
+	if _, err := client.Put(ctx, revokedPrefix+"key", "v", clientv3.WithLease(leaseID)); err != nil {
+		return err
+	}
+	if err := errors.Join(t.Cluster.WaitApplied(ctx), m.Restart(ctx)); err != nil {
+		return err
+	}
+
+	t.startProxy()
+	if err := t.startTraffic(ctx, revokedPrefix); err != nil {
+		return err
+	}
+	if _, err := client.Revoke(ctx, leaseID); err != nil {
+		return err
+	}
+	t.markDetectable(m)
 	return t.verifyReports(ctx)
 }
 

@@ -86,7 +86,7 @@ func newTrial(test *testing.T, tc testCase, isControl bool, result *trialResult)
 func (t *trial) clusterOptions() cluster.Options {
 	scenario := t.testCase.violation
 	if scenario == nil {
-		return cluster.Options{Version: t.testCase.version, TLS: t.testCase.enableAuth}
+		return cluster.Options{Version: t.testCase.version, TLS: t.testCase.enableAuth, ExtraFlags: t.testCase.flags}
 	}
 
 	opts := scenario.cluster
