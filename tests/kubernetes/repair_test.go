@@ -33,7 +33,8 @@ func testRepairLeader(t *testing.T) {
 	cp3.runFailing(t, divergingTxn("/key")+localEtcdctl+"txn", "future revision")
 	cp3.run(t, lostTxn("/key")+localEtcdctl+"txn", "SUCCESS")
 
-	remove := suggestedCommand(t, cp1, "parallax check")
+	// The members have joined through raft snapshots, so the operator must choose a side.
+	remove := suggestedCommand(t, cp1, "parallax check") + " --keep=cp1,cp2"
 	cp1.run(t, "! "+remove+" --yes", "run the command on the host of cp3")
 	cp1.run(t, "! parallax repair remove --yes", "not found to differ")
 
