@@ -138,7 +138,7 @@ func testResolvedLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	b.setStatus(r)
 	tab.open(b.url)
 	tab.waitForTexts("h2", "✓ Consistent", "Last incident 770c91d2", "Members", "Next step")
-	tab.waitForSubstring("#account", "worker-007 is missing on etcd-2")
+	tab.waitForSubstring("#account", "worker-007 differed on etcd-2")
 	tab.waitForSubstring("#account", "the members had the same data again")
 	checkLayouts(t, tab, "resolved")
 }
