@@ -148,12 +148,12 @@ func TestRunbook_DisarmsAlarmCausedByOldRevisions(t *testing.T) {
 			r.runToCompletion("parallax check --endpoints $ALL -o json | tee report.json")
 			r.runToCompletion(`grep -q changed_history report.json && ! grep 'repair remove' report.json || exit 2`)
 
-			// A check that is in progress during the compaction raises the alarm again
-			// afterwards, so start right after one has finished.
-			numChecks := func() int { return countInLog(t, leader, "finished peer corruption check") }
-			numEarlier := numChecks()
-			harness.Eventually(t, "a corruption check to finish", func() bool { return numChecks() > numEarlier })
+			// A check during the command would raise the alarm again. Only this member
+			// runs checks, and only while it is the leader.
+			r.must(r.plainCluster.MoveLeader(t.Context(), r.plainCluster.OtherMembers(leader)[0]))
 			r.runRunbookCommand("alarm", "alarm disarm &&")
+			r.must(r.plainCluster.MoveLeader(t.Context(), leader))
+			numChecks := func() int { return countInLog(t, leader, "finished peer corruption check") }
 			for before := numChecks(); numChecks() < before+2; {
 				pollDelay(t)
 			}
