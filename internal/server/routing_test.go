@@ -12,6 +12,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/etcdtest"
@@ -21,11 +23,14 @@ import (
 )
 
 // servingMemberID reads the key /k and returns the ID of the member that
-// responded.
+// responded. Like etcd's client, it repeats a read whose connection was closed.
 func servingMemberID(t *testing.T, kv pb.KVClient) quorum.MemberID {
 	t.Helper()
 	request := &pb.RangeRequest{Key: []byte("/k"), Revision: 10, Serializable: true}
 	response, err := kv.Range(t.Context(), request, grpc.WaitForReady(true))
+	if status.Code(err) == codes.Unavailable {
+		response, err = kv.Range(t.Context(), request, grpc.WaitForReady(true))
+	}
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -99,17 +104,27 @@ func TestServer_DrainsDivergentMember(t *testing.T) {
 				}
 				return clients
 			}
-			oldClients := newClientPerEndpoint()
-			if n := countOnDivergent(oldClients); n != 1 {
-				t.Fatalf("the member serves %d of %d clients, want 1", n, len(oldClients))
-			}
+			// A member in rotation ranks lower until it is checked, and after a slow probe.
+			var oldClients []pb.KVClient
+			waitFor(t, "one client to reach the member", func() bool {
+				kv := servetest.NewKVClient(t, clientAddr)
+				oldClients = append(oldClients, kv)
+				return servingMemberID(t, kv) == divergent.ID
+			})
+			getsItsShare := func() bool { return countOnDivergent(newClientPerEndpoint()) == 1 }
 
+			// The first key count and scan may be running, and must not see only some
+			// members change.
+			for _, m := range c.Members {
+				m.Lock()
+			}
 			for i, m := range c.Members {
 				value := "v"
 				if i >= tt.numMembers-tt.numDivergent {
 					value = "another"
 				}
-				m.SetKeys(value, "/k")
+				m.RangeFunc = etcdtest.ServeKVs(etcdtest.KeyValue("/k", value))
+				m.Unlock()
 			}
 			waitFor(t, "an incident", func() bool {
 				servingMemberID(t, oldClients[0])
@@ -124,9 +139,9 @@ func TestServer_DrainsDivergentMember(t *testing.T) {
 				wantClients = 1
 				// The drainer runs once a second. Give it time to misbehave.
 				time.Sleep(3 * time.Second)
-			}
-			if n := countOnDivergent(newClientPerEndpoint()); n != wantClients {
-				t.Errorf("the member serves %d new clients, want %d", n, wantClients)
+				waitFor(t, "the member to get its share of new clients", getsItsShare)
+			} else if n := countOnDivergent(newClientPerEndpoint()); n != 0 {
+				t.Errorf("the member serves %d new clients, want 0", n)
 			}
 			waitFor(t, "existing clients to be on the expected members", func() bool {
 				return countOnDivergent(oldClients) == wantClients
@@ -147,12 +162,12 @@ func TestServer_DrainsDivergentMember(t *testing.T) {
 
 			wantExcluded := tt.wantExclusionReason != ""
 			_, readyz := servetest.HTTPGet(t, "http://"+adminAddr+"/readyz?verbose")
-			if strings.Contains(readyz, divergent.URL+",") != wantExcluded {
+			if regexp.MustCompile(regexp.QuoteMeta(divergent.URL)+"[, ]").MatchString(readyz) != wantExcluded {
 				t.Errorf("want /readyz to name the endpoint exactly if it is excluded, got:\n%s", readyz)
 			}
 			waitFor(t, "advice about caches exactly if the member was drained", func() bool {
-				_, status := servetest.HTTPGet(t, "http://"+adminAddr+"/v1/status")
-				return strings.Contains(status, `"stale"`) != tt.wantKeepsClients
+				_, body := servetest.HTTPGet(t, "http://"+adminAddr+"/v1/status")
+				return strings.Contains(body, `"stale"`) != tt.wantKeepsClients
 			})
 			// The member takes a minute to return.
 			if !wantExcluded || testing.Short() {
@@ -164,9 +179,7 @@ func TestServer_DrainsDivergentMember(t *testing.T) {
 				servingMemberID(t, oldClients[0])
 				return exclusionReason(t, adminAddr, divergent) == ""
 			})
-			if n := countOnDivergent(newClientPerEndpoint()); n != 1 {
-				t.Errorf("the repaired member serves %d new clients, want 1", n)
-			}
+			waitFor(t, "the repaired member to get its share of new clients", getsItsShare)
 		})
 	}
 }
