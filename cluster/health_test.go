@@ -180,9 +180,14 @@ func TestHealth_DrainsStalledMember(t *testing.T) {
 	warning := fake.URL + ` reason="the endpoint accepts connections, but its Status requests time out"`
 	numWarnings := log.Count(warning)
 	fake.Update(func(m *etcdtest.Member) { m.HangStatus, m.LoginGate = true, gate })
-	waitForDrain(t, tracker, fake)
-	if got := tracker.RoutingDecision().Actions; got[fake.Endpoint()] != endpoint.Redirect {
-		t.Errorf("Actions = %v, want a redirect from the stalled member", got)
+	// One slow probe of a peer withdraws the action, so it is not read a second time.
+	var action endpoint.Action
+	waitFor(t, "the member to be drained", func() bool {
+		action = tracker.RoutingDecision().Actions[fake.Endpoint()]
+		return action != endpoint.Keep
+	})
+	if action != endpoint.Redirect {
+		t.Errorf("the action for the stalled member is %v, want a redirect", action)
 	}
 	waitFor(t, "the stall to be logged once", func() bool { return log.Count(warning) == numWarnings+1 })
 

@@ -333,6 +333,7 @@ func TestTLS_ConfiguredPlaintextEndpointIsReportedAsUnreachable(t *testing.T) {
 	})
 
 	waitForLogOnce(t, log, "the endpoint is unreachable")
+	waitForFirstView(t, tracker)
 	if tracker.View().Member(2) == nil || log.Count("advertises an http:// URL") != 0 {
 		t.Errorf("got members %+v, want member 2 and no warning about plaintext; log:\n%s",
 			tracker.View().Members, log.String())

@@ -193,9 +193,8 @@ func TestTracker_ExcludesUnhealthyEndpointsFromRotation(t *testing.T) {
 	} {
 		waitForExclusionReason(t, tracker, c.Members[i], want)
 	}
-	if n := tracker.NumReachable(); n != 4 {
-		t.Errorf("NumReachable() = %d, want 4", n)
-	}
+	// The last member is also unidentified before its first probe.
+	waitFor(t, "all members to be reachable", func() bool { return tracker.NumReachable() == 4 })
 
 	healthy.Stop()
 	waitFor(t, "the stopped member to leave the rotation", func() bool {
