@@ -356,7 +356,7 @@ func TestDrainer_KeepsSimpleTokenWatchWithItsRequests(t *testing.T) {
 }
 
 func TestDrainer_DoesNotReturnToUnreachableEndpoint(t *testing.T) {
-	preferred, other := unusedEndpoint(t), startEchoMember(t)
+	other, preferred := startEchoMember(t), unusedEndpoint(t)
 	p := &Proxy{Endpoints: []endpoint.Endpoint{preferred, other}}
 	p.SetRoutes(endpoint.Routes{
 		Priority: [][]endpoint.Endpoint{{preferred}, {other}}, Actions: actions{other: endpoint.Return},

@@ -90,7 +90,7 @@ func TestProxy_ReleasesConnsIfRoutesNeverArrive(t *testing.T) {
 
 // An excluded endpoint is not used even if every other endpoint is unreachable.
 func TestSetRoutes_NeverFallsBackToExcludedEndpoint(t *testing.T) {
-	unreachable, excluded := unusedEndpoint(t), startMember(t, respondWith("b"))
+	excluded, unreachable := startMember(t, respondWith("b")), unusedEndpoint(t)
 	p := initialized(&Proxy{Endpoints: []endpoint.Endpoint{unreachable, excluded}})
 	p.SetRoutes(endpoint.Routes{
 		Priority: [][]endpoint.Endpoint{{unreachable}}, Actions: actions{excluded: endpoint.Close},

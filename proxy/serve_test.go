@@ -164,7 +164,7 @@ func TestServe_ReturnsWhenListenerIsClosed(t *testing.T) {
 // If a dial fails, the next endpoint is tried, and it receives the data that
 // the client has already sent.
 func TestDial_FailsOverWhenDialFails(t *testing.T) {
-	dead, alive := unusedEndpoint(t), startMember(t, echo)
+	alive, dead := startMember(t, echo), unusedEndpoint(t)
 	p := &Proxy{Endpoints: []endpoint.Endpoint{dead, alive}, Metrics: NewMetrics(nil)}
 	dials := countDials(p, dead)
 	address := startProxy(t, p)
