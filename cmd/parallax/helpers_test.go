@@ -22,7 +22,9 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
 
 	"github.com/etcd-parallax/parallax/cmd/parallax/command"
 	"github.com/etcd-parallax/parallax/internal/etcdtest"
@@ -238,6 +240,19 @@ func mustReadKey(t *testing.T, kv pb.KVClient, opts ...grpc.CallOption) {
 	t.Helper()
 	if got, err := kv.Range(t.Context(), newReadRequest("a"), opts...); err != nil || len(got.GetKvs()) != 1 {
 		t.Fatalf("Range() = %v, %v; want one key", got, err)
+	}
+}
+
+// mustReadDespiteDrain reads key, and does so once more if the connection was closed,
+// as those to a divergent member are.
+func mustReadDespiteDrain(t *testing.T, kv pb.KVClient, key string) {
+	t.Helper()
+	_, err := kv.Range(t.Context(), newReadRequest(key), grpc.WaitForReady(true))
+	if status.Code(err) == codes.Unavailable {
+		_, err = kv.Range(t.Context(), newReadRequest(key), grpc.WaitForReady(true))
+	}
+	if err != nil {
+		t.Fatal(err)
 	}
 }
 

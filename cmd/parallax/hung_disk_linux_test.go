@@ -121,9 +121,7 @@ func TestServe_ReportsDivergenceWhileDataDirHangs(t *testing.T) {
 			kv := servetest.NewKVClient(t, clientAddr)
 			waitFor(t, "an incident", func() bool {
 				if clientReadsKey {
-					if _, err := kv.Range(t.Context(), newReadRequest("/a")); err != nil {
-						t.Fatal(err)
-					}
+					mustReadDespiteDrain(t, kv, "/a")
 				}
 				return strings.Contains(divergenceLog.String(), `"event":"opened"`)
 			})

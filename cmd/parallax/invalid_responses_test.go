@@ -127,7 +127,6 @@ func testInvalidResponses(t *testing.T, mutate responseMutator) {
 		"--discover-members=false",
 		"--shadow-max-reads-per-second=50000", // allows about 1 GiB of responses per second
 	)
-	startBackgroundReads(t, p.clientAddr)
 
 	restoreFaultyMember := func() {
 		faulty.Update(func(m *etcdtest.Member) { m.MutateResponse = nil })
@@ -138,6 +137,8 @@ func testInvalidResponses(t *testing.T, mutate responseMutator) {
 		})
 	}
 	restoreFaultyMember()
+	// Any earlier, the faulty member could be the only one in rotation, and get the client.
+	startBackgroundReads(t, p.clientAddr)
 
 	var numInjected atomic.Int64
 	if mutate == nil {

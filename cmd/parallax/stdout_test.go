@@ -9,8 +9,6 @@ import (
 	"syscall"
 	"testing"
 
-	"google.golang.org/grpc"
-
 	"github.com/etcd-parallax/parallax/cmd/parallax/command"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdtest"
@@ -31,10 +29,7 @@ func TestServe_SurvivesClosedStdout(t *testing.T) {
 	p := startServeProcessAfter(t, redirectToClosedPipe, endpointsFlag(etcdtest.StartDivergent(t, "/a")))
 	p.waitForLog(t, "failed to write the divergence log")
 
-	kv := servetest.NewKVClient(t, p.clientAddr)
-	if _, err := kv.Range(t.Context(), newReadRequest("/a"), grpc.WaitForReady(true)); err != nil {
-		t.Error(err)
-	}
+	mustReadDespiteDrain(t, servetest.NewKVClient(t, p.clientAddr), "/a")
 }
 
 // If stdout is a full pipe that is no longer read, a metric must report that,
