@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"slices"
 	"testing"
 
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
@@ -41,7 +42,12 @@ func waitForEvenRouting(t *testing.T, p *parallax.Process, n int) {
 		}
 		return len(reached) == n
 	})
-	harness.Eventually(t, "those connections to close", func() bool {
+	waitForNoClients(t, p)
+}
+
+func waitForNoClients(t *testing.T, p *parallax.Process) {
+	t.Helper()
+	harness.Eventually(t, "all connections to close", func() bool {
 		return harness.SumMetric(t, p, "parallax_proxy_member_connections") == 0
 	})
 }
@@ -55,6 +61,23 @@ func startLoad(
 	l, err := load.StartConditional(t.Context(), opts)
 	harness.Must(t, err)
 	t.Cleanup(l.Stop)
+	return l
+}
+
+// startEvenLoad is like startLoad, but starts over until every member has clients,
+// because a member gets none after one slow probe. p must have no other clients.
+func startEvenLoad(
+	t *testing.T, c *cluster.Cluster, p *parallax.Process, reference *cluster.Member, opts load.ConditionalOptions,
+) (l *load.Conditional) {
+	t.Helper()
+	harness.Eventually(t, "every member to have clients", func() bool {
+		if l != nil {
+			l.Stop()
+			waitForNoClients(t, p)
+		}
+		l = startLoad(t, p, reference, opts)
+		return !slices.ContainsFunc(c.Members, func(m *cluster.Member) bool { return numProxiedConns(t, p, m) == 0 })
+	})
 	return l
 }
 

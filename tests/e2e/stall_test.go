@@ -20,10 +20,7 @@ func TestStall_DefragmentationCancelsNoWatch(t *testing.T) {
 	c := startPatientCluster(t)
 	populateKeys(t, c, "/large/", 32, 64<<10)
 	p := startVerified(t, c.Endpoints())
-	l := startLoad(t, p, c.Members[0], load.ConditionalOptions{Clients: 6, Caches: 6})
-	for _, m := range c.Members {
-		requireClients(t, p, m)
-	}
+	l := startEvenLoad(t, c, p, c.Members[0], load.ConditionalOptions{Clients: 6, Caches: 6})
 
 	putNumberedKeys(t, c, "/unwatched/", 2)
 	revision, err := c.Put(t.Context(), "/last", "v")
@@ -57,10 +54,9 @@ func TestStall_DefragmentationExpiresNoLease(t *testing.T) {
 	populateKeys(t, c, "/large/", 32, 64<<10)
 	p := startVerified(t, c.Endpoints())
 	m := pickFollower(t, c)
-	l := startLoad(t, p, c.OtherMembers(m)[0], load.ConditionalOptions{
+	l := startEvenLoad(t, c, p, c.OtherMembers(m)[0], load.ConditionalOptions{
 		Clients: 12, Leases: 12, Caches: 12, ListsPerSecond: 12, Timeout: 10 * time.Second,
 	})
-	requireClients(t, p, m)
 
 	finish := startBlockedDefrag(t, m)
 	wait.Sleep(t.Context(), leaseOutage())
@@ -79,11 +75,10 @@ func TestStall_SilentMemberExpiresNoLease(t *testing.T) {
 	c := startPatientCluster(t)
 	p := startVerified(t, c.Endpoints())
 	m := pickFollower(t, c)
-	l := startLoad(t, p, c.OtherMembers(m)[0], load.ConditionalOptions{
+	l := startEvenLoad(t, c, p, c.OtherMembers(m)[0], load.ConditionalOptions{
 		Clients: numClients, Leases: numClients, ListsPerSecond: numClients, Timeout: 10 * time.Second,
 	})
 	waitForResponses(t, l, numClients)
-	requireClients(t, p, m)
 
 	harness.Must(t, m.Pause())
 	wait.Sleep(t.Context(), leaseOutage())
