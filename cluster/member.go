@@ -238,7 +238,9 @@ func invokeOn[T etcdResponse](
 	resp := Response[T]{Conn: conn, Err: conn.Invoke(ctx, method, req, body, opts...)}
 	switch {
 	case resp.Err != nil:
-		resp.ConnLost = status.Code(resp.Err) == codes.Unavailable && conn.isBroken.Load()
+		// The code is Canceled if a probe has already closed the broken connection.
+		code := status.Code(resp.Err)
+		resp.ConnLost = (code == codes.Unavailable || code == codes.Canceled) && conn.isBroken.Load()
 	case !conn.Alive():
 		resp.Err = ErrConnEnded
 	default:
