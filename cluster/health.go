@@ -61,10 +61,12 @@ func (p *prober) checkHealth(ctx context.Context, conn *Conn) healthResult {
 	switch {
 	case relayed == healthNoResponse && p.isCertificateError(temp.connectError()):
 		return healthTLSRejected
-	case ctx.Err() != nil:
-		return result // a slow handshake says nothing about the certificate
+	case ctx.Err() == nil:
+		return relayed
+	case result != healthNoResponse && p.state.Load().health == healthTLSRejected:
+		return healthTLSRejected // a slow handshake says nothing new about the certificate
 	}
-	return relayed
+	return result
 }
 
 // sendHealthCheck calls grpc.health.v1.Health/Check. The request passes through
