@@ -119,6 +119,9 @@ func TestSmoke_ReportsAndPersistsMissingKey(t *testing.T) {
 		return harness.SumMetric(t, restarted, "parallax_member_divergent_keys", `kind="missing_key"`,
 			fmt.Sprintf("member_name=%q", env.Cluster.Members[1].Name)) == 1
 	})
+	if got := harness.StatusReport(t, restarted).Incident.ID; got != incidentID {
+		t.Errorf("the incident has the ID %s after the restart, want %s", got, incidentID)
+	}
 }
 
 // TestSmoke_HandoffIsInvisibleToClients hands the port over to a new Parallax
