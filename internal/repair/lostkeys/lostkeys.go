@@ -97,8 +97,6 @@ type run struct {
 	// usedPreCompactionSnapshot is true if the comparison used an older snapshot of
 	// a kept member (see [Options.PreCompactionSnapshotPath]).
 	usedPreCompactionSnapshot bool
-	// omitsDeletedKeys is set if unconfirmed keys were left out because both sides deleted them.
-	omitsDeletedKeys bool
 }
 
 // ErrUnreadable means that the replaced member's database cannot be read.
@@ -188,7 +186,10 @@ func (r *run) findLostKeys(ctx context.Context) error {
 	losses := slices.DeleteFunc(candidates, func(l lostWrite) bool {
 		return !l.isLossConfirmed && l.kept == nil && replaced.Records.Latest(l.record.Key) == nil
 	})
-	r.omitsDeletedKeys = len(losses) < len(candidates)
+	if len(losses) < len(candidates) {
+		r.report.Warn(report.Noticef(report.CodeHistoryCompacted,
+			"This result omits keys that both sides have deleted, and whose history was compacted."))
+	}
 
 	r.report.LostKeys = &report.LostKeysResult{
 		ReplacedMemberDBPath: r.replacedDBPath, ReferenceMemberID: referenceMember.ID.String(),

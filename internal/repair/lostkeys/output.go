@@ -128,6 +128,8 @@ func setStatusAndSummary(r *report.Report) {
 	case r.Status == report.StatusInconclusive:
 		r.Summary = "the result is incomplete, so keys may have been lost"
 		return
+	case r.HasNotice(report.CodeHistoryCompacted):
+		r.Summary = fmt.Sprintf("the kept members have every write of %s that could still be compared", name)
 	default:
 		r.Summary = fmt.Sprintf("the kept members have every write that was found on %s", name)
 	}
@@ -244,9 +246,6 @@ func (r *run) formatAdvice() []string {
 		if !r.usedPreCompactionSnapshot {
 			lines = append(lines, "To narrow the list, pass the snapshot that the repair saved with --snapshot FILE.")
 		}
-	}
-	if r.omitsDeletedKeys {
-		lines = append(lines, "This result omits keys that both sides have deleted, and whose history was compacted.")
 	}
 	if len(result.Keys) > 0 && result.Keys[0].LossConfirmed {
 		lines = append(lines,
