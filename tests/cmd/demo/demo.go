@@ -79,6 +79,9 @@ func (d *demo) runSteps(ctx context.Context) (time.Duration, error) {
 	if n := d.proxied.harm.StaleEntries; n > 0 {
 		return 0, fmt.Errorf("%d cache entries are stale, although Parallax has reset the watches", n)
 	}
+	if d.direct.harm.StaleEntries == 0 {
+		return 0, errors.New("the direct client's cache should lack the key, so the measurement has failed")
+	}
 	d.completed = ctx.Err() == nil && d.writeErr == nil
 	return latency, nil
 }
