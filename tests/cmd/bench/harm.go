@@ -53,11 +53,13 @@ func newHarmSections() []*section {
 		},
 	}, {
 		name:        "harm-hot",
-		description: "Three clients each update ten keys, each key ten times per second." + skippedWrite,
+		description: "Three clients update 29 keys, each key ten times per second." + skippedWrite,
 		proxies:     rows(),
 		trials: &trialPlan{
-			parallaxRuns: 5, otherRuns: 1, columns: writeColumns,
-			measure: measureSkippedWrite(load.ConditionalOptions{Clients: 3, Keys: 30, WritesPerSecond: 300}),
+			parallaxRuns: 5, otherRuns: 3, columns: writeColumns,
+			// A direct client uses the members in turn, and so loses writes mainly if its number
+			// of keys is a multiple of three. One such client in three resembles a random order.
+			measure: measureSkippedWrite(load.ConditionalOptions{Clients: 3, Keys: 29, WritesPerSecond: 290}),
 		},
 	}, {
 		name: "harm-list",
