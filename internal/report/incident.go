@@ -54,7 +54,8 @@ const (
 	// CachesReset means that the clients' watches were ended, so that they list again.
 	CachesReset CacheState = "reset"
 	// CachesStale means that clients that cache data need a restart, because
-	// --reset-watches is not set.
+	// --reset-watches is not set, they still use a divergent member, or the cluster was
+	// replaced during the reset.
 	CachesStale CacheState = "stale"
 )
 

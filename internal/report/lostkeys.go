@@ -64,7 +64,7 @@ const (
 
 // These codes are reported by "parallax repair lost-keys".
 const (
-	// CodeHistoryCompacted means that the replaced member has compacted its
+	// CodeHistoryCompacted means that a member has compacted its
 	// history, so values that were overwritten before then cannot be listed.
 	CodeHistoryCompacted NoticeCode = "history_compacted"
 	// CodeWALNotCompared means that acknowledged writes may be missing from the list,

@@ -92,12 +92,20 @@ func (c *containment) handle(u routingUpdate) {
 		if len(closed) > 0 || u.IsDrained(id) && !wasDrained {
 			c.onDrained(id, closed)
 		}
-		if wasDrained || u.IsDrained(id) {
+		// A member on which clients fall back has to be drained anew.
+		if u.IsDrained(id) || wasDrained && !c.hasClients(id) {
 			drained = append(drained, id)
 		}
 	}
 	c.drained = drained
-	if u.ClusterSwitch != nil {
+
+	// The drain is also lifted if a majority is divergent.
+	open := c.server.divergenceDetector.Incident().Snapshot()
+	isInUse := slices.ContainsFunc(open.Drained, func(id quorum.MemberID) bool {
+		return !slices.Contains(drained, id) && c.hasClients(id)
+	})
+	abandonsRepeats := u.ClusterSwitch != nil && len(c.repeats) > 0
+	if abandonsRepeats {
 		clear(c.repeats) // their revisions are those of the old cluster
 	}
 	c.repeatResets(u.Pin.DivergentIDs)
@@ -105,6 +113,9 @@ func (c *containment) handle(u routingUpdate) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.drain.IsResetPending = len(c.repeats) > 0
+	if isInUse || abandonsRepeats {
+		c.drain.Caches = report.CachesStale
+	}
 }
 
 // onDrained records that the given connections to a member were closed, and begins a
@@ -148,6 +159,13 @@ func (c *containment) mayHaveServedClients(id quorum.MemberID) bool {
 	return slices.ContainsFunc(s.proxy.EndpointsUsedSince(verifiedAt), func(ep endpoint.Endpoint) bool {
 		m := s.members.View().MemberAt(ep)
 		return m == nil || m.ID == id
+	})
+}
+
+func (c *containment) hasClients(id quorum.MemberID) bool {
+	return slices.ContainsFunc(c.server.proxy.EndpointsUsedSince(time.Now()), func(ep endpoint.Endpoint) bool {
+		m := c.server.members.View().MemberAt(ep)
+		return m != nil && m.ID == id
 	})
 }
 
@@ -215,6 +233,9 @@ func (c *containment) addToDrain(incidentID string, closed []proxy.Client, cache
 	defer c.mu.Unlock()
 	if incidentID != c.incidentID || c.drain.Caches == report.CachesUnaffected {
 		c.incidentID, c.drain = incidentID, report.Drain{DrainedAt: report.Time{Time: time.Now()}, Caches: caches}
+	}
+	if caches == report.CachesReset {
+		c.drain.Caches = caches
 	}
 	c.drain.Connections += int64(len(closed))
 	c.drain.Clients = status.AddClients(c.drain.Clients, closed...)

@@ -224,7 +224,7 @@ func TestServer_ExcludesRebootstrappedMemberAfterRestart(t *testing.T) {
 	t.Run("first run", func(t *testing.T) {
 		_, clientAddr, _ := startServer(t, args...)
 		servingMemberID(t, servetest.NewKVClient(t, clientAddr))
-		waitFor(t, "the cluster file to be written", func() bool {
+		waitFor(t, "the pin to be saved", func() bool {
 			data, _ := os.ReadFile(filepath.Join(dataDir, "cluster.json"))
 			return strings.Contains(string(data), c.Members[2].URL)
 		})

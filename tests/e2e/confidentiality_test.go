@@ -34,7 +34,7 @@ const (
 
 // TestServe_NeverExposesSecrets checks that values, passwords and tokens that
 // pass through Parallax appear in none of its outputs: the debug log, stdout,
-// the event stream, the status page, metrics, and the files in its data
+// the streamed log, the status page, metrics, and the files in its data
 // directory. The same holds for the name of a Kubernetes Secret (the
 // confidentiality guarantee in docs/design/guarantees.md).
 func TestServe_NeverExposesSecrets(t *testing.T) {
@@ -87,7 +87,7 @@ func TestServe_NeverExposesSecrets(t *testing.T) {
 		outputs["stdout"] = append(outputs["stdout"], r.Raw...)
 	}
 	for _, event := range sub.receivedEvents() {
-		outputs["the event stream"] = append(outputs["the event stream"], event.raw...)
+		outputs["the streamed log"] = append(outputs["the event stream"], event.raw...)
 	}
 	for _, command := range []string{"log", "status"} {
 		out, _ := harness.RunParallax(t, command, "--admin="+p.AdminURL)

@@ -69,7 +69,7 @@ func TestEventLog_SurvivesFullDisk(t *testing.T) {
 func readUntilPublished(t *testing.T, p *parallax.Process, s *eventSubscriber, key string) {
 	t.Helper()
 	client := harness.Connect(t, p.ClientURL)
-	harness.Eventually(t, key+" in the event stream", func() bool {
+	harness.Eventually(t, key+" in the streamed log", func() bool {
 		_, err := client.Get(t.Context(), key)
 		harness.Must(t, err)
 		return slices.ContainsFunc(s.receivedEvents(), mentionsKey(key))

@@ -157,6 +157,19 @@ func TestReset_RestoredDrainResetsOnlyAfterNewClients(t *testing.T) {
 	connectToMember(t, p, divergent)
 	link.Set(netfault.Conditions{})
 	waitForReloads(t, l, 1)
+
+	// This time, the member's crash ends the connections before the proxy can close them.
+	link.Set(netfault.Conditions{Reject: true})
+	connectToMember(t, p, divergent)
+	harness.Eventually(t, "the status to report stale caches", func() bool {
+		return harness.StatusReport(t, p).Incident.Drain.Caches == report.CachesStale
+	})
+	harness.Must(t, divergent.Kill())
+	link.Set(netfault.Conditions{})
+	harness.Eventually(t, "another reset", func() bool {
+		return harness.StatusReport(t, p).Incident.Drain.Caches == report.CachesReset
+	})
+	waitForReloads(t, l, 2)
 }
 
 func TestReset_RepeatsOnceWhenClusterPassesMember(t *testing.T) {

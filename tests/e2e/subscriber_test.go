@@ -110,7 +110,7 @@ func (s *eventSubscriber) receivedEvents() []streamEvent {
 // returns the first one.
 func (s *eventSubscriber) waitForEvent(t *testing.T, what string, match func(streamEvent) bool) (matched streamEvent) {
 	t.Helper()
-	harness.Eventually(t, what+" in the event stream", func() bool {
+	harness.Eventually(t, what+" in the streamed log", func() bool {
 		events := s.receivedEvents()
 		i := slices.IndexFunc(events, match)
 		if i >= 0 {
