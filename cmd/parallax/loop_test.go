@@ -32,10 +32,12 @@ func freePort(t *testing.T) string {
 		if _, wasTried := triedPorts.LoadOrStore(port, true); wasTried {
 			continue
 		}
-		if listener, err := net.Listen("tcp", "127.0.0.1:"+port); err == nil {
-			_ = listener.Close()
+		// A trial listener could be kept open by a child process that is being forked.
+		conn, err := net.Dial("tcp", "127.0.0.1:"+port)
+		if err != nil {
 			return port
 		}
+		_ = conn.Close()
 	}
 	t.Fatal("no port is free")
 	return ""

@@ -4,10 +4,12 @@
 package loopback
 
 import (
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"net"
 	"strconv"
+	"syscall"
 )
 
 // maxAttempts limits how many addresses Address tries. Each cluster uses one of
@@ -37,14 +39,17 @@ func URL(scheme, ip string, port int) string {
 	return scheme + "://" + net.JoinHostPort(ip, strconv.Itoa(port))
 }
 
-// checkPortsFree returns an error unless it can listen on each port at ip.
+// checkPortsFree returns an error unless each port at ip refuses connections. It must
+// not try to listen, because a child process that is forked at that moment would keep
+// the port in use until its exec.
 func checkPortsFree(ip string, ports []int) error {
 	for _, port := range ports {
-		listener, err := net.Listen("tcp", net.JoinHostPort(ip, strconv.Itoa(port)))
-		if err != nil {
-			return err
+		conn, err := net.Dial("tcp", net.JoinHostPort(ip, strconv.Itoa(port)))
+		if err == nil {
+			_ = conn.Close()
+			return fmt.Errorf("port %d is in use", port)
 		}
-		if err := listener.Close(); err != nil {
+		if !errors.Is(err, syscall.ECONNREFUSED) {
 			return err
 		}
 	}

@@ -1,0 +1,33 @@
+package loopback
+
+import (
+	"net"
+	"os/exec"
+	"sync"
+	"testing"
+)
+
+func TestAddress_IsFreeWhileProcessesStart(t *testing.T) {
+	var wg sync.WaitGroup
+	t.Cleanup(wg.Wait)
+	wg.Go(func() {
+		for t.Context().Err() == nil {
+			if err := exec.Command("true").Run(); err != nil {
+				t.Error(err)
+				return
+			}
+		}
+	})
+
+	for range 500 {
+		ip, err := Address(2580)
+		if err != nil {
+			t.Fatal(err)
+		}
+		listener, err := net.Listen("tcp", ip+":2580")
+		if err != nil {
+			t.Fatal(err)
+		}
+		_ = listener.Close()
+	}
+}
