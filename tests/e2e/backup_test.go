@@ -277,6 +277,12 @@ func TestCheck_FindsMetadataMismatchInFiles(t *testing.T) {
 	}
 	check()
 
+	// Only files that end at the same raft log entry are compared, and the leader's
+	// shutdown can cause an election that adds an entry on some members.
+	data, err := os.ReadFile(dbs[0])
+	harness.Must(t, err)
+	harness.Must(t, os.WriteFile(dbs[1], data, 0o600), os.WriteFile(dbs[2], data, 0o600))
+
 	if err := errors.Join(fault.ChangeLeaseTTL(dbs[2], changedLease, 60), fault.DisableAuth(dbs[1])); err != nil {
 		t.Fatal(err)
 	}
