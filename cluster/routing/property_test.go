@@ -193,9 +193,8 @@ func (p *proxyInstance) checkEndpoint(server *fakeServer, prev, decision Decisio
 	if slices.Contains(p.divergentIDs, server.MemberID) {
 		reason = ReasonDivergent // whatever else is wrong with it
 	}
-	// A new divergence is drained at once, even if the member has only just
-	// recovered from an unrelated fault.
-	isNewDivergence := reason == ReasonDivergent && p.lastDrainReason[ep] != ReasonDivergent
+	// A divergence and a failure are unrelated, so either may follow the other at once.
+	isUnrelated := (reason == ReasonDivergent) != (p.lastDrainReason[ep] == ReasonDivergent)
 	isUsable := func(other *fakeServer) bool { return p.exclusions[other.Endpoint].Reason <= ReasonRecovering }
 	run := p.probeRuns[ep]
 	minFailure := 2 * time.Second
@@ -207,7 +206,7 @@ func (p *proxyInstance) checkEndpoint(server *fakeServer, prev, decision Decisio
 		return "is drained although no endpoint is usable"
 	case reason != ReasonDivergent && (!run.isFailing || p.now.Sub(run.since) < minFailure):
 		return "is drained for the transient reason " + reason.String()
-	case !isNewDivergence && p.lastInRotationAt[ep].After(p.lastDrainedAt[ep]) &&
+	case !isUnrelated && p.lastInRotationAt[ep].After(p.lastDrainedAt[ep]) &&
 		p.now.Sub(p.lastDrainedAt[ep]) < 5*time.Second:
 		return "is drained twice within five seconds"
 	}
