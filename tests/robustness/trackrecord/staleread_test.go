@@ -44,6 +44,8 @@ func lengthenElectionTimeoutOfFirstMember(m *cluster.Member) error {
 func reproduce20418(ctx context.Context, t *trial) (string, error) {
 	// An attempt fails if one of Parallax's own linearizable requests reaches
 	// the old leader first, because a member has only one pending ReadIndex.
+	// Most do, since the election takes almost as long as the interval between probes.
+	const maxAttempts = 40
 	var lastErr error
 	numCompleted := 0
 	for range maxAttempts {
