@@ -359,9 +359,11 @@ func fillStaleCache(t *testing.T, n node) {
 func testLostNode(t *testing.T) {
 	for _, n := range nodes {
 		waitForMissingKey(t, n, "parallax log", lostNodeKey, "cp3")
-		n.waitFor(t, scrapeMetrics, `^parallax_endpoint_excluded_since\S*reason="divergent"\S* [1-9]`)
+		n.waitFor(t, scrapeMetrics, `^parallax_member_divergent{\S*member_name="cp3"\S* 1$`)
+		n.waitFor(t, countConnections(cp3.ip()), "^0$")
 		n.run(t, getLostNode)
 	}
+	cp3.waitFor(t, scrapeMetrics, `^parallax_endpoint_excluded_since\S*reason="divergent"\S* [1-9]`)
 
 	t.Log(cp3.run(t, "parallax log", lostNodeKey))
 	// The damage spreads with every write, and the short table has only ten keys.
