@@ -62,7 +62,7 @@ func NewMetrics(r prometheus.Registerer) *Metrics {
 			"member_id"),
 		excludedSince: gauge("parallax_endpoint_excluded_since_timestamp_seconds",
 			"Unix time since which the proxy has avoided routing clients to the etcd endpoint for the given reason, "+
-				"or 0 if the reason does not apply.",
+				"or 0 if the reason does not apply; a discovered endpoint appears only while it can get clients.",
 			"etcd_endpoint", "reason"),
 		firstSeenAsVoterAt: map[quorum.MemberID]time.Time{},
 		lastSeenAt:         map[quorum.MemberID]time.Time{},
