@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"os"
 	"strings"
 	"testing"
 
@@ -19,10 +20,11 @@ import (
 // A fakeRepair is a repair of a stopped member of a fake cluster. Member 1 is the
 // leader, and rejects every change after counting it.
 type fakeRepair struct {
-	t       *testing.T
-	options Options
-	kept    []*etcdtest.Member
-	target  *etcdtest.Member
+	t        *testing.T
+	options  Options
+	decision *decision
+	kept     []*etcdtest.Member
+	target   *etcdtest.Member
 	// spare is not in the member list.
 	spare *etcdtest.Member
 
@@ -53,6 +55,7 @@ func newFakeRepair(t *testing.T, numKept int) *fakeRepair {
 	flags := pflag.NewFlagSet("", pflag.ContinueOnError)
 	f.options.Target.AddFlags(flags, etcdclient.System{RootDir: t.TempDir()})
 	args := []string{"--endpoints=" + strings.Join(d.Endpoints, ",")}
+	f.decision = d
 	r := &repair{Options: &f.options, decision: d}
 	if err := errors.Join(flags.Parse(args), r.saveDecision()); err != nil {
 		t.Fatal(err)
@@ -145,5 +148,38 @@ func TestRejoin_ChangesClusterOnlyIfVotersAgree(t *testing.T) {
 			f.phase, f.disrupt = "Compare", test.disrupt
 			f.expect(Rejoin, pb.Maintenance_Alarm_FullMethodName, test.wantTopic)
 		})
+	}
+}
+
+func TestRemove_ProceedsIfMajorityOfLargerClusterAgrees(t *testing.T) {
+	t.Parallel()
+	f := newFakeRepair(t, 4)
+	f.corruptKept()
+	f.expect(Remove, pb.Cluster_MemberRemove_FullMethodName, "")
+}
+
+func TestRemove_RefusesAnotherCluster(t *testing.T) {
+	t.Parallel()
+	f := newFakeRepair(t, 2)
+	f.decision.ClusterID++
+	r := &repair{Options: &f.options, decision: f.decision}
+	if err := errors.Join(os.Remove(r.decisionPath()), r.saveDecision()); err != nil {
+		t.Fatal(err)
+	}
+	f.expect(Remove, pb.Cluster_MemberRemove_FullMethodName, "repair-resume")
+}
+
+func TestRejoin_RefusesBeforeRemoval(t *testing.T) {
+	t.Parallel()
+	newFakeRepair(t, 2).expect(Rejoin, pb.Maintenance_Alarm_FullMethodName, "repair-resume")
+}
+
+func TestUndo_RefusesAfterRemoval(t *testing.T) {
+	t.Parallel()
+	f := newFakeRepair(t, 2)
+	f.target.Update(func(m *etcdtest.Member) { m.Removed = true })
+	err := Undo(t.Context(), &f.options, f, io.Discard)
+	if err == nil || !strings.Contains(err.Error(), "has been removed") {
+		t.Errorf("got the error %v, want a refusal to start a removed member", err)
 	}
 }

@@ -282,6 +282,15 @@ func TestStop_MovesNoDataUntilPodHasEnded(t *testing.T) {
 	}, kubeadm())
 }
 
+func TestStop_EndsPodThatKubeletIgnores(t *testing.T) {
+	forEach(t, func(_ *testing.T, m *machine) {
+		m.isKubeletDown, m.canRestartKubelet = true, true
+		m.run(stop)
+		m.runsAs(0)
+		m.hasOldData(m.movedPaths("." + oldID.String()))
+	}, kubeadm())
+}
+
 func TestHost_NeverStartsVoterWithoutItsData(t *testing.T) {
 	for name, lostPath := range map[string]func(dataPaths) string{
 		"database is lost": dataPaths.databasePath, "WAL is lost": dataPaths.walDir,

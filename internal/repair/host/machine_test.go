@@ -117,6 +117,7 @@ type machine struct {
 	isBroken          bool // etcd exits at once
 	isDivergent       bool // etcd fails the corruption check
 	isKubeletDown     bool
+	canRestartKubelet bool
 	loadState         string
 	isAPIServerBroken bool
 	mayBootstrap      bool
@@ -357,7 +358,18 @@ func (m *machine) Run(ctx context.Context, program string, args ...string) (stri
 	case "systemctl show etcd.service --property=" + unitProperties:
 		return m.showUnit(), nil
 	case "systemctl try-restart kubelet":
-		return "", errTimeout // "make test-kubernetes" covers a restart that works
+		if !m.canRestartKubelet {
+			return "", errTimeout
+		}
+	case fmt.Sprintf("crictl ps -q --pod pod%03d", m.podID):
+		return "container\n", nil
+	case "crictl stop --timeout 30 container":
+		m.crash()
+	case fmt.Sprintf("crictl stopp pod%03d", m.podID):
+		if m.runningAs != 0 {
+			m.t.Error("etcd was killed with its sandbox")
+		}
+		m.pod = ""
 	case "systemctl daemon-reload":
 		m.dropIn = m.read(dropInPath)
 	case "systemctl stop etcd.service":
