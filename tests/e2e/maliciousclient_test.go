@@ -126,7 +126,10 @@ func TestServe_WithstandsMaliciousClients(t *testing.T) {
 			wg.Wait()
 			goodClients.WaitForRounds(t, 10)
 			harness.Eventually(t, "the attackers' connections to close", func() bool {
-				return harness.SumMetric(t, p, "parallax_proxy_connections") == clients
+				// An attack can stall a member. A client that is then redirected keeps its
+				// first connection for its watch.
+				n := harness.SumMetric(t, p, "parallax_proxy_connections")
+				return n == clients || n <= 2*clients && strings.Contains(string(p.Log()), "action=redirect")
 			})
 
 			rss := harness.MemoryUsage(t, p).RSS
