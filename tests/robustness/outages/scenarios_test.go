@@ -11,6 +11,7 @@ import (
 	"go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/keepalive"
 
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/load"
@@ -209,6 +210,9 @@ func (t *trial) defragmentFollower(ctx context.Context) error {
 	return t.defragment(ctx, m, stallDuration)
 }
 
+// patientKeepalive lets a long request survive a pause of a busy machine.
+var patientKeepalive = grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: time.Hour})
+
 // defragment defragments m for the duration d. A database that takes so long to
 // copy would be too expensive to create, so an unread Snapshot stream keeps a
 // read transaction open instead. etcd waits for that transaction before it
@@ -220,10 +224,16 @@ func (t *trial) defragment(ctx context.Context, m *cluster.Member, d time.Durati
 	}
 	defer release()
 
+	client, err := cluster.Connect([]string{m.ClientURL}, nil, patientKeepalive)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = client.Close() }()
+
 	startedAt := time.Now()
 	defer time.AfterFunc(d, release).Stop()
-	maintenance := etcdserverpb.NewMaintenanceClient(m.Client().ActiveConnection())
-	if _, err := maintenance.Defragment(ctx, &etcdserverpb.DefragmentRequest{}); err != nil {
+	maintenance := etcdserverpb.NewMaintenanceClient(client.ActiveConnection())
+	if _, err := maintenance.Defragment(t.direct.withToken(ctx), &etcdserverpb.DefragmentRequest{}); err != nil {
 		return err
 	}
 	if took := time.Since(startedAt); took < d {
@@ -240,7 +250,7 @@ func (t *trial) holdReadTransaction(ctx context.Context, m *cluster.Member) (rel
 	if _, err := m.Client().Put(ctx, "/large", strings.Repeat("x", 16*windowSize)); err != nil {
 		return nil, err
 	}
-	client, err := cluster.Connect([]string{m.ClientURL}, nil, grpc.WithStaticStreamWindowSize(windowSize))
+	client, err := cluster.Connect([]string{m.ClientURL}, nil, patientKeepalive, grpc.WithStaticStreamWindowSize(windowSize))
 	if err != nil {
 		return nil, err
 	}
