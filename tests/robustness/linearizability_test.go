@@ -63,12 +63,15 @@ func TestProxy_LinearizableUnderProcessFaults(t *testing.T) {
 			proxied := startWorkload(t, "/proxied/", injector.parallax.ClientURL)
 			direct := startWorkload(t, "/direct/", c.Endpoints()...)
 			duration := testutil.Duration(faultPhaseDuration)
-			needsMoreOperations := func() bool {
-				completed := min(proxied.NumCompleted(), direct.NumCompleted())
-				return completed < minOperations && time.Since(start) < duration+progressTimeout
-			}
-			for time.Since(start) < duration || needsMoreOperations() {
+			for time.Since(start) < duration {
 				injector.injectRandomFault()
+			}
+			// On a slow machine, the clients need some time between the faults.
+			numCompleted := func() int { return min(proxied.NumCompleted(), direct.NumCompleted()) }
+			for numCompleted() < minOperations {
+				injector.injectRandomFault()
+				target := numCompleted() + minOperations/10
+				harness.Eventually(t, "clients to make progress", func() bool { return numCompleted() >= target })
 			}
 
 			if err := c.WaitReady(t.Context()); err != nil {
