@@ -59,10 +59,13 @@ func violationTestCases() []testCase {
 	add("20418", "20418", binary.Etcd3521,
 		"A leader is deposed, and then receives a follower's delayed messages during a linearizable read",
 		violationScenario{
-			guarantee:        parallax.LinearizableRead,
-			reason:           "stale_revision",
-			reportDelay:      5 * time.Second,
-			cluster:          cluster.Options{Prepare: lengthenElectionTimeoutOfFirstMember},
+			guarantee:   parallax.LinearizableRead,
+			reason:      "stale_revision",
+			reportDelay: 5 * time.Second,
+			cluster: cluster.Options{
+				ElectionTimeout: 150 * time.Millisecond, // an election must fit between two probes
+				Prepare:         lengthenElectionTimeoutOfFirstMember,
+			},
 			relayPeerTraffic: true,
 			provoke:          reproduce20418,
 		})

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -44,11 +45,11 @@ func lengthenElectionTimeoutOfFirstMember(m *cluster.Member) error {
 func reproduce20418(ctx context.Context, t *trial) (string, error) {
 	// An attempt fails if one of Parallax's own linearizable requests reaches
 	// the old leader first, because a member has only one pending ReadIndex.
-	// Most do, since the election takes almost as long as the interval between probes.
 	const maxAttempts = 40
 	var lastErr error
 	numCompleted := 0
 	for range maxAttempts {
+		wait.Sleep(ctx, rand.N(time.Second)) // do not fall into step with the probes
 		anomaly, err := attemptStaleRead(ctx, t)
 		if err != nil {
 			lastErr = err
