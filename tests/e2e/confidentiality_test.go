@@ -87,7 +87,7 @@ func TestServe_NeverExposesSecrets(t *testing.T) {
 		outputs["stdout"] = append(outputs["stdout"], r.Raw...)
 	}
 	for _, event := range sub.receivedEvents() {
-		outputs["the streamed log"] = append(outputs["the event stream"], event.raw...)
+		outputs["the streamed log"] = append(outputs["the streamed log"], event.raw...)
 	}
 	for _, command := range []string{"log", "status"} {
 		out, _ := harness.RunParallax(t, command, "--admin="+p.AdminURL)
