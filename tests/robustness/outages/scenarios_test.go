@@ -250,7 +250,8 @@ func (t *trial) holdReadTransaction(ctx context.Context, m *cluster.Member) (rel
 	if _, err := m.Client().Put(ctx, "/large", strings.Repeat("x", 16*windowSize)); err != nil {
 		return nil, err
 	}
-	client, err := cluster.Connect([]string{m.ClientURL}, nil, patientKeepalive, grpc.WithStaticStreamWindowSize(windowSize))
+	client, err := cluster.Connect([]string{m.ClientURL}, nil,
+		patientKeepalive, grpc.WithStaticStreamWindowSize(windowSize))
 	if err != nil {
 		return nil, err
 	}
