@@ -238,3 +238,26 @@ func TestHealth_RefusingEndpointLosesOldIdentity(t *testing.T) {
 	}
 	waitUntilPreferred(t, tracker, c.Members...)
 }
+
+// On a slow disk, Status often times out, so that Parallax redials, and then succeeds once.
+func TestHealth_RedialDoesNotEndStall(t *testing.T) {
+	c := etcdtest.Start(t, 2, 7)
+	tracker, fake := newSteppedTracker(t, c), c.Members[1]
+	before := connAt(tracker, fake.Endpoint())
+	fake.Update(func(m *etcdtest.Member) {
+		m.NotServing, m.StatusErr = true, status.Error(codes.DeadlineExceeded, "slow")
+	})
+	for range 5 {
+		tracker.RunProbeRound(t)
+	}
+	since := tracker.RoutingDecision().Exclusions[0].Since
+
+	fake.Update(func(m *etcdtest.Member) { m.StatusErr = nil })
+	tracker.RunProbeRound(t)
+	if connAt(tracker, fake.Endpoint()) == before {
+		t.Fatal("the member was not redialed")
+	}
+	if e := tracker.RoutingDecision().Exclusions[0]; e.Action != endpoint.Redirect || !e.Since.Equal(since) {
+		t.Errorf("got %v since %v, want the redirect since %v", e.Action, e.Since, since)
+	}
+}

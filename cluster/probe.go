@@ -166,7 +166,12 @@ func (s *probeState) recordStatus(resp *pb.StatusResponse, requestedAt time.Time
 		s.status = nil
 	}
 	if reported.identity != s.identity || s.conn != s.statusConn {
-		s.voters, s.wasRestored, s.failed = nil, false, 0
+		s.voters, s.wasRestored = nil, false
+		// A member that was down starts with a clean record. A stalled one that Parallax
+		// has merely redialed does not, or its watches would never have to leave.
+		if s.silent > 0 {
+			s.failed = 0
+		}
 	}
 	// Logins and leases add entries but no revisions, so the proof does not last.
 	s.wasRestored = s.wasRestored || routing.ProvesRestore(reported.revision, reported.commitIndex)

@@ -52,7 +52,7 @@
 //   - They are closed if it is divergent or silent, because every further response
 //     is wrong or will never come. Those to a foreign member are always closed.
 //   - They are drained if it has no leader, is not a voter, or has been stalled for
-//     a minute, because its watches will not recover.
+//     ten seconds, because its watches deliver no events.
 //   - They are redirected if it is alive but stalled.
 //
 // Clients return to a preferred endpoint once it has been in rotation for a minute and
@@ -247,9 +247,10 @@ const (
 	unreachableGraceSeconds = 10
 	// removedGraceSeconds lets a new member appear in all member lists.
 	removedGraceSeconds = 3
-	// stalledGraceSeconds is how long watches stay on a stalled member. It outlasts
-	// most defragmentations.
-	stalledGraceSeconds = 60
+	// stalledGraceSeconds is how long watches stay on a stalled member. Meanwhile, their
+	// clients write through another member without seeing events, and Kubernetes would
+	// soon take the missing heartbeats for dead nodes.
+	stalledGraceSeconds = 10
 	// returnSeconds is how long a preferred member is in rotation before clients return.
 	returnSeconds = 60
 )
