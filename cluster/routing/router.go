@@ -36,13 +36,26 @@
 // the pinned cluster, has a leader, serves linearizable reads,
 // and has not diverged from the majority. Any other candidate
 // has an [Exclusion]. Depending on the reason, it is then used only as a
-// fallback, has its clients drained, or receives no clients at all. Among the endpoints
-// in rotation, new clients prefer those that have been checked since they last
-// restarted, then the configured ones, and then the local ones.
+// fallback, has its clients drained, or receives no clients at all.
 //
 // Three failed probes drain a member, or two if only it is stalled, provided that a peer
 // has passed three: if the whole cluster is slow, moving clients only adds load. The
 // member returns once it has been stable, which takes longer each time.
+//
+// # Ranking
+//
+// A new connection goes to the first endpoint that can be dialed, in this order:
+//
+//  1. The endpoints in rotation. Among them, the drawbacks are, from the least to the
+//     worst: on another host, discovered, failed its last probe, not checked since it
+//     restarted, and a load balancer.
+//  2. Members that are recovering from a drain.
+//  3. Unidentified endpoints.
+//  4. Unhealthy members.
+//  5. Divergent members, because slow is better than wrong.
+//  6. Learners and removed members.
+//
+// Within each of the last three, the silent endpoints come last.
 //
 // # Leaving a member
 //
@@ -50,7 +63,8 @@
 // first [endpoint.Action] that applies:
 //
 //   - They are closed if it is divergent or silent, because every further response
-//     is wrong or will never come. Those to a foreign member are always closed.
+//     is wrong or will never come. Those to a foreign member are always closed, and
+//     those to a load balancer if any member is divergent.
 //   - They are drained if it has no leader, is not a voter, or has been stalled for
 //     ten seconds, because its watches deliver no events.
 //   - They are redirected if it is alive but stalled.
@@ -150,11 +164,11 @@ const (
 	// member of the cluster that clients are routed to, or that it rejects Status
 	// requests.
 	ReasonUnidentified
-	// ReasonDivergent means that the member has diverged from the majority.
-	ReasonDivergent
 	// ReasonUnhealthy means that probes fail, or that the connection has ended and the
 	// member may have lost its data.
 	ReasonUnhealthy
+	// ReasonDivergent means that the member has diverged from the majority.
+	ReasonDivergent
 	// ReasonNotVoter means that the member is a learner, or has been removed.
 	ReasonNotVoter
 	// ReasonLoop means that the endpoint points back at this Parallax instance.
@@ -169,8 +183,8 @@ var reasonStrings = [...]string{
 	ReasonNone:           "none",
 	ReasonRecovering:     "recovering",
 	ReasonUnidentified:   "unidentified",
-	ReasonDivergent:      "divergent",
 	ReasonUnhealthy:      "unhealthy",
+	ReasonDivergent:      "divergent",
 	ReasonNotVoter:       "not_voter",
 	ReasonLoop:           "loop",
 	ReasonForeignCluster: "foreign_cluster",
@@ -359,9 +373,23 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 		e.ClusterSwitchRefusal = outcome.refusals[s.Endpoint]
 		decision.Exclusions = append(decision.Exclusions, e)
 	}
+	r.closeLoadBalancers(candidates, decision.Actions)
 	r.drainForgotten(now, decision.Actions)
 	decision.LacksFailover = r.lacksFailover(candidates)
 	return decision
+}
+
+// closeLoadBalancers closes the connections that may lead to a divergent member through
+// a load balancer, provided that their clients can reach another member without it.
+func (r *Router) closeLoadBalancers(candidates []EndpointStatus, actions map[endpoint.Endpoint]endpoint.Action) {
+	hasTarget := slices.ContainsFunc(candidates, func(s EndpointStatus) bool {
+		return !s.IsLoadBalancer && r.exclusions[s.Endpoint].Reason == ReasonNone
+	})
+	for _, s := range candidates {
+		if s.IsLoadBalancer && hasTarget && len(r.Pin.DivergentIDs) > 0 {
+			actions[s.Endpoint] = endpoint.Close
+		}
+	}
 }
 
 // updateExclusions replaces r.exclusions, r.penalties and r.inRotationSince.
@@ -402,7 +430,8 @@ func (r *Router) returnActions(now time.Time, candidates []EndpointStatus) map[e
 			continue
 		}
 		for _, s := range candidates {
-			if s.lastingDrawbacks() > target.lastingDrawbacks() {
+			// Behind a load balancer, the watches that stay could stall unnoticed.
+			if !s.IsLoadBalancer && s.lastingDrawbacks() > target.lastingDrawbacks() {
 				actions[s.Endpoint] = endpoint.Return
 			}
 		}
@@ -452,19 +481,24 @@ func (r *Router) hasDrainTarget(candidates []EndpointStatus, isDivergent bool) b
 	anyInRotation := len(r.exclusions) < len(candidates)
 	return slices.ContainsFunc(candidates, func(s EndpointStatus) bool {
 		reason := r.exclusions[s.Endpoint].Reason
-		isFallback := reason == ReasonRecovering || reason == ReasonUnidentified && s.StatusRejected
-		return (reason == ReasonNone || isFallback && r.admits(s) && !anyInRotation) &&
+		isFallback := reason == ReasonRecovering || (reason == ReasonUnidentified && s.StatusRejected)
+		return (reason == ReasonNone || (isFallback && r.admits(s, candidates) && !anyInRotation)) &&
 			(s.FailedProbes == 0 || isDivergent)
 	})
 }
 
 // admits reports whether an endpoint may get new clients, if only as a fallback. A
-// discovered one must be responding as a voter of the pinned cluster.
-func (r *Router) admits(s EndpointStatus) bool {
+// discovered one must be responding as a voter of the pinned cluster. If clients would
+// otherwise fall back on a divergent member, its last response is enough.
+func (r *Router) admits(s EndpointStatus, candidates []EndpointStatus) bool {
 	if s.Configured {
 		return r.exclusions[s.Endpoint].Reason < ReasonLoop
 	}
-	return s.isResponding() && !s.IsLearner && r.Pin.hasVoter(s) && !r.Pin.isDivergent(s)
+	hasDivergentFallback := slices.ContainsFunc(candidates, func(other EndpointStatus) bool {
+		return other.Configured && r.Pin.isDivergent(other)
+	})
+	return (s.isResponding() || hasDivergentFallback) && r.Pin.hasVoter(s) &&
+		r.exclusions[s.Endpoint].Reason < ReasonDivergent
 }
 
 // groupByPriority groups the endpoints that may receive new connections by their
@@ -472,7 +506,7 @@ func (r *Router) admits(s EndpointStatus) bool {
 func (r *Router) groupByPriority(candidates []EndpointStatus) (groups [][]endpoint.Endpoint) {
 	byRank := map[rank][]endpoint.Endpoint{}
 	for _, s := range candidates {
-		if rank := r.rankOf(s); r.admits(s) {
+		if rank := r.rankOf(s); r.admits(s, candidates) {
 			byRank[rank] = append(byRank[rank], s.Endpoint)
 		}
 	}
@@ -482,7 +516,8 @@ func (r *Router) groupByPriority(candidates []EndpointStatus) (groups [][]endpoi
 	return groups
 }
 
-// A rank orders endpoints by their exclusion, and then by their drawbacks.
+// A rank orders endpoints by their exclusion, and then by their drawbacks. See
+// "Ranking" in the package comment.
 type rank struct {
 	reason    ExclusionReason
 	drawbacks int // a set of the following bits
@@ -494,44 +529,38 @@ const (
 	drawbackDiscovered
 	drawbackFailedProbe
 	drawbackUnchecked
-	// drawbackUnusable sets a member apart during an election, when all are unhealthy.
-	drawbackUnusable
+	drawbackLoadBalancer
+	// drawbackSilent sets a member apart during an election, when all are unhealthy.
+	drawbackSilent
 )
 
 func (a rank) compare(b rank) int {
 	return cmp.Or(cmp.Compare(a.reason, b.reason), cmp.Compare(a.drawbacks, b.drawbacks))
 }
 
+func drawbackIf(applies bool, drawback int) int {
+	if applies {
+		return drawback
+	}
+	return 0
+}
+
 // lastingDrawbacks returns the drawbacks that do not depend on the member's health.
-func (s EndpointStatus) lastingDrawbacks() (drawbacks int) {
-	if !s.IsLocal {
-		drawbacks |= drawbackRemote
-	}
-	if !s.Configured {
-		drawbacks |= drawbackDiscovered
-	}
-	return drawbacks
+func (s EndpointStatus) lastingDrawbacks() int {
+	return drawbackIf(!s.IsLocal, drawbackRemote) |
+		drawbackIf(!s.Configured, drawbackDiscovered) |
+		drawbackIf(s.IsLoadBalancer, drawbackLoadBalancer)
 }
 
 func (r *Router) rankOf(s EndpointStatus) rank {
 	result := rank{reason: r.exclusions[s.Endpoint].Reason}
-	add := func(drawback int, applies bool) {
-		if applies {
-			result.drawbacks |= drawback
-		}
-	}
-	switch result.reason {
-	case ReasonNone:
-		result.drawbacks = s.lastingDrawbacks()
-		add(drawbackFailedProbe, s.FailedProbes > 0)
-		add(drawbackUnchecked, s.IsUnchecked)
-	case ReasonUnhealthy:
-		add(drawbackUnusable, s.SilentFor > 0 || s.IsDisconnected || r.Pin.isDivergent(s))
-		// Waiting for the end of an election is better than using a divergent member.
-		isElecting := result.drawbacks == 0 && s.IsLeaderless && s.FailedProbes <= probesToDrain
-		if isElecting && len(r.Pin.DivergentIDs) > 0 {
-			return rank{ReasonRecovering, drawbackFailedProbe}
-		}
+	switch {
+	case result.reason == ReasonNone:
+		result.drawbacks = s.lastingDrawbacks() |
+			drawbackIf(s.FailedProbes > 0, drawbackFailedProbe) |
+			drawbackIf(s.IsUnchecked, drawbackUnchecked)
+	case result.reason >= ReasonUnhealthy:
+		result.drawbacks = drawbackIf(s.SilentFor > 0 || s.IsDisconnected, drawbackSilent)
 	}
 	return result
 }
@@ -545,10 +574,10 @@ func (r *Router) exclusionReason(s EndpointStatus, hasPenalty bool) ExclusionRea
 		return ReasonForeignCluster
 	case s.IsLearner || relation == notInMemberList:
 		return ReasonNotVoter
-	case s.FailedProbes > 1 || s.IsLeaderless || s.IsDisconnected && !s.StatusRejected:
-		return ReasonUnhealthy
 	case r.Pin.isDivergent(s):
 		return ReasonDivergent
+	case s.FailedProbes > 1 || s.IsLeaderless || (s.IsDisconnected && !s.StatusRejected):
+		return ReasonUnhealthy
 	case s.StatusRejected || r.pinOrBestCandidate().relationOf(s) != inPinnedCluster:
 		return ReasonUnidentified
 	case hasPenalty:
