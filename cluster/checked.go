@@ -8,7 +8,8 @@ const maxUncheckedProbes = 10
 
 // SetChecksEnabled says whether something checks the data of each member that has a
 // new [Conn], and then calls [Tracker.MarkChecked]. If so, new clients prefer the other
-// members until then, for up to ten probes. Checks are disabled by default.
+// members until then, for up to ten probes or while an incident is open. Checks are
+// disabled by default.
 func (t *Tracker) SetChecksEnabled(enabled bool) {
 	if t.checksEnabled.Swap(enabled) && !enabled {
 		t.updateRoutes()
@@ -34,7 +35,17 @@ func (t *Tracker) MarkChecked(conns ...*Conn) {
 	t.updateRoutes()
 }
 
-// awaitsCheck reports whether the endpoint should rank below the checked ones.
+// isUnchecked reports whether the endpoint ranks below the checked ones. During an
+// incident, that has no time limit: if two members are tied, the one that has restarted
+// is the likelier one to be wrong. t.routerMu must be held.
+func (t *Tracker) isUnchecked(s *probeState) bool {
+	if t.router.IsIncidentOpen && s.statusConn != nil {
+		return !s.statusConn.isChecked.Load()
+	}
+	return t.awaitsCheck(s)
+}
+
+// awaitsCheck reports whether the endpoint's check can still be expected.
 func (t *Tracker) awaitsCheck(s *probeState) bool {
 	conn := s.statusConn
 	return t.checksEnabled.Load() && conn != nil && !s.isLoadBalancer &&

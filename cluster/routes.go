@@ -86,7 +86,7 @@ func (t *Tracker) routingStatus(p *prober) routing.EndpointStatus {
 		Configured:     slices.Contains(p.cfg.Endpoints, p.endpoint),
 		IsLoop:         p.isLoop.Load(),
 		IsLoadBalancer: state.isLoadBalancer,
-		IsUnchecked:    t.awaitsCheck(state) && !t.cfg.RouteToDivergentMembers,
+		IsUnchecked:    t.isUnchecked(state) && !t.cfg.RouteToDivergentMembers,
 		FailedProbes:   state.failed,
 		PassedProbes:   state.passed,
 		SilentProbes:   state.silent,

@@ -426,3 +426,19 @@ func refusedEndpoints(routes endpoint.Routes) (refused []endpoint.Endpoint) {
 	}
 	return refused
 }
+
+func TestRouting_AvoidsUncheckedMemberDuringIncident(t *testing.T) {
+	c := etcdtest.Start(t, 2, 7)
+	tracker := newSteppedTracker(t, c)
+	tracker.SetChecksEnabled(true)
+	tracker.MarkChecked(connAt(tracker, c.Endpoints()[0]))
+	for isOpen, want := range map[bool][]endpoint.Endpoint{true: c.Endpoints()[:1], false: c.Endpoints()} {
+		tracker.SetIncidentOpen(isOpen)
+		for range 12 {
+			tracker.RunProbeRound(t)
+		}
+		if got := tracker.RoutingDecision().Priority[0]; !slices.Equal(got, want) {
+			t.Errorf("with an open incident %t, clients prefer %v, want %v", isOpen, got, want)
+		}
+	}
+}

@@ -92,8 +92,8 @@ type EndpointStatus struct {
 	Configured bool
 	// IsLocal reports whether the endpoint is on this host.
 	IsLocal bool
-	// IsUnchecked reports whether the member may have restarted, and its data is about
-	// to be compared with that of the others.
+	// IsUnchecked reports whether the member may have restarted, and its data has not
+	// been found to agree with that of a majority since.
 	IsUnchecked bool
 	// IsLoop reports whether the endpoint points back at this Parallax instance.
 	IsLoop bool
