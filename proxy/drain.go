@@ -18,7 +18,7 @@ const (
 	// still being drained. etcd itself times out a request after seven seconds,
 	// but a member that is hung never responds.
 	forceCloseTicks = 7
-	// leaseCloseTicks replaces forceCloseTicks for a connection that renews leases.
+	// leaseCloseTicks replaces forceCloseTicks for a connection with an unanswered renewal.
 	// One stuck request would otherwise outlast a lease of ten seconds.
 	leaseCloseTicks = 2
 )
@@ -109,12 +109,12 @@ type drainer struct {
 func newDrainer(p *Proxy) *drainer { return &drainer{Proxy: p, connTicks: map[*conn]int{}} }
 
 // tick advances the connections that are draining, and then applies the actions
-// to those that have opened, or begun to renew leases, since the last tick.
+// to those that have opened, or sent a renewal, since the last tick.
 func (d *drainer) tick() {
 	actions := d.routes.Load().Actions
 	for c := range d.connTicks {
 		d.connTicks[c]++
-		isOverdue := d.connTicks[c] >= forceCloseTicks || d.connTicks[c] >= leaseCloseTicks && c.renewsLeases()
+		isOverdue := d.connTicks[c] >= forceCloseTicks || (d.connTicks[c] >= leaseCloseTicks && c.awaitsRenewal())
 		switch ep, isOpen := c.memberEndpoint(); {
 		case !isOpen:
 			delete(d.connTicks, c)
@@ -162,13 +162,13 @@ func (d *drainer) applyActions() {
 }
 
 // effectiveAction returns what the action for its endpoint means for c. A stalled
-// member cannot renew leases, and only a tap can tell that c has none. HTTP/1.1
-// has neither a working tap nor a GOAWAY.
+// member cannot renew leases, and only a tap can tell that c is not waiting for that.
+// HTTP/1.1 has neither a working tap nor a GOAWAY.
 func (c *conn) effectiveAction(action endpoint.Action) endpoint.Action {
 	switch {
 	case action == endpoint.Return && (c.http2 == nil || c.isFallback || c.needsRequests()):
 		return endpoint.Keep
-	case action == endpoint.Redirect && (c.tapDisabled.Load() || c.renewsLeases() || c.needsRequests()):
+	case action == endpoint.Redirect && (c.tapDisabled.Load() || c.awaitsRenewal() || c.needsRequests()):
 		return endpoint.Drain
 	}
 	return action
@@ -179,7 +179,7 @@ func (c *conn) effectiveAction(action endpoint.Action) endpoint.Action {
 // Watch stream would then reject every new watch.
 func (c *conn) needsRequests() bool { return !c.tapDisabled.Load() && c.tap.HasSimpleTokenWatch() }
 
-func (c *conn) renewsLeases() bool { return !c.tapDisabled.Load() && c.tap.HasLeaseKeepAlive() }
+func (c *conn) awaitsRenewal() bool { return !c.tapDisabled.Load() && c.tap.HasPendingRenewal() }
 
 // NumConnsByEndpoint returns the number of open client connections that are
 // relayed to each member endpoint, including those that are being drained.

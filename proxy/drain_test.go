@@ -2,6 +2,7 @@ package proxy
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"sync"
 	"testing"
@@ -167,7 +168,7 @@ func TestDrainer_Redirect(t *testing.T) {
 		wantOpen   bool
 	}{
 		{"keeps a watch", watchMethod, inspectNone, endpoint.Redirect, 2 * forceCloseTicks, true},
-		{"drains a lease early", keepAliveMethod, inspectNone, endpoint.Redirect, leaseCloseTicks, false},
+		{"keeps a renewed lease", keepAliveMethod, inspectNone, endpoint.Redirect, 2 * forceCloseTicks, true},
 		{"drains without a tap", watchMethod, nil, endpoint.Redirect, forceCloseTicks, false},
 		{"is followed by a drain", watchMethod, inspectNone, endpoint.Drain, forceCloseTicks + 1, false},
 		{"is followed by a close", watchMethod, inspectNone, endpoint.Close, 0, false},
@@ -181,6 +182,8 @@ func TestDrainer_Redirect(t *testing.T) {
 			if err := exchange(stream); err != nil {
 				t.Fatal(err)
 			}
+
+			eventually(t, "the tap to see the response", func() bool { return !p.openConns()[0].awaitsRenewal() })
 
 			d, priority := newDrainer(p), [][]endpoint.Endpoint{{b}, {a}}
 			p.SetRoutes(endpoint.Routes{Priority: priority, Actions: actions{a: endpoint.Redirect}})
@@ -203,6 +206,32 @@ func TestDrainer_Redirect(t *testing.T) {
 				t.Errorf("the connection was counted %v times, want once", got)
 			}
 		})
+	}
+}
+
+// The member stalls after it has renewed the first of two leases.
+func TestDrainer_DrainsUnansweredRenewalEarly(t *testing.T) {
+	a := startGRPCMember(t, &testService{}, grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
+		var message pb.Payload
+		err := errors.Join(stream.RecvMsg(&message), stream.RecvMsg(&message), stream.SendMsg(&message))
+		<-stream.Context().Done()
+		return err
+	}))
+	p := &Proxy{Endpoints: []endpoint.Endpoint{a}, NewInspectors: inspectNone}
+	cc := newGRPCConn(t, startProxy(t, p))
+	openStream(t, cc, "/stuck/Request")
+	stream := openStream(t, cc, keepAliveMethod)
+	if err := errors.Join(stream.SendMsg(&pb.Payload{}), exchange(stream)); err != nil {
+		t.Fatal(err)
+	}
+
+	d := newDrainer(p)
+	p.SetRoutes(endpoint.Routes{Actions: actions{a: endpoint.Redirect}})
+	for range leaseCloseTicks + 1 {
+		d.tick()
+	}
+	if n := p.NumConnsByEndpoint()[a]; n != 0 {
+		t.Errorf("%d connections are still open, want 0", n)
 	}
 }
 

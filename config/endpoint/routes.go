@@ -23,7 +23,7 @@ const (
 	Return
 	// Redirect moves new requests away from a stalled member. Open watches stay,
 	// because they could not resume after a compaction. A connection that may be
-	// renewing a lease is drained instead.
+	// waiting for the renewal of a lease is drained instead.
 	Redirect
 	// Drain moves new requests, and closes each connection when it is idle.
 	Drain

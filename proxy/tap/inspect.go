@@ -66,7 +66,7 @@ func (s *stream) onData(dir Direction, data []byte) {
 		return
 	}
 	msg := &s.readers[dir]
-	for len(data) > 0 && (s.numInspectors > 0 || s.isWatch) {
+	for len(data) > 0 && (s.numInspectors > 0 || s.isWatch || s.renewsLeases) {
 		if msg.prefixLen < messagePrefixLen {
 			n := copy(msg.prefix[msg.prefixLen:], data)
 			data = data[n:]
@@ -87,6 +87,7 @@ func (s *stream) onData(dir Direction, data []byte) {
 		msg.remaining -= n
 		if msg.remaining == 0 {
 			msg.prefixLen = 0
+			s.numMessages[dir]++
 		}
 		s.inspect(dir, data[:n], int(msg.size()), msg.remaining == 0)
 		data = data[n:]

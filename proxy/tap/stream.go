@@ -21,10 +21,11 @@ type stream struct {
 	numInspectors   uint8 // number of inspectors that are not nil
 	requestEnded    bool  // the client has sent END_STREAM
 	responseStarted bool  // the member has sent its response headers
-	renewsLeases    bool  // the method is LeaseKeepAlive
-	isWatch         bool  // the method is Watch, so messages are followed even without an inspector
+	renewsLeases    bool  // the method is LeaseKeepAlive, so messages are followed even without an inspector
+	isWatch         bool  // the method is Watch, with the same effect
 	hasSimpleToken  bool
 	readers         [2]messageReader // indexed by Direction
+	numMessages     [2]uint32        // complete messages in each Direction, while they are followed
 
 	requestEndedAt time.Time                // set only if the call's latency is measured
 	onEnd          func(int, time.Duration) // returned by Config.OnCallStart; may be nil

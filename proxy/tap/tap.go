@@ -169,13 +169,15 @@ func (t *Tap) Failed() (FailureReason, bool) {
 	return "", false
 }
 
-// HasLeaseKeepAlive reports whether a LeaseKeepAlive stream is open. It returns
-// false after the tap has failed or been closed.
-func (t *Tap) HasLeaseKeepAlive() bool {
-	return len(t.findStreams(func(s *stream) bool { return s.renewsLeases })) > 0
+// HasPendingRenewal reports whether the member has yet to answer the renewal of a
+// lease. It returns false after the tap has failed or been closed.
+func (t *Tap) HasPendingRenewal() bool {
+	return len(t.findStreams(func(s *stream) bool {
+		return s.renewsLeases && s.numMessages[ClientToServer] != s.numMessages[ServerToClient]
+	})) > 0
 }
 
-// HasSimpleTokenWatch is like HasLeaseKeepAlive for a Watch stream that has one of
+// HasSimpleTokenWatch is like HasPendingRenewal for a Watch stream that has one of
 // etcd's simple auth tokens.
 func (t *Tap) HasSimpleTokenWatch() bool {
 	return len(t.findStreams(func(s *stream) bool { return s.isWatch && s.hasSimpleToken })) > 0
