@@ -21,7 +21,7 @@ import (
 // timestamps then distinguish the new connection from the old one, as they do
 // with net.ipv4.tcp_tw_reuse.
 func Dial(ctx context.Context, network, address string) (net.Conn, error) {
-	dialer := net.Dialer{Control: setReuseAddr}
+	dialer := net.Dialer{Control: setSocketOptions}
 	c, err := dialer.DialContext(ctx, network, address)
 	if !errors.Is(err, syscall.EADDRNOTAVAIL) {
 		return c, err
@@ -71,11 +71,12 @@ func sourceAddrFor(ctx context.Context, address string) (*net.TCPAddr, error) {
 	return &net.TCPAddr{IP: local.IP, Zone: local.Zone}, nil
 }
 
-// setReuseAddr sets SO_REUSEADDR. Every dial needs it, because a port in
-// TIME_WAIT can be bound again only if the old socket also had the option.
-func setReuseAddr(_, _ string, raw syscall.RawConn) error {
+// setSocketOptions sets the user timeout and SO_REUSEADDR. Every dial needs the latter,
+// because a port in TIME_WAIT can be bound again only if the old socket also had it.
+func setSocketOptions(_, _ string, raw syscall.RawConn) error {
 	var err error
 	controlErr := raw.Control(func(fd uintptr) {
+		setUserTimeout(int(fd))
 		err = syscall.SetsockoptInt(int(fd), syscall.SOL_SOCKET, syscall.SO_REUSEADDR, 1)
 	})
 	if controlErr != nil {

@@ -65,3 +65,11 @@ func HasReceivedData(c net.Conn) (everReceived bool) {
 
 // cork sets TCP_CORK on a TCP socket. It does nothing for other sockets.
 func cork(fd int) { _ = unix.SetsockoptInt(fd, unix.IPPROTO_TCP, unix.TCP_CORK, 1) }
+
+// setUserTimeout makes a TCP connection end if its data is not acknowledged for ten
+// seconds. It does nothing for other sockets. kube-apiserver sets the same option, which
+// has no effect behind a proxy, because the proxy's host acknowledges the data.
+func setUserTimeout(fd int) {
+	const milliseconds = 10_000
+	_ = unix.SetsockoptInt(fd, unix.IPPROTO_TCP, unix.TCP_USER_TIMEOUT, milliseconds)
+}

@@ -19,5 +19,7 @@ func wasResetBeforeFIN(fd int, bytesRead uint64) bool { return false }
 
 func cork(fd int) {}
 
+func setUserTimeout(fd int) {}
+
 // HasReceivedData always returns false on systems other than Linux.
 func HasReceivedData(c net.Conn) (everReceived bool) { return false }
