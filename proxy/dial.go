@@ -182,6 +182,9 @@ func dialErrorAdvice(err error) string {
 func (p *Proxy) dialAndHandshake(
 	ctx context.Context, ep endpoint.Endpoint, protocol string, hasFallback bool,
 ) (*rawconn.Conn, error) {
+	if err := p.Dialer.AwaitFirstLookup(ctx, ep.Network(), ep.Address); err != nil {
+		return nil, err
+	}
 	timeout := p.timeouts.connect
 	if len(p.Endpoints) > 1 || len(slices.Concat(p.routes.Load().Priority...)) > 1 {
 		// Use the short timeout even for the last endpoint. Its host may be down,
@@ -217,8 +220,8 @@ func (p *Proxy) dialAndHandshake(
 	return rawconn.TLSClient(ctx, &p.buffers, netConn, tlsConfig)
 }
 
-func dialEndpoint(ctx context.Context, ep endpoint.Endpoint) (net.Conn, error) {
-	return rawconn.Dial(ctx, ep.Network(), ep.Address)
+func (p *Proxy) dialEndpoint(ctx context.Context, ep endpoint.Endpoint) (net.Conn, error) {
+	return p.Dialer.Dial(ctx, ep.Network(), ep.Address)
 }
 
 // nextDialOrder returns the endpoints in the order in which the next HTTP/2

@@ -16,6 +16,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/proxy/rawconn"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -200,4 +201,9 @@ func waitForConn(t *testing.T, p *Proxy, event string, cond func(*conn) bool) {
 			return ok && cond(c)
 		})
 	})
+}
+
+// dialEndpoint connects as a Proxy does by default.
+func dialEndpoint(ctx context.Context, ep endpoint.Endpoint) (net.Conn, error) {
+	return rawconn.NewDialer(net.DefaultResolver.LookupHost).Dial(ctx, ep.Network(), ep.Address)
 }

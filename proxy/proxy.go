@@ -113,6 +113,9 @@ type Proxy struct {
 	// instances need different values to spread their clients.
 	InitialHTTP1EndpointIndex uint64
 
+	// Dialer opens the connections to the members. If nil, the proxy creates one.
+	Dialer *rawconn.Dialer
+
 	// MemberTLSConfig returns the TLS configuration for a connection to host that
 	// offers the given ALPN protocols. It is called on every dial, and is
 	// required if any endpoint uses TLS.
@@ -230,8 +233,11 @@ func (p *Proxy) init() {
 		if p.Metrics == nil {
 			p.Metrics = NewMetrics(nil)
 		}
+		if p.Dialer == nil {
+			p.Dialer = rawconn.NewDialer(net.DefaultResolver.LookupHost)
+		}
 		if p.dialContext == nil {
-			p.dialContext = dialEndpoint
+			p.dialContext = p.dialEndpoint
 		}
 
 		p.dialTimeout = cmp.Or(p.dialTimeout, DefaultDialTimeout)

@@ -35,6 +35,7 @@ func (s *server) initProxy(ctx context.Context) error {
 		MemberHTTPEndpoints:       s.cfg.HTTPEndpoints,
 		InitialHTTP1EndpointIndex: rand.Uint64(),
 		AllowedHosts:              s.cfg.HostWhitelist,
+		Dialer:                    s.dialer,
 		MemberTLSConfig:           s.certs.member.Config,
 		MaxConnections:            maxConns,
 		MaxConnectionsPerIP:       maxClientConnsPerIP(maxConns),

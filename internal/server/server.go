@@ -122,6 +122,7 @@ type server struct {
 	registry   *prometheus.Registry
 
 	certs              certificates
+	dialer             *rawconn.Dialer // shared, so that clients reach the addresses that are probed
 	members            *cluster.Tracker
 	proxy              *proxy.Proxy // nil if --listen-client-urls is empty
 	clientListeners    []*proxy.Listener
@@ -152,6 +153,7 @@ func newServer(ctx context.Context, cfg *config.Config, stdout io.Writer, stderr
 		return nil, err
 	}
 
+	s.dialer = rawconn.NewDialer(net.DefaultResolver.LookupHost)
 	s.members = s.newClusterTracker()
 	s.members.SetAcceptClusterFlagValue(cfg.AcceptCluster)
 	s.names = status.NewNamer(cfg.ClusterName, s.members, redact.New(cfg.RedactKeys, false))
@@ -183,10 +185,10 @@ func (s *server) newClusterTracker() *cluster.Tracker {
 		FailoverToDiscovered:    s.cfg.FailoverToDiscovered,
 		RouteToDivergentMembers: !s.cfg.DrainDivergent || !s.cfg.Shadow,
 
-		// rawconn.Dial finds a local port even when client connections have
+		// The dialer finds a local port even when client connections have
 		// used up the ephemeral ports. WrapNetConn saves CPU time.
 		DialContext: func(ctx context.Context, network, address string) (net.Conn, error) {
-			conn, err := rawconn.Dial(ctx, network, address)
+			conn, err := s.dialer.Dial(ctx, network, address)
 			if err != nil {
 				return nil, err
 			}

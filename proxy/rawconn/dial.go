@@ -10,8 +10,8 @@ import (
 	"syscall"
 )
 
-// Dial connects to address. If the kernel reports that no ephemeral port is
-// available, Dial retries with explicitly chosen source ports.
+// dial connects to a resolved address. If the kernel reports that no ephemeral port
+// is available, it retries with explicitly chosen source ports.
 //
 // The side that closes a TCP connection first keeps its port in TIME_WAIT for a
 // minute. On connections to a member, the proxy is that side on behalf of all
@@ -20,18 +20,13 @@ import (
 // for a socket that binds to it explicitly and has SO_REUSEADDR set. TCP
 // timestamps then distinguish the new connection from the old one, as they do
 // with net.ipv4.tcp_tw_reuse.
-func Dial(ctx context.Context, network, address string) (net.Conn, error) {
+func dial(ctx context.Context, network, address string) (net.Conn, error) {
 	dialer := net.Dialer{Control: setSocketOptions}
 	c, err := dialer.DialContext(ctx, network, address)
 	if !errors.Is(err, syscall.EADDRNOTAVAIL) {
 		return c, err
 	}
 
-	opErr, ok := errors.AsType[*net.OpError](err)
-	if !ok || opErr.Addr == nil {
-		return nil, err
-	}
-	address = opErr.Addr.String() // a host name may resolve to several addresses
 	source, sourceErr := sourceAddrFor(ctx, address)
 	low, high, rangeErr := ephemeralPortRange()
 	if sourceErr != nil || rangeErr != nil {
