@@ -190,9 +190,6 @@ func (p *proxyInstance) checkEndpoint(server *fakeServer, prev, decision Decisio
 
 	// The endpoint has just started draining.
 	reason := decision.Exclusions[i].Reason
-	if slices.Contains(p.divergentIDs, server.MemberID) {
-		reason = ReasonDivergent // whatever else is wrong with it
-	}
 	// A divergence and a failure are unrelated, so either may follow the other at once.
 	isUnrelated := (reason == ReasonDivergent) != (p.lastDrainReason[ep] == ReasonDivergent)
 	isUsable := func(other *fakeServer) bool { return p.exclusions[other.Endpoint].Reason <= ReasonRecovering }

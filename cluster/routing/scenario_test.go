@@ -216,8 +216,9 @@ func (s *scenario) runCommand(t *testing.T, d *datadriven.TestData) string {
 	case "divergent":
 		s.divergentIDs = nil
 		for _, arg := range d.CmdArgs[0].Vals {
-			id, _ := strconv.Atoi(arg)
-			s.divergentIDs = append(s.divergentIDs, quorum.MemberID(id))
+			if id, err := strconv.Atoi(arg); err == nil { // "of=()" has one empty value
+				s.divergentIDs = append(s.divergentIDs, quorum.MemberID(id))
+			}
 		}
 	case "incident":
 		s.IsIncidentOpen = d.HasArg("open")
