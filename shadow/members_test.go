@@ -70,5 +70,9 @@ func TestDetector_BlockedIncidentTrackerDoesNotBlockRouting(t *testing.T) {
 		t.Error("the divergent member is no longer excluded from routing")
 	}
 	divergent.Stop()
-	f.waitFor("routing to notice that the member is down", func() bool { return !isExcludedAsDivergent() })
+	f.waitFor("routing to notice that the member is down", func() bool {
+		return slices.ContainsFunc(f.members.RoutingDecision().Exclusions, func(e routing.Exclusion) bool {
+			return e.Endpoint == divergent.Endpoint() && e.Status.SilentProbes > 0
+		})
+	})
 }
