@@ -86,6 +86,8 @@ type probeState struct {
 	unusableReason string
 	isLoadBalancer bool // once set, it stays set
 	isClone        bool // the endpoint belongs to another cluster with the same IDs
+	// pendingTestConns is how many of the loadBalancerTestConns have yet to respond.
+	pendingTestConns int
 }
 
 // connect returns the connection for the next probe.
@@ -254,28 +256,27 @@ func (p *prober) identify(ctx context.Context, prev, next *probeState) {
 		next.unusableReason = "the endpoint does not report a cluster ID and a member ID, so it is not an etcd " +
 			"member (it may be kine)"
 	case next.memberID != prev.memberID:
-		next.isClone = false
-		next.unusableReason = p.detectLoadBalancer(ctx, next.memberID)
-		next.isLoadBalancer = next.unusableReason != ""
+		next.isClone, next.unusableReason, next.pendingTestConns = false, "", loadBalancerTestConns
 	}
+	p.detectLoadBalancer(ctx, next)
 }
 
-// detectLoadBalancer checks that new connections all reach the given member. It
-// returns the reason why the endpoint gets clients but no shadow reads, or "".
-func (p *prober) detectLoadBalancer(ctx context.Context, memberID quorum.MemberID) string {
-	for range loadBalancerTestConns {
+// detectLoadBalancer checks that new connections all reach the same member. If not, the
+// endpoint gets clients but no shadow reads.
+func (p *prober) detectLoadBalancer(ctx context.Context, s *probeState) {
+	for ; s.pendingTestConns > 0 && s.unusableReason == ""; s.pendingTestConns-- {
 		extra := p.newConn(p.cfg.TLSConfigFor)
 		resp, err := pb.NewMaintenanceClient(extra).Status(ctx, &pb.StatusRequest{})
 		extra.close()
 		if err != nil {
-			return "" // safe, because a Conn checks the IDs of every response
+			return // the next probe continues, and a Conn checks the IDs of every response
 		}
-		if id := progressOf(resp).memberID; id != memberID {
-			return fmt.Sprintf("the endpoint is a load balancer (members %s and %s both responded); "+
-				"list the individual members in --endpoints", memberID, id)
+		if id := progressOf(resp).memberID; id != s.memberID {
+			s.isLoadBalancer = true
+			s.unusableReason = fmt.Sprintf("the endpoint is a load balancer (members %s and %s both responded); "+
+				"list the individual members in --endpoints", s.memberID, id)
 		}
 	}
-	return ""
 }
 
 // isReachable reports whether the last probe received any kind of response.

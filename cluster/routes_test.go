@@ -442,3 +442,10 @@ func TestRouting_AvoidsUncheckedMemberDuringIncident(t *testing.T) {
 		}
 	}
 }
+
+func TestRouting_DetectsLoadBalancerWithDeadBackend(t *testing.T) {
+	c := etcdtest.Start(t, 3, 7)
+	c.Members[1].Stop()
+	_, log := startTracker(t, cluster.Config{Endpoints: []endpoint.Endpoint{startLoadBalancer(t, c.Members)}})
+	waitFor(t, "the load balancer to be reported", func() bool { return log.Count("is a load balancer") > 0 })
+}
