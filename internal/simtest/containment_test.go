@@ -133,3 +133,44 @@ func TestDetector_NamesKeysWhileGapGrows(t *testing.T) {
 		}
 	})
 }
+
+// startUpdates updates each of n keys conditionally, through the proxy and the first member.
+func (h *harness) startUpdates(n, valueBytes int, interval time.Duration) {
+	for i := range n {
+		c, key := h.newClient(i), fmt.Append(nil, "/updated/", valueBytes, "/", i)
+		h.wg.Go(func() {
+			var resp pb.TxnResponse
+			for time.Sleep(interval * time.Duration(i) / time.Duration(n)); h.ctx.Err() == nil; time.Sleep(interval) {
+				txn := conditionalPut(key, make([]byte, valueBytes), resp.GetHeader().GetRevision())
+				_ = c.invoke(c.firstMember(), pb.KV_Txn_FullMethodName, txn, &resp)
+			}
+		})
+	}
+}
+
+// The member that serves the clients skips a write. With hot keys, it then runs ahead of
+// the others. Large values exceed the rate limit of the samples.
+func TestDetector_DrainsPromptlyUnderLoad(t *testing.T) {
+	for name, startLoad := range map[string]func(*harness){
+		"hot keys": func(h *harness) { h.startUpdates(5, 10, 10*time.Millisecond) },
+		"large values": func(h *harness) {
+			h.startUpdates(50, 10, 500*time.Millisecond)
+			h.startUpdates(30, 100_000, time.Second)
+		},
+	} {
+		for _, warmUp := range []time.Duration{4120 * time.Millisecond, 4450 * time.Millisecond} {
+			simulate(t, 1, 3, func(h *harness) {
+				time.Sleep(5 * time.Second)
+				startLoad(h)
+				time.Sleep(warmUp)
+				m1 := h.cluster.Members()[0]
+				h.cluster.InjectFault(faultByName(faultSkippedEntry), m1)
+				_ = putDirectly(h.ctx, h.connectDirectly(h.cluster.Members()[1]), "skipped", "v")
+				time.Sleep(300 * time.Millisecond)
+				if !slices.Contains(h.tracker.DivergentMembers(), m1.ID) {
+					t.Errorf("%s: the member is not drained 300 ms after a fault at %v", name, warmUp)
+				}
+			}, withoutScan)
+		}
+	}
+}

@@ -89,9 +89,11 @@ func (c *Checker) SetRateLimit(limit RateLimit) { c.rateLimit.Store(&limit) }
 func (c *Checker) throttleFor(memberID quorum.MemberID) *throttle {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	limit := c.RateLimit()
+	byteBurst := max(1, int(limit.BytesPerSecond))
 	t := c.throttles[memberID]
 	if t == nil {
-		t = &throttle{readLimiter: rate.NewLimiter(0, 1), byteLimiter: rate.NewLimiter(0, 1)}
+		t = &throttle{readLimiter: rate.NewLimiter(0, 1), byteLimiter: rate.NewLimiter(0, byteBurst)}
 		if c.throttles == nil {
 			c.throttles = map[quorum.MemberID]*throttle{}
 		}
@@ -101,9 +103,8 @@ func (c *Checker) throttleFor(memberID quorum.MemberID) *throttle {
 	// Keep bursts small, so that the limit also roughly holds within any single
 	// second.
 	const burstsPerSecond = 10
-	limit := c.RateLimit()
 	setLimit(t.readLimiter, limit.ReadsPerSecond, max(1, int(limit.ReadsPerSecond/burstsPerSecond)))
-	setLimit(t.byteLimiter, limit.BytesPerSecond, max(1, int(limit.BytesPerSecond)))
+	setLimit(t.byteLimiter, limit.BytesPerSecond, byteBurst)
 	return t
 }
 

@@ -79,3 +79,16 @@ func (c *Checker) Cooldown(m *cluster.Member) time.Duration {
 	defer t.mu.Unlock()
 	return t.backoff.SlowLatency()
 }
+
+// HasByteBudget reports whether n bytes can be read from each member without making
+// later requests wait. More than the limit for one second requires an unused budget.
+func (c *Checker) HasByteBudget(n int) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, t := range c.throttles {
+		if t.byteLimiter.Tokens() < float64(min(n, t.byteLimiter.Burst())) {
+			return false
+		}
+	}
+	return true
+}

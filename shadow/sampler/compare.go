@@ -99,9 +99,13 @@ func (l *loop) dropIfObsolete(t *task) bool {
 	default:
 		return false
 	}
+	l.drop(t, reason)
+	return true
+}
+
+func (l *loop) drop(t *task, reason outcome) {
 	l.cfg.Metrics.countDrops(reason, 1)
 	l.cache.Remove(t.cacheKey())
-	return true
 }
 
 // compareBatch returns an unconfirmed result for each task, or nil if the voters
@@ -128,6 +132,25 @@ func (l *loop) compareBatch(ctx context.Context, voters []*cluster.Member, tasks
 	results, err := l.cfg.Checker.CompareBatch(ctx, voters, keys, tasks[0].observedAt)
 	if errors.Is(err, compare.ErrBatchTooLarge) {
 		l.batchSize = max(1, len(keys)/2)
+	}
+	if err != nil || !compare.AnyHasStatus(results[0].Responses, compare.FutureRevision) {
+		return results
+	}
+
+	// A member that accepts conditional writes which the others reject stays ahead of
+	// them, so waiting would not help. The earlier writes in the batch show the difference.
+	var reached []compare.Range
+	var positions []int
+	for i, key := range keys {
+		if key.Revision <= commonRevision() {
+			reached, positions = append(reached, key), append(positions, i)
+		}
+	}
+	if len(reached) > 0 {
+		again, _ := l.cfg.Checker.CompareBatch(ctx, voters, reached, tasks[0].observedAt) // it is no larger
+		for i, res := range again {
+			results[positions[i]] = res
+		}
 	}
 	return results
 }

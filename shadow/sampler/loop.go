@@ -153,12 +153,14 @@ func (l *loop) accept(next sample) {
 }
 
 // nextBatch returns the first pending task, and those that arrive until the
-// batch is full or due.
+// batch is full or due. It drops those that exceed the byte limit, because all later
+// tasks would have to wait for that limit to recover.
 func (l *loop) nextBatch(ctx context.Context) []*task {
 	l.resetAfterReconnect()
 	var batch []*task
-	size, dueAt := 0, l.pending[0].observedAt.Add(batchWindow)
-	for len(batch) < l.batchSize && size < maxBatchBytes && ctx.Err() == nil {
+	var knownBytes, assumedBytes int
+	dueAt := l.pending[0].observedAt.Add(batchWindow)
+	for len(batch) < l.batchSize && knownBytes+assumedBytes < maxBatchBytes && ctx.Err() == nil {
 		if len(l.pending) == 0 {
 			if len(l.queue) > 0 {
 				l.accept(<-l.queue)
@@ -176,12 +178,16 @@ func (l *loop) nextBatch(ctx context.Context) []*task {
 			batch[i] = t
 			continue
 		}
-		batch = append(batch, t)
-		if t.size == unknownSize {
-			size += assumedSize
-		} else {
-			size += len(t.key) + t.size
+		switch {
+		case t.size == unknownSize:
+			assumedBytes += assumedSize
+		case t.trigger == TriggerFailedWrite || l.cfg.Checker.HasByteBudget(knownBytes+t.size):
+			knownBytes += len(t.key) + t.size
+		default:
+			l.drop(t, dropRateLimited)
+			continue
 		}
+		batch = append(batch, t)
 	}
 	var wait time.Duration
 	for _, t := range batch {
