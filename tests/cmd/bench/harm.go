@@ -7,6 +7,8 @@ import (
 	"math/rand/v2"
 	"time"
 
+	clientv3 "go.etcd.io/etcd/client/v3"
+
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/fault"
 	"github.com/etcd-parallax/parallax/tests/framework/haproxy"
@@ -16,7 +18,8 @@ import (
 
 // These are the names of the figures that describe what a divergence does to clients.
 const (
-	lastResponse   = "last-response" // in ms after the fault
+	exposure       = "exposure" // ms from the fault to the member's last response
+	allWrites      = "writes"
 	lostWrites     = "lost-writes"
 	wrongLists     = "wrong-lists"
 	failedRequests = "failed-requests"
@@ -26,81 +29,130 @@ const harmPrefix = "/load/"
 
 // newHarmSections returns the sections in which a member diverges while it has clients.
 func newHarmSections() []*section {
-	rows := func() []proxyConfig {
-		return []proxyConfig{
-			{name: directName, title: "direct client of all members"},
-			{name: haproxyName, title: "HAProxy with health checks"},
-			{name: parallaxName, title: "**Parallax**, defaults"},
-		}
-	}
-	const skippedWrite = " A follower skips a write (etcd issue 18667), and the load continues for 5 s. " +
-		"A last response after about 5,000 ms therefore means that the clients never left."
-	failedColumn := column{figure: failedRequests, title: "failed requests"}
-	writeColumns := []column{
-		{figure: lastResponse, title: "the member's last response, ms"},
-		{figure: lastResponse, title: "in the worst run", isMax: true},
-		{figure: lostWrites, title: "lost writes"},
-		{figure: lostWrites, title: "in the worst run", isMax: true},
-		failedColumn,
-	}
-	return []*section{{
-		name:        "harm",
-		description: "180 clients each update their own key every 2 s." + skippedWrite,
-		proxies:     rows(),
-		trials: &trialPlan{
-			parallaxRuns: 20, otherRuns: 2, columns: writeColumns,
-			measure: measureSkippedWrite(load.ConditionalOptions{Clients: 180, WritesPerSecond: 90}),
-		},
-	}, {
-		name:        "harm-hot",
-		description: "Three clients update 29 keys, each key ten times per second." + skippedWrite,
-		proxies:     rows(),
-		trials: &trialPlan{
-			parallaxRuns: 5, otherRuns: 3, columns: writeColumns,
+	return []*section{
+		newSkippedWriteSection("harm-2s", "180 clients each update their own key every 2 s.", skippedWrite{
+			updates: load.ConditionalOptions{Clients: 180, WritesPerSecond: 90},
+			after:   5 * time.Second,
+		}),
+		newSkippedWriteSection("harm-100ms", "Three clients update 29 keys, each key every 100 ms.", skippedWrite{
 			// A direct client uses the members in turn, and so loses writes mainly if its number
 			// of keys is a multiple of three. One such client in three resembles a random order.
-			measure: measureSkippedWrite(load.ConditionalOptions{Clients: 3, Keys: 29, WritesPerSecond: 290}),
+			updates: load.ConditionalOptions{Clients: 3, Keys: 29, WritesPerSecond: 290},
+			after:   3 * time.Second,
+		}),
+		// A proxy sends all writes of a single client to one member, as it does for
+		// kube-apiserver. That member's revision then runs ahead of the others.
+		newSkippedWriteSection("harm-10ms", "One client updates 20 keys, each key every 10 ms.", skippedWrite{
+			updates: load.ConditionalOptions{Keys: 20, WritesPerSecond: 2000},
+			after:   3 * time.Second,
+		}),
+		newSkippedWriteSection("harm-backlog", "One client updates 50 keys, each key every 500 ms. "+
+			"Another puts 3 MB per second in values of 100 kB, which are not counted.", skippedWrite{
+			updates:    load.ConditionalOptions{Keys: 50, WritesPerSecond: 100},
+			hasBacklog: true,
+			after:      3 * time.Second,
+		}),
+		{
+			name: "harm-list",
+			description: "A follower restarts without one of 30,000 keys, at the same revision. " +
+				"Ten new clients per second list the prefix of that key, until 10 s after the restart.",
+			proxies: newHarmRows(),
+			trials: &trialPlan{
+				parallaxRuns: 1, otherRuns: 1, measure: (*trial).measureMissingKey,
+				columns: []column{
+					{figure: wrongLists, title: "wrong lists"},
+					{figure: failedRequests, title: "failed requests"},
+				},
+			},
 		},
-	}, {
-		name: "harm-list",
-		description: "A follower restarts without one of 30,000 keys, at the same revision. " +
-			"Ten new clients per second list the prefix of that key, until 10 s after the restart.",
-		proxies: rows(),
-		trials: &trialPlan{
-			parallaxRuns: 1, otherRuns: 1, measure: (*trial).measureMissingKey,
-			columns: []column{{figure: wrongLists, title: "wrong lists"}, failedColumn},
-		},
-	}}
+	}
 }
 
-func measureSkippedWrite(opts load.ConditionalOptions) func(*trial, context.Context) (figures, error) {
-	return func(t *trial, ctx context.Context) (figures, error) {
-		quickOpts := load.ConditionalOptions{Clients: 3, WritesPerSecond: 50}
-		l, err := t.startLoad(ctx, unlessQuick(t.bench, opts, quickOpts))
-		if err != nil {
-			return nil, err
-		}
-		defer l.Stop()
-
-		// The random delay keeps the fault from being in phase with periodic checks.
-		wait.Sleep(ctx, unlessQuick(t.bench, 500*time.Millisecond+rand.N(time.Second), 0))
-		faultAt := time.Now()
-		if err := fault.ReproduceIssue18667(ctx, t.follower.Client(), "/read", "/skipped", "v"); err != nil {
-			return nil, err
-		}
-		wait.Sleep(ctx, unlessQuick(t.bench, 5*time.Second, 100*time.Millisecond))
-
-		harm, err := l.Finish(ctx)
-		last, hadClients := harm.LastServed[t.follower.ID]
-		if err == nil && !hadClients && !t.bench.quick {
-			err = errors.New("the divergent member had no clients")
-		}
-		return figures{
-			lastResponse:   milliseconds(max(0, last.ResponseAt.Sub(faultAt))),
-			lostWrites:     float64(harm.LostWrites),
-			failedRequests: float64(harm.FailedRequests),
-		}, err
+func newHarmRows() []proxyConfig {
+	return []proxyConfig{
+		{name: directName, title: "direct client of all members"},
+		{name: haproxyName, title: "HAProxy with health checks"},
+		{name: parallaxName, title: "**Parallax**, defaults"},
 	}
+}
+
+// A skippedWrite describes the load under which a follower skips a write.
+type skippedWrite struct {
+	updates    load.ConditionalOptions
+	hasBacklog bool          // large values are written faster than Parallax may compare them
+	after      time.Duration // how long the load continues after the fault
+}
+
+func newSkippedWriteSection(name, clients string, w skippedWrite) *section {
+	return &section{
+		name: name,
+		description: fmt.Sprintf("%s A follower that is in use skips a write (etcd issue 18667), and the load "+
+			"continues for %[2]d ms. The exposure ends with that member's last response, so about %[2]d ms means "+
+			"that the clients never left. The acknowledged writes include those before the fault.",
+			clients, w.after.Milliseconds()),
+		proxies: newHarmRows(),
+		trials: &trialPlan{parallaxRuns: 10, otherRuns: 2, measure: w.measure, columns: []column{
+			{figure: exposure, title: "exposure, ms", summarize: formatRange},
+			{figure: exposure, title: "median"},
+			{figure: lostWrites, title: "lost writes per run", summarize: formatRange},
+			{figure: lostWrites, title: "lost in all runs", summarize: formatTotal},
+			{figure: allWrites, title: "acknowledged in all runs", summarize: formatTotal},
+			{figure: failedRequests, title: "failed requests per run", summarize: formatRange},
+		}},
+	}
+}
+
+func (w skippedWrite) measure(t *trial, ctx context.Context) (figures, error) {
+	endpoints, err := t.startRoute(ctx)
+	if err != nil {
+		return nil, err
+	}
+	quickOpts := load.ConditionalOptions{Clients: 3, WritesPerSecond: 50}
+	l, err := t.startLoadOnFollower(ctx, endpoints, unlessQuick(t.bench, w.updates, quickOpts))
+	if err != nil {
+		return nil, err
+	}
+	defer l.Stop()
+	if w.hasBacklog {
+		if err := t.startBacklog(ctx, endpoints); err != nil {
+			return nil, err
+		}
+	}
+
+	// The random delay keeps the fault from being in phase with periodic checks.
+	wait.Sleep(ctx, unlessQuick(t.bench, 500*time.Millisecond+rand.N(time.Second), 0))
+	faultAt := time.Now()
+	if err := fault.ReproduceIssue18667(ctx, t.follower.Client(), "/read", "/skipped", "v"); err != nil {
+		return nil, err
+	}
+	wait.Sleep(ctx, unlessQuick(t.bench, w.after, 100*time.Millisecond))
+
+	harm, err := l.Finish(ctx)
+	return figures{
+		exposure:       milliseconds(max(0, harm.LastServed[t.follower.ID].ResponseAt.Sub(faultAt))),
+		allWrites:      float64(harm.Writes),
+		lostWrites:     float64(harm.LostWrites),
+		failedRequests: float64(harm.FailedRequests),
+	}, err
+}
+
+// startBacklog writes large values until the trial ends. It returns after two seconds' worth.
+func (t *trial) startBacklog(ctx context.Context, endpoints []string) error {
+	const putsPerSecond = 30
+	client, err := cluster.Connect(endpoints, nil)
+	if err != nil {
+		return err
+	}
+	keys := load.KeySet{Prefix: "/large/", ValueSize: 100_000}
+	puts := load.Start(ctx)
+	puts.GoAtRate(putsPerSecond, load.Forever, load.Clients{client}.Send(func(n int) clientv3.Op {
+		return clientv3.OpPut(keys.Key(n), keys.Value(n))
+	}))
+	t.cleanups = append(t.cleanups, func() error {
+		puts.Stop()
+		return client.Close()
+	})
+	return puts.WaitForRequests(ctx, unlessQuick[int64](t.bench, 2*putsPerSecond, 1))
 }
 
 func (t *trial) measureMissingKey(ctx context.Context) (figures, error) {
@@ -112,7 +164,11 @@ func (t *trial) measureMissingKey(ctx context.Context) (figures, error) {
 	if err != nil {
 		return nil, err
 	}
-	l, err := t.startLoad(ctx, load.ConditionalOptions{ListsPerSecond: 10, ListOnNewConnection: true})
+	endpoints, err := t.startRoute(ctx)
+	if err != nil {
+		return nil, err
+	}
+	l, err := t.startLoad(ctx, endpoints, load.ConditionalOptions{ListsPerSecond: 10, ListOnNewConnection: true})
 	if err != nil {
 		return nil, err
 	}
@@ -147,28 +203,50 @@ func restartWithoutKey(ctx context.Context, m *cluster.Member, key string) error
 	})
 }
 
-// startLoad starts the row's proxy, if it has one, and a load that goes through it.
-func (t *trial) startLoad(ctx context.Context, opts load.ConditionalOptions) (*load.Conditional, error) {
-	opts.Endpoints, opts.Reference, opts.Prefix = t.cluster.Endpoints(), t.leader.Client(), harmPrefix
+// startRoute starts the row's proxy, if it has one, and returns the URLs for clients.
+func (t *trial) startRoute(ctx context.Context) ([]string, error) {
+	var url string
 	switch t.row {
 	case directName:
-		return load.StartConditional(ctx, opts)
+		return t.cluster.Endpoints(), nil
 	case haproxyName:
-		p, err := haproxy.Start(ctx, t.bench.haproxyPath, opts.Endpoints)
+		p, err := haproxy.Start(ctx, t.bench.haproxyPath, t.cluster.Endpoints())
 		if err != nil {
 			return nil, err
 		}
 		t.cleanups = append(t.cleanups, p.Kill)
-		opts.Endpoints = []string{p.ClientURL}
+		url = p.ClientURL
 	default:
 		instances, err := t.startParallax(ctx, 1)
 		if err != nil {
 			return nil, err
 		}
-		opts.Endpoints = []string{instances[0].ClientURL}
+		url = instances[0].ClientURL
 	}
-	if err := load.WaitForMembers(ctx, opts.Endpoints[0], len(t.cluster.Members)); err != nil {
-		return nil, err
-	}
+	return []string{url}, load.WaitForMembers(ctx, url, len(t.cluster.Members))
+}
+
+func (t *trial) startLoad(
+	ctx context.Context, endpoints []string, opts load.ConditionalOptions,
+) (*load.Conditional, error) {
+	opts.Endpoints, opts.Reference, opts.Prefix = endpoints, t.leader.Client(), harmPrefix
 	return load.StartConditional(ctx, opts)
+}
+
+// startLoadOnFollower is like startLoad, but starts over until the follower has a client.
+func (t *trial) startLoadOnFollower(
+	ctx context.Context, endpoints []string, opts load.ConditionalOptions,
+) (l *load.Conditional, err error) {
+	err = wait.Until(ctx, "a client to reach "+t.follower.Name, func() (err error) {
+		l, err = t.startLoad(ctx, endpoints, opts)
+		if err != nil {
+			return wait.Permanent(err)
+		}
+		if t.row == directName || l.IsConnectedTo(ctx, t.follower.ID) {
+			return nil
+		}
+		l.Stop()
+		return errors.New("the proxy chose other members")
+	})
+	return l, err
 }

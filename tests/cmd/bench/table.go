@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"math"
 	"runtime"
 	"slices"
 	"strings"
@@ -29,8 +30,8 @@ type column struct {
 	// omitRatio leaves out the ratio to the section's baseline.
 	omitRatio bool
 
-	// isMax shows the largest value instead of the median.
-	isMax bool
+	// summarize, if non-nil, formats the values, in place of their median and ratio.
+	summarize func(values []float64) string
 }
 
 func (t resultTable) add(proxy string, values figures) {
@@ -64,10 +65,10 @@ func (t resultTable) formatCell(proxy, baseline string, col column) string {
 	if len(values) == 0 {
 		return "n/a"
 	}
-	value := median(values)
-	if col.isMax {
-		value = slices.Max(values)
+	if col.summarize != nil {
+		return col.summarize(values)
 	}
+	value := median(values)
 	decimals := 0
 	if value < 100 {
 		decimals = 1
@@ -84,6 +85,22 @@ func (t resultTable) formatCell(proxy, baseline string, col column) string {
 		text += fmt.Sprintf(" (%.2f)", median(ratios))
 	}
 	return text
+}
+
+func formatRange(values []float64) string {
+	low, high := math.Round(slices.Min(values)), math.Round(slices.Max(values))
+	if low == high {
+		return fmt.Sprintf("%.0f", low)
+	}
+	return fmt.Sprintf("%.0f to %.0f", low, high)
+}
+
+func formatTotal(values []float64) string {
+	var total float64
+	for _, value := range values {
+		total += value
+	}
+	return fmt.Sprintf("%.0f", total)
 }
 
 func median(values []float64) float64 {

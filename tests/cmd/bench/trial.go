@@ -18,7 +18,7 @@ const trialTimeout = 3 * time.Minute
 // A trialPlan describes a section that damages or restarts a member, and therefore
 // needs a new cluster for each measurement. The -rounds flag does not apply to it.
 type trialPlan struct {
-	parallaxRuns int // for the row parallaxName
+	parallaxRuns int // for the row parallaxName, and for that of the older binary
 	otherRuns    int // for each other row
 	columns      []column
 	measure      func(*trial, context.Context) (figures, error)
@@ -38,7 +38,7 @@ type trial struct {
 func (b *benchmark) runTrials(ctx context.Context, s *section, results resultTable) error {
 	for _, cfg := range s.proxies {
 		runs := s.trials.otherRuns
-		if cfg.name == parallaxName {
+		if strings.TrimSuffix(cfg.name, olderSuffix) == parallaxName {
 			runs = s.trials.parallaxRuns
 		}
 		for run := range unlessQuick(b, runs, 1) {

@@ -316,6 +316,15 @@ func (c *Conditional) HasReloaded(n int64) bool {
 	return !slices.ContainsFunc(c.caches, func(cache *cache) bool { return cache.canceledWatches.Load() < n })
 }
 
+// IsConnectedTo reads through each client in turn, and reports whether the given member
+// answers one of them. It is safe for concurrent use.
+func (c *Conditional) IsConnectedTo(ctx context.Context, memberID uint64) bool {
+	return slices.ContainsFunc(c.clients, func(client *clientv3.Client) bool {
+		resp, err := client.Get(ctx, "/", clientv3.WithSerializable())
+		return err == nil && resp.Header.MemberId == memberID
+	})
+}
+
 // Responses returns how many writes and lists have been answered so far. It is safe
 // for concurrent use.
 func (c *Conditional) Responses() int {
