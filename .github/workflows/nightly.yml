@@ -34,11 +34,11 @@ jobs:
         with: {go-version-file: go.mod, cache-dependency-path: "**/go.sum"}
       - uses: mamba-org/setup-micromamba@v2
         if: startsWith(matrix.make, 'test-e2e')
-      - name: Install Patroni and strace
+      - name: Install nftables, Patroni and strace
         if: startsWith(matrix.make, 'test-e2e')
         run: |
           sudo apt-get -q update
-          sudo apt-get -qy install --no-install-recommends patroni postgresql python3-etcd strace
+          sudo apt-get -qy install --no-install-recommends nftables patroni postgresql python3-etcd strace
       # Each night simulates different clusters. Seeds of a million or more select other traffic profiles.
       - name: Choose the first seed
         if: startsWith(matrix.make, 'test-long')

@@ -40,6 +40,8 @@ jobs:
       # make downloads HAProxy, which needs current package lists.
       - run: sudo apt-get -q update
         if: matrix.target == 'test-e2e' || matrix.target == 'test-robustness'
+      - run: sudo apt-get -qy install --no-install-recommends nftables
+        if: matrix.target == 'test-e2e'
       # GitHub sets CI=true, so the tests that need root would fail without it.
       - run: sudo --preserve-env env "PATH=$PATH" make ${{ matrix.target }}
       - name: Print the inputs that made a fuzzer fail

@@ -1,0 +1,267 @@
+package e2e
+
+import (
+	"context"
+	"crypto/tls"
+	"fmt"
+	"net"
+	"net/netip"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"sync"
+	"syscall"
+	"testing"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
+	"golang.org/x/net/dns/dnsmessage"
+
+	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/tests/framework/binary"
+	"github.com/etcd-parallax/parallax/tests/framework/cluster"
+	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/load"
+	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+	"github.com/etcd-parallax/parallax/tests/framework/wait"
+)
+
+// TestNetwork_ClientRecoversFromDroppedConnection starts a firewall that admits only
+// connections whose start it has seen. The client of Parallax sends no keepalives, and
+// there is no other member to move it to. Unless Parallax gives up on unacknowledged
+// data, the read therefore hangs for the 15 minutes in which Linux retransmits.
+func TestNetwork_ClientRecoversFromDroppedConnection(t *testing.T) {
+	t.Parallel()
+	testutil.RequireProgram(t, "nft")
+	if !inOwnNetwork(t) {
+		return
+	}
+	env := harness.Start(t, harness.Options{Cluster: cluster.Options{Size: 1}})
+	m := env.Cluster.Members[0]
+	clients := map[string]*clientv3.Client{
+		"through Parallax":          connectWithKeepalive(t, env.Parallax.ClientURL, nil, 0),
+		"directly, with keepalives": connectWithKeepalive(t, m.ClientURL, nil, apiserverKeepalive),
+	}
+
+	mustRun(t, "nft", fmt.Sprintf(`table ip firewall {
+		chain input {
+			type filter hook input priority 0
+			tcp flags == syn ct mark set 1
+			tcp dport %[1]d ct mark 0 drop
+			tcp sport %[1]d ct mark 0 drop
+		}
+	}`, clientAddress(m).Port()))
+
+	ctx, cancel := context.WithTimeout(t.Context(), harness.WaitTimeout)
+	defer cancel()
+	var reads sync.WaitGroup
+	for route, client := range clients {
+		reads.Go(func() {
+			startedAt := time.Now()
+			if _, err := client.Get(ctx, "/k", clientv3.WithSerializable()); err != nil {
+				t.Errorf("read %s: %v", route, err)
+			}
+			t.Logf("read %s: took %v", route, time.Since(startedAt))
+		})
+	}
+	reads.Wait()
+}
+
+// TestNetwork_WritesToPausedMember shows the price of that limit, which also ends a
+// connection whose receive window stays closed. A write that fits into the window must
+// outlast the pause. A larger one may fail, but its client must recover.
+func TestNetwork_WritesToPausedMember(t *testing.T) {
+	harness.SkipUnlessFull(t)
+	t.Parallel()
+	const small, large, pause = 1000, 1_000_000, 20 * time.Second
+	// With TLS, etcd's initial HTTP/2 window is larger than that of TCP.
+	env := harness.Start(t, harness.Options{Cluster: cluster.Options{Size: 1, TLS: true}})
+	m, proxyURL, tlsConfig := env.Cluster.Members[0], env.Parallax.ClientURL, env.Cluster.ClientTLS()
+	cases := []struct {
+		route  string
+		size   int
+		client *clientv3.Client
+	}{
+		{"through Parallax", small, connectWithKeepalive(t, proxyURL, nil, 0)},
+		{"through Parallax", large, connectWithKeepalive(t, proxyURL, nil, 0)},
+		{"directly", large, connectWithKeepalive(t, m.ClientURL, tlsConfig, 0)},
+		{"directly, with keepalives", large, connectWithKeepalive(t, m.ClientURL, tlsConfig, apiserverKeepalive)},
+	}
+
+	harness.Must(t, m.Pause())
+	ctx, cancel := context.WithTimeout(t.Context(), harness.WaitTimeout)
+	defer cancel()
+	var writes sync.WaitGroup
+	defer writes.Wait()
+	for _, tc := range cases {
+		writes.Go(func() {
+			startedAt := time.Now()
+			_, err := tc.client.Put(ctx, "/k", strings.Repeat("v", tc.size))
+			t.Logf("put %d bytes %s: took %v, error: %v", tc.size, tc.route, time.Since(startedAt), err)
+			if err != nil && tc.size == small {
+				t.Errorf("the small write failed: %v", err)
+			}
+			if _, err := tc.client.Get(ctx, "/k"); err != nil {
+				t.Errorf("read %s after the write: %v", tc.route, err)
+			}
+		})
+	}
+	wait.Sleep(ctx, pause)
+	harness.Must(t, m.Resume())
+}
+
+// TestNetwork_SilentNameserverHarmsNoClient makes every lookup of a member take five
+// seconds, which is longer than Parallax waits for a connection or a probe.
+func TestNetwork_SilentNameserverHarmsNoClient(t *testing.T) {
+	t.Parallel()
+	if !inOwnNetwork(t) {
+		return
+	}
+	var endpoints []string
+	c := cluster.StartT(t, cluster.Options{
+		ElectionTimeout: patientElectionTimeout,
+		Prepare: func(m *cluster.Member) error {
+			url := fmt.Sprintf("http://%s.etcd.test:%d", m.Name, clientAddress(m).Port())
+			m.Flags = []string{"--advertise-client-urls=" + url}
+			endpoints = append(endpoints, url)
+			return nil
+		},
+	})
+	populateKeys(t, c, "/first/", 1, 1)
+	startNameservers(t, clientAddress(c.Members[0]).Addr())
+
+	p := parallax.StartT(t, parallax.Options{Endpoints: endpoints, SkipReadyWait: true})
+	harness.Eventually(t, "Parallax to listen", func() bool {
+		conn, err := net.Dial("tcp", strings.TrimPrefix(p.ClientURL, "http://"))
+		return err == nil && conn.Close() == nil
+	})
+	// Unlike a gRPC client, this one does not retry.
+	startedAt := time.Now()
+	harness.HTTPGet(t, p.ClientURL+"/version", nil)
+	t.Logf("the first client waited for %v", time.Since(startedAt))
+
+	harness.WaitForMembers(t, p, len(c.Members))
+	harness.Eventually(t, "the status to be consistent", func() bool { return hasVerifiedAllKeys(t, p) })
+	waitForEvenRouting(t, p, len(c.Members))
+
+	const leaseTTL = 10 * time.Second
+	m := pickFollower(t, c)
+	var l *load.Conditional
+	harness.Eventually(t, "a lease to be renewed through "+m.Name, func() bool {
+		if l != nil {
+			l.Stop()
+		}
+		l = startLoad(t, p, c.OtherMembers(m)[0], load.ConditionalOptions{Clients: 6, Leases: 6, LeaseTTL: leaseTTL})
+		return l.IsConnectedTo(t.Context(), m.ID)
+	})
+	harness.Must(t, m.Kill(), m.Launch(t.Context()))
+	wait.Sleep(t.Context(), leaseTTL+time.Second) // a lease that is no longer renewed expires meanwhile
+	if harm := finishLoad(t, l); harm.LostLeases > 0 {
+		t.Errorf("%d leases are lost", harm.LostLeases)
+	}
+	waitForEvenRouting(t, p, len(c.Members))
+}
+
+// inOwnNetwork reruns a top-level test in a child process that has its own mounts, and a
+// network with only a loopback interface. It returns true in the child. In the parent,
+// it reports the child's result and returns false.
+func inOwnNetwork(t *testing.T) bool {
+	t.Helper()
+	const childEnv = "PARALLAXTEST_OWN_NETWORK"
+	if os.Getenv(childEnv) == t.Name() {
+		mustRun(t, "ip", "link", "set", "lo", "up")
+		return true
+	}
+	testutil.RequireProgram(t, "ip")
+	if out, err := exec.Command("unshare", "--net", "--mount", "true").CombinedOutput(); err != nil {
+		testutil.MissingPrerequisite(t, "create namespaces: %v: %s", err, out)
+	}
+
+	// The child cannot download modules.
+	harness.ParallaxPath(t)
+	_, err := binary.Etcd(t.Context(), binary.Etcd36)
+	harness.Must(t, err)
+	mustRun(t, "unshare", "--net", "--mount", "env", childEnv+"="+t.Name(),
+		os.Args[0], "-test.run=^"+t.Name()+"$", "-test.v", "-test.timeout=10m")
+	return false
+}
+
+func mustRun(t *testing.T, program string, args ...string) {
+	t.Helper()
+	out, err := exec.CommandContext(t.Context(), program, args...).CombinedOutput()
+	if err != nil {
+		t.Fatalf("%s: %v\n%s", program, err, out)
+	}
+	if len(out) > 0 {
+		t.Logf("%s", out)
+	}
+}
+
+func clientAddress(m *cluster.Member) netip.AddrPort {
+	return netip.MustParseAddrPort(strings.TrimPrefix(m.ClientURL, "http://"))
+}
+
+// apiserverKeepalive is the interval of kube-apiserver's gRPC keepalives.
+const apiserverKeepalive = 30 * time.Second
+
+// connectWithKeepalive returns a client that has completed a request. Unless interval is
+// zero, it has kube-apiserver's keepalive timeout, which gRPC also sets as TCP_USER_TIMEOUT.
+func connectWithKeepalive(t *testing.T, url string, tlsConfig *tls.Config, interval time.Duration) *clientv3.Client {
+	t.Helper()
+	client, err := clientv3.New(clientv3.Config{
+		Endpoints: []string{url}, TLS: tlsConfig, Logger: zap.NewNop(),
+		DialKeepAliveTime: interval, DialKeepAliveTimeout: 10 * time.Second,
+	})
+	harness.Must(t, err)
+	t.Cleanup(func() { _ = client.Close() })
+	harness.Eventually(t, "a response from "+url, func() bool {
+		_, err := servingMemberID(t.Context(), client)
+		return err == nil
+	})
+	return client
+}
+
+// startNameservers configures two nameservers. The first never responds, and the second
+// resolves every name to ip. The test must run in [inOwnNetwork].
+func startNameservers(t *testing.T, ip netip.Addr) {
+	t.Helper()
+	silent, silentErr := net.ListenPacket("udp", "127.0.0.2:53")
+	working, workingErr := net.ListenPacket("udp", "127.0.0.3:53")
+	harness.Must(t, silentErr, workingErr)
+	var server sync.WaitGroup
+	server.Go(func() { serveDNS(working, ip) })
+	t.Cleanup(func() {
+		harness.Must(t, silent.Close(), working.Close())
+		server.Wait()
+	})
+
+	path := filepath.Join(t.TempDir(), "resolv.conf")
+	harness.Must(t, os.WriteFile(path, []byte("nameserver 127.0.0.2\nnameserver 127.0.0.3\n"), 0o644))
+	harness.Must(t, syscall.Mount(path, "/etc/resolv.conf", "", syscall.MS_BIND, ""))
+}
+
+func serveDNS(conn net.PacketConn, ip netip.Addr) {
+	buf := make([]byte, 1500)
+	for {
+		n, from, err := conn.ReadFrom(buf)
+		if err != nil {
+			return
+		}
+		var msg dnsmessage.Message
+		if msg.Unpack(buf[:n]) != nil || len(msg.Questions) != 1 {
+			continue
+		}
+		msg.Response, msg.Authoritative = true, true
+		if q := msg.Questions[0]; q.Type == dnsmessage.TypeA {
+			msg.Answers = []dnsmessage.Resource{{
+				Header: dnsmessage.ResourceHeader{Name: q.Name, Class: q.Class},
+				Body:   &dnsmessage.AResource{A: ip.As4()},
+			}}
+		}
+		if response, err := msg.Pack(); err == nil {
+			_, _ = conn.WriteTo(response, from)
+		}
+	}
+}
