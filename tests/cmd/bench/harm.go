@@ -84,6 +84,7 @@ type skippedWrite struct {
 }
 
 func newSkippedWriteSection(name, clients string, w skippedWrite) *section {
+	measure := func(t *trial, ctx context.Context) (figures, error) { return t.measureSkippedWrite(ctx, w) }
 	return &section{
 		name: name,
 		description: fmt.Sprintf("%s A follower that is in use skips a write (etcd issue 18667), and the load "+
@@ -91,7 +92,7 @@ func newSkippedWriteSection(name, clients string, w skippedWrite) *section {
 			"that the clients never left. The acknowledged writes include those before the fault.",
 			clients, w.after.Milliseconds()),
 		proxies: newHarmRows(),
-		trials: &trialPlan{parallaxRuns: 10, otherRuns: 2, measure: w.measure, columns: []column{
+		trials: &trialPlan{parallaxRuns: 10, otherRuns: 2, measure: measure, columns: []column{
 			{figure: exposure, title: "exposure, ms", summarize: formatRange},
 			{figure: exposure, title: "median"},
 			{figure: lostWrites, title: "lost writes per run", summarize: formatRange},
@@ -102,7 +103,7 @@ func newSkippedWriteSection(name, clients string, w skippedWrite) *section {
 	}
 }
 
-func (w skippedWrite) measure(t *trial, ctx context.Context) (figures, error) {
+func (t *trial) measureSkippedWrite(ctx context.Context, w skippedWrite) (figures, error) {
 	endpoints, err := t.startRoute(ctx)
 	if err != nil {
 		return nil, err
