@@ -24,7 +24,7 @@ import (
 // all members rank the same, because all are on this host.
 const failoverFlag = "--failover-to-discovered"
 
-// TestFailover_LocalMember runs its cases together, because each is idle for a minute.
+// TestFailover_LocalMember runs its cases together, because both mostly wait.
 func TestFailover_LocalMember(t *testing.T) {
 	t.Parallel()
 	cases := harness.NewSubtests(t, 2)
@@ -41,10 +41,11 @@ func testRequestsLeaveBeforeWatches(t *testing.T) {
 	client := connectToMember(t, p, local)
 	requireClients(t, p, local)
 
+	stalledAt := time.Now()
 	peerLink.Set(netfault.Conditions{Blackhole: true})
 	waitForRequestsToLeave(t, client, local)
 	waitForResponses(t, l, 10)
-	if numProxiedConns(t, p, local) == 0 {
+	if numProxiedConns(t, p, local) == 0 && time.Since(stalledAt) < stalledGrace {
 		t.Error("the watches left together with the requests")
 	}
 	harness.Eventually(t, "the watches to leave", func() bool { return numProxiedConns(t, p, local) == 0 })

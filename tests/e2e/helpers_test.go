@@ -131,6 +131,12 @@ func waitForRoutingState(t *testing.T, p *parallax.Process, m *cluster.Member, r
 	})
 }
 
+// isUnhealthy reports whether the endpoint at url is out of rotation for failing its probes.
+func isUnhealthy(t *testing.T, p *parallax.Process, url string) bool {
+	t.Helper()
+	return harness.SumMetric(t, p, outOfRotationMetric, fmt.Sprintf("etcd_endpoint=%q", url), `reason="unhealthy"`) > 0
+}
+
 // outOfRotationMetric records since when, and for what reason, an endpoint has
 // been out of rotation.
 const outOfRotationMetric = "parallax_endpoint_excluded_since_timestamp_seconds"

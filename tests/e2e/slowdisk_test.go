@@ -9,6 +9,8 @@ import (
 	"testing"
 	"time"
 
+	clientv3 "go.etcd.io/etcd/client/v3"
+
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
@@ -32,8 +34,7 @@ func TestDrain_DoesNotFlapOnSlowDisk(t *testing.T) {
 
 	ctx, cancel := context.WithTimeout(t.Context(), window)
 	defer cancel()
-	trace, err := exec.CommandContext(ctx, "strace", "-f", "-p", fmt.Sprint(slow.PID()), "-e", "signal=none",
-		"-e", "trace=fdatasync", "-e", "inject=fdatasync:delay_enter=1500000").CombinedOutput()
+	trace, err := slowSyncCommand(ctx, slow, 1500*time.Millisecond).CombinedOutput()
 	numDelays := bytes.Count(trace, []byte("DELAYED"))
 	if ctx.Err() == nil || numDelays == 0 {
 		t.Fatalf("strace did not slow the member down: %v\n%s", err, trace)
@@ -45,4 +46,42 @@ func TestDrain_DoesNotFlapOnSlowDisk(t *testing.T) {
 		t.Errorf("the member was drained %d times in %v, want at most %d", numDrains, window, maxDrains)
 	}
 	harness.AssertNoDivergence(t, p)
+}
+
+// TestDrain_MovesWatchesOffSlowDisk delays each fdatasync of a follower by 3 s. Parallax
+// then redials it, and sometimes gets a response to Status, but neither ends the stall.
+func TestDrain_MovesWatchesOffSlowDisk(t *testing.T) {
+	harness.SkipUnlessFull(t)
+	testutil.RequireProgram(t, "strace")
+	c := cluster.StartT(t, cluster.Options{Fsync: true, ElectionTimeout: patientElectionTimeout})
+	slow := pickFollower(t, c)
+	p := parallax.StartT(t, parallax.Options{Endpoints: []string{slow.ClientURL}, Flags: []string{failoverFlag}})
+	harness.WaitForMembers(t, p, len(c.Members))
+	client := connectToMember(t, p, slow)
+
+	ctx, cancel := context.WithTimeout(t.Context(), harness.WaitTimeout)
+	defer cancel()
+	watch := client.Watch(ctx, "/key/", clientv3.WithPrefix())
+	writer := load.Start(ctx)
+	defer writer.Stop()
+	writer.Go(50*time.Millisecond, load.Put(c.OtherMembers(slow)[0].Client(), "/key/", 1))
+
+	strace, startedAt := slowSyncCommand(ctx, slow, 3*time.Second), time.Now()
+	harness.Must(t, strace.Start())
+	t.Cleanup(func() { _ = strace.Wait() })
+	waitForRequestsToLeave(t, client, slow)
+	for resp := range watch {
+		harness.Must(t, resp.Err())
+		if resp.Header.MemberId != slow.ID {
+			t.Logf("the watch left after %v", time.Since(startedAt))
+			return
+		}
+	}
+	t.Error("the watch stayed on the slow member")
+}
+
+// slowSyncCommand returns a command that delays each fdatasync of m until ctx is done.
+func slowSyncCommand(ctx context.Context, m *cluster.Member, delay time.Duration) *exec.Cmd {
+	return exec.CommandContext(ctx, "strace", "-f", "-p", fmt.Sprint(m.PID()), "-e", "signal=none",
+		"-e", "trace=fdatasync", "-e", fmt.Sprint("inject=fdatasync:delay_enter=", delay.Microseconds()))
 }

@@ -6,48 +6,94 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/load"
+	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
+
+// stalledGrace is how long Parallax leaves watches on a stalled member.
+const stalledGrace = 10 * time.Second
 
 // TestStall_DefragmentationCancelsNoWatch compacts and then defragments each member, as
 // routine maintenance does. Requests must move, but quiet watches must stay, because
 // the revision from which they would resume is gone.
 func TestStall_DefragmentationCancelsNoWatch(t *testing.T) {
 	t.Parallel()
-	minDuration := time.Duration(testSize(5, 15)) * time.Second
 	c := startPatientCluster(t)
 	populateKeys(t, c, "/large/", 32, 64<<10)
 	p := startVerified(t, c.Endpoints())
 	l := startEvenLoad(t, c, p, c.Members[0], load.ConditionalOptions{Clients: 6, Caches: 6})
 
-	putNumberedKeys(t, c, "/unwatched/", 2)
-	revision, err := c.Put(t.Context(), "/last", "v")
-	harness.Must(t, err)
-	_, err = c.Client().Compact(t.Context(), revision, clientv3.WithCompactPhysical())
-	harness.Must(t, err, c.WaitApplied(t.Context()))
-
+	compactPastQuietWatches(t, c)
 	for _, m := range c.Members {
-		client := connectToMember(t, p, m)
-		finish, startedAt := startBlockedDefrag(t, m), time.Now()
-		harness.Eventually(t, "requests to leave "+m.Name, func() bool {
-			id, err := servingMemberID(t.Context(), client)
-			return err == nil && id != m.ID
-		})
-		wait.Sleep(t.Context(), minDuration-time.Since(startedAt))
-		finish()
+		defragmentBriefly(t, p, m)
 	}
 	if harm := finishLoad(t, l); harm.CanceledWatches > 0 || harm.StaleEntries > 0 {
 		t.Errorf("%d watches were canceled, and %d cache entries are stale", harm.CanceledWatches, harm.StaleEntries)
 	}
 }
 
+// TestStall_DefragmentationEndsNoCampaign stalls a member between two renewals of a session.
+// The idle keepalive stream must not take the candidate's quiet watch to another member.
+func TestStall_DefragmentationEndsNoCampaign(t *testing.T) {
+	t.Parallel()
+	const renewalInterval = 20 * time.Second
+	c := startPatientCluster(t)
+	populateKeys(t, c, "/large/", 32, 64<<10)
+	p := startVerified(t, c.Endpoints())
+	m := pickFollower(t, c)
+	client, startedAt := connectToMember(t, p, m), time.Now()
+	campaign, err := load.StartCampaign(t.Context(), client, c.Client(), "/election")
+	harness.Must(t, err)
+
+	compactPastQuietWatches(t, c)
+	defragmentBriefly(t, p, m)
+	if time.Since(startedAt) >= renewalInterval {
+		t.Skip("the host is so busy that a renewal may have fallen into the stall")
+	}
+	if err := campaign.Finish(t.Context()); err != nil {
+		t.Errorf("the campaign failed: %v", err)
+	}
+}
+
+// compactPastQuietWatches discards the revisions from which the open watches would resume.
+func compactPastQuietWatches(t *testing.T, c *cluster.Cluster) {
+	t.Helper()
+	// etcd itself would cancel a new watch that has not caught up yet.
+	for _, m := range c.Members {
+		harness.Eventually(t, "the watches on "+m.Name+" to catch up", func() bool {
+			return harness.MemberMetrics(t, c, m)["etcd_debugging_mvcc_slow_watcher_total"] == 0
+		})
+	}
+	putNumberedKeys(t, c, "/unwatched/", 2)
+	revision, err := c.Put(t.Context(), "/last", "v")
+	harness.Must(t, err)
+	_, err = c.Client().Compact(t.Context(), revision, clientv3.WithCompactPhysical())
+	harness.Must(t, err, c.WaitApplied(t.Context()))
+}
+
+// defragmentBriefly defragments m for four seconds, or until requests have left it if that
+// is later. It skips the test if the stall has lasted long enough for watches to leave too.
+func defragmentBriefly(t *testing.T, p *parallax.Process, m *cluster.Member) {
+	t.Helper()
+	client, startedAt := connectToMember(t, p, m), time.Now()
+	finish := startBlockedDefrag(t, m)
+	waitForRequestsToLeave(t, client, m)
+	wait.Sleep(t.Context(), 4*time.Second-time.Since(startedAt))
+	finish()
+	harness.Eventually(t, m.Name+" to pass a probe", func() bool { return !isUnhealthy(t, p, m.ClientURL) })
+	if took := time.Since(startedAt); took >= stalledGrace {
+		t.Skipf("the host is so busy that the stall lasted for %v", took)
+	}
+}
+
 // leaseOutage returns the duration of a fault that outlasts a lease of ten seconds.
 func leaseOutage() time.Duration { return time.Duration(testSize(15, 30)) * time.Second }
 
-// TestStall_DefragmentationExpiresNoLease checks that keepalive streams, unlike
-// watches, leave a member that is stalled.
+// TestStall_DefragmentationExpiresNoLease checks that a connection with an unanswered
+// renewal leaves a stalled member before [stalledGrace] has passed.
 func TestStall_DefragmentationExpiresNoLease(t *testing.T) {
 	t.Parallel()
 	c := startPatientCluster(t)
