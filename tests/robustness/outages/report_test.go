@@ -15,6 +15,10 @@ import (
 // directly. Parallax waits 10 s for its cluster before it follows another one.
 const defaultMaxExtraOutage = 12 * time.Second
 
+// maxSilence is how long a watch through Parallax may receive nothing. It takes up to 3 s
+// to detect a stall, 10 s until watches leave, and up to 7 s to close a connection.
+const maxSilence = 25 * time.Second
+
 // A measurement is what the clients of one route experienced during a scenario.
 type measurement struct {
 	outage      time.Duration // the time that the failed writes account for
@@ -24,7 +28,9 @@ type measurement struct {
 	numAcked int
 	numLost  int // counted only in protective scenarios
 
-	harm load.Harm // zero unless the row measures harm
+	// These are zero unless the row measures harm.
+	harm            load.Harm
+	failedCampaigns int
 }
 
 // A result is the outcome of one row.
@@ -44,6 +50,8 @@ const (
 	verdictWrongData   verdict = "FAIL: wrong data"
 	verdictNoRecovery  verdict = "FAIL: no recovery"
 	verdictLongOutage  verdict = "FAIL: outage too long"
+	verdictNotElected  verdict = "FAIL: campaign failed"
+	verdictLongSilence verdict = "FAIL: watch silent too long"
 )
 
 func (v verdict) isFailure() bool { return v != verdictOK && v != verdictUnprotected }
@@ -65,6 +73,10 @@ func (r result) verdict() verdict {
 		return verdictWrongData
 	case isLong && (r.auth.permitsProbes() || !r.scenario.needsProbes):
 		return verdictLongOutage
+	case r.proxied.failedCampaigns > baseline.failedCampaigns && !r.scenario.compacts:
+		return verdictNotElected
+	case harm.LongestSilence > maxSilence:
+		return verdictLongSilence
 	case isLong || r.proxied.numLost > 0:
 		return verdictUnprotected
 	}
@@ -85,8 +97,8 @@ func (m measurement) formatLost() string {
 
 func (m measurement) formatHarm() string {
 	h := m.harm
-	return fmt.Sprintf("%d / %d / %.1f s / %d",
-		h.FailedRequests, h.CanceledWatches, h.LongestSilence.Seconds(), h.LostLeases)
+	return fmt.Sprintf("%d / %d / %.1f s / %d / %d",
+		h.FailedRequests, h.CanceledWatches, h.LongestSilence.Seconds(), h.LostLeases, m.failedCampaigns)
 }
 
 // A table has one column for each route.
@@ -97,7 +109,7 @@ type table struct {
 }
 
 var tables = []table{{
-	"Failed requests / canceled watches / longest silence of a watch / lost leases",
+	"Failed requests / canceled watches / longest silence of a watch / lost leases / failed campaigns",
 	row.measuresHarm, measurement.formatHarm,
 }, {
 	"Time for which a writer failed",
@@ -145,6 +157,10 @@ func TestResult_Verdict(t *testing.T) {
 	harmed := func(harm load.Harm) result {
 		return result{row: noAuth, proxied: measurement{isRecovered: true, harm: harm}, direct: direct}
 	}
+	notElected := func(s scenario) result {
+		proxied := measurement{isRecovered: true, failedCampaigns: 1}
+		return result{row: row{scenario: s}, proxied: proxied, direct: direct}
+	}
 	moved := func(seconds time.Duration) result {
 		stranded := measurement{outage: time.Minute, numAcked: 1}
 		return result{row: row{scenario: scenario{abandonsEndpoints: true}},
@@ -169,6 +185,10 @@ func TestResult_Verdict(t *testing.T) {
 		"lost update":         {harmed(load.Harm{LostWrites: 1}), verdictLostWrites},
 		"wrong list":          {harmed(load.Harm{WrongReads: 1}), verdictWrongData},
 		"stale cache":         {harmed(load.Harm{StaleEntries: 1}), verdictWrongData},
+		"silent for 20 s":     {harmed(load.Harm{LongestSilence: 20 * time.Second}), verdictOK},
+		"silent for a stall":  {harmed(load.Harm{LongestSilence: stallDuration}), verdictLongSilence},
+		"failed campaign":     {notElected(scenario{}), verdictNotElected},
+		"compacted campaign":  {notElected(scenario{compacts: true}), verdictOK},
 		"moved, 12 s":         {moved(12), verdictOK},
 		"moved, 13 s":         {moved(13), verdictLongOutage},
 		"no baseline":         {result{row: noAuth, proxied: recovered(0, 0)}, verdictNotMeasured},

@@ -29,19 +29,20 @@ const (
 	// foreignDuration is how long another cluster serves at some endpoints.
 	foreignDuration = 20 * time.Second
 
-	// peerLossDuration exceeds the minute after which watches leave a stalled member.
+	// peerLossDuration is longer, because the member goes on receiving events at first.
 	peerLossDuration = 80 * time.Second
 )
 
-// In these loads, each client has a watch and a lease of 10 s.
+// Each of these loads runs twice on a route. All clients watch, and those of one copy also
+// hold a lease of 10 s, which makes them leave a stalled member sooner.
 var (
 	defaultLoad = &load.ConditionalOptions{
-		Clients: 6, Caches: 6, Leases: 6, WritesPerSecond: 10, ListsPerSecond: 2, Timeout: writeTimeout,
+		Clients: 3, Caches: 3, WritesPerSecond: 5, ListsPerSecond: 1, Timeout: writeTimeout,
 	}
 
 	// The requests of patientLoad keep a connection to a silent member from becoming idle.
 	patientLoad = &load.ConditionalOptions{
-		Clients: 24, Caches: 24, Leases: 24, WritesPerSecond: 4, ListsPerSecond: 8, Timeout: 10 * time.Second,
+		Clients: 12, Caches: 12, WritesPerSecond: 2, ListsPerSecond: 4, Timeout: 10 * time.Second,
 	}
 )
 
@@ -85,6 +86,10 @@ type scenario struct {
 	// only the clients of Parallax can recover.
 	abandonsEndpoints bool
 
+	// compacts is set if a campaign may fail: a renewal that falls into a stall moves the
+	// candidate's watch, which cannot resume.
+	compacts bool
+
 	needsPeerLinks bool
 
 	run func(*trial, context.Context) error
@@ -99,7 +104,7 @@ var scenarios = []scenario{
 	},
 	{
 		name: "maintenance", title: "Compact, and defragment each member for 5 s",
-		load: defaultLoad, omitsAuth: true, run: (*trial).compactAndDefragment,
+		load: defaultLoad, omitsAuth: true, compacts: true, run: (*trial).compactAndDefragment,
 	},
 	{
 		name: "defragment", title: "Defragment a follower for 30 s",
