@@ -43,11 +43,15 @@ type Process struct {
 
 	// ClientURL is the URL at which it accepts clients.
 	ClientURL string
+
+	path, address string
+	config        []byte
 }
 
 // Start runs the binary at path in TCP mode with health checks, and waits until it
-// listens. The endpoints are the plaintext client URLs of the members.
-func Start(ctx context.Context, path string, endpoints []string) (*Process, error) {
+// listens. The endpoints are the plaintext client URLs of the members. The first healthy
+// one of the backups receives the new connections while all endpoints are down.
+func Start(ctx context.Context, path string, endpoints []string, backups ...string) (*Process, error) {
 	ip, err := loopback.Address(port)
 	if err != nil {
 		return nil, err
@@ -57,35 +61,55 @@ func Start(ctx context.Context, path string, endpoints []string) (*Process, erro
 	for i, url := range endpoints {
 		config = fmt.Appendf(config, "  server m%d %s\n", i+1, strings.TrimPrefix(url, "http://"))
 	}
-	file, err := os.CreateTemp("", "parallax-haproxy-")
-	if err != nil {
+	for i, url := range backups {
+		config = fmt.Appendf(config, "  server backup%d %s backup\n", i+1, strings.TrimPrefix(url, "http://"))
+	}
+	p := &Process{ClientURL: "http://" + address, path: path, address: address, config: config}
+	if err := p.start(ctx); err != nil {
 		return nil, err
 	}
+	return p, nil
+}
+
+// Restart stops HAProxy with SIGTERM, and starts it again at the same URL.
+func (p *Process) Restart(ctx context.Context) error {
+	if err := p.Terminate(testutil.WaitTimeout); err != nil {
+		return err
+	}
+	return p.start(ctx)
+}
+
+func (p *Process) start(ctx context.Context) error {
+	file, err := os.CreateTemp("", "parallax-haproxy-")
+	if err != nil {
+		return err
+	}
 	defer func() { _ = os.Remove(file.Name()) }()
-	_, err = file.Write(config)
+	_, err = file.Write(p.config)
 	if err := errors.Join(err, file.Close()); err != nil {
-		return nil, err
+		return err
 	}
 
 	var log testutil.LogBuffer
-	p, err := process.Start(process.Spec{Path: path, Args: []string{"-db", "-f", file.Name()}, Stderr: &log})
+	started, err := process.Start(process.Spec{Path: p.path, Args: []string{"-db", "-f", file.Name()}, Stderr: &log})
 	if err != nil {
-		return nil, err
+		return err
 	}
+	p.Process = started
 	ctx, cancel := context.WithTimeout(ctx, testutil.WaitTimeout)
 	defer cancel()
 	err = wait.Until(ctx, "HAProxy to listen", func() error {
 		if !p.Running() {
 			return wait.Permanent(fmt.Errorf("%s: %s", p.State(), log.String()))
 		}
-		conn, err := (&net.Dialer{}).DialContext(ctx, "tcp", address)
+		conn, err := (&net.Dialer{}).DialContext(ctx, "tcp", p.address)
 		if err != nil {
 			return err
 		}
 		return conn.Close()
 	})
 	if err != nil {
-		return nil, errors.Join(err, p.Kill())
+		return errors.Join(err, p.Kill())
 	}
-	return &Process{Process: p, ClientURL: "http://" + address}, nil
+	return nil
 }
