@@ -29,13 +29,15 @@ type collection struct {
 	views     map[string]view // by description
 }
 
-// watchCollection starts an informer for a core resource, which runs until the test
-// ends. The namespace is empty for a resource that has none.
-func watchCollection(t *testing.T, plane *controlPlane, namespace, resource, keyPrefix string) *collection {
+// startInformer returns the store of an informer that has listed a resource, and that
+// runs until the test ends.
+func startInformer(
+	t *testing.T, plane *controlPlane, namespace string, resource schema.GroupVersionResource,
+) cache.Store {
 	t.Helper()
 	client, err := dynamic.NewForConfigAndClient(&rest.Config{Host: plane.baseURL}, plane.httpClient)
 	harness.Must(t, err)
-	objects := client.Resource(schema.GroupVersionResource{Version: "v1", Resource: resource}).Namespace(namespace)
+	objects := client.Resource(resource).Namespace(namespace)
 	informer := cache.NewSharedInformer(&cache.ListWatch{
 		ListWithContextFunc: func(ctx context.Context, opts metav1.ListOptions) (runtime.Object, error) {
 			return objects.List(ctx, opts)
@@ -43,7 +45,15 @@ func watchCollection(t *testing.T, plane *controlPlane, namespace, resource, key
 		WatchFuncWithContext: objects.Watch,
 	}, &unstructured.Unstructured{}, 0)
 	go informer.RunWithContext(t.Context())
-	harness.Eventually(t, "the informer to list "+resource, informer.HasSynced)
+	harness.Eventually(t, "the informer to list "+resource.Resource, informer.HasSynced)
+	return informer.GetStore()
+}
+
+// watchCollection starts an informer for a core resource, which runs until the test
+// ends. The namespace is empty for a resource that has none.
+func watchCollection(t *testing.T, plane *controlPlane, namespace, resource, keyPrefix string) *collection {
+	t.Helper()
+	store := startInformer(t, plane, namespace, schema.GroupVersionResource{Version: "v1", Resource: resource})
 
 	apiPath := path.Join("/api/v1", resource)
 	if namespace != "" {
@@ -57,7 +67,7 @@ func watchCollection(t *testing.T, plane *controlPlane, namespace, resource, key
 		"cached list":     listWith("?resourceVersion=0"),
 		"informer": func(context.Context) (map[string]string, error) {
 			versions := make(map[string]string)
-			for _, item := range informer.GetStore().List() {
+			for _, item := range store.List() {
 				obj := item.(metav1.Object)
 				versions[obj.GetName()] = obj.GetResourceVersion()
 			}

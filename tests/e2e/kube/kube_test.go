@@ -124,14 +124,20 @@ type requestCounts struct{ total, failed float64 }
 
 func countEtcdRequests(t *testing.T, plane *controlPlane) requestCounts {
 	t.Helper()
+	samples := apiServerMetrics(t, plane)
+	return requestCounts{
+		total:  parallax.Sum(samples, "etcd_requests_total"),
+		failed: parallax.Sum(samples, "etcd_request_errors_total"),
+	}
+}
+
+func apiServerMetrics(t *testing.T, plane *controlPlane) map[string]float64 {
+	t.Helper()
 	status, body, err := plane.send(t.Context(), http.MethodGet, "/metrics", nil)
 	if err != nil || status != http.StatusOK {
 		t.Fatalf("GET /metrics: status %d, error %v", status, err)
 	}
 	samples, err := parallax.ParseMetrics(body)
 	harness.Must(t, err)
-	return requestCounts{
-		total:  parallax.Sum(samples, "etcd_requests_total"),
-		failed: parallax.Sum(samples, "etcd_request_errors_total"),
-	}
+	return samples
 }

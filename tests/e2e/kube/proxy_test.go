@@ -1,12 +1,14 @@
 package kube
 
 import (
+	"fmt"
 	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
 
 	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/loopback"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
@@ -97,4 +99,10 @@ func (p *proxyEnv) assertNoDivergence(t *testing.T) {
 	for _, process := range append(p.replaced, p.Parallax) {
 		harness.AssertNoDivergence(t, process)
 	}
+}
+
+func (p *proxyEnv) numConns(t *testing.T, m *cluster.Member) float64 {
+	t.Helper()
+	label := fmt.Sprintf("etcd_endpoint=%q", m.ClientURL)
+	return harness.SumMetric(t, p.Parallax, "parallax_proxy_member_connections", label)
 }

@@ -355,12 +355,6 @@ func (e *recoveryEnv) waitForUpdates(t *testing.T, n int64) {
 	harness.Must(t, e.updates.WaitForRequests(ctx, n))
 }
 
-func (e *recoveryEnv) numConns(t *testing.T, m *cluster.Member) float64 {
-	t.Helper()
-	label := fmt.Sprintf("etcd_endpoint=%q", m.ClientURL)
-	return harness.SumMetric(t, e.Parallax, "parallax_proxy_member_connections", label)
-}
-
 func (e *recoveryEnv) put(t *testing.T, key, value string) {
 	t.Helper()
 	_, err := e.healthy.Client().Put(t.Context(), key, value)
