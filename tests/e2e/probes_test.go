@@ -12,12 +12,9 @@ import (
 	"testing"
 	"time"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
 
@@ -96,7 +93,7 @@ func TestDrain_MovesClientsOffDefragmentingMember(t *testing.T) {
 				waitForRoutingState(t, p, m, inRotation)
 				client := connectThroughProxyTo(t, p, m)
 
-				finish, startedAt := startBlockedDefrag(t, m), time.Now()
+				finish, startedAt := harness.StartBlockedDefrag(t, m), time.Now()
 				waitForRoutingState(t, p, m, "unhealthy")
 				if !newConnsAvoidMember(t, p, m) {
 					t.Errorf("new connections go to the member that is %s", state)
@@ -127,7 +124,7 @@ func TestDrain_KeepsClientsIfAllMembersAreSlow(t *testing.T) {
 
 	var finishers []func()
 	for _, m := range c.Members {
-		finishers = append(finishers, startBlockedDefrag(t, m))
+		finishers = append(finishers, harness.StartBlockedDefrag(t, m))
 	}
 	for _, m := range c.Members {
 		waitForRoutingState(t, p, m, "unhealthy")
@@ -157,42 +154,6 @@ func connectThroughProxyTo(t *testing.T, p *parallax.Process, m *cluster.Member)
 		return err == nil && id == m.ID
 	})
 	return client
-}
-
-// startBlockedDefrag starts a defragmentation that lasts until finish is
-// called. It opens a snapshot stream and does not read it: a defragmentation
-// waits for that stream's transaction while it holds the backend's locks. The
-// database must be much larger than the stream's window of 64 KiB.
-func startBlockedDefrag(t *testing.T, m *cluster.Member) (finish func()) {
-	t.Helper()
-	conn, err := grpc.NewClient(strings.TrimPrefix(m.ClientURL, "http://"),
-		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithStaticStreamWindowSize(64<<10))
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = conn.Close() })
-	client := pb.NewMaintenanceClient(conn)
-
-	snapshotCtx, cancelSnapshot := context.WithCancel(t.Context())
-	stream, err := client.Snapshot(snapshotCtx, &pb.SnapshotRequest{})
-	if err == nil {
-		_, err = stream.Recv()
-	}
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	done := make(chan error, 1)
-	go func() {
-		_, err := client.Defragment(t.Context(), &pb.DefragmentRequest{})
-		done <- err
-	}()
-	return func() {
-		cancelSnapshot()
-		if err := <-done; err != nil {
-			t.Fatal(err)
-		}
-	}
 }
 
 // TestRestore_ServesClientsDespiteStaleCredentials restores a cluster that has

@@ -79,7 +79,7 @@ func compactPastQuietWatches(t *testing.T, c *cluster.Cluster) {
 func defragmentBriefly(t *testing.T, p *parallax.Process, m *cluster.Member) {
 	t.Helper()
 	client, startedAt := connectToMember(t, p, m), time.Now()
-	finish := startBlockedDefrag(t, m)
+	finish := harness.StartBlockedDefrag(t, m)
 	waitForRequestsToLeave(t, client, m)
 	wait.Sleep(t.Context(), 4*time.Second-time.Since(startedAt))
 	finish()
@@ -104,7 +104,7 @@ func TestStall_DefragmentationExpiresNoLease(t *testing.T) {
 		Clients: 12, Leases: 12, Caches: 12, ListsPerSecond: 12, Timeout: 10 * time.Second,
 	})
 
-	finish := startBlockedDefrag(t, m)
+	finish := harness.StartBlockedDefrag(t, m)
 	wait.Sleep(t.Context(), leaseOutage())
 	finish()
 	if harm := finishLoad(t, l); harm.LostLeases > 0 {
