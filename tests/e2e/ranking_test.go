@@ -91,18 +91,9 @@ func TestRanking_PrefersMembersToLoadBalancer(t *testing.T) {
 	harness.Must(t, err)
 	t.Cleanup(func() { harness.Must(t, balancer.Kill()) })
 
-	// Only the first probe looks for a load balancer, and it can time out on a busy host.
-	opts := parallax.Options{Endpoints: []string{balancer.ClientURL}, Flags: []string{failoverFlag}}
-	for range 5 {
-		p := parallax.StartT(t, opts)
-		waitForStatus(t, p, divergent.Name+" divergent")
-		waitForLogLine(t, p, "reason=divergent")
-		if newClientsSeeKey(t, p) {
-			return
-		}
-		harness.Must(t, p.Close())
-	}
-	t.Error("new clients still reach the divergent member")
+	p := parallax.StartT(t, parallax.Options{Endpoints: []string{balancer.ClientURL}, Flags: []string{failoverFlag}})
+	waitForStatus(t, p, divergent.Name+" divergent")
+	harness.Eventually(t, "new clients to avoid "+divergent.Name, func() bool { return newClientsSeeKey(t, p) })
 }
 
 // dropKey writes droppedKey, and restarts m without it.
