@@ -52,7 +52,8 @@
 //  2. Members that are recovering from a drain.
 //  3. Unidentified endpoints.
 //  4. Unhealthy members.
-//  5. Divergent members, because slow is better than wrong.
+//  5. Divergent members and the load balancers in front of them, because slow
+//     is better than wrong.
 //  6. Learners and removed members.
 //
 // Within each of the last three, the silent endpoints come last.
@@ -63,11 +64,13 @@
 // first [endpoint.Action] that applies:
 //
 //   - They are closed if it is divergent or silent, because every further response
-//     is wrong or will never come. Those to a foreign member are always closed, and
-//     those to a load balancer if any member is divergent.
+//     is wrong or will never come. Those to a foreign member are always closed.
 //   - They are drained if it has no leader, is not a voter, or has been stalled for
 //     ten seconds, because its watches deliver no events.
 //   - They are redirected if it is alive but stalled.
+//
+// The connections to a load balancer are closed if any member is divergent, and drained
+// if those of any member must end.
 //
 // Clients return to a preferred endpoint once it has been in rotation for a minute and
 // no incident is open. Endpoints of equal preference are not rebalanced.
@@ -251,6 +254,8 @@ func (d Decision) IsDrained(id quorum.MemberID) bool {
 const (
 	// probesToDrain outlasts a leader election.
 	probesToDrain = 3
+	// After probesInLongStall, a member is drained even if its peers miss single probes.
+	probesInLongStall = 10
 	// A drained member must pass minProbesToReturn probes in a row, and three times as
 	// many after each further drain. probesToForgive in a row clear its record.
 	minProbesToReturn = 5
@@ -280,8 +285,8 @@ type Router struct {
 	// It is a [ClusterSwitchRefusal.AcceptClusterToken], [AcceptAny] or empty, and
 	// may be changed between calls to Update.
 	AcceptClusterFlagValue string
-	// FailoverToDiscovered lets clients use the pinned cluster's other voters too, while
-	// they respond as such. They rank below the configured endpoints.
+	// FailoverToDiscovered lets clients use the pinned cluster's other voters too. See
+	// "Ranking" in the package comment.
 	FailoverToDiscovered bool
 	// IsIncidentOpen keeps clients from returning to a preferred member, which may be
 	// the one that differs. It may be changed between calls to Update.
@@ -373,23 +378,32 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 		e.ClusterSwitchRefusal = outcome.refusals[s.Endpoint]
 		decision.Exclusions = append(decision.Exclusions, e)
 	}
-	r.closeLoadBalancers(candidates, decision.Actions)
+	r.leaveLoadBalancers(candidates, decision.Actions)
 	r.drainForgotten(now, decision.Actions)
 	decision.LacksFailover = r.lacksFailover(candidates)
 	return decision
 }
 
-// closeLoadBalancers closes the connections that may lead to a divergent member through
-// a load balancer, provided that their clients can reach another member without it.
-func (r *Router) closeLoadBalancers(candidates []EndpointStatus, actions map[endpoint.Endpoint]endpoint.Action) {
-	hasTarget := slices.ContainsFunc(candidates, func(s EndpointStatus) bool {
-		return !s.IsLoadBalancer && r.exclusions[s.Endpoint].Reason == ReasonNone
-	})
+// leaveLoadBalancers ends the connections that may lead through a load balancer to a
+// member that its other clients have to leave, provided that they can do without it.
+func (r *Router) leaveLoadBalancers(candidates []EndpointStatus, actions map[endpoint.Endpoint]endpoint.Action) {
+	members := filterEndpoints(candidates, func(s EndpointStatus) bool { return !s.IsLoadBalancer })
+	isInRotation := func(s EndpointStatus) bool { return r.exclusions[s.Endpoint].Reason == ReasonNone }
+	isLeft := func(s EndpointStatus) bool { return actions[s.Endpoint] >= endpoint.Drain }
 	for _, s := range candidates {
-		if s.IsLoadBalancer && hasTarget && len(r.Pin.DivergentIDs) > 0 {
+		switch {
+		case !s.IsLoadBalancer || !slices.ContainsFunc(members, isInRotation):
+		case r.mayBeDivergent(s):
 			actions[s.Endpoint] = endpoint.Close
+		case slices.ContainsFunc(members, isLeft):
+			actions[s.Endpoint] = max(actions[s.Endpoint], endpoint.Drain)
 		}
 	}
+}
+
+// mayBeDivergent reports whether a connection to an endpoint can reach a divergent member.
+func (r *Router) mayBeDivergent(s EndpointStatus) bool {
+	return r.Pin.isDivergent(s) || (s.IsLoadBalancer && len(r.Pin.DivergentIDs) > 0)
 }
 
 // updateExclusions replaces r.exclusions, r.penalties and r.inRotationSince.
@@ -397,11 +411,17 @@ func (r *Router) updateExclusions(now time.Time, candidates []EndpointStatus) {
 	hasSteadyMember := slices.ContainsFunc(candidates, func(s EndpointStatus) bool {
 		return s.PassedProbes >= probesToDrain && !s.IsLearner && !s.IsLoop && !r.Pin.IsForeign(s)
 	})
+	// A member that misses a probe now and then is not steady, but clients write through it.
+	hasServingMember := slices.ContainsFunc(candidates, func(s EndpointStatus) bool {
+		since, isInRotation := r.inRotationSince[s.Endpoint]
+		return isInRotation && now.Sub(since) >= r.seconds(stalledGraceSeconds)
+	})
 	exclusions, penalties := map[endpoint.Endpoint]Exclusion{}, map[endpoint.Endpoint]penalty{}
 	inRotationSince := map[endpoint.Endpoint]time.Time{}
 	for _, s := range candidates {
+		hasBetterMember := hasSteadyMember || (hasServingMember && s.FailedProbes >= probesInLongStall)
 		// The clients of a load balancer may be connected to other members.
-		isFailing := s.keepsFailing(candidates) && hasSteadyMember && !s.IsLoadBalancer
+		isFailing := s.keepsFailing(candidates) && hasBetterMember && !s.IsLoadBalancer
 		penalties[s.Endpoint] = r.penalties[s.Endpoint].next(s, isFailing)
 
 		e := Exclusion{Endpoint: s.Endpoint, Status: s, Since: now}
@@ -495,7 +515,7 @@ func (r *Router) admits(s EndpointStatus, candidates []EndpointStatus) bool {
 		return r.exclusions[s.Endpoint].Reason < ReasonLoop
 	}
 	hasDivergentFallback := slices.ContainsFunc(candidates, func(other EndpointStatus) bool {
-		return other.Configured && r.Pin.isDivergent(other)
+		return other.Configured && r.mayBeDivergent(other)
 	})
 	return (s.isResponding() || hasDivergentFallback) && r.Pin.hasVoter(s) &&
 		r.exclusions[s.Endpoint].Reason < ReasonDivergent
@@ -554,6 +574,9 @@ func (s EndpointStatus) lastingDrawbacks() int {
 
 func (r *Router) rankOf(s EndpointStatus) rank {
 	result := rank{reason: r.exclusions[s.Endpoint].Reason}
+	if r.mayBeDivergent(s) {
+		result.reason = max(result.reason, ReasonDivergent)
+	}
 	switch {
 	case result.reason == ReasonNone:
 		result.drawbacks = s.lastingDrawbacks() |

@@ -1,6 +1,10 @@
 package routing
 
-import "testing"
+import (
+	"testing"
+
+	"github.com/etcd-parallax/parallax/config/endpoint"
+)
 
 // A storm of new clients can delay two probes of a healthy member.
 func TestKeepsFailing_NeedsThirdProbeUnlessAllPeersAreSteady(t *testing.T) {
@@ -14,4 +18,17 @@ func TestKeepsFailing_NeedsThirdProbeUnlessAllPeersAreSteady(t *testing.T) {
 			t.Errorf("keepsFailing() = %v while a peer has passed %d probes, want %v", got, passed, want)
 		}
 	}
+}
+
+// The peers miss every third probe, because they have taken over the member's requests.
+func TestRouter_MovesWatchesToBusyPeers(t *testing.T) {
+	s := newHealthyScenario(t)
+	s.serverAt("m3").isStalled = true
+	for second := range 14 {
+		s.serverAt("m1").isStalled, s.serverAt("m2").isStalled = second%3 == 0, second%3 == 0
+		if s.tick().Actions[httpEndpoint("m3")] == endpoint.Drain {
+			return
+		}
+	}
+	t.Error("the stalled member still has its watches")
 }
