@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
@@ -76,7 +77,9 @@ var inconclusiveScenarios = []struct {
 		limits.Sampled.BytesPerSecond = 1
 		h.detector.SetLimits(limits)
 		c.putRandomKey()
-		c.putRandomKey()
+		time.Sleep(time.Second)
+		// A sample whose size is known would be dropped before it is read.
+		c.sendPut(c.firstMember(), &pb.PutRequest{Key: []byte("k0"), IgnoreValue: true})
 		time.Sleep(time.Minute)
 	}},
 	{compare.Paused.Reason(), func(h *harness, c *client, m3 *Member) {
