@@ -101,6 +101,7 @@ func (t *Target) startTracker(ctx context.Context, progress *cli.Progress) (*Clu
 		DiscoverMembers: true,
 		DialTimeout:     t.settings.DialTimeout,
 		TLSConfigFor:    tlsFiles.Config,
+		DialContext:     t.Dial,
 		NewTransport:    t.DialMember,
 		Credentials:     t.Credentials(),
 	}

@@ -40,6 +40,14 @@ type System struct {
 	Dial       func(ctx context.Context, network, address string) (net.Conn, error)
 }
 
+// DialEndpoint opens a plain connection to e, with s.Dial if that is set.
+func (s System) DialEndpoint(ctx context.Context, e endpoint.Endpoint) (net.Conn, error) {
+	if s.Dial != nil {
+		return s.Dial(ctx, e.Network(), e.Address)
+	}
+	return new(net.Dialer).DialContext(ctx, e.Network(), e.Address)
+}
+
 // A Target holds the settings with which a command connects to a cluster. Call
 // [Target.AddFlags], parse the flags, and call [Target.LoadConnectionSettings]
 // before using it.
@@ -163,14 +171,10 @@ func (t *Target) AcceptsConnections(ctx context.Context, url string) bool {
 	if err != nil {
 		return false
 	}
-	dial := t.Dial
-	if dial == nil {
-		dial = new(net.Dialer).DialContext
-	}
 
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
-	conn, err := dial(ctx, e.Network(), e.Address)
+	conn, err := t.DialEndpoint(ctx, e)
 	if err != nil {
 		return false
 	}

@@ -5,6 +5,10 @@
 // The fakes produce behavior that is hard to trigger in a real etcd, such as
 // responding with another member's ID, crashing during a read, or compacting
 // between two reads.
+//
+// In a synctest bubble, the members listen in memory, and must be reached with
+// [Dial]. Use one wherever a timeout in Parallax could change the result, because
+// no timeout then expires merely because the machine is slow.
 package etcdtest
 
 import (
@@ -15,7 +19,6 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
-	"net"
 	"slices"
 	"strings"
 	"sync"
@@ -82,6 +85,8 @@ type Member struct {
 	// NotServing makes the health check return NOT_SERVING.
 	NotServing bool
 
+	// Alarms holds the alarms that Alarm lists and deactivates.
+	Alarms []*pb.AlarmMember
 	// Leases holds the IDs that LeaseLeases returns.
 	Leases []int64
 	// Database describes the database that Snapshot streams. Its revision and leases
@@ -93,6 +98,8 @@ type Member struct {
 	// MemberListOverride, if non-nil, is returned by MemberList. By default, the
 	// list has all members of the cluster that are not Removed.
 	MemberListOverride []*pb.Member
+	// PeerURLs is part of this member's entry in the default member list.
+	PeerURLs []string
 	// Removed omits this member from the default member list.
 	Removed bool
 	// FailLinearizableList makes a linearizable MemberList request fail, as it
@@ -223,10 +230,7 @@ func (m *Member) Listen(t testing.TB, addr string) {
 	if strings.HasPrefix(addr, "/") {
 		network, scheme = "unix", "unix://"
 	}
-	listener, err := net.Listen(network, addr)
-	if err != nil {
-		t.Fatal(err)
-	}
+	listener := Listen(t, network, addr)
 	m.Lock()
 	defer m.Unlock()
 	m.URL = scheme + listener.Addr().String()
@@ -386,6 +390,18 @@ func (m *Member) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusRes
 	}, nil
 }
 
+// Alarm implements the Maintenance service. It cannot activate an alarm.
+func (m *Member) Alarm(_ context.Context, req *pb.AlarmRequest) (*pb.AlarmResponse, error) {
+	m.Lock()
+	defer m.Unlock()
+	if req.GetAction() == pb.AlarmRequest_DEACTIVATE {
+		m.Alarms = slices.DeleteFunc(m.Alarms, func(a *pb.AlarmMember) bool {
+			return a.GetMemberID() == req.GetMemberID() && a.GetAlarm() == req.GetAlarm()
+		})
+	}
+	return &pb.AlarmResponse{Header: m.responseHeaderLocked(), Alarms: slices.Clone(m.Alarms)}, nil
+}
+
 // Snapshot implements the Maintenance service. It streams the database in two
 // chunks, followed by its SHA-256 checksum.
 func (m *Member) Snapshot(_ *pb.SnapshotRequest, stream pb.Maintenance_SnapshotServer) error {
@@ -475,6 +491,7 @@ func (m *Member) MemberList(_ context.Context, req *pb.MemberListRequest) (*pb.M
 			resp.Members = append(resp.Members,
 				&pb.Member{ID: uint64(other.ID), Name: string(rune('A' + other.ID - 1)),
 					ClientURLs: []string{other.URL},
+					PeerURLs:   other.PeerURLs,
 					IsLearner:  other.IsLearner})
 		}
 		other.Unlock()

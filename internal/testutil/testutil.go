@@ -19,11 +19,15 @@ import (
 // minute.
 const WaitTimeout = 2 * time.Minute
 
+// PollInterval is the time between two tests of a condition. It is not round, so that
+// in simulated time a test does not resume at the same instant as a ticker fires.
+const PollInterval = 10*time.Millisecond + time.Nanosecond
+
 // Eventually polls cond until it returns true. If that takes longer than
 // [WaitTimeout], it fails the test with the given description of the condition.
 func Eventually(t testing.TB, description string, cond func() bool) {
 	t.Helper()
-	for deadline := time.Now().Add(WaitTimeout); !cond(); time.Sleep(10 * time.Millisecond) {
+	for deadline := time.Now().Add(WaitTimeout); !cond(); time.Sleep(PollInterval) {
 		if time.Now().After(deadline) {
 			t.Fatalf("timed out after %v waiting for: %s", WaitTimeout, description)
 		}

@@ -101,7 +101,7 @@ func dial(c *etcdclient.Cluster, ep endpoint.Endpoint) (cluster.Transport, error
 		grpc.WithAuthority(authority),
 		grpc.WithTransportCredentials(transport),
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
-			return new(net.Dialer).DialContext(ctx, ep.Network(), ep.Address)
+			return c.DialEndpoint(ctx, ep)
 		}),
 		grpc.WithDisableServiceConfig(),
 		grpc.WithDisableRetry(),
