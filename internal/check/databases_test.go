@@ -373,29 +373,33 @@ func TestCheck_ListsKnownBugsOnlyIfVerbose(t *testing.T) {
 
 func TestCheck_SummarizesEachKeyAndCountsBeyondLimit(t *testing.T) {
 	t.Parallel()
-	put := etcdtest.KeyValueAt
-	majority := etcdtest.ServeRecords(9, 0, put("\x01", "", 2), put("CONSISTENT: 0", "", 3), put("late", "", 4))
-	minority := etcdtest.ServeRecords(9, 0, put("ghost", "", 2), put("late", "", 5))
-	endpoints := "--endpoints=" + etcdtest.StartWith(t, majority, majority, minority)
+	synctest.Test(t, func(t *testing.T) {
+		put := etcdtest.KeyValueAt
+		majority := etcdtest.ServeRecords(9, 0, put("\x01", "", 2), put("CONSISTENT: 0", "", 3), put("late", "", 4))
+		minority := etcdtest.ServeRecords(9, 0, put("ghost", "", 2), put("late", "", 5))
+		endpoints := "--endpoints=" + etcdtest.StartWith(t, majority, majority, minority)
 
-	run := runCheck(t, endpoints, "--wait=1m", "--verbose")
-	run.stdout = regexp.MustCompile("  +").ReplaceAllString(run.stdout, "|")
-	run.expect(t, 1, "base64:AQ==|C|missing", `"CONSISTENT: 0"|C|missing`, "ghost|C|extra key",
-		"late|C|revision numbers differ")
-	got := runCheck(t, endpoints, "--wait=1m", "--limit=1", "-ojson").expectFacts(t, 1, "divergent_keys=4")
-	if len(got.Differences) != 3 {
-		t.Errorf("got %+v, want one difference of each type", got.Differences)
-	}
+		run := runCheck(t, endpoints, "--wait=1m", "--verbose")
+		run.stdout = regexp.MustCompile("  +").ReplaceAllString(run.stdout, "|")
+		run.expect(t, 1, "base64:AQ==|C|missing", `"CONSISTENT: 0"|C|missing`, "ghost|C|extra key",
+			"late|C|revision numbers differ")
+		got := runCheck(t, endpoints, "--wait=1m", "--limit=1", "-ojson").expectFacts(t, 1, "divergent_keys=4")
+		if len(got.Differences) != 3 {
+			t.Errorf("got %+v, want one difference of each type", got.Differences)
+		}
+	})
 }
 
 // etcd 3.5 does not report its quota in Status.
 func TestCheck_ReadsQuotaFromMetrics(t *testing.T) {
 	t.Parallel()
-	c := etcdtest.StartWithThousandKeys(t)
-	c.Members[2].Update(func(m *etcdtest.Member) {
-		m.SnapshotData = make([]byte, 1000)
-		m.MetricsResponse = "HTTP/1.1 200 OK\r\n\r\n# TYPE etcd_server_quota_backend_bytes gauge\n" +
-			"etcd_server_quota_backend_bytes 1.024e+03\n"
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.StartWithThousandKeys(t)
+		c.Members[2].Update(func(m *etcdtest.Member) {
+			m.SnapshotData = make([]byte, 1000)
+			m.MetricsResponse = "HTTP/1.1 200 OK\r\n\r\n# TYPE etcd_server_quota_backend_bytes gauge\n" +
+				"etcd_server_quota_backend_bytes 1.024e+03\n"
+		})
+		runCheck(t, "--endpoints", c.URLs()[0], "--wait=1m").expect(t, 3, "--quota-backend-bytes")
 	})
-	runCheck(t, "--endpoints", c.URLs()[0], "--wait=1m").expect(t, 3, "--quota-backend-bytes")
 }

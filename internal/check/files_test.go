@@ -5,6 +5,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"testing/synctest"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
@@ -60,19 +61,21 @@ func TestCheckFiles_ListsUnconfirmedDifferencesOfAllGroups(t *testing.T) {
 
 func TestCheckSnapshot_AcceptsDataDirectory(t *testing.T) {
 	t.Parallel()
-	dataDir := t.TempDir()
-	if err := os.MkdirAll(filepath.Join(dataDir, "member", "snap"), 0o700); err != nil {
-		t.Fatal(err)
-	}
-	etcdtest.WriteSnapshot(t, filepath.Join(dataDir, "member", "snap", "db"),
-		etcdtest.Database{Records: etcdtest.BaseRecords(), OmitChecksum: true})
+	synctest.Test(t, func(t *testing.T) {
+		dataDir := t.TempDir()
+		if err := os.MkdirAll(filepath.Join(dataDir, "member", "snap"), 0o700); err != nil {
+			t.Fatal(err)
+		}
+		etcdtest.WriteSnapshot(t, filepath.Join(dataDir, "member", "snap", "db"),
+			etcdtest.Database{Records: etcdtest.BaseRecords(), OmitChecksum: true})
 
-	runCheckSnapshot(t, dataDir).expect(t, 3, "WAL was not checked")
-	endpoint := etcdtest.StartWith(t, etcdtest.ServeRecords(11, 0, etcdtest.BaseRecords()...))
-	runCheckSnapshot(t, "-ojson", "--endpoints", endpoint, dataDir).
-		expectFacts(t, 3, "db matching=A", "snapshot_no_checksum")
-	runCheckSnapshot(t, "-ojson", filepath.Join(dataDir, "member"), writeSnapshotFile(t, "a.db", corruptRecords())).
-		expectFacts(t, 1, "changed_key /k/4 without majority")
+		runCheckSnapshot(t, dataDir).expect(t, 3, "WAL was not checked")
+		endpoint := etcdtest.StartWith(t, etcdtest.ServeRecords(11, 0, etcdtest.BaseRecords()...))
+		runCheckSnapshot(t, "-ojson", "--endpoints", endpoint, dataDir).
+			expectFacts(t, 3, "db matching=A", "snapshot_no_checksum")
+		runCheckSnapshot(t, "-ojson", filepath.Join(dataDir, "member"), writeSnapshotFile(t, "a.db", corruptRecords())).
+			expectFacts(t, 1, "changed_key /k/4 without majority")
+	})
 }
 
 // writeBackups writes variants of etcdtest.BaseRecords, and returns their paths by name.
@@ -132,12 +135,12 @@ func TestCheckSnapshot_ComparesFileWithCluster(t *testing.T) {
 	paths := writeBackups(t)
 	good := etcdtest.ServeRecords(11, 0, etcdtest.BaseRecords()...)
 	compacted := etcdtest.ServeRecords(12, 12, etcdtest.BaseRecords(etcdtest.KeyValueAt("/k/1", "new", 12))...)
-	endpoints := map[string]string{
-		"healthy":   etcdtest.StartWith(t, good, good, good),
-		"divergent": etcdtest.StartWith(t, good, good, etcdtest.ServeRecords(11, 0, corruptRecords()...)),
-		"compacted": etcdtest.StartWith(t, compacted, compacted, compacted),
+	clusters := map[string][]func(*etcdtest.Member){
+		"healthy":   {good, good, good},
+		"divergent": {good, good, etcdtest.ServeRecords(11, 0, corruptRecords()...)},
+		"compacted": {compacted, compacted, compacted},
 	}
-	runCheckSnapshot(t, paths["good"], paths["newer"], "--endpoints", endpoints["healthy"]).expectUsageError(t)
+	runCheckSnapshot(t, paths["good"], paths["newer"], "--endpoints=127.0.0.1:1").expectUsageError(t)
 	for _, tc := range []struct {
 		file, cluster string
 		exitCode      int
@@ -154,8 +157,11 @@ func TestCheckSnapshot_ComparesFileWithCluster(t *testing.T) {
 		{"foreign", "healthy", 3, "different_clusters; divergent_keys=0"},
 	} {
 		t.Run(tc.file+" and "+tc.cluster, func(t *testing.T) {
-			runCheckSnapshot(t, paths[tc.file], "--endpoints", endpoints[tc.cluster], "--restore-commands", "-ojson",
-				"--wait=1m").expectFacts(t, tc.exitCode, strings.Split(tc.facts, "; ")...)
+			synctest.Test(t, func(t *testing.T) {
+				url := etcdtest.StartWith(t, clusters[tc.cluster]...)
+				runCheckSnapshot(t, paths[tc.file], "--endpoints", url, "--restore-commands", "-ojson").
+					expectFacts(t, tc.exitCode, strings.Split(tc.facts, "; ")...)
+			})
 		})
 	}
 }

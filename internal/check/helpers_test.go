@@ -1,10 +1,13 @@
 package check
 
 import (
+	"io"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
@@ -22,17 +25,28 @@ type checkRun struct {
 	elapsed time.Duration
 }
 
+// testSystem has no environment variables, and reaches the members of package etcdtest.
+var testSystem = etcdclient.System{Dial: etcdtest.Dial}
+
+// runCommand runs a command on testSystem, and discards its stderr.
+func runCommand(t *testing.T, newCommand clitest.Constructor[etcdclient.System], args ...string) (int, string) {
+	t.Helper()
+	var stdout strings.Builder
+	err := clitest.Execute(t.Context(), newCommand(testSystem, &stdout, io.Discard), args...)
+	return clitest.ExitCode(err), stdout.String()
+}
+
 // runCheck runs "parallax check" with the given arguments.
 func runCheck(t *testing.T, args ...string) checkRun {
 	t.Helper()
-	exitCode, stdout := clitest.Run(t, Command, args...)
+	exitCode, stdout := runCommand(t, Command, args...)
 	return checkRun{exitCode: exitCode, stdout: stdout}
 }
 
 // runCheckSnapshot runs "parallax check-snapshot" with the given arguments.
 func runCheckSnapshot(t *testing.T, args ...string) checkRun {
 	t.Helper()
-	exitCode, stdout := clitest.Run(t, SnapshotCommand, args...)
+	exitCode, stdout := runCommand(t, SnapshotCommand, args...)
 	return checkRun{exitCode: exitCode, stdout: stdout}
 }
 

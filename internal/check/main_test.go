@@ -10,9 +10,9 @@ import (
 )
 
 // Most tests in this package use fake members that are real gRPC servers,
-// because they cover TLS, etcd's errors and connection failures. They therefore
-// run in real time, and in parallel. Tests that depend only on timing use a
-// simulated cluster and clock instead; see simulation_test.go.
+// because they cover TLS, etcd's errors and connection failures. Those that need
+// raft use a simulated cluster instead; see simulation_test.go. Both kinds run in
+// simulated time.
 func TestMain(m *testing.M) {
 	check.Command = command.NewCheck
 	check.SnapshotCommand = command.NewCheckSnapshot

@@ -4,6 +4,7 @@ import (
 	"context"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -12,7 +13,6 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil"
@@ -23,16 +23,20 @@ func TestCheck_InconclusiveWhenMembersCannotBeFullyCompared(t *testing.T) {
 	t.Parallel()
 	t.Run("the cluster has one member", func(t *testing.T) {
 		t.Parallel()
-		c := etcdtest.Start(t, 1, 10)
-		runCheck(t, "--endpoints", c.URLs()[0], "-ojson").expectFacts(t, 3, "too_few_members", "A unverified")
+		synctest.Test(t, func(t *testing.T) {
+			c := etcdtest.Start(t, 1, 10)
+			runCheck(t, "--endpoints", c.URLs()[0], "-ojson").expectFacts(t, 3, "too_few_members", "A unverified")
+		})
 	})
 	t.Run("all members are stopped", func(t *testing.T) {
 		t.Parallel()
-		c := etcdtest.StartWithThousandKeys(t)
-		for _, m := range c.Members {
-			m.Stop()
-		}
-		runCheck(t, "--endpoints", c.URLs()[0], "--wait", "1s").expect(t, 3)
+		synctest.Test(t, func(t *testing.T) {
+			c := etcdtest.StartWithThousandKeys(t)
+			for _, m := range c.Members {
+				m.Stop()
+			}
+			runCheck(t, "--endpoints", c.URLs()[0], "--wait", "1s").expect(t, 3)
+		})
 	})
 }
 
@@ -60,14 +64,16 @@ func TestCheck_DetectsRevisionSkewInIdleCluster(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			c := etcdtest.StartWithThousandKeys(t)
-			for i, m := range c.Members {
-				m.Update(func(m *etcdtest.Member) {
-					m.Revision = tc.revisions[i]
-					m.RaftIndex, m.AppliedIndex = 20, 20
-				})
-			}
-			runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "-ojson").expectFacts(t, 1, tc.wantFacts...)
+			synctest.Test(t, func(t *testing.T) {
+				c := etcdtest.StartWithThousandKeys(t)
+				for i, m := range c.Members {
+					m.Update(func(m *etcdtest.Member) {
+						m.Revision = tc.revisions[i]
+						m.RaftIndex, m.AppliedIndex = 20, 20
+					})
+				}
+				runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "-ojson").expectFacts(t, 1, tc.wantFacts...)
+			})
 		})
 	}
 }
@@ -76,102 +82,113 @@ func TestCheck_DetectsRevisionSkewInIdleCluster(t *testing.T) {
 // writes whose revisions have shifted as a result.
 func TestCheck_ListsKeysWrittenAfterSkippedEntry(t *testing.T) {
 	t.Parallel()
-	c := etcdtest.StartWithThousandKeys(t)
-	put := func(key string, revision int64) *mvccpb.KeyValue { return etcdtest.KeyValueAt(key, "v", revision) }
-	for i, m := range c.Members {
-		revision, kvs := int64(12), []*mvccpb.KeyValue{put("/first", 3), put("/lost", 11), put("/next", 12)}
-		if i == 1 {
-			revision, kvs = 11, []*mvccpb.KeyValue{put("/first", 3), put("/next", 11)}
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.StartWithThousandKeys(t)
+		put := func(key string, revision int64) *mvccpb.KeyValue { return etcdtest.KeyValueAt(key, "v", revision) }
+		for i, m := range c.Members {
+			revision, kvs := int64(12), []*mvccpb.KeyValue{put("/first", 3), put("/lost", 11), put("/next", 12)}
+			if i == 1 {
+				revision, kvs = 11, []*mvccpb.KeyValue{put("/first", 3), put("/next", 11)}
+			}
+			m.Update(func(m *etcdtest.Member) {
+				m.Revision = revision
+				m.RaftIndex, m.AppliedIndex = 20, 20
+				etcdtest.ServeRecords(revision, 0, kvs...)(m)
+			})
 		}
-		m.Update(func(m *etcdtest.Member) {
-			m.Revision = revision
-			m.RaftIndex, m.AppliedIndex = 20, 20
-			etcdtest.ServeRecords(revision, 0, kvs...)(m)
-		})
-	}
 
-	for _, method := range methods {
-		got := runCheck(t, "--endpoints", c.URLs()[0], "-ojson", method).expectFacts(t, 1,
-			"revision_offset on B", "missing_key /lost on B", "key_revision_mismatch /next on B", "divergent_keys=2")
-		if len(got.InconclusiveReasons) > 0 || got.Cause != report.CauseApply {
-			t.Errorf("%s: got the reasons %v and the cause %q", method, got.InconclusiveReasons, got.Cause)
+		for _, method := range methods {
+			got := runCheck(t, "--endpoints", c.URLs()[0], "-ojson", method).expectFacts(t, 1,
+				"revision_offset on B", "missing_key /lost on B", "key_revision_mismatch /next on B",
+				"divergent_keys=2")
+			if len(got.InconclusiveReasons) > 0 || got.Cause != report.CauseApply {
+				t.Errorf("%s: got the reasons %v and the cause %q", method, got.InconclusiveReasons, got.Cause)
+			}
 		}
-	}
+	})
 }
 
 // Endpoints from two clusters are a mistake. The command must not guess which
 // cluster the user meant.
 func TestCheck_InconclusiveWithEndpointsOfTwoClusters(t *testing.T) {
 	t.Parallel()
-	first, second := etcdtest.StartWithThousandKeys(t), etcdtest.StartWithThousandKeys(t)
-	for _, m := range second.Members {
-		m.Update(func(m *etcdtest.Member) {
-			m.ClusterID = 200
-			m.ID += 10
-		})
-	}
+	synctest.Test(t, func(t *testing.T) {
+		first, second := etcdtest.StartWithThousandKeys(t), etcdtest.StartWithThousandKeys(t)
+		for _, m := range second.Members {
+			m.Update(func(m *etcdtest.Member) {
+				m.ClusterID = 200
+				m.ID += 10
+			})
+		}
 
-	run := runCheck(t, "--endpoints", first.URLs()[0]+","+second.URLs()[0], "--rate", "0")
-	run.expect(t, 3, "the cluster is split", "runbook foreign-cluster")
-	if !strings.Contains(run.stdout, first.URLs()[0]) && !strings.Contains(run.stdout, second.URLs()[0]) {
-		t.Errorf("output names neither endpoint:\n%s", run.stdout)
-	}
+		run := runCheck(t, "--endpoints", first.URLs()[0]+","+second.URLs()[0], "--rate", "0")
+		run.expect(t, 3, "the cluster is split", "runbook foreign-cluster")
+		if !strings.Contains(run.stdout, first.URLs()[0]) && !strings.Contains(run.stdout, second.URLs()[0]) {
+			t.Errorf("output names neither endpoint:\n%s", run.stdout)
+		}
+	})
 }
 
 func TestCheck_ReportsStoppedMemberAndComparesOthers(t *testing.T) {
 	t.Parallel()
-	c := etcdtest.StartWithThousandKeys(t)
-	c.Members[2].Stop()
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.StartWithThousandKeys(t)
+		c.Members[2].Stop()
 
-	run := runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "--wait", "2s", "--output", "json")
-	res := run.expectFacts(t, 3, "keys_compared=1000", "B ok", "C unreachable", "member_unreachable for C")
-	if reasons := res.InconclusiveReasons; len(reasons) != 1 || !strings.Contains(reasons[0].Message, c.URLs()[2]) {
-		t.Errorf("reasons = %q, want a single reason naming %s", reasons, c.URLs()[2])
-	}
+		run := runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "--wait", "2s", "--output", "json")
+		res := run.expectFacts(t, 3, "keys_compared=1000", "B ok", "C unreachable", "member_unreachable for C")
+		if reasons := res.InconclusiveReasons; len(reasons) != 1 || !strings.Contains(reasons[0].Message, c.URLs()[2]) {
+			t.Errorf("reasons = %q, want a single reason naming %s", reasons, c.URLs()[2])
+		}
+	})
 }
 
 func TestCheck_ExplainsMissingReadPermission(t *testing.T) {
 	t.Parallel()
-	c := etcdtest.StartWithThousandKeys(t)
-	for _, m := range c.Members {
-		m.Update(func(m *etcdtest.Member) {
-			m.RangeFunc = func(context.Context, *pb.RangeRequest) (*pb.RangeResponse, error) {
-				return nil, status.Error(codes.PermissionDenied, "etcdserver: permission denied")
-			}
-		})
-	}
-	runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "--wait", "2s", "--read-keys").
-		expect(t, 3, "permission was denied; set --user")
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.StartWithThousandKeys(t)
+		for _, m := range c.Members {
+			m.Update(func(m *etcdtest.Member) {
+				m.RangeFunc = func(context.Context, *pb.RangeRequest) (*pb.RangeResponse, error) {
+					return nil, status.Error(codes.PermissionDenied, "etcdserver: permission denied")
+				}
+			})
+		}
+		runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "--wait", "2s", "--read-keys").
+			expect(t, 3, "permission was denied; set --user")
+	})
 }
 
 // The check must not pass if members deny access to their leases. It does pass
 // if their etcd version is too old to list leases.
 func TestCheck_VerdictWhenLeasesCannotBeListed(t *testing.T) {
 	t.Parallel()
-	const summary = "1,000 keys on 3 members; revisions, member lists, users and roles also match.\n"
-	for wantVerdict, leaseErr := range map[string]error{
-		"INCONCLUSIVE": rpctypes.ErrGRPCPermissionDenied,
-		"CONSISTENT":   status.Error(codes.Unimplemented, "unknown method"),
-	} {
-		c := etcdtest.StartWithThousandKeys(t)
-		for _, m := range c.Members {
-			m.Update(func(m *etcdtest.Member) {
-				m.MethodErrors = map[string]error{pb.Lease_LeaseLeases_FullMethodName: leaseErr}
-			})
-		}
+	synctest.Test(t, func(t *testing.T) {
+		const summary = "1,000 keys on 3 members; revisions, member lists, users and roles also match.\n"
+		for wantVerdict, leaseErr := range map[string]error{
+			"INCONCLUSIVE": rpctypes.ErrGRPCPermissionDenied,
+			"CONSISTENT":   status.Error(codes.Unimplemented, "unknown method"),
+		} {
+			c := etcdtest.StartWithThousandKeys(t)
+			for _, m := range c.Members {
+				m.Update(func(m *etcdtest.Member) {
+					m.MethodErrors = map[string]error{pb.Lease_LeaseLeases_FullMethodName: leaseErr}
+				})
+			}
 
-		run := runCheck(t, "--endpoints", c.URLs()[0])
-		if !strings.HasSuffix(run.stdout, summary) {
-			t.Errorf("output does not end with %q:\n%s", summary, run.stdout)
+			run := runCheck(t, "--endpoints", c.URLs()[0])
+			if !strings.HasSuffix(run.stdout, summary) {
+				t.Errorf("output does not end with %q:\n%s", summary, run.stdout)
+			}
+			const deniedReason = "etcdserver: permission denied"
+			if wantVerdict == "CONSISTENT" {
+				run.expect(t, 0)
+				run.expectNotInOutput(t, deniedReason)
+			} else {
+				run.expect(t, 3, deniedReason)
+			}
 		}
-		const deniedReason = "etcdserver: permission denied"
-		if wantVerdict == "CONSISTENT" {
-			run.expect(t, 0)
-			run.expectNotInOutput(t, deniedReason)
-		} else {
-			run.expect(t, 3, deniedReason)
-		}
-	}
+	})
 }
 
 // A listed member must be compared before the cluster can be called consistent,
@@ -197,22 +214,24 @@ func TestCheck_InconclusiveWhenListedMemberHasNoUsableURL(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			c := etcdtest.StartWithThousandKeys(t)
-			for _, m := range c.Members {
-				m.Update(func(m *etcdtest.Member) {
-					m.MemberListOverride = []*pb.Member{
-						{ID: 1, Name: "a", ClientURLs: c.URLs()[:1]},
-						{ID: 2, Name: "b", ClientURLs: c.URLs()[1:2]},
-						{ID: 3, Name: "c", ClientURLs: []string{tc.advertisedURL(c)}},
-					}
-				})
-			}
+			synctest.Test(t, func(t *testing.T) {
+				c := etcdtest.StartWithThousandKeys(t)
+				for _, m := range c.Members {
+					m.Update(func(m *etcdtest.Member) {
+						m.MemberListOverride = []*pb.Member{
+							{ID: 1, Name: "a", ClientURLs: c.URLs()[:1]},
+							{ID: 2, Name: "b", ClientURLs: c.URLs()[1:2]},
+							{ID: 3, Name: "c", ClientURLs: []string{tc.advertisedURL(c)}},
+						}
+					})
+				}
 
-			run := runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "--output", "json")
-			reasons := run.expectFacts(t, 3, "keys_compared=1000", "member_unreachable for c").InconclusiveReasons
-			if len(reasons) != 1 || !strings.Contains(reasons[0].Message, tc.wantReason) {
-				t.Errorf("reasons = %q, want one about member c that contains %q", reasons, tc.wantReason)
-			}
+				run := runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "--output", "json")
+				reasons := run.expectFacts(t, 3, "keys_compared=1000", "member_unreachable for c").InconclusiveReasons
+				if len(reasons) != 1 || !strings.Contains(reasons[0].Message, tc.wantReason) {
+					t.Errorf("reasons = %q, want one about member c that contains %q", reasons, tc.wantReason)
+				}
+			})
 		})
 	}
 }
@@ -236,20 +255,22 @@ func TestCheck_BlamesNoMemberWithoutQuorum(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			c := etcdtest.Start(t, 5, 10)
-			for i, divergentKeys := range [][]int{nil, tc.divergentKeys} {
-				c.Members[i].Update(func(m *etcdtest.Member) {
-					m.LeaderID = 0
-					m.FailLinearizableList = true
-					m.RangeFunc = etcdtest.ServeThousandKeys(divergentKeys...)
-				})
-			}
-			for _, m := range c.Members[2:] {
-				m.Stop()
-			}
+			synctest.Test(t, func(t *testing.T) {
+				c := etcdtest.Start(t, 5, 10)
+				for i, divergentKeys := range [][]int{nil, tc.divergentKeys} {
+					c.Members[i].Update(func(m *etcdtest.Member) {
+						m.LeaderID = 0
+						m.FailLinearizableList = true
+						m.RangeFunc = etcdtest.ServeThousandKeys(divergentKeys...)
+					})
+				}
+				for _, m := range c.Members[2:] {
+					m.Stop()
+				}
 
-			run := runCheck(t, "--endpoints", strings.Join(c.URLs()[:2], ","), "--rate=0", "--wait=1s", "-ojson")
-			run.expectFacts(t, tc.wantExitCode, append(tc.wantFacts, "no_quorum", "member_unreachable for E")...)
+				run := runCheck(t, "--endpoints", strings.Join(c.URLs()[:2], ","), "--rate=0", "--wait=1s", "-ojson")
+				run.expectFacts(t, tc.wantExitCode, append(tc.wantFacts, "no_quorum", "member_unreachable for E")...)
+			})
 		})
 	}
 }
@@ -258,58 +279,64 @@ func TestCheck_BlamesNoMemberWithoutQuorum(t *testing.T) {
 // gives it away, no member is blamed.
 func TestCheck_DetectsEndpointOfClonedCluster(t *testing.T) {
 	t.Parallel()
-	original, clone := etcdtest.StartWithThousandKeys(t), etcdtest.StartWithThousandKeys(t)
-	for i := range clone.Members {
-		original.Members[i].Update(func(m *etcdtest.Member) { m.RaftIndex, m.AppliedIndex = 20, 20 })
-		clone.Members[i].Update(func(m *etcdtest.Member) {
-			m.RaftIndex, m.AppliedIndex, m.RangeFunc = 4, 4, etcdtest.ServeThousandKeys(7)
-		})
-	}
-	run := runCheck(t, "--endpoints", original.URLs()[0]+","+clone.URLs()[1])
-	run.expect(t, 3, "two clusters with the same IDs")
-	run.expectNotInOutput(t, "/k/0007")
+	synctest.Test(t, func(t *testing.T) {
+		original, clone := etcdtest.StartWithThousandKeys(t), etcdtest.StartWithThousandKeys(t)
+		for i := range clone.Members {
+			original.Members[i].Update(func(m *etcdtest.Member) { m.RaftIndex, m.AppliedIndex = 20, 20 })
+			clone.Members[i].Update(func(m *etcdtest.Member) {
+				m.RaftIndex, m.AppliedIndex, m.RangeFunc = 4, 4, etcdtest.ServeThousandKeys(7)
+			})
+		}
+		run := runCheck(t, "--endpoints", original.URLs()[0]+","+clone.URLs()[1])
+		run.expect(t, 3, "two clusters with the same IDs")
+		run.expectNotInOutput(t, "/k/0007")
+	})
 }
 
 func TestCheck_ReportsEachUnreachableMemberWhenOnlyOneResponds(t *testing.T) {
 	t.Parallel()
-	c := etcdtest.StartWithThousandKeys(t)
-	c.Members[1].Stop()
-	c.Members[2].Stop()
-	runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "--wait", "1s", "-ojson").expectFacts(t, 3,
-		"keys_compared=0", "member_unreachable for B", "member_unreachable for C", "no_quorum")
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.StartWithThousandKeys(t)
+		c.Members[1].Stop()
+		c.Members[2].Stop()
+		runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "--wait", "1s", "-ojson").expectFacts(t, 3,
+			"keys_compared=0", "member_unreachable for B", "member_unreachable for C", "no_quorum")
+	})
 }
 
 // With --wait, the command can gate a member's join: it waits for a member that
 // has been added but has not started yet.
 func TestCheck_WaitsForUnstartedMember(t *testing.T) {
 	t.Parallel()
-	c := etcdtest.StartWithThousandKeys(t)
-	setThirdMember := func(third *pb.Member) {
-		for _, m := range c.Members {
-			m.Update(func(m *etcdtest.Member) {
-				m.MemberListOverride = []*pb.Member{
-					{ID: 1, Name: "A", ClientURLs: c.URLs()[:1]},
-					{ID: 2, Name: "B", ClientURLs: c.URLs()[1:2]},
-					{ID: 3, Name: third.GetName(), ClientURLs: third.GetClientURLs()},
-				}
-			})
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.StartWithThousandKeys(t)
+		setThirdMember := func(third *pb.Member) {
+			for _, m := range c.Members {
+				m.Update(func(m *etcdtest.Member) {
+					m.MemberListOverride = []*pb.Member{
+						{ID: 1, Name: "A", ClientURLs: c.URLs()[:1]},
+						{ID: 2, Name: "B", ClientURLs: c.URLs()[1:2]},
+						{ID: 3, Name: third.GetName(), ClientURLs: third.GetClientURLs()},
+					}
+				})
+			}
 		}
-	}
-	setThirdMember(&pb.Member{})
-	stderr := &outputTrigger{
-		Substring: "was added to the cluster but has never started; waiting up to 1m0s (--wait)",
-		Action:    func() { setThirdMember(&pb.Member{Name: "C", ClientURLs: c.URLs()[2:]}) },
-	}
+		setThirdMember(&pb.Member{})
+		stderr := &outputTrigger{
+			Substring: "was added to the cluster but has never started; waiting up to 1m0s (--wait)",
+			Action:    func() { setThirdMember(&pb.Member{Name: "C", ClientURLs: c.URLs()[2:]}) },
+		}
 
-	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Second)
-	defer cancel()
-	var out strings.Builder
-	startedAt := time.Now()
-	err := clitest.Execute(ctx, Command(etcdclient.System{}, &out, stderr), "--endpoints", c.URLs()[0], "--wait", "1m")
-	if err != nil || !strings.Contains(out.String(), "keys on 3 members") || !stderr.Fired {
-		t.Errorf("after %v: error = %v and waited: %v, want all three members compared after waiting:\n%s",
-			time.Since(startedAt), err, stderr.Fired, &out)
-	}
+		ctx, cancel := context.WithTimeout(t.Context(), 50*time.Second)
+		defer cancel()
+		var out strings.Builder
+		startedAt := time.Now()
+		err := clitest.Execute(ctx, Command(testSystem, &out, stderr), "--endpoints", c.URLs()[0], "--wait", "1m")
+		if err != nil || !strings.Contains(out.String(), "keys on 3 members") || !stderr.Fired {
+			t.Errorf("after %v: error = %v and waited: %v, want all three members compared after waiting:\n%s",
+				time.Since(startedAt), err, stderr.Fired, &out)
+		}
+	})
 }
 
 // The first endpoint was restored as a cluster of one, and the second belongs
@@ -320,63 +347,69 @@ func TestCheck_PrefersRunningClusterOverSingleRestoredMember(t *testing.T) {
 	for name, delay := range map[string]time.Duration{"prompt": 0, "first probe times out": 1500 * time.Millisecond} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			c, restored := etcdtest.StartWithThousandKeys(t), etcdtest.Start(t, 1, 10)
-			restored.Members[0].Update(func(m *etcdtest.Member) {
-				m.ClusterID, m.ID, m.LeaderID = 200, 11, 11
-				// A restore keeps the revision, but starts a new raft log.
-				m.RaftIndex, m.AppliedIndex = 4, 4
-			})
-			running := c.Members[1]
-			running.Update(func(m *etcdtest.Member) { m.HangStatus = delay > 0 })
-			time.AfterFunc(delay, func() { running.Update(func(m *etcdtest.Member) { m.HangStatus = false }) })
+			synctest.Test(t, func(t *testing.T) {
+				c, restored := etcdtest.StartWithThousandKeys(t), etcdtest.Start(t, 1, 10)
+				restored.Members[0].Update(func(m *etcdtest.Member) {
+					m.ClusterID, m.ID, m.LeaderID = 200, 11, 11
+					// A restore keeps the revision, but starts a new raft log.
+					m.RaftIndex, m.AppliedIndex = 4, 4
+				})
+				running := c.Members[1]
+				running.Update(func(m *etcdtest.Member) { m.HangStatus = delay > 0 })
+				time.AfterFunc(delay, func() { running.Update(func(m *etcdtest.Member) { m.HangStatus = false }) })
 
-			runCheck(t, "--endpoints="+restored.URLs()[0]+","+running.URL, "--rate", "0", "--wait", "1m", "-ojson").
-				expectFacts(t, 3, "keys_compared=1000", "A ok", "B ok", "C ok")
+				runCheck(t, "--endpoints="+restored.URLs()[0]+","+running.URL, "--rate", "0", "--wait", "1m", "-ojson").
+					expectFacts(t, 3, "keys_compared=1000", "A ok", "B ok", "C ok")
+			})
 		})
 	}
 }
 
 func TestCheck_ReportsWrongPasswordAsLoginFailure(t *testing.T) {
-	t.Parallel() // The test spends most of its time waiting.
-	c := etcdtest.StartWithThousandKeys(t)
-	for _, m := range c.Members {
-		m.Update(func(m *etcdtest.Member) {
-			m.MethodErrors = map[string]error{
-				pb.Auth_Authenticate_FullMethodName:    rpctypes.ErrGRPCAuthFailed,
-				pb.KV_Range_FullMethodName:             rpctypes.ErrGRPCUserEmpty,
-				pb.Maintenance_Snapshot_FullMethodName: rpctypes.ErrGRPCUserEmpty,
-			}
-		})
-	}
-	args := []string{"--endpoints", c.URLs()[0], "--user", "root", "--password-file",
-		testutil.WriteFile(t, "password", "wrong\n")}
-	code, out := clitest.Run(t, Command, append(args, "--rate", "0")...)
-	if code != 3 || strings.Count(out, " password.") != 3 ||
-		!strings.Contains(out, "no keys could be compared") {
-		t.Errorf("exit %d\n%s", code, out)
-	}
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.StartWithThousandKeys(t)
+		for _, m := range c.Members {
+			m.Update(func(m *etcdtest.Member) {
+				m.MethodErrors = map[string]error{
+					pb.Auth_Authenticate_FullMethodName:    rpctypes.ErrGRPCAuthFailed,
+					pb.KV_Range_FullMethodName:             rpctypes.ErrGRPCUserEmpty,
+					pb.Maintenance_Snapshot_FullMethodName: rpctypes.ErrGRPCUserEmpty,
+				}
+			})
+		}
+		args := []string{"--endpoints", c.URLs()[0], "--user", "root", "--password-file",
+			testutil.WriteFile(t, "password", "wrong\n")}
+		code, out := runCommand(t, Command, append(args, "--rate", "0")...)
+		if code != 3 || strings.Count(out, " password.") != 3 ||
+			!strings.Contains(out, "no keys could be compared") {
+			t.Errorf("exit %d\n%s", code, out)
+		}
+	})
 }
 
 // After a member has been removed, only the --endpoints flag shows that the
 // cluster had a third member. The result must then be inconclusive.
 func TestCheck_ReportsEndpointOfRemovedMember(t *testing.T) {
-	t.Parallel() // The test spends most of its time waiting.
-	c := etcdtest.StartWithThousandKeys(t)
-	memberList := []*pb.Member{{ID: 1, Name: "A", ClientURLs: c.URLs()[:1]},
-		{ID: 2, Name: "B", ClientURLs: c.URLs()[1:2]}}
-	for _, m := range c.Members {
-		m.Update(func(m *etcdtest.Member) { m.MemberListOverride = memberList })
-	}
-	c.Members[2].Stop()
-	const want = "; this endpoint is not in the member list, so its member may have been removed or may not have " +
-		"rejoined yet"
-	args := []string{"--endpoints", strings.Join(c.URLs(), ","), "--wait", "3s"}
-	if code, out := clitest.Run(t, Command, args...); code != 3 || !strings.Contains(out, want) {
-		t.Errorf("check: exit %d\n%s", code, out)
-	}
-	if code, out := clitest.Run(t, Command, "--endpoints", c.URLs()[0]); code != 0 {
-		t.Errorf("check without the removed endpoint: exit %d\n%s", code, out)
-	}
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.StartWithThousandKeys(t)
+		memberList := []*pb.Member{{ID: 1, Name: "A", ClientURLs: c.URLs()[:1]},
+			{ID: 2, Name: "B", ClientURLs: c.URLs()[1:2]}}
+		for _, m := range c.Members {
+			m.Update(func(m *etcdtest.Member) { m.MemberListOverride = memberList })
+		}
+		c.Members[2].Stop()
+		const want = "; this endpoint is not in the member list, so its member may have been removed or may not have " +
+			"rejoined yet"
+		args := []string{"--endpoints", strings.Join(c.URLs(), ","), "--wait", "3s"}
+		if code, out := runCommand(t, Command, args...); code != 3 || !strings.Contains(out, want) {
+			t.Errorf("check: exit %d\n%s", code, out)
+		}
+		if code, out := runCommand(t, Command, "--endpoints", c.URLs()[0]); code != 0 {
+			t.Errorf("check without the removed endpoint: exit %d\n%s", code, out)
+		}
+	})
 }
 
 // An outputTrigger is an [io.Writer] that calls Action the first time a write

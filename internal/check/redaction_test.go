@@ -3,14 +3,13 @@ package check
 import (
 	"strings"
 	"testing"
+	"testing/synctest"
 
 	"github.com/etcd-parallax/parallax/internal/etcdtest"
-	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 )
 
 func TestCheck_RedactsKeyNamesInEveryFormat(t *testing.T) {
 	t.Parallel()
-	c := etcdtest.StartWithSecrets(t)
 	for name, tc := range map[string]struct {
 		flags                 []string
 		wantShown, wantHidden []string
@@ -47,10 +46,13 @@ func TestCheck_RedactsKeyNamesInEveryFormat(t *testing.T) {
 	} {
 		for _, format := range []string{"text", "json"} {
 			t.Run(name+"/"+format, func(t *testing.T) {
-				args := append([]string{"--endpoints", c.URLs()[0], "--rate", "0", "--output", format}, tc.flags...)
-				run := runCheck(t, args...)
-				run.expect(t, 1, tc.wantShown...)
-				run.expectNotInOutput(t, tc.wantHidden...)
+				synctest.Test(t, func(t *testing.T) {
+					c := etcdtest.StartWithSecrets(t)
+					args := append([]string{"--endpoints", c.URLs()[0], "--rate", "0", "--output", format}, tc.flags...)
+					run := runCheck(t, args...)
+					run.expect(t, 1, tc.wantShown...)
+					run.expectNotInOutput(t, tc.wantHidden...)
+				})
 			})
 		}
 	}
@@ -64,30 +66,33 @@ func TestCheck_RedactsKeyNamesInEveryFormat(t *testing.T) {
 // Member A has skipped the entry that created the first of two Secrets, so on A
 // the second Secret has the revision of the first.
 func TestCheck_RedactsSecretsAlikeInMembersAndFiles(t *testing.T) {
-	t.Parallel() // The test spends most of its time waiting.
-	const lostKey, nextKey = "/registry/secrets/shop/lost", "/registry/secrets/shop/next"
-	correctRecords := etcdtest.BaseRecords(etcdtest.KeyValueAt(lostKey, "v", 12), etcdtest.KeyValueAt(nextKey, "v", 13))
-	divergentRecords := etcdtest.BaseRecords(etcdtest.KeyValueAt(nextKey, "v", 12))
-	endpoint := etcdtest.StartWith(t,
-		etcdtest.ServeRecords(13, 0, divergentRecords...),
-		etcdtest.ServeRecords(13, 0, correctRecords...),
-		etcdtest.ServeRecords(13, 0, correctRecords...))
-	file := etcdtest.TempSnapshot(t, "a.db", etcdtest.Database{Records: divergentRecords})
-	for source, getOutput := range map[string]func() string{
-		"check": func() string {
-			_, out := clitest.Run(t, Command, "--endpoints", endpoint, "--verbose")
-			return out
-		},
-		"check with a snapshot file": func() string {
-			_, out := clitest.Run(t, SnapshotCommand, "--endpoints", endpoint, file, "--verbose")
-			return out
-		},
-	} {
-		out := getOutput()
-		for _, revision := range []string{"12", "13"} {
-			if !strings.Contains(out, "/registry/secrets/shop/<redacted, created at revision "+revision+">") {
-				t.Errorf("%s has no placeholder for the Secret created at revision %s:\n%s", source, revision, out)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const lostKey, nextKey = "/registry/secrets/shop/lost", "/registry/secrets/shop/next"
+		correctRecords := etcdtest.BaseRecords(
+			etcdtest.KeyValueAt(lostKey, "v", 12), etcdtest.KeyValueAt(nextKey, "v", 13))
+		divergentRecords := etcdtest.BaseRecords(etcdtest.KeyValueAt(nextKey, "v", 12))
+		endpoint := etcdtest.StartWith(t,
+			etcdtest.ServeRecords(13, 0, divergentRecords...),
+			etcdtest.ServeRecords(13, 0, correctRecords...),
+			etcdtest.ServeRecords(13, 0, correctRecords...))
+		file := etcdtest.TempSnapshot(t, "a.db", etcdtest.Database{Records: divergentRecords})
+		for source, getOutput := range map[string]func() string{
+			"check": func() string {
+				_, out := runCommand(t, Command, "--endpoints", endpoint, "--verbose")
+				return out
+			},
+			"check with a snapshot file": func() string {
+				_, out := runCommand(t, SnapshotCommand, "--endpoints", endpoint, file, "--verbose")
+				return out
+			},
+		} {
+			out := getOutput()
+			for _, revision := range []string{"12", "13"} {
+				if !strings.Contains(out, "/registry/secrets/shop/<redacted, created at revision "+revision+">") {
+					t.Errorf("%s has no placeholder for the Secret created at revision %s:\n%s", source, revision, out)
+				}
 			}
 		}
-	}
+	})
 }

@@ -6,6 +6,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -146,14 +147,16 @@ func TestRestoreInstructions_MatchLocalInstallation(t *testing.T) {
 // In --initial-cluster, etcd requires the member's name before each of its
 // URLs.
 func TestRestoreInstructions_ListEveryPeerURL(t *testing.T) {
-	endpoint := etcdtest.StartWith(t, func(m *etcdtest.Member) {
-		etcdtest.ServeRecords(12, 0, etcdtest.BaseRecords(etcdtest.KeyValueAt("/new", "", 12))...)(m)
-		m.MemberListOverride = []*pb.Member{
-			{ID: 1, Name: "a", ClientURLs: []string{m.URL}, PeerURLs: []string{"http://a:1", "http://b:1"}},
-		}
+	synctest.Test(t, func(t *testing.T) {
+		endpoint := etcdtest.StartWith(t, func(m *etcdtest.Member) {
+			etcdtest.ServeRecords(12, 0, etcdtest.BaseRecords(etcdtest.KeyValueAt("/new", "", 12))...)(m)
+			m.MemberListOverride = []*pb.Member{
+				{ID: 1, Name: "a", ClientURLs: []string{m.URL}, PeerURLs: []string{"http://a:1", "http://b:1"}},
+			}
+		})
+		file := writeSnapshotFile(t, "backup.db", etcdtest.BaseRecords())
+		runCheckSnapshot(t, "--endpoints", endpoint, "--restore-commands", file).expect(t, 0,
+			" --initial-cluster a=http://a:1,a=http://b:1 ",
+			" --initial-advertise-peer-urls http://a:1,http://b:1 ")
 	})
-	file := writeSnapshotFile(t, "backup.db", etcdtest.BaseRecords())
-	runCheckSnapshot(t, "--endpoints", endpoint, "--restore-commands", file).expect(t, 0,
-		" --initial-cluster a=http://a:1,a=http://b:1 ",
-		" --initial-advertise-peer-urls http://a:1,http://b:1 ")
 }

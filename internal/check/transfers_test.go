@@ -4,9 +4,9 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+	"testing/synctest"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
@@ -35,42 +35,46 @@ func TestCheck_SuggestsKeepAfterSnapshotTransferWithinMajority(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			c := startClusterWithExtraKeyOnC(t)
-			c.Members[tc.receiver].Update(func(m *etcdtest.Member) { m.SnapshotsFrom = []quorum.MemberID{1} })
+			synctest.Test(t, func(t *testing.T) {
+				c := startClusterWithExtraKeyOnC(t)
+				c.Members[tc.receiver].Update(func(m *etcdtest.Member) { m.SnapshotsFrom = []quorum.MemberID{1} })
 
-			var out, stderr strings.Builder
-			err := clitest.Execute(t.Context(), Command(etcdclient.System{}, &out, &stderr),
-				"--endpoints", c.URLs()[0], "-ojson")
-			got := reporttest.Decode(t, out.String())
-			if clitest.ExitCode(err) != 1 || got.Member("3").Status != report.MemberDivergent {
-				t.Fatalf("C is not reported as divergent: %v\n%s%s", err, &stderr, &out)
-			}
-			if got.HasNotice(report.CodeSnapshotTransfer) != tc.wantWarning {
-				t.Errorf("warnings = %v, want snapshot_transfer: %v", got.Warnings, tc.wantWarning)
-			}
-			if strings.Contains(got.NextCommand, "--keep") {
-				t.Errorf("next command = %q, want --keep to be left to the operator", got.NextCommand)
-			}
+				var out, stderr strings.Builder
+				err := clitest.Execute(t.Context(), Command(testSystem, &out, &stderr),
+					"--endpoints", c.URLs()[0], "-ojson")
+				got := reporttest.Decode(t, out.String())
+				if clitest.ExitCode(err) != 1 || got.Member("3").Status != report.MemberDivergent {
+					t.Fatalf("C is not reported as divergent: %v\n%s%s", err, &stderr, &out)
+				}
+				if got.HasNotice(report.CodeSnapshotTransfer) != tc.wantWarning {
+					t.Errorf("warnings = %v, want snapshot_transfer: %v", got.Warnings, tc.wantWarning)
+				}
+				if strings.Contains(got.NextCommand, "--keep") {
+					t.Errorf("next command = %q, want --keep to be left to the operator", got.NextCommand)
+				}
+			})
 		})
 	}
 }
 
 func TestVerbose_SaysHowFarBackSnapshotCountersReach(t *testing.T) {
 	t.Parallel()
-	c := startClusterWithExtraKeyOnC(t)
-	for i, m := range c.Members {
-		m.Update(func(m *etcdtest.Member) {
-			m.MetricsResponse = fmt.Sprintf("HTTP/1.1 200 OK\r\n\r\netcd_server_id{server_id=%q} 1\n"+
-				"# TYPE process_start_time_seconds gauge\nprocess_start_time_seconds %d\n", m.ID, 1_700_000_000+i)
-		})
-	}
+	synctest.Test(t, func(t *testing.T) {
+		c := startClusterWithExtraKeyOnC(t)
+		for i, m := range c.Members {
+			m.Update(func(m *etcdtest.Member) {
+				m.MetricsResponse = fmt.Sprintf("HTTP/1.1 200 OK\r\n\r\netcd_server_id{server_id=%q} 1\n"+
+					"# TYPE process_start_time_seconds gauge\nprocess_start_time_seconds %d\n", m.ID, 1_700_000_000+i)
+			})
+		}
 
-	const want = "counters of A and B reach back to 2023-11-14T22:13:21Z" // when B started
-	endpoints := "--endpoints=" + c.URLs()[0]
-	if _, out := clitest.Run(t, Command, endpoints); strings.Contains(out, want) {
-		t.Errorf("check mentions the counters without --verbose:\n%s", out)
-	}
-	if _, out := clitest.Run(t, Command, endpoints, "--verbose"); !strings.Contains(out, want) {
-		t.Errorf("the output of check does not contain %q:\n%s", want, out)
-	}
+		const want = "counters of A and B reach back to 2023-11-14T22:13:21Z" // when B started
+		endpoints := "--endpoints=" + c.URLs()[0]
+		if _, out := runCommand(t, Command, endpoints); strings.Contains(out, want) {
+			t.Errorf("check mentions the counters without --verbose:\n%s", out)
+		}
+		if _, out := runCommand(t, Command, endpoints, "--verbose"); !strings.Contains(out, want) {
+			t.Errorf("the output of check does not contain %q:\n%s", want, out)
+		}
+	})
 }

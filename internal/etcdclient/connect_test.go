@@ -7,6 +7,7 @@ import (
 	"net"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/spf13/pflag"
@@ -72,41 +73,45 @@ func TestConnect_RejectsInvalidFlags(t *testing.T) {
 // member does before it has started.
 func TestConnect_WaitsForStartingMember(t *testing.T) {
 	t.Parallel()
-	m := etcdtest.Start(t, 1, 5).Members[0]
-	url := "http://" + m.Addr()
-	m.Stop()
-	connected := make(chan error, 1)
-	go func() {
-		_, err := connectWithFlags(t, "--endpoints", url, "--wait", "1m")
-		connected <- err
-	}()
-	select {
-	case err := <-connected:
-		t.Fatalf("Connect returned before the member started: %v", err)
-	case <-time.After(3 * time.Second): // long enough to show that Connect does not give up
-	}
-	m.Restart(t)
-	if err := <-connected; err != nil {
-		t.Error(err)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		m := etcdtest.Start(t, 1, 5).Members[0]
+		url := "http://" + m.Addr()
+		m.Stop()
+		connected := make(chan error, 1)
+		go func() {
+			_, err := connectWithFlags(t, "--endpoints", url, "--wait", "1m")
+			connected <- err
+		}()
+		select {
+		case err := <-connected:
+			t.Fatalf("Connect returned before the member started: %v", err)
+		case <-time.After(3 * time.Second): // long enough to show that Connect does not give up
+		}
+		m.Restart(t)
+		if err := <-connected; err != nil {
+			t.Error(err)
+		}
+	})
 }
 
 func TestConnect_AuthenticatesWithPasswordFile(t *testing.T) {
 	t.Parallel()
-	c := etcdtest.Start(t, 1, 5)
-	c.Members[0].Update(func(m *etcdtest.Member) { m.User, m.Password = "root", "right" })
-	_, err := connectWithFlags(t, "--endpoints", c.URLs()[0], "--user", "unknown", "--password-file",
-		testutil.WriteFile(t, "password", "wrong\n"))
-	if err == nil || !strings.Contains(err.Error(),
-		"authentication as user unknown failed: etcdserver: authentication failed") ||
-		strings.Contains(err.Error(), "wrong") {
-		t.Errorf("got %v, want an authentication error that omits the password", err)
-	}
-	got, err := connectWithFlags(t, "--endpoints", c.URLs()[0], "--user", "root", "--password-file",
-		testutil.WriteFile(t, "password", "right\n"))
-	if err != nil || len(got.View().Members) != 1 {
-		t.Errorf("with the correct password: error %v, want a cluster with one member", err)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 1, 5)
+		c.Members[0].Update(func(m *etcdtest.Member) { m.User, m.Password = "root", "right" })
+		_, err := connectWithFlags(t, "--endpoints", c.URLs()[0], "--user", "unknown", "--password-file",
+			testutil.WriteFile(t, "password", "wrong\n"))
+		if err == nil || !strings.Contains(err.Error(),
+			"authentication as user unknown failed: etcdserver: authentication failed") ||
+			strings.Contains(err.Error(), "wrong") {
+			t.Errorf("got %v, want an authentication error that omits the password", err)
+		}
+		got, err := connectWithFlags(t, "--endpoints", c.URLs()[0], "--user", "root", "--password-file",
+			testutil.WriteFile(t, "password", "right\n"))
+		if err != nil || len(got.View().Members) != 1 {
+			t.Errorf("with the correct password: error %v, want a cluster with one member", err)
+		}
+	})
 }
 
 func TestConnect_StopsWhenCanceled(t *testing.T) {

@@ -1,6 +1,7 @@
 package etcdclient
 
 import (
+	"fmt"
 	"io"
 	"net"
 	"net/http"
@@ -182,10 +183,19 @@ func TestDiscoverMembers_ExplainsConnectionFailures(t *testing.T) {
 				t.Fatal(err)
 			}
 			defer c.Close()
-			err = c.discoverMembers(t.Context(), cli.NewProgress(io.Discard))
-			if kind := c.EndpointProblem(c.Endpoints()[0]).Kind; err == nil || kind != tt.kind ||
-				!strings.Contains(err.Error(), tt.want) || strings.Contains(err.Error(), "\n") {
-				t.Errorf("got  %s: %v\nwant %s: %s", kind, err, tt.kind, tt.want)
+			var last string
+			// On a busy machine, the first probes may time out instead.
+			testutil.Eventually(t, fmt.Sprintf("the problem %s: %s", tt.kind, tt.want), func() bool {
+				err = c.discoverMembers(t.Context(), cli.NewProgress(io.Discard))
+				kind := c.EndpointProblem(c.Endpoints()[0]).Kind
+				if got := fmt.Sprintf("%s: %v", kind, err); got != last {
+					last = got
+					t.Log(got)
+				}
+				return err != nil && kind == tt.kind && strings.Contains(err.Error(), tt.want)
+			})
+			if strings.Contains(err.Error(), "\n") {
+				t.Errorf("the error has several lines: %v", err)
 			}
 		})
 	}

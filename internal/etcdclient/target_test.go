@@ -7,6 +7,7 @@ import (
 
 	"github.com/spf13/pflag"
 
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 )
@@ -17,7 +18,7 @@ func resolveTarget(t *testing.T, environ []string, args ...string) (*Target, err
 	t.Helper()
 	var target Target
 	fs := pflag.NewFlagSet("", pflag.ContinueOnError)
-	target.AddFlags(fs, System{Environ: environ, RootDir: "/nonexistent"})
+	target.AddFlags(fs, System{Environ: environ, RootDir: "/nonexistent", Dial: etcdtest.Dial})
 	if err := fs.Parse(args); err != nil {
 		t.Fatal(err)
 	}

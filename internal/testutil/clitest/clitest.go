@@ -5,8 +5,6 @@ import (
 	"context"
 	"errors"
 	"io"
-	"strings"
-	"testing"
 
 	"github.com/spf13/cobra"
 
@@ -37,16 +35,3 @@ func ExitCode(err error) int {
 // always etcdclient.System. It is a type parameter because the tests of that
 // package import this one.
 type Constructor[System any] = func(system System, stdout, stderr io.Writer) *cobra.Command
-
-// Run creates a command with a zero System, which has no environment variables,
-// and runs it with args. It returns the exit code and stdout, and discards
-// stderr.
-func Run[System any](t *testing.T, newCommand Constructor[System], args ...string) (code int, stdout string) {
-	t.Helper()
-	var (
-		out        strings.Builder
-		zeroSystem System
-	)
-	err := Execute(t.Context(), newCommand(zeroSystem, &out, io.Discard), args...)
-	return ExitCode(err), out.String()
-}
