@@ -7,6 +7,7 @@ import (
 	"os"
 	"strings"
 	"testing"
+	"testing/synctest"
 
 	"github.com/spf13/pflag"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -28,7 +29,7 @@ type fakeRepair struct {
 	// spare is not in the member list.
 	spare *etcdtest.Member
 
-	// disrupt is called when the phase whose title starts with phase begins.
+	// disrupt is called when the title of a phase, or another message, starts with phase.
 	phase   string
 	disrupt func(*fakeRepair)
 }
@@ -53,7 +54,7 @@ func newFakeRepair(t *testing.T, numKept int) *fakeRepair {
 	}
 	f.options.Confirm.AssumeYes = true
 	flags := pflag.NewFlagSet("", pflag.ContinueOnError)
-	f.options.Target.AddFlags(flags, etcdclient.System{RootDir: t.TempDir()})
+	f.options.Target.AddFlags(flags, etcdclient.System{RootDir: t.TempDir(), Dial: etcdtest.Dial})
 	args := []string{"--endpoints=" + strings.Join(d.Endpoints, ",")}
 	f.decision = d
 	r := &repair{Options: &f.options, decision: d}
@@ -65,7 +66,7 @@ func newFakeRepair(t *testing.T, numKept int) *fakeRepair {
 
 // Write receives the output of the command.
 func (f *fakeRepair) Write(line []byte) (int, error) {
-	if f.disrupt != nil && strings.Contains(string(line), "] "+f.phase) {
+	if f.disrupt != nil && (strings.Contains(string(line), "] "+f.phase) || strings.HasPrefix(string(line), f.phase)) {
 		f.disrupt(f)
 	}
 	return f.t.Output().Write(line)
@@ -112,21 +113,25 @@ func TestRemove_RemovesMemberOnlyIfSafe(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			f := newFakeRepair(t, 2)
-			f.phase, f.disrupt = test.phase, test.disrupt
-			f.expect(Remove, pb.Cluster_MemberRemove_FullMethodName, test.wantTopic)
+			synctest.Test(t, func(t *testing.T) {
+				f := newFakeRepair(t, 2)
+				f.phase, f.disrupt = test.phase, test.disrupt
+				f.expect(Remove, pb.Cluster_MemberRemove_FullMethodName, test.wantTopic)
+			})
 		})
 	}
 }
 
 func TestRemove_NamesMissingDataDirBeforeFirstPhase(t *testing.T) {
 	t.Parallel()
-	var out strings.Builder
-	err := Remove(t.Context(), &newFakeRepair(t, 2).options, &out, io.Discard)
-	before, _, found := strings.Cut(out.String(), "] Compare")
-	if !found || !strings.Contains(before, "--data-dir") {
-		t.Errorf("--data-dir is not named before the first phase (error: %v):\n%s", err, &out)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		var out strings.Builder
+		err := Remove(t.Context(), &newFakeRepair(t, 2).options, &out, io.Discard)
+		before, _, found := strings.Cut(out.String(), "] Compare")
+		if !found || !strings.Contains(before, "--data-dir") {
+			t.Errorf("--data-dir is not named before the first phase (error: %v):\n%s", err, &out)
+		}
+	})
 }
 
 // The alarms are the first thing that Rejoin changes.
@@ -143,43 +148,53 @@ func TestRejoin_ChangesClusterOnlyIfVotersAgree(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			f := newFakeRepair(t, test.numKept)
-			f.target.Update(func(m *etcdtest.Member) { m.Removed = true })
-			f.phase, f.disrupt = "Compare", test.disrupt
-			f.expect(Rejoin, pb.Maintenance_Alarm_FullMethodName, test.wantTopic)
+			synctest.Test(t, func(t *testing.T) {
+				f := newFakeRepair(t, test.numKept)
+				f.removeTarget()
+				f.phase, f.disrupt = "Compare", test.disrupt
+				f.expect(Rejoin, pb.Maintenance_Alarm_FullMethodName, test.wantTopic)
+			})
 		})
 	}
 }
 
 func TestRemove_ProceedsIfMajorityOfLargerClusterAgrees(t *testing.T) {
 	t.Parallel()
-	f := newFakeRepair(t, 4)
-	f.corruptKept()
-	f.expect(Remove, pb.Cluster_MemberRemove_FullMethodName, "")
+	synctest.Test(t, func(t *testing.T) {
+		f := newFakeRepair(t, 4)
+		f.corruptKept()
+		f.expect(Remove, pb.Cluster_MemberRemove_FullMethodName, "")
+	})
 }
 
 func TestRemove_RefusesAnotherCluster(t *testing.T) {
 	t.Parallel()
-	f := newFakeRepair(t, 2)
-	f.decision.ClusterID++
-	r := &repair{Options: &f.options, decision: f.decision}
-	if err := errors.Join(os.Remove(r.decisionPath()), r.saveDecision()); err != nil {
-		t.Fatal(err)
-	}
-	f.expect(Remove, pb.Cluster_MemberRemove_FullMethodName, "repair-resume")
+	synctest.Test(t, func(t *testing.T) {
+		f := newFakeRepair(t, 2)
+		f.decision.ClusterID++
+		r := &repair{Options: &f.options, decision: f.decision}
+		if err := errors.Join(os.Remove(r.decisionPath()), r.saveDecision()); err != nil {
+			t.Fatal(err)
+		}
+		f.expect(Remove, pb.Cluster_MemberRemove_FullMethodName, "repair-resume")
+	})
 }
 
 func TestRejoin_RefusesBeforeRemoval(t *testing.T) {
 	t.Parallel()
-	newFakeRepair(t, 2).expect(Rejoin, pb.Maintenance_Alarm_FullMethodName, "repair-resume")
+	synctest.Test(t, func(t *testing.T) {
+		newFakeRepair(t, 2).expect(Rejoin, pb.Maintenance_Alarm_FullMethodName, "repair-resume")
+	})
 }
 
 func TestUndo_RefusesAfterRemoval(t *testing.T) {
 	t.Parallel()
-	f := newFakeRepair(t, 2)
-	f.target.Update(func(m *etcdtest.Member) { m.Removed = true })
-	err := Undo(t.Context(), &f.options, f, io.Discard)
-	if err == nil || !strings.Contains(err.Error(), "has been removed") {
-		t.Errorf("got the error %v, want a refusal to start a removed member", err)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		f := newFakeRepair(t, 2)
+		f.removeTarget()
+		err := Undo(t.Context(), &f.options, f, io.Discard)
+		if err == nil || !strings.Contains(err.Error(), "has been removed") {
+			t.Errorf("got the error %v, want a refusal to start a removed member", err)
+		}
+	})
 }

@@ -54,7 +54,7 @@ func connectToFake(t *testing.T) *etcdclient.Cluster {
 	t.Helper()
 	var target etcdclient.Target
 	flags := pflag.NewFlagSet("", pflag.ContinueOnError)
-	target.AddFlags(flags, etcdclient.System{RootDir: t.TempDir()})
+	target.AddFlags(flags, etcdclient.System{RootDir: t.TempDir(), Dial: etcdtest.Dial})
 	args := []string{"--wait=2m", "--endpoints=" + etcdtest.Start(t, 1, 1).URLs()[0]}
 	if err := errors.Join(flags.Parse(args), target.LoadConnectionSettings()); err != nil {
 		t.Fatal(err)

@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"testing/synctest"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -70,7 +71,7 @@ func (f *fixture) writeMemberDir(dir string, id quorum.MemberID) string {
 func (f *fixture) run(ctx context.Context, args ...string) (exitCode int, output string) {
 	f.t.Helper()
 	var out strings.Builder
-	system := etcdclient.System{RootDir: f.root, Environ: []string{"TMPDIR=" + f.tempDir}}
+	system := etcdclient.System{RootDir: f.root, Environ: []string{"TMPDIR=" + f.tempDir}, Dial: etcdtest.Dial}
 	args = append([]string{"--wait=1m", "--file=" + f.memberDir, "--keep=A", "--endpoints=" + f.kept.URL}, args...)
 	err := clitest.Execute(ctx, Command(system, &out, io.Discard), args...)
 	if out.Len() == 0 && err != nil {
@@ -131,61 +132,76 @@ func TestRun_ListsLostWrites(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			f := newFixture(t, test.script)
-			var args []string
-			if f.model.earlier != nil {
-				args = append(args, "--snapshot="+f.writeDatabase(filepath.Join(f.root, "earlier.db"), f.model.earlier))
-			}
-			var got []string
-			for _, key := range f.expectReport(min(len(test.want), 1), args...).LostKeys.Keys {
-				got = append(got, fmt.Sprint(key.Key, " ", key.Kind, map[bool]string{false: "?"}[key.LossConfirmed]))
-			}
-			if strings.Join(got, ", ") != test.want {
-				t.Errorf("listed %q, want %q", got, test.want)
-			}
+			synctest.Test(t, func(t *testing.T) {
+				f := newFixture(t, test.script)
+				var args []string
+				if f.model.earlier != nil {
+					args = append(args,
+						"--snapshot="+f.writeDatabase(filepath.Join(f.root, "earlier.db"), f.model.earlier))
+				}
+				var got []string
+				for _, key := range f.expectReport(min(len(test.want), 1), args...).LostKeys.Keys {
+					got = append(got,
+						fmt.Sprint(key.Key, " ", key.Kind, map[bool]string{false: "?"}[key.LossConfirmed]))
+				}
+				if strings.Join(got, ", ") != test.want {
+					t.Errorf("listed %q, want %q", got, test.want)
+				}
+			})
 		})
 	}
 }
 
 func TestRun_SaysThatItOmitsDeletedKeys(t *testing.T) {
 	t.Parallel()
-	newFixture(t, "a=1 a= b=1 K:compact").expectGolden("deleted-on-both", 0)
+	synctest.Test(t, func(t *testing.T) {
+		newFixture(t, "a=1 a= b=1 K:compact").expectGolden("deleted-on-both", 0)
+	})
 }
 
 func TestRun_RequiresFileAndAnotherMemberToKeep(t *testing.T) {
 	t.Parallel()
-	f := newFixture(t, "K:a=1 R:a=2")
-	if got := f.expectReport(1, "--keep=1").LostKeys; got.ReferenceMemberID != "1" || got.ReplacedMemberID != "9" {
-		t.Errorf("result = %+v, want a comparison of member 9 with member 1", got)
-	}
-	for _, arg := range []string{"--keep=", "--keep=unknown", "--file=", "--file=" + f.writeMemberDir("own", 1)} {
-		if code, out := f.run(t.Context(), arg); code != 2 {
-			t.Errorf("%s: exit code %d, want 2; output:\n%s", arg, code, out)
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t, "K:a=1 R:a=2")
+		if got := f.expectReport(1, "--keep=1").LostKeys; got.ReferenceMemberID != "1" || got.ReplacedMemberID != "9" {
+			t.Errorf("result = %+v, want a comparison of member 9 with member 1", got)
 		}
-	}
+		for _, arg := range []string{"--keep=", "--keep=unknown", "--file=", "--file=" + f.writeMemberDir("own", 1)} {
+			if code, out := f.run(t.Context(), arg); code != 2 {
+				t.Errorf("%s: exit code %d, want 2; output:\n%s", arg, code, out)
+			}
+		}
+	})
 }
 
 func TestRun_IgnoresEarlierSnapshotOfDivergentMember(t *testing.T) {
 	t.Parallel()
-	for _, script := range []string{"a=1 compact K:b=1 R:b=2", "a=1 compact R:b=1", "a=1 compact R:b=1 K:c=1 K:c=2"} {
-		f := newFixture(t, script)
-		r := f.expectReport(1, "--snapshot="+f.writeDatabase(filepath.Join(f.root, "earlier.db"), &f.model.replaced))
-		if !r.HasNotice(report.CodeHistoryForked) {
-			t.Errorf("%s: warnings = %v, want %s", script, r.Warnings, report.CodeHistoryForked)
+	synctest.Test(t, func(t *testing.T) {
+		for _, script := range []string{
+			"a=1 compact K:b=1 R:b=2", "a=1 compact R:b=1", "a=1 compact R:b=1 K:c=1 K:c=2",
+		} {
+			f := newFixture(t, script)
+			r := f.expectReport(1,
+				"--snapshot="+f.writeDatabase(filepath.Join(f.root, "earlier.db"), &f.model.replaced))
+			if !r.HasNotice(report.CodeHistoryForked) {
+				t.Errorf("%s: warnings = %v, want %s", script, r.Warnings, report.CodeHistoryForked)
+			}
 		}
-	}
+	})
 }
 
 func TestRun_SendsOnlyReadsThatCannotCrashMember(t *testing.T) {
 	t.Parallel()
-	f := newFixture(t, "R:a=1")
-	f.kept.Update(func(m *etcdtest.Member) {
-		m.RangeFunc = func(_ context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error) {
-			t.Errorf("a member received %v", req)
-			return &pb.RangeResponse{}, nil
-		}
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t, "R:a=1")
+		f.kept.Update(func(m *etcdtest.Member) {
+			m.RangeFunc = func(_ context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error) {
+				t.Errorf("a member received %v", req)
+				return &pb.RangeResponse{}, nil
+			}
+		})
+		f.expectReport(1)
 	})
-	f.expectReport(1)
 }
 
 func TestRun_IncompleteComparisonIsInconclusive(t *testing.T) {
@@ -207,115 +223,130 @@ func TestRun_IncompleteComparisonIsInconclusive(t *testing.T) {
 	} {
 		t.Run(string(code), func(t *testing.T) {
 			t.Parallel()
-			f := newFixture(t, "a=1")
-			prepare(f)
-			r := f.expectReport(3, "--save-values="+filepath.Join(f.root, "values"))
-			if !r.HasNotice(code) || r.LostKeys != nil {
-				t.Errorf("reasons = %v and result = %v, want %s and no result", r.InconclusiveReasons, r.LostKeys, code)
-			}
-			expectFileCount(t, f.root, 1)
+			synctest.Test(t, func(t *testing.T) {
+				f := newFixture(t, "a=1")
+				prepare(f)
+				r := f.expectReport(3, "--save-values="+filepath.Join(f.root, "values"))
+				if !r.HasNotice(code) || r.LostKeys != nil {
+					t.Errorf("reasons = %v and result = %v, want %s and no result",
+						r.InconclusiveReasons, r.LostKeys, code)
+				}
+				expectFileCount(t, f.root, 1)
+			})
 		})
 	}
 }
 
 func TestRun_LeavesNoFilesWhenInterrupted(t *testing.T) {
 	t.Parallel()
-	f := newFixture(t, "R:a=1")
-	ctx, cancel := context.WithCancel(t.Context())
-	defer cancel()
-	f.kept.Update(func(m *etcdtest.Member) {
-		m.MutateResponse = func(resp any) {
-			if _, isSnapshot := resp.(*pb.SnapshotResponse); isSnapshot {
-				cancel()
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t, "R:a=1")
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		f.kept.Update(func(m *etcdtest.Member) {
+			m.MutateResponse = func(resp any) {
+				if _, isSnapshot := resp.(*pb.SnapshotResponse); isSnapshot {
+					cancel()
+				}
 			}
+		})
+		code, out := f.run(ctx, "-o=json", "--save-values="+filepath.Join(f.root, "values"))
+		if code != 3 || !reporttest.Decode(t, out).HasNotice(report.CodeInterrupted) {
+			t.Errorf("exit code %d, want 3 and %s; output:\n%s", code, report.CodeInterrupted, out)
 		}
+		expectFileCount(t, f.root, 1)
 	})
-	code, out := f.run(ctx, "-o=json", "--save-values="+filepath.Join(f.root, "values"))
-	if code != 3 || !reporttest.Decode(t, out).HasNotice(report.CodeInterrupted) {
-		t.Errorf("exit code %d, want 3 and %s; output:\n%s", code, report.CodeInterrupted, out)
-	}
-	expectFileCount(t, f.root, 1)
 }
 
 func TestRun_SavesEveryLostWriteForOwnerOnly(t *testing.T) {
 	t.Parallel()
-	f := newFixture(t, "a=1 R:a=2 a=3 R:a= R:b=1 K:b=2 K:b=")
-	path := filepath.Join(f.root, "values")
-	f.expectReport(1, "--save-values="+path)
-	if code, out := f.run(t.Context(), "--save-values="+path); code != 2 {
-		t.Errorf("with an existing file: exit code %d, want 2; output:\n%s", code, out)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t, "a=1 R:a=2 a=3 R:a= R:b=1 K:b=2 K:b=")
+		path := filepath.Join(f.root, "values")
+		f.expectReport(1, "--save-values="+path)
+		if code, out := f.run(t.Context(), "--save-values="+path); code != 2 {
+			t.Errorf("with an existing file: exit code %d, want 2; output:\n%s", code, out)
+		}
 
-	want := `{"key":"YQ==","create_revision":2,"mod_revision":3,"version":2,"value":"Mg==","confirmed":true,` +
-		`"kept":{"mod_revision":3,"value":"Mw=="}}
+		want := `{"key":"YQ==","create_revision":2,"mod_revision":3,"version":2,"value":"Mg==","confirmed":true,` +
+			`"kept":{"mod_revision":3,"value":"Mw=="}}
 {"key":"YQ==","mod_revision":5,"deleted":true,"confirmed":true,"kept":{"mod_revision":3,"value":"Mw=="}}
 {"key":"Yg==","create_revision":6,"mod_revision":6,"version":1,"value":"MQ==","confirmed":true,"kept":null}
 `
-	if got, err := os.ReadFile(path); string(got) != want {
-		t.Errorf("the file contains %s (error: %v), want %s", got, err, want)
-	}
-	if info, err := os.Stat(path); err != nil || info.Mode() != 0o600 {
-		t.Errorf("Stat() = %v, %v; want mode 0600", info, err)
-	}
-	expectFileCount(t, f.root, 2)
+		if got, err := os.ReadFile(path); string(got) != want {
+			t.Errorf("the file contains %s (error: %v), want %s", got, err, want)
+		}
+		if info, err := os.Stat(path); err != nil || info.Mode() != 0o600 {
+			t.Errorf("Stat() = %v, %v; want mode 0600", info, err)
+		}
+		expectFileCount(t, f.root, 2)
+	})
 }
 
 func TestRun_ResultIsFinalOnlyForCleanlyStoppedMember(t *testing.T) {
 	t.Parallel()
-	f := newFixture(t, "a=1")
-	f.expectGolden("nothing-lost-final", 0)
-	for _, path := range []string{
-		f.writeMemberDir("copy-of-running", 2),
-		f.writeDatabase(filepath.Join(f.root, "without-wal/db"), &f.model.replaced),
-	} {
-		if f.expectReport(0, "--file="+path).LostKeys.IsListFinal {
-			t.Errorf("the result for %s is final", path)
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t, "a=1")
+		f.expectGolden("nothing-lost-final", 0)
+		for _, path := range []string{
+			f.writeMemberDir("copy-of-running", 2),
+			f.writeDatabase(filepath.Join(f.root, "without-wal/db"), &f.model.replaced),
+		} {
+			if f.expectReport(0, "--file="+path).LostKeys.IsListFinal {
+				t.Errorf("the result for %s is final", path)
+			}
 		}
-	}
 
-	writeFile(t, filepath.Join(f.memberDir, "wal/0.tmp"))
-	f.expectGolden("killed", 3)
+		writeFile(t, filepath.Join(f.memberDir, "wal/0.tmp"))
+		f.expectGolden("killed", 3)
+	})
 }
 
 func TestRun_PrintsShortRedactedAndEscapedTable(t *testing.T) {
 	t.Parallel()
-	script := "/deleted=1 /old=1 /updated=1 R:/deleted= R:/old=2 R:/old=3 /old=4 K:/retried=1 R:/retried=2 " +
-		"R:/registry/secrets/default/name=1 R:/\x1b[2J=1 R:INCONCLUSIVE:=1"
-	f := newFixture(t, script)
-	f.expectGolden("lost-keys", 1)
+	synctest.Test(t, func(t *testing.T) {
+		script := "/deleted=1 /old=1 /updated=1 R:/deleted= R:/old=2 R:/old=3 /old=4 K:/retried=1 R:/retried=2 " +
+			"R:/registry/secrets/default/name=1 R:/\x1b[2J=1 R:INCONCLUSIVE:=1"
+		f := newFixture(t, script)
+		f.expectGolden("lost-keys", 1)
 
-	script = ""
-	for i := range 25 {
-		script += fmt.Sprintf("/k/%02d=1 K:/k/%02[1]d=2 ", i)
-	}
-	f = newFixture(t, script+"R:/k/24=3 R:compact K:compact")
-	f.expectGolden("unconfirmed", 1, "--save-values="+filepath.Join(f.root, "lost.jsonl"))
-	if _, out := f.run(t.Context(), "--verbose"); !strings.Contains(out, "/k/24") {
-		t.Errorf("--verbose does not list the last key:\n%s", out)
-	}
+		script = ""
+		for i := range 25 {
+			script += fmt.Sprintf("/k/%02d=1 K:/k/%02[1]d=2 ", i)
+		}
+		f = newFixture(t, script+"R:/k/24=3 R:compact K:compact")
+		f.expectGolden("unconfirmed", 1, "--save-values="+filepath.Join(f.root, "lost.jsonl"))
+		if _, out := f.run(t.Context(), "--verbose"); !strings.Contains(out, "/k/24") {
+			t.Errorf("--verbose does not list the last key:\n%s", out)
+		}
 
-	newFixture(t, "a=1 b=1 R:b=2 K:a=2 K:compact").expectGolden("partly-confirmed", 1)
+		newFixture(t, "a=1 b=1 R:b=2 K:a=2 K:compact").expectGolden("partly-confirmed", 1)
+	})
 }
 
 func TestRun_DamagedWALIsInconclusive(t *testing.T) {
 	t.Parallel()
-	f := newFixture(t, "a=1")
-	writeFile(t, filepath.Join(f.memberDir, "wal", firstSegment), []byte("not a WAL segment"))
-	if r := f.expectReport(3); !r.HasNotice(report.CodeWALNotCompared) {
-		t.Errorf("reasons = %v, want %s", r.InconclusiveReasons, report.CodeWALNotCompared)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t, "a=1")
+		writeFile(t, filepath.Join(f.memberDir, "wal", firstSegment), []byte("not a WAL segment"))
+		if r := f.expectReport(3); !r.HasNotice(report.CodeWALNotCompared) {
+			t.Errorf("reasons = %v, want %s", r.InconclusiveReasons, report.CodeWALNotCompared)
+		}
+	})
 }
 
 func TestRun_ReadsSeparateWAL(t *testing.T) {
 	t.Parallel()
-	f := newFixture(t, "a=1")
-	walDir := filepath.Join(f.root, "wal")
-	if err := os.Rename(filepath.Join(f.memberDir, "wal"), walDir); err != nil {
-		t.Fatal(err)
-	}
-	if got := f.expectReport(0, "--wal-dir="+walDir).LostKeys; !got.IsListFinal {
-		t.Errorf("result = %+v, want a final one", got)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t, "a=1")
+		walDir := filepath.Join(f.root, "wal")
+		if err := os.Rename(filepath.Join(f.memberDir, "wal"), walDir); err != nil {
+			t.Fatal(err)
+		}
+		if got := f.expectReport(0, "--wal-dir="+walDir).LostKeys; !got.IsListFinal {
+			t.Errorf("result = %+v, want a final one", got)
+		}
+	})
 }
 
 func expectFileCount(t *testing.T, dir string, want int) {

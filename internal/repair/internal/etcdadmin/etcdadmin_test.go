@@ -5,6 +5,7 @@ import (
 	"io"
 	"strings"
 	"testing"
+	"testing/synctest"
 
 	"github.com/spf13/pflag"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -20,7 +21,7 @@ func newClient(t *testing.T, fake *etcdtest.Cluster, args ...string) *Client {
 	t.Helper()
 	var target etcdclient.Target
 	flags := pflag.NewFlagSet("", pflag.ContinueOnError)
-	target.AddFlags(flags, etcdclient.System{})
+	target.AddFlags(flags, etcdclient.System{Dial: etcdtest.Dial})
 	args = append(args, "--endpoints="+fake.URLs()[0])
 	if err := errors.Join(flags.Parse(args), target.LoadConnectionSettings()); err != nil {
 		t.Fatal(err)
@@ -41,32 +42,36 @@ func newClient(t *testing.T, fake *etcdtest.Cluster, args ...string) *Client {
 // The fake member does not implement MemberRemove, but says so only after it
 // has accepted the certificate and the token.
 func TestClient_UsesTLSAndLogsIn(t *testing.T) {
-	ca := testutil.NewCA(t.TempDir())
-	cert := ca.Issue("operator")
-	fake := etcdtest.StartTLS(t, 1, 1, ca)
-	fake.Members[0].Update(func(m *etcdtest.Member) { m.User, m.Password = "root", "secret" })
-	for _, serverName := range []string{"", "127.0.0.1"} {
-		client := newClient(t, fake, "--cacert="+ca.CertFile, "--cert="+cert.CertFile, "--key="+cert.KeyFile,
-			"--user=root:secret", "--tls-server-name="+serverName)
-		if err := client.Remove(t.Context(), 2); err == nil || !strings.Contains(err.Error(), "not implemented") {
-			t.Errorf("--tls-server-name=%q: the request did not reach its handler: %v", serverName, err)
+	synctest.Test(t, func(t *testing.T) {
+		ca := testutil.NewCA(t.TempDir())
+		cert := ca.Issue("operator")
+		fake := etcdtest.StartTLS(t, 1, 1, ca)
+		fake.Members[0].Update(func(m *etcdtest.Member) { m.User, m.Password = "root", "secret" })
+		for _, serverName := range []string{"", "127.0.0.1"} {
+			client := newClient(t, fake, "--cacert="+ca.CertFile, "--cert="+cert.CertFile, "--key="+cert.KeyFile,
+				"--user=root:secret", "--tls-server-name="+serverName)
+			if err := client.Remove(t.Context(), 2); err == nil || !strings.Contains(err.Error(), "not implemented") {
+				t.Errorf("--tls-server-name=%q: the request did not reach its handler: %v", serverName, err)
+			}
 		}
-	}
+	})
 }
 
 func TestClient_SendsNoChangeToAnotherClusterOrMember(t *testing.T) {
-	for name, replace := range map[string]func(*etcdtest.Member){
-		"cluster": func(m *etcdtest.Member) { m.ClusterID++ },
-		"member":  func(m *etcdtest.Member) { m.ID++ },
-	} {
-		fake := etcdtest.Start(t, 1, 1)
-		client := newClient(t, fake)
-		fake.Members[0].Update(replace)
-		err := client.Remove(t.Context(), 2)
-		fake.Members[0].Update(func(m *etcdtest.Member) {
-			if n := m.CallCounts[pb.Cluster_MemberRemove_FullMethodName]; n > 0 || !errors.Is(err, ErrWrongMember) {
-				t.Errorf("another %s received %d requests, and the error is %v", name, n, err)
-			}
-		})
-	}
+	synctest.Test(t, func(t *testing.T) {
+		for name, replace := range map[string]func(*etcdtest.Member){
+			"cluster": func(m *etcdtest.Member) { m.ClusterID++ },
+			"member":  func(m *etcdtest.Member) { m.ID++ },
+		} {
+			fake := etcdtest.Start(t, 1, 1)
+			client := newClient(t, fake)
+			fake.Members[0].Update(replace)
+			err := client.Remove(t.Context(), 2)
+			fake.Members[0].Update(func(m *etcdtest.Member) {
+				if n := m.CallCounts[pb.Cluster_MemberRemove_FullMethodName]; n > 0 || !errors.Is(err, ErrWrongMember) {
+					t.Errorf("another %s received %d requests, and the error is %v", name, n, err)
+				}
+			})
+		}
+	})
 }

@@ -1,0 +1,181 @@
+package repair
+
+import (
+	"context"
+	"io"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/repair/confirm"
+	"github.com/etcd-parallax/parallax/internal/repair/host"
+)
+
+// A fakeHost records the calls that would stop or start etcd.
+type fakeHost struct {
+	operator
+	state   host.State
+	changes []string
+}
+
+func (h *fakeHost) record(change string) error {
+	h.changes = append(h.changes, change)
+	return nil
+}
+
+func (h *fakeHost) Inspect(context.Context) (host.State, error)         { return h.state, nil }
+func (h *fakeHost) Stop(context.Context, []string) error                { return h.record("Stop") }
+func (h *fakeHost) Join(context.Context, quorum.MemberID, string) error { return h.record("Join") }
+func (h *fakeHost) Resume(context.Context, quorum.MemberID, bool) error { return h.record("Resume") }
+func (h *fakeHost) RestoreConfig(context.Context) error                 { return h.record("RestoreConfig") }
+
+// A changeTest runs a command without --manual. Members 1 and 2 are kept, 3 is the
+// target, and 4 is the spare.
+type changeTest struct {
+	local   host.State
+	setUp   func(*fakeRepair)
+	phase   string
+	disrupt func(*fakeRepair)
+	// want lists the changes to the host, and then those that the leader was asked for.
+	want string
+	// wantErr is a part of the error that explains why nothing more was changed.
+	wantErr string
+}
+
+func runChangeTests(t *testing.T, command func(*repair, context.Context) error, tests map[string]changeTest) {
+	for name, test := range tests {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				f, h := newFakeRepair(t, 2), &fakeHost{state: test.local}
+				f.options.Manual, f.decision.DataID = false, f.decision.MemberID
+				f.phase, f.disrupt = test.phase, test.disrupt
+				if test.setUp != nil {
+					test.setUp(f)
+				}
+				if err := (&repair{Options: &f.options, decision: f.decision}).saveDecision(); err != nil {
+					t.Fatal(err)
+				}
+
+				err := f.options.execute(t.Context(), f, io.Discard, func(r *repair, ctx context.Context) error {
+					h.repair, r.machine = r, h
+					return command(r, ctx)
+				})
+				f.kept[0].Update(func(leader *etcdtest.Member) {
+					for _, method := range []string{"MemberAdd", "MemberPromote", "MemberRemove"} {
+						if leader.CallCounts["/etcdserverpb.Cluster/"+method] > 0 {
+							h.changes = append(h.changes, method)
+						}
+					}
+				})
+				if got := strings.Join(h.changes, " "); got != test.want {
+					t.Errorf("got the changes %q, want %q; error: %v", got, test.want, err)
+				}
+				if test.wantErr != "" && (err == nil || !strings.Contains(err.Error(), test.wantErr)) {
+					t.Errorf("got the error %v, want one that contains %q", err, test.wantErr)
+				}
+			})
+		})
+	}
+}
+
+func (f *fakeRepair) removeTarget() { f.target.Update(func(m *etcdtest.Member) { m.Removed = true }) }
+
+func (f *fakeRepair) replaceWithVoter() {
+	f.removeTarget()
+	f.spare.Update(func(m *etcdtest.Member) { m.Removed, m.IsLearner, m.PeerURLs = false, false, f.decision.PeerURLs })
+}
+
+func (f *fakeRepair) replaceWithLearner() {
+	f.replaceWithVoter()
+	f.spare.Update(func(m *etcdtest.Member) { m.IsLearner = true })
+}
+
+func TestRemove_ChecksPreconditionsOfEachChange(t *testing.T) {
+	runChangeTests(t, (*repair).remove, map[string]changeTest{
+		"safe":                     {local: host.State{MemberID: 3}, want: "Stop MemberRemove"},
+		"host of a kept member":    {local: host.State{MemberID: 2}, wantErr: "this host has the data of B"},
+		"already replaced":         {setUp: (*fakeRepair).replaceWithVoter, wantErr: "already been replaced"},
+		"healthy again":            {setUp: (*fakeRepair).restartTarget},
+		"dry run":                  {setUp: func(f *fakeRepair) { f.options.Confirm.DryRun = true }},
+		"responds before the stop": {phase: "Stop", disrupt: (*fakeRepair).restartTarget, wantErr: "responds again"},
+		"replaced before the stop": {phase: "Stop", disrupt: (*fakeRepair).replaceWithVoter, wantErr: "has changed"},
+		"no quorum after the stop": {phase: "Stop", disrupt: (*fakeRepair).isolateKept, wantErr: "member-down"},
+		"removal is declined": {
+			phase: "Remove", want: "Stop",
+			disrupt: func(f *fakeRepair) { f.options.Confirm = confirm.Options{Input: strings.NewReader("no\n")} },
+		},
+	})
+}
+
+func TestRejoin_ChecksPreconditionsOfEachChange(t *testing.T) {
+	removed, learner := (*fakeRepair).removeTarget, (*fakeRepair).replaceWithLearner
+	voter := (*fakeRepair).replaceWithVoter
+	stopped, restarts := host.State{IsStopped: true}, host.State{RestoreRestartsEtcd: true}
+	runChangeTests(t, (*repair).rejoin, map[string]changeTest{
+		"removed":                  {setUp: removed, local: stopped, want: "MemberAdd"},
+		"removed, but not stopped": {setUp: removed, wantErr: "is not complete"},
+		"another voter joins": {
+			setUp: removed, local: stopped, phase: "Compare", disrupt: (*fakeRepair).addVoter, wantErr: "has changed",
+		},
+		"learner":                   {setUp: learner, want: "Join MemberPromote"},
+		"host of a kept member":     {setUp: learner, local: host.State{MemberID: 2}, wantErr: "has the data of B"},
+		"promoted before it starts": {setUp: learner, phase: "Start", disrupt: voter, wantErr: "has changed"},
+		"learner differs": {
+			setUp: learner, phase: "Compare all keys again", want: "Join",
+			disrupt: func(f *fakeRepair) { f.spare.SetKeys("wrong", "/key") },
+		},
+		"learner stops after the comparison": {
+			setUp: learner, phase: "A, B and D agree", want: "Join", wantErr: "stopped responding",
+			disrupt: func(f *fakeRepair) { f.spare.Stop() },
+		},
+		"voter joins during the comparison": {
+			setUp: learner, phase: "A, B and D agree", want: "Join", wantErr: "has changed",
+			disrupt: func(f *fakeRepair) { f.target.Update(func(m *etcdtest.Member) { m.Removed = false }) },
+		},
+		"promoted": {setUp: voter, local: restarts, want: "RestoreConfig"},
+		"restart would cost the quorum": {
+			setUp: voter, local: restarts, phase: "Restore", disrupt: (*fakeRepair).isolateKept, wantErr: "no quorum",
+		},
+		"no restart is needed": {
+			setUp: voter, phase: "Restore", disrupt: (*fakeRepair).isolateKept, want: "RestoreConfig",
+		},
+	})
+}
+
+func TestUndo_ChecksPreconditionsOfEachChange(t *testing.T) {
+	start := (*fakeRepair).restartTarget
+	runChangeTests(t, (*repair).undo, map[string]changeTest{
+		"safe":                   {setUp: start, want: "Resume RestoreConfig"},
+		"temporary manifest":     {setUp: start, local: host.State{RestoreRestartsEtcd: true}, want: "Resume"},
+		"data of another member": {local: host.State{MemberID: 2}, wantErr: "cannot start"},
+		"no old data":            {setUp: func(f *fakeRepair) { f.decision.DataID = 0 }, wantErr: "cannot start"},
+		"removed at the prompt":  {phase: "Warning", disrupt: (*fakeRepair).removeTarget, wantErr: "been removed"},
+	})
+}
+
+func TestRejoin_KeepsOnlySpaceAlarmsOfListedMembers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFakeRepair(t, 2)
+		f.replaceWithVoter()
+		valid := &pb.AlarmMember{MemberID: 2, Alarm: pb.AlarmType_NOSPACE}
+		f.kept[0].Update(func(leader *etcdtest.Member) {
+			leader.Alarms = []*pb.AlarmMember{
+				valid, {MemberID: 2, Alarm: pb.AlarmType_CORRUPT}, {MemberID: 3, Alarm: pb.AlarmType_NOSPACE},
+			}
+		})
+
+		if got := outcome(t, "complete", Rejoin(t.Context(), &f.options, f, io.Discard)); got != "see nospace" {
+			t.Errorf("got %q, want a reference to the remaining alarm", got)
+		}
+		f.kept[0].Update(func(leader *etcdtest.Member) {
+			if !slices.Equal(leader.Alarms, []*pb.AlarmMember{valid}) {
+				t.Errorf("the alarms are %v, want only %v", leader.Alarms, valid)
+			}
+		})
+	})
+}
