@@ -20,6 +20,7 @@ import (
 // docs/design/guarantees.md. Routing never waits for it.
 type containment struct {
 	server  *server
+	proxy   watchResetter
 	updates chan routingUpdate
 
 	// Only run uses these. drained holds the divergent members whose first drain has
@@ -30,6 +31,12 @@ type containment struct {
 	mu         sync.Mutex
 	incidentID string // the incident that drain describes
 	drain      report.Drain
+}
+
+// A watchResetter is the part of [proxy.Proxy] that a containment uses.
+type watchResetter interface {
+	EndpointsUsedSince(time.Time) []endpoint.Endpoint
+	ResetWatches()
 }
 
 // A routingUpdate is a decision, and the connections that the proxy has closed for it.
@@ -51,6 +58,7 @@ func (s *server) newContainment() *containment {
 	const queueSize = 256 // about a minute of probes
 	return &containment{
 		server:  s,
+		proxy:   s.proxy,
 		updates: make(chan routingUpdate, queueSize),
 		repeats: map[quorum.MemberID]*repeatedReset{},
 	}
@@ -156,14 +164,14 @@ func (c *containment) mayHaveServedClients(id quorum.MemberID) bool {
 	if verifiedAt.IsZero() || slices.ContainsFunc(s.cfg.ListenClientURLs, isRemote) {
 		return true
 	}
-	return slices.ContainsFunc(s.proxy.EndpointsUsedSince(verifiedAt), func(ep endpoint.Endpoint) bool {
+	return slices.ContainsFunc(c.proxy.EndpointsUsedSince(verifiedAt), func(ep endpoint.Endpoint) bool {
 		m := s.members.View().MemberAt(ep)
 		return m == nil || m.ID == id
 	})
 }
 
 func (c *containment) hasClients(id quorum.MemberID) bool {
-	return slices.ContainsFunc(c.server.proxy.EndpointsUsedSince(time.Now()), func(ep endpoint.Endpoint) bool {
+	return slices.ContainsFunc(c.proxy.EndpointsUsedSince(time.Now()), func(ep endpoint.Endpoint) bool {
 		m := c.server.members.View().MemberAt(ep)
 		return m != nil && m.ID == id
 	})
@@ -196,7 +204,7 @@ func (c *containment) repeatResets(divergentIDs []quorum.MemberID) {
 }
 
 func (c *containment) reset(id quorum.MemberID, summary string) {
-	c.server.proxy.ResetWatches()
+	c.proxy.ResetWatches()
 	event := c.newEvent(divergencelog.WatchesReset, id)
 	event.Summary = summary
 	c.server.recorder.log.Append(event)

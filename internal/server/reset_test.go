@@ -1,0 +1,187 @@
+package server
+
+import (
+	"context"
+	"log/slog"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/cluster/routing"
+	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/report/redact"
+	"github.com/etcd-parallax/parallax/internal/report/status"
+	"github.com/etcd-parallax/parallax/proxy"
+)
+
+// A resetFixture passes routing updates to a containment, and acts as its proxy. The
+// three members start at revision 10, and the updates drain the third.
+type resetFixture struct {
+	*containment
+	members   []*etcdtest.Member
+	update    routingUpdate
+	usedUntil map[endpoint.Endpoint]time.Time
+	numResets int
+}
+
+func newResetFixture(t *testing.T) *resetFixture {
+	c := etcdtest.Start(t, 3, 10)
+	s := &server{
+		cfg:        configFromFlags(t, "--endpoints="+c.URLs()[0], "--listen-client-urls=http://127.0.0.1:0"),
+		log:        slog.New(slog.DiscardHandler),
+		registerer: prometheus.NewRegistry(),
+		members:    cluster.NewTracker(cluster.Config{Endpoints: c.Endpoints(), DialContext: etcdtest.Dial}),
+	}
+	s.cfg.ResetWatches = true
+	s.names = status.NewNamer("", s.members, redact.New(nil, false))
+	s.recorder = s.newRecorder()
+	s.divergenceDetector = s.newDetector()
+	var wg sync.WaitGroup
+	wg.Go(func() { _ = s.members.Run(t.Context()) })
+	t.Cleanup(wg.Wait)
+	time.Sleep(5500 * time.Millisecond) // halfway between two probes
+
+	f := &resetFixture{containment: s.newContainment(), members: c.Members}
+	f.proxy, f.incidentID, f.usedUntil = f, "earlier", map[endpoint.Endpoint]time.Time{}
+	f.update.Pin.DivergentIDs = []quorum.MemberID{3}
+	f.update.Exclusions = []routing.Exclusion{
+		{Endpoint: c.Members[2].Endpoint(), Status: routing.EndpointStatus{MemberID: 3}, Action: endpoint.Close},
+	}
+	return f
+}
+
+func (f *resetFixture) ResetWatches() { f.numResets++ }
+
+func (f *resetFixture) EndpointsUsedSince(t time.Time) (used []endpoint.Endpoint) {
+	for ep, until := range f.usedUntil {
+		if !until.Before(t) {
+			used = append(used, ep)
+		}
+	}
+	return used
+}
+
+func (f *resetFixture) use(member int) { f.usedUntil[f.members[member].Endpoint()] = time.Now() }
+
+func (f *resetFixture) setRevisions(revisions ...int64) {
+	for i, revision := range revisions {
+		f.members[i].Update(func(m *etcdtest.Member) { m.Revision = revision })
+	}
+}
+
+// expectAfter handles the update after a delay, and checks the total number of resets.
+func (f *resetFixture) expectAfter(t *testing.T, delay time.Duration, wantResets int, wantPending bool) {
+	t.Helper()
+	time.Sleep(delay)
+	f.handle(f.update)
+	if f.numResets != wantResets || f.drain.IsResetPending != wantPending {
+		t.Fatalf("got %d resets (pending: %v), want %d (pending: %v)",
+			f.numResets, f.drain.IsResetPending, wantResets, wantPending)
+	}
+}
+
+func TestContainment_ResetsOnlyIfMemberMayHaveServedClients(t *testing.T) {
+	for name, test := range map[string]struct {
+		afterScan func(*resetFixture)
+		want      report.CacheState
+	}{
+		"another member was used": {func(f *resetFixture) { f.use(0) }, report.CachesUnaffected},
+		"the member was used":     {func(f *resetFixture) { f.use(2) }, report.CachesReset},
+		"an unidentified endpoint was used": {func(f *resetFixture) {
+			f.usedUntil[endpoint.Endpoint{Address: "balancer:2379"}] = time.Now()
+		}, report.CachesReset},
+		"clients may be remote": {func(f *resetFixture) {
+			f.server.cfg.ListenClientURLs[0].Address = "0.0.0.0:2379"
+		}, report.CachesReset},
+		"resets are disabled": {func(f *resetFixture) {
+			f.use(2)
+			f.server.cfg.ResetWatches = false
+		}, report.CachesStale},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				f := newResetFixture(t)
+				f.use(2) // The scan vouches for what this client has read.
+				time.Sleep(time.Second)
+				ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
+				defer cancel()
+				f.server.divergenceDetector.Run(ctx, nil)
+
+				test.afterScan(f)
+				time.Sleep(time.Second)
+				f.handle(f.update)
+				if f.drain.Caches != test.want || (f.numResets > 0) != (test.want == report.CachesReset) {
+					t.Errorf("the caches are %q after %d resets, want %q", f.drain.Caches, f.numResets, test.want)
+				}
+			})
+		})
+	}
+}
+
+func TestContainment_RepeatsResetOnceClusterPassesMember(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newResetFixture(t)
+		f.setRevisions(11, 11, 10)
+		time.Sleep(time.Second)
+		f.setRevisions(11, 11, 20) // Clients see this revision before a probe does.
+		f.expectAfter(t, 0, 1, true)
+		f.expectAfter(t, proxy.ResetDelay, 1, true)
+		f.setRevisions(20, 20, 29)
+		f.expectAfter(t, time.Second, 1, true)
+		f.setRevisions(21, 21, 30)
+		f.expectAfter(t, time.Second, 2, false)
+		f.expectAfter(t, time.Second, 2, false)
+	})
+}
+
+func TestContainment_SkipsRepeatIfClusterPassesMemberBeforeFirstReset(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newResetFixture(t)
+		f.expectAfter(t, 0, 1, true)
+		f.setRevisions(11, 11, 10)
+		f.expectAfter(t, time.Second, 1, false)
+	})
+}
+
+func TestContainment_AbandonsRepeatAfterClusterSwitch(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newResetFixture(t)
+		f.expectAfter(t, 0, 1, true)
+		f.update.ClusterSwitch = new(routing.ClusterSwitch)
+		f.expectAfter(t, 0, 1, false)
+		if f.drain.Caches != report.CachesStale {
+			t.Errorf("the caches are %q, want them to be stale", f.drain.Caches)
+		}
+	})
+}
+
+func TestContainment_ResetsAgainOnlyIfClientsFellBackOnMember(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newResetFixture(t)
+		exclusion := &f.update.Exclusions[0]
+		liftDrainBriefly := func() {
+			exclusion.Action = endpoint.Keep
+			f.handle(f.update)
+			exclusion.Action = endpoint.Close
+		}
+		f.expectAfter(t, 0, 1, true)
+
+		f.use(0)
+		liftDrainBriefly()
+		f.expectAfter(t, 0, 1, true)
+
+		f.use(2)
+		liftDrainBriefly()
+		f.expectAfter(t, 0, 2, true)
+
+		f.update.closed = map[endpoint.Endpoint][]proxy.Client{exclusion.Endpoint: {{CommonName: "late"}}}
+		f.expectAfter(t, 0, 3, true)
+	})
+}
