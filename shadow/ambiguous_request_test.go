@@ -3,6 +3,7 @@ package shadow
 import (
 	"slices"
 	"testing"
+	"testing/synctest"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -67,27 +68,29 @@ func TestDetector_AmbiguousRequestCausesNoFalsePositive(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			f := newDetectorFixture(t)
-			for i := range f.cluster.Members {
-				f.cluster.Members[i].Update(func(m *etcdtest.Member) {
-					m.RangeFunc = etcdtest.ServeKVs(written, neighbor)
+			synctest.Test(t, func(t *testing.T) {
+				f := newDetectorFixture(t)
+				for i := range f.cluster.Members {
+					f.cluster.Members[i].Update(func(m *etcdtest.Member) {
+						m.RangeFunc = etcdtest.ServeKVs(written, neighbor)
+					})
+				}
+				resp := &pb.TxnResponse{
+					Header:    &pb.ResponseHeader{MemberId: 1, Revision: 7},
+					Succeeded: true,
+					Responses: []*pb.ResponseOp{tc.response},
+				}
+				f.Sampler().Observe(sampler.Call{
+					Method:    pb.KV_Txn_FullMethodName,
+					Request:   encodeBytesField(successField, slices.Concat(tc.firstField, tc.secondField)),
+					Responses: [][]byte{mustMarshal(resp)},
 				})
-			}
-			resp := &pb.TxnResponse{
-				Header:    &pb.ResponseHeader{MemberId: 1, Revision: 7},
-				Succeeded: true,
-				Responses: []*pb.ResponseOp{tc.response},
-			}
-			f.Sampler().Observe(sampler.Call{
-				Method:    pb.KV_Txn_FullMethodName,
-				Request:   encodeBytesField(successField, slices.Concat(tc.firstField, tc.secondField)),
-				Responses: [][]byte{mustMarshal(resp)},
-			})
 
-			got := f.waitAndCountChecks(1, sampler.TriggerWrite, verify.Consistent, "")
-			if got != 1 || f.hasDivergence() {
-				t.Errorf("got %v consistent checks and divergent keys %v, want 1 and none", got, f.divergentKeys())
-			}
+				got := f.waitAndCountChecks(1, sampler.TriggerWrite, verify.Consistent, "")
+				if got != 1 || f.hasDivergence() {
+					t.Errorf("got %v consistent checks and divergent keys %v, want 1 and none", got, f.divergentKeys())
+				}
+			})
 		})
 	}
 }

@@ -6,6 +6,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -17,41 +18,45 @@ import (
 )
 
 func TestDetector_ReportsDivergentKeyOnce(t *testing.T) {
-	f := newDetectorFixture(t)
-	f.setRecordOnAll(defaultRecord())
-	f.setRecord(2, recordWithDifferentValue())
-	for range 2 {
-		f.Sampler().Observe(f.putCall())
-	}
-	f.waitAndCountChecks(2, sampler.TriggerWrite, verify.Divergent, "")
+	synctest.Test(t, func(t *testing.T) {
+		f := newDetectorFixture(t)
+		f.setRecordOnAll(defaultRecord())
+		f.setRecord(2, recordWithDifferentValue())
+		for range 2 {
+			f.Sampler().Observe(f.putCall())
+		}
+		f.waitAndCountChecks(2, sampler.TriggerWrite, verify.Divergent, "")
 
-	f.checkOnlyDivergentKey("a")
-	if got := f.events.ofType(incident.Found); len(got) != 1 || got[0].Finding.Kind != verify.ChangedKey {
-		t.Errorf("got events %+v, want one for a changed key", got)
-	}
+		f.checkOnlyDivergentKey("a")
+		if got := f.events.ofType(incident.Found); len(got) != 1 || got[0].Finding.Kind != verify.ChangedKey {
+			t.Errorf("got events %+v, want one for a changed key", got)
+		}
+	})
 }
 
 func TestDetector_ContinuesSampledChecksAfterBrokenRead(t *testing.T) {
-	f := newDetectorFixture(t)
-	f.setRecordOnAll(defaultRecord())
-	crashing := f.cluster.Members[2]
-	crashing.Update(func(m *etcdtest.Member) {
-		m.RangeFunc = func(ctx context.Context, _ *pb.RangeRequest) (*pb.RangeResponse, error) {
-			go m.Stop()
-			<-ctx.Done()
-			return nil, ctx.Err()
+	synctest.Test(t, func(t *testing.T) {
+		f := newDetectorFixture(t)
+		f.setRecordOnAll(defaultRecord())
+		crashing := f.cluster.Members[2]
+		crashing.Update(func(m *etcdtest.Member) {
+			m.RangeFunc = func(ctx context.Context, _ *pb.RangeRequest) (*pb.RangeResponse, error) {
+				go m.Stop()
+				<-ctx.Done()
+				return nil, ctx.Err()
+			}
+		})
+		f.Sampler().Observe(f.putCall())
+		// Let the check complete, so that all of its reads have been counted.
+		f.waitAndCountChecks(1, sampler.TriggerWrite, verify.Inconclusive, "")
+		if read, ok := f.breaker.LastBrokenRead(); !ok || read.Member.ID != crashing.ID {
+			t.Fatalf("LastBrokenRead() = %+v, %v, want a read on the third member", read, ok)
 		}
-	})
-	f.Sampler().Observe(f.putCall())
-	// Let the check complete, so that all of its reads have been counted.
-	f.waitAndCountChecks(1, sampler.TriggerWrite, verify.Inconclusive, "")
-	if read, ok := f.breaker.LastBrokenRead(); !ok || read.Member.ID != crashing.ID {
-		t.Fatalf("LastBrokenRead() = %+v, %v, want a read on the third member", read, ok)
-	}
 
-	f.setRecord(1, recordWithDifferentValue())
-	f.Sampler().Observe(f.putCall())
-	f.waitForDivergence()
+		f.setRecord(1, recordWithDifferentValue())
+		f.Sampler().Observe(f.putCall())
+		f.waitForDivergence()
+	})
 }
 
 // panicOnce returns a function that panics when it is first called.
@@ -87,62 +92,68 @@ func TestDetector_LogsPanicAndRestartsComponent(t *testing.T) {
 	} {
 		t.Run(tc.component, func(t *testing.T) {
 			t.Parallel()
-			f := &detectorFixture{t: t, cluster: etcdtest.Start(t, 3, 10)}
-			for i, m := range f.cluster.Members {
-				m.Update(func(m *etcdtest.Member) { m.RaftIndex, m.AppliedIndex = 20, 20 })
-				f.setKeys(i)
-			}
-			if tc.component == "sampler" { // NOSPACE keeps the scan from finding the key first.
-				f.cluster.Members[0].Update(func(m *etcdtest.Member) {
-					m.StatusErrors = []string{"memberID:1 alarm:NOSPACE "}
-				})
-			}
-			if tc.component == "monitor" {
-				f.cluster.Members[2].Update(func(m *etcdtest.Member) { m.Revision++ })
-			} else {
-				f.setKeys(2, "a")
-			}
-			logs, inject := make(logChannel, 100), panicOnce()
-			f.Detector, f.registry = runAllComponents(t, f.cluster, tc.scanInterval, func(cfg *Config) {
-				cfg.Logger = slog.New(slog.NewTextHandler(logs, nil))
-				cfg.OnEvent = func(incident.Event) { inject() }
-			})
-			f.waitForMemberCount(3)
-			sample := func() {
-				if tc.component == "sampler" {
-					f.waitFor("the alarm", func() bool { return len(f.Alarms()) > 0 })
-					f.Sampler().Observe(f.putCall())
+			synctest.Test(t, func(t *testing.T) {
+				f := &detectorFixture{t: t, cluster: etcdtest.Start(t, 3, 10)}
+				for i, m := range f.cluster.Members {
+					m.Update(func(m *etcdtest.Member) { m.RaftIndex, m.AppliedIndex = 20, 20 })
+					f.setKeys(i)
 				}
-			}
+				if tc.component == "sampler" { // NOSPACE keeps the scan from finding the key first.
+					f.cluster.Members[0].Update(func(m *etcdtest.Member) {
+						m.StatusErrors = []string{"memberID:1 alarm:NOSPACE "}
+					})
+				}
+				if tc.component == "monitor" {
+					f.cluster.Members[2].Update(func(m *etcdtest.Member) { m.Revision++ })
+				} else {
+					f.setKeys(2, "a")
+				}
+				logs, inject := make(logChannel, 100), panicOnce()
+				f.Detector, f.registry = runAllComponents(t, f.cluster, tc.scanInterval, func(cfg *Config) {
+					cfg.Logger = slog.New(slog.NewTextHandler(logs, nil))
+					cfg.OnEvent = func(incident.Event) { inject() }
+				})
+				f.waitForMemberCount(3)
+				sample := func() {
+					if tc.component == "sampler" {
+						f.waitFor("the alarm", func() bool { return len(f.Alarms()) > 0 })
+						f.Sampler().Observe(f.putCall())
+					}
+				}
 
-			sample()
-			f.waitFor("the panic to be logged", func() bool {
-				return len(logs) > 0 && strings.Contains(<-logs, "recovered from a panic")
+				sample()
+				f.waitFor("the panic to be logged", func() bool {
+					return len(logs) > 0 && strings.Contains(<-logs, "recovered from a panic")
+				})
+				before := sumMetric(t, f.registry, tc.metric, tc.labels...)
+				sample()
+				f.waitFor("more work", func() bool {
+					return sumMetric(t, f.registry, tc.metric, tc.labels...) > before
+				})
+				if got := f.numDropped("panic"); got != 1 {
+					t.Errorf("counted %v panics, want 1", got)
+				}
 			})
-			before := sumMetric(t, f.registry, tc.metric, tc.labels...)
-			sample()
-			f.waitFor("more work", func() bool { return sumMetric(t, f.registry, tc.metric, tc.labels...) > before })
-			if got := f.numDropped("panic"); got != 1 {
-				t.Errorf("counted %v panics, want 1", got)
-			}
 		})
 	}
 }
 
 func TestDetector_ReadsNothingWhilePaused(t *testing.T) {
-	f := newDetectorFixture(t)
-	f.setRecordOnAll(defaultRecord())
-	f.SetPaused(true)
-	if f.Sampler().NewInspector()(pb.KV_Put_FullMethodName) != nil {
-		t.Error("calls are captured while the detector is paused")
-	}
-	f.Sampler().Observe(f.putCall())
-	f.waitFor("the task to be dropped", func() bool { return f.numDropped("paused") == 1 })
-	if f.numReads(0)+f.numReads(1)+f.numReads(2) != 0 {
-		t.Error("members were read while the detector is paused")
-	}
+	synctest.Test(t, func(t *testing.T) {
+		f := newDetectorFixture(t)
+		f.setRecordOnAll(defaultRecord())
+		f.SetPaused(true)
+		if f.Sampler().NewInspector()(pb.KV_Put_FullMethodName) != nil {
+			t.Error("calls are captured while the detector is paused")
+		}
+		f.Sampler().Observe(f.putCall())
+		f.waitFor("the task to be dropped", func() bool { return f.numDropped("paused") == 1 })
+		if f.numReads(0)+f.numReads(1)+f.numReads(2) != 0 {
+			t.Error("members were read while the detector is paused")
+		}
 
-	f.SetPaused(false)
-	f.Sampler().Observe(f.putCall())
-	f.waitAndCountChecks(1, sampler.TriggerWrite, verify.Consistent, "")
+		f.SetPaused(false)
+		f.Sampler().Observe(f.putCall())
+		f.waitAndCountChecks(1, sampler.TriggerWrite, verify.Consistent, "")
+	})
 }

@@ -1,6 +1,7 @@
 package shadow
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -19,6 +20,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
@@ -79,7 +81,10 @@ func startDetector(t *testing.T, fake *etcdtest.Cluster) *detectorFixture {
 func startDetectorWithTracker(t *testing.T, fake *etcdtest.Cluster, trackerConfig cluster.Config,
 	configure ...func(*Detector)) *detectorFixture {
 	f := &detectorFixture{t: t, cluster: fake, registry: prometheus.NewRegistry()}
-	trackerConfig.ProbeInterval = 50 * time.Millisecond
+	trackerConfig.ProbeInterval = cmp.Or(trackerConfig.ProbeInterval, 50*time.Millisecond)
+	if trackerConfig.DialContext == nil {
+		trackerConfig.DialContext = etcdtest.Dial
+	}
 	trackerConfig.Metrics = cluster.NewMetrics(prometheus.NewRegistry())
 	tracker := cluster.NewTracker(trackerConfig)
 	f.Detector = New(Config{
@@ -113,7 +118,7 @@ func (f *detectorFixture) waitFor(description string, cond func() bool) {
 		if time.Now().After(deadline) {
 			f.t.Fatalf("timed out waiting for %s; divergent keys: %+v", description, f.divergentKeys())
 		}
-		time.Sleep(10 * time.Millisecond)
+		time.Sleep(testutil.PollInterval)
 	}
 }
 

@@ -1,49 +1,57 @@
 package shadow
 
 import (
+	"context"
+	"net"
 	"reflect"
 	"slices"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/routing"
+	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 )
 
 // Both checkers must forget a removed member, but not the remaining ones. An
 // exhausted rate limit shows whether a checker still has state for a member.
 func TestDetector_DiscardsRateLimitersOfRemovedMember(t *testing.T) {
-	f := newDetectorFixture(t)
-	f.setRecordOnAll(defaultRecord())
-	members := f.members.View().Members
-	remaining, removed := members[0], members[2]
-	isRateLimited := func(c *compare.Checker, m *cluster.Member) bool {
-		r := compare.Range{Key: []byte("a"), Revision: 7}
-		return c.ReadPage(t.Context(), m, r, compare.Options{SampledAt: time.Now()}).Status == compare.RateLimited
-	}
-	checkers := []*compare.Checker{f.sampleChecker, f.scanChecker}
-	for _, c := range checkers {
-		c.SetRateLimit(compare.RateLimit{ReadsPerSecond: 1e-6, BytesPerSecond: 1e9})
-		f.waitFor("the rate limits to be exhausted", func() bool {
-			return isRateLimited(c, remaining) && isRateLimited(c, removed)
-		})
-	}
-
-	f.cluster.Members[2].Update(func(m *etcdtest.Member) { m.Removed = true })
-	for _, c := range checkers {
-		f.waitFor("the removed member's limiter to be discarded", func() bool { return !isRateLimited(c, removed) })
-		if !isRateLimited(c, remaining) {
-			t.Error("the rate limiter of a remaining member was discarded")
+	synctest.Test(t, func(t *testing.T) {
+		f := newDetectorFixture(t)
+		f.setRecordOnAll(defaultRecord())
+		members := f.members.View().Members
+		remaining, removed := members[0], members[2]
+		isRateLimited := func(c *compare.Checker, m *cluster.Member) bool {
+			r := compare.Range{Key: []byte("a"), Revision: 7}
+			return c.ReadPage(t.Context(), m, r, compare.Options{SampledAt: time.Now()}).Status == compare.RateLimited
 		}
-	}
+		checkers := []*compare.Checker{f.sampleChecker, f.scanChecker}
+		for _, c := range checkers {
+			c.SetRateLimit(compare.RateLimit{ReadsPerSecond: 1e-6, BytesPerSecond: 1e9})
+			f.waitFor("the rate limits to be exhausted", func() bool {
+				return isRateLimited(c, remaining) && isRateLimited(c, removed)
+			})
+		}
+
+		f.cluster.Members[2].Update(func(m *etcdtest.Member) { m.Removed = true })
+		for _, c := range checkers {
+			f.waitFor("the removed member's limiter to be discarded", func() bool { return !isRateLimited(c, removed) })
+			if !isRateLimited(c, remaining) {
+				t.Error("the rate limiter of a remaining member was discarded")
+			}
+		}
+	})
 }
 
 // Routing decisions must stay available and up to date while the incident
 // tracker is blocked, so that a fault in the checks cannot delay clients (the
 // fault isolation guarantee in docs/design/guarantees.md).
+// The test runs in real time, because a wait for a mutex stops a simulated clock.
 func TestDetector_BlockedIncidentTrackerDoesNotBlockRouting(t *testing.T) {
 	f := startDetector(t, etcdtest.Start(t, 3, 10))
 	f.waitForMemberCount(3)
@@ -74,5 +82,40 @@ func TestDetector_BlockedIncidentTrackerDoesNotBlockRouting(t *testing.T) {
 		return slices.ContainsFunc(f.members.RoutingDecision().Exclusions, func(e routing.Exclusion) bool {
 			return e.Endpoint == divergent.Endpoint() && e.Status.SilentProbes > 0
 		})
+	})
+}
+
+// A remoteConn appears to lead to another host.
+type remoteConn struct{ net.Conn }
+
+func (remoteConn) LocalAddr() net.Addr  { return &net.TCPAddr{IP: net.IPv4(192, 0, 2, 1)} }
+func (remoteConn) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(192, 0, 2, 2)} }
+
+// During an incident, the local member may turn out to be divergent too.
+func TestDetector_OpenIncidentKeepsClientsFromReturning(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		fake := etcdtest.Start(t, 3, 10)
+		remote := fake.Members[1].Endpoint()
+		f := startDetectorWithTracker(t, fake, cluster.Config{
+			Endpoints:     fake.Endpoints(),
+			ProbeInterval: time.Second,
+			DialContext: func(ctx context.Context, network, address string) (net.Conn, error) {
+				conn, err := etcdtest.Dial(ctx, network, address)
+				if err == nil && address == remote.Address {
+					conn = remoteConn{conn}
+				}
+				return conn, err
+			},
+		})
+		action := func() endpoint.Action { return f.members.RoutingDecision().Actions[remote] }
+		testutil.Eventually(t, "clients to return", func() bool { return action() == endpoint.Return })
+
+		f.dropKeysOnThirdMember()
+		f.Sampler().Observe(f.putCall())
+		f.waitForDivergence()
+		time.Sleep(30 * time.Second)
+		if got := action(); got != endpoint.Keep {
+			t.Errorf("the action for the remote member is %v, want its clients to stay", got)
+		}
 	})
 }

@@ -3,6 +3,7 @@ package shadow
 import (
 	"slices"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -37,21 +38,23 @@ func metricNamesForMember(t *testing.T, registry *prometheus.Registry, memberID 
 // the metrics of every package.
 func TestDetector_DeletesAllSeriesOfRemovedMember(t *testing.T) {
 	t.Parallel()
-	c := etcdtest.Start(t, 3, 10)
-	_, registry := runAllComponents(t, c, 24*time.Hour)
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 3, 10)
+		_, registry := runAllComponents(t, c, 24*time.Hour)
 
-	var metricsPerMember int
-	testutil.Eventually(t, "member 3 to be scanned", func() bool {
-		metricsPerMember = len(metricNamesForMember(t, registry, "3"))
-		return sumMetric(t, registry, "parallax_member_response_bytes_total", "scan", "3") > 0 &&
-			sumMetric(t, registry, "parallax_monitor_member_covered", "3") > 0
-	})
+		var metricsPerMember int
+		testutil.Eventually(t, "member 3 to be scanned", func() bool {
+			metricsPerMember = len(metricNamesForMember(t, registry, "3"))
+			return sumMetric(t, registry, "parallax_member_response_bytes_total", "scan", "3") > 0 &&
+				sumMetric(t, registry, "parallax_monitor_member_covered", "3") > 0
+		})
 
-	c.Members[2].Update(func(m *etcdtest.Member) { m.Removed = true })
-	testutil.Eventually(t, "the series of member 3 to be deleted", func() bool {
-		return len(metricNamesForMember(t, registry, "3")) == 0
+		c.Members[2].Update(func(m *etcdtest.Member) { m.Removed = true })
+		testutil.Eventually(t, "the series of member 3 to be deleted", func() bool {
+			return len(metricNamesForMember(t, registry, "3")) == 0
+		})
+		if got := len(metricNamesForMember(t, registry, "1")); got < metricsPerMember {
+			t.Errorf("a remaining member has %d metrics, want at least %d", got, metricsPerMember)
+		}
 	})
-	if got := len(metricNamesForMember(t, registry, "1")); got < metricsPerMember {
-		t.Errorf("a remaining member has %d metrics, want at least %d", got, metricsPerMember)
-	}
 }

@@ -4,6 +4,7 @@ import (
 	"slices"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -22,73 +23,79 @@ import (
 // while the member that differed is unreachable.
 func TestDetector_ResolvesDeletedKeyOnceMemberIsReachable(t *testing.T) {
 	t.Parallel()
-	f := newDetectorFixture(t)
-	f.dropKeysOnThirdMember()
-	f.Sampler().Observe(f.putCall())
-	f.waitForDivergence()
+	synctest.Test(t, func(t *testing.T) {
+		f := newDetectorFixture(t)
+		f.dropKeysOnThirdMember()
+		f.Sampler().Observe(f.putCall())
+		f.waitForDivergence()
 
-	f.breaker.Force() // Rechecks continue, as they would in a larger cluster.
-	f.cluster.Members[2].Stop()
-	f.setRecordOnAll(nil)
-	numFailedRechecks := func() float64 {
-		return f.waitAndCountChecks(1, sampler.TriggerRecheck, verify.Inconclusive, compare.Unreachable.Reason())
-	}
-	before := numFailedRechecks()
-	f.waitFor("a recheck without the stopped member", func() bool {
-		return numFailedRechecks() > before
+		f.breaker.Force() // Rechecks continue, as they would in a larger cluster.
+		f.cluster.Members[2].Stop()
+		f.setRecordOnAll(nil)
+		numFailedRechecks := func() float64 {
+			return f.waitAndCountChecks(1, sampler.TriggerRecheck, verify.Inconclusive, compare.Unreachable.Reason())
+		}
+		before := numFailedRechecks()
+		f.waitFor("a recheck without the stopped member", func() bool {
+			return numFailedRechecks() > before
+		})
+		if !f.hasDivergence() {
+			t.Fatal("the divergence was resolved while the divergent member is unreachable")
+		}
+
+		f.cluster.Members[2].Restart(t)
+		f.waitUntilDivergenceResolved()
 	})
-	if !f.hasDivergence() {
-		t.Fatal("the divergence was resolved while the divergent member is unreachable")
-	}
-
-	f.cluster.Members[2].Restart(t)
-	f.waitUntilDivergenceResolved()
 }
 
 // A divergence is resolved when the members that differed agree, even if the
 // member list has another member that Parallax cannot connect to.
 func TestDetector_ResolvesDivergenceDespiteUninvolvedUnreachableMember(t *testing.T) {
 	t.Parallel()
-	f := newDetectorFixture(t)
-	var memberList []*pb.Member
-	for i, url := range append(f.cluster.URLs(), "http://localhost:2379") {
-		memberList = append(memberList, &pb.Member{ID: uint64(i + 1), Name: url, ClientURLs: []string{url}})
-	}
-	for _, m := range f.cluster.Members {
-		m.Update(func(m *etcdtest.Member) { m.MemberListOverride = memberList })
-	}
-	f.waitForMemberCount(4)
-	f.breaker.Force() // Rechecks continue, as they would in a larger cluster.
+	synctest.Test(t, func(t *testing.T) {
+		f := newDetectorFixture(t)
+		var memberList []*pb.Member
+		for i, url := range append(f.cluster.URLs(), "http://localhost:2379") {
+			memberList = append(memberList, &pb.Member{ID: uint64(i + 1), Name: url, ClientURLs: []string{url}})
+		}
+		for _, m := range f.cluster.Members {
+			m.Update(func(m *etcdtest.Member) { m.MemberListOverride = memberList })
+		}
+		f.waitForMemberCount(4)
+		f.breaker.Force() // Rechecks continue, as they would in a larger cluster.
 
-	f.dropKeysOnThirdMember()
-	f.Sampler().Observe(f.putCall())
-	f.waitForDivergence()
-	f.setRecordOnAll(defaultRecord())
-	f.waitUntilDivergenceResolved()
+		f.dropKeysOnThirdMember()
+		f.Sampler().Observe(f.putCall())
+		f.waitForDivergence()
+		f.setRecordOnAll(defaultRecord())
+		f.waitUntilDivergenceResolved()
+	})
 }
 
 // Member discovery finds all members although a configured endpoint is dead.
 // The divergent member is identified, and removing it resolves the divergence.
 func TestDetector_ResolvesRemovedMemberDespiteDeadEndpoint(t *testing.T) {
 	t.Parallel()
-	fake := etcdtest.Start(t, 3, 10)
-	cfg := cluster.Config{
-		Endpoints:       []endpoint.Endpoint{fake.Members[0].Endpoint(), {Scheme: "http", Address: "127.0.0.1:1"}},
-		DiscoverMembers: true,
-	}
-	f := startDetectorWithTracker(t, fake, cfg)
-	f.waitFor("three reachable members", func() bool {
-		conns := f.members.View().Conns()
-		return len(conns) == 3 && !slices.Contains(conns, nil)
+	synctest.Test(t, func(t *testing.T) {
+		fake := etcdtest.Start(t, 3, 10)
+		cfg := cluster.Config{
+			Endpoints:       []endpoint.Endpoint{fake.Members[0].Endpoint(), {Scheme: "http", Address: "127.0.0.1:1"}},
+			DiscoverMembers: true,
+		}
+		f := startDetectorWithTracker(t, fake, cfg)
+		f.waitFor("three reachable members", func() bool {
+			conns := f.members.View().Conns()
+			return len(conns) == 3 && !slices.Contains(conns, nil)
+		})
+
+		f.dropKeysOnThirdMember()
+		f.Sampler().Observe(f.putCall())
+		f.waitForDivergence()
+		f.checkOnlyDivergentKey("a")
+
+		fake.Members[2].Update(func(m *etcdtest.Member) { m.Removed = true })
+		f.waitUntilDivergenceResolved()
 	})
-
-	f.dropKeysOnThirdMember()
-	f.Sampler().Observe(f.putCall())
-	f.waitForDivergence()
-	f.checkOnlyDivergentKey("a")
-
-	fake.Members[2].Update(func(m *etcdtest.Member) { m.Removed = true })
-	f.waitUntilDivergenceResolved()
 }
 
 // newMemberList returns a member list with the given IDs, of which the last
@@ -153,20 +160,22 @@ func TestDetector_UnconfirmedMemberListDoesNotResolveDivergence(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			f := newDetectorFixture(t)
-			f.dropKeysOnThirdMember()
-			f.Sampler().Observe(f.putCall())
-			f.waitForDivergence()
+			synctest.Test(t, func(t *testing.T) {
+				f := newDetectorFixture(t)
+				f.dropKeysOnThirdMember()
+				f.Sampler().Observe(f.putCall())
+				f.waitForDivergence()
 
-			injectFault(f)
-			for range 20 {
-				before := f.numMemberListRequests()
-				f.waitFor("another member list request", func() bool { return f.numMemberListRequests() > before })
-				f.incident.Update()
-			}
-			if !f.hasDivergence() {
-				t.Error("the divergence was resolved because of a single member's list")
-			}
+				injectFault(f)
+				for range 20 {
+					before := f.numMemberListRequests()
+					f.waitFor("another member list request", func() bool { return f.numMemberListRequests() > before })
+					f.incident.Update()
+				}
+				if !f.hasDivergence() {
+					t.Error("the divergence was resolved because of a single member's list")
+				}
+			})
 		})
 	}
 }
@@ -177,30 +186,32 @@ func TestDetector_AbandonsIncidentAfterClusterRestore(t *testing.T) {
 	t.Parallel()
 	for name, restartDetector := range map[string]bool{"detector running": false, "detector stopped": true} {
 		t.Run(name, func(t *testing.T) {
-			f := newFixtureWithOpenIncident(t)
-			if restartDetector {
-				f.stopDetector()
-			}
-			for _, m := range f.cluster.Members {
-				m.Stop()
-				m.Update(func(m *etcdtest.Member) {
-					m.ID += 10
-					m.ClusterID = 200
-					m.RaftIndex = 3 // a restore starts a new log
-				})
-			}
-			// All members were restored from the same snapshot.
-			f.setRecordOnAll(defaultRecord())
-			for _, m := range f.cluster.Members {
-				m.Listen(t, m.Addr())
-			}
-			if restartDetector {
-				f.startNewDetector()
-			}
+			synctest.Test(t, func(t *testing.T) {
+				f := newFixtureWithOpenIncident(t)
+				if restartDetector {
+					f.stopDetector()
+				}
+				for _, m := range f.cluster.Members {
+					m.Stop()
+					m.Update(func(m *etcdtest.Member) {
+						m.ID += 10
+						m.ClusterID = 200
+						m.RaftIndex = 3 // a restore starts a new log
+					})
+				}
+				// All members were restored from the same snapshot.
+				f.setRecordOnAll(defaultRecord())
+				for _, m := range f.cluster.Members {
+					m.Listen(t, m.Addr())
+				}
+				if restartDetector {
+					f.startNewDetector()
+				}
 
-			f.waitFor("the incident to be abandoned", func() bool {
-				events := f.events.ofType(incident.Abandoned)
-				return len(events) == 1 && events[0].ClusterID == 0x64
+				f.waitFor("the incident to be abandoned", func() bool {
+					events := f.events.ofType(incident.Abandoned)
+					return len(events) == 1 && events[0].ClusterID == 0x64
+				})
 			})
 		})
 	}
@@ -212,29 +223,31 @@ func TestDetector_ForeignEndpointDoesNotCloseIncident(t *testing.T) {
 	t.Parallel()
 	for name, restartDetector := range map[string]bool{"detector running": false, "detector stopped": true} {
 		t.Run(name, func(t *testing.T) {
-			foreign := etcdtest.Start(t, 1, 10)
-			foreign.Members[0].Update(func(m *etcdtest.Member) {
-				m.ID = 77
-				m.ClusterID = 200
-			})
-			f := newFixtureWithOpenIncident(t, foreign.Endpoints()...)
-			if restartDetector {
-				f.stopDetector()
-			}
-			for _, m := range f.cluster.Members {
-				m.Stop()
-			}
-			if restartDetector {
-				f.startNewDetector()
-			}
+			synctest.Test(t, func(t *testing.T) {
+				foreign := etcdtest.Start(t, 1, 10)
+				foreign.Members[0].Update(func(m *etcdtest.Member) {
+					m.ID = 77
+					m.ClusterID = 200
+				})
+				f := newFixtureWithOpenIncident(t, foreign.Endpoints()...)
+				if restartDetector {
+					f.stopDetector()
+				}
+				for _, m := range f.cluster.Members {
+					m.Stop()
+				}
+				if restartDetector {
+					f.startNewDetector()
+				}
 
-			f.waitFor("the members to be unreachable", func() bool {
-				return !slices.ContainsFunc(f.members.View().Members, (*cluster.Member).IsConnected)
+				f.waitFor("the members to be unreachable", func() bool {
+					return !slices.ContainsFunc(f.members.View().Members, (*cluster.Member).IsConnected)
+				})
+				<-time.After(3 * time.Second) // Let the detector poll the members several times.
+				if !f.incident.Snapshot().IsOpen() {
+					t.Error("the incident was closed because a foreign endpoint responded")
+				}
 			})
-			<-time.After(3 * time.Second) // Let the detector poll the members several times.
-			if !f.incident.Snapshot().IsOpen() {
-				t.Error("the incident was closed because a foreign endpoint responded")
-			}
 		})
 	}
 }

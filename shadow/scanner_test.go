@@ -5,6 +5,7 @@ import (
 	"slices"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -29,6 +30,7 @@ func runAllComponents(
 	tracker := cluster.NewTracker(cluster.Config{
 		Endpoints:     c.Endpoints(),
 		ProbeInterval: 50 * time.Millisecond,
+		DialContext:   etcdtest.Dial,
 		Metrics:       cluster.NewMetrics(registry),
 	})
 	cfg := Config{
@@ -83,63 +85,67 @@ func sumMetric(t *testing.T, registry *prometheus.Registry, name string, labelVa
 // immediately, and must not block it.
 func TestDetector_NoSpaceAlarmBlocksScanAndCorruptAlarmExpeditesIt(t *testing.T) {
 	t.Parallel()
-	c := etcdtest.Start(t, 3, 10)
-	d, registry := runAllComponents(t, c, 24*time.Hour)
-	completedScans := func(n float64) func() bool {
-		return func() bool { return sumMetric(t, registry, "parallax_scan_passes_total", "complete") >= n }
-	}
-	setAlarms := func(alarms ...string) {
-		for _, m := range c.Members {
-			m.Update(func(m *etcdtest.Member) { m.StatusErrors = alarms })
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 3, 10)
+		d, registry := runAllComponents(t, c, 24*time.Hour)
+		completedScans := func(n float64) func() bool {
+			return func() bool { return sumMetric(t, registry, "parallax_scan_passes_total", "complete") >= n }
 		}
-	}
-	isBlocked := func() bool { return d.ScanStatus().BlockedBy == compare.NoSpaceAlarm }
+		setAlarms := func(alarms ...string) {
+			for _, m := range c.Members {
+				m.Update(func(m *etcdtest.Member) { m.StatusErrors = alarms })
+			}
+		}
+		isBlocked := func() bool { return d.ScanStatus().BlockedBy == compare.NoSpaceAlarm }
 
-	testutil.Eventually(t, "the first scan", completedScans(1))
-	testutil.Eventually(t, "a consistent scan", func() bool { return d.ScanStatus().Verdict == verify.Consistent })
+		testutil.Eventually(t, "the first scan", completedScans(1))
+		testutil.Eventually(t, "a consistent scan", func() bool { return d.ScanStatus().Verdict == verify.Consistent })
 
-	setAlarms("memberID:2 alarm:NOSPACE ")
-	testutil.Eventually(t, "the NOSPACE alarm", func() bool {
-		return sumMetric(t, registry, "parallax_etcd_alarm_active", "NOSPACE") == 1
+		setAlarms("memberID:2 alarm:NOSPACE ")
+		testutil.Eventually(t, "the NOSPACE alarm", func() bool {
+			return sumMetric(t, registry, "parallax_etcd_alarm_active", "NOSPACE") == 1
+		})
+		// Without the CORRUPT alarm, the next scan would not start for a minute.
+		setAlarms("memberID:2 alarm:NOSPACE ", "memberID:3 alarm:CORRUPT ")
+		testutil.Eventually(t, "the scanner to be blocked", isBlocked)
+
+		// A lagging member may not report the alarm yet.
+		c.Members[0].Update(func(m *etcdtest.Member) { m.StatusErrors = nil })
+		if d.blockingAlarm() == "" {
+			t.Error("the scanner may read although two members report NOSPACE")
+		}
+
+		setAlarms("memberID:3 alarm:CORRUPT ")
+		testutil.Eventually(t, "the second scan", completedScans(2))
+		testutil.Eventually(t, "the scanner to be unblocked despite the CORRUPT alarm", func() bool {
+			return !isBlocked() && sumMetric(t, registry, "parallax_etcd_alarm_active", "CORRUPT") == 1
+		})
+
+		// The last status of a stopped member must not block the scanner forever.
+		setAlarms("memberID:3 alarm:NOSPACE ")
+		testutil.Eventually(t, "the second NOSPACE alarm", isBlocked)
+		c.Members[2].Stop()
+		setAlarms()
+		testutil.Eventually(t, "the scanner to be unblocked", func() bool { return d.blockingAlarm() == "" })
 	})
-	// Without the CORRUPT alarm, the next scan would not start for a minute.
-	setAlarms("memberID:2 alarm:NOSPACE ", "memberID:3 alarm:CORRUPT ")
-	testutil.Eventually(t, "the scanner to be blocked", isBlocked)
-
-	// A lagging member may not report the alarm yet.
-	c.Members[0].Update(func(m *etcdtest.Member) { m.StatusErrors = nil })
-	if d.blockingAlarm() == "" {
-		t.Error("the scanner may read although two members report NOSPACE")
-	}
-
-	setAlarms("memberID:3 alarm:CORRUPT ")
-	testutil.Eventually(t, "the second scan", completedScans(2))
-	if isBlocked() || sumMetric(t, registry, "parallax_etcd_alarm_active", "CORRUPT") != 1 {
-		t.Error("want the scanner to be unblocked while the CORRUPT alarm is still reported")
-	}
-
-	// The last status of a stopped member must not block the scanner forever.
-	setAlarms("memberID:3 alarm:NOSPACE ")
-	testutil.Eventually(t, "the second NOSPACE alarm", isBlocked)
-	c.Members[2].Stop()
-	setAlarms()
-	testutil.Eventually(t, "the scanner to be unblocked", func() bool { return d.blockingAlarm() == "" })
 }
 
 // With --scan-interval=0, the scanner runs only after members have differed.
 func TestDetector_OnDemandScanClearsMismatch(t *testing.T) {
 	t.Parallel()
-	c := etcdtest.Start(t, 3, 10)
-	d, registry := runAllComponents(t, c, 0)
-	numScans := func() float64 { return sumMetric(t, registry, "parallax_scan_passes_total") }
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 3, 10)
+		d, registry := runAllComponents(t, c, 0)
+		numScans := func() float64 { return sumMetric(t, registry, "parallax_scan_passes_total") }
 
-	testutil.Eventually(t, "the monitor to settle", func() bool {
-		return len(d.monitor.Coverage()) > 0 && d.monitor.IsSettled()
+		testutil.Eventually(t, "the monitor to settle", func() bool {
+			return len(d.monitor.Coverage()) > 0 && d.monitor.IsSettled()
+		})
+		if numScans() > 0 || sumMetric(t, registry, "parallax_scan_oldest_comparison_timestamp_seconds") > 0 {
+			t.Error("the scanner ran although no incident is open")
+		}
+
+		d.incident.RecordMismatch()
+		testutil.Eventually(t, "the scan to finish", func() bool { return !d.incident.NeedsScan() && numScans() > 0 })
 	})
-	if numScans() > 0 || sumMetric(t, registry, "parallax_scan_oldest_comparison_timestamp_seconds") > 0 {
-		t.Error("the scanner ran although no incident is open")
-	}
-
-	d.incident.RecordMismatch()
-	testutil.Eventually(t, "the scan to finish", func() bool { return !d.incident.NeedsScan() && numScans() > 0 })
 }

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 	"testing"
+	"testing/synctest"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
@@ -46,19 +47,21 @@ func TestDetector_ChecksEveryKeyInTransaction(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			f := newDetectorFixture(t)
-			f.setKeys(0, "k")
-			f.setKeys(1, "k")
-			f.setKeys(2, "k", "stray")
-			m := f.cluster.Members[0]
-			resp := &pb.TxnResponse{Header: responseHeader(m, 7), Succeeded: true}
-			f.Sampler().Observe(newCall(pb.KV_Txn_FullMethodName, txn, resp))
+			synctest.Test(t, func(t *testing.T) {
+				f := newDetectorFixture(t)
+				f.setKeys(0, "k")
+				f.setKeys(1, "k")
+				f.setKeys(2, "k", "stray")
+				m := f.cluster.Members[0]
+				resp := &pb.TxnResponse{Header: responseHeader(m, 7), Succeeded: true}
+				f.Sampler().Observe(newCall(pb.KV_Txn_FullMethodName, txn, resp))
 
-			f.waitForDivergence()
-			if f.incident.RescanAfter().IsZero() {
-				t.Error("the divergence did not cause a full scan to be requested")
-			}
-			f.checkOnlyDivergentKey("stray")
+				f.waitForDivergence()
+				if f.incident.RescanAfter().IsZero() {
+					t.Error("the divergence did not cause a full scan to be requested")
+				}
+				f.checkOnlyDivergentKey("stray")
+			})
 		})
 	}
 }
@@ -72,43 +75,49 @@ func putOps(n int) (ops []*pb.RequestOp) {
 
 func TestDetector_NamesEveryKeyOfRejectedTransaction(t *testing.T) {
 	t.Parallel()
-	f := newDetectorFixture(t)
-	f.waitForBatchSupport()
-	f.dropKeysOnThirdMember()
-	f.Sampler().Observe(f.rejectedTxnCall(putOps(100)...))
-	f.waitForDivergence()
-	// On a slow machine, the last keys wait for so long that they are dropped.
-	f.waitFor("100 findings", func() bool {
-		return len(f.events.ofType(incident.Found))+int(f.numDropped("rate_limited")) >= 100
+	synctest.Test(t, func(t *testing.T) {
+		f := newDetectorFixture(t)
+		f.waitForBatchSupport()
+		f.dropKeysOnThirdMember()
+		f.Sampler().Observe(f.rejectedTxnCall(putOps(100)...))
+		f.waitForDivergence()
+		// On a slow machine, the last keys wait for so long that they are dropped.
+		f.waitFor("100 findings", func() bool {
+			return len(f.events.ofType(incident.Found))+int(f.numDropped("rate_limited")) >= 100
+		})
 	})
 }
 
 func TestDetector_ReadsKeysOfTransactionInOneBatch(t *testing.T) {
-	const numKeys = 100
-	f := newDetectorFixture(t)
-	f.waitForBatchSupport()
-	header := responseHeader(f.cluster.Members[0], 7)
-	result := &pb.ResponseOp{Response: &pb.ResponseOp_ResponsePut{ResponsePut: &pb.PutResponse{Header: header}}}
-	resp := &pb.TxnResponse{Header: header, Succeeded: true}
-	resp.Responses = slices.Repeat([]*pb.ResponseOp{result}, numKeys)
-	f.Sampler().Observe(newCall(pb.KV_Txn_FullMethodName, &pb.TxnRequest{Success: putOps(numKeys)}, resp))
+	synctest.Test(t, func(t *testing.T) {
+		const numKeys = 100
+		f := newDetectorFixture(t)
+		f.waitForBatchSupport()
+		header := responseHeader(f.cluster.Members[0], 7)
+		result := &pb.ResponseOp{Response: &pb.ResponseOp_ResponsePut{ResponsePut: &pb.PutResponse{Header: header}}}
+		resp := &pb.TxnResponse{Header: header, Succeeded: true}
+		resp.Responses = slices.Repeat([]*pb.ResponseOp{result}, numKeys)
+		f.Sampler().Observe(newCall(pb.KV_Txn_FullMethodName, &pb.TxnRequest{Success: putOps(numKeys)}, resp))
 
-	got := f.waitAndCountChecks(numKeys, sampler.TriggerWrite, verify.Consistent, "")
-	f.stopDetector()
-	numWrites := sumMetric(t, f.registry, "parallax_shadow_verified_writes_total")
-	if got != numKeys || numWrites != 1 || f.numReads(1) != 1 {
-		t.Errorf("verified %v keys and %v writes in %d reads, want 100, 1 and 1", got, numWrites, f.numReads(1))
-	}
+		got := f.waitAndCountChecks(numKeys, sampler.TriggerWrite, verify.Consistent, "")
+		f.stopDetector()
+		numWrites := sumMetric(t, f.registry, "parallax_shadow_verified_writes_total")
+		if got != numKeys || numWrites != 1 || f.numReads(1) != 1 {
+			t.Errorf("verified %v keys and %v writes in %d reads, want 100, 1 and 1", got, numWrites, f.numReads(1))
+		}
+	})
 }
 
 // Reading a record that the client did not read may crash a member.
 func TestDetector_DropsUnreadKeyUnlessVoterCanBeSpared(t *testing.T) {
-	f := newDetectorFixture(t)
-	f.cluster.Members[2].Stop()
-	f.waitFor("no voter to spare", func() bool { return f.breaker.Status() != compare.OK })
-	f.Sampler().Observe(f.rejectedTxnCall(putOp("a")))
-	f.waitFor("the key to be dropped", func() bool { return f.numDropped("unsafe") == 1 })
-	if got := f.numReads(0) + f.numReads(1); got != 0 {
-		t.Errorf("got %d reads, want 0", got)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		f := newDetectorFixture(t)
+		f.cluster.Members[2].Stop()
+		f.waitFor("no voter to spare", func() bool { return f.breaker.Status() != compare.OK })
+		f.Sampler().Observe(f.rejectedTxnCall(putOp("a")))
+		f.waitFor("the key to be dropped", func() bool { return f.numDropped("unsafe") == 1 })
+		if got := f.numReads(0) + f.numReads(1); got != 0 {
+			t.Errorf("got %d reads, want 0", got)
+		}
+	})
 }

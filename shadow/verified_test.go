@@ -2,6 +2,7 @@ package shadow
 
 import (
 	"testing"
+	"testing/synctest"
 
 	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
@@ -21,55 +22,63 @@ func (f *detectorFixture) numVerifiedMembers() int {
 }
 
 func TestDetector_ConsistentCheckMarksMembersVerified(t *testing.T) {
-	f := newDetectorFixture(t)
-	f.setRecordOnAll(defaultRecord())
-	f.Sampler().Observe(f.putCall())
-	f.waitFor("all three members to be verified", func() bool { return f.numVerifiedMembers() == 3 })
+	synctest.Test(t, func(t *testing.T) {
+		f := newDetectorFixture(t)
+		f.setRecordOnAll(defaultRecord())
+		f.Sampler().Observe(f.putCall())
+		f.waitFor("all three members to be verified", func() bool { return f.numVerifiedMembers() == 3 })
+	})
 }
 
 func TestDetector_DivergentCheckMarksNoMemberVerified(t *testing.T) {
-	f := newDetectorFixture(t)
-	f.dropKeysOnThirdMember()
-	f.Sampler().Observe(f.putCall())
-	f.waitAndCountChecks(1, sampler.TriggerWrite, verify.Divergent, "")
-	if got := f.numVerifiedMembers(); got != 0 {
-		t.Errorf("%d members are marked as verified, want 0", got)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		f := newDetectorFixture(t)
+		f.dropKeysOnThirdMember()
+		f.Sampler().Observe(f.putCall())
+		f.waitAndCountChecks(1, sampler.TriggerWrite, verify.Divergent, "")
+		if got := f.numVerifiedMembers(); got != 0 {
+			t.Errorf("%d members are marked as verified, want 0", got)
+		}
+	})
 }
 
 func TestDetector_ChecksRepeatedReadOnlyOnce(t *testing.T) {
-	f := newDetectorFixture(t)
-	f.setRecordOnAll(defaultRecord())
-	for range 1000 {
-		f.Sampler().Observe(f.getCall())
-	}
-	f.waitFor("999 duplicate tasks to be dropped", func() bool {
-		return f.numDropped("recently_verified") == 999
+	synctest.Test(t, func(t *testing.T) {
+		f := newDetectorFixture(t)
+		f.setRecordOnAll(defaultRecord())
+		for range 1000 {
+			f.Sampler().Observe(f.getCall())
+		}
+		f.waitFor("999 duplicate tasks to be dropped", func() bool {
+			return f.numDropped("recently_verified") == 999
+		})
+		numChecks := f.waitAndCountChecks(1, sampler.TriggerRead, verify.Consistent, "")
+		if numChecks != 1 || f.numReads(1) != 1 {
+			t.Errorf("got %v consistent checks and %d reads, want 1 and 1", numChecks, f.numReads(1))
+		}
 	})
-	numChecks := f.waitAndCountChecks(1, sampler.TriggerRead, verify.Consistent, "")
-	if numChecks != 1 || f.numReads(1) != 1 {
-		t.Errorf("got %v consistent checks and %d reads, want 1 and 1", numChecks, f.numReads(1))
-	}
 }
 
 // A key cannot be verified while a member is down. The other members must still
 // not be queried for every client read of that key.
 func TestDetector_DeduplicatesReadsWhileMemberIsDown(t *testing.T) {
-	f := newDetectorFixture(t)
-	f.setRecordOnAll(defaultRecord())
-	f.cluster.Members[2].Stop()
-	f.Sampler().Observe(f.getCall())
-	f.waitAndCountChecks(1, sampler.TriggerRead, verify.Inconclusive, compare.Unreachable.Reason())
-
-	// Allow one more read, because the broken connection is replaced.
-	maxReads := f.numReads(1) + 1
-	for range 100 {
+	synctest.Test(t, func(t *testing.T) {
+		f := newDetectorFixture(t)
+		f.setRecordOnAll(defaultRecord())
+		f.cluster.Members[2].Stop()
 		f.Sampler().Observe(f.getCall())
-	}
-	f.waitFor("the duplicate tasks to be dropped", func() bool {
-		return f.numDropped("recently_verified") >= 99
+		f.waitAndCountChecks(1, sampler.TriggerRead, verify.Inconclusive, compare.Unreachable.Reason())
+
+		// Allow one more read, because the broken connection is replaced.
+		maxReads := f.numReads(1) + 1
+		for range 100 {
+			f.Sampler().Observe(f.getCall())
+		}
+		f.waitFor("the duplicate tasks to be dropped", func() bool {
+			return f.numDropped("recently_verified") >= 99
+		})
+		if got := f.numReads(1); got > maxReads {
+			t.Errorf("got %d reads of the key, want at most %d", got, maxReads)
+		}
 	})
-	if got := f.numReads(1); got > maxReads {
-		t.Errorf("got %d reads of the key, want at most %d", got, maxReads)
-	}
 }

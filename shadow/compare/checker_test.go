@@ -4,6 +4,7 @@ import (
 	"context"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -23,7 +24,9 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 // from.
 func newTestChecker(t *testing.T, limit RateLimit) (*Checker, *etcdtest.Cluster, []*cluster.Member) {
 	fake := etcdtest.Start(t, 3, 10)
-	tracker := cluster.NewTracker(cluster.Config{Endpoints: fake.Endpoints(), ProbeInterval: 50 * time.Millisecond})
+	tracker := cluster.NewTracker(cluster.Config{
+		Endpoints: fake.Endpoints(), ProbeInterval: 50 * time.Millisecond, DialContext: etcdtest.Dial,
+	})
 	ctx, cancel := context.WithCancel(t.Context())
 	var wg sync.WaitGroup
 	wg.Go(func() { _ = tracker.Run(ctx) })
@@ -46,87 +49,94 @@ func newTestChecker(t *testing.T, limit RateLimit) (*Checker, *etcdtest.Cluster,
 func TestChecker_RechecksPauseAndBreakerBeforeSending(t *testing.T) {
 	for _, want := range []ReadStatus{Paused, ReadsSuspended} {
 		t.Run(string(want.Reason()), func(t *testing.T) {
-			checker, fake, members := newTestChecker(t, RateLimit{ReadsPerSecond: 50, BytesPerSecond: 1 << 20})
-			received := make(chan struct{}, 1)
-			fake.Members[0].Update(func(m *etcdtest.Member) {
-				m.RangeFunc = func(context.Context, *pb.RangeRequest) (*pb.RangeResponse, error) {
-					received <- struct{}{}
-					return &pb.RangeResponse{}, nil
+			synctest.Test(t, func(t *testing.T) {
+				checker, fake, members := newTestChecker(t, RateLimit{ReadsPerSecond: 50, BytesPerSecond: 1 << 20})
+				received := make(chan struct{}, 1)
+				fake.Members[0].Update(func(m *etcdtest.Member) {
+					m.RangeFunc = func(context.Context, *pb.RangeRequest) (*pb.RangeResponse, error) {
+						received <- struct{}{}
+						return &pb.RangeResponse{}, nil
+					}
+				})
+				checker.Guard = guard.New(nil, nil)
+
+				m := members[0]
+				release, err := m.AcquireRequestSlot(t.Context())
+				if err != nil {
+					t.Fatal(err)
+				}
+				r := Range{Key: []byte("a"), Revision: 7}
+				responses := make(chan Response)
+				go func() { responses <- checker.readMember(t.Context(), m, rangeRequest{Range: r}) }()
+				limiter := checker.throttleFor(m.ID).readLimiter
+				testutil.Eventually(t, "the read to pass the rate limiter", func() bool {
+					return limiter.Tokens() < float64(limiter.Burst())
+				})
+
+				if want == Paused {
+					checker.Guard.SetPaused(true)
+				} else {
+					checker.Breaker.trip(m, r)
+				}
+				release()
+				if resp := <-responses; resp.Status != want || len(received) != 0 {
+					t.Errorf("got status %s and %d reads, want %s and no reads",
+						resp.Status.Reason(), len(received), want.Reason())
 				}
 			})
-			checker.Guard = guard.New(nil, nil)
-
-			m := members[0]
-			release, err := m.AcquireRequestSlot(t.Context())
-			if err != nil {
-				t.Fatal(err)
-			}
-			r := Range{Key: []byte("a"), Revision: 7}
-			responses := make(chan Response)
-			go func() { responses <- checker.readMember(t.Context(), m, rangeRequest{Range: r}) }()
-			limiter := checker.throttleFor(m.ID).readLimiter
-			testutil.Eventually(t, "the read to pass the rate limiter", func() bool {
-				return limiter.Tokens() < float64(limiter.Burst())
-			})
-
-			if want == Paused {
-				checker.Guard.SetPaused(true)
-			} else {
-				checker.Breaker.trip(m, r)
-			}
-			release()
-			if resp := <-responses; resp.Status != want || len(received) != 0 {
-				t.Errorf("got status %s and %d reads, want %s and no reads",
-					resp.Status.Reason(), len(received), want.Reason())
-			}
 		})
 	}
 }
 
 // The size of a rejected response is unknown, so the maximum size is charged.
 func TestChecker_ChargesOversizedResponseToRateLimit(t *testing.T) {
-	// The byte rate is too low for the limiter to recover during the test.
-	checker, fake, members := newTestChecker(t, RateLimit{ReadsPerSecond: 1e6, BytesPerSecond: 1 << 10})
-	for _, m := range fake.Members {
-		m.Update(func(m *etcdtest.Member) {
-			m.RangeFunc = func(context.Context, *pb.RangeRequest) (*pb.RangeResponse, error) {
-				oversized := &mvccpb.KeyValue{Key: []byte("a"), Value: make([]byte, cluster.MaxResponseBytes+1)}
-				return &pb.RangeResponse{Kvs: []*mvccpb.KeyValue{oversized}}, nil
-			}
-		})
-	}
+	synctest.Test(t, func(t *testing.T) {
+		// The byte rate is too low for the limiter to recover during the test.
+		checker, fake, members := newTestChecker(t, RateLimit{ReadsPerSecond: 1e6, BytesPerSecond: 1 << 10})
+		for _, m := range fake.Members {
+			m.Update(func(m *etcdtest.Member) {
+				m.RangeFunc = func(context.Context, *pb.RangeRequest) (*pb.RangeResponse, error) {
+					oversized := &mvccpb.KeyValue{Key: []byte("a"), Value: make([]byte, cluster.MaxResponseBytes+1)}
+					return &pb.RangeResponse{Kvs: []*mvccpb.KeyValue{oversized}}, nil
+				}
+			})
+		}
 
-	maxTokens := -float64(cluster.MaxResponseBytes - (1 << 20))
-	for _, m := range members {
-		resp := checker.ReadPage(t.Context(), m, Range{Key: []byte("a"), Revision: 7}, Options{})
-		if resp.Status != ResourceExhausted {
-			t.Errorf("member %s: status = %s, want %s", resp.MemberID, resp.Status.Reason(), ResourceExhausted.Reason())
+		maxTokens := -float64(cluster.MaxResponseBytes - (1 << 20))
+		for _, m := range members {
+			resp := checker.ReadPage(t.Context(), m, Range{Key: []byte("a"), Revision: 7}, Options{})
+			if resp.Status != ResourceExhausted {
+				t.Errorf("member %s: status = %s, want %s",
+					resp.MemberID, resp.Status.Reason(), ResourceExhausted.Reason())
+			}
+			if tokens := checker.throttleFor(resp.MemberID).byteLimiter.Tokens(); tokens > maxTokens {
+				t.Errorf("member %s: byte limiter has %v tokens, want at most %v", resp.MemberID, tokens, maxTokens)
+			}
 		}
-		if tokens := checker.throttleFor(resp.MemberID).byteLimiter.Tokens(); tokens > maxTokens {
-			t.Errorf("member %s: byte limiter has %v tokens, want at most %v", resp.MemberID, tokens, maxTokens)
-		}
-	}
+	})
 }
 
 func TestReadPage_SendsLimitAndReturnsTotalCount(t *testing.T) {
-	checker, fake, members := newTestChecker(t, RateLimit{ReadsPerSecond: 1e6, BytesPerSecond: 1 << 20})
-	for i, m := range fake.Members {
-		m.Update(func(m *etcdtest.Member) {
-			m.RangeFunc = func(_ context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error) {
-				if string(req.GetKey()) != "a" || string(req.GetRangeEnd()) != "c" || req.GetLimit() != 1 ||
-					req.GetRevision() != 7 || !req.GetSerializable() {
-					t.Errorf("got request %v, want a serializable read of [a, c) at revision 7 with limit 1", req)
+	synctest.Test(t, func(t *testing.T) {
+		checker, fake, members := newTestChecker(t, RateLimit{ReadsPerSecond: 1e6, BytesPerSecond: 1 << 20})
+		for i, m := range fake.Members {
+			m.Update(func(m *etcdtest.Member) {
+				m.RangeFunc = func(_ context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error) {
+					if string(req.GetKey()) != "a" || string(req.GetRangeEnd()) != "c" || req.GetLimit() != 1 ||
+						req.GetRevision() != 7 || !req.GetSerializable() {
+						t.Errorf("got request %v, want a serializable read of [a, c) at revision 7 with limit 1", req)
+					}
+					kvs := []*mvccpb.KeyValue{{Key: []byte("a"), ModRevision: 3}}
+					return &pb.RangeResponse{Kvs: kvs, Count: int64(i + 1)}, nil
 				}
-				kvs := []*mvccpb.KeyValue{{Key: []byte("a"), ModRevision: 3}}
-				return &pb.RangeResponse{Kvs: kvs, Count: int64(i + 1)}, nil
-			}
-		})
-	}
-
-	for i, m := range members {
-		resp := checker.ReadPage(t.Context(), m, rangeAToC, Options{Limit: 1})
-		if resp.Status != OK || len(resp.KVs) != 1 || resp.Count != int64(i+1) || resp.Bytes == 0 {
-			t.Errorf("ReadPage() = %+v, want one record, a count of %d and a nonzero size", resp, i+1)
+			})
 		}
-	}
+
+		for i, m := range members {
+			resp := checker.ReadPage(t.Context(), m, rangeAToC, Options{Limit: 1})
+			if resp.Status != OK || len(resp.KVs) != 1 || resp.Count != int64(i+1) || resp.Bytes == 0 {
+				t.Errorf("ReadPage() = %+v, want one record, a count of %d and a nonzero size", resp, i+1)
+			}
+		}
+	})
 }

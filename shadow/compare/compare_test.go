@@ -8,6 +8,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -94,285 +95,312 @@ func (f *compareFixture) compareAllMembers(t *testing.T, r Range, opts Options) 
 var rangeAToC = Range{Key: []byte("a"), End: []byte("c"), Revision: 7}
 
 func TestCompare_RereadsOnlyMismatchedKeys(t *testing.T) {
-	f := newCompareFixture(t)
-	f.setRecords(0, newRecord("a", "x", 3), newRecord("b", "x", 4))
-	f.setRecords(1, newRecord("a", "x", 3), newRecord("b", "x", 4))
-	f.setRecords(2, newRecord("a", "x", 3), newRecord("b", "y", 4))
+	synctest.Test(t, func(t *testing.T) {
+		f := newCompareFixture(t)
+		f.setRecords(0, newRecord("a", "x", 3), newRecord("b", "x", 4))
+		f.setRecords(1, newRecord("a", "x", 3), newRecord("b", "x", 4))
+		f.setRecords(2, newRecord("a", "x", 3), newRecord("b", "y", 4))
 
-	res := f.compareAllMembers(t, rangeAToC, Options{})
-	if res.Verdict != verify.Divergent || len(res.Differences) != 1 {
-		t.Fatalf("got %+v, want one divergent key", res)
-	}
-	if d := res.Differences[0]; string(d.Key) != "b" || d.DiffersOnlyInRevisions() || d.Revision != 7 {
-		t.Fatalf("got %+v, want a different value for key b at revision 7", d)
-	}
-	reread := f.firstMemberRequests()[1]
-	if string(reread.GetKey()) != "b" || len(reread.GetRangeEnd()) != 0 || reread.GetRevision() != 7 {
-		t.Errorf("second request = %v, want only key b at revision 7", reread)
-	}
+		res := f.compareAllMembers(t, rangeAToC, Options{})
+		if res.Verdict != verify.Divergent || len(res.Differences) != 1 {
+			t.Fatalf("got %+v, want one divergent key", res)
+		}
+		if d := res.Differences[0]; string(d.Key) != "b" || d.DiffersOnlyInRevisions() || d.Revision != 7 {
+			t.Fatalf("got %+v, want a different value for key b at revision 7", d)
+		}
+		reread := f.firstMemberRequests()[1]
+		if string(reread.GetKey()) != "b" || len(reread.GetRangeEnd()) != 0 || reread.GetRevision() != 7 {
+			t.Errorf("second request = %v, want only key b at revision 7", reread)
+		}
+	})
 }
 
 // Two keys differ, so the confirming read and the read that classifies them
 // both cover a range. Any number of keys may have been written there since.
 func TestCompare_LimitsEveryRead(t *testing.T) {
-	for _, limit := range []int64{0, 10} {
-		f := newCompareFixture(t)
-		f.setRecords(0, newRecord("a", "x", 3), newRecord("b", "x", 4))
-		f.setRecords(1, newRecord("a", "x", 3), newRecord("b", "x", 4))
-		f.setRecords(2, newRecord("a", "y", 3), newRecord("b", "y", 4))
+	synctest.Test(t, func(t *testing.T) {
+		for _, limit := range []int64{0, 10} {
+			f := newCompareFixture(t)
+			f.setRecords(0, newRecord("a", "x", 3), newRecord("b", "x", 4))
+			f.setRecords(1, newRecord("a", "x", 3), newRecord("b", "x", 4))
+			f.setRecords(2, newRecord("a", "y", 3), newRecord("b", "y", 4))
 
-		res := f.compareAllMembers(t, rangeAToC, Options{Limit: limit})
-		requests := f.firstMemberRequests()
-		if len(res.Differences) != 2 || len(requests) != 3 {
-			t.Fatalf("got %d differences in %d reads, want 2 in 3", len(res.Differences), len(requests))
-		}
-		for i, req := range requests {
-			if got := req.GetLimit(); got <= 0 || (limit > 0 && got > limit) {
-				t.Errorf("with Options.Limit %d, read %d has the limit %d", limit, i+1, got)
+			res := f.compareAllMembers(t, rangeAToC, Options{Limit: limit})
+			requests := f.firstMemberRequests()
+			if len(res.Differences) != 2 || len(requests) != 3 {
+				t.Fatalf("got %d differences in %d reads, want 2 in 3", len(res.Differences), len(requests))
+			}
+			for i, req := range requests {
+				if got := req.GetLimit(); got <= 0 || (limit > 0 && got > limit) {
+					t.Errorf("with Options.Limit %d, read %d has the limit %d", limit, i+1, got)
+				}
 			}
 		}
-	}
+	})
 }
 
 func TestCompare_ReadsMembersInOrderOfID(t *testing.T) {
-	f := newCompareFixture(t)
-	var order []int
-	for i := range f.members {
-		f.setRangeHandler(i, func(n int, req *pb.RangeRequest) (*pb.RangeResponse, error) {
-			f.mu.Lock()
-			defer f.mu.Unlock()
-			order = append(order, i)
-			return serveRecords()(n, req)
-		})
-	}
-	f.members = slices.Clone(f.members) // the tracker reads the original
-	slices.Reverse(f.members)
-	// The first member has been slow, so it is read last.
-	f.throttleFor(1).recordLatency(backoff.SlowThreshold, OK, time.Now())
-	f.compareAllMembers(t, rangeAToC, Options{IgnoreBackoff: true})
+	synctest.Test(t, func(t *testing.T) {
+		f := newCompareFixture(t)
+		var order []int
+		for i := range f.members {
+			f.setRangeHandler(i, func(n int, req *pb.RangeRequest) (*pb.RangeResponse, error) {
+				f.mu.Lock()
+				defer f.mu.Unlock()
+				order = append(order, i)
+				return serveRecords()(n, req)
+			})
+		}
+		f.members = slices.Clone(f.members) // the tracker reads the original
+		slices.Reverse(f.members)
+		// The first member has been slow, so it is read last.
+		f.throttleFor(1).recordLatency(backoff.SlowThreshold, OK, time.Now())
+		f.compareAllMembers(t, rangeAToC, Options{IgnoreBackoff: true})
 
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if want := []int{1, 2, 0}; !slices.Equal(order, want) {
-		t.Errorf("members were read in the order %v, want %v", order, want)
-	}
+		f.mu.Lock()
+		defer f.mu.Unlock()
+		if want := []int{1, 2, 0}; !slices.Equal(order, want) {
+			t.Errorf("members were read in the order %v, want %v", order, want)
+		}
+	})
 }
 
 func TestCompare_ReportsMismatchBeforeAllMembersRespond(t *testing.T) {
-	f := newCompareFixture(t)
-	notified := make(chan struct{})
-	f.OnMismatch = sync.OnceFunc(func() { close(notified) })
-	f.setRecords(0, newRecord("a", "x", 3), newRecord("b", "x", 4))
-	f.setRecords(1, newRecord("a", "x", 3), newRecord("b", "y", 4), newRecord("bb", "x", 5))
-	f.setRangeHandler(2, func(n int, req *pb.RangeRequest) (*pb.RangeResponse, error) {
-		select {
-		case <-notified:
-		case <-time.After(f.ReadTimeout / 2):
-			t.Error("the mismatch was not reported before the last member responded")
-		}
-		return serveRecords()(n, req)
+	synctest.Test(t, func(t *testing.T) {
+		f := newCompareFixture(t)
+		notified := make(chan struct{})
+		f.OnMismatch = sync.OnceFunc(func() { close(notified) })
+		f.setRecords(0, newRecord("a", "x", 3), newRecord("b", "x", 4))
+		f.setRecords(1, newRecord("a", "x", 3), newRecord("b", "y", 4), newRecord("bb", "x", 5))
+		f.setRangeHandler(2, func(n int, req *pb.RangeRequest) (*pb.RangeResponse, error) {
+			select {
+			case <-notified:
+			case <-time.After(f.ReadTimeout / 2):
+				t.Error("the mismatch was not reported before the last member responded")
+			}
+			return serveRecords()(n, req)
+		})
+		f.compareAllMembers(t, rangeAToC, Options{})
 	})
-	f.compareAllMembers(t, rangeAToC, Options{})
 }
 
 // A member that returns different data on the second read is no evidence of
 // divergence. A confirmed divergence on another key is still reported.
 func TestCompare_IgnoresRecordThatChangesOnReread(t *testing.T) {
-	f := newCompareFixture(t)
-	f.setRecords(0, newRecord("a", "x", 3))
-	f.setRecords(1, newRecord("a", "x", 3))
-	f.setRangeHandler(2, func(n int, req *pb.RangeRequest) (*pb.RangeResponse, error) {
-		return serveRecords(newRecord("a", fmt.Sprint(n), 3))(n, req)
-	})
-	res := f.compareAllMembers(t, rangeAToC, Options{})
-	if res.Verdict != verify.Inconclusive || res.Reason != ChangedOnReread {
-		t.Fatalf("got %+v, want an inconclusive result with reason %s", res, ChangedOnReread)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		f := newCompareFixture(t)
+		f.setRecords(0, newRecord("a", "x", 3))
+		f.setRecords(1, newRecord("a", "x", 3))
+		f.setRangeHandler(2, func(n int, req *pb.RangeRequest) (*pb.RangeResponse, error) {
+			return serveRecords(newRecord("a", fmt.Sprint(n), 3))(n, req)
+		})
+		res := f.compareAllMembers(t, rangeAToC, Options{})
+		if res.Verdict != verify.Inconclusive || res.Reason != ChangedOnReread {
+			t.Fatalf("got %+v, want an inconclusive result with reason %s", res, ChangedOnReread)
+		}
 
-	f.setRecords(1, newRecord("a", "x", 3), newRecord("b", "missing on other members", 5))
-	res = f.compareAllMembers(t, rangeAToC, Options{})
-	if res.Verdict != verify.Divergent || res.Reason != ChangedOnReread ||
-		len(res.Differences) != 1 || string(res.Differences[0].Key) != "b" {
-		t.Fatalf("got %+v, want only key b to be divergent, with reason %s", res, ChangedOnReread)
-	}
+		f.setRecords(1, newRecord("a", "x", 3), newRecord("b", "missing on other members", 5))
+		res = f.compareAllMembers(t, rangeAToC, Options{})
+		if res.Verdict != verify.Divergent || res.Reason != ChangedOnReread ||
+			len(res.Differences) != 1 || string(res.Differences[0].Key) != "b" {
+			t.Fatalf("got %+v, want only key b to be divergent, with reason %s", res, ChangedOnReread)
+		}
+	})
 }
 
 // After a member skips a log entry, the members store later writes at different
 // revisions. This must be recognized even if a member is slow, and so is in
 // backoff after its first response.
 func TestCompare_ClassifiesRevisionSkew(t *testing.T) {
-	writtenAt := func(modRevision int64) rangeHandler {
-		return func(n int, req *pb.RangeRequest) (*pb.RangeResponse, error) {
-			if req.GetRevision() < modRevision {
-				return serveRecords()(n, req)
+	synctest.Test(t, func(t *testing.T) {
+		writtenAt := func(modRevision int64) rangeHandler {
+			return func(n int, req *pb.RangeRequest) (*pb.RangeResponse, error) {
+				if req.GetRevision() < modRevision {
+					return serveRecords()(n, req)
+				}
+				return serveRecords(newRecord("a", "x", modRevision))(n, req)
 			}
-			return serveRecords(newRecord("a", "x", modRevision))(n, req)
 		}
-	}
-	for _, latency := range []time.Duration{0, backoff.SlowThreshold} {
-		f := newCompareFixture(t)
-		f.setRangeHandler(0, writtenAt(7))
-		f.setRangeHandler(1, writtenAt(7))
-		f.setRangeHandler(2, func(n int, req *pb.RangeRequest) (*pb.RangeResponse, error) {
-			time.Sleep(latency)
-			return writtenAt(8)(n, req)
-		})
+		for _, latency := range []time.Duration{0, backoff.SlowThreshold} {
+			f := newCompareFixture(t)
+			f.setRangeHandler(0, writtenAt(7))
+			f.setRangeHandler(1, writtenAt(7))
+			f.setRangeHandler(2, func(n int, req *pb.RangeRequest) (*pb.RangeResponse, error) {
+				time.Sleep(latency)
+				return writtenAt(8)(n, req)
+			})
 
-		res := f.compareAllMembers(t, rangeAToC, Options{})
-		if res.Verdict != verify.Divergent || !res.Differences[0].DiffersOnlyInRevisions() ||
-			res.Differences[0].Revision != 10 {
-			t.Fatalf("with latency %v: got %+v, want a revision-only difference at revision 10", latency, res)
+			res := f.compareAllMembers(t, rangeAToC, Options{})
+			if res.Verdict != verify.Divergent || !res.Differences[0].DiffersOnlyInRevisions() ||
+				res.Differences[0].Revision != 10 {
+				t.Fatalf("with latency %v: got %+v, want a revision-only difference at revision 10", latency, res)
+			}
 		}
-	}
+	})
 }
 
 // Keys after the end of a truncated response cannot be compared.
 func TestCompare_EndsAtShortestResponse(t *testing.T) {
-	f := newCompareFixture(t)
-	f.setRecords(0, newRecord("a", "x", 3), newRecord("b", "x", 4))
-	f.setRecords(1, newRecord("a", "x", 3), newRecord("b", "x", 4))
-	f.setRecords(2, newRecord("a", "x", 3), newRecord("aa", "extra", 4), newRecord("b", "x", 4))
-	res := f.compareAllMembers(t, rangeAToC, Options{Limit: 2})
-	if res.Verdict != verify.Divergent || string(res.Range.End) != "aa\x00" ||
-		len(res.Differences) != 1 || string(res.Differences[0].Key) != "aa" {
-		t.Fatalf("got %+v, want the comparison to end with the divergent key aa", res)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		f := newCompareFixture(t)
+		f.setRecords(0, newRecord("a", "x", 3), newRecord("b", "x", 4))
+		f.setRecords(1, newRecord("a", "x", 3), newRecord("b", "x", 4))
+		f.setRecords(2, newRecord("a", "x", 3), newRecord("aa", "extra", 4), newRecord("b", "x", 4))
+		res := f.compareAllMembers(t, rangeAToC, Options{Limit: 2})
+		if res.Verdict != verify.Divergent || string(res.Range.End) != "aa\x00" ||
+			len(res.Differences) != 1 || string(res.Differences[0].Key) != "aa" {
+			t.Fatalf("got %+v, want the comparison to end with the divergent key aa", res)
+		}
 
-	f.setRangeHandler(2, func(int, *pb.RangeRequest) (*pb.RangeResponse, error) {
-		return &pb.RangeResponse{Count: 5}, nil
+		f.setRangeHandler(2, func(int, *pb.RangeRequest) (*pb.RangeResponse, error) {
+			return &pb.RangeResponse{Count: 5}, nil
+		})
+		res = f.compareAllMembers(t, rangeAToC, Options{Limit: 2})
+		if res.Verdict != verify.Inconclusive || res.Reason != InvalidResponse.Reason() {
+			t.Fatalf("got %+v, want a response with a count but no records to be invalid", res)
+		}
 	})
-	res = f.compareAllMembers(t, rangeAToC, Options{Limit: 2})
-	if res.Verdict != verify.Inconclusive || res.Reason != InvalidResponse.Reason() {
-		t.Fatalf("got %+v, want a response with a count but no records to be invalid", res)
-	}
 }
 
 func TestCompare_ComparesMetadataOfOversizedValue(t *testing.T) {
-	f := newCompareFixture(t)
-	largeValue := bytes.Repeat([]byte{1}, cluster.MaxResponseBytes)
-	oversizedRecord := func(modRevision int64) *mvccpb.KeyValue {
-		kv := newRecord("a", "", modRevision)
-		kv.Value = largeValue
-		return kv
-	}
-	singleKey := Range{Key: []byte("a"), Revision: 7}
+	synctest.Test(t, func(t *testing.T) {
+		f := newCompareFixture(t)
+		largeValue := bytes.Repeat([]byte{1}, cluster.MaxResponseBytes)
+		oversizedRecord := func(modRevision int64) *mvccpb.KeyValue {
+			kv := newRecord("a", "", modRevision)
+			kv.Value = largeValue
+			return kv
+		}
+		singleKey := Range{Key: []byte("a"), Revision: 7}
 
-	for i := range 3 {
-		f.setRecords(i, oversizedRecord(4))
-	}
-	res := f.compareAllMembers(t, singleKey, Options{})
-	if res.Verdict != verify.Inconclusive || res.Reason != ResourceExhausted.Reason() {
-		t.Fatalf("got %+v, want an inconclusive result, because the values were not read", res)
-	}
+		for i := range 3 {
+			f.setRecords(i, oversizedRecord(4))
+		}
+		res := f.compareAllMembers(t, singleKey, Options{})
+		if res.Verdict != verify.Inconclusive || res.Reason != ResourceExhausted.Reason() {
+			t.Fatalf("got %+v, want an inconclusive result, because the values were not read", res)
+		}
 
-	f.setRecords(1, oversizedRecord(5))
-	res = f.compareAllMembers(t, singleKey, Options{})
-	if res.Verdict != verify.Divergent || res.Differences[0].Fields != verify.FieldModRevision {
-		t.Fatalf("got %+v, want a divergent mod revision", res)
-	}
+		f.setRecords(1, oversizedRecord(5))
+		res = f.compareAllMembers(t, singleKey, Options{})
+		if res.Verdict != verify.Divergent || res.Differences[0].Fields != verify.FieldModRevision {
+			t.Fatalf("got %+v, want a divergent mod revision", res)
+		}
 
-	f.setRecords(1)
-	rangeAToB := Range{Key: []byte("a"), End: []byte("b"), Revision: 7}
-	res = f.compareAllMembers(t, rangeAToB, Options{KeysOnly: true, Limit: 1})
-	if res.Verdict != verify.Divergent || res.Differences[0].Fields != verify.FieldPresence {
-		t.Fatalf("got %+v, want a missing key", res)
-	}
+		f.setRecords(1)
+		rangeAToB := Range{Key: []byte("a"), End: []byte("b"), Revision: 7}
+		res = f.compareAllMembers(t, rangeAToB, Options{KeysOnly: true, Limit: 1})
+		if res.Verdict != verify.Divergent || res.Differences[0].Fields != verify.FieldPresence {
+			t.Fatalf("got %+v, want a missing key", res)
+		}
+	})
 }
 
 // A single key can be almost as large as a request, so a range that is bounded
 // by two such keys cannot be requested.
 func TestCompare_ConfirmsOnlyFirstOfTwoHugeKeys(t *testing.T) {
-	f := newCompareFixture(t)
-	hugeKey := func(suffix string) string { return strings.Repeat("k", 1<<20) + suffix }
-	records := []*mvccpb.KeyValue{newRecord(hugeKey("1"), "x", 3), newRecord(hugeKey("2"), "x", 3)}
-	f.setRecords(0, records...)
-	f.setRecords(1, records...)
-	f.setRecords(2)
+	synctest.Test(t, func(t *testing.T) {
+		f := newCompareFixture(t)
+		hugeKey := func(suffix string) string { return strings.Repeat("k", 1<<20) + suffix }
+		records := []*mvccpb.KeyValue{newRecord(hugeKey("1"), "x", 3), newRecord(hugeKey("2"), "x", 3)}
+		f.setRecords(0, records...)
+		f.setRecords(1, records...)
+		f.setRecords(2)
 
-	res := f.compareAllMembers(t, Range{Key: []byte("k"), End: []byte("l"), Revision: 7}, Options{})
-	if res.Verdict != verify.Divergent || len(res.Differences) != 1 || string(res.Range.End) != hugeKey("1")+"\x00" {
-		t.Fatalf("got %v with %d differences and a range end of %d bytes, want only the first key to be divergent",
-			res.Verdict, len(res.Differences), len(res.Range.End))
-	}
+		res := f.compareAllMembers(t, Range{Key: []byte("k"), End: []byte("l"), Revision: 7}, Options{})
+		if res.Verdict != verify.Divergent || len(res.Differences) != 1 ||
+			string(res.Range.End) != hugeKey("1")+"\x00" {
+			t.Fatalf("got %v with %d differences and a range end of %d bytes, want only the first key to be divergent",
+				res.Verdict, len(res.Differences), len(res.Range.End))
+		}
+	})
 }
 
 func TestCompare_OversizedResponseDoesNotHideOtherDivergence(t *testing.T) {
-	f := newCompareFixture(t)
-	f.setRangeHandler(0, func(n int, req *pb.RangeRequest) (*pb.RangeResponse, error) {
-		if !req.GetKeysOnly() {
-			return nil, status.Error(codes.ResourceExhausted, "too large")
-		}
-		return serveRecords(newRecord("a", "x", 3))(n, req)
-	})
-	f.setRecords(1, newRecord("a", "x", 3))
-	f.setRecords(2, newRecord("a", "y", 3))
+	synctest.Test(t, func(t *testing.T) {
+		f := newCompareFixture(t)
+		f.setRangeHandler(0, func(n int, req *pb.RangeRequest) (*pb.RangeResponse, error) {
+			if !req.GetKeysOnly() {
+				return nil, status.Error(codes.ResourceExhausted, "too large")
+			}
+			return serveRecords(newRecord("a", "x", 3))(n, req)
+		})
+		f.setRecords(1, newRecord("a", "x", 3))
+		f.setRecords(2, newRecord("a", "y", 3))
 
-	res := f.compareAllMembers(t, Range{Key: []byte("a"), Revision: 7}, Options{})
-	if res.Verdict != verify.Divergent || res.Differences[0].Fields != verify.FieldValue {
-		t.Errorf("got %+v, want a divergent value", res)
-	}
+		res := f.compareAllMembers(t, Range{Key: []byte("a"), Revision: 7}, Options{})
+		if res.Verdict != verify.Divergent || res.Differences[0].Fields != verify.FieldValue {
+			t.Errorf("got %+v, want a divergent value", res)
+		}
+	})
 }
 
 func TestCompareAtIndex_ReadsEachMemberAtItsOwnRevision(t *testing.T) {
 	for name, isSecondMemberDown := range map[string]bool{"all respond": false, "one is unreachable": true} {
 		t.Run(name, func(t *testing.T) {
-			f := newCompareFixture(t)
-			revisions := cluster.RevisionsAtIndex{}
-			for i, m := range f.members {
-				f.setRecords(i, newRecord("b", "", 4))
-				revisions[m.ID] = cluster.ConnRevision{Conn: m.Conn(), Revision: 10}
-			}
-			f.cluster.Members[2].Update(func(m *etcdtest.Member) { m.Revision = 11 })
-			revisions[3] = cluster.ConnRevision{Conn: f.members[2].Conn(), Revision: 11}
-			f.setRecords(2, newRecord("a", "x", 11), newRecord("b", "", 4))
-			if isSecondMemberDown {
-				f.cluster.Members[1].Update(func(m *etcdtest.Member) {
-					m.ReadErr = status.Error(codes.Unavailable, "")
-				})
-			}
+			synctest.Test(t, func(t *testing.T) {
+				f := newCompareFixture(t)
+				revisions := cluster.RevisionsAtIndex{}
+				for i, m := range f.members {
+					f.setRecords(i, newRecord("b", "", 4))
+					revisions[m.ID] = cluster.ConnRevision{Conn: m.Conn(), Revision: 10}
+				}
+				f.cluster.Members[2].Update(func(m *etcdtest.Member) { m.Revision = 11 })
+				revisions[3] = cluster.ConnRevision{Conn: f.members[2].Conn(), Revision: 11}
+				f.setRecords(2, newRecord("a", "x", 11), newRecord("b", "", 4))
+				if isSecondMemberDown {
+					f.cluster.Members[1].Update(func(m *etcdtest.Member) {
+						m.ReadErr = status.Error(codes.Unavailable, "")
+					})
+				}
 
-			res := f.CompareAtIndex(t.Context(), f.members, Range{Key: []byte("a")}, Options{}, revisions)
-			if res.Verdict != verify.Divergent || len(res.Differences) != 1 || res.Differences[0].Revision != 11 {
-				t.Errorf("got %+v, want one difference at revision 11", res)
-			}
+				res := f.CompareAtIndex(t.Context(), f.members, Range{Key: []byte("a")}, Options{}, revisions)
+				if res.Verdict != verify.Divergent || len(res.Differences) != 1 || res.Differences[0].Revision != 11 {
+					t.Errorf("got %+v, want one difference at revision 11", res)
+				}
+			})
 		})
 	}
 }
 
 func TestCompare_ComparesOthersWhileMemberLags(t *testing.T) {
-	for _, tt := range []struct {
-		secondValue  string
-		want         verify.Verdict
-		wantAgreeing []quorum.MemberID
-	}{
-		{"x", verify.Inconclusive, []quorum.MemberID{1, 2}},
-		{"y", verify.Divergent, nil},
-	} {
-		f, hasMismatch := newCompareFixture(t), false
-		f.OnMismatch = func() { hasMismatch = true }
-		f.setRecords(0, newRecord("a", "x", 3))
-		f.setRecords(1, newRecord("a", tt.secondValue, 3))
-		f.setRangeHandler(2, func(int, *pb.RangeRequest) (*pb.RangeResponse, error) {
-			return nil, etcdtest.ErrFutureRev
-		})
-		res := f.compareAllMembers(t, rangeAToC, Options{})
-		if res.Verdict != tt.want || !slices.Equal(res.AgreeingMembers(), tt.wantAgreeing) {
-			t.Errorf("got %s with %v agreeing, want %+v", res.Verdict, res.AgreeingMembers(), tt)
+	synctest.Test(t, func(t *testing.T) {
+		for _, tt := range []struct {
+			secondValue  string
+			want         verify.Verdict
+			wantAgreeing []quorum.MemberID
+		}{
+			{"x", verify.Inconclusive, []quorum.MemberID{1, 2}},
+			{"y", verify.Divergent, nil},
+		} {
+			f, hasMismatch := newCompareFixture(t), false
+			f.OnMismatch = func() { hasMismatch = true }
+			f.setRecords(0, newRecord("a", "x", 3))
+			f.setRecords(1, newRecord("a", tt.secondValue, 3))
+			f.setRangeHandler(2, func(int, *pb.RangeRequest) (*pb.RangeResponse, error) {
+				return nil, etcdtest.ErrFutureRev
+			})
+			res := f.compareAllMembers(t, rangeAToC, Options{})
+			if res.Verdict != tt.want || !slices.Equal(res.AgreeingMembers(), tt.wantAgreeing) {
+				t.Errorf("got %s with %v agreeing, want %+v", res.Verdict, res.AgreeingMembers(), tt)
+			}
+			if hasMismatch != (tt.want == verify.Divergent) {
+				t.Errorf("values x and %s: OnMismatch called: %t", tt.secondValue, hasMismatch)
+			}
 		}
-		if hasMismatch != (tt.want == verify.Divergent) {
-			t.Errorf("values x and %s: OnMismatch called: %t", tt.secondValue, hasMismatch)
-		}
-	}
+	})
 }
 
 func TestCompare_ReportsMismatchAcrossComparisons(t *testing.T) {
-	f, hasMismatch := newCompareFixture(t), false
-	f.OnMismatch = func() { hasMismatch = true }
-	for i, value := range []string{"x", "x", "y"} {
-		f.setRecords(i, newRecord("a", value, 3))
-		f.Compare(t.Context(), f.members[i:i+1], Range{Key: []byte("a"), Revision: 7}, Options{})
-		if hasMismatch != (value == "y") {
-			t.Errorf("after member %d returned %s: OnMismatch called: %t", i+1, value, hasMismatch)
+	synctest.Test(t, func(t *testing.T) {
+		f, hasMismatch := newCompareFixture(t), false
+		f.OnMismatch = func() { hasMismatch = true }
+		for i, value := range []string{"x", "x", "y"} {
+			f.setRecords(i, newRecord("a", value, 3))
+			f.Compare(t.Context(), f.members[i:i+1], Range{Key: []byte("a"), Revision: 7}, Options{})
+			if hasMismatch != (value == "y") {
+				t.Errorf("after member %d returned %s: OnMismatch called: %t", i+1, value, hasMismatch)
+			}
 		}
-	}
+	})
 }

@@ -2,6 +2,7 @@ package guarantee
 
 import (
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -83,53 +84,57 @@ func TestCompletenessRule_ReportsOnlyWithinOneHistory(t *testing.T) {
 		}, false},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			f := newReferenceFixture(t)
-			rule, now := f.checker.watchCompleteness, time.Now()
-			var sample clusterStatusSample
-			f.waitFor("all members to join the same-history group", func() bool {
-				sample = sampleClusterStatus(f.tracker.View())
+			synctest.Test(t, func(t *testing.T) {
+				f := newReferenceFixture(t)
+				rule, now := f.checker.watchCompleteness, time.Now()
+				var sample clusterStatusSample
+				f.waitFor("all members to join the same-history group", func() bool {
+					sample = sampleClusterStatus(f.tracker.View())
+					rule.checkForMissingEvents(sample, false, now)
+					return len(rule.sameHistoryProcesses.processes) == 3
+				})
+				rule.addReferenceEvents(1, sample.members[0].conn, parseEvents("11+a 12+a"))
+				rule.submitSpan(f.spanFromSecondMember(10, 12, "12+a"))
 				rule.checkForMissingEvents(sample, false, now)
-				return len(rule.sameHistoryProcesses.processes) == 3
-			})
-			rule.addReferenceEvents(1, sample.members[0].conn, parseEvents("11+a 12+a"))
-			rule.submitSpan(f.spanFromSecondMember(10, 12, "12+a"))
-			rule.checkForMissingEvents(sample, false, now)
-			if events := f.checker.LatestEvents(); len(rule.suspects) != 1 || len(events) > 0 {
-				t.Fatalf("got %d suspects and events %v, want only one suspect", len(rule.suspects), events)
-			}
+				if events := f.checker.LatestEvents(); len(rule.suspects) != 1 || len(events) > 0 {
+					t.Fatalf("got %d suspects and events %v, want only one suspect", len(rule.suspects), events)
+				}
 
-			now = now.Add(2 * suspectHoldTime)
-			for i := range sample.members {
-				sample.members[i].probedAt = now
-			}
-			historiesDiffer := false
-			tc.change(&sample, &historiesDiffer)
-			rule.checkForMissingEvents(sample, historiesDiffer, now)
-			if got := f.checker.LatestEvents(); (len(got) > 0) != tc.wantViolation {
-				t.Errorf("events = %v, want a violation: %v", got, tc.wantViolation)
-			}
-			wantDiscarded := len(rule.suspects) == 0 && !tc.wantViolation
-			if isDiscarded := len(rule.referenceEvents.entries) == 0; isDiscarded != wantDiscarded {
-				t.Errorf("the ring has %d entries, with %d suspects",
-					len(rule.referenceEvents.entries), len(rule.suspects))
-			}
+				now = now.Add(2 * suspectHoldTime)
+				for i := range sample.members {
+					sample.members[i].probedAt = now
+				}
+				historiesDiffer := false
+				tc.change(&sample, &historiesDiffer)
+				rule.checkForMissingEvents(sample, historiesDiffer, now)
+				if got := f.checker.LatestEvents(); (len(got) > 0) != tc.wantViolation {
+					t.Errorf("events = %v, want a violation: %v", got, tc.wantViolation)
+				}
+				wantDiscarded := len(rule.suspects) == 0 && !tc.wantViolation
+				if isDiscarded := len(rule.referenceEvents.entries) == 0; isDiscarded != wantDiscarded {
+					t.Errorf("the ring has %d entries, with %d suspects",
+						len(rule.referenceEvents.entries), len(rule.suspects))
+				}
+			})
 		})
 	}
 }
 
 func TestCompletenessRule_BoundsQueuedSpans(t *testing.T) {
-	f := newReferenceFixture(t)
-	rule := f.checker.watchCompleteness
-	span := f.spanFromSecondMember(10, 12, "12+a")
-	limit := maxQueuedSpanBytes / revisionSpanBytes(&span)
-	for range limit + 10 {
-		rule.submitSpan(span)
-	}
-	if len(rule.queue) != limit {
-		t.Errorf("%d spans are queued, want %d", len(rule.queue), limit)
-	}
-	rule.checkForMissingEvents(sampleClusterStatus(f.tracker.View()), false, time.Now().Add(maxSpanWait))
-	if rule.queuedBytes != 0 {
-		t.Errorf("queuedBytes = %d after all spans have expired, want 0", rule.queuedBytes)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		f := newReferenceFixture(t)
+		rule := f.checker.watchCompleteness
+		span := f.spanFromSecondMember(10, 12, "12+a")
+		limit := maxQueuedSpanBytes / revisionSpanBytes(&span)
+		for range limit + 10 {
+			rule.submitSpan(span)
+		}
+		if len(rule.queue) != limit {
+			t.Errorf("%d spans are queued, want %d", len(rule.queue), limit)
+		}
+		rule.checkForMissingEvents(sampleClusterStatus(f.tracker.View()), false, time.Now().Add(maxSpanWait))
+		if rule.queuedBytes != 0 {
+			t.Errorf("queuedBytes = %d after all spans have expired, want 0", rule.queuedBytes)
+		}
+	})
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -30,7 +31,9 @@ type readFixture struct {
 // newReadFixture returns a fixture whose watermarks are at revision 10.
 func newReadFixture(t *testing.T) *readFixture {
 	fake := etcdtest.Start(t, 3, 10)
-	tracker := cluster.NewTracker(cluster.Config{Endpoints: fake.Endpoints(), ProbeInterval: 50 * time.Millisecond})
+	tracker := cluster.NewTracker(cluster.Config{
+		Endpoints: fake.Endpoints(), ProbeInterval: 50 * time.Millisecond, DialContext: etcdtest.Dial,
+	})
 	f := &readFixture{t: t, members: fake.Members}
 	f.Checker = New(Config{
 		Members: tracker, RevisionSkewDetector: f, PanicGuard: guard.New(nil, nil),
@@ -129,75 +132,89 @@ func (f *readFixture) decide(wantSkip SkipReason) {
 }
 
 func TestLinearizableRead_ReportsStaleReadAfterTappedWrite(t *testing.T) {
-	f := newReadFixture(t)
-	f.suspectRead()
-	f.setRevisions(11, 11)
-	f.members[2].Stop() // a member that is not involved does not matter
-	f.decide("")
+	synctest.Test(t, func(t *testing.T) {
+		f := newReadFixture(t)
+		f.suspectRead()
+		f.setRevisions(11, 11)
+		f.members[2].Stop() // a member that is not involved does not matter
+		f.decide("")
+	})
 }
 
 func TestLinearizableRead_ReportsStaleReadAfterProbe(t *testing.T) {
-	f := newReadFixture(t)
-	f.setRevisions(11)
-	f.awaitWatermarks(11, 10, 10)
-	serveKVCall(f.Checker, pb.KV_RangeStream_FullMethodName, 2, 10)
-	f.setRevisions(11, 11)
-	f.decide("")
+	synctest.Test(t, func(t *testing.T) {
+		f := newReadFixture(t)
+		f.setRevisions(11)
+		f.awaitWatermarks(11, 10, 10)
+		serveKVCall(f.Checker, pb.KV_RangeStream_FullMethodName, 2, 10)
+		f.setRevisions(11, 11)
+		f.decide("")
+	})
 }
 
 func TestLinearizableRead_IsSilentIfRevisionsAreSkewed(t *testing.T) {
-	f := newReadFixture(t)
-	f.suspectRead()
-	f.setRevisions(21, 20, 20)
-	f.decide(SkipUnknownHistory)
+	synctest.Test(t, func(t *testing.T) {
+		f := newReadFixture(t)
+		f.suspectRead()
+		f.setRevisions(21, 20, 20)
+		f.decide(SkipUnknownHistory)
+	})
 }
 
 // The restored cluster has passed the floor by the time of the confirmation.
 func TestLinearizableRead_IsSilentAcrossRestore(t *testing.T) {
-	f := newReadFixture(t)
-	f.suspectRead()
-	f.setRevisions(12, 12, 12)
-	for _, m := range f.members {
-		m.Restart(t)
-	}
-	f.decide(SkipUnknownHistory)
+	synctest.Test(t, func(t *testing.T) {
+		f := newReadFixture(t)
+		f.suspectRead()
+		f.setRevisions(12, 12, 12)
+		for _, m := range f.members {
+			m.Restart(t)
+		}
+		f.decide(SkipUnknownHistory)
+	})
 }
 
 // The connections stay open, as they do behind etcd grpc-proxy. Checking resumes
 // at the restored revision.
 func TestLinearizableRead_IsSilentAcrossRestoreBehindIntermediary(t *testing.T) {
-	f := newReadFixture(t)
-	f.suspectRead()
-	f.setRevisions(5, 5, 5)
-	f.decide(SkipUnknownHistory)
+	synctest.Test(t, func(t *testing.T) {
+		f := newReadFixture(t)
+		f.suspectRead()
+		f.setRevisions(5, 5, 5)
+		f.decide(SkipUnknownHistory)
 
-	f.awaitWatermarks(5, 5, 5)
-	serveKVCall(f.Checker, pb.KV_Range_FullMethodName, 2, 5)
-	if got := takeSuspectedReads(f.Checker); len(got) > 0 {
-		t.Errorf("suspected %+v after the restore", got)
-	}
+		f.awaitWatermarks(5, 5, 5)
+		serveKVCall(f.Checker, pb.KV_Range_FullMethodName, 2, 5)
+		if got := takeSuspectedReads(f.Checker); len(got) > 0 {
+			t.Errorf("suspected %+v after the restore", got)
+		}
+	})
 }
 
 func TestLinearizableRead_BacksOffAndDropsUnconfirmedRead(t *testing.T) {
-	f := newReadFixture(t)
-	f.hasNoCommonIndex = true
-	f.suspectRead()
-	f.decide(SkipNotCovered)
-	if f.numComparisons == 0 || f.numComparisons > 7 {
-		t.Errorf("compared the members %d times, want 1 to 7", f.numComparisons)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		f := newReadFixture(t)
+		f.hasNoCommonIndex = true
+		f.suspectRead()
+		f.decide(SkipNotCovered)
+		if f.numComparisons == 0 || f.numComparisons > 7 {
+			t.Errorf("compared the members %d times, want 1 to 7", f.numComparisons)
+		}
+	})
 }
 
 func TestLinearizableRead_DoesNotQueryMembersWhilePaused(t *testing.T) {
-	f := newReadFixture(t)
-	f.cfg.PanicGuard.SetPaused(true)
-	f.suspectRead()
-	f.setRevisions(11, 11)
-	if _, ok := f.requestCurrentRevision(t.Context(), f.cfg.Members.View().Members[0]); ok {
-		t.Error("sent a Status request")
-	}
-	f.decide(SkipNotCovered)
-	if f.numComparisons > 0 {
-		t.Errorf("compared the members %d times", f.numComparisons)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		f := newReadFixture(t)
+		f.cfg.PanicGuard.SetPaused(true)
+		f.suspectRead()
+		f.setRevisions(11, 11)
+		if _, ok := f.requestCurrentRevision(t.Context(), f.cfg.Members.View().Members[0]); ok {
+			t.Error("sent a Status request")
+		}
+		f.decide(SkipNotCovered)
+		if f.numComparisons > 0 {
+			t.Errorf("compared the members %d times", f.numComparisons)
+		}
+	})
 }

@@ -2,6 +2,7 @@ package guarantee
 
 import (
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
@@ -48,36 +49,38 @@ func TestSameHistoryProcessSet_Update(t *testing.T) {
 }
 
 func TestSameHistoryProcessSet_IncludesOnlyStreamsOpenedSinceItFormed(t *testing.T) {
-	f := newReferenceFixture(t)
-	var l sameHistoryProcessSet
-	reconnect := func(id quorum.MemberID) (conn *cluster.Conn) {
-		start := time.Now()
-		f.waitFor("a new connection", func() bool {
-			conn = f.tracker.View().Member(id).Conn()
-			if conn != nil && !conn.OpenedAt().After(start) {
-				f.fakes[id-1].Restart(t)
-				return false
-			}
-			return conn != nil
-		})
-		return conn
-	}
-	a, b, c := voter(1, 1, 1), voter(2, 2, 1), voter(3, 3, 1)
-	a.conn, c.conn = reconnect(1), reconnect(3)
-	formedAt := c.conn.OpenedAt()
-	l.update(threeVoters(a, b, c))
-	c.conn = reconnect(3)
-	l.update(threeVoters(a, b, c))
-	for i, tc := range []struct {
-		id        quorum.MemberID
-		startedAt time.Time
-		want      bool
-	}{
-		{1, a.conn.OpenedAt(), false}, {1, formedAt, true},
-		{3, formedAt, false}, {3, c.conn.OpenedAt(), true}, {4, time.Now(), false},
-	} {
-		if got := l.includesStream(tc.id, tc.startedAt); got != tc.want {
-			t.Errorf("case %d: includesStream() = %v, want %v", i, got, tc.want)
+	synctest.Test(t, func(t *testing.T) {
+		f := newReferenceFixture(t)
+		var l sameHistoryProcessSet
+		reconnect := func(id quorum.MemberID) (conn *cluster.Conn) {
+			start := time.Now()
+			f.waitFor("a new connection", func() bool {
+				conn = f.tracker.View().Member(id).Conn()
+				if conn != nil && !conn.OpenedAt().After(start) {
+					f.fakes[id-1].Restart(t)
+					return false
+				}
+				return conn != nil
+			})
+			return conn
 		}
-	}
+		a, b, c := voter(1, 1, 1), voter(2, 2, 1), voter(3, 3, 1)
+		a.conn, c.conn = reconnect(1), reconnect(3)
+		formedAt := c.conn.OpenedAt()
+		l.update(threeVoters(a, b, c))
+		c.conn = reconnect(3)
+		l.update(threeVoters(a, b, c))
+		for i, tc := range []struct {
+			id        quorum.MemberID
+			startedAt time.Time
+			want      bool
+		}{
+			{1, a.conn.OpenedAt(), false}, {1, formedAt, true},
+			{3, formedAt, false}, {3, c.conn.OpenedAt(), true}, {4, time.Now(), false},
+		} {
+			if got := l.includesStream(tc.id, tc.startedAt); got != tc.want {
+				t.Errorf("case %d: includesStream() = %v, want %v", i, got, tc.want)
+			}
+		}
+	})
 }

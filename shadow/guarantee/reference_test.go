@@ -5,6 +5,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -49,7 +50,9 @@ func newReferenceFixture(t *testing.T) *referenceFixture {
 			m.WatchFunc = func(stream pb.Watch_WatchServer) error { return f.serveWatch(servedWatch{m, stream}) }
 		})
 	}
-	f.tracker = cluster.NewTracker(cluster.Config{Endpoints: fake.Endpoints(), ProbeInterval: 20 * time.Millisecond})
+	f.tracker = cluster.NewTracker(cluster.Config{
+		Endpoints: fake.Endpoints(), ProbeInterval: 20 * time.Millisecond, DialContext: etcdtest.Dial,
+	})
 	f.checker = New(Config{
 		Members:                f.tracker,
 		Registerer:             prometheus.NewRegistry(),
@@ -130,15 +133,17 @@ func TestReferenceWatch_IsCreatedAgainOnAnotherMember(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			f := newReferenceFixture(t)
-			first := f.run()
-			interrupt(f, first)
-			second := f.nextWatch()
-			if second.fake == first.fake {
-				t.Errorf("both watches are on member %v", first.fake.ID)
-			}
-			second.send(&pb.WatchResponse{Events: parseEvents("21+a")})
-			f.waitFor("the event to be observed", func() bool { return f.numObserved.Load() == 1 })
+			synctest.Test(t, func(t *testing.T) {
+				f := newReferenceFixture(t)
+				first := f.run()
+				interrupt(f, first)
+				second := f.nextWatch()
+				if second.fake == first.fake {
+					t.Errorf("both watches are on member %v", first.fake.ID)
+				}
+				second.send(&pb.WatchResponse{Events: parseEvents("21+a")})
+				f.waitFor("the event to be observed", func() bool { return f.numObserved.Load() == 1 })
+			})
 		})
 	}
 }
@@ -167,16 +172,18 @@ func TestNextReferenceBackoff_GrowsToMinutesOnlyWhileDenied(t *testing.T) {
 
 func TestReferenceWatch_RevealsMissingEvent(t *testing.T) {
 	t.Parallel()
-	f := newReferenceFixture(t)
-	f.run().send(&pb.WatchResponse{Events: parseEvents("11-a 12+a")})
-	f.checker.watchCompleteness.submitSpan(f.spanFromSecondMember(10, 12, "12+a"))
-	f.waitFor("a violation", func() bool { return len(f.checker.LatestEvents()) > 0 })
+	synctest.Test(t, func(t *testing.T) {
+		f := newReferenceFixture(t)
+		f.run().send(&pb.WatchResponse{Events: parseEvents("11-a 12+a")})
+		f.checker.watchCompleteness.submitSpan(f.spanFromSecondMember(10, 12, "12+a"))
+		f.waitFor("a violation", func() bool { return len(f.checker.LatestEvents()) > 0 })
 
-	got := f.checker.LatestEvents()[0]
-	if got.Reason != ReasonMissingEvent || got.Revision != 11 || string(got.Key) != "a" || got.MemberID != 2 {
-		t.Errorf("event = %+v, want key a to be missing at revision 11 on member 2", got)
-	}
-	if n := testutil.ToFloat64(f.checker.metrics.checks[WatchCompleteness]); n != 1 {
-		t.Errorf("%v spans were counted as checked, want 1", n)
-	}
+		got := f.checker.LatestEvents()[0]
+		if got.Reason != ReasonMissingEvent || got.Revision != 11 || string(got.Key) != "a" || got.MemberID != 2 {
+			t.Errorf("event = %+v, want key a to be missing at revision 11 on member 2", got)
+		}
+		if n := testutil.ToFloat64(f.checker.metrics.checks[WatchCompleteness]); n != 1 {
+			t.Errorf("%v spans were counted as checked, want 1", n)
+		}
+	})
 }

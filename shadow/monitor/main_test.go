@@ -45,6 +45,7 @@ func newHarness(t *testing.T, updates ...func(*etcdtest.Member)) *harness {
 	}
 	tracker := cluster.NewTracker(cluster.Config{
 		Endpoints: h.Endpoints(), ProbeInterval: 50 * time.Millisecond, Metrics: cluster.NewMetrics(h.registry),
+		DialContext: etcdtest.Dial,
 	})
 	h.Monitor = New(Config{
 		Members:        tracker,

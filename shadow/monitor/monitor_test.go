@@ -6,6 +6,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -42,24 +43,28 @@ func TestMonitor_NamesDivergentMemberAndNoticesRepair(t *testing.T) {
 		{"zombie", func(m *etcdtest.Member) { m.MutateResponse = addZombie }, verify.RuleMembership, "dead"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			h := newHarness(t, tt.damage)
-			h.pollUntil("a majority", func() bool { return len(h.findings) > 0 && len(h.findings[0].Divergent) > 0 })
-			f := h.findings[0]
-			if f.Rule != tt.rule || f.Subject != tt.subject || !slices.Equal(f.Divergent, []quorum.MemberID{3}) {
-				t.Fatalf("got %+v, want member 3 to differ in %s %q", f, tt.rule, tt.subject)
-			}
-
-			h.Members[2].Update(func(m *etcdtest.Member) {
-				m.Revision, m.Leases, m.MutateResponse = 100, []int64{-5, 7}, nil
-			})
-			h.Members[2].Restart(t)
-			repairedAt := time.Now()
-			h.pollUntil("the members to agree", func() bool {
-				for _, m := range h.Members {
-					m.Update(applyWrite) // only that makes a learner trusted
+			synctest.Test(t, func(t *testing.T) {
+				h := newHarness(t, tt.damage)
+				h.pollUntil("a majority", func() bool {
+					return len(h.findings) > 0 && len(h.findings[0].Divergent) > 0
+				})
+				f := h.findings[0]
+				if f.Rule != tt.rule || f.Subject != tt.subject || !slices.Equal(f.Divergent, []quorum.MemberID{3}) {
+					t.Fatalf("got %+v, want member 3 to differ in %s %q", f, tt.rule, tt.subject)
 				}
-				groups := h.Regroup(f, repairedAt)
-				return len(h.findings) == 0 && h.IsSettled() && len(groups) == 1 && len(groups[0].Members) == 3
+
+				h.Members[2].Update(func(m *etcdtest.Member) {
+					m.Revision, m.Leases, m.MutateResponse = 100, []int64{-5, 7}, nil
+				})
+				h.Members[2].Restart(t)
+				repairedAt := time.Now()
+				h.pollUntil("the members to agree", func() bool {
+					for _, m := range h.Members {
+						m.Update(applyWrite) // only that makes a learner trusted
+					}
+					groups := h.Regroup(f, repairedAt)
+					return len(h.findings) == 0 && h.IsSettled() && len(groups) == 1 && len(groups[0].Members) == 3
+				})
 			})
 		})
 	}
@@ -72,74 +77,84 @@ func applyWrite(m *etcdtest.Member) {
 }
 
 func TestMonitor_LagIsInconclusiveAndHasBoundedCost(t *testing.T) {
-	h := newHarness(t, func(m *etcdtest.Member) { m.Revision, m.AppliedIndex, m.Leases = 95, 990, nil })
-	h.checkRevisions(t.Context(), h.cfg.Members.View())
-	// Besides the bursts, there is one Status request and one linearizable read.
-	if n := h.numRequests("1"); n > 26 {
-		t.Errorf("the revision check sent %v requests to one member, want at most 26", n)
-	}
-	h.pollUntil("unverified revisions", func() bool { return h.Summary().InDoubt[verify.RuleRevision] })
-	if len(h.findings) > 0 || h.IsSettled() || !h.Summary().InDoubt[verify.RuleLease] {
-		t.Errorf("findings: %+v, settled: %t, summary: %+v", h.findings, h.IsSettled(), h.Summary())
-	}
+	synctest.Test(t, func(t *testing.T) {
+		h := newHarness(t, func(m *etcdtest.Member) { m.Revision, m.AppliedIndex, m.Leases = 95, 990, nil })
+		h.checkRevisions(t.Context(), h.cfg.Members.View())
+		// Besides the bursts, there is one Status request and one linearizable read.
+		if n := h.numRequests("1"); n > 26 {
+			t.Errorf("the revision check sent %v requests to one member, want at most 26", n)
+		}
+		h.pollUntil("unverified revisions", func() bool { return h.Summary().InDoubt[verify.RuleRevision] })
+		if len(h.findings) > 0 || h.IsSettled() || !h.Summary().InDoubt[verify.RuleLease] {
+			t.Errorf("findings: %+v, settled: %t, summary: %+v", h.findings, h.IsSettled(), h.Summary())
+		}
+	})
 }
 
 func TestMonitor_BoundsFindingsForManyLeases(t *testing.T) {
-	h := newHarness(t, func(m *etcdtest.Member) {
-		for id := range int64(4 * maxMismatchesPerPair) {
-			m.Leases = append(m.Leases, 100+id)
+	synctest.Test(t, func(t *testing.T) {
+		h := newHarness(t, func(m *etcdtest.Member) {
+			for id := range int64(4 * maxMismatchesPerPair) {
+				m.Leases = append(m.Leases, 100+id)
+			}
+		})
+		h.pollUntil("findings", func() bool { return len(h.findings) > 0 })
+		if len(h.findings) != maxMismatchesPerPair {
+			t.Errorf("got %d findings, want %d", len(h.findings), maxMismatchesPerPair)
 		}
 	})
-	h.pollUntil("findings", func() bool { return len(h.findings) > 0 })
-	if len(h.findings) != maxMismatchesPerPair {
-		t.Errorf("got %d findings, want %d", len(h.findings), maxMismatchesPerPair)
-	}
 }
 
 // An untrusted member's list cannot be placed in the log, so it proves nothing.
 func TestMonitor_IsNotSettledByUnreadOrUnprovedLists(t *testing.T) {
-	h := newHarness(t, func(m *etcdtest.Member) {
-		m.MethodErrors = map[string]error{pb.KV_Range_FullMethodName: rpctypes.ErrGRPCPermissionDenied}
-	})
-	if h.IsSettled() {
-		t.Error("settled before any list was read")
-	}
-	h.pollUntil("the monitor to settle", h.IsSettled)
+	synctest.Test(t, func(t *testing.T) {
+		h := newHarness(t, func(m *etcdtest.Member) {
+			m.MethodErrors = map[string]error{pb.KV_Range_FullMethodName: rpctypes.ErrGRPCPermissionDenied}
+		})
+		if h.IsSettled() {
+			t.Error("settled before any list was read")
+		}
+		h.pollUntil("the monitor to settle", h.IsSettled)
 
-	h.Members[2].Update(func(m *etcdtest.Member) { m.MutateResponse = addZombie })
-	h.pollUntil("the mismatch", func() bool { return !h.IsSettled() })
-	if len(h.findings) > 0 {
-		t.Errorf("got findings %+v, want none", h.findings)
-	}
+		h.Members[2].Update(func(m *etcdtest.Member) { m.MutateResponse = addZombie })
+		h.pollUntil("the mismatch", func() bool { return !h.IsSettled() })
+		if len(h.findings) > 0 {
+			t.Errorf("got findings %+v, want none", h.findings)
+		}
+	})
 }
 
 // An entry that is applied twice looks like a snapshot, and starts a new ledger.
 // If that happens during a poll, the lists are read before the ledger is trusted.
 func TestMonitor_IsNotSettledUntilNewLedgerIsCompared(t *testing.T) {
-	h := newHarness(t)
-	h.pollUntil("the monitor to settle", h.IsSettled)
-	for _, m := range h.Members {
-		m.Update(applyWrite)
-	}
-	h.Members[2].Update(func(m *etcdtest.Member) { m.Revision++ })
-	for _, rule := range listRules() {
-		h.checkLists(t.Context(), h.cfg.Members.View(), rule)
-	}
-	if h.IsSettled() {
-		t.Error("settled before the new revision was compared")
-	}
-	h.pollUntil("a finding", func() bool { return len(h.findings) > 0 })
+	synctest.Test(t, func(t *testing.T) {
+		h := newHarness(t)
+		h.pollUntil("the monitor to settle", h.IsSettled)
+		for _, m := range h.Members {
+			m.Update(applyWrite)
+		}
+		h.Members[2].Update(func(m *etcdtest.Member) { m.Revision++ })
+		for _, rule := range listRules() {
+			h.checkLists(t.Context(), h.cfg.Members.View(), rule)
+		}
+		if h.IsSettled() {
+			t.Error("settled before the new revision was compared")
+		}
+		h.pollUntil("a finding", func() bool { return len(h.findings) > 0 })
+	})
 }
 
 func TestMonitor_IsNotSettledByFailedLinearizableRead(t *testing.T) {
-	h := newHarness(t, func(m *etcdtest.Member) {
-		m.Revision++
-		m.MethodErrors = map[string]error{pb.KV_Range_FullMethodName: rpctypes.ErrGRPCLeaderChanged}
+	synctest.Test(t, func(t *testing.T) {
+		h := newHarness(t, func(m *etcdtest.Member) {
+			m.Revision++
+			m.MethodErrors = map[string]error{pb.KV_Range_FullMethodName: rpctypes.ErrGRPCLeaderChanged}
+		})
+		h.pollOnce()
+		if h.IsSettled() {
+			t.Error("settled although a revision was not compared")
+		}
 	})
-	h.pollOnce()
-	if h.IsSettled() {
-		t.Error("settled although a revision was not compared")
-	}
 }
 
 func TestMonitor_RejectedRequestsReduceCoverage(t *testing.T) {
@@ -149,111 +164,123 @@ func TestMonitor_RejectedRequestsReduceCoverage(t *testing.T) {
 		"does not support":  status.Error(codes.Unimplemented, "unknown method"),
 	} {
 		t.Run(wantReason, func(t *testing.T) {
-			h := newHarness(t, func(m *etcdtest.Member) {
-				m.MethodErrors = map[string]error{pb.Lease_LeaseLeases_FullMethodName: err}
+			synctest.Test(t, func(t *testing.T) {
+				h := newHarness(t, func(m *etcdtest.Member) {
+					m.MethodErrors = map[string]error{pb.Lease_LeaseLeases_FullMethodName: err}
+				})
+				h.pollOnce()
+				h.pollUntil("only the leases of member 3 to be skipped", func() bool {
+					skipped := slices.DeleteFunc(h.Coverage(), func(c RuleCoverage) bool { return c.SkipReason == "" })
+					return len(skipped) == 1 && skipped[0].MemberID == 3 && h.IsSettled() &&
+						strings.Contains(skipped[0].SkipReason, wantReason) &&
+						h.sumMetric("parallax_monitor_member_covered", "lease") == 2
+				})
+				log, wantHint := h.log.String(), cluster.IsAuthError(err)
+				if strings.Count(log, "skipping") != 1 || strings.Contains(log, permissionReadAll) != wantHint {
+					t.Errorf("want one warning (with a permission hint: %t), got:\n%s", wantHint, log)
+				}
 			})
-			h.pollOnce()
-			h.pollUntil("only the leases of member 3 to be skipped", func() bool {
-				skipped := slices.DeleteFunc(h.Coverage(), func(c RuleCoverage) bool { return c.SkipReason == "" })
-				return len(skipped) == 1 && skipped[0].MemberID == 3 && h.IsSettled() &&
-					strings.Contains(skipped[0].SkipReason, wantReason) &&
-					h.sumMetric("parallax_monitor_member_covered", "lease") == 2
-			})
-			log, wantHint := h.log.String(), cluster.IsAuthError(err)
-			if strings.Count(log, "skipping") != 1 || strings.Contains(log, permissionReadAll) != wantHint {
-				t.Errorf("want one warning (with a permission hint: %t), got:\n%s", wantHint, log)
-			}
 		})
 	}
 }
 
 func TestMonitor_ReportsAlarmOnceWhileMemberResponds(t *testing.T) {
-	h := newHarness(t, func(m *etcdtest.Member) {
-		m.StatusErrors = []string{"etcdserver: no leader", "memberID:255  alarm:CORRUPT "}
-	})
-	h.pollOnce()
-	h.pollUntil("the alarm", func() bool {
-		return slices.Contains(h.Alarms()["CORRUPT"], 255) &&
-			h.sumMetric("parallax_etcd_alarm_active", "ff", "CORRUPT") == 1
-	})
-	h.Members[2].Stop()
-	h.pollUntil("the alarm to end", func() bool {
-		return len(h.Alarms()) == 0 && h.sumMetric("parallax_etcd_alarm_active") == 0
-	})
-	if !slices.Equal(h.raisedAlarms, []string{"CORRUPT"}) {
-		t.Errorf("raised alarms = %v, want CORRUPT once", h.raisedAlarms)
-	}
-}
-
-func TestMonitor_OnlyForgetsRemovedMembersWhilePaused(t *testing.T) {
-	h := newHarness(t)
-	h.pollUntil("requests", func() bool { return h.numRequests("3") > 0 })
-	before := h.numRequests("1")
-
-	h.cfg.Guard = guard.New(nil, nil)
-	h.cfg.Guard.SetPaused(true)
-	h.Members[2].Update(func(m *etcdtest.Member) { m.Removed = true })
-	h.pollUntil("the member's metrics to be deleted", func() bool {
-		return h.sumMetric("parallax_monitor_member_covered", "3") == 0
-	})
-	h.RevisionsAtIndex(t.Context(), h.cfg.Members.View().Members)
-	if n := h.numRequests("1") - before; n != 0 {
-		t.Errorf("got %v requests while paused, want 0", n)
-	}
-}
-
-func TestMonitor_SkipsMemberWithRequestInFlight(t *testing.T) {
-	h := newHarness(t)
-	release, err := h.cfg.Members.View().Member(1).AcquireRequestSlot(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer release()
-
-	h.cfg.RequestTimeout = 20 * time.Millisecond
-	h.pollUntil("requests to another member", func() bool { return h.numRequests("2") > 0 })
-	if n := h.numRequests("1"); n != 0 {
-		t.Errorf("got %v requests to the busy member, want 0", n)
-	}
-}
-
-func TestMonitor_TrustsLearnerOnlyAfterWrite(t *testing.T) {
-	h := newHarness(t, func(m *etcdtest.Member) { m.IsLearner, m.Revision = true, 90 })
-	waitForRevisions := func(voter, learner int64) {
-		t.Helper()
-		h.pollUntil("the revisions at one index", func() bool {
-			got := h.RevisionsAtIndex(t.Context(), h.cfg.Members.View().Members)
-			return got[1].Revision == voter && got[2].Revision == voter && got[3].Revision == learner
+	synctest.Test(t, func(t *testing.T) {
+		h := newHarness(t, func(m *etcdtest.Member) {
+			m.StatusErrors = []string{"etcdserver: no leader", "memberID:255  alarm:CORRUPT "}
 		})
-	}
-	waitForRevisions(100, 0)
-	for _, m := range h.Members {
-		m.Update(applyWrite)
-	}
-	waitForRevisions(101, 91)
-
-	h.Members[2].Update(func(m *etcdtest.Member) {
-		if m.CallCounts[pb.KV_Range_FullMethodName]+m.CallCounts[pb.Lease_LeaseLeases_FullMethodName] > 0 {
-			t.Errorf("the learner received requests that it cannot serve: %v", m.CallCounts)
+		h.pollOnce()
+		h.pollUntil("the alarm", func() bool {
+			return slices.Contains(h.Alarms()["CORRUPT"], 255) &&
+				h.sumMetric("parallax_etcd_alarm_active", "ff", "CORRUPT") == 1
+		})
+		h.Members[2].Stop()
+		h.pollUntil("the alarm to end", func() bool {
+			return len(h.Alarms()) == 0 && h.sumMetric("parallax_etcd_alarm_active") == 0
+		})
+		if !slices.Equal(h.raisedAlarms, []string{"CORRUPT"}) {
+			t.Errorf("raised alarms = %v, want CORRUPT once", h.raisedAlarms)
 		}
 	})
 }
 
-func TestRun_PollsWhenProbesRevealGap(t *testing.T) {
-	h := newHarness(t)
-	var isFound atomic.Bool
-	h.cfg.PollInterval, h.cfg.OnFinding = time.Hour, func(verify.Finding) { isFound.Store(true) }
-	for range 1000 {
-		h.Trigger() // must not block
-	}
-	var wg sync.WaitGroup
-	wg.Go(func() { _ = h.Run(t.Context()) })
-	t.Cleanup(wg.Wait)
-	testutil.Eventually(t, "the triggered poll", func() bool {
-		return len(h.trigger) == 0 && h.IsSettled()
-	})
+func TestMonitor_OnlyForgetsRemovedMembersWhilePaused(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h := newHarness(t)
+		h.pollUntil("requests", func() bool { return h.numRequests("3") > 0 })
+		before := h.numRequests("1")
 
-	h.Members[0].Update(applyWrite)
-	h.Members[2].Update(func(m *etcdtest.Member) { m.RaftIndex, m.AppliedIndex = 1001, 1001 })
-	testutil.Eventually(t, "a finding", isFound.Load)
+		h.cfg.Guard = guard.New(nil, nil)
+		h.cfg.Guard.SetPaused(true)
+		h.Members[2].Update(func(m *etcdtest.Member) { m.Removed = true })
+		h.pollUntil("the member's metrics to be deleted", func() bool {
+			return h.sumMetric("parallax_monitor_member_covered", "3") == 0
+		})
+		h.RevisionsAtIndex(t.Context(), h.cfg.Members.View().Members)
+		if n := h.numRequests("1") - before; n != 0 {
+			t.Errorf("got %v requests while paused, want 0", n)
+		}
+	})
+}
+
+func TestMonitor_SkipsMemberWithRequestInFlight(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h := newHarness(t)
+		release, err := h.cfg.Members.View().Member(1).AcquireRequestSlot(t.Context())
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer release()
+
+		h.cfg.RequestTimeout = 20 * time.Millisecond
+		h.pollUntil("requests to another member", func() bool { return h.numRequests("2") > 0 })
+		if n := h.numRequests("1"); n != 0 {
+			t.Errorf("got %v requests to the busy member, want 0", n)
+		}
+	})
+}
+
+func TestMonitor_TrustsLearnerOnlyAfterWrite(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h := newHarness(t, func(m *etcdtest.Member) { m.IsLearner, m.Revision = true, 90 })
+		waitForRevisions := func(voter, learner int64) {
+			t.Helper()
+			h.pollUntil("the revisions at one index", func() bool {
+				got := h.RevisionsAtIndex(t.Context(), h.cfg.Members.View().Members)
+				return got[1].Revision == voter && got[2].Revision == voter && got[3].Revision == learner
+			})
+		}
+		waitForRevisions(100, 0)
+		for _, m := range h.Members {
+			m.Update(applyWrite)
+		}
+		waitForRevisions(101, 91)
+
+		h.Members[2].Update(func(m *etcdtest.Member) {
+			if m.CallCounts[pb.KV_Range_FullMethodName]+m.CallCounts[pb.Lease_LeaseLeases_FullMethodName] > 0 {
+				t.Errorf("the learner received requests that it cannot serve: %v", m.CallCounts)
+			}
+		})
+	})
+}
+
+func TestRun_PollsWhenProbesRevealGap(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h := newHarness(t)
+		var isFound atomic.Bool
+		h.cfg.PollInterval, h.cfg.OnFinding = time.Hour, func(verify.Finding) { isFound.Store(true) }
+		for range 1000 {
+			h.Trigger() // must not block
+		}
+		var wg sync.WaitGroup
+		wg.Go(func() { _ = h.Run(t.Context()) })
+		t.Cleanup(wg.Wait)
+		testutil.Eventually(t, "the triggered poll", func() bool {
+			return len(h.trigger) == 0 && h.IsSettled()
+		})
+
+		h.Members[0].Update(applyWrite)
+		h.Members[2].Update(func(m *etcdtest.Member) { m.RaftIndex, m.AppliedIndex = 1001, 1001 })
+		testutil.Eventually(t, "a finding", isFound.Load)
+	})
 }

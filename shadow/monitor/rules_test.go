@@ -3,6 +3,7 @@ package monitor
 import (
 	"slices"
 	"testing"
+	"testing/synctest"
 )
 
 func TestEveryRule_HasDescriptions(t *testing.T) {
@@ -20,11 +21,13 @@ func TestEveryRule_HasDescriptions(t *testing.T) {
 }
 
 func TestEveryRule_RunsInFirstPoll(t *testing.T) {
-	h := newHarness(t)
-	h.pollOnce()
-	for _, info := range Rules {
-		if !slices.ContainsFunc(h.Coverage(), func(c RuleCoverage) bool { return c.Rule == info.Rule }) {
-			t.Errorf("monitor.go: poll does not run a round of %s", info.Rule)
+	synctest.Test(t, func(t *testing.T) {
+		h := newHarness(t)
+		h.pollOnce()
+		for _, info := range Rules {
+			if !slices.ContainsFunc(h.Coverage(), func(c RuleCoverage) bool { return c.Rule == info.Rule }) {
+				t.Errorf("monitor.go: poll does not run a round of %s", info.Rule)
+			}
 		}
-	}
+	})
 }
