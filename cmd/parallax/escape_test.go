@@ -5,12 +5,12 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"testing/synctest"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/etcd-parallax/parallax/cmd/parallax/command"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil"
@@ -77,48 +77,52 @@ func TestCommandsEscapeTextFromEtcd(t *testing.T) {
 	for name, setUp := range hostileScenarios {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			c, dir := startHostileCluster(t), t.TempDir()
-			setUp(c)
-			backup := etcdtest.TempSnapshot(t, "backup.db", etcdtest.Database{})
-			var allOutput strings.Builder
-			for _, args := range [][]string{
-				{"check"},
-				{"check", "--output=json", "--prefix=/"},
-				{"check-snapshot", backup},
-				{"check", "--verbose", "--read-keys", "--force"},
-				{"check", "--verbose", "--save", filepath.Join(dir, "evidence")},
-			} {
-				var output testutil.LogBuffer
-				args = append(args, "--endpoints="+c.URLs()[0], "--wait=1s")
-				command.Run(t.Context(), args, nil, &output, &output)
-				servetest.CheckEscaped(t, strings.Join(args, " "), output.String())
-				allOutput.WriteString(output.String())
-			}
-			if !strings.Contains(allOutput.String(), "INJECTED") {
-				t.Errorf("the text was never printed, so nothing was tested:\n%s", &allOutput)
-			}
+			synctest.Test(t, func(t *testing.T) {
+				c, dir := startHostileCluster(t), t.TempDir()
+				setUp(c)
+				backup := etcdtest.TempSnapshot(t, "backup.db", etcdtest.Database{})
+				var allOutput strings.Builder
+				for _, args := range [][]string{
+					{"check"},
+					{"check", "--output=json", "--prefix=/"},
+					{"check-snapshot", backup},
+					{"check", "--verbose", "--read-keys", "--force"},
+					{"check", "--verbose", "--save", filepath.Join(dir, "evidence")},
+				} {
+					var output testutil.LogBuffer
+					args = append(args, "--endpoints="+c.URLs()[0], "--wait=1s")
+					runWithFakes(t, args, nil, &output)
+					servetest.CheckEscaped(t, strings.Join(args, " "), output.String())
+					allOutput.WriteString(output.String())
+				}
+				if !strings.Contains(allOutput.String(), "INJECTED") {
+					t.Errorf("the text was never printed, so nothing was tested:\n%s", &allOutput)
+				}
+			})
 		})
 	}
 }
 
 func TestRepairEscapesTextFromEtcd(t *testing.T) {
 	t.Parallel()
-	for _, tc := range []struct {
-		cluster      *etcdtest.Cluster
-		member, want string
-	}{
-		{startRepairableHostileCluster(t), "3", "This command will:"},
-		{startHostileCluster(t), "3", "contains special characters"},
-		{startHostileCluster(t), "1", "was not found to differ"},
-		{startHostileCluster(t), "unknown", "the members are "},
-	} {
-		var output testutil.LogBuffer
-		command.Run(t.Context(), dryRunArgs(t, tc.cluster, tc.member), nil, &output, &output)
-		servetest.CheckEscaped(t, "repair remove", output.String())
-		if !strings.Contains(output.String(), tc.want) || !strings.Contains(output.String(), "INJECTED") {
-			t.Errorf("--member=%s: want %q and the text from etcd, got:\n%s", tc.member, tc.want, &output)
+	synctest.Test(t, func(t *testing.T) {
+		for _, tc := range []struct {
+			cluster      *etcdtest.Cluster
+			member, want string
+		}{
+			{startRepairableHostileCluster(t), "3", "This command will:"},
+			{startHostileCluster(t), "3", "contains special characters"},
+			{startHostileCluster(t), "1", "was not found to differ"},
+			{startHostileCluster(t), "unknown", "the members are "},
+		} {
+			var output testutil.LogBuffer
+			runWithFakes(t, dryRunArgs(t, tc.cluster, tc.member), nil, &output)
+			servetest.CheckEscaped(t, "repair remove", output.String())
+			if !strings.Contains(output.String(), tc.want) || !strings.Contains(output.String(), "INJECTED") {
+				t.Errorf("--member=%s: want %q and the text from etcd, got:\n%s", tc.member, tc.want, &output)
+			}
 		}
-	}
+	})
 }
 
 // startRepairableHostileCluster is like startHostileCluster, but the peer URLs
@@ -146,16 +150,18 @@ func dryRunArgs(t *testing.T, c *etcdtest.Cluster, member string) []string {
 
 func TestConnectionErrorEscapesTextFromEtcd(t *testing.T) {
 	t.Parallel()
-	c := etcdtest.Start(t, 1, 10)
-	c.Members[0].Update(func(m *etcdtest.Member) {
-		m.StatusErr = status.Error(codes.Internal, servetest.HostileText)
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 1, 10)
+		c.Members[0].Update(func(m *etcdtest.Member) {
+			m.StatusErr = status.Error(codes.Internal, servetest.HostileText)
+		})
+		var output testutil.LogBuffer
+		code := runWithFakes(t, []string{"check", "--endpoints=" + c.URLs()[0]}, nil, &output)
+		if code != cli.ExitInconclusive || !strings.Contains(output.String(), "INJECTED") {
+			t.Errorf("exit code %d, want %d with the member's error:\n%s", code, cli.ExitInconclusive, &output)
+		}
+		servetest.CheckEscaped(t, "check", output.String())
 	})
-	var output testutil.LogBuffer
-	code := command.Run(t.Context(), []string{"check", "--endpoints=" + c.URLs()[0]}, nil, &output, &output)
-	if code != cli.ExitInconclusive || !strings.Contains(output.String(), "INJECTED") {
-		t.Errorf("exit code %d, want %d with the member's error:\n%s", code, cli.ExitInconclusive, &output)
-	}
-	servetest.CheckEscaped(t, "check", output.String())
 }
 
 func TestServeEscapesTextFromEtcd(t *testing.T) {

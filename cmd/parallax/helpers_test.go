@@ -27,6 +27,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/etcd-parallax/parallax/cmd/parallax/command"
+	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
@@ -288,4 +289,10 @@ func startBackgroundReads(t *testing.T, address string) *atomic.Int64 {
 		_ = conn.Close()
 	})
 	return numReads
+}
+
+// runWithFakes runs a check or repair command that can reach fake members in simulated
+// time, and returns its exit code.
+func runWithFakes(t *testing.T, args, environ []string, output io.Writer) int {
+	return command.RunOn(t.Context(), etcdclient.System{Environ: environ, Dial: etcdtest.Dial}, args, output, output)
 }

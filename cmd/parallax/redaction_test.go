@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
 
 	"github.com/spf13/pflag"
 
@@ -50,14 +51,16 @@ func TestUnusableConfigFileIsUsageError(t *testing.T) {
 
 func TestRepairRedactsKeys(t *testing.T) {
 	t.Parallel()
-	var output testutil.LogBuffer
-	environ := []string{"PARALLAX_REDACT_KEYS=/registry/"}
-	code := command.Run(t.Context(), dryRunArgs(t, startRepairableHostileCluster(t), "3"), environ, &output, &output)
-	got := output.String()
-	if code != command.ExitOK || !strings.Contains(got, "/registry/") || strings.Contains(got, "configmaps") ||
-		strings.Contains(got, "minority") {
-		t.Errorf("exit code %d, want 0 and the key's prefix without its name or value:\n%s", code, got)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		var output testutil.LogBuffer
+		environ := []string{"PARALLAX_REDACT_KEYS=/registry/"}
+		code := runWithFakes(t, dryRunArgs(t, startRepairableHostileCluster(t), "3"), environ, &output)
+		got := output.String()
+		if code != command.ExitOK || !strings.Contains(got, "/registry/") || strings.Contains(got, "configmaps") ||
+			strings.Contains(got, "minority") {
+			t.Errorf("exit code %d, want 0 and the key's prefix without its name or value:\n%s", code, got)
+		}
+	})
 }
 
 func TestRedactKeysMeansTheSameInAllCommands(t *testing.T) {

@@ -15,6 +15,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/etcd-parallax/parallax/config"
+	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/server"
 	"github.com/etcd-parallax/parallax/internal/testutil"
 )
@@ -33,7 +34,7 @@ func allCommands(t *testing.T) []*cobra.Command {
 			visit(sub)
 		}
 	}
-	visit(newRoot(nil, io.Discard, io.Discard, stderr))
+	visit(newRoot(etcdclient.System{}, io.Discard, io.Discard, stderr))
 	return commands
 }
 

@@ -57,12 +57,17 @@ func (w cancelOnEPIPEWriter) Write(b []byte) (int, error) {
 
 // Run executes the command line args and returns the process exit code.
 func Run(ctx context.Context, args, environ []string, stdout, stderr io.Writer) int {
+	return RunOn(ctx, etcdclient.System{Environ: environ}, args, stdout, stderr)
+}
+
+// RunOn is like [Run], but the check and repair commands use the given system.
+func RunOn(ctx context.Context, system etcdclient.System, args []string, stdout, stderr io.Writer) int {
 	asyncStderr := server.NewAsyncWriter(stderr)
 	defer asyncStderr.Close(stderrFlushTimeout)
 
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	root := newRoot(environ, stdout, cancelOnEPIPEWriter{stdout, cancel}, asyncStderr)
+	root := newRoot(system, stdout, cancelOnEPIPEWriter{stdout, cancel}, asyncStderr)
 	root.SetArgs(append([]string{}, args...)) // cobra would replace nil with os.Args
 	err := root.ExecuteContext(ctx)
 	if err == nil {
@@ -88,7 +93,7 @@ func Run(ctx context.Context, args, environ []string, stdout, stderr io.Writer) 
 // newRoot returns the parallax command with all of its subcommands. The
 // serve command writes to rawStdout, because it handles write errors itself.
 // All other commands write to stdout.
-func newRoot(environ []string, rawStdout, stdout io.Writer, stderr *server.AsyncWriter) *cobra.Command {
+func newRoot(system etcdclient.System, rawStdout, stdout io.Writer, stderr *server.AsyncWriter) *cobra.Command {
 	root := asCommandGroup(&cobra.Command{
 		Use:   "parallax",
 		Short: "Parallax detects data inconsistency between the members of an etcd cluster",
@@ -115,11 +120,11 @@ clients. Its checks never modify your data.`,
 	root.SetFlagErrorFunc(explainFlagError)
 	root.Flags().Bool("version", false, "print the version of Parallax")
 
-	localSystem := etcdclient.System{Environ: environ}
+	environ := system.Environ
 	root.AddCommand(
-		NewCheck(localSystem, stdout, stderr),
-		NewCheckSnapshot(localSystem, stdout, stderr),
-		NewRepair(localSystem, stdout, stderr.Unbuffered()),
+		NewCheck(system, stdout, stderr),
+		NewCheckSnapshot(system, stdout, stderr),
+		NewRepair(system, stdout, stderr.Unbuffered()),
 
 		newRunbook(stdout),
 		newServe(environ, rawStdout, stderr),
