@@ -21,12 +21,15 @@ import (
 // The smoke tests exercise each main feature once. "make test" selects them by name,
 // and builds only the default version of etcd for them.
 
+// smokeCluster keeps its leader on a busy machine, because an election fails requests.
+var smokeCluster = cluster.Options{ElectionTimeout: patientElectionTimeout}
+
 // TestSmoke_ReportsNothingOnHealthyCluster checks that there are no false
 // positives under client load, both with the default limits and when the
 // traffic far exceeds the shadow's rate limit.
 func TestSmoke_ReportsNothingOnHealthyCluster(t *testing.T) {
 	t.Parallel()
-	env := harness.Start(t, harness.Options{})
+	env := harness.Start(t, harness.Options{Cluster: smokeCluster})
 	throttled := parallax.StartT(t, parallax.Options{
 		Endpoints: env.Cluster.Endpoints(), Race: true,
 		Flags: []string{"--shadow-max-reads-per-second=1"},
@@ -55,7 +58,7 @@ func TestSmoke_ReportsNothingOnHealthyCluster(t *testing.T) {
 // divergence becomes visible with the next write.
 func TestSmoke_ReportsSkippedWrite(t *testing.T) {
 	t.Parallel()
-	env := harness.Start(t, harness.Options{})
+	env := harness.Start(t, harness.Options{Cluster: smokeCluster})
 	clients := harness.StartWriter(t, env.Parallax.ClientURL, 20)
 	clients.WaitForRounds(t, 5)
 	clients.AllowDisconnects(1)
@@ -76,7 +79,7 @@ func TestSmoke_ReportsAndPersistsMissingKey(t *testing.T) {
 	t.Parallel()
 	dataDir := t.TempDir()
 	flags := []string{"--data-dir=" + dataDir, "--scan-interval=0"}
-	env := harness.Start(t, harness.Options{Parallax: parallax.Options{Flags: flags}})
+	env := harness.Start(t, harness.Options{Cluster: smokeCluster, Parallax: parallax.Options{Flags: flags}})
 	client := harness.Connect(t, env.Parallax.ClientURL)
 	if _, err := client.Put(t.Context(), "/lost", "v"); err != nil {
 		t.Fatal(err)
@@ -128,7 +131,7 @@ func TestSmoke_ReportsAndPersistsMissingKey(t *testing.T) {
 // process under load. No request may fail, and no watch may miss an event.
 func TestSmoke_HandoffIsInvisibleToClients(t *testing.T) {
 	t.Parallel()
-	c := cluster.StartT(t, cluster.Options{})
+	c := cluster.StartT(t, smokeCluster)
 	ip, err := loopback.Address(23790)
 	if err != nil {
 		t.Fatal(err)
