@@ -130,21 +130,20 @@ func TestProbe_DetectsStalledMember(t *testing.T) {
 	}
 }
 
-// TestProbe_MovesUnderOverload saturates all members with lists, and logs how many
-// connections are moved. That number depends on the host, so it has no limit.
-func TestProbe_MovesUnderOverload(t *testing.T) {
-	harness.SkipUnlessFull(t)
+// BenchmarkProbe_MovesUnderOverload saturates all members with lists, and reports how
+// many connections are moved in a minute. That number depends on the host.
+func BenchmarkProbe_MovesUnderOverload(b *testing.B) {
 	const numClients, readersPerClient, duration = 60, 5, time.Minute
-	c := startPatientCluster(t)
-	populateKeys(t, c, "/listed/", 10_000, 10)
-	p := startVerified(t, c.Endpoints())
-	l := startLoad(t, p, c.Members[0], load.ConditionalOptions{Clients: 6, Caches: 6, WritesPerSecond: 10})
+	c := startPatientCluster(b)
+	populateKeys(b, c, "/listed/", 10_000, 10)
+	p := startVerified(b, c.Endpoints())
+	l := startLoad(b, p, c.Members[0], load.ConditionalOptions{Clients: 6, Caches: 6, WritesPerSecond: 10})
 
-	readers := load.Start(t.Context())
+	readers := load.Start(b.Context())
 	readers.Timeout = harness.RequestTimeout
 	defer readers.Stop()
 	for range numClients {
-		client := harness.Connect(t, p.ClientURL)
+		client := harness.Connect(b, p.ClientURL)
 		for range readersPerClient {
 			// The member reads and sorts all keys, but the client has little to do.
 			readers.Go(0, func(ctx context.Context, _ int) error {
@@ -153,21 +152,23 @@ func TestProbe_MovesUnderOverload(t *testing.T) {
 			})
 		}
 	}
-	wait.Sleep(t.Context(), duration)
+	wait.Sleep(b.Context(), duration)
 	readers.Finish()
 
-	t.Logf("%v connections of %d clients were moved in %v; %d lists took %v on average, and %d failed",
-		harness.SumMetric(t, p, "parallax_proxy_connections_drained_total"), numClients+6, duration,
+	moved := harness.SumMetric(b, p, "parallax_proxy_connections_drained_total")
+	b.ReportMetric(moved, "moves")
+	b.Logf("%v connections of %d clients were moved in %v; %d lists took %v on average, and %d failed",
+		moved, numClients+6, duration,
 		readers.Succeeded.Load(), numClients*readersPerClient*duration/time.Duration(max(1, readers.Succeeded.Load())),
 		readers.Failed.Load())
 	for _, action := range []string{"redirect", "drain", "close"} {
-		t.Logf("%s: %d times", action, strings.Count(string(p.Log()), "action="+action))
+		b.Logf("%s: %d times", action, strings.Count(string(p.Log()), "action="+action))
 	}
-	waitForResponses(t, l, 10)
-	if harm := finishLoad(t, l); harm.LostWrites > 0 || harm.StaleEntries > 0 {
-		t.Error("want no lost write or stale cache entry")
+	waitForResponses(b, l, 10)
+	if harm := finishLoad(b, l); harm.LostWrites > 0 || harm.StaleEntries > 0 {
+		b.Error("want no lost write or stale cache entry")
 	}
-	harness.AssertNoDivergence(t, p)
+	harness.AssertNoDivergence(b, p)
 }
 
 // TestFailover_FollowsMembersToNewAddresses replaces all members. An instance without the

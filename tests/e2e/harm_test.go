@@ -14,7 +14,7 @@ import (
 const loadPrefix = "/load/"
 
 // startPatientCluster starts a cluster that has one key and a [patientElectionTimeout].
-func startPatientCluster(t *testing.T) *cluster.Cluster {
+func startPatientCluster(t testing.TB) *cluster.Cluster {
 	t.Helper()
 	c := cluster.StartT(t, cluster.Options{ElectionTimeout: patientElectionTimeout})
 	populateKeys(t, c, "/first/", 1, 1)
@@ -23,7 +23,7 @@ func startPatientCluster(t *testing.T) *cluster.Cluster {
 
 // startVerified starts Parallax, and waits until it has compared all keys and sends
 // new connections to every endpoint.
-func startVerified(t *testing.T, endpoints []string, flags ...string) *parallax.Process {
+func startVerified(t testing.TB, endpoints []string, flags ...string) *parallax.Process {
 	t.Helper()
 	p := parallax.StartT(t, parallax.Options{Endpoints: endpoints, Flags: flags})
 	harness.Eventually(t, "the scan to finish", func() bool { return hasVerifiedAllKeys(t, p) })
@@ -33,7 +33,7 @@ func startVerified(t *testing.T, endpoints []string, flags ...string) *parallax.
 
 // waitForEvenRouting waits until new connections reach n members. A member that is in
 // rotation gets none while only the others have been checked. p must have no clients.
-func waitForEvenRouting(t *testing.T, p *parallax.Process, n int) {
+func waitForEvenRouting(t testing.TB, p *parallax.Process, n int) {
 	t.Helper()
 	reached := make(map[uint64]bool)
 	harness.Eventually(t, "new connections to reach all members", func() bool {
@@ -45,7 +45,7 @@ func waitForEvenRouting(t *testing.T, p *parallax.Process, n int) {
 	waitForNoClients(t, p)
 }
 
-func waitForNoClients(t *testing.T, p *parallax.Process) {
+func waitForNoClients(t testing.TB, p *parallax.Process) {
 	t.Helper()
 	harness.Eventually(t, "all connections to close", func() bool {
 		return harness.SumMetric(t, p, "parallax_proxy_member_connections") == 0
@@ -54,7 +54,7 @@ func waitForNoClients(t *testing.T, p *parallax.Process) {
 
 // startLoad starts a conditional load through p, and stops it when the test finishes.
 func startLoad(
-	t *testing.T, p *parallax.Process, reference *cluster.Member, opts load.ConditionalOptions,
+	t testing.TB, p *parallax.Process, reference *cluster.Member, opts load.ConditionalOptions,
 ) *load.Conditional {
 	t.Helper()
 	opts.Endpoints, opts.Reference, opts.Prefix = []string{p.ClientURL}, reference.Client(), loadPrefix
@@ -82,13 +82,13 @@ func startEvenLoad(
 }
 
 // waitForResponses waits until n more requests of l have been answered.
-func waitForResponses(t *testing.T, l *load.Conditional, n int) {
+func waitForResponses(t testing.TB, l *load.Conditional, n int) {
 	t.Helper()
 	target := l.Responses() + n
 	harness.Eventually(t, "the load to make progress", func() bool { return l.Responses() >= target })
 }
 
-func finishLoad(t *testing.T, l *load.Conditional) load.Harm {
+func finishLoad(t testing.TB, l *load.Conditional) load.Harm {
 	t.Helper()
 	harm, err := l.Finish(t.Context())
 	harness.Must(t, err)

@@ -40,7 +40,7 @@ func numberedKey(prefix string, i int) string { return fmt.Sprintf("%s%05d", pre
 
 // populateKeys writes numKeys keys with values of valueSize bytes directly to
 // the cluster, in batches, and waits until all members have applied them.
-func populateKeys(t *testing.T, c *cluster.Cluster, prefix string, numKeys, valueSize int) {
+func populateKeys(t testing.TB, c *cluster.Cluster, prefix string, numKeys, valueSize int) {
 	t.Helper()
 	value := strings.Repeat("v", valueSize)
 	for i := 0; i < numKeys; {
@@ -162,7 +162,7 @@ func servingMemberID(ctx context.Context, c *clientv3.Client) (uint64, error) {
 
 // memberIDOfNewConn opens a new connection through Parallax and returns the ID
 // of the member that serves it.
-func memberIDOfNewConn(t *testing.T, p *parallax.Process) (uint64, error) {
+func memberIDOfNewConn(t testing.TB, p *parallax.Process) (uint64, error) {
 	t.Helper()
 	c, err := clientv3.New(clientv3.Config{Endpoints: []string{p.ClientURL}, Logger: zap.NewNop()})
 	if err != nil {
@@ -249,7 +249,7 @@ func waitForStatus(t *testing.T, p *parallax.Process, facts ...string) {
 
 // hasVerifiedAllKeys reports whether p has completed a scan and considers the
 // members consistent.
-func hasVerifiedAllKeys(t *testing.T, p *parallax.Process) bool {
+func hasVerifiedAllKeys(t testing.TB, p *parallax.Process) bool {
 	t.Helper()
 	r := harness.StatusReport(t, p)
 	if r.Status != report.StatusConsistent {

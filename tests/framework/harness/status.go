@@ -12,7 +12,7 @@ import (
 
 // StatusReport returns the report that p serves at /v1/status, and fails the test
 // if it does not match the schema.
-func StatusReport(t *testing.T, p *parallax.Process) *report.Report {
+func StatusReport(t testing.TB, p *parallax.Process) *report.Report {
 	t.Helper()
 	return reporttest.Decode(t, HTTPGet(t, p.AdminURL+"/v1/status", nil))
 }
