@@ -7,6 +7,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -112,33 +113,39 @@ func TestAuth_DiscardsTokenFromBeforeRestore(t *testing.T) {
 
 // A busy member can need longer for bcrypt than the probe timeout allows.
 func TestAuth_LoginOutlivesProbeTimeout(t *testing.T) {
-	c := etcdtest.Start(t, 2, 7)
-	enableAuth(c)
-	fake, gate := c.Members[0], make(chan struct{})
-	fake.Update(func(m *etcdtest.Member) { m.LoginGate = gate })
-	// The second member's login never completes. The tracker must still shut
-	// down without leaking a goroutine, which TestMain checks.
-	c.Members[1].Update(func(m *etcdtest.Member) { m.LoginGate = make(chan struct{}) })
-	cfg := cluster.Config{Endpoints: c.Endpoints(), Credentials: credentialsWithPasswordFile(t, "secret")}
-	cfg.SetTimeUnit(shortSecond)
-	tracker, _ := startTracker(t, cfg)
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 2, 7)
+		enableAuth(c)
+		fake, gate := c.Members[0], make(chan struct{})
+		fake.Update(func(m *etcdtest.Member) { m.LoginGate = gate })
+		// The second member's login never completes. The tracker must still shut
+		// down without leaking a goroutine, which TestMain checks.
+		c.Members[1].Update(func(m *etcdtest.Member) { m.LoginGate = make(chan struct{}) })
+		cfg := cluster.Config{Endpoints: c.Endpoints(), Credentials: credentialsWithPasswordFile(t, "secret")}
+		cfg.SetTimeUnit(shortSecond)
+		tracker, _ := startTracker(t, cfg)
 
-	waitFor(t, "probes to time out", func() bool { return numCalls(fake, pb.Maintenance_Status_FullMethodName) > 2 })
-	reason, reachable := tracker.ExclusionReason(fake.Endpoint()), tracker.NumReachable()
-	if reason != routing.ReasonUnidentified || reachable != 2 {
-		t.Errorf("got exclusion reason %v and %d reachable endpoints, want %v and 2",
-			reason, reachable, routing.ReasonUnidentified)
-	}
-	waitFor(t, "a problem to be reported", func() bool { return tracker.EndpointProblem(fake.Endpoint()).Kind != "" })
-	if p := tracker.EndpointProblem(fake.Endpoint()); p.IsPermanent() {
-		t.Errorf("a slow login is reported as permanent: %+v", p)
-	}
+		waitFor(t, "probes to time out", func() bool {
+			return numCalls(fake, pb.Maintenance_Status_FullMethodName) > 2
+		})
+		reason, reachable := tracker.ExclusionReason(fake.Endpoint()), tracker.NumReachable()
+		if reason != routing.ReasonUnidentified || reachable != 2 {
+			t.Errorf("got exclusion reason %v and %d reachable endpoints, want %v and 2",
+				reason, reachable, routing.ReasonUnidentified)
+		}
+		waitFor(t, "a problem to be reported", func() bool {
+			return tracker.EndpointProblem(fake.Endpoint()).Kind != ""
+		})
+		if p := tracker.EndpointProblem(fake.Endpoint()); p.IsPermanent() {
+			t.Errorf("a slow login is reported as permanent: %+v", p)
+		}
 
-	close(gate)
-	waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
-	if n := numLogins(fake); n != 1 {
-		t.Errorf("got %d logins, want 1", n)
-	}
+		close(gate)
+		waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
+		if n := numLogins(fake); n != 1 {
+			t.Errorf("got %d logins, want 1", n)
+		}
+	})
 }
 
 // Until the next login has finished, the rejection of an expired token is no
@@ -162,50 +169,54 @@ func TestAuth_ExpiredTokenIsNotReportedAsPermissionError(t *testing.T) {
 // the shadow sends. A corrected password file takes effect without a restart.
 func TestAuth_RateLimitsLoginsWithWrongPassword(t *testing.T) {
 	t.Parallel()
-	c := etcdtest.Start(t, 1, 7)
-	enableAuth(c)
-	fake := c.Members[0]
-	credentials := credentialsWithPasswordFile(t, "not-this-one")
-	cfg := cluster.Config{Endpoints: c.Endpoints(), Credentials: credentials}
-	startedAt := time.Now()
-	tracker, log := startTracker(t, cfg)
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 1, 7)
+		enableAuth(c)
+		fake := c.Members[0]
+		credentials := credentialsWithPasswordFile(t, "not-this-one")
+		cfg := cluster.Config{Endpoints: c.Endpoints(), Credentials: credentials}
+		startedAt := time.Now()
+		tracker, log := startTracker(t, cfg)
 
-	waitFor(t, "a second login attempt", func() bool { return numLogins(fake) >= 2 })
-	numProbes := numCalls(fake, pb.Maintenance_Status_FullMethodName)
-	maxLogins := int(time.Since(startedAt)/cluster.MinLoginInterval) + 1
-	if n := numLogins(fake); n > maxLogins || numProbes < 10 {
-		t.Errorf("got %d logins and %d probes, want at most %d and at least 10", n, numProbes, maxLogins)
-	}
-	waitForLogOnce(t, log, "authentication as user parallax failed: etcdserver: authentication failed")
+		waitFor(t, "a second login attempt", func() bool { return numLogins(fake) >= 2 })
+		numProbes := numCalls(fake, pb.Maintenance_Status_FullMethodName)
+		maxLogins := int(time.Since(startedAt)/cluster.MinLoginInterval) + 1
+		if n := numLogins(fake); n > maxLogins || numProbes < 10 {
+			t.Errorf("got %d logins and %d probes, want at most %d and at least 10", n, numProbes, maxLogins)
+		}
+		waitForLogOnce(t, log, "authentication as user parallax failed: etcdserver: authentication failed")
 
-	// A member that rejects the login is reachable and can still serve clients.
-	reason, reachable := tracker.ExclusionReason(fake.Endpoint()), tracker.NumReachable()
-	if reason != routing.ReasonUnidentified || reachable != 1 || log.Count("the endpoint is unreachable") != 0 {
-		t.Errorf("got exclusion reason %v and %d reachable endpoints, want %v and 1; log:\n%s",
-			reason, reachable, routing.ReasonUnidentified, log.String())
-	}
+		// A member that rejects the login is reachable and can still serve clients.
+		reason, reachable := tracker.ExclusionReason(fake.Endpoint()), tracker.NumReachable()
+		if reason != routing.ReasonUnidentified || reachable != 1 || log.Count("the endpoint is unreachable") != 0 {
+			t.Errorf("got exclusion reason %v and %d reachable endpoints, want %v and 1; log:\n%s",
+				reason, reachable, routing.ReasonUnidentified, log.String())
+		}
 
-	writePrivateFile(t, credentials.PasswordFile, "secret")
-	waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
-	waitForLogOnce(t, log, "endpoint is available again")
+		writePrivateFile(t, credentials.PasswordFile, "secret")
+		waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
+		waitForLogOnce(t, log, "endpoint is available again")
+	})
 }
 
 func TestAuth_LoginProblemClearsWhenAuthIsDisabled(t *testing.T) {
-	c := etcdtest.Start(t, 1, 7)
-	cfg := cluster.Config{Endpoints: c.Endpoints(), Credentials: credentialsWithPasswordFile(t, "not-this-one")}
-	tracker, _ := startTracker(t, cfg)
-	waitForMembers(t, tracker, 1)
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 1, 7)
+		cfg := cluster.Config{Endpoints: c.Endpoints(), Credentials: credentialsWithPasswordFile(t, "not-this-one")}
+		tracker, _ := startTracker(t, cfg)
+		waitForMembers(t, tracker, 1)
 
-	enableAuth(c)
-	waitFor(t, "the login to be rejected", func() bool {
-		return tracker.MemberProblem(1).Kind == cluster.ProblemRejected
-	})
+		enableAuth(c)
+		waitFor(t, "the login to be rejected", func() bool {
+			return tracker.MemberProblem(1).Kind == cluster.ProblemRejected
+		})
 
-	c.Members[0].Update(func(m *etcdtest.Member) { m.User = "" })
-	waitFor(t, "a successful read", func() bool {
-		return readTestKey(t.Context(), tracker.View().Members[0]).Err == nil
+		c.Members[0].Update(func(m *etcdtest.Member) { m.User = "" })
+		waitFor(t, "a successful read", func() bool {
+			return readTestKey(t.Context(), tracker.View().Members[0]).Err == nil
+		})
+		waitFor(t, "the problem to be cleared", func() bool { return tracker.MemberProblem(1).Kind == "" })
 	})
-	waitFor(t, "the problem to be cleared", func() bool { return tracker.MemberProblem(1).Kind == "" })
 }
 
 func TestAuth_ConcurrentRequestsShareOneLogin(t *testing.T) {
@@ -237,42 +248,46 @@ func TestAuth_ConcurrentRequestsShareOneLogin(t *testing.T) {
 }
 
 func TestAuth_LogsUnusablePasswordFile(t *testing.T) {
-	dir := t.TempDir()
-	missing, empty, public := filepath.Join(dir, "none"), filepath.Join(dir, "empty"), filepath.Join(dir, "public")
-	writePrivateFile(t, empty, "\n")
-	writePrivateFile(t, public, "secret\n")
-	if err := os.Chmod(public, 0o644); err != nil {
-		t.Fatal(err)
-	}
-
-	for _, tt := range []struct{ path, wantLog string }{
-		{missing, "password file " + missing + ": no such file"},
-		{empty, "is empty"},
-		{dir, "not a regular file"},
-		{public, "is accessible to other users"},
-	} {
-		c := etcdtest.Start(t, 1, 7)
-		enableAuth(c)
-		_, log := startTracker(t, cluster.Config{
-			Endpoints:   c.Endpoints(),
-			Credentials: &cluster.Credentials{User: "parallax", PasswordFile: tt.path},
-		})
-		waitForLogOnce(t, log, tt.wantLog)
-		if n := numLogins(c.Members[0]); n != 0 {
-			t.Errorf("%s: got %d logins without a password, want 0", tt.path, n)
+	synctest.Test(t, func(t *testing.T) {
+		dir := t.TempDir()
+		missing, empty, public := filepath.Join(dir, "none"), filepath.Join(dir, "empty"), filepath.Join(dir, "public")
+		writePrivateFile(t, empty, "\n")
+		writePrivateFile(t, public, "secret\n")
+		if err := os.Chmod(public, 0o644); err != nil {
+			t.Fatal(err)
 		}
-	}
+
+		for _, tt := range []struct{ path, wantLog string }{
+			{missing, "password file " + missing + ": no such file"},
+			{empty, "is empty"},
+			{dir, "not a regular file"},
+			{public, "is accessible to other users"},
+		} {
+			c := etcdtest.Start(t, 1, 7)
+			enableAuth(c)
+			_, log := startTracker(t, cluster.Config{
+				Endpoints:   c.Endpoints(),
+				Credentials: &cluster.Credentials{User: "parallax", PasswordFile: tt.path},
+			})
+			waitForLogOnce(t, log, tt.wantLog)
+			if n := numLogins(c.Members[0]); n != 0 {
+				t.Errorf("%s: got %d logins without a password, want 0", tt.path, n)
+			}
+		}
+	})
 }
 
 func TestAuth_LogsHintIfCredentialsAreMissing(t *testing.T) {
-	c := etcdtest.Start(t, 1, 7)
-	enableAuth(c)
-	tracker, log := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 1, 7)
+		enableAuth(c)
+		tracker, log := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
 
-	waitForLogOnce(t, log, "etcd requires authentication; set --user")
-	if tracker.NumReachable() != 1 || log.Count("the endpoint is unreachable") != 0 {
-		t.Error("a member that requires authentication is reported as unreachable")
-	}
+		waitForLogOnce(t, log, "etcd requires authentication; set --user")
+		if tracker.NumReachable() != 1 || log.Count("the endpoint is unreachable") != 0 {
+			t.Error("a member that requires authentication is reported as unreachable")
+		}
+	})
 }
 
 func TestAuth_LogsMissingReadPermissionOnce(t *testing.T) {
@@ -296,47 +311,53 @@ func TestAuth_LogsMissingReadPermissionOnce(t *testing.T) {
 
 // The confidentiality guarantee also covers failed logins and lost connections.
 func TestAuth_NeverLogsPasswordOrToken(t *testing.T) {
-	c := etcdtest.Start(t, 2, 7)
-	enableAuth(c)
-	c.Members[1].Update(func(m *etcdtest.Member) { m.Password = "token-another" })
-	cfg := cluster.Config{Endpoints: c.Endpoints(), Credentials: credentialsWithPasswordFile(t, "secret")}
-	tracker, log := startTracker(t, cfg)
-	waitFor(t, "one successful and one failed login", func() bool {
-		return tracker.ExclusionReason(c.Members[0].Endpoint()) == routing.ReasonNone &&
-			log.Count("authentication as user") == 1
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 2, 7)
+		enableAuth(c)
+		c.Members[1].Update(func(m *etcdtest.Member) { m.Password = "token-another" })
+		cfg := cluster.Config{Endpoints: c.Endpoints(), Credentials: credentialsWithPasswordFile(t, "secret")}
+		tracker, log := startTracker(t, cfg)
+		waitFor(t, "one successful and one failed login", func() bool {
+			return tracker.ExclusionReason(c.Members[0].Endpoint()) == routing.ReasonNone &&
+				log.Count("authentication as user") == 1
+		})
+
+		c.Members[0].Restart(t)
+		waitFor(t, "a login after the restart", func() bool { return numLogins(c.Members[0]) >= 2 })
+		c.Members[0].Stop()
+		waitForLogOnce(t, log, "the endpoint is unreachable")
+
+		if log.Count("secret") != 0 || log.Count("token-") != 0 {
+			t.Errorf("a password or token was logged:\n%s", log.String())
+		}
 	})
-
-	c.Members[0].Restart(t)
-	waitFor(t, "a login after the restart", func() bool { return numLogins(c.Members[0]) >= 2 })
-	c.Members[0].Stop()
-	waitForLogOnce(t, log, "the endpoint is unreachable")
-
-	if log.Count("secret") != 0 || log.Count("token-") != 0 {
-		t.Errorf("a password or token was logged:\n%s", log.String())
-	}
 }
 
 func TestAuth_LogsInAtVoterToReadLearner(t *testing.T) {
-	c := etcdtest.Start(t, 2, 7)
-	enableAuth(c)
-	voter, learner := c.Members[0], c.Members[1]
-	learner.Update(func(m *etcdtest.Member) {
-		m.IsLearner = true
-		m.MethodErrors = map[string]error{pb.Auth_Authenticate_FullMethodName: rpctypes.ErrGRPCNotSupportedForLearner}
-	})
-	voter.Update(func(m *etcdtest.Member) {
-		m.MutateResponse = func(resp any) {
-			if login, ok := resp.(*pb.AuthenticateResponse); ok {
-				learner.AcceptToken(login.GetToken())
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 2, 7)
+		enableAuth(c)
+		voter, learner := c.Members[0], c.Members[1]
+		learner.Update(func(m *etcdtest.Member) {
+			m.IsLearner = true
+			m.MethodErrors = map[string]error{
+				pb.Auth_Authenticate_FullMethodName: rpctypes.ErrGRPCNotSupportedForLearner,
 			}
-		}
-	})
-	tracker, _ := startTracker(t, cluster.Config{
-		Endpoints: c.Endpoints(), Credentials: credentialsWithPasswordFile(t, "secret"),
-	})
-	waitFor(t, "a successful read from the learner", func() bool {
-		m := tracker.View().Member(learner.ID)
-		return m != nil && m.PinnedRange(t.Context(), []byte("a"), nil, 7, 0).Err == nil
+		})
+		voter.Update(func(m *etcdtest.Member) {
+			m.MutateResponse = func(resp any) {
+				if login, ok := resp.(*pb.AuthenticateResponse); ok {
+					learner.AcceptToken(login.GetToken())
+				}
+			}
+		})
+		tracker, _ := startTracker(t, cluster.Config{
+			Endpoints: c.Endpoints(), Credentials: credentialsWithPasswordFile(t, "secret"),
+		})
+		waitFor(t, "a successful read from the learner", func() bool {
+			m := tracker.View().Member(learner.ID)
+			return m != nil && m.PinnedRange(t.Context(), []byte("a"), nil, 7, 0).Err == nil
+		})
 	})
 }
 

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"sync"
 	"testing"
+	"testing/synctest"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -39,41 +40,43 @@ func startBatchMember(t *testing.T, cfg cluster.Config) (*etcdtest.Member, *clus
 }
 
 func TestPinnedBatch_IsSentOnlyToUnaffectedVoters(t *testing.T) {
-	fake, member := startBatchMember(t, cluster.Config{})
-	check := func(version string, isLearner, wantSent bool) {
-		t.Helper()
-		fake.Update(func(m *etcdtest.Member) { m.Version, m.IsLearner = version, isLearner })
-		waitFor(t, "a probe to report version "+version, func() bool {
-			reported := member.LastProbe().Status
-			return reported.GetVersion() == version && reported.GetIsLearner() == isLearner
-		})
-		if got := member.CanBatch(); got != wantSent {
-			t.Errorf("version %q, learner %t: CanBatch() = %t, want %t", version, isLearner, got, wantSent)
+	synctest.Test(t, func(t *testing.T) {
+		fake, member := startBatchMember(t, cluster.Config{})
+		check := func(version string, isLearner, wantSent bool) {
+			t.Helper()
+			fake.Update(func(m *etcdtest.Member) { m.Version, m.IsLearner = version, isLearner })
+			waitFor(t, "a probe to report version "+version, func() bool {
+				reported := member.LastProbe().Status
+				return reported.GetVersion() == version && reported.GetIsLearner() == isLearner
+			})
+			if got := member.CanBatch(); got != wantSent {
+				t.Errorf("version %q, learner %t: CanBatch() = %t, want %t", version, isLearner, got, wantSent)
+			}
+
+			before := numCalls(fake, pb.KV_Txn_FullMethodName)
+			resp := member.PinnedBatch(t.Context(), testBatch)
+			wasSent := numCalls(fake, pb.KV_Txn_FullMethodName) > before
+			wantErr := cluster.ErrBatchUnsupported
+			if wantSent {
+				wantErr = nil
+			}
+			if wasSent != wantSent || !errors.Is(resp.Err, wantErr) {
+				t.Errorf("version %q, learner %t: sent = %t with error %v, want %t with error %v",
+					version, isLearner, wasSent, resp.Err, wantSent, wantErr)
+			}
 		}
 
-		before := numCalls(fake, pb.KV_Txn_FullMethodName)
-		resp := member.PinnedBatch(t.Context(), testBatch)
-		wasSent := numCalls(fake, pb.KV_Txn_FullMethodName) > before
-		wantErr := cluster.ErrBatchUnsupported
-		if wantSent {
-			wantErr = nil
+		for _, version := range []string{"3.4.23", "3.4.45", "3.5.7", "3.5.35", "3.6.0", "3.7.3", "3.10.0"} {
+			check(version, false, true)
 		}
-		if wasSent != wantSent || !errors.Is(resp.Err, wantErr) {
-			t.Errorf("version %q, learner %t: sent = %t with error %v, want %t with error %v",
-				version, isLearner, wasSent, resp.Err, wantSent, wantErr)
+		for _, version := range []string{
+			"2.3.8", "3.3.27", "3.4.3", "3.4.22", "3.5.0", "3.5.6",
+			"3.6.0-alpha.0", "3.7.0-rc.1", "4.0.0", "3.6", "", "unknown",
+		} {
+			check(version, false, false)
 		}
-	}
-
-	for _, version := range []string{"3.4.23", "3.4.45", "3.5.7", "3.5.35", "3.6.0", "3.7.3", "3.10.0"} {
-		check(version, false, true)
-	}
-	for _, version := range []string{
-		"2.3.8", "3.3.27", "3.4.3", "3.4.22", "3.5.0", "3.5.6",
-		"3.6.0-alpha.0", "3.7.0-rc.1", "4.0.0", "3.6", "", "unknown",
-	} {
-		check(version, false, false)
-	}
-	check("3.7.3", true, false)
+		check("3.7.3", true, false)
+	})
 }
 
 // A member that is shutting down sends GOAWAY but keeps the connection open. gRPC
@@ -122,42 +125,46 @@ func TestPinnedBatch_IsNotSentOnNewConnection(t *testing.T) {
 // A service mesh keeps the connection open while the member restarts, and fails
 // the requests with code Unavailable.
 func TestCanBatch_RequiresStatusAfterMemberWasUnavailable(t *testing.T) {
-	fake, member := startBatchMember(t, cluster.Config{})
-	fake.Update(func(m *etcdtest.Member) { m.StatusErr = status.Error(codes.Unavailable, "no healthy upstream") })
-	waitFor(t, "a probe to fail", func() bool { return !member.LastProbe().Reachable })
-	if member.CanBatch() {
-		t.Error("CanBatch() = true while the member is unavailable")
-	}
-	fake.Update(func(m *etcdtest.Member) { m.StatusErr = nil })
-	waitFor(t, "batches to be allowed again", member.CanBatch)
+	synctest.Test(t, func(t *testing.T) {
+		fake, member := startBatchMember(t, cluster.Config{})
+		fake.Update(func(m *etcdtest.Member) { m.StatusErr = status.Error(codes.Unavailable, "no healthy upstream") })
+		waitFor(t, "a probe to fail", func() bool { return !member.LastProbe().Reachable })
+		if member.CanBatch() {
+			t.Error("CanBatch() = true while the member is unavailable")
+		}
+		fake.Update(func(m *etcdtest.Member) { m.StatusErr = nil })
+		waitFor(t, "batches to be allowed again", member.CanBatch)
+	})
 }
 
 func TestPinnedBatch_AuthenticatesLikeRange(t *testing.T) {
-	fake, member := startBatchMember(t, cluster.Config{Credentials: &cluster.Credentials{User: "u", Password: "p"}})
-	// Keep the probes from renewing the token, so that the batch has to.
-	fake.Update(func(m *etcdtest.Member) {
-		unimplemented := status.Error(codes.Unimplemented, "disabled by the test")
-		m.MethodErrors = map[string]error{
-			pb.Maintenance_Status_FullMethodName: unimplemented,
-			pb.Cluster_MemberList_FullMethodName: unimplemented,
-			pb.KV_Range_FullMethodName:           unimplemented,
+	synctest.Test(t, func(t *testing.T) {
+		fake, member := startBatchMember(t, cluster.Config{Credentials: &cluster.Credentials{User: "u", Password: "p"}})
+		// Keep the probes from renewing the token, so that the batch has to.
+		fake.Update(func(m *etcdtest.Member) {
+			unimplemented := status.Error(codes.Unimplemented, "disabled by the test")
+			m.MethodErrors = map[string]error{
+				pb.Maintenance_Status_FullMethodName: unimplemented,
+				pb.Cluster_MemberList_FullMethodName: unimplemented,
+				pb.KV_Range_FullMethodName:           unimplemented,
+			}
+		})
+		fake.ExpireTokens()
+
+		var resp cluster.Response[*pb.TxnResponse]
+		waitFor(t, "a batch to succeed despite the rate limit on logins", func() bool {
+			resp = member.PinnedBatch(t.Context(), testBatch)
+			return resp.Err == nil
+		})
+		results := resp.Body.GetResponses()
+		if len(results) != 2 || results[0].GetResponseRange().GetCount() != 0 ||
+			results[1].GetResponseRange().GetCount() != 1 {
+			t.Errorf("responses = %v, want none for the first key and one for the second", results)
+		}
+
+		fake.Update(func(m *etcdtest.Member) { m.ReadErr = rpctypes.ErrGRPCPermissionDenied })
+		if err := member.PinnedBatch(t.Context(), testBatch).Err; status.Code(err) != codes.PermissionDenied {
+			t.Errorf("error for a forbidden key = %v, want code PermissionDenied", err)
 		}
 	})
-	fake.ExpireTokens()
-
-	var resp cluster.Response[*pb.TxnResponse]
-	waitFor(t, "a batch to succeed despite the rate limit on logins", func() bool {
-		resp = member.PinnedBatch(t.Context(), testBatch)
-		return resp.Err == nil
-	})
-	results := resp.Body.GetResponses()
-	if len(results) != 2 || results[0].GetResponseRange().GetCount() != 0 ||
-		results[1].GetResponseRange().GetCount() != 1 {
-		t.Errorf("responses = %v, want none for the first key and one for the second", results)
-	}
-
-	fake.Update(func(m *etcdtest.Member) { m.ReadErr = rpctypes.ErrGRPCPermissionDenied })
-	if err := member.PinnedBatch(t.Context(), testBatch).Err; status.Code(err) != codes.PermissionDenied {
-		t.Errorf("error for a forbidden key = %v, want code PermissionDenied", err)
-	}
 }

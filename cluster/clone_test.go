@@ -4,6 +4,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
@@ -63,42 +64,44 @@ func TestTracker_DetectsClonedCluster(t *testing.T) {
 		"original stopped":   {nil, 0},
 	} {
 		t.Run(name, func(t *testing.T) {
-			original, clone := startOriginalAndClone(t)
-			for i, fake := range clone.Members {
-				if tt.changeClone != nil {
-					fake.Update(tt.changeClone)
-				} else if i > 0 {
-					original.Members[i].Stop()
+			synctest.Test(t, func(t *testing.T) {
+				original, clone := startOriginalAndClone(t)
+				for i, fake := range clone.Members {
+					if tt.changeClone != nil {
+						fake.Update(tt.changeClone)
+					} else if i > 0 {
+						original.Members[i].Stop()
+					}
 				}
-			}
-			tracker, _ := startTracker(t, cluster.Config{
-				Endpoints:       []endpoint.Endpoint{original.Members[0].Endpoint(), clone.Members[1].Endpoint()},
-				DiscoverMembers: true,
+				tracker, _ := startTracker(t, cluster.Config{
+					Endpoints:       []endpoint.Endpoint{original.Members[0].Endpoint(), clone.Members[1].Endpoint()},
+					DiscoverMembers: true,
+				})
+				waitForFirstView(t, tracker)
+
+				numClones := 0
+				for _, ep := range tracker.Endpoints() {
+					if isReportedAsClone(tracker, ep) {
+						numClones++
+					}
+				}
+				if numClones != tt.wantClones {
+					t.Errorf("%d endpoints are reported as clones, want %d", numClones, tt.wantClones)
+				}
+				if tt.wantClones == 0 {
+					return
+				}
+
+				members := tracker.View().Members
+				if len(members) == 0 {
+					t.Error("the view has no members")
+				}
+				for _, m := range members {
+					if !slices.Contains(original.URLs(), m.URL) {
+						t.Errorf("member %d is read at %q, outside the cluster of the first endpoint", m.ID, m.URL)
+					}
+				}
 			})
-			waitForFirstView(t, tracker)
-
-			numClones := 0
-			for _, ep := range tracker.Endpoints() {
-				if isReportedAsClone(tracker, ep) {
-					numClones++
-				}
-			}
-			if numClones != tt.wantClones {
-				t.Errorf("%d endpoints are reported as clones, want %d", numClones, tt.wantClones)
-			}
-			if tt.wantClones == 0 {
-				return
-			}
-
-			members := tracker.View().Members
-			if len(members) == 0 {
-				t.Error("the view has no members")
-			}
-			for _, m := range members {
-				if !slices.Contains(original.URLs(), m.URL) {
-					t.Errorf("member %d is read at %q, outside the cluster of the first endpoint", m.ID, m.URL)
-				}
-			}
 		})
 	}
 }
@@ -132,21 +135,23 @@ func TestTracker_RetriesInconclusiveCloneCheck(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			original, clone := startOriginalAndClone(t)
-			tt.hideClone(original, clone)
-			cloneEndpoint := clone.Members[1].Endpoint()
-			tracker, _ := startTracker(t, cluster.Config{
-				Endpoints:       []endpoint.Endpoint{original.Members[0].Endpoint(), cloneEndpoint},
-				DiscoverMembers: true,
-			})
-			waitForFirstView(t, tracker)
-			if isReportedAsClone(tracker, cloneEndpoint) {
-				t.Error("the endpoint is reported as a clone without proof")
-			}
+			synctest.Test(t, func(t *testing.T) {
+				original, clone := startOriginalAndClone(t)
+				tt.hideClone(original, clone)
+				cloneEndpoint := clone.Members[1].Endpoint()
+				tracker, _ := startTracker(t, cluster.Config{
+					Endpoints:       []endpoint.Endpoint{original.Members[0].Endpoint(), cloneEndpoint},
+					DiscoverMembers: true,
+				})
+				waitForFirstView(t, tracker)
+				if isReportedAsClone(tracker, cloneEndpoint) {
+					t.Error("the endpoint is reported as a clone without proof")
+				}
 
-			tt.revealClone(original, clone)
-			waitFor(t, "the clone to be detected", func() bool { return isReportedAsClone(tracker, cloneEndpoint) })
-			waitFor(t, "reads to use the original", readsFromCluster(tracker, original))
+				tt.revealClone(original, clone)
+				waitFor(t, "the clone to be detected", func() bool { return isReportedAsClone(tracker, cloneEndpoint) })
+				waitFor(t, "reads to use the original", readsFromCluster(tracker, original))
+			})
 		})
 	}
 }
@@ -154,85 +159,95 @@ func TestTracker_RetriesInconclusiveCloneCheck(t *testing.T) {
 // A hung member of the original must not use up the time for checking the other
 // endpoints.
 func TestTracker_HungMemberDoesNotDelayOtherCloneChecks(t *testing.T) {
-	original, clone := startOriginalAndClone(t)
-	for _, fake := range clone.Members {
-		fake.Update(advanceRaftLog)
-	}
-	original.Members[2].Update(func(m *etcdtest.Member) { m.HangStatus = true })
-	tracker, _ := startTracker(t, cluster.Config{
-		Endpoints: []endpoint.Endpoint{
-			original.Members[0].Endpoint(), clone.Members[2].Endpoint(), clone.Members[1].Endpoint(),
-		},
-		DiscoverMembers: true,
-	})
-	waitForFirstView(t, tracker)
+	synctest.Test(t, func(t *testing.T) {
+		original, clone := startOriginalAndClone(t)
+		for _, fake := range clone.Members {
+			fake.Update(advanceRaftLog)
+		}
+		original.Members[2].Update(func(m *etcdtest.Member) { m.HangStatus = true })
+		tracker, _ := startTracker(t, cluster.Config{
+			Endpoints: []endpoint.Endpoint{
+				original.Members[0].Endpoint(), clone.Members[2].Endpoint(), clone.Members[1].Endpoint(),
+			},
+			DiscoverMembers: true,
+		})
+		waitForFirstView(t, tracker)
 
-	if !isReportedAsClone(tracker, clone.Members[1].Endpoint()) {
-		t.Error("the clone was not detected before the first view was published")
-	}
+		if !isReportedAsClone(tracker, clone.Members[1].Endpoint()) {
+			t.Error("the clone was not detected before the first view was published")
+		}
+	})
 }
 
 // When the operator shuts down the cluster that is being compared, the tracker
 // switches to the clone. It does not switch back when the first one returns.
 func TestTracker_SwitchesToCloneWhenOriginalStops(t *testing.T) {
-	original, clone := startOriginalAndClone(t)
-	clone.Members[0].Update(advanceRaftLog)
-	originalEndpoint, cloneEndpoint := original.Members[1].Endpoint(), clone.Members[0].Endpoint()
-	cfg := cluster.Config{Endpoints: []endpoint.Endpoint{originalEndpoint, cloneEndpoint}, DiscoverMembers: true}
-	tracker, _ := startTracker(t, cfg)
-	waitFor(t, "the clone to be detected", func() bool { return isReportedAsClone(tracker, cloneEndpoint) })
-	waitFor(t, "reads to use the original", readsFromCluster(tracker, original))
+	synctest.Test(t, func(t *testing.T) {
+		original, clone := startOriginalAndClone(t)
+		clone.Members[0].Update(advanceRaftLog)
+		originalEndpoint, cloneEndpoint := original.Members[1].Endpoint(), clone.Members[0].Endpoint()
+		cfg := cluster.Config{Endpoints: []endpoint.Endpoint{originalEndpoint, cloneEndpoint}, DiscoverMembers: true}
+		tracker, _ := startTracker(t, cfg)
+		waitFor(t, "the clone to be detected", func() bool { return isReportedAsClone(tracker, cloneEndpoint) })
+		waitFor(t, "reads to use the original", readsFromCluster(tracker, original))
 
-	for _, fake := range original.Members {
-		fake.Stop()
-	}
-	waitFor(t, "reads to use the clone", readsFromCluster(tracker, clone))
-	if isReportedAsClone(tracker, cloneEndpoint) {
-		t.Error("the only remaining cluster is still reported as a clone")
-	}
+		for _, fake := range original.Members {
+			fake.Stop()
+		}
+		waitFor(t, "reads to use the clone", readsFromCluster(tracker, clone))
+		if isReportedAsClone(tracker, cloneEndpoint) {
+			t.Error("the only remaining cluster is still reported as a clone")
+		}
 
-	for _, fake := range original.Members {
-		fake.Update(advanceRaftLog)
-		fake.Update(advanceRaftLog)
-		fake.Listen(t, fake.Addr())
-	}
-	waitFor(t, "the original to be reported as a clone", func() bool {
-		return isReportedAsClone(tracker, originalEndpoint)
+		for _, fake := range original.Members {
+			fake.Update(advanceRaftLog)
+			fake.Update(advanceRaftLog)
+			fake.Listen(t, fake.Addr())
+		}
+		waitFor(t, "the original to be reported as a clone", func() bool {
+			return isReportedAsClone(tracker, originalEndpoint)
+		})
+		if !readsFromCluster(tracker, clone)() {
+			t.Errorf("reads no longer use the clone: %+v", tracker.View().Members)
+		}
 	})
-	if !readsFromCluster(tracker, clone)() {
-		t.Errorf("reads no longer use the clone: %+v", tracker.View().Members)
-	}
 }
 
 func TestTracker_ClearsCloneMarkWhenOriginalMemberTakesOverAddress(t *testing.T) {
-	original, clone := startOriginalAndClone(t)
-	clone.Members[1].Update(advanceRaftLog)
-	ep := clone.Members[1].Endpoint()
-	tracker, _ := startTracker(t, cluster.Config{
-		Endpoints:       []endpoint.Endpoint{original.Members[0].Endpoint(), ep},
-		DiscoverMembers: true,
-	})
-	waitFor(t, "the clone to be detected", func() bool { return isReportedAsClone(tracker, ep) })
+	synctest.Test(t, func(t *testing.T) {
+		original, clone := startOriginalAndClone(t)
+		clone.Members[1].Update(advanceRaftLog)
+		ep := clone.Members[1].Endpoint()
+		tracker, _ := startTracker(t, cluster.Config{
+			Endpoints:       []endpoint.Endpoint{original.Members[0].Endpoint(), ep},
+			DiscoverMembers: true,
+		})
+		waitFor(t, "the clone to be detected", func() bool { return isReportedAsClone(tracker, ep) })
 
-	clone.Members[1].Stop()
-	original.Members[1].Stop()
-	original.Members[1].Listen(t, ep.Address)
-	waitFor(t, "reads to use the member's new address", readsFromCluster(tracker, original))
-	waitFor(t, "the endpoint's problem to be cleared", func() bool { return tracker.EndpointProblem(ep).Kind == "" })
+		clone.Members[1].Stop()
+		original.Members[1].Stop()
+		original.Members[1].Listen(t, ep.Address)
+		waitFor(t, "reads to use the member's new address", readsFromCluster(tracker, original))
+		waitFor(t, "the endpoint's problem to be cleared", func() bool {
+			return tracker.EndpointProblem(ep).Kind == ""
+		})
+	})
 }
 
 // The clone check dials advertised URLs, so it must not run without discovery.
 func TestTracker_SkipsCloneCheckWithoutDiscovery(t *testing.T) {
-	original, clone := startOriginalAndClone(t)
-	startTracker(t, cluster.Config{
-		Endpoints: []endpoint.Endpoint{original.Members[0].Endpoint(), clone.Members[1].Endpoint()},
-	})
-	waitForMemberListCalls(t, original.Members[:1], 3)
+	synctest.Test(t, func(t *testing.T) {
+		original, clone := startOriginalAndClone(t)
+		startTracker(t, cluster.Config{
+			Endpoints: []endpoint.Endpoint{original.Members[0].Endpoint(), clone.Members[1].Endpoint()},
+		})
+		waitForMemberListCalls(t, original.Members[:1], 3)
 
-	unconfigured := []*etcdtest.Member{original.Members[1], original.Members[2], clone.Members[0], clone.Members[2]}
-	for _, fake := range unconfigured {
-		if n := numCalls(fake, pb.Maintenance_Status_FullMethodName); n > 0 {
-			t.Errorf("%s is not configured, but received %d Status requests", fake.URL, n)
+		unconfigured := []*etcdtest.Member{original.Members[1], original.Members[2], clone.Members[0], clone.Members[2]}
+		for _, fake := range unconfigured {
+			if n := numCalls(fake, pb.Maintenance_Status_FullMethodName); n > 0 {
+				t.Errorf("%s is not configured, but received %d Status requests", fake.URL, n)
+			}
 		}
-	}
+	})
 }

@@ -7,6 +7,7 @@ import (
 	"net"
 	"slices"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -89,59 +90,64 @@ func TestHealth_FailsOverWithoutCredentials(t *testing.T) {
 	for name, setUp := range setups {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			c, cfg := setUp(t)
-			cfg.SetTimeUnit(time.Second) // a probe can take two TLS handshakes
-			tracker, _ := startTracker(t, cfg)
-			waitFor(t, "the refusal to be reported", func() bool { return tracker.RoutingDecision().IsBlind })
-			waitUntilPreferred(t, tracker, c.Members...)
-
-			fake := c.Members[2]
-			for _, fault := range faults {
-				fake.Update(fault.apply)
-				waitForExclusionReason(t, tracker, fake, fault.want)
-				waitForDrain(t, tracker, fake)
-				fake.Update(func(m *etcdtest.Member) { m.IsLearner, m.NotServing, m.LeaderID = false, false, 1 })
+			synctest.Test(t, func(t *testing.T) {
+				c, cfg := setUp(t)
+				tracker, _ := startTracker(t, cfg)
+				waitFor(t, "the refusal to be reported", func() bool { return tracker.RoutingDecision().IsBlind })
 				waitUntilPreferred(t, tracker, c.Members...)
-			}
 
-			fake.Stop()
-			defer listenWithoutResponding(t, fake.Addr())()
-			waitForDrain(t, tracker, fake)
-			waitUntilPreferred(t, tracker, c.Members[:2]...)
+				fake := c.Members[2]
+				for _, fault := range faults {
+					fake.Update(fault.apply)
+					waitForExclusionReason(t, tracker, fake, fault.want)
+					waitForDrain(t, tracker, fake)
+					fake.Update(func(m *etcdtest.Member) { m.IsLearner, m.NotServing, m.LeaderID = false, false, 1 })
+					waitUntilPreferred(t, tracker, c.Members...)
+				}
+
+				fake.Stop()
+				defer listenWithoutResponding(t, fake.Addr())()
+				waitForDrain(t, tracker, fake)
+				waitUntilPreferred(t, tracker, c.Members[:2]...)
+			})
 		})
 	}
 }
 
 func TestHealth_FailsOverWhileStatusHandlerPanics(t *testing.T) {
-	c := etcdtest.Start(t, 2, 7)
-	cfg := shortProxyConfig(c)
-	cfg.ProbeInterval = 20 * time.Millisecond
-	tracker := cluster.NewTracker(cfg)
-	tracker.SetRecoverer(guard.New(nil, nil))
-	tracker.OnStatus(func(*cluster.Conn, *pb.StatusResponse, time.Time) { panic("bug in a check") })
-	runUntilCleanup(t, tracker)
-	waitUntilPreferred(t, tracker, c.Members...)
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 2, 7)
+		cfg := shortProxyConfig(c)
+		cfg.ProbeInterval = 20 * time.Millisecond
+		tracker := newTracker(cfg)
+		tracker.SetRecoverer(guard.New(nil, nil))
+		tracker.OnStatus(func(*cluster.Conn, *pb.StatusResponse, time.Time) { panic("bug in a check") })
+		runUntilCleanup(t, tracker)
+		waitUntilPreferred(t, tracker, c.Members...)
 
-	c.Members[1].Update(func(m *etcdtest.Member) { m.NotServing = true })
-	waitForDrain(t, tracker, c.Members[1])
+		c.Members[1].Update(func(m *etcdtest.Member) { m.NotServing = true })
+		waitForDrain(t, tracker, c.Members[1])
+	})
 }
 
 func TestHealth_FallsBackToStatusIfUnimplemented(t *testing.T) {
-	c := etcdtest.Start(t, 2, 7)
-	fake := c.Members[1]
-	fake.Update(func(m *etcdtest.Member) {
-		m.MethodErrors = map[string]error{
-			grpc_health_v1.Health_Check_FullMethodName: status.Error(codes.Unimplemented, "unknown service"),
-		}
-	})
-	tracker, _ := startAndWaitForRotation(t, c, shortProxyConfig(c))
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 2, 7)
+		fake := c.Members[1]
+		fake.Update(func(m *etcdtest.Member) {
+			m.MethodErrors = map[string]error{
+				grpc_health_v1.Health_Check_FullMethodName: status.Error(codes.Unimplemented, "unknown service"),
+			}
+		})
+		tracker, _ := startAndWaitForRotation(t, c, shortProxyConfig(c))
 
-	fake.Update(func(m *etcdtest.Member) { m.LeaderID = 0 })
-	waitForExclusionReason(t, tracker, fake, routing.ReasonUnhealthy)
-	fake.Update(func(m *etcdtest.Member) { m.LeaderID = 1 })
-	waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
-	fake.Update(func(m *etcdtest.Member) { m.HangStatus = true })
-	waitForExclusionReason(t, tracker, fake, routing.ReasonUnhealthy)
+		fake.Update(func(m *etcdtest.Member) { m.LeaderID = 0 })
+		waitForExclusionReason(t, tracker, fake, routing.ReasonUnhealthy)
+		fake.Update(func(m *etcdtest.Member) { m.LeaderID = 1 })
+		waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
+		fake.Update(func(m *etcdtest.Member) { m.HangStatus = true })
+		waitForExclusionReason(t, tracker, fake, routing.ReasonUnhealthy)
+	})
 }
 
 // A slowCloseConn delays the read error that tells gRPC that the connection has
@@ -157,7 +163,7 @@ func (c slowCloseConn) Read(b []byte) (int, error) {
 }
 
 func dialSlowCloseConn(ctx context.Context, network, address string) (net.Conn, error) {
-	conn, err := new(net.Dialer).DialContext(ctx, network, address)
+	conn, err := etcdtest.Dial(ctx, network, address)
 	if err != nil {
 		return nil, err
 	}
@@ -168,38 +174,42 @@ func dialSlowCloseConn(ctx context.Context, network, address string) (net.Conn, 
 // succeeds.
 func TestHealth_DrainsStalledMember(t *testing.T) {
 	t.Parallel()
-	c := etcdtest.Start(t, 3, 7)
-	enableAuth(c)
-	cfg := shortProxyConfig(c)
-	cfg.Credentials = credentialsWithPasswordFile(t, "secret")
-	cfg.DialContext = dialSlowCloseConn
-	tracker, log := startAndWaitForRotation(t, c, cfg)
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 3, 7)
+		enableAuth(c)
+		cfg := shortProxyConfig(c)
+		cfg.Credentials = credentialsWithPasswordFile(t, "secret")
+		cfg.DialContext = dialSlowCloseConn
+		tracker, log := startAndWaitForRotation(t, c, cfg)
 
-	fake, gate := c.Members[1], make(chan struct{})
-	// On a busy machine, any member may have been slow while the tracker started.
-	warning := fake.URL + ` reason="the endpoint accepts connections, but its Status requests time out"`
-	numWarnings := log.Count(warning)
-	fake.Update(func(m *etcdtest.Member) { m.HangStatus, m.LoginGate = true, gate })
-	// One slow probe of a peer withdraws the action, so it is not read a second time.
-	var action endpoint.Action
-	waitFor(t, "the member to be drained", func() bool {
-		action = tracker.RoutingDecision().Actions[fake.Endpoint()]
-		return action != endpoint.Keep
+		fake, gate := c.Members[1], make(chan struct{})
+		// On a busy machine, any member may have been slow while the tracker started.
+		warning := fake.URL + ` reason="the endpoint accepts connections, but its Status requests time out"`
+		numWarnings := log.Count(warning)
+		fake.Update(func(m *etcdtest.Member) { m.HangStatus, m.LoginGate = true, gate })
+		// One slow probe of a peer withdraws the action, so it is not read a second time.
+		var action endpoint.Action
+		waitFor(t, "the member to be drained", func() bool {
+			action = tracker.RoutingDecision().Actions[fake.Endpoint()]
+			return action != endpoint.Keep
+		})
+		if action != endpoint.Redirect {
+			t.Errorf("the action for the stalled member is %v, want a redirect", action)
+		}
+		waitFor(t, "the stall to be logged once", func() bool { return log.Count(warning) == numWarnings+1 })
+
+		// The member must stay drained after the redial has discarded the token.
+		waitFor(t, "a login on a new connection", func() bool { return numLogins(fake) > 1 })
+		before := numCalls(fake, pb.Maintenance_Status_FullMethodName)
+		waitFor(t, "more probes", func() bool {
+			return numCalls(fake, pb.Maintenance_Status_FullMethodName) > before+2
+		})
+		waitForExclusionReason(t, tracker, fake, routing.ReasonUnhealthy)
+
+		fake.Update(func(m *etcdtest.Member) { m.HangStatus = false })
+		close(gate)
+		waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
 	})
-	if action != endpoint.Redirect {
-		t.Errorf("the action for the stalled member is %v, want a redirect", action)
-	}
-	waitFor(t, "the stall to be logged once", func() bool { return log.Count(warning) == numWarnings+1 })
-
-	// The member must stay drained after the redial has discarded the token.
-	waitFor(t, "a login on a new connection", func() bool { return numLogins(fake) > 1 })
-	before := numCalls(fake, pb.Maintenance_Status_FullMethodName)
-	waitFor(t, "more probes", func() bool { return numCalls(fake, pb.Maintenance_Status_FullMethodName) > before+2 })
-	waitForExclusionReason(t, tracker, fake, routing.ReasonUnhealthy)
-
-	fake.Update(func(m *etcdtest.Member) { m.HangStatus = false })
-	close(gate)
-	waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
 }
 
 func TestHealth_DoesNotDrainSlowCluster(t *testing.T) {
@@ -226,17 +236,21 @@ func TestHealth_DoesNotDrainSlowCluster(t *testing.T) {
 // An endpoint must not stay excluded because of what it reported before it
 // restarted, if it now refuses to identify itself.
 func TestHealth_RefusingEndpointLosesOldIdentity(t *testing.T) {
-	c := etcdtest.Start(t, 3, 7)
-	tracker, _ := startAndWaitForRotation(t, c, shortProxyConfig(c))
-	wiped := c.Members[2]
-	wiped.Update(func(m *etcdtest.Member) { m.ID, m.ClusterID, m.MemberListOverride = 9, 200, []*pb.Member{{ID: 9}} })
-	waitForExclusionReason(t, tracker, wiped, routing.ReasonForeignCluster)
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 3, 7)
+		tracker, _ := startAndWaitForRotation(t, c, shortProxyConfig(c))
+		wiped := c.Members[2]
+		wiped.Update(func(m *etcdtest.Member) {
+			m.ID, m.ClusterID, m.MemberListOverride = 9, 200, []*pb.Member{{ID: 9}}
+		})
+		waitForExclusionReason(t, tracker, wiped, routing.ReasonForeignCluster)
 
-	enableAuth(c)
-	for _, fake := range c.Members {
-		fake.Restart(t)
-	}
-	waitUntilPreferred(t, tracker, c.Members...)
+		enableAuth(c)
+		for _, fake := range c.Members {
+			fake.Restart(t)
+		}
+		waitUntilPreferred(t, tracker, c.Members...)
+	})
 }
 
 // On a slow disk, Status often times out, so that Parallax redials, and then succeeds once.

@@ -22,12 +22,19 @@ import (
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 // shortSecond replaces one second in tests that would otherwise wait for ten or
-// more. It is also the probe timeout, so it must allow for a TLS handshake on a
-// busy machine.
+// more. It is also the probe timeout, so these tests need simulated time.
 const shortSecond = 250 * time.Millisecond
 
 // waitFor waits until a condition is true, and fails the test on a timeout.
 var waitFor = testutil.Eventually
+
+// newTracker returns a tracker that also reaches fake members in simulated time.
+func newTracker(cfg cluster.Config) *cluster.Tracker {
+	if cfg.DialContext == nil {
+		cfg.DialContext = etcdtest.Dial
+	}
+	return cluster.NewTracker(cfg)
+}
 
 // startTracker runs a tracker with a short probe interval until the test ends,
 // and returns it and its log.
@@ -35,7 +42,7 @@ func startTracker(t *testing.T, cfg cluster.Config) (*cluster.Tracker, *testutil
 	log := &testutil.LogBuffer{}
 	cfg.Logger = log.Logger()
 	cfg.ProbeInterval = 20 * time.Millisecond
-	tracker := cluster.NewTracker(cfg)
+	tracker := newTracker(cfg)
 	runUntilCleanup(t, tracker)
 	return tracker, log
 }
@@ -117,7 +124,7 @@ func connAt(tracker *cluster.Tracker, ep endpoint.Endpoint) *cluster.Conn {
 func newSteppedTracker(t *testing.T, c *etcdtest.Cluster) *cluster.Tracker {
 	cfg := cluster.Config{Endpoints: c.Endpoints(), DialTimeout: time.Minute}
 	cfg.SetTimeUnit(time.Minute)
-	tracker := cluster.NewTracker(cfg)
+	tracker := newTracker(cfg)
 	tracker.RunProbeRound(t)
 	return tracker
 }
@@ -125,10 +132,7 @@ func newSteppedTracker(t *testing.T, c *etcdtest.Cluster) *cluster.Tracker {
 // startLoadBalancer starts a round-robin TCP load balancer in front of the
 // members and returns its endpoint.
 func startLoadBalancer(t *testing.T, members []*etcdtest.Member) endpoint.Endpoint {
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	listener := etcdtest.Listen(t, "tcp", "127.0.0.1:0")
 	copyAndClose := func(dst, src net.Conn) {
 		_, _ = io.Copy(dst, src)
 		_ = dst.Close()
@@ -142,7 +146,7 @@ func startLoadBalancer(t *testing.T, members []*etcdtest.Member) endpoint.Endpoi
 			if err != nil {
 				return
 			}
-			backend, err := net.Dial("tcp", members[i%len(members)].Addr())
+			backend, err := etcdtest.Dial(t.Context(), "tcp", members[i%len(members)].Addr())
 			if err != nil {
 				_ = client.Close()
 				continue

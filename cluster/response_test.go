@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 	"testing"
+	"testing/synctest"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc/health/grpc_health_v1"
@@ -74,40 +75,42 @@ func TestTracker_SendsOnlyReadRequests(t *testing.T) {
 		},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			c := etcdtest.Start(t, 3, 7)
-			cfg := cluster.Config{
-				Endpoints:       c.Endpoints()[:1],
-				DiscoverMembers: true,
-				Credentials:     tt.credentials,
-			}
-			if tt.authEnabled {
-				enableAuth(c)
-			}
-			tracker, _ := startTracker(t, cfg)
-			if tt.authEnabled && tt.credentials == nil {
-				waitFor(t, "several probes", func() bool {
-					return numCalls(c.Members[0], pb.Maintenance_Status_FullMethodName) > 3
-				})
-			} else {
-				checkAllReadsSucceed(t, tracker)
-			}
+			synctest.Test(t, func(t *testing.T) {
+				c := etcdtest.Start(t, 3, 7)
+				cfg := cluster.Config{
+					Endpoints:       c.Endpoints()[:1],
+					DiscoverMembers: true,
+					Credentials:     tt.credentials,
+				}
+				if tt.authEnabled {
+					enableAuth(c)
+				}
+				tracker, _ := startTracker(t, cfg)
+				if tt.authEnabled && tt.credentials == nil {
+					waitFor(t, "several probes", func() bool {
+						return numCalls(c.Members[0], pb.Maintenance_Status_FullMethodName) > 3
+					})
+				} else {
+					checkAllReadsSucceed(t, tracker)
+				}
 
-			allowed := slices.Clone(readMethods)
-			if tt.wantLogin {
-				allowed = append(allowed, pb.Auth_Authenticate_FullMethodName)
-			}
-			for _, fake := range c.Members {
-				fake.Update(func(m *etcdtest.Member) {
-					for method := range m.CallCounts {
-						if !slices.Contains(allowed, method) {
-							t.Errorf("unexpected call of %s", method)
+				allowed := slices.Clone(readMethods)
+				if tt.wantLogin {
+					allowed = append(allowed, pb.Auth_Authenticate_FullMethodName)
+				}
+				for _, fake := range c.Members {
+					fake.Update(func(m *etcdtest.Member) {
+						for method := range m.CallCounts {
+							if !slices.Contains(allowed, method) {
+								t.Errorf("unexpected call of %s", method)
+							}
 						}
-					}
-				})
-			}
-			if n := numLogins(c.Members[2]); tt.wantLogin && n != 1 {
-				t.Errorf("got %d logins, want 1", n)
-			}
+					})
+				}
+				if n := numLogins(c.Members[2]); tt.wantLogin && n != 1 {
+					t.Errorf("got %d logins, want 1", n)
+				}
+			})
 		})
 	}
 }

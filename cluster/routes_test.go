@@ -7,6 +7,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -65,10 +66,7 @@ func waitForDrain(t *testing.T, tracker *cluster.Tracker, fake *etcdtest.Member)
 // as the kernel does for a process that is stopped.
 func listenWithoutResponding(t *testing.T, addr string) (stop func()) {
 	t.Helper()
-	listener, err := net.Listen("tcp", addr)
-	if err != nil {
-		t.Fatal(err)
-	}
+	listener := etcdtest.Listen(t, "tcp", addr)
 	var wg sync.WaitGroup
 	var conns []net.Conn
 	wg.Go(func() {
@@ -90,42 +88,48 @@ func listenWithoutResponding(t *testing.T, addr string) (stop func()) {
 }
 
 func TestRouting_DrainsHungMember(t *testing.T) {
-	plaintextCluster := etcdtest.Start(t, 2, 7)
-	tlsCluster, _, certs := startTLSCluster(t, 2)
-	for name, c := range map[string]*etcdtest.Cluster{"plaintext": plaintextCluster, "tls": tlsCluster} {
+	for name, useTLS := range map[string]bool{"plaintext": false, "tls": true} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			cfg := cluster.Config{TLSConfigFor: certs.configFor}
-			cfg.SetTimeUnit(shortSecond)
-			tracker, _ := startAndWaitForRotation(t, c, cfg)
+			synctest.Test(t, func(t *testing.T) {
+				c, _, certs := startTLSCluster(t, 2)
+				if !useTLS {
+					c = etcdtest.Start(t, 2, 7)
+				}
+				cfg := cluster.Config{TLSConfigFor: certs.configFor}
+				cfg.SetTimeUnit(shortSecond)
+				tracker, _ := startAndWaitForRotation(t, c, cfg)
 
-			fake := c.Members[1]
-			fake.Stop()
-			stopListening := listenWithoutResponding(t, fake.Addr())
-			defer stopListening()
-			waitForDrain(t, tracker, fake)
-			if reason := tracker.ExclusionReason(c.Members[0].Endpoint()); reason != routing.ReasonNone {
-				t.Errorf("the healthy member has exclusion reason %v", reason)
-			}
+				fake := c.Members[1]
+				fake.Stop()
+				stopListening := listenWithoutResponding(t, fake.Addr())
+				defer stopListening()
+				waitForDrain(t, tracker, fake)
+				if reason := tracker.ExclusionReason(c.Members[0].Endpoint()); reason != routing.ReasonNone {
+					t.Errorf("the healthy member has exclusion reason %v", reason)
+				}
 
-			stopListening()
-			fake.Listen(t, fake.Addr())
-			waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
+				stopListening()
+				fake.Listen(t, fake.Addr())
+				waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
+			})
 		})
 	}
 }
 
 func TestRouting_DrainsStoppedMemberUntilItRestarts(t *testing.T) {
-	c := etcdtest.Start(t, 2, 7)
-	cfg := cluster.Config{}
-	cfg.SetTimeUnit(shortSecond)
-	tracker, _ := startAndWaitForRotation(t, c, cfg)
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 2, 7)
+		cfg := cluster.Config{}
+		cfg.SetTimeUnit(shortSecond)
+		tracker, _ := startAndWaitForRotation(t, c, cfg)
 
-	fake := c.Members[0]
-	fake.Stop()
-	waitForDrain(t, tracker, fake)
-	fake.Listen(t, fake.Addr())
-	waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
+		fake := c.Members[0]
+		fake.Stop()
+		waitForDrain(t, tracker, fake)
+		fake.Listen(t, fake.Addr())
+		waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
+	})
 }
 
 // Short elections neither drain a member nor add up.
@@ -174,125 +178,141 @@ func TestRouting_ExcludesMemberRestoredBehindIntermediary(t *testing.T) {
 }
 
 func TestRouting_DrainsLearnerUntilPromoted(t *testing.T) {
-	c := etcdtest.Start(t, 2, 7)
-	tracker, _ := startAndWaitForRotation(t, c, cluster.Config{})
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 2, 7)
+		tracker, _ := startAndWaitForRotation(t, c, cluster.Config{})
 
-	fake := c.Members[1]
-	fake.Update(func(m *etcdtest.Member) { m.IsLearner = true })
-	waitForDrain(t, tracker, fake)
-	fake.Update(func(m *etcdtest.Member) { m.IsLearner = false })
-	waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
+		fake := c.Members[1]
+		fake.Update(func(m *etcdtest.Member) { m.IsLearner = true })
+		waitForDrain(t, tracker, fake)
+		fake.Update(func(m *etcdtest.Member) { m.IsLearner = false })
+		waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
+	})
 }
 
 // The removed member keeps running and still reports a leader.
 func TestRouting_DrainsRemovedMember(t *testing.T) {
 	t.Parallel()
-	c := etcdtest.Start(t, 3, 7)
-	tracker, _ := startAndWaitForRotation(t, c, cluster.Config{})
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 3, 7)
+		tracker, _ := startAndWaitForRotation(t, c, cluster.Config{})
 
-	fake := c.Members[1]
-	fake.Update(func(m *etcdtest.Member) { m.Removed = true })
-	if reasons := waitForDrain(t, tracker, fake); !slices.Contains(reasons, routing.ReasonNotVoter) {
-		t.Errorf("exclusion reasons = %v, want %v among them", reasons, routing.ReasonNotVoter)
-	}
-	fake.Update(func(m *etcdtest.Member) { m.Removed = false })
-	waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
+		fake := c.Members[1]
+		fake.Update(func(m *etcdtest.Member) { m.Removed = true })
+		if reasons := waitForDrain(t, tracker, fake); !slices.Contains(reasons, routing.ReasonNotVoter) {
+			t.Errorf("exclusion reasons = %v, want %v among them", reasons, routing.ReasonNotVoter)
+		}
+		fake.Update(func(m *etcdtest.Member) { m.Removed = false })
+		waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
+	})
 }
 
 func TestRouting_IgnoresRemovalReportedOnlyByMemberItself(t *testing.T) {
 	t.Parallel()
-	c := etcdtest.Start(t, 2, 7)
-	fake := c.Members[0]
-	cfg := cluster.Config{Endpoints: c.Endpoints()[:1]} // the second member is never probed
-	tracker, _ := startTracker(t, cfg)
-	waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 2, 7)
+		fake := c.Members[0]
+		cfg := cluster.Config{Endpoints: c.Endpoints()[:1]} // the second member is never probed
+		tracker, _ := startTracker(t, cfg)
+		waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
 
-	fake.Update(func(m *etcdtest.Member) { m.Removed = true })
-	for start := time.Now(); time.Since(start) < 2*time.Second; time.Sleep(time.Millisecond) {
-		if reason := tracker.ExclusionReason(fake.Endpoint()); reason != routing.ReasonNone {
-			t.Fatalf("exclusion reason = %v, want the member to stay in rotation", reason)
+		fake.Update(func(m *etcdtest.Member) { m.Removed = true })
+		for start := time.Now(); time.Since(start) < 2*time.Second; time.Sleep(time.Millisecond) {
+			if reason := tracker.ExclusionReason(fake.Endpoint()); reason != routing.ReasonNone {
+				t.Fatalf("exclusion reason = %v, want the member to stay in rotation", reason)
+			}
 		}
-	}
+	})
 }
 
 // The clients of a load balancer may be connected to different members than the
 // probes are.
 func TestRouting_DoesNotDrainLoadBalancer(t *testing.T) {
 	t.Parallel()
-	c := etcdtest.Start(t, 3, 7)
-	steady, balanced := c.Members[0], c.Members[1:]
-	balancer := startLoadBalancer(t, balanced)
-	tracker, log := startTracker(t, cluster.Config{
-		Endpoints: []endpoint.Endpoint{balancer, steady.Endpoint(), balanced[0].Endpoint()},
-	})
-	waitForLogOnce(t, log, "load balancer")
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 3, 7)
+		steady, balanced := c.Members[0], c.Members[1:]
+		balancer := startLoadBalancer(t, balanced)
+		tracker, log := startTracker(t, cluster.Config{
+			Endpoints: []endpoint.Endpoint{balancer, steady.Endpoint(), balanced[0].Endpoint()},
+		})
+		waitForLogOnce(t, log, "load balancer")
 
-	for _, fake := range balanced {
-		fake.Update(func(m *etcdtest.Member) { m.LeaderID = 0 })
-	}
-	var decision routing.Decision
-	waitFor(t, "the drain of a member that fails as the load balancer does", func() bool {
-		decision = tracker.RoutingDecision()
-		keepsFailing := func(e routing.Exclusion) bool { return e.Endpoint == balancer && e.Status.FailedProbes > 3 }
-		return slices.ContainsFunc(decision.Exclusions, keepsFailing) &&
-			decision.Actions[balanced[0].Endpoint()] == endpoint.Drain
+		for _, fake := range balanced {
+			fake.Update(func(m *etcdtest.Member) { m.LeaderID = 0 })
+		}
+		var decision routing.Decision
+		waitFor(t, "the drain of a member that fails as the load balancer does", func() bool {
+			decision = tracker.RoutingDecision()
+			keepsFailing := func(e routing.Exclusion) bool {
+				return e.Endpoint == balancer && e.Status.FailedProbes > 3
+			}
+			return slices.ContainsFunc(decision.Exclusions, keepsFailing) &&
+				decision.Actions[balanced[0].Endpoint()] == endpoint.Drain
+		})
+		if action := decision.Actions[balancer]; action != endpoint.Keep {
+			t.Errorf("the action for the load balancer is %v, want its connections to be kept", action)
+		}
 	})
-	if action := decision.Actions[balancer]; action != endpoint.Keep {
-		t.Errorf("the action for the load balancer is %v, want its connections to be kept", action)
-	}
 }
 
 // A wiped member bootstraps a new cluster. It is healthy, but must not receive
 // clients, even while the real members are down.
 func TestRouting_ExcludesMemberOfForeignCluster(t *testing.T) {
-	c := etcdtest.Start(t, 3, 7)
-	wiped, wipedEndpoint := c.Members[2], c.Members[2].Endpoint()
-	excluded := make(chan struct{})
-	signalExcluded := sync.OnceFunc(func() { close(excluded) })
-	cfg := cluster.Config{OnRoutes: func(routes endpoint.Routes) {
-		if slices.Contains(refusedEndpoints(routes), wipedEndpoint) {
-			signalExcluded()
-		}
-	}}
-	tracker, log := startAndWaitForRotation(t, c, cfg)
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 3, 7)
+		wiped, wipedEndpoint := c.Members[2], c.Members[2].Endpoint()
+		excluded := make(chan struct{})
+		signalExcluded := sync.OnceFunc(func() { close(excluded) })
+		cfg := cluster.Config{OnRoutes: func(routes endpoint.Routes) {
+			if slices.Contains(refusedEndpoints(routes), wipedEndpoint) {
+				signalExcluded()
+			}
+		}}
+		tracker, log := startAndWaitForRotation(t, c, cfg)
 
-	wiped.Update(func(m *etcdtest.Member) { m.ID, m.ClusterID, m.MemberListOverride = 9, 200, []*pb.Member{{ID: 9}} })
-	<-excluded
-	waitForLogOnce(t, log, "belongs to cluster c8")
-	if n := tracker.NumReachable(); n != 2 {
-		t.Errorf("NumReachable() = %d, want 2", n)
-	}
-
-	for _, fake := range c.Members[:2] {
-		fake.Stop()
-		waitFor(t, "the stopped member to leave the rotation", func() bool {
-			return tracker.ExclusionReason(fake.Endpoint()) != routing.ReasonNone
+		wiped.Update(func(m *etcdtest.Member) {
+			m.ID, m.ClusterID, m.MemberListOverride = 9, 200, []*pb.Member{{ID: 9}}
 		})
-	}
-	if reason := tracker.ExclusionReason(wipedEndpoint); reason != routing.ReasonForeignCluster {
-		t.Errorf("exclusion reason while the others are down = %v, want %v", reason, routing.ReasonForeignCluster)
-	}
+		<-excluded
+		waitForLogOnce(t, log, "belongs to cluster c8")
+		if n := tracker.NumReachable(); n != 2 {
+			t.Errorf("NumReachable() = %d, want 2", n)
+		}
 
-	wiped.Update(func(m *etcdtest.Member) { m.ID, m.ClusterID, m.MemberListOverride = 3, 100, nil })
-	for _, fake := range c.Members[:2] {
-		fake.Listen(t, fake.Addr())
-	}
-	for _, fake := range c.Members {
-		waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
-	}
+		for _, fake := range c.Members[:2] {
+			fake.Stop()
+			waitFor(t, "the stopped member to leave the rotation", func() bool {
+				return tracker.ExclusionReason(fake.Endpoint()) != routing.ReasonNone
+			})
+		}
+		if reason := tracker.ExclusionReason(wipedEndpoint); reason != routing.ReasonForeignCluster {
+			t.Errorf("exclusion reason while the others are down = %v, want %v", reason, routing.ReasonForeignCluster)
+		}
+
+		wiped.Update(func(m *etcdtest.Member) { m.ID, m.ClusterID, m.MemberListOverride = 3, 100, nil })
+		for _, fake := range c.Members[:2] {
+			fake.Listen(t, fake.Addr())
+		}
+		for _, fake := range c.Members {
+			waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
+		}
+	})
 }
 
 // A member that returns after most of its peers have been replaced looks
 // foreign until it has caught up with the member list.
 func TestRouting_RereadsOutdatedMemberList(t *testing.T) {
-	c := etcdtest.Start(t, 3, 7)
-	tracker, _ := startAndWaitForRotation(t, c, cluster.Config{})
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 3, 7)
+		tracker, _ := startAndWaitForRotation(t, c, cluster.Config{})
 
-	fake := c.Members[2]
-	fake.Update(func(m *etcdtest.Member) { m.MemberListOverride = []*pb.Member{{ID: 3}, {ID: 8}, {ID: 9}} })
-	waitForExclusionReason(t, tracker, fake, routing.ReasonForeignCluster)
-	fake.Update(func(m *etcdtest.Member) { m.MemberListOverride = nil })
-	waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
+		fake := c.Members[2]
+		fake.Update(func(m *etcdtest.Member) { m.MemberListOverride = []*pb.Member{{ID: 3}, {ID: 8}, {ID: 9}} })
+		waitForExclusionReason(t, tracker, fake, routing.ReasonForeignCluster)
+		fake.Update(func(m *etcdtest.Member) { m.MemberListOverride = nil })
+		waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
+	})
 }
 
 // A connection that loops back marks its endpoint as a loop. Any response from
@@ -303,118 +323,128 @@ func TestRouting_ProbeResponseClearsLoopMark(t *testing.T) {
 		"error response":      status.Error(codes.PermissionDenied, "etcdserver: permission denied"),
 	} {
 		t.Run(name, func(t *testing.T) {
-			c, _, certs := startTLSCluster(t, 1)
-			c.Members[0].Update(func(m *etcdtest.Member) { m.StatusErr = statusErr })
-			cfg := cluster.Config{Endpoints: c.Endpoints()}
+			synctest.Test(t, func(t *testing.T) {
+				c, _, certs := startTLSCluster(t, 1)
+				c.Members[0].Update(func(m *etcdtest.Member) { m.StatusErr = statusErr })
+				cfg := cluster.Config{Endpoints: c.Endpoints()}
 
-			var tracker *cluster.Tracker
-			var numConns, numLoops, numUpdates, numUpdatesWithLoop atomic.Int64
-			cfg.TLSConfigFor = func(host string, protos ...string) *tls.Config {
-				// Simulate another Parallax instance that sends the probe connection and
-				// the first load balancer check back here, and the rest to a member.
-				if numConns.Add(1) <= 2 {
-					numLoops.Add(1)
-					tracker.IsSelfConnection([]byte(protos[1]))
+				var tracker *cluster.Tracker
+				var numConns, numLoops, numUpdates, numUpdatesWithLoop atomic.Int64
+				cfg.TLSConfigFor = func(host string, protos ...string) *tls.Config {
+					// Simulate another Parallax instance that sends the probe connection and
+					// the first load balancer check back here, and the rest to a member.
+					if numConns.Add(1) <= 2 {
+						numLoops.Add(1)
+						tracker.IsSelfConnection([]byte(protos[1]))
+					}
+					return certs.configFor(host, protos...)
 				}
-				return certs.configFor(host, protos...)
-			}
-			cfg.OnRoutes = func(routes endpoint.Routes) {
-				numUpdates.Add(1)
-				if len(refusedEndpoints(routes)) > 0 {
-					numUpdatesWithLoop.Add(1)
+				cfg.OnRoutes = func(routes endpoint.Routes) {
+					numUpdates.Add(1)
+					if len(refusedEndpoints(routes)) > 0 {
+						numUpdatesWithLoop.Add(1)
+					}
 				}
-			}
-			cfg.ProbeInterval = 20 * time.Millisecond
-			tracker = cluster.NewTracker(cfg)
-			runUntilCleanup(t, tracker)
+				cfg.ProbeInterval = 20 * time.Millisecond
+				tracker = newTracker(cfg)
+				runUntilCleanup(t, tracker)
 
-			// Each detected loop causes one update, and so does each probe.
-			waitFor(t, "two probes", func() bool { return numUpdates.Load() >= numLoops.Load()+2 })
-			if n := numUpdatesWithLoop.Load() - numLoops.Load(); n > 0 {
-				t.Errorf("the endpoint was still marked as a loop after %d probes that received a response", n)
-			}
+				// Each detected loop causes one update, and so does each probe.
+				waitFor(t, "two probes", func() bool { return numUpdates.Load() >= numLoops.Load()+2 })
+				if n := numUpdatesWithLoop.Load() - numLoops.Load(); n > 0 {
+					t.Errorf("the endpoint was still marked as a loop after %d probes that received a response", n)
+				}
+			})
 		})
 	}
 }
 
 // Divergence is a property of the member ID, not of the endpoint.
 func TestRouting_DrainsDivergentMemberByID(t *testing.T) {
-	c := etcdtest.Start(t, 3, 7)
-	tracker, _ := startAndWaitForRotation(t, c, cluster.Config{})
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 3, 7)
+		tracker, _ := startAndWaitForRotation(t, c, cluster.Config{})
 
-	divergent := c.Members[1]
-	tracker.SetDivergentMembers([]quorum.MemberID{divergent.ID, 77})
-	for _, fake := range c.Members {
-		wantReason, wantDraining := routing.ReasonNone, fake == divergent
-		if wantDraining {
-			wantReason = routing.ReasonDivergent
+		divergent := c.Members[1]
+		tracker.SetDivergentMembers([]quorum.MemberID{divergent.ID, 77})
+		for _, fake := range c.Members {
+			wantReason, wantDraining := routing.ReasonNone, fake == divergent
+			if wantDraining {
+				wantReason = routing.ReasonDivergent
+			}
+			reason, draining := tracker.ExclusionReason(fake.Endpoint()), isDraining(tracker, fake)
+			if reason != wantReason || draining != wantDraining {
+				t.Errorf("%s: got reason %v and draining %t, want %v and %t",
+					fake.URL, reason, draining, wantReason, wantDraining)
+			}
 		}
-		reason, draining := tracker.ExclusionReason(fake.Endpoint()), isDraining(tracker, fake)
-		if reason != wantReason || draining != wantDraining {
-			t.Errorf("%s: got reason %v and draining %t, want %v and %t",
-				fake.URL, reason, draining, wantReason, wantDraining)
-		}
-	}
 
-	divergent.Update(func(m *etcdtest.Member) { m.ID = 4 }) // a replacement at the same URL
-	waitForExclusionReason(t, tracker, divergent, routing.ReasonNone)
-	divergent.Update(func(m *etcdtest.Member) { m.ID = 2 })
-	waitForExclusionReason(t, tracker, divergent, routing.ReasonDivergent)
-	tracker.SetDivergentMembers(nil)
-	waitForExclusionReason(t, tracker, divergent, routing.ReasonNone)
+		divergent.Update(func(m *etcdtest.Member) { m.ID = 4 }) // a replacement at the same URL
+		waitForExclusionReason(t, tracker, divergent, routing.ReasonNone)
+		divergent.Update(func(m *etcdtest.Member) { m.ID = 2 })
+		waitForExclusionReason(t, tracker, divergent, routing.ReasonDivergent)
+		tracker.SetDivergentMembers(nil)
+		waitForExclusionReason(t, tracker, divergent, routing.ReasonNone)
+	})
 }
 
 func TestRouting_KeepsDivergentMemberIfConfigured(t *testing.T) {
-	c := etcdtest.Start(t, 3, 7)
-	tracker, _ := startAndWaitForRotation(t, c, cluster.Config{RouteToDivergentMembers: true})
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 3, 7)
+		tracker, _ := startAndWaitForRotation(t, c, cluster.Config{RouteToDivergentMembers: true})
 
-	divergent := c.Members[1]
-	tracker.SetDivergentMembers([]quorum.MemberID{divergent.ID})
-	if reason := tracker.ExclusionReason(divergent.Endpoint()); reason == routing.ReasonDivergent {
-		t.Errorf("exclusion reason = %v, want the member to stay in rotation", reason)
-	}
+		divergent := c.Members[1]
+		tracker.SetDivergentMembers([]quorum.MemberID{divergent.ID})
+		if reason := tracker.ExclusionReason(divergent.Endpoint()); reason == routing.ReasonDivergent {
+			t.Errorf("exclusion reason = %v, want the member to stay in rotation", reason)
+		}
+	})
 }
 
 func TestRouting_ExportsExclusionReasonAsMetric(t *testing.T) {
-	c := etcdtest.Start(t, 2, 7)
-	registry := prometheus.NewRegistry()
-	cfg := cluster.Config{Metrics: cluster.NewMetrics(registry)}
-	earliest := time.Now().Add(-time.Second)
-	tracker, _ := startAndWaitForRotation(t, c, cfg)
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 2, 7)
+		registry := prometheus.NewRegistry()
+		cfg := cluster.Config{Metrics: cluster.NewMetrics(registry)}
+		earliest := time.Now().Add(-time.Second)
+		tracker, _ := startAndWaitForRotation(t, c, cfg)
 
-	// exportedReasons concatenates the reason labels of the member's nonzero
-	// series.
-	exportedReasons := func(fake *etcdtest.Member) (reasons string) {
-		families, err := registry.Gather()
-		if err != nil {
-			t.Fatal(err)
-		}
-		for _, family := range families {
-			if family.GetName() != "parallax_endpoint_excluded_since_timestamp_seconds" {
-				continue
+		// exportedReasons concatenates the reason labels of the member's nonzero
+		// series.
+		exportedReasons := func(fake *etcdtest.Member) (reasons string) {
+			families, err := registry.Gather()
+			if err != nil {
+				t.Fatal(err)
 			}
-			for _, series := range family.GetMetric() {
-				value := series.GetGauge().GetValue()
-				if series.GetLabel()[0].GetValue() != fake.URL || value == 0 {
+			for _, family := range families {
+				if family.GetName() != "parallax_endpoint_excluded_since_timestamp_seconds" {
 					continue
 				}
-				if since := time.Unix(int64(value), 0); since.Before(earliest) || since.After(time.Now()) {
-					t.Errorf("timestamp %v is outside the duration of the test", since)
+				for _, series := range family.GetMetric() {
+					value := series.GetGauge().GetValue()
+					if series.GetLabel()[0].GetValue() != fake.URL || value == 0 {
+						continue
+					}
+					if since := time.Unix(int64(value), 0); since.Before(earliest) || since.After(time.Now()) {
+						t.Errorf("timestamp %v is outside the duration of the test", since)
+					}
+					reasons += series.GetLabel()[1].GetValue()
 				}
-				reasons += series.GetLabel()[1].GetValue()
+			}
+			return reasons
+		}
+		reasonsAre := func(first, second string) func() bool {
+			return func() bool {
+				return exportedReasons(c.Members[0]) == first && exportedReasons(c.Members[1]) == second
 			}
 		}
-		return reasons
-	}
-	reasonsAre := func(first, second string) func() bool {
-		return func() bool { return exportedReasons(c.Members[0]) == first && exportedReasons(c.Members[1]) == second }
-	}
 
-	waitFor(t, "no exclusions", reasonsAre("", ""))
-	c.Members[1].Update(func(m *etcdtest.Member) { m.IsLearner = true })
-	waitFor(t, "the second member to be excluded as a learner", reasonsAre("", "not_voter"))
-	tracker.SetDivergentMembers([]quorum.MemberID{c.Members[0].ID})
-	waitFor(t, "the first member to be excluded as divergent", reasonsAre("divergent", "not_voter"))
+		waitFor(t, "no exclusions", reasonsAre("", ""))
+		c.Members[1].Update(func(m *etcdtest.Member) { m.IsLearner = true })
+		waitFor(t, "the second member to be excluded as a learner", reasonsAre("", "not_voter"))
+		tracker.SetDivergentMembers([]quorum.MemberID{c.Members[0].ID})
+		waitFor(t, "the first member to be excluded as divergent", reasonsAre("divergent", "not_voter"))
+	})
 }
 
 // refusedEndpoints returns the endpoints that get no clients, not even as a last resort.

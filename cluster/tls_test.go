@@ -3,9 +3,9 @@ package cluster_test
 import (
 	"crypto/tls"
 	"io"
-	"net"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"golang.org/x/net/http2"
@@ -54,75 +54,83 @@ func waitForConnection(t *testing.T, tracker *cluster.Tracker, fake *etcdtest.Me
 }
 
 func TestTLS_ReadsConfiguredAndDiscoveredMembers(t *testing.T) {
-	c, _, certs := startTLSCluster(t, 3)
-	cfg := cluster.Config{Endpoints: c.Endpoints()[:1], DiscoverMembers: true, TLSConfigFor: certs.configFor}
-	tracker, _ := startTracker(t, cfg)
+	synctest.Test(t, func(t *testing.T) {
+		c, _, certs := startTLSCluster(t, 3)
+		cfg := cluster.Config{Endpoints: c.Endpoints()[:1], DiscoverMembers: true, TLSConfigFor: certs.configFor}
+		tracker, _ := startTracker(t, cfg)
 
-	checkAllReadsSucceed(t, tracker)
-	if reason := tracker.ExclusionReason(c.Members[0].Endpoint()); reason != routing.ReasonNone {
-		t.Errorf("exclusion reason = %v, want the configured endpoint to be in rotation", reason)
-	}
+		checkAllReadsSucceed(t, tracker)
+		if reason := tracker.ExclusionReason(c.Members[0].Endpoint()); reason != routing.ReasonNone {
+			t.Errorf("exclusion reason = %v, want the configured endpoint to be in rotation", reason)
+		}
+	})
 }
 
 func TestTLS_LogsHTTPSEndpointWithoutTLSConfig(t *testing.T) {
-	c, _, _ := startTLSCluster(t, 1)
-	tracker, log := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
+	synctest.Test(t, func(t *testing.T) {
+		c, _, _ := startTLSCluster(t, 1)
+		tracker, log := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
 
-	waitForLogOnce(t, log, "no TLS configuration is loaded")
-	if reason := tracker.ExclusionReason(c.Members[0].Endpoint()); reason != routing.ReasonUnidentified {
-		t.Errorf("exclusion reason of an endpoint that was never probed = %v, want %v",
-			reason, routing.ReasonUnidentified)
-	}
+		waitForLogOnce(t, log, "no TLS configuration is loaded")
+		if reason := tracker.ExclusionReason(c.Members[0].Endpoint()); reason != routing.ReasonUnidentified {
+			t.Errorf("exclusion reason of an endpoint that was never probed = %v, want %v",
+				reason, routing.ReasonUnidentified)
+		}
+	})
 }
 
 // A reload does not affect an open connection, only the next handshake.
 func TestTLS_UsesReloadedCertificateOnNextConnection(t *testing.T) {
-	c, ca, certs := startTLSCluster(t, 1)
-	fake := c.Members[0]
-	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints(), TLSConfigFor: certs.configFor})
-	waitForConnection(t, tracker, fake)
-	firstConn := connAt(tracker, fake.Endpoint())
-	sawCommonName := func(name string) (seen bool) {
-		fake.Update(func(m *etcdtest.Member) { seen = m.ClientCommonNames[name] })
-		return seen
-	}
+	synctest.Test(t, func(t *testing.T) {
+		c, ca, certs := startTLSCluster(t, 1)
+		fake := c.Members[0]
+		tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints(), TLSConfigFor: certs.configFor})
+		waitForConnection(t, tracker, fake)
+		firstConn := connAt(tracker, fake.Endpoint())
+		sawCommonName := func(name string) (seen bool) {
+			fake.Update(func(m *etcdtest.Member) { seen = m.ClientCommonNames[name] })
+			return seen
+		}
 
-	certs.current.Store(ca.ClientTLS(ca.Issue("second")))
-	if resp := readTestKey(t.Context(), tracker.View().Members[0]); resp.Err != nil || resp.Conn != firstConn {
-		t.Fatalf("a reload ended the connection: %+v", resp)
-	}
-	if !sawCommonName("first") || sawCommonName("second") {
-		t.Fatal("before a reconnect, the member should have seen only the first certificate")
-	}
+		certs.current.Store(ca.ClientTLS(ca.Issue("second")))
+		if resp := readTestKey(t.Context(), tracker.View().Members[0]); resp.Err != nil || resp.Conn != firstConn {
+			t.Fatalf("a reload ended the connection: %+v", resp)
+		}
+		if !sawCommonName("first") || sawCommonName("second") {
+			t.Fatal("before a reconnect, the member should have seen only the first certificate")
+		}
 
-	fake.Restart(t)
-	waitFor(t, "a connection with the second certificate", func() bool {
-		return sawCommonName("second") && tracker.ExclusionReason(fake.Endpoint()) == routing.ReasonNone
+		fake.Restart(t)
+		waitFor(t, "a connection with the second certificate", func() bool {
+			return sawCommonName("second") && tracker.ExclusionReason(fake.Endpoint()) == routing.ReasonNone
+		})
+		if firstConn.Alive() {
+			t.Error("the first connection has survived the restart")
+		}
 	})
-	if firstConn.Alive() {
-		t.Error("the first connection has survived the restart")
-	}
 }
 
 // A member with an untrusted certificate is dialed repeatedly. It must not
 // appear to reconnect with each attempt.
 func TestTLS_FailedHandshakeHasNoConn(t *testing.T) {
-	c, _, certs := startTLSCluster(t, 1)
-	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints(), TLSConfigFor: certs.configFor})
-	waitForConnection(t, tracker, c.Members[0])
+	synctest.Test(t, func(t *testing.T) {
+		c, _, certs := startTLSCluster(t, 1)
+		tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints(), TLSConfigFor: certs.configFor})
+		waitForConnection(t, tracker, c.Members[0])
 
-	certs.current.Store(testutil.NewCA(t.TempDir()).ClientTLS())
-	c.Members[0].Restart(t)
-	waitFor(t, "a certificate problem", func() bool {
-		return tracker.MemberProblem(1).Kind == cluster.ProblemCertificate
-	})
+		certs.current.Store(testutil.NewCA(t.TempDir()).ClientTLS())
+		c.Members[0].Restart(t)
+		waitFor(t, "a certificate problem", func() bool {
+			return tracker.MemberProblem(1).Kind == cluster.ProblemCertificate
+		})
 
-	member, handshakesBefore := tracker.View().Members[0], certs.numHandshakes.Load()
-	waitFor(t, "more handshakes", func() bool {
-		if member.Conn() != nil || !tracker.CannotConnect(member) {
-			t.Fatalf("the member appears to be connected: %+v", tracker.MemberProblem(1))
-		}
-		return certs.numHandshakes.Load() > handshakesBefore+3
+		member, handshakesBefore := tracker.View().Members[0], certs.numHandshakes.Load()
+		waitFor(t, "more handshakes", func() bool {
+			if member.Conn() != nil || !tracker.CannotConnect(member) {
+				t.Fatalf("the member appears to be connected: %+v", tracker.MemberProblem(1))
+			}
+			return certs.numHandshakes.Load() > handshakesBefore+3
+		})
 	})
 }
 
@@ -172,30 +180,34 @@ func TestTLS_RejectedConnectionIsNotConnLost(t *testing.T) {
 }
 
 func TestTLS_ReportsConnLostIfMemberDiesDuringRead(t *testing.T) {
-	c, _, certs := startTLSCluster(t, 1)
-	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints(), TLSConfigFor: certs.configFor})
-	waitForConnection(t, tracker, c.Members[0])
+	synctest.Test(t, func(t *testing.T) {
+		c, _, certs := startTLSCluster(t, 1)
+		tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints(), TLSConfigFor: certs.configFor})
+		waitForConnection(t, tracker, c.Members[0])
 
-	crashOnRead(c.Members[0])
-	if resp := readTestKey(t.Context(), tracker.View().Members[0]); resp.Err == nil || !resp.ConnLost {
-		t.Fatalf("read that crashed the member = %+v, want an error with ConnLost", resp)
-	}
+		crashOnRead(c.Members[0])
+		if resp := readTestKey(t.Context(), tracker.View().Members[0]); resp.Err == nil || !resp.ConnLost {
+			t.Fatalf("read that crashed the member = %+v, want an error with ConnLost", resp)
+		}
+	})
 }
 
 func TestTLS_MissingCertificatesDoNotMakeMemberUnreachable(t *testing.T) {
-	c, ca, certs := startTLSCluster(t, 1)
-	certs.current.Store(nil)
-	cfg := cluster.Config{Endpoints: c.Endpoints(), TLSConfigFor: certs.configFor}
-	cfg.SetTimeUnit(shortSecond)
-	tracker, log := startTracker(t, cfg)
+	synctest.Test(t, func(t *testing.T) {
+		c, ca, certs := startTLSCluster(t, 1)
+		certs.current.Store(nil)
+		cfg := cluster.Config{Endpoints: c.Endpoints(), TLSConfigFor: certs.configFor}
+		cfg.SetTimeUnit(shortSecond)
+		tracker, log := startTracker(t, cfg)
 
-	waitForLogOnce(t, log, "no TLS configuration is loaded")
-	if reason := tracker.ExclusionReason(c.Members[0].Endpoint()); reason != routing.ReasonUnidentified {
-		t.Errorf("exclusion reason = %v, want %v", reason, routing.ReasonUnidentified)
-	}
+		waitForLogOnce(t, log, "no TLS configuration is loaded")
+		if reason := tracker.ExclusionReason(c.Members[0].Endpoint()); reason != routing.ReasonUnidentified {
+			t.Errorf("exclusion reason = %v, want %v", reason, routing.ReasonUnidentified)
+		}
 
-	certs.current.Store(ca.ClientTLS(ca.Issue("late")))
-	waitForExclusionReason(t, tracker, c.Members[0], routing.ReasonNone)
+		certs.current.Store(ca.ClientTLS(ca.Issue("late")))
+		waitForExclusionReason(t, tracker, c.Members[0], routing.ReasonNone)
+	})
 }
 
 // etcd 3.6 and earlier use the client certificate and its common name only if
@@ -248,94 +260,97 @@ func TestTLS_SendsHTTPSSchemeHeader(t *testing.T) {
 // cause keys or a password to be sent in plaintext (the confidentiality
 // guarantee).
 func TestTLS_NeverDialsAdvertisedPlaintextURL(t *testing.T) {
-	plaintextListener, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer plaintextListener.Close()
-	acceptDone := make(chan struct{})
-	go func() {
-		defer close(acceptDone)
-		if conn, err := plaintextListener.Accept(); err == nil {
-			t.Error("the tracker dialed the plaintext URL")
-			_ = conn.Close()
-		}
-	}()
-	plaintextURL := "http://" + plaintextListener.Addr().String()
-
-	c, _, certs := startTLSCluster(t, 4)
-	for _, fake := range c.Members {
-		fake.Update(func(m *etcdtest.Member) {
-			m.MemberListOverride = []*pb.Member{
-				{ID: 1, ClientURLs: []string{c.Members[0].URL}},
-				{ID: 2, ClientURLs: []string{plaintextURL}},
-				{ID: 3, ClientURLs: []string{plaintextURL, c.Members[2].URL}},
-				{ID: 4, ClientURLs: []string{"unix:///run/etcd", "http://root:hunter2@a:1"}},
+	synctest.Test(t, func(t *testing.T) {
+		plaintextListener := etcdtest.Listen(t, "tcp", "127.0.0.1:0")
+		defer plaintextListener.Close()
+		acceptDone := make(chan struct{})
+		go func() {
+			defer close(acceptDone)
+			if conn, err := plaintextListener.Accept(); err == nil {
+				t.Error("the tracker dialed the plaintext URL")
+				_ = conn.Close()
 			}
-		})
-	}
-	cfg := cluster.Config{Endpoints: c.Endpoints()[:1], DiscoverMembers: true, TLSConfigFor: certs.configFor}
-	tracker, log := startTracker(t, cfg)
+		}()
+		plaintextURL := "http://" + plaintextListener.Addr().String()
 
-	waitFor(t, "the member that also advertises https", func() bool { return tracker.View().Member(3) != nil })
-	waitFor(t, "a warning about the member that advertises only http", func() bool {
-		const reason = ` reason="the member advertises an http:// URL`
-		return log.Count(plaintextURL+`"`+reason)+log.Count(plaintextURL+reason) == 1 // the URL may be quoted
-	})
-	waitForLogOnce(t, log, "client URL is invalid")
-	for _, id := range []quorum.MemberID{2, 4} {
-		if p := tracker.MemberProblem(id); p.Kind != cluster.ProblemNoAddress {
-			t.Errorf("MemberProblem(%d) = %+v, want ProblemNoAddress", id, p)
+		c, _, certs := startTLSCluster(t, 4)
+		for _, fake := range c.Members {
+			fake.Update(func(m *etcdtest.Member) {
+				m.MemberListOverride = []*pb.Member{
+					{ID: 1, ClientURLs: []string{c.Members[0].URL}},
+					{ID: 2, ClientURLs: []string{plaintextURL}},
+					{ID: 3, ClientURLs: []string{plaintextURL, c.Members[2].URL}},
+					{ID: 4, ClientURLs: []string{"unix:///run/etcd", "http://root:hunter2@a:1"}},
+				}
+			})
 		}
-	}
-	if log.Count("hunter2") != 0 {
-		t.Errorf("the password in an advertised URL was logged:\n%s", log.String())
-	}
+		cfg := cluster.Config{Endpoints: c.Endpoints()[:1], DiscoverMembers: true, TLSConfigFor: certs.configFor}
+		tracker, log := startTracker(t, cfg)
 
-	_ = plaintextListener.Close()
-	<-acceptDone
+		waitFor(t, "the member that also advertises https", func() bool { return tracker.View().Member(3) != nil })
+		waitFor(t, "a warning about the member that advertises only http", func() bool {
+			const reason = ` reason="the member advertises an http:// URL`
+			return log.Count(plaintextURL+`"`+reason)+log.Count(plaintextURL+reason) == 1 // the URL may be quoted
+		})
+		waitForLogOnce(t, log, "client URL is invalid")
+		for _, id := range []quorum.MemberID{2, 4} {
+			if p := tracker.MemberProblem(id); p.Kind != cluster.ProblemNoAddress {
+				t.Errorf("MemberProblem(%d) = %+v, want ProblemNoAddress", id, p)
+			}
+		}
+		if log.Count("hunter2") != 0 {
+			t.Errorf("the password in an advertised URL was logged:\n%s", log.String())
+		}
+
+		_ = plaintextListener.Close()
+		<-acceptDone
+	})
 }
 
 // An http endpoint that the operator configured is probed, but does not receive
 // the password if another endpoint uses https.
 func TestTLS_WithholdsPasswordFromPlaintextEndpoint(t *testing.T) {
-	c, _, certs := startTLSCluster(t, 1)
-	plaintext := etcdtest.Start(t, 2, 7)
-	enableAuth(plaintext)
-	_, log := startTracker(t, cluster.Config{
-		Endpoints:    append(c.Endpoints(), plaintext.Members[1].Endpoint()),
-		TLSConfigFor: certs.configFor,
-		Credentials:  credentialsWithPasswordFile(t, "secret"),
-	})
+	synctest.Test(t, func(t *testing.T) {
+		c, _, certs := startTLSCluster(t, 1)
+		plaintext := etcdtest.Start(t, 2, 7)
+		enableAuth(plaintext)
+		_, log := startTracker(t, cluster.Config{
+			Endpoints:    append(c.Endpoints(), plaintext.Members[1].Endpoint()),
+			TLSConfigFor: certs.configFor,
+			Credentials:  credentialsWithPasswordFile(t, "secret"),
+		})
 
-	waitForLogOnce(t, log, "refusing to send the password")
-	if n := numLogins(plaintext.Members[1]); n != 0 {
-		t.Errorf("got %d logins over plaintext, want 0", n)
-	}
+		waitForLogOnce(t, log, "refusing to send the password")
+		if n := numLogins(plaintext.Members[1]); n != 0 {
+			t.Errorf("got %d logins over plaintext, want 0", n)
+		}
+	})
 }
 
 // If a configured http endpoint is down, it is reported as unreachable and not
 // as a TLS downgrade, even though the other endpoints use https.
 func TestTLS_ConfiguredPlaintextEndpointIsReportedAsUnreachable(t *testing.T) {
-	c, _, certs := startTLSCluster(t, 1)
-	stopped := etcdtest.Start(t, 1, 7).Members[0]
-	stopped.Stop()
-	c.Members[0].Update(func(m *etcdtest.Member) {
-		m.MemberListOverride = []*pb.Member{
-			{ID: 1, ClientURLs: []string{c.Members[0].URL}},
-			{ID: 2, ClientURLs: []string{stopped.URL}},
+	synctest.Test(t, func(t *testing.T) {
+		c, _, certs := startTLSCluster(t, 1)
+		stopped := etcdtest.Start(t, 1, 7).Members[0]
+		stopped.Stop()
+		c.Members[0].Update(func(m *etcdtest.Member) {
+			m.MemberListOverride = []*pb.Member{
+				{ID: 1, ClientURLs: []string{c.Members[0].URL}},
+				{ID: 2, ClientURLs: []string{stopped.URL}},
+			}
+		})
+		tracker, log := startTracker(t, cluster.Config{
+			Endpoints:       append(c.Endpoints(), stopped.Endpoint()),
+			DiscoverMembers: true,
+			TLSConfigFor:    certs.configFor,
+		})
+
+		waitForLogOnce(t, log, "the endpoint is unreachable")
+		waitForFirstView(t, tracker)
+		if tracker.View().Member(2) == nil || log.Count("advertises an http:// URL") != 0 {
+			t.Errorf("got members %+v, want member 2 and no warning about plaintext; log:\n%s",
+				tracker.View().Members, log.String())
 		}
 	})
-	tracker, log := startTracker(t, cluster.Config{
-		Endpoints:       append(c.Endpoints(), stopped.Endpoint()),
-		DiscoverMembers: true,
-		TLSConfigFor:    certs.configFor,
-	})
-
-	waitForLogOnce(t, log, "the endpoint is unreachable")
-	waitForFirstView(t, tracker)
-	if tracker.View().Member(2) == nil || log.Count("advertises an http:// URL") != 0 {
-		t.Errorf("got members %+v, want member 2 and no warning about plaintext; log:\n%s",
-			tracker.View().Members, log.String())
-	}
 }
