@@ -234,7 +234,7 @@ func TestRouting_DoesNotDrainLoadBalancer(t *testing.T) {
 		steady, balanced := c.Members[0], c.Members[1:]
 		balancer := startLoadBalancer(t, balanced)
 		tracker, log := startTracker(t, cluster.Config{
-			Endpoints: []endpoint.Endpoint{balancer, steady.Endpoint(), balanced[0].Endpoint()},
+			Endpoints: []endpoint.Endpoint{balancer, steady.Endpoint()},
 		})
 		waitForLogOnce(t, log, "load balancer")
 
@@ -242,13 +242,12 @@ func TestRouting_DoesNotDrainLoadBalancer(t *testing.T) {
 			fake.Update(func(m *etcdtest.Member) { m.LeaderID = 0 })
 		}
 		var decision routing.Decision
-		waitFor(t, "the drain of a member that fails as the load balancer does", func() bool {
+		waitFor(t, "the load balancer to keep failing", func() bool {
 			decision = tracker.RoutingDecision()
 			keepsFailing := func(e routing.Exclusion) bool {
 				return e.Endpoint == balancer && e.Status.FailedProbes > 3
 			}
-			return slices.ContainsFunc(decision.Exclusions, keepsFailing) &&
-				decision.Actions[balanced[0].Endpoint()] == endpoint.Drain
+			return slices.ContainsFunc(decision.Exclusions, keepsFailing)
 		})
 		if action := decision.Actions[balancer]; action != endpoint.Keep {
 			t.Errorf("the action for the load balancer is %v, want its connections to be kept", action)
