@@ -43,6 +43,7 @@ type conn struct {
 
 	joinedReset     atomic.Pointer[time.Time] // the Proxy.resetUntil of the latest reset that applied
 	selectedWatches atomic.Pointer[[]uint32]  // replaces watchesToEnd
+	awaitsReset     atomic.Bool               // that reset has yet to look for watches, or to end them
 
 	tapDisabled      atomic.Bool // there is no tap or it has failed, so bytes are only relayed
 	writingToClient  atomic.Bool // the request tracker may have seen bytes that are not written yet
@@ -131,12 +132,16 @@ type Client struct {
 	CommonName string
 }
 
+func (c *conn) address() string {
+	if addr, ok := c.accepted.RemoteAddr().(*net.TCPAddr); ok {
+		return addr.IP.String()
+	}
+	return "unix"
+}
+
 // identify returns the client of a connection whose handshake is complete.
 func (c *conn) identify() Client {
-	client := Client{Address: "unix"}
-	if addr, ok := c.accepted.RemoteAddr().(*net.TCPAddr); ok {
-		client.Address = addr.IP.String()
-	}
+	client := Client{Address: c.address()}
 	if state := c.client.TLSState(); state != nil && len(state.PeerCertificates) > 0 {
 		client.CommonName = state.PeerCertificates[0].Subject.CommonName
 	}

@@ -44,7 +44,7 @@ func (p *Proxy) handshakeAndPeek(c *conn) (prefix []byte, err error) {
 	for {
 		b, err := c.client.ReadChunk()
 		if err != nil {
-			p.recordRejection(c, reasonNoData)
+			p.recordRejection(c, reasonNoData, nil)
 			return nil, err
 		}
 		// Copy the bytes and release the buffer, so that clients that are waiting
@@ -117,11 +117,11 @@ func (p *Proxy) dialMember(c *conn, prefix []byte) (*rawconn.Conn, endpoint.Endp
 			if err == nil {
 				_ = member.Close()
 			}
-			p.recordRejection(c, reasonShutdown)
+			p.recordRejection(c, reasonShutdown, nil)
 			return nil, endpoint.Endpoint{}
 		}
 		if p.reportFDExhaustion(err) {
-			p.recordRejection(c, reasonFDExhausted)
+			p.recordRejection(c, reasonFDExhausted, err)
 			return nil, endpoint.Endpoint{}
 		}
 
@@ -138,7 +138,7 @@ func (p *Proxy) dialMember(c *conn, prefix []byte) (*rawconn.Conn, endpoint.Endp
 	if errs == nil { // there was no endpoint to try
 		errs = errors.New("every endpoint belongs to another cluster or points back to this Parallax instance")
 	}
-	p.recordRejection(c, reasonNoMember)
+	p.recordRejection(c, reasonNoMember, fmt.Errorf("no member could be dialed: %w", errs))
 	if p.memberLogLimiter.Allow() {
 		p.Logger.Error("closing client connections because no etcd endpoint is reachable",
 			"error", errs, "hint", dialErrorAdvice(errs))

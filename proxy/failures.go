@@ -1,7 +1,9 @@
 package proxy
 
 import (
+	"crypto/tls"
 	"errors"
+	"fmt"
 	"io"
 	"log/slog"
 	"net"
@@ -11,6 +13,7 @@ import (
 	"golang.org/x/time/rate"
 
 	"github.com/etcd-parallax/parallax/proxy/connlimit"
+	"github.com/etcd-parallax/parallax/proxy/rawconn"
 )
 
 // newLogLimiter returns a limiter that lets a recurring failure be logged once a
@@ -32,16 +35,20 @@ func (p *Proxy) reportFDExhaustion(err error) bool {
 }
 
 // reportConnLimit counts a new connection that exceeded a connection limit, and
-// logs it.
-func (p *Proxy) reportConnLimit(exceeded connlimit.Limit, client net.Addr) {
+// logs it. evicted is the connection that will be closed, which may be the new one.
+func (p *Proxy) reportConnLimit(exceeded connlimit.Limit, c, evicted *conn) {
 	reason, limit := reasonConnLimit, p.MaxConnections
 	if exceeded == connlimit.LimitPerIP {
 		reason, limit = reasonPerIPLimit, p.MaxConnectionsPerIP
 	}
 	p.Metrics.countRejection(reason)
+	if evicted == c || rawconn.HasReceivedData(evicted.accepted) {
+		p.admissions.recordRefusal(reason, evicted.address(),
+			fmt.Errorf("the limit of %d connections was reached; see --max-connections", limit))
+	}
 	if p.connLimitLogLimiter.Allow() {
 		p.Logger.Warn("client connection limit reached; closing unverified or new connections",
-			"reason", reason, "limit", limit, "client", client,
+			"reason", reason, "limit", limit, "client", c.accepted.RemoteAddr(),
 			"hint", "find out which client is opening the connections, or raise --max-connections and the open file "+
 				"limit (LimitNOFILE)")
 	}
@@ -51,11 +58,11 @@ func (p *Proxy) reportConnLimit(exceeded connlimit.Limit, client net.Addr) {
 // handshake. It warns only as often as p.handshakeWarnings allows.
 func (p *Proxy) reportHandshakeFailure(c *conn, err error) {
 	level := slog.LevelDebug
-	if errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) {
+	if errors.Is(err, rawconn.ErrNoHandshake) {
 		// TCP health checks close their connections without a handshake.
-		p.recordRejection(c, reasonNoData)
+		p.recordRejection(c, reasonNoData, nil)
 	} else {
-		p.recordRejection(c, reasonTLSHandshake)
+		p.recordRejection(c, reasonTLSHandshake, explainHandshakeError(err))
 		if p.ctx.Err() == nil {
 			p.handshakeWarnings.Do(func() { level = slog.LevelWarn })
 		}
@@ -64,7 +71,22 @@ func (p *Proxy) reportHandshakeFailure(c *conn, err error) {
 		"hint", "check that the client uses https, trusts --cert-file, and has a certificate from --trusted-ca-file")
 }
 
-// reportTLSAlert logs err if it is a TLS alert. It is called when a
+// explainHandshakeError adds to err which option may have failed a client's handshake.
+func explainHandshakeError(err error) error {
+	if invalid, ok := errors.AsType[*tls.CertificateVerificationError](err); ok {
+		return fmt.Errorf("the certificate of %.64q could not be verified with --trusted-ca-file: %w",
+			invalid.UnverifiedCertificates[0].Subject.CommonName, invalid.Err)
+	}
+	if errors.As(err, new(tls.RecordHeaderError)) {
+		return fmt.Errorf("the client does not use https: %w", err)
+	}
+	if errors.Is(err, io.EOF) || errors.As(err, new(*net.OpError)) {
+		return fmt.Errorf("the client ended the handshake, and may not trust --cert-file: %w", err)
+	}
+	return err
+}
+
+// reportTLSAlert records err if it is a TLS alert. It is called when a
 // member ends a connection without having sent any data.
 //
 // In TLS 1.3 the client's side of the handshake completes before the server
@@ -75,6 +97,7 @@ func (p *Proxy) reportTLSAlert(c *conn, err error) {
 	if !errors.As(err, &opErr) || opErr.Op != "remote error" {
 		return
 	}
+	p.recordRejection(c, reasonNoMember, fmt.Errorf("%s rejected the certificate in --cert: %w", c.endpoint, err))
 	if p.memberLogLimiter.Allow() {
 		p.Logger.Error("closing client connections because etcd rejected Parallax's TLS handshake",
 			"endpoint", c.endpoint, "error", err,

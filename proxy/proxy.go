@@ -44,6 +44,7 @@ import (
 	"context"
 	"crypto/tls"
 	"errors"
+	"fmt"
 	"log/slog"
 	"net"
 	"sync"
@@ -176,6 +177,7 @@ type Proxy struct {
 	roundRobinCounter     atomic.Uint64                   // incremented for each connection that is routed
 	initialRoutesDeadline time.Time                       // when connections stop waiting for RoutesReady
 	buffers               rawconn.BufferPool
+	admissions            admissionLog
 	tapPanicLogged        atomic.Bool // only the first tap panic is logged
 
 	// lastHTTP1Endpoint is the endpoint of the most recent HTTP/1.1 connection,
@@ -214,6 +216,7 @@ func (p *Proxy) init() {
 	p.initOnce.Do(func() {
 		p.listeners = make(map[*Listener]struct{})
 		p.usage = make(map[endpoint.Endpoint]usage)
+		p.admissions.refusals = make(map[string]Refusal)
 		p.actionsChanged = make(chan struct{}, 1)
 		p.conns.MaxConns = p.MaxConnections
 		p.conns.MaxConnsPerIP = p.MaxConnectionsPerIP
@@ -263,7 +266,7 @@ func (p *Proxy) handleConn(c *conn) {
 		return
 	}
 	if p.IsSelfConnection != nil && p.IsSelfConnection(prefix) {
-		p.recordRejection(c, reasonLoop)
+		p.recordRejection(c, reasonLoop, nil)
 		return
 	}
 	if !hasHTTP2Preface(prefix) { // browsers do not use HTTP/2 without TLS
@@ -298,7 +301,7 @@ func (p *Proxy) handleConn(c *conn) {
 	// SetRoutes closes only attached connections, and the routes may have changed
 	// while this one was being dialed.
 	if p.routes.Load().Actions[ep] == endpoint.Close {
-		p.recordRejection(c, reasonNoMember)
+		p.recordRejection(c, reasonNoMember, fmt.Errorf("the connection reached %s, which clients must leave", ep))
 		return
 	}
 
@@ -323,13 +326,16 @@ func (p *Proxy) newTap(ep endpoint.Endpoint) *tap.Tap {
 
 // recordRejection counts a client connection that is closed without being
 // served. During shutdown the reason is always reasonShutdown, because the
-// shutdown itself makes handshakes and dials fail.
-func (p *Proxy) recordRejection(c *conn, reason string) {
+// shutdown itself makes handshakes and dials fail. cause is nil unless a client was
+// refused, as opposed to a health check, for example.
+func (p *Proxy) recordRejection(c *conn, reason string, cause error) {
 	switch {
 	case p.isShuttingDown():
 		reason = reasonShutdown
 	case c.state.Load() == stateClosed:
 		return // the connection was evicted, and trackConn has already counted it
+	case cause != nil:
+		p.admissions.recordRefusal(reason, c.address(), cause)
 	}
 	p.Metrics.countRejection(reason)
 }

@@ -60,7 +60,7 @@ func (c *conn) copyToMember(b []byte) {
 		if !c.filter.allow(b) {
 			// Only copyToClient may write to the client now, so there is no 421
 			// response.
-			c.proxy.recordRejection(c, reasonRequestFiltered)
+			c.proxy.recordRejection(c, reasonRequestFiltered, errRequestFiltered)
 			c.close()
 			return
 		}
@@ -166,6 +166,7 @@ func (c *conn) writeToClient(b []byte) error {
 		c.http2.feed(tap.ServerToClient, b)
 	}
 	c.protectIfResponded()
+	c.proxy.admissions.recordRelay(c)
 
 	if closeAfterWrite {
 		c.client.Cork()

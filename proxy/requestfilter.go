@@ -3,6 +3,7 @@ package proxy
 import (
 	"bufio"
 	"bytes"
+	"errors"
 	"io"
 	"net/http"
 	"net/textproto"
@@ -97,10 +98,13 @@ func isFromWebPage(h textproto.MIMEHeader) bool {
 	return h.Get("Origin") != "" || site == "cross-site" || site == "same-site"
 }
 
+var errRequestFiltered = errors.New("the HTTP request is malformed, comes from a web page, or names a host " +
+	"that is not in --host-whitelist")
+
 // rejectRequest responds with 421 Misdirected Request, as etcd does for a host
 // that is not allowed. It must be called before c has a member connection.
 func (p *Proxy) rejectRequest(c *conn) {
-	p.recordRejection(c, reasonRequestFiltered)
+	p.recordRejection(c, reasonRequestFiltered, errRequestFiltered)
 	response := http.Response{
 		StatusCode: http.StatusMisdirectedRequest, ProtoMajor: 1, ProtoMinor: 1, Close: true,
 		Header: http.Header{"Content-Type": {"text/plain; charset=utf-8"}}, ContentLength: int64(len(misdirectedBody)),

@@ -2,6 +2,7 @@ package proxy
 
 import (
 	"bytes"
+	"slices"
 	"time"
 
 	"golang.org/x/net/http2"
@@ -37,10 +38,19 @@ func (p *Proxy) ResetWatches() {
 	}
 }
 
+// IsResetting reports whether [Proxy.ResetWatches] has yet to end watches on an open
+// connection, or is giving clients time to reconnect.
+func (p *Proxy) IsResetting() bool {
+	until := p.resetUntil.Load()
+	isRecent := until != nil && time.Until(*until) > resetWindow-ResetDelay
+	return isRecent || slices.ContainsFunc(p.openConns(), func(c *conn) bool { return c.awaitsReset.Load() })
+}
+
 // joinReset applies the latest reset to c, unless it is over or c has joined it.
 func (c *conn) joinReset() {
 	until := c.proxy.resetUntil.Load()
 	if until != nil && time.Now().Before(*until) && c.joinedReset.Swap(until) != until {
+		c.awaitsReset.Store(true)
 		time.AfterFunc(ResetDelay, func() { c.selectWatches(*until) })
 	}
 }
@@ -56,9 +66,11 @@ func (c *conn) selectWatches(until time.Time) {
 	} else if ids := c.tap.Watches(); len(ids) > 0 {
 		c.selectedWatches.Store(&ids)
 		c.wakeCopyToClient()
+		return
 	} else if time.Now().Before(until) {
 		time.AfterFunc(ResetDelay, func() { c.selectWatches(until) })
 	}
+	c.awaitsReset.Store(false)
 }
 
 func (c *conn) reportResetFailure() {
@@ -105,6 +117,9 @@ func (c *conn) takeTrailers() []byte {
 	c.watchesToEnd = remaining
 	if _, hasFailed := c.tap.Failed(); hasFailed {
 		c.reportResetFailure()
+	}
+	if len(remaining) == 0 {
+		c.awaitsReset.Store(false)
 	}
 	return frames.Bytes()
 }

@@ -120,6 +120,25 @@ func TestResetWatches_AppliesOnceWithinWindow(t *testing.T) {
 	}
 }
 
+func TestResetWatches_IsPendingUntilWatchHasEnded(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := &Proxy{NewInspectors: inspectNone}
+		c := newScriptedConn(t, p)
+		c.request(1, watchMethod) // it cannot end before the member has responded
+		p.ResetWatches()
+		time.Sleep(time.Minute)
+		if !p.IsResetting() {
+			t.Error("the reset is over, although the watch is open")
+		}
+		c.responses.header(1, ":status", "200")
+		_, _ = c.responses.WriteTo(c.member)
+		synctest.Wait()
+		if p.IsResetting() {
+			t.Error("the reset is pending, although the watch has ended")
+		}
+	})
+}
+
 func TestResetWatches_ReportsClientWithoutTap(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		failures := make(chan Client, 10)

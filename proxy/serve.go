@@ -76,6 +76,7 @@ func (p *Proxy) reportAcceptError(l *Listener, err error) {
 	if p.reportFDExhaustion(err) {
 		// The client is still in the accept queue, but will most likely time out.
 		p.Metrics.countRejection(reasonFDExhausted)
+		p.admissions.recordRefusal(reasonFDExhausted, "", err)
 		return
 	}
 	if p.acceptLogLimiter.Allow() {
@@ -139,7 +140,7 @@ func (p *Proxy) trackConn(client net.Conn, l *Listener) *conn {
 	p.mu.Unlock()
 
 	if exceeded != connlimit.LimitNone {
-		p.reportConnLimit(exceeded, client.RemoteAddr())
+		p.reportConnLimit(exceeded, c, evicted)
 		evicted.close()
 	}
 	if evicted == c {

@@ -16,7 +16,8 @@ type Metrics struct{ expiry *prometheus.GaugeVec }
 func NewMetrics(reg prometheus.Registerer) *Metrics {
 	return &Metrics{promauto.With(reg).NewGaugeVec(prometheus.GaugeOpts{
 		Name: "parallax_tls_certificate_expiry_timestamp_seconds",
-		Help: "Unix time when a TLS certificate that Parallax uses expires.",
+		Help: "Unix time when a TLS certificate that Parallax uses expires, " +
+			"or for the role etcd, the first of the members' server certificates.",
 	}, []string{"role", "type"})}
 }
 
@@ -28,3 +29,7 @@ func (m *Metrics) setExpiry(role string, expiry Expiry) {
 		}
 	}
 }
+
+// SetMemberExpiry records when the first of the members' own certificates expires. The
+// zero time means that none is known.
+func (m *Metrics) SetMemberExpiry(expiresAt time.Time) { m.setExpiry("etcd", Expiry{Cert: expiresAt}) }

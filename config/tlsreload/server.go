@@ -3,7 +3,7 @@ package tlsreload
 import (
 	"crypto/tls"
 	"crypto/x509"
-	"errors"
+	"fmt"
 	"slices"
 )
 
@@ -98,8 +98,12 @@ func (o *ServerOptions) verifyCommonName(state tls.ConnectionState) error {
 	hasAllowedCN := func(chain []*x509.Certificate) bool {
 		return slices.Contains(o.AllowedCNs, "*") || slices.Contains(o.AllowedCNs, chain[0].Subject.CommonName)
 	}
-	if len(o.AllowedCNs) > 0 && !slices.ContainsFunc(state.VerifiedChains, hasAllowedCN) {
-		return errors.New("the common name of the client's certificate is not listed in --client-cert-allowed-cn")
+	if len(o.AllowedCNs) == 0 || slices.ContainsFunc(state.VerifiedChains, hasAllowedCN) {
+		return nil
 	}
-	return nil
+	var name string
+	if len(state.PeerCertificates) > 0 {
+		name = state.PeerCertificates[0].Subject.CommonName
+	}
+	return fmt.Errorf("the common name %.64q is not listed in --client-cert-allowed-cn", name)
 }

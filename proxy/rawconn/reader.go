@@ -43,7 +43,7 @@ type socketReader struct {
 
 	fillStart, fillEnd int    // the part of buf that the next read may fill
 	consecutiveReads   int    // reads since the last EAGAIN
-	bytesRead          uint64 // total number of bytes read by tryRead
+	bytesRead          uint64 // total number of bytes read
 }
 
 func (r *socketReader) init(pool *BufferPool, c net.Conn) {
@@ -134,6 +134,7 @@ func (r *socketReader) fillWithoutFD() error {
 		n, err := r.conn.Read(r.buf[r.fillStart:min(r.fillEnd, len(r.buf))])
 		if n > 0 {
 			r.readPos, r.writePos = r.fillStart, r.fillStart+n
+			r.bytesRead += uint64(n)
 			return nil
 		}
 		if err != nil {

@@ -27,6 +27,9 @@ type tlsSession struct {
 // process had written, followed by a FIN.
 var ErrNoCloseNotify = fmt.Errorf("connection closed without a TLS close_notify alert: %w", io.ErrUnexpectedEOF)
 
+// ErrNoHandshake is wrapped by the error of a handshake in which the peer sent nothing.
+var ErrNoHandshake = errors.New("no TLS handshake was received")
+
 // TLSServer performs the server side of a TLS handshake on c. If the handshake
 // fails or ctx is canceled, it closes c.
 //
@@ -54,6 +57,9 @@ func handshake(
 	if err := s.conn.HandshakeContext(ctx); err != nil {
 		conn.discardBuffer()
 		_ = c.Close()
+		if conn.bytesRead == 0 {
+			err = fmt.Errorf("%w: %w", ErrNoHandshake, err)
+		}
 		return nil, err
 	}
 
