@@ -100,11 +100,12 @@ func (t *Tracker) store(s subject, f *verify.Finding) {
 		t.open.entries = append(t.open.entries, e)
 	}
 	e.confirmedAt = time.Now()
-	if !e.hasEnded && len(f.Divergent) == 0 && len(e.finding.Divergent) > 0 {
-		return // a tie never replaces a majority
+	if !e.hasEnded && len(f.Divergent) == 0 && len(e.finding.Divergent) > 0 &&
+		!splits(f, e.finding.Majority().Members) {
+		return // a tie replaces a majority only if it refutes it
 	}
-	if e.finding != nil && f.Kind.IsSingleKey() {
-		f.WriteRevision = min(f.WriteRevision, e.finding.WriteRevision)
+	if f.Kind.IsSingleKey() {
+		f.WriteRevision = t.writeRevision(f, e.finding)
 	}
 	// A gap that changes means that another write was applied differently. It can
 	// change with every write, and the scan must still come to rest.
@@ -118,6 +119,33 @@ func (t *Tracker) store(s subject, f *verify.Finding) {
 		e.reported = append(e.reported, judgment{f.Kind, f.Divergent})
 		t.emit(Event{Type: Found, Finding: f})
 	}
+}
+
+// splits reports whether f shows a difference among the given members.
+func splits(f *verify.Finding, members []quorum.MemberID) bool {
+	numGroups := 0
+	for _, g := range f.Groups {
+		if slices.ContainsFunc(g.Members, func(id quorum.MemberID) bool { return slices.Contains(members, id) }) {
+			numGroups++
+		}
+	}
+	return numGroups > 1
+}
+
+// writeRevision dates the difference on a key, given the previous finding on it, if any.
+// A deletion leaves no record, so the records alone would date it by the old one on the
+// other members, and make a consequence of the divergence look like its start.
+func (t *Tracker) writeRevision(f, previous *verify.Finding) int64 {
+	isPartlyAbsent := slices.ContainsFunc(f.Groups, func(g verify.Group) bool { return g.KV == nil })
+	switch {
+	case previous != nil && isPartlyAbsent && f.Revision >= previous.Revision:
+		return previous.WriteRevision
+	case previous != nil:
+		return min(f.WriteRevision, previous.WriteRevision)
+	case isPartlyAbsent && containsAll(t.scannedAfter(t.open.startedAt), f.Members()):
+		return max(f.WriteRevision, f.Revision) // the key was still equal during this incident
+	}
+	return f.WriteRevision
 }
 
 // RecordResult records the findings of a comparison of keys that began at

@@ -43,9 +43,13 @@ func (s State) IsOpen() bool { return s.ID != "" }
 func (s *State) markDivergent(f verify.Finding, voterIDs []quorum.MemberID) {
 	s.Divergent = union(s.Divergent, f.Divergent)
 	s.MayShareDamage = s.MayShareDamage || quorum.HasMajority(s.Divergent, voterIDs)
-	if f.Rule == verify.RuleKey || f.Rule == verify.RuleRevision {
+	if affectsReads(f.Rule) {
 		s.Drained = union(s.Drained, f.Divergent)
 	}
+}
+
+func affectsReads(rule verify.Rule) bool {
+	return rule == verify.RuleKey || rule == verify.RuleRevision
 }
 
 func union(a, b []quorum.MemberID) []quorum.MemberID {
@@ -63,12 +67,26 @@ func (t *Tracker) Drained() (ids []quorum.MemberID, isKnown bool) {
 	if t.open != nil {
 		ids = t.withoutRemoved(t.open.Drained)
 	}
-	isDrained := func(id quorum.MemberID) bool { return slices.Contains(ids, id) }
-	others := slices.DeleteFunc(slices.Clone(t.cluster.Voters), isDrained)
-	if !quorum.HasMajority(others, t.cluster.Voters) {
+	if !quorum.HasMajority(t.votersExcept(ids), t.cluster.Voters) {
 		ids = nil
 	}
 	return ids, t.cluster.IsServed
+}
+
+func (t *Tracker) votersExcept(ids []quorum.MemberID) []quorum.MemberID {
+	isExcepted := func(id quorum.MemberID) bool { return slices.Contains(ids, id) }
+	return slices.DeleteFunc(slices.Clone(t.cluster.Voters), isExcepted)
+}
+
+// hasLostMajority computes [Snapshot.HasLostMajority].
+func (t *Tracker) hasLostMajority(s Snapshot) bool {
+	if len(s.Drained) == 0 || len(t.cluster.Voters) == 0 {
+		return false
+	}
+	others := t.votersExcept(s.Drained)
+	return slices.ContainsFunc(s.Findings, func(f *verify.Finding) bool {
+		return affectsReads(f.Rule) && (!quorum.HasMajority(others, t.cluster.Voters) || splits(f, others))
+	})
 }
 
 func (t *Tracker) withoutRemoved(ids []quorum.MemberID) []quorum.MemberID {
@@ -95,6 +113,10 @@ type Snapshot struct {
 	// Findings holds the findings that have not ended, oldest first. Their keys
 	// are not redacted. They must not be modified.
 	Findings []*verify.Finding
+	// HasLostMajority is set if members still differ, and the voters that are not in
+	// Drained are too few or differ from each other. The majority of a single finding
+	// may then consist of damaged members.
+	HasLostMajority bool
 }
 
 // Snapshot returns the open incident, or the zero value if there is none.
@@ -115,6 +137,7 @@ func (t *Tracker) Snapshot() Snapshot {
 			s.ListItems = items
 		}
 	}
+	s.HasLostMajority = t.hasLostMajority(s)
 	return s
 }
 
