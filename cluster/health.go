@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -90,15 +91,48 @@ func sendHealthCheck(ctx context.Context, conn *Conn) healthResult {
 	return healthUnsupported
 }
 
-// isStalled reports whether a linearizable read gets no response by the deadline of ctx,
-// because the member cannot reach its leader or apply entries. A refusal is a response,
-// and etcd checks permissions only after that wait, so the read needs no credentials.
-func isStalled(ctx context.Context, conn *Conn) bool {
+// timeRead sends a linearizable read. It is stalled if it gets no response by the deadline
+// of ctx, because the member cannot reach its leader or apply entries. A refusal is a
+// response, and etcd checks permissions only after that wait, so the read needs no
+// credentials. The duration is zero if it says nothing about the member's speed.
+func timeRead(ctx context.Context, conn *Conn) (duration time.Duration, isStalled bool) {
+	startedAt := time.Now()
 	_, err := pb.NewKVClient(conn).Range(withRequireLeader(ctx), newLinearizableRequest())
 	// The member can notice the deadline first, and then reports it with any code.
 	deadline, _ := ctx.Deadline()
 	isLoggingIn := status.Code(err) == codes.Aborted
-	return err != nil && !isLoggingIn && !time.Now().Before(deadline)
+	isStalled = err != nil && !isLoggingIn && !time.Now().Before(deadline)
+	if isLoggingIn || (isNoResponse(err) && !isStalled) {
+		return 0, false
+	}
+	return time.Since(startedAt), isStalled
+}
+
+// recentDurations is an immutable list of the latest durations, oldest first.
+type recentDurations []time.Duration
+
+// with returns r followed by d, unless that is zero.
+func (r recentDurations) with(d time.Duration) recentDurations {
+	const maxLen = 15
+	if d == 0 {
+		return r
+	}
+	return append(slices.Clone(r[max(0, len(r)+1-maxLen):]), d)
+}
+
+func (r recentDurations) median() time.Duration {
+	if len(r) == 0 {
+		return 0
+	}
+	return slices.Sorted(slices.Values(r))[len(r)/2]
+}
+
+// refreshCertificate makes a new TLS handshake, because etcd loads a renewed certificate
+// without closing its connections.
+func (p *prober) refreshCertificate(ctx context.Context) {
+	temp := p.newConn(p.cfg.TLSConfigFor)
+	defer temp.close()
+	sendHealthCheck(ctx, temp)
 }
 
 // withRequireLeader makes a member without a leader reject a request at once.

@@ -55,6 +55,14 @@ type ProbeResult struct {
 	// VerifiedAt is when the member's data last matched that of other members,
 	// or zero if it has not been compared successfully yet.
 	VerifiedAt time.Time
+	// IsLeaderless is set if the member last reported having no leader. IsStalled is set if
+	// it is alive, but has failed several probes in a row.
+	IsLeaderless, IsStalled bool
+	// ReadDuration is the median time that the recent linearizable reads took, up to the
+	// probe's timeout. It is zero if none were sent, or the member is not reachable.
+	ReadDuration time.Duration
+	// CertificateExpiry is when the certificate of the latest TLS handshake expires, or zero.
+	CertificateExpiry time.Time
 }
 
 // LastProbe returns the cached state of the member. It does no I/O.
@@ -64,6 +72,14 @@ func (m *Member) LastProbe() ProbeResult {
 	if state.clusterID == m.clusterID && state.memberID == m.ID {
 		result.Status = state.status
 		result.RequestedAt = state.statusRequestedAt
+	}
+	result.IsLeaderless = state.isLeaderless
+	result.IsStalled = state.failed > 1 && (state.health == healthStalled || state.health == healthNotServing)
+	if result.Reachable {
+		result.ReadDuration = state.reads.median()
+	}
+	if expiry := m.prober.certificateExpiry.Load(); expiry != nil {
+		result.CertificateExpiry = *expiry
 	}
 	if v := m.prober.verified.Load(); v != nil && v.memberID == m.ID {
 		result.VerifiedAt = v.verifiedAt

@@ -25,7 +25,7 @@ const staleSeriesCleanupPeriod = 10 * time.Minute
 type Metrics struct {
 	requests, responseBytes *prometheus.CounterVec
 	unmonitoredMembers      prometheus.Gauge
-	memberUp                *prometheus.GaugeVec
+	memberUp, probeDuration *prometheus.GaugeVec
 	dataUnverifiedSince     *prometheus.GaugeVec
 	excludedSince           *prometheus.GaugeVec
 
@@ -56,6 +56,9 @@ func NewMetrics(r prometheus.Registerer) *Metrics {
 		memberUp: gauge("parallax_member_up",
 			"Whether the member responded to the last health probe, even with an error (1), or was unreachable (0).",
 			"member_id"),
+		probeDuration: gauge("parallax_member_probe_duration_seconds",
+			"Median duration of the last 15 linearizable reads with which a proxy has probed the voting member.",
+			"member_id"),
 		dataUnverifiedSince: gauge("parallax_member_unverified_since_timestamp_seconds",
 			"Unix time when the voting member's data last matched that of other members, "+
 				"or when this process first saw the member if it has not matched yet.",
@@ -68,7 +71,7 @@ func NewMetrics(r prometheus.Registerer) *Metrics {
 		lastSeenAt:         map[quorum.MemberID]time.Time{},
 	}
 	r.MustRegister(m.requests, m.responseBytes)
-	r.MustRegister(m.unmonitoredMembers, m.memberUp, m.dataUnverifiedSince, m.excludedSince)
+	r.MustRegister(m.unmonitoredMembers, m.memberUp, m.probeDuration, m.dataUnverifiedSince, m.excludedSince)
 
 	return m
 }
@@ -120,6 +123,11 @@ func (m *Metrics) observeMember(member *Member) {
 		up = 1
 	}
 	m.memberUp.WithLabelValues(label).Set(up)
+	if probe.ReadDuration > 0 {
+		m.probeDuration.WithLabelValues(label).Set(probe.ReadDuration.Seconds())
+	} else {
+		m.probeDuration.DeleteLabelValues(label)
+	}
 
 	if !member.IsLearner { // learners are not compared
 		since := probe.VerifiedAt
@@ -148,6 +156,7 @@ func (m *Metrics) pruneDepartedMembers(current []*Member, now time.Time) {
 		delete(m.firstSeenAsVoterAt, id)
 		for _, vec := range []*prometheus.MetricVec{
 			m.requests.MetricVec, m.responseBytes.MetricVec, m.memberUp.MetricVec, m.dataUnverifiedSince.MetricVec,
+			m.probeDuration.MetricVec,
 		} {
 			vec.DeletePartialMatch(prometheus.Labels{"member_id": id.String()})
 		}

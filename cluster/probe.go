@@ -27,6 +27,8 @@ const (
 	// connection is replaced. After a partition, it could otherwise hang for minutes.
 	// A new connection also discards an auth token that makes requests hang.
 	missesBeforeRedial = 5
+	// probesPerHandshake is how often a member is asked for its current certificate.
+	probesPerHandshake = 60
 )
 
 // A prober holds what is known about one endpoint. It outlives its connections.
@@ -45,6 +47,8 @@ type prober struct {
 	isForeign  atomic.Bool // the endpoint does not belong to the pinned cluster
 	verified   atomic.Pointer[verification]
 	cloneCheck cloneCheckSchedule
+
+	certificateExpiry atomic.Pointer[time.Time] // nil before the first TLS handshake
 }
 
 // A probeState is the immutable result of the probes so far.
@@ -65,6 +69,7 @@ type probeState struct {
 	misses, errors, failed, passed, silent int
 	// silentFor is the time that the silent probes span.
 	silentFor time.Duration
+	reads     recentDurations // of the linearizable reads
 
 	// These fields describe the last successful Status request.
 	identity
@@ -128,11 +133,14 @@ func (t *Tracker) probe(ctx context.Context, p *prober, timeout time.Duration) {
 	defer p.state.Store(&next)
 
 	var health healthResult
+	var readDuration time.Duration
 	var isReadStalled bool
 	var healthCheck, read sync.WaitGroup
 	defer read.Wait()
 	if t.cfg.OnRoutes != nil && !prev.isLearner {
-		read.Go(func() { t.cfg.runWithRecover(func() { isReadStalled = isStalled(probeCtx, next.conn) }) })
+		read.Go(func() {
+			t.cfg.runWithRecover(func() { readDuration, isReadStalled = timeRead(probeCtx, next.conn) })
+		})
 	}
 	healthCheck.Go(func() { t.cfg.runWithRecover(func() { health = p.checkHealth(probeCtx, next.conn) }) })
 	requestedAt := time.Now()
@@ -152,7 +160,11 @@ func (t *Tracker) probe(ctx context.Context, p *prober, timeout time.Duration) {
 	} else {
 		next.recordError(p)
 	}
+	if p.endpoint.UsesTLS() && (prev.passed+1)%probesPerHandshake == 0 {
+		p.refreshCertificate(probeCtx)
+	}
 	read.Wait()
+	next.reads = prev.reads.with(readDuration)
 	if isReadStalled && (health == healthServing || health == healthUnsupported) {
 		next.health = healthStalled
 	}

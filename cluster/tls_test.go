@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"golang.org/x/net/http2"
@@ -353,4 +354,25 @@ func TestTLS_ConfiguredPlaintextEndpointIsReportedAsUnreachable(t *testing.T) {
 				tracker.View().Members, log.String())
 		}
 	})
+}
+
+func TestTLS_NoticesRenewedServerCertificate(t *testing.T) {
+	ca := testutil.NewCA(t.TempDir())
+	var server atomic.Pointer[tls.Certificate]
+	renew := func(validity time.Duration) (expiry time.Time) {
+		expiry = time.Now().Add(validity).Truncate(time.Second)
+		server.Store(new(ca.Issue("server", testutil.WithExpiry(expiry)).Certificate))
+		return expiry
+	}
+	expiry := renew(time.Hour)
+	c := etcdtest.StartWithTLSConfig(t, 1, 7, &tls.Config{
+		GetCertificate: func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return server.Load(), nil },
+	})
+	certs := &reloadableTLSConfig{}
+	certs.current.Store(ca.ClientTLS())
+	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints(), TLSConfigFor: certs.configFor})
+	isReported := func() bool { return tracker.View().FirstCertificateExpiry().Equal(expiry) }
+	waitFor(t, "the first expiry", isReported)
+	expiry = renew(2 * time.Hour)
+	waitFor(t, "the renewed expiry", isReported)
 }

@@ -113,6 +113,9 @@ func (d *dialer) ClientHandshake(
 	if err != nil {
 		return nil, nil, d.fail(err)
 	}
+	if tlsInfo, ok := info.(credentials.TLSInfo); ok {
+		d.certificateExpiry.Store(new(tlsInfo.State.PeerCertificates[0].NotAfter))
+	}
 	return &monitoredConn{Conn: conn, owner: d}, info, nil
 }
 

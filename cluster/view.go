@@ -3,6 +3,7 @@ package cluster
 import (
 	"slices"
 	"strconv"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
@@ -64,6 +65,17 @@ func (v *View) Conns() []*Conn {
 func (v *View) HasConn(id quorum.MemberID, conn *Conn) bool {
 	m := v.Member(id)
 	return m != nil && conn != nil && m.Conn() == conn
+}
+
+// FirstCertificateExpiry returns the earliest [ProbeResult.CertificateExpiry] of the
+// members, or zero if none has one.
+func (v *View) FirstCertificateExpiry() (first time.Time) {
+	for _, m := range v.Members {
+		if at := m.LastProbe().CertificateExpiry; !at.IsZero() && (first.IsZero() || at.Before(first)) {
+			first = at
+		}
+	}
+	return first
 }
 
 // FormatID formats a cluster ID or lease ID in hexadecimal, as etcd does.

@@ -240,6 +240,16 @@ type Decision struct {
 	// LacksFailover is set if the cluster has several voters, but all endpoints that
 	// clients could use lead to the same one.
 	LacksFailover bool
+	// LoadBalancers lists the endpoints through which clients can reach any member.
+	// ReliesOnLoadBalancer is set if clients have no others.
+	LoadBalancers        []endpoint.Endpoint
+	ReliesOnLoadBalancer bool
+}
+
+// IsInRotation reports whether ep is healthy and can receive clients.
+func (d Decision) IsInRotation(ep endpoint.Endpoint) bool {
+	return slices.Contains(slices.Concat(d.Priority...), ep) &&
+		!slices.ContainsFunc(d.Exclusions, func(e Exclusion) bool { return e.Endpoint == ep })
 }
 
 // IsDrained reports whether a member is among the divergent ones, and clients have been
@@ -248,7 +258,9 @@ func (d Decision) IsDrained(id quorum.MemberID) bool {
 	keepsClients := func(e Exclusion) bool {
 		return e.Status.MemberID == id && !e.Status.IsLoadBalancer && e.Action != endpoint.Close
 	}
-	return slices.Contains(d.Pin.DivergentIDs, id) && !slices.ContainsFunc(d.Exclusions, keepsClients)
+	isOpen := func(ep endpoint.Endpoint) bool { return d.Actions[ep] != endpoint.Close }
+	return slices.Contains(d.Pin.DivergentIDs, id) && !slices.ContainsFunc(d.Exclusions, keepsClients) &&
+		!slices.ContainsFunc(d.LoadBalancers, isOpen)
 }
 
 const (
@@ -381,6 +393,12 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 	r.leaveLoadBalancers(candidates, decision.Actions)
 	r.drainForgotten(now, decision.Actions)
 	decision.LacksFailover = r.lacksFailover(candidates)
+	balancers := filterEndpoints(candidates, func(s EndpointStatus) bool { return s.IsLoadBalancer })
+	decision.LoadBalancers = endpointsOf(balancers)
+	if len(balancers) > 0 && len(balancers) == len(candidates) {
+		// Discovering the members takes a few probes.
+		decision.ReliesOnLoadBalancer = !r.FailoverToDiscovered || balancers[0].PassedProbes >= probesToDrain
+	}
 	return decision
 }
 

@@ -19,7 +19,8 @@ type Difference struct {
 	// ComparedAtRevision is the revision at which the key was compared.
 	ComparedAtRevision int64 `json:"revision,omitempty"`
 	// WriteRevision is the revision of the oldest known write of the key that only some
-	// members have. Differences are listed in this order.
+	// members have. For a deletion during an incident, it can be the revision at which that
+	// was noticed. Differences are listed in this order.
 	WriteRevision int64 `json:"write_revision,omitempty"`
 	// DivergentMemberIDs lists the members that differ from the majority. It is
 	// empty if there is no majority, or if only snapshot files differ.

@@ -156,9 +156,17 @@ func (r *Report) AddFindings(s *Findings, formatKey KeyFormatter) {
 			m.Status = MemberConflicting
 		}
 	}
-	if len(tied) > 0 && !r.HasNotice(CodeNoMajority) {
+	if len(tied) > 0 {
+		r.WarnOfNoMajority(tied)
+	}
+}
+
+// WarnOfNoMajority adds the warning that no majority of the given members agrees, unless
+// r has it.
+func (r *Report) WarnOfNoMajority(memberIDs []string) {
+	if !r.HasNotice(CodeNoMajority) {
 		r.Warn(Noticef(CodeNoMajority, "The members have different data and no majority agrees, so Parallax cannot "+
-			"determine which have diverged.").WithMembers(tied...))
+			"determine which have diverged.").WithMembers(memberIDs...))
 	}
 }
 

@@ -36,8 +36,8 @@ type Drain struct {
 	Clients List[Client] `json:"clients"`
 	// Caches says what has become of the data that the proxy's clients had cached.
 	Caches CacheState `json:"caches"`
-	// IsResetPending is true while a second reset may follow. Until then, the clients of
-	// kube-apiserver can still have wrong data.
+	// IsResetPending is true while watches have yet to be ended, or a second reset may
+	// follow. Until then, the clients of kube-apiserver can still have wrong data.
 	IsResetPending bool `json:"reset_pending"`
 	// NotReset lists up to 20 clients whose watches a reset could not end. They need
 	// a restart if they cache data.

@@ -15,6 +15,8 @@ type MonitoringStatus struct {
 	// Activity describes recent_keys and full_scan. Its wording may change between releases.
 	Activity List[AccountLine] `json:"activity"`
 
+	// Clients says whether clients are served. Only a proxy reports it.
+	Clients *ClientStatus `json:"clients,omitempty"`
 	// Traffic counts client requests since the instance started.
 	Traffic TrafficCounts `json:"traffic"`
 	// NextStep says what the operator should do, and introduces next_command if

@@ -64,6 +64,8 @@ const (
 	CodeEndpointUnusable NoticeCode = "endpoint_unusable"
 	// CodeMemberUnreachable means that Parallax could not connect to a member.
 	CodeMemberUnreachable NoticeCode = "member_unreachable"
+	// CodeMemberUnhealthy means that a member is alive, but is stalled or has no leader.
+	CodeMemberUnhealthy NoticeCode = "member_unhealthy"
 	// CodeMemberNotCompared means that a member responded, but some or all of its
 	// keys could not be compared.
 	CodeMemberNotCompared NoticeCode = "member_not_compared"
@@ -111,6 +113,9 @@ const (
 	CodeProbesRefused NoticeCode = "probes_refused"
 	// CodeNoFailover means that the proxy can use only one member of a larger cluster.
 	CodeNoFailover NoticeCode = "no_failover"
+	// CodeLoadBalancer means that the proxy reaches the members only through a load
+	// balancer, and so cannot keep clients away from any of them.
+	CodeLoadBalancer NoticeCode = "load_balancer"
 
 	// CodeNotReady means that the instance is failing its readiness check.
 	CodeNotReady NoticeCode = "not_ready"

@@ -240,6 +240,15 @@ type Member struct {
 	// ClientConnections is the number of client connections that this instance
 	// relays to the member. Only the status of a proxy has it.
 	ClientConnections *int `json:"client_connections,omitempty"`
+	// Routing says whether this instance sends clients to the member. It is absent unless
+	// the instance is a proxy that can use the member or has drained it.
+	Routing MemberRouting `json:"routing,omitempty"`
+	// ProbeSeconds is the median duration of the last 15 linearizable reads with which
+	// a proxy has probed the member. A read is abandoned after one second.
+	ProbeSeconds float64 `json:"probe_seconds,omitempty"`
+	// CertificateExpiresAt is when the member's server certificate expires. Only the
+	// status of an instance that reaches the member with TLS has it.
+	CertificateExpiresAt Time `json:"certificate_expires_at,omitzero"`
 	// LastVerifiedAt is when "parallax serve" last found a response of this member
 	// equal to those of others. It is absent if that has not happened since the
 	// member last became reachable.
@@ -281,6 +290,10 @@ const (
 	MemberConflicting MemberStatus = "conflicting"
 	// MemberUnreachable means that the member did not respond.
 	MemberUnreachable MemberStatus = "unreachable"
+	// MemberNoLeader means that the member responds, but has no leader.
+	MemberNoLeader MemberStatus = "no_leader"
+	// MemberStalled means that the member is alive, but does not serve reads in time.
+	MemberStalled MemberStatus = "stalled"
 	// MemberUnverified means that the member has not been fully compared for
 	// another reason.
 	MemberUnverified MemberStatus = "unverified"

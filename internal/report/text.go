@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"maps"
+	"math"
 	"regexp"
 	"slices"
 	"strconv"
@@ -86,7 +87,8 @@ func (r *Report) headline(status string) string {
 	return status + ". " + summary
 }
 
-// accountSections describes the open incident, or else the recent work and the last one.
+// accountSections describes the open incident, or else the recent work and the last one,
+// and what has happened to the clients.
 func (r *Report) accountSections(width int) (sections [][]string) {
 	add := func(account []AccountLine, lines ...string) {
 		for _, line := range account {
@@ -96,6 +98,9 @@ func (r *Report) accountSections(width int) (sections [][]string) {
 	}
 	if r.Incident != nil {
 		add(r.Incident.Account)
+	}
+	if r.Monitoring != nil && r.Monitoring.Clients != nil {
+		add(r.Monitoring.Clients.Account)
 	}
 	if r.Monitoring != nil && len(r.Differences) == 0 {
 		add(r.Monitoring.Activity)
@@ -162,14 +167,14 @@ func (r *Report) memberTable(color bool) []string {
 	header := []string{"MEMBER", "ROLE", "REVISION"}
 	hasClients := slices.ContainsFunc(r.Members, func(m Member) bool { return m.ClientConnections != nil })
 	if hasClients {
-		header = append(header, "CLIENTS")
+		header = append(header, "CLIENTS", "PROBE")
 	}
 	var rows [][]string
 	for _, m := range r.Members {
 		role := cmp.Or(escape.Text(string(m.Role)), "-")
 		row := []string{escape.Text(m.DisplayName()), role, numberOrDash(m.Revision)}
 		if hasClients {
-			row = append(row, strconv.Itoa(*cmp.Or(m.ClientConnections, new(int))))
+			row = append(row, strconv.Itoa(*cmp.Or(m.ClientConnections, new(int))), millisecondsOrDash(m.ProbeSeconds))
 		}
 		rows = append(rows, append(row, colorize(string(m.Status), string(m.Status), color)))
 	}
@@ -468,6 +473,13 @@ func numberOrDash(n int64) string {
 		return "-"
 	}
 	return strconv.FormatInt(n, 10)
+}
+
+func millisecondsOrDash(seconds float64) string {
+	if seconds == 0 {
+		return "-"
+	}
+	return fmt.Sprintf("%.0f ms", math.Ceil(1000*seconds))
 }
 
 func escapeAll(texts []string) []string {

@@ -90,6 +90,7 @@ func (s *server) checkMemberReachable() error {
 func (s *server) statusReport() *report.Report {
 	r := report.New(time.Now())
 	r.Members = status.Members(s.members)
+	status.AddProbes(r, s.members.View())
 	obs := status.InstanceState{Mode: report.ModeObserver, MemberProblems: status.MemberProblems(s.members, r.Members)}
 	if s.proxy != nil {
 		obs.Mode = report.ModeProxy
@@ -117,10 +118,8 @@ func (s *server) statusReport() *report.Report {
 	if s.proxy != nil {
 		r.Monitoring.Traffic.RelayedCalls = s.proxy.Metrics.TotalCalls()
 		s.addClientConnections(r)
-	}
-	if s.divergenceDetector != nil {
-		account := s.divergenceDetector.Incident().Account()
-		status.AddAccount(r, account, s.containment.drainOf(account.ID), s.names)
+		s.addRouting(r)
+		status.AddClientStatus(r, s.proxy.Admission(), s.failovers.list(), s.cfg.Shadow && s.cfg.DrainDivergent)
 	}
 
 	for _, check := range s.readinessChecks() {
@@ -130,6 +129,10 @@ func (s *server) statusReport() *report.Report {
 	}
 	r.Warnings = slices.Concat(r.Warnings, s.startupWarnings,
 		status.RoutingNotices(s.members.RoutingDecision(), s.proxy != nil, s.names.Member))
+	if s.divergenceDetector != nil {
+		account := s.divergenceDetector.Incident().Account()
+		status.AddAccount(r, account, s.containment.drainOf(account.ID), s.names)
+	}
 	status.SetNextStep(r, s.checkCommand())
 	return r
 }
@@ -160,6 +163,24 @@ func (s *server) addClientConnections(r *report.Report) {
 	}
 	for i, m := range r.Members {
 		r.Members[i].ClientConnections = new(counts[m.ID])
+	}
+}
+
+// addRouting sets [report.Member.Routing]. A member can have several endpoints.
+func (s *server) addRouting(r *report.Report) {
+	view, decision := s.members.View(), s.members.RoutingDecision()
+	for _, member := range view.Members {
+		leadsElsewhere := func(ep endpoint.Endpoint) bool { return view.MemberAt(ep) != member }
+		endpoints := slices.DeleteFunc(slices.Concat(decision.Priority...), leadsElsewhere)
+		switch m := r.Member(member.ID.String()); {
+		case m == nil:
+		case decision.IsDrained(member.ID):
+			m.Routing = report.RoutingDrained
+		case slices.ContainsFunc(endpoints, decision.IsInRotation):
+			m.Routing = report.RoutingInRotation
+		case len(endpoints) > 0:
+			m.Routing = report.RoutingAvoided
+		}
 	}
 }
 

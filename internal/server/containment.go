@@ -37,6 +37,7 @@ type containment struct {
 type watchResetter interface {
 	EndpointsUsedSince(time.Time) []endpoint.Endpoint
 	ResetWatches()
+	IsResetting() bool
 }
 
 // A routingUpdate is a decision, and the connections that the proxy has closed for it.
@@ -92,23 +93,33 @@ func (c *containment) handle(u routingUpdate) {
 	for _, id := range u.Pin.DivergentIDs {
 		var closed []proxy.Client
 		for _, e := range u.Exclusions {
-			if e.Status.MemberID == id {
+			if e.Status.MemberID == id && !e.Status.IsLoadBalancer {
 				closed = append(closed, u.closed[e.Endpoint]...)
 			}
 		}
+		for _, ep := range u.LoadBalancers {
+			closed = append(closed, u.closed[ep]...)
+			delete(u.closed, ep) // they count for only one member
+		}
 		wasDrained := slices.Contains(c.drained, id)
-		if len(closed) > 0 || u.IsDrained(id) && !wasDrained {
+		if len(closed) > 0 || (u.IsDrained(id) && !wasDrained) {
 			c.onDrained(id, closed)
 		}
 		// A member on which clients fall back has to be drained anew.
-		if u.IsDrained(id) || wasDrained && !c.hasClients(id) {
+		if u.IsDrained(id) || (wasDrained && !c.hasClients(id)) {
 			drained = append(drained, id)
 		}
 	}
-	c.drained = drained
 
 	// The drain is also lifted if a majority is divergent.
 	open := c.server.divergenceDetector.Incident().Snapshot()
+	for _, id := range c.drained {
+		if slices.Contains(open.Drained, id) && !slices.Contains(u.Pin.DivergentIDs, id) {
+			c.server.log.Error("lifted the drain of a divergent member", "member", c.server.names.Member(id),
+				"hint", "no majority agrees, so clients can use any member; see 'parallax runbook sides'")
+		}
+	}
+	c.drained = drained
 	isInUse := slices.ContainsFunc(open.Drained, func(id quorum.MemberID) bool {
 		return !slices.Contains(drained, id) && c.hasClients(id)
 	})
@@ -141,12 +152,12 @@ func (c *containment) onDrained(id quorum.MemberID, closed []proxy.Client) {
 
 	event := c.newEvent(divergencelog.Drained, id)
 	event.Count, event.Clients = int64(len(closed)), status.AddClients(nil, closed...)
-	event.Summary = status.DescribeMove(event.Count, event.Clients) + " away from " + event.Member
+	event.Summary = status.DescribeMove(event.Count, event.Clients) + " to drain " + event.Member
 	s.recorder.log.Append(event)
 
 	switch caches {
 	case report.CachesReset:
-		c.reset(id, "clients list again, because they may have cached data from "+event.Member)
+		c.reset(id, "watches are being ended, because clients may have cached data from "+event.Member)
 		c.repeats[id] = &repeatedReset{closedAt: time.Now()}
 	case report.CachesStale:
 		s.log.Warn("clients may have cached data from a divergent member", "member", event.Member,
@@ -173,7 +184,7 @@ func (c *containment) mayHaveServedClients(id quorum.MemberID) bool {
 func (c *containment) hasClients(id quorum.MemberID) bool {
 	return slices.ContainsFunc(c.proxy.EndpointsUsedSince(time.Now()), func(ep endpoint.Endpoint) bool {
 		m := c.server.members.View().MemberAt(ep)
-		return m != nil && m.ID == id
+		return (m != nil && m.ID == id) || slices.Contains(c.server.members.RoutingDecision().LoadBalancers, ep)
 	})
 }
 
@@ -195,7 +206,7 @@ func (c *containment) repeatResets(divergentIDs []quorum.MemberID) {
 		switch {
 		case clusterRevision <= r.revision:
 		case time.Since(r.closedAt) >= proxy.ResetDelay:
-			c.reset(id, "clients list once more, because the cluster has passed the last revision that they saw")
+			c.reset(id, "watches are being ended again, because the cluster has passed the member's revision")
 			delete(c.repeats, id)
 		case r.isFinal:
 			delete(c.repeats, id)
@@ -243,7 +254,7 @@ func (c *containment) addToDrain(incidentID string, closed []proxy.Client, cache
 		c.incidentID, c.drain = incidentID, report.Drain{DrainedAt: report.Time{Time: time.Now()}, Caches: caches}
 	}
 	if caches == report.CachesReset {
-		c.drain.Caches = caches
+		c.drain.Caches, c.drain.IsResetPending = caches, true
 	}
 	c.drain.Connections += int64(len(closed))
 	c.drain.Clients = status.AddClients(c.drain.Clients, closed...)
@@ -260,5 +271,7 @@ func (c *containment) drainOf(incidentID string) *report.Drain {
 	if incidentID != c.incidentID {
 		return nil
 	}
-	return new(c.drain)
+	drain := c.drain
+	drain.IsResetPending = drain.IsResetPending || c.proxy.IsResetting()
+	return &drain
 }

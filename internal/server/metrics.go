@@ -33,6 +33,7 @@ func (s *server) initMetrics() {
 // it labels Parallax's own metrics with the cluster ID once that is known, so
 // that alerts can distinguish clusters.
 func (s *server) gatherMetrics() ([]*dto.MetricFamily, error) {
+	s.certs.watcher.Metrics.SetMemberExpiry(s.members.View().FirstCertificateExpiry())
 	families, err := s.registry.Gather()
 
 	// The view retains the ID even while no member is reachable.

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"sync"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
@@ -45,6 +46,7 @@ func (s *server) initProxy(ctx context.Context) error {
 		Logger:                    s.log,
 		Metrics:                   proxy.NewMetrics(s.registerer),
 	}
+	s.failovers = &failoverHistory{usage: s.proxy, memberName: s.names.Member}
 	if s.cfg.Shadow {
 		sampler, guarantees := s.divergenceDetector.Sampler(), s.divergenceDetector.GuaranteeChecker()
 		s.proxy.NewInspectors = func(ep endpoint.Endpoint) tap.Inspectors {
@@ -57,9 +59,11 @@ func (s *server) initProxy(ctx context.Context) error {
 }
 
 func (s *server) setRoutes(routes endpoint.Routes) {
+	decision := s.members.RoutingDecision()
+	s.failovers.observe(time.Now(), decision)
 	closed := s.proxy.SetRoutes(routes)
 	if s.containment != nil {
-		s.containment.observe(routingUpdate{Decision: s.members.RoutingDecision(), closed: closed})
+		s.containment.observe(routingUpdate{Decision: decision, closed: closed})
 	}
 }
 
@@ -100,7 +104,7 @@ func (s *server) serveClients(wg *sync.WaitGroup) {
 			"hint", "raise the open file limit (ulimit -n, or LimitNOFILE in systemd), or lower --max-connections")
 	}
 	for _, listener := range s.clientListeners {
-		s.log.Info("serving clients",
+		s.log.Info("listening for clients",
 			"address", listener.Addr().String(), "tls", listener.TLSConfig != nil, "endpoints", s.cfg.Endpoints)
 		wg.Go(func() { _ = s.proxy.Serve(listener) })
 	}
@@ -120,7 +124,7 @@ func (s *server) drainClients(ctx context.Context) {
 	if err := s.proxy.Shutdown(ctx); err != nil {
 		s.log.Warn("closed client connections that were still open at the shutdown timeout",
 			"timeout", s.cfg.ShutdownTimeout,
-			"hint", "watches reconnect automatically; if other requests failed, increase --shutdown-timeout")
+			"hint", "if requests other than watches failed, increase --shutdown-timeout")
 	}
 }
 

@@ -59,6 +59,8 @@ func newResetFixture(t *testing.T) *resetFixture {
 
 func (f *resetFixture) ResetWatches() { f.numResets++ }
 
+func (f *resetFixture) IsResetting() bool { return false }
+
 func (f *resetFixture) EndpointsUsedSince(t time.Time) (used []endpoint.Endpoint) {
 	for ep, until := range f.usedUntil {
 		if !until.Before(t) {

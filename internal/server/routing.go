@@ -18,8 +18,8 @@ type routingLogger struct {
 	isProxy bool
 
 	// drained holds the logged exclusions of the endpoints that have not returned.
-	drained                  map[endpoint.Endpoint]routing.Exclusion
-	wasBlind, lackedFailover bool
+	drained  map[endpoint.Endpoint]routing.Exclusion
+	previous routing.Decision
 }
 
 func (l *routingLogger) logDecision(decision routing.Decision) {
@@ -42,22 +42,27 @@ func (l *routingLogger) logDecision(decision routing.Decision) {
 		}
 	}
 	for ep := range l.drained {
-		if _, isOut := drained[ep]; !isOut && l.isProxy {
+		if l.isProxy && decision.IsInRotation(ep) {
 			l.log.Info("endpoint is back in rotation", "endpoint", ep)
 		}
 	}
 	l.drained = drained
 
-	if l.isProxy && decision.IsBlind && !l.wasBlind {
+	if l.isProxy && decision.IsBlind && !l.previous.IsBlind {
 		l.log.Warn("members refuse Status probes; balancing clients over the endpoints that are alive",
 			"hint", "Parallax cannot recognize a wiped, restored or divergent member until the members "+
 				"accept its credentials; the error for each endpoint is logged separately")
 	}
-	if l.isProxy && decision.LacksFailover && !l.lackedFailover {
+	if l.isProxy && decision.LacksFailover && !l.previous.LacksFailover {
 		l.log.Warn("clients can use only one member of the cluster", "voters", len(decision.Pin.Voters),
 			"hint", "list the others in --endpoints, or set --failover-to-discovered")
 	}
-	l.wasBlind, l.lackedFailover = decision.IsBlind, decision.LacksFailover
+	if l.isProxy && decision.ReliesOnLoadBalancer && !l.previous.ReliesOnLoadBalancer {
+		l.log.Warn("cannot keep clients away from a member behind a load balancer",
+			"endpoints", decision.LoadBalancers,
+			"hint", "list the members in --endpoints, or set --failover-to-discovered")
+	}
+	l.previous = decision
 }
 
 func (l *routingLogger) logDrain(e routing.Exclusion, pinned routing.Cluster) {

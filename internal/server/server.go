@@ -124,7 +124,8 @@ type server struct {
 	certs              certificates
 	dialer             *rawconn.Dialer // shared, so that clients reach the addresses that are probed
 	members            *cluster.Tracker
-	proxy              *proxy.Proxy // nil if --listen-client-urls is empty
+	proxy              *proxy.Proxy     // nil if --listen-client-urls is empty
+	failovers          *failoverHistory // nil without the proxy
 	clientListeners    []*proxy.Listener
 	inShutdown         atomic.Bool      // fails the readiness check once shutdown begins
 	divergenceDetector *shadow.Detector // nil if the shadow is disabled
@@ -310,7 +311,7 @@ func (s *server) withDiskTimeout(path string, access func()) bool {
 	finished := runWithTimeout(diskTimeout, access)
 	if !finished {
 		s.log.Error("timed out reading a file; continuing without it", "path", path,
-			"hint", "client traffic is not affected; check the disk, and then restart Parallax")
+			"hint", "check the disk, and then restart Parallax")
 	}
 	return finished
 }

@@ -103,7 +103,7 @@ func (s *server) applyPauseFile() {
 	s.divergenceDetector.SetPaused(paused)
 	if paused {
 		s.log.Warn("paused consistency checks because the pause file exists", "path", s.cfg.ShadowPauseFile,
-			"hint", "client traffic is not affected; delete the file to resume the checks")
+			"hint", "a new divergence goes unnoticed until you delete the file")
 	} else {
 		s.log.Info("resumed consistency checks because the pause file was removed", "path", s.cfg.ShadowPauseFile)
 	}

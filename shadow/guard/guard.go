@@ -53,7 +53,7 @@ func (g *Guard) RunWithRecover(f func()) {
 		if g.logger != nil {
 			// The panic value is not logged, because it may contain client data.
 			g.logger.Error("recovered from a panic in a background check",
-				"hint", "client traffic is not affected; please report this bug", "stack", string(debug.Stack()))
+				"hint", "please report this bug", "stack", string(debug.Stack()))
 		}
 	}()
 	f()

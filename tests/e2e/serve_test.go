@@ -27,7 +27,7 @@ func TestServe_StartsBeforeMembers(t *testing.T) {
 		t.Fatal(err)
 	}
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true, SkipReadyWait: true})
-	waitForLogLine(t, p, "serving clients")
+	waitForLogLine(t, p, "listening for clients")
 	if _, err := memberIDOfNewConn(t, p); err == nil {
 		t.Error("a client was served without any member")
 	}

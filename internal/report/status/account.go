@@ -2,8 +2,10 @@ package status
 
 import (
 	"fmt"
+	"slices"
 	"time"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/shadow/incident"
@@ -15,7 +17,8 @@ const SharedDamageWarning = `, but it may be damaged data, because a majority wa
 	`see "parallax runbook sides"`
 
 // AddAccount adds the account of the open or the last incident to r, after
-// [AddIncident]. drain is nil unless a proxy has drained a member.
+// [AddIncident], [AddClientStatus] and [RoutingNotices].
+// drain is nil unless a proxy has drained a member.
 func AddAccount(r *report.Report, a incident.Account, drain *report.Drain, names Namer) {
 	if a.ID == "" {
 		return
@@ -51,7 +54,9 @@ func AddAccount(r *report.Report, a incident.Account, drain *report.Drain, names
 		add("Earliest", names.Describe(a.Findings[0]))
 	}
 	add("Also", findings.DescribeOtherKeys(names.formatKey))
-	if drain != nil {
+	if exposure := describeExposure(r, a); exposure != "" {
+		add("Clients", "not protected, because "+exposure+"; they can read wrong data and lose writes")
+	} else if drain != nil {
 		add("Clients", describeDrain(drain))
 	} else if len(a.Drained) > 0 {
 		add("Clients", "unknown, because this process has moved none; one that used "+
@@ -60,6 +65,29 @@ func AddAccount(r *report.Report, a incident.Account, drain *report.Drain, names
 	if len(a.Drained) > 0 {
 		add("Writes", "whether any were lost is unknown here; the repair lists those that it can confirm")
 	}
+}
+
+// describeExposure returns why the clients of a proxy can use a member whose keys may be
+// wrong, or "" if they cannot.
+func describeExposure(r *report.Report, a incident.Account) string {
+	if r.Incident == nil || r.Monitoring == nil || r.Monitoring.Clients == nil {
+		return ""
+	}
+	isUsable := func(id quorum.MemberID) bool {
+		m := r.Member(id.String())
+		return m != nil && m.Routing != report.RoutingDrained
+	}
+	switch {
+	case r.HasNotice(report.CodeNoMajority):
+		return "no majority agrees"
+	case !slices.ContainsFunc(a.Drained, isUsable):
+		return ""
+	case !r.Monitoring.Clients.DrainsDivergent:
+		return "--drain-divergent is off"
+	case r.HasNotice(report.CodeLoadBalancer):
+		return "a load balancer chooses their member"
+	}
+	return "Parallax has no healthy member to move them to"
 }
 
 // describeResolution returns "" if the incident is open.

@@ -3,12 +3,97 @@ package status
 import (
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/proxy"
 )
+
+const (
+	// maxRefusalAge is how long the status lists a refusal.
+	maxRefusalAge = 24 * time.Hour
+	maxDetailLen  = 300
+)
+
+// AddClientStatus adds what the clients of a proxy have experienced, after [FillReport].
+func AddClientStatus(r *report.Report, admission proxy.Admission, failovers []report.Failover, drainsDivergent bool) {
+	c := &report.ClientStatus{HasServed: admission.HasServed, DrainsDivergent: drainsDivergent, Failovers: failovers}
+	r.Monitoring.Clients = c
+	now := r.CreatedAt.Time
+	add := func(label, text string) {
+		c.Account = append(c.Account, report.AccountLine{Label: label, Text: escape.Text(text)})
+	}
+	for _, series := range admission.Refusals {
+		if now.Sub(series.LastAt) > maxRefusalAge {
+			continue
+		}
+		detail := strings.ReplaceAll(series.Err.Error(), "\n", "; ") // there is a line for each endpoint
+		refusal := report.Refusal{
+			Reason: series.Reason, Connections: series.Connections, Address: series.Address,
+			FirstAt: report.Time{Time: series.FirstAt}, LastAt: report.Time{Time: series.LastAt},
+			Detail: escape.Text(truncate(detail, maxDetailLen)),
+		}
+		c.Refusals = append(c.Refusals, refusal)
+		add("Refused", describeRefusal(refusal, now))
+	}
+	for _, f := range failovers {
+		add("Failover", describeFailover(f))
+	}
+	if !drainsDivergent {
+		add("Drain", "off (--drain-divergent or --shadow), so clients stay on a member that diverges")
+	}
+
+	c.IsRefusing = admission.IsBlocked && hasRecentRefusal(c, now)
+	switch {
+	case !c.IsRefusing:
+	case r.Status == report.StatusConsistent:
+		r.Summary = "no difference has been found, but clients are being refused"
+	default:
+		r.Summary += "; clients are being refused"
+	}
+}
+
+func hasRecentRefusal(c *report.ClientStatus, now time.Time) bool {
+	return slices.ContainsFunc(c.Refusals, func(r report.Refusal) bool {
+		return now.Sub(r.LastAt.Time) <= proxy.RefusalWindow
+	})
+}
+
+func describeRefusal(r report.Refusal, now time.Time) string {
+	text := report.Plural(r.Connections, "connection")
+	if r.Connections > 1 {
+		text += ", the last"
+	}
+	if r.Address != "" {
+		text += " from " + r.Address
+	}
+	return text + ", " + formatAge(now.Sub(r.LastAt.Time)) + ": " + r.Detail
+}
+
+var (
+	failoverCauses = map[report.FailoverCause]string{
+		report.FailoverDisconnected: "disconnected",
+		report.FailoverSilent:       "did not respond",
+		report.FailoverNoLeader:     "had no leader",
+		report.FailoverStalled:      "stalled",
+	}
+	failoverActions = map[string]string{"redirect": "redirected", "drain": "drained", "close": "closed"}
+)
+
+func describeFailover(f report.Failover) string {
+	duration := "ongoing"
+	if !f.EndedAt.IsZero() {
+		duration = "for " + max(time.Second, f.EndedAt.Sub(f.StartedAt.Time).Round(time.Second)).String()
+	}
+	text := fmt.Sprintf("%s UTC, %s: %s %s",
+		f.StartedAt.UTC().Format(time.DateTime), duration, f.Member, failoverCauses[f.Cause])
+	if f.Connections > 0 {
+		text += fmt.Sprintf(" (%s %s)", report.Plural(f.Connections, "connection"), failoverActions[f.Action])
+	}
+	return text
+}
 
 // AddClients returns a copy of list with the clients that it lacks, up to
 // [report.MaxClients]. Their names are shortened and escaped.
@@ -23,15 +108,15 @@ func AddClients(list []report.Client, clients ...proxy.Client) []report.Client {
 	return list
 }
 
-// DescribeMove returns a clause such as "2 connections from app (10.0.0.1) were moved".
+// DescribeMove returns a clause such as "2 connections from app (10.0.0.1) were closed".
 func DescribeMove(connections int64, clients []report.Client) string {
 	switch connections {
 	case 0:
-		return "no connection had to be moved"
+		return "no connection had to be closed"
 	case 1:
-		return "1 connection from " + describeClients(clients) + " was moved"
+		return "1 connection from " + describeClients(clients) + " was closed"
 	}
-	return report.Plural(connections, "connection") + " from " + describeClients(clients) + " were moved"
+	return report.Plural(connections, "connection") + " from " + describeClients(clients) + " were closed"
 }
 
 func describeClients(clients []report.Client) string {
@@ -60,7 +145,8 @@ func describeDrain(d *report.Drain) string {
 	case d.Caches == report.CachesStale:
 		return text + "; restart the clients that cache data, such as kube-apiserver"
 	case d.IsResetPending:
-		return text + ", and the reset of watches is not complete until the cluster passes the member's revision"
+		return text + ", and the reset of watches is not complete yet; it can take until the cluster passes " +
+			"the member's revision"
 	case len(d.NotReset) > 0:
 		return text + ", and watches were reset, except that a cache in " + describeClients(d.NotReset) +
 			" needs a restart"

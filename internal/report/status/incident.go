@@ -41,6 +41,21 @@ func AddIncident(r *report.Report, s incident.Snapshot, names Namer) {
 		delete(m.DifferenceCounts, verify.KeyRevisionMismatch)
 	}
 	r.Summary = names.summarize(s, &findings)
+	if s.HasLostMajority {
+		markAllConflicting(r)
+	}
+}
+
+// markAllConflicting withdraws the verdict on each member.
+func markAllConflicting(r *report.Report) {
+	var ids []string
+	for i, m := range r.Members {
+		if m.Status != report.MemberUnreachable {
+			r.Members[i].Status = report.MemberConflicting
+			ids = append(ids, m.ID)
+		}
+	}
+	r.WarnOfNoMajority(ids)
 }
 
 // findOrAddMember returns the report's entry for a member. A restored incident
@@ -63,6 +78,8 @@ func (n Namer) summarize(s incident.Snapshot, findings *report.Findings) string 
 		return "the divergent member was removed, and Parallax is waiting for a full scan to verify the cluster"
 	case findings.IsEmpty():
 		return "Parallax is waiting for a full scan to show whether the data still differs on " + list(s.Suspects)
+	case s.HasLostMajority:
+		return "more than one member has diverged, and no majority agrees"
 	case len(divergent) == 0 || len(others) == 0:
 		return list(s.Suspects) + " differ, and no majority agrees"
 	case len(divergent) == 1:
@@ -83,6 +100,8 @@ func formatIDs(ids []quorum.MemberID) []string {
 // checkCommand is the "parallax check" command for this cluster.
 func SetNextStep(r *report.Report, checkCommand string) {
 	isDivergent := func(m report.Member) bool { return m.Status == report.MemberDivergent }
+	clients := r.Monitoring.Clients
+	isRefusing := clients != nil && clients.IsRefusing
 	switch {
 	case r.Incident != nil && len(r.Differences) == 0 && !slices.ContainsFunc(r.Members, isDivergent):
 		r.Monitoring.NextStep = "Do not restart any member. " +
@@ -99,12 +118,19 @@ func SetNextStep(r *report.Report, checkCommand string) {
 		}
 	case r.HasNotice(report.CodeAlarmActive):
 		r.Monitoring.NextStep, r.NextCommand = "To deal with the alarm, see:", "parallax runbook alarm"
+	case len(r.Members) == 1 && (!isRefusing || r.Members[0].Status == report.MemberUnreachable):
+		r.Monitoring.NextStep = `If the only member crashes, or "parallax check" finds damage, see:`
+		r.NextCommand = "parallax runbook restore"
+	case clients != nil && hasRecentRefusal(clients, r.CreatedAt.Time):
+		r.Monitoring.NextStep, r.NextCommand = "If the refused clients are yours, see:", "parallax runbook refused"
 	case r.Status == report.StatusInconclusive:
 		r.Monitoring.NextStep, r.NextCommand = "If this status lasts, see:", "parallax runbook unverified"
 	case len(r.Warnings) > 0:
 		r.Monitoring.NextStep = "Review the warnings above."
 	case r.LastIncident != nil:
 		r.Monitoring.NextStep = "Review the last incident above, if you have not done so yet."
+	case clients != nil && !clients.HasServed:
+		r.Monitoring.NextStep = "No client has been served yet. If you expect one, check its endpoint and its log."
 	default:
 		r.Monitoring.NextStep = "No action is needed."
 	}

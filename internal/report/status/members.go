@@ -68,6 +68,23 @@ func Members(tracker *cluster.Tracker) []report.Member {
 	return members
 }
 
+// AddProbes adds to a result of [Members] what the continuous probes of an instance show.
+func AddProbes(r *report.Report, view *cluster.View) {
+	for _, member := range view.Members {
+		m, probe := r.Member(member.ID.String()), member.LastProbe()
+		if m == nil {
+			continue
+		}
+		m.ProbeSeconds, m.CertificateExpiresAt.Time = probe.ReadDuration.Seconds(), probe.CertificateExpiry
+		switch {
+		case probe.IsLeaderless && m.Status == report.MemberOK:
+			m.Status = report.MemberNoLeader
+		case probe.IsStalled:
+			m.Status = report.MemberStalled
+		}
+	}
+}
+
 // MemberProblems explains, by member ID, why each of the unreachable members
 // cannot be used. members must be a result of [Members]. It alone decides which
 // members are unreachable, because the tracker's state may have changed since.

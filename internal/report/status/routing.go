@@ -40,6 +40,11 @@ func RoutingNotices(decision routing.Decision, isProxy bool, name func(quorum.Me
 			"members, and cannot leave it if it fails or diverges. List the others in --endpoints, or set "+
 			"--failover-to-discovered and check that they can be reached.", len(decision.Pin.Voters)))
 	}
+	if isProxy && decision.ReliesOnLoadBalancer {
+		notices = append(notices, report.Noticef(report.CodeLoadBalancer, "%s is a load balancer, so Parallax cannot "+
+			"keep clients away from a member that fails or diverges. List the members in --endpoints, or set "+
+			"--failover-to-discovered and check that they can be reached.", decision.LoadBalancers[0]))
+	}
 	return notices
 }
 
@@ -53,9 +58,9 @@ func ExcludedEndpointNotice(
 	case e.Reason >= routing.ReasonLoop:
 		action = "refuses to use %s"
 	case e.Action == endpoint.Redirect:
-		action = "has moved new requests away from %s"
+		action = "routes new requests away from %s"
 	case e.Action != endpoint.Keep:
-		action = "has moved its clients away from %s"
+		action = "routes its clients away from %s"
 	}
 
 	condition, advice := describeExclusion(e, pinned, name(e.Status.MemberID))

@@ -100,7 +100,12 @@ func FillReport(r *report.Report, instance InstanceState) {
 	}
 }
 
-// addClusterHealth reports unreachable members and a lost quorum.
+var unhealthyConditions = map[report.MemberStatus]string{
+	report.MemberNoLeader: "has no leader, so it receives no writes",
+	report.MemberStalled:  "is alive, but does not serve reads within a second",
+}
+
+// addClusterHealth reports unreachable and unhealthy members, and a lost quorum.
 func addClusterHealth(r *report.Report, instance InstanceState) {
 	if len(r.Members) == 0 {
 		r.MarkInconclusive(report.Noticef(report.CodeConnectionFailed,
@@ -114,6 +119,10 @@ func addClusterHealth(r *report.Report, instance InstanceState) {
 		if isUnreachable {
 			r.MarkInconclusive(report.Noticef(report.CodeMemberUnreachable,
 				"Parallax cannot reach %s (%s).", m.DisplayName(), problem).WithMembers(m.ID))
+		}
+		if condition, ok := unhealthyConditions[m.Status]; ok {
+			r.MarkInconclusive(report.Noticef(report.CodeMemberUnhealthy,
+				"%s %s.", m.DisplayName(), condition).WithMembers(m.ID))
 		}
 		if m.Role != report.RoleLearner {
 			numVoters++
@@ -198,7 +207,7 @@ func addFullScan(r *report.Report, checks *DivergenceDetectorState) {
 	if lacksSpareVoter {
 		reason := report.Noticef(report.CodeNoSpareVoter, "The full scan is on hold: %s.",
 			checks.Scan.BlockedBy.Message())
-		if r.Incident == nil { // otherwise, a repair is the likely cause
+		if r.Incident == nil && hasShrunk(r) { // during an incident, a repair is the likely cause
 			reason.Message += " If the cluster is meant to stay this small, restart Parallax."
 		}
 		r.MarkInconclusive(reason)
@@ -242,6 +251,13 @@ func addFullScan(r *report.Report, checks *DivergenceDetectorState) {
 			"The full scan is overdue: some keys have not been compared for %s.",
 			report.Plural(int64(age.Hours()/24), "day")))
 	}
+}
+
+// hasShrunk reports whether only the size of the cluster can explain the lack of a spare voter.
+func hasShrunk(r *report.Report) bool {
+	const minWithSpareVoter = 3
+	return len(r.Members) < minWithSpareVoter &&
+		!r.HasNotice(report.CodeMemberUnreachable) && !r.HasNotice(report.CodeMemberUnhealthy)
 }
 
 // markUnverified adds an inconclusive reason, and withdraws the ok status of the
@@ -310,6 +326,8 @@ func summarizeInconclusive(r *report.Report) string {
 		return "no difference has been confirmed, but the members are not yet verified"
 	case report.CodeMemberUnreachable:
 		return "no difference has been found, but Parallax cannot reach " + names
+	case report.CodeMemberUnhealthy:
+		return "no difference has been found, but " + names + " cannot serve clients"
 	case report.CodeChecksPaused:
 		return "no difference has been found, but key comparisons are paused"
 	case report.CodeNoSpareVoter:

@@ -3,6 +3,7 @@ package status
 import (
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 	"time"
 
@@ -36,6 +37,9 @@ func SummaryLines(r *report.Report) []string {
 	account := r.Monitoring.Activity
 	if r.Incident != nil {
 		account = r.Incident.Account
+	}
+	if clients := r.Monitoring.Clients; clients != nil {
+		account = slices.Concat(account, clients.Account)
 	}
 	for _, line := range account {
 		lines = append(lines, strings.ToLower(line.Label)+": "+line.Text)

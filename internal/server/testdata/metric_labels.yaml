@@ -83,8 +83,9 @@ parallax_tls_certificate_expiry_timestamp_seconds role:
   listener: Used for connections from clients (`--cert-file`, `--trusted-ca-file`).
   member: Used for connections to etcd members (`--cert`, `--cacert`).
   shadow: Used for consistency checks, if `--shadow-cert` is set.
+  etcd: The server certificate of the member on which it expires first.
 parallax_tls_certificate_expiry_timestamp_seconds type:
-  leaf: The certificate that Parallax presents.
+  leaf: The certificate that Parallax or the member presents.
   ca: The certificate in the CA file that expires first.
 
 # These are the values of compare.Reason.

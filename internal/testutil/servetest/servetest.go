@@ -78,7 +78,7 @@ func CheckEvents(t *testing.T, divergenceLog string) {
 // These strings precede the address of a listener in the operational log, when
 // the log is in text format.
 const (
-	ClientListenerLog  = `serving clients" address=`
+	ClientListenerLog  = `listening for clients" address=`
 	AdminListenerLog   = `HTTP listener started" listener=admin address=`
 	MetricsListenerLog = `HTTP listener started" listener=metrics address=`
 )

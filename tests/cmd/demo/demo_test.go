@@ -171,7 +171,7 @@ func TestDemo_FailsIfDivergenceIsNotDetectedInTime(t *testing.T) {
 	if code != 1 || !strings.HasPrefix(lastLine(string(out)), want) {
 		t.Errorf("got exit code %d and last line %q, want 1 and prefix %q", code, lastLine(string(out)), want)
 	}
-	if !bytes.Contains(out, []byte("serving clients")) {
+	if !bytes.Contains(out, []byte("listening for clients")) {
 		t.Error("the output does not include Parallax's log")
 	}
 }

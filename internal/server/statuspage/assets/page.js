@@ -26,6 +26,8 @@ const memberStatuses = {
   divergent: ['Divergent', 'error'],
   conflicting: ['Differs (no majority)', 'error'],
   unreachable: ['Unreachable', 'warning'],
+  no_leader: ['No leader', 'warning'],
+  stalled: ['Stalled', 'warning'],
   unverified: ['Not verified', 'warning'],
 };
 
@@ -138,11 +140,13 @@ function renderMembers({ members, monitoring }) {
       element('th', { scope: 'row' }, member.name || member.id, ' ', element('small', {}, member.role)),
       element('td', { 'data-id': 'status', class: statusClass }, status),
       isProxy && element('td', {}, formatCount(member.client_connections ?? 0)),
+      isProxy && element('td', {}, member.probe_seconds ? `${Math.ceil(1000 * member.probe_seconds)} ms` : '–'),
       element('td', {}, String(member.revision ?? '–')),
       element('td', { class: 'wide-only' }, member.version ?? '–'),
       element('td', { class: 'wide-only' }, member.endpoint ?? '–'));
   }));
   byId('connections-heading').hidden = !isProxy;
+  byId('probe-heading').hidden = !isProxy;
   byId('members-section').hidden = members.length === 0;
 }
 
@@ -152,6 +156,7 @@ function render(report) {
   const hasDifferences = report.differences.length > 0;
   setText('incident', incident && `${report.incident ? 'Incident' : 'Last incident'} ${incident.id}`);
   renderAccount('account', incident?.account ?? []);
+  renderAccount('clients', report.monitoring.clients?.account ?? []);
   renderAccount('activity', hasDifferences ? [] : report.monitoring.activity);
   renderDifferences(report);
   renderMembers(report);
