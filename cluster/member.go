@@ -55,8 +55,8 @@ type ProbeResult struct {
 	// VerifiedAt is when the member's data last matched that of other members,
 	// or zero if it has not been compared successfully yet.
 	VerifiedAt time.Time
-	// IsLeaderless is set if the member last reported having no leader. IsStalled is set if
-	// it is alive, but has failed several probes in a row.
+	// IsLeaderless and IsStalled say why a member that is alive has failed several probes
+	// in a row.
 	IsLeaderless, IsStalled bool
 	// ReadDuration is the median time that the recent linearizable reads took, up to the
 	// probe's timeout. It is zero if none were sent, or the member is not reachable.
@@ -73,7 +73,7 @@ func (m *Member) LastProbe() ProbeResult {
 		result.Status = state.status
 		result.RequestedAt = state.statusRequestedAt
 	}
-	result.IsLeaderless = state.isLeaderless
+	result.IsLeaderless = state.failed > 1 && state.isLeaderless
 	result.IsStalled = state.failed > 1 && (state.health == healthStalled || state.health == healthNotServing)
 	if result.Reachable {
 		result.ReadDuration = state.reads.median()

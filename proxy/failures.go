@@ -81,7 +81,7 @@ func explainHandshakeError(err error) error {
 		return fmt.Errorf("the client does not use https: %w", err)
 	}
 	if errors.Is(err, io.EOF) || errors.As(err, new(*net.OpError)) {
-		return fmt.Errorf("the client ended the handshake, and may not trust --cert-file: %w", err)
+		return fmt.Errorf("the handshake was aborted; the client may not trust --cert-file: %w", err)
 	}
 	return err
 }
@@ -97,7 +97,7 @@ func (p *Proxy) reportTLSAlert(c *conn, err error) {
 	if !errors.As(err, &opErr) || opErr.Op != "remote error" {
 		return
 	}
-	p.recordRejection(c, reasonNoMember, fmt.Errorf("%s rejected the certificate in --cert: %w", c.endpoint, err))
+	p.recordRejection(c, reasonNoMember, fmt.Errorf("%s may not trust --cert: %w", c.endpoint, err))
 	if p.memberLogLimiter.Allow() {
 		p.Logger.Error("closing client connections because etcd rejected Parallax's TLS handshake",
 			"endpoint", c.endpoint, "error", err,

@@ -44,7 +44,6 @@ import (
 	"context"
 	"crypto/tls"
 	"errors"
-	"fmt"
 	"log/slog"
 	"net"
 	"sync"
@@ -301,7 +300,7 @@ func (p *Proxy) handleConn(c *conn) {
 	// SetRoutes closes only attached connections, and the routes may have changed
 	// while this one was being dialed.
 	if p.routes.Load().Actions[ep] == endpoint.Close {
-		p.recordRejection(c, reasonNoMember, fmt.Errorf("the connection reached %s, which clients must leave", ep))
+		p.recordRejection(c, reasonNoMember, nil)
 		return
 	}
 

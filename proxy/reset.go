@@ -42,7 +42,7 @@ func (p *Proxy) ResetWatches() {
 // connection, or is giving clients time to reconnect.
 func (p *Proxy) IsResetting() bool {
 	until := p.resetUntil.Load()
-	isRecent := until != nil && time.Until(*until) > resetWindow-ResetDelay
+	isRecent := until != nil && time.Now().Before(*until)
 	return isRecent || slices.ContainsFunc(p.openConns(), func(c *conn) bool { return c.awaitsReset.Load() })
 }
 
@@ -64,11 +64,13 @@ func (c *conn) selectWatches(until time.Time) {
 	if c.tapDisabled.Load() {
 		c.reportResetFailure()
 	} else if ids := c.tap.Watches(); len(ids) > 0 {
+		c.awaitsReset.Store(true) // an earlier reset may have cleared it
 		c.selectedWatches.Store(&ids)
 		c.wakeCopyToClient()
 		return
 	} else if time.Now().Before(until) {
 		time.AfterFunc(ResetDelay, func() { c.selectWatches(until) })
+		return
 	}
 	c.awaitsReset.Store(false)
 }

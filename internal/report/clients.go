@@ -52,7 +52,8 @@ type Failover struct {
 	Connections int64 `json:"connections"`
 	// StartedAt is when the member was found to be unhealthy.
 	StartedAt Time `json:"started_at"`
-	// EndedAt is when it passed a probe again, or was replaced. It is absent until then.
+	// EndedAt is when it passed a probe again, or was excluded for another reason. It is
+	// absent until then.
 	EndedAt Time `json:"ended_at,omitzero"`
 }
 

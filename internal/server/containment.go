@@ -25,8 +25,9 @@ type containment struct {
 
 	// Only run uses these. drained holds the divergent members whose first drain has
 	// been handled, by this process or an earlier one.
-	drained []quorum.MemberID
-	repeats map[quorum.MemberID]*repeatedReset
+	drained   []quorum.MemberID
+	divergent []quorum.MemberID // as of the previous update
+	repeats   map[quorum.MemberID]*repeatedReset
 
 	mu         sync.Mutex
 	incidentID string // the incident that drain describes
@@ -113,13 +114,13 @@ func (c *containment) handle(u routingUpdate) {
 
 	// The drain is also lifted if a majority is divergent.
 	open := c.server.divergenceDetector.Incident().Snapshot()
-	for _, id := range c.drained {
+	for _, id := range c.divergent {
 		if slices.Contains(open.Drained, id) && !slices.Contains(u.Pin.DivergentIDs, id) {
 			c.server.log.Error("lifted the drain of a divergent member", "member", c.server.names.Member(id),
 				"hint", "no majority agrees, so clients can use any member; see 'parallax runbook sides'")
 		}
 	}
-	c.drained = drained
+	c.drained, c.divergent = drained, u.Pin.DivergentIDs
 	isInUse := slices.ContainsFunc(open.Drained, func(id quorum.MemberID) bool {
 		return !slices.Contains(drained, id) && c.hasClients(id)
 	})

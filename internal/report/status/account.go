@@ -78,7 +78,7 @@ func describeExposure(r *report.Report, a incident.Account) string {
 		return m != nil && m.Routing != report.RoutingDrained
 	}
 	switch {
-	case r.HasNotice(report.CodeNoMajority):
+	case hasConflictingKeys(r):
 		return "no majority agrees"
 	case !slices.ContainsFunc(a.Drained, isUsable):
 		return ""
@@ -87,7 +87,20 @@ func describeExposure(r *report.Report, a incident.Account) string {
 	case r.HasNotice(report.CodeLoadBalancer):
 		return "a load balancer chooses their member"
 	}
-	return "Parallax has no healthy member to move them to"
+	return "Parallax has not been able to drain every divergent member"
+}
+
+// hasConflictingKeys reports whether clients can read different keys from members of
+// which none is known to be the divergent one.
+func hasConflictingKeys(r *report.Report) bool {
+	numConflicting := 0
+	for _, m := range r.Members {
+		if m.Status == report.MemberConflicting {
+			numConflicting++
+		}
+	}
+	affectsReads := func(d report.Difference) bool { return d.NonKeySubject == "" }
+	return numConflicting > 1 && slices.ContainsFunc(r.Differences, affectsReads)
 }
 
 // describeResolution returns "" if the incident is open.

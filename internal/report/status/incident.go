@@ -79,7 +79,7 @@ func (n Namer) summarize(s incident.Snapshot, findings *report.Findings) string 
 	case findings.IsEmpty():
 		return "Parallax is waiting for a full scan to show whether the data still differs on " + list(s.Suspects)
 	case s.HasLostMajority:
-		return "more than one member has diverged, and no majority agrees"
+		return list(slices.Concat(s.Suspects, others)) + " differ, and no majority agrees"
 	case len(divergent) == 0 || len(others) == 0:
 		return list(s.Suspects) + " differ, and no majority agrees"
 	case len(divergent) == 1:
