@@ -139,6 +139,34 @@ tests:
                 file with a renewed certificate now. Parallax loads it without a restart.
               runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#certificates
 
+  - name: The alert for a member's server certificate names the cluster instead of Parallax
+    interval: 10m
+    input_series:
+      - series: 'parallax_tls_certificate_expiry_timestamp_seconds{etcd_cluster="c", job="p", instance="a", role="etcd", type="leaf"}'
+        values: '345600x300'
+    alert_rule_test:
+      - alertname: ParallaxCertificateExpiring
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {etcd_cluster: "c", job: "p", instance: "a", role: "etcd", type: "leaf", severity: "warning"}
+            exp_annotations:
+              summary: A TLS certificate of etcd cluster c expires in less than 14 days.
+              description: >-
+                The etcd certificate expires in 3d 23h 0m 0s. Replace the file with a renewed certificate.
+                It is a member's server certificate, and "parallax status -o json" shows which.
+              runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#certificates
+      - alertname: ParallaxCertificateExpiring
+        eval_time: 2d
+        exp_alerts:
+          - exp_labels: {etcd_cluster: "c", job: "p", instance: "a", role: "etcd", type: "leaf", severity: "critical"}
+            exp_annotations:
+              summary: A TLS certificate of etcd cluster c has expired or expires in less than 3 days.
+              description: >-
+                The etcd certificate expires in 2d 0h 0m 0s. New connections fail with an expired certificate. Replace
+                the file with a renewed certificate now.
+                It is a member's server certificate, and "parallax status -o json" shows which.
+              runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#certificates
+
   - name: An alert for a read or watch guarantee ends a day after the violation
     interval: 1h
     input_series:
