@@ -72,7 +72,7 @@ func consistentReport() *report.Report {
 		r.Members = append(r.Members, report.Member{
 			ID: id.String(), Name: memberName(id), Endpoint: fmt.Sprintf("https://10.0.0.%d:2379", id),
 			Role: report.RoleFollower, Status: report.MemberOK, Version: "3.6.16", Revision: storeRevision,
-			ClientConnections: new(40 + int(id)),
+			ClientConnections: new(40 + int(id)), ProbeSeconds: 0.0018,
 		})
 	}
 	r.Members[0].Role = report.RoleLeader

@@ -12,6 +12,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/status"
+	"github.com/etcd-parallax/parallax/proxy"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -25,6 +26,7 @@ func TestStatusPage(t *testing.T) {
 		"layout when resolved":       testResolvedLayout,
 		"layout with many keys":      testManyKeysLayout,
 		"layout with notices":        testNoticesLayout,
+		"refusal and failover":       testRefusalAndFailover,
 		"kinds and counts":           testKindsAndCounts,
 		"text from etcd is not HTML": testUntrustedText,
 		"details survive a refresh":  testDetailsSurviveRefresh,
@@ -106,7 +108,7 @@ func testHealthyLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	tab.waitForTexts("h2", "✓ Consistent", "Members", "Next step")
 	tab.waitForSubstring("#summary", "All 3 members")
 	tab.waitForTexts("#cluster, dd", "prod-eu-3", "48,112 keys in the last hour", "9,310 keys, 12 minutes ago")
-	tab.waitForSubstring("#members", "etcd-1 leader OK 41 120417")
+	tab.waitForSubstring("#members", "etcd-1 leader OK 41 2 ms 120417")
 	tab.waitForTexts("#next-step, #next-command, #warning-count", "No action is needed.")
 	checkLayouts(t, tab, "healthy")
 }
@@ -121,7 +123,7 @@ func testDivergentLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	tab.waitForTexts("dt", "Detected", "Earliest", "Also", "Clients", "Writes")
 	tab.waitForTexts("details",
 		"/registry/minions/worker-007 etcd-2 missing", "/registry/pods/shop/cart-7f9c etcd-2 different content")
-	tab.waitForSubstring("#members", "etcd-2 follower Divergent 0 120417")
+	tab.waitForSubstring("#members", "etcd-2 follower Divergent 0 2 ms 120417")
 	tab.waitForTexts("#next-step, #next-command", r.Monitoring.NextStep, checkCommand)
 	tab.expandFirstDifference()
 	tab.waitForSubstring("details p", "etcd-2: key does not exist")
@@ -173,6 +175,40 @@ func testNoticesLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	b.setStatus(r)
 	tab.waitForSubstring("table", "Member Status Revision")
 	tab.waitForSubstring("table", "etcd-1 leader OK 120417")
+}
+
+func testRefusalAndFailover(t *testing.T, tab *browserTab, b *fakeBackend) {
+	hostileName := "<img/src=x/onerror=alert(1)>" + strings.Repeat("W", 35)
+	r := consistentReport()
+	r.Members[1].Status, r.Members[1].ProbeSeconds = report.MemberStalled, 1
+	r.Members[2].Status = report.MemberNoLeader
+	startedAt := time.Date(2026, 1, 2, 3, 2, 11, 0, time.UTC)
+	status.AddClientStatus(r, proxy.Admission{IsBlocked: true, Refusals: []proxy.Refusal{{
+		Reason: "tls_handshake", Connections: 14, Address: "10.0.0.9", LastAt: r.CreatedAt.Time,
+		Err: fmt.Errorf("the common name %s is not listed in --client-cert-allowed-cn", hostileName+"\u202e"),
+	}}}, []report.Failover{{
+		Member: "etcd-1", Cause: report.FailoverSilent, Action: "close", Connections: 66,
+		StartedAt: report.Time{Time: startedAt}, EndedAt: report.Time{Time: startedAt.Add(21 * time.Second)},
+	}}, true)
+	status.SetNextStep(r, checkCommand)
+	b.setStatus(r)
+	tab.open(b.url)
+	tab.waitForSubstring("#summary", "clients are being refused")
+	tab.waitForTexts("#clients dt, #next-command", "Refused", "Failover", "parallax runbook refused")
+	tab.waitForSubstring("#clients", hostileName+`\u202e`)
+	tab.waitForSubstring("#clients", "03:02:11 UTC, for 21s: etcd-1 did not respond")
+	tab.waitForTexts("#members .warning", "Stalled", "No leader")
+	checkLayouts(t, tab, "refused")
+
+	// Several lines can have the same label.
+	clients := r.Monitoring.Clients
+	failover := clients.Account[1]
+	clients.Account = []report.AccountLine{failover, {Label: failover.Label, Text: "another"}}
+	b.setStatus(r)
+	tab.waitForTexts("#clients dd", failover.Text, "another")
+
+	b.setStatus(consistentReport())
+	tab.waitUntil("the section to disappear", "!document.getElementById('clients-section').checkVisibility()")
 }
 
 func testKindsAndCounts(_ *testing.T, tab *browserTab, b *fakeBackend) {
