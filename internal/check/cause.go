@@ -12,6 +12,10 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
+// rejectedTxnIssue is the etcd bug in which a client's transaction damages the member
+// that serves it.
+const rejectedTxnIssue = 18667
+
 // causes maps the kinds of difference to their likely cause. The first match wins,
 // because skipped entries also explain divergent keys and leases.
 var causes = []struct {
@@ -86,8 +90,14 @@ func (r *run) explainCause() {
 	if cause != "" {
 		r.detailf(`Likely cause: %s. See "parallax runbook %s".`, explanation, cause)
 	}
-	if bugs := etcdbugs.MatchingSymptoms(r.report); len(bugs) > 0 {
+	bugs := etcdbugs.MatchingSymptoms(r.report)
+	if len(bugs) > 0 {
 		r.detailf("Known etcd bugs that fit: %s.", etcdbugs.Summarize(bugs))
+	}
+	isRejectedTxn := func(b report.KnownBug) bool { return b.Issue == rejectedTxnIssue }
+	if cause == report.CauseApply && slices.ContainsFunc(bugs, isRejectedTxn) {
+		r.advice = slices.Insert(r.advice, 0, `First stop any client whose write transactions fail with `+
+			`"future revision" or "has been compacted". It damages each member that it is moved to.`)
 	}
 
 	counts := r.report.DifferenceCounts
@@ -124,6 +134,10 @@ func (r *run) explainCause() {
 // suggestRepair adds the command that removes each divergent member or, if the
 // others are not a majority that agrees, a command that prints the runbook.
 func (r *run) suggestRepair() {
+	if len(r.report.Members) == 1 && r.report.DifferenceCounts[verify.DamagedDatabase] > 0 {
+		r.suggestRestore("Do not restart the member. There is no other to repair it from, so restore a backup.")
+		return
+	}
 	r.advice = append(r.advice, r.report.MoveLeaderAdvice()...)
 	r.advice = append(r.advice, r.report.MoveClientsAdvice()...)
 	if r.report.HasNotice(report.CodeBrokenRead) {

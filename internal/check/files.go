@@ -54,6 +54,10 @@ func RunSnapshots(ctx context.Context, o *Options, paths []string, stdout, stder
 		if r.client == nil {
 			conclusions = append(conclusions, r.report.Summary)
 			files[0].markUnverified()
+			if o.PrintRestoreCommands {
+				r.suggestRestore("No restore commands are shown, because they need the member list of a running " +
+					"member. If none can start, fill in the runbook's template.")
+			}
 			break
 		}
 		defer r.client.Close()

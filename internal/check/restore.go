@@ -24,6 +24,12 @@ var clusterResetCommands = map[string]string{
 	"k3s":  "k3s server --cluster-reset --cluster-reset-restore-path=",
 }
 
+// suggestRestore makes the runbook's restore procedure the next step.
+func (r *run) suggestRestore(reason string) {
+	r.report.NextCommand = "parallax runbook restore"
+	r.advice = append(r.advice, reason+" For the next steps, run: "+r.report.NextCommand)
+}
+
 // addRestoreCommands adds the commands that restore the cluster from f.
 func (r *run) addRestoreCommands(f file) {
 	if f.entry.Status == report.SnapshotDivergent {

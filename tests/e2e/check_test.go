@@ -85,6 +85,9 @@ func TestCheck_ShowsLostKeyOnOneScreen(t *testing.T) {
 		!strings.HasPrefix(lastLine(out), "DIVERGENT: "+m1.Name) {
 		t.Errorf("exit %d, want 1 and at most %d lines that name %s and end with the verdict", code, maxLines, lostKey)
 	}
+	if before, _, _ := strings.Cut(out, "Move clients"); !strings.Contains(before, "stop any client") {
+		t.Error("want the advice to stop the client that triggers the bug before moving it to another member")
+	}
 	harness.ExpectReport(t, args, 1, "missing_key "+lostKey+" on m1", "divergent_keys=41", "m1 revision_offset=-1",
 		"key_revision_mismatch "+numberedKey("/later/", 39)+" on m1")
 }

@@ -21,6 +21,7 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/inject"
 	"github.com/etcd-parallax/parallax/tests/framework/netfault"
+	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
 
 // runOnVersions runs test in parallel on every etcd version with FULL=1,
@@ -124,6 +125,36 @@ func TestCheck_NamesDamageUnderRunningMember(t *testing.T) {
 			r := expectCause(t, c, 1, report.CauseStorage)
 			expectDifference(t, r, verify.DamagedDatabase, fmt.Sprint("page ", page))
 		}
+	})
+}
+
+// TestOnlyMember_DamageLeadsToRestore damages a member that no other can repair. Every
+// command must point to the restore procedure, whether or not the member is running.
+func TestOnlyMember_DamageLeadsToRestore(t *testing.T) {
+	t.Parallel()
+	env := harness.StartCluster(t, cluster.Options{Size: 1})
+	c, m := env.Cluster, env.Cluster.Members[0]
+	expectRestore := func(args ...string) {
+		t.Helper()
+		if out, code := harness.RunParallax(t, args...); code == 0 || !strings.Contains(out, "runbook restore") {
+			t.Errorf("%s: exit %d, want a failure that points to the restore procedure:\n%s", args[0], code, out)
+		}
+	}
+	populateKeys(t, c, "/k/", 1000, 100)
+	backup := filepath.Join(t.TempDir(), "backup.db")
+	_, err := m.Client().Defragment(t.Context(), m.ClientURL)
+	harness.Must(t, err, m.SaveSnapshot(t.Context(), backup))
+	env.StartParallax(t, parallax.Options{Flags: []string{"--scan-interval=0"}}) // a scan would crash it early
+	_, err = fault.ZeroPage(m.DBPath(), "/k/00500")
+	harness.Must(t, err)
+	expectRestore("check", endpointsFlag(c))
+	expectRestore("check-snapshot", backup, "--restore-commands", endpointsFlag(c))
+
+	harness.Must(t, m.Kill()) // as a read of that page would
+	expectRestore("check-snapshot", backup, "--restore-commands", endpointsFlag(c))
+	harness.Eventually(t, "the status to point to the restore procedure", func() bool {
+		r := harness.StatusReport(t, env.Parallax)
+		return r.Members[0].Status == report.MemberUnreachable && r.NextCommand == "parallax runbook restore"
 	})
 }
 
