@@ -268,11 +268,14 @@ spec:
           labels:
             severity: warning
           annotations:
-            summary: A TLS certificate of Parallax instance {{ $labels.instance }} expires in less than 14 days.
+            summary: >-
+              A TLS certificate of {{ if eq $labels.role "etcd" }}etcd cluster {{ $labels.etcd_cluster }}{{ else }}Parallax
+              instance {{ $labels.instance }}{{ end }} expires in less than 14 days.
             description: >-
               The {{ $labels.role }} {{ if eq $labels.type "ca" }}CA {{ end }}certificate expires in
-              {{ $value | humanizeDuration }}. Replace the file with a renewed certificate. Parallax loads it without a
-              restart.
+              {{ $value | humanizeDuration }}. Replace the file with a renewed certificate.
+              {{ if eq $labels.role "etcd" }}It is a member's server certificate, and "parallax status -o json" shows
+              which.{{ else }}Parallax loads it without a restart.{{ end }}
             runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#certificates
 
         - alert: ParallaxCertificateExpiring
@@ -282,10 +285,13 @@ spec:
           labels:
             severity: critical
           annotations:
-            summary: A TLS certificate of Parallax instance {{ $labels.instance }} has expired or expires in less than 3 days.
+            summary: >-
+              A TLS certificate of {{ if eq $labels.role "etcd" }}etcd cluster {{ $labels.etcd_cluster }}{{ else }}Parallax
+              instance {{ $labels.instance }}{{ end }} has expired or expires in less than 3 days.
             description: >-
               The {{ $labels.role }} {{ if eq $labels.type "ca" }}CA {{ end }}certificate
               {{ if gt $value 0.0 }}expires in {{ $value | humanizeDuration }}{{ else }}has expired{{ end }}. New
-              connections fail with an expired certificate. Replace the file with a renewed certificate now. Parallax
-              loads it without a restart.
+              connections fail with an expired certificate. Replace the file with a renewed certificate now.
+              {{ if eq $labels.role "etcd" }}It is a member's server certificate, and "parallax status -o json" shows
+              which.{{ else }}Parallax loads it without a restart.{{ end }}
             runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#certificates
