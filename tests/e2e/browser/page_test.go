@@ -194,6 +194,7 @@ func testRefusalAndFailover(t *testing.T, tab *browserTab, b *fakeBackend) {
 	b.setStatus(r)
 	tab.open(b.url)
 	tab.waitForSubstring("#summary", "clients are being refused")
+	tab.waitForSubstring("#headline", "refusing clients")
 	tab.waitForTexts("#clients dt, #next-command", "Refused", "Failover", "parallax runbook refused")
 	tab.waitForSubstring("#clients", hostileName+`\u202e`)
 	tab.waitForSubstring("#clients", "03:02:11 UTC, for 21s: etcd-1 did not respond")

@@ -11,6 +11,7 @@ const maxRowsPerOtherKind = 3;
 
 const headlines = {
   consistent: '✓ Consistent',
+  refusing: '! Consistent, but refusing clients',
   divergent: '≠ Divergent',
   inconclusive: '? Inconclusive',
   disconnected: '! Cannot reach Parallax',
@@ -169,7 +170,8 @@ function render(report) {
 
   // A summary of differences begins with a member's name, whose case must not change.
   const summary = hasDifferences ? report.summary : report.summary.replace(/^(?!etcd)./, (c) => c.toUpperCase());
-  renderVerdict(report.status, { summary: `${summary}.`, numWarnings: report.warnings.length });
+  const state = report.status === 'consistent' && report.monitoring.clients?.refusing ? 'refusing' : report.status;
+  renderVerdict(state, { summary: `${summary}.`, numWarnings: report.warnings.length });
 }
 
 async function fetchStatus() {
