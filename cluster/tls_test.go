@@ -361,7 +361,7 @@ func TestTLS_NoticesRenewedServerCertificate(t *testing.T) {
 	var server atomic.Pointer[tls.Certificate]
 	renew := func(validity time.Duration) (expiry time.Time) {
 		expiry = time.Now().Add(validity).Truncate(time.Second)
-		server.Store(new(ca.Issue("server", testutil.WithExpiry(expiry)).Certificate))
+		server.Store(new(ca.Issue("server", testutil.WithHosts("127.0.0.1"), testutil.WithExpiry(expiry)).Certificate))
 		return expiry
 	}
 	expiry := renew(time.Hour)

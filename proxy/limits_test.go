@@ -263,7 +263,7 @@ func TestProxy_TimesOutStalledClients(t *testing.T) {
 			}
 		}, timeout, reasonNoData},
 		"TCP health check on a TLS listener": {true, func(c net.Conn) { _ = c.Close() }, 0, reasonNoData},
-		"no handshake":                       {true, func(net.Conn) {}, timeout, reasonTLSHandshake},
+		"no handshake":                       {true, func(net.Conn) {}, timeout, reasonNoData},
 		"plaintext on a TLS listener": {true, func(c net.Conn) {
 			_, _ = io.WriteString(c, "GET /version HTTP/1.1\r\n\r\n")
 		},

@@ -135,7 +135,7 @@ func TestStatus_ShowsVerdictKeysMembersAndNextStep(t *testing.T) {
 	stdout, _, adminAddr := startServer(t, endpointsFlag(etcdtest.StartDivergent(t, "/a", "/b")))
 	waitFor(t, "both keys", func() bool { return strings.Count(stdout.String(), `the key is missing on C"`) == 2 })
 	want := regexp.MustCompile(`(?s)^\w+: DIVERGENT\. \w+ differs from .*\nEarliest +/a .*\nAlso +1 key\n.*` +
-		`MEMBER +ROLE +REVISION +CLIENTS +STATUS\n.*\n  parallax check [^\n]*\n$`)
+		`MEMBER +ROLE +REVISION +CLIENTS +PROBE +STATUS\n.*\n  parallax check [^\n]*\n$`)
 	if text, _ := runStatus(t, adminAddr); !want.MatchString(text) {
 		t.Errorf("the text does not match %s:\n%s", want, text)
 	}
