@@ -366,10 +366,11 @@ func TestTLS_NoticesRenewedServerCertificate(t *testing.T) {
 	}
 	expiry := renew(time.Hour)
 	c := etcdtest.StartWithTLSConfig(t, 1, 7, &tls.Config{
+		ClientAuth:     tls.RequireAnyClientCert,
 		GetCertificate: func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return server.Load(), nil },
 	})
 	certs := &reloadableTLSConfig{}
-	certs.current.Store(ca.ClientTLS())
+	certs.current.Store(ca.ClientTLS(ca.Issue("client")))
 	tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints(), TLSConfigFor: certs.configFor})
 	isReported := func() bool { return tracker.View().FirstCertificateExpiry().Equal(expiry) }
 	waitFor(t, "the first expiry", isReported)
