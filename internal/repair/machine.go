@@ -12,11 +12,13 @@ import (
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/database"
 	"github.com/etcd-parallax/parallax/internal/repair/host"
+	"github.com/etcd-parallax/parallax/internal/report"
 )
 
 // A machine stops and starts the member. [host.Host] documents the methods.
 type machine interface {
 	Inspect(ctx context.Context) (host.State, error)
+	ProxyStatus(ctx context.Context) (*report.Report, error)
 	StopAPIServer(ctx context.Context) error
 	Stop(ctx context.Context, otherEndpoints []string) error
 	OldData(ctx context.Context, id quorum.MemberID) (database, walDir string, err error)
@@ -110,6 +112,8 @@ func (o operator) AwaitStart(ctx context.Context, _ quorum.MemberID, isReady fun
 	}
 	return nil
 }
+
+func (operator) ProxyStatus(context.Context) (*report.Report, error) { return nil, host.ErrNotProxied }
 
 func (operator) StopAPIServer(context.Context) error  { return nil }
 func (operator) RestoreConfig(context.Context) error  { return nil }

@@ -49,13 +49,18 @@ func (r *repair) rejoin(ctx context.Context) error {
 	if r.Manual {
 		startTitle = "Wait for you to start " + name + " without its old data"
 	}
+	var stopAPIServer, startAPIServer phase
+	if returns {
+		stopAPIServer, startAPIServer = r.apiServerPhases(ctx, local)
+	}
 	phases := r.announce([]phase{
+		stopAPIServer,
 		{"Compare all keys on the voters, and disarm obsolete alarms", true, r.prepareCluster},
 		{"Add " + name + " as a learner", joins && !occupant.isListed(), r.addLearner},
 		{startTitle, joins, r.startLearner},
 		{"Compare all keys again, and promote " + name, joins, r.promote},
 		{"Restore etcd's original configuration", returns && !r.Manual, r.restoreConfig},
-		{"Start this node's kube-apiserver", returns && local.IsStaticPod, r.machine.StartAPIServer},
+		startAPIServer,
 	})
 	r.warnBeforeRejoin(returns, joins)
 	if ok, err := r.Confirm.Ask(ctx, r.out, "Proceed?"); !ok {

@@ -43,17 +43,15 @@ func (r *repair) remove(ctx context.Context) error {
 		return err
 	}
 
-	for _, m := range r.kept() {
-		if member := r.client.View().Member(m.id); member != nil && !r.ReadKeys {
-			if err := check.CheckQuota(ctx, r.client.Tracker, member); err != nil {
-				return refuse("nospace", "%s cannot be compared: %v", m, err)
-			}
-		}
+	if err := r.requireSpace(ctx); err != nil {
+		return err
 	}
 	target, name := r.occupant(), r.decision.Name
 	isRunning := target.responds() || r.acceptsConnections(ctx, target)
 	needsStop := !local.IsStopped && (!r.Manual || target.isListed())
 	needsList := target.isVoter() || !r.hasFile(lostWritesPrefix)
+	keepsAPIServer := local.IsAPIServerEnabled && (!needsStop || r.isAPIServerProtected(ctx))
+	stopsAPIServer := local.IsStaticPod && !keepsAPIServer
 	// recheck makes a phase wait for its preconditions, which can change during a
 	// prompt or an earlier phase.
 	recheck := func(run func(context.Context) error) func(context.Context) error {
@@ -67,6 +65,7 @@ func (r *repair) remove(ctx context.Context) error {
 			return run(ctx)
 		}
 	}
+	const keepTitle = "Leave this node's kube-apiserver running if its proxy still protects it, or else stop it"
 	compareTitle := "Compare all keys on " + r.kept().String()
 	stopTitle := "Stop " + name + " and move its data aside"
 	if r.Manual {
@@ -82,13 +81,14 @@ func (r *repair) remove(ctx context.Context) error {
 		{compareTitle, !isRunning, recheck(r.verifyKept)},
 		{"Save a snapshot of the data to keep in " + r.Dir, !r.hasFile(snapshotFile), recheck(r.saveSnapshot)},
 		{"Test that the data fits into memory", needsStop && isRunning && !r.ReadKeys, r.requireComparable},
-		{"Stop this node's kube-apiserver", needsStop && local.IsStaticPod, recheck(r.machine.StopAPIServer)},
+		{stopAPIServerTitle, needsStop && stopsAPIServer, recheck(r.machine.StopAPIServer)},
+		{keepTitle, needsStop && keepsAPIServer, recheck(r.stopAPIServerUnlessProtected)},
 		{stopTitle, needsStop, recheck(r.stop)},
 		{compareTitle, isRunning, recheck(r.verifyKept)},
 		{"List the writes that only " + name + " had", needsList, r.listLostWrites},
 		{removeTitle, target.isListed(), r.removeMember},
 	})
-	r.warnBeforeRemoval(local)
+	r.warnBeforeRemoval(local, stopsAPIServer)
 	if ok, err := r.Confirm.AskForName(ctx, r.out, name); !ok {
 		return err
 	}
@@ -97,6 +97,17 @@ func (r *repair) remove(ctx context.Context) error {
 	}
 	r.printf("%s has been removed. To add it again with the data of the others, run: %s\n",
 		name, r.commandLine("rejoin"))
+	return nil
+}
+
+func (r *repair) requireSpace(ctx context.Context) error {
+	for _, m := range r.kept() {
+		if member := r.client.View().Member(m.id); member != nil && !r.ReadKeys {
+			if err := check.CheckQuota(ctx, r.client.Tracker, member); err != nil {
+				return refuse("nospace", "%s cannot be compared: %v", m, err)
+			}
+		}
+	}
 	return nil
 }
 
@@ -143,7 +154,7 @@ func (r *repair) acceptsConnections(ctx context.Context, m member) bool {
 	return len(m.clientURLs) > 0 && r.AcceptsConnections(ctx, m.clientURLs[0])
 }
 
-func (r *repair) warnBeforeRemoval(local host.State) {
+func (r *repair) warnBeforeRemoval(local host.State, stopsAPIServer bool) {
 	if r.Manual && r.DataDir == "" && !r.hasFile(lostWritesPrefix) {
 		r.printf("Warning: Without --data-dir, the writes that only %s has cannot be listed. If its data is on this "+
 			"host, repeat the command with that flag.\n", r.decision.Name)
@@ -160,10 +171,11 @@ func (r *repair) warnBeforeRemoval(local host.State) {
 		r.printf("Warning: %s is a learner, and is left alone. By default, etcd admits no second learner, so you may "+
 			"have to remove it before %s can rejoin.\n", standby, r.decision.Name)
 	}
+	if stopsAPIServer {
+		r.warnAboutAPIServer()
+	}
 	if local.IsStaticPod {
-		r.printf("Warning: This node serves no API requests until the repair ends, and may become NotReady, which " +
-			"evicts its Pods after five minutes. The kubelet is restarted if it does not stop a static Pod.\n")
-		r.printf("You need not stop the controllers. See \"parallax runbook kubernetes\".\n")
+		r.printf("The kubelet is restarted if it does not stop a static Pod.\n")
 	}
 }
 

@@ -4,9 +4,11 @@ package repair
 // use the report of a comparison only to word a refusal.
 
 import (
+	"errors"
 	"fmt"
 	"slices"
 
+	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/check"
 	"github.com/etcd-parallax/parallax/internal/report"
@@ -28,6 +30,33 @@ func requireKeptQuorum(kept, all memberList) error {
 func requireStopped(target member) error {
 	if target.responds() {
 		return refuse("repair", "%s is running again, and may have accepted more writes; repeat the command", target)
+	}
+	return nil
+}
+
+// requireProtected fails unless the status of a proxy shows that its clients are
+// served without target, and have none of its data in their caches.
+func requireProtected(status *report.Report, clusterID uint64, target member, kept, all memberList) error {
+	hasRouting := func(m member, routing report.MemberRouting) bool {
+		reported := status.Member(m.id.String())
+		return reported != nil && reported.Routing == routing
+	}
+	usable := kept.filter(func(m member) bool { return hasRouting(m, report.RoutingInRotation) })
+	switch {
+	case status.Cluster.ID != cluster.FormatID(clusterID):
+		return errors.New("the proxy serves another cluster")
+	case !hasRouting(target, report.RoutingDrained):
+		return errors.New("the proxy has not drained the member")
+	case !usable.isMajorityOf(all):
+		return errors.New("the proxy cannot use a majority of the members")
+	case status.Incident == nil || status.Incident.Drain == nil:
+		return errors.New("the proxy does not know what its clients have cached")
+	}
+	switch drain := status.Incident.Drain; {
+	case drain.Caches != report.CachesUnaffected && drain.Caches != report.CachesReset:
+		return errors.New("the proxy's clients may have cached the member's data")
+	case drain.IsResetPending || len(drain.NotReset) > 0:
+		return errors.New("the proxy has not finished resetting all watches")
 	}
 	return nil
 }

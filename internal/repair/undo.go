@@ -24,9 +24,11 @@ func (r *repair) undo(ctx context.Context) error {
 		return err
 	}
 	name := r.decision.Name
+	stopAPIServer, startAPIServer := r.apiServerPhases(ctx, local)
 	phases := r.announce([]phase{
+		stopAPIServer,
 		{"Start " + name + " with its old data", true, r.resume},
-		{"Start this node's kube-apiserver", local.IsStaticPod, r.machine.StartAPIServer},
+		startAPIServer,
 	})
 	r.printf("Warning: If %s is far behind, the leader overwrites its data. Copy that first if you need it.\n", name)
 	if ok, err := r.Confirm.Ask(ctx, r.out, "Proceed?"); !ok {

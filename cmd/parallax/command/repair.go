@@ -59,7 +59,8 @@ never write a key. If one is interrupted, run it again. See "parallax runbook re
   sudo parallax repair remove --endpoints https://10.0.0.1:2379 --cacert ca.crt --cert client.crt --key client.key`,
 		Long: `The command saves a snapshot of the data to keep, stops the member, moves its data aside, compares the
 other members, lists the writes that only this member had, and removes it. It asks before the stop
-and before the removal. On a kubeadm node, it also stops kube-apiserver.
+and before the removal. On a kubeadm node, it also stops kube-apiserver, unless the node's proxy
+already protects it from the member.
 
 A member that responds is removed only if it differs from the majority.`,
 	}
@@ -78,7 +79,7 @@ A member that responds is removed only if it differs from the majority.`,
   sudo parallax repair rejoin`,
 		Long: `The command compares the remaining members, disarms the alarms that the removed member caused, and
 starts it as a learner. It promotes the learner after comparing all keys, and restores etcd's
-configuration. On a kubeadm node, it also starts kube-apiserver.`,
+configuration. On a kubeadm node, it also starts kube-apiserver if that was stopped.`,
 	}, repair.Rejoin)
 	add(&cobra.Command{
 		Use:   "undo",

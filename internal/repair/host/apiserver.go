@@ -54,25 +54,35 @@ func (h *Host) StartAPIServer(ctx context.Context) error {
 	if err := removeFilesAndEmptyDir(h.OS, config.RepairDir); err != nil {
 		return err
 	}
-	url, err := readinessURL(pod.originalManifest)
+	args, err := apiServerArgs(pod.originalManifest)
 	if err != nil {
 		return err
 	}
-	if err := poll(ctx, h.StartTimeout, func() (bool, error) { return h.OS.Probe(ctx, url), nil }); err != nil {
+	isReady := func() (bool, error) { return h.isAPIServerReady(ctx, args), nil }
+	if err := poll(ctx, h.StartTimeout, isReady); err != nil {
 		return fmt.Errorf("kube-apiserver did not become ready at %s: %w\nTo see its log, run: %s",
-			url, err, pod.logCommand())
+			readinessURL(args), err, pod.logCommand())
 	}
 	return nil
 }
 
-// readinessURL derives the URL from kube-apiserver's flags, as kubeadm does.
-func readinessURL(manifest []byte) (string, error) {
+func (h *Host) isAPIServerReady(ctx context.Context, args []string) bool {
+	_, err := h.OS.Get(ctx, readinessURL(args))
+	return err == nil
+}
+
+func apiServerArgs(manifest []byte) ([]string, error) {
 	var pod struct{ Spec podSpec }
 	if err := yaml.Unmarshal(manifest, &pod); err != nil || len(pod.Spec.Containers) == 0 {
-		return "", errors.Join(errors.New("the manifest of kube-apiserver has no valid container"), err)
+		return nil, errors.Join(errors.New("the manifest of kube-apiserver has no valid container"), err)
 	}
 	container := pod.Spec.Containers[0]
-	flags := parseSettings(slices.Concat(container.Command, container.Args), nil)
+	return slices.Concat(container.Command, container.Args), nil
+}
+
+// readinessURL derives the URL from kube-apiserver's flags, as kubeadm does.
+func readinessURL(args []string) string {
+	flags := parseSettings(args, nil)
 	address := net.JoinHostPort(cmp.Or(flags["advertise-address"], "localhost"), cmp.Or(flags["secure-port"], "6443"))
-	return "https://" + address + "/readyz", nil
+	return "https://" + address + "/readyz"
 }

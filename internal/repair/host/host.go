@@ -63,6 +63,9 @@ type State struct {
 	IsStopped bool
 	// IsStaticPod is true on a kubeadm node.
 	IsStaticPod bool
+	// IsAPIServerEnabled is true on a kubeadm node whose kubelet has a manifest of
+	// kube-apiserver, which [Host.StopAPIServer] takes away.
+	IsAPIServerEnabled bool
 	// RestoreRestartsEtcd is true if etcd runs from a temporary manifest, which
 	// [Host.RestoreConfig] cannot replace without a restart.
 	RestoreRestartsEtcd bool
@@ -86,8 +89,12 @@ func (h *Host) Inspect(ctx context.Context) (State, error) {
 	if err != nil {
 		return State{}, err
 	}
-	isRunning, err := etcd.data.isInUse()
 	_, isStaticPod := etcd.service.(*etcdPod)
+	hasAPIServer, err := exists(h.OS, manifestDir+"/kube-apiserver.yaml")
+	if err != nil && isStaticPod {
+		return State{}, err
+	}
+	isRunning, err := etcd.data.isInUse()
 	owner := etcd.data.liveWALIdentity
 	var oldID quorum.MemberID
 	if isStopped {
@@ -102,6 +109,7 @@ func (h *Host) Inspect(ctx context.Context) (State, error) {
 		IsRunning:           isRunning,
 		IsStopped:           isStopped && owner.MemberID == 0 && !etcd.data.hasMemberDir,
 		IsStaticPod:         isStaticPod,
+		IsAPIServerEnabled:  isStaticPod && hasAPIServer,
 		RestoreRestartsEtcd: isStaticPod && etcd.repairModification == configTemporary,
 	}, err
 }

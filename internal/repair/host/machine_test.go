@@ -121,6 +121,7 @@ type machine struct {
 	loadState         string
 	isAPIServerBroken bool
 	mayBootstrap      bool
+	proxyStatus       string // empty if no proxy responds
 
 	runningAs quorum.MemberID
 	database  *os.File // locked while etcd runs
@@ -327,9 +328,18 @@ func (m *machine) startEtcd() {
 	m.numStarts++
 }
 
-func (m *machine) Probe(_ context.Context, url string) bool {
-	return m.begin("probe "+url) == nil && url == "https://10.0.0.1:6443/readyz" &&
-		m.read(apiServerPath) != "" && m.runningAs != 0 && !m.isAPIServerBroken
+func (m *machine) Get(_ context.Context, url string) ([]byte, error) {
+	if err := m.begin("get " + url); err != nil {
+		return nil, err
+	}
+	isReady := m.read(apiServerPath) != "" && m.runningAs != 0 && !m.isAPIServerBroken
+	switch {
+	case url == "https://10.0.0.1:6443/readyz" && isReady:
+		return []byte("ok"), nil
+	case url == "http://127.0.0.1:23791/v1/status" && m.proxyStatus != "":
+		return []byte(m.proxyStatus), nil
+	}
+	return nil, syscall.ECONNREFUSED
 }
 
 func (m *machine) begin(operation string) error {

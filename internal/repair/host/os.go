@@ -27,8 +27,9 @@ type OS interface {
 	Stat(path string) (fs.FileInfo, error)
 	ReadDir(path string) ([]fs.DirEntry, error)
 	Open(path string) (*os.File, error)
-	// Probe reports whether an HTTPS server on this host responds with 200 OK.
-	Probe(ctx context.Context, url string) bool
+	// Get returns the body of a response from an HTTP server on this host. It
+	// fails unless the status is 200 OK.
+	Get(ctx context.Context, url string) ([]byte, error)
 
 	// WriteFile creates or replaces a file, and gives it the mode and owner of
 	// the file that like describes. If like is nil, the file is readable by all
@@ -71,12 +72,12 @@ func (LocalOS) Run(ctx context.Context, program string, args ...string) (string,
 	return string(stdout), nil
 }
 
-// Probe implements [OS]. Like the kubelet, it sends no credentials and does not
+// Get implements [OS]. Like the kubelet, it sends no credentials and does not
 // verify the certificate.
-func (LocalOS) Probe(ctx context.Context, url string) bool {
+func (LocalOS) Get(ctx context.Context, url string) ([]byte, error) {
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
 	if err != nil {
-		return false
+		return nil, err
 	}
 	client := http.Client{Timeout: 10 * time.Second, Transport: &http.Transport{
 		TLSClientConfig:   &tls.Config{InsecureSkipVerify: true},
@@ -84,10 +85,14 @@ func (LocalOS) Probe(ctx context.Context, url string) bool {
 	}}
 	response, err := client.Do(request)
 	if err != nil {
-		return false
+		return nil, err
 	}
 	defer response.Body.Close()
-	return response.StatusCode == http.StatusOK
+	if response.StatusCode != http.StatusOK {
+		return nil, fmt.Errorf("%s returned HTTP status %d", url, response.StatusCode)
+	}
+	const maxBodySize = 16 << 20
+	return io.ReadAll(io.LimitReader(response.Body, maxBodySize))
 }
 
 // Stat implements [OS].

@@ -16,6 +16,7 @@ func TestInspect_FollowsRepair(t *testing.T) {
 		expect := func(want State) {
 			t.Helper()
 			want.Name, want.PeerURLs, want.IsStaticPod = "cp1", []string{ownPeerURL}, m.isKubeadm
+			want.IsAPIServerEnabled = m.isKubeadm
 			m.changesNothing(func() {
 				got, err := m.host.Inspect(t.Context())
 				if diff := cmp.Diff(want, got); err != nil || diff != "" {

@@ -1,0 +1,165 @@
+package repair
+
+import (
+	"context"
+	"io"
+	"slices"
+	"testing"
+	"testing/synctest"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/repair/host"
+	"github.com/etcd-parallax/parallax/internal/report"
+)
+
+// A fakeNode is a kubeadm node whose proxy has drained the member. It records what
+// is stopped and started.
+type fakeNode struct {
+	machine
+	*fakeRepair
+	state     host.State
+	status    *report.Report
+	drain     *report.Drain
+	proxyErr  error
+	interrupt context.CancelFunc
+	actions   []string
+}
+
+func newFakeNode(t *testing.T) *fakeNode {
+	n := &fakeNode{
+		fakeRepair: newFakeRepair(t, 2),
+		state:      host.State{IsStaticPod: true, IsAPIServerEnabled: true},
+		drain:      &report.Drain{Caches: report.CachesReset},
+	}
+	n.status = &report.Report{
+		Cluster:  report.Cluster{ID: cluster.FormatID(n.decision.ClusterID)},
+		Incident: &report.Incident{Drain: n.drain},
+		Members: []report.Member{
+			{ID: "1", Routing: report.RoutingInRotation},
+			{ID: "2", Routing: report.RoutingInRotation},
+			{ID: "3", Routing: report.RoutingDrained},
+		},
+	}
+	return n
+}
+
+func (n *fakeNode) Inspect(context.Context) (host.State, error) { return n.state, nil }
+
+func (n *fakeNode) ProxyStatus(ctx context.Context) (*report.Report, error) {
+	if err := ctx.Err(); err != nil {
+		return nil, err
+	}
+	return n.status, n.proxyErr
+}
+
+func (n *fakeNode) StopAPIServer(context.Context) error {
+	n.state.IsAPIServerEnabled, n.actions = false, append(n.actions, "stop kube-apiserver")
+	return nil
+}
+
+func (n *fakeNode) Stop(context.Context, []string) error {
+	n.state.IsStopped, n.actions = true, append(n.actions, "stop etcd")
+	return nil
+}
+
+func (n *fakeNode) Resume(context.Context, quorum.MemberID, bool) error {
+	n.actions = append(n.actions, "start etcd")
+	n.restartTarget()
+	return nil
+}
+
+func (n *fakeNode) loseProxy() { n.proxyErr = host.ErrNotProxied }
+
+// at calls f when the given phase of the next command begins.
+func (n *fakeNode) at(phase string, f func()) { n.phase, n.disrupt = phase, func(*fakeRepair) { f() } }
+
+// expectActions ignores the command's error, because the fake leader rejects changes.
+func (n *fakeNode) expectActions(command func(*repair, context.Context) error, want ...string) {
+	n.t.Helper()
+	ctx, cancel := context.WithCancel(n.t.Context())
+	defer cancel()
+	n.interrupt, n.actions = cancel, nil
+	err := n.options.execute(ctx, n.fakeRepair, io.Discard, func(r *repair, ctx context.Context) error {
+		n.machine, r.machine = r.machine, n
+		return command(r, ctx)
+	})
+	n.disrupt = nil
+	if !slices.Equal(n.actions, want) {
+		n.t.Errorf("got the actions %q, want %q; error: %v", n.actions, want, err)
+	}
+}
+
+func onFakeNode(t *testing.T, name string, test func(*fakeNode)) {
+	t.Run(name, func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) { test(newFakeNode(t)) })
+	})
+}
+
+func TestRemove_LeavesProtectedAPIServerRunning(t *testing.T) {
+	t.Parallel()
+	for _, caches := range []report.CacheState{report.CachesReset, report.CachesUnaffected} {
+		onFakeNode(t, string(caches), func(n *fakeNode) {
+			n.drain.Caches = caches
+			n.expectActions((*repair).remove, "stop etcd")
+		})
+	}
+}
+
+func TestRemove_StopsAPIServerInAnyDoubt(t *testing.T) {
+	t.Parallel()
+	for name, disrupt := range map[string]func(*fakeNode){
+		"no proxy":           (*fakeNode).loseProxy,
+		"proxy ends later":   func(n *fakeNode) { n.at("Save a snapshot", n.loseProxy) },
+		"another cluster":    func(n *fakeNode) { n.status.Cluster.ID += "0" },
+		"member unknown":     func(n *fakeNode) { n.status.Members[2].ID = "9" },
+		"member not drained": func(n *fakeNode) { n.status.Members[2].Routing = report.RoutingAvoided },
+		"no majority":        func(n *fakeNode) { n.status.Members[1].Routing = report.RoutingAvoided },
+		"other majority":     func(n *fakeNode) { n.status.Members[1].ID = "9" },
+		"no incident":        func(n *fakeNode) { n.status.Incident = nil },
+		"proxy restarted":    func(n *fakeNode) { n.status.Incident.Drain = nil },
+		"stale caches":       func(n *fakeNode) { n.drain.Caches = report.CachesStale },
+		"unknown caches":     func(n *fakeNode) { n.drain.Caches = "" },
+		"reset pending":      func(n *fakeNode) { n.drain.IsResetPending = true },
+		"client not reset":   func(n *fakeNode) { n.drain.NotReset = []report.Client{{}} },
+	} {
+		onFakeNode(t, name, func(n *fakeNode) {
+			disrupt(n)
+			n.expectActions((*repair).remove, "stop kube-apiserver", "stop etcd")
+		})
+	}
+}
+
+func TestRemove_ResumesWithOrWithoutAPIServer(t *testing.T) {
+	t.Parallel()
+	onFakeNode(t, "running", func(n *fakeNode) {
+		n.at("Leave", func() { n.interrupt() })
+		n.expectActions((*repair).remove)
+		n.expectActions((*repair).remove, "stop etcd")
+		n.status.Incident = nil // the removal ends the incident
+		n.expectActions((*repair).remove)
+	})
+	onFakeNode(t, "stopped", func(n *fakeNode) {
+		n.loseProxy()
+		n.at("Wait for you", func() { n.interrupt() })
+		n.expectActions((*repair).remove, "stop kube-apiserver")
+		n.proxyErr = nil // a stop that has begun must still be awaited
+		n.expectActions((*repair).remove, "stop kube-apiserver", "stop etcd")
+	})
+}
+
+func TestRepair_StopsAPIServerThatHasLostProxyBeforeStartingEtcd(t *testing.T) {
+	t.Parallel()
+	onFakeNode(t, "undo with proxy", func(n *fakeNode) { n.expectActions((*repair).undo, "start etcd") })
+	onFakeNode(t, "undo", func(n *fakeNode) {
+		n.loseProxy()
+		n.expectActions((*repair).undo, "stop kube-apiserver", "start etcd")
+	})
+	onFakeNode(t, "rejoin", func(n *fakeNode) {
+		n.removeTarget()
+		n.status.Incident = nil
+		n.expectActions((*repair).rejoin)
+		n.loseProxy()
+		n.expectActions((*repair).rejoin, "stop kube-apiserver")
+	})
+}
