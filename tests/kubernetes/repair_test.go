@@ -39,6 +39,7 @@ func testRepairLeader(t *testing.T) {
 	cp1.run(t, "! parallax repair remove --yes", "not found to differ")
 
 	cp3.run(t, "! "+answering(remove, "cp3", "n"), "stays stopped")
+	cp3.run(t, "! pgrep -x kube-apiserver")
 	start := time.Now()
 	cp3.run(t, "parallax repair undo --yes")
 	t.Logf("undo took %.0f s", time.Since(start).Seconds())
@@ -54,6 +55,69 @@ func testRepairLeader(t *testing.T) {
 	t.Logf("the repair took %.0f s, and printed %d lines:\n%s",
 		time.Since(start).Seconds(), strings.Count(output, "\n")+1, output)
 	checkNodeRepaired(t, cp3, manifests)
+}
+
+// killedAt returns a script that kills a repair command when it begins a phase.
+func killedAt(command, phase string) string {
+	return `exec 3< <(exec ` + command + ` 2>&1); pid=$!
+		while read -r line <&3; do
+			echo "$line"
+			[[ $line != *"] ` + phase + `"* ]] || break
+		done
+		kill -KILL $pid
+		flock /var/lib/parallax-repair true`
+}
+
+// The proxy on cp3 sends kube-apiserver to the other members, so the repair must not disturb it.
+func testRepairBehindProxy(t *testing.T) {
+	const (
+		remove = "parallax repair remove --yes --keep=cp1,cp2"
+		rejoin = "parallax repair rejoin --yes"
+	)
+	// etcd drops writes while it transfers the leadership.
+	id := cp1.run(t, localEtcdctl+"member list | awk -F, '/cp1/ {print $1}'")
+	cp1.waitFor(t, localEtcdctl+"--endpoints "+etcdEndpoints+" move-leader "+id)
+	manifests, apiServer := cp3.run(t, listManifests), cp3.containerID(t, "kube-apiserver")
+	cp3.runFailing(t, divergingTxn("/behind-proxy")+localEtcdctl+"txn", "future revision")
+	cp3.waitFor(t, remove+" --dry-run", "Leave this node's kube-apiserver running")
+
+	result := probeAPI(t, cp3, func() {
+		t.Log(cp3.run(t, killedAt(remove, "Stop cp3"), "kube-apiserver keeps running"))
+		t.Log(cp3.run(t, remove, "has been removed"))
+		t.Log(cp3.run(t, killedAt(rejoin, "Start cp3")))
+		t.Log(cp3.run(t, rejoin, repairComplete))
+	})
+	t.Logf("interrupted and repeated repair: %v", result)
+	for _, err := range result.failures {
+		t.Errorf("an API request failed: %v", err)
+	}
+	if cp3.containerID(t, "kube-apiserver") != apiServer {
+		t.Error("kube-apiserver was restarted")
+	}
+	checkNodeRepaired(t, cp3, manifests)
+	for _, n := range nodes {
+		n.waitFor(t, "parallax status", consistent)
+	}
+}
+
+// A proxy whose status cannot be read is not trusted, although it still serves kube-apiserver.
+func testRepairBehindSilentProxy(t *testing.T) {
+	const (
+		remove = "parallax repair remove --yes --keep=cp1,cp2"
+		rule   = " OUTPUT -o lo -p tcp --dport 23791 -j DROP"
+	)
+	manifests := cp3.run(t, listManifests)
+	cp3.runFailing(t, divergingTxn("/behind-silent-proxy")+localEtcdctl+"txn", "future revision")
+	cp3.run(t, "iptables -I"+rule)
+	t.Log(cp3.run(t, killedAt(remove, "Stop cp3"), "kube-apiserver has to stop"))
+	cp3.run(t, "iptables -D"+rule)
+	cp3.run(t, remove, "has been removed")
+	cp3.run(t, "! pgrep -x kube-apiserver")
+	cp3.run(t, "parallax repair rejoin --yes", repairComplete)
+	checkNodeRepaired(t, cp3, manifests)
+	for _, n := range nodes {
+		n.waitFor(t, "parallax status", consistent)
+	}
 }
 
 func checkNodeRepaired(t *testing.T, n node, manifests string) {

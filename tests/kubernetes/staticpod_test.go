@@ -40,6 +40,8 @@ func testStaticPod(t *testing.T) {
 		{"Upgrade", testUpgrade},
 		{"Crash", testCrash},
 		{"Reboot", testReboot},
+		{"RepairBehindProxy", testRepairBehindProxy},
+		{"RepairBehindSilentProxy", testRepairBehindSilentProxy},
 		{"StaleCache", testStaleCache},
 		{"LostNode", testLostNode},
 		{"RollBack", testRollBack},
@@ -293,6 +295,12 @@ func testStaleCache(t *testing.T) {
 		cacheLoads[n] = n.waitFor(t, countCacheLoads)
 	}
 
+	// The logs also have the incidents of earlier steps.
+	readLog := make(map[node]string)
+	for _, n := range nodes {
+		last := n.run(t, `parallax log -o json --tail 1 | grep -oP '"seq":\K\d+'`)
+		readLog[n] = "parallax log -o json --after " + last
+	}
 	cp3.run(t, "touch /var/lib/parallax/paused")
 	cp3.waitFor(t, scrapeMetrics, `^parallax_shadow_paused\S* 1$`)
 	editMember(t, cp3, func() {
@@ -310,13 +318,13 @@ func testStaleCache(t *testing.T) {
 	cp3.waitFor(t, localKubectl+"get --raw='/api/v1/nodes?resourceVersion=0'", lostNode)
 	cp3.waitFor(t, listNodes, lostNode)
 	t.Logf("the lists were correct after %.1f s", time.Since(start).Seconds())
-	cp3.waitFor(t, "parallax log -o json", `"drained"`, `"watches_reset"`)
+	cp3.waitFor(t, readLog[cp3], `"drained"`, `"watches_reset"`)
 	if cp3.containerID(t, "kube-apiserver") != apiServer {
 		t.Error("kube-apiserver was restarted")
 	}
 
 	for n, before := range cacheLoads {
-		if log := n.waitFor(t, "parallax log -o json", `"drained"`); strings.Contains(log, `"watches_reset"`) {
+		if log := n.waitFor(t, readLog[n], `"drained"`); strings.Contains(log, `"watches_reset"`) {
 			t.Errorf("%s reset its watches, although it had not used the member:\n%s", n.name(), log)
 		}
 		n.waitFor(t, listNodes, lostNode)
