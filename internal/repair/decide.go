@@ -161,7 +161,7 @@ func (r *repair) proveDivergence(ctx context.Context, target member, candidates 
 		r.printf("%s\n", line)
 	}
 	if !result.HasSnapshotTransfer {
-		r.printf("There is no sign that the members to keep agree only because one copied another.\n")
+		r.printf("No counter that could be read shows that one of the members to keep has copied another.\n")
 	}
 	return keep, nil
 }

@@ -244,10 +244,15 @@ func (r *repair) finish(ctx context.Context) error {
 		return err
 	}
 
-	r.printf("The snapshot and any lost writes are in %s. Delete them and the old data when you have reviewed them.\n",
-		r.filePath(""))
-	r.printf("Restart the clients that may have cached data from %s, unless a proxy has reset their watches; "+
-		"see \"parallax runbook kubernetes\".\n", r.decision.Name)
+	if r.hasFile(lostWritesPrefix) {
+		r.printf("The snapshot and the list of lost writes are in %s. Delete them and the old data when you have "+
+			"reviewed them.\n", r.filePath(""))
+	} else {
+		r.printf("The repair's files are in %s. The lost writes were NOT listed, so the old data may have their "+
+			"only copy.\n", r.filePath(""))
+	}
+	r.printf("Restart the clients that may have cached data from %s, unless their proxy has reported a complete "+
+		"reset; see \"parallax runbook kubernetes\".\n", r.decision.Name)
 	switch {
 	case len(alarms) == 0:
 		r.printf("Repair complete: the voters are %s.\n", r.members.voters())

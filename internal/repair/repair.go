@@ -152,7 +152,7 @@ func exitError(ctx context.Context, err error) error {
 	case errors.Is(err, fs.ErrPermission):
 		err = fmt.Errorf("%w; run the command as root", err)
 	default:
-		err = fmt.Errorf("%w\nNo data was deleted. Fix the cause and run the command again, or see "+
+		err = fmt.Errorf("%w\nParallax has deleted no data. Fix the cause and run the command again, or see "+
 			`"parallax runbook repair-resume"`, err)
 	}
 	return cli.ExitError{Code: cli.ExitInconclusive, Err: err}

@@ -78,7 +78,7 @@ func (r *repair) resume(ctx context.Context) error {
 		return err
 	}
 	if local.RestoreRestartsEtcd {
-		r.printf("etcd runs without its initial corruption check, which it would fail. The original manifest stays "+
+		r.printf("etcd runs without its initial corruption check, which it could fail. The original manifest stays "+
 			"in %s until a repair is complete.\n", config.RepairDir)
 		return nil
 	}
