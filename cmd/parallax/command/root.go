@@ -92,7 +92,7 @@ func RunOn(ctx context.Context, system etcdclient.System, args []string, stdout,
 
 // newRoot returns the parallax command with all of its subcommands. The
 // serve command writes to rawStdout, because it handles write errors itself.
-// All other commands write to stdout.
+// So does repair. All other commands write to stdout.
 func newRoot(system etcdclient.System, rawStdout, stdout io.Writer, stderr *server.AsyncWriter) *cobra.Command {
 	root := asCommandGroup(&cobra.Command{
 		Use:   "parallax",
@@ -124,7 +124,8 @@ clients. Its checks never modify your data.`,
 	root.AddCommand(
 		NewCheck(system, stdout, stderr),
 		NewCheckSnapshot(system, stdout, stderr),
-		NewRepair(system, stdout, stderr.Unbuffered()),
+		// A repair is not run for its output, so it continues without a reader.
+		NewRepair(system, cancelOnEPIPEWriter{rawStdout, func() {}}, stderr.Unbuffered()),
 
 		newRunbook(stdout),
 		newServe(environ, rawStdout, stderr),

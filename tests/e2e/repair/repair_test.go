@@ -129,6 +129,7 @@ var failures = []testCase{
 		e.stopAndWrite(e.m3, 20)
 		e.replace(e.m3)
 	}},
+	{name: "reader of the output exits", runsByDefault: true, run: removeWithClosedOutput},
 	{name: "one diverged, one down, both lose their disks", run: func(e *environment) {
 		e.corrupt(e.m3)
 		e.makeLeader(e.m1) // a follower may not know that the last write was committed
@@ -141,6 +142,27 @@ var failures = []testCase{
 	{name: "one restored alone while the others run", discardsWrites: true,
 		run: func(e *environment) { repairSplitMember(e, e.m1, e.snapshot(e.m1)) }},
 	{name: "members restored from different snapshots", discardsWrites: true, run: restoreFromDifferentSnapshots},
+}
+
+func removeWithClosedOutput(e *environment) {
+	e.stopAndWrite(e.m3, 1)
+	reader, writer, err := os.Pipe()
+	e.must(err, reader.Close())
+	defer writer.Close()
+	var stderr strings.Builder
+	// A comparison is incomplete if the machine stalls.
+	harness.Eventually(e.T, "a complete comparison", func() bool {
+		stderr.Reset()
+		cmd := exec.CommandContext(e.Context(), e.parallaxPath, e.command("remove", e.m3, "--yes").args...)
+		cmd.Stdout, cmd.Stderr = writer, &stderr
+		err = cmd.Run()
+		return !strings.Contains(stderr.String(), runbook("unverified"))
+	})
+	if err != nil {
+		e.Fatalf("%v: %s", err, &stderr)
+	}
+	e.assertMembers(2, 0)
+	e.command("rejoin", e.m3).expect(0, "the list of lost writes", "Repair complete")
 }
 
 func repairRevisionGap(e *environment, m *cluster.Member) {
