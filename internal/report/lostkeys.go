@@ -34,8 +34,9 @@ type LostKey struct {
 	// Kind identifies the lost write as an extra key, a different current
 	// value, a value that was later overwritten, or a deletion.
 	Kind LostWriteKind `json:"kind"`
-	// LossConfirmed is false if a compaction has removed the history that would
-	// show whether the write is lost.
+	// LossConfirmed is true if only the replaced member has the write. That does not
+	// mean that it was acknowledged: its client may have been told that it failed. It
+	// is false if a compaction has removed the history that would show who has it.
 	LossConfirmed bool `json:"confirmed"`
 	// LostWriteRevision is the revision of the write on the replaced member. It is
 	// absent for a deletion that this member has compacted.

@@ -23,7 +23,8 @@ func NewLostKeys(localSystem etcdclient.System, stdout, stderr io.Writer) *cobra
 		Long: `A divergent member can acknowledge writes that the other members reject. This command lists every
 value and deletion in its history that is not in the history of the kept members, even if a later
 write has overwritten it. Revision numbers are ignored. It never modifies your data: only the owner
-of a key can decide whether a lost value should be restored.
+of a key can decide whether a lost value should be restored. A listed write need not have been
+acknowledged: its client may have been told that it failed.
 
 "parallax repair remove" does this itself if it can read the old data. Use this command if that data
 is on another host, or to list the keys again.

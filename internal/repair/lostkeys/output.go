@@ -211,7 +211,7 @@ func (r *run) formatKeys() []string {
 			escape.Text(describeLoss(key, replaced, kept)),
 		})
 	}
-	lines := report.FormatTable([]string{"KEY", "WRITES", "WHAT IS LOST"}, rows)
+	lines := report.FormatTable([]string{"KEY", "WRITES", "WHAT ONLY THIS MEMBER HAS"}, rows)
 	if int64(len(listed)) < numConfirmed {
 		lines = append(lines, fmt.Sprintf("Only %d of %s are shown (\"repair lost-keys --verbose\" lists all).",
 			len(listed), report.Plural(numConfirmed, "key")))
@@ -250,6 +250,7 @@ func (r *run) formatAdvice() []string {
 	if len(result.Keys) > 0 && result.Keys[0].LossConfirmed {
 		lines = append(lines,
 			"Each entry is a client's write that only this member applied, or a record that was corrupted on it.",
+			"The client may have been told that its write failed, and may have repeated it on another member.",
 			`Parallax writes nothing back. To decide what to restore, see "parallax runbook lost-keys".`)
 	}
 	switch {

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
@@ -40,6 +41,7 @@ var failures = []testCase{
 	{name: "authentication, revision gap", hasAuth: true, discardsWrites: true,
 		run: func(e *environment) { repairRevisionGap(e, e.m3) }},
 	{name: "etcd issue 18667 and a retry", discardsWrites: true, run: retryAfterIssue18667},
+	{name: "only the divergent member applies a failed write", run: listFailedWrite},
 	{name: "operator follows the hint for lost keys", discardsWrites: true, run: func(e *environment) {
 		e.editDB(e.m3, func(db string) error { return fault.AddPhantomKey(db, e.key("sole"), wrongValue) })
 		e.acknowledged.Store(e.key("sole"), wrongValue)
@@ -185,6 +187,23 @@ func retryAfterIssue18667(e *environment) {
 	}
 	e.acknowledged.Store(key, acknowledged)
 	e.suggestedRemove(e.m3).complete(key)
+}
+
+// listFailedWrite has m3 apply a transaction whose client, on m1, sees it fail.
+func listFailedWrite(e *environment) {
+	e.corrupt(e.m3)
+	key := e.key("failed")
+	e.retry("the transaction", func(ctx context.Context) error {
+		resp, err := e.m1.Client().Txn(ctx).
+			If(clientv3.Compare(clientv3.Value(e.key(3)), "=", wrongValue)).
+			Then(clientv3.OpPut(key, wrongValue)).
+			Commit()
+		if err == nil && resp.Succeeded {
+			e.Fatal("the transaction succeeded on m1")
+		}
+		return err
+	})
+	e.suggestedRemove(e.m3).complete(key, "ONLY THIS MEMBER HAS", "may have been told that its write failed")
 }
 
 func corruptLeaderAndStopFollower(e *environment, numMissedWrites int) {
