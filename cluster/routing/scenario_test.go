@@ -214,12 +214,7 @@ func (s *scenario) runCommand(t *testing.T, d *datadriven.TestData) string {
 			s.AcceptClusterFlagValue = exclusions[i].ClusterSwitchRefusal.AcceptClusterToken
 		}
 	case "divergent":
-		s.divergentIDs = nil
-		for _, arg := range d.CmdArgs[0].Vals {
-			if id, err := strconv.Atoi(arg); err == nil { // "of=()" has one empty value
-				s.divergentIDs = append(s.divergentIDs, quorum.MemberID(id))
-			}
-		}
+		s.divergentIDs = memberIDsArg(d)
 	case "incident":
 		s.IsIncidentOpen = d.HasArg("open")
 	case "failover-to-discovered":
@@ -265,6 +260,16 @@ func (s *scenario) pause(d time.Duration) {
 	for ep, run := range s.probeRuns {
 		s.probeRuns[ep] = probeRun{run.isFailing, run.since.Add(d)}
 	}
+}
+
+// memberIDsArg parses the first argument of a command as a list of member IDs.
+func memberIDsArg(d *datadriven.TestData) (ids []quorum.MemberID) {
+	for _, arg := range d.CmdArgs[0].Vals {
+		if id, err := strconv.Atoi(arg); err == nil { // "of=()" has one empty value
+			ids = append(ids, quorum.MemberID(id))
+		}
+	}
+	return ids
 }
 
 // durationArg parses the first argument of a command as a duration.
