@@ -58,8 +58,10 @@ func (p *Proxy) reportConnLimit(exceeded connlimit.Limit, c, evicted *conn) {
 // handshake. It warns only as often as p.handshakeWarnings allows.
 func (p *Proxy) reportHandshakeFailure(c *conn, err error) {
 	level := slog.LevelDebug
-	if errors.Is(err, rawconn.ErrNoHandshake) {
-		// TCP health checks close their connections without a handshake.
+	hasLeft := errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) || errors.Is(err, syscall.EPIPE)
+	if hasLeft || errors.Is(err, rawconn.ErrNoHandshake) {
+		// TCP health checks send nothing, and kube-apiserver abandons dozens of handshakes
+		// when it starts. A client that rejects the certificate sends an alert instead.
 		p.recordRejection(c, reasonNoData, nil)
 	} else {
 		p.recordRejection(c, reasonTLSHandshake, explainHandshakeError(err))
@@ -80,7 +82,7 @@ func explainHandshakeError(err error) error {
 	if errors.As(err, new(tls.RecordHeaderError)) {
 		return fmt.Errorf("the client does not use https: %w", err)
 	}
-	if errors.Is(err, io.EOF) || errors.As(err, new(*net.OpError)) {
+	if errors.As(err, new(*net.OpError)) {
 		return fmt.Errorf("the handshake was aborted; the client may not trust --cert-file: %w", err)
 	}
 	return err

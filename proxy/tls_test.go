@@ -457,3 +457,17 @@ func TestTLS_PropagatesCloseOfKilledMember(t *testing.T) {
 		}
 	}
 }
+
+// kube-apiserver cancels many of its first dials.
+func TestTLS_AbandonedHandshakeIsNotRefusal(t *testing.T) {
+	pki, p := newPKI(t), initialized(&Proxy{})
+	c := dialTCP(t, pki.startProxy(t, p))
+	_ = tls.Client(writeOnlyConn{w: c}, pki.clientConfig("h2")).Handshake()
+	_ = c.CloseWrite()
+	eventually(t, "the rejection", func() bool {
+		return rejectionCount(p, reasonNoData)+rejectionCount(p, reasonTLSHandshake) > 0
+	})
+	if refusals := p.Admission().Refusals; len(refusals) > 0 {
+		t.Errorf("got the refusals %+v, want none", refusals)
+	}
+}
