@@ -1,0 +1,150 @@
+// Package majority implements --wait-for-majority: it decides whether a majority of the
+// voters has made the same changes as a member, up to the revision of its response.
+//
+// A [Watcher] watches all keys on each voter, and compares a digest of each revision. The
+// proxy asks a [Gate] whether it may relay the responses of one connection. A Gate only
+// reads the snapshots that the Watcher publishes, so it never waits for the shadow.
+//
+// The package decodes no request and reads no key. It reports no divergence either: a
+// difference only tells the sampler and the monitor where to look. The rules and their
+// proof are in docs/design/majority.md.
+package majority
+
+import (
+	"log/slog"
+	"maps"
+	"math"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"go.etcd.io/etcd/api/v3/mvccpb"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/shadow/guard"
+)
+
+// Config holds the dependencies of a [Watcher]. All are required.
+type Config struct {
+	Members *cluster.Tracker
+	Guard   *guard.Guard
+	Logger  *slog.Logger
+	// OnDispute is called when two members begin to differ, with the events of one of them,
+	// if there are any. It must not block.
+	OnDispute func([]*mvccpb.Event)
+}
+
+// A Watcher tracks up to which revision the voters agree. It is safe for concurrent use,
+// and only [Watcher.Run] blocks.
+type Watcher struct {
+	cfg    Config
+	latest atomic.Pointer[snapshot]
+	// stranger stands for all members that are not known as voters.
+	stranger voter
+
+	protected, unprotected, withheld atomic.Int64
+	unprotectedWriteAt               atomic.Pointer[time.Time]
+
+	// mu guards ledger, and orders the snapshots. Clients never wait for it.
+	mu     sync.Mutex
+	ledger *ledger
+}
+
+// A snapshot is immutable, apart from the atomic fields of its voters.
+type snapshot struct {
+	tally
+	clusterID uint64
+	byID      map[quorum.MemberID]*voter
+	replaced  chan struct{} // closed when the next snapshot is published
+}
+
+// A voter holds the state of a voting member that outlives its watches.
+type voter struct {
+	// conn is that of its latest watch, or nil before the first.
+	conn     atomic.Pointer[cluster.Conn]
+	isDenied atomic.Bool
+	// bypassed is zero while its responses wait. Once one has waited in vain, the others do
+	// not, and bypassed is the revision of the latest.
+	bypassed atomic.Int64
+	// catchUpTo is the value of bypassed at the last tick. It is guarded by Watcher.mu.
+	catchUpTo int64
+}
+
+// New returns a Watcher. It does no I/O.
+func New(cfg Config) *Watcher {
+	w := &Watcher{cfg: cfg, ledger: newLedger()}
+	w.latest.Store(&snapshot{replaced: make(chan struct{})})
+	w.unprotectedWriteAt.Store(new(time.Time))
+	return w
+}
+
+var responsesDesc = prometheus.NewDesc("parallax_majority_responses_total",
+	"Total number of gRPC responses that were subject to --wait-for-majority, by result.", []string{"result"}, nil)
+
+// Describe implements [prometheus.Collector].
+func (*Watcher) Describe(out chan<- *prometheus.Desc) { out <- responsesDesc }
+
+// Collect implements [prometheus.Collector].
+func (w *Watcher) Collect(out chan<- prometheus.Metric) {
+	for result, count := range map[string]int64{
+		"protected": w.protected.Load(), "unprotected": w.unprotected.Load(), "withheld": w.withheld.Load(),
+	} {
+		out <- prometheus.MustNewConstMetric(responsesDesc, prometheus.CounterValue, float64(count), result)
+	}
+}
+
+// update calls change with w.mu held, and then publishes next with the ledger's pairs.
+func (w *Watcher) update(change func(next *snapshot)) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	next := *w.latest.Load()
+	change(&next)
+	next.pairs, next.replaced = slices.Clone(w.ledger.pairs), make(chan struct{})
+	close(w.latest.Swap(&next).replaced)
+}
+
+// A Status describes the protection at one moment.
+type Status struct {
+	// IsPaused is set while the operator has paused the checks, so that no response waits.
+	IsPaused bool
+	// These lists hold the voters that are up and not drained, by what would become of
+	// their next response.
+	ProtectedIDs, UnprotectedIDs, WithheldIDs []quorum.MemberID
+	// DeniedIDs lists the voters that do not permit the watch.
+	DeniedIDs []quorum.MemberID
+	// These count the responses since the start.
+	Protected, Unprotected, Withheld int64
+	// UnprotectedWriteAt is when the response to a write was last unprotected, or zero.
+	UnprotectedWriteAt time.Time
+}
+
+// Status returns the current state. It does not wait for [Watcher.Run].
+func (w *Watcher) Status() Status {
+	status := Status{
+		IsPaused:  w.cfg.Guard.IsPaused(),
+		Protected: w.protected.Load(), Unprotected: w.unprotected.Load(), Withheld: w.withheld.Load(),
+		UnprotectedWriteAt: *w.unprotectedWriteAt.Load(),
+	}
+	s, view := w.latest.Load(), w.cfg.Members.View()
+	for _, id := range slices.Sorted(maps.Keys(s.byID)) {
+		if s.byID[id].isDenied.Load() {
+			status.DeniedIDs = append(status.DeniedIDs, id)
+		}
+		if m := view.Member(id); m == nil || !m.IsUp() || !s.hasVote(id) {
+			continue
+		}
+		// Every pair that is being compared covers this span.
+		switch v := s.decide(id, span{after: math.MaxInt64}, time.Now()); {
+		case v == disputed:
+			status.WithheldIDs = append(status.WithheldIDs, id)
+		case v == agreed && s.byID[id].bypassed.Load() == 0:
+			status.ProtectedIDs = append(status.ProtectedIDs, id)
+		default:
+			status.UnprotectedIDs = append(status.UnprotectedIDs, id)
+		}
+	}
+	return status
+}

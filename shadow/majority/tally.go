@@ -1,0 +1,96 @@
+package majority
+
+import (
+	"slices"
+	"time"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+)
+
+// disputeTime is how long two members that have differed do not vouch for each other.
+// Their later revisions can be equal again before one of them has been drained.
+const disputeTime = 5 * time.Second
+
+// A span is the changes that some responses reveal: those of the revisions above after, up
+// to and including last. For a read, the two are equal.
+type span struct{ after, last int64 }
+
+// A pair is the comparison of two members' watches.
+type pair struct {
+	members [2]quorum.MemberID
+	// Both members have made the same changes in equal. It is zero unless both are being
+	// watched, and equal.last is below equal.after until both have reached that revision.
+	equal span
+	// differs is set while the latest revision that was compared is not the same on both.
+	differs    bool
+	disputedAt time.Time
+}
+
+// other returns the partner of a member. ok is false if the member is not in the pair.
+func (p pair) other(id quorum.MemberID) (_ quorum.MemberID, ok bool) {
+	if id == p.members[0] {
+		return p.members[1], true
+	}
+	return p.members[0], id == p.members[1]
+}
+
+func (p pair) isDisputed(now time.Time) bool { return now.Sub(p.disputedAt) < disputeTime }
+
+func (p pair) hasReached(revision int64) bool { return p.equal.last >= max(revision, p.equal.after, 1) }
+
+// A tally holds everything on which a verdict depends.
+type tally struct {
+	voters  []quorum.MemberID
+	drained []quorum.MemberID
+	pairs   []pair
+}
+
+// A verdict is what the voters have to say about a span on one member.
+type verdict int
+
+const (
+	// silent means that too few voters have reported the span, and none disagrees.
+	silent verdict = iota
+	// disputed means that too few voters agree, and at least one disagrees.
+	disputed
+	// uncompared means that a majority agrees now, but its comparison began too late for
+	// the span. Waiting would not change that.
+	uncompared
+	// agreed means that a majority has made the same changes.
+	agreed
+)
+
+func (t tally) hasVote(id quorum.MemberID) bool {
+	return slices.Contains(t.voters, id) && !slices.Contains(t.drained, id)
+}
+
+// decide returns the verdict on a member's responses. It is a pure function. See
+// docs/design/majority.md for the proof.
+func (t tally) decide(member quorum.MemberID, s span, now time.Time) verdict {
+	var numReached, numCompared int
+	if t.hasVote(member) {
+		numReached, numCompared = 1, 1
+	}
+	isDisputed := false
+	for _, p := range t.pairs {
+		switch peer, ok := p.other(member); {
+		case !ok || !t.hasVote(peer):
+		case p.isDisputed(now):
+			isDisputed = true
+		case p.hasReached(s.last):
+			numReached++
+			if p.equal.after <= s.after {
+				numCompared++
+			}
+		}
+	}
+	switch {
+	case quorum.IsMajority(numCompared, len(t.voters)):
+		return agreed
+	case quorum.IsMajority(numReached, len(t.voters)):
+		return uncompared
+	case isDisputed:
+		return disputed
+	}
+	return silent
+}

@@ -1,0 +1,232 @@
+package majority
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/mvccpb"
+	"golang.org/x/time/rate"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/shadow/backoff"
+)
+
+const (
+	// tickInterval is the lag beyond which a voter is asked for its revision, and within
+	// which a majority counts as having caught up.
+	tickInterval = 100 * time.Millisecond
+	readTimeout  = time.Second
+	// A watch that could not be created is tried again after retryDelay, or after
+	// deniedDelay if it was forbidden. Each attempt can cost a login.
+	retryDelay  = time.Second
+	deniedDelay = 10 * time.Second
+)
+
+// Run watches the voters until ctx is canceled, and then returns nil. It may be called
+// again after a panic.
+func (w *Watcher) Run(ctx context.Context) error {
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+
+	var followed sync.Map
+	var lastLogged int64
+	logLimiter := rate.NewLimiter(rate.Every(time.Minute), 1)
+	for ; ctx.Err() == nil; backoff.Sleep(ctx, tickInterval) {
+		view := w.cfg.Members.View()
+		w.tick(view)
+		for _, m := range view.Members {
+			if !m.IsUp() || !w.shouldFollow(m.ID) {
+				continue
+			}
+			if _, isFollowed := followed.LoadOrStore(m.ID, true); !isFollowed {
+				v := w.latest.Load().byID[m.ID]
+				wg.Go(func() {
+					defer followed.Delete(m.ID)
+					w.cfg.Guard.RunWithRecover(func() { w.follow(ctx, m, v) })
+				})
+			}
+		}
+		unprotected, withheld := w.unprotected.Load(), w.withheld.Load()
+		if unprotected+withheld > lastLogged && logLimiter.Allow() {
+			lastLogged = unprotected + withheld
+			w.cfg.Logger.Warn("some responses got no majority", "total_unprotected", unprotected,
+				"total_withheld", withheld, "hint", "if this lasts, see 'parallax runbook majority'")
+		}
+	}
+	return nil
+}
+
+// tick adopts the current voters, and makes responses wait again where a majority has
+// caught up.
+func (w *Watcher) tick(view *cluster.View) {
+	w.update(func(next *snapshot) {
+		now := time.Now()
+		w.ledger.age(now)
+		next.drained = w.cfg.Members.RoutingDecision().Pin.DivergentIDs
+		if len(view.VoterIDs) > 0 { // during an election, the last known voters remain
+			byID := map[quorum.MemberID]*voter{}
+			for _, id := range view.VoterIDs {
+				byID[id] = cmp.Or(next.byID[id], new(voter))
+			}
+			next.clusterID, next.voters, next.byID = view.ClusterID, view.VoterIDs, byID
+		}
+		for id, v := range next.byID {
+			if v.catchUpTo > 0 && next.decide(id, span{last: v.catchUpTo}, now) >= uncompared {
+				v.bypassed.Store(0)
+			}
+			v.catchUpTo = v.bypassed.Load()
+		}
+	})
+}
+
+// shouldFollow reports whether a member needs a watch. A single voter is its own majority.
+func (w *Watcher) shouldFollow(id quorum.MemberID) bool {
+	voters := w.latest.Load().voters
+	return len(voters) > 1 && slices.Contains(voters, id) && !w.cfg.Guard.IsPaused()
+}
+
+// follow records the changes of m until its watch ends.
+func (w *Watcher) follow(ctx context.Context, m *cluster.Member, v *voter) {
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+
+	watch, err := m.Watch(ctx)
+	v.isDenied.Store(errors.Is(err, cluster.ErrWatchDenied))
+	if err != nil {
+		w.cfg.Logger.Debug("failed to watch a voter", "member", m.Name, "error", err)
+		delay := retryDelay
+		if v.isDenied.Load() {
+			delay = deniedDelay
+		}
+		backoff.Sleep(ctx, delay)
+		return
+	}
+	w.update(func(*snapshot) {
+		w.ledger.start(m.ID, watch.CreatedRevision)
+		v.conn.Store(watch.Conn)
+		v.bypassed.Store(min(v.bypassed.Load(), watch.CreatedRevision)) // a restore lowers the revision
+	})
+	defer w.update(func(*snapshot) { w.ledger.end(m.ID) })
+
+	wg.Go(func() {
+		defer cancel() // an open stream would delay the member's shutdown
+		w.cfg.Guard.RunWithRecover(func() { w.checkLag(ctx, m, watch.Conn) })
+	})
+	err = w.recordEvents(m.ID, watch)
+	w.cfg.Logger.Debug("the watch of a voter has ended", "member", m.Name, "error", err)
+}
+
+// recordEvents passes each revision of a watch to the ledger, until the watch fails.
+func (w *Watcher) recordEvents(id quorum.MemberID, watch *cluster.Watch) error {
+	for last := watch.CreatedRevision; ; {
+		events, err := watch.Next()
+		if err != nil {
+			return err
+		}
+		// etcd can read the revision for its confirmation after the watch has begun.
+		events = slices.DeleteFunc(events, func(e *mvccpb.Event) bool {
+			return e.GetKv().GetModRevision() <= watch.CreatedRevision
+		})
+		revisions, ok := splitByRevision(events, last)
+		if !ok {
+			return errors.New("the watch has skipped or repeated a revision")
+		}
+		last += int64(len(revisions))
+
+		digests := make([]uint64, len(revisions))
+		for i, changes := range revisions {
+			digests[i] = digestOf(changes)
+		}
+		w.update(func(*snapshot) {
+			now := time.Now()
+			for i, digest := range digests {
+				if w.ledger.record(id, digest, now) {
+					w.cfg.OnDispute(revisions[i])
+				}
+			}
+		})
+	}
+}
+
+// splitByRevision groups events by their revision. ok is false unless those are
+// consecutive and follow last.
+func splitByRevision(events []*mvccpb.Event, last int64) (revisions [][]*mvccpb.Event, ok bool) {
+	for len(events) > 0 {
+		last++
+		n := 0
+		for n < len(events) && events[n].GetKv().GetModRevision() == last {
+			n++
+		}
+		if n == 0 {
+			return nil, false
+		}
+		revisions, events = append(revisions, events[:n]), events[n:]
+	}
+	return revisions, true
+}
+
+// A position is how far one watch had come at some time.
+type position struct {
+	history  *history // identifies the watch
+	revision int64
+}
+
+func (w *Watcher) positions() map[quorum.MemberID]position {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	positions := map[quorum.MemberID]position{}
+	for id, h := range w.ledger.histories {
+		positions[id] = position{h, h.watched.last}
+	}
+	return positions
+}
+
+// checkLag tells whether m only lags, or has rejected a write, for which it sends no event.
+// It returns when the watch of m on conn should end.
+func (w *Watcher) checkLag(ctx context.Context, m *cluster.Member, conn *cluster.Conn) {
+	for ctx.Err() == nil && w.shouldFollow(m.ID) && w.cfg.Members.View().HasConn(m.ID, conn) {
+		earlier := w.positions()
+		backoff.Sleep(ctx, tickInterval)
+		revision := w.positions()[m.ID].revision
+		for _, theirs := range earlier {
+			if theirs.revision > revision {
+				w.disputeIfBehind(ctx, m, conn, earlier)
+				break
+			}
+		}
+	}
+}
+
+// disputeIfBehind relies on this: after a linearizable read, a healthy member has every
+// revision that any other had before.
+func (w *Watcher) disputeIfBehind(
+	ctx context.Context, m *cluster.Member, conn *cluster.Conn, earlier map[quorum.MemberID]position,
+) {
+	ctx, cancel := context.WithTimeout(ctx, readTimeout)
+	defer cancel()
+	resp := m.LinearizableRevision(ctx)
+	if resp.Err != nil || resp.Conn != conn {
+		return
+	}
+	for id, theirs := range earlier {
+		peer := w.cfg.Members.View().Member(id)
+		// The other process must respond afterward, or a restore could lie in between.
+		if theirs.revision <= resp.Body.GetHeader().GetRevision() || peer == nil || peer.Status(ctx).Err != nil {
+			continue
+		}
+		w.update(func(*snapshot) {
+			if w.ledger.histories[id] == theirs.history && w.ledger.dispute(m.ID, id, time.Now()) {
+				w.cfg.OnDispute(nil)
+			}
+		})
+	}
+}
