@@ -148,7 +148,7 @@ linters:
         - pattern: ^time\.Sleep$
           msg: wait for an event or a timer, and stop when the context ends
         - pattern: ^recover$
-          msg: only the tap and the shadow recover from panics
+          msg: only the tap, the gate and the shadow recover from panics
         # Update this pattern when Member.PinnedRange, PinnedRangeKeysOnly or PinnedBatch is renamed.
         - pattern: \.Pinned
           msg: read keys through shadow/compare, which enforces the rate limits
@@ -198,7 +198,7 @@ linters:
       - path: _test\.go$|^(tests|internal/(testutil|etcdtest|simtest))/
         linters: [forbidigo, gochecknoinits]
       - {path: '^cmd/parallax/[^/]+$', linters: [forbidigo], text: '`os\.Exit`'}
-      - {path: '^(proxy/tap|shadow/guard|cluster)/[^/]+$', linters: [forbidigo], text: '`recover`'}
+      - {path: '^(proxy/tap|shadow/guard|cluster)/[^/]+$|^proxy/gate\.go$', linters: [forbidigo], text: '`recover`'}
       - {path: '^shadow/compare/[^/]+$', linters: [forbidigo], text: '\.Pinned'}
 formatters:
   enable:

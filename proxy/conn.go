@@ -16,7 +16,8 @@ import (
 type conn struct {
 	proxy    *Proxy
 	listener *Listener
-	accepted net.Conn // the client connection as returned by Accept, without TLS
+	accepted net.Conn      // the client connection as returned by Accept, without TLS
+	closed   chan struct{} // closed on reaching stateClosed
 
 	client     *rawconn.Conn // set by handshakeAndPeek
 	cancelDial func()        // aborts dialing a member; set by dialMember, guarded by mu
@@ -33,6 +34,7 @@ type conn struct {
 	http2 *http2Tracker
 	http1 *http1Tracker
 
+	gate   Gate           // nil if responses do not wait
 	filter *requestFilter // nil if requests are not checked
 
 	// Once relaying has started, only the copyToClient goroutine uses these.
@@ -277,6 +279,7 @@ func (c *conn) close() bool {
 	if !c.advanceState(stateClosed) {
 		return false
 	}
+	close(c.closed)
 	if c.member == nil {
 		if c.cancelDial != nil {
 			c.cancelDial()

@@ -14,6 +14,9 @@
 // tap runs on the relay goroutines, never blocks, and uses bounded memory. If
 // it fails or panics, the connection continues without it.
 //
+// If [Proxy.NewGate] is set too, response bytes are decoded first, and wait for the
+// [Gate] for up to [MaxHold].
+//
 // # Draining
 //
 // To drain a connection is to make its client reconnect without failing the
@@ -140,6 +143,10 @@ type Proxy struct {
 	// relayed to ep. If nil, calls are neither decoded nor counted.
 	NewInspectors func(ep endpoint.Endpoint) tap.Inspectors
 
+	// NewGate, if not nil, returns the gate for a new client connection. It requires
+	// NewInspectors, and takes the place of the last inspector.
+	NewGate func() Gate
+
 	// KnownMethods lists the full gRPC method names ("/package.Service/Method")
 	// used as metric label values. All other methods are labeled "other".
 	KnownMethods []string
@@ -208,6 +215,8 @@ type Proxy struct {
 	conns      connlimit.Limiter[*conn]
 	usage      map[endpoint.Endpoint]usage
 	connWG     sync.WaitGroup // counts handleConn goroutines
+	// untappedClosedAt is when a connection without a working tap was last closed.
+	untappedClosedAt time.Time
 }
 
 // init sets the defaults of unset fields. Only the first call has an effect.
@@ -280,7 +289,10 @@ func (p *Proxy) handleConn(c *conn) {
 	if member == nil {
 		return
 	}
-	t := p.newTap(ep)
+	if p.NewGate != nil {
+		c.gate = p.NewGate()
+	}
+	t := p.newTap(ep, c.gate)
 	if t != nil {
 		defer t.Close()
 	}
@@ -304,7 +316,7 @@ func (p *Proxy) handleConn(c *conn) {
 		return
 	}
 
-	// If the tap fails, recordTapFailure moves the connection to the other label
+	// If the tap fails, disableTap moves the connection to the other label
 	// value, so the deferred call must look up the gauge again.
 	p.Metrics.memberConnGauge(c.endpoint, c.tapDisabled.Load()).Inc()
 	defer func() { p.Metrics.memberConnGauge(c.endpoint, c.tapDisabled.Load()).Dec() }()
@@ -316,11 +328,15 @@ func (p *Proxy) handleConn(c *conn) {
 }
 
 // newTap returns a tap for a connection to ep, or nil if calls are not decoded.
-func (p *Proxy) newTap(ep endpoint.Endpoint) *tap.Tap {
+func (p *Proxy) newTap(ep endpoint.Endpoint, gate Gate) *tap.Tap {
 	if p.NewInspectors == nil {
 		return nil
 	}
-	return tap.New(tap.Config{Inspectors: p.NewInspectors(ep), OnCallStart: p.Metrics.startCall, Clock: time.Now})
+	inspectors := p.NewInspectors(ep)
+	if gate != nil {
+		inspectors[len(inspectors)-1] = gate.StartCall
+	}
+	return tap.New(tap.Config{Inspectors: inspectors, OnCallStart: p.Metrics.startCall, Clock: time.Now})
 }
 
 // recordRejection counts a client connection that is closed without being
@@ -339,15 +355,19 @@ func (p *Proxy) recordRejection(c *conn, reason string, cause error) {
 	p.Metrics.countRejection(reason)
 }
 
-// recordTapFailure updates the metrics after the tap of c has failed, and logs
+// disableTap updates the metrics after the tap of c has failed, and logs
 // the first panic. The connection continues without the tap.
-func (p *Proxy) recordTapFailure(c *conn, reason tap.FailureReason) {
+func (c *conn) disableTap(reason tap.FailureReason, panicStack []byte) {
+	if c.tapDisabled.Swap(true) {
+		return
+	}
+	p := c.proxy
 	p.Metrics.tapFailures.WithLabelValues(string(reason)).Inc()
 	p.Metrics.memberConnGauge(c.endpoint, false).Dec()
 	p.Metrics.memberConnGauge(c.endpoint, true).Inc()
 	if reason == tap.ReasonPanic && p.tapPanicLogged.CompareAndSwap(false, true) {
 		p.Logger.Error("traffic inspection panicked; relaying the connection without inspection",
 			"hint", "please report this bug; further panics are counted but not logged",
-			"stack", string(c.tap.PanicStack()))
+			"stack", string(panicStack))
 	}
 }

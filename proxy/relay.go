@@ -117,8 +117,16 @@ func (c *conn) copyChunkToClient() bool {
 func (c *conn) wakeCopyToClient() { _ = c.member.SetReadDeadline(time.Unix(1, 0)) }
 
 // forwardToClient writes b to the client. It feeds the tap afterward, so that decoding
-// does not delay the response.
+// does not delay the response, unless a gate has to see it first.
 func (c *conn) forwardToClient(b []byte) error {
+	if c.gate != nil {
+		c.feedTap(tap.ServerToClient, b)
+		if !c.awaitGate() {
+			c.close()
+			return net.ErrClosed
+		}
+		return c.writeToClient(b)
+	}
 	if err := c.writeToClient(b); err != nil {
 		return err
 	}
@@ -133,8 +141,8 @@ func (c *conn) feedTap(dir tap.Direction, b []byte) {
 		return
 	}
 	c.tap.Feed(dir, b)
-	if reason, failed := c.tap.Failed(); failed && c.tapDisabled.CompareAndSwap(false, true) {
-		c.proxy.recordTapFailure(c, reason)
+	if reason, failed := c.tap.Failed(); failed {
+		c.disableTap(reason, c.tap.PanicStack())
 	}
 }
 

@@ -125,7 +125,7 @@ func (p *Proxy) isShuttingDown() bool {
 // established clients (the bounded resources guarantee in
 // docs/design/guarantees.md).
 func (p *Proxy) trackConn(client net.Conn, l *Listener) *conn {
-	c := &conn{proxy: p, listener: l, accepted: client}
+	c := &conn{proxy: p, listener: l, accepted: client, closed: make(chan struct{})}
 	p.mu.Lock()
 	if p.closed {
 		p.mu.Unlock()
@@ -156,6 +156,9 @@ func (p *Proxy) untrackConn(c *conn) {
 	p.Metrics.clientConns.Dec()
 	p.mu.Lock()
 	p.conns.Remove(c)
+	if c.tapDisabled.Load() {
+		p.untappedClosedAt = time.Now()
+	}
 	p.mu.Unlock()
 	p.connWG.Done()
 }

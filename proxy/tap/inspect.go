@@ -18,7 +18,7 @@ type Inspector func(method string) CallInspector
 // Inspectors lists the inspectors of one connection. Any of them may be nil.
 type Inspectors [maxInspectors]Inspector
 
-const maxInspectors = 2
+const maxInspectors = 3
 
 // A CallInspector receives the messages of one gRPC call. It is an alias, so
 // that a package can declare the identical type without importing this one.

@@ -127,7 +127,7 @@ func New(cfg Config) *Tap {
 // into chunks of any size, and b is not retained.
 //
 // A request must be fed before its response. The proxy ensures this by feeding
-// client bytes before it forwards them, and member bytes afterwards.
+// client bytes before it forwards them.
 //
 // No input can make Feed block, panic or fail the connection (the fault
 // isolation guarantee in docs/design/guarantees.md).
