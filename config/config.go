@@ -56,6 +56,7 @@ type Config struct {
 	AllowUnauthenticatedClients bool
 	HostWhitelist               []string
 	MaxConnections              int
+	WaitForMajority             bool
 	ResetWatches                bool
 	FailoverToDiscovered        bool
 	ReusePort                   bool

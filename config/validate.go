@@ -26,6 +26,7 @@ func (l *loader) validate() {
 	l.validateAddresses()
 	l.validateHTTPAndGRPCPairing()
 	l.validateFailover()
+	l.validateWaitForMajority()
 	l.validateClientAuth()
 	l.validateAllowedNames()
 }
@@ -109,6 +110,19 @@ func (l *loader) validatePasswordIsSet() {
 		l.User = ""
 	default:
 		l.addConflictf("%s", MissingPasswordMessage)
+	}
+}
+
+// validateWaitForMajority rejects a guarantee that could not be given.
+func (l *loader) validateWaitForMajority() {
+	switch {
+	case !l.WaitForMajority:
+	case len(l.ListenClientURLs) == 0 || !l.Shadow || !l.DrainDivergent:
+		l.addConflictf("--wait-for-majority requires --listen-client-urls, --shadow and --drain-divergent; " +
+			"set those, or remove it")
+	case l.ShadowPauseFile == "":
+		l.warnf("--wait-for-majority withholds all responses during a tie; set --shadow-pause-file, " +
+			"so that you can end that without a restart")
 	}
 }
 

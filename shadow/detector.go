@@ -26,12 +26,14 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/guarantee"
 	"github.com/etcd-parallax/parallax/shadow/guard"
 	"github.com/etcd-parallax/parallax/shadow/incident"
+	"github.com/etcd-parallax/parallax/shadow/majority"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
 	"github.com/etcd-parallax/parallax/shadow/scan"
@@ -49,6 +51,8 @@ type Config struct {
 	// CheckWatchCompleteness enables the reference watch, which receives every
 	// write from one member.
 	CheckWatchCompleteness bool
+	// WaitForMajority enables [Detector.Majority]. It requires a Logger.
+	WaitForMajority bool
 
 	// OnEvent receives the events of the incident. It is required, and must
 	// neither block nor call the Detector.
@@ -96,6 +100,7 @@ type Detector struct {
 	sampler          *sampler.Sampler
 	scanner          *scan.Scanner
 	guaranteeChecker *guarantee.Checker
+	majority         *majority.Watcher
 
 	incidentChanged chan struct{} // wakes pollCluster
 	verifiedKeys    hourCounter
@@ -179,6 +184,16 @@ func New(cfg Config, tracker *cluster.Tracker) *Detector {
 		OnReferenceEvents:      d.sampler.ObserveReferenceWatchEvents,
 		HistoriesDiffer:        d.incident.HistoriesMayDiffer,
 	})
+	if cfg.WaitForMajority {
+		d.majority = majority.New(majority.Config{
+			Members: tracker, Guard: d.guard, Logger: cfg.Logger,
+			OnDispute: func(events []*mvccpb.Event) {
+				d.sampler.ObserveReferenceWatchEvents(events)
+				d.monitor.Trigger()
+			},
+		})
+		cfg.Registerer.MustRegister(d.majority)
+	}
 	return d
 }
 
@@ -201,6 +216,9 @@ func (d *Detector) Run(ctx context.Context, hashKey []byte) {
 		"monitor":   d.monitor.Run,
 		"scan":      d.scanner.Run,
 		"guarantee": d.guaranteeChecker.Run,
+	}
+	if d.majority != nil {
+		tasks["majority"] = d.majority.Run
 	}
 	var wg sync.WaitGroup
 	for component, task := range tasks {
@@ -237,6 +255,9 @@ func (d *Detector) Incident() *incident.Tracker { return d.incident }
 
 // GuaranteeChecker returns the checker of etcd's API guarantees.
 func (d *Detector) GuaranteeChecker() *guarantee.Checker { return d.guaranteeChecker }
+
+// Majority returns the source of the proxy's gates, or nil without [Config.WaitForMajority].
+func (d *Detector) Majority() *majority.Watcher { return d.majority }
 
 // Guard returns the Detector's guard. Panics in other work that is run through
 // it are logged and counted like the Detector's own.

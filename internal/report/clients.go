@@ -15,9 +15,42 @@ type ClientStatus struct {
 	Refusals List[Refusal] `json:"refusals"`
 	// Failovers holds the last five failovers of this process, oldest first.
 	Failovers List[Failover] `json:"failovers"`
+	// Majority describes --wait-for-majority. It is absent unless that is set.
+	Majority *MajorityStatus `json:"majority,omitempty"`
 	// Account describes the other fields. Its wording may change between releases.
 	Account List[AccountLine] `json:"account"`
 }
+
+// A MajorityStatus says whether responses wait for a majority of the voters, and counts
+// them since the process started.
+type MajorityStatus struct {
+	// State says what would become of the next response.
+	State MajorityState `json:"state"`
+	// Protected is the number of responses with which a majority agreed.
+	Protected int64 `json:"protected"`
+	// Unprotected is the number of responses that were relayed without a majority.
+	Unprotected int64 `json:"unprotected"`
+	// Withheld is the number of disputed responses whose connection was closed.
+	Withheld int64 `json:"withheld"`
+	// UnprotectedConnections is the number of open connections whose responses neither
+	// wait nor are counted, because they use HTTP/1.1 or cannot be decoded.
+	UnprotectedConnections int64 `json:"unprotected_connections"`
+	// UnprotectedWriteAt is the last time at which a write may have been acknowledged
+	// without a majority. It is absent if there has been none.
+	UnprotectedWriteAt Time `json:"unprotected_write_at,omitzero"`
+}
+
+// A MajorityState is the state of --wait-for-majority.
+type MajorityState string
+
+const (
+	// MajorityActive means that the responses of all usable voters are protected.
+	MajorityActive MajorityState = "active"
+	// MajorityInactive means that those of at least one are relayed without a majority.
+	MajorityInactive MajorityState = "inactive"
+	// MajorityWithholding means that those of at least one are disputed.
+	MajorityWithholding MajorityState = "withholding"
+)
 
 // A Refusal is a series of client connections, less than five minutes apart, that were
 // closed for the same reason before a member had served them.

@@ -113,6 +113,9 @@ const (
 	CodeProbesRefused NoticeCode = "probes_refused"
 	// CodeNoFailover means that the proxy can use only one member of a larger cluster.
 	CodeNoFailover NoticeCode = "no_failover"
+	// CodeMajorityWait means that --wait-for-majority is set, and responses are
+	// unprotected or withheld.
+	CodeMajorityWait NoticeCode = "majority_wait"
 	// CodeLoadBalancer means that the proxy reaches the members only through a load
 	// balancer, and so cannot keep clients away from any of them.
 	CodeLoadBalancer NoticeCode = "load_balancer"

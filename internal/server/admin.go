@@ -121,6 +121,10 @@ func (s *server) statusReport() *report.Report {
 		s.addRouting(r)
 		status.AddClientStatus(r, s.proxy.Admission(), s.failovers.list(), s.cfg.Shadow && s.cfg.DrainDivergent)
 	}
+	if s.cfg.WaitForMajority {
+		numUntapped, untappedAt := s.proxy.UntappedConns()
+		status.AddMajority(r, s.divergenceDetector.Majority().Status(), numUntapped, untappedAt, s.names)
+	}
 
 	for _, check := range s.readinessChecks() {
 		if err := check.Ready(); err != nil {

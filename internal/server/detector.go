@@ -18,6 +18,7 @@ func (s *server) newDetector() *shadow.Detector {
 		Logger:       s.log,
 
 		CheckWatchCompleteness: s.cfg.CheckWatchCompleteness,
+		WaitForMajority:        s.cfg.WaitForMajority,
 	}, s.members)
 	s.registerer.MustRegister(incidentMetricsCollector{report: s.incidentReport}, boolGauge("parallax_shadow_paused",
 		"Whether key comparisons are paused because the --shadow-pause-file exists (1) or not (0).", detector.IsPaused))

@@ -23,6 +23,7 @@ import (
 	"github.com/etcd-parallax/parallax/proxy"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/guarantee"
+	"github.com/etcd-parallax/parallax/shadow/majority"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
 	"github.com/etcd-parallax/parallax/shadow/scan"
@@ -60,6 +61,7 @@ func TestMetricsReference_IsUpToDate(t *testing.T) {
 	w.MustRegister(new(monitor.Monitor))
 	w.printf("\n## Checks of client traffic\n\n")
 	sampler.NewMetrics(w)
+	w.MustRegister(new(majority.Watcher))
 	// This adds the one metric of this section that the server registers itself.
 	s := &server{cfg: config.Default(), registerer: w, log: slog.New(slog.DiscardHandler)}
 	s.members = cluster.NewTracker(cluster.Config{})

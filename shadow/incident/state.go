@@ -147,6 +147,9 @@ type Account struct {
 	State
 	// Findings holds the latest finding on each subject. It must not be modified.
 	Findings []*verify.Finding
+	// AgreedAt is the start of the last scan before the incident after which all members
+	// agreed, or zero if this process had completed none.
+	AgreedAt time.Time
 	// ClosedAt is zero while the incident is open. IsVerified is set if it closed because
 	// the members agreed again.
 	ClosedAt   time.Time
@@ -165,7 +168,7 @@ func (t *Tracker) Account() Account {
 }
 
 func (i *incident) account() Account {
-	a := Account{State: i.State}
+	a := Account{State: i.State, AgreedAt: i.agreedAt}
 	for _, e := range i.entries {
 		a.Findings = append(a.Findings, e.finding)
 	}

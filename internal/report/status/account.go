@@ -55,14 +55,20 @@ func AddAccount(r *report.Report, a incident.Account, drain *report.Drain, names
 	}
 	add("Also", findings.DescribeOtherKeys(names.formatKey))
 	if exposure := describeExposure(r, a); exposure != "" {
-		add("Clients", "not protected, because "+exposure+"; they can read wrong data and lose writes")
+		harm := "they can read wrong data and lose writes"
+		if m := r.Monitoring.Clients.Majority; m != nil && m.State == report.MajorityWithholding {
+			harm = "their requests can fail, because responses are withheld"
+		}
+		add("Clients", "not protected, because "+exposure+"; "+harm)
 	} else if drain != nil {
 		add("Clients", describeDrain(drain))
 	} else if len(a.Drained) > 0 {
 		add("Clients", "unknown, because this process has moved none; one that used "+
 			report.JoinWords(names.Members(a.Drained))+" may have cached wrong data")
 	}
-	if len(a.Drained) > 0 {
+	if len(a.Drained) > 0 && provesNoLostWrite(r, a) {
+		add("Writes", "this process has acknowledged none that the majority lacks; other routes may have")
+	} else if len(a.Drained) > 0 {
 		add("Writes", "whether any were lost is unknown here; the repair lists those that it can confirm")
 	}
 }

@@ -79,6 +79,10 @@ parallax_proxy_tap_failures_total reason:
   hpack: An HTTP/2 header block could not be decoded.
   memory: The connection had too many open streams, or its headers were too large.
   panic: Parallax recovered from an internal error. Please report this as a bug.
+parallax_majority_responses_total result:
+  protected: A majority of the voters had made the same changes.
+  unprotected: The response was relayed without a majority, for example because the other voters were silent.
+  withheld: A voter disagreed, and the connection was closed instead of relaying the response.
 parallax_tls_certificate_expiry_timestamp_seconds role:
   listener: Used for connections from clients (`--cert-file`, `--trusted-ca-file`).
   member: Used for connections to etcd members (`--cert`, `--cacert`).
