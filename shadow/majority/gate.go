@@ -1,12 +1,15 @@
 package majority
 
 import (
+	"slices"
+	"strings"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
 )
@@ -37,6 +40,8 @@ type Gate struct {
 	watcher *Watcher
 	header  pb.ResponseHeader // reused for decoding
 	held    responses
+	// watchConn is the last connection of the member's watch that was alive at a decision.
+	watchConn *cluster.Conn
 }
 
 // responses describes those that await a decision.
@@ -101,10 +106,14 @@ func (g *Gate) decide(s *snapshot) (verdict, *voter) {
 		return silent, &g.watcher.stranger
 	}
 	result := s.decide(g.held.memberID, g.held.span, time.Now())
-	// The process that was watched has stopped. Its watch says nothing about the next one,
-	// and holding its last responses would delay the failover.
-	if conn := v.conn.Load(); conn != nil && !conn.Alive() && len(s.voters) > 1 && result != disputed {
-		return uncompared, v
+	switch conn := v.conn.Load(); {
+	case conn.Alive():
+		g.watchConn = conn
+	case conn == nil || len(s.voters) == 1 || result == disputed:
+	case conn == g.watchConn:
+		result = uncompared // the member is stopping, and a wait would delay the failover
+	default:
+		result = silent // the watch of an earlier process says nothing about this one
 	}
 	return result, v
 }
@@ -132,9 +141,16 @@ func (w *Watcher) countUnprotected(count int64, hasWrite bool) {
 func (g *Gate) StartCall(method string) sampler.CallInspector {
 	isWrite, isHeld := isWriteByMethod[method]
 	if !isHeld {
+		// With TLS, the JSON gateway is also served over HTTP/2.
+		if strings.HasPrefix(method, "/v3/") || strings.HasPrefix(method, "/v3beta/") {
+			g.watcher.countUnprotected(1, true)
+		}
 		return nil
 	}
-	return &call{gate: g, isWrite: isWrite, isNested: method == pb.KV_RangeStream_FullMethodName}
+	return &call{
+		gate: g, atStart: g.watcher.latest.Load(),
+		isWrite: isWrite, isNested: method == pb.KV_RangeStream_FullMethodName,
+	}
 }
 
 // maxHeaderEnd is the offset by which a header of four varints has ended, even if nested.
@@ -143,6 +159,7 @@ const maxHeaderEnd = 56
 // A call decodes the header of each response, which etcd encodes first.
 type call struct {
 	gate              *Gate
+	atStart           *snapshot
 	prefix            [maxHeaderEnd]byte
 	prefixLen         int
 	isWrite, isNested bool
@@ -163,11 +180,20 @@ func (c *call) ResponseData(data []byte, _ int, isLast bool) bool {
 
 	switch g := c.gate; {
 	case proto.Unmarshal(encoded, &g.header) == nil && g.header.GetRevision() > 0:
-		g.held.add(&g.header, c.isWrite)
+		g.held.add(&g.header, c.isWrite && !c.precedesRequest(&g.header))
 	case c.isWrite: // other messages, such as the cancellation of a watch, need no revision
 		g.watcher.countUnprotected(1, true)
 	}
 	return true
+}
+
+// precedesRequest reports whether the member had the revision of a response before it got
+// the request, which therefore changed nothing.
+func (c *call) precedesRequest(header *pb.ResponseHeader) bool {
+	return slices.ContainsFunc(c.atStart.pairs, func(p pair) bool {
+		_, ok := p.other(quorum.MemberID(header.GetMemberId()))
+		return ok && p.hasReached(header.GetRevision())
+	})
 }
 
 // End counts a call that goes on without being decoded, for example a compressed one.

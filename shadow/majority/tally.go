@@ -87,10 +87,10 @@ func (t tally) decide(member quorum.MemberID, s span, now time.Time) verdict {
 	switch {
 	case quorum.IsMajority(numCompared, len(t.voters)):
 		return agreed
-	case quorum.IsMajority(numReached, len(t.voters)):
-		return uncompared
 	case isDisputed:
 		return disputed
+	case quorum.IsMajority(numReached, len(t.voters)):
+		return uncompared
 	}
 	return silent
 }

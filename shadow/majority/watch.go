@@ -71,6 +71,9 @@ func (w *Watcher) tick(view *cluster.View) {
 		w.ledger.age(now)
 		next.drained = w.cfg.Members.RoutingDecision().Pin.DivergentIDs
 		if len(view.VoterIDs) > 0 { // during an election, the last known voters remain
+			if !slices.Equal(view.VoterIDs, next.voters) {
+				w.stranger.bypassed.Store(0)
+			}
 			byID := map[quorum.MemberID]*voter{}
 			for _, id := range view.VoterIDs {
 				byID[id] = cmp.Or(next.byID[id], new(voter))
@@ -176,7 +179,7 @@ func splitByRevision(events []*mvccpb.Event, last int64) (revisions [][]*mvccpb.
 
 // A position is how far one watch had come at some time.
 type position struct {
-	history  *history // identifies the watch
+	conn     *cluster.Conn
 	revision int64
 }
 
@@ -185,7 +188,9 @@ func (w *Watcher) positions() map[quorum.MemberID]position {
 	defer w.mu.Unlock()
 	positions := map[quorum.MemberID]position{}
 	for id, h := range w.ledger.histories {
-		positions[id] = position{h, h.watched.last}
+		if v := w.latest.Load().byID[id]; v != nil {
+			positions[id] = position{v.conn.Load(), h.watched.last}
+		}
 	}
 	return positions
 }
@@ -219,12 +224,15 @@ func (w *Watcher) disputeIfBehind(
 	}
 	for id, theirs := range earlier {
 		peer := w.cfg.Members.View().Member(id)
+		if theirs.revision <= resp.Body.GetHeader().GetRevision() || peer == nil {
+			continue
+		}
 		// The other process must respond afterward, or a restore could lie in between.
-		if theirs.revision <= resp.Body.GetHeader().GetRevision() || peer == nil || peer.Status(ctx).Err != nil {
+		if status := peer.Status(ctx); status.Err != nil || status.Conn != theirs.conn {
 			continue
 		}
 		w.update(func(*snapshot) {
-			if w.ledger.histories[id] == theirs.history && w.ledger.dispute(m.ID, id, time.Now()) {
+			if w.ledger.dispute(m.ID, id, time.Now()) {
 				w.cfg.OnDispute(nil)
 			}
 		})

@@ -67,7 +67,8 @@ func AddAccount(r *report.Report, a incident.Account, drain *report.Drain, names
 			report.JoinWords(names.Members(a.Drained))+" may have cached wrong data")
 	}
 	if len(a.Drained) > 0 && provesNoLostWrite(r, a) {
-		add("Writes", "this process has acknowledged none that the majority lacks; other routes may have")
+		add("Writes", "since the members last agreed, this process has acknowledged none that the majority lacks; "+
+			"other routes may have")
 	} else if len(a.Drained) > 0 {
 		add("Writes", "whether any were lost is unknown here; the repair lists those that it can confirm")
 	}

@@ -33,8 +33,8 @@ func AddMajority(r *report.Report, s majority.Status, numUntapped int, untappedA
 		warn(report.MajorityWithholding, "Parallax withholds the responses of %s, because no majority has made "+
 			"the same changes.", list(s.WithheldIDs))
 	case len(s.DeniedIDs) > 0:
-		warn(report.MajorityInactive, "Responses are unprotected, because Parallax's user may not watch all keys "+
-			"on %s.", list(s.DeniedIDs))
+		warn(report.MajorityInactive, "The responses of %s are unprotected, because Parallax's user may not "+
+			"watch all keys there.", list(s.DeniedIDs))
 	case len(s.UnprotectedIDs) > 0:
 		warn(report.MajorityInactive, "The responses of %s are unprotected, because too few voters report their "+
 			"changes in time.", list(s.UnprotectedIDs))
@@ -61,6 +61,6 @@ func provesNoLostWrite(r *report.Report, a incident.Account) bool {
 	if r.Monitoring == nil || r.Monitoring.Clients == nil || r.Monitoring.Clients.Majority == nil {
 		return false
 	}
-	return !r.Monitoring.Clients.Majority.UnprotectedWriteAt.After(a.AgreedAt) &&
+	return !a.AgreedAt.IsZero() && !r.Monitoring.Clients.Majority.UnprotectedWriteAt.After(a.AgreedAt) &&
 		!a.MayShareDamage && !r.HasNotice(report.CodeNoMajority)
 }
