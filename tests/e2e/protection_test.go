@@ -1,0 +1,153 @@
+package e2e
+
+import (
+	"context"
+	"fmt"
+	"regexp"
+	"testing"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/tests/framework/fault"
+	"github.com/etcd-parallax/parallax/tests/framework/haproxy"
+	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/load"
+	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+)
+
+func TestStatus_ClaimsOnlyRealProtection(t *testing.T) {
+	t.Parallel()
+	path := testutil.RequireProgram(t, "haproxy")
+	c := startPatientCluster(t)
+	m := pickFollower(t, c)
+	startBalanced := func(flags ...string) *parallax.Process {
+		balancer, err := haproxy.Start(t.Context(), path, c.Endpoints())
+		harness.Must(t, err)
+		t.Cleanup(func() { harness.Must(t, balancer.Kill()) })
+		return parallax.StartT(t, parallax.Options{Endpoints: []string{balancer.ClientURL}, Flags: flags})
+	}
+	withFailover := startBalanced(failoverFlag)
+	longLived := connectToMember(t, withFailover, m)
+	balanced, undrained := startBalanced(), startVerified(t, c.Endpoints(), "--drain-divergent=false")
+	t.Run("before the divergence", func(t *testing.T) {
+		waitForStatus(t, balanced, string(report.CodeLoadBalancer))
+		waitForStatusText(t, undrained, `Drain off`)
+	})
+	skipWrite(t, m)
+
+	for reason, p := range map[string]*parallax.Process{"a load balancer": balanced, "--drain-divergent": undrained} {
+		t.Run(reason, func(t *testing.T) {
+			waitForStatus(t, p, m.Name+" divergent")
+			harness.Eventually(t, "a wrong read", func() bool { return missesSkippedKey(t, connectToMember(t, p, m)) })
+			text := waitForStatusText(t, p, `Clients not protected, because `+reason)
+			if regexp.MustCompile(`were\s+(reset|closed)|\n` + m.Name + ` .*drained`).MatchString(text) {
+				t.Errorf("the status claims a drain:\n%s", text)
+			}
+		})
+	}
+	t.Run(failoverFlag, func(t *testing.T) {
+		waitForStatus(t, withFailover, m.Name+" divergent")
+		harness.Eventually(t, "the status and the client to agree on the drain", func() bool {
+			isDrained := harness.StatusReport(t, withFailover).Member(m.HexID()).Routing == report.RoutingDrained
+			return isDrained && !missesSkippedKey(t, longLived)
+		})
+	})
+}
+
+func missesSkippedKey(t *testing.T, client *clientv3.Client) bool {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), harness.WaitTimeout)
+	defer cancel()
+	resp, err := client.Get(ctx, skippedKey)
+	harness.Must(t, err)
+	return resp.Count == 0
+}
+
+// TestStatus_ReportsLostMajority sends the transaction of etcd issue 18667 through the
+// proxy twice. The drain moves its client, which then damages a second member.
+func TestStatus_ReportsLostMajority(t *testing.T) {
+	t.Parallel()
+	for name, secondKey := range map[string]string{"same key": skippedKey, "other key": "/second"} {
+		for _, hasLoad := range []bool{false, true} {
+			t.Run(fmt.Sprintf("%s,load=%t", name, hasLoad), func(t *testing.T) {
+				t.Parallel()
+				testLostMajority(t, secondKey, hasLoad)
+			})
+		}
+	}
+}
+
+func testLostMajority(t *testing.T, secondKey string, hasLoad bool) {
+	c := startPatientCluster(t)
+	first := pickFollower(t, c)
+	p := startVerified(t, c.Endpoints())
+	if hasLoad {
+		traffic, writer := load.Start(t.Context()), harness.Connect(t, p.ClientURL)
+		defer traffic.Stop()
+		traffic.Go(50*time.Millisecond, load.Put(writer, "/load/", 20))
+	}
+	client := connectToMember(t, p, first)
+	// The drain can close the connection before the response, so only the effects are checked.
+	t.Log(fault.ReproduceIssue18667(t.Context(), client, "/read", skippedKey, "v"))
+	waitForRoutingState(t, p, first, "divergent")
+	waitForRequestsToLeave(t, client, first)
+	t.Log(fault.ReproduceIssue18667(t.Context(), client, "/read", secondKey, "v"))
+
+	facts := []string{string(report.CodeNoMajority)}
+	for _, m := range c.Members {
+		facts = append(facts, m.Name+" conflicting")
+	}
+	waitForStatusText(t, p, `(?i)no majority agrees.*Clients not protected`)
+	waitForLogLine(t, p, "ERROR", "lifted the drain of a divergent member")
+	waitForMonitorPolls(t, p) // later comparisons must not restore a majority
+	waitForStatus(t, p, facts...)
+	if got := harness.SumMetric(t, p, "parallax_divergence_without_majority"); got != 1 {
+		t.Errorf("the metric of the alert is %v, want 1", got)
+	}
+	connectToMember(t, p, first) // clients really do reach it again
+}
+
+// TestAccount_KeepsEarliestKeyAfterLeaseEnds ends a lease to which old keys are attached
+// only on the divergent member.
+func TestAccount_KeepsEarliestKeyAfterLeaseEnds(t *testing.T) {
+	t.Parallel()
+	c := startPatientCluster(t)
+	m := pickFollower(t, c)
+	direct := c.OtherMembers(m)[0].Client()
+	lease, err := direct.Grant(t.Context(), 3600)
+	harness.Must(t, err)
+	withLease := clientv3.WithLease(lease.ID)
+	_, err = direct.Txn(t.Context()).
+		Then(clientv3.OpPut("/detached", "v", withLease), clientv3.OpPut("/attached", "v")).
+		Commit()
+	harness.Must(t, err)
+	populateKeys(t, c, "/later/", 1, 1)
+	p := startVerified(t, c.Endpoints())
+	skipWrite(t, m)
+	waitForStatusText(t, p, `Earliest `+skippedKey)
+	// A deletion leaves no record, so only a scan during the incident shows that it came later.
+	harness.Eventually(t, "a scan during the incident", func() bool {
+		r := harness.StatusReport(t, p)
+		return r.Monitoring.FullScan.AllKeysVerifiedSince.After(r.Incident.OpenedAt.Time)
+	})
+	waitForMonitorPolls(t, p)
+
+	_, err = direct.Txn(t.Context()).
+		If(clientv3.Compare(clientv3.Version(skippedKey), ">", 0)).
+		Then(clientv3.OpPut("/detached", "v")).
+		Else(clientv3.OpPut("/attached", "v", withLease)).
+		Commit()
+	harness.Must(t, err)
+	_, err = direct.Revoke(t.Context(), lease.ID)
+	harness.Must(t, err)
+	for _, key := range []string{"/detached", "/attached"} {
+		assertKeyReported(t, p, key, verify.MissingKey, m)
+	}
+	if got := harness.StatusReport(t, p).Incident.EarliestKey; got != skippedKey {
+		t.Errorf("the earliest key is %s, want %s", got, skippedKey)
+	}
+}
