@@ -46,7 +46,11 @@ func TestBenchmark_RunsEveryWorkloadOnEveryProxy(t *testing.T) {
 			}
 		}
 		// A figure is absent if, for example, a metric has been renamed.
-		_, row, _ := strings.Cut(tables[i], "\n| "+s.proxies[s.proxyIndex(parallaxName)].title+" |")
+		complete := s.proxyIndex(majorityName)
+		if complete < 0 {
+			complete = s.proxyIndex(parallaxName)
+		}
+		_, row, _ := strings.Cut(tables[i], "\n| "+s.proxies[complete].title+" |")
 		if row, _, _ = strings.Cut(row, "\n"); strings.Contains(row, "n/a") {
 			t.Errorf("a figure for Parallax is absent:\n%s", tables[i])
 		}

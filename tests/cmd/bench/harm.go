@@ -91,7 +91,7 @@ func newSkippedWriteSection(name, clients string, w skippedWrite) *section {
 			"continues for %[2]d ms. The exposure ends with that member's last response, so about %[2]d ms means "+
 			"that the clients never left. The acknowledged writes include those before the fault.",
 			clients, w.after.Milliseconds()),
-		proxies: newHarmRows(),
+		proxies: append(newHarmRows(), majorityRow),
 		trials: &trialPlan{parallaxRuns: 10, otherRuns: 2, measure: measure, columns: []column{
 			{figure: exposure, title: "exposure, ms", summarize: formatRange},
 			{figure: exposure, title: "median"},
@@ -99,6 +99,7 @@ func newSkippedWriteSection(name, clients string, w skippedWrite) *section {
 			{figure: lostWrites, title: "lost in all runs", summarize: formatTotal},
 			{figure: allWrites, title: "acknowledged in all runs", summarize: formatTotal},
 			{figure: failedRequests, title: "failed requests per run", summarize: formatRange},
+			unprotectedColumn,
 		}},
 	}
 }
@@ -129,12 +130,13 @@ func (t *trial) measureSkippedWrite(ctx context.Context, w skippedWrite) (figure
 	wait.Sleep(ctx, unlessQuick(t.bench, w.after, 100*time.Millisecond))
 
 	harm, err := l.Finish(ctx)
-	return figures{
+	result := figures{
 		exposure:       milliseconds(max(0, harm.LastServed[t.follower.ID].ResponseAt.Sub(faultAt))),
 		allWrites:      float64(harm.Writes),
 		lostWrites:     float64(harm.LostWrites),
 		failedRequests: float64(harm.FailedRequests),
-	}, err
+	}
+	return result, errors.Join(err, t.addUnprotected(ctx, result))
 }
 
 // startBacklog writes large values until the trial ends. It returns after two seconds' worth.
@@ -217,6 +219,16 @@ func (t *trial) startRoute(ctx context.Context) ([]string, error) {
 		}
 		t.cleanups = append(t.cleanups, p.Kill)
 		url = p.ClientURL
+	case majorityName:
+		instances, err := t.startParallax(ctx, 1, "--wait-for-majority")
+		if err != nil {
+			return nil, err
+		}
+		t.majorityProxy = instances[0]
+		if err := t.majorityProxy.WaitProtected(ctx); err != nil {
+			return nil, err
+		}
+		url = t.majorityProxy.ClientURL
 	default:
 		instances, err := t.startParallax(ctx, 1)
 		if err != nil {

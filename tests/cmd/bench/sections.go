@@ -136,7 +136,7 @@ func newSections(proxies []proxyConfig, workloads []workload, baseline string) [
 			{figure: reportDelay, title: "time to report a divergent key, ms", omitRatio: true},
 		}}},
 	}}
-	return slices.Concat(sections, newHarmSections(), []*section{newInstancesSection()})
+	return slices.Concat(sections, newHarmSections(), []*section{newMajoritySection(), newInstancesSection()})
 }
 
 // proxyIndex returns the index of the named proxy in s.proxies, or -1.

@@ -15,11 +15,12 @@ import (
 
 const trialTimeout = 3 * time.Minute
 
-// A trialPlan describes a section that damages or restarts a member, and therefore
-// needs a new cluster for each measurement. The -rounds flag does not apply to it.
+// A trialPlan describes a section that damages or restarts a member, or needs syncing disks,
+// and therefore starts a new cluster for each measurement. The -rounds flag does not apply to it.
 type trialPlan struct {
-	parallaxRuns int // for the row parallaxName, and for that of the older binary
-	otherRuns    int // for each other row
+	parallaxRuns int  // for each row whose name begins with parallaxName
+	otherRuns    int  // for each other row; at most parallaxRuns
+	syncsFiles   bool // the members use a disk instead of memory, and sync their files
 	columns      []column
 	measure      func(*trial, context.Context) (figures, error)
 }
@@ -32,16 +33,18 @@ type trial struct {
 	leader   *cluster.Member
 	follower *cluster.Member // the member to disrupt
 	cleanups []func() error  // called in reverse order
+
+	majorityProxy *parallax.Process // nil unless the row is majorityName
 }
 
-// runTrials measures all rows of a section that has a trialPlan.
+// runTrials measures all rows of a section that has a trialPlan. The rows take turns,
+// so that a change in the host's speed affects all of them.
 func (b *benchmark) runTrials(ctx context.Context, s *section, results resultTable) error {
-	for _, cfg := range s.proxies {
-		runs := s.trials.otherRuns
-		if strings.TrimSuffix(cfg.name, olderSuffix) == parallaxName {
-			runs = s.trials.parallaxRuns
-		}
-		for run := range unlessQuick(b, runs, 1) {
+	for run := range unlessQuick(b, s.trials.parallaxRuns, 1) {
+		for _, cfg := range s.proxies {
+			if run >= s.trials.otherRuns && !strings.HasPrefix(cfg.name, parallaxName) {
+				continue
+			}
 			values, err := b.runTrial(ctx, s.trials, cfg.name)
 			if err != nil {
 				return fmt.Errorf("%s: %w", cfg, err)
@@ -56,7 +59,11 @@ func (b *benchmark) runTrials(ctx context.Context, s *section, results resultTab
 func (b *benchmark) runTrial(ctx context.Context, plan *trialPlan, row string) (_ figures, err error) {
 	ctx, cancel := context.WithTimeout(ctx, trialTimeout)
 	defer cancel()
-	dir, err := os.MkdirTemp(b.tempDir, "trial-")
+	parent := b.tempDir
+	if plan.syncsFiles {
+		parent = os.TempDir()
+	}
+	dir, err := os.MkdirTemp(parent, "parallax-trial-")
 	if err != nil {
 		return nil, err
 	}
@@ -68,7 +75,7 @@ func (b *benchmark) runTrial(ctx context.Context, plan *trialPlan, row string) (
 		err = errors.Join(err, os.RemoveAll(dir))
 	}()
 
-	t.cluster, err = cluster.Start(ctx, cluster.Options{Dir: dir, ElectionTimeout: time.Second})
+	t.cluster, err = cluster.Start(ctx, cluster.Options{Dir: dir, ElectionTimeout: time.Second, Fsync: plan.syncsFiles})
 	if err != nil {
 		return nil, err
 	}

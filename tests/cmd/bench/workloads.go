@@ -104,7 +104,7 @@ func measureCPUPerRequest(numWorkers int, durationFactor float64, newOp func(n i
 	return func(ctx context.Context, b *benchmark, p *runningProxy) (float64, error) {
 		duration := time.Duration(durationFactor * float64(b.measureDuration))
 		warmUp := duration / 6
-		if _, err := p.runClosedLoop(ctx, numWorkers, warmUp, newOp); err != nil {
+		if _, err := runClosedLoop(ctx, p.clients, numWorkers, warmUp, newOp); err != nil {
 			return 0, err
 		}
 
@@ -112,19 +112,19 @@ func measureCPUPerRequest(numWorkers int, durationFactor float64, newOp func(n i
 		if err != nil {
 			return 0, err
 		}
-		numRequests, loadErr := p.runClosedLoop(ctx, numWorkers, duration, newOp)
+		numRequests, loadErr := runClosedLoop(ctx, p.clients, numWorkers, duration, newOp)
 		cpuAfter, cpuErr := process.CPU(p.PID())
 		cpuMicros := float64((cpuAfter - cpuBefore).Microseconds())
 		return cpuMicros / float64(max(1, numRequests)), errors.Join(loadErr, cpuErr)
 	}
 }
 
-// runClosedLoop sends requests through the proxy for the given duration, and
+// runClosedLoop sends requests through clients for the given duration, and
 // returns how many of them completed. Each worker sends its next request as
 // soon as it has received the previous response, and sends at least one
 // request.
-func (p *runningProxy) runClosedLoop(
-	ctx context.Context, numWorkers int, duration time.Duration, newOp func(n int) clientv3.Op,
+func runClosedLoop(
+	ctx context.Context, clients load.Clients, numWorkers int, duration time.Duration, newOp func(n int) clientv3.Op,
 ) (int, error) {
 	// Time out with a timer rather than a context deadline, because gRPC would
 	// send a deadline in the headers of every request.
@@ -136,7 +136,7 @@ func (p *runningProxy) runClosedLoop(
 	traffic := load.Start(ctx)
 	traffic.Timeout = 0
 	for worker := range numWorkers {
-		client := p.clients[worker%len(p.clients)]
+		client := clients[worker%len(clients)]
 		traffic.Go(0, func(ctx context.Context, n int) error {
 			resp, err := client.Do(ctx, newOp(worker+n*numWorkers))
 			if getResp := resp.Get(); getResp != nil && len(getResp.Kvs) == 0 {
