@@ -30,7 +30,7 @@ func TestServe_ExportsDocumentedMetrics(t *testing.T) {
 	}
 	cert := testutil.NewCA(t.TempDir()).Issue("parallax")
 	p := startServeProcess(t, endpointsFlag(c), "--allow-unauthenticated-clients",
-		"--cert="+cert.CertFile, "--key="+cert.KeyFile)
+		"--cert="+cert.CertFile, "--key="+cert.KeyFile, "--wait-for-majority")
 	p.waitUntilReady(t)
 	sendHTTP1Request(t, p.clientAddr)
 

@@ -28,6 +28,7 @@ component:
   scan: The full scan.
   monitor: The comparisons of revisions, leases and member lists.
   guarantee: Checks of etcd's API guarantees.
+  majority: The reads with which `--wait-for-majority` checks a lagging voter. Its watches are not counted.
   incident: The tracking of an incident.
   other: Any other request, such as those for a status report.
 parallax_etcd_alarm_active alarm: [CORRUPT, NOSPACE]
