@@ -161,6 +161,7 @@ func TestChart_PassesValidFlagsAndMountedFiles(t *testing.T) {
 		{"observer", "extraArgs={--scan-interval=12h}", 1},
 		{"observer", "image.repository=registry:5000/parallax,persistence.size=0.5G", 1},
 		{"proxy", "clusterName=a: b", 6},
+		{"proxy", "proxy.waitForMajority=true", 6},
 		{"proxy", "proxy.tls.allowedCommonNames={*},proxy.resetWatches=true,proxy.failoverToDiscovered=true", 6},
 		{"proxy", waiver + ",proxy.tls.allowedCommonNames=null", 3},
 	} {
@@ -206,6 +207,7 @@ func TestChart_SetsProxyFlagsOnlyOnRequest(t *testing.T) {
 	defaults := argsWith()
 	for set, want := range map[string]string{
 		"proxy.resetWatches=true":            "--reset-watches",
+		"proxy.waitForMajority=true":         "--wait-for-majority",
 		"proxy.failoverToDiscovered=true":    "--failover-to-discovered",
 		"proxy.tls.allowedCommonNames={a,b}": "--client-cert-allowed-cn=a,b",
 	} {

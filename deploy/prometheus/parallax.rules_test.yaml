@@ -581,3 +581,31 @@ tests:
       - expr: 'ALERTS{alertname="ParallaxSamplingStopped", alertstate="firing"}'
         eval_time: 40m
         exp_samples: []
+
+  - name: Lasting unprotected or withheld responses fire an alert, but a restart or a drain does not
+    interval: 1m
+    input_series:
+      - series: 'parallax_majority_responses_total{etcd_cluster="c", job="p", instance="silent", result="unprotected"}'
+        values: '0+60x20 1200x20'
+      - series: 'parallax_majority_responses_total{etcd_cluster="c", job="p", instance="tie", result="withheld"}'
+        values: '0+1x20 20x20'
+      - series: 'parallax_majority_responses_total{etcd_cluster="c", job="p", instance="brief", result="protected"}'
+        values: '0+60x40'
+      - series: 'parallax_majority_responses_total{etcd_cluster="c", job="p", instance="brief", result="unprotected"}'
+        values: '0x7 3x2 6x2 9x26'
+      - series: 'parallax_majority_responses_total{etcd_cluster="c", job="p", instance="brief", result="withheld"}'
+        values: '0x14 5x25'
+    promql_expr_test:
+      - expr: 'ALERTS{alertname="ParallaxMajorityNotReached", alertstate="firing"}'
+        eval_time: 15m
+        exp_samples: []
+      - expr: 'ALERTS{alertname="ParallaxMajorityNotReached", alertstate="firing"}'
+        eval_time: 17m
+        exp_samples:
+          - labels: 'ALERTS{alertname="ParallaxMajorityNotReached", alertstate="firing", etcd_cluster="c", job="p", instance="silent", result="unprotected", severity="warning"}'
+            value: 1
+          - labels: 'ALERTS{alertname="ParallaxMajorityNotReached", alertstate="firing", etcd_cluster="c", job="p", instance="tie", result="withheld", severity="warning"}'
+            value: 1
+      - expr: 'ALERTS{alertname="ParallaxMajorityNotReached", alertstate="firing"}'
+        eval_time: 26m
+        exp_samples: []

@@ -186,6 +186,22 @@ groups:
             go unnoticed until the next full scan. Clients are not affected. Run "parallax runbook overload".
           runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#overload
 
+      - alert: ParallaxMajorityNotReached
+        # Only instances with --wait-for-majority export this metric. A restart or a drain of a member affects a few
+        # responses, which is normal. A tie also fires ParallaxDivergenceWithoutMajority, which is critical.
+        expr: increase(parallax_majority_responses_total{result=~"unprotected|withheld"}[5m]) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: Parallax instance {{ $labels.instance }} has had {{ $labels.result }} responses for 15 minutes.
+          description: >-
+            {{ if eq $labels.result "withheld" }}The voters make different changes, so Parallax closes client
+            connections instead of relaying their responses.{{ else }}Parallax relays responses without the agreement of
+            a majority, so a divergent member could lose acknowledged writes.{{ end }} Run "parallax status" to see the
+            members and the cause.
+          runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#majority
+
   - name: parallax-health
     rules:
       - alert: ParallaxDown

@@ -66,6 +66,9 @@ file has the flag that refers to it, its key in the Secret, and its file name.
 {{- if .Values.proxy.resetWatches }}
 - --reset-watches
 {{- end }}
+{{- if .Values.proxy.waitForMajority }}
+- --wait-for-majority
+{{- end }}
 {{- if .Values.proxy.failoverToDiscovered }}
 - --failover-to-discovered
 {{- end }}
