@@ -27,6 +27,8 @@ func (p *Process) Majority(ctx context.Context) (report.MajorityStatus, error) {
 
 // WaitProtected waits until the responses of all usable voters wait for a majority.
 func (p *Process) WaitProtected(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, 2*waitTimeout)
+	defer cancel()
 	return p.pollWhileRunning(ctx, "responses to be protected", func() error {
 		status, err := p.Majority(ctx)
 		if err == nil && status.State != report.MajorityActive {
