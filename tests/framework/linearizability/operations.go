@@ -16,9 +16,13 @@ import (
 )
 
 const (
-	// numActiveKeys is the number of keys that are in use at any time. It is
+	// minActiveKeys is the lowest number of keys that are in use at any time. It is
 	// small, so that the clients contend for the same keys.
-	numActiveKeys = 3
+	minActiveKeys = 3
+
+	// maxClientsPerKey limits the cost of the check, which is exponential in the
+	// number of concurrent operations on a key.
+	maxClientsPerKey = 2
 
 	// keyLifetime is how long the clients use a key before moving to a new one.
 	// Histories are kept short because every indeterminate operation on a key
@@ -38,6 +42,7 @@ const neverReturned = math.MaxInt64
 // part of the history, so it does not return them.
 func (w *Workload) newClientOperation(clientID int, c *clientv3.Client) load.Operation {
 	rng := rand.New(rand.NewPCG(uint64(clientID), rand.Uint64()))
+	numActiveKeys := max(minActiveKeys, w.opts.Clients/maxClientsPerKey)
 	return func(ctx context.Context, _ int) error {
 		keyGeneration := time.Since(w.startedAt) / keyLifetime
 		key := fmt.Sprintf("%s%06d-%d", w.opts.Prefix, keyGeneration, rng.IntN(numActiveKeys))
@@ -52,7 +57,12 @@ func (w *Workload) doRandomOperation(
 	ctx context.Context, clientID int, c *clientv3.Client, rng *rand.Rand, key string,
 ) {
 	value := fmt.Sprint(clientID, "-", w.valueCounter.Add(1))
-	switch rng.IntN(8) {
+	const conditional = 6
+	choice := rng.IntN(8)
+	if w.opts.OnlyConditional {
+		choice = conditional
+	}
+	switch choice {
 	case 0, 1, 2:
 		w.get(ctx, clientID, c, key)
 	case 3, 4:
@@ -71,7 +81,7 @@ func (w *Workload) doRandomOperation(
 			}
 			return opOutput{}, resp.Header.Revision, nil
 		})
-	case 6:
+	case conditional:
 		if current, ok := w.get(ctx, clientID, c, key); ok {
 			w.compareAndSwap(ctx, clientID, c, key, current, value)
 		}

@@ -15,15 +15,18 @@
 package linearizability
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/anishathalye/porcupine"
+	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/load"
@@ -31,9 +34,7 @@ import (
 )
 
 const (
-	// numOperationClients is the number of clients that read and write keys.
-	// Each has its own connection. One additional client runs the watch.
-	numOperationClients = 4
+	defaultClients = 4
 
 	// porcupineTimeout limits the linearizability check. The history of each
 	// key is short, so the check takes only seconds unless the host is busy.
@@ -53,6 +54,24 @@ type Options struct {
 	Endpoints []string
 	TLS       *tls.Config // nil to connect without TLS
 	Prefix    string      // the prefix of every key that the workload uses
+
+	// Clients is the number of clients that read and write keys. The default is 4.
+	// Each has its own connections, and so does each watch.
+	Clients int
+
+	// Delay is the mean time between the operations of one client.
+	Delay time.Duration
+
+	// PinClients assigns the endpoints to the clients in turn, and starts a watch on
+	// each. By default, the clients and a single watch use all endpoints.
+	PinClients bool
+
+	// OnlyConditional makes every operation a read followed by a compare-and-swap.
+	OnlyConditional bool
+
+	// Reference, if set, is connected directly to a member that stays correct and is not
+	// compacted. It must have every acknowledged write and every delivered event.
+	Reference *clientv3.Client
 }
 
 // A Workload is a set of running clients and the history that they have
@@ -65,7 +84,8 @@ type Workload struct {
 	wg           sync.WaitGroup
 	startedAt    time.Time
 	valueCounter atomic.Int64 // makes every written value unique
-	watcher      watcher
+	watchers     []*watcher
+	reference    *watcher // one of watchers, or nil without Options.Reference
 
 	mu               sync.Mutex
 	history          []porcupine.Operation
@@ -96,12 +116,19 @@ type Report struct {
 	// message.
 	ErrorCounts map[string]int
 
-	// WatchEvents is the number of events that the watch delivered.
+	// WatchEvents is the number of events that the first watch delivered.
 	WatchEvents int
 
 	// CompactionGaps counts how often the watch had to skip compacted
 	// revisions. Delivery of the writes in those revisions is not checked.
 	CompactionGaps int
+
+	// IsIllegal is set if Porcupine has proved that the history is not linearizable.
+	IsIllegal bool
+
+	// LostWrites and PhantomEvents count the acknowledged writes and the delivered
+	// events that Options.Reference lacks.
+	LostWrites, PhantomEvents int
 
 	// Violation describes the guarantees that were violated, or why they could
 	// not be checked. It is nil if all checks passed.
@@ -120,6 +147,9 @@ func (r *Report) Add(other Report) {
 	r.Indeterminate += other.Indeterminate
 	r.WatchEvents += other.WatchEvents
 	r.CompactionGaps += other.CompactionGaps
+	r.IsIllegal = r.IsIllegal || other.IsIllegal
+	r.LostWrites += other.LostWrites
+	r.PhantomEvents += other.PhantomEvents
 	r.Violation = errors.Join(r.Violation, other.Violation)
 }
 
@@ -132,6 +162,7 @@ func (r Report) String() string {
 // Start starts the workload's clients. They keep sending requests, regardless
 // of errors, until ctx is canceled or the workload is stopped.
 func Start(ctx context.Context, opts Options) (*Workload, error) {
+	opts.Clients = cmp.Or(opts.Clients, defaultClients)
 	ctx, cancel := context.WithCancel(ctx)
 	w := &Workload{
 		opts:        opts,
@@ -139,22 +170,36 @@ func Start(ctx context.Context, opts Options) (*Workload, error) {
 		cancel:      cancel,
 		startedAt:   time.Now(),
 		errorCounts: make(map[string]int),
-		watcher:     watcher{prefix: opts.Prefix},
 	}
-	for range numOperationClients + 1 {
-		c, err := cluster.Connect(opts.Endpoints, opts.TLS.Clone())
+	routes := [][]string{opts.Endpoints}
+	if opts.PinClients {
+		routes = slices.Collect(slices.Chunk(opts.Endpoints, 1))
+	}
+	for i := range opts.Clients + len(routes) {
+		c, err := cluster.Connect(routes[i%len(routes)], opts.TLS.Clone())
 		if err != nil {
 			return nil, errors.Join(err, w.Close())
 		}
 		w.clients = append(w.clients, c)
 	}
 
-	for i, c := range w.clients[:numOperationClients] {
-		w.traffic.Go(0, w.newClientOperation(i, c))
+	for i, c := range w.clients[:opts.Clients] {
+		w.traffic.Go(opts.Delay, w.newClientOperation(i, c))
 	}
-	watchClient := w.clients[numOperationClients]
-	w.wg.Go(func() { w.watcher.run(ctx, watchClient) })
+	for _, c := range w.clients[opts.Clients:] {
+		w.startWatcher(ctx, c)
+	}
+	if opts.Reference != nil {
+		w.reference = w.startWatcher(ctx, opts.Reference)
+	}
 	return w, nil
+}
+
+func (w *Workload) startWatcher(ctx context.Context, c *clientv3.Client) *watcher {
+	watch := &watcher{prefix: w.opts.Prefix}
+	w.watchers = append(w.watchers, watch)
+	w.wg.Go(func() { watch.run(ctx, c) })
+	return watch
 }
 
 // NumCompleted returns the number of operations that have succeeded so far.
@@ -168,6 +213,9 @@ func (w *Workload) NumCompleted() int {
 // healthy, because Stop writes a final key and waits for the watch to deliver
 // it.
 func (w *Workload) Stop() Report {
+	if w.reference != nil {
+		w.traffic.Stop() // so that every acknowledged write precedes the final one
+	}
 	finalRevision, err := w.waitForWatchToCatchUp()
 	err = errors.Join(err, w.Close())
 
@@ -175,16 +223,53 @@ func (w *Workload) Stop() Report {
 	if result != porcupine.Ok {
 		err = errors.Join(err, fmt.Errorf("linearizability check failed: %s: %w", result, w.describeFailingHistory()))
 	}
-	watchErr := w.watcher.validate(w.ackedWrites, w.attemptedValues(), finalRevision)
+	for _, watch := range w.watchers {
+		err = errors.Join(err, watch.validate(w.ackedWrites, w.attemptedValues(), finalRevision))
+	}
+	lost, phantom := w.compareWithReference()
+	if lost+phantom > 0 {
+		err = errors.Join(err, fmt.Errorf("the reference lacks %d acknowledged writes and %d events", lost, phantom))
+	}
 
 	return Report{
 		Completed:      len(w.history) - w.numIndeterminate,
 		Indeterminate:  w.numIndeterminate,
 		ErrorCounts:    w.errorCounts,
-		WatchEvents:    len(w.watcher.events),
-		CompactionGaps: len(w.watcher.gaps),
-		Violation:      errors.Join(err, watchErr, w.checkUniqueRevisions()),
+		WatchEvents:    len(w.watchers[0].events),
+		CompactionGaps: len(w.watchers[0].gaps),
+		IsIllegal:      result == porcupine.Illegal,
+		LostWrites:     lost,
+		PhantomEvents:  phantom,
+		Violation:      errors.Join(err, w.checkUniqueRevisions()),
 	}
+}
+
+// compareWithReference counts the acknowledged values that the reference never stored,
+// and the delivered events that it does not have at the same revision.
+func (w *Workload) compareWithReference() (lostWrites, phantomEvents int) {
+	if w.reference == nil {
+		return 0, 0
+	}
+	values, events := make(map[string]bool), make(map[keyChange]bool)
+	for _, e := range w.reference.events {
+		values[e.value], events[e] = true, true
+	}
+	for _, write := range w.ackedWrites {
+		if !values[write.value] {
+			lostWrites++
+		}
+	}
+	for _, watch := range w.watchers {
+		for _, e := range watch.events {
+			if e.value == finalWriteValue {
+				break // the reference may have stopped here
+			}
+			if !events[e] {
+				phantomEvents++
+			}
+		}
+	}
+	return lostWrites, phantomEvents
 }
 
 // Close stops the clients without checking the history. It does nothing if the
@@ -208,7 +293,7 @@ func (w *Workload) attemptedValues() map[string]bool {
 	return values
 }
 
-// waitForWatchToCatchUp writes a final key, waits until the watch has delivered
+// waitForWatchToCatchUp writes a final key, waits until every watch has delivered
 // it, and returns the revision of that write.
 func (w *Workload) waitForWatchToCatchUp() (revision int64, err error) {
 	ctx, cancel := context.WithTimeout(context.Background(), finalWriteTimeout)
@@ -225,8 +310,10 @@ func (w *Workload) waitForWatchToCatchUp() (revision int64, err error) {
 	}
 
 	return revision, wait.Until(ctx, fmt.Sprintf("the watch to deliver revision %d", revision), func() error {
-		if next := w.watcher.resumeRevision(); next <= revision {
-			return fmt.Errorf("the watch is waiting for revision %d", next)
+		for _, watch := range w.watchers {
+			if next := watch.resumeRevision(); next <= revision {
+				return fmt.Errorf("the watch is waiting for revision %d", next)
+			}
 		}
 		return nil
 	})
