@@ -1,0 +1,173 @@
+package kube
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"net/http"
+	"path"
+	"testing"
+	"time"
+
+	"github.com/etcd-parallax/parallax/tests/framework/cluster"
+	"github.com/etcd-parallax/parallax/tests/framework/fault"
+	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/load"
+	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+)
+
+func TestMajority_LeaseGetsNoSecondHolder(t *testing.T) {
+	testMajorityPrevents(t, "second holders", (*majorityEnv).countSecondHolders)
+}
+
+func TestMajority_LosesNoUpdate(t *testing.T) {
+	harness.SkipUnlessFull(t)
+	testMajorityPrevents(t, "lost updates", (*majorityEnv).countLostUpdates)
+}
+
+// testMajorityPrevents checks that a harm occurs only without --wait-for-majority.
+func testMajorityPrevents(t *testing.T, harm string, count func(*majorityEnv, *testing.T) int) {
+	t.Helper()
+	requireKubernetes(t)
+	t.Run("protected", func(t *testing.T) {
+		harness.RepeatIfSkipped(t, func(t *testing.T) {
+			e := startMajorityEnv(t, true)
+			n := count(e, t)
+			t.Logf("%d %s", n, harm)
+			harness.SkipIfUnprotected(t, e.Parallax)
+			if n > 0 {
+				t.Errorf("want no %s", harm)
+			}
+		})
+	})
+	t.Run("control", func(t *testing.T) {
+		harness.SkipUnlessFull(t)
+		for i := range 10 {
+			var n int
+			t.Run(fmt.Sprint(i), func(t *testing.T) { n = count(startMajorityEnv(t, false), t) })
+			if n > 0 {
+				t.Logf("%d %s", n, harm)
+				return
+			}
+		}
+		t.Errorf("got no %s without the flag", harm)
+	})
+}
+
+// A majorityEnv is a kube-apiserver whose proxy prefers the member that will skip a write.
+type majorityEnv struct {
+	*proxyEnv
+	local, healthy *cluster.Member
+	plane          *controlPlane
+}
+
+func startMajorityEnv(t *testing.T, waitsForMajority bool) *majorityEnv {
+	t.Helper()
+	env := harness.StartCluster(t, clusterOptions())
+	leader, err := env.Cluster.Leader(t.Context())
+	harness.Must(t, err)
+	e := &majorityEnv{local: env.Cluster.OtherMembers(leader)[0], healthy: leader}
+	e.proxyEnv = startHTTPSProxyFor(t, env, parallax.Options{
+		Endpoints: []string{e.local.ClientURL},
+		Flags:     []string{"--failover-to-discovered", fmt.Sprint("--wait-for-majority=", waitsForMajority)},
+	})
+	if waitsForMajority {
+		harness.Must(t, e.Parallax.WaitProtected(t.Context()))
+	}
+	e.plane = startControlPlane(t, storageFlags(e.Cluster, e.clientURL))
+	harness.Must(t, e.plane.create(t.Context(), "/api/v1/namespaces", churnNamespace))
+	return e
+}
+
+// skipWrite writes a key on all members but the local one.
+func (e *majorityEnv) skipWrite(t *testing.T, key, value string) {
+	t.Helper()
+	if e.numConns(t, e.local) == 0 {
+		t.Skipf("%s has no clients, as happens after a stall", e.local.Name)
+	}
+	harness.Must(t, fault.ReproduceIssue18667(t.Context(), e.local.Client(), "/read", key, value))
+}
+
+// countSecondHolders lets a candidate create a Lease that only the local member lacks. That
+// member alone accepts it, after which all members have the same revision again.
+func (e *majorityEnv) countSecondHolders(t *testing.T) int {
+	t.Helper()
+	metadata := func() object { return object{"namespace": churnNamespace, "name": "leader"} }
+	first := object{"spec": object{"holderIdentity": "first"}}
+	second := object{"spec": object{"holderIdentity": "second"}, "metadata": metadata()}
+	leases := path.Join("/apis/coordination.k8s.io/v1/namespaces", churnNamespace, "leases")
+	ctx, cancel := context.WithTimeout(t.Context(), recoveryTimeout)
+	defer cancel()
+
+	e.skipWrite(t, path.Join("/registry/leases", churnNamespace, "leader"),
+		encodeForStorage(t, "coordination.k8s.io/v1", "Lease", metadata(), first))
+	status, err := e.plane.sendWithRetry(ctx, http.MethodPost, leases, second, nil, http.StatusConflict)
+	harness.Must(t, err)
+
+	// A candidate also becomes the leader if it reads its own name.
+	var lease struct {
+		Spec struct{ HolderIdentity string }
+	}
+	_, err = e.plane.sendWithRetry(ctx, http.MethodGet, path.Join(leases, "leader"), nil, &lease)
+	harness.Must(t, err)
+	if status != http.StatusConflict || lease.Spec.HolderIdentity != "first" {
+		return 1
+	}
+	return 0
+}
+
+// countLostUpdates adds entries to ConfigMaps while the local member skips another write,
+// and counts the acknowledged ones that the majority lacks.
+func (e *majorityEnv) countLostUpdates(t *testing.T) (numLost int) {
+	t.Helper()
+	const numConfigMaps, updatesPerPhase = 4, 100
+	ctx, cancel := context.WithTimeout(t.Context(), recoveryTimeout)
+	defer cancel()
+	updates := load.Start(ctx)
+	defer updates.Stop()
+	updates.Timeout = 0
+	acknowledged := make([][]string, numConfigMaps)
+	for i := range acknowledged {
+		name := fmt.Sprint("o", i)
+		harness.Must(t, e.plane.create(ctx, configMapsPath, name))
+		updates.Go(time.Millisecond, func(ctx context.Context, n int) error {
+			entry := fmt.Sprintf("update-%06d", n)
+			err := e.addEntry(ctx, path.Join(configMapsPath, name), entry)
+			if err == nil {
+				acknowledged[i] = append(acknowledged[i], entry)
+			}
+			return err
+		})
+	}
+	harness.Must(t, updates.WaitForRequests(ctx, updatesPerPhase))
+	e.skipWrite(t, "/skipped", "v")
+	harness.Eventually(t, "the member's connections to close", func() bool { return e.numConns(t, e.local) == 0 })
+	harness.Must(t, updates.WaitForRequests(ctx, updatesPerPhase))
+	updates.Stop()
+	t.Logf("%d updates acknowledged, %d failed", updates.Succeeded.Load(), updates.Failed.Load())
+
+	for i, entries := range acknowledged {
+		resp, err := e.healthy.Client().Get(ctx, fmt.Sprint(configMapPrefix, "o", i))
+		harness.Must(t, err)
+		for _, entry := range entries {
+			if len(resp.Kvs) == 0 || !bytes.Contains(resp.Kvs[0].Value, []byte(entry)) {
+				numLost++
+			}
+		}
+	}
+	return numLost
+}
+
+// addEntry updates a ConfigMap on the condition that it is unchanged since it was read.
+func (e *majorityEnv) addEntry(ctx context.Context, configMapPath, entry string) error {
+	var configMap object
+	if err := e.plane.get(ctx, configMapPath, &configMap); err != nil {
+		return err
+	}
+	if configMap["data"] == nil {
+		configMap["data"] = object{}
+	}
+	configMap["data"].(object)[entry] = ""
+	_, err := e.plane.sendWithRetry(ctx, http.MethodPut, configMapPath, configMap, nil)
+	return err
+}

@@ -1,0 +1,43 @@
+package harness
+
+import (
+	"fmt"
+	"testing"
+
+	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+)
+
+// SkipIfUnprotected skips the test if p has relayed a response without a majority, as it
+// does on an overloaded host. --wait-for-majority then guarantees nothing.
+func SkipIfUnprotected(t testing.TB, p *parallax.Process) {
+	t.Helper()
+	s, err := p.Majority(t.Context())
+	Must(t, err)
+	t.Logf("%d responses protected, %d withheld", s.Protected, s.Withheld)
+	if s.Unprotected+s.UnprotectedConnections > 0 {
+		t.Skipf("%d responses and %d connections were unprotected", s.Unprotected, s.UnprotectedConnections)
+	}
+}
+
+// RepeatIfSkipped runs a subtest, and repeats it up to three times while it is skipped. A
+// failure is never repeated. If every attempt is skipped, so is t, except that it fails
+// with FULL=1.
+func RepeatIfSkipped(t *testing.T, test func(*testing.T)) {
+	t.Helper()
+	const maxAttempts = 4
+	for i := range maxAttempts {
+		wasSkipped := false
+		t.Run(fmt.Sprint("attempt ", i+1), func(t *testing.T) {
+			defer func() { wasSkipped = t.Skipped() }()
+			test(t)
+		})
+		if !wasSkipped || t.Failed() {
+			return
+		}
+	}
+	if testutil.IsFull() {
+		t.Fatal("every attempt was skipped")
+	}
+	t.Skip("every attempt was skipped")
+}
