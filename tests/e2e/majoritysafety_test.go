@@ -1,0 +1,212 @@
+package e2e
+
+import (
+	"fmt"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/tests/framework/binary"
+	"github.com/etcd-parallax/parallax/tests/framework/cluster"
+	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/linearizability"
+	"github.com/etcd-parallax/parallax/tests/framework/loopback"
+	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+)
+
+// These are the two forms of an incident's Writes line.
+const (
+	noWriteLost       = "since the members last agreed, this process has acknowledged none that the majority lacks"
+	lostWritesUnknown = "whether any were lost is unknown"
+)
+
+// A safetyCase describes a run in which clients of two instances read and conditionally
+// write a few keys, while one member skips a write of another key.
+type safetyCase struct {
+	name        string
+	cluster     cluster.Options // TLS also enables authentication
+	isSaturated bool
+	leaderSkips bool
+	isControl   bool // omits --wait-for-majority
+}
+
+// TestMajoritySafety_HidesDivergentMember is not parallel, because responses are unprotected
+// if other tests delay the members by a second.
+func TestMajoritySafety_HidesDivergentMember(t *testing.T) {
+	// Their number is odd, so that each alternates between a follower and the leader.
+	cases := []safetyCase{
+		{name: "plain"},
+		{name: "TLS and authentication", cluster: cluster.Options{TLS: true}},
+		{name: "saturated", isSaturated: true},
+		{name: "five members", cluster: cluster.Options{Size: 5}},
+		{name: "etcd 3.5", cluster: cluster.Options{Version: binary.Etcd35}},
+	}
+	for i := range testSize(3, 50) {
+		tc := cases[i%len(cases)]
+		tc.leaderSkips = i%2 == 1
+		t.Run(fmt.Sprintf("%02d %s leader=%t", i, tc.name, tc.leaderSkips), func(t *testing.T) {
+			harness.RepeatIfSkipped(t, func(t *testing.T) { harness.Must(t, tc.run(t).Violation) })
+		})
+	}
+}
+
+// TestMajoritySafety_ControlIsHarmed shows that each check can fail without the flag.
+func TestMajoritySafety_ControlIsHarmed(t *testing.T) {
+	harness.SkipUnlessFull(t)
+	var total linearizability.Report
+	for i := range 10 {
+		t.Run(fmt.Sprint(i), func(t *testing.T) {
+			total.Add(safetyCase{isControl: true, leaderSkips: i%2 == 1}.run(t))
+		})
+		if total.IsIllegal && total.LostWrites > 0 && total.PhantomEvents > 0 {
+			return
+		}
+	}
+	t.Error("want a history that is not linearizable, a lost write, and an event that the majority lacks")
+}
+
+// TestMajoritySafety_ClaimsNothingWithoutProof covers an instance without the flag, and one
+// that has acknowledged a write while its checks were paused.
+func TestMajoritySafety_ClaimsNothingWithoutProof(t *testing.T) {
+	t.Parallel()
+	c := startPatientCluster(t)
+	m := pickFollower(t, c)
+	plain := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints()})
+	paused := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(),
+		Flags: []string{"--wait-for-majority"}, PauseFile: filepath.Join(t.TempDir(), "paused")})
+	waitForAgreement(t, plain)
+	waitForAgreement(t, paused)
+	harness.Must(t, paused.SetShadowPaused(t.Context(), true))
+
+	skipWrite(t, m)
+	client := harness.Connect(t, paused.ClientURL)
+	harness.Eventually(t, "an unprotected write", func() bool {
+		_, err := client.Put(t.Context(), "/unprotected", "v")
+		return err == nil
+	})
+	harness.Must(t, paused.SetShadowPaused(t.Context(), false))
+	assertWritesLine(t, plain, lostWritesUnknown)
+	assertWritesLine(t, paused, lostWritesUnknown)
+}
+
+// run returns what the clients have experienced. It skips the test if a response was
+// unprotected despite the flag.
+func (tc safetyCase) run(t *testing.T) linearizability.Report {
+	t.Helper()
+	tc.cluster.ElectionTimeout = patientElectionTimeout
+	if testutil.IsFull() {
+		tc.cluster.ElectionTimeout = time.Second // each of the many clusters starts sooner
+	}
+	c := cluster.StartT(t, tc.cluster)
+	populateKeys(t, c, "/first/", 1, 1)
+	if tc.cluster.TLS {
+		harness.Must(t, c.EnableAuth(t.Context()))
+	}
+	m, err := c.Leader(t.Context())
+	harness.Must(t, err)
+	if !tc.leaderSkips {
+		m = c.OtherMembers(m)[0]
+	}
+	instances := []*parallax.Process{tc.startInstance(t, c, m.ClientURL), tc.startInstance(t, c, c.Endpoints()...)}
+	for _, p := range instances {
+		waitForAgreement(t, p)
+		if !tc.isControl {
+			harness.Must(t, p.WaitProtected(t.Context()))
+		}
+	}
+
+	w := tc.startWorkload(t, c, m, instances)
+	waitForOperations(t, w)
+	if numProxiedConns(t, instances[0], m) == 0 {
+		t.Skipf("%s has no clients, as happens after a slow probe", m.Name)
+	}
+	skipWrite(t, m)
+	for _, p := range instances {
+		waitForRoutingState(t, p, m, "divergent")
+		harness.Eventually(t, "the member's connections to close", func() bool { return numProxiedConns(t, p, m) == 0 })
+	}
+	waitForOperations(t, w)
+	r := w.Stop()
+	t.Logf("%v; linearizable: %t, %d writes lost, %d phantom events", r, !r.IsIllegal, r.LostWrites, r.PhantomEvents)
+
+	for _, p := range instances {
+		if tc.isControl {
+			assertWritesLine(t, p, lostWritesUnknown)
+			continue
+		}
+		harness.SkipIfUnprotected(t, p)
+		assertWritesLine(t, p, noWriteLost)
+	}
+	return r
+}
+
+func (tc safetyCase) startInstance(t *testing.T, c *cluster.Cluster, endpoints ...string) *parallax.Process {
+	t.Helper()
+	opts := parallax.Options{Endpoints: endpoints,
+		Flags: []string{failoverFlag, fmt.Sprint("--wait-for-majority=", !tc.isControl)}}
+	if tc.cluster.TLS {
+		ip, err := loopback.Address(23791, 23792)
+		harness.Must(t, err)
+		cert := c.CA.Issue("parallax-"+ip, testutil.WithHosts(ip))
+		opts.IP, opts.ClientSchemes = ip, []string{"https"}
+		opts.Flags = slices.Concat(opts.Flags, c.ClientFlags(), []string{
+			"--cert-file=" + cert.CertFile, "--key-file=" + cert.KeyFile, "--trusted-ca-file=" + c.CA.CertFile,
+			"--client-cert-allowed-cn=*", "--user=" + cluster.RootUser + ":" + cluster.RootPassword,
+		})
+	}
+	return parallax.StartT(t, opts)
+}
+
+func (tc safetyCase) startWorkload(
+	t *testing.T, c *cluster.Cluster, faulty *cluster.Member, instances []*parallax.Process,
+) *linearizability.Workload {
+	t.Helper()
+	opts := linearizability.Options{
+		Endpoints: []string{instances[0].ClientURL, instances[1].ClientURL}, PinClients: true, TLS: c.ClientTLS(),
+		Prefix: "/contended/", Reference: c.OtherMembers(faulty)[0].Client(),
+		Clients: 8, Delay: 10 * time.Millisecond, OnlyConditional: true,
+	}
+	if tc.isSaturated {
+		opts.Clients, opts.Delay = 48, 0
+	}
+	ctx := t.Context()
+	if tc.cluster.TLS {
+		login, err := opts.Reference.Authenticate(ctx, cluster.RootUser, cluster.RootPassword)
+		harness.Must(t, err)
+		ctx = cluster.WithToken(ctx, login.Token)
+	}
+	w, err := linearizability.Start(ctx, opts)
+	harness.Must(t, err)
+	t.Cleanup(func() { _ = w.Close() })
+	return w
+}
+
+// waitForAgreement waits until p has recorded the scan to which the Writes line refers. The
+// status shows the scan's result earlier.
+func waitForAgreement(t *testing.T, p *parallax.Process) {
+	t.Helper()
+	waitForLogLine(t, p, "full scan found all members consistent")
+}
+
+func waitForOperations(t *testing.T, w *linearizability.Workload) {
+	t.Helper()
+	target := w.NumCompleted() + 300
+	harness.Eventually(t, "the clients to make progress", func() bool { return w.NumCompleted() >= target })
+}
+
+// assertWritesLine waits for the incident's Writes line, and verifies how it begins.
+func assertWritesLine(t *testing.T, p *parallax.Process, want string) {
+	t.Helper()
+	var out, line string
+	harness.Eventually(t, "the status to describe the writes", func() bool {
+		out, _ = harness.RunParallax(t, "status", "--admin="+p.AdminURL)
+		_, line, _ = strings.Cut(out, "\nWrites ")
+		return line != ""
+	})
+	if !strings.HasPrefix(strings.Join(strings.Fields(line), " "), want) {
+		t.Errorf("want the Writes line to say %q:\n%s", want, out)
+	}
+}
