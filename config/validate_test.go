@@ -29,6 +29,8 @@ func joinArgs(args ...string) string { return strings.Join(args, " ") }
 // Each conflict must produce exactly one error.
 func TestValidate_RejectsConflictingOptions(t *testing.T) {
 	const (
+		majorityConflict = "--wait-for-majority requires --listen-client-urls, --shadow and --drain-divergent; " +
+			"set those, or remove it"
 		unauthenticatedSuffix = " does not authenticate clients, so any process that can connect to it would get " +
 			"the etcd permissions of p.crt (--cert).\nDo one of the following:\n  - Require client " +
 			"certificates: use an https:// listener with --trusted-ca-file and --client-cert-allowed-cn.\n" +
@@ -67,6 +69,10 @@ func TestValidate_RejectsConflictingOptions(t *testing.T) {
 				"advertise their HTTP URLs; remove the former, and list every member instead"},
 		{"failover without discovery", httpListenerFlag + " --failover-to-discovered --discover-members=false",
 			"--failover-to-discovered cannot be used with --discover-members=false; remove one of them"},
+		{"majority without a proxy", "--wait-for-majority", majorityConflict},
+		{"majority without the shadow", httpListenerFlag + " --wait-for-majority --shadow=false", majorityConflict},
+		{"majority without a drain",
+			httpListenerFlag + " --wait-for-majority --drain-divergent=false", majorityConflict},
 		{"too few HTTP endpoints", httpListenerFlag + " --endpoints=a:1,b:1 --http-endpoints=a:2",
 			"--http-endpoints and --endpoints have different numbers of URLs (1 and 2); list each member once in " +
 				"both flags, in the same order"},
@@ -248,6 +254,18 @@ func TestLoad_ParsesSocketModeAsOctal(t *testing.T) {
 			writeConfigFile(t, "listen-client-urls: unix:///run/p\nunix-socket-mode: "+text+"\n")}, nil)
 		if err != nil || got.UnixSocketMode != want {
 			t.Errorf("%s: got %v, %v, want %v", text, got, err, want)
+		}
+	}
+}
+
+func TestValidate_WarnsAboutMajorityWithoutPauseFile(t *testing.T) {
+	for file, wantWarning := range map[string]bool{"": true, "pause": false} {
+		c, err := loadArgs(t, []string{httpListenerFlag, "--wait-for-majority", "--shadow-pause-file=" + file}, nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if !c.WaitForMajority || strings.Contains(strings.Join(c.Warnings, " "), "during a tie") != wantWarning {
+			t.Errorf("pause file %q: WaitForMajority = %v, with the warnings %q", file, c.WaitForMajority, c.Warnings)
 		}
 	}
 }
