@@ -1,0 +1,88 @@
+package status
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/shadow/incident"
+	"github.com/etcd-parallax/parallax/shadow/majority"
+)
+
+func reportMajority(s majority.Status, numUntapped int, untappedAt time.Time) *report.Report {
+	r := report.New(time.Now())
+	r.Monitoring = &report.MonitoringStatus{Clients: &report.ClientStatus{}}
+	AddMajority(r, s, numUntapped, untappedAt, Namer{MemberName: quorum.MemberID.String})
+	return r
+}
+
+func TestAddMajority_WarnsUnlessActive(t *testing.T) {
+	one, two := []quorum.MemberID{1}, []quorum.MemberID{2}
+	for _, tt := range []struct {
+		status      majority.Status
+		want        report.MajorityState
+		wantWarning string
+	}{
+		{majority.Status{ProtectedIDs: one}, report.MajorityActive, ""},
+		{majority.Status{}, report.MajorityInactive, "cannot watch the voters"},
+		{majority.Status{ProtectedIDs: one, UnprotectedIDs: two}, report.MajorityInactive, "of 2 are unprotected"},
+		{majority.Status{UnprotectedIDs: one, DeniedIDs: two}, report.MajorityInactive, "may not watch all keys"},
+		{majority.Status{UnprotectedIDs: one, WithheldIDs: two}, report.MajorityWithholding, "responses of 2"},
+		{majority.Status{WithheldIDs: two, IsPaused: true}, report.MajorityInactive, "paused"},
+	} {
+		r := reportMajority(tt.status, 0, time.Time{})
+		got, warnings := r.Monitoring.Clients.Majority.State, fmt.Sprint(r.Warnings)
+		if got != tt.want || !strings.Contains(warnings, tt.wantWarning) ||
+			r.HasNotice(report.CodeMajorityWait) != (tt.wantWarning != "") {
+			t.Errorf("%+v: got %s with %s, want %s with %q", tt.status, got, warnings, tt.want, tt.wantWarning)
+		}
+	}
+}
+
+func TestAddMajority_CountsResponsesAndConnections(t *testing.T) {
+	s := majority.Status{ProtectedIDs: []quorum.MemberID{1}, Protected: 4000, Unprotected: 3, Withheld: 2}
+	const want = "active; 4,000 responses protected, 3 unprotected, 2 withheld; 1 unprotected connection"
+	if got := fmt.Sprint(reportMajority(s, 1, time.Now()).Monitoring.Clients.Account); !strings.Contains(got, want) {
+		t.Errorf("got %s, want %q", got, want)
+	}
+}
+
+func TestAddAccount_ClaimsNoLostWriteOnlyIfProved(t *testing.T) {
+	before, scan, after := time.Unix(1, 0), time.Unix(2, 0), time.Unix(3, 0)
+	for name, tt := range map[string]struct {
+		agreedAt, unprotectedAt, untappedAt time.Time
+		isOff, isTie, mayShareDamage, want  bool
+	}{
+		"always protected":           {agreedAt: scan, want: true},
+		"protected since the scan":   {agreedAt: scan, unprotectedAt: before, untappedAt: before, want: true},
+		"unprotected after the scan": {agreedAt: scan, unprotectedAt: after, untappedAt: before},
+		"untapped after the scan":    {agreedAt: scan, unprotectedAt: before, untappedAt: after},
+		"without a scan":             {},
+		"a tie":                      {agreedAt: scan, isTie: true},
+		"a divergent majority":       {agreedAt: scan, mayShareDamage: true},
+		"without the flag":           {agreedAt: scan, isOff: true},
+	} {
+		r := reportMajority(majority.Status{UnprotectedWriteAt: tt.unprotectedAt}, 0, tt.untappedAt)
+		r.Incident = &report.Incident{}
+		if tt.isOff {
+			r.Monitoring.Clients.Majority = nil
+		}
+		if tt.isTie {
+			r.Warn(report.Notice{Code: report.CodeNoMajority})
+		}
+		state := incident.State{ID: "a", Drained: []quorum.MemberID{1}, MayShareDamage: tt.mayShareDamage}
+		AddAccount(r, incident.Account{State: state, AgreedAt: tt.agreedAt}, nil,
+			Namer{MemberName: quorum.MemberID.String})
+
+		want := "Writes whether any were lost is unknown"
+		if tt.want {
+			want = "Writes since the members last agreed, this process has acknowledged none"
+		}
+		if got := fmt.Sprint(r.Incident.Account); !strings.Contains(got, want) {
+			t.Errorf("%s: got %s, want %q", name, got, want)
+		}
+	}
+}
