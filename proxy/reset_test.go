@@ -8,6 +8,7 @@ import (
 	"math/rand/v2"
 	"net"
 	"slices"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -18,6 +19,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 func TestResetWatches_EndsOnlyWatchesOfGRPCClient(t *testing.T) {
@@ -65,14 +67,14 @@ func (s *frameScript) header(id uint32, name, value string) {
 type scriptedConn struct {
 	client, member      net.Conn
 	requests, responses *frameScript
-	received            bytes.Buffer // by the client
+	received            testutil.LogBuffer // by the client
 }
 
 func newScriptedConn(t *testing.T, p *Proxy) *scriptedConn {
 	c := &scriptedConn{requests: newFrameScript(http2.ClientPreface), responses: newFrameScript("")}
 	c.client, c.member = servePipes(t, p)
 	go func() { _, _ = io.Copy(io.Discard, c.member) }()
-	go func() { _, _ = io.Copy(struct{ io.Writer }{&c.received}, c.client) }()
+	go func() { _, _ = io.Copy(&c.received, c.client) }()
 	_, _ = c.requests.WriteTo(c.client)
 	return c
 }
@@ -112,7 +114,7 @@ func TestResetWatches_AppliesOnceWithinWindow(t *testing.T) {
 				c.startWatch(3)
 				time.Sleep(time.Minute)
 				synctest.Wait()
-				if got := bytes.Count(c.received.Bytes(), []byte(compactedTrailers)); got != tt.want {
+				if got := strings.Count(c.received.String(), compactedTrailers); got != tt.want {
 					t.Errorf("%d watches were ended, want %d", got, tt.want)
 				}
 			})
@@ -206,7 +208,7 @@ func FuzzResetWatches(f *testing.F) {
 			}
 			synctest.Wait()
 
-			relayed, ended := removeInsertedFrames(t, c.received.Bytes(), boundaries)
+			relayed, ended := removeInsertedFrames(t, []byte(c.received.String()), boundaries)
 			if slices.Sort(ended); !slices.Equal(ended, []uint32{1, 5}) {
 				t.Errorf("the streams %v were ended, want 1 and 5", ended)
 			}
