@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/etcd-parallax/parallax/proxy"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
 )
 
@@ -51,7 +52,27 @@ func (c *client) invoke(m *Member, method string, req, resp proto.Message) error
 		inspect(c.h.detector.GuaranteeChecker().NewInspector(m.endpoint())(method), req, resp, nil)
 	}
 	inspect(capture, req, resp, err)
+	if err == nil {
+		c.awaitMajority(method, resp)
+	}
 	return err
+}
+
+// awaitMajority holds a response as the proxy does, if the harness waits for a majority.
+func (c *client) awaitMajority(method string, resp proto.Message) {
+	if !c.h.waitsForMajority {
+		return
+	}
+	gate := c.h.detector.Majority().NewGate()
+	inspect(gate.StartCall(method), nil, resp, nil)
+	expired := time.After(proxy.MaxHold)
+	for changed := gate.Poll(); changed != nil; changed = gate.Poll() {
+		select {
+		case <-changed:
+		case <-expired:
+			gate.Expire()
+		}
+	}
 }
 
 // inspect shows a call to inspector, which may be nil.
@@ -328,6 +349,7 @@ func (c *client) runWatcher(ctx context.Context) {
 		resp, lastIndex = m.WatchEventsSince(lastIndex)
 		if len(resp.Events) > 0 {
 			inspect(c.h.detector.Sampler().NewInspector()(pb.Watch_Watch_FullMethodName), &pb.WatchRequest{}, resp, nil)
+			c.awaitMajority(pb.Watch_Watch_FullMethodName, resp)
 		}
 	}
 }

@@ -66,6 +66,8 @@ type Cluster struct {
 	// members holds the members that are running or may be started again.
 	members []*Member
 	conns   []*Conn
+	// appended is closed and replaced with each new entry.
+	appended chan struct{}
 	// numMembersCreated is used to derive the ID, name and URLs of a new
 	// member.
 	numMembersCreated quorum.MemberID
@@ -121,6 +123,7 @@ func New(seed uint64, n int) *Cluster {
 		OnUnsafeTxn:      func(err error) { panic(err) },
 		rng:              rand.New(rand.NewPCG(seed, 1)),
 		clusterID:        0xc1,
+		appended:         make(chan struct{}),
 	}
 	var memberList []*pb.Member
 	for range n {
@@ -175,6 +178,8 @@ func (c *Cluster) URLs() []string {
 func (c *Cluster) appendEntry(request any, now time.Time) uint64 {
 	l := c.log
 	l.entries = append(l.entries, logEntry{appendedAt: now, term: l.term})
+	close(c.appended)
+	c.appended = make(chan struct{})
 	l.correctStore.apply(request)
 	for _, s := range l.faultyStores {
 		s.applyWithFault(request)

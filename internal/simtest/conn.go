@@ -119,14 +119,7 @@ func (c *Cluster) memberAt(url string) *Member {
 	return nil
 }
 
-// NewStream always fails. Use [Member.WatchEventsSince] instead of a watch.
-func (c *Conn) NewStream(
-	_ context.Context, _ *grpc.StreamDesc, method string, _ ...grpc.CallOption,
-) (grpc.ClientStream, error) {
-	return nil, status.Error(codes.Unimplemented, "the model has no stream "+method)
-}
-
-// An rpc is a unary call that is in progress. Its methods acquire the cluster's
+// An rpc is a call that is in progress. Its methods acquire the cluster's
 // lock as needed.
 type rpc struct {
 	ctx    context.Context
@@ -136,6 +129,10 @@ type rpc struct {
 	// The call fails if the process exits or the connection breaks after that.
 	processExited chan struct{}
 	numBreaks     int
+}
+
+func (c *Conn) newRPC(ctx context.Context) *rpc {
+	return &rpc{ctx: ctx, conn: c, member: c.member, processExited: c.processExited, numBreaks: c.numBreaks}
 }
 
 // Invoke performs a unary RPC. Simulated time passes while the request and the
@@ -149,7 +146,7 @@ func (c *Conn) Invoke(ctx context.Context, method string, args, reply any, _ ...
 		c.cluster.mu.Unlock()
 		return err
 	}
-	r := &rpc{ctx: ctx, conn: c, member: c.member, processExited: c.processExited, numBreaks: c.numBreaks}
+	r := c.newRPC(ctx)
 	// A health check is sent at the same instant as a Status request. If both
 	// drew random delays, the run would depend on which goroutine came first.
 	transitTime := c.member.randomTransitTime

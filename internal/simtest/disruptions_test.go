@@ -26,6 +26,7 @@ const (
 	disruptionRemovePartitioned = "remove a partitioned member"
 	disruptionTemporaryLearner  = "add a temporary learner"
 	disruptionRestore           = "restore"
+	disruptionStaleReads        = "stale reads"
 )
 
 // The order of disruptions determines which ones a given seed selects.
@@ -74,7 +75,7 @@ var disruptions = []disruption{
 		m.SetReplicationLag(randomDuration(h.rng, d+1))
 		h.afterDelay(d, func() { m.SetReplicationLag(0) })
 	}},
-	{"stale reads", (*harness).serveStaleReadsBriefly},
+	{disruptionStaleReads, (*harness).serveStaleReadsBriefly},
 	// The member reports an outdated member list while it applies a backlog.
 	{"lag across a membership change", func(h *harness, m *Member, _ time.Duration) {
 		m.SetReplicationLag(time.Minute)

@@ -122,11 +122,18 @@ func simulateHealthyCluster(t *testing.T, seed uint64, onlyDisruption string) (f
 		if h.cluster.BehindServiceMesh {
 			excluded = []string{disruptionRestore}
 		}
+		// A stale linearizable read cannot be told from a rejected write, so it causes a dispute.
+		if h.waitsForMajority {
+			excluded = append(excluded, disruptionStaleReads)
+		}
 		h.runDisruptions(ctx, profile.maxDisruptionInterval, excluded...)
 
 		time.Sleep(15 * time.Second) // Wait for reports that are still pending.
 		findings = h.takeFindings()
-	}, func(h *harness) { h.trackerConfig.Metrics = cluster.NewMetrics(h.registry) })
+	}, func(h *harness) {
+		h.trackerConfig.Metrics = cluster.NewMetrics(h.registry)
+		h.waitsForMajority = onlyDisruption == "" && seed%4 == 2
+	})
 	return findings, finished
 }
 
@@ -147,6 +154,7 @@ func (h *harness) runMetadataChecks(ctx context.Context, meanInterval time.Durat
 // No disruption may cause a healthy cluster to be reported as divergent (the no
 // false positives guarantee in docs/design/guarantees.md), and only a restore
 // may cause a violation. DURATION sets the simulated time, such as 168h for a week.
+// A quarter of the simulations wait for a majority, and must have no response withheld.
 func TestDetector_NoFalsePositivesUnderDisruption(t *testing.T) {
 	stats := newRunStats()
 	duration := testutil.Duration(0)
@@ -162,6 +170,10 @@ func TestDetector_NoFalsePositivesUnderDisruption(t *testing.T) {
 		findings, h := simulateHealthyCluster(t, seed, "")
 		stats.runsByProfile[profile]++
 		stats.add(h)
+		if stats.numWithheld > 0 {
+			t.Fatalf("%d responses of a healthy cluster were withheld, disruptions: %v\n%s",
+				stats.numWithheld, h.disruptionCounts, describeRerun(seed))
+		}
 		if len(findings) > 0 {
 			for _, f := range findings[:min(len(findings), 5)] {
 				t.Errorf("%s, seed %d, etcd %s, behind a service mesh: %v, disruptions: %v: %s", msgFalsePositive,
@@ -200,6 +212,8 @@ type runStats struct {
 	saturatedTime time.Duration
 	// verdictCounts counts the checks by verdict and reason.
 	verdictCounts map[string]int
+	// These count the responses that waited for a majority.
+	numProtected, numUnprotected, numWithheld int64
 }
 
 func newRunStats() *runStats {
@@ -236,6 +250,12 @@ func (s *runStats) add(h *harness) {
 	}
 	for _, n := range h.disruptionCounts {
 		s.numDisruptions += n
+	}
+	if h.waitsForMajority {
+		status := h.detector.Majority().Status()
+		s.numProtected += status.Protected
+		s.numUnprotected += status.Unprotected
+		s.numWithheld += status.Withheld
 	}
 
 	readsByMember := map[string]float64{}
@@ -295,6 +315,10 @@ func (s *runStats) summary() string {
 // String returns the totals, followed by one line for each kind of verdict.
 func (s *runStats) String() string {
 	text := s.summary() + fmt.Sprintf("\n%9d rollbacks, with %d violations", s.numRollbacks, s.numViolations)
+	if total := s.numProtected + s.numUnprotected; total > 0 {
+		text += fmt.Sprintf("\n%9d responses through a gate, %.1f%% of them unprotected",
+			total, 100*float64(s.numUnprotected)/float64(total))
+	}
 	for _, verdict := range slices.Sorted(maps.Keys(s.verdictCounts)) {
 		text += fmt.Sprintf("\n%9d %s", s.verdictCounts[verdict], verdict)
 	}

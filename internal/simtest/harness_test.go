@@ -80,6 +80,8 @@ type harness struct {
 
 	// scanInterval is zero if the scanner scans only on demand.
 	scanInterval time.Duration
+	// waitsForMajority makes the clients' responses pass through a gate.
+	waitsForMajority bool
 	// detector, incidents and names are unset until the configure functions have run.
 	detector  *shadow.Detector
 	incidents *incident.Tracker
@@ -222,12 +224,13 @@ func (h *harness) start(ctx context.Context) {
 	h.tracker = cluster.NewTracker(h.trackerConfig)
 	h.names = status.NewNamer("", h.tracker, redact.New(nil, false))
 	h.detector = shadow.New(shadow.Config{
-		Limits:       defaultLimits,
-		ScanInterval: h.scanInterval,
-		OnEvent:      h.recordEvent,
-		Redactor:     h.names.Redactor,
-		Registerer:   h.registry,
-		Logger:       slog.New(slog.NewTextHandler(&h.errorLog, &slog.HandlerOptions{Level: slog.LevelError})),
+		Limits:          defaultLimits,
+		ScanInterval:    h.scanInterval,
+		WaitForMajority: h.waitsForMajority,
+		OnEvent:         h.recordEvent,
+		Redactor:        h.names.Redactor,
+		Registerer:      h.registry,
+		Logger:          slog.New(slog.NewTextHandler(&h.errorLog, &slog.HandlerOptions{Level: slog.LevelError})),
 	}, h.tracker)
 	h.incidents = h.detector.Incident()
 
