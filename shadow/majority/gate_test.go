@@ -1,0 +1,113 @@
+package majority
+
+import (
+	"math"
+	"testing"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/shadow/sampler"
+)
+
+const (
+	putMethod   = pb.KV_Put_FullMethodName
+	rangeMethod = pb.KV_Range_FullMethodName
+)
+
+func marshal(t *testing.T, m proto.Message) []byte {
+	encoded, err := proto.Marshal(m)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return encoded
+}
+
+// feed shows a message to a call in chunks.
+func feed(c sampler.CallInspector, message []byte, chunkSize int) {
+	size := len(message)
+	for ; len(message) > chunkSize; message = message[chunkSize:] {
+		c.ResponseData(message[:chunkSize], size, false)
+	}
+	c.ResponseData(message, size, true)
+}
+
+// Any header is decoded, however it is split, and whatever bytes the previous message had.
+func FuzzGate(f *testing.F) {
+	const largest = uint64(math.MaxUint64)
+	f.Add([]byte{}, uint64(1), uint64(2), uint64(3), int64(4), byte(0))
+	f.Add([]byte("\x0a\x02\x18\x07"), uint64(0), uint64(0), uint64(0), int64(1), byte(255))
+	f.Add([]byte("\x0a\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01\x0a"), largest, largest, largest, int64(-1), byte(3))
+	f.Add(make([]byte, 200), largest, largest, largest, int64(math.MaxInt64), byte(54))
+	f.Fuzz(func(t *testing.T, data []byte, clusterID, memberID, term uint64, revision int64, chunkSize byte) {
+		header := &pb.ResponseHeader{ClusterId: clusterID, MemberId: memberID, RaftTerm: term, Revision: revision}
+		kv := &mvccpb.KeyValue{Value: data}
+		read := &pb.RangeResponse{Header: header, Kvs: []*mvccpb.KeyValue{kv}}
+		for method, resp := range map[string]proto.Message{
+			putMethod:                        &pb.PutResponse{Header: header, PrevKv: kv},
+			rangeMethod:                      read,
+			pb.KV_RangeStream_FullMethodName: &pb.RangeStreamResponse{RangeResponse: read},
+			pb.Watch_Watch_FullMethodName:    &pb.WatchResponse{Header: header, Events: []*mvccpb.Event{{Kv: kv}}},
+		} {
+			g := New(Config{}).NewGate()
+			c := g.StartCall(method)
+			feed(c, data, 1+int(chunkSize))
+			if method == putMethod && g.held.count+g.watcher.unprotected.Load() != 1 {
+				t.Errorf("the write %x must be either held or counted as unprotected", data)
+			}
+
+			g.held = responses{}
+			feed(c, marshal(t, resp), 1+int(chunkSize))
+			want := responses{
+				count: 1, span: span{revision, revision}, clusterID: clusterID, memberID: quorum.MemberID(memberID),
+			}
+			if revision <= 0 {
+				want = responses{}
+			} else if method == putMethod {
+				want.hasWrite, want.span.after = true, revision-1
+			}
+			if g.held != want {
+				t.Errorf("%s: holding %+v, want %+v", method, g.held, want)
+			}
+		}
+	})
+}
+
+func TestGate_CombinesResponsesOfOneChunk(t *testing.T) {
+	g := New(Config{}).NewGate()
+	reply{g.StartCall(rangeMethod), &pb.ResponseHeader{Revision: 9}}.show(t)
+	reply{g.StartCall(putMethod), &pb.ResponseHeader{Revision: 5}}.show(t)
+	reply{g.StartCall(rangeMethod), &pb.ResponseHeader{Revision: 7}}.show(t)
+	if want := (responses{count: 3, hasWrite: true, span: span{4, 9}}); g.held != want {
+		t.Errorf("holding %+v, want %+v", g.held, want)
+	}
+}
+
+func TestGate_CountsCallsThatAreNotDecoded(t *testing.T) {
+	w := New(Config{})
+	g := w.NewGate()
+	if g.StartCall(pb.Lease_LeaseKeepAlive_FullMethodName) != nil {
+		t.Error("the renewal of a lease is held")
+	}
+	g.StartCall(putMethod).End(0, false)
+	g.StartCall(rangeMethod).End(-1, true)
+	if !w.unprotectedWriteAt.Load().IsZero() {
+		t.Error("a read counts as an unprotected write")
+	}
+	g.StartCall(putMethod).End(-1, true)
+	if n, at := w.unprotected.Load(), w.unprotectedWriteAt.Load(); n != 2 || at.IsZero() {
+		t.Errorf("%d responses are unprotected, with a write at %v, want a read and a write", n, at)
+	}
+}
+
+func TestGate_CountsGatewayRequestAsUnprotectedWrite(t *testing.T) {
+	for path, want := range map[string]bool{"/v3/kv/put": true, "/v3beta/kv/txn": true, "/health": false} {
+		w := New(Config{})
+		w.NewGate().StartCall(path)
+		if got := !w.unprotectedWriteAt.Load().IsZero(); got != want {
+			t.Errorf("%s: counted: %v, want %v", path, got, want)
+		}
+	}
+}

@@ -1,0 +1,468 @@
+package majority
+
+import (
+	"context"
+	"log/slog"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/internal/simtest"
+	"github.com/etcd-parallax/parallax/shadow/guard"
+	"github.com/etcd-parallax/parallax/shadow/sampler"
+)
+
+// These are the outcomes of a response. Only the last two take the whole second.
+const (
+	protected   = "protected"
+	unprotected = "unprotected"
+	expired     = "unprotected after a wait"
+	withheld    = "withheld after a wait"
+)
+
+const (
+	wrongWrite   = "an entry applied otherwise"
+	skippedWrite = "an entry skipped"
+
+	// settleTime is enough simulated time for an election, the probes and new watches.
+	settleTime = 20 * time.Second
+)
+
+// A fixture is a Watcher of three simulated members. Its client uses m1, which is the leader.
+type fixture struct {
+	*Watcher
+	t           *testing.T
+	etcd        *simtest.Cluster
+	m1, m2, m3  *simtest.Member
+	stop        func() // ends Run
+	gate        *Gate  // of the client's connection
+	numDisputes atomic.Int64
+}
+
+func simulate(t *testing.T, run func(*fixture)) {
+	synctest.Test(t, func(t *testing.T) {
+		etcd := simtest.New(1, 3)
+		members := etcd.Members()
+		f := &fixture{t: t, etcd: etcd, m1: members[0], m2: members[1], m3: members[2]}
+		etcd.MoveLeader(f.m1)
+		tracker := cluster.NewTracker(cluster.Config{
+			Endpoints:       []endpoint.Endpoint{{Scheme: "http", Address: strings.TrimPrefix(f.m1.URL, "http://")}},
+			DiscoverMembers: true,
+			NewTransport:    func(url string, onLost func()) cluster.Transport { return etcd.Connect(url, onLost) },
+		})
+		f.Watcher = New(Config{
+			Members:   tracker,
+			Guard:     guard.New(slog.Default(), t.Fail),
+			Logger:    slog.New(slog.DiscardHandler),
+			OnDispute: func([]*mvccpb.Event) { f.numDisputes.Add(1) },
+		})
+		f.reconnect()
+		start(t, tracker.Run)
+		f.stop = start(t, f.Run)
+		time.Sleep(settleTime)
+		f.wantWrites(protected)
+		time.Sleep(time.Second) // for the third member
+		run(f)
+	})
+}
+
+func start(t *testing.T, run func(context.Context) error) (stop func()) {
+	ctx, cancel := context.WithCancel(t.Context())
+	var wg sync.WaitGroup
+	wg.Go(func() { _ = run(ctx) })
+	t.Cleanup(wg.Wait)
+	return func() {
+		cancel()
+		wg.Wait()
+	}
+}
+
+// hang leaves the Watcher as if Run were stuck with its mutex held. Run has to end for that,
+// because simulated time does not pass while a goroutine waits for a mutex.
+func (f *fixture) hang() {
+	last := *f.latest.Load()
+	f.stop()
+	last.replaced = make(chan struct{})
+	f.latest.Store(&last)
+	f.mu.Lock()
+}
+
+func (f *fixture) inject(name string, members ...*simtest.Member) {
+	faults := simtest.Faults()
+	i := slices.IndexFunc(faults, func(fault simtest.Fault) bool { return fault.Name == name })
+	if !f.etcd.InjectFault(faults[i], members...) {
+		f.t.Fatalf("failed to inject %q", name)
+	}
+}
+
+func (f *fixture) reconnect() { f.gate = f.NewGate() }
+
+// A reply is a response that the gate has yet to see.
+type reply struct {
+	call   sampler.CallInspector
+	header *pb.ResponseHeader
+}
+
+func (r reply) show(t *testing.T) { feed(r.call, marshal(t, &pb.PutResponse{Header: r.header}), 1) }
+
+// repeat returns the reply to a new call, with the header of an earlier one.
+func (f *fixture) repeat(method string, r reply) reply {
+	return reply{f.gate.StartCall(method), r.header}
+}
+
+func (f *fixture) put(m *simtest.Member) reply {
+	f.t.Helper()
+	c := f.gate.StartCall(putMethod)
+	ctx, cancel := context.WithTimeout(f.t.Context(), settleTime)
+	defer cancel()
+	resp, err := pb.NewKVClient(f.etcd.ConnectClient(m.URL)).Put(ctx, &pb.PutRequest{Key: []byte("k")})
+	if err != nil {
+		f.t.Fatal(err)
+	}
+	return reply{c, resp.Header}
+}
+
+// want holds a response as the proxy does, and checks its outcome.
+func (f *fixture) want(r reply, want string) {
+	f.t.Helper()
+	g, before := f.gate, f.Status()
+	r.show(f.t)
+	isRelayed, wait, timeout := true, "", time.After(time.Second)
+	for changed := g.Poll(); changed != nil; changed = g.Poll() {
+		select {
+		case <-changed:
+		case <-timeout:
+			isRelayed, wait = g.Expire(), " after a wait"
+		}
+	}
+	got := "miscounted"
+	switch after := f.Status(); {
+	case isRelayed && after.Protected == before.Protected+1:
+		got = protected
+	case isRelayed && after.Unprotected == before.Unprotected+1:
+		got = unprotected
+	case !isRelayed && after.Withheld == before.Withheld+1:
+		got = "withheld"
+	}
+	if got+wait != want {
+		f.t.Fatalf("got %s, want %s at revision %d", got+wait, want, r.header.Revision)
+	}
+}
+
+func (f *fixture) wantWrites(outcomes ...string) {
+	f.t.Helper()
+	for _, want := range outcomes {
+		f.want(f.put(f.m1), want)
+	}
+}
+
+// wantOneWait checks that only the first write waits, for longer than any retry takes.
+func (f *fixture) wantOneWait() {
+	f.t.Helper()
+	f.wantWrites(expired)
+	for range 100 {
+		time.Sleep(300 * time.Millisecond)
+		f.wantWrites(unprotected)
+		if s := f.Status(); !slices.Contains(s.UnprotectedIDs, f.m1.ID) || !s.UnprotectedWriteAt.Equal(time.Now()) {
+			f.t.Fatalf("the status does not show the unprotected write: %+v", s)
+		}
+	}
+}
+
+func (f *fixture) wantListed(got ids, want ...*simtest.Member) {
+	f.t.Helper()
+	if !slices.EqualFunc(got, want, func(id quorum.MemberID, m *simtest.Member) bool { return id == m.ID }) {
+		f.t.Errorf("the list %v is wrong in %+v", got, f.Status())
+	}
+}
+
+func (f *fixture) wantDisputes(want int64) {
+	f.t.Helper()
+	if got := f.numDisputes.Load(); got != want {
+		f.t.Errorf("got %d disputes, want %d", got, want)
+	}
+}
+
+func TestWatcher_SilenceCostsOneWait(t *testing.T) {
+	for name, tt := range map[string]struct{ begin, end func(*simtest.Member) }{
+		"unreachable": {
+			func(m *simtest.Member) { m.SetBlackholed(true) },
+			func(m *simtest.Member) { m.SetBlackholed(false) },
+		},
+		"lagging": {
+			func(m *simtest.Member) { m.SetReplicationLag(2 * time.Second) },
+			func(m *simtest.Member) { m.SetReplicationLag(0) },
+		},
+		"denied": {
+			func(m *simtest.Member) {
+				m.ForbidReads([]byte("k"))
+				m.DropConnections()
+			},
+			func(m *simtest.Member) { m.ForbidReads() },
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			simulate(t, func(f *fixture) {
+				tt.begin(f.m3)
+				for range 2 { // once m2 has caught up, responses wait again
+					f.wantWrites(protected)
+					tt.begin(f.m2)
+					f.wantOneWait()
+					if name == "denied" {
+						f.wantListed(f.Status().DeniedIDs, f.m2, f.m3)
+					}
+					tt.end(f.m2)
+					time.Sleep(settleTime)
+				}
+				tt.end(f.m3)
+				time.Sleep(settleTime)
+				f.wantListed(f.Status().ProtectedIDs, f.m1, f.m2, f.m3)
+				f.wantListed(f.Status().DeniedIDs)
+				f.wantDisputes(0)
+			})
+		})
+	}
+}
+
+func TestWatcher_HangCostsOneWait(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.hang()
+		f.wantOneWait()
+	})
+}
+
+func TestWatcher_CatchesUpUnderLoad(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.m3.Kill()
+		f.m2.SetReplicationLag(2 * time.Second)
+		f.wantWrites(expired)
+		f.m2.SetReplicationLag(50 * time.Millisecond) // m2 never has the latest write
+		for range 500 {
+			time.Sleep(10 * time.Millisecond)
+			f.reconnect()
+			f.put(f.m1).show(f.t)
+			f.gate.Poll()
+		}
+		f.reconnect()
+		f.wantWrites(protected)
+	})
+}
+
+func TestWatcher_WaitsForLaggingPeer(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.m3.Kill()
+		f.m2.SetReplicationLag(700 * time.Millisecond)
+		f.wantWrites(protected, protected)
+		f.wantDisputes(0)
+	})
+}
+
+func TestWatcher_WithholdsOnlyMinority(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.inject(wrongWrite, f.m1)
+		f.wantWrites(withheld, withheld) // although the second is equal on all members
+		f.want(f.put(f.m2), protected)
+		f.wantListed(f.Status().WithheldIDs, f.m1)
+		f.wantListed(f.Status().ProtectedIDs, f.m2, f.m3)
+		f.wantDisputes(2)
+
+		time.Sleep(disputeTime)
+		f.wantWrites(protected)
+	})
+}
+
+func TestWatcher_WithholdsDisputedResponseAfterSilence(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.m3.Kill()
+		f.m2.SetReplicationLag(2 * time.Second)
+		f.inject(wrongWrite, f.m1)
+		f.wantWrites(expired, unprotected)
+		time.Sleep(2 * time.Second)
+		f.wantWrites(withheld)
+	})
+}
+
+// A member that has skipped a write sends no event, like one that has rejected it.
+func TestWatcher_WithholdsDuringIdleTie(t *testing.T) {
+	for _, fault := range []string{wrongWrite, skippedWrite} {
+		t.Run(fault, func(t *testing.T) {
+			simulate(t, func(f *fixture) {
+				f.m3.Kill()
+				f.inject(fault, f.m2)
+				write := f.put(f.m1)
+				f.want(write, withheld)
+				time.Sleep(10 * disputeTime)
+				f.want(f.repeat(rangeMethod, write), withheld)
+				f.want(f.repeat(pb.Watch_Watch_FullMethodName, write), withheld)
+				f.wantListed(f.Status().WithheldIDs, f.m1, f.m2)
+				f.wantDisputes(1)
+
+				f.m3.Start()
+				time.Sleep(settleTime)
+				f.want(f.repeat(rangeMethod, write), protected)
+				f.wantListed(f.Status().ProtectedIDs[:1], f.m1)
+			})
+		})
+	}
+}
+
+func TestWatcher_PauseEndsHold(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.m3.Kill()
+		f.inject(wrongWrite, f.m2)
+		time.AfterFunc(1500*time.Millisecond, func() { f.cfg.Guard.SetPaused(true) })
+		f.wantWrites(withheld, unprotected, unprotected)
+		time.Sleep(time.Second)
+		if s, n := f.Status(), len(f.positions()); !s.IsPaused || n != 0 {
+			f.t.Errorf("%d watches remain during a pause, and the status is %+v", n, s)
+		}
+		f.cfg.Guard.SetPaused(false)
+		time.Sleep(settleTime)
+		f.wantWrites(protected)
+	})
+}
+
+func TestGate_CountsDiscardedResponseOnlyIfDisputed(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.inject(wrongWrite, f.m1)
+		for _, m := range f.etcd.Members() {
+			f.reconnect()
+			f.put(m).show(f.t)
+			time.Sleep(tickInterval)
+			f.gate.Discard()
+		}
+		if s := f.Status(); s.Withheld != 1 || s.Unprotected != 0 {
+			f.t.Errorf("got %+v, want only the response of m1 to be counted", s)
+		}
+	})
+}
+
+// Without a later response from the same process, the cluster may have been restored.
+func TestWatcher_DisputeNeedsSecondResponse(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		m2 := f.cfg.Members.View().Member(f.m2.ID)
+		check := func(conn *cluster.Conn, want int64) {
+			f.disputeIfBehind(f.t.Context(), m2, m2.Conn(), map[quorum.MemberID]position{f.m1.ID: {conn, 100}})
+			f.wantDisputes(want)
+		}
+		check(new(cluster.Conn), 0)
+		f.m1.SetBlackholed(true)
+		check(f.positions()[f.m1.ID].conn, 0)
+		f.m1.SetBlackholed(false)
+		time.Sleep(settleTime)
+		check(f.positions()[f.m1.ID].conn, 1)
+	})
+}
+
+func TestWatcher_ComparesAnewAfterRestart(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		inFlight := f.put(f.m1)
+		f.m1.Kill()
+		f.want(inFlight, unprotected)
+		f.m1.Start()
+		time.Sleep(settleTime)
+		f.want(inFlight, unprotected)
+		f.want(f.repeat(rangeMethod, inFlight), protected)
+		f.want(f.repeat(pb.KV_Txn_FullMethodName, inFlight), protected) // it has changed nothing
+		f.wantWrites(protected)
+		f.wantDisputes(0)
+	})
+}
+
+func TestWatcher_ComparesAnewAfterRestore(t *testing.T) {
+	for _, opts := range []simtest.RestoreOptions{{}, {KeepRaftIndex: true}, {NewIDs: true}, {BumpRevision: 1000}} {
+		simulate(t, func(f *fixture) {
+			for range 50 { // the tracker recognizes a restore by a revision above the raft index
+				f.put(f.m1)
+			}
+			backup := f.etcd.Backup()
+			f.wantWrites(protected, protected, protected)
+			// Responses must wait again, although no majority reaches this revision.
+			f.m3.Kill()
+			f.m2.SetBlackholed(true)
+			f.wantWrites(expired)
+
+			f.etcd.Restore(backup, opts)
+			f.m2.SetBlackholed(false)
+			time.Sleep(3 * settleTime)
+			f.wantListed(f.Status().ProtectedIDs, f.m1, f.m2, f.m3)
+			f.wantWrites(protected)
+			f.wantDisputes(0)
+			f.inject(wrongWrite, f.m1)
+			f.wantWrites(withheld)
+		})
+	}
+}
+
+func TestGate_IgnoresWatchesFromBeforeRestore(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		backup := f.etcd.Backup()
+		f.wantWrites(protected)
+		f.hang()
+		f.etcd.Restore(backup, simtest.RestoreOptions{})
+		f.reconnect()
+		f.wantWrites(expired, unprotected)
+	})
+}
+
+func TestGate_DoesNotProtectOtherCluster(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		write := f.put(f.m1)
+		write.header.ClusterId++
+		f.want(write, expired)
+		f.want(write, unprotected)
+		f.wantWrites(protected)
+
+		// Unknown members wait again once the voters have changed.
+		f.etcd.Remove(f.m3)
+		time.Sleep(settleTime)
+		f.want(write, expired)
+	})
+}
+
+func TestWatcher_DrainedMemberHasNoVote(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.cfg.Members.SetDivergentMembers(ids{f.m2.ID})
+		time.Sleep(settleTime)
+		f.inject(wrongWrite, f.m1, f.m2)
+		f.wantWrites(withheld)
+	})
+}
+
+func TestWatcher_FollowsVoters(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		m4 := f.etcd.AddLearner(nil)
+		time.Sleep(2 * settleTime)
+		f.m3.Kill()
+		m4.SetBlackholed(true)
+		f.wantWrites(protected) // by two of three
+		m4.SetBlackholed(false)
+		f.etcd.Promote(m4)
+		time.Sleep(settleTime)
+		m4.SetBlackholed(true)
+		f.wantWrites(expired) // two of four are too few
+		m4.SetBlackholed(false)
+		time.Sleep(settleTime)
+		f.wantWrites(protected)
+
+		for _, m := range []*simtest.Member{f.m3, m4, f.m2} {
+			f.etcd.Remove(m)
+			f.etcd.Destroy(m)
+			time.Sleep(settleTime)
+			f.wantWrites(protected)
+		}
+		if n := len(f.positions()); n != 0 {
+			f.t.Errorf("a single voter has %d watches, want none", n)
+		}
+	})
+}
