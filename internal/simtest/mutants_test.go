@@ -1,6 +1,7 @@
 package simtest
 
 import (
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"os"
@@ -22,10 +23,12 @@ type mutant struct {
 	file string
 	// original is the source text to replace. It must occur exactly once.
 	original string
-	// mutated replaces original. All mutants are compiled into one binary, so
+	// mutated replaces original. All mutants are compiled in together, so
 	// it must behave like original unless the boolean MUTATED is true.
 	mutated string
 
+	// pkg is the directory of the test, relative to the repository root, or empty for this one.
+	pkg string
 	// test is the -run pattern of the test that must fail.
 	test string
 	// message is text that the output of the failed test must contain.
@@ -37,6 +40,10 @@ const (
 	scenarioTest = "TestDetector_RegressionScenarios/"
 	countTest    = "TestDetector_CountsKeys/"
 	grpcTest     = "TestDetector_GRPCConnectionScenarios/"
+
+	majorityPkg = "shadow/majority"
+	modelTest   = "TestLedger_MatchesModel"
+	msgModel    = "the model says"
 )
 
 var mutants = []mutant{
@@ -236,8 +243,8 @@ var mutants = []mutant{
 	{
 		name:     "an unchecked member ranks lower",
 		file:     "cluster/routes.go",
-		original: `t.awaitsCheck(state)`,
-		mutated:  `!MUTATED && t.awaitsCheck(state)`,
+		original: `t.isUnchecked(state)`,
+		mutated:  `!MUTATED && t.isUnchecked(state)`,
 		test:     countTest + "member_waits",
 		message:  "got new clients: true",
 	},
@@ -273,6 +280,216 @@ var mutants = []mutant{
 		test:     countTest + "for_paused",
 		message:  "got new clients: false",
 	},
+
+	// These are the conditions of docs/design/majority.md.
+	{
+		name:     "only a voter vouches",
+		file:     "shadow/majority/tally.go",
+		original: `slices.Contains(t.voters, id)`,
+		mutated:  `(MUTATED || slices.Contains(t.voters, id))`,
+		pkg:      majorityPkg,
+		test:     modelTest,
+		message:  msgModel,
+	},
+	{
+		name:     "a drained member does not vouch",
+		file:     "shadow/majority/tally.go",
+		original: `!slices.Contains(t.drained, id)`,
+		mutated:  `(MUTATED || !slices.Contains(t.drained, id))`,
+		pkg:      majorityPkg,
+		test:     "TestWatcher_DrainedMember",
+		message:  "got protected",
+	},
+	{
+		name:     "a member needs a vote to vouch for itself",
+		file:     "shadow/majority/tally.go",
+		original: `t.hasVote(member)`,
+		mutated:  `(MUTATED || t.hasVote(member))`,
+		pkg:      majorityPkg,
+		test:     modelTest,
+		message:  msgModel,
+	},
+	{
+		name:     "members in dispute do not vouch",
+		file:     "shadow/majority/tally.go",
+		original: `case p.isDisputed(now):`,
+		mutated:  `case p.isDisputed(now) && !(MUTATED && p.hasReached(s.last)):`,
+		pkg:      majorityPkg,
+		test:     "TestWatcher_WithholdsOnlyMinority",
+		message:  "want withheld",
+	},
+	{
+		name:     "both watches have reached the response",
+		file:     "shadow/majority/tally.go",
+		original: `p.equal.last >= max(revision,`,
+		mutated:  `(MUTATED || p.equal.last >= revision) && p.equal.last >= max(`,
+		pkg:      majorityPkg,
+		test:     "TestWatcher_HangCostsOneWait",
+		message:  "got protected",
+	},
+	{
+		name:     "both watches have reached the start of the comparison",
+		file:     "shadow/majority/tally.go",
+		original: `p.equal.after, 1)`,
+		mutated:  `map[bool]int64{false: p.equal.after}[MUTATED], 1)`,
+		pkg:      majorityPkg,
+		test:     modelTest,
+		message:  msgModel,
+	},
+	{
+		name:     "the comparison began in time",
+		file:     "shadow/majority/tally.go",
+		original: `p.equal.after <= s.after`,
+		mutated:  `(MUTATED || p.equal.after <= s.after)`,
+		pkg:      majorityPkg,
+		test:     modelTest,
+		message:  msgModel,
+	},
+	{
+		name:     "the comparison began before a write",
+		file:     "shadow/majority/gate.go",
+		original: `s.after--`,
+		mutated:  `if !MUTATED { s.after-- }`,
+		pkg:      majorityPkg,
+		test:     "TestWatcher_ComparesAnewAfterRestart",
+		message:  "got protected",
+	},
+	{
+		name:     "a write is a read only if its revision preceded the request",
+		file:     "shadow/majority/gate.go",
+		original: `return slices.ContainsFunc(c.atStart.pairs,`,
+		mutated: `if MUTATED { c.atStart = c.gate.watcher.latest.Load() }
+			return slices.ContainsFunc(c.atStart.pairs,`,
+		pkg:     majorityPkg,
+		test:    "TestWatcher_ComparesAnewAfterRestart",
+		message: "got protected",
+	},
+	{
+		name:     "half of the voters are too few",
+		file:     "shadow/majority/tally.go",
+		original: `case quorum.IsMajority(numCompared,`,
+		mutated:  `case MUTATED && 2*numCompared == len(t.voters), quorum.IsMajority(numCompared,`,
+		pkg:      majorityPkg,
+		test:     "TestWatcher_FollowsVoters",
+		message:  "got protected",
+	},
+	{
+		name:     "digests are compared",
+		file:     "shadow/majority/ledger.go",
+		original: `theirs.digests[slot] != digest`,
+		mutated:  `!MUTATED && theirs.digests[slot] != digest`,
+		pkg:      majorityPkg,
+		test:     "TestWatcher_WithholdsOnlyMinority",
+		message:  "got protected",
+	},
+	{
+		name:     "a revision is compared once both watches have it",
+		file:     "shadow/majority/ledger.go",
+		original: `theirs.watched.last < revision`,
+		mutated:  `!MUTATED && theirs.watched.last < revision`,
+		pkg:      majorityPkg,
+		test:     modelTest,
+		message:  msgModel,
+	},
+	{
+		name:     "a difference ends the equal interval",
+		file:     "shadow/majority/ledger.go",
+		original: `p.equal.after = revision + 1`,
+		mutated:  `if !MUTATED { p.equal.after = revision + 1 }`,
+		pkg:      majorityPkg,
+		test:     modelTest,
+		message:  msgModel,
+	},
+	{
+		name:     "a forgotten digest ends the equal interval",
+		file:     "shadow/majority/ledger.go",
+		original: `p.equal.after = max(p.equal.after, revision)`,
+		mutated:  `if !MUTATED { p.equal.after = max(p.equal.after, revision) }`,
+		pkg:      majorityPkg,
+		test:     "TestLedger_ComparesOnlyDigests",
+		message:  "got agreed",
+	},
+	{
+		name:     "an interval ends with its watch",
+		file:     "shadow/majority/ledger.go",
+		original: `p.equal, p.differs = span{}, false`,
+		mutated:  `if !MUTATED { p.equal, p.differs = span{}, false }`,
+		pkg:      majorityPkg,
+		test:     modelTest,
+		message:  msgModel,
+	},
+	{
+		name:     "a dispute on the latest revision is renewed",
+		file:     "shadow/majority/ledger.go",
+		original: `l.pairs[i].disputedAt = now`,
+		mutated:  `if !MUTATED { l.pairs[i].disputedAt = now }`,
+		pkg:      majorityPkg,
+		test:     "TestWatcher_WithholdsDuringIdleTie",
+		message:  "want withheld",
+	},
+	{
+		name:     "a watch skips and repeats no revision",
+		file:     "shadow/majority/watch.go",
+		original: `events[n].GetKv().GetModRevision() == last`,
+		mutated:  `((MUTATED && n == 0) || events[n].GetKv().GetModRevision() == last)`,
+		pkg:      majorityPkg,
+		test:     "TestSplitByRevision",
+		message:  "accepted: true",
+	},
+	{
+		name:     "a voter that stays behind is read",
+		file:     "shadow/majority/watch.go",
+		original: `theirs.revision > revision`,
+		mutated:  `!MUTATED && theirs.revision > revision`,
+		pkg:      majorityPkg,
+		test:     "TestWatcher_WithholdsDuringIdleTie",
+		message:  "want withheld",
+	},
+	{
+		name:     "only a linearizable read shows that a voter is behind",
+		file:     "shadow/majority/watch.go",
+		original: `theirs.revision <= resp.`,
+		mutated:  `!MUTATED && theirs.revision <= resp.`,
+		pkg:      majorityPkg,
+		test:     "TestWatcher_WaitsForLaggingPeer",
+		message:  "got withheld",
+	},
+	{
+		name:     "the voter that is ahead responds again",
+		file:     "shadow/majority/watch.go",
+		original: `status.Err != nil`,
+		mutated:  `!MUTATED && status.Err != nil`,
+		pkg:      majorityPkg,
+		test:     "TestWatcher_DisputeNeedsSecondResponse",
+		message:  "got 1 disputes",
+	},
+	{
+		name:     "the voter that is ahead is still the same process",
+		file:     "shadow/majority/watch.go",
+		original: `status.Conn != theirs.conn`,
+		mutated:  `!MUTATED && status.Conn != theirs.conn`,
+		pkg:      majorityPkg,
+		test:     "TestWatcher_DisputeNeedsSecondResponse",
+		message:  "got 1 disputes",
+	},
+	{
+		name:     "the connection of the member's watch is alive",
+		file:     "shadow/majority/gate.go",
+		original: `conn.Alive()`,
+		mutated:  `MUTATED || conn.Alive()`,
+		pkg:      majorityPkg,
+		test:     "TestGate_IgnoresWatchesFromBeforeRestore",
+		message:  "got protected",
+	},
+	{
+		name:     "a response has the cluster's ID",
+		file:     "shadow/majority/gate.go",
+		original: `g.held.clusterID != s.clusterID`,
+		mutated:  `!MUTATED && g.held.clusterID != s.clusterID`,
+		pkg:      majorityPkg,
+		test:     "TestGate_DoesNotProtectOtherCluster",
+		message:  "got protected",
+	},
 }
 
 // A seed fixes the cluster and its disruptions, but not the order in which
@@ -285,8 +502,12 @@ const maxAttempts = 30
 func TestMutants(t *testing.T) {
 	testutil.SkipIfShort(t)
 	t.Parallel()
-	binary := buildMutants(t)
+	overlay, binaries := writeOverlay(t, mutateSources(t)), map[string]string{}
 	for _, m := range mutants {
+		if binaries[m.pkg] == "" {
+			binaries[m.pkg] = buildTests(t, m.dir(), overlay)
+		}
+		binary := binaries[m.pkg]
 		t.Run(m.name, func(t *testing.T) {
 			if out, err := m.runTest(t, binary, false); err != nil {
 				t.Fatalf("the test fails without the mutant: %v\n%s", err, out)
@@ -302,6 +523,8 @@ func TestMutants(t *testing.T) {
 	}
 }
 
+func (m mutant) dir() string { return filepath.Join("../..", cmp.Or(m.pkg, "internal/simtest")) }
+
 func (m mutant) isCaught(t *testing.T, binary string) bool {
 	out, err := m.runTest(t, binary, true)
 	return err != nil && strings.Contains(out, m.message)
@@ -310,6 +533,7 @@ func (m mutant) isCaught(t *testing.T, binary string) bool {
 // runTest runs the mutant's test once, and returns its output.
 func (m mutant) runTest(t *testing.T, binary string, isMutated bool) (string, error) {
 	cmd := exec.CommandContext(t.Context(), binary, "-test.run="+m.test, "-test.timeout=5m")
+	cmd.Dir = m.dir()
 	if isMutated {
 		cmd.Env = append(os.Environ(), "MUTANT="+m.name)
 	}
@@ -324,9 +548,9 @@ import "os"
 var activeMutant = os.Getenv("MUTANT")
 `
 
-// buildMutants builds this package's tests with all mutants, and returns the
-// path of the binary. The environment variable MUTANT activates one by name.
-func buildMutants(t *testing.T) string {
+// mutateSources returns the source files with all mutants, by path. The
+// environment variable MUTANT activates one by name.
+func mutateSources(t *testing.T) map[string]string {
 	sources := map[string]string{}
 	for _, m := range mutants {
 		path := filepath.Join("../..", m.file)
@@ -346,10 +570,13 @@ func buildMutants(t *testing.T) string {
 		dir := filepath.Dir(path)
 		sources[filepath.Join(dir, "mutant.go")] = fmt.Sprintf(mutantSwitchSource, filepath.Base(dir))
 	}
+	return sources
+}
 
+// buildTests builds the tests in dir, and returns the path of the binary.
+func buildTests(t *testing.T, dir, overlay string) string {
 	binary := filepath.Join(t.TempDir(), "mutants.test")
-	build := exec.Command("go", "test", "-c", "-vet=off", "-ldflags=-s", "-overlay="+writeOverlay(t, sources),
-		"-o="+binary)
+	build := exec.Command("go", "test", "-c", "-vet=off", "-ldflags=-s", "-overlay="+overlay, "-o="+binary, dir)
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("the mutants do not compile: %v\n%s", err, out)
 	}
