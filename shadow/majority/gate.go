@@ -190,6 +190,10 @@ func (c *call) ResponseData(data []byte, _ int, isLast bool) bool {
 // precedesRequest reports whether the member had the revision of a response before it got
 // the request, which therefore changed nothing.
 func (c *call) precedesRequest(header *pb.ResponseHeader) bool {
+	v := c.atStart.byID[quorum.MemberID(header.GetMemberId())]
+	if v == nil || !v.conn.Load().Alive() || header.GetClusterId() != c.atStart.clusterID {
+		return false // the revisions may be those of another log
+	}
 	return slices.ContainsFunc(c.atStart.pairs, func(p pair) bool {
 		_, ok := p.other(quorum.MemberID(header.GetMemberId()))
 		return ok && p.hasReached(header.GetRevision())
