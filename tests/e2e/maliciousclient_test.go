@@ -108,9 +108,14 @@ var rangeHeaderBlock = func() []byte {
 // and Parallax's memory stays bounded (the bounded resources guarantee in
 // docs/design/guarantees.md).
 func TestServe_WithstandsMaliciousClients(t *testing.T) {
+	t.Run("default", func(t *testing.T) { testMaliciousClients(t) })
+	t.Run("wait-for-majority", func(t *testing.T) { testMaliciousClients(t, "--wait-for-majority") })
+}
+
+func testMaliciousClients(t *testing.T, flags ...string) {
 	const maxRSS = 96 << 20 // checked after each attack; Parallax starts at 25 MiB
 	c := cluster.StartT(t, cluster.Options{ElectionTimeout: patientElectionTimeout})
-	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints()})
+	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Flags: flags})
 	harness.WaitForMembers(t, p, 3)
 	const clients = 3
 	goodClients := harness.StartCheckingClients(t, p.ClientURL, "/honest", clients)

@@ -1,0 +1,188 @@
+package e2e
+
+import (
+	"context"
+	"io"
+	"net/http"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/proxy"
+	"github.com/etcd-parallax/parallax/tests/framework/cluster"
+	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/netfault"
+	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+)
+
+// TestMajority_SilentPeersCostOneWait cuts Parallax off from two members, while the cluster
+// stays healthy. Its clients can use only the third, which deserves a warning.
+func TestMajority_SilentPeersCostOneWait(t *testing.T) {
+	t.Parallel()
+	links := make(map[string]*netfault.Link)
+	c := cluster.StartT(t, cluster.Options{
+		ElectionTimeout: patientElectionTimeout,
+		Prepare: func(m *cluster.Member) error {
+			links[m.Name] = startLink(t, m.ClientURL)
+			m.Flags = []string{"--advertise-client-urls=http://" + links[m.Name].Address}
+			return nil
+		},
+	})
+	setPeerLinks := func(conditions netfault.Conditions) {
+		for _, m := range c.Members[1:] {
+			links[m.Name].Set(conditions)
+		}
+	}
+	p := startWaitingProxy(t, c.Endpoints()[:1])
+	waitForLogLine(t, p, "clients can use only one member of the cluster")
+	harness.WaitForMembers(t, p, 3)
+	waitForProtectedWrite(t, p)
+
+	setPeerLinks(netfault.Conditions{Blackhole: true})
+	waitForUnheldWrites(t.Context(), t, p)
+	waitForMajorityWarning(t, p, report.MajorityInactive, "too few voters report their changes")
+
+	setPeerLinks(netfault.Conditions{})
+	waitForProtectedWrite(t, p)
+	assertNothingWithheld(t, p)
+}
+
+// TestMajority_DeniedWatchCostsOneWait gives Parallax a user that may read only some keys.
+func TestMajority_DeniedWatchCostsOneWait(t *testing.T) {
+	t.Parallel()
+	c := cluster.StartT(t, cluster.Options{
+		ElectionTimeout: patientElectionTimeout, ExtraFlags: []string{"--bcrypt-cost=4"},
+	})
+	ctx, admin, read := t.Context(), c.Client(), clientv3.PermissionType(clientv3.PermRead)
+	_, roleErr := admin.RoleAdd(ctx, "reader")
+	_, permissionErr := admin.RoleGrantPermission(ctx, "reader", "\x00", "/m", read)
+	_, userErr := admin.UserAdd(ctx, "parallax", "password")
+	_, grantErr := admin.UserGrantRole(ctx, "parallax", "reader")
+	harness.Must(t, roleErr, permissionErr, userErr, grantErr, c.EnableAuth(ctx), c.WaitApplied(ctx))
+	login, err := admin.Authenticate(ctx, cluster.RootUser, cluster.RootPassword)
+	harness.Must(t, err)
+
+	p := startWaitingProxy(t, c.Endpoints(), "--user=parallax:password")
+	waitForMajorityWarning(t, p, report.MajorityInactive, "may not watch all keys")
+	waitForUnheldWrites(cluster.WithToken(ctx, login.Token), t, p)
+
+	_, err = admin.RoleGrantPermission(ctx, "reader", "\x00", "\x00", read)
+	harness.Must(t, err, p.WaitProtected(ctx))
+	assertNothingWithheld(t, p)
+}
+
+// TestMajority_TieWithholdsUntilPaused writes a key that one of the two remaining members
+// has lost, so that they give it different versions.
+func TestMajority_TieWithholdsUntilPaused(t *testing.T) {
+	t.Parallel()
+	c := startPatientCluster(t)
+	leader, err := c.Leader(t.Context())
+	harness.Must(t, err)
+	followers := c.OtherMembers(leader)
+	dropKey(t, c, followers[0])
+	harness.Must(t, followers[1].Kill(), c.WaitReady(t.Context()))
+	p := startWaitingProxy(t, c.Endpoints())
+	harness.Must(t, p.WaitProtected(t.Context()))
+
+	client := harness.Connect(t, p.ClientURL)
+	put := func() error {
+		ctx, cancel := context.WithTimeout(t.Context(), harness.RequestTimeout)
+		defer cancel()
+		_, err := client.Put(ctx, droppedKey, "v")
+		return err
+	}
+	// On a busy host, the other member can be silent at first.
+	harness.Eventually(t, "a response to be withheld", func() bool {
+		return status.Code(put()) == codes.Unavailable && majorityOf(t, p).Withheld > 0
+	})
+	waitForMajorityWarning(t, p, report.MajorityWithholding, "withholds the responses")
+
+	harness.Must(t, p.SetShadowPaused(t.Context(), true))
+	withheld := majorityOf(t, p).Withheld
+	harness.Eventually(t, "a write to succeed", func() bool { return put() == nil })
+	waitForMajorityWarning(t, p, report.MajorityInactive, "paused")
+	if got := majorityOf(t, p); got.Protected != 0 || got.Unprotected == 0 || got.Withheld != withheld {
+		t.Errorf("got %+v, want none protected, some unprotected, and still %d withheld", got, withheld)
+	}
+}
+
+func TestMajority_CountsGatewayConnectionAsUnprotected(t *testing.T) {
+	t.Parallel()
+	p := startWaitingProxy(t, cluster.StartT(t, cluster.Options{Size: 1}).Endpoints())
+	client := &http.Client{Transport: new(http.Transport), Timeout: harness.RequestTimeout}
+	defer client.CloseIdleConnections()
+	harness.Eventually(t, "the connection to be counted", func() bool {
+		resp, err := client.Post(p.ClientURL+"/v3/kv/put", "application/json", strings.NewReader(`{"key":"aw=="}`))
+		harness.Must(t, err)
+		_, err = io.Copy(io.Discard, resp.Body)
+		harness.Must(t, err, resp.Body.Close())
+		return resp.StatusCode == http.StatusOK && majorityOf(t, p).UnprotectedConnections == 1
+	})
+
+	client.CloseIdleConnections()
+	harness.Eventually(t, "the connection to close", func() bool {
+		return majorityOf(t, p).UnprotectedConnections == 0
+	})
+	if got := majorityOf(t, p); got.Protected != 0 || got.UnprotectedWriteAt.IsZero() {
+		t.Errorf("got %+v, want no protected response, and the time of an unprotected write", got)
+	}
+}
+
+// startWaitingProxy starts Parallax with --wait-for-majority and a pause file.
+func startWaitingProxy(t *testing.T, endpoints []string, flags ...string) *parallax.Process {
+	t.Helper()
+	return parallax.StartT(t, parallax.Options{
+		Endpoints: endpoints, Flags: append(flags, "--wait-for-majority"),
+		PauseFile: filepath.Join(t.TempDir(), "pause"),
+	})
+}
+
+func majorityOf(t *testing.T, p *parallax.Process) *report.MajorityStatus {
+	t.Helper()
+	return harness.StatusReport(t, p).Monitoring.Clients.Majority
+}
+
+func assertNothingWithheld(t *testing.T, p *parallax.Process) {
+	t.Helper()
+	if got := majorityOf(t, p); got.Withheld > 0 {
+		t.Fatalf("responses of a healthy cluster were withheld: %+v", got)
+	}
+}
+
+func waitForMajorityWarning(t *testing.T, p *parallax.Process, state report.MajorityState, text string) {
+	t.Helper()
+	harness.Eventually(t, "the status to say: "+text, func() bool {
+		body := harness.HTTPGet(t, p.AdminURL+"/v1/status", nil)
+		return strings.Contains(string(body), text) && majorityOf(t, p).State == state
+	})
+}
+
+// waitForUnheldWrites waits until many writes in a row are too fast to have been held, and
+// verifies that they count as unprotected. A slow host only prolongs the wait.
+func waitForUnheldWrites(ctx context.Context, t *testing.T, p *parallax.Process) {
+	t.Helper()
+	const wantInARow = 20
+	client, before := harness.Connect(t, p.ClientURL), majorityOf(t, p)
+	numInARow := 0
+	harness.Eventually(t, "writes to stop waiting", func() bool {
+		ctx, cancel := context.WithTimeout(ctx, harness.RequestTimeout)
+		defer cancel()
+		start := time.Now()
+		_, err := client.Put(ctx, "/k", "v")
+		numInARow++
+		if took := time.Since(start); err != nil || took >= proxy.MaxHold {
+			t.Logf("a write took %v; error: %v", took, err)
+			numInARow = 0
+		}
+		return numInARow == wantInARow
+	})
+	if got := majorityOf(t, p); got.Protected != before.Protected || got.Unprotected < before.Unprotected+wantInARow {
+		t.Errorf("the status went from %+v to %+v, want only unprotected responses", before, got)
+	}
+}
