@@ -11,13 +11,16 @@ package contract
 
 import (
 	"testing"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.uber.org/goleak"
 
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -51,6 +54,36 @@ func TestContract(t *testing.T) {
 				compareRoutes(t, version, secure, "http", "https", "unix")
 			})
 		}
+	}
+}
+
+// TestContract_WaitForMajority runs the suite against one of three members, because a single
+// member would have nobody to wait for.
+func TestContract_WaitForMajority(t *testing.T) {
+	parallelUnlessShort(t)
+	// An election would change the transcripts.
+	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd37, ElectionTimeout: 10 * time.Second})
+	harness.Must(t, c.MoveLeader(t.Context(), c.Members[0]))
+	harness.Eventually(t, "the cluster version to settle", func() bool {
+		return isVersionSettled(t, c, binary.Etcd37)
+	})
+	direct := directRoute(c)
+	proxied := startRoutes(t, c, parallax.Options{
+		Endpoints: []string{direct.url}, ClientSchemes: []string{"http"}, Flags: []string{"--wait-for-majority"},
+	})[0]
+	harness.Must(t, proxied.parallax.WaitProtected(t.Context()))
+
+	recorded := make(map[string]*transcript)
+	for _, r := range []*route{direct, proxied} {
+		r.idleWatchers = 1 // that of Parallax
+		r.skipHeavy = !testutil.IsFull()
+		t.Run(r.name, func(t *testing.T) { runSuite(t, direct, r, recorded) })
+	}
+	got, err := proxied.parallax.Majority(t.Context())
+	harness.Must(t, err)
+	t.Logf("%d responses were protected, and %d unprotected", got.Protected, got.Unprotected)
+	if got.Protected == 0 || got.Withheld > 0 {
+		t.Errorf("got %+v, want some responses protected, and none withheld", got)
 	}
 }
 

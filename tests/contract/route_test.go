@@ -70,9 +70,15 @@ func reserveProxyIP(t *testing.T) (ip string) {
 
 // startProxyRoutes starts Parallax on ip in front of c, with one listener for
 // each scheme. It returns the routes through these listeners in the same order.
-func startProxyRoutes(t *testing.T, c *cluster.Cluster, ip string, schemes []string) (routes []*route) {
+func startProxyRoutes(t *testing.T, c *cluster.Cluster, ip string, schemes []string) []*route {
 	t.Helper()
-	var flags []string
+	return startRoutes(t, c, parallax.Options{Endpoints: c.Endpoints(), IP: ip, ClientSchemes: schemes})
+}
+
+// startRoutes is like startProxyRoutes, but takes the options to which it adds those for TLS.
+func startRoutes(t *testing.T, c *cluster.Cluster, opts parallax.Options) (routes []*route) {
+	t.Helper()
+	flags, schemes := opts.Flags, opts.ClientSchemes
 	ca := c.CA
 	if c.CA != nil {
 		clientCert := ca.Issue("parallax", testutil.WithCommonName(parallaxCommonName))
@@ -86,12 +92,12 @@ func startProxyRoutes(t *testing.T, c *cluster.Cluster, ip string, schemes []str
 	}
 	clientTLS := ca.ClientTLS()
 	if slices.Contains(schemes, "https") {
-		server := ca.Issue("listener", testutil.WithHosts(ip))
+		server := ca.Issue("listener", testutil.WithHosts(opts.IP))
 		flags = append(flags, "--cert-file="+server.CertFile, "--key-file="+server.KeyFile)
 	}
 
-	proc := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true, ClientSchemes: schemes,
-		IP: ip, Flags: flags})
+	opts.Flags, opts.Race = flags, true
+	proc := parallax.StartT(t, opts)
 	for _, scheme := range schemes {
 		r := &route{name: scheme, cluster: c, url: proc.URL(scheme), parallax: proc}
 		if scheme == "https" {
