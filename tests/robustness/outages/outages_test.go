@@ -2,8 +2,8 @@
 // than they are without it.
 //
 // Each row of its output is one scenario in one authentication setup, on a new
-// cluster. Clients use that cluster by three routes at the same time: directly,
-// through HAProxy, and through Parallax.
+// cluster. Clients use that cluster by four routes at the same time: directly,
+// through HAProxy, and through Parallax without and with --wait-for-majority.
 //
 // The first table shows the harm that ordinary events do to a conditional load. The
 // second shows for how long a single writer fails, also with authentication and in
@@ -50,17 +50,23 @@ func TestOutages(t *testing.T) {
 				res := &result{row: r}
 				results[i] = res
 				*res = runTrial(t, version, r)
-				if res.verdict() == verdictLongSilence && !testutil.IsFull() {
-					t.Skip("the silence depends on the host, which other suites share without FULL=1")
-				}
-				if res.verdict().isFailure() {
-					t.Errorf("%s; last error through Parallax: %v; directly: %v",
-						res.verdict(), res.proxied.lastErr, res.direct.lastErr)
-				}
+				t.Run("default", func(t *testing.T) { res.check(t, res.proxied) })
+				t.Run("wait-for-majority", func(t *testing.T) { res.check(t, res.waiting) })
 			})
 		}
 		subtests.Wait()
 		t.Log("\n" + formatTables(version, slices.DeleteFunc(results, func(r *result) bool { return r == nil })))
+	}
+}
+
+// check fails the test if the clients of one instance of Parallax have fared too badly.
+func (r result) check(t *testing.T, m measurement) {
+	v := r.verdict(m)
+	if v == verdictLongSilence && !testutil.IsFull() {
+		t.Skip("the silence depends on the host, which other suites share without FULL=1")
+	}
+	if v.isFailure() {
+		t.Errorf("%s; last error through Parallax: %v; directly: %v", v, m.lastErr, r.direct.lastErr)
 	}
 }
 

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/tests/framework/load"
 )
 
@@ -31,15 +32,17 @@ type measurement struct {
 	// These are zero unless the row measures harm.
 	harm            load.Harm
 	failedCampaigns int
+
+	majority report.MajorityStatus // zero without --wait-for-majority
 }
 
 // A result is the outcome of one row.
 type result struct {
 	row
-	direct, haproxy, proxied measurement
+	direct, haproxy, proxied, waiting measurement
 }
 
-// A verdict is the last column of a row.
+// A verdict says whether an instance of Parallax has passed a row.
 type verdict string
 
 const (
@@ -48,6 +51,7 @@ const (
 	verdictNotMeasured verdict = "FAIL: not measured"
 	verdictLostWrites  verdict = "FAIL: lost writes"
 	verdictWrongData   verdict = "FAIL: wrong data"
+	verdictWithheld    verdict = "FAIL: withheld responses"
 	verdictNoRecovery  verdict = "FAIL: no recovery"
 	verdictLongOutage  verdict = "FAIL: outage too long"
 	verdictNotElected  verdict = "FAIL: campaign failed"
@@ -56,28 +60,31 @@ const (
 
 func (v verdict) isFailure() bool { return v != verdictOK && v != verdictUnprotected }
 
-func (r result) verdict() verdict {
-	baseline, harm := r.direct, r.proxied.harm
+// verdict judges the measurement of one instance of Parallax.
+func (r result) verdict(m measurement) verdict {
+	baseline, harm := r.direct, m.harm
 	if r.scenario.abandonsEndpoints {
 		baseline = measurement{isRecovered: r.direct.numAcked > 0}
 	}
-	isLong := r.proxied.outage > baseline.outage+cmp.Or(r.scenario.maxExtraOutage, defaultMaxExtraOutage)
+	isLong := m.outage > baseline.outage+cmp.Or(r.scenario.maxExtraOutage, defaultMaxExtraOutage)
 	switch {
 	case !baseline.isRecovered:
 		return verdictNotMeasured
-	case r.proxied.numLost > 0 && r.auth.permitsProbes(), harm.LostWrites > 0:
+	case m.numLost > 0 && r.auth.permitsProbes(), harm.LostWrites > 0:
 		return verdictLostWrites
-	case !r.proxied.isRecovered:
+	case m.majority.Withheld > 0:
+		return verdictWithheld
+	case !m.isRecovered:
 		return verdictNoRecovery
 	case harm.WrongReads > 0 || harm.StaleEntries > 0:
 		return verdictWrongData
 	case isLong && (r.auth.permitsProbes() || !r.scenario.needsProbes):
 		return verdictLongOutage
-	case r.proxied.failedCampaigns > baseline.failedCampaigns && !r.scenario.compacts:
+	case m.failedCampaigns > baseline.failedCampaigns && !r.scenario.compacts:
 		return verdictNotElected
 	case harm.LongestSilence > maxSilence:
 		return verdictLongSilence
-	case isLong || r.proxied.numLost > 0:
+	case isLong || m.numLost > 0:
 		return verdictUnprotected
 	}
 	return verdictOK
@@ -121,7 +128,8 @@ var tables = []table{{
 
 // formatTables returns the tables that have rows, in Markdown.
 func formatTables(etcdVersion string, results []*result) string {
-	const header = "| Event | Authentication | Direct | HAProxy | Parallax | Result |\n|---|---|---|---|---|---|\n"
+	const header = "| Event | Authentication | Direct | HAProxy | Parallax | With --wait-for-majority | " +
+		"Unprotected responses | Results |\n|---|---|---|---|---|---|---|---|\n"
 	var text strings.Builder
 	for _, t := range tables {
 		var rows strings.Builder
@@ -129,12 +137,16 @@ func formatTables(etcdVersion string, results []*result) string {
 			if !t.includes(r.row) {
 				continue
 			}
-			cells := []string{t.formatCell(r.direct), t.formatCell(r.haproxy), t.formatCell(r.proxied)}
+			counts := r.waiting.majority
+			cells := []string{
+				t.formatCell(r.direct), t.formatCell(r.haproxy), t.formatCell(r.proxied), t.formatCell(r.waiting),
+				fmt.Sprintf("%d of %d", counts.Unprotected, counts.Protected+counts.Unprotected),
+			}
 			if r.direct.numAcked == 0 {
 				clear(cells)
 			}
-			fmt.Fprintf(&rows, "| %s | %s | %s | %s |\n",
-				r.scenario.title, r.auth.title, strings.Join(cells, " | "), r.verdict())
+			fmt.Fprintf(&rows, "| %s | %s | %s | %s / %s |\n",
+				r.scenario.title, r.auth.title, strings.Join(cells, " | "), r.verdict(r.proxied), r.verdict(r.waiting))
 		}
 		if rows.Len() > 0 {
 			fmt.Fprintf(&text, "%s (etcd %s):\n\n%s%s\n", t.caption, etcdVersion, header, &rows)
@@ -149,6 +161,7 @@ func TestResult_Verdict(t *testing.T) {
 		return measurement{outage: seconds * time.Second, numLost: numLost, isRecovered: true}
 	}
 	direct := recovered(3, 50)
+	withheld := measurement{isRecovered: true, majority: report.MajorityStatus{Withheld: 1}}
 	worseBy := func(name string, seconds time.Duration) result {
 		rows := allRows()
 		i := slices.IndexFunc(rows, func(r row) bool { return r.name() == name })
@@ -182,6 +195,7 @@ func TestResult_Verdict(t *testing.T) {
 		"lost write":          {result{row: noAuth, proxied: recovered(0, 1), direct: direct}, verdictLostWrites},
 		"lost write, user":    {result{row: withUser, proxied: recovered(0, 1), direct: direct}, verdictLostWrites},
 		"lost write, no user": {result{row: noUser, proxied: recovered(0, 1), direct: direct}, verdictUnprotected},
+		"withheld":            {result{row: noAuth, proxied: withheld, direct: direct}, verdictWithheld},
 		"lost update":         {harmed(load.Harm{LostWrites: 1}), verdictLostWrites},
 		"wrong list":          {harmed(load.Harm{WrongReads: 1}), verdictWrongData},
 		"stale cache":         {harmed(load.Harm{StaleEntries: 1}), verdictWrongData},
@@ -193,7 +207,7 @@ func TestResult_Verdict(t *testing.T) {
 		"moved, 13 s":         {moved(13), verdictLongOutage},
 		"no baseline":         {result{row: noAuth, proxied: recovered(0, 0)}, verdictNotMeasured},
 	} {
-		if got := tc.result.verdict(); got != tc.want {
+		if got := tc.result.verdict(tc.result.proxied); got != tc.want {
 			t.Errorf("%s: verdict is %q, want %q", name, got, tc.want)
 		}
 		if want := tc.want != verdictOK && tc.want != verdictUnprotected; tc.want.isFailure() != want {

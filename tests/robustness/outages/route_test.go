@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
@@ -27,7 +28,7 @@ type route struct {
 	campaign                *load.Campaign
 }
 
-func (t *trial) routes() []*route { return []*route{&t.direct, &t.haproxy, &t.proxied} }
+func (t *trial) routes() []*route { return []*route{&t.direct, &t.haproxy, &t.proxied, &t.waiting} }
 
 // startLoads starts the conditional loads and the campaigns of all routes.
 func (t *trial) startLoads(ctx context.Context) {
@@ -38,6 +39,7 @@ func (t *trial) startLoads(ctx context.Context) {
 	// The clients behind a proxy should be spread evenly over the members.
 	if !t.scenario.hasLocalMember {
 		harness.Must(t.test, load.WaitForMembers(ctx, t.Parallax.ClientURL, len(t.Cluster.Members)))
+		harness.Must(t.test, load.WaitForMembers(ctx, t.waitingParallax.ClientURL, len(t.Cluster.Members)))
 	}
 	start := func(r *route, prefix string, opts load.ConditionalOptions) (*load.Conditional, error) {
 		opts.Endpoints, opts.Reference, opts.Prefix = r.endpoints, reference, prefix+r.prefix
@@ -150,21 +152,21 @@ func (t *trial) finish(ctx context.Context, r *route) (m measurement, err error)
 	return m, err
 }
 
-// alignWriters reconnects the writer behind HAProxy until it has the same member as the
+// alignWriter reconnects the writer of r until it has the same member as the
 // one behind Parallax, so that a disruption of that member affects both.
-func (t *trial) alignWriters() {
-	attempt := 0
+func (t *trial) alignWriter(r *route) {
+	attempt, name := 0, strings.Trim(r.prefix, "/")
 	harness.Eventually(t.test, "both proxies to choose the same member", func() bool {
-		got, want := t.haproxy.servingMemberID(), t.proxied.servingMemberID()
+		got, want := r.servingMemberID(), t.proxied.servingMemberID()
 		if got == 0 || want == 0 {
 			return false
 		}
 		if got != want {
-			t.haproxy.stop()
+			r.stop()
 			attempt++
-			config := t.haproxy.writerConfig
-			config.prefix = fmt.Sprintf("/haproxy-%d/", attempt) // an earlier key could hide a lost write
-			t.haproxy.writer = startWriter(t.test, config)
+			config := r.writerConfig
+			config.prefix = fmt.Sprintf("/%s-%d/", name, attempt) // an earlier key could hide a lost write
+			r.writer = startWriter(t.test, config)
 		}
 		return got == want
 	})

@@ -345,7 +345,7 @@ func (t *trial) moveWhileProxyIsStopped(ctx context.Context) error {
 	for _, r := range t.routes() {
 		r.stop()
 	}
-	if err := t.Parallax.Close(); err != nil {
+	if err := errors.Join(t.Parallax.Close(), t.waitingParallax.Close()); err != nil {
 		return err
 	}
 	if err := t.moveEachMember(ctx); err != nil {

@@ -59,7 +59,9 @@ type trial struct {
 	endpoints   []string                           // the endpoints of the proxies and of the direct clients
 	peerLinks   map[*cluster.Member]*netfault.Link // empty unless the scenario needs them
 
-	direct, haproxy, proxied route
+	waitingParallax *parallax.Process // a second instance, with --wait-for-majority
+
+	direct, haproxy, proxied, waiting route
 }
 
 // runTrial measures one row on a new cluster.
@@ -78,7 +80,8 @@ func runTrial(test *testing.T, etcdVersion string, r row) result {
 	t.endpoints = append(t.Cluster.Endpoints(), t.Cluster.FutureEndpoints(r.scenario.numFutureMembers)...)
 	harness.Must(test, t.populate(ctx))
 	t.startProxiesAndWriters()
-	t.alignWriters()
+	t.alignWriter(&t.haproxy)
+	t.alignWriter(&t.waiting)
 	harness.Must(test, waitUntilServed(ctx, t.routes()...))
 	if r.measuresHarm() {
 		t.startLoads(ctx)
@@ -173,7 +176,7 @@ func (t *trial) enableAuth(ctx context.Context) error {
 // startProxiesAndWriters starts the proxies and the writers without waiting for them. If
 // Parallax has run before, it keeps its data directory.
 func (t *trial) startProxiesAndWriters() {
-	flags := []string{"--data-dir=" + filepath.Join(t.dir, "parallax")}
+	var flags []string
 	if t.auth.parallaxHasUser {
 		passwordFile := filepath.Join(t.dir, "password")
 		harness.Must(t.test, os.WriteFile(passwordFile, []byte(parallaxPassword), 0o600))
@@ -183,7 +186,11 @@ func (t *trial) startProxiesAndWriters() {
 	if t.scenario.hasLocalMember {
 		endpoints, flags = endpoints[:1], append(flags, "--failover-to-discovered")
 	}
-	t.StartParallax(t.test, parallax.Options{Endpoints: endpoints, Flags: flags, SkipReadyWait: true})
+	opts := parallax.Options{Endpoints: endpoints, SkipReadyWait: true}
+	opts.Flags = append([]string{"--data-dir=" + filepath.Join(t.dir, "parallax")}, flags...)
+	t.StartParallax(t.test, opts)
+	opts.Flags = append([]string{"--data-dir=" + filepath.Join(t.dir, "waiting"), "--wait-for-majority"}, flags...)
+	t.waitingParallax = parallax.StartT(t.test, opts)
 	balancer, err := haproxy.Start(t.test.Context(), t.haproxyPath, t.endpoints)
 	harness.Must(t.test, err)
 	t.test.Cleanup(func() { harness.Must(t.test, balancer.Kill()) })
@@ -191,6 +198,8 @@ func (t *trial) startProxiesAndWriters() {
 	config := writerConfig{needsAuth: t.auth.isEnabled, opensNewConns: t.scenario.isProtective}
 	config.endpoints, config.prefix = []string{t.Parallax.ClientURL}, "/proxied/"
 	t.proxied.writer = startWriter(t.test, config)
+	config.endpoints, config.prefix = []string{t.waitingParallax.ClientURL}, "/waiting/"
+	t.waiting.writer = startWriter(t.test, config)
 	config.endpoints, config.prefix = []string{balancer.ClientURL}, "/haproxy/"
 	t.haproxy.writer = startWriter(t.test, config)
 	config.endpoints, config.prefix = t.endpoints, "/direct/"
@@ -224,7 +233,7 @@ func (t *trial) measure(ctx context.Context) (result, error) {
 
 	var group errgroup.Group
 	for r, m := range map[*route]*measurement{
-		&t.direct: &res.direct, &t.haproxy: &res.haproxy, &t.proxied: &res.proxied,
+		&t.direct: &res.direct, &t.haproxy: &res.haproxy, &t.proxied: &res.proxied, &t.waiting: &res.waiting,
 	} {
 		group.Go(func() (err error) {
 			*m, err = t.finish(ctx, r)
@@ -232,6 +241,9 @@ func (t *trial) measure(ctx context.Context) (result, error) {
 		})
 	}
 	err := group.Wait()
+	if err == nil {
+		res.waiting.majority, err = t.waitingParallax.Majority(ctx)
+	}
 	return res, err
 }
 
