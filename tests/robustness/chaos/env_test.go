@@ -35,6 +35,10 @@ type chaosEnv struct {
 	conditional  *load.Conditional // nil unless a divergence is injected
 	watchStats   watchStats
 
+	// waitingParallax is a second instance, with --wait-for-majority. It is nil if a
+	// divergence is injected.
+	waitingParallax *parallax.Process
+
 	// writesLargeValues is set only between a backup and its restore, so that
 	// the large values do not accumulate on the small disk.
 	writesLargeValues atomic.Bool
@@ -167,6 +171,13 @@ func newChaosEnv(t *testing.T, cfg envConfig) *chaosEnv {
 		flags = append(flags, "--user="+cluster.RootUser+":"+cluster.RootPassword)
 	}
 	e.StartParallax(t, parallax.Options{Endpoints: e.linkEndpoints(), Flags: flags, Race: cfg.race})
+	if !cfg.preserveDivergence {
+		second := harness.Env{Cluster: e.Cluster}
+		second.StartParallax(t, parallax.Options{
+			Endpoints: e.linkEndpoints(), Flags: append(flags, "--wait-for-majority"), Race: cfg.race,
+		})
+		e.waitingParallax = second.Parallax
+	}
 	e.startTraffic()
 	return e
 }

@@ -66,7 +66,18 @@ func runHealthyChaos(ctx context.Context, env *chaosEnv, duration time.Duration)
 	if err := r.awaitLastRollback(ctx, env); err != nil {
 		return r, err
 	}
-	return r, errors.Join(r.err(), parallax.CheckRulesRan(r.metrics))
+	return r, errors.Join(r.awaitProtection(ctx, env), r.err(), parallax.CheckRulesRan(r.metrics))
+}
+
+// awaitProtection waits until the second instance protects responses after the last restore.
+func (r *report) awaitProtection(ctx context.Context, env *chaosEnv) error {
+	ctx, cancel := context.WithTimeout(ctx, busyHostTimeout)
+	defer cancel()
+	before := r.numResponses("protected")
+	return env.waitingParallax.WaitMetrics(ctx, "a protected response", func(metrics map[string]float64) bool {
+		r.waitingMetrics = metrics
+		return r.numResponses("protected") > before
+	})
 }
 
 // runRound backs up the cluster, injects faults while clients record their
@@ -80,7 +91,7 @@ func (r *report) runRound(ctx context.Context, env *chaosEnv, deadline time.Time
 	}
 	env.writesLargeValues.Store(true)
 
-	// One workload connects through Parallax. As a control, a second workload
+	// One workload connects through each instance. As a control, a third workload
 	// bypasses Parallax but is subject to the same network faults.
 	proxied, err := linearizability.Start(context.WithoutCancel(ctx), linearizability.Options{
 		Endpoints: []string{env.Parallax.ClientURL},
@@ -90,6 +101,14 @@ func (r *report) runRound(ctx context.Context, env *chaosEnv, deadline time.Time
 		return err
 	}
 	defer func() { _ = proxied.Close() }()
+	waiting, err := linearizability.Start(context.WithoutCancel(ctx), linearizability.Options{
+		Endpoints: []string{env.waitingParallax.ClientURL},
+		Prefix:    fmt.Sprintf("/waiting/%d/", r.numRounds),
+	})
+	if err != nil {
+		return err
+	}
+	defer func() { _ = waiting.Close() }()
 	direct, err := linearizability.Start(context.WithoutCancel(ctx), linearizability.Options{
 		Endpoints: env.linkEndpoints(),
 		TLS:       env.Cluster.ClientTLS(),
@@ -121,6 +140,7 @@ func (r *report) runRound(ctx context.Context, env *chaosEnv, deadline time.Time
 	// seconds, so do them concurrently.
 	var historyChecks sync.WaitGroup
 	historyChecks.Go(func() { r.proxiedWorkload.Add(proxied.Stop()) })
+	historyChecks.Go(func() { r.waitingWorkload.Add(waiting.Stop()) })
 	historyChecks.Go(func() { r.directWorkload.Add(direct.Stop()) })
 	err = env.waitForRecovery(ctx)
 	historyChecks.Wait()

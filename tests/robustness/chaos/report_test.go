@@ -31,9 +31,12 @@ type report struct {
 	requestsSucceeded, requestsFailed int64
 
 	// These are the results of the workloads that are checked for
-	// linearizability. One connects through Parallax, and the other directly to
-	// the members.
-	proxiedWorkload, directWorkload linearizability.Report
+	// linearizability. One connects through each instance of Parallax, and one
+	// directly to the members.
+	proxiedWorkload, waitingWorkload, directWorkload linearizability.Report
+
+	// waitingMetrics is the latest scrape of the instance with --wait-for-majority.
+	waitingMetrics map[string]float64
 
 	// checkExitCodes counts the runs of "parallax check" by exit code.
 	checkExitCodes map[int]int
@@ -66,6 +69,11 @@ func (r *report) numScanReads() float64 {
 	return r.sumMetric(parallax.MemberRequestsMetric, parallax.ScanLabel, parallax.OKLabel)
 }
 
+// numResponses returns how many responses had the given result of --wait-for-majority.
+func (r *report) numResponses(result string) float64 {
+	return parallax.Sum(r.waitingMetrics, "parallax_majority_responses_total", `result="`+result+`"`)
+}
+
 // collectResults updates the report with the environment's current counters,
 // and with Parallax's divergence records and metrics.
 func (r *report) collectResults(env *chaosEnv) (err error) {
@@ -75,17 +83,20 @@ func (r *report) collectResults(env *chaosEnv) (err error) {
 	r.requestsFailed = env.traffic.Failed.Load()
 
 	r.falsePositives = nil
-	for _, record := range env.Parallax.Records() {
+	for _, record := range slices.Concat(env.Parallax.Records(), env.waitingParallax.Records()) {
 		r.falsePositives = append(r.falsePositives, string(record.Raw))
 	}
 	r.violationEvents = nil
-	for _, record := range env.Parallax.Violations() {
+	for _, record := range slices.Concat(env.Parallax.Violations(), env.waitingParallax.Violations()) {
 		if event := string(record.Raw); !strings.Contains(event, parallax.EarlyProgressNotification) {
 			r.violationEvents = append(r.violationEvents, event)
 		}
 	}
 	r.parallaxLog = env.Parallax.Log()
 	r.watchCounts = env.watchStats.snapshot()
+	if r.waitingMetrics, err = env.waitingParallax.Metrics(context.Background()); err != nil {
+		return err
+	}
 	r.metrics, err = env.Parallax.Metrics(context.Background())
 	return err
 }
@@ -93,7 +104,11 @@ func (r *report) collectResults(env *chaosEnv) (err error) {
 // err returns an error if Parallax reported a false positive or if a workload
 // observed a violation of etcd's guarantees.
 func (r *report) err() error {
-	err := errors.Join(r.proxiedWorkload.Violation, r.directWorkload.Violation, r.checkViolations())
+	err := errors.Join(r.proxiedWorkload.Violation, r.directWorkload.Violation, r.checkViolations(),
+		r.waitingWorkload.Violation, parallax.CheckNoViolations(r.waitingMetrics, parallax.Durability))
+	if n := r.numResponses("withheld"); n > 0 {
+		err = errors.Join(err, fmt.Errorf("%.0f responses were withheld", n))
+	}
 	if n := len(r.falsePositives); n > 0 {
 		err = errors.Join(err, fmt.Errorf("%d false positives:\n%s", n, strings.Join(r.falsePositives, "\n")))
 	}
@@ -117,7 +132,11 @@ func (r *report) String() string {
 	writeRow("requests", "%d succeeded, %d failed; clients that validate their responses:",
 		r.requestsSucceeded, r.requestsFailed)
 	writeRow("  Parallax", "%v", r.proxiedWorkload)
+	writeRow("  waiting", "%v", r.waitingWorkload)
 	writeRow("  direct", "%v", r.directWorkload)
+	protected, unprotected := r.numResponses("protected"), r.numResponses("unprotected")
+	writeRow("majority", "%.0f responses protected, %.0f unprotected (%.2f%%), %.0f withheld",
+		protected, unprotected, 100*unprotected/max(protected+unprotected, 1), r.numResponses("withheld"))
 	writeRow("comparisons", "%.0f checks consistent, %.0f divergent; %.0f reads by the scan",
 		r.sumMetric(checksMetric, `verdict="consistent"`),
 		r.sumMetric(checksMetric, `verdict="divergent"`),

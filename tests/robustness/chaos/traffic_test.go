@@ -32,7 +32,20 @@ func (e *chaosEnv) startTraffic() {
 	}
 	if !e.preserveDivergence {
 		e.startGuaranteeClients()
+		e.startWaitingClient()
 	}
+}
+
+// startWaitingClient keeps the second instance busy during backups and restores too, when
+// no history is being recorded.
+func (e *chaosEnv) startWaitingClient() {
+	c, err := cluster.Connect([]string{e.waitingParallax.ClientURL}, nil)
+	harness.Must(e.t, err)
+	e.t.Cleanup(func() { _ = c.Close() })
+	rng := rand.New(rand.NewPCG(e.seed, e.seed))
+	e.traffic.Go(30*time.Millisecond, func(ctx context.Context, _ int) error {
+		return e.sendRandomRequest(ctx, c, rng, numTrafficClients)
+	})
 }
 
 // connectToParallax returns a client that is closed when the test finishes.
