@@ -74,9 +74,8 @@ const (
 	queueSize     = 4096
 	maxQueueBytes = 32 << 20
 
-	// maxQueueDelay is the wait in the queue beyond which nothing is captured, because
-	// old samples delay the recent ones that can show a new divergence.
-	maxQueueDelay = 250 * time.Millisecond
+	// maxQueueDelay is the wait in the queue beyond which nothing is captured.
+	maxQueueDelay = 2 * time.Second
 
 	// bytesPerCapture is the number of captured bytes that count as another call.
 	bytesPerCapture = 8 << 10
