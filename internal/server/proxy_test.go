@@ -27,7 +27,8 @@ func TestNewServer_CapturesWatchesBeforeRun(t *testing.T) {
 	defer s.closeClientListeners()
 
 	const watchMethod = "/etcdserverpb.Watch/Watch"
-	for i, inspector := range s.proxy.NewInspectors(cfg.Endpoints[0]) {
+	inspectors := s.proxy.NewInspectors(cfg.Endpoints[0])
+	for i, inspector := range inspectors[:len(inspectors)-1] { // the last is left for the gate
 		if inspector(watchMethod) == nil {
 			t.Errorf("inspector %d ignores the watch", i)
 		}
