@@ -95,7 +95,7 @@ func waitForProtected(
 ) {
 	t.Helper()
 	client := harness.Connect(t, p.ClientURL)
-	defer client.Close()
+	defer func() { _ = client.Close() }()
 	harness.Eventually(t, subject+" to be protected", func() bool {
 		before := majorityOf(t, p)
 		if before.State != report.MajorityActive {
