@@ -269,10 +269,14 @@ func (p *Proxy) handleConn(c *conn) {
 	// Wait for the client's first bytes before dialing, so that port scans and
 	// TCP health checks never reach a member. Each step below records its own
 	// failures.
-	prefix, err := p.handshakeAndPeek(c)
-	if err != nil {
-		return
+	if prefix, err := p.handshakeAndPeek(c); err == nil {
+		p.serveConn(c, prefix)
 	}
+}
+
+// serveConn relays a connection whose client has sent prefix. It is separate from
+// handleConn, because its frame would double the stack of each pending handshake.
+func (p *Proxy) serveConn(c *conn, prefix []byte) {
 	if p.IsSelfConnection != nil && p.IsSelfConnection(prefix) {
 		p.recordRejection(c, reasonLoop, nil)
 		return
