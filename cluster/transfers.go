@@ -84,31 +84,12 @@ const (
 	metricSnapshotsSent     = "etcd_network_snapshot_send_success"
 )
 
-// filterMetricLines returns the lines of a /metrics body that mention one of
-// the given names, because parsing the thousands of other lines takes 10 ms.
-// It also keeps the first and last lines, so that a body that is truncated or
-// is not in the Prometheus format still fails to parse.
-func filterMetricLines(body []byte, names ...string) io.Reader {
-	var kept bytes.Buffer
-	offset := 0
-	for line := range bytes.Lines(body) {
-		isFirstOrLast := offset == 0 || offset+len(line) == len(body)
-		mentions := func(name string) bool { return bytes.Contains(line, []byte(name)) }
-		if isFirstOrLast || slices.ContainsFunc(names, mentions) {
-			kept.Write(line)
-		}
-		offset += len(line)
-	}
-	return &kept
-}
-
 // fetchSnapshotCounters reads and parses /metrics at c, which must be served by
 // the member with the given ID.
 func (t *Tracker) fetchSnapshotCounters(
 	ctx context.Context, c *prober, memberID quorum.MemberID,
 ) (snapshotCounters, error) {
-	families, err := t.fetchMetrics(ctx, c,
-		metricServerID, metricProcessStartTime, metricSnapshotsReceived, metricSnapshotsSent)
+	families, err := t.fetchMetrics(ctx, c)
 	if err != nil {
 		return snapshotCounters{}, err
 	}
@@ -145,15 +126,13 @@ func countedPeers(family *dto.MetricFamily) (ids []quorum.MemberID) {
 	return ids
 }
 
-func (t *Tracker) fetchMetrics(
-	ctx context.Context, c *prober, names ...string,
-) (map[string]*dto.MetricFamily, error) {
+func (t *Tracker) fetchMetrics(ctx context.Context, c *prober) (map[string]*dto.MetricFamily, error) {
 	body, err := t.httpGet(ctx, c, "/metrics")
 	if err != nil {
 		return nil, err
 	}
 	parser := expfmt.NewTextParser(model.LegacyValidation)
-	return parser.TextToMetricFamilies(filterMetricLines(body, names...))
+	return parser.TextToMetricFamilies(bytes.NewReader(body))
 }
 
 // Quota returns the member's --quota-backend-bytes, which etcd 3.5 reports only in
@@ -166,7 +145,7 @@ func (t *Tracker) Quota(ctx context.Context, m *Member) int64 {
 	}
 	ctx, cancel := context.WithTimeout(ctx, 5*t.cfg.timeUnit)
 	defer cancel()
-	families, _ := t.fetchMetrics(ctx, m.prober, metricQuota)
+	families, _ := t.fetchMetrics(ctx, m.prober)
 	for _, metric := range families[metricQuota].GetMetric() {
 		quota = int64(metric.GetGauge().GetValue())
 	}
