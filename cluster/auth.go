@@ -120,7 +120,7 @@ func (s *authSession) interceptUnary(
 		}
 		// newToken is nil if authentication has been disabled, but also if a new
 		// connection has discarded the token and no login has succeeded since.
-		if !ok || newToken == nil && needsLogin(err, nil) {
+		if !ok || (newToken == nil && needsLogin(err, nil)) {
 			// The request was not made as the configured user, so its rejection
 			// must not be reported as a missing permission of that user.
 			return status.Errorf(codes.Aborted, "Parallax is not "+
@@ -184,7 +184,7 @@ func needsLogin(err error, token *string) bool {
 		// The Maintenance service of etcd 3.5 does not convert these errors to
 		// gRPC codes.
 		message := status.Convert(err).Message()
-		return message == "auth: user name is empty" || message == "auth: permission denied" && token == nil
+		return message == "auth: user name is empty" || (message == "auth: permission denied" && token == nil)
 	}
 	return isEtcdError(err, rpctypes.ErrGRPCUserEmpty) || isEtcdError(err, rpctypes.ErrGRPCAuthOldRevision)
 }

@@ -74,5 +74,5 @@ func survivesFailedReadTxn(version string) bool {
 	// The pattern admits only numbers that can be parsed.
 	minor, _ := strconv.Atoi(match[1])
 	patch, _ := strconv.Atoi(match[2])
-	return minor >= 6 || minor == 5 && patch >= 7 || minor == 4 && patch >= 23
+	return minor >= 6 || (minor == 5 && patch >= 7) || (minor == 4 && patch >= 23)
 }

@@ -179,7 +179,7 @@ func progressOf(resp etcdResponse) progress {
 
 // isBehind reports whether any known counter of p is lower than in other.
 func (p progress) isBehind(other progress) bool {
-	return p.revision > 0 && p.revision < other.revision ||
-		p.commitIndex > 0 && p.commitIndex < other.commitIndex ||
-		p.appliedIndex > 0 && p.appliedIndex < other.appliedIndex
+	return (p.revision > 0 && p.revision < other.revision) ||
+		(p.commitIndex > 0 && p.commitIndex < other.commitIndex) ||
+		(p.appliedIndex > 0 && p.appliedIndex < other.appliedIndex)
 }

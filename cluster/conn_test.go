@@ -64,7 +64,7 @@ func TestConn_EndsWhenIDChangesOrCounterDecreases(t *testing.T) {
 
 			c.Members[1].Update(tt.change)
 			resp := view.Member(2).Status(t.Context())
-			if errors.Is(resp.Err, cluster.ErrConnEnded) != tt.wantEnded || resp.Err != nil && resp.Body != nil {
+			if errors.Is(resp.Err, cluster.ErrConnEnded) != tt.wantEnded || (resp.Err != nil && resp.Body != nil) {
 				t.Errorf("Status() = %+v, want ErrConnEnded and no body: %t", resp, tt.wantEnded)
 			}
 			if conn.Alive() == tt.wantEnded || peerConn.Alive() == tt.wantPeerEnded {

@@ -53,7 +53,7 @@ func (p *prober) checkHealth(ctx context.Context, conn *Conn) healthResult {
 	const probesPerRelayCheck = 30
 	isRelayCheckDue := p.cfg.HasRelayCertificate &&
 		(!p.state.Load().acceptsClients() || conn.passedProbes.Load()%probesPerRelayCheck == 0)
-	if result != healthNoResponse && !isRelayCheckDue || !p.endpoint.UsesTLS() || ctx.Err() != nil {
+	if (result != healthNoResponse && !isRelayCheckDue) || !p.endpoint.UsesTLS() || ctx.Err() != nil {
 		return result
 	}
 	temp := p.newConn(p.cfg.RelayTLSConfigFor)

@@ -476,7 +476,7 @@ func (t *Tracker) bestProberFor(m *pb.Member, clusterID uint64, probers []*probe
 		case t.cfg.DiscoverMembers && state.memberID == 0 && advertisesEndpoint(m, p.endpoint):
 			rank = 1
 		}
-		if rank > bestRank || rank == bestRank && rank > 0 && p.url < best.url {
+		if rank > bestRank || (rank == bestRank && rank > 0 && p.url < best.url) {
 			best, bestRank = p, rank
 		}
 	}

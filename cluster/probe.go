@@ -101,7 +101,7 @@ func (t *Tracker) connect(p *prober) *Conn {
 	if c := state.conn; c != nil {
 		isHung := state.misses > 0 && state.misses%missesBeforeRedial == 0
 		// The IDs behind a load balancer can change with every request.
-		if !isHung && (c.Alive() || state.isLoadBalancer && !c.isLost.Load()) {
+		if !isHung && (c.Alive() || (state.isLoadBalancer && !c.isLost.Load())) {
 			return c
 		}
 		c.close()
@@ -212,7 +212,7 @@ func (s *probeState) recordError(p *prober) {
 	switch {
 	case isNoResponse(s.err):
 		s.isRefused = s.health == healthTLSRejected ||
-			s.health != healthNoResponse && p.isCertificateError(s.connectErr)
+			(s.health != healthNoResponse && p.isCertificateError(s.connectErr))
 	case status.Code(s.err) == codes.Aborted: // Parallax is not logged in
 		problem := p.auth.loginProblem.Load()
 		s.isRefused = problem != nil && problem.IsPermanent()
@@ -236,8 +236,8 @@ func (s *probeState) count(elapsed, probeInterval time.Duration) {
 	run(&s.misses, isNoResponse(s.err) || isLoginStalled)
 	run(&s.errors, s.err != nil)
 
-	hasFailed := s.misses > 0 && !s.isRefused || s.isLeaderless ||
-		s.health == healthNotServing || s.health == healthStalled || s.err == nil && !s.acceptsClients()
+	hasFailed := (s.misses > 0 && !s.isRefused) || s.isLeaderless ||
+		s.health == healthNotServing || s.health == healthStalled || (s.err == nil && !s.acceptsClients())
 	run(&s.failed, hasFailed)
 	run(&s.passed, !hasFailed)
 	run(&s.silent, isNoResponse(s.err) && s.health == healthNoResponse)

@@ -139,7 +139,7 @@ func (l *problemLog) record(urlOrMemberID string, member *Member, p Problem) {
 	// slow or unreachable. Such changes are logged at most once a minute.
 	last := record.lastLogged
 	changed := last.Message != p.Message
-	mayBeSameCause := last.Err != nil && p.Err != nil || last.isTemporary() && p.isTemporary()
+	mayBeSameCause := (last.Err != nil && p.Err != nil) || (last.isTemporary() && p.isTemporary())
 	throttled := mayBeSameCause && time.Since(record.lastLoggedAt) < time.Minute
 	if changed && !throttled {
 		record.lastLogged = p

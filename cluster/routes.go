@@ -92,17 +92,17 @@ func (t *Tracker) routingStatus(p *prober) routing.EndpointStatus {
 		SilentProbes:   state.silent,
 		SilentFor:      state.silentFor,
 		// That includes a login that has not completed yet.
-		StatusRejected: state.isRefused || state.err != nil && state.misses == 0,
+		StatusRejected: state.isRefused || (state.err != nil && state.misses == 0),
 		IsLearner:      state.isLearner,
 		IsLeaderless:   state.isLeaderless,
 	}
 	// A member that refuses the probes of a new connection may have been restored or
 	// replaced. Its old identity could keep it out of rotation for good.
-	if state.status == nil || state.isRefused && state.statusConn != state.conn {
+	if state.status == nil || (state.isRefused && state.statusConn != state.conn) {
 		return s
 	}
 	s.IsLocal, s.ConnectedAt = state.statusConn.isLocal.Load(), state.statusConn.openedAt
-	s.IsDisconnected = state.statusConn.isLost.Load() || !state.statusConn.Alive() && !state.isLoadBalancer
+	s.IsDisconnected = state.statusConn.isLost.Load() || (!state.statusConn.Alive() && !state.isLoadBalancer)
 	// One missed probe does not outdate the response.
 	s.IsCurrent = !s.IsDisconnected && !s.StatusRejected && state.misses < 2
 	s.ClusterID, s.MemberID, s.Voters = state.clusterID, state.memberID, state.voters

@@ -93,7 +93,7 @@ func (d *dialer) dial(ctx context.Context, _ string) (net.Conn, error) {
 	}
 	local, isTCP := netConn.LocalAddr().(*net.TCPAddr)
 	remote, _ := netConn.RemoteAddr().(*net.TCPAddr)
-	d.conn.isLocal.Store(!isTCP || remote != nil && (remote.IP.IsLoopback() || remote.IP.Equal(local.IP)))
+	d.conn.isLocal.Store(!isTCP || (remote != nil && (remote.IP.IsLoopback() || remote.IP.Equal(local.IP))))
 	return netConn, nil
 }
 

@@ -285,7 +285,7 @@ func TestApplyDetectedEtcd_FindsKubeAPIServerProcess(t *testing.T) {
 		}
 		got, err := ApplyDetectedEtcd(root, Default().flagSet(), noFlagIsSet)
 		output := strings.Join(got, "")
-		if !strings.HasPrefix(output, tt.want) || tt.want == "" && !errors.Is(err, ErrNoEtcdDetected) {
+		if !strings.HasPrefix(output, tt.want) || (tt.want == "" && !errors.Is(err, ErrNoEtcdDetected)) {
 			t.Errorf("%s: got %q, %v; want %q", name, got, err, tt.want)
 		}
 	}

@@ -84,7 +84,7 @@ func (l *loader) rejectUnsupportedEndpointEnvVars(environ []string) {
 	_, etcdctlEndpoints := lookupEtcdctlEnv(environ, option.Name)
 	for i, name := range unsupportedEndpointEnvVars {
 		value, _ := LookupEnv(environ, name)
-		isOverridden := option.Changed || etcdctlEndpoints != "" && i > 0
+		isOverridden := option.Changed || (etcdctlEndpoints != "" && i > 0)
 		if value != "" && !isOverridden {
 			l.markSet(name, option, errUnsupportedEnvVar)
 		}

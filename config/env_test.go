@@ -53,7 +53,7 @@ func TestLoad_FallsBackToEtcdctlEnvVars(t *testing.T) {
 			t.Errorf("%s: got %q, want %q", name, summary, tt.want)
 		}
 		warnings := strings.Join(got.Warnings, "\n")
-		if !strings.HasPrefix(warnings, tt.warning) || tt.warning == "" && warnings != "" {
+		if !strings.HasPrefix(warnings, tt.warning) || (tt.warning == "" && warnings != "") {
 			t.Errorf("%s: warnings = %q, want prefix %q", name, warnings, tt.warning)
 		}
 		if strings.Contains(warnings, "hunter2") {

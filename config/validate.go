@@ -70,7 +70,7 @@ func (l *loader) resetIneffectiveOptions() {
 	}
 
 	// Discovered members may use https even if no configured endpoint does.
-	mayUseTLS := l.hasTLSEndpoint() || l.Shadow && l.DiscoverMembers
+	mayUseTLS := l.hasTLSEndpoint() || (l.Shadow && l.DiscoverMembers)
 	names := l.nonDefaultOptions("cacert cert key insecure-skip-tls-verify tls-server-name shadow-cert shadow-key")
 	if len(names) > 0 && !mayUseTLS {
 		l.warnf("ignoring --%s because --endpoints has no https:// URL", strings.Join(names, ", --"))
@@ -209,7 +209,7 @@ func (l *loader) validateClientAuth() {
 	var problems []string
 	for _, listener := range l.ListenClientURLs {
 		switch {
-		case listener.Scheme == "http" || listener.Scheme == "https" && l.TrustedCAFile == "":
+		case listener.Scheme == "http" || (listener.Scheme == "https" && l.TrustedCAFile == ""):
 			problems = append(problems, fmt.Sprintf(unauthenticatedListenerFormat, listener, l.Cert))
 		case listener.Scheme == "unix" && l.UnixSocketMode&0o007 != 0:
 			problems = append(problems,

@@ -374,7 +374,7 @@ func TestShutdown_DeliversHTTP1ResponseToSlowClient(t *testing.T) {
 				waitForConn(t, p, "the response to be forwarded", func(c *conn) bool {
 					c.http1.mu.Lock()
 					defer c.http1.mu.Unlock()
-					return c.copyToClientDone.Load() || c.http1.sawResponse && !c.http1.awaitingResponse
+					return c.copyToClientDone.Load() || (c.http1.sawResponse && !c.http1.awaitingResponse)
 				})
 				if version == "1.0" {
 					<-halfClosed

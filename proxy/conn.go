@@ -217,7 +217,7 @@ func (c *conn) closeIfIdle() {
 	if c.state.Load() != stateClosing {
 		return
 	}
-	if c.copyToClientDone.Load() || c.goAwayGraceOver.Load() && !c.writingToClient.Load() && c.isIdle() {
+	if c.copyToClientDone.Load() || (c.goAwayGraceOver.Load() && !c.writingToClient.Load() && c.isIdle()) {
 		c.startLingering()
 	}
 }

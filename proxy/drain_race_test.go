@@ -262,7 +262,7 @@ func findInsertedGoAway(sent, got []byte, memberGoAwayOffset int) (offset int, o
 			return offset, false
 		}
 		typ, flags := http2.FrameType(sent[offset+3]), http2.Flags(sent[offset+4])
-		atBoundary = typ != http2.FrameHeaders && typ != http2.FrameContinuation ||
+		atBoundary = (typ != http2.FrameHeaders && typ != http2.FrameContinuation) ||
 			flags.Has(http2.FlagHeadersEndHeaders)
 		offset += 9 + int(binary.BigEndian.Uint32(sent[offset:])>>8)
 	}

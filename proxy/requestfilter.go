@@ -74,7 +74,7 @@ func (f *requestFilter) allow(b []byte) bool {
 		// The request line is left for the member to validate.
 		requestLine, fields, _ := bytes.Cut(b[:end], []byte("\n"))
 		h, err := textproto.NewReader(bufio.NewReader(bytes.NewReader(fields))).ReadMIMEHeader()
-		if err != nil || !f.allowsHost(h.Get("Host")) || f.checkOrigin && isFromWebPage(h) {
+		if err != nil || !f.allowsHost(h.Get("Host")) || (f.checkOrigin && isFromWebPage(h)) {
 			return false
 		}
 		method, _, _ := bytes.Cut(requestLine, []byte(" "))

@@ -445,7 +445,7 @@ func TestTLS_PropagatesCloseOfKilledMember(t *testing.T) {
 					return dials.Load() > 0 && (len(conns) == 0 || conns[0].copyToClientDone.Load())
 				})
 				got, err := io.ReadAll(c)
-				if !errors.Is(err, tc.want) || err == nil && !bytes.Equal(got, response) {
+				if !errors.Is(err, tc.want) || (err == nil && !bytes.Equal(got, response)) {
 					t.Errorf("read %d of %d bytes with error %v, want error %v", len(got), len(response), err, tc.want)
 				}
 				if recorder.endsWithAlert() {

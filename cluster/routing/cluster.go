@@ -125,7 +125,7 @@ func rankCandidates(responding []EndpointStatus) []candidateCluster {
 		c := &candidates[i]
 		c.Revision = max(c.Revision, s.Revision)
 		c.CommitIndex = max(c.CommitIndex, s.CommitIndex)
-		c.HasRestoreProof = c.HasRestoreProof || s.WasRestored && !s.IsLoadBalancer
+		c.HasRestoreProof = c.HasRestoreProof || (s.WasRestored && !s.IsLoadBalancer)
 		c.hasLeader = c.hasLeader || !s.IsLeaderless
 		c.members = append(c.members, s)
 	}

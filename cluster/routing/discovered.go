@@ -16,7 +16,7 @@ func (r *Router) selectCandidates(in clusterSelectionInput) (candidates []Endpoi
 	for _, s := range in.statuses {
 		switch _, isAdopted := r.adopted[s.Endpoint]; {
 		case s.Configured:
-		case isAdopted || r.FailoverToDiscovered && r.canAdopt(s, in):
+		case isAdopted || (r.FailoverToDiscovered && r.canAdopt(s, in)):
 			r.adopted[s.Endpoint] = in.now
 		default:
 			continue
@@ -35,7 +35,7 @@ func (r *Router) canAdopt(s EndpointStatus, in clusterSelectionInput) bool {
 		return false
 	}
 	mayBeConfigured := in.anyConfiguredEndpoint(func(other EndpointStatus) bool {
-		return !other.isProbed() || other.MemberID == s.MemberID && !other.IsLoadBalancer && !r.Pin.IsForeign(other)
+		return !other.isProbed() || (other.MemberID == s.MemberID && !other.IsLoadBalancer && !r.Pin.IsForeign(other))
 	})
 	return !mayBeConfigured && !s.IsLoadBalancer && s.Voters != nil && r.Pin.hasVoter(s) &&
 		r.exclusionReason(s, false) == ReasonNone

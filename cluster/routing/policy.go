@@ -255,7 +255,7 @@ func (st clusterSelectionState) currentVoterIDs(responding []EndpointStatus) []u
 	witnesses = slices.DeleteFunc(witnesses, st.pin.IsForeign)
 	for _, c := range rankCandidates(witnesses) {
 		n := len(memberIDs(c.members))
-		isBetter := n > mostMembers || n == mostMembers && slices.Equal(c.VoterIDs, pinned.VoterIDs)
+		isBetter := n > mostMembers || (n == mostMembers && slices.Equal(c.VoterIDs, pinned.VoterIDs))
 		if isBetter && c.Revision >= pinned.Revision {
 			voterIDs, mostMembers = c.VoterIDs, n
 		}
@@ -281,7 +281,7 @@ func (st clusterSelectionState) rejectRivals(in clusterSelectionInput) clusterSe
 	concurrentSince := map[string]time.Time{}
 	for _, c := range in.candidates(st.pin.IsForeign) {
 		// A rejected cluster is recorded again, to follow its membership changes.
-		isRejected := st.pin.rejects(c.Cluster) || c.hasLeader && reasonToAllowSwitch(c.Cluster, pinned) == ""
+		isRejected := st.pin.rejects(c.Cluster) || (c.hasLeader && reasonToAllowSwitch(c.Cluster, pinned) == "")
 		if !isRejected && c.hasLeader && len(votersWithLeader) > 0 {
 			// A short overlap is normal during a recovery: a minority notices only after an
 			// election timeout that it has lost its leader, and a member started with
@@ -289,7 +289,7 @@ func (st clusterSelectionState) rejectRivals(in clusterSelectionInput) clusterSe
 			token := newAcceptClusterToken(pinned, c.Cluster)
 			concurrentSince[token] = cmp.Or(st.splitBrainSinceByClusterPair[token], in.now)
 			isRejected = in.now.Sub(concurrentSince[token]) >= in.switchGracePeriod ||
-				c.hasRestoreNotInheritedFrom(pinned) && containsMajority(votersWithLeader, pinned.VoterIDs)
+				(c.hasRestoreNotInheritedFrom(pinned) && containsMajority(votersWithLeader, pinned.VoterIDs))
 		}
 		if isRejected {
 			// Without the counters, the saved pin does not change with every write.

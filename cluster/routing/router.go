@@ -372,7 +372,7 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 	decision := Decision{Pin: r.Pin, ClusterSwitch: outcome.clusterSwitch}
 	decision.IsBlind = input.anyConfiguredEndpoint(func(s EndpointStatus) bool { return s.StatusRejected }) &&
 		!input.anyConfiguredEndpoint(func(s EndpointStatus) bool {
-			return !s.isProbed() || s.isResponding() && !r.Pin.IsForeign(s)
+			return !s.isProbed() || (s.isResponding() && !r.Pin.IsForeign(s))
 		})
 	decision.Priority = r.groupByPriority(candidates)
 	decision.Actions = r.returnActions(now, candidates)

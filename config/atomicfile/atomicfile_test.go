@@ -40,7 +40,7 @@ func TestReplace_NeverExposesPartialContent(t *testing.T) {
 		writerDone <- err
 	}()
 	for len(writerDone) == 0 {
-		if text, err := os.ReadFile(path); err != nil || len(text) != 0 && string(text) != long {
+		if text, err := os.ReadFile(path); err != nil || (len(text) != 0 && string(text) != long) {
 			t.Errorf("read %d bytes with error %v, want an empty or a complete file", len(text), err)
 			break
 		}

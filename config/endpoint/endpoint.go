@@ -261,7 +261,7 @@ func parseHostPort(kind Kind, scheme, rest, quoted string) (string, error) {
 		return "", fmt.Errorf("%s has no port, or has an IPv6 address without brackets; use %s", quoted, syntax)
 	}
 	n, err := strconv.ParseUint(port, 10, 16)
-	if err != nil || n == 0 && !kind.isListener {
+	if err != nil || (n == 0 && !kind.isListener) {
 		return "", fmt.Errorf("%s has an invalid port; use %s with a port from 1 to 65535", quoted, syntax)
 	}
 

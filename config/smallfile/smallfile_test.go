@@ -57,8 +57,8 @@ func TestRead_LimitsSizeAndTimeForAnyFileType(t *testing.T) {
 			timeout = time.Second / 10
 		}
 		content, _, err := readWithTimeout(timeout, tt.path, tt.maxSize)
-		if tt.wantErr == "" && (err != nil || string(content) != "1234567") ||
-			tt.wantErr != "" && (err == nil || !strings.HasPrefix(err.Error(), tt.wantErr)) {
+		if (tt.wantErr == "" && (err != nil || string(content) != "1234567")) ||
+			(tt.wantErr != "" && (err == nil || !strings.HasPrefix(err.Error(), tt.wantErr))) {
 			t.Errorf("%s: got %q, %v; want error %q", tt.path, content, err, tt.wantErr)
 		}
 	}

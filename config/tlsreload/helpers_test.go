@@ -189,7 +189,7 @@ func ping(c *tls.Conn) error {
 // empty, err must be nil.
 func checkError(t testing.TB, err error, want string) {
 	t.Helper()
-	if want == "" && err != nil || want != "" && (err == nil || !strings.Contains(err.Error(), want)) {
+	if (want == "" && err != nil) || (want != "" && (err == nil || !strings.Contains(err.Error(), want))) {
 		t.Errorf("got error %v, want %q", err, want)
 	}
 }

@@ -219,7 +219,7 @@ func (l *fileLoader) parseCertsAndKey(certPEM, keyPEM, caPEM []byte) (parsed par
 
 // earliestNonZero returns the earlier of a and b, ignoring a zero time.
 func earliestNonZero(a, b time.Time) time.Time {
-	if a.IsZero() || !b.IsZero() && b.Before(a) {
+	if a.IsZero() || (!b.IsZero() && b.Before(a)) {
 		return b
 	}
 	return a

@@ -99,7 +99,7 @@ func (c snapshotConn) NewStream(
 
 func (c snapshotConn) Invoke(ctx context.Context, method string, args, reply any, opts ...grpc.CallOption) error {
 	read, isRange := args.(*pb.RangeRequest)
-	if isRange && !read.GetCountOnly() || strings.Contains(method, "Hash") || method == pb.KV_Txn_FullMethodName {
+	if (isRange && !read.GetCountOnly()) || strings.Contains(method, "Hash") || method == pb.KV_Txn_FullMethodName {
 		c.cluster.t.Errorf("the request %s %v can crash a member", method, args)
 	}
 	if err := c.errors[method]; err != nil && (!isRange || read.GetRevision() > 0) {

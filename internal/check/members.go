@@ -40,7 +40,8 @@ func (p *pass) add(f verify.Finding) {
 	f = f.Judge(p.view.VoterIDs)
 	// A lost record counts against a member only if another member still has it.
 	hasKey := func(s database.Source) bool { return s.Records.Latest(string(f.Key)) != nil }
-	if f.Kind == verify.ChangedHistory || f.Kind == verify.MissingRecord && !slices.ContainsFunc(p.sources(), hasKey) {
+	isMissingEverywhere := f.Kind == verify.MissingRecord && !slices.ContainsFunc(p.sources(), hasKey)
+	if f.Kind == verify.ChangedHistory || isMissingEverywhere {
 		p.minor.Add(f)
 	} else {
 		p.findings.Add(f)
@@ -104,7 +105,7 @@ func (r *run) runPass(ctx context.Context, previous *pass) *pass {
 		}
 	}
 	switch {
-	case p.findings.IsDivergent(r.stopAt) || ctx.Err() != nil || r.ReadKeys && len(p.view.MemberIDs) < 2:
+	case p.findings.IsDivergent(r.stopAt) || ctx.Err() != nil || (r.ReadKeys && len(p.view.MemberIDs) < 2):
 		for _, id := range p.view.MemberIDs {
 			p.skip(id, errStopped)
 		}

@@ -44,7 +44,7 @@ type cursor struct {
 // Below its compaction, a source knows only the keys that were not written again.
 func (c *cursor) seek(revision int64) bool {
 	c.record = c.history.at(max(revision, c.CompactRevision))
-	return revision >= c.CompactRevision || c.record != nil && c.record.Revision <= revision
+	return revision >= c.CompactRevision || (c.record != nil && c.record.Revision <= revision)
 }
 
 // Compare calls found, in key order, for each key with the given prefix whose
@@ -142,7 +142,7 @@ func compareRecords(key string, cursors []*cursor, revision int64) *verify.Findi
 	}
 	differs := false
 	for _, c := range cursors {
-		c.isCompared = c.isCompared || c.record != nil && c.record == c.history.at(c.UpTo)
+		c.isCompared = c.isCompared || (c.record != nil && c.record == c.history.at(c.UpTo))
 		differs = differs || !c.record.equal(cursors[0].record)
 	}
 	if !differs {

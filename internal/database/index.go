@@ -64,7 +64,7 @@ func (c *indexCheck) count(from, to string) (n int) {
 
 // checkRange bisects [from, to), in which the database has the keys in live.
 func (c *indexCheck) checkRange(from, to string, live Records) {
-	if len(live) <= keysPerCount && c.count(from, to) == len(live) || c.err != nil {
+	if (len(live) <= keysPerCount && c.count(from, to) == len(live)) || c.err != nil {
 		return
 	}
 	switch len(live) {

@@ -205,7 +205,7 @@ func (t *tree) parsePage(data []byte) *page {
 	flags, count := byteOrder.Uint16(data[8:]), int(byteOrder.Uint16(data[10:]))
 	isBranch := flags == branchPageFlag && count > 0
 	end := headerSize * (1 + count)
-	if !isBranch && flags != leafPageFlag || end > len(data) {
+	if (!isBranch && flags != leafPageFlag) || end > len(data) {
 		return nil
 	}
 
@@ -325,7 +325,7 @@ func (t *tree) walk(node child, depth int, visit func(leaf *page) error) error {
 	switch {
 	case err != nil:
 		return err
-	case depth > maxTreeDepth || depth > 0 && p.firstKeyHash != node.firstKeyHash:
+	case depth > maxTreeDepth || (depth > 0 && p.firstKeyHash != node.firstKeyHash):
 		// etcd finds a record through these keys, and exits if they mislead it.
 		return damagef("page %d does not start with the key that its parent lists", node.pageID)
 	case p.children == nil:

@@ -47,7 +47,7 @@ type Position struct {
 func parsePosition(key []byte) (Position, bool) {
 	const size = 17
 	isTombstone := len(key) == size+1 && key[size] == 't'
-	if len(key) != size && !isTombstone || string(key[8:13]) != "_\x00\x00\x00\x00" {
+	if (len(key) != size && !isTombstone) || string(key[8:13]) != "_\x00\x00\x00\x00" {
 		return Position{}, false
 	}
 	p := Position{int64(binary.BigEndian.Uint64(key)), binary.BigEndian.Uint32(key[13:]), isTombstone}

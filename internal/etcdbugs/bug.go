@@ -73,7 +73,7 @@ func (b *Bug) isIntroducedAtOrBefore(v version) bool {
 
 func (b *Bug) isFixedAtOrBefore(v version) bool {
 	if fix, ok := releaseOnBranch(b.FixedIn, v); ok {
-		return v.patch > fix.patch || v.patch == fix.patch && !v.isPrerelease
+		return v.patch > fix.patch || (v.patch == fix.patch && !v.isPrerelease)
 	}
 	return len(b.FixedIn) > 0 && v.isOnNewerBranchThan(b.FixedIn[len(b.FixedIn)-1])
 }
@@ -98,7 +98,7 @@ func (b *Bug) matchesSymptoms(r *report.Report) bool {
 	// corruption. The two look alike once the members' revisions are equal again,
 	// which can happen with etcd #11651. It cannot damage a page, however.
 	resemblesApply := cause == report.CauseStorage && r.DifferenceCounts[verify.DamagedDatabase] == 0
-	return slices.Contains(b.Causes, cause) || resemblesApply && slices.Contains(b.Causes, report.CauseApply)
+	return slices.Contains(b.Causes, cause) || (resemblesApply && slices.Contains(b.Causes, report.CauseApply))
 }
 
 // A version is a parsed version of etcd 3 or later.
@@ -119,7 +119,7 @@ func parseVersion(s string) (version, bool) {
 
 func (v version) isOnNewerBranchThan(release string) bool {
 	other, _ := parseVersion(release)
-	return v.major > other.major || v.major == other.major && v.minor > other.minor
+	return v.major > other.major || (v.major == other.major && v.minor > other.minor)
 }
 
 // releaseOnBranch returns the release that is on the same branch as v.

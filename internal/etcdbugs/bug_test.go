@@ -21,7 +21,7 @@ func TestAll_IsWellFormed(t *testing.T) {
 		}
 		for _, releases := range [][]string{bug.IntroducedIn, bug.FixedIn} {
 			for i, release := range releases {
-				if v, ok := parseVersion(release); !ok || i > 0 && !v.isOnNewerBranchThan(releases[i-1]) {
+				if v, ok := parseVersion(release); !ok || (i > 0 && !v.isOnNewerBranchThan(releases[i-1])) {
 					t.Errorf("%d: %q is not one release for each branch in ascending order", bug.Issue, releases)
 				}
 			}

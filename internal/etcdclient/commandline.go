@@ -31,7 +31,7 @@ func (t *Target) PortableCommandLine(urls []string, subcommand string, omitFlags
 		case "redact-keys":
 			return f.Value.String() != f.DefValue
 		case "user":
-			return f.Changed || t.settings.PasswordFile != "" || t.Flags.Changed("config") && t.settings.User != ""
+			return f.Changed || t.settings.PasswordFile != "" || (t.Flags.Changed("config") && t.settings.User != "")
 		case "password-file":
 			return t.settings.PasswordFile != ""
 		}

@@ -567,7 +567,7 @@ func servePinnedRead(
 	ctx context.Context, req *pb.RangeRequest, header *pb.ResponseHeader,
 	rangeFunc func(context.Context, *pb.RangeRequest) (*pb.RangeResponse, error),
 ) (*pb.RangeResponse, error) {
-	if !req.GetSerializable() || req.GetRevision() == 0 || req.GetLimit() != 0 && len(req.GetRangeEnd()) == 0 {
+	if !req.GetSerializable() || req.GetRevision() == 0 || (req.GetLimit() != 0 && len(req.GetRangeEnd()) == 0) {
 		return nil, status.Error(codes.Internal, "a shadow read must be serializable and have a revision")
 	}
 	if req.GetRevision() > header.GetRevision() {

@@ -50,7 +50,7 @@ func (o operator) Stop(ctx context.Context, _ []string) error {
 	var err error
 	isDone := poll(ctx, o.Timeout, func() bool {
 		err = o.recheck(ctx, target)
-		return err != nil || !o.occupant().responds() && !o.acceptsConnections(ctx, target)
+		return err != nil || (!o.occupant().responds() && !o.acceptsConnections(ctx, target))
 	})
 	if err != nil {
 		o.printf("Do NOT stop %s if you have not done so yet.\n", o.decision.Name)

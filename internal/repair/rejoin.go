@@ -34,7 +34,7 @@ func (r *repair) rejoin(ctx context.Context) error {
 		return err
 	}
 	name, occupant := r.decision.Name, r.occupant()
-	if r.members.withID(r.decision.MemberID).isListed() || !r.Manual && !occupant.isListed() && !local.IsStopped {
+	if r.members.withID(r.decision.MemberID).isListed() || (!r.Manual && !occupant.isListed() && !local.IsStopped) {
 		return refuse("repair-resume", "the removal of %s is not complete. First run: %s",
 			name, r.commandLine("remove"))
 	}

@@ -139,7 +139,7 @@ func (e refusal) Error() string {
 
 // exitError adds the next action and the exit code to err, which may be nil.
 func exitError(ctx context.Context, err error) error {
-	if exit, ok := errors.AsType[cli.ExitError](err); err == nil || ok && exit.Code == cli.ExitUsage {
+	if exit, ok := errors.AsType[cli.ExitError](err); err == nil || (ok && exit.Code == cli.ExitUsage) {
 		return err
 	}
 	switch _, isRefusal := errors.AsType[refusal](err); {

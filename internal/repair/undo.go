@@ -54,11 +54,11 @@ func (r *repair) checkUndo(ctx context.Context) (host.State, error) {
 	}
 	// The cluster need not respond, because it may need this member for a quorum.
 	d := r.decision
-	if d.MemberID == 0 || r.observe(ctx) == nil && !r.members.withID(d.MemberID).isListed() {
+	if d.MemberID == 0 || (r.observe(ctx) == nil && !r.members.withID(d.MemberID).isListed()) {
 		return local, refuse("repair", "%s has been removed, so it cannot start with its old data. Run: %s",
 			d.Name, r.commandLine("rejoin"))
 	}
-	if !r.Manual && (d.DataID != d.MemberID || local.MemberID != 0 && local.MemberID != d.MemberID) {
+	if !r.Manual && (d.DataID != d.MemberID || (local.MemberID != 0 && local.MemberID != d.MemberID)) {
 		return local, refuse("repair-resume", "this host cannot start %s with its old data. Continue with: %s",
 			d.Name, r.commandLine("remove"))
 	}

@@ -181,7 +181,7 @@ func (w *referenceWriter) Register(collector prometheus.Collector) error {
 		}
 		name := match[1]
 		// A metric with a constant label is registered once for each value.
-		if w.only != "" && name != w.only || strings.Contains(w.markdown.String(), "**`"+name+"`**") {
+		if (w.only != "" && name != w.only) || strings.Contains(w.markdown.String(), "**`"+name+"`**") {
 			continue
 		}
 		help, err := strconv.Unquote(match[2])

@@ -239,7 +239,7 @@ func (w *writeTxn) evaluateCompare(c *pb.Compare) bool {
 		}
 		foundKey = true
 	}
-	return foundKey || c.GetTarget() != pb.Compare_VALUE && satisfiesCompare(c, &mvccpb.KeyValue{})
+	return foundKey || (c.GetTarget() != pb.Compare_VALUE && satisfiesCompare(c, &mvccpb.KeyValue{}))
 }
 
 func satisfiesCompare(c *pb.Compare, kv *mvccpb.KeyValue) bool {

@@ -163,7 +163,7 @@ func mismatchedKeys(a, b *pb.RangeResponse) [][]byte {
 	var keys [][]byte
 	restA, restB := a.GetKvs(), b.GetKvs()
 	for len(restA) > 0 || len(restB) > 0 {
-		if len(restA) == 0 && a.GetMore() || len(restB) == 0 && b.GetMore() {
+		if (len(restA) == 0 && a.GetMore()) || (len(restB) == 0 && b.GetMore()) {
 			break
 		}
 		// If one response is exhausted, take the next key from the other.
@@ -294,7 +294,7 @@ func (v *verdictAuditor) addContradiction(
 ) {
 	a, b := first.origin, second.origin
 	isDuplicate := slices.ContainsFunc(v.contradictions, func(c contradiction) bool {
-		return c.subject == subject && (c.a == a && c.b == b || c.a == b && c.b == a)
+		return c.subject == subject && ((c.a == a && c.b == b) || (c.a == b && c.b == a))
 	})
 	if isDuplicate || a.log != b.log || a.member == b.member {
 		return

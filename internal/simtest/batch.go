@@ -41,7 +41,7 @@ func panicsOnReadOnlyTxn(version string) bool {
 	if _, err := fmt.Sscanf(version, "3.%d.%d", &minor, &patch); err != nil || strings.Contains(version, "-") {
 		return true
 	}
-	return minor < 4 || minor == 4 && patch < 23 || minor == 5 && patch < 7
+	return minor < 4 || (minor == 4 && patch < 23) || (minor == 5 && patch < 7)
 }
 
 // serveBatch handles a read-only transaction from Parallax. Like etcd, it checks

@@ -175,7 +175,7 @@ func (c *Conn) Invoke(ctx context.Context, method string, args, reply any, _ ...
 // checkResponseSize returns gRPC's error for a response to one of Parallax's
 // reads that exceeds Cluster.MaxResponseBytes.
 func (c *Conn) checkResponseSize(method string, reply any) error {
-	if c.isClient || method != pb.KV_Range_FullMethodName && method != pb.KV_Txn_FullMethodName {
+	if c.isClient || (method != pb.KV_Range_FullMethodName && method != pb.KV_Txn_FullMethodName) {
 		return nil
 	}
 	if size, limit := proto.Size(reply.(proto.Message)), c.cluster.MaxResponseBytes; size > limit {
@@ -213,7 +213,7 @@ func (r *rpc) sleepAndAwaitMember(d time.Duration) error {
 			m.advanceTo(now)
 		}
 		pauseEnded := m.pauseEnded
-		isUnresponsive := !m.isServing || m.isBlackholed && !r.conn.isClient
+		isUnresponsive := !m.isServing || (m.isBlackholed && !r.conn.isClient)
 		isDisconnected := m.exited != r.processExited || !m.isUp || r.conn.numBreaks != r.numBreaks
 		m.cluster.mu.Unlock()
 

@@ -317,7 +317,7 @@ func (h *harness) replaceMember(m *Member, d time.Duration, reuseURLs bool) bool
 // mean interval of up to maxMeanInterval.
 func (h *harness) runDisruptions(ctx context.Context, maxMeanInterval time.Duration, excluded ...string) {
 	kinds := slices.DeleteFunc(slices.Clone(disruptions), func(d disruption) bool {
-		return slices.Contains(excluded, d.name) || h.onlyDisruption != "" && d.name != h.onlyDisruption
+		return slices.Contains(excluded, d.name) || (h.onlyDisruption != "" && d.name != h.onlyDisruption)
 	})
 	if len(kinds) == 0 {
 		<-ctx.Done()

@@ -158,7 +158,7 @@ func (h *harness) runMetadataChecks(ctx context.Context, meanInterval time.Durat
 func TestDetector_NoFalsePositivesUnderDisruption(t *testing.T) {
 	stats := newRunStats()
 	duration := testutil.Duration(0)
-	for duration == 0 && stats.numRuns < numRuns(2, 20, 300) || !stats.covers(duration) {
+	for (duration == 0 && stats.numRuns < numRuns(2, 20, 300)) || !stats.covers(duration) {
 		profile, seed := profileDisrupted, firstSeed()
 		if duration > 0 {
 			// Use all profiles, regardless of which one SEED selects.

@@ -418,8 +418,8 @@ func (ft *faultTrial) verifyFinding(f finding) {
 		blamedSets = append(blamedSets, []string{name})
 	}
 	for _, d := range f.Findings {
-		if d.Rule != verify.RuleKey && !ft.everDiverged[d.Rule] ||
-			d.Kind == verify.KeyRevisionMismatch && !ft.everDiverged[verify.RuleRevision] {
+		if (d.Rule != verify.RuleKey && !ft.everDiverged[d.Rule]) ||
+			(d.Kind == verify.KeyRevisionMismatch && !ft.everDiverged[verify.RuleRevision]) {
 			ft.falseReports = append(ft.falseReports, fmt.Sprintf("there is no %s: %s", d.Kind, f.text))
 		}
 		if d.Kind == verify.KeyCountMismatch {

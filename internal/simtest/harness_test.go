@@ -496,7 +496,7 @@ func compareMetadata(ctx context.Context, tracker *cluster.Tracker) (*monitor.Mo
 	})
 	start := time.Now()
 	m.RunUntil(ctx, func(s monitor.Summary) bool {
-		return m.IsSettled() && !s.InDoubt[verify.RuleRevision] || time.Since(start) > 15*time.Second
+		return (m.IsSettled() && !s.InDoubt[verify.RuleRevision]) || time.Since(start) > 15*time.Second
 	})
 	return m, found
 }

@@ -276,7 +276,7 @@ func hasSortOrderOrFilter(req *pb.RangeRequest) bool {
 // resp.Kvs.
 func filterAndSort(req *pb.RangeRequest, resp *pb.RangeResponse) {
 	isOutside := func(revision, lower, upper int64) bool {
-		return lower != 0 && revision < lower || upper != 0 && revision > upper
+		return (lower != 0 && revision < lower) || (upper != 0 && revision > upper)
 	}
 	resp.Kvs = slices.DeleteFunc(resp.Kvs, func(kv *mvccpb.KeyValue) bool {
 		return isOutside(kv.ModRevision, req.GetMinModRevision(), req.GetMaxModRevision()) ||

@@ -113,7 +113,7 @@ func checkDuplicateKeys(ops []*pb.RequestOp) (puts map[string]bool, deletes []*p
 			puts[name] = true
 		}
 		for name := range failurePuts {
-			if puts[name] && !successPuts[name] || isDeleted(name) {
+			if (puts[name] && !successPuts[name]) || isDeleted(name) {
 				return nil, nil, rpctypes.ErrGRPCDuplicateKey
 			}
 			puts[name] = true

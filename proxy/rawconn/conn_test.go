@@ -243,7 +243,7 @@ func TestHandshake_FailureClosesConnection(t *testing.T) {
 				wg.Go(func() { want = abort(peer, cancel) })
 				_, err := connect(ctx, &pool.BufferPool, local, cfg)
 				wg.Wait()
-				if err == nil || want != nil && !errors.Is(err, want) {
+				if err == nil || (want != nil && !errors.Is(err, want)) {
 					t.Errorf("got %v, want %v", err, want)
 				}
 				if _, err := local.Write([]byte("x")); !errors.Is(err, net.ErrClosed) {

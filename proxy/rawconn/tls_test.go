@@ -107,7 +107,7 @@ func TestConn_KeyUpdateSplitAcrossRecords(t *testing.T) {
 			_ = conn.SetReadDeadline(time.Now().Add(testTimeout))
 			chunk, err = conn.ReadChunk()
 		}
-		if string(chunk) != want || want == "" && !errors.Is(err, os.ErrDeadlineExceeded) {
+		if string(chunk) != want || (want == "" && !errors.Is(err, os.ErrDeadlineExceeded)) {
 			t.Fatalf("ReadChunk() = %q, %v, want %q", chunk, err, want)
 		}
 		conn.ReleaseBuffer()

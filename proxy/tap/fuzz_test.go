@@ -51,7 +51,7 @@ func feedWithSeed(t *testing.T, chunks []chunk, seed uint64) ([]string, FailureR
 	for _, c := range chunks {
 		tap.Feed(c.dir, c.data)
 		reason, failed := tap.Failed()
-		if failure != "" && reason != failure || failed != (reason != "") {
+		if (failure != "" && reason != failure) || failed != (reason != "") {
 			t.Fatalf("failure reason = %q, previously %q", reason, failure)
 		}
 		failure = reason

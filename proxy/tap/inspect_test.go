@@ -55,7 +55,7 @@ func (c *recordedCall) record(dir Direction, data []byte, size int, isLast bool)
 		panic("data after the end of the inspection")
 	}
 	c.partial[dir] = append(c.partial[dir], data...)
-	if n := len(c.partial[dir]); n > size || isLast != (n == size) || len(data) == 0 && size > 0 {
+	if n := len(c.partial[dir]); n > size || isLast != (n == size) || (len(data) == 0 && size > 0) {
 		panic(fmt.Sprintf("part of %d bytes ends at byte %d of %d, and isLast is %v", len(data), n, size, isLast))
 	}
 	if isLast {

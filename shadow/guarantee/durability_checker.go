@@ -324,7 +324,8 @@ func (d *durabilityChecker) renewRecord(ctx context.Context, view *cluster.View)
 		d.nextKeyStateRefreshAt = time.Now().Add(keyStateRefreshInterval)
 		d.inconclusiveAttempts++
 		result := d.verifyKeyState(ctx, view, *old)
-		if result == verificationFailed || result != verificationPassed && d.inconclusiveAttempts < maxVerifyAttempts {
+		mayRetry := result != verificationPassed && d.inconclusiveAttempts < maxVerifyAttempts
+		if result == verificationFailed || mayRetry {
 			return
 		}
 	}

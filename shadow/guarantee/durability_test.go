@@ -82,7 +82,7 @@ func TestConfirmedLoss_RequiresSameQuorumTwice(t *testing.T) {
 		{"reconnected", round{1: lost, 2: lost}, round{1: lost, 2: reconnected}, false},
 	} {
 		revision, got := confirmCommittedWriteLoss(tt.first, tt.second, []quorum.MemberID{1, 2, 3})
-		if got != tt.want || got && revision != lost.memberRevision {
+		if got != tt.want || (got && revision != lost.memberRevision) {
 			t.Errorf("%s: got %d, %v, want %v", tt.name, revision, got, tt.want)
 		}
 	}

@@ -73,7 +73,7 @@ func (call *kvCall) RequestData(data []byte, _ int, isLast bool) (keepInspecting
 	if call.kind == kvWrite {
 		return true
 	}
-	if call.hasRequestEnded || !call.requestScanner.scan(data) || isLast && !call.requestScanner.isAtFieldBoundary() {
+	if call.hasRequestEnded || !call.requestScanner.scan(data) || (isLast && !call.requestScanner.isAtFieldBoundary()) {
 		return call.skip(SkipUnsupported)
 	}
 	call.hasRequestEnded = isLast
@@ -90,7 +90,7 @@ func (call *kvCall) ResponseData(data []byte, _ int, isLast bool) (keepInspectin
 		call.isSkippingResponseMessage = !isLast
 		return true
 	}
-	if call.bufferedResponseBytes > 0 || !isLast && len(data) < maxHeaderPrefixLen {
+	if call.bufferedResponseBytes > 0 || (!isLast && len(data) < maxHeaderPrefixLen) {
 		call.bufferedResponseBytes += copy(call.responsePrefix[call.bufferedResponseBytes:], data)
 		if !isLast && call.bufferedResponseBytes < maxHeaderPrefixLen {
 			return true

@@ -65,8 +65,8 @@ func finishKVCall(call CallInspector, partSize int, request []byte, responses []
 		for offset, isLast := 0, false; !isLast; offset += partSize {
 			part := message[offset:min(offset+partSize, len(message))]
 			isLast = offset+partSize >= len(message)
-			if isRequest && !call.RequestData(part, len(message), isLast) ||
-				!isRequest && !call.ResponseData(part, len(message), isLast) {
+			if (isRequest && !call.RequestData(part, len(message), isLast)) ||
+				(!isRequest && !call.ResponseData(part, len(message), isLast)) {
 				return
 			}
 		}

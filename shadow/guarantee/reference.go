@@ -124,7 +124,7 @@ func (r *watchCompletenessRule) chooseReferenceMember(
 			continue
 		}
 		if chosen == 0 || chosen == lastFailedSourceID ||
-			m.id == m.leaderAndTerm.leaderID && m.id != lastFailedSourceID {
+			(m.id == m.leaderAndTerm.leaderID && m.id != lastFailedSourceID) {
 			chosen = m.id
 		}
 	}

@@ -109,7 +109,7 @@ func (t *Tracker) store(s subject, f *verify.Finding) {
 	}
 	// A gap that changes means that another write was applied differently. It can
 	// change with every write, and the scan must still come to rest.
-	if e.hasEnded || f.RevisionGap != e.scannedGap && time.Since(t.changedAt) >= gapRescanInterval {
+	if e.hasEnded || (f.RevisionGap != e.scannedGap && time.Since(t.changedAt) >= gapRescanInterval) {
 		t.changedAt, e.scannedGap = e.confirmedAt, f.RevisionGap
 	}
 	e.finding, e.hasEnded = f, false

@@ -99,7 +99,7 @@ func (l *ledger) awaitsTrustedBound() bool {
 	if n := len(l.bounds); n > 0 && l.bounds[n-1].isTrusted {
 		return false
 	}
-	return l.isTrusted || !l.latest.IsLearner && l.latest.LeaderID != 0 && !l.isReadRejected
+	return l.isTrusted || (!l.latest.IsLearner && l.latest.LeaderID != 0 && !l.isReadRejected)
 }
 
 // revisionAt returns the range in which revAt(index) lies, given that an entry

@@ -159,7 +159,7 @@ func (s *storeState) compact(revision int64) {
 		var kept []keyVersion
 		for i, v := range history {
 			superseded := i+1 < len(history) && history[i+1].modRevision <= revision
-			if v.modRevision > revision || !superseded && !v.deleted {
+			if v.modRevision > revision || (!superseded && !v.deleted) {
 				kept = append(kept, v)
 			}
 		}

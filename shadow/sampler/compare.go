@@ -160,11 +160,11 @@ func (l *loop) compareBatch(ctx context.Context, voters []*cluster.Member, tasks
 func (l *loop) needsSingleRead(t *task, res compare.Result) bool {
 	// A member that missed a write cannot serve the other keys' revisions.
 	mayBeSkewed := compare.AnyHasStatus(res.Responses, compare.FutureRevision)
-	if res.Reason == compare.NotConfirmed || t.revision == 0 && (mayBeSkewed || l.cfg.Incident.HasRevisionSkew()) {
+	if res.Reason == compare.NotConfirmed || (t.revision == 0 && (mayBeSkewed || l.cfg.Incident.HasRevisionSkew())) {
 		return true
 	}
 	return compare.AnyHasStatus(res.Responses, compare.ResourceExhausted) ||
-		compare.AnyHasStatus(res.Responses, compare.PermissionDenied) && len(res.AgreeingMembers()) == 0
+		(compare.AnyHasStatus(res.Responses, compare.PermissionDenied) && len(res.AgreeingMembers()) == 0)
 }
 
 // compareSingle compares one key, and confirms a mismatch.

@@ -22,7 +22,7 @@ func (f field) all(want protowire.Number) iter.Seq[field] {
 	return func(yield func(field) bool) {
 		for rest := f.data; len(rest) > 0; {
 			number, wireType, tagLen := protowire.ConsumeTag(rest)
-			if tagLen < 0 || wireType != protowire.VarintType && wireType != protowire.BytesType {
+			if tagLen < 0 || (wireType != protowire.VarintType && wireType != protowire.BytesType) {
 				return
 			}
 			value, valueLen := protowire.ConsumeVarint(rest[tagLen:])

@@ -247,7 +247,7 @@ func (w *walk) comparePage(ctx context.Context, keys compare.Range) (compare.Res
 		spent += time.Since(requestedAt)
 		failed := w.judge(page)
 		isCompacted := compare.AnyHasStatus(page.Responses, compare.Compacted)
-		if len(failed) == 0 && !isCompacted || try == maxTries || spent >= 2*readTimeout {
+		if (len(failed) == 0 && !isCompacted) || try == maxTries || spent >= 2*readTimeout {
 			maps.Copy(w.Missed, failed)
 			return page, nil
 		}

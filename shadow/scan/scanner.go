@@ -107,7 +107,7 @@ func (s *Scanner) Run(ctx context.Context) error {
 	for ctx.Err() == nil {
 		retryAt := time.Now().Add(retryDelay)
 		s.wait(ctx, previous.StartedAt.Add(min(routineInterval, s.interval()/2)), func() bool {
-			return s.lastTrigger().After(previous.StartedAt) || !time.Now().Before(retryAt) && s.isUrgent()
+			return s.lastTrigger().After(previous.StartedAt) || (!time.Now().Before(retryAt) && s.isUrgent())
 		})
 		result, err := s.runPass(ctx, previous)
 		if err != nil {

@@ -171,7 +171,7 @@ func testTokenAuth(t *testing.T, r *route) *transcript {
 		{"authorization", "nonsense"}} {
 		_, err := kv.Range(metadata.AppendToOutgoingContext(testContext(t), c[0], c[1]),
 			&pb.RangeRequest{Key: []byte("/alice/k")})
-		if isValid := c[1] == auth.Token; isValid && err != nil && c[0] == "token" || !isValid && err == nil {
+		if isValid := c[1] == auth.Token; (isValid && err != nil && c[0] == "token") || (!isValid && err == nil) {
 			t.Errorf("%s: %s: %v", r.name, c[0], err)
 		}
 		tr.record("%s: %v", c[0], err)
@@ -301,7 +301,7 @@ func TestNewConnection_MayReachLaggingMember(t *testing.T) {
 			observesLag := func() bool {
 				writeErr, readErr := tc.run(connect(), connect(), fmt.Sprint("new", numConns))
 				if writeErr != nil ||
-					readErr != nil && (tc.lagError == "" || !strings.Contains(readErr.Error(), tc.lagError)) {
+					(readErr != nil && (tc.lagError == "" || !strings.Contains(readErr.Error(), tc.lagError))) {
 					t.Fatalf("%s, %s: %v, then %v", tc.name, routeName, writeErr, readErr)
 				}
 				return readErr != nil

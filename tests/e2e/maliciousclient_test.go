@@ -134,7 +134,7 @@ func testMaliciousClients(t *testing.T, flags ...string) {
 				// An attack can stall a member. A client that is then redirected keeps its
 				// first connection for its watch.
 				n := harness.SumMetric(t, p, "parallax_proxy_connections")
-				return n == clients || n <= 2*clients && strings.Contains(string(p.Log()), "action=redirect")
+				return n == clients || (n <= 2*clients && strings.Contains(string(p.Log()), "action=redirect"))
 			})
 
 			rss := harness.MemoryUsage(t, p).RSS

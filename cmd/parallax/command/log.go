@@ -78,7 +78,7 @@ func (p *logPrinter) run(ctx context.Context) error {
 		statusErr, isRejected := errors.AsType[httpStatusError](err)
 		_, isFinal := errors.AsType[cli.ExitError](err)
 		switch {
-		case isFinal || err == nil && !p.follow:
+		case isFinal || (err == nil && !p.follow):
 			return err
 		case p.follow && ctx.Err() != nil:
 			return nil
@@ -86,7 +86,7 @@ func (p *logPrinter) run(ctx context.Context) error {
 			return cli.UsageErrorf("--after: %w", err)
 		case statusErr == http.StatusBadRequest:
 			p.after = 0 // the instance has restarted with its clock set back
-		case !p.follow || isRejected && !p.hasConnected:
+		case !p.follow || (isRejected && !p.hasConnected):
 			return cli.ExitError{Code: cli.ExitInconclusive, Err: fmt.Errorf("cannot read the divergence log: %w. "+
 				`Check that "parallax serve" is running without --shadow=false, and that --admin matches its `+
 				"--listen-admin-urls", err)}

@@ -65,7 +65,7 @@ func TestConnectionFlags_AreSharedByAllCommandsThatConnect(t *testing.T) {
 		}
 		want.VisitAll(func(shared *pflag.Flag) {
 			hasOwnMeaning := name == "check-snapshot" && shared.Name == "cluster"
-			if got := cmd.Flags().Lookup(shared.Name); got == nil || got.Usage != shared.Usage && !hasOwnMeaning {
+			if got := cmd.Flags().Lookup(shared.Name); got == nil || (got.Usage != shared.Usage && !hasOwnMeaning) {
 				t.Errorf("%s does not have the shared flag --%s", name, shared.Name)
 			}
 		})

@@ -215,7 +215,7 @@ func (inv *dataDirInventory) moveBack(id quorum.MemberID) error {
 	if owner == id && inv.hasMemberDir {
 		return nil
 	}
-	if inv.hasMemberDir || owner != 0 && owner != id {
+	if inv.hasMemberDir || (owner != 0 && owner != id) {
 		return fmt.Errorf("other data in %s is in the way of %s", live.memberDir, old.memberDir)
 	}
 	if _, err := inv.sys.Stat(old.databasePath()); err != nil {

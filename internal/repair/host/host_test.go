@@ -88,7 +88,7 @@ func (m *machine) run(commands ...command) {
 func (m *machine) fails(c command, want error) {
 	m.t.Helper()
 	err := c(m.t.Context(), &m.host)
-	if err == nil || want != nil && !errors.Is(err, want) {
+	if err == nil || (want != nil && !errors.Is(err, want)) {
 		m.t.Fatalf("got error %v, want %v", err, want)
 	}
 }

@@ -358,7 +358,7 @@ func (m *machine) Run(ctx context.Context, program string, args ...string) (stri
 	if component, ok := strings.CutPrefix(command,
 		"crictl pods -q --state ready --namespace kube-system --label component="); ok {
 		hasManifest := m.read(manifestDir+"/"+component+".yaml") != ""
-		if component == "etcd" && m.pod != "" || component != "etcd" && hasManifest {
+		if (component == "etcd" && m.pod != "") || (component != "etcd" && hasManifest) {
 			return fmt.Sprintf("pod%03d\n", m.podID), nil
 		}
 		return "", nil

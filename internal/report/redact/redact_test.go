@@ -107,7 +107,7 @@ func TestRedactor_WidensRangeToHideNames(t *testing.T) {
 		{"a", "\xff\xff1", "a", ""},
 	} {
 		from, to := r.Range([]byte(tt.start), []byte(tt.end))
-		if string(from) != tt.wantFrom || string(to) != tt.wantTo || tt.wantTo == "" && to != nil {
+		if string(from) != tt.wantFrom || string(to) != tt.wantTo || (tt.wantTo == "" && to != nil) {
 			t.Errorf("Range(%q, %q) = %q, %q; want %q, %q", tt.start, tt.end, from, to, tt.wantFrom, tt.wantTo)
 		}
 	}
@@ -126,7 +126,7 @@ func TestRedactor_WidensRangeToHideNames(t *testing.T) {
 		start, end := anyKey.Draw(t, "start"), anyKey.Draw(t, "end")
 
 		from, to := r.Range(start, end)
-		if bytes.Compare(from, start) > 0 || to != nil && bytes.Compare(to, end) < 0 {
+		if bytes.Compare(from, start) > 0 || (to != nil && bytes.Compare(to, end) < 0) {
 			t.Errorf("[%q, %q) is not contained in [%q, %q)", start, end, from, to)
 		}
 

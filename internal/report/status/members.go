@@ -39,7 +39,7 @@ func Members(tracker *cluster.Tracker) []report.Member {
 
 			// A member that has reconnected may have restarted with different
 			// data, so an earlier verification no longer counts.
-			if conn := member.Conn(); !probe.Reachable || conn != nil && !probe.VerifiedAt.Before(conn.OpenedAt()) {
+			if conn := member.Conn(); !probe.Reachable || (conn != nil && !probe.VerifiedAt.Before(conn.OpenedAt())) {
 				m.LastVerifiedAt.Time = probe.VerifiedAt
 			}
 			if probe.Reachable {
@@ -50,7 +50,7 @@ func Members(tracker *cluster.Tracker) []report.Member {
 			// term, so use the response with the highest term. Within a term, a
 			// member that knows the leader overrides one that does not.
 			term := probe.Status.GetRaftTerm()
-			if probe.Reachable && (term > highestTerm || term == highestTerm && leaderID == 0) {
+			if probe.Reachable && (term > highestTerm || (term == highestTerm && leaderID == 0)) {
 				leaderID, highestTerm = quorum.MemberID(probe.Status.GetLeader()), term
 			}
 		}

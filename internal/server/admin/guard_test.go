@@ -25,7 +25,7 @@ func TestRequestGuard_RejectsDNSRebinding(t *testing.T) {
 		} {
 			for _, path := range []string{"/metrics", "/livez"} {
 				result := doRequest(t, http.MethodGet, "http://"+address+path, func(r *http.Request) { r.Host = host })
-				if result.status != want || want == 421 && !strings.Contains(result.body, "DNS rebinding") {
+				if result.status != want || (want == 421 && !strings.Contains(result.body, "DNS rebinding")) {
 					t.Errorf("Host %q, %s: got %d %q, want %d", host, path, result.status, result.body, want)
 				}
 			}

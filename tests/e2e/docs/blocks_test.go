@@ -95,7 +95,7 @@ func splitCommands(source []byte, lines *text.Segments) (commands []docCommand) 
 			commands = append(commands, docCommand{line: lineNumber, text: line})
 		}
 		// A single-quoted string can also span several lines.
-		isQuoteOpen := strings.HasSuffix(line, "='\n") || inQuotes && !strings.Contains(line, "'")
+		isQuoteOpen := strings.HasSuffix(line, "='\n") || (inQuotes && !strings.Contains(line, "'"))
 		continued, inQuotes = continuedLine.MatchString(line) || isQuoteOpen, isQuoteOpen
 	}
 	return commands

@@ -228,7 +228,7 @@ func runInShell(t *testing.T, command string, wantCode int, want ...string) {
 	cmd := exec.CommandContext(t.Context(), "bash", "-c", fakeKubectl+command)
 	output, err := cmd.CombinedOutput()
 	out := string(output)
-	if cmd.ProcessState.ExitCode() != wantCode || wantCode == 0 && strings.Contains(out, "WARNING") {
+	if cmd.ProcessState.ExitCode() != wantCode || (wantCode == 0 && strings.Contains(out, "WARNING")) {
 		t.Errorf("%s: %v, want exit code %d\n%s", command, err, wantCode, out)
 	}
 	for _, substring := range want {

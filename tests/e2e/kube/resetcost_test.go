@@ -91,7 +91,7 @@ func startProbe(t *testing.T, plane *controlPlane, method, path string, body any
 	probe.Timeout = 0
 	probe.GoAtRate(probesPerSecond, scenarioTimeout, func(ctx context.Context, _ int) error {
 		status, _, err := plane.send(ctx, method, path, body)
-		if ctx.Err() != nil || err == nil && status < http.StatusMultipleChoices {
+		if ctx.Err() != nil || (err == nil && status < http.StatusMultipleChoices) {
 			return err
 		}
 		mu.Lock()

@@ -64,7 +64,7 @@ func (c *StrictClients) Go(round func(n int) error) {
 func (c *StrictClients) AllowDisconnects(n int64) { c.allowedDisconnects.Add(n) }
 
 func (c *StrictClients) tolerates(err error) bool {
-	return isTimeoutOrLeaderChange(err) || status.Code(err) == codes.Unavailable && c.allowedDisconnects.Add(-1) >= 0
+	return isTimeoutOrLeaderChange(err) || (status.Code(err) == codes.Unavailable && c.allowedDisconnects.Add(-1) >= 0)
 }
 
 // WaitForRounds waits until the clients have completed n more rounds in total.

@@ -73,7 +73,7 @@ func ExpectLeases() ExpectedFinding {
 // key is ignored unless KeyPrefix is set. An event that does not attribute the
 // divergence to any member also matches.
 func (f ExpectedFinding) matches(event parallax.IncidentEvent, key, member string) bool {
-	if names := event.DivergentMemberNames(); !event.IsFinding() || names != "" && names != member {
+	if names := event.DivergentMemberNames(); !event.IsFinding() || (names != "" && names != member) {
 		return false
 	}
 	if f.KeyPrefix == "" {

@@ -58,7 +58,7 @@ func (tr trigger) repeatUntilDivergent(ctx context.Context, t *trial, m *cluster
 		if t.isControl && offset != 0 {
 			return errors.New("the member diverged in the control")
 		}
-		if offset != 0 || t.isControl && n == controlAttempts {
+		if offset != 0 || (t.isControl && n == controlAttempts) {
 			return nil
 		}
 	}

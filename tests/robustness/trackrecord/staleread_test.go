@@ -56,7 +56,7 @@ func reproduce20418(ctx context.Context, t *trial) (string, error) {
 			continue
 		}
 		numCompleted++
-		if anomaly != "" || t.isControl && numCompleted == numControlAttempts {
+		if anomaly != "" || (t.isControl && numCompleted == numControlAttempts) {
 			return anomaly, nil
 		}
 	}

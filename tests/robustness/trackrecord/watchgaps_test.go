@@ -94,7 +94,7 @@ func attempt17529(ctx context.Context, t *trial) (string, error) {
 	}
 
 	resp, err := s.receiveUntil(func(resp *pb.WatchResponse) bool {
-		return resp.CompactRevision != 0 || hasEvents(resp) && string(resp.Events[0].Kv.Key) == key
+		return resp.CompactRevision != 0 || (hasEvents(resp) && string(resp.Events[0].Kv.Key) == key)
 	})
 	if err != nil || resp.CompactRevision != 0 {
 		return "", err
