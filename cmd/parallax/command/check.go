@@ -29,15 +29,16 @@ func NewCheck(localSystem etcdclient.System, stdout, stderr io.Writer) *cobra.Co
   sudo parallax check
 
   # Check any cluster. One endpoint is enough, because Parallax discovers the other members
-  parallax check --endpoints https://10.0.0.1:2379 --cacert ca.crt --cert client.crt --key client.key
+  parallax check --endpoints https://10.0.0.1:2379 \
+    --cacert ca.crt --cert client.crt --key client.key
 
   # Keep the report and a snapshot of each member for a bug report
   parallax check --save evidence
 
   # After an upgrade or a restore, wait for all members to catch up before comparing them
   parallax check --wait 10m`,
-		Long: `The check compares revisions, leases and member lists. It then streams a snapshot from each member in
-turn, verifies its pages and the member's index, and compares the history of every key, the users
+		Long: `The check compares revisions, leases and member lists. It then streams a snapshot from each member
+in turn, verifies its pages and the member's index, and compares the history of every key, the users
 and the roles. That is as safe as "etcdctl snapshot save": it modifies nothing, and cannot crash a
 damaged member. Do not defragment a member in the meantime. With --prefix, only the revisions and
 the selected keys are compared.

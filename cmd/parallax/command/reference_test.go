@@ -54,6 +54,33 @@ func TestHelp_StartsWithSummaryAndHasExamples(t *testing.T) {
 	}
 }
 
+func TestHelp_FitsIn100Columns(t *testing.T) {
+	for _, cmd := range allCommands(t) {
+		for line := range strings.SplitSeq(helpText(cmd), "\n") {
+			if len(line) > 100 {
+				t.Errorf("%s: a line has %d columns: %s", cmd.CommandPath(), len(line), line)
+			}
+		}
+	}
+}
+
+func TestHelp_GroupsServeFlagsAsInReference(t *testing.T) {
+	serve, _, err := allCommands(t)[0].Find([]string{"serve"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	help := helpText(serve)
+	for _, section := range config.Default().FlagSections() {
+		_, group, _ := strings.Cut(help, "\n"+section.Name()+":")
+		group, _, _ = strings.Cut(group, "\n\n")
+		section.VisitAll(func(f *pflag.Flag) {
+			if !f.Hidden && !strings.Contains(group, "\n      --"+f.Name+" ") {
+				t.Errorf("--%s is not listed under %q", f.Name, section.Name())
+			}
+		})
+	}
+}
+
 func TestConnectionFlags_AreSharedByAllCommandsThatConnect(t *testing.T) {
 	want := pflag.NewFlagSet("", pflag.ContinueOnError)
 	config.RegisterConnectionFlags(want)

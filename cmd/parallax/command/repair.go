@@ -24,8 +24,8 @@ func NewRepair(localSystem etcdclient.System, stdout, stderr io.Writer) *cobra.C
   parallax repair remove --manual --member m3 --endpoints https://10.0.0.1:2379
   parallax repair rejoin --manual --member m3 --endpoints https://10.0.0.1:2379`,
 		Long: `A repair replaces one member with a new one that copies its data from the leader. The other members
-must be a majority, and must agree. The commands ask before they change anything, delete no data, and
-never write a key. If one is interrupted, run it again. See "parallax runbook repair".`,
+must be a majority, and must agree. The commands ask before they change anything, delete no data,
+and never write a key. If one is interrupted, run it again. See "parallax runbook repair".`,
 	})
 
 	// add adds a subcommand with the shared flags, and returns their values.
@@ -56,11 +56,12 @@ never write a key. If one is interrupted, run it again. See "parallax runbook re
   sudo parallax repair remove
 
   # If the member is down, name another
-  sudo parallax repair remove --endpoints https://10.0.0.1:2379 --cacert ca.crt --cert client.crt --key client.key`,
-		Long: `The command saves a snapshot of the data to keep, stops the member, moves its data aside, compares the
-other members, lists the writes that only this member had, and removes it. It asks before the stop
-and before the removal. On a kubeadm node, it also stops kube-apiserver, unless the node's proxy
-already protects it from the member.
+  sudo parallax repair remove --endpoints https://10.0.0.1:2379 \
+    --cacert ca.crt --cert client.crt --key client.key`,
+		Long: `The command saves a snapshot of the data to keep, stops the member, moves its data aside, compares
+the other members, lists the writes that only this member had, and removes it. It asks before the
+stop and before the removal. On a kubeadm node, it also stops kube-apiserver, unless the node's
+proxy already protects it from the member.
 
 A member that responds is removed only if it differs from the majority.`,
 	}

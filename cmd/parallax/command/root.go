@@ -90,6 +90,9 @@ func RunOn(ctx context.Context, system etcdclient.System, args []string, stdout,
 	return ExitFailure
 }
 
+// helpWidth is the maximum length of a line of help, in columns.
+const helpWidth = 100
+
 // newRoot returns the parallax command with all of its subcommands. The
 // serve command writes to rawStdout, because it handles write errors itself.
 // So does repair. All other commands write to stdout.
@@ -116,7 +119,8 @@ clients. Its checks never modify your data.`,
 	root.SetOut(stdout)
 	root.SetErr(stderr)
 	root.SetVersionTemplate("{{.Version}}\n")
-	root.SetUsageTemplate(strings.ReplaceAll(root.UsageTemplate(), ".FlagUsages ", ".FlagUsagesWrapped 100 "))
+	wrappedUsages := fmt.Sprintf(".FlagUsagesWrapped %d ", helpWidth)
+	root.SetUsageTemplate(strings.ReplaceAll(root.UsageTemplate(), ".FlagUsages ", wrappedUsages))
 	root.SetFlagErrorFunc(explainFlagError)
 	root.Flags().Bool("version", false, "print the version of Parallax")
 

@@ -1,6 +1,7 @@
 package command
 
 import (
+	"fmt"
 	"io"
 	"strings"
 
@@ -30,8 +31,8 @@ func newServe(environ []string, stdout io.Writer, stderr *server.AsyncWriter) *c
 log to stdout as one JSON object per line, and all other log messages to stderr.
 
 With --listen-client-urls, Parallax also relays client connections to etcd. List every member in
---endpoints, because clients are routed only to those endpoints. A member on the same host is
-preferred.
+--endpoints, or set --failover-to-discovered, because clients are otherwise routed only to the
+listed ones. A member on the same host is preferred.
 
 Authentication:
   --user and --password-file are used only for Parallax's own requests. They are never applied to
@@ -75,9 +76,10 @@ Exit codes:
 }
 
 // addServeFlags adds the flags of the serve command to cmd. It also sets up
-// shell completion for their values.
+// their help, and shell completion for their values.
 func addServeFlags(cmd *cobra.Command) {
 	config.RegisterFlags(cmd.Flags())
+	cmd.SetUsageFunc(printGroupedUsage)
 	cmd.Flags().VisitAll(func(flag *pflag.Flag) {
 		// The type name of an enum flag lists its values, as in "text|json".
 		if values := strings.Split(flag.Value.Type(), "|"); len(values) > 1 {
@@ -86,4 +88,34 @@ func addServeFlags(cmd *cobra.Command) {
 				cobra.FixedCompletions(values, cobra.ShellCompDirectiveNoFileComp))
 		}
 	})
+}
+
+// printGroupedUsage prints the usage of a command that has the flags of serve. It
+// groups them as the configuration reference does.
+func printGroupedUsage(cmd *cobra.Command) error {
+	var groups []*pflag.FlagSet
+	isGrouped := make(map[string]bool)
+	for _, section := range config.Default().FlagSections() {
+		group := pflag.NewFlagSet(section.Name(), pflag.ContinueOnError)
+		section.VisitAll(func(option *pflag.Flag) {
+			group.AddFlag(cmd.Flags().Lookup(option.Name))
+			isGrouped[option.Name] = true
+		})
+		groups = append(groups, group)
+	}
+	others := pflag.NewFlagSet("Other flags", pflag.ContinueOnError)
+	cmd.Flags().VisitAll(func(flag *pflag.Flag) {
+		if !isGrouped[flag.Name] {
+			others.AddFlag(flag)
+		}
+	})
+
+	var b strings.Builder
+	fmt.Fprintf(&b, "Usage:\n  %s\n\nExamples:\n%s\n", cmd.UseLine(), cmd.Example)
+	for _, group := range append(groups, others) {
+		group.SortFlags = false
+		fmt.Fprintf(&b, "\n%s:\n%s", group.Name(), group.FlagUsagesWrapped(helpWidth))
+	}
+	_, err := io.WriteString(cmd.OutOrStderr(), b.String())
+	return err
 }
