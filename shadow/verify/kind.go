@@ -88,10 +88,13 @@ func (s State) modRevision() int64 {
 // write gives its revision to the next, so among equals, the majority's write is first.
 func CompareByWrite(a, b Finding) int {
 	rank := func(f Finding) int {
-		if majority := f.Majority(); majority != nil && majority.modRevision() >= f.WriteRevision {
-			return 0
+		switch majority := f.Majority(); {
+		case majority == nil || majority.modRevision() < f.WriteRevision:
+			return 2
+		case majority.modRevision() > f.WriteRevision:
+			return 1 // the key has been overwritten, so the write could be either side's
 		}
-		return 1
+		return 0
 	}
 	return cmp.Or(cmp.Compare(a.WriteRevision, b.WriteRevision), cmp.Compare(rank(a), rank(b)))
 }

@@ -42,3 +42,16 @@ func TestJudge(t *testing.T) {
 		})
 	}
 }
+
+// Member 3 skips the write at revision 45, and gives that revision to a busy key.
+func TestCompareByWrite_PutsSkippedWriteFirst(t *testing.T) {
+	finding := func(majorityRevision int64) Finding {
+		majority := Group{Members: ids{1, 2}, State: State{KV: &KV{ModRevision: majorityRevision}}}
+		return Finding{WriteRevision: 45, Divergent: ids{3}, Groups: []Group{majority, {Members: ids{3}}}}
+	}
+	for name, busy := range map[string]Finding{"older": finding(41), "overwritten": finding(90)} {
+		if got := CompareByWrite(finding(45), busy); got >= 0 {
+			t.Errorf("compared with a key that is %s on the majority: got %d, want a negative number", name, got)
+		}
+	}
+}
