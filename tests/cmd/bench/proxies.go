@@ -66,6 +66,8 @@ const (
 )
 
 var (
+	haproxyConfig = proxyConfig{haproxyName, "HAProxy in TCP mode", haproxyCommand}
+
 	shadowOffConfig = proxyConfig{shadowOffName, "**Parallax**, `--shadow=false`", parallaxCommand("--shadow=false")}
 
 	defaultParallaxConfig = proxyConfig{parallaxName, "**Parallax**, defaults", parallaxCommand(disableScanFlag)}
@@ -78,7 +80,7 @@ var allProxyConfigs = []proxyConfig{
 	{relayName, "plain Go relay (`io.Copy`)", tcpRelayCommand},
 	{"relay-again", "the same relay again, to show the noise", tcpRelayCommand},
 	{"gateway", "`etcd gateway`", etcdGatewayCommand},
-	{haproxyName, "HAProxy in TCP mode", haproxyCommand},
+	haproxyConfig,
 	{"grpc-proxy", "`etcd grpc-proxy`", etcdGRPCProxyCommand},
 	shadowOffConfig,
 	{pausedName, "**Parallax**, reads paused, tap on", pausedParallaxCommand},

@@ -44,7 +44,7 @@ const raisedLimitFlag = "--shadow-max-reads-per-second=200"
 func newSections(proxies []proxyConfig, workloads []workload, baseline string) []*section {
 	const units = " CPU is in ms per second. Extra CPU is the difference from `--shadow=false`."
 	var (
-		proxyCPUColumn        = column{figure: proxyCPU, title: "Parallax CPU"}
+		proxyCPUColumn        = column{figure: proxyCPU, title: "proxy CPU"}
 		proxyExtraCPUColumn   = column{figure: proxyCPU, title: "Parallax extra CPU", isExtra: true}
 		membersCPUColumn      = column{figure: membersCPU, title: "CPU of all members"}
 		membersExtraCPUColumn = column{figure: membersCPU, title: "their extra CPU", isExtra: true}
@@ -67,7 +67,7 @@ func newSections(proxies []proxyConfig, workloads []workload, baseline string) [
 	}, {
 		name:        "typical",
 		description: "100 puts per second to distinct keys of 1 KiB, at the default limits." + units,
-		proxies:     []proxyConfig{shadowOffConfig, defaultParallaxConfig},
+		proxies:     []proxyConfig{haproxyConfig, shadowOffConfig, defaultParallaxConfig},
 		baseline:    parallaxName + olderSuffix,
 		workloads: []workload{{name: "put", measure: measureTypicalCluster, columns: []column{
 			proxyCPUColumn, proxyExtraCPUColumn, membersCPUColumn, membersExtraCPUColumn,

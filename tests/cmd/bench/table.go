@@ -47,7 +47,7 @@ func (t resultTable) values(proxy string, col column) []float64 {
 	if !col.isExtra {
 		return values
 	}
-	if proxy == shadowOffName {
+	if proxy == shadowOffName || proxy == haproxyName {
 		return nil
 	}
 	for round := range values {

@@ -242,8 +242,11 @@ func (p *runningProxy) waitForMembers(ctx context.Context, n int) error {
 	})
 }
 
-// scrapeMetrics returns the current Prometheus samples of Parallax.
+// scrapeMetrics returns the current Prometheus samples of Parallax. Other proxies have none.
 func (p *runningProxy) scrapeMetrics(ctx context.Context) (map[string]float64, error) {
+	if p.adminURL == "" {
+		return map[string]float64{}, nil
+	}
 	return scrape(ctx, p.adminURL)
 }
 
