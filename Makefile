@@ -154,6 +154,11 @@ bench: haproxy ## Measure the cost of Parallax and of other proxies, and what a
 		-baseline gateway -rows relay,gateway,haproxy,grpc-proxy,parallax-off,parallax-paused,parallax \
 		-workloads get,put,list-500,watch-1000
 
+.PHONY: plot
+plot: ## Draw docs/images/lost-writes.svg from the output of
+## "make bench", which must be saved in the file RESULTS.
+	$(GO) run -C tools/plot . '$(abspath $(RESULTS))' '$(CURDIR)/docs/images/lost-writes.svg'
+
 ##@ Test
 
 # RUN is not expanded, because it may contain dollar signs.
