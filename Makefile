@@ -110,11 +110,23 @@ image: $(RELEASE_BINARIES)
 $(RELEASE_BINARIES): bin/parallax-%:
 	$(PIN_TOOLCHAIN) GOOS=$(word 1,$(subst -, ,$*)) GOARCH=$(word 2,$(subst -, ,$*)) $(BUILD) -o $@ ./cmd/parallax
 
+# The demo and the tests with real etcd do not compile on other systems.
+.PHONY: require-linux
+require-linux:
+	@test "$$(uname -s)" = Linux || { \
+		echo '"make $(MAKECMDGOALS)" needs Linux. Run it in a Linux virtual machine or container.' >&2; exit 1; }
+demo bench test test-long test-race test-race-short test-e2e test-robustness test-kubernetes: require-linux
+
 .PHONY: demo
 demo: ## Show what a real etcd bug does to clients, directly and
 ## through Parallax. KEEP=1 leaves Parallax and etcd running.
 	@echo "Building the demo..."
-	@cd tests && $(GO) build -o bin/demo ./cmd/demo && exec bin/demo $(if $(KEEP),--keep)
+	@$(GO) build -C tests -o bin/demo ./cmd/demo && exec tests/bin/demo $(if $(KEEP),--keep=bin/demo)
+
+.PHONY: demo-stop
+demo-stop: ## Stop a demo that was started with KEEP=1, and delete its files.
+	@if test -x bin/demo/democtl; then bin/demo/democtl stop parallax m1 m2 m3; fi
+	rm -rf bin/demo
 
 # The Prometheus operator cannot read a rules file, and Kustomize cannot turn
 # one into a PrometheusRule.

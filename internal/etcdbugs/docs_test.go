@@ -14,8 +14,8 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
-const countsFormat = "Of %d known correctness bugs in etcd, detection is shown for %d, inferred for %d, " +
-	"and %d are undetected."
+const countsFormat = "Of %d known correctness bugs in etcd, tests show that Parallax detects %d. " +
+	"It should detect another %d, and misses %d."
 
 const pageIntroduction = `<!-- Generated from internal/etcdbugs by "make generate". Do not edit. -->
 

@@ -135,7 +135,7 @@ func installRelease(t *testing.T) {
 		n.writeFile(t, "parallax-image.tar", readFile(t, repoRoot+"/bin/parallax-image.tar"))
 		n.writeFile(t, "bin/parallax", readFile(t, repoRoot+"/bin/parallax-linux-amd64"))
 		n.run(t, kubernetesPage.block(t, "images import"))
-		n.run(t, "install bin/parallax /usr/local/bin/")
+		n.run(t, kubernetesPage.block(t, "install bin/parallax"))
 	}
 }
 

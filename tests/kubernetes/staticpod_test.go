@@ -56,11 +56,12 @@ func testStaticPod(t *testing.T) {
 func testInstall(t *testing.T) {
 	installObserver(t)
 	for _, n := range nodes {
+		n.run(t, kubernetesPage.block(t, "--cluster-name="))
 		n.run(t, kubernetesPage.block(t, "/usr/local/sbin/parallax-back"))
 	}
 	cp1.waitFor(t, kubernetesPage.block(t, "parallax=static-pod"), "cp1 +1/1", "cp2 +1/1", "cp3 +1/1")
 	for _, n := range nodes {
-		n.waitFor(t, "parallax status", consistent)
+		n.waitFor(t, "parallax status", consistent, "^prod-eu-3: ")
 	}
 	cp1.waitFor(t, observerStatus(t), consistent)
 	cp1.run(t, kubernetesPage.block(t, "delete -k deploy/kubernetes/observer"))
@@ -79,6 +80,7 @@ func writeManifest(t *testing.T, n node, extraFlags ...string) {
 func testRouteTraffic(t *testing.T) {
 	configureAPIServers(t, kubernetesPage.block(t, "name: etcd-servers-overrides"))
 	regenerateAPIServer(t, cp1)
+	t.Log(cp1.waitFor(t, "parallax status", consistent)) // the guide shows this output
 	configureAPIServers(t, kubernetesPage.block(t, "name: etcd-servers,"))
 	for _, n := range nodes {
 		regenerateAPIServer(t, n)

@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
@@ -17,7 +16,6 @@ import (
 
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
-	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
 // runTimeout limits the steps after the build, which take a few seconds on an
@@ -33,11 +31,12 @@ type demo struct {
 	opts options
 
 	// Each route has its own cluster, so that the clients of one cannot affect
-	// the results of the other.
-	direct, proxied route
+	// the results of another.
+	direct, proxied, majority route
 
-	parallax     *parallax.Process
-	dir          string // holds the data and the logs
+	// numUnprotected counts the responses that the third route relayed without a majority.
+	numUnprotected int64
+
 	parallaxPath string
 	etcdctlPath  string
 
@@ -49,6 +48,9 @@ type demo struct {
 // runSteps runs the demo, and returns the time from sending the transaction
 // until Parallax reported the divergent key.
 func (d *demo) runSteps(ctx context.Context) (time.Duration, error) {
+	if err := d.createKeepDir(); err != nil {
+		return 0, err
+	}
 	if err := d.buildBinaries(ctx); err != nil {
 		return 0, err
 	}
@@ -58,10 +60,10 @@ func (d *demo) runSteps(ctx context.Context) (time.Duration, error) {
 		return 0, err
 	}
 
-	d.printHeading("Trigger a real bug in both clusters: https://github.com/etcd-io/etcd/issues/18667")
+	d.printHeading("Trigger a real bug in each cluster: https://github.com/etcd-io/etcd/issues/18667")
 	d.printf("One transaction writes %s and reads at a future revision.\n"+
 		"%s rejects it, but the other two members apply the write.", checkoutKey, d.direct.local().Name)
-	if err := d.onBothRoutes(ctx, (*route).triggerBug); err != nil {
+	if err := d.onAllRoutes(ctx, (*route).triggerBug); err != nil {
 		return 0, err
 	}
 	latency, err := d.waitForDetection(ctx)
@@ -74,24 +76,39 @@ func (d *demo) runSteps(ctx context.Context) (time.Duration, error) {
 		}
 	}
 	d.printHarm()
-
-	// The other figures depend on the speed of the host.
-	if n := d.proxied.harm.StaleEntries; n > 0 {
-		return 0, fmt.Errorf("%d cache entries are stale, although Parallax has reset the watches", n)
-	}
-	if d.direct.harm.StaleEntries == 0 {
-		return 0, errors.New("the direct client's cache should lack the key, so the measurement has failed")
+	if err := d.checkHarm(); err != nil {
+		return 0, err
 	}
 	d.completed = ctx.Err() == nil && d.writeErr == nil
 	return latency, nil
 }
 
-// onBothRoutes calls f for both routes at the same time.
-func (d *demo) onBothRoutes(ctx context.Context, f func(*route, context.Context) error) error {
-	var group errgroup.Group
-	group.Go(func() error { return f(&d.direct, ctx) })
-	group.Go(func() error { return f(&d.proxied, ctx) })
-	return group.Wait()
+// checkHarm checks the figures that do not depend on the speed of the host.
+func (d *demo) checkHarm() error {
+	if n := d.proxied.harm.StaleEntries + d.majority.harm.StaleEntries; n > 0 {
+		return fmt.Errorf("%d cache entries are stale, although Parallax has reset the watches", n)
+	}
+	if d.direct.harm.StaleEntries == 0 {
+		return errors.New("the direct client's cache should lack the key, so the measurement has failed")
+	}
+	if n := d.majority.harm.LostWrites; n > 0 && d.numUnprotected == 0 {
+		return fmt.Errorf("%d writes were lost, although every response waited for a majority", n)
+	}
+	return nil
+}
+
+// onAllRoutes runs the steps in order, each on all routes at the same time.
+func (d *demo) onAllRoutes(ctx context.Context, steps ...func(*route, context.Context) error) error {
+	for _, step := range steps {
+		var group errgroup.Group
+		for _, r := range []*route{&d.direct, &d.proxied, &d.majority} {
+			group.Go(func() error { return step(r, ctx) })
+		}
+		if err := group.Wait(); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // buildBinaries builds Parallax, etcd and etcdctl, unless they are already up
@@ -116,83 +133,32 @@ func (d *demo) buildBinaries(ctx context.Context) error {
 }
 
 // startRoutes starts the clusters, Parallax and the clients.
-func (d *demo) startRoutes(ctx context.Context) (err error) {
-	d.printHeading("Run the same workload on two three-member clusters of etcd " + binary.Etcd36)
-	d.dir, err = os.MkdirTemp("", "parallax-demo-")
-	if err != nil {
+func (d *demo) startRoutes(ctx context.Context) error {
+	d.printHeading("Run the same workload on three clusters of etcd " + binary.Etcd36 + ", each with three members")
+	if err := d.onAllRoutes(ctx, (*route).startCluster, (*route).startProxy); err != nil {
 		return err
 	}
-	err = d.onBothRoutes(ctx, func(r *route, ctx context.Context) error {
-		return r.startCluster(ctx, d.dir, d.opts.keepRunning && r == &d.proxied)
-	})
-	if err != nil {
-		return err
+	local := d.direct.local().Name
+	d.printf("%d clients send %d conditional writes per second, mostly to %d keys. They also list and watch.\n"+
+		"Like kubeadm's kube-apiserver, they use one member, %s. (Clients of all three lose fewer writes.)\n"+
+		"They reach it directly in the first cluster, and through these proxies in the others:",
+		numClients, writesPerSecond, numKeys, local)
+	for _, r := range []*route{&d.proxied, &d.majority} {
+		d.printCommand(fmt.Sprintf("parallax serve --endpoints=$%s %s ...",
+			strings.ToUpper(local), strings.Join(r.proxyFlags, " ")))
 	}
 
-	d.printf("%d clients send %d conditional writes and %d lists per second, and one keeps a watch cache.\n"+
-		"Like kubeadm's kube-apiserver, they use one member, %s. (Clients of all three lose fewer writes.)\n"+
-		"They reach it directly in one cluster, and through Parallax in the other:",
-		numClients, writesPerSecond, listsPerSecond, d.direct.local().Name)
-	if err := d.startParallax(ctx); err != nil {
+	if err := d.majority.proxy.WaitProtected(ctx); err != nil {
 		return err
 	}
-	if err := d.startProxiedLoad(ctx); err != nil {
+	if err := d.onAllRoutes(ctx, (*route).startClients, (*route).warmUp); err != nil {
 		return err
 	}
-	if err := d.direct.startLoad(ctx, d.direct.local().ClientURL); err != nil {
-		return err
-	}
-	if err := d.onBothRoutes(ctx, (*route).warmUp); err != nil {
-		return err
-	}
-	if records := d.parallax.Records(); len(records) > 0 {
+	if records := slices.Concat(d.proxied.proxy.Records(), d.majority.proxy.Records()); len(records) > 0 {
 		return fmt.Errorf("a divergence was reported for a healthy cluster; please report this as a Parallax bug\n%s",
 			records[0].Raw)
 	}
 	return nil
-}
-
-// startParallax starts a proxy that routes clients as the static Pod for kubeadm
-// does, and waits until it has compared the members.
-func (d *demo) startParallax(ctx context.Context) (err error) {
-	local := d.proxied.local()
-	opts := parallax.Options{
-		Endpoints: []string{local.ClientURL},
-		Flags:     []string{"--failover-to-discovered", "--reset-watches"},
-	}
-	if d.opts.keepRunning {
-		opts.KeepDir = d.dir
-	}
-	d.printCommand(fmt.Sprintf("parallax serve --endpoints=$%s %s ...",
-		strings.ToUpper(local.Name), strings.Join(opts.Flags, " ")))
-	d.parallax, err = parallax.Start(ctx, opts)
-	if err != nil {
-		return err
-	}
-	return d.parallax.WaitMetrics(ctx, "Parallax to compare the members", func(samples map[string]float64) bool {
-		return parallax.Sum(samples, "parallax_scan_verdict", `verdict="consistent"`) > 0
-	})
-}
-
-// startProxiedLoad starts the clients of Parallax. It starts over if one reaches
-// another member than the local one, because that client would escape the bug.
-func (d *demo) startProxiedLoad(ctx context.Context) error {
-	const metric = "parallax_proxy_member_connections"
-	label := fmt.Sprintf("etcd_endpoint=%q", d.proxied.local().ClientURL)
-	return wait.Until(ctx, "all clients to reach the local member", func() error {
-		d.proxied.stopLoad()
-		if err := d.proxied.startLoad(ctx, d.parallax.ClientURL); err != nil {
-			return err
-		}
-		samples, err := d.parallax.Metrics(ctx)
-		if err != nil {
-			return err
-		}
-		if local, all := parallax.Sum(samples, metric, label), parallax.Sum(samples, metric); local < all {
-			return fmt.Errorf("it has %v of %v connections", local, all)
-		}
-		return nil
-	})
 }
 
 // waitForDetection waits for Parallax to report the divergent key, checks that it
@@ -200,7 +166,7 @@ func (d *demo) startProxiedLoad(ctx context.Context) error {
 func (d *demo) waitForDetection(ctx context.Context) (time.Duration, error) {
 	ctx, cancel := context.WithTimeout(ctx, d.opts.detectionTimeout)
 	defer cancel()
-	record, err := d.parallax.WaitRecord(ctx, func(r parallax.Record) bool {
+	record, err := d.proxied.proxy.WaitRecord(ctx, func(r parallax.Record) bool {
 		event := r.Decode()
 		return event.Key == checkoutKey && len(event.Divergent) > 0
 	})
@@ -218,18 +184,14 @@ func (d *demo) waitForDetection(ctx context.Context) (time.Duration, error) {
 	return latency, nil
 }
 
-// finishLoads ends both workloads once Parallax has reset the watches.
+// finishLoads ends all workloads once both proxies have reset the watches.
 func (d *demo) finishLoads(ctx context.Context) error {
-	err := wait.Until(ctx, "Parallax to reset the watches", func() error {
-		if !d.proxied.load.HasReloaded(1) {
-			return errors.New("the cache has not reloaded")
-		}
-		return nil
-	})
-	if err != nil {
+	if err := d.onAllRoutes(ctx, (*route).waitForReset, (*route).finishLoad); err != nil {
 		return err
 	}
-	return d.onBothRoutes(ctx, (*route).finishLoad)
+	status, err := d.majority.proxy.Majority(ctx)
+	d.numUnprotected = status.Unprotected
+	return err
 }
 
 func (d *demo) showHealth(ctx context.Context) error {
@@ -247,7 +209,7 @@ func (d *demo) showLog(ctx context.Context) error {
 	return d.runCommand(ctx, command{
 		path: d.parallaxPath,
 		args: []string{"log"},
-		env:  []string{"PARALLAX_LISTEN_ADMIN_URLS=" + d.parallax.AdminURL},
+		env:  []string{"PARALLAX_LISTEN_ADMIN_URLS=" + d.proxied.proxy.AdminURL},
 		grep: regexp.MustCompile("checkout|drained|reset"),
 	})
 }
@@ -255,9 +217,11 @@ func (d *demo) showLog(ctx context.Context) error {
 func (d *demo) printHarm() {
 	d.printHeading(fmt.Sprintf("Compare what the clients saw, until %.1f s after the bug",
 		d.direct.finishedAt.Sub(d.direct.triggeredAt).Seconds()))
-	const format = "%-26s %12v %18v"
-	row := func(title string, cell func(*route) any) { d.printf(format, title, cell(&d.direct), cell(&d.proxied)) }
-	d.printf(format, "", "Directly", "Through Parallax")
+	const format = "%-24s %13v %18v %26v"
+	row := func(title string, cell func(*route) any) {
+		d.printf(format, title, cell(&d.direct), cell(&d.proxied), cell(&d.majority))
+	}
+	d.printf(format, "", "Directly", "Through Parallax", "With --wait-for-majority")
 	row("Last response from "+d.direct.local().Name, func(r *route) any {
 		return fmt.Sprintf("%+d ms", r.harm.LastServed[r.local().ID].ResponseAt.Sub(r.triggeredAt).Milliseconds())
 	})
@@ -265,46 +229,23 @@ func (d *demo) printHarm() {
 	row("Wrong lists", func(r *route) any { return fmt.Sprint(r.harm.WrongReads, " of ", r.harm.Reads) })
 	row("Acknowledged writes lost", func(r *route) any { return fmt.Sprint(r.harm.LostWrites, " of ", r.harm.Writes) })
 	row("Stale cache entries", func(r *route) any { return r.harm.StaleEntries })
-}
-
-// printKeepInstructions prints the URL of the status page, followed by shell
-// commands for inspecting and finally stopping the processes that --keep leaves
-// running.
-func (d *demo) printKeepInstructions() {
-	d.printHeading("Explore Parallax and its cluster, which are still running")
-	d.printf("Open the status page, and try these commands. The last one stops and deletes everything.")
-
-	etcdctlDir := filepath.Dir(d.etcdctlPath)
-	parallaxDir := filepath.Dir(d.parallaxPath)
-	pids := strings.Trim(fmt.Sprint(append(d.proxied.cluster.PIDs(), d.parallax.PID())), "[]")
-	lines := []string{
-		d.parallax.AdminURL + "/",
-		// Set PARALLAX_ENDPOINTS rather than ETCDCTL_ENDPOINTS, because etcdctl
-		// rejects the --endpoints flag if its own variable is set as well.
-		fmt.Sprintf("export PATH=%s:%s:$PATH PARALLAX_ENDPOINTS=%s PARALLAX_LISTEN_ADMIN_URLS=%s",
-			parallaxDir, etcdctlDir, strings.Join(d.proxied.cluster.Endpoints(), ","), d.parallax.AdminURL),
-		"parallax check",
-		fmt.Sprintf("kill -9 %s; rm -rf %s", pids, d.dir),
-	}
-	for _, line := range lines {
-		d.printIndented(styleCyan, line)
+	if d.numUnprotected > 0 {
+		d.printf("With --wait-for-majority, %d responses were unprotected, because the other members were late.",
+			d.numUnprotected)
 	}
 }
 
 // finish stops all clients and processes, and removes their files. With --keep,
-// it leaves Parallax and its cluster running, and prints instructions instead.
+// it leaves the second route's cluster and proxy running.
 func (d *demo) finish() error {
-	d.direct.stopLoad()
-	d.proxied.stopLoad()
-	err := d.direct.stopCluster()
-	if d.opts.keepRunning && d.completed {
-		d.printKeepInstructions()
-		return err
+	err := errors.Join(d.direct.stop(), d.majority.stop())
+	if err == nil && d.proxied.keepDir != "" && d.completed {
+		err = d.keep()
+		if err == nil {
+			return nil
+		}
 	}
-	if d.parallax != nil {
-		err = errors.Join(err, d.parallax.Close())
-	}
-	return errors.Join(err, d.proxied.stopCluster(), os.RemoveAll(d.dir))
+	return errors.Join(err, d.proxied.stop(), os.RemoveAll(d.proxied.keepDir))
 }
 
 // printParallaxLogTail prints the end of Parallax's log, which may explain why
@@ -312,6 +253,6 @@ func (d *demo) finish() error {
 func (d *demo) printParallaxLogTail() {
 	const maxLines = 16
 	d.printf("\nParallax did not report the divergence in time. These are the last lines of its log:")
-	lines := bytes.SplitAfter(d.parallax.Log(), []byte("\n"))
+	lines := bytes.SplitAfter(d.proxied.proxy.Log(), []byte("\n"))
 	d.printOutput(string(bytes.Join(lines[max(0, len(lines)-maxLines):], nil)))
 }

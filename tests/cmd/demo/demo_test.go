@@ -4,9 +4,7 @@ import (
 	"bufio"
 	"bytes"
 	"context"
-	"errors"
 	"io"
-	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -17,6 +15,8 @@ import (
 	"time"
 
 	"go.uber.org/goleak"
+
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 // runAsDemoEnvVar names the environment variable that makes the test binary run
@@ -30,28 +30,25 @@ func TestMain(m *testing.M) {
 	goleak.VerifyTestMain(m)
 }
 
-var (
-	// successLineRE matches the last line of a successful demo.
-	successLineRE = regexp.MustCompile(`(?m)^demo: Parallax named the key and the member in \d+ ms\n\z`)
+// successLineRE matches the last line of a successful demo.
+var successLineRE = regexp.MustCompile(`(?m)^demo: Parallax named the key and the member in \d+ ms\n\z`)
 
-	// keepInstructionsRE captures the status page URL and the three shell
-	// commands that --keep prints.
-	keepInstructionsRE = regexp.MustCompile(
-		`(?m)^   (http://\S+/)\n   (export .*)\n   (parallax check)\n   (kill -9 .*; rm -rf .*)\n`)
-)
+// keepFlag is what "make demo KEEP=1" passes.
+const keepFlag = "--keep=bin/demo"
 
-// With --keep, etcd and Parallax keep running after the demo exits, and the
-// commands that it prints work. CI covers the demo without --keep by running
-// "make demo".
-func TestDemo_KeepFlagLeavesUsableCluster(t *testing.T) {
+// With --keep, etcd and Parallax keep running after the demo exits, and the commands in
+// docs/operations.md work. CI covers the demo without --keep by running "make demo".
+func TestDemo_KeptClusterSupportsRehearsals(t *testing.T) {
 	t.Parallel()
-	d := startDemo(t, "--keep")
+	testutil.RequireProgram(t, "curl")
+	d := startDemo(t, keepFlag)
+	r := rehearsal{T: t, dir: d.cmd.Dir}
+	defer d.assertCleanedUp(t)
+	defer r.run(r.block("make demo-stop"), "")
+
 	out, code := d.wait(t)
-	instructions := keepInstructionsRE.FindStringSubmatch(out)
-	if code != 0 || !successLineRE.MatchString(out) || instructions == nil {
-		d.killLeftoverProcesses(t)
-		t.Fatalf("got exit code %d, last line %q and instructions %q; want a successful run",
-			code, lastLine(out), instructions)
+	if code != 0 || !successLineRE.MatchString(out) {
+		t.Fatalf("got exit code %d and last line %q, want a successful run", code, lastLine(out))
 	}
 	if strings.Contains(out, "\x1b") {
 		t.Error("the output contains color escape sequences, although it is not a terminal")
@@ -60,83 +57,43 @@ func TestDemo_KeepFlagLeavesUsableCluster(t *testing.T) {
 		"is healthy",
 		checkoutKey + ": the key is missing on m2",
 		"  drained  ",
-		"Acknowledged writes lost",
+		`Acknowledged writes lost( +\d+ of \d+){3}\n`,
+		`Stale cache entries +[1-9]\d* +0 +0\n`,
 	} {
-		if !strings.Contains(out, want) {
-			t.Errorf("the output does not contain %q", want)
+		if !regexp.MustCompile(want).MatchString(out) {
+			t.Errorf("the output does not match %q", want)
 		}
-	}
-	if !regexp.MustCompile(`Stale cache entries +[1-9]\d* +0\n`).MatchString(out) {
-		t.Error("want stale cache entries directly, and none through Parallax")
 	}
 	if n := len(d.leftoverPIDs(t)); n != 4 {
 		t.Errorf("%d processes are running, want 3 members and Parallax", n)
 	}
 
-	statusPageURL, exportCmd := instructions[1], instructions[2]
-	checkCmd, stopCmd := instructions[3], instructions[4]
-	client := http.Client{Transport: &http.Transport{DisableKeepAlives: true}, Timeout: 10 * time.Second}
-	if resp, err := client.Get(statusPageURL); err != nil || resp.StatusCode != http.StatusOK {
-		t.Errorf("GET %s = %v, %v; want status 200", statusPageURL, resp, err)
-	} else {
-		resp.Body.Close()
-	}
-
-	output, err := exec.CommandContext(t.Context(), "sh", "-c", exportCmd+"\n"+checkCmd).Output()
-	if exitErr, ok := errors.AsType[*exec.ExitError](err); !ok || exitErr.ExitCode() != 1 {
-		t.Errorf("%s: got error %v, want exit code 1\n%s", checkCmd, err, output)
-	}
-	assertMatchesReadmeExample(t, string(output))
-	for _, want := range []string{
-		`Likely cause: a member skipped or repeated raft log entries. See "parallax runbook apply".`,
-		"18667",
-		"parallax repair remove ",
-	} {
-		if !strings.Contains(string(output), want) {
-			t.Errorf("the output of %s does not contain %q:\n%s", checkCmd, want, output)
-		}
-	}
-
-	if output, err := exec.Command("sh", "-c", stopCmd).CombinedOutput(); err != nil {
-		d.killLeftoverProcesses(t)
-		t.Errorf("%s: %v %s", stopCmd, err, output)
-	}
-	d.assertCleanedUp(t)
+	r.run(runAsDemoEnvVar+"=1 "+d.cmd.Path+" "+keepFlag, "stop the previous demo")
+	r.rehearseAlert()
+	r.rehearseRepair()
+	r.rehearseFailover()
 }
 
-// assertMatchesReadmeExample checks that every line of the "parallax check"
-// example in README.md appears in checkOutput. It ignores numbers, hashes,
-// member names, roles and column widths, which vary between runs.
-func assertMatchesReadmeExample(t *testing.T, checkOutput string) {
-	t.Helper()
-	readme, err := os.ReadFile("../../../README.md")
-	if err != nil {
-		t.Fatal(err)
+func TestCheckHarm_RejectsLossOnlyIfAllResponsesWereProtected(t *testing.T) {
+	var d demo
+	d.direct.harm.StaleEntries = 1
+	d.proxied.harm.LostWrites = 1
+	if err := d.checkHarm(); err != nil {
+		t.Errorf("loss in the default mode: %v", err)
 	}
-	_, example, _ := strings.Cut(string(readme), "\n$ parallax check\n")
-	example, _, found := strings.Cut(example, "```")
-	if !found || example == "" {
-		t.Fatal("README.md has no example output of parallax check")
+	d.majority.harm.LostWrites = 1
+	if d.checkHarm() == nil {
+		t.Error("a loss was accepted, although all responses were protected")
 	}
-
-	variableParts := regexp.MustCompile(`m\d(, m\d)*|[0-9a-f]{32}|[-+]?\d+|leader|follower|lower|higher`)
-	padding := regexp.MustCompile(` +`)
-	normalize := func(text string) string {
-		return padding.ReplaceAllString(variableParts.ReplaceAllString(text, "#"), " ")
-	}
-	// Whether a key differs only in revision numbers depends on the clients' timing.
-	revisionOnlyNote := regexp.MustCompile(` \(and \d+ more only in revision numbers\)`)
-	checkOutput = "\n" + normalize(revisionOnlyNote.ReplaceAllString(checkOutput, ""))
-	for line := range strings.Lines(normalize(example)) {
-		if !strings.Contains(checkOutput, "\n"+strings.TrimSuffix(line, "\n")) {
-			t.Errorf("README.md shows the line %q, but parallax check printed:%s", line, checkOutput)
-		}
+	d.numUnprotected = 1
+	if err := d.checkHarm(); err != nil {
+		t.Errorf("loss with an unprotected response: %v", err)
 	}
 }
 
 func TestDemo_CleansUpAfterInterrupt(t *testing.T) {
 	t.Parallel()
-	for _, args := range [][]string{nil, {"--keep"}} {
+	for _, args := range [][]string{nil, {keepFlag}} {
 		d := startDemo(t, args...)
 		d.waitForLinePrefix(t, "3. ")
 		if err := d.cmd.Process.Signal(os.Interrupt); err != nil {
@@ -194,6 +151,7 @@ func startDemo(t *testing.T, args ...string) *demoProcess {
 
 	d := &demoProcess{tempDir: t.TempDir()}
 	d.cmd = exec.CommandContext(ctx, os.Args[0], args...)
+	d.cmd.Dir = t.TempDir()
 	d.cmd.Env = append(os.Environ(), runAsDemoEnvVar+"=1", "TMPDIR="+d.tempDir)
 	d.cmd.Cancel = func() error { return d.cmd.Process.Signal(syscall.SIGTERM) }
 	d.cmd.Stderr = os.Stderr
@@ -252,8 +210,10 @@ func (d *demoProcess) leftoverPIDs(t *testing.T) []string {
 
 	var pids []string
 	for _, file := range environFiles {
-		environ, err := os.ReadFile(file) // empty for a zombie process
-		if err == nil && bytes.Contains(environ, []byte("TMPDIR="+d.tempDir+"\x00")) {
+		environ, _ := os.ReadFile(file) // empty for a zombie process
+		// A process that democtl has started has no environment.
+		dir, _ := os.Readlink(filepath.Join(filepath.Dir(file), "cwd"))
+		if bytes.Contains(environ, []byte("TMPDIR="+d.tempDir+"\x00")) || strings.HasPrefix(dir, d.cmd.Dir) {
 			pids = append(pids, filepath.Base(filepath.Dir(file)))
 		}
 	}
@@ -286,6 +246,9 @@ func (d *demoProcess) assertCleanedUp(t *testing.T) {
 	}
 	if entries, err := os.ReadDir(d.tempDir); err != nil || len(entries) > 0 {
 		t.Errorf("temporary files were not removed: %v, %v", entries, err)
+	}
+	if _, err := os.Stat(filepath.Join(d.cmd.Dir, "bin/demo")); err == nil {
+		t.Error("bin/demo was not removed")
 	}
 }
 

@@ -1,13 +1,13 @@
-// Command demo runs the same workload on two real etcd clusters, directly on one
-// and through Parallax on the other. One ordinary transaction triggers
-// https://github.com/etcd-io/etcd/issues/18667 in each, and the demo prints
+// Command demo runs the same workload on three real etcd clusters: directly, through
+// Parallax, and through Parallax with --wait-for-majority. One ordinary transaction
+// triggers https://github.com/etcd-io/etcd/issues/18667 in each, and the demo prints
 // Parallax's log and the harm that the clients suffered.
 //
-//	cd tests && go run ./cmd/demo [--keep]
+//	cd tests && go run ./cmd/demo [--keep DIRECTORY]
 //
-// The exit status is 0 if Parallax named the key and the member, and its client's
-// cache was correct in the end. Otherwise it is 1, and the last line of the output
-// gives the reason.
+// The exit status is 0 if Parallax named the key and the member, its clients' caches
+// were correct in the end, and no write was lost while all responses waited for a
+// majority. Otherwise it is 1, and the last line of the output gives the reason.
 package main
 
 import (
@@ -17,6 +17,7 @@ import (
 	"fmt"
 	"os"
 	"os/signal"
+	"slices"
 	"strings"
 	"syscall"
 	"time"
@@ -28,8 +29,9 @@ func main() { os.Exit(run(os.Args[1:], os.Stdout)) }
 
 // options configures the demo.
 type options struct {
-	// keepRunning leaves etcd and Parallax running after the demo has finished.
-	keepRunning bool
+	// keepDir, if set, leaves one cluster and its proxy running after the demo has
+	// finished, with their files in this directory, which must not exist yet.
+	keepDir string
 
 	// detectionTimeout is how long Parallax may take to report the divergence,
 	// measured from when the transaction is sent.
@@ -56,8 +58,8 @@ func run(args []string, out *os.File) (exitCode int) {
 func parseFlags(args []string) (options, error) {
 	opts := options{detectionTimeout: defaultDetectionTimeout}
 	flags := flag.NewFlagSet("demo", flag.ContinueOnError)
-	flags.BoolVar(&opts.keepRunning, "keep", false,
-		"leave etcd and Parallax running after the demo, and print commands for exploring the cluster")
+	flags.StringVar(&opts.keepDir, "keep", "",
+		"leave etcd and Parallax running after the demo, with their files in this new `directory`")
 	err := flags.Parse(args)
 	if err == nil && flags.NArg() > 0 {
 		err = fmt.Errorf("unexpected argument %q: the demo accepts only the --keep flag", flags.Arg(0))
@@ -70,6 +72,8 @@ func parseFlags(args []string) (options, error) {
 // last line of output.
 func runDemo(ctx context.Context, opts options, term *terminal) (exitCode int) {
 	d := &demo{terminal: term, opts: opts}
+	d.proxied.proxyFlags = []string{"--failover-to-discovered", "--reset-watches"}
+	d.majority.proxyFlags = slices.Concat(d.proxied.proxyFlags, []string{"--wait-for-majority"})
 	detectionLatency, err := d.runSteps(ctx)
 	if err != nil && ctx.Err() != nil {
 		err = context.Cause(ctx)

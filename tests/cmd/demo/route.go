@@ -2,23 +2,27 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
-	"os"
+	"path/filepath"
+	"slices"
 	"time"
 
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/fault"
 	"github.com/etcd-parallax/parallax/tests/framework/load"
+	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
-// These constants define the workload.
+// These constants define the workload. Each key is updated several times while Parallax
+// detects the divergence, so its default mode usually loses some writes.
 const (
 	prefix          = "/registry/deployments/"
 	numClients      = 3
-	numKeys         = 20
-	writesPerSecond = 100
+	numKeys         = 4
+	writesPerSecond = 200
 	listsPerSecond  = 20
 )
 
@@ -30,9 +34,13 @@ const (
 	checkoutValue = `{"spec":{"replicas":3,"image":"checkout:v2"}}`
 )
 
-// A route is one side of the comparison: a cluster, its clients, and what they saw.
+// A route is one column of the comparison: a cluster, its clients, and what they saw.
 type route struct {
+	proxyFlags []string // nil if the clients connect directly
+	keepDir    string   // if set, the processes have their files there, and can outlive the demo
+
 	cluster *cluster.Cluster
+	proxy   *parallax.Process
 	load    *load.Conditional
 
 	triggeredAt, finishedAt time.Time
@@ -42,21 +50,61 @@ type route struct {
 // local returns the member that the clients use, and that the bug makes diverge.
 func (r *route) local() *cluster.Member { return r.cluster.Members[1] }
 
-func (r *route) startCluster(ctx context.Context, parentDir string, keepRunning bool) error {
-	dir, err := os.MkdirTemp(parentDir, "etcd-")
-	if err != nil {
-		return err
-	}
+func (r *route) startCluster(ctx context.Context) (err error) {
 	r.cluster, err = cluster.Start(ctx, cluster.Options{
 		Version: binary.Etcd36,
-		Dir:     dir,
+		Dir:     r.keepDir,
 		// Use etcd's default timeouts and fsync, to show that the bug does not
 		// depend on unsafe settings.
 		ElectionTimeout: time.Second,
 		Fsync:           true,
-		KeepRunning:     keepRunning,
+		KeepRunning:     r.keepDir != "",
 	})
 	return err
+}
+
+// startProxy starts a proxy that routes clients as the static Pod for kubeadm does,
+// and waits until it has compared the members.
+func (r *route) startProxy(ctx context.Context) (err error) {
+	if r.proxyFlags == nil {
+		return nil
+	}
+	flags := slices.Concat(r.proxyFlags, []string{"--cluster-name=demo"})
+	if r.keepDir != "" {
+		flags = append(flags, "--data-dir="+filepath.Join(r.keepDir, "parallax"))
+	}
+	opts := parallax.Options{Endpoints: []string{r.local().ClientURL}, Flags: flags, KeepDir: r.keepDir}
+	r.proxy, err = parallax.Start(ctx, opts)
+	if err != nil {
+		return err
+	}
+	return r.proxy.WaitMetrics(ctx, "Parallax to compare the members", func(samples map[string]float64) bool {
+		return parallax.Sum(samples, "parallax_scan_verdict", `verdict="consistent"`) > 0
+	})
+}
+
+// startClients starts the workload. It starts over if a client of the proxy reaches
+// another member than the local one, because that client would escape the bug.
+func (r *route) startClients(ctx context.Context) error {
+	if r.proxy == nil {
+		return r.startLoad(ctx, r.local().ClientURL)
+	}
+	const metric = "parallax_proxy_member_connections"
+	label := fmt.Sprintf("etcd_endpoint=%q", r.local().ClientURL)
+	return wait.Until(ctx, "all clients to reach the local member", func() error {
+		r.stopLoad()
+		if err := r.startLoad(ctx, r.proxy.ClientURL); err != nil {
+			return err
+		}
+		samples, err := r.proxy.Metrics(ctx)
+		if err != nil {
+			return err
+		}
+		if local, all := parallax.Sum(samples, metric, label), parallax.Sum(samples, metric); local < all {
+			return fmt.Errorf("it has %v of %v connections", local, all)
+		}
+		return nil
+	})
 }
 
 func (r *route) startLoad(ctx context.Context, endpoint string) (err error) {
@@ -74,10 +122,10 @@ func (r *route) startLoad(ctx context.Context, endpoint string) (err error) {
 	return err
 }
 
-// warmUp waits until the clients have written each key about twice.
+// warmUp waits until the clients have written each key about ten times.
 func (r *route) warmUp(ctx context.Context) error {
 	return wait.Until(ctx, "the clients to make progress", func() error {
-		if n := r.load.Responses(); n < 2*numKeys {
+		if n := r.load.Responses(); n < 10*numKeys {
 			return fmt.Errorf("they have received %d responses", n)
 		}
 		return nil
@@ -94,6 +142,15 @@ func (r *route) triggerBug(ctx context.Context) error {
 	})
 }
 
+func (r *route) waitForReset(ctx context.Context) error {
+	return wait.Until(ctx, "Parallax to reset the watches", func() error {
+		if r.proxy != nil && !r.load.HasReloaded(1) {
+			return errors.New("the cache has not reloaded")
+		}
+		return nil
+	})
+}
+
 func (r *route) finishLoad(ctx context.Context) (err error) {
 	r.finishedAt = time.Now()
 	r.harm, err = r.load.Finish(ctx)
@@ -106,9 +163,14 @@ func (r *route) stopLoad() {
 	}
 }
 
-func (r *route) stopCluster() error {
-	if r.cluster == nil {
-		return nil
+// stop stops whichever of the clients, the proxy and the cluster have been started.
+func (r *route) stop() (err error) {
+	r.stopLoad()
+	if r.proxy != nil {
+		err = r.proxy.Close()
 	}
-	return r.cluster.Close()
+	if r.cluster != nil {
+		err = errors.Join(err, r.cluster.Close())
+	}
+	return err
 }

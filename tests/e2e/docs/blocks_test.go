@@ -40,7 +40,7 @@ type docCommand struct {
 
 // parseCommands returns the commands in the fenced sh blocks of a document.
 // Other blocks hold output, diagrams or configuration, and must be labeled
-// console, text, yaml or json, so that no command escapes testing by accident.
+// console, text, yaml, json or mermaid, so that no command escapes testing by accident.
 func parseCommands(t *testing.T, document string) (commands []docCommand) {
 	t.Helper()
 	source, err := os.ReadFile(filepath.Join(repoRoot, document))
@@ -58,9 +58,9 @@ func parseCommands(t *testing.T, document string) (commands []docCommand) {
 				switch language := string(n.Language(source)); language {
 				case "sh":
 					commands = append(commands, splitCommands(source, n.Lines())...)
-				case "console", "text", "yaml", "json":
+				case "console", "text", "yaml", "json", "mermaid":
 				default:
-					t.Errorf("%s: a fenced block is labeled %q, want sh, console, text, yaml or json",
+					t.Errorf("%s: a fenced block is labeled %q, want sh, console, text, yaml, json or mermaid",
 						document, language)
 				}
 			case *ast.CodeBlock:

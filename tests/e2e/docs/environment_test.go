@@ -52,8 +52,7 @@ func (e *testEnv) substitutions() []string {
 	endpoints := func(c *cluster.Cluster) string { return strings.Join(c.Endpoints(), ",") }
 	pairs := []string{
 		"http://127.0.0.1:2379,http://10.0.0.2:2379,http://10.0.0.3:2379", endpoints(e.plainCluster),
-		"$PARALLAX_ENDPOINTS", endpoints(e.plainCluster), // exported by the demo
-		"IP:127.0.0.1", "IP:" + e.ip,
+		"http://10.0.0.2:2379", e.plainCluster.Members[1].ClientURL,
 		"http://127.0.0.1:23790", "http://" + e.ip + ":23790",
 		"https://127.0.0.1:23790", "https://" + e.ip + ":23790",
 		"http://127.0.0.1:23791", "http://" + e.ip + ":23791",
@@ -268,7 +267,6 @@ func newEnv(t *testing.T) *testEnv {
 	t.Helper()
 	testutil.RequireProgram(t, "curl")
 	testutil.RequireProgram(t, "jq")
-	testutil.RequireProgram(t, "openssl")
 	e := &testEnv{}
 	var err error
 

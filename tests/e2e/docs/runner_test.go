@@ -58,8 +58,7 @@ func (r *docRunner) runCommand(text string) {
 	case variableAssignment.MatchString(strings.TrimSpace(text)):
 		r.variables += text
 	case strings.Contains(text, "parallax serve"):
-		// The runner itself keeps the server in the background and collects its log.
-		r.startServer(strings.TrimSuffix(text, ">parallax.log 2>&1 &\n"))
+		r.startServer(text)
 	case strings.Contains(text, "follow"), strings.Contains(text, "keep-alive"):
 		r.runUntilOutput(text)
 	default:
