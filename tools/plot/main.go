@@ -64,6 +64,7 @@ func run(args []string) error {
 	p.X.Label.Text = "Updates of each key per second"
 	p.Y.Label.Text = "Lost, in % of the acknowledged writes"
 	p.Legend.Top, p.Legend.Left, p.Legend.XOffs = true, true, 10
+	p.Title.Padding, p.Legend.Padding, p.X.Label.Padding, p.Y.Label.Padding = 10, 4, 6, 6
 	for i := range routes {
 		if err := addRoute(p, string(results), i); err != nil {
 			return err

@@ -24,7 +24,7 @@ func (r rehearsal) rehearseAlert() {
 	r.run(r.block("/metrics"), `member_name="m2"} 1`)
 	r.run(r.block("parallax runbook"), `demo: DIVERGENT\. m2 differs from m1 and m3`)
 	r.run(r.block("parallax check"),
-		checkoutKey+` +m2 +missing(?s:.*)"parallax runbook apply"(?s:.*)18667(?s:.*)parallax repair remove `)
+		checkoutKey+` +m2 +missing(?s:.*)Likely cause(?s:.*)18667(?s:.*)parallax repair remove `)
 }
 
 func (r rehearsal) rehearseRepair() {

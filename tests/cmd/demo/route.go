@@ -16,12 +16,13 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
-// These constants define the workload. Each key is updated several times while Parallax
-// detects the divergence, so its default mode usually loses some writes.
+// These constants define the workload. A key is usually updated twice before Parallax
+// has moved the clients, so its default mode loses some writes. With fewer keys, one lost
+// write would often make up for the skipped revision, and end the damage by chance.
 const (
 	prefix          = "/registry/deployments/"
 	numClients      = 3
-	numKeys         = 4
+	numKeys         = 10
 	writesPerSecond = 200
 	listsPerSecond  = 20
 )
@@ -122,10 +123,10 @@ func (r *route) startLoad(ctx context.Context, endpoint string) (err error) {
 	return err
 }
 
-// warmUp waits until the clients have written each key about ten times.
+// warmUp waits until the clients have written each key about four times.
 func (r *route) warmUp(ctx context.Context) error {
 	return wait.Until(ctx, "the clients to make progress", func() error {
-		if n := r.load.Responses(); n < 10*numKeys {
+		if n := r.load.Responses(); n < 4*numKeys {
 			return fmt.Errorf("they have received %d responses", n)
 		}
 		return nil
