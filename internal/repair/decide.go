@@ -161,7 +161,7 @@ func (r *repair) proveDivergence(ctx context.Context, target member, candidates 
 		r.printf("%s\n", line)
 	}
 	if !result.HasSnapshotTransfer {
-		r.printf("No counter that could be read shows that one of the members to keep has copied another.\n")
+		r.printf("The available counters show no raft snapshot between the members to keep.\n")
 	}
 	return keep, nil
 }
