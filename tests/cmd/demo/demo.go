@@ -16,6 +16,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
 // runTimeout limits the steps after the build, which take a few seconds on an
@@ -189,9 +190,11 @@ func (d *demo) finishLoads(ctx context.Context) error {
 	if err := d.onAllRoutes(ctx, (*route).waitForReset, (*route).finishLoad); err != nil {
 		return err
 	}
-	status, err := d.majority.proxy.Majority(ctx)
-	d.numUnprotected = status.Unprotected
-	return err
+	return wait.Until(ctx, "the number of unprotected responses", func() error {
+		status, err := d.majority.proxy.Majority(ctx)
+		d.numUnprotected = status.Unprotected
+		return err
+	})
 }
 
 func (d *demo) showHealth(ctx context.Context) error {

@@ -39,7 +39,6 @@ const keepFlag = "--keep=bin/demo"
 // With --keep, etcd and Parallax keep running after the demo exits, and the commands in
 // docs/operations.md work. CI covers the demo without --keep by running "make demo".
 func TestDemo_KeptClusterSupportsRehearsals(t *testing.T) {
-	t.Parallel()
 	testutil.RequireProgram(t, "curl")
 	d := startDemo(t, keepFlag)
 	r := rehearsal{T: t, dir: d.cmd.Dir}
@@ -92,7 +91,6 @@ func TestCheckHarm_RejectsLossOnlyIfAllResponsesWereProtected(t *testing.T) {
 }
 
 func TestDemo_CleansUpAfterInterrupt(t *testing.T) {
-	t.Parallel()
 	for _, args := range [][]string{nil, {keepFlag}} {
 		d := startDemo(t, args...)
 		d.waitForLinePrefix(t, "3. ")
@@ -146,7 +144,7 @@ type demoProcess struct {
 
 func startDemo(t *testing.T, args ...string) *demoProcess {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
+	ctx, cancel := context.WithTimeout(t.Context(), 3*runTimeout)
 	t.Cleanup(cancel)
 
 	d := &demoProcess{tempDir: t.TempDir()}

@@ -21,44 +21,50 @@ type rehearsal struct {
 }
 
 func (r rehearsal) rehearseAlert() {
-	r.run(r.block("/metrics"), `member_name="m2"} 1`)
-	r.run(r.block("parallax runbook"), `demo: DIVERGENT\. m2 differs from m1 and m3`)
-	r.run(r.block("parallax check"),
-		checkoutKey+` +m2 +missing(?s:.*)Likely cause(?s:.*)18667(?s:.*)parallax repair remove `)
+	r.poll(r.block("/metrics"), `member_name="m2". 1`)
+	r.poll(r.block("parallax runbook"), `demo: DIVERGENT\. m2 differs from m1 and m3`)
+	for _, want := range []string{checkoutKey + " +m2 +missing", "18667", "parallax repair remove "} {
+		r.poll(r.block("parallax check"), want)
+	}
 }
 
 func (r rehearsal) rehearseRepair() {
-	remove := r.start(r.block("repair remove") + " --yes")
+	remove := r.start(repeat(r.block("repair remove") + " --yes"))
 	remove.waitFor("ACTION: Stop etcd on m2")
 	r.run(r.block("democtl stop"), `\A\z`)
 	remove.waitFor("m2 has been removed")
 	remove.finish()
 
-	rejoin := r.start(r.block("repair rejoin") + " --yes")
+	rejoin := r.start(repeat(r.block("repair rejoin") + " --yes"))
 	rejoin.waitFor("ACTION: Move the old data")
 	r.run(r.block("democtl start"), `\A\z`)
 	rejoin.waitFor("Repair complete")
 	rejoin.finish()
-	r.waitForStatus("^demo: CONSISTENT")
+	r.poll("parallax status", "^demo: CONSISTENT")
 }
 
 func (r rehearsal) rehearseFailover() {
 	// The start revision keeps the watch from missing the event if it is created late. A
-	// busy host can also give it another member, or fail the first write.
-	watch := r.start(r.block("watch /hello") + " --rev 1")
+	// busy host can also give it another member.
+	watch := r.start(repeat(r.block("watch /hello") + " --rev 1"))
 	defer watch.cancel()
-	r.waitForStatus(`^m[123] +[a-z]+ +[0-9]+ +[1-9]`)
-	r.run("until "+r.block("democtl hang")+"; do sleep 0.2; done", "OK")
+	r.poll("parallax status", `^m[123] +[a-z]+ +[0-9]+ +[1-9]`)
+	r.run(repeat(r.block("democtl hang")), "OK")
 	watch.waitFor("world")
-	r.waitForStatus("^m2 .* unreachable")
+	r.poll("parallax status", "^m2 .* unreachable")
 	r.run(r.block("democtl resume"), `\A\z`)
-	r.waitForStatus("^demo: CONSISTENT")
+	r.poll("parallax status", "^demo: CONSISTENT")
 }
 
-func (r rehearsal) waitForStatus(pattern string) {
+// poll repeats commands until a line of their output matches pattern.
+func (r rehearsal) poll(commands, pattern string) {
 	r.Helper()
-	r.run("until parallax status | grep -E '"+pattern+"'; do sleep 0.2; done", pattern)
+	r.run(repeat("{ "+commands+"; } | grep -E '"+pattern+"'"), "(?m)"+pattern)
 }
+
+// repeat returns a loop that runs commands until they succeed, because an election on a
+// busy host can fail any of them. The shell's timeout limits it.
+func repeat(commands string) string { return "until " + commands + "; do sleep 0.2; done" }
 
 // block returns the page's first block of commands that contains text.
 func (r rehearsal) block(text string) string {

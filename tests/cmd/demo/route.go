@@ -136,9 +136,12 @@ func (r *route) warmUp(ctx context.Context) error {
 // triggerBug makes the local member skip a write. The transaction bypasses Parallax,
 // which therefore has to find the key by itself.
 func (r *route) triggerBug(ctx context.Context) error {
-	r.triggeredAt = time.Now()
-	// An election on a busy host can fail the request.
+	// An election on a busy host can fail the request, which all members may still apply.
 	return wait.Until(ctx, "the member to reject the transaction", func() error {
+		if _, err := r.local().Client().Delete(ctx, checkoutKey); err != nil {
+			return err
+		}
+		r.triggeredAt = time.Now()
 		return fault.ReproduceIssue18667(ctx, r.local().Client(), cartKey, checkoutKey, checkoutValue)
 	})
 }
