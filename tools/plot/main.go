@@ -60,7 +60,7 @@ func run(args []string) error {
 	plot.DefaultFont.Variant = "Sans"
 	plotter.DefaultFont.Variant = "Sans"
 	p := plot.New()
-	p.Title.Text = "Writes that are lost after one etcd member diverges"
+	p.Title.Text = "Writes that are lost in runs in which one etcd member diverges"
 	p.X.Label.Text = "Updates of each key per second"
 	p.Y.Label.Text = "Lost, in % of the acknowledged writes"
 	p.Legend.Top, p.Legend.Left, p.Legend.XOffs = true, true, 10
