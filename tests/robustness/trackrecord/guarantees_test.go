@@ -68,10 +68,13 @@ func repeatUntilAnomaly(attempt provokeFunc) provokeFunc {
 		for range numAttempts {
 			attemptCtx, cancel := context.WithCancel(ctx)
 			anomaly, err := attempt(attemptCtx, t)
-			cancel()
 			if anomaly != "" || err != nil {
+				// The tap sees a response after the client, and would ignore it if the
+				// client had already canceled the call.
+				context.AfterFunc(ctx, cancel)
 				return anomaly, err
 			}
+			cancel()
 		}
 		return "", nil
 	}
