@@ -23,8 +23,17 @@ type rehearsal struct {
 func (r rehearsal) rehearseAlert() {
 	r.poll(r.block("/metrics"), `member_name="m2". 1`)
 	r.poll(r.block("parallax runbook"), `demo: DIVERGENT\. m2 differs from m1 and m3`)
-	for _, want := range []string{checkoutKey + " +m2 +missing", "18667", "parallax repair remove "} {
-		r.poll(r.block("parallax check"), want)
+	r.poll(`curl -s -o /dev/null -w '%{http_code}' "$PARALLAX_LISTEN_ADMIN_URLS/"`, "^200$")
+	for _, want := range []string{
+		checkoutKey + " +m2 +missing",
+		// The revisions are equal if a lost write happens to make up for the skipped one.
+		`Likely cause: .*"parallax runbook (apply|storage)"`,
+		"18667",
+		"parallax repair remove ",
+		`^DIVERGENT: m2 differs from the majority \(m1, m3\)`,
+		"^exit code 1$",
+	} {
+		r.poll(r.block("parallax check")+`; echo "exit code $?"`, want)
 	}
 }
 
