@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/etcdtest"
@@ -81,6 +82,34 @@ func TestDetector_BlockedIncidentTrackerDoesNotBlockRouting(t *testing.T) {
 	f.waitFor("routing to notice that the member is down", func() bool {
 		return slices.ContainsFunc(f.members.RoutingDecision().Exclusions, func(e routing.Exclusion) bool {
 			return e.Endpoint == divergent.Endpoint() && e.Status.SilentProbes > 0
+		})
+	})
+}
+
+// A member that the previous process has drained must get no clients while this one
+// cannot tell whether the drain still applies.
+func TestDetector_KeepsRestoredDrainUntilVotersAreKnown(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		fake := etcdtest.Start(t, 3, 10)
+		setLeader := func(id quorum.MemberID) {
+			for _, member := range fake.Members {
+				member.Update(func(m *etcdtest.Member) { m.LeaderID = id })
+			}
+		}
+		setLeader(0)
+		drained := []quorum.MemberID{fake.Members[2].ID}
+		f := startDetectorWithTracker(t, fake, cluster.Config{Endpoints: fake.Endpoints(), ProbeInterval: time.Second},
+			func(d *Detector) { d.members.SetDivergentMembers(drained) })
+
+		f.waitForMemberCount(3)
+		time.Sleep(30 * time.Second)
+		if got := f.members.DivergentMembers(); !slices.Equal(got, drained) {
+			t.Fatalf("the drained members are %v without a leader, want %v", got, drained)
+		}
+
+		setLeader(fake.Members[0].ID)
+		testutil.Eventually(t, "the drain to end, because no incident is open", func() bool {
+			return len(f.members.DivergentMembers()) == 0
 		})
 	})
 }
