@@ -86,8 +86,8 @@ func TestDetector_BlockedIncidentTrackerDoesNotBlockRouting(t *testing.T) {
 	})
 }
 
-// A member that the previous process has drained must get no clients while this one
-// cannot tell whether the drain still applies.
+// A member that the previous process has drained must stay drained until a quorum has
+// confirmed the member list.
 func TestDetector_KeepsRestoredDrainUntilVotersAreKnown(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		fake := etcdtest.Start(t, 3, 10)
