@@ -188,8 +188,8 @@ type Comparison struct {
 	InconclusiveReasons []report.Notice
 	// HasBrokenRead is true if a member disconnected while its keys were read.
 	HasBrokenRead bool
-	// HasSnapshotTransfer is true if one member of a majority has its data from another.
-	HasSnapshotTransfer bool
+	// IsMajorityInDoubt is true if one member of a majority may have its data from another.
+	IsMajorityInDoubt bool
 
 	// Report and the remaining fields are only for display.
 	Report *report.Report
@@ -226,7 +226,7 @@ func Compare(
 		Findings:            r.pass.findings,
 		InconclusiveReasons: r.report.InconclusiveReasons,
 		HasBrokenRead:       r.report.HasNotice(report.CodeBrokenRead),
-		HasSnapshotTransfer: r.report.HasNotice(report.CodeSnapshotTransfer),
+		IsMajorityInDoubt:   r.report.IsMajorityInDoubt(),
 		Report:              r.report,
 		Minor:               minor,
 		Details:             r.details,

@@ -274,7 +274,8 @@ func (r *run) requireSomethingCompared() {
 	}
 }
 
-// addSnapshotTransfers warns if there was a snapshot transfer within a majority.
+// addSnapshotTransfers warns unless the members of each majority are known to have
+// their data independently of each other, as far back as their counters reach.
 func (r *run) addSnapshotTransfers(ctx context.Context) {
 	majorities := r.pass.findings.Majorities
 	if len(majorities) == 0 {
@@ -282,35 +283,56 @@ func (r *run) addSnapshotTransfers(ctx context.Context) {
 	}
 	// An interrupted check still names a majority, and so needs the warning.
 	history := r.client.SnapshotTransfers(context.WithoutCancel(ctx))
+	names := func(ids ...quorum.MemberID) string {
+		return report.JoinWords(etcdclient.MemberNames(r.pass.view, ids))
+	}
+	const doubt = `so the majority may be wrong. Read "parallax runbook sides" before you repair.`
 	for _, majority := range majorities {
-		names := etcdclient.MemberNames(r.pass.view, majority)
+		if t, found := quorum.TransferWithin(majority, history.Transfers); found {
+			r.warnf(report.CodeSnapshotTransfer, "%s received its data from %s in a raft snapshot, including any "+
+				"damage, "+doubt, names(t.To), names(t.From))
+			return
+		}
+		if copies := copiesOfFormerMember(majority, r.pass.view.MemberIDs, history.Transfers); copies != nil {
+			r.warnf(report.CodeSnapshotTransfer, "%s received their data from the same former member in raft "+
+				"snapshots, including any damage, "+doubt, names(copies...))
+			return
+		}
+		var unread []quorum.MemberID
+		var latestStart time.Time
+		for _, id := range majority {
+			if since := history.CountedSince[id]; since.IsZero() {
+				unread = append(unread, id)
+			} else if since.After(latestStart) {
+				latestStart = since
+			}
+		}
+		if unread != nil {
+			r.warnf(report.CodeSnapshotTransferUnknown, "Parallax could not read /metrics from %s. One member may "+
+				"have copied another's data in a raft snapshot, "+doubt, names(unread...))
+			return
+		}
 		if r.Verbose {
-			r.detailf("The raft snapshot counters of %s %s.",
-				report.JoinWords(names), describeCounters(history, majority))
+			r.detailf("%s have not copied each other's data since %s, when the last of them started.",
+				names(majority...), latestStart.UTC().Format(time.RFC3339))
 		}
-		t, found := quorum.TransferWithin(majority, history.Transfers)
-		if !found {
-			continue
-		}
-		r.warnf(report.CodeSnapshotTransfer, "%s received its data from %s in a raft snapshot, including any damage, "+
-			`so the majority may be wrong. Read "parallax runbook sides" before you repair.`,
-			etcdclient.MemberName(r.pass.view, t.To), etcdclient.MemberName(r.pass.view, t.From))
-		return
 	}
 }
 
-func describeCounters(history cluster.TransferHistory, members []quorum.MemberID) string {
-	var latest time.Time
-	for _, id := range members {
-		since := history.CountedSince[id]
-		if since.IsZero() {
-			return "could not all be read from /metrics"
+// copiesOfFormerMember returns two members of majority that have their data from one
+// member that is no longer listed, or nil.
+func copiesOfFormerMember(majority, listed []quorum.MemberID, transfers []quorum.SnapshotTransfer) []quorum.MemberID {
+	receivers := map[quorum.MemberID]quorum.MemberID{}
+	for _, t := range transfers {
+		if slices.Contains(listed, t.From) || !slices.Contains(majority, t.To) {
+			continue
 		}
-		if since.After(latest) {
-			latest = since
+		if other, ok := receivers[t.From]; ok && other != t.To {
+			return []quorum.MemberID{other, t.To}
 		}
+		receivers[t.From] = t.To
 	}
-	return "reach back to " + latest.UTC().Format(time.RFC3339)
+	return nil
 }
 
 func isLeader(m report.Member) bool { return m.Role == report.RoleLeader }

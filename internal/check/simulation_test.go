@@ -437,7 +437,7 @@ func TestCheck_ReportsUnreadableSnapshotCountersForMetadataDivergence(t *testing
 		time.Sleep(time.Second)
 
 		runSimulatedCheck(t, sim, nil, "-ojson").expectFacts(t, 1, "m2 divergent")
-		runSimulatedCheck(t, sim, nil, "--verbose").expect(t, 1, "counters of m1 and m3 could not all be read")
+		runSimulatedCheck(t, sim, nil, "--verbose").expect(t, 1, "could not read /metrics from m1 and m3")
 	})
 }
 

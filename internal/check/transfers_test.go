@@ -57,6 +57,22 @@ func TestCheck_SuggestsKeepAfterSnapshotTransferWithinMajority(t *testing.T) {
 	}
 }
 
+func TestCheck_DoubtsMajorityThatMayBeCopies(t *testing.T) {
+	t.Parallel()
+	for want, change := range map[string]func(*etcdtest.Member){
+		"snapshot_transfer_unknown": func(m *etcdtest.Member) { m.MetricsResponse = "HTTP/1.1 404 Not Found\r\n\r\n" },
+		// Member 9 has been removed.
+		"snapshot_transfer": func(m *etcdtest.Member) { m.SnapshotsFrom = []quorum.MemberID{9} },
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			c := startClusterWithExtraKeyOnC(t)
+			c.Members[0].Update(change)
+			c.Members[1].Update(change)
+			runCheck(t, "--endpoints", c.URLs()[0], "-ojson").expectFacts(t, 1, "C divergent", want)
+		})
+	}
+}
+
 func TestVerbose_SaysHowFarBackSnapshotCountersReach(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -68,7 +84,7 @@ func TestVerbose_SaysHowFarBackSnapshotCountersReach(t *testing.T) {
 			})
 		}
 
-		const want = "counters of A and B reach back to 2023-11-14T22:13:21Z" // when B started
+		const want = "A and B have not copied each other's data since 2023-11-14T22:13:21Z" // when B started
 		endpoints := "--endpoints=" + c.URLs()[0]
 		if _, out := runCommand(t, Command, endpoints); strings.Contains(out, want) {
 			t.Errorf("check mentions the counters without --verbose:\n%s", out)

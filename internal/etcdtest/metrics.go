@@ -50,6 +50,7 @@ func (m *Member) metricsHTTPResponse() (response string, served bool) {
 		fmt.Fprintf(&b, "etcd_network_snapshot_receive_success{From=\"%s\"} 1\n", from)
 	}
 	fmt.Fprintf(&b, "# TYPE etcd_server_id gauge\netcd_server_id{server_id=\"%s\"} 1\n", m.ID)
+	b.WriteString("# TYPE process_start_time_seconds gauge\nprocess_start_time_seconds 946684800\n")
 	return cmp.Or(m.MetricsResponse, b.String()), !m.NoMetrics
 }
 

@@ -160,8 +160,9 @@ func (r *repair) proveDivergence(ctx context.Context, target member, candidates 
 	for _, line := range result.Details {
 		r.printf("%s\n", line)
 	}
-	if !result.HasSnapshotTransfer {
-		r.printf("The available counters show no raft snapshot between the members to keep.\n")
+	if result.IsMajorityInDoubt {
+		r.printf("Warning: %s may agree only because one copied the data of another. By naming them in --keep, you "+
+			"confirm that their data is right.\n", keep)
 	}
 	return keep, nil
 }

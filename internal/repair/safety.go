@@ -84,9 +84,10 @@ func requireDivergent(
 			"The result was: %s", target, c.Report.Summary)
 	case !keep.isMajorityOf(all):
 		return nil, refuse("no-majority", "the members to keep do not agree: %s", c.Report.Summary)
-	case c.HasSnapshotTransfer && !isChosen:
-		return nil, refuse("sides", "one of %s received its data from another in a raft snapshot, so the majority may "+
-			"be wrong. Once you know which members are right, name them in --keep", keep)
+	case c.IsMajorityInDoubt && !isChosen:
+		return nil, refuse("sides", "one of %s may have copied the data of another, so the majority may be wrong: "+
+			"their /metrics show a raft snapshot, or could not be read. Once you know which members are right, name "+
+			"them in --keep", keep)
 	}
 	return keep, nil
 }

@@ -80,7 +80,7 @@ func TestRequireDivergent(t *testing.T) {
 	} {
 		all := newMembers(test.members)
 		c := newComparison(all, test.compared, test.findings)
-		c.HasBrokenRead, c.HasSnapshotTransfer = test.hasBrokenRead, test.hasTransfer
+		c.HasBrokenRead, c.IsMajorityInDoubt = test.hasBrokenRead, test.hasTransfer
 		keep, err := requireDivergent(c, all[0], all[1:], all, test.isChosen)
 		if got := outcome(t, keep.names(), err); got != test.want {
 			t.Errorf("%s: got %q (error: %v), want %q", name, got, err, test.want)

@@ -50,6 +50,9 @@ const (
 	// CodeSnapshotTransfer means that one member of the majority received its
 	// data from another in a raft snapshot, so the majority may be wrong.
 	CodeSnapshotTransfer NoticeCode = "snapshot_transfer"
+	// CodeSnapshotTransferUnknown means that the counters which would show such a
+	// transfer could not be read.
+	CodeSnapshotTransferUnknown NoticeCode = "snapshot_transfer_unknown"
 	// CodeEmptyCluster means that the cluster has no keys.
 	CodeEmptyCluster NoticeCode = "empty_cluster"
 )

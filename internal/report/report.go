@@ -120,6 +120,12 @@ func (r *Report) HasNotice(code NoticeCode) bool {
 	return slices.ContainsFunc(r.Warnings, hasCode) || slices.ContainsFunc(r.InconclusiveReasons, hasCode)
 }
 
+// IsMajorityInDoubt reports whether the members of the majority may agree only because
+// one has copied the data of another.
+func (r *Report) IsMajorityInDoubt() bool {
+	return r.HasNotice(CodeSnapshotTransfer) || r.HasNotice(CodeSnapshotTransferUnknown)
+}
+
 // Member returns the member with the given ID, or nil if there is none.
 func (r *Report) Member(id string) *Member {
 	for i := range r.Members {

@@ -48,7 +48,7 @@ func (r *Report) MoveLeaderAdvice() []string {
 	if to < 0 {
 		to = find(RoleFollower, MemberUnverified)
 	}
-	if from < 0 || to < 0 || r.MoveClientsAdvice() == nil || r.HasNotice(CodeSnapshotTransfer) {
+	if from < 0 || to < 0 || r.MoveClientsAdvice() == nil || r.IsMajorityInDoubt() {
 		return nil
 	}
 	leader, successor := r.Members[from], r.Members[to]
