@@ -53,6 +53,8 @@ type testCase struct {
 	// hasShortLog makes a member that lags receive a raft snapshot.
 	hasShortLog    bool
 	hasSeparateWAL bool
+	// hasSeparateHTTPPort moves /metrics off the client port, as k3s, RKE2 and Talos do.
+	hasSeparateHTTPPort bool
 	// discardsWrites requires that some write is found only among the lost writes.
 	discardsWrites bool
 
@@ -110,13 +112,19 @@ func newEnvironment(t *testing.T, c testCase, parallaxPath, version string) *env
 	if c.hasAuth {
 		opts.ExtraFlags = append(opts.ExtraFlags, "--bcrypt-cost=4") // a login takes seconds on a busy machine
 	}
-	if c.hasSeparateWAL {
-		opts.Prepare = func(m *cluster.Member) error {
-			m.Command = func(etcd string, flags []string) ([]string, error) {
-				return append([]string{etcd, "--wal-dir=" + m.DataDir + "-wal"}, flags...), nil
+	opts.Prepare = func(m *cluster.Member) error {
+		// Unlike m.Flags, these flags remain when the member rejoins.
+		m.Command = func(etcd string, flags []string) ([]string, error) {
+			command := []string{etcd}
+			if c.hasSeparateWAL {
+				command = append(command, "--wal-dir="+m.DataDir+"-wal")
 			}
-			return nil
+			if c.hasSeparateHTTPPort {
+				command = append(command, "--listen-client-http-urls="+strings.TrimSuffix(m.ClientURL, "79")+"78")
+			}
+			return append(command, flags...), nil
 		}
+		return nil
 	}
 	e := &environment{
 		T: t, Cluster: cluster.StartT(t, opts), testCase: c, parallaxPath: parallaxPath, repairDir: t.TempDir(),
