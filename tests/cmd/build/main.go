@@ -42,8 +42,11 @@ func build(ctx context.Context, smoke, all bool) error {
 	if _, err := binary.Etcdutl(ctx); err != nil {
 		return err
 	}
-	// Some tests request etcd 3.4.13 and 3.5.5 explicitly.
-	versions := append(binary.EtcdVersions(), binary.Etcd34, binary.Etcd355)
+	if _, err := binary.Etcdctl34(ctx); err != nil {
+		return err
+	}
+	// Some tests request etcd 3.4.13, 3.5.5 and 3.5.21 explicitly.
+	versions := append(binary.EtcdVersions(), binary.Etcd34, binary.Etcd355, binary.Etcd3521)
 	if err := buildEtcd(ctx, versions...); err != nil {
 		return err
 	}
@@ -51,7 +54,7 @@ func build(ctx context.Context, smoke, all bool) error {
 		return nil
 	}
 	return buildEtcd(ctx,
-		binary.Etcd3521, binary.Etcd3513, binary.Etcd352, binary.Etcd343, binary.Etcd33, binary.Etcd32)
+		binary.Etcd3513, binary.Etcd352, binary.Etcd350, binary.Etcd343, binary.Etcd33, binary.Etcd32)
 }
 
 func buildEtcd(ctx context.Context, versions ...string) error {

@@ -34,6 +34,7 @@ const (
 	// track record reproduces.
 	Etcd32   = "3.2.26" // etcd issue 11689
 	Etcd343  = "3.4.3"  // etcd issues 11651 and 11613
+	Etcd350  = "3.5.0"  // etcd issues 13196 and 13514
 	Etcd352  = "3.5.2"  // etcd issues 12535 and 13766
 	Etcd355  = "3.5.5"  // etcd issues 14571, 14685, 15220, 15271, 17529 and 18089
 	Etcd3513 = "3.5.13" // etcd issue 17780
@@ -106,6 +107,12 @@ func Etcd(ctx context.Context, version string) (string, error) {
 // Etcdctl returns the path of the etcdctl binary, building it if necessary.
 func Etcdctl(ctx context.Context) (string, error) {
 	return buildPinned(ctx, etcdctlVersion, "etcdctl", "go.etcd.io/etcd/etcdctl/v3")
+}
+
+// Etcdctl34 returns the path of etcdctl 3.4, building it if necessary. Unlike later
+// versions, it leaves the old cluster's members in the database when it restores a snapshot.
+func Etcdctl34(ctx context.Context) (string, error) {
+	return buildPinned(ctx, Etcd34, "etcdctl", "go.etcd.io/etcd/etcdctl")
 }
 
 // Etcdutl returns the path of the etcdutl binary, building it if necessary.
