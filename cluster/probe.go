@@ -83,7 +83,7 @@ type probeState struct {
 	wasRestored bool
 
 	isLearner, isLeaderless bool
-	voters                  []routing.Voter // from the member's own list; nil if unknown
+	memberList              []*pb.Member // the member's own list; nil if unknown
 
 	// oversizedListReason is set if the member's list was rejected as too large.
 	oversizedListReason string
@@ -180,7 +180,7 @@ func (s *probeState) recordStatus(resp *pb.StatusResponse, requestedAt time.Time
 		s.status = nil
 	}
 	if reported.identity != s.identity || s.conn != s.statusConn {
-		s.voters, s.wasRestored = nil, false
+		s.memberList, s.wasRestored = nil, false
 		// A member that was down starts with a clean record. A stalled one that Parallax
 		// has merely redialed does not, or its watches would never have to leave.
 		if s.silent > 0 {
@@ -254,12 +254,12 @@ func (s *probeState) count(elapsed, probeInterval time.Duration) {
 func (p *prober) identify(ctx context.Context, prev, next *probeState) {
 	// A member that lost its data may have its old IDs, but it lists only itself. One
 	// that rejoins with an outdated list catches up soon after.
-	if !next.isLearner && (next.voters == nil || p.isForeign.Load()) {
+	if !next.isLearner && (next.memberList == nil || p.isForeign.Load()) {
 		resp, err := pb.NewClusterClient(next.conn).MemberList(ctx, &pb.MemberListRequest{})
 		if err == nil && oversizedListReason(resp) == "" {
-			next.voters = votersWithAddresses(resp.GetMembers())
+			next.memberList = append([]*pb.Member{}, resp.GetMembers()...)
 		} else if p.isForeign.Load() && next.identity == prev.identity {
-			next.voters = prev.voters // it stays foreign until it shows another list
+			next.memberList = prev.memberList // it stays foreign until it shows another list
 		}
 	}
 	switch {

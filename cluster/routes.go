@@ -32,8 +32,15 @@ func (t *Tracker) updateRoutes() {
 		}
 
 		decision := t.router.Update(time.Now(), statuses, t.divergentIDs)
+		var pinned []*probeState
 		for i, p := range probers {
-			p.isForeign.Store(decision.Pin.IsForeign(statuses[i]))
+			if !decision.Pin.IsForeign(statuses[i]) {
+				pinned = append(pinned, p.state.Load())
+			}
+		}
+		for i, p := range probers {
+			isTolerated := t.cfg.TolerateWrongLists && slices.ContainsFunc(pinned, p.state.Load().sharesRaftGroup)
+			p.isForeign.Store(decision.Pin.IsForeign(statuses[i]) && !isTolerated)
 		}
 		t.decision.Store(&decision)
 		if t.cfg.OnRoutes != nil {
@@ -43,6 +50,15 @@ func (t *Tracker) updateRoutes() {
 			t.cfg.OnRoutingDecision(decision)
 		}
 	})
+}
+
+// sharesRaftGroup reports whether two members list each other, and follow the same leader
+// in the same term. A member that was wiped or restored alone lists only itself.
+func (s *probeState) sharesRaftGroup(other *probeState) bool {
+	return s.clusterID == other.clusterID && s.memberID != other.memberID && !s.isClone &&
+		findMember(s.memberList, other.memberID) != nil && findMember(other.memberList, s.memberID) != nil &&
+		s.status.GetLeader() != 0 && s.status.GetLeader() == other.status.GetLeader() &&
+		s.status.GetRaftTerm() == other.status.GetRaftTerm()
 }
 
 // routedClusterID returns the result of [routing.Router.ClusterID].
@@ -63,7 +79,7 @@ func (t *Tracker) knownVoterEndpoints() []endpoint.Endpoint {
 	voters := slices.Clone(t.RoutingDecision().Pin.Voters)
 	if voters == nil {
 		for _, p := range t.probers() {
-			voters = append(voters, p.state.Load().voters...)
+			voters = append(voters, votersWithAddresses(p.state.Load().memberList)...)
 		}
 	}
 
@@ -105,7 +121,7 @@ func (t *Tracker) routingStatus(p *prober) routing.EndpointStatus {
 	s.IsDisconnected = state.statusConn.isLost.Load() || (!state.statusConn.Alive() && !state.isLoadBalancer)
 	// One missed probe does not outdate the response.
 	s.IsCurrent = !s.IsDisconnected && !s.StatusRejected && state.misses < 2
-	s.ClusterID, s.MemberID, s.Voters = state.clusterID, state.memberID, state.voters
+	s.ClusterID, s.MemberID, s.Voters = state.clusterID, state.memberID, votersWithAddresses(state.memberList)
 	s.IsInClonedCluster, s.WasRestored = state.isClone, state.wasRestored
 	s.Revision, s.CommitIndex = state.status.GetHeader().GetRevision(), state.status.GetRaftIndex()
 	return s
@@ -195,8 +211,11 @@ func (t *Tracker) AcceptingEndpoints() (endpoints []endpoint.Endpoint) {
 }
 
 // votersWithAddresses returns the voters in list with their valid client URLs.
-// The result is never nil, because nil means that the voters are unknown.
+// The result is nil only if list is, because nil means that the voters are unknown.
 func votersWithAddresses(list []*pb.Member) []routing.Voter {
+	if list == nil {
+		return nil
+	}
 	voters := []routing.Voter{}
 	for _, m := range list {
 		if m.GetIsLearner() {

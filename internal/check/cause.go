@@ -6,6 +6,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/database"
 	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/etcdbugs"
 	"github.com/etcd-parallax/parallax/internal/report"
@@ -63,8 +64,12 @@ func (r *run) likelyCause() (cause report.FailureCause, explanation string) {
 		}
 	}
 	switch {
+	case r.hasWrongMemberList():
+		return report.CauseMembership, "etcd did not record a change of the membership correctly"
 	case r.isSplit():
 		return report.CauseSplit, "members were restored separately, or one started without its data"
+	case r.report.HasNotice(report.CodeMemberPossiblyStale, report.CodeMemberUnconfirmed):
+		return report.CauseMembership, "a member is down, or a removed one has reappeared"
 	case r.report.HasNotice(report.CodeMemberLagging):
 		return report.CauseReplication, "a member does not receive or apply the raft log"
 	}
@@ -138,8 +143,22 @@ func (r *run) suggestRepair() {
 		r.suggestRestore("Do not restart the member. There is no other to repair it from, so restore a backup.")
 		return
 	}
-	r.advice = append(r.advice, r.report.MoveLeaderAdvice()...)
-	r.advice = append(r.advice, r.report.MoveClientsAdvice()...)
+	var withoutVote quorum.MemberID
+	if r.pass.findings.IsEmpty() {
+		faults := r.pass.membership.Faults
+		withoutVote = faults[slices.IndexFunc(faults, func(f database.ListFault) bool {
+			return f.Kind == database.WithoutVote
+		})].ID
+	} else {
+		r.advice = append(r.advice, r.report.MoveLeaderAdvice()...)
+		r.advice = append(r.advice, r.report.MoveClientsAdvice()...)
+	}
+	isListUnread := r.ReadKeys && r.report.DifferenceCounts[verify.MemberListMismatch] > 0
+	if len(r.pass.membership.Obstacles(withoutVote).Faults) > 0 || isListUnread {
+		r.report.NextCommand = "parallax runbook membership"
+		r.advice = append(r.advice, "Before any repair, see: "+r.report.NextCommand)
+		return
+	}
 	if r.report.HasNotice(report.CodeBrokenRead) {
 		return // the repair would repeat that read
 	}
@@ -147,7 +166,7 @@ func (r *run) suggestRepair() {
 	var numVoters, numKept int
 	topic := "no-majority"
 	for _, m := range r.report.Members {
-		if m.Status == report.MemberDivergent {
+		if m.IsFaulty() {
 			divergent = append(divergent, m.DisplayName())
 		}
 		if m.Endpoint != "" {

@@ -171,7 +171,8 @@ func (r *run) connect(ctx context.Context) error {
 func (r *run) checkMembers(ctx context.Context) {
 	r.compareMembers(ctx)
 	r.addSnapshotTransfers(ctx)
-	if !r.pass.findings.IsEmpty() {
+	r.addListFaults()
+	if !r.pass.findings.IsEmpty() || r.pass.membership.has(database.WithoutVote) {
 		r.suggestRepair()
 	}
 	r.report.AddFindings(&r.pass.minor, r.formatKey)
@@ -190,6 +191,8 @@ type Comparison struct {
 	HasBrokenRead bool
 	// IsMajorityInDoubt is true if one member of a majority may have its data from another.
 	IsMajorityInDoubt bool
+	// Membership is empty unless databases were read.
+	Membership Membership
 
 	// Report and the remaining fields are only for display.
 	Report *report.Report
@@ -227,6 +230,7 @@ func Compare(
 		InconclusiveReasons: r.report.InconclusiveReasons,
 		HasBrokenRead:       r.report.HasNotice(report.CodeBrokenRead),
 		IsMajorityInDoubt:   r.report.IsMajorityInDoubt(),
+		Membership:          r.pass.membership,
 		Report:              r.report,
 		Minor:               minor,
 		Details:             r.details,

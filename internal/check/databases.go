@@ -107,6 +107,7 @@ func (r *run) compareDatabases(ctx context.Context, p, previous *pass) {
 		target.RaftIndex = max(target.RaftIndex, sample.RaftIndex)
 	}
 
+	lists := readServedLists(ctx, members)
 	startedAt := time.Now()
 	for i, m := range members {
 		s := &snapshot{Source: database.Source{ID: m.ID}, member: m, conn: m.Conn()}
@@ -121,6 +122,7 @@ func (r *run) compareDatabases(ctx context.Context, p, previous *pass) {
 
 	if len(r.Prefix) == 0 {
 		p.compareAuth(previous)
+		p.compareMemberLists(lists)
 	}
 	compare := database.Compare
 	if p.cutAtSkewedRevisions(skewed) {

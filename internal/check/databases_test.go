@@ -232,7 +232,7 @@ func TestCheck_JudgesDatabases(t *testing.T) {
 	}{
 		"healthy":      {fact: "keys_compared=10"},
 		"value":        {m3: always(changeValue), exitCode: 1, fact: "changed_key /k/4 on m3", cause: "storage"},
-		"damage":       {m3: always(damageLease), exitCode: 1, fact: "m3 divergent", cause: "storage"},
+		"damage":       {m3: always(damageLease), exitCode: 1, fact: "m3 damaged", cause: "storage"},
 		"damage once":  {m3: once(damageLease), fact: "m3 ok"},
 		"role":         {m3: always(addRole), exitCode: 1, fact: "auth_mismatch role r on m3", cause: "auth"},
 		"role once":    {m3: once(addRole), fact: "m3 ok"},
@@ -259,7 +259,7 @@ func TestCheck_JudgesDatabases(t *testing.T) {
 		},
 		"last record lost": {
 			m3:       always(func(s *snapshotStream) { s.Records = s.Records[:9] }),
-			exitCode: 1, fact: "m3 divergent", cause: "storage",
+			exitCode: 1, fact: "m3 damaged", cause: "storage",
 		},
 		"member list unread": {
 			m3:       failing(pb.Cluster_MemberList_FullMethodName, rpctypes.ErrGRPCTimeout),
@@ -341,7 +341,7 @@ func TestCheck_SavesCompleteSnapshotsForOwnerOnly(t *testing.T) {
 		})
 		dir := filepath.Join(t.TempDir(), "evidence")
 		run := c.check("--save", dir, "-ojson")
-		run.expectFacts(t, 1, "m2 divergent", "m3 unverified")
+		run.expectFacts(t, 1, "m2 damaged", "m3 unverified")
 		c.check("--save", dir).expectUsageError(t)
 
 		paths, _ := filepath.Glob(dir + "/*")

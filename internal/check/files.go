@@ -64,6 +64,8 @@ func RunSnapshots(ctx context.Context, o *Options, paths []string, stdout, stder
 		conclusions = append(conclusions, r.compareWithCluster(ctx, files[0])...)
 	case len(files) > 1:
 		conclusions = append(conclusions, r.compareFiles(files))
+	case files[0].entry.Status == report.SnapshotDamaged:
+		conclusions = append(conclusions, "its checksum, pages and records are valid")
 	case files[0].HasChecksum:
 		conclusions = append(conclusions, files[0].entry.Name+" is intact: its checksum, pages and records are valid")
 		r.detailf("Its keys were not compared with anything. To compare them with a cluster, add --cluster.")
@@ -101,15 +103,16 @@ func (r *run) listFiles(paths []string) error {
 	return nil
 }
 
-// readFiles returns the files that could be read, and a clause for each other one.
+// readFiles returns the files that could be read, and a clause for each that is damaged
+// or unreadable.
 func (r *run) readFiles(ctx context.Context) (files []file, conclusions []string) {
 	for i := range r.report.Snapshots {
 		entry := &r.report.Snapshots[i]
 		db, err := database.ReadFile(ctx, entry.Name, r.pool, r.progress.Reading(entry.Name))
 		if damage, ok := errors.AsType[database.DamageError](err); ok {
-			r.report.Status, entry.Status = report.StatusDivergent, report.SnapshotDamaged
-			r.inconclusivef(report.CodeSnapshotDamaged, "%s is damaged: %v. Use another copy or another snapshot.",
-				entry.Name, damage)
+			entry.Status = report.SnapshotDamaged
+			r.report.MarkDamaged(noticef(report.CodeSnapshotDamaged,
+				"%s is damaged: %v. Use another copy or another snapshot.", entry.Name, damage))
 			conclusions = append(conclusions, entry.Name+" is damaged")
 			continue
 		}
@@ -130,6 +133,10 @@ func (r *run) readFiles(ctx context.Context) (files []file, conclusions []string
 		if len(r.report.InconclusiveReasons) == numReasons {
 			entry.Status = report.SnapshotOK
 		}
+		r.addListFaultsOfFile(f)
+		if entry.Status == report.SnapshotDamaged {
+			conclusions = append(conclusions, "the member list in "+entry.Name+" is wrong")
+		}
 		files = append(files, f)
 	}
 	return files, conclusions
@@ -149,25 +156,6 @@ func (r *run) inspectFile(f file) {
 	}
 	if notice, found := r.checkLeases(f.DB, name); found {
 		r.report.MarkInconclusive(notice)
-	}
-
-	stale, advice := f.StaleMembers(), ""
-	if strings.HasPrefix(f.ClusterVersion, "3.5.") {
-		advice = " etcd 3.6 relies on this list, so upgrade all members to 3.5.26 or later before you upgrade " +
-			"to 3.6 (etcd #19557 and #20967)."
-	}
-	if names := stale.VotersListedAsLearners; names != nil {
-		r.inconclusivef(report.CodeStaleMemberList, "The member list in %s records voting members as learners: %s.%s",
-			name, strings.Join(names, ", "), advice)
-	}
-	if names := stale.Removed; names != nil {
-		r.inconclusivef(report.CodeStaleMemberList, "The member list in %s still contains removed members: %s.%s",
-			name, strings.Join(names, ", "), advice)
-	}
-	if names := stale.PossiblyRemoved; names != nil {
-		r.warnf(report.CodeStaleMemberList, "%s lists members that are not in its raft configuration (confState): %s. "+
-			"This is harmless if they joined when the cluster was restored from a snapshot. Otherwise, see "+
-			`"parallax runbook membership".%s`, name, strings.Join(names, ", "), advice)
 	}
 }
 
@@ -295,7 +283,7 @@ func (r *run) compareAtSameIndex(files []file) bool {
 func (r *run) compareWithCluster(ctx context.Context, f file) (conclusions []string) {
 	r.checkMembers(ctx)
 	var aboutMembers []string
-	if len(r.report.DifferenceCounts) > 0 || len(r.pass.gaps) > 0 {
+	if len(r.report.DifferenceCounts) > 0 || len(r.pass.gaps) > 0 || r.hasWrongMemberList() {
 		aboutMembers = []string{r.summarizeMembers()}
 	}
 	conclusions = append(conclusions, r.compareFileWithMembers(f))

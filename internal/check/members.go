@@ -34,6 +34,8 @@ type pass struct {
 	snapshots []*snapshot
 	// logIndex is a raft index beyond which no snapshot reaches.
 	logIndex uint64
+	// membership holds those of seenFaults that the previous pass has seen too.
+	membership, seenFaults Membership
 }
 
 func (p *pass) add(f verify.Finding) {
@@ -99,8 +101,13 @@ func (r *run) runPass(ctx context.Context, previous *pass) *pass {
 	p := &pass{metadata: compareMetadata(ctx, r.client.Tracker), gaps: map[quorum.MemberID]error{}}
 	p.view = p.metadata.view
 	p.findings.MaxPerKind, p.minor.MaxPerKind = r.MaxListed, r.MaxListed
+	var listMismatches []verify.Finding
 	for _, f := range p.metadata.findings {
-		if f.Rule == verify.RuleRevision || len(r.Prefix) == 0 {
+		switch {
+		case f.Rule != verify.RuleRevision && len(r.Prefix) > 0:
+		case f.Rule == verify.RuleMembership:
+			listMismatches = append(listMismatches, f)
+		default:
 			p.add(f)
 		}
 	}
@@ -114,8 +121,14 @@ func (r *run) runPass(ctx context.Context, previous *pass) *pass {
 	default:
 		r.compareDatabases(ctx, p, previous)
 	}
+	for _, f := range listMismatches {
+		p.addListMismatch(f)
+	}
+	p.confirmListFaults(previous)
 	for _, id := range p.view.MemberIDs {
-		if !p.metadata.hasResponded(id) {
+		if p.seenFaults.Kind(id) == database.Stale {
+			delete(p.gaps, id) // there is no such member
+		} else if !p.metadata.hasResponded(id) {
 			p.skip(id, errors.New("it did not respond while revisions, leases and member lists were compared"))
 		}
 	}
@@ -146,6 +159,9 @@ func (r *run) temporaryGap(p *pass) string {
 	if len(p.view.VoterIDs) == 0 && len(r.client.View().VoterIDs) > 0 && !p.findings.IsEmpty() {
 		return "the voters were not known yet"
 	}
+	if p.hasNewListFaults() {
+		return "the member list seems to be wrong"
+	}
 	for _, m := range r.client.View().Members {
 		err := p.gaps[m.ID]
 		_, isLasting := errors.AsType[lastingError](err)
@@ -160,6 +176,13 @@ func (r *run) temporaryGap(p *pass) string {
 func (r *run) addCluster() {
 	view := r.client.View()
 	r.report.Cluster.ID, r.report.Members = cluster.FormatID(view.ClusterID), status.Members(r.client.Tracker)
+	for _, f := range r.pass.seenFaults.Faults {
+		if f.Kind == database.Stale {
+			r.report.Members = slices.DeleteFunc(r.report.Members, func(m report.Member) bool {
+				return m.ID == f.ID.String()
+			})
+		}
+	}
 
 	r.report.AddAlarms(monitor.ReportedAlarms(view))
 	for _, problem := range append(r.client.UnreachableNonMembers(), r.foreignEndpoints()...) {
@@ -167,8 +190,8 @@ func (r *run) addCluster() {
 			r.client.DescribeError(problem))
 	}
 	comparedIDs := slices.Sorted(slices.Values(r.pass.view.MemberIDs))
-	if !slices.Equal(slices.Sorted(slices.Values(view.MemberIDs)), comparedIDs) {
-		r.inconclusivef(report.CodeNotYetVerified, "Members were added or removed during the check. Run it again.")
+	if !slices.Equal(slices.Sorted(slices.Values(view.MemberIDs)), comparedIDs) || r.pass.hasNewListFaults() {
+		r.inconclusivef(report.CodeNotYetVerified, "The member list has changed during the check. Run it again.")
 	}
 }
 
@@ -198,10 +221,11 @@ func (r *run) addGaps(ctx context.Context) {
 			}
 		}
 	}
-	if !quorum.IsMajority(numReachable, numVoters) {
+	hasLeader := slices.ContainsFunc(r.report.Members, isLeader)
+	if !quorum.IsMajority(numReachable, numVoters) && (!hasLeader || len(r.pass.membership.Faults) == 0) {
 		r.inconclusivef(report.CodeNoQuorum, "Only %d of %d voting members responded. If the others are down, "+
 			`the cluster has lost quorum. See "parallax runbook quorum-lost".`, numReachable, numVoters)
-	} else if !slices.ContainsFunc(r.report.Members, isLeader) {
+	} else if !hasLeader {
 		r.warnf(report.CodeNoQuorum, "The cluster has no leader. It cannot accept writes until one is elected.")
 	}
 	if len(r.Prefix) > 0 || ctx.Err() != nil {

@@ -398,6 +398,7 @@ func TestCheck_ReportsEndpointOfRemovedMember(t *testing.T) {
 			{ID: 2, Name: "B", ClientURLs: c.URLs()[1:2]}}
 		for _, m := range c.Members {
 			m.Update(func(m *etcdtest.Member) { m.MemberListOverride = memberList })
+			m.Update(func(m *etcdtest.Member) { m.Database.MemberIDs = []string{"1", "2"} })
 		}
 		c.Members[2].Stop()
 		const want = "; this endpoint is not in the member list, so its member may have been removed or may not have " +

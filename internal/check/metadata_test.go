@@ -81,11 +81,11 @@ func TestCheckFiles_ComparesLeasesAuthAndMembership(t *testing.T) {
 			"unconfirmed auth_mismatch setting without majority",
 		},
 		"voter is listed as a learner": {
-			withConfState("3.5.0", `{"voters":[1,2]}`), healthy, 3,
-			"stale_member_list",
+			withConfState("3.5.0", `{"voters":[1,2]}`), healthy, 0,
+			"voter_recorded_as_learner",
 		},
 		"removed member is still listed": {
-			withConfState("3.6.0", `{"voters":[1]}`), healthy, 3, "stale_member_list",
+			withConfState("3.6.0", `{"voters":[1]}`), healthy, 1, "stale_member",
 		},
 		"learner is listed as a learner": {
 			withConfState("3.5.0", `{"voters":[1],"learners":[2]}`), healthy, 0, "one.db ok",
@@ -118,16 +118,15 @@ func TestCheckFiles_ComparesLeasesAuthAndMembership(t *testing.T) {
 // added to a cluster of three and promoted, and then m3 was removed.
 func TestCheckFiles_DetectsVotersListedAsLearnersInRealSnapshot(t *testing.T) {
 	const file = "testdata/voters-as-learners.db.gz"
-	runCheckSnapshot(t, file).expect(t, 3,
-		file+" records voting members as learners: 59a2692f5fb18547, abc1f38c2b4502fb. ", "3.5.26")
+	runCheckSnapshot(t, "-ojson", file).expectFacts(t, 0,
+		"voter_recorded_as_learner for 59a2692f5fb18547", "voter_recorded_as_learner for abc1f38c2b4502fb")
 }
 
 func TestCheckFiles_MemberMissingFromConfStateIsOnlyAWarning(t *testing.T) {
 	for confState, wantWarning := range map[string]bool{
-		`{"voters":[1]}`:                true,
-		`{"voters":[1,2]}`:              false,
-		`{"voters":[1],"learners":[2]}`: false,
-		`{"voters":[8,9]}`:              false, // The cluster was restored with a new token.
+		`{"voters":[1]}`:   true,
+		`{"voters":[1,2]}`: false,
+		`{"voters":[8,9]}`: false, // The cluster was restored with a new token.
 	} {
 		suspect := etcdtest.TempSnapshot(t, "suspect.db", etcdtest.Database{
 			Records:   etcdtest.BaseRecords(),

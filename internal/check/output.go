@@ -85,6 +85,8 @@ func (r *run) summarizeMembers() string {
 	switch {
 	case len(r.report.DifferenceCounts) > 0:
 		return r.describeDivergence()
+	case r.hasWrongMemberList():
+		return "the member list is wrong, but no differences were found in " + report.Plural(r.pass.keys, "key")
 	case r.isSplit():
 		return "the cluster is split: its endpoints belong to different clusters"
 	case len(r.report.Members) == 1:
@@ -108,7 +110,7 @@ func (r *run) summarizeMembers() string {
 		text += r.describeMatchingMetadata()
 	}
 	switch {
-	case r.report.Status == report.StatusConsistent:
+	case len(r.report.InconclusiveReasons) == 0:
 		return text
 	case r.report.InconclusiveReasons[0].Code == report.CodeAlarmActive:
 		return "etcd has raised the CORRUPT alarm, but " + text

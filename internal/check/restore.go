@@ -11,7 +11,9 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config"
+	"github.com/etcd-parallax/parallax/internal/database"
 	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/report"
 )
@@ -44,7 +46,20 @@ func (r *run) addRestoreCommands(f file) {
 	for _, m := range r.report.Members {
 		plan.maxMemberRevision = max(plan.maxMemberRevision, m.Revision)
 	}
-	intro, commands, notes := plan.instructions(r.client.View().MemberList(), r.client.LocalInstallation(), time.Now())
+	var members []*pb.Member
+	for _, m := range r.client.View().MemberList() {
+		isAtSameAddress := func(other *pb.Member) bool { return slices.Equal(other.GetPeerURLs(), m.GetPeerURLs()) }
+		switch kind := r.pass.membership.Kind(quorum.MemberID(m.GetID())); {
+		case kind == database.Stale || (kind == database.Duplicate && slices.ContainsFunc(members, isAtSameAddress)):
+		case kind == database.PossiblyStale:
+			r.detailf("The restore leaves out %s. If it is a real member, add it afterward.", m.GetName())
+		case kind == database.RecordedAsLearner:
+			members = append(members, &pb.Member{Name: m.GetName(), PeerURLs: m.GetPeerURLs()})
+		default:
+			members = append(members, m)
+		}
+	}
+	intro, commands, notes := plan.instructions(members, r.client.LocalInstallation(), time.Now())
 	r.report.SnapshotCheck.RestoreCommands = commands
 	r.advice = append(r.advice, intro)
 	for _, command := range commands {

@@ -11,7 +11,7 @@ import (
 // Exit codes of the commands that compare members. Code 0 means that no
 // divergence was found.
 const (
-	// ExitDivergent means that a divergence was found.
+	// ExitDivergent means that a divergence or damage was found.
 	ExitDivergent = 1
 
 	// ExitUsage means that the command line or the configuration is invalid.
@@ -57,7 +57,7 @@ func ExitErrorFor(r *report.Report, writeErr error) error {
 		return ExitError{Code: ExitInconclusive, Err: fmt.Errorf("failed to write the report: %w", writeErr)}
 	case r.Status == report.StatusConsistent:
 		return nil
-	case r.Status == report.StatusDivergent:
+	case r.Status == report.StatusDivergent || r.Status == report.StatusDamaged:
 		return ExitError{Code: ExitDivergent}
 	}
 	return ExitError{Code: ExitInconclusive}

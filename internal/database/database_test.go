@@ -372,7 +372,7 @@ func FuzzRead(f *testing.F) {
 		if err != nil {
 			return
 		}
-		db.StaleMembers()
+		database.CompareMemberLists([]database.MemberLists{{DB: db}})
 		sources := []database.Source{{DB: db, UpTo: db.Revision}, {DB: must(read(data)), ID: 1, UpTo: db.Revision}}
 		database.Compare(sources, nil, func(f verify.Finding) { t.Errorf("the file differs from itself: %+v", f) })
 	})

@@ -2,11 +2,9 @@ package database
 
 import (
 	"bytes"
-	"cmp"
 	"encoding/binary"
 	"encoding/json"
 	"hash/maphash"
-	"maps"
 	"regexp"
 	"slices"
 	"unicode/utf8"
@@ -47,7 +45,9 @@ func (db *DB) addEntry(bucket string, key, value []byte) (isValid bool) {
 		var id quorum.MemberID
 		m := member{isRemoved: bucket == "members_removed"}
 		isValid = id.UnmarshalText(key) == nil && (m.isRemoved || decodeJSON(value, &m))
-		m.PeerURLs, m.ClientURLs = nil, nil
+		// The other URLs are not needed, and a hostile file could fill the memory with them.
+		m.PeerURLs = slices.Clone(m.PeerURLs[:min(1, len(m.PeerURLs))])
+		m.ClientURLs = nil
 		db.members[id] = m
 		return isValid
 	case "authUsers":
@@ -154,49 +154,4 @@ func (db *DB) IsFromOtherCluster(other *DB) bool {
 		}
 	}
 	return len(db.members) > 0 && len(other.members) > 0
-}
-
-// StaleMembers names the members on which the member list of a database disagrees
-// with its raft configuration. etcd 3.5 ignores that list, but 3.6 relies on it
-// (etcd #19557 and #20967).
-type StaleMembers struct {
-	VotersListedAsLearners []string
-	// Removed are missing from a configuration that is known to be current.
-	Removed []string
-	// PossiblyRemoved may also have been added by a restore to a larger cluster.
-	PossiblyRemoved []string
-}
-
-// StaleMembers compares the member list with the raft configuration. A restore
-// rewrites the list, and leaves the old configuration until the next change, so a
-// configuration with a voter that is not listed is ignored.
-func (db *DB) StaleMembers() StaleMembers {
-	var stale StaleMembers
-	voters := db.confState.Voters
-	isUnlisted := func(id uint64) bool {
-		m, ok := db.members[quorum.MemberID(id)]
-		return !ok || m.isRemoved
-	}
-	const maxMembers = 1000
-	if len(voters) == 0 || len(voters)+len(db.confState.Learners) > maxMembers ||
-		slices.ContainsFunc(voters, isUnlisted) {
-		return stale
-	}
-	// A restore forgets the removed members.
-	isRemoved := func(m member) bool { return m.isRemoved }
-	isCurrent := slices.ContainsFunc(slices.Collect(maps.Values(db.members)), isRemoved)
-	for _, id := range slices.Sorted(maps.Keys(db.members)) {
-		m := db.members[id]
-		name := cmp.Or(m.Name, id.String())
-		switch isVoter := slices.Contains(voters, uint64(id)); {
-		case isVoter && m.IsLearner:
-			stale.VotersListedAsLearners = append(stale.VotersListedAsLearners, name)
-		case isVoter || m.isRemoved || slices.Contains(db.confState.Learners, uint64(id)):
-		case isCurrent:
-			stale.Removed = append(stale.Removed, name)
-		default:
-			stale.PossiblyRemoved = append(stale.PossiblyRemoved, name)
-		}
-	}
-	return stale
 }

@@ -247,6 +247,9 @@ func (t *tree) addLeafElement(p *page, e entry) {
 		t.charge(bytesPerEntry + len(e.key) + len(e.value))
 		return
 	}
+	if t.pool.SkipRecords {
+		return
+	}
 	if record := t.pool.intern(position, e.value); record != nil && !e.isBucket {
 		p.records = append(p.records, record)
 	} else if p.err == nil {

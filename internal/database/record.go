@@ -149,6 +149,8 @@ type Pool struct {
 	// Values receives the value of each record that is one of its keys, when that
 	// record is read again. It may be nil.
 	Values map[*Record][]byte
+	// SkipRecords makes [Read] return a database without keys or a valid revision.
+	SkipRecords bool
 
 	records          map[recordID]*Record
 	usedBytes, limit int64

@@ -6,6 +6,7 @@ import (
 
 	"github.com/spf13/pflag"
 
+	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/internal/escape"
 )
 
@@ -69,5 +70,39 @@ func (t *Target) formatCommandLine(includeFlag func(*pflag.Flag) bool, subcomman
 		}
 		words = append(words, "--"+f.Name+"="+escape.ShellWord(value))
 	})
+	return strings.Join(words, " ")
+}
+
+// EtcdctlCommandLine returns a shell command that runs etcdctl against url, with the
+// certificates and the user of the current command. It never includes a password.
+func (t *Target) EtcdctlCommandLine(url string, args ...string) string {
+	var variables, flags []string
+	add := func(flag, value string) {
+		name := "ETCDCTL_" + strings.ToUpper(strings.ReplaceAll(flag, "-", "_"))
+		current, _ := config.LookupEnv(t.Environ, name)
+		switch {
+		case current == value || (flag == "user" && strings.HasPrefix(current, value+":")):
+		case current != "": // etcdctl refuses a flag whose variable is set
+			variables = append(variables, name+"="+escape.ShellWord(value))
+		default:
+			flags = append(flags, "--"+flag+"="+escape.ShellWord(value))
+		}
+	}
+	s := t.settings
+	add("endpoints", url)
+	add("cacert", s.CACert)
+	add("cert", s.Cert)
+	add("key", s.Key)
+	add("user", s.User)
+	if s.InsecureSkipTLSVerify {
+		add("insecure-skip-tls-verify", "true")
+	}
+	if s.PasswordFile != "" {
+		variables = append(variables, `ETCDCTL_PASSWORD="$(cat `+escape.ShellWord(s.PasswordFile)+`)"`)
+	}
+	words := slices.Concat(variables, []string{"etcdctl"}, flags)
+	for _, arg := range args {
+		words = append(words, escape.ShellWord(arg))
+	}
 	return strings.Join(words, " ")
 }

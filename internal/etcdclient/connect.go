@@ -97,13 +97,14 @@ func (t *Target) startTracker(ctx context.Context, progress *cli.Progress) (*Clu
 	}
 
 	cfg := cluster.Config{
-		Endpoints:       t.Seeds,
-		DiscoverMembers: true,
-		DialTimeout:     t.settings.DialTimeout,
-		TLSConfigFor:    tlsFiles.Config,
-		DialContext:     t.Dial,
-		NewTransport:    t.DialMember,
-		Credentials:     t.Credentials(),
+		Endpoints:          t.Seeds,
+		DiscoverMembers:    true,
+		TolerateWrongLists: true,
+		DialTimeout:        t.settings.DialTimeout,
+		TLSConfigFor:       tlsFiles.Config,
+		DialContext:        t.Dial,
+		NewTransport:       t.DialMember,
+		Credentials:        t.Credentials(),
 	}
 	c := &Cluster{
 		Target:   t,

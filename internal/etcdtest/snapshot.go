@@ -7,6 +7,8 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"strconv"
+	"strings"
 	"testing"
 
 	"go.etcd.io/bbolt"
@@ -27,7 +29,8 @@ type Database struct {
 	Records []*mvccpb.KeyValue
 	// CompactRevision is the revision of the last compaction, or 0 for none.
 	CompactRevision int64
-	// MemberIDs lists the hexadecimal IDs of the current members.
+	// MemberIDs lists the hexadecimal IDs of the current members, which are also the
+	// voters of raft's configuration unless ExtraEntries replaces that.
 	MemberIDs []string
 	// RemovedMemberIDs lists the hexadecimal IDs of former members.
 	RemovedMemberIDs []string
@@ -112,6 +115,14 @@ func createBuckets(tx *bbolt.Tx, contents Database) error {
 
 	meta, err := tx.CreateBucket([]byte("meta"))
 	if err != nil {
+		return err
+	}
+	var voters []string
+	for _, id := range contents.MemberIDs {
+		number, _ := strconv.ParseUint(id, 16, 64) // some tests list a malformed ID
+		voters = append(voters, strconv.FormatUint(number, 10))
+	}
+	if err := meta.Put([]byte("confState"), []byte(`{"voters":[`+strings.Join(voters, ",")+`]}`)); err != nil {
 		return err
 	}
 	if contents.CompactRevision > 0 {

@@ -4,10 +4,14 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"strings"
 	"time"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/check"
 	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/database"
+	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/repair/host"
 )
 
@@ -69,7 +73,18 @@ func (r *repair) decide(ctx context.Context, target member, local host.State) (*
 	// The data has already been moved if an earlier decision was lost.
 	d.DataID = cmp.Or(local.MemberID, local.OldMemberID)
 
+	if err := r.requireSpace(ctx, keep); err != nil {
+		return nil, err
+	}
+	membership, err := r.checkMembership(ctx, target, keep, local)
+	if err != nil {
+		return nil, err
+	}
+
 	switch {
+	case membership.Kind(target.id) == database.WithoutVote:
+		d.LacksVote = true
+		r.printf("%s is listed as a voter, but has no vote.\n", target)
 	case !target.isListed():
 		d.NumVoters++
 		r.printf("%s has already been removed from the cluster.\n", target)
@@ -95,6 +110,61 @@ func (r *repair) decide(ctx context.Context, target member, local host.State) (*
 	others := r.members.filter(func(m member) bool { return m.id != target.id })
 	_, err = initialCluster(others, d)
 	return d, err
+}
+
+// checkMembership reads raft's configuration from the first kept member that allows it,
+// and fails unless that confirms the member list. A member's ID stays stale or without a
+// vote forever, so a repair that is continued need not repeat this.
+func (r *repair) checkMembership(
+	ctx context.Context, target member, keep memberList, local host.State,
+) (check.Membership, error) {
+	var failures []string
+	for _, m := range keep {
+		membership, err := check.ReadMembership(ctx, r.client, m.id, r.MaxMemoryBytes, r.progress)
+		if err != nil {
+			failures = append(failures, fmt.Sprintf("%s: %v", m, err))
+			continue
+		}
+		if err := r.requireSoundLists(membership, target.id); err != nil {
+			return membership, err
+		}
+		// If the member is down, the others have shown that they are a quorum without it.
+		isRunning := r.members.withID(target.id).responds() || local.IsRunning || r.acceptsConnections(ctx, target)
+		if membership.HasConfState || !target.isVoter() || !isRunning {
+			return membership, nil
+		}
+		return membership, r.requireVotesConfirmed(membership, keep)
+	}
+	return check.Membership{}, refuse("unverified", "raft's configuration could not be read from the members to "+
+		"keep (%s)", strings.Join(failures, "; "))
+}
+
+func (r *repair) requireSoundLists(membership check.Membership, target quorum.MemberID) error {
+	obstacles := membership.Obstacles(target)
+	if len(obstacles.Faults) == 0 {
+		return nil
+	}
+	lines := []string{"a repair is not safe with this member list"}
+	for _, n := range obstacles.Notices("The list") {
+		lines = append(lines, n.Message)
+	}
+	for _, line := range obstacles.Advice(r.client) {
+		lines = append(lines, escape.Text(line))
+	}
+	return refusal{"membership", strings.Join(lines, "\n")}
+}
+
+// requireVotesConfirmed handles a database without raft's configuration.
+func (r *repair) requireVotesConfirmed(membership check.Membership, keep memberList) error {
+	const unknown = "the database lacks raft's configuration, so it is unknown whether %s really have votes. "
+	switch {
+	case membership.ClusterVersion >= "3.5":
+		return refuse("membership", unknown+"Make etcd store it, and try again. This command changes nothing else: %s",
+			keep, check.StoreConfStateCommand(r.client))
+	case len(r.Keep) == 0:
+		return refuse("membership", unknown+"Confirm that in etcd's log, and name them in --keep", keep)
+	}
+	return nil
 }
 
 // candidatesToKeep returns the other voters that are in sync, or an error unless

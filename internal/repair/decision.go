@@ -34,6 +34,8 @@ type decision struct {
 	// differs from MemberID if a wiped member has created a cluster of its own.
 	DataID      quorum.MemberID `json:"data_id,omitzero"`
 	IsDivergent bool            `json:"divergent"`
+	// LacksVote is true if the member is listed as a voter, but raft treats it as a learner.
+	LacksVote bool `json:"lacks_vote,omitzero"`
 
 	// NumVoters is the number of voters that the repair restores.
 	NumVoters int `json:"voters"`

@@ -43,9 +43,6 @@ func (r *repair) remove(ctx context.Context) error {
 		return err
 	}
 
-	if err := r.requireSpace(ctx); err != nil {
-		return err
-	}
 	target, name := r.occupant(), r.decision.Name
 	isRunning := target.responds() || r.acceptsConnections(ctx, target)
 	needsStop := !local.IsStopped && (!r.Manual || target.isListed())
@@ -100,11 +97,16 @@ func (r *repair) remove(ctx context.Context) error {
 	return nil
 }
 
-func (r *repair) requireSpace(ctx context.Context) error {
-	for _, m := range r.kept() {
+func (r *repair) requireSpace(ctx context.Context, kept memberList) error {
+	for _, m := range kept {
 		if member := r.client.View().Member(m.id); member != nil && !r.ReadKeys {
 			if err := check.CheckQuota(ctx, r.client.Tracker, member); err != nil {
 				return refuse("nospace", "%s cannot be compared: %v", m, err)
+			}
+			if r.client.Quota(ctx, member) == 0 {
+				r.printf("Warning: The quota of %s could not be read. Make sure that its %s are less than 90%% of "+
+					"its --quota-backend-bytes, because a database grows during a snapshot.\n",
+					m, cli.FormatSize(member.LastProbe().Status.GetDbSizeInUse()))
 			}
 		}
 	}
@@ -131,7 +133,10 @@ func (r *repair) beginOrContinue(ctx context.Context, local host.State) error {
 			"finish, run: %s", target, r.decisionPath(), r.commandLine("rejoin"))
 	}
 	r.printf("Continuing the repair of %s that began at %s.\n", r.decision.Name, cli.FormatTime(r.decision.CreatedAt))
-	if !target.responds() {
+	if err := r.requireSpace(ctx, r.kept()); err != nil {
+		return err
+	}
+	if !target.responds() || (r.decision.LacksVote && target.id == r.decision.MemberID) {
 		return nil
 	}
 	// An earlier decision is no reason to stop a member that is healthy now.

@@ -31,6 +31,10 @@ func (r *repair) undo(ctx context.Context) error {
 		startAPIServer,
 	})
 	r.printf("Warning: If %s is far behind, the leader overwrites its data. Copy that first if you need it.\n", name)
+	if r.members.leader() == 0 {
+		r.printf("Warning: No quorum confirms that %s is still a member. If it has been removed, etcd exits "+
+			"again.\n", name)
+	}
 	if ok, err := r.Confirm.Ask(ctx, r.out, "Proceed?"); !ok {
 		return err
 	}

@@ -8,7 +8,7 @@ const (
 	CauseApply FailureCause = "apply"
 	// CauseStorage means that a member's database file is damaged.
 	CauseStorage FailureCause = "storage"
-	// CauseMembership means that member lists differ.
+	// CauseMembership means that member lists differ or are wrong.
 	CauseMembership FailureCause = "membership"
 	// CauseLease means that a lease exists on only some members.
 	CauseLease FailureCause = "lease"

@@ -72,6 +72,16 @@ func addCounts(sum, counts DifferenceCounts) DifferenceCounts {
 	return sum
 }
 
+// isOnlyDamage reports whether all that c counts was found within single members.
+func (c DifferenceCounts) isOnlyDamage() bool {
+	for kind := range c {
+		if kind != verify.DamagedDatabase && kind != verify.MissingRecord && kind != verify.MissingIndexEntry {
+			return false
+		}
+	}
+	return true
+}
+
 // IsEmpty reports whether no finding has been added.
 func (s *Findings) IsEmpty() bool { return len(s.counts) == 0 }
 
@@ -130,7 +140,11 @@ func (r *Report) AddFindings(s *Findings, formatKey KeyFormatter) {
 	if s.IsEmpty() {
 		return
 	}
-	r.Status = StatusDivergent
+	if s.counts.isOnlyDamage() {
+		r.worsen(StatusDamaged)
+	} else {
+		r.worsen(StatusDivergent)
+	}
 	r.DifferenceCounts = addCounts(r.DifferenceCounts, s.counts)
 	r.OtherKeys = cmp.Or(r.OtherKeys, s.DescribeOtherKeys(formatKey))
 	for _, f := range s.Listed() {
@@ -146,13 +160,17 @@ func (r *Report) AddFindings(s *Findings, formatKey KeyFormatter) {
 	}
 	for id, counts := range s.divergent {
 		if m := r.Member(id.String()); m != nil {
-			m.Status, m.DifferenceCounts = MemberDivergent, addCounts(m.DifferenceCounts, counts)
+			m.DifferenceCounts = addCounts(m.DifferenceCounts, counts)
+			m.Status = MemberDivergent
+			if m.DifferenceCounts.isOnlyDamage() {
+				m.Status = MemberDamaged
+			}
 		}
 	}
 
 	tied, _ := r.splitSources(slices.Collect(maps.Keys(s.tied)))
 	for _, id := range tied {
-		if m := r.Member(id); m != nil && m.Status != MemberDivergent {
+		if m := r.Member(id); m != nil && !m.IsFaulty() {
 			m.Status = MemberConflicting
 		}
 	}

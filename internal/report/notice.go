@@ -9,7 +9,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/escape"
 )
 
-// A Notice is a warning, or a reason why something could not be compared.
+// A Notice is a warning, a description of damage, or a reason why something could not be compared.
 type Notice struct {
 	// Code identifies the condition. Programs should use it instead of the
 	// message, and should accept codes that later releases add.
@@ -33,8 +33,7 @@ func (n Notice) WithMembers(memberIDs ...string) Notice {
 	return n
 }
 
-// A NoticeCode identifies the condition that a warning or inconclusive reason
-// reports.
+// A NoticeCode identifies the condition that a notice reports.
 type NoticeCode string
 
 // These codes describe the state of the cluster.
@@ -55,6 +54,24 @@ const (
 	CodeSnapshotTransferUnknown NoticeCode = "snapshot_transfer_unknown"
 	// CodeEmptyCluster means that the cluster has no keys.
 	CodeEmptyCluster NoticeCode = "empty_cluster"
+)
+
+// These codes describe entries of the member list.
+const (
+	// CodeStaleMember means that a database still lists a member that was removed.
+	CodeStaleMember NoticeCode = "stale_member"
+	// CodeMemberPossiblyStale means that a listed member does not respond, and is missing
+	// from a raft configuration that a restore could have left outdated.
+	CodeMemberPossiblyStale NoticeCode = "member_possibly_stale"
+	// CodeMemberUnconfirmed means that a listed member does not respond, and that no
+	// database has a raft configuration which would show that it is not a stale entry.
+	CodeMemberUnconfirmed NoticeCode = "member_unconfirmed"
+	// CodeVoterWithoutVote means that a member is listed as a voter, but is a learner
+	// in raft's configuration.
+	CodeVoterWithoutVote NoticeCode = "voter_without_vote"
+	// CodeVoterRecordedAsLearner means that a database records a voter as a learner. It
+	// is only a warning until a member acts on that record.
+	CodeVoterRecordedAsLearner NoticeCode = "voter_recorded_as_learner"
 )
 
 // These codes explain why members could not be compared.

@@ -55,8 +55,11 @@ type Report struct {
 	// OtherKeys groups the keys that differ by prefix, apart from the earliest. Its wording
 	// may change between releases.
 	OtherKeys string `json:"other_keys,omitempty"`
+	// Damage lists what is wrong with a file or a member list by itself. Damage to a
+	// member's database or index is listed among the differences.
+	Damage List[Notice] `json:"damage"`
 	// InconclusiveReasons explains what could not be compared. An inconclusive
-	// report has at least one reason, and a divergent report may have some.
+	// report has at least one reason, and a divergent or damaged one may have some.
 	InconclusiveReasons List[Notice] `json:"inconclusive_reasons"`
 	// Warnings lists conditions that need attention but do not affect the status.
 	Warnings List[Notice] `json:"warnings"`
@@ -100,11 +103,24 @@ func New(now time.Time) *Report {
 }
 
 // MarkInconclusive records why something could not be compared. A consistent
-// report becomes inconclusive, and a divergent one stays divergent.
+// report becomes inconclusive, and any other keeps its status.
 func (r *Report) MarkInconclusive(reason Notice) {
 	r.InconclusiveReasons = append(r.InconclusiveReasons, reason)
-	if r.Status != StatusDivergent {
-		r.Status = StatusInconclusive
+	r.worsen(StatusInconclusive)
+}
+
+// MarkDamaged records something that is wrong by itself. A divergent report stays
+// divergent, and any other becomes damaged.
+func (r *Report) MarkDamaged(damage Notice) {
+	r.Damage = append(r.Damage, damage)
+	r.worsen(StatusDamaged)
+}
+
+// worsen sets the status, unless r has a more serious one.
+func (r *Report) worsen(status Status) {
+	order := []Status{StatusConsistent, StatusInconclusive, StatusDamaged, StatusDivergent}
+	if slices.Index(order, status) > slices.Index(order, r.Status) {
+		r.Status = status
 	}
 }
 
@@ -113,17 +129,16 @@ func (r *Report) Warn(warning Notice) {
 	r.Warnings = append(r.Warnings, warning)
 }
 
-// HasNotice reports whether r has a warning or inconclusive reason with the
-// code.
-func (r *Report) HasNotice(code NoticeCode) bool {
-	hasCode := func(n Notice) bool { return n.Code == code }
-	return slices.ContainsFunc(r.Warnings, hasCode) || slices.ContainsFunc(r.InconclusiveReasons, hasCode)
+// HasNotice reports whether r has a notice of any kind with one of the codes.
+func (r *Report) HasNotice(codes ...NoticeCode) bool {
+	hasCode := func(n Notice) bool { return slices.Contains(codes, n.Code) }
+	return slices.ContainsFunc(slices.Concat(r.Damage, r.InconclusiveReasons, r.Warnings), hasCode)
 }
 
 // IsMajorityInDoubt reports whether the members of the majority may agree only because
 // one has copied the data of another.
 func (r *Report) IsMajorityInDoubt() bool {
-	return r.HasNotice(CodeSnapshotTransfer) || r.HasNotice(CodeSnapshotTransferUnknown)
+	return r.HasNotice(CodeSnapshotTransfer, CodeSnapshotTransferUnknown)
 }
 
 // Member returns the member with the given ID, or nil if there is none.
@@ -200,9 +215,11 @@ const (
 	// StatusConsistent means that everything was compared and no difference was
 	// found.
 	StatusConsistent Status = "consistent"
-	// StatusDivergent means that a difference was confirmed, or that a snapshot
-	// file is damaged.
+	// StatusDivergent means that a difference between members or files was confirmed.
 	StatusDivergent Status = "divergent"
+	// StatusDamaged means that a file, a member or the member list is wrong by itself,
+	// and that no comparison has shown a difference.
+	StatusDamaged Status = "damaged"
 	// StatusInconclusive means that no difference was confirmed, but something
 	// could not be compared.
 	StatusInconclusive Status = "inconclusive"
@@ -269,6 +286,9 @@ func (m Member) DisplayName() string {
 	return m.Name
 }
 
+// IsFaulty reports whether the member is divergent or damaged.
+func (m Member) IsFaulty() bool { return m.Status == MemberDivergent || m.Status == MemberDamaged }
+
 // A RaftRole is the raft role of a member.
 type RaftRole string
 
@@ -291,6 +311,9 @@ const (
 	// MemberDivergent means that the member differs from a majority that agrees.
 	// That does not prove that the majority has the correct data.
 	MemberDivergent MemberStatus = "divergent"
+	// MemberDamaged means that the member's database or index is damaged, or that it
+	// lacks its vote, and that it was not found to differ from the others.
+	MemberDamaged MemberStatus = "damaged"
 	// MemberConflicting means that the member differs from others, and there is
 	// no majority to compare it with.
 	MemberConflicting MemberStatus = "conflicting"

@@ -47,7 +47,8 @@ const (
 	// SnapshotDivergent means that the file differs from other files or from the
 	// cluster.
 	SnapshotDivergent SnapshotCheckStatus = "divergent"
-	// SnapshotDamaged means that the file is corrupt, truncated or empty.
+	// SnapshotDamaged means that the file is corrupt, truncated or empty, or that its
+	// member list is wrong.
 	SnapshotDamaged SnapshotCheckStatus = "damaged"
 	// SnapshotUnverified means that the file could not be read or compared.
 	SnapshotUnverified SnapshotCheckStatus = "unverified"

@@ -34,9 +34,6 @@ const (
 	// CodeDifferentClusters means that the members or files may belong to different
 	// clusters.
 	CodeDifferentClusters NoticeCode = "different_clusters"
-	// CodeStaleMemberList means that the member list in a snapshot contradicts its
-	// raft configuration.
-	CodeStaleMemberList NoticeCode = "stale_member_list"
 	// CodeOrphanedLeaseKeys means that keys are attached to a lease that does not
 	// exist, so they never expire.
 	CodeOrphanedLeaseKeys NoticeCode = "orphaned_lease_keys"

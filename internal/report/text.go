@@ -126,7 +126,7 @@ func WrapSentences(text string, width int) string {
 
 // wordPattern matches a word and the spaces before it. A command is one word, and ends
 // with the line unless it is quoted.
-var wordPattern = regexp.MustCompile(` *(?:(?:parallax|etcdctl|sudo) .*|(?:"[^"]*"|[^ ])+)`)
+var wordPattern = regexp.MustCompile(` *(?:(?:parallax |etcdctl |sudo |ETCDCTL_\w+=).*|(?:"[^"]*"|[^ ])+)`)
 
 // wrap returns label and text in lines of at most width columns, unless a word is longer
 // or width is zero. Further lines are aligned with the end of the label.
@@ -148,16 +148,14 @@ func wrap(label, text string, width int) string {
 func (r *Report) noticeLines(color bool) (urgent, others []string) {
 	add := func(label string, notices []Notice) {
 		for _, n := range notices {
-			switch {
-			case n.Code.isUrgent():
+			if n.Code.isUrgent() {
 				urgent = append(urgent, colorize("WARNING", "divergent", color)+": "+escape.Text(n.Message))
-			case n.Code == CodeSnapshotDamaged:
-				others = append(others, "Problem: "+escape.Text(n.Message))
-			default:
+			} else {
 				others = append(others, label+": "+escape.Text(n.Message))
 			}
 		}
 	}
+	add("Problem", r.Damage)
 	add("Not verified", r.InconclusiveReasons)
 	add("Warning", r.Warnings)
 	return urgent, others
@@ -462,7 +460,7 @@ func colorize(text, status string, enabled bool) string {
 	switch status {
 	case string(StatusConsistent), string(MemberOK):
 		return green + text + reset
-	case string(StatusDivergent), string(MemberConflicting), string(SnapshotDamaged):
+	case string(StatusDivergent), string(MemberConflicting), string(StatusDamaged):
 		return red + text + reset
 	}
 	return yellow + text + reset

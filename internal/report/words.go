@@ -44,7 +44,7 @@ func (r *Report) MoveLeaderAdvice() []string {
 	find := func(role RaftRole, status MemberStatus) int {
 		return slices.IndexFunc(r.Members, func(m Member) bool { return m.Role == role && m.Status == status })
 	}
-	from, to := find(RoleLeader, MemberDivergent), find(RoleFollower, MemberOK)
+	from, to := max(find(RoleLeader, MemberDivergent), find(RoleLeader, MemberDamaged)), find(RoleFollower, MemberOK)
 	if to < 0 {
 		to = find(RoleFollower, MemberUnverified)
 	}
@@ -67,9 +67,9 @@ func (r *Report) MoveClientsAdvice() []string {
 		switch {
 		case m.Status == MemberConflicting:
 			return nil
-		case m.Status == MemberDivergent && m.Endpoint != "":
+		case m.IsFaulty() && m.Endpoint != "":
 			divergent = append(divergent, m.DisplayName()+" ("+m.Endpoint+")")
-		case m.Status == MemberDivergent:
+		case m.IsFaulty():
 			divergent = append(divergent, m.DisplayName())
 		case m.Role != RoleLearner:
 			numRemainingVoters++

@@ -57,7 +57,7 @@ which --prefix accepts.
 
 Exit codes:
   0  Consistent: all selected keys were compared on all members, and nothing differs.
-  1  Divergent: the members have different data, or one is damaged.
+  1  Divergent: the members have different data. Damaged: a member or the member list is wrong.
   2  The command line is invalid.
   3  Inconclusive: something could not be compared, or no key matches the selection.`,
 	}

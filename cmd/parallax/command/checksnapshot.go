@@ -40,7 +40,7 @@ again and compacted since a snapshot was taken cannot be compared, and are count
 
 Exit codes:
   0  Consistent: the files are intact, and nothing differs.
-  1  Divergent: files or members have different data, or a file is damaged.
+  1  Divergent: files or members have different data. Damaged: one is wrong by itself.
   2  The command line is invalid.
   3  Inconclusive: something could not be compared, or there are no keys to compare.`,
 	}

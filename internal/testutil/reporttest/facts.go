@@ -33,7 +33,7 @@ func Facts(r *report.Report) []string {
 		addf("keys_compared=%d", r.Scan.KeysCompared)
 		addf("revision=%d", r.Scan.MaxComparedRevision)
 	}
-	for _, n := range slices.Concat(r.InconclusiveReasons, r.Warnings) {
+	for _, n := range slices.Concat(r.Damage, r.InconclusiveReasons, r.Warnings) {
 		addf("%s", n.Code)
 		for _, name := range r.MemberNames(n.MemberIDs) {
 			addf("%s for %s", n.Code, name)

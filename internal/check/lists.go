@@ -1,0 +1,284 @@
+package check
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/database"
+	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/shadow/verify"
+)
+
+// A Membership is the result of comparing each member's own member lists, which finds
+// the faults that all members share.
+type Membership struct {
+	Faults []database.ListFault
+	// HasConfState is false if no database shows which members have a vote.
+	HasConfState bool
+	// ClusterVersion is the highest one in any database, such as "3.5.0", or empty.
+	ClusterVersion string
+}
+
+func newMembership(lists []database.MemberLists) Membership {
+	m := Membership{Faults: database.CompareMemberLists(lists)}
+	for _, l := range lists {
+		if l.DB != nil {
+			m.HasConfState = m.HasConfState || l.DB.HasConfState()
+			m.ClusterVersion = max(m.ClusterVersion, l.DB.ClusterVersion)
+		}
+	}
+	return m
+}
+
+// ReadMembership compares the lists that the members serve with the database of one of them.
+// It needs little memory, because it skips the keys. Its error is worded to follow the
+// name of that member and a colon.
+func ReadMembership(
+	ctx context.Context, client *etcdclient.Cluster, id quorum.MemberID, maxMemoryBytes int64,
+	progress *cli.Progress,
+) (Membership, error) {
+	view := client.View()
+	source := view.Member(id)
+	lists := readServedLists(ctx, view.Members)
+	i := slices.IndexFunc(lists, func(l database.MemberLists) bool { return l.ID() == id })
+	if i < 0 || lists[i].Served == nil {
+		return Membership{}, errors.New("it did not return its member list")
+	}
+	pool := database.NewPool(max(maxMemoryBytes, database.DefaultMemoryLimit))
+	pool.SkipRecords = true
+	download := database.Download{
+		Member: source, Timeout: client.WaitTimeout, OnProgress: progress.Reading("the database of " + source.Name),
+	}
+	var err error
+	lists[i].DB, err = download.Read(ctx, pool)
+	return newMembership(lists), err
+}
+
+// readServedLists returns an entry without a database for each member that responds.
+func readServedLists(ctx context.Context, members []*cluster.Member) (lists []database.MemberLists) {
+	for _, m := range members {
+		if m.IsConnected() {
+			ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+			served := m.MemberList(ctx).Body.GetMembers()
+			cancel()
+			lists = append(lists, database.MemberLists{Status: m.LastProbe().Status, Served: served})
+		}
+	}
+	return lists
+}
+
+// Kind returns the fault of the entry with the given ID, or zero.
+func (m Membership) Kind(id quorum.MemberID) database.ListFaultKind {
+	for _, f := range m.Faults {
+		if f.ID == id {
+			return f.Kind
+		}
+	}
+	return 0
+}
+
+// Obstacles returns the faults that rule out the replacement of target. A fault that no
+// member acts on is none, and a member without a vote can be replaced, which cures it.
+func (m Membership) Obstacles(target quorum.MemberID) Membership {
+	curesVote := m.Kind(target) == database.WithoutVote
+	m.Faults = slices.DeleteFunc(slices.Clone(m.Faults), func(f database.ListFault) bool {
+		return !f.IsServed || (f.Kind == database.WithoutVote && curesVote)
+	})
+	return m
+}
+
+// listFaultTexts describes each kind of fault, starting with the most serious. The
+// arguments of a format are the list and the entries.
+var listFaultTexts = []struct {
+	kind   database.ListFaultKind
+	code   report.NoticeCode
+	format string
+}{
+	{
+		database.Stale, report.CodeStaleMember,
+		"%s still has entries for removed members: %s. etcd 3.6 revives them, and exits if they are removed again.",
+	},
+	{
+		database.Duplicate, report.CodeStaleMember,
+		"%s has several entries for one peer URL, so it includes removed members, which etcd 3.6 revives. The " +
+			"entries in doubt are %s.",
+	},
+	{
+		database.WithoutVote, report.CodeVoterWithoutVote,
+		"%s shows voters that have no vote: %s. The cluster tolerates fewer failures than it seems to.",
+	},
+	{
+		database.PossiblyStale, report.CodeMemberPossiblyStale,
+		"%s has entries that raft's configuration seems to lack: %s. Unless they joined when the cluster was " +
+			"restored, they were removed long ago, and etcd 3.6 exits if they are removed again.",
+	},
+	{
+		database.Unconfirmed, report.CodeMemberUnconfirmed,
+		"%s has entries that may be down, or may have been removed long ago: %s. The databases lack raft's current " +
+			"configuration, which would tell.",
+	},
+	{
+		database.RecordedAsLearner, report.CodeVoterRecordedAsLearner,
+		"%s records voters as learners: %s. That can keep a member from working on etcd 3.6.",
+	},
+}
+
+// Notices returns one notice for each kind of fault. list names the member list at the
+// start of a sentence.
+func (m Membership) Notices(list string) (notices []report.Notice) {
+	for _, text := range listFaultTexts {
+		var ids, entries []string
+		for _, f := range m.Faults {
+			if f.Kind == text.kind {
+				// A stale entry often has the name of a real member.
+				entries = append(entries, fmt.Sprintf("%s (%s)", cmp.Or(f.Name, "unnamed"), f.ID))
+				ids = append(ids, f.ID.String())
+			}
+		}
+		if ids != nil {
+			slices.Sort(entries)
+			notices = append(notices, noticef(text.code, text.format, list, report.JoinWords(entries)).WithMembers(ids...))
+		}
+	}
+	return notices
+}
+
+func (m Membership) has(kinds ...database.ListFaultKind) bool {
+	return slices.ContainsFunc(m.Faults, func(f database.ListFault) bool { return slices.Contains(kinds, f.Kind) })
+}
+
+// Advice returns unescaped lines that lead out of the faults. client may be nil.
+func (m Membership) Advice(client *etcdclient.Cluster) (lines []string) {
+	if client != nil && m.has(database.Unconfirmed, database.PossiblyStale) {
+		lines = append(lines, "Unless you have just done so, make etcd store raft's configuration, and try again. "+
+			"This command changes nothing else: "+StoreConfStateCommand(client))
+	}
+	if m.has(database.Stale, database.Duplicate, database.PossiblyStale, database.RecordedAsLearner) {
+		if m.ClusterVersion != "" && m.ClusterVersion < "3.6" {
+			lines = append(lines, "Do not remove a member, and do not upgrade any to 3.6. To correct the list, start "+
+				"one member at a time with the latest 3.5 release (at least 3.5.32), and check again. If the fault "+
+				"remains, follow the runbook's section on membership.")
+		} else {
+			lines = append(lines, "Do not remove a member, and do not start any with an older version of etcd.")
+		}
+	}
+	return lines
+}
+
+// StoreConfStateCommand returns a command that sets the leader's peer URLs to their
+// current value. From 3.5 on, etcd stores raft's configuration with any such change.
+func StoreConfStateCommand(client *etcdclient.Cluster) string {
+	view := client.View()
+	for _, entry := range view.MemberList() {
+		m := view.Member(quorum.MemberID(entry.GetID()))
+		if m != nil && m.IsConnected() && m.LastProbe().Status.GetLeader() == entry.GetID() {
+			return client.EtcdctlCommandLine(m.URL, "member", "update", m.ID.String(),
+				"--peer-urls="+strings.Join(entry.GetPeerURLs(), ","))
+		}
+	}
+	return "parallax runbook membership"
+}
+
+// compareMemberLists sets p.membership. lists must have been read before the snapshots.
+func (p *pass) compareMemberLists(lists []database.MemberLists) {
+	for i := range lists {
+		for _, s := range p.sources() {
+			if s.ID == lists[i].ID() {
+				lists[i].DB = s.DB
+			}
+		}
+	}
+	p.membership = newMembership(lists)
+
+	// Stale entries cannot cost a cluster its leader, so without one, members are really down.
+	if !slices.ContainsFunc(lists, func(l database.MemberLists) bool { return l.Status.GetLeader() != 0 }) {
+		p.membership.Faults = slices.DeleteFunc(p.membership.Faults, func(f database.ListFault) bool {
+			return f.Kind == database.Unconfirmed || f.Kind == database.PossiblyStale
+		})
+	}
+}
+
+// addListMismatch adds a difference between the lists that the members serve, unless a
+// fault in the majority's databases explains it. A new member would copy that fault.
+func (p *pass) addListMismatch(f verify.Finding) {
+	divergent := f.Judge(p.view.VoterIDs).Divergent
+	isKept := func(id quorum.MemberID) bool { return !slices.Contains(divergent, id) }
+	isSameEntry := func(fault database.ListFault) bool { return fault.ID.String() == f.Subject }
+	faults := p.membership.Faults
+	if i := slices.IndexFunc(faults, isSameEntry); i < 0 || !slices.ContainsFunc(faults[i].Holders, isKept) {
+		p.membership.Faults = slices.DeleteFunc(faults, isSameEntry)
+		p.add(f)
+	}
+}
+
+// confirmListFaults drops the faults that the previous pass did not find too, because a
+// change of the membership could explain them.
+func (p *pass) confirmListFaults(previous *pass) {
+	p.seenFaults = p.membership
+	p.membership.Faults = slices.DeleteFunc(slices.Clone(p.membership.Faults), func(f database.ListFault) bool {
+		return f.Kind != database.Unconfirmed && previous.seenFaults.Kind(f.ID) != f.Kind
+	})
+}
+
+func (p *pass) hasNewListFaults() bool { return len(p.membership.Faults) < len(p.seenFaults.Faults) }
+
+// addListFaults reports the faults of the live members' lists.
+func (r *run) addListFaults() {
+	isServedAsLearner := func(f database.ListFault) bool { return f.Kind == database.RecordedAsLearner && f.IsServed }
+	for _, n := range r.pass.membership.Notices("The member list") {
+		switch {
+		case n.Code == report.CodeMemberUnconfirmed || n.Code == report.CodeMemberPossiblyStale:
+			r.report.MarkInconclusive(n)
+		case n.Code == report.CodeVoterRecordedAsLearner &&
+			!slices.ContainsFunc(r.pass.membership.Faults, isServedAsLearner):
+			r.report.Warn(n) // etcd 3.6 often corrects the record
+		default:
+			r.report.MarkDamaged(n)
+		}
+	}
+	for _, f := range r.pass.membership.Faults {
+		if m := r.report.Member(f.ID.String()); m != nil && m.Status == report.MemberOK && f.Kind == database.WithoutVote {
+			m.Status = report.MemberDamaged
+		}
+	}
+	r.advice = append(r.advice, r.pass.membership.Advice(r.client)...)
+}
+
+func (r *run) hasWrongMemberList() bool {
+	return slices.ContainsFunc(r.pass.membership.Faults, func(f database.ListFault) bool {
+		return f.Kind >= database.Duplicate && (f.Kind != database.RecordedAsLearner || f.IsServed)
+	})
+}
+
+// addListFaultsOfFile reports what f alone shows about its member list.
+func (r *run) addListFaultsOfFile(f file) {
+	membership := newMembership([]database.MemberLists{{DB: f.DB}})
+	for _, n := range membership.Notices("The member list in " + f.entry.Name) {
+		switch {
+		case n.Code == report.CodeMemberUnconfirmed:
+			if !r.WithCluster {
+				r.detailf(`Only "parallax check" can verify the member list in %s, because the file lacks raft's `+
+					"current configuration.", f.entry.Name)
+			}
+		case n.Code == report.CodeMemberPossiblyStale || n.Code == report.CodeVoterRecordedAsLearner || !f.HasChecksum:
+			// A member that was stopped while it replayed its log has an old configuration.
+			r.report.Warn(n)
+		default:
+			r.report.MarkDamaged(n)
+			f.entry.Status = report.SnapshotDamaged
+			r.report.NextCommand = "parallax runbook membership"
+		}
+	}
+	if !r.WithCluster && f.entry.Status == report.SnapshotDamaged {
+		r.advice = append(r.advice, "The keys in "+f.entry.Name+" can be restored. For its cluster, run "+
+			`"parallax check", and see "parallax runbook membership".`)
+	}
+}
