@@ -1,6 +1,11 @@
 package cluster
 
-import "slices"
+import (
+	"slices"
+
+	"github.com/etcd-parallax/parallax/cluster/routing"
+	"github.com/etcd-parallax/parallax/config/endpoint"
+)
 
 // maxUncheckedProbes is the number of probes that a voter passes on a new connection
 // before it ranks normally without a check.
@@ -8,8 +13,8 @@ const maxUncheckedProbes = 10
 
 // SetChecksEnabled says whether something checks the data of each member that has a
 // new [Conn], and then calls [Tracker.MarkChecked]. If so, new clients prefer the other
-// members until then, for up to ten probes or while an incident is open. Checks are
-// disabled by default.
+// members until then, for up to ten probes or while an incident is open, and the routes
+// call the check pending. Checks are disabled by default.
 func (t *Tracker) SetChecksEnabled(enabled bool) {
 	if t.checksEnabled.Swap(enabled) && !enabled {
 		t.updateRoutes()
@@ -20,19 +25,54 @@ func (t *Tracker) SetChecksEnabled(enabled bool) {
 // while it awaits a check. It is meant for one receiver.
 func (t *Tracker) CheckRequests() <-chan struct{} { return t.checkRequests }
 
-// MarkChecked lets the members at the other ends of conns rank normally, at all of
-// their addresses.
+// ProbeSoon starts the next round of probes at once if there is no connection to ep, whose
+// member has been seen to serve. It never blocks.
+func (t *Tracker) ProbeSoon(ep endpoint.Endpoint) {
+	if p := t.proberAt(ep); p != nil && p.state.Load().conn != nil && !p.state.Load().statusConn.Alive() {
+		signal(t.probeRequests)
+	}
+}
+
+// MarkChecked lets the members at the other ends of conns serve clients, and rank
+// normally, at all of their addresses.
 func (t *Tracker) MarkChecked(conns ...*Conn) {
+	t.markMembers(conns, func(c *Conn) { c.isChecked.Store(true) })
+}
+
+// MarkUncheckable is like [Tracker.MarkChecked], for members that deny the check.
+func (t *Tracker) MarkUncheckable(conns ...*Conn) {
+	t.markMembers(conns, func(c *Conn) { c.isUncheckable.Store(true) })
+}
+
+func (t *Tracker) markMembers(conns []*Conn, mark func(*Conn)) {
 	if len(conns) == 0 {
 		return
 	}
 	for _, p := range t.probers() {
 		state := p.state.Load()
 		if m := t.View().Member(state.memberID); m != nil && slices.Contains(conns, m.Conn()) {
-			state.statusConn.isChecked.Store(true)
+			mark(state.statusConn)
 		}
 	}
 	t.updateRoutes()
+}
+
+func (c *Conn) lacksCheck() bool { return !c.isChecked.Load() && !c.isUncheckable.Load() }
+
+// checkState says whether clients should wait for the endpoint's check. A member without a
+// leader stays pending, because elections are common just after a reboot.
+func (t *Tracker) checkState(s *probeState, pin routing.ClusterPin) endpoint.CheckState {
+	isAlone := len(pin.Voters) == 1 || (len(t.cfg.Endpoints) == 1 && !t.cfg.DiscoverMembers)
+	switch {
+	case s.statusConn.Alive() && s.statusConn.isChecked.Load():
+		return endpoint.CheckPassed
+	case !t.checksEnabled.Load() || t.cfg.RouteToDivergentMembers || isAlone,
+		s.isRefused || s.isLearner || s.unusableReason != "":
+		return endpoint.CheckImpossible
+	case !s.statusConn.Alive() || t.awaitsCheck(s):
+		return endpoint.CheckPending
+	}
+	return endpoint.CheckImpossible
 }
 
 // isUnchecked reports whether the endpoint ranks below the checked ones. During an
@@ -40,7 +80,7 @@ func (t *Tracker) MarkChecked(conns ...*Conn) {
 // is the likelier one to be wrong. t.routerMu must be held.
 func (t *Tracker) isUnchecked(s *probeState) bool {
 	if t.router.IsIncidentOpen && s.statusConn != nil {
-		return !s.statusConn.isChecked.Load()
+		return s.statusConn.lacksCheck()
 	}
 	return t.awaitsCheck(s)
 }
@@ -49,20 +89,21 @@ func (t *Tracker) isUnchecked(s *probeState) bool {
 func (t *Tracker) awaitsCheck(s *probeState) bool {
 	conn := s.statusConn
 	return t.checksEnabled.Load() && conn != nil && !s.isLoadBalancer &&
-		!conn.isChecked.Load() && conn.passedProbes.Load() <= maxUncheckedProbes
+		conn.lacksCheck() && conn.passedProbes.Load() <= maxUncheckedProbes
 }
 
-// requestCheck counts a probe that a voter has passed, and asks for its check if it
-// still awaits one.
+func (s *probeState) hasPassedAsVoter() bool { return s.err == nil && s.passed > 0 && !s.isLearner }
+
+// requestCheck asks for the check of a voter that has passed its probe, and awaits one.
 func (t *Tracker) requestCheck(s *probeState) {
-	if s.err != nil || s.passed == 0 || s.isLearner {
-		return
+	if s.hasPassedAsVoter() && t.awaitsCheck(s) {
+		signal(t.checkRequests)
 	}
-	s.statusConn.passedProbes.Add(1)
-	if t.awaitsCheck(s) {
-		select {
-		case t.checkRequests <- struct{}{}:
-		default:
-		}
+}
+
+func signal(c chan<- struct{}) {
+	select {
+	case c <- struct{}{}:
+	default:
 	}
 }

@@ -42,9 +42,10 @@ type Conn struct {
 	// connectErr is the reason why the connection never became usable, if any.
 	connectErr atomic.Pointer[error]
 	isLocal    atomic.Bool
-	// isChecked is set by [Tracker.MarkChecked], and passedProbes limits the wait for that.
-	isChecked    atomic.Bool
-	passedProbes atomic.Int64
+	// isChecked is set by [Tracker.MarkChecked], and isUncheckable by
+	// [Tracker.MarkUncheckable]. passedProbes limits the wait for either.
+	isChecked, isUncheckable atomic.Bool
+	passedProbes             atomic.Int64
 
 	mu sync.Mutex
 	// highest holds the IDs and the highest counters of all responses.

@@ -32,8 +32,10 @@ func (t *Tracker) updateRoutes() {
 		}
 
 		decision := t.router.Update(time.Now(), statuses, t.divergentIDs)
+		decision.Checks = map[endpoint.Endpoint]endpoint.CheckState{}
 		var pinned []*probeState
 		for i, p := range probers {
+			decision.Checks[p.endpoint] = t.checkState(p.state.Load(), decision.Pin)
 			if !decision.Pin.IsForeign(statuses[i]) {
 				pinned = append(pinned, p.state.Load())
 			}

@@ -34,6 +34,7 @@ const (
 // (the fault isolation guarantee in docs/design/guarantees.md).
 func (p *Proxy) SetRoutes(routes endpoint.Routes) map[endpoint.Endpoint][]Client {
 	p.init()
+	defer p.checkWaits.observeRoutes(routes)
 	if previous := p.routes.Swap(&routes); maps.Equal(routes.Actions, previous.Actions) {
 		return nil
 	}

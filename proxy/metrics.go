@@ -19,6 +19,7 @@ type Metrics struct {
 	rejectedConns *prometheus.CounterVec
 	memberConns   *prometheus.GaugeVec
 	drainedConns  *prometheus.CounterVec
+	checkWaits    *prometheus.CounterVec
 	tapFailures   *prometheus.CounterVec
 	calls         *prometheus.CounterVec
 	callDurations *prometheus.HistogramVec
@@ -73,6 +74,8 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 		drainedConns: newCounterVec("parallax_proxy_connections_drained_total",
 			"Total number of connections that Parallax redirected, drained or closed to leave the etcd endpoint.",
 			"etcd_endpoint"),
+		checkWaits: newCounterVec("parallax_proxy_check_waits_total",
+			"Total number of client connections that waited for the check of their member, by result.", "result"),
 		tapFailures: newCounterVec("parallax_proxy_tap_failures_total",
 			"Total number of client connections that Parallax stopped inspecting but continued to relay, by reason.",
 			"reason"),
@@ -103,6 +106,10 @@ func (m *Metrics) initLabels(endpoints []endpoint.Endpoint, methods []string) {
 		reasonLoop, reasonRequestFiltered, reasonNoMember, reasonFDExhausted,
 	} {
 		m.rejectedConns.WithLabelValues(reason)
+	}
+
+	for _, result := range []string{waitChecked, waitClosed, waitUnchecked} {
+		m.checkWaits.WithLabelValues(result)
 	}
 
 	m.recordCall = make(map[string]func(int, time.Duration))

@@ -17,6 +17,12 @@
 // If [Proxy.NewGate] is set too, response bytes are decoded first, and wait for the
 // [Gate] for up to [MaxHold].
 //
+// # Waiting for a check
+//
+// While the routes say that a member's check is pending, its first bytes on a new
+// connection wait. All of its connections share [MaxCheckWait], which is granted again
+// only after the member has passed a check, or has been seen to be down.
+//
 // # Draining
 //
 // To drain a connection is to make its client reconnect without failing the
@@ -163,6 +169,11 @@ type Proxy struct {
 	// connections are not held.
 	RoutesReady <-chan struct{}
 
+	// RequestCheck, if not nil, is called when connections begin to wait for the check of
+	// a member, and must not block. If it is set, the checks of all Endpoints are pending
+	// until the first call of [Proxy.SetRoutes].
+	RequestCheck func(endpoint.Endpoint)
+
 	// OnResetFailure, if not nil, is called for a connection whose watches
 	// [Proxy.ResetWatches] cannot end. It must not block.
 	OnResetFailure func(Client)
@@ -184,6 +195,7 @@ type Proxy struct {
 	initialRoutesDeadline time.Time                       // when connections stop waiting for RoutesReady
 	buffers               rawconn.BufferPool
 	admissions            admissionLog
+	checkWaits            checkWaits
 	tapPanicLogged        atomic.Bool // only the first tap panic is logged
 
 	// lastHTTP1Endpoint is the endpoint of the most recent HTTP/1.1 connection,
@@ -236,7 +248,13 @@ func (p *Proxy) init() {
 		p.memberLogLimiter = newLogLimiter()
 		p.handshakeWarnings = rate.Sometimes{First: 3, Interval: time.Minute}
 		p.lastHTTP1Endpoint.Store(new(endpoint.Endpoint))
-		p.routes.Store(&endpoint.Routes{Priority: [][]endpoint.Endpoint{p.Endpoints}})
+		checks := map[endpoint.Endpoint]endpoint.CheckState{}
+		if p.RequestCheck != nil {
+			for _, ep := range p.Endpoints {
+				checks[ep] = endpoint.CheckPending
+			}
+		}
+		p.routes.Store(&endpoint.Routes{Priority: [][]endpoint.Endpoint{p.Endpoints}, Checks: checks})
 
 		if p.Logger == nil {
 			p.Logger = slog.New(slog.DiscardHandler)

@@ -88,8 +88,11 @@ func (c *conn) copyChunkToClient() bool {
 		c.handleMemberReadError(err)
 		return false
 	}
-	if len(b) > 0 {
+	if len(b) > 0 && !c.memberSentData {
 		c.memberSentData = true
+		if c.awaitCheck() != nil {
+			return false
+		}
 	}
 
 	c.writingToClient.Store(true)

@@ -9,7 +9,22 @@ type Routes struct {
 	Priority [][]Endpoint
 	// Actions holds the endpoints whose open connections must leave.
 	Actions map[Endpoint]Action
+	// Checks says for each known endpoint whether its member has been checked.
+	Checks map[Endpoint]CheckState
 }
+
+// A CheckState says whether the process at an endpoint has been found to have the same
+// revision and number of keys as a majority of the voters.
+type CheckState int
+
+const (
+	// CheckImpossible means that no check can be expected.
+	CheckImpossible CheckState = iota
+	// CheckPending means that the process may be new, so that clients should wait.
+	CheckPending
+	// CheckPassed means that the process agrees with a majority.
+	CheckPassed
+)
 
 // An Action says what happens to the open connections to an endpoint. The higher
 // the value, the more it disrupts the clients.

@@ -52,6 +52,9 @@ func (s *server) initProxy(ctx context.Context) error {
 		s.proxy.NewInspectors = func(ep endpoint.Endpoint) tap.Inspectors {
 			return tap.Inspectors{sampler.NewInspector(), guarantees.NewInspector(ep)}
 		}
+		if s.cfg.DrainDivergent {
+			s.proxy.RequestCheck = s.members.ProbeSoon
+		}
 		if s.cfg.WaitForMajority {
 			s.proxy.NewGate = func() proxy.Gate { return s.divergenceDetector.Majority().NewGate() }
 		}

@@ -30,6 +30,8 @@ type countFixture struct {
 	numCounts map[*Member]*atomic.Int64
 	// wasPreferred is set whenever the routes send new clients to m3.
 	wasPreferred atomic.Bool
+	// hidesIndex keeps the revision of m3 from being placed in the log, as writes can.
+	hidesIndex atomic.Bool
 	// beforeCount may change or fail the nth count request to m, starting at 1.
 	beforeCount atomic.Pointer[countHook]
 }
@@ -53,7 +55,11 @@ func (c countingTransport) Invoke(ctx context.Context, method string, args, repl
 			}
 		}
 	}
-	return c.Transport.Invoke(ctx, method, args, reply, opts...)
+	err := c.Transport.Invoke(ctx, method, args, reply, opts...)
+	if status, ok := reply.(*pb.StatusResponse); ok && c.m == c.f.m3 && c.f.hidesIndex.Load() {
+		status.RaftAppliedIndex = 0
+	}
+	return err
 }
 
 func (f *countFixture) configure(h *harness) {
@@ -94,6 +100,13 @@ func (f *countFixture) expectPreferredAfter(d time.Duration, want bool) error {
 func (f *countFixture) expectCounts(m *Member, atLeast, atMost int64) error {
 	if n := f.numCounts[m].Load(); n < atLeast || n > atMost {
 		return fmt.Errorf("the keys were counted %d times on %s, want %d to %d", n, m.Name, atLeast, atMost)
+	}
+	return nil
+}
+
+func (f *countFixture) expectCheck(m *Member, want endpoint.CheckState) error {
+	if got := f.tracker.RoutingDecision().Checks[m.endpoint()]; got != want {
+		return fmt.Errorf("the check of %s has the state %d, want %d", m.Name, got, want)
 	}
 	return nil
 }
@@ -179,6 +192,25 @@ var countScenarios = map[string]func(f *countFixture) error{
 		return errors.Join(f.expectPreferredAfter(time.Minute, false),
 			f.expectRevisionGap(f.m3, -1), f.expectCounts(f.m1, 0, 0))
 	},
+	"majority is checked during a revision gap": func(f *countFixture) error {
+		f.m3.Kill()
+		f.mustInject(faultSkippedEntry, f.m3)
+		f.c.put("skipped", "v")
+		f.restart()
+		time.Sleep(time.Minute)
+		f.m1.DropConnections()
+		time.Sleep(checkTime)
+		return errors.Join(f.expectCheck(f.m1, endpoint.CheckPassed), f.expectCounts(f.m3, 0, 0))
+	},
+	"equal counts are no check without the revision": func(f *countFixture) error {
+		f.m3.Kill()
+		f.hidesIndex.Store(true)
+		f.restart()
+		err := errors.Join(f.expectPreferredAfter(checkTime, false), f.expectCheck(f.m3, endpoint.CheckPending))
+		f.hidesIndex.Store(false)
+		return errors.Join(err, f.expectPreferredAfter(2*time.Second, true),
+			f.expectCheck(f.m3, endpoint.CheckPassed), f.expectCounts(f.m3, 1, 1))
+	},
 	"count does not obey the breaker": func(f *countFixture) error {
 		f.m2.Kill()
 		time.Sleep(5 * time.Second)
@@ -208,7 +240,7 @@ var countScenarios = map[string]func(f *countFixture) error{
 	"member does not wait for a denied count": func(f *countFixture) error {
 		f.onCount(func(*Member, int64, *pb.RangeRequest) error { return rpctypes.ErrGRPCPermissionDenied })
 		f.restart()
-		return errors.Join(f.expectPreferredAfter(checkTime, true),
+		return errors.Join(f.expectPreferredAfter(checkTime, true), f.expectCheck(f.m3, endpoint.CheckImpossible),
 			f.expectNoFindingsFor(time.Minute), f.expectCounts(f.m3, 1, 1))
 	},
 	"member does not wait for paused checks": func(f *countFixture) error {

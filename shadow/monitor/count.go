@@ -29,9 +29,9 @@ type Incident interface {
 	RecordMismatch()
 }
 
-// CheckNewConns makes the Monitor compare the number of keys whenever a voter has a new
-// connection, and pass those that agree to [cluster.Tracker.MarkChecked]. It must be
-// called before [Monitor.Run].
+// CheckNewConns makes the Monitor compare the revision and the number of keys whenever a
+// voter has a new connection, and pass those that agree to [cluster.Tracker.MarkChecked].
+// It must be called before [Monitor.Run].
 func (m *Monitor) CheckNewConns(incident Incident) { m.incident = incident }
 
 type rangeResponse = cluster.Response[*pb.RangeResponse]
@@ -46,25 +46,76 @@ func (m *Monitor) prepareCount(ctx context.Context, view *cluster.View) rangeRes
 	voters := slices.DeleteFunc(slices.Clone(view.Members), func(member *cluster.Member) bool {
 		return !member.IsUp() || !slices.Contains(view.VoterIDs, member.ID)
 	})
-	isDue := func(voters []*cluster.Member) bool {
-		isNew := func(voter *cluster.Member) bool { return m.countTries[voter.Conn()] < maxCountTries }
-		return len(voters) > 1 && quorum.IsMajority(len(voters), len(view.VoterIDs)) &&
-			slices.ContainsFunc(voters, isNew)
-	}
-	if m.incident == nil || !isDue(voters) || m.incident.HasRevisionSkew() || m.countLimiter.Tokens() < 1 {
+	if m.incident == nil || !m.isCountDue(view, voters) || m.countLimiter.Tokens() < 1 {
 		return nil
 	}
 	caughtUp := m.rangeOnEach(ctx, voters, m.cfg.RequestTimeout, (*cluster.Member).LinearizableRevision)
-	if !isDue(slices.Collect(maps.Keys(caughtUp))) {
+	if !m.isCountDue(view, slices.Collect(maps.Keys(caughtUp))) {
 		m.countLimiter.Allow() // a member that stays behind must not hold up every poll
 		return nil
 	}
+	m.withLock(func() {
+		for voter := range caughtUp {
+			if l := m.evidence.ledgers[voter.ID]; l != nil {
+				l.retryTrustAt = time.Time{} // the read that failed would succeed now
+			}
+		}
+	})
 	return caughtUp
 }
 
-// checkCounts compares the number of keys on the voters that have caught up.
-func (m *Monitor) checkCounts(ctx context.Context, view *cluster.View, caughtUp rangeResponses) {
-	if len(caughtUp) == 0 || m.incident.HasRevisionSkew() || !m.countLimiter.Allow() {
+// isCountDue reports whether voters are a majority that includes a new process.
+func (m *Monitor) isCountDue(view *cluster.View, voters []*cluster.Member) bool {
+	isNew := func(voter *cluster.Member) bool { return m.countTries[voter.Conn()] < maxCountTries }
+	return len(voters) > 1 && quorum.IsMajority(len(voters), len(view.VoterIDs)) && slices.ContainsFunc(voters, isNew)
+}
+
+// matchingRevisions returns the processes that have been seen, since the given time, to have
+// the same revision after the same log entry as a majority of the voters. The absence of a
+// gap does not show that, because writes can hide a small one.
+func (m *Monitor) matchingRevisions(view *cluster.View, since time.Time) (matching []*cluster.Conn) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for _, l := range m.evidence.ledgers {
+		var equal []quorum.MemberID
+		for id, other := range m.evidence.ledgers {
+			if other == l || allPairsMatch([]*ledger{l, other}, since) {
+				equal = append(equal, id)
+			}
+		}
+		if quorum.HasMajority(equal, view.VoterIDs) {
+			matching = append(matching, l.latest.Conn)
+		}
+	}
+	return matching
+}
+
+// markChecked passes on the counted processes whose revisions are matching.
+func (m *Monitor) markChecked(matching []*cluster.Conn) {
+	var checked []*cluster.Conn
+	for conn := range m.counted {
+		if slices.Contains(matching, conn) {
+			checked = append(checked, conn)
+			delete(m.counted, conn)
+		} else if !conn.Alive() {
+			delete(m.counted, conn)
+		}
+	}
+	m.cfg.Members.MarkChecked(checked...)
+}
+
+// checkCounts compares the number of keys on the voters that have caught up. During a
+// revision gap, it leaves out those whose revisions are not matching.
+func (m *Monitor) checkCounts(
+	ctx context.Context, view *cluster.View, caughtUp rangeResponses, matching []*cluster.Conn,
+) {
+	for voter, resp := range caughtUp {
+		if m.incident.HasRevisionSkew() && !slices.Contains(matching, resp.Conn) {
+			m.countTries[resp.Conn]++
+			delete(caughtUp, voter)
+		}
+	}
+	if !m.isCountDue(view, slices.Collect(maps.Keys(caughtUp))) || !m.countLimiter.Allow() {
 		return
 	}
 	var revisions []int64
@@ -92,14 +143,12 @@ func (m *Monitor) checkCounts(ctx context.Context, view *cluster.View, caughtUp 
 	if len(groups) == 0 || !quorum.HasMajority(groups[0].Members, view.VoterIDs) {
 		return
 	}
-	var checked []*cluster.Conn
 	for voter, resp := range counts {
 		m.countTries[resp.Conn] = maxCountTries
 		if slices.Contains(groups[0].Members, voter.ID) {
-			checked = append(checked, resp.Conn)
+			m.counted[resp.Conn] = true
 		}
 	}
-	m.cfg.Members.MarkChecked(checked...)
 }
 
 // countKeys counts all keys at a revision on the processes that sent earlier.
@@ -134,7 +183,7 @@ func (m *Monitor) rangeOnEach(ctx context.Context, voters []*cluster.Member, tim
 			delete(responses, voter)
 		}
 	}
-	m.cfg.Members.MarkChecked(denied...)
+	m.cfg.Members.MarkUncheckable(denied...)
 	return responses
 }
 

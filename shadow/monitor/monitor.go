@@ -33,7 +33,6 @@ import (
 	"golang.org/x/time/rate"
 
 	"github.com/etcd-parallax/parallax/cluster"
-	"github.com/etcd-parallax/parallax/shadow/backoff"
 	"github.com/etcd-parallax/parallax/shadow/guard"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -75,6 +74,9 @@ type Monitor struct {
 	// countTries holds the tries that each connection has used up. Only poll uses it.
 	countTries   map[*cluster.Conn]int
 	countLimiter *rate.Limiter
+	// counted holds the processes that have a majority's number of keys, but whose revision
+	// has yet to be compared. Only poll uses it.
+	counted map[*cluster.Conn]bool
 
 	mu          sync.Mutex
 	evidence    *evidence
@@ -107,6 +109,7 @@ func New(cfg Config) *Monitor {
 		coverage:   map[coverageKey]RuleCoverage{},
 
 		countTries:   map[*cluster.Conn]int{},
+		counted:      map[*cluster.Conn]bool{},
 		countLimiter: rate.NewLimiter(rate.Every(countInterval), countBurst),
 	}
 }
@@ -134,7 +137,12 @@ func (m *Monitor) Run(ctx context.Context) error {
 	for ctx.Err() == nil {
 		startedAt := time.Now()
 		m.poll(ctx)
-		backoff.Sleep(ctx, min(minPollGap, m.cfg.PollInterval))
+		select {
+		case <-ctx.Done():
+		case <-m.cfg.Members.CheckRequests():
+			continue // clients may be waiting, and the probes limit the rate of these requests
+		case <-time.After(min(minPollGap, m.cfg.PollInterval)):
+		}
 
 		interval := m.cfg.PollInterval
 		m.withLock(func() {
@@ -207,8 +215,13 @@ func (m *Monitor) poll(ctx context.Context) {
 	}
 
 	caughtUp := m.prepareCount(ctx, view)
+	startedAt := time.Now()
 	m.checkRevisions(ctx, view)
-	m.checkCounts(ctx, view, caughtUp)
+	if len(caughtUp) > 0 || len(m.counted) > 0 {
+		matching := m.matchingRevisions(view, startedAt)
+		m.checkCounts(ctx, view, caughtUp, matching)
+		m.markChecked(matching)
+	}
 	if m.hasNewLedger.Swap(false) {
 		clear(m.nextListAt) // the member may have restarted with other lists
 	}

@@ -74,6 +74,10 @@ parallax_proxy_connections_rejected_total reason:
 parallax_proxy_member_connections tap:
   enabled: Parallax inspects the traffic to choose keys to check.
   disabled: Parallax only relays the traffic, because it is HTTP/1.1, inspection failed, or `--shadow=false` is set.
+parallax_proxy_check_waits_total result:
+  checked: The member had the revision and the number of keys of a majority.
+  closed: The connection was closed before the client had received anything, for example because the member differed.
+  unchecked: The check was impossible or took more than three seconds, so the client was served without it.
 parallax_proxy_tap_failures_total reason:
   not_http2: The client does not use HTTP/2, which is normal for `curl` and the JSON gateway.
   protocol: A frame violated the HTTP/2 or gRPC protocol.

@@ -1,0 +1,146 @@
+package proxy
+
+import (
+	"context"
+	"io"
+	"net"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	promtest "github.com/prometheus/client_golang/prometheus/testutil"
+	"golang.org/x/net/http2"
+
+	"github.com/etcd-parallax/parallax/config/endpoint"
+)
+
+var uncheckedEndpoint, otherEndpoint = endpoint.Endpoint{Address: "unchecked"}, endpoint.Endpoint{Address: "other"}
+
+// A checkFixture is a proxy in simulated time whose member awaits its check.
+type checkFixture struct {
+	*Proxy
+	t        *testing.T
+	listener *fakeListener
+	// silence is how long the member takes to send its first bytes.
+	silence time.Duration
+	dialErr atomic.Pointer[syscall.Errno]
+}
+
+func newCheckFixture(t *testing.T) *checkFixture {
+	f := &checkFixture{t: t, listener: newFakeListener()}
+	f.Proxy = &Proxy{Endpoints: []endpoint.Endpoint{uncheckedEndpoint}, RequestCheck: func(endpoint.Endpoint) {}}
+	f.dialContext = func(context.Context, endpoint.Endpoint) (net.Conn, error) {
+		if err := f.dialErr.Swap(nil); err != nil {
+			return nil, *err
+		}
+		member, proxySide := net.Pipe()
+		go func() { _, _ = io.Copy(io.Discard, member) }()
+		time.AfterFunc(f.silence, func() { _, _ = member.Write([]byte{0}) })
+		return proxySide, nil
+	}
+	serveOn(t, f.Proxy, f.listener)
+	return f
+}
+
+func routesWithCheck(state endpoint.CheckState) endpoint.Routes {
+	return endpoint.Routes{
+		Priority: [][]endpoint.Endpoint{{uncheckedEndpoint}},
+		Checks: map[endpoint.Endpoint]endpoint.CheckState{
+			uncheckedEndpoint: state, otherEndpoint: endpoint.CheckPassed,
+		},
+	}
+}
+
+func (f *checkFixture) setRoutesAfter(d time.Duration, routes endpoint.Routes) {
+	time.AfterFunc(d, func() { f.SetRoutes(routes) })
+}
+
+const isServed, isClosed = true, false
+
+// expect opens a connection, and verifies when it receives a byte or is closed.
+func (f *checkFixture) expect(wantServed bool, wantDelay time.Duration) {
+	f.t.Helper()
+	client, proxySide := net.Pipe()
+	defer client.Close()
+	startedAt := time.Now()
+	f.listener.accepts <- acceptResult{conn: proxySide}
+	_, _ = io.WriteString(client, http2.ClientPreface)
+	n, _ := client.Read(make([]byte, 1))
+	if delay := time.Since(startedAt); (n > 0) != wantServed || delay != wantDelay {
+		f.t.Errorf("received %d bytes after %v, want any: %t, after %v", n, delay, wantServed, wantDelay)
+	}
+}
+
+func (f *checkFixture) expectWaits(result string, want float64) {
+	f.t.Helper()
+	synctest.Wait()
+	if got := promtest.ToFloat64(f.Metrics.checkWaits.WithLabelValues(result)); got != want {
+		f.t.Errorf("%v waits have the result %s, want %v", got, result, want)
+	}
+}
+
+func TestCheckWait(t *testing.T) {
+	for name, run := range map[string]func(*checkFixture){
+		"ends with the check": func(f *checkFixture) {
+			f.setRoutesAfter(time.Second, routesWithCheck(endpoint.CheckPassed))
+			f.expect(isServed, time.Second)
+			f.expect(isServed, 0)
+			f.expectWaits(waitChecked, 1)
+		},
+		"ends if the check is impossible": func(f *checkFixture) {
+			f.setRoutesAfter(time.Second, routesWithCheck(endpoint.CheckImpossible))
+			f.expect(isServed, time.Second)
+			f.expect(isServed, 0)
+			f.expectWaits(waitUnchecked, 1)
+		},
+		"discards the bytes of a drained member": func(f *checkFixture) {
+			routes := routesWithCheck(endpoint.CheckImpossible)
+			routes.Actions = map[endpoint.Endpoint]endpoint.Action{uncheckedEndpoint: endpoint.Close}
+			f.setRoutesAfter(time.Second, routes)
+			f.expect(isClosed, time.Second)
+			f.expectWaits(waitClosed, 1)
+		},
+		"begins at the first bytes": func(f *checkFixture) {
+			f.silence = time.Minute
+			f.expect(isServed, time.Minute+MaxCheckWait)
+		},
+		"is shared, even if no routes arrive": func(f *checkFixture) {
+			time.AfterFunc(time.Second, func() { f.expect(isServed, MaxCheckWait-time.Second) })
+			f.expect(isServed, MaxCheckWait)
+			f.expect(isServed, 0)
+			f.expectWaits(waitUnchecked, 2)
+		},
+		"is granted again only after a check": func(f *checkFixture) {
+			f.expect(isServed, MaxCheckWait)
+			f.SetRoutes(routesWithCheck(endpoint.CheckImpossible))
+			f.SetRoutes(routesWithCheck(endpoint.CheckPending))
+			f.expect(isServed, 0)
+			f.SetRoutes(routesWithCheck(endpoint.CheckPassed))
+			f.SetRoutes(routesWithCheck(endpoint.CheckPending))
+			f.expect(isServed, MaxCheckWait)
+		},
+		"is granted again only after a refusal": func(f *checkFixture) {
+			f.expect(isServed, MaxCheckWait)
+			f.dialErr.Store(new(syscall.ETIMEDOUT))
+			f.expect(isClosed, 0)
+			f.expect(isServed, 0)
+			f.dialErr.Store(new(syscall.ECONNREFUSED))
+			f.expect(isClosed, 0)
+			f.expect(isServed, MaxCheckWait)
+		},
+		"gives way to a member that has passed": func(f *checkFixture) {
+			routes := routesWithCheck(endpoint.CheckPending)
+			routes.Priority = [][]endpoint.Endpoint{{otherEndpoint}, {uncheckedEndpoint}}
+			f.setRoutesAfter(time.Second, routes)
+			f.expect(isClosed, MaxCheckWait)
+			f.expect(isServed, 0)
+			f.expectWaits(waitUnchecked, 0)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) { run(newCheckFixture(t)) })
+		})
+	}
+}
