@@ -191,8 +191,6 @@ type Comparison struct {
 	HasBrokenRead bool
 	// IsMajorityInDoubt is true if one member of a majority may have its data from another.
 	IsMajorityInDoubt bool
-	// Membership is empty unless databases were read.
-	Membership Membership
 
 	// Report and the remaining fields are only for display.
 	Report *report.Report
@@ -230,7 +228,6 @@ func Compare(
 		InconclusiveReasons: r.report.InconclusiveReasons,
 		HasBrokenRead:       r.report.HasNotice(report.CodeBrokenRead),
 		IsMajorityInDoubt:   r.report.IsMajorityInDoubt(),
-		Membership:          r.pass.membership,
 		Report:              r.report,
 		Minor:               minor,
 		Details:             r.details,

@@ -38,28 +38,36 @@ func newMembership(lists []database.MemberLists) Membership {
 	return m
 }
 
-// ReadMembership compares the lists that the members serve with the database of one of them.
-// It needs little memory, because it skips the keys. Its error is worded to follow the
-// name of that member and a colon.
+// ReadMembership compares the lists that the members serve with the databases of the given
+// voters. It needs little memory, because it skips the keys. It fails unless it can read
+// all of their lists, apart from those in damaged databases, and at least one database.
 func ReadMembership(
-	ctx context.Context, client *etcdclient.Cluster, id quorum.MemberID, maxMemoryBytes int64,
+	ctx context.Context, client *etcdclient.Cluster, voters []quorum.MemberID, maxMemoryBytes int64,
 	progress *cli.Progress,
 ) (Membership, error) {
 	view := client.View()
-	source := view.Member(id)
 	lists := readServedLists(ctx, view.Members)
-	i := slices.IndexFunc(lists, func(l database.MemberLists) bool { return l.ID() == id })
-	if i < 0 || lists[i].Served == nil {
-		return Membership{}, errors.New("it did not return its member list")
+	numDamaged := 0
+	for _, id := range voters {
+		name := etcdclient.MemberName(view, id)
+		i := slices.IndexFunc(lists, func(l database.MemberLists) bool { return l.ID() == id })
+		if i < 0 || lists[i].Served == nil {
+			return Membership{}, fmt.Errorf("%s did not return its member list", name)
+		}
+		pool := database.NewPool(max(maxMemoryBytes, database.DefaultMemoryLimit))
+		pool.SkipRecords = true
+		download := database.Download{
+			Member: view.Member(id), Timeout: client.WaitTimeout, OnProgress: progress.Reading("the database of " + name),
+		}
+		db, err := download.Read(ctx, pool)
+		if _, isDamaged := errors.AsType[database.DamageError](err); isDamaged && numDamaged < len(voters)-1 {
+			numDamaged++
+		} else if err != nil {
+			return Membership{}, fmt.Errorf("%s: %w", name, err)
+		}
+		lists[i].DB = db
 	}
-	pool := database.NewPool(max(maxMemoryBytes, database.DefaultMemoryLimit))
-	pool.SkipRecords = true
-	download := database.Download{
-		Member: source, Timeout: client.WaitTimeout, OnProgress: progress.Reading("the database of " + source.Name),
-	}
-	var err error
-	lists[i].DB, err = download.Read(ctx, pool)
-	return newMembership(lists), err
+	return newMembership(lists), nil
 }
 
 // readServedLists returns an entry without a database for each member that responds.
@@ -155,9 +163,9 @@ func (m Membership) has(kinds ...database.ListFaultKind) bool {
 	return slices.ContainsFunc(m.Faults, func(f database.ListFault) bool { return slices.Contains(kinds, f.Kind) })
 }
 
-// Advice returns unescaped lines that lead out of the faults. client may be nil.
+// Advice returns unescaped lines that lead out of the faults.
 func (m Membership) Advice(client *etcdclient.Cluster) (lines []string) {
-	if client != nil && m.has(database.Unconfirmed, database.PossiblyStale) {
+	if m.has(database.Unconfirmed, database.PossiblyStale) {
 		lines = append(lines, "Unless you have just done so, make etcd store raft's configuration, and try again. "+
 			"This command changes nothing else: "+StoreConfStateCommand(client))
 	}
@@ -211,7 +219,7 @@ func (p *pass) compareMemberLists(lists []database.MemberLists) {
 func (p *pass) addListMismatch(f verify.Finding) {
 	divergent := f.Judge(p.view.VoterIDs).Divergent
 	isKept := func(id quorum.MemberID) bool { return !slices.Contains(divergent, id) }
-	isSameEntry := func(fault database.ListFault) bool { return fault.ID.String() == f.Subject }
+	isSameEntry := func(fault database.ListFault) bool { return fault.IsServed && fault.ID.String() == f.Subject }
 	faults := p.membership.Faults
 	if i := slices.IndexFunc(faults, isSameEntry); i < 0 || !slices.ContainsFunc(faults[i].Holders, isKept) {
 		p.membership.Faults = slices.DeleteFunc(faults, isSameEntry)
@@ -232,16 +240,15 @@ func (p *pass) hasNewListFaults() bool { return len(p.membership.Faults) < len(p
 
 // addListFaults reports the faults of the live members' lists.
 func (r *run) addListFaults() {
-	isServedAsLearner := func(f database.ListFault) bool { return f.Kind == database.RecordedAsLearner && f.IsServed }
 	for _, n := range r.pass.membership.Notices("The member list") {
+		isItsDamage := func(f database.ListFault) bool { return isDamage(f) && slices.Contains(n.MemberIDs, f.ID.String()) }
 		switch {
-		case n.Code == report.CodeMemberUnconfirmed || n.Code == report.CodeMemberPossiblyStale:
-			r.report.MarkInconclusive(n)
-		case n.Code == report.CodeVoterRecordedAsLearner &&
-			!slices.ContainsFunc(r.pass.membership.Faults, isServedAsLearner):
-			r.report.Warn(n) // etcd 3.6 often corrects the record
-		default:
+		case slices.ContainsFunc(r.pass.membership.Faults, isItsDamage):
 			r.report.MarkDamaged(n)
+		case n.Code == report.CodeVoterRecordedAsLearner:
+			r.report.Warn(n)
+		default:
+			r.report.MarkInconclusive(n)
 		}
 	}
 	for _, f := range r.pass.membership.Faults {
@@ -253,9 +260,14 @@ func (r *run) addListFaults() {
 }
 
 func (r *run) hasWrongMemberList() bool {
-	return slices.ContainsFunc(r.pass.membership.Faults, func(f database.ListFault) bool {
-		return f.Kind >= database.Duplicate && (f.Kind != database.RecordedAsLearner || f.IsServed)
-	})
+	return slices.ContainsFunc(r.pass.membership.Faults, isDamage)
+}
+
+// isDamage reports whether f is certain and serious. etcd 3.6 often corrects the record of
+// a voter before it acts on it.
+func isDamage(f database.ListFault) bool {
+	isCertain := f.Kind != database.Unconfirmed && f.Kind != database.PossiblyStale
+	return isCertain && (f.Kind != database.RecordedAsLearner || f.IsServed)
 }
 
 // addListFaultsOfFile reports what f alone shows about its member list.
@@ -263,11 +275,11 @@ func (r *run) addListFaultsOfFile(f file) {
 	membership := newMembership([]database.MemberLists{{DB: f.DB}})
 	for _, n := range membership.Notices("The member list in " + f.entry.Name) {
 		switch {
+		case r.WithCluster && (n.Code == report.CodeMemberUnconfirmed || n.Code == report.CodeMemberPossiblyStale):
+			// The running members have better evidence.
 		case n.Code == report.CodeMemberUnconfirmed:
-			if !r.WithCluster {
-				r.detailf(`Only "parallax check" can verify the member list in %s, because the file lacks raft's `+
-					"current configuration.", f.entry.Name)
-			}
+			r.detailf(`Only "parallax check" can verify the member list in %s, because the file lacks raft's `+
+				"current configuration.", f.entry.Name)
 		case n.Code == report.CodeMemberPossiblyStale || n.Code == report.CodeVoterRecordedAsLearner || !f.HasChecksum:
 			// A member that was stopped while it replayed its log has an old configuration.
 			r.report.Warn(n)

@@ -307,54 +307,57 @@ func (r *run) addSnapshotTransfers(ctx context.Context) {
 	}
 	// An interrupted check still names a majority, and so needs the warning.
 	history := r.client.SnapshotTransfers(context.WithoutCancel(ctx))
-	names := func(ids ...quorum.MemberID) string {
-		return report.JoinWords(etcdclient.MemberNames(r.pass.view, ids))
-	}
-	const doubt = `so the majority may be wrong. Read "parallax runbook sides" before you repair.`
 	for _, majority := range majorities {
-		if t, found := quorum.TransferWithin(majority, history.Transfers); found {
-			r.warnf(report.CodeSnapshotTransfer, "%s received its data from %s in a raft snapshot, including any "+
-				"damage, "+doubt, names(t.To), names(t.From))
-			return
-		}
-		if copies := copiesOfFormerMember(majority, r.pass.view.MemberIDs, history.Transfers); copies != nil {
-			r.warnf(report.CodeSnapshotTransfer, "%s received their data from the same former member in raft "+
-				"snapshots, including any damage, "+doubt, names(copies...))
-			return
-		}
-		var unread []quorum.MemberID
-		var latestStart time.Time
-		for _, id := range majority {
-			if since := history.CountedSince[id]; since.IsZero() {
-				unread = append(unread, id)
-			} else if since.After(latestStart) {
-				latestStart = since
-			}
-		}
-		if unread != nil {
-			r.warnf(report.CodeSnapshotTransferUnknown, "Parallax could not read /metrics from %s. One member may "+
-				"have copied another's data in a raft snapshot, "+doubt, names(unread...))
+		if doubt, found := DoubtMajority(r.pass.view, history, majority); found {
+			r.report.Warn(doubt)
 			return
 		}
 		if r.Verbose {
+			latest := slices.MaxFunc(majority, func(a, b quorum.MemberID) int {
+				return history.CountedSince[a].Compare(history.CountedSince[b])
+			})
 			r.detailf("%s have not copied each other's data since %s, when the last of them started.",
-				names(majority...), latestStart.UTC().Format(time.RFC3339))
+				report.JoinWords(etcdclient.MemberNames(r.pass.view, majority)),
+				history.CountedSince[latest].UTC().Format(time.RFC3339))
 		}
 	}
 }
 
-// copiesOfFormerMember returns two members of majority that have their data from one
-// member that is no longer listed, or nil.
-func copiesOfFormerMember(majority, listed []quorum.MemberID, transfers []quorum.SnapshotTransfer) []quorum.MemberID {
-	receivers := map[quorum.MemberID]quorum.MemberID{}
+// DoubtMajority returns a warning if the members of majority may agree only because one
+// has copied the data of another.
+func DoubtMajority(
+	view *cluster.View, history cluster.TransferHistory, majority []quorum.MemberID,
+) (doubt report.Notice, found bool) {
+	names := func(ids ...quorum.MemberID) string { return report.JoinWords(etcdclient.MemberNames(view, ids)) }
+	const conclusion = `so the majority may be wrong. Read "parallax runbook sides" before you repair.`
+	if t, found := quorum.TransferWithin(majority, history.Transfers); found {
+		return noticef(report.CodeSnapshotTransfer, "%s received its data from %s in a raft snapshot, including any "+
+			"damage, "+conclusion, names(t.To), names(t.From)), true
+	}
+	if linked := linkedByFormerMember(majority, view.MemberIDs, history.Transfers); linked != nil {
+		return noticef(report.CodeSnapshotTransfer, "%s have shared their data, including any damage, through the raft "+
+			"snapshots of a former member, "+conclusion, names(linked...)), true
+	}
+	wasRead := func(id quorum.MemberID) bool { return !history.CountedSince[id].IsZero() }
+	if unread := slices.DeleteFunc(slices.Clone(majority), wasRead); len(unread) > 0 && len(majority) > 1 {
+		return noticef(report.CodeSnapshotTransferUnknown, "Parallax could not read /metrics from %s. One member may "+
+			"have copied another's data in a raft snapshot, "+conclusion, names(unread...)), true
+	}
+	return report.Notice{}, false
+}
+
+// linkedByFormerMember returns a member of majority that has its data from a former member,
+// and another that has exchanged data with the same one. It returns nil if there are none.
+func linkedByFormerMember(majority, listed []quorum.MemberID, transfers []quorum.SnapshotTransfer) []quorum.MemberID {
 	for _, t := range transfers {
 		if slices.Contains(listed, t.From) || !slices.Contains(majority, t.To) {
 			continue
 		}
-		if other, ok := receivers[t.From]; ok && other != t.To {
-			return []quorum.MemberID{other, t.To}
+		for _, other := range majority {
+			if _, found := quorum.TransferWithin([]quorum.MemberID{t.From, other}, transfers); found && other != t.To {
+				return []quorum.MemberID{t.To, other}
+			}
 		}
-		receivers[t.From] = t.To
 	}
 	return nil
 }

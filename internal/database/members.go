@@ -191,7 +191,7 @@ func (c listComparison) judge(id quorum.MemberID) ListFaultKind {
 func (c listComparison) judgeSilent(id quorum.MemberID, isInConfState bool) ListFaultKind {
 	// A restore forgets the removed members, and a removal stores the configuration.
 	isConfStateCurrent := c.hasConfState && len(c.listed) < len(c.DB.members)
-	duplicates := c.sharingPeerURL(id)
+	duplicates := slices.DeleteFunc(c.sharingPeerURL(id), c.omits) // those are the stale ones
 	switch {
 	case slices.ContainsFunc(duplicates, c.responds):
 		return Stale
@@ -199,7 +199,7 @@ func (c listComparison) judgeSilent(id quorum.MemberID, isInConfState bool) List
 		return 0
 	case isConfStateCurrent:
 		return Stale
-	case duplicates != nil:
+	case len(duplicates) > 0:
 		return Duplicate
 	case c.hasConfState || slices.ContainsFunc(c.all, func(m MemberLists) bool { return m.omits(id) }):
 		return PossiblyStale

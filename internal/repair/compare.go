@@ -124,9 +124,6 @@ func (r *repair) verifyAll(ctx context.Context, learner quorum.MemberID) error {
 	if err := requireNoFindings(result); err != nil {
 		return err
 	}
-	if err := r.requireSoundLists(result.Membership, 0); err != nil {
-		return err
-	}
 	r.printf("%s agree on %s.\n", required, report.Plural(result.Report.Scan.KeysCompared, "key"))
 
 	// The result holds only for the members that were compared.

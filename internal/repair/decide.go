@@ -7,7 +7,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/check"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/database"
@@ -76,7 +75,7 @@ func (r *repair) decide(ctx context.Context, target member, local host.State) (*
 	if err := r.requireSpace(ctx, keep); err != nil {
 		return nil, err
 	}
-	membership, err := r.checkMembership(ctx, target, keep, local)
+	membership, err := r.checkMembership(ctx, target, keep)
 	if err != nil {
 		return nil, err
 	}
@@ -97,6 +96,16 @@ func (r *repair) decide(ctx context.Context, target member, local host.State) (*
 		problem := r.client.DescribeError(r.client.MemberProblem(target.id))
 		r.printf("%s does not respond as a member of this cluster (%s).\n", target, cmp.Or(problem, "no response"))
 		r.printf("If only the connection from here is broken, stop now, and correct --endpoints.\n")
+		if doubt, found := check.DoubtMajority(r.client.View(), r.client.SnapshotTransfers(ctx), keep.ids()); found {
+			r.printf("Warning: %s If %s has failed a corruption check, it may be the only correct member.\n",
+				doubt.Message, target)
+		}
+	}
+	// If the member is down, the others have shown that they are a quorum without it.
+	if !membership.HasConfState && (d.IsDivergent || local.IsRunning || r.acceptsConnections(ctx, target)) {
+		if err := r.requireVotesConfirmed(membership, keep); err != nil {
+			return nil, err
+		}
 	}
 
 	// An even number is usually the result of another member's repair.
@@ -112,37 +121,17 @@ func (r *repair) decide(ctx context.Context, target member, local host.State) (*
 	return d, err
 }
 
-// checkMembership reads raft's configuration from the first kept member that allows it,
-// and fails unless that confirms the member list. A member's ID stays stale or without a
-// vote forever, so a repair that is continued need not repeat this.
-func (r *repair) checkMembership(
-	ctx context.Context, target member, keep memberList, local host.State,
-) (check.Membership, error) {
-	var failures []string
-	for _, m := range keep {
-		membership, err := check.ReadMembership(ctx, r.client, m.id, r.MaxMemoryBytes, r.progress)
-		if err != nil {
-			failures = append(failures, fmt.Sprintf("%s: %v", m, err))
-			continue
-		}
-		if err := r.requireSoundLists(membership, target.id); err != nil {
-			return membership, err
-		}
-		// If the member is down, the others have shown that they are a quorum without it.
-		isRunning := r.members.withID(target.id).responds() || local.IsRunning || r.acceptsConnections(ctx, target)
-		if membership.HasConfState || !target.isVoter() || !isRunning {
-			return membership, nil
-		}
-		return membership, r.requireVotesConfirmed(membership, keep)
+// checkMembership fails unless raft's configuration confirms the member list. A member's
+// ID stays stale or without a vote forever, so a repair that is continued need not repeat
+// this.
+func (r *repair) checkMembership(ctx context.Context, target member, keep memberList) (check.Membership, error) {
+	membership, err := check.ReadMembership(ctx, r.client, keep.ids(), r.MaxMemoryBytes, r.progress)
+	if err != nil {
+		return membership, refuse("unverified", "raft's configuration could not be read. %v", err)
 	}
-	return check.Membership{}, refuse("unverified", "raft's configuration could not be read from the members to "+
-		"keep (%s)", strings.Join(failures, "; "))
-}
-
-func (r *repair) requireSoundLists(membership check.Membership, target quorum.MemberID) error {
-	obstacles := membership.Obstacles(target)
+	obstacles := membership.Obstacles(target.id)
 	if len(obstacles.Faults) == 0 {
-		return nil
+		return membership, nil
 	}
 	lines := []string{"a repair is not safe with this member list"}
 	for _, n := range obstacles.Notices("The list") {
@@ -151,7 +140,7 @@ func (r *repair) requireSoundLists(membership check.Membership, target quorum.Me
 	for _, line := range obstacles.Advice(r.client) {
 		lines = append(lines, escape.Text(line))
 	}
-	return refusal{"membership", strings.Join(lines, "\n")}
+	return membership, refusal{"membership", strings.Join(lines, "\n")}
 }
 
 // requireVotesConfirmed handles a database without raft's configuration.

@@ -38,6 +38,10 @@ func (o operator) Inspect(context.Context) (host.State, error) {
 		if _, err := os.ReadDir(filepath.Join(o.RootDir, o.DataDir)); err != nil {
 			return host.State{}, cli.UsageErrorf("--data-dir: %w; omit the flag if the data is lost", err)
 		}
+		// Without permission, the lost writes would go unlisted although they exist.
+		if _, err := host.IsDatabaseInUse(host.LocalOS{RootDir: o.RootDir}, database.ResolvePath(o.DataDir)); err != nil {
+			return host.State{}, err
+		}
 	}
 	return host.State{Name: o.Member, PeerURLs: o.PeerURLs}, nil
 }

@@ -97,17 +97,25 @@ func (r *repair) remove(ctx context.Context) error {
 	return nil
 }
 
+// requireSpace keeps the snapshots from filling the quota of a kept member. Even with
+// --read-keys, a repair needs some, so the operator can accept the risk.
 func (r *repair) requireSpace(ctx context.Context, kept memberList) error {
 	for _, m := range kept {
-		if member := r.client.View().Member(m.id); member != nil && !r.ReadKeys {
-			if err := check.CheckQuota(ctx, r.client.Tracker, member); err != nil {
-				return refuse("nospace", "%s cannot be compared: %v", m, err)
-			}
-			if r.client.Quota(ctx, member) == 0 {
-				r.printf("Warning: The quota of %s could not be read. Make sure that its %s are less than 90%% of "+
-					"its --quota-backend-bytes, because a database grows during a snapshot.\n",
-					m, cli.FormatSize(member.LastProbe().Status.GetDbSizeInUse()))
-			}
+		member := r.client.View().Member(m.id)
+		if member == nil {
+			continue
+		}
+		switch err := check.CheckQuota(ctx, r.client.Tracker, member); {
+		case err != nil && (!r.ReadKeys || r.Confirm.DryRun):
+			return refuse("nospace", "%s cannot be compared: %v", m, err)
+		case err != nil:
+			r.printf("Warning: %s is close to its quota, and a snapshot could raise a NOSPACE alarm.\n", m)
+			_, err := r.Confirm.Ask(ctx, r.out, "Read snapshots anyway?")
+			return err
+		case r.client.Quota(ctx, member) == 0:
+			r.printf("Warning: The quota of %s could not be read. Make sure that its %s are less than 90%% of its "+
+				"--quota-backend-bytes, because a database grows during a snapshot.\n",
+				m, cli.FormatSize(member.LastProbe().Status.GetDbSizeInUse()))
 		}
 	}
 	return nil
