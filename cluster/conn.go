@@ -46,6 +46,8 @@ type Conn struct {
 	// [Tracker.MarkUncheckable]. passedProbes limits the wait for either.
 	isChecked, isUncheckable atomic.Bool
 	passedProbes             atomic.Int64
+	// healthChecks counts all probes, whether or not they pass.
+	healthChecks atomic.Int64
 
 	mu sync.Mutex
 	// highest holds the IDs and the highest counters of all responses.

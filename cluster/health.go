@@ -51,8 +51,8 @@ const (
 func (p *prober) checkHealth(ctx context.Context, conn *Conn) healthResult {
 	result := sendHealthCheck(ctx, conn)
 	const probesPerRelayCheck = 30
-	isRelayCheckDue := p.cfg.HasRelayCertificate &&
-		(!p.state.Load().acceptsClients() || conn.passedProbes.Load()%probesPerRelayCheck == 0)
+	isItsTurn := conn.healthChecks.Add(1)%probesPerRelayCheck == 1
+	isRelayCheckDue := p.cfg.HasRelayCertificate && (isItsTurn || !p.state.Load().acceptsClients())
 	if (result != healthNoResponse && !isRelayCheckDue) || !p.endpoint.UsesTLS() || ctx.Err() != nil {
 		return result
 	}

@@ -377,3 +377,24 @@ func TestTLS_NoticesRenewedServerCertificate(t *testing.T) {
 	expiry = renew(2 * time.Hour)
 	waitFor(t, "the renewed expiry", isReported)
 }
+
+func TestTLS_TestsRelayCertificateRarely(t *testing.T) {
+	for _, isLearner := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			c, _, certs := startTLSCluster(t, 1)
+			c.Members[0].Update(func(m *etcdtest.Member) { m.IsLearner = isLearner })
+			var relayed reloadableTLSConfig
+			relayed.current.Store(certs.current.Load())
+			tracker := newTracker(cluster.Config{
+				Endpoints: c.Endpoints(), TLSConfigFor: certs.configFor,
+				RelayTLSConfigFor: relayed.configFor, HasRelayCertificate: true,
+			})
+			for range 60 {
+				tracker.RunProbeRound(t)
+			}
+			if n := relayed.numHandshakes.Load(); n != 2 {
+				t.Errorf("learner %t: 60 probes made %d handshakes, want 2", isLearner, n)
+			}
+		})
+	}
+}
