@@ -33,15 +33,16 @@ var skippedCommands = map[string]string{
 	"sudo install -d -o ":                  "only root can change the owner",
 
 	// These commands need a cluster in a particular state.
-	"etcdctl --endpoints=$KEEP alarm disarm &&":   "see TestRunbook_DisarmsAlarmCausedByOldRevisions",
-	"etcdctl --endpoints=$KEEP put ":              "see TestRunbook_HealsKeyThatIsOnlyInIndex",
-	"etcdctl --endpoints=$KEEP compaction ":       "see TestRunbook_RecoversFromNoSpaceAlarm",
-	"cp -aT /var/lib/etcd ":                       "see TestRunbook_RepairsWhileAnotherMemberIsDown",
-	"parallax check-snapshot /var/lib/etcd-copy ": "see TestRunbook_RepairsWhileAnotherMemberIsDown",
-	"parallax repair ":                            "see TestRunbook_RepairsWhileAnotherMemberIsDown",
-	"jq -r 'select(.key == ":                      "see TestRunbook_RepairsWhileAnotherMemberIsDown",
-	"etcdctl --endpoints=$KEEP member remove ":    "see TestRunbook_RemovesZombieMember",
-	"etcdctl --endpoints=$ALL lease keep-alive ":  "see TestRunbook_KeepsDivergentLeaseAlive",
+	"etcdctl --endpoints=$KEEP alarm disarm &&":     "see TestRunbook_DisarmsAlarmCausedByOldRevisions",
+	"etcdctl --endpoints=$KEEP put ":                "see TestRunbook_HealsKeyThatIsOnlyInIndex",
+	"etcdctl --endpoints=$KEEP compaction ":         "see TestRunbook_RecoversFromNoSpaceAlarm",
+	"cp -aT /var/lib/etcd ":                         "see TestRunbook_RepairsWhileAnotherMemberIsDown",
+	"parallax check-snapshot /var/lib/etcd-copy ":   "see TestRunbook_RepairsWhileAnotherMemberIsDown",
+	"parallax repair ":                              "see TestRunbook_RepairsWhileAnotherMemberIsDown",
+	"jq -r 'select(.key == ":                        "see TestRunbook_RepairsWhileAnotherMemberIsDown",
+	"etcdctl --endpoints=$KEEP member promote ":     "see TestIssue19557_AfterUpgrade",
+	"etcdctl --endpoints=MEMBER_URL member remove ": "see TestRunbook_RemovesZombieMember",
+	"etcdctl --endpoints=$ALL lease keep-alive ":    "see TestRunbook_KeepsDivergentLeaseAlive",
 }
 
 // testedElsewhere maps documents that this package skips to the test that
