@@ -54,7 +54,8 @@ func build(ctx context.Context, smoke, all bool) error {
 		return nil
 	}
 	return buildEtcd(ctx,
-		binary.Etcd3513, binary.Etcd352, binary.Etcd350, binary.Etcd343, binary.Etcd33, binary.Etcd32)
+		binary.Etcd3516, binary.Etcd3513, binary.Etcd352, binary.Etcd350,
+		binary.Etcd343, binary.Etcd33, binary.Etcd32)
 }
 
 func buildEtcd(ctx context.Context, versions ...string) error {
