@@ -52,7 +52,8 @@ func (t *trial) runEtcdCorruptionCheck(ctx context.Context, leader *cluster.Memb
 		checkInterval   = 100 * time.Millisecond
 		observationTime = 2 * time.Second
 	)
-	leader.Flags = []string{cluster.CorruptCheckFlag(leader.Version, checkInterval)}
+	originalFlags := leader.Flags
+	leader.Flags = append(leader.Flags, cluster.CorruptCheckFlag(leader.Version, checkInterval))
 	if err := leader.Restart(ctx); err != nil {
 		return nil, err
 	}
@@ -79,7 +80,7 @@ func (t *trial) runEtcdCorruptionCheck(ctx context.Context, leader *cluster.Memb
 		wait.Sleep(ctx, checkInterval)
 	}
 
-	leader.Flags = nil
+	leader.Flags = originalFlags
 	return alarmedIDs, leader.Restart(ctx)
 }
 

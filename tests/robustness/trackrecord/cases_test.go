@@ -44,6 +44,9 @@ type reproduction struct {
 	// flags are passed to every member, unless violation is set.
 	flags []string
 
+	// relayPeerTraffic connects the members through trial.peers, unless violation is set.
+	relayPeerTraffic bool
+
 	// reproduce starts Parallax, causes the fault, and verifies Parallax's
 	// reports.
 	reproduce func(context.Context, *trial) error
@@ -185,6 +188,30 @@ func allTestCases() []testCase {
 		Expectations: withDivergentRevisions(revisionGap),
 		checkPrefix:  "/",
 	}, binary.Etcd3513)
+
+	add(reproduction{
+		id:           "13514",
+		etcdIssue:    "13514",
+		description:  "many elections, a restore with etcdctl 3.4, writes, and a restart of one member",
+		fixedVersion: binary.Etcd35,
+		flags:        []string{clusterTokenFlag},
+		reproduce:    reproduce13514,
+		Expectations: withDivergentRevisions(revisionGap),
+		checkPrefix:  "/",
+	}, binary.Etcd350)
+
+	add(reproduction{
+		id:               "20271",
+		etcdIssue:        "20271",
+		description:      "a member installs a raft snapshot during a defragmentation, and is restarted",
+		fixedVersion:     binary.Etcd35,
+		flags:            []string{snapshotCountFlag},
+		relayPeerTraffic: true,
+		reproduce:        reproduce20271,
+		isSlow:           true,
+		Expectations:     withDivergentRevisions(revisionGap),
+		checkPrefix:      missedPrefix,
+	}, binary.Etcd3516)
 
 	add(reproduction{
 		id:           "12535",

@@ -2,13 +2,17 @@ package trackrecord
 
 import (
 	"os"
+	"os/exec"
 	"path/filepath"
+	"regexp"
 	"strconv"
 	"strings"
 	"testing"
 
 	"github.com/etcd-parallax/parallax/internal/etcdbugs"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/tests/framework/binary"
+	"github.com/etcd-parallax/parallax/tests/framework/harness"
 )
 
 // Every test case has a unique name and at least one expected finding, and uses
@@ -48,11 +52,11 @@ func TestAllTestCases_AreWellFormed(t *testing.T) {
 	required := []string{
 		"18667-live-3.5.36", "18667-idle-3.6.17", "11651-3.4.3", "11651-masked-3.4.3",
 		"14685-3.5.5", "14009-3.5.21", "11689-3.2.26", "11613-3.4.3", "11651-early-3.4.3", "22376-3.7.4",
-		"13766-3.5.2", "17780-3.5.13", "12535-3.5.2", "14571-3.5.5",
+		"13766-3.5.2", "17780-3.5.13", "12535-3.5.2", "14571-3.5.5", "13514-3.5.0", "20271-3.5.16",
 		"value-3.5.36", "records-3.7.4", "ghost-3.7.4", "tombstone-3.5.36",
 		"newest-3.5.36", "index-ahead-3.7.4", "index-back-3.7.4", "lease-3.5.36",
 		"18089-3.5.5", "17529-3.5.5", "15220-3.5.5", "15271-3.5.5", "20418-3.5.21", "rollback-3.7.4",
-		"20221-progress-3.5.21", "20221-snapshot-3.5.21", "20693-3.5.21", "14370-3.4.13",
+		"20221-progress-3.5.21", "20221-snapshot-3.5.21", "20693-3.5.21", "14370-3.4.13", "19179-3.5.16",
 	}
 	for _, name := range required {
 		if !names[name] {
@@ -77,10 +81,25 @@ func TestAllTestCases_ExpectedKeysDoNotOverlapBackgroundTraffic(t *testing.T) {
 	}
 }
 
-// A bug has the status "shown" exactly if a test case reproduces it, and the
-// versions of each test case and its control agree with the table of bugs.
+// memberListIssues returns the issues that have a test in tests/e2e/membership. Those
+// bugs are reproduced there, together with their cures.
+func memberListIssues(t *testing.T) map[string]bool {
+	harness.Must(t, binary.DisableTestCache())
+	out, err := exec.CommandContext(t.Context(), "go", "test", "-list=.", "../../e2e/membership").CombinedOutput()
+	if err != nil {
+		t.Fatalf("list the tests: %v: %s", err, out)
+	}
+	issues := make(map[string]bool)
+	for _, match := range regexp.MustCompile(`TestIssue(\d+)_`).FindAllStringSubmatch(string(out), -1) {
+		issues[match[1]] = true
+	}
+	return issues
+}
+
+// A bug has the status "shown" exactly if a test reproduces it, and the versions
+// of each test case and its control agree with the table of bugs.
 func TestAllTestCases_MatchShownBugs(t *testing.T) {
-	isReproduced := make(map[string]bool)
+	isReproduced := memberListIssues(t)
 	isShown := make(map[string]bool)
 	for _, bug := range etcdbugs.All() {
 		issue := strconv.Itoa(bug.Issue)

@@ -96,6 +96,23 @@ func (t *trial) restartAfterCrash(ctx context.Context, m *cluster.Member) error 
 	return t.Cluster.WaitApplied(ctx)
 }
 
+// restartAndVerify starts Parallax, restarts m, which must make it diverge, and
+// verifies the reports and the diagnosis.
+func (t *trial) restartAndVerify(ctx context.Context, m *cluster.Member) error {
+	t.startProxy(t.Cluster.OtherMembers(m)...)
+	if err := m.Restart(ctx); err != nil {
+		return err
+	}
+	t.markDetectable(m)
+	if err := t.startTraffic(ctx, trafficPrefix); err != nil {
+		return err
+	}
+	if err := t.verifyReports(ctx); err != nil {
+		return err
+	}
+	return t.verifyDiagnosis(ctx, m)
+}
+
 // comparedKeys are numerous enough that comparing them takes far longer than a put.
 var comparedKeys = load.KeySet{Prefix: "/fill/", Count: 20_000}
 

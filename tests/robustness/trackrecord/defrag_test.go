@@ -12,6 +12,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
+	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/load"
 )
 
@@ -47,6 +48,48 @@ func crashDuringDefragUnderLoad(ctx context.Context, t *trial, m *cluster.Member
 	}
 	stress.Stop()
 	return t.restartAfterCrash(ctx, m)
+}
+
+// missedPrefix is the prefix of the key that the member in reproduce20271 loses.
+const missedPrefix = "/missed/"
+
+// reproduce20271 reproduces etcd issue 20271. If a member installs a raft snapshot
+// during a defragmentation, the copy of the old database then replaces the new file.
+// The member serves correct data from the unlinked file until it restarts.
+func reproduce20271(ctx context.Context, t *trial) error {
+	m := t.chosenMember()
+	filler := load.KeySet{Prefix: "/fill/", Count: 1000, ValueSize: 1000}
+	if err := filler.Populate(ctx, m.Client()); err != nil {
+		return err
+	}
+	if _, err := partitionAndTruncateLogs(ctx, t, m, missedPrefix+"key"); err != nil {
+		return err
+	}
+	if err := installSnapshotDuringDefrag(ctx, t, m); err != nil {
+		return err
+	}
+	if err := t.verifyDiagnosis(ctx, m); err != nil {
+		return fmt.Errorf("before the restart: %w", err)
+	}
+	return t.restartAndVerify(ctx, m)
+}
+
+// installSnapshotDuringDefrag ends the partition of m while m is being defragmented.
+func installSnapshotDuringDefrag(ctx context.Context, t *trial, m *cluster.Member) error {
+	finishDefrag := harness.StartBlockedDefrag(t.test, m)
+	if err := waitForDefragCommit(ctx, m, nil); err != nil {
+		return err
+	}
+	t.peers.setLinksOf(t.Cluster, m, linkUp)
+	lastStep := "restoring mvcc store"
+	if t.isControl {
+		lastStep = "applying snapshot" // a fixed member then waits for the defragmentation
+	}
+	if err := waitForLog(ctx, m, lastStep); err != nil {
+		return err
+	}
+	finishDefrag()
+	return errors.Join(waitForLog(ctx, m, "closed old backend file"), waitForSnapshot(ctx, t.Cluster, m))
 }
 
 // killDuringDefrag starts a defragmentation of m and kills m while it is in

@@ -106,6 +106,13 @@ func violationTestCases() []testCase {
 	add("18089", "18089", binary.Etcd355,
 		"A client compacts at the revision of a deletion, and watches from that revision",
 		missingEvent(reproduce18089))
+	// The other members keep the reference watch valid while one restarts.
+	afterCrash := missingEvent(reproduce19179)
+	afterCrash.cluster = cluster.Options{Size: 3}
+	afterCrash.singleBackend = true
+	add("19179", "19179", binary.Etcd3516,
+		"A member is killed while it compacts at the revision of a deletion, and a client watches from that revision",
+		afterCrash)
 	add("20693", "20693", binary.Etcd3521,
 		"A client watches from a past revision while another client watches from revision -1",
 		missingEvent(repeatUntilAnomaly(attempt20693)))

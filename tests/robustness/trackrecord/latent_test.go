@@ -57,10 +57,15 @@ func reproduce22376(ctx context.Context, t *trial) error {
 
 // waitForCompaction waits until m has logged the end of its first compaction.
 func waitForCompaction(ctx context.Context, m *cluster.Member) error {
-	return wait.Until(ctx, "the compaction on "+m.Name, func() error {
+	return waitForLog(ctx, m, "finished scheduled compaction")
+}
+
+// waitForLog waits until the log of m contains message.
+func waitForLog(ctx context.Context, m *cluster.Member, message string) error {
+	return wait.Until(ctx, fmt.Sprintf("%s to log %q", m.Name, message), func() error {
 		log, err := os.ReadFile(m.LogPath)
-		if err == nil && !bytes.Contains(log, []byte("finished scheduled compaction")) {
-			return errors.New("it has not finished")
+		if err == nil && !bytes.Contains(log, []byte(message)) {
+			return errors.New("the message is not in the log")
 		}
 		return err
 	})

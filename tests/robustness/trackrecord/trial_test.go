@@ -3,15 +3,19 @@ package trackrecord
 import (
 	"bytes"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"os/exec"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"github.com/etcd-parallax/parallax/internal/etcdbugs"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
@@ -86,7 +90,11 @@ func newTrial(test *testing.T, tc testCase, isControl bool, result *trialResult)
 func (t *trial) clusterOptions() cluster.Options {
 	scenario := t.testCase.violation
 	if scenario == nil {
-		return cluster.Options{Version: t.testCase.version, TLS: t.testCase.enableAuth, ExtraFlags: t.testCase.flags}
+		opts := cluster.Options{Version: t.testCase.version, TLS: t.testCase.enableAuth, ExtraFlags: t.testCase.flags}
+		if t.testCase.relayPeerTraffic {
+			opts.Prepare = t.peers.attach
+		}
+		return opts
 	}
 
 	opts := scenario.cluster
@@ -286,6 +294,32 @@ func (t *trial) verifyCheckCommand(ctx context.Context, wantDivergent bool) erro
 		if !bytes.Contains(output, fmt.Appendf(nil, `"key": %q`, key)) {
 			return fmt.Errorf("parallax check did not report the divergent key %s: %s", key, output)
 		}
+	}
+	return nil
+}
+
+// verifyDiagnosis verifies that "parallax check" blames only m, and lists the test
+// case's bug as a possible cause. In a control, the command must find nothing.
+func (t *trial) verifyDiagnosis(ctx context.Context, m *cluster.Member) error {
+	output, err := t.runCheckCommand(ctx, !t.isControl)
+	if err != nil || t.isControl {
+		return err
+	}
+	var r report.Report
+	if err := json.Unmarshal(output, &r); err != nil {
+		return err
+	}
+	t.test.Logf("parallax check: %s, cause %s, differences %v", r.Status, r.Cause, r.DifferenceCounts)
+
+	var blamedIDs []string
+	for _, d := range r.Differences {
+		blamedIDs = append(blamedIDs, d.DivergentMemberIDs...)
+	}
+	if !slices.Equal(slices.Compact(blamedIDs), []string{m.HexID()}) {
+		return fmt.Errorf("parallax check did not blame only %s: %s", m.Name, output)
+	}
+	if bugs := etcdbugs.Summarize(etcdbugs.MatchingSymptoms(&r)); !strings.Contains(bugs, "#"+t.testCase.etcdIssue) {
+		return fmt.Errorf("parallax check did not name issue %s, only %s", t.testCase.etcdIssue, bugs)
 	}
 	return nil
 }

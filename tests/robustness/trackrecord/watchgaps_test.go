@@ -2,6 +2,7 @@ package trackrecord
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 	"time"
@@ -34,7 +35,12 @@ func reproduce18089(ctx context.Context, t *trial) (string, error) {
 	if _, err := t.proxyClient.Compact(ctx, revision, clientv3.WithCompactPhysical()); err != nil {
 		return "", err
 	}
+	return t.watchForGap(ctx, key, revision)
+}
 
+// watchForGap watches key from the revision of one of its events, and describes the
+// gap if the watch begins with a later event.
+func (t *trial) watchForGap(ctx context.Context, key string, revision int64) (string, error) {
 	s, err := openWatch(ctx, t.proxyClient, key, revision)
 	if err != nil {
 		return "", err
@@ -44,6 +50,61 @@ func reproduce18089(ctx context.Context, t *trial) (string, error) {
 		return "", err
 	}
 	return describeGap(revision, first), nil
+}
+
+// reproduce19179 kills a member after a compaction has removed all records of a key
+// except for its tombstone. An affected member leaves such a key out of its index when
+// it restarts, so the resumed compaction removes the tombstone too.
+func reproduce19179(ctx context.Context, t *trial) (string, error) {
+	const key = "/19179"
+	m := t.chosenMember()
+	// The compaction stalls after its first batch, which consists of the two puts.
+	m.Flags = []string{"--experimental-compaction-batch-limit=2", "--experimental-compaction-sleep-interval=1h"}
+	if err := errors.Join(t.Cluster.MoveLeader(ctx, t.Cluster.OtherMembers(m)[0]), m.Restart(ctx)); err != nil {
+		return "", err
+	}
+	m.Flags = nil
+	if err := t.WaitMembersUp(ctx); err != nil {
+		return "", err
+	}
+
+	if _, err := t.putRepeatedly(ctx, key, 2); err != nil {
+		return "", err
+	}
+	deletion, err := t.proxyClient.Delete(ctx, key)
+	if err != nil {
+		return "", err
+	}
+	revision := deletion.Header.Revision
+	if err := t.waitForReferenceWatch(ctx, revision); err != nil {
+		return "", err
+	}
+	if _, err := t.proxyClient.Compact(ctx, revision); err != nil {
+		return "", err
+	}
+	const batchesMetric = "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds_count"
+	if err := errors.Join(waitForMemberMetric(ctx, m, batchesMetric), m.Kill(), m.Start(ctx)); err != nil {
+		return "", err
+	}
+	if err := errors.Join(waitForCompaction(ctx, m), t.waitUntilWatchesAreChecked(ctx)); err != nil {
+		return "", err
+	}
+	if _, err := t.putRepeatedly(ctx, key, 1); err != nil {
+		return "", err
+	}
+	return t.watchForGap(ctx, key, revision)
+}
+
+// waitUntilWatchesAreChecked opens watches until Parallax checks the completeness of
+// one. It ignores those that begin before it has reconnected to a restarted member.
+func (t *trial) waitUntilWatchesAreChecked(ctx context.Context) error {
+	const key = "/checked"
+	return t.Parallax.WaitMetrics(ctx, "Parallax to check a watch", func(samples map[string]float64) bool {
+		if revision, err := t.putRepeatedly(ctx, key, 1); err == nil {
+			_, _ = t.watchForGap(ctx, key, revision) // a failure only leads to another attempt
+		}
+		return parallax.CheckRulesRan(samples, parallax.WatchCompleteness) == nil
+	})
 }
 
 // attempt17529 resumes a watch from a compacted revision, on a stream that the
@@ -114,10 +175,7 @@ func attempt20693(ctx context.Context, t *trial) (string, error) {
 		return "", err
 	}
 	// A reference watch that is still catching up would miss the same event.
-	err = t.Parallax.WaitMetrics(ctx, "the reference watch to catch up", func(samples map[string]float64) bool {
-		return parallax.Sum(samples, "parallax_reference_watch_revision") >= float64(revision)
-	})
-	if err != nil {
+	if err := t.waitForReferenceWatch(ctx, revision); err != nil {
 		return "", err
 	}
 	if _, err := openWatch(ctx, t.Cluster.Client(), "/unrelated", -1); err != nil {
@@ -140,6 +198,12 @@ func attempt20693(ctx context.Context, t *trial) (string, error) {
 		return "", err
 	}
 	return describeGap(revision, first), nil
+}
+
+func (t *trial) waitForReferenceWatch(ctx context.Context, revision int64) error {
+	return t.Parallax.WaitMetrics(ctx, "the reference watch to catch up", func(samples map[string]float64) bool {
+		return parallax.Sum(samples, "parallax_reference_watch_revision") >= float64(revision)
+	})
 }
 
 // describeGap describes a watch whose first event was at revision got, although

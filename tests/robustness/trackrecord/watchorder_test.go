@@ -144,47 +144,57 @@ func openFutureWatch(ctx context.Context, t *trial, key string) (s watchStream, 
 	return s, startRevision, err
 }
 
-// partitionUntilSnapshot disconnects m from its peers until they have truncated
-// their raft logs, and writes key once in that time. It returns when m has
-// installed a snapshot and has resumed its watches.
+// partitionUntilSnapshot partitions m until it needs a snapshot, and writes key
+// once in that time. It returns when m has installed the snapshot and has resumed
+// its watches.
 func partitionUntilSnapshot(ctx context.Context, t *trial, m *cluster.Member, key string) error {
-	leader := t.Cluster.OtherMembers(m)[0]
-	if err := t.Cluster.MoveLeader(ctx, leader); err != nil {
+	revision, err := partitionAndTruncateLogs(ctx, t, m, key)
+	if err != nil {
 		return err
+	}
+	t.peers.setLinksOf(t.Cluster, m, linkUp)
+	if err := waitForSnapshot(ctx, t.Cluster, m); err != nil {
+		return err
+	}
+	return waitForWatchSync(ctx, m.Client(), key, revision)
+}
+
+// partitionAndTruncateLogs disconnects m from its peers, writes key, and makes the
+// peers truncate their raft logs. It returns the revision of the write.
+func partitionAndTruncateLogs(ctx context.Context, t *trial, m *cluster.Member, key string) (int64, error) {
+	leader := t.Cluster.OtherMembers(m)[0]
+	if err := errors.Join(t.Cluster.MoveLeader(ctx, leader), t.Cluster.WaitApplied(ctx)); err != nil {
+		return 0, err
 	}
 	t.peers.setLinksOf(t.Cluster, m, linkDown)
 	put, err := leader.Client().Put(ctx, key, "partitioned")
 	if err != nil {
-		return err
+		return 0, err
 	}
 
-	// Deleting a missing key adds a raft entry without advancing the revision.
 	const numWriters = 100
-	addEntry := func() error {
-		_, err := leader.Client().Delete(ctx, "/missing")
-		return err
-	}
-	err = runConcurrently(numWriters, func(int) error {
+	return put.Header.Revision, runConcurrently(numWriters, func(int) error {
 		for range entriesToRequireSnapshot / numWriters {
-			if err := addEntry(); err != nil {
+			if err := addRaftEntry(ctx, leader); err != nil {
 				return err
 			}
 		}
 		return nil
 	})
-	if err != nil {
-		return err
-	}
+}
 
-	t.peers.setLinksOf(t.Cluster, m, linkUp)
+// waitForSnapshot waits until m has installed a raft snapshot and accepts writes.
+func waitForSnapshot(ctx context.Context, c *cluster.Cluster, m *cluster.Member) error {
 	if err := waitForMemberMetric(ctx, m, "etcd_network_snapshot_receive_success"); err != nil {
 		return err
 	}
-
 	// After a snapshot, a member rejects writes with "too many requests" until
 	// it has applied another entry.
-	if err := errors.Join(addEntry(), t.Cluster.WaitApplied(ctx)); err != nil {
-		return err
-	}
-	return waitForWatchSync(ctx, m.Client(), key, put.Header.Revision)
+	return errors.Join(addRaftEntry(ctx, c.OtherMembers(m)[0]), c.WaitApplied(ctx))
+}
+
+// addRaftEntry deletes a missing key, which does not advance the revision.
+func addRaftEntry(ctx context.Context, via *cluster.Member) error {
+	_, err := via.Client().Delete(ctx, "/missing")
+	return err
 }
