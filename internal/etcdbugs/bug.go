@@ -46,12 +46,14 @@ type Bug struct {
 	// and any other branch never received it. It is empty if there is no fix.
 	FixedIn []string
 	// Detectability is whether Parallax detects the bug. It is "shown" exactly if
-	// tests/robustness/trackrecord has a test case for the issue.
+	// tests/robustness/trackrecord or tests/e2e/membership reproduces the issue.
 	Detectability report.BugDetectability
 	// DetectingRules names Parallax's consistency checks that detect the bug, such
-	// as "key". Each either compares the members with each other or verifies one
+	// as "key". Each either examines the data of the members or verifies one
 	// of etcd's API guarantees.
 	DetectingRules []string
+	// DetectionNote optionally explains a miss, or limits the claim of detection.
+	DetectionNote string
 	// Causes lists the kinds of failure that the bug can lead to.
 	Causes []report.FailureCause
 }

@@ -15,7 +15,7 @@ import (
 )
 
 const countsFormat = "Of %d known correctness bugs in etcd, tests show that Parallax detects %d. " +
-	"It should detect another %d, and misses %d."
+	"The other %d count as missed."
 
 const pageIntroduction = `<!-- Generated from internal/etcdbugs by "make generate". Do not edit. -->
 
@@ -26,9 +26,10 @@ responses. To list the bugs that affect your cluster, run 'parallax check --verb
 
 %s
 
-Detection is *shown* if 'make test-robustness RUN=TrackRecord FULL=1' reproduces the bug and Parallax reports it, and
-*inferred* if it follows from the named rules but has not been tested. The rules 'watch_order', 'linearizable_read' and
-'watch_completeness' need the proxy, and the last one is opt-in.
+Detection is *shown* if a test reproduces the bug on unmodified etcd and Parallax reports it. Every other bug counts as
+*undetected*. To run the tests, use 'make test-robustness RUN=TrackRecord FULL=1', and for the bugs in member lists,
+'make test-e2e RUN=TestIssue FULL=1'. The rules 'watch_order', 'linearizable_read' and 'watch_completeness' need the
+proxy, and the last one is opt-in.
 
 The versions come from etcd's changelogs up to August 2026, or from its source where
 [the table](../../internal/etcdbugs/table.go) notes that. Unless an origin is given, assume that every release before
@@ -44,7 +45,7 @@ func formatCounts() string {
 		counts[bug.Detectability]++
 	}
 	return fmt.Sprintf(countsFormat, len(All()),
-		counts[report.DetectionShown], counts[report.DetectionInferred], counts[report.DetectionUndetected])
+		counts[report.DetectionShown], counts[report.DetectionUndetected])
 }
 
 func formatPage() string {
@@ -56,6 +57,9 @@ func formatPage() string {
 		detection := string(bug.Detectability)
 		if len(bug.DetectingRules) > 0 {
 			detection += ": `" + strings.Join(bug.DetectingRules, "`, `") + "`"
+		}
+		if bug.DetectionNote != "" {
+			detection += " (" + bug.DetectionNote + ")"
 		}
 		versions := cmp.Or(strings.Join(bug.FixedIn, ", "), "**no known fix**")
 		if len(bug.IntroducedIn) > 0 {

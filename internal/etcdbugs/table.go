@@ -49,7 +49,7 @@ func All() []Bug {
 		Description:    "Removed members can reappear in the member list, and then cannot be removed again.",
 		IntroducedIn:   []string{"3.5.0"},
 		FixedIn:        []string{"3.5.1"},
-		Detectability:  report.DetectionInferred,
+		Detectability:  report.DetectionShown,
 		DetectingRules: []string{ruleMembership},
 		Causes:         []report.FailureCause{report.CauseMembership},
 	}, {
@@ -59,11 +59,12 @@ func All() []Bug {
 		FixedIn:       []string{"3.4.20", "3.5.2"},
 		Detectability: report.DetectionUndetected,
 	}, {
-		Issue:          13514,
-		Description:    "A member that is downgraded to 3.4 and then upgraded again can end up with different data.",
+		Issue: 13514,
+		Description: "After a 3.5 snapshot is restored with etcdctl 3.4, as in a downgrade, a 3.5 member can apply " +
+			"raft log entries twice when it restarts.",
 		IntroducedIn:   []string{"3.5.0"},
 		FixedIn:        []string{"3.5.3"},
-		Detectability:  report.DetectionInferred,
+		Detectability:  report.DetectionShown,
 		DetectingRules: []string{ruleKey, ruleRevision},
 		Causes:         []report.FailureCause{report.CauseApply},
 		// The changelog does not list the fix in 3.5.3, but that release contains the commit.
@@ -74,15 +75,6 @@ func All() []Bug {
 		IntroducedIn:   []string{"3.5.0"},
 		FixedIn:        []string{"3.5.3"},
 		Detectability:  report.DetectionShown,
-		DetectingRules: []string{ruleKey, ruleRevision},
-		Causes:         []report.FailureCause{report.CauseApply},
-	}, {
-		Issue: 13922,
-		Description: "After a member installs a raft snapshot, it can record an outdated applied index, which " +
-			"makes its next restart unsafe.",
-		IntroducedIn:   []string{"3.5.0"},
-		FixedIn:        []string{"3.5.3"},
-		Detectability:  report.DetectionInferred,
 		DetectingRules: []string{ruleKey, ruleRevision},
 		Causes:         []report.FailureCause{report.CauseApply},
 	}, {
@@ -105,11 +97,11 @@ func All() []Bug {
 		Issue: 14355,
 		Description: "A member does not load its users' permissions when it restarts, and then rejects writes from" +
 			" every user except root.",
-		IntroducedIn:   []string{"3.4.20"},
-		FixedIn:        []string{"3.4.21"},
-		Detectability:  report.DetectionInferred,
-		DetectingRules: []string{ruleKey, ruleRevision},
-		Causes:         []report.FailureCause{report.CauseApply},
+		IntroducedIn:  []string{"3.4.20"},
+		FixedIn:       []string{"3.4.21"},
+		Detectability: report.DetectionUndetected,
+		DetectionNote: "not tested, because the tests cannot obtain 3.4.20; the effect is that of 14571",
+		Causes:        []report.FailureCause{report.CauseApply},
 		// No 3.5 release is affected, because 3.5.5 contains both the faulty change and its fix.
 	}, {
 		Issue: 14370,
@@ -201,27 +193,28 @@ func All() []Bug {
 		Issue: 18799,
 		Description: "If an operation in a write transaction fails, a member can persist the earlier operations " +
 			"before it exits.",
-		IntroducedIn:   []string{"3.5.5"},
-		FixedIn:        []string{"3.5.17"},
-		Detectability:  report.DetectionInferred,
-		DetectingRules: []string{ruleKey, ruleRevision},
-		Causes:         []report.FailureCause{report.CauseApply},
+		IntroducedIn:  []string{"3.5.5"},
+		FixedIn:       []string{"3.5.17"},
+		Detectability: report.DetectionUndetected,
+		DetectionNote: "all members keep the same part of the transaction",
 		// The code that ends the transaction before the exit was added in 3.5.5, and is not in 3.4.
 	}, {
 		Issue: 19179,
 		Description: "If a member is killed while it compacts at the revision of a deletion, a watch from that " +
 			"revision can miss the delete event.",
 		FixedIn:        []string{"3.4.36", "3.5.18"},
-		Detectability:  report.DetectionInferred,
+		Detectability:  report.DetectionShown,
 		DetectingRules: []string{ruleWatchCompleteness},
+		DetectionNote:  "only if a majority of the members keeps running",
 	}, {
 		Issue: 19557,
-		Description: "Promoted members can turn back into learners during the upgrade to 3.6. Upgrade to 3.5.26 or" +
+		Description: "Promoted members can turn back into learners during the upgrade to 3.6. Upgrade to 3.5.32 or" +
 			" later first.",
 		IntroducedIn:   []string{"3.5.1"},
 		FixedIn:        []string{"3.5.20"},
-		Detectability:  report.DetectionInferred,
+		Detectability:  report.DetectionShown,
 		DetectingRules: []string{ruleMembership},
+		DetectionNote:  "a warning before the upgrade",
 		Causes:         []report.FailureCause{report.CauseMembership},
 	}, {
 		Issue: 20221,
@@ -239,12 +232,12 @@ func All() []Bug {
 		DetectingRules: []string{ruleWatchOrder},
 	}, {
 		Issue: 20271,
-		Description: "Defragmenting a member while it installs a raft snapshot can corrupt its database, which " +
-			"usually makes it panic.",
+		Description: "Defragmenting a member while it installs a raft snapshot can replace its database file with " +
+			"the old one. The member then sends corrupt snapshots, and loses writes when it restarts.",
 		FixedIn:        []string{"3.4.38", "3.5.23", "3.6.5"},
-		Detectability:  report.DetectionInferred,
-		DetectingRules: []string{ruleKey},
-		Causes:         []report.FailureCause{report.CauseStorage},
+		Detectability:  report.DetectionShown,
+		DetectingRules: []string{ruleIntegrity, ruleKey, ruleRevision},
+		Causes:         []report.FailureCause{report.CauseStorage, report.CauseApply},
 	}, {
 		Issue:          20418,
 		Description:    "A leader whose process was paused can serve a stale value to a linearizable read.",
@@ -252,6 +245,7 @@ func All() []Bug {
 		FixedIn:        []string{"3.4.42", "3.5.28", "3.6.9"},
 		Detectability:  report.DetectionShown,
 		DetectingRules: []string{ruleLinearizableRead},
+		// The fix consists of pull requests 21375 and 21399.
 	}, {
 		Issue:         20590,
 		Description:   "A renewal can succeed for a lease that has just been revoked.",
@@ -270,30 +264,28 @@ func All() []Bug {
 			"snapshots, and make the upgrade to 3.6 fail.",
 		IntroducedIn:   []string{"3.5.1"},
 		FixedIn:        []string{"3.5.24"},
-		Detectability:  report.DetectionInferred,
+		Detectability:  report.DetectionShown,
 		DetectingRules: []string{ruleMembership},
+		DetectionNote:  "a warning before the upgrade",
 		Causes:         []report.FailureCause{report.CauseMembership},
 		// The incorrect member list comes from #19557, so the origin is the same.
 	}, {
 		Issue:          20967,
-		Description:    "Removed members can reappear during the upgrade to 3.6. Upgrade to 3.5.26 or later first.",
+		Description:    "Removed members can reappear during the upgrade to 3.6. Upgrade to 3.5.32 or later first.",
 		IntroducedIn:   []string{"3.4.0"},
 		FixedIn:        []string{"3.5.26"},
-		Detectability:  report.DetectionInferred,
+		Detectability:  report.DetectionShown,
 		DetectingRules: []string{ruleMembership},
 		Causes:         []report.FailureCause{report.CauseMembership},
 	}, {
-		Issue:          21375,
-		Description:    "A linearizable read that coincides with a leader change can return a stale value.",
-		FixedIn:        []string{"3.4.42", "3.5.28", "3.6.9"},
-		Detectability:  report.DetectionInferred,
-		DetectingRules: []string{ruleLinearizableRead},
-	}, {
-		Issue:         21694,
-		Description:   "Updating the peer URLs of a learner also promotes it to a voter.",
-		IntroducedIn:  []string{"3.4.0"},
-		FixedIn:       []string{"3.5.31", "3.6.12"},
-		Detectability: report.DetectionUndetected,
+		Issue: 21694,
+		Description: "After the peer URLs of a learner are updated, it is listed as a voter but has no vote, so the " +
+			"cluster can tolerate fewer failures than it seems to.",
+		IntroducedIn:   []string{"3.4.0"},
+		FixedIn:        []string{"3.5.31", "3.6.12"},
+		Detectability:  report.DetectionShown,
+		DetectingRules: []string{ruleMembership},
+		Causes:         []report.FailureCause{report.CauseMembership},
 		// The changelog lists no fix for 3.4, and 3.4.45 has the faulty code.
 	}, {
 		Issue:         22209,

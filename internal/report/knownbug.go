@@ -39,9 +39,6 @@ type BugDetectability string
 const (
 	// DetectionShown means that a test reproduces the bug, and Parallax detects it.
 	DetectionShown BugDetectability = "shown"
-	// DetectionInferred means that detection follows from the rules, but no test
-	// reproduces the bug.
-	DetectionInferred BugDetectability = "inferred"
-	// DetectionUndetected means that no rule detects the bug.
+	// DetectionUndetected means that no rule detects the bug, or that no test shows it.
 	DetectionUndetected BugDetectability = "undetected"
 )
