@@ -47,6 +47,7 @@ type testCase struct {
 	// runsByDefault selects the case even without FULL=1.
 	runsByDefault bool
 
+	version string // of etcd at the start; by default, the cases take turns
 	size    int    // the default is 3
 	prefix  string // of the keys; the default is one of Kubernetes
 	hasAuth bool   // implies TLS
@@ -55,6 +56,8 @@ type testCase struct {
 	hasSeparateWAL bool
 	// hasSeparateHTTPPort moves /metrics off the client port, as k3s, RKE2 and Talos do.
 	hasSeparateHTTPPort bool
+	// etcdFlags are passed to every member.
+	etcdFlags []string
 	// discardsWrites requires that some write is found only among the lost writes.
 	discardsWrites bool
 
@@ -76,7 +79,7 @@ func runCases(t *testing.T, cases []testCase) {
 				harness.SkipUnlessFull(t)
 			}
 			t.Parallel()
-			e := newEnvironment(t, c, path, versions[i%len(versions)])
+			e := newEnvironment(t, c, path, cmp.Or(c.version, versions[i%len(versions)]))
 			c.run(e)
 			e.assertHealthy()
 		})
@@ -112,6 +115,7 @@ func newEnvironment(t *testing.T, c testCase, parallaxPath, version string) *env
 	if c.hasAuth {
 		opts.ExtraFlags = append(opts.ExtraFlags, "--bcrypt-cost=4") // a login takes seconds on a busy machine
 	}
+	opts.ExtraFlags = append(opts.ExtraFlags, c.etcdFlags...)
 	opts.Prepare = func(m *cluster.Member) error {
 		// Unlike m.Flags, these flags remain when the member rejoins.
 		m.Command = func(etcd string, flags []string) ([]string, error) {

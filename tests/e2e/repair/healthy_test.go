@@ -1,0 +1,352 @@
+package repair
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/tests/framework/binary"
+	"github.com/etcd-parallax/parallax/tests/framework/cluster"
+	"github.com/etcd-parallax/parallax/tests/framework/harness"
+)
+
+// The clusters in this file are healthy, but their history can make a member look like a
+// stale entry in the member list. No check may call them damaged, and it must be possible
+// to replace a member that has really failed.
+
+const (
+	exitInconclusive = 3
+
+	// shortWait keeps a check from waiting long for a member that is known to be down.
+	shortWait = "--wait=1s"
+	// noReconfigCheck lets a test change the membership without waiting five seconds, and
+	// while a member is down.
+	noReconfigCheck = "--strict-reconfig-check=false"
+)
+
+// onEachVersion returns a copy of c for each etcd version, which run receives. Without
+// FULL=1, only defaultVersion runs. The cluster starts on c.version if that is set.
+func onEachVersion(c testCase, defaultVersion string, run func(e *environment, version string)) []testCase {
+	var cases []testCase
+	for _, version := range binary.EtcdVersionsOr(binary.KnownEtcdVersions()...) {
+		variant := c
+		variant.name += "/" + version
+		variant.version = cmp.Or(c.version, version)
+		variant.runsByDefault = version == defaultVersion
+		variant.run = func(e *environment) { run(e, version) }
+		cases = append(cases, variant)
+	}
+	return cases
+}
+
+// TestHealthy_Restored restores to three members. The databases keep the raft configuration
+// of the old cluster. With the same token, that has some of the new members' IDs.
+func TestHealthy_Restored(t *testing.T) {
+	newToken := []string{"--initial-cluster-token=new"}
+	var cases []testCase
+	for _, tt := range []struct {
+		testCase
+		defaultVersion string
+		restoreFlags   []string
+	}{
+		{testCase{name: "larger, same token", size: 2}, binary.Etcd36, nil},
+		{testCase{name: "larger, new token, authentication", size: 2, hasAuth: true}, binary.Etcd37, newToken},
+		{testCase{name: "smaller, same token", size: 4}, binary.Etcd37, nil},
+		{testCase{name: "smaller, new token", size: 4}, binary.Etcd35, newToken},
+	} {
+		tt.etcdFlags = []string{noReconfigCheck}
+		cases = append(cases, onEachVersion(tt.testCase, tt.defaultVersion, func(e *environment, version string) {
+			e.restoreToThreeMembers(tt.restoreFlags)
+			e.expectChecksPass()
+			e.failM3()
+			// A configuration that lacks only m3 looks current, so it casts doubt even on 3.5.
+			lacksOnlyM3 := tt.size == 2 && tt.restoreFlags == nil
+			if version >= binary.Etcd36 || lacksOnlyM3 {
+				e.confirmDeadM3()
+			}
+			e.replaceDeadM3()
+		})...)
+	}
+	runCases(t, cases)
+}
+
+func (e *environment) restoreToThreeMembers(flags []string) {
+	backup := e.snapshot(e.m1)
+	if e.size < 3 {
+		var err error
+		e.m3, err = e.Add(e.Context(), false)
+		e.must(err)
+	} else {
+		e.makeLeader(e.m1)
+		e.must(e.Remove(e.Context(), e.Members[3]))
+	}
+	e.size = 3
+	e.must(e.RestoreSnapshot(e.Context(), backup, flags...))
+}
+
+// TestHealthy_BeganOn34 upgrades a cluster whose databases have no raft configuration.
+func TestHealthy_BeganOn34(t *testing.T) {
+	// After a raft snapshot, later versions do not replay the entries that added the members.
+	dead := testCase{name: "dead member", version: binary.Etcd34, etcdFlags: []string{"--snapshot-count=10"}}
+	divergent := dead
+	divergent.name = "divergent member"
+
+	runCases(t, slices.Concat(
+		onEachVersion(dead, binary.Etcd36, func(e *environment, version string) {
+			e.upgradeTo(version)
+			e.expectChecksPass()
+			e.failM3()
+			if version >= binary.Etcd36 {
+				e.confirmDeadM3()
+			}
+			e.replaceDeadM3()
+		}),
+		onEachVersion(divergent, binary.Etcd36, func(e *environment, version string) {
+			e.upgradeTo(version)
+			e.corrupt(e.m3)
+			e.runMemberUpdate(e.expectMembershipRefusal())
+			e.replace(e.m3)
+		}),
+	))
+}
+
+// upgradeTo upgrades one member and one minor version at a time.
+func (e *environment) upgradeTo(target string) {
+	for _, version := range binary.KnownEtcdVersions() {
+		if version > target {
+			return
+		}
+		for _, m := range e.Members {
+			m.Version = version
+			e.must(m.Restart(e.Context()))
+		}
+		want := `"etcdcluster":"` + version[:len("3.x")]
+		for _, m := range e.Members {
+			harness.Eventually(e.T, "the cluster version of "+version, func() bool {
+				return strings.Contains(string(harness.HTTPGet(e.T, m.ClientURL+"/version", nil)), want)
+			})
+		}
+	}
+}
+
+func TestHealthy_ForcedNewCluster(t *testing.T) {
+	c := testCase{name: "grown again", etcdFlags: []string{noReconfigCheck}}
+	runCases(t, onEachVersion(c, binary.Etcd35, func(e *environment, _ string) {
+		e.must(e.WaitApplied(e.Context()), e.m3.Kill(), e.m2.Kill(), e.m1.Stop())
+		e.m1.Flags = []string{"--force-new-cluster"}
+		e.must(e.m1.Start(e.Context()))
+		e.m1.Flags = nil
+		e.expectNoDamage([]string{"--endpoints=" + e.m1.ClientURL})
+
+		e.must(e.Remove(e.Context(), e.m2), e.Remove(e.Context(), e.m3))
+		for range 2 {
+			_, err := e.Add(e.Context(), false)
+			e.must(err)
+		}
+		e.m2, e.m3 = e.Members[1], e.Members[2]
+		e.expectChecksPass()
+		e.failM3()
+		e.replaceDeadM3()
+	}))
+}
+
+func TestHealthy_Learner(t *testing.T) {
+	c := testCase{name: "standby", etcdFlags: []string{noReconfigCheck}}
+	runCases(t, onEachVersion(c, binary.Etcd37, func(e *environment, _ string) {
+		learner, err := e.Add(e.Context(), true)
+		e.must(err)
+		e.expectChecksPass()
+
+		e.must(learner.Stop())
+		e.expectNoDamage(e.connectionFlags())
+		e.command("remove", learner, "--dry-run").expectNoChange(0)
+		e.must(learner.Start(e.Context()))
+
+		e.failM3()
+		rejoin := e.command("remove", e.m3).expect(0).next()
+		e.must(e.Remove(e.Context(), learner)) // etcd admits only one learner
+		rejoin.expect(0)
+		e.expectChecksPass()
+	}))
+}
+
+func TestHealthy_MembershipChangesDuringChecks(t *testing.T) {
+	c := testCase{name: "add, promote and remove", etcdFlags: []string{noReconfigCheck}}
+	runCases(t, onEachVersion(c, binary.Etcd36, func(e *environment, _ string) {
+		e.checkDuringMembershipChanges()
+		e.expectChecksPass()
+		e.failM3()
+		e.checkDuringMembershipChanges()
+		e.replaceDeadM3()
+	}))
+}
+
+// checkDuringMembershipChanges repeats each check while members join and leave.
+func (e *environment) checkDuringMembershipChanges() {
+	const numNewMembers = 3
+	changing, stop := context.WithCancel(e.Context())
+	checks := clusterChecks(e.snapshotOfM1(), append(e.connectionFlags(), shortWait))
+	loops := harness.NewSubtests(e.T, len(checks))
+	defer loops.Wait()
+	defer stop()
+	for _, args := range checks {
+		loops.Go(args[0], func(t *testing.T) {
+			for changing.Err() == nil {
+				expectPassOrInconclusive(t, args...)
+			}
+		})
+	}
+
+	checkNewSnapshot := func() { harness.ExpectReport(e.T, []string{"check-snapshot", e.snapshotOfM1()}, 0) }
+	for range numNewMembers {
+		m, err := e.Add(e.Context(), true)
+		e.must(err)
+		checkNewSnapshot()
+		e.must(e.Promote(e.Context(), m))
+		checkNewSnapshot()
+		e.must(e.Remove(e.Context(), m))
+		checkNewSnapshot()
+	}
+}
+
+// snapshotOfM1 is like snapshot, but does not read from a learner, which would refuse.
+func (e *environment) snapshotOfM1() string {
+	path := filepath.Join(e.TempDir(), "snapshot.db")
+	e.readAll(e.m1) // waits until m1 is up to date
+	e.must(e.m1.SaveSnapshot(e.Context(), path))
+	return path
+}
+
+// clusterChecks returns the arguments of each kind of check that connects to the cluster.
+func clusterChecks(snapshot string, flags []string) [][]string {
+	return [][]string{
+		append([]string{"check"}, flags...),
+		append([]string{"check", "--read-keys"}, flags...),
+		append([]string{"check-snapshot", snapshot, "--cluster"}, flags...),
+	}
+}
+
+func expectPassOrInconclusive(t *testing.T, args ...string) (*report.Report, int) {
+	t.Helper()
+	r, code := harness.RunReport(t, args...)
+	t.Logf("%v: %s: %v; warnings: %v", args, r.Status, r.InconclusiveReasons, r.Warnings)
+	if code != 0 && code != exitInconclusive {
+		t.Fatalf("%v: the exit code is %d:\n%s", args, code, report.JSONLine(r))
+	}
+	return r, code
+}
+
+// expectChecksPass repeats a check only if it is inconclusive, as it is if the machine stalls.
+func (e *environment) expectChecksPass() {
+	e.Helper()
+	snapshot := e.snapshotOfM1()
+	harness.ExpectReport(e.T, []string{"check-snapshot", snapshot}, 0)
+	for _, args := range clusterChecks(snapshot, e.connectionFlags()) {
+		harness.Eventually(e.T, fmt.Sprint(args, " to pass"), func() bool {
+			r, code := expectPassOrInconclusive(e.T, args...)
+			if doubtsMember(r) && !r.HasNotice(report.CodeMemberUnreachable) {
+				e.Error("the check doubts a member, although all have responded")
+			}
+			return code == 0
+		})
+	}
+}
+
+func (e *environment) expectNoDamage(flags []string) {
+	e.Helper()
+	snapshot := e.snapshotOfM1()
+	harness.ExpectReport(e.T, []string{"check-snapshot", snapshot}, 0)
+	for _, args := range clusterChecks(snapshot, append(flags, shortWait)) {
+		expectPassOrInconclusive(e.T, args...)
+	}
+}
+
+func doubtsMember(r *report.Report) bool {
+	return r.HasNotice(report.CodeMemberUnconfirmed) || r.HasNotice(report.CodeMemberPossiblyStale)
+}
+
+// failM3 destroys m3 and its data, and expects that no check reports damage.
+func (e *environment) failM3() {
+	e.Helper()
+	e.makeLeader(e.m1)
+	e.must(e.m3.Kill(), os.RemoveAll(e.m3.DataDir), e.WaitReady(e.Context()))
+	e.expectNoDamage(e.connectionFlags())
+}
+
+func (e *environment) replaceDeadM3() {
+	e.Helper()
+	e.command("remove", e.m3).complete()
+	e.expectChecksPass()
+}
+
+// confirmDeadM3 expects that m3 cannot be told from a stale entry, and follows the advice.
+func (e *environment) confirmDeadM3() {
+	e.Helper()
+	check := append([]string{"check", shortWait}, e.connectionFlags()...)
+	waitForDoubt := func(want bool) {
+		harness.Eventually(e.T, fmt.Sprint("an inconclusive check with doubt=", want), func() bool {
+			r, code := expectPassOrInconclusive(e.T, check...)
+			return code == exitInconclusive && doubtsMember(r) == want
+		})
+	}
+	waitForDoubt(true)
+	var fromCheck string
+	harness.Eventually(e.T, "check to print a member update", func() bool {
+		out, _ := harness.RunParallax(e.T, check...)
+		fromCheck = memberUpdate.FindString(out)
+		return fromCheck != ""
+	})
+	fromRepair := e.expectMembershipRefusal()
+
+	e.runMemberUpdate(fromCheck)
+	waitForDoubt(false)
+	e.runMemberUpdate(fromRepair)
+}
+
+var memberUpdate = regexp.MustCompile(`etcdctl .*member update .*`)
+
+// expectMembershipRefusal returns the command that the refusal to remove m3 advises.
+func (e *environment) expectMembershipRefusal() string {
+	e.Helper()
+	var update string
+	for _, mode := range []string{"--read-keys", "--read-keys=false"} {
+		remove := e.command("remove", e.m3, mode)
+		remove.expectRefusal("membership")
+		if update = memberUpdate.FindString(remove.output); update == "" {
+			e.Fatal("the refusal has no member update")
+		}
+	}
+	return update
+}
+
+// runMemberUpdate runs a printed command in a shell, and types the password if there is
+// one. The command must leave the member list as it is.
+func (e *environment) runMemberUpdate(commandLine string) {
+	e.Helper()
+	etcdctl, err := binary.Etcdctl(e.Context())
+	e.must(err, e.WaitApplied(e.Context()))
+	before := fmt.Sprint(e.memberList(e.m1))
+	e.retry(commandLine, func(ctx context.Context) error {
+		keyboard, terminal := e.openTerminal()
+		cmd := exec.CommandContext(ctx, "sh", "-c", commandLine)
+		cmd.Env = []string{"PATH=" + filepath.Dir(etcdctl) + ":" + os.Getenv("PATH")}
+		cmd.Stdin = terminal
+		_, typeErr := fmt.Fprintln(keyboard, cluster.RootPassword)
+		out, err := cmd.CombinedOutput()
+		e.Logf("$ %s\n%s", commandLine, out)
+		return errors.Join(typeErr, err)
+	})
+	e.must(e.WaitApplied(e.Context()))
+	if after := fmt.Sprint(e.memberList(e.m1)); after != before {
+		e.Fatalf("the member list has changed from %s to %s", before, after)
+	}
+}
