@@ -370,14 +370,11 @@ func TestCheck_FindsStaleMemberListInFiles(t *testing.T) {
 				return
 			}
 
-			b.expectFact(3, "stale_member_list", file)
+			b.expectFact(0, "voter_recorded_as_learner", file)
 			harness.EditDB(t, b.c, b.c.Members[1], fault.AddZombieMember)
 			other := b.saveSnapshot(b.c.Members[1], "m2.db")
-			out, _ := harness.RunParallax(t, "check-snapshot", file, other)
-			if !strings.Contains(out, file+" records voting members as learners: ") ||
-				!strings.Contains(out, other+" still contains removed members: zombie. etcd 3.6 relies on") {
-				t.Errorf("want both problems of the member lists in\n%s", out)
-			}
+			harness.ExpectReport(t, []string{"check-snapshot", file, other}, 1,
+				"voter_recorded_as_learner", "stale_member", "m2.db damaged")
 
 			upgraded := b.c.Members[0]
 			if err := upgraded.Stop(); err != nil {

@@ -55,11 +55,18 @@ func expectCause(
 	return r
 }
 
-// expectDifference verifies that only m3 is divergent, and that it has a difference
+// expectDifference verifies that only m3 is at fault, and that it has a difference
 // of the given type whose key or subject contains text.
 func expectDifference(t *testing.T, r *report.Report, want verify.Kind, text string) {
 	t.Helper()
-	reporttest.ExpectFacts(t, r, "m1 ok", "m2 ok", "m3 divergent")
+	status := report.StatusDivergent
+	if want == verify.DamagedDatabase {
+		status = report.StatusDamaged // such a database is not compared
+	}
+	if r.Status != status {
+		t.Errorf("the status is %s, want %s", r.Status, status)
+	}
+	reporttest.ExpectFacts(t, r, "m1 ok", "m2 ok", "m3 "+string(status))
 	if !slices.ContainsFunc(r.Differences, func(d report.Difference) bool {
 		return d.Kind == want && strings.Contains(d.Key+d.NonKeySubject, text)
 	}) {

@@ -85,7 +85,7 @@ func readWithCheck(t *testing.T, c *cluster.Cluster) {
 // readWithSnapshots runs the commands that read databases, which name the keys and
 // stop no member. It then follows their advice, and heals the keys with a put.
 func readWithSnapshots(t *testing.T, c *cluster.Cluster) {
-	var facts []string
+	facts := []string{"m1 damaged", "m2 damaged", "m3 damaged"}
 	for _, key := range fatalKeys {
 		facts = append(facts, "missing_record "+key+" on m1,m2,m3")
 	}
