@@ -280,7 +280,7 @@ func (p *prober) detectLoadBalancer(ctx context.Context, s *probeState) {
 		extra := p.newConn(p.cfg.TLSConfigFor)
 		resp, err := pb.NewMaintenanceClient(extra).Status(ctx, &pb.StatusRequest{})
 		extra.close()
-		if err != nil {
+		if err != nil || resp.GetHeader() == nil {
 			return // the next probe continues, and a Conn checks the IDs of every response
 		}
 		if id := progressOf(resp).memberID; id != s.memberID {
