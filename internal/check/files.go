@@ -64,13 +64,17 @@ func RunSnapshots(ctx context.Context, o *Options, paths []string, stdout, stder
 		conclusions = append(conclusions, r.compareWithCluster(ctx, files[0])...)
 	case len(files) > 1:
 		conclusions = append(conclusions, r.compareFiles(files))
-	case files[0].entry.Status == report.SnapshotDamaged:
-		conclusions = append(conclusions, "its checksum, pages and records are valid")
-	case files[0].HasChecksum:
-		conclusions = append(conclusions, files[0].entry.Name+" is intact: its checksum, pages and records are valid")
-		r.detailf("Its keys were not compared with anything. To compare them with a cluster, add --cluster.")
-	default:
-		conclusions = append(conclusions, files[0].entry.Name+" has valid pages and records, but no checksum")
+	}
+	for _, f := range files {
+		switch isAlone := len(files) == 1 && !o.WithCluster; {
+		case r.addListFaultsOfFile(f):
+			conclusions = append(conclusions, "the member list in "+f.entry.Name+" is wrong")
+		case isAlone && f.HasChecksum:
+			conclusions = append(conclusions, f.entry.Name+" is intact: its checksum, pages and records are valid")
+			r.detailf("Its keys were not compared with anything. To compare them with a cluster, add --cluster.")
+		case isAlone:
+			conclusions = append(conclusions, f.entry.Name+" has valid pages and records, but no checksum")
+		}
 	}
 	if r.report.Status == report.StatusInconclusive && r.report.HasNotice(report.CodeSnapshotNoChecksum) {
 		conclusions = append(conclusions, "the WAL was not checked")
@@ -103,8 +107,7 @@ func (r *run) listFiles(paths []string) error {
 	return nil
 }
 
-// readFiles returns the files that could be read, and a clause for each that is damaged
-// or unreadable.
+// readFiles returns the files that could be read, and a clause for each other one.
 func (r *run) readFiles(ctx context.Context) (files []file, conclusions []string) {
 	for i := range r.report.Snapshots {
 		entry := &r.report.Snapshots[i]
@@ -132,10 +135,6 @@ func (r *run) readFiles(ctx context.Context) (files []file, conclusions []string
 		r.inspectFile(f)
 		if len(r.report.InconclusiveReasons) == numReasons {
 			entry.Status = report.SnapshotOK
-		}
-		r.addListFaultsOfFile(f)
-		if entry.Status == report.SnapshotDamaged {
-			conclusions = append(conclusions, "the member list in "+entry.Name+" is wrong")
 		}
 		files = append(files, f)
 	}

@@ -166,28 +166,33 @@ func (m Membership) has(kinds ...database.ListFaultKind) bool {
 // Advice returns unescaped lines that lead out of the faults.
 func (m Membership) Advice(client *etcdclient.Cluster) (lines []string) {
 	if m.has(database.Unconfirmed, database.PossiblyStale) {
+		var leader uint64
+		for _, member := range client.View().Members {
+			leader = cmp.Or(leader, member.LastProbe().Status.GetLeader())
+		}
 		lines = append(lines, "Unless you have just done so, make etcd store raft's configuration, and try again. "+
-			"This command changes nothing else: "+StoreConfStateCommand(client))
+			"This command changes nothing else: "+StoreConfStateCommand(client, quorum.MemberID(leader)))
 	}
 	if m.has(database.Stale, database.Duplicate, database.PossiblyStale, database.RecordedAsLearner) {
 		if m.ClusterVersion != "" && m.ClusterVersion < "3.6" {
-			lines = append(lines, "Do not remove a member, and do not upgrade any to 3.6. To correct the list, start "+
+			lines = append(lines, "Do not remove or upgrade a member yet. To correct the list, start "+
 				"one member at a time with the latest 3.5 release (at least 3.5.32), and check again. If the fault "+
 				"remains, follow the runbook's section on membership.")
 		} else {
-			lines = append(lines, "Do not remove a member, and do not start any with an older version of etcd.")
+			lines = append(lines, "Do not remove a member or change its version of etcd before you have read the "+
+				"runbook's section on membership.")
 		}
 	}
 	return lines
 }
 
-// StoreConfStateCommand returns a command that sets the leader's peer URLs to their
+// StoreConfStateCommand returns a command that sets a voter's peer URLs to their
 // current value. From 3.5 on, etcd stores raft's configuration with any such change.
-func StoreConfStateCommand(client *etcdclient.Cluster) string {
+func StoreConfStateCommand(client *etcdclient.Cluster, voter quorum.MemberID) string {
 	view := client.View()
 	for _, entry := range view.MemberList() {
 		m := view.Member(quorum.MemberID(entry.GetID()))
-		if m != nil && m.IsConnected() && m.LastProbe().Status.GetLeader() == entry.GetID() {
+		if m != nil && m.IsConnected() && m.ID == voter {
 			return client.EtcdctlCommandLine(m.URL, "member", "update", m.ID.String(),
 				"--peer-urls="+strings.Join(entry.GetPeerURLs(), ","))
 		}
@@ -206,7 +211,7 @@ func (p *pass) compareMemberLists(lists []database.MemberLists) {
 	}
 	p.membership = newMembership(lists)
 
-	// Stale entries cannot cost a cluster its leader, so without one, members are really down.
+	// Without a leader, the doubt cannot be resolved, and the silent members most likely vote.
 	if !slices.ContainsFunc(lists, func(l database.MemberLists) bool { return l.Status.GetLeader() != 0 }) {
 		p.membership.Faults = slices.DeleteFunc(p.membership.Faults, func(f database.ListFault) bool {
 			return f.Kind == database.Unconfirmed || f.Kind == database.PossiblyStale
@@ -270,10 +275,16 @@ func isDamage(f database.ListFault) bool {
 	return isCertain && (f.Kind != database.RecordedAsLearner || f.IsServed)
 }
 
-// addListFaultsOfFile reports what f alone shows about its member list.
-func (r *run) addListFaultsOfFile(f file) {
-	membership := newMembership([]database.MemberLists{{DB: f.DB}})
-	for _, n := range membership.Notices("The member list in " + f.entry.Name) {
+// addListFaultsOfFile reports what f shows about its own member list, and whether that is
+// damage.
+func (r *run) addListFaultsOfFile(f file) (isDamaged bool) {
+	lists := []database.MemberLists{{DB: f.DB}}
+	if r.pass != nil {
+		for _, s := range r.pass.snapshots {
+			lists = append(lists, database.MemberLists{Status: s.before})
+		}
+	}
+	for _, n := range newMembership(lists).Notices("The member list in " + f.entry.Name) {
 		switch {
 		case r.WithCluster && (n.Code == report.CodeMemberUnconfirmed || n.Code == report.CodeMemberPossiblyStale):
 			// The running members have better evidence.
@@ -285,12 +296,14 @@ func (r *run) addListFaultsOfFile(f file) {
 			r.report.Warn(n)
 		default:
 			r.report.MarkDamaged(n)
-			f.entry.Status = report.SnapshotDamaged
-			r.report.NextCommand = "parallax runbook membership"
+			isDamaged = true
 		}
 	}
-	if !r.WithCluster && f.entry.Status == report.SnapshotDamaged {
-		r.advice = append(r.advice, "The keys in "+f.entry.Name+" can be restored. For its cluster, run "+
-			`"parallax check", and see "parallax runbook membership".`)
+	if isDamaged && f.entry.Status != report.SnapshotDivergent {
+		f.entry.Status = report.SnapshotDamaged
+		r.report.NextCommand = cmp.Or(r.report.NextCommand, "parallax runbook membership")
+		r.advice = append(r.advice, "The member list does not keep "+f.entry.Name+" from being restored. For its "+
+			`cluster, see "parallax runbook membership".`)
 	}
+	return isDamaged
 }

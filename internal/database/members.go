@@ -83,7 +83,7 @@ func CompareMemberLists(members []MemberLists) []ListFault {
 				faults[id] = ListFault{
 					Kind:     kind,
 					ID:       id,
-					Name:     entry.Name,
+					Name:     cmp.Or(entry.Name, m.servedEntry(id).GetName(), faults[id].Name),
 					Holders:  append(faults[id].Holders, m.ID()),
 					IsServed: slices.ContainsFunc(members, func(m MemberLists) bool { return m.serves(kind, id) }),
 				}

@@ -62,6 +62,13 @@ func (r *repair) decide(ctx context.Context, target member, local host.State) (*
 		return err
 	})
 	if err != nil {
+		// Stale entries look like members that are down, but need another cure.
+		inSync := r.members.filter(func(m member) bool { return m.inSync })
+		if len(inSync) > 0 && len(inSync) < len(r.members.voters()) && r.requireSpace(ctx, inSync) == nil {
+			if membership, listErr := r.checkMembership(ctx, target, inSync); len(membership.Faults) > 0 {
+				err = cmp.Or(listErr, err)
+			}
+		}
 		return nil, err
 	}
 	d := &decision{
@@ -149,7 +156,7 @@ func (r *repair) requireVotesConfirmed(membership check.Membership, keep memberL
 	switch {
 	case membership.ClusterVersion >= "3.5":
 		return refuse("membership", unknown+"Make etcd store it, and try again. This command changes nothing else: %s",
-			keep, check.StoreConfStateCommand(r.client))
+			keep, check.StoreConfStateCommand(r.client, keep[0].id))
 	case len(r.Keep) == 0:
 		return refuse("membership", unknown+"Confirm that in etcd's log, and name them in --keep", keep)
 	}

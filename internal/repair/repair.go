@@ -19,6 +19,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/check"
 	"github.com/etcd-parallax/parallax/internal/cli"
@@ -202,7 +203,12 @@ func (r *repair) commandLine(name string) string {
 	if name == "remove" {
 		return r.CommandLine("repair remove", "dry-run", "yes")
 	}
-	return r.CommandLine("repair "+name, "data-dir", "dry-run", "keep", "peer-urls", "yes")
+	command := r.CommandLine("repair "+name, "data-dir", "dry-run", "keep", "peer-urls", "yes")
+	runs34 := func(m *cluster.Member) bool { return strings.HasPrefix(m.LastProbe().Status.GetVersion(), "3.4.") }
+	if name == "rejoin" && !r.ReadKeys && r.client != nil && slices.ContainsFunc(r.client.View().Members, runs34) {
+		command += " --read-keys" // a learner of etcd 3.4 serves no snapshot
+	}
+	return command
 }
 
 // poll reports whether isDone returned true before the timeout.
