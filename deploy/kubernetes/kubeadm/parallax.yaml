@@ -35,6 +35,10 @@ spec:
         - --key=/etc/kubernetes/pki/etcd/healthcheck-client.key
         # Make kube-apiserver reload its caches after a member has diverged.
         - --reset-watches
+        # Keep a divergent member from acknowledging writes that the others
+        # reject. If another member is down at the same time, requests fail. See
+        # "During a tie" in docs/kubernetes.md.
+        - --wait-for-majority
         # The script "upgrade" depends on the next three flags.
         - --reuse-port
         - --listen-admin-urls=http://127.0.0.1:23791
