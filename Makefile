@@ -158,7 +158,7 @@ haproxy:
 
 .PHONY: bench
 bench: haproxy ## Measure the cost of Parallax and of other proxies, and what a
-## divergence does to their clients (40 minutes). Example options:
+## divergence does to their clients (50 minutes). Example options:
 ## SECTIONS=overhead ROUNDS=10 BEFORE=/path/to/older/parallax
 ## For the list of sections: go run -C tests ./cmd/bench -h
 	cd tests && $(GO) build -o bin/bench ./cmd/bench && $(WITH_HAPROXY) exec bin/bench \

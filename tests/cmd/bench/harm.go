@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -68,11 +69,29 @@ func newHarmSections() []*section {
 	}
 }
 
+// newExposureSection returns a short form of harm-100ms, for a comparison with an older binary.
+func newExposureSection() *section {
+	s := newSkippedWriteSection("exposure", "The clients are those of `harm-100ms`.", skippedWrite{
+		updates: load.ConditionalOptions{Clients: 3, Keys: 29, WritesPerSecond: 290},
+		after:   time.Second,
+	})
+	s.proxies = []proxyConfig{parallaxRow}
+	s.trials.columns = slices.DeleteFunc(s.trials.columns, func(c column) bool {
+		return c.figure == unprotectedResponses
+	})
+	return s
+}
+
+var (
+	haproxyRow  = proxyConfig{name: haproxyName, title: "HAProxy with health checks"}
+	parallaxRow = proxyConfig{name: parallaxName, title: "**Parallax**, defaults"}
+)
+
 func newHarmRows() []proxyConfig {
 	return []proxyConfig{
 		{name: directName, title: "direct client of all members"},
-		{name: haproxyName, title: "HAProxy with health checks"},
-		{name: parallaxName, title: "**Parallax**, defaults"},
+		haproxyRow,
+		parallaxRow,
 	}
 }
 
@@ -220,7 +239,7 @@ func (t *trial) startRoute(ctx context.Context) ([]string, error) {
 		t.cleanups = append(t.cleanups, p.Kill)
 		url = p.ClientURL
 	case majorityName:
-		instances, err := t.startParallax(ctx, 1, "--wait-for-majority")
+		instances, err := t.startParallax(ctx, 1)
 		if err != nil {
 			return nil, err
 		}

@@ -16,6 +16,8 @@ import (
 // sidecarScanRateFlag is the rate in deploy/kubernetes/sidecar.
 const sidecarScanRateFlag = "--scan-max-bytes-per-second=256KiB"
 
+var sidecarKeys = load.KeySet{Prefix: "/registry/", Count: 20_000, ValueSize: 1000}
+
 // The name of a figure of the instances section is a phase followed by a quantity.
 const (
 	idlePhase    = "idle-"
@@ -63,8 +65,7 @@ func (t *trial) measureInstances(ctx context.Context, n int) (figures, error) {
 		return nil, err
 	}
 	// The keys are written after the first scan, which would otherwise take 80 s.
-	keys := load.KeySet{Prefix: "/registry/", Count: unlessQuick(t.bench, 20_000, 100), ValueSize: 1000}
-	if err := errors.Join(keys.Populate(ctx, t.leader.Client()), t.cluster.WaitApplied(ctx)); err != nil {
+	if err := t.populate(ctx, sidecarKeys); err != nil {
 		return nil, err
 	}
 	wait.Sleep(ctx, unlessQuick(t.bench, 2*time.Second, 0)) // Parallax polls more often after writes

@@ -5,7 +5,7 @@
 // It prints one Markdown table per section to stdout, with one row per proxy
 // configuration, and its progress to stderr. A round measures every cell of a
 // table once, and the table shows the median of all rounds. The sections that start
-// a new cluster for each measurement have a fixed number of runs instead.
+// their own clusters have a fixed number of runs instead.
 //
 // The exit status only indicates whether the benchmark ran. No thresholds are
 // applied to the results.

@@ -37,7 +37,7 @@ func newMajoritySection() *section {
 			"clients, including Parallax, are totals of all three per put.",
 		proxies: []proxyConfig{
 			{name: directName, title: "one direct connection to each member"},
-			{name: parallaxName, title: "**Parallax**, defaults"},
+			parallaxRow,
 			majorityRow,
 		},
 		baseline: parallaxName,

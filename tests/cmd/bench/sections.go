@@ -136,7 +136,11 @@ func newSections(proxies []proxyConfig, workloads []workload, baseline string) [
 			{figure: reportDelay, title: "time to report a divergent key, ms", omitRatio: true},
 		}}},
 	}}
-	return slices.Concat(sections, newHarmSections(), []*section{newMajoritySection(), newInstancesSection()})
+	return slices.Concat(sections, newHarmSections(), []*section{
+		newExposureSection(), newMajoritySection(), newInstancesSection(), newIdleSection(), newTLSSection(),
+		newRebootSection("reboot", 2000, 5, parallaxRow, majorityRow),
+		newRebootSection("reboot-large", 500_000, 3, parallaxRow),
+	})
 }
 
 // proxyIndex returns the index of the named proxy in s.proxies, or -1.
@@ -165,12 +169,12 @@ func (s *section) addOlderParallax(path string) {
 	}
 }
 
-// skipHAProxyIfMissing replaces the section's HAProxy row, if it has one, with
+// skipHAProxyIfMissing replaces the section's HAProxy rows, if it has any, with
 // a note if there is no executable at path. In CI it returns an error instead,
 // because the note would not be read.
 func (s *section) skipHAProxyIfMissing(path string) error {
-	i := s.proxyIndex(haproxyName)
-	if i < 0 {
+	isHAProxy := func(cfg proxyConfig) bool { return cfg.name == haproxyName || cfg.name == noHealthChecksName }
+	if !slices.ContainsFunc(s.proxies, isHAProxy) {
 		return nil
 	}
 	_, err := exec.LookPath(path)
@@ -180,7 +184,7 @@ func (s *section) skipHAProxyIfMissing(path string) error {
 	if os.Getenv("CI") == "true" {
 		return fmt.Errorf("find HAProxy: %w", err)
 	}
-	s.proxies = slices.Delete(s.proxies, i, i+1)
-	s.note = fmt.Sprintf("The HAProxy row was skipped (%v). On Debian, `make bench` downloads HAProxy.", err)
+	s.proxies = slices.DeleteFunc(s.proxies, isHAProxy)
+	s.note = fmt.Sprintf("HAProxy was skipped (%v). On Debian, `make bench` downloads HAProxy.", err)
 	return nil
 }

@@ -7,22 +7,33 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
+	"github.com/etcd-parallax/parallax/tests/framework/load"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
-const trialTimeout = 3 * time.Minute
+const trialTimeout = 5 * time.Minute
 
-// A trialPlan describes a section that damages or restarts a member, or needs syncing disks,
-// and therefore starts a new cluster for each measurement. The -rounds flag does not apply to it.
+// A trialPlan describes a section that damages or restarts a member, or needs other settings,
+// and therefore starts its own clusters. The -rounds flag does not apply to it.
 type trialPlan struct {
 	parallaxRuns int  // for each row whose name begins with parallaxName
 	otherRuns    int  // for each other row; at most parallaxRuns
 	syncsFiles   bool // the members use a disk instead of memory, and sync their files
+	usesTLS      bool // the members require mutual TLS
+	isConcurrent bool // all rows run at once, which suits only a light load
 	columns      []column
 	measure      func(*trial, context.Context) (figures, error)
+
+	// If sharedKeys is not empty, all measurements use one cluster that has these keys.
+	// Otherwise, each gets a new cluster.
+	sharedKeys load.KeySet
 }
 
 // A trial is one measurement of one row.
@@ -39,49 +50,54 @@ type trial struct {
 
 // runTrials measures all rows of a section that has a trialPlan. The rows take turns,
 // so that a change in the host's speed affects all of them.
-func (b *benchmark) runTrials(ctx context.Context, s *section, results resultTable) error {
+func (b *benchmark) runTrials(ctx context.Context, s *section, results resultTable) (err error) {
+	shared := &trial{bench: b}
+	defer func() { err = errors.Join(err, shared.cleanUp()) }()
+	if s.trials.sharedKeys.Count > 0 {
+		if err := shared.startCluster(ctx, s.trials); err != nil {
+			return err
+		}
+	}
+
+	var mu sync.Mutex
+	group, ctx := errgroup.WithContext(ctx)
+	if !s.trials.isConcurrent {
+		group.SetLimit(1)
+	}
 	for run := range unlessQuick(b, s.trials.parallaxRuns, 1) {
 		for _, cfg := range s.proxies {
 			if run >= s.trials.otherRuns && !strings.HasPrefix(cfg.name, parallaxName) {
 				continue
 			}
-			values, err := b.runTrial(ctx, s.trials, cfg.name)
-			if err != nil {
-				return fmt.Errorf("%s: %w", cfg, err)
-			}
-			b.logf("%s: %s, run %d: %v", s, cfg, run+1, values)
-			results.add(cfg.name, values)
+			t := &trial{bench: b, row: cfg.name, cluster: shared.cluster}
+			group.Go(func() error {
+				values, err := t.run(ctx, s.trials)
+				if err != nil {
+					return fmt.Errorf("%s: %w", cfg, err)
+				}
+				mu.Lock()
+				defer mu.Unlock()
+				b.logf("%s: %s, run %d: %v", s, cfg, run+1, values)
+				results.add(cfg.name, values)
+				return nil
+			})
 		}
 	}
-	return nil
+	return group.Wait()
 }
 
-func (b *benchmark) runTrial(ctx context.Context, plan *trialPlan, row string) (_ figures, err error) {
+// run takes the measurement, on a new cluster unless t has one.
+func (t *trial) run(ctx context.Context, plan *trialPlan) (_ figures, err error) {
+	if err := ctx.Err(); err != nil {
+		return nil, err
+	}
 	ctx, cancel := context.WithTimeout(ctx, trialTimeout)
 	defer cancel()
-	parent := b.tempDir
-	if plan.syncsFiles {
-		parent = os.TempDir()
-	}
-	dir, err := os.MkdirTemp(parent, "parallax-trial-")
-	if err != nil {
-		return nil, err
-	}
-	t := &trial{bench: b, row: row}
-	defer func() {
-		for _, cleanup := range slices.Backward(t.cleanups) {
-			err = errors.Join(err, cleanup())
+	defer func() { err = errors.Join(err, t.cleanUp()) }()
+	if t.cluster == nil {
+		if err := t.startCluster(ctx, plan); err != nil {
+			return nil, err
 		}
-		err = errors.Join(err, os.RemoveAll(dir))
-	}()
-
-	t.cluster, err = cluster.Start(ctx, cluster.Options{Dir: dir, ElectionTimeout: time.Second, Fsync: plan.syncsFiles})
-	if err != nil {
-		return nil, err
-	}
-	t.cleanups = append(t.cleanups, t.cluster.Close)
-	if _, err := t.cluster.Put(ctx, "/first", "v"); err != nil {
-		return nil, err
 	}
 	t.leader, err = t.cluster.Leader(ctx)
 	if err != nil {
@@ -91,31 +107,91 @@ func (b *benchmark) runTrial(ctx context.Context, plan *trialPlan, row string) (
 	return plan.measure(t, ctx)
 }
 
-// startParallax starts n instances of the row's binary in front of all members, and
-// waits until each has compared all keys.
-func (t *trial) startParallax(ctx context.Context, n int, flags ...string) ([]*parallax.Process, error) {
+func (t *trial) cleanUp() (err error) {
+	for _, cleanup := range slices.Backward(t.cleanups) {
+		err = errors.Join(err, cleanup())
+	}
+	return err
+}
+
+func (t *trial) startCluster(ctx context.Context, plan *trialPlan) error {
+	ctx, cancel := context.WithTimeout(ctx, trialTimeout)
+	defer cancel()
+	parent := t.bench.tempDir
+	if plan.syncsFiles {
+		parent = os.TempDir()
+	}
+	dir, err := os.MkdirTemp(parent, "parallax-trial-")
+	if err != nil {
+		return err
+	}
+	t.cleanups = append(t.cleanups, func() error { return os.RemoveAll(dir) })
+
+	t.cluster, err = cluster.Start(ctx, cluster.Options{
+		Dir: dir, ElectionTimeout: time.Second, Fsync: plan.syncsFiles, TLS: plan.usesTLS,
+	})
+	if err != nil {
+		return err
+	}
+	t.cleanups = append(t.cleanups, t.cluster.Close)
+	if _, err := t.cluster.Put(ctx, "/first", "v"); err != nil {
+		return err
+	}
+	return t.populate(ctx, plan.sharedKeys)
+}
+
+// populate writes the keys to all members, or only a few of them in a smoke test.
+func (t *trial) populate(ctx context.Context, keys load.KeySet) error {
+	keys.Count = unlessQuick(t.bench, keys.Count, min(keys.Count, 100))
+	return errors.Join(keys.Populate(ctx, t.cluster.Client()), t.cluster.WaitApplied(ctx))
+}
+
+// launchParallax starts one instance with the row's binary and mode.
+func (t *trial) launchParallax(ctx context.Context, opts parallax.Options) (*parallax.Process, error) {
 	path := t.bench.parallaxPath
 	if strings.HasSuffix(t.row, olderSuffix) {
 		path = t.bench.olderParallaxPath
 	}
+	opts.Flags = slices.Concat(opts.Flags, t.cluster.ClientFlags())
+	if t.row == majorityName {
+		opts.Flags = append(opts.Flags, "--wait-for-majority")
+	}
+	p, err := parallax.StartBinary(ctx, path, opts)
+	if err != nil {
+		return nil, err
+	}
+	t.cleanups = append(t.cleanups, p.Close, p.Kill)
+	return p, nil
+}
+
+// startParallax starts n instances in front of all members, and waits until each has
+// compared all keys.
+func (t *trial) startParallax(ctx context.Context, n int, flags ...string) ([]*parallax.Process, error) {
 	var instances []*parallax.Process
 	for range n {
-		p, err := parallax.StartBinary(ctx, path, parallax.Options{Endpoints: t.cluster.Endpoints(), Flags: flags})
+		p, err := t.launchParallax(ctx, parallax.Options{Endpoints: t.cluster.Endpoints(), Flags: flags})
 		if err != nil {
 			return nil, err
 		}
-		t.cleanups = append(t.cleanups, p.Close, p.Kill)
 		instances = append(instances, p)
 	}
 	for _, p := range instances {
-		err := p.WaitMetrics(ctx, "the first scan", func(samples map[string]float64) bool {
-			return parallax.Sum(samples, "parallax_scan_verdict", `verdict="consistent"`) > 0
-		})
-		if err != nil {
+		if err := waitForFirstScan(ctx, p); err != nil {
 			return nil, err
 		}
 	}
 	return instances, nil
+}
+
+func waitForFirstScan(ctx context.Context, p *parallax.Process) error {
+	// A scan can take minutes, and more frequent scrapes would disturb concurrent rows.
+	for ; ctx.Err() == nil; wait.Sleep(ctx, 100*time.Millisecond) {
+		samples, err := p.Metrics(ctx)
+		if err != nil || parallax.Sum(samples, "parallax_scan_verdict", `verdict="consistent"`) > 0 {
+			return err
+		}
+	}
+	return fmt.Errorf("wait for the first scan: %w", ctx.Err())
 }
 
 // unlessQuick returns normal, or quick if the run is only a smoke test.

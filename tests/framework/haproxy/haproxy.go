@@ -52,19 +52,53 @@ type Process struct {
 // listens. The endpoints are the plaintext client URLs of the members. The first healthy
 // one of the backups receives the new connections while all endpoints are down.
 func Start(ctx context.Context, path string, endpoints []string, backups ...string) (*Process, error) {
-	ip, err := loopback.Address(port)
-	if err != nil {
-		return nil, err
+	return StartWithOptions(ctx, path, Options{Endpoints: endpoints, Backups: backups})
+}
+
+// Options configures [StartWithOptions].
+type Options struct {
+	// Endpoints and Backups are client URLs, as described for [Start].
+	Endpoints, Backups []string
+
+	// IP is the loopback address to listen on. By default, a free one is chosen.
+	IP string
+
+	// NoHealthChecks makes HAProxy use every member, whatever its state.
+	NoHealthChecks bool
+
+	// CAFile, if set, enables mutual TLS with both gRPC clients and members. PEMFile then
+	// holds the certificate that HAProxy presents to both, and its key.
+	CAFile, PEMFile string
+}
+
+// StartWithOptions is like [Start], but can also terminate TLS or omit the health checks.
+func StartWithOptions(ctx context.Context, path string, opts Options) (_ *Process, err error) {
+	if opts.IP == "" {
+		opts.IP, err = loopback.Address(port)
+		if err != nil {
+			return nil, err
+		}
 	}
-	address := fmt.Sprintf("%s:%d", ip, port)
-	config := fmt.Appendf(nil, configFormat, address)
-	for i, url := range endpoints {
-		config = fmt.Appendf(config, "  server m%d %s\n", i+1, strings.TrimPrefix(url, "http://"))
+	address := fmt.Sprintf("%s:%d", opts.IP, port)
+	scheme := "http://"
+	var tlsOptions, serverOptions string
+	if opts.CAFile != "" {
+		scheme = "https://"
+		tlsOptions = fmt.Sprintf(" ssl crt %s ca-file %s verify required alpn h2", opts.PEMFile, opts.CAFile)
+		serverOptions = tlsOptions + " check-alpn http/1.1"
 	}
-	for i, url := range backups {
-		config = fmt.Appendf(config, "  server backup%d %s backup\n", i+1, strings.TrimPrefix(url, "http://"))
+	if opts.NoHealthChecks {
+		serverOptions += " no-check"
 	}
-	p := &Process{ClientURL: "http://" + address, path: path, address: address, config: config}
+	config := fmt.Appendf(nil, configFormat, address+tlsOptions)
+	for i, url := range opts.Endpoints {
+		config = fmt.Appendf(config, "  server m%d %s\n", i+1, strings.TrimPrefix(url, scheme)+serverOptions)
+	}
+	for i, url := range opts.Backups {
+		server := strings.TrimPrefix(url, scheme) + serverOptions
+		config = fmt.Appendf(config, "  server backup%d %s backup\n", i+1, server)
+	}
+	p := &Process{ClientURL: scheme + address, path: path, address: address, config: config}
 	if err := p.start(ctx); err != nil {
 		return nil, err
 	}
