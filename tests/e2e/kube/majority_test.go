@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net/http"
 	"path"
+	"path/filepath"
 	"testing"
 	"time"
 
@@ -23,6 +24,56 @@ func TestMajority_LeaseGetsNoSecondHolder(t *testing.T) {
 func TestMajority_LosesNoUpdate(t *testing.T) {
 	harness.SkipUnlessFull(t)
 	testMajorityPrevents(t, "lost updates", (*majorityEnv).countLostUpdates)
+}
+
+// With one member down and another divergent, kube-apiserver fails until the checks are paused.
+func TestMajority_PauseFileEndsOutageOfTie(t *testing.T) {
+	requireKubernetes(t)
+	e := startMajorityEnv(t, true)
+	ctx, cancel := context.WithTimeout(t.Context(), scenarioTimeout)
+	defer cancel()
+	numWithheld := func() int64 {
+		status, err := e.Parallax.Majority(ctx)
+		harness.Must(t, err)
+		return status.Withheld
+	}
+
+	down := e.Cluster.OtherMembers(e.healthy)[1]
+	harness.Must(t, down.Kill(), e.plane.create(ctx, configMapsPath, "before"))
+	if n := numWithheld(); n > 0 {
+		t.Fatalf("%d responses were withheld while the remaining members agreed", n)
+	}
+
+	// kube-apiserver's conditional updates could close a small gap between the revisions.
+	for range 50 {
+		harness.Must(t, fault.ReproduceIssue18667(ctx, e.local.Client(), "/read", "/skipped", "v"))
+	}
+	requests := []struct {
+		method, path string
+		body         any
+	}{
+		{http.MethodPost, configMapsPath, object{"metadata": object{"generateName": "tie-"}}},
+		{http.MethodGet, configMapsPath + "/before?timeout=3s", nil},
+		{http.MethodGet, "/readyz", nil},
+	}
+	for _, r := range requests {
+		before := numWithheld()
+		harness.Eventually(t, r.method+" "+r.path+" to fail", func() bool {
+			status, body, err := e.plane.send(ctx, r.method, r.path, r.body)
+			t.Logf("%s %s: status %d, error %v: %.200q", r.method, r.path, status, err, body)
+			return status >= http.StatusInternalServerError && numWithheld() > before
+		})
+	}
+	status, _ := harness.RunParallax(t, "status", "--admin="+e.Parallax.AdminURL)
+	t.Log(status)
+
+	harness.Must(t, e.Parallax.SetShadowPaused(ctx, true))
+	start := time.Now()
+	for _, r := range requests {
+		_, err := e.plane.sendWithRetry(ctx, r.method, r.path, r.body, nil)
+		harness.Must(t, err)
+	}
+	t.Logf("all requests had succeeded %.1f s after the pause", time.Since(start).Seconds())
 }
 
 // testMajorityPrevents checks that a harm occurs only without --wait-for-majority.
@@ -70,6 +121,7 @@ func startMajorityEnv(t *testing.T, waitsForMajority bool) *majorityEnv {
 	e.proxyEnv = startHTTPSProxyFor(t, env, parallax.Options{
 		Endpoints: []string{e.local.ClientURL},
 		Flags:     []string{"--failover-to-discovered", fmt.Sprint("--wait-for-majority=", waitsForMajority)},
+		PauseFile: filepath.Join(t.TempDir(), "paused"),
 	})
 	if waitsForMajority {
 		harness.Must(t, e.Parallax.WaitProtected(t.Context()))

@@ -53,11 +53,11 @@ func TestStall_InformersReceiveEvents(t *testing.T) {
 
 	// The controller manager also receives events, and can act on them.
 	r.registerNodes(t)
-	harness.AssertNoDivergence(t, e.Parallax)
+	e.assertNoFalseAlarm(t)
 }
 
 // TestKubernetesOutages prints what each event does to three control planes that share
-// the members. It fails if a Node is marked NotReady behind Parallax.
+// the members. It fails if a Node is marked NotReady behind Parallax, or if a response is withheld.
 func TestKubernetesOutages(t *testing.T) {
 	harness.SkipUnlessFull(t)
 	testutil.RequireProgram(t, "strace")
@@ -108,11 +108,12 @@ func TestKubernetesOutages(t *testing.T) {
 				t.Errorf("%s: %d healthy Nodes were marked NotReady behind Parallax", event.title, o.notReady)
 			}
 		}
-		harness.AssertNoDivergence(t, e.Parallax)
+		e.assertNoFalseAlarm(t)
 	}
 }
 
-// An outageEnv is a cluster whose proxy prefers the first member, as the static Pod does.
+// An outageEnv is a cluster whose proxy prefers the first member and waits for a majority, as
+// the static Pod does.
 type outageEnv struct {
 	*proxyEnv
 	local  *cluster.Member
@@ -139,9 +140,22 @@ func startOutageEnv(t *testing.T, fsync bool) *outageEnv {
 	e.healthy.Store(env.Cluster.Members[2])
 	e.proxyEnv = startProxy(t, env, loopback.URL("http", ip, proxyPort), parallax.Options{
 		Endpoints: []string{e.local.ClientURL},
-		Flags:     []string{"--failover-to-discovered", "--reset-watches", "--log-format=json"},
+		Flags:     []string{"--failover-to-discovered", "--reset-watches", "--wait-for-majority", "--log-format=json"},
 	})
 	return e
+}
+
+// assertNoFalseAlarm fails the test if the current Parallax process has reported a
+// divergence or withheld a response.
+func (e *outageEnv) assertNoFalseAlarm(t *testing.T) {
+	t.Helper()
+	harness.AssertNoDivergence(t, e.Parallax)
+	status, err := e.Parallax.Majority(t.Context())
+	harness.Must(t, err)
+	t.Logf("since Parallax started: %d responses protected, %d unprotected", status.Protected, status.Unprotected)
+	if status.Withheld > 0 {
+		t.Errorf("%d responses were withheld, although no member has diverged", status.Withheld)
+	}
 }
 
 // put writes a key through the healthy member, and retries after errors.
@@ -297,6 +311,7 @@ func (e *outageEnv) defragmentRemoteMembers(t *testing.T) {
 // restartParallax stops the old process before it starts the new one.
 func (e *outageEnv) restartParallax(t *testing.T) {
 	t.Helper()
+	e.assertNoFalseAlarm(t)
 	harness.Must(t, e.Parallax.Close())
 	e.StartParallax(t, e.options)
 }
