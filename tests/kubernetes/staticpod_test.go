@@ -80,12 +80,13 @@ func writeManifest(t *testing.T, n node, extraFlags ...string) {
 func testRouteTraffic(t *testing.T) {
 	configureAPIServers(t, kubernetesPage.block(t, "name: etcd-servers-overrides"))
 	regenerateAPIServer(t, cp1)
-	t.Log(cp1.waitFor(t, "parallax status", consistent)) // the guide shows this output
+	t.Log(cp1.waitFor(t, "parallax status", consistent, "^Majority +active")) // the guide shows this output
 	configureAPIServers(t, kubernetesPage.block(t, "name: etcd-servers,"))
 	for _, n := range nodes {
 		regenerateAPIServer(t, n)
 		n.run(t, "pgrep -a kube-apiserver", `--etcd-servers=https://127.0.0.1:23790\b`)
 		n.waitFor(t, scrapeMetrics, `^parallax_shadow_verified_writes_total\S* [1-9]`)
+		checkNothingWithheld(t, n)
 	}
 	cp1.run(t, "parallax check", consistent)
 }
@@ -180,7 +181,17 @@ func checkAllConsistent(t *testing.T) {
 	for _, n := range nodes {
 		n.waitFor(t, "parallax status", consistent)
 		checkNoFindings(t, n, "parallax log")
+		checkNothingWithheld(t, n)
 	}
+}
+
+// checkNothingWithheld checks that the proxy on n waits for a majority, and has withheld no
+// response since it started.
+func checkNothingWithheld(t *testing.T, n node) {
+	t.Helper()
+	const responses = scrapeMetrics + " | grep ^parallax_majority_responses_total"
+	n.waitFor(t, responses, `result="protected"\S* [1-9]`)
+	t.Logf("%s:\n%s", n.name(), n.run(t, responses, `result="withheld"\S* 0$`))
 }
 
 func testRenewCertificates(t *testing.T) {
@@ -192,6 +203,7 @@ func testRenewCertificates(t *testing.T) {
 		cp1.waitFor(t, fmt.Sprintf(`%s | awk '/^%s.*%s.*leaf/ && $2 > %f'`,
 			scrapeMetrics, metric, role, parallax.Sum(before, metric, role, `type="leaf"`)), metric)
 	}
+	checkNothingWithheld(t, cp1)
 }
 
 func upgrade(t *testing.T, n node, extraFlags ...string) {
