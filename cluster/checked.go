@@ -25,6 +25,14 @@ func (t *Tracker) SetChecksEnabled(enabled bool) {
 // while it awaits a check. It is meant for one receiver.
 func (t *Tracker) CheckRequests() <-chan struct{} { return t.checkRequests }
 
+// IsCheckUrgent reports whether clients may be waiting for the check of a responding voter.
+func (t *Tracker) IsCheckUrgent() bool {
+	return t.cfg.OnRoutes != nil && slices.ContainsFunc(t.probers(), func(p *prober) bool {
+		s := p.state.Load()
+		return s.hasPassedAsVoter() && t.awaitsCheck(s)
+	})
+}
+
 // ProbeSoon starts the next round of probes at once if there is no connection to ep, whose
 // member has been seen to serve. It never blocks.
 func (t *Tracker) ProbeSoon(ep endpoint.Endpoint) {

@@ -93,6 +93,9 @@ func (m *Member) IsConnected() bool { return m.Conn() != nil && m.LastProbe().Re
 // IsUp reports whether the member is connected, and last reported having a leader.
 func (m *Member) IsUp() bool { return m.IsConnected() && m.LastProbe().Status.GetLeader() != 0 }
 
+// WouldStall reports whether the linearizable read of the last probe got no response.
+func (m *Member) WouldStall() bool { return m.prober.state.Load().health == healthStalled }
+
 // MarkVerified records that the member's data matched that of other members at
 // the given time.
 func (m *Member) MarkVerified(at time.Time) {

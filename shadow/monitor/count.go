@@ -44,7 +44,7 @@ type rangeResponses map[*cluster.Member]rangeResponse
 func (m *Monitor) prepareCount(ctx context.Context, view *cluster.View) rangeResponses {
 	maps.DeleteFunc(m.countTries, func(conn *cluster.Conn, _ int) bool { return !conn.Alive() })
 	voters := slices.DeleteFunc(slices.Clone(view.Members), func(member *cluster.Member) bool {
-		return !member.IsUp() || !slices.Contains(view.VoterIDs, member.ID)
+		return !member.IsUp() || member.WouldStall() || !slices.Contains(view.VoterIDs, member.ID)
 	})
 	if m.incident == nil || !m.isCountDue(view, voters) || m.countLimiter.Tokens() < 1 {
 		return nil
@@ -55,9 +55,9 @@ func (m *Monitor) prepareCount(ctx context.Context, view *cluster.View) rangeRes
 		return nil
 	}
 	m.withLock(func() {
-		for voter := range caughtUp {
-			if l := m.evidence.ledgers[voter.ID]; l != nil {
-				l.retryTrustAt = time.Time{} // the read that failed would succeed now
+		for voter, resp := range caughtUp {
+			if l := m.evidence.ledgers[voter.ID]; l != nil && !l.isTrusted && l.latest.Conn == resp.Conn {
+				l.retryTrustAt = time.Time{} // a read that has failed would succeed now
 			}
 		}
 	})
@@ -111,8 +111,10 @@ func (m *Monitor) checkCounts(
 ) {
 	for voter, resp := range caughtUp {
 		if m.incident.HasRevisionSkew() && !slices.Contains(matching, resp.Conn) {
-			m.countTries[resp.Conn]++
 			delete(caughtUp, voter)
+			if len(matching) > 0 { // otherwise, it may be among the healthy ones
+				m.countTries[resp.Conn]++
+			}
 		}
 	}
 	if !m.isCountDue(view, slices.Collect(maps.Keys(caughtUp))) || !m.countLimiter.Allow() {

@@ -69,6 +69,8 @@ type Monitor struct {
 	// nextListAt is when each of listRules is due. Only poll uses it.
 	nextListAt   map[verify.Rule]time.Time
 	hasNewLedger atomic.Bool
+	// urgentSince is when the lists began to give way to a check. Only poll uses it.
+	urgentSince time.Time
 
 	incident Incident // nil unless keys are counted
 	// countTries holds the tries that each connection has used up. Only poll uses it.
@@ -221,6 +223,13 @@ func (m *Monitor) poll(ctx context.Context) {
 		matching := m.matchingRevisions(view, startedAt)
 		m.checkCounts(ctx, view, caughtUp, matching)
 		m.markChecked(matching)
+	}
+	// Listing the leases can take seconds, so it gives way for as long as clients wait.
+	const maxListDelay = 3 * time.Second
+	if !m.cfg.Members.IsCheckUrgent() {
+		m.urgentSince = time.Time{}
+	} else if m.urgentSince = cmp.Or(m.urgentSince, startedAt); time.Since(m.urgentSince) < maxListDelay {
+		return
 	}
 	if m.hasNewLedger.Swap(false) {
 		clear(m.nextListAt) // the member may have restarted with other lists

@@ -108,7 +108,7 @@ func (m *Monitor) establishTrust(ctx context.Context, member *cluster.Member, l 
 	m.withLock(func() {
 		skip = l.isTrusted || l.latest.IsLearner || l.latest.LeaderID == 0 || time.Now().Before(l.retryTrustAt)
 	})
-	if skip || member.IsLearner {
+	if skip || member.IsLearner || member.WouldStall() {
 		return
 	}
 	resp := send(ctx, m, m.cfg.RequestTimeout, member.LinearizableRevision)
