@@ -215,8 +215,10 @@ func newHTTPClient(t *testing.T, c *cluster.Cluster) *http.Client {
 type gatewayResponse struct {
 	Header struct {
 		MemberID uint64 `json:"member_id,string"`
+		Revision int64  `json:"revision,string"`
 	}
-	Token string
+	Token     string
+	Succeeded bool
 }
 
 // post sends a gateway request. It names the host as a client of a Kubernetes

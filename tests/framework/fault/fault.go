@@ -213,6 +213,13 @@ func ShiftConsistentIndex(dbPath string, n int64) error {
 	return addToCounter(dbPath, "meta", "consistent_index", n)
 }
 
+// SetConsistentIndex is like [ShiftConsistentIndex], but takes the new index.
+func SetConsistentIndex(dbPath string, index uint64) error {
+	return editBucket(dbPath, "meta", func(b *bbolt.Bucket) error {
+		return b.Put([]byte("consistent_index"), binary.BigEndian.AppendUint64(nil, index))
+	})
+}
+
 // IncrementAuthRevision adds one to the member's auth revision, as if users or
 // roles had been changed one more time. etcd issue 11651 has the same effect.
 func IncrementAuthRevision(dbPath string) error {

@@ -10,6 +10,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
 
 	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
@@ -31,17 +33,29 @@ func Connect(ctx context.Context, url string, n int) (Clients, error) {
 	return connect(ctx, []string{url}, nil, n)
 }
 
-func newClient(endpoints []string, tlsConfig *tls.Config) (*clientv3.Client, error) {
-	return clientv3.New(clientv3.Config{Endpoints: endpoints, TLS: tlsConfig, Logger: zap.NewNop()})
+// RedialQuickly makes a disconnected client dial every 100 ms. A few such clients find a
+// restarted server as soon as the first of many ordinary clients would.
+func RedialQuickly() grpc.DialOption {
+	const interval = 100 * time.Millisecond
+	return grpc.WithConnectParams(grpc.ConnectParams{
+		Backoff:           backoff.Config{BaseDelay: interval, Multiplier: 1, Jitter: 0.2, MaxDelay: interval},
+		MinConnectTimeout: RequestTimeout,
+	})
 }
 
-func connect(ctx context.Context, endpoints []string, tlsConfig *tls.Config, n int) (Clients, error) {
+func newClient(endpoints []string, tlsConfig *tls.Config, opts ...grpc.DialOption) (*clientv3.Client, error) {
+	return clientv3.New(clientv3.Config{Endpoints: endpoints, TLS: tlsConfig, Logger: zap.NewNop(), DialOptions: opts})
+}
+
+func connect(
+	ctx context.Context, endpoints []string, tlsConfig *tls.Config, n int, opts ...grpc.DialOption,
+) (Clients, error) {
 	clients := make(Clients, n)
 	var group errgroup.Group
 	group.SetLimit(maxSetupConcurrency)
 	for i := range clients {
 		group.Go(func() (err error) {
-			clients[i], err = newClient(endpoints, tlsConfig)
+			clients[i], err = newClient(endpoints, tlsConfig, opts...)
 			if err != nil {
 				return err
 			}

@@ -15,6 +15,7 @@ import (
 	"go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc"
 )
 
 // writesPerCreation is the mean number of writes of which one creates a key.
@@ -28,6 +29,9 @@ type ConditionalOptions struct {
 
 	// TLS is required if those URLs use TLS.
 	TLS *tls.Config
+
+	// DialOptions apply to every client.
+	DialOptions []grpc.DialOption
 
 	// Reference is connected directly to one or more members that stay correct. Their
 	// history is the truth. They may restart, but the measurement fails if another
@@ -158,7 +162,7 @@ func StartConditional(ctx context.Context, opts ConditionalOptions) (*Conditiona
 }
 
 func (c *Conditional) setUp(ctx context.Context) (err error) {
-	c.clients, err = connect(ctx, c.opts.Endpoints, c.opts.TLS, c.opts.Clients)
+	c.clients, err = connect(ctx, c.opts.Endpoints, c.opts.TLS, c.opts.Clients, c.opts.DialOptions...)
 	if err != nil {
 		return err
 	}
@@ -277,7 +281,7 @@ func (c *Conditional) write(ctx context.Context, n int) error {
 func (c *Conditional) list(ctx context.Context, n int) (err error) {
 	client := c.client(n)
 	if c.opts.ListOnNewConnection {
-		client, err = newClient(c.opts.Endpoints, c.opts.TLS)
+		client, err = newClient(c.opts.Endpoints, c.opts.TLS, c.opts.DialOptions...)
 		if err != nil {
 			return err
 		}

@@ -24,6 +24,13 @@ const (
 	OKLabel      = `code="OK"`
 )
 
+// CheckWaitsMetric counts the connections that have waited for the check of a member, and
+// UncheckedLabel selects those that were then served without one.
+const (
+	CheckWaitsMetric = "parallax_proxy_check_waits_total"
+	UncheckedLabel   = `result="unchecked"`
+)
+
 // Metrics scrapes /metrics and returns the samples, keyed by `name{labels}`
 // exactly as they appear in the response.
 func (p *Process) Metrics(ctx context.Context) (samples map[string]float64, err error) {

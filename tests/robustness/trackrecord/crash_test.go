@@ -89,6 +89,9 @@ func revisionOffset(ctx context.Context, c *cluster.Cluster, m *cluster.Member) 
 // restartAfterCrash stops the background traffic, and starts the killed member m.
 func (t *trial) restartAfterCrash(ctx context.Context, m *cluster.Member) error {
 	t.stopTraffic()
+	if t.onCrash != nil {
+		t.onCrash()
+	}
 	if err := m.Start(ctx); err != nil {
 		return err
 	}

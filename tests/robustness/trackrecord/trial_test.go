@@ -54,6 +54,8 @@ type trial struct {
 
 	peers peerNetwork // unused unless the test case relays peer traffic
 
+	onCrash func() // if not nil, restartAfterCrash calls it while the member is down
+
 	divergentMember *cluster.Member
 	detectableAt    time.Time // the earliest time at which Parallax could have detected the divergence
 }

@@ -1,0 +1,62 @@
+package trackrecord
+
+import (
+	"context"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/etcd-parallax/parallax/internal/divergencelog"
+	"github.com/etcd-parallax/parallax/tests/framework/binary"
+	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/load"
+	"github.com/etcd-parallax/parallax/tests/framework/loopback"
+	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+)
+
+// TestRebootWithIssue13766 kills a member and its Parallax until the member skips an entry.
+// Parallax has no data directory, so it knows no other member when the clients return.
+func TestRebootWithIssue13766(t *testing.T) {
+	harness.SkipUnlessFull(t)
+	env := newTrial(t, testCase{version: binary.Etcd352}, false, new(trialResult))
+	ctx, cancel := context.WithTimeout(t.Context(), trialTimeout)
+	defer cancel()
+	m := env.chosenMember()
+	ip, err := loopback.Address(23790, 23791)
+	harness.Must(t, err, trigger13766.filler.Populate(ctx, m.Client()))
+	opts := parallax.Options{Endpoints: []string{m.ClientURL}, IP: ip, Flags: []string{"--failover-to-discovered"}}
+	env.StartParallax(t, opts)
+
+	l, err := load.StartConditional(ctx, load.ConditionalOptions{
+		Endpoints: []string{env.Parallax.ClientURL}, DialOptions: []grpc.DialOption{load.RedialQuickly()},
+		Reference: env.Cluster.OtherMembers(m)[0].Client(), Prefix: trafficPrefix,
+		Clients: 6, WritesPerSecond: 60, ListsPerSecond: 20,
+	})
+	harness.Must(t, err)
+	defer l.Stop()
+
+	var crashedAt time.Time
+	opts.SkipReadyWait = true
+	env.onCrash = func() {
+		crashedAt = time.Now()
+		harness.Must(t, env.Parallax.Kill())
+		env.StartParallax(t, opts)
+	}
+	harness.Must(t, trigger13766.repeatUntilDivergent(ctx, env, m))
+	_, err = env.Parallax.WaitRecord(ctx, func(r parallax.Record) bool {
+		return r.Decode().Type == divergencelog.Drained && r.Decode().Member == m.Name
+	})
+	harness.Must(t, err)
+	target := l.Responses() + 50
+	harness.Eventually(t, "the clients to make progress", func() bool { return l.Responses() >= target })
+
+	harm, err := l.Finish(ctx)
+	harness.Must(t, err)
+	unchecked := harness.SumMetric(t, env.Parallax, parallax.CheckWaitsMetric, parallax.UncheckedLabel)
+	t.Logf("%v of %v waits unchecked, %v",
+		unchecked, harness.SumMetric(t, env.Parallax, parallax.CheckWaitsMetric), harm)
+	if unchecked == 0 && (harm.LostWrites+harm.WrongReads > 0 || harm.LastServed[m.ID].RequestAt.After(crashedAt)) {
+		t.Error("the damaged member served clients, although no wait ended without a check")
+	}
+}
