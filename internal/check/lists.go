@@ -57,7 +57,8 @@ func ReadMembership(
 		pool := database.NewPool(max(maxMemoryBytes, database.DefaultMemoryLimit))
 		pool.SkipRecords = true
 		download := database.Download{
-			Member: view.Member(id), Timeout: client.WaitTimeout, OnProgress: progress.Reading("the database of " + name),
+			Member: view.Member(id), Timeout: client.WaitTimeout,
+			OnProgress: progress.Reading("the database of " + name),
 		}
 		db, err := download.Read(ctx, pool)
 		if _, isDamaged := errors.AsType[database.DamageError](err); isDamaged && numDamaged < len(voters)-1 {
@@ -153,7 +154,8 @@ func (m Membership) Notices(list string) (notices []report.Notice) {
 		}
 		if ids != nil {
 			slices.Sort(entries)
-			notices = append(notices, noticef(text.code, text.format, list, report.JoinWords(entries)).WithMembers(ids...))
+			notice := noticef(text.code, text.format, list, report.JoinWords(entries))
+			notices = append(notices, notice.WithMembers(ids...))
 		}
 	}
 	return notices
@@ -246,7 +248,9 @@ func (p *pass) hasNewListFaults() bool { return len(p.membership.Faults) < len(p
 // addListFaults reports the faults of the live members' lists.
 func (r *run) addListFaults() {
 	for _, n := range r.pass.membership.Notices("The member list") {
-		isItsDamage := func(f database.ListFault) bool { return isDamage(f) && slices.Contains(n.MemberIDs, f.ID.String()) }
+		isItsDamage := func(f database.ListFault) bool {
+			return isDamage(f) && slices.Contains(n.MemberIDs, f.ID.String())
+		}
 		switch {
 		case slices.ContainsFunc(r.pass.membership.Faults, isItsDamage):
 			r.report.MarkDamaged(n)
@@ -257,7 +261,8 @@ func (r *run) addListFaults() {
 		}
 	}
 	for _, f := range r.pass.membership.Faults {
-		if m := r.report.Member(f.ID.String()); m != nil && m.Status == report.MemberOK && f.Kind == database.WithoutVote {
+		m := r.report.Member(f.ID.String())
+		if m != nil && m.Status == report.MemberOK && f.Kind == database.WithoutVote {
 			m.Status = report.MemberDamaged
 		}
 	}

@@ -335,8 +335,8 @@ func DoubtMajority(
 			"damage, "+conclusion, names(t.To), names(t.From)), true
 	}
 	if linked := linkedByFormerMember(majority, view.MemberIDs, history.Transfers); linked != nil {
-		return noticef(report.CodeSnapshotTransfer, "%s have shared their data, including any damage, through the raft "+
-			"snapshots of a former member, "+conclusion, names(linked...)), true
+		return noticef(report.CodeSnapshotTransfer, "%s have shared their data, including any damage, through the "+
+			"raft snapshots of a former member, "+conclusion, names(linked...)), true
 	}
 	wasRead := func(id quorum.MemberID) bool { return !history.CountedSince[id].IsZero() }
 	if unread := slices.DeleteFunc(slices.Clone(majority), wasRead); len(unread) > 0 && len(majority) > 1 {

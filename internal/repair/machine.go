@@ -39,7 +39,8 @@ func (o operator) Inspect(context.Context) (host.State, error) {
 			return host.State{}, cli.UsageErrorf("--data-dir: %w; omit the flag if the data is lost", err)
 		}
 		// Without permission, the lost writes would go unlisted although they exist.
-		if _, err := host.IsDatabaseInUse(host.LocalOS{RootDir: o.RootDir}, database.ResolvePath(o.DataDir)); err != nil {
+		dbPath := database.ResolvePath(o.DataDir)
+		if _, err := host.IsDatabaseInUse(host.LocalOS{RootDir: o.RootDir}, dbPath); err != nil {
 			return host.State{}, err
 		}
 	}
