@@ -69,13 +69,18 @@ func (c *Conn) lacksCheck() bool { return !c.isChecked.Load() && !c.isUncheckabl
 
 // checkState says whether clients should wait for the endpoint's check. A member without a
 // leader stays pending, because elections are common just after a reboot.
-func (t *Tracker) checkState(s *probeState, pin routing.ClusterPin) endpoint.CheckState {
-	isAlone := len(pin.Voters) == 1 || (len(t.cfg.Endpoints) == 1 && !t.cfg.DiscoverMembers)
+func (t *Tracker) checkState(p *prober, pin routing.ClusterPin) endpoint.CheckState {
+	s := p.state.Load()
+	login := p.auth.loginProblem.Load()
+	isRefused := s.isRefused || (login != nil && login.IsPermanent()) // Status may need no login
+	// The pin also has one voter if only one member has responded, and not with its list.
+	isAlone := (len(pin.Voters) == 1 && len(votersWithAddresses(s.memberList)) == 1) ||
+		(len(t.cfg.Endpoints) == 1 && !t.cfg.DiscoverMembers)
 	switch {
 	case s.statusConn.Alive() && s.statusConn.isChecked.Load():
 		return endpoint.CheckPassed
 	case !t.checksEnabled.Load() || t.cfg.RouteToDivergentMembers || isAlone,
-		s.isRefused || s.isLearner || s.unusableReason != "":
+		isRefused || s.isLearner || s.unusableReason != "":
 		return endpoint.CheckImpossible
 	case !s.statusConn.Alive() || t.awaitsCheck(s):
 		return endpoint.CheckPending

@@ -35,7 +35,7 @@ func (t *Tracker) updateRoutes() {
 		decision.Checks = map[endpoint.Endpoint]endpoint.CheckState{}
 		var pinned []*probeState
 		for i, p := range probers {
-			decision.Checks[p.endpoint] = t.checkState(p.state.Load(), decision.Pin)
+			decision.Checks[p.endpoint] = t.checkState(p, decision.Pin)
 			if !decision.Pin.IsForeign(statuses[i]) {
 				pinned = append(pinned, p.state.Load())
 			}

@@ -12,6 +12,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -477,4 +478,26 @@ func TestRouting_DetectsLoadBalancerWithDeadBackend(t *testing.T) {
 	c.Members[1].Stop()
 	_, log := startTracker(t, cluster.Config{Endpoints: []endpoint.Endpoint{startLoadBalancer(t, c.Members)}})
 	waitFor(t, "the load balancer to be reported", func() bool { return log.Count("is a load balancer") > 0 })
+}
+
+func TestRouting_ExpectsCheckUnlessMemberListsOnlyItself(t *testing.T) {
+	for listErr, want := range map[error]endpoint.CheckState{
+		nil:                     endpoint.CheckImpossible,
+		rpctypes.ErrGRPCTimeout: endpoint.CheckPending,
+	} {
+		c := etcdtest.Start(t, 1, 7)
+		c.Members[0].Update(func(m *etcdtest.Member) {
+			m.MethodErrors = map[string]error{pb.Cluster_MemberList_FullMethodName: listErr}
+		})
+		cfg := cluster.Config{Endpoints: c.Endpoints(), DiscoverMembers: true, DialTimeout: time.Minute}
+		cfg.SetTimeUnit(time.Minute)
+		tracker := newTracker(cfg)
+		tracker.SetChecksEnabled(true)
+		tracker.RunProbeRound(t)
+		decision := tracker.RoutingDecision()
+		if got := decision.Checks[c.Endpoints()[0]]; got != want || len(decision.Pin.Voters) != 1 {
+			t.Errorf("error %v: got the state %d and the voters %v, want %d and one",
+				listErr, got, decision.Pin.Voters, want)
+		}
+	}
 }

@@ -53,8 +53,8 @@ func routesWithCheck(state endpoint.CheckState) endpoint.Routes {
 	}
 }
 
-func (f *checkFixture) setRoutesAfter(d time.Duration, routes endpoint.Routes) {
-	time.AfterFunc(d, func() { f.SetRoutes(routes) })
+func (f *checkFixture) setRoutesInOneSecond(routes endpoint.Routes) {
+	time.AfterFunc(time.Second, func() { f.SetRoutes(routes) })
 }
 
 const isServed, isClosed = true, false
@@ -84,13 +84,13 @@ func (f *checkFixture) expectWaits(result string, want float64) {
 func TestCheckWait(t *testing.T) {
 	for name, run := range map[string]func(*checkFixture){
 		"ends with the check": func(f *checkFixture) {
-			f.setRoutesAfter(time.Second, routesWithCheck(endpoint.CheckPassed))
+			f.setRoutesInOneSecond(routesWithCheck(endpoint.CheckPassed))
 			f.expect(isServed, time.Second)
 			f.expect(isServed, 0)
 			f.expectWaits(waitChecked, 1)
 		},
 		"ends if the check is impossible": func(f *checkFixture) {
-			f.setRoutesAfter(time.Second, routesWithCheck(endpoint.CheckImpossible))
+			f.setRoutesInOneSecond(routesWithCheck(endpoint.CheckImpossible))
 			f.expect(isServed, time.Second)
 			f.expect(isServed, 0)
 			f.expectWaits(waitUnchecked, 1)
@@ -98,7 +98,7 @@ func TestCheckWait(t *testing.T) {
 		"discards the bytes of a drained member": func(f *checkFixture) {
 			routes := routesWithCheck(endpoint.CheckImpossible)
 			routes.Actions = map[endpoint.Endpoint]endpoint.Action{uncheckedEndpoint: endpoint.Close}
-			f.setRoutesAfter(time.Second, routes)
+			f.setRoutesInOneSecond(routes)
 			f.expect(isClosed, time.Second)
 			f.expectWaits(waitClosed, 1)
 		},
@@ -133,7 +133,7 @@ func TestCheckWait(t *testing.T) {
 		"gives way to a member that has passed": func(f *checkFixture) {
 			routes := routesWithCheck(endpoint.CheckPending)
 			routes.Priority = [][]endpoint.Endpoint{{otherEndpoint}, {uncheckedEndpoint}}
-			f.setRoutesAfter(time.Second, routes)
+			f.setRoutesInOneSecond(routes)
 			f.expect(isClosed, MaxCheckWait)
 			f.expect(isServed, 0)
 			f.expectWaits(waitUnchecked, 0)

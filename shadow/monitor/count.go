@@ -46,7 +46,7 @@ func (m *Monitor) prepareCount(ctx context.Context, view *cluster.View) rangeRes
 	voters := slices.DeleteFunc(slices.Clone(view.Members), func(member *cluster.Member) bool {
 		return !member.IsUp() || member.WouldStall() || !slices.Contains(view.VoterIDs, member.ID)
 	})
-	if m.incident == nil || !m.isCountDue(view, voters) || m.countLimiter.Tokens() < 1 {
+	if m.incident == nil || !m.isCountDue(view, voters) || !m.beginCount(voters) {
 		return nil
 	}
 	caughtUp := m.rangeOnEach(ctx, voters, m.cfg.RequestTimeout, (*cluster.Member).LinearizableRevision)
@@ -62,6 +62,23 @@ func (m *Monitor) prepareCount(ctx context.Context, view *cluster.View) rangeRes
 		}
 	})
 	return caughtUp
+}
+
+// beginCount reports whether the limits allow an attempt now. Attempts on the same processes
+// are spaced out, and leave one token, so that a voter that ends a tie is counted at once.
+func (m *Monitor) beginCount(voters []*cluster.Member) bool {
+	var conns []*cluster.Conn
+	for _, voter := range voters {
+		conns = append(conns, voter.Conn())
+	}
+	tokens := m.countLimiter.Tokens()
+	isRetry := slices.Equal(conns, m.lastCountConns)
+	if tokens < 1 || (isRetry && (tokens < 2 || time.Since(m.lastCountAt) < minPollGap)) {
+		return false
+	}
+	m.lastCountConns = conns
+	m.lastCountAt = time.Now()
+	return true
 }
 
 // isCountDue reports whether voters are a majority that includes a new process.

@@ -76,6 +76,9 @@ type Monitor struct {
 	// countTries holds the tries that each connection has used up. Only poll uses it.
 	countTries   map[*cluster.Conn]int
 	countLimiter *rate.Limiter
+	// lastCountConns and lastCountAt describe the latest attempt. Only poll uses them.
+	lastCountConns []*cluster.Conn
+	lastCountAt    time.Time
 	// counted holds the processes that have a majority's number of keys, but whose revision
 	// has yet to be compared. Only poll uses it.
 	counted map[*cluster.Conn]bool
