@@ -493,7 +493,10 @@ func TestRouting_ExpectsCheckUnlessMemberListsOnlyItself(t *testing.T) {
 		cfg.SetTimeUnit(time.Minute)
 		tracker := newTracker(cfg)
 		tracker.SetChecksEnabled(true)
-		tracker.RunProbeRound(t)
+		// Without a member list, the first pin takes several probes.
+		for i := 0; i < 10 && len(tracker.RoutingDecision().Pin.Voters) == 0; i++ {
+			tracker.RunProbeRound(t)
+		}
 		decision := tracker.RoutingDecision()
 		if got := decision.Checks[c.Endpoints()[0]]; got != want || len(decision.Pin.Voters) != 1 {
 			t.Errorf("error %v: got the state %d and the voters %v, want %d and one",

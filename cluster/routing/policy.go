@@ -194,6 +194,13 @@ func (st clusterSelectionState) withInitialPin(in clusterSelectionInput) cluster
 		return st
 	}
 
+	// Without a member list, the members that respond are taken for all voters, and the
+	// others would be foreign. A probe that ran out of time gets the list on the next try.
+	awaitsList := func(s EndpointStatus) bool { return len(s.Voters) == 0 && s.PassedProbes < probesToAwaitList }
+	if slices.ContainsFunc(candidates[0].members, awaitsList) {
+		return st
+	}
+
 	pin := st.pin.newPinFor(best)
 	pin.LineageID = in.now.UnixNano()
 	pin.IsProvisional = true

@@ -266,6 +266,8 @@ func (d Decision) IsDrained(id quorum.MemberID) bool {
 const (
 	// probesToDrain outlasts a leader election.
 	probesToDrain = 3
+	// After probesToAwaitList, a cluster is pinned even if it returns no member list.
+	probesToAwaitList = 5
 	// After probesInLongStall, a member is drained even if its peers miss single probes.
 	probesInLongStall = 10
 	// A drained member must pass minProbesToReturn probes in a row, and three times as
