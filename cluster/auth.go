@@ -68,8 +68,9 @@ type authSession struct {
 	token        atomic.Pointer[string]  // nil if not logged in
 	loginProblem atomic.Pointer[Problem] // why the last login failed; its URL is empty
 
-	// shouldResetLoginBackoff makes the next login ignore the backoff from earlier
-	// rejections, because a restored member may have different passwords.
+	// shouldResetLoginBackoff lets the first login on a new connection proceed at once,
+	// because clients wait for the check of a restarted member, and a restored member
+	// may have different passwords. The probes limit the rate of new connections.
 	shouldResetLoginBackoff atomic.Bool
 
 	ctx    context.Context // canceled by close
@@ -217,6 +218,7 @@ func (s *authSession) renewToken(
 	done := s.loginGroup.DoChan("", func() (any, error) {
 		if s.shouldResetLoginBackoff.Swap(false) {
 			s.loginInterval = minLoginInterval
+			s.lastLoginAt = time.Time{}
 		}
 		current := s.token.Load()
 		alreadyRenewed := current != nil && current != rejected

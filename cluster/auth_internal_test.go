@@ -3,7 +3,6 @@ package cluster
 import (
 	"context"
 	"testing"
-	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -21,7 +20,7 @@ func TestAuth_DoesNotBlameUserForAnonymousRetry(t *testing.T) {
 		s := &authSession{
 			credentials:        &Credentials{User: "parallax"},
 			ctx:                t.Context(),
-			lastLoginAt:        time.Now().Add(time.Hour), // the rate limit prevents a login
+			runWithRecover:     func(func()) {}, // no login takes place
 			onPermissionDenied: func() { t.Error("reported a missing permission") },
 		}
 		s.token.Store(new(string))
