@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -97,6 +99,59 @@ func (t *Tracker) newAuthSession() *authSession {
 		})
 	}
 	return s
+}
+
+// A LoginError says why Parallax cannot log in to a cluster that responds.
+type LoginError string
+
+// Error returns the reason.
+func (e LoginError) Error() string { return string(e) }
+
+const errNoUser = LoginError("etcd requires authentication; set --user and --password-file")
+
+// LogIn logs in at every member that can accept a login, if a user is configured.
+// Otherwise, that happens only when a request is denied. Until then, etcd takes the user
+// from the client certificate, and a wrong password goes unnoticed.
+func (t *Tracker) LogIn(ctx context.Context) {
+	if t.cfg.Credentials == nil {
+		return
+	}
+	var wg sync.WaitGroup
+	for _, p := range t.loginProbers() {
+		if state := p.state.Load(); !state.isLeaderless {
+			wg.Go(func() { p.auth.renewToken(ctx, state.conn, nil) })
+		}
+	}
+	wg.Wait()
+}
+
+// LoginFailure returns a [LoginError] if a member has rejected the credentials or their
+// absence, and none has accepted them. If one has, the fault is that of the other member.
+// It does no I/O.
+func (t *Tracker) LoginFailure() (err error) {
+	for _, p := range t.loginProbers() {
+		switch problem := p.auth.loginProblem.Load(); {
+		case problem != nil && problem.IsPermanent():
+			err = LoginError(problem.Message)
+		case p.auth.token.Load() != nil:
+			return nil
+		case t.cfg.Credentials != nil: // no login has finished
+		case IsAuthError(p.state.Load().err):
+			err = errNoUser
+		default:
+			return nil
+		}
+	}
+	return err
+}
+
+// loginProbers returns the responding endpoints to which the password may be sent.
+func (t *Tracker) loginProbers() []*prober {
+	return slices.DeleteFunc(t.probers(), func(p *prober) bool {
+		state := p.state.Load()
+		return !state.isReachable() || isNoResponse(state.err) || state.unusableReason != "" ||
+			p.isForeign.Load() || p.auth.wouldDowngradeTLS
+	})
 }
 
 // interceptUnary is a gRPC interceptor that adds the auth token to a request.
@@ -213,7 +268,7 @@ func (s *authSession) close() { s.cancel() }
 // The login continues in the background if ctx ends first, so that a later
 // request can use its result.
 func (s *authSession) renewToken(
-	ctx context.Context, conn *grpc.ClientConn, rejected *string,
+	ctx context.Context, conn grpc.ClientConnInterface, rejected *string,
 ) (token *string, ok bool) {
 	done := s.loginGroup.DoChan("", func() (any, error) {
 		if s.shouldResetLoginBackoff.Swap(false) {
@@ -238,7 +293,7 @@ func (s *authSession) renewToken(
 }
 
 // logIn authenticates and stores either the new token or the problem.
-func (s *authSession) logIn(conn *grpc.ClientConn) {
+func (s *authSession) logIn(conn grpc.ClientConnInterface) {
 	ctx, cancel := context.WithTimeout(s.ctx, loginTimeout)
 	defer cancel()
 
@@ -261,7 +316,7 @@ func (s *authSession) logIn(conn *grpc.ClientConn) {
 
 // authenticate sends an Authenticate request and sets the interval until the
 // next one. It returns a nil token and no error if authentication is disabled.
-func (s *authSession) authenticate(ctx context.Context, conn *grpc.ClientConn) (*string, error) {
+func (s *authSession) authenticate(ctx context.Context, conn grpc.ClientConnInterface) (*string, error) {
 	if s.wouldDowngradeTLS {
 		return nil, errors.New("refusing to send the password over http because other endpoints use https; " +
 			"use an https:// URL for this endpoint")
@@ -347,7 +402,7 @@ func (s *authSession) classifyStatusError(err error) (ProblemKind, string) {
 	message := "the member rejected the Status request (" + status.Convert(err).Message() + ")"
 	switch {
 	case s.credentials == nil && needsLogin(err, nil):
-		return ProblemRejected, "etcd requires authentication; set --user and --password-file"
+		return ProblemRejected, errNoUser.Error()
 	case status.Code(err) == codes.PermissionDenied:
 		return ProblemRejected, message + "; this etcd version requires a user with the root role"
 	case status.Code(err) == codes.Unimplemented:

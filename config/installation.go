@@ -23,6 +23,38 @@ func (l LocalInstallation) ManagesEtcd() bool {
 	return slices.Contains([]string{"RKE2", "k3s", "OpenShift", "kOps", InstallerTalos}, l.Installer)
 }
 
+// A RancherServer describes how an operator controls a k3s or RKE2 server. The commands
+// are from the documentation of those projects, and have not been run against them.
+type RancherServer struct {
+	// StopCommand also keeps the server stopped after a reboot.
+	StopCommand, StartCommand string
+	// RestoreCommand lacks only the absolute path of a snapshot.
+	RestoreCommand string
+	ConfigFile     string
+}
+
+var rancherServers = map[string]RancherServer{
+	"k3s": {
+		StopCommand:    "systemctl disable --now k3s",
+		StartCommand:   "systemctl enable --now k3s",
+		RestoreCommand: "k3s server --cluster-reset --cluster-reset-restore-path=",
+		ConfigFile:     "/etc/rancher/k3s/config.yaml",
+	},
+	"RKE2": {
+		// etcd is a static Pod, which outlives the service.
+		StopCommand:    "systemctl disable rke2-server && rke2-killall.sh",
+		StartCommand:   "systemctl enable --now rke2-server",
+		RestoreCommand: "rke2 server --cluster-reset --cluster-reset-restore-path=",
+		ConfigFile:     "/etc/rancher/rke2/config.yaml",
+	},
+}
+
+// RancherServer returns false unless the installer is k3s or RKE2.
+func (l LocalInstallation) RancherServer() (RancherServer, bool) {
+	server, ok := rancherServers[l.Installer]
+	return server, ok
+}
+
 var (
 	urlPattern     = regexp.MustCompile(`https?://[^\s"',\\]+`)
 	dataDirPattern = settingPattern("data.dir")

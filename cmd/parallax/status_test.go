@@ -125,7 +125,7 @@ func TestStatus_SaysWhichInstanceResponded(t *testing.T) {
 
 func TestStatus_ReportsUnreachableInstanceAsInconclusive(t *testing.T) {
 	stdout, code := runStatus(t, "127.0.0.1:1", "-o", "json")
-	if r := reporttest.Decode(t, stdout); !r.HasNotice(report.CodeConnectionFailed) || code != cli.ExitInconclusive {
+	if r := reporttest.Decode(t, stdout); !r.HasNotice(report.CodeNoInstance) || code != cli.ExitInconclusive {
 		t.Errorf("got exit code %d and report %s, want an inconclusive result", code, stdout)
 	}
 }
@@ -135,7 +135,7 @@ func TestStatus_ShowsVerdictKeysMembersAndNextStep(t *testing.T) {
 	stdout, _, adminAddr := startServer(t, endpointsFlag(etcdtest.StartDivergent(t, "/a", "/b")))
 	waitFor(t, "both keys", func() bool { return strings.Count(stdout.String(), `the key is missing on C"`) == 2 })
 	want := regexp.MustCompile(`(?s)^\w+: DIVERGENT\. \w+ differs from .*\nEarliest +/a .*\nAlso +1 key\n.*` +
-		`MEMBER +ROLE +REVISION +CLIENTS +PROBE +STATUS\n.*\n  parallax check [^\n]*\n$`)
+		`MEMBER +ROLE +REVISION +CLIENTS +PROBE +STATUS\n.*\nNext steps\n1\. [^\n]*\n     parallax check `)
 	if text, _ := runStatus(t, adminAddr); !want.MatchString(text) {
 		t.Errorf("the text does not match %s:\n%s", want, text)
 	}

@@ -1,21 +1,17 @@
 package check
 
 import (
-	"fmt"
+	"context"
 	"slices"
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/database"
-	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/etcdbugs"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/report/advice"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
-
-// rejectedTxnIssue is the etcd bug in which a client's transaction damages the member
-// that serves it.
-const rejectedTxnIssue = 18667
 
 // causes maps the kinds of difference to their likely cause. The first match wins,
 // because skipped entries also explain divergent keys and leases.
@@ -86,8 +82,7 @@ func (r *run) isSplit() bool {
 	})
 }
 
-// explainCause names the cause and the bugs that fit it, and makes sure that a
-// report that is not consistent has a next command.
+// explainCause names the cause, and adds the known bugs of the members' versions.
 func (r *run) explainCause() {
 	cause, explanation := r.likelyCause()
 	r.report.Cause = cause
@@ -95,110 +90,59 @@ func (r *run) explainCause() {
 	if cause != "" {
 		r.detailf(`Likely cause: %s. See "parallax runbook %s".`, explanation, cause)
 	}
-	bugs := etcdbugs.MatchingSymptoms(r.report)
-	if len(bugs) > 0 {
+	// A bug fits many faults that it has not caused.
+	if bugs := etcdbugs.MatchingSymptoms(r.report); len(bugs) > 0 && r.Verbose {
 		r.detailf("Known etcd bugs that fit: %s.", etcdbugs.Summarize(bugs))
-	}
-	isRejectedTxn := func(b report.KnownBug) bool { return b.Issue == rejectedTxnIssue }
-	if cause == report.CauseApply && slices.ContainsFunc(bugs, isRejectedTxn) {
-		r.advice = slices.Insert(r.advice, 0, `First stop any client whose write transactions fail with `+
-			`"future revision" or "has been compacted". It damages each member that it is moved to.`)
-	}
-
-	counts := r.report.DifferenceCounts
-	if cause == report.CauseMemberLost {
-		r.advice = append(r.advice, BrokenReadWarning)
-	}
-	if counts[verify.MissingRecord] > 0 {
-		r.advice = append(r.advice, "Do not read a key that is only in the index, because the member would exit. A "+
-			"restart silently loses the key, and backups do not have it. Writing the key first, with a plain put, "+
-			"heals it.",
-			"Before that put, stop every client that watches the key with prev_kv, such as kube-apiserver. Each "+
-				"member that serves such a watch would exit.")
-	}
-	if counts[verify.ChangedHistory] > 0 && r.pass.findings.IsEmpty() {
-		r.advice = append(r.advice, fmt.Sprintf("The current keys agree, and a compaction at revision %d removes the "+
-			"old ones. Until then, a restart can fail etcd's initial corruption check.", r.pass.revision))
-	}
-
-	switch {
-	case r.report.NextCommand != "" || r.report.Status == report.StatusConsistent:
-	case cause != "":
-		r.report.NextCommand = "parallax runbook " + string(cause)
-	case r.report.HasNotice(report.CodeAlarmActive):
-		r.report.NextCommand = "parallax runbook alarm"
-		r.advice = append(r.advice, "For the next steps, run: "+r.report.NextCommand)
-	default:
-		r.report.NextCommand = "parallax runbook unverified"
-		if r.namesWithStatus(report.MemberUnreachable) != nil {
-			r.advice = append(r.advice, "If a member is down or does not start, run: "+r.report.NextCommand)
-		}
 	}
 }
 
-// suggestRepair adds the command that removes each divergent member or, if the
-// others are not a majority that agrees, a command that prints the runbook.
-func (r *run) suggestRepair() {
-	if len(r.report.Members) == 1 && r.report.DifferenceCounts[verify.DamagedDatabase] > 0 {
-		r.suggestRestore("Do not restart the member. There is no other to repair it from, so restore a backup.")
-		return
-	}
+// markRepairs records which members need a repair, and whether the member list allows it.
+func (r *run) markRepairs() {
 	var withoutVote quorum.MemberID
-	if r.pass.findings.IsEmpty() {
-		faults := r.pass.membership.Faults
-		withoutVote = faults[slices.IndexFunc(faults, func(f database.ListFault) bool {
-			return f.Kind == database.WithoutVote
-		})].ID
-	} else {
-		r.advice = append(r.advice, r.report.MoveLeaderAdvice()...)
-		r.advice = append(r.advice, r.report.MoveClientsAdvice()...)
-	}
-	isListUnread := r.ReadKeys && r.report.DifferenceCounts[verify.MemberListMismatch] > 0
-	if len(r.pass.membership.Obstacles(withoutVote).Faults) > 0 || isListUnread {
-		r.report.NextCommand = "parallax runbook membership"
-		r.advice = append(r.advice, "Before any repair, see: "+r.report.NextCommand)
-		return
-	}
-	if r.report.HasNotice(report.CodeBrokenRead) {
-		return // the repair would repeat that read
-	}
-	var divergent, urls []string
-	var numVoters, numKept int
-	topic := "no-majority"
-	for _, m := range r.report.Members {
-		if m.IsFaulty() {
-			divergent = append(divergent, m.DisplayName())
+	for _, id := range r.pass.view.MemberIDs {
+		m := r.report.Member(id.String())
+		if m == nil {
+			continue
 		}
+		m.NeedsRepair = r.pass.findings.IsSuspect(id)
+		isOtherSuspect := func(other quorum.MemberID) bool { return other != id && r.pass.findings.IsSuspect(other) }
+		lacksVote := r.pass.membership.Kind(id) == database.WithoutVote
+		if lacksVote && withoutVote == 0 && !slices.ContainsFunc(r.pass.view.MemberIDs, isOtherSuspect) {
+			m.NeedsRepair = true
+			withoutVote = id
+		}
+	}
+	if len(r.Prefix) == 0 && len(r.pass.sources()) > 0 {
+		r.report.MemberList = r.pass.membership.Describe(withoutVote)
+	}
+}
+
+// installation returns what the next steps need to know beyond the report.
+func (r *run) installation(ctx context.Context) advice.Installation {
+	var urls []string
+	for _, m := range r.report.Members {
 		if m.Endpoint != "" {
 			urls = append(urls, m.Endpoint)
 		}
-		if m.Role == report.RoleLearner {
-			continue
-		}
-		numVoters++
-		switch m.Status {
-		case report.MemberUnreachable:
-			topic = "member-down"
-		case report.MemberOK, report.MemberUnverified:
-			numKept++
-		}
 	}
-	if r.report.HasNotice(report.CodeNoMajority) || len(divergent) == 0 || !quorum.IsMajority(numKept, numVoters) {
-		r.report.NextCommand = "parallax runbook " + topic
-		r.advice = append(r.advice,
-			"Do not start or restart any member. For the next steps, run: "+r.report.NextCommand)
-		return
+	// These flags concern only this run, and not the way to the cluster.
+	oneTime := []string{"cluster", "limit", "output", "prefix", "rate", "restore-commands", "save", "verbose", "wait"}
+	command := func(subcommand string, omitFlags ...string) string {
+		return r.CommandLine(subcommand, slices.Concat(oneTime, omitFlags, []string{"read-keys"})...)
 	}
-
-	command := r.PortableCommandLine(urls, "repair remove",
-		"cluster", "limit", "output", "prefix", "rate", "restore-commands", "save", "verbose", "wait")
-	command += " --member="
-	r.report.NextCommand = command + escape.ShellWord(divergent[0])
-	for _, name := range divergent {
-		r.advice = append(r.advice,
-			"Do not restart "+name+". To replace it, run on its host: "+command+escape.ShellWord(name))
+	user := r.Credentials()
+	in := advice.Installation{
+		LocalInstallation: r.local,
+		MayLackRoot:       r.ReadKeys && user != nil && user.User != "root",
+		Check:             command("check"),
+		CheckSnapshot:     command("check-snapshot"),
+		RootCheck:         command("check", "user", "password-file") + " --user=root",
+		Remove:            r.PortableCommandLine(urls, "repair remove", oneTime...),
+		Etcdctl:           r.EtcdctlCommandLine,
 	}
-	if !r.IsDetected() {
-		r.advice = append(r.advice, "Unless kubeadm or systemd runs etcd there, add --manual --data-dir=DIR.")
+	needsRepair := slices.ContainsFunc(r.report.Members, func(m report.Member) bool { return m.NeedsRepair })
+	if needsRepair && !r.local.ManagesEtcd() && r.CanControlEtcd != nil {
+		in.CanControlEtcd = r.CanControlEtcd(ctx, r.client)
 	}
+	return in
 }

@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/database"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
@@ -79,6 +80,10 @@ type Options struct {
 	WithCluster bool
 	// PrintRestoreCommands requires WithCluster.
 	PrintRestoreCommands bool
+
+	// CanControlEtcd reports whether a repair can stop and start the cluster's members. If
+	// it is nil, the operator is assumed to do that.
+	CanControlEtcd func(context.Context, *etcdclient.Cluster) bool
 }
 
 // A run holds the state of one check. The status of its report can only get worse.
@@ -97,9 +102,11 @@ type run struct {
 	// stopAt, if not zero, ends a comparison once that member is found to differ.
 	stopAt quorum.MemberID
 
-	// heading, details and advice appear only in the text output.
-	heading         string
-	details, advice []string
+	local config.LocalInstallation
+
+	// heading and details appear only in the text output.
+	heading string
+	details []string
 }
 
 func (o *Options) newRun(progress *cli.Progress) (*run, error) {
@@ -112,7 +119,7 @@ func (o *Options) newRun(progress *cli.Progress) (*run, error) {
 }
 
 // RunCluster compares the members of the cluster at o.Target. It writes the result
-// to stdout and its progress to stderr. Unless the members are consistent, it
+// to stdout and its progress to stderr. Unless the result is a pass, it
 // returns a [cli.ExitError].
 func RunCluster(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
 	if err := o.LoadConnectionSettings(); err != nil {
@@ -142,26 +149,25 @@ func RunCluster(ctx context.Context, o *Options, stdout, stderr io.Writer) error
 
 // connect sets r.client, or else reports why it could not. It returns only usage errors.
 func (r *run) connect(ctx context.Context) error {
-	var urls []string
-	for _, seed := range r.Seeds {
-		urls = append(urls, seed.String())
-	}
-	location := "etcd at " + strings.Join(urls, ", ")
+	location := "etcd at " + strings.Join(r.SeedURLs(), ", ")
 
 	var err error
 	if r.client, err = r.Connect(ctx, r.progress); err == nil {
-		r.heading = fmt.Sprintf("Using %s (%s)", strings.TrimSpace(r.client.LocalInstallation().Installer+" "+location),
+		r.local = r.LocalInstallation(r.client.View().MemberList())
+		r.heading = fmt.Sprintf("Using %s (%s)", strings.TrimSpace(r.local.Installer+" "+location),
 			report.Plural(int64(len(r.client.View().MemberIDs)), "member"))
 		return nil
 	}
 	if exitErr, ok := errors.AsType[cli.ExitError](err); ok && exitErr.Code == cli.ExitUsage {
 		return err
 	}
-	r.heading, r.report.Summary = "Using "+location, "no keys could be compared"
+	r.local = r.LocalInstallation(nil)
+	r.heading = "Using " + location
+	r.report.Summary = "no keys could be compared"
 	if ctx.Err() == nil {
 		r.report.Summary = "Parallax could not connect to the cluster"
 		for line := range strings.Lines(err.Error()) {
-			r.inconclusivef(report.CodeConnectionFailed, "%s", strings.TrimSpace(line))
+			r.inconclusivef(etcdclient.FailureCode(err), "%s", strings.TrimSpace(line))
 		}
 	}
 	return nil
@@ -172,9 +178,7 @@ func (r *run) checkMembers(ctx context.Context) {
 	r.compareMembers(ctx)
 	r.addSnapshotTransfers(ctx)
 	r.addListFaults()
-	if !r.pass.findings.IsEmpty() || r.pass.membership.has(database.WithoutVote) {
-		r.suggestRepair()
-	}
+	r.markRepairs()
 	r.report.AddFindings(&r.pass.minor, r.formatKey)
 	r.explainCause()
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 )
 
 func TestCheck_ListsDivergentKeysInEveryFormat(t *testing.T) {
@@ -31,11 +32,12 @@ func TestCheck_ListsDivergentKeysInEveryFormat(t *testing.T) {
 		document := runCheck(t, append(args, "--output", "json")...)
 		got := document.expectFacts(t, 1, "keys_compared=1000", "divergent_keys=2", "changed_key /k/0007 on C",
 			"changed_key /k/0900 on C", "A ok", "B ok", "C divergent")
-		words := strings.Fields(strings.TrimPrefix(got.NextCommand, "parallax repair "))
+		command := strings.Join(reporttest.Commands(got, "parallax repair "), " ")
+		words := strings.Fields(strings.TrimPrefix(command, "parallax repair "))
 		remove, flags, err := RepairCommand(etcdclient.System{}, io.Discard, io.Discard).Find(words)
 		if err != nil || remove.Name() != "remove" || remove.ParseFlags(flags) != nil ||
 			!slices.Contains(flags, "--member=C") {
-			t.Errorf("got the next command %q, want a valid one that removes C", got.NextCommand)
+			t.Errorf("got the next command %q, want a valid one that removes C", command)
 		}
 
 		scan := runCheck(t, append(args, "-ojson", "--read-keys")...)

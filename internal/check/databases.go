@@ -37,6 +37,9 @@ var (
 	errBehind      = errors.New("its database has a lower revision than the others after the same log entries")
 )
 
+// A tooLargeError means that a snapshot needs more memory, time or quota than there is.
+type tooLargeError struct{ error }
+
 // A snapshot holds what one pass has learned about one etcd process.
 type snapshot struct {
 	// Source.DB is nil if the database was not read.
@@ -165,7 +168,7 @@ func (r *run) readMember(
 		return err
 	}
 	if err := CheckQuota(ctx, r.client.Tracker, s.member); err != nil {
-		return lastingError{err}
+		return lastingError{tooLargeError{err}}
 	}
 
 	db, err := r.download(ctx, database.Download{
@@ -174,9 +177,10 @@ func (r *run) readMember(
 	switch {
 	case errors.As(err, &s.damage):
 		return nil
-	case errors.Is(err, database.ErrPermission), errors.Is(err, database.ErrTooLarge),
-		errors.Is(err, database.ErrTooSlow):
-		return lastingError{fmt.Errorf(`%w. To compare the keys without a snapshot, use --read-keys`, err)}
+	case errors.Is(err, database.ErrPermission):
+		return lastingError{err}
+	case errors.Is(err, database.ErrTooLarge), errors.Is(err, database.ErrTooSlow):
+		return lastingError{tooLargeError{err}}
 	case err != nil:
 		return err
 	}
@@ -364,5 +368,5 @@ func (r *run) checkLeases(db *database.DB, name string) (report.Notice, bool) {
 	}
 	return noticef(report.CodeOrphanedLeaseKeys,
 		"In %s, the lease attached to %s no longer exists. Keys in this state "+
-			"never expire, so write or delete them.", name, keys), true
+			"never expire.", name, keys), true
 }

@@ -277,8 +277,9 @@ func TestCheck_JudgesDatabases(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := newSnapshotCluster(t, map[string]behavior{"m1": tc.m1, "m3": tc.m3})
 				got := c.check("-ojson").expectFacts(t, tc.exitCode, tc.fact)
-				if got.Cause != tc.cause || (got.NextCommand == "") != (tc.exitCode == 0) {
-					t.Errorf("got the cause %q and the command %q, want %q", got.Cause, got.NextCommand, tc.cause)
+				needsAttention := tc.exitCode != 0 || got.HasNotice(report.CodeAlarmActive)
+				if got.Cause != tc.cause || (len(got.NextSteps) > 0) != needsAttention {
+					t.Errorf("got the cause %q and the steps %q, want %q", got.Cause, got.NextSteps, tc.cause)
 				}
 			})
 		})
@@ -312,7 +313,7 @@ func TestCheck_NamesKeyThatIsOnlyInIndex(t *testing.T) {
 		c.put("/registry/secrets/default/token")
 		c.check("-ojson").expectFacts(t, 1, "missing_record /lost on m1,m2,m3")
 		run := c.check("--verbose")
-		run.expect(t, 1, "restart silently loses the key", "runbook index", "/registry/secrets/default/<redacted")
+		run.expect(t, 1, "restart loses the key", "runbook index", "/registry/secrets/default/<redacted")
 		run.expectNotInOutput(t, "repair remove", "default/token")
 	})
 }
@@ -368,7 +369,35 @@ func TestCheck_ListsKnownBugsOnlyIfVerbose(t *testing.T) {
 		c := newSnapshotCluster(t, map[string]behavior{"m1": old, "m2": old, "m3": old})
 		c.check().expectNotInOutput(t, "bug")
 		c.check("--verbose").expect(t, 0, "/18667 (fixed in 3.7.0)")
+
+		// That bug fits any changed value, but has rarely caused it.
+		c.behaviors["m3"] = behavior{status: old.status, snapshot: changeValue}
+		c.check().expectNotInOutput(t, "bug", "18667", "future revision")
+		c.check("--verbose").expect(t, 1, "Known etcd bugs that fit")
 	})
+}
+
+func TestCheck_WarnsOfFailingTransactionsWithoutNamingBug(t *testing.T) {
+	t.Parallel()
+	for version, wantWarning := range map[string]bool{"3.5.21": true, "3.6.16": true, "3.7.0": false} {
+		synctest.Test(t, func(t *testing.T) {
+			c := etcdtest.StartWithThousandKeys(t)
+			for i, revision := range []int64{10, 9, 10} {
+				c.Members[i].Update(func(m *etcdtest.Member) {
+					m.Version = version
+					m.Revision = revision
+					m.RaftIndex = 20
+					m.AppliedIndex = 20
+				})
+			}
+			run := runCheck(t, "--endpoints", c.URLs()[0])
+			run.expect(t, 1)
+			run.expectNotInOutput(t, "bug", "issues/")
+			if got := strings.Contains(run.stdout, "1. If a client's write transactions fail"); got != wantWarning {
+				t.Errorf("etcd %s: got the warning: %v, want %v:\n%s", version, got, wantWarning, run.stdout)
+			}
+		})
+	}
 }
 
 func TestCheck_SummarizesEachKeyAndCountsBeyondLimit(t *testing.T) {

@@ -54,10 +54,6 @@ func RunSnapshots(ctx context.Context, o *Options, paths []string, stdout, stder
 		if r.client == nil {
 			conclusions = append(conclusions, r.report.Summary)
 			files[0].markUnverified()
-			if o.PrintRestoreCommands {
-				r.suggestRestore("No restore commands are shown, because they need the member list of a running " +
-					"member. If none can start, fill in the runbook's template.")
-			}
 			break
 		}
 		defer r.client.Close()
@@ -66,6 +62,9 @@ func RunSnapshots(ctx context.Context, o *Options, paths []string, stdout, stder
 		conclusions = append(conclusions, r.compareFiles(files))
 	}
 	for _, f := range files {
+		if o.PrintRestoreCommands && ctx.Err() == nil {
+			r.report.SnapshotCheck.Restore = r.planRestore(f)
+		}
 		switch isAlone := len(files) == 1 && !o.WithCluster; {
 		case r.addListFaultsOfFile(f):
 			conclusions = append(conclusions, "the member list in "+f.entry.Name+" is wrong")
@@ -114,8 +113,7 @@ func (r *run) readFiles(ctx context.Context) (files []file, conclusions []string
 		db, err := database.ReadFile(ctx, entry.Name, r.pool, r.progress.Reading(entry.Name))
 		if damage, ok := errors.AsType[database.DamageError](err); ok {
 			entry.Status = report.SnapshotDamaged
-			r.report.MarkDamaged(noticef(report.CodeSnapshotDamaged,
-				"%s is damaged: %v. Use another copy or another snapshot.", entry.Name, damage))
+			r.report.MarkDamaged(noticef(report.CodeSnapshotDamaged, "%s is damaged: %v", entry.Name, damage))
 			conclusions = append(conclusions, entry.Name+" is damaged")
 			continue
 		}
@@ -150,8 +148,7 @@ func (r *run) inspectFile(f file) {
 			"does not show that the member can start.", name)
 	}
 	if f.entry.NumKeys == 0 {
-		r.inconclusivef(report.CodeNoKeysSelected, "%s has no keys. Make sure that it is the right file, and that "+
-			"any --prefix is correct.", name)
+		r.inconclusivef(report.CodeNoKeysSelected, "%s has no keys.", name)
 	}
 	if notice, found := r.checkLeases(f.DB, name); found {
 		r.report.MarkInconclusive(notice)
@@ -272,9 +269,8 @@ func (r *run) compareAtSameIndex(files []file) bool {
 	unconfirmed.AddFindings(&findings, r.formatKey)
 	r.report.SnapshotCheck.UnconfirmedDifferences = unconfirmed.Differences
 	r.details = slices.Concat(r.details, []string{"Unconfirmed differences:"}, unconfirmed.DifferenceLines(r.Verbose))
-	r.inconclusivef(report.CodeNotYetVerified, "Snapshots that end at the same raft log entry differ. Unless the "+
-		`cluster was restored between them, or runs etcd 3.5.2 or earlier, a member has diverged. `+
-		`Run "parallax check".`)
+	r.inconclusivef(report.CodeSnapshotsUnconfirmed, "Snapshots that end at the same raft log entry differ. Unless "+
+		"the cluster was restored between them, or runs etcd 3.5.2 or earlier, a member has diverged.")
 	return false
 }
 
@@ -286,9 +282,6 @@ func (r *run) compareWithCluster(ctx context.Context, f file) (conclusions []str
 		aboutMembers = []string{r.summarizeMembers()}
 	}
 	conclusions = append(conclusions, r.compareFileWithMembers(f))
-	if r.PrintRestoreCommands {
-		r.addRestoreCommands(f)
-	}
 	return append(aboutMembers, conclusions...)
 }
 

@@ -55,7 +55,7 @@ func TestCheckFiles_ListsUnconfirmedDifferencesOfAllGroups(t *testing.T) {
 	runCheckSnapshot(t,
 		write("a.db", 20), write("b.db", 20, first),
 		write("c.db", 30, first), write("d.db", 30, first, second), "-ojson",
-	).expectFacts(t, 3, "divergent_keys=0", "not_yet_verified",
+	).expectFacts(t, 3, "divergent_keys=0", "snapshots_unconfirmed",
 		"unconfirmed missing_key /first without majority", "unconfirmed missing_key /second without majority")
 }
 
@@ -149,17 +149,21 @@ func TestCheckSnapshot_ComparesFileWithCluster(t *testing.T) {
 		{"good", "healthy", 0, "good matching=A,B,C; good keys_compared=10; restore_commands=3"},
 		{"good", "compacted", 0, "good keys_compared=9"},
 		{"good", "divergent", 1, "good ok; good matching=A,B; C divergent; restore_commands=3"},
-		{"corrupt", "healthy", 1, "changed_key /k/4 on corrupt; A ok; restore_commands=0"},
+		{"corrupt", "healthy", 1, "changed_key /k/4 on corrupt; A ok; restore_commands=3"},
 		{"corrupt", "compacted", 1, "changed_key /k/4 on corrupt"},
-		{"corrupt", "divergent", 1, "corrupt divergent; corrupt matching=C; restore_commands=0"},
+		{"corrupt", "divergent", 1, "corrupt divergent; corrupt matching=C; restore_commands=3"},
 		{"damaged", "healthy", 1, "restore_commands=0"},
 		{"newer", "healthy", 3, "history_forked; newer unverified"},
 		{"foreign", "healthy", 3, "different_clusters; divergent_keys=0"},
 	} {
 		t.Run(tc.file+" and "+tc.cluster, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				url := etcdtest.StartWith(t, clusters[tc.cluster]...)
-				runCheckSnapshot(t, paths[tc.file], "--endpoints", url, "--restore-commands", "-ojson").
+				c := etcdtest.Start(t, 3, 1)
+				for i, m := range c.Members {
+					m.Update(clusters[tc.cluster][i])
+					m.Update(func(m *etcdtest.Member) { m.PeerURLs = []string{"http://host" + m.ID.String()} })
+				}
+				runCheckSnapshot(t, paths[tc.file], "--endpoints", c.URLs()[0], "--restore-commands", "-ojson").
 					expectFacts(t, tc.exitCode, strings.Split(tc.facts, "; ")...)
 			})
 		})

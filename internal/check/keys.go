@@ -14,9 +14,7 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
-// BrokenReadWarning is the advice after a member has disconnected during a read.
-const BrokenReadWarning = "If the read crashed that member, reading the same keys again can crash another. " +
-	`Run "parallax check" without --read-keys to find the key.`
+var errDenied = lastingError{errors.New(compare.PermissionDenied.Reason().Message())}
 
 // compareKeys runs one pass of the background scan.
 func (r *run) compareKeys(ctx context.Context, p *pass) {
@@ -77,6 +75,8 @@ func (r *run) compareKeys(ctx context.Context, p *pass) {
 			p.skip(id, errStopped)
 		case reason == compare.FutureRevision.Reason():
 			p.skip(id, errLagging)
+		case reason == compare.PermissionDenied.Reason():
+			p.skip(id, errDenied)
 		case reason == compare.Unreachable.Reason() || reason == compare.ConnChanged.Reason():
 			p.skip(id, errors.New(reason.Message()))
 		case reason != "":
@@ -95,8 +95,8 @@ func (r *run) awaitSpareVoter(ctx context.Context, p *pass) error {
 		return status != compare.NoSpareVoter
 	})
 	if status == compare.NoSpareVoter {
-		p.notices = append(p.notices, noticef(report.CodeNoSpareVoter, "Not all keys were compared: %s. Omit "+
-			"--read-keys, or accept the risk of losing quorum with --force.", status.Reason().Message()))
+		p.notices = append(p.notices, noticef(report.CodeNoSpareVoter, "Not all keys were compared: %s. --force "+
+			"accepts the risk of losing quorum.", status.Reason().Message()))
 	}
 	if status != compare.OK {
 		return errStopped

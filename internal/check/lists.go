@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
@@ -161,45 +160,14 @@ func (m Membership) Notices(list string) (notices []report.Notice) {
 	return notices
 }
 
-func (m Membership) has(kinds ...database.ListFaultKind) bool {
-	return slices.ContainsFunc(m.Faults, func(f database.ListFault) bool { return slices.Contains(kinds, f.Kind) })
-}
-
-// Advice returns unescaped lines that lead out of the faults.
-func (m Membership) Advice(client *etcdclient.Cluster) (lines []string) {
-	if m.has(database.Unconfirmed, database.PossiblyStale) {
-		var leader uint64
-		for _, member := range client.View().Members {
-			leader = cmp.Or(leader, member.LastProbe().Status.GetLeader())
-		}
-		lines = append(lines, "Unless you have just done so, make etcd store raft's configuration, and try again. "+
-			"This command changes nothing else: "+StoreConfStateCommand(client, quorum.MemberID(leader)))
+// Describe returns m for a report about the replacement of target, which may be zero.
+func (m Membership) Describe(target quorum.MemberID) *report.MemberList {
+	return &report.MemberList{
+		ClusterVersion:       m.ClusterVersion,
+		HasRaftConfiguration: m.HasConfState,
+		HasFaults:            len(m.Faults) > 0,
+		BlocksRepair:         len(m.Obstacles(target).Faults) > 0,
 	}
-	if m.has(database.Stale, database.Duplicate, database.PossiblyStale, database.RecordedAsLearner) {
-		if m.ClusterVersion != "" && m.ClusterVersion < "3.6" {
-			lines = append(lines, "Do not remove or upgrade a member yet. To correct the list, start "+
-				"one member at a time with the latest 3.5 release (at least 3.5.32), and check again. If the fault "+
-				"remains, follow the runbook's section on membership.")
-		} else {
-			lines = append(lines, "Do not remove a member or change its version of etcd before you have read the "+
-				"runbook's section on membership.")
-		}
-	}
-	return lines
-}
-
-// StoreConfStateCommand returns a command that sets a voter's peer URLs to their
-// current value. From 3.5 on, etcd stores raft's configuration with any such change.
-func StoreConfStateCommand(client *etcdclient.Cluster, voter quorum.MemberID) string {
-	view := client.View()
-	for _, entry := range view.MemberList() {
-		m := view.Member(quorum.MemberID(entry.GetID()))
-		if m != nil && m.IsConnected() && m.ID == voter {
-			return client.EtcdctlCommandLine(m.URL, "member", "update", m.ID.String(),
-				"--peer-urls="+strings.Join(entry.GetPeerURLs(), ","))
-		}
-	}
-	return "parallax runbook membership"
 }
 
 // compareMemberLists sets p.membership. lists must have been read before the snapshots.
@@ -266,7 +234,6 @@ func (r *run) addListFaults() {
 			m.Status = report.MemberDamaged
 		}
 	}
-	r.advice = append(r.advice, r.pass.membership.Advice(r.client)...)
 }
 
 func (r *run) hasWrongMemberList() bool {
@@ -306,9 +273,6 @@ func (r *run) addListFaultsOfFile(f file) (isDamaged bool) {
 	}
 	if isDamaged && f.entry.Status != report.SnapshotDivergent {
 		f.entry.Status = report.SnapshotDamaged
-		r.report.NextCommand = cmp.Or(r.report.NextCommand, "parallax runbook membership")
-		r.advice = append(r.advice, "The member list does not keep "+f.entry.Name+" from being restored. For its "+
-			`cluster, see "parallax runbook membership".`)
 	}
 	return isDamaged
 }

@@ -185,13 +185,14 @@ func (r *run) addCluster() {
 	}
 
 	r.report.AddAlarms(monitor.ReportedAlarms(view))
+	r.report.Warnings = append(r.report.Warnings, status.QuotaNotices(view)...)
 	for _, problem := range append(r.client.UnreachableNonMembers(), r.foreignEndpoints()...) {
 		r.inconclusivef(report.CodeEndpointUnusable, "An address in --endpoints could not be used: %s",
 			r.client.DescribeError(problem))
 	}
 	comparedIDs := slices.Sorted(slices.Values(r.pass.view.MemberIDs))
 	if !slices.Equal(slices.Sorted(slices.Values(view.MemberIDs)), comparedIDs) || r.pass.hasNewListFaults() {
-		r.inconclusivef(report.CodeNotYetVerified, "The member list has changed during the check. Run it again.")
+		r.inconclusivef(report.CodeNotYetVerified, "The member list has changed during the check.")
 	}
 }
 
@@ -224,7 +225,7 @@ func (r *run) addGaps(ctx context.Context) {
 	hasLeader := slices.ContainsFunc(r.report.Members, isLeader)
 	if !quorum.IsMajority(numReachable, numVoters) && (!hasLeader || len(r.pass.membership.Faults) == 0) {
 		r.inconclusivef(report.CodeNoQuorum, "Only %d of %d voting members responded. If the others are down, "+
-			`the cluster has lost quorum. See "parallax runbook quorum-lost".`, numReachable, numVoters)
+			"the cluster has lost quorum.", numReachable, numVoters)
 	} else if !hasLeader {
 		r.warnf(report.CodeNoQuorum, "The cluster has no leader. It cannot accept writes until one is elected.")
 	}
@@ -271,6 +272,10 @@ func (r *run) addMemberGap(ctx context.Context, m *report.Member) {
 		return
 	} else if errors.Is(err, errLagging) {
 		code = report.CodeMemberLagging
+	} else if errors.Is(err, database.ErrPermission) || errors.Is(err, errDenied) {
+		code = report.CodePermissionDenied
+	} else if _, isTooLarge := errors.AsType[tooLargeError](err); isTooLarge {
+		code = report.CodeSnapshotTooLarge
 	}
 	notice := noticef(code, "Member %s was not fully compared: %s", m.DisplayName(), reason)
 	r.report.MarkInconclusive(notice.WithMembers(m.ID))
@@ -281,20 +286,32 @@ func (r *run) addMemberGap(ctx context.Context, m *report.Member) {
 func (r *run) requireSomethingCompared() {
 	switch {
 	case len(r.report.Members) == 1:
-		if m := &r.report.Members[0]; m.Status == report.MemberOK {
-			m.Status = report.MemberUnverified
-		}
-		if !r.isSplit() || r.report.Status == report.StatusConsistent {
-			r.inconclusivef(report.CodeTooFewMembers, "There is no other member to compare with. To compare this "+
-				`member with a backup, use "parallax check-snapshot".`)
-		}
+		r.requireIntactMember()
 	case r.pass.keys > 0 || r.report.Status != report.StatusConsistent || len(r.pass.gaps) > 0:
 	case len(r.Prefix) > 0:
-		r.inconclusivef(report.CodeNoKeysSelected, "No member has any of the selected keys. Correct --prefix, or "+
-			"omit it to compare all keys.")
+		r.inconclusivef(report.CodeNoKeysSelected, "No member has any of the selected keys.")
 	default:
-		r.warnf(report.CodeEmptyCluster, "The cluster has no keys. If you expected data, make sure that this is the "+
-			"right cluster.")
+		r.warnf(report.CodeEmptyCluster, "The cluster has no keys.")
+	}
+}
+
+// requireIntactMember lets the only member pass if its database was verified and has keys.
+// One that has lost its data, or has split off from a cluster, also lists only itself.
+func (r *run) requireIntactMember() {
+	sources := r.pass.sources()
+	isRead := len(sources) == 1 && len(r.pass.gaps) == 0
+	hasKeys := isRead && len(sources[0].Records.WithPrefix(r.Prefix).Live()) > 0
+	if hasKeys && !r.isSplit() && isLeader(r.report.Members[0]) {
+		return
+	}
+	if m := &r.report.Members[0]; m.Status == report.MemberOK {
+		m.Status = report.MemberUnverified
+	}
+	if isRead && !hasKeys && len(r.Prefix) == 0 {
+		r.warnf(report.CodeEmptyCluster, "The cluster has no keys.")
+	}
+	if !r.isSplit() || r.report.Status == report.StatusConsistent {
+		r.inconclusivef(report.CodeTooFewMembers, "There is no other member to compare with.")
 	}
 }
 
@@ -329,10 +346,10 @@ func DoubtMajority(
 	view *cluster.View, history cluster.TransferHistory, majority []quorum.MemberID,
 ) (doubt report.Notice, found bool) {
 	names := func(ids ...quorum.MemberID) string { return report.JoinWords(etcdclient.MemberNames(view, ids)) }
-	const conclusion = `so the majority may be wrong. Read "parallax runbook sides" before you repair.`
+	const conclusion = "so the majority may be wrong."
 	if t, found := quorum.TransferWithin(majority, history.Transfers); found {
-		return noticef(report.CodeSnapshotTransfer, "%s received its data from %s in a raft snapshot, including any "+
-			"damage, "+conclusion, names(t.To), names(t.From)), true
+		return noticef(report.CodeSnapshotTransfer, "%s received its data from %s in a raft snapshot, as is "+
+			"normal after a join or a repair. That copies any damage too, "+conclusion, names(t.To), names(t.From)), true
 	}
 	if linked := linkedByFormerMember(majority, view.MemberIDs, history.Transfers); linked != nil {
 		return noticef(report.CodeSnapshotTransfer, "%s have shared their data, including any damage, through the "+

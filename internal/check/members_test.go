@@ -17,6 +17,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 )
 
 func TestCheck_InconclusiveWhenMembersCannotBeFullyCompared(t *testing.T) {
@@ -38,6 +39,48 @@ func TestCheck_InconclusiveWhenMembersCannotBeFullyCompared(t *testing.T) {
 			runCheck(t, "--endpoints", c.URLs()[0], "--wait", "1s").expect(t, 3)
 		})
 	})
+}
+
+func TestCheck_OnlyMemberIsIntactIfItsDatabaseWasVerified(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		endpoints := "--endpoints=" + etcdtest.StartWith(t, etcdtest.ServeRecords(11, 0, etcdtest.BaseRecords()...))
+		run := runCheck(t, endpoints)
+		run.expect(t, 0, "\nINTACT: ", "nothing was compared")
+		run.expectNotInOutput(t, "Next steps")
+		runCheck(t, endpoints, "--read-keys").expect(t, 3, " parallax check "+endpoints+"\n")
+		runCheck(t, endpoints, "--prefix=/none").expect(t, 3)
+
+		other := etcdtest.StartWith(t, func(m *etcdtest.Member) {
+			m.ClusterID = 200
+			m.ID = 11
+			m.LeaderID = 11
+		})
+		runCheck(t, endpoints+","+other).expect(t, 3, "runbook foreign-cluster")
+	})
+}
+
+// Only its own repair can proceed while a voter lacks its vote.
+func TestCheck_RepairsVoterWithoutVoteEvenIfItDiffers(t *testing.T) {
+	t.Parallel()
+	for confState, want := range map[string]int{
+		`{"voters":[1,2],"learners":[3]}`: 1,
+		`{"voters":[1,3],"learners":[2]}`: 0,
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			c := startClusterWithExtraKeyOnC(t)
+			for _, m := range c.Members {
+				m.Update(func(m *etcdtest.Member) {
+					m.Database.ExtraEntries = map[string]map[string]string{"meta": {"confState": confState}}
+				})
+			}
+			got := runCheck(t, "--endpoints", c.URLs()[0], "-ojson").
+				expectFacts(t, 1, "C divergent", "voter_without_vote")
+			if len(reporttest.Commands(got, "repair remove")) != want {
+				t.Errorf("%s: got the steps %q, want %d repairs", confState, got.NextSteps, want)
+			}
+		})
+	}
 }
 
 // In an idle cluster, a member that skipped an entry looks as if it were
@@ -177,8 +220,8 @@ func TestCheck_VerdictWhenLeasesCannotBeListed(t *testing.T) {
 			}
 
 			run := runCheck(t, "--endpoints", c.URLs()[0])
-			if !strings.HasSuffix(run.stdout, summary) {
-				t.Errorf("output does not end with %q:\n%s", summary, run.stdout)
+			if !strings.Contains(run.stdout, summary) {
+				t.Errorf("the verdict does not end with %q:\n%s", summary, run.stdout)
 			}
 			const deniedReason = "etcdserver: permission denied"
 			if wantVerdict == "CONSISTENT" {
@@ -381,8 +424,8 @@ func TestCheck_ReportsWrongPasswordAsLoginFailure(t *testing.T) {
 		args := []string{"--endpoints", c.URLs()[0], "--user", "root", "--password-file",
 			testutil.WriteFile(t, "password", "wrong\n")}
 		code, out := runCommand(t, Command, append(args, "--rate", "0")...)
-		if code != 3 || strings.Count(out, " password.") != 3 ||
-			!strings.Contains(out, "no keys could be compared") {
+		if code != 3 || strings.Count(out, "invalid user ID or password") != 1 ||
+			!strings.HasSuffix(out, "1. Correct --user and its password.\n") {
 			t.Errorf("exit %d\n%s", code, out)
 		}
 	})

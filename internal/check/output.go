@@ -18,6 +18,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/etcdbugs"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/report/advice"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -29,7 +30,7 @@ func (r *run) noteInterrupt(ctx context.Context) {
 }
 
 // print finishes the report and writes it to w. It returns an error that carries
-// the exit code, or nil if the report is consistent.
+// the exit code, or nil if the report is a pass.
 func (r *run) print(ctx context.Context, w io.Writer) error {
 	r.progress.Clear()
 	r.noteInterrupt(ctx)
@@ -41,8 +42,14 @@ func (r *run) print(ctx context.Context, w io.Writer) error {
 		r.report.Scan.KeySelectionDescription = "keys with the prefix " + escape.ShellWord(cli.FormatKey(prefix))
 		r.report.Summary += " (limited to " + r.report.Scan.KeySelectionDescription + ")"
 	}
+	if r.report.Status == report.StatusConsistent && len(r.report.Members)+len(r.report.Snapshots) == 1 {
+		r.report.Status = report.StatusIntact
+	}
+	installation := r.installation(ctx)
+	r.report.NextSteps = advice.NextSteps(r.report, installation)
 	if r.SaveDir != "" {
 		r.saveReport()
+		r.report.NextSteps = advice.NextSteps(r.report, installation) // saving can fail
 	}
 	if r.OutputFormat == "json" {
 		return cli.ExitErrorFor(r.report, r.report.WriteJSON(w))
@@ -61,10 +68,7 @@ func (r *run) print(ctx context.Context, w io.Writer) error {
 	}
 	opts := report.TextOptions{
 		Verbose: r.Verbose, Color: cli.UseColor(), Width: cli.TerminalWidth(),
-		LinesAfterTables: r.details, AdviceLines: r.advice,
-	}
-	if r.report.Status == report.StatusConsistent && r.client == nil && len(r.report.Snapshots) == 1 {
-		opts.Verdict = "INTACT" // nothing was compared
+		LinesAfterTables: r.details,
 	}
 	return cli.ExitErrorFor(r.report, r.report.WriteText(w, opts))
 }
@@ -89,6 +93,8 @@ func (r *run) summarizeMembers() string {
 		return "the member list is wrong, but no differences were found in " + report.Plural(r.pass.keys, "key")
 	case r.isSplit():
 		return "the cluster is split: its endpoints belong to different clusters"
+	case len(r.report.Members) == 1 && r.report.Status == report.StatusConsistent:
+		return "the database and the index of the only member are valid, but nothing was compared"
 	case len(r.report.Members) == 1:
 		return "the cluster has only one member"
 	case r.report.HasNotice(report.CodeNoKeysSelected):

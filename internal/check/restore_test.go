@@ -1,13 +1,14 @@
 package check
 
 import (
+	"fmt"
 	"math"
 	"os"
 	"path/filepath"
+	"strconv"
 	"strings"
 	"testing"
 	"testing/synctest"
-	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -16,18 +17,19 @@ import (
 	"github.com/etcd-parallax/parallax/internal/database"
 	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/report/advice"
 )
 
-// openTestBackup writes and opens a snapshot file, and returns it as if it had
-// been compared with members whose highest revision is maxMemberRevision.
-func openTestBackup(t *testing.T, contents etcdtest.Database, maxMemberRevision int64) restore {
+// planTestRestore plans the restore of a file after a member has reported the given revision.
+func planTestRestore(t *testing.T, contents etcdtest.Database, memberRevision int64) (*database.DB, *report.Restore) {
 	t.Helper()
 	path := etcdtest.TempSnapshot(t, "backup.db", contents)
 	db, err := database.ReadFile(t.Context(), path, database.NewPool(database.DefaultMemoryLimit), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
-	return restore{file{database.Source{DB: db}, &report.Snapshot{Name: path}}, maxMemberRevision}
+	r := &run{report: &report.Report{Members: []report.Member{{Revision: memberRevision}}}}
+	return db, r.planRestore(file{database.Source{DB: db}, &report.Snapshot{Name: path}})
 }
 
 // No revision may be used twice, however often the cluster is restored, and
@@ -58,33 +60,96 @@ func TestRevisionBump_ExceedsAllRevisionsOfFileAndMembers(t *testing.T) {
 			5000,
 		},
 	} {
-		b := openTestBackup(t, tc.file, tc.maxMemberRevision)
-		maxRevision, bump := b.revisionBump()
+		db, plan := planTestRestore(t, tc.file, tc.maxMemberRevision)
 		// This is how etcdutl computes the revision of the restored cluster.
-		restoredRevision := b.file.LastRecordRevision + bump
-		if bump <= 0 || maxRevision < max(tc.maxMemberRevision, b.file.Revision) ||
-			restoredRevision < maxRevision+headroom {
+		restoredRevision := db.LastRecordRevision + plan.RevisionBump
+		if plan.RevisionBump <= 0 || plan.MaxRevision < max(tc.maxMemberRevision, db.Revision) ||
+			restoredRevision < plan.MaxRevision+headroom {
 			t.Errorf("%s: restored revision = %d with a previous maximum of %d, want it %d above all revisions",
-				name, restoredRevision, maxRevision, headroom)
+				name, restoredRevision, plan.MaxRevision, headroom)
 		}
 	}
 
-	b := openTestBackup(t, base, math.MaxInt64-5)
-	intro, commands, _ := b.instructions(nil, config.LocalInstallation{}, time.Now())
-	if commands != nil || !strings.Contains(intro, "Do not") {
-		t.Errorf("got instructions %q %q, want a refusal because revisions would overflow", intro, commands)
+	if _, plan := planTestRestore(t, base, math.MaxInt64-5); plan.RevisionBump != 0 {
+		t.Errorf("got the bump %d, want none because revisions would overflow", plan.RevisionBump)
 	}
 }
 
-func TestRestoreInstructions_OmitLearners(t *testing.T) {
-	b := openTestBackup(t, etcdtest.Database{Records: etcdtest.BaseRecords()}, 12)
-	members := []*pb.Member{
-		{Name: "voter", PeerURLs: []string{"https://10.0.0.1:2380"}},
-		{Name: "standby", PeerURLs: []string{"https://10.0.0.2:2380"}, IsLearner: true},
+// The backup lists the voters a, b and c, and the learner d. Live members have upper-case names.
+func TestCheckSnapshot_PlansRestoreWhateverStateClusterIsIn(t *testing.T) {
+	t.Parallel()
+	peerURL := func(i int) string { return fmt.Sprintf("http://host%d:2380", i+1) }
+	entries := map[string]string{}
+	for i, name := range []string{"a", "b", "c", "d"} {
+		entries[strconv.Itoa(i+1)] = fmt.Sprintf(`{"id":%d,"name":%q,"peerURLs":[%q],"isLearner":%t}`,
+			i+1, name, peerURL(i), name == "d")
 	}
-	_, commands, _ := b.instructions(members, config.LocalInstallation{}, time.Now())
-	if len(commands) != 1 || strings.Contains(commands[0], "standby") {
-		t.Errorf("got the commands %q, want one that lists only the voter", commands)
+	backup := etcdtest.TempSnapshot(t, "backup.db", etcdtest.Database{
+		Records: etcdtest.BaseRecords(),
+		ExtraEntries: map[string]map[string]string{
+			"members": entries, "meta": {"confState": `{"voters":[1,2,3],"learners":[4]}`},
+		},
+	})
+	intact := etcdtest.ServeRecords(11, 0, etcdtest.BaseRecords()...)
+	wiped := func(revision int64) func(*etcdtest.Member) {
+		return etcdtest.ServeRecords(revision, 0, etcdtest.KeyValueAt("/new", "", revision))
+	}
+	withLearner := func(m *etcdtest.Member) {
+		intact(m)
+		m.IsLearner = m.ID == 3
+	}
+	elsewhere := func(m *etcdtest.Member) {
+		wiped(6)(m)
+		m.PeerURLs = []string{peerURL(8)}
+	}
+	for _, tc := range []struct {
+		name                   string
+		numMembers, numRunning int
+		configure              func(*etcdtest.Member)
+		exitCode               int
+		// members lists those that are restored, and those that are left out.
+		members string
+		bump    int64
+	}{
+		{"healthy", 3, 3, intact, 0, "[A B C] []", 1e9},
+		{"learner", 3, 3, withLearner, 0, "[A B] [C]", 1e9},
+		{"down", 3, 0, intact, 3, "[a b c] [d]", 1e9},
+		{"one survivor", 3, 1, intact, 3, "[A B C] []", 1e9},
+		{"wiped", 3, 3, wiped(6), 1, "[A B C] []", 1e9},
+		{"wiped, and past the backup", 3, 3, wiped(50), 1, "[A B C] []", 1e9 + 39},
+		{"lone founder", 1, 1, wiped(6), 1, "[a b c] [d]", 1e9},
+		{"shrunk to one member", 1, 1, intact, 0, "[A] []", 1e9},
+		{"one member on a new host", 1, 1, elsewhere, 1, "[A] []", 1e9},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := etcdtest.Start(t, tc.numMembers, 1)
+				for i, m := range c.Members {
+					m.Update(func(m *etcdtest.Member) { m.PeerURLs = []string{peerURL(i)} })
+					m.Update(tc.configure)
+				}
+				for _, m := range c.Members[tc.numRunning:] {
+					m.Stop()
+				}
+				got := runCheckSnapshot(t, backup, "--endpoints", c.URLs()[0], "--restore-commands", "-ojson").
+					expectFacts(t, tc.exitCode)
+				var hosts []string
+				for _, step := range got.NextSteps {
+					if strings.Contains(step.Command, fmt.Sprintf(" --bump-revision %d --mark-compacted", tc.bump)) {
+						hosts = append(hosts, step.Host)
+					}
+				}
+				if members := fmt.Sprint(hosts, got.SnapshotCheck.Restore.OmittedMembers); members != tc.members {
+					t.Errorf("got %s, want %s with the bump %d: %q", members, tc.members, tc.bump, got.NextSteps)
+				}
+				if strings.Contains(got.NextSteps[1].Command, "--save=") != (tc.numRunning > 0) {
+					t.Errorf("want the data to be saved first if a member responds: %q", got.NextSteps)
+				}
+				if tc.exitCode == 1 && !strings.Contains(got.NextSteps[0].Text, "does not confirm") {
+					t.Errorf("want a warning that the backup could be wrong: %q", got.NextSteps)
+				}
+			})
+		})
 	}
 }
 
@@ -105,39 +170,41 @@ func TestRestoreInstructions_MatchLocalInstallation(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	b := openTestBackup(t, etcdtest.Database{Records: etcdtest.BaseRecords()}, 12)
-	members := []*pb.Member{
+	_, plan := planTestRestore(t, etcdtest.Database{Records: etcdtest.BaseRecords()}, 12)
+	plan.Members = []report.RestoredMember{
 		{Name: "a", PeerURLs: []string{"https://10.0.0.1:2380"}},
 		{Name: "b", PeerURLs: []string{"https://10.0.0.2:2380"}},
 	}
-	resetArgs := " server --cluster-reset --cluster-reset-restore-path=" + b.file.entry.Name + "\n"
+	r := &report.Report{
+		Snapshots:     []report.Snapshot{{Name: plan.Path, Status: report.SnapshotOK, ChecksumVerified: true}},
+		SnapshotCheck: &report.SnapshotCheckResult{Restore: plan},
+	}
+	resetArgs := " server --cluster-reset --cluster-reset-restore-path=" + plan.Path + "\n"
 	for _, tc := range []struct{ rootDir, clientURL, want string }{
-		{nodes + "/rke2", "https://10.0.0.1:2379", "\nrke2" + resetArgs},
-		{nodes + "/k3s", "https://127.0.0.1:2379", "\nk3s" + resetArgs},
-		{nodes + "/openshift", "https://localhost:2379", "OpenShift has its own restore procedure"},
-		{nodes + "/kops", "https://127.0.0.1:4001", "kOps has its own restore procedure"},
+		{nodes + "/rke2", "https://10.0.0.1:2379", " rke2" + resetArgs},
+		{nodes + "/k3s", "https://127.0.0.1:2379", " k3s" + resetArgs},
+		{nodes + "/openshift", "https://localhost:2379", "the restore procedure of OpenShift"},
+		{nodes + "/kops", "https://127.0.0.1:4001", "the restore procedure of kOps"},
 		{nodes + "/kubeadm", "https://10.0.0.1:2379", " --data-dir /var/lib/etcd "},
 		{nodes + "/kubespray", "https://10.0.0.1:2379", " --data-dir /var/lib/etcd "},
-		{
-			customRoot, "https://10.0.0.1:2379",
-			" --data-dir /srv/etcd --bump-revision 1000000001 --mark-compacted --wal-dir /srv/wal\n",
-		},
+		{customRoot, "https://10.0.0.1:2379", " --data-dir /srv/etcd "},
+		{customRoot, "https://10.0.0.1:2379", " --bump-revision 1000000001 --mark-compacted --wal-dir /srv/wal\n"},
 		// The etcd on this host is not a member of the cluster.
-		{nodes + "/rke2", "https://10.9.9.9:2379", " --data-dir DATA_DIR "},
-		{t.TempDir(), "https://10.0.0.1:2379", " --data-dir DATA_DIR "},
+		{nodes + "/rke2", "https://10.9.9.9:2379", " --data-dir restored-"},
+		{t.TempDir(), "https://10.0.0.1:2379", " --data-dir restored-"},
 	} {
 		local := config.DetectLocalInstallation(tc.rootDir, []string{tc.clientURL})
-		intro, commands, notes := b.instructions(members, local, time.Now())
-		got := intro + "\n" + strings.Join(append(commands, notes...), "\n") + "\n"
+		steps := advice.NextSteps(r, advice.Installation{LocalInstallation: local})
+		got := strings.Join(report.StepLines(steps, 0), "\n")
 
 		if !strings.Contains(got, tc.want) {
 			t.Errorf("%s, %s: want %q in:\n%s", tc.rootDir, tc.clientURL, tc.want, got)
 		}
-		if strings.Contains(got, "etcdutl") == strings.Contains(got, "its own restore") {
+		if strings.Contains(got, "etcdutl") == local.ManagesEtcd() {
 			t.Errorf("%s: want either etcdutl or the distribution's own procedure:\n%s", tc.rootDir, got)
 		}
-		usesLocalDataDir := strings.Contains(tc.want, "--data-dir /")
-		if strings.Contains(got, "the other hosts use the same paths") != usesLocalDataDir {
+		usesLocalDataDir := strings.Contains(tc.want, "-dir /")
+		if strings.Contains(got, "there too") != usesLocalDataDir {
 			t.Errorf("%s: want a reminder to check the directories of other hosts: %v\n%s",
 				tc.rootDir, usesLocalDataDir, got)
 		}

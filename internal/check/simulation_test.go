@@ -562,8 +562,9 @@ func TestCheck_CrashesAtMostOneMember(t *testing.T) {
 				if got.Cause != report.CauseMemberLost {
 					t.Errorf("got the cause %q, want %q", got.Cause, report.CauseMemberLost)
 				}
-				if got.NextCommand != "parallax runbook member-lost" {
-					t.Errorf("the report suggests %q, which could crash another member", got.NextCommand)
+				if got.NextSteps[0].Command != "parallax runbook member-lost" ||
+					reporttest.Commands(got, "--read-keys") != nil {
+					t.Errorf("the report suggests %q, which could crash another member", got.NextSteps)
 				}
 				for _, m := range sim.Members()[1:] {
 					if !m.IsRunning() {

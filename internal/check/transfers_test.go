@@ -2,6 +2,7 @@ package check
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -49,8 +50,13 @@ func TestCheck_SuggestsKeepAfterSnapshotTransferWithinMajority(t *testing.T) {
 				if got.HasNotice(report.CodeSnapshotTransfer) != tc.wantWarning {
 					t.Errorf("warnings = %v, want snapshot_transfer: %v", got.Warnings, tc.wantWarning)
 				}
-				if strings.Contains(got.NextCommand, "--keep") {
-					t.Errorf("next command = %q, want --keep to be left to the operator", got.NextCommand)
+				isChoice := func(s report.Step) bool {
+					return strings.HasPrefix(s.Text, "If A and B are right") &&
+						strings.Contains(s.Command, "--keep=A,B")
+				}
+				hasKeep := reporttest.Commands(got, "--keep") != nil
+				if hasKeep != tc.wantWarning || hasKeep != slices.ContainsFunc(got.NextSteps, isChoice) {
+					t.Errorf("steps = %q, want --keep only as one side of a choice", got.NextSteps)
 				}
 			})
 		})

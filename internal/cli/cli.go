@@ -55,7 +55,7 @@ func ExitErrorFor(r *report.Report, writeErr error) error {
 	switch {
 	case writeErr != nil:
 		return ExitError{Code: ExitInconclusive, Err: fmt.Errorf("failed to write the report: %w", writeErr)}
-	case r.Status == report.StatusConsistent:
+	case r.Status.IsPass():
 		return nil
 	case r.Status == report.StatusDivergent || r.Status == report.StatusDamaged:
 		return ExitError{Code: ExitDivergent}

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"golang.org/x/time/rate"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -121,13 +122,17 @@ func (d Download) stream(ctx context.Context, read func(io.Reader) error) error 
 		return err
 	case streamCtx.Err() != nil || s.Code() == codes.DeadlineExceeded:
 		return ErrTooSlow
-	case s.Code() == codes.PermissionDenied:
-		return ErrPermission
-	case cluster.IsAuthError(err):
-		return fmt.Errorf("%w, and Parallax is not logged in; check --user and its password", ErrPermission)
+	case cluster.IsAuthError(err), isUnknownUser(s):
+		return fmt.Errorf("%w; set --user to one", ErrPermission)
 	default:
 		return errors.New("its snapshot failed: " + s.Message())
 	}
+}
+
+// isUnknownUser reports whether etcd has no user with the common name of the client
+// certificate. Before 3.6, its Maintenance service does not convert that error.
+func isUnknownUser(s *status.Status) bool {
+	return s.Message() == rpctypes.ErrUserNotFound.Error() || s.Message() == "auth: user not found"
 }
 
 // A snapshotReader adapts a Snapshot stream to [io.Reader].

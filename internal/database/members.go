@@ -103,6 +103,18 @@ func (db *DB) listedMembers() map[quorum.MemberID]member {
 	return listed
 }
 
+// MemberList returns the members that db lists, ordered by ID.
+func (db *DB) MemberList() (list []*pb.Member) {
+	listed := db.listedMembers()
+	for _, id := range slices.Sorted(maps.Keys(listed)) {
+		m := listed[id]
+		list = append(list, &pb.Member{
+			ID: uint64(id), Name: m.Name, PeerURLs: m.PeerURLs, ClientURLs: m.ClientURLs, IsLearner: m.IsLearner,
+		})
+	}
+	return list
+}
+
 // ID returns the ID of the member, or zero for a file.
 func (m MemberLists) ID() quorum.MemberID { return quorum.MemberID(m.Status.GetHeader().GetMemberId()) }
 

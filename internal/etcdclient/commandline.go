@@ -45,6 +45,23 @@ func (t *Target) PortableCommandLine(urls []string, subcommand string, omitFlags
 	return command + " --endpoints=" + escape.ShellWord(strings.Join(urls, ","))
 }
 
+// DetectedFlags returns the flags that replace the detection of etcd, each after a space,
+// or "" if nothing was detected. urls takes the place of the detected endpoints.
+func (t *Target) DetectedFlags(urls ...string) string {
+	if !t.IsDetected() {
+		return ""
+	}
+	flags := " --endpoints=" + escape.ShellWord(strings.Join(urls, ","))
+	for _, flag := range []struct{ name, path string }{
+		{"cacert", t.TLSOptions.CACert}, {"cert", t.TLSOptions.Cert}, {"key", t.TLSOptions.Key},
+	} {
+		if flag.path != "" {
+			flags += " --" + flag.name + "=" + escape.ShellWord(flag.path)
+		}
+	}
+	return flags
+}
+
 func (t *Target) formatCommandLine(includeFlag func(*pflag.Flag) bool, subcommand string, omitFlags ...string) string {
 	words := []string{"parallax", subcommand}
 	resolved := t.settings.ConnectionFlags()

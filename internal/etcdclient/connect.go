@@ -65,20 +65,25 @@ type Cluster struct {
 // Connect discovers the members, and then waits up to t.WaitTimeout for all of
 // them to be reachable and caught up. Reaching that timeout is not an error;
 // see [Cluster.CaughtUp]. Connect prints to progress which etcd installation
-// was detected, if any, and which members it is waiting for.
+// was detected, if any, and which members it is waiting for. If the cluster rejects
+// the credentials, the error wraps a [cluster.LoginError].
 func (t *Target) Connect(ctx context.Context, progress *cli.Progress) (*Cluster, error) {
 	c, err := t.startTracker(ctx, progress)
 	if err != nil {
 		return nil, err
 	}
-	if err := c.discoverMembers(ctx, progress); err != nil {
+	err = c.discoverMembers(ctx, progress)
+	if err == nil {
+		c.waitForMembers(ctx, progress)
+		c.LogIn(ctx)
+	}
+	if err := cmp.Or(c.LoginFailure(), err); err != nil {
 		c.Close()
 		if ctx.Err() != nil {
 			err = errors.New("interrupted before the etcd members could be discovered")
 		}
 		return nil, cli.ExitError{Code: cli.ExitInconclusive, Err: err}
 	}
-	c.waitForMembers(ctx, progress)
 	return c, nil
 }
 
@@ -371,28 +376,26 @@ func MemberNames(view *cluster.View, ids []quorum.MemberID) []string {
 }
 
 // LocalInstallation returns how etcd was installed, as far as that can be
-// determined from this host.
+// determined from this host. members may be nil if the cluster is down.
 //
 // Parallax cannot run on a Talos node, so Talos is instead recognized by the
 // client certificate in use: the admin.crt that Talos issues for itself.
-func (c *Cluster) LocalInstallation() config.LocalInstallation {
-	pair, err := tls.LoadX509KeyPair(c.TLSOptions.Cert, c.TLSOptions.Key)
+func (t *Target) LocalInstallation(members []*pb.Member) config.LocalInstallation {
+	pair, err := tls.LoadX509KeyPair(t.TLSOptions.Cert, t.TLSOptions.Key)
 	if err == nil && pair.Leaf.Subject.CommonName == "talos" {
 		return config.LocalInstallation{Installer: config.InstallerTalos, DataDir: "/var/lib/etcd"}
 	}
-	return config.DetectLocalInstallation(c.RootDir, c.knownURLs())
+	urls := t.SeedURLs()
+	for _, member := range members {
+		urls = slices.Concat(urls, member.GetClientURLs(), member.GetPeerURLs())
+	}
+	return config.DetectLocalInstallation(t.RootDir, urls)
 }
 
-// knownURLs returns the configured endpoints, and the client and peer URLs of
-// all members.
-func (c *Cluster) knownURLs() []string {
-	var urls []string
-	for _, e := range c.Endpoints() {
-		urls = append(urls, e.String())
-	}
-	for _, member := range c.View().MemberList() {
-		urls = append(urls, member.GetClientURLs()...)
-		urls = append(urls, member.GetPeerURLs()...)
+// SeedURLs returns t.Seeds as strings.
+func (t *Target) SeedURLs() (urls []string) {
+	for _, seed := range t.Seeds {
+		urls = append(urls, seed.String())
 	}
 	return urls
 }

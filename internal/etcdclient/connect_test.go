@@ -12,7 +12,6 @@ import (
 
 	"github.com/spf13/pflag"
 
-	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdtest"
@@ -114,6 +113,20 @@ func TestConnect_AuthenticatesWithPasswordFile(t *testing.T) {
 	})
 }
 
+// A member whose users differ must not keep the others from being compared.
+func TestConnect_ToleratesLoginThatOneMemberRejects(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 3, 5)
+		for i, password := range []string{"right", "other", "right"} {
+			c.Members[i].Update(func(m *etcdtest.Member) { m.User, m.Password = "root", password })
+		}
+		if _, err := connectWithFlags(t, "--endpoints", strings.Join(c.URLs(), ","), "--user=root:right"); err != nil {
+			t.Error(err)
+		}
+	})
+}
+
 func TestConnect_StopsWhenCanceled(t *testing.T) {
 	t.Parallel()
 	l, err := net.Listen("tcp", "127.0.0.1:0") // never responds
@@ -146,10 +159,9 @@ func TestLocalInstallation_DetectsTalosByClientCertificate(t *testing.T) {
 	ca := testutil.NewCA(t.TempDir())
 	for name, want := range map[string]string{"talos": config.InstallerTalos, "root": ""} {
 		pair := ca.Issue(name, testutil.WithCommonName(name))
-		tracker := cluster.NewTracker(cluster.Config{})
-		c := Cluster{Tracker: tracker, Target: &Target{System: System{RootDir: t.TempDir()}}}
+		c := Target{System: System{RootDir: t.TempDir()}}
 		c.TLSOptions.Cert, c.TLSOptions.Key = pair.CertFile, pair.KeyFile
-		if got := c.LocalInstallation(); got.Installer != want || got.ManagesEtcd() != (want != "") {
+		if got := c.LocalInstallation(nil); got.Installer != want || got.ManagesEtcd() != (want != "") {
 			t.Errorf("%s: %+v", name, got)
 		}
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/config/tlsreload"
 	"github.com/etcd-parallax/parallax/internal/escape"
+	"github.com/etcd-parallax/parallax/internal/report"
 )
 
 // discoveryError returns an error that explains, for each endpoint, why it did
@@ -30,15 +31,8 @@ func (c *Cluster) discoveryError() error {
 	}
 
 	if c.IsDetected() {
-		flags := "--endpoints=URL"
-		for _, flag := range [][2]string{
-			{"cacert", c.TLSOptions.CACert}, {"cert", c.TLSOptions.Cert}, {"key", c.TLSOptions.Key},
-		} {
-			if flag[1] != "" {
-				flags += " --" + flag[0] + "=" + escape.ShellWord(flag[1])
-			}
-		}
-		reasons = append(reasons, "if this host's member is down, add "+flags+" with the client URL of another")
+		reasons = append(reasons,
+			"if this host's member is down, add"+c.DetectedFlags("URL")+" with the client URL of another")
 	}
 	return errors.New(strings.Join(reasons, "\n  "))
 }
@@ -96,4 +90,12 @@ func (t *Target) explainRejectedCert(tlsAlert string) string {
 		return "it is not signed by a CA that the member trusts"
 	}
 	return tlsAlert
+}
+
+// FailureCode classifies an error of [Target.Connect].
+func FailureCode(err error) report.NoticeCode {
+	if _, ok := errors.AsType[cluster.LoginError](err); ok {
+		return report.CodeLoginFailed
+	}
+	return report.CodeConnectionFailed
 }

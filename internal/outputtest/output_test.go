@@ -110,7 +110,10 @@ var masks = []mask{
 
 	// The time of the run, which also appears in generated names.
 	{regexp.MustCompile(`("time": ")[0-9T:.+-]+Z?`), "${1}TIME"},
-	{regexp.MustCompile(`(restored)-\d{8}-\d+`), "$1-TIME"},
+	{regexp.MustCompile(`(restored?)-\d{8}-\d+`), "$1-TIME"},
+
+	// The address of a fake member.
+	{regexp.MustCompile(`127\.[0-9.]+:\d+`), "ADDRESS"},
 
 	// The size of a snapshot file depends on the page size of the machine.
 	{regexp.MustCompile(`\(\d+ KiB\)`), "(SIZE)"},

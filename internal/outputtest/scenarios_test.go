@@ -95,6 +95,17 @@ var scenarios = []scenario{
 		c.injectFault(faultDifferentValue, "m4")
 		c.stopMember("m5")
 	}},
+	{name: "independent-majority", setUp: func(t *testing.T, f *fixture) {
+		good := etcdtest.ServeRecords(11, 0, etcdtest.BaseRecords()...)
+		c := etcdtest.Start(t, 3, 11)
+		for _, m := range c.Members {
+			m.Update(good)
+			m.Update(func(m *etcdtest.Member) { m.PeerURLs = []string{"http://host" + m.ID.String()} })
+		}
+		c.Members[0].Update(etcdtest.ServeRecords(11, 0, recordsWithDifferentValue()...))
+		f.system.Dial = etcdtest.Dial
+		f.args = append(f.args, "--endpoints="+c.URLs()[0])
+	}},
 	{name: "file-intact", hasFiles: true, setUp: func(t *testing.T, f *fixture) {
 		f.addSnapshotFile(t, "backup.db", etcdtest.BaseRecords())
 	}},
@@ -115,6 +126,11 @@ var scenarios = []scenario{
 	{name: "file-differs-from-cluster", hasFiles: true, setUp: func(t *testing.T, f *fixture) {
 		f.addSnapshotFile(t, "backup.db", recordsWithDifferentValue())
 		f.simulateCluster(t, 3)
+	}},
+	{name: "file-restore-commands", hasFiles: true, setUp: func(t *testing.T, f *fixture) {
+		f.addSnapshotFile(t, "backup.db", etcdtest.BaseRecords())
+		f.simulateEmptyCluster(t, 3).put("/new", "written after the data was lost")
+		f.args = append(f.args, "--restore-commands")
 	}},
 	{name: "file-and-divergent-cluster", hasFiles: true, setUp: func(t *testing.T, f *fixture) {
 		f.addSnapshotFile(t, "backup.db", etcdtest.BaseRecords())

@@ -55,9 +55,8 @@ func (r *repair) warnAboutMinor(result check.Comparison) {
 }
 
 func (r *repair) printExamples(result *report.Report) {
-	const maxLines = 4
-	lines := result.DifferenceLines(false)
-	for _, line := range lines[:min(len(lines), maxLines)] {
+	const maxExamples = 3
+	for _, line := range result.ExampleLines(maxExamples) {
 		r.printf("  %s\n", line)
 	}
 }

@@ -3,6 +3,7 @@ package repair
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 	"time"
@@ -12,6 +13,9 @@ import (
 	"github.com/etcd-parallax/parallax/internal/database"
 	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/repair/host"
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/report/advice"
+	"github.com/etcd-parallax/parallax/internal/report/status"
 )
 
 // identify returns the member that the command refers to. If that member has
@@ -76,6 +80,10 @@ func (r *repair) decide(ctx context.Context, target member, local host.State) (*
 		MemberID: target.id, Name: target.String(), PeerURLs: target.peerURLs,
 	}
 
+	if installed := r.LocalInstallation(r.client.View().MemberList()); r.Manual && installed.ManagesEtcd() {
+		d.Installer = installed.Installer
+		d.DataDir = installed.DataDir
+	}
 	// The data has already been moved if an earlier decision was lost.
 	d.DataID = cmp.Or(local.MemberID, local.OldMemberID)
 
@@ -104,13 +112,13 @@ func (r *repair) decide(ctx context.Context, target member, local host.State) (*
 		r.printf("%s does not respond as a member of this cluster (%s).\n", target, cmp.Or(problem, "no response"))
 		r.printf("If only the connection from here is broken, stop now, and correct --endpoints.\n")
 		if doubt, found := check.DoubtMajority(r.client.View(), r.client.SnapshotTransfers(ctx), keep.ids()); found {
-			r.printf("Warning: %s If %s has failed a corruption check, it may be the only correct member.\n",
-				doubt.Message, target)
+			r.printf("Warning: %s If %s has failed a corruption check, it may be the only correct member. "+
+				"See \"parallax runbook sides\".\n", doubt.Message, target)
 		}
 	}
 	// If the member is down, the others have shown that they are a quorum without it.
-	if !membership.HasConfState && (d.IsDivergent || local.IsRunning || r.acceptsConnections(ctx, target)) {
-		if err := r.requireVotesConfirmed(membership, keep); err != nil {
+	if d.IsDivergent || local.IsRunning || r.acceptsConnections(ctx, target) {
+		if err := r.requireVotesConfirmed(membership, target, keep); err != nil {
 			return nil, err
 		}
 	}
@@ -133,32 +141,42 @@ func (r *repair) decide(ctx context.Context, target member, local host.State) (*
 // this.
 func (r *repair) checkMembership(ctx context.Context, target member, keep memberList) (check.Membership, error) {
 	membership, err := check.ReadMembership(ctx, r.client, keep.ids(), r.MaxMemoryBytes, r.progress)
+	if errors.Is(err, database.ErrPermission) {
+		return membership, refuse("repair", "%v. Nothing was changed. Run: %s --user=root",
+			err, r.CommandLine("repair remove", "user", "password-file", "yes"))
+	}
 	if err != nil {
 		return membership, refuse("unverified", "raft's configuration could not be read. %v", err)
 	}
-	obstacles := membership.Obstacles(target.id)
-	if len(obstacles.Faults) == 0 {
-		return membership, nil
+	if membership.Describe(target.id).BlocksRepair {
+		return membership, r.refuseMemberList(membership, target, "a repair is not safe with this member list")
 	}
-	lines := []string{"a repair is not safe with this member list"}
-	for _, n := range obstacles.Notices("The list") {
+	return membership, nil
+}
+
+// refuseMemberList returns a refusal with the obstacles, and the steps that a check prints.
+func (r *repair) refuseMemberList(membership check.Membership, target member, reason string) error {
+	found := &report.Report{
+		Members:    status.Members(r.client.Tracker),
+		MemberList: membership.Describe(target.id),
+		Damage:     membership.Obstacles(target.id).Notices("The list"),
+	}
+	lines := []string{escape.Text(reason)}
+	for _, n := range found.Damage {
 		lines = append(lines, n.Message)
 	}
-	for _, line := range obstacles.Advice(r.client) {
-		lines = append(lines, escape.Text(line))
-	}
-	return membership, refusal{"membership", strings.Join(lines, "\n")}
+	steps := advice.MemberListSteps(found, advice.Installation{Etcdctl: r.EtcdctlCommandLine})
+	return refusal{"membership", strings.Join(append(lines, report.StepLines(steps, 0)...), "\n")}
 }
 
 // requireVotesConfirmed handles a database without raft's configuration.
-func (r *repair) requireVotesConfirmed(membership check.Membership, keep memberList) error {
-	const unknown = "the database lacks raft's configuration, so it is unknown whether %s really have votes. "
-	switch {
-	case membership.ClusterVersion >= "3.5":
-		return refuse("membership", unknown+"Make etcd store it, and try again. This command changes nothing else: %s",
-			keep, check.StoreConfStateCommand(r.client, keep[0].id))
-	case len(r.Keep) == 0:
-		return refuse("membership", unknown+"Confirm that in etcd's log, and name them in --keep", keep)
+func (r *repair) requireVotesConfirmed(membership check.Membership, target member, keep memberList) error {
+	unknown := fmt.Sprintf("the database lacks raft's configuration, so it is unknown whether %s really have votes", keep)
+	switch obstacle := advice.VoteObstacle(*membership.Describe(target.id)); {
+	case obstacle == advice.VotesNotStored:
+		return r.refuseMemberList(membership, target, unknown)
+	case obstacle == advice.VotesUnknown && len(r.Keep) == 0:
+		return refuse("membership", "%s. Confirm that in etcd's log, and name them in --keep", unknown)
 	}
 	return nil
 }
@@ -168,13 +186,14 @@ func (r *repair) requireVotesConfirmed(membership check.Membership, keep memberL
 func (r *repair) candidatesToKeep(target member) (memberList, error) {
 	others := r.members.voters().filter(func(m member) bool { return m.id != target.id })
 	keep := others.filter(func(m member) bool { return m.inSync })
+	obstacle := advice.QuorumObstacle(len(r.members.voters()), len(others), len(keep))
 	switch leader := r.members.withID(r.members.leader()); {
-	case len(others) == 0:
+	case obstacle == advice.OnlyVoter:
 		return nil, refuse("foreign-cluster", "%s is the only voter of its cluster. If it has split off from "+
 			"another, pass that cluster's members with --endpoints", target)
-	case !others.isMajorityOf(r.members):
+	case obstacle == advice.TooFewVoters:
 		return nil, refuse("quorum-lost", "the cluster would have no quorum without %s", target)
-	case !keep.isMajorityOf(r.members):
+	case obstacle == advice.VoterDown:
 		down := others.filter(func(m member) bool { return !m.inSync })
 		return nil, refuse("member-down", "without %s, a majority needs %s, which Parallax cannot use. Do not start a "+
 			"member that is down until you have copied its data and stopped the divergent member, which could "+

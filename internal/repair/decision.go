@@ -36,12 +36,20 @@ type decision struct {
 	IsDivergent bool            `json:"divergent"`
 	// LacksVote is true if the member is listed as a voter, but raft treats it as a learner.
 	LacksVote bool `json:"lacks_vote,omitzero"`
+	// Installer is empty unless a Kubernetes distribution adds and promotes the new member.
+	// DataDir is then etcd's data directory, if that is known.
+	Installer string `json:"installer,omitempty"`
+	DataDir   string `json:"data_dir,omitempty"`
 
 	// NumVoters is the number of voters that the repair restores.
 	NumVoters int `json:"voters"`
 	// Keep lists the members to keep, and Endpoints has their client URLs.
 	Keep      []quorum.MemberID `json:"keep"`
 	Endpoints []string          `json:"endpoints"`
+}
+
+func (d *decision) rancherServer() (config.RancherServer, bool) {
+	return config.LocalInstallation{Installer: d.Installer}.RancherServer()
 }
 
 // openDir creates r.Dir, and locks it against other commands. A dry run does

@@ -51,6 +51,9 @@ func (o operator) Inspect(context.Context) (host.State, error) {
 // something restarts it while it is still a voter.
 func (o operator) Stop(ctx context.Context, _ []string) error {
 	o.printf("ACTION: Stop etcd on %s, and keep it from restarting. Leave its data in place.\n", o.decision.Name)
+	if server, ok := o.decision.rancherServer(); ok {
+		o.printf("  %s\n", server.StopCommand)
+	}
 	target := o.occupant()
 	var err error
 	isDone := poll(ctx, o.Timeout, func() bool {
@@ -93,13 +96,19 @@ func (o operator) Join(_ context.Context, id quorum.MemberID, initialCluster str
 	default:
 		o.printf("ACTION: Move the old data and WAL directories of %s aside, and start etcd with these settings:\n",
 			d.Name)
-		for _, flag := range []string{
-			"--name=" + d.Name,
-			"--initial-advertise-peer-urls=" + strings.Join(d.PeerURLs, ","),
-			"--initial-cluster=" + initialCluster,
-			"--initial-cluster-state=existing",
-		} {
-			o.printf("  %s\n", flag)
+		settings := []struct{ flag, variable, value string }{
+			{"--name", "ETCD_NAME", d.Name},
+			{"--initial-advertise-peer-urls", "ETCD_INITIAL_ADVERTISE_PEER_URLS", strings.Join(d.PeerURLs, ",")},
+			{"--initial-cluster", "ETCD_INITIAL_CLUSTER", initialCluster},
+			{"--initial-cluster-state", "ETCD_INITIAL_CLUSTER_STATE", "existing"},
+		}
+		for _, s := range settings {
+			o.printf("  %s=%s\n", s.flag, s.value)
+		}
+		o.printf("If etcd has a configuration file, change that instead. If variables configure it, set these, " +
+			"because it refuses a flag whose variable is set:\n")
+		for _, s := range settings {
+			o.printf("  %s=%s\n", s.variable, s.value)
 		}
 	}
 	return nil
@@ -108,6 +117,9 @@ func (o operator) Join(_ context.Context, id quorum.MemberID, initialCluster str
 func (o operator) Resume(context.Context, quorum.MemberID, bool) error {
 	o.printf("ACTION: Start etcd on %s with its old data, and never without it. You may have to disable its initial "+
 		"corruption check.\n", o.decision.Name)
+	if server, ok := o.decision.rancherServer(); ok {
+		o.printf("  %s\n", server.StartCommand)
+	}
 	return nil
 }
 

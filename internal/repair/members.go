@@ -142,6 +142,9 @@ func (r *repair) connect(ctx context.Context, wait time.Duration) (*etcdclient.C
 		}
 	}
 	client, err := target.Connect(ctx, cli.NewProgress(io.Discard))
+	if isLoginFailure(err) {
+		return nil, err
+	}
 	if err != nil {
 		return nil, refuse("quorum-lost", "no member responds: %s", strings.Join(strings.Fields(err.Error()), " "))
 	}
@@ -152,6 +155,8 @@ func (r *repair) connect(ctx context.Context, wait time.Duration) (*etcdclient.C
 	}
 	return client, nil
 }
+
+func isLoginFailure(err error) bool { return etcdclient.FailureCode(err) == report.CodeLoginFailed }
 
 func (r *repair) disconnect() {
 	if r.client != nil {
@@ -243,7 +248,7 @@ func (r *repair) observeUntil(ctx context.Context, check func() error) (err erro
 		case check != nil:
 			err = check()
 		}
-		return err == nil
+		return err == nil || isLoginFailure(err)
 	})
 	return err
 }

@@ -5,14 +5,17 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"regexp"
+	"path/filepath"
 	"slices"
 	"strings"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/repair/internal/etcdadmin"
+	"github.com/etcd-parallax/parallax/internal/report/advice"
 )
 
 // Rejoin adds the member that [Remove] has removed, and ends the repair. The
@@ -44,6 +47,8 @@ func (r *repair) rejoin(ctx context.Context) error {
 
 	returns := occupant.isListed() || !r.hasAllVoters()
 	joins := returns && !occupant.isVoter()
+	installerJoins := joins && r.decision.Installer != ""
+	repairJoins := joins && !installerJoins
 
 	startTitle := "Start " + name + " without its old data"
 	if r.Manual {
@@ -56,9 +61,10 @@ func (r *repair) rejoin(ctx context.Context) error {
 	phases := r.announce([]phase{
 		stopAPIServer,
 		{"Compare all keys on the voters, and disarm obsolete alarms", true, r.prepareCluster},
-		{"Add " + name + " as a learner", joins && !occupant.isListed(), r.addLearner},
-		{startTitle, joins, r.startLearner},
-		{"Compare all keys again, and promote " + name, joins, r.promote},
+		{"Add " + name + " as a learner", repairJoins && !occupant.isListed(), r.addLearner},
+		{startTitle, repairJoins, r.startLearner},
+		{"Compare all keys again, and promote " + name, repairJoins, r.promote},
+		{"Wait for you to join " + name + " again, and compare all keys", installerJoins, r.awaitInstaller},
 		{"Restore etcd's original configuration", returns && !r.Manual, r.restoreConfig},
 		startAPIServer,
 	})
@@ -150,16 +156,37 @@ func (r *repair) startLearner(ctx context.Context) error {
 	return r.awaitMember(ctx, id, func(m member) bool { return m.responds() && m.leader != 0 })
 }
 
+// awaitInstaller waits until the installer has added and promoted a member at the old
+// address, where it may have a new name. That member votes before it has been compared.
+func (r *repair) awaitInstaller(ctx context.Context) error {
+	d := r.decision
+	switch server, isRancher := d.rancherServer(); {
+	case r.occupant().isListed():
+	case isRancher && d.DataDir != "":
+		r.printf("ACTION: On the host of %s, make sure that %s has \"token:\", and \"server:\" with the URL of "+
+			"ANOTHER server. Otherwise, it starts a new, empty cluster. Then run:\n", d.Name, server.ConfigFile)
+		oldDir := filepath.Clean(d.DataDir) + "." + time.Now().UTC().Format(fileTimeLayout)
+		r.printf("  mv %s %s\n  %s\n", escape.ShellWord(d.DataDir), escape.ShellWord(oldDir), server.StartCommand)
+	default:
+		r.printf("ACTION: Join %s again without its old data, with the procedure of %s.\n", d.Name, d.Installer)
+	}
+	hasJoined := poll(ctx, r.Timeout, func() bool {
+		r.progress.Update("waiting for " + d.Installer + " to add and promote the member")
+		return r.observe(ctx) == nil && (r.occupant().inSync || (!r.occupant().isListed() && r.hasAllVoters()))
+	})
+	if !hasJoined {
+		return refuse("repair-manual", "%s has not joined within %v. If it has started a cluster of its own, stop it. "+
+			"Then run this command again", d.Name, r.Timeout)
+	}
+	return r.verifyAll(ctx, 0)
+}
+
 func (r *repair) awaitMember(ctx context.Context, id quorum.MemberID, isReady func(member) bool) error {
 	return r.machine.AwaitStart(ctx, id, func() bool {
 		r.progress.Update("waiting for " + r.decision.Name + " to respond")
 		return r.observe(ctx) == nil && isReady(r.members.withID(id))
 	})
 }
-
-// plainWord matches names and URLs that need no quoting in a unit or a manifest.
-// Member names are arbitrary text.
-var plainWord = regexp.MustCompile(`^[][A-Za-z0-9._:/@-]+$`)
 
 // initialCluster returns the value of --initial-cluster with which the member of
 // d joins the others.
@@ -168,12 +195,12 @@ func initialCluster(others memberList, d *decision) (string, error) {
 	for i, m := range append(memberList{{name: d.Name, peerURLs: d.PeerURLs}}, others...) {
 		// etcd finds itself by name, but the others only by their URLs.
 		name := m.name
-		if i > 0 && (!plainWord.MatchString(name) || slices.Contains(names, name)) {
+		if i > 0 && (!advice.IsPlain(name) || slices.Contains(names, name)) {
 			name = m.id.String()
 		}
 		names = append(names, name)
 		for _, url := range m.peerURLs {
-			if !plainWord.MatchString(name + url) {
+			if !advice.IsPlain(name + url) {
 				return "", refuse("replace", "the name or peer URL of %s contains special characters", m)
 			}
 			entries = append(entries, name+"="+url)
@@ -191,6 +218,9 @@ func (r *repair) promote(ctx context.Context) error {
 	// etcd would also promote a learner that has stopped since it caught up.
 	if !r.members.withID(id).responds() {
 		return errors.New("the learner has stopped responding")
+	}
+	if r.members.withID(id).isVoter() {
+		return nil // something else has promoted it
 	}
 	if err := r.change(func(admin *etcdadmin.Client) error { return admin.Promote(ctx, id) }); err != nil {
 		return fmt.Errorf("failed to promote the learner: %w", err)

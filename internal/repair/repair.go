@@ -112,6 +112,16 @@ func (o *Options) execute(
 	return exitError(ctx, command(r, ctx))
 }
 
+// CanControlEtcd reports whether the members can be repaired without --manual, assuming that
+// they are set up like the one on this host. It is false if this host has none.
+func CanControlEtcd(ctx context.Context, client *etcdclient.Cluster) bool {
+	local, err := (&host.Host{OS: host.LocalOS{RootDir: client.RootDir}}).Inspect(ctx)
+	if client.LocalInstallation(client.View().MemberList()).Installer == "kubeadm" {
+		return !errors.Is(err, host.ErrUnsupported) // other errors concern only this host or user
+	}
+	return err == nil && local.ClusterID == client.View().ClusterID
+}
+
 func (o *Options) validate() error {
 	switch {
 	case o.Manual && o.Member == "":
@@ -147,6 +157,8 @@ func exitError(ctx context.Context, err error) error {
 	case ctx.Err() != nil:
 		err = errors.New("interrupted; run the command again to continue")
 	case isRefusal:
+	case isLoginFailure(err):
+		err = fmt.Errorf("%w\nCorrect --user and its password, and run the command again", err)
 	case errors.Is(err, host.ErrUnsupported):
 		err = refuse("repair-manual", "%v. Run the command on the member's host, or stop and start etcd yourself "+
 			"with --manual, which takes the member's name in --member and its data directory in --data-dir", err)
@@ -204,6 +216,10 @@ func (r *repair) commandLine(name string) string {
 		return r.CommandLine("repair remove", "dry-run", "yes")
 	}
 	command := r.CommandLine("repair "+name, "data-dir", "dry-run", "keep", "peer-urls", "yes")
+	if r.decision != nil && r.decision.Installer != "" {
+		// The configuration that names the certificates is moved aside with the data.
+		command += r.DetectedFlags(r.decision.Endpoints...)
+	}
 	runs34 := func(m *cluster.Member) bool { return strings.HasPrefix(m.LastProbe().Status.GetVersion(), "3.4.") }
 	if name == "rejoin" && !r.ReadKeys && r.client != nil && slices.ContainsFunc(r.client.View().Members, runs34) {
 		command += " --read-keys" // a learner of etcd 3.4 serves no snapshot

@@ -125,6 +125,9 @@ func describeGap(c check.Comparison, required memberList) string {
 	for _, reason := range c.InconclusiveReasons {
 		concernsOnlyOthers := len(reason.MemberIDs) > 0 && !slices.ContainsFunc(reason.MemberIDs, isRequired)
 		if !concernsOnlyOthers && !slices.Contains(harmlessReasons, reason.Code) {
+			if reason.Code == report.CodeSnapshotTooLarge {
+				return reason.Message + " With --read-keys, the comparison needs no snapshot."
+			}
 			return reason.Message
 		}
 	}

@@ -5,8 +5,9 @@ package report
 type ClientStatus struct {
 	// HasServed is true once a member has responded to a client of this process.
 	HasServed bool `json:"has_served"`
-	// IsRefusing is true if a client was refused in the last five minutes, and none has
-	// been served since.
+	// HasRecentRefusal is true if a client was refused in the last five minutes.
+	HasRecentRefusal bool `json:"has_recent_refusal"`
+	// IsRefusing is true if, in addition, none has been served since.
 	IsRefusing bool `json:"refusing"`
 	// DrainsDivergent is false if the proxy is configured to leave its clients on a
 	// divergent member.

@@ -19,9 +19,6 @@ type MonitoringStatus struct {
 	Clients *ClientStatus `json:"clients,omitempty"`
 	// Traffic counts client requests since the instance started.
 	Traffic TrafficCounts `json:"traffic"`
-	// NextStep says what the operator should do, and introduces next_command if
-	// there is one. Its wording may change between releases.
-	NextStep string `json:"next_step"`
 }
 
 // An Instance identifies a running "parallax serve". If several are configured

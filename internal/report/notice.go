@@ -40,6 +40,8 @@ type NoticeCode string
 const (
 	// CodeAlarmActive means that etcd has raised a NOSPACE or CORRUPT alarm.
 	CodeAlarmActive NoticeCode = "alarm_active"
+	// CodeNearQuota means that a member's database has more than 90% of its maximum size.
+	CodeNearQuota NoticeCode = "near_quota"
 	// CodeNoQuorum means that the cluster has no leader, or that fewer than a
 	// majority of its voting members responded.
 	CodeNoQuorum NoticeCode = "no_quorum"
@@ -76,9 +78,15 @@ const (
 
 // These codes explain why members could not be compared.
 const (
-	// CodeConnectionFailed means that no endpoint returned a member list, or no
-	// instance responded to "parallax status".
+	// CodeConnectionFailed means that no endpoint returned a member list.
 	CodeConnectionFailed NoticeCode = "connection_failed"
+	// CodeLoginFailed means that etcd rejected the user name or the password, or requires them.
+	CodeLoginFailed NoticeCode = "login_failed"
+	// CodePermissionDenied means that the etcd user may not take a snapshot, or read all keys.
+	CodePermissionDenied NoticeCode = "permission_denied"
+	// CodeSnapshotTooLarge means that a member's snapshot needs more memory, time or quota
+	// than there is.
+	CodeSnapshotTooLarge NoticeCode = "snapshot_too_large"
 	// CodeEndpointUnusable means that a configured endpoint does not respond, or
 	// is not a member of the cluster.
 	CodeEndpointUnusable NoticeCode = "endpoint_unusable"
@@ -121,6 +129,8 @@ const (
 
 // These codes describe the state of "parallax serve".
 const (
+	// CodeNoInstance means that no instance responded to "parallax status".
+	CodeNoInstance NoticeCode = "no_instance"
 	// CodeChecksPaused means that an operator has paused the consistency checks.
 	CodeChecksPaused NoticeCode = "checks_paused"
 	// CodeChecksDisabled means that Parallax runs with --shadow=false.
@@ -155,9 +165,12 @@ const (
 	// CodeDurabilityViolated means that the cluster may have lost committed writes, for
 	// example because it was restored from a backup.
 	CodeDurabilityViolated NoticeCode = "durability_violated"
-	// CodeGuaranteeViolated means that a linearizable read returned stale data, or
-	// a watch missed events or received them out of order.
-	CodeGuaranteeViolated NoticeCode = "guarantee_violated"
+	// CodeStaleRead means that a linearizable read returned stale data.
+	CodeStaleRead NoticeCode = "stale_read"
+	// CodeWatchOutOfOrder means that a watch received responses out of order.
+	CodeWatchOutOfOrder NoticeCode = "watch_out_of_order"
+	// CodeWatchEventMissed means that a watch missed an event.
+	CodeWatchEventMissed NoticeCode = "watch_event_missed"
 )
 
 // isUrgent reports whether the condition affects the whole cluster even if its
@@ -211,6 +224,6 @@ func (r *Report) alarmNotice(alarm string, memberIDs []string) Notice {
 // OversizedNotice returns the notice for n values that a scan could not read.
 // firstKey must be redacted.
 func OversizedNotice(n int, firstKey string) Notice {
-	return Noticef(CodeValueTooLarge, `The scan skipped %s, starting with that of %q. "parallax check" compares `+
-		"values of any size, unless --read-keys is set.", Plural(int64(n), "large value"), firstKey)
+	return Noticef(CodeValueTooLarge, "The scan skipped %s, starting with that of %q.",
+		Plural(int64(n), "large value"), firstKey)
 }

@@ -63,8 +63,9 @@ type Report struct {
 	InconclusiveReasons List[Notice] `json:"inconclusive_reasons"`
 	// Warnings lists conditions that need attention but do not affect the status.
 	Warnings List[Notice] `json:"warnings"`
-	// NextCommand is the shell command that the operator should run next, if any.
-	NextCommand string `json:"next_command,omitempty"`
+	// NextSteps lists what the operator should do, in order. In the report of a check or
+	// a status, it is empty only if nothing needs attention.
+	NextSteps List[Step] `json:"next_steps"`
 
 	// Incident describes the incident that "parallax serve" has open.
 	Incident *Incident `json:"incident,omitempty"`
@@ -74,6 +75,9 @@ type Report struct {
 
 	// Scan describes the comparison of keys by a command that runs once.
 	Scan *ScanSummary `json:"scan,omitempty"`
+	// MemberList describes the member lists in the members' databases. It is absent
+	// unless they were read.
+	MemberList *MemberList `json:"member_list,omitempty"`
 	// Snapshots lists the snapshot files that were checked.
 	Snapshots List[Snapshot] `json:"snapshots"`
 	// SnapshotCheck holds further results of "parallax check-snapshot". Other
@@ -86,7 +90,7 @@ type Report struct {
 	// Only commands that compare live members once report it.
 	KnownBugs *KnownBugs `json:"known_bugs,omitempty"`
 	// Cause is the most likely kind of failure, and the topic of "parallax runbook"
-	// that describes it. Only a comparison of live members reports it.
+	// that describes it. A status reports only foreign-cluster.
 	Cause FailureCause `json:"cause,omitempty"`
 
 	// LostKeys is the result of "parallax repair lost-keys". It is absent if the
@@ -215,6 +219,9 @@ const (
 	// StatusConsistent means that everything was compared and no difference was
 	// found.
 	StatusConsistent Status = "consistent"
+	// StatusIntact means that a single file or member is undamaged, and that there was
+	// nothing to compare it with.
+	StatusIntact Status = "intact"
 	// StatusDivergent means that a difference between members or files was confirmed.
 	StatusDivergent Status = "divergent"
 	// StatusDamaged means that a file, a member or the member list is wrong by itself,
@@ -224,6 +231,21 @@ const (
 	// could not be compared.
 	StatusInconclusive Status = "inconclusive"
 )
+
+// IsPass reports whether s is consistent or intact.
+func (s Status) IsPass() bool { return s == StatusConsistent || s == StatusIntact }
+
+// A MemberList describes the member lists that the members store. Notices describe their faults.
+type MemberList struct {
+	// ClusterVersion is the highest cluster version in any database, such as "3.5.0".
+	ClusterVersion string `json:"cluster_version,omitempty"`
+	// HasRaftConfiguration is false if no database shows which members have a vote.
+	HasRaftConfiguration bool `json:"has_raft_configuration"`
+	// HasFaults is true if an entry is wrong or in doubt.
+	HasFaults bool `json:"has_faults"`
+	// BlocksRepair is true if a fault must be corrected before a member is replaced.
+	BlocksRepair bool `json:"blocks_repair"`
+}
 
 // A Cluster identifies an etcd cluster.
 type Cluster struct {
@@ -242,10 +264,15 @@ type Member struct {
 	// Endpoint is the client URL at which Parallax reads the member, if it has
 	// one.
 	Endpoint string `json:"endpoint,omitempty"`
+	// PeerURLs lists the URLs at which the other members reach it.
+	PeerURLs List[string] `json:"peer_urls"`
 	// Role is the member's raft role, if it is known.
 	Role RaftRole `json:"role,omitempty"`
 	// Status is the result for this member.
 	Status MemberStatus `json:"status"`
+	// NeedsRepair is true if a check has found a fault that only a repair or a restore
+	// cures. Without a majority, that is true of all members that differ.
+	NeedsRepair bool `json:"needs_repair,omitempty"`
 	// Version is the member's etcd version, if it is known.
 	Version string `json:"version,omitempty"`
 	// Revision is the revision that the member last reported, if any. Members are

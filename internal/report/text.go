@@ -25,8 +25,6 @@ type TextOptions struct {
 	// Verbose lists every difference in the report, with what each group of
 	// members holds.
 	Verbose bool
-	// Verdict, if set, replaces the status as the first word of the verdict.
-	Verdict string
 	// VerdictFirst prints the verdict and the account of an incident before the members,
 	// and lists differences only if Verbose is set.
 	VerdictFirst bool
@@ -37,31 +35,33 @@ type TextOptions struct {
 	// LinesAfterTables holds lines that are specific to the command. They are
 	// printed after the tables.
 	LinesAfterTables []string
-	// AdviceLines holds lines that tell the operator what to do next. They are
-	// printed directly before the verdict.
-	AdviceLines []string
 }
 
 // WriteText writes r for an operator. Alarms and a lost quorum come first, then
-// the tables of members and differences, the remaining notices and the advice.
-// By default, the last line is the verdict.
+// the tables of members and differences, the remaining notices, the verdict and the
+// next steps.
 func (r *Report) WriteText(w io.Writer, opts TextOptions) error {
 	urgent, notices := r.noticeLines(opts.Color)
-	status := colorize(cmp.Or(opts.Verdict, strings.ToUpper(string(r.Status))), string(r.Status), opts.Color)
+	status := colorize(strings.ToUpper(string(r.Status)), string(r.Status), opts.Color)
 	members, differences := r.memberTable(opts.Color), r.DifferenceLines(opts.Verbose)
-	details, advice := escapeAll(opts.LinesAfterTables), escapeAll(opts.AdviceLines)
+	details := escapeAll(opts.LinesAfterTables)
 	var sections [][]string
 	if opts.VerdictFirst {
 		if !opts.Verbose {
 			differences = nil
 		}
 		sections = slices.Concat([][]string{{r.headline(status)}, urgent}, r.accountSections(opts.Width),
-			[][]string{differences, members, details, notices, advice})
+			[][]string{differences, members, details, notices})
 	} else {
 		verdict := status + ": " + escape.Text(r.Summary) + "."
 		sections = [][]string{
-			urgent, members, r.snapshotTable(opts.Color), differences, details, notices, append(advice, verdict),
+			urgent, members, r.snapshotTable(opts.Color), differences, details, notices, {verdict},
 		}
+	}
+	if len(r.NextSteps) > 0 {
+		sections = append(sections, append([]string{"Next steps"}, StepLines(r.NextSteps, opts.Width)...))
+	} else if r.Monitoring != nil && r.LastIncident == nil {
+		sections = append(sections, []string{"No action is needed."})
 	}
 
 	var paragraphs []string
@@ -189,11 +189,30 @@ func (r *Report) snapshotTable(color bool) []string {
 }
 
 // DifferenceLines returns the table of differences as escaped lines, followed by
-// a line for each kind of difference that it omits. Unless verbose is set, the
+// a summary of those that it omits. Unless verbose is set, the
 // table is short and omits keys that differ only in their revisions.
 func (r *Report) DifferenceLines(verbose bool) []string {
 	listed := r.differencesToList(verbose)
+	lines := append(r.differenceTable(listed, verbose), r.omittedDifferenceLines(listed, verbose)...)
+	if verbose && slices.ContainsFunc(listed, hasValueHash) {
+		lines = append(lines, "Hashes are keyed, so compare them only within this output.")
+	}
+	return lines
+}
 
+func hasValueHash(d Difference) bool {
+	return slices.ContainsFunc(d.AgreeingGroups, func(g AgreeingGroup) bool {
+		return g.Record != nil && g.Record.ValueHash != ""
+	})
+}
+
+// ExampleLines returns a table of the n most important differences, as escaped lines.
+func (r *Report) ExampleLines(n int) []string {
+	listed := r.differencesToList(true)
+	return r.differenceTable(listed[:min(n, len(listed))], false)
+}
+
+func (r *Report) differenceTable(listed []Difference, verbose bool) []string {
 	header := []string{"KEY", "MEMBER", "PROBLEM"}
 	if len(r.Snapshots) > 0 {
 		header[1] = "SOURCE"
@@ -219,7 +238,7 @@ func (r *Report) DifferenceLines(verbose bool) []string {
 				escape.Text("    "+r.joinMemberAndFileNames(g.MemberIDs, g.SnapshotNames)+": "+g.DataDescription))
 		}
 	}
-	return append(lines, r.omittedDifferenceLines(listed, verbose)...)
+	return lines
 }
 
 // differencesToList returns the differences to list, most important first.
@@ -251,39 +270,40 @@ func (r *Report) omittedDifferenceLines(listed []Difference, verbose bool) []str
 	for _, d := range listed {
 		omitted[d.Kind]--
 	}
-	numRevisionOnly := omitted[verify.KeyRevisionMismatch]
-	numOthers := -numRevisionOnly - omitted[verify.MoreKeys]
+	numRenumbered := omitted[verify.KeyRevisionMismatch]
+	numKeys := omitted.TotalKeys() - numRenumbered
+	numOthers := -omitted.TotalKeys() - omitted[verify.MoreKeys] - omitted[verify.RevisionOffset]
 	for _, n := range omitted {
 		numOthers += n
 	}
 
-	ending := "."
-	if !verbose && len(r.Differences) > len(listed) {
-		ending = " (use --verbose for details)."
-	}
-	var lines []string
-	add := func(n int64, singular, plural string) {
-		if n <= 0 {
-			return
-		}
-		line := FormatCount(n) + " "
-		if omitted[verify.MoreKeys] > 0 {
-			line = "At least " + line
-		}
-		if len(listed) > 0 {
-			line += "more "
-		}
-		if n == 1 {
-			plural = singular
-		}
-		lines = append(lines, line+plural+ending)
-	}
-	if numOthers > 0 && r.OtherKeys != "" {
+	var lines, parts []string
+	if numKeys > 0 && r.OtherKeys != "" {
 		lines = append(lines, "The earliest key is listed first, and is followed by "+escape.Text(r.OtherKeys)+".")
 	}
-	add(numOthers, "difference is not shown", "differences are not shown")
-	add(numRevisionOnly, "key differs only in revision numbers", "keys differ only in revision numbers")
-	return lines
+	if numKeys > 0 {
+		parts = append(parts, Plural(numKeys, "key"))
+	}
+	if omitted[verify.RevisionOffset] > 0 {
+		parts = append(parts, "the store revision")
+	}
+	if numOthers > 0 {
+		parts = append(parts, Plural(numOthers, "other difference"))
+	}
+	if numRenumbered > 0 {
+		parts = append(parts, "the revision numbers of "+Plural(numRenumbered, "key"))
+	}
+	if parts == nil {
+		return nil
+	}
+	text := JoinWords(parts)
+	if omitted[verify.MoreKeys] > 0 {
+		text = "at least " + text
+	}
+	if !verbose && len(r.Differences) > len(listed) {
+		text += " (use --verbose)"
+	}
+	return append(lines, "Not shown: "+text+".")
 }
 
 // joinMemberAndFileNames lists the names of members and snapshot files.
@@ -458,7 +478,7 @@ func colorize(text, status string, enabled bool) string {
 	}
 	const red, green, yellow, reset = "\x1b[31m", "\x1b[32m", "\x1b[33m", "\x1b[0m"
 	switch status {
-	case string(StatusConsistent), string(MemberOK):
+	case string(StatusConsistent), string(StatusIntact), string(MemberOK):
 		return green + text + reset
 	case string(StatusDivergent), string(MemberConflicting), string(StatusDamaged):
 		return red + text + reset

@@ -57,8 +57,8 @@ func formatText(t *testing.T, r *Report, opts TextOptions) string {
 
 func TestWriteText_MatchesGoldenFiles(t *testing.T) {
 	r := newDivergentReport()
-	advice := []string{`Do not restart any member. Run "parallax check" for the repair command.`}
-	testutil.Golden(t, "testdata/divergent.golden", formatText(t, r, TextOptions{AdviceLines: advice}))
+	r.NextSteps = []Step{{Text: "Find the repair command.", Command: "parallax check"}, {Text: "Move the clients."}}
+	testutil.Golden(t, "testdata/divergent.golden", formatText(t, r, TextOptions{}))
 
 	r.Differences = r.Differences[18:]
 	testutil.Golden(t, "testdata/divergent-verbose.golden", formatText(t, r, TextOptions{Verbose: true}))
@@ -82,9 +82,9 @@ func TestWriteText_EscapesUntrustedText(t *testing.T) {
 	r.Differences[20].AgreeingGroups[0].DataDescription = hostile
 	r.Snapshots = []Snapshot{{Name: hostile, Status: SnapshotOK}}
 	r.Warn(Notice{Message: hostile})
+	r.NextSteps = []Step{{Text: hostile, Host: hostile, Command: hostile}}
 
-	text := formatText(t, r,
-		TextOptions{Verbose: true, LinesAfterTables: []string{hostile}, AdviceLines: []string{hostile}})
+	text := formatText(t, r, TextOptions{Verbose: true, LinesAfterTables: []string{hostile}})
 	for _, line := range strings.Split(text, "\n") {
 		if !escape.IsPrintable(line) || strings.HasPrefix(line, "CONSISTENT") {
 			t.Errorf("line is not escaped: %q", line)
@@ -95,7 +95,8 @@ func TestWriteText_EscapesUntrustedText(t *testing.T) {
 func TestWriteText_WrapsOnlySentences(t *testing.T) {
 	const command = "parallax repair remove --endpoints=http://m1:2379 --member=m1"
 	r := newDivergentReport()
-	opts := TextOptions{AdviceLines: []string{
+	r.NextSteps = []Step{{Text: "Keep clients off m1, and replace it from its host.", Command: command + " --manual"}}
+	opts := TextOptions{LinesAfterTables: []string{
 		`For the next steps, see "parallax runbook apply".`, "Run: " + command, "  env A=b " + command,
 	}}
 	plain := formatText(t, r, opts)
@@ -104,6 +105,7 @@ func TestWriteText_WrapsOnlySentences(t *testing.T) {
 	for _, want := range []string{
 		"see\n\"parallax runbook apply\".\n", "Run:\n" + command + "\n  env A=b " + command + "\n",
 		r.DifferenceLines(false)[1], "DIVERGENT: cp1 differs from the\nmajority",
+		"1. Keep clients off m1, and replace\n   it from its host.\n     " + command + " --manual\n",
 	} {
 		if !strings.Contains(text, want) {
 			t.Errorf("the text does not contain %q:\n%s", want, text)

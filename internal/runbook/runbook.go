@@ -30,7 +30,7 @@ type section struct {
 var (
 	// headingPattern matches the heading of a group, or the anchor and the heading
 	// of a section.
-	headingPattern = regexp.MustCompile(`(?m)^(?:## (.*)|<a id="([a-z-]+)"></a>\n\n### (.*))$`)
+	headingPattern = regexp.MustCompile(`(?m)^(?:## (.*)|<a id="([a-z0-9-]+)"></a>\n\n### (.*))$`)
 
 	alertPattern = regexp.MustCompile("(?m)^\\*\\*Alert:\\*\\* `(\\w+)`$")
 
@@ -65,9 +65,9 @@ func parseSections() []section {
 	return sections
 }
 
-// markdown returns the text of the section, with an underlined title.
-func (s section) markdown() string {
-	return s.title + "\n" + strings.Repeat("=", len(s.title)) + "\n\n" + s.body + "\n"
+// text returns the section as plain text, with an underlined title.
+func (s section) text() string {
+	return s.title + "\n" + strings.Repeat("=", len(s.title)) + "\n\n" + plainText(s.body+"\n")
 }
 
 // TitlesByTopic yields the topic and the title of each section, in document
@@ -95,7 +95,7 @@ func Run(w io.Writer, args []string) error {
 			`run "parallax runbook" to list the topics`, len(args))
 	}
 
-	text := lookUpMarkdown(sections, strings.TrimPrefix(args[0], "#"))
+	text := lookUpText(sections, strings.TrimPrefix(args[0], "#"))
 	if text == "" {
 		return cli.UsageErrorf(`the runbook has no topic, alert or etcd issue %s; `+
 			`run "parallax runbook" to list the topics`, endpoint.QuoteRedacted(args[0]))
@@ -103,24 +103,24 @@ func Run(w io.Writer, args []string) error {
 
 	// If the text uses the runbook's shell variables, append the "shell" section
 	// that defines them, because the reader may see only this output.
-	if shell := lookUpMarkdown(sections, "shell"); text != shell && shellVariablePattern.MatchString(text) {
+	if shell := lookUpText(sections, "shell"); text != shell && shellVariablePattern.MatchString(text) {
 		text += "\n" + shell
 	}
 	_, err := io.WriteString(w, text)
 	return err
 }
 
-// lookUpMarkdown returns the Markdown for a topic, an alert name or an etcd
+// lookUpText returns the text for a topic, an alert name or an etcd
 // issue number, or "" if there is none. For an issue, the result is its entry
 // in the list of known bugs, followed by the section that the entry refers to.
-func lookUpMarkdown(sections []section, query string) string {
+func lookUpText(sections []section, query string) string {
 	for _, s := range sections {
 		if strings.EqualFold(s.topic, query) || (s.alertName != "" && strings.EqualFold(s.alertName, query)) {
-			return s.markdown()
+			return s.text()
 		}
 		for _, match := range knownBugPattern.FindAllStringSubmatch(s.body, -1) {
 			if entry, topic := match[0], match[1]; strings.Contains(entry, "/issues/"+query+")") {
-				return strings.TrimPrefix(entry, "- ") + "\n\n" + lookUpMarkdown(sections, topic)
+				return plainText(strings.TrimPrefix(entry, "- ")+"\n") + "\n" + lookUpText(sections, topic)
 			}
 		}
 	}

@@ -127,7 +127,7 @@ func TestRunbook_ReferencesInRepositoryExist(t *testing.T) {
 		content, err := os.ReadFile(path)
 		for _, match := range commandPattern.FindAllSubmatch(content, -1) {
 			numReferences++
-			if lookUpMarkdown(sections, string(match[1])) == "" {
+			if lookUpText(sections, string(match[1])) == "" {
 				t.Errorf("%s: %q selects no section", path, match[0])
 			}
 		}
@@ -150,7 +150,7 @@ func TestRun_DefinesShellVariablesItUses(t *testing.T) {
 	for topic := range TitlesByTopic() {
 		text, err := runRunbook(topic)
 		for _, match := range regexp.MustCompile(`\$\{?([A-Z]+)`).FindAllStringSubmatch(text, -1) {
-			if err != nil || strings.Count(text, "\n"+match[1]+"=") != 1 {
+			if err != nil || strings.Count(text, "\n    "+match[1]+"=") != 1 {
 				t.Errorf("%s does not define %s exactly once (error: %v)", topic, match[1], err)
 			}
 		}
@@ -186,7 +186,7 @@ func TestRun_FindsSectionByAlertOrIssue(t *testing.T) {
 	}
 
 	apply, _ := findSection("apply")
-	if text, err := runRunbook("#18667"); err != nil || !strings.HasPrefix(text, "[Issue 18667]") ||
+	if text, err := runRunbook("#18667"); err != nil || !strings.HasPrefix(text, "Issue 18667 (https:") ||
 		!strings.Contains(text, "\n\n"+apply.title+"\n") {
 		t.Errorf("18667: %v\n%.300s", err, text)
 	}
@@ -199,5 +199,41 @@ func TestRunbook_StorageTopicCoversTransactionBug(t *testing.T) {
 	meaning, rest, _ := strings.Cut(s.body, "**Impact:**")
 	if !strings.Contains(meaning, "18667") || !strings.Contains(rest, "(#lost-keys)") {
 		t.Errorf("the section does not give issue 18667 as a cause, or does not lead to the lost writes:\n%s", s.body)
+	}
+}
+
+func TestPlainText(t *testing.T) {
+	longItem := "- " + strings.Repeat("x", 70)
+	for markdown, want := range map[string]string{
+		"**Impact:** A *raft*\n`etcd-*`.\n":       "Impact: A raft `etcd-*`.\n",
+		"Use [your\nshell](#shell).\n":            "Use your shell (`parallax runbook shell`).\n",
+		"See [`parallax runbook stop`](#stop).\n": "See `parallax runbook stop`.\n",
+		"[TLS](proxy.md#tls)\n":                   "TLS (" + docsURL + "proxy.md#tls)\n",
+		"1. a\n   b\n2. c\n\n   d\n":              "1. a b\n2. c\n\n   d\n",
+		"| A | B |\n|---|---|\n| long | x |\n":    "A     B\nlong  x\n",
+		"```sh\nls * [a](b) \\\n  c\n```\n":       "    ls * [a](b) \\\n      c\n",
+
+		longItem + " `parallax check`\n": longItem + "\n  `parallax check`\n",
+	} {
+		if got := plainText(markdown); got != want {
+			t.Errorf("plainText(%q) = %q, want %q", markdown, got, want)
+		}
+	}
+}
+
+func TestRun_PrintsCommandsWithoutMarkup(t *testing.T) {
+	markupPattern := regexp.MustCompile("\\]\\(|\\*\\*|```|\\|---|<a |<!--|##")
+	codePattern := regexp.MustCompile("(?s)```\\w+\n(.*?) *```")
+	for _, s := range parseSections() {
+		text, err := runRunbook(s.topic)
+		if markup := markupPattern.FindString(text); err != nil || markup != "" {
+			t.Errorf("%s contains %q (error: %v)", s.topic, markup, err)
+		}
+		for _, code := range codePattern.FindAllStringSubmatch(s.body, -1) {
+			// An indented here-document would never end.
+			if !strings.Contains(text, indent(code[1])) || strings.Contains(code[1], "<<") {
+				t.Errorf("%s does not print these commands in a form that can be pasted:\n%s", s.topic, code[1])
+			}
+		}
 	}
 }

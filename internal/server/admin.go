@@ -88,57 +88,62 @@ func (s *server) checkMemberReachable() error {
 
 // statusReport returns the current state of the cluster and of this instance.
 func (s *server) statusReport() *report.Report {
-	r := report.New(time.Now())
-	r.Members = status.Members(s.members)
-	status.AddProbes(r, s.members.View())
-	obs := status.InstanceState{Mode: report.ModeObserver, MemberProblems: status.MemberProblems(s.members, r.Members)}
-	if s.proxy != nil {
-		obs.Mode = report.ModeProxy
+	members := status.ProbedMembers(s.members)
+	state := status.InstanceState{
+		Now:            time.Now(),
+		Cluster:        report.Cluster{Name: s.cfg.ClusterName},
+		Instance:       s.describeInstance(),
+		Members:        members,
+		MemberProblems: status.MemberProblems(s.members, members),
+		Routing:        s.members.RoutingDecision(),
+		LoginFailure:   s.members.LoginFailure(),
+		Warnings:       s.warnings(),
+		Names:          s.names,
+		CheckCommand:   s.checkCommand(),
 	}
-
-	if s.divergenceDetector == nil {
-		status.FillReport(r, obs)
-	} else {
-		obs.Detector = status.ReadDetectorState(s.divergenceDetector, s.cfg.ScanInterval, s.names)
-		status.AddIncident(r, s.divergenceDetector.Incident().Snapshot(), s.names)
-		status.FillReport(r, obs)
-		status.AddViolations(r, s.divergenceDetector.GuaranteeChecker().LatestEvents(), s.names)
-
-		if s.recorder.isSaveFailing.Load() {
-			r.Warn(report.Noticef(report.CodeFileError,
-				"Parallax cannot write to %s, so a restart would make it forget an open incident.", s.cfg.DataDir))
-		}
-	}
-
-	r.Monitoring.Instance = s.describeInstance()
-	r.Cluster.Name = s.cfg.ClusterName
 	if id := s.members.View().ClusterID; id != 0 {
-		r.Cluster.ID = cluster.FormatID(id)
+		state.Cluster.ID = cluster.FormatID(id)
+	}
+	var incidentID string
+	if s.divergenceDetector != nil {
+		state.Detector = status.ReadDetectorState(s.divergenceDetector, s.cfg.ScanInterval, s.names)
+		incidentID = state.Detector.Account.ID
 	}
 	if s.proxy != nil {
-		r.Monitoring.Traffic.RelayedCalls = s.proxy.Metrics.TotalCalls()
-		s.addClientConnections(r)
-		s.addRouting(r)
-		status.AddClientStatus(r, s.proxy.Admission(), s.failovers.list(), s.cfg.Shadow && s.cfg.DrainDivergent)
+		s.addClientConnections(members)
+		s.addRouting(members)
+		state.Proxy = s.proxyState(incidentID)
+	}
+	return status.Build(state)
+}
+
+func (s *server) proxyState(incidentID string) *status.ProxyState {
+	state := &status.ProxyState{
+		RelayedCalls:    s.proxy.Metrics.TotalCalls(),
+		Admission:       s.proxy.Admission(),
+		Failovers:       s.failovers.list(),
+		DrainsDivergent: s.cfg.Shadow && s.cfg.DrainDivergent,
+		Drain:           s.containment.drainOf(incidentID),
 	}
 	if s.cfg.WaitForMajority {
-		numUntapped, untappedAt := s.proxy.UntappedConns()
-		status.AddMajority(r, s.divergenceDetector.Majority().Status(), numUntapped, untappedAt, s.names)
+		state.Majority = &status.MajorityState{Status: s.divergenceDetector.Majority().Status()}
+		state.Majority.NumUntapped, state.Majority.UntappedAt = s.proxy.UntappedConns()
 	}
+	return state
+}
 
+// warnings returns the conditions of the disk, the readiness and the quota.
+func (s *server) warnings() (warnings []report.Notice) {
+	if s.divergenceDetector != nil && s.recorder.isSaveFailing.Load() {
+		warnings = append(warnings, report.Noticef(report.CodeFileError,
+			"Parallax cannot write to %s, so a restart would make it forget an open incident.", s.cfg.DataDir))
+	}
 	for _, check := range s.readinessChecks() {
 		if err := check.Ready(); err != nil {
-			r.Warn(report.Noticef(report.CodeNotReady, "Parallax is not ready: %v.", err))
+			warnings = append(warnings, report.Noticef(report.CodeNotReady, "Parallax is not ready: %v.", err))
 		}
 	}
-	r.Warnings = slices.Concat(r.Warnings, s.startupWarnings,
-		status.RoutingNotices(s.members.RoutingDecision(), s.proxy != nil, s.names.Member))
-	if s.divergenceDetector != nil {
-		account := s.divergenceDetector.Incident().Account()
-		status.AddAccount(r, account, s.containment.drainOf(account.ID), s.names)
-	}
-	status.SetNextStep(r, s.checkCommand())
-	return r
+	return slices.Concat(warnings, s.startupWarnings, status.QuotaNotices(s.members.View()))
 }
 
 func (s *server) describeInstance() report.Instance {
@@ -158,20 +163,21 @@ func (s *server) incidentReport() *report.Report {
 	return r
 }
 
-func (s *server) addClientConnections(r *report.Report) {
+func (s *server) addClientConnections(members []report.Member) {
 	view, counts := s.members.View(), map[string]int{}
 	for ep, n := range s.proxy.NumConnsByEndpoint() {
 		if m := view.MemberAt(ep); m != nil {
 			counts[m.ID.String()] += n
 		}
 	}
-	for i, m := range r.Members {
-		r.Members[i].ClientConnections = new(counts[m.ID])
+	for i, m := range members {
+		members[i].ClientConnections = new(counts[m.ID])
 	}
 }
 
 // addRouting sets [report.Member.Routing]. A member can have several endpoints.
-func (s *server) addRouting(r *report.Report) {
+func (s *server) addRouting(members []report.Member) {
+	r := report.Report{Members: members}
 	view, decision := s.members.View(), s.members.RoutingDecision()
 	for _, member := range view.Members {
 		leadsElsewhere := func(ep endpoint.Endpoint) bool { return view.MemberAt(ep) != member }

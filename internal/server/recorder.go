@@ -274,11 +274,11 @@ func (s *server) loadHashKey() []byte {
 func checkFlags(cfg *config.Config) []string {
 	flags := checkTLSFlags(cfg)
 	if cfg.User != "" {
-		// Never put the password on the command line. Without a password file,
-		// check takes it from the environment or prompts for it.
-		flags = append(flags, "--user="+cfg.User)
+		// A snapshot needs the root role, which the user of the shadow should not have. Without
+		// a password file, check takes the password from the environment or prompts for it.
+		flags = append(flags, "--user=root")
 	}
-	if cfg.PasswordFile != "" {
+	if cfg.User == "root" && cfg.PasswordFile != "" {
 		flags = append(flags, "--password-file="+cfg.PasswordFile)
 	}
 	if len(cfg.RedactKeys) > 0 {

@@ -64,7 +64,7 @@ func TestServer_ReportsViolationWithoutIncident(t *testing.T) {
 	_, body := servetest.HTTPGet(t, "http://"+adminAddr+"/v1/status")
 	status := reporttest.Decode(t, body)
 	if status.Status == report.StatusDivergent || status.Incident != nil ||
-		!status.HasNotice(report.CodeGuaranteeViolated) || strings.Contains(body, "token-bbbb") {
+		!status.HasNotice(report.CodeWatchOutOfOrder) || strings.Contains(body, "token-bbbb") {
 		t.Errorf("want a redacted warning and no incident, got %s", body)
 	}
 	if _, body := servetest.HTTPGet(t, "http://"+adminAddr+"/v1/log"); body != divergenceLog.String() {

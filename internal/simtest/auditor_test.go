@@ -407,13 +407,14 @@ func (v *verdictAuditor) reportViolations(t *testing.T) {
 
 // statusReport returns the report that /v1/status would serve now.
 func (h *harness) statusReport() *report.Report {
-	r := h.incidentReport(h.incidents.Snapshot())
-	status.FillReport(r, status.InstanceState{
-		Mode:           report.ModeProxy,
-		MemberProblems: status.MemberProblems(h.tracker, r.Members),
+	members := status.Members(h.tracker)
+	return status.Build(status.InstanceState{
+		Now:            time.Now(),
+		Members:        members,
+		MemberProblems: status.MemberProblems(h.tracker, members),
 		Detector:       status.ReadDetectorState(h.detector, h.scanInterval, h.names),
+		Names:          h.names,
 	})
-	return r
 }
 
 func TestAuditor_NoticesRevisionGap(t *testing.T) {

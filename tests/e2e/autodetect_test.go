@@ -101,7 +101,7 @@ func TestCheck_DetectsEtcdOnControlPlaneNode(t *testing.T) {
 
 	assertDetected := func(distribution, name, wantOutput string, command ...string) {
 		code, stdout, stderr := newFakeNode(t, binaryPath, c, distribution).run(0, command...)
-		if code != 0 || !strings.HasPrefix(lastLine(stdout), wantOutput) ||
+		if code != 0 || !strings.Contains(stdout, "\n"+wantOutput) ||
 			!strings.HasPrefix(stderr, "parallax: detected etcd settings from "+name+": --endpoints="+
 				c.Members[0].ClientURL+" --cacert=/") {
 			t.Errorf("%s, %s: exit code %d\n%s%s", distribution, command, code, stdout, stderr)

@@ -14,6 +14,7 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/fault"
@@ -160,7 +161,7 @@ func compress(t *testing.T, path string) []string {
 // member. The first has a corrupted value, and remains bad after an overwrite
 // has made the members consistent again. For the second, the member applies the
 // last log entry twice, so the file is newer than the data on the other
-// members. The output must not suggest restoring it.
+// members. The steps that restore it must begin with a warning, and save all members.
 func TestCheck_RejectsBackupOfDivergentMember(t *testing.T) {
 	t.Parallel()
 	b := &backupFixture{t: t, c: cluster.StartT(t, cluster.Options{}), dir: t.TempDir()}
@@ -175,10 +176,14 @@ func TestCheck_RejectsBackupOfDivergentMember(t *testing.T) {
 	harness.EditDB(t, b.c, m2, func(db string) error { return fault.ShiftConsistentIndex(db, -1) })
 	file = b.saveSnapshot(m2, "ahead.db")
 	b.expectFact(1, "ahead.db divergent", file)
-	out, _ := harness.RunParallax(t, "check-snapshot", file, "--restore-commands",
-		"--endpoints="+b.c.Endpoints()[0])
-	if strings.Contains(out, "etcdutl snapshot restore") {
-		t.Errorf("the output suggests restoring the divergent snapshot:\n%s", out)
+	args := []string{"check-snapshot", file, "--endpoints=" + b.c.Endpoints()[0]}
+	if r, _ := harness.RunReport(t, args...); len(reporttest.Commands(r, "restore")) > 0 {
+		t.Errorf("the steps suggest restoring the divergent snapshot: %+v", r.NextSteps)
+	}
+	out, code := harness.RunParallax(t, append(args, "--restore-commands")...)
+	want := regexp.MustCompile(`(?s)\nDIVERGENT: .*\n1\. The cluster does not confirm .* --save=.*etcdutl snapshot`)
+	if code != 1 || !want.MatchString(out) {
+		t.Errorf("exit %d, want 1 and output that matches %s:\n%s", code, want, out)
 	}
 }
 

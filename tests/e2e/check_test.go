@@ -2,6 +2,7 @@ package e2e
 
 import (
 	"fmt"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -82,10 +83,10 @@ func TestCheck_ShowsLostKeyOnOneScreen(t *testing.T) {
 	out, code := harness.RunParallax(t, args...)
 	t.Log("\n" + out)
 	if code != 1 || strings.Count(out, "\n") > maxLines || !strings.Contains(out, "\n"+lostKey+" ") ||
-		!strings.HasPrefix(lastLine(out), "DIVERGENT: "+m1.Name) {
-		t.Errorf("exit %d, want 1 and at most %d lines that name %s and end with the verdict", code, maxLines, lostKey)
+		!strings.Contains(out, "\nDIVERGENT: "+m1.Name) {
+		t.Errorf("exit %d, want 1 and at most %d lines that name %s and the member", code, maxLines, lostKey)
 	}
-	if before, _, _ := strings.Cut(out, "Move clients"); !strings.Contains(before, "stop any client") {
+	if !regexp.MustCompile(`\n1\. .*"future revision".* stop it first(?s:.*) clients off m1`).MatchString(out) {
 		t.Error("want the advice to stop the client that triggers the bug before moving it to another member")
 	}
 	harness.ExpectReport(t, args, 1, "missing_key "+lostKey+" on m1", "divergent_keys=41", "m1 revision_offset=-1",

@@ -2,11 +2,14 @@ package e2e
 
 import (
 	"context"
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
 
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/loopback"
@@ -101,4 +104,93 @@ func TestAuth_OnlyAllowedNamesActAsProxy(t *testing.T) {
 		}
 		harness.Must(t, p.Close())
 	}
+}
+
+// Without a login, etcd takes the user from the certificate, which may be root, an unknown
+// user or nobody.
+func TestAuth_EveryCommandReportsFailedLogin(t *testing.T) {
+	t.Parallel()
+	for _, version := range binary.EtcdVersions() {
+		t.Run(version, func(t *testing.T) { testEveryCommandReportsFailedLogin(t, version) })
+	}
+}
+
+func testEveryCommandReportsFailedLogin(t *testing.T, version string) {
+	c := cluster.StartT(t, cluster.Options{Version: version, TLS: true, ExtraFlags: cheapLogins})
+	populateKeys(t, c, "/k/", 1, 1)
+	backup := filepath.Join(t.TempDir(), "backup.db")
+	harness.Must(t, c.Members[0].SaveSnapshot(t.Context(), backup))
+	enableAuth(t, c)
+	endpoints := "--endpoints=" + strings.Join(c.Endpoints(), ",")
+	const failure = "authentication as user root failed"
+	expectLoginStep := func(name string, r *report.Report) {
+		t.Helper()
+		if r.Status != report.StatusInconclusive || !r.HasNotice(report.CodeLoginFailed) ||
+			!strings.Contains(r.NextSteps[0].Text, "password") {
+			t.Errorf("certificate of %q: want a failed login, got %s", name, report.JSONLine(r))
+		}
+		for _, text := range []string{"quorum", "etcd log"} {
+			if line := string(report.JSONLine(r)); strings.Contains(line, text) {
+				t.Errorf("certificate of %q: %q misleads in %s", name, text, line)
+			}
+		}
+	}
+
+	for _, name := range []string{cluster.RootUser, "stranger", ""} {
+		flags := append(certificateFlags(c, name), "--user=root:wrong")
+		for _, command := range [][]string{
+			{"check"}, {"check", "--read-keys"}, {"check-snapshot", backup, "--cluster"},
+		} {
+			r, _ := harness.RunReport(t, slices.Concat(command, flags, []string{endpoints})...)
+			expectLoginStep(name, r)
+		}
+		for _, command := range [][]string{
+			{"repair", "remove", "--manual", "--member=m2", "--yes", "--repair-dir=" + t.TempDir() + "/new"},
+			{"repair", "lost-keys", "--file=" + backup, "--keep=m1"},
+		} {
+			out, code := harness.RunParallax(t, slices.Concat(command, flags, []string{endpoints})...)
+			if code != 3 || !strings.Contains(out, failure) || strings.Contains(out, "quorum") {
+				t.Errorf("%s with the certificate of %q: exit code %d:\n%s", command, name, code, out)
+			}
+		}
+		if name == cluster.RootUser {
+			continue // serve has no need to log in
+		}
+		p := parallax.StartT(t, parallax.Options{
+			Endpoints: c.Endpoints(), Flags: append(flags, "--allow-unauthenticated-clients"),
+		})
+		waitForStatusText(t, p, failure)
+		expectLoginStep(name, harness.StatusReport(t, p))
+		harness.Must(t, p.Close())
+	}
+}
+
+func TestAuth_CertificateOfUnknownUserLeadsToRoot(t *testing.T) {
+	t.Parallel()
+	for _, version := range binary.EtcdVersions() {
+		t.Run(version, func(t *testing.T) { testCertificateOfUnknownUserLeadsToRoot(t, version) })
+	}
+}
+
+func testCertificateOfUnknownUserLeadsToRoot(t *testing.T, version string) {
+	c := cluster.StartT(t, cluster.Options{Version: version, TLS: true, ExtraFlags: cheapLogins})
+	populateKeys(t, c, "/k/", 1, 1)
+	enableAuth(t, c)
+	flags := append(certificateFlags(c, "stranger"), "--endpoints="+strings.Join(c.Endpoints(), ","))
+	for _, command := range [][]string{{"check"}, {"check", "--read-keys"}} {
+		r, _ := harness.RunReport(t, slices.Concat(command, flags)...)
+		line := string(report.JSONLine(r))
+		if !r.HasNotice(report.CodePermissionDenied) || !strings.Contains(line, "set --user") || len(r.NextSteps) != 1 {
+			t.Fatalf("%s: want a denied permission and one step, got %s", command, line)
+		}
+		args := append(strings.Fields(r.NextSteps[0].Command)[1:], "--password="+cluster.RootPassword)
+		if out, code := harness.RunParallax(t, args...); code != 0 {
+			t.Errorf("%s: exit code %d:\n%s", args, code, out)
+		}
+	}
+}
+
+func certificateFlags(c *cluster.Cluster, commonName string) []string {
+	pair := c.CA.Issue("user-"+commonName, testutil.WithCommonName(commonName))
+	return []string{"--cacert=" + c.CA.CertFile, "--cert=" + pair.CertFile, "--key=" + pair.KeyFile}
 }

@@ -40,14 +40,14 @@ func runOnVersions(t *testing.T, name string, test func(t *testing.T, version st
 }
 
 // expectCause runs "parallax check" on all members. It verifies the exit code and the
-// cause, that there is a next command, and that no member has exited.
+// cause, that there is a next step, and that no member has exited.
 func expectCause(
 	t *testing.T, c *cluster.Cluster, wantCode int, want report.FailureCause, flags ...string,
 ) *report.Report {
 	t.Helper()
 	r, code := harness.RunReport(t, append([]string{"check", endpointsFlag(c)}, flags...)...)
-	if code != wantCode || r.Cause != want || r.NextCommand == "" {
-		t.Errorf("exit %d, want %d with the cause %q and a next command:\n%s", code, wantCode, want, report.JSONLine(r))
+	if code != wantCode || r.Cause != want || len(r.NextSteps) == 0 {
+		t.Errorf("exit %d, want %d with the cause %q and a next step:\n%s", code, wantCode, want, report.JSONLine(r))
 	}
 	for _, m := range exitedMembers(c) {
 		t.Errorf("%s has exited:\n%s", m.Name, cluster.TailLog(m.LogPath, 10))
@@ -141,10 +141,10 @@ func TestOnlyMember_DamageLeadsToRestore(t *testing.T) {
 	t.Parallel()
 	env := harness.StartCluster(t, cluster.Options{Size: 1})
 	c, m := env.Cluster, env.Cluster.Members[0]
-	expectRestore := func(args ...string) {
+	expectRestore := func(want string, args ...string) {
 		t.Helper()
-		if out, code := harness.RunParallax(t, args...); code == 0 || !strings.Contains(out, "runbook restore") {
-			t.Errorf("%s: exit %d, want a failure that points to the restore procedure:\n%s", args[0], code, out)
+		if out, code := harness.RunParallax(t, args...); code == 0 || !strings.Contains(out, want) {
+			t.Errorf("%s: exit %d, want a failure that prints %q:\n%s", args[0], code, want, out)
 		}
 	}
 	populateKeys(t, c, "/k/", 1000, 100)
@@ -154,15 +154,21 @@ func TestOnlyMember_DamageLeadsToRestore(t *testing.T) {
 	env.StartParallax(t, parallax.Options{Flags: []string{"--scan-interval=0"}}) // a scan would crash it early
 	_, err = fault.ZeroPage(m.DBPath(), "/k/00500")
 	harness.Must(t, err)
-	expectRestore("check", endpointsFlag(c))
-	expectRestore("check-snapshot", backup, "--restore-commands", endpointsFlag(c))
+	expectRestore("parallax runbook restore", "check", endpointsFlag(c))
+	expectRestore("etcdutl snapshot restore ", "check-snapshot", backup, "--restore-commands", endpointsFlag(c))
 
 	harness.Must(t, m.Kill()) // as a read of that page would
-	expectRestore("check-snapshot", backup, "--restore-commands", endpointsFlag(c))
-	harness.Eventually(t, "the status to point to the restore procedure", func() bool {
+	expectRestore("etcdutl snapshot restore ", "check-snapshot", backup, "--restore-commands", endpointsFlag(c))
+
+	// A member that waits for a new voter looks the same, and must not be restored.
+	harness.Eventually(t, "the status to point to the lost quorum", func() bool {
 		r := harness.StatusReport(t, env.Parallax)
-		return r.Members[0].Status == report.MemberUnreachable && r.NextCommand == "parallax runbook restore"
+		return r.Members[0].Status == report.MemberUnreachable && suggestsOnly(r, "parallax runbook quorum-lost")
 	})
+	out, _ := harness.RunParallax(t, "runbook", "quorum-lost")
+	if !strings.Contains(strings.Join(strings.Fields(out), " "), "parallax runbook restore") {
+		t.Errorf("that section does not lead to the restore procedure:\n%s", out)
+	}
 }
 
 // TestCheck_NamesDamagedOldRevision overwrites a damaged value, after which only

@@ -205,8 +205,8 @@ func TestAuth_ReadOnlyUserIsSufficient(t *testing.T) {
 			args := []string{"check", "--endpoints=" + c.Endpoints()[0], "--user=reader",
 				"--password-file=" + passwordFile}
 			if out, code := harness.RunParallax(t, args...); code != 3 ||
-				!strings.Contains(out, "root role") || !strings.Contains(out, "--read-keys") {
-				t.Errorf("exit %d, want 3 and both remedies\n%s", code, out)
+				!strings.Contains(out, "root role") || !strings.Contains(out, " --user=root\n") {
+				t.Errorf("exit %d, want 3 and a check as root\n%s", code, out)
 			}
 			if out, code := harness.RunParallax(t, append(args, "--read-keys")...); code != 0 ||
 				!strings.Contains(out, "revisions, leases and member lists also match") {

@@ -68,8 +68,8 @@ func readWithCheck(t *testing.T, c *cluster.Cluster) {
 	if facts := reporttest.Facts(r); code != 3 || slices.Contains(facts, crashed.Name+" ok") {
 		t.Errorf("got exit code %d and %q, want 3 and that %s is not ok", code, facts, crashed.Name)
 	}
-	if r.Cause != report.CauseMemberLost || r.NextCommand != "parallax runbook member-lost" {
-		t.Errorf("got cause %q and next command %q, want a lost member and its runbook", r.Cause, r.NextCommand)
+	if r.Cause != report.CauseMemberLost || r.NextSteps[0].Command != "parallax runbook member-lost" {
+		t.Errorf("got cause %q and the steps %+v, want a lost member and its runbook", r.Cause, r.NextSteps)
 	}
 
 	args := []string{"check", endpointsFlag(c), "--wait=2s"}
@@ -91,7 +91,11 @@ func readWithSnapshots(t *testing.T, c *cluster.Cluster) {
 	}
 	files := checkAndSave(t, c, facts...)
 	harness.ExpectReport(t, []string{"check-snapshot", files[0], endpointsFlag(c)}, 1, facts...)
-	reporttest.ExpectFacts(t, expectCause(t, c, 1, report.CauseIndex), facts...)
+	r := expectCause(t, c, 1, report.CauseIndex)
+	reporttest.ExpectFacts(t, r, facts...)
+	if !suggestsOnly(r, "parallax runbook index") {
+		t.Errorf("got the steps %+v, want only the one that heals the keys", r.NextSteps)
+	}
 
 	for _, key := range fatalKeys {
 		_, err := c.Put(t.Context(), key, "healed")

@@ -19,8 +19,8 @@ import (
 
 // These are the two forms of an incident's Writes line.
 const (
-	noWriteLost       = "since the members last agreed, this process has acknowledged none that the majority lacks"
-	lostWritesUnknown = "whether any were lost is unknown"
+	noWriteLost       = "this process has lost none since the members last agreed"
+	lostWritesUnknown = "some may have been lost"
 )
 
 // A safetyCase describes a run in which clients of two instances read and conditionally

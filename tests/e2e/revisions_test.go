@@ -12,6 +12,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
@@ -62,7 +63,7 @@ func TestServe_FindsSkippedWritesOnLearner(t *testing.T) {
 	}
 
 	r, code := harness.RunReport(t, "check", "--endpoints="+c.Endpoints()[0])
-	if code != 1 || r.Cause != report.CauseApply || !strings.HasSuffix(r.NextCommand, " --member="+learner.Name) {
+	if code != 1 || r.Cause != report.CauseApply || len(reporttest.Commands(r, " --member="+learner.Name+" ")) != 1 {
 		t.Errorf("exit %d\n%s", code, report.JSONLine(r))
 	}
 }
@@ -107,7 +108,7 @@ func TestCheck_FindsRestoreFromDifferentSnapshots(t *testing.T) {
 	}
 
 	r, code := harness.RunReport(t, "check", "--endpoints="+b.c.Endpoints()[0])
-	if code != 1 || r.NextCommand != "parallax runbook no-majority" {
+	if code != 1 || !suggestsOnly(r, "parallax runbook no-majority") {
 		t.Errorf("exit %d\n%s", code, report.JSONLine(r))
 	}
 }

@@ -8,6 +8,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/internal/divergencelog"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 )
 
 // checkNoFindings fails the test if a "parallax log" command prints anything
@@ -30,11 +31,15 @@ func waitForMissingKey(t *testing.T, n node, logCommand, key, member string) {
 	n.waitFor(t, logCommand+" -o json", fmt.Sprintf(`"missing_key".*"key":%q.*"divergent":\[%q\]`, key, member))
 }
 
-// suggestedCommand returns the command that "parallax status" or "parallax check"
-// suggests for a divergence.
-func suggestedCommand(t *testing.T, n node, command string) string {
+// suggestedCommand returns the only command with the given text among the next steps that
+// "parallax status" or "parallax check" prints for a divergence.
+func suggestedCommand(t *testing.T, n node, command, text string) string {
 	t.Helper()
-	var status report.Report
-	must(t, json.Unmarshal([]byte(n.runFailing(t, command+" -o json 2>/dev/null", "next_command")), &status))
-	return status.NextCommand
+	var r report.Report
+	must(t, json.Unmarshal([]byte(n.runFailing(t, command+" -o json 2>/dev/null", "next_steps")), &r))
+	commands := reporttest.Commands(&r, text)
+	if len(commands) != 1 {
+		t.Fatalf("got the steps %+v, want one command with %q", r.NextSteps, text)
+	}
+	return commands[0]
 }

@@ -33,8 +33,11 @@ func testRepairLeader(t *testing.T) {
 	cp3.runFailing(t, divergingTxn("/key")+localEtcdctl+"txn", "future revision")
 	cp3.run(t, lostTxn("/key")+localEtcdctl+"txn", "SUCCESS")
 
-	// The members have joined through raft snapshots, so the operator must choose a side.
-	remove := suggestedCommand(t, cp1, "parallax check") + " --keep=cp1,cp2"
+	// The command has --keep if the members still count the raft snapshots with which they joined.
+	remove := suggestedCommand(t, cp1, "parallax check", "parallax repair remove ")
+	if strings.Contains(remove, "--manual") {
+		t.Fatalf("check suggests %q, although a repair can control kubeadm", remove)
+	}
 	cp1.run(t, "! "+remove+" --yes", "run the command on the host of cp3")
 	cp1.run(t, "! parallax repair remove --yes", "not found to differ")
 

@@ -390,7 +390,7 @@ func testLostNode(t *testing.T) {
 	t.Log(cp3.run(t, "parallax log", lostNodeKey))
 	// The damage spreads with every write, and the short table has only ten keys.
 	cp3.runFailing(t, "parallax check --verbose", divergent+".*cp3", lostNodeKey)
-	cp3.runFailing(t, suggestedCommand(t, cp3, "parallax status")+" --verbose", "cp3", lostNodeKey)
+	cp3.runFailing(t, suggestedCommand(t, cp3, "parallax status", "parallax check")+" --verbose", "cp3", lostNodeKey)
 }
 
 // Without the proxy, the result depends on which kube-apiserver responds.

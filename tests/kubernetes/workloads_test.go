@@ -120,7 +120,7 @@ func testStatefulSet(t *testing.T) {
 		cp1.run(t, asRoot+"--endpoints proxy-parallax:2379 get /routes/1", "^value$")
 	}
 	const inObserver = kubectl + "exec parallax-0 -- "
-	cp1.runFailing(t, inObserver+suggestedCommand(t, cp1, inObserver+"parallax status"), "etcd-1")
+	cp1.runFailing(t, inObserver+suggestedCommand(t, cp1, inObserver+"parallax status", "parallax check"), "etcd-1")
 
 	cp1.run(t, lostTxn("/routes/1")+asRoot+"txn", "SUCCESS")
 	t.Run("Repair", repairStatefulSet)

@@ -11,6 +11,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
+	"github.com/etcd-parallax/parallax/internal/repair"
 )
 
 // checkFlags holds the flags that check and check-snapshot have in common.
@@ -57,6 +58,7 @@ which --prefix accepts.
 
 Exit codes:
   0  Consistent: all selected keys were compared on all members, and nothing differs.
+     Intact: the only member has keys, and is undamaged.
   1  Divergent: the members have different data. Damaged: a member or the member list is wrong.
   2  The command line is invalid.
   3  Inconclusive: something could not be compared, or no key matches the selection.`,
@@ -87,6 +89,7 @@ func (f *checkFlags) addTo(cmd *cobra.Command, localSystem etcdclient.System) {
 	flags := cmd.Flags()
 	flags.StringVar(&f.prefix, "prefix", "", "compare only the keys that start with this `prefix`")
 	f.Method = check.DefaultMethod()
+	f.CanControlEtcd = repair.CanControlEtcd
 	flags.Var(config.ByteSizeValue(&f.BytesPerSecond, 0), "rate",
 		"maximum amount of data to read from a member per second; 0 means no limit (default 128MiB for "+
 			"snapshots, and 8MiB for keys)")

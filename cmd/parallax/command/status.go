@@ -17,6 +17,7 @@ import (
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/report/advice"
 	"github.com/etcd-parallax/parallax/internal/report/status"
 )
 
@@ -51,7 +52,7 @@ if the probe succeeds and 1 if it fails. A divergence does not fail a probe.`,
   parallax status
 
   # Query an instance that has a different admin address, and print JSON
-  parallax status --admin http://127.0.0.1:23794 -o json
+  parallax status --admin http://127.0.0.1:23792 -o json
 
   # Use the command as a container readiness probe
   parallax status --probe ready`,
@@ -106,10 +107,8 @@ func fetchStatus(ctx context.Context, urls []endpoint.Endpoint) *report.Report {
 
 	r := report.New(time.Now())
 	r.Summary = "could not get a report from a running Parallax instance"
-	r.MarkInconclusive(report.Noticef(report.CodeConnectionFailed,
-		`The status request failed: %v. Check that "parallax serve" is running on this host, and that --admin `+
-			`matches its --listen-admin-urls. To compare the members without a running instance, use "parallax check".`,
-		err))
+	r.MarkInconclusive(report.Noticef(report.CodeNoInstance, "The status request failed: %v.", err))
+	r.NextSteps = advice.NextSteps(r, advice.Installation{})
 	return r
 }
 

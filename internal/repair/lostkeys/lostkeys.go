@@ -112,7 +112,7 @@ func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
 	r := &run{Options: o, progress: cli.NewProgress(stderr)}
 	var err error
 	if r.client, err = o.Connect(ctx, r.progress); err != nil {
-		r.report, err = report.New(time.Now()), withCode(report.CodeConnectionFailed, err)
+		r.report, err = report.New(time.Now()), withCode(etcdclient.FailureCode(err), err)
 	} else {
 		defer r.client.Close()
 		err = r.findLostKeys(ctx)

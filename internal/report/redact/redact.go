@@ -72,6 +72,9 @@ func (r *Redactor) Key(key string, createRevision int64) string {
 	}
 }
 
+// IsRedacted reports whether name may be a result of [Redactor.Key] that hides something.
+func IsRedacted(name string) bool { return strings.Contains(name, placeholderPrefix) }
+
 // ShouldRedact reports whether [Redactor.Key] hides any part of key.
 func (r *Redactor) ShouldRedact(key string) bool { return r.visibleLen(key) < len(key) }
 

@@ -16,15 +16,18 @@ import (
 const SharedDamageWarning = `, but it may be damaged data, because a majority was divergent at some time; ` +
 	`see "parallax runbook sides"`
 
-// AddAccount adds the account of the open or the last incident to r, after
-// [AddIncident], [AddClientStatus] and [RoutingNotices].
-// drain is nil unless a proxy has drained a member.
-func AddAccount(r *report.Report, a incident.Account, drain *report.Drain, names Namer) {
+// addAccount adds the account of the open or the last incident to the verdict in r.
+func addAccount(r *report.Report, s InstanceState) {
+	a := s.Detector.Account
+	names := s.Names
 	if a.ID == "" {
 		return
 	}
 	out := &report.Incident{
-		ID: a.ID, OpenedAt: report.Time{Time: a.OpenedAt}, ResolvedAt: report.Time{Time: a.ClosedAt}, Drain: drain,
+		ID: a.ID, OpenedAt: report.Time{Time: a.OpenedAt}, ResolvedAt: report.Time{Time: a.ClosedAt},
+	}
+	if s.Proxy != nil {
+		out.Drain = s.Proxy.Drain
 	}
 	if r.Incident != nil {
 		r.Incident = out
@@ -54,30 +57,29 @@ func AddAccount(r *report.Report, a incident.Account, drain *report.Drain, names
 		add("Earliest", names.Describe(a.Findings[0]))
 	}
 	add("Also", findings.DescribeOtherKeys(names.formatKey))
-	if exposure := describeExposure(r, a); exposure != "" {
+	if exposure := describeExposure(r, s); exposure != "" {
 		harm := "they can read wrong data and lose writes"
-		if m := r.Monitoring.Clients.Majority; m != nil && m.State == report.MajorityWithholding {
+		if m := s.Proxy.Majority; m != nil && m.isWithholding() {
 			harm = "their requests can fail, because responses are withheld"
 		}
 		add("Clients", "not protected, because "+exposure+"; "+harm)
-	} else if drain != nil {
-		add("Clients", describeDrain(drain))
+	} else if out.Drain != nil {
+		add("Clients", describeDrain(out.Drain))
 	} else if len(a.Drained) > 0 {
 		add("Clients", "unknown, because this process has moved none; one that used "+
 			report.JoinWords(names.Members(a.Drained))+" may have cached wrong data")
 	}
-	if len(a.Drained) > 0 && provesNoLostWrite(r, a) {
-		add("Writes", "since the members last agreed, this process has acknowledged none that the majority lacks; "+
-			"other routes may have")
+	if len(a.Drained) > 0 && provesNoLostWrite(s) {
+		add("Writes", "this process has lost none since the members last agreed; clients that bypass it may have")
 	} else if len(a.Drained) > 0 {
-		add("Writes", "whether any were lost is unknown here; the repair lists those that it can confirm")
+		add("Writes", "some may have been lost; the repair lists them")
 	}
 }
 
 // describeExposure returns why the clients of a proxy can use a member whose keys may be
 // wrong, or "" if they cannot.
-func describeExposure(r *report.Report, a incident.Account) string {
-	if r.Incident == nil || r.Monitoring == nil || r.Monitoring.Clients == nil {
+func describeExposure(r *report.Report, s InstanceState) string {
+	if r.Incident == nil || s.Proxy == nil {
 		return ""
 	}
 	isUsable := func(id quorum.MemberID) bool {
@@ -87,11 +89,11 @@ func describeExposure(r *report.Report, a incident.Account) string {
 	switch {
 	case hasConflictingKeys(r):
 		return "no majority agrees"
-	case !slices.ContainsFunc(a.Drained, isUsable):
+	case !slices.ContainsFunc(s.Detector.Account.Drained, isUsable):
 		return ""
-	case !r.Monitoring.Clients.DrainsDivergent:
+	case !s.Proxy.DrainsDivergent:
 		return "--drain-divergent is off"
-	case r.HasNotice(report.CodeLoadBalancer):
+	case s.Routing.ReliesOnLoadBalancer:
 		return "a load balancer chooses their member"
 	}
 	return "Parallax has not been able to drain every divergent member"

@@ -37,7 +37,7 @@ func keyOn2(key string, majority, minority int64) *verify.Finding {
 func (f *fixture) newAccount(findings ...*verify.Finding) incident.Account {
 	ids := []quorum.MemberID{2}
 	return incident.Account{Findings: findings, State: incident.State{
-		ID: "770c91d2", OpenedAt: f.CreatedAt.Add(-3 * time.Hour), Suspects: ids, Divergent: ids, Drained: ids,
+		ID: "770c91d2", OpenedAt: f.Now.Add(-3 * time.Hour), Suspects: ids, Divergent: ids, Drained: ids,
 	}}
 }
 
@@ -63,13 +63,16 @@ func TestWriteText_FollowsIncident(t *testing.T) {
 			s.ID, s.OpenedAt, f.Members = a.ID, a.OpenedAt, []report.Member{f.Members[0], f.Members[2]}
 			f.Detector.Scan.BlockedBy = compare.NoSpareVoter.Reason()
 		default:
-			a.ClosedAt, a.IsVerified, a.MayShareDamage = f.CreatedAt.Add(-time.Hour), true, stage != "resolved"
+			a.ClosedAt, a.IsVerified, a.MayShareDamage = f.Now.Add(-time.Hour), true, stage != "resolved"
 		}
-		AddIncident(f.Report, s, testNames)
-		AddAccount(f.Report, a, drain, testNames)
+		if len(s.Drained) > 0 {
+			f.member("2").Routing = report.RoutingDrained
+		}
+		f.Detector.Incident = s
+		f.Detector.Account = a
+		f.Proxy.Drain = drain
+		f.Instance = report.Instance{Host: "m1", PID: 7, ListenURLs: []string{"http://127.0.0.1:23790"}}
 		r := f.complete(t)
-		r.Monitoring.Instance = report.Instance{Host: "m1", PID: 7, ListenURLs: []string{"http://127.0.0.1:23790"}}
-		SetNextStep(r, "parallax check")
 		fmt.Fprintf(&text, "-- %s --\n", stage)
 		if err := WriteText(&text, r, report.TextOptions{Width: 100}); err != nil {
 			t.Fatal(err)
@@ -82,17 +85,17 @@ func TestWriteText_FollowsIncident(t *testing.T) {
 func describeFindings(t *testing.T, names Namer, findings ...*verify.Finding) (*report.Report, string) {
 	t.Helper()
 	f := newFixture()
-	a := f.newAccount(findings...)
-	AddIncident(f.Report, incident.Snapshot{State: a.State, Findings: findings}, names)
-	AddAccount(f.Report, a, nil, names)
+	f.Names = names
+	f.open(f.newAccount(findings...))
+	r := f.complete(t)
 	var text strings.Builder
-	if err := WriteText(&text, f.complete(t), report.TextOptions{Verbose: true}); err != nil {
+	if err := WriteText(&text, r, report.TextOptions{Verbose: true}); err != nil {
 		t.Fatal(err)
 	}
-	return f.Report, text.String()
+	return r, text.String()
 }
 
-func TestAddAccount_LeadsWithEarliestKey(t *testing.T) {
+func TestBuild_LeadsWithEarliestKey(t *testing.T) {
 	var flood []*verify.Finding
 	for i := range int64(3 * maxDifferencesPerKind) {
 		flood = append(flood, keyOn2(fmt.Sprint("/later/", i), 20+i, 0))
@@ -109,7 +112,7 @@ func TestAddAccount_LeadsWithEarliestKey(t *testing.T) {
 	}
 }
 
-func TestAddAccount_GroupsRedactedKeys(t *testing.T) {
+func TestBuild_GroupsRedactedKeys(t *testing.T) {
 	names := Namer{MemberName: testNames.MemberName, Redactor: redact.New([]string{"/users/"}, false)}
 	var findings []*verify.Finding
 	for i, key := range []string{

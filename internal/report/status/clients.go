@@ -17,15 +17,17 @@ const (
 	maxDetailLen  = 300
 )
 
-// AddClientStatus adds what the clients of a proxy have experienced, after [FillReport].
-func AddClientStatus(r *report.Report, admission proxy.Admission, failovers []report.Failover, drainsDivergent bool) {
-	c := &report.ClientStatus{HasServed: admission.HasServed, DrainsDivergent: drainsDivergent, Failovers: failovers}
+// addClientStatus adds what the clients of a proxy have experienced.
+func addClientStatus(r *report.Report, p *ProxyState, names Namer) {
+	c := &report.ClientStatus{
+		HasServed: p.Admission.HasServed, DrainsDivergent: p.DrainsDivergent, Failovers: p.Failovers,
+	}
 	r.Monitoring.Clients = c
 	now := r.CreatedAt.Time
 	add := func(label, text string) {
 		c.Account = append(c.Account, report.AccountLine{Label: label, Text: escape.Text(text)})
 	}
-	for _, series := range admission.Refusals {
+	for _, series := range p.Admission.Refusals {
 		if now.Sub(series.LastAt) > maxRefusalAge {
 			continue
 		}
@@ -38,14 +40,23 @@ func AddClientStatus(r *report.Report, admission proxy.Admission, failovers []re
 		c.Refusals = append(c.Refusals, refusal)
 		add("Refused", describeRefusal(refusal, now))
 	}
-	for _, f := range failovers {
+	for _, f := range p.Failovers {
 		add("Failover", describeFailover(f))
 	}
-	if !drainsDivergent {
+	if !p.DrainsDivergent {
 		add("Drain", "off (--drain-divergent or --shadow), so clients stay on a member that diverges")
 	}
+	if p.Majority != nil {
+		var warning string
+		c.Majority, warning = p.Majority.status(names)
+		add("Majority", describeMajority(c.Majority))
+		if c.Majority.State != report.MajorityActive {
+			r.Warn(report.Noticef(report.CodeMajorityWait, "%s", warning))
+		}
+	}
 
-	c.IsRefusing = admission.IsBlocked && hasRecentRefusal(c, now)
+	c.HasRecentRefusal = hasRecentRefusal(c, now)
+	c.IsRefusing = p.Admission.IsBlocked && c.HasRecentRefusal
 	switch {
 	case !c.IsRefusing:
 	case r.Status == report.StatusConsistent:

@@ -10,11 +10,10 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/proxy"
-	"github.com/etcd-parallax/parallax/shadow/incident"
 )
 
 func TestWriteText_DescribesClients(t *testing.T) {
-	ago := func(d time.Duration) report.Time { return report.Time{Time: newFixture().CreatedAt.Add(-d)} }
+	ago := func(d time.Duration) report.Time { return report.Time{Time: newFixture().Now.Add(-d)} }
 	refused := func(age time.Duration, isBlocked bool) proxy.Admission {
 		return proxy.Admission{HasServed: true, IsBlocked: isBlocked, Refusals: []proxy.Refusal{{
 			Connections: 14, LastAt: ago(age).Time, Address: "127.0.0.1", Err: errors.New("the name \x1b[2J is wrong"),
@@ -41,16 +40,15 @@ func TestWriteText_DescribesClients(t *testing.T) {
 	} {
 		f := newFixture()
 		f.Members[0].ClientConnections, f.Members[0].ProbeSeconds = new(66), 0.0835
-		var a incident.Account
 		if tt.isDivergent {
-			a = f.newAccount(keyOn2("/a", 9, 0))
+			f.open(f.newAccount(keyOn2("/a", 9, 0)))
 		}
-		snapshot := incident.Snapshot{State: a.State, Findings: a.Findings, HasLostMajority: tt.hasLostMajority}
-		AddIncident(f.Report, snapshot, testNames)
+		f.Detector.Incident.HasLostMajority = tt.hasLostMajority
+		f.Proxy = &ProxyState{
+			Admission: tt.admission, Failovers: tt.failovers, DrainsDivergent: !tt.keepsDivergent,
+			Drain: &report.Drain{Caches: report.CachesReset},
+		}
 		r := f.complete(t)
-		AddClientStatus(r, tt.admission, tt.failovers, !tt.keepsDivergent)
-		AddAccount(r, a, &report.Drain{Caches: report.CachesReset}, testNames)
-		SetNextStep(r, "parallax check")
 		fmt.Fprintf(&text, "-- %s --\n", tt.name)
 		if err := WriteText(&text, r, report.TextOptions{Width: 100}); err != nil {
 			t.Fatal(err)

@@ -3,11 +3,9 @@ package status
 import (
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -18,19 +16,18 @@ func TestAddIncident_DistinguishesBoundFromExactGap(t *testing.T) {
 		majority, minority   verify.State
 		wantSummary, wantRow string
 	}{
-		{verify.State{Revision: 9}, verify.State{Revision: 4}, "differs by 5 on 3", "  5 lower"},
-		{ahead, behind, "differs by at least 5 on 3", "at least 5 lower"},
-		{behind, ahead, "differs by at least 5 on 3", "at least 5 higher"},
+		{verify.State{Revision: 9}, verify.State{Revision: 4}, "differs by 5 on m3", "  5 lower"},
+		{ahead, behind, "differs by at least 5 on m3", "at least 5 lower"},
+		{behind, ahead, "differs by at least 5 on m3", "at least 5 higher"},
 	} {
 		voters := []quorum.MemberID{1, 2, 3}
 		f := verify.Finding{Rule: verify.RuleRevision, RevisionGap: 5, Groups: []verify.Group{
 			{Members: voters[:2], State: tt.majority}, {Members: voters[2:], State: tt.minority},
 		}}.Judge(voters)
-		s := incident.Snapshot{State: incident.State{ID: "a", Suspects: voters}, Findings: []*verify.Finding{&f}}
-		r := report.New(time.Now())
-		names := Namer{MemberName: quorum.MemberID.String, Redactor: redact.New(nil, false)}
-		AddIncident(r, s, names)
-		AddAccount(r, incident.Account{State: s.State, Findings: s.Findings}, nil, names)
+		instance := newFixture()
+		state := incident.State{ID: "a", Suspects: voters}
+		instance.open(incident.Account{State: state, Findings: []*verify.Finding{&f}})
+		r := instance.complete(t)
 
 		var text strings.Builder
 		if err := WriteText(&text, r, report.TextOptions{Verbose: true}); err != nil {

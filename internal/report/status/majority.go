@@ -2,34 +2,48 @@ package status
 
 import (
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/majority"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
-// AddMajority describes --wait-for-majority, after [AddClientStatus]. numUntapped and
-// untappedAt are the results of [proxy.Proxy.UntappedConns].
-func AddMajority(r *report.Report, s majority.Status, numUntapped int, untappedAt time.Time, names Namer) {
-	m := &report.MajorityStatus{
-		Protected: s.Protected, Unprotected: s.Unprotected, Withheld: s.Withheld,
-		UnprotectedConnections: int64(numUntapped), UnprotectedWriteAt: report.Time{Time: s.UnprotectedWriteAt},
+// A MajorityState is the state of --wait-for-majority.
+type MajorityState struct {
+	majority.Status
+	// NumUntapped and UntappedAt are the results of [proxy.Proxy.UntappedConns].
+	NumUntapped int
+	UntappedAt  time.Time
+}
+
+func (s *MajorityState) isWithholding() bool { return !s.IsPaused && len(s.WithheldIDs) > 0 }
+
+// lastUnprotectedWrite returns when a write may last have been acknowledged without a majority.
+func (s *MajorityState) lastUnprotectedWrite() time.Time {
+	if s.UntappedAt.After(s.UnprotectedWriteAt) {
+		return s.UntappedAt
 	}
-	if untappedAt.After(s.UnprotectedWriteAt) {
-		m.UnprotectedWriteAt.Time = untappedAt
+	return s.UnprotectedWriteAt
+}
+
+// status returns s for a report and, unless the wait is active, a warning.
+func (s *MajorityState) status(names Namer) (m *report.MajorityStatus, warning string) {
+	m = &report.MajorityStatus{
+		Protected: s.Protected, Unprotected: s.Unprotected, Withheld: s.Withheld,
+		UnprotectedConnections: int64(s.NumUntapped), UnprotectedWriteAt: report.Time{Time: s.lastUnprotectedWrite()},
 	}
 	list := func(ids []quorum.MemberID) string { return report.JoinWords(names.Members(ids)) }
 	warn := func(state report.MajorityState, format string, args ...any) {
 		m.State = state
-		r.Warn(report.Noticef(report.CodeMajorityWait, format+` See "parallax runbook majority".`, args...))
+		warning = fmt.Sprintf(format, args...)
 	}
 	switch {
 	case s.IsPaused:
 		warn(report.MajorityInactive, "Responses do not wait for a majority while the checks are paused.")
-	case len(s.WithheldIDs) > 0:
+	case s.isWithholding():
 		warn(report.MajorityWithholding, "Parallax withholds the responses of %s, because no majority has made "+
 			"the same changes.", list(s.WithheldIDs))
 	case len(s.DeniedIDs) > 0:
@@ -43,24 +57,29 @@ func AddMajority(r *report.Report, s majority.Status, numUntapped int, untappedA
 	default:
 		m.State = report.MajorityActive
 	}
+	return m, warning
+}
 
+func describeMajority(m *report.MajorityStatus) string {
 	text := fmt.Sprintf("%s; %s protected, %s unprotected, %s withheld", m.State,
 		report.Plural(m.Protected, "response"), report.FormatCount(m.Unprotected), report.FormatCount(m.Withheld))
-	if numUntapped > 0 {
+	if m.UnprotectedConnections > 0 {
 		text += "; " + report.Plural(m.UnprotectedConnections, "unprotected connection") + " (HTTP/1.1, or not decoded)"
 	}
-	clients := r.Monitoring.Clients
-	clients.Majority = m
-	clients.Account = append(clients.Account, report.AccountLine{Label: "Majority", Text: escape.Text(text)})
+	return text
 }
 
 // provesNoLostWrite reports whether every write that this process has acknowledged since
 // the members last agreed was also made by a member that has not diverged. See "The status"
 // in docs/design/majority.md.
-func provesNoLostWrite(r *report.Report, a incident.Account) bool {
-	if r.Monitoring == nil || r.Monitoring.Clients == nil || r.Monitoring.Clients.Majority == nil {
+func provesNoLostWrite(s InstanceState) bool {
+	if s.Proxy == nil || s.Proxy.Majority == nil {
 		return false
 	}
-	return !a.AgreedAt.IsZero() && !r.Monitoring.Clients.Majority.UnprotectedWriteAt.After(a.AgreedAt) &&
-		!a.MayShareDamage && !r.HasNotice(report.CodeNoMajority)
+	open := s.Detector.Incident
+	isTie := func(f *verify.Finding) bool { return len(f.Divergent) == 0 }
+	lacksMajority := open.IsOpen() && (open.HasLostMajority || slices.ContainsFunc(open.Findings, isTie))
+	a := s.Detector.Account
+	return !a.AgreedAt.IsZero() && !s.Proxy.Majority.lastUnprotectedWrite().After(a.AgreedAt) &&
+		!a.MayShareDamage && !lacksMajority
 }

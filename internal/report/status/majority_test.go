@@ -8,18 +8,16 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/majority"
 )
 
 func reportMajority(s majority.Status, numUntapped int, untappedAt time.Time) *report.Report {
-	r := report.New(time.Now())
-	r.Monitoring = &report.MonitoringStatus{Clients: &report.ClientStatus{}}
-	AddMajority(r, s, numUntapped, untappedAt, Namer{MemberName: quorum.MemberID.String})
-	return r
+	f := newFixture()
+	f.Proxy.Majority = &MajorityState{Status: s, NumUntapped: numUntapped, UntappedAt: untappedAt}
+	return Build(f.InstanceState)
 }
 
-func TestAddMajority_WarnsUnlessActive(t *testing.T) {
+func TestBuild_WarnsUnlessMajorityIsActive(t *testing.T) {
 	one, two := []quorum.MemberID{1}, []quorum.MemberID{2}
 	for _, tt := range []struct {
 		status      majority.Status
@@ -28,9 +26,9 @@ func TestAddMajority_WarnsUnlessActive(t *testing.T) {
 	}{
 		{majority.Status{ProtectedIDs: one}, report.MajorityActive, ""},
 		{majority.Status{}, report.MajorityInactive, "cannot watch the voters"},
-		{majority.Status{ProtectedIDs: one, UnprotectedIDs: two}, report.MajorityInactive, "of 2 are unprotected"},
+		{majority.Status{ProtectedIDs: one, UnprotectedIDs: two}, report.MajorityInactive, "of m2 are unprotected"},
 		{majority.Status{UnprotectedIDs: one, DeniedIDs: two}, report.MajorityInactive, "may not watch all keys"},
-		{majority.Status{UnprotectedIDs: one, WithheldIDs: two}, report.MajorityWithholding, "responses of 2"},
+		{majority.Status{UnprotectedIDs: one, WithheldIDs: two}, report.MajorityWithholding, "responses of m2"},
 		{majority.Status{WithheldIDs: two, IsPaused: true}, report.MajorityInactive, "paused"},
 	} {
 		r := reportMajority(tt.status, 0, time.Time{})
@@ -42,7 +40,7 @@ func TestAddMajority_WarnsUnlessActive(t *testing.T) {
 	}
 }
 
-func TestAddMajority_CountsResponsesAndConnections(t *testing.T) {
+func TestBuild_CountsResponsesAndConnections(t *testing.T) {
 	s := majority.Status{ProtectedIDs: []quorum.MemberID{1}, Protected: 4000, Unprotected: 3, Withheld: 2}
 	const want = "active; 4,000 responses protected, 3 unprotected, 2 withheld; 1 unprotected connection"
 	if got := fmt.Sprint(reportMajority(s, 1, time.Now()).Monitoring.Clients.Account); !strings.Contains(got, want) {
@@ -50,36 +48,41 @@ func TestAddMajority_CountsResponsesAndConnections(t *testing.T) {
 	}
 }
 
-func TestAddAccount_ClaimsNoLostWriteOnlyIfProved(t *testing.T) {
+func TestBuild_ClaimsNoLostWriteOnlyIfProved(t *testing.T) {
 	before, scan, after := time.Unix(1, 0), time.Unix(2, 0), time.Unix(3, 0)
 	for name, tt := range map[string]struct {
-		agreedAt, unprotectedAt, untappedAt time.Time
-		isOff, isTie, mayShareDamage, want  bool
+		agreedAt, unprotectedAt, untappedAt                 time.Time
+		isOff, isTie, hasLostMajority, mayShareDamage, want bool
 	}{
 		"always protected":           {agreedAt: scan, want: true},
 		"protected since the scan":   {agreedAt: scan, unprotectedAt: before, untappedAt: before, want: true},
 		"unprotected after the scan": {agreedAt: scan, unprotectedAt: after, untappedAt: before},
 		"untapped after the scan":    {agreedAt: scan, unprotectedAt: before, untappedAt: after},
 		"without a scan":             {},
+		"a lost majority":            {agreedAt: scan, hasLostMajority: true},
 		"a tie":                      {agreedAt: scan, isTie: true},
 		"a divergent majority":       {agreedAt: scan, mayShareDamage: true},
 		"without the flag":           {agreedAt: scan, isOff: true},
 	} {
-		r := reportMajority(majority.Status{UnprotectedWriteAt: tt.unprotectedAt}, 0, tt.untappedAt)
-		r.Incident = &report.Incident{}
-		if tt.isOff {
-			r.Monitoring.Clients.Majority = nil
+		f := newFixture()
+		if !tt.isOff {
+			f.Proxy.Majority = &MajorityState{
+				Status: majority.Status{UnprotectedWriteAt: tt.unprotectedAt}, UntappedAt: tt.untappedAt,
+			}
 		}
+		a := f.newAccount(keyOn2("/a", 9, 0))
+		a.AgreedAt = tt.agreedAt
+		a.MayShareDamage = tt.mayShareDamage
 		if tt.isTie {
-			r.Warn(report.Notice{Code: report.CodeNoMajority})
+			a.Findings[0].Divergent = nil
 		}
-		state := incident.State{ID: "a", Drained: []quorum.MemberID{1}, MayShareDamage: tt.mayShareDamage}
-		AddAccount(r, incident.Account{State: state, AgreedAt: tt.agreedAt}, nil,
-			Namer{MemberName: quorum.MemberID.String})
+		f.open(a)
+		f.Detector.Incident.HasLostMajority = tt.hasLostMajority
+		r := f.complete(t)
 
-		want := "Writes whether any were lost is unknown"
+		want := "Writes some may have been lost"
 		if tt.want {
-			want = "Writes since the members last agreed, this process has acknowledged none"
+			want = "Writes this process has lost none"
 		}
 		if got := fmt.Sprint(r.Incident.Account); !strings.Contains(got, want) {
 			t.Errorf("%s: got %s, want %q", name, got, want)

@@ -7,6 +7,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
@@ -23,10 +24,11 @@ func Members(tracker *cluster.Tracker) []report.Member {
 	for _, entry := range view.MemberList() {
 		id := quorum.MemberID(entry.GetID())
 		m := report.Member{
-			ID:     id.String(),
-			Name:   entry.GetName(),
-			Role:   report.RoleFollower,
-			Status: report.MemberUnreachable,
+			ID:       id.String(),
+			Name:     entry.GetName(),
+			PeerURLs: entry.GetPeerURLs(),
+			Role:     report.RoleFollower,
+			Status:   report.MemberUnreachable,
 		}
 		if entry.GetIsLearner() {
 			m.Role = report.RoleLearner
@@ -68,13 +70,15 @@ func Members(tracker *cluster.Tracker) []report.Member {
 	return members
 }
 
-// AddProbes adds to a result of [Members] what the continuous probes of an instance show.
-func AddProbes(r *report.Report, view *cluster.View) {
-	for _, member := range view.Members {
-		m, probe := r.Member(member.ID.String()), member.LastProbe()
+// ProbedMembers is like [Members], and adds what the continuous probes of an instance show.
+func ProbedMembers(tracker *cluster.Tracker) []report.Member {
+	r := report.Report{Members: Members(tracker)}
+	for _, member := range tracker.View().Members {
+		m := r.Member(member.ID.String())
 		if m == nil {
 			continue
 		}
+		probe := member.LastProbe()
 		m.ProbeSeconds, m.CertificateExpiresAt.Time = probe.ReadDuration.Seconds(), probe.CertificateExpiry
 		switch {
 		case probe.IsLeaderless && m.Status == report.MemberOK:
@@ -83,6 +87,21 @@ func AddProbes(r *report.Report, view *cluster.View) {
 			m.Status = report.MemberStalled
 		}
 	}
+	return r.Members
+}
+
+// QuotaNotices returns a warning for each member whose database has more than 90% of its
+// quota. Members report their quota from etcd 3.6 on.
+func QuotaNotices(view *cluster.View) (notices []report.Notice) {
+	for _, m := range view.Members {
+		size := m.LastProbe().Status.GetDbSize()
+		if quota := m.LastProbe().Status.GetDbSizeQuota(); quota > 0 && size > quota/10*9 {
+			notices = append(notices, report.Noticef(report.CodeNearQuota,
+				"The database of %s has %s, and etcd rejects writes when it reaches %s.",
+				m.Name, cli.FormatSize(size), cli.FormatSize(quota)).WithMembers(m.ID.String()))
+		}
+	}
+	return notices
 }
 
 // MemberProblems explains, by member ID, why each of the unreachable members

@@ -20,10 +20,10 @@ import (
 
 const watchCacheAdvice = "Restart any client that used this endpoint and caches watch results, such as kube-apiserver."
 
-// RoutingNotices returns a warning for each endpoint that is out of rotation,
+// routingNotices returns a warning for each endpoint that is out of rotation,
 // and for anything else that limits failover. Without a proxy, only the endpoints of
 // other clusters are reported, because those are not compared either.
-func RoutingNotices(decision routing.Decision, isProxy bool, name func(quorum.MemberID) string) []report.Notice {
+func routingNotices(decision routing.Decision, isProxy bool, name func(quorum.MemberID) string) []report.Notice {
 	var notices []report.Notice
 	for _, e := range decision.Exclusions {
 		if isProxy || e.Reason == routing.ReasonForeignCluster {
@@ -37,13 +37,11 @@ func RoutingNotices(decision routing.Decision, isProxy bool, name func(quorum.Me
 	}
 	if isProxy && decision.LacksFailover {
 		notices = append(notices, report.Noticef(report.CodeNoFailover, "Clients can use only one of the %d voting "+
-			"members, and cannot leave it if it fails or diverges. List the others in --endpoints, or set "+
-			"--failover-to-discovered and check that they can be reached.", len(decision.Pin.Voters)))
+			"members, and cannot leave it if it fails or diverges.", len(decision.Pin.Voters)))
 	}
 	if isProxy && decision.ReliesOnLoadBalancer {
 		notices = append(notices, report.Noticef(report.CodeLoadBalancer, "%s is a load balancer, so Parallax cannot "+
-			"keep clients away from a member that fails or diverges. List the members in --endpoints, or set "+
-			"--failover-to-discovered and check that they can be reached.", decision.LoadBalancers[0]))
+			"keep clients away from a member that fails or diverges.", decision.LoadBalancers[0]))
 	}
 	return notices
 }

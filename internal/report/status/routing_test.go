@@ -43,7 +43,7 @@ func TestRoutingNotices_ExplainEveryReason(t *testing.T) {
 	decision.Exclusions = append(decision.Exclusions, exclusion)
 
 	var got strings.Builder
-	for _, notice := range RoutingNotices(decision, true, testNames.Member) {
+	for _, notice := range routingNotices(decision, true, testNames.Member) {
 		fmt.Fprintf(&got, "%s: %s\n", notice.Code, notice.Message)
 	}
 	fmt.Fprintln(&got, DescribeNoUsableEndpoint(decision))

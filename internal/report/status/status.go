@@ -14,26 +14,64 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/report/advice"
+	"github.com/etcd-parallax/parallax/proxy"
 	"github.com/etcd-parallax/parallax/shadow"
 	"github.com/etcd-parallax/parallax/shadow/compare"
+	"github.com/etcd-parallax/parallax/shadow/guarantee"
+	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/scan"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
-// An InstanceState is the state of a running instance, apart from its incident.
+// An InstanceState holds everything from which a status is built.
 type InstanceState struct {
-	// Mode indicates whether the instance relays client traffic.
-	Mode report.ServeMode
+	Now      time.Time
+	Cluster  report.Cluster
+	Instance report.Instance
+	// Members is a result of [Members], with the results of the probes and the routing.
+	Members []report.Member
 	// MemberProblems explains, by member ID, why Parallax cannot use a member.
 	MemberProblems map[string]string
+	Routing        routing.Decision
+	// LoginFailure is nil unless the cluster rejects Parallax's credentials.
+	LoginFailure error
+	// Warnings holds the conditions that nothing else in the status depends on.
+	Warnings []report.Notice
+
 	// Detector is nil if the consistency checks are disabled.
 	Detector *DivergenceDetectorState
+	// Proxy is nil for an observer.
+	Proxy *ProxyState
+
+	Names Namer
+	// CheckCommand runs "parallax check" for this cluster with the permissions for a repair.
+	CheckCommand string
+}
+
+// A ProxyState describes what the clients of a proxy have experienced.
+type ProxyState struct {
+	RelayedCalls    int64
+	Admission       proxy.Admission
+	Failovers       []report.Failover
+	DrainsDivergent bool
+	// Drain is nil unless a member was drained during the open or the last incident.
+	Drain *report.Drain
+	// Majority is nil without --wait-for-majority.
+	Majority *MajorityState
 }
 
 // DivergenceDetectorState is the state of the consistency checks.
 type DivergenceDetectorState struct {
+	// Incident is the current state, and Account describes the open or the last incident.
+	Incident incident.Snapshot
+	Account  incident.Account
+	// Violations holds the latest violation of each guarantee.
+	Violations []guarantee.ViolationEvent
+
 	// IsPausedByOperator is true if an operator has paused all key reads.
 	IsPausedByOperator bool
 	// IsInDoubt is true while a mismatch or a new connection awaits a comparison.
@@ -59,6 +97,9 @@ type DivergenceDetectorState struct {
 // scans have the given interval. It does not block.
 func ReadDetectorState(detector *shadow.Detector, scanInterval time.Duration, names Namer) *DivergenceDetectorState {
 	checks := &DivergenceDetectorState{
+		Incident:             detector.Incident().Snapshot(),
+		Account:              detector.Incident().Account(),
+		Violations:           detector.GuaranteeChecker().LatestEvents(),
 		IsPausedByOperator:   detector.IsPaused(),
 		IsInDoubt:            detector.Incident().IsInDoubt(),
 		Alarms:               detector.Alarms(),
@@ -74,22 +115,51 @@ func ReadDetectorState(detector *shadow.Detector, scanInterval time.Duration, na
 	return checks
 }
 
-// FillReport turns r into a status report. On entry, r must list the members as
-// [Members] returns them, and describe the open incident if there is one.
-func FillReport(r *report.Report, instance InstanceState) {
-	r.Monitoring = &report.MonitoringStatus{Mode: instance.Mode}
-	addClusterHealth(r, instance)
-	if instance.Detector == nil {
+// Build returns the status of an instance. It does no I/O, and does not modify s.
+func Build(s InstanceState) *report.Report {
+	r := report.New(s.Now)
+	r.Cluster = s.Cluster
+	r.Members = slices.Clone(s.Members)
+	r.Monitoring = &report.MonitoringStatus{Mode: report.ModeObserver, Instance: s.Instance}
+	addVerdict(r, s)
+
+	if s.Proxy != nil {
+		r.Monitoring.Mode = report.ModeProxy
+		r.Monitoring.Traffic.RelayedCalls = s.Proxy.RelayedCalls
+		addClientStatus(r, s.Proxy, s.Names)
+	}
+	if s.Detector != nil {
+		addViolations(r, s.Detector.Violations, s.Names)
+		addAccount(r, s)
+	}
+	r.Warnings = slices.Concat(r.Warnings, s.Warnings, routingNotices(s.Routing, s.Proxy != nil, s.Names.Member))
+	isForeign := func(e routing.Exclusion) bool { return e.Reason == routing.ReasonForeignCluster }
+	if slices.ContainsFunc(s.Routing.Exclusions, isForeign) {
+		r.Cause = report.CauseSplit
+	}
+	r.NextSteps = advice.NextSteps(r, advice.Installation{RootCheck: s.CheckCommand})
+	return r
+}
+
+// addVerdict sets the status of r and of its members, with the evidence and the summary.
+func addVerdict(r *report.Report, s InstanceState) {
+	if s.LoginFailure != nil {
+		r.MarkInconclusive(report.Noticef(report.CodeLoginFailed, "Parallax cannot log in: %v.", s.LoginFailure))
+		markReachableMembersUnverified(r)
+	}
+	addClusterHealth(r, s)
+	if s.Detector == nil {
 		r.MarkInconclusive(report.Noticef(report.CodeChecksDisabled,
 			"Consistency checks are disabled (--shadow=false)."))
 		markReachableMembersUnverified(r)
 	} else {
-		r.AddAlarms(instance.Detector.Alarms)
-		markMembersUnverified(r, formatIDs(instance.Detector.Alarms["CORRUPT"]))
-		addDetectorProblems(r, instance.Detector)
-		addFullScan(r, instance.Detector)
-		r.Monitoring.RecentKeys = instance.Detector.RecentKeys
-		r.Monitoring.Activity = describeActivity(r.Monitoring, r.CreatedAt.Time)
+		AddIncident(r, s.Detector.Incident, s.Names)
+		r.AddAlarms(s.Detector.Alarms)
+		markMembersUnverified(r, formatIDs(s.Detector.Alarms["CORRUPT"]))
+		addDetectorProblems(r, s.Detector)
+		addFullScan(r, s.Detector, s.LoginFailure == nil)
+		r.Monitoring.RecentKeys = s.Detector.RecentKeys
+		r.Monitoring.Activity = describeActivity(r.Monitoring, s.Now)
 	}
 
 	switch r.Status {
@@ -108,8 +178,7 @@ var unhealthyConditions = map[report.MemberStatus]string{
 // addClusterHealth reports unreachable and unhealthy members, and a lost quorum.
 func addClusterHealth(r *report.Report, instance InstanceState) {
 	if len(r.Members) == 0 {
-		r.MarkInconclusive(report.Noticef(report.CodeConnectionFailed,
-			"No endpoint has returned a member list. Check --endpoints, the TLS flags and the Parallax log."))
+		r.MarkInconclusive(report.Noticef(report.CodeConnectionFailed, "No endpoint has returned a member list."))
 		return
 	}
 
@@ -158,8 +227,7 @@ func addDetectorProblems(r *report.Report, checks *DivergenceDetectorState) {
 		return
 	}
 	if checks.IsPausedByOperator {
-		r.MarkInconclusive(report.Noticef(report.CodeChecksPaused,
-			"Key comparisons are paused. Remove the file that --shadow-pause-file names to resume them."))
+		r.MarkInconclusive(report.Noticef(report.CodeChecksPaused, "Key comparisons are paused."))
 	}
 	if checks.IsInDoubt && r.Status != report.StatusDivergent {
 		r.MarkInconclusive(report.Noticef(report.CodeNotYetVerified,
@@ -202,15 +270,11 @@ const minScanValidity = 3 * 24 * time.Hour
 
 // addFullScan describes the background scan. A scan is also in progress after a
 // member has reconnected, because it may have restarted with different data.
-func addFullScan(r *report.Report, checks *DivergenceDetectorState) {
+func addFullScan(r *report.Report, checks *DivergenceDetectorState, canLogIn bool) {
 	lacksSpareVoter := checks.Scan.BlockedBy == compare.NoSpareVoter.Reason()
 	if lacksSpareVoter {
-		reason := report.Noticef(report.CodeNoSpareVoter, "The full scan is on hold: %s.",
-			checks.Scan.BlockedBy.Message())
-		if r.Incident == nil && hasShrunk(r) { // during an incident, a repair is the likely cause
-			reason.Message += " If the cluster is meant to stay this small, restart Parallax."
-		}
-		r.MarkInconclusive(reason)
+		r.MarkInconclusive(report.Noticef(report.CodeNoSpareVoter, "The full scan is on hold: %s.",
+			checks.Scan.BlockedBy.Message()))
 	}
 	if checks.ScanInterval == 0 {
 		return
@@ -233,7 +297,7 @@ func addFullScan(r *report.Report, checks *DivergenceDetectorState) {
 	}
 	for _, id := range slices.Sorted(maps.Keys(scan.Missed)) {
 		m := r.Member(id.String())
-		if m != nil && m.Status != report.MemberUnreachable {
+		if canLogIn && m != nil && m.Status != report.MemberUnreachable {
 			markUnverified(r, report.Noticef(report.CodeMemberNotCompared, "The full scan has missed keys on %s: %s.",
 				m.DisplayName(), scan.Missed[id].Message()).WithMembers(m.ID))
 		}
@@ -251,13 +315,6 @@ func addFullScan(r *report.Report, checks *DivergenceDetectorState) {
 			"The full scan is overdue: some keys have not been compared for %s.",
 			report.Plural(int64(age.Hours()/24), "day")))
 	}
-}
-
-// hasShrunk reports whether only the size of the cluster can explain the lack of a spare voter.
-func hasShrunk(r *report.Report) bool {
-	const minWithSpareVoter = 3
-	return len(r.Members) < minWithSpareVoter &&
-		!r.HasNotice(report.CodeMemberUnreachable) && !r.HasNotice(report.CodeMemberUnhealthy)
 }
 
 // markUnverified adds an inconclusive reason, and withdraws the ok status of the
@@ -313,6 +370,8 @@ func summarizeInconclusive(r *report.Report) string {
 	switch code {
 	case report.CodeConnectionFailed:
 		return "Parallax cannot reach the cluster"
+	case report.CodeLoginFailed:
+		return "Parallax cannot log in to etcd"
 	case report.CodeChecksDisabled:
 		return "consistency checks are disabled"
 	case report.CodeTooFewMembers:

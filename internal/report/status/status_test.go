@@ -1,6 +1,7 @@
 package status
 
 import (
+	"reflect"
 	"slices"
 	"strings"
 	"testing"
@@ -11,6 +12,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
+	"github.com/etcd-parallax/parallax/proxy"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
@@ -20,17 +22,17 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// A fixture holds the inputs of FillReport. They initially describe a healthy
+// A fixture holds the inputs of Build. They initially describe a healthy
 // cluster of the members m1 (the leader), m2 and m3, whose IDs are 1 to 3.
-type fixture struct {
-	*report.Report
-	InstanceState
-}
+type fixture struct{ InstanceState }
 
 func newFixture() *fixture {
 	now := time.Date(2026, 12, 26, 12, 0, 0, 0, time.UTC)
-	f := &fixture{report.New(now), InstanceState{
-		Mode:           report.ModeProxy,
+	f := &fixture{InstanceState{
+		Now:            now,
+		Names:          testNames,
+		CheckCommand:   "parallax check",
+		Proxy:          &ProxyState{Admission: proxy.Admission{HasServed: true}, DrainsDivergent: true},
 		MemberProblems: map[string]string{},
 		Detector: &DivergenceDetectorState{
 			ScanInterval: 24 * time.Hour,
@@ -47,8 +49,18 @@ func newFixture() *fixture {
 	return f
 }
 
+func (f *fixture) member(id string) *report.Member {
+	return (&report.Report{Members: f.Members}).Member(id)
+}
+
+// open opens the incident that a describes.
+func (f *fixture) open(a incident.Account) {
+	f.Detector.Account = a
+	f.Detector.Incident = incident.Snapshot{State: a.State, Findings: a.Findings}
+}
+
 func (f *fixture) disconnect(id string) {
-	f.Member(id).Status = report.MemberUnreachable
+	f.member(id).Status = report.MemberUnreachable
 	f.MemberProblems[id] = "connection refused"
 }
 
@@ -61,13 +73,12 @@ func (f *fixture) skipLeaseCheck(id quorum.MemberID) {
 // complete returns the status report after validating it against the schema.
 func (f *fixture) complete(t *testing.T) *report.Report {
 	t.Helper()
-	FillReport(f.Report, f.InstanceState)
-	return reporttest.Decode(t, report.JSONLine(f.Report))
+	return reporttest.Decode(t, report.JSONLine(Build(f.InstanceState)))
 }
 
 // An incomplete comparison must not be reported as consistent, and an open
 // incident takes precedence over any reason to be inconclusive.
-func TestFillReport_DecidesStatus(t *testing.T) {
+func TestBuild_DecidesStatus(t *testing.T) {
 	type codes = []report.NoticeCode
 	const consistent, inconclusive = report.StatusConsistent, report.StatusInconclusive
 	for _, tt := range []struct {
@@ -79,8 +90,7 @@ func TestFillReport_DecidesStatus(t *testing.T) {
 	}{
 		{"healthy", func(*fixture) {}, consistent, nil, report.MemberOK},
 		{"open incident", func(f *fixture) {
-			f.Status, f.Summary = report.StatusDivergent, "m2 is missing 1 key"
-			f.Member("2").Status = report.MemberDivergent
+			f.open(f.newAccount(keyOn2("/a", 9, 0)))
 			f.Detector.IsInDoubt = true
 			f.disconnect("3")
 		}, report.StatusDivergent, codes{report.CodeMemberUnreachable}, report.MemberDivergent},
@@ -112,20 +122,20 @@ func TestFillReport_DecidesStatus(t *testing.T) {
 			f.disconnect("3")
 		}, inconclusive, codes{report.CodeMemberUnreachable, report.CodeMemberUnreachable, report.CodeNoQuorum}, ""},
 		{"no leader", func(f *fixture) {
-			f.Member("1").Role = report.RoleFollower
+			f.member("1").Role = report.RoleFollower
 		}, consistent, codes{report.CodeNoQuorum}, ""},
 		{"check skips a voter", func(f *fixture) {
 			f.skipLeaseCheck(2)
 		}, inconclusive, codes{report.CodeCheckSkipped}, report.MemberUnverified},
 		{"check skips a learner", func(f *fixture) {
-			f.Member("2").Role = report.RoleLearner
+			f.member("2").Role = report.RoleLearner
 			f.skipLeaseCheck(2)
 		}, consistent, nil, report.MemberOK},
 		{"member never verified", func(f *fixture) {
-			f.Member("2").LastVerifiedAt = report.Time{}
+			f.member("2").LastVerifiedAt = report.Time{}
 		}, inconclusive, codes{report.CodeMemberNotCompared}, report.MemberUnverified},
 		{"member verified too long ago", func(f *fixture) {
-			f.Member("2").LastVerifiedAt.Time = f.CreatedAt.Add(-49 * time.Hour)
+			f.member("2").LastVerifiedAt.Time = f.Now.Add(-49 * time.Hour)
 		}, inconclusive, codes{report.CodeMemberNotCompared}, report.MemberUnverified},
 		{"scan not started", func(f *fixture) {
 			f.Detector.Scan = scan.Status{}
@@ -140,12 +150,12 @@ func TestFillReport_DecidesStatus(t *testing.T) {
 			f.Detector.Scan.BlockedBy = compare.ReadsSuspended.Reason()
 		}, consistent, codes{report.CodeNotYetVerified}, ""},
 		{"scan overdue", func(f *fixture) {
-			f.Detector.Scan.OldestComparisonAt = f.CreatedAt.Add(-73 * time.Hour)
+			f.Detector.Scan.OldestComparisonAt = f.Now.Add(-73 * time.Hour)
 		}, inconclusive, codes{report.CodeNotYetVerified}, ""},
 		{"member known only from a restored incident", func(f *fixture) {
 			f.Members = slices.Delete(f.Members, 1, 2)
-			state := incident.State{ID: "a", OpenedAt: f.CreatedAt.Time, Suspects: []quorum.MemberID{2}}
-			AddIncident(f.Report, incident.Snapshot{State: state}, testNames)
+			state := incident.State{ID: "a", OpenedAt: f.Now, Suspects: []quorum.MemberID{2}}
+			f.open(incident.Account{State: state})
 		}, report.StatusDivergent, nil, report.MemberUnverified},
 		{"scans disabled", func(f *fixture) {
 			f.Detector.ScanInterval, f.Detector.Scan = 0, scan.Status{}
@@ -172,10 +182,22 @@ func TestFillReport_DecidesStatus(t *testing.T) {
 			if r.Status != tt.wantStatus || !slices.Equal(gotCodes, tt.wantCodes) {
 				t.Errorf("got %s with codes %v, want %s with %v", r.Status, gotCodes, tt.wantStatus, tt.wantCodes)
 			}
+			if needsAttention := r.Status != consistent || gotCodes != nil; needsAttention != (len(r.NextSteps) > 0) {
+				t.Errorf("got the steps %q for %s with codes %v", r.NextSteps, r.Status, gotCodes)
+			}
 			if tt.wantM2 != "" && r.Member("2").Status != tt.wantM2 {
 				t.Errorf("status of m2 = %s, want %s", r.Member("2").Status, tt.wantM2)
 			}
 		})
+	}
+}
+
+func TestBuild_LeavesMembersUnchanged(t *testing.T) {
+	f := newFixture()
+	f.open(f.newAccount(keyOn2("/a", 9, 0)))
+	Build(f.InstanceState)
+	if want := newFixture().Members; !reflect.DeepEqual(f.Members, want) {
+		t.Errorf("got the members %+v, want %+v", f.Members, want)
 	}
 }
 
@@ -185,8 +207,12 @@ func TestWriteText_StatesLimitsOfResult(t *testing.T) {
 		"but the full scan skipped 1 large value": func(f *fixture) {
 			f.Detector.OversizedKeys = []string{"/big"}
 		},
+		"Last scan  61 keys; it has to be repeated with all members connected\n": func(f *fixture) {
+			f.disconnect("2")
+			f.Detector.Scan = scan.Status{Keys: 61, Progress: 0.99}
+		},
 		"more than 149 keys": func(f *fixture) {
-			s := incident.Snapshot{State: incident.State{ID: "a", OpenedAt: f.CreatedAt.Time}}
+			s := incident.Snapshot{State: incident.State{ID: "a", OpenedAt: f.Now}}
 			kinds := slices.Repeat([]verify.Kind{verify.MissingKey}, 150)
 			for _, kind := range append(kinds, verify.KeyRevisionMismatch, verify.MoreKeys) {
 				finding := verify.Finding{
@@ -195,8 +221,7 @@ func TestWriteText_StatesLimitsOfResult(t *testing.T) {
 				finding.Rule, finding.Kind, finding.Key = verify.RuleKey, kind, []byte("/a")
 				s.Findings = append(s.Findings, &finding)
 			}
-			AddIncident(f.Report, s, testNames)
-			AddAccount(f.Report, incident.Account{State: s.State, Findings: s.Findings}, nil, testNames)
+			f.open(incident.Account{State: s.State, Findings: s.Findings})
 		},
 	} {
 		f := newFixture()
@@ -210,7 +235,7 @@ func TestWriteText_StatesLimitsOfResult(t *testing.T) {
 }
 
 // etcd raises the alarm for member 0 if its own check finds no majority.
-func TestFillReport_NamesNoMemberForUnattributedAlarm(t *testing.T) {
+func TestBuild_NamesNoMemberForUnattributedAlarm(t *testing.T) {
 	f := newFixture()
 	f.Detector.Alarms = monitor.Alarms{"CORRUPT": {0}}
 	r := f.complete(t)

@@ -13,7 +13,7 @@ import (
 // WriteText writes a status report as "parallax status" prints it. Only Verbose, Color
 // and Width are taken from opts.
 func WriteText(w io.Writer, r *report.Report, opts report.TextOptions) error {
-	var details, advice []string
+	var details []string
 	if r.Incident != nil && len(r.Differences) > 0 && !opts.Verbose {
 		details = append(details, fmt.Sprintf(`For the differences in incident %s, use --verbose or "parallax log".`,
 			r.Incident.ID))
@@ -21,12 +21,9 @@ func WriteText(w io.Writer, r *report.Report, opts report.TextOptions) error {
 	if m := r.Monitoring; m != nil {
 		details = append(details, fmt.Sprintf("Reported by the %s with PID %d on %s (%s).",
 			m.Mode, m.Instance.PID, m.Instance.Host, strings.Join(m.Instance.ListenURLs, ", ")))
-		advice = append(advice, m.NextStep)
 	}
-	if r.NextCommand != "" {
-		advice = append(advice, "  "+r.NextCommand)
-	}
-	opts.VerdictFirst, opts.LinesAfterTables, opts.AdviceLines = true, details, advice
+	opts.VerdictFirst = true
+	opts.LinesAfterTables = details
 	return r.WriteText(w, opts)
 }
 
@@ -59,6 +56,11 @@ func describeActivity(m *report.MonitoringStatus, now time.Time) []report.Accoun
 	scan := m.FullScan
 	if scan == nil {
 		return lines
+	}
+	if scan.AllKeysVerifiedSince.IsZero() && scan.Keys > 0 {
+		// A member has missed the scan, or may have restarted with other data since.
+		text := report.Plural(scan.Keys, "key") + "; it has to be repeated with all members connected"
+		return append(lines, report.AccountLine{Label: "Last scan", Text: text})
 	}
 	text := "none since the members last connected"
 	if !scan.AllKeysVerifiedSince.IsZero() {

@@ -28,13 +28,13 @@ var guaranteeTexts = map[guarantee.APIGuarantee]struct {
 		"the cluster has lost committed writes", report.CodeDurabilityViolated, "rollback",
 	},
 	guarantee.LinearizableRead: {
-		"a linearizable read returned stale data", report.CodeGuaranteeViolated, "stale-read",
+		"a linearizable read returned stale data", report.CodeStaleRead, "stale-read",
 	},
 	guarantee.WatchOrder: {
-		"a watch received responses out of order", report.CodeGuaranteeViolated, "watch-order",
+		"a watch received responses out of order", report.CodeWatchOutOfOrder, "watch-order",
 	},
 	guarantee.WatchCompleteness: {
-		"a watch missed an event", report.CodeGuaranteeViolated, "missed-event",
+		"a watch missed an event", report.CodeWatchEventMissed, "missed-event",
 	},
 }
 
@@ -43,9 +43,9 @@ func RunbookCommand(g guarantee.APIGuarantee) string {
 	return "parallax runbook " + guaranteeTexts[g].runbookTopic
 }
 
-// AddViolations adds a warning to a status report for each recent violation that
+// addViolations adds a warning to a status report for each recent violation that
 // needs attention. It does not change the status. The divergence log has all.
-func AddViolations(status *report.Report, events []guarantee.ViolationEvent, names Namer) {
+func addViolations(status *report.Report, events []guarantee.ViolationEvent, names Namer) {
 	for _, e := range events {
 		if e.Reason == guarantee.ReasonEarlyProgressNotification ||
 			status.CreatedAt.Sub(e.DetectedAt) > violationWarningPeriod {
@@ -57,9 +57,9 @@ func AddViolations(status *report.Report, events []guarantee.ViolationEvent, nam
 			texts.summary = "the cluster was restored, and may have lost writes"
 		}
 		warning := report.Noticef(texts.code,
-			`At %s UTC, Parallax detected that %s (%s since startup). %s For next steps, run "parallax runbook %s".`,
+			"At %s UTC, Parallax detected that %s (%s since startup). %s",
 			e.DetectedAt.UTC().Format(time.DateTime), texts.summary, report.Plural(e.TotalViolations, "violation"),
-			names.Violation(e), texts.runbookTopic)
+			names.Violation(e))
 		if e.MemberID != 0 {
 			warning = warning.WithMembers(e.MemberID.String())
 		}

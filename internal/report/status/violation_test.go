@@ -24,6 +24,15 @@ func newViolationEvent(
 	}
 }
 
+// reportViolation returns the status of a healthy cluster at the given time after e.
+func reportViolation(t *testing.T, e guarantee.ViolationEvent, age time.Duration) *report.Report {
+	t.Helper()
+	f := newFixture()
+	e.DetectedAt = f.Now.Add(-age)
+	f.Detector.Violations = []guarantee.ViolationEvent{e}
+	return f.complete(t)
+}
+
 var testNames = Namer{
 	MemberName: func(id quorum.MemberID) string { return "m" + id.String() },
 	Redactor:   redact.New(nil, false),
@@ -31,6 +40,10 @@ var testNames = Namer{
 
 func TestViolation_ExplainsEveryReason(t *testing.T) {
 	for _, name := range guarantee.Names {
+		steps := reportViolation(t, newViolationEvent(name, "reason", ""), 0).NextSteps
+		if len(steps) != 1 || steps[0].Command != RunbookCommand(name) {
+			t.Errorf("%s: got the steps %q, want %q as in the log", name, steps, RunbookCommand(name))
+		}
 		for _, reason := range guarantee.Reasons[name] {
 			message := testNames.Violation(newViolationEvent(name, reason, ""))
 			if strings.Contains(message, string(reason)) {
@@ -48,9 +61,7 @@ func TestViolation_ExplainsEveryReason(t *testing.T) {
 
 func TestViolations_RedactKeys(t *testing.T) {
 	e := newViolationEvent(guarantee.Durability, "reason", "/registry/secrets/default/token-bbbb")
-	status := report.New(e.DetectedAt)
-	status.Monitoring = &report.MonitoringStatus{}
-	AddViolations(status, []guarantee.ViolationEvent{e}, testNames)
+	status := reportViolation(t, e, 0)
 
 	line := string(report.JSONLine(status))
 	if strings.Contains(line, "token-bbbb") || !strings.Contains(line, "/registry/secrets/default/<redacted>") {
@@ -58,7 +69,7 @@ func TestViolations_RedactKeys(t *testing.T) {
 	}
 }
 
-func TestAddViolations_WarnsWithoutChangingStatus(t *testing.T) {
+func TestViolations_WarnWithoutChangingStatus(t *testing.T) {
 	for name, test := range map[string]struct {
 		reason      guarantee.ViolationReason
 		age         time.Duration
@@ -69,13 +80,10 @@ func TestAddViolations_WarnsWithoutChangingStatus(t *testing.T) {
 		"known race": {guarantee.ReasonEarlyProgressNotification, 0, false},
 	} {
 		e := newViolationEvent(guarantee.WatchOrder, test.reason, "/a")
-		status := report.New(e.DetectedAt.Add(test.age))
-		status.Monitoring = &report.MonitoringStatus{}
-		status.Members = []report.Member{{ID: "1", Status: report.MemberOK}}
-		AddViolations(status, []guarantee.ViolationEvent{e}, testNames)
+		status := reportViolation(t, e, test.age)
 
 		if status.Status != report.StatusConsistent || status.Members[0].Status != report.MemberOK ||
-			status.HasNotice(report.CodeGuaranteeViolated) != test.wantWarning {
+			status.HasNotice(report.CodeWatchOutOfOrder) != test.wantWarning {
 			t.Errorf("%s: unexpected report: %s", name, report.JSONLine(status))
 		}
 	}
@@ -87,8 +95,7 @@ func TestViolations_ClaimLossOnlyIfProved(t *testing.T) {
 		guarantee.ReasonRevisionRollback: "has lost committed writes",
 	} {
 		e := newViolationEvent(guarantee.Durability, reason, "")
-		status := report.New(e.DetectedAt)
-		AddViolations(status, []guarantee.ViolationEvent{e}, testNames)
+		status := reportViolation(t, e, 0)
 		if got := status.Warnings[0].Message; !strings.Contains(got, want) {
 			t.Errorf("%s: got %q, want %q in it", reason, got, want)
 		}

@@ -50,7 +50,7 @@ func Facts(r *report.Report) []string {
 		addf("%s keys_compared=%d", name, s.KeysCompared)
 	}
 	if c := r.SnapshotCheck; c != nil {
-		addf("restore_commands=%d", len(c.RestoreCommands))
+		addf("restore_commands=%d", len(Commands(r, "etcdutl snapshot restore ")))
 		for _, d := range c.UnconfirmedDifferences {
 			addf("unconfirmed %s", differenceFact(r, d))
 		}
@@ -59,6 +59,16 @@ func Facts(r *report.Report) []string {
 		addf("%s", differenceFact(r, d))
 	}
 	return facts
+}
+
+// Commands returns those commands of r's next steps that contain text.
+func Commands(r *report.Report, text string) (commands []string) {
+	for _, step := range r.NextSteps {
+		if step.Command != "" && strings.Contains(step.Command, text) {
+			commands = append(commands, step.Command)
+		}
+	}
+	return commands
 }
 
 func differenceFact(r *report.Report, d report.Difference) string {

@@ -53,7 +53,9 @@ func Parse(data []byte) (*report.Report, error) {
 		return nil, errors.New("report has no summary")
 	case r.Status == report.StatusInconclusive && !hasReasons:
 		return nil, errors.New("inconclusive report has no reason")
-	case r.Status == report.StatusConsistent && hasReasons:
+	case !r.Status.IsPass() && len(r.NextSteps) == 0 && (r.Scan != nil || r.Monitoring != nil) && r.LostKeys == nil:
+		return nil, errors.New("report is not a pass, but has no next step")
+	case r.Status.IsPass() && hasReasons:
 		return nil, errors.New("consistent report has an inconclusive reason")
 	}
 	return &r, nil

@@ -69,6 +69,7 @@ func TestDemo_KeptClusterSupportsRehearsals(t *testing.T) {
 
 	r.run(runAsDemoEnvVar+"=1 "+d.cmd.Path+" "+keepFlag, "stop the previous demo")
 	r.rehearseAlert()
+	r.assertCheckIsShort()
 	r.rehearseRepair()
 	r.rehearseFailover()
 }

@@ -28,13 +28,27 @@ func (r rehearsal) rehearseAlert() {
 		checkoutKey + " +m2 +missing",
 		// The revisions are equal if a lost write happens to make up for the skipped one.
 		`Likely cause: .*"parallax runbook (apply|storage)"`,
-		"18667",
-		"parallax repair remove ",
+		"parallax repair remove .* --member=m2 --manual$",
 		`^DIVERGENT: m2 differs from the majority \(m1, m3\)`,
 		"^exit code 1$",
 	} {
 		r.poll(r.block("parallax check")+`; echo "exit code $?"`, want)
 	}
+	r.poll("parallax check --verbose", "bugs that fit: .*18667")
+}
+
+// assertCheckIsShort repeats the check if necessary, because a busy host can cause warnings.
+func (r rehearsal) assertCheckIsShort() {
+	const maxLines = 31 // if m2 is the leader
+	const maxAttempts = 5
+	var output string
+	for range maxAttempts {
+		output = r.start("parallax check 2>/dev/null").finish()
+		if strings.Contains(output, "parallax repair remove ") && strings.Count(output, "\n") <= maxLines {
+			return
+		}
+	}
+	r.Errorf("want the repair command in at most %d lines:\n%s", maxLines, output)
 }
 
 func (r rehearsal) rehearseRepair() {

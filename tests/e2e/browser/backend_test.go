@@ -16,7 +16,9 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/report/status"
 	"github.com/etcd-parallax/parallax/internal/server/statuspage"
+	"github.com/etcd-parallax/parallax/proxy"
 	"github.com/etcd-parallax/parallax/shadow/incident"
+	"github.com/etcd-parallax/parallax/shadow/scan"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -63,56 +65,58 @@ const (
 
 func memberName(id quorum.MemberID) string { return fmt.Sprintf("etcd-%d", id) }
 
-// consistentReport returns the status of a healthy cluster of three members.
-func consistentReport() *report.Report {
-	r := report.New(time.Now())
-	r.Cluster = report.Cluster{ID: "ef37ad9dc622a7c4", Name: "prod-eu-3"}
-	r.Summary = "all 3 members are being compared, and no difference has been found"
+// healthyState returns the state of a proxy in front of three healthy members.
+func healthyState() status.InstanceState {
+	now := time.Now()
+	s := status.InstanceState{
+		Now:     now,
+		Cluster: report.Cluster{ID: "ef37ad9dc622a7c4", Name: "prod-eu-3"},
+		Detector: &status.DivergenceDetectorState{
+			RecentKeys:   48_112,
+			ScanInterval: time.Hour,
+			Scan: scan.Status{
+				Verdict: verify.Consistent, Progress: 1, Keys: 9310, OldestComparisonAt: now.Add(-12 * time.Minute),
+			},
+		},
+		Proxy:        &status.ProxyState{Admission: proxy.Admission{HasServed: true}, DrainsDivergent: true},
+		Names:        status.Namer{MemberName: memberName, Redactor: &redact.Redactor{}},
+		CheckCommand: checkCommand,
+	}
 	for _, id := range []quorum.MemberID{1, 2, 3} {
-		r.Members = append(r.Members, report.Member{
+		s.Members = append(s.Members, report.Member{
 			ID: id.String(), Name: memberName(id), Endpoint: fmt.Sprintf("https://10.0.0.%d:2379", id),
 			Role: report.RoleFollower, Status: report.MemberOK, Version: "3.6.16", Revision: storeRevision,
-			ClientConnections: new(40 + int(id)), ProbeSeconds: 0.0018,
+			ClientConnections: new(40 + int(id)), ProbeSeconds: 0.0018, LastVerifiedAt: report.Time{Time: now},
 		})
 	}
-	r.Members[0].Role = report.RoleLeader
-	r.Monitoring = &report.MonitoringStatus{
-		Mode:     report.ModeProxy,
-		FullScan: &report.FullScanStatus{FractionCompared: 1, AllKeysVerifiedSince: r.CreatedAt},
-		Activity: []report.AccountLine{
-			{Label: "Compared", Text: "48,112 keys in the last hour"},
-			{Label: "Last scan", Text: "9,310 keys, 12 minutes ago"},
-		},
-	}
-	status.SetNextStep(r, checkCommand)
-	return r
+	s.Members[0].Role = report.RoleLeader
+	return s
 }
+
+func consistentReport() *report.Report { return status.Build(healthyState()) }
 
 // divergentReport returns the status of a cluster in which etcd-2 is drained.
 func divergentReport(findings ...*verify.Finding) *report.Report {
-	r := consistentReport()
-	r.Members[1].ClientConnections = new(0)
-	a := newAccount(findings...)
-	status.AddIncident(r, incident.Snapshot{State: a.State, Findings: findings}, names)
-	addAccount(r, a)
-	return r
+	s := stateWithAccount(findings...)
+	s.Members[1].ClientConnections = new(0)
+	s.Members[1].Routing = report.RoutingDrained
+	s.Detector.Incident = incident.Snapshot{State: s.Detector.Account.State, Findings: findings}
+	return status.Build(s)
 }
 
-var names = status.Namer{MemberName: memberName, Redactor: &redact.Redactor{}}
-
-func newAccount(findings ...*verify.Finding) incident.Account {
+// stateWithAccount adds the account of an incident on etcd-2 to a healthy state.
+func stateWithAccount(findings ...*verify.Finding) status.InstanceState {
+	s := healthyState()
 	ids := []quorum.MemberID{2}
-	return incident.Account{Findings: findings, State: incident.State{
-		ID: "770c91d2", OpenedAt: time.Now().Add(-40 * time.Minute), Suspects: ids, Divergent: ids, Drained: ids,
+	openedAt := s.Now.Add(-40 * time.Minute)
+	s.Detector.Account = incident.Account{Findings: findings, State: incident.State{
+		ID: "770c91d2", OpenedAt: openedAt, Suspects: ids, Divergent: ids, Drained: ids,
 	}}
-}
-
-func addAccount(r *report.Report, a incident.Account) {
-	status.AddAccount(r, a, &report.Drain{
-		DrainedAt: report.Time{Time: a.OpenedAt}, Connections: 42, Caches: report.CachesReset,
+	s.Proxy.Drain = &report.Drain{
+		DrainedAt: report.Time{Time: openedAt}, Connections: 42, Caches: report.CachesReset,
 		Clients: []report.Client{{Address: "127.0.0.1", CommonName: "kube-apiserver-etcd-client"}},
-	}, names)
-	status.SetNextStep(r, checkCommand)
+	}
+	return s
 }
 
 // keyFinding returns a finding in which etcd-2 differs from the other members.

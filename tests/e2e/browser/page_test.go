@@ -78,15 +78,20 @@ func (tab *browserTab) expandFirstDifference() {
 	tab.waitUntil("the details to open", "document.querySelector('details[open]')")
 }
 
-// checkLayouts checks that the page is no wider than a desktop or a phone screen, and that the first four
-// lines of the account are visible without scrolling. It saves a screenshot of each screen in both color schemes.
+// checkLayouts checks that the page is no wider than a desktop or a phone screen, and that the first step is
+// visible without scrolling. On a laptop, so are the first four lines of the account. It saves a screenshot of the
+// desktop and the phone in both color schemes.
 func checkLayouts(t *testing.T, tab *browserTab, name string) {
 	t.Helper()
-	const (
-		overflowsJS      = "[...document.querySelectorAll('html, section')].some((e) => e.scrollWidth > e.clientWidth)"
-		needsScrollingJS = "[...document.querySelectorAll('dd')].slice(0, 4)" +
-			".some((e) => e.getBoundingClientRect().bottom + scrollY > innerHeight)"
-	)
+	const overflowsJS = "[...document.querySelectorAll('html, section')].some((e) => e.scrollWidth > e.clientWidth)"
+	needsScrolling := func(selector string, n int) bool {
+		return tab.eval(fmt.Sprintf("[...document.querySelectorAll(%q)].slice(0, %d)"+
+			".some((e) => e.getBoundingClientRect().bottom + scrollY > innerHeight)", selector, n)).(bool)
+	}
+	runAction(tab, "set the viewport", chromedp.EmulateViewport(1366, 768))
+	if needsScrolling("#steps li", 1) || needsScrolling("dd", 4) {
+		t.Error("the first step or the account is below the end of a laptop's screen")
+	}
 	tab.eval("document.activeElement.blur()")
 	for screen, width := range map[string]int{"desktop": 1080, "phone": 375} {
 		for scheme, suffix := range map[string]string{"light": "", "dark": "-dark"} {
@@ -94,8 +99,8 @@ func checkLayouts(t *testing.T, tab *browserTab, name string) {
 			if tab.eval(overflowsJS).(bool) {
 				t.Errorf("the page is wider than the %s screen", screen)
 			}
-			if tab.eval(needsScrollingJS).(bool) {
-				t.Errorf("the account is below the end of the %s screen", screen)
+			if needsScrolling("#steps li", 1) {
+				t.Errorf("the first step is below the end of the %s screen", screen)
 			}
 			tab.saveScreenshot("status-" + name + "-" + screen + suffix)
 		}
@@ -105,11 +110,11 @@ func checkLayouts(t *testing.T, tab *browserTab, name string) {
 
 func testHealthyLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	tab.open(b.url)
-	tab.waitForTexts("h2", "✓ Consistent", "Members", "Next step")
+	tab.waitForTexts("h2", "✓ Consistent", "Members")
 	tab.waitForSubstring("#summary", "All 3 members")
 	tab.waitForTexts("#cluster, dd", "prod-eu-3", "48,112 keys in the last hour", "9,310 keys, 12 minutes ago")
 	tab.waitForSubstring("#members", "etcd-1 leader OK 41 2 ms 120417")
-	tab.waitForTexts("#next-step, #next-command, #warning-count", "No action is needed.")
+	tab.waitForTexts("#no-action, #warning-count", "No action is needed.")
 	checkLayouts(t, tab, "healthy")
 }
 
@@ -118,28 +123,28 @@ func testDivergentLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 		missingKey("/registry/minions/worker-007"), keyFinding(verify.ChangedKey, "/registry/pods/shop/cart-7f9c"))
 	b.setStatus(r)
 	tab.open(b.url)
-	tab.waitForTexts("h2", "≠ Divergent", "Incident 770c91d2", "2 keys differ", "Members", "Next step")
+	tab.waitForTexts("h2", "≠ Divergent", "Next steps", "Incident 770c91d2", "2 keys differ", "Members")
 	tab.waitForTexts("#summary", "etcd-2 differs from etcd-1 and etcd-3.")
 	tab.waitForTexts("dt", "Detected", "Earliest", "Also", "Clients", "Writes")
 	tab.waitForTexts("details",
 		"/registry/minions/worker-007 etcd-2 missing", "/registry/pods/shop/cart-7f9c etcd-2 different content")
 	tab.waitForSubstring("#members", "etcd-2 follower Divergent 0 2 ms 120417")
-	tab.waitForTexts("#next-step, #next-command", r.Monitoring.NextStep, checkCommand)
+	tab.waitForTexts("ol li > *, #no-action", r.NextSteps[0].Text, checkCommand, r.NextSteps[1].Text)
 	tab.expandFirstDifference()
 	tab.waitForSubstring("details p", "etcd-2: key does not exist")
 	checkLayouts(t, tab, "divergent")
 
 	b.setStatus(consistentReport())
-	tab.waitForTexts("h2, .error, #next-command", "✓ Consistent", "Members", "Next step")
+	tab.waitForTexts("h2, .error, #steps", "✓ Consistent", "Members")
 }
 
 func testResolvedLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
-	r, a := consistentReport(), newAccount(missingKey("/registry/minions/worker-007"))
-	a.ClosedAt, a.IsVerified = time.Now().Add(-10*time.Minute), true
-	addAccount(r, a)
-	b.setStatus(r)
+	s := stateWithAccount(missingKey("/registry/minions/worker-007"))
+	s.Detector.Account.ClosedAt = s.Now.Add(-10 * time.Minute)
+	s.Detector.Account.IsVerified = true
+	b.setStatus(status.Build(s))
 	tab.open(b.url)
-	tab.waitForTexts("h2", "✓ Consistent", "Last incident 770c91d2", "Members", "Next step")
+	tab.waitForTexts("h2, #no-action", "✓ Consistent", "Last incident 770c91d2", "Members")
 	tab.waitForSubstring("#account", "worker-007 differed on etcd-2")
 	tab.waitForSubstring("#account", "the members had the same data again")
 	checkLayouts(t, tab, "resolved")
@@ -154,20 +159,20 @@ func testManyKeysLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	tab.open(b.url)
 	tab.waitForTexts("#key-count, #omitted, a[href='v1/log']",
 		"More than 10,000 keys differ", "This list shows 10 of the keys.", "divergence log")
+	tab.waitForTexts("#steps li:first-child code", checkCommand)
 	checkLayouts(t, tab, "many-keys")
 }
 
 func testNoticesLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
-	r := consistentReport()
-	r.Summary = "no difference has been found, but Parallax cannot reach etcd-3"
-	r.Members[2] = report.Member{ID: r.Members[2].ID, Name: "etcd-3", Status: report.MemberUnreachable}
-	r.MarkInconclusive(report.Noticef(report.CodeMemberUnreachable, "Parallax cannot reach etcd-3."))
-	r.Warn(report.Noticef(report.CodeDurabilityViolated, "The cluster has lost writes."))
-	status.SetNextStep(r, checkCommand)
+	s := healthyState()
+	s.Members[2] = report.Member{ID: s.Members[2].ID, Name: "etcd-3", Status: report.MemberUnreachable}
+	s.MemberProblems = map[string]string{s.Members[2].ID: "timeout"}
+	s.Warnings = []report.Notice{report.Noticef(report.CodeDurabilityViolated, "The cluster has lost writes.")}
+	r := status.Build(s)
 	b.setStatus(r)
 	tab.open(b.url)
-	tab.waitForTexts("h2, #warning-count", "? Inconclusive", "1 warning", "Members", "Notices", "Next step")
-	tab.waitForTexts("#notices li", "The cluster has lost writes.", "Parallax cannot reach etcd-3.")
+	tab.waitForTexts("h2, #warning-count", "? Inconclusive", "1 warning", "Next steps", "Members", "Notices")
+	tab.waitForTexts("#notices li", "The cluster has lost writes.", "Parallax cannot reach etcd-3 (timeout).")
 	checkLayouts(t, tab, "notices")
 
 	// An observer has no client connections to show.
@@ -179,23 +184,24 @@ func testNoticesLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 
 func testRefusalAndFailover(t *testing.T, tab *browserTab, b *fakeBackend) {
 	hostileName := "<img/src=x/onerror=alert(1)>" + strings.Repeat("W", 35)
-	r := consistentReport()
-	r.Members[1].Status, r.Members[1].ProbeSeconds = report.MemberStalled, 1
-	r.Members[2].Status = report.MemberNoLeader
+	s := healthyState()
 	startedAt := time.Date(2026, 1, 2, 3, 2, 11, 0, time.UTC)
-	status.AddClientStatus(r, proxy.Admission{IsBlocked: true, Refusals: []proxy.Refusal{{
-		Reason: "tls_handshake", Connections: 14, Address: "10.0.0.9", LastAt: r.CreatedAt.Time,
+	s.Proxy.Admission = proxy.Admission{IsBlocked: true, Refusals: []proxy.Refusal{{
+		Reason: "tls_handshake", Connections: 14, Address: "10.0.0.9", LastAt: s.Now,
 		Err: fmt.Errorf("the common name %s is not listed in --client-cert-allowed-cn", hostileName+"\u202e"),
-	}}}, []report.Failover{{
+	}}}
+	s.Proxy.Failovers = []report.Failover{{
 		Member: "etcd-1", Cause: report.FailoverSilent, Action: "close", Connections: 66,
 		StartedAt: report.Time{Time: startedAt}, EndedAt: report.Time{Time: startedAt.Add(21 * time.Second)},
-	}}, true)
-	status.SetNextStep(r, checkCommand)
+	}}
+	r := status.Build(s)
+	r.Members[1].Status, r.Members[1].ProbeSeconds = report.MemberStalled, 1
+	r.Members[2].Status = report.MemberNoLeader
 	b.setStatus(r)
 	tab.open(b.url)
 	tab.waitForSubstring("#summary", "clients are being refused")
 	tab.waitForSubstring("#headline", "refusing clients")
-	tab.waitForTexts("#clients dt, #next-command", "Refused", "Failover", "parallax runbook refused")
+	tab.waitForTexts("#steps code, #clients dt", "parallax runbook refused", "Refused", "Failover")
 	tab.waitForSubstring("#clients", hostileName+`\u202e`)
 	tab.waitForSubstring("#clients", "03:02:11 UTC, for 21s: etcd-1 did not respond")
 	tab.waitForTexts("#members .warning", "Stalled", "No leader")
@@ -240,7 +246,8 @@ func testUntrustedText(t *testing.T, tab *browserTab, b *fakeBackend) {
 	r := divergentReport(missingKey("/a"))
 	r.Warn(report.Notice{Code: report.CodeAlarmActive})
 	fields := map[string]*string{
-		"#cluster": &r.Cluster.Name, "#summary": &r.Summary, "#next-command": &r.NextCommand,
+		"#cluster": &r.Cluster.Name, "#summary": &r.Summary,
+		"#steps p": &r.NextSteps[0].Text, "#steps code": &r.NextSteps[0].Command,
 		"#members": &r.Members[1].Name, "#notices": &r.Warnings[0].Message, "summary code": &r.Differences[0].Key,
 		"details p:first-of-type": &r.Differences[0].AgreeingGroups[0].DataDescription,
 		"#account":                &r.Incident.Account[0].Text,
@@ -294,7 +301,7 @@ func testLostContact(t *testing.T, tab *browserTab, b *fakeBackend) {
 	} {
 		t.Log(name)
 		b.setStatus(consistentReport())
-		tab.waitForTexts("h2", "✓ Consistent", "Members", "Next step")
+		tab.waitForTexts("h2", "✓ Consistent", "Members")
 		b.statusHandler.Store(&fault)
 		tab.waitForTexts("h2", "! Cannot reach Parallax")
 		tab.waitUntil("the title to change", "document.title.includes('Cannot reach')")

@@ -30,6 +30,8 @@ var skippedCommands = map[string]string{
 	"mkdir -p /var/lib/parallax && touch ": "see make test-kubernetes",
 	"mkdir -p /etc/kubernetes/":            "there is no control-plane node",
 	"mv /etc/kubernetes/":                  "there is no control-plane node",
+	"k3s server ":                          "e2e/operator runs it on a model of k3s",
+	"mv /var/lib/rancher/":                 "e2e/operator runs it on a model of k3s",
 	"sudo install -d -o ":                  "only root can change the owner",
 
 	// These commands need a cluster in a particular state.

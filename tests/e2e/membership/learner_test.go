@@ -10,6 +10,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/fault"
@@ -142,7 +143,7 @@ func TestIssue21694_VoterWithoutVoteIsReplaced(t *testing.T) {
 	r := e.expectDamage("voter_without_vote", m.HexID())
 	e.expectRefusal("m2")
 
-	e.repair(m, r.NextCommand)
+	e.repair(m, e.find(strings.Join(reporttest.Commands(r, ""), "\n"), "parallax repair remove "))
 	e.assertHealthy(binary.Etcd3521)
 }
 

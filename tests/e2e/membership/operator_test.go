@@ -14,6 +14,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
@@ -139,8 +140,9 @@ func (e *environment) expectDamage(code report.NoticeCode, ids ...string) *repor
 // expectStaleEntries checks that "parallax check" names them, and leads to the runbook.
 func (e *environment) expectStaleEntries() {
 	e.Helper()
-	if r := e.expectDamage("stale_member", e.staleIDs...); r.NextCommand != runbookCommand {
-		e.Errorf("the next command is %q, want %q", r.NextCommand, runbookCommand)
+	r := e.expectDamage("stale_member", e.staleIDs...)
+	if len(reporttest.Commands(r, runbookCommand)) == 0 || len(reporttest.Commands(r, " remove ")) > 0 {
+		e.Errorf("got the steps %+v, want %q and no removal", r.NextSteps, runbookCommand)
 	}
 }
 
@@ -241,7 +243,9 @@ func (e *environment) restoreNewSnapshot() {
 	e.wipe()
 	for _, m := range e.Members {
 		command := e.find(out, "etcdutl snapshot restore .*--name[ =]"+m.Name+" ")
-		e.mustRun(strings.ReplaceAll(command, "DATA_DIR", m.DataDir))
+		e.mustRun(command)
+		restored := strings.Fields(e.find(command, "--data-dir "))[1]
+		e.mustRun("mv -T " + restored + " " + m.DataDir)
 	}
 	e.must(e.StartAll(e.Context()))
 }

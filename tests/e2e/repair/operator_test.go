@@ -13,7 +13,9 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
 )
@@ -80,27 +82,30 @@ func (e *environment) command(name string, m *cluster.Member, flags ...string) *
 	return e.newCommand(m, slices.Concat(args, e.connectionFlags(), e.manualFlags(name, m), flags))
 }
 
-// check starts the writers, and returns the next command of "parallax check".
-func (e *environment) check() string {
+// check starts the writers, and returns the report of "parallax check".
+func (e *environment) check() *report.Report {
 	e.startWriters()
 	r, _ := harness.RunReport(e.T, append([]string{"check"}, e.connectionFlags()...)...)
-	e.Logf("check: %s; next: %s", r.Summary, r.NextCommand)
-	return r.NextCommand
+	e.Logf("check: %s; next: %+v", r.Summary, r.NextSteps)
+	return r
 }
 
-// suggestedRemove returns the command that "parallax check" suggests for m.
-func (e *environment) suggestedRemove(m *cluster.Member) *command {
+// suggestedRemove returns the first removal that "parallax check" suggests. It must
+// concern m, and have the given flags.
+func (e *environment) suggestedRemove(m *cluster.Member, wantFlags ...string) *command {
 	e.Helper()
-	var next string
-	// A check is inconclusive if the machine stalls.
+	var removals []string
+	// If the machine stalls, a check is inconclusive, or cannot read the counters.
 	harness.Eventually(e.T, "a suggested repair", func() bool {
-		next = e.check()
-		return strings.Contains(next, "repair remove")
+		r := e.check()
+		removals = reporttest.Commands(r, "repair remove")
+		return len(removals) > 0 && !r.HasNotice(report.CodeSnapshotTransferUnknown)
 	})
-	if !strings.HasSuffix(next, "--member="+m.Name) {
-		e.Fatalf("check suggests %q, want the removal of %s", next, m.Name)
+	want := strings.Join(slices.Concat([]string{"--member=" + m.Name}, wantFlags, []string{"--manual"}), " ")
+	if !strings.HasSuffix(removals[0], want) {
+		e.Fatalf("check suggests %q, want a command that ends with %q", removals[0], want)
 	}
-	return e.newCommand(m, append(parseArgs(next), e.manualFlags("remove", m)...))
+	return e.newCommand(m, append(parseArgs(removals[0]), e.manualFlags("remove", m)...))
 }
 
 // parseArgs returns the arguments of a printed command. None contains a space.

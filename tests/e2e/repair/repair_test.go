@@ -6,6 +6,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -13,6 +14,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/fault"
@@ -304,7 +306,7 @@ func restoreFromDifferentSnapshots(e *environment) {
 			"--initial-advertise-peer-urls="+m.PeerURL).Run())
 	}
 	e.must(e.StartAll(e.Context()))
-	if next := e.check(); next != "parallax runbook no-majority" {
+	if next := reporttest.Commands(e.check(), ""); !slices.Equal(next, []string{"parallax runbook no-majority"}) {
 		e.Errorf("check suggests %q", next)
 	}
 	e.command("remove", e.m1).expectRefusal("no-majority")

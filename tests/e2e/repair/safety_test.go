@@ -97,8 +97,7 @@ func TestRepair_HandlesUnusualClusters(t *testing.T) {
 			e.corrupt(e.m3)
 			e.command("remove", e.m3).expectRefusal("sides")
 			e.command("remove", e.m3, "--keep=m1").expectRefusal("sides")
-			e.suggestedRemove(e.m3).expectRefusal("sides")
-			e.command("remove", e.m3, "--keep=m1,m2").complete()
+			e.suggestedRemove(e.m3, "--keep=m1,m2").complete()
 		}},
 	})
 }

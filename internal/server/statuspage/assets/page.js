@@ -85,6 +85,14 @@ function renderVerdict(state, { summary = '', context = '', numWarnings = 0 } = 
   byId('warning-count').hidden = !warnings;
 }
 
+function renderSteps({ next_steps: steps = [], last_incident: lastIncident }) {
+  setChildren(byId('steps'), steps.map(({ text, command }) => element('li', { 'data-id': command ?? text },
+    element('p', {}, text), command && element('code', {}, command))));
+  byId('steps-section').hidden = steps.length === 0;
+  // The account of a resolved incident may still ask for something, such as restarting a client.
+  byId('no-action').hidden = steps.length > 0 || Boolean(lastIncident);
+}
+
 function renderAccount(id, lines) {
   setChildren(byId(id), lines.map(({ label, text }) => element('div', { 'data-id': label },
     element('dt', {}, label), element('dd', {}, text))));
@@ -164,8 +172,7 @@ function render(report) {
   const notices = [...report.warnings, ...report.inconclusive_reasons];
   setChildren(byId('notices'), notices.map((notice) => element('li', { 'data-id': notice.code }, notice.message)));
   byId('notices-section').hidden = notices.length === 0;
-  setText('next-step', report.monitoring.next_step);
-  setText('next-command', report.next_command);
+  renderSteps(report);
   byId('report').hidden = false;
 
   // A summary of differences begins with a member's name, whose case must not change.
