@@ -131,6 +131,15 @@ const MissingPasswordMessage = "--user is set, but there is no password for it; 
 // source with the highest precedence decides. Within one source, a separate
 // password overrides the one in the user, as in etcdctl.
 func (l *loader) resolveCredentials() {
+	name, inlinePassword, _ := strings.Cut(l.User, ":")
+	l.User = name
+	if l.belongsToOtherUser(passwordOption) {
+		l.Password = ""
+	}
+	if l.belongsToOtherUser("password-file") {
+		l.PasswordFile = ""
+	}
+
 	var passwordSource, fileSource optionSource
 	if l.Password != "" {
 		passwordSource = l.sourceByOption[passwordOption]
@@ -138,8 +147,6 @@ func (l *loader) resolveCredentials() {
 	if l.PasswordFile != "" {
 		fileSource = l.sourceByOption["password-file"]
 	}
-	name, inlinePassword, _ := strings.Cut(l.User, ":")
-	l.User = name
 
 	switch {
 	case inlinePassword != "" && l.sourceByOption["user"] > max(passwordSource, fileSource):
@@ -150,6 +157,10 @@ func (l *loader) resolveCredentials() {
 		l.Password = ""
 	case l.Password != "":
 		l.addConflictf("--password and --password-file cannot be used together; remove one of them")
+	case name != "":
+		if password, ok := strings.CutPrefix(l.userBySource[sourceEtcdctlEnv], name+":"); ok {
+			l.Password = password
+		}
 	}
 
 	switch {
@@ -163,4 +174,11 @@ func (l *loader) resolveCredentials() {
 		// also ignores ETCDCTL_PASSWORD if no user is set.
 		l.Password = ""
 	}
+}
+
+// belongsToOtherUser reports whether the source of an option names a user that has been
+// overridden, as when a printed command with --user=root runs in the environment of serve.
+func (l *loader) belongsToOtherUser(option string) bool {
+	name, _, _ := strings.Cut(l.userBySource[l.sourceByOption[option]], ":")
+	return name != "" && name != l.User
 }

@@ -17,7 +17,10 @@ func TestCredentials_SourceWithHighestPrecedenceDecides(t *testing.T) {
 		{"--user=root:a --password=b", "", "root|b|"},
 		{"--user=root:a --password-file=f", "", "root||f"},
 		{"--user=root:a", "ETCDCTL_PASSWORD=b", "root|a|"},
-		{"--user=root", "ETCDCTL_USER=other:a ETCDCTL_PASSWORD=b", "root|b|"},
+		{"--user=root", "ETCDCTL_USER=root ETCDCTL_PASSWORD=b", "root|b|"},
+		{"--user=root", "ETCDCTL_USER=root:a", "root|a|"},
+		{file + " --user=root", "ETCDCTL_PASSWORD=b", "root|b|"},
+		{file + " --user=filed", "", "filed||f"},
 		{"--password-file=f", "ETCDCTL_USER=root:a", "root||f"},
 		{"", "PARALLAX_USER=root PARALLAX_PASSWORD=a ETCDCTL_PASSWORD=b", "root|a|"},
 		{"", "ETCDCTL_PASSWORD=a", "||"},
@@ -40,5 +43,24 @@ func TestCredentials_SourceWithHighestPrecedenceDecides(t *testing.T) {
 		}
 		check(loadArgs(t, args, environ))
 		check(loadConnection(t, environ, args...))
+	}
+}
+
+// The command then prompts for root's password.
+func TestCredentials_IgnorePasswordOfOtherUser(t *testing.T) {
+	for _, environ := range [][]string{
+		{"PARALLAX_USER=reader", "PARALLAX_PASSWORD_FILE=f"},
+		{"PARALLAX_USER=reader", "PARALLAX_PASSWORD=a"},
+		{"ETCDCTL_USER=reader", "ETCDCTL_PASSWORD=a"},
+		{"ETCDCTL_USER=reader:a"},
+		{"PARALLAX_CONFIG=" + writeConfigFile(t, "user: reader\npassword-file: f\n")},
+	} {
+		cfg, err := loadConnection(t, environ, "--user=root")
+		if err != nil {
+			t.Fatal(err)
+		}
+		if got := cfg.User + "|" + cfg.Password + "|" + cfg.PasswordFile; got != "root||" {
+			t.Errorf("%s: got %s, want root without a password", environ, got)
+		}
 	}
 }

@@ -49,6 +49,7 @@ func EtcdctlEnvOptionNames() []string {
 func (l *loader) readEtcdctlEnv(environ []string) {
 	l.currentSource = sourceEtcdctlEnv
 	l.rejectUnsupportedEndpointEnvVars(environ)
+	_, l.userBySource[sourceEtcdctlEnv] = lookupEtcdctlEnv(environ, "user")
 
 	var applied []string
 	for _, name := range EtcdctlEnvOptionNames() {

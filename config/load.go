@@ -97,11 +97,13 @@ type loader struct {
 
 	currentSource  optionSource            // the source that is being read
 	sourceByOption map[string]optionSource // by option name, the source that set it last
+	userBySource   map[optionSource]string // each source's "name[:password]", even if it is overridden
 }
 
 func newLoader() *loader {
 	l := &loader{Config: Default(), invalidOptions: map[string]error{}, sourceByOption: map[string]optionSource{}}
 	l.options = l.flagSet()
+	l.userBySource = map[optionSource]string{}
 	return l
 }
 
@@ -340,6 +342,9 @@ func setFromYAML(value pflag.Value, node *yaml.Node) error {
 func (l *loader) markSet(location string, option *pflag.Flag, err error) {
 	option.Changed = true
 	l.sourceByOption[option.Name] = l.currentSource
+	if option.Name == "user" {
+		l.userBySource[l.currentSource] = l.User
+	}
 	if err != nil {
 		l.invalidOptions[option.Name] = fmt.Errorf("%s: %w", location, err)
 		l.addError(location, err)

@@ -98,7 +98,7 @@ func (t *Target) EtcdctlCommandLine(url string, args ...string) string {
 		name := "ETCDCTL_" + strings.ToUpper(strings.ReplaceAll(flag, "-", "_"))
 		current, _ := config.LookupEnv(t.Environ, name)
 		switch {
-		case current == value || (flag == "user" && strings.HasPrefix(current, value+":")):
+		case current == value || (flag == "user" && current == value+":"+t.settings.Password):
 		case current != "": // etcdctl refuses a flag whose variable is set
 			variables = append(variables, name+"="+escape.ShellWord(value))
 		default:
@@ -114,8 +114,11 @@ func (t *Target) EtcdctlCommandLine(url string, args ...string) string {
 	if s.InsecureSkipTLSVerify {
 		add("insecure-skip-tls-verify", "true")
 	}
-	if s.PasswordFile != "" {
+	switch inherited, _ := config.LookupEnv(t.Environ, "ETCDCTL_PASSWORD"); {
+	case s.PasswordFile != "":
 		variables = append(variables, `ETCDCTL_PASSWORD="$(cat `+escape.ShellWord(s.PasswordFile)+`)"`)
+	case s.User != "" && inherited != "" && inherited != s.Password:
+		variables = append(variables, "ETCDCTL_PASSWORD=") // etcdctl then prompts for the right one
 	}
 	words := slices.Concat(variables, []string{"etcdctl"}, flags)
 	for _, arg := range args {

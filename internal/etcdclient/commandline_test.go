@@ -114,3 +114,23 @@ func TestPortableCommandLine_IncludesSettingsUnlessDetected(t *testing.T) {
 		}
 	}
 }
+
+func TestEtcdctlCommandLine_InheritsOnlyPasswordOfSameUser(t *testing.T) {
+	for environ, want := range map[string]string{
+		"ETCDCTL_USER=reader ETCDCTL_PASSWORD=other": "ETCDCTL_USER=root ETCDCTL_PASSWORD= etcdctl",
+		"ETCDCTL_USER=reader:other":                  "ETCDCTL_USER=root etcdctl",
+		"ETCDCTL_USER=root ETCDCTL_PASSWORD=secret":  "etcdctl",
+		"ETCDCTL_USER=root:secret":                   "etcdctl",
+	} {
+		var target Target
+		flags := pflag.NewFlagSet("", pflag.ContinueOnError)
+		target.AddFlags(flags, System{Environ: strings.Fields(environ), RootDir: t.TempDir()})
+		err := errors.Join(flags.Parse([]string{"--user=root:secret"}), target.LoadConnectionSettings())
+		if err != nil {
+			t.Fatal(err)
+		}
+		if got := target.EtcdctlCommandLine("a:1"); got != want+" --endpoints=a:1" {
+			t.Errorf("%s: got %q, want %q and the endpoint", environ, got, want)
+		}
+	}
+}
