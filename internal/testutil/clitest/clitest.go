@@ -5,6 +5,9 @@ import (
 	"context"
 	"errors"
 	"io"
+	"os/exec"
+	"strings"
+	"testing"
 
 	"github.com/spf13/cobra"
 
@@ -35,3 +38,33 @@ func ExitCode(err error) int {
 // always etcdclient.System. It is a type parameter because the tests of that
 // package import this one.
 type Constructor[System any] = func(system System, stdout, stderr io.Writer) *cobra.Command
+
+// ShellCalls runs line in bash, and returns the arguments of each call of parallax, etcdctl,
+// etcdutl or k3s, starting with that name. No such program is started, and a call of any
+// other fails the test.
+func ShellCalls(t testing.TB, line string) (calls [][]string) {
+	t.Helper()
+	bash, err := exec.LookPath("bash")
+	if err != nil {
+		t.Skip("bash is not installed")
+	}
+	script := "PATH=/nonexistent\n"
+	for _, name := range []string{"parallax", "etcdctl", "etcdutl", "k3s"} {
+		script += name + `() { printf '%s\0' ` + name + ` "$@" END; }` + "\n"
+	}
+	var stderr strings.Builder
+	cmd := exec.CommandContext(t.Context(), bash, "-c", script+line)
+	cmd.Dir = t.TempDir()
+	cmd.Env = []string{"LC_ALL=C"}
+	cmd.Stderr = &stderr
+	out, err := cmd.Output()
+	if err != nil || stderr.Len() > 0 {
+		t.Fatalf("%s: %v\n%s", line, err, &stderr)
+	}
+	for call := range strings.SplitSeq(string(out), "\x00END\x00") {
+		if call != "" {
+			calls = append(calls, strings.Split(call, "\x00"))
+		}
+	}
+	return calls
+}

@@ -1,0 +1,252 @@
+package advice_test
+
+import (
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/etcd-parallax/parallax/config"
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/shadow/verify"
+)
+
+type scenario struct {
+	name string
+	*fixture
+	// want has a pattern for each step, separated by "; ". It must match the end of
+	// "TEXT @HOST $ COMMAND" or, if the step has no command, any part of it.
+	want string
+}
+
+func TestNextSteps_Scenarios(t *testing.T) {
+	matches := func(step report.Step, pattern string) bool {
+		if step.Command != "" {
+			pattern += "$"
+		}
+		return pattern != "" && regexp.MustCompile(pattern).MatchString(step.Text+" @"+step.Host+" $ "+step.Command)
+	}
+	for _, s := range scenarios() {
+		t.Run(s.name, func(t *testing.T) {
+			var patterns []string
+			if s.want != "" {
+				patterns = strings.Split(s.want, "; ")
+			}
+			if got := s.steps(); !slices.EqualFunc(got, patterns, matches) {
+				t.Errorf("got:\n%s\nwant: %s", strings.Join(report.StepLines(got, 0), "\n"), s.want)
+			}
+		})
+	}
+}
+
+func scenarios() []scenario {
+	return slices.Concat(repairScenarios(), obstacleScenarios(), choiceScenarios(), noticeScenarios(),
+		statusScenarios(), fileScenarios())
+}
+
+var (
+	changed     = differ(verify.ChangedKey)
+	copied      = warning(report.CodeSnapshotTransfer)
+	tooLarge    = reason(report.CodeSnapshotTooLarge)
+	denied      = reason(report.CodePermissionDenied)
+	unreachable = reason(report.CodeMemberUnreachable)
+)
+
+func repairScenarios() []scenario {
+	named := func(name string) option { return func(f *fixture) { f.Members[2].Name = name } }
+	withBug := func(cause report.FailureCause) option {
+		return func(f *fixture) {
+			f.Cause = cause
+			f.KnownBugs = &report.KnownBugs{Bugs: []report.KnownBug{{Issue: 18667}}}
+		}
+	}
+	history := differ(verify.ChangedHistory)
+	return []scenario{
+		{"follower", newFixture("Vvx", changed), "Keep clients off m3.*@m3 . parallax repair remove --member=m3"},
+		{"leader", newFixture("Xvv", changed), "host1 move-leader 2; --member=m1"},
+		{"learner", newFixture("Vl", changed), "--member=m2"},
+		{"two of five", newFixture("xXvvv", changed), "host2 move-leader 3; --member=m1; --member=m2"},
+		{"one of five is down", newFixture("Xdvvv", reasonFor("2", report.CodeMemberUnreachable)),
+			"move-leader 3; --member=m1"},
+		{"successor not compared", newFixture("Xuv", reasonFor("2", report.CodeMemberNotCompared)),
+			"move-leader 3; --member=m1"},
+		{"one of five lags", newFixture("Xuvvv", reasonFor("2", report.CodeMemberLagging)), "move-leader 3; =m1"},
+		{"alarm waits for the repair", newFixture("Vvx", changed, reason(report.CodeAlarmActive)), "--member=m3"},
+		{"unknown installation", newFixture("Vvx", manual("", "")), "--member=m3 --manual"},
+		{"k3s", newFixture("Vvx", manual("k3s", "/a b")), "@m3 .* --manual --data-dir='/a b'"},
+		{"Talos", newFixture("Vvx", manual(config.InstallerTalos, "/a")), "Copy its database.*@ .* --manual"},
+		{"namesakes", newFixture("Vvx", named("m1")), "--member=3"},
+		{"name is another's ID", newFixture("Vvx", named("1")), "--member=3"},
+		{"special characters", newFixture("Vvx", named("a b")), "runbook replace"},
+		{"etcd 3.4", newFixture("Vvx", withoutVotes("3.4.0")), "runbook membership; --member=m3 --keep=m1,m2"},
+		{"skipped write", newFixture("Vvx", withBug(report.CauseApply)), "^If a client's write; --member=m3"},
+		{"damaged value", newFixture("Vvx", withBug(report.CauseStorage)), "--member=m3"},
+		{"record lost on one", newFixture("Vvx", differ(verify.MissingRecord)), "^Do not read; --member=m3"},
+		{"record lost on all", newFixture("Vvv", differ(verify.MissingRecord)), "runbook index"},
+		{"old revisions", newFixture("Vvx", history), "compaction at revision 130"},
+		{"old revisions and alarm", newFixture("Vvx", history, reason(report.CodeAlarmActive)), "alarm; compaction"},
+	}
+}
+
+func obstacleScenarios() []scenario {
+	listUnread := func(f *fixture) { f.MemberList = nil }
+	return []scenario{
+		{"broken read", newFixture("Vdx", reason(report.CodeBrokenRead)), "runbook member-lost; parallax check"},
+		{"read-only user", newFixture("Vvx", func(f *fixture) { f.MayLackRoot = true }), "check --user=root"},
+		{"snapshot denied", newFixture("Uux", denied), "check --user=root"},
+		{"only member", newFixture("X", differ(verify.DamagedDatabase)), "runbook restore"},
+		{"only member's index", newFixture("X", func(f *fixture) { f.Cause = report.CauseIndex }), "runbook index"},
+		{"prefix", newFixture("Xvv", func(f *fixture) { f.Scan.KeySelectionDescription = "/a" }), "parallax check"},
+		{"3.4 without lists", newFixture("Vvx", listUnread, func(f *fixture) { f.Members[0].Version = "3.4.13" }),
+			"runbook membership; --keep=m1,m2"},
+		{"restore from a data directory", newFixture("", restore, func(f *fixture) {
+			f.SnapshotCheck.Restore.Path = "/data/member/snap/db"
+		}), "^Copy a.db out of"},
+		{"one of two", newFixture("Vx", differ(verify.DamagedDatabase)), "recover from m1.*runbook quorum-lost"},
+		{"tie of two", newFixture("Tt", changed), "runbook no-majority"},
+		{"tie of three", newFixture("Ttt", changed), "runbook no-majority"},
+		{"two of three", newFixture("Vxx", changed), "runbook no-majority"},
+		{"third is down", newFixture("Ttd", changed, unreachable), "runbook member-down"},
+		{"fifth is down", newFixture("Ttttd", changed, unreachable), "runbook member-down"},
+		{"third was not compared", newFixture("Ttu", changed), "once m3 can.*runbook unverified"},
+		{"three were not compared", newFixture("Ttuuu", changed), "runbook unverified"},
+		{"kept member lags", newFixture("Vux", reasonFor("2", report.CodeMemberLagging)), "runbook unverified"},
+		{"leader is out of reach", newFixture("Dvvvx", changed), "add its address"},
+		{"too large", newFixture("Uux", differ(verify.RevisionOffset), tooLarge), "check --read-keys"},
+		{"too large and damaged", newFixture("Uux", differ(verify.DamagedDatabase), tooLarge), "runbook unverified"},
+		{"too large for lists", newFixture("Uux", differ(verify.MemberListMismatch), tooLarge), "runbook unverified"},
+		{"lists were not read", newFixture("Vvx", differ(verify.MemberListMismatch), listUnread), "parallax check"},
+		{"votes not stored", newFixture("vVx", withoutVotes("3.5.0")),
+			"host2 member update 2 --peer-urls=http://host2"},
+		{"votes not stored, no leader", newFixture("vvx", withoutVotes("3.5.0")), "runbook membership"},
+		{"stale entry", newFixture("Vvx", listFault("3.6.0", report.CodeStaleMember)), "runbook membership"},
+		{"another has no vote", newFixture("Vvx", listFault("3.5.0", report.CodeVoterWithoutVote)),
+			"no vote.*membership"},
+	}
+}
+
+// Reading a damaged record crashes a member, and a damaged database must not be restored.
+func choiceScenarios() []scenario {
+	const (
+		gets   = "host1 get --consistency=s -- /k; host2 get --consistency=s -- /k; "
+		sides  = "runbook sides; "
+		remove = "^If m2 and m3 are right.* --member=m1 --keep=m2,m3; "
+		save   = "^If m1 is right.*host1 snapshot save 1.db && parallax check-snapshot --restore-commands -- 1.db; "
+		last   = "runbook sides"
+	)
+	doubted := func(option option) *fixture { return newFixture("Xvv", changed, copied, option) }
+	return []scenario{
+		{"copied majority", newFixture("Xvv", changed, copied), gets + remove + save + last},
+		{"no counters", newFixture("Xvv", changed, warning(report.CodeSnapshotTransferUnknown)),
+			gets + remove + save + last},
+		{"copied, with an alarm", doubted(reason(report.CodeAlarmActive)), gets + remove + save + last},
+		{"no key differs", newFixture("Xvv", differ(verify.LeaseMismatch), copied), sides + remove + save + last},
+		{"values are equal", doubted(func(f *fixture) {
+			f.Differences[0].AgreeingGroups[0].Record = f.Differences[0].AgreeingGroups[1].Record
+		}), sides + remove + save + last},
+		{"damaged database", doubted(differ(verify.DamagedDatabase)), sides + remove + last},
+		{"damaged index", doubted(differ(verify.MissingIndexEntry)), sides + remove + last},
+		{"lost record", doubted(differ(verify.MissingRecord)), "^Do not read; " + sides + remove + last},
+		{"minority unverified", doubted(reasonFor("1", report.CodeMemberNotCompared)), sides + remove + last},
+		{"majority unverified", doubted(reasonFor("2", report.CodeMemberNotCompared)), sides + remove + save + last},
+		{"interrupted", doubted(reason(report.CodeInterrupted)), sides + remove + last},
+		{"two in the minority", newFixture("Xvvvx", changed, copied),
+			gets + "=m1 --keep=m2,m3,m4; =m5 --keep=m2,m3,m4; " + last},
+	}
+}
+
+func noticeScenarios() []scenario {
+	alone := reason(report.CodeTooFewMembers)
+	return []scenario{
+		{"healthy", newFixture("Vvv"), ""},
+		{"no connection", newFixture("", reason(report.CodeConnectionFailed)), "--endpoints; runbook quorum-lost"},
+		{"wrong password", newFixture("", reason(report.CodeConnectionFailed, report.CodeLoginFailed)), "password"},
+		{"one is down", newFixture("Vvd", unreachable, reason(report.CodeCheckSkipped)), "never empty.*unverified"},
+		{"lost quorum", newFixture("udd", unreachable, reason(report.CodeNoQuorum)), "runbook quorum-lost"},
+		{"removed member", newFixture("Vv", reason(report.CodeEndpointUnusable)), "repair rejoin"},
+		{"split", newFixture("Vvv", func(f *fixture) { f.Cause = report.CauseSplit }), "runbook foreign-cluster"},
+		{"alone and empty", newFixture("U", alone, warning(report.CodeEmptyCluster)), "runbook restore"},
+		{"alone and unread", newFixture("U", alone, reason(report.CodeMemberNotCompared)), "runbook unverified"},
+		{"alone and too large", newFixture("U", alone, tooLarge), "runbook unverified"},
+		{"healthy but too large", newFixture("Uuu", tooLarge), "check --read-keys"},
+		{"near the quota", newFixture("Vvv", warning(report.CodeNearQuota)), "Compact.*then defragment.*nospace"},
+		{"stale on 3.5", newFixture("Vvv", listFault("3.5.0", report.CodeStaleMember)), "latest 3.5; membership"},
+		{"stale on 3.6", newFixture("Vvv", listFault("3.6.0", report.CodeStaleMember)), "runbook membership"},
+		{"stale, version unknown", newFixture("Vvv", listFault("", report.CodeStaleMember)), "runbook membership"},
+		{"possibly stale", newFixture("Vvvd", unreachable, listFault("3.6.0", report.CodeMemberPossiblyStale)),
+			"member update 1 .*; Do not remove.*runbook membership"},
+	}
+}
+
+func statusScenarios() []scenario {
+	const check = "parallax check --user=root"
+	clients := func(c report.ClientStatus) option { return func(f *fixture) { f.Monitoring.Clients = &c } }
+	drained := func(f *fixture) { f.Members[2].Routing = report.RoutingDrained }
+	paused := reason(report.CodeChecksPaused)
+	return []scenario{
+		{"serving", newFixture("Vvv", status, clients(report.ClientStatus{HasServed: true})), ""},
+		{"no client yet", newFixture("Vvv", status, clients(report.ClientStatus{})), "No client"},
+		{"refusing", newFixture("Vvv", status, clients(report.ClientStatus{HasRecentRefusal: true})), "refused"},
+		{"probes refused", newFixture("", status, reason(report.CodeConnectionFailed, report.CodeProbesRefused)),
+			"that etcd accepts"},
+		{"incident", newFixture("Vvx", status, changed), check + "; Move all clients off m3"},
+		{"drained", newFixture("Vvx", status, changed, drained), check + "; do not use Parallax off m3"},
+		{"nowhere to move", newFixture("Vxx", status, changed), check},
+		{"others are tied", newFixture("Ttx", status, changed, warning(report.CodeNoMajority)), check},
+		{"withholding", newFixture("Ttd", status, changed, unreachable, warning(report.CodeMajorityWait)),
+			check + "; runbook majority"},
+		{"divergent and down", newFixture("Vvx", status, changed, reasonFor("3", report.CodeMemberUnreachable)),
+			check + "; Move; cannot reach m3.*runbook repair"},
+		{"divergent and paused", newFixture("Vvx", status, changed, paused), check + "; Move; --shadow-pause-file"},
+		{"removed", newFixture("Vv", status, incident, reason(report.CodeNoSpareVoter)), "rejoin.*runbook repair"},
+		{"removed and paused", newFixture("Vvv", status, incident, paused), "--shadow-pause-file; runbook repair"},
+		{"removed, no quorum", newFixture("vd", status, incident, warning(report.CodeNoQuorum)), "quorum-lost; repair"},
+	}
+}
+
+func fileScenarios() []scenario {
+	const (
+		begin   = `^Stop all clients; parallax check --save=\S+; `
+		etcdutl = "runbook stop; @m1 . etcdutl .* --bump-revision 1000 --mark-compacted; start these members; "
+		k3s     = "systemctl .* k3s; --cluster-reset-restore-path=/a.*; runbook k3s; "
+		end     = "parallax check --wait=10m"
+		offer   = "--restore-commands -- a.db"
+	)
+	compressed := func(path string) option {
+		return func(f *fixture) {
+			f.SnapshotCheck.Restore.Path = path
+			f.SnapshotCheck.Restore.IsCompressed = true
+		}
+	}
+	noChecksum := func(f *fixture) { f.Snapshots[0].ChecksumVerified = false }
+	return []scenario{
+		{"damaged file", newFixture("", file, reason(report.CodeSnapshotDamaged)), "Do not restore"},
+		{"files differ", newFixture("", file, file, changed, divergentFile), "runbook sides"},
+		{"file differs", newFixture("Vvv", file, changed, divergentFile), "runbook sides; " + offer},
+		{"file has other history", newFixture("Vvv", file, differ(verify.ChangedHistory), divergentFile),
+			"sides; " + offer},
+		{"file is newer", newFixture("Vvv", file, reason(report.CodeHistoryForked)), offer},
+		{"file has a stale entry", newFixture("", file, reason(report.CodeStaleMember)), "does not keep.*membership"},
+		{"file, denied", newFixture("Uuu", file, denied), "Repeat this command"},
+		{"file, too large", newFixture("Uuu", file, tooLarge), "runbook unverified"},
+		{"restore", newFixture("Vvx", restore), begin + etcdutl + end},
+		{"restore in doubt", newFixture("V", restore, divergentFile), "does not confirm; --save=.*; " + etcdutl + end},
+		{"restore while down", newFixture("", restore), "^Stop; revision is unknown.*" + etcdutl + end},
+		{"restore, denied", newFixture("U", restore, denied),
+			"^Stop; =root --save=.*; " + etcdutl + "=root --wait=10m"},
+		{"restore, wrong password", newFixture("", restore, reason(report.CodeLoginFailed)), "password"},
+		{"restore a database", newFixture("V", restore, noChecksum), begin + "stop; --skip-hash-check; start; " + end},
+		{"restore with directories", newFixture("V", restore, manual("kubeadm", "/data"), func(f *fixture) {
+			f.WALDir = "/wal"
+			f.SnapshotCheck.Restore.OmittedMembers = []string{"m4"}
+		}), begin + "stop; --data-dir /data .* --wal-dir /wal; leaves out m4; " + end},
+		{"restore without members", newFixture("", restore, func(f *fixture) { f.SnapshotCheck.Restore.Members = nil }),
+			"^Stop; template.*runbook restore; " + end},
+		{"overflow", newFixture("V", restore, func(f *fixture) { f.SnapshotCheck.Restore.RevisionBump = 0 }),
+			"^Do not"},
+		{"zip", newFixture("V", restore, compressed("/a.zip")), "^Extract"},
+		{"zip on k3s", newFixture("V", restore, manual("k3s", ""), compressed("/a.zip")), begin + k3s + end},
+		{"gzip on k3s", newFixture("V", restore, manual("k3s", ""), compressed("/a.gz")), "^Extract"},
+		{"database on k3s", newFixture("V", restore, manual("k3s", ""), noChecksum), begin + "runbook restore; " + end},
+	}
+}
