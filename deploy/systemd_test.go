@@ -5,6 +5,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -27,6 +28,22 @@ func TestSystemdService_EnvironmentIsValidConfig(t *testing.T) {
 	config.RegisterFlags(flags)
 	if cfg, err := config.Load(flags, environ); err != nil || cfg.DataDir != "/var/lib/parallax" {
 		t.Errorf("config.Load() = %+v, %v; want the data directory /var/lib/parallax", cfg, err)
+	}
+}
+
+// The daily check exists to compare users, roles and old revisions, which only root can
+// read. It shares its environment with serve, whose user is read-only.
+func TestSystemdCheck_SuggestedFlagsSelectRoot(t *testing.T) {
+	unit := readFile(t, "systemd/parallax-check.service")
+	args := regexp.MustCompile(`--(read-keys|[\w-]+=\w+)`).FindAllString(unit, -1)
+	flags := pflag.NewFlagSet("test", pflag.ContinueOnError)
+	config.RegisterConnectionFlags(flags)
+	if err := flags.Parse(args); err != nil {
+		t.Fatal(err)
+	}
+	cfg, _, err := config.LoadConnection(flags, []string{"PARALLAX_USER=parallax", "PARALLAX_PASSWORD_FILE=other"})
+	if err != nil || cfg.User != "root" || cfg.PasswordFile != "FILE" {
+		t.Errorf("%q do not select root and its password (error: %v)", args, err)
 	}
 }
 
