@@ -272,6 +272,10 @@ tests:
   - name: A discovered endpoint serves the clients while every configured one is excluded
     interval: 1m
     input_series:
+      - series: 'parallax_proxy_connections{etcd_cluster="c", cluster="c", job="p", instance="a"}'
+        values: '0x9'
+      - series: 'parallax_proxy_connections{etcd_cluster="d", cluster="d", job="p", instance="a"}'
+        values: '0x9'
       - series: 'parallax_endpoint_excluded_since_timestamp_seconds{etcd_cluster="c", cluster="c", job="p", instance="a", etcd_endpoint="configured", reason="unhealthy"}'
         values: '5x9'
       - series: 'parallax_endpoint_excluded_since_timestamp_seconds{etcd_cluster="d", cluster="d", job="p", instance="a", etcd_endpoint="configured", reason="unhealthy"}'
@@ -331,6 +335,8 @@ tests:
   - name: Clients have no healthy member only if every endpoint is unable to respond
     interval: 1m
     input_series:
+      - series: 'parallax_proxy_connections{etcd_cluster="c", job="p", instance="a"}'
+        values: '0x30'
       - series: 'parallax_endpoint_excluded_since_timestamp_seconds{etcd_cluster="c", job="p", instance="a", etcd_endpoint="e1", reason="unhealthy"}'
         values: '5x30'
       - series: 'parallax_endpoint_excluded_since_timestamp_seconds{etcd_cluster="c", job="p", instance="a", etcd_endpoint="e2", reason="divergent"}'
@@ -350,6 +356,18 @@ tests:
             value: 1
       - expr: 'ALERTS{alertname="ParallaxRejectingClients", alertstate="firing"}'
         eval_time: 21m
+        exp_samples: []
+
+  - name: An observer has no clients to route
+    interval: 1m
+    input_series:
+      - series: 'parallax_endpoint_excluded_since_timestamp_seconds{etcd_cluster="c", job="p", instance="observer", etcd_endpoint="e1", reason="unhealthy"}'
+        values: '5x9'
+      - series: 'parallax_proxy_connections{etcd_cluster="c", job="p", instance="proxy"}'
+        values: '1x9'
+    promql_expr_test:
+      - expr: 'ALERTS{alertname="ParallaxRejectingClients"}'
+        eval_time: 5m
         exp_samples: []
 
   - name: Sustained rejections fire, but a short burst and load balancer health checks do not

@@ -226,13 +226,14 @@ spec:
 
         - alert: ParallaxRejectingClients
           # This is true if every endpoint is excluded. A recovering, unidentified or divergent member can still
-          # respond to clients, so those reasons do not count.
+          # respond to clients, so those reasons do not count. Only a proxy exports parallax_proxy_connections.
           expr: |
             min without (etcd_endpoint) (
               max without (reason) (
                 parallax_endpoint_excluded_since_timestamp_seconds{reason!~"recovering|unidentified|divergent"}
               )
             ) > 0
+            and parallax_proxy_connections
           for: 2m
           labels:
             severity: critical
