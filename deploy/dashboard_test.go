@@ -53,7 +53,7 @@ type panel struct {
 			Thresholds    struct{ Steps []struct{ Color string } }
 		}
 	}
-	Targets []struct{ RefID, Expr string }
+	Targets []struct{ RefID, Expr, LegendFormat string }
 }
 
 func readDashboard(t *testing.T) dashboard {
@@ -77,7 +77,8 @@ func TestDashboard_GroupsMembersByCluster(t *testing.T) {
 		for _, query := range p.Targets {
 			for _, clause := range groupingPattern.FindAllStringSubmatch(query.Expr, -1) {
 				labels := identifierPattern.FindAllString(clause[1], -1)
-				if slices.ContainsFunc(labels, isMemberLabel) && !slices.Contains(labels, "etcd_cluster") {
+				isCopied := strings.HasPrefix(clause[0], "group_left") // its labels do not group
+				if !isCopied && slices.ContainsFunc(labels, isMemberLabel) && !slices.Contains(labels, "etcd_cluster") {
 					t.Errorf("panel %q, query %s: grouping by (%s) merges clusters", p.Title, query.RefID, clause[1])
 				}
 			}
@@ -164,6 +165,50 @@ func TestDashboard_FirstPanelShowsVerdict(t *testing.T) {
 	path := writeTempYAML(t, object{"tests": tests})
 	if out, err := exec.Command(promtool, "test", "rules", path).CombinedOutput(); err != nil {
 		t.Errorf("promtool test rules: %v\n%s", err, out)
+	}
+}
+
+// Member 1 has a name, and member 2 has none, as with --shadow=false. Instance a is a
+// proxy, and b is an observer.
+func TestDashboard_NamesMembersAndOmitsRoutingOfObservers(t *testing.T) {
+	promtool := requirePromtool(t)
+	type object = map[string]any
+	var series, tests []object
+	for _, name := range []string{
+		`parallax_member_divergent{member_id="1", member_name="m1"}`,
+		`parallax_member_response_bytes_total{member_id="1"}`,
+		`parallax_member_response_bytes_total{member_id="2"}`,
+		`parallax_member_probe_duration_seconds{member_id="1"}`,
+		`parallax_member_probe_duration_seconds{member_id="2"}`,
+		`parallax_endpoint_excluded_since_timestamp_seconds{instance="a"}`,
+		`parallax_endpoint_excluded_since_timestamp_seconds{instance="b"}`,
+		`parallax_proxy_connections{instance="a"}`,
+	} {
+		series = append(series, object{"series": name, "values": "1x5"})
+	}
+	members := []object{{"labels": `{member_name="m1"}`, "value": 1}, {"labels": `{member_name="2"}`, "value": 1}}
+	want := map[string][]object{
+		"Read load on members": members,
+		"Probe duration":       members,
+		"Avoided endpoints":    {{"labels": `{instance="a"}`, "value": 1}},
+	}
+	variables := strings.NewReplacer("$cluster", ".*", "$job", ".*", "$instance", ".*", "$__rate_interval", "5m")
+	for _, p := range readDashboard(t).Panels {
+		for _, query := range p.Targets {
+			if strings.Contains(query.LegendFormat, "member_id") {
+				t.Errorf("panel %q names members by ID", p.Title)
+			}
+			if samples := want[p.Title]; samples != nil {
+				expr := "count by (instance, member_name) (" + variables.Replace(query.Expr) + ")"
+				tests = append(tests, object{"expr": expr, "eval_time": "5m", "exp_samples": samples})
+			}
+		}
+	}
+	group := object{"interval": "1m", "input_series": series, "promql_expr_test": tests}
+	path := writeTempYAML(t, object{"tests": []object{group}})
+	out, err := exec.Command(promtool, "test", "rules", path).CombinedOutput()
+	if err != nil || len(tests) != len(want) {
+		t.Errorf("promtool test rules for %d of %d panels: %v\n%s", len(tests), len(want), err, out)
 	}
 }
 
