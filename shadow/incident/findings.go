@@ -138,7 +138,8 @@ func splits(f *verify.Finding, members []quorum.MemberID) bool {
 func (t *Tracker) writeRevision(f, previous *verify.Finding) int64 {
 	isPartlyAbsent := slices.ContainsFunc(f.Groups, func(g verify.Group) bool { return g.KV == nil })
 	switch {
-	case previous != nil && isPartlyAbsent && f.Revision >= previous.Revision:
+	case previous != nil && isPartlyAbsent:
+		// A recheck at the revision of a member that is behind finds an even older record.
 		return previous.WriteRevision
 	case previous != nil:
 		return min(f.WriteRevision, previous.WriteRevision)
