@@ -7,6 +7,7 @@ import (
 	"io"
 	"log/slog"
 	"net"
+	"strings"
 	"syscall"
 	"time"
 
@@ -76,14 +77,20 @@ func (p *Proxy) reportHandshakeFailure(c *conn, err error) {
 // explainHandshakeError adds to err which option may have failed a client's handshake.
 func explainHandshakeError(err error) error {
 	if invalid, ok := errors.AsType[*tls.CertificateVerificationError](err); ok {
-		return fmt.Errorf("the certificate of %.64q could not be verified with --trusted-ca-file: %w",
+		err = fmt.Errorf("the certificate of %.64q could not be verified with --trusted-ca-file: %w",
 			invalid.UnverifiedCertificates[0].Subject.CommonName, invalid.Err)
+		return handshakeError{err, "untrusted"}
 	}
 	if errors.As(err, new(tls.RecordHeaderError)) {
-		return fmt.Errorf("the client does not use https: %w", err)
+		return handshakeError{fmt.Errorf("the client does not use https: %w", err), "plain text"}
 	}
 	if errors.As(err, new(*net.OpError)) {
-		return fmt.Errorf("the handshake was aborted; the client may not trust --cert-file: %w", err)
+		err = fmt.Errorf("the handshake was aborted; the client may not trust --cert-file: %w", err)
+		return handshakeError{err, "aborted"}
+	}
+	// crypto/tls has no types for its other errors, such as a missing certificate.
+	if strings.HasPrefix(err.Error(), "tls: ") {
+		return handshakeError{err, "protocol"}
 	}
 	return err
 }

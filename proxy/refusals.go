@@ -1,7 +1,7 @@
 package proxy
 
 import (
-	"cmp"
+	"errors"
 	"maps"
 	"slices"
 	"sync"
@@ -32,7 +32,8 @@ type Admission struct {
 	HasServed bool
 	// IsBlocked is set if no client has been served since the latest refusal.
 	IsBlocked bool
-	// Refusals holds the latest series for each reason, sorted by reason.
+	// Refusals holds the latest series for each reason, sorted by reason. Failed handshakes
+	// have a series for each kind of fault.
 	Refusals []Refusal
 }
 
@@ -41,32 +42,43 @@ type admissionLog struct {
 	hasServed, isBlocked atomic.Bool
 
 	mu       sync.Mutex
-	refusals map[string]Refusal
+	refusals map[string]Refusal // by reason and handshakeError.fault
 }
+
+// A handshakeError is a failed handshake whose cause is known. Each fault has its own series
+// of refusals, so that a stray request does not hide a rejected certificate.
+type handshakeError struct {
+	error
+	fault string // a constant, which bounds the number of series
+}
+
+func (e handshakeError) Unwrap() error { return e.error }
 
 // Admission reports whether clients are served, and why some have been refused.
 func (p *Proxy) Admission() Admission {
 	l := &p.admissions
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	byReason := func(a, b Refusal) int { return cmp.Compare(a.Reason, b.Reason) }
-	return Admission{
-		HasServed: l.hasServed.Load(),
-		IsBlocked: l.isBlocked.Load(),
-		Refusals:  slices.SortedFunc(maps.Values(l.refusals), byReason),
+	a := Admission{HasServed: l.hasServed.Load(), IsBlocked: l.isBlocked.Load()}
+	for _, series := range slices.Sorted(maps.Keys(l.refusals)) {
+		a.Refusals = append(a.Refusals, l.refusals[series])
 	}
+	return a
 }
 
 func (l *admissionLog) recordRefusal(reason, address string, err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	r, now := l.refusals[reason], time.Now()
+	handshake, _ := errors.AsType[handshakeError](err)
+	series := reason + " " + handshake.fault
+	r := l.refusals[series]
+	now := time.Now()
 	if now.Sub(r.LastAt) > RefusalWindow {
 		r = Refusal{Reason: reason, FirstAt: now}
 	}
 	r.Connections++
 	r.LastAt, r.Address, r.Err = now, address, err
-	l.refusals[reason] = r
+	l.refusals[series] = r
 	l.isBlocked.Store(true)
 }
 

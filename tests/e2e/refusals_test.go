@@ -57,6 +57,26 @@ func TestStatus_ExplainsRefusals(t *testing.T) {
 	})
 }
 
+func TestStatus_KeepsRefusedNameAfterStrayRequests(t *testing.T) {
+	t.Parallel()
+	ca := testutil.NewCA(t.TempDir())
+	p := startWithTLSListener(t, startPatientCluster(t), ca, ca, "other")
+	requireRefused(t, p, ca.ClientTLS(ca.Issue("apiserver")))
+	waitForStatusText(t, p, `Refused .*"apiserver"`)
+
+	conn, err := net.Dial("tcp", hostPort(p.ClientURL))
+	harness.Must(t, err)
+	defer func() { _ = conn.Close() }()
+	_, err = fmt.Fprint(conn, "GET / HTTP/1.0\r\n\r\n")
+	harness.Must(t, err)
+	anonymous := ca.ClientTLS(ca.Issue("unused"))
+	anonymous.Certificates = []tls.Certificate{{}}
+	requireRefused(t, p, anonymous)
+	for _, want := range []string{"does not use https", "provide a certificate", `"apiserver"`} {
+		waitForStatusText(t, p, `Refused .*`+want)
+	}
+}
+
 func TestStatus_BoundsAndEscapesRefusals(t *testing.T) {
 	t.Parallel()
 	const hostile = "\x1b[2J\r\nforged\u009b\u202e"
