@@ -117,9 +117,12 @@ func (l *loader) validatePasswordIsSet() {
 func (l *loader) validateWaitForMajority() {
 	switch {
 	case !l.WaitForMajority:
-	case len(l.ListenClientURLs) == 0 || !l.Shadow || !l.DrainDivergent:
-		l.addConflictf("--wait-for-majority requires --listen-client-urls, --shadow and --drain-divergent; " +
-			"set those, or remove it")
+	case len(l.ListenClientURLs) == 0:
+		l.addConflictf("--wait-for-majority requires --listen-client-urls; set that, or remove it")
+	case !l.Shadow:
+		l.addConflictf("--wait-for-majority cannot be used with --shadow=false; remove one of them")
+	case !l.DrainDivergent:
+		l.addConflictf("--wait-for-majority cannot be used with --drain-divergent=false; remove one of them")
 	case l.ShadowPauseFile == "":
 		l.warnf("--wait-for-majority withholds all responses during a tie; set --shadow-pause-file, " +
 			"so that you can end that without a restart")

@@ -29,8 +29,6 @@ func joinArgs(args ...string) string { return strings.Join(args, " ") }
 // Each conflict must produce exactly one error.
 func TestValidate_RejectsConflictingOptions(t *testing.T) {
 	const (
-		majorityConflict = "--wait-for-majority requires --listen-client-urls, --shadow and --drain-divergent; " +
-			"set those, or remove it"
 		unauthenticatedSuffix = " does not authenticate clients, so any process that can connect to it would get " +
 			"the etcd permissions of p.crt (--cert).\nDo one of the following:\n  - Require client " +
 			"certificates: use an https:// listener with --trusted-ca-file and --client-cert-allowed-cn.\n" +
@@ -69,10 +67,13 @@ func TestValidate_RejectsConflictingOptions(t *testing.T) {
 				"advertise their HTTP URLs; remove the former, and list every member instead"},
 		{"failover without discovery", httpListenerFlag + " --failover-to-discovered --discover-members=false",
 			"--failover-to-discovered cannot be used with --discover-members=false; remove one of them"},
-		{"majority without a proxy", "--wait-for-majority", majorityConflict},
-		{"majority without the shadow", httpListenerFlag + " --wait-for-majority --shadow=false", majorityConflict},
+		{"majority without a proxy", "--wait-for-majority",
+			"--wait-for-majority requires --listen-client-urls; set that, or remove it"},
+		{"majority without the shadow", httpListenerFlag + " --wait-for-majority --shadow=false",
+			"--wait-for-majority cannot be used with --shadow=false; remove one of them"},
 		{"majority without a drain",
-			httpListenerFlag + " --wait-for-majority --drain-divergent=false", majorityConflict},
+			httpListenerFlag + " --wait-for-majority --drain-divergent=false",
+			"--wait-for-majority cannot be used with --drain-divergent=false; remove one of them"},
 		{"too few HTTP endpoints", httpListenerFlag + " --endpoints=a:1,b:1 --http-endpoints=a:2",
 			"--http-endpoints and --endpoints have different numbers of URLs (1 and 2); list each member once in " +
 				"both flags, in the same order"},
