@@ -349,7 +349,8 @@ func DoubtMajority(
 	const conclusion = "so the majority may be wrong."
 	if t, found := quorum.TransferWithin(majority, history.Transfers); found {
 		return noticef(report.CodeSnapshotTransfer, "%s received its data from %s in a raft snapshot, as is "+
-			"normal after a join or a repair. That copies any damage too, "+conclusion, names(t.To), names(t.From)), true
+			"normal after a join or a repair. That copies any damage too, "+conclusion,
+			names(t.To), names(t.From)), true
 	}
 	if linked := linkedByFormerMember(majority, view.MemberIDs, history.Transfers); linked != nil {
 		return noticef(report.CodeSnapshotTransfer, "%s have shared their data, including any damage, through the "+

@@ -171,7 +171,8 @@ func (r *repair) refuseMemberList(membership check.Membership, target member, re
 
 // requireVotesConfirmed handles a database without raft's configuration.
 func (r *repair) requireVotesConfirmed(membership check.Membership, target member, keep memberList) error {
-	unknown := fmt.Sprintf("the database lacks raft's configuration, so it is unknown whether %s really have votes", keep)
+	unknown := fmt.Sprintf("the database lacks raft's configuration, so it is unknown whether %s really have votes",
+		keep)
 	switch obstacle := advice.VoteObstacle(*membership.Describe(target.id)); {
 	case obstacle == advice.VotesNotStored:
 		return r.refuseMemberList(membership, target, unknown)

@@ -183,7 +183,7 @@ func testCertificateOfUnknownUserLeadsToRoot(t *testing.T, version string) {
 		if !r.HasNotice(report.CodePermissionDenied) || !strings.Contains(line, "set --user") || len(r.NextSteps) != 1 {
 			t.Fatalf("%s: want a denied permission and one step, got %s", command, line)
 		}
-		args := append(strings.Fields(r.NextSteps[0].Command)[1:], "--password="+cluster.RootPassword)
+		args := strings.Fields(r.NextSteps[0].Command + " --password=" + cluster.RootPassword)[1:]
 		if out, code := harness.RunParallax(t, args...); code != 0 {
 			t.Errorf("%s: exit code %d:\n%s", args, code, out)
 		}

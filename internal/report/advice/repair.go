@@ -129,9 +129,10 @@ func (a advisor) repairSteps(targets memberList) []report.Step {
 	return steps
 }
 
+const leaveAlone = "Do not start or restart any member. "
+
 // obstacleSteps returns nil if the targets can be replaced with copies of the kept members.
 func (a advisor) obstacleSteps(targets, kept memberList) []report.Step {
-	const leaveAlone = "Do not start or restart any member. "
 	voters := a.members(isVoter)
 	others := voters.filter(func(m report.Member) bool { return m.ID != targets[0].ID })
 	obstacle := QuorumObstacle(len(voters), len(others), len(others)-len(others.filter(isDown)))
@@ -162,16 +163,25 @@ func (a advisor) obstacleSteps(targets, kept memberList) []report.Step {
 		step = read("no-majority", leaveAlone+"Decide which data is right, and restore the cluster from it.")
 	case len(voters.filter(isLeader).filter(isDown)) > 0:
 		step = do(leaveAlone + "A repair has to reach the leader, so add its address to --endpoints, and check again.")
-	case a.Scan != nil && a.Scan.KeySelectionDescription != "":
-		step = run(a.Check, leaveAlone+"Before any repair, compare all keys and the member lists.")
-	case a.MemberList == nil && a.DifferenceCounts[verify.MemberListMismatch] > 0:
-		step = run(a.Check, "Before any repair, compare the stored member lists, which --read-keys does not.")
-	case a.MemberList != nil && VoteObstacle(*a.MemberList) == VotesNotStored:
-		return MemberListSteps(a.Report, a.Installation)
 	default:
-		return nil
+		return a.evidenceSteps()
 	}
 	return []report.Step{step}
+}
+
+// evidenceSteps returns nil unless a repair depends on something that the check has not read.
+func (a advisor) evidenceSteps() []report.Step {
+	switch {
+	case a.Scan != nil && a.Scan.KeySelectionDescription != "":
+		return []report.Step{run(a.Check, leaveAlone+"Before any repair, compare all keys and the member lists.")}
+	case a.MemberList == nil && a.DifferenceCounts[verify.MemberListMismatch] > 0:
+		return []report.Step{
+			run(a.Check, "Before any repair, compare the stored member lists, which --read-keys does not."),
+		}
+	case a.MemberList != nil && VoteObstacle(*a.MemberList) == VotesNotStored:
+		return MemberListSteps(a.Report, a.Installation)
+	}
+	return nil
 }
 
 const allowSnapshots = "Give the snapshots the memory, time or quota that they lack, and check again."
@@ -193,7 +203,7 @@ func (a advisor) choiceSteps(targets, kept memberList) (steps []report.Step) {
 	if key := a.readableKey(minority, kept[0]); key != "" {
 		get := func(m report.Member) string { return a.Etcdctl(m.Endpoint, "get", "--consistency=s", "--", key) }
 		steps = append(steps,
-			run(get(minority), decide+" Read a key that differs from %s.", kept, targets[:1]),
+			run(get(minority), decide+" Read a differing key from %s.", kept, targets[:1]),
 			run(get(kept[0]), "Read it from %s. Which has what your application last wrote?", kept[:1]))
 	} else {
 		steps = append(steps, read("sides", decide, kept))
