@@ -81,10 +81,11 @@ func run(args []string) error {
 	return p.Save(660, 300, args[1])
 }
 
-// addRoute adds one bar for each load, and labels it with its totals.
+// addRoute adds one bar for each load, and labels it with its rate. The totals are not
+// comparable, because the routes have different numbers of runs.
 func addRoute(p *plot.Plot, results string, index int) error {
 	route := routes[index]
-	var totals plotter.XYLabels
+	var rates plotter.XYLabels
 	for x, load := range loads {
 		lost, err := readCell(results, load.section, route.row, "lost in all runs")
 		if err != nil {
@@ -94,11 +95,12 @@ func addRoute(p *plot.Plot, results string, index int) error {
 		if err != nil {
 			return err
 		}
-		totals.XYs = append(totals.XYs, plotter.XY{X: float64(x), Y: 100 * float64(lost) / float64(all)})
-		totals.Labels = append(totals.Labels, fmt.Sprintf("%d of\n%d", lost, all))
+		percent := 100 * float64(lost) / float64(all)
+		rates.XYs = append(rates.XYs, plotter.XY{X: float64(x), Y: percent})
+		rates.Labels = append(rates.Labels, formatPercent(percent))
 	}
 
-	bars, err := plotter.NewBarChart(plotter.YValues{XYer: totals}, barWidth-4)
+	bars, err := plotter.NewBarChart(plotter.YValues{XYer: rates}, barWidth-4)
 	if err != nil {
 		return err
 	}
@@ -106,7 +108,7 @@ func addRoute(p *plot.Plot, results string, index int) error {
 	bars.Color = route.color
 	bars.LineStyle.Color = route.color // the outline keeps a zero visible
 
-	labels, err := plotter.NewLabels(totals)
+	labels, err := plotter.NewLabels(rates)
 	if err != nil {
 		return err
 	}
@@ -117,6 +119,17 @@ func addRoute(p *plot.Plot, results string, index int) error {
 	p.Add(bars, labels)
 	p.Legend.Add(route.label, bars)
 	return nil
+}
+
+// formatPercent never rounds a loss to zero.
+func formatPercent(percent float64) string {
+	switch {
+	case percent == 0:
+		return "0%"
+	case percent < 0.1:
+		return "<0.1%"
+	}
+	return fmt.Sprintf("%.1f%%", percent)
 }
 
 // readCell returns an integer from the Markdown table of one section of the results.
