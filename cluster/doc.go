@@ -2,7 +2,7 @@
 // requests to them.
 //
 // A [Tracker] probes every known endpoint with a gRPC health check and a Status
-// request, by default once a second, and then reads the member list. If there are
+// request, by default once a second, and regularly reads the member list. If there are
 // clients to route, the probe of a voter includes a linearizable read. The Tracker
 // publishes the result as an immutable [View], whose [Member] values are used
 // to send requests. After each probe it also decides, with package routing,
@@ -32,10 +32,10 @@
 //
 //   - Range, Status, MemberList, LeaseLeases and grpc.health.v1.Health/Check;
 //   - Txn, only with serializable reads of single keys;
-//   - Watch, only with --check-watch-completeness;
-//   - Snapshot, only for "parallax check" and "parallax repair";
-//   - Authenticate, only with [Credentials], when a member rejects a request as
-//     unauthenticated or before a stream is opened.
+//   - Watch, only with --check-watch-completeness or --wait-for-majority;
+//   - Snapshot, only for the commands check, check-snapshot and repair;
+//   - Authenticate, only with [Credentials]: for [Tracker.LogIn], when a member rejects
+//     a request as unauthenticated, and before a stream is opened.
 //
 // A successful Authenticate appends an entry to the raft log, but changes no
 // key, lease, member, user or setting.
