@@ -107,7 +107,7 @@ func (o *operator) take(s *step, report result) {
 
 	case s.says(`^Make \S+ the leader`):
 		o.mustRun(here, s.command())
-	case s.says(`Read (?:a key that differs|it) from (\S+)\.`):
+	case s.says(`Read (?:a differing key|it) from (\S+)\.`):
 		o.isRight[o.hostOf(s.match[1])] = o.showsLastWrite(o.mustRun(here, s.command()))
 	case s.says(`^(?:If (.*) are right, k|K)eep clients off ([^\s,.]+).* Replace it from its host\.`):
 		if s.match[1] == "" || o.hasChosen(s.match[1]) {
