@@ -31,7 +31,7 @@ func (t *Tracker) updateRoutes() {
 			statuses[i] = t.routingStatus(p)
 		}
 
-		decision := t.router.Update(time.Now(), statuses, t.divergentIDs)
+		decision := t.router.Update(time.Now(), statuses, t.avoidedIDs)
 		decision.Checks = map[endpoint.Endpoint]endpoint.CheckState{}
 		var pinned []*probeState
 		for i, p := range probers {
@@ -144,12 +144,12 @@ func (t *Tracker) RoutingDecision() routing.Decision { return *t.decision.Load()
 // routed. It returns zero if no cluster has been pinned yet.
 func (t *Tracker) ServedClusterID() uint64 { return t.decision.Load().Pin.ClusterID }
 
-// DivergentMembers returns the members that clients avoid, as set by
-// [Tracker.SetDivergentMembers] or [Tracker.RestorePin].
-func (t *Tracker) DivergentMembers() []quorum.MemberID {
+// AvoidedMembers returns the members that clients avoid, as set by
+// [Tracker.SetAvoidedMembers] or [Tracker.RestorePin].
+func (t *Tracker) AvoidedMembers() []quorum.MemberID {
 	t.routerMu.Lock()
 	defer t.routerMu.Unlock()
-	return slices.Clone(t.divergentIDs)
+	return slices.Clone(t.avoidedIDs)
 }
 
 // RestorePin sets the pinned cluster from the state that an earlier run has
@@ -160,7 +160,7 @@ func (t *Tracker) RestorePin(pin routing.ClusterPin) {
 	t.router.Pin = pin
 	t.decision.Store(&routing.Decision{Pin: pin})
 	t.routerMu.Unlock()
-	t.SetDivergentMembers(pin.DivergentIDs) // clients do not wait for a slow first probe
+	t.SetAvoidedMembers(pin.AvoidedIDs) // clients do not wait for a slow first probe
 }
 
 // SetAcceptClusterFlagValue sets the value of --accept-cluster, which takes
@@ -178,17 +178,17 @@ func (t *Tracker) SetIncidentOpen(isOpen bool) {
 	t.router.IsIncidentOpen = isOpen
 }
 
-// SetDivergentMembers replaces the list of members that have diverged from the
+// SetAvoidedMembers replaces the list of members that have diverged from the
 // majority, so that clients are drained from them. If the list has changed, the
 // routes are updated immediately.
 //
 // The call has no effect if [Config.RouteToDivergentMembers] is set.
-func (t *Tracker) SetDivergentMembers(ids []quorum.MemberID) {
-	if t.cfg.RouteToDivergentMembers || slices.Equal(ids, t.DivergentMembers()) {
+func (t *Tracker) SetAvoidedMembers(ids []quorum.MemberID) {
+	if t.cfg.RouteToDivergentMembers || slices.Equal(ids, t.AvoidedMembers()) {
 		return
 	}
 	t.routerMu.Lock()
-	t.divergentIDs = ids
+	t.avoidedIDs = ids
 	t.routerMu.Unlock()
 	t.updateRoutes()
 }

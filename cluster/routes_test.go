@@ -366,7 +366,7 @@ func TestRouting_DrainsDivergentMemberByID(t *testing.T) {
 		tracker, _ := startAndWaitForRotation(t, c, cluster.Config{})
 
 		divergent := c.Members[1]
-		tracker.SetDivergentMembers([]quorum.MemberID{divergent.ID, 77})
+		tracker.SetAvoidedMembers([]quorum.MemberID{divergent.ID, 77})
 		for _, fake := range c.Members {
 			wantReason, wantDraining := routing.ReasonNone, fake == divergent
 			if wantDraining {
@@ -383,7 +383,7 @@ func TestRouting_DrainsDivergentMemberByID(t *testing.T) {
 		waitForExclusionReason(t, tracker, divergent, routing.ReasonNone)
 		divergent.Update(func(m *etcdtest.Member) { m.ID = 2 })
 		waitForExclusionReason(t, tracker, divergent, routing.ReasonDivergent)
-		tracker.SetDivergentMembers(nil)
+		tracker.SetAvoidedMembers(nil)
 		waitForExclusionReason(t, tracker, divergent, routing.ReasonNone)
 	})
 }
@@ -394,7 +394,7 @@ func TestRouting_KeepsDivergentMemberIfConfigured(t *testing.T) {
 		tracker, _ := startAndWaitForRotation(t, c, cluster.Config{RouteToDivergentMembers: true})
 
 		divergent := c.Members[1]
-		tracker.SetDivergentMembers([]quorum.MemberID{divergent.ID})
+		tracker.SetAvoidedMembers([]quorum.MemberID{divergent.ID})
 		if reason := tracker.ExclusionReason(divergent.Endpoint()); reason == routing.ReasonDivergent {
 			t.Errorf("exclusion reason = %v, want the member to stay in rotation", reason)
 		}
@@ -442,7 +442,7 @@ func TestRouting_ExportsExclusionReasonAsMetric(t *testing.T) {
 		waitFor(t, "no exclusions", reasonsAre("", ""))
 		c.Members[1].Update(func(m *etcdtest.Member) { m.IsLearner = true })
 		waitFor(t, "the second member to be excluded as a learner", reasonsAre("", "not_voter"))
-		tracker.SetDivergentMembers([]quorum.MemberID{c.Members[0].ID})
+		tracker.SetAvoidedMembers([]quorum.MemberID{c.Members[0].ID})
 		waitFor(t, "the first member to be excluded as divergent", reasonsAre("divergent", "not_voter"))
 	})
 }

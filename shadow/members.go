@@ -26,8 +26,8 @@ func (d *Detector) pollCluster(ctx context.Context) error {
 	for {
 		d.members.SetIncidentOpen(d.incident.IsOpen())
 		// Until the voters are known, the drains of the previous process stay.
-		if drained, isKnown := d.incident.Drained(); isKnown {
-			d.members.SetDivergentMembers(drained)
+		if avoided, isKnown := d.incident.Avoided(); isKnown {
+			d.members.SetAvoidedMembers(avoided)
 		}
 		select {
 		case <-ctx.Done():

@@ -99,17 +99,17 @@ func TestDetector_KeepsRestoredDrainUntilVotersAreKnown(t *testing.T) {
 		setLeader(0)
 		drained := []quorum.MemberID{fake.Members[2].ID}
 		f := startDetectorWithTracker(t, fake, cluster.Config{Endpoints: fake.Endpoints(), ProbeInterval: time.Second},
-			func(d *Detector) { d.members.SetDivergentMembers(drained) })
+			func(d *Detector) { d.members.SetAvoidedMembers(drained) })
 
 		f.waitForMemberCount(3)
 		time.Sleep(30 * time.Second)
-		if got := f.members.DivergentMembers(); !slices.Equal(got, drained) {
+		if got := f.members.AvoidedMembers(); !slices.Equal(got, drained) {
 			t.Fatalf("the drained members are %v without a leader, want %v", got, drained)
 		}
 
 		setLeader(fake.Members[0].ID)
 		testutil.Eventually(t, "the drain to end, because no incident is open", func() bool {
-			return len(f.members.DivergentMembers()) == 0
+			return len(f.members.AvoidedMembers()) == 0
 		})
 	})
 }

@@ -23,9 +23,9 @@ type ClusterPin struct {
 	// ClusterID is zero if no cluster is pinned.
 	ClusterID uint64  `json:"cluster_id"`
 	Voters    []Voter `json:"voters"`
-	// DivergentIDs lists the members that are drained because they differ from the
+	// AvoidedIDs lists the members that clients avoid because they differ from the
 	// majority, so that they receive no clients after a restart of Parallax.
-	DivergentIDs []quorum.MemberID `json:"divergent,omitempty"`
+	AvoidedIDs []quorum.MemberID `json:"avoided,omitempty"`
 
 	// LatestRevision and LatestCommitIndex are the latest values that the voters
 	// reported.
@@ -268,16 +268,16 @@ func containsMajority(ids, voters []uint64) bool {
 	return quorum.IsMajority(countCommonVoters(voters, ids), len(voters))
 }
 
-// isDivergent reports whether the endpoint leads to one of p.DivergentIDs. An
+// isAvoided reports whether the endpoint leads to one of p.AvoidedIDs. An
 // endpoint that has not identified itself is recognized by its address.
-func (p ClusterPin) isDivergent(s EndpointStatus) bool {
+func (p ClusterPin) isAvoided(s EndpointStatus) bool {
 	if s.IsLoadBalancer {
 		return false
 	}
 	if s.MemberID != 0 {
-		return slices.Contains(p.DivergentIDs, s.MemberID)
+		return slices.Contains(p.AvoidedIDs, s.MemberID)
 	}
 	return slices.ContainsFunc(p.Voters, func(v Voter) bool {
-		return slices.Contains(p.DivergentIDs, quorum.MemberID(v.ID)) && slices.Contains(v.Addresses, s.Endpoint)
+		return slices.Contains(p.AvoidedIDs, quorum.MemberID(v.ID)) && slices.Contains(v.Addresses, s.Endpoint)
 	})
 }

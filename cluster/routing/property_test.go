@@ -132,12 +132,12 @@ func (p *proxyInstance) canReach(server *fakeServer) bool {
 func (p *proxyInstance) randomizeLocalView(rng *rand.Rand) {
 	server := p.servers[rng.IntN(len(p.servers))]
 	clear(p.partitionedSince)
-	p.divergentIDs = nil
+	p.avoidedIDs = nil
 	switch rng.IntN(3) {
 	case 0:
 		p.partitionedSince[server.Endpoint] = p.now
 	case 1:
-		p.divergentIDs = []quorum.MemberID{server.MemberID}
+		p.avoidedIDs = []quorum.MemberID{server.MemberID}
 	}
 }
 

@@ -252,14 +252,14 @@ func (d Decision) IsInRotation(ep endpoint.Endpoint) bool {
 		!slices.ContainsFunc(d.Exclusions, func(e Exclusion) bool { return e.Endpoint == ep })
 }
 
-// IsDrained reports whether a member is among the divergent ones, and clients have been
+// IsDrained reports whether a member is among the avoided ones, and clients have been
 // able to leave it.
 func (d Decision) IsDrained(id quorum.MemberID) bool {
 	keepsClients := func(e Exclusion) bool {
 		return e.Status.MemberID == id && !e.Status.IsLoadBalancer && e.Action != endpoint.Close
 	}
 	isOpen := func(ep endpoint.Endpoint) bool { return d.Actions[ep] != endpoint.Close }
-	return slices.Contains(d.Pin.DivergentIDs, id) && !slices.ContainsFunc(d.Exclusions, keepsClients) &&
+	return slices.Contains(d.Pin.AvoidedIDs, id) && !slices.ContainsFunc(d.Exclusions, keepsClients) &&
 		!slices.ContainsFunc(d.LoadBalancers, isOpen)
 }
 
@@ -352,9 +352,9 @@ func (r *Router) seconds(n int) time.Duration {
 
 // Update decides which cluster clients are routed to, stores it in r.Pin, and
 // returns the current routing decision. statuses describes all known endpoints,
-// with the configured ones in their configured order. divergentIDs lists the
+// with the configured ones in their configured order. avoidedIDs lists the
 // members whose data has diverged from the majority.
-func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs []quorum.MemberID) Decision {
+func (r *Router) Update(now time.Time, statuses []EndpointStatus, avoidedIDs []quorum.MemberID) Decision {
 	input := clusterSelectionInput{
 		now:                    now,
 		statuses:               statuses,
@@ -366,7 +366,7 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 	r.clusterSelectionState.pin = r.Pin
 	r.clusterSelectionState, outcome = choosePin(r.clusterSelectionState, input)
 	r.Pin = r.clusterSelectionState.pin
-	r.Pin.DivergentIDs = divergentIDs
+	r.Pin.AvoidedIDs = avoidedIDs
 
 	candidates := r.selectCandidates(input)
 	r.updateExclusions(now, candidates)
@@ -383,7 +383,7 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, divergentIDs [
 		if !isExcluded {
 			continue
 		}
-		if e.Reason < ReasonLoop && !r.hasDrainTarget(candidates, r.Pin.isDivergent(s)) {
+		if e.Reason < ReasonLoop && !r.hasDrainTarget(candidates, r.Pin.isAvoided(s)) {
 			e.Action = endpoint.Keep
 		}
 		if e.Action != endpoint.Keep {
@@ -423,7 +423,7 @@ func (r *Router) leaveLoadBalancers(candidates []EndpointStatus, actions map[end
 
 // mayBeDivergent reports whether a connection to an endpoint can reach a divergent member.
 func (r *Router) mayBeDivergent(s EndpointStatus) bool {
-	return r.Pin.isDivergent(s) || (s.IsLoadBalancer && len(r.Pin.DivergentIDs) > 0)
+	return r.Pin.isAvoided(s) || (s.IsLoadBalancer && len(r.Pin.AvoidedIDs) > 0)
 }
 
 // updateExclusions replaces r.exclusions, r.penalties and r.inRotationSince.
@@ -485,7 +485,7 @@ func (r *Router) action(e Exclusion, elapsed time.Duration, isFailing bool) endp
 	s := e.Status
 	isRemoved := e.Reason == ReasonNotVoter && elapsed >= r.seconds(removedGraceSeconds)
 	switch {
-	case e.Reason >= ReasonLoop, r.Pin.isDivergent(s), isFailing && s.SilentProbes >= probesToDrain:
+	case e.Reason >= ReasonLoop, r.Pin.isAvoided(s), isFailing && s.SilentProbes >= probesToDrain:
 		return endpoint.Close
 	case (s.IsLearner || isRemoved) && !s.IsLoadBalancer:
 		return endpoint.Drain
@@ -617,7 +617,7 @@ func (r *Router) exclusionReason(s EndpointStatus, hasPenalty bool) ExclusionRea
 		return ReasonForeignCluster
 	case s.IsLearner || relation == notInMemberList:
 		return ReasonNotVoter
-	case r.Pin.isDivergent(s):
+	case r.Pin.isAvoided(s):
 		return ReasonDivergent
 	case s.FailedProbes > 1 || s.IsLeaderless || (s.IsDisconnected && !s.StatusRejected):
 		return ReasonUnhealthy

@@ -58,7 +58,7 @@ func TestRouter_DrainsDivergentMemberWithOtherProblems(t *testing.T) {
 		s := newHealthyScenario(t)
 		m3 := s.serverAt("m3")
 		s.applyObservation(t, m3, condition)
-		s.divergentIDs = []quorum.MemberID{3}
+		s.avoidedIDs = []quorum.MemberID{3}
 		if decision := s.updateRouter(); decision.Actions[m3.Endpoint] != endpoint.Close {
 			t.Errorf("%s: the divergent member is not drained: %+v", condition, decision)
 		}
@@ -132,7 +132,7 @@ type scenario struct {
 	startedAt, now time.Time
 	servers        []*fakeServer
 	configured     []endpoint.Endpoint
-	divergentIDs   []quorum.MemberID
+	avoidedIDs     []quorum.MemberID
 	// partitionedSince holds the endpoints that are running but cannot be reached
 	// from this Parallax instance.
 	partitionedSince map[endpoint.Endpoint]time.Time
@@ -214,7 +214,7 @@ func (s *scenario) runCommand(t *testing.T, d *datadriven.TestData) string {
 			s.AcceptClusterFlagValue = exclusions[i].ClusterSwitchRefusal.AcceptClusterToken
 		}
 	case "divergent":
-		s.divergentIDs = memberIDsArg(d)
+		s.avoidedIDs = memberIDsArg(d)
 	case "incident":
 		s.IsIncidentOpen = d.HasArg("open")
 	case "failover-to-discovered":
@@ -368,7 +368,7 @@ func (s *scenario) updateRouter() Decision {
 			statuses = append(statuses, s.probe(server))
 		}
 	}
-	return s.Update(s.now, statuses, s.divergentIDs)
+	return s.Update(s.now, statuses, s.avoidedIDs)
 }
 
 // probe returns what package cluster would report about server.

@@ -91,7 +91,7 @@ func (c *containment) run(ctx context.Context, restored []quorum.MemberID) {
 
 func (c *containment) handle(u routingUpdate) {
 	var drained []quorum.MemberID
-	for _, id := range u.Pin.DivergentIDs {
+	for _, id := range u.Pin.AvoidedIDs {
 		var closed []proxy.Client
 		for _, e := range u.Exclusions {
 			if e.Status.MemberID == id && !e.Status.IsLoadBalancer {
@@ -115,20 +115,20 @@ func (c *containment) handle(u routingUpdate) {
 	// The drain is also lifted if a majority is divergent.
 	open := c.server.divergenceDetector.Incident().Snapshot()
 	for _, id := range c.divergent {
-		if slices.Contains(open.Drained, id) && !slices.Contains(u.Pin.DivergentIDs, id) {
+		if slices.Contains(open.Avoided, id) && !slices.Contains(u.Pin.AvoidedIDs, id) {
 			c.server.log.Error("lifted the drain of a divergent member", "member", c.server.names.Member(id),
 				"hint", "no majority agrees, so clients can use any member; see 'parallax runbook sides'")
 		}
 	}
-	c.drained, c.divergent = drained, u.Pin.DivergentIDs
-	isInUse := slices.ContainsFunc(open.Drained, func(id quorum.MemberID) bool {
+	c.drained, c.divergent = drained, u.Pin.AvoidedIDs
+	isInUse := slices.ContainsFunc(open.Avoided, func(id quorum.MemberID) bool {
 		return !slices.Contains(drained, id) && c.hasClients(id)
 	})
 	abandonsRepeats := u.ClusterSwitch != nil && len(c.repeats) > 0
 	if abandonsRepeats {
 		clear(c.repeats) // their revisions are those of the old cluster
 	}
-	c.repeatResets(u.Pin.DivergentIDs)
+	c.repeatResets(u.Pin.AvoidedIDs)
 
 	c.mu.Lock()
 	defer c.mu.Unlock()

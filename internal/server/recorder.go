@@ -205,7 +205,7 @@ func (r *recorder) restoreIncident(path string) {
 	state, err := loadState[incident.State](s, path, "incident")
 	if err != nil {
 		s.log.Error("failed to load the saved incident; starting without it", "path", path, "error", err)
-		if drained := s.members.DivergentMembers(); len(drained) > 0 {
+		if drained := s.members.AvoidedMembers(); len(drained) > 0 {
 			state = incident.NewState(s.members.ServedClusterID(), drained)
 		}
 	}

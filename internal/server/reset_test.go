@@ -50,7 +50,7 @@ func newResetFixture(t *testing.T) *resetFixture {
 
 	f := &resetFixture{containment: s.newContainment(), members: c.Members}
 	f.proxy, f.incidentID, f.usedUntil = f, "earlier", map[endpoint.Endpoint]time.Time{}
-	f.update.Pin.DivergentIDs = []quorum.MemberID{3}
+	f.update.Pin.AvoidedIDs = []quorum.MemberID{3}
 	f.update.Exclusions = []routing.Exclusion{
 		{Endpoint: c.Members[2].Endpoint(), Status: routing.EndpointStatus{MemberID: 3}, Action: endpoint.Close},
 	}

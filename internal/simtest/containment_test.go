@@ -167,7 +167,7 @@ func TestDetector_DrainsPromptlyUnderLoad(t *testing.T) {
 				h.cluster.InjectFault(faultByName(faultSkippedEntry), m1)
 				_ = putDirectly(h.ctx, h.connectDirectly(h.cluster.Members()[1]), "skipped", "v")
 				time.Sleep(300 * time.Millisecond)
-				if !slices.Contains(h.tracker.DivergentMembers(), m1.ID) {
+				if !slices.Contains(h.tracker.AvoidedMembers(), m1.ID) {
 					t.Errorf("%s: the member is not drained 300 ms after a fault at %v", name, warmUp)
 				}
 			}, withoutScan)

@@ -176,8 +176,8 @@ var mutants = []mutant{
 	{
 		name:     "further findings cause no routing update",
 		file:     "cluster/routes.go",
-		original: `slices.Equal(ids, t.DivergentMembers())`,
-		mutated:  `!MUTATED && slices.Equal(ids, t.DivergentMembers())`,
+		original: `slices.Equal(ids, t.AvoidedMembers())`,
+		mutated:  `!MUTATED && slices.Equal(ids, t.AvoidedMembers())`,
 		test:     "TestDetector_ReroutesOnceAndWithoutDelay",
 		message:  "want close after 1",
 	},
@@ -300,12 +300,12 @@ var mutants = []mutant{
 		message:  msgModel,
 	},
 	{
-		name:     "a drained member does not vouch",
+		name:     "an avoided member does not vouch",
 		file:     "shadow/majority/tally.go",
-		original: `!slices.Contains(t.drained, id)`,
-		mutated:  `(MUTATED || !slices.Contains(t.drained, id))`,
+		original: `!slices.Contains(t.avoided, id)`,
+		mutated:  `(MUTATED || !slices.Contains(t.avoided, id))`,
 		pkg:      majorityPkg,
-		test:     "TestWatcher_DrainedMember",
+		test:     "TestWatcher_AvoidedMember",
 		message:  "got protected",
 	},
 	{

@@ -21,9 +21,9 @@ type State struct {
 	// Divergent holds the suspects that have differed from a majority. They stay
 	// until the incident closes or they are removed.
 	Divergent []quorum.MemberID `json:"divergent,omitempty"`
-	// Drained holds the divergent members that clients should avoid. The others differ
+	// Avoided holds the divergent members that clients should avoid. The others differ
 	// only in their leases or member lists, which does not change what clients read.
-	Drained []quorum.MemberID `json:"drained,omitempty"`
+	Avoided []quorum.MemberID `json:"avoided,omitempty"`
 	// MayShareDamage is set once a majority of the voters has been divergent. The damage
 	// may have spread in raft snapshots, so agreement no longer shows that it is gone.
 	MayShareDamage bool `json:"may_share_damage,omitempty"`
@@ -31,10 +31,10 @@ type State struct {
 	ListItems map[verify.Rule]string `json:"list_items,omitempty"`
 }
 
-// NewState returns an incident in which the given members are drained. It stands
+// NewState returns an incident in which the given members are avoided. It stands
 // in for a saved one that cannot be read.
-func NewState(clusterID uint64, drained []quorum.MemberID) State {
-	return State{ID: newID(), ClusterID: clusterID, OpenedAt: time.Now(), Divergent: drained, Drained: drained}
+func NewState(clusterID uint64, avoided []quorum.MemberID) State {
+	return State{ID: newID(), ClusterID: clusterID, OpenedAt: time.Now(), Divergent: avoided, Avoided: avoided}
 }
 
 // IsOpen reports whether s describes an incident.
@@ -44,7 +44,7 @@ func (s *State) markDivergent(f verify.Finding, voterIDs []quorum.MemberID) {
 	s.Divergent = union(s.Divergent, f.Divergent)
 	s.MayShareDamage = s.MayShareDamage || quorum.HasMajority(s.Divergent, voterIDs)
 	if affectsReads(f.Rule) {
-		s.Drained = union(s.Drained, f.Divergent)
+		s.Avoided = union(s.Avoided, f.Divergent)
 	}
 }
 
@@ -58,14 +58,14 @@ func union(a, b []quorum.MemberID) []quorum.MemberID {
 	return slices.Compact(ids)
 }
 
-// Drained returns the sorted IDs of the members that clients should avoid. It is
+// Avoided returns the sorted IDs of the members that clients should avoid. It is
 // empty unless the other voters are a majority. isKnown is false until the
 // voters of the clients' cluster are known.
-func (t *Tracker) Drained() (ids []quorum.MemberID, isKnown bool) {
+func (t *Tracker) Avoided() (ids []quorum.MemberID, isKnown bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.open != nil {
-		ids = t.withoutRemoved(t.open.Drained)
+		ids = t.withoutRemoved(t.open.Avoided)
 	}
 	if !quorum.HasMajority(t.votersExcept(ids), t.cluster.Voters) {
 		ids = nil
@@ -80,10 +80,10 @@ func (t *Tracker) votersExcept(ids []quorum.MemberID) []quorum.MemberID {
 
 // hasLostMajority computes [Snapshot.HasLostMajority].
 func (t *Tracker) hasLostMajority(s Snapshot) bool {
-	if len(s.Drained) == 0 || len(t.cluster.Voters) == 0 {
+	if len(s.Avoided) == 0 || len(t.cluster.Voters) == 0 {
 		return false
 	}
-	others := t.votersExcept(s.Drained)
+	others := t.votersExcept(s.Avoided)
 	return slices.ContainsFunc(s.Findings, func(f *verify.Finding) bool {
 		return affectsReads(f.Rule) && (!quorum.HasMajority(others, t.cluster.Voters) || splits(f, others))
 	})
@@ -114,7 +114,7 @@ type Snapshot struct {
 	// are not redacted. They must not be modified.
 	Findings []*verify.Finding
 	// HasLostMajority is set if members still differ, and the voters that are not in
-	// Drained are too few or differ from each other. The majority of a single finding
+	// Avoided are too few or differ from each other. The majority of a single finding
 	// may then consist of damaged members.
 	HasLostMajority bool
 }
@@ -128,7 +128,7 @@ func (t *Tracker) Snapshot() Snapshot {
 	}
 	s := Snapshot{State: t.open.State}
 	s.ClusterID, s.Suspects = t.cluster.ID, t.suspects()
-	s.Divergent, s.Drained = t.withoutRemoved(s.Divergent), t.withoutRemoved(s.Drained)
+	s.Divergent, s.Avoided = t.withoutRemoved(s.Divergent), t.withoutRemoved(s.Avoided)
 	for e := range t.activeEntries() {
 		s.Findings = append(s.Findings, e.finding)
 		if f := e.finding; f.Subject != "" && s.ListItems[f.Rule] == "" {

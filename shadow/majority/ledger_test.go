@@ -72,10 +72,10 @@ func (m *model) vote(member, voter quorum.MemberID, s span) verdict {
 	return agreed
 }
 
-func (m *model) decide(voters, drained ids, member quorum.MemberID, s span) verdict {
+func (m *model) decide(voters, avoided ids, member quorum.MemberID, s span) verdict {
 	var votes [agreed + 1]int
 	for _, id := range voters {
-		if !slices.Contains(drained, id) {
+		if !slices.Contains(avoided, id) {
 			votes[m.vote(member, id, s)]++
 		}
 	}
@@ -131,10 +131,10 @@ func TestLedger_MatchesModel(t *testing.T) {
 		for range 100 {
 			m.step(rng, l, pick())
 
-			state := tally{voters: members[rng.IntN(2):], drained: ids{pick()}[:rng.IntN(2)], pairs: l.pairs}
+			state := tally{voters: members[rng.IntN(2):], avoided: ids{pick()}[:rng.IntN(2)], pairs: l.pairs}
 			member, last := pick(), 1+rng.Int64N(15)
 			s := span{max(0, last-rng.Int64N(3)), last}
-			want := m.decide(state.voters, state.drained, member, s)
+			want := m.decide(state.voters, state.avoided, member, s)
 			if got := state.decide(member, s, m.now); got != want {
 				t.Fatalf("got %v, but the model says %v for %+v on member %v of %+v", got, want, s, member, state)
 			}

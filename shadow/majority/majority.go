@@ -110,7 +110,7 @@ func (w *Watcher) update(change func(next *snapshot)) {
 type Status struct {
 	// IsPaused is set while the operator has paused the checks, so that no response waits.
 	IsPaused bool
-	// These lists hold the voters that are up and not drained, by what would become of
+	// These lists hold the voters that are up and not avoided, by what would become of
 	// their next response.
 	ProtectedIDs, UnprotectedIDs, WithheldIDs []quorum.MemberID
 	// DeniedIDs lists the voters that do not permit the watch.

@@ -8,7 +8,7 @@ import (
 )
 
 // disputeTime is how long two members that have differed do not vouch for each other.
-// Their later revisions can be equal again before one of them has been drained.
+// Their later revisions can be equal again before one of them has been avoided.
 const disputeTime = 5 * time.Second
 
 // A span is the changes that some responses reveal: those of the revisions above after, up
@@ -41,7 +41,7 @@ func (p pair) hasReached(revision int64) bool { return p.equal.last >= max(revis
 // A tally holds everything on which a verdict depends.
 type tally struct {
 	voters  []quorum.MemberID
-	drained []quorum.MemberID
+	avoided []quorum.MemberID
 	pairs   []pair
 }
 
@@ -61,7 +61,7 @@ const (
 )
 
 func (t tally) hasVote(id quorum.MemberID) bool {
-	return slices.Contains(t.voters, id) && !slices.Contains(t.drained, id)
+	return slices.Contains(t.voters, id) && !slices.Contains(t.avoided, id)
 }
 
 // decide returns the verdict on a member's responses. It is a pure function. See

@@ -69,7 +69,7 @@ func (w *Watcher) tick(view *cluster.View) {
 	w.update(func(next *snapshot) {
 		now := time.Now()
 		w.ledger.age(now)
-		next.drained = w.cfg.Members.RoutingDecision().Pin.DivergentIDs
+		next.avoided = w.cfg.Members.RoutingDecision().Pin.AvoidedIDs
 		if len(view.VoterIDs) > 0 { // during an election, the last known voters remain
 			if !slices.Equal(view.VoterIDs, next.voters) {
 				w.stranger.bypassed.Store(0)

@@ -65,13 +65,13 @@ func addAccount(r *report.Report, s InstanceState) {
 		add("Clients", "not protected, because "+exposure+"; "+harm)
 	} else if out.Drain != nil {
 		add("Clients", describeDrain(out.Drain))
-	} else if len(a.Drained) > 0 {
+	} else if len(a.Avoided) > 0 {
 		add("Clients", "unknown, because this process has moved none; one that used "+
-			report.JoinWords(names.Members(a.Drained))+" may have cached wrong data")
+			report.JoinWords(names.Members(a.Avoided))+" may have cached wrong data")
 	}
-	if len(a.Drained) > 0 && provesNoLostWrite(s) {
+	if len(a.Avoided) > 0 && provesNoLostWrite(s) {
 		add("Writes", "this process has lost none since the members last agreed; clients that bypass it may have")
-	} else if len(a.Drained) > 0 {
+	} else if len(a.Avoided) > 0 {
 		add("Writes", "some may have been lost; the repair lists them")
 	}
 }
@@ -89,7 +89,7 @@ func describeExposure(r *report.Report, s InstanceState) string {
 	switch {
 	case hasConflictingKeys(r):
 		return "no majority agrees"
-	case !slices.ContainsFunc(s.Detector.Account.Drained, isUsable):
+	case !slices.ContainsFunc(s.Detector.Account.Avoided, isUsable):
 		return ""
 	case !s.Proxy.DrainsDivergent:
 		return "--drain-divergent is off"

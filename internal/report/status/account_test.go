@@ -37,7 +37,7 @@ func keyOn2(key string, majority, minority int64) *verify.Finding {
 func (f *fixture) newAccount(findings ...*verify.Finding) incident.Account {
 	ids := []quorum.MemberID{2}
 	return incident.Account{Findings: findings, State: incident.State{
-		ID: "770c91d2", OpenedAt: f.Now.Add(-3 * time.Hour), Suspects: ids, Divergent: ids, Drained: ids,
+		ID: "770c91d2", OpenedAt: f.Now.Add(-3 * time.Hour), Suspects: ids, Divergent: ids, Avoided: ids,
 	}}
 }
 
@@ -65,7 +65,7 @@ func TestWriteText_FollowsIncident(t *testing.T) {
 		default:
 			a.ClosedAt, a.IsVerified, a.MayShareDamage = f.Now.Add(-time.Hour), true, stage != "resolved"
 		}
-		if len(s.Drained) > 0 {
+		if len(s.Avoided) > 0 {
 			f.member("2").Routing = report.RoutingDrained
 		}
 		f.Detector.Incident = s

@@ -110,7 +110,7 @@ func stateWithAccount(findings ...*verify.Finding) status.InstanceState {
 	ids := []quorum.MemberID{2}
 	openedAt := s.Now.Add(-40 * time.Minute)
 	s.Detector.Account = incident.Account{Findings: findings, State: incident.State{
-		ID: "770c91d2", OpenedAt: openedAt, Suspects: ids, Divergent: ids, Drained: ids,
+		ID: "770c91d2", OpenedAt: openedAt, Suspects: ids, Divergent: ids, Avoided: ids,
 	}}
 	s.Proxy.Drain = &report.Drain{
 		DrainedAt: report.Time{Time: openedAt}, Connections: 42, Caches: report.CachesReset,
