@@ -145,7 +145,7 @@ func (d *drainer) applyActions() {
 		for _, c := range conns {
 			action := c.effectiveAction(actions[ep])
 			_, isDraining := d.connTicks[c]
-			needsDrain := action == endpoint.Drain && !isDraining
+			needsDrain := action == endpoint.CloseWhenIdle && !isDraining
 			needsGoAway := (action == endpoint.Return || action == endpoint.Redirect) && c.state.Load() == stateActive
 			if !needsDrain && !needsGoAway {
 				continue
@@ -170,7 +170,7 @@ func (c *conn) effectiveAction(action endpoint.Action) endpoint.Action {
 	case action == endpoint.Return && (c.http2 == nil || c.isFallback || c.needsRequests()):
 		return endpoint.Keep
 	case action == endpoint.Redirect && (c.tapDisabled.Load() || c.awaitsRenewal() || c.needsRequests()):
-		return endpoint.Drain
+		return endpoint.CloseWhenIdle
 	}
 	return action
 }

@@ -23,7 +23,7 @@ type actions = map[endpoint.Endpoint]endpoint.Action
 // drainingRoutes returns routes that drain the endpoint from and prefer the
 // others.
 func drainingRoutes(from endpoint.Endpoint, others ...endpoint.Endpoint) endpoint.Routes {
-	return endpoint.Routes{Priority: [][]endpoint.Endpoint{others, {from}}, Actions: actions{from: endpoint.Drain}}
+	return endpoint.Routes{Priority: [][]endpoint.Endpoint{others, {from}}, Actions: actions{from: endpoint.CloseWhenIdle}}
 }
 
 // startWatchClients serves p and connects the given number of gRPC clients, one
@@ -170,7 +170,7 @@ func TestDrainer_Redirect(t *testing.T) {
 		{"keeps a watch", watchMethod, inspectNone, endpoint.Redirect, 2 * forceCloseTicks, true},
 		{"keeps a renewed lease", keepAliveMethod, inspectNone, endpoint.Redirect, 2 * forceCloseTicks, true},
 		{"drains without a tap", watchMethod, nil, endpoint.Redirect, forceCloseTicks, false},
-		{"is followed by a drain", watchMethod, inspectNone, endpoint.Drain, forceCloseTicks + 1, false},
+		{"is followed by a drain", watchMethod, inspectNone, endpoint.CloseWhenIdle, forceCloseTicks + 1, false},
 		{"is followed by a close", watchMethod, inspectNone, endpoint.Close, 0, false},
 	} {
 		t.Run(tt.name, func(t *testing.T) {

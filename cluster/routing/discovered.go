@@ -49,7 +49,7 @@ func (r *Router) drainForgotten(now time.Time, actions map[endpoint.Endpoint]end
 		if now.Sub(seenAt) > r.seconds(drainSeconds) {
 			delete(r.adopted, ep)
 		} else if now.After(seenAt) {
-			actions[ep] = endpoint.Drain
+			actions[ep] = endpoint.CloseWhenIdle
 		}
 	}
 }

@@ -65,8 +65,8 @@
 //
 //   - They are closed if it is divergent or silent, because every further response
 //     is wrong or will never come. Those to a foreign member are always closed.
-//   - They are drained if it has no leader, is not a voter, or has been stalled for
-//     ten seconds, because its watches deliver no events.
+//   - They are closed when idle if it has no leader, is not a voter, or has been stalled
+//     for ten seconds, because its watches deliver no events.
 //   - They are redirected if it is alive but stalled.
 //
 // The connections to a load balancer are closed if any member is divergent, and drained
@@ -409,14 +409,14 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, avoidedIDs []q
 func (r *Router) leaveLoadBalancers(candidates []EndpointStatus, actions map[endpoint.Endpoint]endpoint.Action) {
 	members := filterEndpoints(candidates, func(s EndpointStatus) bool { return !s.IsLoadBalancer })
 	isInRotation := func(s EndpointStatus) bool { return r.exclusions[s.Endpoint].Reason == ReasonNone }
-	isLeft := func(s EndpointStatus) bool { return actions[s.Endpoint] >= endpoint.Drain }
+	isLeft := func(s EndpointStatus) bool { return actions[s.Endpoint] >= endpoint.CloseWhenIdle }
 	for _, s := range candidates {
 		switch {
 		case !s.IsLoadBalancer || !slices.ContainsFunc(members, isInRotation):
 		case r.mayBeDivergent(s):
 			actions[s.Endpoint] = endpoint.Close
 		case slices.ContainsFunc(members, isLeft):
-			actions[s.Endpoint] = max(actions[s.Endpoint], endpoint.Drain)
+			actions[s.Endpoint] = max(actions[s.Endpoint], endpoint.CloseWhenIdle)
 		}
 	}
 }
@@ -488,11 +488,11 @@ func (r *Router) action(e Exclusion, elapsed time.Duration, isFailing bool) endp
 	case e.Reason >= ReasonLoop, r.Pin.isAvoided(s), isFailing && s.SilentProbes >= probesToDrain:
 		return endpoint.Close
 	case (s.IsLearner || isRemoved) && !s.IsLoadBalancer:
-		return endpoint.Drain
+		return endpoint.CloseWhenIdle
 	case !isFailing:
 		return endpoint.Keep
 	case s.IsLeaderless || elapsed >= r.seconds(stalledGraceSeconds):
-		return endpoint.Drain
+		return endpoint.CloseWhenIdle
 	}
 	return endpoint.Redirect
 }

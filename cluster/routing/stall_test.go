@@ -26,7 +26,7 @@ func TestRouter_MovesWatchesToBusyPeers(t *testing.T) {
 	s.serverAt("m3").isStalled = true
 	for second := range 14 {
 		s.serverAt("m1").isStalled, s.serverAt("m2").isStalled = second%3 == 0, second%3 == 0
-		if s.tick().Actions[httpEndpoint("m3")] == endpoint.Drain {
+		if s.tick().Actions[httpEndpoint("m3")] == endpoint.CloseWhenIdle {
 			return
 		}
 	}

@@ -38,15 +38,17 @@ const (
 	Return
 	// Redirect moves new requests away from a stalled member. Open watches stay,
 	// because they could not resume after a compaction. A connection that may be
-	// waiting for the renewal of a lease is drained instead.
+	// waiting for the renewal of a lease is closed when idle instead.
 	Redirect
-	// Drain moves new requests, and closes each connection when it is idle.
-	Drain
+	// CloseWhenIdle moves new requests, and closes each connection when it is idle.
+	CloseWhenIdle
 	// Close closes the connections at once, and fails the requests in flight.
 	Close
 )
 
-var actionNames = [...]string{Keep: "keep", Return: "return", Redirect: "redirect", Drain: "drain", Close: "close"}
+var actionNames = [...]string{
+	Keep: "keep", Return: "return", Redirect: "redirect", CloseWhenIdle: "close_when_idle", Close: "close",
+}
 
 // String returns the name of a in lower case.
 func (a Action) String() string { return actionNames[a] }

@@ -192,7 +192,7 @@ groups:
             go unnoticed until the next full scan. Clients are not affected. Run "parallax runbook overload".
           runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#overload
 
-      - alert: ParallaxMajorityNotReached
+      - alert: ParallaxResponsesUnprotected
         # Only instances with --wait-for-majority export this metric. A restart or a drain of a member affects a few
         # responses, which is normal. A tie also fires ParallaxDivergenceWithoutMajority, which is critical.
         expr: increase(parallax_majority_responses_total{result=~"unprotected|withheld"}[5m]) > 0
@@ -206,7 +206,7 @@ groups:
             connections instead of relaying their responses.{{ else }}Parallax relays responses without the agreement of
             a majority, so a divergent member could lose acknowledged writes.{{ end }} Run "parallax status" to see the
             members and the cause.
-          runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#majority
+          runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#unprotected
 
   - name: parallax-health
     rules:
@@ -267,7 +267,7 @@ groups:
       - alert: ParallaxDivergenceLogFailing
         expr: |
           parallax_divergence_log_writable == 0
-          or parallax_divergence_log_durable == 0
+          or parallax_data_dir_writable == 0
         for: 5m
         labels:
           severity: warning

@@ -417,7 +417,7 @@ tests:
     input_series:
       - series: 'parallax_divergence_log_writable{etcd_cluster="c", job="p", instance="a"}'
         values: '0x19 1x20'
-      - series: 'parallax_divergence_log_durable{etcd_cluster="c", job="p", instance="a"}'
+      - series: 'parallax_data_dir_writable{etcd_cluster="c", job="p", instance="a"}'
         values: '1x9 0x19 1x10'
     promql_expr_test:
       - expr: 'ALERTS{alertname="ParallaxDivergenceLogFailing", alertstate="firing"}'
@@ -614,16 +614,16 @@ tests:
       - series: 'parallax_majority_responses_total{etcd_cluster="c", job="p", instance="brief", result="withheld"}'
         values: '0x14 5x25'
     promql_expr_test:
-      - expr: 'ALERTS{alertname="ParallaxMajorityNotReached", alertstate="firing"}'
+      - expr: 'ALERTS{alertname="ParallaxResponsesUnprotected", alertstate="firing"}'
         eval_time: 15m
         exp_samples: []
-      - expr: 'ALERTS{alertname="ParallaxMajorityNotReached", alertstate="firing"}'
+      - expr: 'ALERTS{alertname="ParallaxResponsesUnprotected", alertstate="firing"}'
         eval_time: 17m
         exp_samples:
-          - labels: 'ALERTS{alertname="ParallaxMajorityNotReached", alertstate="firing", etcd_cluster="c", job="p", instance="silent", result="unprotected", severity="warning"}'
+          - labels: 'ALERTS{alertname="ParallaxResponsesUnprotected", alertstate="firing", etcd_cluster="c", job="p", instance="silent", result="unprotected", severity="warning"}'
             value: 1
-          - labels: 'ALERTS{alertname="ParallaxMajorityNotReached", alertstate="firing", etcd_cluster="c", job="p", instance="tie", result="withheld", severity="warning"}'
+          - labels: 'ALERTS{alertname="ParallaxResponsesUnprotected", alertstate="firing", etcd_cluster="c", job="p", instance="tie", result="withheld", severity="warning"}'
             value: 1
-      - expr: 'ALERTS{alertname="ParallaxMajorityNotReached", alertstate="firing"}'
+      - expr: 'ALERTS{alertname="ParallaxResponsesUnprotected", alertstate="firing"}'
         eval_time: 26m
         exp_samples: []

@@ -18,8 +18,8 @@ type ClientStatus struct {
 	Failovers List[Failover] `json:"failovers"`
 	// Majority describes --wait-for-majority. It is absent unless that is set.
 	Majority *MajorityStatus `json:"majority,omitempty"`
-	// Account describes the other fields. Its wording may change between releases.
-	Account List[AccountLine] `json:"account"`
+	// Details describes the other fields. Its wording may change between releases.
+	Details List[Detail] `json:"details"`
 }
 
 // A MajorityStatus says whether responses wait for a majority of the voters, and counts
@@ -79,7 +79,7 @@ type Failover struct {
 	// Cause says what Parallax observed first.
 	Cause FailoverCause `json:"cause"`
 	// Action is the most that the proxy did to the connections: "redirect", which moves
-	// new requests, "drain", which also moves watches, or "close". It is absent if they
+	// new requests, "close_when_idle", which also moves watches, or "close". It is absent if they
 	// ended by themselves.
 	Action string `json:"action,omitempty"`
 	// Connections is the number of client connections to which the action was applied.
@@ -95,11 +95,9 @@ type Failover struct {
 type FailoverCause string
 
 const (
-	// FailoverDisconnected means that the connection to the member ended, as it does
-	// during a restart.
-	FailoverDisconnected FailoverCause = "disconnected"
-	// FailoverSilent means that the member sent no response of any kind.
-	FailoverSilent FailoverCause = "silent"
+	// FailoverUnreachable means that the member sent no response of any kind, or that the
+	// connection to it ended, as it does during a restart.
+	FailoverUnreachable FailoverCause = "unreachable"
 	// FailoverNoLeader means that the member had no leader.
 	FailoverNoLeader FailoverCause = "no_leader"
 	// FailoverStalled means that the member was alive, but did not serve requests in time.

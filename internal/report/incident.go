@@ -11,15 +11,15 @@ type Incident struct {
 	ResolvedAt Time `json:"resolved_at,omitzero"`
 	// EarliestKey is the known difference whose write came first. It need not be the cause.
 	EarliestKey string `json:"earliest_key,omitempty"`
-	// Account tells the story of the incident. Its wording may change between releases.
-	Account List[AccountLine] `json:"account"`
+	// Details tells the story of the incident. Its wording may change between releases.
+	Details List[Detail] `json:"details"`
 	// Drain describes what the proxy did for its clients. It is absent unless this
 	// process has drained a divergent member.
 	Drain *Drain `json:"drain,omitempty"`
 }
 
-// An AccountLine answers one question about an incident or an instance.
-type AccountLine struct {
+// A Detail answers one question about an incident or an instance.
+type Detail struct {
 	// Label is a word or two, such as "Detected".
 	Label string `json:"label"`
 	// Text is a phrase without a final period.

@@ -13,7 +13,7 @@ type MonitoringStatus struct {
 	// last hour. A key counts each time.
 	RecentKeys int64 `json:"recent_keys"`
 	// Activity describes recent_keys and full_scan. Its wording may change between releases.
-	Activity List[AccountLine] `json:"activity"`
+	Activity List[Detail] `json:"activity"`
 
 	// Clients says whether clients are served. Only a proxy reports it.
 	Clients *ClientStatus `json:"clients,omitempty"`

@@ -25,7 +25,7 @@ type TextOptions struct {
 	// Verbose lists every difference in the report, with what each group of
 	// members holds.
 	Verbose bool
-	// VerdictFirst prints the verdict and the account of an incident before the members,
+	// VerdictFirst prints the verdict and the history of an incident before the members,
 	// and lists differences only if Verbose is set.
 	VerdictFirst bool
 	// Width is the number of columns at which sentences wrap. Zero means no limit.
@@ -50,7 +50,7 @@ func (r *Report) WriteText(w io.Writer, opts TextOptions) error {
 		if !opts.Verbose {
 			differences = nil
 		}
-		sections = slices.Concat([][]string{{r.headline(status)}, urgent}, r.accountSections(opts.Width),
+		sections = slices.Concat([][]string{{r.headline(status)}, urgent}, r.detailSections(opts.Width),
 			[][]string{differences, members, details, notices})
 	} else {
 		verdict := status + ": " + escape.Text(r.Summary) + "."
@@ -87,26 +87,26 @@ func (r *Report) headline(status string) string {
 	return status + ". " + summary
 }
 
-// accountSections describes the open incident, or else the recent work and the last one,
+// detailSections describes the open incident, or else the recent work and the last one,
 // and what has happened to the clients.
-func (r *Report) accountSections(width int) (sections [][]string) {
-	add := func(account []AccountLine, lines ...string) {
-		for _, line := range account {
+func (r *Report) detailSections(width int) (sections [][]string) {
+	add := func(details []Detail, lines ...string) {
+		for _, line := range details {
 			lines = append(lines, wrap(fmt.Sprintf("%-9s  ", escape.Text(line.Label)), escape.Text(line.Text), width))
 		}
 		sections = append(sections, lines)
 	}
 	if r.Incident != nil {
-		add(r.Incident.Account)
+		add(r.Incident.Details)
 	}
 	if r.Monitoring != nil && r.Monitoring.Clients != nil {
-		add(r.Monitoring.Clients.Account)
+		add(r.Monitoring.Clients.Details)
 	}
 	if r.Monitoring != nil && len(r.Differences) == 0 {
 		add(r.Monitoring.Activity)
 	}
 	if r.LastIncident != nil {
-		add(r.LastIncident.Account, "Last incident ("+escape.Text(r.LastIncident.ID)+"):")
+		add(r.LastIncident.Details, "Last incident ("+escape.Text(r.LastIncident.ID)+"):")
 	}
 	return sections
 }

@@ -107,7 +107,7 @@ func (s *server) statusReport() *report.Report {
 	var incidentID string
 	if s.divergenceDetector != nil {
 		state.Detector = status.ReadDetectorState(s.divergenceDetector, s.cfg.ScanInterval, s.names)
-		incidentID = state.Detector.Account.ID
+		incidentID = state.Detector.History.ID
 	}
 	if s.proxy != nil {
 		s.addClientConnections(members)

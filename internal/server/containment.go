@@ -149,7 +149,7 @@ func (c *containment) onDrained(id quorum.MemberID, closed []proxy.Client) {
 	case s.cfg.ResetWatches:
 		caches = report.CachesReset
 	}
-	c.addToDrain(s.divergenceDetector.Incident().Account().ID, closed, caches)
+	c.addToDrain(s.divergenceDetector.Incident().History().ID, closed, caches)
 
 	event := c.newEvent(divergencelog.Drained, id)
 	event.Count, event.Clients = int64(len(closed)), status.AddClients(nil, closed...)

@@ -85,10 +85,8 @@ func (h *failoverHistory) start(e routing.Exclusion) *failover {
 		f.Member = h.memberName(e.Status.MemberID)
 	}
 	switch {
-	case e.Status.IsDisconnected:
-		f.Cause = report.FailoverDisconnected
-	case e.Status.SilentProbes > 0:
-		f.Cause = report.FailoverSilent
+	case e.Status.IsDisconnected || e.Status.SilentProbes > 0:
+		f.Cause = report.FailoverUnreachable
 	case e.Status.IsLeaderless:
 		f.Cause = report.FailoverNoLeader
 	default:

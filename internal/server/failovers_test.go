@@ -36,12 +36,12 @@ func TestFailoverHistory_RecordsOnlyMovesOfClients(t *testing.T) {
 		want      report.Failover
 	}{
 		"a long stall": {
-			actions: []endpoint.Action{endpoint.Redirect, endpoint.Drain, endpoint.Keep}, usage: fixedUsage{m1: 3},
-			want: report.Failover{Cause: report.FailoverStalled, Action: "drain", Connections: 3},
+			actions: []endpoint.Action{endpoint.Redirect, endpoint.CloseWhenIdle, endpoint.Keep}, usage: fixedUsage{m1: 3},
+			want: report.Failover{Cause: report.FailoverStalled, Action: "close_when_idle", Connections: 3},
 		},
 		"a restart": {
 			status: down, actions: []endpoint.Action{endpoint.Close}, usage: fixedUsage{m1: 0},
-			want: report.Failover{Cause: report.FailoverDisconnected},
+			want: report.Failover{Cause: report.FailoverUnreachable},
 		},
 		"a restart of an unused member": {status: down, usage: fixedUsage{m2: 3}},
 		"a restart of the only member":  {status: down, usage: fixedUsage{m1: 0}, isOnlyOne: true},

@@ -70,7 +70,7 @@ func (s *server) newRecorder() *recorder {
 		boolGauge("parallax_divergence_log_writable",
 			"Whether Parallax can write the divergence log to stdout or to the --divergence-log file (1) or not (0).",
 			func() bool { return !r.isOutputFailing.Load() }),
-		boolGauge("parallax_divergence_log_durable",
+		boolGauge("parallax_data_dir_writable",
 			"Whether Parallax can save incidents in --data-dir (1) or not (0); always 1 if --data-dir is not set.",
 			func() bool { return !r.isSaveFailing.Load() }),
 	)

@@ -141,9 +141,9 @@ func (t *Tracker) Snapshot() Snapshot {
 	return s
 }
 
-// An Account describes all that has happened in an incident. Unlike a [Snapshot], it
+// A History describes all that has happened in an incident. Unlike a [Snapshot], it
 // includes removed members and findings that have ended.
-type Account struct {
+type History struct {
 	State
 	// Findings holds the latest finding on each subject. It must not be modified.
 	Findings []*verify.Finding
@@ -156,19 +156,19 @@ type Account struct {
 	IsVerified bool
 }
 
-// Account returns the account of the open incident, or else of the last one. Its ID is
+// History returns the history of the open incident, or else of the last one. Its ID is
 // empty if this process has had none.
-func (t *Tracker) Account() Account {
+func (t *Tracker) History() History {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.open == nil {
 		return t.closed
 	}
-	return t.open.account()
+	return t.open.history()
 }
 
-func (i *incident) account() Account {
-	a := Account{State: i.State, AgreedAt: i.agreedAt}
+func (i *incident) history() History {
+	a := History{State: i.State, AgreedAt: i.agreedAt}
 	for _, e := range i.entries {
 		a.Findings = append(a.Findings, e.finding)
 	}

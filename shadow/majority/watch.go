@@ -57,7 +57,7 @@ func (w *Watcher) Run(ctx context.Context) error {
 		if unprotected+withheld > lastLogged && logLimiter.Allow() {
 			lastLogged = unprotected + withheld
 			w.cfg.Logger.Warn("some responses got no majority", "total_unprotected", unprotected,
-				"total_withheld", withheld, "hint", "if this lasts, see 'parallax runbook majority'")
+				"total_withheld", withheld, "hint", "if this lasts, see 'parallax runbook unprotected'")
 		}
 	}
 	return nil

@@ -34,7 +34,7 @@ func TestEventLog_SurvivesFullDisk(t *testing.T) {
 	sub := subscribe(t, p.AdminURL)
 	waitForGauges := func(want float64) {
 		t.Helper()
-		for _, name := range []string{"parallax_divergence_log_durable", "parallax_divergence_log_writable"} {
+		for _, name := range []string{"parallax_data_dir_writable", "parallax_divergence_log_writable"} {
 			harness.Eventually(t, fmt.Sprint(name, " to be ", want), func() bool {
 				return harness.SumMetric(t, p, name) == want
 			})

@@ -161,7 +161,7 @@ func BenchmarkProbe_MovesUnderOverload(b *testing.B) {
 		moved, numClients+6, duration,
 		readers.Succeeded.Load(), numClients*readersPerClient*duration/time.Duration(max(1, readers.Succeeded.Load())),
 		readers.Failed.Load())
-	for _, action := range []string{"redirect", "drain", "close"} {
+	for _, action := range []string{"redirect", "close_when_idle", "close"} {
 		b.Logf("%s: %d times", action, strings.Count(string(p.Log()), "action="+action))
 	}
 	waitForResponses(b, l, 10)

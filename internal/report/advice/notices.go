@@ -146,7 +146,7 @@ func serveRemedies() []remedy {
 			"When the pause is no longer needed, remove the file that --shadow-pause-file names.")},
 		{code: report.CodeChecksDisabled, step: do("To compare the members, restart Parallax without --shadow=false.")},
 		{code: report.CodeProbesRefused, step: do("Give Parallax a user and a certificate that etcd accepts.")},
-		{code: report.CodeMajorityWait, step: read("majority",
+		{code: report.CodeMajorityWait, step: read("unprotected",
 			"If responses stay unprotected or withheld, find the cause, or end the wait.")},
 		{code: report.CodeNoFailover, unless: outages, step: listMembers},
 		{code: report.CodeLoadBalancer, step: listMembers},

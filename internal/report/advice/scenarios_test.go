@@ -194,7 +194,7 @@ func statusScenarios() []scenario {
 		{"nowhere to move", newFixture("Vxx", status, changed), check},
 		{"others are tied", newFixture("Ttx", status, changed, warning(report.CodeNoMajority)), check},
 		{"withholding", newFixture("Ttd", status, changed, unreachable, warning(report.CodeMajorityWait)),
-			check + "; runbook majority"},
+			check + "; runbook unprotected"},
 		{"divergent and down", newFixture("Vvx", status, changed, reasonFor("3", report.CodeMemberUnreachable)),
 			check + "; Move; cannot reach m3.*runbook repair"},
 		{"divergent and paused", newFixture("Vvx", status, changed, paused), check + "; Move; --shadow-pause-file"},

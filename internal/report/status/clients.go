@@ -25,7 +25,7 @@ func addClientStatus(r *report.Report, p *ProxyState, names Namer) {
 	r.Monitoring.Clients = c
 	now := r.CreatedAt.Time
 	add := func(label, text string) {
-		c.Account = append(c.Account, report.AccountLine{Label: label, Text: escape.Text(text)})
+		c.Details = append(c.Details, report.Detail{Label: label, Text: escape.Text(text)})
 	}
 	for _, series := range p.Admission.Refusals {
 		if now.Sub(series.LastAt) > maxRefusalAge {
@@ -85,12 +85,13 @@ func describeRefusal(r report.Refusal, now time.Time) string {
 
 var (
 	failoverCauses = map[report.FailoverCause]string{
-		report.FailoverDisconnected: "disconnected",
-		report.FailoverSilent:       "did not respond",
-		report.FailoverNoLeader:     "had no leader",
-		report.FailoverStalled:      "stalled",
+		report.FailoverUnreachable: "was unreachable",
+		report.FailoverNoLeader:    "had no leader",
+		report.FailoverStalled:     "stalled",
 	}
-	failoverActions = map[string]string{"redirect": "redirected", "drain": "drained", "close": "closed"}
+	failoverActions = map[string]string{
+		"redirect": "redirected", "close_when_idle": "closed when idle", "close": "closed",
+	}
 )
 
 func describeFailover(f report.Failover) string {

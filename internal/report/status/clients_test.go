@@ -31,7 +31,7 @@ func TestWriteText_DescribesClients(t *testing.T) {
 		{name: "all are refused", admission: refused(time.Second, true)},
 		{name: "others are served", admission: refused(time.Second, false)},
 		{name: "history", admission: refused(time.Hour, true), failovers: []report.Failover{{
-			Member: "m1", Cause: report.FailoverSilent, Action: "close", Connections: 66,
+			Member: "m1", Cause: report.FailoverUnreachable, Action: "close", Connections: 66,
 			StartedAt: ago(time.Minute), EndedAt: ago(39 * time.Second),
 		}}},
 		{name: "nowhere to go", isDivergent: true, admission: refused(2*maxRefusalAge, true)},

@@ -26,7 +26,7 @@ func TestAddIncident_DistinguishesBoundFromExactGap(t *testing.T) {
 		}}.Judge(voters)
 		instance := newFixture()
 		state := incident.State{ID: "a", Suspects: voters}
-		instance.open(incident.Account{State: state, Findings: []*verify.Finding{&f}})
+		instance.open(incident.History{State: state, Findings: []*verify.Finding{&f}})
 		r := instance.complete(t)
 
 		var text strings.Builder

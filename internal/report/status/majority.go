@@ -79,7 +79,7 @@ func provesNoLostWrite(s InstanceState) bool {
 	open := s.Detector.Incident
 	isTie := func(f *verify.Finding) bool { return len(f.Divergent) == 0 }
 	lacksMajority := open.IsOpen() && (open.HasLostMajority || slices.ContainsFunc(open.Findings, isTie))
-	a := s.Detector.Account
+	a := s.Detector.History
 	return !a.AgreedAt.IsZero() && !s.Proxy.Majority.lastUnprotectedWrite().After(a.AgreedAt) &&
 		!a.MayShareDamage && !lacksMajority
 }

@@ -43,7 +43,7 @@ func TestBuild_WarnsUnlessMajorityIsActive(t *testing.T) {
 func TestBuild_CountsResponsesAndConnections(t *testing.T) {
 	s := majority.Status{ProtectedIDs: []quorum.MemberID{1}, Protected: 4000, Unprotected: 3, Withheld: 2}
 	const want = "active; 4,000 responses protected, 3 unprotected, 2 withheld; 1 unprotected connection"
-	if got := fmt.Sprint(reportMajority(s, 1, time.Now()).Monitoring.Clients.Account); !strings.Contains(got, want) {
+	if got := fmt.Sprint(reportMajority(s, 1, time.Now()).Monitoring.Clients.Details); !strings.Contains(got, want) {
 		t.Errorf("got %s, want %q", got, want)
 	}
 }
@@ -84,7 +84,7 @@ func TestBuild_ClaimsNoLostWriteOnlyIfProved(t *testing.T) {
 		if tt.want {
 			want = "Writes this process has lost none"
 		}
-		if got := fmt.Sprint(r.Incident.Account); !strings.Contains(got, want) {
+		if got := fmt.Sprint(r.Incident.Details); !strings.Contains(got, want) {
 			t.Errorf("%s: got %s, want %q", name, got, want)
 		}
 	}

@@ -36,7 +36,7 @@ type Namer struct {
 }
 
 // NewNamer returns a Namer for the members of tracker. It remembers the names that it has
-// returned, because the account of an incident outlives a divergent member.
+// returned, because the history of an incident outlives a divergent member.
 func NewNamer(clusterName string, tracker *cluster.Tracker, redactor *redact.Redactor) Namer {
 	const maxNames = 256
 	known, _ := lru.New[quorum.MemberID, string](maxNames) // fails only for an invalid size

@@ -66,9 +66,9 @@ type ProxyState struct {
 
 // DivergenceDetectorState is the state of the consistency checks.
 type DivergenceDetectorState struct {
-	// Incident is the current state, and Account describes the open or the last incident.
+	// Incident is the current state, and History describes the open or the last incident.
 	Incident incident.Snapshot
-	Account  incident.Account
+	History  incident.History
 	// Violations holds the latest violation of each guarantee.
 	Violations []guarantee.ViolationEvent
 
@@ -98,7 +98,7 @@ type DivergenceDetectorState struct {
 func ReadDetectorState(detector *shadow.Detector, scanInterval time.Duration, names Namer) *DivergenceDetectorState {
 	checks := &DivergenceDetectorState{
 		Incident:             detector.Incident().Snapshot(),
-		Account:              detector.Incident().Account(),
+		History:              detector.Incident().History(),
 		Violations:           detector.GuaranteeChecker().LatestEvents(),
 		IsPausedByOperator:   detector.IsPaused(),
 		IsInDoubt:            detector.Incident().IsInDoubt(),
@@ -130,7 +130,7 @@ func Build(s InstanceState) *report.Report {
 	}
 	if s.Detector != nil {
 		addViolations(r, s.Detector.Violations, s.Names)
-		addAccount(r, s)
+		addHistory(r, s)
 	}
 	r.Warnings = slices.Concat(r.Warnings, s.Warnings, routingNotices(s.Routing, s.Proxy != nil, s.Names.Member))
 	isForeign := func(e routing.Exclusion) bool { return e.Reason == routing.ReasonForeignCluster }

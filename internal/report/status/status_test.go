@@ -54,8 +54,8 @@ func (f *fixture) member(id string) *report.Member {
 }
 
 // open opens the incident that a describes.
-func (f *fixture) open(a incident.Account) {
-	f.Detector.Account = a
+func (f *fixture) open(a incident.History) {
+	f.Detector.History = a
 	f.Detector.Incident = incident.Snapshot{State: a.State, Findings: a.Findings}
 }
 
@@ -155,7 +155,7 @@ func TestBuild_DecidesStatus(t *testing.T) {
 		{"member known only from a restored incident", func(f *fixture) {
 			f.Members = slices.Delete(f.Members, 1, 2)
 			state := incident.State{ID: "a", OpenedAt: f.Now, Suspects: []quorum.MemberID{2}}
-			f.open(incident.Account{State: state})
+			f.open(incident.History{State: state})
 		}, report.StatusDivergent, nil, report.MemberUnverified},
 		{"scans disabled", func(f *fixture) {
 			f.Detector.ScanInterval, f.Detector.Scan = 0, scan.Status{}
@@ -221,7 +221,7 @@ func TestWriteText_StatesLimitsOfResult(t *testing.T) {
 				finding.Rule, finding.Kind, finding.Key = verify.RuleKey, kind, []byte("/a")
 				s.Findings = append(s.Findings, &finding)
 			}
-			f.open(incident.Account{State: s.State, Findings: s.Findings})
+			f.open(incident.History{State: s.State, Findings: s.Findings})
 		},
 	} {
 		f := newFixture()

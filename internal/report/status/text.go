@@ -31,14 +31,14 @@ func WriteText(w io.Writer, r *report.Report, opts report.TextOptions) error {
 // to its checks. They are not escaped.
 func SummaryLines(r *report.Report) []string {
 	var lines []string
-	account := r.Monitoring.Activity
+	details := r.Monitoring.Activity
 	if r.Incident != nil {
-		account = r.Incident.Account
+		details = r.Incident.Details
 	}
 	if clients := r.Monitoring.Clients; clients != nil {
-		account = slices.Concat(account, clients.Account)
+		details = slices.Concat(details, clients.Details)
 	}
-	for _, line := range account {
+	for _, line := range details {
 		lines = append(lines, strings.ToLower(line.Label)+": "+line.Text)
 	}
 	for _, reason := range r.InconclusiveReasons {
@@ -51,8 +51,8 @@ func SummaryLines(r *report.Report) []string {
 }
 
 // describeActivity returns the evidence that the members are being compared.
-func describeActivity(m *report.MonitoringStatus, now time.Time) []report.AccountLine {
-	lines := []report.AccountLine{{Label: "Compared", Text: report.Plural(m.RecentKeys, "key") + " in the last hour"}}
+func describeActivity(m *report.MonitoringStatus, now time.Time) []report.Detail {
+	lines := []report.Detail{{Label: "Compared", Text: report.Plural(m.RecentKeys, "key") + " in the last hour"}}
 	scan := m.FullScan
 	if scan == nil {
 		return lines
@@ -60,7 +60,7 @@ func describeActivity(m *report.MonitoringStatus, now time.Time) []report.Accoun
 	if scan.AllKeysVerifiedSince.IsZero() && scan.Keys > 0 {
 		// A member has missed the scan, or may have restarted with other data since.
 		text := report.Plural(scan.Keys, "key") + "; it has to be repeated with all members connected"
-		return append(lines, report.AccountLine{Label: "Last scan", Text: text})
+		return append(lines, report.Detail{Label: "Last scan", Text: text})
 	}
 	text := "none since the members last connected"
 	if !scan.AllKeysVerifiedSince.IsZero() {
@@ -69,5 +69,5 @@ func describeActivity(m *report.MonitoringStatus, now time.Time) []report.Accoun
 	if scan.InProgress && scan.FractionCompared < 1 {
 		text += fmt.Sprintf("; the current scan is about %d%% complete", int(100*scan.FractionCompared))
 	}
-	return append(lines, report.AccountLine{Label: "Last scan", Text: text})
+	return append(lines, report.Detail{Label: "Last scan", Text: text})
 }

@@ -97,19 +97,19 @@ func consistentReport() *report.Report { return status.Build(healthyState()) }
 
 // divergentReport returns the status of a cluster in which etcd-2 is drained.
 func divergentReport(findings ...*verify.Finding) *report.Report {
-	s := stateWithAccount(findings...)
+	s := stateWithHistory(findings...)
 	s.Members[1].ClientConnections = new(0)
 	s.Members[1].Routing = report.RoutingDrained
-	s.Detector.Incident = incident.Snapshot{State: s.Detector.Account.State, Findings: findings}
+	s.Detector.Incident = incident.Snapshot{State: s.Detector.History.State, Findings: findings}
 	return status.Build(s)
 }
 
-// stateWithAccount adds the account of an incident on etcd-2 to a healthy state.
-func stateWithAccount(findings ...*verify.Finding) status.InstanceState {
+// stateWithHistory adds the history of an incident on etcd-2 to a healthy state.
+func stateWithHistory(findings ...*verify.Finding) status.InstanceState {
 	s := healthyState()
 	ids := []quorum.MemberID{2}
 	openedAt := s.Now.Add(-40 * time.Minute)
-	s.Detector.Account = incident.Account{Findings: findings, State: incident.State{
+	s.Detector.History = incident.History{Findings: findings, State: incident.State{
 		ID: "770c91d2", OpenedAt: openedAt, Suspects: ids, Divergent: ids, Avoided: ids,
 	}}
 	s.Proxy.Drain = &report.Drain{

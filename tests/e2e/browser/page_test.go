@@ -79,7 +79,7 @@ func (tab *browserTab) expandFirstDifference() {
 }
 
 // checkLayouts checks that the page is no wider than a desktop or a phone screen, and that the first step is
-// visible without scrolling. On a laptop, so are the first four lines of the account. It saves a screenshot of the
+// visible without scrolling. On a laptop, so are the first four lines of the history. It saves a screenshot of the
 // desktop and the phone in both color schemes.
 func checkLayouts(t *testing.T, tab *browserTab, name string) {
 	t.Helper()
@@ -90,7 +90,7 @@ func checkLayouts(t *testing.T, tab *browserTab, name string) {
 	}
 	runAction(tab, "set the viewport", chromedp.EmulateViewport(1366, 768))
 	if needsScrolling("#steps li", 1) || needsScrolling("dd", 4) {
-		t.Error("the first step or the account is below the end of a laptop's screen")
+		t.Error("the first step or the history is below the end of a laptop's screen")
 	}
 	tab.eval("document.activeElement.blur()")
 	for screen, width := range map[string]int{"desktop": 1080, "phone": 375} {
@@ -139,14 +139,14 @@ func testDivergentLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 }
 
 func testResolvedLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
-	s := stateWithAccount(missingKey("/registry/minions/worker-007"))
-	s.Detector.Account.ClosedAt = s.Now.Add(-10 * time.Minute)
-	s.Detector.Account.IsVerified = true
+	s := stateWithHistory(missingKey("/registry/minions/worker-007"))
+	s.Detector.History.ClosedAt = s.Now.Add(-10 * time.Minute)
+	s.Detector.History.IsVerified = true
 	b.setStatus(status.Build(s))
 	tab.open(b.url)
 	tab.waitForTexts("h2, #no-action", "✓ Consistent", "Last incident 770c91d2", "Members")
-	tab.waitForSubstring("#account", "worker-007 differed on etcd-2")
-	tab.waitForSubstring("#account", "the members had the same data again")
+	tab.waitForSubstring("#history", "worker-007 differed on etcd-2")
+	tab.waitForSubstring("#history", "the members had the same data again")
 	checkLayouts(t, tab, "resolved")
 }
 
@@ -191,7 +191,7 @@ func testRefusalAndFailover(t *testing.T, tab *browserTab, b *fakeBackend) {
 		Err: fmt.Errorf("the common name %s is not listed in --client-cert-allowed-cn", hostileName+"\u202e"),
 	}}}
 	s.Proxy.Failovers = []report.Failover{{
-		Member: "etcd-1", Cause: report.FailoverSilent, Action: "close", Connections: 66,
+		Member: "etcd-1", Cause: report.FailoverUnreachable, Action: "close", Connections: 66,
 		StartedAt: report.Time{Time: startedAt}, EndedAt: report.Time{Time: startedAt.Add(21 * time.Second)},
 	}}
 	r := status.Build(s)
@@ -203,14 +203,14 @@ func testRefusalAndFailover(t *testing.T, tab *browserTab, b *fakeBackend) {
 	tab.waitForSubstring("#headline", "refusing clients")
 	tab.waitForTexts("#steps code, #clients dt", "parallax runbook refused", "Refused", "Failover")
 	tab.waitForSubstring("#clients", hostileName+`\u202e`)
-	tab.waitForSubstring("#clients", "03:02:11 UTC, for 21s: etcd-1 did not respond")
+	tab.waitForSubstring("#clients", "03:02:11 UTC, for 21s: etcd-1 was unreachable")
 	tab.waitForTexts("#members .warning", "Stalled", "No leader")
 	checkLayouts(t, tab, "refused")
 
 	// Several lines can have the same label.
 	clients := r.Monitoring.Clients
-	failover := clients.Account[1]
-	clients.Account = []report.AccountLine{failover, {Label: failover.Label, Text: "another"}}
+	failover := clients.Details[1]
+	clients.Details = []report.Detail{failover, {Label: failover.Label, Text: "another"}}
 	b.setStatus(r)
 	tab.waitForTexts("#clients dd", failover.Text, "another")
 
@@ -237,7 +237,7 @@ func testKindsAndCounts(_ *testing.T, tab *browserTab, b *fakeBackend) {
 		"Keys such as /a etcd-2 only revision numbers differ",
 		"/b etcd-2 unknown_kind")
 	tab.waitForTexts("#key-count", "2 keys differ")
-	tab.waitForSubstring("#account", "Earliest lower ")
+	tab.waitForSubstring("#history", "Earliest lower ")
 	tab.assertNoBrowserErrors()
 }
 
@@ -250,7 +250,7 @@ func testUntrustedText(t *testing.T, tab *browserTab, b *fakeBackend) {
 		"#steps p": &r.NextSteps[0].Text, "#steps code": &r.NextSteps[0].Command,
 		"#members": &r.Members[1].Name, "#notices": &r.Warnings[0].Message, "summary code": &r.Differences[0].Key,
 		"details p:first-of-type": &r.Differences[0].AgreeingGroups[0].DataDescription,
-		"#account":                &r.Incident.Account[0].Text,
+		"#history":                &r.Incident.Details[0].Text,
 	}
 	for _, field := range fields {
 		*field = markup + "\u202e"

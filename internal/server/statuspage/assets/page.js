@@ -89,11 +89,11 @@ function renderSteps({ next_steps: steps = [], last_incident: lastIncident }) {
   setChildren(byId('steps'), steps.map(({ text, command }) => element('li', { 'data-id': command ?? text },
     element('p', {}, text), command && element('code', {}, command))));
   byId('steps-section').hidden = steps.length === 0;
-  // The account of a resolved incident may still ask for something, such as restarting a client.
+  // The history of a resolved incident may still ask for something, such as restarting a client.
   byId('no-action').hidden = steps.length > 0 || Boolean(lastIncident);
 }
 
-function renderAccount(id, lines) {
+function renderDetails(id, lines) {
   setChildren(byId(id), lines.map(({ label, text }) => element('div', { 'data-id': label },
     element('dt', {}, label), element('dd', {}, text))));
   byId(id).parentElement.hidden = lines.length === 0;
@@ -164,9 +164,9 @@ function render(report) {
   const incident = report.incident ?? report.last_incident;
   const hasDifferences = report.differences.length > 0;
   setText('incident', incident && `${report.incident ? 'Incident' : 'Last incident'} ${incident.id}`);
-  renderAccount('account', incident?.account ?? []);
-  renderAccount('clients', report.monitoring.clients?.account ?? []);
-  renderAccount('activity', hasDifferences ? [] : report.monitoring.activity);
+  renderDetails('history', incident?.details ?? []);
+  renderDetails('clients', report.monitoring.clients?.details ?? []);
+  renderDetails('activity', hasDifferences ? [] : report.monitoring.activity);
   renderDifferences(report);
   renderMembers(report);
   const notices = [...report.warnings, ...report.inconclusive_reasons];

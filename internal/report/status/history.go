@@ -16,9 +16,9 @@ import (
 const SharedDamageWarning = `, but it may be damaged data, because a majority was divergent at some time; ` +
 	`see "parallax runbook sides"`
 
-// addAccount adds the account of the open or the last incident to the verdict in r.
-func addAccount(r *report.Report, s InstanceState) {
-	a := s.Detector.Account
+// addHistory adds the history of the open or the last incident to the verdict in r.
+func addHistory(r *report.Report, s InstanceState) {
+	a := s.Detector.History
 	names := s.Names
 	if a.ID == "" {
 		return
@@ -36,7 +36,7 @@ func addAccount(r *report.Report, s InstanceState) {
 	}
 	add := func(label, text string) {
 		if text != "" {
-			out.Account = append(out.Account, report.AccountLine{Label: label, Text: escape.Text(text)})
+			out.Details = append(out.Details, report.Detail{Label: label, Text: escape.Text(text)})
 		}
 	}
 	findings := report.Findings{MaxPerKind: 1}
@@ -89,7 +89,7 @@ func describeExposure(r *report.Report, s InstanceState) string {
 	switch {
 	case hasConflictingKeys(r):
 		return "no majority agrees"
-	case !slices.ContainsFunc(s.Detector.Account.Avoided, isUsable):
+	case !slices.ContainsFunc(s.Detector.History.Avoided, isUsable):
 		return ""
 	case !s.Proxy.DrainsDivergent:
 		return "--drain-divergent is off"
@@ -113,7 +113,7 @@ func hasConflictingKeys(r *report.Report) bool {
 }
 
 // describeResolution returns "" if the incident is open.
-func describeResolution(a incident.Account, now time.Time) string {
+func describeResolution(a incident.History, now time.Time) string {
 	if a.ClosedAt.IsZero() {
 		return ""
 	}

@@ -34,9 +34,9 @@ func keyOn2(key string, majority, minority int64) *verify.Finding {
 	return new(f.Judge([]quorum.MemberID{1, 2, 3}))
 }
 
-func (f *fixture) newAccount(findings ...*verify.Finding) incident.Account {
+func (f *fixture) newAccount(findings ...*verify.Finding) incident.History {
 	ids := []quorum.MemberID{2}
-	return incident.Account{Findings: findings, State: incident.State{
+	return incident.History{Findings: findings, State: incident.State{
 		ID: "770c91d2", OpenedAt: f.Now.Add(-3 * time.Hour), Suspects: ids, Divergent: ids, Avoided: ids,
 	}}
 }
@@ -54,7 +54,7 @@ func TestWriteText_FollowsIncident(t *testing.T) {
 		var s incident.Snapshot
 		switch stage {
 		case "healthy":
-			a = incident.Account{}
+			a = incident.History{}
 		case "divergent":
 			s.State, s.Findings = a.State, a.Findings
 		case "restarted":
@@ -69,7 +69,7 @@ func TestWriteText_FollowsIncident(t *testing.T) {
 			f.member("2").Routing = report.RoutingDrained
 		}
 		f.Detector.Incident = s
-		f.Detector.Account = a
+		f.Detector.History = a
 		f.Proxy.Drain = drain
 		f.Instance = report.Instance{Host: "m1", PID: 7, ListenURLs: []string{"http://127.0.0.1:23790"}}
 		r := f.complete(t)
