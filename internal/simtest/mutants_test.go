@@ -42,7 +42,7 @@ const (
 	grpcTest     = "TestDetector_GRPCConnectionScenarios/"
 
 	majorityPkg = "shadow/majority"
-	modelTest   = "TestLedger_MatchesModel"
+	modelTest   = "TestComparator_MatchesModel"
 	msgModel    = "the model says"
 )
 
@@ -383,7 +383,7 @@ var mutants = []mutant{
 	},
 	{
 		name:     "digests are compared",
-		file:     "shadow/majority/ledger.go",
+		file:     "shadow/majority/comparator.go",
 		original: `theirs.digests[slot] != digest`,
 		mutated:  `!MUTATED && theirs.digests[slot] != digest`,
 		pkg:      majorityPkg,
@@ -392,7 +392,7 @@ var mutants = []mutant{
 	},
 	{
 		name:     "a revision is compared once both watches have it",
-		file:     "shadow/majority/ledger.go",
+		file:     "shadow/majority/comparator.go",
 		original: `theirs.watched.last < revision`,
 		mutated:  `!MUTATED && theirs.watched.last < revision`,
 		pkg:      majorityPkg,
@@ -401,7 +401,7 @@ var mutants = []mutant{
 	},
 	{
 		name:     "a difference ends the equal interval",
-		file:     "shadow/majority/ledger.go",
+		file:     "shadow/majority/comparator.go",
 		original: `p.equal.after = revision + 1`,
 		mutated:  `if !MUTATED { p.equal.after = revision + 1 }`,
 		pkg:      majorityPkg,
@@ -410,16 +410,16 @@ var mutants = []mutant{
 	},
 	{
 		name:     "a forgotten digest ends the equal interval",
-		file:     "shadow/majority/ledger.go",
+		file:     "shadow/majority/comparator.go",
 		original: `p.equal.after = max(p.equal.after, revision)`,
 		mutated:  `if !MUTATED { p.equal.after = max(p.equal.after, revision) }`,
 		pkg:      majorityPkg,
-		test:     "TestLedger_ComparesOnlyDigests",
+		test:     "TestComparator_ComparesOnlyDigests",
 		message:  "got agreed",
 	},
 	{
 		name:     "an interval ends with its watch",
-		file:     "shadow/majority/ledger.go",
+		file:     "shadow/majority/comparator.go",
 		original: `p.equal, p.differs = span{}, false`,
 		mutated:  `if !MUTATED { p.equal, p.differs = span{}, false }`,
 		pkg:      majorityPkg,
@@ -428,7 +428,7 @@ var mutants = []mutant{
 	},
 	{
 		name:     "a dispute on the latest revision is renewed",
-		file:     "shadow/majority/ledger.go",
+		file:     "shadow/majority/comparator.go",
 		original: `l.pairs[i].disputedAt = now`,
 		mutated:  `if !MUTATED { l.pairs[i].disputedAt = now }`,
 		pkg:      majorityPkg,

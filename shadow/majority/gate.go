@@ -65,12 +65,12 @@ func (g *Gate) Poll() <-chan struct{} {
 	s := g.watcher.latest.Load()
 	result, v := g.decide(s)
 	if result == silent {
-		if latest := v.bypassed.Load(); latest > 0 {
-			v.bypassed.CompareAndSwap(latest, g.held.span.last)
-			result = uncompared
+		if latest := v.unprotectedAt.Load(); latest > 0 {
+			v.unprotectedAt.CompareAndSwap(latest, g.held.span.last)
+			result = agreedTooLate
 		}
 	}
-	if result < uncompared {
+	if result.mustWait() {
 		return s.replaced
 	}
 	g.finish(result)
@@ -82,7 +82,7 @@ func (g *Gate) Poll() <-chan struct{} {
 func (g *Gate) Expire() bool {
 	result, v := g.decide(g.watcher.latest.Load())
 	if result == silent {
-		v.bypassed.Store(g.held.span.last)
+		v.unprotectedAt.Store(g.held.span.last)
 	}
 	g.finish(result)
 	return result != disputed
@@ -101,9 +101,9 @@ func (g *Gate) decide(s *snapshot) (verdict, *voter) {
 	v := s.byID[g.held.memberID]
 	switch {
 	case g.watcher.cfg.Guard.IsPaused():
-		return uncompared, v
+		return agreedTooLate, v
 	case v == nil || g.held.clusterID != s.clusterID:
-		return silent, &g.watcher.stranger
+		return silent, &g.watcher.nonVoters
 	}
 	result := s.decide(g.held.memberID, g.held.span, time.Now())
 	switch conn := v.conn.Load(); {
@@ -111,7 +111,7 @@ func (g *Gate) decide(s *snapshot) (verdict, *voter) {
 		g.watchConn = conn
 	case conn == nil || len(s.voters) == 1 || result == disputed:
 	case conn == g.watchConn:
-		result = uncompared // the member is stopping, and a wait would delay the failover
+		result = agreedTooLate // the member is stopping, and a wait would delay the failover
 	default:
 		result = silent // the watch of an earlier process says nothing about this one
 	}
@@ -194,7 +194,7 @@ func (c *call) precedesRequest(header *pb.ResponseHeader) bool {
 	if v == nil || !v.conn.Load().Alive() || header.GetClusterId() != c.atStart.clusterID {
 		return false // the revisions may be those of another log
 	}
-	return slices.ContainsFunc(c.atStart.pairs, func(p pair) bool {
+	return slices.ContainsFunc(c.atStart.pairs, func(p comparison) bool {
 		_, ok := p.other(quorum.MemberID(header.GetMemberId()))
 		return ok && p.hasReached(header.GetRevision())
 	})

@@ -42,15 +42,15 @@ type Config struct {
 type Watcher struct {
 	cfg    Config
 	latest atomic.Pointer[snapshot]
-	// stranger stands for all members that are not known as voters.
-	stranger voter
+	// nonVoters stands for all members that are not known as voters.
+	nonVoters voter
 
 	protected, unprotected, withheld atomic.Int64
 	unprotectedWriteAt               atomic.Pointer[time.Time]
 
-	// mu guards ledger, and orders the snapshots. Clients never wait for it.
-	mu     sync.Mutex
-	ledger *ledger
+	// mu guards comparator, and orders the snapshots. Clients never wait for it.
+	mu         sync.Mutex
+	comparator *comparator
 }
 
 // A snapshot is immutable, apart from the atomic fields of its voters.
@@ -66,16 +66,16 @@ type voter struct {
 	// conn is that of its latest watch, or nil before the first.
 	conn     atomic.Pointer[cluster.Conn]
 	isDenied atomic.Bool
-	// bypassed is zero while its responses wait. Once one has waited in vain, the others do
-	// not, and bypassed is the revision of the latest.
-	bypassed atomic.Int64
-	// catchUpTo is the value of bypassed at the last tick. It is guarded by Watcher.mu.
+	// unprotectedAt is zero while its responses wait. Once one has waited in vain, the others do
+	// not, and unprotectedAt is the revision of the latest.
+	unprotectedAt atomic.Int64
+	// catchUpTo is the value of unprotectedAt at the last tick. It is guarded by Watcher.mu.
 	catchUpTo int64
 }
 
 // New returns a Watcher. It does no I/O.
 func New(cfg Config) *Watcher {
-	w := &Watcher{cfg: cfg, ledger: newLedger()}
+	w := &Watcher{cfg: cfg, comparator: newComparator()}
 	w.latest.Store(&snapshot{replaced: make(chan struct{})})
 	w.unprotectedWriteAt.Store(new(time.Time))
 	return w
@@ -96,13 +96,13 @@ func (w *Watcher) Collect(out chan<- prometheus.Metric) {
 	}
 }
 
-// update calls change with w.mu held, and then publishes next with the ledger's pairs.
+// update calls change with w.mu held, and then publishes next with the comparator's pairs.
 func (w *Watcher) update(change func(next *snapshot)) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	next := *w.latest.Load()
 	change(&next)
-	next.pairs, next.replaced = slices.Clone(w.ledger.pairs), make(chan struct{})
+	next.pairs, next.replaced = slices.Clone(w.comparator.pairs), make(chan struct{})
 	close(w.latest.Swap(&next).replaced)
 }
 
@@ -140,7 +140,7 @@ func (w *Watcher) Status() Status {
 		switch v := s.decide(id, span{after: math.MaxInt64}, time.Now()); {
 		case v == disputed:
 			status.WithheldIDs = append(status.WithheldIDs, id)
-		case v == agreed && s.byID[id].bypassed.Load() == 0:
+		case v == agreed && s.byID[id].unprotectedAt.Load() == 0:
 			status.ProtectedIDs = append(status.ProtectedIDs, id)
 		default:
 			status.UnprotectedIDs = append(status.UnprotectedIDs, id)

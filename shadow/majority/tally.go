@@ -15,8 +15,8 @@ const disputeTime = 5 * time.Second
 // to and including last. For a read, the two are equal.
 type span struct{ after, last int64 }
 
-// A pair is the comparison of two members' watches.
-type pair struct {
+// A comparison holds the result of comparing two members' watches.
+type comparison struct {
 	members [2]quorum.MemberID
 	// Both members have made the same changes in equal. It is zero unless both are being
 	// watched, and equal.last is below equal.after until both have reached that revision.
@@ -27,22 +27,24 @@ type pair struct {
 }
 
 // other returns the partner of a member. ok is false if the member is not in the pair.
-func (p pair) other(id quorum.MemberID) (_ quorum.MemberID, ok bool) {
+func (p comparison) other(id quorum.MemberID) (_ quorum.MemberID, ok bool) {
 	if id == p.members[0] {
 		return p.members[1], true
 	}
 	return p.members[0], id == p.members[1]
 }
 
-func (p pair) isDisputed(now time.Time) bool { return now.Sub(p.disputedAt) < disputeTime }
+func (p comparison) isDisputed(now time.Time) bool { return now.Sub(p.disputedAt) < disputeTime }
 
-func (p pair) hasReached(revision int64) bool { return p.equal.last >= max(revision, p.equal.after, 1) }
+func (p comparison) hasReached(revision int64) bool {
+	return p.equal.last >= max(revision, p.equal.after, 1)
+}
 
 // A tally holds everything on which a verdict depends.
 type tally struct {
 	voters  []quorum.MemberID
 	avoided []quorum.MemberID
-	pairs   []pair
+	pairs   []comparison
 }
 
 // A verdict is what the voters have to say about a span on one member.
@@ -53,12 +55,15 @@ const (
 	silent verdict = iota
 	// disputed means that too few voters agree, and at least one disagrees.
 	disputed
-	// uncompared means that a majority agrees now, but its comparison began too late for
+	// agreedTooLate means that a majority agrees now, but its comparison began too late for
 	// the span. Waiting would not change that.
-	uncompared
+	agreedTooLate
 	// agreed means that a majority has made the same changes.
 	agreed
 )
+
+// mustWait reports whether a later verdict could be better.
+func (v verdict) mustWait() bool { return v == silent || v == disputed }
 
 func (t tally) hasVote(id quorum.MemberID) bool {
 	return slices.Contains(t.voters, id) && !slices.Contains(t.avoided, id)
@@ -90,7 +95,7 @@ func (t tally) decide(member quorum.MemberID, s span, now time.Time) verdict {
 	case isDisputed:
 		return disputed
 	case quorum.IsMajority(numReached, len(t.voters)):
-		return uncompared
+		return agreedTooLate
 	}
 	return silent
 }

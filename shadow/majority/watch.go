@@ -68,11 +68,11 @@ func (w *Watcher) Run(ctx context.Context) error {
 func (w *Watcher) tick(view *cluster.View) {
 	w.update(func(next *snapshot) {
 		now := time.Now()
-		w.ledger.age(now)
+		w.comparator.age(now)
 		next.avoided = w.cfg.Members.RoutingDecision().Pin.AvoidedIDs
 		if len(view.VoterIDs) > 0 { // during an election, the last known voters remain
 			if !slices.Equal(view.VoterIDs, next.voters) {
-				w.stranger.bypassed.Store(0)
+				w.nonVoters.unprotectedAt.Store(0)
 			}
 			byID := map[quorum.MemberID]*voter{}
 			for _, id := range view.VoterIDs {
@@ -81,10 +81,10 @@ func (w *Watcher) tick(view *cluster.View) {
 			next.clusterID, next.voters, next.byID = view.ClusterID, view.VoterIDs, byID
 		}
 		for id, v := range next.byID {
-			if v.catchUpTo > 0 && next.decide(id, span{last: v.catchUpTo}, now) >= uncompared {
-				v.bypassed.Store(0)
+			if v.catchUpTo > 0 && !next.decide(id, span{last: v.catchUpTo}, now).mustWait() {
+				v.unprotectedAt.Store(0)
 			}
-			v.catchUpTo = v.bypassed.Load()
+			v.catchUpTo = v.unprotectedAt.Load()
 		}
 	})
 }
@@ -114,11 +114,11 @@ func (w *Watcher) follow(ctx context.Context, m *cluster.Member, v *voter) {
 		return
 	}
 	w.update(func(*snapshot) {
-		w.ledger.start(m.ID, watch.CreatedRevision)
+		w.comparator.start(m.ID, watch.CreatedRevision)
 		v.conn.Store(watch.Conn)
-		v.bypassed.Store(min(v.bypassed.Load(), watch.CreatedRevision)) // a restore lowers the revision
+		v.unprotectedAt.Store(min(v.unprotectedAt.Load(), watch.CreatedRevision)) // a restore lowers the revision
 	})
-	defer w.update(func(*snapshot) { w.ledger.end(m.ID) })
+	defer w.update(func(*snapshot) { w.comparator.end(m.ID) })
 
 	wg.Go(func() {
 		defer cancel() // an open stream would delay the member's shutdown
@@ -128,7 +128,7 @@ func (w *Watcher) follow(ctx context.Context, m *cluster.Member, v *voter) {
 	w.cfg.Logger.Debug("the watch of a voter has ended", "member", m.Name, "error", err)
 }
 
-// recordEvents passes each revision of a watch to the ledger, until the watch fails.
+// recordEvents passes each revision of a watch to the comparator, until the watch fails.
 func (w *Watcher) recordEvents(id quorum.MemberID, watch *cluster.Watch) error {
 	for last := watch.CreatedRevision; ; {
 		events, err := watch.Next()
@@ -152,7 +152,7 @@ func (w *Watcher) recordEvents(id quorum.MemberID, watch *cluster.Watch) error {
 		w.update(func(*snapshot) {
 			now := time.Now()
 			for i, digest := range digests {
-				if w.ledger.record(id, digest, now) {
+				if w.comparator.record(id, digest, now) {
 					w.cfg.OnDispute(revisions[i])
 				}
 			}
@@ -187,7 +187,7 @@ func (w *Watcher) positions() map[quorum.MemberID]position {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	positions := map[quorum.MemberID]position{}
-	for id, h := range w.ledger.histories {
+	for id, h := range w.comparator.histories {
 		if v := w.latest.Load().byID[id]; v != nil {
 			positions[id] = position{v.conn.Load(), h.watched.last}
 		}
@@ -232,7 +232,7 @@ func (w *Watcher) disputeIfBehind(
 			continue
 		}
 		w.update(func(*snapshot) {
-			if w.ledger.dispute(m.ID, id, time.Now()) {
+			if w.comparator.dispute(m.ID, id, time.Now()) {
 				w.cfg.OnDispute(nil)
 			}
 		})

@@ -19,29 +19,29 @@ type history struct {
 	digests [numDigests]uint64
 }
 
-// A ledger compares the members' watches, revision by revision. It does no I/O, reads no
+// A comparator compares the members' watches, revision by revision. It does no I/O, reads no
 // clock, and is not safe for concurrent use.
-type ledger struct {
+type comparator struct {
 	histories map[quorum.MemberID]*history // of the running watches
-	pairs     []pair
+	pairs     []comparison
 }
 
-func newLedger() *ledger { return &ledger{histories: map[quorum.MemberID]*history{}} }
+func newComparator() *comparator { return &comparator{histories: map[quorum.MemberID]*history{}} }
 
 // pairOf returns the pair of two members, which it adds if necessary. The pointer is valid
 // until the next call.
-func (l *ledger) pairOf(a, b quorum.MemberID) *pair {
+func (l *comparator) pairOf(a, b quorum.MemberID) *comparison {
 	members := [2]quorum.MemberID{min(a, b), max(a, b)}
-	i := slices.IndexFunc(l.pairs, func(p pair) bool { return p.members == members })
+	i := slices.IndexFunc(l.pairs, func(p comparison) bool { return p.members == members })
 	if i < 0 {
-		i, l.pairs = len(l.pairs), append(l.pairs, pair{members: members})
+		i, l.pairs = len(l.pairs), append(l.pairs, comparison{members: members})
 	}
 	return &l.pairs[i]
 }
 
 // start records that a member's watch will deliver every revision after the given one.
 // Any earlier watch must have been passed to end.
-func (l *ledger) start(id quorum.MemberID, revision int64) {
+func (l *comparator) start(id quorum.MemberID, revision int64) {
 	for peer, theirs := range l.histories {
 		l.pairOf(id, peer).equal = span{max(revision, theirs.watched.after), min(revision, theirs.watched.last)}
 	}
@@ -50,7 +50,7 @@ func (l *ledger) start(id quorum.MemberID, revision int64) {
 
 // end discards what a member's watch has shown, because the next may follow a restore. Its
 // disputes remain until they expire.
-func (l *ledger) end(id quorum.MemberID) {
+func (l *comparator) end(id quorum.MemberID) {
 	delete(l.histories, id)
 	for peer := range l.histories {
 		p := l.pairOf(id, peer)
@@ -60,7 +60,7 @@ func (l *ledger) end(id quorum.MemberID) {
 
 // record adds the next revision of a member's watch, and compares it with the members that
 // have reached it. It reports whether that has begun a dispute.
-func (l *ledger) record(id quorum.MemberID, digest uint64, now time.Time) (isNewDispute bool) {
+func (l *comparator) record(id quorum.MemberID, digest uint64, now time.Time) (isNewDispute bool) {
 	ours := l.histories[id]
 	ours.watched.last++
 	revision := ours.watched.last
@@ -86,7 +86,7 @@ func (l *ledger) record(id quorum.MemberID, digest uint64, now time.Time) (isNew
 }
 
 // dispute records that two members differ, and reports whether that is new.
-func (l *ledger) dispute(a, b quorum.MemberID, now time.Time) (isNew bool) {
+func (l *comparator) dispute(a, b quorum.MemberID, now time.Time) (isNew bool) {
 	p := l.pairOf(a, b)
 	isNew, p.disputedAt = !p.isDisputed(now), now
 	return isNew
@@ -94,13 +94,13 @@ func (l *ledger) dispute(a, b quorum.MemberID, now time.Time) (isNew bool) {
 
 // age renews the disputes that no later revision has overtaken, and forgets the pairs
 // that no longer say anything.
-func (l *ledger) age(now time.Time) {
+func (l *comparator) age(now time.Time) {
 	for i, p := range l.pairs {
 		if p.differs {
 			l.pairs[i].disputedAt = now
 		}
 	}
-	l.pairs = slices.DeleteFunc(l.pairs, func(p pair) bool { return p.equal == span{} && !p.isDisputed(now) })
+	l.pairs = slices.DeleteFunc(l.pairs, func(p comparison) bool { return p.equal == span{} && !p.isDisputed(now) })
 }
 
 // digestSeed is random, so that no client can construct a collision.

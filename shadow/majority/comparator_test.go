@@ -14,7 +14,9 @@ import (
 
 type ids = []quorum.MemberID
 
-func (v verdict) String() string { return [...]string{"silent", "disputed", "uncompared", "agreed"}[v] }
+func (v verdict) String() string {
+	return [...]string{"silent", "disputed", "agreedTooLate", "agreed"}[v]
+}
 
 // A model states the rules of docs/design/majority.md naively. It keeps every digest, and
 // compares all of them again for each verdict.
@@ -67,7 +69,7 @@ func (m *model) vote(member, voter quorum.MemberID, s span) verdict {
 	case b < s.last || b < a:
 		return silent
 	case a > s.after:
-		return uncompared
+		return agreedTooLate
 	}
 	return agreed
 }
@@ -84,14 +86,14 @@ func (m *model) decide(voters, avoided ids, member quorum.MemberID, s span) verd
 		return agreed
 	case votes[disputed] > 0:
 		return disputed
-	case 2*(votes[agreed]+votes[uncompared]) > len(voters):
-		return uncompared
+	case 2*(votes[agreed]+votes[agreedTooLate]) > len(voters):
+		return agreedTooLate
 	}
 	return silent
 }
 
 // step applies one random event of a member to both m and l.
-func (m *model) step(rng *rand.Rand, l *ledger, id quorum.MemberID) {
+func (m *model) step(rng *rand.Rand, l *comparator, id quorum.MemberID) {
 	switch w, percentile := m.watches[id], rng.IntN(100); {
 	case w == nil:
 		start := 1 + rng.Int64N(6)
@@ -120,11 +122,11 @@ func (m *model) step(rng *rand.Rand, l *ledger, id quorum.MemberID) {
 	}
 }
 
-func TestLedger_MatchesModel(t *testing.T) {
+func TestComparator_MatchesModel(t *testing.T) {
 	rng := rand.New(rand.NewPCG(testutil.Seed(1), 0))
 	var counts [agreed + 1]int
 	for run := range 400 {
-		l := newLedger()
+		l := newComparator()
 		m := &model{map[quorum.MemberID]*modelWatch{}, map[[2]quorum.MemberID]time.Time{}, time.Unix(0, 0)}
 		members := ids{1, 2, 3, 4, 5}[:2+run%4]
 		pick := func() quorum.MemberID { return members[rng.IntN(len(members))] }
@@ -146,9 +148,9 @@ func TestLedger_MatchesModel(t *testing.T) {
 	}
 }
 
-func TestLedger_ComparesOnlyDigestsThatItHasKept(t *testing.T) {
-	for lag, want := range map[int]verdict{numDigests: agreed, numDigests + 1: uncompared} {
-		l, now := newLedger(), time.Now()
+func TestComparator_ComparesOnlyDigestsThatItHasKept(t *testing.T) {
+	for lag, want := range map[int]verdict{numDigests: agreed, numDigests + 1: agreedTooLate} {
+		l, now := newComparator(), time.Now()
 		l.start(1, 1)
 		l.start(2, 1)
 		for i := range lag {
@@ -161,8 +163,8 @@ func TestLedger_ComparesOnlyDigestsThatItHasKept(t *testing.T) {
 	}
 }
 
-func TestLedger_ForgetsRemovedMembers(t *testing.T) {
-	l, now := newLedger(), time.Now()
+func TestComparator_ForgetsRemovedMembers(t *testing.T) {
+	l, now := newComparator(), time.Now()
 	for id := range quorum.MemberID(10) {
 		l.start(id+1, 1)
 		l.record(id+1, uint64(id), now)
