@@ -149,7 +149,7 @@ func (t *Tracker) LoginFailure() (err error) {
 func (t *Tracker) loginProbers() []*prober {
 	return slices.DeleteFunc(t.probers(), func(p *prober) bool {
 		state := p.state.Load()
-		return !state.isReachable() || isNoResponse(state.err) || state.unusableReason != "" ||
+		return !state.isReachable() || isNoResponse(state.err) || state.kind != kindMember ||
 			p.isForeign.Load() || p.auth.wouldDowngradeTLS
 	})
 }

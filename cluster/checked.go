@@ -80,7 +80,7 @@ func (t *Tracker) checkState(p *prober, pin routing.ClusterPin) endpoint.CheckSt
 	case s.statusConn.Alive() && s.statusConn.isChecked.Load():
 		return endpoint.CheckPassed
 	case !t.checksEnabled.Load() || t.cfg.RouteToDivergentMembers || isAlone,
-		isRefused || s.isLearner || s.unusableReason != "":
+		isRefused || s.isLearner || s.kind != kindMember:
 		return endpoint.CheckImpossible
 	case !s.statusConn.Alive() || t.awaitsCheck(s):
 		return endpoint.CheckPending
@@ -101,7 +101,7 @@ func (t *Tracker) isUnchecked(s *probeState) bool {
 // awaitsCheck reports whether the endpoint's check can still be expected.
 func (t *Tracker) awaitsCheck(s *probeState) bool {
 	conn := s.statusConn
-	return t.checksEnabled.Load() && conn != nil && !s.isLoadBalancer &&
+	return t.checksEnabled.Load() && conn != nil && s.kind != kindLoadBalancer &&
 		conn.lacksCheck() && conn.passedProbes.Load() <= maxUncheckedProbes
 }
 

@@ -69,7 +69,7 @@ func (t *Tracker) memberDueForCloneCheck(p *prober, clusterID uint64, list []*pb
 	}
 
 	state := p.state.Load()
-	if state.err != nil || state.clusterID != clusterID || state.unusableReason != "" {
+	if state.err != nil || state.clusterID != clusterID || state.kind != kindMember {
 		return nil
 	}
 	m := findMember(list, state.memberID)
@@ -97,11 +97,14 @@ type cloneCheckSchedule struct {
 // reason as the message. An empty reason clears the mark.
 func (p *prober) setCloneReason(reason string) {
 	next := *p.state.Load()
-	if !next.isClone && reason == "" {
+	if next.kind != kindClone && reason == "" {
 		return
 	}
-	next.isClone = reason != ""
-	next.unusableReason = reason
+	next.kind = kindClone
+	if reason == "" {
+		next.kind = kindMember
+	}
+	next.kindMessage = reason
 	p.state.Store(&next)
 }
 

@@ -51,6 +51,16 @@ type prober struct {
 	certificateExpiry atomic.Pointer[time.Time] // nil before the first TLS handshake
 }
 
+// An endpointKind says what responds at an endpoint.
+type endpointKind int
+
+const (
+	kindMember       endpointKind = iota
+	kindLoadBalancer              // several members; an endpoint never loses this kind
+	kindClone                     // a member of another cluster with the same IDs
+	kindNotEtcd
+)
+
 // A probeState is the immutable result of the probes so far.
 type probeState struct {
 	// These fields describe the last probe. conn is nil before the first.
@@ -87,10 +97,10 @@ type probeState struct {
 
 	// oversizedListReason is set if the member's list was rejected as too large.
 	oversizedListReason string
-	// unusableReason is set if the endpoint must not be used for shadow reads.
-	unusableReason string
-	isLoadBalancer bool // once set, it stays set
-	isClone        bool // the endpoint belongs to another cluster with the same IDs
+	// Only an endpoint of kindMember is used for shadow reads. For any other, kindMessage
+	// explains that to the operator.
+	kind        endpointKind
+	kindMessage string
 	// pendingTestConns is how many of the loadBalancerTestConns have yet to respond.
 	pendingTestConns int
 }
@@ -101,7 +111,7 @@ func (t *Tracker) connect(p *prober) *Conn {
 	if c := state.conn; c != nil {
 		isHung := state.misses > 0 && state.misses%missesBeforeRedial == 0
 		// The IDs behind a load balancer can change with every request.
-		if !isHung && (c.Alive() || (state.isLoadBalancer && !c.isLost.Load())) {
+		if !isHung && (c.Alive() || (state.kind == kindLoadBalancer && !c.isLost.Load())) {
 			return c
 		}
 		c.close()
@@ -263,12 +273,14 @@ func (p *prober) identify(ctx context.Context, prev, next *probeState) {
 		}
 	}
 	switch {
-	case next.isLoadBalancer:
+	case next.kind == kindLoadBalancer:
 	case next.clusterID == 0 || next.memberID == 0:
-		next.unusableReason = "the endpoint does not report a cluster ID and a member ID, so it is not an etcd " +
+		next.kind = kindNotEtcd
+		next.kindMessage = "the endpoint does not report a cluster ID and a member ID, so it is not an etcd " +
 			"member (it may be kine)"
 	case next.memberID != prev.memberID:
-		next.isClone, next.unusableReason, next.pendingTestConns = false, "", loadBalancerTestConns
+		next.kind = kindMember
+		next.pendingTestConns = loadBalancerTestConns
 	}
 	p.detectLoadBalancer(ctx, next)
 }
@@ -276,7 +288,7 @@ func (p *prober) identify(ctx context.Context, prev, next *probeState) {
 // detectLoadBalancer checks that new connections all reach the same member. If not, the
 // endpoint gets clients but no shadow reads.
 func (p *prober) detectLoadBalancer(ctx context.Context, s *probeState) {
-	for ; s.pendingTestConns > 0 && s.unusableReason == ""; s.pendingTestConns-- {
+	for ; s.pendingTestConns > 0 && s.kind == kindMember; s.pendingTestConns-- {
 		extra := p.newConn(p.cfg.TLSConfigFor)
 		resp, err := pb.NewMaintenanceClient(extra).Status(ctx, &pb.StatusRequest{})
 		extra.close()
@@ -284,8 +296,8 @@ func (p *prober) detectLoadBalancer(ctx context.Context, s *probeState) {
 			return // the next probe continues, and a Conn checks the IDs of every response
 		}
 		if id := progressOf(resp).memberID; id != s.memberID {
-			s.isLoadBalancer = true
-			s.unusableReason = fmt.Sprintf("the endpoint is a load balancer (members %s and %s both responded); "+
+			s.kind = kindLoadBalancer
+			s.kindMessage = fmt.Sprintf("the endpoint is a load balancer (members %s and %s both responded); "+
 				"list the individual members in --endpoints", s.memberID, id)
 		}
 	}

@@ -57,7 +57,7 @@ func (t *Tracker) updateRoutes() {
 // sharesRaftGroup reports whether two members list each other, and follow the same leader
 // in the same term. A member that was wiped or restored alone lists only itself.
 func (s *probeState) sharesRaftGroup(other *probeState) bool {
-	return s.clusterID == other.clusterID && s.memberID != other.memberID && !s.isClone &&
+	return s.clusterID == other.clusterID && s.memberID != other.memberID && s.kind != kindClone &&
 		findMember(s.memberList, other.memberID) != nil && findMember(other.memberList, s.memberID) != nil &&
 		s.status.GetLeader() != 0 && s.status.GetLeader() == other.status.GetLeader() &&
 		s.status.GetRaftTerm() == other.status.GetRaftTerm()
@@ -103,7 +103,7 @@ func (t *Tracker) routingStatus(p *prober) routing.EndpointStatus {
 		Endpoint:       p.endpoint,
 		Configured:     slices.Contains(p.cfg.Endpoints, p.endpoint),
 		IsLoop:         p.isLoop.Load(),
-		IsLoadBalancer: state.isLoadBalancer,
+		IsLoadBalancer: state.kind == kindLoadBalancer,
 		IsUnchecked:    t.isUnchecked(state) && !t.cfg.RouteToDivergentMembers,
 		FailedProbes:   state.failed,
 		PassedProbes:   state.passed,
@@ -120,11 +120,11 @@ func (t *Tracker) routingStatus(p *prober) routing.EndpointStatus {
 		return s
 	}
 	s.IsLocal, s.ConnectedAt = state.statusConn.isLocal.Load(), state.statusConn.openedAt
-	s.IsDisconnected = state.statusConn.isLost.Load() || (!state.statusConn.Alive() && !state.isLoadBalancer)
+	s.IsDisconnected = state.statusConn.isLost.Load() || (!state.statusConn.Alive() && state.kind != kindLoadBalancer)
 	// One missed probe does not outdate the response.
 	s.IsCurrent = !s.IsDisconnected && !s.StatusRejected && state.misses < 2
 	s.ClusterID, s.MemberID, s.Voters = state.clusterID, state.memberID, votersWithAddresses(state.memberList)
-	s.IsInClonedCluster, s.WasRestored = state.isClone, state.wasRestored
+	s.IsInClonedCluster, s.WasRestored = state.kind == kindClone, state.wasRestored
 	s.Revision, s.CommitIndex = state.status.GetHeader().GetRevision(), state.status.GetRaftIndex()
 	return s
 }
@@ -133,7 +133,7 @@ func (t *Tracker) routingStatus(p *prober) routing.EndpointStatus {
 // ID and is not known to be a clone or otherwise foreign.
 func (p *prober) belongsTo(clusterID uint64) bool {
 	state := p.state.Load()
-	return state.clusterID == clusterID && !state.isClone && !p.isForeign.Load()
+	return state.clusterID == clusterID && state.kind != kindClone && !p.isForeign.Load()
 }
 
 // RoutingDecision returns the latest decision on which endpoints receive
