@@ -31,7 +31,7 @@ func (t *Tracker) updateRoutes() {
 			statuses[i] = t.routingStatus(p)
 		}
 
-		decision := t.router.Update(time.Now(), statuses, t.avoidedIDs)
+		decision := t.router.Update(time.Now(), statuses)
 		decision.Checks = map[endpoint.Endpoint]endpoint.CheckState{}
 		var pinned []*probeState
 		for i, p := range probers {
@@ -149,18 +149,20 @@ func (t *Tracker) ServedClusterID() uint64 { return t.decision.Load().Pin.Cluste
 func (t *Tracker) AvoidedMembers() []quorum.MemberID {
 	t.routerMu.Lock()
 	defer t.routerMu.Unlock()
-	return slices.Clone(t.avoidedIDs)
+	return slices.Clone(t.router.Pin.AvoidedIDs)
 }
 
 // RestorePin sets the pinned cluster from the state that an earlier run has
 // saved. It must be called before [Tracker.Run].
 func (t *Tracker) RestorePin(pin routing.ClusterPin) {
 	pin = pin.ResetIfEndpointsReplaced(t.cfg.Endpoints)
+	avoidedIDs := pin.AvoidedIDs
+	pin.AvoidedIDs = nil
 	t.routerMu.Lock()
 	t.router.Pin = pin
 	t.decision.Store(&routing.Decision{Pin: pin})
 	t.routerMu.Unlock()
-	t.SetAvoidedMembers(pin.AvoidedIDs) // clients do not wait for a slow first probe
+	t.SetAvoidedMembers(avoidedIDs) // clients do not wait for a slow first probe
 }
 
 // SetAcceptClusterFlagValue sets the value of --accept-cluster, which takes
@@ -188,7 +190,7 @@ func (t *Tracker) SetAvoidedMembers(ids []quorum.MemberID) {
 		return
 	}
 	t.routerMu.Lock()
-	t.avoidedIDs = ids
+	t.router.Pin.AvoidedIDs = ids
 	t.routerMu.Unlock()
 	t.updateRoutes()
 }

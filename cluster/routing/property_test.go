@@ -481,7 +481,7 @@ func TestRouter_RoutesOnlyToConfiguredEndpoints(t *testing.T) {
 		if unreachableFor > 0 {
 			m1.SilentFor, m1.FailedProbes, m1.PassedProbes, m1.IsCurrent = unreachableFor, 60, 0, false
 		}
-		decision := new(Router).Update(time.Unix(1e9, 0), []EndpointStatus{m1, member(2, false), member(3, false)}, nil)
+		decision := new(Router).Update(time.Unix(1e9, 0), []EndpointStatus{m1, member(2, false), member(3, false)})
 		if got := slices.Concat(decision.Priority...); !slices.Equal(got, []endpoint.Endpoint{httpEndpoint("m1")}) {
 			t.Errorf("m1 unreachable for %v: clients are routed to %v, want only m1", unreachableFor, got)
 		}

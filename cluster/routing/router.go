@@ -86,7 +86,15 @@ import (
 	"github.com/etcd-parallax/parallax/config/endpoint"
 )
 
-// An EndpointStatus holds the results of probing one endpoint.
+// An EndpointStatus holds the results of probing one endpoint. Its fields satisfy these
+// invariants:
+//
+//   - At least one of FailedProbes and PassedProbes is zero. Both are until the first probe.
+//   - Without a successful response, IsLocal and all fields from ClusterID on are zero.
+//   - IsCurrent excludes IsDisconnected and StatusRejected. Unless it is set, the fields from
+//     ClusterID on may describe an earlier process.
+//   - IsLoadBalancer excludes IsInClonedCluster, and is never cleared. The fields from
+//     ClusterID on then describe any one of the members behind the endpoint.
 type EndpointStatus struct {
 	endpoint.Endpoint
 	// Configured reports whether the endpoint is in --endpoints. Endpoints that
@@ -292,7 +300,8 @@ const (
 // value is ready to use. A Router is not safe for concurrent use.
 type Router struct {
 	// Pin identifies the cluster that clients are routed to. It may be set to a
-	// saved value before the first call to Update, which then maintains it.
+	// saved value before the first call to Update, which then maintains it. Only the
+	// caller changes its AvoidedIDs, between calls to Update.
 	Pin ClusterPin
 	// AcceptClusterFlagValue is the value of --accept-cluster, with which the
 	// operator allows a switch to another cluster that would otherwise be refused.
@@ -352,9 +361,8 @@ func (r *Router) seconds(n int) time.Duration {
 
 // Update decides which cluster clients are routed to, stores it in r.Pin, and
 // returns the current routing decision. statuses describes all known endpoints,
-// with the configured ones in their configured order. avoidedIDs lists the
-// members whose data has diverged from the majority.
-func (r *Router) Update(now time.Time, statuses []EndpointStatus, avoidedIDs []quorum.MemberID) Decision {
+// with the configured ones in their configured order.
+func (r *Router) Update(now time.Time, statuses []EndpointStatus) Decision {
 	input := clusterSelectionInput{
 		now:                    now,
 		statuses:               statuses,
@@ -365,6 +373,7 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus, avoidedIDs []q
 	var outcome clusterSelectionOutcome
 	r.clusterSelectionState.pin = r.Pin
 	r.clusterSelectionState, outcome = choosePin(r.clusterSelectionState, input)
+	avoidedIDs := r.Pin.AvoidedIDs // a new pin starts without them
 	r.Pin = r.clusterSelectionState.pin
 	r.Pin.AvoidedIDs = avoidedIDs
 

@@ -368,7 +368,8 @@ func (s *scenario) updateRouter() Decision {
 			statuses = append(statuses, s.probe(server))
 		}
 	}
-	return s.Update(s.now, statuses, s.avoidedIDs)
+	s.Pin.AvoidedIDs = s.avoidedIDs
+	return s.Update(s.now, statuses)
 }
 
 // probe returns what package cluster would report about server.
