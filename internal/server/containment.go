@@ -23,11 +23,7 @@ type containment struct {
 	proxy   watchResetter
 	updates chan routingUpdate
 
-	// Only run uses these. drained holds the divergent members whose first drain has
-	// been handled, by this process or an earlier one.
-	drained   []quorum.MemberID
-	divergent []quorum.MemberID // as of the previous update
-	repeats   map[quorum.MemberID]*repeatedReset
+	state containmentState // only run uses it
 
 	mu         sync.Mutex
 	incidentID string // the incident that drain describes
@@ -47,22 +43,12 @@ type routingUpdate struct {
 	closed map[endpoint.Endpoint][]proxy.Client
 }
 
-// A repeatedReset waits for the cluster to pass the last revision that clients can have
-// seen on a member. The clients of kube-apiserver list again only if its own new list
-// is beyond their revision.
-type repeatedReset struct {
-	closedAt time.Time
-	revision int64
-	isFinal  bool // revision comes from a probe after closedAt
-}
-
 func (s *server) newContainment() *containment {
 	const queueSize = 256 // about a minute of probes
 	return &containment{
 		server:  s,
 		proxy:   s.proxy,
 		updates: make(chan routingUpdate, queueSize),
-		repeats: map[quorum.MemberID]*repeatedReset{},
 	}
 }
 
@@ -78,7 +64,7 @@ func (c *containment) observe(u routingUpdate) {
 // run handles routing updates until ctx is canceled. restored lists the members that
 // an earlier process has drained.
 func (c *containment) run(ctx context.Context, restored []quorum.MemberID) {
-	c.drained = restored
+	c.state.drained = restored
 	for {
 		select {
 		case <-ctx.Done():
@@ -89,66 +75,54 @@ func (c *containment) run(ctx context.Context, restored []quorum.MemberID) {
 	}
 }
 
+// handle carries out the decision for an update.
 func (c *containment) handle(u routingUpdate) {
-	var drained []quorum.MemberID
-	for _, id := range u.Pin.AvoidedIDs {
-		var closed []proxy.Client
-		for _, e := range u.Exclusions {
-			if e.Status.MemberID == id && !e.Status.IsLoadBalancer {
-				closed = append(closed, u.closed[e.Endpoint]...)
-			}
-		}
-		for _, ep := range u.LoadBalancers {
-			closed = append(closed, u.closed[ep]...)
-			delete(u.closed, ep) // they count for only one member
-		}
-		wasDrained := slices.Contains(c.drained, id)
-		if len(closed) > 0 || (u.IsDrained(id) && !wasDrained) {
-			c.onDrained(id, closed)
-		}
-		// A member on which clients fall back has to be drained anew.
-		if u.IsDrained(id) || (wasDrained && !c.hasClients(id)) {
-			drained = append(drained, id)
-		}
+	var decision containmentDecision
+	c.state, decision = decideContainment(c.state, c.inputFor(u))
+	for _, drain := range decision.drains {
+		c.onDrained(drain.id, drain.closed, drain.caches)
 	}
-
-	// The drain is also lifted if a majority is divergent.
-	open := c.server.divergenceDetector.Incident().Snapshot()
-	for _, id := range c.divergent {
-		if slices.Contains(open.Avoided, id) && !slices.Contains(u.Pin.AvoidedIDs, id) {
-			c.server.log.Error("lifted the drain of a divergent member", "member", c.server.names.Member(id),
-				"hint", "no majority agrees, so clients can use any member; see 'parallax runbook sides'")
-		}
+	for _, id := range decision.lifted {
+		c.server.log.Error("lifted the drain of a divergent member", "member", c.server.names.Member(id),
+			"hint", "no majority agrees, so clients can use any member; see 'parallax runbook sides'")
 	}
-	c.drained, c.divergent = drained, u.Pin.AvoidedIDs
-	isInUse := slices.ContainsFunc(open.Avoided, func(id quorum.MemberID) bool {
-		return !slices.Contains(drained, id) && c.hasClients(id)
-	})
-	abandonsRepeats := u.ClusterSwitch != nil && len(c.repeats) > 0
-	if abandonsRepeats {
-		clear(c.repeats) // their revisions are those of the old cluster
+	for _, id := range decision.resetAgain {
+		c.reset(id, "watches are being ended again, because the cluster has passed the member's revision")
 	}
-	c.repeatResets(u.Pin.AvoidedIDs)
 
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.drain.IsResetPending = len(c.repeats) > 0
-	if isInUse || abandonsRepeats {
+	c.drain.IsResetPending = len(c.state.repeats) > 0
+	if decision.areCachesStale {
 		c.drain.Caches = report.CachesStale
 	}
 }
 
+func (c *containment) inputFor(u routingUpdate) containmentInput {
+	in := containmentInput{
+		routingUpdate: u,
+		now:           time.Now(),
+		resetsWatches: c.server.cfg.ResetWatches,
+		divergent:     c.server.divergenceDetector.Incident().Snapshot().Avoided,
+		hasClients:    map[quorum.MemberID]bool{},
+		mayHaveServed: map[quorum.MemberID]bool{},
+		probes:        map[quorum.MemberID]revisionProbe{},
+	}
+	for _, id := range slices.Concat(in.divergent, u.Pin.AvoidedIDs) {
+		in.hasClients[id] = c.hasClients(id)
+		in.mayHaveServed[id] = c.mayHaveServedClients(id)
+	}
+	for _, m := range c.server.members.View().Members {
+		probe := m.LastProbe()
+		in.probes[m.ID] = revisionProbe{probe.Status.GetHeader().GetRevision(), probe.RequestedAt, m.IsUp()}
+	}
+	return in
+}
+
 // onDrained records that the given connections to a member were closed, and begins a
 // reset if one is needed.
-func (c *containment) onDrained(id quorum.MemberID, closed []proxy.Client) {
+func (c *containment) onDrained(id quorum.MemberID, closed []proxy.Client, caches report.CacheState) {
 	s := c.server
-	caches := report.CachesStale
-	switch {
-	case len(closed) == 0 && !c.mayHaveServedClients(id):
-		caches = report.CachesUnaffected
-	case s.cfg.ResetWatches:
-		caches = report.CachesReset
-	}
 	c.addToDrain(s.divergenceDetector.Incident().History().ID, closed, caches)
 
 	event := c.newEvent(divergencelog.Drained, id)
@@ -159,7 +133,6 @@ func (c *containment) onDrained(id quorum.MemberID, closed []proxy.Client) {
 	switch caches {
 	case report.CachesReset:
 		c.reset(id, "watches are being ended, because clients may have cached data from "+event.Member)
-		c.repeats[id] = &repeatedReset{closedAt: time.Now()}
 	case report.CachesStale:
 		s.log.Warn("clients may have cached data from a divergent member", "member", event.Member,
 			"hint", "restart the clients that cache data, such as kube-apiserver; --reset-watches avoids that")
@@ -187,32 +160,6 @@ func (c *containment) hasClients(id quorum.MemberID) bool {
 		m := c.server.members.View().MemberAt(ep)
 		return (m != nil && m.ID == id) || slices.Contains(c.server.members.RoutingDecision().LoadBalancers, ep)
 	})
-}
-
-// repeatResets begins the second resets that are due, and drops those that the first
-// makes unnecessary.
-func (c *containment) repeatResets(divergentIDs []quorum.MemberID) {
-	var clusterRevision int64
-	for _, m := range c.server.members.View().Members {
-		probe := m.LastProbe()
-		revision := probe.Status.GetHeader().GetRevision()
-		if r := c.repeats[m.ID]; r != nil && !r.isFinal {
-			r.revision, r.isFinal = max(r.revision, revision), probe.RequestedAt.After(r.closedAt)
-		}
-		if m.IsUp() && !slices.Contains(divergentIDs, m.ID) {
-			clusterRevision = max(clusterRevision, revision)
-		}
-	}
-	for id, r := range c.repeats {
-		switch {
-		case clusterRevision <= r.revision:
-		case time.Since(r.closedAt) >= proxy.ResetDelay:
-			c.reset(id, "watches are being ended again, because the cluster has passed the member's revision")
-			delete(c.repeats, id)
-		case r.isFinal:
-			delete(c.repeats, id)
-		}
-	}
 }
 
 func (c *containment) reset(id quorum.MemberID, summary string) {

@@ -1,0 +1,108 @@
+package server
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/cluster/routing"
+	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/proxy"
+)
+
+// Each scenario begins when member 3, which has served clients, is avoided. It is at revision
+// 20, and the cluster at 10.
+func TestDecideContainment_Scenarios(t *testing.T) {
+	type change = func(*containmentInput)
+	type step struct {
+		change change
+		want   string
+	}
+	nothing := func(*containmentInput) {}
+	probe := func(after time.Duration, cluster, member int64) change {
+		return func(in *containmentInput) {
+			in.now = in.now.Add(after)
+			in.probes = map[quorum.MemberID]revisionProbe{1: {cluster, in.now, true}, 3: {member, in.now, true}}
+		}
+	}
+	route := func(action endpoint.Action, hasClients bool) change {
+		return func(in *containmentInput) {
+			in.Exclusions = []routing.Exclusion{{Status: routing.EndpointStatus{MemberID: 3}, Action: action}}
+			in.hasClients = map[quorum.MemberID]bool{3: hasClients}
+		}
+	}
+	const reset = "3 drained of 0: reset, pending"
+	for name, steps := range map[string][]step{
+		"never used": {
+			{func(in *containmentInput) { in.mayHaveServed = nil }, "3 drained of 0: unaffected"}, {nothing, ""},
+		},
+		"resets are disabled": {{func(in *containmentInput) { in.resetsWatches = false }, "3 drained of 0: stale"}},
+		"cluster passes late": {
+			{nothing, reset},
+			{probe(proxy.ResetDelay, 20, 20), "pending"},
+			{probe(time.Second, 21, 30), "3 reset again"},
+			{nothing, ""},
+		},
+		"cluster passes early": {{nothing, reset}, {probe(time.Millisecond, 21, 20), ""}},
+		"cluster is replaced": {
+			{nothing, reset}, {func(in *containmentInput) { in.ClusterSwitch = &routing.ClusterSwitch{} }, "stale"},
+		},
+		"clients fall back": {
+			{nothing, reset}, {route(endpoint.Keep, true), "stale, pending"}, {route(endpoint.Close, false), reset},
+		},
+		"no client falls back": {
+			{nothing, reset}, {route(endpoint.Keep, false), "pending"}, {route(endpoint.Close, false), "pending"},
+		},
+		"majority is lost": {
+			{nothing, reset},
+			{func(in *containmentInput) { in.Pin.AvoidedIDs = nil }, "3 lifted, pending"},
+			{route(endpoint.Keep, true), "stale, pending"},
+		},
+		"two members behind a load balancer": {{func(in *containmentInput) {
+			balancer := endpoint.Endpoint{Address: "balancer:2379"}
+			in.Pin.AvoidedIDs = []quorum.MemberID{2, 3}
+			in.LoadBalancers = []endpoint.Endpoint{balancer}
+			in.Actions = map[endpoint.Endpoint]endpoint.Action{balancer: endpoint.Close}
+			in.closed = map[endpoint.Endpoint][]proxy.Client{balancer: {{}}}
+		}, "2 drained of 1: reset, " + reset}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			in := containmentInput{
+				resetsWatches: true, divergent: []quorum.MemberID{3}, mayHaveServed: map[quorum.MemberID]bool{3: true},
+			}
+			in.Pin.AvoidedIDs = in.divergent
+			probe(time.Hour, 10, 20)(&in)
+			var state containmentState
+			for i, s := range steps {
+				s.change(&in)
+				next, decision := decideContainment(state, in)
+				if got := describeContainment(next, decision); got != s.want {
+					t.Fatalf("step %d: got %q, want %q", i+1, got, s.want)
+				}
+				state = next
+			}
+		})
+	}
+}
+
+func describeContainment(state containmentState, decision containmentDecision) string {
+	var parts []string
+	for _, drain := range decision.drains {
+		parts = append(parts, fmt.Sprintf("%v drained of %d: %s", drain.id, len(drain.closed), drain.caches))
+	}
+	for _, id := range decision.lifted {
+		parts = append(parts, id.String()+" lifted")
+	}
+	for _, id := range decision.resetAgain {
+		parts = append(parts, id.String()+" reset again")
+	}
+	if decision.areCachesStale {
+		parts = append(parts, "stale")
+	}
+	if len(state.repeats) > 0 {
+		parts = append(parts, "pending")
+	}
+	return strings.Join(parts, ", ")
+}
