@@ -175,7 +175,8 @@ func progressOf(resp etcdResponse) progress {
 	p := progress{identity: identity{header.GetClusterId(), quorum.MemberID(header.GetMemberId())}}
 	p.revision = header.GetRevision()
 	if s, ok := resp.(*pb.StatusResponse); ok {
-		p.commitIndex, p.appliedIndex = s.GetRaftIndex(), s.GetRaftAppliedIndex()
+		p.commitIndex = s.GetRaftIndex()
+		p.appliedIndex = s.GetRaftAppliedIndex()
 	}
 	return p
 }

@@ -263,7 +263,8 @@ func invokeOn[T etcdResponse](
 	case !conn.Alive():
 		resp.Err = ErrConnEnded
 	default:
-		resp.Body, resp.Bytes = body, proto.Size(body)
+		resp.Body = body
+		resp.Bytes = proto.Size(body)
 	}
 	m.tracker.cfg.Metrics.observeRequest(ctx, m.ID, resp.Err, resp.Bytes)
 	return resp

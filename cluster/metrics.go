@@ -172,7 +172,8 @@ func (m *Metrics) observeExclusions(configured []endpoint.Endpoint, d routing.De
 	if m == nil {
 		return
 	}
-	endpoints, exclusions := append(slices.Concat(d.Priority...), configured...), d.Exclusions
+	endpoints := append(slices.Concat(d.Priority...), configured...)
+	exclusions := d.Exclusions
 	for _, ep := range m.exportedEndpoints {
 		if !slices.Contains(endpoints, ep) {
 			m.excludedSince.DeletePartialMatch(prometheus.Labels{"etcd_endpoint": ep.String()})

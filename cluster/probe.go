@@ -163,7 +163,9 @@ func (t *Tracker) probe(ctx context.Context, p *prober, timeout time.Duration) {
 		return // the Tracker is shutting down, so a failure is not the member's
 	}
 
-	next.probedAt, next.err, next.health = time.Now(), err, health
+	next.probedAt = time.Now()
+	next.err = err
+	next.health = health
 	if err == nil {
 		next.recordStatus(resp, requestedAt)
 		p.identify(probeCtx, prev, &next)
@@ -190,7 +192,8 @@ func (s *probeState) recordStatus(resp *pb.StatusResponse, requestedAt time.Time
 		s.status = nil
 	}
 	if reported.identity != s.identity || s.conn != s.statusConn {
-		s.memberList, s.wasRestored = nil, false
+		s.memberList = nil
+		s.wasRestored = false
 		// A member that was down starts with a clean record. A stalled one that Parallax
 		// has merely redialed does not, or its watches would never have to leave.
 		if s.silent > 0 {
@@ -201,8 +204,10 @@ func (s *probeState) recordStatus(resp *pb.StatusResponse, requestedAt time.Time
 	s.wasRestored = s.wasRestored || routing.ProvesRestore(reported.revision, reported.commitIndex)
 	s.appliedPrevCommit = s.status.GetRaftIndex() > 0 && reported.appliedIndex >= s.status.GetRaftIndex()
 	s.identity, s.status, s.statusConn, s.statusRequestedAt = reported.identity, resp, s.conn, requestedAt
-	s.isLearner, s.isLeaderless = resp.GetIsLearner(), resp.GetLeader() == 0
-	s.connectErr, s.isRefused = nil, false
+	s.isLearner = resp.GetIsLearner()
+	s.isLeaderless = resp.GetLeader() == 0
+	s.connectErr = nil
+	s.isRefused = false
 }
 
 // recordError takes what it can from the health check, after Status has failed.
@@ -211,7 +216,8 @@ func (s *probeState) recordError(p *prober) {
 	case healthServing, healthNotServing, healthNoLeader:
 		s.isLearner, s.isLeaderless = false, s.health == healthNoLeader
 	case healthLearner:
-		s.isLearner, s.isLeaderless = true, false
+		s.isLearner = true
+		s.isLeaderless = false
 	}
 
 	// A rejected certificate sometimes shows up as a reset connection.

@@ -119,13 +119,18 @@ func (t *Tracker) routingStatus(p *prober) routing.EndpointStatus {
 	if state.status == nil || (state.isRefused && state.statusConn != state.conn) {
 		return s
 	}
-	s.IsLocal, s.ConnectedAt = state.statusConn.isLocal.Load(), state.statusConn.openedAt
+	s.IsLocal = state.statusConn.isLocal.Load()
+	s.ConnectedAt = state.statusConn.openedAt
 	s.IsDisconnected = state.statusConn.isLost.Load() || (!state.statusConn.Alive() && state.kind != kindLoadBalancer)
 	// One missed probe does not outdate the response.
 	s.IsCurrent = !s.IsDisconnected && !s.StatusRejected && state.misses < 2
-	s.ClusterID, s.MemberID, s.Voters = state.clusterID, state.memberID, votersWithAddresses(state.memberList)
-	s.IsInClonedCluster, s.WasRestored = state.kind == kindClone, state.wasRestored
-	s.Revision, s.CommitIndex = state.status.GetHeader().GetRevision(), state.status.GetRaftIndex()
+	s.ClusterID = state.clusterID
+	s.MemberID = state.memberID
+	s.Voters = votersWithAddresses(state.memberList)
+	s.IsInClonedCluster = state.kind == kindClone
+	s.WasRestored = state.wasRestored
+	s.Revision = state.status.GetHeader().GetRevision()
+	s.CommitIndex = state.status.GetRaftIndex()
 	return s
 }
 

@@ -100,14 +100,16 @@ func (d *dialer) dial(ctx context.Context, _ string) (net.Conn, error) {
 func (d *dialer) ClientHandshake(
 	ctx context.Context, _ string, rawConn net.Conn,
 ) (net.Conn, credentials.AuthInfo, error) {
-	creds, serverName := d.TransportCredentials, d.endpoint.Host()
+	creds := d.TransportCredentials
+	serverName := d.endpoint.Host()
 	if d.endpoint.UsesTLS() {
 		config := d.tlsConfigFor(serverName, "h2", string(d.loopToken))
 		if config == nil {
 			return nil, nil, d.fail(errNoTLSConfig)
 		}
 		// gRPC verifies the name that it is passed, and ignores config.ServerName.
-		creds, serverName = credentials.NewTLS(config), cmp.Or(config.ServerName, serverName)
+		creds = credentials.NewTLS(config)
+		serverName = cmp.Or(config.ServerName, serverName)
 	}
 	conn, info, err := creds.ClientHandshake(ctx, serverName, rawConn)
 	if err != nil {

@@ -150,7 +150,8 @@ func (l *loader) resolveCredentials() {
 
 	switch {
 	case inlinePassword != "" && l.sourceByOption["user"] > max(passwordSource, fileSource):
-		l.Password, l.PasswordFile = inlinePassword, ""
+		l.Password = inlinePassword
+		l.PasswordFile = ""
 	case passwordSource > fileSource:
 		l.PasswordFile = ""
 	case fileSource > passwordSource:

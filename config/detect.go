@@ -231,7 +231,8 @@ func readTrustedFile(path string) ([]byte, error) {
 		return nil, &fs.PathError{Op: "open", Path: path, Err: err}
 	}
 
-	stat, mode := info.Sys().(*syscall.Stat_t), info.Mode()
+	stat := info.Sys().(*syscall.Stat_t)
+	mode := info.Mode()
 	ownedByOtherUser := stat.Uid >= firstRegularID && int(stat.Uid) != os.Geteuid()
 	writableByOtherGroup := mode&0o020 != 0 && stat.Gid >= firstRegularID && int(stat.Gid) != os.Getegid()
 	worldWritable := mode&0o002 != 0

@@ -292,7 +292,8 @@ func (l *loader) readFile(path string) {
 // clients to a different etcd after a restart, and must not give them access
 // with a certificate that the operator did not configure.
 func (l *loader) applyDetectedEtcd(root string) {
-	target, advice := l.Config, "Set these flags explicitly, so that a restart cannot select a different etcd."
+	target := l.Config
+	advice := "Set these flags explicitly, so that a restart cannot select a different etcd."
 	if len(l.ListenClientURLs) > 0 {
 		target = Default() // a scratch copy
 		advice = fmt.Sprintf("The proxy ignores detected etcd settings, so it sends clients to %s until you set "+

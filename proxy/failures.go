@@ -38,9 +38,11 @@ func (p *Proxy) reportFDExhaustion(err error) bool {
 // reportConnLimit counts a new connection that exceeded a connection limit, and
 // logs it. evicted is the connection that will be closed, which may be the new one.
 func (p *Proxy) reportConnLimit(exceeded connlimit.Limit, c, evicted *conn) {
-	reason, limit := reasonConnLimit, p.MaxConnections
+	reason := reasonConnLimit
+	limit := p.MaxConnections
 	if exceeded == connlimit.LimitPerIP {
-		reason, limit = reasonPerIPLimit, p.MaxConnectionsPerIP
+		reason = reasonPerIPLimit
+		limit = p.MaxConnectionsPerIP
 	}
 	p.Metrics.countRejection(reason)
 	if evicted == c || rawconn.HasReceivedData(evicted.accepted) {

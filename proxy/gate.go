@@ -29,7 +29,8 @@ type Gate interface {
 func (c *conn) awaitGate() (mayRelay bool) {
 	defer func() {
 		if recover() != nil {
-			c.gate, mayRelay = nil, true
+			c.gate = nil
+			mayRelay = true
 			c.disableTap(tap.ReasonPanic, debug.Stack())
 			c.tap.Close()
 		}
@@ -62,7 +63,8 @@ func (p *Proxy) UntappedConns() (n int, lastAt time.Time) {
 	lastAt = p.untappedClosedAt
 	for _, c := range p.conns.All() {
 		if c.tapDisabled.Load() {
-			n, lastAt = n+1, time.Now()
+			n = n + 1
+			lastAt = time.Now()
 		}
 	}
 	return n, lastAt

@@ -77,7 +77,9 @@ func (l *admissionLog) recordRefusal(reason, address string, err error) {
 		r = Refusal{Reason: reason, FirstAt: now}
 	}
 	r.Connections++
-	r.LastAt, r.Address, r.Err = now, address, err
+	r.LastAt = now
+	r.Address = address
+	r.Err = err
 	l.refusals[series] = r
 	l.isBlocked.Store(true)
 }

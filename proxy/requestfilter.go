@@ -61,7 +61,8 @@ func (p *Proxy) newRequestFilter(l *Listener) *requestFilter {
 // recognized, but browsers cannot send one. A nil filter allows everything.
 func (f *requestFilter) allow(b []byte) bool {
 	for f != nil && !f.done && len(b) > 0 {
-		b, f.pending = append(f.pending, b...), nil
+		b = append(f.pending, b...)
+		f.pending = nil
 		end := bytes.Index(b, []byte(headerTerminator))
 		if end < 0 {
 			if len(b) > maxHTTP1HeaderBytes {

@@ -20,7 +20,8 @@ func (c *hourCounter) add(n int) {
 	minute := currentMinute()
 	b := &c.buckets[minute%int64(len(c.buckets))]
 	if b.minute != minute {
-		b.minute, b.count = minute, 0
+		b.minute = minute
+		b.count = 0
 	}
 	b.count += int64(n)
 }

@@ -68,7 +68,8 @@ func (d *Detector) pruneRateLimiters() {
 
 // onVerified records the members that have agreed on some keys, if any.
 func (d *Detector) onVerified(res compare.Result, requestedAt time.Time) {
-	view, agreeing := d.members.View(), res.AgreeingMembers()
+	view := d.members.View()
+	agreeing := res.AgreeingMembers()
 	for _, id := range agreeing {
 		if m := view.Member(id); m != nil {
 			m.MarkVerified(requestedAt)

@@ -210,7 +210,9 @@ func (p ClusterPin) hasVoter(s EndpointStatus) bool {
 // majority of the pinned voters. Such a member always lists itself, which
 // distinguishes it from a member that was removed.
 func (p ClusterPin) relationOf(s EndpointStatus) relationToPinnedCluster {
-	pinned, listed, id := sortedIDs(p.Voters), sortedIDs(s.Voters), uint64(s.MemberID)
+	pinned := sortedIDs(p.Voters)
+	listed := sortedIDs(s.Voters)
+	id := uint64(s.MemberID)
 	switch {
 	case p.ClusterID == 0 || s.ClusterID == 0:
 		return relationUnknown

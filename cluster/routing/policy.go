@@ -258,13 +258,15 @@ func (st clusterSelectionState) currentVoterIDs(responding []EndpointStatus) []u
 	// member list that most of them report. The current list wins a tie, and
 	// members that are behind the revision stored in the pin cannot bring back an
 	// older list.
-	voterIDs, mostMembers := pinned.VoterIDs, 0
+	voterIDs := pinned.VoterIDs
+	mostMembers := 0
 	witnesses = slices.DeleteFunc(witnesses, st.pin.IsForeign)
 	for _, c := range rankCandidates(witnesses) {
 		n := len(memberIDs(c.members))
 		isBetter := n > mostMembers || (n == mostMembers && slices.Equal(c.VoterIDs, pinned.VoterIDs))
 		if isBetter && c.Revision >= pinned.Revision {
-			voterIDs, mostMembers = c.VoterIDs, n
+			voterIDs = c.VoterIDs
+			mostMembers = n
 		}
 	}
 	return voterIDs
@@ -284,7 +286,8 @@ func (st clusterSelectionState) rejectRivals(in clusterSelectionInput) clusterSe
 	}
 	st.pin.Rejected = rejected
 
-	pinned, votersWithLeader := st.pin.Cluster(), memberIDs(st.pin.votersReportingLeader(in.responding))
+	pinned := st.pin.Cluster()
+	votersWithLeader := memberIDs(st.pin.votersReportingLeader(in.responding))
 	concurrentSince := map[string]time.Time{}
 	for _, c := range in.candidates(st.pin.IsForeign) {
 		// A rejected cluster is recorded again, to follow its membership changes.

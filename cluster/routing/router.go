@@ -445,7 +445,8 @@ func (r *Router) updateExclusions(now time.Time, candidates []EndpointStatus) {
 		since, isInRotation := r.inRotationSince[s.Endpoint]
 		return isInRotation && now.Sub(since) >= r.seconds(stalledGraceSeconds)
 	})
-	exclusions, penalties := map[endpoint.Endpoint]Exclusion{}, map[endpoint.Endpoint]penalty{}
+	exclusions := map[endpoint.Endpoint]Exclusion{}
+	penalties := map[endpoint.Endpoint]penalty{}
 	inRotationSince := map[endpoint.Endpoint]time.Time{}
 	for _, s := range candidates {
 		hasBetterMember := hasSteadyMember || (hasServingMember && s.FailedProbes >= probesInLongStall)
@@ -465,7 +466,9 @@ func (r *Router) updateExclusions(now time.Time, candidates []EndpointStatus) {
 			inRotationSince[s.Endpoint] = cmp.Or(r.inRotationSince[s.Endpoint], now)
 		}
 	}
-	r.exclusions, r.penalties, r.inRotationSince = exclusions, penalties, inRotationSince
+	r.exclusions = exclusions
+	r.penalties = penalties
+	r.inRotationSince = inRotationSince
 }
 
 // returnActions returns [endpoint.Return] for each endpoint whose clients should go back

@@ -37,7 +37,8 @@ func Replace(path string, content Content) error { return write(path, content, o
 func Create(path string, content Content) error { return write(path, content, os.Link) }
 
 func write(path string, content Content, publish func(from, to string) error) error {
-	dir, tempPrefix := filepath.Dir(path), "partial-"+filepath.Base(path)+".tmp-"
+	dir := filepath.Dir(path)
+	tempPrefix := "partial-" + filepath.Base(path) + ".tmp-"
 	removeAbandoned(dir, tempPrefix)
 	defer syncDir(dir) // after the temporary name has been removed
 

@@ -138,7 +138,8 @@ func (l *fileLoader) currentConfig() *tls.Config {
 func (l *fileLoader) Reload() (changed bool, err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	old, next := l.current.Load(), new(loadedState)
+	old := l.current.Load()
+	next := new(loadedState)
 
 	var contents [numFiles][]byte
 	for i, file := range [numFiles]struct{ kind, path string }{
@@ -182,7 +183,8 @@ func (l *fileLoader) Reload() (changed bool, err error) {
 		if old == nil {
 			return false, next.crlErr
 		}
-		next.revoked, next.expiry.CRL = old.revoked, old.expiry.CRL
+		next.revoked = old.revoked
+		next.expiry.CRL = old.expiry.CRL
 	}
 	parsed.revoked = next.revoked
 

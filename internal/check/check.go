@@ -220,7 +220,8 @@ func Compare(
 		return Comparison{}, err
 	}
 	defer r.pool.LimitMemory()()
-	r.client, r.stopAt = client, stopAt
+	r.client = client
+	r.stopAt = stopAt
 	r.compareMembers(ctx)
 	r.addSnapshotTransfers(ctx)
 	r.report.Summary = r.summarizeMembers()

@@ -212,7 +212,8 @@ func (r *run) readMember(
 func CheckQuota(ctx context.Context, members *cluster.Tracker, m *cluster.Member) error {
 	const defaultQuota = 2 << 30
 	last := m.LastProbe().Status
-	quota, inUse := members.Quota(ctx, m), cmp.Or(last.GetDbSizeInUse(), last.GetDbSize())
+	quota := members.Quota(ctx, m)
+	inUse := cmp.Or(last.GetDbSizeInUse(), last.GetDbSize())
 	if quota == 0 && last.GetDbSize() <= defaultQuota {
 		quota = defaultQuota
 	}

@@ -125,7 +125,9 @@ func (r *run) readFiles(ctx context.Context) (files []file, conclusions []string
 			continue
 		}
 
-		entry.SizeBytes, entry.Revision, entry.ChecksumVerified = db.Size, db.Revision, db.HasChecksum
+		entry.SizeBytes = db.Size
+		entry.Revision = db.Revision
+		entry.ChecksumVerified = db.HasChecksum
 		entry.NumKeys = int64(len(db.Records.WithPrefix(r.Prefix).Live()))
 		r.report.Scan.BytesRead += db.Size
 		f := file{database.Source{DB: db, ID: report.FileID(i), UpTo: db.Revision}, entry}
@@ -166,7 +168,8 @@ func (r *run) compareFiles(files []file) string {
 	for _, f := range files {
 		sources, revisions = append(sources, f.Source), append(revisions, f.Revision)
 	}
-	findings, hasTie := report.Findings{MaxPerKind: r.MaxListed}, false
+	findings := report.Findings{MaxPerKind: r.MaxListed}
+	hasTie := false
 	counts := database.Compare(sources, r.Prefix, func(f verify.Finding) {
 		f = f.Judge(f.Members())
 		findings.Add(f)
@@ -181,7 +184,8 @@ func (r *run) compareFiles(files []file) string {
 	}
 
 	slices.Sort(revisions)
-	r.report.Scan.KeysCompared, r.report.Scan.MaxComparedRevision = counts.Keys, revisions[len(revisions)-2]
+	r.report.Scan.KeysCompared = counts.Keys
+	r.report.Scan.MaxComparedRevision = revisions[len(revisions)-2]
 	r.report.AddFindings(&findings, r.formatKey)
 	var divergent []string
 	for _, f := range files {
@@ -288,7 +292,8 @@ func (r *run) compareWithCluster(ctx context.Context, f file) (conclusions []str
 // compareFileWithMembers lists the keys in which f differs from every member, and
 // returns the conclusion. The report already has the members' own differences.
 func (r *run) compareFileWithMembers(f file) string {
-	name, members := f.entry.Name, r.pass.sources()
+	name := f.entry.Name
+	members := r.pass.sources()
 	if len(members) == 0 {
 		f.markUnverified()
 		return name + " could not be compared with the cluster"
@@ -299,7 +304,8 @@ func (r *run) compareFileWithMembers(f file) string {
 		members[i].UpTo = min(m.Revision, f.Revision)
 		differs[m.ID] = m.Revision < f.Revision
 	}
-	findings, numListed := report.Findings{MaxPerKind: r.MaxListed}, int64(0)
+	findings := report.Findings{MaxPerKind: r.MaxListed}
+	numListed := int64(0)
 	counts := database.Compare(append(members, f.Source), r.Prefix, func(found verify.Finding) {
 		own := slices.IndexFunc(found.Groups, func(g verify.Group) bool { return slices.Contains(g.Members, f.ID) })
 		if own < 0 {

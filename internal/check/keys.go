@@ -59,7 +59,8 @@ func (r *run) compareKeys(ctx context.Context, p *pass) {
 	}.Run(ctx, scan.Result{})
 	flush()
 
-	p.keys, p.revision = result.Keys, result.Revision
+	p.keys = result.Keys
+	p.revision = result.Revision
 	r.report.Scan.BytesRead += result.Bytes
 	if n := len(result.Oversized); n > 0 {
 		p.notices = append(p.notices, report.OversizedNotice(n, r.formatKey(result.Oversized[0], 0)))

@@ -262,9 +262,11 @@ func (r *run) addMemberGap(ctx context.Context, m *report.Member) {
 	if read, ok := r.client.Breaker.LastBrokenRead(); ok && read.Member.ID == id {
 		m.Status = report.MemberUnreachable
 	}
-	code, reason := report.CodeMemberUnreachable, err.Error()
+	code := report.CodeMemberUnreachable
+	reason := err.Error()
 	if m.Status != report.MemberUnreachable {
-		code, m.Status = report.CodeMemberNotCompared, report.MemberUnverified
+		code = report.CodeMemberNotCompared
+		m.Status = report.MemberUnverified
 	}
 	if problem := r.client.MemberProblem(id); problem.Kind != "" {
 		reason = r.client.DescribeError(problem)

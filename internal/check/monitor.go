@@ -46,8 +46,10 @@ func compareMetadata(ctx context.Context, members *cluster.Tracker) *metadata {
 	})
 	startedAt := time.Now()
 	m.monitor.RunUntil(ctx, func(summary monitor.Summary) bool {
-		m.summary, m.view = summary, members.View()
-		needsSamples, listsDiffer := m.isInDoubt(verify.RuleRevision), false
+		m.summary = summary
+		m.view = members.View()
+		needsSamples := m.isInDoubt(verify.RuleRevision)
+		listsDiffer := false
 		for _, info := range monitor.Rules {
 			if info.Rule != verify.RuleRevision {
 				needsSamples = needsSamples || m.unreadVoters(info.Rule) != nil

@@ -90,7 +90,8 @@ func CompareLatest(sources []Source, prefix []byte, found func(verify.Finding)) 
 		var highest int64
 		for _, c := range cursors {
 			if c.seek(c.UpTo) {
-				known, highest = append(known, c), max(highest, c.UpTo)
+				known = append(known, c)
+				highest = max(highest, c.UpTo)
 			}
 		}
 		if f := compareRecords(key, known, highest); f != nil {
@@ -155,7 +156,8 @@ func compareRecords(key string, cursors []*cursor, revision int64) *verify.Findi
 	for _, c := range cursors {
 		i := slices.IndexFunc(records, c.record.equal)
 		if i < 0 {
-			i, records = len(records), append(records, c.record)
+			i = len(records)
+			records = append(records, c.record)
 			f.Groups = append(f.Groups, verify.Group{State: c.record.state()})
 			f.Fields |= f.Groups[i].DifferingFields(f.Groups[0].State)
 		}

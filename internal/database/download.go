@@ -95,9 +95,11 @@ func (d Download) size() int64 { return d.Member.LastProbe().Status.GetDbSize() 
 // stream passes the snapshot to read. The member enforces the deadline too, so it
 // releases the snapshot even if this process is suspended or cut off.
 func (d Download) stream(ctx context.Context, read func(io.Reader) error) error {
-	limit, expectedRate := rate.Inf, int64(slowestBytesPerSecond)
+	limit := rate.Inf
+	expectedRate := int64(slowestBytesPerSecond)
 	if d.BytesPerSecond > 0 {
-		limit, expectedRate = rate.Limit(d.BytesPerSecond), min(expectedRate, d.BytesPerSecond)
+		limit = rate.Limit(d.BytesPerSecond)
+		expectedRate = min(expectedRate, d.BytesPerSecond)
 	}
 	timeout := time.Duration(d.size()/expectedRate)*time.Second + max(d.Timeout, minTimeout)
 	streamCtx, cancel := context.WithTimeout(ctx, timeout)

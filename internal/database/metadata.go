@@ -67,7 +67,8 @@ func decodeJSON(data []byte, v any) (isValid bool) {
 func (db *DB) addSetting(name string, value []byte) (isValid bool) {
 	var number uint64
 	if len(value) == uint64Size {
-		number, isValid = binary.BigEndian.Uint64(value), true
+		number = binary.BigEndian.Uint64(value)
+		isValid = true
 	}
 	switch name {
 	case "meta/consistent_index":

@@ -105,7 +105,8 @@ func (t *tree) read(r io.Reader) error {
 	if err != nil && (!errors.Is(err, ErrTruncated) || len(start) == 0) {
 		return err
 	}
-	first, second := parseMeta(start, 0), meta{}
+	first := parseMeta(start, 0)
+	second := meta{}
 	for size := minPageSize; size < len(start) && second.pageSize == 0; size *= 2 {
 		second = parseMeta(start[size:], 1)
 	}
@@ -185,9 +186,11 @@ func (t *tree) addPage(id, span uint64, p *page) {
 // parseFreelist sets t.freeIDs. It returns nil if the page is malformed.
 func (t *tree) parseFreelist(data []byte) *page {
 	const idSize = 8
-	count, ids := uint64(byteOrder.Uint16(data[10:])), data[headerSize:]
+	count := uint64(byteOrder.Uint16(data[10:]))
+	ids := data[headerSize:]
 	if count == math.MaxUint16 {
-		count, ids = byteOrder.Uint64(ids), ids[idSize:]
+		count = byteOrder.Uint64(ids)
+		ids = ids[idSize:]
 	}
 	if byteOrder.Uint16(data[8:]) != freelistPageFlag || count > uint64(len(ids)/idSize) {
 		return nil
@@ -202,7 +205,8 @@ func (t *tree) parseFreelist(data []byte) *page {
 // parsePage returns nil unless data is a well-formed branch or leaf page. data
 // must be at least as long as a header.
 func (t *tree) parsePage(data []byte) *page {
-	flags, count := byteOrder.Uint16(data[8:]), int(byteOrder.Uint16(data[10:]))
+	flags := byteOrder.Uint16(data[8:])
+	count := int(byteOrder.Uint16(data[10:]))
 	isBranch := flags == branchPageFlag && count > 0
 	end := headerSize * (1 + count)
 	if (!isBranch && flags != leafPageFlag) || end > len(data) {
@@ -213,9 +217,13 @@ func (t *tree) parsePage(data []byte) *page {
 	for i := range count {
 		offset := headerSize * (1 + i)
 		word := func(n int) int { return int(byteOrder.Uint32(data[offset+4*n:])) }
-		start, keyLen, valueLen := offset+word(1), word(2), word(3)
+		start := offset + word(1)
+		keyLen := word(2)
+		valueLen := word(3)
 		if isBranch {
-			start, keyLen, valueLen = offset+word(0), word(1), 0
+			start = offset + word(0)
+			keyLen = word(1)
+			valueLen = 0
 		}
 		// bbolt leaves no gaps between elements.
 		if start != end || keyLen == 0 || start+keyLen+valueLen > len(data) {

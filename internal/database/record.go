@@ -179,7 +179,8 @@ func (p *Pool) maxPageBytes() int64 { return p.limit / 12 }
 // that restores the settings.
 func (p *Pool) LimitMemory() (restore func()) {
 	const gcPercent, minLimit = 50, 64 << 20
-	oldPercent, oldLimit := debug.SetGCPercent(gcPercent), debug.SetMemoryLimit(max(p.limit, minLimit))
+	oldPercent := debug.SetGCPercent(gcPercent)
+	oldLimit := debug.SetMemoryLimit(max(p.limit, minLimit))
 	return func() {
 		debug.SetGCPercent(oldPercent)
 		debug.SetMemoryLimit(oldLimit)
@@ -205,7 +206,9 @@ func (p *Pool) intern(position Position, encoded []byte) *Record {
 		return known
 	}
 
-	r.Key, r.ValueHash, r.ValueSize = string(key), hashBytes(value), len(value)
+	r.Key = string(key)
+	r.ValueHash = hashBytes(value)
+	r.ValueSize = len(value)
 	p.records[id], p.added = r, append(p.added, id)
 	p.usedBytes += bytesPerRecord + int64(len(key))
 	return r

@@ -68,7 +68,8 @@ func readWALRecord(r io.Reader) (recordType int64, data []byte, err error) {
 	if err := binary.Read(r, binary.LittleEndian, &header); err != nil {
 		return 0, nil, err
 	}
-	size, padding := header&(1<<56-1), header>>56&7
+	size := header & (1<<56 - 1)
+	padding := header >> 56 & 7
 	switch {
 	case header == 0:
 		return 0, nil, io.EOF

@@ -123,20 +123,24 @@ func FromIncident(e incident.Event, names status.Namer) Event {
 	out := Event{Time: report.Time{Time: e.Time}, Cluster: names.Cluster(e.ClusterID), Incident: e.IncidentID}
 	switch e.Type {
 	case incident.Opened:
-		out.Type, out.Summary = Opened, "the members have different data"
+		out.Type = Opened
+		out.Summary = "the members have different data"
 	case incident.Found:
 		out.setFinding(e.Finding, names)
 	case incident.Resolved:
-		out.Type, out.Verified = Resolved, names.Members(e.Scanned)
+		out.Type = Resolved
+		out.Verified = names.Members(e.Scanned)
 		out.Summary = report.JoinWords(out.Verified) + " have the same data again"
 		if e.MayShareDamage {
 			out.Summary += status.SharedDamageWarning
 		}
 	case incident.Abandoned:
-		out.Type, out.Verified = Resolved, []string{}
+		out.Type = Resolved
+		out.Verified = []string{}
 		out.Summary = "no repair was verified, because the cluster was replaced or only one member remains"
 	case incident.Verified:
-		out.Type, out.Verified = Verified, names.Members(e.Scanned)
+		out.Type = Verified
+		out.Verified = names.Members(e.Scanned)
 		out.Summary = fmt.Sprintf("a full scan found the same data on all %d members", len(e.Scanned))
 	}
 	return out
@@ -144,8 +148,11 @@ func FromIncident(e incident.Event, names status.Namer) Event {
 
 func (e *Event) setFinding(f *verify.Finding, names status.Namer) {
 	const hashBytes = 4
-	e.Type, e.Kind, e.Revision = Divergence, f.Kind, f.Revision
-	e.Divergent, e.Summary = names.Members(f.Divergent), names.Describe(f)
+	e.Type = Divergence
+	e.Kind = f.Kind
+	e.Revision = f.Revision
+	e.Divergent = names.Members(f.Divergent)
+	e.Summary = names.Describe(f)
 	if f.Kind.IsSingleKey() {
 		e.Key, e.KeyTruncated = names.Key(f.Key, f.MaxCreateRevision())
 	} else {
@@ -155,7 +162,9 @@ func (e *Event) setFinding(f *verify.Finding, names status.Namer) {
 		group := Group{Members: names.Members(g.Members), Absent: g.IsAbsent()}
 		switch {
 		case g.KV != nil:
-			group.CreateRevision, group.ModRevision, group.Version = g.KV.CreateRevision, g.KV.ModRevision, g.KV.Version
+			group.CreateRevision = g.KV.CreateRevision
+			group.ModRevision = g.KV.ModRevision
+			group.Version = g.KV.Version
 			group.ValueHash = hex.EncodeToString(g.Digest.Hash[:hashBytes])
 			if g.KV.Lease != 0 {
 				group.Lease = cluster.FormatID(uint64(g.KV.Lease))

@@ -99,7 +99,8 @@ func (l *Log) read(after int64) (lines []line, appended <-chan struct{}) {
 				Summary: report.Plural(missed, "event") + " left the log before this reader received them",
 			})})
 		}
-		lines, after = append(lines, next), next.seq
+		lines = append(lines, next)
+		after = next.seq
 	}
 	return lines, l.appended
 }

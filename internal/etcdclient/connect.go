@@ -238,7 +238,8 @@ func (c *Cluster) describeUnreachable() []string {
 	view := c.View()
 	memberURLs := map[string]bool{}
 	for _, id := range view.MemberIDs {
-		member, problem := view.Member(id), c.MemberProblem(id)
+		member := view.Member(id)
+		problem := c.MemberProblem(id)
 		if member == nil {
 			// The member has been added to the cluster but has never started.
 			descriptions = append(descriptions, MemberName(view, id)+": "+problem.Message)

@@ -85,7 +85,8 @@ type Target struct {
 // AddFlags adds --wait, and the connection flags that all commands share, to
 // fs.
 func (t *Target) AddFlags(fs *pflag.FlagSet, localSystem System) {
-	t.Flags, t.System = fs, localSystem
+	t.Flags = fs
+	t.System = localSystem
 	fs.DurationVar(&t.WaitTimeout, "wait", config.Default().CommandTimeout,
 		"how long to wait for all members to be reachable and caught up; members that are still unreachable are "+
 			"then skipped")

@@ -185,7 +185,8 @@ func (r *repair) observe(ctx context.Context) (err error) {
 		wg.Go(func() { lists[i] = currentMemberList(ctx, m) })
 	}
 	wg.Wait()
-	list, inSync := view.MemberList(), map[quorum.MemberID]bool{}
+	list := view.MemberList()
+	inSync := map[quorum.MemberID]bool{}
 	for i, m := range view.Members {
 		inSync[m.ID] = lists[i] != nil
 		// A divergent member can have a wrong list, so use the most common one.

@@ -36,7 +36,8 @@ func (r *repair) rejoin(ctx context.Context) error {
 	if err := r.observeUntil(ctx, nil); err != nil {
 		return err
 	}
-	name, occupant := r.decision.Name, r.occupant()
+	name := r.decision.Name
+	occupant := r.occupant()
 	if r.members.withID(r.decision.MemberID).isListed() || (!r.Manual && !occupant.isListed() && !local.IsStopped) {
 		return refuse("repair-resume", "the removal of %s is not complete. First run: %s",
 			name, r.commandLine("remove"))
@@ -79,7 +80,8 @@ func (r *repair) rejoin(ctx context.Context) error {
 }
 
 func (r *repair) warnBeforeRejoin(returns, joins bool) {
-	name, numVoters := r.decision.Name, len(r.members.voters())
+	name := r.decision.Name
+	numVoters := len(r.members.voters())
 	if !returns {
 		r.printf("The cluster has %d voters without %s, so it is not added again. What the repair has stopped on its "+
 			"host stays stopped.\n", numVoters, name)

@@ -43,7 +43,8 @@ func (r *repair) remove(ctx context.Context) error {
 		return err
 	}
 
-	target, name := r.occupant(), r.decision.Name
+	target := r.occupant()
+	name := r.decision.Name
 	isRunning := target.responds() || r.acceptsConnections(ctx, target)
 	needsStop := !local.IsStopped && (!r.Manual || target.isListed())
 	needsList := target.isVoter() || !r.hasFile(lostWritesPrefix)

@@ -33,7 +33,8 @@ type Findings struct {
 // Add adds a finding that has been judged, and has digests in place of values.
 func (s *Findings) Add(f verify.Finding) {
 	if s.counts == nil {
-		s.counts, s.prefixes = DifferenceCounts{}, prefixCounts{}
+		s.counts = DifferenceCounts{}
+		s.prefixes = prefixCounts{}
 		s.divergent = map[quorum.MemberID]DifferenceCounts{}
 		s.tied = map[quorum.MemberID]bool{}
 	}

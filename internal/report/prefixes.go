@@ -31,7 +31,8 @@ func prefixOf(key string) string {
 	end := 0
 	for i, n := 1, 0; i < min(len(key), maxLen) && n < maxDirectories; i++ {
 		if key[i] == '/' {
-			end, n = i+1, n+1
+			end = i + 1
+			n = n + 1
 		}
 	}
 	return key[:end]

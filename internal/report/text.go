@@ -43,7 +43,8 @@ type TextOptions struct {
 func (r *Report) WriteText(w io.Writer, opts TextOptions) error {
 	urgent, notices := r.noticeLines(opts.Color)
 	status := colorize(strings.ToUpper(string(r.Status)), string(r.Status), opts.Color)
-	members, differences := r.memberTable(opts.Color), r.DifferenceLines(opts.Verbose)
+	members := r.memberTable(opts.Color)
+	differences := r.DifferenceLines(opts.Verbose)
 	details := escapeAll(opts.LinesAfterTables)
 	var sections [][]string
 	if opts.VerdictFirst {
@@ -136,7 +137,8 @@ func wrap(label, text string, width int) string {
 	for i, word := range wordPattern.FindAllString(text, -1) {
 		if i > 0 && width > 0 && utf8.RuneCountInString(line+word) > width {
 			lines = append(lines, line)
-			line, word = strings.Repeat(" ", len(label)), strings.TrimLeft(word, " ")
+			line = strings.Repeat(" ", len(label))
+			word = strings.TrimLeft(word, " ")
 		}
 		line += word
 	}
@@ -394,9 +396,11 @@ func (r *Report) describeProblem(d Difference) string {
 // were measured after the members had applied the same raft entries, so the
 // offset is not replication lag and will not go away by itself.
 func describeRevisionOffset(offsetFromMajority int64, isExact bool) string {
-	distance, direction := offsetFromMajority, "higher"
+	distance := offsetFromMajority
+	direction := "higher"
 	if distance < 0 {
-		distance, direction = -distance, "lower"
+		distance = -distance
+		direction = "lower"
 	}
 	text := FormatCount(distance) + " " + direction + " than the majority (not replication lag)"
 	if !isExact {

@@ -164,7 +164,8 @@ func (s *server) incidentReport() *report.Report {
 }
 
 func (s *server) addClientConnections(members []report.Member) {
-	view, counts := s.members.View(), map[string]int{}
+	view := s.members.View()
+	counts := map[string]int{}
 	for ep, n := range s.proxy.NumConnsByEndpoint() {
 		if m := view.MemberAt(ep); m != nil {
 			counts[m.ID.String()] += n
@@ -178,7 +179,8 @@ func (s *server) addClientConnections(members []report.Member) {
 // addRouting sets [report.Member.Routing]. A member can have several endpoints.
 func (s *server) addRouting(members []report.Member) {
 	r := report.Report{Members: members}
-	view, decision := s.members.View(), s.members.RoutingDecision()
+	view := s.members.View()
+	decision := s.members.RoutingDecision()
 	for _, member := range view.Members {
 		leadsElsewhere := func(ep endpoint.Endpoint) bool { return view.MemberAt(ep) != member }
 		endpoints := slices.DeleteFunc(slices.Concat(decision.Priority...), leadsElsewhere)

@@ -72,7 +72,8 @@ func newCertificates(cfg *config.Config, log *slog.Logger, registerer prometheus
 
 	certs.shadow = certs.member
 	if cfg.ShadowCert != "" {
-		options.Cert, options.Key = cfg.ShadowCert, cfg.ShadowKey
+		options.Cert = cfg.ShadowCert
+		options.Key = cfg.ShadowKey
 		options.Lazy = true
 		if certs.shadow, err = tlsreload.NewClient(options); err != nil {
 			return certs, fmt.Errorf("failed to load the TLS configuration for --shadow-cert: %w", err)

@@ -126,7 +126,8 @@ func (c *containment) onDrained(id quorum.MemberID, closed []proxy.Client, cache
 	c.addToDrain(s.divergenceDetector.Incident().History().ID, closed, caches)
 
 	event := c.newEvent(divergencelog.Drained, id)
-	event.Count, event.Clients = int64(len(closed)), status.AddClients(nil, closed...)
+	event.Count = int64(len(closed))
+	event.Clients = status.AddClients(nil, closed...)
 	event.Summary = status.DescribeMove(event.Count, event.Clients) + " to drain " + event.Member
 	s.recorder.log.Append(event)
 
@@ -199,10 +200,12 @@ func (c *containment) addToDrain(incidentID string, closed []proxy.Client, cache
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if incidentID != c.incidentID || c.drain.Caches == report.CachesUnaffected {
-		c.incidentID, c.drain = incidentID, report.Drain{DrainedAt: report.Time{Time: time.Now()}, Caches: caches}
+		c.incidentID = incidentID
+		c.drain = report.Drain{DrainedAt: report.Time{Time: time.Now()}, Caches: caches}
 	}
 	if caches == report.CachesReset {
-		c.drain.Caches, c.drain.IsResetPending = caches, true
+		c.drain.Caches = caches
+		c.drain.IsResetPending = true
 	}
 	c.drain.Connections += int64(len(closed))
 	c.drain.Clients = status.AddClients(c.drain.Clients, closed...)

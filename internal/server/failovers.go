@@ -62,7 +62,8 @@ func (h *failoverHistory) observe(now time.Time, decision routing.Decision) {
 		if e.Action > f.action {
 			f.action = e.Action
 			if n := h.usage.NumConnsByEndpoint()[e.Endpoint]; n > 0 {
-				f.Action, f.Connections = e.Action.String(), int64(n)
+				f.Action = e.Action.String()
+				f.Connections = int64(n)
 			}
 		}
 	}

@@ -56,7 +56,8 @@ func (c incidentMetricsCollector) Collect(out chan<- prometheus.Metric) {
 		// Escape the member's name, because it comes from etcd and ends up in the
 		// text of alerts. Escaping also makes it valid UTF-8, which a label value
 		// must be.
-		name, counts := escape.Text(m.DisplayName()), m.DifferenceCounts
+		name := escape.Text(m.DisplayName())
+		counts := m.DifferenceCounts
 		gauge(memberDivergentDesc, oneIf(m.Status == report.MemberDivergent), m.ID, name)
 		gauge(revisionOffsetDesc, m.RevisionOffset, m.ID, name)
 		for _, kind := range []verify.Kind{verify.MissingKey, verify.ExtraKey, verify.ChangedKey} {

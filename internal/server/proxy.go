@@ -48,7 +48,8 @@ func (s *server) initProxy(ctx context.Context) error {
 	}
 	s.failovers = &failoverHistory{usage: s.proxy, memberName: s.names.Member}
 	if s.cfg.Shadow {
-		sampler, guarantees := s.divergenceDetector.Sampler(), s.divergenceDetector.GuaranteeChecker()
+		sampler := s.divergenceDetector.Sampler()
+		guarantees := s.divergenceDetector.GuaranteeChecker()
 		s.proxy.NewInspectors = func(ep endpoint.Endpoint) tap.Inspectors {
 			return tap.Inspectors{sampler.NewInspector(), guarantees.NewInspector(ep)}
 		}

@@ -81,7 +81,8 @@ func (s *server) newRecorder() *recorder {
 // run until stop is called, even if ctx is canceled earlier.
 func (r *recorder) start(ctx context.Context) {
 	ctx, r.cancel = context.WithCancel(context.WithoutCancel(ctx))
-	s, detector := r.server, r.server.divergenceDetector
+	s := r.server
+	detector := r.server.divergenceDetector
 	if path := filepath.Join(s.cfg.DataDir, "incident.json"); s.cfg.DataDir != "" {
 		r.restoreIncident(path)
 		r.tasks.Go(func() { detector.Guard().RunWithRecover(func() { r.saveIncident(ctx, path) }) })
@@ -123,7 +124,8 @@ func (r *recorder) reopenFile() {
 }
 
 func (r *recorder) onOutputResult(err error) {
-	log, path := r.server.log, cmp.Or(r.server.cfg.DivergenceLog, "stdout")
+	log := r.server.log
+	path := cmp.Or(r.server.cfg.DivergenceLog, "stdout")
 	switch wasFailing := r.isOutputFailing.Swap(err != nil); {
 	case err != nil && !wasFailing:
 		log.Error("failed to write the divergence log; buffering events and retrying", "path", path, "error", err,
@@ -293,9 +295,11 @@ func checkTLSFlags(cfg *config.Config) []string {
 	if !slices.ContainsFunc(cfg.Endpoints, endpoint.Endpoint.UsesTLS) {
 		return nil
 	}
-	cert, key := cfg.Cert, cfg.Key
+	cert := cfg.Cert
+	key := cfg.Key
 	if cfg.ShadowCert != "" {
-		cert, key = cfg.ShadowCert, cfg.ShadowKey
+		cert = cfg.ShadowCert
+		key = cfg.ShadowKey
 	}
 
 	var flags []string

@@ -167,10 +167,12 @@ func (s *server) restorePin(ctx context.Context, wg *sync.WaitGroup) {
 		}
 		// Routing needs the revision only within a factor of two.
 		stale := pin
-		stale.LatestRevision, stale.LatestCommitIndex = last.LatestRevision, last.LatestCommitIndex
+		stale.LatestRevision = last.LatestRevision
+		stale.LatestCommitIndex = last.LatestCommitIndex
 		if time.Since(changedAt) >= time.Minute || pin.LatestRevision >= 2*last.LatestRevision ||
 			!reflect.DeepEqual(stale, last) {
-			last, changedAt = pin, time.Now()
+			last = pin
+			changedAt = time.Now()
 		}
 		return last
 	}

@@ -72,9 +72,11 @@ func (l *Limiter[C]) Add(c C, ip netip.Addr) (evicted C, exceeded Limit) {
 	var oldest *list.Element
 	switch sameIP := l.byIP[ip]; {
 	case l.MaxConnsPerIP > 0 && ip.IsValid() && sameIP != nil && sameIP.numConns >= l.MaxConnsPerIP:
-		exceeded, oldest = LimitPerIP, sameIP.evictable.Front()
+		exceeded = LimitPerIP
+		oldest = sameIP.evictable.Front()
 	case l.MaxConns > 0 && len(l.conns) >= l.MaxConns:
-		exceeded, oldest = LimitTotal, l.evictable.Front()
+		exceeded = LimitTotal
+		oldest = l.evictable.Front()
 	}
 	if exceeded != LimitNone {
 		if oldest == nil {

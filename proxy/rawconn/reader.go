@@ -65,7 +65,8 @@ func (r *socketReader) fill(start, end int) error {
 		r.ReleaseBuffer()
 		return r.err
 	}
-	r.fillStart, r.fillEnd = start, end
+	r.fillStart = start
+	r.fillEnd = end
 	if r.raw == nil {
 		return r.fillWithoutFD()
 	}

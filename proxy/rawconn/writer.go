@@ -33,7 +33,8 @@ func (w *socketWriter) write(b []byte) (int, error) {
 	if w.raw == nil {
 		return w.conn.Write(b)
 	}
-	w.unwritten, w.err = b, nil
+	w.unwritten = b
+	w.err = nil
 	// raw.Write fails only if the deadline expires or the connection is closed.
 	err := w.raw.Write(w.writeFunc)
 	if err == nil {

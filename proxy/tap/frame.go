@@ -96,7 +96,8 @@ func (t *Tap) readFlaglessDataFrames(dir Direction, p *frameParser, b []byte) (n
 			break
 		}
 		if id != streamID {
-			s, streamID = t.streams[id], id
+			s = t.streams[id]
+			streamID = id
 		}
 		if s != nil {
 			s.onData(dir, b[n+frameHeaderLen:n+size])
@@ -115,7 +116,9 @@ func (t *Tap) readFrameHeader(dir Direction, p *frameParser, b []byte) ([]byte, 
 		return b, ""
 	}
 
-	p.headerLen, p.bodyStartLen, p.paddingRemaining = 0, 0, 0
+	p.headerLen = 0
+	p.bodyStartLen = 0
+	p.paddingRemaining = 0
 	p.bodyRemaining = int(p.header[0])<<16 | int(p.header[1])<<8 | int(p.header[2])
 	p.frameType = http2.FrameType(p.header[3])
 	p.flags = http2.Flags(p.header[4])
@@ -144,7 +147,8 @@ func (p *frameParser) startFrame() FailureReason {
 		return ReasonProtocol // the frame interrupts a header block
 	}
 
-	p.prefixRemaining, p.padLengthPending = 0, false
+	p.prefixRemaining = 0
+	p.padLengthPending = false
 	if reason := p.startFrameOfType(); reason != "" {
 		return reason
 	}
@@ -166,7 +170,8 @@ func (p *frameParser) startFrameOfType() FailureReason {
 			return ReasonProtocol
 		}
 		if p.flags.Has(http2.FlagDataPadded) { // the same bit as FlagHeadersPadded
-			p.prefixRemaining, p.padLengthPending = 1, true
+			p.prefixRemaining = 1
+			p.padLengthPending = true
 		}
 		if p.frameType == http2.FrameHeaders {
 			if p.flags.Has(http2.FlagHeadersPriority) {

@@ -58,7 +58,8 @@ func (t *Tap) startCall(id uint32, method string, hasSimpleToken bool) FailureRe
 	}
 
 	s := t.newStream()
-	s.renewsLeases, s.isWatch = method == leaseKeepAliveMethod, method == watchMethod
+	s.renewsLeases = method == leaseKeepAliveMethod
+	s.isWatch = method == watchMethod
 	s.hasSimpleToken = hasSimpleToken
 	t.streams[id] = s
 	if t.cfg.OnCallStart != nil {

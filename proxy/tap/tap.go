@@ -203,7 +203,8 @@ func (t *Tap) findStreams(match func(*stream) bool) (ids []uint32) {
 func (t *Tap) CanEndWatch(id uint32) (canEnd, isOpen bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	s, p := t.streams[id], &t.parsers[ServerToClient]
+	s := t.streams[id]
+	p := &t.parsers[ServerToClient]
 	if s == nil || !s.isWatch {
 		return false, false
 	}

@@ -90,7 +90,8 @@ func (c *Checker) readBatch(ctx context.Context, m *cluster.Member,
 		if raw.ConnLost {
 			c.Breaker.trip(m, keys[0])
 		}
-		resp.Conn, body = raw.Conn, raw.Body
+		resp.Conn = raw.Conn
+		body = raw.Body
 		if status == OK && !isValidBatchResponse(body, keys) {
 			return InvalidResponse
 		}

@@ -127,7 +127,8 @@ func (b *Breaker) hasSpareVoter() bool {
 	}
 
 	if view.ClusterID != b.clusterID {
-		b.clusterID, b.maxVoters = view.ClusterID, 0
+		b.clusterID = view.ClusterID
+		b.maxVoters = 0
 	}
 	// An unconfirmed list is not remembered, because it may be one member's damage.
 	b.maxVoters = max(b.maxVoters, len(view.VoterIDs))

@@ -19,7 +19,8 @@ var recentSeed = maphash.MakeSeed()
 // swap stores the record of r.Key at r.Revision, which is nil if the key does
 // not exist, and reports whether a different one was stored before.
 func (recent *recentRecords) swap(r Range, kv *KV) (differs bool) {
-	request, record := hashWith(r.Key, [4]int64{r.Revision}), uint64(0)
+	request := hashWith(r.Key, [4]int64{r.Revision})
+	record := uint64(0)
 	if kv != nil {
 		record = hashWith(kv.Value, [4]int64{kv.CreateRevision, kv.ModRevision, kv.Version, kv.Lease})
 	}
@@ -27,7 +28,8 @@ func (recent *recentRecords) swap(r Range, kv *KV) (differs bool) {
 	defer recent.mu.Unlock()
 	slot := &recent.slots[request%uint64(len(recent.slots))]
 	differs = slot.request == request && slot.record != record
-	slot.request, slot.record = request, record
+	slot.request = request
+	slot.record = record
 	return differs
 }
 

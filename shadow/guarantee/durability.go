@@ -126,7 +126,8 @@ func confirmCommittedWriteLoss(
 ) (revision int64, isLost bool) {
 	numConfirmed := 0
 	for _, id := range voters {
-		a, b := first[id], second[id]
+		a := first[id]
+		b := second[id]
 		if a.contradictsCheckpoint && b.contradictsCheckpoint && a.conn == b.conn {
 			numConfirmed++
 			revision = max(revision, b.memberRevision)

@@ -104,7 +104,8 @@ func (d *durabilityChecker) run(ctx context.Context) error {
 // below it instead, poll verifies whether the cluster has lost writes.
 func (d *durabilityChecker) poll(ctx context.Context) {
 	members := d.checker.cfg.Members
-	view, pinned := members.View(), members.RoutingDecision().Pin
+	view := members.View()
+	pinned := members.RoutingDecision().Pin
 	isPinnedVoter := func(id quorum.MemberID) bool { return slices.Contains(pinned.Cluster().VoterIDs, uint64(id)) }
 	if view.ClusterID != pinned.ClusterID || !isMajorityOf(view.VoterIDs, isPinnedVoter) {
 		// Skip this poll, because the voters are unknown, or because Parallax has
@@ -124,7 +125,8 @@ func (d *durabilityChecker) poll(ctx context.Context) {
 		return
 	}
 	if index >= checkpoint.QuorumIndex {
-		checkpoint.QuorumRevision, checkpoint.QuorumIndex = max(checkpoint.QuorumRevision, revision), index
+		checkpoint.QuorumRevision = max(checkpoint.QuorumRevision, revision)
+		checkpoint.QuorumIndex = index
 		d.setCheckpoint(checkpoint)
 	}
 	// A member that was restored at the very revision of the checkpoint has lost nothing.
@@ -136,7 +138,8 @@ func (d *durabilityChecker) poll(ctx context.Context) {
 	case revision < checkpoint.QuorumRevision:
 		d.verifyProgress(ctx, view, ReasonRevisionRollback)
 	case isMajorityOf(view.VoterIDs, resumesIntact):
-		checkpoint.QuorumIndex, d.checkpointResetAt = 0, time.Now()
+		checkpoint.QuorumIndex = 0
+		d.checkpointResetAt = time.Now()
 		d.setCheckpoint(checkpoint)
 	case index < checkpoint.QuorumIndex:
 		d.verifyProgress(ctx, view, ReasonLogRollback)
@@ -306,7 +309,9 @@ func (d *durabilityChecker) verifyCheckpointOnVoters(
 // verified, and then replaces it. The new key was read before the old one. In the
 // opposite order, a rollback between the two would go unnoticed.
 func (d *durabilityChecker) renewRecord(ctx context.Context, view *cluster.View) {
-	checkpoint, candidate, conns := *d.checkpoint.Load(), d.candidate.Load(), view.Conns()
+	checkpoint := *d.checkpoint.Load()
+	candidate := d.candidate.Load()
+	conns := view.Conns()
 	if candidate != nil && candidate.requestedAt.Before(d.checkpointResetAt) {
 		d.candidate.Store(nil)
 		return
@@ -329,7 +334,8 @@ func (d *durabilityChecker) renewRecord(ctx context.Context, view *cluster.View)
 			return
 		}
 	}
-	d.conns, d.inconclusiveAttempts = conns, 0
+	d.conns = conns
+	d.inconclusiveAttempts = 0
 	if isNewer {
 		isLater := func(conn *cluster.Conn) bool { return conn != nil && conn.OpenedAt().After(candidate.requestedAt) }
 		if slices.ContainsFunc(conns, isLater) {

@@ -55,7 +55,8 @@ func (conn *clientConn) startKVCall(kind kvCallKind) CallInspector {
 	}
 	conn.numKVCalls++
 	call := c.readRule.freeCalls.Get().(*kvCall)
-	call.clientConn, call.kind = conn, kind
+	call.clientConn = conn
+	call.kind = kind
 	call.liveRevisionWatermarks = *c.readRule.liveRevisionWatermarks.Load()
 	if kind != kvWrite {
 		for _, mark := range call.liveRevisionWatermarks {
@@ -105,7 +106,8 @@ func (call *kvCall) ResponseData(data []byte, _ int, isLast bool) (keepInspectin
 		if !hasHeader {
 			// Only the last message of a RangeStream has a header, so skip the rest of
 			// this message and wait for the next one.
-			call.bufferedResponseBytes, call.isSkippingResponseMessage = 0, !isLast
+			call.bufferedResponseBytes = 0
+			call.isSkippingResponseMessage = !isLast
 			return true
 		}
 	}

@@ -34,7 +34,8 @@ func judgeRead(
 	floor := revision
 	for i, watermark := range memberRevisionsAtStart {
 		if watermark > floor {
-			aheadMemberIndex, floor = i, watermark
+			aheadMemberIndex = i
+			floor = watermark
 		}
 	}
 	return aheadMemberIndex, ""

@@ -116,7 +116,9 @@ func (s *rangeRequestScanner) scan(data []byte) (isValid bool) {
 			if !isRangeRequestTag(b) {
 				return false
 			}
-			s.fieldNumber, s.varint, s.varintShift = b>>3, 0, 0
+			s.fieldNumber = b >> 3
+			s.varint = 0
+			s.varintShift = 0
 			continue
 		}
 
@@ -150,7 +152,8 @@ func (s *rangeRequestScanner) isAtFieldBoundary() bool {
 // isRangeRequestTag reports whether b is the complete tag of a field of
 // RangeRequest, with the wire type of that field.
 func isRangeRequestTag(b byte) bool {
-	field, wireType := b>>3, protowire.Type(b&7)
+	field := b >> 3
+	wireType := protowire.Type(b & 7)
 	if field == 0 || field > lastRangeRequestField {
 		return false
 	}

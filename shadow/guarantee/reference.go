@@ -73,7 +73,8 @@ func (r *watchCompletenessRule) runReferenceWatch(ctx context.Context) error {
 		startedAt := time.Now()
 		err := r.watchReferenceMember(ctx, source)
 		if ctx.Err() != nil || errors.Is(err, errReferencePaused) {
-			backoff, delay = 0, minReferenceBackoff
+			backoff = 0
+			delay = minReferenceBackoff
 			continue
 		}
 		isDenied := errors.Is(err, cluster.ErrWatchDenied)
@@ -85,7 +86,8 @@ func (r *watchCompletenessRule) runReferenceWatch(ctx context.Context) error {
 				"hint", "set --user if etcd requires authentication, and grant that user's role read permission on "+
 					`all keys: etcdctl role grant-permission ROLE read "" --prefix`)
 		}
-		failedID, wasDenied = source.ID, isDenied
+		failedID = source.ID
+		wasDenied = isDenied
 
 		backoff = nextReferenceBackoff(backoff, time.Since(startedAt), isDenied)
 		delay = backoff
@@ -244,7 +246,8 @@ func (d *watchStallDetector) isStalled(position int64, sample clusterStatusSampl
 	if position < d.targetRevision {
 		return now.Sub(d.targetRevisionSetAt) > referenceStallTimeout
 	}
-	d.targetRevision, d.targetRevisionSetAt = 0, now
+	d.targetRevision = 0
+	d.targetRevisionSetAt = now
 	for _, m := range sample.members {
 		if sample.hasMajority(func(other memberStatusSample) bool { return other.revision >= m.revision }) {
 			d.targetRevision = max(d.targetRevision, m.revision)

@@ -91,7 +91,8 @@ func (b *responseEventBuffer) add(event watchEvent) {
 
 // reset empties the buffer, and releases its memory unless that is small.
 func (b *responseEventBuffer) reset() {
-	b.events, b.hasOverflowed = b.events[:0], false
+	b.events = b.events[:0]
+	b.hasOverflowed = false
 	if cap(b.events) > maxIdleEvents {
 		b.budget.release(cap(b.events) * watchEventSize)
 		b.events = nil

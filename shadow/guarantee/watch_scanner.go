@@ -138,7 +138,8 @@ type watchResponseScanner struct {
 // if the message is malformed, after which the scanner must not be used.
 func (s *watchResponseScanner) scan(data []byte, messageSize int, isLast bool) (isValid bool) {
 	if s.offsetInResponse == 0 {
-		s.response, s.varintFieldValues = watchResponse{}, [varintCount]uint64{}
+		s.response = watchResponse{}
+		s.varintFieldValues = [varintCount]uint64{}
 		s.submessageEndsInResponse[inResponse] = messageSize
 		if data, isValid = s.consumeLeadingHeader(data); !isValid {
 			return false
@@ -164,10 +165,15 @@ func (s *watchResponseScanner) scan(data []byte, messageSize int, isLast bool) (
 		return true
 	}
 
-	r, v := &s.response, &s.varintFieldValues
-	r.clusterID, r.memberID, r.headerRevision = v[clusterIDVarint], v[memberIDVarint], int64(v[revisionVarint])
+	r := &s.response
+	v := &s.varintFieldValues
+	r.clusterID = v[clusterIDVarint]
+	r.memberID = v[memberIDVarint]
+	r.headerRevision = int64(v[revisionVarint])
 	r.watchID = int64(v[watchIDVarint])
-	r.isCreated, r.isCanceled, r.isFragment = v[createdVarint] != 0, v[canceledVarint] != 0, v[fragmentVarint] != 0
+	r.isCreated = v[createdVarint] != 0
+	r.isCanceled = v[canceledVarint] != 0
+	r.isFragment = v[fragmentVarint] != 0
 	isComplete := s.offsetInResponse == messageSize && s.partialTagAndVarintLen == 0
 	s.offsetInResponse = 0
 	return isComplete
@@ -190,7 +196,8 @@ func (s *watchResponseScanner) consumeLeadingHeader(data []byte) (rest []byte, i
 
 	header, rest := data[:size], data[size:]
 	if bytes.Equal(header, s.cachedHeader) {
-		s.varintFieldValues, s.offsetInResponse = s.cachedHeaderValues, size
+		s.varintFieldValues = s.cachedHeaderValues
+		s.offsetInResponse = size
 		return rest, true
 	}
 	if !s.consumeFields(header) || s.offsetInResponse != size {
@@ -206,9 +213,12 @@ func (s *watchResponseScanner) consumeFields(data []byte) (isValid bool) {
 	for len(data) > 0 {
 		// Nearly every field has a one-byte tag and is a varint or length-delimited.
 		// Handling those here avoids a call for each of them.
-		tag, value, n := uint64(data[0]), uint64(0), 0
+		tag := uint64(data[0])
+		value := uint64(0)
+		n := 0
 		if len(data) > 1 && tag >= 1<<3 && tag&unusualTagBits == 0 {
-			value, n = uint64(data[1]), 1
+			value = uint64(data[1])
+			n = 1
 			if value >= 0x80 {
 				value, n = protowire.ConsumeVarint(data[1:])
 			}
@@ -282,7 +292,8 @@ func (s *watchResponseScanner) beginField(tag uint64, size int, data []byte) []b
 		s.currentMessage = inHeader
 	case s.currentMessage == inResponse && tag == responseEventTag:
 		s.currentMessage = inEvent
-		s.eventKeyPrefix, s.eventKeySize = s.eventKeyPrefix[:0], 0
+		s.eventKeyPrefix = s.eventKeyPrefix[:0]
+		s.eventKeySize = 0
 		s.varintFieldValues[eventTypeVarint], s.varintFieldValues[modRevisionVarint] = 0, 0
 	case s.currentMessage == inEvent && tag == eventKeyValueTag:
 		s.currentMessage = inKeyValue
@@ -290,7 +301,8 @@ func (s *watchResponseScanner) beginField(tag uint64, size int, data []byte) []b
 		s.fieldBytesLeft = size
 		s.isInEventKey = s.currentMessage == inKeyValue && tag == keyValueKeyTag
 		if s.isInEventKey {
-			s.eventKeyPrefix, s.eventKeySize = s.eventKeyPrefix[:0], size
+			s.eventKeyPrefix = s.eventKeyPrefix[:0]
+			s.eventKeySize = size
 		}
 		return s.consumeFieldPayload(data)
 	}
@@ -336,7 +348,8 @@ func (s *watchResponseScanner) addEvent() {
 	}
 	r := &s.response
 	if r.eventCount > 0 && revision < r.lastEventRevision && r.revisionBeforeDecrease == 0 {
-		r.revisionBeforeDecrease, r.revisionAfterDecrease = r.lastEventRevision, revision
+		r.revisionBeforeDecrease = r.lastEventRevision
+		r.revisionAfterDecrease = revision
 	}
 	if r.eventCount == 0 || revision < r.lowestEventRevision {
 		r.lowestEventRevision = revision

@@ -263,7 +263,8 @@ func (s *watchStream) ResponseData(data []byte, messageSize int, isLast bool) (k
 	if !s.isWellFormedResponse(r) {
 		return s.stopChecking(SkipUnsupported)
 	}
-	s.isInFragmentedResponse, s.fragmentedWatchID = r.isFragment, r.watchID
+	s.isInFragmentedResponse = r.isFragment
+	s.fragmentedWatchID = r.watchID
 
 	switch {
 	case r.isCreated:

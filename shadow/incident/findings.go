@@ -110,9 +110,11 @@ func (t *Tracker) store(s subject, f *verify.Finding) {
 	// A gap that changes means that another write was applied differently. It can
 	// change with every write, and the scan must still come to rest.
 	if e.hasEnded || (f.RevisionGap != e.scannedGap && time.Since(t.changedAt) >= gapRescanInterval) {
-		t.changedAt, e.scannedGap = e.confirmedAt, f.RevisionGap
+		t.changedAt = e.confirmedAt
+		e.scannedGap = f.RevisionGap
 	}
-	e.finding, e.hasEnded = f, false
+	e.finding = f
+	e.hasEnded = false
 
 	isSame := func(j judgment) bool { return j.kind == f.Kind && slices.Equal(j.divergent, f.Divergent) }
 	if !slices.ContainsFunc(e.reported, isSame) {
@@ -173,7 +175,8 @@ func (t *Tracker) RecordResult(res compare.Result, requestedAt time.Time) {
 
 // end ends a finding. Others may have ended with it, which a scan will show.
 func (t *Tracker) end(e *entry) {
-	e.hasEnded, t.changedAt = true, time.Now()
+	e.hasEnded = true
+	t.changedAt = time.Now()
 }
 
 // activeEntries yields the entries whose findings have not ended.

@@ -127,7 +127,8 @@ func (t *Tracker) Snapshot() Snapshot {
 		return Snapshot{}
 	}
 	s := Snapshot{State: t.open.State}
-	s.ClusterID, s.Suspects = t.cluster.ID, t.suspects()
+	s.ClusterID = t.cluster.ID
+	s.Suspects = t.suspects()
 	s.Divergent, s.Avoided = t.withoutRemoved(s.Divergent), t.withoutRemoved(s.Avoided)
 	for e := range t.activeEntries() {
 		s.Findings = append(s.Findings, e.finding)

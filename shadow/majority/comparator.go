@@ -34,7 +34,8 @@ func (l *comparator) pairOf(a, b quorum.MemberID) *comparison {
 	members := [2]quorum.MemberID{min(a, b), max(a, b)}
 	i := slices.IndexFunc(l.pairs, func(p comparison) bool { return p.members == members })
 	if i < 0 {
-		i, l.pairs = len(l.pairs), append(l.pairs, comparison{members: members})
+		i = len(l.pairs)
+		l.pairs = append(l.pairs, comparison{members: members})
 	}
 	return &l.pairs[i]
 }
@@ -73,7 +74,8 @@ func (l *comparator) record(id quorum.MemberID, digest uint64, now time.Time) (i
 		}
 		p := l.pairOf(id, peer)
 		isKnown := revision > max(theirs.watched.after, theirs.watched.last-numDigests)
-		p.equal.last, p.differs = revision, isKnown && theirs.digests[slot] != digest
+		p.equal.last = revision
+		p.differs = isKnown && theirs.digests[slot] != digest
 		switch {
 		case !isKnown:
 			p.equal.after = max(p.equal.after, revision)
@@ -88,7 +90,8 @@ func (l *comparator) record(id quorum.MemberID, digest uint64, now time.Time) (i
 // dispute records that two members differ, and reports whether that is new.
 func (l *comparator) dispute(a, b quorum.MemberID, now time.Time) (isNew bool) {
 	p := l.pairOf(a, b)
-	isNew, p.disputedAt = !p.isDisputed(now), now
+	isNew = !p.isDisputed(now)
+	p.disputedAt = now
 	return isNew
 }
 

@@ -217,7 +217,8 @@ func (r *responses) add(header *pb.ResponseHeader, isWrite bool) {
 	}
 	r.count++
 	r.span, r.hasWrite = s, r.hasWrite || isWrite
-	r.clusterID, r.memberID = header.GetClusterId(), quorum.MemberID(header.GetMemberId())
+	r.clusterID = header.GetClusterId()
+	r.memberID = quorum.MemberID(header.GetMemberId())
 }
 
 // firstField returns as much of field 1 as the start of a message contains, or nil if the

@@ -102,7 +102,8 @@ func (w *Watcher) update(change func(next *snapshot)) {
 	defer w.mu.Unlock()
 	next := *w.latest.Load()
 	change(&next)
-	next.pairs, next.replaced = slices.Clone(w.comparator.pairs), make(chan struct{})
+	next.pairs = slices.Clone(w.comparator.pairs)
+	next.replaced = make(chan struct{})
 	close(w.latest.Swap(&next).replaced)
 }
 
@@ -128,7 +129,8 @@ func (w *Watcher) Status() Status {
 		Protected: w.protected.Load(), Unprotected: w.unprotected.Load(), Withheld: w.withheld.Load(),
 		UnprotectedWriteAt: *w.unprotectedWriteAt.Load(),
 	}
-	s, view := w.latest.Load(), w.cfg.Members.View()
+	s := w.latest.Load()
+	view := w.cfg.Members.View()
 	for _, id := range slices.Sorted(maps.Keys(s.byID)) {
 		if s.byID[id].isDenied.Load() {
 			status.DeniedIDs = append(status.DeniedIDs, id)

@@ -53,7 +53,8 @@ func (w *Watcher) Run(ctx context.Context) error {
 				})
 			}
 		}
-		unprotected, withheld := w.unprotected.Load(), w.withheld.Load()
+		unprotected := w.unprotected.Load()
+		withheld := w.withheld.Load()
 		if unprotected+withheld > lastLogged && logLimiter.Allow() {
 			lastLogged = unprotected + withheld
 			w.cfg.Logger.Warn("some responses got no majority", "total_unprotected", unprotected,
@@ -78,7 +79,9 @@ func (w *Watcher) tick(view *cluster.View) {
 			for _, id := range view.VoterIDs {
 				byID[id] = cmp.Or(next.byID[id], new(voter))
 			}
-			next.clusterID, next.voters, next.byID = view.ClusterID, view.VoterIDs, byID
+			next.clusterID = view.ClusterID
+			next.voters = view.VoterIDs
+			next.byID = byID
 		}
 		for id, v := range next.byID {
 			if v.catchUpTo > 0 && !next.decide(id, span{last: v.catchUpTo}, now).mustWait() {
@@ -172,7 +175,8 @@ func splitByRevision(events []*mvccpb.Event, last int64) (revisions [][]*mvccpb.
 		if n == 0 {
 			return nil, false
 		}
-		revisions, events = append(revisions, events[:n]), events[n:]
+		revisions = append(revisions, events[:n])
+		events = events[n:]
 	}
 	return revisions, true
 }

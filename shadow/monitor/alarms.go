@@ -42,7 +42,8 @@ func (a Alarms) add(statusErrors []string) {
 // ignores unreachable members, whose last response may be out of date, and returns nil
 // if no member is reachable.
 func ReportedAlarms(view *cluster.View) Alarms {
-	alarms, isKnown := Alarms{}, false
+	alarms := Alarms{}
+	isKnown := false
 	for _, member := range view.Members {
 		if probe := member.LastProbe(); probe.Reachable {
 			alarms.add(probe.Status.GetErrors())
@@ -57,7 +58,8 @@ func ReportedAlarms(view *cluster.View) Alarms {
 
 // updateAlarms logs the alarms that were raised or cleared since the previous poll.
 func (m *Monitor) updateAlarms(view *cluster.View) {
-	previous, current := m.Alarms(), ReportedAlarms(view)
+	previous := m.Alarms()
+	current := ReportedAlarms(view)
 	if current == nil {
 		return
 	}

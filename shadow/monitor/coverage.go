@@ -64,7 +64,8 @@ func (m *Monitor) recordOutcome(rule verify.Rule, member *cluster.Member, err er
 	switch {
 	case err == nil:
 	case rejection != "":
-		c.SkipReason, c.Unsupported = rejection, status.Code(err) == codes.Unimplemented
+		c.SkipReason = rejection
+		c.Unsupported = status.Code(err) == codes.Unimplemented
 	case rule == verify.RuleRevision:
 		c.SkipReason = errUnreachable.Error() // cluster.Tracker logs the details
 	case rule == verify.RuleLease && status.Code(err) == codes.DeadlineExceeded:

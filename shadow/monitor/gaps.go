@@ -19,7 +19,8 @@ func mergeGaps(gaps map[pair]verify.Finding, exact []verify.Group, voterIDs []qu
 		return cmp.Compare(a.RevisionGap, b.RevisionGap)
 	})
 	if len(exact) > 1 {
-		f.Groups, f.RevisionGap = exact, exact[0].Revision-exact[len(exact)-1].Revision
+		f.Groups = exact
+		f.RevisionGap = exact[0].Revision - exact[len(exact)-1].Revision
 	}
 	if verify.Attribute(f, voterIDs) == nil {
 		if findings := newOffsets(gaps, exact).attribute(voterIDs); findings != nil {
@@ -44,7 +45,8 @@ func newOffsets(gaps map[pair]verify.Finding, exact []verify.Group) offsets {
 		o[a][b] = offset
 	}
 	for _, gap := range gaps {
-		ahead, behind := gap.Groups[0].Members[0], gap.Groups[1].Members[0]
+		ahead := gap.Groups[0].Members[0]
+		behind := gap.Groups[1].Members[0]
 		set(ahead, behind, gap.RevisionGap)
 		set(behind, ahead, -gap.RevisionGap)
 	}

@@ -79,7 +79,9 @@ func (l *ledger) add(s StatusSample, now time.Time) bool {
 	if _, high := l.revisionAt(b.commit); b.revision > high {
 		return false // more revisions than entries: the member received a snapshot
 	}
-	l.latest, l.updatedAt, l.isTrusted = s, now, b.isTrusted
+	l.latest = s
+	l.updatedAt = now
+	l.isTrusted = b.isTrusted
 	if len(l.bounds) == maxBounds {
 		l.bounds = l.bounds[1:]
 	}
@@ -90,7 +92,8 @@ func (l *ledger) add(s StatusSample, now time.Time) bool {
 // trust records that the member has just served a linearizable read. That says
 // nothing about the Status requests in flight, which now count as overlapping.
 func (l *ledger) trust(now time.Time) {
-	l.isTrusted, l.updatedAt = true, now
+	l.isTrusted = true
+	l.updatedAt = now
 }
 
 // awaitsTrustedBound reports whether a revision that is too high would still go
@@ -131,7 +134,8 @@ func findGap(ahead, behind *ledger) (verify.Finding, bool) {
 	if b.applied == 0 || low <= b.revision {
 		return verify.Finding{}, false
 	}
-	aheadID, behindID := ahead.latest.MemberID, behind.latest.MemberID
+	aheadID := ahead.latest.MemberID
+	behindID := behind.latest.MemberID
 	return newGap([]quorum.MemberID{aheadID}, []quorum.MemberID{behindID}, low-b.revision), true
 }
 
@@ -164,7 +168,8 @@ func groupByRevision(ledgers []*ledger, since time.Time) (best []verify.Group, n
 			}
 		}
 		if n > numGrouped {
-			best, numGrouped = groups, n
+			best = groups
+			numGrouped = n
 		}
 		if n == len(ledgers) {
 			break

@@ -196,7 +196,8 @@ func (m *Monitor) recordProbes(ctx context.Context) {
 func (m *Monitor) recordStatus(s StatusSample, requestedAt time.Time) *ledger {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	previous, numGaps := m.evidence.ledgers[s.MemberID], len(m.evidence.gaps)
+	previous := m.evidence.ledgers[s.MemberID]
+	numGaps := len(m.evidence.gaps)
 	if previous != nil && previous.latest.Revision != s.Revision {
 		m.lastWriteAt = time.Now()
 	}

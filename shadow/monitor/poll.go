@@ -140,7 +140,9 @@ func (m *Monitor) checkLists(ctx context.Context, view *cluster.View, rule verif
 	)
 	isLearner := func(member *cluster.Member) bool { return member.IsLearner }
 	voters := slices.DeleteFunc(slices.Clone(view.Members), isLearner)
-	numVoters, hasUnproved, startedAt := len(voters), true, time.Now()
+	numVoters := len(voters)
+	hasUnproved := true
+	startedAt := time.Now()
 	for pass := 0; hasUnproved && pass < maxPasses && time.Since(startedAt) < maxRoundDuration; pass++ {
 		var responsive []*cluster.Member
 		for _, voter := range voters {
@@ -182,7 +184,8 @@ func (m *Monitor) stretch(rule verify.Rule, interval time.Duration) time.Duratio
 			return oversizedListInterval
 		}
 	}
-	lists, numItems := m.evidence.lists[rule], 0
+	lists := m.evidence.lists[rule]
+	numItems := 0
 	for _, l := range lists.latest {
 		numItems = max(numItems, len(l.ids))
 	}

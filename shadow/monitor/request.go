@@ -145,7 +145,8 @@ func (m *Monitor) readList(
 	l := &listing{source: source, requestedAt: time.Now()}
 	conn, err := InfoFor(rule).fetchList(m, ctx, voter, l)
 	m.recordOutcome(rule, voter, err)
-	lists, canPlace := m.evidence.lists[rule], false
+	lists := m.evidence.lists[rule]
+	canPlace := false
 	m.withLock(func() {
 		if err == nil && conn == before.Conn && m.evidence.ledgers[voter.ID] == source {
 			lists.add(l)

@@ -79,8 +79,10 @@ func (c *capture) RequestData(data []byte, size int, isLast bool) bool {
 		return false
 	}
 	if isLast {
-		c.call.Request, c.message = c.message, nil
-		c.hasRequest, c.remainingBytes = true, captureBytes
+		c.call.Request = c.message
+		c.message = nil
+		c.hasRequest = true
+		c.remainingBytes = captureBytes
 		if triggerFor(c.call.Method) == TriggerRead && !(field{data: c.call.Request}).get(rangeEndField).isSet() {
 			c.remainingBytes = singleKeyCaptureBytes
 		}
@@ -93,7 +95,8 @@ func (c *capture) ResponseData(data []byte, size int, isLast bool) bool {
 		return false
 	}
 	if isLast && len(c.message) > 0 {
-		c.call.Responses, c.message = append(c.call.Responses, c.message), nil
+		c.call.Responses = append(c.call.Responses, c.message)
+		c.message = nil
 		return c.reserve(messageOverhead)
 	}
 	return true
@@ -182,7 +185,8 @@ func (w *watchInspector) admit() bool {
 	}
 	s := w.conn.sampler
 	s.cfg.Metrics.countCalls(TriggerWatch, dropRateLimited, int(w.numSkipped))
-	w.numToSkip, w.numSkipped = min(w.numToSkip+1, maxSkipped), 0
+	w.numToSkip = min(w.numToSkip+1, maxSkipped)
+	w.numSkipped = 0
 	if s.admit(TriggerWatch) {
 		w.numToSkip = 0
 	}

@@ -32,7 +32,8 @@ func (l *loop) voters() []*cluster.Member {
 // compare compares the keys of one batch, and schedules their retry.
 func (l *loop) compare(ctx context.Context, tasks []*task) {
 	tasks = slices.DeleteFunc(tasks, l.dropIfObsolete)
-	voters, startedAt := l.voters(), time.Now()
+	voters := l.voters()
+	startedAt := time.Now()
 
 	var singles, repeats, again []*task
 	finish := func(t *task, res compare.Result) {
@@ -170,7 +171,8 @@ func (l *loop) needsSingleRead(t *task, res compare.Result) bool {
 // compareSingle compares one key, and confirms a mismatch.
 func (l *loop) compareSingle(ctx context.Context, members []*cluster.Member, t *task) compare.Result {
 	// A slow member is in backoff because of the very batch that showed its mismatch.
-	r, opts := compare.Range{Key: t.key, Revision: t.revision}, compare.Options{IgnoreBackoff: t.hasMismatch}
+	r := compare.Range{Key: t.key, Revision: t.revision}
+	opts := compare.Options{IgnoreBackoff: t.hasMismatch}
 	if t.trigger != TriggerRecheck {
 		opts.SampledAt = t.observedAt
 	}

@@ -85,7 +85,8 @@ type decoder struct {
 
 // decode returns a task for each key that is sampled from call.
 func decode(call Call) []*task {
-	request, response := field{data: call.Request}, field{}
+	request := field{data: call.Request}
+	response := field{}
 	if len(call.Responses) > 0 {
 		response.data = call.Responses[rand.IntN(len(call.Responses))] // a RangeStream has several
 	}
@@ -106,7 +107,8 @@ func decode(call Call) []*task {
 		}
 	case call.Method == pb.KV_Txn_FullMethodName && isRejectedByMember(call.Code):
 		// The other members may have applied it nevertheless (etcd issue 18667).
-		d.trigger, d.revision = TriggerFailedWrite, 0
+		d.trigger = TriggerFailedWrite
+		d.revision = 0
 		d.addTxn(request, field{}, 0)
 	case call.Code != 0:
 	case d.trigger == TriggerRead:
@@ -166,7 +168,8 @@ func (d *decoder) addRange(request, response field) {
 		}
 	default:
 		for _, kv := range pick(kvs, keysPerList) {
-			key, version := kv.get(keyField), int64(kv.get(kvModRevision).value)
+			key := kv.get(keyField)
+			version := int64(kv.get(kvModRevision).value)
 			if !request.get(rangeEndField).isSet() {
 				key = request.get(keyField) // the key in the record may be the damage
 			}

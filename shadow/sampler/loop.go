@@ -124,7 +124,8 @@ func (l *loop) waitForWork(ctx context.Context) {
 
 func (l *loop) resetAfterReconnect() {
 	if conns := l.cfg.Members.View().Conns(); !slices.Equal(conns, l.conns) {
-		l.conns, l.batchSize = conns, maxBatchKeys
+		l.conns = conns
+		l.batchSize = maxBatchKeys
 		l.cache.Purge()
 	}
 }

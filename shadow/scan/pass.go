@@ -129,7 +129,8 @@ type walk struct {
 // member is covered.
 func (p Pass) Run(ctx context.Context, previous Result) (Result, error) {
 	w := &walk{Pass: p, limit: maxPageKeys}
-	w.failures, w.timeouts = map[quorum.MemberID]int{}, map[quorum.MemberID]int64{}
+	w.failures = map[quorum.MemberID]int{}
+	w.timeouts = map[quorum.MemberID]int64{}
 	w.splitter.splitKeys = slices.Clone(previous.splitKeys)
 	w.Result = Result{
 		StartedAt:    time.Now(),
@@ -148,7 +149,8 @@ func (p Pass) Run(ctx context.Context, previous Result) (Result, error) {
 		return w.Result, ctx.Err()
 	}
 
-	cursor, end := p.Prefix, compare.PrefixEnd(p.Prefix)
+	cursor := p.Prefix
+	end := compare.PrefixEnd(p.Prefix)
 	if len(cursor) == 0 {
 		cursor = []byte{0}
 	}

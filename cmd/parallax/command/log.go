@@ -120,7 +120,8 @@ func (p *logPrinter) printResponse(ctx context.Context) error {
 		return err
 	}
 	defer body.Close()
-	p.hasConnected, p.isReconnecting = true, false
+	p.hasConnected = true
+	p.isReconnecting = false
 
 	const maxLineBytes = 1 << 20
 	for reader := bufio.NewReaderSize(body, maxLineBytes); ; {

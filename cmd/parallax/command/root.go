@@ -174,7 +174,8 @@ func explainFlagError(cmd *cobra.Command, err error) error {
 		return cli.UsageErrorf("--%[1]s requires a value; pass it as --%[1]s=VALUE", missing.GetFlag().Name)
 	}
 	if invalid, ok := errors.AsType[*pflag.InvalidValueError](err); ok {
-		flag, value := invalid.GetFlag(), endpoint.QuoteRedacted(invalid.GetValue())
+		flag := invalid.GetFlag()
+		value := endpoint.QuoteRedacted(invalid.GetValue())
 		switch flag.Value.Type() {
 		case "duration":
 			return cli.UsageErrorf("--%s: %s is not a valid duration; include a unit, as in 30s or 5m", flag.Name,

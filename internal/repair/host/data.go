@@ -163,7 +163,8 @@ func (inv *dataDirInventory) newestMovedAsideID() (id quorum.MemberID) {
 	for _, dir := range inv.movedAsideMemberDirs {
 		info, err := inv.sys.Stat(inv.lastMovedAside(dir.memberID).databasePath())
 		if err == nil && dir.memberID != 0 && info.ModTime().After(newest) {
-			id, newest = dir.memberID, info.ModTime()
+			id = dir.memberID
+			newest = info.ModTime()
 		}
 	}
 	return id
@@ -211,7 +212,9 @@ func (inv *dataDirInventory) moveAside() error {
 // moveBack undoes the last moveAside of the member's data, in reverse order. If
 // it returns nil, etcd finds that member's database and WAL.
 func (inv *dataDirInventory) moveBack(id quorum.MemberID) error {
-	live, old, owner := inv.livePaths, inv.lastMovedAside(id), inv.liveWALIdentity.MemberID
+	live := inv.livePaths
+	old := inv.lastMovedAside(id)
+	owner := inv.liveWALIdentity.MemberID
 	if owner == id && inv.hasMemberDir {
 		return nil
 	}

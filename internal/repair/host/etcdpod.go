@@ -84,7 +84,8 @@ func (p *etcdPod) hostPath(path string) string {
 	if !filepath.IsAbs(path) {
 		return ""
 	}
-	result, longestMatch := filepath.Clean(path), 0
+	result := filepath.Clean(path)
+	longestMatch := 0
 	for _, mount := range p.spec.Containers[p.containerIndex].VolumeMounts {
 		rest, err := filepath.Rel(mount.MountPath, path)
 		if err != nil || !filepath.IsLocal(rest) || len(mount.MountPath) < longestMatch {
@@ -92,7 +93,8 @@ func (p *etcdPod) hostPath(path string) string {
 		}
 		for _, volume := range p.spec.Volumes {
 			if volume.Name == mount.Name && volume.HostPath.Path != "" {
-				result, longestMatch = filepath.Join(volume.HostPath.Path, mount.SubPath, rest), len(mount.MountPath)
+				result = filepath.Join(volume.HostPath.Path, mount.SubPath, rest)
+				longestMatch = len(mount.MountPath)
 			}
 		}
 	}

@@ -61,11 +61,14 @@ func loadStaticPod(sys OS, component string) (*staticPod, error) {
 	case activeErr != nil && heldErr != nil:
 		return nil, fmt.Errorf("%w for %s on this host (%s)", errNoManifest, component, p.kubeletManifestPath())
 	case activeErr != nil:
-		p.repairModification, p.originalManifest = configHeld, held
+		p.repairModification = configHeld
+		p.originalManifest = held
 	case heldErr != nil || bytes.Equal(active, held):
-		p.repairModification, p.originalManifest = configOriginal, active
+		p.repairModification = configOriginal
+		p.originalManifest = active
 	case isTemporaryManifest(active):
-		p.repairModification, p.originalManifest = configTemporary, held
+		p.repairModification = configTemporary
+		p.originalManifest = held
 	default:
 		return nil, fmt.Errorf("%w: %s was written or edited after Parallax had moved the original to %s. "+
 			"Delete the one that you do not want, and run the command again",

@@ -127,7 +127,8 @@ func (u *systemdUnit) readConfigFile(path string) error {
 	if err != nil {
 		return fmt.Errorf("failed to read etcd's configuration file: %w", err)
 	}
-	u.etcdConfigFile, u.settings = path, etcdSettings{}
+	u.etcdConfigFile = path
+	u.settings = etcdSettings{}
 	for name, value := range u.etcdConfigFileValues {
 		if value != nil {
 			u.settings[name] = fmt.Sprint(value)

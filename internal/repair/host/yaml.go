@@ -18,9 +18,11 @@ func convertYAML11Booleans(node *yaml.Node) {
 	if node.Kind == yaml.ScalarNode && node.Style == 0 {
 		switch node.Value {
 		case "y", "Y", "yes", "Yes", "YES", "on", "On", "ON":
-			node.Tag, node.Value = "!!bool", "true"
+			node.Tag = "!!bool"
+			node.Value = "true"
 		case "n", "N", "no", "No", "NO", "off", "Off", "OFF":
-			node.Tag, node.Value = "!!bool", "false"
+			node.Tag = "!!bool"
+			node.Value = "false"
 		}
 	}
 	for i, child := range node.Content {

@@ -40,7 +40,8 @@ func alignWrites(replacedMemberWrites, keptMemberWrites database.History) (keptI
 	b := writesWithSharedContent(keptMemberWrites, replacedMemberWrites, start)
 	for len(a) > 0 && len(b) > 0 && a[0].contentHash == b[0].contentHash {
 		keptIndexes[a[0].indexInKeyHistory] = b[0].indexInKeyHistory
-		a, b = a[1:], b[1:]
+		a = a[1:]
+		b = b[1:]
 	}
 	if len(a)*len(b) <= maxAlignmentCells {
 		matchOptimally(a, b, keptIndexes)

@@ -112,7 +112,8 @@ func Run(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
 	r := &run{Options: o, progress: cli.NewProgress(stderr)}
 	var err error
 	if r.client, err = o.Connect(ctx, r.progress); err != nil {
-		r.report, err = report.New(time.Now()), withCode(etcdclient.FailureCode(err), err)
+		r.report = report.New(time.Now())
+		err = withCode(etcdclient.FailureCode(err), err)
 	} else {
 		defer r.client.Close()
 		err = r.findLostKeys(ctx)
@@ -302,7 +303,8 @@ func (r *run) readPreCompactionSnapshot(ctx context.Context, keptMemberHistory *
 // listKeys summarizes the losses by key, and redacts the names. Confirmed losses come
 // first, and among those, values that the replaced member later overwrote come last.
 func (r *run) listKeys(losses []lostWrite) []report.LostKey {
-	byName, createRevisions := map[string]report.LostKey{}, map[string]int64{}
+	byName := map[string]report.LostKey{}
+	createRevisions := map[string]int64{}
 	for _, l := range losses {
 		name := l.record.Key
 		createRevisions[name] = cmp.Or(l.record.CreateRevision, createRevisions[name])
@@ -313,7 +315,9 @@ func (r *run) listKeys(losses []lostWrite) []report.LostKey {
 		key.Key = cli.FormatKey([]byte(r.redactor.Key(name, createRevisions[name])))
 		key.NumLostWrites++
 		if l.isLossConfirmed || !key.LossConfirmed {
-			key.Kind, key.LossConfirmed, key.LostWriteRevision = l.kind, l.isLossConfirmed, l.record.Revision
+			key.Kind = l.kind
+			key.LossConfirmed = l.isLossConfirmed
+			key.LostWriteRevision = l.record.Revision
 		}
 		byName[name] = key
 	}

@@ -68,9 +68,11 @@ func (r *run) markReportInconclusive(ctx context.Context, err error) {
 // result. It warns if db, that member's database, comes from another cluster or
 // has been compacted.
 func (r *run) addReplacedMemberToReport(db, kept *database.DB) {
-	result, view := r.report.LostKeys, r.client.View()
+	result := r.report.LostKeys
+	view := r.client.View()
 	if r.replacedID != 0 {
-		result.ReplacedMemberID, result.ReplacedMemberName = r.replacedID.String(), db.MemberName(r.replacedID)
+		result.ReplacedMemberID = r.replacedID.String()
+		result.ReplacedMemberName = db.MemberName(r.replacedID)
 		if m := view.Member(r.replacedID); m != nil {
 			result.ReplacedMemberName = m.Name
 		}
@@ -164,7 +166,9 @@ func (r *run) formatText() string {
 	}
 	verdict := "INCONCLUSIVE"
 	if result := r.report.LostKeys; result != nil {
-		heading, table, advice = r.formatHeading(), r.formatKeys(), r.formatAdvice()
+		heading = r.formatHeading()
+		table = r.formatKeys()
+		advice = r.formatAdvice()
 		switch {
 		case r.report.Status == report.StatusDivergent && !result.Keys[0].LossConfirmed:
 			verdict = "LOSS UNKNOWN"
@@ -198,7 +202,8 @@ func (r *run) formatHeading() []string {
 
 func (r *run) formatKeys() []string {
 	result := r.report.LostKeys
-	replaced, kept := replacedMemberName(result), r.report.MemberNames([]string{result.ReferenceMemberID})[0]
+	replaced := replacedMemberName(result)
+	kept := r.report.MemberNames([]string{result.ReferenceMemberID})[0]
 	listed := result.Keys // the confirmed ones come first
 	numConfirmed := int64(len(listed)) - countUnconfirmed(listed)
 	if !r.Verbose {

@@ -147,7 +147,8 @@ func (r *Redactor) QuotedKey(key []byte, createRevision int64) string {
 // Range widens the key range [start, end) just enough that its bounds reveal no
 // redacted names. For both end and to, nil means the end of the key space.
 func (r *Redactor) Range(start, end []byte) (from, to []byte) {
-	from, to = start, end
+	from = start
+	to = end
 	if n := r.visibleLen(string(start)); n < len(start) {
 		from = start[:n]
 	}

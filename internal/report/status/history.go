@@ -135,14 +135,18 @@ func formatPast(t, now time.Time) string {
 
 func formatAge(age time.Duration) string {
 	const day = 24 * time.Hour
-	unit, name := time.Second, "second"
+	unit := time.Second
+	name := "second"
 	switch {
 	case age >= 2*day:
-		unit, name = day, "day"
+		unit = day
+		name = "day"
 	case age >= 2*time.Hour:
-		unit, name = time.Hour, "hour"
+		unit = time.Hour
+		name = "hour"
 	case age >= 2*time.Minute:
-		unit, name = time.Minute, "minute"
+		unit = time.Minute
+		name = "minute"
 	}
 	return report.Plural(int64(max(age, 0)/unit), name) + " ago"
 }

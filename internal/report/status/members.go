@@ -53,7 +53,8 @@ func Members(tracker *cluster.Tracker) []report.Member {
 			// member that knows the leader overrides one that does not.
 			term := probe.Status.GetRaftTerm()
 			if probe.Reachable && (term > highestTerm || (term == highestTerm && leaderID == 0)) {
-				leaderID, highestTerm = quorum.MemberID(probe.Status.GetLeader()), term
+				leaderID = quorum.MemberID(probe.Status.GetLeader())
+				highestTerm = term
 			}
 		}
 		members = append(members, m)
@@ -79,7 +80,8 @@ func ProbedMembers(tracker *cluster.Tracker) []report.Member {
 			continue
 		}
 		probe := member.LastProbe()
-		m.ProbeSeconds, m.CertificateExpiresAt.Time = probe.ReadDuration.Seconds(), probe.CertificateExpiry
+		m.ProbeSeconds = probe.ReadDuration.Seconds()
+		m.CertificateExpiresAt.Time = probe.CertificateExpiry
 		switch {
 		case probe.IsLeaderless && m.Status == report.MemberOK:
 			m.Status = report.MemberNoLeader

@@ -109,9 +109,12 @@ func (n Namer) describe(f *verify.Finding, key string) string {
 		}
 	}
 	suspects := report.JoinWords(n.Members(f.Suspects()))
-	where, presence, suffix := "on "+suspects, "is missing on "+report.JoinWords(n.Members(absent)), ""
+	where := "on " + suspects
+	presence := "is missing on " + report.JoinWords(n.Members(absent))
+	suffix := ""
 	if majority := f.Majority(); majority == nil {
-		where, suffix = "among "+suspects, " (no majority)"
+		where = "among " + suspects
+		suffix = " (no majority)"
 	} else if majority.IsAbsent() {
 		presence = "exists only " + where
 	}

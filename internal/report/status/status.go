@@ -182,7 +182,9 @@ func addClusterHealth(r *report.Report, instance InstanceState) {
 		return
 	}
 
-	numVoters, numReachableVoters, hasLeader := 0, 0, false
+	numVoters := 0
+	numReachableVoters := 0
+	hasLeader := false
 	for _, m := range r.Members {
 		problem, isUnreachable := instance.MemberProblems[m.ID]
 		if isUnreachable {

@@ -47,7 +47,8 @@ func (s *Server) newHandler(kind string) http.Handler {
 // individual checks if one fails or if the query has "verbose". Error messages
 // and status lines are included only if showDetails is true.
 func (s *Server) serveReadyz(w http.ResponseWriter, r *http.Request, showDetails bool) {
-	status, body := http.StatusOK, "ok\n"
+	status := http.StatusOK
+	body := "ok\n"
 	var report strings.Builder
 	for _, check := range s.ReadinessChecks {
 		err := check.Ready()
@@ -56,7 +57,8 @@ func (s *Server) serveReadyz(w http.ResponseWriter, r *http.Request, showDetails
 			continue
 		}
 
-		status, body = http.StatusServiceUnavailable, "not ready\n"
+		status = http.StatusServiceUnavailable
+		body = "not ready\n"
 		if showDetails {
 			escape.Fprintf(&report, "[-]%s failed: %v\n", check.Name, err)
 		} else {

@@ -86,7 +86,8 @@ func dial(c *etcdclient.Cluster, ep endpoint.Endpoint) (cluster.Transport, error
 	if c.DialMember != nil {
 		return c.DialMember(ep.String(), func() {}), nil
 	}
-	transport, authority := insecure.NewCredentials(), ep.Authority()
+	transport := insecure.NewCredentials()
+	authority := ep.Authority()
 	if ep.UsesTLS() {
 		config := c.TLSFiles.Config(ep.Host(), "h2")
 		if config == nil {
@@ -94,7 +95,8 @@ func dial(c *etcdclient.Cluster, ep endpoint.Endpoint) (cluster.Transport, error
 		}
 		// gRPC verifies the certificate against the authority, and requires it
 		// to match the server name.
-		transport, authority = credentials.NewTLS(config), config.ServerName
+		transport = credentials.NewTLS(config)
+		authority = config.ServerName
 	}
 	// gRPC would parse the real address as a URL, so the target is a placeholder.
 	return grpc.NewClient("passthrough:///member",
