@@ -23,7 +23,9 @@ type actions = map[endpoint.Endpoint]endpoint.Action
 // drainingRoutes returns routes that drain the endpoint from and prefer the
 // others.
 func drainingRoutes(from endpoint.Endpoint, others ...endpoint.Endpoint) endpoint.Routes {
-	return endpoint.Routes{Priority: [][]endpoint.Endpoint{others, {from}}, Actions: actions{from: endpoint.CloseWhenIdle}}
+	return endpoint.Routes{
+		Priority: [][]endpoint.Endpoint{others, {from}}, Actions: actions{from: endpoint.CloseWhenIdle},
+	}
 }
 
 // startWatchClients serves p and connects the given number of gRPC clients, one

@@ -63,7 +63,7 @@ func (p *Proxy) UntappedConns() (n int, lastAt time.Time) {
 	lastAt = p.untappedClosedAt
 	for _, c := range p.conns.All() {
 		if c.tapDisabled.Load() {
-			n = n + 1
+			n++
 			lastAt = time.Now()
 		}
 	}

@@ -72,7 +72,7 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 			Help: "Number of client connections that are being relayed to the etcd endpoint.",
 		}, []string{"etcd_endpoint", "tap"}),
 		drainedConns: newCounterVec("parallax_proxy_connections_drained_total",
-			"Total number of connections that Parallax redirected, drained or closed to leave the etcd endpoint.",
+			"Total number of connections that Parallax redirected or closed to leave the etcd endpoint.",
 			"etcd_endpoint"),
 		checkWaits: newCounterVec("parallax_proxy_check_waits_total",
 			"Total number of client connections that waited for the check of their member, by result.", "result"),

@@ -90,7 +90,8 @@ import (
 // invariants:
 //
 //   - At least one of FailedProbes and PassedProbes is zero. Both are until the first probe.
-//   - Without a successful response, IsLocal and all fields from ClusterID on are zero.
+//   - IsLocal and all fields from ClusterID on are zero until a successful response, and
+//     while the member refuses the probes of a new connection.
 //   - IsCurrent excludes IsDisconnected and StatusRejected. Unless it is set, the fields from
 //     ClusterID on may describe an earlier process.
 //   - IsLoadBalancer excludes IsInClonedCluster, and is never cleared. The fields from
@@ -274,7 +275,7 @@ func (d Decision) IsDrained(id quorum.MemberID) bool {
 const (
 	// probesToDrain outlasts a leader election.
 	probesToDrain = 3
-	// After probesToAwaitList, a cluster is pinned even if it returns no member list.
+	// A member that passes probesToAwaitList probes in a row is pinned even without a list.
 	probesToAwaitList = 5
 	// After probesInLongStall, a member is drained even if its peers miss single probes.
 	probesInLongStall = 10
@@ -529,13 +530,13 @@ func (r *Router) ClusterID() uint64 {
 // hasDrainTarget reports whether drained clients have a member to go to. So that they do
 // not see older data there, it must have passed its last probe, unless their own member
 // is divergent.
-func (r *Router) hasDrainTarget(candidates []EndpointStatus, isDivergent bool) bool {
+func (r *Router) hasDrainTarget(candidates []EndpointStatus, isAvoided bool) bool {
 	anyInRotation := len(r.exclusions) < len(candidates)
 	return slices.ContainsFunc(candidates, func(s EndpointStatus) bool {
 		reason := r.exclusions[s.Endpoint].Reason
 		isFallback := reason == ReasonRecovering || (reason == ReasonUnidentified && s.StatusRejected)
 		return (reason == ReasonNone || (isFallback && r.admits(s, candidates) && !anyInRotation)) &&
-			(s.FailedProbes == 0 || isDivergent)
+			(s.FailedProbes == 0 || isAvoided)
 	})
 }
 

@@ -243,7 +243,7 @@ groups:
         annotations:
           summary: Parallax instance {{ $labels.instance }} has no healthy etcd member to route clients to.
           description: >-
-            Every member that it may use is unresponsive, has no leader, is a learner or does not belong to the cluster,
+            Every member that it may use is unreachable, has no leader, is a learner or does not belong to the cluster,
             so client requests are probably failing. Run "parallax status" to see the state of each member.
           runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#clients
 

@@ -18,7 +18,7 @@ type ClientStatus struct {
 	Failovers List[Failover] `json:"failovers"`
 	// Majority describes --wait-for-majority. It is absent unless that is set.
 	Majority *MajorityStatus `json:"majority,omitempty"`
-	// Details describes the other fields. Its wording may change between releases.
+	// Details holds lines that describe the other fields. Their wording may change between releases.
 	Details List[Detail] `json:"details"`
 }
 

@@ -11,7 +11,7 @@ type Incident struct {
 	ResolvedAt Time `json:"resolved_at,omitzero"`
 	// EarliestKey is the known difference whose write came first. It need not be the cause.
 	EarliestKey string `json:"earliest_key,omitempty"`
-	// Details tells the story of the incident. Its wording may change between releases.
+	// Details holds the lines that describe the incident. Their wording may change between releases.
 	Details List[Detail] `json:"details"`
 	// Drain describes what the proxy did for its clients. It is absent unless this
 	// process has drained a divergent member.

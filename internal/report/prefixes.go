@@ -32,7 +32,7 @@ func prefixOf(key string) string {
 	for i, n := 1, 0; i < min(len(key), maxLen) && n < maxDirectories; i++ {
 		if key[i] == '/' {
 			end = i + 1
-			n = n + 1
+			n++
 		}
 	}
 	return key[:end]

@@ -36,8 +36,9 @@ func TestFailoverHistory_RecordsOnlyMovesOfClients(t *testing.T) {
 		want      report.Failover
 	}{
 		"a long stall": {
-			actions: []endpoint.Action{endpoint.Redirect, endpoint.CloseWhenIdle, endpoint.Keep}, usage: fixedUsage{m1: 3},
-			want: report.Failover{Cause: report.FailoverStalled, Action: "close_when_idle", Connections: 3},
+			actions: []endpoint.Action{endpoint.Redirect, endpoint.CloseWhenIdle, endpoint.Keep},
+			usage:   fixedUsage{m1: 3},
+			want:    report.Failover{Cause: report.FailoverStalled, Action: "close_when_idle", Connections: 3},
 		},
 		"a restart": {
 			status: down, actions: []endpoint.Action{endpoint.Close}, usage: fixedUsage{m1: 0},

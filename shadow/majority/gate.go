@@ -65,8 +65,8 @@ func (g *Gate) Poll() <-chan struct{} {
 	s := g.watcher.latest.Load()
 	result, v := g.decide(s)
 	if result == silent {
-		if latest := v.unprotectedAt.Load(); latest > 0 {
-			v.unprotectedAt.CompareAndSwap(latest, g.held.span.last)
+		if latest := v.unprotectedUpTo.Load(); latest > 0 {
+			v.unprotectedUpTo.CompareAndSwap(latest, g.held.span.last)
 			result = agreedTooLate
 		}
 	}
@@ -82,7 +82,7 @@ func (g *Gate) Poll() <-chan struct{} {
 func (g *Gate) Expire() bool {
 	result, v := g.decide(g.watcher.latest.Load())
 	if result == silent {
-		v.unprotectedAt.Store(g.held.span.last)
+		v.unprotectedUpTo.Store(g.held.span.last)
 	}
 	g.finish(result)
 	return result != disputed

@@ -66,10 +66,10 @@ type voter struct {
 	// conn is that of its latest watch, or nil before the first.
 	conn     atomic.Pointer[cluster.Conn]
 	isDenied atomic.Bool
-	// unprotectedAt is zero while its responses wait. Once one has waited in vain, the others do
-	// not, and unprotectedAt is the revision of the latest.
-	unprotectedAt atomic.Int64
-	// catchUpTo is the value of unprotectedAt at the last tick. It is guarded by Watcher.mu.
+	// unprotectedUpTo is zero while its responses wait. Once one has waited in vain, the others do
+	// not, and unprotectedUpTo is the revision of the latest.
+	unprotectedUpTo atomic.Int64
+	// catchUpTo is the value of unprotectedUpTo at the last tick. It is guarded by Watcher.mu.
 	catchUpTo int64
 }
 
@@ -142,7 +142,7 @@ func (w *Watcher) Status() Status {
 		switch v := s.decide(id, span{after: math.MaxInt64}, time.Now()); {
 		case v == disputed:
 			status.WithheldIDs = append(status.WithheldIDs, id)
-		case v == agreed && s.byID[id].unprotectedAt.Load() == 0:
+		case v == agreed && s.byID[id].unprotectedUpTo.Load() == 0:
 			status.ProtectedIDs = append(status.ProtectedIDs, id)
 		default:
 			status.UnprotectedIDs = append(status.UnprotectedIDs, id)

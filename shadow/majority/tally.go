@@ -8,7 +8,7 @@ import (
 )
 
 // disputeTime is how long two members that have differed do not vouch for each other.
-// Their later revisions can be equal again before one of them has been avoided.
+// Their later revisions can be equal again before clients avoid one of them.
 const disputeTime = 5 * time.Second
 
 // A span is the changes that some responses reveal: those of the revisions above after, up
@@ -62,7 +62,7 @@ const (
 	agreed
 )
 
-// mustWait reports whether a later verdict could be better.
+// mustWait reports whether the response must still be held.
 func (v verdict) mustWait() bool { return v == silent || v == disputed }
 
 func (t tally) hasVote(id quorum.MemberID) bool {

@@ -73,7 +73,7 @@ func (w *Watcher) tick(view *cluster.View) {
 		next.avoided = w.cfg.Members.RoutingDecision().Pin.AvoidedIDs
 		if len(view.VoterIDs) > 0 { // during an election, the last known voters remain
 			if !slices.Equal(view.VoterIDs, next.voters) {
-				w.nonVoters.unprotectedAt.Store(0)
+				w.nonVoters.unprotectedUpTo.Store(0)
 			}
 			byID := map[quorum.MemberID]*voter{}
 			for _, id := range view.VoterIDs {
@@ -85,9 +85,9 @@ func (w *Watcher) tick(view *cluster.View) {
 		}
 		for id, v := range next.byID {
 			if v.catchUpTo > 0 && !next.decide(id, span{last: v.catchUpTo}, now).mustWait() {
-				v.unprotectedAt.Store(0)
+				v.unprotectedUpTo.Store(0)
 			}
-			v.catchUpTo = v.unprotectedAt.Load()
+			v.catchUpTo = v.unprotectedUpTo.Load()
 		}
 	})
 }
@@ -119,7 +119,7 @@ func (w *Watcher) follow(ctx context.Context, m *cluster.Member, v *voter) {
 	w.update(func(*snapshot) {
 		w.comparator.start(m.ID, watch.CreatedRevision)
 		v.conn.Store(watch.Conn)
-		v.unprotectedAt.Store(min(v.unprotectedAt.Load(), watch.CreatedRevision)) // a restore lowers the revision
+		v.unprotectedUpTo.Store(min(v.unprotectedUpTo.Load(), watch.CreatedRevision)) // a restore lowers the revision
 	})
 	defer w.update(func(*snapshot) { w.comparator.end(m.ID) })
 

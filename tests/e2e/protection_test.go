@@ -111,9 +111,9 @@ func testLostMajority(t *testing.T, secondKey string, hasLoad bool) {
 	connectToMember(t, p, first) // clients really do reach it again
 }
 
-// TestAccount_KeepsEarliestKeyAfterLeaseEnds ends a lease to which old keys are attached
+// TestHistory_KeepsEarliestKeyAfterLeaseEnds ends a lease to which old keys are attached
 // only on the divergent member.
-func TestAccount_KeepsEarliestKeyAfterLeaseEnds(t *testing.T) {
+func TestHistory_KeepsEarliestKeyAfterLeaseEnds(t *testing.T) {
 	t.Parallel()
 	c := startPatientCluster(t)
 	m := pickFollower(t, c)

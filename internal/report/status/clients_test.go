@@ -41,7 +41,7 @@ func TestWriteText_DescribesClients(t *testing.T) {
 		f := newFixture()
 		f.Members[0].ClientConnections, f.Members[0].ProbeSeconds = new(66), 0.0835
 		if tt.isDivergent {
-			f.open(f.newAccount(keyOn2("/a", 9, 0)))
+			f.open(f.newHistory(keyOn2("/a", 9, 0)))
 		}
 		f.Detector.Incident.HasLostMajority = tt.hasLostMajority
 		f.Proxy = &ProxyState{

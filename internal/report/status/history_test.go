@@ -34,7 +34,7 @@ func keyOn2(key string, majority, minority int64) *verify.Finding {
 	return new(f.Judge([]quorum.MemberID{1, 2, 3}))
 }
 
-func (f *fixture) newAccount(findings ...*verify.Finding) incident.History {
+func (f *fixture) newHistory(findings ...*verify.Finding) incident.History {
 	ids := []quorum.MemberID{2}
 	return incident.History{Findings: findings, State: incident.State{
 		ID: "770c91d2", OpenedAt: f.Now.Add(-3 * time.Hour), Suspects: ids, Divergent: ids, Avoided: ids,
@@ -46,7 +46,7 @@ func TestWriteText_FollowsIncident(t *testing.T) {
 	for _, stage := range []string{"healthy", "divergent", "restarted", "removed", "resolved", "shared damage"} {
 		f := newFixture()
 		f.Cluster.Name, f.Detector.RecentKeys, f.Detector.Scan.Keys = "prod-eu-3", 48_112, 9310
-		a := f.newAccount(keyOn2("/registry/pods/a", 12, 11), keyOn2("/registry/deployments/shop/checkout", 9, 0))
+		a := f.newHistory(keyOn2("/registry/pods/a", 12, 11), keyOn2("/registry/deployments/shop/checkout", 9, 0))
 		drain := &report.Drain{
 			DrainedAt: report.Time{Time: a.OpenedAt}, Connections: 61, Caches: report.CachesReset,
 			Clients: []report.Client{{Address: "127.0.0.1", CommonName: "kube-apiserver-etcd-client"}},
@@ -86,7 +86,7 @@ func describeFindings(t *testing.T, names Namer, findings ...*verify.Finding) (*
 	t.Helper()
 	f := newFixture()
 	f.Names = names
-	f.open(f.newAccount(findings...))
+	f.open(f.newHistory(findings...))
 	r := f.complete(t)
 	var text strings.Builder
 	if err := WriteText(&text, r, report.TextOptions{Verbose: true}); err != nil {

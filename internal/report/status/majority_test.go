@@ -70,7 +70,7 @@ func TestBuild_ClaimsNoLostWriteOnlyIfProved(t *testing.T) {
 				Status: majority.Status{UnprotectedWriteAt: tt.unprotectedAt}, UntappedAt: tt.untappedAt,
 			}
 		}
-		a := f.newAccount(keyOn2("/a", 9, 0))
+		a := f.newHistory(keyOn2("/a", 9, 0))
 		a.AgreedAt = tt.agreedAt
 		a.MayShareDamage = tt.mayShareDamage
 		if tt.isTie {

@@ -90,7 +90,7 @@ func TestBuild_DecidesStatus(t *testing.T) {
 	}{
 		{"healthy", func(*fixture) {}, consistent, nil, report.MemberOK},
 		{"open incident", func(f *fixture) {
-			f.open(f.newAccount(keyOn2("/a", 9, 0)))
+			f.open(f.newHistory(keyOn2("/a", 9, 0)))
 			f.Detector.IsInDoubt = true
 			f.disconnect("3")
 		}, report.StatusDivergent, codes{report.CodeMemberUnreachable}, report.MemberDivergent},
@@ -194,7 +194,7 @@ func TestBuild_DecidesStatus(t *testing.T) {
 
 func TestBuild_LeavesMembersUnchanged(t *testing.T) {
 	f := newFixture()
-	f.open(f.newAccount(keyOn2("/a", 9, 0)))
+	f.open(f.newHistory(keyOn2("/a", 9, 0)))
 	Build(f.InstanceState)
 	if want := newFixture().Members; !reflect.DeepEqual(f.Members, want) {
 		t.Errorf("got the members %+v, want %+v", f.Members, want)

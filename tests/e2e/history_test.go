@@ -29,9 +29,9 @@ func TestStatus_CallsNewClusterConsistent(t *testing.T) {
 	waitForKeys(3)
 }
 
-// TestAccount_LeadsWithSkippedWrite reproduces etcd issue 18667. The conditional updates
+// TestHistory_LeadsWithSkippedWrite reproduces etcd issue 18667. The conditional updates
 // that follow make many keys differ, all of which sort before the skipped one.
-func TestAccount_LeadsWithSkippedWrite(t *testing.T) {
+func TestHistory_LeadsWithSkippedWrite(t *testing.T) {
 	t.Parallel()
 	c := startPatientCluster(t)
 	p := startVerified(t, c.Endpoints())
