@@ -225,10 +225,10 @@ func (r *run) setKeysCompared(f file, counts database.Counts) {
 	case numSkipped == 0 || f.entry.Status == report.SnapshotDivergent:
 	case f.entry.KeysCompared == 0:
 		f.markUnverified()
-		r.inconclusivef(report.CodeSnapshotNotCompared, "No key of %s could be compared, because nothing else has "+
+		r.inconclusivef(report.CodeSnapshotNotCompared, "No key of %s could be compared, because no other copy has "+
 			"the revisions at which they were written.", f.entry.Name)
 	default:
-		r.detailf("%s of %s could not be compared, because nothing else has the same revisions, or the "+
+		r.detailf("%s of %s could not be compared, because no other copy has the same revisions, or the "+
 			"comparison ended at an earlier difference.", report.Plural(numSkipped, "key"), f.entry.Name)
 	}
 }

@@ -125,13 +125,13 @@ var listFaultTexts = []struct {
 	},
 	{
 		database.PossiblyStale, report.CodeMemberPossiblyStale,
-		"%s has entries that raft's configuration seems to lack: %s. Unless they joined when the cluster was " +
+		"%s has entries that may not be in raft's configuration: %s. Unless they joined when the cluster was " +
 			"restored, they were removed long ago, and etcd 3.6 exits if they are removed again.",
 	},
 	{
 		database.Unconfirmed, report.CodeMemberUnconfirmed,
 		"%s has entries that may be down, or may have been removed long ago: %s. The databases lack raft's current " +
-			"configuration, which would tell.",
+			"configuration, so Parallax cannot tell which.",
 	},
 	{
 		database.RecordedAsLearner, report.CodeVoterRecordedAsLearner,

@@ -24,7 +24,7 @@ import (
 // and a colon.
 var (
 	ErrNotDatabase = errors.New("it is not an etcd snapshot; extract or decrypt anything but gzip and zip first")
-	ErrTooLarge    = errors.New("it does not fit into the memory limit; raise --max-memory, or " +
+	ErrTooLarge    = errors.New("it does not fit within the memory limit; raise --max-memory, or " +
 		"compact and defragment it")
 )
 

@@ -23,7 +23,7 @@ const (
 
 // ErrIndexFaults means that an index differs from its database in more keys, or
 // in longer ones, than [DB.CheckIndex] can name.
-var ErrIndexFaults = errors.New("its index has faults that could not all be named")
+var ErrIndexFaults = errors.New("its index has faults, and not all of their keys could be identified")
 
 // A CountFunc returns the number of keys that an index has in [from, to) at the
 // revision of the database.

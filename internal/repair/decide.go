@@ -29,7 +29,7 @@ func (r *repair) identify(local host.State) (member, error) {
 		case len(named) > 1:
 			return member{}, cli.UsageErrorf("several members have that name; pass an ID to --member")
 		case len(r.PeerURLs) == 0:
-			return member{}, refuse("repair-manual", "the members are %s, and not %s. If it has already been "+
+			return member{}, refuse("repair-manual", "the members are %s; there is no %s. If it has already been "+
 				"removed, pass its --peer-urls", r.members, r.Member)
 		}
 	}
@@ -241,7 +241,7 @@ func (r *repair) proveDivergence(ctx context.Context, target member, candidates 
 		return nil, err
 	}
 
-	r.printf("%s differs from %s. The comparison stopped at:\n", target, keep)
+	r.printf("%s differs from %s. The first differences are:\n", target, keep)
 	r.printExamples(result.Report)
 	for _, line := range result.Details {
 		r.printf("%s\n", line)

@@ -150,7 +150,7 @@ func (r *repair) connect(ctx context.Context, wait time.Duration) (*etcdclient.C
 	}
 	if r.decision != nil && client.View().ClusterID != r.decision.ClusterID {
 		client.Close()
-		return nil, refuse("repair-resume", "the endpoints belong to another cluster than the repair in %s; pass "+
+		return nil, refuse("repair-resume", "the endpoints do not belong to the cluster of the repair in %s; pass "+
 			"the members to keep with --endpoints", r.decisionPath())
 	}
 	return client, nil

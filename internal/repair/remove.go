@@ -78,7 +78,7 @@ func (r *repair) remove(ctx context.Context) error {
 		// until the others are known to agree. A running one is stopped first.
 		{compareTitle, !isRunning, recheck(r.verifyKept)},
 		{"Save a snapshot of the data to keep in " + r.Dir, !r.hasFile(snapshotFile), recheck(r.saveSnapshot)},
-		{"Test that the data fits into memory", needsStop && isRunning && !r.ReadKeys, r.requireComparable},
+		{"Test that the data fits in memory", needsStop && isRunning && !r.ReadKeys, r.requireComparable},
 		{stopAPIServerTitle, needsStop && stopsAPIServer, recheck(r.machine.StopAPIServer)},
 		{keepTitle, needsStop && keepsAPIServer, recheck(r.stopAPIServerUnlessProtected)},
 		{stopTitle, needsStop, recheck(r.stop)},

@@ -19,7 +19,7 @@ import (
 
 // These are the two forms of an incident's Writes line.
 const (
-	noWriteLost       = "this process has lost none since the members last agreed"
+	noWriteLost       = "none were lost through this process since the members last agreed"
 	lostWritesUnknown = "some may have been lost"
 )
 

@@ -49,13 +49,13 @@ func (a advisor) clusterRemedies() []remedy {
 	loginOrQuorum := append([]report.NoticeCode{report.CodeNoQuorum}, login...)
 	// A stale entry looks like a member that is down, and must not be replaced.
 	notDown := append([]report.NoticeCode{report.CodeStaleMember, report.CodeMemberPossiblyStale}, loginOrQuorum...)
-	lagging := read("replication", "Find out why the member does not keep up.")
+	lagging := read("replication", "Find out why the member is falling behind.")
 	return []remedy{
 		{code: report.CodeLoginFailed, step: do("Correct --user and its password.")},
 		{code: report.CodeConnectionFailed, unless: login, step: do(
 			"Check --endpoints and the TLS flags. If only one member is down, name another.")},
 		{code: report.CodeConnectionFailed, unless: login, step: read("quorum-lost",
-			"If etcd is down, or runs but answers nothing, as it does after a start without a quorum, recover it.")},
+			"If etcd is down, or does not respond because it started without a quorum, recover it.")},
 		{code: report.CodeNoQuorum, unless: login, step: read("quorum-lost",
 			"If the cluster stays without a quorum, recover it.")},
 		{code: report.CodeMemberUnreachable, unless: notDown, step: read("unverified",
@@ -80,13 +80,13 @@ func (a advisor) clusterRemedies() []remedy {
 }
 
 func (a advisor) comparisonRemedies() []remedy {
-	lasting := read("unverified", "Try again. If the result stays the same, remove the reason.")
+	lasting := read("unverified", "Try again. If the result stays the same, fix the problem that it names.")
 	pending := do("Run the check again.")
 	spareVoter := run(a.Check, "Compare the members through snapshots, which cannot crash one.")
 	large := run(a.Check, "Compare the large values through snapshots.")
 	alone := run(a.Check, "Verify the member's whole database. It can pass only if it has keys.")
 	if a.Monitoring != nil {
-		lasting = read("unverified", "Wait for the next scan. If this status lasts, remove the reason.")
+		lasting = read("unverified", "Wait for the next scan. If this status lasts, fix the problem that it names.")
 		pending = lasting
 		spareVoter = do("Bring back the missing voter. If the cluster is meant to stay this small, restart Parallax.")
 		large.Command = a.RootCheck
@@ -123,7 +123,7 @@ func (a advisor) fileRemedies() []remedy {
 	return []remedy{
 		{code: report.CodeSnapshotDamaged, step: do("Do not restore the damaged file. Use another copy or another " +
 			"snapshot, and check the member and the disk that it came from.")},
-		{code: report.CodeSnapshotUnreadable, step: do("Remove the reason, and check the file again.")},
+		{code: report.CodeSnapshotUnreadable, step: do("Fix that problem, and check the file again.")},
 		{code: report.CodeSnapshotNoChecksum, step: do(
 			`For a backup that can be verified, use "etcdctl snapshot save" instead of copying the database.`)},
 		{code: report.CodeSnapshotNotCompared, unless: outages, step: do(

@@ -21,7 +21,7 @@ func (a advisor) memberSteps() []report.Step {
 	if a.HasNotice(report.CodeBrokenRead) {
 		return []report.Step{
 			read("member-lost", "Do not read the same keys again. If that crashed this member, it can crash another."),
-			run(a.Check, "Find the key without --read-keys. If the snapshots lack memory or time, raise the limit, "+
+			run(a.Check, "Find the key without --read-keys. If the check runs out of memory or time, raise the limit, "+
 				"and do not return to that flag."),
 		}
 	}
@@ -38,7 +38,7 @@ func (a advisor) memberSteps() []report.Step {
 	} else if a.DifferenceCounts[verify.MissingRecord] > 0 {
 		steps = append(steps, read("index", "Do not read a key that is only in the index, because the member would "+
 			"exit, and a restart loses the key. Stop every client that watches it with prev_kv, such as "+
-			"kube-apiserver, and then heal it with a plain put."))
+			"kube-apiserver, and then rewrite it with a plain put."))
 	}
 	if targets := a.members(func(m report.Member) bool { return m.NeedsRepair }); len(targets) > 0 {
 		steps = append(steps, a.repairSteps(targets)...)
@@ -157,8 +157,8 @@ func (a advisor) obstacleSteps(targets, kept memberList) []report.Step {
 	case obstacle == TooFewVoters && len(kept) > 0:
 		step = read("quorum-lost", leaveAlone+"There is no quorum without %s, so recover from %s.", targets, kept)
 	case lacksMajority && len(voters.filter(isUnverified)) > 0:
-		step = read("unverified", leaveAlone+"A majority may agree once %s can be compared, so remove the reason, "+
-			"and check again.", voters.filter(isUnverified))
+		step = read("unverified", leaveAlone+"A majority may agree once %s can be compared, so fix what prevents "+
+			"that, and check again.", voters.filter(isUnverified))
 	case lacksMajority:
 		step = read("no-majority", leaveAlone+"Decide which data is right, and restore the cluster from it.")
 	case len(voters.filter(isLeader).filter(isDown)) > 0:
@@ -184,7 +184,7 @@ func (a advisor) evidenceSteps() []report.Step {
 	return nil
 }
 
-const allowSnapshots = "Give the snapshots the memory, time or quota that they lack, and check again."
+const allowSnapshots = "Raise the memory, time or quota limit that stopped the snapshots, and check again."
 
 // canReadKeys reports whether --read-keys is a way out: a voter can be spared, no record is
 // known to be damaged, and no difference needs a snapshot.
@@ -204,7 +204,7 @@ func (a advisor) choiceSteps(targets, kept memberList) (steps []report.Step) {
 		get := func(m report.Member) string { return a.Etcdctl(m.Endpoint, "get", "--consistency=s", "--", key) }
 		steps = append(steps,
 			run(get(minority), decide+" Read a differing key from %s.", kept, targets[:1]),
-			run(get(kept[0]), "Read it from %s. Which has what your application last wrote?", kept[:1]))
+			run(get(kept[0]), "Read it from %s. Which value did your application write last?", kept[:1]))
 	} else {
 		steps = append(steps, read("sides", decide, kept))
 	}
@@ -283,7 +283,7 @@ func (a advisor) replace(m report.Member, keep memberList, firstSentence string)
 		step.Command += " --manual --data-dir=" + escape.ShellWord(a.DataDir)
 	default:
 		step.Command += " --manual"
-		step.Text += " With kubeadm or systemd, omit --manual. Otherwise, --data-dir lists its lost writes."
+		step.Text += " With kubeadm or systemd, omit --manual. Otherwise, add --data-dir to list its lost writes."
 	}
 	return step
 }

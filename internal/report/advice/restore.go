@@ -45,8 +45,8 @@ func (a advisor) restoreSteps(plan *report.Restore) []report.Step {
 
 	first := "Stop all clients. The restore discards every write that %s lacks."
 	if file.Status != report.SnapshotOK {
-		first = "The cluster does not confirm %s, so go on only if you know that it has the right data. The restore " +
-			"discards every write that it lacks. Stop all clients."
+		first = "The cluster does not confirm %s, so continue only if you know that it has the right data. " +
+			"The restore discards every write that it lacks. Stop all clients."
 	}
 	steps := []report.Step{do(first, file.Name)}
 	id := a.CreatedAt.UTC().Format("20060102-150405")

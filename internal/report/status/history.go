@@ -66,11 +66,12 @@ func addHistory(r *report.Report, s InstanceState) {
 	} else if out.Drain != nil {
 		add("Clients", describeDrain(out.Drain))
 	} else if len(a.Avoided) > 0 {
-		add("Clients", "unknown, because this process has moved none; one that used "+
+		add("Clients", "none were moved by this process; any that used "+
 			report.JoinWords(names.Members(a.Avoided))+" may have cached wrong data")
 	}
 	if len(a.Avoided) > 0 && provesNoLostWrite(s) {
-		add("Writes", "this process has lost none since the members last agreed; clients that bypass it may have")
+		add("Writes", "none were lost through this process since the members last agreed; "+
+			"other clients may have lost some")
 	} else if len(a.Avoided) > 0 {
 		add("Writes", "some may have been lost; the repair lists them")
 	}

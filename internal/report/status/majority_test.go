@@ -82,7 +82,7 @@ func TestBuild_ClaimsNoLostWriteOnlyIfProved(t *testing.T) {
 
 		want := "Writes some may have been lost"
 		if tt.want {
-			want = "Writes this process has lost none"
+			want = "Writes none were lost through this process"
 		}
 		if got := fmt.Sprint(r.Incident.Details); !strings.Contains(got, want) {
 			t.Errorf("%s: got %s, want %q", name, got, want)
