@@ -2,10 +2,15 @@ package e2e
 
 import (
 	"context"
+	"errors"
 	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
 
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil"
@@ -61,6 +66,36 @@ func TestReadiness_MatchesWhetherClientsAreServed(t *testing.T) {
 				}
 			}
 		})
+	}
+}
+
+// TestAuth_ClientsDoNotInheritParallaxUser follows the proxy guide, which says to give --cert
+// a common name that is not an etcd user. The first case shows why.
+func TestAuth_ClientsDoNotInheritParallaxUser(t *testing.T) {
+	t.Parallel()
+	c := cluster.StartT(t, cluster.Options{TLS: true, ExtraFlags: cheapLogins})
+	passwordFile := enableAuthWithReader(t, c, "/secret")
+	for _, tc := range []struct {
+		commonName string
+		wantErr    error
+	}{
+		{"reader", nil},
+		{"proxy", rpctypes.ErrPermissionDenied},
+	} {
+		pair := c.CA.Issue(tc.commonName, testutil.WithCommonName(tc.commonName))
+		p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Flags: []string{
+			"--cacert=" + c.CA.CertFile, "--cert=" + pair.CertFile, "--key=" + pair.KeyFile,
+			"--user=reader", "--password-file=" + passwordFile, "--allow-unauthenticated-clients",
+		}})
+		harness.Eventually(t, "the members to be compared", func() bool {
+			return harness.StatusReport(t, p).Status == report.StatusConsistent
+		})
+		client, err := clientv3.New(clientv3.Config{Endpoints: []string{p.ClientURL}, Logger: zap.NewNop()})
+		harness.Must(t, err)
+		t.Cleanup(func() { _ = client.Close() })
+		if _, err := client.Get(t.Context(), "/secret"); !errors.Is(err, tc.wantErr) {
+			t.Errorf("a read without a password, with the name %q: got %v, want %v", tc.commonName, err, tc.wantErr)
+		}
 	}
 }
 
