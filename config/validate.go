@@ -248,7 +248,8 @@ const (
 		"to it " +
 		`would get the etcd permissions of %s (--cert).
 Do one of the following:
-  - Require client certificates: use an https:// listener with --trusted-ca-file and --client-cert-allowed-cn.
+  - Require client certificates: use an https:// listener with --cert-file, --key-file, --trusted-ca-file
+    and --client-cert-allowed-cn.
   - Listen on a Unix socket: --listen-client-urls unix:///PATH
   - Accept the risk: --allow-unauthenticated-clients`
 

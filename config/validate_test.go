@@ -31,7 +31,8 @@ func TestValidate_RejectsConflictingOptions(t *testing.T) {
 	const (
 		unauthenticatedSuffix = " does not authenticate clients, so any process that can connect to it would get " +
 			"the etcd permissions of p.crt (--cert).\nDo one of the following:\n  - Require client " +
-			"certificates: use an https:// listener with --trusted-ca-file and --client-cert-allowed-cn.\n" +
+			"certificates: use an https:// listener with --cert-file, --key-file, --trusted-ca-file\n" +
+			"    and --client-cert-allowed-cn.\n" +
 			"  - Listen on a Unix socket: " +
 			"--listen-client-urls unix:///PATH\n  - Accept the risk: --allow-unauthenticated-clients"
 	)

@@ -105,8 +105,8 @@ func (o operator) Join(_ context.Context, id quorum.MemberID, initialCluster str
 		for _, s := range settings {
 			o.printf("  %s=%s\n", s.flag, s.value)
 		}
-		o.printf("If etcd has a configuration file, change that instead. If variables configure it, set these, " +
-			"because it refuses a flag whose variable is set:\n")
+		o.printf("If etcd has a configuration file, change that instead. If it uses environment variables, set " +
+			"these instead of the flags:\n")
 		for _, s := range settings {
 			o.printf("  %s=%s\n", s.variable, s.value)
 		}

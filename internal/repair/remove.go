@@ -77,7 +77,7 @@ func (r *repair) remove(ctx context.Context) error {
 		// A member that is down may be needed to break a tie, so it is left alone
 		// until the others are known to agree. A running one is stopped first.
 		{compareTitle, !isRunning, recheck(r.verifyKept)},
-		{"Save a snapshot of the data to keep in " + r.Dir, !r.hasFile(snapshotFile), recheck(r.saveSnapshot)},
+		{"Save a snapshot of a kept member in " + r.Dir, !r.hasFile(snapshotFile), recheck(r.saveSnapshot)},
 		{"Test that the data fits in memory", needsStop && isRunning && !r.ReadKeys, r.requireComparable},
 		{stopAPIServerTitle, needsStop && stopsAPIServer, recheck(r.machine.StopAPIServer)},
 		{keepTitle, needsStop && keepsAPIServer, recheck(r.stopAPIServerUnlessProtected)},
@@ -93,7 +93,7 @@ func (r *repair) remove(ctx context.Context) error {
 	if err := r.runPhases(ctx, phases); err != nil {
 		return err
 	}
-	r.printf("%s has been removed. To add it again with the data of the others, run: %s\n",
+	r.printf("%s has been removed. To add it again with the data of the others, run:\n  %s\n",
 		name, r.commandLine("rejoin"))
 	return nil
 }

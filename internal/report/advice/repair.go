@@ -70,7 +70,8 @@ func (a advisor) incidentSteps() []report.Step {
 	faulty := a.members(report.Member.IsFaulty)
 	if len(a.Differences) == 0 && len(faulty) == 0 {
 		wait := read("repair", "Do not restart any member. If a removed member is not back yet, run "+
-			`the "parallax repair rejoin" command that its removal printed. Otherwise, wait for the scan.`)
+			`the "parallax repair rejoin" command that its removal printed. Otherwise, wait. The incident closes `+
+			"once the keys, the leases and the member lists have been compared again.")
 		obstacles := a.remedySteps(report.CodeLoginFailed, report.CodeConnectionFailed, report.CodeNoQuorum,
 			report.CodeChecksPaused)
 		return append(obstacles, wait)
@@ -263,7 +264,7 @@ func (a advisor) replace(m report.Member, keep memberList, firstSentence string)
 		return read("replace", "%s Replace it by hand, because its name or URL has special characters.", firstSentence)
 	}
 	step := report.Step{
-		Text:    firstSentence + " Replace it from its host.",
+		Text:    firstSentence + " Run this on its host to replace it.",
 		Host:    m.DisplayName(),
 		Command: a.Remove + " --member=" + escape.ShellWord(a.argument(m)),
 	}
@@ -283,7 +284,8 @@ func (a advisor) replace(m report.Member, keep memberList, firstSentence string)
 		step.Command += " --manual --data-dir=" + escape.ShellWord(a.DataDir)
 	default:
 		step.Command += " --manual"
-		step.Text += " With kubeadm or systemd, omit --manual. Otherwise, add --data-dir to list its lost writes."
+		step.Text += " With kubeadm or systemd, omit --manual. " +
+			"Otherwise, add etcd's --data-dir to list the lost writes."
 	}
 	return step
 }

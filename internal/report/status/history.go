@@ -13,7 +13,7 @@ import (
 
 // SharedDamageWarning follows the statement that the members agree again, if
 // [incident.State.MayShareDamage] is set.
-const SharedDamageWarning = `, but it may be damaged data, because a majority was divergent at some time; ` +
+const SharedDamageWarning = `, but that data may be damaged, because a majority was divergent at some time; ` +
 	`see "parallax runbook sides"`
 
 // addHistory adds the history of the open or the last incident to the verdict in r.
@@ -73,7 +73,7 @@ func addHistory(r *report.Report, s InstanceState) {
 		add("Writes", "none were lost through this process since the members last agreed; "+
 			"other clients may have lost some")
 	} else if len(a.Avoided) > 0 {
-		add("Writes", "some may have been lost; the repair lists them")
+		add("Writes", "some may have been lost; a repair can list them")
 	}
 }
 
@@ -122,7 +122,7 @@ func describeResolution(a incident.History, now time.Time) string {
 	if !a.IsVerified {
 		return text + "; no repair was verified, because the cluster was replaced or only one member remains"
 	}
-	text += "; the members had the same data again"
+	text += "; the members' data matched again"
 	if a.MayShareDamage {
 		text += SharedDamageWarning
 	}

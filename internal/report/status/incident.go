@@ -75,7 +75,7 @@ func (n Namer) summarize(s incident.Snapshot, findings *report.Findings) string 
 	others := slices.DeleteFunc(slices.Concat(findings.Majorities...), findings.IsDivergent)
 	switch {
 	case len(s.Suspects) == 0:
-		return "the divergent member was removed, and Parallax is waiting for a full scan to verify the cluster"
+		return "the divergent member was removed, and Parallax has not yet finished verifying the cluster"
 	case findings.IsEmpty():
 		return "Parallax is waiting for a full scan to show whether the data still differs on " + list(s.Suspects)
 	case s.HasLostMajority:

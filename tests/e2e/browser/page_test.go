@@ -146,7 +146,7 @@ func testResolvedLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	tab.open(b.url)
 	tab.waitForTexts("h2, #no-action", "✓ Consistent", "Last incident 770c91d2", "Members")
 	tab.waitForSubstring("#history", "worker-007 differed on etcd-2")
-	tab.waitForSubstring("#history", "the members had the same data again")
+	tab.waitForSubstring("#history", "the members' data matched again")
 	checkLayouts(t, tab, "resolved")
 }
 

@@ -109,7 +109,7 @@ func (o *operator) take(s *step, report result) {
 		o.mustRun(here, s.command())
 	case s.says(`Read (?:a differing key|it) from (\S+)\.`):
 		o.isRight[o.hostOf(s.match[1])] = o.showsLastWrite(o.mustRun(here, s.command()))
-	case s.says(`^(?:If (.*) are right, k|K)eep clients off ([^\s,.]+).* Replace it from its host\.`):
+	case s.says(`^(?:If (.*) are right, k|K)eep clients off ([^\s,.]+).* Run this on its host to replace it\.`):
 		if s.match[1] == "" || o.hasChosen(s.match[1]) {
 			o.replace(o.hostOf(s.match[2]), s.command())
 		}
@@ -205,7 +205,7 @@ func (o *operator) find(r result, pattern string) string {
 
 // replace runs a command that removes the member of h, and the one that it prints.
 func (o *operator) replace(h *host, remove string) {
-	rejoin := o.find(o.runRepair(h, remove), `To add it again .*, run: (.*)`)
+	rejoin := o.find(o.runRepair(h, remove), `To add it again .*, run:\s+(.*)`)
 	o.find(o.runRepair(h, rejoin), `Repair complete`)
 }
 

@@ -272,8 +272,8 @@ func runbook(topic string) string { return `"parallax runbook ` + topic + `"` }
 
 // next returns the command that c has printed last.
 func (c *command) next() *command {
-	parts := strings.Split(c.output, "run: ")
-	return c.e.newCommand(c.member, parseArgs(parts[len(parts)-1]))
+	parts := strings.Split(c.output, "run:")
+	return c.e.newCommand(c.member, parseArgs(strings.TrimSpace(parts[len(parts)-1])))
 }
 
 // complete runs a remove command, and the rejoin command that it prints.
