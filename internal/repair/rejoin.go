@@ -278,17 +278,16 @@ func (r *repair) finish(ctx context.Context) error {
 
 	if r.hasFile(lostWritesPrefix) {
 		r.printf("The snapshot and the list of lost writes are in %s, and may contain secrets. Delete them and "+
-			"the old data when you have reviewed them.\n", r.filePath(""))
+			"the old data when you have reviewed them and taken a new backup.\n", r.filePath(""))
 	} else {
-		r.printf("The repair's files are in %s. The lost writes were NOT listed, so the old data may hold the "+
-			"only copy of them.\n", r.filePath(""))
+		r.printf("The repair's files are in %s, and may contain secrets. Take a new backup. The lost writes were "+
+			"NOT listed, so the old data may hold the only copy of them.\n", r.filePath(""))
 	}
 	r.printf("Restart the clients that may have cached data from %s, unless their proxy reports that all "+
 		"watches were reset. For Kubernetes, see \"parallax runbook kubernetes\".\n", r.decision.Name)
 	switch {
 	case len(alarms) == 0:
-		r.printf("Take a new backup. \"parallax status\" can report DIVERGENT until the server has compared " +
-			"the members again.\n")
+		r.printf("\"parallax status\" can report DIVERGENT until Parallax has compared the members again.\n")
 		r.printf("Repair complete: the voters are %s.\n", r.members.voters())
 		return nil
 	case alarms[0].GetAlarm() == pb.AlarmType_NOSPACE:

@@ -152,7 +152,7 @@ type History struct {
 	// agreed, or zero if this process had completed none.
 	AgreedAt time.Time
 	// ClosedAt is zero while the incident is open. IsVerified is set if it closed because
-	// the members' data matched again.
+	// the members agreed again.
 	ClosedAt   time.Time
 	IsVerified bool
 }

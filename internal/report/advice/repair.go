@@ -205,7 +205,7 @@ func (a advisor) choiceSteps(targets, kept memberList) (steps []report.Step) {
 		get := func(m report.Member) string { return a.Etcdctl(m.Endpoint, "get", "--consistency=s", "--", key) }
 		steps = append(steps,
 			run(get(minority), decide+" Read a differing key from %s.", kept, targets[:1]),
-			run(get(kept[0]), "Read it from %s. Which value did your application write last?", kept[:1]))
+			run(get(kept[0]), "Read it from %s. Which result matches what your application last did?", kept[:1]))
 	} else {
 		steps = append(steps, read("sides", decide, kept))
 	}
