@@ -125,7 +125,7 @@ func (d Download) stream(ctx context.Context, read func(io.Reader) error) error 
 	case streamCtx.Err() != nil || s.Code() == codes.DeadlineExceeded:
 		return ErrTooSlow
 	case cluster.IsAuthError(err), isUnknownUser(s):
-		return fmt.Errorf("%w; name that user in --user", ErrPermission)
+		return fmt.Errorf("%w; set --user to such a user", ErrPermission)
 	default:
 		return errors.New("its snapshot failed: " + s.Message())
 	}
