@@ -93,7 +93,9 @@ func TestAuth_ClientsDoNotInheritParallaxUser(t *testing.T) {
 		client, err := clientv3.New(clientv3.Config{Endpoints: []string{p.ClientURL}, Logger: zap.NewNop()})
 		harness.Must(t, err)
 		t.Cleanup(func() { _ = client.Close() })
-		if _, err := client.Get(t.Context(), "/secret"); !errors.Is(err, tc.wantErr) {
+		ctx, cancel := context.WithTimeout(t.Context(), harness.WaitTimeout)
+		t.Cleanup(cancel)
+		if _, err := client.Get(ctx, "/secret"); !errors.Is(err, tc.wantErr) {
 			t.Errorf("a read without a password, with the name %q: got %v, want %v", tc.commonName, err, tc.wantErr)
 		}
 	}
