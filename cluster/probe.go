@@ -51,7 +51,7 @@ type prober struct {
 	certificateExpiry atomic.Pointer[time.Time] // nil before the first TLS handshake
 }
 
-// An endpointKind says what responds at an endpoint.
+// An endpointKind classifies the server at an endpoint.
 type endpointKind int
 
 const (

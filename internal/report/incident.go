@@ -18,7 +18,7 @@ type Incident struct {
 	Drain *Drain `json:"drain,omitempty"`
 }
 
-// A Detail answers one question about an incident or an instance.
+// A Detail is one labeled line in the summary of an incident or an instance.
 type Detail struct {
 	// Label is a word or two, such as "Detected".
 	Label string `json:"label"`

@@ -49,7 +49,7 @@ type revisionProbe struct {
 	isUp        bool
 }
 
-// A containmentDecision says what has to be done and recorded.
+// A containmentDecision lists the actions to take and the events to record.
 type containmentDecision struct {
 	drains []memberDrain
 	// lifted lists the divergent members that clients no longer avoid.
@@ -59,7 +59,7 @@ type containmentDecision struct {
 	areCachesStale bool
 }
 
-// A memberDrain says that clients have just left a member. If caches is
+// A memberDrain records that clients have just left a member. If caches is
 // [report.CachesReset], their watches have to be reset.
 type memberDrain struct {
 	id     quorum.MemberID
