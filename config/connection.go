@@ -1,6 +1,7 @@
 package config
 
 import (
+	"errors"
 	"slices"
 	"strings"
 	"time"
@@ -125,6 +126,11 @@ func (c *Config) DefaultsToTLS() bool {
 // MissingPasswordMessage is the error message for a user without a password.
 const MissingPasswordMessage = "--user is set, but there is no password for it; " +
 	"set --password-file, --password or ETCDCTL_PASSWORD"
+
+// ErrPasswordWithoutEndpoints is the error for a user whose password would be sent to the
+// default endpoint without TLS. On a host without etcd, any user can listen there.
+var ErrPasswordWithoutEndpoints = errors.New("an etcd user is set, but no endpoint, and Parallax sends a password " +
+	"only to an address that you name; if etcd runs on this host, add --endpoints=http://127.0.0.1:2379")
 
 // resolveCredentials removes the password from a user of the form
 // "name:password", and leaves at most one of Password and PasswordFile set. The

@@ -31,7 +31,7 @@ func TestCredentials_SourceWithHighestPrecedenceDecides(t *testing.T) {
 		{"--user=:a", "", "error"},
 		{"--user=root --password=a --password-file=f", "", "error"},
 	} {
-		args, environ := strings.Fields(tt.args), strings.Fields(tt.environ)
+		args, environ := strings.Fields(tt.args+" --endpoints=a:1"), strings.Fields(tt.environ)
 		check := func(cfg *Config, err error) {
 			got := "error"
 			if err == nil {

@@ -1,7 +1,6 @@
 package config
 
 import (
-	"bytes"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -149,13 +148,23 @@ type detectedEtcd struct {
 // formatFlags returns the command-line flags for connecting to the given
 // endpoints with the detected certificates.
 func (d *detectedEtcd) formatFlags(endpoints string) string {
-	line := "--endpoints=" + endpoints
+	line := "--endpoints=" + quoteSetting(endpoints)
 	for _, flag := range detectedFlags[1:] {
 		if value := d.flagValues[flag.name]; value != "" {
-			line += " --" + flag.name + "=" + value
+			line += " --" + flag.name + "=" + quoteSetting(value)
 		}
 	}
 	return line
+}
+
+var bareSettingPattern = regexp.MustCompile(`^[\w/.:,-]+$`)
+
+// quoteSetting returns a value from a configuration file as one word of a shell command.
+func quoteSetting(value string) string {
+	if bareSettingPattern.MatchString(value) {
+		return value
+	}
+	return "'" + strings.ReplaceAll(value, "'", `'\''`) + "'"
 }
 
 func (d *detectedEtcd) String() string {
@@ -187,8 +196,6 @@ func (s etcdDetectionFile) readEtcdSettings(root string) (*detectedEtcd, error) 
 	case err != nil:
 		return nil, fmt.Errorf("cannot read the %s configuration to locate etcd: %w; %s", s.name, err, setFlagsHint)
 	}
-	// The arguments in /proc/PID/cmdline are separated by NUL bytes.
-	content = bytes.ReplaceAll(content, []byte{0}, []byte{' '})
 	content = commentPattern.ReplaceAll(content, nil)
 
 	detected := &detectedEtcd{sourceName: s.name, flagValues: map[string]string{}}
@@ -246,32 +253,6 @@ func readTrustedFile(path string) ([]byte, error) {
 	return content, nil
 }
 
-// runningAPIServerSources returns the command lines of the kube-apiserver
-// processes on this host. It ignores processes in other PID namespaces, because
-// any user that can create a Pod can give a process that name.
-func runningAPIServerSources(root string) []etcdDetectionFile {
-	commFiles, _ := filepath.Glob(filepath.Join(root, "/proc/[0-9]*/comm")) // the pattern is valid
-	ownNamespace, _ := os.Readlink(filepath.Join(root, "/proc/self/ns/pid"))
-
-	var sources []etcdDetectionFile
-	for _, commFile := range commFiles {
-		name, err := os.ReadFile(commFile)
-		if err != nil || string(name) != "kube-apiserver\n" {
-			continue
-		}
-		procDir := strings.TrimPrefix(filepath.Dir(commFile), root)
-		namespace, err := os.Readlink(filepath.Join(root, procDir, "ns/pid"))
-		if err != nil || namespace != ownNamespace {
-			continue
-		}
-		source := etcdDetectionFile{"kube-apiserver", procDir + "/cmdline", strings.NewReplacer()}
-		if _, err := readTrustedFile(filepath.Join(root, source.path)); err == nil {
-			sources = append(sources, source)
-		}
-	}
-	return sources
-}
-
 // readEtcdDetectionFiles parses those of the sources that exist under root.
 func readEtcdDetectionFiles(root string, sources []etcdDetectionFile) ([]*detectedEtcd, error) {
 	var all []*detectedEtcd
@@ -292,9 +273,6 @@ func readEtcdDetectionFiles(root string, sources []etcdDetectionFile) ([]*detect
 // additional messages for the operator.
 func detectEtcd(root string) (detected *detectedEtcd, notes []string, err error) {
 	apiServers, err := readEtcdDetectionFiles(root, apiServerSources)
-	if err == nil && len(apiServers) == 0 {
-		apiServers, err = readEtcdDetectionFiles(root, runningAPIServerSources(root))
-	}
 	if err != nil {
 		return nil, nil, err
 	}

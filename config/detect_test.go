@@ -260,34 +260,28 @@ func TestApplyDetectedEtcd_PrefersEtcdOfKubeAPIServer(t *testing.T) {
 	}
 }
 
-// A kube-apiserver without a known configuration file is found by its process.
-// A process in a container is not trusted.
-func TestApplyDetectedEtcd_FindsKubeAPIServerProcess(t *testing.T) {
-	for name, tt := range map[string]struct{ namespace, comm, want string }{
-		"on the host": {"pid:[1]", "kube-apiserver",
-			"detected etcd settings from kube-apiserver: --endpoints=https://a:1,https://b:1 --cacert="},
-		"in a container":     {"pid:[2]", "kube-apiserver", ""},
-		"other process name": {"pid:[1]", "etcd", ""},
-	} {
-		root := t.TempDir()
-		for id, namespace := range map[string]string{"self": "pid:[1]", "99": tt.namespace} {
-			dir := filepath.Join(root, "proc", id)
-			if err := errors.Join(os.MkdirAll(filepath.Join(dir, "ns"), 0o700),
-				os.Symlink(namespace, filepath.Join(dir, "ns/pid"))); err != nil {
-				t.Fatal(err)
-			}
-		}
-		if err := errors.Join(os.WriteFile(filepath.Join(root, "proc/99/comm"), []byte(tt.comm+"\n"), 0o600),
-			os.WriteFile(filepath.Join(root, "proc/99/cmdline"),
-				[]byte("/bin/kube-apiserver\x00--etcd-servers\x00https://a:1,https://b:1\x00--etcd-cafile=/ca\x00"),
-				0o600)); err != nil {
-			t.Fatal(err)
-		}
-		got, err := ApplyDetectedEtcd(root, Default().flagSet(), noFlagIsSet)
-		output := strings.Join(got, "")
-		if !strings.HasPrefix(output, tt.want) || (tt.want == "" && !errors.Is(err, ErrNoEtcdDetected)) {
-			t.Errorf("%s: got %q, %v; want %q", name, got, err, tt.want)
-		}
+// Any user can give a process the name and the arguments of a kube-apiserver.
+func TestApplyDetectedEtcd_IgnoresProcesses(t *testing.T) {
+	root := t.TempDir()
+	dir := filepath.Join(root, "proc/99")
+	if err := errors.Join(os.MkdirAll(filepath.Join(dir, "ns"), 0o700),
+		os.Symlink("99", filepath.Join(root, "proc/self")),
+		os.Symlink("pid:[1]", filepath.Join(dir, "ns/pid")),
+		os.WriteFile(filepath.Join(dir, "comm"), []byte("kube-apiserver\n"), 0o600),
+		os.WriteFile(filepath.Join(dir, "cmdline"), []byte("kube-apiserver\x00--etcd-servers=https://a:1\x00"), 0o600),
+	); err != nil {
+		t.Fatal(err)
+	}
+	if got, err := ApplyDetectedEtcd(root, Default().flagSet(), noFlagIsSet); !errors.Is(err, ErrNoEtcdDetected) {
+		t.Errorf("got %q, %v; want no detection", got, err)
+	}
+}
+
+func TestApplyDetectedEtcd_QuotesSettings(t *testing.T) {
+	root := editAPIServerManifest(t, copyNodeFixtures(t, "external"), "--etcd-cafile=/", "--etcd-cafile=/$(id);/")
+	got, err := ApplyDetectedEtcd(root, Default().flagSet(), noFlagIsSet)
+	if want := "--cacert='" + root + "/$(id);/"; err != nil || !strings.Contains(got[0], want) {
+		t.Errorf("got %q, %v; want %s", got, err, want)
 	}
 }
 

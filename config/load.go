@@ -94,6 +94,7 @@ type loader struct {
 	invalidOptions map[string]error
 	errs           ValidationErrors
 	fileTimeoutErr error // set if reading the configuration file timed out
+	isDetected     bool  // the connection options are those of the etcd on this host
 
 	currentSource  optionSource            // the source that is being read
 	sourceByOption map[string]optionSource // by option name, the source that set it last
@@ -307,6 +308,7 @@ func (l *loader) applyDetectedEtcd(root string) {
 		l.warnf("--endpoints is not set, so Parallax uses the default endpoint: %v", err)
 		return
 	}
+	l.isDetected = len(messages) > 0 && target == l.Config
 	// If kube-apiserver already uses this proxy, there is nothing to suggest.
 	if len(messages) > 0 && !slices.ContainsFunc(target.Endpoints, l.isOwnListener) {
 		l.warnf("--endpoints is not set; %s. %s", messages[0], advice)

@@ -22,6 +22,7 @@ func (l *loader) validate() {
 	l.validateOptionPairs()
 	l.resolveCredentials()
 	l.validatePasswordIsSet()
+	l.validatePasswordDestination()
 	l.validateEndpointsNotEmpty()
 	l.validateAddresses()
 	l.validateHTTPAndGRPCPairing()
@@ -110,6 +111,14 @@ func (l *loader) validatePasswordIsSet() {
 		l.User = ""
 	default:
 		l.addConflictf("%s", MissingPasswordMessage)
+	}
+}
+
+func (l *loader) validatePasswordDestination() {
+	isNamed := l.options.Lookup("endpoints").Changed || l.isDetected
+	hasPassword := l.User != "" && l.Password+l.PasswordFile != ""
+	if hasPassword && !isNamed && !l.hasTLSEndpoint() {
+		l.addConflictf("%v", ErrPasswordWithoutEndpoints)
 	}
 }
 

@@ -95,7 +95,8 @@ func TestValidate_RejectsConflictingOptions(t *testing.T) {
 			"--user is set, but there is no password for it; set --password-file, --password or ETCDCTL_PASSWORD"},
 		{"password without user", "--password-file=p",
 			"--password-file requires --user; set both flags or neither"},
-		{"password in user name", "--user=root:hunter2", ""},
+		{"password in user name", "--user=root:hunter2 --endpoints=a:1", ""},
+		{"password for the default endpoint", "--user=root:hunter2", ErrPasswordWithoutEndpoints.Error()},
 		{"client CA without an https listener", httpListenerFlag + " " + clientCAFlags,
 			"--trusted-ca-file requires an https:// URL in --listen-client-urls, because client certificates can " +
 				"be verified only over TLS; change the listener to https:// or remove the flag"},

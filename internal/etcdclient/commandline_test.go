@@ -55,7 +55,7 @@ func TestCommandLine_PreservesConnectionSettings(t *testing.T) {
 			check: "parallax check --cacert=ca.crt --endpoints=https://a:1",
 		},
 	} {
-		target, err := resolveTarget(t, tt.environ, tt.args...)
+		target, err := resolveTarget(t, append(tt.environ, "ETCDCTL_ENDPOINTS=a:1"), tt.args...)
 		if err != nil {
 			t.Fatal(name, err)
 		}
@@ -97,10 +97,12 @@ func TestPortableCommandLine_IncludesSettingsUnlessDetected(t *testing.T) {
 			want:    "--cacert=ca.crt --endpoints=" + url,
 		},
 		"user with a password file": {
-			environ: []string{"PARALLAX_USER=u", "PARALLAX_PASSWORD_FILE=" + password},
+			environ: []string{"PARALLAX_ENDPOINTS=a:1", "PARALLAX_USER=u", "PARALLAX_PASSWORD_FILE=" + password},
 			want:    "--password-file=" + password + " --user=u --endpoints=" + url,
 		},
-		"password from the environment": {environ: []string{"ETCDCTL_USER=root:secret"}, want: "--endpoints=" + url},
+		"password from the environment": {
+			environ: []string{"ETCDCTL_ENDPOINTS=a:1", "ETCDCTL_USER=root:secret"}, want: "--endpoints=" + url,
+		},
 	} {
 		var target Target
 		flags := pflag.NewFlagSet("", pflag.ContinueOnError)
@@ -125,7 +127,8 @@ func TestEtcdctlCommandLine_InheritsOnlyPasswordOfSameUser(t *testing.T) {
 		var target Target
 		flags := pflag.NewFlagSet("", pflag.ContinueOnError)
 		target.AddFlags(flags, System{Environ: strings.Fields(environ), RootDir: t.TempDir()})
-		err := errors.Join(flags.Parse([]string{"--user=root:secret"}), target.LoadConnectionSettings())
+		args := []string{"--endpoints=b:1", "--user=root:secret"}
+		err := errors.Join(flags.Parse(args), target.LoadConnectionSettings())
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -124,6 +124,10 @@ func (t *Target) loadConnectionSettings() error {
 		return err
 	}
 
+	if s.User != "" && !isSet("endpoints") && !t.IsDetected() && !s.DefaultsToTLS() {
+		return config.ErrPasswordWithoutEndpoints
+	}
+
 	t.Seeds = endpoint.WithDefaultScheme(s.Endpoints, s.DefaultsToTLS())
 	t.TLSOptions = tlsreload.ClientOptions{
 		CACert: s.CACert, Cert: s.Cert, Key: s.Key,

@@ -59,7 +59,8 @@ func TestResolve_ReadsEnvironment(t *testing.T) {
 		},
 		"parallax user variables": {
 			environ:  []string{"PARALLAX_USER=shadow", "PARALLAX_PASSWORD_FILE=" + passwordFile},
-			endpoint: "http://127.0.0.1:2379",
+			args:     []string{"--endpoints=a:1"},
+			endpoint: "http://a:1",
 			user:     "shadow",
 		},
 		"secure transport": {
