@@ -51,6 +51,7 @@ type Config struct {
 	TrustedCAFile               string // if set, https listeners require a client certificate
 	ClientCRLFile               string
 	ClientCertAllowedCNs        []string
+	ClientsActAs                string
 	TLSMinVersion               uint16 // a version constant from crypto/tls
 	UnixSocketMode              fs.FileMode
 	AllowUnauthenticatedClients bool

@@ -78,6 +78,9 @@ func (c *Config) FlagSections() []*pflag.FlagSet {
 	s.add("client-cert-allowed-cn", nameListValue(&c.ClientCertAllowedCNs),
 		"accept only client certificates that have one of these comma-separated common names, or any name with *; "+
 			"required if both --cert and --trusted-ca-file are set")
+	s.add("clients-act-as", stringValue(&c.ClientsActAs, "name"),
+		"the common name of --cert, to confirm that verified clients may act as the etcd user of that name; required "+
+			"unless --cert has no common name, or --client-cert-allowed-cn lists only that name")
 	s.add("tls-min-version", EnumValue(&c.TLSMinVersion, "TLS1.2|TLS1.3", tls.VersionTLS12, tls.VersionTLS13),
 		"minimum TLS version that the https:// listeners accept")
 	s.add("unix-socket-mode", fileModeValue(&c.UnixSocketMode),

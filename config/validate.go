@@ -47,7 +47,8 @@ func (l *loader) resetIneffectiveOptions() {
 		},
 		{
 			len(l.ListenClientURLs) == 0,
-			"trusted-ca-file client-crl-file client-cert-allowed-cn http-endpoints failover-to-discovered",
+			"trusted-ca-file client-crl-file client-cert-allowed-cn clients-act-as http-endpoints " +
+				"failover-to-discovered",
 			"--listen-client-urls is not set",
 		},
 		{
@@ -87,6 +88,7 @@ func (l *loader) validateOptionPairs() {
 		"key-file cert-file",
 		"client-crl-file trusted-ca-file",
 		"client-cert-allowed-cn trusted-ca-file",
+		"clients-act-as trusted-ca-file",
 		"cert key",
 		"key cert",
 		"shadow-cert shadow-key",
@@ -206,8 +208,8 @@ func (l *loader) validateFailover() {
 }
 
 // hasTLSEndpoint reports whether any configured URL of a member uses TLS.
-func (l *loader) hasTLSEndpoint() bool {
-	return hasScheme(l.Endpoints, "https") || hasScheme(l.HTTPEndpoints, "https")
+func (c *Config) hasTLSEndpoint() bool {
+	return hasScheme(c.Endpoints, "https") || hasScheme(c.HTTPEndpoints, "https")
 }
 
 // validateClientAuth rejects listeners through which unauthenticated clients
@@ -246,10 +248,29 @@ func (l *loader) validateClientAuth() {
 // validateAllowedNames requires the operator to say which certificates may act as --cert.
 // If etcd identifies users by certificate, any client of the CA would become that user.
 func (l *loader) validateAllowedNames() {
-	if l.Cert != "" && l.hasTLSEndpoint() && l.TrustedCAFile != "" && len(l.ClientCertAllowedCNs) == 0 {
+	if l.lendsCertToVerifiedClients() && len(l.ClientCertAllowedCNs) == 0 {
 		l.addConflictf("every client with a certificate from --trusted-ca-file would get the etcd permissions of %s "+
 			"(--cert); list the common names that may have them in --client-cert-allowed-cn, or set it to '*'", l.Cert)
 	}
+}
+
+func (c *Config) lendsCertToVerifiedClients() bool {
+	return c.Cert != "" && c.hasTLSEndpoint() && c.TrustedCAFile != ""
+}
+
+// CheckLentName returns an error if clients must not be relayed with a certificate in
+// --cert that has the given common name. etcd takes a client that sends no password for
+// the user of that name. Whether etcd has authentication enabled plays no part, because
+// that can change at any time.
+func (c *Config) CheckLentName(name string) error {
+	isNameOfAllClients := name != "*" && slices.Equal(c.ClientCertAllowedCNs, []string{name})
+	if !c.lendsCertToVerifiedClients() || name == "" || name == c.ClientsActAs || isNameOfAllClients {
+		return nil
+	}
+	return ValidationErrors{fmt.Sprintf("a client that sends no password would act as the etcd user %q, which is "+
+		"the common name of %s (--cert); use a certificate without a common name, or, if every client in "+
+		"--client-cert-allowed-cn may have that user's permissions, set --clients-act-as=%s",
+		name, c.Cert, quoteSetting(name))}
 }
 
 const (

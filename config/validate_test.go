@@ -272,3 +272,30 @@ func TestValidate_WarnsAboutMajorityWithoutPauseFile(t *testing.T) {
 		}
 	}
 }
+
+func TestCheckLentName_RequiresGrant(t *testing.T) {
+	const flags = "--listen-client-urls=https://127.0.0.1:1 --cert-file=s --key-file=s --trusted-ca-file=ca " +
+		"--endpoints=https://a:1 --cert=c --key=c --client-cert-allowed-cn="
+	for _, tt := range []struct {
+		name, allowed string
+		isAccepted    bool
+	}{
+		{"", "*", true},
+		{"root", "root", true},
+		{"root", "bob --clients-act-as=root", true},
+		{"root", "bob", false},
+		{"root", "root,bob", false},
+		{"root", "bob --clients-act-as=bob", false},
+		{"root", "bob --allow-unauthenticated-clients", false},
+		{"root", "*", false},
+		{"*", "*", false},
+	} {
+		cfg, err := loadArgs(t, strings.Fields(flags+tt.allowed), nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := cfg.CheckLentName(tt.name); (err == nil) != tt.isAccepted {
+			t.Errorf("the name %q with %s: got %v", tt.name, tt.allowed, err)
+		}
+	}
+}

@@ -32,12 +32,17 @@ type Client struct{ fileLoader }
 
 // NewClient returns a Client for the given options. It loads the configured
 // files, unless options.Lazy is set.
-func NewClient(options ClientOptions) (*Client, error) {
+func NewClient(options ClientOptions) (*Client, error) { return NewRestrictedClient(options, nil) }
+
+// NewRestrictedClient is like [NewClient], but treats a certificate as invalid, now and at
+// every reload, if checkName returns an error for its common name.
+func NewRestrictedClient(options ClientOptions, checkName func(string) error) (*Client, error) {
 	c := &Client{fileLoader{
 		certPath:    options.Cert,
 		keyPath:     options.Key,
 		caPath:      options.CACert,
 		buildConfig: options.buildConfig,
+		checkName:   checkName,
 	}}
 	return c, c.initialLoad(options.Lazy)
 }

@@ -66,6 +66,7 @@ type fileLoader struct {
 	certPath, keyPath, caPath, crlPath string
 
 	buildConfig func(parsedFiles) *tls.Config
+	checkName   func(commonName string) error // may be nil
 
 	mu      sync.Mutex                  // serializes calls to Reload
 	current atomic.Pointer[loadedState] // nil until the first successful load
@@ -210,6 +211,11 @@ func (l *fileLoader) parseCertsAndKey(certPEM, keyPEM, caPEM []byte) (parsed par
 			return parsed, err
 		}
 		if parsed.cert, err = l.parseKeyPair(certPEM, keyPEM); err != nil {
+			return parsed, err
+		}
+	}
+	if parsed.cert != nil && l.checkName != nil {
+		if err = l.checkName(parsed.cert.Leaf.Subject.CommonName); err != nil {
 			return parsed, err
 		}
 	}

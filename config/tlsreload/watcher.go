@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -65,6 +66,17 @@ func (w *Watcher) TriggerReload() {
 	}
 }
 
+// ReloadErrors returns, for each role whose files are being rejected, the reason. It is
+// safe for concurrent use.
+func (w *Watcher) ReloadErrors() (errs []error) {
+	for _, p := range w.pollers {
+		if err := p.lastingErr.Load(); err != nil && *err != nil {
+			errs = append(errs, *err)
+		}
+	}
+	return errs
+}
+
 // Run polls the files until ctx is canceled. Each role has its own goroutine,
 // so that a hung file system under one role's files does not delay the others.
 // Run returns only after all pending reloads have returned.
@@ -91,6 +103,9 @@ type poller struct {
 
 	lastProblem      string // the result of the last poll, empty if it found no problem
 	consecutivePolls int    // how many polls in a row have had that result
+
+	// lastingErr holds the error of the last reload, once that has been logged.
+	lastingErr atomic.Pointer[error]
 }
 
 func (p *poller) run(ctx context.Context, interval time.Duration) {
@@ -128,6 +143,10 @@ func (p *poller) poll() {
 		p.consecutivePolls = 0
 	}
 	p.consecutivePolls++
+	if err == nil || p.consecutivePolls >= pollsBeforeLogging {
+		p.lastingErr.Store(&err)
+		p.metrics.setReloadResult(p.role, err)
+	}
 	if problem != "" && p.consecutivePolls == pollsBeforeLogging {
 		p.log.Error("TLS certificate files are invalid or expired; Parallax keeps using the ones it loaded last "+
 			"and will retry",

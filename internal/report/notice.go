@@ -150,6 +150,9 @@ const (
 	// balancer, and so cannot keep clients away from any of them.
 	CodeLoadBalancer NoticeCode = "load_balancer"
 
+	// CodeCertificateNotReloaded means that Parallax has rejected a changed certificate, key,
+	// CA or revocation list.
+	CodeCertificateNotReloaded NoticeCode = "certificate_not_reloaded"
 	// CodeNotReady means that the instance is failing its readiness check.
 	CodeNotReady NoticeCode = "not_ready"
 )

@@ -132,11 +132,15 @@ func (s *server) proxyState(incidentID string) *status.ProxyState {
 	return state
 }
 
-// warnings returns the conditions of the disk, the readiness and the quota.
+// warnings returns the conditions of the disk, the certificates, the readiness and the quota.
 func (s *server) warnings() (warnings []report.Notice) {
 	if s.divergenceDetector != nil && s.recorder.isSaveFailing.Load() {
 		warnings = append(warnings, report.Noticef(report.CodeFileError,
 			"Parallax cannot write to %s, so a restart would make it forget an open incident.", s.cfg.DataDir))
+	}
+	for _, err := range s.certs.watcher.ReloadErrors() {
+		warnings = append(warnings, report.Noticef(report.CodeCertificateNotReloaded,
+			"Parallax has rejected its current TLS files, and keeps using any earlier ones: %v.", err))
 	}
 	for _, check := range s.readinessChecks() {
 		if err := check.Ready(); err != nil {

@@ -65,7 +65,7 @@ func newCertificates(cfg *config.Config, log *slog.Logger, registerer prometheus
 		InsecureSkipVerify: cfg.InsecureSkipTLSVerify,
 		ServerName:         cfg.TLSServerName,
 	}
-	if certs.member, err = tlsreload.NewClient(options); err != nil {
+	if certs.member, err = tlsreload.NewRestrictedClient(options, cfg.CheckLentName); err != nil {
 		return certs, fmt.Errorf("failed to load the TLS configuration for connecting to etcd: %w", err)
 	}
 	certs.watcher.Watch("member", certs.member)

@@ -93,6 +93,10 @@ parallax_tls_certificate_expiry_timestamp_seconds role:
   member: Used for connections to etcd members (`--cert`, `--cacert`).
   shadow: Used for consistency checks, if `--shadow-cert` is set.
   etcd: The server certificate of the member on which it expires first.
+parallax_tls_last_reload_successful role:
+  listener: The files for connections from clients.
+  member: The files for connections to etcd members.
+  shadow: The files of `--shadow-cert`.
 parallax_tls_certificate_expiry_timestamp_seconds type:
   leaf: The certificate that Parallax or the member presents.
   ca: The certificate in the CA file that expires first.

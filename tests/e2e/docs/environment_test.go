@@ -112,8 +112,6 @@ func (r *docRunner) substitute(text string) string {
 			return r.target.DataDir
 		case "PEER_URL":
 			return r.target.PeerURL
-		case "PASSWORD":
-			return testPassword
 		case "FILE":
 			snapshots, err := filepath.Glob(filepath.Join(r.dir, "evidence", "*.db"))
 			r.must(err)
@@ -230,6 +228,7 @@ func (e *testEnv) enableAuth(ctx context.Context) error {
 	_, grantErr := c.UserGrantRole(ctx, "root", "root")
 	_, enableErr := c.AuthEnable(ctx)
 	return errors.Join(err, grantErr, enableErr,
+		os.WriteFile(filepath.Join(e.dir, "root-password"), []byte(testPassword+"\n"), 0o600),
 		os.WriteFile(filepath.Join(e.dir, "etcd-password"), []byte(testPassword+"\n"), 0o600))
 }
 
