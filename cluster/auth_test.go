@@ -2,6 +2,7 @@ package cluster_test
 
 import (
 	"context"
+	"net"
 	"os"
 	"path/filepath"
 	"sync"
@@ -370,5 +371,37 @@ func TestIsAuthError_RecognizesUnconvertedErrors(t *testing.T) {
 		if got := cluster.IsAuthError(status.Error(codes.Unknown, message)); got != want {
 			t.Errorf("IsAuthError(%q) = %t, want %t", message, got, want)
 		}
+	}
+}
+
+// Any user of this host can listen at a loopback address that a remote member advertises.
+func TestAuth_SendsNothingToUnlistedLoopbackAddress(t *testing.T) {
+	for _, host := range []string{"127.0.0.1", "localhost", "0.0.0.0", "alias.test"} {
+		t.Run(host, func(t *testing.T) {
+			c := etcdtest.Start(t, 2, 7)
+			enableAuth(c)
+			c.Members[0].Update(func(m *etcdtest.Member) {
+				m.MemberListOverride = []*pb.Member{
+					{ID: 1, Name: "m1", ClientURLs: c.URLs()[:1]},
+					{ID: 2, Name: "m2", ClientURLs: []string{"http://" + host + ":1"}},
+				}
+			})
+			tracker, _ := startTracker(t, cluster.Config{
+				Endpoints: c.Endpoints()[:1], DiscoverMembers: true,
+				Credentials: credentialsWithPasswordFile(t, "secret"),
+				DialContext: func(ctx context.Context, network, address string) (net.Conn, error) {
+					if address == host+":1" {
+						address = c.Members[1].Addr()
+					}
+					return etcdtest.Dial(ctx, network, address)
+				},
+			})
+			waitFor(t, "the address to be refused", func() bool {
+				return tracker.MemberProblem(2).Kind == cluster.ProblemNoAddress
+			})
+			if n := numCalls(c.Members[1], pb.Maintenance_Status_FullMethodName) + numLogins(c.Members[1]); n > 0 {
+				t.Errorf("the address received %d requests", n)
+			}
+		})
 	}
 }

@@ -207,6 +207,9 @@ func (p *prober) classifyConnectError(connectErr, rpcErr error) Problem {
 	const suggestHTTPS = "the server closed the connection immediately; if it requires TLS, use an https:// URL"
 
 	switch {
+	case errors.Is(problem.Err, errUnlistedLoopback):
+		problem.Kind = ProblemNoAddress
+		problem.Message = errUnlistedLoopback.Error()
 	case errors.As(problem.Err, &authorityErr):
 		setCertificateProblem("the server certificate is signed by an unknown authority; " +
 			"pass its CA certificate with --cacert")

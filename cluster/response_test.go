@@ -82,6 +82,9 @@ func TestTracker_SendsOnlyReadRequests(t *testing.T) {
 					DiscoverMembers: true,
 					Credentials:     tt.credentials,
 				}
+				if tt.credentials != nil {
+					cfg.Endpoints = c.Endpoints() // a loopback address gets a password only if it is listed
+				}
 				if tt.authEnabled {
 					enableAuth(c)
 				}

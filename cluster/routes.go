@@ -88,7 +88,8 @@ func (t *Tracker) knownVoterEndpoints() []endpoint.Endpoint {
 	var endpoints []endpoint.Endpoint
 	for _, voter := range voters {
 		for _, ep := range voter.Addresses {
-			if !t.cfg.wouldDowngradeTLS(ep) && !slices.Contains(endpoints, ep) && len(endpoints) < maxClientURLs {
+			isUsable := t.cfg.checkAdvertised(ep) == nil
+			if isUsable && !slices.Contains(endpoints, ep) && len(endpoints) < maxClientURLs {
 				endpoints = append(endpoints, ep)
 			}
 		}

@@ -175,7 +175,7 @@ func (t *Tracker) httpGet(ctx context.Context, c *prober, path string) ([]byte, 
 	}
 	req.Close = true
 
-	conn, err := t.cfg.DialContext(ctx, c.endpoint.Network(), c.endpoint.Address)
+	conn, err := t.cfg.dial(ctx, c.endpoint)
 	if err != nil {
 		return nil, err
 	}

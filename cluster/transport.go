@@ -87,7 +87,7 @@ func (d *dialer) dial(ctx context.Context, _ string) (net.Conn, error) {
 		d.conn.lose(false)
 		return nil, errNoRedial
 	}
-	netConn, err := d.cfg.DialContext(ctx, d.endpoint.Network(), d.endpoint.Address)
+	netConn, err := d.cfg.dial(ctx, d.endpoint)
 	if err != nil {
 		return nil, d.fail(err)
 	}

@@ -68,6 +68,12 @@ func (e Endpoint) IsLoopback() bool {
 	return e.Host() == "localhost" || ip.IsLoopback()
 }
 
+// IsWildcard reports whether e is 0.0.0.0 or [::]. A connection to it reaches this host.
+func (e Endpoint) IsWildcard() bool {
+	ip, _ := netip.ParseAddr(e.Host())
+	return ip.IsUnspecified()
+}
+
 // Host returns the host name or IP address that a server certificate must be
 // valid for, without a trailing dot or an IPv6 zone. It returns "localhost" for
 // a Unix socket.

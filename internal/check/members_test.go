@@ -270,7 +270,7 @@ func TestCheck_InconclusiveWhenListedMemberHasNoUsableURL(t *testing.T) {
 				}
 
 				run := runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "--output", "json")
-				reasons := run.expectFacts(t, 3, "keys_compared=1000", "member_unreachable for c").InconclusiveReasons
+				reasons := run.expectFacts(t, 3, "keys_compared=1000", "member_no_address for c").InconclusiveReasons
 				if len(reasons) != 1 || !strings.Contains(reasons[0].Message, tc.wantReason) {
 					t.Errorf("reasons = %q, want one about member c that contains %q", reasons, tc.wantReason)
 				}

@@ -92,6 +92,9 @@ const (
 	CodeEndpointUnusable NoticeCode = "endpoint_unusable"
 	// CodeMemberUnreachable means that Parallax could not connect to a member.
 	CodeMemberUnreachable NoticeCode = "member_unreachable"
+	// CodeMemberNoAddress means that a member advertises no address at which Parallax can
+	// reach it. It may well be running.
+	CodeMemberNoAddress NoticeCode = "member_no_address"
 	// CodeMemberUnhealthy means that a member is alive, but is stalled or has no leader.
 	CodeMemberUnhealthy NoticeCode = "member_unhealthy"
 	// CodeMemberNotCompared means that a member responded, but some or all of its

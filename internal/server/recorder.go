@@ -235,12 +235,7 @@ func (s *server) checkCommand() string {
 	for _, flag := range checkFlags(s.cfg) {
 		command += " " + escape.ShellWord(flag)
 	}
-	var urls []string
-	for _, m := range s.members.View().Members {
-		if m.URL != "" && escape.IsPrintable(m.URL) {
-			urls = append(urls, m.URL)
-		}
-	}
+	urls := status.EndpointsForCommand(s.members)
 	if len(urls) == 0 {
 		return command
 	}

@@ -60,7 +60,7 @@ func (c cluster) printedCommands(t *testing.T, subcommand string, args ...string
 		}
 		fake.Members[1].Update(func(m *etcdtest.Member) { m.SnapshotsFrom = []quorum.MemberID{1} })
 		system := etcdclient.System{Dial: etcdtest.Dial, RootDir: t.TempDir(), Environ: c.environ}
-		args = append([]string{subcommand, "--endpoints=" + fake.URLs()[0]}, args...)
+		args = append([]string{subcommand, "--endpoints=" + strings.Join(fake.URLs(), ",")}, args...)
 		command.RunOn(t.Context(), system, args, &stdout, t.Output())
 	})
 	_, steps, _ := strings.Cut(stdout.String(), "\nNext steps\n")

@@ -3,10 +3,10 @@ package status
 import (
 	"cmp"
 	"slices"
-	"strings"
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/report"
 )
@@ -109,18 +109,40 @@ func QuotaNotices(view *cluster.View) (notices []report.Notice) {
 // MemberProblems explains, by member ID, why each of the unreachable members
 // cannot be used. members must be a result of [Members]. It alone decides which
 // members are unreachable, because the tracker's state may have changed since.
-func MemberProblems(tracker *cluster.Tracker, members []report.Member) map[string]string {
-	problems := map[string]string{}
+func MemberProblems(tracker *cluster.Tracker, members []report.Member) map[string]cluster.Problem {
+	problems := map[string]cluster.Problem{}
 	for _, m := range members {
 		if m.Status == report.MemberUnreachable {
-			problems[m.ID] = "it did not respond to the last probe"
+			problems[m.ID] = cluster.Problem{Message: "it did not respond to the last probe"}
 		}
 	}
 	for _, entry := range tracker.View().MemberList() {
 		id := quorum.MemberID(entry.GetID())
-		if problem := tracker.MemberProblem(id); problem.Kind != "" && problems[id.String()] != "" {
-			problems[id.String()] = strings.TrimPrefix(problem.URL+": "+problem.Message, ": ")
+		_, isUnreachable := problems[id.String()]
+		if problem := tracker.MemberProblem(id); problem.Kind != "" && isUnreachable {
+			problems[id.String()] = problem
 		}
 	}
 	return problems
+}
+
+// UnreachableCode returns the code of the notice for a member that does not respond.
+func UnreachableCode(problem cluster.Problem) report.NoticeCode {
+	if problem.Kind == cluster.ProblemNoAddress {
+		return report.CodeMemberNoAddress
+	}
+	return report.CodeMemberUnreachable
+}
+
+// EndpointsForCommand returns the addresses of the members that a printed command may list.
+// Listing an address sends the password there, so one that is only advertised is left to
+// discovery unless the member responds at it.
+func EndpointsForCommand(tracker *cluster.Tracker) (urls []string) {
+	for _, m := range Members(tracker) {
+		isSame := func(ep endpoint.Endpoint) bool { return ep.String() == m.Endpoint }
+		if m.Status != report.MemberUnreachable || slices.ContainsFunc(tracker.Endpoints(), isSame) {
+			urls = append(urls, m.Endpoint)
+		}
+	}
+	return urls
 }

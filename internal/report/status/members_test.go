@@ -67,14 +67,14 @@ func TestMembers_ReportsLatestStatusOfEachMember(t *testing.T) {
 		if got := Members(tracker); !reflect.DeepEqual(got, want) {
 			t.Errorf("got %+v, want %+v", got, want)
 		}
-		if problems := MemberProblems(tracker, want); len(problems) != 1 || problems["ff"] == "" {
+		if problems := MemberProblems(tracker, want); len(problems) != 1 || problems["ff"].Message == "" {
 			t.Errorf("got problems %v, want one for the learner", problems)
 		}
 
 		// A member that was listed as unreachable needs a problem even if it has
 		// recovered in the meantime.
 		want[1].Status = report.MemberUnreachable
-		if problems := MemberProblems(tracker, want); problems[want[1].ID] == "" {
+		if problems := MemberProblems(tracker, want); problems[want[1].ID].Message == "" {
 			t.Errorf("got problems %v, want one for member a", problems)
 		}
 

@@ -11,8 +11,10 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"time"
 
+	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/internal/report"
@@ -35,7 +37,7 @@ type InstanceState struct {
 	// Members is a result of [Members], with the results of the probes and the routing.
 	Members []report.Member
 	// MemberProblems explains, by member ID, why Parallax cannot use a member.
-	MemberProblems map[string]string
+	MemberProblems map[string]cluster.Problem
 	Routing        routing.Decision
 	// LoginFailure is nil unless the cluster rejects Parallax's credentials.
 	LoginFailure error
@@ -188,8 +190,8 @@ func addClusterHealth(r *report.Report, instance InstanceState) {
 	for _, m := range r.Members {
 		problem, isUnreachable := instance.MemberProblems[m.ID]
 		if isUnreachable {
-			r.MarkInconclusive(report.Noticef(report.CodeMemberUnreachable,
-				"Parallax cannot reach %s (%s).", m.DisplayName(), problem).WithMembers(m.ID))
+			r.MarkInconclusive(report.Noticef(UnreachableCode(problem), "Parallax cannot reach %s (%s).",
+				m.DisplayName(), strings.TrimPrefix(problem.URL+": "+problem.Message, ": ")).WithMembers(m.ID))
 		}
 		if condition, ok := unhealthyConditions[m.Status]; ok {
 			r.MarkInconclusive(report.Noticef(report.CodeMemberUnhealthy,
@@ -385,7 +387,7 @@ func summarizeInconclusive(r *report.Report) string {
 		return "etcd has raised the CORRUPT alarm for " + names
 	case report.CodeNotYetVerified:
 		return "no difference has been confirmed, but the members are not yet verified"
-	case report.CodeMemberUnreachable:
+	case report.CodeMemberUnreachable, report.CodeMemberNoAddress:
 		return "no difference has been found, but Parallax cannot reach " + names
 	case report.CodeMemberUnhealthy:
 		return "no difference has been found, but " + names + " cannot serve clients"

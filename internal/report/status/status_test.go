@@ -9,6 +9,7 @@ import (
 
 	"go.uber.org/goleak"
 
+	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
@@ -33,7 +34,7 @@ func newFixture() *fixture {
 		Names:          testNames,
 		CheckCommand:   "parallax check",
 		Proxy:          &ProxyState{Admission: proxy.Admission{HasServed: true}, DrainsDivergent: true},
-		MemberProblems: map[string]string{},
+		MemberProblems: map[string]cluster.Problem{},
 		Detector: &DivergenceDetectorState{
 			ScanInterval: 24 * time.Hour,
 			Scan:         scan.Status{Verdict: verify.Consistent, OldestComparisonAt: now.Add(-time.Hour)},
@@ -61,7 +62,7 @@ func (f *fixture) open(a incident.History) {
 
 func (f *fixture) disconnect(id string) {
 	f.member(id).Status = report.MemberUnreachable
-	f.MemberProblems[id] = "connection refused"
+	f.MemberProblems[id] = cluster.Problem{Message: "connection refused"}
 }
 
 func (f *fixture) skipLeaseCheck(id quorum.MemberID) {

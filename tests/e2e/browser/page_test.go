@@ -10,6 +10,7 @@ import (
 	"github.com/chromedp/chromedp"
 	"github.com/chromedp/chromedp/kb"
 
+	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/status"
 	"github.com/etcd-parallax/parallax/proxy"
@@ -166,7 +167,7 @@ func testManyKeysLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 func testNoticesLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	s := healthyState()
 	s.Members[2] = report.Member{ID: s.Members[2].ID, Name: "etcd-3", Status: report.MemberUnreachable}
-	s.MemberProblems = map[string]string{s.Members[2].ID: "timeout"}
+	s.MemberProblems = map[string]cluster.Problem{s.Members[2].ID: {Message: "timeout"}}
 	s.Warnings = []report.Notice{report.Noticef(report.CodeDurabilityViolated, "The cluster has lost writes.")}
 	r := status.Build(s)
 	b.setStatus(r)
