@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"regexp"
 	"slices"
 	"strconv"
 	"sync"
@@ -30,9 +31,13 @@ type snapshotCounters struct {
 	transfers        []quorum.SnapshotTransfer
 }
 
-// maxMetricsBytes limits the size of a member's /metrics response (the bounded
-// resources guarantee in docs/design/guarantees.md).
-const maxMetricsBytes = 8 << 20
+// These limit what a member sends (the bounded resources guarantee in
+// docs/design/guarantees.md). Parsed text takes many times its size in memory.
+const (
+	maxMetricsBytes = 8 << 20
+	// maxParsedBytes applies to headers, to each line of /metrics, and to its needed lines.
+	maxParsedBytes = 64 << 10
+)
 
 // A TransferHistory holds what is known about a cluster's snapshot transfers.
 type TransferHistory struct {
@@ -76,13 +81,18 @@ func (t *Tracker) SnapshotTransfers(ctx context.Context) TransferHistory {
 	return history
 }
 
-// Names of the etcd metrics that are needed to detect snapshot transfers.
+// These are the metrics that Parallax reads from etcd.
 const (
 	metricServerID          = "etcd_server_id"
 	metricProcessStartTime  = "process_start_time_seconds"
 	metricSnapshotsReceived = "etcd_network_snapshot_receive_success"
 	metricSnapshotsSent     = "etcd_network_snapshot_send_success"
+	metricQuota             = "etcd_server_quota_backend_bytes"
 )
+
+var neededMetrics = []string{
+	metricServerID, metricProcessStartTime, metricSnapshotsReceived, metricSnapshotsSent, metricQuota,
+}
 
 // fetchSnapshotCounters reads and parses /metrics at c, which must be served by
 // the member with the given ID.
@@ -126,19 +136,48 @@ func countedPeers(family *dto.MetricFamily) (ids []quorum.MemberID) {
 	return ids
 }
 
+// fetchMetrics returns the neededMetrics of an endpoint.
 func (t *Tracker) fetchMetrics(ctx context.Context, c *prober) (map[string]*dto.MetricFamily, error) {
-	body, err := t.httpGet(ctx, c, "/metrics")
+	var needed []byte
+	err := t.httpGet(ctx, c, "/metrics", func(body io.Reader) (err error) {
+		needed, err = readNeededMetrics(body)
+		return err
+	})
 	if err != nil {
 		return nil, err
 	}
 	parser := expfmt.NewTextParser(model.LegacyValidation)
-	return parser.TextToMetricFamilies(bytes.NewReader(body))
+	return parser.TextToMetricFamilies(bytes.NewReader(needed))
+}
+
+var metricsLinePattern = regexp.MustCompile(`^(?:# (?:HELP|TYPE) )?([\w:]+)|^#|^\n`)
+
+// readNeededMetrics returns the lines about neededMetrics. It fails on an incomplete body,
+// because a counter that was cut off would appear to be zero.
+func readNeededMetrics(body io.Reader) (needed []byte, err error) {
+	reader := bufio.NewReaderSize(body, maxParsedBytes)
+	for len(needed) <= maxParsedBytes {
+		line, err := reader.ReadSlice('\n')
+		if errors.Is(err, io.EOF) && len(line) == 0 {
+			return needed, nil
+		}
+		if err != nil {
+			return nil, err
+		}
+		match := metricsLinePattern.FindSubmatch(line)
+		if match == nil {
+			return nil, errors.New("the response is not in the text format of Prometheus")
+		}
+		if slices.Contains(neededMetrics, string(match[1])) {
+			needed = append(needed, line...)
+		}
+	}
+	return nil, errors.New("the response has too many series")
 }
 
 // Quota returns the member's --quota-backend-bytes, which etcd 3.5 reports only in
 // /metrics. It is zero if it is unknown, and negative if there is no quota.
 func (t *Tracker) Quota(ctx context.Context, m *Member) int64 {
-	const metricQuota = "etcd_server_quota_backend_bytes"
 	quota := m.LastProbe().Status.GetDbSizeQuota()
 	if quota != 0 || m.URL == "" {
 		return quota
@@ -161,23 +200,23 @@ func onlyLabelValue(m *dto.Metric) string {
 	return m.GetLabel()[0].GetValue()
 }
 
-// httpGet returns the body that the endpoint serves at path over HTTP/1.1. It
+// httpGet passes the body that the endpoint serves at path over HTTP/1.1 to read. It
 // does not use an [http.Transport], which would log the unsolicited HTTP/2
 // frame that a gRPC-only port sends.
-func (t *Tracker) httpGet(ctx context.Context, c *prober, path string) ([]byte, error) {
+func (t *Tracker) httpGet(ctx context.Context, c *prober, path string, read func(io.Reader) error) error {
 	if t.cfg.NewTransport != nil {
-		return nil, errors.New("HTTP requests are not supported with a custom gRPC connection")
+		return errors.New("HTTP requests are not supported with a custom gRPC connection")
 	}
 
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+c.endpoint.Authority()+path, http.NoBody)
 	if err != nil {
-		return nil, err
+		return err
 	}
 	req.Close = true
 
 	conn, err := t.cfg.dial(ctx, c.endpoint)
 	if err != nil {
-		return nil, err
+		return err
 	}
 	if deadline, ok := ctx.Deadline(); ok {
 		_ = conn.SetDeadline(deadline)
@@ -185,7 +224,7 @@ func (t *Tracker) httpGet(ctx context.Context, c *prober, path string) ([]byte, 
 	if c.endpoint.UsesTLS() {
 		config := t.cfg.TLSConfigFor(c.endpoint.Host(), "http/1.1")
 		if config == nil {
-			return nil, errors.Join(errNoTLSConfig, conn.Close())
+			return errors.Join(errNoTLSConfig, conn.Close())
 		}
 		config = config.Clone()
 		config.ServerName = cmp.Or(config.ServerName, c.endpoint.Host())
@@ -194,25 +233,27 @@ func (t *Tracker) httpGet(ctx context.Context, c *prober, path string) ([]byte, 
 	defer conn.Close()
 
 	if err := req.Write(conn); err != nil {
-		return nil, err
+		return err
 	}
-	reader := bufio.NewReader(conn)
+	limited := &io.LimitedReader{R: conn, N: maxParsedBytes}
+	reader := bufio.NewReader(limited)
 	first, err := reader.Peek(1)
 	if err != nil {
-		return nil, err
+		return err
 	}
 	if first[0] != 'H' { // an HTTP/1 response starts with "HTTP/"
-		return nil, errors.New("the port serves only gRPC")
+		return errors.New("the port serves only gRPC")
 	}
 	resp, err := http.ReadResponse(reader, req)
 	if err != nil {
-		return nil, err
+		return err
 	}
 	defer resp.Body.Close()
 	if resp.StatusCode != http.StatusOK {
-		return nil, fmt.Errorf("unexpected HTTP status %s", resp.Status)
+		return fmt.Errorf("unexpected HTTP status %s", resp.Status)
 	}
-	// Fail on an oversized body instead of truncating it. The counters could be
-	// cut off, and would then appear to be zero.
-	return io.ReadAll(http.MaxBytesReader(nil, resp.Body, maxMetricsBytes))
+	// The first limit leaves room for the framing of chunks. Unlike it, the second fails
+	// instead of truncating the body.
+	limited.N = 2 * maxMetricsBytes
+	return read(http.MaxBytesReader(nil, resp.Body, maxMetricsBytes))
 }

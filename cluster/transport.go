@@ -50,6 +50,7 @@ func (p *prober) newConn(tlsConfigFor TLSConfigFunc) *Conn {
 			MinConnectTimeout: p.cfg.DialTimeout,
 		}),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(MaxResponseBytes)),
+		grpc.WithMaxHeaderListSize(maxParsedBytes),
 		grpc.WithDisableServiceConfig(),
 		grpc.WithDisableRetry(),
 		grpc.WithIdleTimeout(0),
