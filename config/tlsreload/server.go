@@ -38,6 +38,14 @@ type ServerOptions struct {
 	PreferHTTP1 bool
 }
 
+// aeadCipherSuites are the suites for TLS 1.2. Go's default adds CBC with SHA-1, which a
+// hardened etcd forbids, and which the proxy must not offer in its place.
+var aeadCipherSuites = []uint16{
+	tls.TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256, tls.TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,
+	tls.TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384, tls.TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384,
+	tls.TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256, tls.TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256,
+}
+
 // A Server provides the TLS configuration for a listener. It is safe for
 // concurrent use.
 type Server struct{ fileLoader }
@@ -66,6 +74,7 @@ func (o *ServerOptions) buildConfig(files parsedFiles) *tls.Config {
 		Certificates: []tls.Certificate{*files.cert},
 		NextProtos:   []string{"h2", "http/1.1"},
 		MinVersion:   max(o.MinVersion, tls.VersionTLS12),
+		CipherSuites: aeadCipherSuites,
 		ClientCAs:    files.caPool(),
 
 		// By default, crypto/tls starts each connection with packet-sized
