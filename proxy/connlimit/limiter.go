@@ -132,6 +132,9 @@ func (l *Limiter[C]) Remove(c C) {
 	}
 }
 
+// Len returns the number of tracked connections.
+func (l *Limiter[C]) Len() int { return len(l.conns) }
+
 // All returns the tracked connections in unspecified order.
 func (l *Limiter[C]) All() []C { return slices.Collect(maps.Keys(l.conns)) }
 

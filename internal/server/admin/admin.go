@@ -47,8 +47,7 @@ type Server struct {
 	// SocketMode is the file mode of unix sockets. If zero, 0600 is used.
 	SocketMode fs.FileMode
 
-	// MaxConnections limits the open connections of each listener. A single IP
-	// address may use a quarter of them. Zero means no limit.
+	// MaxConnections limits the open connections of each listener. Zero means no limit.
 	MaxConnections int
 
 	// Gatherer provides the metrics for /metrics. It must not be nil.
@@ -90,7 +89,7 @@ const (
 	readHeaderTimeout = 5 * time.Second
 	readTimeout       = 10 * time.Second
 	idleTimeout       = 2 * time.Minute
-	maxHeaderBytes    = 64 << 10
+	maxHeaderBytes    = 16 << 10
 
 	// writeTimeout leaves room for a CPU profile, which takes 30 seconds.
 	// Streaming handlers clear the deadline with [http.ResponseController].
@@ -159,10 +158,12 @@ func (s *Server) listenWithRetry(ctx context.Context, url endpoint.Endpoint, kin
 func (s *Server) serve(ctx context.Context, listener *listen.Listener, handler http.Handler) error {
 	requestCtx, cancelRequests := context.WithCancelCause(context.WithoutCancel(ctx))
 	defer cancelRequests(nil)
+	limiter := newConnLimiter(s.MaxConnections)
 	server := &http.Server{
-		Handler:           handler,
+		Handler:           limiter.pace(handler),
 		BaseContext:       func(net.Listener) context.Context { return requestCtx },
-		ConnState:         newConnLimiter(s.MaxConnections).onConnState,
+		ConnContext:       limiter.addConn,
+		ConnState:         limiter.onConnState,
 		ReadHeaderTimeout: readHeaderTimeout,
 		ReadTimeout:       readTimeout,
 		WriteTimeout:      writeTimeout,
@@ -174,7 +175,7 @@ func (s *Server) serve(ctx context.Context, listener *listen.Listener, handler h
 		DisableGeneralOptionsHandler: true,
 	}
 	serveResult := make(chan error, 1)
-	go func() { serveResult <- server.Serve(listener) }()
+	go func() { serveResult <- server.Serve(newPacedListener(listener)) }()
 
 	var err error
 	select {

@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/prometheus/client_golang/prometheus/promhttp"
+	"golang.org/x/time/rate"
 
 	"github.com/etcd-parallax/parallax/internal/escape"
 )
@@ -18,20 +19,20 @@ import (
 // names (the confidentiality guarantee in docs/design/guarantees.md). Metric
 // labels never contain them, and /readyz omits its error messages there.
 func (s *Server) newHandler(kind string) http.Handler {
-	isAdmin := kind == adminListener
-
+	metrics := promhttp.HandlerFor(s.Gatherer, promhttp.HandlerOpts{
+		ErrorHandling: promhttp.ContinueOnError, // one broken collector must not hide the others
+	})
 	mux := http.NewServeMux()
 	mux.HandleFunc("GET /livez", func(w http.ResponseWriter, _ *http.Request) { writeText(w, http.StatusOK, "ok\n") })
-	mux.HandleFunc("GET /readyz", func(w http.ResponseWriter, r *http.Request) { s.serveReadyz(w, r, isAdmin) })
-	// Only the connection limit bounds concurrent scrapes. A few clients that never
-	// read their responses could use up a separate limit.
-	mux.Handle("GET /metrics", promhttp.HandlerFor(s.Gatherer, promhttp.HandlerOpts{
-		ErrorHandling: promhttp.ContinueOnError, // one broken collector must not hide the others
-	}))
-	if !isAdmin {
+	mux.HandleFunc("GET /readyz", func(w http.ResponseWriter, r *http.Request) {
+		s.serveReadyz(w, r, kind == adminListener)
+	})
+	if kind == metricsListener {
+		mux.Handle("GET /metrics", newScrapeCache(metrics))
 		return mux
 	}
 
+	mux.Handle("GET /metrics", metrics)
 	mux.HandleFunc("GET /version", func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("Content-Type", "application/json")
 		_ = json.NewEncoder(w).Encode(s.Version) // fails if the client has disconnected
@@ -40,7 +41,19 @@ func (s *Server) newHandler(kind string) http.Handler {
 	if s.RegisterHandlers != nil {
 		s.RegisterHandlers(mux)
 	}
-	return mux
+	limited := limitRate(rate.NewLimiter(adminRequestsPerSecond, adminRequestsPerSecond), mux)
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if isProbe(r) {
+			mux.ServeHTTP(w, r)
+		} else {
+			limited.ServeHTTP(w, r)
+		}
+	})
+}
+
+// isProbe reports whether r is a health probe, which is cheap and must not be refused.
+func isProbe(r *http.Request) bool {
+	return (r.URL.Path == "/livez" || r.URL.Path == "/readyz") && !r.URL.Query().Has("verbose")
 }
 
 // serveReadyz responds in the same format as etcd and Kubernetes. It lists the

@@ -1,78 +1,92 @@
 package admin
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io"
 	"net"
 	"net/http"
+	"net/http/httptest"
+	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	dto "github.com/prometheus/client_model/go"
+	"github.com/prometheus/common/expfmt"
 )
 
-const maxConnsPerIP = 20
+const maxConns = 20
 
-// A fakeConn has a remote address and records whether it was closed.
-type fakeConn struct {
-	net.Conn
-	remoteIP net.IP
-	closed   bool
-}
-
-func (c *fakeConn) RemoteAddr() net.Addr { return &net.TCPAddr{IP: c.remoteIP, Port: 1} }
-
-func (c *fakeConn) Close() error {
-	c.closed = true
-	return nil
-}
-
-// The total limit protects the file descriptors and memory that etcd clients
-// need. The per-IP limit keeps one address from locking out the others.
-func TestConnLimiter_EnforcesTotalAndPerIPLimits(t *testing.T) {
-	limiter := newConnLimiter(4 * maxConnsPerIP)
-	var conns []*fakeConn
-	connect := func(remoteIP net.IP) *fakeConn {
-		conn := &fakeConn{remoteIP: remoteIP}
-		conns = append(conns, conn)
-		limiter.onConnState(conn, http.StateNew)
-		if conn.closed {
-			limiter.onConnState(conn, http.StateClosed)
-		} else {
-			limiter.onConnState(conn, http.StateActive) // a request is in progress
+// However many requests stay in a handler, the oldest streams keep their connections, and a
+// probe gets through.
+func TestServer_KeepsRoomForProbesAmongStreams(t *testing.T) {
+	started := make(chan context.Context)
+	srv := startServer(t, func(s *Server) {
+		s.MaxConnections = maxConns
+		s.RegisterHandlers = func(mux *http.ServeMux) {
+			mux.HandleFunc("GET /stream", func(_ http.ResponseWriter, r *http.Request) {
+				started <- r.Context()
+				<-r.Context().Done()
+			})
 		}
-		return conn
+	})
+	var streams []context.Context
+	for range 2 * maxConns {
+		conn, err := net.Dial("tcp", srv.adminAddr)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer closeQuietly(conn)
+		_, _ = fmt.Fprint(conn, "GET /stream HTTP/1.1\r\nHost: localhost\r\n\r\n")
+		streams = append(streams, <-started)
 	}
-	fillPerIPLimit := func(remoteIP net.IP) {
-		t.Helper()
-		for i := range maxConnsPerIP {
-			if connect(remoteIP).closed {
-				t.Fatalf("connection %d of %v was closed", i, remoteIP)
+	if status, _ := httpGet(t, "http://"+srv.adminAddr+"/readyz"); status != http.StatusOK {
+		t.Errorf("the probe got status %d", status)
+	}
+	<-streams[maxConns/2].Done()
+	if err := streams[maxConns/2-1].Err(); err != nil {
+		t.Errorf("an early stream has ended: %v", err)
+	}
+}
+
+// Each scraper gets the encoding that it asks for, from a bounded number of gatherings.
+func TestMetricsListener_BoundsGathering(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, _ := newTestServer()
+		registerTestCounter(t, s)
+		registry := s.Gatherer
+		numGatherings := 0
+		s.Gatherer = prometheus.GathererFunc(func() ([]*dto.MetricFamily, error) {
+			numGatherings++
+			return registry.Gather()
+		})
+		handler := s.newHandler(metricsListener)
+		scrape := func(accept, encoding string) http.Header {
+			request := httptest.NewRequest(http.MethodGet, "/metrics", nil)
+			request.Header = http.Header{"Accept": {accept}, "Accept-Encoding": {encoding}}
+			response := httptest.NewRecorder()
+			handler.ServeHTTP(response, request)
+			return response.Header()
+		}
+		protobuf := string(expfmt.NewFormat(expfmt.TypeProtoDelim))
+		for i := range 1000 {
+			text, binary := scrape(fmt.Sprint("text/", i), "identity"), scrape(protobuf, "gzip")
+			if !strings.HasPrefix(text.Get("Content-Type"), "text/plain") || text.Get("Content-Encoding") != "" ||
+				!strings.HasPrefix(binary.Get("Content-Type"), protobuf) || binary.Get("Content-Encoding") != "gzip" {
+				t.Fatalf("got the headers %v and %v", text, binary)
 			}
 		}
-		if !connect(remoteIP).closed {
-			t.Errorf("%v was allowed to exceed the per-IP limit", remoteIP)
+		if numGatherings != freshScrapeBurst+2 {
+			t.Errorf("2,000 scrapes caused %d gatherings", numGatherings)
 		}
-	}
-	firstIP := net.IPv4(10, 0, 0, 1)
-	fillPerIPLimit(firstIP)
-	fillPerIPLimit(net.IPv4(10, 0, 0, 2))
-	limiter.onConnState(conns[0], http.StateClosed)
-	if connect(firstIP).closed {
-		t.Error("the slot of a closed connection was not reused")
-	}
-	fillPerIPLimit(net.ParseIP("fe80::1"))
-	fillPerIPLimit(net.ParseIP("fe80::2"))
-	if !connect(net.IPv4(10, 0, 0, 3)).closed {
-		t.Error("the total limit was exceeded")
-	}
-	for _, conn := range conns[1:] {
-		if !conn.closed {
-			limiter.onConnState(conn, http.StateClosed)
+		time.Sleep(maxScrapeAge)
+		if scrape(protobuf, "gzip"); numGatherings != freshScrapeBurst+3 {
+			t.Error("a later scrape got an old response")
 		}
-	}
-	if n := len(limiter.conns.All()); n != 0 {
-		t.Errorf("%d connections are still tracked after all were closed", n)
-	}
+	})
 }
 
 // Connections that send nothing, send an incomplete request, or stay idle after
@@ -81,16 +95,17 @@ func TestConnLimiter_EnforcesTotalAndPerIPLimits(t *testing.T) {
 func TestServer_EvictsIdleConnectionsForProbes(t *testing.T) {
 	srv := startServer(t, func(s *Server) {
 		s.MetricsURLs = parseURLs("http://127.0.0.1:0")
-		s.MaxConnections = 4 * maxConnsPerIP
+		s.MaxConnections = maxConns
 	})
 	for address, listener := range map[string]string{srv.adminAddr: "admin", srv.metricsAddr: "metrics"} {
 		for name, payload := range map[string]string{
 			"no data":              "",
 			"incomplete request":   "GET /readyz HTTP/1.1\r\nHost: ",
+			"body not sent":        "GET /livez HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n",
 			"idle after a request": "GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n",
 		} {
 			t.Run(listener+", "+name, func(t *testing.T) {
-				closed := make(chan struct{}, maxConnsPerIP+50)
+				closed := make(chan struct{}, maxConns+50)
 				for range cap(closed) {
 					conn, err := net.Dial("tcp", address)
 					if err != nil {
