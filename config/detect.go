@@ -4,17 +4,16 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"os"
 	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
-	"syscall"
 
 	"github.com/spf13/pflag"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/config/smallfile"
+	"github.com/etcd-parallax/parallax/config/trust"
 )
 
 // An etcdDetectionFile is a file on a Kubernetes control-plane node that
@@ -225,32 +224,18 @@ func (s etcdDetectionFile) readEtcdSettings(root string) (*detectedEtcd, error) 
 	return detected, nil
 }
 
-// readTrustedFile reads a regular file that only system accounts and the
-// current user can modify. The restriction is necessary because the file
-// determines the server to which root's client certificate is presented.
+// readTrustedFile reads a regular file that no ordinary user controls. The file determines
+// the server that gets root's credentials.
 func readTrustedFile(path string) ([]byte, error) {
-	const (
-		maxSize        = 1 << 20
-		firstRegularID = 1000 // UID_MIN in login.defs; lower IDs are system accounts
-	)
+	const maxSize = 1 << 20
 	content, info, err := smallfile.Read(path, maxSize)
 	if err != nil {
 		return nil, &fs.PathError{Op: "open", Path: path, Err: err}
 	}
-
-	stat := info.Sys().(*syscall.Stat_t)
-	mode := info.Mode()
-	ownedByOtherUser := stat.Uid >= firstRegularID && int(stat.Uid) != os.Geteuid()
-	writableByOtherGroup := mode&0o020 != 0 && stat.Gid >= firstRegularID && int(stat.Gid) != os.Getegid()
-	worldWritable := mode&0o002 != 0
-	switch {
-	case !mode.IsRegular():
+	if !info.Mode().IsRegular() {
 		return nil, fmt.Errorf("%s is not a regular file", path)
-	case ownedByOtherUser, writableByOtherGroup, worldWritable:
-		return nil, fmt.Errorf("%s is not trusted because a user other than root can modify it (owner UID %d, "+
-			"mode %s)", path, stat.Uid, mode.Perm())
 	}
-	return content, nil
+	return content, trust.CheckPath(path)
 }
 
 // readEtcdDetectionFiles parses those of the sources that exist under root.

@@ -15,6 +15,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/config/smallfile"
+	"github.com/etcd-parallax/parallax/config/trust"
 )
 
 // ValidationErrors is the error that [Load] returns for an invalid
@@ -243,6 +244,11 @@ func (l *loader) readFile(path string) {
 		}
 		l.addError("--"+configFileOption, fmt.Errorf("cannot read the configuration file %s: %w; check the path "+
 			"and its permissions", path, err))
+		return
+	}
+
+	if err := trust.CheckPathIfRoot(path); err != nil {
+		l.addError("--"+configFileOption, err)
 		return
 	}
 

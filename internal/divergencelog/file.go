@@ -1,10 +1,13 @@
 package divergencelog
 
 import (
+	"cmp"
 	"errors"
 	"os"
 	"sync"
 	"syscall"
+
+	"github.com/etcd-parallax/parallax/config/trust"
 )
 
 // A File is a file to which [Log.CopyTo] appends lines for operators
@@ -27,12 +30,17 @@ func (f *File) ensureOpen() (*os.File, error) {
 		return f.file, nil
 	}
 
+	// Clients choose the key names in the log, so a link must not lead root to another file.
+	if err := trust.CheckPathIfRoot(f.Path); errors.Is(err, trust.ErrUntrusted) {
+		return nil, err
+	}
 	// Without O_NONBLOCK, opening a FIFO would block until it has a reader.
 	file, err := os.OpenFile(f.Path, os.O_APPEND|os.O_CREATE|os.O_WRONLY|syscall.O_NONBLOCK, 0o600)
 	if err != nil {
 		return nil, err
 	}
 	info, err := file.Stat()
+	err = cmp.Or(err, trust.CheckPathIfRoot(f.Path)) // it may have been created in the meantime
 	if err == nil && info.Mode().IsRegular() && endsWithPartialLine(f.Path, info.Size()) {
 		_, err = file.Write([]byte("\n"))
 	}

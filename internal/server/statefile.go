@@ -9,7 +9,6 @@ import (
 	"hash/crc32"
 	"io/fs"
 	"log/slog"
-	"os"
 	"path/filepath"
 	"reflect"
 	"sync"
@@ -19,6 +18,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/config/atomicfile"
 	"github.com/etcd-parallax/parallax/config/smallfile"
+	"github.com/etcd-parallax/parallax/config/trust"
 	"github.com/etcd-parallax/parallax/internal/report/status"
 	"github.com/etcd-parallax/parallax/shadow/guarantee"
 )
@@ -37,6 +37,9 @@ func readStateFile[T any](path, field string) (T, error) {
 	var state T
 	data, _, err := smallfile.Read(path, maxStateFileSize)
 	if err != nil {
+		return state, err
+	}
+	if err := trust.CheckPathIfRoot(path); err != nil {
 		return state, err
 	}
 	var content map[string]json.RawMessage
@@ -63,7 +66,7 @@ func writeStateFile(path, field string, state any) error {
 	if err != nil {
 		return err
 	}
-	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
+	if err := trust.MkdirAll(filepath.Dir(path)); err != nil {
 		return err
 	}
 	return atomicfile.Replace(path, atomicfile.Bytes(append(data, '\n')))

@@ -15,6 +15,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/config/trust"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/advice"
@@ -180,7 +181,10 @@ func httpGet(ctx context.Context, target endpoint.Endpoint, path string) (*http.
 	}
 	transport := &http.Transport{
 		DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
-			return (&net.Dialer{Timeout: statusTimeout}).DialContext(ctx, target.Network(), target.Address)
+			ctx, cancel := context.WithTimeout(ctx, statusTimeout)
+			defer cancel()
+			// The response has commands that root will run.
+			return trust.DialLocal(ctx, target.Network(), target.Address)
 		},
 		TLSHandshakeTimeout: statusTimeout,
 		DisableKeepAlives:   true,

@@ -15,6 +15,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/etcd-parallax/parallax/config/trust"
 	"github.com/etcd-parallax/parallax/internal/escape"
 )
 
@@ -73,17 +74,20 @@ func (LocalOS) Run(ctx context.Context, program string, args ...string) (string,
 }
 
 // Get implements [OS]. Like the kubelet, it sends no credentials and does not
-// verify the certificate.
+// verify the certificate. It follows no redirects.
 func (LocalOS) Get(ctx context.Context, url string) ([]byte, error) {
+	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
+	defer cancel()
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
 	if err != nil {
 		return nil, err
 	}
-	client := http.Client{Timeout: 10 * time.Second, Transport: &http.Transport{
+	transport := &http.Transport{
+		DialContext:       trust.DialLocal,
 		TLSClientConfig:   &tls.Config{InsecureSkipVerify: true},
 		DisableKeepAlives: true,
-	}}
-	response, err := client.Do(request)
+	}
+	response, err := transport.RoundTrip(request)
 	if err != nil {
 		return nil, err
 	}

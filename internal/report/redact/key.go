@@ -5,11 +5,11 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"os"
 	"path/filepath"
 
 	"github.com/etcd-parallax/parallax/config/atomicfile"
 	"github.com/etcd-parallax/parallax/config/secretfile"
+	"github.com/etcd-parallax/parallax/config/trust"
 )
 
 const (
@@ -30,6 +30,9 @@ const (
 // never contain the key (the confidentiality guarantee in
 // docs/design/guarantees.md).
 func LoadOrCreateHMACKey(dir string) ([]byte, error) {
+	if err := trust.MkdirAll(dir); err != nil {
+		return nil, err
+	}
 	path := filepath.Join(dir, "hash.key")
 	key, err := secretfile.Read("hash key", path, maxKeyFileSize)
 	switch {
@@ -45,9 +48,6 @@ func LoadOrCreateHMACKey(dir string) ([]byte, error) {
 
 	key = make([]byte, hmacKeySize)
 	rand.Read(key) // documented never to fail
-	if err := os.MkdirAll(dir, 0o700); err != nil {
-		return nil, err
-	}
 
 	// If another process has created the key in the meantime, both use that key.
 	err = atomicfile.Create(path, atomicfile.Bytes(key))
