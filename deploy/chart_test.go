@@ -128,6 +128,8 @@ func TestChart_RejectsMistakes(t *testing.T) {
 		{"observer", "extraArgs={--password=x}", "must not contain --user or --password"},
 		{"observer", "extraArgs={--listen-client-urls=http://0.0.0.0:2379}", "set mode=proxy instead"},
 		{"observer", "extraArgs={--cert,/tls.crt}", "set etcd.clientCertificate instead"},
+		{"observer", "extraArgs={--config=/etc/parallax/pause/options}", "must not contain --config"},
+		{"observer", "extraArgs={--cacert,/etc/parallax/pause/ca.crt}", "whoever can write the ConfigMap"},
 		{"proxy", "extraArgs={--trusted-ca-file=}", "set proxy.tls.clientCA instead"},
 		{"proxy", "extraArgs={--allow-unauthenticated-clients}", "set proxy.allowUnauthenticatedClients instead"},
 		{"observer", "image.repository=registry:5000/parallax:v1", "set image.tag or image.digest"},

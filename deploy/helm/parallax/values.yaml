@@ -116,7 +116,7 @@ prometheusRule:
 # Additional flags for "parallax serve", or for "parallax check" in cronjob
 # mode, such as --scan-interval=12h. Flags that would override the endpoints,
 # the user, the client certificate or the verification of clients are
-# rejected.
+# rejected, and so is --config.
 extraArgs: []
 
 # The resources of an observer or a proxy.

@@ -55,9 +55,6 @@ spec:
                 # This is enough for about two million stored versions of keys.
                 # The container's memory limit should be 25% higher.
                 - --max-memory=1GiB
-              envFrom:
-                # Set options here as variables, such as PARALLAX_CLUSTER_NAME.
-                - configMapRef: {name: parallax, optional: true}
               resources:
                 requests: {cpu: 100m, memory: 256Mi}
                 limits: {memory: 1280Mi}

@@ -9,6 +9,8 @@ metadata:
   labels: {app.kubernetes.io/name: parallax, tier: control-plane, parallax: static-pod}
 spec:
   hostNetwork: true
+  # The variables of a Service could otherwise keep Parallax from starting.
+  enableServiceLinks: false
   priorityClassName: system-node-critical
   # This is the value of system-node-critical. As in kubeadm's own manifests, it
   # is explicit because the kubelet does not resolve the priority class of a

@@ -57,9 +57,11 @@ spec:
           env:
             # "parallax status" and "parallax log" also read this variable.
             - {name: PARALLAX_LISTEN_ADMIN_URLS, value: "http://127.0.0.1:23792"}
-          envFrom:
-            # Set options here as variables, such as PARALLAX_CLUSTER_NAME.
-            - configMapRef: {name: parallax, optional: true}
+            # Do not use envFrom. Whoever can write the ConfigMap could then
+            # open a listener to etcd.
+            - name: PARALLAX_CLUSTER_NAME
+              valueFrom:
+                configMapKeyRef: {name: parallax, key: PARALLAX_CLUSTER_NAME, optional: true}
           ports:
             - {name: parallax, containerPort: 23793}
           readinessProbe:

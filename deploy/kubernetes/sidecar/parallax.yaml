@@ -31,10 +31,17 @@ spec:
             # capacity.
             - --scan-max-bytes-per-second=256KiB
             - --log-format=json
-          envFrom:
-            # This ConfigMap must set PARALLAX_ENDPOINTS, and can set other
-            # options.
-            - configMapRef: {name: parallax}
+          env:
+            # Do not use envFrom. Whoever can write the ConfigMap could then
+            # open a listener to etcd.
+            - name: PARALLAX_ENDPOINTS
+              valueFrom:
+                configMapKeyRef: {name: parallax, key: PARALLAX_ENDPOINTS}
+            - name: PARALLAX_CLUSTER_NAME
+              valueFrom:
+                configMapKeyRef: {name: parallax, key: PARALLAX_CLUSTER_NAME, optional: true}
+            # A Service named parallax-reuse would otherwise set this variable.
+            - {name: PARALLAX_REUSE_PORT, value: "false"}
           ports:
             - {name: parallax, containerPort: 23794}
           # The other containers start once Parallax is listening. As with a

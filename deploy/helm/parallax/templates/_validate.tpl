@@ -50,6 +50,10 @@ bypass the checks in this file. Each maps to the value that replaces it.
   {{- with get $valueByFlag $flag -}}
     {{- fail (print "extraArgs must not contain " $flag ", which the chart manages; set " . " instead") -}}
   {{- end -}}
+  {{- if or (eq $flag "--config") (contains "/etc/parallax/pause" .) -}}
+    {{- fail (print "extraArgs must not contain --config or refer to /etc/parallax/pause, because whoever can write "
+      "the ConfigMap parallax-pause controls that directory; pass each option as a flag") -}}
+  {{- end -}}
   {{- if regexMatch `^--(password|user)(=|$)` . -}}
     {{- fail (print "extraArgs must not contain --user or --password, because arguments are visible in the Pod; "
       "set etcd.auth.user and etcd.auth.passwordSecretName instead") -}}
