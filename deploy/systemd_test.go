@@ -6,6 +6,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
@@ -44,6 +45,18 @@ func TestSystemdCheck_SuggestedFlagsSelectRoot(t *testing.T) {
 	cfg, _, err := config.LoadConnection(flags, []string{"PARALLAX_USER=parallax", "PARALLAX_PASSWORD_FILE=other"})
 	if err != nil || cfg.User != "root" || cfg.PasswordFile != "FILE" {
 		t.Errorf("%q do not select root and its password (error: %v)", args, err)
+	}
+}
+
+// Each unit lists its restrictions last, starting with its capabilities.
+func TestSystemdUnits_HaveSameRestrictions(t *testing.T) {
+	restrictions := func(unit string) []string {
+		section := regexp.MustCompile(`(?m)^CapabilityBoundingSet=[^[]*`).FindString(readFile(t, unit))
+		return regexp.MustCompile(`(?m)^\w+=.*`).FindAllString(section, -1)
+	}
+	serve, check := restrictions("systemd/parallax.service"), restrictions("systemd/parallax-check.service")
+	if len(serve) == 0 || !slices.Equal(check, serve) {
+		t.Errorf("parallax-check.service has the restrictions\n%q, want those of parallax.service:\n%q", check, serve)
 	}
 }
 
