@@ -130,6 +130,7 @@ func TestChart_RejectsMistakes(t *testing.T) {
 		{"observer", "extraArgs={--cert,/tls.crt}", "set etcd.clientCertificate instead"},
 		{"observer", "extraArgs={--config=/etc/parallax/pause/options}", "must not contain --config"},
 		{"observer", "extraArgs={--cacert,/etc/parallax/pause/ca.crt}", "whoever can write the ConfigMap"},
+		{"proxy", "extraArgs={--clients-act-as=root}", "set proxy.tls.clientsActAs instead"},
 		{"proxy", "extraArgs={--trusted-ca-file=}", "set proxy.tls.clientCA instead"},
 		{"proxy", "extraArgs={--allow-unauthenticated-clients}", "set proxy.allowUnauthenticatedClients instead"},
 		{"observer", "image.repository=registry:5000/parallax:v1", "set image.tag or image.digest"},
@@ -165,7 +166,7 @@ func TestChart_PassesValidFlagsAndMountedFiles(t *testing.T) {
 		{"proxy", "clusterName=a: b", 6},
 		{"proxy", "proxy.waitForMajority=true", 6},
 		{"proxy", "proxy.tls.allowedCommonNames={*},proxy.resetWatches=true,proxy.failoverToDiscovered=true", 6},
-		{"proxy", waiver + ",proxy.tls.allowedCommonNames=null", 3},
+		{"proxy", waiver + ",proxy.tls.allowedCommonNames=null,proxy.tls.clientsActAs=", 3},
 	} {
 		objects := renderChart(t, "a", tt.example, "--set="+tt.set)
 		pod := decodeSpec[chartStatefulSet](t, objects["StatefulSet"]).Template.Spec
@@ -212,6 +213,7 @@ func TestChart_SetsProxyFlagsOnlyOnRequest(t *testing.T) {
 		"proxy.waitForMajority=true":         "--wait-for-majority",
 		"proxy.failoverToDiscovered=true":    "--failover-to-discovered",
 		"proxy.tls.allowedCommonNames={a,b}": "--client-cert-allowed-cn=a,b",
+		"proxy.tls.clientsActAs=root":        "--clients-act-as=root",
 	} {
 		added := slices.DeleteFunc(argsWith("--set="+set), func(a string) bool { return slices.Contains(defaults, a) })
 		if !slices.Equal(added, []string{want}) {

@@ -59,6 +59,11 @@ proxy:
     # The common names of the client certificates that are accepted, or ["*"]
     # for all. Required if both clientCA and etcd.clientCertificate are set.
     allowedCommonNames: []
+    # The common name of etcd.clientCertificate. It confirms that clients that
+    # send no password may act as that etcd user. With clientCA, the proxy does
+    # not start without it, unless the certificate has no common name, or that
+    # name is the only one in allowedCommonNames.
+    clientsActAs: ""
   # Allows etcd.clientCertificate without proxy.tls.clientCA. Every Pod that can
   # reach the proxy then has the etcd permissions of that certificate.
   allowUnauthenticatedClients: false

@@ -35,6 +35,9 @@ spec:
         - --cacert=/etc/kubernetes/pki/etcd/ca.crt
         - --cert=/etc/kubernetes/pki/etcd/healthcheck-client.crt
         - --key=/etc/kubernetes/pki/etcd/healthcheck-client.key
+        # This is the common name of --cert. kubeadm does not enable etcd's
+        # authentication, so the clients gain nothing from it.
+        - --clients-act-as=kube-etcd-healthcheck-client
         # Make kube-apiserver reload its caches after a member has diverged.
         - --reset-watches
         # Keep a divergent member from acknowledging writes that the others

@@ -12,5 +12,6 @@ proxy:
     secretName: parallax-server
     clientCA: {secretName: etcd-ca}
     allowedCommonNames: [my-app]
+    clientsActAs: parallax
 podMonitor: {enabled: true}
 prometheusRule: {enabled: true}

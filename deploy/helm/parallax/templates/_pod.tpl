@@ -75,6 +75,9 @@ file has the flag that refers to it, its key in the Secret, and its file name.
 {{- with .Values.proxy.tls.allowedCommonNames }}
 - {{ print "--client-cert-allowed-cn=" (join "," .) | quote }}
 {{- end }}
+{{- with .Values.proxy.tls.clientsActAs }}
+- {{ print "--clients-act-as=" . | quote }}
+{{- end }}
 {{- if .Values.proxy.allowUnauthenticatedClients }}
 - --allow-unauthenticated-clients
 {{- end }}

@@ -42,6 +42,7 @@ bypass the checks in this file. Each maps to the value that replaces it.
   "--allow-unauthenticated-clients" "proxy.allowUnauthenticatedClients"
   "--cert" "etcd.clientCertificate"
   "--client-cert-allowed-cn" "proxy.tls.allowedCommonNames"
+  "--clients-act-as" "proxy.tls.clientsActAs"
   "--endpoints" "endpoints"
   "--listen-client-urls" "mode=proxy"
   "--trusted-ca-file" "proxy.tls.clientCA" -}}
