@@ -125,7 +125,7 @@ func (c *Config) DefaultsToTLS() bool {
 
 // MissingPasswordMessage is the error message for a user without a password.
 const MissingPasswordMessage = "--user is set, but there is no password for it; " +
-	"set --password-file, --password or ETCDCTL_PASSWORD"
+	"set --password-file or ETCDCTL_PASSWORD"
 
 // ErrPasswordWithoutEndpoints is the error for a user whose password would be sent to the
 // default endpoint without TLS. On a host without etcd, any user can listen there.

@@ -92,7 +92,7 @@ func TestValidate_RejectsConflictingOptions(t *testing.T) {
 		{"shadow key without cert", httpsEndpointFlag + " " + clientCertFlags + " --shadow-key=a",
 			"--shadow-key requires --shadow-cert; set both flags or neither"},
 		{"user without password", "--user=root",
-			"--user is set, but there is no password for it; set --password-file, --password or ETCDCTL_PASSWORD"},
+			"--user is set, but there is no password for it; set --password-file or ETCDCTL_PASSWORD"},
 		{"password without user", "--password-file=p",
 			"--password-file requires --user; set both flags or neither"},
 		{"password in user name", "--user=root:hunter2 --endpoints=a:1", ""},
