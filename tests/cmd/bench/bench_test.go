@@ -1,7 +1,6 @@
 package main
 
 import (
-	"fmt"
 	"os"
 	"strings"
 	"testing"
@@ -10,12 +9,9 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	// The benchmark starts the baseline TCP relay by executing its own binary,
-	// which is the test binary in this case.
-	if len(os.Args) > 1 && os.Args[1] == relaySubcommand {
-		fmt.Fprintln(os.Stderr, runTCPRelay(os.Args[2], os.Args[3]))
-		os.Exit(1)
-	}
+	// The benchmark starts the TCP relay and the scrapers by executing its own
+	// binary, which is the test binary in this case.
+	runSubcommand()
 	// The leak check also finds leaked child processes, because a goroutine
 	// waits for each of them.
 	goleak.VerifyTestMain(m)

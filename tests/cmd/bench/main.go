@@ -25,10 +25,7 @@ import (
 )
 
 func main() {
-	if len(os.Args) > 1 && os.Args[1] == relaySubcommand {
-		fmt.Fprintln(os.Stderr, "relay:", runTCPRelay(os.Args[2], os.Args[3]))
-		os.Exit(1)
-	}
+	runSubcommand()
 	process.Main(func(ctx context.Context) error {
 		b, err := parseFlags(os.Args[1:])
 		if err != nil {
@@ -36,6 +33,27 @@ func main() {
 		}
 		return b.run(ctx)
 	})
+}
+
+// runSubcommand returns only if this is not one of the benchmark's own child processes.
+func runSubcommand() {
+	if len(os.Args) < 2 {
+		return
+	}
+	var err error
+	switch os.Args[1] {
+	case relaySubcommand:
+		err = runTCPRelay(os.Args[2], os.Args[3])
+	case floodSubcommand:
+		err = runFlood(os.Args[2], os.Args[3], os.Args[4])
+	default:
+		return
+	}
+	if err != nil {
+		fmt.Fprintf(os.Stderr, "%s: %v\n", os.Args[1], err)
+		os.Exit(1)
+	}
+	os.Exit(0)
 }
 
 // parseFlags returns a benchmark that is configured by the command-line

@@ -20,6 +20,9 @@ type section struct {
 	workloads   []workload
 	baseline    string // the name of the proxy that ratios refer to; without its row, they are omitted
 
+	// olderRows names the rows that the -before flag repeats, if not the main Parallax rows.
+	olderRows []string
+
 	// isLarge means that the section needs the large database. It runs only if it is
 	// selected, and only with other such sections.
 	isLarge bool
@@ -138,6 +141,7 @@ func newSections(proxies []proxyConfig, workloads []workload, baseline string) [
 	}}
 	return slices.Concat(sections, newHarmSections(), []*section{
 		newExposureSection(), newMajoritySection(), newInstancesSection(), newIdleSection(), newTLSSection(),
+		newScrapersSection(),
 		newRebootSection("reboot", 2000, 5, parallaxRow, majorityRow),
 		newRebootSection("reboot-large", 500_000, 3, parallaxRow),
 	})
@@ -151,7 +155,11 @@ func (s *section) proxyIndex(name string) int {
 // addOlderParallax adds rows that run the Parallax binary at path with the same
 // flags as the section's main Parallax rows.
 func (s *section) addOlderParallax(path string) {
-	for _, name := range []string{pausedName, parallaxName} {
+	names := s.olderRows
+	if names == nil {
+		names = []string{pausedName, parallaxName}
+	}
+	for _, name := range names {
 		i := s.proxyIndex(name)
 		if i < 0 {
 			continue
