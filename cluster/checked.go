@@ -74,7 +74,7 @@ func (t *Tracker) checkState(p *prober, pin routing.ClusterPin) endpoint.CheckSt
 	login := p.auth.loginProblem.Load()
 	isRefused := s.isRefused || (login != nil && login.IsPermanent()) // Status may need no login
 	// The pin also has one voter if only one member has responded, and not with its list.
-	isAlone := (len(pin.Voters) == 1 && len(votersWithAddresses(s.memberList)) == 1) ||
+	isAlone := (len(pin.Voters) == 1 && len(t.cfg.votersWithAddresses(s.memberList)) == 1) ||
 		(len(t.cfg.Endpoints) == 1 && !t.cfg.DiscoverMembers)
 	switch {
 	case s.statusConn.Alive() && s.statusConn.isChecked.Load():

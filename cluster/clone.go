@@ -34,7 +34,7 @@ func (t *Tracker) detectClones(ctx context.Context, probers []*prober, clusterID
 		m := t.memberDueForCloneCheck(p, clusterID, list)
 		for _, url := range m.GetClientURLs() {
 			ep, err := parseAdvertisedURL(url)
-			if err != nil || t.cfg.checkAdvertised(ep) != nil {
+			if err != nil || t.cfg.checkAdvertised(m, ep) != nil {
 				continue
 			}
 			wg.Go(func() {

@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"errors"
 	"slices"
 	"time"
 
@@ -81,14 +82,14 @@ func (t *Tracker) knownVoterEndpoints() []endpoint.Endpoint {
 	voters := slices.Clone(t.RoutingDecision().Pin.Voters)
 	if voters == nil {
 		for _, p := range t.probers() {
-			voters = append(voters, votersWithAddresses(p.state.Load().memberList)...)
+			voters = append(voters, t.cfg.votersWithAddresses(p.state.Load().memberList)...)
 		}
 	}
 
 	var endpoints []endpoint.Endpoint
 	for _, voter := range voters {
 		for _, ep := range voter.Addresses {
-			isUsable := t.cfg.checkAdvertised(ep) == nil
+			isUsable := t.cfg.checkAdvertised(nil, ep) == nil // a saved pin may be from other settings
 			if isUsable && !slices.Contains(endpoints, ep) && len(endpoints) < maxClientURLs {
 				endpoints = append(endpoints, ep)
 			}
@@ -127,7 +128,7 @@ func (t *Tracker) routingStatus(p *prober) routing.EndpointStatus {
 	s.IsCurrent = !s.IsDisconnected && !s.StatusRejected && state.misses < 2
 	s.ClusterID = state.clusterID
 	s.MemberID = state.memberID
-	s.Voters = votersWithAddresses(state.memberList)
+	s.Voters = t.cfg.votersWithAddresses(state.memberList)
 	s.IsInClonedCluster = state.kind == kindClone
 	s.WasRestored = state.wasRestored
 	s.Revision = state.status.GetHeader().GetRevision()
@@ -222,7 +223,7 @@ func (t *Tracker) AcceptingEndpoints() (endpoints []endpoint.Endpoint) {
 
 // votersWithAddresses returns the voters in list with their valid client URLs.
 // The result is nil only if list is, because nil means that the voters are unknown.
-func votersWithAddresses(list []*pb.Member) []routing.Voter {
+func (c *Config) votersWithAddresses(list []*pb.Member) []routing.Voter {
 	if list == nil {
 		return nil
 	}
@@ -233,7 +234,8 @@ func votersWithAddresses(list []*pb.Member) []routing.Voter {
 		}
 		voter := routing.Voter{ID: m.GetID()}
 		for _, url := range m.GetClientURLs() {
-			if ep, err := parseAdvertisedURL(url); err == nil {
+			ep, err := parseAdvertisedURL(url)
+			if err == nil && !errors.Is(c.checkAdvertised(m, ep), errUnlistedLoopback) {
 				voter.Addresses = append(voter.Addresses, ep)
 			}
 		}
