@@ -18,8 +18,8 @@ import (
 // have the same one as the kubelet.
 const (
 	// acceptsPerSecond is high enough that a probe behind a thousand other new connections
-	// is answered well within the kubelet's timeout of one second.
-	acceptsPerSecond = 4000
+	// is answered within half of the kubelet's timeout of one second.
+	acceptsPerSecond = 2000
 	acceptBurst      = 8
 
 	// turnDuration is the time between two requests on a connection, for each open one.
