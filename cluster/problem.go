@@ -72,6 +72,11 @@ func (p Problem) IsPermanent() bool {
 	return p.Kind != "" && !p.isTemporary()
 }
 
+// IsHandshakeFailure reports whether a server has responded, but no connection came about.
+func (p Problem) IsHandshakeFailure() bool {
+	return p.Kind == ProblemCertificate || p.Kind == ProblemProtocol
+}
+
 func (p Problem) isTemporary() bool { return p.Kind == ProblemUnreachable }
 
 // MemberProblem returns the current problem of a member in the member list. Its

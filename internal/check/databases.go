@@ -8,7 +8,6 @@ import (
 	"maps"
 	"math"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"time"
 
@@ -224,15 +223,12 @@ func CheckQuota(ctx context.Context, members *cluster.Tracker, m *cluster.Member
 		"--quota-backend-bytes, or use --read-keys", cli.FormatSize(inUse), cli.FormatSize(quota))
 }
 
-var unsafeInFileName = regexp.MustCompile(`^[.-]|[^A-Za-z0-9._-]`)
-
 // download reads a snapshot, and saves it first if that was requested.
 func (r *run) download(ctx context.Context, d database.Download) (*database.DB, error) {
 	if r.SaveDir == "" {
 		return d.Read(ctx, r.pool)
 	}
-	name := fmt.Sprintf("%.64s-%s.db", unsafeInFileName.ReplaceAllString(d.Member.Name, "_"), d.Member.ID)
-	path := filepath.Join(r.SaveDir, name)
+	path := filepath.Join(r.SaveDir, report.SnapshotFileName(d.Member.Name, d.Member.ID.String()))
 	saveErr := d.Save(ctx, path)
 	if saveErr == nil {
 		return database.ReadFile(ctx, path, r.pool, nil)

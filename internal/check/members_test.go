@@ -342,8 +342,12 @@ func TestCheck_ReportsEachUnreachableMemberWhenOnlyOneResponds(t *testing.T) {
 		c := etcdtest.StartWithThousandKeys(t)
 		c.Members[1].Stop()
 		c.Members[2].Stop()
-		runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "--wait", "1s", "-ojson").expectFacts(t, 3,
-			"keys_compared=0", "member_unreachable for B", "member_unreachable for C", "no_quorum")
+		r := runCheck(t, "--endpoints", c.URLs()[0], "--rate", "0", "--wait", "1s", "-ojson").expectFacts(t, 3,
+			"keys_compared=0", "member_unreachable for B", "member_unreachable for C")
+		// A still has a leader, so the others cannot both be down.
+		if steps := r.NextSteps; len(steps) != 1 || steps[0].Action != report.ActionFixAccess {
+			t.Errorf("got the warnings %v and the steps %q", r.Warnings, r.NextSteps)
+		}
 	})
 }
 
@@ -471,4 +475,13 @@ func (o *outputTrigger) Write(b []byte) (int, error) {
 		o.Action()
 	}
 	return len(b), nil
+}
+
+func TestCheck_FailsBelowMinRevision(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		endpoint := etcdtest.StartWithThousandKeys(t).URLs()[0]
+		runCheck(t, "--endpoints", endpoint, "--min-revision=10", "-ojson").expectFacts(t, 0)
+		runCheck(t, "--endpoints", endpoint, "--min-revision=11", "-ojson").expectFacts(t, 3, "revision_too_low for B")
+	})
 }

@@ -51,8 +51,7 @@ func TestCheck_SuggestsKeepAfterSnapshotTransferWithinMajority(t *testing.T) {
 					t.Errorf("warnings = %v, want snapshot_transfer: %v", got.Warnings, tc.wantWarning)
 				}
 				isChoice := func(s report.Step) bool {
-					return strings.HasPrefix(s.Text, "If A and B are right") &&
-						strings.Contains(s.Command, "--keep=A,B")
+					return s.Condition == report.IfCopiedBeforeDamage && strings.Contains(s.Command, "--keep=A,B")
 				}
 				hasKeep := reporttest.Commands(got, "--keep") != nil
 				if hasKeep != tc.wantWarning || hasKeep != slices.ContainsFunc(got.NextSteps, isChoice) {

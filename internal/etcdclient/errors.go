@@ -15,16 +15,24 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
+// A handshakeError is a failure to connect to a server that is running.
+type handshakeError struct{ error }
+
 // discoveryError returns an error that explains, for each endpoint, why it did
 // not provide the member list.
 func (c *Cluster) discoveryError() error {
 	var reasons []string
+	hasServer := false
 	for _, e := range c.Endpoints() {
 		problem := c.EndpointProblem(e)
 		if problem.Kind == "" {
 			problem = cluster.Problem{URL: e.String(), Message: "the endpoint did not return the member list"}
 		}
 		reasons = append(reasons, c.DescribeError(problem))
+		hasServer = hasServer || problem.IsHandshakeFailure()
+	}
+	if hasServer {
+		return handshakeError{errors.New(strings.Join(reasons, "\n  "))}
 	}
 	if c.detectionErr != nil {
 		reasons = append(reasons, c.detectionErr.Error())
@@ -96,6 +104,9 @@ func (t *Target) explainRejectedCert(tlsAlert string) string {
 func FailureCode(err error) report.NoticeCode {
 	if _, ok := errors.AsType[cluster.LoginError](err); ok {
 		return report.CodeLoginFailed
+	}
+	if _, ok := errors.AsType[handshakeError](err); ok {
+		return report.CodeHandshakeFailed
 	}
 	return report.CodeConnectionFailed
 }

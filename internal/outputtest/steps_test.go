@@ -29,10 +29,11 @@ func (f *fixture) check(t *testing.T, s scenario, flags ...string) *report.Repor
 // safety checks, whereas any other command is only parsed.
 func (f *fixture) expectAccepted(t *testing.T, args []string) {
 	t.Helper()
-	if args[0] == "repair" {
+	isFlag := func(arg string) bool { return strings.HasPrefix(arg, "-") }
+	if args[0] == "repair" && args[1] != "lost-keys" {
 		args = append(args, "--dry-run", "--repair-dir="+t.TempDir())
 	} else {
-		args = slices.Insert(args, 1, "--help")
+		args = slices.Insert(args, slices.IndexFunc(append(args, "-"), isFlag), "--help")
 	}
 	var stderr strings.Builder
 	if code := command.RunOn(t.Context(), f.system, args, io.Discard, &stderr); code != command.ExitOK {
@@ -45,6 +46,7 @@ func TestCheck_PrintsOnlyCommandsThatAreAccepted(t *testing.T) {
 		"missing-key": 1, "divergent-leader": 1, "extra-key": 1, "different-value": 1, "revision-skew": 1,
 		"lease-difference": 1, "member-list-difference": 1, "two-of-five": 2, "divergent-learner": 1,
 		"independence-unknown": 1, "independent-majority": 1, "file-and-divergent-cluster": 1,
+		"unreachable-member": 1,
 	}
 	// Most of these flags must not be passed on to a repair.
 	common := []string{"--verbose", "--limit=5", "--rate=0", "--wait=9s", "--max-memory=1GiB", "--redact-keys=/x y/"}

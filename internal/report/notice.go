@@ -42,8 +42,7 @@ const (
 	CodeAlarmActive NoticeCode = "alarm_active"
 	// CodeNearQuota means that a member's database has more than 90% of its maximum size.
 	CodeNearQuota NoticeCode = "near_quota"
-	// CodeNoQuorum means that the cluster has no leader, or that fewer than a
-	// majority of its voting members responded.
+	// CodeNoQuorum means that no member that responded has a leader.
 	CodeNoQuorum NoticeCode = "no_quorum"
 	// CodeNoMajority means that members differ and no majority agrees, so
 	// Parallax cannot tell which members have diverged.
@@ -56,6 +55,11 @@ const (
 	CodeSnapshotTransferUnknown NoticeCode = "snapshot_transfer_unknown"
 	// CodeEmptyCluster means that the cluster has no keys.
 	CodeEmptyCluster NoticeCode = "empty_cluster"
+	// CodeUnsupportedVersion means that a member is older than etcd 3.4, so that Parallax
+	// cannot establish a majority.
+	CodeUnsupportedVersion NoticeCode = "unsupported_version"
+	// CodeRevisionTooLow means that a member has not reached the revision in --min-revision.
+	CodeRevisionTooLow NoticeCode = "revision_too_low"
 )
 
 // These codes describe entries of the member list.
@@ -74,12 +78,18 @@ const (
 	// CodeVoterRecordedAsLearner means that a database records a voter as a learner. It
 	// is only a warning until a member acts on that record.
 	CodeVoterRecordedAsLearner NoticeCode = "voter_recorded_as_learner"
+	// CodePeerURLMismatch means that the member on this host is configured with other peer
+	// URLs than the member list has.
+	CodePeerURLMismatch NoticeCode = "peer_url_mismatch"
 )
 
 // These codes explain why members could not be compared.
 const (
 	// CodeConnectionFailed means that no endpoint returned a member list.
 	CodeConnectionFailed NoticeCode = "connection_failed"
+	// CodeHandshakeFailed means that a server responded, but that a certificate was rejected,
+	// or the address has the wrong scheme or port.
+	CodeHandshakeFailed NoticeCode = "handshake_failed"
 	// CodeLoginFailed means that etcd rejected the user name or the password, or requires them.
 	CodeLoginFailed NoticeCode = "login_failed"
 	// CodePermissionDenied means that the etcd user may not take a snapshot, or read all keys.

@@ -19,6 +19,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"regexp"
 	"slices"
 	"time"
 
@@ -311,6 +312,13 @@ func (m Member) DisplayName() string {
 		return m.ID
 	}
 	return m.Name
+}
+
+var unsafeInFileName = regexp.MustCompile(`^[.-]|[^A-Za-z0-9._-]`)
+
+// SnapshotFileName returns the name under which "parallax check --save" stores a member's data.
+func SnapshotFileName(memberName, memberID string) string {
+	return fmt.Sprintf("%.64s-%s.db", unsafeInFileName.ReplaceAllString(memberName, "_"), memberID)
 }
 
 // IsFaulty reports whether the member is divergent or damaged.

@@ -27,6 +27,8 @@ type Restore struct {
 	// RevisionBump is the value for etcdutl's --bump-revision. It is 0 if revisions
 	// could overflow.
 	RevisionBump int64 `json:"revision_bump"`
+	// Revision is the revision at which the restored cluster starts.
+	Revision int64 `json:"revision"`
 }
 
 // A RestoredMember is a member of a cluster that is to be restored.
@@ -45,6 +47,8 @@ const (
 	// CodeSnapshotUnreadable means that a file cannot be read, is in use, or is not
 	// an etcd snapshot.
 	CodeSnapshotUnreadable NoticeCode = "snapshot_unreadable"
+	// CodeSnapshotEmpty means that a snapshot has no keys.
+	CodeSnapshotEmpty NoticeCode = "snapshot_empty"
 	// CodeSnapshotNoChecksum means that a file is a member's database, whose
 	// integrity cannot be verified with a checksum.
 	CodeSnapshotNoChecksum NoticeCode = "snapshot_no_checksum"

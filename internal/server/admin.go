@@ -101,6 +101,9 @@ func (s *server) statusReport() *report.Report {
 		Names:          s.names,
 		CheckCommand:   s.checkCommand(),
 	}
+	for _, ep := range s.cfg.Endpoints {
+		state.EndpointProblems = append(state.EndpointProblems, s.members.EndpointProblem(ep))
+	}
 	if id := s.members.View().ClusterID; id != 0 {
 		state.Cluster.ID = cluster.FormatID(id)
 	}

@@ -19,7 +19,6 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/cmd/parallax/command"
-	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/report/advice"
@@ -87,24 +86,12 @@ func TestCommands_ContainNoPassword(t *testing.T) {
 			got := c.printedCommands(t, "check", tc.flags...) +
 				c.printedCommands(t, "check", append(tc.flags, "--read-keys")...) +
 				c.printedCommands(t, "check-snapshot", append(tc.flags, "--restore-commands", backup)...)
-			for _, want := range []string{" get ", "repair remove", "--user=root", "--save="} {
+			for _, want := range []string{"repair remove", "--user=root", "--save="} {
 				if !strings.Contains(got, want) || strings.Contains(got, password) {
 					t.Fatalf("want %q and no password in:\n%s", want, got)
 				}
 			}
 		})
-	}
-}
-
-func TestCommands_NameNoRedactedOrBinaryKey(t *testing.T) {
-	unwanted := regexp.MustCompile(` get |hidden|<redacted|base64:`)
-	for _, key := range []string{
-		"/registry/secrets/default/hidden", "/private/hidden", "\x00hidden", "\xffhidden", "a\nhidden", "base64:hidden",
-	} {
-		got := cluster{key: key}.printedCommands(t, "check", "--redact-keys=/private/")
-		if unwanted.MatchString(got) || !strings.Contains(got, "--keep=") {
-			t.Errorf("%q: want a choice that does not name the key:\n%s", key, got)
-		}
 	}
 }
 
@@ -124,9 +111,6 @@ func TestCommands_PassHostileNamesUnchanged(t *testing.T) {
 		t.Run(strconv.Itoa(i), func(t *testing.T) {
 			c := cluster{key: name, firstName: name}
 			commands := c.printedCommands(t, "check")
-			if escape.IsPrintable(name) {
-				expectArgs(t, commands, "get", "--consistency=s", "--", name)
-			}
 			if !advice.IsPlain(name) && name < "m2" {
 				expectArgs(t, commands, "--member=m3", "--keep=1,m2")
 			}

@@ -63,8 +63,12 @@ func IsPlain(word string) bool { return plainWord.MatchString(word) }
 // have its members, its MemberList and the notices about that.
 func MemberListSteps(r *report.Report, installation Installation) []report.Step {
 	a := advisor{r, installation}
-	if !r.MemberList.BlocksRepair {
-		return []report.Step{a.storeConfiguration()}
+	switch {
+	case !r.MemberList.BlocksRepair:
+		return []report.Step{a.storeVotesStep()}
+	case !a.hasEntryInDoubt():
+		return []report.Step{read("membership", "Replace the member that has no vote before you stop any other.")}
 	}
-	return a.memberListSteps()
+	// A repair has not compared the members, so it cannot know whether restarts are safe.
+	return []report.Step{do(`Run "parallax check" for the steps that correct the list.`)}
 }

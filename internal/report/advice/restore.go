@@ -17,7 +17,25 @@ func (a advisor) offerRestore() report.Step {
 	if len(a.Snapshots) != 1 {
 		return read("restore", condition+"restore it.")
 	}
-	return run(a.restoreCommandsFor(a.Snapshots[0].Name), condition+"print the steps that restore it.")
+	return when(report.IfChosen,
+		check(a.restoreCommandsFor(a.Snapshots[0].Name), condition+"print the steps that restore it."))
+}
+
+// timestamp makes the names of files and clusters unique.
+func (a advisor) timestamp() string { return a.CreatedAt.UTC().Format("20060102-150405") }
+
+// saveCommand saves the data of each member. Unlike etcdctl, it verifies who responds, which
+// matters if an endpoint is a proxy.
+func (a advisor) saveCommand(dir string) string {
+	return a.snapshotCheck() + " --save=" + dir
+}
+
+// snapshotCheck returns a check as a user that may take snapshots.
+func (a advisor) snapshotCheck() string {
+	if a.HasNotice(report.CodePermissionDenied) {
+		return a.RootCheck
+	}
+	return a.Check
 }
 
 func (a advisor) restoreCommandsFor(path string) string {
@@ -48,38 +66,55 @@ func (a advisor) restoreSteps(plan *report.Restore) []report.Step {
 		first = "The cluster does not confirm %s, so continue only if you know that it has the right data. " +
 			"The restore discards every write that it lacks. Stop all clients."
 	}
-	steps := []report.Step{do(first, file.Name)}
-	id := a.CreatedAt.UTC().Format("20060102-150405")
-	check := a.Check
-	if a.HasNotice(report.CodePermissionDenied) {
-		check = a.RootCheck
-	}
-	if running := a.members(func(m report.Member) bool { return !isDown(m) }); len(running) > 0 {
-		steps = append(steps, run(check+" --save=before-restore-"+id,
-			"Save the data of %s. Whatever this check finds, continue here once the snapshots are saved.", running))
-	}
-	for _, m := range a.members(a.named(report.CodeSnapshotTooLarge)) {
-		steps = append(steps, run(a.Etcdctl(m.Endpoint, "snapshot", "save", "before-restore-"+id+"-"+m.ID+".db"),
-			"Save %s separately, because the check may skip a database of that size.", m.DisplayName()))
+	steps := []report.Step{act(report.ActionStopClients, do(first, file.Name))}
+	dir := "before-restore-" + a.timestamp()
+	running := memberList(a.Members).except(isSilent)
+	if len(running) > 0 {
+		steps = append(steps, act(report.ActionSave, run(a.saveCommand(dir),
+			"Save the data of %s. Whatever this check finds, continue here once the snapshots are saved.", running)))
 	}
 
+	verify := a.snapshotCheck() + " --wait=10m"
 	switch {
 	case isRancher && file.ChecksumVerified:
 		steps = append(steps,
-			run(server.StopCommand, "Stop %s on every server.", a.Installer),
-			run(server.RestoreCommand+escape.ShellWord(plan.Path),
-				`Remove any "server:" from %s, and restore the snapshot on this server.`, server.ConfigFile),
-			read("k3s", "Start this server, and join the others again. The revision may go back, so restart every "+
-				"agent and controller too."))
+			act(report.ActionStopAll, run(server.StopCommand, "Stop %s on every server.", a.Installer)),
+			act(report.ActionRestore, run(server.RestoreCommand+escape.ShellWord(plan.Path),
+				`Remove any "server:" from %s, and restore the snapshot on this server.`, server.ConfigFile)),
+			act(report.ActionStartAll, read("k3s", "Start this server, and join the others again. The revision may "+
+				"go back, so restart every agent and controller too.")))
 	case a.ManagesEtcd():
-		steps = append(steps, read("restore", "Use the restore procedure of %s.", a.Installer))
+		steps = append(steps, act(report.ActionRestore, read("restore", "Use the restore procedure of %s.", a.Installer)))
 	case len(plan.Members) == 0:
-		steps = append(steps, read("restore", "The members are unknown, so fill in the runbook's template."))
+		verify += fmt.Sprintf(" --min-revision=%d", plan.Revision)
+		steps = append(steps, act(report.ActionRestore, read("restore",
+			"The members are unknown, so fill in the runbook's template, with a bump of at least %d.", plan.RevisionBump)))
 	default:
-		steps = append(steps, a.etcdutlSteps(plan, "restored-"+id)...)
+		verify += fmt.Sprintf(" --min-revision=%d", plan.Revision)
+		steps = append(steps, a.etcdutlSteps(plan, "restored-"+a.timestamp())...)
 	}
-	return append(steps,
-		run(check+" --wait=10m", "Verify the restored cluster, and then restart all clients."))
+	steps = append(steps, act(report.ActionVerify, run(verify,
+		"Verify that the restore has taken effect, and only then restart all clients.")))
+	return append(steps, a.lostWritesSteps(plan, running, dir)...)
+}
+
+// lostWritesSteps lists what the saved members had. Of those that agree, one is enough.
+func (a advisor) lostWritesSteps(plan *report.Restore, saved memberList, dir string) (steps []report.Step) {
+	if len(plan.Members) == 0 || plan.IsCompressed {
+		return nil
+	}
+	saved = saved.filter(a.isVerified)
+	if agreeing := saved.filter(isOK); len(agreeing) > 1 {
+		saved = saved.except(agreeing[1:].has)
+	}
+	for _, m := range saved {
+		path := dir + "/" + report.SnapshotFileName(m.Name, m.ID)
+		command := fmt.Sprintf("%s --file=%s --snapshot=%s --keep=%s --save-values=%s.lost.jsonl", a.ListLostKeys,
+			path, escape.ShellWord(plan.Path), escape.ShellWord(plan.Members[0].Name), path)
+		steps = append(steps, actOn(report.ActionListLostWrites, m,
+			run(command, "List the writes that %s had, and that the restore has discarded.", m.DisplayName())))
+	}
+	return steps
 }
 
 // etcdutlSteps cannot overwrite data, because etcdutl rejects a directory that is not empty.
@@ -99,8 +134,8 @@ func (a advisor) etcdutlSteps(plan *report.Restore, token string) []report.Step 
 		flags += " --skip-hash-check"
 	}
 
-	steps := []report.Step{read("stop", "Stop all members, and rename their data and WAL directories. Copy %s to "+
-		"the same path on each host.", plan.Path)}
+	steps := []report.Step{act(report.ActionStopAll, read("stop",
+		"Stop all members, and rename their data and WAL directories. Copy %s to the same path on each host.", plan.Path))}
 	if len(a.Members) == 0 {
 		steps[0].Text += " The cluster's revision is unknown, so if it has been restored since this snapshot, add " +
 			"its last revision to --bump-revision."
@@ -117,7 +152,7 @@ func (a advisor) etcdutlSteps(plan *report.Restore, token string) []report.Step 
 			escape.ShellWord(plan.Path), escape.ShellWord(m.Name), escape.ShellWord(strings.Join(m.PeerURLs, ",")),
 			escape.ShellWord(dir), flags), text, m.Name, dir)
 		step.Host = m.Name
-		steps = append(steps, step)
+		steps = append(steps, act(report.ActionRestore, step))
 	}
 
 	start := do("Make etcd's user the owner of each data directory, and start these members. Never reuse these " +
@@ -126,5 +161,5 @@ func (a advisor) etcdutlSteps(plan *report.Restore, token string) []report.Step 
 		start.Text += " The restore leaves out " + report.JoinWords(plan.OmittedMembers) +
 			", which you can add afterward."
 	}
-	return append(steps, start)
+	return append(steps, act(report.ActionStartAll, start))
 }

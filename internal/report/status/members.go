@@ -128,8 +128,11 @@ func MemberProblems(tracker *cluster.Tracker, members []report.Member) map[strin
 
 // UnreachableCode returns the code of the notice for a member that does not respond.
 func UnreachableCode(problem cluster.Problem) report.NoticeCode {
-	if problem.Kind == cluster.ProblemNoAddress {
+	switch {
+	case problem.Kind == cluster.ProblemNoAddress:
 		return report.CodeMemberNoAddress
+	case problem.IsHandshakeFailure():
+		return report.CodeHandshakeFailed
 	}
 	return report.CodeMemberUnreachable
 }

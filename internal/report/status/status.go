@@ -15,7 +15,6 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
-	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/advice"
@@ -38,7 +37,9 @@ type InstanceState struct {
 	Members []report.Member
 	// MemberProblems explains, by member ID, why Parallax cannot use a member.
 	MemberProblems map[string]cluster.Problem
-	Routing        routing.Decision
+	// EndpointProblems has an entry for each configured endpoint.
+	EndpointProblems []cluster.Problem
+	Routing          routing.Decision
 	// LoginFailure is nil unless the cluster rejects Parallax's credentials.
 	LoginFailure error
 	// Warnings holds the conditions that nothing else in the status depends on.
@@ -181,12 +182,14 @@ var unhealthyConditions = map[report.MemberStatus]string{
 func addClusterHealth(r *report.Report, instance InstanceState) {
 	if len(r.Members) == 0 {
 		r.MarkInconclusive(report.Noticef(report.CodeConnectionFailed, "No endpoint has returned a member list."))
+		for _, problem := range instance.EndpointProblems {
+			if problem.IsHandshakeFailure() {
+				r.MarkInconclusive(report.Noticef(report.CodeHandshakeFailed, "%s: %s.", problem.URL, problem.Message))
+			}
+		}
 		return
 	}
 
-	numVoters := 0
-	numReachableVoters := 0
-	hasLeader := false
 	for _, m := range r.Members {
 		problem, isUnreachable := instance.MemberProblems[m.ID]
 		if isUnreachable {
@@ -197,24 +200,28 @@ func addClusterHealth(r *report.Report, instance InstanceState) {
 			r.MarkInconclusive(report.Noticef(report.CodeMemberUnhealthy,
 				"%s %s.", m.DisplayName(), condition).WithMembers(m.ID))
 		}
-		if m.Role != report.RoleLearner {
-			numVoters++
-			if !isUnreachable {
-				numReachableVoters++
-			}
-		}
-		hasLeader = hasLeader || m.Role == report.RoleLeader
 	}
+	WarnIfNoQuorum(r)
+}
 
-	switch {
-	case !quorum.IsMajority(numReachableVoters, numVoters):
-		r.Warn(report.Noticef(report.CodeNoQuorum,
-			"Parallax can reach only %d of %d voting members. The cluster may have lost quorum.",
-			numReachableVoters, numVoters))
-	case !hasLeader:
-		r.Warn(report.Noticef(report.CodeNoQuorum,
-			"No reachable member has a leader. Without a leader, the cluster cannot accept writes."))
+// WarnIfNoQuorum adds a warning unless the members in r have a leader. A leader resigns without
+// a quorum, so it proves that there is one, however few members Parallax can reach.
+func WarnIfNoQuorum(r *report.Report) {
+	var numVoters, numResponding int
+	for _, m := range r.Members {
+		if m.Role == report.RoleLeader {
+			return
+		}
+		if m.Role == report.RoleLearner {
+			continue
+		}
+		numVoters++
+		if m.Status != report.MemberUnreachable {
+			numResponding++
+		}
 	}
+	r.Warn(report.Noticef(report.CodeNoQuorum, "The cluster has no leader, and cannot accept writes without one. "+
+		"%d of %d voting members responded.", numResponding, numVoters))
 }
 
 // minVerificationValidity is the minimum time for which a successful comparison
@@ -387,7 +394,7 @@ func summarizeInconclusive(r *report.Report) string {
 		return "etcd has raised the CORRUPT alarm for " + names
 	case report.CodeNotYetVerified:
 		return "no difference has been confirmed, but the members are not yet verified"
-	case report.CodeMemberUnreachable, report.CodeMemberNoAddress:
+	case report.CodeMemberUnreachable, report.CodeMemberNoAddress, report.CodeHandshakeFailed:
 		return "no difference has been found, but Parallax cannot reach " + names
 	case report.CodeMemberUnhealthy:
 		return "no difference has been found, but " + names + " cannot serve clients"

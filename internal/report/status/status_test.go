@@ -118,7 +118,12 @@ func TestBuild_DecidesStatus(t *testing.T) {
 			f.skipLeaseCheck(2)
 			f.Detector.Scan.Missed = map[quorum.MemberID]compare.Reason{2: compare.Unreachable.Reason()}
 		}, inconclusive, codes{report.CodeMemberUnreachable}, report.MemberUnreachable},
+		{"the leader proves a quorum", func(f *fixture) {
+			f.disconnect("2")
+			f.disconnect("3")
+		}, inconclusive, codes{report.CodeMemberUnreachable, report.CodeMemberUnreachable}, ""},
 		{"lost quorum", func(f *fixture) {
+			f.Members[0].Role = report.RoleFollower
 			f.disconnect("2")
 			f.disconnect("3")
 		}, inconclusive, codes{report.CodeMemberUnreachable, report.CodeMemberUnreachable, report.CodeNoQuorum}, ""},
@@ -183,7 +188,8 @@ func TestBuild_DecidesStatus(t *testing.T) {
 			if r.Status != tt.wantStatus || !slices.Equal(gotCodes, tt.wantCodes) {
 				t.Errorf("got %s with codes %v, want %s with %v", r.Status, gotCodes, tt.wantStatus, tt.wantCodes)
 			}
-			if needsAttention := r.Status != consistent || gotCodes != nil; needsAttention != (len(r.NextSteps) > 0) {
+			hasLearner := slices.ContainsFunc(r.Members, func(m report.Member) bool { return m.Role == report.RoleLearner })
+			if needsAttention := r.Status != consistent || gotCodes != nil || hasLearner; needsAttention != (len(r.NextSteps) > 0) {
 				t.Errorf("got the steps %q for %s with codes %v", r.NextSteps, r.Status, gotCodes)
 			}
 			if tt.wantM2 != "" && r.Member("2").Status != tt.wantM2 {

@@ -1,0 +1,100 @@
+package advice
+
+import (
+	"slices"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/report"
+)
+
+// A memberList is a selection of a report's members.
+type memberList []report.Member
+
+func (a advisor) members(matches func(report.Member) bool) memberList {
+	return memberList(a.Members).filter(matches)
+}
+
+func (l memberList) filter(matches func(report.Member) bool) memberList {
+	return slices.DeleteFunc(slices.Clone(l), func(m report.Member) bool { return !matches(m) })
+}
+
+func (l memberList) except(matches func(report.Member) bool) memberList {
+	return slices.DeleteFunc(slices.Clone(l), matches)
+}
+
+func (l memberList) any(matches func(report.Member) bool) bool {
+	return slices.ContainsFunc(l, matches)
+}
+
+func (l memberList) has(m report.Member) bool {
+	return l.any(func(other report.Member) bool { return other.ID == m.ID })
+}
+
+func (l memberList) String() string {
+	var names []string
+	for _, m := range l {
+		names = append(names, m.DisplayName())
+	}
+	return report.JoinWords(names)
+}
+
+func isVoter(m report.Member) bool    { return m.Role != report.RoleLearner }
+func isLearner(m report.Member) bool  { return m.Role == report.RoleLearner }
+func isLeader(m report.Member) bool   { return m.Role == report.RoleLeader }
+func hasStarted(m report.Member) bool { return m.Name != "" }
+
+// isSilent reports whether m did not respond. It may be down, or only out of reach.
+func isSilent(m report.Member) bool { return m.Status == report.MemberUnreachable }
+
+func isOK(m report.Member) bool          { return m.Status == report.MemberOK }
+func isConflicting(m report.Member) bool { return m.Status == report.MemberConflicting }
+func isUnverified(m report.Member) bool  { return m.Status == report.MemberUnverified }
+
+// isNamedBy reports whether damage or an inconclusive reason with one of the codes concerns m.
+func (a advisor) isNamedBy(m report.Member, codes ...report.NoticeCode) bool {
+	for _, n := range slices.Concat(a.Damage, a.InconclusiveReasons) {
+		if slices.Contains(codes, n.Code) && slices.Contains(n.MemberIDs, m.ID) {
+			return true
+		}
+	}
+	return false
+}
+
+func (a advisor) lacksVote(m report.Member) bool { return a.isNamedBy(m, report.CodeVoterWithoutVote) }
+
+func (a advisor) isLagging(m report.Member) bool {
+	return a.isNamedBy(m, report.CodeMemberLagging, report.CodeMemberUnhealthy)
+}
+
+func (a advisor) mayBeStale(m report.Member) bool {
+	return a.isNamedBy(m, report.CodeMemberPossiblyStale)
+}
+
+// isInRepair reports whether m is the old or the new member of this host's unfinished repair.
+func (a advisor) isInRepair(m report.Member) bool {
+	return a.Repair != nil && slices.Equal(m.PeerURLs, a.Repair.PeerURLs)
+}
+
+// awaitsRemoval reports whether this host's repair has stopped m, and has yet to remove it.
+func (a advisor) awaitsRemoval(m report.Member) bool {
+	return a.Repair != nil && m.ID == a.Repair.OldID && isSilent(m)
+}
+
+// missing returns the members that should respond, but do not.
+func (a advisor) missing() memberList {
+	return a.members(isSilent).except(a.mayBeStale).except(a.isInRepair)
+}
+
+func (a advisor) isMajority(l memberList) bool {
+	return quorum.IsMajority(len(l), len(a.members(isVoter)))
+}
+
+func (a advisor) hasLeader() bool { return len(a.members(isLeader)) > 0 }
+
+// leader returns the zero value unless the leader responds.
+func (a advisor) leader() report.Member {
+	if leaders := a.members(isLeader).except(isSilent); len(leaders) > 0 {
+		return leaders[0]
+	}
+	return report.Member{}
+}
