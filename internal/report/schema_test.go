@@ -29,8 +29,8 @@ inconclusive results (NoticeCode). This page lists the codes that describe a div
 Arrays are always present, even if they are empty. Timestamps are in RFC 3339 format, in UTC. Later releases may add
 fields and codes without changing the schema version, but do not remove a field or change its meaning.
 
-The next steps are listed in order. Each has a text, and can have a host and a shell command. Do not run the commands
-unattended, because the text can state a condition, and some steps are alternatives.
+The next steps are listed in order. Each has a text, and can have a host and a shell command. One that changes the
+cluster has an action, and often a member as its target. Never run a step whose condition nobody has established.
 `
 
 func TestReferenceDocIsUpToDate(t *testing.T) {
