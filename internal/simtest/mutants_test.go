@@ -7,6 +7,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
@@ -31,6 +32,8 @@ type mutant struct {
 	pkg string
 	// test is the -run pattern of the test that must fail.
 	test string
+	// flags are further arguments for the test binary.
+	flags []string
 	// message is text that the output of the failed test must contain.
 	message string
 }
@@ -511,14 +514,18 @@ func TestMutants(t *testing.T) {
 	testutil.SkipIfShort(t)
 	t.Parallel()
 	overlay, binaries := writeOverlay(t, mutateSources(t)), map[string]string{}
-	for _, m := range mutants {
+	hasPassed := map[string]bool{}
+	for _, m := range slices.Concat(mutants, adviceMutants()) {
 		if binaries[m.pkg] == "" {
 			binaries[m.pkg] = buildTests(t, m.dir(), overlay)
 		}
 		binary := binaries[m.pkg]
 		t.Run(m.name, func(t *testing.T) {
-			if out, err := m.runTest(t, binary, false); err != nil {
-				t.Fatalf("the test fails without the mutant: %v\n%s", err, out)
+			if !hasPassed[m.pkg+m.test] {
+				if out, err := m.runTest(t, binary, false); err != nil {
+					t.Fatalf("the test fails without the mutant: %v\n%s", err, out)
+				}
+				hasPassed[m.pkg+m.test] = true
 			}
 			for attempt := range maxAttempts {
 				if m.isCaught(t, binary) {
@@ -541,6 +548,7 @@ func (m mutant) isCaught(t *testing.T, binary string) bool {
 // runTest runs the mutant's test once, and returns its output.
 func (m mutant) runTest(t *testing.T, binary string, isMutated bool) (string, error) {
 	cmd := exec.CommandContext(t.Context(), binary, "-test.run="+m.test, "-test.timeout=5m")
+	cmd.Args = append(cmd.Args, m.flags...)
 	cmd.Dir = m.dir()
 	if isMutated {
 		cmd.Env = append(os.Environ(), "MUTANT="+m.name)
@@ -560,7 +568,7 @@ var activeMutant = os.Getenv("MUTANT")
 // environment variable MUTANT activates one by name.
 func mutateSources(t *testing.T) map[string]string {
 	sources := map[string]string{}
-	for _, m := range mutants {
+	for _, m := range slices.Concat(mutants, adviceMutants()) {
 		path := filepath.Join("../..", m.file)
 		if sources[path] == "" {
 			source, err := os.ReadFile(path)
