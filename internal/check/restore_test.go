@@ -1,7 +1,9 @@
 package check
 
 import (
+	"errors"
 	"fmt"
+	"io"
 	"math"
 	"os"
 	"path/filepath"
@@ -15,9 +17,11 @@ import (
 
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/internal/database"
+	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/advice"
+	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 )
 
 // planTestRestore plans the restore of a file after a member has reported the given revision.
@@ -153,23 +157,69 @@ func TestCheckSnapshot_PlansRestoreWhateverStateClusterIsIn(t *testing.T) {
 	}
 }
 
+// kubeadmRoot returns the root directory of a node whose etcd has the given flags. The
+// container has the host's /srv/restored at /var/lib/etcd.
+func kubeadmRoot(t *testing.T, flags ...string) string {
+	root := t.TempDir()
+	path := filepath.Join(root, "etc/kubernetes/manifests/etcd.yaml")
+	manifest := `spec:
+  containers:
+  - name: etcd
+    command:
+    - etcd
+    - ` + strings.Join(flags, "\n    - ") + `
+    volumeMounts:
+    - {name: data, mountPath: /var/lib/etcd}
+    - {name: wal, mountPath: /wal}
+    - {name: memory, mountPath: /var/lib/etcd/memory}
+  volumes:
+  - {name: data, hostPath: {path: /srv/restored}}
+  - {name: wal, hostPath: {path: /srv/fast}}
+  - {name: memory, emptyDir: {}}
+`
+	err := errors.Join(os.MkdirAll(filepath.Dir(path), 0o700), os.WriteFile(path, []byte(manifest), 0o600))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return root
+}
+
+// runOnHost runs a command on a host with the given root directory.
+func runOnHost(t *testing.T, root string, command clitest.Constructor[etcdclient.System], args ...string) checkRun {
+	var stdout strings.Builder
+	system := etcdclient.System{RootDir: root, Dial: etcdtest.Dial}
+	err := clitest.Execute(t.Context(), command(system, &stdout, io.Discard), args...)
+	return checkRun{exitCode: clitest.ExitCode(err), stdout: stdout.String()}
+}
+
+// After a restore to the container's path, etcd would start with its old data.
+func TestRestoreInstructions_UseHostPathsOfKubeadm(t *testing.T) {
+	file := writeSnapshotFile(t, "backup.db", etcdtest.BaseRecords())
+	const unknown = " --data-dir restored-"
+	for flags, want := range map[string]string{
+		"--data-dir=/var/lib/etcd":                    " --data-dir /srv/restored ",
+		"--data-dir=/var/lib/etcd --wal-dir=/wal/log": " --wal-dir /srv/fast/log",
+		"--data-dir=/unmounted":                       unknown,
+		"--data-dir=/var/lib/etcd/memory":             unknown,
+		"--data-dir=/var/lib/etcd/$(NAME)":            unknown,
+		"--data-dir=/var/lib/etcd --wal-dir=/other":   unknown,
+		"--data-dir=/var/lib/etcd --config-file=/a":   unknown,
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			endpoint := etcdtest.StartWith(t, func(m *etcdtest.Member) {
+				etcdtest.ServeRecords(11, 0, etcdtest.BaseRecords()...)(m)
+			})
+			root := kubeadmRoot(t, append(strings.Fields(flags), "--listen-client-urls="+endpoint)...)
+			runOnHost(t, root, SnapshotCommand, "--endpoints", endpoint, "--restore-commands", file).expect(t, 0, want)
+		})
+	}
+}
+
 // The instructions must suit the local etcd installation. A distribution that
 // manages etcd itself would ignore a directory written by etcdutl, and an
 // unknown data directory must not be guessed.
 func TestRestoreInstructions_MatchLocalInstallation(t *testing.T) {
 	const nodes = "../../config/testdata/nodes"
-	customRoot := t.TempDir()
-	manifestPath := filepath.Join(customRoot, "etc/kubernetes/manifests/etcd.yaml")
-	manifest := "- --data-dir=/srv/etcd\n" +
-		"- --wal-dir=/srv/wal\n" +
-		"- --listen-client-urls=https://127.0.0.1:2379,https://10.0.0.1:2379\n"
-	if err := os.MkdirAll(filepath.Dir(manifestPath), 0o700); err != nil {
-		t.Fatal(err)
-	}
-	if err := os.WriteFile(manifestPath, []byte(manifest), 0o600); err != nil {
-		t.Fatal(err)
-	}
-
 	_, plan := planTestRestore(t, etcdtest.Database{Records: etcdtest.BaseRecords()}, 12)
 	plan.Members = []report.RestoredMember{
 		{Name: "a", PeerURLs: []string{"https://10.0.0.1:2380"}},
@@ -185,10 +235,7 @@ func TestRestoreInstructions_MatchLocalInstallation(t *testing.T) {
 		{nodes + "/k3s", "https://127.0.0.1:2379", " k3s" + resetArgs},
 		{nodes + "/openshift", "https://localhost:2379", "the restore procedure of OpenShift"},
 		{nodes + "/kops", "https://127.0.0.1:4001", "the restore procedure of kOps"},
-		{nodes + "/kubeadm", "https://10.0.0.1:2379", " --data-dir /var/lib/etcd "},
 		{nodes + "/kubespray", "https://10.0.0.1:2379", " --data-dir /var/lib/etcd "},
-		{customRoot, "https://10.0.0.1:2379", " --data-dir /srv/etcd "},
-		{customRoot, "https://10.0.0.1:2379", " --bump-revision 1000000001 --mark-compacted --wal-dir /srv/wal\n"},
 		// The etcd on this host is not a member of the cluster.
 		{nodes + "/rke2", "https://10.9.9.9:2379", " --data-dir restored-"},
 		{t.TempDir(), "https://10.0.0.1:2379", " --data-dir restored-"},

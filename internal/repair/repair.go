@@ -122,6 +122,12 @@ func CanControlEtcd(ctx context.Context, client *etcdclient.Cluster) bool {
 	return err == nil && local.ClusterID == client.View().ClusterID
 }
 
+// DescribeLocalEtcd returns how the etcd below rootDir is configured, or the zero value.
+func DescribeLocalEtcd(ctx context.Context, rootDir string) check.LocalEtcd {
+	local, _ := (&host.Host{OS: host.LocalOS{RootDir: rootDir}}).Describe(ctx)
+	return check.LocalEtcd{DataDir: local.DataDir, WALDir: local.WALDir}
+}
+
 func (o *Options) validate() error {
 	switch {
 	case o.Manual && o.Member == "":

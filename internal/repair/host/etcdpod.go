@@ -46,9 +46,10 @@ type podContainerSpec struct {
 	Command, Args []string
 	Env           []struct{ Name, Value string }
 	VolumeMounts  []struct {
-		Name      string
-		MountPath string `yaml:"mountPath"`
-		SubPath   string `yaml:"subPath"`
+		Name        string
+		MountPath   string `yaml:"mountPath"`
+		SubPath     string `yaml:"subPath"`
+		SubPathExpr string `yaml:"subPathExpr"`
 	} `yaml:"volumeMounts"`
 }
 
@@ -73,28 +74,32 @@ func newEtcdPod(pod *staticPod) (service, error) {
 		repairModification: pod.repairModification, settings: s,
 		dataDir: p.hostPath(s["data-dir"]), walDir: p.hostPath(s["wal-dir"]),
 	}
+	if s["wal-dir"] != "" && p.walDir == "" {
+		p.dataDir = "" // the data is of no use without its WAL
+	}
 	if len(c.Command) == 0 || filepath.Base(c.Command[0]) != "etcd" || s["config-file"] != "" {
 		return nil, fmt.Errorf("%w: the manifest uses a wrapper or a configuration file", ErrUnsupported)
 	}
 	return p, nil
 }
 
-// hostPath converts a path in etcd's container to the path on the host.
-func (p *etcdPod) hostPath(path string) string {
-	if !filepath.IsAbs(path) {
+// hostPath converts a path in etcd's container to the path on the host. It returns ""
+// unless the path is in a hostPath volume.
+func (p *etcdPod) hostPath(path string) (result string) {
+	if !filepath.IsAbs(path) || strings.Contains(path, "$(") {
 		return ""
 	}
-	result := filepath.Clean(path)
 	longestMatch := 0
 	for _, mount := range p.spec.Containers[p.containerIndex].VolumeMounts {
 		rest, err := filepath.Rel(mount.MountPath, path)
 		if err != nil || !filepath.IsLocal(rest) || len(mount.MountPath) < longestMatch {
 			continue
 		}
+		result = ""
+		longestMatch = len(mount.MountPath)
 		for _, volume := range p.spec.Volumes {
-			if volume.Name == mount.Name && volume.HostPath.Path != "" {
+			if volume.Name == mount.Name && volume.HostPath.Path != "" && mount.SubPathExpr == "" {
 				result = filepath.Join(volume.HostPath.Path, mount.SubPath, rest)
-				longestMatch = len(mount.MountPath)
 			}
 		}
 	}

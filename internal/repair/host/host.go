@@ -50,6 +50,9 @@ type State struct {
 	// Name and PeerURLs are from etcd's configuration. PeerURLs may be empty.
 	Name     string
 	PeerURLs []string
+	// DataDir is a path on the host, or empty if it is unknown. WALDir is empty unless
+	// it is configured.
+	DataDir, WALDir string
 	// MemberID and ClusterID identify the data that etcd would start with. They
 	// are zero if there is none.
 	MemberID  quorum.MemberID
@@ -112,6 +115,17 @@ func (h *Host) Inspect(ctx context.Context) (State, error) {
 		IsAPIServerEnabled:  isStaticPod && hasAPIServer,
 		RestoreRestartsEtcd: isStaticPod && etcd.repairModification == configTemporary,
 	}, err
+}
+
+// Describe returns only the DataDir and WALDir of the state. Unlike [Host.Inspect], it
+// also works if etcd cannot be controlled, or its data is unreadable.
+func (h *Host) Describe(ctx context.Context) (State, error) {
+	svc, err := h.loadService(ctx)
+	if err != nil {
+		return State{}, err
+	}
+	c := svc.config()
+	return State{DataDir: c.dataDir, WALDir: c.walDir}, nil
 }
 
 // Stop stops etcd, keeps it stopped across reboots, and moves its data aside.

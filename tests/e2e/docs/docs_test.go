@@ -39,7 +39,7 @@ var skippedCommands = map[string]string{
 	"etcdctl --endpoints=$KEEP alarm disarm &&":     "see TestRunbook_DisarmsAlarmCausedByOldRevisions",
 	"etcdctl --endpoints=$KEEP put ":                "see TestRunbook_HealsKeyThatIsOnlyInIndex",
 	"etcdctl --endpoints=$KEEP compaction ":         "see TestRunbook_RecoversFromNoSpaceAlarm",
-	"cp -aT /var/lib/etcd ":                         "see TestRunbook_RepairsWhileAnotherMemberIsDown",
+	"cp -aT DATA_DIR ":                              "see TestRunbook_RepairsWhileAnotherMemberIsDown",
 	"parallax check-snapshot /var/lib/etcd-copy ":   "see TestRunbook_RepairsWhileAnotherMemberIsDown",
 	"parallax repair ":                              "see TestRunbook_RepairsWhileAnotherMemberIsDown",
 	"jq -r 'select(.key == ":                        "see TestRunbook_RepairsWhileAnotherMemberIsDown",

@@ -323,7 +323,8 @@ func TestRunbook_RepairsWhileAnotherMemberIsDown(t *testing.T) {
 	r.setRunbookVariables()
 
 	r.target = down
-	r.runRunbookCommand("member-down", "cp -a")
+	copyData := r.substitute(r.runbookCommand("member-down", "cp -a"))
+	r.runToCompletion(strings.ReplaceAll(copyData, "DATA_DIR", down.DataDir))
 	r.runToCompletion(r.substitute(r.runbookCommand("member-down", "check-snapshot")) + " | tee tie.txt")
 	r.runToCompletion(fmt.Sprintf(`tr -s '\n ' ' ' <tie.txt | grep 'matches %s, but differs from %s'`,
 		good.Name, divergent.Name))
