@@ -19,8 +19,8 @@ func (t *Target) CommandLine(subcommand string, omitFlags ...string) string {
 }
 
 // PortableCommandLine is like [Target.CommandLine], but returns a command that
-// connects to urls and can be run on another host. The TLS, redaction and
-// password file settings are written as flags even if they were taken from the
+// connects to urls and can be run on another host. The user and the TLS, redaction
+// and password file settings are written as flags even if they were taken from the
 // environment. Detected endpoints and certificates are omitted, because each
 // node detects its own.
 func (t *Target) PortableCommandLine(urls []string, subcommand string, omitFlags ...string) string {
@@ -32,7 +32,7 @@ func (t *Target) PortableCommandLine(urls []string, subcommand string, omitFlags
 		case "redact-keys":
 			return f.Value.String() != f.DefValue
 		case "user":
-			return f.Changed || t.settings.PasswordFile != "" || (t.Flags.Changed("config") && t.settings.User != "")
+			return t.settings.User != ""
 		case "password-file":
 			return t.settings.PasswordFile != ""
 		}

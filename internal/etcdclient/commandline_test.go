@@ -101,7 +101,8 @@ func TestPortableCommandLine_IncludesSettingsUnlessDetected(t *testing.T) {
 			want:    "--password-file=" + password + " --user=u --endpoints=" + url,
 		},
 		"password from the environment": {
-			environ: []string{"ETCDCTL_ENDPOINTS=a:1", "ETCDCTL_USER=root:secret"}, want: "--endpoints=" + url,
+			environ: []string{"ETCDCTL_ENDPOINTS=a:1", "ETCDCTL_USER=root:secret"},
+			want:    "--user=root --endpoints=" + url,
 		},
 	} {
 		var target Target
