@@ -91,8 +91,14 @@ func (t *Target) formatCommandLine(includeFlag func(*pflag.Flag) bool, subcomman
 }
 
 // EtcdctlCommandLine returns a shell command that runs etcdctl against url, with the
-// certificates and the user of the current command. It never includes a password.
+// certificates and the user of the current command. It never includes a password. It
+// returns "" if the connection needs --tls-server-name, which etcdctl lacks.
 func (t *Target) EtcdctlCommandLine(url string, args ...string) string {
+	s := t.settings
+	verifiesName := !s.InsecureSkipTLSVerify && !strings.HasPrefix(url, "http://")
+	if s.TLSServerName != "" && verifiesName {
+		return ""
+	}
 	var variables, flags []string
 	add := func(flag, value string) {
 		name := "ETCDCTL_" + strings.ToUpper(strings.ReplaceAll(flag, "-", "_"))
@@ -105,7 +111,6 @@ func (t *Target) EtcdctlCommandLine(url string, args ...string) string {
 			flags = append(flags, "--"+flag+"="+escape.ShellWord(value))
 		}
 	}
-	s := t.settings
 	add("endpoints", url)
 	add("cacert", s.CACert)
 	add("cert", s.Cert)

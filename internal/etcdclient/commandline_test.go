@@ -138,3 +138,17 @@ func TestEtcdctlCommandLine_InheritsOnlyPasswordOfSameUser(t *testing.T) {
 		}
 	}
 }
+
+// etcdctl has no equivalent of --tls-server-name, and would reject the certificate.
+func TestEtcdctlCommandLine_IsEmptyIfServerNameIsNeeded(t *testing.T) {
+	target, err := resolveTarget(t, nil, "--endpoints=https://a:1", "--tls-server-name=etcd")
+	if err != nil {
+		t.Fatal(err)
+	}
+	if got := target.EtcdctlCommandLine("https://a:1"); got != "" {
+		t.Errorf("got %q, want no command", got)
+	}
+	if target.EtcdctlCommandLine("http://b:1") == "" {
+		t.Error("got no command for a member without TLS")
+	}
+}
