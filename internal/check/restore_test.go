@@ -274,3 +274,22 @@ func TestRestoreInstructions_ListEveryPeerURL(t *testing.T) {
 			" --initial-advertise-peer-urls http://a:1,http://b:1 ")
 	})
 }
+
+// planRestoreOfMembers plans the restore of a file with the given entries while the cluster is down.
+func planRestoreOfMembers(t *testing.T, entries map[string]string) string {
+	_, plan := planTestRestore(t, etcdtest.Database{
+		Records:      etcdtest.BaseRecords(),
+		ExtraEntries: map[string]map[string]string{"members": entries, "meta": {"confState": `{"voters":[1,2]}`}},
+	}, 0)
+	return fmt.Sprint(plan.Members)
+}
+
+// etcdutl takes two entries of --initial-cluster with one name for a single member.
+func TestPlanRestore_GivesEachMemberItsOwnName(t *testing.T) {
+	got := planRestoreOfMembers(t, map[string]string{
+		"1": `{"name":"default","peerURLs":["http://a:1"]}`, "2": `{"name":"default","peerURLs":["http://b:1"]}`,
+	})
+	if want := "[{default [http://a:1]} {default-2 [http://b:1]}]"; got != want {
+		t.Errorf("got %s, want %s", got, want)
+	}
+}
