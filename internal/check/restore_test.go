@@ -293,3 +293,12 @@ func TestPlanRestore_GivesEachMemberItsOwnName(t *testing.T) {
 		t.Errorf("got %s, want %s", got, want)
 	}
 }
+
+func TestPlanRestore_KeepsEveryPeerURLOfFile(t *testing.T) {
+	got := planRestoreOfMembers(t, map[string]string{
+		"1": `{"name":"a","peerURLs":["http://a:1","http://a:2"]}`, "2": `{"name":"b","peerURLs":["http://b:1"]}`,
+	})
+	if want := "[{a [http://a:1 http://a:2]} {b [http://b:1]}]"; got != want {
+		t.Errorf("got %s, want %s", got, want)
+	}
+}

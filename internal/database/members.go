@@ -221,12 +221,12 @@ func (c listComparison) judgeSilent(id quorum.MemberID, isInConfState bool) List
 	return 0
 }
 
-// sharingPeerURL returns the other entries that have the first peer URL of id. etcd never
+// sharingPeerURL returns the other entries that have a peer URL of id. etcd never
 // admits two such members.
 func (c listComparison) sharingPeerURL(id quorum.MemberID) (others []quorum.MemberID) {
-	own := c.listed[id].PeerURLs
+	isOwn := func(url string) bool { return slices.Contains(c.listed[id].PeerURLs, url) }
 	for other, entry := range c.listed {
-		if other != id && len(own) > 0 && slices.Equal(entry.PeerURLs, own) {
+		if other != id && slices.ContainsFunc(entry.PeerURLs, isOwn) {
 			others = append(others, other)
 		}
 	}
