@@ -100,3 +100,73 @@ func TestLostKeys_ListsWritesThatOnlyDivergentMemberAcknowledged(t *testing.T) {
 			code, r.InconclusiveReasons, report.CodeWALNotCompared)
 	}
 }
+
+// TestLostKeys_ListsWritesThatRestoreDiscarded restores an older backup, and then the other
+// side of a divergence. Neither compactions nor new writes may blur the list.
+func TestLostKeys_ListsWritesThatRestoreDiscarded(t *testing.T) {
+	t.Parallel()
+	c := cluster.StartT(t, cluster.Options{})
+	b := &backupFixture{t: t, c: c, dir: t.TempDir()}
+	ctx, m1, m2 := t.Context(), c.Members[0], c.Members[1]
+	must := func(_ any, err error) {
+		t.Helper()
+		harness.Must(t, err)
+	}
+	save := func(m *cluster.Member, name string) string {
+		harness.Must(t, c.WaitApplied(ctx))
+		return b.saveSnapshot(m, name)
+	}
+	compact := func() {
+		must(c.Client().Compact(ctx, b.put("/busy", "compacted"), clientv3.WithCompactPhysical()))
+	}
+	expect := func(saved, restored string, want ...string) {
+		t.Helper()
+		harness.Must(t, c.RestoreSnapshot(ctx, restored, cluster.RunbookRestoreFlags(b.put("/unsaved", "v"))...))
+		for _, key := range []string{"/same", "/changed", "/new"} {
+			b.put(key, "after the restore")
+		}
+		r, code := harness.RunReport(t, "repair", "lost-keys", "--endpoints="+m2.ClientURL, "--keep="+m2.Name,
+			"--file="+saved, "--snapshot="+restored, "--save-values="+saved+".jsonl")
+		if code != 1 || r.HasNotice(report.CodeDifferentClusters, report.CodeHistoryForked) {
+			t.Fatalf("exit %d with %+v, want 1 and no doubt about the files", code, r)
+		}
+		var keys []string
+		for _, key := range r.LostKeys.Keys {
+			keys = append(keys, fmt.Sprintf("%s %s %d %t", key.Key, key.Kind, key.NumLostWrites, key.LossConfirmed))
+		}
+		if !slices.Equal(keys, want) {
+			t.Errorf("got %q, want %q", keys, want)
+		}
+	}
+
+	for _, key := range []string{"/same", "/changed", "/deleted", "/reverted"} {
+		b.put(key, "first")
+	}
+	compact()
+	b.put("/reverted", "second")
+	backup := save(m2, "backup.db")
+	b.put("/reverted", "first")
+	must(c.Client().Delete(ctx, "/deleted"))
+	compact()
+	b.put("/changed", "lost")
+	b.put("/changed", "lost too")
+	b.put("/new", "lost")
+	saved := save(m1, "saved.db")
+	expect(saved, backup, "/changed different_value 2 true", "/deleted deletion 1 true", "/new extra_key 1 true",
+		"/reverted different_value 1 true")
+	values, err := os.ReadFile(saved + ".jsonl")
+	if err != nil || !strings.Contains(string(values), `"value":"c2Vjb25k"`) {
+		t.Errorf("saved values = %s, %v; want them to include the restored value of /reverted", values, err)
+	}
+
+	compact()
+	b.put("/same", "before the divergence")
+	must(nil, fault.ReproduceIssue18667(ctx, m1.Client(), "/same", "/retried", "first attempt"))
+	must(m1.Client().Txn(ctx).If(clientv3.Compare(clientv3.CreateRevision("/retried"), "=", 0)).
+		Then(clientv3.OpPut("/retried", "second attempt"), clientv3.OpDelete("/changed")).Commit())
+	b.put("/common", "v")
+	majority := save(m2, "majority.db")
+	b.put("/late", "v")
+	expect(save(m1, "minority.db"), majority,
+		"/changed deletion 1 true", "/late extra_key 1 true", "/retried different_value 1 true")
+}

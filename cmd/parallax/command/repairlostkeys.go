@@ -27,7 +27,7 @@ of a key can decide whether a lost value should be restored. A listed write need
 acknowledged: its client may have been told that it failed.
 
 "parallax repair remove" does this itself if it can read the old data. Use this command if that data
-is on another host, or to list the keys again.
+is on another host, or to list the keys again. After a restore, --snapshot is the restored file.
 
 Run it right after the stop. When the kept members compact their history, which Kubernetes does
 every five minutes, writes that they have since overwritten can only be listed as unconfirmed. The

@@ -97,6 +97,9 @@ type run struct {
 	// usedPreCompactionSnapshot is true if the comparison used an older snapshot of
 	// a kept member (see [Options.PreCompactionSnapshotPath]).
 	usedPreCompactionSnapshot bool
+	// wasRestored is true if the cluster was restored from that snapshot, which then
+	// takes the place of the reference.
+	wasRestored bool
 }
 
 // ErrUnreadable means that the replaced member's database cannot be read.
@@ -180,10 +183,14 @@ func (r *run) findLostKeys(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("failed to read %s: %w", escape.Text(referenceMember.Name), err)
 	}
-	ref := keptMembersHistory{fromDownloadedSnapshot: current}
-	ref.fromPreCompactionSnapshot = r.readPreCompactionSnapshot(ctx, ref.fromDownloadedSnapshot)
+	snapshot := r.readPreCompactionSnapshot(ctx, current)
+	var candidates []lostWrite
+	if r.wasRestored = isRestoredFrom(current, snapshot, replaced); r.wasRestored {
+		candidates = compareWithRestored(replaced, snapshot)
+	} else {
+		candidates = compareHistories(replaced, keptMembersHistory{current, snapshot})
+	}
 	// After a compaction, every key that both sides have deleted would be unconfirmed.
-	candidates := compareHistories(replaced, ref)
 	losses := slices.DeleteFunc(candidates, func(l lostWrite) bool {
 		return !l.isLossConfirmed && l.kept == nil && replaced.Records.Latest(l.record.Key) == nil
 	})
@@ -349,7 +356,13 @@ func (r *run) exportValues(ctx context.Context, losses []lostWrite, spool *os.Fi
 		if _, err := r.readFile(ctx, r.replacedDBPath); err != nil {
 			return err
 		}
-		if _, err := r.readSpool(spool); err != nil {
+		var err error
+		if r.wasRestored {
+			_, err = r.readFile(ctx, r.PreCompactionSnapshotPath)
+		} else {
+			_, err = r.readSpool(spool)
+		}
+		if err != nil {
 			return err
 		}
 	}

@@ -77,7 +77,7 @@ func (r *run) addReplacedMemberToReport(db, kept *database.DB) {
 			result.ReplacedMemberName = m.Name
 		}
 	}
-	if db.IsFromOtherCluster(kept) {
+	if db.IsFromOtherCluster(kept) && !r.wasRestored {
 		r.report.Warn(report.Noticef(report.CodeDifferentClusters,
 			"%s comes from another cluster, or from before this cluster was restored.", r.replacedDBPath))
 	}
@@ -197,13 +197,20 @@ func (r *run) formatText() string {
 func (r *run) formatHeading() []string {
 	result := r.report.LostKeys
 	return []string{fmt.Sprintf("Compared the history of %s in %s with that of %s.", replacedMemberName(result),
-		result.ReplacedMemberDBPath, r.report.MemberNames([]string{result.ReferenceMemberID})[0])}
+		result.ReplacedMemberDBPath, r.referenceName())}
+}
+
+func (r *run) referenceName() string {
+	if r.wasRestored {
+		return "the restored snapshot"
+	}
+	return r.report.MemberNames([]string{r.report.LostKeys.ReferenceMemberID})[0]
 }
 
 func (r *run) formatKeys() []string {
 	result := r.report.LostKeys
 	replaced := replacedMemberName(result)
-	kept := r.report.MemberNames([]string{result.ReferenceMemberID})[0]
+	kept := r.referenceName()
 	listed := result.Keys // the confirmed ones come first
 	numConfirmed := int64(len(listed)) - countUnconfirmed(listed)
 	if !r.Verbose {
