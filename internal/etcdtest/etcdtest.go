@@ -68,6 +68,7 @@ type Member struct {
 	IsLearner    bool
 	LeaderID     quorum.MemberID // zero if the member has no leader
 	Version      string
+	ExtraDBSize  int64    // free pages, which the status adds to the size of SnapshotData
 	StatusErrors []string // the Errors field, which etcd uses for alarms
 
 	// StatusErr, if non-nil, is the error for all Status requests.
@@ -386,7 +387,7 @@ func (m *Member) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusRes
 		RaftIndex:        m.RaftIndex,
 		RaftAppliedIndex: m.AppliedIndex,
 		RaftTerm:         2,
-		DbSize:           int64(len(m.SnapshotData)),
+		DbSize:           int64(len(m.SnapshotData)) + m.ExtraDBSize,
 	}, nil
 }
 

@@ -198,3 +198,15 @@ func TestUndo_RefusesAfterRemoval(t *testing.T) {
 		}
 	})
 }
+
+// The old data stays on the volume, so a replacement that does not fit beside it cannot start.
+func TestRemove_RefusesWithoutRoomForReplacement(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := newFakeRepair(t, 2)
+		f.options.DataDir = "/"
+		f.kept[1].Update(func(m *etcdtest.Member) { m.ExtraDBSize = 1 << 60 })
+		f.phase, f.disrupt = "This command will", func(*fakeRepair) { t.Error("the repair has begun") }
+		f.expect(Remove, pb.Cluster_MemberRemove_FullMethodName, "repair")
+	})
+}

@@ -106,6 +106,8 @@ func (h *Host) Inspect(ctx context.Context) (State, error) {
 	return State{
 		Name:                etcd.settings.memberName(),
 		PeerURLs:            etcd.settings.advertisedPeerURLs(),
+		DataDir:             etcd.dataDir,
+		WALDir:              etcd.walDir,
 		MemberID:            owner.MemberID,
 		ClusterID:           owner.ClusterID,
 		OldMemberID:         oldID,

@@ -17,6 +17,7 @@ func TestInspect_FollowsRepair(t *testing.T) {
 			t.Helper()
 			want.Name, want.PeerURLs, want.IsStaticPod = "cp1", []string{ownPeerURL}, m.isKubeadm
 			want.IsAPIServerEnabled = m.isKubeadm
+			want.DataDir, want.WALDir = m.dataDir, m.walDir
 			m.changesNothing(func() {
 				got, err := m.host.Inspect(t.Context())
 				if diff := cmp.Diff(want, got); err != nil || diff != "" {

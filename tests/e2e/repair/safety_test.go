@@ -203,7 +203,7 @@ func withholdConsent(e *environment) {
 	}
 }
 
-// fillDisk leaves no space for the decision, and then none for the lost writes.
+// fillDisk leaves no space for the new member, then none for the decision, and then none for the lost writes.
 func fillDisk(e *environment) {
 	d, err := disk.New("size=128m")
 	if errors.Is(err, disk.ErrUnsupported) {
@@ -211,9 +211,12 @@ func fillDisk(e *environment) {
 	}
 	e.must(err)
 	e.Cleanup(func() { e.must(d.Close()) })
-	e.repairDir = filepath.Join(d.Path, "repair")
 	e.dropRevisions(e.m3)
+	e.must(d.Fill())
+	e.command("remove", e.m3, "--data-dir="+d.Path).expectNoChange(exitRefused, "Free another")
+	e.must(d.Free())
 
+	e.repairDir = filepath.Join(d.Path, "repair")
 	for _, line := range []string{askStop, actStop} {
 		e.suggestedRemove(e.m3).before(line, func() { e.must(d.Fill()) }).expect(exitRefused, "no space left")
 		e.assertMembers(3, 0)

@@ -1,0 +1,92 @@
+package repair
+
+import (
+	"cmp"
+	"errors"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"syscall"
+
+	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/repair/host"
+	"github.com/etcd-parallax/parallax/internal/report"
+)
+
+// walBytes is the size of the two log segments that etcd allocates when it starts.
+const walBytes = 128_000_000
+
+// A spaceNeed is something that a repair writes below a directory.
+type spaceNeed struct {
+	what, dir string
+	bytes     int64
+}
+
+// requireRoom fails unless the member's replacement fits beside the old data, which a
+// repair never deletes. Otherwise, it would fail to start after the member was removed.
+func (r *repair) requireRoom(local host.State) error {
+	if local.DataDir == "" {
+		return nil
+	}
+	var dbBytes int64
+	for _, m := range r.kept() {
+		if member := r.client.View().Member(m.id); member != nil {
+			dbBytes = max(dbBytes, member.LastProbe().Status.GetDbSize())
+		}
+	}
+	needs := []spaceNeed{
+		{"a second copy of the database", filepath.Join(r.RootDir, local.DataDir), dbBytes},
+		{"etcd's log", filepath.Join(r.RootDir, cmp.Or(local.WALDir, local.DataDir)), walBytes},
+	}
+	if !r.hasFile(snapshotFile) {
+		needs = append(needs, spaceNeed{"the repair's snapshot (see --repair-dir)", r.Dir, dbBytes})
+	}
+	return requireFreeSpace(needs, statVolume)
+}
+
+// A volume is a file system.
+type volume struct{ device, freeBytes int64 }
+
+// requireFreeSpace fails unless each volume has room for all needs that are on it.
+func requireFreeSpace(needs []spaceNeed, stat func(dir string) (volume, error)) error {
+	volumes := make([]volume, len(needs))
+	for i, need := range needs {
+		var err error
+		if volumes[i], err = stat(need.dir); err != nil {
+			return err
+		}
+	}
+	for i, v := range volumes {
+		var total int64
+		var purposes []string
+		for j, need := range needs {
+			if volumes[j].device == v.device {
+				total += need.bytes
+				purposes = append(purposes, need.what)
+			}
+		}
+		if total > v.freeBytes {
+			return refuse("repair", "the volume of %s needs %s for %s. Free another %s, but leave the member's data "+
+				"in place", needs[i].dir, cli.FormatSize(total), report.JoinWords(purposes),
+				cli.FormatSize(total-v.freeBytes))
+		}
+	}
+	return nil
+}
+
+// statVolume returns the volume on which dir is, or would be created.
+func statVolume(dir string) (volume, error) {
+	info, err := os.Stat(dir)
+	if parent := filepath.Dir(dir); errors.Is(err, fs.ErrNotExist) && parent != dir {
+		return statVolume(parent)
+	}
+	if err != nil {
+		return volume{}, err
+	}
+	var stat syscall.Statfs_t
+	if err := syscall.Statfs(dir, &stat); err != nil {
+		return volume{}, &fs.PathError{Op: "statfs", Path: dir, Err: err}
+	}
+	freeBytes := stat.Bavail * uint64(stat.Bsize)
+	return volume{int64(info.Sys().(*syscall.Stat_t).Dev), int64(freeBytes)}, nil
+}
