@@ -129,9 +129,15 @@ func (s *server) proxyState(incidentID string) *status.ProxyState {
 		Drain:           s.containment.drainOf(incidentID),
 	}
 	if s.cfg.WaitForMajority {
-		state.Majority = &status.MajorityState{Status: s.divergenceDetector.Majority().Status()}
-		state.Majority.NumUntapped, state.Majority.UntappedAt = s.proxy.UntappedConns()
+		state.Majority = s.majorityState()
+		state.Majority.Exposure = s.containment.updateExposure()
 	}
+	return state
+}
+
+func (s *server) majorityState() *status.MajorityState {
+	state := &status.MajorityState{Status: s.divergenceDetector.Majority().Status()}
+	state.NumUntapped, state.UntappedAt = s.proxy.UntappedConns()
 	return state
 }
 

@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
@@ -28,6 +29,8 @@ type containment struct {
 	mu         sync.Mutex
 	incidentID string // the incident that drain describes
 	drain      report.Drain
+
+	exposure atomic.Pointer[status.Exposure]
 }
 
 // A watchResetter is the part of [proxy.Proxy] that a containment uses.
@@ -89,6 +92,9 @@ func (c *containment) handle(u routingUpdate) {
 	for _, id := range decision.resetAgain {
 		c.reset(id, "watches are being ended again, because the cluster has passed the member's revision")
 	}
+	if c.server.cfg.WaitForMajority {
+		c.updateExposure()
+	}
 
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -96,6 +102,22 @@ func (c *containment) handle(u routingUpdate) {
 	if decision.areCachesStale {
 		c.drain.Caches = report.CachesStale
 	}
+}
+
+// updateExposure records the last unprotected write once no suspect can acknowledge another.
+// It returns nil until then, and requires --wait-for-majority.
+func (c *containment) updateExposure() *status.Exposure {
+	s := c.server
+	history := s.divergenceDetector.Incident().History()
+	isListed := func(id quorum.MemberID) bool { return slices.Contains(s.members.View().MemberIDs, id) }
+	hasSuspect := slices.ContainsFunc(slices.Concat(history.Suspects, history.Divergent), isListed)
+	if history.ID == "" || (hasSuspect && history.ClosedAt.IsZero()) {
+		c.exposure.Store(nil)
+	} else if old := c.exposure.Load(); old == nil || old.IncidentID != history.ID {
+		unprotectedAt := s.majorityState().LastUnprotectedWrite()
+		c.exposure.CompareAndSwap(old, &status.Exposure{IncidentID: history.ID, UnprotectedWriteAt: unprotectedAt})
+	}
+	return c.exposure.Load()
 }
 
 func (c *containment) inputFor(u routingUpdate) containmentInput {

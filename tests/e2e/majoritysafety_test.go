@@ -1,7 +1,9 @@
 package e2e
 
 import (
+	"cmp"
 	"fmt"
+	"net/http"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -90,6 +92,33 @@ func TestMajoritySafety_ClaimsNothingWithoutProof(t *testing.T) {
 	harness.Must(t, paused.SetShadowPaused(t.Context(), false))
 	assertWritesLine(t, plain, lostWritesUnknown)
 	assertWritesLine(t, paused, lostWritesUnknown)
+}
+
+// TestMajoritySafety_KeepsClaimAfterRepair has an unprotected connection after the divergent
+// member has been removed, when it can no longer lose a write.
+func TestMajoritySafety_KeepsClaimAfterRepair(t *testing.T) {
+	t.Parallel()
+	c := startPatientCluster(t)
+	m := pickFollower(t, c)
+	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Flags: []string{"--wait-for-majority"}})
+	waitForAgreement(t, p)
+	skipWrite(t, m)
+	waitForRoutingState(t, p, m, "divergent")
+	assertWritesLine(t, p, noWriteLost)
+
+	harness.Must(t, c.Remove(t.Context(), m))
+	harness.Eventually(t, "the removal to be seen", func() bool {
+		r, _ := harness.RunReport(t, "status", "--admin="+p.AdminURL)
+		return r.Member(m.HexID()) == nil
+	})
+	harness.Eventually(t, "a write through the gateway", func() bool {
+		resp, err := http.Post(p.ClientURL+"/v3/kv/put", "application/json", strings.NewReader(`{"key":"aw=="}`))
+		return err == nil && resp.Body.Close() == nil && !majorityOf(t, p).UnprotectedWriteAt.IsZero()
+	})
+	r, _ := harness.RunReport(t, "status", "--admin="+p.AdminURL)
+	if got := fmt.Sprint(cmp.Or(r.Incident, r.LastIncident).Details); !strings.Contains(got, noWriteLost) {
+		t.Errorf("got %s, want %q", got, noWriteLost)
+	}
 }
 
 // run returns what the clients have experienced. It skips the test if a response was

@@ -17,12 +17,22 @@ type MajorityState struct {
 	// NumUntapped and UntappedAt are the results of [proxy.Proxy.UntappedConns].
 	NumUntapped int
 	UntappedAt  time.Time
+	// Exposure is nil while a suspect of the open incident can still acknowledge writes.
+	Exposure *Exposure
+}
+
+// An Exposure describes the period that ended when an incident was closed, or its last
+// suspect was removed. A later write cannot be lost through that incident.
+type Exposure struct {
+	IncidentID string
+	// UnprotectedWriteAt is the last time in it at which a write may have lacked a majority.
+	UnprotectedWriteAt time.Time
 }
 
 func (s *MajorityState) isWithholding() bool { return !s.IsPaused && len(s.WithheldIDs) > 0 }
 
-// lastUnprotectedWrite returns when a write may last have been acknowledged without a majority.
-func (s *MajorityState) lastUnprotectedWrite() time.Time {
+// LastUnprotectedWrite returns when a write may last have been acknowledged without a majority.
+func (s *MajorityState) LastUnprotectedWrite() time.Time {
 	if s.UntappedAt.After(s.UnprotectedWriteAt) {
 		return s.UntappedAt
 	}
@@ -33,7 +43,7 @@ func (s *MajorityState) lastUnprotectedWrite() time.Time {
 func (s *MajorityState) status(names Namer) (m *report.MajorityStatus, warning string) {
 	m = &report.MajorityStatus{
 		Protected: s.Protected, Unprotected: s.Unprotected, Withheld: s.Withheld,
-		UnprotectedConnections: int64(s.NumUntapped), UnprotectedWriteAt: report.Time{Time: s.lastUnprotectedWrite()},
+		UnprotectedConnections: int64(s.NumUntapped), UnprotectedWriteAt: report.Time{Time: s.LastUnprotectedWrite()},
 	}
 	list := func(ids []quorum.MemberID) string { return report.JoinWords(names.Members(ids)) }
 	warn := func(state report.MajorityState, format string, args ...any) {
@@ -80,6 +90,10 @@ func provesNoLostWrite(s InstanceState) bool {
 	isTie := func(f *verify.Finding) bool { return len(f.Divergent) == 0 }
 	lacksMajority := open.IsOpen() && (open.HasLostMajority || slices.ContainsFunc(open.Findings, isTie))
 	a := s.Detector.History
-	return !a.AgreedAt.IsZero() && !s.Proxy.Majority.lastUnprotectedWrite().After(a.AgreedAt) &&
-		!a.MayShareDamage && !lacksMajority
+	unprotectedAt := s.Proxy.Majority.LastUnprotectedWrite()
+	if e := s.Proxy.Majority.Exposure; e != nil && e.IncidentID == a.ID {
+		unprotectedAt = e.UnprotectedWriteAt
+	}
+	wasProtected := !a.AgreedAt.IsZero() && !unprotectedAt.After(a.AgreedAt)
+	return wasProtected && !a.MayShareDamage && !lacksMajority
 }
