@@ -282,6 +282,9 @@ const minScanValidity = 3 * 24 * time.Hour
 // addFullScan describes the background scan. A scan is also in progress after a
 // member has reconnected, because it may have restarted with different data.
 func addFullScan(r *report.Report, checks *DivergenceDetectorState, canLogIn bool) {
+	if len(r.Members) == 1 {
+		return // no scan can compare it with anything
+	}
 	lacksSpareVoter := checks.Scan.BlockedBy == compare.NoSpareVoter.Reason()
 	if lacksSpareVoter {
 		r.MarkInconclusive(report.Noticef(report.CodeNoSpareVoter, "The full scan is on hold: %s.",

@@ -253,3 +253,18 @@ func TestBuild_NamesNoMemberForUnattributedAlarm(t *testing.T) {
 		t.Errorf("the alarm concerns the members %v, want none", ids)
 	}
 }
+
+// No scan can compare a single member with anything, so there is nothing to wait for.
+func TestBuild_IgnoresScanOfOnlyMember(t *testing.T) {
+	for _, reason := range []compare.Reason{compare.NoSpareVoter.Reason(), "other"} {
+		f := newFixture()
+		f.Members = f.Members[:1]
+		f.Detector.Scan = scan.Status{BlockedBy: reason, Missed: map[quorum.MemberID]compare.Reason{1: reason}}
+		r := f.complete(t)
+		if len(r.InconclusiveReasons)+len(r.Warnings) != 1 || len(r.NextSteps) != 1 ||
+			r.NextSteps[0].Command != f.CheckCommand {
+			t.Errorf("got %v, %v and %v, want only the advice to run a check",
+				r.InconclusiveReasons, r.Warnings, r.NextSteps)
+		}
+	}
+}
