@@ -49,8 +49,8 @@ func ReadMembership(
 	numDamaged := 0
 	for _, id := range voters {
 		name := etcdclient.MemberName(view, id)
-		i := slices.IndexFunc(lists, func(l database.MemberLists) bool { return l.ID() == id })
-		if i < 0 || lists[i].Served == nil {
+		own := findLists(lists, id)
+		if own == nil || own.Served == nil {
 			return Membership{}, fmt.Errorf("%s did not return its member list", name)
 		}
 		pool := database.NewPool(max(maxMemoryBytes, database.DefaultMemoryLimit))
@@ -60,14 +60,26 @@ func ReadMembership(
 			OnProgress: progress.Reading("the database of " + name),
 		}
 		db, err := download.Read(ctx, pool)
-		if _, isDamaged := errors.AsType[database.DamageError](err); isDamaged && numDamaged < len(voters)-1 {
+		_, isDamaged := errors.AsType[database.DamageError](err)
+		areOthersAllDamaged := numDamaged == len(voters)-1
+		if isDamaged && !areOthersAllDamaged {
 			numDamaged++
 		} else if err != nil {
 			return Membership{}, fmt.Errorf("%s: %w", name, err)
 		}
-		lists[i].DB = db
+		own.DB = db
 	}
 	return newMembership(lists), nil
+}
+
+// findLists returns the lists of the given member, or nil.
+func findLists(lists []database.MemberLists, id quorum.MemberID) *database.MemberLists {
+	for i := range lists {
+		if lists[i].ID() == id {
+			return &lists[i]
+		}
+	}
+	return nil
 }
 
 // readServedLists returns an entry without a database for each member that responds.
@@ -97,10 +109,38 @@ func (m Membership) Kind(id quorum.MemberID) database.ListFaultKind {
 // member acts on is none, and a member without a vote can be replaced, which cures it.
 func (m Membership) Obstacles(target quorum.MemberID) Membership {
 	curesVote := m.Kind(target) == database.WithoutVote
-	m.Faults = slices.DeleteFunc(slices.Clone(m.Faults), func(f database.ListFault) bool {
-		return !f.IsServed || (f.Kind == database.WithoutVote && curesVote)
-	})
+	var obstacles []database.ListFault
+	for _, f := range m.Faults {
+		isCured := curesVote && f.Kind == database.WithoutVote
+		if f.IsServed && !isCured {
+			obstacles = append(obstacles, f)
+		}
+	}
+	m.Faults = obstacles
 	return m
+}
+
+// isInDoubt reports whether the entry could also belong to a member that is merely down.
+func isInDoubt(f database.ListFault) bool {
+	return f.Kind == database.Unconfirmed || f.Kind == database.PossiblyStale
+}
+
+// isDamage reports whether f is certain and serious.
+func isDamage(f database.ListFault) bool {
+	if f.Kind == database.RecordedAsLearner {
+		return f.IsServed // etcd 3.6 often corrects the record of a voter before it acts on it
+	}
+	return !isInDoubt(f)
+}
+
+// hasDamageIn reports whether any of the entries with the given IDs is damaged.
+func (m Membership) hasDamageIn(ids []string) bool {
+	for _, f := range m.Faults {
+		if isDamage(f) && slices.Contains(ids, f.ID.String()) {
+			return true
+		}
+	}
+	return false
 }
 
 // listFaultTexts describes each kind of fault, starting with the most serious. The
@@ -182,33 +222,58 @@ func (p *pass) compareMemberLists(lists []database.MemberLists) {
 	p.membership = newMembership(lists)
 
 	// Without a leader, the doubt cannot be resolved, and the silent members most likely vote.
-	if !slices.ContainsFunc(lists, func(l database.MemberLists) bool { return l.Status.GetLeader() != 0 }) {
-		p.membership.Faults = slices.DeleteFunc(p.membership.Faults, func(f database.ListFault) bool {
-			return f.Kind == database.Unconfirmed || f.Kind == database.PossiblyStale
-		})
+	if !knowsLeader(lists) {
+		p.membership.Faults = slices.DeleteFunc(p.membership.Faults, isInDoubt)
 	}
+}
+
+func knowsLeader(lists []database.MemberLists) bool {
+	for _, l := range lists {
+		if l.Status.GetLeader() != 0 {
+			return true
+		}
+	}
+	return false
 }
 
 // addListMismatch adds a difference between the lists that the members serve, unless a
 // fault in the majority's databases explains it. A new member would copy that fault.
-func (p *pass) addListMismatch(f verify.Finding) {
-	divergent := f.Judge(p.view.VoterIDs).Divergent
-	isKept := func(id quorum.MemberID) bool { return !slices.Contains(divergent, id) }
-	isSameEntry := func(fault database.ListFault) bool { return fault.IsServed && fault.ID.String() == f.Subject }
-	faults := p.membership.Faults
-	if i := slices.IndexFunc(faults, isSameEntry); i < 0 || !slices.ContainsFunc(faults[i].Holders, isKept) {
-		p.membership.Faults = slices.DeleteFunc(faults, isSameEntry)
-		p.add(f)
+func (p *pass) addListMismatch(mismatch verify.Finding) {
+	divergent := mismatch.Judge(p.view.VoterIDs).Divergent
+	var otherFaults []database.ListFault
+	for _, f := range p.membership.Faults {
+		isSameEntry := f.IsServed && f.ID.String() == mismatch.Subject
+		if !isSameEntry {
+			otherFaults = append(otherFaults, f)
+		} else if !isHeldOnlyBy(f, divergent) {
+			return
+		}
 	}
+	// Replacing the divergent members also removes their fault.
+	p.membership.Faults = otherFaults
+	p.add(mismatch)
+}
+
+func isHeldOnlyBy(f database.ListFault, ids []quorum.MemberID) bool {
+	for _, holder := range f.Holders {
+		if !slices.Contains(ids, holder) {
+			return false
+		}
+	}
+	return true
 }
 
 // confirmListFaults drops the faults that the previous pass did not find too, because a
 // change of the membership could explain them.
 func (p *pass) confirmListFaults(previous *pass) {
 	p.seenFaults = p.membership
-	p.membership.Faults = slices.DeleteFunc(slices.Clone(p.membership.Faults), func(f database.ListFault) bool {
-		return f.Kind != database.Unconfirmed && previous.seenFaults.Kind(f.ID) != f.Kind
-	})
+	p.membership.Faults = nil
+	for _, f := range p.seenFaults.Faults {
+		wasSeenBefore := previous.seenFaults.Kind(f.ID) == f.Kind
+		if wasSeenBefore || f.Kind == database.Unconfirmed {
+			p.membership.Faults = append(p.membership.Faults, f)
+		}
+	}
 }
 
 func (p *pass) hasNewListFaults() bool { return len(p.membership.Faults) < len(p.seenFaults.Faults) }
@@ -216,11 +281,8 @@ func (p *pass) hasNewListFaults() bool { return len(p.membership.Faults) < len(p
 // addListFaults reports the faults of the live members' lists.
 func (r *run) addListFaults() {
 	for _, n := range r.pass.membership.Notices("The member list") {
-		isItsDamage := func(f database.ListFault) bool {
-			return isDamage(f) && slices.Contains(n.MemberIDs, f.ID.String())
-		}
 		switch {
-		case slices.ContainsFunc(r.pass.membership.Faults, isItsDamage):
+		case r.pass.membership.hasDamageIn(n.MemberIDs):
 			r.report.MarkDamaged(n)
 		case n.Code == report.CodeVoterRecordedAsLearner:
 			r.report.Warn(n)
@@ -229,8 +291,10 @@ func (r *run) addListFaults() {
 		}
 	}
 	for _, f := range r.pass.membership.Faults {
-		m := r.report.Member(f.ID.String())
-		if m != nil && m.Status == report.MemberOK && f.Kind == database.WithoutVote {
+		if f.Kind != database.WithoutVote {
+			continue
+		}
+		if m := r.report.Member(f.ID.String()); m != nil && m.Status == report.MemberOK {
 			m.Status = report.MemberDamaged
 		}
 	}
@@ -238,13 +302,6 @@ func (r *run) addListFaults() {
 
 func (r *run) hasWrongMemberList() bool {
 	return slices.ContainsFunc(r.pass.membership.Faults, isDamage)
-}
-
-// isDamage reports whether f is certain and serious. etcd 3.6 often corrects the record of
-// a voter before it acts on it.
-func isDamage(f database.ListFault) bool {
-	isCertain := f.Kind != database.Unconfirmed && f.Kind != database.PossiblyStale
-	return isCertain && (f.Kind != database.RecordedAsLearner || f.IsServed)
 }
 
 // addListFaultsOfFile reports what f shows about its own member list, and whether that is
@@ -257,13 +314,16 @@ func (r *run) addListFaultsOfFile(f file) (isDamaged bool) {
 		}
 	}
 	for _, n := range newMembership(lists).Notices("The member list in " + f.entry.Name) {
+		isUncertain := n.Code == report.CodeMemberUnconfirmed || n.Code == report.CodeMemberPossiblyStale
 		switch {
-		case r.WithCluster && (n.Code == report.CodeMemberUnconfirmed || n.Code == report.CodeMemberPossiblyStale):
+		case isUncertain && r.WithCluster:
 			// The running members have better evidence.
 		case n.Code == report.CodeMemberUnconfirmed:
 			r.detailf(`Only "parallax check" can verify the member list in %s, because the file lacks raft's `+
 				"current configuration.", f.entry.Name)
-		case n.Code == report.CodeMemberPossiblyStale || n.Code == report.CodeVoterRecordedAsLearner || !f.HasChecksum:
+		case isUncertain || n.Code == report.CodeVoterRecordedAsLearner:
+			r.report.Warn(n)
+		case !f.HasChecksum:
 			// A member that was stopped while it replayed its log has an old configuration.
 			r.report.Warn(n)
 		default:
