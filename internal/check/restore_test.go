@@ -302,3 +302,39 @@ func TestPlanRestore_KeepsEveryPeerURLOfFile(t *testing.T) {
 		t.Errorf("got %s, want %s", got, want)
 	}
 }
+
+// Without its peer flags, etcdutl gives the restored member etcd's default peer URL.
+func TestCheck_ComparesPeerURLWithManifest(t *testing.T) {
+	file := writeSnapshotFile(t, "backup.db", etcdtest.BaseRecords())
+	for _, tc := range []struct {
+		name, configured, listed, wantRestored string
+		wantWarning                            bool
+	}{
+		{"A", "http://a:1", "http://localhost:2380", "http://a:1", true},
+		{"A", "http://a:1", "http://updated:1", "http://updated:1", true},
+		{"A", "http://b:1,http://a:1", "http://a:1,http://b:1", "http://a:1,http://b:1", false},
+		{"A", "http://$(IP):1", "http://a:1", "http://a:1", false},
+		{"A", "", "http://a:1", "http://a:1", false},
+		{"other", "http://a:1", "http://localhost:2380", "http://localhost:2380", false},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			endpoint := etcdtest.StartWith(t, func(m *etcdtest.Member) {
+				etcdtest.ServeRecords(11, 0, etcdtest.BaseRecords()...)(m)
+				m.PeerURLs = strings.Split(tc.listed, ",")
+			})
+			root := kubeadmRoot(t, "--name="+tc.name, "--initial-advertise-peer-urls="+tc.configured,
+				"--listen-client-urls="+endpoint)
+			checked := runOnHost(t, root, Command, "--endpoints", endpoint, "-ojson").expectFacts(t, 0)
+			planned := runOnHost(t, root, SnapshotCommand, "--endpoints", endpoint, "-ojson", "--restore-commands",
+				file).expectFacts(t, 0)
+			for _, r := range []*report.Report{checked, planned} {
+				if r.HasNotice(report.CodePeerURLMismatch) != tc.wantWarning {
+					t.Errorf("%+v: got the warnings %v", tc, r.Warnings)
+				}
+			}
+			if got := strings.Join(planned.SnapshotCheck.Restore.Members[0].PeerURLs, ","); got != tc.wantRestored {
+				t.Errorf("%+v: the restore uses %s", tc, got)
+			}
+		})
+	}
+}

@@ -125,7 +125,10 @@ func CanControlEtcd(ctx context.Context, client *etcdclient.Cluster) bool {
 // DescribeLocalEtcd returns how the etcd below rootDir is configured, or the zero value.
 func DescribeLocalEtcd(ctx context.Context, rootDir string) check.LocalEtcd {
 	local, _ := (&host.Host{OS: host.LocalOS{RootDir: rootDir}}).Describe(ctx)
-	return check.LocalEtcd{DataDir: local.DataDir, WALDir: local.WALDir}
+	return check.LocalEtcd{
+		Name: local.Name, PeerURLs: local.PeerURLs, MemberID: local.MemberID,
+		DataDir: local.DataDir, WALDir: local.WALDir,
+	}
 }
 
 func (o *Options) validate() error {

@@ -18,6 +18,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"path/filepath"
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
@@ -119,15 +120,23 @@ func (h *Host) Inspect(ctx context.Context) (State, error) {
 	}, err
 }
 
-// Describe returns only the DataDir and WALDir of the state. Unlike [Host.Inspect], it
-// also works if etcd cannot be controlled, or its data is unreadable.
+// Describe returns only the names, directories and IDs of the state. Unlike [Host.Inspect],
+// it also works if etcd cannot be controlled, or its data is unreadable.
 func (h *Host) Describe(ctx context.Context) (State, error) {
 	svc, err := h.loadService(ctx)
 	if err != nil {
 		return State{}, err
 	}
 	c := svc.config()
-	return State{DataDir: c.dataDir, WALDir: c.walDir}, nil
+	state := State{
+		Name: c.settings.memberName(), PeerURLs: c.settings.advertisedPeerURLs(), DataDir: c.dataDir, WALDir: c.walDir,
+	}
+	if c.dataDir != "" {
+		paths := dataPaths{memberDir: filepath.Join(c.dataDir, "member"), separateWALDir: c.walDir}
+		owner, _ := readWALIdentity(h.OS, paths.walDir()) // the IDs are zero after an error
+		state.MemberID, state.ClusterID = owner.MemberID, owner.ClusterID
+	}
+	return state, nil
 }
 
 // Stop stops etcd, keeps it stopped across reboots, and moves its data aside.

@@ -23,6 +23,14 @@ func TestInspect_FollowsRepair(t *testing.T) {
 				if diff := cmp.Diff(want, got); err != nil || diff != "" {
 					t.Errorf("Inspect() returned the error %v and (-want +got):\n%s", err, diff)
 				}
+				got, err = m.host.Describe(t.Context())
+				described := State{
+					Name: want.Name, PeerURLs: want.PeerURLs, DataDir: want.DataDir, WALDir: want.WALDir,
+					MemberID: want.MemberID, ClusterID: want.ClusterID,
+				}
+				if diff := cmp.Diff(described, got); err != nil || diff != "" {
+					t.Errorf("Describe() returned the error %v and (-want +got):\n%s", err, diff)
+				}
 			})
 		}
 		expect(State{MemberID: oldID, ClusterID: clusterID, IsRunning: true})
