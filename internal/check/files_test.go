@@ -169,3 +169,10 @@ func TestCheckSnapshot_ComparesFileWithCluster(t *testing.T) {
 		})
 	}
 }
+
+func TestCheckSnapshot_TellsEmptyFileFromEmptySelection(t *testing.T) {
+	empty, full := writeSnapshotFile(t, "empty.db", nil), writeSnapshotFile(t, "full.db", etcdtest.BaseRecords())
+	runCheckSnapshot(t, empty, "-ojson").expectFacts(t, 3, "snapshot_empty")
+	runCheckSnapshot(t, empty, "--prefix=/none", "-ojson").expectFacts(t, 3, "snapshot_empty")
+	runCheckSnapshot(t, full, "--prefix=/none", "-ojson").expectFacts(t, 3, "no_keys_selected")
+}
