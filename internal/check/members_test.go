@@ -485,3 +485,23 @@ func TestCheck_FailsBelowMinRevision(t *testing.T) {
 		runCheck(t, "--endpoints", endpoint, "--min-revision=11", "-ojson").expectFacts(t, 3, "revision_too_low for B")
 	})
 }
+
+func TestCheck_NamesUnsupportedVersion(t *testing.T) {
+	t.Parallel()
+	for version, isUnsupported := range map[string]bool{"3.3.18": true, "3.4.0": false, "3.10.0": false} {
+		synctest.Test(t, func(t *testing.T) {
+			c := etcdtest.Start(t, 3, 10)
+			for _, m := range c.Members {
+				m.SetKeys("right", "/key")
+			}
+			c.Members[1].Update(func(m *etcdtest.Member) { m.Version = version })
+			for exitCode, value := range []string{"right", "wrong"} {
+				c.Members[2].SetKeys(value, "/key")
+				r := runCheck(t, "--endpoints="+c.URLs()[0], "-ojson").expectFacts(t, exitCode)
+				if r.HasNotice(report.CodeUnsupportedVersion) != isUnsupported {
+					t.Errorf("%s with a %s value: got %v and %v", version, value, r.Warnings, r.InconclusiveReasons)
+				}
+			}
+		})
+	}
+}
