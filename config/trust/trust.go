@@ -81,7 +81,9 @@ func CheckPath(path string) error {
 		if err := checkEntry(next, info, len(remaining) > 0); err != nil {
 			return err
 		}
-		if info.Mode().Type() != fs.ModeSymlink {
+		// The text of a link such as /proc/1/root names a directory in another mount namespace.
+		isProcessRoot, _ := filepath.Match("/proc/*/root", next)
+		if info.Mode().Type() != fs.ModeSymlink || isProcessRoot {
 			resolved = next
 			continue
 		}
