@@ -1,0 +1,204 @@
+// Package systemd boots the host's systemd as PID 1 of new namespaces, so that
+// a test can install and run real units without changing the host.
+//
+//	m := systemd.Boot(t)
+//	m.Install(t, harness.ParallaxPath(t), "/usr/local/bin/parallax")
+//	m.WriteFile(t, "/etc/systemd/system/parallax.service", unit)
+//	m.Run(t, "systemctl start parallax")
+//
+// A machine shares only /usr with the host, read-only and without /usr/local.
+// All other files are in memory. At first, its only user is root, its only
+// service is the journal, and its only network interface is the loopback.
+package systemd
+
+import (
+	"bytes"
+	"context"
+	_ "embed"
+	"fmt"
+	"io"
+	"net"
+	"os"
+	"os/exec"
+	"runtime"
+	"strconv"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+	"golang.org/x/sys/unix"
+
+	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/tests/framework/wait"
+)
+
+//go:embed boot.sh
+var bootScript string
+
+const (
+	// timeout limits each script and each wait. It only ends a test that hangs.
+	timeout = 10 * time.Minute
+
+	// pollInterval is long because every poll starts several processes.
+	pollInterval = 250 * time.Millisecond
+)
+
+// A Machine is a running systemd with its own files, processes and network. It
+// is safe for concurrent use.
+type Machine struct {
+	pid int // of systemd, as the host sees it
+}
+
+// Boot starts a machine, and kills it with all its processes when the test
+// finishes. If the test has failed, the end of the journal is written to the
+// test log. Boot needs root, and cgroups of either version.
+func Boot(t testing.TB) *Machine {
+	t.Helper()
+	requirePrerequisites(t)
+
+	var stderr bytes.Buffer
+	cmd := exec.Command("bash", "-c", bootScript)
+	cmd.Stderr = &stderr
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // the script must survive Ctrl-C to clean up
+	stdin, err := cmd.StdinPipe()
+	must(t, err)
+	stdout, err := cmd.StdoutPipe()
+	must(t, err)
+	must(t, cmd.Start())
+	t.Cleanup(func() {
+		stdin.Close()
+		if err := cmd.Wait(); err != nil {
+			t.Errorf("boot.sh failed: %v", err)
+		}
+		if t.Failed() {
+			t.Logf("output of boot.sh:\n%s", &stderr)
+		}
+	})
+
+	m := new(Machine)
+	if _, err := fmt.Fscan(stdout, &m.pid); err != nil {
+		t.Fatalf("failed to boot systemd: %v", err)
+	}
+	t.Cleanup(func() {
+		if t.Failed() {
+			out, _ := m.Try(t, "systemctl --failed; journalctl --lines=100 | cut -c1-400")
+			t.Logf("failed units and journal:\n%s", out)
+		}
+	})
+	m.WaitFor(t, "systemctl is-active multi-user.target")
+	return m
+}
+
+func requirePrerequisites(t testing.TB) {
+	t.Helper()
+	for _, program := range []string{"/usr/lib/systemd/systemd", "nsenter", "pivot_root", "setpriv"} {
+		testutil.RequireProgram(t, program)
+	}
+	if _, err := os.Readlink("/lib"); err != nil {
+		testutil.MissingPrerequisite(t, "/lib must be a link into /usr: %v", err)
+	}
+	if out, err := exec.Command("unshare", "--mount", "--pid", "--net", "--fork", "true").CombinedOutput(); err != nil {
+		testutil.MissingPrerequisite(t, "root is needed to create namespaces: %v: %s", err, out)
+	}
+}
+
+// Try runs a Bash script as root, which stops at the first failed command. It
+// returns the combined output without surrounding space. If the script fails,
+// the error wraps an [exec.ExitError].
+func (m *Machine) Try(t testing.TB, script string) (string, error) {
+	return m.run(t, script, nil)
+}
+
+// Run is like [Machine.Try], but ends the test if the script fails.
+func (m *Machine) Run(t testing.TB, script string) string {
+	t.Helper()
+	out, err := m.Try(t, script)
+	must(t, err)
+	return out
+}
+
+// WaitFor repeats a script until it succeeds, and returns its output.
+func (m *Machine) WaitFor(t testing.TB, script string) (out string) {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), testutil.WaitTimeout)
+	defer cancel()
+	must(t, wait.Until(ctx, "a script to succeed", func() (err error) {
+		if out, err = m.Try(t, script); err != nil {
+			wait.Sleep(ctx, pollInterval)
+		}
+		return err
+	}))
+	return out
+}
+
+// WriteFile writes a file that all users can read, and creates its directory.
+func (m *Machine) WriteFile(t testing.TB, path, content string) {
+	t.Helper()
+	m.write(t, path, strings.NewReader(content), 0o644)
+}
+
+// Install copies a file from the host, and creates its directory. All users can
+// read and execute the copy.
+func (m *Machine) Install(t testing.TB, hostPath, path string) {
+	t.Helper()
+	f, err := os.Open(hostPath)
+	must(t, err)
+	defer f.Close()
+	m.write(t, path, f, 0o755)
+}
+
+// write does not go through /proc/PID/root, where an absolute symbolic link
+// would lead to a file of the host.
+func (m *Machine) write(t testing.TB, path string, content io.Reader, mode os.FileMode) {
+	t.Helper()
+	_, err := m.run(t, fmt.Sprintf("install -D -m %o /dev/stdin '%s'", mode, path), content)
+	must(t, err)
+}
+
+func (m *Machine) run(t testing.TB, script string, stdin io.Reader) (string, error) {
+	// Scripts also run during cleanup, when the test's context has ended.
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(t.Context()), timeout)
+	defer cancel()
+	cmd := exec.CommandContext(ctx, "nsenter", "--all", "--target", strconv.Itoa(m.pid),
+		"env", "--chdir=/root", "bash", "--norc", "-eo", "pipefail", "-c", script)
+	cmd.Env = []string{"HOME=/root", "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"}
+	cmd.Stdin = stdin
+	cmd.WaitDelay = time.Second
+	out, err := cmd.CombinedOutput()
+	if err != nil {
+		err = fmt.Errorf("%s: %w\n%s", script, err, out)
+	}
+	return strings.TrimSpace(string(out)), err
+}
+
+// Dial connects to an IP address and TCP port in the machine's network.
+func (m *Machine) Dial(ctx context.Context, address string) (net.Conn, error) {
+	namespace, err := os.Open(fmt.Sprintf("/proc/%d/ns/net", m.pid))
+	if err != nil {
+		return nil, err
+	}
+	defer namespace.Close()
+
+	var conn net.Conn
+	var group errgroup.Group
+	group.Go(func() (err error) {
+		// The thread stays locked, so that no other goroutine runs in the namespace.
+		runtime.LockOSThread()
+		if err := unix.Setns(int(namespace.Fd()), unix.CLONE_NEWNET); err != nil {
+			return err
+		}
+		conn, err = new(net.Dialer).DialContext(ctx, "tcp", address)
+		return err
+	})
+	err = group.Wait()
+	return conn, err
+}
+
+func must(t testing.TB, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
