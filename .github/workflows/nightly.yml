@@ -24,9 +24,9 @@ jobs:
           - test-deploy FULL=1
           - fuzz DURATION=2m
     env:
-      # TestThrottleWrites_DelaysFsync throttles a disk with cgroup v1, which these runners do not have.
-      # .ci/run runs it.
-      GOFLAGS: -count=1 -skip=^TestThrottleWrites_DelaysFsync$
+      # The skipped tests need cgroup v1, which these runners do not have.
+      # .ci/run runs them.
+      GOFLAGS: -count=1 -skip=^(TestThrottleWrites_DelaysFsync|TestRepair_UnderKubelet)$
     steps:
       - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with: {persist-credentials: false}

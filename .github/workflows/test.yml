@@ -27,9 +27,9 @@ jobs:
           - build demo
           - test-deploy RUN='alerts|chart'
     env:
-      # The restored build cache also contains test results. The skipped test needs
+      # The restored build cache also contains test results. The skipped tests need
       # cgroup v1, which these runners do not have.
-      GOFLAGS: -count=1 -skip=^TestThrottleWrites_DelaysFsync$
+      GOFLAGS: -count=1 -skip=^(TestThrottleWrites_DelaysFsync|TestRepair_UnderKubelet)$
     steps:
       - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with: {persist-credentials: false}

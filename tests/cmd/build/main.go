@@ -16,15 +16,25 @@ import (
 func main() {
 	smoke := flag.Bool("smoke", false, "build only the binaries that 'make test' needs")
 	all := flag.Bool("all", false, "also build the old etcd versions that the full track record needs")
-	kubernetes := flag.Bool("kubernetes", false, "only install Kubernetes, which needs micromamba")
+	kubernetes := flag.Bool("kubernetes", false, "only install Kubernetes and containerd, with micromamba and apt")
 	flag.Parse()
 	process.Main(func(ctx context.Context) error {
 		if *kubernetes {
-			_, err := binary.Kubernetes(ctx, "kube-apiserver")
-			return err
+			return installKubernetes(ctx)
 		}
 		return build(ctx, *smoke, *all)
 	})
+}
+
+func installKubernetes(ctx context.Context) error {
+	if _, err := binary.Kubernetes(ctx, "kube-apiserver"); err != nil {
+		return err
+	}
+	if _, err := binary.Containerd(ctx); err != nil {
+		return err
+	}
+	_, err := binary.Crictl(ctx)
+	return err
 }
 
 // build builds the binaries in the order in which CI needs them.

@@ -1,0 +1,54 @@
+package autorepair
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+)
+
+const etcdUnit = `[Service]
+Type=notify
+User=etcd
+StateDirectory=etcd
+StateDirectoryMode=0700
+EnvironmentFile=/etc/etcd.env
+ExecStart=/usr/local/bin/etcd
+Restart=always
+`
+
+// etcdEnvironment is where Kubespray configures etcd, so Parallax needs no
+// flags. With these settings, a member without data would not join the cluster.
+const etcdEnvironment = `ETCD_NAME=m1
+ETCD_DATA_DIR=/var/lib/etcd
+ETCD_LISTEN_CLIENT_URLS=%[1]s
+ETCD_ADVERTISE_CLIENT_URLS=%[1]s
+ETCD_LISTEN_PEER_URLS=%[2]s
+ETCD_INITIAL_ADVERTISE_PEER_URLS=%[2]s
+ETCD_INITIAL_CLUSTER=%[3]s
+ETCD_INITIAL_CLUSTER_STATE=new
+`
+
+func TestRepair_UnderSystemd(t *testing.T) {
+	t.Parallel()
+	e := newEnvironment(t, "http", "127.0.0.1")
+	e.WriteFile(t, "/etc/systemd/system/etcd.service", etcdUnit)
+	e.WriteFile(t, "/etc/etcd.env", fmt.Sprintf(etcdEnvironment, e.clientURL(1), e.peerURL(1), e.initialCluster()))
+	e.Run(t, "systemd-sysusers --inline 'u etcd'; systemctl start --no-block etcd")
+	e.startHealthyMembers(t, "")
+	e.startWriters(t, nil)
+	assertUnitUnchanged := e.remember(t, `find /etc/systemd/system | sort; cat /etc/etcd.env; systemctl cat etcd
+		systemctl show etcd --property=DropInPaths,Environment,NeedDaemonReload`)
+
+	e.diverge(t)
+	rejoin := e.remove(t)
+	if out, err := e.Try(t, "systemctl start etcd"); err == nil || !strings.Contains(out, "Assertion failed") {
+		t.Fatalf("systemd did not refuse to start the removed member: %v", err)
+	}
+	e.Run(t, "test ! -e /var/lib/etcd/member")
+
+	e.runInTerminal(t, rejoin, "y")
+	assertUnitUnchanged()
+	// The new member must also start with the original settings.
+	e.Run(t, "systemctl is-active etcd; systemctl restart etcd")
+	e.assertRepaired(t)
+}
