@@ -91,6 +91,8 @@ exec 3< <(boot)
 if read -r pid <&3; then
 	echo "$pid" || true
 	cat >/dev/null
-	kill -KILL "$pid" || true # the kernel then ends every process in the PID namespace
+	# The kernel then ends every process in the PID namespace. If systemd has
+	# crashed, its PID may belong to another process.
+	if grep -qs "/parallax-systemd-$$" "/proc/$pid/cgroup"; then kill -KILL "$pid"; fi
 fi
 wait $! || true

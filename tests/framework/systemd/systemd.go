@@ -48,7 +48,7 @@ const (
 // A Machine is a running systemd with its own files, processes and network. It
 // is safe for concurrent use.
 type Machine struct {
-	pid int // of systemd, as the host sees it
+	systemd *os.Process
 }
 
 // Boot starts a machine, and kills it with all its processes when the test
@@ -77,10 +77,13 @@ func Boot(t testing.TB) *Machine {
 		}
 	})
 
-	m := new(Machine)
-	if _, err := fmt.Fscan(stdout, &m.pid); err != nil {
+	var pid int
+	if _, err := fmt.Fscan(stdout, &pid); err != nil {
 		t.Fatalf("failed to boot systemd: %v", err)
 	}
+	process, err := os.FindProcess(pid)
+	must(t, err)
+	m := &Machine{systemd: process}
 	t.Cleanup(func() {
 		if t.Failed() {
 			out, _ := m.Try(t, "systemctl --failed; journalctl --lines=100 | cut -c1-400")
@@ -158,10 +161,13 @@ func (m *Machine) write(t testing.TB, path string, content io.Reader, mode os.Fi
 }
 
 func (m *Machine) run(t testing.TB, script string, stdin io.Reader) (string, error) {
+	if err := m.checkRunning(); err != nil {
+		return "", err
+	}
 	// Scripts also run during cleanup, when the test's context has ended.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(t.Context()), timeout)
 	defer cancel()
-	cmd := exec.CommandContext(ctx, "nsenter", "--all", "--target", strconv.Itoa(m.pid),
+	cmd := exec.CommandContext(ctx, "nsenter", "--all", "--target", strconv.Itoa(m.systemd.Pid),
 		"env", "--chdir=/root", "bash", "--norc", "-eo", "pipefail", "-c", script)
 	cmd.Env = []string{"HOME=/root", "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"}
 	cmd.Stdin = stdin
@@ -173,9 +179,21 @@ func (m *Machine) run(t testing.TB, script string, stdin io.Reader) (string, err
 	return strings.TrimSpace(string(out)), err
 }
 
+// checkRunning keeps the caller from entering the namespaces of a process on
+// the host that has reused systemd's PID.
+func (m *Machine) checkRunning() error {
+	if err := m.systemd.Signal(syscall.Signal(0)); err != nil {
+		return fmt.Errorf("systemd has ended: %w", err)
+	}
+	return nil
+}
+
 // Dial connects to an IP address and TCP port in the machine's network.
 func (m *Machine) Dial(ctx context.Context, address string) (net.Conn, error) {
-	namespace, err := os.Open(fmt.Sprintf("/proc/%d/ns/net", m.pid))
+	if err := m.checkRunning(); err != nil {
+		return nil, err
+	}
+	namespace, err := os.Open(fmt.Sprintf("/proc/%d/ns/net", m.systemd.Pid))
 	if err != nil {
 		return nil, err
 	}
