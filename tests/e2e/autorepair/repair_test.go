@@ -84,7 +84,7 @@ func (e *environment) startWriters(t *testing.T, tlsConfig *tls.Config) {
 	for n := 1; n <= 3; n++ {
 		client, err := cluster.Connect([]string{e.clientURL(n)}, tlsConfig, grpc.WithContextDialer(e.Dial))
 		harness.Must(t, err)
-		t.Cleanup(func() { client.Close() })
+		t.Cleanup(func() { _ = client.Close() })
 		e.clients = append(e.clients, client)
 	}
 	e.oldID = read(t, e.clients[0], missingKey).Header.MemberId

@@ -60,6 +60,8 @@ mount_root() {
 	mount -t sysfs -o ro sysfs sys
 	mount -t tmpfs -o mode=755 tmpfs sys/fs/cgroup
 	for entry in "${cgroups[@]}"; do mount --mkdir --bind "${entry#*:}" ".${entry%%:*}"; done
+	# Otherwise, systemd would create hierarchies for unused controllers, which affects the host.
+	[[ -e sys/fs/cgroup/cgroup.procs ]] || mount -o remount,ro sys/fs/cgroup
 }
 
 # init is PID 1 of the new namespaces.
