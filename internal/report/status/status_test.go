@@ -188,8 +188,9 @@ func TestBuild_DecidesStatus(t *testing.T) {
 			if r.Status != tt.wantStatus || !slices.Equal(gotCodes, tt.wantCodes) {
 				t.Errorf("got %s with codes %v, want %s with %v", r.Status, gotCodes, tt.wantStatus, tt.wantCodes)
 			}
-			hasLearner := slices.ContainsFunc(r.Members, func(m report.Member) bool { return m.Role == report.RoleLearner })
-			if needsAttention := r.Status != consistent || gotCodes != nil || hasLearner; needsAttention != (len(r.NextSteps) > 0) {
+			isLearner := func(m report.Member) bool { return m.Role == report.RoleLearner }
+			needsAttention := r.Status != consistent || gotCodes != nil || slices.ContainsFunc(r.Members, isLearner)
+			if needsAttention != (len(r.NextSteps) > 0) {
 				t.Errorf("got the steps %q for %s with codes %v", r.NextSteps, r.Status, gotCodes)
 			}
 			if tt.wantM2 != "" && r.Member("2").Status != tt.wantM2 {
