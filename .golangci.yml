@@ -199,7 +199,7 @@ linters:
         linters: [forbidigo, gochecknoinits]
       - {path: '^cmd/parallax/[^/]+$', linters: [forbidigo], text: '`os\.Exit`'}
       - {path: '^(proxy/tap|shadow/guard|cluster)/[^/]+$|^proxy/gate\.go$', linters: [forbidigo], text: '`recover`'}
-      - {path: '^shadow/compare/[^/]+$', linters: [forbidigo], text: '\.Pinned'}
+      - {path: '^shadow/compare/[^/]+$|^shadow/majority/verify\.go$', linters: [forbidigo], text: '\.Pinned'}
 formatters:
   enable:
     - gofmt

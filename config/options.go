@@ -112,8 +112,9 @@ func (c *Config) FlagSections() []*pflag.FlagSet {
 		"after a divergent member is drained, end all watches with etcd's compaction error, so that clients reload "+
 			"their caches; recommended for kube-apiserver, but it fails clients that wait for a lock or an election")
 	s.add("wait-for-majority", boolValue(&c.WaitForMajority),
-		"hold each response for up to a second, until a majority of the voters has made the same changes, so that "+
-			"a divergent member loses no acknowledged write; Parallax then receives every write from every voter")
+		"hold each response until a majority of the voters has the same changes and records, so that a divergent "+
+			"member serves no wrong data and loses no write; Parallax then receives every write from every voter, "+
+			"and repeats most reads on a second member")
 	s.add("shadow-pause-file", stringValue(&c.ShadowPauseFile, "file"),
 		"pause all reads of keys for consistency checks while this file exists; "+
 			"client traffic is still relayed, and does not wait for a majority")

@@ -67,7 +67,8 @@ type gatedConn struct {
 func newGatedConn(t *testing.T, g *fakeGate) *gatedConn {
 	g.changed = make(chan struct{})
 	c := new(gatedConn)
-	c.proxy = &Proxy{NewInspectors: inspectNone, NewGate: func() Gate { return g }, Logger: c.log.Logger()}
+	newGate := func(endpoint.Endpoint) Gate { return g }
+	c.proxy = &Proxy{NewInspectors: inspectNone, NewGate: newGate, Logger: c.log.Logger()}
 	c.scriptedConn = newScriptedConn(t, c.proxy)
 	c.startWatch(1)
 	c.request(3, "/etcdserverpb.KV/Put")

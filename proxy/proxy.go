@@ -149,9 +149,9 @@ type Proxy struct {
 	// relayed to ep. If nil, calls are neither decoded nor counted.
 	NewInspectors func(ep endpoint.Endpoint) tap.Inspectors
 
-	// NewGate, if not nil, returns the gate for a new client connection. It requires
+	// NewGate, if not nil, returns the gate for a new connection to an endpoint. It requires
 	// NewInspectors, and takes the place of the last inspector.
-	NewGate func() Gate
+	NewGate func(endpoint.Endpoint) Gate
 
 	// KnownMethods lists the full gRPC method names ("/package.Service/Method")
 	// used as metric label values. All other methods are labeled "other".
@@ -312,7 +312,7 @@ func (p *Proxy) serveConn(c *conn, prefix []byte) {
 		return
 	}
 	if p.NewGate != nil {
-		c.gate = p.NewGate()
+		c.gate = p.NewGate(ep)
 	}
 	t := p.newTap(ep, c.gate)
 	if t != nil {

@@ -29,6 +29,9 @@ func (d *Detector) pollCluster(ctx context.Context) error {
 		if avoided, isKnown := d.incident.Avoided(); isKnown {
 			d.members.SetAvoidedMembers(avoided)
 		}
+		if d.majority != nil {
+			d.majority.SetTie(d.currentTie())
+		}
 		select {
 		case <-ctx.Done():
 			return nil
@@ -63,6 +66,7 @@ func (d *Detector) pruneRateLimiters() {
 		d.sampleChecker.RetainMembers(view.MemberIDs)
 		d.scanChecker.RetainMembers(view.MemberIDs)
 		d.durabilityChecker.RetainMembers(view.MemberIDs)
+		d.disputeChecker.RetainMembers(view.MemberIDs)
 	}
 }
 

@@ -600,19 +600,21 @@ tests:
         eval_time: 40m
         exp_samples: []
 
-  - name: Lasting unprotected or withheld responses fire an alert, but a restart or a drain does not
+  - name: Lasting unprotected or withheld responses fire an alert, but a restart, a drain or a member that is down does not
     interval: 1m
     input_series:
-      - series: 'parallax_majority_responses_total{etcd_cluster="c", job="p", instance="silent", result="unprotected"}'
+      - series: 'parallax_majority_responses_total{etcd_cluster="c", job="p", instance="silent", reason="silence", result="unprotected"}'
         values: '0+60x20 1200x20'
-      - series: 'parallax_majority_responses_total{etcd_cluster="c", job="p", instance="tie", result="withheld"}'
+      - series: 'parallax_majority_responses_total{etcd_cluster="c", job="p", instance="tie", reason="dispute", result="withheld"}'
         values: '0+1x20 20x20'
-      - series: 'parallax_majority_responses_total{etcd_cluster="c", job="p", instance="brief", result="protected"}'
+      - series: 'parallax_majority_responses_total{etcd_cluster="c", job="p", instance="brief", reason="none", result="protected"}'
         values: '0+60x40'
-      - series: 'parallax_majority_responses_total{etcd_cluster="c", job="p", instance="brief", result="unprotected"}'
+      - series: 'parallax_majority_responses_total{etcd_cluster="c", job="p", instance="brief", reason="silence", result="unprotected"}'
         values: '0x7 3x2 6x2 9x26'
-      - series: 'parallax_majority_responses_total{etcd_cluster="c", job="p", instance="brief", result="withheld"}'
+      - series: 'parallax_majority_responses_total{etcd_cluster="c", job="p", instance="brief", reason="dispute", result="withheld"}'
         values: '0x14 5x25'
+      - series: 'parallax_majority_responses_total{etcd_cluster="c", job="p", instance="member down", reason="no_spare_voter", result="unprotected"}'
+        values: '0+60x40'
     promql_expr_test:
       - expr: 'ALERTS{alertname="ParallaxResponsesUnprotected", alertstate="firing"}'
         eval_time: 15m
@@ -620,9 +622,9 @@ tests:
       - expr: 'ALERTS{alertname="ParallaxResponsesUnprotected", alertstate="firing"}'
         eval_time: 17m
         exp_samples:
-          - labels: 'ALERTS{alertname="ParallaxResponsesUnprotected", alertstate="firing", etcd_cluster="c", job="p", instance="silent", result="unprotected", severity="warning"}'
+          - labels: 'ALERTS{alertname="ParallaxResponsesUnprotected", alertstate="firing", etcd_cluster="c", job="p", instance="silent", reason="silence", result="unprotected", severity="warning"}'
             value: 1
-          - labels: 'ALERTS{alertname="ParallaxResponsesUnprotected", alertstate="firing", etcd_cluster="c", job="p", instance="tie", result="withheld", severity="warning"}'
+          - labels: 'ALERTS{alertname="ParallaxResponsesUnprotected", alertstate="firing", etcd_cluster="c", job="p", instance="tie", reason="dispute", result="withheld", severity="warning"}'
             value: 1
       - expr: 'ALERTS{alertname="ParallaxResponsesUnprotected", alertstate="firing"}'
         eval_time: 26m

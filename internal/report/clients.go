@@ -27,6 +27,9 @@ type ClientStatus struct {
 type MajorityStatus struct {
 	// State says what would become of the next response.
 	State MajorityState `json:"state"`
+	// AreReadsUnprotected is true if the state is active, but stored records are not verified,
+	// because a member is down or a read has broken a connection.
+	AreReadsUnprotected bool `json:"reads_unprotected,omitempty"`
 	// Protected is the number of responses with which a majority agreed.
 	Protected int64 `json:"protected"`
 	// Unprotected is the number of responses that were relayed without a majority.

@@ -57,7 +57,9 @@ func (s *server) initProxy(ctx context.Context) error {
 			s.proxy.RequestCheck = s.members.ProbeSoon
 		}
 		if s.cfg.WaitForMajority {
-			s.proxy.NewGate = func() proxy.Gate { return s.divergenceDetector.Majority().NewGate() }
+			s.proxy.NewGate = func(ep endpoint.Endpoint) proxy.Gate {
+				return s.divergenceDetector.Majority().NewGate(ep)
+			}
 		}
 		s.containment = s.newContainment()
 		s.proxy.OnResetFailure = s.containment.onResetFailure

@@ -53,24 +53,25 @@ func (c *client) invoke(m *Member, method string, req, resp proto.Message) error
 	}
 	inspect(capture, req, resp, err)
 	if err == nil {
-		c.awaitMajority(method, resp)
+		c.awaitMajority(m, method, req, resp)
 	}
 	return err
 }
 
 // awaitMajority holds a response as the proxy does, if the harness waits for a majority.
-func (c *client) awaitMajority(method string, resp proto.Message) {
+func (c *client) awaitMajority(m *Member, method string, req, resp proto.Message) {
 	if !c.h.waitsForMajority {
 		return
 	}
-	gate := c.h.detector.Majority().NewGate()
-	inspect(gate.StartCall(method), nil, resp, nil)
+	gate := c.h.detector.Majority().NewGate(m.endpoint())
+	inspect(gate.StartCall(method), req, resp, nil)
 	expired := time.After(proxy.MaxHold)
 	for changed := gate.Poll(); changed != nil; changed = gate.Poll() {
 		select {
 		case <-changed:
 		case <-expired:
 			gate.Expire()
+			return
 		}
 	}
 }
@@ -349,7 +350,7 @@ func (c *client) runWatcher(ctx context.Context) {
 		resp, lastIndex = m.WatchEventsSince(lastIndex)
 		if len(resp.Events) > 0 {
 			inspect(c.h.detector.Sampler().NewInspector()(pb.Watch_Watch_FullMethodName), &pb.WatchRequest{}, resp, nil)
-			c.awaitMajority(pb.Watch_Watch_FullMethodName, resp)
+			c.awaitMajority(m, pb.Watch_Watch_FullMethodName, &pb.WatchRequest{}, resp)
 		}
 	}
 }

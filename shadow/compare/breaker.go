@@ -143,10 +143,18 @@ func (b *Breaker) LastBrokenRead() (BrokenRead, bool) {
 }
 
 // trip starts a pause because the connection to m broke while m was reading r.
-func (b *Breaker) trip(m *cluster.Member, r Range) {
+func (b *Breaker) trip(m *cluster.Member, r Range) { b.TripOnce(m, r, time.Now()) }
+
+// TripOnce starts a pause because the connection to m broke during a read of r, unless one has
+// started since that was sent. Concurrent reads thus do not double the pause of each other.
+func (b *Breaker) TripOnce(m *cluster.Member, r Range, sentAt time.Time) {
 	read := BrokenRead{Member: m, Range: r, At: time.Now()}
 
 	b.mu.Lock()
+	if b.lastBroken.At.After(sentAt) {
+		b.mu.Unlock()
+		return
+	}
 	if read.At.Sub(b.lastBroken.At) > pauseResetTime {
 		b.pause = minPause
 	} else {

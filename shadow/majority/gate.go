@@ -3,6 +3,7 @@ package majority
 import (
 	"slices"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -11,6 +12,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
 )
 
@@ -34,14 +36,19 @@ var isWriteByMethod = map[string]bool{
 }
 
 // A Gate decides on the responses of one client connection, and implements proxy.Gate.
-// None of its methods blocks or takes a lock. Only the goroutine that shows it the
-// responses may ask for the decisions.
+// None of its methods waits for I/O. Only the goroutine that shows it the responses may ask
+// for the decisions.
 type Gate struct {
-	watcher *Watcher
-	header  pb.ResponseHeader // reused for decoding
+	watcher  *Watcher
+	endpoint endpoint.Endpoint
+	// header is that of the latest complete response, or zero.
+	header  pb.ResponseHeader
 	held    responses
+	records recordWait
 	// watchConn is the last connection of the member's watch that was alive at a decision.
 	watchConn *cluster.Conn
+	// bufferedBytes is what the decoders of its calls hold.
+	bufferedBytes atomic.Int64
 }
 
 // responses describes those that await a decision.
@@ -53,13 +60,15 @@ type responses struct {
 	memberID  quorum.MemberID
 }
 
-// NewGate returns the Gate for a new connection.
-func (w *Watcher) NewGate() *Gate { return &Gate{watcher: w} }
+// NewGate returns the Gate for a new connection to ep.
+func (w *Watcher) NewGate(ep endpoint.Endpoint) *Gate {
+	return &Gate{watcher: w, endpoint: ep, records: recordWait{watcher: w}}
+}
 
 // Poll returns nil if the responses so far may be relayed. Otherwise, it returns a channel
 // that is closed when that may have changed.
 func (g *Gate) Poll() <-chan struct{} {
-	if g.held.count == 0 {
+	if g.held.count == 0 && g.records.isIdle() {
 		return nil
 	}
 	s := g.watcher.latest.Load()
@@ -73,37 +82,63 @@ func (g *Gate) Poll() <-chan struct{} {
 	if result.mustWait() {
 		return s.replaced
 	}
-	g.finish(result)
+	// The records come second, because the watches then confirm most of them.
+	if changed := g.records.poll(s, g.member(s)); changed != nil {
+		return changed
+	}
+	g.finish(s, result)
 	return nil
 }
 
 // Expire ends the wait, and reports whether the responses may be relayed. If nobody has
 // vouched for them or disputed them, later ones do not wait until a majority has caught up.
 func (g *Gate) Expire() bool {
-	result, v := g.decide(g.watcher.latest.Load())
+	s := g.watcher.latest.Load()
+	result, v := g.decide(s)
 	if result == silent {
 		v.unprotectedUpTo.Store(g.held.span.last)
 	}
-	g.finish(result)
+	if g.records.isDisputed(s) {
+		result = disputed
+	}
+	g.records.expire()
+	g.finish(s, result)
 	return result != disputed
 }
 
 // Discard ends the wait because the connection was closed, as by a drain. The responses
 // count as withheld if they are disputed.
 func (g *Gate) Discard() {
-	if result, _ := g.decide(g.watcher.latest.Load()); result == disputed {
-		g.finish(result)
+	s := g.watcher.latest.Load()
+	if result, _ := g.decide(s); result == disputed || g.records.isDisputed(s) {
+		g.finish(s, disputed)
 	}
 }
 
-// decide returns the verdict on the held responses, and their member.
+// member returns the member whose records may be verified, or nil.
+func (g *Gate) member(s *snapshot) *cluster.Member {
+	view := g.watcher.cfg.Members.View()
+	switch {
+	case g.watcher.cfg.Guard.IsPaused() || view.ClusterID != s.clusterID:
+		return nil
+	case g.header.GetMemberId() == 0:
+		return view.MemberAt(g.endpoint)
+	case g.header.GetClusterId() != s.clusterID:
+		return nil
+	}
+	return view.Member(quorum.MemberID(g.header.GetMemberId()))
+}
+
+// decide returns the verdict on the changes that the held responses reveal, and their member.
 func (g *Gate) decide(s *snapshot) (verdict, *voter) {
 	v := s.byID[g.held.memberID]
 	switch {
+	case g.held.count == 0:
+		return agreed, v
 	case g.watcher.cfg.Guard.IsPaused():
 		return agreedTooLate, v
 	case v == nil || g.held.clusterID != s.clusterID:
-		return silent, &g.watcher.nonVoters
+		return silent, g.watcher.nonVoters
 	}
 	result := s.decide(g.held.memberID, g.held.span, time.Now())
 	switch conn := v.conn.Load(); {
@@ -118,16 +153,30 @@ func (g *Gate) decide(s *snapshot) (verdict, *voter) {
 	return result, v
 }
 
-func (g *Gate) finish(result verdict) {
+// finish counts each response once, with the worse of the results for its changes and records.
+func (g *Gate) finish(s *snapshot, result verdict) {
+	w := g.watcher
 	switch result {
 	case agreed:
-		g.watcher.protected.Add(g.held.count)
+		remaining := g.held.count
+		for _, m := range g.records.ended {
+			if m.gap != noGap && s.tie != TieOverData {
+				w.unverified[m.gap].Add(1)
+				remaining--
+			}
+		}
+		if s.tie == TieOverData {
+			w.unverified[gapTie].Add(remaining)
+		} else {
+			w.protected.Add(remaining)
+		}
 	case disputed:
-		g.watcher.withheld.Add(g.held.count)
+		w.withheld.Add(max(g.held.count, 1)) // an incomplete response is not held yet
 	default:
-		g.watcher.countUnprotected(g.held.count, g.held.hasWrite)
+		w.countUnprotected(g.held.count, g.held.hasWrite)
 	}
 	g.held = responses{}
+	g.records.ended = nil
 }
 
 func (w *Watcher) countUnprotected(count int64, hasWrite bool) {
@@ -147,44 +196,131 @@ func (g *Gate) StartCall(method string) sampler.CallInspector {
 		}
 		return nil
 	}
-	return &call{
-		gate: g, atStart: g.watcher.latest.Load(),
+	c := &call{
+		gate: g, method: method, atStart: g.watcher.latest.Load(),
 		isWrite: isWrite, isNested: method == pb.KV_RangeStream_FullMethodName,
 	}
+	if showsRecords(method) {
+		c.decoder = &decoder{method: method, emit: c.addClaim}
+	}
+	if c.isNested {
+		c.locate()
+	}
+	return c
 }
 
 // maxHeaderEnd is the offset by which a header of four varints has ended, even if nested.
 const maxHeaderEnd = 56
 
-// A call decodes the header of each response, which etcd encodes first.
+// A call decodes the header of each response, which etcd encodes first, and its claims.
 type call struct {
 	gate              *Gate
+	method            string
 	atStart           *snapshot
 	prefix            [maxHeaderEnd]byte
 	prefixLen         int
 	isWrite, isNested bool
+	// origin stands for the header that only the last message of a RangeStream has. Its
+	// revision is zero if the member is unknown.
+	origin *pb.ResponseHeader
+
+	// decoder is nil if the responses show no records, or if hasFailed is set.
+	decoder   *decoder
+	hasFailed bool
+	// bufferedBytes is the call's share of the Gate's.
+	bufferedBytes int64
+	// message is nil until the current response has made a claim.
+	message *message
 }
 
-func (*call) RequestData([]byte, int, bool) bool { return true }
+// locate sets c.origin, with a revision that the member had before it got the request.
+func (c *call) locate() {
+	view := c.gate.watcher.cfg.Members.View()
+	c.origin = &pb.ResponseHeader{ClusterId: view.ClusterID}
+	if m := view.MemberAt(c.gate.endpoint); m != nil {
+		c.origin.MemberId = uint64(m.ID)
+		c.origin.Revision = m.LastProbe().Status.GetHeader().GetRevision()
+		if v := c.atStart.byID[m.ID]; v != nil {
+			c.origin.Revision = max(c.origin.Revision, v.recent.Load().reached())
+		}
+	}
+	c.decoder.minRevision = c.origin.Revision
+}
+
+func (c *call) addClaim(claim claim) {
+	if c.message == nil {
+		c.message = new(message)
+	}
+	c.gate.records.claims = append(c.gate.records.claims, pendingClaim{claim, c.message})
+}
+
+func (c *call) RequestData(data []byte, _ int, isLast bool) bool {
+	if c.decoder != nil {
+		c.checkDecoder(c.decoder.addRequest(data, isLast))
+	}
+	return true
+}
+
+// checkDecoder drops the decoder if its input is invalid, or needs too much memory.
+func (c *call) checkDecoder(isValid bool) {
+	if !isValid || !c.reserve(int64(c.decoder.size())) {
+		c.decoder = nil
+		c.hasFailed = true
+		c.reserve(0)
+	}
+}
+
+// reserve changes the memory of c, and reports whether that is within the limits.
+func (c *call) reserve(size int64) bool {
+	growth := size - c.bufferedBytes
+	c.bufferedBytes = size
+	onConn := c.gate.bufferedBytes.Add(growth)
+	total := c.gate.watcher.bufferedBytes.Add(growth)
+	return growth <= 0 || onConn <= reservedBytes || (onConn <= maxConnBytes && total <= maxTotalBytes)
+}
 
 func (c *call) ResponseData(data []byte, _ int, isLast bool) bool {
 	c.prefixLen += copy(c.prefix[c.prefixLen:], data)
-	if !isLast {
-		return true // a client cannot use a part of a message
+	if c.decoder != nil {
+		c.checkDecoder(c.decoder.addResponse(data, isLast))
 	}
+	if isLast { // a client cannot use a part of a message
+		c.endMessage()
+	}
+	return true
+}
+
+func (c *call) endMessage() {
+	g := c.gate
 	encoded := firstField(c.prefix[:c.prefixLen])
 	if c.isNested {
 		encoded = firstField(encoded)
 	}
 	c.prefixLen = 0
+	ended := c.message
+	c.message = nil
+	if c.hasFailed {
+		ended = &message{gap: gapUnverifiable}
+	}
+	if c.hasFailed && c.method == pb.Watch_Watch_FullMethodName { // the next message starts anew
+		c.decoder = &decoder{method: c.method, emit: c.addClaim}
+		c.hasFailed = false
+	}
 
-	switch g := c.gate; {
+	switch {
 	case proto.Unmarshal(encoded, &g.header) == nil && g.header.GetRevision() > 0:
 		g.held.add(&g.header, c.isWrite && !c.precedesRequest(&g.header))
-	case c.isWrite: // other messages, such as the cancellation of a watch, need no revision
-		g.watcher.countUnprotected(1, true)
+	case c.isNested && ended != nil && c.origin.GetRevision() > 0:
+		g.held.add(c.origin, false)
+	case c.isWrite || ended != nil: // other messages, such as the cancellation of a watch, need no revision
+		g.watcher.countUnprotected(1, c.isWrite)
+		return
+	default:
+		return
 	}
-	return true
+	if ended != nil {
+		g.records.ended = append(g.records.ended, ended)
+	}
 }
 
 // precedesRequest reports whether the member had the revision of a response before it got
@@ -202,6 +338,7 @@ func (c *call) precedesRequest(header *pb.ResponseHeader) bool {
 
 // End counts a call that goes on without being decoded, for example a compressed one.
 func (c *call) End(code int, wasInterrupted bool) {
+	c.reserve(0)
 	if wasInterrupted && code < 0 {
 		c.gate.watcher.countUnprotected(1, c.isWrite)
 	}

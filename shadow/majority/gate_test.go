@@ -8,7 +8,9 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
 )
 
@@ -23,6 +25,22 @@ func marshal(t *testing.T, m proto.Message) []byte {
 		t.Fatal(err)
 	}
 	return encoded
+}
+
+// newIdleGate returns a Gate whose Watcher knows no member.
+func newIdleGate() *Gate {
+	return New(Config{Members: cluster.NewTracker(cluster.Config{})}).NewGate(endpoint.Endpoint{})
+}
+
+// startCall starts a call whose request has no consequences for the response.
+func startCall(t *testing.T, g *Gate, method string) sampler.CallInspector {
+	var request []byte
+	if method == rangeMethod || method == pb.KV_RangeStream_FullMethodName {
+		request = marshal(t, &pb.RangeRequest{Key: []byte("absent")})
+	}
+	c := g.StartCall(method)
+	c.RequestData(request, len(request), true)
+	return c
 }
 
 // feed shows a message to a call in chunks.
@@ -51,8 +69,8 @@ func FuzzGate(f *testing.F) {
 			pb.KV_RangeStream_FullMethodName: &pb.RangeStreamResponse{RangeResponse: read},
 			pb.Watch_Watch_FullMethodName:    &pb.WatchResponse{Header: header, Events: []*mvccpb.Event{{Kv: kv}}},
 		} {
-			g := New(Config{}).NewGate()
-			c := g.StartCall(method)
+			g := newIdleGate()
+			c := startCall(t, g, method)
 			feed(c, data, 1+int(chunkSize))
 			if method == putMethod && g.held.count+g.watcher.unprotected.Load() != 1 {
 				t.Errorf("the write %x must be either held or counted as unprotected", data)
@@ -76,7 +94,7 @@ func FuzzGate(f *testing.F) {
 }
 
 func TestGate_CombinesResponsesOfOneChunk(t *testing.T) {
-	g := New(Config{}).NewGate()
+	g := newIdleGate()
 	reply{g.StartCall(rangeMethod), &pb.ResponseHeader{Revision: 9}}.show(t)
 	reply{g.StartCall(putMethod), &pb.ResponseHeader{Revision: 5}}.show(t)
 	reply{g.StartCall(rangeMethod), &pb.ResponseHeader{Revision: 7}}.show(t)
@@ -86,8 +104,8 @@ func TestGate_CombinesResponsesOfOneChunk(t *testing.T) {
 }
 
 func TestGate_CountsCallsThatAreNotDecoded(t *testing.T) {
-	w := New(Config{})
-	g := w.NewGate()
+	g := newIdleGate()
+	w := g.watcher
 	if g.StartCall(pb.Lease_LeaseKeepAlive_FullMethodName) != nil {
 		t.Error("the renewal of a lease is held")
 	}
@@ -104,9 +122,9 @@ func TestGate_CountsCallsThatAreNotDecoded(t *testing.T) {
 
 func TestGate_CountsGatewayRequestAsUnprotectedWrite(t *testing.T) {
 	for path, want := range map[string]bool{"/v3/kv/put": true, "/v3beta/kv/txn": true, "/health": false} {
-		w := New(Config{})
-		w.NewGate().StartCall(path)
-		if got := !w.unprotectedWriteAt.Load().IsZero(); got != want {
+		g := newIdleGate()
+		g.StartCall(path)
+		if got := !g.watcher.unprotectedWriteAt.Load().IsZero(); got != want {
 			t.Errorf("%s: counted: %v, want %v", path, got, want)
 		}
 	}

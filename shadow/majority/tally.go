@@ -40,11 +40,25 @@ func (p comparison) hasReached(revision int64) bool {
 	return p.equal.last >= max(revision, p.equal.after, 1)
 }
 
+// A Tie is a confirmed difference between the members on which no majority agrees.
+type Tie int32
+
+const (
+	// NoTie means that there is none.
+	NoTie Tie = iota
+	// TieOverData means that stored records differ. That withholds nothing, because a single
+	// lost key would otherwise stop all clients.
+	TieOverData
+	// TieOverRevisions means that the members have made different numbers of changes.
+	TieOverRevisions
+)
+
 // A tally holds everything on which a verdict depends.
 type tally struct {
 	voters  []quorum.MemberID
 	avoided []quorum.MemberID
 	pairs   []comparison
+	tie     Tie
 }
 
 // A verdict is what the voters have to say about a span on one member.
@@ -96,6 +110,8 @@ func (t tally) decide(member quorum.MemberID, s span, now time.Time) verdict {
 		return disputed
 	case quorum.IsMajority(numReached, len(t.voters)):
 		return agreedTooLate
+	case t.tie == TieOverRevisions: // the watches need not have shown it yet
+		return disputed
 	}
 	return silent
 }

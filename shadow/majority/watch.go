@@ -71,13 +71,14 @@ func (w *Watcher) tick(view *cluster.View) {
 		now := time.Now()
 		w.comparator.age(now)
 		next.avoided = w.cfg.Members.RoutingDecision().Pin.AvoidedIDs
+		next.tie = Tie(w.tie.Load())
 		if len(view.VoterIDs) > 0 { // during an election, the last known voters remain
 			if !slices.Equal(view.VoterIDs, next.voters) {
 				w.nonVoters.unprotectedUpTo.Store(0)
 			}
 			byID := map[quorum.MemberID]*voter{}
 			for _, id := range view.VoterIDs {
-				byID[id] = cmp.Or(next.byID[id], new(voter))
+				byID[id] = cmp.Or(next.byID[id], newVoter())
 			}
 			next.clusterID = view.ClusterID
 			next.voters = view.VoterIDs
@@ -127,12 +128,16 @@ func (w *Watcher) follow(ctx context.Context, m *cluster.Member, v *voter) {
 		defer cancel() // an open stream would delay the member's shutdown
 		w.cfg.Guard.RunWithRecover(func() { w.checkLag(ctx, m, watch.Conn) })
 	})
-	err = w.recordEvents(m.ID, watch)
+	recent := new(recentKeys)
+	recent.revision.Store(watch.CreatedRevision)
+	v.recent.Store(recent)
+	defer v.recent.Store(nil)
+	err = w.recordEvents(m.ID, watch, recent)
 	w.cfg.Logger.Debug("the watch of a voter has ended", "member", m.Name, "error", err)
 }
 
-// recordEvents passes each revision of a watch to the comparator, until the watch fails.
-func (w *Watcher) recordEvents(id quorum.MemberID, watch *cluster.Watch) error {
+// recordEvents passes each revision of a watch to recent and the comparator, until the watch fails.
+func (w *Watcher) recordEvents(id quorum.MemberID, watch *cluster.Watch, recent *recentKeys) error {
 	for last := watch.CreatedRevision; ; {
 		events, err := watch.Next()
 		if err != nil {
@@ -151,6 +156,7 @@ func (w *Watcher) recordEvents(id quorum.MemberID, watch *cluster.Watch) error {
 		digests := make([]uint64, len(revisions))
 		for i, changes := range revisions {
 			digests[i] = digestOf(changes)
+			recent.add(changes)
 		}
 		w.update(func(*snapshot) {
 			now := time.Now()

@@ -18,6 +18,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/simtest"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/guard"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
 )
@@ -47,6 +48,8 @@ type fixture struct {
 	stop        func() // ends Run
 	gate        *Gate  // of the client's connection
 	numDisputes atomic.Int64
+	// numDifferences counts the calls of OnRecordsDiffer.
+	numDifferences atomic.Int64
 }
 
 func simulate(t *testing.T, run func(*fixture)) {
@@ -56,15 +59,17 @@ func simulate(t *testing.T, run func(*fixture)) {
 		f := &fixture{t: t, etcd: etcd, m1: members[0], m2: members[1], m3: members[2]}
 		etcd.MoveLeader(f.m1)
 		tracker := cluster.NewTracker(cluster.Config{
-			Endpoints:       []endpoint.Endpoint{{Scheme: "http", Address: strings.TrimPrefix(f.m1.URL, "http://")}},
+			Endpoints:       []endpoint.Endpoint{f.endpoint()},
 			DiscoverMembers: true,
 			NewTransport:    func(url string, onLost func()) cluster.Transport { return etcd.Connect(url, onLost) },
 		})
 		f.Watcher = New(Config{
-			Members:   tracker,
-			Guard:     guard.New(slog.Default(), t.Fail),
-			Logger:    slog.New(slog.DiscardHandler),
-			OnDispute: func([]*mvccpb.Event) { f.numDisputes.Add(1) },
+			Members:         tracker,
+			Guard:           guard.New(slog.Default(), t.Fail),
+			Breaker:         compare.NewBreaker(tracker),
+			Logger:          slog.New(slog.DiscardHandler),
+			OnDispute:       func([]*mvccpb.Event) { f.numDisputes.Add(1) },
+			OnRecordsDiffer: func([][]byte, int64) { f.numDifferences.Add(1) },
 		})
 		f.reconnect()
 		start(t, tracker.Run)
@@ -72,6 +77,7 @@ func simulate(t *testing.T, run func(*fixture)) {
 		time.Sleep(settleTime)
 		f.wantWrites(protected)
 		time.Sleep(time.Second) // for the third member
+		defer time.Sleep(2 * jobTimeout) // a verification can outlast its response
 		run(f)
 	})
 }
@@ -105,7 +111,11 @@ func (f *fixture) inject(name string, members ...*simtest.Member) {
 	}
 }
 
-func (f *fixture) reconnect() { f.gate = f.NewGate() }
+func (f *fixture) endpoint() endpoint.Endpoint {
+	return endpoint.Endpoint{Scheme: "http", Address: strings.TrimPrefix(f.m1.URL, "http://")}
+}
+
+func (f *fixture) reconnect() { f.gate = f.NewGate(f.endpoint()) }
 
 // A reply is a response that the gate has yet to see.
 type reply struct {
@@ -117,12 +127,12 @@ func (r reply) show(t *testing.T) { feed(r.call, marshal(t, &pb.PutResponse{Head
 
 // repeat returns the reply to a new call, with the header of an earlier one.
 func (f *fixture) repeat(method string, r reply) reply {
-	return reply{f.gate.StartCall(method), r.header}
+	return reply{startCall(f.t, f.gate, method), r.header}
 }
 
 func (f *fixture) put(m *simtest.Member) reply {
 	f.t.Helper()
-	c := f.gate.StartCall(putMethod)
+	c := startCall(f.t, f.gate, putMethod)
 	ctx, cancel := context.WithTimeout(f.t.Context(), settleTime)
 	defer cancel()
 	resp, err := pb.NewKVClient(f.etcd.ConnectClient(m.URL)).Put(ctx, &pb.PutRequest{Key: []byte("k")})
@@ -135,12 +145,20 @@ func (f *fixture) put(m *simtest.Member) reply {
 // want holds a response as the proxy does, and checks its outcome.
 func (f *fixture) want(r reply, want string) {
 	f.t.Helper()
+	if got := f.outcomeOf(func() { r.show(f.t) }); got != want {
+		f.t.Fatalf("got %s, want %s at revision %d", got, want, r.header.Revision)
+	}
+}
+
+// outcomeOf returns the outcome of the response that show passes to the gate.
+func (f *fixture) outcomeOf(show func()) string {
 	g, before := f.gate, f.Status()
-	r.show(f.t)
+	show()
 	isRelayed, wait, timeout := true, "", time.After(time.Second)
-	for changed := g.Poll(); changed != nil; changed = g.Poll() {
+	for changed := g.Poll(); changed != nil && wait == ""; {
 		select {
 		case <-changed:
+			changed = g.Poll()
 		case <-timeout:
 			isRelayed, wait = g.Expire(), " after a wait"
 		}
@@ -154,9 +172,7 @@ func (f *fixture) want(r reply, want string) {
 	case !isRelayed && after.Withheld == before.Withheld+1:
 		got = "withheld"
 	}
-	if got+wait != want {
-		f.t.Fatalf("got %s, want %s at revision %d", got+wait, want, r.header.Revision)
-	}
+	return got + wait
 }
 
 func (f *fixture) wantWrites(outcomes ...string) {

@@ -62,7 +62,7 @@ spec:
       # There are no resource limits, because throttling or killing the proxy
       # would delay every etcd request.
       resources:
-        requests: {cpu: 100m, memory: 64Mi}
+        requests: {cpu: 100m, memory: 128Mi}
       # etcd's private keys are readable only by root (mode 0600). Root needs no
       # capabilities to read them, but needs the spc_t type under SELinux.
       securityContext:

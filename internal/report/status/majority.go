@@ -56,6 +56,8 @@ func (s *MajorityState) status(names Namer) (m *report.MajorityStatus, warning s
 	case s.isWithholding():
 		warn(report.MajorityWithholding, "Parallax withholds the responses of %s, because no majority has made "+
 			"the same changes.", list(s.WithheldIDs))
+	case s.Tie == majority.TieOverData:
+		warn(report.MajorityInactive, "Responses are unprotected, because no majority agrees on the stored data.")
 	case len(s.DeniedIDs) > 0:
 		warn(report.MajorityInactive, "The responses of %s are unprotected, because Parallax's user may not "+
 			"watch all keys there.", list(s.DeniedIDs))
@@ -66,6 +68,7 @@ func (s *MajorityState) status(names Namer) (m *report.MajorityStatus, warning s
 		warn(report.MajorityInactive, "Responses are unprotected, because Parallax cannot watch the voters.")
 	default:
 		m.State = report.MajorityActive
+		m.AreReadsUnprotected = s.LacksSpareVoter
 	}
 	return m, warning
 }
@@ -73,6 +76,9 @@ func (s *MajorityState) status(names Namer) (m *report.MajorityStatus, warning s
 func describeMajority(m *report.MajorityStatus) string {
 	text := fmt.Sprintf("%s; %s protected, %s unprotected, %s withheld", m.State,
 		report.Plural(m.Protected, "response"), report.FormatCount(m.Unprotected), report.FormatCount(m.Withheld))
+	if m.AreReadsUnprotected {
+		text += "; reads are unprotected until a voter can be spared"
+	}
 	if m.UnprotectedConnections > 0 {
 		text += "; " + report.Plural(m.UnprotectedConnections, "unprotected connection") + " (HTTP/1.1, or not decoded)"
 	}

@@ -28,7 +28,7 @@ component:
   scan: The full scan.
   monitor: The comparisons of revisions, leases and member lists.
   guarantee: Checks of etcd's API guarantees.
-  majority: The reads with which `--wait-for-majority` checks a lagging voter. Its watches are not counted.
+  majority: The reads with which `--wait-for-majority` verifies records and checks a lagging voter. Its watches are not counted.
   incident: The tracking of an incident.
   other: Any other request, such as those for a status report.
 parallax_etcd_alarm_active alarm: [CORRUPT, NOSPACE]
@@ -85,9 +85,17 @@ parallax_proxy_tap_failures_total reason:
   memory: The connection had too many open streams, or its headers were too large.
   panic: Parallax recovered from an internal error. Please report this as a bug.
 parallax_majority_responses_total result:
-  protected: A majority of the voters had made the same changes.
+  protected: A majority of the voters had made the same changes, and had the same records.
   unprotected: The response was relayed without a majority, for example because the other voters were silent.
   withheld: A voter disagreed, and the connection was closed instead of relaying the response.
+parallax_majority_responses_total reason:
+  none: The response was protected.
+  dispute: The response was withheld.
+  silence: Too few voters reported their changes in time, or the checks were paused. A write could be lost.
+  no_spare_voter: The records were not verified, because a member was down, or a read had broken a connection.
+  slow: The peers did not return the records in time.
+  tie: The members differed in their stored data, and no majority agreed.
+  unverifiable: The records were compacted or too large, or had changed within the request.
 parallax_tls_certificate_expiry_timestamp_seconds role:
   listener: Used for connections from clients (`--cert-file`, `--trusted-ca-file`).
   member: Used for connections to etcd members (`--cert`, `--cacert`).

@@ -1,0 +1,305 @@
+package majority
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/etcd-parallax/parallax/internal/simtest"
+)
+
+const txnMethod = pb.KV_Txn_FullMethodName
+
+// An exchange is a unary call.
+type exchange struct {
+	method    string
+	req, resp proto.Message
+}
+
+func read(req *pb.RangeRequest) exchange { return exchange{rangeMethod, req, new(pb.RangeResponse)} }
+
+func get(key string) exchange { return read(&pb.RangeRequest{Key: []byte(key)}) }
+
+// invoke fills in the response of m, which the gate does not see.
+func (f *fixture) invoke(m *simtest.Member, e exchange) exchange {
+	f.t.Helper()
+	if err := f.etcd.ConnectClient(m.URL).Invoke(f.t.Context(), e.method, e.req, e.resp); err != nil {
+		f.t.Fatal(err)
+	}
+	return e
+}
+
+// relay returns the outcome of a completed exchange.
+func (f *fixture) relay(e exchange) string {
+	return f.outcomeOf(func() {
+		c := f.gate.StartCall(e.method)
+		request := marshal(f.t, e.req)
+		c.RequestData(request, len(request), true)
+		feed(c, marshal(f.t, e.resp), 16<<10)
+		c.End(0, false)
+	})
+}
+
+// wantExchange sends a request to m1, and checks the outcome of the response.
+func (f *fixture) wantExchange(e exchange, want string) {
+	f.t.Helper()
+	if got := f.relay(f.invoke(f.m1, e)); got != want {
+		f.t.Fatalf("got %s, want %s for %v", got, want, e.req)
+	}
+}
+
+// storeOldKeys writes the keys k0 to k9, deletes k3, and has the watches forget them.
+func (f *fixture) storeOldKeys() {
+	for i := range 10 {
+		put := &pb.PutRequest{Key: fmt.Append(nil, "k", i), Value: []byte("value")}
+		f.invoke(f.m1, exchange{putMethod, put, new(pb.PutResponse)})
+	}
+	deletion := &pb.DeleteRangeRequest{Key: []byte("k3")}
+	f.invoke(f.m1, exchange{pb.KV_DeleteRange_FullMethodName, deletion, new(pb.DeleteRangeResponse)})
+	for _, m := range f.etcd.Members() {
+		m.DropConnections()
+	}
+	time.Sleep(settleTime)
+}
+
+// damage injects a fault into m, and returns the key that it has affected.
+func (f *fixture) damage(fault string, m *simtest.Member) string {
+	f.inject(fault, m)
+	for _, description := range m.Divergences() {
+		if key, ok := strings.CutPrefix(description, "key "); ok {
+			return key
+		}
+	}
+	f.t.Fatalf("%q has affected no key", fault)
+	return ""
+}
+
+// readsOf returns each kind of request that reveals the record of key, and changes nothing.
+func readsOf(key []byte) map[string]exchange {
+	all := []byte{0}
+	txn := func(req *pb.TxnRequest) exchange { return exchange{txnMethod, req, new(pb.TxnResponse)} }
+	getOp := []*pb.RequestOp{{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: key}}}}
+	nested := []*pb.RequestOp{{Request: &pb.RequestOp_RequestTxn{RequestTxn: &pb.TxnRequest{Success: getOp}}}}
+	neverTrue := []*pb.Compare{{Key: key, Target: pb.Compare_MOD, TargetUnion: &pb.Compare_ModRevision{ModRevision: -1}}}
+	return map[string]exchange{
+		"get":  read(&pb.RangeRequest{Key: key}),
+		"list": read(&pb.RangeRequest{Key: all, RangeEnd: all}),
+		"page": read(&pb.RangeRequest{Key: key, RangeEnd: all, Limit: 1}),
+		"sorted list": read(&pb.RangeRequest{
+			Key: all, RangeEnd: all, Limit: 1, SortTarget: pb.RangeRequest_VALUE, SortOrder: pb.RangeRequest_DESCEND,
+		}),
+		"filtered list":      read(&pb.RangeRequest{Key: all, RangeEnd: all, MinModRevision: 1000}),
+		"failure branch":     txn(&pb.TxnRequest{Compare: neverTrue, Failure: getOp}),
+		"comparison":         txn(&pb.TxnRequest{Compare: neverTrue}),
+		"nested transaction": txn(&pb.TxnRequest{Success: nested}),
+	}
+}
+
+func TestGate_WithholdsDamagedRecords(t *testing.T) {
+	for _, fault := range []string{"a record changed", "a key lost", "a key added", "a deletion lost"} {
+		t.Run(fault, func(t *testing.T) {
+			simulate(t, func(f *fixture) {
+				f.storeOldKeys()
+				key := []byte(f.damage(fault, f.m1))
+				for name, e := range readsOf(key) {
+					f.reconnect()
+					before := f.numDifferences.Load()
+					if got := f.relay(f.invoke(f.m1, e)); got != withheld || f.numDifferences.Load() == before {
+						t.Errorf("%s on the damaged member: got %s, want withheld and reported", name, got)
+					}
+				}
+				for name, e := range readsOf(key) {
+					for _, m := range []*simtest.Member{f.m2, f.m3} { // one of them asks m1 first
+						f.reconnect()
+						if got := f.relay(f.invoke(m, e)); got != protected {
+							t.Errorf("%s on %s: got %s, want protected", name, m.Name, got)
+						}
+					}
+				}
+			})
+		})
+	}
+}
+
+func TestGate_WithholdsWrongCount(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.storeOldKeys()
+		count := &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, CountOnly: true}
+		f.wantExchange(read(count), protected)
+		f.damage("a key lost", f.m1)
+		f.wantExchange(read(count), withheld)
+	})
+}
+
+func TestGate_WithholdsDamagedPreviousRecord(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.storeOldKeys()
+		put := &pb.PutRequest{Key: []byte(f.damage("a record changed", f.m1)), PrevKv: true}
+		f.wantExchange(exchange{putMethod, put, new(pb.PutResponse)}, withheld)
+		f.wantDisputes(0) // the change itself was equal
+	})
+}
+
+func TestGate_TakesNoResponseAsEvidence(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.storeOldKeys()
+		e := f.invoke(f.m1, get("k1"))
+		resp := e.resp.(*pb.RangeResponse)
+		resp.Kvs = []*mvccpb.KeyValue{{Key: []byte("k1"), Value: []byte("decoded wrongly")}}
+		if got := f.relay(e); got != unprotected || f.numDifferences.Load() != 0 {
+			t.Errorf("got %s with %d differences, want unprotected with none", got, f.numDifferences.Load())
+		}
+	})
+}
+
+func TestGate_LooksUpRecentKeys(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.m3.Kill()
+		time.Sleep(settleTime)
+		f.m2.CrashOnRead([]byte("k"))
+		f.wantExchange(get("k"), protected)
+
+		e := f.invoke(f.m1, get("k"))
+		e.resp.(*pb.RangeResponse).Kvs[0].Version++
+		if got := f.relay(e); got != unprotected {
+			t.Errorf("got %s for a record that no watch has delivered, want unprotected", got)
+		}
+	})
+}
+
+func TestGate_FatalReadNeverCostsQuorum(t *testing.T) {
+	for _, isOneDown := range []bool{false, true} {
+		simulate(t, func(f *fixture) {
+			f.storeOldKeys()
+			if isOneDown {
+				f.m3.Kill()
+				time.Sleep(settleTime)
+			}
+			f.m2.CrashOnRead([]byte("k1"))
+			f.m3.CrashOnRead([]byte("k1"))
+			for range 20 {
+				f.wantExchange(get("k1"), unprotected)
+				if !f.m2.IsRunning() && !f.m3.IsRunning() {
+					t.Fatal("the reads have cost the quorum")
+				}
+				time.Sleep(time.Second)
+			}
+			if s := f.Status(); !s.LacksSpareVoter || f.unverified[gapNoSpareVoter].Load() != s.Unprotected {
+				t.Errorf("got %+v, want all responses to be unprotected for lack of a spare voter", s)
+			}
+		})
+	}
+}
+
+func TestGate_TieOverDataWithholdsNothing(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.storeOldKeys()
+		key := f.damage("a key lost", f.m1)
+		time.AfterFunc(1500*time.Millisecond, func() { f.SetTie(TieOverData) })
+		f.wantExchange(get(key), withheld)
+		f.wantExchange(get(key), unprotected)
+		f.wantWrites(unprotected)
+		f.SetTie(NoTie)
+		time.Sleep(time.Second)
+		f.wantWrites(protected)
+	})
+}
+
+func (f *fixture) setPeerLatency(d time.Duration) {
+	f.m2.SetLatency(d)
+	f.m3.SetLatency(d)
+}
+
+func TestGate_AsksAnotherPeerIfOneIsSlow(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.storeOldKeys()
+		for _, m := range []*simtest.Member{f.m2, f.m3} {
+			m.SetBlackholed(true)
+			f.wantExchange(get("k1"), protected)
+			m.SetBlackholed(false)
+			time.Sleep(settleTime)
+		}
+	})
+}
+
+func TestGate_LatePeersCostOneWait(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.storeOldKeys()
+		f.m2.SetBandwidth(20)
+		f.m3.SetBandwidth(20)
+		f.wantExchange(get("k1"), expired)
+		for range 5 {
+			f.reconnect()
+			f.wantExchange(get("k1"), unprotected)
+		}
+		f.m2.SetBandwidth(0)
+		f.m3.SetBandwidth(0)
+		time.Sleep(settleTime)
+		f.relay(f.invoke(f.m1, get("k1"))) // finds out that they have recovered
+		time.Sleep(time.Second)
+		f.wantExchange(get("k1"), protected)
+	})
+}
+
+// A client that pages through a list is delayed for at most as long as it takes itself.
+func TestGate_DistantPeersAtMostDoubleTime(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		const numPages, ownTime = 500, 10 * time.Millisecond
+		f.storeOldKeys()
+		f.setPeerLatency(150 * time.Millisecond)
+		e := f.invoke(f.m1, get("k1"))
+		var outcomes []string
+		startedAt := time.Now()
+		for range numPages {
+			time.Sleep(ownTime)
+			outcomes = append(outcomes, f.relay(e))
+		}
+		if took, limit := time.Since(startedAt), 2*numPages*ownTime+2*time.Second; took > limit {
+			t.Errorf("the pages took %v of simulated time, want at most %v", took, limit)
+		}
+		if !slices.Contains(outcomes[numPages/2:], protected) {
+			t.Error("no later page was protected")
+		}
+	})
+}
+
+func TestGate_LimitsMemoryOfEachConnection(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.storeOldKeys()
+		// hoard starts calls whose requests never end.
+		hoard := func() (calls []*call) {
+			f.reconnect()
+			for range 100 {
+				c := f.gate.StartCall(putMethod).(*call)
+				c.RequestData(make([]byte, 1<<20), 2<<20, false)
+				calls = append(calls, c)
+			}
+			return calls
+		}
+		calls := hoard()
+		if got := f.bufferedBytes.Load(); got == 0 || got > maxConnBytes {
+			t.Errorf("one connection holds %d bytes, want up to %d", got, maxConnBytes)
+		}
+		for range 10 {
+			calls = append(calls, hoard()...)
+		}
+		if got := f.bufferedBytes.Load(); got > maxTotalBytes {
+			t.Errorf("all connections hold %d bytes, want up to %d", got, maxTotalBytes)
+		}
+
+		f.reconnect()
+		f.wantExchange(read(&pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}), protected)
+		for _, c := range calls {
+			c.End(0, true)
+		}
+		if got := f.bufferedBytes.Load(); got != 0 {
+			t.Errorf("%d bytes remain after all calls have ended", got)
+		}
+	})
+}
