@@ -3,6 +3,7 @@ package cluster
 import (
 	"slices"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 )
@@ -102,7 +103,23 @@ func (t *Tracker) isUnchecked(s *probeState) bool {
 func (t *Tracker) awaitsCheck(s *probeState) bool {
 	conn := s.statusConn
 	return t.checksEnabled.Load() && conn != nil && s.kind != kindLoadBalancer &&
-		conn.lacksCheck() && conn.passedProbes.Load() <= maxUncheckedProbes
+		conn.lacksCheck() && conn.passedProbes.Load() <= maxUncheckedProbes && t.versionsAllowCheck(s)
+}
+
+// versionsAllowCheck reports whether the member and a majority of its voters may report
+// their applied index, without which revisions cannot be compared.
+func (t *Tracker) versionsAllowCheck(s *probeState) bool {
+	tooOld := map[quorum.MemberID]bool{}
+	for _, p := range t.probers() {
+		if other := p.state.Load(); other.clusterID == s.clusterID && other.lacksAppliedIndex() {
+			tooOld[other.memberID] = true
+		}
+	}
+	if len(tooOld) == 0 {
+		return true
+	}
+	numVoters := len(t.cfg.votersWithAddresses(s.memberList))
+	return !tooOld[s.memberID] && quorum.IsMajority(numVoters-len(tooOld), numVoters)
 }
 
 func (s *probeState) hasPassedAsVoter() bool { return s.err == nil && s.passed > 0 && !s.isLearner }

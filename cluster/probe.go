@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -327,6 +328,14 @@ func (s *probeState) acceptsClients() bool {
 func (s *probeState) hasOnlyLocalMemberList() bool {
 	version := s.status.GetVersion()
 	return strings.HasPrefix(version, "3.4.") || strings.HasPrefix(version, "3.3.")
+}
+
+// lacksAppliedIndex reports whether the member runs etcd 3.3 or earlier, whose Status has none.
+func (s *probeState) lacksAppliedIndex() bool {
+	version := s.status.GetVersion()
+	return slices.ContainsFunc([]string{"3.0.", "3.1.", "3.2.", "3.3."}, func(prefix string) bool {
+		return strings.HasPrefix(version, prefix)
+	})
 }
 
 // isNoResponse reports whether err indicates that the member was unavailable or did

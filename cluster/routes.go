@@ -37,6 +37,9 @@ func (t *Tracker) updateRoutes() {
 		var pinned []*probeState
 		for i, p := range probers {
 			decision.Checks[p.endpoint] = t.checkState(p, decision.Pin)
+			if decision.Checks[p.endpoint] == endpoint.CheckPending && p.state.Load().statusConn.Alive() {
+				decision.BeingChecked = append(decision.BeingChecked, p.endpoint)
+			}
 			if !decision.Pin.IsForeign(statuses[i]) {
 				pinned = append(pinned, p.state.Load())
 			}

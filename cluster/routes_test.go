@@ -504,3 +504,30 @@ func TestRouting_ExpectsCheckUnlessMemberListsOnlyItself(t *testing.T) {
 		}
 	}
 }
+
+func TestRouting_ExpectsCheckUnlessVersionsAreTooOld(t *testing.T) {
+	const impossible, pending = endpoint.CheckImpossible, endpoint.CheckPending
+	for _, tc := range []struct {
+		versions []string
+		want     []endpoint.CheckState
+	}{
+		{[]string{"3.2.26", "3.3.18", "3.2.26"}, []endpoint.CheckState{impossible, impossible, impossible}},
+		{[]string{"3.3.18", "3.3.18", "3.4.3"}, []endpoint.CheckState{impossible, impossible, impossible}},
+		{[]string{"3.3.18", "3.4.3", "3.4.3"}, []endpoint.CheckState{impossible, pending, pending}},
+	} {
+		c := etcdtest.Start(t, 3, 7)
+		for i, version := range tc.versions {
+			c.Members[i].Update(func(m *etcdtest.Member) { m.Version = version })
+		}
+		tracker := newSteppedTracker(t, c)
+		tracker.SetChecksEnabled(true)
+		tracker.RunProbeRound(t)
+		routes := tracker.RoutingDecision().Routes
+		for i, ep := range c.Endpoints() {
+			if routes.Checks[ep] != tc.want[i] || slices.Contains(routes.BeingChecked, ep) != (tc.want[i] == pending) {
+				t.Errorf("versions %v: member %d has the state %d, want %d; being checked: %v",
+					tc.versions, i, routes.Checks[ep], tc.want[i], routes.BeingChecked)
+			}
+		}
+	}
+}

@@ -28,20 +28,35 @@ type checkWaits struct {
 	// deadlines has an entry for each endpoint whose MaxCheckWait has begun.
 	deadlines map[endpoint.Endpoint]time.Time
 	changed   chan struct{}
+
+	// firstDeadline ends the first wait after the start. It also applies to the endpoints in
+	// sharing, which have been in their check ever since, and have had no wait of their own.
+	firstDeadline time.Time
+	sharing       map[endpoint.Endpoint]bool
 }
 
 // begin returns the end of the wait for ep, and whether this call has begun it.
-func (w *checkWaits) begin(ep endpoint.Endpoint) (deadline time.Time, isFirst bool) {
+func (w *checkWaits) begin(ep endpoint.Endpoint, routes *endpoint.Routes) (deadline time.Time, isFirst bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if deadline, ok := w.deadlines[ep]; ok {
 		return deadline, false
 	}
-	if w.deadlines == nil {
+	deadline = time.Now().Add(MaxCheckWait)
+	if w.firstDeadline.IsZero() {
+		w.firstDeadline = deadline
 		w.deadlines = map[endpoint.Endpoint]time.Time{}
+		w.sharing = map[endpoint.Endpoint]bool{}
+		for _, other := range routes.BeingChecked {
+			w.sharing[other] = true
+		}
 	}
-	w.deadlines[ep] = time.Now().Add(MaxCheckWait)
-	return w.deadlines[ep], true
+	if w.sharing[ep] {
+		deadline = w.firstDeadline
+		delete(w.sharing, ep)
+	}
+	w.deadlines[ep] = deadline
+	return deadline, true
 }
 
 // nextChange returns a channel that the next call of observeRoutes closes.
@@ -64,6 +79,11 @@ func (w *checkWaits) observeRoutes(routes endpoint.Routes) {
 			delete(w.deadlines, ep)
 		}
 	}
+	for ep := range w.sharing {
+		if !slices.Contains(routes.BeingChecked, ep) {
+			delete(w.sharing, ep)
+		}
+	}
 	if w.changed != nil {
 		close(w.changed)
 		w.changed = nil
@@ -76,6 +96,7 @@ func (w *checkWaits) observeDialError(ep endpoint.Endpoint, err error) {
 		w.mu.Lock()
 		defer w.mu.Unlock()
 		delete(w.deadlines, ep)
+		delete(w.sharing, ep)
 	}
 }
 
@@ -84,10 +105,11 @@ func (w *checkWaits) observeDialError(ep endpoint.Endpoint, err error) {
 // accepts connections at once, but is silent until it has a quorum.
 func (c *conn) awaitCheck() error {
 	p := c.proxy
-	if p.routes.Load().Checks[c.endpoint] != endpoint.CheckPending {
+	routes := p.routes.Load()
+	if routes.Checks[c.endpoint] != endpoint.CheckPending {
 		return nil
 	}
-	deadline, isFirst := p.checkWaits.begin(c.endpoint)
+	deadline, isFirst := p.checkWaits.begin(c.endpoint, routes)
 	if !time.Now().Before(deadline) {
 		return nil
 	}

@@ -26,11 +26,14 @@ type checkFixture struct {
 	// silence is how long the member takes to send its first bytes.
 	silence time.Duration
 	dialErr atomic.Pointer[syscall.Errno]
+	// request is what the clients send first.
+	request string
 }
 
 func newCheckFixture(t *testing.T) *checkFixture {
-	f := &checkFixture{t: t, listener: newFakeListener()}
+	f := &checkFixture{t: t, listener: newFakeListener(), request: http2.ClientPreface}
 	f.Proxy = &Proxy{Endpoints: []endpoint.Endpoint{uncheckedEndpoint}, RequestCheck: func(endpoint.Endpoint) {}}
+	f.MemberHTTPEndpoints = []endpoint.Endpoint{{Address: "gateway"}}
 	f.dialContext = func(context.Context, endpoint.Endpoint) (net.Conn, error) {
 		if err := f.dialErr.Swap(nil); err != nil {
 			return nil, *err
@@ -53,6 +56,17 @@ func routesWithCheck(state endpoint.CheckState) endpoint.Routes {
 	}
 }
 
+// routeTo sends new clients to ep, while the checks of both endpoints are pending.
+func (f *checkFixture) routeTo(ep endpoint.Endpoint, responding ...endpoint.Endpoint) {
+	f.SetRoutes(endpoint.Routes{
+		Priority: [][]endpoint.Endpoint{{ep}},
+		Checks: map[endpoint.Endpoint]endpoint.CheckState{
+			uncheckedEndpoint: endpoint.CheckPending, otherEndpoint: endpoint.CheckPending,
+		},
+		BeingChecked: responding,
+	})
+}
+
 func (f *checkFixture) setRoutesInOneSecond(routes endpoint.Routes) {
 	time.AfterFunc(time.Second, func() { f.SetRoutes(routes) })
 }
@@ -66,7 +80,7 @@ func (f *checkFixture) expect(wantServed bool, wantDelay time.Duration) {
 	defer client.Close()
 	startedAt := time.Now()
 	f.listener.accepts <- acceptResult{conn: proxySide}
-	_, _ = io.WriteString(client, http2.ClientPreface)
+	_, _ = io.WriteString(client, f.request)
 	n, _ := client.Read(make([]byte, 1))
 	if delay := time.Since(startedAt); (n > 0) != wantServed || delay != wantDelay {
 		f.t.Errorf("received %d bytes after %v, want any: %t, after %v", n, delay, wantServed, wantDelay)
@@ -128,6 +142,28 @@ func TestCheckWait(t *testing.T) {
 			f.expect(isServed, 0)
 			f.dialErr.Store(new(syscall.ECONNREFUSED))
 			f.expect(isClosed, 0)
+			f.expect(isServed, MaxCheckWait)
+		},
+		"is shared by the members that respond after a start": func(f *checkFixture) {
+			f.routeTo(uncheckedEndpoint, uncheckedEndpoint, otherEndpoint)
+			time.AfterFunc(time.Second, func() {
+				f.routeTo(otherEndpoint, uncheckedEndpoint, otherEndpoint)
+				f.expect(isServed, MaxCheckWait-time.Second)
+			})
+			f.expect(isServed, MaxCheckWait)
+			f.expect(isServed, 0)
+		},
+		"is not shared by a member that starts later": func(f *checkFixture) {
+			f.routeTo(uncheckedEndpoint, uncheckedEndpoint)
+			f.expect(isServed, MaxCheckWait)
+			f.routeTo(otherEndpoint, uncheckedEndpoint, otherEndpoint)
+			f.expect(isServed, MaxCheckWait)
+		},
+		"is not shared by a member that has restarted": func(f *checkFixture) {
+			f.routeTo(uncheckedEndpoint, uncheckedEndpoint, otherEndpoint)
+			f.expect(isServed, MaxCheckWait)
+			f.routeTo(uncheckedEndpoint, uncheckedEndpoint)
+			f.routeTo(otherEndpoint, uncheckedEndpoint, otherEndpoint)
 			f.expect(isServed, MaxCheckWait)
 		},
 		"gives way to a member that has passed": func(f *checkFixture) {

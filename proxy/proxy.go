@@ -21,7 +21,8 @@
 //
 // While the routes say that a member's check is pending, its first bytes on a new
 // connection wait. All of its connections share [MaxCheckWait], which is granted again
-// only after the member has passed a check, or has been seen to be down.
+// only after the member has passed a check, or has been seen to be down. The first wait
+// after the start is also shared by the other members that are being checked.
 //
 // # Draining
 //

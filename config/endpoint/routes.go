@@ -11,6 +11,8 @@ type Routes struct {
 	Actions map[Endpoint]Action
 	// Checks says for each known endpoint whether its member has been checked.
 	Checks map[Endpoint]CheckState
+	// BeingChecked holds the endpoints whose check is pending, and whose member has responded.
+	BeingChecked []Endpoint
 }
 
 // A CheckState says whether the process at an endpoint has been found to have the same

@@ -261,6 +261,18 @@ func allTestCases() []testCase {
 	}, binary.Etcd32)
 
 	add(reproduction{
+		id:             "11689-idle",
+		etcdIssue:      "11689",
+		description:    "the same before Parallax starts, and then only three writes",
+		fixedVersion:   binary.Etcd33,
+		upgradeVersion: binary.Etcd33,
+		enableAuth:     true,
+		reproduce:      reproduce11689BeforeStart,
+		Expectations:   withDivergentRevisions(inject.ExpectKeys(expiredPrefix, verify.ExtraKey)),
+		checkPrefix:    "/",
+	}, binary.Etcd32)
+
+	add(reproduction{
 		id:        "11613",
 		etcdIssue: "11613",
 		description: "SIGKILL while a defragmentation copies leases, which are then revoked; " +

@@ -4,18 +4,22 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os/exec"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
+	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/load"
+	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
-// expiredPrefix is the prefix of the key whose lease expires in reproduce11689.
+// expiredPrefix is the prefix of the key whose lease expires in expireKey.
 const expiredPrefix = "/expired/"
 
 // reproduce11689 reproduces etcd issue 11689, which occurs during an upgrade
@@ -28,16 +32,8 @@ const expiredPrefix = "/expired/"
 // does not return the applied index, which Parallax needs to compare revisions
 // and leases.
 func reproduce11689(ctx context.Context, t *trial) error {
-	leader, err := t.Cluster.Leader(ctx)
+	leader, upgraded, err := upgradeFollower(ctx, t)
 	if err != nil {
-		return err
-	}
-	upgraded := t.Cluster.OtherMembers(leader)[testutil.Seed(0)%2]
-	if err := upgraded.Stop(); err != nil {
-		return err
-	}
-	upgraded.Version = t.testCase.upgradeVersion
-	if err := upgraded.Start(ctx); err != nil {
 		return err
 	}
 
@@ -52,7 +48,63 @@ func reproduce11689(ctx context.Context, t *trial) error {
 	if err := t.startTraffic(ctx, expiredPrefix); err != nil {
 		return err
 	}
+	if err := expireKey(ctx, leader); err != nil {
+		return err
+	}
 
+	t.markDetectable(upgraded)
+	return t.verifyReports(ctx)
+}
+
+// reproduce11689BeforeStart starts Parallax after the lease has expired. These versions
+// allow no check, so the first clients must not wait for one. Their few writes take the
+// upgraded member past the revision of the deletion, which reveals the key.
+func reproduce11689BeforeStart(ctx context.Context, t *trial) error {
+	etcdctl, err := binary.Etcdctl(ctx)
+	if err != nil {
+		return err
+	}
+	leader, upgraded, err := upgradeFollower(ctx, t)
+	if err != nil {
+		return err
+	}
+	if err := expireKey(ctx, leader); err != nil {
+		return err
+	}
+
+	t.startProxy()
+	for _, key := range []string{"/a", "/b", "/c"} {
+		for _, args := range [][]string{{"put", key, "v"}, {"get", key}} {
+			args = append(args, "--endpoints="+t.Parallax.ClientURL, "--dial-timeout=1m", "--command-timeout=1m")
+			if output, err := exec.CommandContext(ctx, etcdctl, args...).CombinedOutput(); err != nil {
+				return fmt.Errorf("etcdctl %v: %w: %s", args, err, output)
+			}
+		}
+	}
+	if waits := harness.SumMetric(t.test, t.Parallax, parallax.CheckWaitsMetric); waits > 0 {
+		t.test.Errorf("%v connections waited for a check that etcd %s does not allow", waits, t.testCase.version)
+	}
+
+	t.markDetectable(upgraded)
+	return t.verifyReports(ctx)
+}
+
+// upgradeFollower restarts one follower with the test case's upgradeVersion.
+func upgradeFollower(ctx context.Context, t *trial) (leader, upgraded *cluster.Member, err error) {
+	leader, err = t.Cluster.Leader(ctx)
+	if err != nil {
+		return nil, nil, err
+	}
+	upgraded = t.Cluster.OtherMembers(leader)[testutil.Seed(0)%2]
+	if err := upgraded.Stop(); err != nil {
+		return nil, nil, err
+	}
+	upgraded.Version = t.testCase.upgradeVersion
+	return leader, upgraded, upgraded.Start(ctx)
+}
+
+// expireKey writes a key with a short lease, and waits until the leader has deleted it.
+func expireKey(ctx context.Context, leader *cluster.Member) error {
 	const (
 		leasedKey       = expiredPrefix + "key"
 		leaseTTLSeconds = 2
@@ -64,19 +116,13 @@ func reproduce11689(ctx context.Context, t *trial) error {
 	if _, err := leader.Client().Put(ctx, leasedKey, "v", clientv3.WithLease(lease.ID)); err != nil {
 		return err
 	}
-	err = wait.Until(ctx, "the lease to expire", func() error {
+	return wait.Until(ctx, "the lease to expire", func() error {
 		resp, err := leader.Get(ctx, leasedKey, 0)
 		if err == nil && resp.Count > 0 {
 			return errors.New("the leased key still exists")
 		}
 		return err
 	})
-	if err != nil {
-		return err
-	}
-
-	t.markDetectable(upgraded)
-	return t.verifyReports(ctx)
 }
 
 // revokedPrefix is the prefix of the key whose lease is revoked in reproduce12535.
