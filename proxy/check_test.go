@@ -166,6 +166,13 @@ func TestCheckWait(t *testing.T) {
 			f.routeTo(otherEndpoint, uncheckedEndpoint, otherEndpoint)
 			f.expect(isServed, MaxCheckWait)
 		},
+		"is granted again after a refusal at the gateway's address": func(f *checkFixture) {
+			f.request = "GET /version HTTP/1.1\r\nHost: etcd\r\n\r\n"
+			f.expect(isServed, MaxCheckWait)
+			f.dialErr.Store(new(syscall.ECONNREFUSED))
+			f.expect(isClosed, 0)
+			f.expect(isServed, MaxCheckWait)
+		},
 		"gives way to a member that has passed": func(f *checkFixture) {
 			routes := routesWithCheck(endpoint.CheckPending)
 			routes.Priority = [][]endpoint.Endpoint{{otherEndpoint}, {uncheckedEndpoint}}

@@ -131,7 +131,7 @@ func (p *Proxy) dialMember(c *conn, prefix []byte) (*rawconn.Conn, endpoint.Endp
 			}
 			return member, ep
 		}
-		p.checkWaits.observeDialError(target, err)
+		p.checkWaits.observeDialError(ep, err)
 		p.Logger.Debug("failed to connect to etcd endpoint", "endpoint", target, "error", err)
 		errs = errors.Join(errs, fmt.Errorf("%s: %w", target, err))
 	}
