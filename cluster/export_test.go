@@ -50,6 +50,7 @@ func NewConnForTest(t *testing.T, ep endpoint.Endpoint) *Conn {
 func (t *Tracker) RunProbeRound(test *testing.T) {
 	test.Cleanup(t.closeAllConns)
 	t.runProbeRound(test.Context())
+	t.probes.Wait()
 	t.updateRoutes()
 }
 

@@ -42,8 +42,9 @@ type prober struct {
 	// requestSlot is a semaphore that allows one shadow request in flight.
 	requestSlot chan struct{}
 
-	// state is replaced only during a round of probes.
+	// state is replaced only by a round of probes, and by the probes that it starts.
 	state      atomic.Pointer[probeState]
+	isProbing  atomic.Bool
 	isLoop     atomic.Bool // the endpoint points back at this process
 	isForeign  atomic.Bool // the endpoint does not belong to the pinned cluster
 	verified   atomic.Pointer[verification]

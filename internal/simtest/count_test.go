@@ -248,6 +248,19 @@ var countScenarios = map[string]func(f *countFixture) error{
 		f.restart()
 		return errors.Join(f.expectPreferredAfter(checkTime, true), f.expectCounts(f.m3, 0, 0))
 	},
+	"check does not wait for a dead host": func(f *countFixture) (err error) {
+		f.m2.SetBlackholed(true)
+		f.m2.SetPartitioned(true)
+		for i := range 4 {
+			f.m3.Kill()
+			time.Sleep(time.Minute + time.Duration(i)*time.Second/4) // at another point between two probes
+			f.restart()
+			f.tracker.ProbeSoon(f.m3.endpoint())
+			time.Sleep(time.Second / 2)
+			err = errors.Join(err, f.expectCheck(f.m3, endpoint.CheckPassed))
+		}
+		return err
+	},
 	"member waits for ten probes if counts fail": func(f *countFixture) error {
 		f.onCount(func(*Member, int64, *pb.RangeRequest) error { return rpctypes.ErrGRPCTimeout })
 		f.restart()
