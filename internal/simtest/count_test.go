@@ -12,6 +12,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/status"
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/config/endpoint"
@@ -260,6 +261,29 @@ var countScenarios = map[string]func(f *countFixture) error{
 			err = errors.Join(err, f.expectCheck(f.m3, endpoint.CheckPassed))
 		}
 		return err
+	},
+	"count that times out is not repeated at once": func(f *countFixture) error {
+		f.onCount(func(*Member, int64, *pb.RangeRequest) error {
+			time.Sleep(5 * time.Second)
+			return status.FromContextError(context.DeadlineExceeded).Err()
+		})
+		f.restart()
+		time.Sleep(time.Minute)
+		err := f.expectCounts(f.m1, 1, 1)
+		f.beforeCount.Store(nil)
+		time.Sleep(time.Minute)
+		return errors.Join(err, f.expectCheck(f.m3, endpoint.CheckPassed))
+	},
+	"restart after a timeout is counted at once": func(f *countFixture) error {
+		f.onCount(func(*Member, int64, *pb.RangeRequest) error {
+			return status.FromContextError(context.DeadlineExceeded).Err()
+		})
+		f.restart()
+		time.Sleep(checkTime)
+		f.beforeCount.Store(nil)
+		f.restart()
+		time.Sleep(checkTime)
+		return f.expectCheck(f.m3, endpoint.CheckPassed)
 	},
 	"member waits for ten probes if counts fail": func(f *countFixture) error {
 		f.onCount(func(*Member, int64, *pb.RangeRequest) error { return rpctypes.ErrGRPCTimeout })

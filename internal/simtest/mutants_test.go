@@ -222,8 +222,8 @@ var mutants = []mutant{
 	{
 		name:     "keys are counted at a common revision",
 		file:     "shadow/monitor/count.go",
-		original: `return voter.CountKeys(`,
-		mutated:  `revision := revision; if MUTATED { revision = 0 }; return voter.CountKeys(`,
+		original: `resp := voter.CountKeys(`,
+		mutated:  `revision := revision; if MUTATED { revision = 0 }; resp := voter.CountKeys(`,
 		test:     countTest + "write_during",
 		message:  msgFalsePositive,
 	},

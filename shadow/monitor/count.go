@@ -5,9 +5,12 @@ import (
 	"context"
 	"maps"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
@@ -21,6 +24,8 @@ const (
 	countBurst    = 3
 	countInterval = 5 * time.Second
 	countTimeout  = 5 * time.Second
+	// etcd finishes a count even after its timeout, so an early retry would add to the load.
+	countTimeoutPause = time.Minute
 )
 
 // An Incident knows whether members differ. See package incident.
@@ -83,7 +88,10 @@ func (m *Monitor) beginCount(voters []*cluster.Member) bool {
 
 // isCountDue reports whether voters are a majority that includes a new process.
 func (m *Monitor) isCountDue(view *cluster.View, voters []*cluster.Member) bool {
-	isNew := func(voter *cluster.Member) bool { return m.countTries[voter.Conn()] < maxCountTries }
+	isNew := func(voter *cluster.Member) bool {
+		isPaused := slices.Contains(m.timedOutConns, voter.Conn()) && time.Since(m.timedOutAt) < countTimeoutPause
+		return m.countTries[voter.Conn()] < maxCountTries && !isPaused
+	}
 	return len(voters) > 1 && quorum.IsMajority(len(voters), len(view.VoterIDs)) && slices.ContainsFunc(voters, isNew)
 }
 
@@ -172,10 +180,18 @@ func (m *Monitor) checkCounts(
 
 // countKeys counts all keys at a revision on the processes that sent earlier.
 func (m *Monitor) countKeys(ctx context.Context, earlier rangeResponses, revision int64) rangeResponses {
+	var hasTimedOut atomic.Bool
 	count := func(voter *cluster.Member, ctx context.Context) rangeResponse {
-		return voter.CountKeys(ctx, []byte{0}, []byte{0}, revision)
+		resp := voter.CountKeys(ctx, []byte{0}, []byte{0}, revision)
+		if status.Code(resp.Err) == codes.DeadlineExceeded {
+			hasTimedOut.Store(true)
+		}
+		return resp
 	}
 	counts := m.rangeOnEach(ctx, slices.Collect(maps.Keys(earlier)), countTimeout, count)
+	if hasTimedOut.Load() {
+		m.timedOutConns, m.timedOutAt = m.lastCountConns, time.Now()
+	}
 	maps.DeleteFunc(counts, func(voter *cluster.Member, resp rangeResponse) bool {
 		isValid := resp.Body.GetCount() >= 0 && resp.Body.GetHeader().GetRevision() >= revision
 		return !isValid || resp.Conn != earlier[voter].Conn

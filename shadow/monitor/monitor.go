@@ -79,6 +79,9 @@ type Monitor struct {
 	// lastCountConns and lastCountAt describe the latest attempt. Only poll uses them.
 	lastCountConns []*cluster.Conn
 	lastCountAt    time.Time
+	// timedOutConns and timedOutAt describe the latest attempt in which a count timed out.
+	timedOutConns []*cluster.Conn
+	timedOutAt    time.Time
 	// counted holds the processes that have a majority's number of keys, but whose revision
 	// has yet to be compared. Only poll uses it.
 	counted map[*cluster.Conn]bool
