@@ -293,8 +293,41 @@ var countScenarios = map[string]func(f *countFixture) error{
 	},
 }
 
+// digestScenarios run with --wait-for-majority. The revision of m3 is never seen at a log entry.
+var digestScenarios = map[string]func(f *countFixture) error{
+	"equal digests stand in for the revision": func(f *countFixture) error {
+		f.m3.Kill()
+		f.hidesIndex.Store(true)
+		f.restart()
+		time.Sleep(checkTime)
+		err := f.expectCheck(f.m3, endpoint.CheckPending)
+		f.c.put("new", "v")
+		time.Sleep(2 * time.Second)
+		return errors.Join(err, f.expectCheck(f.m3, endpoint.CheckPassed), f.expectNoFindingsFor(time.Minute))
+	},
+	"different digests are no check": func(f *countFixture) error {
+		f.m3.Kill()
+		f.hidesIndex.Store(true)
+		f.mustInject(faultSkippedEntry, f.m3)
+		f.c.put("k1", "skipped") // leaves the counts equal
+		f.restart()
+		for i := range 20 {
+			time.Sleep(time.Second / 4)
+			if err := putDirectly(f.ctx, f.connectDirectly(f.m1), "k2", fmt.Sprint(i)); err != nil {
+				return err
+			}
+		}
+		return errors.Join(f.expectCounts(f.m3, 1, 1), f.expectCheck(f.m3, endpoint.CheckPending))
+	},
+}
+
 func TestDetector_CountsKeys(t *testing.T) {
-	for name, run := range countScenarios {
+	runCountScenarios(t, countScenarios, false)
+	runCountScenarios(t, digestScenarios, true)
+}
+
+func runCountScenarios(t *testing.T, scenarios map[string]func(*countFixture) error, waitsForMajority bool) {
+	for name, run := range scenarios {
 		t.Run(name, func(t *testing.T) {
 			f := &countFixture{}
 			simulate(t, firstSeed(), 3, func(*harness) {
@@ -306,7 +339,7 @@ func TestDetector_CountsKeys(t *testing.T) {
 				if err := run(f); err != nil {
 					t.Error(err)
 				}
-			}, withoutScan, f.configure)
+			}, withoutScan, f.configure, func(h *harness) { h.waitsForMajority = waitsForMajority })
 		})
 	}
 }

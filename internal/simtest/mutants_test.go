@@ -276,6 +276,14 @@ var mutants = []mutant{
 		message:  "got new clients: true",
 	},
 	{
+		name:     "only equal digests stand in for a revision",
+		file:     "shadow/majority/matching.go",
+		original: `if s.decide(`,
+		mutated:  `if MUTATED || s.decide(`,
+		test:     countTest + "different_digests",
+		message:  "the check of m3 has the state 2",
+	},
+	{
 		name:     "a denied count ends the wait for a check",
 		file:     "shadow/monitor/count.go",
 		original: `m.cfg.Members.MarkUncheckable(denied...)`,

@@ -39,6 +39,10 @@ type Incident interface {
 // It must be called before [Monitor.Run].
 func (m *Monitor) CheckNewConns(incident Incident) { m.incident = incident }
 
+// AcceptMatches adds a second source of processes whose revisions match those of a majority,
+// for when writes come faster than responses. It must be called before [Monitor.Run].
+func (m *Monitor) AcceptMatches(source func() []*cluster.Conn) { m.otherMatches = source }
+
 type rangeResponse = cluster.Response[*pb.RangeResponse]
 
 // rangeResponses holds the successful responses to one request.
@@ -117,6 +121,9 @@ func (m *Monitor) matchingRevisions(view *cluster.View, since time.Time) (matchi
 
 // markChecked passes on the counted processes whose revisions are matching.
 func (m *Monitor) markChecked(matching []*cluster.Conn) {
+	if m.otherMatches != nil && !m.incident.HasRevisionSkew() {
+		matching = slices.Concat(matching, m.otherMatches())
+	}
 	var checked []*cluster.Conn
 	for conn := range m.counted {
 		if slices.Contains(matching, conn) {

@@ -72,7 +72,8 @@ type Monitor struct {
 	// urgentSince is when the lists began to give way to a check. Only poll uses it.
 	urgentSince time.Time
 
-	incident Incident // nil unless keys are counted
+	incident     Incident               // nil unless keys are counted
+	otherMatches func() []*cluster.Conn // nil unless set by AcceptMatches
 	// countTries holds the tries that each connection has used up. Only poll uses it.
 	countTries   map[*cluster.Conn]int
 	countLimiter *rate.Limiter
