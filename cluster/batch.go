@@ -3,8 +3,6 @@ package cluster
 import (
 	"context"
 	"errors"
-	"regexp"
-	"strconv"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
@@ -53,10 +51,6 @@ func (m *Member) PinnedBatch(ctx context.Context, reads []KeyAtRevision) Respons
 	return invokeOn(ctx, m, conn, pb.KV_Txn_FullMethodName, req, &pb.TxnResponse{})
 }
 
-// etcd3Release matches the version of a final release of etcd 3, and captures
-// its minor and patch numbers.
-var etcd3Release = regexp.MustCompile(`^3\.(\d{1,4})\.(\d{1,4})$`)
-
 // survivesFailedReadTxn reports whether the given version of etcd survives a
 // read-only transaction that fails or is canceled while it is being executed.
 //
@@ -67,12 +61,9 @@ var etcd3Release = regexp.MustCompile(`^3\.(\d{1,4})\.(\d{1,4})$`)
 // holds a lock that keeps a compaction from starting. Pre-releases and
 // unrecognized versions are presumed to be affected.
 func survivesFailedReadTxn(version string) bool {
-	match := etcd3Release.FindStringSubmatch(version)
-	if match == nil {
+	v := ParseVersion(version)
+	if v.String() != version {
 		return false
 	}
-	// The pattern admits only numbers that can be parsed.
-	minor, _ := strconv.Atoi(match[1])
-	patch, _ := strconv.Atoi(match[2])
-	return minor >= 6 || (minor == 5 && patch >= 7) || (minor == 4 && patch >= 23)
+	return v.AtLeast("3.5.7") || (v.AtLeast("3.4.23") && v.Before("3.5.0"))
 }

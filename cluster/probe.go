@@ -4,8 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -327,16 +325,13 @@ func (s *probeState) acceptsClients() bool {
 // hasOnlyLocalMemberList reports whether the member runs etcd 3.3 or 3.4, which have
 // no linearizable MemberList.
 func (s *probeState) hasOnlyLocalMemberList() bool {
-	version := s.status.GetVersion()
-	return strings.HasPrefix(version, "3.4.") || strings.HasPrefix(version, "3.3.")
+	v := ParseVersion(s.status.GetVersion())
+	return v.AtLeast("3.3.0") && v.Before("3.5.0")
 }
 
 // lacksAppliedIndex reports whether the member runs etcd 3.3 or earlier, whose Status has none.
 func (s *probeState) lacksAppliedIndex() bool {
-	version := s.status.GetVersion()
-	return slices.ContainsFunc([]string{"3.0.", "3.1.", "3.2.", "3.3."}, func(prefix string) bool {
-		return strings.HasPrefix(version, prefix)
-	})
+	return ParseVersion(s.status.GetVersion()).Before("3.4.0")
 }
 
 // isNoResponse reports whether err indicates that the member was unavailable or did

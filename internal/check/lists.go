@@ -31,7 +31,9 @@ func newMembership(lists []database.MemberLists) Membership {
 	for _, l := range lists {
 		if l.DB != nil {
 			m.HasConfState = m.HasConfState || l.DB.HasConfState()
-			m.ClusterVersion = max(m.ClusterVersion, l.DB.ClusterVersion)
+			if cluster.ParseVersion(l.DB.ClusterVersion).AtLeast(m.ClusterVersion) {
+				m.ClusterVersion = l.DB.ClusterVersion
+			}
 		}
 	}
 	return m

@@ -3,11 +3,11 @@ package database
 import (
 	"cmp"
 	"maps"
-	"regexp"
 	"slices"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
 
@@ -144,11 +144,10 @@ func (m MemberLists) serves(kind ListFaultKind, id quorum.MemberID) bool {
 	return entry != nil
 }
 
-// v2StoreVersions matches the releases that serve the member list from the v2 store.
-var v2StoreVersions = regexp.MustCompile(`^3\.([0-4]\.|5\.[1-9])`)
-
+// servesListOfDatabase is false for the releases that serve the member list from the v2 store.
 func (m MemberLists) servesListOfDatabase() bool {
-	return !v2StoreVersions.MatchString(m.Status.GetVersion())
+	v := cluster.ParseVersion(m.Status.GetVersion())
+	return !v.Before("3.6.0") || v.String() == "3.5.0"
 }
 
 // A listComparison judges the entries in the database of one member.

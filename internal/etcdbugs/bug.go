@@ -5,10 +5,9 @@
 package etcdbugs
 
 import (
-	"fmt"
-	"regexp"
 	"slices"
 
+	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
@@ -62,31 +61,32 @@ type Bug struct {
 // if the version cannot be parsed. A pre-release is assumed to have the bugs
 // that its release introduced, but not the fixes.
 func (b *Bug) Affects(etcdVersion string) bool {
-	v, ok := parseVersion(etcdVersion)
-	return ok && b.isIntroducedAtOrBefore(v) && !b.isFixedAtOrBefore(v)
+	v := cluster.ParseVersion(etcdVersion)
+	return v.IsKnown() && b.isIntroducedAtOrBefore(v) && !b.isFixedAtOrBefore(v)
 }
 
-func (b *Bug) isIntroducedAtOrBefore(v version) bool {
+func (b *Bug) isIntroducedAtOrBefore(v cluster.Version) bool {
 	if first, ok := releaseOnBranch(b.IntroducedIn, v); ok {
-		return v.patch >= first.patch
+		return v.AtLeast(first)
 	}
-	return len(b.IntroducedIn) == 0 || v.isOnNewerBranchThan(b.IntroducedIn[0])
+	return len(b.IntroducedIn) == 0 || v.IsOnBranchAfter(b.IntroducedIn[0])
 }
 
-func (b *Bug) isFixedAtOrBefore(v version) bool {
+func (b *Bug) isFixedAtOrBefore(v cluster.Version) bool {
 	if fix, ok := releaseOnBranch(b.FixedIn, v); ok {
-		return v.patch > fix.patch || (v.patch == fix.patch && !v.isPrerelease)
+		isPrereleaseOfFix := v.IsPrerelease && v.String() == fix
+		return v.AtLeast(fix) && !isPrereleaseOfFix
 	}
-	return len(b.FixedIn) > 0 && v.isOnNewerBranchThan(b.FixedIn[len(b.FixedIn)-1])
+	return len(b.FixedIn) > 0 && v.IsOnBranchAfter(b.FixedIn[len(b.FixedIn)-1])
 }
 
 // firstFixFor returns the oldest fixed release that an affected version can be
 // upgraded to, or "" if there is none. The release is on a newer branch if the
 // branch of the version never received the fix.
 func (b *Bug) firstFixFor(etcdVersion string) string {
-	v, _ := parseVersion(etcdVersion)
+	v := cluster.ParseVersion(etcdVersion)
 	for _, fix := range b.FixedIn {
-		if !v.isOnNewerBranchThan(fix) {
+		if !v.IsOnBranchAfter(fix) {
 			return fix
 		}
 	}
@@ -103,33 +103,10 @@ func (b *Bug) matchesSymptoms(r *report.Report) bool {
 	return slices.Contains(b.Causes, cause) || (resemblesApply && slices.Contains(b.Causes, report.CauseApply))
 }
 
-// A version is a parsed version of etcd 3 or later.
-type version struct {
-	major, minor, patch int
-	isPrerelease        bool
-}
-
-var prereleasePattern = regexp.MustCompile(`^[0-9.]+-(alpha|beta|rc|pre)`)
-
-// parseVersion parses MAJOR.MINOR.PATCH. It ignores any suffix that does not
-// mark a pre-release, because distributions append their own build numbers.
-func parseVersion(s string) (version, bool) {
-	v := version{isPrerelease: prereleasePattern.MatchString(s)}
-	_, err := fmt.Sscanf(s, "%d.%d.%d", &v.major, &v.minor, &v.patch)
-	return v, err == nil && v.major >= 3
-}
-
-func (v version) isOnNewerBranchThan(release string) bool {
-	other, _ := parseVersion(release)
-	return v.major > other.major || (v.major == other.major && v.minor > other.minor)
-}
-
 // releaseOnBranch returns the release that is on the same branch as v.
-func releaseOnBranch(releases []string, v version) (version, bool) {
-	for _, release := range releases {
-		if other, _ := parseVersion(release); other.major == v.major && other.minor == v.minor {
-			return other, true
-		}
+func releaseOnBranch(releases []string, v cluster.Version) (string, bool) {
+	if i := slices.IndexFunc(releases, v.IsOnBranchOf); i >= 0 {
+		return releases[i], true
 	}
-	return version{}, false
+	return "", false
 }

@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
@@ -21,7 +22,7 @@ func TestAll_IsWellFormed(t *testing.T) {
 		}
 		for _, releases := range [][]string{bug.IntroducedIn, bug.FixedIn} {
 			for i, release := range releases {
-				if v, ok := parseVersion(release); !ok || (i > 0 && !v.isOnNewerBranchThan(releases[i-1])) {
+				if v := cluster.ParseVersion(release); !v.IsKnown() || (i > 0 && !v.IsOnBranchAfter(releases[i-1])) {
 					t.Errorf("%d: %q is not one release for each branch in ascending order", bug.Issue, releases)
 				}
 			}

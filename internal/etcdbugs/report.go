@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
@@ -94,13 +95,13 @@ func versionCaveats(r *report.Report) []string {
 	var caveats []string
 	for _, m := range r.Members {
 		var caveat string
-		switch v, ok := parseVersion(m.Version); {
-		case !ok:
+		switch v := cluster.ParseVersion(m.Version); {
+		case !v.IsKnown():
 			caveat = fmt.Sprintf("Known bugs are not listed for %s, because its etcd version is %s.",
 				m.DisplayName(), cmp.Or(m.Version, "unknown"))
-		case v.isOnNewerBranchThan(newestBranch):
+		case v.IsOnBranchAfter(newestBranch):
 			caveat = "etcd " + m.Version + " is newer than the table of known bugs, so the list may be inaccurate."
-		case v.isPrerelease:
+		case v.IsPrerelease:
 			caveat = "etcd " + m.Version + " is a pre-release, so the list of known bugs may be inaccurate."
 		}
 		if caveat != "" && !slices.Contains(caveats, caveat) {

@@ -229,7 +229,9 @@ func (r *repair) commandLine(name string) string {
 		// The configuration that names the certificates is moved aside with the data.
 		command += r.DetectedFlags(r.decision.Endpoints...)
 	}
-	runs34 := func(m *cluster.Member) bool { return strings.HasPrefix(m.LastProbe().Status.GetVersion(), "3.4.") }
+	runs34 := func(m *cluster.Member) bool {
+		return cluster.ParseVersion(m.LastProbe().Status.GetVersion()).IsOnBranchOf("3.4.0")
+	}
 	if name == "rejoin" && !r.ReadKeys && r.client != nil && slices.ContainsFunc(r.client.View().Members, runs34) {
 		command += " --read-keys" // a learner of etcd 3.4 serves no snapshot
 	}

@@ -3,6 +3,7 @@ package advice
 import (
 	"regexp"
 
+	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/report"
 )
@@ -47,7 +48,7 @@ func VoteObstacle(list report.MemberList) Obstacle {
 	switch {
 	case list.HasRaftConfiguration:
 		return 0
-	case list.ClusterVersion >= "3.5":
+	case cluster.ParseVersion(list.ClusterVersion).AtLeast("3.5.0"):
 		return VotesNotStored
 	}
 	return VotesUnknown
