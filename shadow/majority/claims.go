@@ -6,6 +6,7 @@ package majority
 import (
 	"bytes"
 	"hash/maphash"
+	"iter"
 	"slices"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -19,6 +20,10 @@ const (
 	partBytes = 512 << 10
 	// recordOverhead is added to the size of each key and value.
 	recordOverhead = 32
+	// A transaction is decoded before etcd has validated it. Each of its parts takes about
+	// txnPartBytes in memory, however small it is on the wire.
+	maxTxnParts  = 2048
+	txnPartBytes = 128
 )
 
 // A claim is what a response says about one range of keys at one revision.
@@ -28,8 +33,9 @@ type claim struct {
 	key, end []byte
 	// requestEnd is the end that the client has asked for. end can come from a corrupt key.
 	requestEnd []byte
-	revision   int64
-	keysOnly   bool
+	// revision is zero if it is unknown. Such a claim cannot be confirmed, and causes no read.
+	revision int64
+	keysOnly bool
 	content
 }
 
@@ -142,7 +148,11 @@ func (d *decoder) addRequest(data []byte, isLast bool) bool {
 	}
 	d.partialRequest = nil
 	d.request = newRequest(d.method)
-	if !decode(data, d.request) {
+	numParts := 0
+	if d.method == pb.KV_Txn_FullMethodName {
+		numParts = countTxnParts(data, maxTxnParts)
+	}
+	if numParts > maxTxnParts || !decode(data, d.request) {
 		return false
 	}
 	switch request := d.request.(type) {
@@ -151,8 +161,50 @@ func (d *decoder) addRequest(data []byte, isLast bool) bool {
 	case *pb.TxnRequest:
 		dropValues(request)
 	}
-	d.requestSize = proto.Size(d.request)
+	d.requestSize = proto.Size(d.request) + numParts*txnPartBytes
 	return true
+}
+
+// countTxnParts counts the comparisons, operations and requests in an encoded TxnRequest. It
+// stops once the result exceeds limit.
+func countTxnParts(txn []byte, limit int) (count int) {
+	const compareField, nestedTxnField = 1, 4
+	for number, op := range messageFields(txn) {
+		if count++; count > limit {
+			break
+		}
+		if number == compareField {
+			continue
+		}
+		for number, request := range messageFields(op) {
+			if count++; number == nestedTxnField {
+				count += countTxnParts(request, limit-count)
+			}
+		}
+	}
+	return count
+}
+
+// messageFields yields the fields of a message up to the first error. The content is nil
+// unless it has a length.
+func messageFields(b []byte) iter.Seq2[protowire.Number, []byte] {
+	return func(yield func(protowire.Number, []byte) bool) {
+		for len(b) > 0 {
+			number, wireType, n := protowire.ConsumeField(b)
+			if n < 0 {
+				return
+			}
+			var content []byte
+			if wireType == protowire.BytesType {
+				_, _, tagLen := protowire.ConsumeTag(b)
+				content, _ = protowire.ConsumeBytes(b[tagLen:])
+			}
+			if !yield(number, content) {
+				return
+			}
+			b = b[n:]
+		}
+	}
 }
 
 func decode(data []byte, m proto.Message) bool {
@@ -258,8 +310,9 @@ func (d *decoder) decodeResponse(part []byte, isLast bool) bool {
 		if !decode(part, &resp) {
 			return false
 		}
-		isChange := hasChanged(&resp)
-		d.addTxn(request, &resp, revisionBefore(resp.GetHeader(), isChange), isChange)
+		numChanges := countChanges(resp.GetResponses()...)
+		progress := txnProgress{before: revisionBefore(resp.GetHeader(), numChanges > 0), numChanges: numChanges}
+		d.addTxn(request, &resp, &progress)
 	default:
 		var resp pb.WatchResponse
 		if d.method != pb.Watch_Watch_FullMethodName || !decode(part, &resp) {
@@ -311,8 +364,24 @@ func (d *decoder) addRange(req *pb.RangeRequest, resp *pb.RangeResponse, revisio
 	l.finish()
 }
 
-// addTxn adds the results of a transaction that has operated on the revision before.
-func (d *decoder) addTxn(req *pb.TxnRequest, resp *pb.TxnResponse, before int64, isChange bool) {
+// A txnProgress says how many of its changes a transaction has made so far.
+type txnProgress struct {
+	before              int64 // the revision on which it has operated
+	numMade, numChanges int
+}
+
+// readRevision returns the revision that the next read sees, or zero if no revision has that state.
+func (p *txnProgress) readRevision() int64 {
+	switch p.numMade {
+	case 0:
+		return p.before
+	case p.numChanges:
+		return p.before + 1
+	}
+	return 0
+}
+
+func (d *decoder) addTxn(req *pb.TxnRequest, resp *pb.TxnResponse, progress *txnProgress) {
 	ops := req.GetFailure()
 	if resp.GetSucceeded() {
 		ops = req.GetSuccess()
@@ -321,21 +390,29 @@ func (d *decoder) addTxn(req *pb.TxnRequest, resp *pb.TxnResponse, before int64,
 	for i := range min(len(ops), len(results)) {
 		switch op, result := ops[i], results[i]; {
 		case op.GetRequestRange() != nil:
-			d.addRange(op.GetRequestRange(), result.GetResponseRange(), before)
+			d.addRange(op.GetRequestRange(), result.GetResponseRange(), progress.readRevision())
 		case op.GetRequestDeleteRange() != nil:
-			d.addDeletion(op.GetRequestDeleteRange(), result.GetResponseDeleteRange(), before)
+			d.addDeletion(op.GetRequestDeleteRange(), result.GetResponseDeleteRange(), progress.before)
+			progress.numMade += countChanges(result)
 		case op.GetRequestTxn() != nil:
-			d.addTxn(op.GetRequestTxn(), result.GetResponseTxn(), before, isChange)
+			d.addTxn(op.GetRequestTxn(), result.GetResponseTxn(), progress)
 		default:
-			d.addPrevious(op.GetRequestPut().GetKey(), before+1, result.GetResponsePut().GetPrevKv())
+			d.addPrevious(op.GetRequestPut().GetKey(), progress.before+1, result.GetResponsePut().GetPrevKv())
+			progress.numMade++
 		}
 	}
-	if isChange {
+	if progress.numChanges > 0 {
 		return // a comparison that has gone wrong shows as another change
 	}
-	for _, compared := range req.GetCompare() {
-		if !showsComparedRecords(ops, compared) {
-			d.emit(claim{kind: claimEquality, key: compared.GetKey(), end: compared.GetRangeEnd(), revision: before})
+	for i, compared := range req.GetCompare() {
+		switch wasRead := i == 0 || resp.GetSucceeded(); {
+		case showsComparedRecords(ops, compared):
+		case wasRead:
+			d.emit(claim{
+				kind: claimEquality, key: compared.GetKey(), end: compared.GetRangeEnd(), revision: progress.before,
+			})
+		default:
+			d.emit(claim{}) // etcd stops at the first comparison that fails, and may not have read this
 		}
 	}
 }
@@ -347,14 +424,15 @@ func showsComparedRecords(ops []*pb.RequestOp, compared *pb.Compare) bool {
 	return slices.ContainsFunc(ops, func(op *pb.RequestOp) bool { return proto.Equal(op.GetRequestRange(), plainRead) })
 }
 
-func hasChanged(resp *pb.TxnResponse) bool {
-	for _, result := range resp.GetResponses() {
-		isWrite := result.GetResponsePut() != nil || result.GetResponseDeleteRange().GetDeleted() > 0
-		if isWrite || hasChanged(result.GetResponseTxn()) {
-			return true
+// countChanges counts the operations that have changed a key.
+func countChanges(results ...*pb.ResponseOp) (count int) {
+	for _, result := range results {
+		if result.GetResponsePut() != nil || result.GetResponseDeleteRange().GetDeleted() > 0 {
+			count++
 		}
+		count += countChanges(result.GetResponseTxn().GetResponses()...)
 	}
-	return false
+	return count
 }
 
 // A list cuts the records of a range into claims as they arrive.
@@ -450,7 +528,9 @@ func (l *list) finish() {
 		c.count = l.count
 		l.emit(c)
 	case !l.isInKeyOrder():
-		l.emit(l.newClaim(claimEquality))
+		c := l.newClaim(claimEquality)
+		c.keysOnly = c.keysOnly && l.request.GetSortTarget() != pb.RangeRequest_VALUE
+		l.emit(c)
 	case l.hasMore:
 		// The count is not claimed. A wrong one names no key, so no drain would follow soon.
 		l.cut()

@@ -113,3 +113,18 @@ func TestDecoder_ClaimsEvents(t *testing.T) {
 		}
 	}
 }
+
+func TestDecoder_RejectsTransactionWithTooManyParts(t *testing.T) {
+	nest := func(txn *pb.TxnRequest) *pb.TxnRequest {
+		return &pb.TxnRequest{Failure: []*pb.RequestOp{{Request: &pb.RequestOp_RequestTxn{RequestTxn: txn}}}}
+	}
+	for numCompares, want := range map[int]bool{128: true, 100_000: false} {
+		txn := &pb.TxnRequest{Compare: slices.Repeat([]*pb.Compare{{}}, numCompares)}
+		for _, req := range []*pb.TxnRequest{txn, nest(nest(txn))} {
+			d := &decoder{method: txnMethod}
+			if got := d.addRequest(marshal(t, req), true); got != want {
+				t.Errorf("%d comparisons are decoded: %t, want %t", numCompares, got, want)
+			}
+		}
+	}
+}

@@ -59,8 +59,9 @@ type Watcher struct {
 
 	// bufferedBytes is what the decoders of all connections hold.
 	bufferedBytes atomic.Int64
-	// While arePeersLate is set, nobody waits for records, and at most one job runs.
-	arePeersLate, isProbingPeers atomic.Bool
+	// peersLateAt is when a wait for records last expired, or nil if the peers have recovered.
+	peersLateAt    atomic.Pointer[time.Time]
+	isProbingPeers atomic.Bool
 
 	// tie holds the argument of SetTie, which the next snapshot adopts.
 	tie atomic.Int32

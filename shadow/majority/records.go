@@ -15,8 +15,10 @@ const (
 	// maxPendingJobs is how far the relay of a message may run ahead of its verification.
 	maxPendingJobs = 4
 	jobTimeout     = 2 * time.Second
-	// The peers stop being late when a job takes less than recoveryTime.
+	// The peers stop being late when a job takes less than recoveryTime, or none has been
+	// slow for lateTime.
 	recoveryTime = 500 * time.Millisecond
+	lateTime     = 3 * time.Second
 
 	// A connection waits freely for jobs that take less than promptTime. For the others, it
 	// spends the time for which it has not waited, and can save up to maxPatience of that.
@@ -148,7 +150,7 @@ func (r *recordWait) isDisputed(s *snapshot) bool {
 // expire gives up on all claims.
 func (r *recordWait) expire() {
 	if r.isWaiting {
-		r.watcher.arePeersLate.Store(true)
+		r.watcher.peersLateAt.Store(new(time.Now()))
 		r.updatePatience(true)
 	}
 	for _, j := range r.jobs {
@@ -198,7 +200,7 @@ func (r *recordWait) start(j *job) {
 	switch {
 	case w.cfg.Breaker.Status() != compare.OK:
 		markAll(j.messages, gapNoSpareVoter)
-	case w.arePeersLate.Load():
+	case w.arePeersLate():
 		// More reads would deepen an overload, so one at a time finds out when it has ended.
 		markAll(j.messages, gapSlow)
 		if !w.isProbingPeers.Swap(true) {
@@ -223,6 +225,14 @@ func (w *Watcher) runJob(j *job) {
 	w.cfg.Guard.RunWithRecover(func() { j.gap = j.run(ctx) })
 	j.duration = time.Since(startedAt)
 	if j.duration < recoveryTime {
-		w.arePeersLate.Store(false)
+		w.peersLateAt.Store(nil)
+	} else if w.arePeersLate() {
+		w.peersLateAt.Store(new(time.Now()))
 	}
+}
+
+// arePeersLate reports whether nobody should wait for records. At most one job then runs.
+func (w *Watcher) arePeersLate() bool {
+	lateAt := w.peersLateAt.Load()
+	return lateAt != nil && time.Since(*lateAt) < lateTime
 }

@@ -158,6 +158,45 @@ func TestGate_TakesNoResponseAsEvidence(t *testing.T) {
 	})
 }
 
+func TestGate_VerifiesReadsAmongWrites(t *testing.T) {
+	put := func(key string) *pb.RequestOp {
+		return &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte(key)}}}
+	}
+	all := &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}
+	list := &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: all}}
+	txn := func(ops ...*pb.RequestOp) exchange {
+		return exchange{txnMethod, &pb.TxnRequest{Success: ops}, new(pb.TxnResponse)}
+	}
+	simulate(t, func(f *fixture) {
+		f.storeOldKeys()
+		f.wantExchange(txn(list, put("a"), put("b"), list), protected)
+		f.wantExchange(txn(put("a"), list, put("b")), unprotected)
+
+		// Neither peer can confirm the second list, and the first one that is asked differs.
+		f.damage("a record changed", f.m1)
+		for _, m := range []*simtest.Member{f.m2, f.m3} {
+			if got := f.relay(f.invoke(m, txn(list, put("a"), list, put("b")))); got != unprotected {
+				t.Errorf("%s is healthy, but its response is %s", m.Name, got)
+			}
+		}
+	})
+}
+
+func TestGate_ReadsNoComparisonThatMemberHasSkipped(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.storeOldKeys()
+		isAbsent := func(key string) *pb.Compare {
+			return &pb.Compare{Key: []byte(key), Target: pb.Compare_MOD, TargetUnion: &pb.Compare_ModRevision{}}
+		}
+		req := &pb.TxnRequest{Compare: []*pb.Compare{isAbsent("k1"), isAbsent("k2")}}
+		e := f.invoke(f.m1, exchange{txnMethod, req, new(pb.TxnResponse)})
+		f.m1.CrashOnRead([]byte("k2"))
+		if got := f.relay(e); got != unprotected || !f.m1.IsRunning() {
+			t.Errorf("got %s, and m1 runs: %t; want unprotected and true", got, f.m1.IsRunning())
+		}
+	})
+}
+
 func TestGate_LooksUpRecentKeys(t *testing.T) {
 	simulate(t, func(f *fixture) {
 		f.m3.Kill()
@@ -241,8 +280,6 @@ func TestGate_LatePeersCostOneWait(t *testing.T) {
 		f.m2.SetBandwidth(0)
 		f.m3.SetBandwidth(0)
 		time.Sleep(settleTime)
-		f.relay(f.invoke(f.m1, get("k1"))) // finds out that they have recovered
-		time.Sleep(time.Second)
 		f.wantExchange(get("k1"), protected)
 	})
 }

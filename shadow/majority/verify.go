@@ -29,13 +29,14 @@ const (
 	maxReadsInFlight = 8
 	// maxBatchKeys is etcd's default for --max-txn-ops.
 	maxBatchKeys = 128
-	// maxPageKeys limits a read of records whose size is known.
-	maxPageKeys = 4096
+	// maxEqualKeys is the size of the largest range that is compared as a whole.
+	maxEqualKeys = 1000
 )
 
 var (
 	errDiffers      = errors.New("the member and its peer return different records")
-	errUnconfirmed  = errors.New("the peer does not confirm the claim, but agrees with the member")
+	errUnconfirmed  = errors.New("the peer neither confirms the claim nor differs from the member")
+	errReconnected  = errors.New("a member has reconnected between two reads")
 	errBroken       = errors.New("a connection broke during the read")
 	errNoSpareVoter = errors.New("no voter can be spared")
 )
@@ -58,7 +59,8 @@ func (v *verification) run(ctx context.Context) gap {
 	hedge := time.NewTimer(hedgeDelay)
 	defer hedge.Stop()
 
-	result := gapUnverifiable
+	// These are the results without and with a majority.
+	result, resultIfAgreed := gapUnverifiable, noGap
 	unasked := peers
 	for numRunning, numHedges := 0, 0; needed > 0; {
 		for len(unasked) > 0 && numRunning < needed+numHedges {
@@ -78,6 +80,9 @@ func (v *verification) run(ctx context.Context) gap {
 			switch {
 			case err == nil:
 				needed--
+			case errors.Is(err, errUnconfirmed): // this protects nothing, but can end a dispute
+				needed--
+				resultIfAgreed = gapUnverifiable
 			case errors.Is(err, errDiffers):
 				v.isDisputed.Store(true)
 			case errors.Is(err, errBroken), errors.Is(err, errNoSpareVoter):
@@ -89,7 +94,7 @@ func (v *verification) run(ctx context.Context) gap {
 		}
 	}
 	v.isDisputed.Store(false)
-	return noGap
+	return resultIfAgreed
 }
 
 // rankPeers returns the voters that can be asked. Each member has another first choice, unless
@@ -190,7 +195,11 @@ func (c claim) isConfirmedBy(resp *pb.RangeResponse) bool {
 // askAbout returns nil if peer confirms c.
 func (v *verification) askAbout(ctx context.Context, peer *cluster.Member, c claim) error {
 	if c.kind == claimEquality {
-		return v.compareRange(ctx, peer, c)
+		page, err := v.comparePage(ctx, peer, c, maxEqualKeys)
+		if page.GetMore() {
+			return errUnconfirmed
+		}
+		return err
 	}
 	limit := c.count + 1 // one more reveals an omission
 	resp := v.read(ctx, peer, c, limit)
@@ -201,22 +210,6 @@ func (v *verification) askAbout(ctx context.Context, peer *cluster.Member, c cla
 	c.end = c.requestEnd
 	_, err := v.comparePage(ctx, peer, c, limit)
 	return cmp.Or(err, errUnconfirmed)
-}
-
-// compareRange returns nil if peer has the same records as the member in the range of c.
-func (v *verification) compareRange(ctx context.Context, peer *cluster.Member, c claim) error {
-	limit := int64(maxBatchKeys)
-	if c.count > 0 {
-		limit = min(1+partBytes*c.count/int64(c.size), maxPageKeys)
-	}
-	for {
-		page, err := v.comparePage(ctx, peer, c, limit)
-		kvs := page.GetKvs()
-		if err != nil || !page.GetMore() || len(kvs) == 0 {
-			return err
-		}
-		c.key = append(bytes.Clone(kvs[len(kvs)-1].GetKey()), 0)
-	}
 }
 
 // comparePage reads the start of a range from the member and from peer, and returns it if
@@ -235,7 +228,7 @@ func (v *verification) comparePage(
 				return nil, resp.Err
 			}
 			if round > 0 && resp.Conn != conns[i] {
-				return nil, errUnconfirmed
+				return nil, errReconnected
 			}
 			conns[i] = resp.Conn
 			pages[i] = resp.Body

@@ -76,7 +76,7 @@ func simulate(t *testing.T, run func(*fixture)) {
 		f.stop = start(t, f.Run)
 		time.Sleep(settleTime)
 		f.wantWrites(protected)
-		time.Sleep(time.Second) // for the third member
+		time.Sleep(time.Second)          // for the third member
 		defer time.Sleep(2 * jobTimeout) // a verification can outlast its response
 		run(f)
 	})
