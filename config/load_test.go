@@ -408,3 +408,12 @@ func TestLoad_UnknownEnvVarIsFatalOnlyIfItResemblesOption(t *testing.T) {
 		}
 	}
 }
+
+func TestLoad_SendsNoPasswordInPlaintextIfCAIsSet(t *testing.T) {
+	args := []string{"--cacert=ca.crt", "--user=parallax", "--password-file=password"}
+	for endpoints, wantError := range map[string]bool{"https://a:1": false, "http://a:1": true} {
+		if _, err := loadArgs(t, args, []string{"PARALLAX_ENDPOINTS=" + endpoints}); (err != nil) != wantError {
+			t.Errorf("%s: got the error %v, want one: %t", endpoints, err, wantError)
+		}
+	}
+}

@@ -121,6 +121,10 @@ func (l *loader) validatePasswordDestination() {
 	hasPassword := l.User != "" && l.Password+l.PasswordFile != ""
 	if hasPassword && !isNamed && !l.hasTLSEndpoint() {
 		l.addConflictf("%v", ErrPasswordWithoutEndpoints)
+	} else if hasPassword && len(l.nonDefaultOptions("cacert")) > 0 && !l.hasTLSEndpoint() {
+		// Whoever can change only the endpoints, as in a sidecar's ConfigMap, must not get it.
+		l.addConflictf("--cacert is set, but the password would be sent without TLS; use https:// URLs in " +
+			"--endpoints, or remove --cacert")
 	}
 }
 

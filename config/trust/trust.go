@@ -21,13 +21,18 @@ const (
 	// firstRegularID is UID_MIN in login.defs. Lower IDs are system accounts.
 	firstRegularID = 1000
 	imageID        = 65532
+	// usersGroupID is the group "users", to which many distributions add every ordinary user.
+	usersGroupID = 100
 )
 
 // ErrUntrusted is wrapped by the errors about something that an ordinary user controls.
 var ErrUntrusted = errors.New("not trusted")
 
-func isTrustedUser(uid uint32) bool  { return isTrusted(uid, os.Geteuid(), "SUDO_UID") }
-func isTrustedGroup(gid uint32) bool { return isTrusted(gid, os.Getegid(), "SUDO_GID") }
+func isTrustedUser(uid uint32) bool { return isTrusted(uid, os.Geteuid(), "SUDO_UID") }
+
+func isTrustedGroup(gid uint32) bool {
+	return gid != usersGroupID && isTrusted(gid, os.Getegid(), "SUDO_GID")
+}
 
 func isTrusted(id uint32, ownID int, sudoVariable string) bool {
 	return id < firstRegularID || id == imageID || int(id) == ownID || strconv.Itoa(int(id)) == os.Getenv(sudoVariable)

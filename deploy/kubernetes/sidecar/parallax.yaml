@@ -54,6 +54,8 @@ spec:
           # clients from etcd.
           readinessProbe:
             httpGet: {path: /readyz, port: 23794}
+            # A flood of connections can delay a probe by two seconds.
+            timeoutSeconds: 5
           # There are no resource limits, because throttling or killing the
           # proxy would delay every etcd request.
           resources:
