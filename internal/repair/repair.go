@@ -229,13 +229,16 @@ func (r *repair) commandLine(name string) string {
 		// The configuration that names the certificates is moved aside with the data.
 		command += r.DetectedFlags(r.decision.Endpoints...)
 	}
-	runs34 := func(m *cluster.Member) bool {
-		return cluster.ParseVersion(m.LastProbe().Status.GetVersion()).IsOnBranchOf("3.4.0")
-	}
-	if name == "rejoin" && !r.ReadKeys && r.client != nil && slices.ContainsFunc(r.client.View().Members, runs34) {
+	if name == "rejoin" && !r.ReadKeys && r.client != nil && r.runsEtcd34() {
 		command += " --read-keys" // a learner of etcd 3.4 serves no snapshot
 	}
 	return command
+}
+
+func (r *repair) runsEtcd34() bool {
+	return slices.ContainsFunc(r.client.View().Members, func(m *cluster.Member) bool {
+		return cluster.ParseVersion(m.LastProbe().Status.GetVersion()).IsOnBranchOf("3.4.0")
+	})
 }
 
 // poll reports whether isDone returned true before the timeout.
