@@ -49,6 +49,8 @@ func (a advisor) restoreSteps(plan *report.Restore) []report.Step {
 	switch {
 	case a.HasNotice(report.CodeLoginFailed): // the cluster is running, and has to be saved
 		return a.remedySteps(report.CodeLoginFailed)
+	case a.HasNotice(report.CodeHandshakeFailed) && len(a.Members) == 0:
+		return a.accessSteps()
 	case plan.IsCompressed && (!isRancher || !strings.HasSuffix(plan.Path, ".zip")):
 		return []report.Step{do("Extract %s, and repeat this command, because etcd cannot restore a compressed file.",
 			file.Name)}
@@ -75,6 +77,12 @@ func (a advisor) restoreSteps(plan *report.Restore) []report.Step {
 	}
 
 	verify := a.snapshotCheck() + " --wait=10m"
+	// Only a bump shows that the members have left their old data.
+	text := "Verify that the restore has taken effect, and only then restart all clients."
+	if a.ManagesEtcd() {
+		text = fmt.Sprintf("Verify that the members agree, and then restart all clients. This check also passes if "+
+			"the restore had no effect, so confirm that their revision is close to the snapshot's, %d.", file.Revision)
+	}
 	switch {
 	case isRancher && file.ChecksumVerified:
 		steps = append(steps,
@@ -93,8 +101,7 @@ func (a advisor) restoreSteps(plan *report.Restore) []report.Step {
 		verify += fmt.Sprintf(" --min-revision=%d", plan.Revision)
 		steps = append(steps, a.etcdutlSteps(plan, "restored-"+a.timestamp())...)
 	}
-	steps = append(steps, act(report.ActionVerify, run(verify,
-		"Verify that the restore has taken effect, and only then restart all clients.")))
+	steps = append(steps, act(report.ActionVerify, run(verify, "%s", text)))
 	return append(steps, a.lostWritesSteps(plan, running, dir)...)
 }
 
