@@ -165,10 +165,13 @@ func TestManifests_CronJobAndObserverShareNodesAndVolumes(t *testing.T) {
 }
 
 func TestManifests_PrometheusRuleIsUpToDate(t *testing.T) {
-	const generatedFile = "kubernetes/monitoring/rules.yaml"
-	source := readYAMLDocuments[map[string]any](t, rulesFile)[0]
-	generated := readYAMLDocuments[map[string]any](t, generatedFile)[0]
-	if !reflect.DeepEqual(generated["spec"], any(source)) {
-		t.Errorf("%s does not match %s; run make generate", generatedFile, rulesFile)
+	for generatedFile, sourceFile := range map[string]string{
+		"kubernetes/monitoring/rules.yaml": rulesFile, "kubernetes/check-monitoring/rules.yaml": checkRulesFile,
+	} {
+		source := readYAMLDocuments[map[string]any](t, sourceFile)[0]
+		generated := readYAMLDocuments[map[string]any](t, generatedFile)[0]
+		if !reflect.DeepEqual(generated["spec"], any(source)) {
+			t.Errorf("%s does not match %s; run make generate", generatedFile, sourceFile)
+		}
 	}
 }

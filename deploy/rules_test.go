@@ -12,7 +12,10 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
-const rulesFile = "prometheus/parallax.rules.yaml"
+const (
+	rulesFile      = "prometheus/parallax.rules.yaml"
+	checkRulesFile = "prometheus/parallax-check.rules.yaml"
+)
 
 // A prometheusRule is an alerting rule.
 type prometheusRule struct {
@@ -20,13 +23,20 @@ type prometheusRule struct {
 	Labels, Annotations map[string]string
 }
 
-// readAlerts returns the rules in rulesFile.
-func readAlerts(t *testing.T) []prometheusRule {
+// readAlerts returns the rules for a running instance.
+func readAlerts(t *testing.T) []prometheusRule { return readRules(t, rulesFile) }
+
+// readAllAlerts also returns the rules for scheduled checks.
+func readAllAlerts(t *testing.T) []prometheusRule {
+	return slices.Concat(readAlerts(t), readRules(t, checkRulesFile))
+}
+
+func readRules(t *testing.T, path string) []prometheusRule {
 	t.Helper()
 	var file struct {
 		Groups []struct{ Rules []prometheusRule }
 	}
-	if err := yaml.Unmarshal([]byte(readFile(t, rulesFile)), &file); err != nil {
+	if err := yaml.Unmarshal([]byte(readFile(t, path)), &file); err != nil {
 		t.Fatal(err)
 	}
 	var rules []prometheusRule
@@ -34,7 +44,7 @@ func readAlerts(t *testing.T) []prometheusRule {
 		rules = append(rules, group.Rules...)
 	}
 	if len(rules) == 0 {
-		t.Fatalf("%s has no rules", rulesFile)
+		t.Fatalf("%s has no rules", path)
 	}
 	return rules
 }
@@ -145,7 +155,7 @@ func TestMetrics_AreUsedByAlertDashboardOrRunbook(t *testing.T) {
 func TestAlerts_LinkToRunbookSection(t *testing.T) {
 	const urlPrefix = "https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#"
 	sections := readRunbookSections(t)
-	for _, rule := range readAlerts(t) {
+	for _, rule := range readAllAlerts(t) {
 		url := rule.Annotations["runbook_url"]
 		anchor, isRunbookURL := strings.CutPrefix(url, urlPrefix)
 		section, exists := sections[anchor]
@@ -167,7 +177,7 @@ func TestAlerts_HavePromtoolTests(t *testing.T) {
 		promtoolTests += readFile(t, path)
 	}
 
-	for _, rule := range readAlerts(t) {
+	for _, rule := range readAllAlerts(t) {
 		// firingQuery ends just before the list of expected samples.
 		firingQuery := `expr: 'ALERTS\{alertname="` + rule.Alert +
 			`", alertstate="firing"\}'\s+eval_time: \w+\s+exp_samples:`

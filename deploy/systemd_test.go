@@ -54,17 +54,19 @@ func TestSystemdUnits_HaveSameRestrictions(t *testing.T) {
 		section := regexp.MustCompile(`(?m)^CapabilityBoundingSet=[^[]*`).FindString(readFile(t, unit))
 		return regexp.MustCompile(`(?m)^\w+=.*`).FindAllString(section, -1)
 	}
-	serve, check := restrictions("systemd/parallax.service"), restrictions("systemd/parallax-check.service")
-	if len(serve) == 0 || !slices.Equal(check, serve) {
-		t.Errorf("parallax-check.service has the restrictions\n%q, want those of parallax.service:\n%q", check, serve)
+	want := restrictions("systemd/parallax.service")
+	for _, unit := range []string{"parallax-check.service", "parallax-check-backup.service"} {
+		if got := restrictions("systemd/" + unit); len(want) == 0 || !slices.Equal(got, want) {
+			t.Errorf("%s has the restrictions\n%q, want those of parallax.service:\n%q", unit, got, want)
+		}
 	}
 }
 
 func TestSystemdUnits_PassSystemdAnalyze(t *testing.T) {
 	testutil.RequireProgram(t, "systemd-analyze")
 	units, err := filepath.Glob("systemd/*")
-	if err != nil || len(units) != 3 {
-		t.Fatalf("found units %q, want 3: %v", units, err)
+	if err != nil || len(units) != 5 {
+		t.Fatalf("found units %q, want 5: %v", units, err)
 	}
 
 	dir := t.TempDir()

@@ -11,6 +11,7 @@ import (
 	"io"
 	"iter"
 	"regexp"
+	"slices"
 	"strings"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
@@ -23,8 +24,8 @@ type section struct {
 	parentHeading string // the enclosing level-2 heading
 	topic         string
 	title         string
-	alertName     string // the alert that the section explains, if any
-	body          string // Markdown
+	alertNames    []string // the alerts that the section explains
+	body          string   // Markdown
 }
 
 var (
@@ -32,7 +33,7 @@ var (
 	// of a section.
 	headingPattern = regexp.MustCompile(`(?m)^(?:## (.*)|<a id="([a-z0-9-]+)"></a>\n\n### (.*))$`)
 
-	alertPattern = regexp.MustCompile("(?m)^\\*\\*Alert:\\*\\* `(\\w+)`$")
+	alertPattern = regexp.MustCompile("(?m)^\\*\\*Alerts?:\\*\\* `(.+)`$")
 
 	// knownBugPattern matches an entry in the list of known bugs, and captures the
 	// topic that it refers to.
@@ -58,7 +59,7 @@ func parseSections() []section {
 			body:          strings.TrimSpace(bodies[i]),
 		}
 		if match := alertPattern.FindStringSubmatch(s.body); match != nil {
-			s.alertName = match[1]
+			s.alertNames = strings.Split(match[1], "`, `")
 		}
 		sections = append(sections, s)
 	}
@@ -115,7 +116,8 @@ func Run(w io.Writer, args []string) error {
 // in the list of known bugs, followed by the section that the entry refers to.
 func lookUpText(sections []section, query string) string {
 	for _, s := range sections {
-		if strings.EqualFold(s.topic, query) || (s.alertName != "" && strings.EqualFold(s.alertName, query)) {
+		isQuery := func(name string) bool { return strings.EqualFold(name, query) }
+		if isQuery(s.topic) || slices.ContainsFunc(s.alertNames, isQuery) {
 			return s.text()
 		}
 		for _, match := range knownBugPattern.FindAllStringSubmatch(s.body, -1) {
@@ -142,8 +144,8 @@ func printTopics(w io.Writer, sections []section) error {
 			fmt.Fprintf(&b, "%s:\n", group)
 		}
 		fmt.Fprintf(&b, "  %-*s  %s\n", topicWidth, s.topic, s.title)
-		if s.alertName != "" {
-			fmt.Fprintf(&b, "  %-*s  (%s)\n", topicWidth, "", s.alertName)
+		for _, name := range s.alertNames {
+			fmt.Fprintf(&b, "  %-*s  (%s)\n", topicWidth, "", name)
 		}
 	}
 	b.WriteString(`

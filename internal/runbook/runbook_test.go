@@ -61,7 +61,7 @@ func TestRunbook_ExplainsEveryCauseAndAlert(t *testing.T) {
 		"restore",
 	}
 	for _, s := range parseSections() {
-		if s.alertName != "" {
+		if s.alertNames != nil {
 			topics = append(topics, s.topic)
 		}
 	}
@@ -85,7 +85,7 @@ func TestRun_ListsTopics(t *testing.T) {
 	}
 	for _, s := range parseSections() {
 		for _, want := range []string{
-			s.parentHeading + ":\n", "\n  " + s.topic + " ", " " + s.title + "\n", s.alertName,
+			s.parentHeading + ":\n", "\n  " + s.topic + " ", " " + s.title + "\n",
 		} {
 			if !strings.Contains(text, want) {
 				t.Errorf("the list does not contain %q:\n%s", want, text)

@@ -1,6 +1,7 @@
 package command
 
 import (
+	"cmp"
 	"errors"
 	"io"
 	"io/fs"
@@ -53,9 +54,8 @@ Exit codes:
 	clusterFlag.Usage = `compare the file with the cluster that "parallax check" would use; --endpoints implies this`
 	clusterFlag.Hidden = false
 
-	cmd.Args = requireExistingFiles
-	cmd.RunE = func(cmd *cobra.Command, paths []string) error {
-		if err := f.parse(); err != nil {
+	cmd.RunE = f.withMetrics(func(cmd *cobra.Command, paths []string) error {
+		if err := cmp.Or(requireExistingFiles(paths), f.parse()); err != nil {
 			return err
 		}
 
@@ -66,13 +66,13 @@ Exit codes:
 				"omit them to compare several with each other")
 		}
 		return check.RunSnapshots(cmd.Context(), &f.Options, paths, stdout, stderr)
-	}
+	})
 	return cmd
 }
 
 // requireExistingFiles requires one or more arguments that all exist as files or
 // directories.
-func requireExistingFiles(_ *cobra.Command, args []string) error {
+func requireExistingFiles(args []string) error {
 	if len(args) == 0 {
 		return cli.UsageErrorf("no snapshot file was specified. Run \"parallax check-snapshot FILE\", " +
 			"or use \"parallax check\" to compare the members of a live cluster")

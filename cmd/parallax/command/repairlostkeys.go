@@ -72,7 +72,7 @@ Exit codes:
 			if path == "" {
 				continue
 			}
-			if err := requireExistingFiles(cmd, []string{path}); err != nil {
+			if err := requireExistingFiles([]string{path}); err != nil {
 				return err
 			}
 		}

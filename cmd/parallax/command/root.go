@@ -70,21 +70,23 @@ func RunOn(ctx context.Context, system etcdclient.System, args []string, stdout,
 	root := newRoot(system, stdout, cancelOnEPIPEWriter{stdout, cancel}, asyncStderr)
 	root.SetArgs(append([]string{}, args...)) // cobra would replace nil with os.Args
 	err := root.ExecuteContext(ctx)
-	if err == nil {
-		return ExitOK
-	}
 
 	// An ExitError without a cause means that the command has already printed
 	// its result.
-	exitErr, isExitErr := errors.AsType[cli.ExitError](err)
-	if !isExitErr || exitErr.Err != nil {
+	if exitErr, isExitErr := errors.AsType[cli.ExitError](err); err != nil && (!isExitErr || exitErr.Err != nil) {
 		_, _ = fmt.Fprintf(asyncStderr, "parallax: %s\n", escape.Lines(err.Error()))
 	}
+	return exitCodeFor(err)
+}
 
+func exitCodeFor(err error) int {
+	if err == nil {
+		return ExitOK
+	}
 	if _, isInvalidConfig := errors.AsType[config.ValidationErrors](err); isInvalidConfig {
 		return cli.ExitUsage
 	}
-	if isExitErr {
+	if exitErr, ok := errors.AsType[cli.ExitError](err); ok {
 		return exitErr.Code
 	}
 	return ExitFailure

@@ -81,8 +81,8 @@ bypass the checks in this file. Each maps to the value that replaces it.
 {{- end -}}
 
 {{- if and (eq .Values.mode "cronjob") (or .Values.podMonitor.enabled .Values.prometheusRule.enabled) -}}
-  {{- fail (print "a CronJob exports no metrics; disable podMonitor and prometheusRule and alert on failed Jobs, "
-    "or set mode=observer") -}}
+  {{- fail (print "a CronJob exports no metrics; disable podMonitor and prometheusRule and install "
+    "deploy/kubernetes/check-monitoring, or set mode=observer") -}}
 {{- end -}}
 {{- if and .Values.prometheusRule.enabled (not .Values.podMonitor.enabled) -}}
   {{- fail "the alerts select the metrics that the release's PodMonitor collects; set podMonitor.enabled=true" -}}

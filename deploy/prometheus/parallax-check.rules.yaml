@@ -1,0 +1,70 @@
+# Alerting rules for scheduled checks, which need no running instance of Parallax. They assume a daily schedule.
+#
+# After changing this file, run "make generate test-deploy RUN=alerts".
+groups:
+  # node_exporter's textfile collector exports these series from the --metrics-file of a check.
+  - name: parallax-check
+    rules:
+      - alert: ParallaxCheckFailed
+        expr: parallax_check_exit_code == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.check }} on {{ $labels.instance }} has found divergent or damaged etcd data.'
+          description: >-
+            Do not restart any member, and do not restore a damaged backup. Run "journalctl -u {{ $labels.check }}" on
+            that host, and follow the steps at the end of the report.
+          runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#scheduled-check
+
+      - alert: ParallaxCheckFailed
+        expr: parallax_check_exit_code > 1
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.check }} on {{ $labels.instance }} could not verify the etcd data.'
+          description: >-
+            The check was inconclusive, was misconfigured, or found no recent backup. Run
+            "journalctl -u {{ $labels.check }}" on that host to see the reason.
+          runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#scheduled-check
+
+      - alert: ParallaxCheckOverdue
+        # The range keeps the alert firing for five days if the file or its host has disappeared.
+        expr: time() - last_over_time(parallax_check_last_run_timestamp_seconds[7d]) > 2 * 24 * 3600
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.check }} on {{ $labels.instance }} has reported no result for two days.'
+          description: Check that its timer is enabled, and that node_exporter runs and can read its --metrics-file.
+          runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#scheduled-check
+
+  # kube-state-metrics exports these series for the CronJobs of the manifest and the Helm chart.
+  - name: parallax-cronjob
+    rules:
+      - alert: ParallaxCronJobFailed
+        expr: |
+          (
+            kube_cronjob_status_last_schedule_time{cronjob=~".*parallax.*"}
+            unless kube_cronjob_status_last_successful_time >= kube_cronjob_status_last_schedule_time
+          )
+          and kube_cronjob_status_active == 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The last check by CronJob {{ $labels.namespace }}/{{ $labels.cronjob }} has failed.
+          description: >-
+            The etcd members may have different data, so read the log of its latest Job before you restart any of them.
+          runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#scheduled-check
+
+      - alert: ParallaxCronJobOverdue
+        expr: |
+          time() - (
+            kube_cronjob_status_last_schedule_time{cronjob=~".*parallax.*"}
+            or kube_cronjob_created{cronjob=~".*parallax.*"}
+          ) > 2 * 24 * 3600
+        labels:
+          severity: warning
+        annotations:
+          summary: CronJob {{ $labels.namespace }}/{{ $labels.cronjob }} has started no check for two days.
+          description: Check that it is not suspended, and that no earlier Job is still running.
+          runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#scheduled-check
