@@ -71,7 +71,8 @@ type Event struct {
 type EventType string
 
 const (
-	// Opened means that a divergence was confirmed while no incident was open.
+	// Opened means that a divergence was confirmed while no incident was open, or that
+	// Parallax has restarted and resumes the incident.
 	Opened EventType = "opened"
 	// Divergence reports one finding. It is repeated only if its kind or its
 	// divergent members change, or Parallax restarts.
@@ -88,7 +89,7 @@ const (
 	// Verified means that the first scan after startup found all members equal.
 	Verified EventType = "verified"
 	// Dropped means that this reader has missed events. It has the sequence number
-	// of the last of them.
+	// of the last of them. After a restart, it has no count, and there may be none.
 	Dropped EventType = "dropped"
 )
 

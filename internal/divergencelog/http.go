@@ -92,7 +92,9 @@ func (l *Log) parseQuery(rawQuery string) (after int64, follow bool, err error) 
 			if err != nil {
 				return 0, false, fmt.Errorf(`invalid value %.40q for "tail": use a number of events`, value)
 			}
-			beforeTail = lastSeq - int64(n)
+			if int64(n) <= lastSeq-l.startSeq {
+				beforeTail = lastSeq - int64(n)
+			}
 		case "follow":
 			if follow, err = strconv.ParseBool(value); err != nil {
 				return 0, false, fmt.Errorf(`invalid value %.40q for "follow": use true or false`, value)

@@ -3,7 +3,7 @@
 //
 // The log is a ring in memory. Stdout, the file and HTTP clients are all readers
 // with their own position, so none of them can delay Parallax or each other. A
-// reader that falls too far behind receives a [Dropped] event.
+// reader that falls too far behind, or resumes after a restart, receives a [Dropped] event.
 package divergencelog
 
 import (
@@ -86,6 +86,14 @@ func (l *Log) Append(e Event) {
 func (l *Log) read(after int64) (lines []line, appended <-chan struct{}) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	if 0 < after && after < l.startSeq {
+		lines = append(lines, line{seq: l.startSeq, json: report.JSONLine(&Event{
+			Time:    report.Time{Time: time.Now()},
+			Seq:     l.startSeq,
+			Type:    Dropped,
+			Summary: "this reader may have missed events from before Parallax last started",
+		})})
+	}
 	after = max(after, l.startSeq)
 	first := sort.Search(len(l.lines), func(i int) bool { return l.lines[i].seq > after })
 	for _, next := range l.lines[first:min(first+maxLinesPerRead, len(l.lines))] {

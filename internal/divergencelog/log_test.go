@@ -219,3 +219,16 @@ func TestHandler_LimitsReaders(t *testing.T) {
 		}
 	})
 }
+
+func TestHandler_AnnouncesGapOfRestart(t *testing.T) {
+	l := divergencelog.New()
+	for _, numEvents := range []int{0, 2} {
+		appendEvents(l, divergencelog.Divergence, numEvents)
+		for query, wantGaps := range map[string]int{"after=1": 1, "after=1&tail=5": 1, "after=0": 0, "tail=5": 0} {
+			body := get(t.Context(), l.Handler(), query).Body.String()
+			if strings.Count(body, `"dropped"`) != wantGaps || strings.Count(body, "\n") != wantGaps+numEvents {
+				t.Errorf("%s: got %q, want %d gaps and %d events", query, body, wantGaps, numEvents)
+			}
+		}
+	}
+}

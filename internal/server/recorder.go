@@ -16,6 +16,7 @@ import (
 	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/divergencelog"
 	"github.com/etcd-parallax/parallax/internal/escape"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/report/status"
 	"github.com/etcd-parallax/parallax/shadow/guarantee"
@@ -213,6 +214,11 @@ func (r *recorder) restoreIncident(path string) {
 	}
 	if state.IsOpen() {
 		s.log.Warn("resuming an incident that was open when Parallax last stopped", "incident", state.ID)
+		r.log.Append(divergencelog.Event{
+			Time: report.Time{Time: time.Now()}, Type: divergencelog.Opened, Incident: state.ID,
+			Cluster: s.names.Cluster(state.ClusterID),
+			Summary: "the members had different data when Parallax last stopped",
+		})
 	}
 	s.divergenceDetector.Incident().Restore(state)
 }

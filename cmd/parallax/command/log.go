@@ -22,11 +22,15 @@ import (
 // reconnectDelay is the time between two attempts of "parallax log --follow".
 const reconnectDelay = 500 * time.Millisecond
 
+// beforeAnyStart is a position in the log that yields all lines, after a notice of a gap.
+const beforeAnyStart = 1
+
 // NewLog returns the "parallax log" command.
 func NewLog(environ []string, stdout, stderr io.Writer) *cobra.Command {
 	cmd := &cobra.Command{
-		Use:   "log",
-		Short: "Print the divergence log of a running instance",
+		Use:     "log",
+		Aliases: []string{"logs"},
+		Short:   "Print the divergence log of a running instance",
 		Long: `The log command prints the divergence log of a running "parallax serve" on this host, or in this
 container. The log has one line for each key that differs. An instance keeps its last 16,384 lines
 in memory.
@@ -87,7 +91,7 @@ func (p *logPrinter) run(ctx context.Context) error {
 		case statusErr == http.StatusBadRequest && !p.hasConnected:
 			return cli.UsageErrorf("--after: %w", err)
 		case statusErr == http.StatusBadRequest:
-			p.after = 0 // the instance has restarted with its clock set back
+			p.after = beforeAnyStart // the instance has restarted with its clock set back
 		case !p.follow || (isRejected && !p.hasConnected):
 			return cli.ExitError{Code: cli.ExitInconclusive, Err: fmt.Errorf("cannot read the divergence log: %w. "+
 				`Check that "parallax serve" is running without --shadow=false, and that --admin matches its `+
@@ -120,6 +124,7 @@ func (p *logPrinter) printResponse(ctx context.Context) error {
 		return err
 	}
 	defer body.Close()
+	p.after = max(p.after, beforeAnyStart) // in case the connection ends before the first line
 	p.hasConnected = true
 	p.isReconnecting = false
 
