@@ -156,6 +156,8 @@ const (
 	CodeProbesRefused NoticeCode = "probes_refused"
 	// CodeNoFailover means that the proxy can use only one member of a larger cluster.
 	CodeNoFailover NoticeCode = "no_failover"
+	// CodeNoClients means that no client has been connected to the proxy for five minutes.
+	CodeNoClients NoticeCode = "no_clients"
 	// CodeMajorityWait means that --wait-for-majority is set, and responses are
 	// unprotected or withheld.
 	CodeMajorityWait NoticeCode = "majority_wait"
@@ -243,3 +245,6 @@ func OversizedNotice(n int, firstKey string) Notice {
 	return Noticef(CodeValueTooLarge, "The scan skipped %s, starting with that of %q.",
 		Plural(int64(n), "large value"), firstKey)
 }
+
+// EmptyClusterMessage is the message of [CodeEmptyCluster].
+const EmptyClusterMessage = "The cluster has no keys, so none are compared. Parallax cannot see data in etcd's v2 store."

@@ -128,6 +128,9 @@ func (s *server) proxyState(incidentID string) *status.ProxyState {
 		DrainsDivergent: s.cfg.Shadow && s.cfg.DrainDivergent,
 		Drain:           s.containment.drainOf(incidentID),
 	}
+	if since := time.Now().Add(-status.IdleTime); s.startedAt.Before(since) {
+		state.IsIdle = len(s.proxy.EndpointsUsedSince(since)) == 0
+	}
 	if s.cfg.WaitForMajority {
 		state.Majority = s.majorityState()
 		state.Majority.Exposure = s.containment.updateExposure()

@@ -46,6 +46,10 @@ func addClientStatus(r *report.Report, p *ProxyState, names Namer) {
 	if !p.DrainsDivergent {
 		add("Drain", "off (--drain-divergent or --shadow), so clients stay on a member that diverges")
 	}
+	if p.IsIdle {
+		r.Warn(report.Noticef(report.CodeNoClients, "No client has used this proxy for %.0f minutes, so it protects "+
+			"nobody.", IdleTime.Minutes()))
+	}
 	if p.Majority != nil {
 		var warning string
 		c.Majority, warning = p.Majority.status(names)

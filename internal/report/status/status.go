@@ -55,12 +55,17 @@ type InstanceState struct {
 	CheckCommand string
 }
 
+// IdleTime is how long a proxy may be without clients before its status mentions that.
+const IdleTime = 5 * time.Minute
+
 // A ProxyState describes what the clients of a proxy have experienced.
 type ProxyState struct {
 	RelayedCalls    int64
 	Admission       proxy.Admission
 	Failovers       []report.Failover
 	DrainsDivergent bool
+	// IsIdle is true if no client has been connected for [IdleTime].
+	IsIdle bool
 	// Drain is nil unless a member was drained during the open or the last incident.
 	Drain *report.Drain
 	// Majority is nil without --wait-for-majority.
@@ -161,6 +166,9 @@ func addVerdict(r *report.Report, s InstanceState) {
 		markMembersUnverified(r, formatIDs(s.Detector.Alarms["CORRUPT"]))
 		addDetectorProblems(r, s.Detector)
 		addFullScan(r, s.Detector, s.LoginFailure == nil)
+		if wasNeverWritten(r) {
+			r.Warn(report.Noticef(report.CodeEmptyCluster, "%s", report.EmptyClusterMessage))
+		}
 		r.Monitoring.RecentKeys = s.Detector.RecentKeys
 		r.Monitoring.Activity = describeActivity(r.Monitoring, s.Now)
 	}
@@ -171,6 +179,16 @@ func addVerdict(r *report.Report, s InstanceState) {
 	case report.StatusInconclusive:
 		r.Summary = summarizeInconclusive(r)
 	}
+}
+
+// wasNeverWritten reports whether all members are still at etcd's first revision.
+func wasNeverWritten(r *report.Report) bool {
+	for _, m := range r.Members {
+		if m.Revision != 1 {
+			return false
+		}
+	}
+	return len(r.Members) > 0
 }
 
 var unhealthyConditions = map[report.MemberStatus]string{
@@ -360,6 +378,8 @@ func markReachableMembersUnverified(r *report.Report) {
 func summarizeConsistent(r *report.Report) string {
 	summary := fmt.Sprintf("all %d members are being compared, and no difference has been found", len(r.Members))
 	switch scan := r.Monitoring.FullScan; {
+	case r.HasNotice(report.CodeEmptyCluster):
+		summary += ", but they have no keys"
 	case scan == nil:
 		summary += ", but periodic full scans are disabled"
 	case len(scan.OversizedKeys) > 0:

@@ -98,6 +98,14 @@ func TestBuild_DecidesStatus(t *testing.T) {
 		{"unconfirmed mismatch", func(f *fixture) {
 			f.Detector.IsInDoubt = true
 		}, inconclusive, codes{report.CodeNotYetVerified}, ""},
+		{"no keys", func(f *fixture) {
+			for i := range f.Members {
+				f.Members[i].Revision = 1
+			}
+		}, consistent, codes{report.CodeEmptyCluster}, report.MemberOK},
+		{"no clients", func(f *fixture) {
+			f.Proxy.IsIdle = true
+		}, consistent, codes{report.CodeNoClients}, report.MemberOK},
 		{"no members", func(f *fixture) {
 			f.Members = nil
 		}, inconclusive, codes{report.CodeConnectionFailed}, ""},
