@@ -19,31 +19,36 @@ import (
 func NewCheckSnapshot(localSystem etcdclient.System, stdout, stderr io.Writer) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "check-snapshot FILE...",
-		Short: "Verify snapshot files, or compare them with each other or with a cluster",
+		Short: "Verify snapshots, or compare them with others or a cluster",
 		Example: `  # Verify a backup
   parallax check-snapshot backup.db.gz
 
   # Compare it with the live cluster, and print the commands that restore it
   parallax check-snapshot backup.db --cluster --restore-commands
 
-  # Compare snapshots of three members with each other, without connecting to the cluster
+  # Compare snapshots of three members with each other, without connecting to
+  # the cluster
   parallax check-snapshot m1.db m2.db m3.db
 
   # Compare the data directory of a stopped member with the running members
   parallax check-snapshot /var/lib/etcd --endpoints http://10.0.0.2:2379`,
-		Long: `Each FILE is a snapshot, which may be compressed with gzip or zip, or the data directory of a
-stopped member. The command verifies its checksum, pages and records. It never modifies a file, and
-does not check the WAL of a data directory.
+		Long: `Each FILE is a snapshot, which may be compressed with gzip or zip, or the data
+directory of a stopped member. The command verifies its checksum, pages and
+records. It never modifies a file, and does not check the WAL of a data
+directory.
 
-Several files are compared with each other. With --cluster or --endpoints, the members are checked
-as by "parallax check", and a single file is compared with them. Keys that have been written
-again and compacted since a snapshot was taken cannot be compared, and are counted.
+Several files are compared with each other. With --cluster or --endpoints, the
+members are checked as by "parallax check", and a single file is compared with
+them. Keys that have been written again and compacted since a snapshot was taken
+cannot be compared, and are counted.
 
 Exit codes:
   0  Consistent: the files are intact, and nothing differs.
-  1  Divergent: files or members have different data. Damaged: one is wrong by itself.
+  1  Divergent: files or members have different data. Damaged: one is wrong by
+     itself.
   2  The command line is invalid.
-  3  Inconclusive: something could not be compared, or there are no keys to compare.`,
+  3  Inconclusive: something could not be compared, or there are no keys to
+     compare.`,
 	}
 	var f checkFlags
 	cmd.Flags().BoolVar(&f.PrintRestoreCommands, "restore-commands", false,

@@ -24,11 +24,13 @@ func newConfig(environ []string) *cobra.Command {
 
   # On a control plane node, save the detected etcd settings to a file.
   sudo parallax config print > parallax.yaml`,
-		Long: `This command combines flags, environment variables and the configuration file in the same way as
-"parallax serve", but does not connect to etcd. The output is YAML (or JSON with -o json) that you
-can pass to --config. Passwords are never printed.
+		Long: `This command combines flags, environment variables and the configuration file in
+the same way as "parallax serve", but does not connect to etcd. The output is
+YAML (or JSON with -o json) that you can pass to --config. Passwords are never
+printed.
 
-If the configuration is invalid, the command lists all errors and exits with code 2.`,
+If the configuration is invalid, the command lists all errors and exits with
+code 2.`,
 		Args: rejectArgs,
 	}
 	var format string

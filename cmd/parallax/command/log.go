@@ -31,12 +31,12 @@ func NewLog(environ []string, stdout, stderr io.Writer) *cobra.Command {
 		Use:     "log",
 		Aliases: []string{"logs"},
 		Short:   "Print the divergence log of a running instance",
-		Long: `The log command prints the divergence log of a running "parallax serve" on this host, or in this
-container. The log has one line for each key that differs. An instance keeps its last 16,384 lines
-in memory.
+		Long: `The log command prints the divergence log of a running "parallax serve" on this
+host, or in this container. The log has one line for each key that differs. An
+instance keeps its last 16,384 lines in memory.
 
-With --follow, the command waits for new lines, and reconnects if the instance restarts or the
-connection breaks.
+With --follow, the command waits for new lines, and reconnects if the instance
+restarts or the connection breaks.
 
 Exit codes:
   0  The log was printed, regardless of its contents.

@@ -54,10 +54,10 @@ func TestHelp_StartsWithSummaryAndHasExamples(t *testing.T) {
 	}
 }
 
-func TestHelp_FitsIn100Columns(t *testing.T) {
+func TestHelp_FitsIn80Columns(t *testing.T) {
 	for _, cmd := range allCommands(t) {
 		for line := range strings.SplitSeq(helpText(cmd), "\n") {
-			if len(line) > 100 {
+			if len(line) > 80 {
 				t.Errorf("%s: a line has %d columns: %s", cmd.CommandPath(), len(line), line)
 			}
 		}

@@ -23,9 +23,10 @@ func NewRepair(localSystem etcdclient.System, stdout, stderr io.Writer) *cobra.C
   # Anywhere, if you stop and start etcd yourself
   parallax repair remove --manual --member m3 --endpoints https://10.0.0.1:2379
   parallax repair rejoin --manual --member m3 --endpoints https://10.0.0.1:2379`,
-		Long: `A repair replaces one member with a new one that copies its data from the leader. The other members
-must be a majority, and must agree. The commands ask before they change anything, delete no data,
-and never write a key. If one is interrupted, run it again. See "parallax runbook repair".`,
+		Long: `A repair replaces one member with a new one that copies its data from the
+leader. The other members must be a majority, and must agree. The commands ask
+before they change anything, delete no data, and never write a key. If one is
+interrupted, run it again. See "parallax runbook repair".`,
 	})
 
 	// add adds a subcommand with the shared flags, and returns their values.
@@ -58,10 +59,11 @@ and never write a key. If one is interrupted, run it again. See "parallax runboo
   # If the member is down, name another
   sudo parallax repair remove --endpoints https://10.0.0.1:2379 \
     --cacert ca.crt --cert client.crt --key client.key`,
-		Long: `The command saves a snapshot of the data to keep, stops the member, moves its data aside, compares
-the other members, lists the writes that only this member had, and removes it. It asks before the
-stop and before the removal. On a kubeadm node, it also stops kube-apiserver, unless the node's
-proxy already protects it from the member.
+		Long: `The command saves a snapshot of the data to keep, stops the member, moves its
+data aside, compares the other members, lists the writes that only this member
+had, and removes it. It asks before the stop and before the removal. On a
+kubeadm node, it also stops kube-apiserver, unless the node's proxy already
+protects it from the member.
 
 A member that responds is removed only if it differs from the majority.`,
 	}
@@ -78,16 +80,18 @@ A member that responds is removed only if it differs from the majority.`,
 		Short: "Add the removed member again, with the data of the others",
 		Example: `  # On the host where you ran "parallax repair remove"
   sudo parallax repair rejoin`,
-		Long: `The command compares the remaining members, disarms the alarms that the removed member caused, and
-starts it as a learner. It promotes the learner after comparing all keys, and restores etcd's
-configuration. On a kubeadm node, it also starts kube-apiserver if that was stopped.`,
+		Long: `The command compares the remaining members, disarms the alarms that the removed
+member caused, and starts it as a learner. It promotes the learner after
+comparing all keys, and restores etcd's configuration. On a kubeadm node, it
+also starts kube-apiserver if that was stopped.`,
 	}, repair.Rejoin)
 	add(&cobra.Command{
 		Use:   "undo",
 		Short: "Start the stopped member again, with its old data",
 		Example: `  # On the host where you ran "parallax repair remove"
   sudo parallax repair undo`,
-		Long: `The command abandons a repair. That is possible until the member has been removed.`,
+		Long: `The command abandons a repair. That is possible until the member has been
+removed.`,
 	}, repair.Undo)
 	cmd.AddCommand(NewLostKeys(localSystem, stdout, stderr))
 	return cmd

@@ -93,7 +93,7 @@ func exitCodeFor(err error) int {
 }
 
 // helpWidth is the maximum length of a line of help, in columns.
-const helpWidth = 100
+const helpWidth = 80
 
 // newRoot returns the parallax command with all of its subcommands. The
 // serve command writes to rawStdout, because it handles write errors itself.
@@ -111,9 +111,9 @@ func newRoot(system etcdclient.System, rawStdout, stdout io.Writer, stderr *serv
 
   # Monitor a cluster continuously.
   parallax serve --endpoints http://10.0.0.1:2379`,
-		Long: `Parallax reads every member at the same revision and reports which keys differ, and on which
-member. It can run once, as a service next to the cluster, or as a proxy between etcd and its
-clients. Its checks never modify your data.`,
+		Long: `Parallax reads every member at the same revision and reports which keys differ,
+and on which member. It can run once, as a service next to the cluster, or as a
+proxy between etcd and its clients. Its checks never modify your data.`,
 		Version:       server.ReadVersion().String(),
 		SilenceErrors: true, // Run prints the error and chooses the exit code
 		SilenceUsage:  true,

@@ -12,13 +12,13 @@ import (
 func newRunbook(stdout io.Writer) *cobra.Command {
 	return &cobra.Command{
 		Use:   "runbook [TOPIC | ALERT | ISSUE]",
-		Short: "Print instructions for responding to an alert or a data inconsistency",
-		Long: `Print one section of the incident response runbook. Select the section by its topic, by the name
-of a Parallax alert, or by the number of a known etcd issue. Without an argument, this command lists
-all topics.
+		Short: "Print the instructions for an alert or an inconsistency",
+		Long: `Print one section of the incident response runbook. Select the section by its
+topic, by the name of a Parallax alert, or by the number of a known etcd issue.
+Without an argument, this command lists all topics.
 
-The runbook is built into Parallax, so this command works without network access. The same text is
-in docs/runbook.md in the Parallax repository.`,
+The runbook is built into Parallax, so this command works without network
+access. The same text is in docs/runbook.md in the Parallax repository.`,
 		Example: `  # List all topics.
   parallax runbook
 

@@ -26,34 +26,38 @@ func newServe(environ []string, stdout io.Writer, stderr *server.AsyncWriter) *c
 
   # Read the settings from a file.
   parallax serve --config /etc/parallax.yaml`,
-		Long: `Parallax compares the members in the background and reports the results on its status page
-(http://127.0.0.1:23791 by default), in metrics and in the divergence log. It writes the divergence
-log to stdout as one JSON object per line, and all other log messages to stderr.
+		Long: `Parallax compares the members in the background and reports the results on its
+status page (http://127.0.0.1:23791 by default), in metrics and in the
+divergence log. It writes the divergence log to stdout as one JSON object per
+line, and all other log messages to stderr.
 
-With --listen-client-urls, Parallax also relays client connections to etcd. List every member in
---endpoints, or set --failover-to-discovered, because clients are otherwise routed only to the
-listed ones. A member on the same host is preferred.
+With --listen-client-urls, Parallax also relays client connections to etcd. List
+every member in --endpoints, or set --failover-to-discovered, because clients
+are otherwise routed only to the listed ones. A member on the same host is
+preferred.
 
 Authentication:
-  --user and --password-file are used only for Parallax's own requests. They are never applied to
-  clients, which log in to etcd with their own credentials. However, etcd sees the certificate in
-  --cert on all relayed connections, instead of the client's certificate.
+  --user and --password-file are used only for Parallax's own requests. They are
+  never applied to clients, which log in to etcd with their own credentials.
+  However, etcd sees the certificate in --cert on all relayed connections,
+  instead of the client's certificate.
 
 Configuration:
   You can also set a flag such as --max-connections with an environment variable
-  (PARALLAX_MAX_CONNECTIONS) or in the --config file (max-connections: 2000). Flags take precedence,
-  followed by PARALLAX_ variables, the file, and etcdctl's ETCDCTL_ variables. Run
-  "parallax config print" to see the result. Certificate files are reloaded when they change.
+  (PARALLAX_MAX_CONNECTIONS) or in the --config file (max-connections: 2000).
+  Flags take precedence, followed by PARALLAX_ variables, the file, and
+  etcdctl's ETCDCTL_ variables. Run "parallax config print" to see the result.
+  Certificate files are reloaded when they change.
 
 Signals:
-  SIGHUP           Reload the configuration and reopen the divergence log. Changes to the following
-                   options take effect immediately, and all others require a restart:
-                   ` + strings.Join(config.ReloadableOptions(), ", ") + `
-  SIGTERM, SIGINT  Shut down gracefully. A second signal stops Parallax immediately.
+  SIGTERM, SIGINT  Shut down gracefully. A second signal stops Parallax at once.
+  SIGHUP           Reload the configuration and reopen the divergence log. These
+                   options take effect, and all others require a restart:
+                     ` + strings.Join(config.ReloadableOptions(), "\n                     ") + `
 
 Exit codes:
   0  Parallax shut down gracefully.
-  1  Parallax failed to start or to keep running. The reason is printed to stderr.
+  1  Parallax failed to start or to keep running, for the reason on stderr.
   2  The command line or the configuration is invalid.`,
 		Args: rejectArgs,
 	}

@@ -36,10 +36,11 @@ func NewStatus(environ []string, stdout io.Writer) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "status",
 		Short: "Show the state of a running instance",
-		Long: `The status command asks a running "parallax serve" on this host, or in this container, what it has
-found. It does not connect to etcd. It also does not read the configuration file, so that a mistake
-in the file cannot fail a health probe. If the instance has a non-default admin address, pass it
-with --admin or set PARALLAX_LISTEN_ADMIN_URLS.
+		Long: `The status command asks a running "parallax serve" on this host, or in this
+container, what it has found. It does not connect to etcd. It also does not read
+the configuration file, so that a mistake in the file cannot fail a health
+probe. If the instance has a non-default admin address, pass it with --admin or
+set PARALLAX_LISTEN_ADMIN_URLS.
 
 Exit codes:
   0  The members are consistent.
@@ -47,8 +48,9 @@ Exit codes:
   2  The command line is invalid.
   3  The result is inconclusive, or the instance did not respond.
 
-With --probe, the command checks the health of Parallax itself and prints no report. It exits with 0
-if the probe succeeds and 1 if it fails. A divergence does not fail a probe.`,
+With --probe, the command checks the health of Parallax itself and prints no
+report. It exits with 0 if the probe succeeds and 1 if it fails. A divergence
+does not fail a probe.`,
 		Example: `  # Show whether the members are consistent
   parallax status
 

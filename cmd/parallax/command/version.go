@@ -16,7 +16,7 @@ func newVersion() *cobra.Command {
 		Use:     "version",
 		Short:   "Print the version of Parallax",
 		Example: "  parallax version\n  parallax version -o json",
-		Long:    "The output includes the Go version that Parallax was built with. JSON output adds the platform.",
+		Long:    "The output includes the version of Go. JSON output adds the platform.",
 		Args:    rejectArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if format == "json" {
