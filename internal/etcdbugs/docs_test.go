@@ -14,8 +14,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
-const countsFormat = "Of %d known correctness bugs in etcd, tests show that Parallax detects %d. " +
-	"The other %d count as missed."
+const countsFormat = "Of %d known correctness bugs in etcd, tests show that Parallax detects %d."
 
 const pageIntroduction = `<!-- Generated from internal/etcdbugs by "make generate". Do not edit. -->
 
@@ -44,8 +43,7 @@ func formatCounts() string {
 	for _, bug := range All() {
 		counts[bug.Detectability]++
 	}
-	return fmt.Sprintf(countsFormat, len(All()),
-		counts[report.DetectionShown], counts[report.DetectionUndetected])
+	return fmt.Sprintf(countsFormat, len(All()), counts[report.DetectionShown])
 }
 
 func formatPage() string {

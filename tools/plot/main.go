@@ -1,13 +1,12 @@
-// Command plot draws the share of acknowledged writes that each route loses, against the
-// rate at which a key is updated. "make plot" runs it.
+// Command plot draws the share of acknowledged writes that each route loses. "make plot" runs it.
 //
-//	plot RESULTS IMAGE
+//	plot RESULTS IMAGE.svg
 //
-// RESULTS is a file with the output of "make bench", which must include the sections
-// harm-2s, harm-100ms and harm-10ms. The extension of IMAGE selects its format.
+// RESULTS is a file with the output of "make bench", which must include the section harm-10ms.
 package main
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
 	"image/color"
@@ -20,26 +19,28 @@ import (
 	"gonum.org/v1/plot/plotter"
 	"gonum.org/v1/plot/text"
 	"gonum.org/v1/plot/vg"
+	"gonum.org/v1/plot/vg/draw"
+	"gonum.org/v1/plot/vg/vgsvg"
 )
 
-// The loads differ in more than their rate, so they are drawn as bars and not as a curve.
-var loads = []struct{ section, label string }{
-	{"harm-2s", "0.5 (180 keys, 180 clients)"},
-	{"harm-100ms", "10 (29 keys, 3 clients)"},
-	{"harm-10ms", "100 (20 keys, 1 client)"},
+// section has the load under which Parallax loses the most.
+const section = "harm-10ms"
+
+// routes is in the order of the bars, from the bottom.
+var routes = []struct{ row, label string }{
+	{"**Parallax**, `--wait-for-majority`", "With --wait-for-majority"},
+	{"**Parallax**, defaults", "Parallax"},
+	{"direct client of all members", "Directly, to all members"},
+	{"HAProxy with health checks", "HAProxy"},
 }
 
-var routes = []struct {
-	row, label string
-	color      color.RGBA
-}{
-	{"direct client of all members", "Directly, to all members", color.RGBA{R: 153, G: 153, B: 153, A: 255}},
-	{"HAProxy with health checks", "HAProxy", color.RGBA{R: 230, G: 159, A: 255}},
-	{"**Parallax**, defaults", "Parallax", color.RGBA{G: 114, B: 178, A: 255}},
-	{"**Parallax**, `--wait-for-majority`", "Parallax with --wait-for-majority", color.RGBA{G: 158, B: 115, A: 255}},
-}
+// The background is transparent, and these colors are legible on both white and black.
+var (
+	textColor = color.RGBA{R: 120, G: 128, B: 138, A: 255}
+	barColor  = color.RGBA{R: 56, G: 132, B: 220, A: 255}
+)
 
-const barWidth vg.Length = 44
+const width, height, margin, barWidth, fontSize vg.Length = 560, 210, 16, 22, 13
 
 func main() {
 	if err := run(os.Args[1:]); err != nil {
@@ -60,64 +61,68 @@ func run(args []string) error {
 	plot.DefaultFont.Variant = "Sans"
 	plotter.DefaultFont.Variant = "Sans"
 	p := plot.New()
-	p.Title.Text = "Writes that are lost in runs in which one etcd member diverges"
-	p.X.Label.Text = "Updates of each key per second"
-	p.Y.Label.Text = "Lost, in % of the acknowledged writes"
-	p.Legend.Top, p.Legend.Left, p.Legend.XOffs = true, true, 10
-	p.Title.Padding, p.Legend.Padding, p.X.Label.Padding, p.Y.Label.Padding = 10, 4, 6, 6
-	for i := range routes {
-		if err := addRoute(p, string(results), i); err != nil {
-			return err
-		}
+	p.BackgroundColor = color.Transparent
+	p.Title.Text = "Acknowledged writes that are lost when one etcd member diverges"
+	p.Title.Padding = margin
+	if err := addBars(p, string(results)); err != nil {
+		return err
+	}
+	p.HideX()
+	p.X.Max *= 1.15 // room for the labels
+	for _, style := range []*text.Style{&p.Title.TextStyle, &p.Y.Tick.Label} {
+		style.Color = textColor
+		style.Font.Size = fontSize
 	}
 
-	var ticks plot.ConstantTicks
-	for x, load := range loads {
-		ticks = append(ticks, plot.Tick{Value: float64(x), Label: load.label})
+	canvas := vgsvg.New(width, height)
+	p.Draw(draw.Crop(draw.New(canvas), margin, -margin, margin, -margin))
+	var image bytes.Buffer
+	if _, err := canvas.WriteTo(&image); err != nil {
+		return err
 	}
-	p.X.Tick.Marker = ticks
-	p.X.Min, p.X.Max = -0.5, float64(len(loads))-0.5
-	p.Y.Max *= 1.15 // room for the labels
-	return p.Save(660, 300, args[1])
+	return os.WriteFile(args[1], image.Bytes(), 0o644)
 }
 
-// addRoute adds one bar for each load, and labels it with its rate. The totals are not
+// addBars adds one bar for each route, and labels it with its rate. The totals are not
 // comparable, because the routes have different numbers of runs.
-func addRoute(p *plot.Plot, results string, index int) error {
-	route := routes[index]
+func addBars(p *plot.Plot, results string) error {
 	var rates plotter.XYLabels
-	for x, load := range loads {
-		lost, err := readCell(results, load.section, route.row, "lost in all runs")
+	var names []string
+	for y, route := range routes {
+		lost, err := readCell(results, section, route.row, "lost in all runs")
 		if err != nil {
 			return err
 		}
-		all, err := readCell(results, load.section, route.row, "acknowledged in all runs")
+		all, err := readCell(results, section, route.row, "acknowledged in all runs")
 		if err != nil {
 			return err
 		}
 		percent := 100 * float64(lost) / float64(all)
-		rates.XYs = append(rates.XYs, plotter.XY{X: float64(x), Y: percent})
+		rates.XYs = append(rates.XYs, plotter.XY{X: percent, Y: float64(y)})
 		rates.Labels = append(rates.Labels, formatPercent(percent))
+		names = append(names, route.label)
 	}
 
-	bars, err := plotter.NewBarChart(plotter.YValues{XYer: rates}, barWidth-4)
+	bars, err := plotter.NewBarChart(plotter.XValues{XYer: rates}, barWidth)
 	if err != nil {
 		return err
 	}
-	bars.Offset = barWidth * (vg.Length(index) - vg.Length(len(routes)-1)/2)
-	bars.Color = route.color
-	bars.LineStyle.Color = route.color // the outline keeps a zero visible
+	bars.Horizontal = true
+	bars.Color = barColor
+	bars.LineStyle.Color = barColor // the outline keeps a zero visible
 
 	labels, err := plotter.NewLabels(rates)
 	if err != nil {
 		return err
 	}
-	labels.Offset = vg.Point{X: bars.Offset, Y: 4}
+	labels.Offset = vg.Point{X: 6}
 	for i := range labels.TextStyle {
-		labels.TextStyle[i].XAlign = text.XCenter
+		labels.TextStyle[i].YAlign = text.YCenter
+		labels.TextStyle[i].Color = textColor
+		labels.TextStyle[i].Font.Size = fontSize
 	}
 	p.Add(bars, labels)
-	p.Legend.Add(route.label, bars)
+	p.NominalY(names...)
 	return nil
 }
 

@@ -52,6 +52,7 @@ var skippedCommands = map[string]string{
 // covers them.
 var testedElsewhere = map[string]string{
 	"docs/kubernetes.md": "make test-kubernetes",
+	"docs/monitoring.md": "package e2e/monitoring",
 	"docs/operations.md": "TestDemo_KeptClusterSupportsRehearsals",
 	statefulSetPage:      "TestStatefulSetPage_ChecksWork and make test-kubernetes",
 }
