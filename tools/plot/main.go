@@ -68,6 +68,7 @@ func run(args []string) error {
 		return err
 	}
 	p.HideX()
+	p.Y.Padding = 2 * margin // a browser may substitute a wider font
 	p.X.Max *= 1.15 // room for the labels
 	for _, style := range []*text.Style{&p.Title.TextStyle, &p.Y.Tick.Label} {
 		style.Color = textColor
