@@ -62,7 +62,7 @@ func (m *Member) PinnedBatch(ctx context.Context, reads []KeyAtRevision) Respons
 // unrecognized versions are presumed to be affected.
 func survivesFailedReadTxn(version string) bool {
 	v := ParseVersion(version)
-	if v.String() != version {
+	if v.String() != version || v.AtLeast("4.0.0") {
 		return false
 	}
 	return v.AtLeast("3.5.7") || (v.AtLeast("3.4.23") && v.Before("3.5.0"))
