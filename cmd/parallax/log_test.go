@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"os"
+	"regexp"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -62,7 +63,7 @@ func TestLog_PrintsLinesOfInstance(t *testing.T) {
 	}
 }
 
-// After a restart, the incident continues and its finding is logged again.
+// After a restart, the incident continues and is logged again with its finding.
 func TestLog_FollowsAcrossRestart(t *testing.T) {
 	t.Parallel()
 	// A socket in t.TempDir could exceed the limit on the length of its path.
@@ -75,18 +76,21 @@ func TestLog_FollowsAcrossRestart(t *testing.T) {
 	followed, stderr := followLog(t, adminURL)
 	waitFor(t, "the command to wait", func() bool { return strings.Contains(stderr.String(), "Waiting for") })
 
+	gap := regexp.MustCompile(`.*"event":"dropped".*\n`)
+	withoutGaps := func() string { return gap.ReplaceAllString(followed.String(), "") }
 	var earlier string
 	for _, name := range []string{"first instance", "second instance"} {
 		t.Run(name, func(t *testing.T) {
 			stdout, _, _ := startServerWithAdminURL(t, adminURL, endpointsFlag(c), "--data-dir="+dir)
 			waitForFindings(t, stdout)
 			waitFor(t, "the drain", func() bool { return strings.Contains(followed.String(), `"event":"drained"`) })
-			waitFor(t, "each line exactly once", func() bool { return followed.String() == earlier+stdout.String() })
-			earlier = followed.String()
+			waitFor(t, "each line exactly once", func() bool { return withoutGaps() == earlier+stdout.String() })
+			earlier = withoutGaps()
 		})
 	}
-	if n := strings.Count(earlier, `"event":"opened"`); n != 1 {
-		t.Errorf("%d incidents were opened, want 1", n)
+	opened := regexp.MustCompile(`"event":"opened".*"incident":"\w+"`).FindAllString(earlier, -1)
+	if len(opened) != 2 || opened[0] != opened[1] || len(gap.FindAllString(followed.String(), -1)) != 1 {
+		t.Errorf("want one gap, and the same incident opened before and after it:\n%s", followed.String())
 	}
 }
 
@@ -102,7 +106,7 @@ func TestLog_ResumesAfterLastCompleteLine(t *testing.T) {
 		{"7", http.StatusServiceUnavailable, ""},
 		{"7", http.StatusOK, line(8)},
 		{"8", http.StatusBadRequest, ""}, // the instance has restarted with its clock set back
-		{"0", http.StatusOK, line(3)},
+		{"1", http.StatusOK, line(3)},
 		{"3", http.StatusOK, ""},
 	}
 	var numRequests atomic.Int64
