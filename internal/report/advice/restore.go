@@ -110,6 +110,9 @@ func (a advisor) lostWritesSteps(plan *report.Restore, saved memberList, dir str
 	if len(plan.Members) == 0 || plan.IsCompressed {
 		return nil
 	}
+	if a.ManagesEtcd() && len(saved) > 0 { // the members can return under other names
+		return []report.Step{read("lost-keys", "List the discarded writes from the snapshots in %s.", dir)}
+	}
 	saved = saved.filter(a.isVerified)
 	if agreeing := saved.filter(isOK); len(agreeing) > 1 {
 		saved = saved.except(agreeing[1:].has)
