@@ -1,26 +1,25 @@
 // Package membership reproduces the etcd bugs that leave every member with the same
-// wrong member list. The tests play the operator, who follows Parallax's output and
+// wrong member list. The operator follows Parallax's output and the
 // runbook until the cluster is healthy.
 package membership
 
 import (
-	"context"
 	"fmt"
 	"os"
 	"os/exec"
-	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
+	"github.com/etcd-parallax/parallax/tests/e2e/operator"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
-	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
 // affected35 is a release of etcd 3.5 that keeps stale entries and loses promotions.
@@ -31,17 +30,13 @@ const frequentSnapshots = "--snapshot-count=10"
 
 // An environment is the cluster of one test.
 type environment struct {
-	*testing.T
-	*cluster.Cluster
-	dir      string   // the operator's working directory
-	numKeys  int      // written so far
+	*operator.Operator
 	staleIDs []string // in hexadecimal
 }
 
 func start(t *testing.T, version string, size int) *environment {
-	harness.ParallaxPath(t) // builds it while no member competes for the CPU
 	opts := cluster.Options{Version: version, Size: size, ElectionTimeout: time.Second}
-	e := &environment{T: t, Cluster: cluster.StartT(t, opts), dir: t.TempDir()}
+	e := &environment{Operator: operator.Start(t, operator.Layout{Options: opts})}
 	e.writeKeys()
 	return e
 }
@@ -58,12 +53,12 @@ func startWithStaleEntries(t *testing.T, n int) *environment {
 	for _, m := range old.Members {
 		e.staleIDs = append(e.staleIDs, m.HexID())
 	}
-	snapshot := old.snapshot()
+	snapshot := old.Snapshot(old.Members[0])
 	old.wipe()
 	e.wipe()
 
 	etcdctl, err := binary.Etcdctl34(t.Context())
-	e.must(err)
+	e.Must(err)
 	var peers []string
 	for _, m := range e.Members {
 		if old != e {
@@ -72,57 +67,21 @@ func startWithStaleEntries(t *testing.T, n int) *environment {
 		peers = append(peers, m.Name+"="+m.PeerURL)
 	}
 	for _, m := range e.Members {
-		e.must(exec.CommandContext(t.Context(), etcdctl, "snapshot", "restore", snapshot,
+		e.Must(exec.CommandContext(t.Context(), etcdctl, "snapshot", "restore", snapshot,
 			"--name="+m.Name, "--data-dir="+m.DataDir, "--initial-advertise-peer-urls="+m.PeerURL,
 			"--initial-cluster="+strings.Join(peers, ","), "--initial-cluster-token=restored").Run())
 	}
-	e.must(e.StartAll(t.Context()))
-	e.waitForClusterVersion("3.4")
+	e.Must(e.StartAll(t.Context()))
+	e.AwaitClusterVersion("3.4")
 	return e
 }
 
-func (e *environment) must(errs ...error) {
-	e.Helper()
-	harness.Must(e.T, errs...)
-}
-
-// retry repeats a request, which can fail during an election.
-func (e *environment) retry(description string, request func(context.Context) error) {
-	e.Helper()
-	ctx, cancel := context.WithTimeout(e.Context(), harness.WaitTimeout)
-	defer cancel()
-	e.must(wait.Until(ctx, description, func() error {
-		ctx, cancel := context.WithTimeout(ctx, harness.RequestTimeout)
-		defer cancel()
-		return request(ctx)
-	}))
-}
-
-// writeKeys creates further keys, each with its own name as the value.
-func (e *environment) writeKeys() {
-	e.Helper()
-	// The cluster's own client does not know the members that were added.
-	client := e.Members[slices.IndexFunc(e.Members, (*cluster.Member).Running)].Client()
-	for range 20 {
-		key := fmt.Sprint("/keys/", e.numKeys)
-		e.retry("the put of "+key, func(ctx context.Context) error {
-			_, err := client.Put(ctx, key, key)
-			return err
-		})
-		e.numKeys++
-	}
-}
-
-func (e *environment) snapshot() string {
-	path := filepath.Join(e.TempDir(), "snapshot.db")
-	e.must(e.WaitApplied(e.Context()), e.Members[0].SaveSnapshot(e.Context(), path))
-	return path
-}
+func (e *environment) writeKeys() { e.WriteKeys(20) }
 
 // wipe kills all members and deletes their data.
 func (e *environment) wipe() {
 	for _, m := range e.Members {
-		e.must(m.Kill(), os.RemoveAll(m.DataDir))
+		e.Must(m.Kill(), os.RemoveAll(m.DataDir))
 		m.ID = 0
 	}
 }
@@ -132,7 +91,7 @@ func (e *environment) restart(version string, members ...*cluster.Member) {
 	e.Helper()
 	for _, m := range members {
 		m.Version = version
-		e.must(m.Restart(e.Context()))
+		e.Must(m.Restart(e.Context()))
 		e.writeKeys()
 	}
 }
@@ -141,7 +100,7 @@ func (e *environment) restart(version string, members ...*cluster.Member) {
 func (e *environment) upgrade(version string) {
 	e.Helper()
 	e.restart(version, e.Members...)
-	e.waitForClusterVersion(version[:len("3.x")])
+	e.AwaitClusterVersion(version)
 }
 
 // upgradeToAffected35 upgrades from 3.4, and lets each member take a raft snapshot, as
@@ -151,7 +110,7 @@ func (e *environment) upgradeToAffected35() {
 	e.setFlags(frequentSnapshots)
 	e.upgrade(affected35)
 	e.writeKeys()
-	e.must(e.WaitApplied(e.Context()))
+	e.Must(e.WaitApplied(e.Context()))
 	e.setFlags()
 }
 
@@ -162,51 +121,138 @@ func (e *environment) setFlags(flags ...string) {
 	}
 }
 
-func (e *environment) waitForClusterVersion(version string) {
-	e.Helper()
-	for _, m := range e.Members {
-		harness.Eventually(e.T, "cluster version "+version+" on "+m.Name, func() bool {
-			body := harness.HTTPGet(e.T, m.ClientURL+"/version", nil)
-			return strings.Contains(string(body), `"etcdcluster":"`+version)
-		})
-	}
-}
-
-// memberList returns the list that m serves.
-func (e *environment) memberList(m *cluster.Member) (list []*pb.Member) {
-	e.Helper()
-	e.retry("the member list of "+m.Name, func(ctx context.Context) error {
-		resp, err := m.Client().MemberList(ctx)
-		if err == nil {
-			list = resp.Members
-		}
-		return err
-	})
-	return list
-}
-
 // assertHealthy checks that three members run the given version, have all keys and
 // list only each other, that any two of them are a quorum, and that Parallax agrees.
 func (e *environment) assertHealthy(version string) {
 	e.Helper()
-	e.waitForClusterVersion(version[:len("3.x")])
+	e.AwaitClusterVersion(version)
 	for _, m := range e.Members {
-		e.must(m.Stop(), e.WaitReady(e.Context()))
+		e.Must(m.Stop(), e.WaitReady(e.Context()))
 		e.writeKeys()
-		e.must(m.Start(e.Context()), e.WaitApplied(e.Context()))
-		if list := e.memberList(m); len(list) != 3 || slices.ContainsFunc(list, (*pb.Member).GetIsLearner) {
+		e.Must(m.Start(e.Context()), e.WaitApplied(e.Context()))
+		if list := e.MemberList(m); len(list) != 3 || slices.ContainsFunc(list, (*pb.Member).GetIsLearner) {
 			e.Errorf("%s lists %v, want three voters", m.Name, list)
 		}
-		resp, err := m.Client().Get(e.Context(), "/keys/", clientv3.WithPrefix(), clientv3.WithSerializable())
-		e.must(err)
-		if len(resp.Kvs) != e.numKeys {
-			e.Errorf("%s has %d keys, want %d", m.Name, len(resp.Kvs), e.numKeys)
-		}
-		for _, kv := range resp.Kvs {
-			if !slices.Equal(kv.Key, kv.Value) {
-				e.Errorf("%s has %s=%s", m.Name, kv.Key, kv.Value)
-			}
+	}
+	e.AssertHealthy()
+	e.expectClean()
+}
+
+const (
+	exitDamaged      = 1
+	exitInconclusive = 3
+)
+
+const runbookCommand = "parallax runbook membership"
+
+func (e *environment) endpointsFlag() string {
+	return "--endpoints=" + strings.Join(e.Endpoints(), ",")
+}
+
+// runFromRunbook runs a command from the section on member lists, whether or not it succeeds.
+func (e *environment) runFromRunbook(pattern string, replacements ...string) {
+	m := e.Members[0]
+	e.Command(m, e.FromRunbook("membership", pattern, m, replacements...)).Run()
+}
+
+func (e *environment) check(wantExitCode int) *report.Report {
+	e.Helper()
+	r, code := e.Report(e.Members[0], "parallax check "+e.endpointsFlag())
+	if code != wantExitCode {
+		e.Fatalf("the exit code of the check is %d, want %d", code, wantExitCode)
+	}
+	return r
+}
+
+// expectNotice checks that the notices with the code concern exactly the given members.
+func (e *environment) expectNotice(list []report.Notice, code report.NoticeCode, wantIDs ...string) {
+	e.Helper()
+	var ids []string
+	for _, n := range list {
+		if n.Code == code {
+			ids = append(ids, n.MemberIDs...)
 		}
 	}
+	slices.Sort(ids)
+	if !slices.Equal(slices.Compact(ids), slices.Sorted(slices.Values(wantIDs))) {
+		e.Errorf("want %s for %v, got %v", code, wantIDs, list)
+	}
+}
+
+// expectDamage checks that "parallax check" blames the given entries of the member list.
+func (e *environment) expectDamage(code report.NoticeCode, ids ...string) *report.Report {
+	e.Helper()
+	r := e.check(exitDamaged)
+	if r.Status != "damaged" || r.Cause != "membership" {
+		e.Errorf("the status is %q with the cause %q, want a damaged member list", r.Status, r.Cause)
+	}
+	e.expectNotice(r.Damage, code, ids...)
+	return r
+}
+
+// expectStaleEntries checks that "parallax check" names them, and leads to the runbook.
+func (e *environment) expectStaleEntries() {
+	e.Helper()
+	r := e.expectDamage("stale_member", e.staleIDs...)
+	if len(reporttest.Commands(r, runbookCommand)) == 0 || len(reporttest.Commands(r, " remove ")) > 0 {
+		e.Errorf("got the steps %+v, want %q and no removal", r.NextSteps, runbookCommand)
+	}
+}
+
+func (e *environment) expectClean() {
+	e.Helper()
+	e.expectNotice(e.check(0).Warnings, "voter_recorded_as_learner")
+}
+
+func (e *environment) removeCommand(member string) string {
+	return "parallax repair remove --manual " + e.endpointsFlag() + " --member=" + member
+}
+
+// expectRefusal checks that the removal of a member is refused before any change.
+func (e *environment) expectRefusal(member string) {
+	e.Helper()
+	e.Command(e.Members[0], e.removeCommand(member)).ExpectNoChange(operator.ExitRefused, runbookCommand)
+}
+
+// followCheck does what "parallax check" says, while a client writes to each member.
+func (e *environment) followCheck() {
+	e.StartClients(50 * time.Millisecond)
+	e.Follow(e.Members[0], "parallax check "+e.endpointsFlag())
+	e.StopClients()
+}
+
+// storeVoters runs the printed command that makes the members store raft's voters.
+func (e *environment) storeVoters() {
+	e.Helper()
+	e.Command(e.Members[0], e.StepWith(e.check(exitInconclusive), report.ActionStoreVotes).Command).Expect(0)
+	e.Must(e.WaitApplied(e.Context()))
+}
+
+// restartWithLatest35 is the runbook's first step, including its condition.
+func (e *environment) restartWithLatest35() {
+	e.Helper()
+	e.AwaitClusterVersion("3.5")
+	e.restart(binary.Etcd35, e.Members...)
+}
+
+// removeStaleEntries is the runbook's second step. m must list the entries.
+func (e *environment) removeStaleEntries(m *cluster.Member) {
+	e.Helper()
+	for _, id := range e.staleIDs {
+		// etcd can reject a removal in the first seconds after a restart.
+		harness.Eventually(e.T, "the removal of "+id, func() bool {
+			e.runFromRunbook("etcdctl .* member remove ", "MEMBER_URL", m.ClientURL, "ID", id)
+			return !slices.ContainsFunc(e.MemberList(m), func(entry *pb.Member) bool {
+				return fmt.Sprintf("%x", entry.ID) == id
+			})
+		})
+	}
+}
+
+// finishUpgrade checks the cured cluster, and upgrades it to 3.6.
+func (e *environment) finishUpgrade() {
+	e.Helper()
 	e.expectClean()
+	e.upgrade(binary.Etcd36)
+	e.assertHealthy(binary.Etcd36)
 }

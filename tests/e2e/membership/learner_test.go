@@ -10,7 +10,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
+	"github.com/etcd-parallax/parallax/tests/e2e/operator"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/fault"
@@ -21,13 +21,13 @@ import (
 // learners, whose IDs it also returns.
 func startWithLostPromotions(t *testing.T, n int) (e *environment, ids []string) {
 	e = start(t, affected35, 1)
-	e.waitForClusterVersion("3.5")
+	e.AwaitClusterVersion("3.5")
 	for len(e.Members) < 3 {
 		isLearner := len(e.Members) >= 3-n
 		m, err := e.Add(t.Context(), isLearner)
-		e.must(err)
+		e.Must(err)
 		if isLearner {
-			e.must(e.Promote(t.Context(), m))
+			e.Must(e.Promote(t.Context(), m))
 			ids = append(ids, m.HexID())
 		}
 	}
@@ -40,10 +40,6 @@ func startWithLostPromotions(t *testing.T, n int) (e *environment, ids []string)
 func (e *environment) correctPromotions() {
 	e.restartWithLatest35()
 	e.restartWithLatest35()
-}
-
-func (e *environment) makeLeader(m *cluster.Member) {
-	e.retry("the leadership of "+m.Name, func(ctx context.Context) error { return e.MoveLeader(ctx, m) })
 }
 
 func TestIssue19557_BeforeUpgrade(t *testing.T) {
@@ -63,9 +59,9 @@ func TestIssue19557_MemberFailsToStart(t *testing.T) {
 	e, ids := startWithLostPromotions(t, 2)
 	m := e.Members[0]
 	m.Version = binary.Etcd36
-	e.must(m.Stop(), e.WaitReady(t.Context()), m.Launch(t.Context()))
+	e.Must(m.Stop(), e.WaitReady(t.Context()), m.Launch(t.Context()))
 	harness.Eventually(t, "the upgraded member to exit", func() bool { return !m.Running() })
-	e.find(cluster.TailLog(m.LogPath, 10), "too many learner")
+	e.Find(cluster.TailLog(m.LogPath, 10), "too many learner")
 	e.expectNotice(e.check(exitInconclusive).Warnings, "voter_recorded_as_learner", ids...)
 
 	e.restart(binary.Etcd35, m)
@@ -81,7 +77,7 @@ func TestIssue19557_AfterUpgrade(t *testing.T) {
 	e, ids := startWithLostPromotions(t, 1)
 	lagging, others := e.Members[0], e.Members[1:]
 	e.setFlags(frequentSnapshots)
-	e.must(lagging.Stop(), e.WaitReady(t.Context()))
+	e.Must(lagging.Stop(), e.WaitReady(t.Context()))
 	// Each takes a raft snapshot in the first round, and forgets its log in the second.
 	e.restart(affected35, others...)
 	e.restart(affected35, others...)
@@ -93,12 +89,11 @@ func TestIssue19557_AfterUpgrade(t *testing.T) {
 		t.Errorf("the cause is %q, want the member list", r.Cause)
 	}
 
-	promote := strings.ReplaceAll(e.fromRunbook("etcdctl --.* member promote "), "ID", ids[0])
 	// A leader with a correct list reports an error, but the others apply the promotion.
-	e.makeLeader(others[0])
+	e.MakeLeader(others[0])
 	harness.Eventually(t, "the promotion", func() bool {
-		e.run(promote)
-		return !slices.ContainsFunc(e.memberList(lagging), (*pb.Member).GetIsLearner)
+		e.runFromRunbook("etcdctl .* member promote ", "ID", ids[0])
+		return !slices.ContainsFunc(e.MemberList(lagging), (*pb.Member).GetIsLearner)
 	})
 	e.assertHealthy(binary.Etcd36)
 }
@@ -114,9 +109,9 @@ func TestIssue20793_NewMembersInheritLostPromotion(t *testing.T) {
 	replace := func(m, leader *cluster.Member) {
 		// After a restart, the leader's log begins at its last raft snapshot.
 		e.restart(leader.Version, leader)
-		e.makeLeader(leader)
+		e.MakeLeader(leader)
 		m.Version = binary.Etcd3521
-		e.must(e.Replace(t.Context(), m, true), e.Promote(t.Context(), m))
+		e.Must(e.Replace(t.Context(), m, true), e.Promote(t.Context(), m))
 		e.writeKeys()
 	}
 	replace(m1, m3)
@@ -134,16 +129,16 @@ func TestIssue21694_VoterWithoutVoteIsReplaced(t *testing.T) {
 	t.Parallel()
 	e := start(t, binary.Etcd3521, 2)
 	m, err := e.Add(t.Context(), true)
-	e.must(err)
-	e.retry("the update", func(ctx context.Context) error {
+	e.Must(err)
+	e.Retry("the update", func(ctx context.Context) error {
 		_, err := e.Client().MemberUpdate(ctx, m.ID, []string{m.PeerURL})
 		return err
 	})
-	e.must(e.WaitApplied(t.Context()))
-	r := e.expectDamage("voter_without_vote", m.HexID())
+	e.Must(e.WaitApplied(t.Context()))
+	e.expectDamage("voter_without_vote", m.HexID())
 	e.expectRefusal("m2")
 
-	e.repair(m, e.find(strings.Join(reporttest.Commands(r, ""), "\n"), "parallax repair remove "))
+	e.followCheck()
 	e.assertHealthy(binary.Etcd3521)
 }
 
@@ -152,17 +147,17 @@ func TestIssue21694_OperatorConfirmsVotersOn34(t *testing.T) {
 	harness.SkipUnlessFull(t)
 	t.Parallel()
 	e := start(t, binary.Etcd34, 3)
-	e.waitForClusterVersion("3.4")
+	e.AwaitClusterVersion("3.4")
 	damaged := e.Members[2]
-	harness.EditDB(t, e.Cluster, damaged, func(db string) error { return fault.ChangeValue(db, "/keys/3", "wrong") })
+	e.EditDB(damaged, func(db string) error { return fault.ChangeValue(db, e.Key(3), operator.WrongValue) })
 	e.expectRefusal(damaged.Name)
 
 	log, err := os.ReadFile(e.Members[0].LogPath)
-	e.must(err)
+	e.Must(err)
 	parts := strings.Split(string(log), "switched to configuration")
 	for _, m := range e.Members {
-		e.find(parts[len(parts)-1], fmt.Sprint(`^ voters=\([0-9 ]*`, m.ID))
+		e.Find(parts[len(parts)-1], fmt.Sprint(`^ voters=\([0-9 ]*`, m.ID))
 	}
-	e.repair(damaged, e.removeCommand(damaged.Name)+" --keep=m1,m2")
+	e.Command(damaged, e.removeCommand(damaged.Name)+" --keep=m1,m2").Complete()
 	e.assertHealthy(binary.Etcd34)
 }

@@ -28,13 +28,13 @@ func forOneAndThree(t *testing.T, test func(*environment)) {
 func TestIssue20967_BeforeUpgrade(t *testing.T) {
 	forOneAndThree(t, func(e *environment) {
 		e.expectStaleEntries()
-		r, code := harness.RunReport(e.T, "check-snapshot", e.snapshot(), e.endpointsFlag())
+		r, code := harness.RunReport(e.T, "check-snapshot", e.Snapshot(e.Members[0]), e.endpointsFlag())
 		if code != exitDamaged {
 			e.Errorf("the exit code of check-snapshot is %d, want %d", code, exitDamaged)
 		}
 		e.expectNotice(r.Damage, "stale_member", e.staleIDs...)
 
-		e.restartWithLatest35()
+		e.followCheck()
 		e.finishUpgrade()
 	})
 }
@@ -117,7 +117,7 @@ func TestIssue20967_AfterUpgradeWithThreeEntries(t *testing.T) {
 	e.expectStaleEntries()
 	e.expectRefusal(e.staleIDs[0])
 
-	e.restoreNewSnapshot()
+	e.RestoreFrom(e.Members[0])
 	e.assertHealthy(binary.Etcd36)
 }
 
@@ -131,10 +131,10 @@ func TestIssue20967_AfterUpgradeTo37(t *testing.T) {
 	e.restart(binary.Etcd37, e.Members[:2]...)
 	last := e.Members[2]
 	last.Version = binary.Etcd37
-	e.must(e.WaitApplied(t.Context()), last.Kill(), last.Launch(t.Context()))
-	e.fromCheck(`parallax\s+runbook\s+membership`)
+	e.Must(e.WaitApplied(t.Context()), last.Kill(), last.Launch(t.Context()))
+	e.Find(e.Command(last, "parallax check "+e.endpointsFlag()).Run().Output, `parallax\s+runbook\s+membership`)
 
-	e.restoreNewSnapshot()
+	e.RestoreFrom(e.Members[0])
 	e.assertHealthy(binary.Etcd37)
 }
 
@@ -147,11 +147,11 @@ func TestIssue20967_DeadMemberIsReplaced(t *testing.T) {
 	e.upgrade(binary.Etcd35)
 	e.upgrade(binary.Etcd36)
 	dead := e.Members[2]
-	e.must(dead.Kill(), e.WaitReady(t.Context()))
+	e.Must(dead.Kill(), e.WaitReady(t.Context()))
 	e.expectRefusal(dead.Name)
 
 	e.storeVoters()
-	e.repair(dead, e.removeCommand(dead.Name))
+	e.Command(dead, e.removeCommand(dead.Name)).Complete()
 	e.assertHealthy(binary.Etcd36)
 }
 
@@ -162,7 +162,7 @@ func TestIssue13196_StaleEntriesReappear(t *testing.T) {
 	e := startWithStaleEntries(t, 3)
 	for _, m := range e.Members {
 		e.restart(binary.Etcd350, m)
-		if list := e.memberList(m); len(list) != 6 {
+		if list := e.MemberList(m); len(list) != 6 {
 			t.Fatalf("%s lists %v, want the stale entries too", m.Name, list)
 		}
 		e.expectStaleEntries()

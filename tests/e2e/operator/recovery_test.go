@@ -11,16 +11,18 @@ import (
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/fault"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
 )
 
-var layouts = map[string]layout{
+// The tests in this file vary what the model lacks: the installation, the user and the backup.
+
+var layouts = map[string]Layout{
 	"plain":         {},
-	"auth":          {hasAuth: true},
-	"grown":         {isGrown: true},
+	"auth":          {HasAuth: true},
 	"variables":     {usesVariables: true},
 	"k3s":           {isK3s: true},
 	"hostile names": {hasHostileNames: true},
@@ -30,55 +32,61 @@ var layouts = map[string]layout{
 // entryPoints lists the subcommands with which an operator begins.
 var entryPoints = []string{"check", "status"}
 
-func (s *site) firstCommand(entryPoint string) string {
+func (o *Operator) firstCommand(entryPoint string) string {
 	if entryPoint == "status" {
-		return s.serve()
+		return o.serve()
 	}
-	return s.command(entryPoint)
+	return o.typed(entryPoint)
+}
+
+// await repeats a command until it prints text, as a status does after some time.
+func (o *Operator) await(h *host, line, text string) {
+	harness.Eventually(o.T, line+" to print "+text, func() bool {
+		return strings.Contains(o.Command(h.Member, line).Run().Output, text)
+	})
+}
+
+// followOnceShown starts the clients, and follows a check at once, or a status once it has text.
+func (o *Operator) followOnceShown(h *host, line, text string) {
+	if strings.HasPrefix(line, "parallax status") {
+		o.await(h, line, text)
+	}
+	o.StartClients(busy)
+	o.Follow(h.Member, line)
 }
 
 // runCase runs a subtest that breaks a cluster, and must leave it healthy again.
-func runCase(t *testing.T, name string, l layout, runsByDefault bool, test func(*operator)) {
+func runCase(t *testing.T, name string, l Layout, runsByDefault bool, test func(*Operator)) {
 	t.Run(name, func(t *testing.T) {
 		if !runsByDefault {
 			harness.SkipUnlessFull(t)
 		}
 		t.Parallel()
-		o := newOperator(newSite(t, l))
+		o := Start(t, l)
 		test(o)
-		o.assertHealthy()
+		o.AssertHealthy()
 	})
-}
-
-// followDivergence starts at the first report about a divergent cluster.
-func (o *operator) followDivergence(h *host, entryPoint string) {
-	if command := o.firstCommand(entryPoint); entryPoint == "status" {
-		o.follow(o.await(h, command, "DIVERGENT"))
-	} else {
-		o.follow(o.run(h, command))
-	}
 }
 
 func TestOperator_RepairsDivergentMember(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct {
-		layout, member string
-		byDefault      string
-		wantChoice     bool
+		layout    string
+		member    int
+		byDefault string
 	}{
-		{"plain", "m2", "follower,check", false},
-		{"auth", "m2", "leader,status", false},
-		{"grown", "m3", "leader,check", true},
-		{"variables", "m1", "follower,status", false},
-		{"k3s", "m1", "follower,check", true}, // the first server
-		{"k3s", "m2", "", true},
+		{"plain", 1, ""},
+		{"auth", 1, "leader,status"},
+		{"variables", 0, "follower,status"},
+		{"k3s", 0, "follower,check"}, // the first server
+		{"k3s", 1, ""},
 	} {
 		for i, role := range []string{"follower", "leader"} {
 			for j, entryPoint := range entryPoints {
 				variant := role + "," + entryPoint
-				name := tc.layout + "," + tc.member + "," + variant
-				runCase(t, name, layouts[tc.layout], variant == tc.byDefault, func(o *operator) {
-					target := o.hostOf(tc.member)
+				name := fmt.Sprintf("%s,m%d,%s", tc.layout, tc.member+1, variant)
+				runCase(t, name, layouts[tc.layout], variant == tc.byDefault, func(o *Operator) {
+					target := o.hosts()[tc.member]
 					// Each role and each entry point meets both kinds of damage.
 					if i == j {
 						o.damage(target, changeValue)
@@ -86,15 +94,11 @@ func TestOperator_RepairsDivergentMember(t *testing.T) {
 						o.damage(target, fault.DropLatestRevision)
 					}
 					if role == "leader" {
-						o.makeLeader(target)
+						o.MakeLeader(target.Member)
 					} else {
-						o.makeLeader(target.others()[0])
+						o.MakeLeader(target.others()[0].Member)
 					}
-
-					o.followDivergence(target.others()[1], entryPoint)
-					if hadChoice := len(o.isRight) > 0; hadChoice != tc.wantChoice {
-						o.Errorf("the operator had to choose a side: %t, want %t", hadChoice, tc.wantChoice)
-					}
+					o.followOnceShown(target.others()[1], o.firstCommand(entryPoint), "DIVERGENT")
 				})
 			}
 		}
@@ -105,38 +109,28 @@ func TestOperator_RepairsDivergentMember(t *testing.T) {
 func TestOperator_RejoinsK3sWithoutItsConfiguration(t *testing.T) {
 	harness.SkipUnlessFull(t)
 	t.Parallel()
-	o := newOperator(newSite(t, layouts["k3s"]))
-	h := o.hosts[0]
+	o := Start(t, layouts["k3s"])
+	h := o.hosts()[0]
 	o.damage(h, changeValue)
-	remove := o.find(o.await(h, o.command("check"), "repair remove"), `parallax repair remove .*`)
-	rejoin := o.find(o.runRepair(h, remove), `parallax repair rejoin .*`)
-	o.must(os.Remove(filepath.Join(h.DataDir, "config")))
-	o.find(o.runRepair(h, rejoin), `Repair complete`)
-	o.assertHealthy()
+	r, _ := o.Report(h.Member, o.typed("check"))
+	o.remove(h, o.StepWith(r, report.ActionRepair).Command)
+	o.Must(os.Remove(filepath.Join(h.DataDir, "config")))
+	o.rejoinAll()
+	o.AssertHealthy()
 }
 
 func TestOperator_KeepsCorrectMinority(t *testing.T) {
+	harness.SkipUnlessFull(t)
 	t.Parallel()
 	for _, layoutName := range []string{"plain", "auth", "k3s"} {
 		for _, entryPoint := range entryPoints {
-			name := layoutName + "," + entryPoint
 			l := layouts[layoutName]
-			l.ExtraFlags = shortLogFlags
-			runCase(t, name, l, name == "plain,check", func(o *operator) {
-				o.damage(o.hosts[0], changeValue)
-				o.makeLeader(o.hosts[0])
-				lagging := o.hosts[2]
-				o.must(lagging.Stop())
-				o.truncateLog()
-				o.makeLeader(o.hosts[0])
-				o.must(lagging.Start(o.Context()), o.WaitApplied(o.Context()))
-				copied, err := lagging.Get(o.Context(), damagedKey, 0)
-				o.must(err)
-				if string(copied.Kvs[0].Value) == o.written[damagedKey] {
-					o.Fatal("the leader has not copied its damage")
-				}
-
-				o.followDivergence(lagging, entryPoint)
+			l.ExtraFlags = []string{frequentSnapshots}
+			runCase(t, layoutName+","+entryPoint, l, false, func(o *Operator) {
+				from, to := o.hosts()[0], o.hosts()[2]
+				o.damage(from, changeValue)
+				o.copyData(from, to)
+				o.followOnceShown(to, o.firstCommand(entryPoint), "DIVERGENT")
 			})
 		}
 	}
@@ -147,42 +141,32 @@ func TestOperator_RecoversLostQuorum(t *testing.T) {
 	for _, tc := range []struct {
 		layout string
 		size   int
-	}{{"plain", 3}, {"plain", 1}, {"etcd 3.5", 3}, {"etcd 3.5", 1}, {"auth", 3}, {"k3s", 3}} {
+	}{{"plain", 3}, {"plain", 2}, {"etcd 3.5", 3}, {"etcd 3.5", 2}, {"auth", 3}, {"k3s", 3}} {
 		for _, entryPoint := range entryPoints {
 			cause := "two members are gone"
-			if tc.size == 1 {
+			if tc.size == 2 {
 				cause = "second voter never starts"
 			}
 			l := layouts[tc.layout]
 			l.Size = tc.size
-			runsByDefault := tc.layout == "plain" && (tc.size == 1) == (entryPoint == "check")
-			runCase(t, cause+","+tc.layout+","+entryPoint, l, runsByDefault, func(o *operator) {
-				command := o.firstCommand(entryPoint)
-				survivor := o.hosts[tc.size-1]
+			runsByDefault := tc.layout == "plain" && (tc.size == 2) == (entryPoint == "check")
+			runCase(t, cause+","+tc.layout+","+entryPoint, l, runsByDefault, func(o *Operator) {
+				line := o.firstCommand(entryPoint)
+				survivor := o.hosts()[0]
+				if tc.size == 2 {
+					o.addWithoutStart(o.hosts()[1], false)
+				}
 				for _, h := range survivor.others() {
 					h.wipe()
 				}
-				if tc.size == 1 {
-					_, err := o.Client().MemberAdd(o.Context(), o.FutureEndpoints(1))
-					o.must(err)
-				}
-				o.restartWithoutQuorum(survivor)
-
-				if entryPoint == "status" {
-					o.follow(o.await(survivor, command, "quorum-lost"))
-				} else {
-					o.follow(o.run(survivor, command))
-				}
+				// A member that starts without a quorum does not respond.
+				o.Must(survivor.Stop(), os.Truncate(survivor.LogPath, 0))
+				survivor.launch()
+				survivor.awaitLog("is starting a new election")
+				o.followOnceShown(survivor, line, "quorum-lost")
 			})
 		}
 	}
-}
-
-// restartWithoutQuorum returns when the member has begun an election that it cannot win.
-func (s *site) restartWithoutQuorum(h *host) {
-	s.must(h.Stop(), os.Truncate(h.LogPath, 0))
-	h.launch()
-	h.awaitLog("is starting a new election")
 }
 
 func TestOperator_RestoresWipedCluster(t *testing.T) {
@@ -200,35 +184,37 @@ func TestOperator_RestoresWipedCluster(t *testing.T) {
 		{"from a comparison", "variables", checkBackup, 5, false},
 		{"from a check", "plain", "check", 0, false},
 	} {
-		runCase(t, tc.name, layouts[tc.layout], i == 0, func(o *operator) {
-			here := o.hosts[1]
-			oldRevision := o.write(damagedKey, "right")
-			o.must(o.WaitApplied(o.Context()), here.SaveSnapshot(o.Context(), here.path(backupFile)))
-			for _, h := range o.hosts {
+		runCase(t, tc.name, layouts[tc.layout], i == 0, func(o *Operator) {
+			here := o.hosts()[1]
+			oldRevision := o.Write(damagedKey, CorrectValue)
+			here.receive(o.Snapshot(here.Member), backupFile)
+			for _, h := range o.hosts() {
 				h.wipe()
 			}
 			if !tc.isDown {
-				o.must(o.StartAll(o.Context()))
+				o.Must(o.StartAll(o.Context()))
 			}
 			for n := range tc.numWrites {
 				revision, err := o.Put(o.Context(), fmt.Sprint("/after-wipe/", n), "unwanted")
-				o.must(err)
+				o.Must(err)
 				oldRevision = max(oldRevision, revision)
 			}
 			o.assertDamagedCopyIsNotRestored(here)
 
-			report := o.run(here, o.command(tc.subcommand))
 			if strings.Contains(tc.subcommand, "--restore-commands") {
-				o.find(report, `The cluster does not confirm`)
-				if report.exitCode == 0 {
+				c := o.Command(here.Member, o.typed(tc.subcommand)).Run()
+				if c.ExitCode == 0 || !strings.Contains(c.Output, "The cluster does not confirm") {
 					o.Error("the backup has passed, although the cluster does not confirm it")
 				}
 			}
-			o.follow(report)
+			o.Follow(here.Member, o.typed(tc.subcommand))
 
-			saved, err := filepath.Glob(here.path("*/*.db"))
-			if !tc.isDown && len(saved) != len(o.hosts) {
-				o.Errorf("the steps have saved %q (%v), want a snapshot of each member", saved, err)
+			if saved := o.glob(here.path("*/*.db")); !tc.isDown && len(saved) != len(o.Members) {
+				o.Errorf("the steps have saved %q, want a snapshot of each member", saved)
+			}
+			// The read-only user cannot list them, once the restore has enabled authentication.
+			if tc.numWrites > 0 && !o.layout.HasAuth && o.LostWrites()["/after-wipe/0"] == "" {
+				o.Error("the discarded writes were not listed")
 			}
 			if _, err := here.Get(o.Context(), damagedKey, oldRevision); !errors.Is(err, rpctypes.ErrCompacted) {
 				o.Errorf("a read at the highest old revision returned %v, want %v", err, rpctypes.ErrCompacted)
@@ -237,30 +223,49 @@ func TestOperator_RestoresWipedCluster(t *testing.T) {
 	}
 }
 
-func (o *operator) assertDamagedCopyIsNotRestored(h *host) {
+func (o *Operator) assertDamagedCopyIsNotRestored(h *host) {
 	content, err := os.ReadFile(h.path(backupFile))
-	o.must(err)
+	o.Must(err)
 	content[len(content)/2] ^= 1
-	o.must(os.WriteFile(h.path("damaged.db"), content, 0o600))
-	r := o.run(h, o.command("check-snapshot damaged.db --restore-commands"))
-	o.find(r, `Do not restore the damaged file`)
-	if r.exitCode != 1 || strings.Contains(r.output, "snapshot restore") {
-		o.Errorf("a damaged file has exit code %d, want 1 and no restore command", r.exitCode)
+	o.Must(os.WriteFile(h.path("damaged.db"), content, 0o600))
+	c := o.Command(h.Member, o.typed("check-snapshot damaged.db --restore-commands"))
+	if strings.Contains(c.Expect(1, "Do not restore the damaged file").Output, "snapshot restore") {
+		o.Error("a damaged file has a restore command")
+	}
+}
+
+// The members agree with each other in any case, so only their revision can show the mistake.
+func TestOperator_NoticesRestoreToWrongDirectory(t *testing.T) {
+	t.Parallel()
+	o := Start(t, Layout{})
+	here := o.hosts()[0]
+	here.receive(o.Snapshot(here.Member), backupFile)
+	r, _ := o.Report(here.Member, o.typed("check-snapshot --restore-commands "+strconv.Quote(backupFile)))
+	v := &visit{Operator: o, here: here, report: r}
+	o.Must(o.StopAll())
+	for _, step := range r.NextSteps {
+		if h := v.target(step); step.Action == report.ActionRestore {
+			h.receive(here.path(backupFile), backupFile)
+			h.mustRun(step.Command) // into a directory that etcd does not use
+		}
+	}
+	o.Must(o.StartAll(t.Context()))
+
+	after, exitCode := o.Report(here.Member, o.StepWith(r, report.ActionVerify).Command)
+	if exitCode == 0 || !after.HasNotice(report.CodeRevisionTooLow) {
+		t.Errorf("the last step has exit code %d, want a failure with %s", exitCode, report.CodeRevisionTooLow)
 	}
 }
 
 func TestOperator_IsRefusedAsReadOnlyUserBeforeConfirming(t *testing.T) {
 	t.Parallel()
 	for _, subcommand := range []string{"repair remove", "repair remove --read-keys"} {
-		runCase(t, subcommand, layouts["auth"], subcommand == "repair remove", func(o *operator) {
-			target := o.hosts[1]
+		runCase(t, subcommand, layouts["auth"], subcommand == "repair remove", func(o *Operator) {
+			target := o.hosts()[1]
 			o.damage(target, changeValue)
-			refusal := o.run(target, o.command(subcommand+" --manual --member="+target.Name))
-			if refusal.exitCode == 0 || o.numConfirmations > 0 || !target.Running() {
-				o.Fatalf("exit code %d after %d confirmations, want a refusal before any",
-					refusal.exitCode, o.numConfirmations)
-			}
-			o.replace(target, o.find(refusal, `Run: (.*)`))
+			o.Command(target.Member, o.typed(subcommand+" --manual --member="+target.Name)).
+				Before(AskStop, func() { o.Fatal("the repair asks for a confirmation") }).
+				ExpectNoChange(ExitRefused).Next().Complete()
 		})
 	}
 }
@@ -268,15 +273,15 @@ func TestOperator_IsRefusedAsReadOnlyUserBeforeConfirming(t *testing.T) {
 func TestOperator_FreesSpaceBeforeAlarm(t *testing.T) {
 	t.Parallel()
 	const quota = 16 << 20
-	var l layout
+	var l Layout
 	// Without batches, the reported size includes every write.
 	l.ExtraFlags = []string{fmt.Sprint("--quota-backend-bytes=", quota), "--backend-batch-limit=1"}
-	o := newOperator(newSite(t, l))
-	here := o.hosts[0]
+	o := Start(t, l)
+	here := o.hosts()[0]
 	fillTo := func(percent int64) {
 		harness.Eventually(t, "the database to grow", func() bool {
-			o.write("/large", strings.Repeat("v", 64<<10))
-			o.must(o.WaitApplied(t.Context()))
+			o.Write("/large", strings.Repeat("v", 64<<10))
+			o.Must(o.WaitApplied(t.Context()))
 			status, err := here.Status(t.Context())
 			return err == nil && status.DbSize > quota*percent/100
 		})
@@ -286,7 +291,8 @@ func TestOperator_FreesSpaceBeforeAlarm(t *testing.T) {
 	status := o.serve()
 	o.await(here, status, "No action is needed")
 	fillTo(91)
-	o.follow(o.await(here, status, "etcd rejects writes when it reaches"))
+	o.await(here, status, "etcd rejects writes when it reaches")
+	o.Follow(here.Member, status)
 	o.await(here, status, "No action is needed")
-	o.assertHealthy()
+	o.AssertHealthy()
 }

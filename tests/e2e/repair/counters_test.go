@@ -3,6 +3,7 @@ package repair
 import (
 	"testing"
 
+	"github.com/etcd-parallax/parallax/tests/e2e/operator"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
 )
 
@@ -15,10 +16,10 @@ func TestRepair_NeedsKeepIfCountersAreUnreadable(t *testing.T) {
 				e.corrupt(e.m1)
 				e.copyByRaftSnapshot()
 				e.expectUnknownTransfer()
-				if got := e.readAll(e.m3)[e.key(3)]; got != correctValue {
-					e.Fatalf("m3 has %q, want %q", got, correctValue)
+				if got := e.ReadAll(e.m3)[e.Key(3)]; got != operator.CorrectValue {
+					e.Fatalf("m3 has %q, want %q", got, operator.CorrectValue)
 				}
-				e.must(e.RestoreSnapshot(e.Context(), e.snapshot(e.m3)))
+				e.Must(e.RestoreSnapshot(e.Context(), e.Snapshot(e.m3)))
 			}},
 		{name: "majority is right", runsByDefault: true, hasSeparateHTTPPort: true, run: func(e *environment) {
 			e.corrupt(e.m3)
@@ -33,10 +34,10 @@ func TestRepair_NeedsKeepIfCountersAreUnreadable(t *testing.T) {
 func (e *environment) copyByRaftSnapshot() {
 	const maxAttempts = 3
 	for range maxAttempts {
-		e.makeLeader(e.m1)
+		e.MakeLeader(e.m1)
 		e.stopAndWrite(e.m2, 300)
-		e.must(e.m2.Start(e.Context()))
-		if e.readAll(e.m2)[e.key(3)] == wrongValue {
+		e.Must(e.m2.Start(e.Context()))
+		if e.ReadAll(e.m2)[e.Key(3)] == operator.WrongValue {
 			return
 		}
 	}
@@ -46,10 +47,10 @@ func (e *environment) copyByRaftSnapshot() {
 // expectUnknownTransfer expects a warning from check, and that m3 is not removed without --keep.
 func (e *environment) expectUnknownTransfer() {
 	e.Helper()
-	e.must(e.WaitApplied(e.Context()))
+	e.Must(e.WaitApplied(e.Context()))
 	harness.ExpectReport(e.T, append([]string{"check"}, e.connectionFlags()...), 1,
 		"m3 divergent", "snapshot_transfer_unknown")
-	e.command("remove", e.m3).expectRefusal("sides")
-	e.command("remove", e.m3, "--yes", "--read-keys").expectRefusal("sides")
-	e.assertMembers(3, 0)
+	e.command("remove", e.m3).ExpectRefusal("sides")
+	e.command("remove", e.m3, "--yes", "--read-keys").ExpectRefusal("sides")
+	e.AssertMembers(3, 0)
 }

@@ -3,19 +3,14 @@ package repair
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"os"
-	"os/exec"
-	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
 	"testing"
 
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
-	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
 )
 
@@ -80,17 +75,17 @@ func TestHealthy_Restored(t *testing.T) {
 }
 
 func (e *environment) restoreToThreeMembers(flags []string) {
-	backup := e.snapshot(e.m1)
+	backup := e.Snapshot(e.m1)
 	if e.size < 3 {
 		var err error
 		e.m3, err = e.Add(e.Context(), false)
-		e.must(err)
+		e.Must(err)
 	} else {
-		e.makeLeader(e.m1)
-		e.must(e.Remove(e.Context(), e.Members[3]))
+		e.MakeLeader(e.m1)
+		e.Must(e.Remove(e.Context(), e.Members[3]))
 	}
 	e.size = 3
-	e.must(e.RestoreSnapshot(e.Context(), backup, flags...))
+	e.Must(e.RestoreSnapshot(e.Context(), backup, flags...))
 }
 
 // TestHealthy_BeganOn34 upgrades a cluster whose databases have no raft configuration.
@@ -113,7 +108,7 @@ func TestHealthy_BeganOn34(t *testing.T) {
 		onEachVersion(divergent, binary.Etcd36, func(e *environment, version string) {
 			e.upgradeTo(version)
 			e.corrupt(e.m3)
-			e.runMemberUpdate(e.expectMembershipRefusal())
+			e.runMemberUpdate(e.Find(e.expectMembershipRefusal(), `etcdctl .*member update .*`))
 			e.replace(e.m3)
 		}),
 	))
@@ -127,30 +122,25 @@ func (e *environment) upgradeTo(target string) {
 		}
 		for _, m := range e.Members {
 			m.Version = version
-			e.must(m.Restart(e.Context()))
+			e.Must(m.Restart(e.Context()))
 		}
-		want := `"etcdcluster":"` + version[:len("3.x")]
-		for _, m := range e.Members {
-			harness.Eventually(e.T, "the cluster version of "+version, func() bool {
-				return strings.Contains(string(harness.HTTPGet(e.T, m.ClientURL+"/version", nil)), want)
-			})
-		}
+		e.AwaitClusterVersion(version)
 	}
 }
 
 func TestHealthy_ForcedNewCluster(t *testing.T) {
 	c := testCase{name: "grown again", etcdFlags: []string{noReconfigCheck}}
 	runCases(t, onEachVersion(c, binary.Etcd35, func(e *environment, _ string) {
-		e.must(e.WaitApplied(e.Context()), e.m3.Kill(), e.m2.Kill(), e.m1.Stop())
+		e.Must(e.WaitApplied(e.Context()), e.m3.Kill(), e.m2.Kill(), e.m1.Stop())
 		e.m1.Flags = []string{"--force-new-cluster"}
-		e.must(e.m1.Start(e.Context()))
+		e.Must(e.m1.Start(e.Context()))
 		e.m1.Flags = nil
 		e.expectNoDamage([]string{"--endpoints=" + e.m1.ClientURL})
 
-		e.must(e.Remove(e.Context(), e.m2), e.Remove(e.Context(), e.m3))
+		e.Must(e.Remove(e.Context(), e.m2), e.Remove(e.Context(), e.m3))
 		for range 2 {
 			_, err := e.Add(e.Context(), false)
-			e.must(err)
+			e.Must(err)
 		}
 		e.m2, e.m3 = e.Members[1], e.Members[2]
 		e.expectChecksPass()
@@ -163,18 +153,18 @@ func TestHealthy_Learner(t *testing.T) {
 	c := testCase{name: "standby", etcdFlags: []string{noReconfigCheck}}
 	runCases(t, onEachVersion(c, binary.Etcd37, func(e *environment, _ string) {
 		learner, err := e.Add(e.Context(), true)
-		e.must(err)
+		e.Must(err)
 		e.expectChecksPass()
 
-		e.must(learner.Stop())
+		e.Must(learner.Stop())
 		e.expectNoDamage(e.connectionFlags())
-		e.command("remove", learner, "--dry-run").expectNoChange(0)
-		e.must(learner.Start(e.Context()))
+		e.command("remove", learner, "--dry-run").ExpectNoChange(0)
+		e.Must(learner.Start(e.Context()))
 
 		e.failM3()
-		rejoin := e.command("remove", e.m3).expect(0).next()
-		e.must(e.Remove(e.Context(), learner)) // etcd admits only one learner
-		rejoin.expect(0)
+		rejoin := e.command("remove", e.m3).Expect(0).Next()
+		e.Must(e.Remove(e.Context(), learner)) // etcd admits only one learner
+		rejoin.Expect(0)
 		e.expectChecksPass()
 	}))
 }
@@ -194,7 +184,7 @@ func TestHealthy_MembershipChangesDuringChecks(t *testing.T) {
 func (e *environment) checkDuringMembershipChanges() {
 	const numNewMembers = 3
 	changing, stop := context.WithCancel(e.Context())
-	checks := clusterChecks(e.snapshotOfM1(), append(e.connectionFlags(), shortWait))
+	checks := clusterChecks(e.Snapshot(e.m1), append(e.connectionFlags(), shortWait))
 	loops := harness.NewSubtests(e.T, len(checks))
 	defer loops.Wait()
 	defer stop()
@@ -206,24 +196,16 @@ func (e *environment) checkDuringMembershipChanges() {
 		})
 	}
 
-	checkNewSnapshot := func() { harness.ExpectReport(e.T, []string{"check-snapshot", e.snapshotOfM1()}, 0) }
+	checkNewSnapshot := func() { harness.ExpectReport(e.T, []string{"check-snapshot", e.Snapshot(e.m1)}, 0) }
 	for range numNewMembers {
 		m, err := e.Add(e.Context(), true)
-		e.must(err)
+		e.Must(err)
 		checkNewSnapshot()
-		e.must(e.Promote(e.Context(), m))
+		e.Must(e.Promote(e.Context(), m))
 		checkNewSnapshot()
-		e.must(e.Remove(e.Context(), m))
+		e.Must(e.Remove(e.Context(), m))
 		checkNewSnapshot()
 	}
-}
-
-// snapshotOfM1 is like snapshot, but does not read from a learner, which would refuse.
-func (e *environment) snapshotOfM1() string {
-	path := filepath.Join(e.TempDir(), "snapshot.db")
-	e.readAll(e.m1) // waits until m1 is up to date
-	e.must(e.m1.SaveSnapshot(e.Context(), path))
-	return path
 }
 
 // clusterChecks returns the arguments of each kind of check that connects to the cluster.
@@ -248,7 +230,7 @@ func expectPassOrInconclusive(t *testing.T, args ...string) (*report.Report, int
 // expectChecksPass repeats a check only if it is inconclusive, as it is if the machine stalls.
 func (e *environment) expectChecksPass() {
 	e.Helper()
-	snapshot := e.snapshotOfM1()
+	snapshot := e.Snapshot(e.m1)
 	harness.ExpectReport(e.T, []string{"check-snapshot", snapshot}, 0)
 	for _, args := range clusterChecks(snapshot, e.connectionFlags()) {
 		harness.Eventually(e.T, fmt.Sprint(args, " to pass"), func() bool {
@@ -263,7 +245,7 @@ func (e *environment) expectChecksPass() {
 
 func (e *environment) expectNoDamage(flags []string) {
 	e.Helper()
-	snapshot := e.snapshotOfM1()
+	snapshot := e.Snapshot(e.m1)
 	harness.ExpectReport(e.T, []string{"check-snapshot", snapshot}, 0)
 	for _, args := range clusterChecks(snapshot, append(flags, shortWait)) {
 		expectPassOrInconclusive(e.T, args...)
@@ -277,76 +259,48 @@ func doubtsMember(r *report.Report) bool {
 // failM3 destroys m3 and its data, and expects that no check reports damage.
 func (e *environment) failM3() {
 	e.Helper()
-	e.makeLeader(e.m1)
-	e.must(e.m3.Kill(), os.RemoveAll(e.m3.DataDir), e.WaitReady(e.Context()))
+	e.MakeLeader(e.m1)
+	e.Must(e.m3.Kill(), os.RemoveAll(e.m3.DataDir), e.WaitReady(e.Context()))
 	e.expectNoDamage(e.connectionFlags())
 }
 
 func (e *environment) replaceDeadM3() {
 	e.Helper()
-	e.command("remove", e.m3).complete()
+	e.command("remove", e.m3).Complete()
 	e.expectChecksPass()
 }
 
 // confirmDeadM3 expects that m3 cannot be told from a stale entry, and follows the advice.
 func (e *environment) confirmDeadM3() {
 	e.Helper()
-	check := append([]string{"check", shortWait}, e.connectionFlags()...)
-	waitForDoubt := func(want bool) {
-		harness.Eventually(e.T, fmt.Sprint("an inconclusive check with doubt=", want), func() bool {
-			r, code := expectPassOrInconclusive(e.T, check...)
-			return code == exitInconclusive && doubtsMember(r) == want
-		})
+	check := strings.Join(append([]string{"parallax check", shortWait}, e.connectionFlags()...), " ")
+	expectDoubt := func(want bool) *report.Report {
+		r, code := e.Report(e.m1, check)
+		if code != exitInconclusive || doubtsMember(r) != want {
+			e.Fatalf("the exit code is %d, want an inconclusive check with doubt=%t", code, want)
+		}
+		return r
 	}
-	waitForDoubt(true)
-	var fromCheck string
-	harness.Eventually(e.T, "check to print a member update", func() bool {
-		out, _ := harness.RunParallax(e.T, check...)
-		fromCheck = memberUpdate.FindString(out)
-		return fromCheck != ""
-	})
-	fromRepair := e.expectMembershipRefusal()
-
-	e.runMemberUpdate(fromCheck)
-	waitForDoubt(false)
-	e.runMemberUpdate(fromRepair)
+	e.Find(e.expectMembershipRefusal(), `Run "parallax check"`)
+	e.runMemberUpdate(e.StepWith(expectDoubt(true), report.ActionStoreVotes).Command)
+	expectDoubt(false)
 }
 
-var memberUpdate = regexp.MustCompile(`etcdctl .*member update .*`)
-
-// expectMembershipRefusal returns the command that the refusal to remove m3 advises.
+// expectMembershipRefusal returns the output of the refusal to remove m3.
 func (e *environment) expectMembershipRefusal() string {
 	e.Helper()
-	var update string
-	for _, mode := range []string{"--read-keys", "--read-keys=false"} {
-		remove := e.command("remove", e.m3, mode)
-		remove.expectRefusal("membership")
-		if update = memberUpdate.FindString(remove.output); update == "" {
-			e.Fatal("the refusal has no member update")
-		}
-	}
-	return update
+	e.command("remove", e.m3, "--read-keys").ExpectRefusal("membership")
+	return e.command("remove", e.m3).ExpectRefusal("membership").Output
 }
 
-// runMemberUpdate runs a printed command in a shell, and types the password if there is
-// one. The command must leave the member list as it is.
-func (e *environment) runMemberUpdate(commandLine string) {
+// runMemberUpdate runs a printed command, which must leave the member list as it is.
+func (e *environment) runMemberUpdate(line string) {
 	e.Helper()
-	etcdctl, err := binary.Etcdctl(e.Context())
-	e.must(err, e.WaitApplied(e.Context()))
-	before := fmt.Sprint(e.memberList(e.m1))
-	e.retry(commandLine, func(ctx context.Context) error {
-		keyboard, terminal := e.openTerminal()
-		cmd := exec.CommandContext(ctx, "sh", "-c", commandLine)
-		cmd.Env = []string{"PATH=" + filepath.Dir(etcdctl) + ":" + os.Getenv("PATH")}
-		cmd.Stdin = terminal
-		_, typeErr := fmt.Fprintln(keyboard, cluster.RootPassword)
-		out, err := cmd.CombinedOutput()
-		e.Logf("$ %s\n%s", commandLine, out)
-		return errors.Join(typeErr, err)
-	})
-	e.must(e.WaitApplied(e.Context()))
-	if after := fmt.Sprint(e.memberList(e.m1)); after != before {
+	e.Must(e.WaitApplied(e.Context()))
+	before := fmt.Sprint(e.MemberList(e.m1))
+	harness.Eventually(e.T, line, func() bool { return e.Command(e.m1, line).Run().ExitCode == 0 })
+	e.Must(e.WaitApplied(e.Context()))
+	if after := fmt.Sprint(e.MemberList(e.m1)); after != before {
 		e.Fatalf("the member list has changed from %s to %s", before, after)
 	}
 }

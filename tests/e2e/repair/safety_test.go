@@ -14,6 +14,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/tests/e2e/operator"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/disk"
 	"github.com/etcd-parallax/parallax/tests/framework/fault"
@@ -26,84 +27,84 @@ func TestRepair_HandlesUnusualClusters(t *testing.T) {
 		{name: "NOSPACE on the divergent member", run: func(e *environment) {
 			e.corrupt(e.m3)
 			e.setNoSpace(e.m3, pb.AlarmRequest_ACTIVATE)
-			e.suggestedRemove(e.m3).complete()
+			e.suggestedRemove(e.m3).Complete()
 		}},
 		{name: "NOSPACE on a kept member", run: func(e *environment) {
 			e.corrupt(e.m3)
 			e.setNoSpace(e.m1, pb.AlarmRequest_ACTIVATE)
-			e.suggestedRemove(e.m3).expect(0).next().expect(exitRefused, runbook("nospace"))
+			e.suggestedRemove(e.m3).Expect(0).Next().Expect(operator.ExitRefused, operator.Runbook("nospace"))
 			e.setNoSpace(e.m1, pb.AlarmRequest_DEACTIVATE)
 		}},
 		{name: "new machine joins at another address", run: func(e *environment) {
 			e.stopAndWrite(e.m3, 1)
-			rejoin := e.command("remove", e.m3).expect(0).next()
-			e.must(e.Remove(e.Context(), e.m3))
+			rejoin := e.command("remove", e.m3).Expect(0).Next()
+			e.Must(e.Remove(e.Context(), e.m3))
 			_, err := e.Add(e.Context(), false)
-			e.must(err)
-			rejoin.expect(0, "not added again")
+			e.Must(err)
+			rejoin.Expect(0, "not added again")
 		}},
 		{name: "standby learner", run: func(e *environment) {
 			e.corrupt(e.m3)
 			standby, err := e.Add(e.Context(), true)
-			e.must(err)
-			rejoin := e.command("remove", e.m3).expect(0, "m4 is a learner").next()
-			rejoin.expectRefusal("repair-resume") // etcd admits only one learner
-			e.assertMembers(2, 1)
-			e.must(e.Remove(e.Context(), standby))
-			rejoin.expect(0)
+			e.Must(err)
+			rejoin := e.command("remove", e.m3).Expect(0, "m4 is a learner").Next()
+			rejoin.ExpectRefusal("repair-resume") // etcd admits only one learner
+			e.AssertMembers(2, 1)
+			e.Must(e.Remove(e.Context(), standby))
+			rejoin.Expect(0)
 		}},
 		{name: "plain processes without --manual", run: func(e *environment) {
-			args := []string{"repair", "remove", "--dry-run", "--member=m3", "--repair-dir=" + e.repairDir}
-			e.newCommand(e.m3, append(args, e.connectionFlags()...)).expectRefusal("repair-manual")
+			line := "parallax repair remove --dry-run --member=m3 " + strings.Join(e.connectionFlags(), " ")
+			e.Command(e.m3, line).ExpectRefusal("repair-manual")
 		}},
 		{name: "kept members differ in an old revision", run: func(e *environment) {
-			e.editDB(e.m1, func(db string) error { return fault.ChangeValue(db, e.key(1), wrongValue) })
-			e.put(e.key(1), correctValue)
+			e.EditDB(e.m1, func(db string) error { return fault.ChangeValue(db, e.Key(1), operator.WrongValue) })
+			e.put(e.Key(1), operator.CorrectValue)
 			e.corrupt(e.m3)
-			e.suggestedRemove(e.m3).complete(e.key(3), "lost-writes-")
+			e.suggestedRemove(e.m3).Complete(e.Key(3), "lost-writes-")
 		}},
 		{name: "different auth revision", hasAuth: true, run: func(e *environment) {
-			e.editDB(e.m3, fault.IncrementAuthRevision)
+			e.EditDB(e.m3, fault.IncrementAuthRevision)
 			// A write would make the keys differ too.
-			e.command("remove", e.m3).complete("auth revision")
+			e.command("remove", e.m3).Complete("auth revision")
 		}},
 		{name: "too little memory, then --read-keys", run: func(e *environment) {
 			const smallLimit = "--max-memory=1MiB"
-			e.must(load.KeySet{Prefix: e.key("many-"), Count: 6000}.Populate(e.Context(), e.Client()))
+			e.Must(load.KeySet{Prefix: e.Key("many-"), Count: 6000}.Populate(e.Context(), e.Client()))
 			e.corrupt(e.m3)
-			e.command("remove", e.m3, smallLimit).expectNoChange(exitRefused, "--max-memory")
+			e.command("remove", e.m3, smallLimit).ExpectNoChange(operator.ExitRefused, "--max-memory")
 
 			// A revision offset is proved without a snapshot.
 			e.dropRevisions(e.m3)
 			e.command("remove", e.m3, smallLimit).
-				before(actStop, func() { e.Fatal("m3 is stopped, although the others cannot be compared") }).
-				expect(exitRefused, "the data to keep cannot be compared", "--max-memory", "--read-keys")
-			e.command("remove", e.m3, smallLimit, "--read-keys").complete("NOT listed")
+				Before(operator.ActStop, func() { e.Fatal("m3 is stopped, although the others cannot be compared") }).
+				Expect(operator.ExitRefused, "the data to keep cannot be compared", "--max-memory", "--read-keys")
+			e.command("remove", e.m3, smallLimit, "--read-keys").Complete("NOT listed")
 		}},
 		{name: "changed value, --read-keys", run: func(e *environment) {
 			e.corrupt(e.m3)
 			e.startWriters()
-			e.command("remove", e.m3, "--read-keys").complete(e.key(3), "lost-writes-")
+			e.command("remove", e.m3, "--read-keys").Complete(e.Key(3), "lost-writes-")
 		}},
 		{name: "one of two wiped", size: 2, run: func(e *environment) {
-			e.must(e.WaitApplied(e.Context()), e.m2.Kill(), os.RemoveAll(e.m2.DataDir))
-			e.command("remove", e.m2).expectRefusal("quorum-lost")
-			e.followQuorumLost()
+			e.Must(e.WaitApplied(e.Context()), e.m2.Kill(), os.RemoveAll(e.m2.DataDir))
+			e.command("remove", e.m2).ExpectRefusal("quorum-lost")
+			e.ForceNewCluster(e.m1)
 		}},
 		{name: "snapshot transfer within the majority", hasShortLog: true, run: func(e *environment) {
-			e.makeLeader(e.m1)
+			e.MakeLeader(e.m1)
 			e.stopAndWrite(e.m2, 300)
-			e.must(e.m2.Start(e.Context()))
+			e.Must(e.m2.Start(e.Context()))
 			e.corrupt(e.m3)
-			e.command("remove", e.m3).expectRefusal("sides")
-			e.command("remove", e.m3, "--keep=m1").expectRefusal("sides")
-			e.suggestedRemove(e.m3, "--keep=m1,m2").complete()
+			e.command("remove", e.m3).ExpectRefusal("sides")
+			e.command("remove", e.m3, "--keep=m1").ExpectRefusal("sides")
+			e.suggestedRemove(e.m3, "--keep=m1,m2").Complete()
 		}},
 	})
 }
 
 func (e *environment) setNoSpace(m *cluster.Member, action pb.AlarmRequest_AlarmAction) {
-	e.retry("the alarm", func(ctx context.Context) error {
+	e.Retry("the alarm", func(ctx context.Context) error {
 		request := &pb.AlarmRequest{Action: action, MemberID: m.ID, Alarm: pb.AlarmType_NOSPACE}
 		_, err := pb.NewMaintenanceClient(m.Client().ActiveConnection()).Alarm(ctx, request)
 		return err
@@ -117,46 +118,48 @@ func TestRepair_IsSafe(t *testing.T) {
 			e.corrupt(e.m3)
 			e.startLearner(e.m3)
 			harness.Eventually(e.T, "the learner's data", func() bool {
-				resp, err := e.m3.Get(e.Context(), e.key(3), 0)
+				resp, err := e.m3.Get(e.Context(), e.Key(3), 0)
 				return err == nil && len(resp.Kvs) > 0
 			})
-			e.must(e.m3.Stop(), fault.ChangeValue(e.m3.DBPath(), e.key(3), wrongValue), e.m3.Start(e.Context()))
-			e.command("rejoin", e.m3).expect(exitRefused, runbook("repair"))
-			e.assertMembers(2, 1)
+			e.Must(e.m3.Stop(), fault.ChangeValue(e.m3.DBPath(), e.Key(3), operator.WrongValue))
+			e.Must(e.m3.Start(e.Context()))
+			e.command("rejoin", e.m3).Expect(operator.ExitRefused, operator.Runbook("repair"))
+			e.AssertMembers(2, 1)
 			e.replace(e.m3)
 		}},
 		{name: "kept member fails at each prompt", run: func(e *environment) {
 			e.corrupt(e.m3)
-			stopM2 := func() { e.must(e.m2.Stop(), e.WaitReady(e.Context())) }
-			e.suggestedRemove(e.m3).before(askStop, stopM2).expectRefusal("member-down")
-			e.must(e.m2.Start(e.Context()))
+			stopM2 := func() { e.Must(e.m2.Stop(), e.WaitReady(e.Context())) }
+			e.suggestedRemove(e.m3).Before(operator.AskStop, stopM2).ExpectRefusal("member-down")
+			e.Must(e.m2.Start(e.Context()))
 
-			killM2 := func() { e.must(e.m2.Kill()) }
-			e.command("remove", e.m3).before(askRemove, killM2).expect(exitRefused, runbook("quorum-lost"))
-			e.must(e.m2.Start(e.Context()))
-			e.assertMembers(3, 0)
+			killM2 := func() { e.Must(e.m2.Kill()) }
+			e.command("remove", e.m3).Before(operator.AskRemove, killM2).
+				Expect(operator.ExitRefused, operator.Runbook("quorum-lost"))
+			e.Must(e.m2.Start(e.Context()))
+			e.AssertMembers(3, 0)
 
-			e.command("remove", e.m3).expect(0).next().before(askProceed, killM2).expectRefusal("quorum-lost")
-			e.must(e.m2.Start(e.Context()))
-			e.command("rejoin", e.m3).expect(0)
+			e.command("remove", e.m3).Expect(0).Next().Before(operator.AskProceed, killM2).ExpectRefusal("quorum-lost")
+			e.Must(e.m2.Start(e.Context()))
+			e.command("rejoin", e.m3).Expect(0)
 		}},
 		{name: "member returns at each prompt", run: func(e *environment) {
 			e.corrupt(e.m3)
 			e.stopAndWrite(e.m3, 1)
-			start := func() { e.must(e.m3.Start(e.Context())) }
-			e.command("remove", e.m3).before(askStop, start).expectRefusal("repair")
-			e.command("remove", e.m3).before(askRemove, start).expect(exitRefused, "running again")
-			e.assertMembers(3, 0)
+			start := func() { e.Must(e.m3.Start(e.Context())) }
+			e.command("remove", e.m3).Before(operator.AskStop, start).ExpectRefusal("repair")
+			e.command("remove", e.m3).Before(operator.AskRemove, start).Expect(operator.ExitRefused, "running again")
+			e.AssertMembers(3, 0)
 			e.replace(e.m3)
 		}},
 		{name: "damaged decision", run: func(e *environment) {
 			e.corrupt(e.m3)
-			rejoin := e.suggestedRemove(e.m3).expect(0).next()
-			path := filepath.Join(e.repairDir, "manual-m3.json")
-			e.must(os.Truncate(path, 40))
-			rejoin.expectRefusal("repair-resume")
-			e.command("remove", e.m3).expectRefusal("repair-resume")
-			e.must(os.Rename(path, path+".damaged"))
+			rejoin := e.suggestedRemove(e.m3).Expect(0).Next()
+			path := filepath.Join(e.RepairDir, "manual-m3.json")
+			e.Must(os.Truncate(path, 40))
+			rejoin.ExpectRefusal("repair-resume")
+			e.command("remove", e.m3).ExpectRefusal("repair-resume")
+			e.Must(os.Rename(path, path+".damaged"))
 			e.replace(e.m3, "--peer-urls="+e.m3.PeerURL)
 		}},
 		{name: "full disk", discardsWrites: true, run: fillDisk},
@@ -166,39 +169,37 @@ func TestRepair_IsSafe(t *testing.T) {
 // withholdConsent has no writers, so that it can also check that a repair writes
 // no key. The divergent key is a Secret.
 func withholdConsent(e *environment) {
-	e.put(secretKey, correctValue)
-	e.editDB(e.m3, func(db string) error { return fault.ChangeValue(db, secretKey, wrongValue) })
+	e.Write(secretKey, operator.CorrectValue)
+	e.EditDB(e.m3, func(db string) error { return fault.ChangeValue(db, secretKey, operator.WrongValue) })
 	revision := func() int64 {
-		e.must(e.WaitApplied(e.Context()))
+		e.Must(e.WaitApplied(e.Context()))
 		resp, err := e.m1.Get(e.Context(), secretKey, 0)
-		e.must(err)
+		e.Must(err)
 		return resp.Header.Revision
 	}
 	before := revision()
 
-	e.command("remove", e.m1).expectRefusal("replace")
-	e.command("remove", e.m3, "--dry-run", "--yes").expectNoChange(0, "1. Save a snapshot")
-	if out, code := harness.RunParallax(e.T, e.command("remove", e.m3).args...); code != exitDeclined {
-		e.Fatalf("without a terminal, the exit code is %d:\n%s", code, out)
-	}
-	e.command("remove", e.m3).declineAt(askStop).expectNoChange(exitDeclined)
-	e.command("remove", e.m3).declineAt(askRemove).expect(exitDeclined, "repair undo")
-	e.command("undo", e.m3).declineAt(askProceed).expectNoChange(exitDeclined)
-	e.command("undo", e.m3).expect(0, "NOT been repaired")
-	e.assertMembers(3, 0)
-	if e.readAll(e.m3)[secretKey] != wrongValue {
+	e.command("remove", e.m1).ExpectRefusal("replace")
+	e.command("remove", e.m3, "--dry-run", "--yes").ExpectNoChange(0, "1. Save a snapshot")
+	e.command("remove", e.m3, "</dev/null").ExpectNoChange(operator.ExitDeclined) // without a terminal
+	e.command("remove", e.m3).DeclineAt(operator.AskStop).ExpectNoChange(operator.ExitDeclined)
+	e.command("remove", e.m3).DeclineAt(operator.AskRemove).Expect(operator.ExitDeclined, "repair undo")
+	e.command("undo", e.m3).DeclineAt(operator.AskProceed).ExpectNoChange(operator.ExitDeclined)
+	e.command("undo", e.m3).Expect(0, "NOT been repaired")
+	e.AssertMembers(3, 0)
+	if e.ReadAll(e.m3)[secretKey] != operator.WrongValue {
 		e.Error("m3 does not have its old data")
 	}
 
-	e.command("remove", e.m3, "--yes").declineAt(askStop).declineAt(askRemove).expect(0)
-	e.assertMembers(2, 0) // waits until m1 has applied the removal, which m2 may have acknowledged
-	e.command("rejoin", e.m3, "--dry-run").expectNoChange(0, "as a learner")
-	e.command("rejoin", e.m3).declineAt(askProceed).expectNoChange(exitDeclined)
-	e.command("rejoin", e.m3).expect(0)
+	e.command("remove", e.m3, "--yes").DeclineAt(operator.AskStop).DeclineAt(operator.AskRemove).Expect(0)
+	e.AssertMembers(2, 0) // waits until m1 has applied the removal, which m2 may have acknowledged
+	e.command("rejoin", e.m3, "--dry-run").ExpectNoChange(0, "as a learner")
+	e.command("rejoin", e.m3).DeclineAt(operator.AskProceed).ExpectNoChange(operator.ExitDeclined)
+	e.command("rejoin", e.m3).Expect(0)
 	if after := revision(); after != before {
 		e.Errorf("the revision has changed from %d to %d", before, after)
 	}
-	if e.lostWrites()[secretKey] != wrongValue {
+	if e.LostWrites()[secretKey] != operator.WrongValue {
 		e.Error("the Secret is not among the lost writes")
 	}
 }
@@ -209,18 +210,18 @@ func fillDisk(e *environment) {
 	if errors.Is(err, disk.ErrUnsupported) {
 		testutil.MissingPrerequisite(e.T, "%v", err)
 	}
-	e.must(err)
-	e.Cleanup(func() { e.must(d.Close()) })
+	e.Must(err)
+	e.Cleanup(func() { e.Must(d.Close()) })
 	e.dropRevisions(e.m3)
-	e.must(d.Fill())
-	e.command("remove", e.m3, "--data-dir="+d.Path).expectNoChange(exitRefused, "Free another")
-	e.must(d.Free())
+	e.Must(d.Fill())
+	e.command("remove", e.m3, "--data-dir="+d.Path).ExpectNoChange(operator.ExitRefused, "Free another")
+	e.Must(d.Free())
 
-	e.repairDir = filepath.Join(d.Path, "repair")
-	for _, line := range []string{askStop, actStop} {
-		e.suggestedRemove(e.m3).before(line, func() { e.must(d.Fill()) }).expect(exitRefused, "no space left")
-		e.assertMembers(3, 0)
-		e.must(d.Free())
+	e.RepairDir = filepath.Join(d.Path, "repair")
+	for _, line := range []string{operator.AskStop, operator.ActStop} {
+		e.suggestedRemove(e.m3).Before(line, func() { e.Must(d.Fill()) }).Expect(operator.ExitRefused, "no space left")
+		e.AssertMembers(3, 0)
+		e.Must(d.Free())
 	}
 	e.replace(e.m3)
 }
@@ -236,8 +237,8 @@ func TestRepair_SurvivesSIGKILL(t *testing.T) {
 				for removeKills+rejoinKills > 0 {
 					e.dropRevisions(e.m3)
 					remove := e.suggestedRemove(e.m3)
-					removeKills -= remove.runWithKills(removeKills)
-					rejoinKills -= remove.next().runWithKills(rejoinKills)
+					removeKills -= e.runWithKills(remove, removeKills)
+					rejoinKills -= e.runWithKills(remove.Next(), rejoinKills)
 					e.assertHealthy()
 				}
 			}})
@@ -247,21 +248,21 @@ func TestRepair_SurvivesSIGKILL(t *testing.T) {
 
 // runWithKills repeats the command until it succeeds, and kills it at most limit
 // times, each shortly after the start of a random phase.
-func (c *command) runWithKills(limit int) (numKills int) {
-	c.args = append(c.args, "--yes")
-	c.reactions["] "] = func() {
-		if process := c.process; numKills < limit && rand.N(3) == 0 {
+func (e *environment) runWithKills(c *operator.Command, limit int) (numKills int) {
+	c.Line += " --yes"
+	c.Reactions["] "] = func() {
+		if process := c.Process; numKills < limit && rand.N(3) == 0 {
 			// Some phases take milliseconds, and others seconds.
 			delay := rand.N(time.Second) >> rand.N(8)
 			time.AfterFunc(delay, func() { _ = process.Kill() }) // it may have exited
 		}
 	}
-	for c.run(); c.exitCode == exitKilled; c.run() {
+	for c.Run(); c.ExitCode == operator.ExitKilled; c.Run() {
 		numKills++
 	}
-	wasKilledAtEnd := numKills > 0 && strings.Contains(c.output, "no repair is in progress")
-	if c.exitCode != 0 && !wasKilledAtEnd {
-		c.e.Fatalf("the exit code is %d after %d kills", c.exitCode, numKills)
+	wasKilledAtEnd := numKills > 0 && strings.Contains(c.Output, "no repair is in progress")
+	if c.ExitCode != 0 && !wasKilledAtEnd {
+		e.Fatalf("the exit code is %d after %d kills", c.ExitCode, numKills)
 	}
 	return numKills
 }

@@ -11,48 +11,78 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
 )
 
-// homeDir is the working directory of all commands. Like all of /var/lib, it is private
-// to each host.
-const homeDir = "/var/lib/home"
+// Like all of /var/lib, these directories are private to each host.
+const (
+	homeDir          = "/var/lib/home" // the working directory of all commands
+	defaultRepairDir = "/var/lib/parallax-repair"
+)
 
 // A host is the machine of one member.
 type host struct {
 	*cluster.Member
-	site *site
+	o *Operator
 	// root contains the directory that commands see as /var/lib.
 	root string
 	// variables overrides the ETCD_* variables of a layout that uses them.
 	variables []string
 	// server is the host that the "server:" setting of k3s names, if any.
 	server *host
+
+	// isDamaged is true from a damage until the data is replaced.
+	isDamaged bool
+	// isUnlisted keeps the member out of --endpoints.
+	isUnlisted bool
+	// fixAccess is nil unless the member runs, but Parallax cannot reach it.
+	fixAccess func()
 }
 
-func (s *site) addHost(m *cluster.Member) error {
-	h := &host{Member: m, site: s, root: m.DataDir}
-	s.hosts = append(s.hosts, h)
+func (o *Operator) addHost(m *cluster.Member) error {
+	h := &host{Member: m, o: o, root: m.DataDir}
+	o.hostOf[m] = h
 	m.DataDir = h.path("/var/lib/etcd")
 	switch {
-	case s.layout.isK3s:
+	case o.layout.isK3s:
 		m.DataDir = h.path(k3sDataDir)
 		m.Command = h.k3sCommand
-	case s.layout.usesVariables:
+	case o.layout.usesVariables:
 		m.Command = h.commandWithVariables
-	case s.layout.hasHostileNames:
+	case o.layout.hasHostileNames:
 		m.Name += hostileText
+	case o.layout.Prepare != nil:
+		o.Must(o.layout.Prepare(m))
 	}
 	return os.MkdirAll(h.path(homeDir), 0o700)
 }
 
-func (s *site) hostOf(name string) *host {
-	i := slices.IndexFunc(s.hosts, func(h *host) bool { return h.Name == name })
-	if i < 0 {
-		s.Fatalf("there is no member %q", name)
+func (o *Operator) hosts() []*host { return o.hostsWith(func(*host) bool { return true }) }
+
+func (o *Operator) hostsWith(matches func(*host) bool) (hosts []*host) {
+	for _, m := range o.Members {
+		if matches(o.hostOf[m]) {
+			hosts = append(hosts, o.hostOf[m])
+		}
 	}
-	return s.hosts[i]
+	return hosts
 }
 
-func (h *host) others() []*host {
-	return slices.DeleteFunc(slices.Clone(h.site.hosts), func(other *host) bool { return other == h })
+// hostAt returns nil if no host has one of the URLs.
+func (o *Operator) hostAt(peerURLs []string) *host {
+	for _, h := range o.hosts() {
+		if slices.Contains(peerURLs, h.PeerURL) {
+			return h
+		}
+	}
+	return nil
+}
+
+func (h *host) others() []*host { return h.o.hostsWith(func(other *host) bool { return other != h }) }
+
+func (h *host) hasWrongData() bool { return h.isDamaged }
+
+// mustRun returns the output of a command that has to succeed.
+func (h *host) mustRun(line string) string {
+	h.o.Helper()
+	return h.o.Command(h.Member, line).Expect(0).Output
 }
 
 // path returns where the test finds the file that commands on h call name.
@@ -66,7 +96,7 @@ func (h *host) path(name string) string {
 // receive copies a file to h.
 func (h *host) receive(source, name string) {
 	content, err := os.ReadFile(source)
-	h.site.must(err, os.MkdirAll(filepath.Dir(h.path(name)), 0o700), os.WriteFile(h.path(name), content, 0o600))
+	h.o.Must(err, os.MkdirAll(filepath.Dir(h.path(name)), 0o700), os.WriteFile(h.path(name), content, 0o600))
 }
 
 // commandWithVariables turns all flags except h.Flags into variables.
@@ -86,11 +116,11 @@ func (h *host) commandWithVariables(etcd string, flags []string) ([]string, erro
 func (h *host) launch(flags ...string) {
 	h.ID = 0
 	h.Flags = flags
-	h.site.must(h.Launch(h.site.Context()))
+	h.o.Must(h.Launch(h.o.Context()))
 }
 
 func (h *host) awaitLog(text string) {
-	harness.Eventually(h.site.T, h.Name+" to log "+text, func() bool {
+	harness.Eventually(h.o.T, h.Name+" to log "+text, func() bool {
 		log, err := os.ReadFile(h.LogPath)
 		return err == nil && strings.Contains(string(log), text)
 	})
@@ -102,15 +132,16 @@ func (h *host) hasData() bool {
 }
 
 func (h *host) moveDataAside() {
-	if h.hasData() {
-		h.site.must(os.Rename(h.DataDir, h.DataDir+"."+rand.Text()))
+	h.isDamaged = false
+	for _, dir := range []string{h.DataDir, h.DataDir + "-wal"} {
+		if err := os.Rename(dir, dir+"."+rand.Text()); !os.IsNotExist(err) {
+			h.o.Must(err)
+		}
 	}
 }
-
-func (h *host) wipe() { h.site.must(h.Kill(), os.RemoveAll(h.DataDir)) }
 
 // forceNewCluster makes a stopped member the only one, and leaves it stopped.
 func (h *host) forceNewCluster() {
 	h.launch("--force-new-cluster")
-	h.site.must(h.site.WaitReady(h.site.Context()), h.site.WaitApplied(h.site.Context()), h.Stop())
+	h.o.Must(h.o.WaitReady(h.o.Context()), h.o.WaitApplied(h.o.Context()), h.Stop())
 }

@@ -11,6 +11,8 @@ import (
 	"strings"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/etcd-parallax/parallax/internal/report"
 )
 
 // This file models how k3s manages etcd (pkg/etcd/etcd.go in k3s-io/k3s). k3s itself is
@@ -29,14 +31,14 @@ client-transport-security:
 )
 
 // installK3s leaves the first server without a "server:" setting.
-func (s *site) installK3s() {
-	for _, h := range s.hosts {
-		h.receive(s.certificates["cacert"], k3sTLSDir+"/server-ca.crt")
-		h.receive(s.certificates["cert"], k3sTLSDir+"/client.crt")
-		h.receive(s.certificates["key"], k3sTLSDir+"/client.key")
+func (o *Operator) installK3s() {
+	for _, h := range o.hosts() {
+		h.receive(o.certificates["cacert"], k3sTLSDir+"/server-ca.crt")
+		h.receive(o.certificates["cert"], k3sTLSDir+"/client.crt")
+		h.receive(o.certificates["key"], k3sTLSDir+"/client.key")
 	}
-	for _, h := range s.hosts[1:] {
-		h.server = s.hosts[0]
+	for _, h := range o.hosts()[1:] {
+		h.server = o.hosts()[0]
 	}
 }
 
@@ -53,16 +55,16 @@ func (h *host) k3sCommand(etcd string, flags []string) ([]string, error) {
 func (h *host) perform(call string) {
 	command, snapshot, _ := strings.Cut(call, " --cluster-reset-restore-path=")
 	switch {
-	case !h.site.layout.isK3s:
-		h.site.Fatalf("%s: the host has neither k3s nor a unit for etcd", call)
+	case !h.o.layout.isK3s:
+		h.o.Fatalf("%s: the host has neither k3s nor a unit for etcd", call)
 	case command == "systemctl disable --now k3s":
-		h.site.must(h.Stop())
+		h.o.Must(h.Stop())
 	case command == "systemctl enable --now k3s":
 		h.startK3s()
 	case command == "k3s server --cluster-reset":
 		h.resetK3s(snapshot)
 	default:
-		h.site.Fatalf("%s: unknown command", call)
+		h.o.Fatalf("%s: unknown command", call)
 	}
 }
 
@@ -71,15 +73,16 @@ func (h *host) startK3s() {
 		h.launch()
 		return
 	}
+	h.isDamaged = false
 	h.Name += "-" + strings.ToLower(rand.Text()[:8])
 	if h.server == nil {
-		h.site.must(h.BootstrapNewCluster(h.site.Context(), ""))
+		h.o.Must(h.BootstrapNewCluster(h.o.Context(), ""))
 		return
 	}
 
-	s := h.site
+	o := h.o
 	var added *clientv3.MemberAddResponse
-	s.retry("the addition of "+h.Name, func(ctx context.Context) (err error) {
+	o.Retry("the addition of "+h.Name, func(ctx context.Context) (err error) {
 		added, err = h.server.Client().MemberAddAsLearner(ctx, []string{h.PeerURL})
 		return err
 	})
@@ -87,22 +90,61 @@ func (h *host) startK3s() {
 	for _, m := range added.Members {
 		peers = append(peers, cmp.Or(m.Name, h.Name)+"="+m.PeerURLs[0])
 	}
-	s.must(s.WaitApplied(s.Context())) // etcd exits unless the peer that it asks lists it
+	o.Must(o.WaitApplied(o.Context())) // etcd exits unless the peer that it asks lists it
 	h.launch("--initial-cluster="+strings.Join(peers, ","), "--initial-cluster-state=existing")
-	s.must(s.WaitReady(s.Context()))
+	o.Must(o.WaitReady(o.Context()))
 	// k3s promotes a learner that has caught up, whatever Parallax is doing.
-	s.must(s.Promote(s.Context(), h.Member))
+	o.Must(o.Promote(o.Context(), h.Member))
 }
 
 func (h *host) resetK3s(snapshot string) {
-	s := h.site
+	o := h.o
 	switch {
 	case h.Running() || h.server != nil:
-		s.Fatal(`k3s cannot reset a server that is running, or has a "server:" setting`)
+		o.Fatal(`k3s cannot reset a server that is running, or has a "server:" setting`)
 	case snapshot == "":
 		h.forceNewCluster()
 	default:
-		h.ID = 0
-		s.must(h.BootstrapNewCluster(s.Context(), h.path(snapshot)), s.WaitReady(s.Context()), h.Stop())
+		h.ID, h.isDamaged = 0, false
+		o.Must(h.BootstrapNewCluster(o.Context(), h.path(snapshot)), o.WaitReady(o.Context()), h.Stop())
 	}
+}
+
+func (v *visit) takeK3sRestoreStep(step report.Step) {
+	switch step.Action {
+	case report.ActionStopAll:
+		for _, h := range v.hosts() {
+			h.mustRun(step.Command)
+		}
+	case report.ActionRestore:
+		v.here.server = nil
+		v.here.mustRun(step.Command)
+	case report.ActionStartAll:
+		v.joinK3s(v.here)
+	default:
+		v.Fatalf("the operator does not know the action of %+v", step)
+	}
+}
+
+// resetK3s rebuilds the cluster from the data of one server, as the runbook says.
+func (o *Operator) resetK3s(chosen *host) {
+	for _, h := range o.hosts() {
+		h.mustRun(o.fromK3sTable("Stop"))
+	}
+	chosen.server = nil
+	chosen.mustRun(o.FromRunbook("k3s", "k3s server ", chosen.Member))
+	o.joinK3s(chosen)
+}
+
+func (o *Operator) joinK3s(chosen *host) {
+	chosen.mustRun(o.fromK3sTable("Start"))
+	for _, h := range chosen.others() {
+		h.server = chosen
+		h.mustRun(o.FromRunbook("k3s", "mv ", chosen.Member))
+		h.mustRun(o.fromK3sTable("Start"))
+	}
+}
+
+func (o *Operator) fromK3sTable(verb string) string {
+	return o.Find(o.hosts()[0].mustRun("parallax runbook k3s"), `(?s)`+verb+` a server.*?(systemctl [a-z -]+ k3s)`)
 }

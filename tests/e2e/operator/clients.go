@@ -1,0 +1,191 @@
+package operator
+
+import (
+	"bytes"
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"fmt"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/etcd-parallax/parallax/tests/framework/cluster"
+	"github.com/etcd-parallax/parallax/tests/framework/load"
+)
+
+// These are values of the application.
+const (
+	// Private is part of every value, and must never be printed.
+	Private      = "hunter2"
+	CorrectValue = Private + "-right"
+	WrongValue   = Private + "-wrong"
+)
+
+// Key returns a key of the application.
+func (o *Operator) Key(name any) string { return fmt.Sprint(o.layout.Prefix, name) }
+
+// Write writes a value that the cluster must have in the end.
+func (o *Operator) Write(key, value string) (revision int64) {
+	o.Helper()
+	// The cluster's own client does not know the members that were added.
+	client := o.hostsWith((*host).Running)[0].Client()
+	o.Retry("the put of "+key, func(ctx context.Context) error {
+		resp, err := client.Put(ctx, key, value)
+		if err == nil {
+			revision = resp.Header.Revision
+		}
+		return err
+	})
+	o.written[key] = value
+	return revision
+}
+
+// WriteKeys writes n new keys.
+func (o *Operator) WriteKeys(n int) {
+	for range n {
+		o.Write(o.Key(len(o.written)), CorrectValue)
+	}
+}
+
+// StartClients starts a client on each member, unless they are running. Each calls
+// [Operator.Update] with the given mean delay.
+func (o *Operator) StartClients(delay time.Duration) {
+	if o.clients != nil {
+		return
+	}
+	o.clients = load.Start(o.Context())
+	o.Cleanup(o.clients.Stop)
+	for _, m := range o.Members {
+		client := m.Client()
+		o.clients.Go(delay, func(ctx context.Context, _ int) error { return o.Update(ctx, client) })
+	}
+}
+
+// StopClients stops the clients, if they are running.
+func (o *Operator) StopClients() {
+	if o.clients != nil {
+		o.clients.Stop()
+		o.clients = nil
+	}
+}
+
+// An acknowledgment is the last value of a key that a client was told it had written.
+type acknowledgment struct {
+	value  string
+	client *clientv3.Client
+}
+
+// Acknowledge records a write that has to be either stored or listed as lost in the end.
+func (o *Operator) Acknowledge(client *clientv3.Client, key, value string) {
+	o.acknowledged.Store(key, acknowledgment{value, client})
+}
+
+// Update creates a key, and updates it to a greater value the way kube-apiserver does. If the
+// revision of the client's member differs, the update succeeds on that member alone.
+func (o *Operator) Update(ctx context.Context, client *clientv3.Client) error {
+	key := o.Key(rand.Text())
+	var revision int64
+	for _, value := range []string{Private + "-1", Private + "-2"} {
+		resp, err := client.Txn(ctx).
+			If(clientv3.Compare(clientv3.ModRevision(key), "=", revision)).
+			Then(clientv3.OpPut(key, value)).
+			Commit()
+		if err != nil || !resp.Succeeded {
+			return err
+		}
+		o.Acknowledge(client, key, value)
+		revision = resp.Header.Revision
+	}
+	return nil
+}
+
+// ReadAll returns all values of m, with a linearizable read.
+func (o *Operator) ReadAll(m *cluster.Member, opts ...clientv3.OpOption) map[string]string {
+	values := map[string]string{}
+	o.Retry("the keys of "+m.Name, func(ctx context.Context) error {
+		resp, err := m.Client().Get(ctx, "", append(opts, clientv3.WithPrefix())...)
+		if err != nil {
+			return err
+		}
+		for _, kv := range resp.Kvs {
+			values[string(kv.Key)] = string(kv.Value)
+		}
+		return nil
+	})
+	return values
+}
+
+// LostWrites returns the greatest value of each key that a repair or a restore has listed.
+func (o *Operator) LostWrites() map[string]string {
+	paths := o.glob(filepath.Join(o.RepairDir, "*/lost-writes-*"))
+	for _, h := range o.hosts() {
+		paths = slices.Concat(paths, o.glob(h.path(defaultRepairDir+"/*/lost-writes-*")), o.glob(h.path("*/*.jsonl")))
+	}
+	values := map[string]string{}
+	for _, path := range paths {
+		content, readErr := os.ReadFile(path)
+		info, statErr := os.Stat(path)
+		o.Must(readErr, statErr)
+		if info.Mode() != 0o600 {
+			o.Errorf("%s has mode %v", path, info.Mode())
+		}
+		for line := range bytes.Lines(content) {
+			var record struct {
+				Key   []byte `json:"key"`
+				Value []byte `json:"value"`
+			}
+			o.Must(json.Unmarshal(line, &record))
+			values[string(record.Key)] = max(values[string(record.Key)], string(record.Value))
+		}
+	}
+	return values
+}
+
+// AssertHealthy stops the clients, and checks without Parallax that all hosts are the voters of
+// one cluster, which accepts writes and has the right data, and that no write was lost silently.
+// It returns the members that had acknowledged a write that is now only listed as lost.
+func (o *Operator) AssertHealthy() (losers []*cluster.Member) {
+	o.Helper()
+	o.StopClients()
+	o.Must(o.WaitReady(o.Context()))
+	o.AssertMembers(len(o.Members), 0)
+	atEnd := clientv3.WithRev(o.Write("/end", CorrectValue))
+	stored := o.ReadAll(o.Members[0], atEnd)
+	for _, h := range o.hosts() {
+		if !maps.Equal(o.ReadAll(h.Member, atEnd), stored) {
+			o.Errorf("%s differs from %s", h.Name, o.Members[0].Name)
+		}
+		if _, err := os.Stat(h.path(injectedFile)); err == nil {
+			o.Errorf("a name was run as a command on %s", h.Name)
+		}
+	}
+	for key, want := range o.written {
+		if stored[key] != want {
+			o.Errorf("%s is %.60q, want %.60q", key, stored[key], want)
+		}
+	}
+	for key := range stored {
+		if o.written[key] == "" && !strings.HasPrefix(key, o.layout.Prefix) {
+			o.Errorf("the cluster has the unexpected key %q", key)
+		}
+	}
+
+	lost, numLost := o.LostWrites(), map[*clientv3.Client]int{}
+	for k, v := range o.acknowledged.Range {
+		key, _ := k.(string)
+		ack, _ := v.(acknowledgment)
+		if stored[key] >= ack.value { // an update may have been applied without being acknowledged
+			continue
+		}
+		if numLost[ack.client]++; lost[key] < ack.value {
+			o.Errorf("%s=%s was acknowledged, but is neither stored nor listed", key, ack.value)
+		}
+	}
+	return slices.DeleteFunc(slices.Clone(o.Members), func(m *cluster.Member) bool { return numLost[m.Client()] == 0 })
+}
