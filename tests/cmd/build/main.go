@@ -17,10 +17,15 @@ func main() {
 	smoke := flag.Bool("smoke", false, "build only the binaries that 'make test' needs")
 	all := flag.Bool("all", false, "also build the old etcd versions that the full track record needs")
 	kubernetes := flag.Bool("kubernetes", false, "only install Kubernetes and containerd, with micromamba and apt")
+	prometheus := flag.Bool("prometheus", false, "only install Prometheus and node_exporter, with apt")
 	flag.Parse()
 	process.Main(func(ctx context.Context) error {
 		if *kubernetes {
 			return installKubernetes(ctx)
+		}
+		if *prometheus {
+			_, err := binary.Prometheus(ctx)
+			return err
 		}
 		return build(ctx, *smoke, *all)
 	})

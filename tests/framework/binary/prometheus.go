@@ -8,6 +8,17 @@ import (
 	"path/filepath"
 )
 
+// Prometheus returns the directory into which Debian's packages of Prometheus,
+// promtool and node_exporter are unpacked. The first call downloads them, which
+// requires apt's package lists. Installing them would start their services.
+func Prometheus(ctx context.Context) (string, error) {
+	// After Debian 12, promtool has its own package.
+	return installOnce(ctx, "prometheus", `
+		unpack() { apt-get -q download "$@"; for p in *.deb; do dpkg-deb -x "$p" .; rm "$p"; done; }
+		unpack prometheus prometheus-node-exporter
+		test -e usr/bin/promtool || unpack promtool`)
+}
+
 // PrometheusOperator downloads the Prometheus operator version pinned in
 // tests/versions/prometheus-operator/go.mod and returns its source directory. The operator
 // is not built, because tests only need its custom resource definitions.
