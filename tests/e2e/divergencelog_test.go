@@ -2,19 +2,27 @@ package e2e
 
 import (
 	"bytes"
+	"encoding/json"
 	"errors"
+	"os"
+	"path/filepath"
+	"regexp"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/loopback"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+	"github.com/etcd-parallax/parallax/tests/framework/process"
 )
 
 // TestLog_NamesEachDamagedKeyOnce lets two scans find the same 5,000 keys. Each
@@ -118,6 +126,80 @@ func loseKeys(t *testing.T, client *clientv3.Client, n int) {
 	if _, err := client.Txn(t.Context()).Then(ops...).Commit(); !errors.Is(err, rpctypes.ErrFutureRev) {
 		t.Fatalf("the transaction returned %v, want %v", err, rpctypes.ErrFutureRev)
 	}
+}
+
+// TestLog_FollowerMissesNoIncidentAcrossRestarts suspends the script from the
+// guide for the whole life of the instance that opens an incident. Only the data
+// directory can then carry the incident to the instance that the script reads next.
+func TestLog_FollowerMissesNoIncidentAcrossRestarts(t *testing.T) {
+	t.Parallel()
+	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd36})
+	ip, err := loopback.Address(23791)
+	harness.Must(t, err)
+	dataDir := t.TempDir()
+	options := parallax.Options{Endpoints: c.Endpoints(), IP: ip, NoClientListener: true,
+		Flags: []string{"--data-dir=" + dataDir}}
+
+	p := parallax.StartT(t, options)
+	follower, output := startDocumentedFollower(t, p.AdminURL)
+	harness.Must(t, syscall.Kill(-follower.PID(), syscall.SIGSTOP), p.Kill(), p.Close())
+
+	loseKeys(t, c.Members[0].Client(), 1)
+	p = parallax.StartT(t, options)
+	var incident string
+	waitForEvent(t, p, func(e parallax.IncidentEvent) bool {
+		incident = e.Incident
+		return e.Type == "opened"
+	})
+	harness.Eventually(t, "the incident to be saved", func() bool {
+		saved, _ := os.ReadFile(filepath.Join(dataDir, "incident.json"))
+		return strings.Contains(string(saved), incident)
+	})
+	harness.Must(t, p.Kill(), p.Close())
+
+	parallax.StartT(t, options)
+	harness.Must(t, syscall.Kill(-follower.PID(), syscall.SIGCONT))
+	harness.Eventually(t, "the script to print two lines", func() bool { return output.Count("\n") >= 2 })
+	var first, second struct{ Event, Incident string }
+	decoder := json.NewDecoder(strings.NewReader(output.String()))
+	harness.Must(t, decoder.Decode(&first), decoder.Decode(&second))
+	if first.Event != "dropped" || second.Event != "opened" || second.Incident != incident {
+		t.Errorf("want a dropped event and the opening of incident %s, got:\n%s", incident, output)
+	}
+}
+
+// startDocumentedFollower runs the pipeline from docs/divergence-log.md in its
+// own process group, and waits until it has read a line of the log.
+func startDocumentedFollower(t *testing.T, adminURL string) (*process.Process, *testutil.LogBuffer) {
+	t.Helper()
+	testutil.RequireProgram(t, "jq")
+	page, err := os.ReadFile("../../docs/divergence-log.md")
+	harness.Must(t, err)
+	pipeline := regexp.MustCompile(`(?m)^parallax log --follow .*\| jq .*`).Find(page)
+	if pipeline == nil {
+		t.Fatal("the guide has no command that follows the log")
+	}
+
+	// jq prints nothing for a healthy cluster, so tee shows that the command has
+	// connected. The timeout ends it if the test crashes.
+	const wrapper = `parallax() { timeout --foreground 10m "$BINARY" "$@" --admin="$ADMIN" | tee "$COPY"; }; `
+	copyPath := filepath.Join(t.TempDir(), "log")
+	output := new(testutil.LogBuffer)
+	follower, err := process.Start(process.Spec{
+		Path:            "bash",
+		Args:            []string{"-c", wrapper + string(pipeline)},
+		Env:             []string{"BINARY=" + harness.ParallaxPath(t), "ADMIN=" + adminURL, "COPY=" + copyPath},
+		DropEnvPrefixes: []string{"PARALLAX_"},
+		Stdout:          output,
+		Stderr:          t.Output(),
+	})
+	harness.Must(t, err)
+	t.Cleanup(func() { harness.Must(t, syscall.Kill(-follower.PID(), syscall.SIGKILL), follower.Kill()) })
+	harness.Eventually(t, "the script to connect", func() bool {
+		lines, _ := os.ReadFile(copyPath)
+		return len(lines) > 0
+	})
+	return follower, output
 }
 
 // TestStatus_ReflectsPrecedingWrites requests the status right after 20 writes.
