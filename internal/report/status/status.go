@@ -238,8 +238,8 @@ func WarnIfNoQuorum(r *report.Report) {
 			numResponding++
 		}
 	}
-	r.Warn(report.Noticef(report.CodeNoQuorum, "The cluster has no leader, and cannot accept writes without one. "+
-		"%d of %d voting members responded.", numResponding, numVoters))
+	r.Warn(report.Noticef(report.CodeNoQuorum, "Parallax has found no leader, and the cluster cannot accept writes "+
+		"without one. %d of %d voting members responded.", numResponding, numVoters))
 }
 
 // minVerificationValidity is the minimum time for which a successful comparison

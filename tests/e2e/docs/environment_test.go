@@ -102,6 +102,8 @@ func (r *docRunner) substitute(text string) string {
 			status, err := r.plainCluster.Members[0].Status(r.Context())
 			r.must(err)
 			return fmt.Sprint(status.Header.Revision - 1)
+		case "BUMP":
+			return "1000000000"
 		case "ID":
 			return fmt.Sprintf("%x", r.target.ID)
 		case "MEMBER_URL":

@@ -40,7 +40,7 @@ type docRunner struct {
 }
 
 // variableAssignment matches a command that only assigns shell variables.
-var variableAssignment = regexp.MustCompile(`^(export )?([A-Z_]+=\S+\s*)+(#.*)?$`)
+var variableAssignment = regexp.MustCompile(`^(export )?([A-Z_]+=("[^"]*"|\S+)\s*)+(#.*)?$`)
 
 // runCommand substitutes the test environment's values into a documented
 // command and runs it in the way that suits its kind.

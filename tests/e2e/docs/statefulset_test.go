@@ -61,7 +61,7 @@ func TestStatefulSetPage_ChecksWork(t *testing.T) {
 		// One forward is missing from --endpoints, and another has stopped.
 		runInShell(t, "parallax check --wait 3s --endpoints 127.0.0.1:12379,127.0.0.1:1", 3,
 			"cannot resolve etcd-1.etcd-headless", "add that address to --endpoints",
-			"If the others are down", "a port forward that has stopped")
+			"The cluster has a leader", "a port forward that has stopped")
 
 		harness.EditDB(t, c, c.Members[1], func(db string) error { return fault.ChangeValue(db, "/key", "other") })
 		if err := c.EnableAuth(t.Context()); err != nil {
@@ -104,7 +104,8 @@ func rerunInNamespaces(t *testing.T) {
 	if os.Geteuid() != 0 {
 		args = append(args, "--user", "--map-root-user")
 	}
-	const script = `ip link set lo up; : >"$0/hosts"; mount --bind "$0/hosts" /etc/hosts; exec "$@"`
+	const script = `ip link set lo up; ip address add 10.244.0.0/24 dev lo
+		: >"$0/hosts"; mount --bind "$0/hosts" /etc/hosts; exec "$@"`
 	args = append(args, "sh", "-ec", script, dir, os.Args[0], "-test.run=^"+t.Name()+"$")
 	cmd := exec.CommandContext(t.Context(), "unshare", args...)
 	cmd.Env = append(os.Environ(), pageDirVariable+"="+dir, "PATH="+dir+":"+os.Getenv("PATH"))
@@ -129,11 +130,8 @@ func podHost(ordinal int) string {
 	return fmt.Sprintf("etcd-%d.etcd-headless.demo.svc.cluster.local", ordinal)
 }
 
-// listenAddress returns the host:port on which m accepts clients.
-func listenAddress(m *cluster.Member) string {
-	_, address, _ := strings.Cut(m.ClientURL, "://")
-	return address
-}
+// podIP is in the test's network namespace. A loopback address would get no password.
+func podIP(ordinal int) string { return fmt.Sprint("10.244.0.", 1+ordinal) }
 
 // startStatefulSet starts three members with one key, a Service, and the port
 // forwards on the page. As in the Bitnami chart, each member advertises both its
@@ -163,6 +161,8 @@ func startStatefulSet(t *testing.T, useTLS bool) *cluster.Cluster {
 	forward(t, "127.0.0.1:2379", addresses...)
 	localPort := regexp.MustCompile(`(\d+):2379`)
 	for ordinal, address := range addresses {
+		_, port, _ := strings.Cut(address, ":")
+		forward(t, podIP(ordinal)+":"+port, address)
 		command := pageCommand(t, "port-forward pod/etcd-"+strconv.Itoa(ordinal))
 		forward(t, "127.0.0.1:"+localPort.FindStringSubmatch(command)[1], address)
 	}
@@ -207,9 +207,8 @@ func forward(t *testing.T, address string, targets ...string) {
 func runInPod(t *testing.T, c *cluster.Cluster, command string, wantCode int, want ...string) {
 	t.Helper()
 	hosts := "127.0.0.1 etcd " + serviceHost + "\n"
-	for ordinal, m := range c.Members {
-		ip, _, _ := strings.Cut(listenAddress(m), ":")
-		hosts += ip + " " + podHost(ordinal) + "\n"
+	for ordinal := range c.Members {
+		hosts += podIP(ordinal) + " " + podHost(ordinal) + "\n"
 	}
 	writeHosts := func(content string) {
 		if err := os.WriteFile(filepath.Join(os.Getenv(pageDirVariable), "hosts"), []byte(content), 0o600); err != nil {
