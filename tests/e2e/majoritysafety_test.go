@@ -33,6 +33,7 @@ type safetyCase struct {
 	isSaturated bool
 	leaderSkips bool
 	isControl   bool // omits --wait-for-majority
+	flags       []string
 }
 
 // TestMajoritySafety_HidesDivergentMember is not parallel, because responses are unprotected
@@ -175,7 +176,7 @@ func (tc safetyCase) run(t *testing.T) linearizability.Report {
 func (tc safetyCase) startInstance(t *testing.T, c *cluster.Cluster, endpoints ...string) *parallax.Process {
 	t.Helper()
 	opts := parallax.Options{Endpoints: endpoints,
-		Flags: []string{failoverFlag, fmt.Sprint("--wait-for-majority=", !tc.isControl)}}
+		Flags: slices.Concat(tc.flags, []string{failoverFlag, fmt.Sprint("--wait-for-majority=", !tc.isControl)})}
 	if tc.cluster.TLS {
 		ip, err := loopback.Address(23791, 23792)
 		harness.Must(t, err)

@@ -164,6 +164,12 @@ func DeleteKey(dbPath, key string) error {
 	return deleteRecords(dbPath, func(r, _ record) bool { return string(r.kv.Key) == key })
 }
 
+// DeleteRevision removes the records of one revision, so that their keys keep their
+// previous values.
+func DeleteRevision(dbPath string, revision int64) error {
+	return deleteRecords(dbPath, func(r, _ record) bool { return r.mainRevision() == uint64(revision) })
+}
+
 // DeleteTombstone removes the tombstones of a deleted key, so that the key
 // reappears with its last value.
 func DeleteTombstone(dbPath, key string) error {

@@ -52,7 +52,13 @@ func GarbleRecord(dbPath, key string) (pageID int, err error) {
 // RenameRecord is like [ZeroPage], but only replaces the key in the record by another
 // of the same length. The index of a running member keeps the old one.
 func RenameRecord(dbPath, key, newKey string) (pageID int, err error) {
-	return editPage(dbPath, key, func(page []byte, offset int) { copy(page[offset:], newKey) })
+	return Overwrite(dbPath, key, newKey)
+}
+
+// Overwrite is like [ZeroPage], but only replaces text, such as a part of a value, by
+// another of the same length.
+func Overwrite(dbPath, text, newText string) (pageID int, err error) {
+	return editPage(dbPath, text, func(page []byte, offset int) { copy(page[offset:], newText) })
 }
 
 // FlipBranchKey flips a bit of a key in the root page of the "key" bucket, which must

@@ -20,6 +20,16 @@ func SkipIfUnprotected(t testing.TB, p *parallax.Process) {
 	}
 }
 
+// SkipIfPeersWereLate is like [SkipIfUnprotected], but only for the reasons that an overloaded
+// host can cause.
+func SkipIfPeersWereLate(t testing.TB, p *parallax.Process) {
+	t.Helper()
+	counts := parallax.UnprotectedByReason(Metrics(t, p))
+	if counts["silence"]+counts["slow"]+counts["no_spare_voter"] > 0 {
+		t.Skipf("responses were unprotected: %v", counts)
+	}
+}
+
 // RepeatIfSkipped runs a subtest, and repeats it up to three times while it is skipped. A
 // failure is never repeated. If every attempt is skipped, so is t, except that it fails
 // with FULL=1.

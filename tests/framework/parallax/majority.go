@@ -5,9 +5,25 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"strings"
 
 	"github.com/etcd-parallax/parallax/internal/report"
 )
+
+// MajorityResponsesMetric counts the responses under --wait-for-majority, by result and reason.
+const MajorityResponsesMetric = "parallax_majority_responses_total"
+
+// UnprotectedByReason returns the number of unprotected responses for each reason that has any.
+func UnprotectedByReason(samples map[string]float64) map[string]int {
+	counts := make(map[string]int)
+	for series, value := range samples {
+		labels, ok := strings.CutPrefix(series, MajorityResponsesMetric+"{")
+		if ok && value > 0 && labelValue(labels, "result") == "unprotected" {
+			counts[labelValue(labels, "reason")] += int(value)
+		}
+	}
+	return counts
+}
 
 // Majority returns the part of the status that describes --wait-for-majority.
 func (p *Process) Majority(ctx context.Context) (report.MajorityStatus, error) {
