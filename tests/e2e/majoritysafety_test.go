@@ -184,7 +184,8 @@ func (tc safetyCase) startInstance(t *testing.T, c *cluster.Cluster, endpoints .
 		opts.IP, opts.ClientSchemes = ip, []string{"https"}
 		opts.Flags = slices.Concat(opts.Flags, c.ClientFlags(), []string{
 			"--cert-file=" + cert.CertFile, "--key-file=" + cert.KeyFile, "--trusted-ca-file=" + c.CA.CertFile,
-			"--client-cert-allowed-cn=*", "--user=" + cluster.RootUser + ":" + cluster.RootPassword,
+			"--client-cert-allowed-cn=" + cluster.ClientCommonName,
+			"--user=" + cluster.RootUser + ":" + cluster.RootPassword,
 		})
 	}
 	return parallax.StartT(t, opts)

@@ -42,7 +42,7 @@ func startHTTPSProxyFor(t *testing.T, env *harness.Env, options parallax.Options
 	cert := env.Cluster.CA.Issue("parallax", testutil.WithHosts(ip))
 	options.Flags = append(options.Flags,
 		"--cert-file="+cert.CertFile, "--key-file="+cert.KeyFile, "--trusted-ca-file="+env.Cluster.CA.CertFile,
-		"--client-cert-allowed-cn=*", "--reuse-port", "--shutdown-timeout=5s")
+		"--client-cert-allowed-cn="+cluster.ClientCommonName, "--reuse-port", "--shutdown-timeout=5s")
 	return startProxy(t, env, loopback.URL("https", ip, proxyPort), options)
 }
 
