@@ -77,18 +77,25 @@ func TestMajority_DeniedWatchCostsOneWait(t *testing.T) {
 	assertNothingWithheld(t, p)
 }
 
-// TestMajority_TieWithholdsUntilPaused writes a key that one of the two remaining members
-// has lost, so that they give it different versions.
-func TestMajority_TieWithholdsUntilPaused(t *testing.T) {
+// TestMajority_TieOverDataWithholdsOnlyDifferentChanges reads a key that one of the two
+// remaining members has lost. It then writes the key, which they give different versions.
+func TestMajority_TieOverDataWithholdsOnlyDifferentChanges(t *testing.T) {
 	t.Parallel()
-	c := startPatientCluster(t)
-	leader, err := c.Leader(t.Context())
-	harness.Must(t, err)
-	followers := c.OtherMembers(leader)
-	dropKey(t, c, followers[0])
-	harness.Must(t, followers[1].Kill(), c.WaitReady(t.Context()))
+	c, damaged, down := startWithTwoFollowers(t)
+	dropKey(t, c, damaged)
+	harness.Must(t, down.Kill(), c.WaitReady(t.Context()))
 	p := startWaitingProxy(t, c.Endpoints())
-	harness.Must(t, p.WaitProtected(t.Context()))
+	waitForMajorityWarning(t, p, report.MajorityInactive, "no majority agrees on the stored data")
+
+	harness.Eventually(t, "a read to be unprotected because of the tie", func() bool {
+		client := harness.Connect(t, p.ClientURL)
+		defer func() { _ = client.Close() }()
+		ctx, cancel := context.WithTimeout(t.Context(), harness.RequestTimeout)
+		defer cancel()
+		resp, err := client.Get(ctx, droppedKey)
+		return err == nil && len(resp.Kvs) == 0 && parallax.UnprotectedByReason(harness.Metrics(t, p))["tie"] > 0
+	})
+	assertNothingWithheld(t, p)
 
 	client := harness.Connect(t, p.ClientURL)
 	put := func() error {
@@ -110,6 +117,37 @@ func TestMajority_TieWithholdsUntilPaused(t *testing.T) {
 	if got := majorityOf(t, p); got.Protected != 0 || got.Unprotected == 0 || got.Withheld != withheld {
 		t.Errorf("got %+v, want none protected, some unprotected, and still %d withheld", got, withheld)
 	}
+}
+
+// TestMajority_TieOverRevisionsWithholdsReads starts Parallax after the last write, so that
+// its watches cannot show the difference.
+func TestMajority_TieOverRevisionsWithholdsReads(t *testing.T) {
+	t.Parallel()
+	_, behind, down := startWithTwoFollowers(t)
+	skipWrite(t, behind)
+	harness.Must(t, down.Kill())
+	p := startWaitingProxy(t, []string{behind.ClientURL})
+	waitForMajorityWarning(t, p, report.MajorityWithholding, "withholds the responses")
+
+	client := harness.Connect(t, p.ClientURL)
+	harness.Eventually(t, "a read to be withheld", func() bool {
+		ctx, cancel := context.WithTimeout(t.Context(), harness.RequestTimeout)
+		defer cancel()
+		// The client would retry a Get.
+		if resp, err := client.Txn(ctx).Then(clientv3.OpGet(skippedKey)).Commit(); err == nil {
+			t.Fatalf("the client got a response: %v", resp)
+		}
+		return majorityOf(t, p).Withheld > 0
+	})
+}
+
+func startWithTwoFollowers(t *testing.T) (c *cluster.Cluster, first, second *cluster.Member) {
+	t.Helper()
+	c = startPatientCluster(t)
+	leader, err := c.Leader(t.Context())
+	harness.Must(t, err)
+	followers := c.OtherMembers(leader)
+	return c, followers[0], followers[1]
 }
 
 func TestMajority_CountsGatewayConnectionAsUnprotected(t *testing.T) {

@@ -42,7 +42,12 @@ func TestMajority_WithholdsNothingOnHealthyCluster(t *testing.T) {
 		return errors.Join(putErr, getErr)
 	})
 	waitForProtected(t, p, "a lock and an election", 6, lockAndCampaign)
-	waitForProtected(t, p, "the last part of a RangeStream", 1, streamList)
+	numParts, err := streamList(ctx, c.Client())
+	harness.Must(t, err)
+	waitForProtected(t, p, "a RangeStream", numParts, func(ctx context.Context, client *clientv3.Client) error {
+		_, err := streamList(ctx, client)
+		return err
+	})
 
 	for _, event := range []struct {
 		name string
@@ -145,15 +150,16 @@ func lockAndCampaign(ctx context.Context, client *clientv3.Client) error {
 }
 
 // streamList reads a range in several parts, of which only the last has a header.
-func streamList(ctx context.Context, client *clientv3.Client) error {
+func streamList(ctx context.Context, client *clientv3.Client) (numParts int64, _ error) {
 	parts, err := client.GetStream(ctx, "/list/", clientv3.WithPrefix())
 	if err != nil {
-		return err
+		return 0, err
 	}
 	for part := range parts {
+		numParts++
 		err = errors.Join(err, part.Err())
 	}
-	return err
+	return numParts, err
 }
 
 // deleteLargeRange makes one revision whose events exceed the 8 MiB that Parallax accepts
