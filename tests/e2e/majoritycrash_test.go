@@ -1,0 +1,117 @@
+package e2e
+
+import (
+	"context"
+	"testing"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/etcd-parallax/parallax/tests/framework/cluster"
+	"github.com/etcd-parallax/parallax/tests/framework/fault"
+	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+)
+
+const garbledKey = "/garbled/key"
+
+// A garbledEnv is a cluster in which reading garbledKey crashes one member. The clients of
+// three instances use another, so that only Parallax can cause the crash.
+type garbledEnv struct {
+	*cluster.Cluster
+	garbled, third *cluster.Member
+	instances      []*parallax.Process
+	clients        []*clientv3.Client
+}
+
+func TestMajority_FatalRecordCrashesOnlyOneMember(t *testing.T) {
+	t.Parallel()
+	e := startGarbledEnv(t)
+	harness.Eventually(t, "a verification to crash the member", func() bool {
+		e.read(t)
+		return !e.garbled.Running()
+	})
+	e.readWhileUnprotected(t)
+	requireQuorumRunning(t, e.Cluster)
+	if !logContains(t, e.garbled, "failed to unmarshal") {
+		t.Errorf("%s did not exit because of the record", e.garbled.Name)
+	}
+}
+
+func TestMajority_FatalRecordIsNotReadWhileMemberIsDown(t *testing.T) {
+	t.Parallel()
+	e := startGarbledEnv(t)
+	harness.Must(t, e.third.Kill())
+	e.readWhileUnprotected(t)
+	requireQuorumRunning(t, e.Cluster)
+	waitForProtectedWrite(t, e.instances[0])
+}
+
+func startGarbledEnv(t *testing.T) *garbledEnv {
+	t.Helper()
+	ctx := t.Context()
+	c := cluster.StartT(t, cluster.Options{ElectionTimeout: time.Second})
+	local, err := c.Leader(ctx)
+	harness.Must(t, err)
+	// Parallax first asks the peer with the next higher ID.
+	peers := c.OtherMembers(local)
+	e := &garbledEnv{Cluster: c, garbled: peers[0], third: peers[1]}
+	if e.third.ID-local.ID < e.garbled.ID-local.ID {
+		e.garbled, e.third = e.third, e.garbled
+	}
+	_, err = c.Put(ctx, garbledKey, "v")
+	harness.Must(t, err)
+	populateKeys(t, c, "/later/", 100, 100) // so that no later write copies the record's page
+	_, err = e.garbled.Client().Defragment(ctx, e.garbled.ClientURL)
+	harness.Must(t, err)
+
+	for range 3 {
+		p := startWaitingProxy(t, []string{local.ClientURL}, "--scan-interval=0")
+		harness.WaitForMembers(t, p, len(c.Members))
+		harness.Must(t, p.WaitProtected(ctx))
+		e.instances = append(e.instances, p)
+		e.clients = append(e.clients, harness.Connect(t, p.ClientURL))
+	}
+	_, err = fault.GarbleRecord(e.garbled.DBPath(), garbledKey)
+	harness.Must(t, err)
+	return e
+}
+
+// read gets and lists the key through all instances at once.
+func (e *garbledEnv) read(t *testing.T) {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), harness.RequestTimeout)
+	defer cancel()
+	var group errgroup.Group
+	for _, client := range e.clients {
+		group.Go(func() error {
+			if _, err := client.Get(ctx, garbledKey, clientv3.WithSerializable()); err != nil {
+				return err
+			}
+			_, err := client.Get(ctx, "/garbled/", clientv3.WithPrefix(), clientv3.WithSerializable())
+			return err
+		})
+	}
+	harness.Must(t, group.Wait())
+}
+
+// readWhileUnprotected reads the key once every instance has noticed that a member is down,
+// and gives the other checks time to read it too.
+func (e *garbledEnv) readWhileUnprotected(t *testing.T) {
+	t.Helper()
+	for _, p := range e.instances {
+		harness.Eventually(t, "reads to be unprotected", func() bool { return majorityOf(t, p).AreReadsUnprotected })
+	}
+	p := e.instances[0]
+	numUnprotected := func() int { return parallax.UnprotectedByReason(harness.Metrics(t, p))["no_spare_voter"] }
+	before := numUnprotected()
+	harness.Eventually(t, "a read to count as unprotected", func() bool {
+		e.read(t)
+		return numUnprotected() > before
+	})
+	waitForMonitorPolls(t, p)
+	for _, p := range e.instances {
+		assertNothingWithheld(t, p)
+	}
+}
