@@ -36,21 +36,8 @@ func TestRandomRequests_CauseNoFalsePositives(t *testing.T) {
 			writeCompactedHistory(t, c)
 
 			ctx := t.Context()
-			seed := testutil.Seed(rand.Uint64())
-			t.Logf("seed %d", seed)
-
-			var history requestLog
-			traffic := load.Start(ctx)
-			traffic.Timeout = 5 * time.Second
+			traffic, history := startRandomRequests(t, p, version)
 			defer traffic.Stop()
-			for i := range uint64(4) {
-				client := harness.Connect(t, p.ClientURL)
-				g := &requestGenerator{Rand: rand.New(rand.NewPCG(seed, i)), issue18667Fixed: version == binary.Etcd37}
-				traffic.Go(0, func(ctx context.Context, _ int) error {
-					history.record(g.sendRandomRequest(ctx, client))
-					return nil // many requests are invalid on purpose
-				})
-			}
 			wait.Sleep(ctx, testutil.Duration(10*time.Second))
 			rulesErr := p.WaitRulesRan(ctx)
 			// The test proves nothing unless Parallax has checked some keys. It drops
@@ -71,6 +58,79 @@ func TestRandomRequests_CauseNoFalsePositives(t *testing.T) {
 			}
 		})
 	}
+}
+
+// TestRandomRequests_AreNeverWithheld checks that --wait-for-majority withholds nothing from a
+// healthy cluster, also while it is compacted and its members restart.
+func TestRandomRequests_AreNeverWithheld(t *testing.T) {
+	for _, version := range binary.EtcdVersions() {
+		t.Run(version, func(t *testing.T) {
+			ctx := t.Context()
+			c := cluster.StartT(t, cluster.Options{Version: version})
+			p := parallax.StartT(t, parallax.Options{
+				Endpoints: c.Endpoints(), Race: true, Flags: []string{"--wait-for-majority"},
+			})
+			harness.Must(t, p.WaitProtected(ctx))
+			traffic, history := startRandomRequests(t, p, version)
+			defer traffic.Stop()
+			traffic.Go(200*time.Millisecond, func(ctx context.Context, _ int) error {
+				// A compaction at the revision of a random transaction can crash etcd (issue 22376).
+				revision, err := c.Put(ctx, "/compacted", "")
+				if err == nil {
+					_, err = c.Client().Compact(ctx, revision)
+				}
+				return err
+			})
+
+			waitForVerifyingReads(t, p)
+			end := time.Now().Add(testutil.Duration(5 * time.Second))
+			for i := 0; i < 2 || time.Now().Before(end); i++ {
+				harness.Must(t, c.Members[i%len(c.Members)].Restart(ctx))
+				waitForVerifyingReads(t, p)
+			}
+			traffic.Stop()
+
+			got, err := p.Majority(ctx)
+			harness.Must(t, err)
+			t.Logf("%d responses protected; unprotected: %v", got.Protected, parallax.UnprotectedByReason(harness.Metrics(t, p)))
+			if got.Withheld > 0 || got.Protected == 0 {
+				t.Errorf("got %+v, want protected responses, and none withheld", got)
+			}
+			harness.AssertNoDivergence(t, p)
+			if t.Failed() {
+				history.dump(t)
+			}
+		})
+	}
+}
+
+// waitForVerifyingReads waits until p has sent 500 more reads to verify responses.
+func waitForVerifyingReads(t *testing.T, p *parallax.Process) {
+	t.Helper()
+	numReads := func() float64 {
+		return harness.SumMetric(t, p, parallax.MemberRequestsMetric, parallax.MajorityLabel, parallax.OKLabel)
+	}
+	target := numReads() + 500
+	harness.Eventually(t, "responses to be verified", func() bool { return numReads() >= target })
+}
+
+// startRandomRequests starts four clients of p.
+func startRandomRequests(t *testing.T, p *parallax.Process, version string) (*load.Traffic, *requestLog) {
+	t.Helper()
+	seed := testutil.Seed(rand.Uint64())
+	t.Logf("seed %d", seed)
+	history := new(requestLog)
+	traffic := load.Start(t.Context())
+	traffic.Timeout = 5 * time.Second
+	for i := range uint64(4) {
+		client := harness.Connect(t, p.ClientURL)
+		g := &requestGenerator{Rand: rand.New(rand.NewPCG(seed, i)), issue18667Fixed: version == binary.Etcd37}
+		traffic.Go(0, func(ctx context.Context, _ int) error {
+			history.record(g.sendRandomRequest(ctx, client))
+			return nil // many requests are invalid on purpose
+		})
+	}
+	return traffic, history
 }
 
 // writeCompactedHistory writes 20 revisions and compacts the older half. The

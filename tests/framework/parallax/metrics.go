@@ -18,10 +18,11 @@ const (
 // These labels select series of [MemberRequestsMetric]. The components also apply to
 // [MemberBytesMetric].
 const (
-	SamplerLabel = `component="sampler"`
-	ScanLabel    = `component="scan"`
-	MonitorLabel = `component="monitor"`
-	OKLabel      = `code="OK"`
+	SamplerLabel  = `component="sampler"`
+	ScanLabel     = `component="scan"`
+	MonitorLabel  = `component="monitor"`
+	MajorityLabel = `component="majority"`
+	OKLabel       = `code="OK"`
 )
 
 // CheckWaitsMetric counts the connections that have waited for the check of a member, and
