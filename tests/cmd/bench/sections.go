@@ -139,7 +139,7 @@ func newSections(proxies []proxyConfig, workloads []workload, baseline string) [
 			{figure: reportDelay, title: "time to report a divergent key, ms", omitRatio: true},
 		}}},
 	}}
-	return slices.Concat(sections, newHarmSections(), []*section{
+	return slices.Concat(sections, newHarmSections(), newReadSections(), []*section{
 		newExposureSection(), newMajoritySection(), newInstancesSection(), newIdleSection(), newTLSSection(),
 		newScrapersSection(),
 		newRebootSection("reboot", 2000, 5, parallaxRow, majorityRow),

@@ -84,15 +84,19 @@ func (t *trial) startParallaxWithTLS(ctx context.Context, pair testutil.KeyPair)
 		IP:            t.bench.proxyIP,
 		Endpoints:     t.cluster.Endpoints(),
 		ClientSchemes: []string{"https"},
-		Flags: []string{
-			"--cert-file=" + pair.CertFile, "--key-file=" + pair.KeyFile,
-			"--trusted-ca-file=" + t.cluster.CA.CertFile, "--client-cert-allowed-cn=" + cluster.ClientCommonName,
-		},
+		Flags:         t.listenerTLSFlags(pair),
 	})
 	if err != nil {
 		return "", 0, err
 	}
 	return p.ClientURL, p.PID(), waitForFirstScan(ctx, p)
+}
+
+func (t *trial) listenerTLSFlags(pair testutil.KeyPair) []string {
+	return []string{
+		"--cert-file=" + pair.CertFile, "--key-file=" + pair.KeyFile,
+		"--trusted-ca-file=" + t.cluster.CA.CertFile, "--client-cert-allowed-cn=" + cluster.ClientCommonName,
+	}
 }
 
 func (t *trial) startHAProxyWithTLS(ctx context.Context, pair testutil.KeyPair) (url string, pid int, err error) {

@@ -28,6 +28,7 @@ type trialPlan struct {
 	syncsFiles   bool // the members use a disk instead of memory, and sync their files
 	usesTLS      bool // the members require mutual TLS
 	isConcurrent bool // all rows run at once, which suits only a light load
+	hasFarPeers  bool // all members but the first advertise an address that is farRoundTrip away
 	columns      []column
 	measure      func(*trial, context.Context) (figures, error)
 
@@ -127,9 +128,11 @@ func (t *trial) startCluster(ctx context.Context, plan *trialPlan) error {
 	}
 	t.cleanups = append(t.cleanups, func() error { return os.RemoveAll(dir) })
 
-	t.cluster, err = cluster.Start(ctx, cluster.Options{
-		Dir: dir, ElectionTimeout: time.Second, Fsync: plan.syncsFiles, TLS: plan.usesTLS,
-	})
+	opts := cluster.Options{Dir: dir, ElectionTimeout: time.Second, Fsync: plan.syncsFiles, TLS: plan.usesTLS}
+	if plan.hasFarPeers {
+		opts.Prepare = t.advertiseFarAddress
+	}
+	t.cluster, err = cluster.Start(ctx, opts)
 	if err != nil {
 		return err
 	}
@@ -153,7 +156,7 @@ func (t *trial) launchParallax(ctx context.Context, opts parallax.Options) (*par
 		path = t.bench.olderParallaxPath
 	}
 	opts.Flags = slices.Concat(opts.Flags, t.cluster.ClientFlags())
-	if t.row == majorityName {
+	if t.waitsForMajority() {
 		opts.Flags = append(opts.Flags, "--wait-for-majority")
 	}
 	p, err := parallax.StartBinary(ctx, path, opts)
@@ -162,6 +165,10 @@ func (t *trial) launchParallax(ctx context.Context, opts parallax.Options) (*par
 	}
 	t.cleanups = append(t.cleanups, p.Close, p.Kill)
 	return p, nil
+}
+
+func (t *trial) waitsForMajority() bool {
+	return strings.TrimSuffix(t.row, olderSuffix) == majorityName
 }
 
 // startParallax starts n instances in front of all members, and waits until each has

@@ -1,0 +1,338 @@
+package main
+
+// This file has the sections that measure what it costs --wait-for-majority to verify reads.
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
+
+	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/tests/framework/cluster"
+	"github.com/etcd-parallax/parallax/tests/framework/load"
+	"github.com/etcd-parallax/parallax/tests/framework/loopback"
+	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+	"github.com/etcd-parallax/parallax/tests/framework/process"
+	"github.com/etcd-parallax/parallax/tests/framework/wait"
+)
+
+var (
+	// fiftyMB is listed in pages of listPageKeys, which is client-go's default.
+	fiftyMB = load.KeySet{Prefix: "/registry/pods/", Count: 5000, ValueSize: 10_000}
+	podKeys = load.KeySet{Prefix: "/registry/pods/", Count: 1000, ValueSize: 8000}
+)
+
+const (
+	listPageKeys    = 500
+	numListers      = 64
+	listTimeout     = 5 * time.Second
+	podOpsPerSecond = 300
+)
+
+// These are the figures and phases of the sections.
+const (
+	getLatency       = "get"        // in µs
+	smallListLatency = "small-list" // in ms, as are the other lists
+	pagedListTime    = "paged-list"
+	wholeListTime    = "whole-list"
+	longListTime     = "long-list"
+
+	completedLists = "completed-lists"
+	failedLists    = "failed-lists"
+	failedOthers   = "failed-others"
+
+	getPhase = "get-"
+	putPhase = "put-"
+)
+
+func newReadSections() []*section {
+	listColumns := []column{
+		{figure: pagedListTime, title: "50 MB in pages, ms"},
+		{figure: wholeListTime, title: "50 MB whole, ms"},
+	}
+	memoryColumn := column{figure: peakMemory, title: "peak memory, MiB", omitRatio: true}
+	const setup = " Parallax uses mutual TLS on both sides, and does not scan."
+	return []*section{{
+		name: "reads",
+		description: fmt.Sprintf("Median latencies of one client that reads unchanged keys of 10 KB. "+
+			"A page has %d keys.", listPageKeys) + setup,
+		proxies:   []proxyConfig{parallaxRow, majorityRow},
+		olderRows: []string{parallaxName, majorityName},
+		baseline:  parallaxName,
+		trials: &trialPlan{
+			parallaxRuns: 3, usesTLS: true, sharedKeys: fiftyMB, measure: (*trial).measureReads,
+			columns: []column{
+				{figure: getLatency, title: "get, µs"}, {figure: smallListLatency, title: "50 keys, ms"},
+				listColumns[0], listColumns[1], memoryColumn, unprotectedColumn,
+			},
+		},
+	}, {
+		name: "reads-far",
+		description: fmt.Sprintf("Lists while Parallax's round trip to both peers takes %d ms. For 500 MB, the client "+
+			"reads the pages of 50 MB ten times without a pause.", farRoundTrip.Milliseconds()) + setup,
+		proxies:   []proxyConfig{parallaxRow, majorityRow},
+		olderRows: []string{majorityName},
+		baseline:  parallaxName,
+		trials: &trialPlan{
+			parallaxRuns: 2, usesTLS: true, hasFarPeers: true, sharedKeys: fiftyMB, measure: (*trial).measureFarLists,
+			columns: []column{
+				listColumns[0], listColumns[1], {figure: longListTime, title: "500 MB in pages, ms"},
+				memoryColumn, unprotectedColumn,
+			},
+		},
+	}, {
+		name: "reads-overload",
+		description: fmt.Sprintf("For 6 s, %d workers list 10 MB without pauses, with a limit of %v. Their four "+
+			"connections also carry 50 gets and 50 puts per second, with a limit of 2s. The figures are totals of "+
+			"all runs.", numListers, listTimeout) + setup,
+		proxies:   []proxyConfig{parallaxRow, majorityRow},
+		olderRows: []string{majorityName},
+		trials: &trialPlan{
+			parallaxRuns: 2, usesTLS: true, sharedKeys: fiftyMB, measure: (*trial).measureOverload,
+			columns: []column{
+				{figure: completedLists, title: "completed lists", summarize: formatTotal},
+				{figure: failedLists, title: "failed lists", summarize: formatTotal},
+				{figure: failedOthers, title: "failed gets and puts", summarize: formatTotal},
+				{figure: peakMemory, title: "peak memory, MiB", summarize: formatRange},
+				unprotectedColumn,
+			},
+		},
+	}, {
+		name: "reads-instances",
+		description: fmt.Sprintf("Each member has its own instance. Together they get %d requests per second for "+
+			"keys of 8 KB. CPU is the total of all three in ms per second.", podOpsPerSecond) + setup,
+		proxies:   []proxyConfig{{name: directName, title: "no proxy"}, parallaxRow, majorityRow},
+		olderRows: []string{majorityName},
+		baseline:  directName,
+		trials: &trialPlan{
+			parallaxRuns: 3, otherRuns: 3, usesTLS: true, sharedKeys: podKeys, measure: (*trial).measureThreeInstances,
+			columns: []column{
+				{figure: getPhase + membersCPU, title: "gets of unchanged keys: members' CPU"},
+				{figure: getPhase + proxyCPU, title: "proxies' CPU"},
+				{figure: putPhase + membersCPU, title: "puts: members' CPU"},
+				{figure: putPhase + proxyCPU, title: "proxies' CPU"},
+			},
+		},
+	}}
+}
+
+// startLocalProxy starts an instance with TLS that relays only to m.
+func (t *trial) startLocalProxy(ctx context.Context, m *cluster.Member) (*parallax.Process, error) {
+	ip, err := loopback.Address(23791, 23792) // the ports of package parallax
+	if err != nil {
+		return nil, err
+	}
+	pair := t.cluster.CA.Issue("proxy-"+ip, testutil.WithHosts(ip))
+	p, err := t.launchParallax(ctx, parallax.Options{
+		IP: ip, Endpoints: []string{m.ClientURL}, ClientSchemes: []string{"https"},
+		Flags: append(t.listenerTLSFlags(pair), disableScanFlag),
+	})
+	if err != nil || !t.waitsForMajority() {
+		return p, err
+	}
+	t.majorityProxy = p
+	return p, p.WaitProtected(ctx)
+}
+
+// connectWithTLS returns n clients of url that have completed a request.
+func (t *trial) connectWithTLS(ctx context.Context, url string, n int) (clients load.Clients, _ error) {
+	for range n {
+		// The keepalives of cluster.Connect would end a connection during an overload.
+		client, err := clientv3.New(clientv3.Config{
+			Endpoints: []string{url}, TLS: t.cluster.ClientTLS(), Logger: zap.NewNop(),
+		})
+		if err != nil {
+			return nil, err
+		}
+		t.cleanups = append(t.cleanups, client.Close)
+		if _, err := client.Get(ctx, "/first"); err != nil {
+			return nil, err
+		}
+		clients = append(clients, client)
+	}
+	return clients, nil
+}
+
+// measureThroughProxy calls measure with n clients of an instance for the first member, and
+// adds that instance's figures.
+func (t *trial) measureThroughProxy(
+	ctx context.Context, n int, measure func(load.Clients, figures) error,
+) (figures, error) {
+	p, err := t.startLocalProxy(ctx, t.cluster.Members[0])
+	if err != nil {
+		return nil, err
+	}
+	clients, err := t.connectWithTLS(ctx, p.ClientURL, n)
+	if err != nil {
+		return nil, err
+	}
+	result := make(figures)
+	if err := measure(clients, result); err != nil {
+		return nil, err
+	}
+	memory, err := process.ReadMemory(p.PID())
+	result[peakMemory] = float64(memory.Peak) / (1 << 20)
+	return result, errors.Join(err, t.addUnprotected(ctx, result))
+}
+
+// A timedRead is a read whose median duration in the given unit is a figure.
+type timedRead struct {
+	figure  string
+	unit    time.Duration
+	repeats int
+	send    func(context.Context, *clientv3.Client) error
+}
+
+func (t *trial) measureReads(ctx context.Context) (figures, error) {
+	return t.timeReads(ctx,
+		timedRead{getLatency, time.Microsecond, 500, func(ctx context.Context, c *clientv3.Client) error {
+			_, err := c.Get(ctx, fiftyMB.RandomKey())
+			return err
+		}},
+		timedRead{smallListLatency, time.Millisecond, 50, func(ctx context.Context, c *clientv3.Client) error {
+			_, err := c.Do(ctx, fiftyMB.ListOp(0, 50))
+			return err
+		}},
+		timedRead{pagedListTime, time.Millisecond, 3, listInPages(listPageKeys, 1)},
+		timedRead{wholeListTime, time.Millisecond, 3, listInPages(0, 1)})
+}
+
+// measureFarLists gives each list a new instance, because a connection's earlier waits shorten
+// its later ones.
+func (t *trial) measureFarLists(ctx context.Context) (figures, error) {
+	total := make(figures)
+	for _, read := range []timedRead{
+		{pagedListTime, time.Millisecond, 1, listInPages(listPageKeys, 1)},
+		{wholeListTime, time.Millisecond, 1, listInPages(0, 1)},
+		{longListTime, time.Millisecond, 1, listInPages(listPageKeys, 10)},
+	} {
+		part := &trial{bench: t.bench, row: t.row, cluster: t.cluster}
+		result, err := part.timeReads(ctx, read)
+		if err := errors.Join(err, part.cleanUp()); err != nil {
+			return nil, err
+		}
+		total[read.figure] = result[read.figure]
+		total[peakMemory] = max(total[peakMemory], result[peakMemory])
+		if t.waitsForMajority() {
+			total[unprotectedResponses] += result[unprotectedResponses]
+		}
+	}
+	return total, nil
+}
+
+func (t *trial) timeReads(ctx context.Context, reads ...timedRead) (figures, error) {
+	return t.measureThroughProxy(ctx, 1, func(clients load.Clients, result figures) error {
+		for _, read := range reads {
+			var durations []float64
+			for range unlessQuick(t.bench, read.repeats, 1) {
+				start := time.Now()
+				if err := read.send(ctx, clients[0]); err != nil {
+					return err
+				}
+				durations = append(durations, float64(time.Since(start))/float64(read.unit))
+			}
+			result[read.figure] = median(durations)
+		}
+		return nil
+	})
+}
+
+// listInPages returns a function that lists fiftyMB n times, each at the revision of its first
+// page, as kube-apiserver does. A limit of zero reads it whole.
+func listInPages(limit int64, n int) func(context.Context, *clientv3.Client) error {
+	end := clientv3.WithRange(clientv3.GetPrefixRangeEnd(fiftyMB.Prefix))
+	return func(ctx context.Context, c *clientv3.Client) error {
+		for range n {
+			for key, revision := fiftyMB.Prefix, int64(0); ; {
+				resp, err := c.Get(ctx, key, end, clientv3.WithLimit(limit), clientv3.WithRev(revision))
+				if err != nil {
+					return err
+				}
+				if !resp.More {
+					break
+				}
+				key = string(resp.Kvs[len(resp.Kvs)-1].Key) + "\x00"
+				revision = cmp.Or(revision, resp.Header.Revision)
+			}
+		}
+		return nil
+	}
+}
+
+func (t *trial) measureOverload(ctx context.Context) (figures, error) {
+	return t.measureThroughProxy(ctx, connectionsPerProxy, func(clients load.Clients, result figures) error {
+		lists := load.Start(ctx)
+		lists.Timeout = listTimeout
+		for i := range unlessQuick(t.bench, numListers, 1) {
+			lists.Go(0, func(ctx context.Context, _ int) error {
+				_, err := clients[i%len(clients)].Do(ctx, fiftyMB.ListOp(0, 1000))
+				return err
+			})
+		}
+		duration := unlessQuick(t.bench, 6*time.Second, 50*time.Millisecond)
+		others := load.Start(ctx)
+		others.GoAtRate(50, duration, clients.Send(randomGetOp))
+		others.GoAtRate(50, duration, clients.Send(randomPutOp))
+		wait.Sleep(ctx, duration)
+		lists.Finish()
+		others.Wait()
+		result[completedLists] = float64(lists.Succeeded.Load())
+		result[failedLists] = float64(lists.Failed.Load())
+		result[failedOthers] = float64(others.Failed.Load())
+		// The next row must not inherit the overload.
+		return t.cluster.WaitApplied(ctx)
+	})
+}
+
+func (t *trial) measureThreeInstances(ctx context.Context) (figures, error) {
+	var clients load.Clients
+	var pids []int
+	for _, m := range t.cluster.Members {
+		url := m.ClientURL
+		if t.row != directName {
+			p, err := t.startLocalProxy(ctx, m)
+			if err != nil {
+				return nil, err
+			}
+			url = p.ClientURL
+			pids = append(pids, p.PID())
+		}
+		connected, err := t.connectWithTLS(ctx, url, 1)
+		if err != nil {
+			return nil, err
+		}
+		clients = append(clients, connected...)
+	}
+	// Parallax scrapes each member's metrics one second after it starts.
+	wait.Sleep(ctx, unlessQuick(t.bench, 1200*time.Millisecond, 0))
+
+	result := make(figures)
+	getErr := t.addCPUAtRate(ctx, result, getPhase, pids, clients.Send(func(int) clientv3.Op {
+		return clientv3.OpGet(podKeys.RandomKey())
+	}))
+	putErr := t.addCPUAtRate(ctx, result, putPhase, pids, clients.Send(func(n int) clientv3.Op {
+		return clientv3.OpPut(podKeys.RandomKey(), podKeys.Value(n))
+	}))
+	return result, errors.Join(getErr, putErr)
+}
+
+// addCPUAtRate adds the CPU time that the members and the proxies need for op to result.
+func (t *trial) addCPUAtRate(ctx context.Context, result figures, phase string, pids []int, op load.Operation) error {
+	proxiesBefore, proxiesBeforeErr := process.CPU(pids...)
+	membersBefore, membersBeforeErr := process.CPU(t.cluster.PIDs()...)
+	duration := unlessQuick(t.bench, 2*time.Second, 20*time.Millisecond)
+	requests := startAtRate(ctx, podOpsPerSecond, duration, op)
+	requests.Wait()
+	proxiesAfter, proxiesAfterErr := process.CPU(pids...)
+	membersAfter, membersAfterErr := process.CPU(t.cluster.PIDs()...)
+	result[phase+membersCPU] = milliseconds(membersAfter-membersBefore) / duration.Seconds()
+	if len(pids) > 0 {
+		result[phase+proxyCPU] = milliseconds(proxiesAfter-proxiesBefore) / duration.Seconds()
+	}
+	return errors.Join(requests.Err(), proxiesBeforeErr, membersBeforeErr, proxiesAfterErr, membersAfterErr)
+}
