@@ -46,6 +46,13 @@ func TestMajority_FatalRecordIsNotReadWhileMemberIsDown(t *testing.T) {
 	e.readWhileUnprotected(t)
 	requireQuorumRunning(t, e.Cluster)
 	waitForProtectedWrite(t, e.instances[0])
+
+	harness.Eventually(t, "a direct read to show that the record is fatal", func() bool {
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		_, err := e.garbled.Client().Get(ctx, garbledKey, clientv3.WithSerializable())
+		return err != nil && !e.garbled.Running()
+	})
 }
 
 func startGarbledEnv(t *testing.T) *garbledEnv {
@@ -63,11 +70,13 @@ func startGarbledEnv(t *testing.T) *garbledEnv {
 	_, err = c.Put(ctx, garbledKey, "v")
 	harness.Must(t, err)
 	populateKeys(t, c, "/later/", 100, 100) // so that no later write copies the record's page
+	harness.Must(t, e.garbled.Restart(ctx)) // it could otherwise serve the record from its read buffer
 	_, err = e.garbled.Client().Defragment(ctx, e.garbled.ClientURL)
 	harness.Must(t, err)
 
 	for range 3 {
-		p := startWaitingProxy(t, []string{local.ClientURL}, "--scan-interval=0")
+		// The sampler is off, because it reads the keys that clients use even without a spare voter.
+		p := startWaitingProxy(t, []string{local.ClientURL}, "--scan-interval=0", "--shadow-max-reads-per-second=0")
 		harness.WaitForMembers(t, p, len(c.Members))
 		harness.Must(t, p.WaitProtected(ctx))
 		e.instances = append(e.instances, p)
@@ -96,8 +105,7 @@ func (e *garbledEnv) read(t *testing.T) {
 	harness.Must(t, group.Wait())
 }
 
-// readWhileUnprotected reads the key once every instance has noticed that a member is down,
-// and gives the other checks time to read it too.
+// readWhileUnprotected reads the key once every instance has noticed that a member is down.
 func (e *garbledEnv) readWhileUnprotected(t *testing.T) {
 	t.Helper()
 	for _, p := range e.instances {
@@ -108,9 +116,10 @@ func (e *garbledEnv) readWhileUnprotected(t *testing.T) {
 	before := numUnprotected()
 	harness.Eventually(t, "a read to count as unprotected", func() bool {
 		e.read(t)
+		requireQuorumRunning(t, e.Cluster)
 		return numUnprotected() > before
 	})
-	waitForMonitorPolls(t, p)
+	waitForMonitorPolls(t, p) // a later read would stop another member
 	for _, p := range e.instances {
 		assertNothingWithheld(t, p)
 	}
