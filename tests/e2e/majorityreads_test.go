@@ -257,7 +257,8 @@ func (tc *readCase) run(t *testing.T, c *cluster.Cluster, m *cluster.Member) {
 		t.Errorf("got %v as divergent, want %s", reported.Divergent, m.Name)
 	}
 	waitForRoutingState(t, p, m, "divergent")
-	t.Logf("%d withheld; unprotected: %v", majorityOf(t, p).Withheld, parallax.UnprotectedByReason(harness.Metrics(t, p)))
+	t.Logf("%d withheld; unprotected: %v", majorityOf(t, p).Withheld,
+		parallax.UnprotectedByReason(harness.Metrics(t, p)))
 }
 
 func isSameRecord(a, b *mvccpb.KeyValue) bool { return proto.Equal(a, b) }
@@ -286,8 +287,8 @@ func readWholeList(ctx context.Context, c *clientv3.Client, tc *readCase) (recor
 func readPages(ctx context.Context, c *clientv3.Client, tc *readCase) (all records, _ error) {
 	var revision int64
 	for key := tc.prefix; ; key = string(all[len(all)-1].Key) + "\x00" {
-		resp, err := c.Get(ctx, key,
-			clientv3.WithRange(clientv3.GetPrefixRangeEnd(tc.prefix)), clientv3.WithLimit(10), clientv3.WithRev(revision))
+		resp, err := c.Get(ctx, key, clientv3.WithRange(clientv3.GetPrefixRangeEnd(tc.prefix)),
+			clientv3.WithLimit(10), clientv3.WithRev(revision))
 		if err != nil {
 			return nil, err
 		}

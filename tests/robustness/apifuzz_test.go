@@ -92,7 +92,8 @@ func TestRandomRequests_AreNeverWithheld(t *testing.T) {
 
 			got, err := p.Majority(ctx)
 			harness.Must(t, err)
-			t.Logf("%d responses protected; unprotected: %v", got.Protected, parallax.UnprotectedByReason(harness.Metrics(t, p)))
+			t.Logf("%d responses protected; unprotected: %v", got.Protected,
+				parallax.UnprotectedByReason(harness.Metrics(t, p)))
 			if got.Withheld > 0 || got.Protected == 0 {
 				t.Errorf("got %+v, want protected responses, and none withheld", got)
 			}

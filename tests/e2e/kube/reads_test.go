@@ -19,6 +19,7 @@ import (
 const (
 	lostNodeName = "worker-3"
 	lostNodeKey  = "/registry/minions/" + lostNodeName
+	lostNodePath = "/api/v1/nodes/" + lostNodeName
 	settingsKey  = configMapPrefix + "settings"
 	rightSetting = "limit=1000"
 	wrongSetting = "limit=9000"
@@ -51,7 +52,7 @@ func testAPIServerOnDamagedMember(t *testing.T) {
 	defer cancel()
 
 	// Controllers read from kube-apiserver's cache, and write back what they have read.
-	nodeStatus, err := plane.sendWithRetry(ctx, http.MethodGet, "/api/v1/nodes/"+lostNodeName+"?resourceVersion=0",
+	nodeStatus, err := plane.sendWithRetry(ctx, http.MethodGet, lostNodePath+"?resourceVersion=0",
 		nil, nil, http.StatusNotFound)
 	harness.Must(t, err)
 	var settings object
@@ -96,7 +97,7 @@ func TestMajority_APIServerWorksDuringTieOverData(t *testing.T) {
 
 	before, err := proxy.Parallax.Majority(ctx)
 	harness.Must(t, err, plane.create(ctx, configMapsPath, "during-tie"))
-	status, err := plane.sendWithRetry(ctx, http.MethodGet, "/api/v1/nodes/"+lostNodeName, nil, nil, http.StatusNotFound)
+	status, err := plane.sendWithRetry(ctx, http.MethodGet, lostNodePath, nil, nil, http.StatusNotFound)
 	harness.Must(t, err)
 	after, err := proxy.Parallax.Majority(ctx)
 	harness.Must(t, err)
