@@ -95,6 +95,8 @@ func (l *loop) dropIfObsolete(t *task) bool {
 		reason = dropBrokenRead // it may be the key that crashed a member
 	case t.size == unknownSize && l.cfg.Checker.Breaker.Status() != compare.OK:
 		reason = dropUnsafe // the client did not read the record, so it may be fatal
+	case t.trigger == TriggerRead && l.cfg.Checker.Breaker.Status() == compare.NoSpareVoter:
+		reason = dropUnsafe // an old record can be fatal on another member
 	case time.Since(t.observedAt) > maxTaskAge:
 		reason = dropRateLimited
 	default:

@@ -75,8 +75,7 @@ func startGarbledEnv(t *testing.T) *garbledEnv {
 	harness.Must(t, err)
 
 	for range 3 {
-		// The sampler is off, because it reads the keys that clients use even without a spare voter.
-		p := startWaitingProxy(t, []string{local.ClientURL}, "--scan-interval=0", "--shadow-max-reads-per-second=0")
+		p := startWaitingProxy(t, []string{local.ClientURL}, "--scan-interval=0")
 		harness.WaitForMembers(t, p, len(c.Members))
 		harness.Must(t, p.WaitProtected(ctx))
 		e.instances = append(e.instances, p)

@@ -48,7 +48,7 @@ parallax_shadow_samples_dropped_total reason:
   incomplete: A message was compressed, or the request ended in the middle of one.
   rate_limited: The key could not be compared in time within the rate limit.
   broken_read: A member disconnected during a read, which this key may have caused.
-  unsafe: The client did not read the key, and reads that might crash a member are on hold.
+  unsafe: Reading the key might crash a member that cannot be spared.
   paused: Checks were paused after the request was sampled.
   panic: Parallax recovered from an internal error. Please report this as a bug.
 parallax_shadow_checks_total trigger:
