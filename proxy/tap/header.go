@@ -1,8 +1,10 @@
 package tap
 
 import (
+	"math"
 	"strconv"
 	"strings"
+	"time"
 
 	"golang.org/x/net/http2/hpack"
 )
@@ -28,8 +30,9 @@ type headerDecoder struct {
 
 // headerFields holds the values of the HTTP/2 header fields that the tap uses.
 type headerFields struct {
-	path       string // the :path pseudo-header, which is the gRPC method
-	grpcStatus string
+	path        string // the :path pseudo-header, which is the gRPC method
+	grpcStatus  string
+	grpcTimeout string
 	// hasSimpleToken is set if there is an auth token other than a JWT.
 	hasSimpleToken bool
 }
@@ -122,6 +125,8 @@ func (h *headerDecoder) onField(f hpack.HeaderField) {
 		h.path = f.Value
 	case "grpc-status":
 		h.grpcStatus = f.Value
+	case "grpc-timeout":
+		h.grpcTimeout = f.Value
 	case "token", "authorization":
 		h.hasSimpleToken = strings.Count(f.Value, ".") == 1
 	}
@@ -135,4 +140,21 @@ func parseStatusCode(s string) int {
 		return codeNone
 	}
 	return int(code)
+}
+
+var timeoutUnits = map[string]time.Duration{
+	"H": time.Hour, "M": time.Minute, "S": time.Second,
+	"m": time.Millisecond, "u": time.Microsecond, "n": time.Nanosecond,
+}
+
+// parseTimeout parses a grpc-timeout value. It returns zero if the value is empty or invalid,
+// or exceeds the range of a Duration.
+func parseTimeout(s string) time.Duration {
+	unitStart := max(len(s)-1, 0)
+	unit := timeoutUnits[s[unitStart:]]
+	n, err := strconv.ParseUint(s[:unitStart], 10, 32)
+	if err != nil || unit == 0 || time.Duration(n) > math.MaxInt64/unit {
+		return 0
+	}
+	return time.Duration(n) * unit
 }

@@ -3,6 +3,7 @@ package tap
 import (
 	"encoding/binary"
 	"math"
+	"time"
 )
 
 // An Inspector returns the CallInspector for a new call of a gRPC method, such
@@ -43,6 +44,12 @@ type CallInspector = interface {
 	// larger than gRPC permits, or if the call ended in the middle of a message.
 	// It is false if the CallInspector itself ended the inspection.
 	End(code int, wasInterrupted bool)
+}
+
+// A TimeoutInspector is a CallInspector that wants to know how long the client will wait.
+type TimeoutInspector interface {
+	// SetTimeout is called before any other method. Zero means that the call has no deadline.
+	SetTimeout(time.Duration)
 }
 
 // messagePrefixLen is the length of the prefix of a gRPC message: a one-byte

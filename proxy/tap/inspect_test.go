@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/google/go-cmp/cmp"
 )
@@ -189,6 +190,27 @@ func TestTap_RecoversFromPanicInInspector(t *testing.T) {
 		}
 		if got := inspector.summary(); strings.Contains(fmt.Sprint(got), "open") {
 			t.Errorf("not all inspections have ended: %q", got)
+		}
+	}
+}
+
+type timeoutRecorder struct {
+	CallInspector
+	timeout time.Duration
+}
+
+func (r *timeoutRecorder) SetTimeout(d time.Duration) { r.timeout = d }
+
+func TestTap_ReportsTimeout(t *testing.T) {
+	for value, want := range map[string]time.Duration{
+		"4999870u": 4999870 * time.Microsecond, "2M": 2 * time.Minute, "": 0, "S": 0, "5x": 0, "-1S": 0, "99999999H": 0,
+	} {
+		recorder := &timeoutRecorder{timeout: -1}
+		sc := newScript()
+		sc.writeHeaders(ClientToServer, 1, false, ":path", "/etcdserverpb.KV/Range", "grpc-timeout", value)
+		sc.feedTo(New(Config{Inspectors: Inspectors{func(string) CallInspector { return recorder }}}))
+		if recorder.timeout != want {
+			t.Errorf("%q: got %v, want %v", value, recorder.timeout, want)
 		}
 	}
 }

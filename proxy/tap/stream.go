@@ -35,7 +35,7 @@ type stream struct {
 // headers, trailers or both.
 func (t *Tap) onHeaders(dir Direction, id uint32, h *headerDecoder) FailureReason {
 	if dir == ClientToServer && id > t.highestStreamID && id%2 == 1 {
-		if reason := t.startCall(id, h.path, h.hasSimpleToken); reason != "" {
+		if reason := t.startCall(id, &h.headerFields); reason != "" {
 			return reason
 		}
 	}
@@ -48,7 +48,8 @@ func (t *Tap) onHeaders(dir Direction, id uint32, h *headerDecoder) FailureReaso
 	return t.onEndStream(dir, id, parseStatusCode(h.grpcStatus))
 }
 
-func (t *Tap) startCall(id uint32, method string, hasSimpleToken bool) FailureReason {
+func (t *Tap) startCall(id uint32, h *headerFields) FailureReason {
+	method := h.path
 	t.highestStreamID = id
 	if id > t.goAwayStreamID {
 		return "" // the member has sent a GOAWAY and will ignore this stream
@@ -60,7 +61,7 @@ func (t *Tap) startCall(id uint32, method string, hasSimpleToken bool) FailureRe
 	s := t.newStream()
 	s.renewsLeases = method == leaseKeepAliveMethod
 	s.isWatch = method == watchMethod
-	s.hasSimpleToken = hasSimpleToken
+	s.hasSimpleToken = h.hasSimpleToken
 	t.streams[id] = s
 	if t.cfg.OnCallStart != nil {
 		s.onEnd = t.cfg.OnCallStart(method)
@@ -71,6 +72,9 @@ func (t *Tap) startCall(id uint32, method string, hasSimpleToken bool) FailureRe
 		}
 		if s.inspectors[i] != nil {
 			s.numInspectors++
+		}
+		if inspector, ok := s.inspectors[i].(TimeoutInspector); ok {
+			inspector.SetTimeout(parseTimeout(h.grpcTimeout))
 		}
 	}
 	return ""

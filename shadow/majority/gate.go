@@ -224,9 +224,11 @@ type call struct {
 	// revision is zero if the member is unknown.
 	origin *pb.ResponseHeader
 
-	// decoder is nil if the responses show no records, or if hasFailed is set.
-	decoder   *decoder
-	hasFailed bool
+	// decoder is nil if the responses show no records, or if it was dropped because of gap.
+	decoder *decoder
+	gap     gap
+	// verifyUntil is zero unless the client's deadline limits the verification.
+	verifyUntil time.Time
 	// bufferedBytes is the call's share of the Gate's.
 	bufferedBytes int64
 	// message is nil until the current response has made a claim.
@@ -264,9 +266,21 @@ func (c *call) RequestData(data []byte, _ int, isLast bool) bool {
 // checkDecoder drops the decoder if its input is invalid, or needs too much memory.
 func (c *call) checkDecoder(isValid bool) {
 	if !isValid || !c.reserve(int64(c.decoder.size())) {
-		c.decoder = nil
-		c.hasFailed = true
-		c.reserve(0)
+		c.dropDecoder(gapUnverifiable)
+	}
+}
+
+func (c *call) dropDecoder(reason gap) {
+	c.decoder = nil
+	c.gap = reason
+	c.reserve(0)
+}
+
+// SetTimeout implements tap.TimeoutInspector. Verifying makes a list several times as expensive,
+// so on overloaded members, it has to leave most of the time to the list itself.
+func (c *call) SetTimeout(timeout time.Duration) {
+	if timeout > 0 && c.method != pb.Watch_Watch_FullMethodName {
+		c.verifyUntil = time.Now().Add(max(timeout/timeoutDivisor, overloadTime))
 	}
 }
 
@@ -279,8 +293,13 @@ func (c *call) reserve(size int64) bool {
 	return growth <= 0 || onConn <= reservedBytes || (onConn <= maxConnBytes && total <= maxTotalBytes)
 }
 
-func (c *call) ResponseData(data []byte, _ int, isLast bool) bool {
+func (c *call) ResponseData(data []byte, size int, isLast bool) bool {
 	c.prefixLen += copy(c.prefix[c.prefixLen:], data)
+	// A short response costs little, and waits only for the peers.
+	isOverdue := size > partBytes && !c.verifyUntil.IsZero() && time.Now().After(c.verifyUntil)
+	if c.decoder != nil && isOverdue {
+		c.dropDecoder(gapSlow)
+	}
 	if c.decoder != nil {
 		c.checkDecoder(c.decoder.addResponse(data, isLast))
 	}
@@ -299,12 +318,12 @@ func (c *call) endMessage() {
 	c.prefixLen = 0
 	ended := c.message
 	c.message = nil
-	if c.hasFailed {
-		ended = &message{gap: gapUnverifiable}
+	if c.gap != noGap {
+		ended = &message{gap: c.gap}
 	}
-	if c.hasFailed && c.method == pb.Watch_Watch_FullMethodName { // the next message starts anew
+	if c.gap != noGap && c.method == pb.Watch_Watch_FullMethodName { // the next message starts anew
 		c.decoder = &decoder{method: c.method, emit: c.addClaim}
-		c.hasFailed = false
+		c.gap = noGap
 	}
 
 	switch {

@@ -15,13 +15,15 @@ const (
 	// maxPendingJobs is how far the relay of a message may run ahead of its verification.
 	maxPendingJobs = 4
 	jobTimeout     = 2 * time.Second
-	// The peers stop being late when a job takes less than recoveryTime, or none has been
-	// slow for lateTime.
-	recoveryTime = 500 * time.Millisecond
+	// The peers are late for lateTime after a job has taken overloadTime, or until one is faster.
+	overloadTime = 500 * time.Millisecond
 	lateTime     = 3 * time.Second
 
+	// A long response is verified for the first part in timeoutDivisor of its call's timeout.
+	timeoutDivisor = 5
+
 	// A connection waits freely for jobs that take less than promptTime. For the others, it
-	// spends the time for which it has not waited, and can save up to maxPatience of that.
+	// spends half the time for which it has not waited, and can save up to maxPatience of that.
 	promptTime  = 50 * time.Millisecond
 	maxPatience = time.Second
 
@@ -131,7 +133,7 @@ func (r *recordWait) updatePatience(wasSlow bool) {
 	elapsed := min(now.Sub(r.changedAt), 2*maxPatience)
 	switch {
 	case !r.isWaiting:
-		r.patience = min(r.patience+elapsed, maxPatience)
+		r.patience = min(r.patience+elapsed/2, maxPatience)
 	case wasSlow:
 		r.patience -= elapsed
 	}
@@ -224,9 +226,9 @@ func (w *Watcher) runJob(j *job) {
 	startedAt := time.Now()
 	w.cfg.Guard.RunWithRecover(func() { j.gap = j.run(ctx) })
 	j.duration = time.Since(startedAt)
-	if j.duration < recoveryTime {
+	if j.duration < overloadTime {
 		w.peersLateAt.Store(nil)
-	} else if w.arePeersLate() {
+	} else {
 		w.peersLateAt.Store(new(time.Now()))
 	}
 }

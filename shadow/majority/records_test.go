@@ -306,6 +306,28 @@ func TestGate_DistantPeersAtMostDoubleTime(t *testing.T) {
 	})
 }
 
+func TestGate_LeavesMostOfTimeoutToLongResponse(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		put := &pb.PutRequest{Key: []byte("long"), Value: make([]byte, 2*partBytes)}
+		f.invoke(f.m1, exchange{putMethod, put, new(pb.PutResponse)})
+		e := f.invoke(f.m1, get("long"))
+		for timeout, want := range map[time.Duration]string{
+			0: protected, time.Minute: protected, 5 * time.Second: unprotected,
+		} {
+			got := f.outcomeOf(func() {
+				c := f.gate.StartCall(e.method).(*call)
+				c.SetTimeout(timeout)
+				c.RequestData(marshal(t, e.req), 0, true)
+				time.Sleep(2 * time.Second)
+				feed(c, marshal(t, e.resp), 16<<10)
+			})
+			if got != want {
+				t.Errorf("after 2s of %v: got %s, want %s", timeout, got, want)
+			}
+		}
+	})
+}
+
 func TestGate_LimitsMemoryOfEachConnection(t *testing.T) {
 	simulate(t, func(f *fixture) {
 		f.storeOldKeys()
