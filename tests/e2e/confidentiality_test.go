@@ -57,7 +57,7 @@ func TestServe_NeverExposesSecrets(t *testing.T) {
 		0: {"repair", "remove", "--manual", "--dry-run", "--member=m2", "--repair-dir=" + t.TempDir()},
 		1: {"check", "--verbose"},
 	} {
-		out, code := harness.RunParallax(t, append(args, "--endpoints="+c.Endpoints()[0], "--wait=1m",
+		out, code := harness.RunParallax(t, append(args, "--endpoints="+strings.Join(c.Endpoints(), ","), "--wait=1m",
 			"--user=root", "--password-file="+passwordFile)...)
 		outputs["parallax "+args[0]] = []byte(out)
 		if code != wantCode || !strings.Contains(out, "/registry/secrets/") {

@@ -132,7 +132,8 @@ func TestAuth_OnlyAllowedNamesActAsProxy(t *testing.T) {
 	}
 
 	for _, allowed := range []string{"app", "*"} {
-		opts.Flags = append(slices.Clone(flags), "--client-cert-allowed-cn="+allowed)
+		opts.Flags = append(slices.Clone(flags), "--client-cert-allowed-cn="+allowed,
+			"--clients-act-as="+cluster.ClientCommonName)
 		p := parallax.StartT(t, opts)
 		for name, want := range map[string]bool{"app": true, "tenant": allowed == "*"} {
 			if got := canRead(p.ClientURL, name); got != want {

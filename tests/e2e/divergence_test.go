@@ -202,7 +202,7 @@ func TestAuth_ReadOnlyUserIsSufficient(t *testing.T) {
 				return harness.StatusReport(t, p).Status == report.StatusConsistent
 			})
 
-			args := []string{"check", "--endpoints=" + c.Endpoints()[0], "--user=reader",
+			args := []string{"check", "--endpoints=" + strings.Join(c.Endpoints(), ","), "--user=reader",
 				"--password-file=" + passwordFile}
 			if out, code := harness.RunParallax(t, args...); code != 3 ||
 				!strings.Contains(out, "root role") || !strings.Contains(out, " --user=root\n") {

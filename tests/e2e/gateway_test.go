@@ -198,7 +198,7 @@ func startGatewayProxy(t *testing.T, c *cluster.Cluster, endpoints []string, fla
 		opts.IP, opts.ClientSchemes = ip, []string{"https"}
 		opts.Flags = append(opts.Flags,
 			"--cert-file="+pair.CertFile, "--key-file="+pair.KeyFile, "--trusted-ca-file="+c.CA.CertFile,
-			"--client-cert-allowed-cn=*")
+			"--client-cert-allowed-cn="+cluster.ClientCommonName)
 	}
 	return parallax.StartT(t, opts)
 }

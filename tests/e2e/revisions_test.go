@@ -153,7 +153,7 @@ func TestCheck_ReportsPermissionMismatch(t *testing.T) {
 	if err := os.WriteFile(passwordFile, []byte(password), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	out, code := harness.RunParallax(t, "check", "--read-keys", "--endpoints="+c.Endpoints()[0],
+	out, code := harness.RunParallax(t, "check", "--read-keys", "--endpoints="+strings.Join(c.Endpoints(), ","),
 		"--user="+reader, "--password-file="+passwordFile)
 	if code != 3 || !strings.Contains(out, divergent.Name) ||
 		!strings.Contains(out, "its users or roles have diverged") {

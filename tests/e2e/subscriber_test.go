@@ -134,10 +134,17 @@ func (s *eventSubscriber) assertSingleOpenIncident(t *testing.T) {
 	t.Helper()
 	events := s.receivedEvents()
 	for i, event := range events {
-		valid := event.Type == divergencelog.Opened
-		if i > 0 {
-			valid = (event.IsFinding() || event.Type == divergencelog.Drained) &&
-				event.Seq > events[i-1].Seq && event.Incident == events[0].Incident
+		var valid bool
+		switch {
+		case i == 0:
+			valid = event.Type == divergencelog.Opened
+		case event.Seq <= events[i-1].Seq:
+		case event.Type == divergencelog.Dropped:
+			valid = event.Count == 0 // after a restart
+		case events[i-1].Type == divergencelog.Dropped:
+			valid = event.Type == divergencelog.Opened && event.Incident == events[0].Incident
+		default:
+			valid = (event.IsFinding() || event.Type == divergencelog.Drained) && event.Incident == events[0].Incident
 		}
 		if !valid {
 			t.Errorf("unexpected event %d: %s", i+1, event.raw)

@@ -44,7 +44,7 @@ func New(mountOptions string) (*Disk, error) {
 		unshareFlags = []string{"--user", "--map-root-user", "--mount"}
 	}
 
-	const script = `mount -t tmpfs -o "$1" none "$2" 2>&1; echo mounted; exec sleep infinity >/dev/null 2>&1`
+	const script = `mount -t tmpfs -o "mode=0755,$1" none "$2" 2>&1; echo mounted; exec sleep infinity >/dev/null 2>&1`
 	outputReader, outputWriter := io.Pipe()
 	holder, err := process.Start(process.Spec{
 		Path:   "unshare",
