@@ -63,6 +63,7 @@ func readListeners() (listeners []listener, err error) {
 	if err != nil {
 		return nil, err
 	}
+	//nolint:staticcheck // The suggested netlink is faster, but this runs only once for each command.
 	for _, read := range []func() (procfs.NetTCP, error){proc.NetTCP, proc.NetTCP6} {
 		sockets, err := read()
 		if err != nil && !errors.Is(err, fs.ErrNotExist) { // IPv6 may be disabled

@@ -86,7 +86,7 @@ func FuzzDecoder_CutsList(f *testing.F) {
 		}
 		want := req.RangeEnd
 		if hasMore {
-			want = append(kvs[len(kvs)-1].Key, 0)
+			want = append(bytes.Clone(kvs[len(kvs)-1].Key), 0)
 		}
 		if !bytes.Equal(coveredUpTo, want) {
 			t.Errorf("the claims end at %q, want %q", coveredUpTo, want)

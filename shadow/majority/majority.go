@@ -118,7 +118,8 @@ func (*Watcher) Describe(out chan<- *prometheus.Desc) { out <- responsesDesc }
 // Collect implements [prometheus.Collector].
 func (w *Watcher) Collect(out chan<- prometheus.Metric) {
 	collect := func(count *atomic.Int64, result, reason string) {
-		out <- prometheus.MustNewConstMetric(responsesDesc, prometheus.CounterValue, float64(count.Load()), result, reason)
+		value := float64(count.Load())
+		out <- prometheus.MustNewConstMetric(responsesDesc, prometheus.CounterValue, value, result, reason)
 	}
 	collect(&w.protected, "protected", "none")
 	collect(&w.withheld, "withheld", "dispute")

@@ -92,11 +92,13 @@ func (a advisor) restoreSteps(plan *report.Restore) []report.Step {
 			act(report.ActionStartAll, read("k3s", "Start this server, and join the others again. The revision may "+
 				"go back, so restart every agent and controller too.")))
 	case a.ManagesEtcd():
-		steps = append(steps, act(report.ActionRestore, read("restore", "Use the restore procedure of %s.", a.Installer)))
+		steps = append(steps, act(report.ActionRestore,
+			read("restore", "Use the restore procedure of %s.", a.Installer)))
 	case len(plan.Members) == 0:
 		verify += fmt.Sprintf(" --min-revision=%d", plan.Revision)
 		steps = append(steps, act(report.ActionRestore, read("restore",
-			"The members are unknown, so fill in the runbook's template, with a bump of at least %d.", plan.RevisionBump)))
+			"The members are unknown, so fill in the runbook's template, with a bump of at least %d.",
+			plan.RevisionBump)))
 	default:
 		verify += fmt.Sprintf(" --min-revision=%d", plan.Revision)
 		steps = append(steps, a.etcdutlSteps(plan, "restored-"+a.timestamp())...)
@@ -145,7 +147,8 @@ func (a advisor) etcdutlSteps(plan *report.Restore, token string) []report.Step 
 	}
 
 	steps := []report.Step{act(report.ActionStopAll, read("stop",
-		"Stop all members, and rename their data and WAL directories. Copy %s to the same path on each host.", plan.Path))}
+		"Stop all members, and rename their data and WAL directories. Copy %s to the same path on each host.",
+		plan.Path))}
 	if len(a.Members) == 0 {
 		steps[0].Text += " The cluster's revision is unknown, so if it has been restored since this snapshot, add " +
 			"its last revision to --bump-revision."
