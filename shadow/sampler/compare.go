@@ -88,14 +88,15 @@ func (l *loop) compare(ctx context.Context, tasks []*task) {
 // dropIfObsolete reports whether t must not be compared, and counts it if so.
 func (l *loop) dropIfObsolete(t *task) bool {
 	var reason outcome
-	switch broken, _ := l.cfg.Checker.Breaker.LastBrokenRead(); {
+	breaker := l.cfg.Checker.Breaker
+	switch broken, _ := breaker.LastBrokenRead(); {
 	case l.limiter(TriggerRead) == nil:
 		reason = dropPaused
 	case !t.observedAt.After(broken.At):
 		reason = dropBrokenRead // it may be the key that crashed a member
-	case t.size == unknownSize && l.cfg.Checker.Breaker.Status() != compare.OK:
+	case t.size == unknownSize && breaker.Status() != compare.OK:
 		reason = dropUnsafe // the client did not read the record, so it may be fatal
-	case t.trigger == TriggerRead && l.cfg.Checker.Breaker.Status() == compare.NoSpareVoter:
+	case l.cfg.ReadsNeedSpareVoter && t.trigger == TriggerRead && breaker.Status() == compare.NoSpareVoter:
 		reason = dropUnsafe // an old record can be fatal on another member
 	case time.Since(t.observedAt) > maxTaskAge:
 		reason = dropRateLimited
