@@ -152,7 +152,7 @@ func (r *docRunner) manualSteps(text string) (before, after func()) {
 		// The user must not be able to write. The document's next command
 		// checks that it can read.
 		after = func() {
-			put := "ETCDCTL_USER=parallax:" + testPassword + " etcdctl put /registry/x y"
+			put := "ETCDCTL_USER=parallax etcdctl put /registry/x y" // both users have the same password
 			r.runToCompletion("(" + put + " 2>&1 || true) | grep 'permission denied'")
 		}
 	case strings.HasPrefix(text, "export ETCDCTL_USER="):
