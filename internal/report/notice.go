@@ -247,4 +247,5 @@ func OversizedNotice(n int, firstKey string) Notice {
 }
 
 // EmptyClusterMessage is the message of [CodeEmptyCluster].
-const EmptyClusterMessage = "The cluster has no keys, so none are compared. Parallax cannot see data in etcd's v2 store."
+const EmptyClusterMessage = "The cluster has no keys, so none are compared. " +
+	"Parallax cannot see data in etcd's v2 store."

@@ -86,7 +86,9 @@ func readsOf(key []byte) map[string]exchange {
 	txn := func(req *pb.TxnRequest) exchange { return exchange{txnMethod, req, new(pb.TxnResponse)} }
 	getOp := []*pb.RequestOp{{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: key}}}}
 	nested := []*pb.RequestOp{{Request: &pb.RequestOp_RequestTxn{RequestTxn: &pb.TxnRequest{Success: getOp}}}}
-	neverTrue := []*pb.Compare{{Key: key, Target: pb.Compare_MOD, TargetUnion: &pb.Compare_ModRevision{ModRevision: -1}}}
+	neverTrue := []*pb.Compare{
+		{Key: key, Target: pb.Compare_MOD, TargetUnion: &pb.Compare_ModRevision{ModRevision: -1}},
+	}
 	return map[string]exchange{
 		"get":  read(&pb.RangeRequest{Key: key}),
 		"list": read(&pb.RangeRequest{Key: all, RangeEnd: all}),
