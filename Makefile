@@ -206,7 +206,12 @@ test-long: ## Run all unit tests, the long simulations and the mutants.
 # in them, and would make their tests ten times slower.
 RACE_PACKAGES = $(filter-out $(addprefix %/parallax/,docs deploy config config/endpoint config/secretfile \
 	internal/server/statuspage proxy/connlimit cluster/routing cluster/quorum),$(shell $(GO) list ./...))
-RACE_TEST := CGO_ENABLED=1 $(TEST) -race -vet=off -short
+
+# The timers of a synctest bubble share one context of the race detector, which
+# can crash if two threads run them at the same time (go.dev/issue/78156). One
+# thread is enough, because the detector finds accesses that are not ordered by
+# synchronization, even if they do not overlap.
+RACE_TEST := CGO_ENABLED=1 $(TEST) -race -vet=off -short -cpu=1
 
 # By default, only two of the simulations run, for a few seeds each.
 .PHONY: test-race

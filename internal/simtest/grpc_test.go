@@ -1,8 +1,3 @@
-//go:build !race
-
-// These tests are excluded from race builds, because gRPC's timers in simulated
-// time occasionally crash the race detector itself (go.dev/issue/78156).
-
 package simtest
 
 import (
