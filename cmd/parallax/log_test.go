@@ -193,7 +193,7 @@ func TestLog_TailPrintsLastLines(t *testing.T) {
 	t.Parallel()
 	stdout, _, adminAddr := startServer(t, endpointsFlag(etcdtest.StartDivergent(t, "/a")))
 	waitFor(t, "the finding", func() bool { return strings.Contains(stdout.String(), `"key":"/a"`) })
-	for _, tail := range []int{1, 1000} {
+	for _, tail := range []int{0, 1, 1000} {
 		waitFor(t, fmt.Sprintf("the last %d lines", tail), func() bool { // the log may still grow
 			got, _ := runLog(t, "--admin=http://"+adminAddr, "-o", "json", fmt.Sprint("--tail=", tail))
 			all := stdout.String()

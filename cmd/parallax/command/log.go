@@ -54,12 +54,13 @@ Exit codes:
 	addOutputFlag(cmd, &p.format, "output format", "text", "json")
 	cmd.Flags().BoolVarP(&p.follow, "follow", "f", false, "keep printing new lines until interrupted")
 	cmd.Flags().Int64Var(&p.after, "after", 0, "skip the lines up to this `SEQ`, which is the seq field of -o json")
-	cmd.Flags().Uint32Var(&p.tail, "tail", 0, "start with the last `N` lines, or with all if 0")
+	cmd.Flags().Uint32Var(&p.tail, "tail", 0, "start with the last `N` lines instead of all")
 
 	cmd.RunE = func(cmd *cobra.Command, _ []string) (err error) {
 		if p.urls, err = parseAdminURLs(*addresses); err != nil {
 			return err
 		}
+		p.hasTail = cmd.Flags().Changed("tail")
 		return p.run(cmd.Context())
 	}
 	return cmd
@@ -72,6 +73,7 @@ type logPrinter struct {
 	format         string
 	follow         bool
 	tail           uint32
+	hasTail        bool
 
 	after          int64 // the sequence number of the last line that was printed
 	hasConnected   bool
@@ -115,7 +117,7 @@ func (p *logPrinter) printResponse(ctx context.Context) error {
 	defer cancel(nil)
 	timeout := time.AfterFunc(statusTimeout, func() { cancel(errors.New("the instance did not respond")) })
 	path := fmt.Sprintf("/v1/log?after=%d&follow=%t", p.after, p.follow)
-	if p.tail > 0 && !p.hasConnected { // a reconnection must not skip lines
+	if p.hasTail && !p.hasConnected { // a reconnection must not skip lines
 		path += fmt.Sprintf("&tail=%d", p.tail)
 	}
 	body, err := openAdminAPI(ctx, p.urls, path)
