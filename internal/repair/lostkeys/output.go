@@ -207,13 +207,18 @@ func (r *run) referenceName() string {
 	return r.report.MemberNames([]string{r.report.LostKeys.ReferenceMemberID})[0]
 }
 
+// listsAllKeys reports whether the text names every key, including the unconfirmed ones.
+func (r *run) listsAllKeys() bool {
+	return r.Verbose || len(r.report.LostKeys.Keys) <= maxListedKeys
+}
+
 func (r *run) formatKeys() []string {
 	result := r.report.LostKeys
 	replaced := replacedMemberName(result)
 	kept := r.referenceName()
 	listed := result.Keys // the confirmed ones come first
 	numConfirmed := int64(len(listed)) - countUnconfirmed(listed)
-	if !r.Verbose {
+	if !r.listsAllKeys() {
 		listed = listed[:min(numConfirmed, maxListedKeys)]
 	}
 	var rows [][]string
@@ -253,8 +258,12 @@ func (r *run) formatAdvice() []string {
 	result := r.report.LostKeys
 	var lines []string
 	if countUnconfirmed(result.Keys) > 0 {
-		lines = append(lines,
-			`A compaction has removed the history of some keys ("repair lost-keys --verbose" lists them).`)
+		if r.listsAllKeys() {
+			lines = append(lines, "A compaction has removed the history of the unconfirmed keys.")
+		} else {
+			lines = append(lines,
+				`A compaction has removed the history of some keys ("repair lost-keys --verbose" lists them).`)
+		}
 		if !r.usedPreCompactionSnapshot {
 			lines = append(lines, "To narrow the list, pass the snapshot that the repair saved with --snapshot FILE.")
 		}
@@ -269,9 +278,9 @@ func (r *run) formatAdvice() []string {
 	case len(result.Keys) == 0:
 	case result.SavedValuesPath != "":
 		lines = append(lines,
-			"The values of these keys, which may include secrets, are in "+result.SavedValuesPath+".")
+			"The keys' values, which may include secrets, are in "+result.SavedValuesPath+".")
 	default:
-		lines = append(lines, "To save the values of these keys, add --save-values FILE.")
+		lines = append(lines, "To save the keys' values, add --save-values FILE.")
 	}
 	if result.IsListFinal {
 		return lines
