@@ -170,6 +170,21 @@ func TestCheckSnapshot_ComparesFileWithCluster(t *testing.T) {
 	}
 }
 
+func TestCheckSnapshot_WarnsOfBackupFromDivergentMember(t *testing.T) {
+	const warning = "do not rely on it as a backup"
+	paths := writeBackups(t)
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 3, 1)
+		for _, m := range c.Members {
+			m.Update(etcdtest.ServeRecords(11, 0, etcdtest.BaseRecords()...))
+		}
+		c.Members[2].Update(etcdtest.ServeRecords(11, 0, corruptRecords()...))
+
+		runCheckSnapshot(t, paths["corrupt"], "--endpoints", c.URLs()[0]).expect(t, 1, warning)
+		runCheckSnapshot(t, paths["good"], "--endpoints", c.URLs()[0]).expectNotInOutput(t, warning)
+	})
+}
+
 func TestCheckSnapshot_TellsEmptyFileFromEmptySelection(t *testing.T) {
 	empty, full := writeSnapshotFile(t, "empty.db", nil), writeSnapshotFile(t, "full.db", etcdtest.BaseRecords())
 	runCheckSnapshot(t, empty, "-ojson").expectFacts(t, 3, "snapshot_empty")
