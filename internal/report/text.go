@@ -82,8 +82,11 @@ func (r *Report) headline(status string) string {
 	if len(r.Differences) == 0 && !strings.HasPrefix(summary, "etcd") {
 		summary = strings.ToUpper(summary[:1]) + summary[1:]
 	}
-	if name := cmp.Or(r.Cluster.Name, r.Cluster.ID); name != "" {
-		status = escape.Text(name) + ": " + status
+	switch {
+	case r.Cluster.Name != "":
+		status = escape.Text(r.Cluster.Name) + ": " + status
+	case r.Cluster.ID != "":
+		status = "Cluster " + escape.Text(r.Cluster.ID) + ": " + status
 	}
 	return status + ". " + summary
 }

@@ -66,14 +66,17 @@ func addHistory(r *report.Report, s InstanceState) {
 	} else if out.Drain != nil {
 		add("Clients", describeDrain(out.Drain))
 	} else if len(a.Avoided) > 0 {
-		add("Clients", "none were moved by this process; any that used "+
-			report.JoinWords(names.Members(a.Avoided))+" may have cached wrong data")
+		text := "any that used " + report.JoinWords(names.Members(a.Avoided)) + " may have cached wrong data"
+		if s.Proxy != nil {
+			text = "none were moved by this process; " + text
+		}
+		add("Clients", text)
 	}
 	if len(a.Avoided) > 0 && provesNoLostWrite(s) {
 		add("Writes", "none were lost through this process since the members last agreed; "+
 			"other clients may have lost some")
 	} else if len(a.Avoided) > 0 {
-		add("Writes", "some may have been lost; a repair can list them")
+		add("Writes", "some may have been lost; the repair lists them")
 	}
 }
 
