@@ -27,6 +27,18 @@ tests:
         eval_time: 30m
         exp_samples: []
 
+  - name: A divergence keeps its alert if the host of the check goes down
+    interval: 5m
+    input_series:
+      - series: 'parallax_check_exit_code{check="divergent"}'
+        values: '1 stale'
+    promql_expr_test:
+      - expr: 'ALERTS{alertname="ParallaxCheckFailed", alertstate="firing"}'
+        eval_time: 47h
+        exp_samples:
+          - labels: 'ALERTS{alertname="ParallaxCheckFailed", alertstate="firing", check="divergent", severity="critical"}'
+            value: 1
+
   - name: A check that has stopped running or has disappeared fires an alert
     interval: 12h
     input_series:
@@ -83,19 +95,21 @@ tests:
           - labels: 'ALERTS{alertname="ParallaxCronJobFailed", alertstate="firing", namespace="n", cronjob="first-parallax", severity="warning"}'
             value: 1
 
-  - name: A CronJob that starts no Job fires an alert
+  - name: A CronJob whose Jobs are suspended or stuck fires an alert
     interval: 5m
     input_series:
       - series: 'kube_cronjob_created{namespace="n", cronjob="parallax-check"}'
         values: '0x600'
-      - series: 'kube_cronjob_status_last_schedule_time{namespace="n", cronjob="parallax-check"}'
+      - series: 'kube_cronjob_status_last_successful_time{namespace="n", cronjob="parallax-check"}'
         values: '0x287 86400x312'
       - series: 'kube_cronjob_created{namespace="n", cronjob="suspended-parallax"}'
         values: '0x600'
-      - series: 'kube_cronjob_status_last_schedule_time{namespace="n", cronjob="suspended-parallax"}'
+      - series: 'kube_cronjob_status_last_successful_time{namespace="n", cronjob="suspended-parallax"}'
         values: '60x600'
-      - series: 'kube_cronjob_created{namespace="n", cronjob="new-parallax"}'
+      - series: 'kube_cronjob_created{namespace="n", cronjob="stuck-parallax"}'
         values: '0x600'
+      - series: 'kube_cronjob_status_last_schedule_time{namespace="n", cronjob="stuck-parallax"}'
+        values: '0x287 86400x312'
       - series: 'kube_cronjob_created{namespace="n", cronjob="other"}'
         values: '0x600'
     promql_expr_test:
@@ -107,5 +121,27 @@ tests:
         exp_samples:
           - labels: 'ALERTS{alertname="ParallaxCronJobOverdue", alertstate="firing", namespace="n", cronjob="suspended-parallax", severity="warning"}'
             value: 1
-          - labels: 'ALERTS{alertname="ParallaxCronJobOverdue", alertstate="firing", namespace="n", cronjob="new-parallax", severity="warning"}'
+          - labels: 'ALERTS{alertname="ParallaxCronJobOverdue", alertstate="firing", namespace="n", cronjob="stuck-parallax", severity="warning"}'
             value: 1
+
+  - name: An alert fires unless there is either a check or a CronJob
+    interval: 5m
+    input_series:
+      - series: 'parallax_check_exit_code{check="daily"}'
+        values: '_x24 0x23 stale'
+      - series: 'kube_cronjob_created{namespace="n", cronjob="parallax-check"}'
+        values: '_x48 0x24'
+      - series: 'kube_cronjob_created{namespace="n", cronjob="other"}'
+        values: '0x72'
+    promql_expr_test:
+      - expr: 'ALERTS{alertname="ParallaxCheckMissing", alertstate="firing"}'
+        eval_time: 90m
+        exp_samples:
+          - labels: 'ALERTS{alertname="ParallaxCheckMissing", alertstate="firing", severity="warning"}'
+            value: 1
+      - expr: 'ALERTS{alertname="ParallaxCheckMissing", alertstate="firing"}'
+        eval_time: 210m
+        exp_samples: []
+      - expr: 'ALERTS{alertname="ParallaxCheckMissing", alertstate="firing"}'
+        eval_time: 330m
+        exp_samples: []

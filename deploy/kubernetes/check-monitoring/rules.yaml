@@ -8,7 +8,8 @@ spec:
     - name: parallax-check
       rules:
         - alert: ParallaxCheckFailed
-          expr: parallax_check_exit_code == 1
+          # The range keeps the alert firing if the host goes down, until the check is overdue.
+          expr: last_over_time(parallax_check_exit_code[2d]) == 1
           labels:
             severity: critical
           annotations:
@@ -61,12 +62,29 @@ spec:
         - alert: ParallaxCronJobOverdue
           expr: |
             time() - (
-              kube_cronjob_status_last_schedule_time{cronjob=~".*parallax.*"}
+              kube_cronjob_status_last_successful_time{cronjob=~".*parallax.*"}
               or kube_cronjob_created{cronjob=~".*parallax.*"}
             ) > 2 * 24 * 3600
           labels:
             severity: warning
           annotations:
-            summary: CronJob {{ $labels.namespace }}/{{ $labels.cronjob }} has started no check for two days.
-            description: Check that it is not suspended, and that no earlier Job is still running.
+            summary: CronJob {{ $labels.namespace }}/{{ $labels.cronjob }} has not succeeded for two days.
+            description: Check that it is not suspended, and that its latest Job could start and has passed.
+            runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#scheduled-check
+
+    - name: parallax-missing
+      rules:
+        # The other rules cannot fire for a check that Prometheus has never seen.
+        - alert: ParallaxCheckMissing
+          expr: |
+            absent(parallax_check_exit_code)
+            and absent(kube_cronjob_created{cronjob=~".*parallax.*"})
+          for: 1h
+          labels:
+            severity: warning
+          annotations:
+            summary: Prometheus has no result of any scheduled check.
+            description: >-
+              Check that Prometheus scrapes a node_exporter that can read the check's --metrics-file, or that
+              kube-state-metrics exports a CronJob with "parallax" in its name.
             runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#scheduled-check
