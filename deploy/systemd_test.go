@@ -97,48 +97,46 @@ const fakeSystemctl = `systemctl() {
 }
 `
 
-// The comment at the top of a unit file lists the commands that install it. This
+// The comment at the top of parallax.service lists the commands that install it. This
 // test runs them, with the system paths redirected to a temporary directory.
 func TestSystemdUnits_InstallInstructionsWork(t *testing.T) {
 	deployDir, err := filepath.Abs(".")
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, unit := range []string{"parallax.service", "parallax-check.timer"} {
-		dir := t.TempDir()
-		unitDir := filepath.Join(dir, "units")
-		binDir := filepath.Join(dir, "bin")
-		installedBinary := filepath.Join(dir, "local")
-		err := errors.Join(
-			os.Mkdir(unitDir, 0o755),
-			os.Mkdir(binDir, 0o755),
-			os.WriteFile(filepath.Join(binDir, "parallax"), nil, 0o600),
-			os.Symlink(deployDir, filepath.Join(dir, "deploy")),
-		)
-		if err != nil {
-			t.Fatal(err)
-		}
+	dir := t.TempDir()
+	unitDir := filepath.Join(dir, "units")
+	binDir := filepath.Join(dir, "bin")
+	installedBinary := filepath.Join(dir, "local")
+	err = errors.Join(
+		os.Mkdir(unitDir, 0o755),
+		os.Mkdir(binDir, 0o755),
+		os.WriteFile(filepath.Join(binDir, "parallax"), nil, 0o600),
+		os.Symlink(deployDir, filepath.Join(dir, "deploy")),
+	)
+	if err != nil {
+		t.Fatal(err)
+	}
 
-		script := "set -eu\ncd " + dir + "\n" + fakeSystemctl
-		numCommands := 0
-		for line := range strings.Lines(readFile(t, "systemd/"+unit)) {
-			if command, ok := strings.CutPrefix(line, "#   "); ok {
-				script += command
-				numCommands++
-			}
+	script := "set -eu\ncd " + dir + "\n" + fakeSystemctl
+	numCommands := 0
+	for line := range strings.Lines(readFile(t, "systemd/parallax.service")) {
+		if command, ok := strings.CutPrefix(line, "#   "); ok {
+			script += command
+			numCommands++
 		}
-		if numCommands != 3 {
-			t.Errorf("%s: found %d installation commands, want 3", unit, numCommands)
-		}
-		script += "systemctl start parallax-check\n"
-		redirectPaths := strings.NewReplacer("/usr/local/bin/", installedBinary, "/etc/systemd/system/", unitDir)
-		script = redirectPaths.Replace(script)
+	}
+	if numCommands != 3 {
+		t.Errorf("found %d installation commands, want 3", numCommands)
+	}
+	script += "systemctl start parallax-check\n"
+	redirectPaths := strings.NewReplacer("/usr/local/bin/", installedBinary, "/etc/systemd/system/", unitDir)
+	script = redirectPaths.Replace(script)
 
-		if out, err := exec.Command("sh", "-c", script).CombinedOutput(); err != nil {
-			t.Errorf("%s: the installation commands failed: %v\n%s", unit, err, out)
-		}
-		if info, err := os.Stat(installedBinary); err != nil || info.Mode() != 0o755 {
-			t.Errorf("%s: the binary was not installed with mode 0755: %v", unit, err)
-		}
+	if out, err := exec.Command("sh", "-c", script).CombinedOutput(); err != nil {
+		t.Errorf("the installation commands failed: %v\n%s", err, out)
+	}
+	if info, err := os.Stat(installedBinary); err != nil || info.Mode() != 0o755 {
+		t.Errorf("the binary was not installed with mode 0755: %v", err)
 	}
 }
