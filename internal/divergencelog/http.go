@@ -84,7 +84,7 @@ func (l *Log) parseQuery(rawQuery string) (after int64, follow bool, err error) 
 		case "after":
 			if after, err = strconv.ParseInt(value, 10, 64); err != nil || after < 0 || after > lastSeq {
 				return 0, false, fmt.Errorf(
-					`invalid value %.40q for "after": use the seq of an event, up to %d, or 0 for all events`,
+					`invalid value %.40q for "after": use the seq of an event, up to %d, or 1 for all events`,
 					value, lastSeq)
 			}
 		case "tail":
