@@ -13,6 +13,8 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
+
+	"github.com/etcd-parallax/parallax/cluster"
 )
 
 // leaderRetryInterval is how often an RPC that needs a leader checks for one.
@@ -156,7 +158,7 @@ func (r *rpc) supportsLinearizableMemberList() bool {
 	c := r.member.cluster
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.Version >= "3.5"
+	return cluster.ParseVersion(c.Version).AtLeast("3.5.0")
 }
 
 // serveRange handles a Range request. If the range contains a key given to

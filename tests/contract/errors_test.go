@@ -12,6 +12,8 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
+
+	"github.com/etcd-parallax/parallax/tests/framework/binary"
 )
 
 // errorCases covers points 3 and 4: the code, exact message, details and
@@ -185,7 +187,7 @@ func testClientVersion(t *testing.T, r *route) *transcript {
 	// own with this metadata.
 	tr.record("the member counts %v", r.memberMetric(t, "etcd_server_client_requests_total",
 		`client_api_version="`+version+`"`))
-	if r.version() >= "3.5" && tr.lines[0] != fmt.Sprintf("the member counts %d", calls) {
+	if !binary.IsBefore(r.version(), "3.5.0") && tr.lines[0] != fmt.Sprintf("the member counts %d", calls) {
 		t.Error(tr.lines[0])
 	}
 	return tr

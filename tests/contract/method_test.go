@@ -24,7 +24,7 @@ func methodCases() []contractCase {
 	return []contractCase{
 		{name: "unknown methods", run: testUnknownMethods},
 		{name: "unusual and malformed requests", run: testMalformedRequests},
-		{name: "RangeStream", run: testRangeStream, minVersion: binary.Etcd37},
+		{name: "RangeStream", run: testRangeStream, minVersion: "3.7.0"},
 		{name: "half-close", run: testHalfClose},
 		{name: "full duplex", run: testFullDuplex},
 		{name: "cancellation reaches the member", run: testCancellation},

@@ -91,7 +91,7 @@ func runSuite(t *testing.T, direct, r *route, recorded map[string]*transcript) {
 		if tc.heavy && (testing.Short() || r.skipHeavy || r.version() == binary.Etcd34) {
 			continue
 		}
-		if r.version() < tc.minVersion {
+		if binary.IsBefore(r.version(), tc.minVersion) {
 			continue
 		}
 		if tc.requiresTLS && (r.tls == nil || r.cluster.CA == nil) {

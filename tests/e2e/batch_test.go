@@ -104,7 +104,7 @@ func startBatchReader(t *testing.T, version string) (*cluster.Cluster, *tracking
 	// etcd 3.5.5 and 3.5.6 panic while they log a canceled transaction as slow,
 	// so make the member regard every request as slow.
 	slowFlag := "--warning-apply-duration=1ns"
-	if version < binary.Etcd36 {
+	if binary.IsBefore(version, "3.6.0") {
 		slowFlag = "--experimental-warning-apply-duration=1ns"
 	}
 	c := cluster.StartT(t, cluster.Options{Version: version, Size: 1, ExtraFlags: []string{slowFlag}})

@@ -78,7 +78,7 @@ func TestDrain_MovesClientsOffDefragmentingMember(t *testing.T) {
 			c := cluster.StartT(t, cluster.Options{Version: version, Prepare: func(m *cluster.Member) error {
 				switch {
 				case !strings.HasSuffix(m.Name, "2"):
-				case version < binary.Etcd36:
+				case binary.IsBefore(version, "3.6.0"):
 					m.Flags = []string{"--experimental-stop-grpc-service-on-defrag"}
 				default:
 					m.Flags = []string{"--feature-gates=StopGRPCServiceOnDefrag=true"}

@@ -60,7 +60,7 @@ func connectToMember(t *testing.T, p *parallax.Process, m *cluster.Member) (clie
 // shortLogFlags returns flags that make a leader discard its log early, so that
 // it sends a snapshot to a member that missed a few dozen entries.
 func shortLogFlags(version string) []string {
-	if version < binary.Etcd36 {
+	if binary.IsBefore(version, "3.6.0") {
 		return []string{"--snapshot-count=10", "--experimental-snapshot-catchup-entries=10"}
 	}
 	return []string{"--snapshot-count=10", "--snapshot-catchup-entries=10"}

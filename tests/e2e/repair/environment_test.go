@@ -86,7 +86,7 @@ func newEnvironment(t *testing.T, c testCase, version string) *environment {
 	opts := cluster.Options{Version: version, Size: c.size}
 	if c.hasShortLog {
 		opts.ExtraFlags = []string{"--snapshot-count=50", "--snapshot-catchup-entries=50"}
-		if version < binary.Etcd36 {
+		if binary.IsBefore(version, "3.6.0") {
 			opts.ExtraFlags[1] = "--experimental-snapshot-catchup-entries=50"
 		}
 	}

@@ -65,7 +65,7 @@ func TestHealthy_Restored(t *testing.T) {
 			e.failM3()
 			// A configuration that lacks only m3 looks current, so it casts doubt even on 3.5.
 			lacksOnlyM3 := tt.size == 2 && tt.restoreFlags == nil
-			if version >= binary.Etcd36 || lacksOnlyM3 {
+			if !binary.IsBefore(version, "3.6.0") || lacksOnlyM3 {
 				e.confirmDeadM3()
 			}
 			e.replaceDeadM3()
@@ -100,7 +100,7 @@ func TestHealthy_BeganOn34(t *testing.T) {
 			e.upgradeTo(version)
 			e.expectChecksPass()
 			e.failM3()
-			if version >= binary.Etcd36 {
+			if !binary.IsBefore(version, "3.6.0") {
 				e.confirmDeadM3()
 			}
 			e.replaceDeadM3()
@@ -117,7 +117,7 @@ func TestHealthy_BeganOn34(t *testing.T) {
 // upgradeTo upgrades one member and one minor version at a time.
 func (e *environment) upgradeTo(target string) {
 	for _, version := range binary.KnownEtcdVersions() {
-		if version > target {
+		if binary.IsBefore(target, version) {
 			return
 		}
 		for _, m := range e.Members {

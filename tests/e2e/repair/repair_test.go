@@ -181,7 +181,7 @@ func repairRevisionGap(e *environment, m *cluster.Member) {
 // minority has the value that was acknowledged.
 func retryAfterIssue18667(e *environment) {
 	key, rejected, acknowledged := e.Key("sole"), operator.Private+"-1", operator.Private+"-2"
-	if e.m3.Version < binary.Etcd37 {
+	if binary.IsBefore(e.m3.Version, "3.7.0") {
 		e.Must(fault.ReproduceIssue18667(e.Context(), e.m3.Client(), e.Key(0), key, rejected))
 		e.Must(load.CompareAndSwap(e.Context(), e.m3.Client(), key, acknowledged))
 	} else {

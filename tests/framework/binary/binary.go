@@ -15,6 +15,7 @@ import (
 	"strings"
 	"sync"
 
+	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
@@ -86,20 +87,23 @@ func AllEtcdVersions() []string {
 // the tests themselves do not need the detector and run faster without it.
 func RaceEnabled() bool { return os.Getenv("E2E_RACE") != "" }
 
+// IsBefore reports whether a version of etcd is older than a release, such as "3.6.0".
+func IsBefore(version, release string) bool { return cluster.ParseVersion(version).Before(release) }
+
 // Etcd returns the path of the etcd server binary for a version such as
 // "3.6.17", building it first if necessary.
 func Etcd(ctx context.Context, version string) (string, error) {
 	pkg := "go.etcd.io/etcd/server/v3"
 	var env []string
 	switch {
-	case version < "3.3":
+	case IsBefore(version, "3.3.0"):
 		pkg = "github.com/coreos/etcd"
 		// When built with a newer Go toolchain, etcd 3.2 crashes at startup in
 		// github.com/ugorji/go.
 		env = []string{"GOTOOLCHAIN=go1.21.13"}
-	case version < "3.4":
+	case IsBefore(version, "3.4.0"):
 		pkg = "github.com/coreos/etcd"
-	case version < "3.5":
+	case IsBefore(version, "3.5.0"):
 		pkg = "go.etcd.io/etcd" // etcd was a single module before 3.5
 	}
 	return buildPinned(ctx, version, "etcd", pkg, env...)

@@ -83,7 +83,7 @@ func (o Options) flags(version string) []string {
 		fmt.Sprintf("--heartbeat-interval=%d", electionMillis/10),
 		fmt.Sprintf("--election-timeout=%d", electionMillis),
 	}
-	if !o.Fsync && version >= "3.5" {
+	if !o.Fsync && !binary.IsBefore(version, "3.5.0") {
 		flags = append(flags, "--unsafe-no-fsync")
 	}
 	return append(flags, o.ExtraFlags...)
@@ -94,7 +94,7 @@ func (o Options) flags(version string) []string {
 // check is available in etcd 3.3 and later.
 func CorruptCheckFlag(version string, interval time.Duration) string {
 	flag := "--corrupt-check-time="
-	if version < binary.Etcd36 {
+	if binary.IsBefore(version, "3.6.0") {
 		flag = "--experimental-corrupt-check-time="
 	}
 	return flag + interval.String()

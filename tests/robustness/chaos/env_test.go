@@ -209,7 +209,7 @@ func (e *chaosEnv) prepareMember(m *cluster.Member) error {
 	}
 
 	flagPrefix := "--"
-	if strings.HasPrefix(m.Version, "3.5.") {
+	if binary.IsBefore(m.Version, "3.6.0") {
 		flagPrefix = "--experimental-"
 	}
 	// Keep the raft log short, so that a lagging member soon needs a snapshot.

@@ -10,6 +10,7 @@ import (
 	"go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
@@ -22,7 +23,8 @@ import (
 // is therefore run twice: once with a healthy member as the leader, and once
 // with the divergent member.
 func (t *trial) describeEtcdCorruptionCheck(ctx context.Context) (string, error) {
-	if slices.ContainsFunc(t.Cluster.Members, func(m *cluster.Member) bool { return m.Version < "3.3" }) {
+	isTooOld := func(m *cluster.Member) bool { return binary.IsBefore(m.Version, "3.3.0") }
+	if slices.ContainsFunc(t.Cluster.Members, isTooOld) {
 		return "none: 3.2 has no such check", nil
 	}
 	t.stopTraffic()
