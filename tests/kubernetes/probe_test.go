@@ -8,15 +8,13 @@ import (
 	"io"
 	"net"
 	"net/http"
-	"os"
-	"runtime"
+	"strconv"
 	"strings"
 	"sync"
 	"testing"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-	"golang.org/x/sys/unix"
+	"github.com/etcd-parallax/parallax/tests/framework/process"
 )
 
 const (
@@ -112,31 +110,13 @@ func newAPIClient(t *testing.T, n node) *http.Client {
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM(field("certificate-authority"))
 
-	namespace, err := os.Open("/proc/" + strings.TrimSpace(readFile(t, n.stateDir()+"/pid")) + "/ns/net")
+	pid, err := strconv.Atoi(strings.TrimSpace(readFile(t, n.stateDir()+"/pid")))
 	must(t, err)
-	t.Cleanup(func() { namespace.Close() })
 	return &http.Client{Timeout: timeout, Transport: &http.Transport{
 		TLSClientConfig:   &tls.Config{RootCAs: roots, Certificates: []tls.Certificate{certificate}},
 		ForceAttemptHTTP2: true,
 		DialContext: func(ctx context.Context, _, address string) (net.Conn, error) {
-			return dialInNamespace(ctx, namespace, address)
+			return process.DialInNamespace(ctx, pid, address)
 		},
 	}}
-}
-
-// dialInNamespace connects to an IP address and port from a network namespace.
-func dialInNamespace(ctx context.Context, namespace *os.File, address string) (net.Conn, error) {
-	var conn net.Conn
-	var group errgroup.Group
-	group.Go(func() (err error) {
-		// The thread stays locked, so that it ends with this goroutine.
-		runtime.LockOSThread()
-		if err := unix.Setns(int(namespace.Fd()), unix.CLONE_NEWNET); err != nil {
-			return err
-		}
-		conn, err = new(net.Dialer).DialContext(ctx, "tcp", address)
-		return err
-	})
-	err := group.Wait()
-	return conn, err
 }

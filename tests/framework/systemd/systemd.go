@@ -20,17 +20,14 @@ import (
 	"net"
 	"os"
 	"os/exec"
-	"runtime"
 	"strconv"
 	"strings"
 	"syscall"
 	"testing"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-	"golang.org/x/sys/unix"
-
 	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/tests/framework/process"
 	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
@@ -193,25 +190,7 @@ func (m *Machine) Dial(ctx context.Context, address string) (net.Conn, error) {
 	if err := m.checkRunning(); err != nil {
 		return nil, err
 	}
-	namespace, err := os.Open(fmt.Sprintf("/proc/%d/ns/net", m.systemd.Pid))
-	if err != nil {
-		return nil, err
-	}
-	defer namespace.Close()
-
-	var conn net.Conn
-	var group errgroup.Group
-	group.Go(func() (err error) {
-		// The thread stays locked, so that no other goroutine runs in the namespace.
-		runtime.LockOSThread()
-		if err := unix.Setns(int(namespace.Fd()), unix.CLONE_NEWNET); err != nil {
-			return err
-		}
-		conn, err = new(net.Dialer).DialContext(ctx, "tcp", address)
-		return err
-	})
-	err = group.Wait()
-	return conn, err
+	return process.DialInNamespace(ctx, m.systemd.Pid, address)
 }
 
 func must(t testing.TB, err error) {
