@@ -12,7 +12,7 @@ import (
 	"github.com/prometheus/procfs"
 )
 
-// DialLocal connects to a server that has no other way to prove who it is. If the address
+// DialLocal connects to a server that has no other way to prove its identity. If the address
 // is on this host, it fails unless the listener or the socket belongs to a trusted user.
 // Owners of TCP listeners are known only on Linux. Elsewhere, they are not checked.
 func DialLocal(ctx context.Context, network, address string) (net.Conn, error) {
@@ -27,7 +27,7 @@ func DialLocal(ctx context.Context, network, address string) (net.Conn, error) {
 		return dialer.DialContext(ctx, network, address)
 	}
 
-	// A listener that exists before and after the connection is the one that has received it.
+	// A listener that exists before and after the connection has received that connection.
 	before, err := readListeners()
 	if err != nil {
 		return nil, err

@@ -2,7 +2,7 @@
 // port, in which case Parallax takes no instructions from it. See docs/design/security.md.
 //
 // The trusted users are root, the system accounts, the user of Parallax's image, the user of
-// this process, and the one who has started it with sudo.
+// this process, and the user that has started it with sudo.
 package trust
 
 import (

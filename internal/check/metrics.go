@@ -15,7 +15,7 @@ import (
 const MetricsSuffix = ".prom"
 
 // WriteMetrics replaces the file at path with the exit code of a check, and the current time,
-// in Prometheus's text format. Everybody can read it. The file's name becomes the label "check",
+// in Prometheus's text format. All users can read it. The file's name becomes the label "check",
 // because a collector rejects a series that occurs in two files.
 func WriteMetrics(path string, exitCode int) error {
 	registry := prometheus.NewRegistry()

@@ -92,7 +92,7 @@ func (t *Target) formatCommandLine(includeFlag func(*pflag.Flag) bool, subcomman
 
 // EtcdctlCommandLine returns a shell command that runs etcdctl against url, with the
 // certificates and the user of the current command. It never includes a password. It
-// returns "" if the connection needs --tls-server-name, which etcdctl lacks.
+// returns "" if the connection needs --tls-server-name, which etcdctl does not have.
 func (t *Target) EtcdctlCommandLine(url string, args ...string) string {
 	s := t.settings
 	verifiesName := !s.InsecureSkipTLSVerify && !strings.HasPrefix(url, "http://")

@@ -22,7 +22,7 @@ type spaceNeed struct {
 	bytes     int64
 }
 
-// requireRoom fails unless the member's replacement fits beside the old data, which a
+// requireRoom fails unless the member's replacement fits next to the old data, which a
 // repair never deletes. Otherwise, it would fail to start after the member was removed.
 func (r *repair) requireRoom(local host.State) error {
 	if local.DataDir == "" {

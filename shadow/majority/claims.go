@@ -26,12 +26,12 @@ const (
 	txnPartBytes = 128
 )
 
-// A claim is what a response says about one range of keys at one revision.
+// A claim is what a response asserts about one range of keys at one revision.
 type claim struct {
 	kind claimKind
 	// key and end are as in a Range request.
 	key, end []byte
-	// requestEnd is the end that the client has asked for. end can come from a corrupt key.
+	// requestEnd is the end that the client has requested. end can come from a corrupt key.
 	requestEnd []byte
 	// revision is zero if it is unknown. Such a claim cannot be confirmed, and causes no read.
 	revision int64
@@ -42,16 +42,16 @@ type claim struct {
 type claimKind uint8
 
 const (
-	// claimRecords says that the range holds exactly the content.
+	// claimRecords asserts that the range holds exactly the content.
 	claimRecords claimKind = iota
-	// claimCount says that the range holds content.count keys.
+	// claimCount asserts that the range holds content.count keys.
 	claimCount
-	// claimEquality says that the response depends on all records of the range, so that they
+	// claimEquality means that the response depends on all records of the range, so that they
 	// have to be the same on the member and its peers.
 	claimEquality
 )
 
-// isSingleRecord reports whether c says what one key holds, which may be nothing.
+// isSingleRecord reports whether c asserts what one key holds, which may be nothing.
 func (c claim) isSingleRecord() bool {
 	return c.kind == claimRecords && len(c.end) == 0 && !c.keysOnly
 }
@@ -364,7 +364,7 @@ func (d *decoder) addRange(req *pb.RangeRequest, resp *pb.RangeResponse, revisio
 	l.finish()
 }
 
-// A txnProgress says how many of its changes a transaction has made so far.
+// A txnProgress counts how many of its changes a transaction has made so far.
 type txnProgress struct {
 	before              int64 // the revision on which it has operated
 	numMade, numChanges int

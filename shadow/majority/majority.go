@@ -7,7 +7,7 @@
 // snapshots that the Watcher publishes, and has the records verified in the background, so it
 // never blocks.
 //
-// The package reports no divergence: a difference only tells the other checks where to look.
+// The package reports no divergence: a difference only directs the other checks to a key.
 // The rules and their proof are in docs/design/majority.md.
 package majority
 
@@ -129,7 +129,7 @@ func (w *Watcher) Collect(out chan<- prometheus.Metric) {
 	}
 }
 
-// SetTie tells w whether the open incident has a difference on which no majority agrees.
+// SetTie records whether the open incident has a difference on which no majority agrees.
 func (w *Watcher) SetTie(tie Tie) { w.tie.Store(int32(tie)) }
 
 // update calls change with w.mu held, and then publishes next with the comparator's pairs.

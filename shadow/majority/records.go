@@ -126,7 +126,7 @@ func (r *recordWait) poll(s *snapshot, member *cluster.Member) <-chan struct{} {
 	return nil
 }
 
-// updatePatience accounts for the time since the last call. wasSlow says whether the job is
+// updatePatience accounts for the time since the last call. wasSlow is whether the job is
 // slow for which the connection has waited, if any.
 func (r *recordWait) updatePatience(wasSlow bool) {
 	now := time.Now()
@@ -233,7 +233,7 @@ func (w *Watcher) runJob(j *job) {
 	}
 }
 
-// arePeersLate reports whether nobody should wait for records. At most one job then runs.
+// arePeersLate reports whether no response should wait for records. At most one job then runs.
 func (w *Watcher) arePeersLate() bool {
 	lateAt := w.peersLateAt.Load()
 	return lateAt != nil && time.Since(*lateAt) < lateTime

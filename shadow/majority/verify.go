@@ -1,6 +1,6 @@
 package majority
 
-// This file asks the peers about claims. It runs in goroutines of its own.
+// This file verifies claims by reading from the peers. It runs in goroutines of its own.
 
 import (
 	"bytes"
@@ -21,7 +21,7 @@ import (
 )
 
 const (
-	// hedgeDelay is the time after which another peer is asked too. The first is then the
+	// hedgeDelay is the time after which another peer is queried too. The first is then the
 	// last choice for slowPeerTime.
 	hedgeDelay   = 200 * time.Millisecond
 	slowPeerTime = 5 * time.Second
@@ -41,7 +41,7 @@ var (
 	errNoSpareVoter = errors.New("no voter can be spared")
 )
 
-// A verification asks the peers of a member about some of its claims.
+// A verification queries the peers of a member about some of its claims.
 type verification struct {
 	watcher  *Watcher
 	snapshot *snapshot
@@ -51,7 +51,7 @@ type verification struct {
 	isDisputed atomic.Bool
 }
 
-// run asks peers until enough have agreed for a majority, or none is left.
+// run queries peers until enough have agreed for a majority, or none is left.
 func (v *verification) run(ctx context.Context) gap {
 	peers := v.rankPeers()
 	needed := v.snapshot.numPeersNeeded(v.member.ID)
@@ -97,7 +97,7 @@ func (v *verification) run(ctx context.Context) gap {
 	return resultIfAgreed
 }
 
-// rankPeers returns the voters that can be asked. Each member has another first choice, unless
+// rankPeers returns the voters that can be queried. Each member has another first choice, unless
 // that has been slow, or has not reached the revision.
 func (v *verification) rankPeers() (peers []*cluster.Member) {
 	var revision int64

@@ -21,7 +21,7 @@ func isRestoredFrom(current, snapshot, replaced *database.DB) bool {
 	return true
 }
 
-// compareWithRestored finds the writes of replaced that the restored file lacks. The new
+// compareWithRestored finds the writes of replaced that are not in the restored file. The new
 // cluster never applied any others, so neither its writes nor its compactions matter.
 func compareWithRestored(replaced, restored *database.DB) (losses []lostWrite) {
 	if !isEarlierState(restored, replaced) {

@@ -24,7 +24,7 @@ func (a advisor) offerRestore() report.Step {
 // timestamp makes the names of files and clusters unique.
 func (a advisor) timestamp() string { return a.CreatedAt.UTC().Format("20060102-150405") }
 
-// saveCommand saves the data of each member. Unlike etcdctl, it verifies who responds, which
+// saveCommand saves the data of each member. Unlike etcdctl, it verifies which member responds, which
 // matters if an endpoint is a proxy.
 func (a advisor) saveCommand(dir string) string {
 	return a.snapshotCheck() + " --save=" + dir

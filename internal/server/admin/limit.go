@@ -18,7 +18,7 @@ import (
 // have the same one as the kubelet.
 const (
 	// acceptsPerSecond is high enough that a probe behind a thousand other new connections
-	// is answered within half of the kubelet's timeout of one second.
+	// is served within half of the kubelet's timeout of one second.
 	acceptsPerSecond = 2000
 	acceptBurst      = 8
 
