@@ -26,8 +26,10 @@ type conn struct {
 	member   *rawconn.Conn
 	endpoint endpoint.Endpoint
 	tap      *tap.Tap
-	// isFallback is set if the endpoint to which clients return could not be dialed.
-	isFallback bool
+
+	// isFallback is set if the endpoint to which clients return could not be dialed. It is
+	// cleared when the routes stop returning clients, so that c takes part in the next return.
+	isFallback atomic.Bool
 
 	// Exactly one of these is set before bytes are copied. It tracks whether a
 	// request is in flight.
@@ -112,7 +114,7 @@ func (c *conn) attach(member *rawconn.Conn, ep endpoint.Endpoint, t *tap.Tap) bo
 	c.member = member
 	c.endpoint = ep
 	c.tap = t
-	c.isFallback = c.proxy.routes.Load().Actions[ep] == endpoint.Return
+	c.isFallback.Store(c.proxy.routes.Load().Actions[ep] == endpoint.Return)
 	c.cancelDial = nil
 	c.tapDisabled.Store(t == nil)
 	return true

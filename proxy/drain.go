@@ -40,6 +40,11 @@ func (p *Proxy) SetRoutes(routes endpoint.Routes) map[endpoint.Endpoint][]Client
 	}
 	clients := map[endpoint.Endpoint][]Client{}
 	for ep, conns := range p.connsByEndpoint() {
+		if routes.Actions[ep] != endpoint.Return {
+			for _, c := range conns {
+				c.isFallback.Store(false)
+			}
+		}
 		if routes.Actions[ep] != endpoint.Close {
 			continue
 		}
@@ -167,7 +172,7 @@ func (d *drainer) applyActions() {
 // HTTP/1.1 has neither a working tap nor a GOAWAY.
 func (c *conn) effectiveAction(action endpoint.Action) endpoint.Action {
 	switch {
-	case action == endpoint.Return && (c.http2 == nil || c.isFallback || c.needsRequests()):
+	case action == endpoint.Return && (c.http2 == nil || c.isFallback.Load() || c.needsRequests()):
 		return endpoint.Keep
 	case action == endpoint.Redirect && (c.tapDisabled.Load() || c.awaitsRenewal() || c.needsRequests()):
 		return endpoint.CloseWhenIdle

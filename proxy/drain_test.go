@@ -400,3 +400,24 @@ func TestDrainer_DoesNotReturnToUnreachableEndpoint(t *testing.T) {
 		t.Error("the client was sent back to an endpoint that it cannot reach")
 	}
 }
+
+// The clients of a member that stops reconnect before a probe has noticed that, while
+// the routes still send them back to it.
+func TestDrainer_ReturnsClientThatLeftBeforeRoutesChanged(t *testing.T) {
+	other, preferred := startEchoMember(t), unusedEndpoint(t)
+	p := &Proxy{Endpoints: []endpoint.Endpoint{preferred, other}}
+	healthy := endpoint.Routes{
+		Priority: [][]endpoint.Endpoint{{preferred}, {other}}, Actions: actions{other: endpoint.Return},
+	}
+	p.SetRoutes(healthy)
+	if err := exchange(openStream(t, newGRPCConn(t, startProxy(t, p)), watchMethod)); err != nil {
+		t.Fatal(err)
+	}
+
+	p.SetRoutes(endpoint.Routes{Priority: [][]endpoint.Endpoint{{other}}})
+	p.SetRoutes(healthy)
+	newDrainer(p).tick()
+	if p.activeConnCounts()[other] != 0 {
+		t.Error("the client did not return after the preferred endpoint had recovered")
+	}
+}
