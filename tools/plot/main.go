@@ -61,7 +61,7 @@ func run(args []string) error {
 	plot.DefaultFont.Variant = "Sans"
 	plotter.DefaultFont.Variant = "Sans"
 	p := plot.New()
-	p.BackgroundColor = color.Transparent
+	p.BackgroundColor = nil
 	p.Title.Text = "Acknowledged writes that are lost when one etcd member diverges"
 	p.Title.Padding = margin
 	if err := addBars(p, string(results)); err != nil {
