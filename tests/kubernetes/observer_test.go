@@ -10,8 +10,8 @@ import (
 
 // These patterns match the output of "parallax check" and "parallax status".
 const (
-	consistent = `^(\S+: )?CONSISTENT\b`
-	divergent  = `^(\S+: )?DIVERGENT\b`
+	consistent = `^((Cluster )?\S+: )?CONSISTENT\b`
+	divergent  = `^((Cluster )?\S+: )?DIVERGENT\b`
 	paused     = `comparisons are paused`
 )
 
