@@ -186,6 +186,8 @@ func anonymousCertFlags(c *cluster.Cluster) []string {
 	return []string{"--cacert=" + c.CA.CertFile, "--cert=" + pair.CertFile, "--key=" + pair.KeyFile}
 }
 
+const allowAnyNameFlag = "--client-cert-allowed-cn=*"
+
 // startGatewayProxy starts Parallax. If c uses TLS, the listener requires a client
 // certificate from the CA of c.
 func startGatewayProxy(t *testing.T, c *cluster.Cluster, endpoints []string, flags ...string) *parallax.Process {
@@ -197,8 +199,10 @@ func startGatewayProxy(t *testing.T, c *cluster.Cluster, endpoints []string, fla
 		pair := c.CA.Issue("listener-"+ip, testutil.WithHosts(ip))
 		opts.IP, opts.ClientSchemes = ip, []string{"https"}
 		opts.Flags = append(opts.Flags,
-			"--cert-file="+pair.CertFile, "--key-file="+pair.KeyFile, "--trusted-ca-file="+c.CA.CertFile,
-			"--client-cert-allowed-cn="+cluster.ClientCommonName)
+			"--cert-file="+pair.CertFile, "--key-file="+pair.KeyFile, "--trusted-ca-file="+c.CA.CertFile)
+		if !slices.Contains(flags, allowAnyNameFlag) {
+			opts.Flags = append(opts.Flags, "--client-cert-allowed-cn="+cluster.ClientCommonName)
+		}
 	}
 	return parallax.StartT(t, opts)
 }

@@ -89,7 +89,7 @@ func testPatroni(t *testing.T, install installation, hasHTTPURLs bool) {
 	}
 	c := cluster.StartT(t, opts)
 	enableGatewayAuth(t, c)
-	flags := append(anonymousCertFlags(c), "--user=parallax:"+password)
+	flags := append(anonymousCertFlags(c), "--user=parallax:"+password, allowAnyNameFlag)
 	if hasHTTPURLs {
 		flags = append(flags, httpEndpointsFlag(c.Members...))
 	}
