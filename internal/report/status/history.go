@@ -76,7 +76,7 @@ func addHistory(r *report.Report, s InstanceState) {
 		add("Writes", "none were lost through this process since the members last agreed; "+
 			"other clients may have lost some")
 	} else if len(a.Avoided) > 0 {
-		add("Writes", "some may have been lost; the repair lists them")
+		add("Writes", "some may have been lost; a repair can list them")
 	}
 }
 
