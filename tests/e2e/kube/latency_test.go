@@ -12,7 +12,7 @@ import (
 )
 
 // TestAPILatency logs the median latencies of kube-apiserver on each route to one member.
-// The routes take turns, so that a busy machine affects them alike.
+// The routes take turns, so that a busy machine affects them equally.
 func TestAPILatency(t *testing.T) {
 	harness.SkipUnlessFull(t)
 	requireKubernetes(t)
