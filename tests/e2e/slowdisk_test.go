@@ -24,7 +24,7 @@ func TestDrain_DoesNotFlapOnSlowDisk(t *testing.T) {
 	harness.SkipUnlessFull(t)
 	testutil.RequireProgram(t, "strace")
 	const window, maxDrains = 101 * time.Second, 4
-	c := cluster.StartT(t, cluster.Options{Fsync: true})
+	c := cluster.StartT(t, cluster.Options{})
 	slow := pickFollower(t, c)
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints()})
 	connectThroughProxyTo(t, p, slow)
@@ -53,7 +53,7 @@ func TestDrain_DoesNotFlapOnSlowDisk(t *testing.T) {
 func TestDrain_MovesWatchesOffSlowDisk(t *testing.T) {
 	harness.SkipUnlessFull(t)
 	testutil.RequireProgram(t, "strace")
-	c := cluster.StartT(t, cluster.Options{Fsync: true, ElectionTimeout: patientElectionTimeout})
+	c := cluster.StartT(t, cluster.Options{ElectionTimeout: patientElectionTimeout})
 	slow := pickFollower(t, c)
 	p := parallax.StartT(t, parallax.Options{Endpoints: []string{slow.ClientURL}, Flags: []string{failoverFlag}})
 	harness.WaitForMembers(t, p, len(c.Members))

@@ -95,7 +95,7 @@ func TestStatus_ShowsSlowDisk(t *testing.T) {
 	testutil.RequireProgram(t, "strace")
 	t.Parallel()
 	const delay = 80 * time.Millisecond
-	c := cluster.StartT(t, cluster.Options{Fsync: true, ElectionTimeout: patientElectionTimeout})
+	c := cluster.StartT(t, cluster.Options{ElectionTimeout: patientElectionTimeout})
 	slow := pickFollower(t, c)
 	fast := c.OtherMembers(slow)[0]
 	strace := slowSyncCommand(t.Context(), slow, delay)

@@ -136,6 +136,8 @@ func (b *benchmark) startCluster(ctx context.Context) (err error) {
 	opts := cluster.Options{
 		Version: binary.Etcd36,
 		Dir:     b.tempDir,
+		// The time spent in fsync would hide the overhead of the proxies.
+		NoFsync: true,
 		// A long timeout keeps members that are briefly starved of CPU from
 		// starting an election, which would add noise. It also delays the first
 		// election, so quick mode uses a shorter one.

@@ -128,7 +128,8 @@ func (t *trial) startCluster(ctx context.Context, plan *trialPlan) error {
 	}
 	t.cleanups = append(t.cleanups, func() error { return os.RemoveAll(dir) })
 
-	opts := cluster.Options{Dir: dir, ElectionTimeout: time.Second, Fsync: plan.syncsFiles, TLS: plan.usesTLS}
+	// Unless the plan measures fsync, the disk's latency would only add noise.
+	opts := cluster.Options{Dir: dir, ElectionTimeout: time.Second, NoFsync: !plan.syncsFiles, TLS: plan.usesTLS}
 	if plan.hasFarPeers {
 		opts.Prepare = t.advertiseFarAddress
 	}

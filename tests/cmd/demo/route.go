@@ -55,10 +55,9 @@ func (r *route) startCluster(ctx context.Context) (err error) {
 	r.cluster, err = cluster.Start(ctx, cluster.Options{
 		Version: binary.Etcd36,
 		Dir:     r.keepDir,
-		// Use etcd's default timeouts and fsync, to show that the bug does not
-		// depend on unsafe settings.
+		// Use etcd's default timeouts, to show that the bug does not
+		// depend on unusual settings.
 		ElectionTimeout: time.Second,
-		Fsync:           true,
 		KeepRunning:     r.keepDir != "",
 	})
 	return err

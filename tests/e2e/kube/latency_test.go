@@ -16,9 +16,7 @@ import (
 func TestAPILatency(t *testing.T) {
 	harness.SkipUnlessFull(t)
 	requireKubernetes(t)
-	options := clusterOptions()
-	options.Fsync = true
-	etcd := harness.StartCluster(t, options).Cluster
+	etcd := harness.StartCluster(t, clusterOptions()).Cluster
 	local := etcd.Members[0].ClientURL
 	startInstance := func(flags ...string) *proxyEnv {
 		options := parallax.Options{Endpoints: []string{local}, Flags: flags}

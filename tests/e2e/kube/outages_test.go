@@ -33,7 +33,7 @@ func TestStall_InformersReceiveEvents(t *testing.T) {
 	// stall begins, and the controller manager waits for 50 s.
 	const maxLag = 40 * time.Second
 
-	e := startOutageEnv(t, false)
+	e := startOutageEnv(t)
 	r := e.startRoute(t, "Parallax", e.clientURL, "--leader-elect=false")
 	e.prepare(t)
 
@@ -62,7 +62,7 @@ func TestKubernetesOutages(t *testing.T) {
 	harness.SkipUnlessFull(t)
 	testutil.RequireProgram(t, "strace")
 	haproxyPath := testutil.RequireProgram(t, "haproxy")
-	e := startOutageEnv(t, true)
+	e := startOutageEnv(t)
 	balancer, err := haproxy.Start(t.Context(), haproxyPath, e.Cluster.Endpoints()[:1], e.Cluster.Endpoints()[1:]...)
 	harness.Must(t, err)
 	t.Cleanup(func() { harness.Must(t, balancer.Kill()) })
@@ -123,12 +123,12 @@ type outageEnv struct {
 	healthy atomic.Pointer[cluster.Member]
 }
 
-func startOutageEnv(t *testing.T, fsync bool) *outageEnv {
+func startOutageEnv(t *testing.T) *outageEnv {
 	t.Helper()
 	requireKubernetes(t)
 	// These are kubeadm's settings, except that HAProxy's health checks need plaintext.
 	env := harness.StartCluster(t, cluster.Options{
-		ElectionTimeout: time.Second, Fsync: fsync, ExtraFlags: []string{"--watch-progress-notify-interval=5s"},
+		ElectionTimeout: time.Second, ExtraFlags: []string{"--watch-progress-notify-interval=5s"},
 	})
 	// A snapshot blocks a defragmentation only if it exceeds the stream's buffers.
 	_, err := env.Cluster.Put(t.Context(), "/large", strings.Repeat("x", 1<<20))

@@ -57,11 +57,14 @@ type Options struct {
 	// may modify the member, for example to set Flags or DataDir.
 	Prepare func(*Member) error
 
-	// Fsync makes the members sync their files to disk. By default, etcd 3.5
-	// and later run with --unsafe-no-fsync. That is safe even if a member is
-	// killed, because the kernel keeps the written data unless the host itself
-	// crashes.
-	Fsync bool
+	// NoFsync runs etcd 3.5 and later with --unsafe-no-fsync. It is for tests
+	// that need more writes per second than a shared disk can sync. Give the
+	// reason in a comment wherever you set it.
+	//
+	// Never set it if Parallax reads or moves etcd's files, because the flag also
+	// changes those files. For example, bbolt preallocates 16 MiB for an empty
+	// database only if fsync is on.
+	NoFsync bool
 }
 
 // withDefaults returns a copy of o in which Versions and ElectionTimeout are
@@ -83,7 +86,7 @@ func (o Options) flags(version string) []string {
 		fmt.Sprintf("--heartbeat-interval=%d", electionMillis/10),
 		fmt.Sprintf("--election-timeout=%d", electionMillis),
 	}
-	if !o.Fsync && !binary.IsBefore(version, "3.5.0") {
+	if o.NoFsync && !binary.IsBefore(version, "3.5.0") {
 		flags = append(flags, "--unsafe-no-fsync")
 	}
 	return append(flags, o.ExtraFlags...)

@@ -131,8 +131,6 @@ func newChaosCluster(t *testing.T, cfg envConfig) *chaosEnv {
 		TLS:       true,
 		ExtraSANs: []string{e.linkIP},
 		Prepare:   e.prepareMember,
-		// Without fsync, throttling a member's disk would have no effect.
-		Fsync: true,
 		// Allow a member to be replaced at any time, even right after another
 		// fault. The lowest bcrypt cost keeps frequent logins cheap.
 		ExtraFlags: []string{"--strict-reconfig-check=false", "--bcrypt-cost=4"},
