@@ -42,9 +42,9 @@ const (
 // readFile returns the content of the source's file under root. It also finds a
 // kubeadm manifest that a repair has moved away.
 func (s etcdDetectionFile) readFile(root string) ([]byte, error) {
-	content, err := readTrustedFile(filepath.Join(root, s.path))
+	content, err := readTrustedFile(filepath.Join(root, s.path), trust.CheckInstallerFile)
 	if s.path == kubeadmManifest && errors.Is(err, fs.ErrNotExist) {
-		return readTrustedFile(filepath.Join(root, RepairDir, filepath.Base(s.path)))
+		return readTrustedFile(filepath.Join(root, RepairDir, filepath.Base(s.path)), trust.CheckInstallerFile)
 	}
 	return content, err
 }
@@ -224,9 +224,9 @@ func (s etcdDetectionFile) readEtcdSettings(root string) (*detectedEtcd, error) 
 	return detected, nil
 }
 
-// readTrustedFile reads a regular file that no ordinary user controls. The file determines
+// readTrustedFile reads a regular file that passes a check of package trust. The file determines
 // the server that gets root's credentials.
-func readTrustedFile(path string) ([]byte, error) {
+func readTrustedFile(path string, check func(string, fs.FileInfo) error) ([]byte, error) {
 	const maxSize = 1 << 20
 	content, info, err := smallfile.Read(path, maxSize)
 	if err != nil {
@@ -235,7 +235,7 @@ func readTrustedFile(path string) ([]byte, error) {
 	if !info.Mode().IsRegular() {
 		return nil, fmt.Errorf("%s is not a regular file", path)
 	}
-	return content, trust.CheckPath(path)
+	return content, check(path, info)
 }
 
 // readEtcdDetectionFiles parses those of the sources that exist under root.
@@ -272,7 +272,7 @@ func detectEtcd(root string) (detected *detectedEtcd, notes []string, err error)
 
 		// During a repair, the local member may be stopped or a learner. The file
 		// is only a convenience, so it is ignored if it is unusable.
-		others, err := readTrustedFile(filepath.Join(root, RepairEndpointsFile))
+		others, err := readTrustedFile(filepath.Join(root, RepairEndpointsFile), trust.CheckFile)
 		if err == nil && etcd.sourceName == "kubeadm" {
 			etcd.flagValues["endpoints"] += "," + strings.TrimSpace(string(others))
 		}

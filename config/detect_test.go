@@ -289,11 +289,13 @@ func TestApplyDetectedEtcd_QuotesSettings(t *testing.T) {
 // certificate to that user's server, or make the command hang.
 func TestApplyDetectedEtcd_RejectsUntrustedFiles(t *testing.T) {
 	for name, makeUntrusted := range map[string]func(path string) error{
-		"world-writable":        func(path string) error { return os.Chmod(path, 0o666) },
-		"owned by another user": func(path string) error { return os.Chown(path, 4321, 0) },
-		"writable by another group": func(path string) error {
-			return errors.Join(os.Chown(path, 0, 4321),
-				os.Chmod(path, 0o660))
+		"world-writable":                func(path string) error { return os.Chmod(path, 0o666) },
+		"in a world-writable directory": func(path string) error { return os.Chmod(filepath.Dir(path), 0o777) },
+		"writable by the group users": func(path string) error {
+			return errors.Join(os.Chown(path, 0, 100), os.Chmod(path, 0o660))
+		},
+		"planted in a sticky directory": func(path string) error {
+			return errors.Join(os.Chown(path, 4321, 0), os.Chmod(filepath.Dir(path), 0o777|fs.ModeSticky))
 		},
 		"device file": func(path string) error { return errors.Join(os.Remove(path), os.Symlink("/dev/zero", path)) },
 		"FIFO":        func(path string) error { return errors.Join(os.Remove(path), syscall.Mkfifo(path, 0o600)) },
@@ -311,6 +313,9 @@ func TestApplyDetectedEtcd_RejectsUntrustedFiles(t *testing.T) {
 				!strings.HasPrefix(err.Error(),
 					"cannot read the kube-apiserver configuration to locate etcd: ") || cfg.Cert != "" {
 				t.Errorf("got %v, %+v; want the file to be rejected", err, cfg)
+			}
+			if got := DetectLocalInstallation(root, []string{"https://10.0.0.1:2379"}); got.FileErr == nil {
+				t.Errorf("installation is %+v, want the file to be reported", got)
 			}
 		})
 	}
@@ -351,5 +356,21 @@ func TestApplyDetectedEtcd_ReportsDetectionFailures(t *testing.T) {
 	}
 	if _, err := ApplyDetectedEtcd(t.TempDir(), Default().flagSet(), noFlagIsSet); !errors.Is(err, ErrNoEtcdDetected) {
 		t.Errorf("got %v, want ErrNoEtcdDetected", err)
+	}
+}
+
+// RKE2's CIS profile gives etcd's directory to an account that can have an ordinary UID.
+func TestDetection_AcceptsAnyOwnerOfInstallerFile(t *testing.T) {
+	root := copyNodeFixtures(t, "rke2")
+	dir := filepath.Join(root, "var/lib/rancher/rke2/server/db/etcd")
+	if err := errors.Join(os.Chown(dir, 1001, 1001), os.Chown(dir+"/config", 1001, 1001)); err != nil {
+		testutil.MissingPrerequisite(t, "changing the owner of a file requires root: %v", err)
+	}
+
+	if _, err := ApplyDetectedEtcd(root, Default().flagSet(), noFlagIsSet); err != nil {
+		t.Error(err)
+	}
+	if got := DetectLocalInstallation(root, []string{"https://10.0.0.1:2379"}); got.Installer != "RKE2" {
+		t.Errorf("installation is %+v, want RKE2", got)
 	}
 }

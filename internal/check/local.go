@@ -28,6 +28,9 @@ type LocalEtcd struct {
 // inspectHost sets r.local and r.localEtcd. members is nil if the cluster is down.
 func (r *run) inspectHost(ctx context.Context, members []*pb.Member) {
 	r.local = r.LocalInstallation(members)
+	if r.local.FileErr != nil {
+		r.warnf(report.CodeInstallerFileUnusable, "Parallax %v", r.local.FileErr)
+	}
 	if r.DescribeLocalEtcd == nil {
 		return
 	}

@@ -172,10 +172,14 @@ const (
 	CodeNotReady NoticeCode = "not_ready"
 )
 
+// These codes describe files on this host.
 const (
 	// CodeFileError means that Parallax could not save a file, or could not load one
 	// from its data directory.
 	CodeFileError NoticeCode = "file_error"
+	// CodeInstallerFileUnusable means that the configuration file of a Kubernetes installer is
+	// unreadable or untrusted, so the next steps may not suit the way that etcd was installed.
+	CodeInstallerFileUnusable NoticeCode = "installer_file_unusable"
 )
 
 // These codes report violations of etcd's API guarantees.

@@ -68,7 +68,8 @@ func (a advisor) restoreSteps(plan *report.Restore) []report.Step {
 		first = "The cluster does not confirm %s, so continue only if you know that it has the right data. " +
 			"The restore discards every write that it lacks. Stop all clients."
 	}
-	steps := []report.Step{act(report.ActionStopClients, do(first, file.Name))}
+	steps := a.remedySteps(report.CodeInstallerFileUnusable) // etcdutl may be the wrong tool
+	steps = append(steps, act(report.ActionStopClients, do(first, file.Name)))
 	dir := "before-restore-" + a.timestamp()
 	running := memberList(a.Members).except(isSilent)
 	if len(running) > 0 {
