@@ -11,6 +11,8 @@
 package atomicfile
 
 import (
+	"crypto/rand"
+	"io/fs"
 	"os"
 	"path/filepath"
 	"strings"
@@ -30,24 +32,43 @@ func Bytes(data []byte) Content {
 
 // Replace creates or replaces the file at path. A reader sees either the old
 // content or all of the new content.
-func Replace(path string, content Content) error { return write(path, content, os.Rename) }
+func Replace(path string, content Content) error { return write(path, content, (*os.Root).Rename) }
+
+// ReplaceIn is like [Replace] for a file in a directory that is already open.
+func ReplaceIn(dir *os.Root, name string, content Content) error {
+	return writeIn(dir, name, content, (*os.Root).Rename)
+}
 
 // Create is like [Replace], but fails with [os.ErrExist] if anything exists at path
 // by the time the content is complete. The file system must support hard links.
-func Create(path string, content Content) error { return write(path, content, os.Link) }
+func Create(path string, content Content) error { return write(path, content, (*os.Root).Link) }
 
-func write(path string, content Content, publish func(from, to string) error) error {
-	dir := filepath.Dir(path)
-	tempPrefix := "partial-" + filepath.Base(path) + ".tmp-"
+// A publishFunc gives a complete file its final name.
+type publishFunc func(dir *os.Root, from, to string) error
+
+// write resolves the directory only once. Otherwise, a user who controls the path could swap in
+// a link, and have root move a file of that user into another directory.
+func write(path string, content Content, publish publishFunc) error {
+	dir, err := os.OpenRoot(filepath.Dir(path) + "/") // with the slash, a FIFO fails instead of blocking
+	if err != nil {
+		return err
+	}
+	defer dir.Close()
+	return writeIn(dir, filepath.Base(path), content, publish)
+}
+
+func writeIn(dir *os.Root, name string, content Content, publish publishFunc) error {
+	tempPrefix := "partial-" + name + ".tmp-"
 	removeAbandoned(dir, tempPrefix)
 	defer syncDir(dir) // after the temporary name has been removed
 
-	temp, err := os.CreateTemp(dir, tempPrefix+"*")
+	tempName := tempPrefix + rand.Text()
+	temp, err := dir.OpenFile(tempName, os.O_RDWR|os.O_CREATE|os.O_EXCL, 0o600)
 	if err != nil {
 		return err
 	}
 	defer temp.Close()
-	defer func() { _ = os.Remove(temp.Name()) }() // after a rename, the name is already gone
+	defer func() { _ = dir.Remove(tempName) }() // after a rename, the name is already gone
 
 	// The lock shows other processes that the file is not abandoned.
 	_ = syscall.Flock(int(temp.Fd()), syscall.LOCK_SH)
@@ -57,13 +78,13 @@ func write(path string, content Content, publish func(from, to string) error) er
 	if err := temp.Sync(); err != nil {
 		return err
 	}
-	return publish(temp.Name(), path)
+	return publish(dir, tempName, name)
 }
 
-// syncDir makes the names in dir durable, on a best-effort basis: a writable directory
-// may be unreadable, and some file systems cannot sync one.
-func syncDir(dir string) {
-	if file, err := os.Open(dir); err == nil {
+// syncDir makes the names in dir durable, on a best-effort basis: some file systems
+// cannot sync a directory.
+func syncDir(dir *os.Root) {
+	if file, err := dir.Open("."); err == nil {
 		_ = file.Sync()
 		_ = file.Close()
 	}
@@ -71,18 +92,18 @@ func syncDir(dir string) {
 
 // removeAbandoned removes the temporary files that killed processes have left in
 // dir, on a best-effort basis.
-func removeAbandoned(dir, prefix string) {
-	entries, _ := os.ReadDir(dir)
+func removeAbandoned(dir *os.Root, prefix string) {
+	entries, _ := fs.ReadDir(dir.FS(), ".")
 	for _, entry := range entries {
 		if !strings.HasPrefix(entry.Name(), prefix) || !entry.Type().IsRegular() {
 			continue
 		}
-		file, err := os.Open(filepath.Join(dir, entry.Name()))
+		file, err := dir.OpenFile(entry.Name(), os.O_RDONLY|syscall.O_NONBLOCK, 0) // it may be a FIFO by now
 		if err != nil {
 			continue
 		}
 		if syscall.Flock(int(file.Fd()), syscall.LOCK_EX|syscall.LOCK_NB) == nil && isWritten(file) {
-			_ = os.Remove(file.Name())
+			_ = dir.Remove(entry.Name())
 		}
 		_ = file.Close()
 	}
