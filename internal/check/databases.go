@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"maps"
 	"math"
-	"path/filepath"
 	"slices"
 	"time"
 
@@ -225,20 +224,10 @@ func CheckQuota(ctx context.Context, members *cluster.Tracker, m *cluster.Member
 
 // download reads a snapshot, and saves it first if that was requested.
 func (r *run) download(ctx context.Context, d database.Download) (*database.DB, error) {
-	if r.SaveDir == "" {
+	if r.save == nil {
 		return d.Read(ctx, r.pool)
 	}
-	path := filepath.Join(r.SaveDir, report.SnapshotFileName(d.Member.Name, d.Member.ID.String()))
-	saveErr := d.Save(ctx, path)
-	if saveErr == nil {
-		return database.ReadFile(ctx, path, r.pool, nil)
-	}
-	// A full disk must not prevent the comparison.
-	db, err := d.Read(ctx, r.pool)
-	if _, isDamaged := errors.AsType[database.DamageError](err); err == nil || isDamaged {
-		r.inconclusivef(report.CodeFileError, "The snapshot of %s was not saved: %v", d.Member.Name, saveErr)
-	}
-	return db, err
+	return r.save.download(ctx, d, r.pool)
 }
 
 // confirmProcesses drops the snapshots of members that do not respond again. The

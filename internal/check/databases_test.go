@@ -342,7 +342,7 @@ func TestCheck_SavesCompleteSnapshotsForOwnerOnly(t *testing.T) {
 		})
 		dir := filepath.Join(t.TempDir(), "evidence")
 		run := c.check("--save", dir, "-ojson")
-		run.expectFacts(t, 1, "m2 damaged", "m3 unverified")
+		run.expectFacts(t, 4, "m2 damaged", "m3 unverified", "save_failed")
 		c.check("--save", dir).expectUsageError(t)
 
 		paths, _ := filepath.Glob(dir + "/*")

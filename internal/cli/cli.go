@@ -20,6 +20,10 @@ const (
 
 	// ExitInconclusive means that the comparison could not be completed.
 	ExitInconclusive = 3
+
+	// ExitSaveFailed means that "check --save" did not save everything. It overrides the result
+	// of the comparison, so that a script cannot mistake a failed save for the expected divergence.
+	ExitSaveFailed = 4
 )
 
 // An ExitError makes the process exit with a specific code.

@@ -177,6 +177,10 @@ const (
 	// CodeFileError means that Parallax could not save a file, or could not load one
 	// from its data directory.
 	CodeFileError NoticeCode = "file_error"
+	// CodeSaveFailed means that "parallax check --save" did not save a member's snapshot or the report.
+	CodeSaveFailed NoticeCode = "save_failed"
+	// CodePathReplaceable means that an ordinary user could replace a snapshot before it is restored.
+	CodePathReplaceable NoticeCode = "path_replaceable"
 	// CodeInstallerFileUnusable means that the configuration file of a Kubernetes installer is
 	// unreadable or untrusted, so the next steps may not suit the way that etcd was installed.
 	CodeInstallerFileUnusable NoticeCode = "installer_file_unusable"

@@ -3,6 +3,7 @@ package e2e
 import (
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
@@ -39,17 +40,30 @@ func checkAndSave(t *testing.T, c *cluster.Cluster, facts ...string) []string {
 }
 
 // TestSave_ReportsDivergenceDespiteFullDisk saves to a disk that is too small for
-// any snapshot. No partial file may remain.
+// any snapshot. No partial file may remain, and no step may lead to the repair.
 func TestSave_ReportsDivergenceDespiteFullDisk(t *testing.T) {
 	t.Parallel()
 	dir := filepath.Join(newDisk(t, "size=1m").Path, "evidence")
 	c := startDivergentCluster(t, 1)
 	populateKeys(t, c, "/large/", 2, 1<<20)
-	harness.ExpectReport(t, []string{"check", endpointsFlag(c), "--save=" + dir}, 1,
-		"file_error", "changed_key "+divergentKey(0)+" on m2")
+	harness.ExpectReport(t, []string{"check", endpointsFlag(c), "--save=" + dir}, 4,
+		"save_failed", "changed_key "+divergentKey(0)+" on m2")
 	if files, err := os.ReadDir(dir); err != nil || len(files) != 1 || files[0].Name() != "report.json" {
 		t.Errorf("got the files %v and %v, want only the report", files, err)
 	}
+
+	out, _ := harness.RunParallax(t, "check", endpointsFlag(c), "--save="+dir+"-again")
+	for text, want := range map[string]bool{
+		"The snapshot of m2 was not saved: not enough disk space": true,
+		"If m2 still cannot be saved":                             true,
+		"parallax repair":                                         false,
+	} {
+		if strings.Contains(out, text) != want {
+			t.Errorf("the output contains %q: %t, want %t:\n%s", text, !want, want, out)
+		}
+	}
+
+	checkAndSave(t, c, "changed_key "+divergentKey(0)+" on m2") // on another disk, as the first step says
 }
 
 // TestSave_CapturesSkippedEntryUnderLoad has a member skip a log entry while

@@ -58,6 +58,9 @@ func (a advisor) restoreSteps(plan *report.Restore) []report.Step {
 		(a.DataDir != "" && strings.HasPrefix(plan.Path, filepath.Clean(a.DataDir)+"/"))):
 		return []report.Step{do("Copy %s out of the data directory, which a restore replaces, and repeat this "+
 			"command with the copy.", file.Name)}
+	case a.HasNotice(report.CodePathReplaceable):
+		return []report.Step{do("Copy %s to a directory that only root can modify, such as /root, and repeat this "+
+			"command with the copy.", file.Name)}
 	case plan.RevisionBump == 0:
 		return []report.Step{do("Do not restore this snapshot. The cluster would have to start above revision %d, "+
 			"which is too close to the highest that etcd supports.", plan.MaxRevision)}

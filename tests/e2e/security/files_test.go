@@ -84,7 +84,6 @@ func TestRoot_RefusesPathsOfLocalUser(t *testing.T) {
 			},
 			"check --config=%s",
 		},
-		"save":       {newDirectory, "check " + endpoints + " --save=%s/evidence"},
 		"repair-dir": {newDirectory, "repair remove --manual --member=m3 --yes " + endpoints + " --repair-dir=%s"},
 	} {
 		create := func(t *testing.T) string {

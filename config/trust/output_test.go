@@ -1,0 +1,36 @@
+package trust
+
+import (
+	"os"
+	"os/exec"
+	"testing"
+
+	"github.com/etcd-parallax/parallax/internal/testutil"
+)
+
+// Each script leaves what another user could swap in right after the directory was created.
+func TestOpenPrivateDir_RefusesSwappedDirectory(t *testing.T) {
+	if os.Geteuid() != 0 {
+		testutil.MissingPrerequisite(t, "changing the owner of a file requires root")
+	}
+	for script, wantOK := range map[string]bool{
+		"mkdir -m 700 d":                      true,
+		"mkdir -m 700 d; chown 4321 d":        false,
+		"mkdir -m 755 d":                      false,
+		"mkdir -m 700 d; touch d/report.json": false,
+		"mkdir -m 700 e; ln -s e d":           false,
+		"mkfifo -m 600 d":                     false,
+	} {
+		t.Chdir(t.TempDir())
+		if out, err := exec.Command("sh", "-ec", script).CombinedOutput(); err != nil {
+			t.Fatalf("%s: %v: %s", script, err, out)
+		}
+		root, err := openPrivateDir("d")
+		if err == nil {
+			_ = root.Close()
+		}
+		if (err == nil) != wantOK {
+			t.Errorf("%s: got error %v, want success: %t", script, err, wantOK)
+		}
+	}
+}

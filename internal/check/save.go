@@ -1,0 +1,111 @@
+package check
+
+import (
+	"bufio"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"strings"
+
+	"github.com/etcd-parallax/parallax/config/atomicfile"
+	"github.com/etcd-parallax/parallax/config/trust"
+	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/database"
+	"github.com/etcd-parallax/parallax/internal/report"
+)
+
+// A saveDir is the directory of --save. Another user may be able to redirect its path at any
+// time, so all access goes through the open handle.
+type saveDir struct {
+	root *os.Root
+	// isSaved and lastErr are indexed by member ID. Each pass saves the members again. If a later
+	// attempt fails, the complete snapshot of the earlier pass remains, and still counts.
+	isSaved map[string]bool
+	lastErr map[string]error
+}
+
+func createSaveDir(path string) (*saveDir, error) {
+	root, err := trust.CreatePrivateDir(path)
+	if err != nil {
+		return nil, err
+	}
+	return &saveDir{root: root, isSaved: map[string]bool{}, lastErr: map[string]error{}}, nil
+}
+
+// download saves a member's snapshot and then reads the file, so that the report describes
+// exactly what was saved.
+func (s *saveDir) download(ctx context.Context, d database.Download, pool *database.Pool) (*database.DB, error) {
+	id := d.Member.ID.String()
+	name := report.SnapshotFileName(d.Member.Name, id)
+	if err := atomicfile.ReplaceIn(s.root, name, func(file *os.File) error { return d.Copy(ctx, file) }); err != nil {
+		s.lastErr[id] = err
+		return d.Read(ctx, pool) // a full disk must not prevent the comparison
+	}
+	s.isSaved[id] = true
+
+	file, err := s.root.Open(name)
+	if err != nil {
+		return nil, err
+	}
+	defer file.Close()
+	stop := context.AfterFunc(ctx, func() { _ = file.Close() }) // an interrupt ends the read
+	defer stop()
+	return database.Read(bufio.NewReaderSize(file, 1<<20), pool)
+}
+
+// addUnsavedMembers reports each member that has no snapshot in the directory, for any reason.
+func (r *run) addUnsavedMembers() {
+	if r.client == nil {
+		r.inconclusivef(report.CodeSaveFailed, "No snapshot was saved, because Parallax could not connect.")
+		return
+	}
+
+	gaps := map[string]error{}
+	for id, gap := range r.pass.gaps {
+		gaps[id.String()] = gap
+	}
+	for _, m := range r.report.Members {
+		hasNeverStarted := m.Name == "" // and therefore has no data
+		if r.save.isSaved[m.ID] || hasNeverStarted {
+			continue
+		}
+		cause := cmp.Or(r.save.lastErr[m.ID], gaps[m.ID], errors.New("it joined during the check"))
+		r.report.MarkInconclusive(noticef(report.CodeSaveFailed, "The snapshot of %s was not saved: %v",
+			m.DisplayName(), cause).WithMembers(m.ID))
+	}
+}
+
+func (r *run) saveReport() {
+	content := func(file *os.File) error { return r.report.WriteJSON(file) }
+	if err := atomicfile.ReplaceIn(r.save.root, "report.json", content); err != nil {
+		r.inconclusivef(report.CodeSaveFailed, "The report was not saved: %v", err)
+	}
+	if len(r.save.isSaved) > 0 {
+		r.detailf("Saved %s in %s. Snapshots contain all values, including secrets.",
+			report.Plural(int64(len(r.save.isSaved)), "snapshot"), r.SaveDir)
+	}
+}
+
+// saveError returns the error with which a check exits if anything was not saved, or nil.
+func saveError(r *report.Report) error {
+	var failures []string
+	for _, reason := range r.InconclusiveReasons {
+		if reason.Code == report.CodeSaveFailed {
+			failures = append(failures, reason.Message)
+		}
+	}
+	if failures == nil {
+		return nil
+	}
+	return cli.ExitError{Code: cli.ExitSaveFailed, Err: fmt.Errorf("--save failed:\n%s", strings.Join(failures, "\n"))}
+}
+
+// warnIfReplaceable warns if an ordinary user could swap the data at path before it is restored.
+func (r *run) warnIfReplaceable(path string) {
+	if err := trust.CheckPathIfRoot(path); errors.Is(err, trust.ErrUntrusted) {
+		r.warnf(report.CodePathReplaceable, "Another user could replace %s, so do not restore from there: %v",
+			path, err)
+	}
+}
