@@ -106,6 +106,9 @@ func takeInventory(sys OS, live dataPaths) (*dataDirInventory, error) {
 	if inv.hasMemberDir, err = exists(sys, live.memberDir); err != nil {
 		return nil, err
 	}
+	// A starting etcd creates its WAL before it stores any members. Reading in the opposite
+	// order ensures that a member which starts meanwhile does not seem to have lost its WAL.
+	databaseHead, databaseErr := readFile(sys, live.databasePath())
 	if inv.liveWALIdentity, err = readWALIdentity(sys, live.walDir()); err != nil {
 		return nil, err
 	}
@@ -121,16 +124,25 @@ func takeInventory(sys OS, live dataPaths) (*dataDirInventory, error) {
 		return inv, nil
 	}
 
-	// No WAL identifies the data. Accept that only if the database is missing, or
-	// is small and lists no members, which is what etcd leaves after it fails to
-	// join (tested with 3.4 to 3.7). Any other database belongs to a member whose
-	// WAL is elsewhere or lost.
-	content, err := readFile(sys, live.databasePath())
-	if len(content) == maxFileSize || bytes.Contains(content, []byte(`"peerURLs"`)) {
+	// No WAL identifies the data. A database that has been used then belongs to a member
+	// whose WAL is elsewhere or lost, and must not be moved.
+	if !isUnusedDatabase(databaseHead) {
 		return nil, fmt.Errorf("%s belongs to a member, but there is no WAL in %s to identify it. %s",
 			live.databasePath(), live.walDir(), renameAdvice)
 	}
-	return inv, ignoreNotExist(err)
+	return inv, ignoreNotExist(databaseErr)
+}
+
+// isUnusedDatabase reports whether head, which holds the first [maxFileSize] bytes of a
+// database file, is what etcd creates before it has joined a cluster: a few pages that list
+// no members.
+//
+// The size of the file proves nothing. With fsync on, bbolt pads even an empty database with
+// 16 MiB of zeros.
+func isUnusedDatabase(head []byte) bool {
+	const maxUsedBytes = 12 * 64 << 10 // a dozen pages of the largest size
+	used := bytes.TrimRight(head, "\x00")
+	return len(used) <= maxUsedBytes && !bytes.Contains(used, []byte(`"peerURLs"`))
 }
 
 func (inv *dataDirInventory) isInUse() (bool, error) {

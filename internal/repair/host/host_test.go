@@ -345,8 +345,12 @@ func TestJoin_DistinguishesFailedJoinFromUnidentifiedData(t *testing.T) {
 		m.write(m.paths().databasePath(), `{"id":2,"peerURLs":["https://10.0.0.2:2380"]}`)
 		m.refuses(join, nil)
 
-		m.write(m.paths().databasePath(), "no members")
-		if m.run(join); m.read(m.movedPaths(".0").databasePath()) != "no members" {
+		m.write(m.paths().databasePath(), strings.Repeat("keys", maxFileSize))
+		m.refuses(join, nil)
+
+		unused := "no members" + strings.Repeat("\x00", 16<<20) // bbolt preallocates this much
+		m.write(m.paths().databasePath(), unused)
+		if m.run(join); m.read(m.movedPaths(".0").databasePath()) != unused {
 			t.Error("the database of the failed join was not moved aside")
 		}
 	})
