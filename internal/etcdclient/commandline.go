@@ -10,12 +10,24 @@ import (
 	"github.com/etcd-parallax/parallax/internal/escape"
 )
 
-// CommandLine returns a shell command that runs the given parallax subcommand
-// with the flags that were passed to the current command, except omitFlags.
-// It never includes a password. If none is available from a file or the
+// sharedFlags lists the flags, apart from the connection flags, that every check and repair
+// command defines with the same meaning.
+var sharedFlags = []string{"config", "max-memory", "redact-keys", "show-secret-names"}
+
+// CommandLine returns a shell command that runs the given parallax subcommand against the
+// same cluster. Of the flags that were passed to the current command, it repeats those that
+// all commands share, and those named in extraFlags, which the subcommand must define.
+//
+// The command never includes a password. If none is available from a file or the
 // environment, the command prompts for it.
-func (t *Target) CommandLine(subcommand string, omitFlags ...string) string {
-	return t.formatCommandLine(func(f *pflag.Flag) bool { return f.Changed }, subcommand, omitFlags...)
+func (t *Target) CommandLine(subcommand string, extraFlags ...string) string {
+	return t.formatCommandLine(func(f *pflag.Flag) bool { return f.Changed }, subcommand, extraFlags)
+}
+
+// RootCommandLine is like [Target.CommandLine], but the command logs in as etcd's root user.
+func (t *Target) RootCommandLine(subcommand string, extraFlags ...string) string {
+	includeFlag := func(f *pflag.Flag) bool { return f.Changed && f.Name != "user" && f.Name != "password-file" }
+	return t.formatCommandLine(includeFlag, subcommand, extraFlags) + " --user=root"
 }
 
 // PortableCommandLine is like [Target.CommandLine], but returns a command that
@@ -23,10 +35,12 @@ func (t *Target) CommandLine(subcommand string, omitFlags ...string) string {
 // and password file settings are written as flags even if they were taken from the
 // environment. Detected endpoints and certificates are omitted, because each
 // node detects its own.
-func (t *Target) PortableCommandLine(urls []string, subcommand string, omitFlags ...string) string {
+func (t *Target) PortableCommandLine(urls []string, subcommand string, extraFlags ...string) string {
 	isDetected := t.IsDetected()
 	includeFlag := func(f *pflag.Flag) bool {
 		switch f.Name {
+		case "endpoints", "config":
+			return false
 		case "cacert", "cert", "key", "insecure-skip-tls-verify", "tls-server-name":
 			return !isDetected && f.Value.String() != f.DefValue
 		case "redact-keys":
@@ -38,7 +52,7 @@ func (t *Target) PortableCommandLine(urls []string, subcommand string, omitFlags
 		}
 		return f.Changed
 	}
-	command := t.formatCommandLine(includeFlag, subcommand, append(omitFlags, "endpoints", "config")...)
+	command := t.formatCommandLine(includeFlag, subcommand, extraFlags)
 	if isDetected {
 		return command
 	}
@@ -62,7 +76,7 @@ func (t *Target) DetectedFlags(urls ...string) string {
 	return flags
 }
 
-func (t *Target) formatCommandLine(includeFlag func(*pflag.Flag) bool, subcommand string, omitFlags ...string) string {
+func (t *Target) formatCommandLine(includeFlag func(*pflag.Flag) bool, subcommand string, extraFlags []string) string {
 	words := []string{"parallax", subcommand}
 	resolved := t.settings.ConnectionFlags()
 	t.Flags.VisitAll(func(f *pflag.Flag) {
@@ -71,12 +85,13 @@ func (t *Target) formatCommandLine(includeFlag func(*pflag.Flag) bool, subcomman
 			// unparsed argument, which may include a password, whereas the resolved
 			// value never prints the password.
 			f = &pflag.Flag{Name: f.Name, Value: option.Value, DefValue: f.DefValue, Changed: f.Changed}
-		}
-		// The operator has to decide on --force for each command.
-		isOmitted := f.Hidden || f.Name == "password" || f.Name == "force"
-		if isOmitted || !includeFlag(f) || slices.Contains(omitFlags, f.Name) {
+		} else if !slices.Contains(sharedFlags, f.Name) && !slices.Contains(extraFlags, f.Name) {
 			return
 		}
+		if f.Name == "password" || !includeFlag(f) {
+			return
+		}
+
 		value := f.Value.String()
 		if f.Value.Type() == "bool" && value == "true" {
 			words = append(words, "--"+f.Name)

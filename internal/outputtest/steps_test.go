@@ -64,7 +64,7 @@ func TestCheck_PrintsOnlyCommandsThatAreAccepted(t *testing.T) {
 					if readsKeys {
 						f.args = append(f.args, "--read-keys")
 					}
-					r := f.check(t, s, common...)
+					r := f.check(t, s, append(common, "--metrics-file="+t.TempDir()+"/check.prom")...)
 
 					want := numRepairs[s.name]
 					if readsKeys && s.name == "member-list-difference" {

@@ -219,12 +219,19 @@ func (r *repair) printf(format string, args ...any) {
 	_, _ = io.WriteString(r.out, report.WrapSentences(text.String(), cli.TerminalWidth()))
 }
 
+// A printed repair command repeats these flags of the current command. --yes is not among
+// them, because the operator has to consent to each command.
+var (
+	commonFlags = []string{"manual", "member", "read-keys", "repair-dir", "timeout", "unit", "wait"}
+	removeFlags = append([]string{"data-dir", "keep", "peer-urls"}, commonFlags...)
+)
+
 // commandLine returns another repair command with the flags of this one.
 func (r *repair) commandLine(name string) string {
 	if name == "remove" {
-		return r.CommandLine("repair remove", "dry-run", "yes")
+		return r.CommandLine("repair remove", removeFlags...)
 	}
-	command := r.CommandLine("repair "+name, "data-dir", "dry-run", "keep", "peer-urls", "yes")
+	command := r.CommandLine("repair "+name, commonFlags...)
 	if r.decision != nil && r.decision.Installer != "" {
 		// The configuration that names the certificates is moved aside with the data.
 		command += r.DetectedFlags(r.decision.Endpoints...)
