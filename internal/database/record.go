@@ -140,8 +140,8 @@ func (h History) at(revision int64) *Record {
 }
 
 // DefaultMemoryLimit is the recommended argument of [NewPool]. It is enough for
-// about two million records.
-const DefaultMemoryLimit = 1 << 30
+// a Kubernetes database of 8 GiB, which is the largest size that etcd recommends.
+const DefaultMemoryLimit = 2 << 30
 
 // A Pool stores each distinct record once, so that the databases of healthy members
 // share most of their memory. It is not safe for concurrent use.

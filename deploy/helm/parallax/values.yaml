@@ -83,12 +83,12 @@ cronjob:
   # A Job fails after this time, so that a Pod that cannot start does not block
   # all later checks.
   activeDeadlineSeconds: 21600
-  # A check that needs more memory is inconclusive. 1GiB is enough for about two
-  # million stored versions of keys. The memory limit should be 25% higher.
-  maxMemory: 1GiB
+  # A check that needs more memory is inconclusive. 2GiB is enough for a
+  # Kubernetes database of 8 GiB. The memory limit should be 25% higher.
+  maxMemory: 2GiB
   resources:
     requests: {cpu: 100m, memory: 256Mi}
-    limits: {cpu: "2", memory: 1280Mi}
+    limits: {cpu: "2", memory: 2560Mi}
 
 # The volume in which each observer or proxy replica stores the open incident
 # and the identity of the cluster. If disabled, an emptyDir is used, and the

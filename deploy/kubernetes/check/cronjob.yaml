@@ -52,12 +52,12 @@ spec:
                 - --key=/etc/kubernetes/pki/etcd/healthcheck-client.key
                 # Give a restarting member time to come back.
                 - --wait=10m
-                # This is enough for about two million stored versions of keys.
+                # This is enough for a Kubernetes database of 8 GiB.
                 # The container's memory limit should be 25% higher.
-                - --max-memory=1GiB
+                - --max-memory=2GiB
               resources:
                 requests: {cpu: 100m, memory: 256Mi}
-                limits: {memory: 1280Mi}
+                limits: {memory: 2560Mi}
               # etcd's private keys are readable only by root (mode 0600). Root
               # needs no capabilities to read them, but needs the spc_t type
               # under SELinux.
