@@ -256,6 +256,9 @@ func (t *tree) addLeafElement(p *page, e entry) {
 		return
 	}
 	if t.pool.SkipRecords {
+		if t.pool.onSkipped != nil {
+			t.pool.onSkipped(position, e.value)
+		}
 		return
 	}
 	if record := t.pool.intern(position, e.value); record != nil && !e.isBucket {

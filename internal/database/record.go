@@ -1,7 +1,6 @@
 package database
 
 import (
-	"bytes"
 	"cmp"
 	"encoding/binary"
 	"hash/maphash"
@@ -146,9 +145,6 @@ const DefaultMemoryLimit = 2 << 30
 // A Pool stores each distinct record once, so that the databases of healthy members
 // share most of their memory. It is not safe for concurrent use.
 type Pool struct {
-	// Values receives the value of each record that is one of its keys, when that
-	// record is read again. It may be nil.
-	Values map[*Record][]byte
 	// SkipRecords makes [Read] return a database without keys or a valid revision.
 	SkipRecords bool
 
@@ -156,6 +152,8 @@ type Pool struct {
 	usedBytes, limit int64
 	// added holds the records that the current Read has added.
 	added []recordID
+	// onSkipped, if not nil, receives the records that SkipRecords omits.
+	onSkipped func(position Position, encoded []byte)
 }
 
 type recordID struct {
@@ -167,6 +165,26 @@ type recordID struct {
 // takes about two thirds, and leaves the rest for buffers and garbage.
 func NewPool(memoryLimit int64) *Pool {
 	return &Pool{records: map[recordID]*Record{}, limit: memoryLimit}
+}
+
+// ForValues returns a pool for reading a database a second time, to recover the values that
+// the first read replaced with hashes. Reading into the new pool calls visit for each record
+// that p already has. visit can be called more than once for a record, and must not retain
+// the value.
+//
+// The new pool stores no records, so a database that has fit into p also fits into it.
+func (p *Pool) ForValues(visit func(record *Record, value []byte)) *Pool {
+	second := NewPool(p.limit)
+	second.SkipRecords = true
+	second.onSkipped = func(position Position, encoded []byte) {
+		if known := p.records[recordID{position, hashBytes(encoded)}]; known != nil {
+			var key, value []byte
+			var unused int64
+			Decode(encoded, &key, &unused, &unused, &unused, &value) // intern has validated it
+			visit(known, value)
+		}
+	}
+	return second
 }
 
 func (p *Pool) isFull() bool { return p.usedBytes > p.limit/3*2 }
@@ -190,8 +208,7 @@ func (p *Pool) LimitMemory() (restore func()) {
 // intern returns the record for an encoded mvccpb.KeyValue, or nil if that is malformed.
 func (p *Pool) intern(position Position, encoded []byte) *Record {
 	id := recordID{position, hashBytes(encoded)}
-	known := p.records[id]
-	if _, isWanted := p.Values[known]; known != nil && !isWanted {
+	if known := p.records[id]; known != nil {
 		return known
 	}
 
@@ -199,11 +216,6 @@ func (p *Pool) intern(position Position, encoded []byte) *Record {
 	r := &Record{Position: position}
 	if !Decode(encoded, &key, &r.CreateRevision, &r.ModRevision, &r.Version, &value, &r.Lease) {
 		return nil
-	}
-	if known != nil {
-		p.usedBytes += int64(len(value) - len(p.Values[known]))
-		p.Values[known] = bytes.Clone(value)
-		return known
 	}
 
 	r.Key = string(key)

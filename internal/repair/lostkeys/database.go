@@ -17,8 +17,8 @@ import (
 )
 
 // readFile reads the database at path.
-func (r *run) readFile(ctx context.Context, path string) (*database.DB, error) {
-	db, err := database.ReadFile(ctx, path, r.pool, r.progress.Reading(path))
+func (r *run) readFile(ctx context.Context, path string, pool *database.Pool) (*database.DB, error) {
+	db, err := database.ReadFile(ctx, path, pool, r.progress.Reading(path))
 	if err == nil {
 		return db, nil
 	}
@@ -41,18 +41,18 @@ func (r *run) download(ctx context.Context, m *cluster.Member, spool *os.File) (
 	if err := d.Copy(ctx, spool); err != nil {
 		return nil, err
 	}
-	return r.readSpool(spool)
+	return readSpool(spool, r.pool)
 }
 
-func (r *run) readSpool(spool *os.File) (*database.DB, error) {
-	return database.Read(io.NewSectionReader(spool, 0, math.MaxInt64), r.pool)
+func readSpool(spool *os.File, pool *database.Pool) (*database.DB, error) {
+	return database.Read(io.NewSectionReader(spool, 0, math.MaxInt64), pool)
 }
 
-// tempDir returns the directory for snapshots. It prefers /var/tmp to /tmp,
-// which is often kept in memory.
-func (o *Options) tempDir() string {
+// TempDir returns the directory for temporary files, given the environment in the format of
+// [os.Environ]. Without TMPDIR, it prefers /var/tmp to /tmp, which is often kept in memory.
+func TempDir(environ []string) string {
 	const onDisk = "/var/tmp"
-	dir, _ := config.LookupEnv(o.Environ, "TMPDIR")
+	dir, _ := config.LookupEnv(environ, "TMPDIR")
 	if _, err := os.Stat(onDisk); err == nil {
 		return cmp.Or(dir, onDisk)
 	}

@@ -34,7 +34,6 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
-	"maps"
 	"os"
 	"path/filepath"
 	"slices"
@@ -158,14 +157,14 @@ func (r *run) findLostKeys(ctx context.Context) error {
 			return err
 		}
 		// Which of the kept member's values are needed is known only after the comparison.
-		if spool, err = createUnlinkedFile(r.tempDir()); err != nil {
+		if spool, err = createUnlinkedFile(TempDir(r.Environ)); err != nil {
 			return fmt.Errorf("failed to store a temporary snapshot (TMPDIR selects the directory): %w", err)
 		}
 		defer spool.Close()
 	}
 
 	r.replacedDBPath = database.ResolvePath(r.ReplacedDatabasePath)
-	replaced, err := r.readFile(ctx, r.replacedDBPath)
+	replaced, err := r.readFile(ctx, r.replacedDBPath, r.pool)
 	if err != nil {
 		return fmt.Errorf("%w: %w", ErrUnreadable, err)
 	}
@@ -293,7 +292,7 @@ func (r *run) readPreCompactionSnapshot(ctx context.Context, keptMemberHistory *
 	if path == "" || keptMemberHistory.CompactRevision == 0 {
 		return nil
 	}
-	db, err := r.readFile(ctx, path)
+	db, err := r.readFile(ctx, path, r.pool)
 	if err != nil {
 		r.report.Warn(report.Noticef(report.CodeSnapshotUnreadable, "The earlier snapshot was not used: %v.", err))
 		return nil
@@ -310,26 +309,36 @@ func (r *run) readPreCompactionSnapshot(ctx context.Context, keptMemberHistory *
 // listKeys summarizes the losses by key, and redacts the names. Confirmed losses come
 // first, and among those, values that the replaced member later overwrote come last.
 func (r *run) listKeys(losses []lostWrite) []report.LostKey {
-	byName := map[string]report.LostKey{}
-	createRevisions := map[string]int64{}
-	for _, l := range losses {
-		name := l.record.Key
-		createRevisions[name] = cmp.Or(l.record.CreateRevision, createRevisions[name])
-		if createRevisions[name] == 0 && l.kept != nil {
-			createRevisions[name] = l.kept.CreateRevision
+	// Sorting groups the losses by key in much less memory than a map would need, which
+	// matters if millions of keys differ. Each key's losses stay in the order of writing.
+	sorted := make([]*lostWrite, len(losses))
+	for i := range losses {
+		sorted[i] = &losses[i]
+	}
+	slices.SortStableFunc(sorted, func(a, b *lostWrite) int { return cmp.Compare(a.record.Key, b.record.Key) })
+
+	var keys []report.LostKey
+	var createRevision int64
+	for i, l := range sorted {
+		if i == 0 || l.record.Key != sorted[i-1].record.Key {
+			keys, createRevision = append(keys, report.LostKey{}), 0
 		}
-		key := byName[name]
-		key.Key = cli.FormatKey([]byte(r.redactor.Key(name, createRevisions[name])))
+		// A redacted name includes the key's create revision, which a tombstone lacks.
+		createRevision = cmp.Or(l.record.CreateRevision, createRevision)
+		if createRevision == 0 && l.kept != nil {
+			createRevision = l.kept.CreateRevision
+		}
+
+		key := &keys[len(keys)-1]
+		key.Key = cli.FormatKey([]byte(r.redactor.Key(l.record.Key, createRevision)))
 		key.NumLostWrites++
 		if l.isLossConfirmed || !key.LossConfirmed {
 			key.Kind = l.kind
 			key.LossConfirmed = l.isLossConfirmed
 			key.LostWriteRevision = l.record.Revision
 		}
-		byName[name] = key
 	}
 
-	keys := slices.Collect(maps.Values(byName))
 	rank := func(key report.LostKey) int {
 		switch {
 		case !key.LossConfirmed:
@@ -347,22 +356,23 @@ func (r *run) listKeys(losses []lostWrite) []report.LostKey {
 
 // exportValues reads both databases again, now for the values of the losses.
 func (r *run) exportValues(ctx context.Context, losses []lostWrite, spool *os.File) error {
-	values := map[*database.Record][]byte{}
-	for _, l := range losses {
-		values[l.record], values[l.kept] = nil, nil
+	values, err := newValueFile(TempDir(r.Environ), losses)
+	if err != nil {
+		return err
 	}
+	defer values.file.Close()
+
 	if len(losses) > 0 {
-		r.pool.Values = values
-		if _, err := r.readFile(ctx, r.replacedDBPath); err != nil {
+		pool := r.pool.ForValues(values.add)
+		if _, err := r.readFile(ctx, r.replacedDBPath, pool); err != nil {
 			return err
 		}
-		var err error
 		if r.wasRestored {
-			_, err = r.readFile(ctx, r.PreCompactionSnapshotPath)
+			_, err = r.readFile(ctx, r.PreCompactionSnapshotPath, pool)
 		} else {
-			_, err = r.readSpool(spool)
+			_, err = readSpool(spool, pool)
 		}
-		if err != nil {
+		if err := cmp.Or(err, values.writeErr); err != nil {
 			return err
 		}
 	}

@@ -1,6 +1,8 @@
 package lostkeys
 
 import (
+	"bufio"
+	"encoding/base64"
 	"encoding/json"
 	"errors"
 	"io"
@@ -59,24 +61,103 @@ func requireNewFile(path string) error {
 	return nil
 }
 
-// writeValues writes one line for each loss. values holds the value of each record.
-func writeValues(w io.Writer, losses []lostWrite, values map[*database.Record][]byte) error {
-	encoder := json.NewEncoder(w)
+// A Size says how many bytes of disk space the values of the lost writes need.
+type Size struct {
+	// Temporary is needed in [TempDir], next to a snapshot of the kept member.
+	Temporary int64
+	// Output is the size of the file at [Options.ValuesOutputPath].
+	Output int64
+}
+
+// EstimateSize returns an upper bound on the space for saving the writes that replaced has and
+// kept lacks. The output can be much larger than either database, because each lost write to a
+// key is saved together with the kept value of that key.
+func EstimateSize(replaced, kept *database.DB) (size Size) {
+	const maxLineOverhead = 256 // the field names, the numbers and the padding of base64
+	for _, l := range compareHistories(replaced, keptMembersHistory{fromDownloadedSnapshot: kept}) {
+		valueBytes := l.record.ValueSize
+		if l.kept != nil {
+			valueBytes += l.kept.ValueSize
+		}
+		size.Temporary += int64(valueBytes)
+		size.Output += int64(maxLineOverhead + base64.StdEncoding.EncodedLen(len(l.record.Key)+valueBytes))
+	}
+	return size
+}
+
+// A valueFile holds the values of the lost writes, and the kept values of their keys. They
+// arrive in the order of the databases' pages, but are saved in the order of writing. In
+// between, they stay on disk, because they can be as large as both databases.
+type valueFile struct {
+	file *os.File
+	size int64
+	// offsets has the position in the file of each value that is wanted, or notStored.
+	offsets map[*database.Record]int64
+	// writeErr is the first error of add.
+	writeErr error
+}
+
+const notStored = -1
+
+// newValueFile creates a private file in dir for the values of losses.
+func newValueFile(dir string, losses []lostWrite) (*valueFile, error) {
+	file, err := createUnlinkedFile(dir)
+	if err != nil {
+		return nil, err
+	}
+	offsets := map[*database.Record]int64{}
+	for _, l := range losses {
+		offsets[l.record], offsets[l.kept] = notStored, notStored
+	}
+	return &valueFile{file: file, offsets: offsets}, nil
+}
+
+// add stores the value of record if that value is wanted and has not been stored yet.
+func (f *valueFile) add(record *database.Record, value []byte) {
+	if f.offsets[record] == notStored && f.writeErr == nil {
+		f.offsets[record] = f.size
+		f.size += int64(len(value))
+		_, f.writeErr = f.file.Write(value)
+	}
+}
+
+func (f *valueFile) get(record *database.Record) ([]byte, error) {
+	if record.ValueSize == 0 {
+		return nil, nil // this includes compacted deletions, which are in neither database
+	}
+	if f.offsets[record] == notStored {
+		return nil, errors.New("the old database has changed while it was read")
+	}
+	value := make([]byte, record.ValueSize)
+	_, err := f.file.ReadAt(value, f.offsets[record])
+	return value, err
+}
+
+// writeValues writes one line for each loss.
+func writeValues(w io.Writer, losses []lostWrite, values *valueFile) error {
+	buffered := bufio.NewWriter(w)
+	encoder := json.NewEncoder(buffered)
 	for _, l := range losses {
 		rec := l.record
-		if len(values[rec]) != rec.ValueSize {
-			return errors.New("the old database has changed while it was read")
+		value, err := values.get(rec)
+		if err != nil {
+			return err
 		}
 		line := LostWriteExportRecord{
 			Key: []byte(rec.Key), CreateRevision: rec.CreateRevision, ModRevision: rec.Revision, Version: rec.Version,
-			Value: values[rec], Lease: rec.Lease, Deleted: rec.IsTombstone, LossConfirmed: l.isLossConfirmed,
+			Value: value, Lease: rec.Lease, Deleted: rec.IsTombstone, LossConfirmed: l.isLossConfirmed,
 		}
+
 		if l.kept != nil {
-			line.KeptMemberValue = &KeptMemberValue{ModRevision: l.kept.ModRevision, Value: values[l.kept]}
+			keptValue, err := values.get(l.kept)
+			if err != nil {
+				return err
+			}
+			line.KeptMemberValue = &KeptMemberValue{ModRevision: l.kept.ModRevision, Value: keptValue}
 		}
 		if err := encoder.Encode(line); err != nil {
 			return err
 		}
 	}
-	return nil
+	return buffered.Flush()
 }
