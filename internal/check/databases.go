@@ -38,6 +38,8 @@ var (
 // A tooLargeError means that a snapshot needs more memory, time or quota than there is.
 type tooLargeError struct{ error }
 
+func (e tooLargeError) Unwrap() error { return e.error }
+
 // A snapshot holds what one pass has learned about one etcd process.
 type snapshot struct {
 	// Source.DB is nil if the database was not read.

@@ -74,6 +74,36 @@ func ReadMembership(
 	return newMembership(lists), nil
 }
 
+// Membership returns what [ReadMembership] would, without downloading the databases again. It
+// returns false if the comparison has not read all lists of the given voters.
+func (c Comparison) Membership(voters []quorum.MemberID) (Membership, bool) {
+	for _, id := range voters {
+		if own := findLists(c.lists, id); own == nil || own.Served == nil || own.DB == nil {
+			return Membership{}, false
+		}
+	}
+
+	// The other databases are about to be discarded, so their lists do not matter.
+	lists := slices.Clone(c.lists)
+	for i := range lists {
+		if !slices.Contains(voters, lists[i].ID()) {
+			lists[i].DB = nil
+		}
+	}
+	return newMembership(lists), true
+}
+
+// Database returns the first database that the comparison has read from any of the given
+// members, or nil if it has read none.
+func (c Comparison) Database(ids ...quorum.MemberID) *database.DB {
+	for _, id := range ids {
+		if own := findLists(c.lists, id); own != nil && own.DB != nil {
+			return own.DB
+		}
+	}
+	return nil
+}
+
 // findLists returns the lists of the given member, or nil.
 func findLists(lists []database.MemberLists, id quorum.MemberID) *database.MemberLists {
 	for i := range lists {
@@ -221,7 +251,7 @@ func (p *pass) compareMemberLists(lists []database.MemberLists) {
 			}
 		}
 	}
-	p.membership = newMembership(lists)
+	p.lists, p.membership = lists, newMembership(lists)
 
 	// Without a leader, the doubt cannot be resolved, and the silent members most likely vote.
 	if !knowsLeader(lists) {

@@ -7,7 +7,9 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/check"
+	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/database"
+	"github.com/etcd-parallax/parallax/internal/repair/lostkeys"
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
@@ -44,6 +46,52 @@ func (r *repair) compareAll(ctx context.Context, required memberList) (check.Com
 	}
 }
 
+// memoryBeforeStop returns the memory limit for reading databases before the member is stopped.
+// The rest of --max-memory is reserved for the writes that arrive during the repair.
+func (r *repair) memoryBeforeStop() int64 { return r.MaxMemoryBytes / 10 * 8 }
+
+// compareBeforeStop compares the members until target is found to differ. It does not insist on
+// verifying the other members, because target may be losing writes for as long as it runs.
+func (r *repair) compareBeforeStop(ctx context.Context, target member) (check.Comparison, error) {
+	client, err := r.connect(ctx, r.WaitTimeout)
+	if err != nil {
+		return check.Comparison{}, err
+	}
+	defer client.Close()
+
+	method := r.Method
+	method.MaxMemoryBytes = r.memoryBeforeStop()
+	return check.Compare(ctx, client, method, r.RedactionFlags, target.id, r.progress)
+}
+
+// surveyDatabases downloads each member's database once, and that answers all questions that
+// precede the stop of a running member: whether it differs, whether the member lists are sound,
+// and how much memory and disk space its lost writes need. It sets r.lostWritesSize.
+//
+// With --read-keys, it downloads nothing and returns an empty comparison.
+func (r *repair) surveyDatabases(ctx context.Context, target member, keep memberList) (check.Comparison, error) {
+	if r.ReadKeys {
+		return check.Comparison{}, nil
+	}
+	survey, err := r.compareBeforeStop(ctx, target)
+	if err != nil {
+		return survey, err
+	}
+
+	// Listing the lost writes needs the records of both sides in memory, as this comparison did.
+	if survey.ExceededMemory {
+		return survey, refuse("unverified", "%s was left alone, because the members' data needs more than 80%% of the "+
+			"memory limit of %s. Raise --max-memory, compact and defragment the members, or use --read-keys",
+			target, cli.FormatSize(r.MaxMemoryBytes))
+	}
+
+	sound := slices.DeleteFunc(keep.ids(), survey.Findings.IsSuspect)
+	if replaced, kept := survey.Database(target.id), survey.Database(sound...); replaced != nil && kept != nil {
+		r.lostWritesSize = lostkeys.EstimateSize(replaced, kept)
+	}
+	return survey, nil
+}
+
 var errBrokenRead = refuse("member-lost", "a member disconnected while its keys were read, and reading them again "+
 	"could crash another")
 
@@ -64,8 +112,7 @@ func (r *repair) printExamples(result *report.Report) {
 // requireComparable fails unless the comparisons that follow the stop will be
 // possible. The saved snapshot has already shown that the permissions suffice.
 func (r *repair) requireComparable(ctx context.Context) error {
-	// Further members share the records of the first, but need some memory too.
-	pool := database.NewPool(r.MaxMemoryBytes / 10 * 8)
+	pool := database.NewPool(r.memoryBeforeStop())
 	defer pool.LimitMemory()()
 	_, err := database.ReadFile(ctx, r.filePath(snapshotFile), pool, r.progress.Reading("the snapshot"))
 	if errors.Is(err, database.ErrTooLarge) {

@@ -27,6 +27,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/repair/confirm"
 	"github.com/etcd-parallax/parallax/internal/repair/host"
+	"github.com/etcd-parallax/parallax/internal/repair/lostkeys"
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
@@ -81,6 +82,8 @@ type repair struct {
 	members memberList
 	// verified lists the kept members that a full comparison has found to agree.
 	verified []quorum.MemberID
+	// lostWritesSize is zero unless the member's database was read while the member still ran.
+	lostWritesSize lostkeys.Size
 }
 
 // execute sets up a command and runs it. Its error is a [cli.ExitError].

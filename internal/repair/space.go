@@ -8,8 +8,11 @@ import (
 	"path/filepath"
 	"syscall"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/repair/host"
+	"github.com/etcd-parallax/parallax/internal/repair/lostkeys"
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
@@ -22,11 +25,12 @@ type spaceNeed struct {
 	bytes     int64
 }
 
-// requireRoom fails unless the member's replacement fits next to the old data, which a
-// repair never deletes. Otherwise, it would fail to start after the member was removed.
+// requireRoom fails unless the disks have room for everything that the repair writes after it
+// has stopped the member: first the list of lost writes, and then the new member's data, which
+// has to fit next to the old data.
 func (r *repair) requireRoom(local host.State) error {
 	if local.DataDir == "" {
-		return nil
+		return nil // with --manual and no --data-dir, neither is written on this host
 	}
 	var dbBytes int64
 	for _, m := range r.kept() {
@@ -34,15 +38,41 @@ func (r *repair) requireRoom(local host.State) error {
 			dbBytes = max(dbBytes, member.LastProbe().Status.GetDbSize())
 		}
 	}
-	needs := []spaceNeed{
+
+	var permanent, temporary []spaceNeed
+	if !r.hasFile(snapshotFile) {
+		permanent = append(permanent, spaceNeed{"the repair's snapshot (see --repair-dir)", r.Dir, dbBytes})
+	}
+	if bytes := r.lostWritesSize.Output; bytes > 0 {
+		permanent = append(permanent, spaceNeed{"the lost writes", r.Dir, withGrowth(bytes)})
+	}
+	if hasOldData := r.Manual || r.decision.DataID != 0; hasOldData {
+		dir := lostkeys.TempDir(r.Environ)
+		if err := unix.Access(dir, unix.W_OK); err != nil {
+			return refuse("repair", "the repair cannot create temporary files in %s: %v. Set TMPDIR to another "+
+				"directory", dir, err)
+		}
+		// A download insists on twice its size, so that it cannot fill etcd's disk. The values
+		// are collected after the download, so they can use that spare room.
+		bytes := withGrowth(dbBytes + max(dbBytes, r.lostWritesSize.Temporary))
+		temporary = append(temporary, spaceNeed{"temporary files (see TMPDIR)", dir, bytes})
+	}
+	newMember := []spaceNeed{
 		{"a second copy of the database", filepath.Join(r.RootDir, local.DataDir), dbBytes},
 		{"etcd's log", filepath.Join(r.RootDir, cmp.Or(local.WALDir, local.DataDir)), walBytes},
 	}
-	if !r.hasFile(snapshotFile) {
-		needs = append(needs, spaceNeed{"the repair's snapshot (see --repair-dir)", r.Dir, dbBytes})
+
+	// The temporary files are gone before the new member starts, so the two can share space.
+	// The larger need is checked first, so that the operator has to free space only once.
+	first, second := append(newMember, permanent...), append(temporary, permanent...)
+	if len(temporary) > 0 && temporary[0].bytes > dbBytes+walBytes {
+		first, second = second, first
 	}
-	return requireFreeSpace(needs, statVolume)
+	return cmp.Or(requireFreeSpace(first, statVolume), requireFreeSpace(second, statVolume))
 }
+
+// withGrowth adds a margin for the writes that arrive during the repair.
+func withGrowth(bytes int64) int64 { return bytes + bytes/4 }
 
 // A volume is a file system.
 type volume struct{ device, freeBytes int64 }
