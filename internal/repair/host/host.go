@@ -73,6 +73,10 @@ type State struct {
 	// RestoreRestartsEtcd is true if etcd runs from a temporary manifest, which
 	// [Host.RestoreConfig] cannot replace without a restart.
 	RestoreRestartsEtcd bool
+	// ReadOnlyDir names the directory of units or manifests if it is on a read-only file system,
+	// as on NixOS, so that [Host.Stop] would fail. [Host.Inspect] does not treat that as an error,
+	// because every directory looks read-only to a check that runs in systemd's sandbox.
+	ReadOnlyDir string
 }
 
 // Inspect returns the state of etcd, and changes nothing. It returns an error
@@ -104,6 +108,13 @@ func (h *Host) Inspect(ctx context.Context) (State, error) {
 	if isStopped {
 		oldID = etcd.data.newestMovedAsideID()
 	}
+	configDir, readOnlyDir := unitDir, ""
+	if isStaticPod {
+		configDir = manifestDir
+	}
+	if isReadOnly(h.OS, configDir) {
+		readOnlyDir = configDir
+	}
 	return State{
 		Name:                etcd.settings.memberName(),
 		PeerURLs:            etcd.settings.advertisedPeerURLs(),
@@ -117,6 +128,7 @@ func (h *Host) Inspect(ctx context.Context) (State, error) {
 		IsStaticPod:         isStaticPod,
 		IsAPIServerEnabled:  isStaticPod && hasAPIServer,
 		RestoreRestartsEtcd: isStaticPod && etcd.repairModification == configTemporary,
+		ReadOnlyDir:         readOnlyDir,
 	}, err
 }
 

@@ -186,6 +186,19 @@ func exists(sys OS, path string) (bool, error) {
 	return err == nil, ignoreNotExist(err)
 }
 
+// isReadOnly reports whether path is known to be on a read-only file system.
+func isReadOnly(sys OS, path string) bool {
+	f, err := sys.Open(path)
+	if err != nil {
+		return false
+	}
+	defer f.Close()
+
+	const readOnlyFlag = 1 // ST_RDONLY on Linux, and MNT_RDONLY on macOS
+	var stat syscall.Statfs_t
+	return syscall.Fstatfs(int(f.Fd()), &stat) == nil && stat.Flags&readOnlyFlag != 0
+}
+
 // listDir returns the entries of a directory, or none if it does not exist.
 func listDir(sys OS, path string) ([]fs.DirEntry, error) {
 	entries, err := sys.ReadDir(path)

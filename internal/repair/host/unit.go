@@ -12,6 +12,8 @@ import (
 )
 
 const (
+	unitDir = "/etc/systemd/system"
+
 	// unitStartDelay is how long systemd may take to start etcd's process.
 	unitStartDelay = 20 * time.Second
 
@@ -90,7 +92,7 @@ func (u *systemdUnit) isInactive() bool {
 	return u.property("ActiveState") == "inactive" || u.property("ActiveState") == "failed"
 }
 
-func (u *systemdUnit) dropInDir() string { return "/etc/systemd/system/" + u.name + ".d" }
+func (u *systemdUnit) dropInDir() string { return unitDir + "/" + u.name + ".d" }
 
 // dropInPath returns the path of the drop-in through which Parallax changes the
 // unit. Its name sorts last, because later drop-ins override earlier ones.
