@@ -31,7 +31,7 @@ const DefaultBytesPerSecond = 128 << 20
 const (
 	slowestBytesPerSecond = 4 << 20
 	burstBytes            = 1 << 20
-	minTimeout            = 10 * time.Second
+	minTimeout            = time.Minute
 	stallTimeout          = 30 * time.Second
 )
 

@@ -153,6 +153,7 @@ func (r *repair) connect(ctx context.Context, wait time.Duration) (*etcdclient.C
 		return nil, refuse("repair-resume", "the endpoints do not belong to the cluster of the repair in %s; pass "+
 			"the members to keep with --endpoints", r.decisionPath())
 	}
+	client.WaitTimeout = r.WaitTimeout // --wait also extends the time for each download
 	return client, nil
 }
 
