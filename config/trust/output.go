@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"os"
 	"strings"
 	"syscall"
@@ -57,4 +58,30 @@ func checkNewDir(root *os.Root, path string) error {
 			path, ErrUntrusted)
 	}
 	return nil
+}
+
+// OpenOutputDir opens a directory that may belong to anyone, for output that is not secret. As
+// root, it refuses to follow an ordinary user's link, which could lead to any directory.
+func OpenOutputDir(path string) (*os.Root, error) {
+	root, err := os.OpenRoot(path + "/") // with the slash, a FIFO fails instead of blocking
+	if err != nil || os.Geteuid() != 0 {
+		return root, err
+	}
+
+	opened, err := root.Stat(".")
+	if err == nil {
+		err = checkOpened(path, opened, checkLink)
+	}
+	if err != nil {
+		_ = root.Close()
+		return nil, err
+	}
+	return root, nil
+}
+
+func checkLink(path string, info fs.FileInfo, isParent bool) error {
+	if info.Mode().Type() != fs.ModeSymlink {
+		return nil
+	}
+	return checkEntry(path, info, isParent)
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/prometheus/common/expfmt"
 
 	"github.com/etcd-parallax/parallax/config/atomicfile"
+	"github.com/etcd-parallax/parallax/config/trust"
 )
 
 // MetricsSuffix ends the names of the files that node_exporter's textfile collector reads.
@@ -31,7 +32,14 @@ func WriteMetrics(path string, exitCode int) error {
 	if err != nil {
 		return err
 	}
-	return atomicfile.Replace(path, func(file *os.File) error {
+
+	// The directory often belongs to node_exporter's account.
+	dir, err := trust.OpenOutputDir(filepath.Dir(path))
+	if err != nil {
+		return err
+	}
+	defer dir.Close()
+	return atomicfile.ReplaceIn(dir, filepath.Base(path), func(file *os.File) error {
 		for _, family := range families {
 			if _, err := expfmt.MetricFamilyToText(file, family); err != nil {
 				return err
