@@ -236,7 +236,7 @@ func (l *loader) readFile(path string) {
 	}
 	l.currentSource = sourceFile
 	const maxFileSize = 1 << 20
-	data, _, err := smallfile.Read(path, maxFileSize)
+	data, info, err := smallfile.Read(path, maxFileSize)
 	if err != nil {
 		if errors.Is(err, smallfile.ErrTimeout) {
 			l.fileTimeoutErr = fmt.Errorf("--%s: cannot read the configuration file %s: %w",
@@ -247,7 +247,7 @@ func (l *loader) readFile(path string) {
 		return
 	}
 
-	if err := trust.CheckPathIfRoot(path); err != nil {
+	if err := trust.CheckFileIfRoot(path, info); err != nil {
 		l.addError("--"+configFileOption, err)
 		return
 	}

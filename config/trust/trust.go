@@ -80,6 +80,14 @@ func CheckFile(path string, opened fs.FileInfo) error {
 	return checkOpened(path, opened, checkEntry)
 }
 
+// CheckFileIfRoot is like [CheckFile], but accepts any file unless this process runs as root.
+func CheckFileIfRoot(path string, opened fs.FileInfo) error {
+	if os.Geteuid() != 0 {
+		return nil
+	}
+	return CheckFile(path, opened)
+}
+
 func checkOpened(path string, opened fs.FileInfo, check entryCheck) error {
 	current, err := walk(path, check)
 	if err != nil || current == nil {

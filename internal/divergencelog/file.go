@@ -1,9 +1,9 @@
 package divergencelog
 
 import (
-	"cmp"
 	"errors"
 	"os"
+	"path/filepath"
 	"sync"
 	"syscall"
 
@@ -35,12 +35,18 @@ func (f *File) ensureOpen() (*os.File, error) {
 		return nil, err
 	}
 	// Without O_NONBLOCK, opening a FIFO would block until it has a reader.
-	file, err := os.OpenFile(f.Path, os.O_APPEND|os.O_CREATE|os.O_WRONLY|syscall.O_NONBLOCK, 0o600)
+	flags := os.O_APPEND | os.O_CREATE | os.O_WRONLY | syscall.O_NONBLOCK
+	if trust.CheckPathIfRoot(filepath.Dir(f.Path)) != nil {
+		flags |= syscall.O_NOFOLLOW // in a directory such as /tmp, a user can add a link after the check
+	}
+	file, err := os.OpenFile(f.Path, flags, 0o600)
 	if err != nil {
 		return nil, err
 	}
 	info, err := file.Stat()
-	err = cmp.Or(err, trust.CheckPathIfRoot(f.Path)) // it may have been created in the meantime
+	if err == nil {
+		err = trust.CheckFileIfRoot(f.Path, info) // a user may have created the file in the meantime
+	}
 	if err == nil && info.Mode().IsRegular() && endsWithPartialLine(f.Path, info.Size()) {
 		_, err = file.Write([]byte("\n"))
 	}

@@ -35,11 +35,11 @@ const (
 // the file is missing, unreadable or damaged.
 func readStateFile[T any](path, field string) (T, error) {
 	var state T
-	data, _, err := smallfile.Read(path, maxStateFileSize)
+	data, info, err := smallfile.Read(path, maxStateFileSize)
 	if err != nil {
 		return state, err
 	}
-	if err := trust.CheckPathIfRoot(path); err != nil {
+	if err := trust.CheckFileIfRoot(path, info); err != nil {
 		return state, err
 	}
 	var content map[string]json.RawMessage
