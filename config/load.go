@@ -247,7 +247,7 @@ func (l *loader) readFile(path string) {
 		return
 	}
 
-	if err := trust.CheckFileIfRoot(path, info); err != nil {
+	if err := trust.CheckConfigIfRoot(path, info); err != nil {
 		l.addError("--"+configFileOption, err)
 		return
 	}

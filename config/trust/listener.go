@@ -8,6 +8,7 @@ import (
 	"net"
 	"runtime"
 	"slices"
+	"syscall"
 
 	"github.com/prometheus/procfs"
 )
@@ -18,7 +19,7 @@ import (
 func DialLocal(ctx context.Context, network, address string) (net.Conn, error) {
 	var dialer net.Dialer
 	if network == "unix" {
-		if err := CheckPath(address); err != nil {
+		if _, err := walk(address, checkSocketEntry); err != nil {
 			return nil, err
 		}
 		return dialer.DialContext(ctx, network, address)
@@ -43,6 +44,18 @@ func DialLocal(ctx context.Context, network, address string) (net.Conn, error) {
 		}
 	}
 	return conn, nil
+}
+
+// isDynamicUser reports whether uid is in the range that systemd reserves for services with
+// DynamicUser=yes (https://systemd.io/UIDS-GIDS). systemd reuses these UIDs, so Parallax trusts
+// their listeners, but not the files that they leave behind.
+func isDynamicUser(uid uint32) bool { return uid >= 61184 && uid <= 65519 }
+
+func checkSocketEntry(path string, info fs.FileInfo, isParent bool) error {
+	if isDynamicUser(info.Sys().(*syscall.Stat_t).Uid) {
+		return checkMode(path, info, isParent)
+	}
+	return checkEntry(path, info, isParent)
 }
 
 type listener struct {
@@ -88,7 +101,7 @@ func checkListeners(address *net.TCPAddr, before []listener) error {
 		if !l.accepts(address) {
 			continue
 		}
-		if !isTrustedUser(l.uid) {
+		if !isTrustedUser(l.uid) && !isDynamicUser(l.uid) {
 			return fmt.Errorf("the listener is %w, because it belongs to the ordinary user with UID %d; "+
 				"if that user runs Parallax, run this command as that user", ErrUntrusted, l.uid)
 		}

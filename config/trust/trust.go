@@ -155,24 +155,28 @@ func splitPath(path string) []string {
 }
 
 // checkEntry refuses an entry that any ordinary user can modify.
-//
-// A refusal must never advise changing an owner or a mode. The path may belong to etcd or to
-// another service, which would fail if it lost access.
 func checkEntry(path string, info fs.FileInfo, isParent bool) error {
-	stat := info.Sys().(*syscall.Stat_t)
-	var reason string
-	switch {
-	case !isTrustedUser(stat.Uid):
-		reason = fmt.Sprintf("it belongs to UID %d", stat.Uid)
-	case isModeHarmless(info, isParent):
-		return nil
-	case info.Mode()&0o002 != 0:
-		reason = "everyone can write to it"
-	case info.Mode()&0o020 != 0 && !isTrustedGroup(stat.Gid):
-		reason = fmt.Sprintf("the group with GID %d can write to it", stat.Gid)
-	default:
-		return nil
+	if uid := info.Sys().(*syscall.Stat_t).Uid; !isTrustedUser(uid) {
+		return refusal(path, fmt.Sprintf("it belongs to UID %d", uid))
 	}
+	return checkMode(path, info, isParent)
+}
+
+// checkMode refuses an entry that an ordinary user other than its owner can modify.
+func checkMode(path string, info fs.FileInfo, isParent bool) error {
+	switch gid := info.Sys().(*syscall.Stat_t).Gid; {
+	case isModeHarmless(info, isParent):
+	case info.Mode()&0o002 != 0:
+		return refusal(path, "everyone can write to it")
+	case info.Mode()&0o020 != 0 && !isTrustedGroup(gid):
+		return refusal(path, fmt.Sprintf("the group with GID %d can write to it", gid))
+	}
+	return nil
+}
+
+// refusal must never advise changing an owner or a mode. The path may belong to etcd or to
+// another service, which would fail if it lost access.
+func refusal(path, reason string) error {
 	return fmt.Errorf("%s is %w, because an ordinary user can modify it (%s); use another path, such as one "+
 		"below /etc, /run or /var/lib", path, ErrUntrusted, reason)
 }
