@@ -54,13 +54,13 @@ func readChecked(kind, path string, maxSize int, isAcceptable func(fileAccess) b
 	case info != nil && !info.Mode().IsRegular():
 		return nil, fmt.Errorf("%s %s is not a regular file; check the path", kind, path)
 	case info != nil && !isAcceptable(accessOf(path, info)):
-		return nil, fmt.Errorf("%s %s is accessible to other users (%s); set its mode to 0600 (for a Kubernetes "+
-			"Secret, set defaultMode to 0400, and set fsGroup unless the container runs as root)", kind, path,
-			info.Mode().Perm())
+		// Another service may depend on the file's owner and mode, so do not advise changing them.
+		return nil, fmt.Errorf("%s %s is accessible to other users (%s); use a private file, such as a copy made "+
+			"with \"install -m 600\", or a Kubernetes Secret mounted with defaultMode 0400 (and with fsGroup, "+
+			"unless the container runs as root)", kind, path, info.Mode().Perm())
 	case errors.Is(err, fs.ErrNotExist), errors.Is(err, fs.ErrPermission):
-		return nil, fmt.Errorf("cannot read %s %s: %w; make sure that it exists, has mode 0600 and is owned by "+
-			"the user that runs Parallax (UID %d)", kind,
-			path, err, os.Geteuid())
+		return nil, fmt.Errorf("cannot read %s %s: %w; use a private file of the user that runs Parallax (UID %d)",
+			kind, path, err, os.Geteuid())
 	case err != nil:
 		return nil, fmt.Errorf("cannot read %s %s: %w", kind, path, err)
 	}

@@ -15,6 +15,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/config/trust"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/status"
 	"github.com/etcd-parallax/parallax/internal/server/admin"
@@ -144,11 +145,20 @@ func (s *server) majorityState() *status.MajorityState {
 	return state
 }
 
+func dataDirNotice(dir string, err error) report.Notice {
+	const consequence = "so a restart would make it forget an open incident"
+	if errors.Is(err, trust.ErrUntrusted) {
+		return report.Noticef(report.CodeFileError, "Parallax refuses its --data-dir, %s: %v.", consequence, err)
+	}
+	return report.Noticef(report.CodeFileError, "Parallax cannot write to %s, %s.", dir, consequence)
+}
+
 // warnings returns the conditions of the disk, the certificates, the readiness and the quota.
 func (s *server) warnings() (warnings []report.Notice) {
-	if s.divergenceDetector != nil && s.recorder.isSaveFailing.Load() {
-		warnings = append(warnings, report.Noticef(report.CodeFileError,
-			"Parallax cannot write to %s, so a restart would make it forget an open incident.", s.cfg.DataDir))
+	if s.divergenceDetector != nil {
+		if failure := s.recorder.saveFailure.Load(); failure != nil {
+			warnings = append(warnings, dataDirNotice(s.cfg.DataDir, *failure))
+		}
 	}
 	for _, err := range s.certs.watcher.ReloadErrors() {
 		warnings = append(warnings, report.Noticef(report.CodeCertificateNotReloaded,

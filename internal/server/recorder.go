@@ -39,7 +39,8 @@ type recorder struct {
 	log    *divergencelog.Log
 	file   *divergencelog.File // nil if the log is written to stdout
 
-	isOutputFailing, isSaveFailing atomic.Bool
+	isOutputFailing atomic.Bool
+	saveFailure     atomic.Pointer[error]
 	// announced holds what the operational log has said about the open incident.
 	// Only recordEvent uses it.
 	announced map[announcement]bool
@@ -73,7 +74,7 @@ func (s *server) newRecorder() *recorder {
 			func() bool { return !r.isOutputFailing.Load() }),
 		boolGauge("parallax_data_dir_writable",
 			"Whether Parallax can save incidents in --data-dir (1) or not (0); always 1 if --data-dir is not set.",
-			func() bool { return !r.isSaveFailing.Load() }),
+			func() bool { return r.saveFailure.Load() == nil }),
 	)
 	return r
 }
@@ -130,7 +131,7 @@ func (r *recorder) onOutputResult(err error) {
 	switch wasFailing := r.isOutputFailing.Swap(err != nil); {
 	case err != nil && !wasFailing:
 		log.Error("failed to write the divergence log; buffering events and retrying", "path", path, "error", err,
-			"hint", "check the file's permissions and free disk space, or the process that reads stdout")
+			"hint", "check the disk or the process that reads stdout, or use another --divergence-log")
 	case err == nil && wasFailing:
 		log.Info("resumed writing the divergence log", "path", path)
 	}
@@ -229,7 +230,7 @@ func (r *recorder) saveIncident(ctx context.Context, path string) {
 	stateWriter{
 		path: path, field: "incident",
 		description: "incident", consequence: "Parallax forgets an open incident",
-		interval: time.Second, wake: r.saveNow, isFailing: &r.isSaveFailing,
+		interval: time.Second, wake: r.saveNow, failure: &r.saveFailure,
 		current: func() any { return r.server.divergenceDetector.Incident().Snapshot().State },
 	}.run(ctx, r.server.log)
 }
@@ -263,7 +264,7 @@ func (s *server) loadHashKey() []byte {
 		var err error
 		if key, err = redact.LoadOrCreateHMACKey(s.cfg.DataDir); err != nil {
 			s.log.Error("failed to load the key for hashing values; hashes will not match those of other runs",
-				"error", err, "hint", "make --data-dir readable and writable, then restart Parallax")
+				"error", err, "hint", "check the disk or use another --data-dir, then restart Parallax")
 		}
 	}
 	if !s.withDiskTimeout(filepath.Join(s.cfg.DataDir, "hash.key"), load) {

@@ -52,11 +52,11 @@ func TestRecorder_RetriesSavingIncident(t *testing.T) {
 	}
 	r := startRecorder(t, dataDir, slog.New(slog.DiscardHandler))
 	defer r.stop()
-	waitFor(t, "the failure to be reported", r.isSaveFailing.Load)
+	waitFor(t, "the failure to be reported", func() bool { return r.saveFailure.Load() != nil })
 	if err := os.Remove(dataDir); err != nil {
 		t.Fatal(err)
 	}
-	waitFor(t, "the incident to be saved", func() bool { return !r.isSaveFailing.Load() })
+	waitFor(t, "the incident to be saved", func() bool { return r.saveFailure.Load() == nil })
 }
 
 // The operational log must name each divergent member and its first divergent

@@ -100,18 +100,22 @@ type stateWriter struct {
 	interval time.Duration
 	// wake, if not nil, causes a write before the interval has passed.
 	wake <-chan struct{}
-	// isFailing is set while writes fail or hang. It is required.
-	isFailing *atomic.Bool
+	// failure holds the error while writes fail or hang, and is nil otherwise. It is required.
+	failure *atomic.Pointer[error]
 }
 
 // run writes the state whenever it has changed, and once more after ctx is canceled.
 func (w stateWriter) run(ctx context.Context, log *slog.Logger) {
 	log = log.With("state", w.description, "path", w.path)
 	onResult := func(err error) {
-		switch wasFailing := w.isFailing.Swap(err != nil); {
+		var failure *error
+		if err != nil {
+			failure = &err
+		}
+		switch wasFailing := w.failure.Swap(failure) != nil; {
 		case err != nil && !wasFailing:
 			log.Error("failed to save state; retrying", "error", err,
-				"hint", "check that --data-dir is writable; otherwise, after a restart, "+w.consequence)
+				"hint", "check the disk or use another --data-dir; otherwise, after a restart, "+w.consequence)
 		case err == nil && wasFailing:
 			log.Info("saved state after an earlier failure")
 		}
@@ -120,7 +124,7 @@ func (w stateWriter) run(ctx context.Context, log *slog.Logger) {
 	var saved any
 	for isLast := false; !isLast; {
 		isLast = ctx.Err() != nil
-		if state := w.current(); state != nil && (w.isFailing.Load() || !reflect.DeepEqual(state, saved)) {
+		if state := w.current(); state != nil && (w.failure.Load() != nil || !reflect.DeepEqual(state, saved)) {
 			watchdog := time.AfterFunc(saveTimeout, func() { onResult(errors.New("the disk is not responding")) })
 			err := writeStateFile(w.path, w.field, state)
 			watchdog.Stop()
@@ -146,7 +150,7 @@ func (s *server) restorePin(ctx context.Context, wg *sync.WaitGroup) {
 	w := stateWriter{
 		path: filepath.Join(s.cfg.DataDir, "cluster.json"), field: "pin",
 		description: "cluster identity", consequence: "Parallax may not recognize a wiped member",
-		interval: time.Second, isFailing: new(atomic.Bool),
+		interval: time.Second, failure: new(atomic.Pointer[error]),
 	}
 	var last routing.ClusterPin
 	saved, err := loadState[*routing.ClusterPin](s, w.path, w.field)
@@ -192,7 +196,7 @@ func (s *server) restoreCheckpoint(ctx context.Context, wg *sync.WaitGroup) {
 	w := stateWriter{
 		path: filepath.Join(s.cfg.DataDir, "durability.json"), field: "checkpoint",
 		description: "durability checkpoint", consequence: "Parallax may miss or repeat the report of a rollback",
-		interval: 5 * time.Second, isFailing: new(atomic.Bool),
+		interval: 5 * time.Second, failure: new(atomic.Pointer[error]),
 		current: func() any {
 			checkpoint := checker.Checkpoint()
 			if checkpoint.ClusterLineageID == 0 {

@@ -80,7 +80,7 @@ func TestStateWriter_RetriesAndSavesPrivatelyAtShutdown(t *testing.T) {
 		var state atomic.Uint64
 		w := stateWriter{
 			path: filepath.Join(t.TempDir(), "state.json"), field: "state", interval: time.Second,
-			current: func() any { return state.Load() }, isFailing: new(atomic.Bool),
+			current: func() any { return state.Load() }, failure: new(atomic.Pointer[error]),
 		}
 		expectSaved := func() {
 			t.Helper()
