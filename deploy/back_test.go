@@ -1,0 +1,35 @@
+package deploy
+
+import (
+	"errors"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"testing"
+)
+
+func TestBackScript_KeepsBackupCopyOfManifest(t *testing.T) {
+	dir := t.TempDir()
+	manifest := filepath.Join(dir, "manifests", "kube-apiserver.yaml")
+	backup := filepath.Join(dir, "kube-apiserver.yaml")
+	if err := errors.Join(
+		os.Mkdir(filepath.Dir(manifest), 0o700),
+		os.WriteFile(manifest, []byte("--etcd-servers=https://127.0.0.1:23790\n"), 0o600),
+		os.WriteFile(backup, []byte("the backup"), 0o600),
+	); err != nil {
+		t.Fatal(err)
+	}
+
+	script := "crictl() { true; }; systemctl() { true; }\n" + readFile(t, "kubernetes/kubeadm/back")
+	cmd := exec.CommandContext(t.Context(), "sh", "-c", script, "back", "https://127.0.0.1:2379", manifest)
+	if out, err := cmd.CombinedOutput(); err != nil {
+		t.Fatalf("%v: %s", err, out)
+	}
+
+	if got := readFile(t, manifest); got != "--etcd-servers=https://127.0.0.1:2379\n" {
+		t.Errorf("the manifest is %q, want etcd's address", got)
+	}
+	if got := readFile(t, backup); got != "the backup" {
+		t.Errorf("the backup copy is now %q", got)
+	}
+}
