@@ -106,7 +106,11 @@ func TestRoot_RefusesPathsOfLocalUser(t *testing.T) {
 			t.Run(name+"/"+exposure, func(t *testing.T) {
 				path := create(t)
 				before := readTree(t, path)
-				if out, code := runWith(t, expose(t, path)); code == 0 || !strings.Contains(out, refusal) {
+				out, code := runWith(t, expose(t, path))
+				if ownershipAdvice.MatchString(out) {
+					t.Errorf("the refusal advises changing an owner or a mode:\n%s", out)
+				}
+				if code == 0 || !strings.Contains(out, refusal) {
 					t.Errorf("got exit code %d, want the path to be refused:\n%.300s", code, out)
 				}
 				if !maps.Equal(before, readTree(t, path)) {
@@ -145,6 +149,21 @@ func TestServe_IgnoresPathsOfLocalUser(t *testing.T) {
 		serve(t, c, "--data-dir="+dir)
 		if !maps.Equal(before, readTree(t, dir)) {
 			t.Error("Parallax has written to the user's directory")
+		}
+	})
+
+	t.Run("reason for refusing data-dir", func(t *testing.T) {
+		flags := []string{"--data-dir=" + newDir(t, userID)}
+		p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Flags: flags, SkipReadyWait: true})
+		harness.Must(t, p.WaitReady(t.Context()))
+		harness.Eventually(t, "a warning about the directory", func() bool {
+			return harness.StatusReport(t, p).HasNotice(report.CodeFileError)
+		})
+
+		r := harness.StatusReport(t, p)
+		text := fmt.Sprint(r.Warnings, r.NextSteps)
+		if !strings.Contains(text, refusal) || ownershipAdvice.MatchString(text) {
+			t.Errorf("want the real reason, and no advice to change an owner or a mode: %s", text)
 		}
 	})
 
