@@ -6,6 +6,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/tls"
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"io"
@@ -19,6 +20,8 @@ import (
 	dto "github.com/prometheus/client_model/go"
 	"github.com/prometheus/common/expfmt"
 	"github.com/prometheus/common/model"
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
@@ -29,6 +32,8 @@ import (
 type snapshotCounters struct {
 	processStartedAt time.Time
 	transfers        []quorum.SnapshotTransfer
+	// dates has an entry for each of the transfers that this process can date.
+	dates map[quorum.SnapshotTransfer]TransferDate
 }
 
 // These limit what a member sends (the bounded resources guarantee in
@@ -46,6 +51,41 @@ type TransferHistory struct {
 	// CountedSince holds the start time of each member's etcd process, which is
 	// how far back its counters reach. It is zero if they could not be read.
 	CountedSince map[quorum.MemberID]time.Time
+	// Dates describes the latest transfer between two members, where that is known. It
+	// requires etcd 3.6 or later, and a process that has counted exactly one such transfer.
+	Dates map[quorum.SnapshotTransfer]TransferDate
+}
+
+// A TransferDate says when a raft snapshot was transferred.
+type TransferDate struct {
+	// EndedAt is by the sender's clock, or by the receiver's if the sender cannot date it.
+	EndedAt time.Time
+	// StartedAt is by the sender's clock. It is zero unless the sender has dated the transfer,
+	// and has seen no election since it first became the leader. Only then is the receiver
+	// certain to have installed the snapshot, and to have received no other since.
+	StartedAt time.Time
+}
+
+// IsSuperseded reports whether the sender of t later sent its database to every member of
+// minority too. Any damage that t copied would then be on those members as well, so t cannot
+// explain why they differ. See "Snapshot transfers" in docs/design/detection.md for the proof.
+func (h TransferHistory) IsSuperseded(t quorum.SnapshotTransfer, minority []quorum.MemberID) bool {
+	date := h.Dates[t]
+	if date.StartedAt.IsZero() || len(minority) == 0 {
+		return false
+	}
+	for _, id := range minority {
+		// A send counts as successful before the receiver installs the snapshot, so a member
+		// that is down may still have its own data.
+		if _, responds := h.CountedSince[id]; !responds {
+			return false
+		}
+		// If two transfers overlap, the one that ends later can hold the older data.
+		if later := h.Dates[quorum.SnapshotTransfer{From: t.From, To: id}]; !later.StartedAt.After(date.EndedAt) {
+			return false
+		}
+	}
+	return true
 }
 
 // SnapshotTransfers reads the snapshot counters from every member's /metrics,
@@ -71,11 +111,22 @@ func (t *Tracker) SnapshotTransfers(ctx context.Context) TransferHistory {
 	}
 	wg.Wait()
 
-	history := TransferHistory{CountedSince: map[quorum.MemberID]time.Time{}}
+	history := TransferHistory{
+		CountedSince: map[quorum.MemberID]time.Time{},
+		Dates:        map[quorum.SnapshotTransfer]TransferDate{},
+	}
 	for i, m := range view.Members {
-		if counters := results[i]; counters != nil {
-			history.Transfers = append(history.Transfers, counters.transfers...)
-			history.CountedSince[m.ID] = counters.processStartedAt
+		counters := results[i]
+		if counters == nil {
+			continue
+		}
+		history.Transfers = append(history.Transfers, counters.transfers...)
+		history.CountedSince[m.ID] = counters.processStartedAt
+		for transfer, date := range counters.dates {
+			// Prefer the sender's date, which can be compared with that of its other transfers.
+			if _, isDated := history.Dates[transfer]; !isDated || transfer.From == m.ID {
+				history.Dates[transfer] = date
+			}
 		}
 	}
 	return history
@@ -87,11 +138,15 @@ const (
 	metricProcessStartTime  = "process_start_time_seconds"
 	metricSnapshotsReceived = "etcd_network_snapshot_receive_success"
 	metricSnapshotsSent     = "etcd_network_snapshot_send_success"
+	metricSendFailures      = "etcd_network_snapshot_send_failures"
+	metricSendDuration      = "etcd_network_snapshot_send_total_duration_seconds"
+	metricLeaderChanges     = "etcd_server_leader_changes_seen_total"
 	metricQuota             = "etcd_server_quota_backend_bytes"
 )
 
 var neededMetrics = []string{
-	metricServerID, metricProcessStartTime, metricSnapshotsReceived, metricSnapshotsSent, metricQuota,
+	metricServerID, metricProcessStartTime, metricSnapshotsReceived, metricSnapshotsSent, metricSendFailures,
+	metricSendDuration, metricLeaderChanges, metricQuota,
 }
 
 // fetchSnapshotCounters reads and parses /metrics at c, which must be served by
@@ -107,22 +162,66 @@ func (t *Tracker) fetchSnapshotCounters(
 	// etcd omits the snapshot counters while they are zero. Their absence means
 	// "no transfer" only in this member's own metrics, and not in those of a
 	// sidecar or of another member behind the same load balancer.
-	isMember := func(m *dto.Metric) bool { return onlyLabelValue(m) == memberID.String() }
-	if !slices.ContainsFunc(families[metricServerID].GetMetric(), isMember) {
+	if seriesFor(families[metricServerID], memberID) == nil {
 		return snapshotCounters{}, errors.New("the metrics have no " + metricServerID + " series for this member")
 	}
 
-	var counters snapshotCounters
+	counters := snapshotCounters{dates: map[quorum.SnapshotTransfer]TransferDate{}}
 	for _, m := range families[metricProcessStartTime].GetMetric() {
 		counters.processStartedAt = time.UnixMilli(int64(m.GetGauge().GetValue() * 1000))
 	}
 	for _, id := range countedPeers(families[metricSnapshotsReceived]) {
-		counters.transfers = append(counters.transfers, quorum.SnapshotTransfer{From: id, To: memberID})
+		transfer := quorum.SnapshotTransfer{From: id, To: memberID}
+		counters.transfers = append(counters.transfers, transfer)
+		if endedAt, ok := countedOnceAt(seriesFor(families[metricSnapshotsReceived], id)); ok {
+			counters.dates[transfer] = TransferDate{EndedAt: endedAt}
+		}
 	}
 	for _, id := range countedPeers(families[metricSnapshotsSent]) {
-		counters.transfers = append(counters.transfers, quorum.SnapshotTransfer{From: memberID, To: id})
+		transfer := quorum.SnapshotTransfer{From: memberID, To: id}
+		counters.transfers = append(counters.transfers, transfer)
+		if date, ok := dateOfSend(families, id); ok {
+			counters.dates[transfer] = date
+		}
 	}
 	return counters, nil
+}
+
+// dateOfSend dates the snapshot that the process with the given metrics has sent to a member.
+func dateOfSend(families map[string]*dto.MetricFamily, to quorum.MemberID) (date TransferDate, ok bool) {
+	// A later send that seemed to fail may still have arrived.
+	if seriesFor(families[metricSendFailures], to).GetCounter().GetValue() > 0 {
+		return TransferDate{}, false
+	}
+	if date.EndedAt, ok = countedOnceAt(seriesFor(families[metricSnapshotsSent], to)); !ok {
+		return TransferDate{}, false
+	}
+
+	// Only a leader sends snapshots, so if this process has seen one leader, it is that leader.
+	changes := families[metricLeaderChanges].GetMetric()
+	isOnlyLeader := len(changes) == 1 && changes[0].GetCounter().GetValue() == 1
+	duration := seriesFor(families[metricSendDuration], to).GetHistogram()
+	if isOnlyLeader && duration.GetSampleCount() == 1 && duration.GetSampleSum() > 0 {
+		date.StartedAt = date.EndedAt.Add(-time.Duration(duration.GetSampleSum() * float64(time.Second)))
+	}
+	return date, true
+}
+
+// countedOnceAt returns the time of the only event that a counter has counted. etcd creates a
+// labeled series when it first increments it, and from 3.6 on reports the time of creation.
+func countedOnceAt(series *dto.Metric) (at time.Time, ok bool) {
+	created := series.GetCounter().GetCreatedTimestamp()
+	return created.AsTime(), created.IsValid() && series.GetCounter().GetValue() == 1
+}
+
+// seriesFor returns the series whose only label is the given member ID, or nil.
+func seriesFor(family *dto.MetricFamily, id quorum.MemberID) *dto.Metric {
+	for _, series := range family.GetMetric() {
+		if onlyLabelValue(series) == id.String() {
+			return series
+		}
+	}
+	return nil
 }
 
 // countedPeers returns the members for which a counter of snapshots is not zero.
@@ -137,17 +236,63 @@ func countedPeers(family *dto.MetricFamily) (ids []quorum.MemberID) {
 }
 
 // fetchMetrics returns the neededMetrics of an endpoint.
-func (t *Tracker) fetchMetrics(ctx context.Context, c *prober) (map[string]*dto.MetricFamily, error) {
-	var needed []byte
-	err := t.httpGet(ctx, c, "/metrics", func(body io.Reader) (err error) {
-		needed, err = readNeededMetrics(body)
+func (t *Tracker) fetchMetrics(ctx context.Context, c *prober) (families map[string]*dto.MetricFamily, err error) {
+	err = t.getMetrics(ctx, c, func(header http.Header, body io.Reader) (err error) {
+		if expfmt.ResponseFormat(header).FormatType() == expfmt.TypeProtoDelim {
+			families, err = readProtobufMetrics(body)
+			return err
+		}
+
+		needed, err := readNeededMetrics(body)
+		if err != nil {
+			return err
+		}
+		parser := expfmt.NewTextParser(model.LegacyValidation)
+		families, err = parser.TextToMetricFamilies(bytes.NewReader(needed))
 		return err
 	})
-	if err != nil {
-		return nil, err
+	return families, err
+}
+
+var errTooManySeries = errors.New("the response has too many series")
+
+// readProtobufMetrics returns the neededMetrics from a stream of length-prefixed MetricFamily
+// messages. Unlike expfmt's decoder, it skips the other families without decoding them, which
+// bounds the memory that a member can make Parallax use.
+func readProtobufMetrics(body io.Reader) (map[string]*dto.MetricFamily, error) {
+	const maxNameBytes = 256
+	families := map[string]*dto.MetricFamily{}
+	reader := bufio.NewReaderSize(body, maxParsedBytes)
+	for budget := maxParsedBytes; ; {
+		length, err := binary.ReadUvarint(reader)
+		if errors.Is(err, io.EOF) {
+			return families, nil
+		}
+		if err != nil {
+			return nil, err
+		}
+		size := int(min(length, maxMetricsBytes))
+
+		// The name is field 1, so encoders write it first.
+		head, _ := reader.Peek(min(size, maxNameBytes)) // Discard reports a truncated message
+		field, _, tagSize := protowire.ConsumeTag(head)
+		if field != 1 {
+			return nil, errors.New("a metric family does not start with its name")
+		}
+		if name, _ := protowire.ConsumeString(head[tagSize:]); slices.Contains(neededMetrics, name) {
+			if budget -= size; budget < 0 {
+				return nil, errTooManySeries
+			}
+			message, _ := reader.Peek(size)
+			families[name] = &dto.MetricFamily{}
+			if err := proto.Unmarshal(message, families[name]); err != nil {
+				return nil, err
+			}
+		}
+		if _, err := reader.Discard(size); err != nil {
+			return nil, err
+		}
 	}
-	parser := expfmt.NewTextParser(model.LegacyValidation)
-	return parser.TextToMetricFamilies(bytes.NewReader(needed))
 }
 
 var metricsLinePattern = regexp.MustCompile(`^(?:# (?:HELP|TYPE) )?([\w:]+)|^#|^\n`)
@@ -172,7 +317,7 @@ func readNeededMetrics(body io.Reader) (needed []byte, err error) {
 			needed = append(needed, line...)
 		}
 	}
-	return nil, errors.New("the response has too many series")
+	return nil, errTooManySeries
 }
 
 // Quota returns the member's --quota-backend-bytes, which etcd 3.5 reports only in
@@ -200,19 +345,22 @@ func onlyLabelValue(m *dto.Metric) string {
 	return m.GetLabel()[0].GetValue()
 }
 
-// httpGet passes the body that the endpoint serves at path over HTTP/1.1 to read. It
+// getMetrics requests /metrics over HTTP/1.1, and passes the response to read. It
 // does not use an [http.Transport], which would log the unsolicited HTTP/2
 // frame that a gRPC-only port sends.
-func (t *Tracker) httpGet(ctx context.Context, c *prober, path string, read func(io.Reader) error) error {
+func (t *Tracker) getMetrics(ctx context.Context, c *prober, read func(http.Header, io.Reader) error) error {
 	if t.cfg.NewTransport != nil {
 		return errors.New("HTTP requests are not supported with a custom gRPC connection")
 	}
 
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+c.endpoint.Authority()+path, http.NoBody)
+	url := "http://" + c.endpoint.Authority() + "/metrics"
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, http.NoBody)
 	if err != nil {
 		return err
 	}
 	req.Close = true
+	// Only the protobuf format says when a series was created.
+	req.Header.Set("Accept", string(expfmt.NewFormat(expfmt.TypeProtoDelim))+", text/plain;q=0.5")
 
 	conn, err := t.cfg.dial(ctx, c.endpoint)
 	if err != nil {
@@ -255,5 +403,5 @@ func (t *Tracker) httpGet(ctx context.Context, c *prober, path string, read func
 	// The first limit leaves room for the framing of chunks. Unlike it, the second fails
 	// instead of truncating the body.
 	limited.N = 2 * maxMetricsBytes
-	return read(http.MaxBytesReader(nil, resp.Body, maxMetricsBytes))
+	return read(resp.Header, http.MaxBytesReader(nil, resp.Body, maxMetricsBytes))
 }

@@ -112,7 +112,8 @@ func TestSnapshotTransfer_CheckWarnsOfCopiedRevisionOffset(t *testing.T) {
 
 // TestSnapshotTransfer_CheckNamesMemberOfGrownCluster grows a cluster as
 // "kubeadm join" does, so that m1 sends a snapshot to each of the other members.
-// The warning applies only if m1 is part of the majority.
+// The warning applies only if m1 is part of the majority. It does not apply to m3 either,
+// whose snapshot would have had any damage that m2 copied earlier.
 func TestSnapshotTransfer_CheckNamesMemberOfGrownCluster(t *testing.T) {
 	t.Parallel()
 	for i, name := range []string{"m1", "m2", "m3"} {
@@ -123,9 +124,14 @@ func TestSnapshotTransfer_CheckNamesMemberOfGrownCluster(t *testing.T) {
 			key := numberedKey("/copied/", 7)
 			corruptValue(t, c, c.Members[i], key)
 
+			wantsWarning := func() bool {
+				return name == "m2" || (name == "m3" && !harness.IsUndisturbedSender(t, c.Members[0]))
+			}
+			want := wantsWarning()
 			r, code := harness.RunReport(t, "check", endpointsFlag(c))
 			reporttest.ExpectFacts(t, r, name+" divergent", "divergent_keys=1")
-			if got, want := r.HasNotice(report.CodeSnapshotTransfer), name != "m1"; code != 1 || got != want {
+			// After an election during the check, either result is right.
+			if got := r.HasNotice(report.CodeSnapshotTransfer); code != 1 || (got != want && got != wantsWarning()) {
 				t.Errorf("exit code = %d, has warning = %t; want 1, %t", code, got, want)
 			}
 		})

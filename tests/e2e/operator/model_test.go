@@ -129,6 +129,7 @@ func (s *situation) createExtra() {
 	case "":
 	case "grown":
 		s.grow()
+		s.MakeLeader(s.Members[1]) // after an election, the dates cannot rule out a snapshot
 		s.StartClients(busy)
 		s.skipWrites(s.hosts()[2])
 		s.updateThroughEach()
