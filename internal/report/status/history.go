@@ -46,6 +46,10 @@ func addHistory(r *report.Report, s InstanceState) {
 
 	add("Resolved", describeResolution(a, r.CreatedAt.Time))
 	add("Detected", formatPast(a.OpenedAt, r.CreatedAt.Time))
+	if !a.AgreedAt.IsZero() && a.ClosedAt.IsZero() {
+		// This tells the operator which crashes and raft snapshots are too old to matter.
+		add("Agreed", "all members last had the same data at "+formatPast(a.AgreedAt, r.CreatedAt.Time))
+	}
 	if f := findings.EarliestKey(); f != nil {
 		out.EarliestKey = names.formatKey(f.Key, f.MaxCreateRevision())
 		text := names.describe(f, out.EarliestKey)
