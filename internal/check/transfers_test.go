@@ -50,12 +50,12 @@ func TestCheck_SuggestsKeepAfterSnapshotTransferWithinMajority(t *testing.T) {
 				if got.HasNotice(report.CodeSnapshotTransfer) != tc.wantWarning {
 					t.Errorf("warnings = %v, want snapshot_transfer: %v", got.Warnings, tc.wantWarning)
 				}
-				isChoice := func(s report.Step) bool {
-					return s.Condition == report.IfCopiedBeforeDamage && strings.Contains(s.Command, "--keep=A,B")
+				followsSave := func(s report.Step) bool {
+					return s.Condition == report.IfSaved && strings.Contains(s.Command, "--keep=A,B")
 				}
 				hasKeep := reporttest.Commands(got, "--keep") != nil
-				if hasKeep != tc.wantWarning || hasKeep != slices.ContainsFunc(got.NextSteps, isChoice) {
-					t.Errorf("steps = %q, want --keep only as one side of a choice", got.NextSteps)
+				if hasKeep != tc.wantWarning || hasKeep != slices.ContainsFunc(got.NextSteps, followsSave) {
+					t.Errorf("steps = %q, want --keep only after a save", got.NextSteps)
 				}
 			})
 		})

@@ -86,8 +86,8 @@ func requireDivergent(
 		return nil, refuse("no-majority", "the members to keep do not agree: %s", c.Report.Summary)
 	case c.IsMajorityInDoubt && !isChosen:
 		return nil, refuse("sides", "one of %s may have copied the data of another, so the majority may be wrong: "+
-			"their /metrics show a raft snapshot, or could not be read. Once you know which members are right, name "+
-			"them in --keep", keep)
+			"their /metrics show a raft snapshot, or could not be read. Run \"parallax check\", whose steps save "+
+			"every member's data and then name the majority in --keep", keep)
 	}
 	return keep, nil
 }

@@ -1,26 +1,51 @@
 package advice
 
-import "github.com/etcd-parallax/parallax/internal/report"
+import (
+	"slices"
+
+	"github.com/etcd-parallax/parallax/internal/report"
+)
 
 // failedSaveSteps replaces all other steps after "check --save" has failed. A repair or a restore
 // would discard data that the operator wanted to keep, and that has no copy yet.
 func (a advisor) failedSaveSteps() []report.Step {
+	plan := a.planReplacement(a.targets())
+	unsaved := a.members(func(m report.Member) bool { return a.isNamedBy(m, report.CodeSaveFailed) })
+	if plan.canProceedWithout(unsaved) {
+		note := do("Continue although %s could not be saved. The data that the repair discards is saved.", unsaved)
+		return append([]report.Step{note}, a.wrongDataSteps()...)
+	}
+
 	steps := []report.Step{do("The save failed, so do not repair, restore or restart any member yet. Fix the " +
 		"reported cause, and repeat this command with a new directory for --save. If the disk is full, make room " +
 		"or choose another disk.")}
 
-	// A consistent copy needs a stopped member, and a stop must not cost the cluster its quorum.
-	canStopSuspects := a.planReplacement(a.targets()).keepsMajority()
-	for _, m := range a.Members {
+	const copyAndContinue = "copy its data directory instead. The copy counts as its snapshot, so you can then " +
+		"continue after the step that asked for the save."
+	for _, m := range unsaved {
 		switch {
-		case !a.isNamedBy(m, report.CodeSaveFailed):
 		case isSilent(m):
 			steps = append(steps, read("evidence",
-				"If %s is stopped, leave it stopped, and copy its data directory instead.", m.DisplayName()))
-		case m.NeedsRepair && canStopSuspects:
+				"If %s is stopped, leave it stopped, and "+copyAndContinue, m.DisplayName()))
+		case plan.targets.has(m) && plan.keepsMajority():
+			// A consistent copy needs a stopped member, and a stop must not cost the cluster its quorum.
 			steps = append(steps, read("evidence",
-				"If %s still cannot be saved, stop it, and copy its data directory instead.", m.DisplayName()))
+				"If %s still cannot be saved, stop it, and "+copyAndContinue, m.DisplayName()))
 		}
 	}
 	return steps
+}
+
+// canProceedWithout reports whether the save lacks only members that are down, and that the repair
+// does not replace. Waiting for such a member would be a dead end: it must not start while the
+// others differ, and it may have no data directory left to copy.
+func (r replacement) canProceedWithout(unsaved memberList) bool {
+	isGeneralFailure := func(n report.Notice) bool { return n.Code == report.CodeSaveFailed && len(n.MemberIDs) == 0 }
+	if slices.ContainsFunc(r.InconclusiveReasons, isGeneralFailure) {
+		return false
+	}
+	if len(unsaved.except(isSilent)) > 0 || unsaved.any(r.targets.has) {
+		return false
+	}
+	return r.targets.any(r.hasWrongData) && r.obstacleSteps() == nil
 }

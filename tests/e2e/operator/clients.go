@@ -63,7 +63,13 @@ func (o *Operator) StartClients(delay time.Duration) {
 	o.Cleanup(o.clients.Stop)
 	for _, m := range o.Members {
 		client := m.Client()
-		o.clients.Go(delay, func(ctx context.Context, _ int) error { return o.Update(ctx, client) })
+		o.clients.Go(delay, func(ctx context.Context, _ int) error {
+			moved, _ := o.movedTo.Load(m)
+			if other, isMoved := moved.(*clientv3.Client); isMoved {
+				return o.Update(ctx, other)
+			}
+			return o.Update(ctx, client)
+		})
 	}
 }
 

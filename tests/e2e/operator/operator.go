@@ -100,6 +100,7 @@ type visit struct {
 	// next is the command that prints the next report.
 	next     string
 	hasActed bool
+	isSaved  bool
 }
 
 // target returns nil unless the step names a member.
@@ -122,10 +123,10 @@ func (v *visit) holds(step report.Step) bool {
 		return true
 	case report.IfUnwanted:
 		return false
-	case report.IfCopiedBeforeDamage:
-		return !isMajorityWrong
-	case report.IfMajorityUnproven:
-		return isMajorityWrong
+	case report.IfSenderSuspect:
+		return isMajorityWrong && !v.knowsNoFault
+	case report.IfSaved:
+		return v.isSaved
 	case report.IfChosen: // the backup, or the data of a member
 		return step.MemberID == "" || (v.hasDecided && !v.target(step).hasWrongData())
 	case report.IfNotStarting:
@@ -167,6 +168,10 @@ func (v *visit) take(step report.Step) (isLast bool) {
 		return true
 	case report.ActionMoveLeader:
 		v.here.mustRun(step.Command)
+	case report.ActionMoveClients:
+		v.movedTo.Store(h.Member, v.soundMember().Client())
+	case report.ActionSave:
+		v.save(step.Command)
 	case report.ActionRemove:
 		v.remove(h, step.Command)
 	case report.ActionRepair:
@@ -181,6 +186,10 @@ func (v *visit) take(step report.Step) (isLast bool) {
 		v.next = v.typed("check") // a status takes time to follow
 	case report.ActionDecide:
 		v.hasDecided = true
+		if step.Condition == report.IfSenderSuspect {
+			v.keepMinority()
+			return true
+		}
 		return v.takeProcedure(step.Command)
 	default:
 		v.takeRestoreStep(step, h)
@@ -192,6 +201,7 @@ func (v *visit) record(step report.Step, target *host) {
 	v.hasActed = true
 	switch {
 	case v.hasDecided:
+	case step.Action == report.ActionListLostWrites: // the model's repairs list the writes themselves
 	case step.MemberID == "":
 		v.actions = append(v.actions, string(step.Action))
 	default:
@@ -205,8 +215,6 @@ func (v *visit) takeRestoreStep(step report.Step, h *host) {
 	switch action := step.Action; {
 	case action == report.ActionStopClients:
 		v.StopClients()
-	case action == report.ActionSave:
-		v.Command(v.here.Member, step.Command).Run() // its exit code is that of the check
 	case action == report.ActionVerify:
 		v.Follow(v.here.Member, step.Command)
 		v.next = step.Command

@@ -61,6 +61,11 @@ type Operator struct {
 	written      map[string]string
 	clients      *load.Traffic
 	acknowledged sync.Map
+	// movedTo maps a member to the client that its application uses after it was moved off.
+	movedTo sync.Map
+
+	// knowsNoFault keeps the operator from suspecting the sender of a raft snapshot.
+	knowsNoFault bool
 
 	// toRejoin has the commands that removals have printed, and that are yet to be run.
 	toRejoin []*Command
