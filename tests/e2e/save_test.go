@@ -2,6 +2,7 @@ package e2e
 
 import (
 	"os"
+	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -64,6 +65,28 @@ func TestSave_ReportsDivergenceDespiteFullDisk(t *testing.T) {
 	}
 
 	checkAndSave(t, c, "changed_key "+divergentKey(0)+" on m2") // on another disk, as the first step says
+}
+
+// TestSave_CopyOfDataDirectoryReplacesSnapshot follows the runbook for a member that cannot be
+// saved. The copy must have the member's own data, and the repair must accept the stopped member.
+func TestSave_CopyOfDataDirectoryReplacesSnapshot(t *testing.T) {
+	harness.SkipUnlessFull(t)
+	t.Parallel()
+	c := startDivergentCluster(t, 1)
+	m2 := c.Members[1]
+	copyDir := filepath.Join(t.TempDir(), "copy")
+	harness.Must(t, m2.Stop(), exec.Command("cp", "-a", m2.DataDir, copyDir).Run())
+
+	out, code := harness.RunParallax(t, "repair", "remove", endpointsFlag(c), "--member=m2", "--keep=m1,m3",
+		"--manual", "--data-dir="+m2.DataDir, "--repair-dir="+t.TempDir(), "--yes")
+	if list, err := c.Members[0].Client().MemberList(t.Context()); err != nil || len(list.Members) != 2 {
+		t.Fatalf("m2 was not removed (%v); the repair exited with code %d:\n%s", err, code, out)
+	}
+
+	out, _ = harness.RunParallax(t, "check-snapshot", copyDir, "--cluster", "--endpoints="+c.Members[0].ClientURL)
+	if !strings.Contains(out, divergentKey(0)) {
+		t.Errorf("the copy does not show the divergent key:\n%s", out)
+	}
 }
 
 // TestSave_CapturesSkippedEntryUnderLoad has a member skip a log entry while
