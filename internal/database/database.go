@@ -23,7 +23,7 @@ import (
 // These errors, and a [DamageError], are worded to follow the name of a database
 // and a colon.
 var (
-	ErrNotDatabase = errors.New("it is not an etcd snapshot; extract or decrypt anything but gzip and zip first")
+	ErrNotDatabase = errors.New("it is not an etcd snapshot; extract or decrypt anything but gzip, zstd, tar and zip")
 	ErrTooLarge    = errors.New("it does not fit within the memory limit; raise --max-memory, or " +
 		"compact and defragment it")
 )
@@ -54,8 +54,10 @@ type DB struct {
 	Size int64
 	// HasChecksum is false for a database file from a data directory.
 	HasChecksum bool
-	// IsCompressed is set by [ReadFile] for gzip and zip.
+	// IsCompressed is set by [ReadFile] for a compressed file or an archive.
 	IsCompressed bool
+	// IsSingleFileZip is set by [ReadFile] for a zip archive with no other file and no directory.
+	IsSingleFileZip bool
 	// ClusterVersion is a version such as "3.5.0", or empty.
 	ClusterVersion string
 	Records        Records

@@ -1,7 +1,6 @@
 package database_test
 
 import (
-	"archive/zip"
 	"bytes"
 	"compress/gzip"
 	"context"
@@ -286,54 +285,6 @@ func TestRead_StaysWithinMemoryLimit(t *testing.T) {
 		runtime.KeepAlive([]any{pool, tc.data})
 		if after.HeapAlloc > before.HeapAlloc+limit {
 			t.Errorf("%s: the pool holds %d bytes, want at most %d", name, after.HeapAlloc-before.HeapAlloc, limit)
-		}
-	}
-}
-
-func TestReadFile_RecognizesFormatsAndBadCopies(t *testing.T) {
-	zipped := func(files ...[]byte) []byte {
-		var b bytes.Buffer
-		w := zip.NewWriter(&b)
-		for i, content := range files {
-			must(must(w.Create(fmt.Sprint(i))).Write(content))
-		}
-		mustSucceed(t, w.Close())
-		return b.Bytes()
-	}
-	gzipped := func(content []byte) []byte {
-		var b bytes.Buffer
-		w := gzip.NewWriter(&b)
-		must(w.Write(content))
-		mustSucceed(t, w.Close())
-		return b.Bytes()
-	}
-	readFile := func(data []byte) (*database.DB, error) {
-		return database.ReadFile(t.Context(), writeFile(t, data), newPool(), nil)
-	}
-
-	snapshot := withChecksum(encodeKeys(100, 100))
-	for format, data := range map[string][]byte{"plain": snapshot, "gzip": gzipped(snapshot), "zip": zipped(snapshot)} {
-		t.Run(format, func(t *testing.T) {
-			db := must(readFile(data))
-			if len(db.Records) != 100 || !db.HasChecksum || db.IsCompressed != (format != "plain") {
-				t.Errorf("got %+v, want 100 records and a checksum", db)
-			}
-			for _, length := range []int{0, 100, len(data) / 2, len(data) - 1} {
-				_, err := readFile(data[:length])
-				expectDamage(t, err, "")
-			}
-			changed := slices.Clone(data)
-			clear(changed[len(data)/2:][:200])
-			_, err := readFile(changed)
-			expectDamage(t, err, "")
-		})
-	}
-	for name, data := range map[string][]byte{
-		"text": []byte("text"), "gzip twice": gzipped(gzipped(snapshot)), "zeros": gzipped(make([]byte, 1<<20)),
-		"empty zip": zipped(), "two files": zipped(snapshot, snapshot),
-	} {
-		if _, err := readFile(data); err == nil || errors.As(err, new(database.DamageError)) {
-			t.Errorf("%s: got the error %v, want one that does not claim damage", name, err)
 		}
 	}
 }

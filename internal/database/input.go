@@ -1,20 +1,14 @@
 package database
 
 import (
-	"archive/zip"
-	"bufio"
 	"bytes"
-	"compress/flate"
-	"compress/gzip"
 	"context"
 	"crypto/sha256"
 	"errors"
 	"hash"
 	"io"
-	"math"
 	"os"
 	"path/filepath"
-	"slices"
 	"syscall"
 )
 
@@ -75,9 +69,9 @@ func ResolvePath(path string) string {
 	return path
 }
 
-// ReadFile is like [Read] for a file, which may be compressed with gzip or be the
-// only file in a zip archive. onProgress, if not nil, receives the number of bytes
-// of the file that have been read, and its size.
+// ReadFile is like [Read] for a file. The file is a database or a tar archive, either of which
+// may be compressed with gzip or zstd, or a zip archive. An archive must have exactly one database.
+// onProgress, if not nil, receives the number of bytes of the file that have been read, and its size.
 func ReadFile(ctx context.Context, path string, pool *Pool, onProgress func(done, total int64)) (*DB, error) {
 	// Check the type first, because opening a named pipe would block.
 	info, err := os.Stat(path)
@@ -101,14 +95,7 @@ func ReadFile(ctx context.Context, path string, pool *Pool, onProgress func(done
 	}
 
 	watched := watchedFile{ctx, file, info.Size(), onProgress}
-	db, err := readCompressed(io.NewSectionReader(watched, 0, info.Size()), pool)
-	_, isCorrupt := errors.AsType[flate.CorruptInputError](err)
-	signsOfDamage := []error{io.ErrUnexpectedEOF, gzip.ErrChecksum, gzip.ErrHeader, zip.ErrChecksum, zip.ErrFormat}
-	for _, damage := range signsOfDamage {
-		if isCorrupt || errors.Is(err, damage) {
-			return nil, damagef("it cannot be decompressed (%v)", err)
-		}
-	}
+	db, err := readBackup(ctx, io.NewSectionReader(watched, 0, info.Size()), pool)
 	if err == nil {
 		db.IsCompressed = db.Size != info.Size()
 	}
@@ -122,54 +109,6 @@ func isLocked(file *os.File) bool {
 	err := syscall.Flock(fd, syscall.LOCK_SH|syscall.LOCK_NB)
 	_ = syscall.Flock(fd, syscall.LOCK_UN)
 	return errors.Is(err, syscall.EWOULDBLOCK)
-}
-
-func readCompressed(file *io.SectionReader, pool *Pool) (*DB, error) {
-	const bufferSize = 1 << 20
-	buffered := bufio.NewReaderSize(file, bufferSize)
-	// An error recurs with the next read.
-	switch magic, _ := buffered.Peek(2); string(magic) {
-	case "\x1f\x8b":
-		content, err := gzip.NewReader(buffered)
-		if err != nil {
-			return nil, err
-		}
-		return Read(content, pool)
-	case "PK":
-		// zip.NewReader loads the whole directory, which is short if there is one file.
-		limited := &limitedReaderAt{file, bufferSize}
-		archive, err := zip.NewReader(limited, file.Size())
-		if err != nil {
-			return nil, err
-		}
-		limited.remaining = math.MaxInt64
-		files := slices.DeleteFunc(archive.File, func(f *zip.File) bool { return f.Mode().IsDir() })
-		if len(files) != 1 {
-			return nil, errAmbiguousArchive
-		}
-		content, err := files[0].Open()
-		if err != nil {
-			return nil, err
-		}
-		defer content.Close()
-		return Read(content, pool)
-	}
-	return Read(buffered, pool)
-}
-
-var errAmbiguousArchive = errors.New("it is a zip archive that does not have exactly one file; extract the snapshot")
-
-type limitedReaderAt struct {
-	source    io.ReaderAt
-	remaining int64
-}
-
-func (r *limitedReaderAt) ReadAt(p []byte, offset int64) (int, error) {
-	r.remaining -= int64(len(p))
-	if r.remaining < 0 {
-		return 0, errAmbiguousArchive
-	}
-	return r.source.ReadAt(p, offset)
 }
 
 // A watchedFile reports the progress of reads, and fails them once ctx has ended.

@@ -16,8 +16,11 @@ type SnapshotCheckResult struct {
 type Restore struct {
 	// Path is the absolute path of the snapshot.
 	Path string `json:"path"`
-	// IsCompressed is true for a gzip or zip file.
+	// IsCompressed is true for a compressed file or an archive.
 	IsCompressed bool `json:"compressed"`
+	// IsSingleFileZip is true for a zip archive with no other file and no directory, which is
+	// the only kind of archive that k3s and RKE2 can restore.
+	IsSingleFileZip bool `json:"single_file_zip,omitempty"`
 	// Members lists the voters of the new cluster.
 	Members List[RestoredMember] `json:"members"`
 	// OmittedMembers names the learners, and the members that may never start.

@@ -59,6 +59,32 @@ func TestRestore_AlwaysAdvancesRevision(t *testing.T) {
 	}
 }
 
+// TestRestore_FromArchive follows the steps for a backup that etcdutl cannot read.
+func TestRestore_FromArchive(t *testing.T) {
+	t.Parallel()
+	b := &backupFixture{t: t, c: cluster.StartT(t, cluster.Options{Size: 1}), dir: t.TempDir()}
+	b.put("/a", "saved")
+	b.saveSnapshot(b.c.Members[0], "snapshot.db")
+	b.put("/a", "discarded")
+	archive, extracted := filepath.Join(t.TempDir(), "backup.tar.gz"), t.TempDir()
+	harness.Must(t, os.WriteFile(filepath.Join(b.dir, "state.json"), []byte("{}"), 0o600))
+	harness.Must(t, exec.CommandContext(t.Context(), "tar", "-czf", archive, "-C", b.dir, ".").Run())
+
+	out, code := harness.RunParallax(t, "check-snapshot", archive, "--restore-commands", endpointsFlag(b.c))
+	if code != 0 || !strings.Contains(out, "Extract the snapshot") || strings.Contains(out, "etcdutl") {
+		t.Fatalf("exit %d, want 0 and only the advice to extract the snapshot:\n%s", code, out)
+	}
+
+	harness.Must(t, exec.CommandContext(t.Context(), "tar", "-xf", archive, "-C", extracted).Run())
+	out, _ = harness.RunParallax(t, "check-snapshot", filepath.Join(extracted, "snapshot.db"), "--restore-commands",
+		endpointsFlag(b.c))
+	b.runRestoreCommands(out)
+	resp, err := b.c.Client().Get(t.Context(), "/a")
+	if err != nil || len(resp.Kvs) != 1 || string(resp.Kvs[0].Value) != "saved" {
+		t.Errorf("got %v and the error %v, want the saved value", resp, err)
+	}
+}
+
 // dataDirFlag matches the --data-dir flag of a printed restore command.
 var dataDirFlag = regexp.MustCompile(` --data-dir \S+ `)
 

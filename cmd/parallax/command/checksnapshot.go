@@ -32,10 +32,10 @@ func NewCheckSnapshot(localSystem etcdclient.System, stdout, stderr io.Writer) *
 
   # Compare the data directory of a stopped member with the running members
   parallax check-snapshot /var/lib/etcd --endpoints http://10.0.0.2:2379`,
-		Long: `Each FILE is a snapshot, which may be compressed with gzip or zip, or the data
-directory of a stopped member. The command verifies its checksum, pages and
-records. It never modifies a file, and does not check the WAL of a data
-directory.
+		Long: `Each FILE is a snapshot or the data directory of a stopped member. A snapshot
+may be compressed with gzip or zstd, or be the only database in a tar, tar.gz,
+tar.zst or zip archive. The command verifies its checksum, pages and records. It
+never modifies a file, and does not check the WAL of a data directory.
 
 Several files are compared with each other. With --cluster or --endpoints, the
 members are checked as by "parallax check", and a single file is compared with

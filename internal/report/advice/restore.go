@@ -46,14 +46,16 @@ func (a advisor) restoreCommandsFor(path string) string {
 func (a advisor) restoreSteps(plan *report.Restore) []report.Step {
 	file := a.Snapshots[0]
 	server, isRancher := a.RancherServer()
+	// k3s and RKE2 recognize a zip archive by its name, and do not search it for the snapshot.
+	installerExtracts := isRancher && plan.IsSingleFileZip && strings.HasSuffix(plan.Path, ".zip")
 	switch {
 	case a.HasNotice(report.CodeLoginFailed): // the cluster is running, and has to be saved
 		return a.remedySteps(report.CodeLoginFailed)
 	case a.HasNotice(report.CodeHandshakeFailed) && len(a.Members) == 0:
 		return a.accessSteps()
-	case plan.IsCompressed && (!isRancher || !strings.HasSuffix(plan.Path, ".zip")):
-		return []report.Step{do("Extract %s, and repeat this command, because etcd cannot restore a compressed file.",
-			file.Name)}
+	case plan.IsCompressed && !installerExtracts:
+		return []report.Step{do("Extract the snapshot from %s, because etcd cannot restore an archive or a "+
+			"compressed file. Then repeat this command with the extracted file.", file.Name)}
 	case !isRancher && (strings.HasSuffix(plan.Path, "/member/snap/db") ||
 		(a.DataDir != "" && strings.HasPrefix(plan.Path, filepath.Clean(a.DataDir)+"/"))):
 		return []report.Step{do("Copy %s out of the data directory, which a restore replaces, and repeat this "+

@@ -1,0 +1,252 @@
+package database_test
+
+import (
+	"archive/tar"
+	"archive/zip"
+	"bytes"
+	"compress/gzip"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"runtime"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/klauspost/compress/zstd"
+
+	"github.com/etcd-parallax/parallax/internal/database"
+	"github.com/etcd-parallax/parallax/internal/testutil"
+)
+
+// hostileName begins the name of each file in an archive. No error may repeat it.
+const hostileName = "../\x1b[2J\nhostile"
+
+// archiveMemoryLimit is far below the default, so that a bomb reaches it quickly.
+const archiveMemoryLimit = 16 << 20
+
+func gzipped(content []byte) []byte {
+	var b bytes.Buffer
+	w := gzip.NewWriter(&b)
+	must(w.Write(content))
+	must(0, w.Close())
+	return b.Bytes()
+}
+
+func zstdCompressed(content []byte) []byte { return must(zstd.NewWriter(nil)).EncodeAll(content, nil) }
+
+func zipped(files ...[]byte) []byte {
+	return zippedAs(zip.FileHeader{Name: hostileName, Method: zip.Deflate}, files...)
+}
+
+func zippedAs(template zip.FileHeader, files ...[]byte) []byte {
+	var b bytes.Buffer
+	w := zip.NewWriter(&b)
+	for i, content := range files {
+		header := template
+		header.Name += fmt.Sprint(i)
+		must(must(w.CreateHeader(&header)).Write(content))
+	}
+	must(0, w.Close())
+	return b.Bytes()
+}
+
+// tarred returns an archive with a directory, two links and the files.
+func tarred(files ...[]byte) []byte {
+	var b bytes.Buffer
+	w := tar.NewWriter(&b)
+	must(0, w.WriteHeader(&tar.Header{Name: "PKI/", Typeflag: tar.TypeDir})) // "PK" also begins a zip archive
+	for _, kind := range []byte{tar.TypeSymlink, tar.TypeLink} {
+		must(0, w.WriteHeader(&tar.Header{Name: "latest.db", Typeflag: kind, Linkname: "/dev/zero"}))
+	}
+	for i, content := range files {
+		must(0, w.WriteHeader(&tar.Header{Name: fmt.Sprint(hostileName, i), Size: int64(len(content))}))
+		must(w.Write(content))
+	}
+	must(0, w.Close())
+	return b.Bytes()
+}
+
+// sparseTar returns an archive of a file in which a hole follows content.
+func sparseTar(t *testing.T, content []byte, size int64) []byte {
+	testutil.RequireProgram(t, "tar")
+	path := writeFile(t, content)
+	mustSucceed(t, os.Truncate(path, size))
+	return must(exec.Command("tar", "--sparse", "-cf-", "-C", filepath.Dir(path), filepath.Base(path)).Output())
+}
+
+// flipped returns a copy of data with one changed byte. A negative offset counts from the end.
+func flipped(data []byte, offset int) []byte {
+	data = slices.Clone(data)
+	data[(len(data)+offset)%len(data)] ^= 0x40
+	return data
+}
+
+func readFile(t *testing.T, data []byte) (*database.DB, error) {
+	return database.ReadFile(t.Context(), writeFile(t, data), newPool(), nil)
+}
+
+func TestReadFile_RecognizesFormatsAndBadCopies(t *testing.T) {
+	snapshot, state := withChecksum(encodeKeys(100, 100)), []byte(`{"desiredState":{}}`)
+	skippableFrame := []byte("\x50\x2a\x4d\x18\x04\x00\x00\x00size")
+	for format, data := range map[string][]byte{
+		"plain":          snapshot,
+		"gzip":           gzipped(snapshot),
+		"zstd":           zstdCompressed(snapshot),
+		"pzstd":          slices.Concat(skippableFrame, zstdCompressed(snapshot[:999]), zstdCompressed(snapshot[999:])),
+		"zip":            zipped(snapshot),
+		"zip with state": zipped(snapshot, state, nil),
+		"tar":            tarred(state, snapshot, nil),
+		"tar.gz":         gzipped(tarred(snapshot, state)),
+		"tar.zst":        zstdCompressed(tarred(state, snapshot)),
+	} {
+		t.Run(format, func(t *testing.T) {
+			db, err := readFile(t, data)
+			mustSucceed(t, err)
+			if len(db.Records) != 100 || !db.HasChecksum || db.IsCompressed != (format != "plain") {
+				t.Errorf("got %+v, want 100 records and a checksum", db)
+			}
+			for _, length := range []int{0, 300, len(data) / 2, len(data) - 1} {
+				_, err := readFile(t, data[:length])
+				expectDamage(t, err, "")
+			}
+			_, err = readFile(t, flipped(data, len(data)/2))
+			expectDamage(t, err, "")
+		})
+	}
+}
+
+func TestReadFile_ReadsSparseDatabase(t *testing.T) {
+	db, err := readFile(t, sparseTar(t, encodeKeys(3, 1), 16<<20))
+	if err != nil || len(db.Records) != 3 {
+		t.Errorf("got %+v and the error %v, want 3 records", db, err)
+	}
+}
+
+func TestReadFile_ReportsDamagedArchives(t *testing.T) {
+	snapshot := withChecksum(encodeKeys(100, 100))
+	archive := tarred(snapshot)
+	padded := slices.Concat(archive, make([]byte, 2<<20))
+	for name, data := range map[string][]byte{
+		"gzip checksum":          flipped(gzipped(padded), -8),
+		"zstd checksum":          flipped(zstdCompressed(padded), -1),
+		"snapshot checksum":      gzipped(tarred(flipped(snapshot, -1))),
+		"other file's checksum":  flipped(zippedAs(zip.FileHeader{}, make([]byte, 1<<20), snapshot), 500_000),
+		"first meta page":        zipped(flipped(snapshot, 16), []byte("state")),
+		"truncated snapshot":     gzipped(tarred(snapshot[:10000])),
+		"empty snapshot":         zipped(nil),
+		"tar header":             flipped(archive, 512),
+		"tar cut between files":  archive[:len(archive)-1024],
+		"garbage after the data": append(zstdCompressed(archive), "garbage"...),
+	} {
+		t.Run(name, func(t *testing.T) {
+			_, err := readFile(t, data)
+			expectDamage(t, err, "")
+		})
+	}
+}
+
+// expectRefusal requires an error that does not claim damage. It counts garbage toward the
+// memory limit, so the result does not depend on when the collector runs.
+func expectRefusal(t *testing.T, path, want string) {
+	t.Helper()
+	var before, after runtime.MemStats
+	runtime.ReadMemStats(&before)
+	_, err := database.ReadFile(t.Context(), path, database.NewPool(archiveMemoryLimit), nil)
+	runtime.ReadMemStats(&after)
+
+	if err == nil || !strings.Contains(err.Error(), want) || errors.As(err, new(database.DamageError)) {
+		t.Errorf("got the error %#v, want a refusal with %q", err, want)
+	}
+	if strings.Contains(fmt.Sprint(err), "hostile") {
+		t.Errorf("the error %q has a name from the archive", err)
+	}
+	if allocated := after.TotalAlloc - before.TotalAlloc; allocated > archiveMemoryLimit {
+		t.Errorf("allocated %d bytes, want at most %d", allocated, archiveMemoryLimit)
+	}
+}
+
+func TestReadFile_RefusesHostileArchives(t *testing.T) {
+	snapshot := withChecksum(encodeKeys(100, 100))
+	zeros := bytes.Repeat(zstdCompressed(make([]byte, 1<<20)), 1024)
+	var longName bytes.Buffer
+	header := &tar.Header{Name: strings.Repeat("n", 2<<20), Format: tar.FormatGNU}
+	mustSucceed(t, tar.NewWriter(&longName).WriteHeader(header))
+	unknownMethod := zipped(snapshot)
+	unknownMethod = flipped(unknownMethod, bytes.LastIndex(unknownMethod, []byte("PK\x01\x02"))+10)
+
+	for name, tc := range map[string]struct {
+		data []byte
+		want string
+	}{
+		"text":                   {[]byte("text"), "not an etcd snapshot"},
+		"zeros":                  {zeros, "not an etcd snapshot"},
+		"gzip twice":             {gzipped(gzipped(snapshot)), "not an etcd snapshot"},
+		"empty zip":              {zipped(), "no etcd snapshot"},
+		"only links":             {tarred(), "no etcd snapshot"},
+		"nested archives":        {tarred(tarred(snapshot), zipped(snapshot), gzipped(snapshot)), "no etcd snapshot"},
+		"two databases in zip":   {zipped(snapshot, snapshot), "more than one database"},
+		"two databases in tar":   {tarred(snapshot[:10000], snapshot), "more than one database"},
+		"encrypted zip":          {zippedAs(zip.FileHeader{Flags: 1}, []byte("secret")), "encrypted"},
+		"unknown zip method":     {unknownMethod, "compression method"},
+		"bomb after a database":  {slices.Concat(zstdCompressed(snapshot), zeros), "expands"},
+		"bomb after an archive":  {slices.Concat(zstdCompressed(tarred(snapshot)), zeros), "expands"},
+		"sparse bomb":            {sparseTar(t, nil, 1<<30), "expands"},
+		"zstd window of 256 MiB": {[]byte("\x28\xb5\x2f\xfd\x00\x90\x09\x00\x00x"), "zstd window"},
+		"zstd segment of 1 GiB":  {[]byte("\x28\xb5\x2f\xfd\xa0\x00\x00\x00\x40\x09\x00\x00x"), "zstd window"},
+		"huge tar header":        {longName.Bytes(), "list of files"},
+		"many tar headers":       {tarred(make([][]byte, 20_000)...), "list of files"},
+		"many zip headers":       {zippedAs(zip.FileHeader{}, make([][]byte, 100_000)...), "list of files"},
+		"huge zip headers": {
+			zippedAs(zip.FileHeader{Name: strings.Repeat("n", 60_000)}, make([][]byte, 50)...), "list of files",
+		},
+	} {
+		t.Run(name, func(t *testing.T) { expectRefusal(t, writeFile(t, tc.data), tc.want) })
+	}
+}
+
+// archive/zip believes any number of files that could fit in the archive, and a sparse archive
+// can be huge at no cost.
+func TestReadFile_RefusesZipThatClaimsMillionsOfFiles(t *testing.T) {
+	const size, numFiles = 1 << 30, 30_000_000
+	end := make([]byte, 56+20+22) // the zip64 end record, its locator, and the original end record
+	copy(end, "PK\x06\x06")
+	littleEndian.PutUint64(end[32:], numFiles)
+	copy(end[56:], "PK\x06\x07")
+	littleEndian.PutUint64(end[64:], size)
+	littleEndian.PutUint32(end[72:], 1)
+	copy(end[76:], "PK\x05\x06\x00\x00\x00\x00\xff\xff\xff\xff")
+
+	file := must(os.OpenFile(writeFile(t, []byte("PK\x03\x04")), os.O_WRONLY, 0))
+	defer file.Close()
+	must(file.WriteAt(end, size))
+	expectRefusal(t, file.Name(), "list of files")
+}
+
+func TestReadFile_CancellationIsNotDamage(t *testing.T) {
+	for _, data := range [][]byte{sparseTar(t, nil, 1<<30), zstdCompressed(encodeKeys(1, 1)), zipped(nil)} {
+		ctx, cancel := context.WithCancel(t.Context())
+		_, err := database.ReadFile(ctx, writeFile(t, data), newPool(), func(_, _ int64) { cancel() })
+		if !errors.Is(err, context.Canceled) {
+			t.Errorf("got the error %v, want a cancellation", err)
+		}
+		cancel()
+	}
+}
+
+func TestReadFile_RecognizesZipThatK3sCanRestore(t *testing.T) {
+	snapshot := encodeKeys(1, 1)
+	for name, data := range map[string][]byte{
+		"single file": zippedAs(zip.FileHeader{}, snapshot),
+		"state file":  zippedAs(zip.FileHeader{}, snapshot, []byte("state")),
+		"directory":   zippedAs(zip.FileHeader{Name: "backup/"}, snapshot),
+		"gzip":        gzipped(snapshot),
+	} {
+		if got := must(readFile(t, data)).IsSingleFileZip; got != (name == "single file") {
+			t.Errorf("%s: IsSingleFileZip is %t", name, got)
+		}
+	}
+}
