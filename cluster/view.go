@@ -43,6 +43,18 @@ func (v *View) MemberAt(ep endpoint.Endpoint) *Member { return v.memberByEndpoin
 // members that Parallax cannot connect to.
 func (v *View) MemberList() []*pb.Member { return v.memberList }
 
+// IsNameShared reports whether several members have the given name. etcd does not require
+// unique names, and calls every member "default" unless it is started with --name.
+func (v *View) IsNameShared(name string) bool {
+	count := 0
+	for _, m := range v.memberList {
+		if m.GetName() == name {
+			count++
+		}
+	}
+	return name != "" && count > 1
+}
+
 // Member returns the member with the given ID, or nil if there is none.
 func (v *View) Member(id quorum.MemberID) *Member {
 	if i := slices.IndexFunc(v.Members, func(m *Member) bool { return m.ID == id }); i >= 0 {

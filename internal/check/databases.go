@@ -117,7 +117,7 @@ func (r *run) compareDatabases(ctx context.Context, p, previous *pass) {
 		p.snapshots = append(p.snapshots, s)
 		p.skip(m.ID, r.readMember(ctx, s, target, func(done, total int64) {
 			fraction := (float64(i) + min(1, float64(done)/float64(total))) / float64(len(members))
-			r.progress.Estimate("reading the database of "+m.Name, fraction, startedAt)
+			r.progress.Estimate("reading the database of "+etcdclient.MemberName(p.view, m.ID), fraction, startedAt)
 		}))
 	}
 	p.addDamage(previous) // it concerns one process, which may exit because of it
@@ -137,7 +137,7 @@ func (r *run) compareDatabases(ctx context.Context, p, previous *pass) {
 	p.keys = compare(sources, r.Prefix, p.add).Keys
 	for _, s := range sources {
 		p.revision = max(p.revision, s.UpTo)
-		if notice, found := r.checkLeases(s.DB, p.view.Member(s.ID).Name); found {
+		if notice, found := r.checkLeases(s.DB, etcdclient.MemberName(p.view, s.ID)); found {
 			p.notices = append(p.notices, notice.WithMembers(s.ID.String()))
 		}
 		if len(sources) == 1 && len(p.view.MemberIDs) > 1 {
@@ -195,7 +195,7 @@ func (r *run) readMember(
 	indexCtx, cancel := context.WithTimeout(ctx, max(r.WaitTimeout, 10*time.Minute))
 	defer cancel()
 	s.indexFaults, err = db.CheckIndex(r.Prefix, func(from, to string) (int, error) {
-		r.progress.Update("checking the index of " + s.member.Name)
+		r.progress.Update("checking the index of " + etcdclient.MemberName(r.client.View(), s.member.ID))
 		ctx, cancel := context.WithTimeout(indexCtx, requestTimeout)
 		defer cancel()
 		resp, err := accept(s, s.member.CountKeys(ctx, []byte(from), []byte(to), db.Revision))

@@ -19,6 +19,7 @@ import (
 	"github.com/etcd-parallax/parallax/config/tlsreload"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/escape"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 )
 
@@ -357,11 +358,11 @@ func PollUntil(ctx context.Context, timeout time.Duration, condition func() bool
 	}
 }
 
-// MemberName returns the name of the member with the given ID, escaped for
+// MemberName returns the [report.DisplayName] of the member with the given ID, escaped for
 // printing. If the name is unknown, it returns the ID in hexadecimal.
 func MemberName(view *cluster.View, id quorum.MemberID) string {
-	if member := view.Member(id); member != nil && member.Name != "" {
-		return escape.Text(member.Name)
+	if member := view.Member(id); member != nil {
+		return escape.Text(report.DisplayName(member.Name, id.String(), view.IsNameShared(member.Name)))
 	}
 	return id.String()
 }

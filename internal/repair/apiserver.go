@@ -39,7 +39,7 @@ func (r *repair) isAPIServerProtected(ctx context.Context) bool {
 func (r *repair) stopAPIServerUnlessProtected(ctx context.Context) error {
 	if r.isAPIServerProtected(ctx) {
 		r.printf("kube-apiserver keeps running, because its proxy has drained %s and can use the others.\n",
-			r.decision.Name)
+			r.decision.displayName())
 		return nil
 	}
 	// An interruption is no reason to doubt the proxy.

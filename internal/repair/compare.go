@@ -140,7 +140,7 @@ func (r *repair) verifyKept(ctx context.Context) error {
 	agreeing, ok := agreeingMajority(result, r.kept(), r.members)
 	if !ok {
 		return refuse("no-majority", "the members to keep do not agree: %s. Do not start %s before you have copied "+
-			"its data, because the leader could overwrite it", result.Report.Summary, r.decision.Name)
+			"its data, because the leader could overwrite it", result.Report.Summary, r.decision.displayName())
 	}
 	r.verified = agreeing.ids()
 	r.printf("%s agree on %s.\n", agreeing, report.Plural(result.Report.Scan.KeysCompared, "key"))

@@ -42,6 +42,8 @@ type member struct {
 	clientURLs []string
 	peerURLs   []string
 	isLearner  bool
+	// isNameShared is true if another member has the same name.
+	isNameShared bool
 
 	// endpoint is the URL at which the member responds, or empty if it does not.
 	endpoint string
@@ -52,7 +54,7 @@ type member struct {
 	leader quorum.MemberID
 }
 
-func (m member) String() string { return cmp.Or(m.name, m.id.String()) }
+func (m member) String() string { return report.DisplayName(m.name, m.id.String(), m.isNameShared) }
 func (m member) isListed() bool { return m.id != 0 }
 func (m member) isVoter() bool  { return m.isListed() && !m.isLearner }
 func (m member) responds() bool { return m.endpoint != "" }
@@ -75,7 +77,7 @@ func (l memberList) withID(id quorum.MemberID) member {
 }
 
 func (l memberList) named(nameOrID string) memberList {
-	return l.filter(func(m member) bool { return m.String() == nameOrID || m.id.String() == nameOrID })
+	return l.filter(func(m member) bool { return (m.name != "" && m.name == nameOrID) || m.id.String() == nameOrID })
 }
 
 // at returns the member that has one of the given peer URLs.
@@ -200,6 +202,7 @@ func (r *repair) observe(ctx context.Context) (err error) {
 		m := member{
 			id: quorum.MemberID(entry.GetID()), name: entry.GetName(), isLearner: entry.GetIsLearner(),
 			clientURLs: entry.GetClientURLs(), peerURLs: entry.GetPeerURLs(),
+			isNameShared: view.IsNameShared(entry.GetName()),
 		}
 		if tracked := view.Member(m.id); tracked != nil && tracked.LastProbe().Reachable {
 			m.endpoint, m.inSync = tracked.URL, inSync[m.id] && !m.isLearner

@@ -36,7 +36,7 @@ func (r *repair) rejoin(ctx context.Context) error {
 	if err := r.observeUntil(ctx, nil); err != nil {
 		return err
 	}
-	name := r.decision.Name
+	name := r.decision.displayName()
 	occupant := r.occupant()
 	if r.members.withID(r.decision.MemberID).isListed() || (!r.Manual && !occupant.isListed() && !local.IsStopped) {
 		return refuse("repair-resume", "the removal of %s is not complete. First run: %s",
@@ -80,7 +80,7 @@ func (r *repair) rejoin(ctx context.Context) error {
 }
 
 func (r *repair) warnBeforeRejoin(returns, joins bool) {
-	name := r.decision.Name
+	name := r.decision.displayName()
 	numVoters := len(r.members.voters())
 	if !returns {
 		r.printf("The cluster has %d voters without %s, so it is not added again. What the repair has stopped on its "+
@@ -166,11 +166,13 @@ func (r *repair) awaitInstaller(ctx context.Context) error {
 	case r.occupant().isListed():
 	case isRancher && d.DataDir != "":
 		r.printf("ACTION: On the host of %s, make sure that %s has \"token:\", and \"server:\" with the URL of "+
-			"ANOTHER server. Otherwise, it starts a new, empty cluster. Then run:\n", d.Name, server.ConfigFile)
+			"ANOTHER server. Otherwise, it starts a new, empty cluster. Then run:\n",
+			d.displayName(), server.ConfigFile)
 		oldDir := filepath.Clean(d.DataDir) + "." + time.Now().UTC().Format(fileTimeLayout)
 		r.printf("  mv %s %s\n  %s\n", escape.ShellWord(d.DataDir), escape.ShellWord(oldDir), server.StartCommand)
 	default:
-		r.printf("ACTION: Join %s again without its old data, with the procedure of %s.\n", d.Name, d.Installer)
+		r.printf("ACTION: Join %s again without its old data, with the procedure of %s.\n",
+			d.displayName(), d.Installer)
 	}
 	hasJoined := poll(ctx, r.Timeout, func() bool {
 		r.progress.Update("waiting for " + d.Installer + " to add and promote the member")
@@ -178,14 +180,14 @@ func (r *repair) awaitInstaller(ctx context.Context) error {
 	})
 	if !hasJoined {
 		return refuse("repair-manual", "%s has not joined within %v. If it has started a cluster of its own, stop it. "+
-			"Then run this command again", d.Name, r.Timeout)
+			"Then run this command again", d.displayName(), r.Timeout)
 	}
 	return r.verifyAll(ctx, 0)
 }
 
 func (r *repair) awaitMember(ctx context.Context, id quorum.MemberID, isReady func(member) bool) error {
 	return r.machine.AwaitStart(ctx, id, func() bool {
-		r.progress.Update("waiting for " + r.decision.Name + " to respond")
+		r.progress.Update("waiting for " + r.decision.displayName() + " to respond")
 		return r.observe(ctx) == nil && isReady(r.members.withID(id))
 	})
 }
@@ -240,7 +242,7 @@ func (r *repair) restoreConfig(ctx context.Context) error {
 		others := r.members.filter(func(m member) bool { return m.inSync && m.id != id })
 		if local.RestoreRestartsEtcd && !others.isMajorityOf(r.members) {
 			return refuse("repair-resume", "this phase restarts %s, and the other members would have no quorum. Run "+
-				"the command again when they are all back", r.decision.Name)
+				"the command again when they are all back", r.decision.displayName())
 		}
 		return nil
 	})
@@ -284,7 +286,7 @@ func (r *repair) finish(ctx context.Context) error {
 			"NOT listed, so the old data may hold the only copy of them.\n", r.filePath(""))
 	}
 	r.printf("Restart the clients that may have cached data from %s, unless their proxy reports that all "+
-		"watches were reset. For Kubernetes, see \"parallax runbook kubernetes\".\n", r.decision.Name)
+		"watches were reset. For Kubernetes, see \"parallax runbook kubernetes\".\n", r.decision.displayName())
 	switch {
 	case len(alarms) == 0:
 		r.printf("\"parallax status\" can report DIVERGENT until Parallax has compared the members again.\n")

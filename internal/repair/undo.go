@@ -23,7 +23,7 @@ func (r *repair) undo(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	name := r.decision.Name
+	name := r.decision.displayName()
 	stopAPIServer, startAPIServer := r.apiServerPhases(ctx, local)
 	phases := r.announce([]phase{
 		stopAPIServer,
@@ -60,11 +60,11 @@ func (r *repair) checkUndo(ctx context.Context) (host.State, error) {
 	d := r.decision
 	if d.MemberID == 0 || (r.observe(ctx) == nil && !r.members.withID(d.MemberID).isListed()) {
 		return local, refuse("repair", "%s has been removed, so it cannot start with its old data. Run: %s",
-			d.Name, r.commandLine("rejoin"))
+			d.displayName(), r.commandLine("rejoin"))
 	}
 	if !r.Manual && (d.DataID != d.MemberID || (local.MemberID != 0 && local.MemberID != d.MemberID)) {
 		return local, refuse("repair-resume", "this host cannot start %s with its old data. Continue with: %s",
-			d.Name, r.commandLine("remove"))
+			d.displayName(), r.commandLine("remove"))
 	}
 	return local, nil
 }

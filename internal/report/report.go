@@ -262,6 +262,8 @@ type Member struct {
 	ID string `json:"id"`
 	// Name is the member's name. It is empty if the member has never started.
 	Name string `json:"name"`
+	// IsNameShared is true if another member has the same name. Messages then add the ID to the name.
+	IsNameShared bool `json:"name_shared,omitempty"`
 	// Endpoint is the client URL at which Parallax reads the member, if it has
 	// one.
 	Endpoint string `json:"endpoint,omitempty"`
@@ -306,12 +308,19 @@ type Member struct {
 	LastVerifiedAt Time `json:"last_verified_at,omitzero"`
 }
 
-// DisplayName returns the member's name, or its ID if it has no name.
-func (m Member) DisplayName() string {
-	if m.Name == "" {
-		return m.ID
+// DisplayName returns the [DisplayName] of m.
+func (m Member) DisplayName() string { return DisplayName(m.Name, m.ID, m.IsNameShared) }
+
+// DisplayName returns how messages refer to a member: by its name, by its ID if it has no name, or
+// as in "default (8e9e05c52164694d)" if the name is shared. Commands do not accept that last form.
+func DisplayName(name, id string, isNameShared bool) string {
+	switch {
+	case name == "":
+		return id
+	case isNameShared:
+		return name + " (" + id + ")"
 	}
-	return m.Name
+	return name
 }
 
 var unsafeInFileName = regexp.MustCompile(`^[.-]|[^A-Za-z0-9._-]`)

@@ -1,6 +1,8 @@
 package server
 
 import (
+	"cmp"
+
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/etcd-parallax/parallax/internal/escape"
@@ -56,7 +58,7 @@ func (c incidentMetricsCollector) Collect(out chan<- prometheus.Metric) {
 		// Escape the member's name, because it comes from etcd and ends up in the
 		// text of alerts. Escaping also makes it valid UTF-8, which a label value
 		// must be.
-		name := escape.Text(m.DisplayName())
+		name := escape.Text(cmp.Or(m.Name, m.ID))
 		counts := m.DifferenceCounts
 		gauge(memberDivergentDesc, oneIf(m.Status == report.MemberDivergent), m.ID, name)
 		gauge(revisionOffsetDesc, m.RevisionOffset, m.ID, name)

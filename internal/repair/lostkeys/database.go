@@ -13,6 +13,7 @@ import (
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/internal/database"
 	"github.com/etcd-parallax/parallax/internal/escape"
+	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/report"
 )
 
@@ -33,7 +34,7 @@ func (r *run) readFile(ctx context.Context, path string, pool *database.Pool) (*
 func (r *run) download(ctx context.Context, m *cluster.Member, spool *os.File) (*database.DB, error) {
 	d := database.Download{
 		Member: m, BytesPerSecond: r.MaxReadBytesPerSecond, Timeout: r.WaitTimeout,
-		OnProgress: r.progress.Reading("a snapshot of " + m.Name),
+		OnProgress: r.progress.Reading("a snapshot of " + etcdclient.MemberName(r.client.View(), m.ID)),
 	}
 	if spool == nil {
 		return d.Read(ctx, r.pool)

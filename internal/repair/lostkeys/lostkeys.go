@@ -180,7 +180,7 @@ func (r *run) findLostKeys(ctx context.Context) error {
 		err = withCode(report.CodeSnapshotDamaged, err)
 	}
 	if err != nil {
-		return fmt.Errorf("failed to read %s: %w", escape.Text(referenceMember.Name), err)
+		return fmt.Errorf("failed to read %s: %w", etcdclient.MemberName(r.client.View(), referenceMember.ID), err)
 	}
 	snapshot := r.readPreCompactionSnapshot(ctx, current)
 	var candidates []lostWrite

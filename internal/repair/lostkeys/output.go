@@ -31,7 +31,9 @@ func newReport(view *cluster.View, now time.Time) *report.Report {
 		if !m.LastProbe().Reachable {
 			status = report.MemberUnreachable
 		}
-		r.Members = append(r.Members, report.Member{ID: m.ID.String(), Name: m.Name, Endpoint: m.URL, Status: status})
+		r.Members = append(r.Members, report.Member{
+			ID: m.ID.String(), Name: m.Name, IsNameShared: view.IsNameShared(m.Name), Endpoint: m.URL, Status: status,
+		})
 	}
 	slices.SortStableFunc(r.Members, func(a, b report.Member) int { return cmp.Compare(a.Name, b.Name) })
 	return r
@@ -83,17 +85,25 @@ func (r *run) addReplacedMemberToReport(db, kept *database.DB) {
 	}
 	if db.CompactRevision > 0 {
 		r.report.Warn(report.Noticef(report.CodeHistoryCompacted, "Values that were overwritten on %s before its "+
-			"compaction at revision %d cannot be listed.", replacedMemberName(result), db.CompactRevision))
+			"compaction at revision %d cannot be listed.", replacedMemberName(r.report), db.CompactRevision))
 	}
 }
 
 // replacedMemberName returns how messages refer to the replaced member: by its
 // name, by its ID, or as "the replaced member" if neither is known.
-func replacedMemberName(result *report.LostKeysResult) string {
+func replacedMemberName(r *report.Report) string {
+	result := r.LostKeys
 	if result.ReplacedMemberID == "" {
 		return "the replaced member"
 	}
-	return cmp.Or(result.ReplacedMemberName, "member "+result.ReplacedMemberID)
+	if result.ReplacedMemberName == "" {
+		return "member " + result.ReplacedMemberID
+	}
+	// After a rejoin, the successor has the same name, which alone is no reason to add the ID.
+	isNameShared := slices.ContainsFunc(r.Members, func(m report.Member) bool {
+		return m.IsNameShared && m.Name == result.ReplacedMemberName
+	})
+	return report.DisplayName(result.ReplacedMemberName, result.ReplacedMemberID, isNameShared)
 }
 
 // print completes the report and writes it.
@@ -114,7 +124,7 @@ func setStatusAndSummary(r *report.Report) {
 		return
 	}
 
-	name := replacedMemberName(result)
+	name := replacedMemberName(r)
 	numUnconfirmed := countUnconfirmed(result.Keys)
 	numConfirmed := int64(len(result.Keys)) - numUnconfirmed
 	switch {
@@ -196,7 +206,7 @@ func (r *run) formatText() string {
 
 func (r *run) formatHeading() []string {
 	result := r.report.LostKeys
-	return []string{fmt.Sprintf("Compared the history of %s in %s with that of %s.", replacedMemberName(result),
+	return []string{fmt.Sprintf("Compared the history of %s in %s with that of %s.", replacedMemberName(r.report),
 		result.ReplacedMemberDBPath, r.referenceName())}
 }
 
@@ -214,7 +224,7 @@ func (r *run) listsAllKeys() bool {
 
 func (r *run) formatKeys() []string {
 	result := r.report.LostKeys
-	replaced := replacedMemberName(result)
+	replaced := replacedMemberName(r.report)
 	kept := r.referenceName()
 	listed := result.Keys // the confirmed ones come first
 	numConfirmed := int64(len(listed)) - countUnconfirmed(listed)

@@ -24,11 +24,12 @@ func Members(tracker *cluster.Tracker) []report.Member {
 	for _, entry := range view.MemberList() {
 		id := quorum.MemberID(entry.GetID())
 		m := report.Member{
-			ID:       id.String(),
-			Name:     entry.GetName(),
-			PeerURLs: entry.GetPeerURLs(),
-			Role:     report.RoleFollower,
-			Status:   report.MemberUnreachable,
+			ID:           id.String(),
+			Name:         entry.GetName(),
+			IsNameShared: view.IsNameShared(entry.GetName()),
+			PeerURLs:     entry.GetPeerURLs(),
+			Role:         report.RoleFollower,
+			Status:       report.MemberUnreachable,
 		}
 		if entry.GetIsLearner() {
 			m.Role = report.RoleLearner
@@ -98,9 +99,10 @@ func QuotaNotices(view *cluster.View) (notices []report.Notice) {
 	for _, m := range view.Members {
 		size := m.LastProbe().Status.GetDbSize()
 		if quota := m.LastProbe().Status.GetDbSizeQuota(); quota > 0 && size > quota/10*9 {
+			name := report.DisplayName(m.Name, m.ID.String(), view.IsNameShared(m.Name))
 			notices = append(notices, report.Noticef(report.CodeNearQuota,
 				"The database of %s has %s, and etcd rejects writes when it reaches %s.",
-				m.Name, cli.FormatSize(size), cli.FormatSize(quota)).WithMembers(m.ID.String()))
+				name, cli.FormatSize(size), cli.FormatSize(quota)).WithMembers(m.ID.String()))
 		}
 	}
 	return notices

@@ -41,8 +41,9 @@ func NewNamer(clusterName string, tracker *cluster.Tracker, redactor *redact.Red
 	const maxNames = 256
 	known, _ := lru.New[quorum.MemberID, string](maxNames) // fails only for an invalid size
 	return Namer{ClusterName: clusterName, Redactor: redactor, MemberName: func(id quorum.MemberID) string {
-		if m := tracker.View().Member(id); m != nil {
-			known.Add(id, m.Name)
+		view := tracker.View()
+		if m := view.Member(id); m != nil {
+			known.Add(id, report.DisplayName(m.Name, id.String(), view.IsNameShared(m.Name)))
 		}
 		name, _ := known.Get(id)
 		return name

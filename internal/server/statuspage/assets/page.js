@@ -35,7 +35,9 @@ const memberStatuses = {
 const byId = (id) => document.getElementById(id);
 const formatCount = (n) => n.toLocaleString('en');
 const plural = (n, one, many = `${one}s`) => `${formatCount(n)} ${n === 1 ? one : many}`;
-const memberNames = (report, ids) => ids.map((id) => report.members.find((m) => m.id === id)?.name || id).join(', ');
+const memberName = (member) => (member.name_shared ? `${member.name} (${member.id})` : member.name || member.id);
+const memberNames = (report, ids) =>
+  ids.map((id) => memberName(report.members.find((m) => m.id === id) ?? { id })).join(', ');
 
 // printable escapes control and formatting characters, which could hide or reorder the surrounding text.
 const printable = (text) => text.replace(/[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu,
@@ -146,7 +148,7 @@ function renderMembers({ members, monitoring }) {
   setChildren(byId('members'), members.map((member) => {
     const [status, statusClass] = memberStatuses[member.status] ?? [member.status, 'warning'];
     return element('tr', { 'data-id': member.id },
-      element('th', { scope: 'row' }, member.name || member.id, ' ', element('small', {}, member.role)),
+      element('th', { scope: 'row' }, memberName(member), ' ', element('small', {}, member.role)),
       element('td', { 'data-id': 'status', class: statusClass }, status),
       isProxy && element('td', {}, formatCount(member.client_connections ?? 0)),
       isProxy && element('td', {}, member.probe_seconds ? `${Math.ceil(1000 * member.probe_seconds)} ms` : '–'),
