@@ -12,7 +12,6 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -339,12 +338,7 @@ func TestAuth_LogsInAtVoterToReadLearner(t *testing.T) {
 		c := etcdtest.Start(t, 2, 7)
 		enableAuth(c)
 		voter, learner := c.Members[0], c.Members[1]
-		learner.Update(func(m *etcdtest.Member) {
-			m.IsLearner = true
-			m.MethodErrors = map[string]error{
-				pb.Auth_Authenticate_FullMethodName: rpctypes.ErrGRPCNotSupportedForLearner,
-			}
-		})
+		learner.Update(func(m *etcdtest.Member) { m.IsLearner = true })
 		voter.Update(func(m *etcdtest.Member) {
 			m.MutateResponse = func(resp any) {
 				if login, ok := resp.(*pb.AuthenticateResponse); ok {

@@ -6,6 +6,13 @@
 // responding with another member's ID, crashing during a read, or compacting
 // between two reads.
 //
+// The fakes are also more forgiving than etcd, so test the following with real members:
+//
+//   - Sizes. Status reports an empty database and no quota unless the test sets
+//     them, so checks for disk space pass. Database files are not preallocated.
+//   - Raft. A member lags or loses its leader only if the test says so.
+//   - Permissions. There is one user, who may do everything.
+//
 // In a synctest bubble, the members listen in memory, and must be reached with
 // [Dial]. Use one wherever a timeout in Parallax could change the result, because
 // no timeout then expires merely because the machine is slow.
@@ -292,6 +299,9 @@ func (m *Member) intercept(
 		}
 	}
 	err := m.checkAuthTokenLocked(ctx, info.FullMethod)
+	if m.IsLearner && !isServedByLearner(info.FullMethod, req) {
+		err = rpctypes.ErrGRPCNotSupportedForLearner
+	}
 	if injected := m.MethodErrors[info.FullMethod]; injected != nil {
 		err = injected
 	}
@@ -313,6 +323,15 @@ func (m *Member) intercept(
 		mutate(resp)
 	}
 	return resp, err
+}
+
+// isServedByLearner reports whether a real learner accepts a request. It rejects
+// almost everything, including logins, health checks and the member list.
+func isServedByLearner(method string, req any) bool {
+	if read, ok := req.(*pb.RangeRequest); ok {
+		return read.GetSerializable()
+	}
+	return method == pb.Maintenance_Status_FullMethodName || method == pb.Maintenance_Snapshot_FullMethodName
 }
 
 // Stop closes the listener and all connections immediately, as if the process
@@ -532,11 +551,9 @@ func (s kvServer) Txn(ctx context.Context, req *pb.TxnRequest) (*pb.TxnResponse,
 	s.Lock()
 	s.NumReads++
 	header, rangeFunc, readErr := s.responseHeaderLocked(), s.RangeFunc, s.ReadErr
-	isLearner, maxOps := s.IsLearner, cmp.Or(s.MaxTxnOps, 128)
+	maxOps := cmp.Or(s.MaxTxnOps, 128)
 	s.Unlock()
 	switch {
-	case isLearner:
-		return nil, rpctypes.ErrGRPCNotSupportedForLearner
 	case len(req.GetSuccess()) > maxOps:
 		return nil, rpctypes.ErrGRPCTooManyOps
 	case readErr != nil:

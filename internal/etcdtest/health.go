@@ -15,8 +15,8 @@ type healthServer struct {
 	grpc_health_v1.UnimplementedHealthServer
 }
 
-// Check responds as etcd does: it needs no credentials, and fails on a learner
-// and, if the request requires a leader, on a member without one.
+// Check responds as etcd does: it needs no credentials, and fails if the request
+// requires a leader and the member has none.
 func (s healthServer) Check(
 	ctx context.Context, _ *grpc_health_v1.HealthCheckRequest,
 ) (*grpc_health_v1.HealthCheckResponse, error) {
@@ -24,8 +24,6 @@ func (s healthServer) Check(
 	defer s.Unlock()
 	values := metadata.ValueFromIncomingContext(ctx, rpctypes.MetadataRequireLeaderKey)
 	switch {
-	case s.IsLearner:
-		return nil, rpctypes.ErrGRPCNotSupportedForLearner
 	case s.LeaderID == 0 && slices.Contains(values, rpctypes.MetadataHasLeader):
 		return nil, rpctypes.ErrGRPCNoLeader
 	case s.NotServing:
