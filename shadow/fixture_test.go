@@ -29,7 +29,8 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// unlimitedRates is too high for any test to reach.
+// unlimitedRates is too high for any test to reach, so no test has to wait for a rate limit.
+// The simulations in internal/simtest use the shipped limits.
 var unlimitedRates = compare.RateLimit{ReadsPerSecond: 1e6, BytesPerSecond: 1e9}
 
 // A detectorFixture runs a Detector's sampled checks against a cluster of fake

@@ -32,7 +32,8 @@ func TestSimulation_MatchesRealEtcd(t *testing.T) {
 	for _, version := range []string{binary.Etcd36, binary.Etcd37} {
 		t.Run(version, func(t *testing.T) {
 			t.Parallel()
-			etcdCluster := cluster.StartT(t, cluster.Options{Version: version, Size: 1})
+			// The requests are sent one at a time, so each write would wait for a sync of its own.
+			etcdCluster := cluster.StartT(t, cluster.Options{Version: version, Size: 1, NoFsync: true})
 			etcd, err := grpc.NewClient(
 				"passthrough:///"+strings.TrimPrefix(etcdCluster.Members[0].ClientURL, "http://"),
 				grpc.WithTransportCredentials(insecure.NewCredentials()))

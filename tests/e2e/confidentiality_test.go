@@ -39,7 +39,7 @@ const (
 // confidentiality guarantee in docs/design/guarantees.md).
 func TestServe_NeverExposesSecrets(t *testing.T) {
 	t.Parallel()
-	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd36, ExtraFlags: []string{"--bcrypt-cost=4"}})
+	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd36, ExtraFlags: cheapLogins})
 	if _, err := c.Put(t.Context(), secretKey, secretValue); err != nil {
 		t.Fatal(err)
 	}

@@ -203,7 +203,7 @@ func TestCheck_NamesAuthDifferences(t *testing.T) {
 		"revision":    fault.IncrementAuthRevision,
 	} {
 		runOnVersions(t, subject, func(t *testing.T, version string) {
-			c := cluster.StartT(t, cluster.Options{Version: version, ExtraFlags: []string{"--bcrypt-cost=4"}})
+			c := cluster.StartT(t, cluster.Options{Version: version, ExtraFlags: cheapLogins})
 			ctx, admin := t.Context(), c.Client()
 			_, err1 := admin.RoleAdd(ctx, "writer")
 			_, err2 := admin.RoleGrantPermission(ctx, "writer", "/app/", "/app0",

@@ -192,7 +192,7 @@ func TestAuth_ReadOnlyUserIsSufficient(t *testing.T) {
 	for _, version := range binary.EtcdVersions() {
 		t.Run(version, func(t *testing.T) {
 			t.Parallel()
-			c := cluster.StartT(t, cluster.Options{Version: version, ExtraFlags: []string{"--bcrypt-cost=4"}})
+			c := cluster.StartT(t, cluster.Options{Version: version, ExtraFlags: cheapLogins})
 			passwordFile := enableAuthWithReader(t, c, "/odd", "/last")
 			p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true,
 				NoClientListener: true,
@@ -228,7 +228,7 @@ func TestAuth_ReadOnlyUserIsSufficient(t *testing.T) {
 // writing.
 func TestScan_FindsDivergenceDespiteStuckMember(t *testing.T) {
 	t.Parallel()
-	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd36, Size: 5, ExtraFlags: []string{"--bcrypt-cost=4"}})
+	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd36, Size: 5, ExtraFlags: cheapLogins})
 	passwordFile := enableAuthWithReader(t, c, "/first")
 	divergent, rejecting := c.Members[3], c.Members[4]
 	editDBWithoutWaiting(t, rejecting, fault.IncrementAuthRevision)

@@ -31,6 +31,7 @@ func TestLog_NamesEachDamagedKeyOnce(t *testing.T) {
 	t.Parallel()
 	const numKeys, maxLineBytes = 5000, 1 << 10
 	c := startDivergentCluster(t, numKeys)
+	// The short interval starts the second scan right after the first.
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true, NoClientListener: true,
 		Flags: []string{"--scan-interval=1s"}})
 	waitForScans(t, p, 2)

@@ -44,6 +44,7 @@ func TestDurability_ReportsRestoreAcrossRestart(t *testing.T) {
 			dataDir := t.TempDir()
 			opts := parallax.Options{
 				Endpoints: c.Endpoints(), NoClientListener: true, SkipReadyWait: true,
+				// The test waits for the checkpoint to follow each change, so it scans continuously.
 				Flags: []string{"--data-dir=" + dataDir, "--scan-interval=1s"},
 			}
 			// observe runs Parallax until its checkpoint describes the current history.

@@ -175,6 +175,7 @@ func BenchmarkProbe_MovesUnderOverload(b *testing.B) {
 // flag must warn while it still has one of them.
 func TestFailover_FollowsMembersToNewAddresses(t *testing.T) {
 	t.Parallel()
+	// The strict check would delay each membership change by five seconds.
 	c := cluster.StartT(t, cluster.Options{ExtraFlags: []string{"--strict-reconfig-check=false"}})
 	populateKeys(t, c, "/first/", 1, 1)
 	p, static := startVerified(t, c.Endpoints(), failoverFlag), startVerified(t, c.Endpoints())

@@ -57,7 +57,7 @@ func TestMajority_SilentPeersCostOneWait(t *testing.T) {
 func TestMajority_DeniedWatchCostsOneWait(t *testing.T) {
 	t.Parallel()
 	c := cluster.StartT(t, cluster.Options{
-		ElectionTimeout: patientElectionTimeout, ExtraFlags: []string{"--bcrypt-cost=4"},
+		ElectionTimeout: patientElectionTimeout, ExtraFlags: cheapLogins,
 	})
 	ctx, admin, read := t.Context(), c.Client(), clientv3.PermissionType(clientv3.PermRead)
 	_, roleErr := admin.RoleAdd(ctx, "reader")

@@ -29,6 +29,7 @@ func TestMajority_WithholdsNothingOnHealthyCluster(t *testing.T) {
 	ctx := t.Context()
 	c := cluster.StartT(t, cluster.Options{
 		Version: binary.Etcd37, ElectionTimeout: time.Second,
+		// The strict check would delay each membership change by five seconds.
 		ExtraFlags: append(shortLogFlags(binary.Etcd37), "--strict-reconfig-check=false"),
 	})
 	populateKeys(t, c, "/list/", 100, 10)

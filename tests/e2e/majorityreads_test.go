@@ -83,7 +83,7 @@ func TestMajorityReads_HideDamagedRecords(t *testing.T) {
 func TestMajorityReads_HideEveryDamageFromEveryRead(t *testing.T) {
 	harness.SkipUnlessFull(t)
 	setups := map[string]cluster.Options{
-		"TLS and authentication": {Version: binary.Etcd37, TLS: true, ExtraFlags: []string{"--bcrypt-cost=4"}},
+		"TLS and authentication": {Version: binary.Etcd37, TLS: true, ExtraFlags: cheapLogins},
 		"five members":           {Size: 5},
 	}
 	for _, version := range binary.EtcdVersions() {

@@ -49,8 +49,10 @@ func TestServe_BoundsLoadOnMembers(t *testing.T) {
 	t.Parallel()
 	const smallValueSize, window = 100, 7 * time.Second
 	const numLargeKeys = int((2*window+20*time.Second)/time.Second) * scanByteLimit / largeValueSize
+	// The test measures only reads. Syncing over 100 MiB to each member's WAL and database would stall
+	// the other tests on the same disk.
 	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd36, ElectionTimeout: patientElectionTimeout,
-		ExtraFlags: []string{"--quota-backend-bytes=8589934592"}})
+		NoFsync: true})
 	populateKeys(t, c, "/large/", numLargeKeys, largeValueSize)
 	populateKeys(t, c, "/small/", 8000, smallValueSize)
 

@@ -160,6 +160,7 @@ func TestRestart_HandoffInterruptsNoGatewayRequest(t *testing.T) {
 			url := unusedURL(t)
 			start := func() *parallax.Process {
 				return parallax.StartT(t, harness.WithClientURL(url, parallax.Options{
+					// With the default timeout, a busy machine could cut off a request that is still in flight.
 					Endpoints: c.Endpoints(), Race: true, Flags: []string{"--reuse-port", "--shutdown-timeout=30s"},
 				}))
 			}

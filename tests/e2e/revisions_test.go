@@ -119,7 +119,7 @@ func TestCheck_FindsRestoreFromDifferentSnapshots(t *testing.T) {
 func TestCheck_ReportsPermissionMismatch(t *testing.T) {
 	t.Parallel()
 	const reader, password = "reader", "secret"
-	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd36, ExtraFlags: []string{"--bcrypt-cost=4"}})
+	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd36, ExtraFlags: cheapLogins})
 	populateKeys(t, c, "/all/", 20, 10)
 	ctx, admin := t.Context(), c.Client()
 	grant := func() error {

@@ -131,6 +131,7 @@ func TestScan_BoundsMemberHeap(t *testing.T) {
 		baseline[m] = heapMiB(m)
 	}
 
+	// At the default rate, the scan of 300 MiB would take over a minute.
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(),
 		Flags: []string{"--scan-max-bytes-per-second=256MiB"}})
 	var growth float64

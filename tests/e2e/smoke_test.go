@@ -138,6 +138,7 @@ func TestSmoke_HandoffIsInvisibleToClients(t *testing.T) {
 	}
 	url := loopback.URL("http", ip, 23790)
 	start := func() *parallax.Process {
+		// The longer shutdown timeout lets requests finish on a busy machine.
 		return parallax.StartT(t, harness.WithClientURL(url,
 			parallax.Options{Endpoints: c.Endpoints(), Race: true,
 				Flags: []string{"--reuse-port", "--shutdown-timeout=2s"}}))

@@ -31,6 +31,7 @@ func TestRandomRequests_CauseNoFalsePositives(t *testing.T) {
 		t.Run(version, func(t *testing.T) {
 			c := cluster.StartT(t, cluster.Options{Version: version})
 			p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true, Flags: []string{
+				// Compare far more often than by default, to give a false positive more chances.
 				"--shadow-max-reads-per-second=1000", "--scan-interval=10s", parallax.WatchCompletenessFlag,
 			}})
 			writeCompactedHistory(t, c)

@@ -35,6 +35,7 @@ func TestCheckSnapshot_PassesOnlyBackupsThatEtcdAccepts(t *testing.T) {
 		t.Run(version, func(t *testing.T) {
 			t.Parallel()
 			c := cluster.StartT(t, cluster.Options{
+				// The member restarts for each corruption, so keep its elections and logins short.
 				Version: version, Size: 1, ElectionTimeout: 100 * time.Millisecond,
 				ExtraFlags: []string{"--bcrypt-cost=4"},
 			})

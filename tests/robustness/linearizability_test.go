@@ -53,7 +53,8 @@ func TestProxy_LinearizableUnderProcessFaults(t *testing.T) {
 					Endpoints: c.Endpoints(),
 					Race:      true,
 					IP:        ip,
-					Flags:     []string{"--shadow-max-reads-per-second=1000", "--scan-interval=10s"},
+					// Compare far more often than by default, to give a false positive more chances.
+					Flags: []string{"--shadow-max-reads-per-second=1000", "--scan-interval=10s"},
 				},
 				faultCounts: make(map[string]int),
 			}

@@ -131,6 +131,7 @@ func TestRunbook_DisarmsAlarmCausedByOldRevisions(t *testing.T) {
 	for _, version := range binary.EtcdVersions() {
 		t.Run(version, func(t *testing.T) {
 			t.Parallel()
+			// The long timeout avoids elections on a busy machine, because only the leader runs etcd's check.
 			r := newRunnerWithCluster(t, cluster.Options{Version: version, ElectionTimeout: 3 * time.Second})
 			r.corruptMember(r.target)
 			for _, k := range []string{configMapKey(3), configMapKey(4)} {

@@ -40,6 +40,7 @@ func startHTTPSProxyFor(t *testing.T, env *harness.Env, options parallax.Options
 	ip, err := loopback.Address(proxyPort)
 	harness.Must(t, err)
 	cert := env.Cluster.CA.Issue("parallax-"+ip, testutil.WithHosts(ip))
+	// The shutdown timeout is half that of the kubeadm manifest, so that restarts take less time.
 	options.Flags = append(options.Flags,
 		"--cert-file="+cert.CertFile, "--key-file="+cert.KeyFile, "--trusted-ca-file="+env.Cluster.CA.CertFile,
 		"--client-cert-allowed-cn="+cluster.ClientCommonName, "--reuse-port", "--shutdown-timeout=5s")

@@ -101,6 +101,9 @@ func (t *trial) clusterOptions() cluster.Options {
 
 	opts := scenario.cluster
 	opts.Version = t.testCase.version
+	// These bugs are races in etcd's memory. Provoking them takes thousands of quick writes, or an
+	// election timeout so short that one slow sync would exceed it.
+	opts.NoFsync = true
 	if scenario.relayPeerTraffic {
 		opts.Prepare = func(m *cluster.Member) error {
 			if err := t.peers.attach(m); err != nil || scenario.cluster.Prepare == nil {
