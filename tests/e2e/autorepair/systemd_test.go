@@ -28,14 +28,20 @@ ETCD_INITIAL_CLUSTER=%[3]s
 ETCD_INITIAL_CLUSTER_STATE=new
 `
 
-func TestRepair_UnderSystemd(t *testing.T) {
-	t.Parallel()
+// startUnderSystemd starts a cluster whose member m1 is etcd.service, and starts the writers.
+func startUnderSystemd(t *testing.T) *environment {
 	e := newEnvironment(t, "http", "127.0.0.1")
 	e.WriteFile(t, "/etc/systemd/system/etcd.service", etcdUnit)
 	e.WriteFile(t, "/etc/etcd.env", fmt.Sprintf(etcdEnvironment, e.clientURL(1), e.peerURL(1), e.initialCluster()))
 	e.Run(t, "systemd-sysusers --inline 'u etcd'; systemctl start --no-block etcd")
 	e.startHealthyMembers(t, "")
 	e.startWriters(t, nil)
+	return e
+}
+
+func TestRepair_UnderSystemd(t *testing.T) {
+	t.Parallel()
+	e := startUnderSystemd(t)
 	assertUnitUnchanged := e.remember(t, `find /etc/systemd/system | sort; cat /etc/etcd.env; systemctl cat etcd
 		systemctl show etcd --property=DropInPaths,Environment,NeedDaemonReload`)
 
