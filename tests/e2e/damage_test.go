@@ -163,7 +163,8 @@ func TestOnlyMember_DamageLeadsToRestore(t *testing.T) {
 	// A member that waits for a new voter looks the same, and must not be restored.
 	harness.Eventually(t, "the status to point to the lost quorum", func() bool {
 		r := harness.StatusReport(t, env.Parallax)
-		return r.Members[0].Status == report.MemberUnreachable && suggestsOnly(r, "parallax runbook quorum-lost")
+		return r.Members[0].Status == report.MemberUnreachable &&
+			suggestsOnly(r, "parallax runbook replication", "parallax runbook quorum-lost")
 	})
 	out, _ := harness.RunParallax(t, "runbook", "quorum-lost")
 	if !strings.Contains(strings.Join(strings.Fields(out), " "), "parallax runbook restore") {

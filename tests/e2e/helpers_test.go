@@ -227,9 +227,9 @@ func logContains(t *testing.T, m *cluster.Member, text string) bool {
 	return bytes.Contains(log, []byte(text))
 }
 
-// suggestsOnly reports whether the next steps of r have the given command, and no other.
-func suggestsOnly(r *report.Report, command string) bool {
-	return slices.Equal(reporttest.Commands(r, ""), []string{command})
+// suggestsOnly reports whether the next steps of r have the given commands, and no other.
+func suggestsOnly(r *report.Report, commands ...string) bool {
+	return slices.Equal(reporttest.Commands(r, ""), commands)
 }
 
 // endpointsFlag returns an --endpoints flag with all members of c.

@@ -43,6 +43,7 @@ var skippedCommands = map[string]string{
 	"parallax check-snapshot /var/lib/etcd-copy ":   "see TestRunbook_RepairsWhileAnotherMemberIsDown",
 	"parallax repair ":                              "see TestRunbook_RepairsWhileAnotherMemberIsDown",
 	"jq -r 'select(.key == ":                        "see TestRunbook_RepairsWhileAnotherMemberIsDown",
+	"etcdctl --endpoints=$KEEP member add ":         "see TestOperator_MatchesModel",
 	"etcdctl --endpoints=$KEEP member promote ":     "see TestIssue19557_AfterUpgrade",
 	"etcdctl --endpoints=MEMBER_URL member remove ": "see TestRunbook_RemovesZombieMember",
 	"etcdctl --endpoints=$ALL lease keep-alive ":    "see TestRunbook_KeepsDivergentLeaseAlive",

@@ -34,6 +34,10 @@ type host struct {
 	isUnlisted bool
 	// fixAccess is nil unless the member runs, but Parallax cannot reach it.
 	fixAccess func()
+	// fixDisk is nil unless the member's disk is slow.
+	fixDisk func()
+	// isDataLost is true once the operator has tried to start the member, and has found no data.
+	isDataLost bool
 }
 
 func (o *Operator) addHost(m *cluster.Member) error {
@@ -67,7 +71,7 @@ func (o *Operator) hostsWith(matches func(*host) bool) (hosts []*host) {
 
 // hostAt returns nil if no host has one of the URLs.
 func (o *Operator) hostAt(peerURLs []string) *host {
-	for _, h := range o.hosts() {
+	for _, h := range append(o.hosts(), o.gone...) {
 		if slices.Contains(peerURLs, h.PeerURL) {
 			return h
 		}
@@ -120,10 +124,13 @@ func (h *host) launch(flags ...string) {
 }
 
 func (h *host) awaitLog(text string) {
-	harness.Eventually(h.o.T, h.Name+" to log "+text, func() bool {
-		log, err := os.ReadFile(h.LogPath)
-		return err == nil && strings.Contains(string(log), text)
-	})
+	harness.Eventually(h.o.T, h.Name+" to log "+text, func() bool { return strings.Contains(h.log(), text) })
+}
+
+func (h *host) log() string {
+	log, err := os.ReadFile(h.LogPath)
+	h.o.Must(err)
+	return string(log)
 }
 
 func (h *host) hasData() bool {

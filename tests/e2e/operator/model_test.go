@@ -23,6 +23,8 @@ var byDefault = []string{
 	"3.6 [ok* ok divergent] grown",
 	"3.6 [ok* ok divergent] copied-majority",
 	"3.6 [ok* ok repair-stopped]",
+	"3.6 [ok* ok bad-flag]",
+	"3.6 [ok* ok gone-added]",
 	"3.6 [ok* ok divergent] unstarted-learner",
 	"3.5 [ok* ok down] stale-entry",
 }
@@ -56,6 +58,9 @@ func TestOperator_MatchesModel(t *testing.T) {
 				t.Errorf("got %q, but the model has %q", got, want)
 			}
 			losers := s.AssertHealthy()
+			if len(s.gone) > 0 {
+				s.AssertMembers(len(s.kinds), 0)
+			}
 			for i, m := range s.Members {
 				// With a history, the clients of each side have made writes that the other lacks.
 				if isWrong := slices.Contains(s.wrong, m); s.hasHistory() && slices.Contains(losers, m) != isWrong {
@@ -175,6 +180,13 @@ func (s *situation) createFault(h *host, kind string) {
 		s.Must(h.Stop())
 	case "lost":
 		h.wipe()
+	case "bad-flag":
+		s.Must(h.Stop())
+		h.Flags = []string{"--enable-v2=false"} // etcd 3.6 has dropped it
+	case "hung":
+		s.Must(h.Pause())
+	case "gone", "gone-removed", "gone-added", "gone-replaced":
+		s.loseHost(h, kind)
 	case "hidden":
 		// As with Compose, the member advertises an address at which Parallax does not reach it.
 		h.Flags = []string{"--advertise-client-urls=" + strings.TrimSuffix(h.ClientURL, "79") + "78"}
@@ -204,6 +216,27 @@ func (s *situation) createFault(h *host, kind string) {
 	default:
 		s.Fatalf("cannot create a member that is %s", kind)
 	}
+}
+
+// loseHost destroys h, and takes its repair on another host as far as kind says.
+func (s *situation) loseHost(h *host, kind string) {
+	s.StartClients(busy)
+	h.wipe()
+	switch here := s.hostOf[s.here]; kind {
+	case "gone-removed":
+		here.removeGone(h)
+	case "gone-added", "gone-replaced":
+		here.removeGone(h).Next().SignalAt(ActJoin, os.Kill).Expect(ExitKilled)
+	}
+	if kind == "gone-replaced" {
+		_, err := s.Add(s.Context(), false)
+		s.Must(err)
+	}
+
+	client := h.Client()
+	s.Cleanup(func() { _ = client.Close() })
+	s.Members = s.OtherMembers(h.Member)
+	s.gone = append(s.gone, h)
 }
 
 func (s *situation) beginRepair(h *host) *Command {

@@ -1,8 +1,10 @@
 // Package operator simulates an operator who does what Parallax says, on a real cluster.
 //
-// The operator knows the hosts, the passwords, the procedures of the runbook, and which data is
-// right. Everything else comes from the actions, conditions and commands in a JSON report, and
-// from the prompts of a repair. A new action or condition needs a case in this file.
+// The operator knows the hosts and the passwords, and can see a host's processes, files and logs.
+// Where a step asks for a human decision, the operator also knows which data is right. Everything
+// else comes from the actions, conditions and commands in a JSON report, from the sections of the
+// runbook that those name, and from the prompts of a repair. A new action or condition needs a case
+// in this file.
 package operator
 
 import (
@@ -46,6 +48,9 @@ func (o *Operator) Report(m *cluster.Member, line string) (r *report.Report, exi
 
 // mayShowStall reports whether a member that runs may have been too slow for a check.
 func (o *Operator) mayShowStall(r *report.Report) bool {
+	if len(o.hostsWith(func(h *host) bool { return h.fixDisk != nil || h.isHung() })) > 0 {
+		return false // the test has caused the stall
+	}
 	for _, m := range r.Members {
 		h := o.hostAt(m.PeerURLs)
 		if h != nil && h.Running() && h.fixAccess == nil && m.Status == report.MemberUnreachable {
@@ -129,8 +134,10 @@ func (v *visit) holds(step report.Step) bool {
 		return v.isSaved
 	case report.IfChosen: // the backup, or the data of a member
 		return step.MemberID == "" || (v.hasDecided && !v.target(step).hasWrongData())
-	case report.IfNotStarting:
-		return len(v.hostsWith((*host).hasData)) < len(v.Members)
+	case report.IfDataLost:
+		return v.target(step).isDataLost
+	case report.IfHostGone:
+		return slices.ContainsFunc(v.gone, func(h *host) bool { return strings.Contains(step.Text, h.Name) })
 	}
 	v.Fatalf("the operator does not know the condition of %+v", step)
 	return false
@@ -147,12 +154,10 @@ func (v *visit) take(step report.Step) (isLast bool) {
 	case report.ActionCheck:
 		v.next = step.Command
 		return true
-	case report.ActionFixAccess:
-		return v.fixAccess()
+	case report.ActionFixAccess, report.ActionCatchUp:
+		return v.fixAccess() || v.fixStall(step)
 	case report.ActionStart:
-		if h.hasData() {
-			v.Must(h.Start(v.Context()), v.WaitApplied(v.Context()))
-		}
+		return v.start(h, step)
 	case report.ActionJoin:
 		v.join(h)
 	case report.ActionDrop:

@@ -43,6 +43,8 @@ func (v *visit) takeProcedure(command string) bool {
 		v.RestoreFrom(v.survivor().Member)
 	case "restore":
 		v.next = v.FromRunbook("restore", "parallax check-snapshot ", v.here.Member, "FILE", strconv.Quote(backupFile))
+	case "host-gone":
+		v.replaceHost(v.gone[0])
 	case "nospace":
 		v.freeSpace()
 	default:
@@ -92,18 +94,26 @@ func (o *Operator) ForceNewCluster(survivor *cluster.Member) {
 	}
 }
 
+// compareCopy follows the section member-down until it shows which member is divergent.
+func (o *Operator) compareCopy(down *cluster.Member) (divergent *host) {
+	o.Must(os.CopyFS(o.hostOf[down].path("/var/lib/etcd-copy"), os.DirFS(down.DataDir)))
+	output := o.Command(down, o.FromRunbook("member-down", "parallax check-snapshot ", down)).Expect(1).Output
+	name := o.Find(output, `but\s+differs\s+from\s+(\w+)`)
+	return o.hostsWith(func(h *host) bool { return h.Name == name })[0]
+}
+
 // StopDivergent follows the section member-down until the outage.
 func (o *Operator) StopDivergent(divergent, down *cluster.Member) {
-	o.Must(os.CopyFS(o.hostOf[down].path("/var/lib/etcd-copy"), os.DirFS(down.DataDir)))
-	o.Command(down, o.FromRunbook("member-down", "parallax check-snapshot ", down)).
-		Expect(1, "differs from "+divergent.Name)
+	if named := o.compareCopy(down); named.Member != divergent {
+		o.Fatalf("the copy differs from %s, want %s", named.Name, divergent.Name)
+	}
 	o.Must(divergent.Stop())
 }
 
 func (o *Operator) swap() {
-	divergent := o.hostsWith((*host).hasWrongData)[0]
 	down := o.hostsWith(func(h *host) bool { return !h.Running() })[0]
-	o.StopDivergent(divergent.Member, down.Member)
+	divergent := o.compareCopy(down.Member)
+	o.Must(divergent.Stop())
 	o.Must(down.Start(o.Context()), o.WaitApplied(o.Context()))
 	o.remove(divergent, o.typed("repair remove --manual --member="+divergent.Name))
 }

@@ -53,6 +53,8 @@ type Operator struct {
 
 	layout Layout
 	hostOf map[*cluster.Member]*host
+	// gone lists the hosts that no longer exist. They are not among the cluster's Members.
+	gone   []*host
 	binDir string
 	// certificates maps the TLS flags of a client to their values.
 	certificates map[string]string
@@ -152,8 +154,10 @@ func (o *Operator) typed(subcommand string) string {
 		return "parallax " + subcommand // etcd is detected
 	}
 	var urls []string
-	for _, h := range o.hostsWith(func(h *host) bool { return !h.isUnlisted }) {
-		urls = append(urls, h.ClientURL)
+	for _, h := range append(o.hosts(), o.gone...) {
+		if !h.isUnlisted {
+			urls = append(urls, h.ClientURL)
+		}
 	}
 	words := append([]string{"parallax", subcommand, "--endpoints=" + strings.Join(urls, ",")}, o.tlsFlags()...)
 	if o.layout.HasAuth {

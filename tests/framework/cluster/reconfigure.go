@@ -28,6 +28,18 @@ func (c *Cluster) Add(ctx context.Context, learner bool) (*Member, error) {
 	return m, m.Start(ctx)
 }
 
+// Provision appends a stopped member with a new address to c.Members. The caller adds it to
+// etcd's member list, and passes --initial-cluster in [Member.Flags].
+func (c *Cluster) Provision() (*Member, error) {
+	m, err := c.newMember(c.Members[0].Version)
+	if err != nil {
+		return nil, err
+	}
+	m.initialClusterState = "existing"
+	c.Members = append(c.Members, m)
+	return m, nil
+}
+
 // Replace removes m from the cluster, deletes its data, and adds it back at the
 // same URLs as a voter or learner with a new member ID. It waits until the
 // cluster is ready.

@@ -1,0 +1,126 @@
+package operator
+
+// This file has the procedures of the runbook for a member that does not respond.
+
+import (
+	"fmt"
+	"os"
+	"slices"
+	"strings"
+
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/tests/framework/harness"
+)
+
+// isHung reports whether ps would show etcd as suspended.
+func (h *host) isHung() bool {
+	if !h.Running() {
+		return false
+	}
+	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", h.PID()))
+	return err == nil && strings.Contains(string(status), "T (stopped)")
+}
+
+// recognizes reports whether a message is both in the log of h and in the section of the runbook
+// that step names. The operator understands no other message.
+func (h *host) recognizes(step report.Step, message string) bool {
+	if !strings.HasPrefix(step.Command, "parallax runbook ") || !strings.Contains(h.log(), message) {
+		return false
+	}
+	return strings.Contains(strings.Join(strings.Fields(h.mustRun(step.Command)), " "), message)
+}
+
+// fixStall follows the section replication, if step names it.
+func (v *visit) fixStall(step report.Step) (isFixed bool) {
+	for _, h := range v.hostsWith((*host).Running) {
+		switch {
+		case h.fixDisk != nil && h.recognizes(step, "slow fdatasync"):
+			h.fixDisk()
+			h.fixDisk = nil
+		case h.isHung() && step.Command == "parallax runbook replication":
+			v.Must(h.Kill(), h.Start(v.Context()))
+		default:
+			continue
+		}
+		v.Must(v.WaitApplied(v.Context()))
+		isFixed = true
+	}
+	return isFixed
+}
+
+// start starts h with its data, and follows the section not-starting if that fails.
+func (v *visit) start(h *host, step report.Step) (checksAgain bool) {
+	const unknownFlag = "flag provided but not defined"
+	switch {
+	case h.Running():
+		v.Fatalf("%s runs, but the steps have not led to the reason why it does not respond", h.Name)
+	case slices.Contains(v.gone, h):
+		if !strings.Contains(v.here.mustRun(step.Command), "parallax runbook host-gone") {
+			v.Fatal("the step does not lead to the procedure for a host that is gone")
+		}
+		v.replaceHost(h)
+		return true
+	case !h.hasData():
+		h.isDataLost = true
+		return false
+	}
+
+	if err := h.Start(v.Context()); err != nil {
+		if !h.recognizes(step, unknownFlag) {
+			v.Fatalf("the step does not explain why %s does not start: %v", h.Name, err)
+		}
+		name := v.Find(h.log(), unknownFlag+`: -(\S+)`)
+		h.Flags = slices.DeleteFunc(h.Flags, func(flag string) bool { return strings.HasPrefix(flag, "--"+name) })
+		v.Must(h.Start(v.Context()))
+	}
+	v.Must(v.WaitApplied(v.Context()))
+	return false
+}
+
+// replaceHost follows the section host-gone up to its last check, and skips what is already done.
+func (v *visit) replaceHost(gone *host) {
+	if m := v.report.Member(gone.HexID()); m != nil && m.Role != report.RoleLearner {
+		v.here.removeGone(gone)
+	}
+	if len(v.Members) < v.layout.Size {
+		v.joinSuccessor()
+	}
+	gone.isUnlisted = true
+	v.next = v.typed("check")
+}
+
+// removeGone runs the first command of the section host-gone on h.
+func (h *host) removeGone(gone *host) *Command {
+	c := h.o.Command(h.Member, h.o.FromRunbook("host-gone", "parallax repair remove ", h.Member, "NAME", gone.Name))
+	c.Reactions[AskStop] = func() { c.answer(gone.Name) }
+	delete(c.Reactions, ActStop) // there is nothing to stop
+	return c.Expect(0)
+}
+
+func (v *visit) joinSuccessor() {
+	requirePass := func() {
+		if r, exitCode := v.Report(v.here.Member, "parallax check --endpoints="+v.here.ClientURL); exitCode != 0 {
+			v.Fatalf("the procedure cannot continue: %s", r.Summary)
+		}
+	}
+	// etcd refuses an addition for five seconds after a start, and a promotion while the learner is behind.
+	etcdctl := func(subcommand string, replacements ...string) string {
+		line := v.FromRunbook("host-gone", "etcdctl .* "+subcommand, v.here.Member, replacements...)
+		c := v.Command(v.here.Member, line)
+		harness.Eventually(v.T, line, func() bool { return c.Run().ExitCode == 0 })
+		return c.Output
+	}
+
+	v.Must(v.WaitApplied(v.Context()))
+	requirePass()
+	m, err := v.Provision()
+	v.Must(err)
+	settings := etcdctl("member add", "NEW_NAME", m.Name, "PEER_URL", m.PeerURL)
+	v.Must(v.WaitApplied(v.Context())) // etcd exits unless the peer that it asks lists it
+	v.hostOf[m].launch("--initial-cluster=" + v.Find(settings, `ETCD_INITIAL_CLUSTER="(.*)"`))
+	v.Must(v.WaitReady(v.Context()))
+
+	requirePass()
+	etcdctl("member promote", "ID", m.HexID())
+	v.Must(v.WaitApplied(v.Context()))
+}
