@@ -323,7 +323,7 @@ func Runbook(topic string) string { return `"parallax runbook ` + topic + `"` }
 
 // Next returns the command that c has printed last.
 func (c *Command) Next() *Command {
-	return c.o.Command(c.Member, c.o.Find(c.Output, `(?s:.*)[Rr]un:\s+(.*)`))
+	return c.o.Command(c.Member, c.o.Find(c.Output, `(?s:.*)(?:[Rr]un|again with):\s+(.*)`))
 }
 
 // Complete runs a remove command, and the rejoin command that it prints.

@@ -78,7 +78,7 @@ func TestRepair_HandlesUnusualClusters(t *testing.T) {
 			e.dropRevisions(e.m3)
 			e.command("remove", e.m3, smallLimit).
 				Before(operator.ActStop, func() { e.Fatal("m3 is stopped, although the others cannot be compared") }).
-				Expect(operator.ExitRefused, "the data to keep cannot be compared", "--max-memory", "--read-keys")
+				Expect(operator.ExitRefused, "m3 was left alone", "--max-memory", "--read-keys")
 			e.command("remove", e.m3, smallLimit, "--read-keys").Complete("NOT listed")
 		}},
 		{name: "changed value, --read-keys", run: func(e *environment) {
