@@ -190,7 +190,7 @@ func TestCheck_ObstacleIsInconclusiveAndHidesNoDivergence(t *testing.T) {
 		"quota":         {behavior{status: fillQuota}, "--quota-backend-bytes", 0},
 		"default quota": {behavior{status: func(s *pb.StatusResponse) { s.DbSize = 2000 << 20 }}, "--read-keys", 0},
 		"memory":        {always(enlarge), "--max-memory", 1},
-		"slow link":     {always(func(s *snapshotStream) { s.delayPerPage = 5 * time.Second }), "raise --wait", 1},
+		"slow link":     {always(func(s *snapshotStream) { s.delayPerPage = 20 * time.Second }), "raise --wait", 1},
 		"stalled link": {behavior{
 			snapshot: func(s *snapshotStream) { s.delayPerPage = time.Hour },
 			status:   func(s *pb.StatusResponse) { s.DbSize = 1 << 30 },
@@ -207,8 +207,8 @@ func TestCheck_ObstacleIsInconclusiveAndHidesNoDivergence(t *testing.T) {
 				c := newSnapshotCluster(t, map[string]behavior{"m3": tc.m3})
 				run := c.check("--max-memory=16MiB")
 				run.expect(t, 3, tc.remedy, "10 keys on m1 and m2")
-				if got := c.numSnapshots["m3"]; got != tc.numSnapshots || run.elapsed > time.Minute {
-					t.Errorf("got %d snapshots in %v, want %d within a minute", got, run.elapsed, tc.numSnapshots)
+				if got := c.numSnapshots["m3"]; got != tc.numSnapshots || run.elapsed > 2*time.Minute {
+					t.Errorf("got %d snapshots in %v, want %d within two minutes", got, run.elapsed, tc.numSnapshots)
 				}
 				c.behaviors["m2"] = always(changeValue)
 				c.check("--max-memory=16MiB", "-ojson").expectFacts(t, 1, "divergent_keys=1")
@@ -338,7 +338,7 @@ func TestCheck_SavesCompleteSnapshotsForOwnerOnly(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newSnapshotCluster(t, map[string]behavior{
-			"m2": always(damageLease), "m3": always(func(s *snapshotStream) { s.delayPerPage = 5 * time.Second }),
+			"m2": always(damageLease), "m3": always(func(s *snapshotStream) { s.delayPerPage = 20 * time.Second }),
 		})
 		dir := filepath.Join(t.TempDir(), "evidence")
 		run := c.check("--save", dir, "-ojson")
