@@ -16,9 +16,9 @@ func (a advisor) failedSaveSteps() []report.Step {
 		return append([]report.Step{note}, a.wrongDataSteps()...)
 	}
 
-	steps := []report.Step{do("The save failed, so do not repair, restore or restart any member yet. Fix the " +
-		"reported cause, and repeat this command with a new directory for --save. If the disk is full, make room " +
-		"or choose another disk.")}
+	steps := append(a.precautionSteps(), do("The save failed, so do not repair, restore or restart any member yet. "+
+		"Fix the reported cause, and repeat this command with a new directory for --save. If the disk is full, make "+
+		`room or choose another disk. If you cannot fix the cause, see "parallax runbook evidence".`))
 
 	const copyAndContinue = "copy its data directory instead. The copy counts as its snapshot, so you can then " +
 		"continue after the step that asked for the save."
@@ -26,9 +26,11 @@ func (a advisor) failedSaveSteps() []report.Step {
 		switch {
 		case isSilent(m):
 			steps = append(steps, read("evidence",
-				"If %s is stopped, leave it stopped, and "+copyAndContinue, m.DisplayName()))
-		case plan.targets.has(m) && plan.keepsMajority():
-			// A consistent copy needs a stopped member, and a stop must not cost the cluster its quorum.
+				"If %s is stopped, leave it stopped, and "+copyAndContinue+" If its data or its host is gone, there "+
+					"is nothing to save, so continue without it.", m.DisplayName()))
+		case plan.targets.has(m) && plan.obstacleSteps() == nil && !plan.mustConfirmVotes():
+			// A consistent copy needs a stopped member, and a stop could cost the cluster its quorum.
+			// Advise it only if a repair would stop the member too.
 			steps = append(steps, read("evidence",
 				"If %s still cannot be saved, stop it, and "+copyAndContinue, m.DisplayName()))
 		}
