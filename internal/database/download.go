@@ -72,8 +72,8 @@ func (d Download) Copy(ctx context.Context, file *os.File) error {
 		return fmt.Errorf("failed to determine the free disk space: %w", err)
 	}
 	if float64(disk.Bavail)*float64(disk.Bsize) < 2*float64(d.size()) {
-		return fmt.Errorf("not enough disk space: %s needs %d MiB free, which is twice the size of the snapshot",
-			filepath.Dir(file.Name()), 1+2*d.size()>>20)
+		return fmt.Errorf("not enough disk space: %s needs %d MiB free, which is twice the size of the snapshot (%w)",
+			filepath.Dir(file.Name()), 1+2*d.size()>>20, syscall.ENOSPC)
 	}
 	return d.stream(ctx, func(r io.Reader) error {
 		hasChecksum, err := newInput(io.TeeReader(r, file)).finish()

@@ -92,6 +92,19 @@ func requireDivergent(
 	return keep, nil
 }
 
+// requireMeasured fails unless c has read the databases of both sides, which determine the size of
+// the lost writes. A revision offset proves a divergence even if a download has failed.
+func requireMeasured(c check.Comparison, target member, keep memberList) error {
+	// The writes of a damaged database cannot be listed, and a learner has acknowledged none.
+	hasNothingToList := slices.Contains(c.Damaged, target.id) || target.isLearner
+	if hasNothingToList || (c.Database(target.id) != nil && c.Database(keep.ids()...) != nil) {
+		return nil
+	}
+	return refuse("unverified", "%s differs, but was left alone, because the space for its lost writes could not be "+
+		"determined. %s Run the command again. If the snapshot keeps failing, add --read-keys",
+		target, describeGap(c, append(memberList{target}, keep...)))
+}
+
 // agreeingMajority returns the kept members that agree, and whether they are a
 // majority. Only a complete comparison shows agreement. Sharing a group in a
 // finding does not, because that covers one subject, or only a bound on a revision.

@@ -147,3 +147,22 @@ func TestDescribeGap(t *testing.T) {
 		}
 	}
 }
+
+func TestRequireMeasured_ExcusesOnlyMemberWithNothingToList(t *testing.T) {
+	for _, test := range []struct {
+		members string
+		damaged []quorum.MemberID
+		want    string
+	}{
+		{"vvv", nil, "see unverified"},
+		{"vvv", []quorum.MemberID{1}, "see unverified"},
+		{"vvv", []quorum.MemberID{3}, "ok"},
+		{"vvl", nil, "ok"},
+	} {
+		members := newMembers(test.members)
+		err := requireMeasured(check.Comparison{Damaged: test.damaged}, members[2], members[:2])
+		if got := outcome(t, "ok", err); got != test.want {
+			t.Errorf("%s with %v damaged: got %q, want %q", test.members, test.damaged, got, test.want)
+		}
+	}
+}

@@ -46,7 +46,8 @@ func (r *repair) requireRoom(local host.State) error {
 	if bytes := r.lostWritesSize.Output; bytes > 0 {
 		permanent = append(permanent, spaceNeed{"the lost writes", r.Dir, withGrowth(bytes)})
 	}
-	if hasOldData := r.Manual || r.decision.DataID != 0; hasOldData {
+	// Once the member is stopped, a refusal that rests on a safety margin would only prolong its absence.
+	if local.IsRunning || r.occupant().responds() {
 		dir := lostkeys.TempDir(r.Environ)
 		if err := unix.Access(dir, unix.W_OK); err != nil {
 			return refuse("repair", "the repair cannot create temporary files in %s: %v. Set TMPDIR to another "+
