@@ -14,19 +14,19 @@ import (
 )
 
 const (
-	// pollTimeout limits how long poll keeps retrying. It allows for a host
+	// defaultWaitTimeout limits how long poll keeps retrying. It allows for a host
 	// that is busy with other tests; on an idle host, polling takes about a
 	// second.
-	pollTimeout = 60 * time.Second
+	defaultWaitTimeout = 60 * time.Second
 
 	// pollAttemptTimeout limits one attempt, so that a hung RPC is retried.
 	pollAttemptTimeout = time.Second
 )
 
 // poll calls check until it returns nil or a permanent error, or until
-// pollTimeout has elapsed. The description appears in the returned error.
-func poll(ctx context.Context, description string, check func(context.Context) error) error {
-	ctx, cancel := context.WithTimeout(ctx, pollTimeout)
+// Options.WaitTimeout has elapsed. The description appears in the returned error.
+func (c *Cluster) poll(ctx context.Context, description string, check func(context.Context) error) error {
+	ctx, cancel := context.WithTimeout(ctx, c.opts.WaitTimeout)
 	defer cancel()
 	return wait.Until(ctx, description, func() error {
 		attemptCtx, cancel := context.WithTimeout(ctx, pollAttemptTimeout)

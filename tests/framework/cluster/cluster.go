@@ -195,7 +195,7 @@ func (c *Cluster) StopAll() error {
 // leader. It ignores stopped and paused members, but fails immediately if a
 // member has exited unexpectedly.
 func (c *Cluster) WaitReady(ctx context.Context) error {
-	return poll(ctx, "the members to agree on a leader", func(ctx context.Context) error {
+	return c.poll(ctx, "the members to agree on a leader", func(ctx context.Context) error {
 		var leaderID uint64
 		responded := make(map[uint64]bool)
 		for _, m := range c.Members {
@@ -232,7 +232,7 @@ func (c *Cluster) WaitReady(ctx context.Context) error {
 // committed before the call. It does so with a linearizable read on each
 // member.
 func (c *Cluster) WaitApplied(ctx context.Context) error {
-	return poll(ctx, "all members to apply the committed entries", func(ctx context.Context) error {
+	return c.poll(ctx, "all members to apply the committed entries", func(ctx context.Context) error {
 		for _, m := range c.Members {
 			if !m.isActive() {
 				continue
@@ -249,7 +249,7 @@ func (c *Cluster) WaitApplied(ctx context.Context) error {
 // request times out or the cluster is unavailable, for example during an
 // election, so the key may be written more than once.
 func (c *Cluster) Put(ctx context.Context, key, value string) (revision int64, err error) {
-	err = poll(ctx, "the put of "+key, func(ctx context.Context) error {
+	err = c.poll(ctx, "the put of "+key, func(ctx context.Context) error {
 		resp, err := c.client.Put(ctx, key, value)
 		if isRetryable(err) {
 			return err

@@ -150,7 +150,7 @@ func (c *Cluster) LaunchSeparateCluster(ctx context.Context, n int) ([]*Member, 
 // URLs.
 func (c *Cluster) ChangeAddress(ctx context.Context, m *Member) error {
 	newURLs := m.altURLs
-	updateErr := poll(ctx, "the update of the peer URL of "+m.Name, func(ctx context.Context) error {
+	updateErr := c.poll(ctx, "the update of the peer URL of "+m.Name, func(ctx context.Context) error {
 		_, err := c.client.MemberUpdate(ctx, m.ID, []string{newURLs.peer})
 		return err
 	})

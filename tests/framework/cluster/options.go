@@ -45,6 +45,10 @@ type Options struct {
 	// spend less time waiting for a new leader.
 	ElectionTimeout time.Duration
 
+	// WaitTimeout limits each wait for the cluster, such as for a member to start
+	// or catch up. The default is a minute, which is too short for gigabytes of data.
+	WaitTimeout time.Duration
+
 	// TLS enables mutual TLS on the client URLs, with certificates issued by
 	// Cluster.CA. Peer connections never use TLS.
 	TLS bool
@@ -67,7 +71,7 @@ type Options struct {
 	NoFsync bool
 }
 
-// withDefaults returns a copy of o in which Versions and ElectionTimeout are
+// withDefaults returns a copy of o in which Versions and the timeouts are
 // set.
 func (o Options) withDefaults() Options {
 	if o.Versions == nil {
@@ -75,6 +79,7 @@ func (o Options) withDefaults() Options {
 		o.Versions = slices.Repeat([]string{version}, cmp.Or(o.Size, defaultSize))
 	}
 	o.ElectionTimeout = cmp.Or(o.ElectionTimeout, defaultElectionTimeout)
+	o.WaitTimeout = cmp.Or(o.WaitTimeout, defaultWaitTimeout)
 	return o
 }
 

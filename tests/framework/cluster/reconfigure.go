@@ -60,7 +60,7 @@ func (c *Cluster) Replace(ctx context.Context, m *Member, learner bool) error {
 
 // Promote promotes a learner to a voter, retrying until it has caught up.
 func (c *Cluster) Promote(ctx context.Context, m *Member) error {
-	return poll(ctx, "the promotion of "+m.Name, func(ctx context.Context) error {
+	return c.poll(ctx, "the promotion of "+m.Name, func(ctx context.Context) error {
 		_, err := c.client.MemberPromote(ctx, m.ID)
 		return ignoreAlreadyApplied(err, rpctypes.ErrMemberNotLearner)
 	})
@@ -88,7 +88,7 @@ func (c *Cluster) addToMembership(ctx context.Context, m *Member, learner bool) 
 	// etcd rejects a new voter until the existing members have been connected
 	// for five seconds, so this takes a while if the cluster has only just
 	// started.
-	err := poll(ctx, "the addition of "+m.Name, func(ctx context.Context) error {
+	err := c.poll(ctx, "the addition of "+m.Name, func(ctx context.Context) error {
 		_, err := memberAdd(ctx, []string{m.PeerURL})
 		return ignoreAlreadyApplied(err, rpctypes.ErrPeerURLExist)
 	})
@@ -123,7 +123,7 @@ func (c *Cluster) waitUntilListed(ctx context.Context, m *Member) error {
 	isNewEntry := func(entry *etcdserverpb.Member) bool {
 		return entry.Name == "" && slices.Contains(entry.PeerURLs, m.PeerURL)
 	}
-	return poll(ctx, "all voters to list "+m.Name, func(ctx context.Context) error {
+	return c.poll(ctx, "all voters to list "+m.Name, func(ctx context.Context) error {
 		for _, other := range c.OtherMembers(m) {
 			if !other.isActive() {
 				continue
@@ -145,7 +145,7 @@ func (c *Cluster) waitUntilListed(ctx context.Context, m *Member) error {
 
 // removeFromMembership calls MemberRemove for m, retrying until it succeeds.
 func (c *Cluster) removeFromMembership(ctx context.Context, m *Member) error {
-	return poll(ctx, "the removal of "+m.Name, func(ctx context.Context) error {
+	return c.poll(ctx, "the removal of "+m.Name, func(ctx context.Context) error {
 		_, err := c.client.MemberRemove(ctx, m.ID)
 		return ignoreAlreadyApplied(err, rpctypes.ErrMemberNotFound)
 	})

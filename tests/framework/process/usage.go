@@ -2,6 +2,7 @@ package process
 
 import (
 	"fmt"
+	"os"
 	"time"
 
 	"github.com/prometheus/procfs"
@@ -33,6 +34,11 @@ func CPU(pids ...int) (total time.Duration, err error) {
 type Memory struct {
 	RSS  int64 // the current resident set size, in bytes
 	Peak int64 // the largest resident set size so far, in bytes
+}
+
+// ResetPeakMemory lowers the peak that [ReadMemory] reports to the current resident memory.
+func ResetPeakMemory(pid int) error {
+	return os.WriteFile(fmt.Sprintf("/proc/%d/clear_refs", pid), []byte("5"), 0) // see proc_pid_clear_refs(5)
 }
 
 // ReadMemory returns the current and peak resident memory of a process.
