@@ -208,7 +208,7 @@ func (c *Command) Run() *Command {
 func (c *Command) runOnce() {
 	o := c.o
 	o.Helper()
-	ctx, cancel := context.WithTimeout(o.Context(), 3*harness.WaitTimeout)
+	ctx, cancel := context.WithTimeout(o.Context(), max(3*harness.WaitTimeout, o.layout.WaitTimeout))
 	defer cancel()
 	keyboard, terminal := o.openTerminal()
 	defer keyboard.Close()
@@ -228,6 +228,10 @@ func (c *Command) runOnce() {
 	o.Must(cmd.Start())
 	c.Process, c.keyboard, c.Output = cmd.Process, keyboard, ""
 	defer func() { o.Logf("%s$ %s\n%s(%v)", c.Name, c.Line, c.Output, cmd.ProcessState) }()
+	if o.onCommand != nil {
+		onExit := o.onCommand(c)
+		defer onExit()
+	}
 
 	lines := bufio.NewScanner(pipe)
 	lines.Split(func(data []byte, atEOF bool) (int, []byte, error) {

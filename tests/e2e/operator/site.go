@@ -58,6 +58,8 @@ type Operator struct {
 	binDir string
 	// certificates maps the TLS flags of a client to their values.
 	certificates map[string]string
+	// onCommand, if not nil, is called whenever a command has started.
+	onCommand func(*Command) (onExit func())
 
 	// written holds the values that must survive.
 	written      map[string]string
