@@ -165,6 +165,7 @@ haproxy:
 bench: haproxy ## Measure the cost of Parallax and of other proxies, and what a
 ## divergence does to their clients (50 minutes). Example options:
 ## SECTIONS=overhead ROUNDS=10 BEFORE=/path/to/older/parallax
+## SECTIONS=rehearsal,snapshot runs at production sizes instead.
 ## For the list of sections: go run -C tests ./cmd/bench -h
 	cd tests && $(GO) build -o bin/bench ./cmd/bench && $(WITH_HAPROXY) exec bin/bench \
 		-rounds $(or $(ROUNDS),4) -measured 1s -sections '$(SECTIONS)' -before '$(abspath $(BEFORE))' \

@@ -33,6 +33,8 @@ type benchmark struct {
 	sections        []*section
 	numLargeKeys    int // zero unless the sections need the large database
 
+	rehearsalMiB, snapshotMiB int64 // the sizes of the data in the sections of these names
+
 	parallaxPath      string // the path of the Parallax binary
 	olderParallaxPath string // the value of the -before flag
 	etcdPath          string // the path of the etcd binary
@@ -75,15 +77,17 @@ func (b *benchmark) run(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	if slices.ContainsFunc(b.sections, func(s *section) bool { return s.trials == nil }) {
+	if slices.ContainsFunc(b.sections, func(s *section) bool { return s.trials == nil && s.standalone == nil }) {
 		if err := b.startCluster(ctx); err != nil {
 			return err
 		}
 		defer func() { err = errors.Join(err, b.cluster.Close()) }()
 	}
 
-	if err := b.printEnvironment(); err != nil {
-		return err
+	if slices.ContainsFunc(b.sections, func(s *section) bool { return s.standalone == nil }) {
+		if err := b.printEnvironment(); err != nil {
+			return err
+		}
 	}
 	for _, s := range b.sections {
 		if err := b.runSection(ctx, s); err != nil {
@@ -95,6 +99,9 @@ func (b *benchmark) run(ctx context.Context) (err error) {
 
 // runSection measures all rounds of a section and prints its table.
 func (b *benchmark) runSection(ctx context.Context, s *section) error {
+	if s.standalone != nil {
+		return b.runStandalone(ctx, s)
+	}
 	if s.prepare != nil {
 		if err := s.prepare(b, ctx); err != nil {
 			return err

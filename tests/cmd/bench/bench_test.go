@@ -56,6 +56,22 @@ func TestBenchmark_RunsEveryWorkloadOnEveryProxy(t *testing.T) {
 	}
 }
 
+func TestBenchmark_ChecksGeneratedSnapshot(t *testing.T) {
+	b, err := parseFlags([]string{"-quick", "-sections=snapshot", "-snapshot-mib=4"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	var output strings.Builder
+	b.out, b.logf = &output, t.Logf
+	if err := b.run(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+
+	if !strings.Contains(output.String(), "\n| `parallax check-snapshot` |") {
+		t.Errorf("the output has no row for the check:\n%s", &output)
+	}
+}
+
 // The ratio to the baseline is computed within each round, so it is not
 // affected by a host that gets slower from one round to the next.
 func TestResultTable_ComputesRatiosPerRound(t *testing.T) {

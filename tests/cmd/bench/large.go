@@ -122,10 +122,15 @@ func measureCheck(ctx context.Context, b *benchmark, p *runningProxy) (peakBytes
 			return 0, err
 		}
 	}
+	return runForPeakMemory(ctx, path, append(args, "--endpoints="+strings.Join(b.cluster.Endpoints(), ","))...)
+}
+
+// runForPeakMemory runs a command, which must succeed, and returns its peak resident memory.
+func runForPeakMemory(ctx context.Context, path string, args ...string) (peakBytes int64, err error) {
 	var output testutil.LogBuffer
 	command, err := process.Start(process.Spec{
 		Path:            path,
-		Args:            append(args, "--endpoints="+strings.Join(b.cluster.Endpoints(), ",")),
+		Args:            args,
 		Stdout:          &output,
 		Stderr:          &output,
 		DropEnvPrefixes: []string{"ETCD", "PARALLAX_", "GOMAXPROCS", "GOGC", "GOMEMLIMIT"},

@@ -69,7 +69,10 @@ func parseFlags(args []string) (*benchmark, error) {
 	flags.StringVar(&b.haproxyPath, "haproxy", "haproxy", "`path` of the HAProxy binary")
 	sectionFilter := flags.String("sections", "",
 		"run only the sections with these `names`: "+strings.Join(namesOf(newSections(nil, nil, "")), " ")+
-			"; or, on a large database: "+strings.Join(namesOf(newLargeSections(0)), " "))
+			"; or, on a large database: "+strings.Join(namesOf(newLargeSections(0)), " ")+
+			"; or, on Kubernetes-shaped data: "+strings.Join(namesOf(newProductionSections()), " "))
+	flags.Int64Var(&b.rehearsalMiB, "rehearsal-mib", 2048, "size of the database in the rehearsal section")
+	flags.Int64Var(&b.snapshotMiB, "snapshot-mib", 8192, "size of the file in the snapshot section")
 	numLargeKeys := flags.Int("keys", 500_000, "number of keys in the large database")
 	baseline := flags.String("baseline", relayName,
 		"`name` of the proxy that the overhead section compares the others with")
@@ -82,7 +85,8 @@ func parseFlags(args []string) (*benchmark, error) {
 	if err := flags.Parse(args); err != nil {
 		return nil, err
 	}
-	if flags.NArg() > 0 || b.rounds < 1 || b.measureDuration <= 0 || *numLargeKeys < 1 {
+	smallestSize := min(int64(*numLargeKeys), b.rehearsalMiB, b.snapshotMiB)
+	if flags.NArg() > 0 || b.rounds < 1 || b.measureDuration <= 0 || smallestSize < 1 {
 		return nil, fmt.Errorf("want no positional arguments (got %q) and positive numbers", flags.Args())
 	}
 	if b.quick {
@@ -94,7 +98,7 @@ func parseFlags(args []string) (*benchmark, error) {
 	workloads, workloadsErr := selectByName(allWorkloads, *workloadFilter)
 	sections := newSections(proxies, workloads, *baseline)
 	if *sectionFilter != "" {
-		sections = append(sections, newLargeSections(*numLargeKeys)...)
+		sections = slices.Concat(sections, newLargeSections(*numLargeKeys), newProductionSections())
 	}
 	sections, sectionsErr := selectByName(sections, *sectionFilter)
 	if err := errors.Join(proxiesErr, baselineErr, workloadsErr, sectionsErr); err != nil {

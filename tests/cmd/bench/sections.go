@@ -30,6 +30,10 @@ type section struct {
 	// trials, if non-nil, replaces the workloads and the commands of the proxies.
 	trials *trialPlan
 
+	// standalone, if non-nil, runs the whole section and prints its table, without the shared
+	// cluster. It may fill dir, which is removed afterward.
+	standalone func(b *benchmark, ctx context.Context, dir string) error
+
 	// prepare, if non-nil, is called before the first round.
 	prepare func(*benchmark, context.Context) error
 }
