@@ -6,7 +6,9 @@ import (
 	"strings"
 	"testing"
 	"testing/synctest"
+	"time"
 
+	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/report"
@@ -97,5 +99,49 @@ func TestVerbose_SaysHowFarBackSnapshotCountersReach(t *testing.T) {
 		if _, out := runCommand(t, Command, endpoints, "--verbose"); !strings.Contains(out, want) {
 			t.Errorf("the output of check does not contain %q:\n%s", want, out)
 		}
+	})
+}
+
+func TestDoubtMajority_PrintsDateUnlessTransferIsSuperseded(t *testing.T) {
+	t.Parallel()
+	type dates = map[quorum.SnapshotTransfer]cluster.TransferDate
+	at := func(hour int) cluster.TransferDate {
+		end := time.Date(2026, time.March, 4, hour, 30, 0, 0, time.UTC)
+		return cluster.TransferDate{StartedAt: end.Add(-time.Minute), EndedAt: end}
+	}
+	within, toMinority := quorum.SnapshotTransfer{From: 1, To: 2}, quorum.SnapshotTransfer{From: 1, To: 3}
+	view := &cluster.View{}
+	view.MemberIDs = []quorum.MemberID{1, 2, 3}
+
+	for want, known := range map[string]dates{
+		"at an unknown time":      nil,
+		"at 2026-03-04 09:30 UTC": {within: at(9), toMinority: at(8)},
+		"":                        {within: at(9), toMinority: at(10)},
+	} {
+		history := cluster.TransferHistory{
+			Transfers:    []quorum.SnapshotTransfer{within, toMinority},
+			CountedSince: map[quorum.MemberID]time.Time{1: at(0).EndedAt, 2: at(0).EndedAt, 3: at(0).EndedAt},
+			Dates:        known,
+		}
+		doubt, found := DoubtMajority(view, history, []quorum.MemberID{1, 2})
+		if found != (want != "") || !strings.Contains(doubt.Message, want) {
+			t.Errorf("got the warning %q, want %q", doubt.Message, want)
+		}
+	}
+}
+
+func TestCheck_SaveLeadsToRepairAlthoughAnotherMemberIsDown(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 5, 12)
+		for _, m := range c.Members {
+			m.SetKeys("right", "/key")
+		}
+		c.Members[1].Update(func(m *etcdtest.Member) { m.SnapshotsFrom = []quorum.MemberID{1} })
+		c.Members[3].SetKeys("wrong", "/key")
+		c.Members[4].Stop()
+
+		runCheck(t, "--endpoints", c.URLs()[0], "--save", t.TempDir()+"/evidence").
+			expect(t, 4, "Continue although E could not be saved", "--member=D --keep=A,B,C")
 	})
 }

@@ -138,3 +138,31 @@ func TestAddClients_BoundsAndEscapesCommonNames(t *testing.T) {
 		t.Errorf("got %d clients, described as %q", len(clients), text)
 	}
 }
+
+func TestWriteText_SaysWhenMembersLastAgreed(t *testing.T) {
+	for stage, want := range map[string]string{
+		"open":         "Agreed     all members last had the same data at 2026-12-26 08:00:00 UTC, 4 hours ago",
+		"never agreed": "",
+		"resolved":     "",
+	} {
+		f := newFixture()
+		a := f.newHistory(keyOn2("/a", 12, 11))
+		if stage != "never agreed" {
+			a.AgreedAt = a.OpenedAt.Add(-time.Hour)
+		}
+		if stage == "resolved" {
+			a.ClosedAt, a.IsVerified = f.Now.Add(-time.Hour), true
+			f.Detector.History = a
+		} else {
+			f.open(a)
+		}
+
+		var text strings.Builder
+		if err := WriteText(&text, f.complete(t), report.TextOptions{Width: 100}); err != nil {
+			t.Fatal(err)
+		}
+		if got := text.String(); !strings.Contains(got, want) || strings.Contains(got, "Agreed") != (want != "") {
+			t.Errorf("%s: want the line %q in:\n%s", stage, want, got)
+		}
+	}
+}

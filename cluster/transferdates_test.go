@@ -1,0 +1,173 @@
+package cluster_test
+
+import (
+	"encoding/binary"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	dto "github.com/prometheus/client_model/go"
+	"github.com/prometheus/common/expfmt"
+	"google.golang.org/protobuf/encoding/protodelim"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
+)
+
+var (
+	firstTransfer   = quorum.SnapshotTransfer{From: 1, To: 2}
+	firstTransferAt = time.Unix(1_700_000_000, 0)
+)
+
+// sends describes the snapshots that member 1 has sent to another member.
+type sends struct {
+	successes, failures, seconds float64
+	endedAt                      *timestamppb.Timestamp
+}
+
+// senderMetrics holds what member 1 reports.
+type senderMetrics struct {
+	leaderChanges float64
+	to2, to3      sends
+}
+
+// newSenderMetrics describes a cluster that member 2 joined one minute before member 3.
+func newSenderMetrics() senderMetrics {
+	return senderMetrics{
+		leaderChanges: 1,
+		to2:           sends{successes: 1, seconds: 5, endedAt: timestamppb.New(firstTransferAt)},
+		to3:           sends{successes: 1, seconds: 5, endedAt: timestamppb.New(firstTransferAt.Add(time.Minute))},
+	}
+}
+
+func (m senderMetrics) encode(t *testing.T) string {
+	var successes, failures, durations []*dto.Metric
+	for id, s := range map[string]sends{"2": m.to2, "3": m.to3} {
+		label := []*dto.LabelPair{{Name: new("To"), Value: &id}}
+		successes = append(successes,
+			&dto.Metric{Label: label, Counter: &dto.Counter{Value: &s.successes, CreatedTimestamp: s.endedAt}})
+		failures = append(failures, &dto.Metric{Label: label, Counter: &dto.Counter{Value: &s.failures}})
+		durations = append(durations, &dto.Metric{
+			Label: label, Histogram: &dto.Histogram{SampleCount: new(uint64(s.successes)), SampleSum: &s.seconds},
+		})
+	}
+
+	id := &dto.Metric{Label: []*dto.LabelPair{{Name: new("server_id"), Value: new("1")}}}
+	changes := &dto.Metric{Counter: &dto.Counter{Value: &m.leaderChanges}}
+	return encodeFamily(t, "etcd_server_id", id) +
+		encodeFamily(t, "etcd_server_leader_changes_seen_total", changes) +
+		encodeFamily(t, "etcd_network_snapshot_send_failures", failures...) +
+		encodeFamily(t, "etcd_network_snapshot_send_total_duration_seconds", durations...) +
+		encodeFamily(t, "etcd_network_snapshot_send_success", successes...)
+}
+
+func encodeFamily(t *testing.T, name string, series ...*dto.Metric) string {
+	var encoded strings.Builder
+	if _, err := protodelim.MarshalTo(&encoded, &dto.MetricFamily{Name: &name, Metric: series}); err != nil {
+		t.Fatal(err)
+	}
+	return encoded.String()
+}
+
+// readTransferHistory returns the history of three members, of which the first serves the protobuf body.
+func readTransferHistory(t *testing.T, body string) (history cluster.TransferHistory) {
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 3, 7)
+		header := "HTTP/1.1 200 OK\r\nContent-Type: " + string(expfmt.NewFormat(expfmt.TypeProtoDelim))
+		c.Members[0].Update(func(m *etcdtest.Member) { m.MetricsResponse = header + "\r\n\r\n" + body })
+		tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
+		waitForMembers(t, tracker, 3)
+		history = tracker.SnapshotTransfers(t.Context())
+	})
+	return history
+}
+
+func TestSnapshotTransfers_AcceptsOnlyCompleteAndBoundedProtobuf(t *testing.T) {
+	const needed = "etcd_network_snapshot_receive_success"
+	valid, other := newSenderMetrics().encode(t), encodeFamily(t, "other", &dto.Metric{})
+	manySeries := slices.Repeat([]*dto.Metric{{}}, 50_000) // 100 kB
+	largeOther := encodeFamily(t, "other", manySeries...)
+	hugeLength := string(binary.AppendUvarint(nil, 1<<63))
+
+	for name, tc := range map[string]struct {
+		body     string
+		wantRead bool
+	}{
+		"valid":                     {body: valid, wantRead: true},
+		"large unneeded family":     {body: largeOther + valid, wantRead: true},
+		"truncated needed family":   {body: valid[:len(valid)-1]},
+		"truncated between series":  {body: valid + strings.TrimSuffix(encodeFamily(t, needed, nil), "\x22\x00")},
+		"truncated unneeded family": {body: valid + other[:len(other)-1]},
+		"truncated length":          {body: valid + "\x80"},
+		"truncated after a length":  {body: valid + "\x10"},
+		"huge unneeded family":      {body: valid + hugeLength + other[1:]},
+		"huge needed family":        {body: valid + hugeLength + encodeFamily(t, needed)[1:]},
+		"flood of series":           {body: valid + encodeFamily(t, needed, manySeries...)},
+		"flood of needed families":  {body: strings.Repeat(valid, 1000)},
+		"flood of other families":   {body: valid + strings.Repeat(largeOther, 100)},
+		"flood of empty messages":   {body: valid + strings.Repeat("\x00", 1000)},
+	} {
+		t.Run(name, func(t *testing.T) {
+			if _, isRead := readTransferHistory(t, tc.body).CountedSince[1]; isRead != tc.wantRead {
+				t.Errorf("the metrics were accepted: %t, want %t", isRead, tc.wantRead)
+			}
+		})
+	}
+}
+
+// A counter's creation time is the time of the first transfer, but the last transfer is what matters.
+func TestSnapshotTransfers_DatesOnlySingleTransfers(t *testing.T) {
+	metrics := newSenderMetrics()
+	metrics.to3.successes = 2
+	dates := readTransferHistory(t, metrics.encode(t)).Dates
+	if len(dates) != 1 || !dates[firstTransfer].EndedAt.Equal(firstTransferAt) {
+		t.Errorf("got the dates %v, want only %v for %v", dates, firstTransferAt, firstTransfer)
+	}
+}
+
+func TestIsSuperseded_NeedsEveryConditionOnSender(t *testing.T) {
+	for name, change := range map[string]func(*senderMetrics){
+		"all conditions hold":         func(*senderMetrics) {},
+		"two sends to the majority":   func(m *senderMetrics) { m.to2.successes = 2 },
+		"two sends to the minority":   func(m *senderMetrics) { m.to3.successes = 2 },
+		"no send to the minority":     func(m *senderMetrics) { m.to3 = sends{} },
+		"failed send to the majority": func(m *senderMetrics) { m.to2.failures = 1 },
+		"failed send to the minority": func(m *senderMetrics) { m.to3.failures = 1 },
+		"minority came first":         func(m *senderMetrics) { m.to2, m.to3 = m.to3, m.to2 },
+		"transfers overlap":           func(m *senderMetrics) { m.to3.seconds = 61 },
+		"negative duration":           func(m *senderMetrics) { m.to3.seconds = -1 },
+		"election":                    func(m *senderMetrics) { m.leaderChanges = 2 },
+		"no date for the majority":    func(m *senderMetrics) { m.to2.endedAt = nil },
+		"no date for the minority":    func(m *senderMetrics) { m.to3.endedAt = nil },
+	} {
+		t.Run(name, func(t *testing.T) {
+			metrics := newSenderMetrics()
+			change(&metrics)
+			got := readTransferHistory(t, metrics.encode(t)).IsSuperseded(firstTransfer, []quorum.MemberID{3})
+			if want := name == "all conditions hold"; got != want {
+				t.Errorf("IsSuperseded() = %t, want %t", got, want)
+			}
+		})
+	}
+}
+
+func TestIsSuperseded_NeedsEveryMemberOfMinority(t *testing.T) {
+	history := readTransferHistory(t, newSenderMetrics().encode(t))
+	if history.IsSuperseded(firstTransfer, nil) {
+		t.Error("the transfer is superseded without a minority")
+	}
+
+	history.CountedSince[4] = firstTransferAt
+	if history.IsSuperseded(firstTransfer, []quorum.MemberID{3, 4}) {
+		t.Error("the transfer is superseded although member 4 got no snapshot")
+	}
+
+	delete(history.CountedSince, 3)
+	if history.IsSuperseded(firstTransfer, []quorum.MemberID{3}) {
+		t.Error("the transfer is superseded although member 3 does not respond")
+	}
+}
