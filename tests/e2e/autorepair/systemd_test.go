@@ -46,6 +46,7 @@ func TestRepair_UnderSystemd(t *testing.T) {
 		systemctl show etcd --property=DropInPaths,Environment,NeedDaemonReload`)
 
 	e.diverge(t)
+	e.assertReadOnlyUnitIsRefused(t)
 	rejoin := e.remove(t)
 	if out, err := e.Try(t, "systemctl start etcd"); err == nil || !strings.Contains(out, "Assertion failed") {
 		t.Fatalf("systemd did not refuse to start the removed member: %v", err)
@@ -57,4 +58,22 @@ func TestRepair_UnderSystemd(t *testing.T) {
 	// The new member must also start with the original settings.
 	e.Run(t, "systemctl is-active etcd; systemctl restart etcd")
 	e.assertRepaired(t)
+}
+
+// assertReadOnlyUnitIsRefused tries a removal while the units are read-only, as on NixOS. The removal
+// must suggest --manual before it saves a decision or stops etcd.
+func (e *environment) assertReadOnlyUnitIsRefused(t *testing.T) {
+	e.Run(t, "mount --bind -o ro /etc/systemd/system /etc/systemd/system")
+	out := e.Run(t, "parallax repair remove --yes 2>&1 || echo exit code $?")
+	e.Run(t, "umount /etc/systemd/system")
+
+	for _, want := range []string{"/etc/systemd/system is on a read-only file system", "with --manual", "exit code 3"} {
+		if !strings.Contains(strings.Join(strings.Fields(out), " "), want) {
+			t.Errorf("the output lacks %q:\n%s", want, out)
+		}
+	}
+	if saved := e.Run(t, "find /var/lib -path '/var/lib/parallax-repair/*'"); strings.TrimSpace(saved) != "" {
+		t.Errorf("the refused removal has saved:\n%s", saved)
+	}
+	e.Run(t, "systemctl is-active etcd")
 }
