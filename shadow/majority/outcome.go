@@ -1,0 +1,63 @@
+package majority
+
+// An outcome says what becomes of a response, and why. Every outcome other than outcomeProtected
+// and outcomeWithheld means that the response is relayed unprotected.
+//
+// A response whose parts have different outcomes gets the highest, so outcomeProtected must come
+// first. The order of the unprotected outcomes only determines which reason is reported.
+type outcome int
+
+const (
+	outcomeProtected    outcome = iota // a majority has the same changes and records
+	outcomeNoSpareVoter                // a verification read could have crashed a member, or has done so
+	outcomeSlow                        // verification timed out or was skipped to limit latency
+	outcomeTie                         // the members are in a TieOverData
+	outcomeUnverifiable                // for example a count, a compacted revision or a memory limit
+	outcomeSilence                     // too few voters have confirmed the changes
+	outcomeWithheld                    // a voter disagrees, and no majority agrees
+	numOutcomes
+)
+
+// outcomeLabels holds the metric labels of each outcome.
+var outcomeLabels = [numOutcomes]struct{ result, reason string }{
+	outcomeProtected:    {"protected", "none"},
+	outcomeNoSpareVoter: {"unprotected", "no_spare_voter"},
+	outcomeSlow:         {"unprotected", "slow"},
+	outcomeTie:          {"unprotected", "tie"},
+	outcomeUnverifiable: {"unprotected", "unverifiable"},
+	outcomeSilence:      {"unprotected", "silence"},
+	outcomeWithheld:     {"withheld", "dispute"},
+}
+
+// evidence holds everything that determines the outcome of a response.
+type evidence struct {
+	// changes is the verdict on the changes that the response reveals.
+	changes verdict
+	// records is the result of verifying the response's claims. It is outcomeProtected if there
+	// were none.
+	records outcome
+	// areRecordsDisputed reports whether a peer stores different records and has not been outvoted.
+	areRecordsDisputed bool
+	tie                Tie
+	isPaused           bool
+}
+
+// outcome is the gate's whole policy: it fails closed on a dispute, and fails open on anything
+// else that is short of a majority. It is a pure function.
+func (e evidence) outcome() outcome {
+	switch {
+	case e.isPaused:
+		// The pause file is the operator's way to get clients served despite a dispute.
+		return outcomeSilence
+	case e.changes == disputed:
+		return outcomeWithheld
+	case e.areRecordsDisputed && e.tie != TieOverData:
+		// During a tie, no member is drained, so withholding would block the client forever.
+		return outcomeWithheld
+	case e.changes != agreed:
+		return outcomeSilence
+	case e.tie == TieOverData:
+		return outcomeTie
+	}
+	return e.records
+}
