@@ -17,9 +17,6 @@ const maxDisputedKeys = 4
 
 // onRecordsDiffer bypasses the sampler, which skips the keys that were equal a moment ago.
 func (d *Detector) onRecordsDiffer(keys [][]byte, revision int64) {
-	if len(keys) == 0 {
-		d.scanner.Trigger()
-	}
 	for _, key := range keys {
 		select {
 		case d.disputedKeys <- compare.Range{Key: key, Revision: revision}:
