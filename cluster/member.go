@@ -3,6 +3,7 @@ package cluster
 import (
 	"context"
 	"errors"
+	"slices"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -92,6 +93,16 @@ func (m *Member) IsConnected() bool { return m.Conn() != nil && m.LastProbe().Re
 
 // IsUp reports whether the member is connected, and last reported having a leader.
 func (m *Member) IsUp() bool { return m.IsConnected() && m.LastProbe().Status.GetLeader() != 0 }
+
+// RoundTripTime estimates the network distance to the member as the shortest of the recent Status
+// requests, or returns zero if there were none. Unlike [ProbeResult.ReadDuration], it does not
+// include the member's own distance to the leader.
+func (m *Member) RoundTripTime() time.Duration {
+	if recent := m.prober.state.Load().roundTrips; len(recent) > 0 {
+		return slices.Min(recent)
+	}
+	return 0
+}
 
 // WouldStall reports whether the linearizable read of the last probe got no response.
 func (m *Member) WouldStall() bool { return m.prober.state.Load().health == healthStalled }

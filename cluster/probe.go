@@ -80,6 +80,8 @@ type probeState struct {
 	// silentFor is the time that the silent probes span.
 	silentFor time.Duration
 	reads     recentDurations // of the linearizable reads
+	// roundTrips holds the durations of the latest Status requests.
+	roundTrips recentDurations
 
 	// These fields describe the last successful Status request.
 	identity
@@ -156,6 +158,7 @@ func (t *Tracker) probe(ctx context.Context, p *prober, timeout time.Duration) {
 	requestedAt := time.Now()
 	resp, err := pb.NewMaintenanceClient(next.conn).Status(probeCtx, &pb.StatusRequest{})
 	if err == nil {
+		next.roundTrips = prev.roundTrips.with(time.Since(requestedAt))
 		t.cfg.runWithRecover(func() { t.notifyStatus(next.conn, resp, requestedAt) })
 	}
 	healthCheck.Wait()
