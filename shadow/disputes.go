@@ -34,7 +34,8 @@ func (d *Detector) compareDisputedKeys(ctx context.Context) error {
 			return nil
 		case key := <-d.disputedKeys:
 			now := time.Now()
-			result := d.disputeChecker.Compare(ctx, d.members.View().Members, key, compare.Options{IgnoreBackoff: true})
+			opts := compare.Options{IgnoreBackoff: true, IsDisputed: true}
+			result := d.disputeChecker.Compare(ctx, d.members.View().Members, key, opts)
 			d.incident.RecordResult(result, now)
 		}
 	}

@@ -88,7 +88,7 @@ func (c *Checker) readBatch(ctx context.Context, m *cluster.Member,
 		isTooLarge = exceedsRequestLimit(raw.Err)
 		c.chargeByteRateLimit(m, status, raw.Bytes)
 		if raw.ConnLost {
-			c.Breaker.trip(m, keys[0])
+			c.Breaker.Trip(m, raw.Conn, keys...)
 		}
 		resp.Conn = raw.Conn
 		body = raw.Body

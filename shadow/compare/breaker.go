@@ -48,11 +48,15 @@ func (r BrokenRead) Describe(formatRange func(key, end []byte) (from, to string)
 // client asked for are therefore sent only while the cluster can spare a voter,
 // and pause after a [BrokenRead].
 //
+// That pause would leave clients unprotected for minutes after a few ordinary crashes, so
+// the reads that verify a response back off only from the keys of the broken read. See
+// [Breaker.Risk].
+//
 // All readers of a cluster within one process must use the same Breaker. Its
 // methods are safe for concurrent use.
 type Breaker struct {
-	// OnBrokenRead, if not nil, is called after each broken read. It must be set
-	// before the Breaker is used.
+	// OnBrokenRead, if not nil, is called once for each connection that breaks during a read.
+	// It must be set before the Breaker is used.
 	OnBrokenRead func(BrokenRead)
 
 	members   *cluster.Tracker
@@ -65,6 +69,15 @@ type Breaker struct {
 	maxVoters  int
 	lastBroken BrokenRead
 	pause      time.Duration
+	// crashes holds the latest crash of each member since the pause was last reset.
+	crashes  map[quorum.MemberID]crash
+	suspects suspectList
+}
+
+// A crash is the loss of one connection, which can break several reads.
+type crash struct {
+	conn *cluster.Conn
+	at   time.Time
 }
 
 // NewBreaker returns a Breaker for a long-running process.
@@ -100,14 +113,48 @@ func (b *Breaker) Status() ReadStatus {
 	return OK
 }
 
-// statusFor is like Status for a read with the given [Options.SampledAt]. A
-// sample is exempt unless a read has broken since it was taken. One client call
-// can cause several comparisons, which must not crash one member each.
-func (b *Breaker) statusFor(sampledAt time.Time) ReadStatus {
-	if last, _ := b.LastBrokenRead(); sampledAt.After(last.At) {
+// statusFor is like Status for a read from m under the given policy.
+func (b *Breaker) statusFor(m *cluster.Member, policy sendPolicy) ReadStatus {
+	if policy.disputed != nil {
+		return b.VerificationStatus(m.ID, *policy.disputed)
+	}
+	// A sample is exempt unless a read has broken since it was taken. One client call can cause
+	// several comparisons, which must not crash one member each.
+	if last, _ := b.LastBrokenRead(); policy.sampledAt.After(last.At) {
 		return OK
 	}
 	return b.Status()
+}
+
+// VerificationStatus is like [Breaker.Status] for a read that verifies a response or settles a
+// dispute about one. Such a read also needs a spare voter, but is suspended only for [RiskyKeys].
+func (b *Breaker) VerificationStatus(member quorum.MemberID, ranges ...Range) ReadStatus {
+	status := b.Status()
+	if status == ReadsSuspended && b.Risk(member, ranges...) < RiskyKeys {
+		return OK
+	}
+	return status
+}
+
+// Risk returns the highest risk of reading any of the ranges from a member.
+func (b *Breaker) Risk(member quorum.MemberID, ranges ...Range) Risk {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+
+	// Fast path: every crash doubles the global pause, so no range's pause outlasts it.
+	now := time.Now()
+	if now.Sub(b.lastBroken.At) >= b.pause {
+		return NoRisk
+	}
+
+	risk := NoRisk
+	if now.Sub(b.crashes[member].at) < b.pause {
+		risk = RiskyMember
+	}
+	for _, r := range ranges {
+		risk = max(risk, b.suspects.risk(member, r, now))
+	}
+	return risk
 }
 
 // hasSpareVoter reports whether a quorum would remain if a voter crashed. A
@@ -142,28 +189,27 @@ func (b *Breaker) LastBrokenRead() (BrokenRead, bool) {
 	return b.lastBroken, b.lastBroken.Member != nil
 }
 
-// trip starts a pause because the connection to m broke while m was reading r.
-func (b *Breaker) trip(m *cluster.Member, r Range) { b.TripOnce(m, r, time.Now()) }
-
-// TripOnce starts a pause because the connection to m broke during a read of r, unless one has
-// started since that was sent. Concurrent reads thus do not double the pause of each other.
-func (b *Breaker) TripOnce(m *cluster.Member, r Range, sentAt time.Time) {
-	read := BrokenRead{Member: m, Range: r, At: time.Now()}
+// Trip records that conn, a connection to m, broke while m was reading the given ranges, of which
+// there must be at least one. The pause doubles once per connection, however many reads broke.
+func (b *Breaker) Trip(m *cluster.Member, conn *cluster.Conn, ranges ...Range) {
+	read := BrokenRead{Member: m, Range: ranges[0], At: time.Now()}
 
 	b.mu.Lock()
-	if b.lastBroken.At.After(sentAt) {
-		b.mu.Unlock()
-		return
-	}
-	if read.At.Sub(b.lastBroken.At) > pauseResetTime {
-		b.pause = minPause
-	} else {
+	isNewCrash := b.crashes[m.ID].conn != conn
+	if isNewCrash {
 		b.pause = min(2*b.pause, maxPause)
+		if read.At.Sub(b.lastBroken.At) > pauseResetTime {
+			b.pause, b.crashes = minPause, map[quorum.MemberID]crash{}
+		}
+		b.crashes[m.ID] = crash{conn, read.At}
 	}
 	b.lastBroken = read
+	for _, r := range ranges {
+		b.suspects.add(m.ID, r, b.crashes[m.ID].at)
+	}
 	b.mu.Unlock()
 
-	if b.OnBrokenRead != nil {
+	if isNewCrash && b.OnBrokenRead != nil {
 		b.OnBrokenRead(read)
 	}
 }

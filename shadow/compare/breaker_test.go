@@ -46,7 +46,9 @@ func runWithBreaker(t *testing.T, size int, test func(f breakerFixture)) {
 }
 
 // breakRead records a broken read without affecting the cluster.
-func (f breakerFixture) breakRead() { f.trip(f.members.View().Members[0], rangeAToC) }
+func (f breakerFixture) breakRead() {
+	f.Trip(f.members.View().Members[0], new(cluster.Conn), rangeAToC)
+}
 
 func (f breakerFixture) checkStatusAfter(t *testing.T, d time.Duration, want ReadStatus) {
 	t.Helper()

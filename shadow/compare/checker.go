@@ -205,6 +205,9 @@ func (c *Checker) readMember(ctx context.Context, m *cluster.Member, req rangeRe
 	}
 
 	policy := sendPolicy{readsKeys: true, sampledAt: req.SampledAt, ignoreBackoff: req.IgnoreBackoff}
+	if req.IsDisputed {
+		policy.disputed = &req.Range
+	}
 	resp.Status = c.throttleAndSend(ctx, m, policy, func(ctx context.Context) ReadStatus {
 		read := m.PinnedRange
 		if req.KeysOnly {
@@ -214,7 +217,7 @@ func (c *Checker) readMember(ctx context.Context, m *cluster.Member, req rangeRe
 		status := classifyResponse(raw)
 		resp.Bytes = c.chargeByteRateLimit(m, status, raw.Bytes)
 		if raw.ConnLost {
-			c.Breaker.trip(m, req.Range)
+			c.Breaker.Trip(m, raw.Conn, req.Range)
 		}
 		resp.Conn = raw.Conn
 
@@ -257,13 +260,14 @@ type sendPolicy struct {
 	readsKeys     bool
 	sampledAt     time.Time // see Options.SampledAt
 	ignoreBackoff bool      // see Options.IgnoreBackoff
+	disputed      *Range    // the range to read if Options.IsDisputed is set, and otherwise nil
 }
 
 // refusalReason returns OK if a request may be sent to a member now, and
 // otherwise the reason why it may not.
-func (c *Checker) refusalReason(t *throttle, policy sendPolicy) ReadStatus {
+func (c *Checker) refusalReason(m *cluster.Member, t *throttle, policy sendPolicy) ReadStatus {
 	if policy.readsKeys {
-		if status := c.Breaker.statusFor(policy.sampledAt); status != OK {
+		if status := c.Breaker.statusFor(m, policy); status != OK {
 			return status
 		}
 	}
@@ -284,7 +288,7 @@ func (c *Checker) throttleAndSend(ctx context.Context, m *cluster.Member, policy
 	send func(context.Context) ReadStatus) ReadStatus {
 	t := c.throttleFor(m.ID)
 	timeout := cmp.Or(c.ReadTimeout, defaultReadTimeout)
-	if status := c.refusalReason(t, policy); status != OK {
+	if status := c.refusalReason(m, t, policy); status != OK {
 		return status
 	}
 	if t.waitForRateLimit(ctx) != nil {
@@ -298,7 +302,7 @@ func (c *Checker) throttleAndSend(ctx context.Context, m *cluster.Member, policy
 		return BackingOff
 	}
 	defer releaseSlot()
-	if status := c.refusalReason(t, policy); status != OK {
+	if status := c.refusalReason(m, t, policy); status != OK {
 		return status
 	}
 

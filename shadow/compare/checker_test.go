@@ -76,7 +76,7 @@ func TestChecker_RechecksPauseAndBreakerBeforeSending(t *testing.T) {
 				if want == Paused {
 					checker.Guard.SetPaused(true)
 				} else {
-					checker.Breaker.trip(m, r)
+					checker.Breaker.Trip(m, m.Conn(), r)
 				}
 				release()
 				if resp := <-responses; resp.Status != want || len(received) != 0 {

@@ -74,6 +74,9 @@ type Options struct {
 	// SampledAt is when a client used the keys, or zero if no client asked for
 	// them. Sampled keys are read even while no voter can be spared.
 	SampledAt time.Time
+	// IsDisputed is set if responses are being withheld because of these keys. They are then read
+	// whenever [Breaker.VerificationStatus] allows it, because only a drain can help their clients.
+	IsDisputed bool
 }
 
 // A Result is the outcome of comparing one key range across members.

@@ -17,6 +17,9 @@ func (r Range) ContainsKey(key []byte) bool {
 	return bytes.Compare(key, r.Key) >= 0 && r.endsAfter(key)
 }
 
+// overlaps reports whether r and other have a key in common, whatever their revisions.
+func (r Range) overlaps(other Range) bool { return r.endsAfter(other.Key) && other.endsAfter(r.Key) }
+
 // endsAfter reports whether key sorts before the exclusive end of the range.
 func (r Range) endsAfter(key []byte) bool {
 	switch {

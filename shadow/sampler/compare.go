@@ -98,6 +98,8 @@ func (l *loop) dropIfObsolete(t *task) bool {
 		reason = dropUnsafe // the client did not read the record, so it may be fatal
 	case l.cfg.ReadsNeedSpareVoter && t.trigger == TriggerRead && breaker.Status() == compare.NoSpareVoter:
 		reason = dropUnsafe // an old record can be fatal on another member
+	case l.cfg.ReadsNeedSpareVoter && l.mayHaveCrashedMember(t):
+		reason = dropBrokenRead
 	case time.Since(t.observedAt) > maxTaskAge:
 		reason = dropRateLimited
 	default:
@@ -105,6 +107,17 @@ func (l *loop) dropIfObsolete(t *task) bool {
 	}
 	l.drop(t, reason)
 	return true
+}
+
+// mayHaveCrashedMember reports whether t's key was part of a recent broken read. Sampling such a
+// key whenever a client uses it could crash that member after every restart.
+func (l *loop) mayHaveCrashedMember(t *task) bool {
+	if t.trigger == TriggerReferenceWatch || t.trigger == TriggerFailedWrite {
+		return false // a drain may depend on this sample, which concerns a new record
+	}
+	return slices.ContainsFunc(l.cfg.Members.View().Members, func(m *cluster.Member) bool {
+		return l.cfg.Checker.Breaker.Risk(m.ID, compare.Range{Key: t.key}) >= compare.RiskyRead
+	})
 }
 
 func (l *loop) drop(t *task, reason outcome) {

@@ -44,7 +44,8 @@ type Config struct {
 	Incident *incident.Tracker
 	Monitor  *monitor.Monitor
 	Metrics  *Metrics
-	// ReadsNeedSpareVoter drops the samples of gets and lists while no voter can be spared.
+	// ReadsNeedSpareVoter drops the samples of gets and lists while no voter can be spared, and
+	// the samples of keys that may have crashed a member.
 	ReadsNeedSpareVoter bool
 	// OnVerified receives each comparison in which all voters agreed.
 	OnVerified func(res compare.Result, requestedAt time.Time)
