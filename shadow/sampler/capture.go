@@ -79,7 +79,7 @@ func (c *capture) RequestData(data []byte, size int, isLast bool) bool {
 		return false
 	}
 	if isLast {
-		c.call.Request = c.message
+		c.call.Request, c.call.OmittedRequestBytes = c.message, size-len(c.message)
 		c.message = nil
 		c.hasRequest = true
 		c.remainingBytes = captureBytes

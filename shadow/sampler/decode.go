@@ -105,7 +105,7 @@ func decode(call Call) []*task {
 			d.revision = int64(kv.get(kvModRevision).value)
 			d.add(kv.get(keyField), d.revision, sizeOf(kv))
 		}
-	case call.Method == pb.KV_Txn_FullMethodName && isRejectedByMember(call.Code):
+	case call.Method == pb.KV_Txn_FullMethodName && isRejectedWhileApplying(call.Code):
 		// The other members may have applied it nevertheless (etcd issue 18667).
 		d.trigger = TriggerFailedWrite
 		d.revision = 0
@@ -252,13 +252,12 @@ func pick(fields []field, n int) []field {
 	return fields[:min(n, len(fields))]
 }
 
-// isRejectedByMember reports whether a gRPC status code means that etcd rejected
-// a request, as opposed to a network failure, a timeout or an authorization error.
-func isRejectedByMember(code int) bool {
-	switch codes.Code(code) {
-	case codes.OutOfRange, codes.InvalidArgument, codes.FailedPrecondition, codes.NotFound, codes.Unknown,
-		codes.Internal, codes.Aborted:
-		return true
-	}
-	return false
+// isRejectedWhileApplying reports whether a gRPC status code means that etcd authorized a
+// transaction, and then rejected it because of the member's own state: a revision that is compacted
+// or in the future, or a lease that does not exist.
+//
+// etcd returns other codes, such as InvalidArgument, before it checks permissions. Sampling those
+// requests would let any client make Parallax read any key.
+func isRejectedWhileApplying(code int) bool {
+	return codes.Code(code) == codes.OutOfRange || codes.Code(code) == codes.NotFound
 }

@@ -135,8 +135,12 @@ func (l *loop) accept(next sample) {
 	now := time.Now()
 	l.queuedBytes.Add(-int64(next.bytes))
 	l.isBehind.Store(now.Sub(next.observedAt) > maxQueueDelay)
-	if next.tasks == nil {
-		next.tasks = decode(next.call)
+	if call := next.call; next.tasks == nil {
+		if !IsUnambiguous(call.Method, call.Request, len(call.Request)+call.OmittedRequestBytes) {
+			l.cfg.Metrics.countDrops(dropIncomplete, 1)
+			return
+		}
+		next.tasks = decode(call)
 	}
 	for _, t := range next.tasks {
 		t.observedAt = next.observedAt

@@ -29,9 +29,11 @@ import (
 // messages may be truncated.
 type Call struct {
 	// Method is the full gRPC method name.
-	Method    string
-	Request   []byte
-	Responses [][]byte
+	Method  string
+	Request []byte
+	// OmittedRequestBytes is the length of the part of the request that Request lacks.
+	OmittedRequestBytes int
+	Responses           [][]byte
 	// Code is the gRPC status code, or -1 if it is not known.
 	Code int
 }

@@ -16,25 +16,36 @@ type field struct {
 	value uint64
 }
 
+// consumeField parses the field at the start of data, which may be truncated, and returns how many
+// bytes of data it occupies. That is zero if the field is malformed, or has a type that etcd's
+// messages do not contain.
+func consumeField(data []byte) (number protowire.Number, f field, n int) {
+	number, wireType, tagLen := protowire.ConsumeTag(data)
+	if tagLen < 0 || (wireType != protowire.VarintType && wireType != protowire.BytesType) {
+		return 0, field{}, 0
+	}
+	value, valueLen := protowire.ConsumeVarint(data[tagLen:])
+	if valueLen < 0 {
+		return 0, field{}, 0
+	}
+
+	f.value, n = value, tagLen+valueLen
+	if wireType == protowire.BytesType {
+		f.data = data[n:][:min(value, uint64(len(data)-n))]
+	}
+	return number, f, n + len(f.data)
+}
+
 // all yields the fields of f with the given number. It stops at the end of the
 // captured bytes, and at anything that etcd's messages do not contain.
 func (f field) all(want protowire.Number) iter.Seq[field] {
 	return func(yield func(field) bool) {
 		for rest := f.data; len(rest) > 0; {
-			number, wireType, tagLen := protowire.ConsumeTag(rest)
-			if tagLen < 0 || (wireType != protowire.VarintType && wireType != protowire.BytesType) {
+			number, next, n := consumeField(rest)
+			if n == 0 {
 				return
 			}
-			value, valueLen := protowire.ConsumeVarint(rest[tagLen:])
-			if valueLen < 0 {
-				return
-			}
-			rest = rest[tagLen+valueLen:]
-			next := field{value: value}
-			if wireType == protowire.BytesType {
-				n := min(value, uint64(len(rest)))
-				next.data, rest = rest[:n], rest[n:]
-			}
+			rest = rest[n:]
 			if number == want && !yield(next) {
 				return
 			}
@@ -65,6 +76,15 @@ func (f field) list(number protowire.Number, limit int) []field {
 func (f field) isSet() bool { return f.value != 0 }
 
 func (f field) isTruncated() bool { return uint64(len(f.data)) < f.value }
+
+// missingBytes returns how much of a length-delimited field was not captured. It is zero for an
+// integer.
+func (f field) missingBytes() uint64 {
+	if f.data == nil {
+		return 0
+	}
+	return f.value - uint64(len(f.data))
+}
 
 // Field numbers from etcd's rpc.proto and kv.proto.
 const (
