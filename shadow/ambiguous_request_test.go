@@ -4,6 +4,7 @@ import (
 	"slices"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -11,7 +12,6 @@ import (
 
 	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
-	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // encodeBytesField returns the wire encoding of a length-delimited protobuf
@@ -20,11 +20,10 @@ func encodeBytesField(number protowire.Number, value []byte) []byte {
 	return protowire.AppendBytes(protowire.AppendTag(nil, number, protowire.BytesType), value)
 }
 
-// No request from a client may cause a healthy cluster to be reported as
-// divergent, even if etcd and Parallax decode it differently. If a oneof field
-// occurs twice in a message, etcd up to 3.6 keeps the last occurrence, whereas
-// the protobuf standard merges both. All members store the same result.
-func TestDetector_AmbiguousRequestCausesNoFalsePositive(t *testing.T) {
+// If a oneof field occurs twice in a message, etcd up to 3.6 keeps the last
+// occurrence, whereas the protobuf standard merges both. Parallax cannot tell
+// which keys etcd has authorized, so it must not read any of them.
+func TestDetector_DoesNotSampleAmbiguousRequest(t *testing.T) {
 	t.Parallel()
 	const (
 		successField  = 2  // TxnRequest.success
@@ -86,9 +85,10 @@ func TestDetector_AmbiguousRequestCausesNoFalsePositive(t *testing.T) {
 					Responses: [][]byte{mustMarshal(resp)},
 				})
 
-				got := f.waitAndCountChecks(1, sampler.TriggerWrite, verify.Consistent, "")
-				if got != 1 || f.hasDivergence() {
-					t.Errorf("got %v consistent checks and divergent keys %v, want 1 and none", got, f.divergentKeys())
+				f.waitFor("the sample to be dropped", func() bool { return f.numDropped("incomplete") == 1 })
+				time.Sleep(2 * time.Second) // simulated time in which a check would finish
+				if got := f.numCompletedChecks(); got != 0 || f.hasDivergence() {
+					t.Errorf("got %d checks and divergent keys %v, want none", got, f.divergentKeys())
 				}
 			})
 		})

@@ -45,7 +45,7 @@ parallax_shadow_samples_dropped_total reason:
   recently_verified: This version of the key was compared recently, so no check is needed.
   queue_full: The queue of pending checks was full.
   memory: A copy of the request or response would have exceeded the memory limit for sampling.
-  incomplete: A message was compressed, or the request ended in the middle of one.
+  incomplete: A message was compressed or cut short, or the request encoded a field twice or was too large to rule that out.
   rate_limited: The key could not be compared in time within the rate limit.
   broken_read: A member disconnected during a read, which this key may have caused.
   unsafe: Reading the key might crash a member that cannot be spared.
@@ -54,7 +54,7 @@ parallax_shadow_samples_dropped_total reason:
 parallax_shadow_checks_total trigger:
   read: A client read the keys.
   write: A client wrote the keys.
-  failed_write: A member rejected a transaction that would have written the keys.
+  failed_write: A member rejected a transaction on the keys because it lacked a revision or a lease.
   watch: The key appeared in a watch event.
   reference_watch: The key appeared in the reference watch (`--check-watch-completeness`), and the proxy had not captured the write.
   recheck: Parallax compared a known divergent key again.

@@ -68,9 +68,12 @@ func execIsolated() error {
 	}
 
 	// Modules cannot be downloaded afterwards.
-	_, parallaxErr := binary.Parallax(context.Background(), false)
-	_, etcdErr := binary.Etcd(context.Background(), binary.Etcd36)
-	if err := errors.Join(parallaxErr, etcdErr); err != nil {
+	_, err = binary.Parallax(context.Background(), false)
+	for _, version := range binary.KnownEtcdVersions() {
+		_, etcdErr := binary.Etcd(context.Background(), version)
+		err = errors.Join(err, etcdErr)
+	}
+	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		os.Exit(1)
 	}
