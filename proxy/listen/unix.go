@@ -28,7 +28,7 @@ func listenUnix(ctx context.Context, path string, mode fs.FileMode) (net.Listene
 	}
 
 	// Restore the permission bits that the umask has cleared.
-	if err := os.Chmod(path, mode); err != nil {
+	if err := chmodSocket(path, mode); err != nil {
 		_ = l.Close()
 		return nil, fmt.Errorf("failed to set the socket's permissions: %w", err)
 	}
