@@ -175,7 +175,7 @@ func (s *Server) serve(ctx context.Context, listener *listen.Listener, handler h
 		DisableGeneralOptionsHandler: true,
 	}
 	serveResult := make(chan error, 1)
-	go func() { serveResult <- server.Serve(newPacedListener(listener)) }()
+	go func() { serveResult <- server.Serve(newPacedListener(listener, limiter)) }()
 
 	var err error
 	select {

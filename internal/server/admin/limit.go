@@ -6,6 +6,7 @@ import (
 	"net/http"
 	"net/netip"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/time/rate"
@@ -25,6 +26,10 @@ const (
 	// turnDuration is the time between two requests on a connection, for each open one.
 	turnDuration = time.Millisecond
 
+	// bytesPerTurn is how much a connection may send in one turn. It leaves room for a scrape
+	// with a bearer token. Parsing takes time for each byte, so a larger request needs more turns.
+	bytesPerTurn = 4 << 10
+
 	// adminRequestsPerSecond applies to the requests of the admin API, which are expensive.
 	adminRequestsPerSecond = 100
 )
@@ -33,15 +38,20 @@ const (
 type pacedListener struct {
 	net.Listener
 	limiter *rate.Limiter
+	conns   *connLimiter
 }
 
-func newPacedListener(l net.Listener) net.Listener {
-	return pacedListener{l, rate.NewLimiter(acceptsPerSecond, acceptBurst)}
+func newPacedListener(l net.Listener, conns *connLimiter) net.Listener {
+	return pacedListener{l, rate.NewLimiter(acceptsPerSecond, acceptBurst), conns}
 }
 
 func (l pacedListener) Accept() (net.Conn, error) {
 	_ = l.limiter.Wait(context.Background()) // fails only if the context ends
-	return l.Listener.Accept()
+	conn, err := l.Listener.Accept()
+	if err != nil {
+		return nil, err
+	}
+	return &clientConn{Conn: conn, limiter: l.conns, closed: make(chan struct{})}, nil
 }
 
 // A connLimiter limits the open connections of one listener, and the rate of requests on
@@ -62,11 +72,38 @@ func newConnLimiter(maxConns int) *connLimiter {
 	return &connLimiter{conns: connlimit.Limiter[net.Conn]{MaxConns: maxConns}}
 }
 
-// A clientConn is a connection as the context of its requests holds it. Requests on one
+// A clientConn is a connection that takes turns with the others. Requests on one
 // connection are handled one at a time.
 type clientConn struct {
 	net.Conn
+	limiter       *connLimiter
 	lastRequestAt time.Time
+	// bytesInTurn is atomic because net/http also reads while a handler is running.
+	bytesInTurn atomic.Int64
+
+	closed    chan struct{}
+	closeOnce sync.Once
+}
+
+// Read waits for the next turn whenever the client has exceeded bytesPerTurn. Charging the
+// bytes to the next request would not work, because the client could reconnect instead.
+func (c *clientConn) Read(b []byte) (int, error) {
+	n, err := c.Conn.Read(b[:min(len(b), bytesPerTurn)])
+	if c.bytesInTurn.Add(int64(n)) > bytesPerTurn {
+		c.bytesInTurn.Store(int64(n))
+		select {
+		case <-time.After(c.limiter.roundDuration()):
+		case <-c.closed:
+			return 0, net.ErrClosed
+		}
+	}
+	return n, err
+}
+
+// Close also interrupts a waiting Read, so that an evicted connection frees its memory at once.
+func (c *clientConn) Close() error {
+	c.closeOnce.Do(func() { close(c.closed) })
+	return c.Conn.Close()
 }
 
 type clientConnKey struct{}
@@ -79,7 +116,7 @@ func (l *connLimiter) addConn(ctx context.Context, conn net.Conn) context.Contex
 	if exceeded != connlimit.LimitNone {
 		evicted.Close()
 	}
-	return context.WithValue(ctx, clientConnKey{}, &clientConn{Conn: conn})
+	return context.WithValue(ctx, clientConnKey{}, conn)
 }
 
 // onConnState is the [http.Server.ConnState] callback.
@@ -105,7 +142,8 @@ func (l *connLimiter) pace(next http.Handler) http.Handler {
 			}
 		}
 		conn.lastRequestAt = time.Now()
-		defer l.protect(conn.Conn)()
+		conn.bytesInTurn.Store(0)
+		defer l.protect(conn)()
 		next.ServeHTTP(w, r)
 	})
 }

@@ -17,6 +17,10 @@ const (
 	freshScrapesPerSecond = 5
 	freshScrapeBurst      = 20
 	maxScrapeAge          = time.Second
+
+	// Negotiation allocates and sorts an entry for each media type, so it sees only the start of
+	// the Accept header. Prometheus lists its preferred formats first.
+	maxAcceptBytes = 512
 )
 
 // A scrapeCache bounds how often metrics are gathered and encoded, however many scrapers
@@ -51,7 +55,10 @@ func (c *scrapeCache) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 }
 
 func (c *scrapeCache) responseFor(r *http.Request) *recordedResponse {
-	encoding := scrapeEncoding{expfmt.Negotiate(r.Header), strings.Contains(r.Header.Get("Accept-Encoding"), "gzip")}
+	accept := r.Header.Get("Accept")
+	format := expfmt.Negotiate(http.Header{"Accept": {accept[:min(len(accept), maxAcceptBytes)]}})
+	encoding := scrapeEncoding{format, strings.Contains(r.Header.Get("Accept-Encoding"), "gzip")}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	response := c.responses[encoding]

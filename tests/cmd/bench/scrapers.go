@@ -35,18 +35,23 @@ const (
 
 // A flood describes clients that send requests to the metrics listener without a pause.
 type flood struct {
-	row, title string
-	clients    int
-	path       string
-	reconnects bool // each request has a new connection
+	row, title  string
+	clients     int
+	path        string
+	reconnects  bool // each request has a new connection
+	headerBytes int  // the approximate size of the additional headers
 }
 
 var floods = []flood{
-	{parallaxName, "no scrapers", 0, "/metrics", false},
-	{parallaxName + "-200", "200 scrapers", 200, "/metrics", false},
-	{parallaxName + "-1000", "1,000 scrapers", 1000, "/metrics", false},
-	{parallaxName + "-reconnect", "200 scrapers, a new connection for each request", 200, "/metrics", true},
-	{parallaxName + "-readyz", "200 clients of `/readyz`", 200, "/readyz", false},
+	{parallaxName, "no scrapers", 0, "/metrics", false, 0},
+	{parallaxName + "-200", "200 scrapers", 200, "/metrics", false, 0},
+	{parallaxName + "-1000", "1,000 scrapers", 1000, "/metrics", false, 0},
+	{parallaxName + "-reconnect", "200 scrapers, a new connection for each request", 200, "/metrics", true, 0},
+	{parallaxName + "-readyz", "200 clients of `/readyz`", 200, "/readyz", false, 0},
+	{parallaxName + "-headers", "200 scrapers, 19 KB of headers", 200, "/metrics", false, 19_000},
+	{parallaxName + "-headers-reconnect", "200 scrapers, 19 KB, new connections", 200, "/metrics", true, 19_000},
+	// These requests are just small enough to need only one turn.
+	{parallaxName + "-one-turn", "200 scrapers, 3.9 KB, new connections", 200, "/metrics", true, 3900},
 }
 
 func floodOfRow(row string) flood {
@@ -110,7 +115,7 @@ func (t *trial) measureFlood(ctx context.Context) (figures, error) {
 	clients := unlessQuick(t.bench, f.clients, min(f.clients, 5))
 	scrapers, err := process.Start(process.Spec{
 		Path: "/proc/self/exe", Stderr: os.Stderr,
-		Args: []string{floodSubcommand, metricsURL + f.path, strconv.Itoa(clients), strconv.FormatBool(f.reconnects)},
+		Args: []string{floodSubcommand, metricsURL + f.path, strconv.Itoa(clients), f.row},
 	})
 	if err != nil {
 		return nil, err
@@ -152,7 +157,7 @@ func startPolling(ctx context.Context, url string, timeout time.Duration) *load.
 	traffic := load.Start(ctx)
 	traffic.Timeout = timeout
 	traffic.Go(500*time.Millisecond, func(ctx context.Context, _ int) error {
-		return getAndDiscard(ctx, transport, url)
+		return getAndDiscard(ctx, transport, url, newHeader(0))
 	})
 	return traffic
 }
@@ -162,13 +167,26 @@ func percentServed(traffic *load.Traffic) float64 {
 	return 100 * float64(served) / float64(served+traffic.Failed.Load())
 }
 
-func getAndDiscard(ctx context.Context, transport *http.Transport, url string) error {
+// newHeader returns request headers with about extraBytes of content that is expensive to parse.
+// Half of it is media types, and half is short header lines.
+func newHeader(extraBytes int) http.Header {
+	// With an explicit header, Parallax compresses the response but the client does not decompress it.
+	header := http.Header{"Accept-Encoding": {"gzip"}}
+	if extraBytes > 0 {
+		header.Set("Accept", strings.Repeat("a/b,", extraBytes/2/len("a/b,")))
+	}
+	for i := range extraBytes / 2 / len("X000: x\r\n") {
+		header.Set(fmt.Sprintf("X%03x", i), "x")
+	}
+	return header
+}
+
+func getAndDiscard(ctx context.Context, transport *http.Transport, url string, header http.Header) error {
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, http.NoBody)
 	if err != nil {
 		return err
 	}
-	// With an explicit header, Parallax compresses the response but the client does not decompress it.
-	req.Header.Set("Accept-Encoding", "gzip")
+	req.Header = header
 	resp, err := transport.RoundTrip(req)
 	if err != nil {
 		return err
@@ -181,7 +199,9 @@ func getAndDiscard(ctx context.Context, transport *http.Transport, url string) e
 }
 
 // runFlood implements floodSubcommand. It runs until it is killed, or for trialTimeout.
-func runFlood(url, numClients, reconnects string) error {
+func runFlood(url, numClients, row string) error {
+	f := floodOfRow(row)
+	header := newHeader(f.headerBytes)
 	n, err := strconv.Atoi(numClients)
 	if err != nil {
 		return err
@@ -191,10 +211,10 @@ func runFlood(url, numClients, reconnects string) error {
 	var clients sync.WaitGroup
 	for i := range n {
 		dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, byte(2+i%5))}}
-		transport := &http.Transport{DialContext: dialer.DialContext, DisableKeepAlives: reconnects == "true"}
+		transport := &http.Transport{DialContext: dialer.DialContext, DisableKeepAlives: f.reconnects}
 		clients.Go(func() {
 			for ctx.Err() == nil {
-				_ = getAndDiscard(ctx, transport, url)
+				_ = getAndDiscard(ctx, transport, url, header)
 			}
 		})
 	}
