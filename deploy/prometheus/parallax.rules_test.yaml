@@ -600,6 +600,73 @@ tests:
         eval_time: 40m
         exp_samples: []
 
+  - name: Mostly unprotected reads fire an alert, but not for a restart, a member that is down or an idle kube-apiserver
+    interval: 1m
+    input_series:
+      - series: 'parallax_majority_responses_total{etcd_cluster="c", job="p", instance="full buffer", reason="none", result="protected"}'
+        values: '0+10x60'
+      - series: 'parallax_majority_responses_total{etcd_cluster="c", job="p", instance="full buffer", reason="memory", result="unprotected"}'
+        values: '0+60x40 2400x20'
+      - series: 'parallax_member_up{etcd_cluster="c", job="p", instance="full buffer", member_id="a"}'
+        values: '1x60'
+      - series: 'parallax_majority_responses_total{etcd_cluster="c", job="p", instance="slow peers", reason="none", result="protected"}'
+        values: '0+10x60'
+      - series: 'parallax_majority_responses_total{etcd_cluster="c", job="p", instance="slow peers", reason="slow", result="unprotected"}'
+        values: '0+60x40 2400x20'
+      - series: 'parallax_member_up{etcd_cluster="c", job="p", instance="slow peers", member_id="a"}'
+        values: '1x60'
+      - series: 'parallax_majority_responses_total{etcd_cluster="c", job="p", instance="broken reads", reason="none", result="protected"}'
+        values: '0+10x60'
+      - series: 'parallax_majority_responses_total{etcd_cluster="c", job="p", instance="broken reads", reason="no_spare_voter", result="unprotected"}'
+        values: '0+60x40 2400x20'
+      - series: 'parallax_member_up{etcd_cluster="c", job="p", instance="broken reads", member_id="a"}'
+        values: '1x60'
+      - series: 'parallax_majority_responses_total{etcd_cluster="c", job="p", instance="a few slow reads", reason="none", result="protected"}'
+        values: '0+10x60'
+      - series: 'parallax_majority_responses_total{etcd_cluster="c", job="p", instance="a few slow reads", reason="slow", result="unprotected"}'
+        values: '0+5x60'
+      - series: 'parallax_member_up{etcd_cluster="c", job="p", instance="a few slow reads", member_id="a"}'
+        values: '1x60'
+      - series: 'parallax_majority_responses_total{etcd_cluster="c", job="p", instance="idle kube-apiserver", reason="none", result="protected"}'
+        values: '0+10x60'
+      - series: 'parallax_majority_responses_total{etcd_cluster="c", job="p", instance="idle kube-apiserver", reason="unverifiable", result="unprotected"}'
+        values: '0+60x60'
+      - series: 'parallax_member_up{etcd_cluster="c", job="p", instance="idle kube-apiserver", member_id="a"}'
+        values: '1x60'
+      - series: 'parallax_majority_responses_total{etcd_cluster="c", job="p", instance="member down", reason="none", result="protected"}'
+        values: '0+10x60'
+      - series: 'parallax_majority_responses_total{etcd_cluster="c", job="p", instance="member down", reason="no_spare_voter", result="unprotected"}'
+        values: '0+60x60'
+      - series: 'parallax_member_up{etcd_cluster="c", job="p", instance="member down", member_id="a"}'
+        values: '0x60'
+      - series: 'parallax_member_up{etcd_cluster="c", job="p", instance="member down", member_id="b"}'
+        values: '1x60'
+      - series: 'parallax_majority_responses_total{etcd_cluster="c", job="p", instance="restart", reason="none", result="protected"}'
+        values: '0+10x60'
+      - series: 'parallax_majority_responses_total{etcd_cluster="c", job="p", instance="restart", reason="no_spare_voter", result="unprotected"}'
+        values: '0x20 60+60x15 960x23'
+      - series: 'parallax_member_up{etcd_cluster="c", job="p", instance="restart", member_id="a"}'
+        values: '1x20 0 1x38'
+    promql_expr_test:
+      - expr: 'ALERTS{alertname="ParallaxReadsUnprotected", alertstate="firing"}'
+        eval_time: 29m
+        exp_samples: []
+      - expr: 'ALERTS{alertname="ParallaxReadsUnprotected", alertstate="firing"}'
+        eval_time: 35m
+        exp_samples:
+          - labels: 'ALERTS{alertname="ParallaxReadsUnprotected", alertstate="firing", etcd_cluster="c", job="p", instance="full buffer", severity="warning"}'
+            value: 1
+          - labels: 'ALERTS{alertname="ParallaxReadsUnprotected", alertstate="firing", etcd_cluster="c", job="p", instance="slow peers", severity="warning"}'
+            value: 1
+          - labels: 'ALERTS{alertname="ParallaxReadsUnprotected", alertstate="firing", etcd_cluster="c", job="p", instance="broken reads", severity="warning"}'
+            value: 1
+      - expr: 'ALERTS{alertname="ParallaxReadsUnprotected", alertstate="firing"}'
+        eval_time: 46m
+        exp_samples: []
+      - expr: 'ALERTS{alertname="ParallaxReadsUnprotected", alertstate="firing"}'
+        eval_time: 58m
+        exp_samples: []
+
   - name: Lasting unprotected or withheld responses fire an alert, but a restart, a drain or a member that is down does not
     interval: 1m
     input_series:

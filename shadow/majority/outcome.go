@@ -12,7 +12,8 @@ const (
 	outcomeNoSpareVoter                // a verification read could have crashed a member, or has done so
 	outcomeSlow                        // verification timed out or was skipped to limit latency
 	outcomeTie                         // the members are in a TieOverData
-	outcomeUnverifiable                // for example a count, a compacted revision or a memory limit
+	outcomeUnverifiable                // for example a count or a compacted revision
+	outcomeMemory                      // the call did not fit into the buffers for decoding
 	outcomeSilence                     // too few voters have confirmed the changes
 	outcomeWithheld                    // a voter disagrees, and no majority agrees
 	numOutcomes
@@ -25,6 +26,7 @@ var outcomeLabels = [numOutcomes]struct{ result, reason string }{
 	outcomeSlow:         {"unprotected", "slow"},
 	outcomeTie:          {"unprotected", "tie"},
 	outcomeUnverifiable: {"unprotected", "unverifiable"},
+	outcomeMemory:       {"unprotected", "memory"},
 	outcomeSilence:      {"unprotected", "silence"},
 	outcomeWithheld:     {"withheld", "dispute"},
 }

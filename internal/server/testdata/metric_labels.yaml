@@ -95,7 +95,8 @@ parallax_majority_responses_total reason:
   no_spare_voter: The records were not verified, because a member was down, or a read had broken a connection.
   slow: The peers did not return the records in time.
   tie: The members differed in their stored data, and no majority agreed.
-  unverifiable: The records were compacted or too large, or had changed within the request.
+  unverifiable: The response was only a count, the request was ambiguous, or the records were compacted, were too large or had changed within the request.
+  memory: The buffers for decoding requests and responses were full.
 parallax_tls_certificate_expiry_timestamp_seconds role:
   listener: Used for connections from clients (`--cert-file`, `--trusted-ca-file`).
   member: Used for connections to etcd members (`--cert`, `--cacert`).

@@ -203,6 +203,24 @@ groups:
             members and the cause.
           runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#unprotected
 
+      - alert: ParallaxReadsUnprotected
+        # The reason "unverifiable" counts on neither side, because it includes the count-only reads that even an idle
+        # kube-apiserver keeps sending. Silence, disputes and ties have their own alerts. While a member is down,
+        # unprotected reads are expected.
+        expr: |
+          sum without (result, reason) (rate(parallax_majority_responses_total{reason=~"memory|slow|no_spare_voter"}[5m]))
+            > sum without (result, reason) (rate(parallax_majority_responses_total{result="protected"}[5m]))
+          unless min without (member_id) (min_over_time(parallax_member_up[5m])) == 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: Parallax instance {{ $labels.instance }} has left most responses unprotected for 30 minutes.
+          description: >-
+            All members are up, but Parallax relays most responses without verifying their records, so a client could
+            read a corrupt value. Run "parallax runbook unprotected-reads".
+          runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#unprotected-reads
+
   - name: parallax-health
     rules:
       - alert: ParallaxDown
