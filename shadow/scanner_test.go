@@ -28,10 +28,9 @@ func runAllComponents(
 ) (*Detector, *prometheus.Registry) {
 	registry := prometheus.NewRegistry()
 	tracker := cluster.NewTracker(cluster.Config{
-		Endpoints:     c.Endpoints(),
-		ProbeInterval: 50 * time.Millisecond,
-		DialContext:   etcdtest.Dial,
-		Metrics:       cluster.NewMetrics(registry),
+		Endpoints:   c.Endpoints(),
+		DialContext: etcdtest.Dial,
+		Metrics:     cluster.NewMetrics(registry),
 	})
 	cfg := Config{
 		OnEvent:      func(incident.Event) {},

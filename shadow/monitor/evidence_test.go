@@ -128,3 +128,41 @@ func TestEvidence_Lists(t *testing.T) {
 		})
 	}
 }
+
+// A lease that has differed since a member started must keep the lists in doubt, but leases that
+// merely changed between two listings must not.
+func TestEvidence_DoubtsOnlyLeasesThatDifferedFromTheStart(t *testing.T) {
+	// "A2 lost" is a listing of member A with generation 2 of the changing leases, and with one
+	// more lease, which has a higher ID. One generation is enough to fill the table of mismatches.
+	extraLeases := map[string]uint64{"lost": 1 << 40, "brief": 1 << 41, "another": 1 << 42}
+	for _, tt := range []struct {
+		name, listings string
+		wantDoubt      bool
+	}{
+		{"churn between rounds", "A0, B0, A0, B0, A1, B1 brief", false},
+		{"short-lived leases", "A0, B0, A0, B0 brief, A1, B1 another", false},
+		{"initial mismatch ends in a full table", "A0, B0 brief, B0 brief, A0, A1, B1 another", false},
+		{"no room for the lost lease at first", "A0 lost, B1, A2 lost, B3, A4 lost, B4", true},
+		{"lost lease outlasts a full table", "A0 lost, B0, A1 lost, B1, A2 lost, B2", true},
+		{"lost lease is newer than the peer's last listing", "A0, A0, B0, A0 lost, B0", true},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			lists := newEvidence().lists[verify.RuleLease]
+			sources := map[byte]*ledger{'A': {}, 'B': {}}
+			for text := range strings.SplitSeq(tt.listings, ", ") {
+				l := &listing{source: sources[text[0]]}
+				for i := range uint64(maxMismatchesPerPair) {
+					l.ids = append(l.ids, uint64(text[1]-'0')*maxMismatchesPerPair+i)
+				}
+				if _, name, ok := strings.Cut(text, " "); ok {
+					l.ids = append(l.ids, extraLeases[name])
+				}
+				lists.add(l)
+			}
+
+			if got := lists.isInDoubt(); got != tt.wantDoubt {
+				t.Errorf("isInDoubt() = %t, want %t", got, tt.wantDoubt)
+			}
+		})
+	}
+}

@@ -23,6 +23,7 @@ type memberInfo struct {
 type listing struct {
 	source      *ledger
 	requestedAt time.Time
+	isFirst     bool         // source had no earlier listing
 	ids         []uint64     // sorted
 	members     []memberInfo // in the order of ids; nil for other lists
 }
@@ -58,7 +59,8 @@ type listEvidence struct {
 // has in another state. It ends when either of them returns something else.
 type mismatch struct {
 	stateA, stateB verify.State
-	// isInitial is set if one of the processes differed in its first listing.
+	// isInitial is set if the item may have differed ever since the first listing of
+	// one of the processes. A member usually loses a lease when it restarts.
 	isInitial bool
 
 	// reads is the length of the sequence of reads a, b, a, ... in log order, and
@@ -86,17 +88,17 @@ const (
 
 // add makes l its member's latest listing, and updates the mismatches.
 func (e *listEvidence) add(l *listing) {
-	isInitial := e.latest[l.source] == nil
+	l.isFirst = e.latest[l.source] == nil
 	e.latest[l.source] = l
 	for _, other := range e.latest {
 		if other != l {
-			e.compare(l, other, isInitial)
-			e.compare(other, l, isInitial)
+			e.compare(l, other)
+			e.compare(other, l)
 		}
 	}
 }
 
-func (e *listEvidence) compare(a, b *listing, isInitial bool) {
+func (e *listEvidence) compare(a, b *listing) {
 	p := pair{a.source, b.source}
 	if a.members == nil && slices.Equal(a.ids, b.ids) {
 		delete(e.mismatches, p) // the usual case, with up to a million leases
@@ -106,8 +108,11 @@ func (e *listEvidence) compare(a, b *listing, isInitial bool) {
 		e.mismatches[p] = map[uint64]*mismatch{}
 	}
 	byID := e.mismatches[p]
-	// An item for which there was no room may have differed from the start.
-	isInitial = isInitial || len(byID) == maxMismatchesPerPair
+
+	// Every comparison with a first listing counts as initial. When that listing arrives,
+	// the peer's listing can be minutes old, and lack the very lease that was lost.
+	isInitial := a.isFirst || b.isFirst || isFullOfInitialMismatches(byID)
+
 	maps.DeleteFunc(byID, func(id uint64, m *mismatch) bool {
 		return a.state(id) != m.stateA || b.state(id) != m.stateB
 	})
@@ -119,6 +124,20 @@ func (e *listEvidence) compare(a, b *listing, isInitial bool) {
 			byID[id] = &mismatch{stateA: stateA, stateB: stateB, isInitial: isInitial}
 		}
 	}
+}
+
+// isFullOfInitialMismatches reports whether an item that has differed from the start may
+// still be waiting for room in byID.
+//
+// A full table alone does not suggest that. At 60 new leases per second, the first listing
+// of each round differs from the peers' previous listings in thousands of leases.
+func isFullOfInitialMismatches(byID map[uint64]*mismatch) bool {
+	for _, m := range byID {
+		if !m.isInitial {
+			return false
+		}
+	}
+	return len(byID) == maxMismatchesPerPair
 }
 
 // place locates the latest listing of source in the log, by the Status
