@@ -170,7 +170,7 @@ bench: haproxy ## Measure the cost of Parallax and of other proxies, and what a
 	cd tests && $(GO) build -o bin/bench ./cmd/bench && $(WITH_HAPROXY) exec bin/bench \
 		-rounds $(or $(ROUNDS),4) -measured 1s -sections '$(SECTIONS)' -before '$(abspath $(BEFORE))' \
 		-baseline gateway -rows relay,gateway,haproxy,grpc-proxy,parallax-off,parallax-paused,parallax \
-		-workloads get,put,list-500,watch-1000
+		-workloads get,put,list-500,watch-1000 $(if $(KEYS),-keys $(KEYS))
 
 .PHONY: plot
 plot: ## Draw docs/images/lost-writes.svg from the output of

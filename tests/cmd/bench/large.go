@@ -40,7 +40,7 @@ func newLargeSections(numKeys int) []*section {
 		{figure: putMax, title: "slowest put, ms"},
 	}
 	relay := shadowOffConfig.command // only carries the puts
-	return []*section{{
+	sections := []*section{{
 		name:        "check",
 		description: "One comparison" + setup,
 		isLarge:     true,
@@ -75,6 +75,11 @@ func newLargeSections(numKeys int) []*section {
 			{figure: putMax, title: "slowest put, ms"},
 		}}},
 	}}
+	return append(sections,
+		newFirstPassSection("first-pass", "150,000 Kubernetes-shaped keys", (*trial).loadKubernetesKeys),
+		newFirstPassSection("first-pass-random", fmt.Sprintf("%d small keys with random names", numKeys),
+			(*trial).loadRandomKeys),
+	)
 }
 
 // A comparison returns once all keys are compared, with the peak memory in bytes of

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -31,6 +32,9 @@ type trialPlan struct {
 	hasFarPeers  bool // all members but the first advertise an address that is farRoundTrip away
 	columns      []column
 	measure      func(*trial, context.Context) (figures, error)
+
+	// timeout limits one measurement. Zero means trialTimeout.
+	timeout time.Duration
 
 	// If sharedKeys is not empty, all measurements use one cluster that has these keys.
 	// Otherwise, each gets a new cluster.
@@ -92,7 +96,7 @@ func (t *trial) run(ctx context.Context, plan *trialPlan) (_ figures, err error)
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, trialTimeout)
+	ctx, cancel := context.WithTimeout(ctx, cmp.Or(plan.timeout, trialTimeout))
 	defer cancel()
 	defer func() { err = errors.Join(err, t.cleanUp()) }()
 	if t.cluster == nil {
