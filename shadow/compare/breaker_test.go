@@ -139,3 +139,43 @@ func TestBreaker_ForceDoesNotOverridePause(t *testing.T) {
 		f.checkStatusAfter(t, 0, ReadsSuspended)
 	})
 }
+
+func TestBreaker_CountsEachCrashOnce(t *testing.T) {
+	runWithBreaker(t, 3, func(f breakerFixture) {
+		numReported := 0
+		f.OnBrokenRead = func(BrokenRead) { numReported++ }
+		m := f.members.View().Members[0]
+		for range 8 {
+			time.Sleep(time.Millisecond)
+			f.Trip(m, m.Conn(), rangeAToC)
+		}
+		f.checkStatusAfter(t, 0, ReadsSuspended)
+		f.checkStatusAfter(t, minPause, OK)
+		if numReported != 1 {
+			t.Errorf("the crash was reported %d times", numReported)
+		}
+	})
+}
+
+func TestBreaker_VerifiesOtherKeysDuringPause(t *testing.T) {
+	runWithBreaker(t, 3, func(f breakerFixture) {
+		id, other := f.members.View().Members[0].ID, Range{Key: []byte("z")}
+		check := func(want ReadStatus, ranges ...Range) {
+			t.Helper()
+			if got := f.VerificationStatus(id, ranges...); got != want {
+				t.Errorf("status = %q, want %q", got.Reason(), want.Reason())
+			}
+		}
+		f.breakRead()
+		check(OK, other)
+		check(ReadsSuspended, other, rangeAToC)
+		if got := f.Risk(id, other); got != RiskyMember {
+			t.Errorf("the risk of another key is %v, want RiskyMember", got)
+		}
+
+		f.cluster.Members()[2].Kill()
+		time.Sleep(probeDelay)
+		f.breakRead()
+		check(NoSpareVoter, other)
+	})
+}
