@@ -2,6 +2,7 @@ package simtest
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"slices"
@@ -28,6 +29,8 @@ type client struct {
 	conns map[string]*Conn
 }
 
+var errWithheld = errors.New("the response was withheld")
+
 // newClient returns a client whose random choices are determined by id and the
 // harness's seed.
 func (h *harness) newClient(id int) *client {
@@ -52,17 +55,19 @@ func (c *client) invoke(m *Member, method string, req, resp proto.Message) error
 		inspect(c.h.detector.GuaranteeChecker().NewInspector(m.endpoint())(method), req, resp, nil)
 	}
 	inspect(capture, req, resp, err)
-	if err == nil {
-		c.awaitMajority(m, method, req, resp)
+	if err == nil && !c.awaitMajority(m, method, req, resp) {
+		return errWithheld
 	}
 	return err
 }
 
 // awaitMajority holds a response as the proxy does, if the harness waits for a majority.
-func (c *client) awaitMajority(m *Member, method string, req, resp proto.Message) {
+func (c *client) awaitMajority(m *Member, method string, req, resp proto.Message) (isRelayed bool) {
 	if !c.h.waitsForMajority {
-		return
+		return true
 	}
+
+	logAtStart := c.h.currentLog()
 	gate := c.h.detector.Majority().NewGate(m.endpoint())
 	inspect(gate.StartCall(method), req, resp, nil)
 	expired := time.After(proxy.MaxHold)
@@ -70,10 +75,21 @@ func (c *client) awaitMajority(m *Member, method string, req, resp proto.Message
 		select {
 		case <-changed:
 		case <-expired:
-			gate.Expire()
-			return
+			isRelayed = gate.Expire()
+			if !isRelayed && c.h.currentLog() != logAtStart {
+				c.h.numWithheldAcrossRestore.Add(1)
+			}
+			return isRelayed
 		}
 	}
+	return true
+}
+
+// currentLog returns the cluster's raft log, which only a restore replaces.
+func (h *harness) currentLog() *raftLog {
+	h.cluster.mu.Lock()
+	defer h.cluster.mu.Unlock()
+	return h.cluster.log
 }
 
 // inspect shows a call to inspector, which may be nil.

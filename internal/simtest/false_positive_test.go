@@ -154,7 +154,8 @@ func (h *harness) runMetadataChecks(ctx context.Context, meanInterval time.Durat
 // No disruption may cause a healthy cluster to be reported as divergent (the no
 // false positives guarantee in docs/design/guarantees.md), and only a restore
 // may cause a violation. DURATION sets the simulated time, such as 168h for a week.
-// A quarter of the simulations wait for a majority, and must have no response withheld.
+// A quarter of the simulations wait for a majority, and may have a response withheld only if
+// the cluster is restored while that response waits.
 func TestDetector_NoFalsePositivesUnderDisruption(t *testing.T) {
 	stats := newRunStats()
 	duration := testutil.Duration(0)
@@ -255,7 +256,7 @@ func (s *runStats) add(h *harness) {
 		status := h.detector.Majority().Status()
 		s.numProtected += status.Protected
 		s.numUnprotected += status.Unprotected
-		s.numWithheld += status.Withheld
+		s.numWithheld += status.Withheld - h.numWithheldAcrossRestore.Load()
 	}
 
 	readsByMember := map[string]float64{}
