@@ -61,7 +61,7 @@ func startGarbledEnv(t *testing.T) *garbledEnv {
 	c := cluster.StartT(t, cluster.Options{ElectionTimeout: time.Second})
 	local, err := c.Leader(ctx)
 	harness.Must(t, err)
-	// Parallax first asks the peer with the next higher ID.
+	// Of two equally near peers, Parallax first asks the peer with the next higher ID.
 	peers := c.OtherMembers(local)
 	e := &garbledEnv{Cluster: c, garbled: peers[0], third: peers[1]}
 	if e.third.ID-local.ID < e.garbled.ID-local.ID {

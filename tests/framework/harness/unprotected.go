@@ -10,13 +10,19 @@ import (
 
 // SkipIfUnprotected skips the test if p has relayed a response without a majority, as it
 // does on an overloaded host. --wait-for-majority then guarantees nothing.
+//
+// Unverifiable responses, such as kube-apiserver's periodic counts, are no reason to skip. They
+// occur on any host, and a majority has still confirmed their changes.
 func SkipIfUnprotected(t testing.TB, p *parallax.Process) {
 	t.Helper()
 	s, err := p.Majority(t.Context())
 	Must(t, err)
 	t.Logf("%d responses protected, %d withheld", s.Protected, s.Withheld)
-	if s.Unprotected+s.UnprotectedConnections > 0 {
-		t.Skipf("%d responses and %d connections were unprotected", s.Unprotected, s.UnprotectedConnections)
+
+	counts := parallax.UnprotectedByReason(Metrics(t, p))
+	delete(counts, "unverifiable")
+	if len(counts) > 0 || s.UnprotectedConnections > 0 {
+		t.Skipf("%d connections and these responses were unprotected: %v", s.UnprotectedConnections, counts)
 	}
 }
 
