@@ -92,10 +92,10 @@ parallax_majority_responses_total reason:
   none: The response was protected.
   dispute: The response was withheld.
   silence: Too few voters reported their changes in time, or the checks were paused. A write could be lost.
-  no_spare_voter: The records were not verified, because a member was down, or a read had broken a connection.
+  no_spare_voter: The records were not verified, because a member was down, or a recent read of the same keys had broken a connection.
   slow: The peers did not return the records in time.
   tie: The members differed in their stored data, and no majority agreed.
-  unverifiable: The response was only a count, the request was ambiguous, or the records were compacted, were too large or had changed within the request.
+  unverifiable: The response was only a count or came from a sorted or filtered range of more than 50 keys, the request was ambiguous, or the records were compacted, were too large or had changed within the request.
   memory: The buffers for decoding requests and responses were full.
 parallax_tls_certificate_expiry_timestamp_seconds role:
   listener: Used for connections from clients (`--cert-file`, `--trusted-ca-file`).
