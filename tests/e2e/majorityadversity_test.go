@@ -35,7 +35,8 @@ func TestMajorityAdversity_ProtectionReturnsAfterPeerCrashes(t *testing.T) {
 	harness.RepeatIfSkipped(t, func(t *testing.T) {
 		e := startFlippedEnv(t)
 		e.waitForProtectedGet(t)
-		for i := range testSize(2, 4) {
+		// Six crashes pause the scan for 160 seconds, which is longer than the test waits for protection.
+		for i := range testSize(2, 6) {
 			e.crashPeerDuringReads(t, numberedKey("/intact/", i+1))
 			e.waitForProtectedGet(t)
 		}
@@ -66,6 +67,9 @@ func TestMajorityAdversity_LargeSortedRangeNeedsLittleMemory(t *testing.T) {
 	}
 	harness.Must(t, group.Wait())
 
+	if got := majorityOf(t, p); got.Protected > 0 {
+		t.Errorf("got %+v, want the range not to be verified", got)
+	}
 	memory, err := process.ReadMemory(p.PID())
 	harness.Must(t, err)
 	t.Logf("the peak memory was %d MiB", memory.Peak>>20)
