@@ -314,6 +314,20 @@ func TestVerification_BacksOffFromFatalRecord(t *testing.T) {
 	}
 }
 
+// Verification starts with m3 and the sampler with m2, and the peers are too far away for either
+// reader to notice the other's crash in time. That can happen on the first read, but not again.
+func TestVerification_ResumesBeforeSampler(t *testing.T) {
+	simulate(t, 1, 3, func(h *harness) {
+		peers := h.cluster.Members()[1:]
+		peers[0].SetLatency(220 * time.Millisecond)
+		peers[1].SetLatency(200 * time.Millisecond)
+		time.Sleep(20 * time.Second) // for the probes to measure the distance
+		if r := h.readFatalRecord(getRequest(targetKey), peers...); r.numCrashes < 3 || r.numQuorumLosses > 1 {
+			t.Errorf("got %+v, want repeated crashes, but at most one loss of the quorum", r)
+		}
+	}, withOldKeys(t), withoutScan)
+}
+
 func TestVerification_BackedOffPeerBreaksTie(t *testing.T) {
 	a := adversity{numMembers: 3, distance: 20 * time.Millisecond, crashes: crashesOnSameKey}
 	a.simulate(t, func(c *client, req *pb.RangeRequest) {

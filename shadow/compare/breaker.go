@@ -3,6 +3,7 @@ package compare
 import (
 	"cmp"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -155,6 +156,22 @@ func (b *Breaker) Risk(member quorum.MemberID, ranges ...Range) Risk {
 		risk = max(risk, b.suspects.risk(member, r, now))
 	}
 	return risk
+}
+
+// IsSuspect reports whether keys should be left to verification, because they were part of a recent
+// broken read. That lasts twice as long as their pause. If the sampler resumed together with
+// verification, they could take a fatal key to two different peers at once, and cost the quorum.
+func (b *Breaker) IsSuspect(keys Range) bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+
+	now := time.Now()
+	if now.Sub(b.lastBroken.At) >= 2*b.pause {
+		return false // the same fast path as in Risk
+	}
+	return slices.ContainsFunc(b.suspects, func(s suspect) bool {
+		return now.Sub(s.brokenAt) < 2*s.pause && s.keys.overlaps(keys)
+	})
 }
 
 // hasSpareVoter reports whether a quorum would remain if a voter crashed. A

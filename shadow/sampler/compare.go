@@ -115,9 +115,7 @@ func (l *loop) mayHaveCrashedMember(t *task) bool {
 	if t.trigger == TriggerReferenceWatch || t.trigger == TriggerFailedWrite {
 		return false // a drain may depend on this sample, which concerns a new record
 	}
-	return slices.ContainsFunc(l.cfg.Members.View().Members, func(m *cluster.Member) bool {
-		return l.cfg.Checker.Breaker.Risk(m.ID, compare.Range{Key: t.key}) >= compare.RiskyRead
-	})
+	return l.cfg.Checker.Breaker.IsSuspect(compare.Range{Key: t.key})
 }
 
 func (l *loop) drop(t *task, reason outcome) {
