@@ -314,18 +314,21 @@ func TestVerification_BacksOffFromFatalRecord(t *testing.T) {
 	}
 }
 
-// Verification starts with m3 and the sampler with m2, and the peers are too far away for either
-// reader to notice the other's crash in time. That can happen on the first read, but not again.
-func TestVerification_ResumesBeforeSampler(t *testing.T) {
-	simulate(t, 1, 3, func(h *harness) {
-		peers := h.cluster.Members()[1:]
-		peers[0].SetLatency(220 * time.Millisecond)
-		peers[1].SetLatency(200 * time.Millisecond)
-		time.Sleep(20 * time.Second) // for the probes to measure the distance
-		if r := h.readFatalRecord(getRequest(targetKey), peers...); r.numCrashes < 3 || r.numQuorumLosses > 1 {
-			t.Errorf("got %+v, want repeated crashes, but at most one loss of the quorum", r)
-		}
-	}, withOldKeys(t), withoutScan)
+// The peers are so far away that the sampler or a hedged request could read the fatal record from
+// the second peer before the crash of the first is noticed.
+func TestVerification_CrashesDistantPeersOneAtATime(t *testing.T) {
+	for _, milliseconds := range [][2]time.Duration{{220, 200}, {200, 220}, {350, 330}, {330, 350}} {
+		simulate(t, 1, 3, func(h *harness) {
+			peers := h.cluster.Members()[1:]
+			for i, m := range peers {
+				m.SetLatency(milliseconds[i] * time.Millisecond)
+			}
+			time.Sleep(30 * time.Second) // for the probes to measure the distance
+			if r := h.readFatalRecord(getRequest(targetKey), peers...); r.numCrashes < 3 || r.numQuorumLosses > 0 {
+				t.Errorf("at %d ms: got %+v, want repeated crashes, but no loss of the quorum", milliseconds, r)
+			}
+		}, withOldKeys(t), withoutScan)
+	}
 }
 
 func TestVerification_BackedOffPeerBreaksTie(t *testing.T) {

@@ -112,7 +112,7 @@ func (l *loop) dropIfObsolete(t *task) bool {
 // mayHaveCrashedMember reports whether t's key was part of a recent broken read. Sampling such a
 // key whenever a client uses it could crash that member after every restart.
 func (l *loop) mayHaveCrashedMember(t *task) bool {
-	if t.trigger == TriggerReferenceWatch || t.trigger == TriggerFailedWrite {
+	if t.trigger == TriggerReferenceWatch {
 		return false // a drain may depend on this sample, which concerns a new record
 	}
 	return l.cfg.Checker.Breaker.IsSuspect(compare.Range{Key: t.key})

@@ -195,15 +195,31 @@ func (l *loop) nextBatch(ctx context.Context) []*task {
 		batch = append(batch, t)
 	}
 	var wait time.Duration
+	minDelay := max(applyDelay, l.verificationTime())
 	for _, t := range batch {
-		delay := applyDelay
+		delay := minDelay
 		if t.trigger == TriggerFailedWrite {
-			delay = failedWriteDelay
+			delay = max(delay, failedWriteDelay)
 		}
 		wait = max(wait, delay-time.Since(t.observedAt))
 	}
 	backoff.Sleep(ctx, wait)
 	return batch
+}
+
+// verificationTime returns how long --wait-for-majority may need to verify a response, or zero
+// without that flag. A sample waits this long, so that it is dropped if the verification has crashed
+// a peer. Otherwise, the sample could take the same fatal record to a second peer.
+func (l *loop) verificationTime() (longest time.Duration) {
+	if !l.cfg.ReadsNeedSpareVoter {
+		return 0
+	}
+	for _, m := range l.voters() {
+		if m.IsConnected() {
+			longest = max(longest, 2*m.RoundTripTime()) // one for the watch, and one for the read
+		}
+	}
+	return longest
 }
 
 func (t *task) supersedes(other *task) bool {
