@@ -293,8 +293,12 @@ func TestVerification_BacksOffFromFatalRecord(t *testing.T) {
 					r := h.readFatalRecord(req, victims...)
 					t.Logf("%+v", r)
 
-					if r.numCrashes == 0 || r.numCrashes > maxCrashes {
-						t.Errorf("got %d crashes, want 1 to %d", r.numCrashes, maxCrashes)
+					limit := maxCrashes
+					if tt.scanInterval > 0 {
+						limit += 2 // a crash that the scan causes does not lengthen verification's pause
+					}
+					if r.numCrashes == 0 || r.numCrashes > limit {
+						t.Errorf("got %d crashes, want 1 to %d", r.numCrashes, limit)
 					}
 					if r.numQuorumLosses > 0 {
 						t.Errorf("the cluster lost its quorum %d times", r.numQuorumLosses)
@@ -303,9 +307,7 @@ func TestVerification_BacksOffFromFatalRecord(t *testing.T) {
 						t.Errorf("the other peer protected only %d of %d reads", r.numProtected, r.numReads)
 					}
 
-					// A broken read of the scan covers a whole page, which here includes every key.
-					isPageSuspect := len(victims) > 1 && tt.scanInterval > 0
-					if !isPageSuspect && !h.newClient(1).isProtected(getRequest(otherKey)) {
+					if !h.newClient(1).isProtected(getRequest(otherKey)) {
 						t.Error("another key is not protected")
 					}
 				}, withOldKeys(t), func(h *harness) { h.scanInterval = tt.scanInterval })

@@ -209,7 +209,12 @@ func (b *Breaker) LastBrokenRead() (BrokenRead, bool) {
 // Trip records that conn, a connection to m, broke while m was reading the given ranges, of which
 // there must be at least one. The pause doubles once per connection, however many reads broke.
 func (b *Breaker) Trip(m *cluster.Member, conn *cluster.Conn, ranges ...Range) {
-	read := BrokenRead{Member: m, Range: ranges[0], At: time.Now()}
+	b.trip(m, conn, ranges[0], ranges)
+}
+
+// trip is like Trip, but verification backs off only from the given suspects.
+func (b *Breaker) trip(m *cluster.Member, conn *cluster.Conn, broken Range, suspects []Range) {
+	read := BrokenRead{Member: m, Range: broken, At: time.Now()}
 
 	b.mu.Lock()
 	isNewCrash := b.crashes[m.ID].conn != conn
@@ -221,7 +226,7 @@ func (b *Breaker) Trip(m *cluster.Member, conn *cluster.Conn, ranges ...Range) {
 		b.crashes[m.ID] = crash{conn, read.At}
 	}
 	b.lastBroken = read
-	for _, r := range ranges {
+	for _, r := range suspects {
 		b.suspects.add(m.ID, r, b.crashes[m.ID].at)
 	}
 	b.mu.Unlock()

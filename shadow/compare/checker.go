@@ -217,7 +217,13 @@ func (c *Checker) readMember(ctx context.Context, m *cluster.Member, req rangeRe
 		status := classifyResponse(raw)
 		resp.Bytes = c.chargeByteRateLimit(m, status, raw.Bytes)
 		if raw.ConnLost {
-			c.Breaker.Trip(m, raw.Conn, req.Range)
+			// The range of a scan's page can extend far beyond the keys that were read, and in a small
+			// database covers all keys. Backing off from it would switch verification off altogether.
+			var suspects []Range
+			if len(req.End) == 0 {
+				suspects = []Range{req.Range}
+			}
+			c.Breaker.trip(m, raw.Conn, req.Range, suspects)
 		}
 		resp.Conn = raw.Conn
 
