@@ -4,6 +4,7 @@ package shadow
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
@@ -14,6 +15,13 @@ import (
 
 // maxDisputedKeys is small, because one key is enough for a drain.
 const maxDisputedKeys = 4
+
+const (
+	// disputeReadTimeout is longer than a sample's, because a slow voter may have to break the tie.
+	disputeReadTimeout = 3 * time.Second
+	// tieBreakTime is how long that voter gets. A key check reads each member three times.
+	tieBreakTime = 5 * disputeReadTimeout
+)
 
 // onRecordsDiffer bypasses the sampler, which skips the keys that were equal a moment ago.
 func (d *Detector) onRecordsDiffer(keys [][]byte, revision int64) {
@@ -53,9 +61,18 @@ func (d *Detector) currentTie() majority.Tie {
 		case len(f.Divergent) > 0:
 		case f.Rule == verify.RuleRevision:
 			return majority.TieOverRevisions
-		case f.Rule == verify.RuleKey:
+		case f.Rule == verify.RuleKey && !d.awaitsTieBreak(f, open.OpenedAt):
 			tie = majority.TieOverData
 		}
 	}
 	return tie
+}
+
+// awaitsTieBreak reports whether f may lack a majority only because a voter was slow to answer.
+// The gate fails open during a tie, so declaring one too early would deliver the damaged record.
+func (d *Detector) awaitsTieBreak(f *verify.Finding, incidentOpenedAt time.Time) bool {
+	canStillVote := func(m *cluster.Member) bool {
+		return !m.IsLearner && m.IsUp() && !slices.Contains(f.Members(), m.ID)
+	}
+	return time.Since(incidentOpenedAt) < tieBreakTime && slices.ContainsFunc(d.members.View().Members, canStillVote)
 }

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -345,4 +346,26 @@ func TestVerification_BackedOffPeerBreaksTie(t *testing.T) {
 			t.Error(err)
 		}
 	})
+}
+
+// m3 answers probes in time, but needs two seconds for the damaged record, so the sampler sees a tie.
+func TestVerification_WaitsForSlowPeerToBreakTie(t *testing.T) {
+	value := strings.Repeat("v", 20_000)
+	withLargeValue := func(h *harness) {
+		if err := putDirectly(t.Context(), h.connectDirectly(h.cluster.Members()[0]), targetKey, value); err != nil {
+			t.Error(err)
+		}
+		time.Sleep(time.Second)
+	}
+	simulate(t, 1, 3, func(h *harness) {
+		h.cluster.Members()[2].SetBandwidth(len(value) / 2)
+		time.Sleep(recoveryTime)
+		h.damageTargetKey(h.cluster.Members()[0])
+
+		kvs := h.newClient(0).readWithRetries(getRequest(targetKey), 20*time.Second).GetKvs()
+		if len(kvs) != 1 || string(kvs[0].Value) != value {
+			t.Errorf("the client did not get the intact value; %+v", h.detector.Majority().Status())
+		}
+		time.Sleep(5 * time.Second) // a verification can outlast its response
+	}, withOldKeys(t), withLargeValue, withoutScan)
 }
