@@ -68,9 +68,10 @@ func (r *repair) compareBeforeStop(ctx context.Context, target member) (check.Co
 // precede the stop of a running member: whether it differs, whether the member lists are sound,
 // and how much memory and disk space its lost writes need. It sets r.lostWritesSize.
 //
-// With --read-keys, it downloads nothing and returns an empty comparison.
+// With --read-keys, or if target does not respond, it downloads nothing and
+// returns an empty comparison.
 func (r *repair) surveyDatabases(ctx context.Context, target member, keep memberList) (check.Comparison, error) {
-	if r.ReadKeys {
+	if r.ReadKeys || !r.members.withID(target.id).responds() {
 		return check.Comparison{}, nil
 	}
 	survey, err := r.compareBeforeStop(ctx, target)

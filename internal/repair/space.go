@@ -6,6 +6,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"slices"
 	"syscall"
 
 	"golang.org/x/sys/unix"
@@ -65,7 +66,7 @@ func (r *repair) requireRoom(local host.State) error {
 
 	// The temporary files are gone before the new member starts, so the two can share space.
 	// The larger need is checked first, so that the operator has to free space only once.
-	first, second := append(newMember, permanent...), append(temporary, permanent...)
+	first, second := slices.Concat(newMember, permanent), slices.Concat(temporary, permanent)
 	if len(temporary) > 0 && temporary[0].bytes > dbBytes+walBytes {
 		first, second = second, first
 	}
