@@ -298,4 +298,4 @@ fuzz: ## Run every fuzz test for DURATION (default 10s), one per core.
 ##               race detector in the binary. Needs gcc.
 ## SEED=7        Repeat a randomized test.
 ## DURATION=1h   Run a randomized test for this long.
-## ETCD=3.7.4    Use these etcd versions, separated by commas.
+## ETCD=3.7.5    Use these etcd versions, separated by commas.

@@ -217,7 +217,7 @@ func (o *Operator) MakeLeader(m *cluster.Member) {
 }
 
 // AwaitClusterVersion waits until every member reports the cluster version that corresponds to
-// version, such as 3.6 for "3.6.17". The cluster must not use TLS.
+// version, such as 3.6 for "3.6.18". The cluster must not use TLS.
 func (o *Operator) AwaitClusterVersion(version string) {
 	o.Helper()
 	want := `"etcdcluster":"` + version[:len("3.x")]

@@ -27,9 +27,9 @@ const (
 	Etcd34 = "3.4.13"
 
 	// Etcd35, Etcd36 and Etcd37 are the versions that are tested in full.
-	Etcd35 = "3.5.36"
-	Etcd36 = "3.6.17"
-	Etcd37 = "3.7.4"
+	Etcd35 = "3.5.37"
+	Etcd36 = "3.6.18"
+	Etcd37 = "3.7.5"
 
 	// The following versions have known data inconsistency bugs, which tests/robustness reproduces.
 	// See "Track record" in docs/design/measurements.md.
@@ -91,7 +91,7 @@ func RaceEnabled() bool { return os.Getenv("E2E_RACE") != "" }
 func IsBefore(version, release string) bool { return cluster.ParseVersion(version).Before(release) }
 
 // Etcd returns the path of the etcd server binary for a version such as
-// "3.6.17", building it first if necessary.
+// "3.6.18", building it first if necessary.
 func Etcd(ctx context.Context, version string) (string, error) {
 	pkg := "go.etcd.io/etcd/server/v3"
 	var env []string

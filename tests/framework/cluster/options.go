@@ -16,7 +16,7 @@ const (
 
 // Options configures a cluster. The zero value is three members of etcd 3.6.
 type Options struct {
-	// Version is the etcd version of all members, such as "3.5.36". The default
+	// Version is the etcd version of all members, such as "3.5.37". The default
 	// is binary.Etcd36.
 	Version string
 

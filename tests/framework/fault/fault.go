@@ -326,7 +326,7 @@ func AddZombieMember(dbPath string) error {
 // revision. Every etcd version responds with ErrFutureRev, in which case it
 // returns nil.
 //
-// Up to etcd 3.6.17, only the member that serves the request rejects the
+// Up to etcd 3.6.18, only the member that serves the request rejects the
 // transaction. The other members skip the read, because no client is waiting
 // for their result, and apply the put. From then on they are one revision
 // ahead. In etcd 3.7 and later, no member applies the put.

@@ -40,7 +40,7 @@ func Scenarios() []Scenario {
 }
 
 // Issue18667Scenario returns a scenario that makes a running member diverge by
-// sending it the transaction from etcd issue 18667. It requires etcd 3.6.17 or
+// sending it the transaction from etcd issue 18667. It requires etcd 3.6.18 or
 // earlier.
 func Issue18667Scenario() Scenario {
 	return Scenario{

@@ -36,7 +36,7 @@ spec:
       securityContext: {runAsNonRoot: true, runAsUser: 1001, fsGroup: 1001, seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: etcd
-          image: local.invalid/etcd:3.6.17-0
+          image: local.invalid/etcd:3.6.18-0
           command:
             - etcd
             - --name=$(POD)

@@ -10,7 +10,7 @@ spec:
       securityContext: {runAsNonRoot: true, runAsUser: 1001, seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: client
-          image: local.invalid/etcd:3.6.17-0
+          image: local.invalid/etcd:3.6.18-0
           command: [sleep, inf]
           securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
 ---
@@ -27,6 +27,6 @@ spec:
       securityContext: {runAsNonRoot: true, runAsUser: 1001, seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: client
-          image: local.invalid/etcd:3.6.17-0
+          image: local.invalid/etcd:3.6.18-0
           command: [sh, -c, "nc 127.0.0.1 23790 -e true && echo connected || echo refused; sleep inf"]
           securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
