@@ -405,10 +405,10 @@ func (s *watchStream) handleEvents(r *watchResponse) {
 			w.completenessCursorRevision = max(w.completenessCursorRevision, r.lastEventRevision)
 		case !slices.IsSortedFunc(s.currentResponseEvents.events, compareRevisions):
 			// Events that are out of order violate watch_order, and a watchSpan requires sorted
-			// events. Submit no span, and move the cursor to the watch's position. That position
-			// can be above r.lastEventRevision, because an earlier fragment may have ended at a
-			// higher revision.
-			w.completenessCursorRevision = max(w.completenessCursorRevision, w.position.deliveredRevision)
+			// events. Submit no span, and move the cursor past all of the events. After revisions 12
+			// and 11, for example, a span that started after 11 would report 12 as missing.
+			highest := slices.MaxFunc(s.currentResponseEvents.events, compareRevisions)
+			w.completenessCursorRevision = max(w.completenessCursorRevision, highest.revision)
 		default:
 			s.submitSpan(w, r.lastEventRevision, s.currentResponseEvents.events)
 		}

@@ -470,6 +470,13 @@ func TestWatchStream_EarlyNotificationProducesNoSpan(t *testing.T) {
 	}
 }
 
+// The client has received revision 12, so a later span must not expect that event again.
+func TestWatchStream_LeavesUnsortedEventsOutOfLaterSpans(t *testing.T) {
+	f := newWatchFixture(t)
+	f.mustFeed(createRequest(0), createdResponse(0, 10), eventsResponse(0, 12, 11), eventsResponse(0, 13))
+	assert.Equal(t, "12-13[13]", f.formatSpans())
+}
+
 func TestWatchStream_DescribesSpan(t *testing.T) {
 	f := newWatchFixture(t)
 	resp := eventsResponse(0, 3)
