@@ -83,7 +83,9 @@ func (a advisor) unblockRestoreSteps(plan *report.Restore) []report.Step {
 			Text: fmt.Sprintf("Extract the snapshot from %s, because etcd cannot restore an archive or a "+
 				"compressed file. Then repeat this command with the extracted file.", file.Name),
 		}}
-	case isInDataDir && !isRancher:
+	case isInDataDir:
+		// Every procedure moves the data directory aside before it reads the snapshot. That includes
+		// k3s and RKE2, whose own snapshots are next to etcd's data directory and not inside it.
 		return []report.Step{{
 			Text: fmt.Sprintf("Copy %s out of the data directory, which a restore replaces, and repeat this "+
 				"command with the copy.", file.Name),
