@@ -13,6 +13,8 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/concurrency"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
 
 	"github.com/etcd-parallax/parallax/internal/divergencelog"
 	"github.com/etcd-parallax/parallax/internal/report"
@@ -146,7 +148,15 @@ func TestReset_RestoredDrainResetsOnlyAfterNewClients(t *testing.T) {
 		return harness.SumMetric(t, p, "parallax_member_up") == 3 &&
 			harness.SumMetric(t, p, outOfRotationMetric, label) == 0
 	})
-	l := startLoad(t, p, healthy, load.ConditionalOptions{Caches: 1})
+
+	// A rejecting link still accepts each connection first, so it can take many attempts until a
+	// dial fails and the proxy falls back. With gRPC's default backoff, the cache could stay
+	// disconnected throughout the fallback and the reset, and would have no reason to reload.
+	reconnectQuickly := grpc.WithConnectParams(grpc.ConnectParams{
+		Backoff:           backoff.Config{BaseDelay: 100 * time.Millisecond, Multiplier: 1, MaxDelay: time.Second},
+		MinConnectTimeout: harness.WaitTimeout,
+	})
+	l := startLoad(t, p, healthy, load.ConditionalOptions{Caches: 1, DialOptions: []grpc.DialOption{reconnectQuickly}})
 	waitForEvent(t, p, parallax.IncidentEvent.IsFinding)
 	waitForMonitorPolls(t, p)
 	assertResets(t, p, 0)

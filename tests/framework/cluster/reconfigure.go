@@ -146,8 +146,16 @@ func (c *Cluster) waitUntilListed(ctx context.Context, m *Member) error {
 
 // removeFromMembership calls MemberRemove for m, retrying until it succeeds.
 func (c *Cluster) removeFromMembership(ctx context.Context, m *Member) error {
+	// c.client knows only the initial members. If m is the last of them and exits before it
+	// responds, a retry through that client would reach nobody.
+	client, err := c.connect(c.Endpoints()...)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = client.Close() }()
+
 	return c.poll(ctx, "the removal of "+m.Name, func(ctx context.Context) error {
-		_, err := c.client.MemberRemove(ctx, m.ID)
+		_, err := client.MemberRemove(ctx, m.ID)
 		return ignoreAlreadyApplied(err, rpctypes.ErrMemberNotFound)
 	})
 }
