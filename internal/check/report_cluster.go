@@ -165,13 +165,14 @@ func (b *builder) addSnapshotTransfers(c *clusterResult) {
 			return
 		}
 
-		// Say that the members "have not copied" data only if there was no transfer at all.
+		// Report that the members exchanged no snapshot only if there was no transfer at all.
 		// DoubtMajority does not establish this, because it ignores harmless transfers.
 		if _, hasCopied := quorum.TransferWithin(majority, history.Transfers); b.verbose && !hasCopied {
 			latest := slices.MaxFunc(majority, func(a, b quorum.MemberID) int {
 				return history.CountedSince[a].Compare(history.CountedSince[b])
 			})
-			b.detailf("%s have not copied each other's data since %s, when the last of them started.",
+			b.detailf("%s have been running since at least %s. In that time, they have exchanged no raft snapshot, "+
+				"so they have not copied any damage to each other.",
 				report.JoinWords(etcdclient.MemberNames(c.view, majority)),
 				history.CountedSince[latest].UTC().Format(time.RFC3339))
 		}

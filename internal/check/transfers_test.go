@@ -91,7 +91,7 @@ func TestVerbose_SaysHowFarBackSnapshotCountersReach(t *testing.T) {
 			})
 		}
 
-		const want = "A and B have not copied each other's data since 2023-11-14T22:13:21Z" // when B started
+		const want = "A and B have been running since at least 2023-11-14T22:13:21Z" // when B started
 		endpoints := "--endpoints=" + c.URLs()[0]
 		if _, out := runCommand(t, Command, endpoints); strings.Contains(out, want) {
 			t.Errorf("check mentions the counters without --verbose:\n%s", out)

@@ -281,19 +281,20 @@ func (r *Report) omittedDifferenceLines(listed []Difference, verbose bool) []str
 
 	var lines, parts []string
 	if numKeys > 0 && r.OtherKeys != "" {
-		lines = append(lines, "The earliest key is listed first, and is followed by "+escape.Text(r.OtherKeys)+".")
+		lines = append(lines, "The earliest key is listed first. The members also differ in "+
+			escape.Text(r.OtherKeys)+".")
 	}
 	if numKeys > 0 {
 		parts = append(parts, Plural(numKeys, "key"))
 	}
 	if omitted[verify.RevisionOffset] > 0 {
-		parts = append(parts, "the store revision")
+		parts = append(parts, "a difference in the store revision")
 	}
 	if numOthers > 0 {
 		parts = append(parts, Plural(numOthers, "other difference"))
 	}
 	if numRenumbered > 0 {
-		parts = append(parts, "the revision numbers of "+Plural(numRenumbered, "key"))
+		parts = append(parts, Plural(numRenumbered, "key")+" differing only in revision numbers")
 	}
 	if parts == nil {
 		return nil
