@@ -23,7 +23,10 @@ var commonLabels = []string{"etcd_cluster", "job", "instance", "pod", "node"}
 // Parallax: those in the reference, the Go and process metrics, "up" and "ALERTS".
 func exportedMetrics(t *testing.T) map[string]testutil.Metric {
 	t.Helper()
-	metrics := map[string]testutil.Metric{"up": {}, "ALERTS": {Labels: map[string][]string{"alertname": nil}}}
+	metrics := map[string]testutil.Metric{
+		"up":     {},
+		"ALERTS": {Labels: map[string][]string{"alertname": nil, "alertstate": nil}},
+	}
 	for name, info := range testutil.ReadMetricsReference(t, "../docs/reference/metrics.md") {
 		metrics[name] = info
 		if info.IsHistogram {

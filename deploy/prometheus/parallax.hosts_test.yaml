@@ -23,7 +23,7 @@ tests:
                 Member m2 (ID 2) stores different data than the majority of the members. Its clients can get wrong
                 results, and writes that it acknowledges can be lost, so act now. Do not restart any member, because a
                 restart does not repair the data. Run "parallax status" in Pod ns/parallax-c to see what differs, which
-                clients were affected, and what to do next.
+                clients were affected, and what to do next. If that instance is gone, run "parallax check" instead.
               runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#divergent
 
   - name: The alerts still name the only Pod after it has disappeared from service discovery
@@ -48,7 +48,7 @@ tests:
                 Member m2 (ID 2) stores different data than the majority of the members. Its clients can get wrong
                 results, and writes that it acknowledges can be lost, so act now. Do not restart any member, because a
                 restart does not repair the data. Run "parallax status" in Pod ns/parallax-a to see what differs, which
-                clients were affected, and what to do next.
+                clients were affected, and what to do next. If that instance is gone, run "parallax check" instead.
               runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#divergent
       - alertname: ParallaxDivergenceWithoutMajority
         eval_time: 55m
@@ -59,9 +59,10 @@ tests:
               description: >-
                 Parallax cannot determine which member is wrong, because a member is unreachable or too many members
                 differ. Acknowledged writes can be lost until the cluster is repaired. Do not restart or remove any
-                member. Run "parallax status" in Pod ns/parallax-a to see the state of each member. If a member is down,
-                leave it stopped, because its database file can show which data is correct, and run "parallax runbook
-                member-down". Otherwise, run "parallax runbook no-majority".
+                member. Run "parallax status" in Pod ns/parallax-a to see the state of each member. If that instance is
+                gone, run "parallax check" instead. If a member is down, leave it stopped, because its database file can
+                show which data is correct, and run "parallax runbook member-down". Otherwise, run "parallax runbook
+                no-majority".
               runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#no-majority
       - alertname: ParallaxEtcdAlarmActive
         eval_time: 55m
@@ -123,7 +124,8 @@ tests:
                 Member m"} or vector(1) %s \ (ID 2) stores different data than the majority of the members. Its clients
                 can get wrong results, and writes that it acknowledges can be lost, so act now. Do not restart any
                 member, because a restart does not repair the data. Run "parallax status" on a to see what differs,
-                which clients were affected, and what to do next.
+                which clients were affected, and what to do next. If that instance is gone, run "parallax check"
+                instead.
               runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#divergent
 
   - name: An alert for a guarantee names the instance that saw the latest violation, even after a restart
@@ -155,9 +157,9 @@ tests:
               description: >-
                 The cluster no longer has data or raft entries that it had committed (reason: revision_rollback). This
                 is expected if you have just restored it from a backup. Otherwise, its disks were reverted or etcd lost
-                the writes. The loss affects the whole cluster, so replacing a member does not help. Run "parallax
-                status" on b to see the revisions. Then restart the clients that cache etcd data, such as
-                kube-apiserver.
+                the writes. The loss affects the whole cluster, so replacing a member does not help. The members can
+                still agree with each other, so a comparison can pass. Run "parallax status" on b to see the revisions.
+                Then restart the clients that cache etcd data, such as kube-apiserver.
               runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#rollback
       - alertname: ParallaxStaleRead
         eval_time: 5m
@@ -192,3 +194,49 @@ tests:
                 again or the client reloads its data. Run "parallax status" on b to see the member and the key. Then
                 restart the clients that watch that key.
               runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#missed-event
+
+  - name: ParallaxVerificationStale names the instance that is paused, not a healthy instance
+    interval: 1m
+    input_series:
+      - series: 'parallax_shadow_paused{etcd_cluster="c", job="p", instance="a"}'
+        values: '0x50'
+      - series: 'parallax_member_up{etcd_cluster="c", job="p", instance="a", member_id="1"}'
+        values: '1x50'
+      - series: 'parallax_shadow_paused{etcd_cluster="c", job="p", instance="b"}'
+        values: '1x50'
+      - series: 'parallax_member_up{etcd_cluster="c", job="p", instance="b", member_id="1"}'
+        values: '1x50'
+    alert_rule_test:
+      - alertname: ParallaxVerificationStale
+        eval_time: 50m
+        exp_alerts:
+          - exp_labels: {etcd_cluster: "c", job: "p", severity: "warning"}
+            exp_annotations:
+              summary: Parallax is not fully verifying etcd cluster c.
+              description: >-
+                A divergence could go unnoticed. Check that Parallax is running, and run "parallax status" on b to see
+                the cause. If the cluster has other Parallax instances, check them too.
+              runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#unverified
+
+  - name: ParallaxVerificationStale names the instance that reaches no member, not a healthy instance
+    interval: 1m
+    input_series:
+      - series: 'parallax_shadow_paused{etcd_cluster="c", job="p", instance="a"}'
+        values: '0x50'
+      - series: 'parallax_member_up{etcd_cluster="c", job="p", instance="a", member_id="1"}'
+        values: '1x50'
+      - series: 'parallax_shadow_paused{etcd_cluster="c", job="p", instance="b"}'
+        values: '0x50'
+      - series: 'parallax_member_up{etcd_cluster="c", job="p", instance="b", member_id="1"}'
+        values: '0x50'
+    alert_rule_test:
+      - alertname: ParallaxVerificationStale
+        eval_time: 50m
+        exp_alerts:
+          - exp_labels: {etcd_cluster: "c", job: "p", severity: "warning"}
+            exp_annotations:
+              summary: Parallax is not fully verifying etcd cluster c.
+              description: >-
+                A divergence could go unnoticed. Check that Parallax is running, and run "parallax status" on b to see
+                the cause. If the cluster has other Parallax instances, check them too.
+              runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#unverified

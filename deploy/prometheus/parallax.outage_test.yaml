@@ -209,3 +209,15 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 7m
         exp_samples: []
+
+  - name: A pending alert does not fire just because the instance stops
+    interval: 1m
+    input_series:
+      - series: 'parallax_divergence_without_majority{etcd_cluster="c", job="p", instance="a"}'
+        values: '0 1 stale'
+      - series: 'parallax_shadow_paused{etcd_cluster="c", job="p", instance="a"}'
+        values: '0 0 stale'
+    alert_rule_test:
+      - alertname: ParallaxDivergenceWithoutMajority
+        eval_time: 2m
+        exp_alerts: []

@@ -52,7 +52,7 @@ tests:
                 Member m2 (ID 2) stores different data than the majority of the members. Its clients can get wrong
                 results, and writes that it acknowledges can be lost, so act now. Do not restart any member, because a
                 restart does not repair the data. Run "parallax status" on a to see what differs, which clients were
-                affected, and what to do next.
+                affected, and what to do next. If that instance is gone, run "parallax check" instead.
               runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#divergent
 
   - name: A divergence without a majority fires only if it lasts
