@@ -150,7 +150,7 @@ func (tab *browserTab) emulateScreen(width int, scheme string) {
 }
 
 // screenshotDirEnv is the environment variable that names a directory for
-// screenshots. The pictures in docs/images are the desktop ones of TestStatusPage/layout.
+// screenshots. The picture in docs/images is taken from "make demo KEEP=1" instead.
 const screenshotDirEnv = "PARALLAX_SCREENSHOTS"
 
 // saveScreenshot saves a screenshot of the whole page if the environment
