@@ -281,14 +281,14 @@ func (r *Report) omittedDifferenceLines(listed []Difference, verbose bool) []str
 
 	var lines, parts []string
 	if numKeys > 0 && r.OtherKeys != "" {
-		lines = append(lines, "The earliest key is listed first. The members also differ in "+
+		lines = append(lines, "The full list consists of the earliest key, shown first, and "+
 			escape.Text(r.OtherKeys)+".")
 	}
 	if numKeys > 0 {
 		parts = append(parts, Plural(numKeys, "key"))
 	}
 	if omitted[verify.RevisionOffset] > 0 {
-		parts = append(parts, "a difference in the store revision")
+		parts = append(parts, "the difference in the store revision")
 	}
 	if numOthers > 0 {
 		parts = append(parts, Plural(numOthers, "other difference"))
@@ -300,7 +300,7 @@ func (r *Report) omittedDifferenceLines(listed []Difference, verbose bool) []str
 		return nil
 	}
 
-	text := JoinWords(parts)
+	text := strings.Join(parts, "; ")
 	if omitted[verify.MoreKeys] > 0 {
 		// The incident reached its key limit, so the counts are lower bounds.
 		text = "at least " + text

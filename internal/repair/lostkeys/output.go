@@ -297,7 +297,7 @@ func (r *run) formatAdvice() []string {
 
 	if len(result.Keys) > 0 && result.Keys[0].LossConfirmed {
 		lines = append(lines,
-			"Each entry is a client's write that only this member applied, or a record that was corrupted on it.",
+			"For each key, either this member alone applied a client's write, or its copy of the key is corrupt.",
 			"The client may have been told that its write failed, and may have repeated it on another member.",
 			`Parallax writes nothing back. To decide what to restore, see "parallax runbook lost-keys".`)
 	}
