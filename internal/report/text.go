@@ -279,11 +279,7 @@ func (r *Report) omittedDifferenceLines(listed []Difference, verbose bool) []str
 		numOthers += n
 	}
 
-	var lines, parts []string
-	if numKeys > 0 && r.OtherKeys != "" {
-		lines = append(lines, "The full list consists of the earliest key, shown first, and "+
-			escape.Text(r.OtherKeys)+".")
-	}
+	var parts []string
 	if numKeys > 0 {
 		parts = append(parts, Plural(numKeys, "key"))
 	}
@@ -300,17 +296,26 @@ func (r *Report) omittedDifferenceLines(listed []Difference, verbose bool) []str
 		return nil
 	}
 
-	text := strings.Join(parts, "; ")
 	if omitted[verify.MoreKeys] > 0 {
 		// The incident reached its key limit, so the counts are lower bounds.
-		text = "at least " + text
+		parts[0] = "at least " + parts[0]
 	}
 
 	// Suggest --verbose only if it would show more. Some differences are counted but not retained.
+	heading := "Not shown in this table:"
 	if !verbose && len(r.Differences) > len(listed) {
-		text += " (use --verbose)"
+		heading = "Not shown in this table (use --verbose):"
 	}
-	return append(lines, "Not shown: "+text+".")
+	lines := []string{heading}
+	for _, part := range parts {
+		lines = append(lines, "- "+part)
+	}
+
+	if numKeys > 0 && r.OtherKeys != "" {
+		lines = append(lines, "In total: the earliest key, which is listed first, plus "+
+			escape.Text(r.OtherKeys)+".")
+	}
+	return lines
 }
 
 // joinMemberAndFileNames lists the names of members and snapshot files.

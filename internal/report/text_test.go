@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
@@ -114,4 +115,22 @@ func TestWriteText_WrapsOnlySentences(t *testing.T) {
 	if fmt.Sprint(strings.Fields(text)) != fmt.Sprint(strings.Fields(plain)) {
 		t.Errorf("wrapping has changed the words:\n%s", text)
 	}
+}
+
+func TestOmittedDifferenceLines_ListsEachKindSeparately(t *testing.T) {
+	t.Parallel()
+	r := Report{
+		DifferenceCounts: DifferenceCounts{
+			verify.MissingKey: 3, verify.MoreKeys: 1, verify.RevisionOffset: 1, verify.KeyRevisionMismatch: 5,
+		},
+		OtherKeys: "more than 2 keys in /app/",
+	}
+
+	assert.Equal(t, []string{
+		"Not shown in this table:",
+		"- at least 2 keys",
+		"- the difference in the store revision",
+		"- 5 keys differing only in revision numbers",
+		"In total: the earliest key, which is listed first, plus more than 2 keys in /app/.",
+	}, r.omittedDifferenceLines([]Difference{{Kind: verify.MissingKey}}, false))
 }
