@@ -343,8 +343,8 @@ func (r *repair) finish(ctx context.Context) error {
 	}
 
 	if r.hasFile(lostWritesPrefix) {
-		r.printf("The snapshot and the list of lost writes are in %s, and may contain secrets. Delete them and "+
-			"the old data when you have reviewed them and taken a new backup.\n", r.filePath(""))
+		r.printf("The snapshot and the list of lost writes are in %s, and may contain secrets. Review the "+
+			"lost writes and take a new backup. Then delete these files and the member's old data.\n", r.filePath(""))
 	} else {
 		r.printf("The repair's files are in %s, and may contain secrets. Take a new backup. The lost writes were "+
 			"NOT listed, so the old data may hold the only copy of them.\n", r.filePath(""))

@@ -312,7 +312,7 @@ func (r *Report) omittedDifferenceLines(listed []Difference, verbose bool) []str
 	}
 
 	if numKeys > 0 && r.OtherKeys != "" {
-		lines = append(lines, "In total: the earliest key, which is listed first, plus "+
+		lines = append(lines, "The first key in the table is the earliest. Later differences affect "+
 			escape.Text(r.OtherKeys)+".")
 	}
 	return lines

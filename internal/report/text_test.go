@@ -131,6 +131,6 @@ func TestOmittedDifferenceLines_ListsEachKindSeparately(t *testing.T) {
 		"- at least 2 keys",
 		"- the difference in the store revision",
 		"- 5 keys differing only in revision numbers",
-		"In total: the earliest key, which is listed first, plus more than 2 keys in /app/.",
+		"The first key in the table is the earliest. Later differences affect more than 2 keys in /app/.",
 	}, r.omittedDifferenceLines([]Difference{{Kind: verify.MissingKey}}, false))
 }

@@ -267,7 +267,7 @@ func describeLoss(key report.LostKey, replaced, kept string) string {
 	case report.LossExtraKey:
 		text = fmt.Sprintf("the key, which %s has and %s does not", replaced, kept)
 	case report.LossDifferentValue:
-		text = "its current value, which differs from that on " + kept
+		text = "a current value that differs from the value on " + kept
 	case report.LossOverwrittenValue:
 		text = fmt.Sprintf("an earlier value on %s, since overwritten or deleted", replaced)
 	case report.LossDeletion:
