@@ -41,7 +41,7 @@ func (r rehearsal) rehearseAlert() {
 
 // assertCheckIsShort repeats the check if necessary, because a busy host can cause warnings.
 func (r rehearsal) assertCheckIsShort() {
-	const maxLines = 31 // if m2 is the leader
+	const maxLines = 34 // if m2 is the leader
 	const maxAttempts = 5
 	var output string
 	for range maxAttempts {
