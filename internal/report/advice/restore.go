@@ -84,8 +84,8 @@ func (a advisor) unblockRestoreSteps(plan *report.Restore) []report.Step {
 				"compressed file. Then repeat this command with the extracted file.", file.Name),
 		}}
 	case isInDataDir:
-		// Every procedure moves the data directory aside before it reads the snapshot. That includes
-		// k3s and RKE2, whose own snapshots are next to etcd's data directory and not inside it.
+		// k3s and RKE2 are no exception, because they rename etcd's data directory before they read
+		// the snapshot. They keep their own snapshots outside that directory.
 		return []report.Step{{
 			Text: fmt.Sprintf("Copy %s out of the data directory, which a restore replaces, and repeat this "+
 				"command with the copy.", file.Name),
