@@ -171,8 +171,8 @@ func (b *builder) addSnapshotTransfers(c *clusterResult) {
 			latest := slices.MaxFunc(majority, func(a, b quorum.MemberID) int {
 				return history.CountedSince[a].Compare(history.CountedSince[b])
 			})
-			b.detailf("%s have been running since at least %s. In that time, they have exchanged no raft snapshot, "+
-				"so they have not copied any damage to each other.",
+			b.detailf("%s have been running since at least %s, and have sent each other no raft snapshot in that "+
+				"time. An earlier snapshot could still have copied damage from one to another.",
 				report.JoinWords(etcdclient.MemberNames(c.view, majority)),
 				history.CountedSince[latest].UTC().Format(time.RFC3339))
 		}
