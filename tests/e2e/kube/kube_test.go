@@ -98,6 +98,11 @@ func runWorkload(t *testing.T, plane *controlPlane, etcd *cluster.Cluster, extra
 	plane.startControllers(t)
 	require.NoError(t, w.createObjects(ctx))
 
+	// The controller manager creates a ServiceAccount for each controller when it starts, and
+	// exits if one of those writes fails. There is no kubelet to restart it, so the faults
+	// must wait. No Pod is scheduled until all controllers have started.
+	require.NoError(t, w.waitForScheduledPod(ctx, plane))
+
 	updates := load.Start(ctx)
 	defer updates.Stop()
 	updates.Timeout = 0 // an update is retried until it is acknowledged
@@ -119,7 +124,7 @@ func runWorkload(t *testing.T, plane *controlPlane, etcd *cluster.Cluster, extra
 	updates.Finish()
 	require.NoError(t, updates.Err())
 	require.NoError(t, w.deleteLastNamespace(ctx))
-	require.NoError(t, w.waitForControllers(ctx))
+	require.NoError(t, w.waitForControllers(ctx, plane))
 	require.NoError(t, w.checkNoLostUpdates(ctx))
 	require.NoError(t, plane.checkRunning())
 	return countEtcdRequests(t, plane)

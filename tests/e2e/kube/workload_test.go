@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"net/http"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -216,13 +217,36 @@ func (w *workload) expectedObjectCounts() map[string]int {
 	return want
 }
 
+// waitForScheduledPod waits until one of the workload's Pods is bound to a Node. It
+// fails as soon as a component of plane has exited.
+func (w *workload) waitForScheduledPod(ctx context.Context, plane *controlPlane) error {
+	return wait.Until(ctx, "the controllers to start", func() error {
+		if err := plane.checkRunning(); err != nil {
+			return wait.Permanent(err)
+		}
+		pods, err := w.listObjects(ctx, "/api/v1/pods")
+		if err != nil {
+			return wait.Permanent(err)
+		}
+		if !slices.ContainsFunc(pods, isScheduled) {
+			return fmt.Errorf("none of %d Pods is scheduled", len(pods))
+		}
+		return nil
+	})
+}
+
 // waitForControllers waits until the controllers, the scheduler and the garbage
 // collector have reached the desired state: each collection has the expected
-// number of objects, where only Pods that are bound to a Node count.
-func (w *workload) waitForControllers(ctx context.Context) error {
+// number of objects, where only Pods that are bound to a Node count. It fails as
+// soon as a component of plane has exited.
+func (w *workload) waitForControllers(ctx context.Context, plane *controlPlane) error {
 	want := w.expectedObjectCounts()
 	var lastMismatch error
 	err := wait.Until(ctx, "the controllers to finish", func() error {
+		if err := plane.checkRunning(); err != nil {
+			return wait.Permanent(err)
+		}
+
 		got := make(map[string]int)
 		for path := range want {
 			items, err := w.listObjects(ctx, path)
