@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"io"
 	"net/http"
@@ -84,8 +83,11 @@ func (c *apiClient) sendWithRetry(
 		var respBody []byte
 		var err error
 		status, respBody, err = c.send(ctx, method, path, body)
-		if err != nil || status >= 500 || status == http.StatusTooManyRequests {
-			return errors.Join(err, fmt.Errorf("status %d %s", status, respBody))
+		if err != nil {
+			return err
+		}
+		if status >= 500 || status == http.StatusTooManyRequests {
+			return fmt.Errorf("status %d: %s", status, respBody)
 		}
 		if slices.Contains(allowedStatuses, status) {
 			return nil
