@@ -200,6 +200,8 @@ func (f *faultInjector) injectRandomFault() {
 		sleepUpToMillis(1500)
 		require.NoError(f.t, f.parallax.Signal(syscall.SIGCONT))
 	case "move the leader":
+		ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
+		defer cancel()
 		_ = f.cluster.MoveLeader(ctx, m) // fails harmlessly if there is currently no leader
 	case "compact":
 		if status, err := m.Status(ctx); err == nil {

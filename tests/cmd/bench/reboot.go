@@ -101,7 +101,7 @@ func (t *trial) measureReboots(ctx context.Context, keys load.KeySet) (figures, 
 // addReboot performs r, and adds its figures to result.
 func (n *node) addReboot(ctx context.Context, result figures, r reboot, keys load.KeySet) error {
 	// An earlier reboot may have caused an election, and n.follower must still be a follower.
-	err := wait.Until(ctx, n.leader.Name+" to lead", func() error { return n.cluster.MoveLeader(ctx, n.leader) })
+	err := n.cluster.MoveLeader(ctx, n.leader)
 	if err != nil {
 		return err
 	}

@@ -175,8 +175,7 @@ func (e *outageEnv) put(ctx context.Context, key, value string) (revision int64,
 func (e *outageEnv) setHealthy(t *testing.T, m *cluster.Member) {
 	t.Helper()
 	e.healthy.Store(m)
-	err := poll(t.Context(), m.Name+" to lead", func() error { return e.Cluster.MoveLeader(t.Context(), m) })
-	require.NoError(t, err)
+	require.NoError(t, e.Cluster.MoveLeader(t.Context(), m))
 }
 
 // prepare makes the local member a follower that has all of Parallax's connections, and

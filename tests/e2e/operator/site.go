@@ -212,7 +212,7 @@ func (o *Operator) EditDB(m *cluster.Member, edit func(dbPath string) error) {
 
 // MakeLeader transfers leadership to m, and waits until the members agree on a leader.
 func (o *Operator) MakeLeader(m *cluster.Member) {
-	o.Retry("the leadership of "+m.Name, func(ctx context.Context) error { return o.MoveLeader(ctx, m) })
+	require.NoError(o.T, o.MoveLeader(o.Context(), m))
 	require.NoError(o.T, o.WaitReady(o.Context()))
 }
 

@@ -9,7 +9,6 @@ import (
 	"path/filepath"
 	"slices"
 	"sync/atomic"
-	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -277,22 +276,18 @@ func (c *Cluster) Leader(ctx context.Context) (*Member, error) {
 	return nil, errors.New("no active member is the leader; call WaitReady first")
 }
 
-// MoveLeader transfers leadership to the given member. It does nothing if that
-// member is already the leader.
+// MoveLeader transfers leadership to the given member. It does nothing if that member is
+// already the leader. It retries for up to Options.WaitTimeout, because raft abandons a
+// transfer after one election timeout, and etcd then never answers the request.
 func (c *Cluster) MoveLeader(ctx context.Context, to *Member) error {
-	leader, err := c.Leader(ctx)
-	if err != nil {
+	return c.poll(ctx, to.Name+" to become the leader", func(ctx context.Context) error {
+		leader, err := c.Leader(ctx)
+		if err != nil || leader == to {
+			return err
+		}
+		_, err = leader.Client().MoveLeader(ctx, to.ID)
 		return err
-	}
-	if leader == to {
-		return nil
-	}
-
-	// etcd may never respond if a third member is elected during the transfer.
-	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
-	defer cancel()
-	_, err = leader.Client().MoveLeader(ctx, to.ID)
-	return err
+	})
 }
 
 // Client returns a client whose endpoints are those of the initial members.

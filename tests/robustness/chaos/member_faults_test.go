@@ -126,6 +126,10 @@ func (e *chaosEnv) moveLeader(ctx context.Context) error {
 	if err != nil || leader == target {
 		return faultSkippedError("there is no leader, or the chosen member is already the leader")
 	}
+
+	// Another fault may prevent the transfer, so give up early.
+	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
+	defer cancel()
 	if err := e.Cluster.MoveLeader(ctx, target); err != nil {
 		return errRejectedByEtcd
 	}
