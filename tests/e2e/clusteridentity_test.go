@@ -303,7 +303,10 @@ func TestRouting_RejectsRebootstrappedFirstMember(t *testing.T) {
 				require.NoError(t, first.SaveSnapshot(t.Context(), backup))
 			}
 			harness.Eventually(t, "the member to be removed", func() bool {
-				_, err := c.Members[1].Client().MemberRemove(t.Context(), id)
+				// etcd never answers a membership change whose proposal was dropped.
+				ctx, cancel := context.WithTimeout(t.Context(), harness.RequestTimeout)
+				defer cancel()
+				_, err := c.Members[1].Client().MemberRemove(ctx, id)
 				return err == nil || errors.Is(err, rpctypes.ErrMemberNotFound)
 			})
 			require.NoError(t, first.BootstrapNewCluster(t.Context(), backup))

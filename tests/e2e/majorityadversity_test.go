@@ -186,6 +186,9 @@ func (e *flippedEnv) expectIntactValue(t *testing.T) {
 		}
 		return true
 	})
-	_, _, err := e.instance.WaitDivergentKey(t.Context(), e.key)
+
+	ctx, cancel := context.WithTimeout(t.Context(), harness.WaitTimeout)
+	defer cancel()
+	_, _, err := e.instance.WaitDivergentKey(ctx, e.key)
 	require.NoError(t, err)
 }

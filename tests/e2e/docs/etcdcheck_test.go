@@ -2,7 +2,6 @@ package docs
 
 import (
 	"bytes"
-	"errors"
 	"os"
 	"testing"
 	"time"
@@ -12,6 +11,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/fault"
+	"github.com/etcd-parallax/parallax/tests/framework/harness"
 )
 
 // TestEtcdCorruptionChecks verifies what docs/how-it-works.md says about etcd's
@@ -44,10 +44,7 @@ func TestEtcdCorruptionChecks(t *testing.T) {
 	require.NoError(t, fault.ReproduceIssue18667(t.Context(), divergent.Client(), "/k", "/skipped", "v"))
 
 	// The periodic check ignores a follower whose revision is behind.
-	numChecks := func() int { return countInLog(t, leader, "finished peer corruption check") }
-	for before := numChecks(); numChecks() < before+3; {
-		pollDelay(t)
-	}
+	waitForPeriodicChecks(t, c, leader, 3)
 	put() // would fail if an alarm had been raised
 
 	// The hash check after a compaction detects the divergence, and its alarm
@@ -58,15 +55,14 @@ func TestEtcdCorruptionChecks(t *testing.T) {
 	put()
 	_, err = leader.Client().Compact(t.Context(), compactRevision)
 	require.NoError(t, err)
-	for countInLog(t, leader, "Detected compaction hash mismatch") == 0 {
-		pollDelay(t)
-	}
-	for err = nil; err == nil; pollDelay(t) {
+	harness.Eventually(t, "the leader to detect the mismatch", func() bool {
+		return countInLog(t, leader, "Detected compaction hash mismatch") > 0
+	})
+	harness.Eventually(t, "writes to fail", func() bool {
 		_, err = leader.Client().Put(t.Context(), "/k", "v")
-	}
-	if !errors.Is(err, rpctypes.ErrCorrupt) {
-		t.Errorf("write to a healthy member: got %v, want %v", err, rpctypes.ErrCorrupt)
-	}
+		return err != nil
+	})
+	require.ErrorIs(t, err, rpctypes.ErrCorrupt, "write to a healthy member")
 
 	// The initial check prevents the member from starting.
 	require.NoError(t, divergent.Stop())
@@ -84,13 +80,14 @@ func countInLog(t *testing.T, m *cluster.Member, text string) int {
 	return bytes.Count(log, []byte(text))
 }
 
-// pollDelay sleeps briefly between polls. It fails the test if the test's
-// context is done.
-func pollDelay(t *testing.T) {
+// waitForPeriodicChecks waits until leader has finished n more of etcd's periodic corruption checks.
+func waitForPeriodicChecks(t *testing.T, c *cluster.Cluster, leader *cluster.Member, n int) {
 	t.Helper()
-	select {
-	case <-time.After(20 * time.Millisecond):
-	case <-t.Context().Done():
-		t.Fatal(t.Context().Err())
-	}
+	const message = "finished peer corruption check"
+	want := countInLog(t, leader, message) + n
+	harness.Eventually(t, "etcd's periodic corruption checks", func() bool {
+		// Only the leader runs the check, so undo any election that has happened in the meantime.
+		require.NoError(t, c.MoveLeader(t.Context(), leader))
+		return countInLog(t, leader, message) >= want
+	})
 }

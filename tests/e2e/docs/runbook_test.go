@@ -153,10 +153,7 @@ func TestRunbook_DisarmsAlarmCausedByOldRevisions(t *testing.T) {
 			require.NoError(r.T, r.plainCluster.MoveLeader(t.Context(), r.plainCluster.OtherMembers(leader)[0]))
 			r.runRunbookCommand("alarm", "alarm disarm &&")
 			require.NoError(r.T, r.plainCluster.MoveLeader(t.Context(), leader))
-			numChecks := func() int { return countInLog(t, leader, "finished peer corruption check") }
-			for before := numChecks(); numChecks() < before+2; {
-				pollDelay(t)
-			}
+			waitForPeriodicChecks(t, r.plainCluster, leader, 2)
 			r.assertClusterHealthy()
 		})
 	}
@@ -242,13 +239,16 @@ func TestRunbook_RemovesZombieMember(t *testing.T) {
 			require.NoError(r.T, r.plainCluster.StartAll(t.Context()))
 
 			if version == binary.Etcd36 {
-				_, err := r.plainCluster.Client().MemberRemove(t.Context(), fault.ZombieMemberID)
 				harness.Eventually(t, "a member to crash", func() bool {
+					// etcd has no timeout for membership changes. It never answers if an election
+					// drops the proposal, or if the leader crashes before it announces the commit.
+					ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+					defer cancel()
+					_, _ = r.plainCluster.Client().MemberRemove(ctx, fault.ZombieMemberID)
 					return slices.ContainsFunc(r.plainCluster.Members, func(m *cluster.Member) bool {
 						return !m.Running()
 					})
 				})
-				t.Logf("%v", err)
 				return
 			}
 
