@@ -30,7 +30,9 @@ import (
 
 const (
 	// requestTimeout is longer than etcd's own timeout, so that etcd's more
-	// specific error is normally the one that is reported.
+	// specific error is normally the one that is reported. etcd has no timeout
+	// for membership changes and leadership transfers, so if raft drops such a
+	// request, only requestTimeout ends the wait.
 	requestTimeout = 15 * time.Second
 
 	// retryTimeout limits how long a request is repeated while etcd refuses it
