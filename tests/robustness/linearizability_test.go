@@ -202,7 +202,7 @@ func (f *faultInjector) injectRandomFault() {
 	case "move the leader":
 		ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
 		defer cancel()
-		_ = f.cluster.MoveLeader(ctx, m) // fails harmlessly if there is currently no leader
+		_ = f.cluster.MoveLeader(ctx, m) // a failed transfer is harmless
 	case "compact":
 		if status, err := m.Status(ctx); err == nil {
 			_, _ = m.Client().Compact(ctx, status.Header.Revision-int64(rand.IntN(50)))

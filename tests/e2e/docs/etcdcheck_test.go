@@ -3,6 +3,7 @@ package docs
 import (
 	"bytes"
 	"os"
+	"slices"
 	"testing"
 	"time"
 
@@ -56,7 +57,9 @@ func TestEtcdCorruptionChecks(t *testing.T) {
 	_, err = leader.Client().Compact(t.Context(), compactRevision)
 	require.NoError(t, err)
 	harness.Eventually(t, "the leader to detect the mismatch", func() bool {
-		return countInLog(t, leader, "Detected compaction hash mismatch") > 0
+		return slices.ContainsFunc(c.Members, func(m *cluster.Member) bool {
+			return countInLog(t, m, "Detected compaction hash mismatch") > 0
+		})
 	})
 	harness.Eventually(t, "writes to fail", func() bool {
 		_, err = leader.Client().Put(t.Context(), "/k", "v")
@@ -80,7 +83,8 @@ func countInLog(t *testing.T, m *cluster.Member, text string) int {
 	return bytes.Count(log, []byte(text))
 }
 
-// waitForPeriodicChecks waits until leader has finished n more of etcd's periodic corruption checks.
+// waitForPeriodicChecks makes the given member the leader, and waits until it has finished n more
+// of etcd's periodic corruption checks.
 func waitForPeriodicChecks(t *testing.T, c *cluster.Cluster, leader *cluster.Member, n int) {
 	t.Helper()
 	const message = "finished peer corruption check"

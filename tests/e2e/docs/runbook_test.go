@@ -152,7 +152,6 @@ func TestRunbook_DisarmsAlarmCausedByOldRevisions(t *testing.T) {
 			// runs checks, and only while it is the leader.
 			require.NoError(r.T, r.plainCluster.MoveLeader(t.Context(), r.plainCluster.OtherMembers(leader)[0]))
 			r.runRunbookCommand("alarm", "alarm disarm &&")
-			require.NoError(r.T, r.plainCluster.MoveLeader(t.Context(), leader))
 			waitForPeriodicChecks(t, r.plainCluster, leader, 2)
 			r.assertClusterHealthy()
 		})
@@ -239,12 +238,14 @@ func TestRunbook_RemovesZombieMember(t *testing.T) {
 			require.NoError(r.T, r.plainCluster.StartAll(t.Context()))
 
 			if version == binary.Etcd36 {
+				var err error
+				defer func() { t.Logf("the last MemberRemove returned: %v", err) }()
 				harness.Eventually(t, "a member to crash", func() bool {
 					// etcd has no timeout for membership changes. It never answers if an election
 					// drops the proposal, or if the leader crashes before it announces the commit.
 					ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 					defer cancel()
-					_, _ = r.plainCluster.Client().MemberRemove(ctx, fault.ZombieMemberID)
+					_, err = r.plainCluster.Client().MemberRemove(ctx, fault.ZombieMemberID)
 					return slices.ContainsFunc(r.plainCluster.Members, func(m *cluster.Member) bool {
 						return !m.Running()
 					})
