@@ -1,10 +1,12 @@
 package e2e
 
 import (
+	"bufio"
 	"context"
 	"encoding/base64"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"strings"
 	"sync/atomic"
@@ -21,7 +23,6 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/loopback"
 	"github.com/etcd-parallax/parallax/tests/framework/netfault"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
-	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
 // roundTripTimes are the simulated client latencies: on the same host, and in
@@ -159,25 +160,9 @@ func TestRestart_HandoffInterruptsNoGatewayRequest(t *testing.T) {
 			delayedURL := startDelayProxy(t, url, roundTrip)
 			clients := harness.NewStrictClients(t)
 			for i := range 8 {
-				client := &http.Client{Transport: &http.Transport{}, Timeout: harness.RequestTimeout}
-				defer client.CloseIdleConnections()
-				put := `{"key":"` + base64.StdEncoding.EncodeToString(fmt.Append(nil, "/gateway/", i)) + `"}`
-				clients.Go(func(int) error {
-					resp, err := client.Post(delayedURL+"/v3/kv/put", "application/json", strings.NewReader(put))
-					if err != nil {
-						return err
-					}
-					defer resp.Body.Close()
-					if body, err := io.ReadAll(resp.Body); err != nil || resp.StatusCode != http.StatusOK {
-						return fmt.Errorf("%s: %s, %w", resp.Status, body, err)
-					}
-
-					// Without a pause, Go's HTTP client may reuse the
-					// connection before it notices that it was closed right
-					// after the response.
-					wait.Sleep(t.Context(), 5*time.Millisecond)
-					return nil
-				})
+				client := &gatewayWriter{url: delayedURL}
+				defer client.close()
+				clients.Go(func(int) error { return client.put(fmt.Sprint("/gateway/", i)) })
 			}
 
 			for range 4 {
@@ -190,5 +175,53 @@ func TestRestart_HandoffInterruptsNoGatewayRequest(t *testing.T) {
 			clients.WaitForRounds(t, 40)
 			clients.Stop(t)
 		})
+	}
+}
+
+// A gatewayWriter sends puts to the JSON gateway over a persistent connection. Like Patroni's
+// HTTP library, it checks whether the server has closed the connection before it reuses it.
+// Go's http.Client leaves that check to a background goroutine, which can run too late on a
+// busy machine.
+type gatewayWriter struct {
+	url  string
+	conn net.Conn // nil before the first put
+}
+
+// put writes an empty value to key. It does not retry.
+func (w *gatewayWriter) put(key string) error {
+	body := `{"key":"` + base64.StdEncoding.EncodeToString([]byte(key)) + `"}`
+	req, err := http.NewRequest(http.MethodPost, w.url+"/v3/kv/put", strings.NewReader(body))
+	if err != nil {
+		return err
+	}
+
+	if w.conn == nil || netfault.IsAtEOF(w.conn) {
+		w.close()
+		if w.conn, err = net.Dial("tcp", req.URL.Host); err != nil {
+			return err
+		}
+	}
+	if err := w.conn.SetDeadline(time.Now().Add(harness.RequestTimeout)); err != nil {
+		return err
+	}
+	if err := req.Write(w.conn); err != nil {
+		return err
+	}
+
+	resp, err := http.ReadResponse(bufio.NewReader(w.conn), req)
+	if err != nil {
+		return err
+	}
+	defer resp.Body.Close()
+	respBody, err := io.ReadAll(resp.Body)
+	if err == nil && resp.StatusCode != http.StatusOK {
+		return fmt.Errorf("%s: %s", resp.Status, respBody)
+	}
+	return err
+}
+
+func (w *gatewayWriter) close() {
+	if w.conn != nil {
+		_ = w.conn.Close()
 	}
 }

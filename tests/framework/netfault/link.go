@@ -221,7 +221,7 @@ func (l *Link) relay(dst, src net.Conn, toServer bool) {
 	for {
 		n, err := src.Read(buf)
 		if n > 0 {
-			if !l.waitForDelivery(toServer) || writeChunk(dst, buf[:n], isAtEOF(src)) != nil {
+			if !l.waitForDelivery(toServer) || writeChunk(dst, buf[:n], IsAtEOF(src)) != nil {
 				err = net.ErrClosed
 			}
 		}
@@ -256,9 +256,9 @@ func writeChunk(dst net.Conn, chunk []byte, isLast bool) error {
 	return err
 }
 
-// isAtEOF reports whether the next read from conn would return EOF. It neither
-// blocks nor consumes data.
-func isAtEOF(conn net.Conn) bool {
+// IsAtEOF reports whether the next read from conn would return EOF. It neither
+// blocks nor consumes data. conn must be a *net.TCPConn.
+func IsAtEOF(conn net.Conn) bool {
 	raw, err := conn.(*net.TCPConn).SyscallConn()
 	if err != nil {
 		return false
