@@ -18,8 +18,9 @@ ARG BASE_IMAGE=scratch
 
 FROM --platform=$BUILDPLATFORM $GO_IMAGE AS build
 WORKDIR /src
-COPY go.mod go.sum ./
-RUN go mod download
+# Whichever Go the image has, the build uses the version in .go-version.
+COPY .go-version go.mod go.sum ./
+RUN GOTOOLCHAIN=go$(cat .go-version) go mod download
 COPY . .
 ARG TARGETARCH
 RUN make bin/parallax-linux-$TARGETARCH && mv bin/parallax-linux-$TARGETARCH /parallax

@@ -76,8 +76,9 @@ build: ## Build a static binary, bin/parallax. To build for a Linux host
 	$(BUILD) -o bin/parallax ./cmd/parallax
 
 # Releases are reproducible: the same commit and tags produce the same bytes on
-# every host. That requires exactly the Go toolchain that go.mod names.
-PIN_TOOLCHAIN := GOTOOLCHAIN=$$(sed -n 's/^toolchain //p' go.mod)
+# every host. That requires exactly the version of Go in .go-version, which the go
+# command downloads if necessary. All other targets use the installed Go.
+PIN_TOOLCHAIN := GOTOOLCHAIN=go$$(cat .go-version)
 RELEASE_PLATFORMS ?= linux-amd64 linux-arm64 darwin-amd64 darwin-arm64
 RELEASE_BINARIES := $(RELEASE_PLATFORMS:%=bin/parallax-%)
 

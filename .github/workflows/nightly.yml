@@ -31,7 +31,7 @@ jobs:
       - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with: {persist-credentials: false}
       - uses: actions/setup-go@924ae3a1cded613372ab5595356fb5720e22ba16 # v6.5.0
-        with: {go-version-file: go.mod, cache-dependency-path: "**/go.sum"}
+        with: {go-version-file: .go-version, cache-dependency-path: "**/go.sum"}
       - uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462 # v2.0.7
         if: startsWith(matrix.make, 'test-e2e')
       - name: Install nftables, Patroni and strace
@@ -60,5 +60,5 @@ jobs:
       - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with: {persist-credentials: false}
       - uses: actions/setup-go@924ae3a1cded613372ab5595356fb5720e22ba16 # v6.5.0
-        with: {go-version-file: go.mod}
+        with: {go-version-file: .go-version}
       - run: go run golang.org/x/vuln/cmd/govulncheck@v1.11.0 ./...

@@ -16,7 +16,7 @@ jobs:
       - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with: {persist-credentials: false}
       - uses: actions/setup-go@924ae3a1cded613372ab5595356fb5720e22ba16 # v6.5.0
-        with: {go-version-file: go.mod, cache: false}
+        with: {go-version-file: .go-version, cache: false}
       - run: go run golang.org/x/vuln/cmd/govulncheck@v1.11.0 ./...
   release:
     needs: [test, govulncheck]
@@ -36,7 +36,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-go@924ae3a1cded613372ab5595356fb5720e22ba16 # v6.5.0
         with:
-          go-version-file: go.mod
+          go-version-file: .go-version
           cache: false # don't let another job's cached output into the release
       - run: make release VERSION="$GITHUB_REF_NAME"
       # Go records a different version if the tag is not valid for the module,

@@ -124,8 +124,7 @@ proxy between etcd and its clients. Its checks never modify your data.`,
 	root.SetOut(cancelingStdout)
 	root.SetErr(asyncStderr)
 	root.SetVersionTemplate("{{.Version}}\n")
-	wrappedUsages := fmt.Sprintf(".FlagUsagesWrapped %d ", helpWidth)
-	root.SetUsageTemplate(strings.ReplaceAll(root.UsageTemplate(), ".FlagUsages ", wrappedUsages))
+	root.SetUsageTemplate(strings.ReplaceAll(root.UsageTemplate(), ".FlagUsages |", " | flagUsages |"))
 	root.SetFlagErrorFunc(explainFlagError)
 
 	// This replaces cobra's built-in --version flag, whose shorthand -v means --verbose in the
@@ -224,4 +223,15 @@ func asCommandGroup(cmd *cobra.Command) *cobra.Command {
 		return cli.UsageErrorf("unknown command %s; %s", endpoint.QuoteRedacted(args[0]), hint)
 	}
 	return cmd
+}
+
+//nolint:gochecknoinits // cobra's template functions are global, and commands are built concurrently in tests
+func init() { cobra.AddTemplateFunc("flagUsages", flagUsages) }
+
+// flagUsages returns the help for flags. It blanks out the "[=true|false]" that pflag prints after
+// every Boolean flag, including --help.
+func flagUsages(flags *pflag.FlagSet) string {
+	const booleanValues = "[=true|false]"
+	blanks := strings.Repeat(" ", len(booleanValues))
+	return strings.ReplaceAll(flags.FlagUsagesWrapped(helpWidth), booleanValues, blanks)
 }

@@ -128,7 +128,7 @@ func printGroupedUsage(cmd *cobra.Command) error {
 	fmt.Fprintf(&b, "Usage:\n  %s\n\nExamples:\n%s\n", cmd.UseLine(), cmd.Example)
 	for _, group := range append(groups, others) {
 		group.SortFlags = false
-		fmt.Fprintf(&b, "\n%s:\n%s", group.Name(), group.FlagUsagesWrapped(helpWidth))
+		fmt.Fprintf(&b, "\n%s:\n%s", group.Name(), flagUsages(group))
 	}
 	_, err := io.WriteString(cmd.OutOrStderr(), b.String())
 	return err
