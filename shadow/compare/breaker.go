@@ -65,6 +65,10 @@ type Breaker struct {
 	members   *cluster.Tracker
 	isOneShot bool
 
+	// verifications has a key of type *[]Range for each verification that has begun and not ended.
+	// It is not guarded by mu, so that searching it never delays a client's response.
+	verifications sync.Map
+
 	// mu guards the fields below.
 	mu       sync.Mutex
 	isForced bool
@@ -188,6 +192,26 @@ func (b *Breaker) IsSuspect(keys Range) bool {
 	return slices.ContainsFunc(b.suspects, func(s suspect) bool {
 		return now.Sub(s.brokenAt) < 2*s.pause && s.keys.overlaps(keys)
 	})
+}
+
+// BeginVerification announces that a verification is reading ranges from a member, or is about to.
+// The caller must call end once the reads have returned and any broken read has been passed to
+// [Breaker.Trip], and must not modify ranges until then.
+func (b *Breaker) BeginVerification(ranges []Range) (end func()) {
+	b.verifications.Store(&ranges, nil)
+	return func() { b.verifications.Delete(&ranges) }
+}
+
+// IsBeingVerified reports whether keys overlap a verification that has begun and not ended. Until it
+// ends, nobody knows whether its read is fatal: a crashing etcd of 1 GiB takes about 120 ms to close
+// its sockets. Reading the same keys from another member in the meantime could crash that member too.
+func (b *Breaker) IsBeingVerified(keys Range) bool {
+	for ranges := range b.verifications.Range {
+		if slices.ContainsFunc(*ranges.(*[]Range), keys.overlaps) {
+			return true
+		}
+	}
+	return false
 }
 
 // hasSpareVoter reports whether a quorum would remain if a voter crashed. That requires 3 of 3

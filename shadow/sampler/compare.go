@@ -34,6 +34,9 @@ func (l *loop) voters() []*cluster.Member {
 // where necessary. Each task is recorded, dropped or scheduled for its only retry. compare modifies
 // the tasks slice.
 func (l *loop) compare(ctx context.Context, tasks []*task) {
+	// The order matters. A verification records a broken read before it ends, so if a task is not
+	// postponed, dropIfIneligible already knows whether the verification has crashed a member.
+	tasks = l.postponeWhileBeingVerified(tasks)
 	tasks = slices.DeleteFunc(tasks, l.dropIfIneligible)
 	voters := l.voters()
 	startedAt := time.Now()
@@ -98,6 +101,28 @@ func (l *loop) compare(ctx context.Context, tasks []*task) {
 	if len(again) > 0 {
 		l.retries = append(l.retries, retry{tasks: again, dueAt: time.Now().Add(retryDelay)})
 	}
+}
+
+// postponeWhileBeingVerified schedules another attempt for the tasks whose keys --wait-for-majority
+// is verifying, and returns the other tasks. Verification may ask a different member than the sampler
+// would, so a record that crashes etcd could otherwise take down both members at once.
+func (l *loop) postponeWhileBeingVerified(tasks []*task) (ready []*task) {
+	var postponed []*task
+	for _, t := range tasks {
+		// A disputed change can't wait; see mayHaveCrashedMember. A task that is too old is left for
+		// dropIfIneligible, because a busy key may be under verification all the time.
+		canWait := t.trigger != TriggerReferenceWatch && time.Since(t.observedAt) <= maxTaskAge
+		if canWait && l.cfg.Checker.Breaker.IsBeingVerified(compare.Range{Key: t.key}) {
+			postponed = append(postponed, t)
+		} else {
+			ready = append(ready, t)
+		}
+	}
+
+	if len(postponed) > 0 {
+		l.retries = append(l.retries, retry{tasks: postponed, dueAt: time.Now().Add(retryDelay)})
+	}
+	return ready
 }
 
 // dropIfIneligible drops t and returns true if sampling has stopped, if reading the key might crash a

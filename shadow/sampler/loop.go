@@ -37,7 +37,7 @@ const (
 	// bring m1 to revision 11, where the difference shows.
 	failedWriteDelay = 300 * time.Millisecond
 
-	// retryDelay is how long a task waits for its only retry.
+	// retryDelay is how long a task waits for its only retry, or for a verification of its key.
 	retryDelay = time.Second
 	// maxTaskAge is how long after it was sampled a task is dropped instead of compared.
 	maxTaskAge = 10 * time.Second
@@ -230,35 +230,15 @@ func (l *loop) nextBatch(ctx context.Context) []*task {
 
 	// Wait until every task has reached its minimum age. Time spent in the queue counts.
 	var wait time.Duration
-	minDelay := max(applyDelay, l.verificationTime())
 	for _, t := range batch {
-		delay := minDelay
+		delay := applyDelay
 		if t.trigger == TriggerFailedWrite {
-			delay = max(delay, failedWriteDelay)
+			delay = failedWriteDelay
 		}
 		wait = max(wait, delay-time.Since(t.observedAt))
 	}
 	backoff.Sleep(ctx, wait)
 	return batch
-}
-
-// verificationTime returns how long --wait-for-majority may need to verify a response, or zero
-// without that flag. A task waits this long, so that dropIfIneligible drops it if the verification
-// has crashed a member. Otherwise, the sampler could read the same damaged record from a second
-// member and crash that member too.
-func (l *loop) verificationTime() (longest time.Duration) {
-	if !l.cfg.ReadsNeedSpareVoter {
-		return 0
-	}
-
-	for _, m := range l.voters() {
-		if m.IsConnected() {
-			// Allow one round trip for package majority's watch on m to deliver the revision, and
-			// another for the verification read.
-			longest = max(longest, 2*m.RoundTripTime())
-		}
-	}
-	return longest
 }
 
 // supersedes reports whether t comes from a client's write, and other reads the same record at the

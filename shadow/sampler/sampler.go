@@ -48,8 +48,7 @@ type Config struct {
 	// ReadsNeedSpareVoter is set with --wait-for-majority. In that mode, package majority verifies
 	// responses with reads of its own, but avoids the reads that could cost the quorum. This option
 	// keeps the sampler from sending those same reads. The sampler then drops the keys of Range
-	// calls while there is no spare voter, avoids keys that may recently have crashed a member, and
-	// delays each batch so that verification goes first.
+	// calls while there is no spare voter, and avoids keys that may recently have crashed a member.
 	ReadsNeedSpareVoter bool
 
 	// OnVerified receives each final result with a consistent verdict, and the time at which the
