@@ -46,9 +46,11 @@
 //  1. choosePin (policy.go) compares the responding clusters (cluster.go) with the pin (pin.go),
 //     and keeps the pin.
 //  2. selectCandidates (discovered.go) returns m1, m2 and m3.
-//  3. updateExclusions (router.go) excludes m1 as unhealthy, and action (actions.go) redirects new
-//     requests from its clients. If the stall lasts ten more seconds, their watches move too.
-//  4. groupByPriority (rank.go) puts m2 and m3 first for new connections, with m1 as a fallback.
+//  3. assess (assessment.go) finds that m1 is unhealthy, and that m2 and m3 are in rotation.
+//  4. place (placement.go) makes one decision for each of them. New requests from m1's clients are
+//     redirected. If the stall lasts ten more seconds, their watches move too.
+//  5. The ranks (rank.go) follow from those decisions: m2 and m3 come first for new connections,
+//     and m1 is a fallback.
 //
 // Once m1 has passed five consecutive probes, it is back in rotation. A minute later, requests
 // return to it, because it is local. The files in testdata walk through many more scenarios.

@@ -278,7 +278,7 @@ func containsMajority(ids, voters []uint64) bool {
 // isAvoided reports whether the endpoint leads directly to a member in p.AvoidedIDs.
 func (p ClusterPin) isAvoided(s EndpointStatus) bool {
 	if s.IsLoadBalancer {
-		// MemberID names only one of the members behind it. See Router.mayBeDivergent.
+		// MemberID names only one of the members behind it. See assessment.mayBeDivergent.
 		return false
 	}
 	if s.MemberID != 0 {

@@ -192,7 +192,7 @@ func (p *proxyInstance) checkEndpoint(server *fakeServer, prev, decision Decisio
 	reason := decision.Exclusions[i].Reason
 	// A divergence and a failure are unrelated, so either may follow the other at once.
 	isUnrelated := (reason == ReasonDivergent) != (p.lastDrainReason[ep] == ReasonDivergent)
-	isUsable := func(other *fakeServer) bool { return p.exclusions[other.Endpoint].Reason <= ReasonRecovering }
+	isUsable := func(other *fakeServer) bool { return reasonOf(decision, other.Endpoint) <= ReasonRecovering }
 	run := p.probeRuns[ep]
 	minFailure := 2 * time.Second
 	if s := decision.Exclusions[i].Status; s.FailedProbes >= 2 && s.SilentFor == 0 && !s.IsLeaderless {
@@ -451,7 +451,7 @@ func (sim *membershipSimulation) updateAndCheck(p *proxyInstance) string {
 		}
 	}
 	for _, server := range sim.servers {
-		isRecovering := p.exclusions[server.Endpoint].Reason == ReasonRecovering
+		isRecovering := reasonOf(decision, server.Endpoint) == ReasonRecovering
 		isPreferred := len(decision.Priority) > 0 && slices.Contains(decision.Priority[0], server.Endpoint)
 		if isHealthy && !isRecovering && sim.isVoter(server) != isPreferred {
 			return server.String() + " must be in rotation exactly if it is a voter of the healthy cluster"
@@ -495,4 +495,12 @@ func isRefused(d Decision, ep endpoint.Endpoint) bool {
 
 func isDrained(d Decision, ep endpoint.Endpoint) bool {
 	return d.Actions[ep] >= endpoint.Redirect && !isRefused(d, ep)
+}
+
+// reasonOf returns why d has taken ep out of rotation, or ReasonNone.
+func reasonOf(d Decision, ep endpoint.Endpoint) ExclusionReason {
+	if i := slices.IndexFunc(d.Exclusions, func(e Exclusion) bool { return e.Endpoint == ep }); i >= 0 {
+		return d.Exclusions[i].Reason
+	}
+	return ReasonNone
 }

@@ -8,30 +8,13 @@ import (
 	"github.com/etcd-parallax/parallax/config/endpoint"
 )
 
-// admits reports whether an endpoint may receive new clients, even if only as a fallback. See "Safe
-// routing" in docs/design/guarantees.md.
-func (r *Router) admits(s EndpointStatus, candidates []EndpointStatus) bool {
-	if s.Configured {
-		return r.exclusions[s.Endpoint].Reason < ReasonLoop
-	}
-
-	// The operator did not choose this endpoint, so it must normally be responding as a pinned
-	// voter right now. But if clients would otherwise fall back on a divergent member, trust the
-	// endpoint's last response: slow is better than wrong.
-	hasDivergentFallback := slices.ContainsFunc(candidates, func(other EndpointStatus) bool {
-		return other.Configured && r.mayBeDivergent(other)
-	})
-	return (s.isResponding() || hasDivergentFallback) && r.Pin.hasVoter(s) &&
-		r.exclusions[s.Endpoint].Reason < ReasonDivergent
-}
-
-// groupByPriority groups the endpoints that may receive new connections by their
-// rank, from most to least preferred.
-func (r *Router) groupByPriority(candidates []EndpointStatus) (groups [][]endpoint.Endpoint) {
+// groupByRank groups the endpoints that may receive new connections by their rank, from most to
+// least preferred.
+func groupByRank(placements []placement) (groups [][]endpoint.Endpoint) {
 	byRank := map[rank][]endpoint.Endpoint{}
-	for _, s := range candidates {
-		if rank := r.rankOf(s); r.admits(s, candidates) {
-			byRank[rank] = append(byRank[rank], s.Endpoint)
+	for _, p := range placements {
+		if p.isAdmitted {
+			byRank[p.rank()] = append(byRank[p.rank()], p.Endpoint)
 		}
 	}
 
@@ -88,10 +71,10 @@ func (s EndpointStatus) lastingDrawbacks() int {
 		drawbackIf(s.IsLoadBalancer, drawbackLoadBalancer)
 }
 
-// rankOf returns the rank of a candidate. r.exclusions must be up to date.
-func (r *Router) rankOf(s EndpointStatus) rank {
-	result := rank{reason: r.exclusions[s.Endpoint].Reason}
-	if r.mayBeDivergent(s) {
+// rank returns p's place in the order for new connections.
+func (p placement) rank() rank {
+	result := rank{reason: p.reason}
+	if p.mayBeDivergent {
 		// A load balancer is never excluded as divergent, but it may lead to a divergent member and
 		// so must rank just as low.
 		result.reason = max(result.reason, ReasonDivergent)
@@ -99,11 +82,11 @@ func (r *Router) rankOf(s EndpointStatus) rank {
 
 	switch {
 	case result.reason == ReasonNone:
-		result.drawbacks = s.lastingDrawbacks() |
-			drawbackIf(s.FailedProbes > 0, drawbackFailedProbe) |
-			drawbackIf(s.IsUnchecked, drawbackUnchecked)
+		result.drawbacks = p.lastingDrawbacks() |
+			drawbackIf(p.FailedProbes > 0, drawbackFailedProbe) |
+			drawbackIf(p.IsUnchecked, drawbackUnchecked)
 	case result.reason >= ReasonUnhealthy:
-		result.drawbacks = drawbackIf(s.SilentFor > 0 || s.IsDisconnected, drawbackSilent)
+		result.drawbacks = drawbackIf(p.SilentFor > 0 || p.IsDisconnected, drawbackSilent)
 	}
 	return result
 }

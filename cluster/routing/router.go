@@ -185,12 +185,8 @@ type Router struct {
 	// tests can run faster. Zero means one second.
 	TimeUnit time.Duration
 
-	// exclusions has an entry for each candidate that the latest Update left out of rotation.
-	// Looking up any other endpoint yields ReasonNone.
-	exclusions map[endpoint.Endpoint]Exclusion
-	penalties  map[endpoint.Endpoint]penalty
-	// inRotationSince records when each candidate that is now in rotation entered it.
-	inRotationSince map[endpoint.Endpoint]time.Time
+	// assessments holds the results of the latest Update, which the next Update builds on.
+	assessments assessments
 	// adopted holds the discovered endpoints that have become candidates and so may have clients.
 	// The value is the last time that the endpoint's status was passed to Update.
 	adopted map[endpoint.Endpoint]time.Time
@@ -198,29 +194,6 @@ type Router struct {
 	// clusterSelectionState is the state that choosePin keeps between updates. Update copies Pin
 	// into it before calling choosePin, and copies the result back afterward.
 	clusterSelectionState clusterSelectionState
-}
-
-// A penalty is an exponential backoff that keeps a flapping member from taking its clients back too
-// soon. The zero value is a clean record.
-type penalty struct {
-	probesToReturn int  // consecutive probes to pass; kept afterward as the base for the next penalty
-	isActive       bool // the member has yet to pass that many probes
-}
-
-// next returns the penalty updated for the status s. isDrained reports whether the member is
-// failing badly enough to be drained.
-func (p penalty) next(s EndpointStatus, isDrained bool) penalty {
-	switch {
-	case isDrained && !p.isActive && !s.IsDisconnected && s.ClusterID != 0:
-		// A new drain begins. A member that is disconnected or has not identified itself yet is
-		// exempt: if it is merely restarting, it had no clients to drain.
-		return penalty{min(max(3*p.probesToReturn, minProbesToReturn), maxProbesToReturn), true}
-	case s.PassedProbes >= probesToForgive:
-		return penalty{}
-	case s.PassedProbes >= p.probesToReturn:
-		p.isActive = false
-	}
-	return p
 }
 
 // seconds returns n seconds, scaled by r.TimeUnit.
@@ -248,38 +221,33 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus) Decision {
 	r.Pin.AvoidedIDs = avoidedIDs
 
 	candidates := r.selectCandidates(input)
-	r.updateExclusions(now, candidates)
+	r.assessments = r.assess(now, candidates)
 
 	decision := Decision{Pin: r.Pin, ClusterSwitch: outcome.clusterSwitch}
 	decision.IsBlind = input.anyConfiguredEndpoint(func(s EndpointStatus) bool { return s.StatusRejected }) &&
 		!input.anyConfiguredEndpoint(func(s EndpointStatus) bool {
 			return !s.isProbed() || (s.isResponding() && !r.Pin.IsForeign(s))
 		})
-	decision.Priority = r.groupByPriority(candidates)
 
-	// Decide what happens to open connections. Any action that an exclusion calls for overrides a
-	// return to a preferred member.
-	decision.Actions = r.returnActions(now, candidates)
-	for _, s := range candidates {
-		e, isExcluded := r.exclusions[s.Endpoint]
-		if !isExcluded {
-			continue
-		}
+	var placements []placement
+	decision.Actions = map[endpoint.Endpoint]endpoint.Action{}
+	for _, a := range r.assessments {
+		p := r.place(now, a, r.assessments)
+		placements = append(placements, p)
 
-		// Clients with nowhere to go are better off staying. Loops and foreign clusters are the
-		// exception, and always lose their connections.
-		if e.Reason < ReasonLoop && !r.hasDrainTarget(candidates, r.Pin.isAvoided(s)) {
-			e.Action = endpoint.Keep
+		if p.action != endpoint.Keep {
+			decision.Actions[p.Endpoint] = p.action
+		} else if r.hasPreferredTarget(now, a, r.assessments) {
+			decision.Actions[p.Endpoint] = endpoint.Return
 		}
-		if e.Action != endpoint.Keep {
-			decision.Actions[s.Endpoint] = e.Action
+		if !p.isInRotation() {
+			decision.Exclusions = append(decision.Exclusions, Exclusion{
+				Endpoint: p.Endpoint, Reason: p.reason, Since: p.since, Action: p.action, Status: p.EndpointStatus,
+				ClusterSwitchRefusal: outcome.refusals[p.Endpoint],
+			})
 		}
-		e.ClusterSwitchRefusal = outcome.refusals[s.Endpoint]
-		decision.Exclusions = append(decision.Exclusions, e)
 	}
-
-	// This must follow the loop, because it depends on the actions for the individual members.
-	r.leaveLoadBalancers(candidates, decision.Actions)
+	decision.Priority = groupByRank(placements)
 	r.drainForgotten(now, decision.Actions)
 
 	// Report configurations that leave clients without failover.
@@ -293,57 +261,6 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus) Decision {
 	}
 
 	return decision
-}
-
-// mayBeDivergent reports whether a connection to an endpoint can reach a divergent member.
-func (r *Router) mayBeDivergent(s EndpointStatus) bool {
-	return r.Pin.isAvoided(s) || (s.IsLoadBalancer && len(r.Pin.AvoidedIDs) > 0)
-}
-
-// updateExclusions decides which candidates are in rotation. It rebuilds r.exclusions, r.penalties
-// and r.inRotationSince, which drops the endpoints that are no longer candidates.
-func (r *Router) updateExclusions(now time.Time, candidates []EndpointStatus) {
-	// A failing member is drained only if another member is doing better. If the whole cluster is
-	// slow, moving clients would only add load. A divergent member counts here, because
-	// hasDrainTarget decides separately whether the clients have somewhere to go.
-	hasSteadyMember := slices.ContainsFunc(candidates, func(s EndpointStatus) bool {
-		return s.PassedProbes >= probesToDrain && !s.IsLearner && !s.IsLoop && !r.Pin.IsForeign(s)
-	})
-
-	// Peers that have taken over a stalled member's requests may be so busy that they miss the odd
-	// probe and never become steady. Clients still write through them, so the watches must follow.
-	// In a long stall, settle for a peer that has stayed in rotation.
-	hasServingMember := slices.ContainsFunc(candidates, func(s EndpointStatus) bool {
-		since, isInRotation := r.inRotationSince[s.Endpoint]
-		return isInRotation && now.Sub(since) >= r.seconds(stalledGraceSeconds)
-	})
-
-	exclusions := map[endpoint.Endpoint]Exclusion{}
-	penalties := map[endpoint.Endpoint]penalty{}
-	inRotationSince := map[endpoint.Endpoint]time.Time{}
-	for _, s := range candidates {
-		hasBetterMember := hasSteadyMember || (hasServingMember && s.FailedProbes >= probesInLongStall)
-		// Failed probes do not drain a load balancer. They describe only one of the members behind
-		// it, and its clients may be connected to the others.
-		isFailing := s.keepsFailing(candidates) && hasBetterMember && !s.IsLoadBalancer
-		penalties[s.Endpoint] = r.penalties[s.Endpoint].next(s, isFailing)
-
-		e := Exclusion{Endpoint: s.Endpoint, Status: s, Since: now}
-		e.Reason = r.exclusionReason(s, penalties[s.Endpoint].isActive)
-		if prev := r.exclusions[s.Endpoint]; e.Reason == prev.Reason {
-			e.Since = prev.Since
-		}
-		e.Action = r.action(e, now.Sub(e.Since), isFailing)
-		if e.Reason != ReasonNone {
-			exclusions[s.Endpoint] = e
-		} else {
-			inRotationSince[s.Endpoint] = cmp.Or(r.inRotationSince[s.Endpoint], now)
-		}
-	}
-
-	r.exclusions = exclusions
-	r.penalties = penalties
-	r.inRotationSince = inRotationSince
 }
 
 // pinOrBestCluster returns r.Pin or, while the first probes are still running
@@ -363,27 +280,4 @@ func (r *Router) pinOrBestCluster() ClusterPin {
 // cluster that the Router declines to pin because it may have lost its data.
 func (r *Router) ClusterID() uint64 {
 	return cmp.Or(r.Pin.ClusterID, r.clusterSelectionState.bestCluster.ID)
-}
-
-// exclusionReason returns the worst reason that applies to an endpoint.
-func (r *Router) exclusionReason(s EndpointStatus, hasPenalty bool) ExclusionReason {
-	switch relation := r.Pin.relationOf(s); {
-	case s.IsLoop:
-		return ReasonLoop
-	case relation == inForeignCluster:
-		return ReasonForeignCluster
-	case s.IsLearner || relation == notInMemberList:
-		return ReasonNotVoter
-	case r.Pin.isAvoided(s):
-		return ReasonDivergent
-	case s.FailedProbes > 1 || s.IsLeaderless || (s.IsDisconnected && !s.StatusRejected):
-		// A single failed probe only lowers the rank; see rankOf. An endpoint that rejects Status
-		// is alive even if its earlier connection has ended, and is left to the next case.
-		return ReasonUnhealthy
-	case s.StatusRejected || r.pinOrBestCluster().relationOf(s) != inPinnedCluster:
-		return ReasonUnidentified
-	case hasPenalty:
-		return ReasonRecovering
-	}
-	return ReasonNone
 }
