@@ -31,14 +31,17 @@ func groupByRank(placements []placement) (groups [][]endpoint.Endpoint) {
 //  2. Members that are recovering from a drain.
 //  3. Unidentified endpoints.
 //  4. Unhealthy members, which may be slow but are not known to have wrong data.
-//  5. Divergent members and the load balancers in front of them.
+//  5. Load balancers in front of a divergent member, and then the divergent members.
 //  6. Learners and removed members.
+//
+// The proxy rejects a client that it has connected to a closed endpoint. An endpoint that is closed
+// as divergent must therefore rank below every open voter and load balancer.
 type rank struct {
 	reason    ExclusionReason
 	drawbacks int // a set of the following bits
 }
 
-// Drawbacks break ties between endpoints with the same exclusion reason. All but drawbackSilent
+// Drawbacks break ties between endpoints with the same exclusion reason. Those before drawbackSilent
 // apply only to endpoints in rotation. Sets of drawbacks are compared as integers, so each bit
 // outweighs all lower bits together. For example, a remote, discovered member ranks above a local
 // member that is unchecked.
@@ -51,6 +54,8 @@ const (
 	// drawbackSilent applies only from ReasonUnhealthy on. During an election every member is
 	// unhealthy, and clients should try the members that still respond first.
 	drawbackSilent
+	// drawbackDivergent puts a divergent member after a load balancer, which only may lead to it.
+	drawbackDivergent
 )
 
 func (a rank) compare(b rank) int {
@@ -74,10 +79,10 @@ func (s EndpointStatus) lastingDrawbacks() int {
 // rank returns p's place in the order for new connections.
 func (p placement) rank() rank {
 	result := rank{reason: p.reason}
-	if p.mayBeDivergent {
+	if p.IsLoadBalancer && p.mayBeDivergent {
 		// A load balancer is never excluded as divergent, but it may lead to a divergent member and
-		// so must rank just as low.
-		result.reason = max(result.reason, ReasonDivergent)
+		// so must rank about as low. It ranks no lower even if the probe has reached a learner.
+		result.reason = ReasonDivergent
 	}
 
 	switch {
@@ -86,7 +91,8 @@ func (p placement) rank() rank {
 			drawbackIf(p.FailedProbes > 0, drawbackFailedProbe) |
 			drawbackIf(p.IsUnchecked, drawbackUnchecked)
 	case result.reason >= ReasonUnhealthy:
-		result.drawbacks = drawbackIf(p.SilentFor > 0 || p.IsDisconnected, drawbackSilent)
+		result.drawbacks = drawbackIf(p.SilentFor > 0 || p.IsDisconnected, drawbackSilent) |
+			drawbackIf(p.isAvoided, drawbackDivergent)
 	}
 	return result
 }
