@@ -2,7 +2,9 @@ package cluster_test
 
 import (
 	"context"
+	"net"
 	"runtime"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -415,5 +417,25 @@ func TestTracker_FindsMembersWithoutQuorum(t *testing.T) {
 		if resp := view.Members[0].Status(t.Context()); resp.Err != nil {
 			t.Error(resp.Err)
 		}
+	})
+}
+
+// A member that advertises its Pod's IP address has another client URL after each restart.
+func TestTracker_ForgetsFormerAddressesOfVoter(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 3, 7)
+		tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints()[:1], DiscoverMembers: true})
+		moving := c.Members[2]
+		host, _, _ := net.SplitHostPort(moving.Addr())
+		for range 3 {
+			moving.Stop()
+			moving.Listen(t, host+":0")
+			waitFor(t, "the new address to be used", func() bool { return connAt(tracker, moving.Endpoint()) != nil })
+		}
+		waitFor(t, "only the new address to be pinned", func() bool {
+			pinned := tracker.RoutingDecision().Pin.Voters[2].Addresses
+			return slices.Equal(pinned, []endpoint.Endpoint{moving.Endpoint()})
+		})
+		waitFor(t, "the former addresses to be forgotten", func() bool { return len(tracker.Problems()) == 0 })
 	})
 }

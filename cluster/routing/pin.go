@@ -135,8 +135,8 @@ func (p ClusterPin) withVoters(ids []uint64) ClusterPin {
 
 // withUpdatedVoterAddresses returns a copy of p in which each voter's Addresses
 // include the endpoints where that voter responds, and exclude those where
-// another cluster responds. The user of the [Router] probes these addresses
-// after Parallax restarts, to find voters that are not in --endpoints.
+// another cluster responds or that the voter has left. The user of the [Router]
+// probes these addresses, to find voters that are not in --endpoints after a restart.
 func (p ClusterPin) withUpdatedVoterAddresses(responding []EndpointStatus) ClusterPin {
 	foreign := endpointsOf(filterEndpoints(responding, p.IsForeign))
 	p.Voters = slices.Clone(p.Voters)
@@ -150,10 +150,27 @@ func (p ClusterPin) withUpdatedVoterAddresses(responding []EndpointStatus) Clust
 
 		// Filter last, because a wiped member can keep its ID and may have just been added above.
 		p.Voters[i].Addresses = slices.DeleteFunc(addresses, func(ep endpoint.Endpoint) bool {
-			return slices.Contains(foreign, ep)
+			return slices.Contains(foreign, ep) || p.hasMovedFrom(ep, voter.ID, responding)
 		})
 	}
 	return p
+}
+
+// hasMovedFrom reports whether the voter id has left the address ep: it responds only at other
+// addresses, and no longer advertises ep. A member that advertises its Pod's IP address does so at
+// every restart. A configured endpoint never counts as left.
+func (p ClusterPin) hasMovedFrom(ep endpoint.Endpoint, id uint64, responding []EndpointStatus) bool {
+	responses := filterEndpoints(responding, func(s EndpointStatus) bool {
+		return uint64(s.MemberID) == id && !p.IsForeign(s)
+	})
+	if slices.Contains(p.ConfiguredEndpoints, ep) || slices.Contains(endpointsOf(responses), ep) {
+		return false
+	}
+
+	omitsAddress := func(v Voter) bool { return v.ID == id && !slices.Contains(v.Addresses, ep) }
+	return slices.ContainsFunc(responses, func(s EndpointStatus) bool {
+		return slices.ContainsFunc(s.Voters, omitsAddress)
+	})
 }
 
 // withRevisionAndIndex returns p updated with the highest revision and raft index among the pinned
