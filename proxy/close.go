@@ -130,8 +130,9 @@ func (c *conn) closeIfIdle() {
 	}
 
 	// The HTTP/2 tracker sees a response before it is written, so the connection can look idle
-	// while its last response is still being sent. writingToClient covers that interval.
-	if c.copyToClientDone.Load() || (c.drainGraceOver.Load() && !c.writingToClient.Load() && c.isIdle()) {
+	// while its last response is still being sent. writingToClient covers that interval. It is set
+	// before the tracker sees the response, so it must be read after the tracker.
+	if c.copyToClientDone.Load() || (c.drainGraceOver.Load() && c.isIdle() && !c.writingToClient.Load()) {
 		c.startLingering()
 	}
 }

@@ -1,6 +1,7 @@
 package proxy
 
 import (
+	"bytes"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -8,12 +9,16 @@ import (
 	"io"
 	"net"
 	"path/filepath"
+	"runtime"
+	"sync"
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/proxy/rawconn"
 )
 
@@ -456,4 +461,29 @@ func TestRelay_ClientHalfCloseKeepsReceiving(t *testing.T) {
 			verifyNoLeaks(t, p)
 		})
 	}
+}
+
+// copyToClient begins to write the last response while another goroutine is in closeIfIdle.
+func TestCloseIfIdle_DoesNotLingerDuringWrite(t *testing.T) {
+	client, member := net.Pipe()
+	defer client.Close()
+	var buffers rawconn.BufferPool
+	c := &conn{client: rawconn.NewPlaintext(&buffers, client), member: rawconn.NewPlaintext(&buffers, member)}
+	c.http2 = &http2Tracker{streams: map[uint32]streamFlags{1: requestEnded}}
+	c.state.Store(stateClosing)
+	c.drainGraceOver.Store(true)
+
+	var wg sync.WaitGroup
+	c.http2.mu.Lock()
+	wg.Go(c.closeIfIdle)
+	testutil.Eventually(t, "closeIfIdle to wait for the tracker", func() bool {
+		stacks := make([]byte, 16<<20)
+		return bytes.Contains(stacks[:runtime.Stack(stacks, true)], []byte("(*http2Tracker).isIdle"))
+	})
+	c.writingToClient.Store(true)
+	delete(c.http2.streams, 1)
+	c.http2.mu.Unlock()
+	wg.Wait()
+
+	assert.EqualValues(t, stateClosing, c.state.Load(), "the connection must not linger during a write")
 }
