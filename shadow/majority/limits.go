@@ -50,7 +50,8 @@ func (b *waitBudget) endWait(now time.Time, jobDuration time.Duration) (hasWaite
 		return false
 	}
 
-	waited := b.advance(now)
+	// Cap the charge, in case this process was suspended during the wait.
+	waited := min(b.advance(now), 2*maxWaitBalance)
 	if jobDuration >= slowJobThreshold {
 		b.balance -= waited
 	}
@@ -64,10 +65,9 @@ func (b *waitBudget) earn(now time.Time) {
 	}
 }
 
-// advance moves updatedAt to now and returns the elapsed time, capped at the time needed to refill
-// an empty budget.
+// advance moves updatedAt to now and returns the elapsed time.
 func (b *waitBudget) advance(now time.Time) time.Duration {
-	elapsed := min(now.Sub(b.updatedAt), 2*maxWaitBalance)
+	elapsed := now.Sub(b.updatedAt)
 	b.updatedAt = now
 	return elapsed
 }

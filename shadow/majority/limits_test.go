@@ -35,6 +35,16 @@ func TestWaitBudget_PaysOnlyForSlowJobs(t *testing.T) {
 	}
 }
 
+func TestWaitBudget_IsFullAfterIdleHour(t *testing.T) {
+	var b waitBudget
+	now := time.Now()
+	b.beginWait(now)
+	b.endWait(now.Add(1900*time.Millisecond), time.Second)
+	if b.isSpent(now.Add(time.Hour)); b.balance != maxWaitBalance {
+		t.Errorf("the balance is %v, want %v", b.balance, maxWaitBalance)
+	}
+}
+
 func TestOverloadDetector_FollowsLatestJob(t *testing.T) {
 	for _, tt := range []struct {
 		name  string
