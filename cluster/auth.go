@@ -121,7 +121,7 @@ func (t *Tracker) LogIn(ctx context.Context) {
 	var wg sync.WaitGroup
 	for _, p := range t.loginProbers() {
 		// A login goes through the raft log, so it cannot complete without a leader.
-		if state := p.state.Load(); !state.isLeaderless {
+		if state := p.state.Load(); !state.last.isLeaderless {
 			// No token has been rejected, so pass nil, which keeps any existing token.
 			wg.Go(func() { p.auth.renewToken(ctx, state.conn, nil) })
 		}
@@ -140,7 +140,7 @@ func (t *Tracker) LoginFailure() (err error) {
 		case p.auth.token.Load() != nil:
 			return nil
 		case t.cfg.Credentials != nil: // no login has had a definite outcome yet
-		case IsAuthError(p.state.Load().err):
+		case p.state.Load().last.problem.Cause == CauseCredentialsRejected:
 			err = errNoUser
 		default:
 			// No user is configured, and this member has not asked for one.
@@ -155,7 +155,7 @@ func (t *Tracker) LoginFailure() (err error) {
 func (t *Tracker) loginProbers() []*prober {
 	return slices.DeleteFunc(t.probers.all(), func(p *prober) bool {
 		state := p.state.Load()
-		return !state.gotAnyResponse() || isNoResponse(state.err) || state.kind != kindMember ||
+		return state.last.liveness() < Responding || p.kind(state) != kindMember ||
 			p.isForeign.Load() || p.auth.wouldDowngradeTLS
 	})
 }
@@ -321,12 +321,12 @@ func (s *authSession) logIn(conn grpc.ClientConnInterface) {
 	token, err := s.authenticate(ctx, conn)
 	if err != nil {
 		p := Problem{
-			Kind: ProblemRejected,
+			Cause: CauseCredentialsRejected,
 			Message: fmt.Sprintf("authentication as user %s failed: %s",
 				s.credentials.User, status.Convert(err).Message()),
 		}
 		if isNoResponse(err) {
-			p.Kind = ProblemUnreachable // not permanent
+			p.Cause = CauseTimeout // not permanent
 		}
 		s.loginProblem.Store(&p)
 		return
@@ -401,8 +401,8 @@ func (t *Tracker) awaitVoterForLogin(ctx context.Context) *Conn {
 func (t *Tracker) findVoterForLogin() *Conn {
 	for _, p := range t.probers.all() {
 		state := p.state.Load()
-		isVoter := state.err == nil && state.status != nil && !state.status.GetIsLearner()
-		if isVoter && state.status.GetLeader() != 0 && !p.isForeign.Load() && !p.auth.wouldDowngradeTLS {
+		isVoter := state.last.status == statusOK && !state.last.isLearner
+		if isVoter && !state.last.isLeaderless && !p.isForeign.Load() && !p.auth.wouldDowngradeTLS {
 			return state.conn
 		}
 	}
@@ -419,24 +419,29 @@ func (c *Credentials) ReadPassword() (string, error) {
 	return secretfile.ReadLine("password file", c.PasswordFile)
 }
 
-// classifyStatusError returns the problem kind and message for an error with which a member
-// rejected a Status request.
-func (s *authSession) classifyStatusError(err error) (ProblemKind, string) {
-	message := "the member rejected the Status request (" + status.Convert(err).Message() + ")"
+// classifyStatusError returns the problem that err, with which a member rejected a Status request,
+// stands for. Its URL is empty.
+func (s *authSession) classifyStatusError(err error) Problem {
+	problem := Problem{Cause: CauseRequestRejected}
+	problem.Message = "the member rejected the Status request (" + status.Convert(err).Message() + ")"
+	if IsAuthError(err) {
+		problem.Cause = CauseCredentialsRejected
+	}
+
 	switch {
 	case s.credentials == nil && needsLogin(err, nil):
-		return ProblemRejected, errNoUser.Error()
+		problem.Message = errNoUser.Error()
 	case status.Code(err) == codes.PermissionDenied:
-		return ProblemRejected, message + "; this etcd version requires a user with the root role"
+		problem.Message += "; this etcd version requires a user with the root role"
 	case status.Code(err) == codes.Unimplemented:
 		// With TLS, a URL that serves only HTTP responds with status 404, which gRPC converts to
 		// Unimplemented. Add advice for that case.
-		return ProblemRejected, message + "; " + httpOnlyAdvice
+		problem.Message += "; " + httpOnlyAdvice
 	case s.credentials != nil && status.Code(err) == codes.Aborted:
-		// interceptUnary returns this code whenever it could not log in. currentProblem reports a
-		// failed login before it gets here, which leaves a login without a result, as when a busy
+		// interceptUnary returns this code whenever it could not log in. classifyStatus handles a
+		// rejected login before it gets here, which leaves a login without a result, as when a busy
 		// member does not complete it within the probe timeout.
-		return ProblemUnreachable, "authentication as user " + s.credentials.User + " timed out"
+		return Problem{Cause: CauseTimeout, Message: "authentication as user " + s.credentials.User + " timed out"}
 	}
-	return ProblemRejected, message
+	return problem
 }

@@ -62,7 +62,7 @@ func TestAuthSession_LearnerWithoutVoterIsNotRejected(t *testing.T) {
 // Without credentials, Aborted comes from the server rather than from a login.
 func TestAuthSession_AbortedWithoutCredentialsIsRejection(t *testing.T) {
 	var s authSession
-	kind, message := s.classifyStatusError(status.Error(codes.Aborted, "from the server"))
-	require.Equal(t, ProblemRejected, kind)
-	require.Contains(t, message, "from the server")
+	problem := s.classifyStatusError(status.Error(codes.Aborted, "from the server"))
+	require.Equal(t, CauseRequestRejected, problem.Cause)
+	require.Contains(t, problem.Message, "from the server")
 }

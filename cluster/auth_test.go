@@ -134,7 +134,7 @@ func TestAuth_LoginOutlivesProbeTimeout(t *testing.T) {
 				reason, reachable, routing.ReasonUnidentified)
 		}
 		waitFor(t, "a problem to be reported", func() bool {
-			return tracker.EndpointProblem(fake.Endpoint()).Kind != ""
+			return tracker.EndpointProblem(fake.Endpoint()).Cause != ""
 		})
 		if p := tracker.EndpointProblem(fake.Endpoint()); p.IsPermanent() {
 			t.Errorf("a slow login is reported as permanent: %+v", p)
@@ -207,14 +207,14 @@ func TestAuth_LoginProblemClearsWhenAuthIsDisabled(t *testing.T) {
 
 		enableAuth(c)
 		waitFor(t, "the login to be rejected", func() bool {
-			return tracker.MemberProblem(1).Kind == cluster.ProblemRejected
+			return tracker.MemberProblem(1).Cause == cluster.CauseCredentialsRejected
 		})
 
 		c.Members[0].Update(func(m *etcdtest.Member) { m.User = "" })
 		waitFor(t, "a successful read", func() bool {
 			return readTestKey(t.Context(), tracker.View().Members[0]).Err == nil
 		})
-		waitFor(t, "the problem to be cleared", func() bool { return tracker.MemberProblem(1).Kind == "" })
+		waitFor(t, "the problem to be cleared", func() bool { return tracker.MemberProblem(1).Cause == "" })
 	})
 }
 
@@ -388,7 +388,7 @@ func TestAuth_SendsNothingToUnlistedLoopbackAddress(t *testing.T) {
 				},
 			})
 			waitFor(t, "the address to be refused", func() bool {
-				return tracker.MemberProblem(2).Kind == cluster.ProblemNoAddress
+				return tracker.MemberProblem(2).Cause == cluster.CauseNoAddress
 			})
 			if n := numCalls(c.Members[1], pb.Maintenance_Status_FullMethodName) + numLogins(c.Members[1]); n > 0 {
 				t.Errorf("the address received %d requests", n)

@@ -130,7 +130,7 @@ func TestCanBatch_RequiresStatusAfterMemberWasUnavailable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		fake, member := startBatchMember(t, cluster.Config{})
 		fake.Update(func(m *etcdtest.Member) { m.StatusErr = status.Error(codes.Unavailable, "no healthy upstream") })
-		waitFor(t, "a probe to fail", func() bool { return !member.LastProbe().Reachable })
+		waitFor(t, "a probe to fail", func() bool { return member.Liveness() < cluster.Responding })
 		if member.CanBatch() {
 			t.Error("CanBatch() = true while the member is unavailable")
 		}

@@ -36,7 +36,7 @@ func (t *Tracker) CheckRequests() <-chan struct{} { return t.checks.requests }
 func (t *Tracker) IsCheckUrgent() bool {
 	return t.cfg.OnRoutes != nil && slices.ContainsFunc(t.probers.all(), func(p *prober) bool {
 		s := p.state.Load()
-		return s.hasPassedAsVoter() && t.checks.isAwaited(s)
+		return s.hasPassedAsVoter() && t.checks.isAwaited(p, s)
 	})
 }
 
@@ -104,23 +104,23 @@ func (d *dataChecks) state(p *prober, pin routing.ClusterPin) endpoint.CheckStat
 
 	// Status can succeed without a login, while a wrong password still prevents the check's reads.
 	login := p.auth.loginProblem.Load()
-	isRefused := s.isRefused || (login != nil && login.IsPermanent())
+	isRefused := s.last.status.isRefused() || (login != nil && login.IsPermanent())
 
 	// A lone member has no peer to be compared with. A pin with one voter is not proof of that: the
 	// router also pins one voter if a single member has responded and its MemberList request
 	// failed.
-	isAlone := (len(pin.Voters) == 1 && len(d.cfg.votersWithAddresses(s.memberList)) == 1) ||
+	isAlone := (len(pin.Voters) == 1 && len(d.cfg.votersWithAddresses(p.memberList(s))) == 1) ||
 		(len(d.cfg.Endpoints) == 1 && !d.cfg.DiscoverMembers)
 
 	switch {
 	case s.statusConn.Alive() && s.statusConn.isChecked.Load():
 		return endpoint.CheckPassed
 	case !d.enabled.Load() || d.cfg.RouteToDivergentMembers || isAlone,
-		isRefused || s.isLearner || s.kind != kindMember:
+		isRefused || s.last.isLearner || p.kind(s) != kindMember:
 		// The check either cannot run or is useless to wait for. With RouteToDivergentMembers, it
 		// may still run, but the member gets clients whatever the result.
 		return endpoint.CheckImpossible
-	case !s.statusConn.Alive() || d.isAwaited(s):
+	case !s.statusConn.Alive() || d.isAwaited(p, s):
 		// A member that is disconnected may be restarting, and a client can reach the new process
 		// before the next probe does.
 		return endpoint.CheckPending
@@ -133,19 +133,19 @@ func (d *dataChecks) state(p *prober, pin routing.ClusterPin) endpoint.CheckStat
 // isAwaited reports whether the endpoint needs a data check and a result can still be expected. It
 // does not by itself make clients wait: state first rules out further cases, such as learners and
 // clones.
-func (d *dataChecks) isAwaited(s *probeState) bool {
+func (d *dataChecks) isAwaited(p *prober, s *probeState) bool {
 	conn := s.statusConn
 	return d.enabled.Load() && conn != nil && s.kind != kindLoadBalancer &&
-		conn.lacksCheck() && conn.passedProbes.Load() <= maxUncheckedProbes && d.versionsAllowCheck(s)
+		conn.lacksCheck() && conn.passedProbes.Load() <= maxUncheckedProbes && d.versionsAllowCheck(p, s)
 }
 
 // versionsAllowCheck reports whether the member and a majority of the voters are new enough for a
 // data check. Comparing revisions requires the applied index, which Status lacks before etcd 3.4. A
 // member whose version is unknown is assumed to be new enough.
-func (d *dataChecks) versionsAllowCheck(s *probeState) bool {
+func (d *dataChecks) versionsAllowCheck(p *prober, s *probeState) bool {
 	tooOld := map[quorum.MemberID]bool{}
-	for _, p := range d.probers.all() {
-		if other := p.state.Load(); other.clusterID == s.clusterID && other.lacksAppliedIndex() {
+	for _, peer := range d.probers.all() {
+		if other := peer.state.Load(); other.clusterID == s.clusterID && other.lacksAppliedIndex() {
 			tooOld[other.memberID] = true
 		}
 	}
@@ -154,14 +154,14 @@ func (d *dataChecks) versionsAllowCheck(s *probeState) bool {
 	if len(tooOld) == 0 {
 		return true
 	}
-	numVoters := len(d.cfg.votersWithAddresses(s.memberList))
+	numVoters := len(d.cfg.votersWithAddresses(p.memberList(s)))
 	return !tooOld[s.memberID] && quorum.IsMajority(numVoters-len(tooOld), numVoters)
 }
 
-// request wakes the receiver of [Tracker.CheckRequests] if s describes a voter that is up and needs
+// request wakes the receiver of [Tracker.CheckRequests] if p leads to a voter that is up and needs
 // a data check.
-func (d *dataChecks) request(s *probeState) {
-	if s.hasPassedAsVoter() && d.isAwaited(s) {
+func (d *dataChecks) request(p *prober) {
+	if s := p.state.Load(); s.hasPassedAsVoter() && d.isAwaited(p, s) {
 		signal(d.requests)
 	}
 }

@@ -12,6 +12,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 )
 
@@ -22,6 +23,12 @@ const maxCloneCheckSeconds = 60
 // its results in the probers. Only the [Tracker.Run] goroutine uses it. See "Cloned clusters" in
 // docs/design/detection.md.
 type cloneDetector struct{ cfg *Config }
+
+// A cloneMark says that the member that responds at an endpoint belongs to a clone.
+type cloneMark struct {
+	memberID quorum.MemberID
+	message  string // for the endpoint's Problem
+}
 
 // detect marks the endpoints that belong to a clone of the cluster, and reports whether it found a
 // new one.
@@ -48,9 +55,10 @@ func (d cloneDetector) detect(ctx context.Context, probers []*prober, clusterID 
 					if !d.haveDifferentRaftLogs(ctx, p, ep) {
 						return
 					}
-					p.setCloneReason(fmt.Sprintf("the endpoint identifies itself as %s, but so does %s, which has a "+
+					message := fmt.Sprintf("the endpoint identifies itself as %s, but so does %s, which has a "+
 						"different raft log; these are two clusters with the same IDs (one may be a restored copy), "+
-						"so list only one of them in --endpoints", m.GetName(), url))
+						"so list only one of them in --endpoints", m.GetName(), url)
+					p.clone.Store(&cloneMark{memberID: quorum.MemberID(m.GetID()), message: message})
 					found.Store(true)
 				})
 			})
@@ -72,11 +80,11 @@ func (d cloneDetector) startCheckIfDue(p *prober, clusterID uint64, list []*pb.M
 	schedule := &p.cloneCheck
 	if conn := p.state.Load().statusConn; schedule.conn != conn {
 		*schedule = cloneCheckSchedule{conn: conn}
-		p.setCloneReason("")
+		p.clone.Store(nil)
 	}
 
 	state := p.state.Load()
-	if state.err != nil || state.clusterID != clusterID || state.kind != kindMember {
+	if state.last.status != statusOK || state.clusterID != clusterID || p.kind(state) != kindMember {
 		return nil
 	}
 
@@ -125,12 +133,11 @@ func (d cloneDetector) choose(view *View, probers []*prober, clusterID uint64) {
 	})
 
 	anyResponds := slices.ContainsFunc(probers, func(p *prober) bool {
-		state := p.state.Load()
-		return p.belongsTo(clusterID) && !state.streaks.statusUnanswered.isRepeated()
+		return p.belongsTo(clusterID) && !p.state.Load().isUnresponsive()
 	})
 	if !anyResponds {
 		for _, p := range probers {
-			p.setCloneReason("")
+			p.clone.Store(nil)
 		}
 	}
 }

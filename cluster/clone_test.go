@@ -33,7 +33,7 @@ func advanceRaftLog(m *etcdtest.Member) {
 // second cluster with the same IDs.
 func isReportedAsClone(tracker *cluster.Tracker, ep endpoint.Endpoint) bool {
 	p := tracker.EndpointProblem(ep)
-	return p.Kind == cluster.ProblemForeignCluster && strings.Contains(p.Message, "two clusters with the same IDs")
+	return p.Cause == cluster.CauseForeignCluster && strings.Contains(p.Message, "two clusters with the same IDs")
 }
 
 // readsFromCluster returns a condition that is true while the tracker reaches
@@ -42,7 +42,7 @@ func readsFromCluster(tracker *cluster.Tracker, c *etcdtest.Cluster) func() bool
 	return func() bool {
 		members := tracker.View().Members
 		return len(members) == 3 && !slices.ContainsFunc(members, func(m *cluster.Member) bool {
-			return !m.LastProbe().Reachable || !slices.Contains(c.URLs(), m.URL)
+			return m.Liveness() < cluster.Responding || !slices.Contains(c.URLs(), m.URL)
 		})
 	}
 }
@@ -229,7 +229,7 @@ func TestTracker_ClearsCloneMarkWhenOriginalMemberTakesOverAddress(t *testing.T)
 		original.Members[1].Listen(t, ep.Address)
 		waitFor(t, "reads to use the member's new address", readsFromCluster(tracker, original))
 		waitFor(t, "the endpoint's problem to be cleared", func() bool {
-			return tracker.EndpointProblem(ep).Kind == ""
+			return tracker.EndpointProblem(ep).Cause == ""
 		})
 	})
 }

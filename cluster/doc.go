@@ -10,7 +10,8 @@
 //     list. A member can have several endpoints.
 //   - A probe is a gRPC health check, a Status request and, if there are clients to route, a
 //     linearizable read (except on learners). A probe passes if the member appears able to
-//     serve clients, and is silent if neither the health check nor Status gets a response.
+//     serve clients, and is silent if neither the health check nor Status gets a response. Each
+//     probe is classified once, as an outcome (outcome.go) that includes the [Cause] of a failure.
 //   - A round probes all endpoints, by default once a second. Each endpoint has a prober
 //     (prober.go), which holds the results (probestate.go).
 //   - A [Conn] is a connection that never redials, and so identifies one etcd process.

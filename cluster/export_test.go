@@ -31,7 +31,7 @@ func (t *Tracker) ExclusionReason(ep endpoint.Endpoint) routing.ExclusionReason 
 // NumReachable returns the number of reachable endpoints that are not foreign.
 func (t *Tracker) NumReachable() (n int) {
 	for _, p := range t.probers.all() {
-		if t.IsReachable(p.endpoint) && !p.isForeign.Load() {
+		if t.EndpointLiveness(p.endpoint) >= Listening && !p.isForeign.Load() {
 			n++
 		}
 	}
@@ -59,7 +59,7 @@ func (t *Tracker) Problems() (problems []Problem) {
 	t.problems.mu.Lock()
 	defer t.problems.mu.Unlock()
 	for _, record := range t.problems.records {
-		if record.Kind != "" {
+		if record.Cause != "" {
 			problems = append(problems, record.Problem)
 		}
 	}

@@ -54,7 +54,7 @@ func (p *prober) checkHealth(ctx context.Context, conn *Conn) healthResult {
 	// accepts the certificate.
 	const probesPerRelayCheck = 30
 	isPeriodicCheck := conn.healthChecks.Add(1)%probesPerRelayCheck == 1
-	isRelayCheckDue := p.cfg.HasRelayCertificate && (isPeriodicCheck || !p.state.Load().acceptsClients())
+	isRelayCheckDue := p.cfg.HasRelayCertificate && (isPeriodicCheck || !p.state.Load().last.acceptsClients())
 	if (result != healthNoResponse && !isRelayCheckDue) || !p.endpoint.UsesTLS() || ctx.Err() != nil {
 		return result
 	}
@@ -63,11 +63,11 @@ func (p *prober) checkHealth(ctx context.Context, conn *Conn) healthResult {
 	defer temp.close()
 	relayed := sendHealthCheck(ctx, temp)
 	switch {
-	case relayed == healthNoResponse && p.isCertificateError(temp.connectError()):
+	case relayed == healthNoResponse && p.classifyConnectError(temp.connectError(), nil).Cause.concernsCertificate():
 		return healthTLSRejected
 	case ctx.Err() == nil:
 		return relayed
-	case result != healthNoResponse && p.state.Load().health == healthTLSRejected:
+	case result != healthNoResponse && p.state.Load().last.health == healthTLSRejected:
 		// The repeated check timed out, which says nothing new about the certificate. Keep the
 		// previous rejection, so that a slow handshake does not make the proxy appear ready.
 		return healthTLSRejected

@@ -59,7 +59,7 @@ func TestTracker_ReportsProblemIfOnlyMemberListIsOversized(t *testing.T) {
 		tracker, log := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
 		waitFor(t, "the problem to be reported", func() bool {
 			return log.Count("reports 10000 members") == 1 &&
-				tracker.EndpointProblem(tracker.Endpoints()[0]).Kind == cluster.ProblemUnsupportedEndpoint
+				tracker.EndpointProblem(tracker.Endpoints()[0]).Cause == cluster.CauseUnsupportedEndpoint
 		})
 	})
 }
@@ -86,11 +86,11 @@ func TestTracker_ToleratesMalformedMemberListEntries(t *testing.T) {
 			return tracker.View().Member(1) != nil && tracker.View().Member(2) != nil
 		})
 
-		if p := tracker.MemberProblem(3); tracker.View().Member(3) != nil || p.Kind != cluster.ProblemUnstarted {
+		if p := tracker.MemberProblem(3); tracker.View().Member(3) != nil || p.Cause != cluster.CauseUnstarted {
 			t.Errorf("MemberProblem(3) = %+v, want an unstarted member that is not in the view", p)
 		}
-		if p := tracker.MemberProblem(4); p.Kind != cluster.ProblemNoAddress {
-			t.Errorf("MemberProblem(4) = %+v, want ProblemNoAddress", p)
+		if p := tracker.MemberProblem(4); p.Cause != cluster.CauseNoAddress {
+			t.Errorf("MemberProblem(4) = %+v, want CauseNoAddress", p)
 		}
 	})
 }

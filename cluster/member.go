@@ -34,8 +34,9 @@ type Member struct {
 // Conn returns the connection on which the member has identified itself. It returns nil if there is
 // no such connection, if the connection has ended, or if the endpoint has become foreign. The next
 // probe replaces a connection that has ended.
-func (m *Member) Conn() *Conn {
-	state := m.prober.state.Load()
+func (m *Member) Conn() *Conn { return m.connIn(m.prober.state.Load()) }
+
+func (m *Member) connIn(state *probeState) *Conn {
 	// The prober follows the endpoint, where a different member may have appeared since the View
 	// was built.
 	if state.identity != (identity{m.clusterID, m.ID}) || !state.statusConn.Alive() || m.prober.isForeign.Load() {
@@ -51,9 +52,8 @@ type ProbeResult struct {
 	Status *pb.StatusResponse
 	// RequestedAt is when the request for Status was sent.
 	RequestedAt time.Time
-	// Reachable reports whether the member answered the last probe's Status request, even if only
-	// with an error. Unlike [Tracker.IsReachable], it ignores the health check.
-	Reachable bool
+	// Liveness is the result of [Member.Liveness], from the same probe as the other fields.
+	Liveness Liveness
 	// VerifiedAt is when the member's data last matched that of other members, or zero if it has
 	// not been compared successfully yet.
 	VerifiedAt time.Time
@@ -63,7 +63,7 @@ type ProbeResult struct {
 	// [Member.WouldStall], in contrast, covers only the timeout, and needs only one probe.
 	IsLeaderless, IsStalled bool
 	// ReadDuration is the median time that the recent linearizable reads took, up to the probe's
-	// timeout. It is zero if none were sent, or the member is not reachable.
+	// timeout. It is zero if none were sent, or the member is not responding.
 	ReadDuration time.Duration
 	// CertificateExpiry is when the server certificate from the latest TLS handshake expires. It is
 	// zero if there has been no handshake.
@@ -73,17 +73,18 @@ type ProbeResult struct {
 // LastProbe returns the cached state of the member. It does no I/O.
 func (m *Member) LastProbe() ProbeResult {
 	state := m.prober.state.Load()
-	result := ProbeResult{Reachable: !state.probedAt.IsZero() && !isNoResponse(state.err)}
+	result := ProbeResult{Liveness: m.liveness(state)}
 	// Do not return the status of a different member that has taken over the endpoint.
 	if state.clusterID == m.clusterID && state.memberID == m.ID {
 		result.Status = state.status
 		result.RequestedAt = state.statusRequestedAt
 	}
 
-	result.IsLeaderless = state.streaks.failed.isRepeated() && state.isLeaderless
-	result.IsStalled = state.streaks.failed.isRepeated() &&
-		(state.health == healthStalled || state.health == healthNotServing)
-	if result.Reachable {
+	if last := state.last; !last.passed && state.streak > 1 {
+		result.IsLeaderless = last.isLeaderless
+		result.IsStalled = last.health == healthStalled || last.health == healthNotServing
+	}
+	if result.Liveness >= Responding {
 		result.ReadDuration = state.reads.median()
 	}
 
@@ -96,12 +97,18 @@ func (m *Member) LastProbe() ProbeResult {
 	return result
 }
 
-// IsConnected reports whether the member has a [Conn], and answered the last probe's Status
-// request.
-func (m *Member) IsConnected() bool { return m.Conn() != nil && m.LastProbe().Reachable }
+// Liveness returns how far Parallax currently gets with the member. It does no I/O.
+func (m *Member) Liveness() Liveness { return m.liveness(m.prober.state.Load()) }
 
-// IsUp reports whether the member is connected, and last reported having a leader.
-func (m *Member) IsUp() bool { return m.IsConnected() && m.LastProbe().Status.GetLeader() != 0 }
+func (m *Member) liveness(state *probeState) Liveness {
+	switch probed := state.last.liveness(); {
+	case probed < Responding || m.connIn(state) == nil:
+		return probed
+	case state.status.GetLeader() == 0:
+		return Connected
+	}
+	return Up
+}
 
 // RoundTripTime estimates the network distance to the member as the shortest of the recent Status
 // requests, or returns zero if there were none. Unlike [ProbeResult.ReadDuration], it does not
@@ -116,7 +123,7 @@ func (m *Member) RoundTripTime() time.Duration {
 // WouldStall reports whether the last probe's linearizable read timed out although the member
 // otherwise appeared healthy, so another linearizable request would probably block. It is always
 // false if [Config.OnRoutes] is nil, because the probes then send no reads.
-func (m *Member) WouldStall() bool { return m.prober.state.Load().health == healthStalled }
+func (m *Member) WouldStall() bool { return m.prober.state.Load().last.health == healthStalled }
 
 // MarkVerified records that the member's data matched that of other members at the given time.
 func (m *Member) MarkVerified(at time.Time) {

@@ -27,8 +27,8 @@ func (l *memberLister) isDue(view *View, probers []*prober, clusterID uint64) bo
 	// is newer than the list, a learner, or a member that is not a confirmed voter.
 	mayHaveChanged := func(p *prober) bool {
 		state := p.state.Load()
-		isSteady := state.err == nil && state.streaks.passed.isRepeated() && state.conn.openedAt.Before(l.listedAt)
-		return !isSteady || state.isLearner || !slices.Contains(view.VoterIDs, state.memberID)
+		isSteady := state.hasPassedAsVoter() && state.previous.passed && state.conn.openedAt.Before(l.listedAt)
+		return !isSteady || !slices.Contains(view.VoterIDs, state.memberID)
 	}
 
 	// Members is shorter than MemberIDs while a member has been added but has not started.
@@ -55,11 +55,11 @@ func (l *memberLister) fetch(
 	for _, p := range probers {
 		state := p.state.Load()
 		switch {
-		case state.err != nil || !p.belongsTo(clusterID) || state.status.GetIsLearner():
+		case state.last.status != statusOK || !p.belongsTo(clusterID) || state.status.GetIsLearner():
 			// Skip failing and foreign endpoints, and learners, which reject MemberList.
 		case state.hasOnlyLocalMemberList():
 			localOnly = append(localOnly, p)
-		case state.isLeaderless || state.health == healthStalled:
+		case state.last.isLeaderless || state.last.health == healthStalled:
 			// A linearizable request would block and delay the round.
 		default:
 			linearizable = append(linearizable, p)
@@ -102,8 +102,8 @@ func (l *memberLister) fetch(
 // divergence.
 func (l *memberLister) fetchListWithoutLeader(ctx context.Context, probers []*prober, clusterID uint64) []*pb.Member {
 	leaderless := slices.DeleteFunc(slices.Clone(probers), func(p *prober) bool {
-		state := p.state.Load()
-		return state.err != nil || !p.belongsTo(clusterID) || state.status.GetIsLearner() || !state.isLeaderless
+		last := p.state.Load().last
+		return last.status != statusOK || !p.belongsTo(clusterID) || last.isLearner || !last.isLeaderless
 	})
 	list, _ := selectLocalList(leaderless, l.fetchMemberLists(ctx, leaderless, &pb.MemberListRequest{}, clusterID))
 	return list
@@ -215,7 +215,7 @@ func (l *memberLister) fetchMemberLists(
 	return responses
 }
 
-// fetchMemberList sends req to one endpoint and stores the list in its probe state, where the
+// fetchMemberList sends req to one endpoint and stores the list in its prober, where the
 // router finds it. It returns nil if the request fails, the response is from another cluster, or
 // the list is too large.
 func (l *memberLister) fetchMemberList(
@@ -223,15 +223,35 @@ func (l *memberLister) fetchMemberList(
 ) *pb.MemberListResponse {
 	ctx, cancel := context.WithTimeout(ctx, l.cfg.timeUnit)
 	defer cancel()
-	resp, err := pb.NewClusterClient(p.state.Load().conn).MemberList(ctx, req)
+	state := p.state.Load()
+	resp, err := pb.NewClusterClient(state.conn).MemberList(ctx, req)
 	if err != nil || resp.GetHeader().GetClusterId() != clusterID {
 		return nil
 	}
 
-	if !p.recordMemberList(resp) {
+	result := &listing{conn: state.conn, identity: state.identity, listedAt: time.Now()}
+	defer p.listing.Store(result)
+	if result.oversizedReason = oversizedListReason(resp); result.oversizedReason != "" {
+		result.members = p.memberList(state)
 		return nil
 	}
+
+	// Keep an empty list non-nil, because nil means unknown.
+	result.members = append([]*pb.Member{}, resp.GetMembers()...)
 	return resp
+}
+
+// A listing is the result of the memberLister's last successful request to one endpoint. It is
+// immutable once stored in a prober.
+type listing struct {
+	// members applies only to the etcd process that conn and identity describe.
+	members []*pb.Member
+	conn    *Conn
+	identity
+	listedAt time.Time
+
+	// oversizedReason is set if the list was rejected as too large. members is then the earlier list.
+	oversizedReason string
 }
 
 // The size of a member list is limited because each URL in it can cause a connection (the bounded

@@ -111,7 +111,7 @@ func (m *Metrics) observeView(view *View, now time.Time) {
 
 	// Count from the full member list, so that members that have never started are unmonitored too.
 	probed := slices.DeleteFunc(slices.Clone(view.Members), func(member *Member) bool {
-		return member.problem.Kind != ""
+		return member.problem.Cause != ""
 	})
 	m.unmonitoredMembers.Set(float64(len(view.memberList) - len(probed)))
 
@@ -128,7 +128,7 @@ func (m *Metrics) observeMember(member *Member) {
 	label := member.ID.String()
 
 	up := 0.0
-	if probe.Reachable {
+	if probe.Liveness >= Responding {
 		up = 1
 	}
 	m.memberUp.WithLabelValues(label).Set(up)

@@ -31,9 +31,7 @@ const (
 func (t *Tracker) connect(p *prober) *Conn {
 	state := p.state.Load()
 	if c := state.conn; c != nil {
-		// Replacing the Conn does not reset the streak, so the modulus gives each new connection
-		// the same number of tries.
-		isHung := state.streaks.statusUnanswered > 0 && state.streaks.statusUnanswered%unansweredBeforeRedial == 0
+		isHung := state.numUnanswered >= unansweredBeforeRedial
 		// A load balancer can send each request to a different member, which ends the Conn. Keep
 		// probing on it for as long as the transport works.
 		if !isHung && (c.Alive() || (state.kind == kindLoadBalancer && !c.isLost.Load())) {
@@ -59,6 +57,15 @@ func (t *Tracker) connect(p *prober) *Conn {
 	return c
 }
 
+// probeResponses holds the raw results of the requests of one probe.
+type probeResponses struct {
+	status    *pb.StatusResponse // nil if statusErr is set
+	statusErr error
+	health    healthResult
+	// isReadStalled reports whether the linearizable read timed out.
+	isReadStalled bool
+}
+
 // probe sends a health check, which needs no credentials, and a Status request, which identifies
 // the member. If there are clients to route, it also sends a voter a linearizable read. It stores
 // the results in p.state.
@@ -70,31 +77,34 @@ func (t *Tracker) probe(ctx context.Context, p *prober, timeout time.Duration) {
 	// not leaked.
 	prev := p.state.Load()
 	next := *prev
-	next.conn = t.connect(p)
+	if next.conn = t.connect(p); next.conn != prev.conn {
+		next.numUnanswered = 0
+	}
 	defer p.state.Store(&next)
 
 	// Send the requests concurrently, so that each gets the full timeout. During a defragmentation,
 	// for example, Status blocks while the health check succeeds. Learners reject linearizable
 	// reads.
-	var health healthResult
+	var responses probeResponses
 	var readDuration time.Duration
-	var isReadStalled bool
 	var healthCheck, read sync.WaitGroup
 	defer read.Wait() // the read must not outlive a probe that returns early
-	if t.cfg.OnRoutes != nil && !prev.isLearner {
+	if t.cfg.OnRoutes != nil && !prev.last.isLearner {
 		read.Go(func() {
-			t.cfg.runWithRecover(func() { readDuration, isReadStalled = timeRead(probeCtx, next.conn) })
+			t.cfg.runWithRecover(func() { readDuration, responses.isReadStalled = timeRead(probeCtx, next.conn) })
 		})
 	}
-	healthCheck.Go(func() { t.cfg.runWithRecover(func() { health = p.checkHealth(probeCtx, next.conn) }) })
+	healthCheck.Go(func() {
+		t.cfg.runWithRecover(func() { responses.health = p.checkHealth(probeCtx, next.conn) })
+	})
 
 	requestedAt := time.Now()
-	resp, err := pb.NewMaintenanceClient(next.conn).Status(probeCtx, &pb.StatusRequest{})
-	if err == nil {
+	responses.status, responses.statusErr = pb.NewMaintenanceClient(next.conn).Status(probeCtx, &pb.StatusRequest{})
+	if responses.statusErr == nil {
 		next.roundTrips = prev.roundTrips.with(time.Since(requestedAt))
 		// Recover separately, so that a panic in the shadow's handler cannot abort the probe and
 		// prevent a failover.
-		t.cfg.runWithRecover(func() { t.notifyStatus(next.conn, resp, requestedAt) })
+		t.cfg.runWithRecover(func() { t.notifyStatus(next.conn, responses.status, requestedAt) })
 	}
 	healthCheck.Wait()
 	if ctx.Err() != nil {
@@ -102,35 +112,25 @@ func (t *Tracker) probe(ctx context.Context, p *prober, timeout time.Duration) {
 	}
 
 	next.probedAt = time.Now()
-	next.err = err
-	next.health = health
-	if err == nil {
-		next.recordStatus(resp, requestedAt)
+	if responses.statusErr == nil {
+		next.recordStatus(responses.status, requestedAt)
 		p.identify(probeCtx, prev, &next)
-	} else {
-		next.recordError(p)
 	}
-	if p.endpoint.UsesTLS() && (prev.streaks.passed+1)%probesPerHandshake == 0 {
+	if p.endpoint.UsesTLS() && prev.last.passed && (prev.streak+1)%probesPerHandshake == 0 {
 		p.refreshCertificate(probeCtx)
 	}
-
-	// A member can pass the health check and still be unable to serve reads. Record the stall
-	// unless the health check has a more specific result.
 	read.Wait()
 	next.reads = prev.reads.with(readDuration)
-	if isReadStalled && (health == healthServing || health == healthUnsupported) {
-		next.health = healthStalled
-	}
 
 	// Cap the time since the previous probe. If this process was suspended, the pause must not
 	// count as the member's silence, which could permit a switch to another cluster.
 	elapsed := min(next.probedAt.Sub(cmp.Or(prev.probedAt, requestedAt)), 2*timeout)
-	next.updateStreaks(elapsed, t.cfg.ProbeInterval)
+	next.recordOutcome(p.classify(prev.last, next.conn, responses), elapsed, t.cfg.ProbeInterval)
 
 	// The loop mark is for endpoints that lead only back to this process. Any response shows that
 	// this endpoint can also reach a server, as a load balancer with both kinds of backend does.
 	// Clear the mark last, because one of identify's test connections may have set it again.
-	if !isNoResponse(err) {
+	if next.last.liveness() == Responding {
 		p.isLoop.Store(false)
 	}
 }
@@ -142,15 +142,15 @@ func (p *prober) identify(ctx context.Context, prev, next *probeState) {
 	// its old IDs, but lists only itself. Reread a foreign member's list in every probe, because a
 	// member that rejoins with an outdated list looks foreign until it catches up. Learners reject
 	// the request.
-	if !next.isLearner && (next.memberList == nil || p.isForeign.Load()) {
+	if !next.status.GetIsLearner() && (p.memberList(next) == nil || p.isForeign.Load()) {
 		resp, err := pb.NewClusterClient(next.conn).MemberList(ctx, &pb.MemberListRequest{})
 		if err == nil && oversizedListReason(resp) == "" {
 			// Keep an empty list non-nil, because nil means unknown.
-			next.memberList = append([]*pb.Member{}, resp.GetMembers()...)
+			next.memberList, next.listedAt = append([]*pb.Member{}, resp.GetMembers()...), time.Now()
 		} else if p.isForeign.Load() && next.identity == prev.identity {
 			// Keep the list that made the member foreign. Without a list, the router would accept
 			// the member on its cluster ID alone.
-			next.memberList = prev.memberList
+			next.memberList, next.listedAt = p.memberList(prev), time.Now()
 		}
 	}
 

@@ -3,9 +3,11 @@ package cluster
 import (
 	"testing"
 	"time"
+
+	"github.com/stretchr/testify/assert"
 )
 
-func TestUpdateStreaks_MeasuresSilence(t *testing.T) {
+func TestSilence_RoundsAwayJitter(t *testing.T) {
 	for _, tt := range []struct {
 		name          string
 		elapsed, want time.Duration
@@ -15,11 +17,7 @@ func TestUpdateStreaks_MeasuresSilence(t *testing.T) {
 		{"a slow probe counts for longer", 1500 * time.Millisecond, 1500 * time.Millisecond},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			state := probeState{err: errNotConnected, health: healthNoResponse}
-			state.updateStreaks(tt.elapsed, time.Second)
-			if state.silentFor != tt.want {
-				t.Errorf("silentFor = %v, want %v", state.silentFor, tt.want)
-			}
+			assert.Equal(t, silence{1, tt.want}, silence{}.extendedBy(tt.elapsed, time.Second))
 		})
 	}
 }

@@ -21,13 +21,14 @@ type prober struct {
 	// requestSlot is a semaphore that allows one shadow request in flight.
 	requestSlot chan struct{}
 
-	// state is never nil and is copied on write, so any goroutine may read it.
-	//
-	// Writers take turns instead of locking. The endpoint's probe writes during a round, and
-	// refreshMembership calls recordMemberList and setCloneReason after the round. The exception is
-	// a silent endpoint, whose probe can outlive the round (see awaitProbes). The only write that
-	// can overlap such a probe is the clearing of a clone mark, and the later store then wins.
+	// state is never nil and is copied on write, so any goroutine may read it. Only the endpoint's
+	// probe writes it, and an endpoint has at most one probe in flight.
 	state atomic.Pointer[probeState]
+
+	// listing and clone hold what the [Tracker.Run] goroutine has found out between the probes. Each
+	// is nil until then.
+	listing atomic.Pointer[listing]
+	clone   atomic.Pointer[cloneMark]
 
 	// isProbing is set while a probe started by runProbeRound is in flight.
 	isProbing atomic.Bool
@@ -65,52 +66,47 @@ func (p *prober) isInFlight() bool { return p.isProbing.Load() }
 // That includes an endpoint's first probe, so that the initial routes are not based on whichever
 // minority responds first.
 func (p *prober) isResponseExpected() bool {
-	return p.isInFlight() && p.state.Load().streaks.silent == 0
+	return p.isInFlight() && p.state.Load().last.status != statusSilent
 }
 
 // belongsTo reports whether the endpoint last responded with the given cluster ID and is not known
 // to be a clone or otherwise foreign.
 func (p *prober) belongsTo(clusterID uint64) bool {
 	state := p.state.Load()
-	return state.clusterID == clusterID && state.kind != kindClone && !p.isForeign.Load()
+	return state.clusterID == clusterID && p.kind(state) != kindClone && !p.isForeign.Load()
 }
 
 // identifiesAs reports whether the endpoint last responded as the given member and is usable for
 // shadow reads.
 func (p *prober) identifiesAs(memberID quorum.MemberID) bool {
 	state := p.state.Load()
-	return state.memberID == memberID && state.kind == kindMember
+	return state.memberID == memberID && p.kind(state) == kindMember
 }
 
-// recordMemberList stores the list from resp in p.state. If the list is too large, it stores the
-// reason instead and returns false.
-func (p *prober) recordMemberList(resp *pb.MemberListResponse) bool {
-	next := *p.state.Load()
-	next.oversizedListReason = oversizedListReason(resp)
-	if next.oversizedListReason != "" {
-		p.state.Store(&next)
-		return false
+// kind returns what kind of server the probes in state have reached.
+func (p *prober) kind(state *probeState) endpointKind {
+	if mark := p.clone.Load(); mark != nil && mark.memberID == state.memberID && state.kind == kindMember {
+		return kindClone
 	}
-
-	// Keep an empty list non-nil, because nil means unknown.
-	next.memberList = append([]*pb.Member{}, resp.GetMembers()...)
-	p.state.Store(&next)
-	return true
+	return state.kind
 }
 
-// setCloneReason marks the endpoint as belonging to a cloned cluster, with reason as the message.
-// An empty reason clears the mark.
-func (p *prober) setCloneReason(reason string) {
-	next := *p.state.Load()
-	// Clearing the mark must not turn a load balancer or a non-etcd server into a member.
-	if next.kind != kindClone && reason == "" {
-		return
+// memberList returns the newest list of the member that state describes, or nil if it is unknown.
+func (p *prober) memberList(state *probeState) []*pb.Member {
+	l := p.listing.Load()
+	if l != nil && l.conn == state.statusConn && l.identity == state.identity && !l.listedAt.Before(state.listedAt) {
+		return l.members
 	}
+	return state.memberList
+}
 
-	next.kind = kindClone
-	if reason == "" {
-		next.kind = kindMember
-	}
-	next.kindMessage = reason
-	p.state.Store(&next)
+// sharesRaftGroup reports whether two different members list each other and follow the same leader
+// in the same term. This distinguishes a member with a damaged member list from a member that was
+// wiped or restored on its own, which lists only itself.
+func (p *prober) sharesRaftGroup(other *prober) bool {
+	a, b := p.state.Load(), other.state.Load()
+	return a.clusterID == b.clusterID && a.memberID != b.memberID && p.kind(a) != kindClone &&
+		findMember(p.memberList(a), b.memberID) != nil && findMember(other.memberList(b), a.memberID) != nil &&
+		a.status.GetLeader() != 0 && a.status.GetLeader() == b.status.GetLeader() &&
+		a.status.GetRaftTerm() == b.status.GetRaftTerm()
 }

@@ -14,67 +14,93 @@ import (
 
 // A Problem explains why a member or an endpoint cannot be compared with the other members.
 type Problem struct {
-	// Kind is empty if there is no problem.
-	Kind ProblemKind
+	// Cause is empty if there is no problem.
+	Cause Cause
 	// URL is the affected endpoint. It is empty if the member advertises none.
 	URL string
 	// Message is a complete clause that can follow the URL or the member's name and a colon, for
 	// example "the endpoint is unreachable".
 	Message string
-	// Err is the underlying connection error, such as one from package net, crypto/tls or
-	// crypto/x509. It may be nil.
-	Err error
 }
 
-// A ProblemKind classifies a [Problem].
-type ProblemKind string
+// A Cause classifies a [Problem]. Programs decide on the Cause, and only people read the Message.
+type Cause string
 
+// These causes may go away by waiting, for example until a member has restarted.
 const (
-	// ProblemUnreachable means that the endpoint does not respond in time.
-	ProblemUnreachable ProblemKind = "unreachable"
-
-	// ProblemRejected means that Status or the login returned an error.
-	ProblemRejected ProblemKind = "rejected"
-
-	// ProblemCertificate means that either side rejected the other's certificate, or that no TLS
-	// configuration is available for an https endpoint.
-	ProblemCertificate ProblemKind = "certificate"
-	// ProblemProtocol means that the server responded in an unexpected protocol, because the
-	// endpoint is not an etcd client port or its URL has the wrong scheme. A server that just
-	// closes the connection gets ProblemUnreachable, even if a wrong scheme is the cause.
-	ProblemProtocol ProblemKind = "protocol"
-	// ProblemNoAddress means that the member advertises no client URL that reaches it.
-	ProblemNoAddress ProblemKind = "no_address"
-
-	// ProblemForeignCluster means that the endpoint belongs to another cluster.
-	ProblemForeignCluster ProblemKind = "foreign_cluster"
-	// ProblemUnsupportedEndpoint means that the endpoint is not a single etcd member. It may be a
-	// load balancer, kine, or this Parallax instance.
-	ProblemUnsupportedEndpoint ProblemKind = "unsupported_endpoint"
-	// ProblemUnstarted means that the member was added but has never started.
-	ProblemUnstarted ProblemKind = "unstarted"
+	// CauseConnectionRefused means that the host is up, but that nothing listens on the port.
+	CauseConnectionRefused Cause = "connection_refused"
+	// CauseTimeout means that the connection, the Status request or the login took too long.
+	CauseTimeout Cause = "timeout"
+	// CauseNameNotResolved means that the host name does not exist, or that its lookup failed.
+	CauseNameNotResolved Cause = "name_not_resolved"
+	// CauseConnectionClosed means that the server accepted the connection and closed it without a
+	// response. The URL may have the wrong scheme, but a proxy does the same while its member restarts.
+	CauseConnectionClosed Cause = "connection_closed"
+	// CauseNetworkError stands for any other failure of the connection, such as a missing route.
+	CauseNetworkError Cause = "network_error"
 )
 
-// IsPermanent reports whether p is a problem that is not expected to go away by waiting.
-func (p Problem) IsPermanent() bool {
-	return p.Kind != "" && !p.isTemporary()
+// These causes mean that a server is running, but that the handshake failed.
+const (
+	// CauseTLSExpected means that the URL has http://, but that the server uses TLS.
+	CauseTLSExpected Cause = "tls_expected"
+	// CauseTLSNotExpected means that the URL has https://, but that the server does not use TLS.
+	CauseTLSNotExpected Cause = "tls_not_expected"
+	// CausePeerPort means that the server speaks only HTTP/1, as etcd's peer port does.
+	CausePeerPort Cause = "peer_port"
+	// CauseUntrustedCertificate means that the server's certificate is from an unknown CA, is not
+	// valid at this time or for this host, or could not be verified for another reason.
+	CauseUntrustedCertificate Cause = "untrusted_certificate"
+	// CauseClientCertificateRejected means that the server requires a client certificate, and that
+	// Parallax's certificate was rejected, is not configured, or could not be loaded.
+	CauseClientCertificateRejected Cause = "client_certificate_rejected"
+)
+
+// These causes concern what the server has responded, or what the member list says.
+const (
+	// CauseCredentialsRejected means that the user is missing or lacks a role, or that the login failed.
+	CauseCredentialsRejected Cause = "credentials_rejected"
+	// CauseRequestRejected means that the Status request returned any other error.
+	CauseRequestRejected Cause = "request_rejected"
+	// CauseForeignCluster means that the endpoint belongs to another cluster.
+	CauseForeignCluster Cause = "foreign_cluster"
+	// CauseUnsupportedEndpoint means that the endpoint is not a single etcd member. It may be a
+	// load balancer, kine, or this Parallax instance.
+	CauseUnsupportedEndpoint Cause = "unsupported_endpoint"
+	// CauseNoAddress means that the member advertises no client URL that reaches it.
+	CauseNoAddress Cause = "no_address"
+	// CauseUnstarted means that the member was added but has never started.
+	CauseUnstarted Cause = "unstarted"
+)
+
+func (c Cause) isTemporary() bool {
+	return slices.Contains([]Cause{
+		CauseConnectionRefused, CauseTimeout, CauseNameNotResolved, CauseConnectionClosed, CauseNetworkError,
+	}, c)
 }
+
+func (c Cause) concernsCertificate() bool {
+	return c == CauseUntrustedCertificate || c == CauseClientCertificateRejected
+}
+
+// IsPermanent reports whether p is a problem that is not expected to go away by waiting.
+func (p Problem) IsPermanent() bool { return p.Cause != "" && !p.Cause.isTemporary() }
 
 // IsHandshakeFailure reports whether the connection is known to have failed because of a
-// certificate ([ProblemCertificate]) or a protocol mismatch ([ProblemProtocol]).
+// certificate, or because the URL has the wrong scheme or port.
 func (p Problem) IsHandshakeFailure() bool {
-	return p.Kind == ProblemCertificate || p.Kind == ProblemProtocol
+	return p.Cause.concernsCertificate() ||
+		p.Cause == CauseTLSExpected || p.Cause == CauseTLSNotExpected || p.Cause == CausePeerPort
 }
 
-func (p Problem) isTemporary() bool { return p.Kind == ProblemUnreachable }
-
-// MemberProblem returns the current problem of a member. Its Kind is empty if there is none. id
-// should be in [View.MemberIDs]; an unknown ID is reported as [ProblemUnstarted].
+// MemberProblem returns the current problem of a member. Its Cause is empty if there is none. id
+// should be in [View.MemberIDs]; an unknown ID is reported as [CauseUnstarted].
 func (t *Tracker) MemberProblem(id quorum.MemberID) Problem {
 	switch m := t.View().Member(id); {
 	case m == nil:
-		return Problem{Kind: ProblemUnstarted, Message: "the member was added to the cluster but has never started"}
-	case m.problem.Kind != "":
+		return Problem{Cause: CauseUnstarted, Message: "the member was added to the cluster but has never started"}
+	case m.problem.Cause != "":
 		return m.problem
 	default:
 		return t.problems.get(m.URL)
@@ -87,7 +113,7 @@ func (t *Tracker) CannotConnect(m *Member) bool {
 	return m.Conn() == nil && t.MemberProblem(m.ID).IsPermanent()
 }
 
-// EndpointProblem returns the current problem of a configured endpoint. Its Kind is empty if there
+// EndpointProblem returns the current problem of a configured endpoint. Its Cause is empty if there
 // is none.
 func (t *Tracker) EndpointProblem(ep endpoint.Endpoint) Problem { return t.problems.get(ep.String()) }
 
@@ -97,7 +123,7 @@ func (t *Tracker) EndpointProblem(ep endpoint.Endpoint) Problem { return t.probl
 // member of view has an endpoint of its own, it is not a problem that such an address is a load
 // balancer, or that it is advertised but has never been reachable from here.
 func (t *Tracker) recordEndpointProblems(view *View, probers []*prober, clusterID uint64) {
-	allFound := !slices.ContainsFunc(view.Members, func(m *Member) bool { return m.problem.Kind != "" })
+	allFound := !slices.ContainsFunc(view.Members, func(m *Member) bool { return m.problem.Cause != "" })
 	for _, p := range probers {
 		state := p.state.Load()
 		problem := p.currentProblem(clusterID)
@@ -114,43 +140,40 @@ func (t *Tracker) recordEndpointProblems(view *View, probers []*prober, clusterI
 	}
 }
 
-// currentProblem derives the endpoint's problem from its recent probes. The Kind is empty if there
+// currentProblem derives the endpoint's problem from its recent probes. The Cause is empty if there
 // is no problem. A single failed Status request is not reported.
 func (p *prober) currentProblem(clusterID uint64) Problem {
 	state := p.state.Load()
-	problem := func(kind ProblemKind, message string) Problem {
-		return Problem{Kind: kind, URL: p.url, Message: message}
-	}
-	isUnresponsive := isNoResponse(state.err) && state.streaks.statusUnanswered.isRepeated()
+	problem := func(cause Cause, message string) Problem { return Problem{Cause: cause, URL: p.url, Message: message} }
+	clone, listing, login := p.clone.Load(), p.listing.Load(), p.auth.loginProblem.Load()
+	hasAnswered := state.last.liveness() == Responding
+	isIdentified := state.last.status == statusOK
 
 	// Several cases can apply at once, so causes come before their symptoms. For example, a loop
 	// also leaves Status unanswered, and a failed login also causes Status errors.
-	switch loginProblem := p.auth.loginProblem.Load(); {
+	switch {
 	case p.isLoop.Load():
-		return problem(ProblemUnsupportedEndpoint,
+		return problem(CauseUnsupportedEndpoint,
 			"the endpoint points back to this Parallax instance, so it receives no clients until an etcd member "+
 				"responds there; remove it from --endpoints unless it can also reach etcd")
-	case state.kind == kindClone:
-		return problem(ProblemForeignCluster, state.kindMessage)
 	case state.kind != kindMember:
-		return problem(ProblemUnsupportedEndpoint, state.kindMessage)
-	case state.oversizedListReason != "":
-		return problem(ProblemUnsupportedEndpoint, state.oversizedListReason)
-	case isUnresponsive && state.health != healthNoResponse && state.connectErr == nil:
-		// The health check gets through but Status does not, as during a defragmentation.
-		return problem(ProblemUnreachable, "the endpoint accepts connections, but its Status requests time out")
-	case isUnresponsive:
-		return p.classifyConnectError(state.connectErr, state.err)
-	case loginProblem != nil:
-		return problem(loginProblem.Kind, loginProblem.Message)
-	case state.err != nil && !isNoResponse(state.err) && state.streaks.statusError.isRepeated():
-		return problem(p.auth.classifyStatusError(state.err))
-	case state.err == nil && state.clusterID == clusterID && p.isForeign.Load():
-		return problem(ProblemForeignCluster,
+		return problem(CauseUnsupportedEndpoint, state.kindMessage)
+	case clone != nil && clone.memberID == state.memberID:
+		return problem(CauseForeignCluster, clone.message)
+	case listing != nil && listing.oversizedReason != "":
+		return problem(CauseUnsupportedEndpoint, listing.oversizedReason)
+	case !hasAnswered && state.isUnresponsive():
+		return problem(state.last.problem.Cause, state.last.problem.Message)
+	case login != nil:
+		return problem(login.Cause, login.Message)
+	case hasAnswered && state.last.status.hasFailed() && state.previous.status.hasFailed():
+		return problem(state.last.problem.Cause, state.last.problem.Message)
+	case isIdentified && state.clusterID == clusterID && p.isForeign.Load():
+		return problem(CauseForeignCluster,
 			"the member has the cluster's ID, but its member list does not match the cluster's voters; "+
 				"see 'parallax runbook foreign-cluster'")
-	case state.err == nil && clusterID != 0 && state.clusterID != 0 && state.clusterID != clusterID:
-		return problem(ProblemForeignCluster, fmt.Sprintf(
+	case isIdentified && clusterID != 0 && state.clusterID != 0 && state.clusterID != clusterID:
+		return problem(CauseForeignCluster, fmt.Sprintf(
 			"the endpoint belongs to cluster %x, but the other endpoints belong to cluster %x; "+
 				"see 'parallax runbook foreign-cluster' if it used to be a member, and otherwise "+
 				"correct --endpoints", state.clusterID, clusterID))
@@ -200,7 +223,8 @@ func (l *problemLog) record(urlOrMemberID string, member *Member, p Problem) {
 	// logged at most once a minute.
 	last := record.lastLogged
 	changed := last.Message != p.Message
-	mayBeSameCause := (last.Err != nil && p.Err != nil) || (last.isTemporary() && p.isTemporary())
+	concernsConnection := func(p Problem) bool { return p.Cause.isTemporary() || p.IsHandshakeFailure() }
+	mayBeSameCause := concernsConnection(last) && concernsConnection(p)
 	throttled := mayBeSameCause && time.Since(record.lastLoggedAt) < time.Minute
 	if changed && !throttled {
 		record.lastLogged = p
@@ -216,7 +240,7 @@ func (l *problemLog) log(member *Member, p Problem) {
 		logger = logger.With("member", member.Name, "member_id", member.ID.String())
 	}
 	switch {
-	case p.Kind == "":
+	case p.Cause == "":
 		logger.Info("etcd endpoint is available again", "endpoint", p.URL)
 	case p.IsPermanent():
 		logger.Warn("cannot use etcd endpoint", "endpoint", p.URL, "reason", p.Message)

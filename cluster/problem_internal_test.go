@@ -16,8 +16,8 @@ func TestProblemLog_LogsAnOutageOnce(t *testing.T) {
 	var log testutil.LogBuffer
 	problems := newProblemLog(log.Logger())
 	member := &Member{ID: 0x1a, Name: "m2"}
-	for i, kind := range []ProblemKind{ProblemUnreachable, ProblemUnreachable, ""} {
-		problems.record("url", member, Problem{Kind: kind, URL: "url", Message: []string{"down", "slow", ""}[i]})
+	for i, cause := range []Cause{CauseConnectionRefused, CauseTimeout, ""} {
+		problems.record("url", member, Problem{Cause: cause, URL: "url", Message: []string{"down", "slow", ""}[i]})
 	}
 	assert.Equal(t, 1, log.Count("level=WARN"), "warnings in:\n%s", log.String())
 	assert.Equal(t, 1, log.Count("level=INFO"), "recoveries in:\n%s", log.String())
@@ -27,7 +27,6 @@ func TestProblemLog_LogsAnOutageOnce(t *testing.T) {
 // The certificate verifier of macOS returns errors like this one.
 func TestClassifyConnectError_RecognizesUntypedVerificationError(t *testing.T) {
 	var err error = &tls.CertificateVerificationError{Err: errors.New("x509: certificate is not standards compliant")}
-	if p := new(prober).classifyConnectError(err, errors.New("unavailable")); p.Kind != ProblemCertificate {
-		t.Errorf("got kind %v (%s), want %v", p.Kind, p.Message, ProblemCertificate)
-	}
+	problem := (&prober{cfg: &Config{}}).classifyConnectError(err, errors.New("unavailable"))
+	assert.Equal(t, CauseUntrustedCertificate, problem.Cause, problem.Message)
 }

@@ -63,11 +63,13 @@ func (t *Tracker) SetAvoidedMembers(ids []quorum.MemberID) {
 	t.routes.update()
 }
 
-// IsReachable reports whether ep answered the Status request or the health check of its last probe,
-// even if only with an error. [ProbeResult.Reachable] is stricter: it requires an answer to Status.
-func (t *Tracker) IsReachable(ep endpoint.Endpoint) bool {
-	p := t.probers.at(ep)
-	return p != nil && p.state.Load().gotAnyResponse()
+// EndpointLiveness returns what the last probe of ep has shown, which is at most [Responding]. See
+// also [Member.Liveness].
+func (t *Tracker) EndpointLiveness(ep endpoint.Endpoint) Liveness {
+	if p := t.probers.at(ep); p != nil {
+		return p.state.Load().last.liveness()
+	}
+	return Silent
 }
 
 // AcceptingEndpoints returns the configured and discovered endpoints that responded to their last
@@ -75,7 +77,7 @@ func (t *Tracker) IsReachable(ep endpoint.Endpoint) bool {
 // omitted. Parallax's own credentials do not affect the result.
 func (t *Tracker) AcceptingEndpoints() (endpoints []endpoint.Endpoint) {
 	for _, p := range t.probers.all() {
-		if p.state.Load().acceptsClients() {
+		if p.state.Load().last.acceptsClients() {
 			endpoints = append(endpoints, p.endpoint)
 		}
 	}

@@ -85,21 +85,21 @@ func (r *routeTable) update() {
 		// Tell the proxy which endpoints' clients should wait for a data check. A member that is
 		// down is pending too, but only a connected member is being checked.
 		decision.Checks = map[endpoint.Endpoint]endpoint.CheckState{}
-		var pinned []*probeState
+		var pinned []*prober
 		for i, p := range probers {
 			decision.Checks[p.endpoint] = r.checks.state(p, decision.Pin)
 			if decision.Checks[p.endpoint] == endpoint.CheckPending && p.state.Load().statusConn.Alive() {
 				decision.BeingChecked = append(decision.BeingChecked, p.endpoint)
 			}
 			if !decision.Pin.IsForeign(statuses[i]) {
-				pinned = append(pinned, p.state.Load())
+				pinned = append(pinned, p)
 			}
 		}
 
 		// Exclude foreign endpoints from shadow reads too. This takes a second pass, because the
 		// exception for TolerateWrongLists depends on all endpoints of the pinned cluster.
 		for i, p := range probers {
-			isTolerated := r.cfg.TolerateWrongLists && slices.ContainsFunc(pinned, p.state.Load().sharesRaftGroup)
+			isTolerated := r.cfg.TolerateWrongLists && slices.ContainsFunc(pinned, p.sharesRaftGroup)
 			p.isForeign.Store(decision.Pin.IsForeign(statuses[i]) && !isTolerated)
 		}
 
@@ -133,7 +133,7 @@ func (r *routeTable) knownVoterEndpoints() []endpoint.Endpoint {
 	voters := slices.Clone(r.latest().Pin.Voters)
 	if voters == nil {
 		for _, p := range r.probers.all() {
-			voters = append(voters, r.cfg.votersWithAddresses(p.state.Load().memberList)...)
+			voters = append(voters, r.cfg.votersWithAddresses(p.memberList(p.state.Load()))...)
 		}
 	}
 
@@ -159,22 +159,25 @@ func (r *routeTable) routingStatus(p *prober) routing.EndpointStatus {
 		Configured:     slices.Contains(p.cfg.Endpoints, p.endpoint),
 		IsLoop:         p.isLoop.Load(),
 		IsLoadBalancer: state.kind == kindLoadBalancer,
-		IsUnchecked:    r.isUnchecked(state) && !r.cfg.RouteToDivergentMembers,
-		FailedProbes:   int(state.streaks.failed),
-		PassedProbes:   int(state.streaks.passed),
-		SilentProbes:   int(state.streaks.silent),
-		SilentFor:      state.silentFor,
-		// The second condition covers a pending login, which makes Status fail although the member
-		// has neither refused nor ignored the request.
-		StatusRejected: state.isRefused || (state.err != nil && state.streaks.statusUnanswered == 0),
-		IsLearner:      state.isLearner,
-		IsLeaderless:   state.isLeaderless,
+		IsUnchecked:    r.isUnchecked(p, state) && !r.cfg.RouteToDivergentMembers,
+		SilentProbes:   state.silence.numProbes,
+		SilentFor:      state.silence.duration,
+		// A pending login makes Status fail although the member has neither refused nor ignored the
+		// request.
+		StatusRejected: state.last.status.isRefused() || state.last.status == statusLoginPending,
+		IsLearner:      state.last.isLearner,
+		IsLeaderless:   state.last.isLeaderless,
+	}
+	if state.last.passed {
+		s.PassedProbes = state.streak
+	} else {
+		s.FailedProbes = state.streak
 	}
 
 	// The remaining fields come from the last successful Status response. Omit them if the endpoint
 	// refuses the probes on a newer connection. The member may have been restored or replaced
 	// since, and a stale foreign identity would keep it out of rotation forever.
-	if state.status == nil || (state.isRefused && state.statusConn != state.conn) {
+	if state.status == nil || (state.last.status.isRefused() && state.statusConn != state.conn) {
 		return s
 	}
 
@@ -184,11 +187,11 @@ func (r *routeTable) routingStatus(p *prober) routing.EndpointStatus {
 	// counts as disconnected only if the transport is lost.
 	s.IsDisconnected = state.statusConn.isLost.Load() || (!state.statusConn.Alive() && state.kind != kindLoadBalancer)
 	// Tolerate one unanswered Status request before treating the last response as stale.
-	s.IsCurrent = !s.IsDisconnected && !s.StatusRejected && !state.streaks.statusUnanswered.isRepeated()
+	s.IsCurrent = !s.IsDisconnected && !s.StatusRejected && !state.isUnresponsive()
 	s.ClusterID = state.clusterID
 	s.MemberID = state.memberID
-	s.Voters = r.cfg.votersWithAddresses(state.memberList)
-	s.IsInClonedCluster = state.kind == kindClone
+	s.Voters = r.cfg.votersWithAddresses(p.memberList(state))
+	s.IsInClonedCluster = p.kind(state) == kindClone
 	s.WasRestored = state.wasRestored
 	s.Revision = state.status.GetHeader().GetRevision()
 	s.CommitIndex = state.status.GetRaftIndex()
@@ -197,7 +200,7 @@ func (r *routeTable) routingStatus(p *prober) routing.EndpointStatus {
 
 // isUnchecked reports whether new clients should prefer other members because the endpoint has not
 // passed its data check. r.mu must be held.
-func (r *routeTable) isUnchecked(s *probeState) bool {
+func (r *routeTable) isUnchecked(p *prober, s *probeState) bool {
 	// During an incident, prefer checked members even if this endpoint's check is no longer
 	// expected. Suppose that one of three members is down, and another restarts with data that
 	// differs from the third's. That is a tie, so neither is drained, but the restarted, unchecked
@@ -206,7 +209,7 @@ func (r *routeTable) isUnchecked(s *probeState) bool {
 	if r.router.IsIncidentOpen && s.statusConn != nil {
 		return s.statusConn.lacksCheck()
 	}
-	return r.checks.isAwaited(s)
+	return r.checks.isAwaited(p, s)
 }
 
 // votersWithAddresses returns the voters in list, each with its valid client URLs, if any. It

@@ -123,7 +123,7 @@ func TestTLS_FailedHandshakeHasNoConn(t *testing.T) {
 		certs.current.Store(testutil.NewCA(t.TempDir()).ClientTLS())
 		c.Members[0].Restart(t)
 		waitFor(t, "a certificate problem", func() bool {
-			return tracker.MemberProblem(1).Kind == cluster.ProblemCertificate
+			return tracker.MemberProblem(1).Cause == cluster.CauseUntrustedCertificate
 		})
 
 		member, handshakesBefore := tracker.View().Members[0], certs.numHandshakes.Load()
@@ -287,8 +287,8 @@ func TestTLS_NeverDialsAdvertisedPlaintextURL(t *testing.T) {
 		})
 		waitForLogOnce(t, log, "client URL is invalid")
 		for _, id := range []quorum.MemberID{2, 4} {
-			if p := tracker.MemberProblem(id); p.Kind != cluster.ProblemNoAddress {
-				t.Errorf("MemberProblem(%d) = %+v, want ProblemNoAddress", id, p)
+			if p := tracker.MemberProblem(id); p.Cause != cluster.CauseNoAddress {
+				t.Errorf("MemberProblem(%d) = %+v, want CauseNoAddress", id, p)
 			}
 		}
 		if log.Count("hunter2") != 0 {

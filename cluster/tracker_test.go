@@ -96,10 +96,10 @@ func TestTracker_WithoutDiscoveryUsesOnlyConfiguredEndpoints(t *testing.T) {
 		if resp := readTestKey(t.Context(), view.Member(3)); resp.Err == nil {
 			t.Errorf("read from the unconfigured member = %+v, want an error", resp)
 		}
-		if p := tracker.MemberProblem(3); p.Kind != cluster.ProblemNoAddress || p.URL != c.Members[2].URL {
-			t.Errorf("MemberProblem(3) = %+v, want ProblemNoAddress at %s", p, c.Members[2].URL)
+		if p := tracker.MemberProblem(3); p.Cause != cluster.CauseNoAddress || p.URL != c.Members[2].URL {
+			t.Errorf("MemberProblem(3) = %+v, want CauseNoAddress at %s", p, c.Members[2].URL)
 		}
-		if p := tracker.MemberProblem(2); p.Kind != "" {
+		if p := tracker.MemberProblem(2); p.Cause != "" {
 			t.Errorf("MemberProblem(2) = %+v, want none", p)
 		}
 	})
@@ -323,18 +323,18 @@ func TestTracker_KeepsMemberWithoutUsableURLInView(t *testing.T) {
 	for name, tt := range map[string]struct {
 		// clientURLs returns the URLs that the second member advertises.
 		clientURLs  func(t *testing.T, c *etcdtest.Cluster) []string
-		wantKind    cluster.ProblemKind
+		wantCause   cluster.Cause
 		wantMessage string
 	}{
 		"URL of another member": {
 			func(_ *testing.T, c *etcdtest.Cluster) []string { return c.URLs()[:1] },
-			cluster.ProblemNoAddress, "b advertises this URL, but requests to it reach a",
+			cluster.CauseNoAddress, "b advertises this URL, but requests to it reach a",
 		},
 		"load balancer": {
 			func(t *testing.T, c *etcdtest.Cluster) []string {
 				return []string{startLoadBalancer(t, c.Members).String()}
 			},
-			cluster.ProblemUnsupportedEndpoint, "a load balancer",
+			cluster.CauseUnsupportedEndpoint, "a load balancer",
 		},
 		"URL of another cluster": {
 			func(t *testing.T, _ *etcdtest.Cluster) []string {
@@ -342,15 +342,15 @@ func TestTracker_KeepsMemberWithoutUsableURLInView(t *testing.T) {
 				other.Members[0].Update(func(m *etcdtest.Member) { m.ClusterID = 200 })
 				return other.URLs()
 			},
-			cluster.ProblemForeignCluster, "the other endpoints belong to cluster",
+			cluster.CauseForeignCluster, "the other endpoints belong to cluster",
 		},
 		"Unix socket": {
 			func(*testing.T, *etcdtest.Cluster) []string { return []string{"unix:///run/etcd"} },
-			cluster.ProblemNoAddress, "client URL is invalid",
+			cluster.CauseNoAddress, "client URL is invalid",
 		},
 		"no URL": {
 			func(*testing.T, *etcdtest.Cluster) []string { return nil },
-			cluster.ProblemNoAddress, "does not advertise a client URL",
+			cluster.CauseNoAddress, "does not advertise a client URL",
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -374,10 +374,10 @@ func TestTracker_KeepsMemberWithoutUsableURLInView(t *testing.T) {
 				}
 				require.Error(t, m.Status(t.Context()).Err, "the member must be unreachable")
 				assert.Nil(t, m.Conn())
-				assert.False(t, m.LastProbe().Reachable, "probe: %+v", m.LastProbe())
+				assert.False(t, m.Liveness() >= cluster.Responding, "probe: %+v", m.LastProbe())
 				p := tracker.MemberProblem(2)
-				if p.Kind != tt.wantKind || !strings.Contains(p.Message, tt.wantMessage) {
-					t.Errorf("MemberProblem(2) = %+v, want kind %q and message %q", p, tt.wantKind, tt.wantMessage)
+				if p.Cause != tt.wantCause || !strings.Contains(p.Message, tt.wantMessage) {
+					t.Errorf("MemberProblem(2) = %+v, want kind %q and message %q", p, tt.wantCause, tt.wantMessage)
 				}
 
 				before := numCalls(c.Members[0], pb.Maintenance_Status_FullMethodName)

@@ -87,7 +87,7 @@ func (d *Detector) currentTie() majority.Tie {
 // The gate fails open during a tie, so declaring a tie early would deliver the damaged record.
 func (d *Detector) awaitsTieBreak(f *verify.Finding, incidentOpenedAt time.Time) bool {
 	canStillVote := func(m *cluster.Member) bool {
-		return !m.IsLearner && m.IsUp() && !slices.Contains(f.Members(), m.ID)
+		return !m.IsLearner && m.Liveness() == cluster.Up && !slices.Contains(f.Members(), m.ID)
 	}
 	return time.Since(incidentOpenedAt) < tieBreakTime && slices.ContainsFunc(d.members.View().Members, canStillVote)
 }

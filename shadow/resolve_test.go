@@ -241,7 +241,8 @@ func TestDetector_ForeignEndpointDoesNotCloseIncident(t *testing.T) {
 				}
 
 				f.waitFor("the members to be unreachable", func() bool {
-					return !slices.ContainsFunc(f.members.View().Members, (*cluster.Member).IsConnected)
+					isConnected := func(m *cluster.Member) bool { return m.Liveness() >= cluster.Connected }
+					return !slices.ContainsFunc(f.members.View().Members, isConnected)
 				})
 				<-time.After(3 * time.Second) // Let the detector poll the members several times.
 				if !f.incident.Snapshot().IsOpen() {

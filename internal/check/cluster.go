@@ -79,12 +79,12 @@ func (c *clusterCheck) run(ctx context.Context) *clusterResult {
 	foreign := c.foreignEndpoints()
 	result.isSplit = len(foreign) > 0
 	for _, problem := range append(c.client.UnreachableNonMembers(), foreign...) {
-		result.unusableEndpoints = append(result.unusableEndpoints, c.client.DescribeError(problem))
+		result.unusableEndpoints = append(result.unusableEndpoints, etcdclient.DescribeProblem(problem))
 	}
 	for _, id := range result.finalView.MemberIDs {
-		if problem := c.client.MemberProblem(id); problem.Kind != "" {
-			result.problems[id] = memberProblem{problem, c.client.DescribeError(problem)}
-			result.isSplit = result.isSplit || problem.Kind == cluster.ProblemForeignCluster
+		if problem := c.client.MemberProblem(id); problem.Cause != "" {
+			result.problems[id] = memberProblem{problem, etcdclient.DescribeProblem(problem)}
+			result.isSplit = result.isSplit || problem.Cause == cluster.CauseForeignCluster
 		}
 	}
 	if read, ok := c.client.Breaker.LastBrokenRead(); ok {
@@ -206,7 +206,7 @@ func (c *clusterCheck) reasonToRepeat(p *pass) (reason string, ok bool) {
 	// now.
 	for _, m := range view.Members {
 		s := p.skipped[m.ID]
-		if s.reason == skipTransient && m.LastProbe().Reachable && !c.client.MemberProblem(m.ID).IsPermanent() {
+		if s.reason == skipTransient && m.Liveness() >= cluster.Responding && !c.client.MemberProblem(m.ID).IsPermanent() {
 			return etcdclient.MemberName(view, m.ID) + ": " + s.message, true
 		}
 	}
@@ -217,7 +217,7 @@ func (c *clusterCheck) reasonToRepeat(p *pass) (reason string, ok bool) {
 func (c *clusterCheck) foreignEndpoints() []cluster.Problem {
 	var problems []cluster.Problem
 	for _, endpoint := range c.client.Endpoints() {
-		if problem := c.client.EndpointProblem(endpoint); problem.Kind == cluster.ProblemForeignCluster {
+		if problem := c.client.EndpointProblem(endpoint); problem.Cause == cluster.CauseForeignCluster {
 			problems = append(problems, problem)
 		}
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 
+	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/database"
@@ -91,7 +92,7 @@ func Compare(
 	}
 	for _, id := range result.view.MemberIDs {
 		reason := result.skipped[id].reason
-		if m := client.View().Member(id); m != nil && m.LastProbe().Reachable && reason == notSkipped {
+		if m := client.View().Member(id); m != nil && m.Liveness() >= cluster.Responding && reason == notSkipped {
 			c.Compared = append(c.Compared, id)
 		}
 		c.ExceededMemory = c.ExceededMemory || reason == skipOutOfMemory

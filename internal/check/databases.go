@@ -84,7 +84,7 @@ func (s *snapshot) status(ctx context.Context) (*pb.StatusResponse, error) {
 func (c *clusterCheck) compareDatabases(ctx context.Context, p, previous *pass) {
 	var members []*cluster.Member
 	for _, m := range p.view.Members {
-		if p.metadata.hasResponded(m.ID) && m.LastProbe().Reachable {
+		if p.metadata.hasResponded(m.ID) && m.Liveness() >= cluster.Responding {
 			members = append(members, m)
 		} else {
 			p.skip(m.ID, skip{skipTransient, "it did not respond"})

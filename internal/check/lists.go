@@ -99,7 +99,7 @@ func findLists(lists []database.MemberLists, id quorum.MemberID) *database.Membe
 // readServedLists asks each connected member for its member list. The results have no DB yet.
 func readServedLists(ctx context.Context, members []*cluster.Member) (lists []database.MemberLists) {
 	for _, m := range members {
-		if m.IsConnected() {
+		if m.Liveness() >= cluster.Connected {
 			ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 			// A failed request leaves served nil, which is normal for a learner. Keep the member
 			// anyway, because its presence shows that its own entry is not stale.

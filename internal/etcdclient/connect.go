@@ -121,6 +121,7 @@ func (t *Target) startTracker(ctx context.Context, progress *cli.Progress) (*Clu
 		TolerateWrongLists: true,
 		DialTimeout:        t.settings.DialTimeout,
 		TLSConfigFor:       tlsFiles.Config,
+		TLSOptions:         t.TLSOptions,
 		DialContext:        t.Dial,
 		NewTransport:       t.DialMember,
 		Credentials:        t.Credentials(),
@@ -156,7 +157,7 @@ func (c *Cluster) discoverMembers(ctx context.Context, progress *cli.Progress) e
 	isDiscovered := func() bool { return c.View().ClusterID != 0 }
 	mayStillRespond := func(e endpoint.Endpoint) bool {
 		problem := c.EndpointProblem(e)
-		if problem.Kind == "" {
+		if problem.Cause == "" {
 			// Nothing has failed yet. Even with --wait=0s, the endpoint gets discoveryTimeout to
 			// respond.
 			return true
@@ -165,7 +166,7 @@ func (c *Cluster) discoverMembers(ctx context.Context, progress *cli.Progress) e
 			return false
 		}
 		if time.Since(startedAt) > quietPeriod {
-			c.reportWaiting(progress, c.DescribeError(problem))
+			c.reportWaiting(progress, DescribeProblem(problem))
 		}
 		return time.Since(startedAt) < c.WaitTimeout
 	}
@@ -182,7 +183,7 @@ func (c *Cluster) discoverMembers(ctx context.Context, progress *cli.Progress) e
 	// the tracker has chosen (ServedClusterID, which is the pin's ID). Unlike the similar wait in
 	// waitForMembers, this applies even with --wait=0s.
 	isInOtherCluster := func(e endpoint.Endpoint) bool {
-		return c.EndpointProblem(e).Kind == cluster.ProblemForeignCluster
+		return c.EndpointProblem(e).Cause == cluster.CauseForeignCluster
 	}
 	if slices.ContainsFunc(c.Endpoints(), isInOtherCluster) {
 		PollUntil(ctx, clusterChoiceTimeout, func() bool { return c.ServedClusterID() == c.View().ClusterID })
@@ -270,15 +271,15 @@ func (c *Cluster) describeUnreachable() []string {
 			continue
 		}
 		memberURLs[member.URL] = true
-		if !member.LastProbe().Reachable && !problem.IsPermanent() {
+		if member.Liveness() < cluster.Responding && !problem.IsPermanent() {
 			descriptions = append(descriptions, MemberName(view, id)+" is unreachable")
 		}
 	}
 
 	// Add the remaining endpoints, without reporting any member twice.
 	for _, e := range c.Endpoints() {
-		if problem := c.temporaryProblem(e); problem.Kind != "" && !memberURLs[e.String()] {
-			descriptions = append(descriptions, c.DescribeError(problem))
+		if problem := c.temporaryProblem(e); problem.Cause != "" && !memberURLs[e.String()] {
+			descriptions = append(descriptions, DescribeProblem(problem))
 		}
 	}
 	return descriptions
@@ -291,10 +292,10 @@ func (c *Cluster) temporaryProblem(e endpoint.Endpoint) cluster.Problem {
 	if problem.IsPermanent() {
 		return cluster.Problem{}
 	}
-	if problem.Kind == "" && !c.IsReachable(e) {
+	if problem.Cause == "" && c.EndpointLiveness(e) == cluster.Silent {
 		// The tracker reports a problem only after the second attempt.
 		return cluster.Problem{
-			Kind: cluster.ProblemUnreachable, URL: e.String(), Message: "the endpoint has not responded yet",
+			Cause: cluster.CauseTimeout, URL: e.String(), Message: "the endpoint has not responded yet",
 		}
 	}
 	return problem
@@ -319,7 +320,7 @@ func (c *Cluster) UnreachableNonMembers() []cluster.Problem {
 
 	var problems []cluster.Problem
 	for _, e := range c.Endpoints() {
-		if problem := c.temporaryProblem(e); problem.Kind != "" && !memberURLs[e.String()] {
+		if problem := c.temporaryProblem(e); problem.Cause != "" && !memberURLs[e.String()] {
 			problem.Message += "; this endpoint is not in the member list, so its member may have been removed " +
 				"or may not have rejoined yet, or it may be a port forward that has stopped"
 			problems = append(problems, problem)

@@ -13,8 +13,8 @@
 //     what it knows as an immutable view. Connect polls the view until the members are reachable
 //     and caught up, or --wait expires.
 //  3. If an endpoint cannot be used, the tracker reports a [cluster.Problem]. Connect waits out a
-//     temporary problem, such as a refused connection, but not a permanent one.
-//     [Target.DescribeError] (errors.go) names the flag or file that is likely at fault.
+//     temporary problem, such as a refused connection, but not a permanent one. The problem's
+//     message names the flag or file that is likely at fault.
 //  4. To suggest a next step, the command calls [Target.CommandLine] or one of its variants
 //     (commandline.go), which render the same settings as a command that the operator can paste.
 //

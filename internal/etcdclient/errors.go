@@ -1,16 +1,10 @@
 package etcdclient
 
 import (
-	"crypto/tls"
-	"crypto/x509"
 	"errors"
-	"slices"
 	"strings"
-	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
-	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/config/tlsreload"
 	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/report"
 )
@@ -27,10 +21,10 @@ func (c *Cluster) discoveryError() error {
 	hasServer := false
 	for _, e := range c.Endpoints() {
 		problem := c.EndpointProblem(e)
-		if problem.Kind == "" {
+		if problem.Cause == "" {
 			problem = cluster.Problem{URL: e.String(), Message: "the endpoint did not return the member list"}
 		}
-		reasons = append(reasons, c.DescribeError(problem))
+		reasons = append(reasons, DescribeProblem(problem))
 		hasServer = hasServer || problem.IsHandshakeFailure()
 	}
 
@@ -50,65 +44,11 @@ func (c *Cluster) discoveryError() error {
 	return errors.New(strings.Join(reasons, "\n  "))
 }
 
-// DescribeError returns one sentence about a connection problem. If a flag or a
-// file is the likely cause, the sentence names it.
-func (t *Target) DescribeError(problem cluster.Problem) string {
-	// A TLS alert comes from the server, so it concerns our certificate. The x509 errors come from
-	// our own verification of the server's certificate.
-	tlsAlert := cluster.TLSAlert(problem.Err)
-	clientCertRejected := tlsAlert != "" && problem.Kind == cluster.ProblemCertificate
-	_, isUnknownCA := errors.AsType[x509.UnknownAuthorityError](problem.Err)
-	_, isWrongHostname := errors.AsType[x509.HostnameError](problem.Err)
-
-	message := problem.Message
-	switch {
-	case clientCertRejected && t.TLSOptions.Cert == "":
-		message = "the server requires a client certificate; set --cert and --key"
-	case clientCertRejected:
-		message = "the server rejected the client certificate " + t.TLSOptions.Cert + ": " +
-			t.explainRejectedCert(tlsAlert)
-	case isUnknownCA && t.TLSOptions.CACert != "":
-		message = "the server certificate is not signed by any CA in " + t.TLSOptions.CACert
-	case isWrongHostname && t.TLSOptions.ServerName != "":
-		message += "; change --tls-server-name to one of those names"
-	case isWrongHostname:
-		message += "; use one of those addresses, or set --tls-server-name"
-	case t.isTLSSchemeMismatch(problem):
-		message += " (TLS flags such as --cacert or --cert are set, but they have no effect on an http:// URL)"
-	}
-
+// DescribeProblem returns one sentence about a connection problem, which starts with its URL.
+func DescribeProblem(problem cluster.Problem) string {
 	// Escape the text here, before it is joined into a multi-line error whose newlines have to
 	// survive. TrimPrefix removes the separator if the problem has no URL.
-	return escape.Text(strings.TrimPrefix(problem.URL+": "+message, ": "))
-}
-
-// isTLSSchemeMismatch reports whether problem is a failure to connect to an
-// http:// endpoint that the user has combined with TLS options.
-func (t *Target) isTLSSchemeMismatch(problem cluster.Problem) bool {
-	isPlainHTTP := func(e endpoint.Endpoint) bool { return e.Scheme == "http" && e.String() == problem.URL }
-	return (problem.Kind == cluster.ProblemProtocol || problem.Kind == cluster.ProblemUnreachable) &&
-		t.TLSOptions != tlsreload.ClientOptions{} && slices.ContainsFunc(t.Seeds, isPlainHTTP)
-}
-
-// explainRejectedCert returns the likely reason why a member rejected the
-// client certificate with the given TLS alert.
-func (t *Target) explainRejectedCert(tlsAlert string) string {
-	// An alert such as "bad certificate" does not say what is wrong, so rule out the validity
-	// period before blaming the CA.
-	pair, err := tls.LoadX509KeyPair(t.TLSOptions.Cert, t.TLSOptions.Key)
-	if err == nil && pair.Leaf != nil {
-		switch now, cert := time.Now(), pair.Leaf; {
-		case now.After(cert.NotAfter):
-			return "it expired on " + cert.NotAfter.UTC().Format(time.DateOnly)
-		case now.Before(cert.NotBefore):
-			return "it is not valid until " + cert.NotBefore.UTC().Format(time.DateOnly)
-		}
-	}
-
-	if tlsAlert == "bad certificate" || tlsAlert == "unknown certificate authority" {
-		return "it is not signed by a CA that the member trusts"
-	}
-	return tlsAlert
+	return escape.Text(strings.TrimPrefix(problem.URL+": "+problem.Message, ": "))
 }
 
 // FailureCode returns the report code for a non-nil error from [Target.Connect]. It distinguishes a

@@ -20,7 +20,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
-// Each kind of connection failure must be reported in a single line that names
+// Each cause of connection failure must be reported in a single line that names
 // the file or the address that is at fault.
 func TestDiscoverMembers_ExplainsConnectionFailures(t *testing.T) {
 	t.Parallel()
@@ -72,103 +72,103 @@ func TestDiscoverMembers_ExplainsConnectionFailures(t *testing.T) {
 		return []string{"--endpoints", url, "--cacert", ca.CertFile, "--cert", cert.CertFile, "--key", cert.KeyFile}
 	}
 	for name, tt := range map[string]struct {
-		args []string
-		kind cluster.ProblemKind
-		want string
+		args  []string
+		cause cluster.Cause
+		want  string
 	}{
 		"client certificate has expired": {
-			args: tlsFlags(tlsURL, expiredClient),
-			kind: cluster.ProblemCertificate,
+			args:  tlsFlags(tlsURL, expiredClient),
+			cause: cluster.CauseClientCertificateRejected,
 			want: tlsURL + ": the server rejected the client certificate " + expiredClient.CertFile +
 				": it expired on " +
 				yesterday.UTC().Format(time.DateOnly),
 		},
 		"client certificate of another CA": {
-			args: tlsFlags(tlsURL, otherCAClient),
-			kind: cluster.ProblemCertificate,
+			args:  tlsFlags(tlsURL, otherCAClient),
+			cause: cluster.CauseClientCertificateRejected,
 			want: tlsURL + ": the server rejected the client certificate " + otherCAClient.CertFile +
 				": it is not signed by a CA that " +
 				"the member trusts",
 		},
 		"no client certificate": {
-			args: []string{"--endpoints", tlsURL, "--cacert", ca.CertFile},
-			kind: cluster.ProblemCertificate,
-			want: tlsURL + ": the server requires a client certificate; set --cert and --key",
+			args:  []string{"--endpoints", tlsURL, "--cacert", ca.CertFile},
+			cause: cluster.CauseClientCertificateRejected,
+			want:  tlsURL + ": the server requires a client certificate; set --cert and --key",
 		},
 		"wrong CA": {
-			args: []string{"--endpoints", tlsURL, "--cacert", otherCA.CertFile},
-			kind: cluster.ProblemCertificate,
-			want: tlsURL + ": the server certificate is not signed by any CA in " + otherCA.CertFile,
+			args:  []string{"--endpoints", tlsURL, "--cacert", otherCA.CertFile},
+			cause: cluster.CauseUntrustedCertificate,
+			want:  tlsURL + ": the server certificate is not signed by any CA in " + otherCA.CertFile,
 		},
 		"no CA": {
-			args: []string{"--endpoints", tlsURL},
-			kind: cluster.ProblemCertificate,
+			args:  []string{"--endpoints", tlsURL},
+			cause: cluster.CauseUntrustedCertificate,
 			want: tlsURL + ": the server certificate is signed by an unknown authority; pass its CA certificate " +
 				"with --cacert",
 		},
 		"member certificate has expired": {
-			args: tlsFlags(startTLSMember(ca.Issue("old-member", forLoopback, expired)), client),
-			kind: cluster.ProblemCertificate,
-			want: ": the server certificate expired on " + yesterday.UTC().Format(time.DateOnly),
+			args:  tlsFlags(startTLSMember(ca.Issue("old-member", forLoopback, expired)), client),
+			cause: cluster.CauseUntrustedCertificate,
+			want:  ": the server certificate expired on " + yesterday.UTC().Format(time.DateOnly),
 		},
 		"member certificate for another host": {
-			args: tlsFlags(startTLSMember(ca.Issue("elsewhere", testutil.WithHosts("etcd.example"))), client),
-			kind: cluster.ProblemCertificate,
+			args:  tlsFlags(startTLSMember(ca.Issue("elsewhere", testutil.WithHosts("etcd.example"))), client),
+			cause: cluster.CauseUntrustedCertificate,
 			want: ": the server certificate is valid for etcd.example, but not for 127.0.0.1; use one of those " +
 				"addresses, " +
 				"or set --tls-server-name",
 		},
 		"http URL with TLS flags": {
-			args: tlsFlags(strings.Replace(tlsURL, "https", "http", 1), client),
-			kind: cluster.ProblemUnreachable,
-			want: "(TLS flags such as --cacert or --cert are set, but they have no effect on an http:// URL)",
+			args:  tlsFlags(strings.Replace(tlsURL, "https", "http", 1), client),
+			cause: cluster.CauseConnectionClosed,
+			want:  "(TLS flags such as --cacert or --cert are set, but they have no effect on an http:// URL)",
 		},
 		"http URL for a TLS port": {
-			args: []string{"--endpoints", strings.Replace(tlsURL, "https", "http", 1)},
-			kind: cluster.ProblemUnreachable,
-			want: ": the server closed the connection immediately; if it requires TLS, use an https:// URL",
+			args:  []string{"--endpoints", strings.Replace(tlsURL, "https", "http", 1)},
+			cause: cluster.CauseConnectionClosed,
+			want:  ": the server closed the connection immediately; if it requires TLS, use an https:// URL",
 		},
 		"https URL for a plaintext port": {
-			args: tlsFlags(strings.Replace(plaintext.URLs()[0], "http", "https", 1), client),
-			kind: cluster.ProblemProtocol,
-			want: ": the server does not use TLS; use an http:// URL",
+			args:  tlsFlags(strings.Replace(plaintext.URLs()[0], "http", "https", 1), client),
+			cause: cluster.CauseTLSNotExpected,
+			want:  ": the server does not use TLS; use an http:// URL",
 		},
 		"https URL for a port that closes the connection": {
-			args: []string{"--endpoints", "https://" + closingListener.Addr().String()},
-			kind: cluster.ProblemUnreachable,
-			want: ": the server closed the connection during the TLS handshake; if it does not use TLS",
+			args:  []string{"--endpoints", "https://" + closingListener.Addr().String()},
+			cause: cluster.CauseConnectionClosed,
+			want:  ": the server closed the connection during the TLS handshake; if it does not use TLS",
 		},
 		"peer port": {
-			args: []string{"--endpoints", peerPort.URL},
-			kind: cluster.ProblemProtocol,
-			want: peerPort.URL + ": the endpoint is not an etcd client port (it may be a peer port)",
+			args:  []string{"--endpoints", peerPort.URL},
+			cause: cluster.CausePeerPort,
+			want:  peerPort.URL + ": the endpoint is not an etcd client port (it may be a peer port)",
 		},
 		"connection refused": {
-			args: []string{"--endpoints", closedPortURL},
-			kind: cluster.ProblemUnreachable,
-			want: closedPortURL + ": the endpoint is unreachable (connection refused)",
+			args:  []string{"--endpoints", closedPortURL},
+			cause: cluster.CauseConnectionRefused,
+			want:  closedPortURL + ": the endpoint is unreachable (connection refused)",
 		},
 		// Go fails lookups under .onion without sending a DNS query (RFC 7686).
 		"no such host": {
-			args: []string{"--endpoints", "http://etcd.onion:2379"},
-			kind: cluster.ProblemUnreachable,
-			want: "http://etcd.onion:2379: the endpoint is unreachable",
+			args:  []string{"--endpoints", "http://etcd.onion:2379"},
+			cause: cluster.CauseNameNotResolved,
+			want:  "http://etcd.onion:2379: the endpoint is unreachable",
 		},
 		"authentication required": {
-			args: []string{"--endpoints", authEnabled.URLs()[0]},
-			kind: cluster.ProblemRejected,
+			args:  []string{"--endpoints", authEnabled.URLs()[0]},
+			cause: cluster.CauseCredentialsRejected,
 			want: authEnabled.URLs()[0] +
 				": etcd requires authentication; set --user and --password-file",
 		},
 		"status request fails": {
-			args: []string{"--endpoints", failing.URLs()[0]},
-			kind: cluster.ProblemRejected,
-			want: failing.URLs()[0] + ": ",
+			args:  []string{"--endpoints", failing.URLs()[0]},
+			cause: cluster.CauseRequestRejected,
+			want:  failing.URLs()[0] + ": ",
 		},
 		"status request hangs": {
-			args: []string{"--endpoints", hanging.URLs()[0]},
-			kind: cluster.ProblemUnreachable,
-			want: hanging.URLs()[0] + ": ",
+			args:  []string{"--endpoints", hanging.URLs()[0]},
+			cause: cluster.CauseTimeout,
+			want:  hanging.URLs()[0] + ": ",
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -180,14 +180,14 @@ func TestDiscoverMembers_ExplainsConnectionFailures(t *testing.T) {
 			defer c.Close()
 			var last string
 			// On a busy machine, the first probes may time out instead.
-			testutil.Eventually(t, fmt.Sprintf("the problem %s: %s", tt.kind, tt.want), func() bool {
+			testutil.Eventually(t, fmt.Sprintf("the problem %s: %s", tt.cause, tt.want), func() bool {
 				err = c.discoverMembers(t.Context(), cli.NewProgress(io.Discard))
-				kind := c.EndpointProblem(c.Endpoints()[0]).Kind
-				if got := fmt.Sprintf("%s: %v", kind, err); got != last {
+				cause := c.EndpointProblem(c.Endpoints()[0]).Cause
+				if got := fmt.Sprintf("%s: %v", cause, err); got != last {
 					last = got
 					t.Log(got)
 				}
-				return err != nil && kind == tt.kind && strings.Contains(err.Error(), tt.want)
+				return err != nil && cause == tt.cause && strings.Contains(err.Error(), tt.want)
 			})
 			if strings.Contains(err.Error(), "\n") {
 				t.Errorf("the error has several lines: %v", err)

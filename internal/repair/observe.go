@@ -118,7 +118,7 @@ func readMembers(ctx context.Context, client *etcdclient.Cluster) (members membe
 	// member whose first probe is still in flight is not taken to be down.
 	etcdclient.PollUntil(ctx, requestTimeout, func() bool {
 		return !slices.ContainsFunc(client.View().Members, func(m *cluster.Member) bool {
-			return !m.LastProbe().Reachable && client.MemberProblem(m.ID).Kind == ""
+			return m.Liveness() < cluster.Responding && client.MemberProblem(m.ID).Cause == ""
 		})
 	})
 
@@ -150,7 +150,7 @@ func readMembers(ctx context.Context, client *etcdclient.Cluster) (members membe
 			clientURLs: entry.GetClientURLs(), peerURLs: entry.GetPeerURLs(),
 			isNameShared: view.IsNameShared(entry.GetName()),
 		}
-		if tracked := view.Member(m.id); tracked != nil && tracked.LastProbe().Reachable {
+		if tracked := view.Member(m.id); tracked != nil && tracked.Liveness() >= cluster.Responding {
 			m.endpoint, m.inSync = tracked.URL, inSync[m.id] && !m.isLearner
 			m.leader = quorum.MemberID(tracked.LastProbe().Status.GetLeader())
 		}
@@ -172,7 +172,7 @@ func countEqualLists(lists [][]*pb.Member, list []*pb.Member) (count int) {
 // currentMemberList returns the member list of m if a linearizable read shows that m is up to date,
 // and nil otherwise.
 func currentMemberList(ctx context.Context, m *cluster.Member) []*pb.Member {
-	if !m.LastProbe().Reachable {
+	if m.Liveness() < cluster.Responding {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)

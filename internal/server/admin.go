@@ -267,7 +267,7 @@ func (s *server) refreshRevisions(ctx context.Context, r *report.Report) {
 
 	var wg sync.WaitGroup
 	for _, member := range s.members.View().Members {
-		if m := r.Member(member.ID.String()); m != nil && member.IsUp() {
+		if m := r.Member(member.ID.String()); m != nil && member.Liveness() == cluster.Up {
 			wg.Go(func() {
 				if resp := member.Status(ctx); resp.Err == nil {
 					m.Revision = resp.Body.GetHeader().GetRevision()

@@ -25,6 +25,8 @@ type certificates struct {
 	// shadow is used for Parallax's own requests to members. It is the same as
 	// member unless --shadow-cert is set.
 	shadow *tlsreload.Client
+	// shadowOptions holds the flags from which shadow was built.
+	shadowOptions tlsreload.ClientOptions
 
 	watcher *tlsreload.Watcher
 }
@@ -83,5 +85,6 @@ func newCertificates(cfg *config.Config, log *slog.Logger, registerer prometheus
 		}
 		certs.watcher.Watch("shadow", certs.shadow)
 	}
+	certs.shadowOptions = options
 	return certs, nil
 }

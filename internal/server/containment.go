@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/config/endpoint"
@@ -161,7 +162,7 @@ func (c *containment) inputFor(u routingUpdate) containmentInput {
 	}
 	for _, m := range c.server.members.View().Members {
 		probe := m.LastProbe()
-		in.probes[m.ID] = revisionProbe{probe.Status.GetHeader().GetRevision(), probe.RequestedAt, m.IsUp()}
+		in.probes[m.ID] = revisionProbe{probe.Status.GetHeader().GetRevision(), probe.RequestedAt, m.Liveness() == cluster.Up}
 	}
 	return in
 }

@@ -227,7 +227,7 @@ func (b *Breaker) hasSpareVoter() bool {
 			continue
 		}
 		numVoters++
-		if m := view.Member(quorum.MemberID(listed.GetID())); m != nil && m.IsUp() {
+		if m := view.Member(quorum.MemberID(listed.GetID())); m != nil && m.Liveness() == cluster.Up {
 			numUp++
 		}
 	}

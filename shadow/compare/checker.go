@@ -160,7 +160,7 @@ func (c *Checker) readMembers(ctx context.Context, members []*cluster.Member, re
 func (c *Checker) readOrder(members []*cluster.Member) []int {
 	var responsive, slow []int
 	for i, m := range members {
-		if m.LastProbe().Reachable && c.Cooldown(m) == 0 {
+		if m.Liveness() >= cluster.Responding && c.Cooldown(m) == 0 {
 			responsive = append(responsive, i)
 		} else {
 			slow = append(slow, i)

@@ -181,7 +181,7 @@ func (r *watchCompletenessRule) watchReferenceMember(ctx context.Context, source
 func (r *watchCompletenessRule) canWatch(source *cluster.Member) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return source.LastProbe().Reachable && r.sameHistoryProcesses.contains(source.ID, source.Conn())
+	return source.Liveness() >= cluster.Responding && r.sameHistoryProcesses.contains(source.ID, source.Conn())
 }
 
 // receiveReferenceEvents creates the reference watch on source, and passes its events to

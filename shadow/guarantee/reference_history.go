@@ -63,7 +63,7 @@ func sampleClusterStatus(view *cluster.View) clusterStatusSample {
 	for _, m := range view.Members {
 		s := memberStatusSample{id: m.ID, conn: m.Conn(), isVoter: !m.IsLearner}
 		probe := m.LastProbe()
-		if s.conn != nil && probe.Reachable {
+		if s.conn != nil && probe.Liveness >= cluster.Responding {
 			s.probedAt = probe.RequestedAt
 			s.leaderAndTerm = leaderAndTerm{quorum.MemberID(probe.Status.GetLeader()), probe.Status.GetRaftTerm()}
 			s.revision = probe.Status.GetHeader().GetRevision()

@@ -44,7 +44,7 @@ func ReportedAlarms(view *cluster.View) Alarms {
 	alarms := Alarms{}
 	isKnown := false
 	for _, member := range view.Members {
-		if probe := member.LastProbe(); probe.Reachable {
+		if probe := member.LastProbe(); probe.Liveness >= cluster.Responding {
 			alarms.add(probe.Status.GetErrors())
 			isKnown = true
 		}

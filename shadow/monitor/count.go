@@ -65,7 +65,7 @@ type rangeResponses map[*cluster.Member]rangeResponse
 func (c *keyCounter) prepare(ctx context.Context, view *cluster.View) rangeResponses {
 	c.schedule.prune()
 	voters := slices.DeleteFunc(slices.Clone(view.Members), func(member *cluster.Member) bool {
-		return !member.IsUp() || member.WouldStall() || !slices.Contains(view.VoterIDs, member.ID)
+		return member.Liveness() < cluster.Up || member.WouldStall() || !slices.Contains(view.VoterIDs, member.ID)
 	})
 	if c.incident == nil || !c.isDue(view, voters) || !c.schedule.begin(time.Now(), connsOf(voters)) {
 		return nil

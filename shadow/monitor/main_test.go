@@ -63,7 +63,7 @@ func newHarness(t *testing.T, updates ...func(*etcdtest.Member)) *harness {
 	for id := range quorum.MemberID(3) {
 		testutil.Eventually(t, "a probe of each member", func() bool {
 			member := tracker.View().Member(id + 1)
-			return member != nil && member.IsConnected()
+			return member != nil && member.Liveness() >= cluster.Connected
 		})
 	}
 	return h

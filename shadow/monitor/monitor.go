@@ -256,7 +256,7 @@ func (m *Monitor) awaitsTrustedBounds(view *cluster.View) bool {
 // isRespondingVoter reports whether member is a connected voter whose latest Status request has not
 // failed. m.mu must be held.
 func (m *Monitor) isRespondingVoter(member *cluster.Member) bool {
-	return !member.IsLearner && member.IsConnected() && !m.hasFailed(verify.RuleRevision, member)
+	return !member.IsLearner && member.Liveness() >= cluster.Connected && !m.hasFailed(verify.RuleRevision, member)
 }
 
 // IsSettled reports whether the monitor has no comparison outstanding: it has read the revision and

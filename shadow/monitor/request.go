@@ -28,7 +28,7 @@ const (
 // per member at a time. It returns nil if the member is unreachable, or if the slot stays taken for
 // RequestTimeout.
 func (m *Monitor) acquire(ctx context.Context, member *cluster.Member) (release func()) {
-	if !member.LastProbe().Reachable {
+	if member.Liveness() < cluster.Responding {
 		// Reachability is always recorded under the revision rule, like a failed Status request.
 		// The list rules keep the outcome of their last list request.
 		m.recordOutcome(verify.RuleRevision, member, errUnreachable)

@@ -179,7 +179,7 @@ func (l *loop) drop(t *task, reason outcome) {
 // compareBatch reads the keys of tasks in one transaction per voter, and returns an unconfirmed
 // result for each task, in order. It returns nil if the caller must fall back to single reads.
 func (l *loop) compareBatch(ctx context.Context, voters []*cluster.Member, tasks []*task) []compare.Result {
-	cannotBatch := func(m *cluster.Member) bool { return m.IsConnected() && !m.CanBatch() }
+	cannotBatch := func(m *cluster.Member) bool { return m.Liveness() >= cluster.Connected && !m.CanBatch() }
 	switch {
 	case len(slices.DeleteFunc(slices.Clone(voters), l.cfg.Members.CannotConnect)) < 2:
 		// There is only one voter, or the others are unreachable until an operator steps in. Single

@@ -238,7 +238,7 @@ func (r *run) checkStoppedMemberWAL(db *database.DB) (dbHasAllWrites bool) {
 // reachableMember returns the member with the given ID, or nil if it is unknown
 // or unreachable.
 func (r *run) reachableMember(id quorum.MemberID) *cluster.Member {
-	if m := r.client.View().Member(id); m != nil && m.LastProbe().Reachable {
+	if m := r.client.View().Member(id); m != nil && m.Liveness() >= cluster.Responding {
 		return m
 	}
 	return nil

@@ -30,7 +30,7 @@ func newReport(view *cluster.View, now time.Time) *report.Report {
 	r.Cluster.ID = cluster.FormatID(view.ClusterID)
 	for _, m := range view.Members {
 		status := report.MemberUnverified
-		if !m.LastProbe().Reachable {
+		if m.Liveness() < cluster.Responding {
 			status = report.MemberUnreachable
 		}
 		r.Members = append(r.Members, report.Member{

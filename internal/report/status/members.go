@@ -45,10 +45,10 @@ func Members(tracker *cluster.Tracker) []report.Member {
 			// A member that has reconnected may have restarted with different data, so a
 			// verification from before the current connection no longer counts. For an unreachable
 			// member, keep showing when it was last verified.
-			if conn := member.Conn(); !probe.Reachable || (conn != nil && !probe.VerifiedAt.Before(conn.OpenedAt())) {
+			if conn := member.Conn(); probe.Liveness < cluster.Responding || (conn != nil && !probe.VerifiedAt.Before(conn.OpenedAt())) {
 				m.LastVerifiedAt.Time = probe.VerifiedAt
 			}
-			if probe.Reachable {
+			if probe.Liveness >= cluster.Responding {
 				m.Status = report.MemberOK
 			}
 
@@ -56,7 +56,7 @@ func Members(tracker *cluster.Tracker) []report.Member {
 			// term, so use the response with the highest term. Within a term, a
 			// member that knows the leader overrides one that does not.
 			term := probe.Status.GetRaftTerm()
-			if probe.Reachable && (term > highestTerm || (term == highestTerm && leaderID == 0)) {
+			if probe.Liveness >= cluster.Responding && (term > highestTerm || (term == highestTerm && leaderID == 0)) {
 				leaderID = quorum.MemberID(probe.Status.GetLeader())
 				highestTerm = term
 			}
@@ -134,7 +134,7 @@ func MemberProblems(tracker *cluster.Tracker, members []report.Member) map[strin
 	for _, entry := range tracker.View().MemberList() {
 		id := quorum.MemberID(entry.GetID())
 		_, isUnreachable := problems[id.String()]
-		if problem := tracker.MemberProblem(id); problem.Kind != "" && isUnreachable {
+		if problem := tracker.MemberProblem(id); problem.Cause != "" && isUnreachable {
 			problems[id.String()] = problem
 		}
 	}
@@ -144,7 +144,7 @@ func MemberProblems(tracker *cluster.Tracker, members []report.Member) map[strin
 // UnreachableCode returns the code of the notice for a member that does not respond.
 func UnreachableCode(problem cluster.Problem) report.NoticeCode {
 	switch {
-	case problem.Kind == cluster.ProblemNoAddress:
+	case problem.Cause == cluster.CauseNoAddress:
 		return report.CodeMemberNoAddress
 	case problem.IsHandshakeFailure():
 		return report.CodeHandshakeFailed
