@@ -296,6 +296,17 @@ func All() []Bug {
 		Causes:         []report.FailureCause{report.CauseMembership},
 		// The changelog lists no fix for 3.4, and 3.4.45 has the faulty code.
 	}, {
+		Issue: 22134,
+		Description: "During a NOSPACE alarm, a member applies a put that is inside a nested transaction. Members " +
+			"that have the fix reject the transaction, so a partly upgraded cluster diverges.",
+		IntroducedIn:   []string{"3.3.0"},
+		FixedIn:        []string{"3.5.33", "3.6.14", "3.7.1"},
+		Detectability:  report.DetectionShown,
+		DetectingRules: []string{ruleKey, ruleRevision},
+		Causes:         []report.FailureCause{report.CauseApply},
+		// The fixed versions come from the change to costTxnReq in etcd's source. Nested transactions were added
+		// in 3.3.0.
+	}, {
 		Issue:         22209,
 		Description:   "A range request with keys_only omits the lease of each key.",
 		IntroducedIn:  []string{"3.7.0"},

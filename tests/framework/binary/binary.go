@@ -37,7 +37,7 @@ const (
 	Etcd343  = "3.4.3"  // etcd issues 11651 and 11613
 	Etcd350  = "3.5.0"  // etcd issues 13196 and 13514
 	Etcd352  = "3.5.2"  // etcd issues 12535 and 13766
-	Etcd355  = "3.5.5"  // etcd issues 14571, 14685, 15220, 15271, 17529 and 18089
+	Etcd355  = "3.5.5"  // etcd issues 14571, 14685, 15220, 15271, 17529 and 18089, and pull request 22134
 	Etcd3513 = "3.5.13" // etcd issue 17780
 	Etcd3516 = "3.5.16" // etcd issues 19179 and 20271
 	Etcd3521 = "3.5.21" // etcd issues 14009, 20221 and 20418, and pull request 20693

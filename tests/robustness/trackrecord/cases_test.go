@@ -31,7 +31,7 @@ type reproduction struct {
 	// cluster before it injects the fault.
 	fixedVersion string
 
-	// upgradeVersion is the etcd version that reproduce upgrades a member to,
+	// upgradeVersion is the etcd version that reproduce upgrades members to,
 	// if any.
 	upgradeVersion string
 
@@ -271,6 +271,18 @@ func allTestCases() []testCase {
 		Expectations:   withDivergentRevisions(inject.ExpectKeys(expiredPrefix, verify.ExtraKey)),
 		checkPrefix:    "/",
 	}, binary.Etcd32)
+
+	add(reproduction{
+		id:        "22134",
+		etcdIssue: "22134",
+		description: "two members upgraded to " + binary.Etcd35 +
+			", a NOSPACE alarm, and a put in a nested transaction: only the old member applies it",
+		fixedVersion:   binary.Etcd35,
+		upgradeVersion: binary.Etcd35,
+		reproduce:      reproduce22134,
+		Expectations:   withDivergentRevisions(revisionGap),
+		checkPrefix:    nestedPrefix,
+	}, binary.Etcd355)
 
 	add(reproduction{
 		id:        "11613",

@@ -59,6 +59,7 @@ func TestAllTestCases_AreWellFormed(t *testing.T) {
 		"newest-3.5.37", "index-ahead-3.7.5", "index-back-3.7.5", "lease-3.5.37",
 		"18089-3.5.5", "17529-3.5.5", "15220-3.5.5", "15271-3.5.5", "20418-3.5.21", "rollback-3.7.5",
 		"20221-progress-3.5.21", "20221-snapshot-3.5.21", "20693-3.5.21", "14370-3.4.13", "19179-3.5.16",
+		"22134-3.5.5",
 	}
 	for _, name := range required {
 		if !names[name] {
