@@ -110,9 +110,9 @@ func (c *Config) FlagSections() []*pflag.FlagSet {
 		"move clients away from a member that has diverged from the majority; with --drain-divergent=false, "+
 			"Parallax reports the member but keeps sending clients to it")
 	s.add("reset-watches", boolValue(&c.ResetWatches),
-		"after a divergent member is drained, end all watches with etcd's compaction error, so that clients "+
-			"reload their caches; recommended for kube-apiserver, but clients that are waiting for a lock or "+
-			"an election get an error")
+		"after a divergent member is drained, end the watches of connected clients with etcd's compaction error, "+
+			"so that they reload their caches; recommended for kube-apiserver, but clients that are waiting for "+
+			"a lock or an election get an error")
 	s.add("wait-for-majority", boolValue(&c.WaitForMajority),
 		"hold each response until a majority of the voters has the same changes and records, so that a divergent "+
 			"member serves no wrong data and loses no write; Parallax then receives every write from every voter, "+

@@ -21,10 +21,10 @@ const (
 	// connection. It gives a client that has just reconnected time to resume its watches.
 	ResetDelay = 2 * time.Second
 
-	// resetWindow is how long a reset keeps applying to new connections, and to connections without
+	// ResetWindow is how long a reset keeps applying to new connections, and to connections without
 	// a watch. When the reset begins, a client may be reconnecting, or may have listed from the
 	// divergent member and not started its watch yet.
-	resetWindow = 10 * time.Second
+	ResetWindow = 10 * time.Second
 )
 
 // compactedTrailers is the HPACK header block of etcd's ErrGRPCCompacted (code 11, OutOfRange).
@@ -48,7 +48,7 @@ func (p *Proxy) ResetWatches() {
 
 	// Publish the reset before listing the connections. A connection that is attached too late to
 	// be listed then finds the reset by itself, in serveConn.
-	p.resetUntil.Store(new(time.Now().Add(resetWindow)))
+	p.resetUntil.Store(new(time.Now().Add(ResetWindow)))
 	for _, conns := range p.connsByEndpoint() {
 		for _, c := range conns {
 			c.joinReset()

@@ -96,10 +96,10 @@ func TestResetWatches_AppliesOnceWithinWindow(t *testing.T) {
 		want                    int
 	}{
 		"the client resumes at once":    {0, 0, 1},
-		"it reconnects late":            {resetWindow - time.Second, time.Second, 1},
-		"it lists for a long time":      {0, resetWindow - time.Second, 1},
-		"it connects after the reset":   {resetWindow, 0, 0},
-		"it watches only after the end": {0, resetWindow + time.Second, 0},
+		"it reconnects late":            {ResetWindow - time.Second, time.Second, 1},
+		"it lists for a long time":      {0, ResetWindow - time.Second, 1},
+		"it connects after the reset":   {ResetWindow, 0, 0},
+		"it watches only after the end": {0, ResetWindow + time.Second, 0},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {

@@ -63,7 +63,7 @@ func requireProtected(status *report.Report, clusterID uint64, target member, ke
 	case drain.Caches != report.CachesUnaffected && drain.Caches != report.CachesReset:
 		return errors.New("the proxy's clients may have cached the member's data")
 	case drain.IsResetPending || len(drain.NotReset) > 0:
-		return errors.New("the proxy has not finished resetting all watches")
+		return errors.New("the proxy has not finished resetting watches")
 	}
 	return nil
 }

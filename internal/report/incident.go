@@ -54,7 +54,8 @@ const (
 	// found to be consistent.
 	CachesUnaffected CacheState = "unaffected"
 	// CachesReset means that the clients' watches were ended, which makes the clients reload their
-	// data.
+	// data. This covers the connections that were open at the drain or opened within ten seconds. A
+	// client that reconnected later keeps its cache.
 	CachesReset CacheState = "reset"
 	// CachesStale means that any client that caches data needs a restart. This happens if
 	// --reset-watches is not set, if clients still use a divergent member, or if the cluster was

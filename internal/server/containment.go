@@ -220,15 +220,17 @@ func (c *containment) hasClients(id quorum.MemberID) bool {
 	})
 }
 
-// reset starts ending the watches of all clients, and says so in both logs. It is not limited to
-// the connections that were just closed, because a client may have left the member earlier. id only
-// identifies the cause in the logs.
+// reset starts ending the watches of every connection that is open or opens within
+// [proxy.ResetWindow], and says so in both logs. It is not limited to the connections that were just
+// closed, because a client may have left the member earlier. id only identifies the cause in the logs.
 func (c *containment) reset(id quorum.MemberID, summary string) {
 	c.proxy.ResetWatches()
 	event := c.newEvent(divergencelog.WatchesReset, id)
 	event.Summary = summary
 	c.server.recorder.divergenceLog.Append(event)
-	c.server.log.Warn("resetting all watches", "member", event.Member, "summary", summary)
+	c.server.log.Warn("resetting the watches of open and new connections", "member", event.Member,
+		"window", proxy.ResetWindow, "summary", summary,
+		"hint", "restart any client that caches data and cannot connect within the window")
 }
 
 // onResetFailure records a client whose watches the proxy could not end. It logs the client only

@@ -37,7 +37,7 @@ etcd:
 # These values apply only in proxy mode.
 proxy:
   replicas: 2
-  # Ends all watches after a divergent member is drained, so that clients reload
+  # Ends watches after a divergent member is drained, so that clients reload
   # their caches. Set it for kube-apiserver, but not for clients that wait for a
   # lock or an election, because they would fail.
   resetWatches: false

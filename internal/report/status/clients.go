@@ -184,9 +184,13 @@ func describeDrain(d *report.Drain) string {
 	case d.IsResetPending:
 		return text + ", and the reset of watches is not complete yet; it can take until the cluster passes " +
 			"the member's revision"
-	case len(d.NotReset) > 0:
-		return text + ", and watches were reset, except that a cache in " + describeClients(d.NotReset) +
-			" needs a restart"
 	}
-	return text + ", and all watches were reset"
+
+	// The proxy cannot know about a client that reconnected later, so claim only what it did.
+	text += fmt.Sprintf(", and watches were reset on the connections that were open then or opened within "+
+		"%.0f seconds", proxy.ResetWindow.Seconds())
+	if len(d.NotReset) > 0 {
+		text += ", except that a cache in " + describeClients(d.NotReset) + " needs a restart"
+	}
+	return text
 }
