@@ -191,8 +191,8 @@ func All() []Bug {
 		DetectingRules: []string{ruleWatchCompleteness},
 	}, {
 		Issue: 18667,
-		Description: "If a write transaction also reads at a compacted or future revision, the member that serves " +
-			"it rejects the transaction, but the other members apply it.",
+		Description: "If a write transaction also reads at a compacted or future revision, or reads a key that the " +
+			"client may not read, the member that serves it rejects the transaction, but the other members apply it.",
 		FixedIn:        []string{"3.7.0"},
 		Detectability:  report.DetectionShown,
 		DetectingRules: []string{ruleKey, ruleRevision},
