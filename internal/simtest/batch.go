@@ -70,7 +70,7 @@ func (r *rpc) serveBatch(req *pb.TxnRequest, resp *pb.TxnResponse) error {
 		return err
 	}
 	if crashes {
-		m.Kill() // the call fails while the response is in transit
+		m.crash() // the call fails while the response is in transit
 		return nil
 	}
 	return readErr

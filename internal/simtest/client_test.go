@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/etcd-parallax/parallax/proxy"
+	"github.com/etcd-parallax/parallax/shadow/majority"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
 )
 
@@ -67,9 +68,14 @@ func (c *client) awaitMajority(m *Member, method string, req, resp proto.Message
 		return true
 	}
 
-	logAtStart := c.h.currentLog()
 	gate := c.h.detector.Majority().NewGate(m.endpoint())
 	inspect(gate.StartCall(method), req, resp, nil)
+	return c.awaitGate(gate)
+}
+
+// awaitGate waits until gate releases the bytes that it has seen, or until the proxy would give up.
+func (c *client) awaitGate(gate *majority.Gate) (isRelayed bool) {
+	logAtStart := c.h.currentLog()
 	expired := time.After(proxy.MaxHold)
 	for changed := gate.Poll(); changed != nil; changed = gate.Poll() {
 		select {

@@ -55,6 +55,8 @@ type Member struct {
 	alarms []string
 	// crashKeys lists the keys that make the process exit when they are read.
 	crashKeys [][]byte
+	// exitDelay is how long the connections stay open after such a read.
+	exitDelay time.Duration
 	// firstSnapshotAt is when a new member receives its first snapshot. Until
 	// then, its store is empty. It is zero once the member has data.
 	firstSnapshotAt time.Time
@@ -458,6 +460,36 @@ func (m *Member) FailReads(err error) {
 // it without keys restores normal behavior.
 func (m *Member) CrashOnRead(keys ...[]byte) {
 	m.withCurrentState(func(time.Time) { m.crashKeys = keys })
+}
+
+// SetExitDelay makes a member that crashes on a read stop responding at once, but close its
+// connections only after d. Linux frees the memory of a process before it closes the sockets, which
+// takes longer the larger the member is. The default is zero.
+func (m *Member) SetExitDelay(d time.Duration) {
+	m.withCurrentState(func(time.Time) { m.exitDelay = d })
+}
+
+// crash ends the process after a fatal read. It acquires the cluster's lock.
+func (m *Member) crash() {
+	var (
+		delay  time.Duration
+		exited chan struct{}
+	)
+	m.withCurrentState(func(time.Time) { delay, exited = m.exitDelay, m.exited })
+	if delay == 0 {
+		m.Kill()
+		return
+	}
+
+	// From the outside, a process that is exiting looks like a paused process.
+	m.SetPaused(true)
+	go func() {
+		select {
+		case <-time.After(delay):
+			m.Kill()
+		case <-exited:
+		}
+	}()
 }
 
 // SetStaleReads sets whether the member serves linearizable reads from its

@@ -163,7 +163,7 @@ func (r *rpc) supportsLinearizableMemberList() bool {
 }
 
 // serveRange handles a Range request. If the range contains a key given to
-// [Member.CrashOnRead], it kills the member, which makes the call fail while
+// [Member.CrashOnRead], it crashes the member, which makes the call fail while
 // the response is in transit.
 func (r *rpc) serveRange(req *pb.RangeRequest, resp *pb.RangeResponse) error {
 	if !req.GetSerializable() {
@@ -197,7 +197,7 @@ func (r *rpc) serveRange(req *pb.RangeRequest, resp *pb.RangeResponse) error {
 		}
 	})
 	if crashes {
-		m.Kill()
+		m.crash()
 	}
 	return err
 }
