@@ -3,6 +3,7 @@ package cluster
 import (
 	"cmp"
 	"context"
+	"net/netip"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -47,6 +48,8 @@ type Conn struct {
 	connectErr atomic.Pointer[error]
 	// isLocal is set if the server is on this host.
 	isLocal atomic.Bool
+	// remote is the server's IP address. It is nil before the dial, and for a Unix socket.
+	remote atomic.Pointer[netip.Addr]
 
 	// isChecked is set by [Tracker.MarkChecked], and isUncheckable by [Tracker.MarkUncheckable].
 	isChecked, isUncheckable atomic.Bool
@@ -72,6 +75,14 @@ func (c *Conn) Alive() bool { return c != nil && !c.isEnded.Load() }
 
 // OpenedAt returns when c was created. All requests on c were sent after that time.
 func (c *Conn) OpenedAt() time.Time { return c.openedAt }
+
+// remoteAddr returns the server's IP address, or the zero Addr if there is none or c is nil.
+func (c *Conn) remoteAddr() netip.Addr {
+	if c == nil || c.remote.Load() == nil {
+		return netip.Addr{}
+	}
+	return *c.remote.Load()
+}
 
 // lose ends c because its transport has failed. isBroken indicates that the server or the network
 // cut a working connection. lose may be called more than once.

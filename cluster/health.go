@@ -59,7 +59,7 @@ func (p *prober) checkHealth(ctx context.Context, conn *Conn) healthResult {
 		return result
 	}
 
-	temp := p.newConn(p.cfg.RelayTLSConfigFor)
+	temp := p.newConnToProbedServer(p.cfg.RelayTLSConfigFor)
 	defer temp.close()
 	relayed := sendHealthCheck(ctx, temp)
 	switch {
@@ -122,7 +122,7 @@ func timeRead(ctx context.Context, conn *Conn) (duration time.Duration, isStalle
 // refreshCertificate updates p.certificateExpiry by making a new TLS handshake. etcd loads a
 // renewed certificate without closing its connections, so the probe connection would never see it.
 func (p *prober) refreshCertificate(ctx context.Context) {
-	temp := p.newConn(p.cfg.TLSConfigFor)
+	temp := p.newConnToProbedServer(p.cfg.TLSConfigFor)
 	defer temp.close()
 	// The result does not matter. A Conn dials only when it has a request to send.
 	sendHealthCheck(ctx, temp)

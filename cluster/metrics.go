@@ -27,6 +27,7 @@ type Metrics struct {
 	memberUp, probeDuration *prometheus.GaugeVec
 	dataUnverifiedSince     *prometheus.GaugeVec
 	excludedSince           *prometheus.GaugeVec
+	movedNames              prometheus.Gauge
 
 	// These fields are used only by the Tracker.Run goroutine.
 	exportedEndpoints  []endpoint.Endpoint
@@ -66,11 +67,15 @@ func NewMetrics(r prometheus.Registerer) *Metrics {
 			"Unix time since which the proxy has avoided routing clients to the etcd endpoint for the given reason, "+
 				"or 0 if the reason does not apply; a discovered endpoint appears only while it can get clients.",
 			"etcd_endpoint", "reason"),
+		movedNames: prometheus.NewGauge(prometheus.GaugeOpts{
+			Name: "parallax_moved_endpoints",
+			Help: "Number of etcd endpoints whose host name no longer resolves to the server that Parallax uses.",
+		}),
 		firstSeenAsVoterAt: map[quorum.MemberID]time.Time{},
 		lastSeenAt:         map[quorum.MemberID]time.Time{},
 	}
 
-	r.MustRegister(m.requests, m.responseBytes)
+	r.MustRegister(m.requests, m.responseBytes, m.movedNames)
 	r.MustRegister(m.unmonitoredMembers, m.memberUp, m.probeDuration, m.dataUnverifiedSince, m.excludedSince)
 
 	return m
@@ -204,5 +209,11 @@ func (m *Metrics) observeExclusions(configured []endpoint.Endpoint, d routing.De
 			}
 			m.excludedSince.WithLabelValues(ep.String(), reason.String()).Set(since)
 		}
+	}
+}
+
+func (m *Metrics) observeMovedNames(moved []MovedName) {
+	if m != nil {
+		m.movedNames.Set(float64(len(moved)))
 	}
 }

@@ -29,6 +29,8 @@ type prober struct {
 	// is nil until then.
 	listing atomic.Pointer[listing]
 	clone   atomic.Pointer[cloneMark]
+	// mismatch is written only by [Tracker.watchHostNames].
+	mismatch atomic.Pointer[nameMismatch]
 
 	// isProbing is set while a probe started by runProbeRound is in flight.
 	isProbing atomic.Bool

@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"errors"
+	"net/netip"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -82,11 +83,15 @@ func (r *routeTable) update() {
 
 		decision := r.router.Update(time.Now(), statuses)
 
-		// Tell the proxy which endpoints' clients should wait for a data check. A member that is
-		// down is pending too, but only a connected member is being checked.
+		// Tell the proxy which addresses to dial, and which endpoints' clients should wait for a data
+		// check. A member that is down is pending too, but only a connected member is being checked.
 		decision.Checks = map[endpoint.Endpoint]endpoint.CheckState{}
+		decision.ProbedAddresses = map[endpoint.Endpoint]netip.Addr{}
 		var pinned []*prober
 		for i, p := range probers {
+			if conn := p.namedConn(); conn != nil {
+				decision.ProbedAddresses[p.endpoint] = conn.remoteAddr()
+			}
 			decision.Checks[p.endpoint] = r.checks.state(p, decision.Pin)
 			if decision.Checks[p.endpoint] == endpoint.CheckPending && p.state.Load().statusConn.Alive() {
 				decision.BeingChecked = append(decision.BeingChecked, p.endpoint)

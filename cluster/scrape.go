@@ -103,7 +103,7 @@ func (t *Tracker) getMetrics(ctx context.Context, p *prober, read func(http.Head
 	// Only the protobuf format says when a series was created.
 	req.Header.Set("Accept", string(expfmt.NewFormat(expfmt.TypeProtoDelim))+", text/plain;q=0.5")
 
-	conn, err := t.cfg.dial(ctx, p.endpoint)
+	conn, err := t.cfg.dial(ctx, p.endpoint, p.endpoint.Address)
 	if err != nil {
 		return err
 	}

@@ -31,13 +31,31 @@ var errNoRedial = errors.New("the connection has ended")
 // newConn returns a Conn to p's endpoint, which dials when its first request is sent. tlsConfigFor
 // is used only if the endpoint requires TLS. The caller must close the Conn.
 func (p *prober) newConn(tlsConfigFor TLSConfigFunc) *Conn {
+	return p.newConnTo(p.endpoint.Address, tlsConfigFor)
+}
+
+// newConnToProbedServer is like newConn, but reaches the server that is being probed even if its
+// host name has moved, as a client's connection does.
+func (p *prober) newConnToProbedServer(tlsConfigFor TLSConfigFunc) *Conn {
+	address := p.endpoint.Address
+	if conn := p.namedConn(); conn != nil {
+		_, port, _ := net.SplitHostPort(address) // the endpoint has been validated
+		address = net.JoinHostPort(conn.remoteAddr().String(), port)
+	}
+	return p.newConnTo(address, tlsConfigFor)
+}
+
+func (p *prober) newConnTo(address string, tlsConfigFor TLSConfigFunc) *Conn {
 	c := &Conn{openedAt: time.Now()}
 	if p.cfg.NewTransport != nil {
 		c.transport = p.cfg.NewTransport(p.url, func() { c.lose(true) })
 		return c
 	}
 
-	d := &dialer{TransportCredentials: insecure.NewCredentials(), prober: p, conn: c, tlsConfigFor: tlsConfigFor}
+	d := &dialer{
+		TransportCredentials: insecure.NewCredentials(),
+		prober:               p, conn: c, address: address, tlsConfigFor: tlsConfigFor,
+	}
 	// gRPC would parse the real address as a URL, so the target is a placeholder.
 	client, err := grpc.NewClient("passthrough:///member",
 		grpc.WithAuthority(p.endpoint.Authority()),
@@ -75,6 +93,7 @@ type dialer struct {
 	credentials.TransportCredentials // for plaintext
 	*prober
 	conn         *Conn
+	address      string // the endpoint's address, or one that its host name has resolved to
 	tlsConfigFor TLSConfigFunc
 	hasDialed    atomic.Bool
 }
@@ -95,7 +114,7 @@ func (d *dialer) dial(ctx context.Context, _ string) (net.Conn, error) {
 		return nil, errNoRedial
 	}
 
-	netConn, err := d.cfg.dial(ctx, d.endpoint)
+	netConn, err := d.cfg.dial(ctx, d.endpoint, d.address)
 	if err != nil {
 		return nil, d.fail(err)
 	}
@@ -105,6 +124,9 @@ func (d *dialer) dial(ctx context.Context, _ string) (net.Conn, error) {
 	local, isTCP := netConn.LocalAddr().(*net.TCPAddr)
 	remote, _ := netConn.RemoteAddr().(*net.TCPAddr)
 	d.conn.isLocal.Store(!isTCP || (remote != nil && (remote.IP.IsLoopback() || remote.IP.Equal(local.IP))))
+	if remote != nil {
+		d.conn.remote.Store(new(remote.AddrPort().Addr().Unmap()))
+	}
 	return netConn, nil
 }
 

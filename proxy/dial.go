@@ -189,9 +189,12 @@ func (p *Proxy) dialAndHandshake(
 	ctx context.Context, ep endpoint.Endpoint, protocol string, hasFallback bool,
 ) (*rawconn.Conn, error) {
 	// Resolve the host before the short timeout starts, so that a slow nameserver doesn't make the
-	// member look unreachable.
-	if err := p.Dialer.AwaitFirstLookup(ctx, ep.Network(), ep.Address); err != nil {
-		return nil, err
+	// member look unreachable. A probed server needs no lookup, and stays usable even if its name is
+	// deleted.
+	if _, isProbed := p.routes.Load().ProbedAddresses[ep]; !isProbed {
+		if err := p.Dialer.AwaitFirstLookup(ctx, ep.Network(), ep.Address); err != nil {
+			return nil, err
+		}
 	}
 
 	// With a single endpoint, giving up early gains nothing. The routes are consulted too, because
@@ -231,6 +234,9 @@ func (p *Proxy) dialAndHandshake(
 }
 
 func (p *Proxy) dialEndpoint(ctx context.Context, ep endpoint.Endpoint) (net.Conn, error) {
+	if probed, ok := p.routes.Load().ProbedAddresses[ep]; ok {
+		return p.Dialer.DialKnownServer(ctx, ep.Address, probed)
+	}
 	return p.Dialer.Dial(ctx, ep.Network(), ep.Address)
 }
 

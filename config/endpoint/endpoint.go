@@ -93,6 +93,16 @@ func (e Endpoint) Host() string {
 	return strings.TrimSuffix(host, ".")
 }
 
+// HostName returns the name that has to be resolved to connect to e, exactly as it is written. It
+// returns "" for an IP address or a Unix socket.
+func (e Endpoint) HostName() string {
+	host, _, _ := net.SplitHostPort(e.Address) // host is empty after an error
+	if _, err := netip.ParseAddr(host); err == nil || e.Scheme == "unix" {
+		return ""
+	}
+	return host
+}
+
 // Authority returns the value for the HTTP Host header and the HTTP/2
 // :authority pseudo-header.
 func (e Endpoint) Authority() string {

@@ -1,5 +1,7 @@
 package endpoint
 
+import "net/netip"
+
 // Routes specifies which endpoints receive client connections. Package cluster computes it from its
 // probes of the members and passes it to the proxy. From then on, its maps and slices are shared
 // and must not be modified.
@@ -12,6 +14,11 @@ type Routes struct {
 	// Actions says what to do with the open connections to each endpoint. A missing entry means
 	// Keep.
 	Actions map[Endpoint]Action
+
+	// ProbedAddresses holds, for an endpoint with a host name, the IP address of the server that is
+	// being probed. Clients must go to that server, because the name may have moved to another
+	// cluster. There is no entry for a load balancer, or while the probes have no connection.
+	ProbedAddresses map[Endpoint]netip.Addr
 
 	// Checks holds the CheckState of each known endpoint.
 	Checks map[Endpoint]CheckState

@@ -165,6 +165,9 @@ const (
 	// CodeLoadBalancer means that the proxy reaches the members only through a load
 	// balancer, and so cannot keep clients away from any of them.
 	CodeLoadBalancer NoticeCode = "load_balancer"
+	// CodeNameMoved means that the host name of an endpoint no longer resolves to the server that
+	// Parallax compares and relays clients to.
+	CodeNameMoved NoticeCode = "name_moved"
 
 	// CodeCertificateNotReloaded means that Parallax has rejected a changed certificate, key,
 	// CA or revocation list.
@@ -243,7 +246,7 @@ const (
 // isUrgent reports whether the condition affects the whole cluster even if its
 // members are consistent, and is therefore printed before everything else.
 func (c NoticeCode) isUrgent() bool {
-	return c == CodeAlarmActive || c == CodeNoQuorum || c == CodeDurabilityViolated
+	return c == CodeAlarmActive || c == CodeNoQuorum || c == CodeDurabilityViolated || c == CodeNameMoved
 }
 
 // AddAlarms adds a notice for each active etcd alarm. alarms maps an alarm type, such as "NOSPACE",

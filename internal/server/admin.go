@@ -170,7 +170,8 @@ func dataDirNotice(dir string, err error) report.Notice {
 }
 
 // warnings returns the status warnings about the data directory, a saved pin that could not be
-// loaded, rejected TLS files, failed readiness checks and the members' storage quota.
+// loaded, rejected TLS files, failed readiness checks, moved host names and the members' storage
+// quota.
 func (s *server) warnings() (warnings []report.Notice) {
 	if s.divergenceDetector != nil {
 		if failure := s.recorder.saveFailure.Load(); failure != nil {
@@ -186,7 +187,8 @@ func (s *server) warnings() (warnings []report.Notice) {
 			warnings = append(warnings, report.Noticef(report.CodeNotReady, "Parallax is not ready: %v.", err))
 		}
 	}
-	return slices.Concat(warnings, s.startupWarnings, status.QuotaNotices(s.members.View()))
+	return slices.Concat(warnings, s.startupWarnings,
+		status.MovedNameNotices(s.members.MovedNames()), status.QuotaNotices(s.members.View()))
 }
 
 func (s *server) describeInstance() report.Instance {

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"net"
 	"net/netip"
+	"slices"
 	"time"
 
 	lru "github.com/hashicorp/golang-lru/v2"
@@ -72,6 +73,40 @@ func (d *Dialer) Dial(ctx context.Context, network, address string) (net.Conn, e
 	return dialAny(ctx, ips, port)
 }
 
+// DialKnownServer connects to the server at the IP address known, to which the host name in address
+// has resolved earlier. It does not wait for a lookup.
+//
+// If the cached answer still includes known, the name stands for several servers or addresses, and
+// the others are tried if known does not accept the connection. Otherwise the name has moved, and
+// its new addresses are not tried, because they may belong to another cluster.
+func (d *Dialer) DialKnownServer(ctx context.Context, address string, known netip.Addr) (net.Conn, error) {
+	host, port, _ := splitHostName("tcp", address)
+	answer, _ := d.answers.Get(host)
+
+	ips := []string{known.String()}
+	if i := slices.Index(answer, known.String()); i >= 0 {
+		ips = slices.Concat(ips, answer[:i], answer[i+1:])
+	}
+	return dialAny(ctx, ips, port)
+}
+
+// LookupHost waits for a new answer for host, and caches it. Unlike a dial, it never falls back on
+// an old answer. The caller must not modify the result.
+func (d *Dialer) LookupHost(ctx context.Context, host string) ([]string, error) {
+	select {
+	case result := <-d.startLookup(ctx, host):
+		ips, _ := result.Val.([]string)
+		return ips, result.Err
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
+}
+
+// startLookup starts a lookup of host, or joins the lookup in progress.
+func (d *Dialer) startLookup(ctx context.Context, host string) <-chan singleflight.Result {
+	return d.lookups.DoChan(host, func() (any, error) { return d.refresh(ctx, host) })
+}
+
 // splitHostName splits address into host and port. isName reports whether the host needs a DNS
 // lookup, which IP addresses and unix sockets do not.
 func splitHostName(network, address string) (host, port string, isName bool) {
@@ -83,7 +118,7 @@ func splitHostName(network, address string) (host, port string, isName bool) {
 // resolve returns at least one IP address for host, or an error. It always starts or joins a
 // lookup, so that a change of address takes effect promptly. The cache is only a fallback.
 func (d *Dialer) resolve(ctx context.Context, host string) ([]string, error) {
-	lookup := d.lookups.DoChan(host, func() (any, error) { return nil, d.refresh(ctx, host) })
+	lookup := d.startLookup(ctx, host)
 
 	waitCtx, cancel := ctx, func() {}
 	if d.answers.Contains(host) {
@@ -109,7 +144,7 @@ func (d *Dialer) resolve(ctx context.Context, host string) ([]string, error) {
 }
 
 // refresh looks up host and updates the cache. A temporary failure leaves the old answer in place.
-func (d *Dialer) refresh(ctx context.Context, host string) error {
+func (d *Dialer) refresh(ctx context.Context, host string) ([]string, error) {
 	// Finish the lookup even if the dial that started it gives up, so that later dials benefit.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), lookupTimeout)
 	defer cancel()
@@ -121,7 +156,7 @@ func (d *Dialer) refresh(ctx context.Context, host string) error {
 	} else if len(ips) > 0 {
 		d.answers.Add(host, ips)
 	}
-	return err
+	return ips, err
 }
 
 // dialAny races staggered connection attempts to ips, which must not be empty. It returns the first

@@ -207,3 +207,13 @@ func ClusterIdentityIgnoredNotice(path string, err error) report.Notice {
 		"Parallax could not load %s at startup (%v), so it chose a cluster from the endpoints alone. "+
 			"Check that it uses the cluster that you expect, and check the disk.", path, err)
 }
+
+// MovedNameNotices returns a warning for each endpoint whose host name has moved to another address.
+func MovedNameNotices(moved []cluster.MovedName) (notices []report.Notice) {
+	for _, m := range moved {
+		notices = append(notices, report.Noticef(report.CodeNameMoved,
+			"The host name of %s has moved to %s, but Parallax still uses the server at %s.",
+			m.Endpoint, report.JoinWords(m.Resolved), m.Probed))
+	}
+	return notices
+}
