@@ -187,7 +187,7 @@ func (s *server) warnings() (warnings []report.Notice) {
 			warnings = append(warnings, report.Noticef(report.CodeNotReady, "Parallax is not ready: %v.", err))
 		}
 	}
-	return slices.Concat(warnings, s.startupWarnings,
+	return slices.Concat(warnings, s.startupWarnings, s.pauseFile.notices(),
 		status.MovedNameNotices(s.members.MovedNames()), status.QuotaNotices(s.members.View()))
 }
 

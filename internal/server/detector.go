@@ -25,7 +25,7 @@ func (s *server) newDetector() *shadow.Detector {
 	}, s.members)
 
 	s.registerer.MustRegister(incidentMetricsCollector{report: s.incidentReport}, boolGauge("parallax_shadow_paused",
-		"Whether key comparisons are paused because the --shadow-pause-file exists (1) or not (0).", detector.IsPaused))
+		"Whether key comparisons are paused (1) or not (0); see --shadow-pause-file.", detector.IsPaused))
 	return detector
 }
 
