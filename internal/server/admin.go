@@ -15,7 +15,6 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/config/trust"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/status"
 	"github.com/etcd-parallax/parallax/internal/server/admin"
@@ -159,25 +158,10 @@ func (s *server) majorityState() *status.MajorityState {
 	return state
 }
 
-// dataDirNotice returns the status warning for a failure to save the incident in dir. The
-// stateWriter has already logged the cause.
-func dataDirNotice(dir string, err error) report.Notice {
-	const consequence = "so a restart would make it forget an open incident"
-	if errors.Is(err, trust.ErrUntrusted) {
-		return report.Noticef(report.CodeFileError, "Parallax refuses its --data-dir, %s: %v.", consequence, err)
-	}
-	return report.Noticef(report.CodeFileError, "Parallax cannot write to %s, %s.", dir, consequence)
-}
-
-// warnings returns the status warnings about the data directory, a saved pin that could not be
-// loaded, rejected TLS files, failed readiness checks, moved host names and the members' storage
-// quota.
-func (s *server) warnings() (warnings []report.Notice) {
-	if s.divergenceDetector != nil {
-		if failure := s.recorder.saveFailure.Load(); failure != nil {
-			warnings = append(warnings, dataDirNotice(s.cfg.DataDir, *failure))
-		}
-	}
+// warnings returns the status warnings about the data directory, the pause file, rejected TLS files,
+// failed readiness checks, moved host names and the members' storage quota.
+func (s *server) warnings() []report.Notice {
+	warnings := slices.Concat(s.dataDir.notices(), s.pauseFile.notices())
 	for _, err := range s.certs.watcher.ReloadErrors() {
 		warnings = append(warnings, report.Noticef(report.CodeCertificateNotReloaded,
 			"Parallax has rejected its current TLS files, and keeps using any earlier ones: %v.", err))
@@ -187,8 +171,7 @@ func (s *server) warnings() (warnings []report.Notice) {
 			warnings = append(warnings, report.Noticef(report.CodeNotReady, "Parallax is not ready: %v.", err))
 		}
 	}
-	return slices.Concat(warnings, s.startupWarnings, s.pauseFile.notices(),
-		status.MovedNameNotices(s.members.MovedNames()), status.QuotaNotices(s.members.View()))
+	return slices.Concat(warnings, status.MovedNameNotices(s.members.MovedNames()), status.QuotaNotices(s.members.View()))
 }
 
 func (s *server) describeInstance() report.Instance {

@@ -58,7 +58,7 @@ func (s *server) loadHashKey() []byte {
 				"error", err, "hint", "check the disk or use another --data-dir, then restart Parallax")
 		}
 	}
-	if !s.withDiskTimeout(filepath.Join(s.cfg.DataDir, "hash.key"), load) {
+	if !withDiskTimeout(s.log, filepath.Join(s.cfg.DataDir, "hash.key"), load) {
 		return nil
 	}
 	return key

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"log/slog"
-	"path/filepath"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -19,13 +18,8 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
-const (
-	// flushTimeout is how long a blocked output or disk may delay the shutdown.
-	flushTimeout = 2 * time.Second
-	// saveTimeout is how long writing a state file may take before the disk is reported as hung.
-	// The write itself is not interrupted.
-	saveTimeout = 5 * time.Second
-)
+// flushTimeout is how long a blocked output or disk may delay the shutdown.
+const flushTimeout = 2 * time.Second
 
 // A recorder writes incident events and violations of etcd's API guarantees to the divergence log,
 // and repeats the most important events in the operational log. It also saves the open incident, so
@@ -35,8 +29,7 @@ type recorder struct {
 	divergenceLog *divergencelog.Log
 	file          *divergencelog.File // nil if the log is written to stdout
 
-	isOutputFailing atomic.Bool           // writes to stdout or the file are failing or blocked
-	saveFailure     atomic.Pointer[error] // why the incident cannot be saved, or nil
+	isOutputFailing atomic.Bool // writes to stdout or the file are failing or blocked
 
 	// announced holds the announcements made so far for the open incident. It needs no lock: only
 	// recordEvent uses it, and the incident tracker serializes those calls.
@@ -71,9 +64,6 @@ func (s *server) newRecorder() *recorder {
 		boolGauge("parallax_divergence_log_writable",
 			"Whether Parallax can write the divergence log to stdout or to the --divergence-log file (1) or not (0).",
 			func() bool { return !r.isOutputFailing.Load() }),
-		boolGauge("parallax_data_dir_writable",
-			"Whether Parallax can save incidents in --data-dir (1) or not (0); always 1 if --data-dir is not set.",
-			func() bool { return r.saveFailure.Load() == nil }),
 	)
 	return r
 }
@@ -85,10 +75,11 @@ func (r *recorder) start(ctx context.Context) {
 	s := r.server
 	detector := r.server.divergenceDetector
 
-	if path := filepath.Join(s.cfg.DataDir, "incident.json"); s.cfg.DataDir != "" {
-		r.restoreIncident(path)
-		r.tasks.Go(func() { detector.Guard().RunWithRecover(func() { r.keepIncidentSaved(ctx, path) }) })
-	}
+	r.restoreIncident()
+	r.tasks.Go(func() {
+		current := func() any { return detector.Incident().Snapshot().State }
+		detector.Guard().RunWithRecover(func() { s.dataDir.keepSaved(ctx, incidentFile, current, r.saveNow) })
+	})
 
 	// EmitEvents appends its pending violations when ctx is canceled. Stop the output only after it
 	// has returned, so that those violations are written too.
@@ -216,12 +207,15 @@ func (r *recorder) recordViolation(v guarantee.ViolationEvent) {
 		"summary", line.Summary, "next_command", status.RunbookCommand(v.Guarantee))
 }
 
-// restoreIncident resumes the incident that a previous process saved at path.
-func (r *recorder) restoreIncident(path string) {
+// restoreIncident resumes the incident that a previous process saved.
+func (r *recorder) restoreIncident() {
 	s := r.server
-	state, err := loadState[incident.State](s, path, "incident")
+	state, err := loadState[incident.State](s.dataDir, incidentFile)
 	if err != nil {
-		s.log.Error("failed to load the saved incident; starting without it", "path", path, "error", err)
+		s.log.Error("failed to load the saved incident; starting without it",
+			"path", s.dataDir.pathOf(incidentFile), "error", err)
+		s.dataDir.reportLoadFailure(incidentFile, err, "it may have forgotten an incident until it finds the "+
+			"difference again.")
 
 		// The pin is saved in a separate file, and may still list drained members. Open a
 		// substitute incident for them. Otherwise the detector would lift the drains and send
@@ -240,14 +234,4 @@ func (r *recorder) restoreIncident(path string) {
 		})
 	}
 	s.divergenceDetector.Incident().Restore(state)
-}
-
-// keepIncidentSaved keeps the incident saved at path until ctx is canceled.
-func (r *recorder) keepIncidentSaved(ctx context.Context, path string) {
-	stateWriter{
-		path: path, field: "incident",
-		description: "incident", consequence: "Parallax forgets an open incident",
-		interval: time.Second, wake: r.saveNow, failure: &r.saveFailure,
-		current: func() any { return r.server.divergenceDetector.Incident().Snapshot().State },
-	}.run(ctx, r.server.log)
 }

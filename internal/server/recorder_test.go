@@ -30,6 +30,7 @@ func newUnstartedServer(dataDir string, log *slog.Logger) *server {
 	cfg := config.Default()
 	cfg.DataDir = dataDir
 	s := &server{cfg: cfg, log: log, stdout: io.Discard, registerer: prometheus.NewRegistry()}
+	s.dataDir = newDataDir(dataDir, log)
 	s.members = cluster.NewTracker(cluster.Config{})
 	s.names = status.NewNamer("", s.members, redact.New(nil, false))
 	s.divergenceDetector = s.newDetector()
@@ -51,9 +52,9 @@ func TestRecorder_RetriesSavingIncident(t *testing.T) {
 	require.NoError(t, os.WriteFile(dataDir, nil, 0o600))
 	r := startRecorder(t, dataDir, slog.New(slog.DiscardHandler))
 	defer r.stop()
-	waitFor(t, "the failure to be reported", func() bool { return r.saveFailure.Load() != nil })
+	waitFor(t, "the failure to be reported", func() bool { return !r.server.dataDir.isWritable() })
 	require.NoError(t, os.Remove(dataDir))
-	waitFor(t, "the incident to be saved", func() bool { return r.saveFailure.Load() == nil })
+	waitFor(t, "the incident to be saved", r.server.dataDir.isWritable)
 }
 
 // The operational log must name each divergent member and its first divergent

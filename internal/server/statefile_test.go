@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"reflect"
+	"regexp"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -15,6 +16,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/etcd-parallax/parallax/cluster/routing"
@@ -72,39 +74,37 @@ func TestServer_IgnoresDamagedStateFiles(t *testing.T) {
 	}
 }
 
-func TestStateWriter_RetriesAndSavesPrivatelyAtShutdown(t *testing.T) {
+func TestDataDir_RetriesAndSavesPrivatelyAtShutdown(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var log testutil.LogBuffer
 		var state atomic.Uint64
-		w := stateWriter{
-			path: filepath.Join(t.TempDir(), "state.json"), field: "state", interval: time.Second,
-			current: func() any { return state.Load() }, failure: new(atomic.Pointer[error]),
-		}
+		dir := newDataDir(t.TempDir(), log.Logger())
+		path := dir.pathOf(pinFile)
 		expectSaved := func() {
 			t.Helper()
 			synctest.Wait()
-			if got, err := readStateFile[uint64](w.path, w.field); err != nil || got != state.Load() {
+			if got, err := readStateFile[uint64](path, pinFile.field); err != nil || got != state.Load() {
 				t.Errorf("the file holds %d (error: %v), want %d", got, err, state.Load())
 			}
 		}
-		require.NoError(t, os.Mkdir(w.path, 0o700))
+		require.NoError(t, os.Mkdir(path, 0o700))
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
-		go w.run(ctx, log.Logger())
-		time.Sleep(3 * w.interval)
+		go dir.keepSaved(ctx, pinFile, func() any { return state.Load() }, nil)
+		time.Sleep(3 * pinFile.interval)
 		synctest.Wait()
 		if n := strings.Count(log.String(), "level=ERROR"); n != 1 {
 			t.Errorf("got %d errors, want 1:\n%s", n, log.String())
 		}
 
-		require.NoError(t, os.Remove(w.path))
-		time.Sleep(w.interval)
+		require.NoError(t, os.Remove(path))
+		time.Sleep(pinFile.interval)
 		expectSaved()
 
 		state.Store(1<<63 + 1) // not representable as a float64
 		cancel()
 		expectSaved()
-		if info, err := os.Stat(w.path); err != nil || info.Mode().Perm() != 0o600 {
+		if info, err := os.Stat(path); err != nil || info.Mode().Perm() != 0o600 {
 			t.Errorf("os.Stat() = %+v, %v; want mode 0600", info, err)
 		}
 	})
@@ -132,6 +132,26 @@ func TestCheckpoint_OmitsRecordOfRedactedKey(t *testing.T) {
 			if err != nil || !reflect.DeepEqual(got, want) {
 				t.Errorf("%q: the file holds %+v (error: %v), want %+v", key, got, err, want)
 			}
+		})
+	}
+}
+
+// The incident rarely changes, so the other files are the first to show that the disk is full.
+func TestDataDir_ReportsEveryFileThatFails(t *testing.T) {
+	for _, file := range stateFiles {
+		t.Run(file.name, func(t *testing.T) {
+			t.Parallel()
+			dir := t.TempDir()
+			require.NoError(t, os.MkdirAll(filepath.Join(dir, file.name, "in-the-way"), 0o700))
+			_, _, adminAddr := startServer(t, "--endpoints="+etcdtest.Start(t, 3, 10).URLs()[0], "--data-dir="+dir)
+
+			waitFor(t, "the gauge to show the failure", func() bool {
+				_, body := servetest.HTTPGet(t, "http://"+adminAddr+"/metrics")
+				return regexp.MustCompile(`(?m)^parallax_data_dir_writable\S* 0$`).MatchString(body)
+			})
+			_, body := servetest.HTTPGet(t, "http://"+adminAddr+"/v1/status")
+			assert.Contains(t, body, "cannot write to "+dir)
+			assert.Contains(t, body, "could not load "+filepath.Join(dir, file.name))
 		})
 	}
 }

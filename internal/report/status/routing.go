@@ -199,15 +199,6 @@ func DescribeNoUsableEndpoint(decision routing.Decision) string {
 	return text + `; if the members have moved, update --endpoints; run "parallax status" for details`
 }
 
-// ClusterIdentityIgnoredNotice returns a warning that loading the state file at path failed with
-// err. The file records which cluster was pinned before a restart, so without it Parallax may have
-// chosen a different cluster.
-func ClusterIdentityIgnoredNotice(path string, err error) report.Notice {
-	return report.Noticef(report.CodeFileError,
-		"Parallax could not load %s at startup (%v), so it chose a cluster from the endpoints alone. "+
-			"Check that it uses the cluster that you expect, and check the disk.", path, err)
-}
-
 // MovedNameNotices returns a warning for each endpoint whose host name has moved to another address.
 func MovedNameNotices(moved []cluster.MovedName) (notices []report.Notice) {
 	for _, m := range moved {
