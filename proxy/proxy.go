@@ -152,6 +152,7 @@ type Proxy struct {
 	acceptLogLimiter    *rate.Limiter // Accept fails
 	fdLogLimiter        *rate.Limiter // file descriptors are exhausted
 	connLimitLogLimiter *rate.Limiter // a connection limit is reached
+	ungatedLogLimiter   *rate.Limiter // a connection cannot be decoded, and so skips the gate
 	memberLogLimiter    *rate.Limiter // no endpoint is reachable, or a member rejects the proxy's certificate
 
 	handshakeWarnings rate.Sometimes // limits the warnings about failed client handshakes
@@ -193,6 +194,7 @@ func (p *Proxy) init() {
 		p.acceptLogLimiter = newLogLimiter()
 		p.fdLogLimiter = newLogLimiter()
 		p.connLimitLogLimiter = newLogLimiter()
+		p.ungatedLogLimiter = rate.NewLimiter(rate.Every(time.Hour), 1)
 		p.memberLogLimiter = newLogLimiter()
 		p.handshakeWarnings = rate.Sometimes{First: 3, Interval: time.Minute}
 

@@ -187,7 +187,7 @@ func (c *conn) feedTap(dir tap.Direction, b []byte) {
 }
 
 // disableTap updates the metrics after the tap of c has failed, and logs the first panic. The
-// connection continues without the tap.
+// connection continues without the tap. If that takes it past the gate, the log says so once an hour.
 func (c *conn) disableTap(reason tap.FailureReason, panicStack []byte) {
 	// Both relay goroutines can notice the same failure.
 	if c.tapDisabled.Swap(true) {
@@ -202,6 +202,11 @@ func (c *conn) disableTap(reason tap.FailureReason, panicStack []byte) {
 		p.Logger.Error("traffic inspection panicked; relaying the connection without inspection",
 			"hint", "please report this bug; further panics are counted but not logged",
 			"stack", string(panicStack))
+	}
+	if p.NewGate != nil && p.ungatedLogLimiter.Allow() {
+		p.Logger.Warn("responses on a connection do not wait for a majority because it cannot be decoded",
+			"client", c.accepted.RemoteAddr(), "reason", string(reason),
+			"hint", "only gRPC clients are protected; see 'parallax runbook unprotected'")
 	}
 }
 

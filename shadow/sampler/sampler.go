@@ -134,6 +134,9 @@ func (s *Sampler) SetRateLimit(limit compare.RateLimit) {
 	s.limiters.Store(&limiters)
 }
 
+// IsOff reports whether the current rate limit turns sampling off. A pause does not count.
+func (s *Sampler) IsOff() bool { return s.limiters.Load() == nil }
+
 // limiter returns the trigger's limiter, or nil while sampling is off or paused.
 func (s *Sampler) limiter(trigger Trigger) *rate.Limiter {
 	limiters := s.limiters.Load()

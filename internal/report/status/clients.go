@@ -59,9 +59,9 @@ func addClientStatus(r *report.Report, p *ProxyState, names Namer) {
 
 	if p.Majority != nil {
 		var warning string
-		c.Majority, warning = p.Majority.status(names)
+		c.Majority, warning = p.Majority.status(now, names)
 		add("Majority", describeMajority(c.Majority))
-		if c.Majority.State != report.MajorityActive {
+		if warning != "" {
 			r.Warn(report.Noticef(report.CodeMajorityWait, "%s", warning))
 		}
 	}

@@ -50,9 +50,13 @@ func (s *MajorityState) LastUnprotectedWrite() time.Time {
 	return s.UnprotectedWriteAt
 }
 
-// status converts s to its form in the report. The warning explains why the state is not active,
-// and is empty if it is.
-func (s *MajorityState) status(names Namer) (m *report.MajorityStatus, warning string) {
+// untappedWarningTime is how long the status warns after the last connection that the proxy could not
+// decode. Such connections are often too short to be seen while they are open.
+const untappedWarningTime = 5 * time.Minute
+
+// status converts s to its form in the report. The warning explains why responses are unprotected or
+// withheld, and is empty if there is nothing to warn about.
+func (s *MajorityState) status(now time.Time, names Namer) (m *report.MajorityStatus, warning string) {
 	m = &report.MajorityStatus{
 		Protected: s.Protected, Unprotected: s.Unprotected, Withheld: s.Withheld,
 		UnprotectedConnections: int64(s.NumUntapped), UnprotectedWriteAt: report.Time{Time: s.LastUnprotectedWrite()},
@@ -84,6 +88,10 @@ func (s *MajorityState) status(names Namer) (m *report.MajorityStatus, warning s
 	default:
 		m.State = report.MajorityActive
 		m.AreReadsUnprotected = s.LacksSpareVoter
+		if now.Sub(s.UntappedAt) < untappedWarningTime {
+			warning = "Responses on some client connections are unprotected, because Parallax cannot decode " +
+				"them. That is the case for all HTTP/1.1 requests, including those for /health and /metrics."
+		}
 	}
 	return m, warning
 }

@@ -90,3 +90,9 @@ func TestBuild_ClaimsNoLostWriteOnlyIfProved(t *testing.T) {
 		}
 	}
 }
+
+func TestBuild_WarnsOfRecentConnectionThatSkippedMajority(t *testing.T) {
+	active, now := majority.Status{ProtectedIDs: []quorum.MemberID{1}}, newFixture().Now
+	assert.True(t, reportMajority(active, 0, now.Add(-time.Minute)).HasNotice(report.CodeMajorityWait))
+	assert.False(t, reportMajority(active, 0, now.Add(-time.Hour)).HasNotice(report.CodeMajorityWait))
+}

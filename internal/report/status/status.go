@@ -84,6 +84,8 @@ type DivergenceDetectorState struct {
 
 	// IsPausedByOperator is true if an operator has paused all key reads.
 	IsPausedByOperator bool
+	// IsSamplingOff is true if the keys that clients use are not compared, because of a rate limit of zero.
+	IsSamplingOff bool
 	// IsInDoubt is true while the members have to be compared again before they can be called
 	// consistent, for example after an unconfirmed mismatch or a reconnect.
 	IsInDoubt bool
@@ -113,6 +115,7 @@ func ReadDetectorState(detector *shadow.Detector, scanInterval time.Duration, na
 		History:              detector.Incident().History(),
 		Violations:           detector.GuaranteeChecker().LatestEvents(),
 		IsPausedByOperator:   detector.IsPaused(),
+		IsSamplingOff:        detector.Sampler().IsOff(),
 		IsInDoubt:            detector.Incident().IsInDoubt(),
 		Alarms:               detector.Alarms(),
 		MemberCoverageByRule: detector.RuleCoverage(),
@@ -194,7 +197,7 @@ func addVerdict(r *report.Report, s InstanceState) {
 	// If the report is divergent, AddIncident has already written the summary.
 	switch r.Status {
 	case report.StatusConsistent:
-		r.Summary = summarizeConsistent(r)
+		r.Summary = summarizeConsistent(r, s)
 	case report.StatusInconclusive:
 		r.Summary = summarizeInconclusive(r)
 	}
@@ -421,11 +424,16 @@ func downgradeAllMembers(r *report.Report) {
 
 // summarizeConsistent returns the summary of a consistent report. It mentions the
 // keys that will never be compared, however long Parallax runs.
-func summarizeConsistent(r *report.Report) string {
+func summarizeConsistent(r *report.Report, s InstanceState) string {
 	summary := fmt.Sprintf("all %d members are being compared, and no difference has been found", len(r.Members))
+	isSamplingOff := s.Proxy != nil && s.Detector.IsSamplingOff // an observer has no clients to sample
 	switch scan := r.Monitoring.FullScan; {
 	case r.HasNotice(report.CodeEmptyCluster):
 		summary += ", but they have no keys"
+	case isSamplingOff && scan == nil:
+		summary += ", but sampling and periodic full scans are disabled"
+	case isSamplingOff:
+		summary += ", but sampling is disabled"
 	case scan == nil:
 		summary += ", but periodic full scans are disabled"
 	case len(scan.OversizedKeys) > 0:

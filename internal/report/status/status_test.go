@@ -277,3 +277,9 @@ func TestBuild_IgnoresScanOfOnlyMember(t *testing.T) {
 		assert.Equal(t, f.CheckCommand, r.NextSteps[0].Command)
 	}
 }
+
+func TestBuild_SaysThatSamplingIsOff(t *testing.T) {
+	f := newFixture()
+	f.Detector.IsSamplingOff = true
+	assert.Contains(t, Build(f.InstanceState).Summary, "but sampling is disabled")
+}
