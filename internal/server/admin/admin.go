@@ -91,11 +91,10 @@ type ReadinessCheck struct {
 }
 
 const (
-	// These limits bound the time and memory that a slow or hostile client can tie up.
+	// These limits bound how long a slow or hostile client can tie up a connection.
 	readHeaderTimeout = 5 * time.Second
 	readTimeout       = 10 * time.Second
 	idleTimeout       = 2 * time.Minute
-	maxHeaderBytes    = 16 << 10
 
 	// writeTimeout leaves room for a CPU profile, which takes 30 seconds.
 	// Streaming handlers clear the deadline with [http.ResponseController].
@@ -142,7 +141,7 @@ func (s *Server) listenWithRetry(ctx context.Context, url endpoint.Endpoint, kin
 		if err == nil {
 			s.Logger.Info("HTTP listener started", "listener", kind, "address", listener.Addr().String())
 			delay = initialDelay
-			err = s.serve(ctx, listener, newRequestGuard(listener, handler))
+			err = s.serve(ctx, listener, kind, newRequestGuard(listener, handler))
 		}
 		if ctx.Err() != nil {
 			return
@@ -161,7 +160,7 @@ func (s *Server) listenWithRetry(ctx context.Context, url endpoint.Endpoint, kin
 // serve runs an HTTP server on listener until ctx is canceled or the listener fails. After ctx is
 // canceled, requests in progress get up to shutdownTimeout to finish before their own contexts are
 // canceled.
-func (s *Server) serve(ctx context.Context, listener *listen.Listener, handler http.Handler) error {
+func (s *Server) serve(ctx context.Context, listener *listen.Listener, kind string, handler http.Handler) error {
 	requestCtx, cancelRequests := context.WithCancelCause(context.WithoutCancel(ctx))
 	defer cancelRequests(nil)
 
@@ -175,15 +174,18 @@ func (s *Server) serve(ctx context.Context, listener *listen.Listener, handler h
 		ReadTimeout:       readTimeout,
 		WriteTimeout:      writeTimeout,
 		IdleTimeout:       idleTimeout,
-		MaxHeaderBytes:    maxHeaderBytes,
 		ErrorLog:          log.New(errorLogWriter{s.Logger}, "", 0),
 
 		// Pass "OPTIONS *" to the handler, which rejects it.
 		DisableGeneralOptionsHandler: true,
 	}
 
+	maxRequestSize := int64(maxMetricsRequestSize)
+	if kind == adminListener {
+		maxRequestSize = maxAdminRequestSize
+	}
 	serveResult := make(chan error, 1)
-	go func() { serveResult <- server.Serve(newPacedListener(listener, limiter)) }()
+	go func() { serveResult <- server.Serve(newPacedListener(listener, maxRequestSize)) }()
 
 	var err error
 	select {

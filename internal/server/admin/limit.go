@@ -1,12 +1,13 @@
 package admin
 
 import (
+	"bytes"
 	"context"
+	"errors"
 	"net"
 	"net/http"
 	"net/netip"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"golang.org/x/time/rate"
@@ -19,9 +20,9 @@ import (
 // without failing health probes. Per-address limits would not work, because a local attacker has
 // the same address as the kubelet.
 //
-// Instead, connections take turns. A turn is one request or bytesPerTurn of input, and each
-// connection gets one turn per round. A round lasts turnDuration for each open connection: with 200
-// connections, each may send a request every 200 ms, or 1,000 requests per second in total.
+// Instead, connections take turns. A turn is one request of limited size, and each connection gets
+// one turn per round. A round lasts turnDuration for each open connection: with 200 connections,
+// each may send a request every 200 ms, or 1,000 requests per second in total.
 const (
 	// acceptsPerSecond limits the rate of new connections. A probe that is queued behind 1,000
 	// other connections is still accepted in 0.5 s, half of the kubelet's default timeout.
@@ -31,25 +32,32 @@ const (
 	// turnDuration is how much each open connection adds to the length of a round.
 	turnDuration = time.Millisecond
 
-	// bytesPerTurn is how much a connection may send in one turn, which is enough for a scrape with
-	// a bearer token. The cost of parsing grows with size, so larger requests take several turns.
-	bytesPerTurn = 4 << 10
+	// These limit the [parsedSize] of a request, including its body. A scrape needs room for a bearer
+	// token. The admin listeners leave room for 12 KB of cookies, because a browser sends the cookies
+	// of every application on localhost.
+	maxMetricsRequestSize = 8 << 10
+	maxAdminRequestSize   = 16 << 10
+
+	// fieldOverhead is about how many bytes a parsed field takes in addition to its text.
+	fieldOverhead = 100
 
 	// adminRequestsPerSecond limits the combined rate of all requests to the admin listeners,
 	// except for health probes. These requests are expensive to serve.
 	adminRequestsPerSecond = 100
 )
 
+var errRequestTooLarge = errors.New("request too large")
+
 // A pacedListener limits the rate at which connections are accepted, and wraps each in a
 // [clientConn]. Excess connections wait in the kernel's accept queue.
 type pacedListener struct {
 	net.Listener
-	limiter *rate.Limiter
-	conns   *connLimiter
+	limiter        *rate.Limiter
+	maxRequestSize int64
 }
 
-func newPacedListener(l net.Listener, conns *connLimiter) net.Listener {
-	return pacedListener{l, rate.NewLimiter(acceptsPerSecond, acceptBurst), conns}
+func newPacedListener(l net.Listener, maxRequestSize int64) net.Listener {
+	return pacedListener{l, rate.NewLimiter(acceptsPerSecond, acceptBurst), maxRequestSize}
 }
 
 func (l pacedListener) Accept() (net.Conn, error) {
@@ -58,7 +66,7 @@ func (l pacedListener) Accept() (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &clientConn{Conn: conn, limiter: l.conns, closed: make(chan struct{})}, nil
+	return &clientConn{Conn: conn, maxRequestSize: l.maxRequestSize, closed: make(chan struct{})}, nil
 }
 
 // A connLimiter limits the open connections of one listener, and the rate of requests on
@@ -81,41 +89,77 @@ func newConnLimiter(maxConns int) *connLimiter {
 }
 
 // A clientConn is an accepted connection, together with the state of its current turn.
+//
+// The state needs no lock. net/http reads in the background while a handler is running, but it never
+// starts two reads at once, and it calls onConnState for an idle connection when neither is running.
 type clientConn struct {
 	net.Conn
-	limiter *connLimiter
+	maxRequestSize int64
 
-	// lastRequestAt is when the latest request got its turn. It needs no lock, because net/http
-	// handles the requests of an HTTP/1 connection one at a time.
-	lastRequestAt time.Time
-	// bytesInTurn counts the bytes read in this turn. It is atomic because net/http also reads in
-	// the background while a handler is running.
-	bytesInTurn atomic.Int64
+	turnAt      time.Time // when the turn begins; zero for the first request, which never waits
+	requestSize int64     // the parsedSize of the input in this turn
 
 	closed    chan struct{}
 	closeOnce sync.Once
 }
 
-// Read pauses for one round whenever the client has exceeded bytesPerTurn. The delay has to apply
-// right away: if it were charged to the next request, the client could avoid it by reconnecting.
+// Read holds back input until the connection's turn, so that a waiting request stays in the socket
+// instead of taking up memory in its parsed form.
+//
+// Read fails once the client has exceeded maxRequestSize, and net/http then closes the connection.
+// [http.Server.MaxHeaderBytes] would not be enough, because it counts only the text: 19 KB of tiny
+// headers take hundreds of KB once they are parsed.
 func (c *clientConn) Read(b []byte) (int, error) {
-	n, err := c.Conn.Read(b[:min(len(b), bytesPerTurn)])
-	if c.bytesInTurn.Add(int64(n)) > bytesPerTurn {
-		c.bytesInTurn.Store(int64(n)) // these bytes count toward the next turn
-		select {
-		case <-time.After(c.limiter.roundDuration()):
-		case <-c.closed:
-			return 0, net.ErrClosed
-		}
+	// net/http ignores an error in the middle of a line and reads again, which must not block.
+	if c.requestSize > c.maxRequestSize {
+		return 0, errRequestTooLarge
+	}
+
+	// Read before waiting, to notice at once if the client has disconnected.
+	n, err := c.Conn.Read(b)
+	if n == 0 {
+		return 0, err
+	}
+	if err := c.waitForTurn(); err != nil {
+		return 0, err
+	}
+
+	c.requestSize += parsedSize(b[:n])
+	if c.requestSize > c.maxRequestSize {
+		return 0, errRequestTooLarge
 	}
 	return n, err
 }
 
-// Close closes the connection and interrupts a paused Read, so that an evicted connection frees its
+// waitForTurn returns once the turn has begun, or fails if the connection is closed first.
+func (c *clientConn) waitForTurn() error {
+	wait := time.Until(c.turnAt)
+	if wait <= 0 {
+		return nil
+	}
+	select {
+	case <-time.After(wait):
+		return nil
+	case <-c.closed:
+		return net.ErrClosed
+	}
+}
+
+// Close closes the connection and interrupts waitForTurn, so that an evicted connection frees its
 // memory at once.
 func (c *clientConn) Close() error {
 	c.closeOnce.Do(func() { close(c.closed) })
 	return c.Conn.Close()
+}
+
+// parsedSize estimates how many bytes of memory input takes once it has been parsed. A field
+// can be a header line, an element of a list such as the Trailer header, or a query parameter.
+func parsedSize(input []byte) int64 {
+	size := len(input)
+	for _, separator := range []byte("\n,&") {
+		size += fieldOverhead * bytes.Count(input, []byte{separator})
+	}
+	return int64(size)
 }
 
 // clientConnKey is the context key for a request's *clientConn.
@@ -134,33 +178,32 @@ func (l *connLimiter) addConn(ctx context.Context, conn net.Conn) context.Contex
 	return context.WithValue(ctx, clientConnKey{}, conn)
 }
 
-// onConnState is the [http.Server.ConnState] callback. It stops tracking connections that the
-// server is done with.
+// onConnState is the [http.Server.ConnState] callback. It schedules a connection's next turn after
+// each response, and stops tracking connections that the server is done with.
+//
+// A round lasts at most a second, so a flood cannot make ordinary probes or scrapes wait for a turn.
 func (l *connLimiter) onConnState(conn net.Conn, state http.ConnState) {
-	if state == http.StateClosed || state == http.StateHijacked {
+	switch state {
+	case http.StateIdle:
+		c := conn.(*clientConn)
+		c.turnAt, c.requestSize = time.Now().Add(l.roundDuration()), 0
+	case http.StateClosed, http.StateHijacked:
 		l.mu.Lock()
 		defer l.mu.Unlock()
 		l.conns.Remove(conn)
 	}
 }
 
-// pace returns a handler that delays each request until one round has passed since the previous
-// request on the same connection. The first request on a connection never waits, and a round lasts
-// at most a second, so a flood cannot make pace delay ordinary probes or scrapes.
+// pace returns a handler that serves each request in its connection's turn, and protects the
+// connection meanwhile.
 func (l *connLimiter) pace(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		// A pipelined request has not waited in Read if net/http already had it in its buffer.
 		conn := r.Context().Value(clientConnKey{}).(*clientConn)
-		if wait := time.Until(conn.lastRequestAt.Add(l.roundDuration())); wait > 0 {
-			select {
-			case <-time.After(wait):
-			case <-r.Context().Done():
-				panic(http.ErrAbortHandler) // a plain return would send 200 OK
-			}
+		if conn.waitForTurn() != nil {
+			panic(http.ErrAbortHandler) // a plain return would send 200 OK
 		}
 
-		// Start a new turn.
-		conn.lastRequestAt = time.Now()
-		conn.bytesInTurn.Store(0)
 		defer l.protect(conn)()
 		next.ServeHTTP(w, r)
 	})
