@@ -1,6 +1,7 @@
 package main
 
 import (
+	"bufio"
 	"context"
 	"errors"
 	"fmt"
@@ -29,30 +30,51 @@ const (
 	directPut     = "direct-put"  // the median, in ms
 	proxiedPut    = "proxied-put" // the median, in ms
 	putRatio      = "put-ratio"
+	directPutP99  = "direct-put-p99" // in ms
 	probesServed  = "probes-served"  // in percent
 	scrapesServed = "scrapes-served" // in percent
 )
 
-// A flood describes clients that send requests to the metrics listener without a pause.
+// A flood describes clients that send requests to the metrics listener without a pause. A client
+// reconnects whenever Parallax closes its connection.
 type flood struct {
-	row, title  string
-	clients     int
-	path        string
-	reconnects  bool // each request has a new connection
-	headerBytes int  // the approximate size of the additional headers
+	row, title string
+	clients    int
+	request    string
 }
 
+// These are the parts of the floods' requests.
+const (
+	getMetrics = "GET /metrics HTTP/1.1\r\nHost: localhost\r\nAccept-Encoding: gzip\r\n"
+	getReadyz  = "GET /readyz HTTP/1.1\r\nHost: localhost\r\n"
+	keepAlive  = "\r\n"
+	reconnect  = "Connection: close\r\n\r\n"
+)
+
 var floods = []flood{
-	{parallaxName, "no scrapers", 0, "/metrics", false, 0},
-	{parallaxName + "-200", "200 scrapers", 200, "/metrics", false, 0},
-	{parallaxName + "-1000", "1,000 scrapers", 1000, "/metrics", false, 0},
-	{parallaxName + "-reconnect", "200 scrapers, a new connection for each request", 200, "/metrics", true, 0},
-	{parallaxName + "-readyz", "200 clients of `/readyz`", 200, "/readyz", false, 0},
-	{parallaxName + "-headers", "200 scrapers, 19 KB of headers", 200, "/metrics", false, 19_000},
-	{parallaxName + "-headers-reconnect", "200 scrapers, 19 KB, new connections", 200, "/metrics", true, 19_000},
-	// The listener paces connections in turns of a few KB (bytesPerTurn in internal/server/admin).
-	// These requests just fit into a single turn.
-	{parallaxName + "-one-turn", "200 scrapers, 3.9 KB, new connections", 200, "/metrics", true, 3900},
+	{parallaxName, "no scrapers", 0, ""},
+	{parallaxName + "-200", "200 scrapers", 200, getMetrics + keepAlive},
+	{parallaxName + "-readyz", "200 clients of `/readyz`", 200, getReadyz + keepAlive},
+	{parallaxName + "-1000", "1,000 scrapers", 1000, getMetrics + keepAlive},
+	{parallaxName + "-reconnect", "1,000 scrapers, new connections", 1000, getMetrics + reconnect},
+	{parallaxName + "-tiny", "1,000 scrapers, 19 KB of tiny headers, unfinished", 1000, getMetrics + tinyHeaders(3800)},
+	// The remaining requests just fit into maxMetricsRequestSize in internal/server/admin.
+	{parallaxName + "-long", "1,000 scrapers, a header of 7 KB", 1000, getMetrics + longHeader + keepAlive},
+	{
+		parallaxName + "-tiny-reconnect", "1,000 scrapers, 70 tiny headers, new connections",
+		1000, getMetrics + tinyHeaders(70) + reconnect,
+	},
+}
+
+var longHeader = "Cookie: " + strings.Repeat("x", 7000) + "\r\n"
+
+// tinyHeaders returns n distinct header lines of five bytes each.
+func tinyHeaders(n int) string {
+	var headers strings.Builder
+	for i := range n {
+		fmt.Fprintf(&headers, "%03x:\n", i)
+	}
+	return headers.String()
 }
 
 func floodOfRow(row string) flood {
@@ -77,7 +99,10 @@ func newScrapersSection() *section {
 				{figure: directPut, title: "median direct put, ms", summarize: formatMedian},
 				{figure: proxiedPut, title: "median put through Parallax, ms", summarize: formatMedian},
 				{figure: putRatio, title: "ratio", summarize: formatMedian},
+				{figure: directPutP99, title: "p99 direct put, ms", summarize: formatMedian},
+				{figure: putP99, title: "p99 put through Parallax, ms", summarize: formatMedian},
 				{figure: proxyCPU, title: "proxy CPU, ms per second"},
+				{figure: peakMemory, title: "peak memory, MiB"},
 				{figure: probesServed, title: "`/readyz` served, %", summarize: formatRange},
 				{figure: scrapesServed, title: "ordinary scrapes served, %", summarize: formatRange},
 			},
@@ -95,7 +120,8 @@ func formatMedian(values []float64) string { return fmt.Sprintf("%.2f", median(v
 // measureFlood compares the latency of direct and proxied puts during the row's flood. It also
 // measures how many legitimate probes and scrapes get through.
 func (t *trial) measureFlood(ctx context.Context) (figures, error) {
-	metricsURL := "http://" + t.bench.nextListenAddress()
+	metricsAddress := t.bench.nextListenAddress()
+	metricsURL := "http://" + metricsAddress
 	p, err := t.launchParallax(ctx, parallax.Options{
 		Endpoints: []string{t.leader.ClientURL}, Flags: []string{"--listen-metrics-urls=" + metricsURL},
 	})
@@ -119,7 +145,7 @@ func (t *trial) measureFlood(ctx context.Context) (figures, error) {
 	clients := unlessQuick(t.bench, f.clients, min(f.clients, 5))
 	scrapers, err := process.Start(process.Spec{
 		Path: "/proc/self/exe", Stderr: os.Stderr,
-		Args: []string{floodSubcommand, metricsURL + f.path, strconv.Itoa(clients), f.row},
+		Args: []string{floodSubcommand, metricsAddress, strconv.Itoa(clients), f.row},
 	})
 	if err != nil {
 		return nil, err
@@ -141,6 +167,7 @@ func (t *trial) measureFlood(ctx context.Context) (figures, error) {
 	cpuAfter, cpuAfterErr := process.CPU(p.PID())
 	probes.Finish()
 	scrapes.Finish()
+	memory, memoryErr := process.ReadMemory(p.PID())
 	if f.clients > 0 && !scrapers.Running() {
 		return nil, fmt.Errorf("the scrapers have ended: %s", scrapers.State())
 	}
@@ -150,10 +177,13 @@ func (t *trial) measureFlood(ctx context.Context) (figures, error) {
 		directPut:     directMedian,
 		proxiedPut:    proxiedMedian,
 		putRatio:      proxiedMedian / directMedian,
+		directPutP99:  milliseconds(direct.Latency(0.99)),
+		putP99:        milliseconds(proxied.Latency(0.99)),
+		peakMemory:    float64(memory.Peak) / (1 << 20),
 		proxyCPU:      milliseconds(cpuAfter-cpuBefore) / seconds,
 		probesServed:  percentServed(probes),
 		scrapesServed: percentServed(scrapes),
-	}, errors.Join(direct.Err(), proxied.Err(), cpuBeforeErr, cpuAfterErr)
+	}, errors.Join(direct.Err(), proxied.Err(), cpuBeforeErr, cpuAfterErr, memoryErr)
 }
 
 // startPolling requests url about twice a second, each time on a new connection.
@@ -162,7 +192,7 @@ func startPolling(ctx context.Context, url string, timeout time.Duration) *load.
 	traffic := load.Start(ctx)
 	traffic.Timeout = timeout
 	traffic.Go(500*time.Millisecond, func(ctx context.Context, _ int) error {
-		return getAndDiscard(ctx, transport, url, newHeader(0))
+		return getAndDiscard(ctx, transport, url)
 	})
 	return traffic
 }
@@ -172,27 +202,14 @@ func percentServed(traffic *load.Traffic) float64 {
 	return 100 * float64(served) / float64(served+traffic.Failed.Load())
 }
 
-// newHeader returns request headers with about extraBytes of content that is expensive to parse.
-// Half of it is media types, and half is short header lines.
-func newHeader(extraBytes int) http.Header {
-	// Setting Accept-Encoding explicitly turns off net/http's transparent decompression, so
-	// Parallax pays for gzip but the client does not.
-	header := http.Header{"Accept-Encoding": {"gzip"}}
-	if extraBytes > 0 {
-		header.Set("Accept", strings.Repeat("a/b,", extraBytes/2/len("a/b,")))
-	}
-	for i := range extraBytes / 2 / len("X000: x\r\n") {
-		header.Set(fmt.Sprintf("X%03x", i), "x")
-	}
-	return header
-}
-
-func getAndDiscard(ctx context.Context, transport *http.Transport, url string, header http.Header) error {
+func getAndDiscard(ctx context.Context, transport *http.Transport, url string) error {
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, http.NoBody)
 	if err != nil {
 		return err
 	}
-	req.Header = header
+	// Setting Accept-Encoding explicitly turns off net/http's transparent decompression, so
+	// Parallax pays for gzip but the client does not.
+	req.Header.Set("Accept-Encoding", "gzip")
 	resp, err := transport.RoundTrip(req)
 	if err != nil {
 		return err
@@ -205,9 +222,8 @@ func getAndDiscard(ctx context.Context, transport *http.Transport, url string, h
 }
 
 // runFlood implements floodSubcommand. It runs until it is killed, or for trialTimeout.
-func runFlood(url, numClients, row string) error {
+func runFlood(address, numClients, row string) error {
 	f := floodOfRow(row)
-	header := newHeader(f.headerBytes)
 	n, err := strconv.Atoi(numClients)
 	if err != nil {
 		return err
@@ -217,13 +233,32 @@ func runFlood(url, numClients, row string) error {
 	var clients sync.WaitGroup
 	for i := range n {
 		dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, byte(2+i%5))}}
-		transport := &http.Transport{DialContext: dialer.DialContext, DisableKeepAlives: f.reconnects}
 		clients.Go(func() {
 			for ctx.Err() == nil {
-				_ = getAndDiscard(ctx, transport, url, header)
+				if conn, err := dialer.DialContext(ctx, "tcp", address); err == nil {
+					f.send(ctx, conn)
+				}
 			}
 		})
 	}
 	clients.Wait()
 	return nil
+}
+
+// send repeats the flood's request on conn until Parallax closes conn or ctx ends.
+func (f flood) send(ctx context.Context, conn net.Conn) {
+	defer conn.Close()
+	for responses := bufio.NewReader(conn); ctx.Err() == nil; {
+		if _, err := io.WriteString(conn, f.request); err != nil {
+			return
+		}
+		resp, err := http.ReadResponse(responses, nil)
+		if err != nil {
+			return
+		}
+		_, err = io.Copy(io.Discard, resp.Body)
+		if errors.Join(err, resp.Body.Close()) != nil || resp.Close {
+			return
+		}
+	}
 }
