@@ -84,7 +84,8 @@ tests:
               summary: Parallax is not fully verifying etcd cluster c.
               description: >-
                 A divergence could go unnoticed. Check that Parallax is running, and run "parallax status" in Pod
-                ns/parallax-a to see the cause. If the cluster has other Parallax instances, check them too.
+                ns/parallax-a to see the cause. If the status shows none, search the log for "recovered from a panic". If the cluster has
+                other Parallax instances, check them too.
               runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#unverified
 
   - name: An alert does not name an instance of another cluster with the same ID
@@ -105,7 +106,8 @@ tests:
               summary: Parallax is not fully verifying etcd cluster c.
               description: >-
                 A divergence could go unnoticed. Check that Parallax is running, and run "parallax status" on b to see
-                the cause. If the cluster has other Parallax instances, check them too.
+                the cause. If the status shows none, search the log for "recovered from a panic". If the cluster has
+                other Parallax instances, check them too.
               runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#unverified
 
   - name: A member's name cannot change the query for the host
@@ -215,7 +217,8 @@ tests:
               summary: Parallax is not fully verifying etcd cluster c.
               description: >-
                 A divergence could go unnoticed. Check that Parallax is running, and run "parallax status" on b to see
-                the cause. If the cluster has other Parallax instances, check them too.
+                the cause. If the status shows none, search the log for "recovered from a panic". If the cluster has
+                other Parallax instances, check them too.
               runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#unverified
 
   - name: ParallaxVerificationStale names the instance that reaches no member, not a healthy instance
@@ -238,5 +241,130 @@ tests:
               summary: Parallax is not fully verifying etcd cluster c.
               description: >-
                 A divergence could go unnoticed. Check that Parallax is running, and run "parallax status" on b to see
-                the cause. If the cluster has other Parallax instances, check them too.
+                the cause. If the status shows none, search the log for "recovered from a panic". If the cluster has
+                other Parallax instances, check them too.
+              runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#unverified
+
+  - name: ParallaxVerificationStale names the proxy that verifies nothing, although another proxy does
+    interval: 1m
+    input_series:
+      - series: 'parallax_shadow_paused{etcd_cluster="c", job="p", instance="a"}'
+        values: '0x70'
+      - series: 'parallax_member_up{etcd_cluster="c", job="p", instance="a", member_id="1"}'
+        values: '1x70'
+      - series: 'parallax_proxy_connections{etcd_cluster="c", job="p", instance="a"}'
+        values: '5x70'
+      - series: 'parallax_shadow_checks_total{etcd_cluster="c", job="p", instance="a", verdict="consistent"}'
+        values: '0+10x70'
+      - series: 'parallax_member_unverified_since_timestamp_seconds{etcd_cluster="c", job="p", instance="a", member_id="1"}'
+        values: '0+60x70'
+      - series: 'parallax_shadow_paused{etcd_cluster="c", job="p", instance="b"}'
+        values: '0x70'
+      - series: 'parallax_member_up{etcd_cluster="c", job="p", instance="b", member_id="1"}'
+        values: '1x70'
+      - series: 'parallax_proxy_connections{etcd_cluster="c", job="p", instance="b"}'
+        values: '5x70'
+      - series: 'parallax_shadow_checks_total{etcd_cluster="c", job="p", instance="b", verdict="inconclusive"}'
+        values: '0+10x70'
+      - series: 'parallax_member_unverified_since_timestamp_seconds{etcd_cluster="c", job="p", instance="b", member_id="1"}'
+        values: '0x70'
+    alert_rule_test:
+      - alertname: ParallaxVerificationStale
+        eval_time: 62m
+        exp_alerts:
+          - exp_labels: {etcd_cluster: "c", job: "p", severity: "warning"}
+            exp_annotations:
+              summary: Parallax is not fully verifying etcd cluster c.
+              description: >-
+                A divergence could go unnoticed. Check that Parallax is running, and run "parallax status" on b to see
+                the cause. If the status shows none, search the log for "recovered from a panic". If the cluster has
+                other Parallax instances, check them too.
+              runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#unverified
+
+  - name: ParallaxVerificationStale names the proxy that does not reach a member, although another instance does
+    interval: 1m
+    input_series:
+      - series: 'parallax_shadow_paused{etcd_cluster="c", job="p", instance="a"}'
+        values: '0x50'
+      - series: 'parallax_member_up{etcd_cluster="c", job="p", instance="a", member_id="1"}'
+        values: '1x50'
+      - series: 'parallax_member_up{etcd_cluster="c", job="p", instance="a", member_id="2"}'
+        values: '1x50'
+      - series: 'parallax_shadow_paused{etcd_cluster="c", job="p", instance="b"}'
+        values: '0x50'
+      - series: 'parallax_member_up{etcd_cluster="c", job="p", instance="b", member_id="1"}'
+        values: '1x50'
+      - series: 'parallax_member_up{etcd_cluster="c", job="p", instance="b", member_id="2"}'
+        values: '0x50'
+      - series: 'parallax_proxy_connections{etcd_cluster="c", job="p", instance="b"}'
+        values: '5x50'
+    alert_rule_test:
+      - alertname: ParallaxVerificationStale
+        eval_time: 50m
+        exp_alerts:
+          - exp_labels: {etcd_cluster: "c", job: "p", severity: "warning"}
+            exp_annotations:
+              summary: Parallax is not fully verifying etcd cluster c.
+              description: >-
+                A divergence could go unnoticed. Check that Parallax is running, and run "parallax status" on b to see
+                the cause. If the status shows none, search the log for "recovered from a panic". If the cluster has
+                other Parallax instances, check them too.
+              runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#unverified
+
+  - name: ParallaxVerificationStale names the proxy that has no URL for a member, although another instance has
+    interval: 1m
+    input_series:
+      - series: 'parallax_shadow_paused{etcd_cluster="c", job="p", instance="a"}'
+        values: '0x50'
+      - series: 'parallax_member_up{etcd_cluster="c", job="p", instance="a", member_id="1"}'
+        values: '1x50'
+      - series: 'parallax_unmonitored_members{etcd_cluster="c", job="p", instance="a"}'
+        values: '0x50'
+      - series: 'parallax_shadow_paused{etcd_cluster="c", job="p", instance="b"}'
+        values: '0x50'
+      - series: 'parallax_member_up{etcd_cluster="c", job="p", instance="b", member_id="1"}'
+        values: '1x50'
+      - series: 'parallax_unmonitored_members{etcd_cluster="c", job="p", instance="b"}'
+        values: '1x50'
+      - series: 'parallax_proxy_connections{etcd_cluster="c", job="p", instance="b"}'
+        values: '5x50'
+    alert_rule_test:
+      - alertname: ParallaxVerificationStale
+        eval_time: 50m
+        exp_alerts:
+          - exp_labels: {etcd_cluster: "c", job: "p", severity: "warning"}
+            exp_annotations:
+              summary: Parallax is not fully verifying etcd cluster c.
+              description: >-
+                A divergence could go unnoticed. Check that Parallax is running, and run "parallax status" on b to see
+                the cause. If the status shows none, search the log for "recovered from a panic". If the cluster has
+                other Parallax instances, check them too.
+              runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#unverified
+
+  - name: ParallaxVerificationStale names the instance that keeps panicking
+    interval: 1m
+    input_series:
+      - series: 'parallax_shadow_paused{etcd_cluster="c", job="p", instance="a"}'
+        values: '0x50'
+      - series: 'parallax_member_up{etcd_cluster="c", job="p", instance="a", member_id="1"}'
+        values: '1x50'
+      - series: 'parallax_shadow_samples_dropped_total{etcd_cluster="c", job="p", instance="a", reason="rate_limited"}'
+        values: '0+60x50'
+      - series: 'parallax_shadow_paused{etcd_cluster="c", job="p", instance="b"}'
+        values: '0x50'
+      - series: 'parallax_member_up{etcd_cluster="c", job="p", instance="b", member_id="1"}'
+        values: '1x50'
+      - series: 'parallax_shadow_samples_dropped_total{etcd_cluster="c", job="p", instance="b", reason="panic"}'
+        values: '0+60x50'
+    alert_rule_test:
+      - alertname: ParallaxVerificationStale
+        eval_time: 50m
+        exp_alerts:
+          - exp_labels: {etcd_cluster: "c", job: "p", severity: "warning"}
+            exp_annotations:
+              summary: Parallax is not fully verifying etcd cluster c.
+              description: >-
+                A divergence could go unnoticed. Check that Parallax is running, and run "parallax status" on b to see
+                the cause. If the status shows none, search the log for "recovered from a panic". If the cluster has
+                other Parallax instances, check them too.
               runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#unverified

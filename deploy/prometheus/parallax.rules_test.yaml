@@ -213,6 +213,96 @@ tests:
           - labels: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing", etcd_cluster="down", cluster="down", job="p", severity="warning"}'
             value: 1
 
+  - name: An idle proxy, a proxy with --shadow=false, a blind observer or one panic does not make a cluster unverified
+    interval: 1m
+    input_series:
+      - series: 'parallax_shadow_paused{etcd_cluster="c", job="p", instance="busy"}'
+        values: '0x90'
+      - series: 'parallax_member_up{etcd_cluster="c", job="p", instance="busy", member_id="1"}'
+        values: '1x90'
+      - series: 'parallax_proxy_connections{etcd_cluster="c", job="p", instance="busy"}'
+        values: '5x90'
+      - series: 'parallax_shadow_checks_total{etcd_cluster="c", job="p", instance="busy", verdict="consistent"}'
+        values: '0+10x90'
+      - series: 'parallax_member_unverified_since_timestamp_seconds{etcd_cluster="c", job="p", instance="busy", member_id="1"}'
+        values: '0+60x90'
+      - series: 'parallax_member_up{etcd_cluster="c", job="p", instance="busy", member_id="2"}'
+        values: '1x90'
+      - series: 'parallax_shadow_samples_dropped_total{etcd_cluster="c", job="p", instance="busy", reason="panic"}'
+        values: '0x9 1x80'
+      - series: 'parallax_shadow_paused{etcd_cluster="c", job="p", instance="idle"}'
+        values: '0x90'
+      - series: 'parallax_member_up{etcd_cluster="c", job="p", instance="idle", member_id="1"}'
+        values: '1x90'
+      - series: 'parallax_proxy_connections{etcd_cluster="c", job="p", instance="idle"}'
+        values: '0x90'
+      - series: 'parallax_shadow_checks_total{etcd_cluster="c", job="p", instance="idle", verdict="consistent"}'
+        values: '0x90'
+      - series: 'parallax_member_unverified_since_timestamp_seconds{etcd_cluster="c", job="p", instance="idle", member_id="1"}'
+        values: '0x90'
+      - series: 'parallax_proxy_connections{etcd_cluster="c", job="p", instance="off"}'
+        values: '5x90'
+      - series: 'parallax_unmonitored_members{etcd_cluster="c", job="p", instance="off"}'
+        values: '2x90'
+      - series: 'parallax_shadow_paused{etcd_cluster="c", job="p", instance="observer"}'
+        values: '0x90'
+      - series: 'parallax_member_up{etcd_cluster="c", job="p", instance="observer", member_id="1"}'
+        values: '1x90'
+      - series: 'parallax_member_up{etcd_cluster="c", job="p", instance="observer", member_id="2"}'
+        values: '0x90'
+    promql_expr_test:
+      - expr: 'count_over_time(ALERTS{alertname="ParallaxVerificationStale", alertstate="firing"}[90m])'
+        eval_time: 90m
+        exp_samples: []
+
+  - name: A cluster is not verified if every instance skips a comparison on a voter
+    interval: 1m
+    input_series:
+      - series: 'parallax_shadow_paused{etcd_cluster="skipped", job="p", instance="a"}'
+        values: '0x60'
+      - series: 'parallax_member_up{etcd_cluster="skipped", job="p", instance="a", member_id="1"}'
+        values: '1x60'
+      - series: 'parallax_member_unverified_since_timestamp_seconds{etcd_cluster="skipped", job="p", instance="a", member_id="1"}'
+        values: '0+60x60'
+      - series: 'parallax_monitor_member_covered{etcd_cluster="skipped", job="p", instance="a", check="revision", member_id="1"}'
+        values: '1x60'
+      - series: 'parallax_monitor_member_covered{etcd_cluster="skipped", job="p", instance="a", check="lease", member_id="1"}'
+        values: '0x49 1x10'
+      - series: 'parallax_shadow_paused{etcd_cluster="learner", job="p", instance="a"}'
+        values: '0x60'
+      - series: 'parallax_member_up{etcd_cluster="learner", job="p", instance="a", member_id="1"}'
+        values: '1x60'
+      - series: 'parallax_member_unverified_since_timestamp_seconds{etcd_cluster="learner", job="p", instance="a", member_id="1"}'
+        values: '0+60x60'
+      - series: 'parallax_monitor_member_covered{etcd_cluster="learner", job="p", instance="a", check="revision", member_id="2"}'
+        values: '0x60'
+      - series: 'parallax_shadow_paused{etcd_cluster="covered", job="p", instance="a"}'
+        values: '0x60'
+      - series: 'parallax_member_up{etcd_cluster="covered", job="p", instance="a", member_id="1"}'
+        values: '1x60'
+      - series: 'parallax_member_unverified_since_timestamp_seconds{etcd_cluster="covered", job="p", instance="a", member_id="1"}'
+        values: '0+60x60'
+      - series: 'parallax_monitor_member_covered{etcd_cluster="covered", job="p", instance="a", check="lease", member_id="1"}'
+        values: '0x60'
+      - series: 'parallax_shadow_paused{etcd_cluster="covered", job="p", instance="b"}'
+        values: '0x60'
+      - series: 'parallax_member_up{etcd_cluster="covered", job="p", instance="b", member_id="1"}'
+        values: '1x60'
+      - series: 'parallax_monitor_member_covered{etcd_cluster="covered", job="p", instance="b", check="lease", member_id="1"}'
+        values: '1x60'
+    promql_expr_test:
+      - expr: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing"}'
+        eval_time: 44m
+        exp_samples: []
+      - expr: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing"}'
+        eval_time: 46m
+        exp_samples:
+          - labels: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing", etcd_cluster="skipped", job="p", severity="warning"}'
+            value: 1
+      - expr: 'ALERTS{alertname="ParallaxVerificationStale", alertstate="firing"}'
+        eval_time: 51m
+        exp_samples: []
+
   - name: An instance with a wrong CA fires within an hour, even if it does not know the cluster ID
     interval: 1m
     input_series:
@@ -413,6 +503,26 @@ tests:
                 "client TLS handshake failed", which names the client and the cause, and check that client's URL scheme
                 and certificates.
               runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#clients
+
+  - name: A host name that has moved fires an alert, unless the old server stops soon
+    interval: 1m
+    input_series:
+      - series: 'parallax_moved_endpoints{etcd_cluster="c", job="p", instance="a"}'
+        values: '0x4 3x19 0x5'
+      - series: 'parallax_moved_endpoints{etcd_cluster="c", job="p", instance="b"}'
+        values: '0x4 1x5 0x19'
+    promql_expr_test:
+      - expr: 'ALERTS{alertname="ParallaxNameMoved", alertstate="firing"}'
+        eval_time: 19m
+        exp_samples: []
+      - expr: 'ALERTS{alertname="ParallaxNameMoved", alertstate="firing"}'
+        eval_time: 21m
+        exp_samples:
+          - labels: 'ALERTS{alertname="ParallaxNameMoved", alertstate="firing", etcd_cluster="c", job="p", instance="a", severity="warning"}'
+            value: 1
+      - expr: 'ALERTS{alertname="ParallaxNameMoved", alertstate="firing"}'
+        eval_time: 26m
+        exp_samples: []
 
   - name: A failure of either the log output or the data directory fires one alert
     interval: 1m
@@ -694,6 +804,44 @@ tests:
           - labels: 'ALERTS{alertname="ParallaxResponsesUnprotected", alertstate="firing", etcd_cluster="c", job="p", instance="silent", reason="silence", result="unprotected", severity="warning"}'
             value: 1
           - labels: 'ALERTS{alertname="ParallaxResponsesUnprotected", alertstate="firing", etcd_cluster="c", job="p", instance="tie", reason="dispute", result="withheld", severity="warning"}'
+            value: 1
+      - expr: 'ALERTS{alertname="ParallaxResponsesUnprotected", alertstate="firing"}'
+        eval_time: 26m
+        exp_samples: []
+
+  - name: With --wait-for-majority, connections that cannot be decoded fire an alert, but short health checks do not
+    interval: 1m
+    input_series:
+      - series: 'parallax_majority_responses_total{etcd_cluster="c", job="p", instance="gateway client", reason="none", result="protected"}'
+        values: '0x40'
+      - series: 'parallax_proxy_member_connections{etcd_cluster="c", job="p", instance="gateway client", etcd_endpoint="e1", tap="disabled"}'
+        values: '1x20 0x19'
+      - series: 'parallax_majority_responses_total{etcd_cluster="c", job="p", instance="large headers", reason="none", result="protected"}'
+        values: '0x40'
+      - series: 'parallax_proxy_member_connections{etcd_cluster="c", job="p", instance="large headers", etcd_endpoint="e1", tap="disabled"}'
+        values: '0x40'
+      - series: 'parallax_proxy_tap_failures_total{etcd_cluster="c", job="p", instance="large headers", reason="memory"}'
+        values: '0+1x20 20x19'
+      - series: 'parallax_majority_responses_total{etcd_cluster="c", job="p", instance="health checks", reason="none", result="protected"}'
+        values: '0x40'
+      - series: 'parallax_proxy_member_connections{etcd_cluster="c", job="p", instance="health checks", etcd_endpoint="e1", tap="disabled"}'
+        values: '0x3 1 0x9 1 0x24'
+      - series: 'parallax_proxy_member_connections{etcd_cluster="c", job="p", instance="health checks", etcd_endpoint="e1", tap="enabled"}'
+        values: '9x40'
+      - series: 'parallax_proxy_tap_failures_total{etcd_cluster="c", job="p", instance="health checks", reason="not_http2"}'
+        values: '0+6x40'
+      - series: 'parallax_proxy_member_connections{etcd_cluster="c", job="p", instance="without the flag", etcd_endpoint="e1", tap="disabled"}'
+        values: '1x40'
+    promql_expr_test:
+      - expr: 'ALERTS{alertname="ParallaxResponsesUnprotected", alertstate="firing"}'
+        eval_time: 14m
+        exp_samples: []
+      - expr: 'ALERTS{alertname="ParallaxResponsesUnprotected", alertstate="firing"}'
+        eval_time: 17m
+        exp_samples:
+          - labels: 'ALERTS{alertname="ParallaxResponsesUnprotected", alertstate="firing", etcd_cluster="c", job="p", instance="gateway client", reason="not_decoded", severity="warning"}'
+            value: 1
+          - labels: 'ALERTS{alertname="ParallaxResponsesUnprotected", alertstate="firing", etcd_cluster="c", job="p", instance="large headers", reason="not_decoded", severity="warning"}'
             value: 1
       - expr: 'ALERTS{alertname="ParallaxResponsesUnprotected", alertstate="firing"}'
         eval_time: 26m
