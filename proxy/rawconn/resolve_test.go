@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"net"
+	"net/netip"
 	"sync/atomic"
 	"testing"
 
@@ -82,6 +83,32 @@ func TestDialer_FollowsChangedAnswer(t *testing.T) {
 		current.Store(&s)
 		testutil.Eventually(t, "the result for "+s.name, func() bool {
 			return (dialAndClose(t.Context(), d, address) == nil) == s.wantSuccess
+		})
+	}
+}
+
+// Only 127.0.0.1 listens, so a dial succeeds exactly if it tries that address.
+func TestDialer_LeavesKnownServerOnlyIfNameStillIncludesIt(t *testing.T) {
+	for name, tt := range map[string]struct {
+		known       string
+		answer      []string
+		wantSuccess bool
+	}{
+		"the name has moved away from the server":   {"127.0.0.1", []string{"127.0.0.2"}, true},
+		"the name has been deleted":                 {"127.0.0.1", nil, true},
+		"the server refuses, and its name is moved": {"127.0.0.2", []string{"127.0.0.1"}, false},
+		"the server refuses, and shares its name":   {"127.0.0.2", []string{"127.0.0.1", "127.0.0.2"}, true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			d := NewDialer(func(context.Context, string) ([]string, error) { return tt.answer, nil })
+			_, err := d.LookupHost(t.Context(), "member.test")
+			require.NoError(t, err)
+
+			conn, err := d.DialKnownServer(t.Context(), listenByName(t), netip.MustParseAddr(tt.known))
+			require.Equal(t, tt.wantSuccess, err == nil, "error: %v", err)
+			if err == nil {
+				require.NoError(t, conn.Close())
+			}
 		})
 	}
 }
