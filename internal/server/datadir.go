@@ -56,6 +56,14 @@ type dataDir struct {
 	loadNotices []report.Notice // guarded by mu
 }
 
+// initDataDir sets s.dataDir and registers its metric.
+func (s *server) initDataDir() {
+	s.dataDir = newDataDir(s.cfg.DataDir, s.log)
+	s.registerer.MustRegister(boolGauge("parallax_data_dir_writable",
+		"Whether Parallax can save its state in --data-dir (1) or not (0); always 1 if --data-dir is not set.",
+		s.dataDir.isWritable))
+}
+
 // newDataDir returns the dataDir at path, which may be empty. It does no I/O.
 func newDataDir(path string, log *slog.Logger) *dataDir {
 	d := &dataDir{path: path, log: log, writes: map[stateFile]*diskFailure{}}

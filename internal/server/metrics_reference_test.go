@@ -2,7 +2,6 @@ package server
 
 import (
 	"fmt"
-	"io"
 	"log/slog"
 	"os"
 	"path"
@@ -81,7 +80,7 @@ func TestMetricsReference_IsUpToDate(t *testing.T) {
 	proxy.NewMetrics(w)
 	w.printf("\n## Parallax process\n\n")
 	s.newRecorder()
-	w.writeServerMetric("parallax_data_dir_writable")
+	s.initDataDir()
 	tlsreload.NewMetrics(w)
 	w.MustRegister(newBuildInfoMetric())
 
@@ -200,27 +199,6 @@ func (w *referenceWriter) Register(collector prometheus.Collector) error {
 		w.writeMetric(name, help, labels)
 	}
 	return nil
-}
-
-// writeServerMetric writes the entry of a metric without labels that newServer registers itself.
-// newServer creates its own registry, so w cannot observe the registration.
-func (w *referenceWriter) writeServerMetric(name string) {
-	cfg := config.Default()
-	cfg.ListenClientURLs = nil
-	stderr := NewAsyncWriter(io.Discard)
-	defer stderr.Close(testTimeout)
-	s, err := newServer(w.t.Context(), cfg, io.Discard, stderr)
-	require.NoError(w.t, err)
-
-	families, err := s.registry.Gather()
-	require.NoError(w.t, err)
-	for _, family := range families {
-		if family.GetName() == name {
-			w.writeMetric(name, family.GetHelp(), nil)
-			return
-		}
-	}
-	w.t.Errorf("the server does not register %s", name)
 }
 
 func (w *referenceWriter) writeMetric(name, help string, labels []string) {
