@@ -5,9 +5,9 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// An outcome is the classification of one probe. Routing, the problem log and the View all start
-// from it, and none of them looks at the probe's errors again. The zero value means that the
-// endpoint has not been probed yet.
+// An outcome is the classification of one probe. Routing, the problem log and the View all use it,
+// and none of them looks at the probe's errors again. The zero value means that the endpoint has
+// not been probed yet.
 //
 // status shows whether Parallax can query the member, while passed shows whether clients can use
 // it. The two can differ. A member that rejects Parallax's password may still serve clients, and a

@@ -374,7 +374,7 @@ func TestTracker_KeepsMemberWithoutUsableURLInView(t *testing.T) {
 				}
 				require.Error(t, m.Status(t.Context()).Err, "the member must be unreachable")
 				assert.Nil(t, m.Conn())
-				assert.False(t, m.Liveness() >= cluster.Responding, "probe: %+v", m.LastProbe())
+				assert.Less(t, m.Liveness(), cluster.Responding, "probe: %+v", m.LastProbe())
 				p := tracker.MemberProblem(2)
 				if p.Cause != tt.wantCause || !strings.Contains(p.Message, tt.wantMessage) {
 					t.Errorf("MemberProblem(2) = %+v, want kind %q and message %q", p, tt.wantCause, tt.wantMessage)

@@ -485,5 +485,5 @@ func TestCloseIfIdle_DoesNotLingerDuringWrite(t *testing.T) {
 	c.http2.mu.Unlock()
 	wg.Wait()
 
-	assert.EqualValues(t, stateClosing, c.state.Load(), "the connection must not linger during a write")
+	assert.Equal(t, stateClosing, c.state.Load(), "the connection must not linger during a write")
 }

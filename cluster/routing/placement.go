@@ -7,9 +7,8 @@ import (
 	"github.com/etcd-parallax/parallax/config/endpoint"
 )
 
-// A placement is the Router's one decision about a candidate. It determines both what happens to
-// the candidate's open connections and where the candidate ranks for new connections, so the two
-// cannot contradict each other.
+// A placement is the Router's one decision about a candidate. Both what happens to the candidate's
+// open connections and its [placement.rank] for new connections follow from the same assessment.
 type placement struct {
 	assessment
 	action endpoint.Action

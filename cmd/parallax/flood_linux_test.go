@@ -143,7 +143,7 @@ func (f flood) start(t *testing.T, address string) {
 
 // send floods conn until Parallax closes it or ctx ends.
 func (f flood) send(ctx context.Context, conn *net.TCPConn, onSent func()) {
-	defer conn.Close()
+	defer func() { _ = conn.Close() }()
 	defer context.AfterFunc(ctx, func() { closeQuietly(conn) })()
 	_ = conn.SetLinger(0) // sockets in TIME_WAIT would use up the ports of other tests
 

@@ -206,7 +206,8 @@ func (c *clusterCheck) reasonToRepeat(p *pass) (reason string, ok bool) {
 	// now.
 	for _, m := range view.Members {
 		s := p.skipped[m.ID]
-		if s.reason == skipTransient && m.Liveness() >= cluster.Responding && !c.client.MemberProblem(m.ID).IsPermanent() {
+		isResponding := m.Liveness() >= cluster.Responding
+		if s.reason == skipTransient && isResponding && !c.client.MemberProblem(m.ID).IsPermanent() {
 			return etcdclient.MemberName(view, m.ID) + ": " + s.message, true
 		}
 	}

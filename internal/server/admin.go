@@ -171,7 +171,8 @@ func (s *server) warnings() []report.Notice {
 			warnings = append(warnings, report.Noticef(report.CodeNotReady, "Parallax is not ready: %v.", err))
 		}
 	}
-	return slices.Concat(warnings, status.MovedNameNotices(s.members.MovedNames()), status.QuotaNotices(s.members.View()))
+	return slices.Concat(warnings,
+		status.MovedNameNotices(s.members.MovedNames()), status.QuotaNotices(s.members.View()))
 }
 
 func (s *server) describeInstance() report.Instance {

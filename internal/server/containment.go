@@ -162,7 +162,8 @@ func (c *containment) inputFor(u routingUpdate) containmentInput {
 	}
 	for _, m := range c.server.members.View().Members {
 		probe := m.LastProbe()
-		in.probes[m.ID] = revisionProbe{probe.Status.GetHeader().GetRevision(), probe.RequestedAt, m.Liveness() == cluster.Up}
+		isUp := probe.Liveness == cluster.Up
+		in.probes[m.ID] = revisionProbe{probe.Status.GetHeader().GetRevision(), probe.RequestedAt, isUp}
 	}
 	return in
 }

@@ -38,6 +38,7 @@ func Members(tracker *cluster.Tracker) []report.Member {
 		// The view has no Member for an entry that was added but has never started.
 		if member := view.Member(id); member != nil {
 			probe := member.LastProbe()
+			isResponding := probe.Liveness >= cluster.Responding
 			m.Endpoint = member.URL
 			m.Version = probe.Status.GetVersion()
 			m.Revision = probe.Status.GetHeader().GetRevision()
@@ -45,10 +46,10 @@ func Members(tracker *cluster.Tracker) []report.Member {
 			// A member that has reconnected may have restarted with different data, so a
 			// verification from before the current connection no longer counts. For an unreachable
 			// member, keep showing when it was last verified.
-			if conn := member.Conn(); probe.Liveness < cluster.Responding || (conn != nil && !probe.VerifiedAt.Before(conn.OpenedAt())) {
+			if conn := member.Conn(); !isResponding || (conn != nil && !probe.VerifiedAt.Before(conn.OpenedAt())) {
 				m.LastVerifiedAt.Time = probe.VerifiedAt
 			}
-			if probe.Liveness >= cluster.Responding {
+			if isResponding {
 				m.Status = report.MemberOK
 			}
 
@@ -56,7 +57,7 @@ func Members(tracker *cluster.Tracker) []report.Member {
 			// term, so use the response with the highest term. Within a term, a
 			// member that knows the leader overrides one that does not.
 			term := probe.Status.GetRaftTerm()
-			if probe.Liveness >= cluster.Responding && (term > highestTerm || (term == highestTerm && leaderID == 0)) {
+			if isResponding && (term > highestTerm || (term == highestTerm && leaderID == 0)) {
 				leaderID = quorum.MemberID(probe.Status.GetLeader())
 				highestTerm = term
 			}

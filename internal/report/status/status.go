@@ -82,7 +82,7 @@ type DivergenceDetectorState struct {
 	// Violations holds the latest violation of each guarantee.
 	Violations []guarantee.ViolationEvent
 
-	// IsPausedByOperator is true if an operator has paused all key reads.
+	// IsPausedByOperator is true if all key reads are paused because of --shadow-pause-file.
 	IsPausedByOperator bool
 	// IsSamplingOff is true if the keys that clients use are not compared, because of a rate limit of zero.
 	IsSamplingOff bool

@@ -63,7 +63,8 @@ func (c *scrapeCache) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 // responseFor returns a fresh or cached response in the encoding that r asks for.
 func (c *scrapeCache) responseFor(r *http.Request) *recordedResponse {
 	accept := r.Header.Get("Accept")
-	format := expfmt.Negotiate(http.Header{"Accept": {accept[:min(len(accept), maxAcceptBytes)]}})
+	truncated := http.Header{"Accept": {accept[:min(len(accept), maxAcceptBytes)]}}
+	format := expfmt.NegotiateAccept(truncated, expfmt.DefaultAcceptedFormats()...)
 	encoding := scrapeEncoding{format, strings.Contains(r.Header.Get("Accept-Encoding"), "gzip")}
 
 	c.mu.Lock()
