@@ -7,6 +7,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/config/endpoint"
 )
 
@@ -82,6 +83,15 @@ func (p *prober) namedConn() *Conn {
 	return state.conn
 }
 
+// mustStayWithOldServer reports whether the probes must keep a hung connection, because a new one
+// would follow the host name away from a server that may still be running. A long defragmentation or
+// a short partition would otherwise hand the endpoint over to another cluster for good.
+func (p *prober) mustStayWithOldServer(state *probeState) bool {
+	m := p.mismatch.Load()
+	return m != nil && m.conn == state.conn &&
+		state.silence.duration < routing.UnreachableGraceSeconds*p.cfg.timeUnit
+}
+
 // watchHostNames looks up the endpoints' host names periodically until ctx is canceled. It runs
 // apart from the probes, which a silent nameserver must not delay.
 func (t *Tracker) watchHostNames(ctx context.Context) {
@@ -114,14 +124,20 @@ func (p *prober) lookUpHostName(ctx context.Context, conn *Conn) {
 
 	prev := p.mismatch.Load()
 	next := prev.next(conn, resolved)
+	if next != nil && p.isForeign.Load() {
+		// Nobody uses this server, so there is no reason to stay with it. The operator may have
+		// moved the name back to the pinned cluster.
+		conn.isEnded.Store(true)
+		return
+	}
 	p.mismatch.Store(next)
 
 	log := p.cfg.Logger.With("endpoint", p.url, "address", conn.remoteAddr().String())
 	switch {
 	case next.hasMoved() && !prev.hasMoved():
 		log.Warn("host name no longer resolves to the etcd server in use", "new_addresses", resolved,
-			"hint", "Parallax follows the name once the old server stops, or after a restart; "+
-				"see 'parallax runbook moved-name'")
+			"hint", "Parallax follows the name once the old server stops, or after a restart, but another "+
+				"cluster may then need --accept-cluster; see 'parallax runbook moved-name'")
 	case next == nil && prev.hasMoved():
 		log.Info("host name resolves to the etcd server in use again")
 	}

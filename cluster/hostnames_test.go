@@ -27,6 +27,7 @@ type namedMember struct {
 	address    netip.Addr // of the member
 	answer     atomic.Pointer[[]string]
 	numLookups atomic.Int64
+	numDials   atomic.Int64
 }
 
 // addressedConn gives an in-memory connection the remote address of a TCP connection.
@@ -47,6 +48,7 @@ func startNamedMember(t *testing.T) (*namedMember, *etcdtest.Member) {
 		Endpoints: []endpoint.Endpoint{m.endpoint},
 		Logger:    m.log.Logger(),
 		DialContext: func(ctx context.Context, network, _ string) (net.Conn, error) {
+			m.numDials.Add(1)
 			conn, err := etcdtest.Dial(ctx, network, fake.Addr())
 			return addressedConn{conn, net.TCPAddrFromAddrPort(address)}, err
 		},
@@ -111,5 +113,30 @@ func TestMovedNames_EndsWithOldServer(t *testing.T) {
 		synctest.Wait()
 		assert.Empty(t, m.MovedNames())
 		assert.Empty(t, m.RoutingDecision().ProbedAddresses)
+	})
+}
+
+func TestMovedNames_StaysWithOldServerDuringDefragmentation(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		m, fake := startNamedMember(t)
+		m.answerFor(time.Minute, "127.0.0.99")
+		conn := connAt(m.Tracker, m.endpoint)
+
+		fake.Update(func(fake *etcdtest.Member) { fake.HangStatus = true })
+		m.answerFor(time.Minute, "127.0.0.99")
+		assert.True(t, conn.Alive())
+	})
+}
+
+func TestMovedNames_LeavesForeignServerWhenNameMovesBack(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		m, fake := startNamedMember(t)
+		fake.Update(func(fake *etcdtest.Member) { fake.ClusterID, fake.Revision = 999, 1 })
+		m.answerFor(time.Minute, m.address.String())
+		require.Equal(t, cluster.CauseForeignCluster, m.EndpointProblem(m.endpoint).Cause)
+
+		before := m.numDials.Load()
+		m.answerFor(time.Minute, "127.0.0.99")
+		assert.Greater(t, m.numDials.Load(), before)
 	})
 }

@@ -31,7 +31,7 @@ const (
 func (t *Tracker) connect(p *prober) *Conn {
 	state := p.state.Load()
 	if c := state.conn; c != nil {
-		isHung := state.numUnanswered >= unansweredBeforeRedial
+		isHung := state.numUnanswered >= unansweredBeforeRedial && !p.mustStayWithOldServer(state)
 		// A load balancer can send each request to a different member, which ends the Conn. Keep
 		// probing on it for as long as the transport works.
 		if !isHung && (c.Alive() || (state.kind == kindLoadBalancer && !c.isLost.Load())) {

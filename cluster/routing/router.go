@@ -144,9 +144,9 @@ const (
 	maxProbesToReturn = 300
 	probesToForgive   = 600
 
-	// unreachableGraceSeconds is how long the pinned voters must be silent before another cluster
+	// UnreachableGraceSeconds is how long the pinned voters must be silent before another cluster
 	// can take over. Until then, they are assumed to be running.
-	unreachableGraceSeconds = 10
+	UnreachableGraceSeconds = 10
 
 	// removedGraceSeconds is how long a member must be missing from the pinned voters before it is
 	// drained. A new member can briefly look removed, because a probe may return a member list from
@@ -211,7 +211,7 @@ func (r *Router) Update(now time.Time, statuses []EndpointStatus) Decision {
 		statuses:               statuses,
 		responding:             filterEndpoints(statuses, EndpointStatus.isResponding),
 		acceptClusterFlagValue: r.AcceptClusterFlagValue,
-		switchGracePeriod:      r.seconds(unreachableGraceSeconds),
+		switchGracePeriod:      r.seconds(UnreachableGraceSeconds),
 	}
 	var outcome clusterSelectionOutcome
 	r.clusterSelectionState.pin = r.Pin
