@@ -186,6 +186,8 @@ func inOwnNetwork(t *testing.T) bool {
 	harness.ParallaxPath(t)
 	_, err := binary.Etcd(t.Context(), binary.Etcd36)
 	require.NoError(t, err)
+	_, err = binary.Etcdutl(t.Context())
+	require.NoError(t, err)
 	mustRun(t, "unshare", "--net", "--mount", "env", childEnv+"="+t.Name(),
 		os.Args[0], "-test.run=^"+t.Name()+"$", "-test.v", "-test.timeout=10m")
 	return false
@@ -233,18 +235,27 @@ func startNameservers(t *testing.T, ip netip.Addr) {
 	require.NoError(t, silentErr)
 	require.NoError(t, workingErr)
 	var server sync.WaitGroup
-	server.Go(func() { serveDNS(working, ip) })
+	server.Go(func() {
+		serveDNS(working, func(dnsmessage.Question) ([]netip.Addr, bool) { return []netip.Addr{ip}, true })
+	})
 	t.Cleanup(func() {
 		require.NoError(t, errors.Join(silent.Close(), working.Close()))
 		server.Wait()
 	})
+	mountResolvConf(t, "nameserver 127.0.0.2\nnameserver 127.0.0.3\n")
+}
 
+// mountResolvConf covers /etc/resolv.conf. The test must run in [inOwnNetwork].
+func mountResolvConf(t *testing.T, content string) {
+	t.Helper()
 	path := filepath.Join(t.TempDir(), "resolv.conf")
-	require.NoError(t, os.WriteFile(path, []byte("nameserver 127.0.0.2\nnameserver 127.0.0.3\n"), 0o644))
+	require.NoError(t, os.WriteFile(path, []byte(content), 0o644))
 	require.NoError(t, syscall.Mount(path, "/etc/resolv.conf", "", syscall.MS_BIND, ""))
 }
 
-func serveDNS(conn net.PacketConn, ip netip.Addr) {
+// serveDNS answers queries until conn is closed. An answer has those addresses from resolve
+// that are of the requested family. If resolve returns false, the query is dropped.
+func serveDNS(conn net.PacketConn, resolve func(dnsmessage.Question) ([]netip.Addr, bool)) {
 	buf := make([]byte, 1500)
 	for {
 		n, from, err := conn.ReadFrom(buf)
@@ -255,12 +266,24 @@ func serveDNS(conn net.PacketConn, ip netip.Addr) {
 		if msg.Unpack(buf[:n]) != nil || len(msg.Questions) != 1 {
 			continue
 		}
+		q := msg.Questions[0]
+		ips, ok := resolve(q)
+		if !ok {
+			continue
+		}
+
 		msg.Response, msg.Authoritative = true, true
-		if q := msg.Questions[0]; q.Type == dnsmessage.TypeA {
-			msg.Answers = []dnsmessage.Resource{{
-				Header: dnsmessage.ResourceHeader{Name: q.Name, Class: q.Class},
-				Body:   &dnsmessage.AResource{A: ip.As4()},
-			}}
+		for _, ip := range ips {
+			answer := dnsmessage.Resource{Header: dnsmessage.ResourceHeader{Name: q.Name, Class: q.Class}}
+			switch {
+			case q.Type == dnsmessage.TypeA && ip.Is4():
+				answer.Body = &dnsmessage.AResource{A: ip.As4()}
+			case q.Type == dnsmessage.TypeAAAA && ip.Is6():
+				answer.Body = &dnsmessage.AAAAResource{AAAA: ip.As16()}
+			default:
+				continue
+			}
+			msg.Answers = append(msg.Answers, answer)
 		}
 		if response, err := msg.Pack(); err == nil {
 			_, _ = conn.WriteTo(response, from)
