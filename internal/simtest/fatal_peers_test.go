@@ -206,3 +206,25 @@ func (c *client) receiveInChunks(m *Member, method string, req, resp proto.Messa
 	}
 	return true
 }
+
+// A peer that is crashing reports no more changes. It then looks like a peer that lags, which a
+// verification normally avoids.
+func TestVerification_SecondReadDoesNotCrashSecondPeer(t *testing.T) {
+	for i := range 3 {
+		simulate(t, 1, 3, func(h *harness) {
+			m := h.cluster.Members()[i]
+			h.makeFatalOnPeersOf(m)
+
+			h.wg.Go(func() { h.newClient(0).sendRange(m, getRequest(targetKey)) })
+			time.Sleep(slowExit / 4)
+			h.putKeyDirectly(m, otherKey, "new")
+			time.Sleep(slowExit / 4)
+			h.newClient(1).sendRange(m, getRequest(targetKey))
+			time.Sleep(3 * time.Second)
+
+			if down := h.downMemberNames(); len(down) != 1 {
+				t.Errorf("client of m%d: %v crashed, want exactly one peer", i+1, down)
+			}
+		}, withOldKeys(t), withoutScan)
+	}
+}

@@ -65,7 +65,7 @@ type Breaker struct {
 	members   *cluster.Tracker
 	isOneShot bool
 
-	// verifications has a key of type *[]Range for each verification that has begun and not ended.
+	// verifications has a key of type *verification for each one that has begun and not ended.
 	// It is not guarded by mu, so that searching it never delays a client's response.
 	verifications sync.Map
 
@@ -194,20 +194,40 @@ func (b *Breaker) IsSuspect(keys Range) bool {
 	})
 }
 
-// BeginVerification announces that a verification is reading ranges from a member, or is about to.
-// The caller must call end once the reads have returned and any broken read has been passed to
-// [Breaker.Trip], and must not modify ranges until then.
-func (b *Breaker) BeginVerification(ranges []Range) (end func()) {
-	b.verifications.Store(&ranges, nil)
-	return func() { b.verifications.Delete(&ranges) }
+// A verification is a read with which --wait-for-majority verifies a response.
+type verification struct {
+	peer   quorum.MemberID // zero if the peer has not been chosen
+	ranges []Range
+}
+
+// BeginVerification announces that a verification is reading ranges from peer. If peer is zero, the
+// verification has yet to choose its peers. The caller must pass any broken read to [Breaker.Trip]
+// before it calls end, and must not modify ranges until then.
+func (b *Breaker) BeginVerification(peer quorum.MemberID, ranges []Range) (end func()) {
+	v := &verification{peer, ranges}
+	b.verifications.Store(v, nil)
+	return func() { b.verifications.Delete(v) }
 }
 
 // IsBeingVerified reports whether keys overlap a verification that has begun and not ended. Until it
 // ends, nobody knows whether its read is fatal: a crashing etcd of 1 GiB takes about 120 ms to close
 // its sockets. Reading the same keys from another member in the meantime could crash that member too.
 func (b *Breaker) IsBeingVerified(keys Range) bool {
-	for ranges := range b.verifications.Range {
-		if slices.ContainsFunc(*ranges.(*[]Range), keys.overlaps) {
+	return b.anyVerification(func(v *verification) bool { return slices.ContainsFunc(v.ranges, keys.overlaps) })
+}
+
+// IsBeingVerifiedOn is like [Breaker.IsBeingVerified] for any of ranges, but considers only the
+// reads from peer.
+func (b *Breaker) IsBeingVerifiedOn(peer quorum.MemberID, ranges []Range) bool {
+	return b.anyVerification(func(v *verification) bool {
+		overlaps := func(r Range) bool { return slices.ContainsFunc(v.ranges, r.overlaps) }
+		return v.peer == peer && slices.ContainsFunc(ranges, overlaps)
+	})
+}
+
+func (b *Breaker) anyVerification(matches func(*verification) bool) bool {
+	for v := range b.verifications.Range {
+		if matches(v.(*verification)) {
 			return true
 		}
 	}

@@ -29,7 +29,8 @@ const (
 	// fillInterval is how often the queue is polled while a batch fills. Polling is cheaper than
 	// waking up for each call.
 	fillInterval = 50 * time.Millisecond
-	// applyDelay lets followers apply a write that the leader has acknowledged.
+	// applyDelay lets followers apply a write that the leader has acknowledged. It also covers the
+	// microseconds between the capture of a response and the announcement of its verification.
 	applyDelay = 15 * time.Millisecond
 	// failedWriteDelay is the minimum age of a failed write before it is compared. Suppose that m1
 	// rejects a transaction and stays at revision 10, while the other members apply it as revision
