@@ -414,6 +414,14 @@ func (m *Member) Alarm(_ context.Context, req *pb.AlarmRequest) (*pb.AlarmRespon
 	return &pb.AlarmResponse{Header: m.responseHeaderLocked(), Alarms: slices.Clone(m.Alarms)}, nil
 }
 
+// MoveLeader implements the Maintenance service. It sets LeaderID on all members.
+func (m *Member) MoveLeader(_ context.Context, req *pb.MoveLeaderRequest) (*pb.MoveLeaderResponse, error) {
+	for _, other := range m.cluster.Members {
+		other.Update(func(other *Member) { other.LeaderID = quorum.MemberID(req.GetTargetID()) })
+	}
+	return &pb.MoveLeaderResponse{}, nil
+}
+
 // Snapshot implements the Maintenance service. It streams the database in two
 // chunks, followed by its SHA-256 checksum.
 func (m *Member) Snapshot(_ *pb.SnapshotRequest, stream pb.Maintenance_SnapshotServer) error {

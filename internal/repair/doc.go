@@ -48,5 +48,6 @@
 //
 // The decision records what to repair, but not how far the repair has come. Each command derives
 // its remaining phases from the member list and the files on the host, and every phase is safe to
-// repeat. A command can therefore be killed at any point and run again.
+// repeat. A command can therefore be killed at any point and run again. A resumed removal runs the
+// same checks as a new one, and the decision only limits which members it may choose.
 package repair

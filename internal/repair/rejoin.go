@@ -116,7 +116,7 @@ func (r *repair) warnBeforeRejoin(obs observation, stage rejoinStage) {
 		r.printf("The cluster will then have %d voters.\n", numVoters+1)
 	}
 
-	if !r.hasFile(lostWritesPrefix) {
+	if !r.hasLostWrites() {
 		r.printf("Warning: The repair has not listed the writes that only %s had. "+
 			"See \"parallax runbook lost-keys\".\n", name)
 	}
@@ -342,7 +342,7 @@ func (r *repair) finish(ctx context.Context) error {
 		return err
 	}
 
-	if r.hasFile(lostWritesPrefix) {
+	if r.hasLostWrites() {
 		r.printf("The snapshot and the list of lost writes are in %s, and may contain secrets. Review the "+
 			"lost writes and take a new backup. Then delete these files and the member's old data.\n", r.filePath(""))
 	} else {

@@ -71,7 +71,7 @@ type repair struct {
 	progress *cli.Progress
 	machine  machine
 
-	// decision is nil until it has been loaded from disk or made by beginRemoval.
+	// decision is nil until it has been loaded from disk or made by justifyRemoval.
 	decision *decision
 	// latest is the most recent observation, and owns the open connections. Only commandLine and
 	// the methods of [operator] get their facts from it. Other methods take an observation as an

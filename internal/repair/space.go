@@ -45,7 +45,7 @@ func (r *repair) requireDiskSpace(obs observation, local host.State, lostWrites 
 	}
 
 	var permanent, temporary []spaceNeed
-	if !r.hasFile(snapshotFile) {
+	if !r.hasSnapshot() {
 		permanent = append(permanent, spaceNeed{"the repair's snapshot (see --repair-dir)", r.Dir, dbBytes})
 	}
 	if bytes := lostWrites.Output; bytes > 0 {

@@ -17,8 +17,6 @@ import (
 // checkMembership compares the member list with raft's configuration in the kept members'
 // databases, and fails if a discrepancy makes the repair unsafe. It reuses the databases in survey,
 // and downloads them if they are missing.
-//
-// Only a new repair runs this check. A resumed repair relies on its saved decision.
 func (r *repair) checkMembership(
 	ctx context.Context, obs observation, survey check.Comparison, target member, keep memberList,
 ) (check.Membership, error) {
@@ -72,7 +70,7 @@ func (r *repair) requireVotesConfirmed(
 		// From 3.5 on, etcd stores the configuration with every membership change. The refusal
 		// includes a command that makes etcd store it.
 		return r.refuseMemberList(obs, membership, target, unknown)
-	case obstacle == advice.VotesUnknown && len(r.Keep) == 0:
+	case obstacle == advice.VotesUnknown && !r.isKeepChosen():
 		// etcd 3.4 never stores the configuration, so the operator has to confirm the voters.
 		return refuse("membership", "%s. Confirm that in etcd's log, and name them in --keep", unknown)
 	}

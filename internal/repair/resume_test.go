@@ -1,0 +1,82 @@
+package repair
+
+import (
+	"context"
+	"io"
+	"os"
+	"testing"
+	"testing/synctest"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
+)
+
+func (f *fakeRepair) filePath(name string) string {
+	return (&repair{Options: &f.options, decision: f.decision}).filePath(name)
+}
+
+// moveSnapshotAside does what the repair advises if its snapshot is damaged.
+func (f *fakeRepair) moveSnapshotAside() {
+	require.NoError(f.t, os.WriteFile(f.filePath(snapshotFile+".bad"), nil, 0o600))
+}
+
+func (f *fakeRepair) restartDivergentTarget() {
+	f.target.SetKeys("wrong", "/key")
+	f.restartTarget()
+}
+
+func TestResume_ReplacesSnapshotThatWasMovedAside(t *testing.T) {
+	runChangeTests(t, (*repair).remove, map[string]changeTest{
+		"running": {want: "Stop", setUp: func(f *fakeRepair) {
+			f.moveSnapshotAside()
+			f.restartDivergentTarget()
+		}},
+	})
+	synctest.Test(t, func(t *testing.T) {
+		f := newFakeRepair(t, 2)
+		f.moveSnapshotAside()
+		f.expect(Remove, pb.Cluster_MemberRemove_FullMethodName, "")
+		assert.FileExists(t, f.filePath(snapshotFile), "the member was removed without a snapshot")
+	})
+}
+
+// B has received its data from A, so only --keep=A,B allows C to be stopped.
+func TestResume_ValidatesKeep(t *testing.T) {
+	keep := func(names ...string) func(*fakeRepair) {
+		return func(f *fakeRepair) {
+			f.restartDivergentTarget()
+			f.kept[1].Update(func(m *etcdtest.Member) { m.SnapshotsFrom = []quorum.MemberID{1} })
+			f.options.Keep = names
+		}
+	}
+	runChangeTests(t, (*repair).remove, map[string]changeTest{
+		"not set":    {setUp: keep(), wantErr: "runbook sides"},
+		"majority":   {setUp: keep("A", "B"), want: "Stop"},
+		"typo":       {setUp: keep("typo"), wantErr: "runbook sides"},
+		"the target": {setUp: keep("C"), wantErr: "runbook sides"},
+		"saved": {want: "Stop", setUp: func(f *fakeRepair) {
+			keep()(f)
+			f.decision.IsKeepChosen = true
+		}},
+	})
+}
+
+func TestResume_DoesNotMakeSuspectTheLeader(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, h := newFakeRepair(t, 4), &fakeHost{}
+		f.restartDivergentTarget()
+		f.kept[0].SetKeys("also wrong", "/key")
+		_, _ = f.target.MoveLeader(t.Context(), &pb.MoveLeaderRequest{TargetID: uint64(f.target.ID)})
+
+		err := f.options.execute(t.Context(), f, io.Discard, func(r *repair, ctx context.Context) error {
+			h.repair, r.machine = r, h
+			return r.remove(ctx)
+		})
+		require.Equal(t, []string{"Stop"}, h.changes, "error: %v", err)
+		f.target.Update(func(m *etcdtest.Member) { assert.Equal(t, f.kept[1].ID, m.LeaderID) })
+	})
+}
