@@ -66,7 +66,7 @@ func readBackup(ctx context.Context, file *io.SectionReader, pool *Pool) (*DB, e
 		if err != nil {
 			return nil, classify(err)
 		}
-		return readStream(ctx, content, pool)
+		return readStream(ctx, paddedGzip{content, buffered}, pool)
 
 	// A zstd file starts with a regular frame or, if pzstd wrote it, with a skippable frame. The
 	// first byte of a skippable frame's magic number varies.
@@ -87,6 +87,31 @@ func readBackup(ctx context.Context, file *io.SectionReader, pool *Pool) (*DB, e
 	}
 
 	return Read(buffered, pool)
+}
+
+// A paddedGzip skips zeros after a gzip stream, as gzip(1) does. bsdtar pads its output with them.
+type paddedGzip struct {
+	stream *gzip.Reader
+	source *bufio.Reader
+}
+
+func (r paddedGzip) Read(p []byte) (int, error) {
+	// Stop at the end of each stream, because gzip.Reader would take the padding for a bad header.
+	r.stream.Multistream(false)
+	n, err := r.stream.Read(p)
+	if !errors.Is(err, io.EOF) {
+		return n, err
+	}
+
+	for {
+		b, err := r.source.ReadByte()
+		if err != nil {
+			return n, err
+		}
+		if b != 0 { // another stream follows
+			return n, errors.Join(r.source.UnreadByte(), r.stream.Reset(r.source))
+		}
+	}
 }
 
 const tarHeaderSize = 512
@@ -139,6 +164,15 @@ func readZip(ctx context.Context, file *io.SectionReader, pool *Pool) (*DB, erro
 		return nil, classify(err)
 	}
 	limiter.isLoaded = true
+
+	// Entries that share their data could make us decompress the same bytes 10,000 times.
+	remaining := uint64(file.Size())
+	for _, entry := range archive.File {
+		if entry.CompressedSize64 > remaining {
+			return nil, DamageError("its files overlap, or are larger than the archive")
+		}
+		remaining -= entry.CompressedSize64
+	}
 
 	unread := archive.File
 	db, err := findDatabase(ctx, pool, func() (io.Reader, error) {

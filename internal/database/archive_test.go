@@ -257,3 +257,30 @@ func TestReadFile_RecognizesZipThatK3sCanRestore(t *testing.T) {
 		}
 	}
 }
+
+// bsdtar pads its output to whole blocks when it writes to a pipe, and gzip(1) ignores the zeros.
+func TestReadFile_AcceptsZerosAfterGzipStream(t *testing.T) {
+	archive := tarred(withChecksum(encodeKeys(100, 100)))
+	twoMembers := slices.Concat(gzipped(archive[:999]), gzipped(archive[999:]))
+	for _, data := range [][]byte{gzipped(archive), twoMembers} {
+		padded := slices.Concat(data, make([]byte, 5000))
+		_, err := readFile(t, padded)
+		require.NoError(t, err)
+
+		_, err = readFile(t, flipped(padded, -1))
+		expectDamage(t, err, "")
+	}
+}
+
+// Entries that share their data would be decompressed once each, however small the archive is.
+func TestReadFile_RejectsZipWhoseEntriesOverlap(t *testing.T) {
+	archive := zipped([]byte("a"), []byte("b"), []byte("c"))
+	const directoryEntry, compressedSizeOffset = "PK\x01\x02", 20
+	for rest := archive; bytes.Contains(rest, []byte(directoryEntry)); rest = rest[1:] {
+		rest = rest[bytes.Index(rest, []byte(directoryEntry)):]
+		littleEndian.PutUint32(rest[compressedSizeOffset:], uint32(len(archive)/2))
+	}
+
+	_, err := readFile(t, archive)
+	expectDamage(t, err, "overlap")
+}

@@ -2,6 +2,7 @@ package database
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"errors"
@@ -97,11 +98,15 @@ func ReadFile(ctx context.Context, path string, pool *Pool, onProgress func(done
 		return nil, DamageError("it is empty")
 	}
 
-	file, err := os.Open(path)
+	// The file's owner may have swapped it for a pipe since the Stat, so the open must not block either.
+	file, err := os.OpenFile(path, os.O_RDONLY|syscall.O_NONBLOCK, 0)
 	if err != nil {
 		return nil, err
 	}
 	defer file.Close()
+	if opened, err := file.Stat(); err != nil || !opened.Mode().IsRegular() || !os.SameFile(info, opened) {
+		return nil, cmp.Or(err, errors.New("it was replaced while it was being opened"))
+	}
 	if isLocked(file) {
 		return nil, errors.New(`it is in use by a running etcd; use "parallax check" for a running member`)
 	}
