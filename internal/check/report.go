@@ -1,7 +1,6 @@
 package check
 
 import (
-	"errors"
 	"fmt"
 	"io"
 	"slices"
@@ -129,7 +128,8 @@ func (b *builder) warnOfOtherPeerURLs(host localHost, m *pb.Member) {
 
 // warnIfReplaceable warns if an ordinary user could swap the data at path before it is restored.
 func (b *builder) warnIfReplaceable(path string) {
-	if err := trust.CheckPathIfRoot(path); errors.Is(err, trust.ErrUntrusted) {
+	// The path existed a moment ago, so any error may mean that its owner is hiding it.
+	if err := trust.CheckPathIfRoot(path); err != nil {
 		b.warnf(report.CodePathReplaceable, "Another user could replace %s, so do not restore from there: %v",
 			path, err)
 	}
