@@ -6,7 +6,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/shadow/compare"
@@ -89,10 +88,8 @@ func (c *clusterCheck) compareKeys(ctx context.Context, p *pass) {
 
 	// A member that disconnected during a read may have crashed on a damaged record. Treat the scan
 	// as stopped even if it reached the end, so that no further pass reads the same keys.
-	if read, ok := c.client.Breaker.LastBrokenRead(); ok {
+	if _, ok := c.client.Breaker.LastBrokenRead(); ok {
 		err = errStopped
-		p.notices = append(p.notices, noticef(report.CodeBrokenRead, "The scan was stopped: %s",
-			read.Describe(cli.RangeQuoter(c.keys.redactor))).WithMembers(read.Member.ID.String()))
 	}
 
 	for _, id := range p.view.MemberIDs {

@@ -167,7 +167,8 @@ func (b *builder) addSnapshotTransfers(c *clusterResult) {
 
 		// Report that the members exchanged no snapshot only if there was no transfer at all.
 		// DoubtMajority does not establish this, because it ignores harmless transfers.
-		if _, hasCopied := quorum.TransferWithin(majority, history.Transfers); b.verbose && !hasCopied {
+		_, hasCopied := quorum.TransferWithin(majority, history.Transfers)
+		if b.verbose && !hasCopied && len(majority) > 1 {
 			latest := slices.MaxFunc(majority, func(a, b quorum.MemberID) int {
 				return history.CountedSince[a].Compare(history.CountedSince[b])
 			})
