@@ -366,6 +366,10 @@ func (r *run) listKeys(losses []lostWrite) []report.LostKey {
 // hashes of the values, so exportValues reads both databases again. spool holds the reference's
 // snapshot.
 func (r *run) exportValues(ctx context.Context, losses []lostWrite, spool *os.File) error {
+	size := sizeOf(losses)
+	if err := requireSpace(TempDir(r.Environ), size.Temporary); err != nil {
+		return err
+	}
 	values, err := newValueFile(TempDir(r.Environ), losses)
 	if err != nil {
 		return err
@@ -387,5 +391,9 @@ func (r *run) exportValues(ctx context.Context, losses []lostWrite, spool *os.Fi
 		}
 	}
 
+	// Check the output's disk only now, because the temporary values may be on the same disk.
+	if err := requireSpace(filepath.Dir(r.ValuesOutputPath), size.Output); err != nil {
+		return err
+	}
 	return atomicfile.Create(r.ValuesOutputPath, func(file *os.File) error { return writeValues(file, losses, values) })
 }

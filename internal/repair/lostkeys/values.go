@@ -5,6 +5,7 @@ import (
 	"encoding/base64"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"io"
 	"io/fs"
 	"os"
@@ -75,9 +76,25 @@ type Size struct {
 // lacks. The output can be much larger than either database, because each lost write to a key is
 // saved together with the kept value of that key. The bound covers only these two databases. It
 // doesn't allow for later writes or compactions, an earlier snapshot or a restore.
-func EstimateSize(replaced, kept *database.DB) (size Size) {
+func EstimateSize(replaced, kept *database.DB) Size {
+	return sizeOf(compareHistories(replaced, keptMembersHistory{reference: kept}))
+}
+
+// requireSpace returns an error that wraps ENOSPC unless dir has room for size bytes. Finding out by
+// writing would fill the disk, which etcd may be using too. If the free space cannot be read, the
+// write that follows reports the cause.
+func requireSpace(dir string, size int64) error {
+	var disk unix.Statfs_t
+	if unix.Statfs(dir, &disk) == nil && float64(disk.Bavail)*float64(disk.Bsize) < float64(size) {
+		return fmt.Errorf("the lost values need up to %s in %s: %w", cli.FormatSize(size), dir, unix.ENOSPC)
+	}
+	return nil
+}
+
+// sizeOf returns an upper bound on the space that saving losses needs.
+func sizeOf(losses []lostWrite) (size Size) {
 	const maxLineOverhead = 256 // the field names, the numbers and the padding of base64
-	for _, l := range compareHistories(replaced, keptMembersHistory{reference: kept}) {
+	for _, l := range losses {
 		valueBytes := l.record.ValueSize
 		if l.kept != nil {
 			valueBytes += l.kept.ValueSize
