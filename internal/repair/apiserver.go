@@ -55,6 +55,18 @@ func (r *repair) stopAPIServerUnlessProtected(ctx context.Context, obs observati
 	return r.machine.StopAPIServer(ctx)
 }
 
+// startAPIServer starts kube-apiserver if the repair has stopped it, and waits until it is ready or,
+// if it does not tell, until it responds.
+func (r *repair) startAPIServer(ctx context.Context) error {
+	err := r.machine.StartAPIServer(ctx)
+	if errors.Is(err, host.ErrNeedsCredentials) {
+		r.printf("Warning: kube-apiserver responds, but Parallax cannot tell whether it is ready, because %v. "+
+			"Check it with \"kubectl get --raw /readyz\".\n", err)
+		return nil
+	}
+	return err
+}
+
 func (r *repair) warnAboutAPIServer() {
 	r.printf("Warning: This node serves no API requests until the repair ends, and may become NotReady, which " +
 		"evicts its Pods after five minutes. See \"parallax runbook kubernetes\".\n")

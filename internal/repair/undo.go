@@ -49,7 +49,7 @@ func (r *repair) undo(ctx context.Context) error {
 		case phaseResume:
 			err = r.resume(ctx)
 		case phaseStartAPIServer, phaseCheckAPIServer:
-			err = r.machine.StartAPIServer(ctx)
+			err = r.startAPIServer(ctx)
 		}
 		return err
 	})

@@ -44,7 +44,8 @@ func (h *Host) StopAPIServer(ctx context.Context) error {
 }
 
 // StartAPIServer undoes [Host.StopAPIServer], and waits up to h.StartTimeout for kube-apiserver to
-// pass its readiness probe.
+// pass its readiness probe. If kube-apiserver responds but refuses the probe, as it does with
+// --anonymous-auth=false, the error wraps [ErrNeedsCredentials].
 func (h *Host) StartAPIServer(ctx context.Context) error {
 	pod, ok, err := h.apiServer(ctx)
 	if !ok {
@@ -66,17 +67,16 @@ func (h *Host) StartAPIServer(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	isReady := func() (bool, error) { return h.isAPIServerReady(ctx, args), nil }
-	if err := poll(ctx, h.StartTimeout, isReady); err != nil {
-		return fmt.Errorf("kube-apiserver did not become ready at %s: %w\nTo see its log, run: %s",
-			readinessURL(args), err, pod.logCommand())
+	var probeErr error
+	isAnswered := func() (bool, error) {
+		_, probeErr = h.OS.Get(ctx, readinessURL(args))
+		return probeErr == nil || errors.Is(probeErr, ErrNeedsCredentials), nil
 	}
-	return nil
-}
-
-func (h *Host) isAPIServerReady(ctx context.Context, args []string) bool {
-	_, err := h.OS.Get(ctx, readinessURL(args))
-	return err == nil
+	if err := poll(ctx, h.StartTimeout, isAnswered); err != nil {
+		return fmt.Errorf("kube-apiserver did not become ready at %s: %w (%w)\nTo see its log, run: %s",
+			readinessURL(args), err, probeErr, pod.logCommand())
+	}
+	return probeErr
 }
 
 // apiServerArgs returns the command line of the manifest's first container, including the program.

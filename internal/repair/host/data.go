@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -205,6 +206,33 @@ func (inv *dataDirInventory) lastMovedAside(id quorum.MemberID) dataPaths {
 		paths.separateWALDir = inv.livePaths.separateWALDir + suffix
 	}
 	return paths
+}
+
+// checkMovable fails if the live data includes a mount point. A mount point cannot be renamed. If
+// its parent is renamed instead, the next boot mounts the old data on top of the new member's. A
+// whole data directory on its own disk is fine, because only directories inside it are renamed.
+func (inv *dataDirInventory) checkMovable() error {
+	for _, dir := range []string{inv.livePaths.memberDir, inv.livePaths.walDir()} {
+		// Renaming a symbolic link does not touch the directory that it points to.
+		entries, err := listDir(inv.sys, filepath.Dir(dir))
+		if err != nil {
+			return err
+		}
+		isLink := func(e fs.DirEntry) bool { return e.Name() == filepath.Base(dir) && e.Type()&fs.ModeSymlink != 0 }
+		if slices.ContainsFunc(entries, isLink) {
+			continue
+		}
+
+		mountPoints, err := inv.sys.MountPointsIn(dir)
+		if ignoreNotExist(err) != nil {
+			return err
+		}
+		if len(mountPoints) > 0 {
+			return fmt.Errorf("%w: %s is a mount point, so the member's data cannot be moved aside",
+				ErrUnsupported, mountPoints[0])
+		}
+	}
+	return nil
 }
 
 // moveAside renames the live data to a new [movedAsideDir], where etcd does not find it. etcd must

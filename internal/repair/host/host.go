@@ -91,6 +91,9 @@ func (h *Host) Inspect(ctx context.Context) (State, error) {
 	if err := etcd.checkControl(ctx, etcd.data); err != nil {
 		return State{}, err
 	}
+	if err := etcd.data.checkMovable(); err != nil {
+		return State{}, err
+	}
 
 	isHeldAndDown, err := etcd.isHeldAndDown(ctx)
 	if err != nil {

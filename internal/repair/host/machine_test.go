@@ -324,6 +324,8 @@ func (m *machine) startEtcd() {
 	m.numStarts++
 }
 
+func (m *machine) MountPointsIn(dir string) ([]string, error) { return m.local.MountPointsIn(dir) }
+
 func (m *machine) Get(_ context.Context, url string) ([]byte, error) {
 	if err := m.begin("get " + url); err != nil {
 		return nil, err

@@ -15,6 +15,8 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/prometheus/procfs"
+
 	"github.com/etcd-parallax/parallax/config/trust"
 	"github.com/etcd-parallax/parallax/internal/escape"
 )
@@ -30,6 +32,9 @@ type OS interface {
 	Stat(path string) (fs.FileInfo, error)
 	ReadDir(path string) ([]fs.DirEntry, error)
 	Open(path string) (*os.File, error)
+	// MountPointsIn returns the mount points at or below dir, including bind mounts. If dir does not
+	// exist, the error wraps [fs.ErrNotExist].
+	MountPointsIn(dir string) ([]string, error)
 	// Get returns the body of a response from an HTTP server on this host. It
 	// fails unless the status is 200 OK.
 	Get(ctx context.Context, url string) ([]byte, error)
@@ -76,6 +81,32 @@ func (LocalOS) Run(ctx context.Context, program string, args ...string) (string,
 	return string(stdout), nil
 }
 
+// MountPointsIn implements [OS]. It reads the kernel's table of mounts, because a bind mount from
+// the same disk cannot be recognized by its device number.
+func (l LocalOS) MountPointsIn(dir string) (mountPoints []string, err error) {
+	// The table holds paths without symbolic links.
+	resolved, err := filepath.EvalSymlinks(l.pathUnderRoot(dir))
+	if err != nil {
+		return nil, err
+	}
+	mounts, err := procfs.GetMounts()
+	if err != nil {
+		// Don't wrap err, or a missing /proc would look like a missing dir.
+		return nil, errors.New("cannot read the mounts of this host: " + err.Error())
+	}
+
+	unescape := strings.NewReplacer(`\040`, " ", `\011`, "\t", `\012`, "\n", `\134`, `\`)
+	for _, mount := range mounts {
+		if rest, ok := strings.CutPrefix(unescape.Replace(mount.MountPoint)+"/", resolved+"/"); ok {
+			mountPoints = append(mountPoints, filepath.Join(dir, rest))
+		}
+	}
+	return mountPoints, nil
+}
+
+// ErrNeedsCredentials means that a server has responded, but refuses anonymous requests.
+var ErrNeedsCredentials = errors.New("requires credentials")
+
 // Get implements [OS]. Like the kubelet's probes, it sends no credentials and does not verify the
 // server's certificate. Instead, [trust.DialLocal] checks who owns a loopback listener. Get follows
 // no redirects, times out after 10 seconds, and returns at most 16 MiB.
@@ -98,6 +129,9 @@ func (LocalOS) Get(ctx context.Context, url string) ([]byte, error) {
 	}
 	defer response.Body.Close()
 
+	if response.StatusCode == http.StatusUnauthorized || response.StatusCode == http.StatusForbidden {
+		return nil, fmt.Errorf("%s %w", url, ErrNeedsCredentials)
+	}
 	if response.StatusCode != http.StatusOK {
 		return nil, fmt.Errorf("%s returned HTTP status %d", url, response.StatusCode)
 	}

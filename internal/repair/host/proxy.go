@@ -67,7 +67,10 @@ func (h *Host) ProxyStatus(ctx context.Context) (*report.Report, error) {
 		}
 	}
 
-	if !h.isAPIServerReady(ctx, args) {
+	switch _, err := h.OS.Get(ctx, readinessURL(args)); {
+	case errors.Is(err, ErrNeedsCredentials):
+		return nil, fmt.Errorf("it is not known to be ready (%w)", err)
+	case err != nil:
 		return nil, errors.New("it is not ready")
 	}
 	return &status, nil

@@ -100,6 +100,14 @@ func isTemporaryManifest(content []byte) bool {
 	return string(header) == podManifestChecksumComment(body)
 }
 
+// podIdentity holds the fields of a manifest that say which Pod it describes.
+type podIdentity struct {
+	Metadata struct {
+		Name   string
+		Labels map[string]string
+	}
+}
+
 // checkManifestMovable checks that moving the manifest will stop the Pod, and that Parallax will be
 // able to see when the Pod has stopped.
 func (p *staticPod) checkManifestMovable(ctx context.Context) error {
@@ -124,18 +132,24 @@ func (p *staticPod) checkManifestMovable(ctx context.Context) error {
 		if ignoreNotExist(err) != nil {
 			return err
 		}
-		var other struct{ Metadata struct{ Name string } }
-		if yaml.Unmarshal(content, &other) == nil && other.Metadata.Name == p.component {
+		var other podIdentity
+		if yaml.Unmarshal(content, &other) != nil {
+			continue
+		}
+		if other.Metadata.Name == p.component {
 			return fmt.Errorf("%w: the kubelet would also run %s from %s. Move that file out of %s",
 				errConflictingManifest, p.component, path, manifestDir)
+		}
+		// sandboxIDs could not tell the two Pods apart, and would have both stopped.
+		if other.Metadata.Labels["component"] == p.component {
+			return fmt.Errorf("%w: %s also has the label \"component: %s\", by which Parallax finds the Pod to stop",
+				ErrUnsupported, path, p.component)
 		}
 	}
 
 	// Require the label "component", by which sandboxIDs finds the Pod. Without
 	// it, the Pod would appear to have stopped while it is still running.
-	var manifest struct {
-		Metadata struct{ Labels map[string]string }
-	}
+	var manifest podIdentity
 	if yaml.Unmarshal(p.originalManifest, &manifest) != nil || manifest.Metadata.Labels["component"] != p.component {
 		return fmt.Errorf("the manifest of %s lacks the label \"component: %[1]s\", which Parallax needs to "+
 			"see whether the Pod has stopped. Add the label, which restarts the Pod, or stop the "+
