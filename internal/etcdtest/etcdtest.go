@@ -94,6 +94,8 @@ type Member struct {
 	MemberListOverride []*pb.Member
 	// PeerURLs is part of this member's entry in the default member list.
 	PeerURLs []string
+	// ExtraClientURLs precede URL in that entry.
+	ExtraClientURLs []string
 	// Removed omits this member from the default member list.
 	Removed bool
 	// FailLinearizableList makes a linearizable MemberList request fail, as it
@@ -515,7 +517,7 @@ func (m *Member) MemberList(_ context.Context, req *pb.MemberListRequest) (*pb.M
 		if !other.Removed {
 			resp.Members = append(resp.Members,
 				&pb.Member{ID: uint64(other.ID), Name: string(rune('A' + other.ID - 1)),
-					ClientURLs: []string{other.URL},
+					ClientURLs: append(slices.Clone(other.ExtraClientURLs), other.URL),
 					PeerURLs:   other.PeerURLs,
 					IsLearner:  other.IsLearner})
 		}

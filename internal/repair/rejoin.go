@@ -100,7 +100,7 @@ func (r *repair) runRejoin(ctx context.Context, obs observation, plan []phase) e
 			err = r.restoreConfig(ctx, newID)
 		case phaseStartAPIServer, phaseCheckAPIServer:
 			// If kube-apiserver was never stopped, this only waits until it is ready.
-			err = r.machine.StartAPIServer(ctx)
+			err = r.startAPIServer(ctx)
 		}
 		return err
 	})
@@ -230,13 +230,23 @@ func (r *repair) awaitInstaller(ctx context.Context, obs observation) (observati
 	return r.verifyAll(ctx, 0)
 }
 
-// awaitMember waits up to r.Timeout until etcd has started and isReady accepts the member id.
+// awaitMember waits up to r.Timeout until etcd has started and isReady accepts the member id. It
+// fails at once if that member is no longer listed.
 func (r *repair) awaitMember(ctx context.Context, id quorum.MemberID, isReady func(member) bool) error {
-	return r.machine.AwaitStart(ctx, id, func() bool {
+	var isRemoved bool
+	err := r.machine.AwaitStart(ctx, id, func() bool {
 		r.progress.Update("waiting for " + r.decision.displayName() + " to respond")
 		obs, err := r.observe(ctx)
-		return err == nil && isReady(obs.members.withID(id))
+
+		// A start script may have replaced the learner with one of its own. Without a quorum, the
+		// member list may be outdated and proves nothing.
+		isRemoved = err == nil && obs.members.leader() != 0 && !obs.members.withID(id).isListed()
+		return isRemoved || (err == nil && isReady(obs.members.withID(id)))
 	})
+	if isRemoved {
+		return errListChanged
+	}
+	return err
 }
 
 // initialCluster returns the value of --initial-cluster with which the repaired member joins the

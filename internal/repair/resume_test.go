@@ -6,6 +6,7 @@ import (
 	"os"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -13,6 +14,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/repair/host"
 )
 
 func (f *fakeRepair) filePath(name string) string {
@@ -78,5 +80,30 @@ func TestResume_DoesNotMakeSuspectTheLeader(t *testing.T) {
 		})
 		require.Equal(t, []string{"Stop"}, h.changes, "error: %v", err)
 		f.target.Update(func(m *etcdtest.Member) { assert.Equal(t, f.kept[1].ID, m.LeaderID) })
+	})
+}
+
+// Every member may advertise http://127.0.0.1:2379 as well, where a healthy member then responds.
+func TestRemove_SeesStopOfMemberThatSharesClientURL(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFakeRepair(t, 2)
+		f.target.Update(func(m *etcdtest.Member) { m.ExtraClientURLs = []string{f.kept[0].URL} })
+		f.expect(Remove, pb.Cluster_MemberRemove_FullMethodName, "")
+	})
+}
+
+func TestRejoin_StopsWaitingForLearnerThatWasRemoved(t *testing.T) {
+	runChangeTests(t, (*repair).rejoin, map[string]changeTest{
+		"removed after the start": {
+			local: host.State{IsStopped: true}, want: "Join", wantErr: errListChanged.Error(),
+			setUp: func(f *fakeRepair) {
+				f.replaceWithLearner()
+				f.spare.Stop()
+			},
+			phase: "Start",
+			disrupt: func(f *fakeRepair) {
+				time.AfterFunc(time.Minute, func() { f.spare.Update(func(m *etcdtest.Member) { m.Removed = true }) })
+			},
+		},
 	})
 }

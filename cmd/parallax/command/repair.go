@@ -121,7 +121,8 @@ func addRepairFlags(cmd *cobra.Command, opts *repair.Options, localSystem etcdcl
 		"the lost writes (default: /var/lib/parallax-repair, or ~/.local/state/parallax-repair without root)")
 	flags.DurationVar(&opts.Timeout, "timeout", repair.DefaultTimeout, "how long to wait for etcd to stop or start")
 
-	// A repair has no --rate flag, so it always reads at the default rate.
+	// A repair has no --rate flag. It compares at the default rate, and its other downloads have
+	// no limit.
 	opts.Method = check.DefaultMethod()
 	addReadKeysFlag(cmd, &opts.ReadKeys)
 	addMemoryFlag(cmd, &opts.MaxMemoryBytes)
