@@ -228,21 +228,16 @@ func (r *run) referenceName() string {
 	return r.report.MemberNames([]string{r.report.LostKeys.ReferenceMemberID})[0]
 }
 
-// listsAllKeys reports whether the text names every key, including the unconfirmed ones.
-func (r *run) listsAllKeys() bool {
-	return r.Verbose || len(r.report.LostKeys.Keys) <= maxListedKeys
-}
-
-// formatKeys returns the lines of the table of lost keys. If there are too many keys to list, it
-// shows only confirmed keys, and at most maxListedKeys of them.
+// formatKeys returns the lines of the table of lost keys. Without --verbose, it shows at most
+// maxListedKeys. Unconfirmed keys are shown too, because they may be all that there is to see before
+// the member is removed.
 func (r *run) formatKeys() []string {
 	result := r.report.LostKeys
 	replaced := replacedMemberName(r.report)
 	kept := r.referenceName()
 	listed := result.Keys // the confirmed ones come first
-	numConfirmed := int64(len(listed)) - countUnconfirmed(listed)
-	if !r.listsAllKeys() {
-		listed = listed[:min(numConfirmed, maxListedKeys)]
+	if !r.Verbose {
+		listed = listed[:min(len(listed), maxListedKeys)]
 	}
 
 	var rows [][]string
@@ -253,9 +248,9 @@ func (r *run) formatKeys() []string {
 		})
 	}
 	lines := report.FormatTable([]string{"KEY", "WRITES", "WHAT ONLY THIS MEMBER HAS"}, rows)
-	if int64(len(listed)) < numConfirmed {
+	if len(listed) < len(result.Keys) {
 		lines = append(lines, fmt.Sprintf("Only %d of %s are shown (\"repair lost-keys --verbose\" lists all).",
-			len(listed), report.Plural(numConfirmed, "key")))
+			len(listed), report.Plural(int64(len(result.Keys)), "key")))
 	}
 	return lines
 }
@@ -284,12 +279,7 @@ func (r *run) formatAdvice() []string {
 	result := r.report.LostKeys
 	var lines []string
 	if countUnconfirmed(result.Keys) > 0 {
-		if r.listsAllKeys() {
-			lines = append(lines, "A compaction has removed the history of the unconfirmed keys.")
-		} else {
-			lines = append(lines,
-				`A compaction has removed the history of some keys ("repair lost-keys --verbose" lists them).`)
-		}
+		lines = append(lines, "A compaction has removed the history of the unconfirmed keys.")
 		if !r.usedEarlierSnapshot {
 			lines = append(lines, "To narrow the list, pass the snapshot that the repair saved with --snapshot FILE.")
 		}
