@@ -228,8 +228,8 @@ func (inv *dataDirInventory) checkMovable() error {
 			return err
 		}
 		if len(mountPoints) > 0 {
-			return fmt.Errorf("%w: %s is a mount point, so the member's data cannot be moved aside",
-				ErrUnsupported, mountPoints[0])
+			return fmt.Errorf("%w: %s is a mount point, so the member's data cannot be moved aside by renaming "+
+				"it; the runbook says what to do instead", ErrUnsupported, mountPoints[0])
 		}
 	}
 	return nil

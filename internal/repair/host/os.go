@@ -129,7 +129,8 @@ func (LocalOS) Get(ctx context.Context, url string) ([]byte, error) {
 	}
 	defer response.Body.Close()
 
-	if response.StatusCode == http.StatusUnauthorized || response.StatusCode == http.StatusForbidden {
+	// Status 403 does not count. A starting kube-apiserver returns it until it has loaded its roles.
+	if response.StatusCode == http.StatusUnauthorized {
 		return nil, fmt.Errorf("%s %w", url, ErrNeedsCredentials)
 	}
 	if response.StatusCode != http.StatusOK {
