@@ -48,6 +48,7 @@
 //
 // The decision records what to repair, but not how far the repair has come. Each command derives
 // its remaining phases from the member list and the files on the host, and every phase is safe to
-// repeat. A command can therefore be killed at any point and run again. A resumed removal runs the
-// same checks as a new one, and the decision only limits which members it may choose.
+// repeat. A command can therefore be killed at any point and run again. A resumed removal takes the
+// same path as a new one and runs the checks that its remaining phases need. The decision only limits
+// which members it may choose.
 package repair

@@ -11,11 +11,12 @@ import (
 // observed. A member that is not listed has the ID zero.
 type member struct {
 	id quorum.MemberID
-	// name and clientURLs are empty if the member has never started.
-	name       string
-	clientURLs []string
-	peerURLs   []string
-	isLearner  bool
+	// name is empty if the member has never started.
+	name string
+	// ownClientURLs omits the client URLs that another member advertises too, such as a loopback URL.
+	ownClientURLs []string
+	peerURLs      []string
+	isLearner     bool
 	// isNameShared is true if another member has the same name.
 	isNameShared bool
 

@@ -147,7 +147,7 @@ func readMembers(ctx context.Context, client *etcdclient.Cluster) (members membe
 	for _, entry := range list {
 		m := member{
 			id: quorum.MemberID(entry.GetID()), name: entry.GetName(), isLearner: entry.GetIsLearner(),
-			clientURLs: entry.GetClientURLs(), peerURLs: entry.GetPeerURLs(),
+			ownClientURLs: ownClientURLs(entry, list), peerURLs: entry.GetPeerURLs(),
 			isNameShared: view.IsNameShared(entry.GetName()),
 		}
 		if tracked := view.Member(m.id); tracked != nil && tracked.Liveness() >= cluster.Responding {
@@ -158,6 +158,15 @@ func readMembers(ctx context.Context, client *etcdclient.Cluster) (members membe
 	}
 	slices.SortFunc(members, func(a, b member) int { return cmp.Compare(a.String(), b.String()) })
 	return members
+}
+
+// ownClientURLs returns the client URLs of entry that no other member in list advertises.
+func ownClientURLs(entry *pb.Member, list []*pb.Member) []string {
+	return slices.DeleteFunc(slices.Clone(entry.GetClientURLs()), func(url string) bool {
+		return slices.ContainsFunc(list, func(other *pb.Member) bool {
+			return other.GetID() != entry.GetID() && slices.Contains(other.GetClientURLs(), url)
+		})
+	})
 }
 
 func countEqualLists(lists [][]*pb.Member, list []*pb.Member) (count int) {

@@ -36,7 +36,8 @@ type Options struct {
 	// only guards against running on the wrong host.
 	Member string
 	// Keep lists the names or IDs of the members to keep, which must be a majority of the voters.
-	// If it is empty, all other voters that are in sync and not found to differ are kept.
+	// If it is empty, all other voters that are in sync and not found to differ are kept. A resumed
+	// removal keeps no other members than before, and remembers whether Keep was set.
 	//
 	// By setting Keep, the operator also vouches for what Parallax cannot confirm: that a majority
 	// is right although one of its members may have copied another's data, and on etcd 3.4, that
