@@ -38,14 +38,12 @@ const (
 	metricSnapshotsReceived = "etcd_network_snapshot_receive_success"
 	metricSnapshotsSent     = "etcd_network_snapshot_send_success"
 	metricSendFailures      = "etcd_network_snapshot_send_failures"
-	metricSendDuration      = "etcd_network_snapshot_send_total_duration_seconds"
-	metricLeaderChanges     = "etcd_server_leader_changes_seen_total"
 	metricQuota             = "etcd_server_quota_backend_bytes"
 )
 
 var neededMetrics = []string{
 	metricServerID, metricProcessStartTime, metricSnapshotsReceived, metricSnapshotsSent, metricSendFailures,
-	metricSendDuration, metricLeaderChanges, metricQuota,
+	metricQuota,
 }
 
 // Quota returns the member's --quota-backend-bytes. The result is zero if the quota is unknown, and

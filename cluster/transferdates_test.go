@@ -26,43 +26,35 @@ var (
 
 // sends describes the snapshots that member 1 has sent to another member.
 type sends struct {
-	successes, failures, seconds float64
-	endedAt                      *timestamppb.Timestamp
+	successes, failures float64
+	endedAt             *timestamppb.Timestamp
 }
 
 // senderMetrics holds what member 1 reports.
 type senderMetrics struct {
-	leaderChanges float64
-	to2, to3      sends
+	to2, to3 sends
 }
 
 // newSenderMetrics describes a cluster that member 2 joined one minute before member 3.
 func newSenderMetrics() senderMetrics {
 	return senderMetrics{
-		leaderChanges: 1,
-		to2:           sends{successes: 1, seconds: 5, endedAt: timestamppb.New(firstTransferAt)},
-		to3:           sends{successes: 1, seconds: 5, endedAt: timestamppb.New(firstTransferAt.Add(time.Minute))},
+		to2: sends{successes: 1, endedAt: timestamppb.New(firstTransferAt)},
+		to3: sends{successes: 1, endedAt: timestamppb.New(firstTransferAt.Add(time.Minute))},
 	}
 }
 
 func (m senderMetrics) encode(t *testing.T) string {
-	var successes, failures, durations []*dto.Metric
+	var successes, failures []*dto.Metric
 	for id, s := range map[string]sends{"2": m.to2, "3": m.to3} {
 		label := []*dto.LabelPair{{Name: new("To"), Value: &id}}
 		successes = append(successes,
 			&dto.Metric{Label: label, Counter: &dto.Counter{Value: &s.successes, CreatedTimestamp: s.endedAt}})
 		failures = append(failures, &dto.Metric{Label: label, Counter: &dto.Counter{Value: &s.failures}})
-		durations = append(durations, &dto.Metric{
-			Label: label, Histogram: &dto.Histogram{SampleCount: new(uint64(s.successes)), SampleSum: &s.seconds},
-		})
 	}
 
 	id := &dto.Metric{Label: []*dto.LabelPair{{Name: new("server_id"), Value: new("1")}}}
-	changes := &dto.Metric{Counter: &dto.Counter{Value: &m.leaderChanges}}
 	return encodeFamily(t, "etcd_server_id", id) +
-		encodeFamily(t, "etcd_server_leader_changes_seen_total", changes) +
 		encodeFamily(t, "etcd_network_snapshot_send_failures", failures...) +
-		encodeFamily(t, "etcd_network_snapshot_send_total_duration_seconds", durations...) +
 		encodeFamily(t, "etcd_network_snapshot_send_success", successes...)
 }
 
@@ -124,50 +116,14 @@ func TestSnapshotTransfers_DatesOnlySingleTransfers(t *testing.T) {
 	metrics := newSenderMetrics()
 	metrics.to3.successes = 2
 	dates := readTransferHistory(t, metrics.encode(t)).Dates
-	if len(dates) != 1 || !dates[firstTransfer].EndedAt.Equal(firstTransferAt) {
+	if len(dates) != 1 || !dates[firstTransfer].Equal(firstTransferAt) {
 		t.Errorf("got the dates %v, want only %v for %v", dates, firstTransferAt, firstTransfer)
 	}
 }
 
-func TestIsSuperseded_NeedsEveryConditionOnSender(t *testing.T) {
-	for name, change := range map[string]func(*senderMetrics){
-		"all conditions hold":         func(*senderMetrics) {},
-		"two sends to the majority":   func(m *senderMetrics) { m.to2.successes = 2 },
-		"two sends to the minority":   func(m *senderMetrics) { m.to3.successes = 2 },
-		"no send to the minority":     func(m *senderMetrics) { m.to3 = sends{} },
-		"failed send to the majority": func(m *senderMetrics) { m.to2.failures = 1 },
-		"failed send to the minority": func(m *senderMetrics) { m.to3.failures = 1 },
-		"minority came first":         func(m *senderMetrics) { m.to2, m.to3 = m.to3, m.to2 },
-		"transfers overlap":           func(m *senderMetrics) { m.to3.seconds = 61 },
-		"negative duration":           func(m *senderMetrics) { m.to3.seconds = -1 },
-		"election":                    func(m *senderMetrics) { m.leaderChanges = 2 },
-		"no date for the majority":    func(m *senderMetrics) { m.to2.endedAt = nil },
-		"no date for the minority":    func(m *senderMetrics) { m.to3.endedAt = nil },
-	} {
-		t.Run(name, func(t *testing.T) {
-			metrics := newSenderMetrics()
-			change(&metrics)
-			got := readTransferHistory(t, metrics.encode(t)).IsSuperseded(firstTransfer, []quorum.MemberID{3})
-			if want := name == "all conditions hold"; got != want {
-				t.Errorf("IsSuperseded() = %t, want %t", got, want)
-			}
-		})
-	}
-}
-
-func TestIsSuperseded_NeedsEveryMemberOfMinority(t *testing.T) {
-	history := readTransferHistory(t, newSenderMetrics().encode(t))
-	if history.IsSuperseded(firstTransfer, nil) {
-		t.Error("the transfer is superseded without a minority")
-	}
-
-	history.CountedSince[4] = firstTransferAt
-	if history.IsSuperseded(firstTransfer, []quorum.MemberID{3, 4}) {
-		t.Error("the transfer is superseded although member 4 got no snapshot")
-	}
-
-	delete(history.CountedSince, 3)
-	if history.IsSuperseded(firstTransfer, []quorum.MemberID{3}) {
-		t.Error("the transfer is superseded although member 3 does not respond")
-	}
+// A send that seemed to fail may still have arrived, after the send that has a date.
+func TestSnapshotTransfers_GivesNoDateAfterFailedSend(t *testing.T) {
+	metrics := newSenderMetrics()
+	metrics.to2.failures = 1
+	require.NotContains(t, readTransferHistory(t, metrics.encode(t)).Dates, firstTransfer)
 }

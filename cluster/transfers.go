@@ -3,6 +3,7 @@ package cluster
 import (
 	"context"
 	"errors"
+	"maps"
 	"strconv"
 	"sync"
 	"time"
@@ -19,7 +20,7 @@ type snapshotCounters struct {
 	processStartedAt time.Time
 	transfers        []quorum.SnapshotTransfer
 	// dates has an entry for each transfer whose time the metrics reveal.
-	dates map[quorum.SnapshotTransfer]TransferDate
+	dates map[quorum.SnapshotTransfer]time.Time
 }
 
 // A TransferHistory holds what is known about a cluster's raft snapshot transfers. A snapshot
@@ -32,46 +33,9 @@ type TransferHistory struct {
 	// CountedSince holds the start time of each member's etcd process, which is how far back its
 	// counters reach. A member whose metrics could not be read has no entry.
 	CountedSince map[quorum.MemberID]time.Time
-	// Dates describes the latest transfer between two members, where that is known. It requires
-	// etcd 3.6 or later, and a process that has counted exactly one such transfer.
-	Dates map[quorum.SnapshotTransfer]TransferDate
-}
-
-// A TransferDate says when a raft snapshot was transferred.
-type TransferDate struct {
-	// EndedAt is when the transfer ended, according to the sender's clock or, if the sender's
-	// metrics do not reveal the time, the receiver's clock.
-	EndedAt time.Time
-	// StartedAt is when the transfer began, according to the sender's clock. It is zero unless the
-	// sender's metrics reveal the time and the sender has seen no leader but itself since it
-	// started. IsSuperseded relies on the second condition, which rules out that another leader
-	// brought the receiver up to date.
-	StartedAt time.Time
-}
-
-// IsSuperseded reports whether the sender of t later sent its database to every member of minority
-// too. Any damage that t copied would then be on those members as well, so t cannot explain why
-// they differ. See "Snapshot transfers" in docs/design/detection.md for the proof.
-func (h TransferHistory) IsSuperseded(t quorum.SnapshotTransfer, minority []quorum.MemberID) bool {
-	date := h.Dates[t]
-	if date.StartedAt.IsZero() || len(minority) == 0 {
-		return false
-	}
-
-	for _, id := range minority {
-		// A send counts as successful before the receiver installs the snapshot, so a member that
-		// is down may still have its own data.
-		if _, responds := h.CountedSince[id]; !responds {
-			return false
-		}
-
-		// Require the second transfer to start after t ended. If two transfers overlap, the
-		// transfer that ends later can hold the older data.
-		if later := h.Dates[quorum.SnapshotTransfer{From: t.From, To: id}]; !later.StartedAt.After(date.EndedAt) {
-			return false
-		}
-	}
-	return true
+	// Dates holds the time at which the latest transfer between two members ended, where that is
+	// known. It requires etcd 3.6 or later, and a process that has counted exactly one such transfer.
+	Dates map[quorum.SnapshotTransfer]time.Time
 }
 
 // SnapshotTransfers reads the snapshot counters from every member's /metrics, which takes up to
@@ -99,7 +63,7 @@ func (t *Tracker) SnapshotTransfers(ctx context.Context) TransferHistory {
 
 	history := TransferHistory{
 		CountedSince: map[quorum.MemberID]time.Time{},
-		Dates:        map[quorum.SnapshotTransfer]TransferDate{},
+		Dates:        map[quorum.SnapshotTransfer]time.Time{},
 	}
 	for i, m := range view.Members {
 		counters := results[i]
@@ -108,12 +72,7 @@ func (t *Tracker) SnapshotTransfers(ctx context.Context) TransferHistory {
 		}
 		history.Transfers = append(history.Transfers, counters.transfers...)
 		history.CountedSince[m.ID] = counters.processStartedAt
-		for transfer, date := range counters.dates {
-			// Prefer the sender's date, so that IsSuperseded compares times from a single clock.
-			if _, isDated := history.Dates[transfer]; !isDated || transfer.From == m.ID {
-				history.Dates[transfer] = date
-			}
-		}
+		maps.Copy(history.Dates, counters.dates)
 	}
 	return history
 }
@@ -135,7 +94,7 @@ func (t *Tracker) fetchSnapshotCounters(
 		return snapshotCounters{}, errors.New("the metrics have no " + metricServerID + " series for this member")
 	}
 
-	counters := snapshotCounters{dates: map[quorum.SnapshotTransfer]TransferDate{}}
+	counters := snapshotCounters{dates: map[quorum.SnapshotTransfer]time.Time{}}
 	for _, m := range families[metricProcessStartTime].GetMetric() {
 		counters.processStartedAt = time.UnixMilli(int64(m.GetGauge().GetValue() * 1000))
 	}
@@ -144,7 +103,7 @@ func (t *Tracker) fetchSnapshotCounters(
 		transfer := quorum.SnapshotTransfer{From: id, To: memberID}
 		counters.transfers = append(counters.transfers, transfer)
 		if endedAt, ok := countedOnceAt(seriesFor(families[metricSnapshotsReceived], id)); ok {
-			counters.dates[transfer] = TransferDate{EndedAt: endedAt}
+			counters.dates[transfer] = endedAt
 		}
 	}
 
@@ -160,23 +119,12 @@ func (t *Tracker) fetchSnapshotCounters(
 
 // dateOfSend returns when the process with the given metrics sent a snapshot to a member. ok is
 // false unless the process made exactly one attempt, the attempt succeeded, and its time is known.
-func dateOfSend(families map[string]*dto.MetricFamily, to quorum.MemberID) (date TransferDate, ok bool) {
+func dateOfSend(families map[string]*dto.MetricFamily, to quorum.MemberID) (endedAt time.Time, ok bool) {
 	// A later send that seemed to fail may still have arrived.
 	if seriesFor(families[metricSendFailures], to).GetCounter().GetValue() > 0 {
-		return TransferDate{}, false
+		return time.Time{}, false
 	}
-	if date.EndedAt, ok = countedOnceAt(seriesFor(families[metricSnapshotsSent], to)); !ok {
-		return TransferDate{}, false
-	}
-
-	// Only a leader sends snapshots, so if this process has seen one leader, it is that leader.
-	changes := families[metricLeaderChanges].GetMetric()
-	isOnlyLeader := len(changes) == 1 && changes[0].GetCounter().GetValue() == 1
-	duration := seriesFor(families[metricSendDuration], to).GetHistogram()
-	if isOnlyLeader && duration.GetSampleCount() == 1 && duration.GetSampleSum() > 0 {
-		date.StartedAt = date.EndedAt.Add(-time.Duration(duration.GetSampleSum() * float64(time.Second)))
-	}
-	return date, true
+	return countedOnceAt(seriesFor(families[metricSnapshotsSent], to))
 }
 
 // countedOnceAt returns when a counter was incremented, provided that its value is 1. etcd creates

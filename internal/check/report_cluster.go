@@ -165,10 +165,7 @@ func (b *builder) addSnapshotTransfers(c *clusterResult) {
 			return
 		}
 
-		// Report that the members exchanged no snapshot only if there was no transfer at all.
-		// DoubtMajority does not establish this, because it ignores harmless transfers.
-		_, hasCopied := quorum.TransferWithin(majority, history.Transfers)
-		if b.verbose && !hasCopied && len(majority) > 1 {
+		if b.verbose && len(majority) > 1 {
 			latest := slices.MaxFunc(majority, func(a, b quorum.MemberID) int {
 				return history.CountedSince[a].Compare(history.CountedSince[b])
 			})

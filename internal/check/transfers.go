@@ -1,9 +1,9 @@
 package check
 
 import (
-	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
@@ -24,20 +24,8 @@ func DoubtMajority(
 
 	// Report the most specific evidence: a direct transfer, then a link through a former member,
 	// and finally counters that could not be read.
-	var copies, senders []string
-	for _, t := range doubtfulTransfers(view, history, majority) {
-		when := "an unknown time"
-		if date, isDated := history.Dates[t]; isDated {
-			when = cli.FormatTime(date.EndedAt)
-		}
-		copies = append(copies, fmt.Sprintf("%s received its data from %s in a raft snapshot at %s.",
-			names(t.To), names(t.From), when))
-		senders = append(senders, t.From.String())
-	}
-	if copies != nil {
-		notice := noticef(report.CodeSnapshotTransfer, "%s That is normal after a join or a repair, but a snapshot "+
-			"also copies any damage, "+conclusion, strings.Join(copies, " "))
-		return notice.WithMembers(slices.Compact(senders)...), true
+	if transfers := transfersWithin(majority, history.Transfers); transfers != nil {
+		return describeTransfers(view, history, transfers), true
 	}
 
 	if linked := linkedByFormerMember(majority, view.MemberIDs, history.Transfers); linked != nil {
@@ -54,25 +42,51 @@ func DoubtMajority(
 	return report.Notice{}, false
 }
 
-// doubtfulTransfers returns the transfers within majority that could explain why the other members
-// differ from it, grouped by sender.
-func doubtfulTransfers(
-	view *cluster.View, history cluster.TransferHistory, majority []quorum.MemberID,
-) (doubtful []quorum.SnapshotTransfer) {
-	minority := slices.DeleteFunc(slices.Clone(view.MemberIDs), func(id quorum.MemberID) bool {
-		return slices.Contains(majority, id)
-	})
+// transfersWithin returns the transfers between members of majority, each only once.
+func transfersWithin(majority []quorum.MemberID, all []quorum.SnapshotTransfer) (within []quorum.SnapshotTransfer) {
 	for _, from := range majority {
 		for _, to := range majority {
-			t := quorum.SnapshotTransfer{From: from, To: to}
-			// If the sender later sent its data to the minority too, any damage that it passed on
-			// is on both sides, and cannot be why they differ.
-			if slices.Contains(history.Transfers, t) && !history.IsSuperseded(t, minority) {
-				doubtful = append(doubtful, t)
+			if t := (quorum.SnapshotTransfer{From: from, To: to}); slices.Contains(all, t) {
+				within = append(within, t)
 			}
 		}
 	}
-	return doubtful
+	return within
+}
+
+// describeTransfers returns a warning of one sentence, however many transfers there are. It gives
+// only the latest date, because damage that appeared after that date cannot have been copied.
+func describeTransfers(
+	view *cluster.View, history cluster.TransferHistory, transfers []quorum.SnapshotTransfer,
+) report.Notice {
+	var senders, receivers []quorum.MemberID
+	var dates []time.Time
+	for _, t := range transfers {
+		if !slices.Contains(senders, t.From) {
+			senders = append(senders, t.From)
+		}
+		if !slices.Contains(receivers, t.To) {
+			receivers = append(receivers, t.To)
+		}
+		dates = append(dates, history.Dates[t])
+	}
+
+	when := "at an unknown time"
+	if !slices.ContainsFunc(dates, time.Time.IsZero) {
+		when = "at " + cli.FormatTime(slices.MaxFunc(dates, time.Time.Compare))
+		if len(dates) > 1 {
+			when += " or earlier"
+		}
+	}
+
+	from := strings.Join(etcdclient.MemberNames(view, senders), " or ")
+	notice := noticef(report.CodeSnapshotTransfer, "%s received data from %s in a raft snapshot %s, which is normal "+
+		"after a join or a repair, but makes the majority wrong if %s was already damaged.",
+		report.JoinWords(etcdclient.MemberNames(view, receivers)), from, when, from)
+	for _, id := range senders {
+		notice.MemberIDs = append(notice.MemberIDs, id.String())
+	}
+	return notice
 }
 
 // linkedByFormerMember returns two members of majority that may share data through a member that is

@@ -8,6 +8,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/assert"
+
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/etcdtest"
@@ -102,31 +104,24 @@ func TestVerbose_SaysHowFarBackSnapshotCountersReach(t *testing.T) {
 	})
 }
 
-func TestDoubtMajority_PrintsDateUnlessTransferIsSuperseded(t *testing.T) {
+func TestDoubtMajority_GivesLatestDateInOneSentence(t *testing.T) {
 	t.Parallel()
-	type dates = map[quorum.SnapshotTransfer]cluster.TransferDate
-	at := func(hour int) cluster.TransferDate {
-		end := time.Date(2026, time.March, 4, hour, 30, 0, 0, time.UTC)
-		return cluster.TransferDate{StartedAt: end.Add(-time.Minute), EndedAt: end}
-	}
-	within, toMinority := quorum.SnapshotTransfer{From: 1, To: 2}, quorum.SnapshotTransfer{From: 1, To: 3}
+	type dates = map[quorum.SnapshotTransfer]time.Time
+	at := func(hour int) time.Time { return time.Date(2026, time.March, 4, hour, 30, 0, 0, time.UTC) }
+	to := func(id quorum.MemberID) quorum.SnapshotTransfer { return quorum.SnapshotTransfer{From: 1, To: id} }
 	view := &cluster.View{}
-	view.MemberIDs = []quorum.MemberID{1, 2, 3}
+	view.MemberIDs = []quorum.MemberID{1, 2, 3, 4, 5}
 
+	// Member 1 has sent its data to all the others, and to the divergent member 5 last.
 	for want, known := range map[string]dates{
-		"at an unknown time":      nil,
-		"at 2026-03-04 09:30 UTC": {within: at(9), toMinority: at(8)},
-		"":                        {within: at(9), toMinority: at(10)},
+		"at an unknown time":                 {to(2): at(7), to(4): at(9), to(5): at(10)},
+		"at 2026-03-04 09:30 UTC or earlier": {to(2): at(7), to(3): at(9), to(4): at(8), to(5): at(10)},
 	} {
-		history := cluster.TransferHistory{
-			Transfers:    []quorum.SnapshotTransfer{within, toMinority},
-			CountedSince: map[quorum.MemberID]time.Time{1: at(0).EndedAt, 2: at(0).EndedAt, 3: at(0).EndedAt},
-			Dates:        known,
-		}
-		doubt, found := DoubtMajority(view, history, []quorum.MemberID{1, 2})
-		if found != (want != "") || !strings.Contains(doubt.Message, want) {
-			t.Errorf("got the warning %q, want %q", doubt.Message, want)
-		}
+		history := cluster.TransferHistory{Transfers: []quorum.SnapshotTransfer{to(2), to(3), to(4), to(5)}, Dates: known}
+		doubt, _ := DoubtMajority(view, history, []quorum.MemberID{1, 2, 3, 4})
+		assert.Contains(t, doubt.Message, want)
+		assert.NotContains(t, doubt.Message, ". ", "the warning has several sentences")
+		assert.EqualValues(t, []string{"1"}, doubt.MemberIDs)
 	}
 }
 

@@ -118,8 +118,7 @@ func TestSnapshotTransfer_CheckWarnsOfCopiedRevisionOffset(t *testing.T) {
 
 // TestSnapshotTransfer_CheckNamesMemberOfGrownCluster grows a cluster as
 // "kubeadm join" does, so that m1 sends a snapshot to each of the other members.
-// The warning applies only if m1 is part of the majority. It does not apply to m3 either,
-// whose snapshot would have had any damage that m2 copied earlier.
+// The warning applies only if m1 is part of the majority.
 func TestSnapshotTransfer_CheckNamesMemberOfGrownCluster(t *testing.T) {
 	t.Parallel()
 	for i, name := range []string{"m1", "m2", "m3"} {
@@ -130,16 +129,9 @@ func TestSnapshotTransfer_CheckNamesMemberOfGrownCluster(t *testing.T) {
 			key := numberedKey("/copied/", 7)
 			corruptValue(t, c, c.Members[i], key)
 
-			wantsWarning := func() bool {
-				return name == "m2" || (name == "m3" && !harness.IsUndisturbedSender(t, c.Members[0]))
-			}
-			want := wantsWarning()
 			r, code := harness.RunReport(t, "check", endpointsFlag(c))
 			reporttest.ExpectFacts(t, r, name+" divergent", "divergent_keys=1")
-			// After an election during the check, either result is right.
-			if got := r.HasNotice(report.CodeSnapshotTransfer); got != want {
-				assert.Equal(t, wantsWarning(), got, "whether the report has the warning")
-			}
+			assert.Equal(t, name != "m1", r.HasNotice(report.CodeSnapshotTransfer), "whether the report has the warning")
 			assert.Equal(t, 1, code, "exit code")
 		})
 	}

@@ -54,7 +54,7 @@ func testGrownCluster(t *testing.T, version string, divergent int) {
 	switch {
 	case !harness.IsUndisturbedSender(t, sender.Member):
 		t.Log("The warning depends on when the machine stalled, but the steps have to work either way.")
-	case target == sender, target.Name == "m3" && version == binary.Etcd36:
+	case target == sender:
 		if r.IsMajorityInDoubt() {
 			t.Errorf("got the warnings %v, although no snapshot can explain the difference", r.Warnings)
 		}

@@ -11,8 +11,8 @@ var senderCounterPattern = regexp.MustCompile(
 	`(?m)^etcd_(network_snapshot_send_(?:success|failures)|server_leader_changes_seen_total)\S* (\S+)$`)
 
 // IsUndisturbedSender reports whether m has seen only one leader, and has sent each peer at most
-// one raft snapshot, with no failed attempts. Only then can Parallax rule out that m's snapshots
-// spread the damage. Tests have to check, because a stall of the test machine can cause an election
+// one raft snapshot, with no failed attempts. Only then does m remain the only sender, and
+// every snapshot have a date. Tests have to check, because a stall of the test machine can cause an election
 // or a retry at any time. The member must not use TLS.
 func IsUndisturbedSender(t *testing.T, m *cluster.Member) bool {
 	t.Helper()
