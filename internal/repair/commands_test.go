@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"io"
-	"os"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -171,8 +170,7 @@ func TestRemove_RefusesAnotherCluster(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFakeRepair(t, 2)
 		f.decision.ClusterID++
-		r := &repair{Options: &f.options, decision: f.decision}
-		require.NoError(t, errors.Join(os.Remove(r.decisionPath()), r.saveDecision()))
+		f.rewriteDecision()
 		f.expect(Remove, pb.Cluster_MemberRemove_FullMethodName, "repair-resume")
 	})
 }

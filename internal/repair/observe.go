@@ -63,6 +63,14 @@ func (r *repair) hasAllVoters(obs observation) bool {
 	return len(obs.members.voters()) >= r.decision.NumVoters
 }
 
+// databaseSize returns the size of m's database in bytes, or zero if it is unknown.
+func (obs observation) databaseSize(m member) int64 {
+	if tracked := obs.client.View().Member(m.id); tracked != nil {
+		return tracked.LastProbe().Status.GetDbSize()
+	}
+	return 0
+}
+
 // runsEtcd34 reports whether any member runs etcd 3.4.
 func (obs observation) runsEtcd34() bool {
 	return slices.ContainsFunc(obs.client.View().Members, func(m *cluster.Member) bool {

@@ -16,6 +16,7 @@ const (
 	phaseSaveSnapshot
 	phaseTestFit
 	phaseStopAPIServerUnlessProtected
+	phaseSaveTarget
 	phaseStopMember
 	phaseListLostWrites
 	phaseRemoveMember
@@ -46,6 +47,8 @@ type removalFacts struct {
 
 	// isRunning is true if anything accepts connections at the target's address.
 	isRunning bool
+	// savesTarget is true if the target's snapshot has to be saved too.
+	savesTarget bool
 	// isAPIServerProtected is true if kube-apiserver's proxy serves it without the target.
 	isAPIServerProtected bool
 	// hasSnapshot and hasLostWrites say which files an earlier run has written.
@@ -92,6 +95,11 @@ func planRemoval(f removalFacts) (plan []phase) {
 			plan = append(plan, phaseStopAPIServer)
 		} else if f.keepsAPIServer() {
 			plan = append(plan, phaseStopAPIServerUnlessProtected)
+		}
+		// Save the target as late as possible, so that the snapshot has its clients' last writes. For
+		// the same reason, replace the snapshot of an earlier attempt.
+		if f.savesTarget {
+			plan = append(plan, phaseSaveTarget)
 		}
 		plan = append(plan, phaseStopMember)
 	}
@@ -178,6 +186,7 @@ func (r *repair) titles(obs observation) map[phase]string {
 		phaseCompareKept:    "Compare all keys on " + r.kept(obs).String(),
 		phaseSaveSnapshot:   "Save a snapshot of a kept member in " + r.Dir,
 		phaseTestFit:        "Test that the data fits in memory",
+		phaseSaveTarget:     "Save a snapshot of " + name + ", in case the majority is wrong",
 		phaseStopMember:     "Stop " + name + " and move its data aside",
 		phaseListLostWrites: "List the writes that only " + name + " had",
 		phaseRemoveMember:   "Remove " + name + " from the cluster",

@@ -52,7 +52,7 @@ type Options struct {
 	// has already been removed from the member list.
 	PeerURLs []string
 	// DataDir is the member's data directory, and requires Manual. Without it, a manual repair
-	// cannot list the lost writes.
+	// lists the lost writes only if it has saved a snapshot of the member.
 	DataDir string
 
 	// Dir holds the decision, the snapshot and the lost writes. It defaults to

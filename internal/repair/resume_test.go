@@ -21,6 +21,13 @@ func (f *fakeRepair) filePath(name string) string {
 	return (&repair{Options: &f.options, decision: f.decision}).filePath(name)
 }
 
+// rewriteDecision replaces the saved decision with f.decision.
+func (f *fakeRepair) rewriteDecision() {
+	r := &repair{Options: &f.options, decision: f.decision}
+	require.NoError(f.t, os.Remove(r.decisionPath()))
+	require.NoError(f.t, r.saveDecision())
+}
+
 // moveSnapshotAside does what the repair advises if its snapshot is damaged.
 func (f *fakeRepair) moveSnapshotAside() {
 	require.NoError(f.t, os.WriteFile(f.filePath(snapshotFile+".bad"), nil, 0o600))

@@ -98,8 +98,8 @@ func requireDivergent(
 		// A raft snapshot copies the sender's damage, so the sender and the receiver can outvote
 		// the only correct member.
 		return nil, refuse("sides", "one of %s may have copied the data of another, so the majority may be wrong: "+
-			"their /metrics show a raft snapshot, or could not be read. Run \"parallax check\", whose steps save "+
-			"every member's data and then name the majority in --keep", keep)
+			"their /metrics show a raft snapshot, or could not be read. Run \"parallax check\", whose steps move "+
+			"the clients and then name the majority in --keep", keep)
 	}
 	return keep, nil
 }

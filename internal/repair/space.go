@@ -14,7 +14,6 @@ import (
 
 	"github.com/etcd-parallax/parallax/internal/check"
 	"github.com/etcd-parallax/parallax/internal/cli"
-	"github.com/etcd-parallax/parallax/internal/repair/host"
 	"github.com/etcd-parallax/parallax/internal/repair/lostkeys"
 	"github.com/etcd-parallax/parallax/internal/report"
 )
@@ -28,25 +27,35 @@ type spaceNeed struct {
 	bytes     int64
 }
 
-// requireDiskSpace fails unless the disks have room for everything that the repair writes after it
-// has stopped the member: first the list of lost writes, and then the new member's data, which has
-// to fit next to the old data.
-func (r *repair) requireDiskSpace(obs observation, local host.State, lostWrites lostkeys.Size) error {
-	if local.DataDir == "" {
-		return nil // with --manual and no --data-dir, neither is written on this host
+// requireDiskSpace fails unless the disks have room for everything that the repair has yet to write:
+// first the snapshots, then the list of lost writes, and finally the new member's data, which has to
+// fit next to the old data.
+func (r *repair) requireDiskSpace(obs observation, rm removal) error {
+	local, lostWrites := rm.local, rm.lostWrites
+	if local.DataDir == "" && !rm.savesTarget {
+		return nil // with --manual and no --data-dir, nothing is written on this host after the stop
 	}
 
 	// Any kept member may be the source of a snapshot, so assume the largest database.
 	var dbBytes int64
 	for _, m := range r.kept(obs) {
-		if member := obs.client.View().Member(m.id); member != nil {
-			dbBytes = max(dbBytes, member.LastProbe().Status.GetDbSize())
-		}
+		dbBytes = max(dbBytes, obs.databaseSize(m))
 	}
 
 	var permanent, temporary []spaceNeed
-	if !r.hasSnapshot() {
+	if !r.hasFile(snapshotFile) {
 		permanent = append(permanent, spaceNeed{"the repair's snapshot (see --repair-dir)", r.Dir, dbBytes})
+	}
+	if rm.savesTarget {
+		// A download requires twice its size to be free, so that it cannot fill etcd's disk. The
+		// spare half is available again afterward.
+		name := "the snapshot of " + r.decision.displayName()
+		bytes := obs.databaseSize(r.occupant(obs))
+		saving := append(slices.Clone(permanent), spaceNeed{name, r.Dir, 2 * bytes})
+		if err := requireFreeSpace(saving, statVolume); err != nil {
+			return err
+		}
+		permanent = append(permanent, spaceNeed{name, r.Dir, bytes})
 	}
 	if bytes := lostWrites.Output; bytes > 0 {
 		permanent = append(permanent, spaceNeed{"the lost writes", r.Dir, withGrowth(bytes)})
@@ -67,9 +76,12 @@ func (r *repair) requireDiskSpace(obs observation, local host.State, lostWrites 
 		temporary = append(temporary, spaceNeed{"temporary files (see TMPDIR)", dir, bytes})
 	}
 
-	newMember := []spaceNeed{
-		{"a second copy of the database", filepath.Join(r.RootDir, local.DataDir), dbBytes},
-		{"etcd's log", filepath.Join(r.RootDir, cmp.Or(local.WALDir, local.DataDir)), walBytes},
+	var newMember []spaceNeed
+	if local.DataDir != "" {
+		newMember = []spaceNeed{
+			{"a second copy of the database", filepath.Join(r.RootDir, local.DataDir), dbBytes},
+			{"etcd's log", filepath.Join(r.RootDir, cmp.Or(local.WALDir, local.DataDir)), walBytes},
+		}
 	}
 
 	// The temporary files are gone before the new member starts, so the two can share space. The

@@ -35,7 +35,6 @@ func adviceMutants() (list []mutant) {
 	never("a removal needs a majority", "diagnose_repair.go", "!r.keepsMajority()")
 	never("a removal needs the votes", "diagnose_repair.go", "r.voteObstacle() == VotesNotStored")
 	never("a removal needs an independent majority", "repair.go", "r.report.IsMajorityInDoubt()")
-	always("a doubtful majority needs a save", "repair.go", `r.install.SavedDir != ""`)
 	always("a failed save ends the steps", "save.go", "plan.canProceedWithout(unsaved)")
 	never("a save does not wait for a down member", "diagnose_repair.go", "r.targets.any(r.hasWrongData)")
 	never("a swap comes before a decision", "diagnose_repair.go", "len(down) > 0")

@@ -40,6 +40,8 @@ type costTable struct {
 	metrics map[int]map[string]float64
 	// previous is the traffic of the phase that ended last.
 	previous phaseTraffic
+	// commandDownloads counts the snapshot downloads of all commands so far.
+	commandDownloads float64
 
 	// mu guards the fields that the background samplers use.
 	mu                      sync.Mutex
@@ -118,9 +120,6 @@ var commandNamePattern = regexp.MustCompile(`^\S+( [a-z][a-z-]*){0,2}`)
 // stop the member, a second phase begins there.
 func (t *costTable) measureCommand(c *Command) (onExit func()) {
 	command := commandNamePattern.FindString(strings.TrimPrefix(c.Line, "exec "))
-	if strings.Contains(c.Line, " --save=") {
-		command += " --save"
-	}
 	name := "`" + command + "`"
 
 	t.startedAt = time.Now()
@@ -128,6 +127,7 @@ func (t *costTable) measureCommand(c *Command) (onExit func()) {
 	stop := c.Reactions[ActStop]
 	c.Before(ActStop, func() {
 		t.endPhase(name + ", before the member's stop")
+		t.commandDownloads += t.previous.downloads
 		name += ", from the stop on"
 	})
 
@@ -135,6 +135,7 @@ func (t *costTable) measureCommand(c *Command) (onExit func()) {
 		c.Reactions[ActStop] = stop // the operator may run c again
 		t.setCommand(0)
 		t.endPhase(name)
+		t.commandDownloads += t.previous.downloads
 	}
 }
 

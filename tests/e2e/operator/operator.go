@@ -111,7 +111,6 @@ type visit struct {
 	// next is the command that prints the next report.
 	next     string
 	hasActed bool // a step was taken, so another report is needed
-	isSaved  bool // the condition report.IfSaved holds
 }
 
 // target returns the host that step applies to, or nil if the step names no known member or host.
@@ -138,8 +137,6 @@ func (v *visit) holds(step report.Step) bool {
 		return false
 	case report.IfSenderSuspect:
 		return isMajorityWrong && !v.knowsNoFault
-	case report.IfSaved:
-		return v.isSaved
 	case report.IfChosen: // a step without a member offers the backup, which is always accepted
 		return step.MemberID == "" || (v.hasDecided && !v.target(step).hasWrongData())
 	case report.IfDataLost:
@@ -185,7 +182,7 @@ func (v *visit) take(step report.Step) (isLast bool) {
 	case report.ActionMoveClients:
 		v.movedTo.Store(h.Member, v.soundMember().Client())
 	case report.ActionSave:
-		v.save(step.Command)
+		v.Command(v.here.Member, step.Command).Run() // the save fails for any member that is down
 	case report.ActionRemove:
 		v.remove(h, step.Command)
 	case report.ActionRepair:
@@ -217,7 +214,7 @@ func (v *visit) record(step report.Step, target *host) {
 	v.hasActed = true
 	switch {
 	case v.hasDecided: // the model stops at the first human decision
-	case step.Action == report.ActionListLostWrites: // in the model, this is part of the repair
+	case step.Action == report.ActionListLostWrites: // in the model, this is part of the restore
 	case step.MemberID == "":
 		v.actions = append(v.actions, string(step.Action))
 	default:

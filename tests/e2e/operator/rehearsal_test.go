@@ -39,8 +39,8 @@ var rehearsalMiB = flag.Int64("rehearsal-mib", 16, "size of the database in Test
 func TestRehearsal(t *testing.T) {
 	t.Parallel()
 	r := startRehearsal(t, *rehearsalMiB<<20)
-	// m3 joined last, so no later snapshot can show that m1 and m3 do not share a fault.
-	// Damaging m2 therefore leads to the longest list of steps.
+	// m3 has received its data from m1, so damaging m2 leaves a majority that is in doubt, which
+	// leads to the longest list of steps.
 	damaged, damagedNode := r.hosts()[1], r.nodes[1]
 
 	r.saveWithEtcdctl()
@@ -62,7 +62,8 @@ func TestRehearsal(t *testing.T) {
 	r.costs.endPhase("Detect it on all three nodes")
 	r.awaitWrites()
 
-	r.Follow(damaged.Member, "parallax status --admin="+damagedNode.proxy.AdminURL)
+	r.costs.commandDownloads = 0
+	r.repairFromStatus(damaged, damagedNode)
 	if slices.Contains(r.actions, string(report.ActionStopClients)) || !slices.Contains(r.actions, "repair m2") {
 		t.Errorf("the steps were %q, want a repair of m2 without an outage", r.actions)
 	}
@@ -74,6 +75,22 @@ func TestRehearsal(t *testing.T) {
 	r.awaitWrites()
 
 	r.assertNothingLost()
+	r.printResult("The operator's commands downloaded %.0f snapshots.", r.costs.commandDownloads)
+}
+
+// repairFromStatus follows the steps of the node's status, and then those of the check that the
+// status asks for. Unlike [Operator.Follow], it does not check again afterward. The rejoin has just
+// compared all members, and the status shows when the incident closes.
+func (r *rehearsal) repairFromStatus(h *host, node *controlPlaneNode) {
+	status, _ := r.Report(h.Member, "parallax status --admin="+node.proxy.AdminURL)
+	checked, _ := r.Report(h.Member, r.StepWith(status, report.ActionCheck).Command)
+
+	v := &visit{Operator: r.Operator, here: h, report: checked}
+	for _, step := range checked.NextSteps {
+		if v.holds(step) {
+			v.take(step)
+		}
+	}
 }
 
 // A rehearsal is an operator's cluster with Kubernetes-shaped data and a proxy on every host.

@@ -9,9 +9,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
@@ -64,6 +64,7 @@ func testGrownCluster(t *testing.T, version string, divergent int) {
 		s.Find(fmt.Sprint(r.Warnings), "from m1 in a raft snapshot at an unknown time")
 	}
 
+	assert.LessOrEqual(t, len(r.NextSteps), 4, "the number of steps")
 	s.followWhileClientsWrite(sender, r)
 	s.Follow(sender.Member, s.typed("check"))
 	losers := s.AssertHealthy()
@@ -137,18 +138,13 @@ func checkWrongMajority(t *testing.T) *visit {
 	return &visit{Operator: s.Operator, here: right, report: r}
 }
 
-// saveOnFullDisk runs the printed save on a disk that holds no snapshot, and expects no repair.
-func (v *visit) saveOnFullDisk() {
-	const enterFullDisk = "mkdir full && mount -n -t tmpfs -o size=16k,mode=700 tmpfs full && cd full && "
-	c := v.Command(v.here.Member, enterFullDisk+v.StepWith(v.report, report.ActionSave).Command)
-	c.Expect(cli.ExitSaveFailed, "not enough disk space", "do not repair", "If m3 still cannot be saved, stop it",
-		"continue after the step that asked for the save")
-	if strings.Contains(c.Output, "parallax repair") {
-		v.Error("the failed save has printed a repair")
-	}
-	if repair := v.StepWith(v.report, report.ActionRepair); repair.Condition != report.IfSaved {
-		v.Errorf("the repair does not depend on the save: %+v", repair)
-	}
+// removeOnFullDisk runs a removal whose directory is on a disk without room for the snapshots, and
+// expects that the target is left alone.
+func (v *visit) removeOnFullDisk(line string) {
+	const mountFullDisk = "mkdir full && mount -n -t tmpfs -o size=16k,mode=700 tmpfs full && "
+	c := v.Command(v.here.Member, mountFullDisk+line+" --repair-dir=full")
+	c.Expect(ExitRefused, "the snapshot of m3", "Free another")
+	require.True(v.T, v.here.Running(), "whether the target still runs")
 }
 
 // expectRestorable expects that the repair has discarded and listed the right data, and that a
@@ -165,17 +161,20 @@ func (v *visit) expectRestorable(file string) {
 	v.AssertHealthy()
 }
 
+// The operator runs the removal as it is printed, with --manual and without --data-dir, and then
+// erases the target's data, as Talos does. Only the repair's snapshot has the right data then.
 func TestOperator_RestoresRightDataAfterKeepingWrongMajority(t *testing.T) {
 	t.Parallel()
 	v := checkWrongMajority(t)
-	v.saveOnFullDisk()
-	v.followWhileClientsWrite(v.here, v.report) // now on a disk with room
+	v.take(v.StepWith(v.report, report.ActionMoveClients))
+	line := v.StepWith(v.report, report.ActionRepair).Command
+	v.removeOnFullDisk(line)
 
-	list := v.StepWith(v.report, report.ActionListLostWrites).Command
-	if info, err := os.Stat(v.here.path(v.Find(list, `--save-values=(\S+)`))); err != nil || info.Size() == 0 {
-		t.Errorf("the last step has listed no writes from the saved snapshot: %v", err)
-	}
-	v.expectRestorable(v.Find(list, `--file=(\S+)`))
+	remove := v.Command(v.here.Member, line).Expect(0)
+	require.NoError(t, os.RemoveAll(v.here.DataDir))
+	remove.Next().Expect(0, "Repair complete")
+
+	v.expectRestorable(v.Find(remove.Output, `restore the data of m3 from\s+(\S+)\.\s`))
 }
 
 func TestOperator_ContinuesAfterCopyingDataDirectory(t *testing.T) {
@@ -183,7 +182,7 @@ func TestOperator_ContinuesAfterCopyingDataDirectory(t *testing.T) {
 	t.Parallel()
 	v := checkWrongMajority(t)
 	v.take(v.StepWith(v.report, report.ActionMoveClients))
-	v.saveOnFullDisk()
+	v.removeOnFullDisk(v.StepWith(v.report, report.ActionRepair).Command)
 
 	require.NoError(v.T, v.here.Stop())
 	v.here.mustRun("cp -a /var/lib/etcd copy")

@@ -1,0 +1,89 @@
+package repair
+
+import (
+	"io"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/repair/host"
+)
+
+// doubtMajority makes the target differ from two members of which one has copied the other's data.
+func (f *fakeRepair) doubtMajority() {
+	f.restartDivergentTarget()
+	f.kept[1].Update(func(m *etcdtest.Member) { m.SnapshotsFrom = []quorum.MemberID{1} })
+	f.options.Keep = []string{"A", "B"}
+}
+
+func TestRemove_SavesTargetOnlyIfMajorityIsInDoubt(t *testing.T) {
+	for name, test := range map[string]struct {
+		setUp    func(*fakeRepair)
+		wantSave bool
+		wantText string
+	}{
+		"in doubt": {(*fakeRepair).doubtMajority, true, "may agree only because"},
+		"no doubt": {(*fakeRepair).restartDivergentTarget, false, "were NOT listed"},
+		"in doubt before the members restarted": {wantSave: true, setUp: func(f *fakeRepair) {
+			f.restartDivergentTarget()
+			f.decision.IsMajorityInDoubt = true
+		}},
+		"with --read-keys": {wantText: "copy its data directory", setUp: func(f *fakeRepair) {
+			f.doubtMajority()
+			f.options.ReadKeys = true
+		}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				f := newFakeRepair(t, 2)
+				test.setUp(f)
+				f.rewriteDecision()
+				f.phase, f.disrupt = "ACTION: Stop", func(f *fakeRepair) { f.target.Stop() }
+
+				var out strings.Builder
+				_ = Remove(t.Context(), &f.options, io.MultiWriter(f, &out), io.Discard) // the fake rejects the removal
+				require.Contains(t, out.String(), "] Remove target")
+
+				_, err := os.Stat(f.filePath(targetSnapshotFile))
+				assert.Equal(t, test.wantSave, err == nil, "whether the target was saved")
+				lists, _ := filepath.Glob(f.filePath(lostWritesPrefix + "*"))
+				assert.Equal(t, test.wantSave, len(lists) == 1, "whether its writes were listed without --data-dir")
+				assert.Contains(t, out.String(), test.wantText)
+			})
+		})
+	}
+}
+
+func TestRemove_DoesNotStopTargetThatCannotBeSaved(t *testing.T) {
+	const phase = "Save a snapshot of target"
+	grow := func(f *fakeRepair) { f.target.Update(func(m *etcdtest.Member) { m.ExtraDBSize = 1 << 60 }) }
+	runChangeTests(t, (*repair).remove, map[string]changeTest{
+		"saved": {setUp: (*fakeRepair).doubtMajority, want: "Stop"},
+		"no room at the first check": {
+			setUp: (*fakeRepair).doubtMajority, phase: "This command will", disrupt: grow, wantErr: "the snapshot of target",
+		},
+		"no room at the save": {
+			setUp: (*fakeRepair).doubtMajority, phase: phase, disrupt: grow, wantErr: "was not stopped",
+		},
+		"stops responding": {
+			setUp: (*fakeRepair).doubtMajority, phase: phase, wantErr: "cannot be saved",
+			disrupt: func(f *fakeRepair) { f.target.Stop() },
+		},
+	})
+}
+
+func TestPlanRemoval_SavesTargetBetweenAPIServerAndStop(t *testing.T) {
+	plan := planRemoval(removalFacts{
+		target: member{id: 3}, local: host.State{IsStaticPod: true}, isRunning: true, savesTarget: true,
+	})
+	first := slices.Index(plan, phaseStopAPIServer)
+	assert.Equal(t, []phase{phaseStopAPIServer, phaseSaveTarget, phaseStopMember}, plan[first:first+3])
+}
