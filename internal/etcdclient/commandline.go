@@ -75,9 +75,13 @@ func (t *Target) DetectedFlags(urls ...string) string {
 		return ""
 	}
 
-	flags := " --endpoints=" + escape.ShellWord(strings.Join(urls, ","))
+	return " --endpoints=" + escape.ShellWord(strings.Join(urls, ",")) + certificateFlags(&t.settings)
+}
+
+// certificateFlags returns the flags for the TLS files in settings, each with a leading space.
+func certificateFlags(settings *config.Config) (flags string) {
 	for _, flag := range []struct{ name, path string }{
-		{"cacert", t.TLSOptions.CACert}, {"cert", t.TLSOptions.Cert}, {"key", t.TLSOptions.Key},
+		{"cacert", settings.CACert}, {"cert", settings.Cert}, {"key", settings.Key},
 	} {
 		if flag.path != "" {
 			flags += " --" + flag.name + "=" + escape.ShellWord(flag.path)

@@ -5,6 +5,7 @@ import (
 	"strings"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/report"
 )
@@ -30,6 +31,9 @@ func (c *Cluster) discoveryError() error {
 
 	// A server is running, so the hints below about a missing or stopped etcd would mislead.
 	if hasServer {
+		if flags := c.unusedLocalCertificates(); flags != "" {
+			reasons = append(reasons, "if the endpoints belong to the cluster of this host's etcd, add"+flags)
+		}
 		return handshakeError{errors.New(strings.Join(reasons, "\n  "))}
 	}
 
@@ -42,6 +46,20 @@ func (c *Cluster) discoveryError() error {
 			"if this host's member is down, add"+c.DetectedFlags("URL")+" with the client URL of another")
 	}
 	return errors.New(strings.Join(reasons, "\n  "))
+}
+
+// unusedLocalCertificates returns the flags for the TLS files of this host's etcd if the command has
+// no TLS files, which typically happens because --endpoints has turned detection off. It returns ""
+// otherwise.
+func (t *Target) unusedLocalCertificates() string {
+	if certificateFlags(&t.settings) != "" {
+		return ""
+	}
+	local := config.Default()
+	if _, err := config.ApplyDetectedEtcd(t.RootDir, local.ConnectionFlags(), func(string) bool { return false }); err != nil {
+		return ""
+	}
+	return certificateFlags(local)
 }
 
 // DescribeProblem returns one sentence about a connection problem, which starts with its URL.

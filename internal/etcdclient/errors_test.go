@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/spf13/pflag"
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -194,4 +195,23 @@ func TestDiscoverMembers_ExplainsConnectionFailures(t *testing.T) {
 			}
 		})
 	}
+}
+
+// --endpoints turns detection off, so a kubeadm node's command suddenly lacks its certificates.
+func TestConnect_NamesLocalCertificatesAfterFailedHandshake(t *testing.T) {
+	t.Parallel()
+	ca := testutil.NewCA(t.TempDir())
+	url := etcdtest.StartWithTLSConfig(t, 1, 5, ca.ServerTLS(ca.Issue("member", testutil.WithHosts("127.0.0.1")))).URLs()[0]
+	root := newKubeadmRoot(t, "--listen-client-urls=https://127.0.0.1:2379",
+		"--trusted-ca-file=/pki/ca.crt", "--cert-file=/pki/server.crt", "--key-file=/pki/server.key")
+
+	var target Target
+	flags := pflag.NewFlagSet("", pflag.ContinueOnError)
+	target.AddFlags(flags, System{RootDir: root})
+	require.NoError(t, flags.Parse([]string{"--endpoints=" + url}))
+	require.NoError(t, target.LoadConnectionSettings())
+
+	_, err := target.Connect(t.Context(), cli.NewProgress(io.Discard))
+	require.Error(t, err)
+	require.Regexp(t, `add --cacert=\S*/pki/ca.crt --cert=\S+ --key=\S+$`, err.Error())
 }

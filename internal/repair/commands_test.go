@@ -16,6 +16,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/check"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 // A fakeRepair is a repair of a stopped member of a fake cluster. Member 1 is the
@@ -204,4 +205,25 @@ func TestRemove_RefusesWithoutRoomForReplacement(t *testing.T) {
 		f.phase, f.disrupt = "This command will", func(*fakeRepair) { t.Error("the repair has begun") }
 		f.expect(Remove, pb.Cluster_MemberRemove_FullMethodName, "repair")
 	})
+}
+
+func TestRemove_DoesNotBlameQuorumForConnectionSettings(t *testing.T) {
+	t.Parallel()
+	ca := testutil.NewCA(t.TempDir())
+	cert := ca.Issue("member", testutil.WithHosts("127.0.0.1"))
+	endpoints := "--endpoints=" + etcdtest.StartWithTLSConfig(t, 1, 5, ca.ServerTLS(cert)).URLs()[0]
+
+	for want, args := range map[string][]string{
+		"Correct --endpoints and the TLS flags": {endpoints},
+		"missing.crt":                           {endpoints, "--cacert=missing.crt"},
+	} {
+		o := Options{Method: check.DefaultMethod(), Manual: true, Member: "A", Dir: t.TempDir(), Timeout: DefaultTimeout}
+		flags := pflag.NewFlagSet("", pflag.ContinueOnError)
+		o.Target.AddFlags(flags, etcdclient.System{RootDir: t.TempDir()})
+		require.NoError(t, flags.Parse(args))
+
+		err := Remove(t.Context(), &o, io.Discard, io.Discard)
+		require.ErrorContains(t, err, want)
+		require.NotContains(t, err.Error(), "quorum-lost")
+	}
 }

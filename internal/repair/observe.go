@@ -103,8 +103,8 @@ func (r *repair) observeUntil(ctx context.Context, validate func(observation) er
 		case validate != nil:
 			err = validate(obs)
 		}
-		// An election may be over by the next attempt, but a wrong password stays wrong.
-		return err == nil || isLoginFailure(err)
+		// An election may be over by the next attempt, but wrong settings stay wrong.
+		return err == nil || isSettingsFailure(err)
 	})
 	return obs, err
 }
@@ -224,7 +224,7 @@ func (r *repair) connect(ctx context.Context, maxWait time.Duration) (*etcdclien
 	}
 
 	client, err := settings.Connect(ctx, cli.NewProgress(io.Discard))
-	if isLoginFailure(err) {
+	if isSettingsFailure(err) {
 		return nil, err
 	}
 	if err != nil {
@@ -244,7 +244,15 @@ func (r *repair) connect(ctx context.Context, maxWait time.Duration) (*etcdclien
 	return client, nil
 }
 
-func isLoginFailure(err error) bool { return etcdclient.FailureCode(err) == report.CodeLoginFailed }
+// isSettingsFailure reports whether connecting has failed because of unusable TLS files, a failed
+// handshake or a rejected login. None of these says anything about the quorum.
+func isSettingsFailure(err error) bool {
+	if exit, ok := errors.AsType[cli.ExitError](err); ok && exit.Code == cli.ExitUsage {
+		return true
+	}
+	code := etcdclient.FailureCode(err)
+	return code == report.CodeLoginFailed || code == report.CodeHandshakeFailed
+}
 
 // disconnect closes the connections of the latest observation, if there is one.
 func (r *repair) disconnect() {

@@ -172,8 +172,10 @@ func exitError(ctx context.Context, err error) error {
 		err = errors.New("interrupted; run the command again to continue")
 	case isRefusal:
 		// A refusal already points to the runbook.
-	case isLoginFailure(err):
+	case etcdclient.FailureCode(err) == report.CodeLoginFailed:
 		err = fmt.Errorf("%w\nCorrect --user and its password, and run the command again", err)
+	case etcdclient.FailureCode(err) == report.CodeHandshakeFailed:
+		err = fmt.Errorf("%w\nCorrect --endpoints and the TLS flags, and run the command again", err)
 	case errors.Is(err, host.ErrUnsupported):
 		err = refuse("repair-manual", "%v. Run the command on the member's host, or stop and start etcd yourself "+
 			"with --manual, which takes the member's name in --member and its data directory in --data-dir", err)
