@@ -133,7 +133,7 @@ func (v *visit) holds(step report.Step) bool {
 	switch step.Condition {
 	case "", report.IfWanted:
 		return true
-	case report.IfUnwanted:
+	case report.IfUnwanted, report.IfComplete:
 		return false
 	case report.IfSenderSuspect:
 		return isMajorityWrong && !v.knowsNoFault
