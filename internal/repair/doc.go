@@ -33,8 +33,8 @@
 //     saved snapshot, before it stops m3.
 //  3. It plans the phases (plan.go), prints them, and asks for consent.
 //  4. It saves its decision (decision.go) and a snapshot of m1, and stops m3. On a kubeadm node, it
-//     may have to stop kube-apiserver first (apiserver.go). If m1 and m2 may have copied each
-//     other's data, it also saves a snapshot of m3, just before the stop.
+//     may have to stop kube-apiserver first (apiserver.go). With --keep, which is needed if m1
+//     and m2 may have copied each other's data, it also saves a snapshot of m3, just before the stop.
 //  5. It verifies that m1 and m2 agree, lists the lost writes, asks for consent again, and removes
 //     m3 from the member list (remove.go).
 //  6. The operator runs Rejoin, which compares the voters, adds m3 as a learner, and starts it

@@ -41,7 +41,7 @@ type Options struct {
 	//
 	// By setting Keep, the operator also vouches for what Parallax cannot confirm: that a majority
 	// is right although one of its members may have copied another's data, and on etcd 3.4, that
-	// the listed voters really have votes.
+	// the listed voters really have votes. A removal with Keep also saves a snapshot of the target.
 	Keep []string
 	// Unit is the systemd unit that runs etcd; see [host.Host].
 	Unit string

@@ -11,6 +11,7 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/etcdtest"
@@ -34,9 +35,16 @@ func TestRemove_SavesTargetOnlyIfMajorityIsInDoubt(t *testing.T) {
 		"no doubt": {(*fakeRepair).restartDivergentTarget, false, "were NOT listed"},
 		"in doubt before the members restarted": {wantSave: true, setUp: func(f *fakeRepair) {
 			f.restartDivergentTarget()
-			f.decision.IsMajorityInDoubt = true
+			f.decision.IsKeepChosen = true
 		}},
-		"with --read-keys": {wantText: "copy its data directory", setUp: func(f *fakeRepair) {
+		"data directory is empty": {wantSave: true, wantText: "based on the saved snapshot", setUp: func(f *fakeRepair) {
+			f.doubtMajority()
+			f.options.DataDir = "/"
+		}},
+		"target is down": {wantText: "copy the member's data directory", setUp: func(f *fakeRepair) {
+			f.options.Keep = []string{"A", "B"}
+		}},
+		"with --read-keys": {wantText: "copy the member's data directory", setUp: func(f *fakeRepair) {
 			f.doubtMajority()
 			f.options.ReadKeys = true
 		}},
@@ -71,12 +79,29 @@ func TestRemove_DoesNotStopTargetThatCannotBeSaved(t *testing.T) {
 			setUp: (*fakeRepair).doubtMajority, phase: "This command will", disrupt: grow, wantErr: "the snapshot of target",
 		},
 		"no room at the save": {
-			setUp: (*fakeRepair).doubtMajority, phase: phase, disrupt: grow, wantErr: "was not stopped",
+			setUp: (*fakeRepair).doubtMajority, phase: phase, disrupt: grow, wantErr: "not stopped",
 		},
 		"stops responding": {
-			setUp: (*fakeRepair).doubtMajority, phase: phase, wantErr: "cannot be saved",
+			setUp: (*fakeRepair).doubtMajority, phase: phase, wantErr: "no longer responds",
 			disrupt: func(f *fakeRepair) { f.target.Stop() },
 		},
+	})
+}
+
+// The learner has the majority's data, and the target's snapshot may be the only copy of the other side.
+func TestRemove_KeepsTargetSnapshotWhenLearnerIsRemoved(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFakeRepair(t, 2)
+		f.options.Keep = []string{"A", "B"}
+		f.replaceWithLearner()
+		f.spare.SetKeys("wrong", "/key")
+		require.NoError(t, os.WriteFile(f.filePath(targetSnapshotFile), []byte("the target"), 0o600))
+		f.phase, f.disrupt = "ACTION: Stop", func(f *fakeRepair) { f.spare.Stop() }
+
+		f.expect(Remove, pb.Cluster_MemberRemove_FullMethodName, "")
+		content, err := os.ReadFile(f.filePath(targetSnapshotFile))
+		require.NoError(t, err)
+		assert.Equal(t, "the target", string(content))
 	})
 }
 
