@@ -3,6 +3,7 @@ package repair
 import (
 	"context"
 	"errors"
+	"slices"
 
 	"github.com/etcd-parallax/parallax/internal/repair/host"
 	"github.com/etcd-parallax/parallax/internal/report"
@@ -40,8 +41,8 @@ func (r *repair) awaitAPIServerProtection(ctx context.Context, obs observation) 
 
 // stopAPIServerUnlessProtected asks the proxy once more, just before the target stops. The
 // protection that the plan relied on may have ended since the prompt.
-func (r *repair) stopAPIServerUnlessProtected(ctx context.Context, obs observation) error {
-	if r.awaitAPIServerProtection(ctx, obs) {
+func (r *removal) stopAPIServerUnlessProtected(ctx context.Context) error {
+	if r.awaitAPIServerProtection(ctx, r.obs) {
 		r.printf("kube-apiserver keeps running, because its proxy has drained %s and can use the other members.\n",
 			r.decision.displayName())
 		return nil
@@ -53,6 +54,27 @@ func (r *repair) stopAPIServerUnlessProtected(ctx context.Context, obs observati
 	}
 	r.warnAboutAPIServer()
 	return r.machine.StopAPIServer(ctx)
+}
+
+const stopAPIServerTitle = "Stop this node's kube-apiserver"
+
+// withAPIServer surrounds a plan that starts etcd with the phases for the node's kube-apiserver. It
+// may wait and print as [repair.awaitProxy] does.
+func (r *repair) withAPIServer(ctx context.Context, plan []phase, local host.State) []phase {
+	// If kube-apiserver was left running but has since lost its proxy, it has no etcd, and the
+	// kubelet would wait for it instead of starting etcd's Pod.
+	blocksEtcd := local.IsAPIServerEnabled && !local.IsRunning && !r.awaitProxy(ctx, nil)
+	if blocksEtcd {
+		plan = slices.Insert(plan, 0, phase{title: stopAPIServerTitle, run: r.machine.StopAPIServer})
+	}
+
+	switch {
+	case !local.IsStaticPod:
+		return plan
+	case local.IsAPIServerEnabled && !blocksEtcd:
+		return append(plan, phase{title: "Check that this node's kube-apiserver is ready", run: r.startAPIServer})
+	}
+	return append(plan, phase{title: "Start this node's kube-apiserver", run: r.startAPIServer})
 }
 
 // startAPIServer starts kube-apiserver if the repair has stopped it, and waits until it is ready or,
@@ -70,12 +92,4 @@ func (r *repair) startAPIServer(ctx context.Context) error {
 func (r *repair) warnAboutAPIServer() {
 	r.printf("Warning: This node serves no API requests until the repair ends, and may become NotReady, which " +
 		"evicts its Pods after five minutes. See \"parallax runbook kubernetes\".\n")
-}
-
-// apiServerBlocksEtcd reports whether kube-apiserver has to stop before etcd can start. If
-// kube-apiserver was left running but has since lost its proxy, it has no etcd, and the kubelet
-// would wait for it instead of starting etcd's Pod. It may wait and print as [repair.awaitProxy]
-// does.
-func (r *repair) apiServerBlocksEtcd(ctx context.Context, local host.State) bool {
-	return local.IsAPIServerEnabled && !local.IsRunning && !r.awaitProxy(ctx, nil)
 }

@@ -31,7 +31,7 @@
 //     checks that m1 and m2 really have votes (votes.go), and that there is enough memory
 //     (compare.go) and disk space (space.go) to finish. It tests both again in step 4, using the
 //     saved snapshot, before it stops m3.
-//  3. It plans the phases (plan.go), prints them, and asks for consent.
+//  3. It plans the phases (remove.go, plan.go), prints them, and asks for consent.
 //  4. It saves its decision (decision.go) and a snapshot of m1, and stops m3. On a kubeadm node, it
 //     may have to stop kube-apiserver first (apiserver.go). With --keep, which is needed if m1
 //     and m2 may have copied each other's data, it also saves a snapshot of m3, just before the stop.

@@ -27,6 +27,8 @@ type member struct {
 	inSync bool
 	// leader is the leader according to this member, or zero if it has none or does not respond.
 	leader quorum.MemberID
+	// dbBytes is the size of the member's database file, or zero if the member does not respond.
+	dbBytes int64
 }
 
 func (m member) String() string { return report.DisplayName(m.name, m.id.String(), m.isNameShared) }

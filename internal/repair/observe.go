@@ -33,12 +33,12 @@ const (
 	settleTimeout = 10 * time.Second
 )
 
-// An observation is the state of the cluster at one moment, together with the client that read it.
+// An observation is the state of the cluster at one moment.
 type observation struct {
-	members memberList
-	// client is closed by the next call to [repair.observe], including the calls in observeUntil
-	// and recheck. After that, its View can still be read, but it cannot send requests.
-	client *etcdclient.Cluster
+	clusterID uint64
+	members   memberList
+	// runsEtcd34 is true if any member runs etcd 3.4.
+	runsEtcd34 bool
 }
 
 // errListChanged means that someone else has changed the membership during the command.
@@ -63,30 +63,21 @@ func (r *repair) hasAllVoters(obs observation) bool {
 	return len(obs.members.voters()) >= r.decision.NumVoters
 }
 
-// databaseSize returns the size of m's database in bytes, or zero if it is unknown.
-func (obs observation) databaseSize(m member) int64 {
-	if tracked := obs.client.View().Member(m.id); tracked != nil {
-		return tracked.LastProbe().Status.GetDbSize()
-	}
-	return 0
-}
-
-// runsEtcd34 reports whether any member runs etcd 3.4.
-func (obs observation) runsEtcd34() bool {
-	return slices.ContainsFunc(obs.client.View().Members, func(m *cluster.Member) bool {
-		return cluster.ParseVersion(m.LastProbe().Status.GetVersion()).IsOnBranchOf("3.4.0")
-	})
-}
-
-// observe returns the current state of the cluster. It closes the previous observation's
-// connections and opens new ones, so that it never reports a cached state.
+// observe returns the current state of the cluster. It replaces r.client with new connections, so
+// that it never reports a cached state.
 func (r *repair) observe(ctx context.Context) (observation, error) {
 	r.disconnect()
 	client, err := r.connect(ctx, 0)
 	if err != nil {
 		return observation{}, err
 	}
-	r.latest = observation{client: client, members: readMembers(ctx, client)}
+
+	members := readMembers(ctx, client)
+	runsEtcd34 := slices.ContainsFunc(client.View().Members, func(m *cluster.Member) bool {
+		return cluster.ParseVersion(m.LastProbe().Status.GetVersion()).IsOnBranchOf("3.4.0")
+	})
+	r.client = client
+	r.latest = observation{clusterID: client.View().ClusterID, members: members, runsEtcd34: runsEtcd34}
 	return r.latest, nil
 }
 
@@ -161,6 +152,7 @@ func readMembers(ctx context.Context, client *etcdclient.Cluster) (members membe
 		if tracked := view.Member(m.id); tracked != nil && tracked.Liveness() >= cluster.Responding {
 			m.endpoint, m.inSync = tracked.URL, inSync[m.id] && !m.isLearner
 			m.leader = quorum.MemberID(tracked.LastProbe().Status.GetLeader())
+			m.dbBytes = tracked.LastProbe().Status.GetDbSize()
 		}
 		members = append(members, m)
 	}
@@ -256,15 +248,15 @@ func isSettingsFailure(err error) bool {
 
 // disconnect closes the connections of the latest observation, if there is one.
 func (r *repair) disconnect() {
-	if r.latest.client != nil {
-		r.latest.client.Close()
+	if r.client != nil {
+		r.client.Close()
 	}
-	r.latest = observation{}
+	r.client, r.latest = nil, observation{}
 }
 
 // withLeader calls send with an administrative client that is connected to the leader in obs.
 func (r *repair) withLeader(obs observation, send func(*etcdadmin.Client) error) error {
-	admin, err := etcdadmin.New(obs.client, obs.members.leader(), r.progress.Update)
+	admin, err := etcdadmin.New(r.client, obs.members.leader(), r.progress.Update)
 	if err != nil {
 		return err
 	}

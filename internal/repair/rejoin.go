@@ -28,7 +28,7 @@ func Rejoin(ctx context.Context, o *Options, stdout, stderr io.Writer) error {
 	return o.execute(ctx, stdout, stderr, (*repair).rejoin)
 }
 
-// rejoin implements [Rejoin]. It changes nothing until it calls runRejoin.
+// rejoin implements [Rejoin]. It changes nothing until it runs the plan.
 func (r *repair) rejoin(ctx context.Context) error {
 	if err := r.requireDecision(); err != nil {
 		return err
@@ -58,52 +58,111 @@ func (r *repair) rejoin(ctx context.Context) error {
 	}
 
 	stage := rejoinStageOf(occupant, r.hasAllVoters(obs))
-	plan := planRejoin(stage, r.decision.Installer != "", r.Manual)
+	plan := r.planRejoin(stage)
 	if stage != stageObsolete {
-		plan = withAPIServer(plan, local, r.apiServerBlocksEtcd(ctx, local))
+		plan = r.withAPIServer(ctx, plan, local)
 	}
 
-	r.announce(obs, plan)
+	r.announce(plan)
 	r.warnBeforeRejoin(obs, stage)
 	if ok, err := r.Confirm.Ask(ctx, r.out, "Proceed?"); !ok {
 		return err // nil in a dry run
 	}
 
-	if err := r.runRejoin(ctx, obs, plan); err != nil {
+	if err := r.runPlan(ctx, plan); err != nil {
 		return err
 	}
 	return r.finish(ctx)
 }
 
-// runRejoin runs the phases of a rejoin, and carries their results from one phase to the next.
-func (r *repair) runRejoin(ctx context.Context, obs observation, plan []phase) error {
-	// newID is the ID of the new member, once it has been added.
+// A rejoinStage says how far the new member has come.
+type rejoinStage int
+
+const (
+	stageAbsent   rejoinStage = iota // no member is listed at the repaired address
+	stageLearner                     // the new member has been added
+	stageVoter                       // the new member has been promoted
+	stageObsolete                    // a successor has joined at another address, so no member is needed
+)
+
+func rejoinStageOf(occupant member, hasAllVoters bool) rejoinStage {
+	switch {
+	case occupant.isVoter():
+		return stageVoter
+	case occupant.isListed():
+		return stageLearner
+	case hasAllVoters:
+		return stageObsolete
+	}
+	return stageAbsent
+}
+
+// planRejoin returns the phases that remain of a rejoin, apart from those for kube-apiserver.
+func (r *repair) planRejoin(stage rejoinStage) []phase {
+	name := r.decision.displayName()
+
+	// The phases pass these results on. obs is from after the latest comparison, and newID is the ID
+	// of the new member, once this run or an earlier run has added it.
+	var obs observation
 	var newID quorum.MemberID
 
-	return r.runPlan(ctx, obs, plan, func(p phase) (err error) {
-		switch p {
-		case phaseStopAPIServer:
-			err = r.machine.StopAPIServer(ctx)
-		case phasePrepareCluster:
+	prepare := phase{
+		title: "Compare all keys on the voters, and disarm obsolete alarms",
+		run: func(ctx context.Context) (err error) {
 			obs, err = r.prepareCluster(ctx)
-			newID = r.occupant(obs).id // not zero if an earlier run has added the member
-		case phaseAddLearner:
-			err = r.addLearner(ctx, obs)
-		case phaseStartLearner:
+			newID = r.occupant(obs).id
+			return err
+		},
+	}
+	add := phase{
+		title: "Add " + name + " as a learner",
+		run:   func(ctx context.Context) error { return r.addLearner(ctx, obs) },
+	}
+	start := phase{
+		title: "Start " + name + " without its old data",
+		run: func(ctx context.Context) (err error) {
 			newID, err = r.startLearner(ctx)
-		case phasePromote:
-			err = r.promote(ctx, newID)
-		case phaseAwaitInstaller:
+			return err
+		},
+	}
+	if r.Manual {
+		start.title = "Wait for you to start " + name + " without its old data"
+	}
+	promote := phase{
+		title: "Compare all keys again, and promote " + name,
+		run:   func(ctx context.Context) error { return r.promote(ctx, newID) },
+	}
+	awaitInstaller := phase{
+		title: "Wait for you to join " + name + " again, and compare all keys",
+		run: func(ctx context.Context) (err error) {
 			obs, err = r.awaitInstaller(ctx, obs)
 			newID = r.occupant(obs).id
-		case phaseRestoreConfig:
-			err = r.restoreConfig(ctx, newID)
-		case phaseStartAPIServer, phaseCheckAPIServer:
-			// If kube-apiserver was never stopped, this only waits until it is ready.
-			err = r.startAPIServer(ctx)
-		}
-		return err
-	})
+			return err
+		},
+	}
+	restoreConfig := phase{
+		title: "Restore etcd's original configuration",
+		run:   func(ctx context.Context) error { return r.restoreConfig(ctx, newID) },
+	}
+
+	plan := []phase{prepare}
+	switch {
+	case stage == stageObsolete:
+		return plan
+	case stage == stageVoter:
+		// Only the configuration remains.
+	case r.decision.Installer != "":
+		plan = append(plan, awaitInstaller)
+	case stage == stageAbsent:
+		plan = append(plan, add, start, promote)
+	case stage == stageLearner:
+		plan = append(plan, start, promote)
+	}
+
+	if !r.Manual {
+		plan = append(plan, restoreConfig)
+	}
+	return plan
 }
 
 func (r *repair) warnBeforeRejoin(obs observation, stage rejoinStage) {

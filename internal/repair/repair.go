@@ -74,11 +74,12 @@ type repair struct {
 
 	// decision is nil until it has been loaded from disk or made by justifyRemoval.
 	decision *decision
-	// latest is the most recent observation, and owns the open connections. Only commandLine and
-	// the methods of [operator] get their facts from it. Other methods take an observation as an
-	// argument, or observe the cluster themselves. Observing closes the client of the caller's
-	// observation, so don't use that client after calling a method such as stop or listLostWrites.
+	// latest is the most recent observation. Only commandLine and the methods of [operator] get their
+	// facts from it. Other methods take an observation as an argument, or observe the cluster
+	// themselves.
 	latest observation
+	// client has the connections with which latest was read. It is nil if that attempt failed.
+	client *etcdclient.Cluster
 }
 
 // execute validates the options, locks the repair directory, loads any saved decision, and runs
@@ -233,7 +234,7 @@ func (r *repair) commandLine(name string) string {
 		// then no longer detect the certificates, so spell them out.
 		command += r.DetectedFlags(r.decision.Endpoints...)
 	}
-	if name == "rejoin" && !r.ReadKeys && r.latest.client != nil && r.latest.runsEtcd34() {
+	if name == "rejoin" && !r.ReadKeys && r.latest.runsEtcd34 {
 		command += " --read-keys" // a learner of etcd 3.4 serves no snapshot
 	}
 	return command

@@ -7,14 +7,10 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/spf13/pflag"
 	"github.com/stretchr/testify/assert"
-	"github.com/stretchr/testify/require"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/cli"
-	"github.com/etcd-parallax/parallax/internal/etcdclient"
-	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/repair/host"
 )
 
@@ -52,22 +48,9 @@ func outcome(t *testing.T, result any, err error) string {
 	return "see " + refused.topic
 }
 
-func connectToFake(t *testing.T) *etcdclient.Cluster {
-	t.Helper()
-	var target etcdclient.Target
-	flags := pflag.NewFlagSet("", pflag.ContinueOnError)
-	target.AddFlags(flags, etcdclient.System{RootDir: t.TempDir(), Dial: etcdtest.Dial})
-	args := []string{"--wait=2m", "--endpoints=" + etcdtest.Start(t, 1, 1).URLs()[0]}
-	require.NoError(t, errors.Join(flags.Parse(args), target.LoadConnectionSettings()))
-	client, err := target.Connect(t.Context(), cli.NewProgress(io.Discard))
-	require.NoError(t, err)
-	t.Cleanup(client.Close)
-	return client
-}
-
 func TestIdentify(t *testing.T) {
-	client := connectToFake(t)
-	clusterID, urls := client.View().ClusterID, peerURLs(3)
+	const clusterID = 7
+	urls := peerURLs(3)
 	var (
 		wiped    = host.State{Name: "m3", PeerURLs: urls}
 		stopped  = host.State{Name: "m3", PeerURLs: urls, MemberID: 3, ClusterID: clusterID}
@@ -100,7 +83,7 @@ func TestIdentify(t *testing.T) {
 		"manual, removed":           {"vv-", wiped, Options{Manual: true, Member: "m3", PeerURLs: urls}, "m3"},
 	} {
 		r := &repair{Options: &test.options}
-		obs := observation{client: client, members: newMembers(test.members)}
+		obs := observation{clusterID: clusterID, members: newMembers(test.members)}
 		target, err := r.identify(obs, test.local)
 		if got := outcome(t, target, err); got != test.want {
 			t.Errorf("%s: got %q (error: %v), want %q", name, got, err, test.want)

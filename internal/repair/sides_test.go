@@ -4,7 +4,6 @@ import (
 	"io"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -105,10 +104,12 @@ func TestRemove_KeepsTargetSnapshotWhenLearnerIsRemoved(t *testing.T) {
 	})
 }
 
-func TestPlanRemoval_SavesTargetBetweenAPIServerAndStop(t *testing.T) {
-	plan := planRemoval(removalFacts{
-		target: member{id: 3}, local: host.State{IsStaticPod: true}, isRunning: true, savesTarget: true,
-	})
-	first := slices.Index(plan, phaseStopAPIServer)
-	assert.Equal(t, []phase{phaseStopAPIServer, phaseSaveTarget, phaseStopMember}, plan[first:first+3])
+func TestPlanStop_SavesTargetBetweenAPIServerAndStop(t *testing.T) {
+	r := &repair{Options: &Options{}, decision: &decision{Name: "m3"}, machine: &fakeHost{}}
+	plan := (&removal{repair: r, local: host.State{IsStaticPod: true}, savesTarget: true}).planStop()
+
+	require.Len(t, plan, 3)
+	assert.Equal(t, stopAPIServerTitle, plan[0].title)
+	assert.Contains(t, plan[1].title, "Save a snapshot of m3")
+	assert.Contains(t, plan[2].title, "Stop m3")
 }

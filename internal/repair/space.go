@@ -30,27 +30,27 @@ type spaceNeed struct {
 // requireDiskSpace fails unless the disks have room for everything that the repair has yet to write:
 // first the snapshots, then the list of lost writes, and finally the new member's data, which has to
 // fit next to the old data.
-func (r *repair) requireDiskSpace(obs observation, rm removal) error {
-	local, lostWrites := rm.local, rm.lostWrites
-	if local.DataDir == "" && !rm.savesTarget {
+func (r *removal) requireDiskSpace() error {
+	obs, local, lostWrites := r.obs, r.local, r.lostWrites
+	if local.DataDir == "" && !r.savesTarget {
 		return nil // with --manual and no --data-dir, nothing is written on this host after the stop
 	}
 
 	// Any kept member may be the source of a snapshot, so assume the largest database.
 	var dbBytes int64
 	for _, m := range r.kept(obs) {
-		dbBytes = max(dbBytes, obs.databaseSize(m))
+		dbBytes = max(dbBytes, m.dbBytes)
 	}
 
 	var permanent, temporary []spaceNeed
 	if !r.hasFile(snapshotFile) {
 		permanent = append(permanent, spaceNeed{"the repair's snapshot (see --repair-dir)", r.Dir, dbBytes})
 	}
-	if rm.savesTarget {
+	if r.savesTarget {
 		// A download requires twice its size to be free, so that it cannot fill etcd's disk. The
 		// spare half is available again afterward.
 		name := "the snapshot of " + r.decision.displayName()
-		bytes := obs.databaseSize(r.occupant(obs))
+		bytes := r.occupant(obs).dbBytes
 		saving := append(slices.Clone(permanent), spaceNeed{name, r.Dir, 2 * bytes})
 		if err := requireFreeSpace(saving, statVolume); err != nil {
 			return err
@@ -148,14 +148,14 @@ func statVolume(dir string) (volume, error) {
 // requireQuotaOrConsent fails if downloading a snapshot could push a kept member over its backend
 // quota. A database grows while a snapshot is open, because it cannot reuse pages. With
 // --read-keys, the operator is asked whether to take that risk.
-func (r *repair) requireQuotaOrConsent(ctx context.Context, obs observation, kept memberList) error {
+func (r *repair) requireQuotaOrConsent(ctx context.Context, kept memberList) error {
 	for _, m := range kept {
-		member := obs.client.View().Member(m.id)
+		member := r.client.View().Member(m.id)
 		if member == nil {
 			continue
 		}
 
-		switch err := check.CheckQuota(ctx, obs.client.Tracker, member); {
+		switch err := check.CheckQuota(ctx, r.client.Tracker, member); {
 		case err != nil && (!r.ReadKeys || r.Confirm.DryRun):
 			// A dry run downloads snapshots too, but never prompts, so it cannot get consent.
 			return refuse("nospace", "%s cannot be compared: %v", m, err)
@@ -165,7 +165,7 @@ func (r *repair) requireQuotaOrConsent(ctx context.Context, obs observation, kep
 			r.printf("Warning: %s is close to its quota, and a snapshot could raise a NOSPACE alarm.\n", m)
 			_, err := r.Confirm.Ask(ctx, r.out, "Read snapshots anyway?")
 			return err
-		case obs.client.Quota(ctx, member) == 0:
+		case r.client.Quota(ctx, member) == 0:
 			r.printf("Warning: The quota of %s could not be read. Make sure that the space that it uses (%s) "+
 				"is less than 90%% of its --quota-backend-bytes, because a database grows during a snapshot.\n",
 				m, cli.FormatSize(member.LastProbe().Status.GetDbSizeInUse()))

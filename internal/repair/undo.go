@@ -24,9 +24,9 @@ func (r *repair) undo(ctx context.Context) error {
 		return err
 	}
 	name := r.decision.displayName()
-	plan := withAPIServer([]phase{phaseResume}, local, r.apiServerBlocksEtcd(ctx, local))
+	plan := r.withAPIServer(ctx, []phase{{title: "Start " + name + " with its old data", run: r.resume}}, local)
 
-	r.announce(obs, plan)
+	r.announce(plan)
 	r.printf("Warning: If %s is far behind, the leader overwrites its data. If you need that data, "+
 		"copy it first.\n", name)
 	if obs.members.leader() == 0 {
@@ -42,18 +42,7 @@ func (r *repair) undo(ctx context.Context) error {
 		return err
 	}
 
-	err = r.runPlan(ctx, obs, plan, func(p phase) (err error) {
-		switch p {
-		case phaseStopAPIServer:
-			err = r.machine.StopAPIServer(ctx)
-		case phaseResume:
-			err = r.resume(ctx)
-		case phaseStartAPIServer, phaseCheckAPIServer:
-			err = r.startAPIServer(ctx)
-		}
-		return err
-	})
-	if err != nil {
+	if err := r.runPlan(ctx, plan); err != nil {
 		return err
 	}
 

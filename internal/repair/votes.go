@@ -18,12 +18,12 @@ import (
 // databases, and fails if a discrepancy makes the repair unsafe. It reuses the databases in survey,
 // and downloads them if they are missing.
 func (r *repair) checkMembership(
-	ctx context.Context, obs observation, survey check.Comparison, target member, keep memberList,
+	ctx context.Context, survey check.Comparison, target member, keep memberList,
 ) (check.Membership, error) {
 	var err error
 	membership, isKnown := survey.Membership(keep.ids())
 	if !isKnown {
-		membership, err = check.ReadMembership(ctx, obs.client, keep.ids(), r.MaxMemoryBytes, r.progress)
+		membership, err = check.ReadMembership(ctx, r.client, keep.ids(), r.MaxMemoryBytes, r.progress)
 	}
 	if errors.Is(err, database.ErrPermission) {
 		// etcd serves snapshots only to its root role. Keep --dry-run in the suggested command, so
@@ -36,16 +36,16 @@ func (r *repair) checkMembership(
 	}
 
 	if membership.Describe(target.id).BlocksRepair {
-		return membership, r.refuseMemberList(obs, membership, target, "a repair is not safe with this member list")
+		return membership, r.refuseMemberList(membership, target, "a repair is not safe with this member list")
 	}
 	return membership, nil
 }
 
 // refuseMemberList returns a refusal that says what is wrong with the member list and what to do
 // about it. It builds a partial report in order to share the wording of "parallax check".
-func (r *repair) refuseMemberList(obs observation, membership check.Membership, target member, reason string) error {
+func (r *repair) refuseMemberList(membership check.Membership, target member, reason string) error {
 	found := &report.Report{
-		Members:    status.Members(obs.client.Tracker),
+		Members:    status.Members(r.client.Tracker),
 		MemberList: membership.Describe(target.id),
 		Damage:     membership.Obstacles(target.id).Notices("The list"),
 	}
@@ -61,7 +61,7 @@ func (r *repair) refuseMemberList(obs observation, membership check.Membership, 
 // requireVotesConfirmed fails if it is unknown whether the kept members have votes, because their
 // databases lack raft's configuration.
 func (r *repair) requireVotesConfirmed(
-	obs observation, membership check.Membership, target member, keep memberList,
+	membership check.Membership, target member, keep memberList,
 ) error {
 	unknown := fmt.Sprintf("the database lacks raft's configuration, so it is unknown whether %s really have votes",
 		keep)
@@ -69,7 +69,7 @@ func (r *repair) requireVotesConfirmed(
 	case obstacle == advice.VotesNotStored:
 		// From 3.5 on, etcd stores the configuration with every membership change. The refusal
 		// includes a command that makes etcd store it.
-		return r.refuseMemberList(obs, membership, target, unknown)
+		return r.refuseMemberList(membership, target, unknown)
 	case obstacle == advice.VotesUnknown && !r.isKeepChosen():
 		// etcd 3.4 never stores the configuration, so the operator has to confirm the voters.
 		return refuse("membership", "%s. Confirm that in etcd's log, and name them in --keep", unknown)
