@@ -37,6 +37,7 @@ func adviceMutants() (list []mutant) {
 	never("a removal needs an independent majority", "repair.go", "r.report.IsMajorityInDoubt()")
 	always("a failed save ends the steps", "save.go", "plan.canProceedWithout(unsaved)")
 	never("a save does not wait for a down member", "diagnose_repair.go", "r.targets.any(r.hasWrongData)")
+	never("a repair comes before a put", "repair.go", "2*len(lacking) <= len(a.report.Members)")
 	never("a swap comes before a decision", "diagnose_repair.go", "len(down) > 0")
 	never("catching up comes before a decision", "diagnose_repair.go", "len(r.unverifiedVoters()) > 0")
 	never("a rejoin waits for the removals", "repair.go", "len(later) > 0")
