@@ -39,6 +39,29 @@ func (r *repair) awaitAPIServerProtection(ctx context.Context, obs observation) 
 	})
 }
 
+// inspectAPIServer decides whether kube-apiserver can keep running, and looks for anything that would
+// make a later phase fail. It can take seconds and may print that kube-apiserver has to stop, so call
+// it only if the target has yet to be stopped.
+func (r *removal) inspectAPIServer(ctx context.Context) error {
+	// The proxy's status is accepted only if kube-apiserver is ready, so no probe is needed then.
+	if r.isAPIServerProtected = r.awaitAPIServerProtection(ctx, r.obs); r.isAPIServerProtected {
+		return nil
+	}
+	if err := r.machine.CheckAPIServerStop(ctx); err != nil {
+		return err
+	}
+
+	// A failed probe is only a warning, because the target may be the reason. If the target is down,
+	// the probe is bound to fail, and would show nothing.
+	if r.target.responds() {
+		if err := r.machine.ProbeAPIServer(ctx); err != nil && !errors.Is(err, host.ErrNeedsCredentials) {
+			r.printf("Warning: kube-apiserver fails its readiness probe (%v). If it still does after the rejoin, "+
+				"that command waits for %v and then fails.\n", err, r.Timeout)
+		}
+	}
+	return nil
+}
+
 // stopAPIServerUnlessProtected asks the proxy once more, just before the target stops. The
 // protection that the plan relied on may have ended since the prompt.
 func (r *removal) stopAPIServerUnlessProtected(ctx context.Context) error {

@@ -2,10 +2,14 @@ package repair
 
 import (
 	"context"
+	"errors"
 	"io"
 	"slices"
+	"strings"
 	"testing"
 	"testing/synctest"
+
+	"github.com/stretchr/testify/require"
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
@@ -18,12 +22,13 @@ import (
 type fakeNode struct {
 	machine
 	*fakeRepair
-	state     host.State
-	status    *report.Report
-	drain     *report.Drain
-	proxyErr  error
-	interrupt context.CancelFunc
-	actions   []string
+	state             host.State
+	status            *report.Report
+	drain             *report.Drain
+	proxyErr          error
+	stopErr, probeErr error
+	interrupt         context.CancelFunc
+	actions           []string
 }
 
 func newFakeNode(t *testing.T) *fakeNode {
@@ -52,6 +57,9 @@ func (n *fakeNode) ProxyStatus(ctx context.Context) (*report.Report, error) {
 	}
 	return n.status, n.proxyErr
 }
+
+func (n *fakeNode) CheckAPIServerStop(context.Context) error { return n.stopErr }
+func (n *fakeNode) ProbeAPIServer(context.Context) error     { return n.probeErr }
 
 func (n *fakeNode) StopAPIServer(context.Context) error {
 	n.state.IsAPIServerEnabled, n.actions = false, append(n.actions, "stop kube-apiserver")
@@ -161,5 +169,31 @@ func TestRepair_StopsAPIServerThatHasLostProxyBeforeStartingEtcd(t *testing.T) {
 		n.expectActions((*repair).rejoin)
 		n.loseProxy()
 		n.expectActions((*repair).rejoin, "stop kube-apiserver")
+	})
+}
+
+func TestRemove_InspectsAPIServerBeforeFirstPhase(t *testing.T) {
+	remove := func(n *fakeNode) (string, error) {
+		var out strings.Builder
+		n.loseProxy()
+		n.restartDivergentTarget()
+		err := n.options.execute(n.t.Context(), &out, io.Discard, func(r *repair, ctx context.Context) error {
+			r.machine, r.Confirm.DryRun = n, true
+			return r.remove(ctx)
+		})
+		return out.String(), err
+	}
+	synctest.Test(t, func(t *testing.T) {
+		n := newFakeNode(t)
+		n.stopErr = errors.New("no label")
+		_, err := remove(n)
+		require.ErrorIs(t, err, n.stopErr)
+	})
+	synctest.Test(t, func(t *testing.T) {
+		n := newFakeNode(t)
+		n.probeErr = errors.New("no route")
+		out, err := remove(n)
+		require.NoError(t, err)
+		require.Contains(t, out, "fails its readiness probe (no route)")
 	})
 }

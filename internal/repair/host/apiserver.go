@@ -28,6 +28,33 @@ func (h *Host) apiServer(ctx context.Context) (*staticPod, bool, error) {
 	return pod, err == nil, err
 }
 
+// CheckAPIServerStop returns the error with which [Host.StopAPIServer] would refuse, and changes
+// nothing.
+func (h *Host) CheckAPIServerStop(ctx context.Context) error {
+	pod, ok, err := h.apiServer(ctx)
+	if !ok {
+		return err
+	}
+	return pod.checkManifestMovable(ctx)
+}
+
+// ProbeAPIServer sends the readiness probe of [Host.StartAPIServer] once, and returns an error that
+// names the probe's URL if it fails. It does nothing unless this is a kubeadm node.
+func (h *Host) ProbeAPIServer(ctx context.Context) error {
+	pod, ok, err := h.apiServer(ctx)
+	if !ok {
+		return err
+	}
+	args, err := apiServerArgs(pod.originalManifest)
+	if err != nil {
+		return err
+	}
+	if _, err := h.OS.Get(ctx, readinessURL(args)); err != nil {
+		return fmt.Errorf("%s: %w", readinessURL(args), err)
+	}
+	return nil
+}
+
 // StopAPIServer stops the kube-apiserver of a kubeadm node, and does nothing on other hosts.
 //
 // The kubelet calls kube-apiserver before it starts a static Pod. If kube-apiserver were left

@@ -440,3 +440,14 @@ func TestStopAPIServer_DoesNothingUnlessBothAreStaticPods(t *testing.T) {
 		m.changesNothing(func() { m.run(startAPIServer) })
 	}, etcdOnly, debian().with("systemd", apiServerPath, apiServerManifest))
 }
+
+func TestProbeAPIServer_ReportsFailureAndChangesNothing(t *testing.T) {
+	forEach(t, func(t *testing.T, m *machine) {
+		m.changesNothing(func() {
+			require.NoError(t, m.host.CheckAPIServerStop(t.Context()))
+			require.NoError(t, m.host.ProbeAPIServer(t.Context()))
+			m.isAPIServerBroken = true
+			require.ErrorContains(t, m.host.ProbeAPIServer(t.Context()), "/readyz")
+		})
+	}, kubeadm())
+}
