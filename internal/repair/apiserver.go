@@ -43,12 +43,12 @@ func (r *repair) awaitAPIServerProtection(ctx context.Context, obs observation) 
 // make a later phase fail. It can take seconds and may print that kube-apiserver has to stop, so call
 // it only if the target has yet to be stopped.
 func (r *removal) inspectAPIServer(ctx context.Context) error {
-	// The proxy's status is accepted only if kube-apiserver is ready, so no probe is needed then.
-	if r.isAPIServerProtected = r.awaitAPIServerProtection(ctx, r.obs); r.isAPIServerProtected {
-		return nil
-	}
+	r.isAPIServerProtected = r.awaitAPIServerProtection(ctx, r.obs)
 	if err := r.machine.CheckAPIServerStop(ctx); err != nil {
-		return err
+		if !r.isAPIServerProtected {
+			return err
+		}
+		r.printf("Warning: If kube-apiserver loses its proxy, the repair has to stop it, and would then fail: %v\n", err)
 	}
 
 	// A failed probe is only a warning, because the target may be the reason. If the target is down,

@@ -220,7 +220,7 @@ func TestRemove_DoesNotBlameQuorumForConnectionSettings(t *testing.T) {
 		o := Options{Method: check.DefaultMethod(), Manual: true, Member: "A", Dir: t.TempDir(), Timeout: DefaultTimeout}
 		flags := pflag.NewFlagSet("", pflag.ContinueOnError)
 		o.Target.AddFlags(flags, etcdclient.System{RootDir: t.TempDir()})
-		require.NoError(t, flags.Parse(args))
+		require.NoError(t, flags.Parse(append(args, "--dial-timeout=1m")))
 
 		err := Remove(t.Context(), &o, io.Discard, io.Discard)
 		require.ErrorContains(t, err, want)

@@ -75,8 +75,8 @@ type repair struct {
 	// decision is nil until it has been loaded from disk or made by justifyRemoval.
 	decision *decision
 	// latest is the most recent observation. Only commandLine and the methods of [operator] get their
-	// facts from it. Other methods take an observation as an argument, or observe the cluster
-	// themselves.
+	// facts from it. Other methods take an observation as an argument, use that of their
+	// [removal], or observe the cluster themselves.
 	latest observation
 	// client has the connections with which latest was read. It is nil if that attempt failed.
 	client *etcdclient.Cluster

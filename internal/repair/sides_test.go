@@ -24,7 +24,7 @@ func (f *fakeRepair) doubtMajority() {
 	f.options.Keep = []string{"A", "B"}
 }
 
-func TestRemove_SavesTargetOnlyIfMajorityIsInDoubt(t *testing.T) {
+func TestRemove_SavesTargetIfKeepIsChosen(t *testing.T) {
 	for name, test := range map[string]struct {
 		setUp    func(*fakeRepair)
 		wantSave bool

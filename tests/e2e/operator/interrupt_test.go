@@ -37,9 +37,11 @@ func TestOperator_EndsRepairThatIsKilledInEveryPhase(t *testing.T) {
 
 			var output string
 			for _, phase := range phases {
-				// On a busy machine, a command can reach the next phase before the signal arrives.
-				wasOvertaken := strings.Contains(output, "] "+phase)
-				if !wasOvertaken && (hasWarning || phase != "Save a snapshot of m3") {
+				switch {
+				case phase == "Save a snapshot of m3" && !hasWarning:
+				case strings.Contains(output, "] "+phase):
+					t.Logf("The last command had reached %q before the signal arrived.", phase)
+				default:
 					output = s.continueUntilKilled(target, "] "+phase)
 				}
 			}
