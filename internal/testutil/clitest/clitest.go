@@ -39,10 +39,10 @@ func ExitCode(err error) int {
 // tests import clitest.
 type Constructor[System any] = func(system System, stdout, stderr io.Writer) *cobra.Command
 
-// ShellCalls runs line in bash and returns the argv of every call to parallax, etcdctl, etcdutl or
-// k3s. For example, "parallax check 'a b'" yields {{"parallax", "check", "a b"}}.
+// ShellCalls runs line in bash and returns the argv of every call to parallax, etcdctl, etcdutl,
+// k3s or mv. For example, "parallax check 'a b'" yields {{"parallax", "check", "a b"}}.
 //
-// The four programs are stubbed out, and calling any other program fails the test. The test is
+// These programs are stubbed out, and calling any other program fails the test. The test is
 // skipped if bash is not installed.
 func ShellCalls(t testing.TB, line string) (calls [][]string) {
 	t.Helper()
@@ -51,7 +51,7 @@ func ShellCalls(t testing.TB, line string) (calls [][]string) {
 		t.Skip("bash is not installed")
 	}
 	script := "PATH=/nonexistent\n"
-	for _, name := range []string{"parallax", "etcdctl", "etcdutl", "k3s"} {
+	for _, name := range []string{"parallax", "etcdctl", "etcdutl", "k3s", "mv"} {
 		script += name + `() { printf '%s\0' ` + name + ` "$@" END; }` + "\n"
 	}
 
