@@ -112,7 +112,8 @@ func TestDoubtMajority_GivesLatestDateInOneSentence(t *testing.T) {
 		"at an unknown time":                 {to(2): at(7), to(4): at(9), to(5): at(10)},
 		"at 2026-03-04 09:30 UTC or earlier": {to(2): at(7), to(3): at(9), to(4): at(8), to(5): at(10)},
 	} {
-		history := cluster.TransferHistory{Transfers: []quorum.SnapshotTransfer{to(2), to(3), to(4), to(5)}, Dates: known}
+		transfers := []quorum.SnapshotTransfer{to(2), to(3), to(4), to(5)}
+		history := cluster.TransferHistory{Transfers: transfers, Dates: known}
 		doubt, _ := DoubtMajority(view, history, []quorum.MemberID{1, 2, 3, 4})
 		assert.Contains(t, doubt.Message, want)
 		assert.NotContains(t, doubt.Message, ". ", "the warning has several sentences")

@@ -277,7 +277,9 @@ func TestReadFile_RejectsZipWhoseEntriesOverlap(t *testing.T) {
 	archive := zipped([]byte("a"), []byte("b"), []byte("c"))
 	const directoryEntry, compressedSizeOffset = "PK\x01\x02", 20
 	for rest := archive; bytes.Contains(rest, []byte(directoryEntry)); rest = rest[1:] {
-		rest = rest[bytes.Index(rest, []byte(directoryEntry)):]
+		start := bytes.Index(rest, []byte(directoryEntry))
+		require.GreaterOrEqual(t, start, 0)
+		rest = rest[start:]
 		littleEndian.PutUint32(rest[compressedSizeOffset:], uint32(len(archive)/2))
 	}
 

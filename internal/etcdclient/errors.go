@@ -56,7 +56,8 @@ func (t *Target) unusedLocalCertificates() string {
 		return ""
 	}
 	local := config.Default()
-	if _, err := config.ApplyDetectedEtcd(t.RootDir, local.ConnectionFlags(), func(string) bool { return false }); err != nil {
+	isSet := func(string) bool { return false }
+	if _, err := config.ApplyDetectedEtcd(t.RootDir, local.ConnectionFlags(), isSet); err != nil {
 		return ""
 	}
 	return certificateFlags(local)

@@ -201,7 +201,8 @@ func TestDiscoverMembers_ExplainsConnectionFailures(t *testing.T) {
 func TestConnect_NamesLocalCertificatesAfterFailedHandshake(t *testing.T) {
 	t.Parallel()
 	ca := testutil.NewCA(t.TempDir())
-	url := etcdtest.StartWithTLSConfig(t, 1, 5, ca.ServerTLS(ca.Issue("member", testutil.WithHosts("127.0.0.1")))).URLs()[0]
+	cert := ca.Issue("member", testutil.WithHosts("127.0.0.1"))
+	url := etcdtest.StartWithTLSConfig(t, 1, 5, ca.ServerTLS(cert)).URLs()[0]
 	root := newKubeadmRoot(t, "--listen-client-urls=https://127.0.0.1:2379",
 		"--trusted-ca-file=/pki/ca.crt", "--cert-file=/pki/server.crt", "--key-file=/pki/server.key")
 

@@ -48,7 +48,7 @@ func (r *removal) inspectAPIServer(ctx context.Context) error {
 		if !r.isAPIServerProtected {
 			return err
 		}
-		r.printf("Warning: If kube-apiserver loses its proxy, the repair has to stop it, and would then fail: %v\n", err)
+		r.printf("Warning: If kube-apiserver loses its proxy, the repair will fail to stop it: %v\n", err)
 	}
 
 	// A failed probe is only a warning, because the target may be the reason. If the target is down,

@@ -217,7 +217,9 @@ func TestRemove_DoesNotBlameQuorumForConnectionSettings(t *testing.T) {
 		"Correct --endpoints and the TLS flags": {endpoints},
 		"missing.crt":                           {endpoints, "--cacert=missing.crt"},
 	} {
-		o := Options{Method: check.DefaultMethod(), Manual: true, Member: "A", Dir: t.TempDir(), Timeout: DefaultTimeout}
+		o := Options{
+			Method: check.DefaultMethod(), Manual: true, Member: "A", Dir: t.TempDir(), Timeout: DefaultTimeout,
+		}
 		flags := pflag.NewFlagSet("", pflag.ContinueOnError)
 		o.Target.AddFlags(flags, etcdclient.System{RootDir: t.TempDir()})
 		require.NoError(t, flags.Parse(append(args, "--dial-timeout=1m")))

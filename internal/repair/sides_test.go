@@ -36,7 +36,7 @@ func TestRemove_SavesTargetIfKeepIsChosen(t *testing.T) {
 			f.restartDivergentTarget()
 			f.decision.IsKeepChosen = true
 		}},
-		"data directory is empty": {wantSave: true, wantText: "based on the saved snapshot", setUp: func(f *fakeRepair) {
+		"empty data directory": {wantSave: true, wantText: "based on the saved snapshot", setUp: func(f *fakeRepair) {
 			f.doubtMajority()
 			f.options.DataDir = "/"
 		}},
@@ -75,7 +75,8 @@ func TestRemove_DoesNotStopTargetThatCannotBeSaved(t *testing.T) {
 	runChangeTests(t, (*repair).remove, map[string]changeTest{
 		"saved": {setUp: (*fakeRepair).doubtMajority, want: "Stop"},
 		"no room at the first check": {
-			setUp: (*fakeRepair).doubtMajority, phase: "This command will", disrupt: grow, wantErr: "the snapshot of target",
+			setUp: (*fakeRepair).doubtMajority, phase: "This command will", disrupt: grow,
+			wantErr: "the snapshot of target",
 		},
 		"no room at the save": {
 			setUp: (*fakeRepair).doubtMajority, phase: phase, disrupt: grow, wantErr: "not stopped",

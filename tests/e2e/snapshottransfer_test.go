@@ -131,7 +131,7 @@ func TestSnapshotTransfer_CheckNamesMemberOfGrownCluster(t *testing.T) {
 
 			r, code := harness.RunReport(t, "check", endpointsFlag(c))
 			reporttest.ExpectFacts(t, r, name+" divergent", "divergent_keys=1")
-			assert.Equal(t, name != "m1", r.HasNotice(report.CodeSnapshotTransfer), "whether the report has the warning")
+			assert.Equal(t, name != "m1", r.HasNotice(report.CodeSnapshotTransfer), "whether the report warns")
 			assert.Equal(t, 1, code, "exit code")
 		})
 	}

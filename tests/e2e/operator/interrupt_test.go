@@ -98,7 +98,7 @@ func TestOperator_FindsRejoinFromStoppedMember(t *testing.T) {
 	s.remove(target, s.StepWith(r, report.ActionRepair).Command)
 	s.toRejoin = nil
 
-	s.Follow(target.Member, strings.Join(append([]string{"parallax check --endpoints=" + target.ClientURL}, s.tlsFlags()...), " "))
+	s.Follow(target.Member, "parallax check --endpoints="+target.ClientURL+" "+strings.Join(s.tlsFlags(), " "))
 	require.NotContains(t, s.actions, string(report.ActionRecoverQuorum))
 	s.AssertHealthy()
 }

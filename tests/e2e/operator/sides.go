@@ -27,5 +27,6 @@ func (v *visit) keepMinority() {
 	v.Command(v.here.Member, v.typed("check --save="+dir)).Expect(1)
 
 	minority := v.report.Member(v.StepWith(v.report, report.ActionMoveClients).MemberID)
-	v.next = v.typed("check-snapshot --restore-commands " + dir + "/" + report.SnapshotFileName(minority.Name, minority.ID))
+	file := dir + "/" + report.SnapshotFileName(minority.Name, minority.ID)
+	v.next = v.typed("check-snapshot --restore-commands " + file)
 }
