@@ -76,7 +76,7 @@ const (
 	Up
 )
 
-// liveness returns what the probe shows by itself, which is at most [Responding].
+// liveness returns the level that this one probe proves, which is never higher than [Responding].
 func (o outcome) liveness() Liveness {
 	switch o.status {
 	case statusNotSent, statusSilent:

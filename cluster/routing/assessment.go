@@ -49,7 +49,7 @@ func (r *Router) assess(now time.Time, candidates []EndpointStatus) (all assessm
 
 	// Peers that have taken over a stalled member's requests may be so busy that they miss the odd
 	// probe and never become steady. Clients still write through them, so the watches must follow.
-	// In a long stall, settle for a peer that has stayed in rotation.
+	// If the stall is long, it is therefore enough that a peer has stayed in rotation.
 	hasServingMember := slices.ContainsFunc(candidates, func(s EndpointStatus) bool {
 		prev, wasCandidate := r.previous(s)
 		return wasCandidate && prev.isInRotation() && now.Sub(prev.since) >= r.seconds(stalledGraceSeconds)

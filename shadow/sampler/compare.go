@@ -109,8 +109,8 @@ func (l *loop) compare(ctx context.Context, tasks []*task) {
 func (l *loop) postponeWhileBeingVerified(tasks []*task) (ready []*task) {
 	var postponed []*task
 	for _, t := range tasks {
-		// A disputed change can't wait; see mayHaveCrashedMember. A task that is too old is left for
-		// dropIfIneligible, because a busy key may be under verification all the time.
+		// A disputed change can't wait; see mayHaveCrashedMember. A busy key may always be under
+		// verification, so stop postponing a task once it is too old, and let dropIfIneligible drop it.
 		canWait := t.trigger != TriggerReferenceWatch && time.Since(t.observedAt) <= maxTaskAge
 		if canWait && l.cfg.Checker.Breaker.IsBeingVerified(compare.Range{Key: t.key}) {
 			postponed = append(postponed, t)
