@@ -125,8 +125,8 @@ func TestCheck_VerifiesFilesOnTheirOwn(t *testing.T) {
 		}
 		require.NoError(t, fault.EditSnapshot(branch, fault.FlipBranchKey))
 		require.NoError(t, fault.EditSnapshot(lease, fault.AddMalformedLease))
-		expect(1, "branch.db is damaged", branch)
-		expect(1, "lease.db is damaged", lease)
+		expect(1, "branch.db cannot be trusted", branch)
+		expect(1, "lease.db cannot be trusted", lease)
 	})
 }
 

@@ -231,7 +231,7 @@ func (o *Operator) assertDamagedCopyIsNotRestored(h *host) {
 	content[len(content)/2] ^= 1
 	require.NoError(o.T, os.WriteFile(h.path("damaged.db"), content, 0o600))
 	c := o.Command(h.Member, o.typed("check-snapshot damaged.db --restore-commands"))
-	if strings.Contains(c.Expect(1, "Do not restore the damaged file").Output, "snapshot restore") {
+	if strings.Contains(c.Expect(1, "Do not restore that file").Output, "snapshot restore") {
 		o.Error("a damaged file has a restore command")
 	}
 }
