@@ -209,6 +209,9 @@ func (c *Cluster) waitForMembers(ctx context.Context, progress *cli.Progress) {
 		if waitingFor == nil && maySwitch {
 			waitingFor = []string{"an endpoint has not reported its cluster's members yet"}
 		}
+		if c.haveAwaitedMembersResponded() {
+			waitingFor = nil
+		}
 
 		if waitingFor == nil {
 			// The goal does not move, so that continuing writes cannot keep a member
@@ -229,6 +232,16 @@ func (c *Cluster) waitForMembers(ctx context.Context, progress *cli.Progress) {
 	if c.CaughtUp {
 		PollUntil(ctx, min(c.WaitTimeout, votersTimeout), func() bool { return len(c.View().VoterIDs) > 0 })
 	}
+}
+
+// haveAwaitedMembersResponded reports whether c.AwaitedIDs is set, and all those members respond.
+func (c *Cluster) haveAwaitedMembersResponded() bool {
+	for _, id := range c.AwaitedIDs {
+		if m := c.View().Member(id); m == nil || m.Liveness() < cluster.Responding {
+			return false
+		}
+	}
+	return len(c.AwaitedIDs) > 0
 }
 
 // maySwitchCluster reports whether the tracker's view may be about to switch to another cluster,
@@ -357,6 +370,7 @@ func (c *Cluster) describeLagging(goal *pb.StatusResponse) []string {
 		case status == nil:
 			// The member responds with an error, so there is nothing to wait
 			// for.
+		case len(c.AwaitedIDs) > 0 && !slices.Contains(c.AwaitedIDs, member.ID):
 		case status.GetLeader() == 0:
 			descriptions = append(descriptions, MemberName(view, member.ID)+" has no leader")
 		case status.GetRaftAppliedIndex() < goal.GetRaftAppliedIndex() &&

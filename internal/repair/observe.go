@@ -197,22 +197,17 @@ func currentMemberList(ctx context.Context, m *cluster.Member) []*pb.Member {
 }
 
 // connect opens new connections to the cluster. It waits at most maxWait for members that are down
-// or behind, and then continues without them. The caller must close the result.
-func (r *repair) connect(ctx context.Context, maxWait time.Duration) (*etcdclient.Cluster, error) {
+// or behind, and then continues without them. If any IDs are given, it waits only for those members.
+// The caller must close the result.
+func (r *repair) connect(
+	ctx context.Context, maxWait time.Duration, awaitedIDs ...quorum.MemberID,
+) (*etcdclient.Cluster, error) {
 	settings := r.Target
-	settings.WaitTimeout = maxWait
+	settings.WaitTimeout, settings.AwaitedIDs = maxWait, awaitedIDs
 
-	// If there is only one endpoint, it may belong to the member that the repair stops. Add the
-	// kept members' endpoints, so that the cluster can still be found. This is unnecessary if the
-	// endpoint belongs to a kept member, which the repair never stops.
-	if r.decision != nil && len(settings.Seeds) == 1 {
-		kept, err := endpoint.ParseList(endpoint.Server, r.decision.Endpoints)
-		if err != nil {
-			return nil, fmt.Errorf("%s is damaged: %w", r.decisionPath(), err)
-		}
-		if !slices.Contains(kept, settings.Seeds[0]) {
-			settings.Seeds = slices.Concat(kept, settings.Seeds)
-		}
+	var err error
+	if settings.Seeds, err = r.seeds(); err != nil {
+		return nil, fmt.Errorf("%s is damaged: %w", r.decisionPath(), err)
 	}
 
 	client, err := settings.Connect(ctx, cli.NewProgress(io.Discard))
@@ -234,6 +229,29 @@ func (r *repair) connect(ctx context.Context, maxWait time.Duration) (*etcdclien
 	// The client also uses WaitTimeout to extend the time for downloads, so restore --wait.
 	client.WaitTimeout = r.WaitTimeout
 	return client, nil
+}
+
+// seeds returns the endpoints from which to discover the cluster. It fails if the decision has a
+// malformed URL.
+func (r *repair) seeds() ([]endpoint.Endpoint, error) {
+	if r.decision == nil {
+		return r.Seeds, nil
+	}
+
+	// This host's default etcd may belong to another cluster than the repair.
+	urls := r.SeedURLs()
+	if !r.HasChosenSeeds {
+		urls = r.decision.Seeds
+	}
+
+	// If there is only one endpoint, it may belong to the member that the repair stops. Add the
+	// kept members' endpoints, so that the cluster can still be found. This is unnecessary if the
+	// endpoint belongs to a kept member, which the repair never stops.
+	isKept := func(url string) bool { return slices.Contains(r.decision.Endpoints, url) }
+	if len(urls) <= 1 && !slices.ContainsFunc(urls, isKept) {
+		urls = slices.Concat(r.decision.Endpoints, urls)
+	}
+	return endpoint.ParseList(endpoint.Server, urls)
 }
 
 // isSettingsFailure reports whether connecting has failed because of unusable TLS files, a failed
