@@ -151,7 +151,7 @@ func (p *prober) classifyStatus(prev outcome, conn *Conn, responses probeRespons
 // classifyNoResponse is classifyStatus for a request that got no response. gRPC reports a failed
 // handshake as Unavailable, just like a member that is down, so the connection's own error decides.
 func (p *prober) classifyNoResponse(prev outcome, conn *Conn, responses probeResponses) (statusResult, Problem) {
-	problem := p.classifyConnectError(conn.connectError(), responses.statusErr)
+	problem := p.classifyConnectError(responses.connectErr, responses.statusErr)
 	if responses.health == healthNoResponse {
 		return statusSilent, problem
 	}
@@ -164,7 +164,7 @@ func (p *prober) classifyNoResponse(prev outcome, conn *Conn, responses probeRes
 		return statusHandshakeRefused, problem
 	case prev.problem.Cause.concernsCertificate() && prev.status.isRefused() && conn.isLost.Load():
 		return statusHandshakeRefused, prev.problem
-	case conn.connectError() == nil:
+	case responses.connectErr == nil:
 		problem = Problem{Cause: CauseTimeout}
 		problem.Message = "the endpoint accepts connections, but its Status requests time out"
 	}

@@ -97,7 +97,7 @@ func TestProblem_IsPermanent(t *testing.T) {
 			var p cluster.Problem
 			waitFor(t, "the problem to be reported", func() bool {
 				p = tracker.EndpointProblem(ep)
-				return strings.Contains(p.Message, tt.wantMessage)
+				return strings.Contains(p.String(), tt.wantMessage)
 			})
 			if p.IsPermanent() != tt.wantPermanent {
 				t.Errorf("IsPermanent() = %t, want %t for %+v", p.IsPermanent(), tt.wantPermanent, p)

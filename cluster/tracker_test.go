@@ -376,7 +376,7 @@ func TestTracker_KeepsMemberWithoutUsableURLInView(t *testing.T) {
 				assert.Nil(t, m.Conn())
 				assert.Less(t, m.Liveness(), cluster.Responding, "probe: %+v", m.LastProbe())
 				p := tracker.MemberProblem(2)
-				if p.Cause != tt.wantCause || !strings.Contains(p.Message, tt.wantMessage) {
+				if p.Cause != tt.wantCause || !strings.Contains(p.String(), tt.wantMessage) {
 					t.Errorf("MemberProblem(2) = %+v, want kind %q and message %q", p, tt.wantCause, tt.wantMessage)
 				}
 

@@ -67,7 +67,7 @@ func (t *Target) unusedLocalCertificates() string {
 func DescribeProblem(problem cluster.Problem) string {
 	// Escape the text here, before it is joined into a multi-line error whose newlines have to
 	// survive. TrimPrefix removes the separator if the problem has no URL.
-	return escape.Text(strings.TrimPrefix(problem.URL+": "+problem.Message, ": "))
+	return escape.Text(strings.TrimPrefix(problem.URL+": "+problem.String(), ": "))
 }
 
 // FailureCode returns the report code for a non-nil error from [Target.Connect]. It distinguishes a

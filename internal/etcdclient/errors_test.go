@@ -121,13 +121,13 @@ func TestDiscoverMembers_ExplainsConnectionFailures(t *testing.T) {
 		},
 		"http URL with TLS flags": {
 			args:  tlsFlags(strings.Replace(tlsURL, "https", "http", 1), client),
-			cause: cluster.CauseConnectionClosed,
+			cause: cluster.CauseTLSExpected,
 			want:  "(TLS flags such as --cacert or --cert are set, but they have no effect on an http:// URL)",
 		},
 		"http URL for a TLS port": {
 			args:  []string{"--endpoints", strings.Replace(tlsURL, "https", "http", 1)},
-			cause: cluster.CauseConnectionClosed,
-			want:  ": the server closed the connection immediately; if it requires TLS, use an https:// URL",
+			cause: cluster.CauseTLSExpected,
+			want:  ": the server uses TLS; use an https:// URL",
 		},
 		"https URL for a plaintext port": {
 			args:  tlsFlags(strings.Replace(plaintext.URLs()[0], "http", "https", 1), client),
@@ -137,7 +137,7 @@ func TestDiscoverMembers_ExplainsConnectionFailures(t *testing.T) {
 		"https URL for a port that closes the connection": {
 			args:  []string{"--endpoints", "https://" + closingListener.Addr().String()},
 			cause: cluster.CauseConnectionClosed,
-			want:  ": the server closed the connection during the TLS handshake; if it does not use TLS",
+			want:  ": the server closed the connection during the TLS handshake",
 		},
 		"peer port": {
 			args:  []string{"--endpoints", peerPort.URL},

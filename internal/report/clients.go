@@ -3,6 +3,20 @@ package report
 // A ClientStatus describes what the clients of a proxy have experienced. Refused connections do not
 // affect the report's status, because anyone who can reach the port can cause them.
 type ClientStatus struct {
+	// Safety says whether the proxy keeps its clients away from wrong data.
+	Safety ClientSafety `json:"safety"`
+	// Headline is the safety in words. Its wording may change between releases.
+	Headline string `json:"headline"`
+	// Summary says where the clients go and what limits their safety, in one or more sentences. Its
+	// wording may change between releases.
+	Summary string `json:"summary"`
+	// Connections is the number of connections that are being relayed. Unlike the members' counts, it
+	// includes connections to load balancers and to endpoints that have not identified themselves.
+	Connections int `json:"connections"`
+	// ListenURLs lists the configured client URLs.
+	ListenURLs List[string] `json:"listen_urls"`
+	// ResetsWatches is true if --reset-watches is set.
+	ResetsWatches bool `json:"resets_watches"`
 	// HasServed is true once a member has responded to a client of this process.
 	HasServed bool `json:"has_served"`
 	// HasRecentRefusal is true if a client was refused in the last five minutes.
@@ -23,6 +37,27 @@ type ClientStatus struct {
 	// Details holds lines that describe the other fields. Their wording may change between releases.
 	Details List[Detail] `json:"details"`
 }
+
+// A ClientSafety says whether a proxy keeps its clients away from wrong data. If several values
+// apply, the first in this list is reported.
+type ClientSafety string
+
+const (
+	// SafetyAtRisk means that clients can reach a member whose data is known to differ.
+	SafetyAtRisk ClientSafety = "at_risk"
+	// SafetyNotServed means that no member can serve clients, or that clients are being refused.
+	SafetyNotServed ClientSafety = "not_served"
+	// SafetyUnconfirmed means that clients are not known to be at risk, but that Parallax might not
+	// notice a divergence, or could not protect the clients as configured.
+	SafetyUnconfirmed ClientSafety = "unconfirmed"
+	// SafetyNoClients means that no client is connected.
+	SafetyNoClients ClientSafety = "no_clients"
+	// SafetyMoved means that clients have left a divergent member, but may still cache its data.
+	SafetyMoved ClientSafety = "moved"
+	// SafetySafe means that clients use only members that are being compared and are not known to
+	// differ, and that Parallax would move them if that changed.
+	SafetySafe ClientSafety = "safe"
+)
 
 // A MajorityStatus says whether responses wait for a majority of the voters, and counts the
 // responses since the process started.

@@ -16,6 +16,12 @@ type Difference struct {
 	// of a member list entry, an item such as "role NAME", or a description of the
 	// damage.
 	NonKeySubject string `json:"subject,omitempty"`
+	// ItemLabel names what differs, such as the key or "store revision". It is present only in a
+	// status report, and its wording may change between releases.
+	ItemLabel string `json:"item_label,omitempty"`
+	// ProblemLabel says in a few words how the item differs, such as "missing". It is present only in
+	// a status report, and its wording may change between releases.
+	ProblemLabel string `json:"problem_label,omitempty"`
 	// ComparedAtRevision is the revision at which the key was compared.
 	ComparedAtRevision int64 `json:"revision,omitempty"`
 	// WriteRevision is the revision of the oldest known write to the key that only some members

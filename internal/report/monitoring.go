@@ -6,6 +6,15 @@ type MonitoringStatus struct {
 	Instance Instance `json:"instance"`
 	// Mode says whether the instance relays client traffic.
 	Mode ServeMode `json:"mode"`
+	// Headline says in a few words whether the members have the same data. It is normally the
+	// report's status. Its wording may change between releases.
+	Headline string `json:"headline"`
+	// Settings describes the mode, the client listeners and the flags that protect clients. Its
+	// wording may change between releases.
+	Settings List[Detail] `json:"settings"`
+	// LastHour has an entry for each of the last 60 minutes in which the instance was running, oldest
+	// first. The last minute is not over yet.
+	LastHour List[Minute] `json:"last_hour"`
 	// FullScan describes the background scan of all keys. It is absent if
 	// periodic scans are disabled.
 	FullScan *FullScanStatus `json:"full_scan,omitempty"`
@@ -19,6 +28,18 @@ type MonitoringStatus struct {
 	Clients *ClientStatus `json:"clients,omitempty"`
 	// Traffic counts client requests since the instance started.
 	Traffic TrafficCounts `json:"traffic"`
+}
+
+// A Minute counts what an instance did in one minute.
+type Minute struct {
+	// StartedAt is the start of the minute.
+	StartedAt Time `json:"started_at"`
+	// Requests is the number of gRPC calls that clients started.
+	Requests int64 `json:"requests"`
+	// KeysCompared is the number of keys that were compared and found to be equal.
+	KeysCompared int64 `json:"keys_compared"`
+	// Unprotected is the number of responses that --wait-for-majority relayed without a majority.
+	Unprotected int64 `json:"unprotected"`
 }
 
 // An Instance identifies a running "parallax serve". If several instances are configured with the

@@ -51,7 +51,7 @@ type Report struct {
 	// Warnings lists conditions that need attention but do not affect the status.
 	Warnings List[Notice] `json:"warnings"`
 	// NextSteps lists what the operator should do, in order. In check and status reports, it is
-	// empty only if nothing needs attention.
+	// empty only if nothing needs attention, or if the only problem is a file that cannot be read.
 	NextSteps List[Step] `json:"next_steps"`
 
 	// Incident describes the incident that "parallax serve" has open.
@@ -125,7 +125,12 @@ func (r *Report) Warn(warning Notice) {
 // r.Warnings.
 func (r *Report) HasNotice(codes ...NoticeCode) bool {
 	hasCode := func(n Notice) bool { return slices.Contains(codes, n.Code) }
-	return slices.ContainsFunc(slices.Concat(r.Damage, r.InconclusiveReasons, r.Warnings), hasCode)
+	return slices.ContainsFunc(r.Notices(), hasCode)
+}
+
+// Notices returns r.Damage, r.InconclusiveReasons and r.Warnings in one new list.
+func (r *Report) Notices() []Notice {
+	return slices.Concat(r.Damage, r.InconclusiveReasons, r.Warnings)
 }
 
 // IsMajorityInDoubt reports whether the majority may agree only because one of its members sent
@@ -263,6 +268,9 @@ type Member struct {
 	Role RaftRole `json:"role,omitempty"`
 	// Status is the result for this member.
 	Status MemberStatus `json:"status"`
+	// StatusLabel is the status in words, such as "divergent, drained". It is present only in a
+	// status report, and its wording may change between releases.
+	StatusLabel string `json:"status_label,omitempty"`
 	// NeedsRepair is true if a check has found a fault that only a repair or a restore can fix. If
 	// there is no majority, it is true for every member that differs.
 	NeedsRepair bool `json:"needs_repair,omitempty"`
@@ -286,6 +294,9 @@ type Member struct {
 	// Routing says whether this instance sends clients to the member. It is absent unless
 	// the instance is a proxy that can use the member or has drained it.
 	Routing MemberRouting `json:"routing,omitempty"`
+	// DatabaseBytes is the size of the member's database file in bytes, as last reported. It is
+	// present only in a status report.
+	DatabaseBytes int64 `json:"database_bytes,omitempty"`
 	// ProbeSeconds is the median duration of the last 15 linearizable reads with which
 	// a proxy has probed the member. A read is abandoned after one second.
 	ProbeSeconds float64 `json:"probe_seconds,omitempty"`

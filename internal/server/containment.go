@@ -178,7 +178,10 @@ func (c *containment) onDrained(id quorum.MemberID, closed []proxy.Client, cache
 	event := c.newEvent(divergencelog.Drained, id)
 	event.Count = int64(len(closed))
 	event.Clients = status.AddClients(nil, closed...)
-	event.Summary = status.DescribeMove(event.Count, event.Clients) + " to drain " + event.Member
+	event.Summary = event.Member + " was drained"
+	if event.Count > 0 {
+		event.Summary = status.DescribeMove(event.Count, event.Clients) + " to drain " + event.Member
+	}
 	s.recorder.divergenceLog.Append(event)
 
 	switch caches {
@@ -186,7 +189,7 @@ func (c *containment) onDrained(id quorum.MemberID, closed []proxy.Client, cache
 		c.reset(id, "watches are being ended, because clients may have cached data from "+event.Member)
 	case report.CachesStale:
 		s.log.Warn("clients may have cached data from a divergent member", "member", event.Member,
-			"hint", "restart the clients that cache data, such as kube-apiserver; --reset-watches avoids that")
+			"hint", "restart the clients that cache data; --reset-watches avoids that")
 	}
 }
 

@@ -61,7 +61,7 @@ func (a advisor) closingIncidentStep() report.Step {
 	if a.report.HasNotice(report.CodeConnectionFailed, report.CodeNoQuorum) {
 		return report.Step{
 			Action:  report.ActionCheck,
-			Text:    leaveAlone + "Find out how to recover the quorum.",
+			Text:    leaveAlone + "Find out why the cluster is unavailable.",
 			Command: a.install.RootCheck,
 		}
 	}

@@ -23,6 +23,7 @@ const (
 func addClientStatus(r *report.Report, p *ProxyState, names Namer) {
 	c := &report.ClientStatus{
 		HasServed: p.Admission.HasServed, DrainsDivergent: p.DrainsDivergent, Failovers: p.Failovers,
+		Connections: p.NumConnections, ListenURLs: p.ListenURLs, ResetsWatches: p.ResetsWatches,
 	}
 	r.Monitoring.Clients = c
 	now := r.CreatedAt.Time
@@ -46,9 +47,6 @@ func addClientStatus(r *report.Report, p *ProxyState, names Namer) {
 
 	for _, f := range p.Failovers {
 		add("Failover", describeFailover(f))
-	}
-	if !p.DrainsDivergent {
-		add("Drain", "off (--drain-divergent or --shadow), so clients stay on a member that diverges")
 	}
 	if p.IsIdle {
 		// Clients can bypass the proxy unnoticed. Vault, for example, discovers the members' own
@@ -143,11 +141,9 @@ func AddClients(list []report.Client, clients ...proxy.Client) []report.Client {
 }
 
 // DescribeMove returns a clause such as "2 connections from app (10.0.0.1) were closed".
+// connections must be positive.
 func DescribeMove(connections int64, clients []report.Client) string {
-	switch connections {
-	case 0:
-		return "no connection had to be closed"
-	case 1:
+	if connections == 1 {
 		return "1 connection from " + describeClients(clients) + " was closed"
 	}
 	return report.Plural(connections, "connection") + " from " + describeClients(clients) + " were closed"
@@ -174,13 +170,18 @@ func describeClients(clients []report.Client) string {
 
 // describeDrain says which clients were moved, and whether any needs a restart.
 func describeDrain(d *report.Drain) string {
-	text := fmt.Sprintf("%s at %s", DescribeMove(d.Connections, d.Clients), d.DrainedAt.UTC().Format(time.TimeOnly))
+	text := "the member was drained"
+	if d.Connections > 0 {
+		text = DescribeMove(d.Connections, d.Clients)
+	}
+	text += " at " + d.DrainedAt.UTC().Format(time.TimeOnly)
+
 	switch {
 	case d.Caches == report.CachesUnaffected:
 		// This state implies that no connection was closed, so there is no move to describe.
 		return "none has used a divergent member through this instance"
 	case d.Caches == report.CachesStale:
-		return text + "; restart the clients that cache data, such as kube-apiserver"
+		return text + "; restart the clients that cache data"
 	case d.IsResetPending:
 		return text + ", and the reset of watches is not complete yet; it can take until the cluster passes " +
 			"the member's revision"

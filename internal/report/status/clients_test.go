@@ -47,6 +47,7 @@ func TestWriteText_DescribesClients(t *testing.T) {
 		}
 		f.Detector.Incident.HasLostMajority = tt.hasLostMajority
 		f.Proxy = &ProxyState{
+			ListenURLs: f.Proxy.ListenURLs, HasUsableEndpoint: true,
 			Admission: tt.admission, Failovers: tt.failovers, DrainsDivergent: !tt.keepsDivergent,
 			Drain: &report.Drain{Caches: report.CachesReset},
 		}

@@ -48,7 +48,8 @@ func TestWriteText_FollowsIncident(t *testing.T) {
 	var text strings.Builder
 	for _, stage := range []string{"healthy", "divergent", "restarted", "removed", "resolved", "shared damage"} {
 		f := newFixture()
-		f.Cluster.Name, f.Detector.RecentKeys, f.Detector.Scan.Keys = "prod-eu-3", 48_112, 9310
+		f.Cluster.Name, f.Detector.Scan.Keys = "prod-eu-3", 9310
+		f.LastHour = []report.Minute{{KeysCompared: 48_000}, {KeysCompared: 112}}
 		a := f.newHistory(keyOn2("/registry/pods/a", 12, 11), keyOn2("/registry/deployments/shop/checkout", 9, 0))
 		drain := &report.Drain{
 			DrainedAt: report.Time{Time: a.OpenedAt}, Connections: 61, Caches: report.CachesReset,

@@ -43,7 +43,9 @@ func TestRoutingNotices_ExplainEveryReason(t *testing.T) {
 	decision.Exclusions = append(decision.Exclusions, exclusion)
 
 	var got strings.Builder
-	for _, notice := range routingNotices(decision, true, testNames.Member) {
+	f := newFixture()
+	f.Routing = decision
+	for _, notice := range routingNotices(f.InstanceState) {
 		fmt.Fprintf(&got, "%s: %s\n", notice.Code, notice.Message)
 	}
 	fmt.Fprintln(&got, DescribeNoUsableEndpoint(decision))

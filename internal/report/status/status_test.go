@@ -32,10 +32,13 @@ type fixture struct{ InstanceState }
 func newFixture() *fixture {
 	now := time.Date(2026, 12, 26, 12, 0, 0, 0, time.UTC)
 	f := &fixture{InstanceState{
-		Now:            now,
-		Names:          testNames,
-		CheckCommand:   "parallax check",
-		Proxy:          &ProxyState{Admission: proxy.Admission{HasServed: true}, DrainsDivergent: true},
+		Now:          now,
+		Names:        testNames,
+		CheckCommand: "parallax check",
+		Proxy: &ProxyState{
+			ListenURLs: []string{"http://127.0.0.1:23790"}, HasUsableEndpoint: true,
+			Admission: proxy.Admission{HasServed: true}, DrainsDivergent: true,
+		},
 		MemberProblems: map[string]cluster.Problem{},
 		Detector: &DivergenceDetectorState{
 			ScanInterval: 24 * time.Hour,
@@ -131,12 +134,12 @@ func TestBuild_DecidesStatus(t *testing.T) {
 		{"the leader proves a quorum", func(f *fixture) {
 			f.disconnect("2")
 			f.disconnect("3")
-		}, inconclusive, codes{report.CodeMemberUnreachable, report.CodeMemberUnreachable}, ""},
+		}, inconclusive, codes{report.CodeMemberUnreachable}, ""},
 		{"lost quorum", func(f *fixture) {
 			f.Members[0].Role = report.RoleFollower
 			f.disconnect("2")
 			f.disconnect("3")
-		}, inconclusive, codes{report.CodeMemberUnreachable, report.CodeMemberUnreachable, report.CodeNoQuorum}, ""},
+		}, inconclusive, codes{report.CodeMemberUnreachable, report.CodeNoQuorum}, ""},
 		{"no leader", func(f *fixture) {
 			f.member("1").Role = report.RoleFollower
 		}, consistent, codes{report.CodeNoQuorum}, ""},

@@ -37,7 +37,8 @@ func SummaryLines(r *report.Report) []string {
 		details = r.Incident.Details
 	}
 	if clients := r.Monitoring.Clients; clients != nil {
-		details = slices.Concat(details, clients.Details)
+		safety := report.Detail{Label: "Safety", Text: clients.Headline + ". " + clients.Summary}
+		details = slices.Concat(details, []report.Detail{safety}, clients.Details)
 	}
 
 	for _, line := range details {
