@@ -116,8 +116,7 @@ func TestDiscoverMembers_ExplainsConnectionFailures(t *testing.T) {
 			args:  tlsFlags(startTLSMember(ca.Issue("elsewhere", testutil.WithHosts("etcd.example"))), client),
 			cause: cluster.CauseUntrustedCertificate,
 			want: ": the server certificate is valid for etcd.example, but not for 127.0.0.1; use one of those " +
-				"addresses, " +
-				"or set --tls-server-name",
+				"addresses in --endpoints, or set --tls-server-name",
 		},
 		"http URL with TLS flags": {
 			args:  tlsFlags(strings.Replace(tlsURL, "https", "http", 1), client),

@@ -25,10 +25,11 @@ func namesSection(step report.Step, topic string) bool {
 // fixAccess handles the members that run but do not respond. No address cures a stall, so the
 // operator gets past a stall only with "parallax runbook replication".
 func (o *operator) fixAccess(step report.Step) (isAnyRunning bool) {
+	coversStalls := namesSection(step, "replication") || namesSection(step, "clients")
 	hidden := o.indexes(node.isHidden)
 	for _, i := range hidden {
 		cause := o.nodes[i].access
-		if (cause == stalled || cause == hung) && !namesSection(step, "replication") {
+		if (cause == stalled || cause == hung) && !coversStalls {
 			continue
 		}
 

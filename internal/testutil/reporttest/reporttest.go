@@ -53,7 +53,7 @@ func Parse(data []byte) (*report.Report, error) {
 		return nil, errors.New("report has no summary")
 	case r.Status == report.StatusInconclusive && !hasReasons:
 		return nil, errors.New("inconclusive report has no reason")
-	case r.HasNotice(report.CodeSnapshotUnreadable):
+	case !r.Status.IsPass() && r.HasNotice(report.CodeSnapshotUnreadable):
 		// The reason says what to do, so no step is needed.
 	case !r.Status.IsPass() && len(r.NextSteps) == 0 && (r.Scan != nil || r.Monitoring != nil) && r.LostKeys == nil:
 		return nil, errors.New("report is not a pass, but has no next step")
