@@ -42,19 +42,28 @@ func TestBuild_JudgesClientSafety(t *testing.T) {
 		setUp func(*fixture)
 		want  report.ClientSafety
 	}{
-		"healthy":       {func(*fixture) {}, report.SafetySafe},
-		"drained":       {func(f *fixture) { f.drainM2(report.CachesReset) }, report.SafetySafe},
-		"stale caches":  {func(f *fixture) { f.drainM2(report.CachesStale) }, report.SafetyMoved},
-		"not drained":   {(*fixture).divergeM2, report.SafetyAtRisk},
-		"no clients":    {func(f *fixture) { f.Proxy.NumConnections = 0 }, report.SafetyNoClients},
-		"no endpoint":   {func(f *fixture) { f.Proxy.HasUsableEndpoint = false }, report.SafetyNotServed},
-		"no leader":     {func(f *fixture) { f.member("1").Role = report.RoleFollower }, report.SafetyNotServed},
-		"paused":        {func(f *fixture) { f.Detector.IsPausedByOperator = true }, report.SafetyUnconfirmed},
-		"no shadow":     {func(f *fixture) { f.Detector = nil }, report.SafetyUnconfirmed},
-		"no drain":      {func(f *fixture) { f.Proxy.DrainsDivergent = false }, report.SafetyUnconfirmed},
-		"no failover":   {func(f *fixture) { f.Routing.LacksFailover = true }, report.SafetyUnconfirmed},
-		"no login":      {func(f *fixture) { f.LoginFailure = errors.New("denied") }, report.SafetyUnconfirmed},
-		"not compared":  {func(f *fixture) { f.member("3").LastVerifiedAt = report.Time{} }, report.SafetyUnconfirmed},
+		"healthy":      {func(*fixture) {}, report.SafetySafe},
+		"drained":      {func(f *fixture) { f.drainM2(report.CachesReset) }, report.SafetySafe},
+		"stale caches": {func(f *fixture) { f.drainM2(report.CachesStale) }, report.SafetyMoved},
+		"not drained":  {(*fixture).divergeM2, report.SafetyAtRisk},
+		"no clients":   {func(f *fixture) { f.Proxy.NumConnections = 0 }, report.SafetyNoClients},
+		"no endpoint":  {func(f *fixture) { f.Proxy.HasUsableEndpoint = false }, report.SafetyNotServed},
+		"no leader":    {func(f *fixture) { f.member("1").Role = report.RoleFollower }, report.SafetyNotServed},
+		"paused":       {func(f *fixture) { f.Detector.IsPausedByOperator = true }, report.SafetyUnconfirmed},
+		"no shadow":    {func(f *fixture) { f.Detector = nil }, report.SafetyUnconfirmed},
+		"no drain":     {func(f *fixture) { f.Proxy.DrainsDivergent = false }, report.SafetyUnconfirmed},
+		"no failover":  {func(f *fixture) { f.Routing.LacksFailover = true }, report.SafetyUnconfirmed},
+		"no login":     {func(f *fixture) { f.LoginFailure = errors.New("denied") }, report.SafetyUnconfirmed},
+		"not compared": {func(f *fixture) { f.member("3").LastVerifiedAt = report.Time{} }, report.SafetyUnconfirmed},
+		"in doubt":     {func(f *fixture) { f.Detector.IsInDoubt = true }, report.SafetyUnconfirmed},
+		"unknown":      {func(f *fixture) { f.Proxy.NumConnections++ }, report.SafetyUnconfirmed},
+		"one route": {func(f *fixture) {
+			f.member("2").Routing, f.member("3").Routing = "", ""
+		}, report.SafetyUnconfirmed},
+		"drained before a restart": {func(f *fixture) {
+			f.drainM2(report.CachesReset)
+			f.Proxy.Drain = nil
+		}, report.SafetyMoved},
 		"flag inactive": {func(f *fixture) { f.Proxy.Majority = &MajorityState{} }, report.SafetyUnconfirmed},
 	} {
 		f := newBusyFixture()

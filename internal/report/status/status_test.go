@@ -48,7 +48,7 @@ func newFixture() *fixture {
 	for _, id := range []string{"1", "2", "3"} {
 		f.Members = append(f.Members, report.Member{
 			ID: id, Name: "m" + id, Role: report.RoleFollower, Status: report.MemberOK, Revision: 5,
-			LastVerifiedAt: report.Time{Time: now.Add(-time.Minute)},
+			LastVerifiedAt: report.Time{Time: now.Add(-time.Minute)}, Routing: report.RoutingInRotation,
 		})
 	}
 	f.Members[0].Role = report.RoleLeader
