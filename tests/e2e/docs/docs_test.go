@@ -26,6 +26,10 @@ var skippedCommands = map[string]string{
 	"export ETCDCTL_KEY=/etc/kubernetes/":    "there is no control-plane node",
 	"kubeadm certs renew ":                   "make test-kubernetes runs these commands",
 
+	// These commands read the files of a kubeadm node.
+	"sudo parallax check":                      "see TestCheck_DetectsEtcdOnControlPlaneNode",
+	"sudo parallax serve --listen-client-urls": "see TestKubeadmRecipe_ServesKubeAPIServer",
+
 	// These commands would change the host that runs the tests.
 	"mkdir -p /var/lib/parallax && touch ": "see make test-kubernetes",
 	"mkdir -p /etc/kubernetes/":            "there is no control-plane node",

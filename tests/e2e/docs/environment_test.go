@@ -34,6 +34,8 @@ type testEnv struct {
 	// clientCert replaces the client certificate of kube-apiserver, whose
 	// common name is not an etcd user.
 	clientCert testutil.KeyPair
+	// healthCheckCert replaces the certificate of kubeadm's health check.
+	healthCheckCert testutil.KeyPair
 
 	// plainCluster has no TLS, and replaces every other cluster in the
 	// documents.
@@ -67,6 +69,8 @@ func (e *testEnv) substitutions() []string {
 		"/etc/kubernetes/pki/etcd/server.key", e.serverCert.KeyFile,
 		"/etc/kubernetes/pki/apiserver-etcd-client.crt", e.clientCert.CertFile,
 		"/etc/kubernetes/pki/apiserver-etcd-client.key", e.clientCert.KeyFile,
+		"/etc/kubernetes/pki/etcd/healthcheck-client.crt", e.healthCheckCert.CertFile,
+		"/etc/kubernetes/pki/etcd/healthcheck-client.key", e.healthCheckCert.KeyFile,
 		"/etc/parallax/", inDir(""),
 		"/usr/local/bin/", inDir(""),
 		"/var/lib/parallax", inDir("data"),
@@ -74,9 +78,6 @@ func (e *testEnv) substitutions() []string {
 		"N1=URL1,N2=URL2,N3=URL3", e.initialCluster(),
 	}
 	if e.tlsCluster != nil {
-		pairs = append([]string{
-			"https://127.0.0.1:2379,https://10.0.0.2:2379,https://10.0.0.3:2379", endpoints(e.tlsCluster),
-		}, pairs...)
 		for i, m := range e.tlsCluster.Members {
 			pairs = append(pairs, fmt.Sprintf("https://etcd-%d.example.com:2379", i+1), m.ClientURL)
 		}
@@ -238,6 +239,7 @@ func newEnvWithClusters(t *testing.T) *testEnv {
 	e.serverCert = e.tlsCluster.CA.Issue("server", testutil.WithHosts(e.ip))
 	e.clientCert = e.tlsCluster.CA.Issue("apiserver-etcd-client",
 		testutil.WithCommonName("kube-apiserver-etcd-client"))
+	e.healthCheckCert = e.tlsCluster.CA.Issue("kube-etcd-healthcheck-client")
 	for name, path := range map[string]string{
 		"ca.crt": e.tlsCluster.CA.CertFile, "client.crt": e.clientCert.CertFile, "client.key": e.clientCert.KeyFile,
 	} {

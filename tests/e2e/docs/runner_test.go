@@ -60,7 +60,7 @@ func (r *docRunner) runCommand(text string) {
 	case variableAssignment.MatchString(strings.TrimSpace(text)):
 		r.variables += text
 	case strings.Contains(text, "parallax serve"):
-		r.startServer(text)
+		r.startServer(strings.TrimPrefix(text, "sudo "))
 	case strings.Contains(text, "follow"), strings.Contains(text, "keep-alive"):
 		r.runUntilOutput(text)
 	default:
