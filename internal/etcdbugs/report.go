@@ -72,11 +72,11 @@ func Describe(r *report.Report, title string, bugs []report.KnownBug) []string {
 		if len(bug.AffectedMemberIDs) < len(r.Members) {
 			state += "; affects " + report.JoinWords(r.MemberNames(bug.AffectedMemberIDs))
 		}
-		reference := "Issue unknown"
+		heading := strings.ToUpper(state[:1]) + state[1:]
 		if bug.Issue != 0 {
-			reference = issueURL(bug.Issue)
+			heading = fmt.Sprintf("%s (%s)", issueURL(bug.Issue), state)
 		}
-		lines = append(lines, fmt.Sprintf("  - %s (%s): %s", reference, state, bug.Description))
+		lines = append(lines, fmt.Sprintf("  - %s: %s", heading, bug.Description))
 	}
 	return lines
 }
