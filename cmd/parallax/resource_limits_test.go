@@ -69,6 +69,18 @@ func TestServe_SurvivesIdleConnectionFlood(t *testing.T) {
 	p.waitForMembersUp(t, 3)
 }
 
+// A limit of 1,000 open files leaves room for 419 clients.
+func TestServe_MentionsOpenFileLimitOnlyIfLow(t *testing.T) {
+	t.Parallel()
+	endpoints := endpointsFlag(startConsistentCluster(t))
+
+	ample := startServeProcessAfter(t, "ulimit -n 1000", endpoints, "--max-connections=500")
+	require.NotContains(t, ample.stderr.String(), "open file limit")
+
+	low := startServeProcessAfter(t, "ulimit -n 1000", endpoints)
+	require.Contains(t, low.stderr.String(), "open_file_limit=1000 max_connections=419")
+}
+
 // With GOMEMLIMIT=64MiB, four clients each read 40 values of 1 MiB, which is
 // more than the shadow can check. The clients must be served, memory must stay
 // bounded, and the checks that were not completed must be counted.
