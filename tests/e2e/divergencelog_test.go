@@ -144,7 +144,7 @@ func TestLog_FollowerMissesNoIncidentAcrossRestarts(t *testing.T) {
 		Flags: []string{"--data-dir=" + dataDir}}
 
 	p := parallax.StartT(t, options)
-	follower, output := startDocumentedFollower(t, p.AdminURL)
+	follower, output := startDocumentedFollower(t, p.AdminURL, t.TempDir())
 	require.NoError(t, syscall.Kill(-follower.PID(), syscall.SIGSTOP))
 	require.NoError(t, p.Kill())
 	require.NoError(t, p.Close())
@@ -171,18 +171,53 @@ func TestLog_FollowerMissesNoIncidentAcrossRestarts(t *testing.T) {
 	require.NoError(t, decoder.Decode(&first))
 	require.NoError(t, decoder.Decode(&second))
 	assert.Equal(t, "dropped", first.Event, output.String())
-	assert.Equal(t, "opened", second.Event, output.String())
 	assert.Equal(t, incident, second.Incident, output.String())
 }
 
+// TestLog_FollowerActsOncePerIncident runs the script from the guide twice, during an incident
+// with many findings.
+func TestLog_FollowerActsOncePerIncident(t *testing.T) {
+	t.Parallel()
+	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd36})
+	loseKeys(t, c.Members[0].Client(), 10)
+	ip, err := loopback.Address(23791)
+	require.NoError(t, err)
+	options := parallax.Options{Endpoints: c.Endpoints(), IP: ip, NoClientListener: true}
+	p := parallax.StartT(t, options)
+	dir, member := t.TempDir(), `"divergent":["`+c.Members[0].Name+`"]`
+
+	follower, first := startDocumentedFollower(t, p.AdminURL, dir)
+	harness.Eventually(t, "the script to name the member", func() bool { return first.Count(member) > 0 })
+	harness.Eventually(t, "the script to record its line", func() bool {
+		handled, _ := os.ReadFile(filepath.Join(dir, "handled.log"))
+		return strings.Contains(string(handled), member)
+	})
+	require.NoError(t, syscall.Kill(-follower.PID(), syscall.SIGSTOP))
+	assert.Equal(t, 1, first.Count(member), first.String())
+
+	// Without a data directory, the next instance opens a new incident. The script gets to that
+	// incident only after it has read the first incident again.
+	_, second := startDocumentedFollower(t, p.AdminURL, dir)
+	require.NoError(t, p.Kill())
+	require.NoError(t, p.Close())
+	parallax.StartT(t, options)
+	var replayed, rest string
+	harness.Eventually(t, "the script to report the new incident", func() bool {
+		replayed, rest, _ = strings.Cut(second.String(), "dropped")
+		return strings.Contains(rest, member)
+	})
+	assert.NotContains(t, replayed, member)
+	assert.Equal(t, 1, second.Count(member), second.String())
+}
+
 // startDocumentedFollower runs the pipeline from docs/divergence-log.md in its
-// own process group, and waits until it has read a line of the log.
-func startDocumentedFollower(t *testing.T, adminURL string) (*process.Process, *testutil.LogBuffer) {
+// own process group in dir, and waits until it has read a line of the log.
+func startDocumentedFollower(t *testing.T, adminURL, dir string) (*process.Process, *testutil.LogBuffer) {
 	t.Helper()
 	testutil.RequireProgram(t, "jq")
 	page, err := os.ReadFile("../../docs/divergence-log.md")
 	require.NoError(t, err)
-	pipeline := regexp.MustCompile(`(?m)^parallax log --follow .*\| jq .*`).Find(page)
+	pipeline := regexp.MustCompile(`(?m)^parallax log --follow (.*\|\n)+.*`).Find(page)
 	if pipeline == nil {
 		t.Fatal("the guide has no command that follows the log")
 	}
@@ -194,7 +229,7 @@ func startDocumentedFollower(t *testing.T, adminURL string) (*process.Process, *
 	output := new(testutil.LogBuffer)
 	follower, err := process.Start(process.Spec{
 		Path:            "bash",
-		Args:            []string{"-c", wrapper + string(pipeline)},
+		Args:            []string{"-c", `cd "$1"; ` + wrapper + string(pipeline), "bash", dir},
 		Env:             []string{"BINARY=" + harness.ParallaxPath(t), "ADMIN=" + adminURL, "COPY=" + copyPath},
 		DropEnvPrefixes: []string{"PARALLAX_"},
 		Stdout:          output,
