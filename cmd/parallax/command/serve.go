@@ -29,7 +29,8 @@ func newServe(environ []string, stdout io.Writer, stderr *server.AsyncWriter) *c
 		Long: `Parallax compares the members in the background and reports the results on its
 status page (http://127.0.0.1:23791 by default), in metrics and in the
 divergence log. It writes the divergence log to stdout as one JSON object per
-line, and all other log messages to stderr.
+line, and all other log messages to stderr. On a terminal, it prints both as
+log messages.
 
 With --listen-client-urls, Parallax also relays client connections to etcd. List
 every member in --endpoints, or set --failover-to-discovered, because clients
