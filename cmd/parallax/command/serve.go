@@ -3,12 +3,14 @@ package command
 import (
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
 	"github.com/etcd-parallax/parallax/config"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/server"
 )
 
@@ -100,37 +102,58 @@ func addServeFlags(cmd *cobra.Command) {
 	})
 }
 
-// printGroupedUsage prints the usage of a command that has the flags of serve. It
-// groups them as the configuration reference does.
+// commonServeFlags names the flags that most installations set.
+var commonServeFlags = []string{
+	"endpoints", "cacert", "cert", "key",
+	"listen-client-urls", "cert-file", "key-file", "trusted-ca-file", "client-cert-allowed-cn",
+	"wait-for-majority", "reset-watches", "data-dir", "config",
+}
+
+// printGroupedUsage prints the usage of a command that has the flags of serve. It starts with the
+// common flags, and groups the rest as the configuration reference does.
 func printGroupedUsage(cmd *cobra.Command) error {
-	// The sections supply only the grouping. The flags come from cmd, because the sections' own
-	// flags lack the settings that make pflag print a boolean without an argument or a default of
-	// false.
-	var groups []*pflag.FlagSet
-	isGrouped := make(map[string]bool)
+	var b strings.Builder
+	isListed := make(map[string]bool)
+	list := func(flag *pflag.Flag) {
+		if !flag.Hidden && !isListed[flag.Name] {
+			isListed[flag.Name] = true
+			b.WriteString(describeFlag(flag))
+		}
+	}
+
+	fmt.Fprintf(&b, "Usage:\n  %s\n\nExamples:\n%s\n\nCommon flags:\n", cmd.UseLine(), cmd.Example)
+	for _, name := range commonServeFlags {
+		list(cmd.Flags().Lookup(name))
+	}
 	for _, section := range config.Default().FlagSections() {
-		group := pflag.NewFlagSet(section.Name(), pflag.ContinueOnError)
-		section.VisitAll(func(option *pflag.Flag) {
-			group.AddFlag(cmd.Flags().Lookup(option.Name))
-			isGrouped[option.Name] = true
-		})
-		groups = append(groups, group)
+		fmt.Fprintf(&b, "\n%s:\n", section.Name())
+		section.VisitAll(list)
 	}
 
 	// Flags such as --help and --output are not configuration options, so they have no section.
-	others := pflag.NewFlagSet("Other flags", pflag.ContinueOnError)
-	cmd.Flags().VisitAll(func(flag *pflag.Flag) {
-		if !isGrouped[flag.Name] {
-			others.AddFlag(flag)
-		}
-	})
+	b.WriteString("\nOther flags:\n")
+	cmd.Flags().VisitAll(list)
 
-	var b strings.Builder
-	fmt.Fprintf(&b, "Usage:\n  %s\n\nExamples:\n%s\n", cmd.UseLine(), cmd.Example)
-	for _, group := range append(groups, others) {
-		group.SortFlags = false
-		fmt.Fprintf(&b, "\n%s:\n%s", group.Name(), flagUsages(group))
-	}
 	_, err := io.WriteString(cmd.OutOrStderr(), b.String())
 	return err
+}
+
+// describeFlag returns the help for a flag, with the description below the name. Beside names as
+// long as those of serve, pflag's layout would leave only a narrow column.
+func describeFlag(flag *pflag.Flag) string {
+	valueName, usage := pflag.UnquoteUsage(flag)
+	heading := "--" + flag.Name
+	if flag.Shorthand != "" {
+		heading = "-" + flag.Shorthand + ", " + heading
+	}
+	if flag.Value.Type() != "bool" {
+		heading += " " + valueName
+	}
+	if !slices.Contains([]string{"", "false"}, flag.DefValue) {
+		heading += " (default: " + flag.DefValue + ")"
+	}
+
+	const indent = "      "
+	text := heading + "\n" + report.WrapSentences(usage, helpWidth-len(indent))
+	return "  " + strings.ReplaceAll(text, "\n", "\n"+indent) + "\n"
 }
