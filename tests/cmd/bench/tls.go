@@ -18,18 +18,23 @@ import (
 
 const noHealthChecksName = "haproxy-no-checks"
 
-// newTLSSection returns the section that measures the proxies under a light load with TLS.
-func newTLSSection() *section {
+// newTLSSection returns a section that measures the proxies under a light load, with or without TLS.
+func newTLSSection(usesTLS bool) *section {
+	name, transport := "no-tls", "without TLS"
+	if usesTLS {
+		name, transport = "tls", "with mutual TLS on both sides of the proxy"
+	}
 	return &section{
-		name: "tls",
-		description: "100 puts of 1 KiB per second on three connections, with mutual TLS on both sides of the proxy, " +
-			"between two scans. CPU is in ms per second.",
+		name: name,
+		description: "100 puts of 1 KiB per second on three connections, " + transport +
+			", between two scans. CPU is in ms per second.",
 		proxies: []proxyConfig{
 			{name: noHealthChecksName, title: "HAProxy without health checks"}, haproxyRow, parallaxRow, majorityRow,
 		},
 		baseline: haproxyName,
 		trials: &trialPlan{
-			parallaxRuns: 3, otherRuns: 3, usesTLS: true, sharedKeys: getPutKeys, measure: (*trial).measureTLSProxy,
+			parallaxRuns: 3, otherRuns: 3, usesTLS: usesTLS, sharedKeys: getPutKeys,
+			measure: (*trial).measureLightLoad,
 			columns: []column{
 				{figure: proxyCPU, title: "proxy CPU"},
 				{figure: membersCPU, title: "CPU of all members"},
@@ -38,12 +43,12 @@ func newTLSSection() *section {
 	}
 }
 
-func (t *trial) measureTLSProxy(ctx context.Context) (figures, error) {
-	startProxy := t.startParallaxWithTLS
+func (t *trial) measureLightLoad(ctx context.Context) (figures, error) {
+	startProxy := t.startMeasuredParallax
 	if t.row == haproxyName || t.row == noHealthChecksName {
-		startProxy = t.startHAProxyWithTLS
+		startProxy = t.startMeasuredHAProxy
 	}
-	url, pid, err := startProxy(ctx, t.cluster.CA.Issue("proxy", testutil.WithHosts(t.bench.proxyIP)))
+	url, pid, err := startProxy(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -81,13 +86,13 @@ func (t *trial) measureTLSProxy(ctx context.Context) (figures, error) {
 	}, errors.Join(err, proxyBeforeErr, membersBeforeErr, proxyAfterErr, membersAfterErr)
 }
 
-func (t *trial) startParallaxWithTLS(ctx context.Context, pair testutil.KeyPair) (url string, pid int, err error) {
-	p, err := t.launchParallax(ctx, parallax.Options{
-		IP:            t.bench.proxyIP,
-		Endpoints:     t.cluster.Endpoints(),
-		ClientSchemes: []string{"https"},
-		Flags:         t.listenerTLSFlags(pair),
-	})
+func (t *trial) startMeasuredParallax(ctx context.Context) (url string, pid int, err error) {
+	opts := parallax.Options{IP: t.bench.proxyIP, Endpoints: t.cluster.Endpoints()}
+	if t.cluster.ClientTLS() != nil {
+		opts.ClientSchemes = []string{"https"}
+		opts.Flags = t.listenerTLSFlags(t.cluster.CA.Issue("proxy", testutil.WithHosts(opts.IP)))
+	}
+	p, err := t.launchParallax(ctx, opts)
 	if err != nil {
 		return "", 0, err
 	}
@@ -101,20 +106,21 @@ func (t *trial) listenerTLSFlags(pair testutil.KeyPair) []string {
 	}
 }
 
-func (t *trial) startHAProxyWithTLS(ctx context.Context, pair testutil.KeyPair) (url string, pid int, err error) {
-	pemFile := filepath.Join(t.bench.tempDir, "haproxy.pem")
-	cert, certErr := os.ReadFile(pair.CertFile)
-	key, keyErr := os.ReadFile(pair.KeyFile)
-	if err := errors.Join(certErr, keyErr, os.WriteFile(pemFile, slices.Concat(cert, key), 0o600)); err != nil {
-		return "", 0, err
+func (t *trial) startMeasuredHAProxy(ctx context.Context) (url string, pid int, err error) {
+	opts := haproxy.Options{
+		IP: t.bench.proxyIP, Endpoints: t.cluster.Endpoints(), NoHealthChecks: t.row == noHealthChecksName,
 	}
-	p, err := haproxy.StartWithOptions(ctx, t.bench.haproxyPath, haproxy.Options{
-		IP:             t.bench.proxyIP,
-		Endpoints:      t.cluster.Endpoints(),
-		NoHealthChecks: t.row == noHealthChecksName,
-		CAFile:         t.cluster.CA.CertFile,
-		PEMFile:        pemFile,
-	})
+	if t.cluster.ClientTLS() != nil {
+		opts.CAFile, opts.PEMFile = t.cluster.CA.CertFile, filepath.Join(t.bench.tempDir, "haproxy.pem")
+		pair := t.cluster.CA.Issue("proxy", testutil.WithHosts(opts.IP))
+		cert, certErr := os.ReadFile(pair.CertFile)
+		key, keyErr := os.ReadFile(pair.KeyFile)
+		writeErr := os.WriteFile(opts.PEMFile, slices.Concat(cert, key), 0o600)
+		if err := errors.Join(certErr, keyErr, writeErr); err != nil {
+			return "", 0, err
+		}
+	}
+	p, err := haproxy.StartWithOptions(ctx, t.bench.haproxyPath, opts)
 	if err != nil {
 		return "", 0, err
 	}
