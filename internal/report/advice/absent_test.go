@@ -120,6 +120,9 @@ func (o *operator) joinSuccessor(i int) {
 
 	for _, other := range o.indexes(node.isLearner) {
 		if n := o.nodes[other]; n.isInRepair && !n.isGone {
+			if n.awaitsRemoval {
+				o.remove(other)
+			}
 			o.rejoin(other)
 		} else {
 			o.drop(other)
