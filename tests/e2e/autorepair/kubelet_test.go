@@ -29,13 +29,14 @@ const (
 	kubectl = "kubectl --kubeconfig=/etc/kubernetes/super-admin.conf --request-timeout=30s "
 )
 
-func TestRepair_UnderKubelet(t *testing.T) {
-	t.Parallel()
+// startUnderKubelet starts a cluster whose member m1 is kubeadm's static Pod, and starts the writers.
+// assertNodeRestored fails the test unless both static Pods run from their original manifests.
+func startUnderKubelet(t *testing.T) (e *environment, assertNodeRestored func()) {
 	if _, err := os.Stat("/sys/fs/cgroup/cpuacct"); err != nil {
 		testutil.MissingPrerequisite(t, "the kubelet needs cgroups v1: %v", err)
 	}
 	testutil.RequireProgram(t, "ip")
-	e := newEnvironment(t, "https", nodeIP)
+	e = newEnvironment(t, "https", nodeIP)
 	installKubernetes(t, e)
 	e.Run(t, "./node.sh "+nodeIP+" "+e.initialCluster())
 	e.startHealthyMembers(t, tlsFlags)
@@ -44,19 +45,29 @@ func TestRepair_UnderKubelet(t *testing.T) {
 	e.Run(t, kubectl+"create namespace before")
 	assertManifestsUnchanged := e.remember(t, "find /etc/kubernetes | sort; cat /etc/kubernetes/manifests/*")
 
+	return e, func() {
+		assertManifestsUnchanged()
+		// The repair has waited for kube-apiserver, and for etcd to run from its original manifest.
+		e.Run(t, kubectl+"get namespace before; "+kubectl+"create namespace after")
+		e.Run(t, `id=$(crictl ps --quiet --name=etcd); crictl inspect "$id" >etcd.json
+			! grep initial-cluster-state=existing etcd.json`)
+	}
+}
+
+func TestRepair_UnderKubelet(t *testing.T) {
+	t.Parallel()
+	e, assertNodeRestored := startUnderKubelet(t)
+
 	e.diverge(t)
 	rejoin := e.remove(t)
 	if running := e.Run(t, "crictl ps --quiet; ls -A /etc/kubernetes/manifests"); running != "" {
 		t.Fatalf("etcd or kube-apiserver is not stopped:\n%s", running)
 	}
 	e.Run(t, "test ! -e /var/lib/etcd/member")
+	require.Regexp(t, rejoinCommand, e.nextRepairCommand(t), "a check without flags must lead to the rejoin")
 
 	e.runInTerminal(t, rejoin, "y")
-	assertManifestsUnchanged()
-	// The repair has waited for kube-apiserver, and for etcd to run from its original manifest.
-	e.Run(t, kubectl+"get namespace before; "+kubectl+"create namespace after")
-	e.Run(t, `id=$(crictl ps --quiet --name=etcd); crictl inspect "$id" >etcd.json
-		! grep initial-cluster-state=existing etcd.json`)
+	assertNodeRestored()
 	e.assertRepaired(t)
 }
 
