@@ -8,6 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
 )
@@ -53,5 +54,22 @@ func TestOperator_DropsRepairWithoutSuccessor(t *testing.T) {
 	if len(s.actions) > 0 {
 		t.Errorf("got the actions %q, want none", s.actions)
 	}
+	s.AssertHealthy()
+}
+
+// If the successor joins first, the removal sees four voters, and expects the cluster to have five.
+func TestOperator_EndsRepairWhoseSuccessorJoinedFirst(t *testing.T) {
+	t.Parallel()
+	s := createSituation(t, "3.6 [ok* ok ok gone-removed]")
+	s.gone[0].isUnlisted = true
+
+	r, _ := s.Report(s.here, s.typed("check"))
+	require.NotEmpty(t, r.NextSteps)
+	require.Equal(t, report.IfComplete, r.NextSteps[0].Condition)
+	s.hostOf[s.here].mustRun(r.NextSteps[0].Command)
+
+	s.Follow(s.here, s.typed("check"))
+	require.Empty(t, s.actions)
+	s.AssertMembers(3, 0)
 	s.AssertHealthy()
 }
