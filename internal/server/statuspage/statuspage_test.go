@@ -87,7 +87,7 @@ var (
 		`innerHTML|outerHTML|insertAdjacentHTML|document\.write|\beval\(|new Function|` +
 			`srcdoc|DOMParser|createContextualFragment|localStorage|sessionStorage|document\.cookie|indexedDB`)
 
-	assetReferencePattern = regexp.MustCompile(`(?:src|href)="page/([^"]+)"`)
+	assetReferencePattern = regexp.MustCompile(`(?:(?:src|href)="page|from '\.)/([^"']+)`)
 )
 
 // The assets must not attempt anything that the content security policy

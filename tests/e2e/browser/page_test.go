@@ -9,11 +9,14 @@ import (
 
 	"github.com/chromedp/chromedp"
 	"github.com/chromedp/chromedp/kb"
+	"github.com/stretchr/testify/assert"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/status"
 	"github.com/etcd-parallax/parallax/proxy"
+	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
@@ -27,6 +30,11 @@ func TestStatusPage(t *testing.T) {
 		"layout when resolved":       testResolvedLayout,
 		"layout with many keys":      testManyKeysLayout,
 		"layout with notices":        testNoticesLayout,
+		"layout of an observer":      testObserverLayout,
+		"layout during a tie":        testTieLayout,
+		"layout while confirming":    testConfirmingLayout,
+		"layout with five members":   testFiveMembersLayout,
+		"plot":                       testPlot,
 		"refusal and failover":       testRefusalAndFailover,
 		"kinds and counts":           testKindsAndCounts,
 		"text from etcd is not HTML": testUntrustedText,
@@ -52,7 +60,7 @@ func (tab *browserTab) waitForState(state string) {
 // selector, separated by "|" and with normalized white space.
 func textsJS(selector string) string {
 	return fmt.Sprintf(`[...document.querySelectorAll(%q)].filter((e) => e.checkVisibility())`+
-		`.map((e) => e.innerText.replace(/\s+/g, ' ').trim()).join('|')`, selector)
+		`.map((e) => (e.innerText ?? e.textContent).replace(/\s+/g, ' ').trim()).join('|')`, selector)
 }
 
 // waitForTexts waits until the visible elements that match selector have exactly
@@ -80,19 +88,16 @@ func (tab *browserTab) expandFirstDifference() {
 	tab.waitUntil("the details to open", "document.querySelector('details[open]')")
 }
 
-// checkLayouts checks that the page is no wider than a desktop or a phone screen, and that the first step is
-// visible without scrolling. On a laptop, so are the first four lines of the history. It saves a screenshot of the
-// desktop and the phone in both color schemes.
+// checkLayouts checks that the page is no wider than a desktop or a phone screen, and that a laptop shows both
+// banners and the first step without scrolling. It saves a screenshot of the desktop and the phone in both color
+// schemes.
 func checkLayouts(t *testing.T, tab *browserTab, name string) {
 	t.Helper()
 	const overflowsJS = "[...document.querySelectorAll('html, section')].some((e) => e.scrollWidth > e.clientWidth)"
-	needsScrolling := func(selector string, n int) bool {
-		return tab.eval(fmt.Sprintf("[...document.querySelectorAll(%q)].slice(0, %d)"+
-			".some((e) => e.getBoundingClientRect().bottom + scrollY > innerHeight)", selector, n)).(bool)
-	}
 	runAction(tab, "set the viewport", chromedp.EmulateViewport(1366, 768))
-	if needsScrolling("#steps li", 1) || needsScrolling("dd", 4) {
-		t.Error("the first step or the history is below the end of a laptop's screen")
+	if tab.eval("[...document.querySelectorAll('#verdict, #clients-section, #steps li:first-child')]" +
+		".some((e) => e.getBoundingClientRect().bottom + scrollY > innerHeight)").(bool) {
+		t.Error("a banner or the first step is below the end of a laptop's screen")
 	}
 	tab.eval("document.activeElement.blur()")
 	for screen, width := range map[string]int{"desktop": 1080, "phone": 375} {
@@ -100,9 +105,6 @@ func checkLayouts(t *testing.T, tab *browserTab, name string) {
 			tab.emulateScreen(width, scheme)
 			if tab.eval(overflowsJS).(bool) {
 				t.Errorf("the page is wider than the %s screen", screen)
-			}
-			if needsScrolling("#steps li", 1) {
-				t.Errorf("the first step is below the end of the %s screen", screen)
 			}
 			tab.saveScreenshot("status-" + name + "-" + screen + suffix)
 		}
@@ -112,11 +114,17 @@ func checkLayouts(t *testing.T, tab *browserTab, name string) {
 
 func testHealthyLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	tab.open(b.url)
-	tab.waitForTexts("h2", "✓ Consistent", "Members")
+	tab.waitForTexts("h2", "✓ Consistent", "✓ Clients: safe", "Members", "Last hour")
 	tab.waitForSubstring("#summary", "All 3 members")
-	tab.waitForTexts("#cluster, dd", "prod-eu-3", "48,112 keys in the last hour", "9,310 keys, 12 minutes ago")
-	tab.waitForSubstring("#members", "etcd-1 leader OK 41 2 ms 120417")
-	tab.waitForTexts("#no-action, #warning-count", "No action is needed.")
+	tab.waitForTexts("#cluster, #cluster-id, #activity dd",
+		"prod-eu-3", "Cluster ID ef37ad9dc622a7c4", "48,000 keys in the last hour", "9,310 keys, 12 minutes ago")
+	tab.waitForSubstring("#members", "etcd-1 leader ok 41 2 ms 120417 212.0 MiB")
+	tab.waitForTexts("#clients dd",
+		"proxy, listening on https://127.0.0.1:23790", "--wait-for-majority is off, and --reset-watches is on")
+	tab.waitForTexts("#diagram text",
+		"Clients", "126", "Parallax", "proxy", "41", "etcd-1", "ok", "42", "etcd-2", "ok", "43", "etcd-3", "ok")
+	tab.waitForTexts("#plot g text", "Client requests peak 92,000/min", "Keys compared peak 1,000/min")
+	tab.waitForTexts("#no-action, #notices", "No action is needed.")
 	checkLayouts(t, tab, "healthy")
 }
 
@@ -125,19 +133,22 @@ func testDivergentLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 		missingKey("/registry/minions/worker-007"), keyFinding(verify.ChangedKey, "/registry/pods/shop/cart-7f9c"))
 	b.setStatus(r)
 	tab.open(b.url)
-	tab.waitForTexts("h2", "≠ Divergent", "Next steps", "Incident 770c91d2", "2 keys differ", "Members")
+	tab.waitForTexts("h2",
+		"≠ Divergent", "✓ Clients: safe", "Next steps", "Incident 770c91d2", "2 keys differ", "Members", "Last hour")
+	tab.waitForTexts("#safety.good p, #notices", "126 connections use etcd-1 and etcd-3. etcd-2 is drained.")
+	tab.waitForTexts(".path:has(.cross) text, .box.error text", "0", "etcd-2", "divergent, drained")
 	tab.waitForTexts("#summary", "etcd-2 differs from etcd-1 and etcd-3.")
-	tab.waitForTexts("dt", "Detected", "Earliest", "Also", "Clients", "Writes")
+	tab.waitForTexts("#history dt", "Detected", "Earliest", "Also", "Clients", "Writes")
 	tab.waitForTexts("details",
-		"/registry/minions/worker-007 etcd-2 missing", "/registry/pods/shop/cart-7f9c etcd-2 different content")
-	tab.waitForSubstring("#members", "etcd-2 follower Divergent 0 2 ms 120417")
+		"/registry/minions/worker-007 etcd-2 missing", "/registry/pods/shop/cart-7f9c etcd-2 value differs")
+	tab.waitForSubstring("#members", "etcd-2 follower divergent, drained 0 2 ms 120417")
 	tab.waitForTexts("ol li > *, #no-action", r.NextSteps[0].Text, checkCommand, r.NextSteps[1].Text)
 	tab.expandFirstDifference()
 	tab.waitForSubstring("details p", "etcd-2: key does not exist")
 	checkLayouts(t, tab, "divergent")
 
 	b.setStatus(consistentReport())
-	tab.waitForTexts("h2, .error, #steps", "✓ Consistent", "Members")
+	tab.waitForTexts("h2, .error, .cross, #steps", "✓ Consistent", "✓ Clients: safe", "Members", "Last hour")
 }
 
 func testResolvedLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
@@ -146,7 +157,8 @@ func testResolvedLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	s.Detector.History.IsVerified = true
 	b.setStatus(status.Build(s))
 	tab.open(b.url)
-	tab.waitForTexts("h2, #no-action", "✓ Consistent", "Last incident 770c91d2", "Members")
+	tab.waitForTexts("h2, #no-action",
+		"✓ Consistent", "✓ Clients: safe", "Last incident 770c91d2", "Members", "Last hour")
 	tab.waitForSubstring("#history", "worker-007 differed on etcd-2")
 	tab.waitForSubstring("#history", "the members' data matched again")
 	checkLayouts(t, tab, "resolved")
@@ -173,15 +185,104 @@ func testNoticesLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	r := status.Build(s)
 	b.setStatus(r)
 	tab.open(b.url)
-	tab.waitForTexts("h2, #warning-count", "? Inconclusive", "1 warning", "Next steps", "Members", "Notices")
-	tab.waitForTexts("#notices li", "The cluster has lost writes.", "Parallax cannot reach etcd-3 (timeout).")
+	tab.waitForTexts("#headline, #notices li, #steps-section h2",
+		"? Inconclusive", "Warning: The cluster has lost writes.", r.InconclusiveReasons[0].Message, "Next steps")
+	tab.waitForTexts("#safety.warning h2", "? Clients: safety unconfirmed")
+	assert.Contains(t, tab.eval("document.title"), "1 warning")
 	checkLayouts(t, tab, "notices")
+}
 
-	// An observer has no client connections to show.
-	r.Monitoring.Mode = report.ModeObserver
-	b.setStatus(r)
+func testObserverLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
+	s := healthyState()
+	s.Proxy = nil
+	b.setStatus(status.Build(s))
+	tab.open(b.url)
+	tab.waitForTexts("h2", "✓ Consistent", "Observing only", "Members", "Last hour")
+	tab.waitForTexts("#diagram text, .path.used",
+		"Parallax", "observer", "etcd-1", "ok", "etcd-2", "ok", "etcd-3", "ok")
+	tab.waitForTexts("#plot g text", "Keys compared peak 1,000/min")
 	tab.waitForSubstring("table", "Member Status Revision")
-	tab.waitForSubstring("table", "etcd-1 leader OK 120417")
+	tab.waitForSubstring("table", "etcd-1 leader ok 120417")
+	checkLayouts(t, tab, "observer")
+
+	// No member has responded yet.
+	s.Members, s.LastHour = nil, nil
+	b.setStatus(status.Build(s))
+	tab.waitForTexts("#diagram text, #plot g text",
+		"Parallax", "observer", "etcd", "member unknown", "Keys compared none")
+	tab.assertNoBrowserErrors()
+}
+
+func testTieLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
+	tie := missingKey("/registry/minions/worker-007")
+	tie.Divergent, tie.Groups[1].Members = nil, []quorum.MemberID{2, 4}
+	state := incident.State{ID: "770c91d2", OpenedAt: time.Now(), Suspects: []quorum.MemberID{1, 2, 3, 4}}
+	s := stateWithMembers(4)
+	s.Detector.Incident = incident.Snapshot{State: state, Findings: []*verify.Finding{tie}}
+	s.Detector.History = incident.History{State: state, Findings: []*verify.Finding{tie}}
+	b.setStatus(status.Build(s))
+	tab.open(b.url)
+	tab.waitForTexts(".error h2", "≠ Divergent", "! Clients: at risk")
+	tab.waitForTexts(".box.error .name, .cross", "etcd-1", "etcd-2", "etcd-3", "etcd-4")
+	checkLayouts(t, tab, "tie")
+}
+
+func testConfirmingLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
+	s := stateWithHistory(missingKey("/registry/minions/worker-007"))
+	s.Members[1].ID = "4" // the repair has replaced the member
+	s.Detector.Incident.State = incident.State{ID: s.Detector.History.ID, OpenedAt: s.Detector.History.OpenedAt}
+	s.Proxy.Drain.Caches = report.CachesStale
+	b.setStatus(status.Build(s))
+	tab.open(b.url)
+	tab.waitForTexts("#headline, .good h2, .error", "↻ Confirming the repair", "✓ Clients: moved to safety")
+	checkLayouts(t, tab, "confirming")
+}
+
+func testFiveMembersLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
+	s := stateWithMembers(5)
+	s.Members[4].Name = "production-control-plane-5"
+	s.Proxy.NumConnections += 1000
+	b.setStatus(status.Build(s))
+	tab.open(b.url)
+	tab.waitForTexts(".path text", "1,215", "41", "42", "43", "44", "45", "1,000")
+	tab.waitForTexts(".box.good .name, .box.warning .caption, #no-action",
+		"etcd-1", "etcd-2", "etcd-3", "etcd-4", "production-c…lane-5", "member unknown")
+	checkLayouts(t, tab, "five-members")
+}
+
+func testPlot(t *testing.T, tab *browserTab, b *fakeBackend) {
+	// waitForSpan waits until one rectangle matches selector, and covers the given minutes of the plot.
+	waitForSpan := func(selector string, first, length int) {
+		t.Helper()
+		tab.waitUntil(fmt.Sprintf("%s to cover %d minutes from minute %d", selector, length, first), fmt.Sprintf(
+			"[...document.querySelectorAll(%q)].flatMap((e) => [e.x, e.width])"+
+				".map((n) => Math.round(0.6 * n.baseVal.valueInSpecifiedUnits)).join() === '%d,%d'",
+			selector, first, length))
+	}
+	s := stateWithHistory(missingKey("/a"))
+	s.Detector.History.ClosedAt = s.Now.Add(-10 * time.Minute)
+	s.Proxy.Majority = &status.MajorityState{}
+	s.LastHour[45].Unprotected = 3
+	s.LastHour = s.LastHour[15:]
+	b.setStatus(status.Build(s))
+	tab.open(b.url)
+	tab.waitForTexts("#plot g text",
+		"Incident", "Client requests peak 92,000/min", "Keys compared peak 1,000/min",
+		"Unprotected responses peak 3/min")
+	waitForSpan("[data-id=unprotected] rect", 45, 1)
+	waitForSpan(".incident rect", 19, 31)
+	checkLayouts(t, tab, "plot")
+
+	// A refresh moves the existing shapes, and cuts the incident off at the left edge.
+	s.Now = s.Now.Add(30 * time.Minute)
+	b.setStatus(status.Build(s))
+	waitForSpan("[data-id=unprotected] rect", 15, 1)
+	waitForSpan(".incident rect", 0, 20)
+
+	s.Now = s.Now.Add(20 * time.Minute)
+	b.setStatus(status.Build(s))
+	tab.waitForTexts(".incident, [data-id=unprotected]", "Unprotected responses none")
+	tab.assertNoBrowserErrors()
 }
 
 func testRefusalAndFailover(t *testing.T, tab *browserTab, b *fakeBackend) {
@@ -199,14 +300,16 @@ func testRefusalAndFailover(t *testing.T, tab *browserTab, b *fakeBackend) {
 	r := status.Build(s)
 	r.Members[1].Status, r.Members[1].ProbeSeconds = report.MemberStalled, 1
 	r.Members[2].Status = report.MemberNoLeader
+	r.AddLabels()
 	b.setStatus(r)
 	tab.open(b.url)
 	tab.waitForSubstring("#summary", "clients are being refused")
-	tab.waitForSubstring("#headline", "refusing clients")
-	tab.waitForTexts("#steps code, #clients dt", "parallax runbook refused", "Refused", "Failover")
+	tab.waitForTexts("#safety.error h2", "! Clients: not served")
+	assert.Contains(t, tab.eval("document.title"), "not served")
+	tab.waitForTexts("#steps code, #clients dt", "Mode", "Options", "Refused", "Failover", "parallax runbook refused")
 	tab.waitForSubstring("#clients", hostileName+`\u202e`)
 	tab.waitForSubstring("#clients", "03:02:11 UTC, for 21s: etcd-1 was unreachable")
-	tab.waitForTexts("#members .warning", "Stalled", "No leader")
+	tab.waitForTexts("#members .warning", "stalled", "no leader")
 	checkLayouts(t, tab, "refused")
 
 	// Several lines can have the same label.
@@ -214,10 +317,10 @@ func testRefusalAndFailover(t *testing.T, tab *browserTab, b *fakeBackend) {
 	failover := clients.Details[1]
 	clients.Details = []report.Detail{failover, {Label: failover.Label, Text: "another"}}
 	b.setStatus(r)
-	tab.waitForTexts("#clients dd", failover.Text, "another")
+	tab.waitForTexts("[data-id=Failover] dd", failover.Text, "another")
 
 	b.setStatus(consistentReport())
-	tab.waitUntil("the section to disappear", "!document.getElementById('clients-section').checkVisibility()")
+	tab.waitForTexts("#clients dt", "Mode", "Options")
 }
 
 func testInstance(_ *testing.T, tab *browserTab, b *fakeBackend) {
@@ -239,21 +342,22 @@ func testInstance(_ *testing.T, tab *browserTab, b *fakeBackend) {
 func testKindsAndCounts(_ *testing.T, tab *browserTab, b *fakeBackend) {
 	tie := missingKey("/tie")
 	tie.Divergent = nil
-	b.setStatus(divergentReport(
+	r := divergentReport(
 		keyFinding(verify.KeyRevisionMismatch, "/a"),
 		&verify.Finding{Kind: verify.RevisionOffset},
 		&verify.Finding{Kind: verify.LeaseMismatch, Subject: "1f"},
 		&verify.Finding{Kind: verify.MemberListMismatch, Subject: "2e"},
-		keyFinding("unknown_kind", "/b"), keyFinding(verify.ExtraKey, "lower"), tie))
+		keyFinding("unknown_kind", "/b"), keyFinding(verify.ExtraKey, "lower"), tie)
+	b.setStatus(r)
 	tab.open(b.url)
 	tab.waitForTexts("summary",
 		"lower etcd-2 extra key",
-		"/tie no majority missing on some members",
-		"Store revision no majority differs (not replication lag)",
-		"Lease 1f no majority not on all members",
-		"Member 2e no majority listed differently",
-		"Keys such as /a etcd-2 only revision numbers differ",
-		"/b etcd-2 unknown_kind")
+		"/tie no majority missing on etcd-2",
+		"store revision no majority differs (not replication lag)",
+		"lease 1f no majority differs",
+		"member list entry 2e no majority differs",
+		"/a etcd-2 revision numbers differ",
+		"/b etcd-2 4,081 bytes, hash d4735e3a, version 2, created at revision 2201, modified at revision 118052")
 	tab.waitForTexts("#key-count", "2 keys differ")
 	tab.waitForSubstring("#history", "Earliest lower ")
 	tab.assertNoBrowserErrors()
@@ -266,7 +370,10 @@ func testUntrustedText(t *testing.T, tab *browserTab, b *fakeBackend) {
 	fields := map[string]*string{
 		"#cluster": &r.Cluster.Name, "#summary": &r.Summary,
 		"#steps p": &r.NextSteps[0].Text, "#steps code": &r.NextSteps[0].Command,
-		"#members": &r.Members[1].Name, "#notices": &r.Warnings[0].Message, "summary code": &r.Differences[0].Key,
+		"#members": &r.Members[1].Name, "#notices": &r.Warnings[0].Message,
+		"summary code": &r.Differences[0].ItemLabel, "summary span span": &r.Differences[0].ProblemLabel,
+		"#clients-summary": &r.Monitoring.Clients.Summary, "#clients": &r.Monitoring.Settings[0].Text,
+		"#diagram .box.good": &r.Members[0].Name, "#diagram .caption": &r.Members[1].StatusLabel,
 		"details p:first-of-type": &r.Differences[0].AgreeingGroups[0].DataDescription,
 		"#history":                &r.Incident.Details[0].Text,
 		"#host":                   &r.Monitoring.Instance.Host,
@@ -274,12 +381,14 @@ func testUntrustedText(t *testing.T, tab *browserTab, b *fakeBackend) {
 	for _, field := range fields {
 		*field = markup + "\u202e"
 	}
+	r.Members[2].Name = "<script>\u202e</script>" // short enough for the diagram to show all of it
 	b.setStatus(r)
 	tab.open(b.url)
 	tab.expandFirstDifference()
 	for selector := range fields {
 		tab.waitForSubstring(selector, markup+`\u202e`)
 	}
+	tab.waitForSubstring("#diagram .name", `<script>\u202e</script>`)
 	if n := tab.eval("document.querySelectorAll('body img, body script').length").(float64); n != 0 {
 		t.Errorf("text from etcd created %v elements", n)
 	}
@@ -297,7 +406,7 @@ func testDetailsSurviveRefresh(t *testing.T, tab *browserTab, b *fakeBackend) {
 	r.Members[0].Revision = 1<<53 + 1 // a floating-point number would round it
 	b.setStatus(r)
 	tab.waitForTexts("summary code", "/b", "/a")
-	tab.waitForTexts("details[open] summary", "/a etcd-2 different content")
+	tab.waitForTexts("details[open] summary", "/a etcd-2 value differs")
 	tab.waitForSubstring("#members", "9007199254740993")
 	if !tab.eval("document.activeElement.matches('details[open] summary')").(bool) {
 		t.Error("the refresh moved the focus")
@@ -320,7 +429,7 @@ func testLostContact(t *testing.T, tab *browserTab, b *fakeBackend) {
 	} {
 		t.Log(name)
 		b.setStatus(consistentReport())
-		tab.waitForTexts("h2", "✓ Consistent", "Members")
+		tab.waitForTexts("h2", "✓ Consistent", "✓ Clients: safe", "Members", "Last hour")
 		b.statusHandler.Store(&fault)
 		tab.waitForTexts("h2", "! Cannot reach Parallax")
 		tab.waitUntil("the title to change", "document.title.includes('Cannot reach')")

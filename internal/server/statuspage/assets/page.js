@@ -1,5 +1,10 @@
-// The status page polls /v1/status and renders the report. Key and member names come from etcd and are untrusted, so
-// all text reaches the page through element or setText.
+// The status page polls /v1/status and renders the report. It answers three questions in order: do the members
+// have the same data, are the clients safe, and what should the operator do? The evidence follows.
+
+import { drawDiagram } from './diagram.js';
+import { byId, element, setChildren, setText } from './dom.js';
+import { capitalize, formatBytes, formatCount, formatUptime, memberName, memberTone, plural } from './format.js';
+import { drawPlot } from './plot.js';
 
 const reportSchema = 'parallax.report/v1';
 const pollIntervalMs = 2000;
@@ -10,155 +15,107 @@ const requestTimeoutMs = 5000;
 const maxKeyRows = 10;
 const maxRowsPerOtherKind = 3;
 
-// headlines maps each state of the page to its headline. The states "refusing", "disconnected" and
-// "loading" exist only on this page, and the others are report statuses.
-const headlines = {
-  consistent: '✓ Consistent',
-  refusing: '! Consistent, but refusing clients',
-  divergent: '≠ Divergent',
-  inconclusive: '? Inconclusive',
-  disconnected: '! Cannot reach Parallax',
-  loading: 'Loading…',
+// A look is a tone, which is a CSS class that selects colors, and a symbol that says the same without color.
+// verdictLooks is keyed by the state of the page, and safetyLooks by the clients' safety.
+const verdictLooks = {
+  consistent: ['good', '✓'],
+  divergent: ['error', '≠'],
+  confirming: ['neutral', '↻'],
+  disconnected: ['warning', '!'],
+  loading: ['neutral', ''],
 };
-
-// keyProblems has a label for each kind of difference that concerns exactly one key. Only these
-// kinds count toward the number of differing keys.
-const keyProblems = { missing_key: 'missing', extra_key: 'extra key', changed_key: 'different content' };
-
-// memberStatuses holds a label and a CSS class for each status.
-const memberStatuses = {
-  ok: ['OK', ''],
-  divergent: ['Divergent', 'error'],
-  conflicting: ['Differs (no majority)', 'error'],
-  unreachable: ['Unreachable', 'warning'],
-  no_leader: ['No leader', 'warning'],
-  stalled: ['Stalled', 'warning'],
-  unverified: ['Not verified', 'warning'],
+const safetyLooks = {
+  safe: ['good', '✓'],
+  moved: ['good', '✓'],
+  at_risk: ['error', '!'],
+  not_served: ['error', '!'],
+  no_clients: ['neutral', ''],
 };
+const uncertainLook = ['warning', '?'];
 
-const byId = (id) => document.getElementById(id);
-const formatCount = (n) => n.toLocaleString('en');
-const plural = (n, one, many = `${one}s`) => `${formatCount(n)} ${n === 1 ? one : many}`;
-const memberName = (member) => (member.name_shared ? `${member.name} (${member.id})` : member.name || member.id);
+// keyKinds lists the kinds of difference that concern exactly one key. Only these kinds count toward the number of
+// differing keys.
+const keyKinds = ['missing_key', 'extra_key', 'changed_key'];
+
 // memberNames falls back to the ID for a member that the report does not list.
 const memberNames = (report, ids) =>
   ids.map((id) => memberName(report.members.find((m) => m.id === id) ?? { id })).join(', ');
 
-// printable escapes control and formatting characters, which could hide or reorder the surrounding text.
-const printable = (text) => text.replace(/[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu,
-  (character) => `\\u${character.codePointAt(0).toString(16).padStart(4, '0')}`);
-
-// element creates a DOM element. String children are escaped with printable and never parsed as
-// HTML. Falsy children are skipped, so callers can write `condition && element(...)`.
-function element(tagName, attributes, ...children) {
-  const node = document.createElement(tagName);
-  for (const [name, value] of Object.entries(attributes)) node.setAttribute(name, value);
-  node.append(...children.filter(Boolean).map((child) => (typeof child === 'string' ? printable(child) : child)));
-  return node;
-}
-
-// setText replaces the content of an element with escaped text, or clears it if text is falsy.
-function setText(id, text) {
-  setChildren(byId(id), text ? [new Text(printable(text))] : []);
-}
-
-// setChildren updates parent's content to match children, reusing existing nodes where it can. A
-// refresh therefore preserves expanded details, the focus and the selection, and screen readers do
-// not announce the verdict again.
-//
-// Elements are matched by tag, class and data-id, and text nodes by their text. A reused element
-// keeps its other attributes.
-function setChildren(parent, children) {
-  const identity = (node) => `${node.nodeName} ${node.className} ${node.dataset?.id} ${node.nodeValue}`;
-  const unused = new Set(parent.childNodes);
-  const nodes = children.map((child) => {
-    const existing = [...unused].find((node) => identity(node) === identity(child));
-    if (!existing) return child;
-    unused.delete(existing);
-    setChildren(existing, [...child.childNodes]);
-    return existing;
-  });
-
-  unused.forEach((node) => node.remove());
-  // Move a node only if it is out of place, because reinserting it would drop its focus.
-  nodes.forEach((node, i) => {
-    if (parent.childNodes[i] !== node) parent.insertBefore(node, parent.childNodes[i] ?? null);
-  });
-}
-
-// renderVerdict sets the headline and the tab's title for state, which is a key of headlines. It
-// also shows the number of warnings, because even a consistent cluster may have lost writes or
-// raised an alarm.
-function renderVerdict(state, { summary = '', context = '', numWarnings = 0 } = {}) {
-  const headline = headlines[state] ?? state;
-  const warnings = numWarnings > 0 ? plural(numWarnings, 'warning') : '';
+// renderVerdict sets the first banner and the tab's title. The title includes alerts, because even a consistent
+// cluster may have raised an alarm or be refusing clients.
+function renderVerdict(state, headline, { summary = '', context = '', alerts = [] } = {}) {
+  const [tone, symbol] = verdictLooks[state] ?? uncertainLook;
   document.body.dataset.state = state;
-  document.title = [headline, byId('host').textContent, byId('cluster').textContent, warnings, 'Parallax']
-    .filter(Boolean).join(' · ');
-  setText('headline', headline);
+  document.title = [`${symbol} ${headline}`, ...alerts, byId('host').textContent, byId('cluster').textContent,
+    'Parallax'].filter(Boolean).join(' · ');
+  byId('verdict').className = tone;
+  setText('headline', `${symbol} ${headline}`);
   setText('summary', summary);
   setText('context', context);
-  setText('warning-count', warnings);
-  byId('warning-count').hidden = !warnings;
 }
 
-function renderSteps({ next_steps: steps = [], last_incident: lastIncident }) {
+function renderNotices({ warnings, inconclusive_reasons: reasons }) {
+  const item = (notice, label) => element('li', { 'data-id': notice.code }, label, notice.message);
+  setChildren(byId('notices'),
+    [...warnings.map((n) => item(n, element('b', {}, 'Warning: '))), ...reasons.map((n) => item(n))]);
+  byId('notices-section').hidden = warnings.length + reasons.length === 0;
+}
+
+// renderClients sets the second banner, the settings and the diagram. An observer's report has no clients.
+function renderClients(report) {
+  const { clients, settings } = report.monitoring;
+  const [tone, symbol] = safetyLooks[clients?.safety ?? 'no_clients'] ?? uncertainLook;
+  byId('safety').className = tone;
+  setText('clients-headline', clients ? `${symbol} Clients: ${clients.headline}` : 'Observing only');
+  setText('clients-summary', clients?.summary);
+  renderDetails('clients', [...settings, ...clients?.details ?? []]);
+  setChildren(byId('diagram'), [drawDiagram(report)]);
+}
+
+function renderSteps({ next_steps: steps = [], last_incident: lastIncident, monitoring: { clients } }) {
   setChildren(byId('steps'), steps.map(({ text, command }) => element('li', { 'data-id': command ?? text },
     element('p', {}, text), command && element('code', {}, command))));
   byId('steps-section').hidden = steps.length === 0;
 
   // Don't claim that no action is needed after a resolved incident. Its history may still ask the
-  // operator to do something, such as restart a client.
-  byId('no-action').hidden = steps.length > 0 || Boolean(lastIncident);
+  // operator to do something, such as restart a client. Nor claim it while the clients' safety is in doubt.
+  byId('no-action').hidden = steps.length > 0 || Boolean(lastIncident) || clients?.safety === 'unconfirmed';
 }
 
-// renderDetails fills a description list, and hides the list's parent if there are no lines.
+// markFlags wraps each flag in an element, because browsers would otherwise break the line after "--".
+const markFlags = (text) => text.split(/(?<=^| )(--[a-z-]{1,24})/)
+  .map((part, i) => (i % 2 ? element('code', { class: 'flag' }, part) : part));
+
+// renderDetails fills a description list.
 function renderDetails(id, lines) {
   setChildren(byId(id), lines.map(({ label, text }) => element('div', { 'data-id': label },
-    element('dt', {}, label), element('dd', {}, text))));
-  byId(id).parentElement.hidden = lines.length === 0;
-}
-
-// describeDifference returns [subject, problem], such as ['Number of keys', 'differs']. The subject
-// is a string or an element.
-function describeDifference({ kind, key, subject, divergent_ids: divergentIDs }) {
-  const name = element('code', {}, key ?? subject);
-  // Without a majority, there is no telling whether the key is missing or extra.
-  if (kind === 'missing_key' && divergentIDs.length === 0) return [name, 'missing on some members'];
-  switch (kind) {
-    case 'key_revision_mismatch': return [element('span', {}, 'Keys such as ', name), 'only revision numbers differ'];
-    case 'key_count_mismatch': return ['Number of keys', 'differs'];
-    case 'revision_offset': return ['Store revision', 'differs (not replication lag)'];
-    case 'lease_mismatch': return [`Lease ${subject}`, 'not on all members'];
-    case 'member_list_mismatch': return [`Member ${subject}`, 'listed differently'];
-    default: return [name, keyProblems[kind] ?? kind];
-  }
+    element('dt', {}, label), element('dd', {}, ...markFlags(text)))));
 }
 
 // differenceRow returns a list item that expands to show what each group of members stores.
 function differenceRow(report, difference) {
-  const [subject, problem] = describeDifference(difference);
+  const { kind, key, item_label: item, problem_label: problem } = difference;
   // The bdi elements keep right-to-left text in a name from reordering the rest.
   const summary = element('summary', {}, element('span', {},
-    element('bdi', { dir: 'ltr' }, subject),
+    element('bdi', { dir: 'ltr' }, key ? element('code', {}, item) : item),
     element('bdi', { dir: 'ltr', class: 'error' }, memberNames(report, difference.divergent_ids) || 'no majority'),
     element('span', {}, problem)));
   const groups = difference.groups.map((group) => element('p', { class: 'note' },
     element('b', {}, element('bdi', {}, memberNames(report, group.member_ids))), `: ${group.description}`));
 
   // Identify a key's row by the key alone, so that the row stays expanded if its kind changes.
-  const id = difference.kind in keyProblems ? `key ${difference.key}` : `${difference.kind} ${difference.subject}`;
+  const id = keyKinds.includes(kind) ? `key ${key}` : `${kind} ${difference.subject}`;
   return element('li', { 'data-id': id }, element('details', {}, summary, ...groups));
 }
 
 function renderDifferences(report) {
   const { differences, difference_counts: counts } = report;
-  const numKeys = (counts.missing_key ?? 0) + (counts.extra_key ?? 0) + (counts.changed_key ?? 0);
+  const numKeys = keyKinds.reduce((sum, kind) => sum + (counts[kind] ?? 0), 0);
   const keyCount = `${counts.more_keys ? 'More than ' : ''}${plural(numKeys, 'key differs', 'keys differ')}`;
   setText('key-count', numKeys > 0 ? keyCount : 'Differences');
 
-  const keys = differences.filter((d) => d.kind in keyProblems).slice(0, maxKeyRows);
-  const otherKinds = new Set(differences.map((d) => d.kind).filter((kind) => !(kind in keyProblems)));
+  const keys = differences.filter((d) => keyKinds.includes(d.kind)).slice(0, maxKeyRows);
+  const otherKinds = new Set(differences.map((d) => d.kind).filter((kind) => !keyKinds.includes(kind)));
   const others = [...otherKinds]
     .flatMap((kind) => differences.filter((d) => d.kind === kind).slice(0, maxRowsPerOtherKind));
   setChildren(byId('differences'), [...keys, ...others].map((d) => differenceRow(report, d)));
@@ -166,31 +123,23 @@ function renderDifferences(report) {
   byId('differences-section').hidden = differences.length === 0;
 }
 
-function renderMembers({ members, monitoring }) {
+function renderMembers({ cluster, members, monitoring }) {
   const isProxy = monitoring.mode === 'proxy';
-  setChildren(byId('members'), members.map((member) => {
-    const [status, statusClass] = memberStatuses[member.status] ?? [member.status, 'warning'];
-    return element('tr', { 'data-id': member.id },
-      element('th', { scope: 'row' }, memberName(member), ' ', element('small', {}, member.role)),
-      element('td', { 'data-id': 'status', class: statusClass }, status),
-      isProxy && element('td', {}, formatCount(member.client_connections ?? 0)),
-      isProxy && element('td', {}, member.probe_seconds ? `${Math.ceil(1000 * member.probe_seconds)} ms` : '–'),
-      element('td', {}, String(member.revision ?? '–')),
-      element('td', { class: 'wide-only' }, member.version ?? '–'),
-      element('td', { class: 'wide-only' }, member.endpoint ?? '–'));
-  }));
+  const wideCell = (text) => element('td', { class: 'wide-only' }, text || '–');
+  setChildren(byId('members'), members.map((member) => element('tr', { 'data-id': member.id },
+    element('th', { scope: 'row' }, memberName(member), ' ', element('small', {}, member.role)),
+    element('td', { class: memberTone(member) }, member.status_label),
+    isProxy && wideCell(formatCount(member.client_connections ?? 0)),
+    isProxy && wideCell(member.probe_seconds && `${Math.ceil(1000 * member.probe_seconds)} ms`),
+    element('td', {}, String(member.revision ?? '–')),
+    element('td', {}, member.database_bytes ? formatBytes(member.database_bytes) : '–'),
+    wideCell(member.version),
+    wideCell(member.endpoint))));
 
+  setText('cluster-id', cluster.id && `Cluster ID ${cluster.id}`);
   byId('connections-heading').hidden = !isProxy;
   byId('probe-heading').hidden = !isProxy;
   byId('members-section').hidden = members.length === 0;
-}
-
-// formatUptime rounds down to the largest whole unit, so 50 hours is "2 days".
-function formatUptime(seconds) {
-  for (const [unit, length] of [['day', 86400], ['hour', 3600], ['minute', 60]]) {
-    if (seconds >= length) return plural(Math.floor(seconds / length), unit);
-  }
-  return 'less than a minute';
 }
 
 // renderInstance identifies the instance, because through an SSH tunnel every URL says 127.0.0.1.
@@ -203,28 +152,33 @@ function renderInstance({ time, monitoring: { instance } }) {
 
 // render updates the whole page from a report. See docs/reference/report.md for the format.
 function render(report) {
-  setText('cluster', report.cluster.name || report.cluster.id);
+  const { cluster, monitoring, warnings } = report;
+  setText('cluster', cluster.name || (cluster.id && `Cluster ID ${cluster.id}`));
   renderInstance(report);
+  renderNotices(report);
+  renderClients(report);
+  renderSteps(report);
+
   const incident = report.incident ?? report.last_incident;
-  const hasDifferences = report.differences.length > 0;
   setText('incident', incident && `${report.incident ? 'Incident' : 'Last incident'} ${incident.id}`);
   renderDetails('history', incident?.details ?? []);
-  renderDetails('clients', report.monitoring.clients?.details ?? []);
-  renderDetails('activity', hasDifferences ? [] : report.monitoring.activity);
+  byId('incident-section').hidden = !incident;
   renderDifferences(report);
   renderMembers(report);
-
-  const notices = [...report.warnings, ...report.inconclusive_reasons];
-  setChildren(byId('notices'), notices.map((notice) => element('li', { 'data-id': notice.code }, notice.message)));
-  byId('notices-section').hidden = notices.length === 0;
-  renderSteps(report);
+  setChildren(byId('plot'), [drawPlot(report)]);
+  renderDetails('activity', monitoring.activity);
   byId('report').hidden = false;
 
-  // Capitalize the summary, unless it starts with "etcd" or describes differences. In the latter
-  // case it can start with a member's name, whose case must not change.
-  const summary = hasDifferences ? report.summary : report.summary.replace(/^(?!etcd)./, (c) => c.toUpperCase());
-  const state = report.status === 'consistent' && report.monitoring.clients?.refusing ? 'refusing' : report.status;
-  renderVerdict(state, { summary: `${summary}.`, numWarnings: report.warnings.length });
+  // Capitalize the summary, unless it starts with a name, whose case must not change.
+  const startsWithName = ['etcd', ...report.members.map(memberName)].some((name) => report.summary.startsWith(name));
+  const state = report.incident?.confirming ? 'confirming' : report.status;
+  renderVerdict(state, capitalize(monitoring.headline), {
+    summary: `${startsWithName ? report.summary : capitalize(report.summary)}.`,
+    alerts: [
+      monitoring.clients && `Clients: ${monitoring.clients.headline}`,
+      warnings.length > 0 && plural(warnings.length, 'warning'),
+    ],
+  });
 }
 
 // fetchStatus returns the current report. It throws if the request fails or times out, or if the
@@ -256,7 +210,7 @@ async function poll(signal) {
       // Hide the previous report, so that nobody mistakes it for the current state.
       byId('report').hidden = true;
       setText('process', '');
-      renderVerdict('disconnected', {
+      renderVerdict('disconnected', 'Cannot reach Parallax', {
         summary: 'The state of the cluster is unknown. Check that Parallax is running. This page keeps trying.',
         context: `Last error: ${error.name === 'TimeoutError' ? 'no response in time' : error.message}`,
       });
@@ -273,7 +227,7 @@ let polling; // the AbortController of the current poll loop
 function restartPolling() {
   polling?.abort();
   polling = new AbortController();
-  renderVerdict('loading');
+  renderVerdict('loading', 'Loading…');
   if (!document.hidden) poll(polling.signal);
 }
 
