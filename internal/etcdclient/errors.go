@@ -15,11 +15,15 @@ import (
 // advising the operator as if the cluster were down.
 type handshakeError struct{ error }
 
+// An addressError is a discovery failure in which the problem of every endpoint has a remedy, as a
+// host name that cannot be resolved does. Such a failure is no sign of a lost quorum.
+type addressError struct{ error }
+
 // discoveryError returns an error that explains, for each endpoint, why it did
 // not provide the member list.
 func (c *Cluster) discoveryError() error {
 	var reasons []string
-	hasServer := false
+	hasServer, allHaveRemedy := false, true
 	for _, e := range c.Endpoints() {
 		problem := c.EndpointProblem(e)
 		if problem.Cause == "" {
@@ -27,6 +31,7 @@ func (c *Cluster) discoveryError() error {
 		}
 		reasons = append(reasons, DescribeProblem(problem))
 		hasServer = hasServer || problem.IsHandshakeFailure()
+		allHaveRemedy = allHaveRemedy && problem.Remedy != ""
 	}
 
 	// A server is running, so the hints below about a missing or stopped etcd would mislead.
@@ -45,7 +50,12 @@ func (c *Cluster) discoveryError() error {
 		reasons = append(reasons,
 			"if this host's member is down, add"+c.DetectedFlags("URL")+" with the client URL of another")
 	}
-	return errors.New(strings.Join(reasons, "\n  "))
+
+	err := errors.New(strings.Join(reasons, "\n  "))
+	if allHaveRemedy {
+		return addressError{err}
+	}
+	return err
 }
 
 // unusedLocalCertificates returns the flags for the TLS files of this host's etcd if the command has
@@ -68,6 +78,15 @@ func DescribeProblem(problem cluster.Problem) string {
 	// Escape the text here, before it is joined into a multi-line error whose newlines have to
 	// survive. TrimPrefix removes the separator if the problem has no URL.
 	return escape.Text(strings.TrimPrefix(problem.URL+": "+problem.String(), ": "))
+}
+
+// FailureRemedy returns the [report.Notice.Remedy] for an error from [Target.Connect], or "" if
+// [FailureCode] determines what to do.
+func FailureRemedy(err error) string {
+	if _, ok := errors.AsType[addressError](err); ok {
+		return "Make sure that --endpoints has the members' client URLs, and that etcd is running there."
+	}
+	return ""
 }
 
 // FailureCode returns the report code for a non-nil error from [Target.Connect]. It distinguishes a
