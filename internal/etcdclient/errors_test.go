@@ -104,8 +104,8 @@ func TestDiscoverMembers_ExplainsConnectionFailures(t *testing.T) {
 		"no CA": {
 			args:  []string{"--endpoints", tlsURL},
 			cause: cluster.CauseUntrustedCertificate,
-			want: tlsURL + ": the server certificate is signed by an unknown authority; pass its CA certificate " +
-				"with --cacert",
+			want: tlsURL + ": the server certificate is signed by an unknown authority; pass the certificate " +
+				"of etcd's CA with --cacert",
 		},
 		"member certificate has expired": {
 			args:  tlsFlags(startTLSMember(ca.Issue("old-member", forLoopback, expired)), client),
@@ -115,8 +115,8 @@ func TestDiscoverMembers_ExplainsConnectionFailures(t *testing.T) {
 		"member certificate for another host": {
 			args:  tlsFlags(startTLSMember(ca.Issue("elsewhere", testutil.WithHosts("etcd.example"))), client),
 			cause: cluster.CauseUntrustedCertificate,
-			want: ": the server certificate is valid for etcd.example, but not for 127.0.0.1; use one of those " +
-				"addresses in --endpoints, or set --tls-server-name",
+			want: ": the server certificate is valid for etcd.example, but not for 127.0.0.1; use an address " +
+				"from the server certificate in --endpoints, or set --tls-server-name",
 		},
 		"http URL with TLS flags": {
 			args:  tlsFlags(strings.Replace(tlsURL, "https", "http", 1), client),
