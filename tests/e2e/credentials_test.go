@@ -31,9 +31,7 @@ func TestReadiness_MatchesWhetherClientsAreServed(t *testing.T) {
 	enableAuth(t, c)
 	otherCA := testutil.NewCA(t.TempDir())
 	good, bad := c.ClientPair, otherCA.Issue("client")
-	cert := func(prefix string, pair testutil.KeyPair) []string {
-		return []string{prefix + "cert=" + pair.CertFile, prefix + "key=" + pair.KeyFile}
-	}
+	cert := keyPairFlags
 
 	cases := harness.NewSubtests(t, 3)
 	defer cases.Wait()

@@ -36,7 +36,7 @@ func TestStatus_ClaimsOnlyRealProtection(t *testing.T) {
 	balanced, undrained := startBalanced(), startVerified(t, c.Endpoints(), "--drain-divergent=false")
 	t.Run("before the divergence", func(t *testing.T) {
 		waitForStatus(t, balanced, string(report.CodeLoadBalancer))
-		waitForStatusText(t, undrained, `Drain off`)
+		waitForStatusText(t, undrained, `Clients: SAFETY UNCONFIRMED\..* --drain-divergent is off`)
 	})
 	skipWrite(t, m)
 
@@ -44,7 +44,7 @@ func TestStatus_ClaimsOnlyRealProtection(t *testing.T) {
 		t.Run(reason, func(t *testing.T) {
 			waitForStatus(t, p, m.Name+" divergent")
 			harness.Eventually(t, "a wrong read", func() bool { return missesSkippedKey(t, connectToMember(t, p, m)) })
-			text := waitForStatusText(t, p, `Clients not protected, because `+reason)
+			text := waitForStatusText(t, p, `Clients: AT RISK\..* lose writes, because `+reason)
 			if regexp.MustCompile(`were\s+(reset|closed)|\n` + m.Name + ` .*drained`).MatchString(text) {
 				t.Errorf("the status claims a drain:\n%s", text)
 			}
@@ -102,7 +102,7 @@ func testLostMajority(t *testing.T, secondKey string, hasLoad bool) {
 	for _, m := range c.Members {
 		facts = append(facts, m.Name+" conflicting")
 	}
-	waitForStatusText(t, p, `(?i)no majority agrees.*Clients not protected`)
+	waitForStatusText(t, p, `(?i)no majority agrees.*Clients: AT RISK`)
 	waitForLogLine(t, p, "ERROR", "lifted the drain of a divergent member")
 	waitForMonitorPolls(t, p) // later comparisons must not restore a majority
 	waitForStatus(t, p, facts...)
