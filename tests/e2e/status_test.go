@@ -48,7 +48,7 @@ func TestStatus_RecordsFailover(t *testing.T) {
 
 	require.NoError(t, m.Pause())
 	waitForRequestsToLeave(t, client, m)
-	text := waitForStatusText(t, p, `Failover .* ongoing: `+m.Name+` .* `+m.Name+` .*(unreachable|stalled)`)
+	text := waitForStatusText(t, p, `\n`+m.Name+` [^\n]*(unreachable|stalled)\n.*Failover .* ongoing: `+m.Name)
 	assertNoRestartAdvice(t, text)
 
 	resumedAt := time.Now().Truncate(time.Second)
