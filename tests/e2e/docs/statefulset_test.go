@@ -63,7 +63,7 @@ func TestStatefulSetPage_ChecksWork(t *testing.T) {
 
 		// One forward is missing from --endpoints, and another has stopped.
 		runInShell(t, "parallax check --wait 3s --endpoints 127.0.0.1:12379,127.0.0.1:1", 3,
-			"etcd-1.etcd-headless", "cannot resolve its host name", "add that address to --endpoints",
+			"etcd-1.etcd-headless", "cannot resolve its host name", "such as a forwarded port, to --endpoints",
 			"The cluster has a leader", "a port forward that has stopped")
 
 		harness.EditDB(t, c, c.Members[1], func(db string) error { return fault.ChangeValue(db, "/key", "other") })
