@@ -5,6 +5,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/scan"
+	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // newScanner sets d.scanChecker and returns a scanner that uses it. d.incident and d.monitor must
@@ -22,6 +23,9 @@ func (d *Detector) newScanner(cfg Config) *scan.Scanner {
 			OnPage: func(page compare.Result, requestedAt time.Time) {
 				d.incident.RecordResult(page, requestedAt)
 				d.onVerified(page, requestedAt)
+				if page.Verdict == verify.Divergent {
+					d.numComparedKeys.Add(int64(page.NumKeys()))
+				}
 			},
 		},
 		Incident:   d.incident,

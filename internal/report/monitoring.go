@@ -18,8 +18,8 @@ type MonitoringStatus struct {
 	// FullScan describes the background scan of all keys. It is absent if
 	// periodic scans are disabled.
 	FullScan *FullScanStatus `json:"full_scan,omitempty"`
-	// RecentKeys is the number of keys that were compared and found to be equal in the last hour. A
-	// key is counted every time it is compared.
+	// RecentKeys is the number of keys that were compared in the last hour. A key is
+	// counted every time it is compared.
 	RecentKeys int64 `json:"recent_keys"`
 	// Activity describes recent_keys and full_scan. Its wording may change between releases.
 	Activity List[Detail] `json:"activity"`
@@ -30,13 +30,17 @@ type MonitoringStatus struct {
 	Traffic TrafficCounts `json:"traffic"`
 }
 
+func (m *MonitoringStatus) isSafetyUnconfirmed() bool {
+	return m.Clients != nil && m.Clients.Safety == SafetyUnconfirmed
+}
+
 // A Minute counts what an instance did in one minute.
 type Minute struct {
 	// StartedAt is the start of the minute.
 	StartedAt Time `json:"started_at"`
 	// Requests is the number of gRPC calls that clients started.
 	Requests int64 `json:"requests"`
-	// KeysCompared is the number of keys that were compared and found to be equal.
+	// KeysCompared is the number of keys that were compared.
 	KeysCompared int64 `json:"keys_compared"`
 	// Unprotected is the number of responses that --wait-for-majority relayed without a majority.
 	Unprotected int64 `json:"unprotected"`
