@@ -72,10 +72,10 @@ linters:
             - github.com/etcd-parallax/parallax/shadow
           deny:
             - {pkg: github.com/etcd-parallax/parallax/, desc: shadow imports only cluster and config}
-        # shadow/verify is pure, so it must not reach the packages that do I/O.
+        # shadow/divergence is pure, so it must not reach the packages that do I/O.
         verify:
           list-mode: lax
-          files: ["${base-path}/shadow/verify/**", "!$test"]
+          files: ["${base-path}/shadow/divergence/**", "!$test"]
           allow:
             - github.com/etcd-parallax/parallax/cluster/quorum
           deny:
@@ -117,18 +117,16 @@ linters:
         # internal/check and internal/runbook, expose ordinary Go functions.
         commands:
           list-mode: lax
-          files: ["${base-path}/internal/**", "!$test", "!${base-path}/internal/{testutil,etcdtest,simtest}/**"]
+          files: ["${base-path}/internal/**", "!$test", "!${base-path}/internal/testutil/**"]
           deny:
             - {pkg: github.com/spf13/cobra, desc: define commands in cmd/parallax/command}
             - {pkg: github.com/etcd-parallax/parallax/cmd, desc: imports point downward only}
         # Keep test helpers and bbolt out of the parallax binary.
         product:
           list-mode: lax
-          files: ["$all", "!$test", "!${base-path}/tests/**", "!${base-path}/internal/{testutil,etcdtest,simtest}/**"]
+          files: ["$all", "!$test", "!${base-path}/tests/**", "!${base-path}/internal/testutil/**"]
           deny:
             - {pkg: github.com/etcd-parallax/parallax/internal/testutil, desc: only tests may import it}
-            - {pkg: github.com/etcd-parallax/parallax/internal/etcdtest, desc: only tests may import it}
-            - {pkg: github.com/etcd-parallax/parallax/internal/simtest, desc: only tests may import it}
             - {pkg: go.etcd.io/bbolt, desc: a corrupt file can crash bbolt; use internal/database}
     errcheck:
       # There is nothing useful to do about an error from Close, provided that the
@@ -197,7 +195,7 @@ linters:
       # The functions in a test table share a signature, even if some never fail.
       - {path: _test\.go, linters: [unparam], text: is always nil}
       # The bans apply to the product, not to tests and their helpers.
-      - path: _test\.go$|^(tests|internal/(testutil|etcdtest|simtest))/
+      - path: _test\.go$|^(tests|internal/testutil)/
         linters: [forbidigo, gochecknoinits]
       - {path: '^cmd/parallax/[^/]+$', linters: [forbidigo], text: '`os\.Exit`'}
       - {path: '^(proxy/tap|shadow/guard|cluster)/[^/]+$|^proxy/gate\.go$', linters: [forbidigo], text: '`recover`'}

@@ -16,7 +16,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/etcd-parallax/parallax/cluster"
-	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 )
 
 var testBatch = []cluster.KeyAtRevision{{Key: []byte("a"), Revision: 7}, {Key: []byte("b"), Revision: 6}}

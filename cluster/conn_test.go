@@ -12,7 +12,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/routing"
-	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 )
 
 // A Conn ends as soon as it breaks, not with the next request. The member may come

@@ -8,7 +8,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/etcd-parallax/parallax/cluster"
-	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 )
 
 func TestMember_LeaseLeasesSizeLimit(t *testing.T) {

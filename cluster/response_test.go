@@ -12,7 +12,7 @@ import (
 	"google.golang.org/grpc/health/grpc_health_v1"
 
 	"github.com/etcd-parallax/parallax/cluster"
-	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 )
 
 // sendMetadataRequests sends m each request that does not read keys. It returns

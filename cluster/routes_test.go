@@ -21,8 +21,8 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 )
 
 // startAndWaitForRotation starts a tracker with all endpoints of c, waits until
@@ -459,7 +459,7 @@ func refusedEndpoints(routes endpoint.Routes) (refused []endpoint.Endpoint) {
 func TestRouting_AvoidsUncheckedMemberDuringIncident(t *testing.T) {
 	c := etcdtest.Start(t, 2, 7)
 	tracker := newSteppedTracker(t, c)
-	tracker.SetChecksEnabled(true)
+	tracker.SetRestartChecksEnabled(true)
 	tracker.MarkChecked(connAt(tracker, c.Endpoints()[0]))
 	for isOpen, want := range map[bool][]endpoint.Endpoint{true: c.Endpoints()[:1], false: c.Endpoints()} {
 		tracker.SetIncidentOpen(isOpen)
@@ -480,9 +480,9 @@ func TestRouting_DetectsLoadBalancerWithDeadBackend(t *testing.T) {
 }
 
 func TestRouting_ExpectsCheckUnlessMemberListsOnlyItself(t *testing.T) {
-	for listErr, want := range map[error]endpoint.CheckState{
-		nil:                     endpoint.CheckImpossible,
-		rpctypes.ErrGRPCTimeout: endpoint.CheckPending,
+	for listErr, want := range map[error]endpoint.RestartCheckState{
+		nil:                     endpoint.RestartCheckImpossible,
+		rpctypes.ErrGRPCTimeout: endpoint.RestartCheckPending,
 	} {
 		c := etcdtest.Start(t, 1, 7)
 		c.Members[0].Update(func(m *etcdtest.Member) {
@@ -491,7 +491,7 @@ func TestRouting_ExpectsCheckUnlessMemberListsOnlyItself(t *testing.T) {
 		cfg := cluster.Config{Endpoints: c.Endpoints(), DiscoverMembers: true, DialTimeout: time.Minute}
 		cfg.SetTimeUnit(time.Minute)
 		tracker := newTracker(cfg)
-		tracker.SetChecksEnabled(true)
+		tracker.SetRestartChecksEnabled(true)
 		// Without a member list, the first pin takes several probes.
 		for i := 0; i < 10 && len(tracker.RoutingDecision().Pin.Voters) == 0; i++ {
 			tracker.RunProbeRound(t)
@@ -505,21 +505,21 @@ func TestRouting_ExpectsCheckUnlessMemberListsOnlyItself(t *testing.T) {
 }
 
 func TestRouting_ExpectsCheckUnlessVersionsAreTooOld(t *testing.T) {
-	const impossible, pending = endpoint.CheckImpossible, endpoint.CheckPending
+	const impossible, pending = endpoint.RestartCheckImpossible, endpoint.RestartCheckPending
 	for _, tc := range []struct {
 		versions []string
-		want     []endpoint.CheckState
+		want     []endpoint.RestartCheckState
 	}{
-		{[]string{"3.2.26", "3.3.18", "3.2.26"}, []endpoint.CheckState{impossible, impossible, impossible}},
-		{[]string{"3.3.18", "3.3.18", "3.4.3"}, []endpoint.CheckState{impossible, impossible, impossible}},
-		{[]string{"3.3.18", "3.4.3", "3.4.3"}, []endpoint.CheckState{impossible, pending, pending}},
+		{[]string{"3.2.26", "3.3.18", "3.2.26"}, []endpoint.RestartCheckState{impossible, impossible, impossible}},
+		{[]string{"3.3.18", "3.3.18", "3.4.3"}, []endpoint.RestartCheckState{impossible, impossible, impossible}},
+		{[]string{"3.3.18", "3.4.3", "3.4.3"}, []endpoint.RestartCheckState{impossible, pending, pending}},
 	} {
 		c := etcdtest.Start(t, 3, 7)
 		for i, version := range tc.versions {
 			c.Members[i].Update(func(m *etcdtest.Member) { m.Version = version })
 		}
 		tracker := newSteppedTracker(t, c)
-		tracker.SetChecksEnabled(true)
+		tracker.SetRestartChecksEnabled(true)
 		tracker.RunProbeRound(t)
 		routes := tracker.RoutingDecision().Routes
 		for i, ep := range c.Endpoints() {

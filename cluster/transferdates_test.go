@@ -16,7 +16,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 )
 
 var (

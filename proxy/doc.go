@@ -41,7 +41,7 @@
 //  3. Two goroutines relay the bytes (relay.go). copyToMember shows each chunk to the tap before
 //     forwarding it, so a response is never observed before its request.
 //  4. If the member's check is pending, copyToClient holds the member's first bytes for up to
-//     [MaxCheckWait] (check.go).
+//     [MaxRestartCheckWait] (restartcheck.go).
 //  5. copyToClient writes each chunk to the client and then shows it to the tap. With a Gate, the
 //     tap goes first, and the write waits for up to [MaxHold] (gate.go).
 //  6. Either side closes the connection, or [Proxy.RunDrainer] (drain.go) or [Proxy.Shutdown]

@@ -15,14 +15,14 @@ import (
 // Metrics holds the Prometheus collectors of a [Proxy]. No label value is ever taken from client
 // input.
 type Metrics struct {
-	clientConns   prometheus.Gauge
-	rejectedConns *prometheus.CounterVec
-	memberConns   *prometheus.GaugeVec
-	drainedConns  *prometheus.CounterVec
-	checkWaits    *prometheus.CounterVec
-	tapFailures   *prometheus.CounterVec
-	calls         *prometheus.CounterVec
-	callDurations *prometheus.HistogramVec
+	clientConns       prometheus.Gauge
+	rejectedConns     *prometheus.CounterVec
+	memberConns       *prometheus.GaugeVec
+	drainedConns      *prometheus.CounterVec
+	restartCheckWaits *prometheus.CounterVec
+	tapFailures       *prometheus.CounterVec
+	calls             *prometheus.CounterVec
+	callDurations     *prometheus.HistogramVec
 
 	// recordCall holds the function that records a finished call, for each of Proxy.KnownMethods
 	// and otherMethodLabel. It is read-only after initLabels.
@@ -74,7 +74,7 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 		drainedConns: newCounterVec("parallax_proxy_connections_drained_total",
 			"Total number of connections that Parallax redirected or closed to leave the etcd endpoint.",
 			"etcd_endpoint"),
-		checkWaits: newCounterVec("parallax_proxy_check_waits_total",
+		restartCheckWaits: newCounterVec("parallax_proxy_restart_check_waits_total",
 			"Total number of client connections that waited for the check of their member, by result.", "result"),
 		tapFailures: newCounterVec("parallax_proxy_tap_failures_total",
 			"Total number of client connections that Parallax stopped inspecting but continued to relay, by reason.",
@@ -108,7 +108,7 @@ func (m *Metrics) initLabels(endpoints []endpoint.Endpoint, methods []string) {
 	}
 
 	for _, result := range []string{waitChecked, waitClosed, waitUnchecked} {
-		m.checkWaits.WithLabelValues(result)
+		m.restartCheckWaits.WithLabelValues(result)
 	}
 
 	m.recordCall = make(map[string]func(int, time.Duration))

@@ -10,7 +10,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/protobuf/encoding/protowire"
 
-	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
 )
 

@@ -9,10 +9,10 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 	"github.com/etcd-parallax/parallax/shadow/compare"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
-	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 func TestDetector_RetriesKeyOnLaggingMember(t *testing.T) {
@@ -30,7 +30,7 @@ func TestDetector_RetriesKeyOnLaggingMember(t *testing.T) {
 			}
 		})
 		f.Sampler().Observe(f.putCall())
-		if f.waitAndCountChecks(1, sampler.TriggerWrite, verify.Consistent, "") != 1 {
+		if f.waitAndCountChecks(1, sampler.TriggerWrite, divergence.Consistent, "") != 1 {
 			t.Error("the check is not consistent, although the member caught up")
 		}
 	})
@@ -41,7 +41,7 @@ func TestDetector_CheckIsInconclusiveIfMemberKeepsLagging(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixtureWithLaggingMember(t, 2)
 		f.Sampler().Observe(f.putCall())
-		if f.waitAndCountChecks(1, sampler.TriggerWrite, verify.Inconclusive, compare.FutureRevision.Reason()) != 1 {
+		if f.waitAndCountChecks(1, sampler.TriggerWrite, divergence.Inconclusive, compare.FutureRevision.Reason()) != 1 {
 			t.Fatal("the check was not counted as inconclusive because of lag")
 		}
 		if got := f.numReads(2); got != 2 {

@@ -11,10 +11,10 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
-	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 func TestDetector_ReportsDivergentKeyOnce(t *testing.T) {
@@ -25,10 +25,10 @@ func TestDetector_ReportsDivergentKeyOnce(t *testing.T) {
 		for range 2 {
 			f.Sampler().Observe(f.putCall())
 		}
-		f.waitAndCountChecks(2, sampler.TriggerWrite, verify.Divergent, "")
+		f.waitAndCountChecks(2, sampler.TriggerWrite, divergence.Divergent, "")
 
 		f.checkOnlyDivergentKey("a")
-		if got := f.events.ofType(incident.Found); len(got) != 1 || got[0].Finding.Kind != verify.ChangedKey {
+		if got := f.events.ofType(incident.Found); len(got) != 1 || got[0].Finding.Kind != divergence.ChangedKey {
 			t.Errorf("got events %+v, want one for a changed key", got)
 		}
 	})
@@ -48,7 +48,7 @@ func TestDetector_ContinuesSampledChecksAfterBrokenRead(t *testing.T) {
 		})
 		f.Sampler().Observe(f.putCall())
 		// Let the check complete, so that all of its reads have been counted.
-		f.waitAndCountChecks(1, sampler.TriggerWrite, verify.Inconclusive, "")
+		f.waitAndCountChecks(1, sampler.TriggerWrite, divergence.Inconclusive, "")
 		if read, ok := f.breaker.LastBrokenRead(); !ok || read.Member.ID != crashing.ID {
 			t.Fatalf("LastBrokenRead() = %+v, %v, want a read on the third member", read, ok)
 		}
@@ -154,6 +154,6 @@ func TestDetector_ReadsNothingWhilePaused(t *testing.T) {
 
 		f.SetPaused(false)
 		f.Sampler().Observe(f.putCall())
-		f.waitAndCountChecks(1, sampler.TriggerWrite, verify.Consistent, "")
+		f.waitAndCountChecks(1, sampler.TriggerWrite, divergence.Consistent, "")
 	})
 }

@@ -18,19 +18,19 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 	"github.com/etcd-parallax/parallax/shadow/compare"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
-	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 // unlimitedRates is too high for any test to reach, so no test has to wait for a rate limit.
-// The simulations in internal/simtest use the shipped limits.
+// The simulations in internal/testutil/simtest use the shipped limits.
 var unlimitedRates = compare.RateLimit{ReadsPerSecond: 1e6, BytesPerSecond: 1e9}
 
 // A detectorFixture runs a Detector's sampled checks against a cluster of fake
@@ -179,7 +179,7 @@ func (f *detectorFixture) checkOnlyDivergentKey(key string) {
 
 // waitAndCountChecks waits until at least minTotal checks have completed. It
 // returns the number of checks with the given trigger, verdict and reason.
-func (f *detectorFixture) waitAndCountChecks(minTotal int, trigger sampler.Trigger, verdict verify.Verdict,
+func (f *detectorFixture) waitAndCountChecks(minTotal int, trigger sampler.Trigger, verdict divergence.Verdict,
 	reason compare.Reason) float64 {
 	f.t.Helper()
 	f.waitFor(fmt.Sprint(minTotal, " completed checks"), func() bool {

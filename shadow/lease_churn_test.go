@@ -13,10 +13,10 @@ import (
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config"
-	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/shadow/incident"
-	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // longLivedLease is never replaced. It has the highest ID, so it is the first lease that the
@@ -35,7 +35,7 @@ type churnFixture struct {
 	isPaused  bool
 	churnTime time.Duration // how long leases had been changing at updatedAt
 	updatedAt time.Time
-	findings  []verify.Finding
+	findings  []divergence.Finding
 }
 
 func startChurn(t *testing.T, leader quorum.MemberID) *churnFixture {
@@ -116,7 +116,7 @@ func (f *churnFixture) restart(m *etcdtest.Member, leases ...int64) {
 }
 
 func (f *churnFixture) isConsistent() bool {
-	return f.detector.ScanStatus().Verdict == verify.Consistent && !f.detector.Incident().IsOpen()
+	return f.detector.ScanStatus().Verdict == divergence.Consistent && !f.detector.Incident().IsOpen()
 }
 
 func (f *churnFixture) eventually(description string, cond func() bool) {

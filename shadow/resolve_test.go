@@ -12,11 +12,11 @@ import (
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 	"github.com/etcd-parallax/parallax/shadow/compare"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
-	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // A key that no member has is not divergent, but that cannot be established
@@ -33,7 +33,7 @@ func TestDetector_ResolvesDeletedKeyOnceMemberIsReachable(t *testing.T) {
 		f.cluster.Members[2].Stop()
 		f.setRecordOnAll(nil)
 		numFailedRechecks := func() float64 {
-			return f.waitAndCountChecks(1, sampler.TriggerRecheck, verify.Inconclusive, compare.Unreachable.Reason())
+			return f.waitAndCountChecks(1, sampler.TriggerRecheck, divergence.Inconclusive, compare.Unreachable.Reason())
 		}
 		before := numFailedRechecks()
 		f.waitFor("a recheck without the stopped member", func() bool {

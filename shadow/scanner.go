@@ -4,26 +4,26 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/shadow/compare"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/shadow/scan"
-	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
-// newScanner sets d.scanChecker and returns a scanner that uses it. d.incident and d.monitor must
+// newScanner sets d.scanComparer and returns a scanner that uses it. d.incident and d.monitor must
 // already be set.
 func (d *Detector) newScanner(cfg Config) *scan.Scanner {
-	d.scanChecker = scan.NewChecker(cfg.Limits.ScanBytesPerSecond, d.breaker)
-	d.scanChecker.Guard = d.guard
-	d.scanChecker.OnMismatch = d.incident.RecordMismatch
+	d.scanComparer = scan.NewComparer(cfg.Limits.ScanBytesPerSecond, d.breaker)
+	d.scanComparer.Guard = d.guard
+	d.scanComparer.OnMismatch = d.incident.RecordMismatch
 	return scan.New(scan.Config{
 		Pass: scan.Pass{
 			Members:          d.members,
-			Checker:          d.scanChecker,
+			Comparer:         d.scanComparer,
 			HasRevisionSkew:  d.incident.HasRevisionSkew,
 			RevisionsAtIndex: d.monitor.RevisionsAtIndex,
 			OnPage: func(page compare.Result, requestedAt time.Time) {
 				d.incident.RecordResult(page, requestedAt)
 				d.onVerified(page, requestedAt)
-				if page.Verdict == verify.Divergent {
+				if page.Verdict == divergence.Divergent {
 					d.numComparedKeys.Add(int64(page.NumKeys()))
 				}
 			},

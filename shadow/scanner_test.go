@@ -13,12 +13,12 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/config"
-	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 	"github.com/etcd-parallax/parallax/shadow/compare"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/shadow/incident"
-	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // runAllComponents runs a Detector for c until the test ends. Unlike a
@@ -97,7 +97,7 @@ func TestDetector_NoSpaceAlarmBlocksScanAndCorruptAlarmExpeditesIt(t *testing.T)
 		isBlocked := func() bool { return d.ScanStatus().BlockedBy == compare.NoSpaceAlarm }
 
 		testutil.Eventually(t, "the first scan", completedScans(1))
-		testutil.Eventually(t, "a consistent scan", func() bool { return d.ScanStatus().Verdict == verify.Consistent })
+		testutil.Eventually(t, "a consistent scan", func() bool { return d.ScanStatus().Verdict == divergence.Consistent })
 
 		setAlarms("memberID:2 alarm:NOSPACE ")
 		testutil.Eventually(t, "the NOSPACE alarm", func() bool {

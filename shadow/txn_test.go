@@ -10,9 +10,9 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/shadow/compare"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
-	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // Transactions spread corruption, because a member with a different value for a
@@ -100,7 +100,7 @@ func TestDetector_ReadsKeysOfTransactionInOneBatch(t *testing.T) {
 		resp.Responses = slices.Repeat([]*pb.ResponseOp{result}, numKeys)
 		f.Sampler().Observe(newCall(pb.KV_Txn_FullMethodName, &pb.TxnRequest{Success: putOps(numKeys)}, resp))
 
-		got := f.waitAndCountChecks(numKeys, sampler.TriggerWrite, verify.Consistent, "")
+		got := f.waitAndCountChecks(numKeys, sampler.TriggerWrite, divergence.Consistent, "")
 		f.stopDetector()
 		numWrites := sumMetric(t, f.registry, "parallax_shadow_verified_writes_total")
 		assert.InDelta(t, numKeys, got, 0, "verified keys")

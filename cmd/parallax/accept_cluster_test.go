@@ -11,8 +11,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 )

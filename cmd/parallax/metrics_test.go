@@ -12,8 +12,8 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/encoding/gzip"
 
-	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 )
 

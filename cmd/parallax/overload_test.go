@@ -14,7 +14,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 
-	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 )
 

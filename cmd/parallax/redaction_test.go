@@ -16,8 +16,8 @@ import (
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
-	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 )
 
 // The configuration file may set redact-keys, so a command that cannot read

@@ -15,9 +15,9 @@ import (
 
 	"github.com/etcd-parallax/parallax/cmd/parallax/command"
 	"github.com/etcd-parallax/parallax/internal/cli"
-	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 )

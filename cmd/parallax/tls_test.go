@@ -15,8 +15,8 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/etcd-parallax/parallax/cmd/parallax/command"
-	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 )
 

@@ -25,9 +25,9 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
-	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/internal/simtest"
+	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil/simtest"
 )
 
 // A snapshotCluster adds snapshots to a simulated cluster, whose members have

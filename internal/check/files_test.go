@@ -10,8 +10,8 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
-	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 )
 
 // writeSnapshotFile writes a snapshot with the given records to a temporary

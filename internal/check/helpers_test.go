@@ -7,9 +7,9 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
-	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
+	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 )
 

@@ -13,7 +13,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/database"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 )
 
 // A Membership is the result of cross-checking each member's served list, stored list and raft
@@ -266,7 +266,7 @@ func knowsLeader(lists []database.MemberLists) bool {
 // If only the outvoted members have the fault, replacing them fixes it, so the mismatch is
 // reported. If any other member has the fault, a replacement could copy it, so the fault is
 // reported.
-func (p *pass) addListMismatch(mismatch verify.Finding) {
+func (p *pass) addListMismatch(mismatch divergence.Finding) {
 	divergent := mismatch.Judge(p.view.VoterIDs).Divergent
 	var otherFaults []database.ListFault
 	for _, f := range p.seenFaults.Faults {

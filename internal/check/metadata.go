@@ -9,14 +9,14 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
-	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // metadata is the result of comparing the revisions, leases and member lists of live members.
 type metadata struct {
 	// findings has one confirmed divergence for each rule and subject.
-	findings []verify.Finding
+	findings []divergence.Finding
 
 	monitor *monitor.Monitor
 	// summary and view are from the monitor's last poll.
@@ -54,10 +54,10 @@ func compareMetadata(ctx context.Context, members *cluster.Tracker) *metadata {
 		m.view = members.View()
 
 		// The rules other than RuleRevision compare lists of leases or of members.
-		needsSamples := m.isInDoubt(verify.RuleRevision)
+		needsSamples := m.isInDoubt(divergence.RuleRevision)
 		listsDiffer := false
 		for _, info := range monitor.Rules {
-			if info.Rule != verify.RuleRevision {
+			if info.Rule != divergence.RuleRevision {
 				needsSamples = needsSamples || m.unreadVoters(info.Rule) != nil
 				listsDiffer = listsDiffer || m.isInDoubt(info.Rule)
 			}
@@ -85,7 +85,7 @@ func compareMetadata(ctx context.Context, members *cluster.Tracker) *metadata {
 // no skew has been found, or if the members could not be observed at the same entry in time, as can
 // happen under constant writes.
 func (m *metadata) awaitSkewedRevisions(ctx context.Context, members []*cluster.Member) cluster.RevisionsAtIndex {
-	if !m.has(verify.RuleRevision) {
+	if !m.has(divergence.RuleRevision) {
 		return nil
 	}
 	const timeout = 3 * time.Second
@@ -99,8 +99,8 @@ func (m *metadata) awaitSkewedRevisions(ctx context.Context, members []*cluster.
 
 // addFinding records a finding from the monitor, which may confirm the same divergence repeatedly.
 // It keeps the version that covers the most members, which is the most likely to have a majority.
-func (m *metadata) addFinding(found verify.Finding) {
-	i := slices.IndexFunc(m.findings, func(f verify.Finding) bool {
+func (m *metadata) addFinding(found divergence.Finding) {
+	i := slices.IndexFunc(m.findings, func(f divergence.Finding) bool {
 		return f.Rule == found.Rule && f.Subject == found.Subject
 	})
 	if i < 0 {
@@ -111,12 +111,12 @@ func (m *metadata) addFinding(found verify.Finding) {
 }
 
 // has reports whether rule has found a divergence.
-func (m *metadata) has(rule verify.Rule) bool {
-	return slices.ContainsFunc(m.findings, func(f verify.Finding) bool { return f.Rule == rule })
+func (m *metadata) has(rule divergence.Rule) bool {
+	return slices.ContainsFunc(m.findings, func(f divergence.Finding) bool { return f.Rule == rule })
 }
 
 // awaitsTieBreaker reports whether f is a tie that does not yet include every responding voter.
-func (m *metadata) awaitsTieBreaker(f verify.Finding) bool {
+func (m *metadata) awaitsTieBreaker(f divergence.Finding) bool {
 	isOmitted := func(id quorum.MemberID) bool { return m.hasResponded(id) && !slices.Contains(f.Members(), id) }
 	return f.Judge(m.view.VoterIDs).Divergent == nil && slices.ContainsFunc(m.view.VoterIDs, isOmitted)
 }
@@ -128,7 +128,7 @@ func (m *metadata) hasResponded(id quorum.MemberID) bool {
 
 // unreadVoters returns the voters that respond, but from which the monitor has not read the data
 // for rule. Learners are left out, because they reject requests for leases and member lists.
-func (m *metadata) unreadVoters(rule verify.Rule) (ids []quorum.MemberID) {
+func (m *metadata) unreadVoters(rule divergence.Rule) (ids []quorum.MemberID) {
 	for _, member := range m.view.Members {
 		isRead := slices.Contains(m.summary.ReadFrom[rule], member.ID)
 		if !isRead && !member.IsLearner && m.hasResponded(member.ID) {
@@ -139,13 +139,13 @@ func (m *metadata) unreadVoters(rule verify.Rule) (ids []quorum.MemberID) {
 }
 
 // isInDoubt reports whether a mismatch is neither confirmed nor resolved.
-func (m *metadata) isInDoubt(rule verify.Rule) bool {
+func (m *metadata) isInDoubt(rule divergence.Rule) bool {
 	return m.summary.InDoubt[rule] && !m.has(rule)
 }
 
 // skipReasons explains why a rule could not compare all members, or returns nil. isUnsupported is
 // true if a member's version of etcd is too old for the rule.
-func (m *metadata) skipReasons(rule verify.Rule) (reasons []string, isUnsupported bool) {
+func (m *metadata) skipReasons(rule divergence.Rule) (reasons []string, isUnsupported bool) {
 	if m.isInDoubt(rule) {
 		reasons = append(reasons, "they differ, but the difference could be temporary; try again")
 	}

@@ -8,7 +8,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/common/expfmt"
 
-	"github.com/etcd-parallax/parallax/config/atomicfile"
+	"github.com/etcd-parallax/parallax/config/safefile"
 	"github.com/etcd-parallax/parallax/config/trust"
 )
 
@@ -41,7 +41,7 @@ func WriteMetrics(path string, exitCode int) error {
 		return err
 	}
 	defer dir.Close()
-	return atomicfile.ReplaceIn(dir, filepath.Base(path), func(file *os.File) error {
+	return safefile.ReplaceIn(dir, filepath.Base(path), func(file *os.File) error {
 		for _, family := range families {
 			if _, err := expfmt.MetricFamilyToText(file, family); err != nil {
 				return err

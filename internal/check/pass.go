@@ -7,7 +7,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/database"
 	"github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 )
 
 // A pass holds the outcome of comparing all members once.
@@ -39,7 +39,7 @@ type pass struct {
 }
 
 // add determines which members f counts against, and files it as a serious or a minor finding.
-func (p *pass) add(f verify.Finding) {
+func (p *pass) add(f divergence.Finding) {
 	f = f.Judge(p.view.VoterIDs)
 
 	// Two kinds of finding do not justify replacing a member. A difference in old revisions goes
@@ -49,8 +49,8 @@ func (p *pass) add(f verify.Finding) {
 	// Only the databases that were read count. A member whose download failed may still have the
 	// record, and is reported as skipped.
 	hasKey := func(s database.Source) bool { return s.Records.Latest(string(f.Key)) != nil }
-	isMissingEverywhere := f.Kind == verify.MissingRecord && !slices.ContainsFunc(p.sources(), hasKey)
-	if f.Kind == verify.ChangedHistory || isMissingEverywhere {
+	isMissingEverywhere := f.Kind == divergence.MissingRecord && !slices.ContainsFunc(p.sources(), hasKey)
+	if f.Kind == divergence.ChangedHistory || isMissingEverywhere {
 		p.minor.Add(f)
 	} else {
 		p.findings.Add(f)

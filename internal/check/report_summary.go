@@ -10,10 +10,10 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/internal/etcdbugs"
+	"github.com/etcd-parallax/parallax/internal/check/etcdbugs"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
-	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // summarizeMembers returns the sentence that follows the status. c must already be in the report.
@@ -74,7 +74,7 @@ func (b *builder) describeMatchingMetadata(c *clusterResult) string {
 		// A learner serves neither its leases nor its member list.
 		hasLearner := slices.ContainsFunc(c.view.Members, func(m *cluster.Member) bool { return m.IsLearner })
 		reasons, _ := c.metadata.skipReasons(info.Rule)
-		if reasons == nil && (!hasLearner || info.Rule == verify.RuleRevision) {
+		if reasons == nil && (!hasLearner || info.Rule == divergence.RuleRevision) {
 			matching = append(matching, info.ComparedData)
 		}
 	}
@@ -104,10 +104,10 @@ func (b *builder) namesWithStatus(status report.MemberStatus) []string {
 func (b *builder) describeDivergence(c *clusterResult) string {
 	var clauses, differing, badDatabase, badIndex []string
 	for _, m := range b.report.Members {
-		if m.DifferenceCounts[verify.DamagedDatabase] > 0 {
+		if m.DifferenceCounts[divergence.DamagedDatabase] > 0 {
 			badDatabase = append(badDatabase, m.DisplayName())
 		}
-		if m.DifferenceCounts[verify.MissingRecord]+m.DifferenceCounts[verify.MissingIndexEntry] > 0 {
+		if m.DifferenceCounts[divergence.MissingRecord]+m.DifferenceCounts[divergence.MissingIndexEntry] > 0 {
 			badIndex = append(badIndex, m.DisplayName())
 		}
 		if describeCounts(m.DifferenceCounts, 0) != "" {
@@ -153,7 +153,7 @@ func describeCounts(counts report.DifferenceCounts, numCompared int64) string {
 	if total := counts.TotalKeys(); total > 0 {
 		// After one skipped write, every later write gets a different revision. Count those keys
 		// separately, so that they don't drown out the few keys whose contents differ.
-		numRenumbered := counts[verify.KeyRevisionMismatch]
+		numRenumbered := counts[divergence.KeyRevisionMismatch]
 		keys := humanize.Comma(cmp.Or(total-numRenumbered, total)) + " of " +
 			report.Plural(max(total, numCompared), "key")
 		if numRenumbered == total {
@@ -162,20 +162,20 @@ func describeCounts(counts report.DifferenceCounts, numCompared int64) string {
 			keys += " (and " + humanize.Comma(numRenumbered) + " more only in revision numbers)"
 		}
 		subjects = append(subjects, keys)
-	} else if counts[verify.RevisionOffset] > 0 {
+	} else if counts[divergence.RevisionOffset] > 0 {
 		subjects = append(subjects, "the store revision")
 	}
 
 	for _, kind := range slices.Sorted(maps.Keys(counts)) {
 		switch kind {
-		case verify.MissingKey, verify.ExtraKey, verify.ChangedKey, verify.KeyRevisionMismatch,
-			verify.RevisionOffset, verify.DamagedDatabase, verify.MissingRecord, verify.MissingIndexEntry:
+		case divergence.MissingKey, divergence.ExtraKey, divergence.ChangedKey, divergence.KeyRevisionMismatch,
+			divergence.RevisionOffset, divergence.DamagedDatabase, divergence.MissingRecord, divergence.MissingIndexEntry:
 			// Keys and revisions were described above, and describeDivergence covers damage.
-		case verify.ChangedHistory:
+		case divergence.ChangedHistory:
 			subjects = append(subjects, "old revisions of "+report.Plural(counts[kind], "key"))
-		case verify.MemberListMismatch:
+		case divergence.MemberListMismatch:
 			subjects = append(subjects, "the member list")
-		case verify.AuthMismatch:
+		case divergence.AuthMismatch:
 			subjects = append(subjects, "the auth data")
 		default:
 			subjects = append(subjects, report.Plural(counts[kind], cmp.Or(kind.Item(), string(kind))))
@@ -187,34 +187,34 @@ func describeCounts(counts report.DifferenceCounts, numCompared int64) string {
 // causes maps kinds of findings to their likely cause. The first match wins, so root causes come
 // before their symptoms. For example, skipped log entries also make keys and leases differ.
 var causes = []struct {
-	kinds       []verify.Kind
+	kinds       []divergence.Kind
 	cause       report.FailureCause
 	explanation string
 }{
-	{[]verify.Kind{verify.DamagedDatabase}, report.CauseStorage, "a member's database file is damaged"},
+	{[]divergence.Kind{divergence.DamagedDatabase}, report.CauseStorage, "a member's database file is damaged"},
 	{
-		[]verify.Kind{verify.RevisionOffset, verify.KeyRevisionMismatch}, report.CauseApply,
+		[]divergence.Kind{divergence.RevisionOffset, divergence.KeyRevisionMismatch}, report.CauseApply,
 		"a member skipped or repeated raft log entries",
 	},
 	{
-		[]verify.Kind{verify.AuthMismatch}, report.CauseAuth,
+		[]divergence.Kind{divergence.AuthMismatch}, report.CauseAuth,
 		"the members have different auth data, so one can reject a write that the others apply",
 	},
 	{
-		[]verify.Kind{verify.MissingKey, verify.ExtraKey, verify.ChangedKey}, report.CauseStorage,
+		[]divergence.Kind{divergence.MissingKey, divergence.ExtraKey, divergence.ChangedKey}, report.CauseStorage,
 		"a member's stored data is damaged, or it applied a write differently",
 	},
 	{
-		[]verify.Kind{verify.MissingRecord, verify.MissingIndexEntry}, report.CauseIndex,
+		[]divergence.Kind{divergence.MissingRecord, divergence.MissingIndexEntry}, report.CauseIndex,
 		"a member's in-memory index does not match its database",
 	},
-	{[]verify.Kind{verify.LeaseMismatch}, report.CauseLease, "a lease exists on only some members"},
+	{[]divergence.Kind{divergence.LeaseMismatch}, report.CauseLease, "a lease exists on only some members"},
 	{
-		[]verify.Kind{verify.MemberListMismatch}, report.CauseMembership,
+		[]divergence.Kind{divergence.MemberListMismatch}, report.CauseMembership,
 		"a member missed a change of the membership",
 	},
 	{
-		[]verify.Kind{verify.ChangedHistory}, report.CauseStorage,
+		[]divergence.Kind{divergence.ChangedHistory}, report.CauseStorage,
 		"a record was damaged on a member, and has since been superseded",
 	},
 }
@@ -229,7 +229,7 @@ func (b *builder) likelyCause(c *clusterResult) (cause report.FailureCause, expl
 	}
 
 	for _, candidate := range causes {
-		wasFound := func(t verify.Kind) bool { return b.report.DifferenceCounts[t] > 0 }
+		wasFound := func(t divergence.Kind) bool { return b.report.DifferenceCounts[t] > 0 }
 		if slices.ContainsFunc(candidate.kinds, wasFound) {
 			return candidate.cause, candidate.explanation
 		}

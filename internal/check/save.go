@@ -7,7 +7,7 @@ import (
 	"os"
 	"strings"
 
-	"github.com/etcd-parallax/parallax/config/atomicfile"
+	"github.com/etcd-parallax/parallax/config/safefile"
 	"github.com/etcd-parallax/parallax/config/trust"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/database"
@@ -37,7 +37,7 @@ func createSaveDir(path string) (*saveDir, error) {
 func (s *saveDir) download(ctx context.Context, d database.Download, pool *database.Pool) (*database.DB, error) {
 	id := d.Member.ID.String()
 	name := report.SnapshotFileName(d.Member.Name, id)
-	if err := atomicfile.ReplaceIn(s.root, name, func(file *os.File) error { return d.Copy(ctx, file) }); err != nil {
+	if err := safefile.ReplaceIn(s.root, name, func(file *os.File) error { return d.Copy(ctx, file) }); err != nil {
 		s.lastErr[id] = err
 		// A full disk must not prevent the comparison, so download again, into memory only.
 		return d.Read(ctx, pool)
@@ -57,7 +57,7 @@ func (s *saveDir) download(ctx context.Context, d database.Download, pool *datab
 }
 
 func (s *saveDir) writeReport(r *report.Report) error {
-	return atomicfile.ReplaceIn(s.root, "report.json", func(file *os.File) error { return r.WriteJSON(file) })
+	return safefile.ReplaceIn(s.root, "report.json", func(file *os.File) error { return r.WriteJSON(file) })
 }
 
 // saveError returns the error with which a check exits if anything was not saved, or nil.

@@ -20,9 +20,9 @@ import (
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/internal/simtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
+	"github.com/etcd-parallax/parallax/internal/testutil/simtest"
 )
 
 // A rangeHook is called before the nth range request to a member, counting from

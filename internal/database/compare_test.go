@@ -14,9 +14,9 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/database"
-	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil"
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 )
 
 const lastRevision = 30
@@ -74,8 +74,8 @@ func sourcesOf(dbs ...*database.DB) (sources []database.Source) {
 	return sources
 }
 
-func compare(sources []database.Source) (findings []verify.Finding) {
-	database.Compare(sources, nil, func(f verify.Finding) { findings = append(findings, f) })
+func compare(sources []database.Source) (findings []divergence.Finding) {
+	database.Compare(sources, nil, func(f divergence.Finding) { findings = append(findings, f) })
 	return findings
 }
 
@@ -127,7 +127,7 @@ func TestCompare_FindsEveryDifferenceThatClientsCanSee(t *testing.T) {
 			}
 		}
 		for _, f := range findings {
-			got += fmt.Sprintf(format, f.Key, f.Judge(f.Members()).Divergent, f.Kind == verify.ChangedHistory)
+			got += fmt.Sprintf(format, f.Key, f.Judge(f.Members()).Divergent, f.Kind == divergence.ChangedHistory)
 		}
 		if got != want {
 			t.Fatalf("seed %d: got %q, want %q", seed, got, want)
@@ -151,7 +151,7 @@ func TestCompare_ComparesUnchangedKeysWithoutCommonRevision(t *testing.T) {
 		ExtraEntries: map[string]map[string]string{"meta": {"scheduledCompactRev": string(revisionKey(9))}},
 	})
 	var keys []string
-	counts := database.Compare(sourcesOf(old, compacting), nil, func(f verify.Finding) {
+	counts := database.Compare(sourcesOf(old, compacting), nil, func(f divergence.Finding) {
 		keys = append(keys, string(f.Key))
 	})
 	assert.Equal(t, []string{"lost"}, keys)

@@ -28,9 +28,9 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/etcd-parallax/parallax/internal/database"
-	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil"
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 )
 
 const pageSize = etcdtest.PageSize
@@ -316,6 +316,6 @@ func FuzzRead(f *testing.F) {
 		reread, err := read(data)
 		require.NoError(t, err)
 		sources := []database.Source{{DB: db, UpTo: db.Revision}, {DB: reread, ID: 1, UpTo: db.Revision}}
-		database.Compare(sources, nil, func(f verify.Finding) { t.Errorf("the file differs from itself: %+v", f) })
+		database.Compare(sources, nil, func(f divergence.Finding) { t.Errorf("the file differs from itself: %+v", f) })
 	})
 }

@@ -13,7 +13,7 @@
 //     as leases and users, are called entries.
 //   - The index is a running member's in-memory map from keys to revisions (etcd's treeIndex).
 //   - Damage is a defect that is visible in a single database, such as a malformed page. A finding
-//     (verify.Finding) describes how several databases differ.
+//     (divergence.Finding) describes how several databases differ.
 //
 // # Reading a database
 //

@@ -21,7 +21,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/etcd-parallax/parallax/cluster"
-	"github.com/etcd-parallax/parallax/config/atomicfile"
+	"github.com/etcd-parallax/parallax/config/safefile"
 )
 
 // DefaultBytesPerSecond is the recommended rate limit for a [Download]. A lower rate is not easier
@@ -102,7 +102,7 @@ func (d Download) Copy(ctx context.Context, file *os.File) error {
 // Save is like [Download.Copy], but atomically creates or replaces the file at path. Only the
 // file's owner can read it.
 func (d Download) Save(ctx context.Context, path string) error {
-	return atomicfile.Replace(path, func(file *os.File) error { return d.Copy(ctx, file) })
+	return safefile.Replace(path, func(file *os.File) error { return d.Copy(ctx, file) })
 }
 
 // size returns the expected size of the snapshot in bytes, or zero if it is unknown.

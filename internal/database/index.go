@@ -7,7 +7,7 @@ import (
 	"sort"
 
 	"github.com/etcd-parallax/parallax/shadow/compare"
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 )
 
 const (
@@ -34,16 +34,16 @@ type CountFunc func(from, to string) (int, error)
 // only counts keys, because reading an indexed key whose record is missing makes etcd exit. As a
 // result, an extra key and a missing key in the same range of up to 2,000 keys cancel out.
 //
-// The result maps each faulty key to [verify.MissingRecord] if only the index has it, or to
-// [verify.MissingIndexEntry] if only db has it. If the error is not nil, the result is valid but
+// The result maps each faulty key to [divergence.MissingRecord] if only the index has it, or to
+// [divergence.MissingIndexEntry] if only db has it. If the error is not nil, the result is valid but
 // may be incomplete. The error is either [ErrIndexFaults] or comes from count.
-func (db *DB) CheckIndex(prefix []byte, count CountFunc) (map[string]verify.Kind, error) {
+func (db *DB) CheckIndex(prefix []byte, count CountFunc) (map[string]divergence.Kind, error) {
 	live := db.Records.WithPrefix(prefix).Live()
 
 	// Bisection can leave as few as keysPerCount/2 keys in each range, hence the factor of two.
 	c := indexCheck{
 		countKeys:         count,
-		faults:            map[string]verify.Kind{},
+		faults:            map[string]divergence.Kind{},
 		remainingRequests: 2*len(live)/keysPerCount + maxSearchRequests,
 	}
 	c.checkRange(cmp.Or(string(prefix), lowestKey), cmp.Or(string(compare.PrefixEnd(prefix)), endOfKeys), live)
@@ -53,7 +53,7 @@ func (db *DB) CheckIndex(prefix []byte, count CountFunc) (map[string]verify.Kind
 // An indexCheck holds the state of one call to CheckIndex.
 type indexCheck struct {
 	countKeys         CountFunc
-	faults            map[string]verify.Kind
+	faults            map[string]divergence.Kind
 	remainingRequests int
 	// err is the first error. Once it is set, count returns 0, so callers must check err before
 	// they record a fault.
@@ -86,7 +86,7 @@ func (c *indexCheck) checkRange(from, to string, live Records) {
 	case 0:
 		// Every indexed key in this range lacks a record. Find the first, and continue after it.
 		if key := c.firstIndexedKey(from, to); c.err == nil {
-			c.faults[key] = verify.MissingRecord
+			c.faults[key] = divergence.MissingRecord
 			c.checkRange(key+"\x00", to, nil)
 		}
 	case 1:
@@ -97,7 +97,7 @@ func (c *indexCheck) checkRange(from, to string, live Records) {
 			c.checkRange(from, key, nil)
 		}
 		if c.count(key, key+"\x00") == 0 && c.err == nil {
-			c.faults[key] = verify.MissingIndexEntry
+			c.faults[key] = divergence.MissingIndexEntry
 		}
 		c.checkRange(key+"\x00", to, nil)
 	default:

@@ -13,7 +13,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/internal/database"
 	"github.com/etcd-parallax/parallax/internal/testutil"
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 )
 
 // countIn counts sorted keys as etcd does.
@@ -48,15 +48,15 @@ func TestCheckIndex_NamesEveryKey(t *testing.T) {
 		}
 
 		// Faults of both kinds could cancel each other out.
-		kind, prefix := []verify.Kind{verify.MissingRecord, verify.MissingIndexEntry}[seed%2], randomKey(rng.IntN(2))
-		db, want := &database.DB{}, map[string]verify.Kind{}
+		kind, prefix := []divergence.Kind{divergence.MissingRecord, divergence.MissingIndexEntry}[seed%2], randomKey(rng.IntN(2))
+		db, want := &database.DB{}, map[string]divergence.Kind{}
 		var index []string
 		for _, key := range slices.Sorted(maps.Keys(keys)) {
 			isFaulty := rng.IntN(5) == 0
 			db.Records = append(db.Records, &database.Record{
-				Key: key, Position: database.Position{IsTombstone: isFaulty && kind == verify.MissingRecord},
+				Key: key, Position: database.Position{IsTombstone: isFaulty && kind == divergence.MissingRecord},
 			})
-			if !isFaulty || kind == verify.MissingRecord {
+			if !isFaulty || kind == divergence.MissingRecord {
 				index = append(index, key)
 			}
 			if isFaulty && strings.HasPrefix(key, prefix) {
@@ -78,7 +78,7 @@ func TestCheckIndex_BoundsItsRequests(t *testing.T) {
 	index = append(index, "a", strings.Repeat("long", 1000))
 	got, err := db.CheckIndex(nil, countIn(t, index))
 	assert.Len(t, got, 1, "want only the short key")
-	assert.Equal(t, verify.MissingRecord, got["a"])
+	assert.Equal(t, divergence.MissingRecord, got["a"])
 	assert.ErrorIs(t, err, database.ErrIndexFaults)
 }
 

@@ -9,9 +9,9 @@ import (
 	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/status"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/shadow/guarantee"
 	"github.com/etcd-parallax/parallax/shadow/incident"
-	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // An Event is one line of the divergence log. It never contains a value.
@@ -28,7 +28,7 @@ type Event struct {
 	// Incident identifies the incident that the event belongs to, if any.
 	Incident string `json:"incident,omitempty"`
 	// Kind says how the members differ, in a divergence event.
-	Kind verify.Kind `json:"kind,omitempty"`
+	Kind divergence.Kind `json:"kind,omitempty"`
 	// Guarantee is the API guarantee that was violated, in a violation event.
 	Guarantee guarantee.APIGuarantee `json:"guarantee,omitempty"`
 	// Reason says how the guarantee was violated, as in the reason label of
@@ -153,7 +153,7 @@ func FromIncident(e incident.Event, names status.Namer) Event {
 }
 
 // setFinding makes e a [Divergence] event that describes f.
-func (e *Event) setFinding(f *verify.Finding, names status.Namer) {
+func (e *Event) setFinding(f *divergence.Finding, names status.Namer) {
 	const hashBytes = 4
 	e.Type = Divergence
 	e.Kind = f.Kind
@@ -177,11 +177,11 @@ func (e *Event) setFinding(f *verify.Finding, names status.Namer) {
 			if g.KV.Lease != 0 {
 				group.Lease = cluster.FormatID(uint64(g.KV.Lease))
 			}
-		case f.Kind == verify.RevisionOffset:
+		case f.Kind == divergence.RevisionOffset:
 			group.Revision = g.Revision
-		case f.Kind == verify.KeyCountMismatch:
+		case f.Kind == divergence.KeyCountMismatch:
 			group.Keys = new(g.KeyCount) // a pointer, so that a count of zero is not omitted
-		case f.Kind == verify.MemberListMismatch:
+		case f.Kind == divergence.MemberListMismatch:
 			group.Entry = report.DescribeState(f.Rule, g.State)
 		}
 		e.Groups = append(e.Groups, group)

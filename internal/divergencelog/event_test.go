@@ -13,9 +13,9 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report/status"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 	"github.com/etcd-parallax/parallax/shadow/compare"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/shadow/guarantee"
 	"github.com/etcd-parallax/parallax/shadow/incident"
-	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 var (
@@ -29,11 +29,11 @@ var (
 
 // missingKey returns the event for a key that member 2 of three lacks.
 func missingKey(key string) incident.Event {
-	present := verify.State{KV: &compare.KV{Value: []byte("hunter2"), CreateRevision: 3, ModRevision: 459, Version: 3}}
-	groups := []verify.Group{{Members: []quorum.MemberID{1, 3}, State: present}, {Members: []quorum.MemberID{2}}}
+	present := divergence.State{KV: &compare.KV{Value: []byte("hunter2"), CreateRevision: 3, ModRevision: 459, Version: 3}}
+	groups := []divergence.Group{{Members: []quorum.MemberID{1, 3}, State: present}, {Members: []quorum.MemberID{2}}}
 	groups[0] = groups[0].WithoutValue([]byte("key"))
-	f := verify.Finding{
-		Rule: verify.RuleKey, Key: []byte(key), Revision: 461, Fields: verify.FieldPresence, Groups: groups,
+	f := divergence.Finding{
+		Rule: divergence.RuleKey, Key: []byte(key), Revision: 461, Fields: divergence.FieldPresence, Groups: groups,
 	}.Judge([]quorum.MemberID{1, 2, 3})
 	return incident.Event{Type: incident.Found, Time: eventTime, IncidentID: "770c91d2", Finding: &f}
 }
@@ -66,25 +66,25 @@ func TestEvent_Format(t *testing.T) {
 
 func TestEvent_DescribesCountsAndBounds(t *testing.T) {
 	voters := []quorum.MemberID{1, 2, 3}
-	groups := func(majority, minority verify.State) []verify.Group {
-		return []verify.Group{{Members: voters[:2], State: majority}, {Members: voters[2:], State: minority}}
+	groups := func(majority, minority divergence.State) []divergence.Group {
+		return []divergence.Group{{Members: voters[:2], State: majority}, {Members: voters[2:], State: minority}}
 	}
 	for _, tt := range []struct {
-		finding verify.Finding
+		finding divergence.Finding
 		want    string
 	}{
 		{
-			verify.Finding{
-				Rule: verify.RuleKey, Kind: verify.KeyCountMismatch, Revision: 9,
-				Groups: groups(verify.State{Revision: 9, KeyCount: 1}, verify.State{Revision: 9}),
+			divergence.Finding{
+				Rule: divergence.RuleKey, Kind: divergence.KeyCountMismatch, Revision: 9,
+				Groups: groups(divergence.State{Revision: 9, KeyCount: 1}, divergence.State{Revision: 9}),
 			},
 			`"key_count_mismatch","revision":9,"divergent":["m3"],"summary":"the number of keys differs on m3",` +
 				`"groups":[{"members":["m1","m2"],"keys":1},{"members":["m3"],"keys":0}]`,
 		},
 		{
-			verify.Finding{
-				Rule: verify.RuleRevision, RevisionGap: 5,
-				Groups: groups(verify.State{Side: verify.Ahead}, verify.State{Side: verify.Behind}),
+			divergence.Finding{
+				Rule: divergence.RuleRevision, RevisionGap: 5,
+				Groups: groups(divergence.State{Side: divergence.Ahead}, divergence.State{Side: divergence.Behind}),
 			},
 			`by at least 5 on m3 after the same raft entries","groups":[{"members":["m1","m2"]},{"members":["m3"]}]`,
 		},
@@ -143,7 +143,7 @@ func TestEvent_FitsIntoLine(t *testing.T) {
 func TestEvent_RedactsKeys(t *testing.T) {
 	for _, prefix := range []string{"/app/", "/registry/secrets/default/"} {
 		events := []divergencelog.Event{divergencelog.FromViolation(violation(prefix+"token"), 7, names)}
-		for _, kind := range []verify.Kind{verify.MissingKey, verify.KeyRevisionMismatch, verify.MoreKeys} {
+		for _, kind := range []divergence.Kind{divergence.MissingKey, divergence.KeyRevisionMismatch, divergence.MoreKeys} {
 			e := missingKey(prefix + "token")
 			e.Finding.Kind = kind
 			events = append(events, divergencelog.FromIncident(e, names))

@@ -9,9 +9,9 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
+	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 )
 
 // resolveTarget returns a Target for the given environment and flags, and the

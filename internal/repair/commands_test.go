@@ -15,8 +15,8 @@ import (
 
 	"github.com/etcd-parallax/parallax/internal/check"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
-	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 )
 
 // A fakeRepair is a repair of a stopped member of a fake cluster. Member 1 is the

@@ -7,7 +7,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/check"
 	"github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 )
 
 func parseIDs(digits string) (ids []quorum.MemberID) {
@@ -22,9 +22,9 @@ func parseIDs(digits string) (ids []quorum.MemberID) {
 func newComparison(all memberList, compared, findings string) check.Comparison {
 	c := check.Comparison{Compared: parseIDs(compared), Report: &report.Report{}}
 	for groups := range strings.FieldsSeq(findings) {
-		f := verify.Finding{Rule: verify.RuleKey}
+		f := divergence.Finding{Rule: divergence.RuleKey}
 		for group := range strings.SplitSeq(groups, "|") {
-			f.Groups = append(f.Groups, verify.Group{Members: parseIDs(group)})
+			f.Groups = append(f.Groups, divergence.Group{Members: parseIDs(group)})
 		}
 		c.Findings.Add(f.Judge(all.voters().ids()))
 	}

@@ -13,8 +13,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/repair/host"
+	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 )
 
 // doubtMajority makes the target differ from two members of which one has copied the other's data.

@@ -1,12 +1,12 @@
 package report
 
-import "github.com/etcd-parallax/parallax/shadow/verify"
+import "github.com/etcd-parallax/parallax/shadow/divergence"
 
 // A Difference is one key, lease, revision or setting on which members or
 // snapshot files disagree. It never contains the value of a key.
 type Difference struct {
 	// Kind says what differs.
-	Kind verify.Kind `json:"kind"`
+	Kind divergence.Kind `json:"kind"`
 	// Key is the key that differs. A key that is not printable, or that starts
 	// with "base64:", is written as "base64:" followed by its encoding. Sensitive
 	// parts are replaced by a placeholder such as "<redacted, created at revision
@@ -80,9 +80,9 @@ type KeyMetadata struct {
 
 // DifferenceCounts maps each kind of difference to the number found. The status of "parallax serve"
 // has no count for key_revision_mismatch, because an incident tracks only one example of that kind.
-type DifferenceCounts map[verify.Kind]int64
+type DifferenceCounts map[divergence.Kind]int64
 
 // TotalKeys returns the number of keys whose current records differ.
 func (c DifferenceCounts) TotalKeys() int64 {
-	return c[verify.MissingKey] + c[verify.ExtraKey] + c[verify.ChangedKey] + c[verify.KeyRevisionMismatch]
+	return c[divergence.MissingKey] + c[divergence.ExtraKey] + c[divergence.ChangedKey] + c[divergence.KeyRevisionMismatch]
 }

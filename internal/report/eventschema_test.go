@@ -11,5 +11,5 @@ import (
 func TestReferenceDocIsUpToDate_Event(t *testing.T) {
 	report.CheckSchemaFile(t, "../../docs/reference/event.schema.json", "Parallax divergence log event",
 		reflect.TypeFor[divergencelog.Event](), "../divergencelog/event.go",
-		"../../shadow/verify/kind.go", "../../shadow/guarantee/guarantee.go")
+		"../../shadow/divergence/kind.go", "../../shadow/guarantee/guarantee.go")
 }

@@ -9,7 +9,7 @@ import (
 	"strconv"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 )
 
 // Findings accumulates findings for a [Report]. It counts every finding, but can limit how many it
@@ -25,7 +25,7 @@ type Findings struct {
 	Majorities [][]quorum.MemberID
 
 	// listed holds the candidates for Listed. It may be unsorted and may exceed MaxPerKind.
-	listed []verify.Finding
+	listed []divergence.Finding
 	// counts and prefixes include the findings that have been dropped from listed.
 	counts   DifferenceCounts
 	prefixes prefixCounts
@@ -35,9 +35,9 @@ type Findings struct {
 	tied map[quorum.MemberID]bool
 }
 
-// Add records f, which must have been through [verify.Finding.Judge] and must hold digests instead
+// Add records f, which must have been through [divergence.Finding.Judge] and must hold digests instead
 // of values. Add retains f's slices, so the caller must not modify them afterward.
-func (s *Findings) Add(f verify.Finding) {
+func (s *Findings) Add(f divergence.Finding) {
 	if s.counts == nil {
 		s.counts = DifferenceCounts{}
 		s.prefixes = prefixCounts{}
@@ -51,7 +51,7 @@ func (s *Findings) Add(f verify.Finding) {
 	}
 
 	// MoreKeys only marks that an incident reached its key limit, so there is nothing to list.
-	if f.Kind != verify.MoreKeys {
+	if f.Kind != divergence.MoreKeys {
 		s.listed = append(s.listed, f)
 	}
 
@@ -91,7 +91,7 @@ func addCounts(sum, counts DifferenceCounts) DifferenceCounts {
 // to differences between members.
 func (c DifferenceCounts) isOnlyDamage() bool {
 	for kind := range c {
-		if kind != verify.DamagedDatabase && kind != verify.MissingRecord && kind != verify.MissingIndexEntry {
+		if kind != divergence.DamagedDatabase && kind != divergence.MissingRecord && kind != divergence.MissingIndexEntry {
 			return false
 		}
 	}
@@ -111,10 +111,10 @@ func (s *Findings) IsSuspect(id quorum.MemberID) bool { return s.IsDivergent(id)
 func (s *Findings) HasTie() bool { return len(s.tied) > 0 }
 
 // Listed returns a new slice with up to MaxPerKind findings of each kind, oldest write first (see
-// [verify.CompareByWrite]).
-func (s *Findings) Listed() (listed []verify.Finding) {
-	numByKind := map[verify.Kind]int{}
-	for _, f := range slices.SortedStableFunc(slices.Values(s.listed), verify.CompareByWrite) {
+// [divergence.CompareByWrite]).
+func (s *Findings) Listed() (listed []divergence.Finding) {
+	numByKind := map[divergence.Kind]int{}
+	for _, f := range slices.SortedStableFunc(slices.Values(s.listed), divergence.CompareByWrite) {
 		numByKind[f.Kind]++
 		if s.MaxPerKind == 0 || numByKind[f.Kind] <= s.MaxPerKind {
 			listed = append(listed, f)
@@ -177,7 +177,7 @@ func (r *Report) AddFindings(s *Findings, formatKey KeyFormatter) {
 	r.OtherKeys = cmp.Or(r.OtherKeys, s.DescribeOtherKeys(formatKey))
 	for _, f := range s.Listed() {
 		r.Differences = append(r.Differences, r.difference(f, formatKey))
-		if f.Kind == verify.RevisionOffset && f.Majority() != nil {
+		if f.Kind == divergence.RevisionOffset && f.Majority() != nil {
 			r.setRevisionOffsets(f)
 		}
 	}
@@ -224,7 +224,7 @@ func (r *Report) WarnOfNoMajority(memberIDs []string) {
 
 // setRevisionOffsets sets Member.RevisionOffset from a RevisionOffset finding, which must have a
 // majority.
-func (r *Report) setRevisionOffsets(f verify.Finding) {
+func (r *Report) setRevisionOffsets(f divergence.Finding) {
 	majority := f.Majority()
 	for _, g := range f.Groups {
 		offset := g.Revision - majority.Revision
@@ -267,7 +267,7 @@ func (r *Report) SourceNames(ids []quorum.MemberID) []string {
 }
 
 // difference converts f to its redacted form in the report.
-func (r *Report) difference(f verify.Finding, formatKey KeyFormatter) Difference {
+func (r *Report) difference(f divergence.Finding, formatKey KeyFormatter) Difference {
 	d := Difference{Kind: f.Kind, ComparedAtRevision: f.Revision, NonKeySubject: f.Subject}
 	d.WriteRevision = f.WriteRevision
 	d.DivergentMemberIDs, d.DivergentSnapshotNames = r.splitSources(f.Divergent)
@@ -278,11 +278,11 @@ func (r *Report) difference(f verify.Finding, formatKey KeyFormatter) Difference
 	for _, g := range f.Groups {
 		group := AgreeingGroup{Record: keyMetadata(g.State), DataDescription: DescribeState(f.Rule, g.State)}
 		group.MemberIDs, group.SnapshotNames = r.splitSources(g.Members)
-		if f.Kind == verify.KeyCountMismatch {
+		if f.Kind == divergence.KeyCountMismatch {
 			// A key count also has RuleKey, so DescribeState has mistaken it for a missing key.
 			group.DataDescription = Plural(g.KeyCount, "key")
 		}
-		if f.Rule == verify.RuleRevision {
+		if f.Rule == divergence.RuleRevision {
 			// Other rules use g.Revision for other things, such as a key's mod revision.
 			group.StoreRevision = g.Revision
 		}
@@ -292,7 +292,7 @@ func (r *Report) difference(f verify.Finding, formatKey KeyFormatter) Difference
 }
 
 // keyMetadata returns the metadata of the key in s, or nil if s has no key.
-func keyMetadata(s verify.State) *KeyMetadata {
+func keyMetadata(s divergence.State) *KeyMetadata {
 	if s.KV == nil {
 		return nil
 	}

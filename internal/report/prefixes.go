@@ -8,7 +8,7 @@ import (
 
 	"github.com/dustin/go-humanize"
 
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 )
 
 // prefixCounts counts differing keys by their unredacted prefix, as returned by prefixOf.
@@ -50,7 +50,7 @@ func prefixOf(key string) string {
 
 // EarliestKey returns the finding for the missing, extra or changed key with the oldest write, or
 // nil if there is no such key.
-func (s *Findings) EarliestKey() *verify.Finding {
+func (s *Findings) EarliestKey() *divergence.Finding {
 	for _, f := range s.Listed() {
 		if f.Kind.IsSingleKey() {
 			return &f
@@ -63,12 +63,12 @@ func (s *Findings) EarliestKey() *verify.Finding {
 // [Findings.EarliestKey], which reports show separately. It returns a phrase such as "9 keys: 7 in
 // /registry/pods/, 2 elsewhere", or "" if there are no other keys.
 func (s *Findings) DescribeOtherKeys(formatKey KeyFormatter) string {
-	remaining := s.counts[verify.MissingKey] + s.counts[verify.ExtraKey] + s.counts[verify.ChangedKey] - 1
+	remaining := s.counts[divergence.MissingKey] + s.counts[divergence.ExtraKey] + s.counts[divergence.ChangedKey] - 1
 	if remaining <= 0 {
 		return ""
 	}
 	text := Plural(remaining, "key")
-	if s.counts[verify.MoreKeys] > 0 {
+	if s.counts[divergence.MoreKeys] > 0 {
 		text = "more than " + text
 	}
 

@@ -36,7 +36,7 @@ cluster has an action, and often a member as its target. Never run a step whose 
 `
 
 func TestReferenceDocIsUpToDate(t *testing.T) {
-	g := newSchemaGenerator(t, "../../shadow/verify/kind.go")
+	g := newSchemaGenerator(t, "../../shadow/divergence/kind.go")
 	schema := g.schemaFor(reflect.TypeFor[Report]())
 	g.definitions["Report"].Properties["schema"].Const = jsonschema.Ptr[any](Schema)
 	testutil.Golden(t, "../../docs/reference/report.schema.json", g.document(Schema, schema))

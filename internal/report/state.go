@@ -3,30 +3,30 @@ package report
 import (
 	"fmt"
 
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 )
 
 // DescribeState describes what a group of members returned for the given rule. The phrase is meant
 // to follow their names, as in "m1, m3: has the lease". It never includes a key or a value, and is
 // empty for an unknown rule.
-func DescribeState(rule verify.Rule, s verify.State) string {
+func DescribeState(rule divergence.Rule, s divergence.State) string {
 	switch rule {
-	case verify.RuleKey:
+	case divergence.RuleKey:
 		return DescribeKeyMetadata(keyMetadata(s))
-	case verify.RuleAuth:
+	case divergence.RuleAuth:
 		return describeAuth(s)
-	case verify.RuleIntegrity:
+	case divergence.RuleIntegrity:
 		return "has the damage"
-	case verify.RuleRevision:
+	case divergence.RuleRevision:
 		return describeRevision(s)
-	case verify.RuleMembership:
+	case divergence.RuleMembership:
 		return describeMemberListEntry(s.Entry)
 	}
 	return describeItem(rule.Kind().Item(), s)
 }
 
 // describeItem says whether a member has a list item. item is a noun such as "lease".
-func describeItem(item string, s verify.State) string {
+func describeItem(item string, s divergence.State) string {
 	switch {
 	case item == "":
 		return ""
@@ -41,22 +41,22 @@ func describeItem(item string, s verify.State) string {
 
 // describeRevision describes a member's store revision. s.Side is set if the check could establish
 // only that the member is ahead or behind, and not its exact revision.
-func describeRevision(s verify.State) string {
+func describeRevision(s divergence.State) string {
 	switch s.Side {
-	case verify.Ahead:
+	case divergence.Ahead:
 		return "a higher revision after the same raft entries"
-	case verify.Behind:
+	case divergence.Behind:
 		return "a lower revision after the same raft entries"
 	}
 	return fmt.Sprintf("revision %d after applying raft entry %d", s.Revision, s.Index)
 }
 
-func describeMemberListEntry(entry verify.MemberListEntry) string {
+func describeMemberListEntry(entry divergence.MemberListEntry) string {
 	text := "does not list the member"
 	switch entry.Role {
-	case verify.Voter:
+	case divergence.Voter:
 		text = "lists the member as a voter"
-	case verify.Learner:
+	case divergence.Learner:
 		text = "lists the member as a learner"
 	}
 	if entry.PeerURLsDiffer {
@@ -67,7 +67,7 @@ func describeMemberListEntry(entry verify.MemberListEntry) string {
 
 // describeAuth describes one item of the auth data. The field that is set in s shows whether the
 // item is the enabled flag, the auth revision, or a user or role.
-func describeAuth(s verify.State) string {
+func describeAuth(s divergence.State) string {
 	switch {
 	case s.IsAbsent():
 		return "does not have it"

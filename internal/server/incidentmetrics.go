@@ -7,7 +7,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 )
 
 // Keys are deliberately not a label. They can be sensitive, and their number is
@@ -63,7 +63,7 @@ func (c incidentMetricsCollector) Collect(out chan<- prometheus.Metric) {
 		counts := m.DifferenceCounts
 		gauge(memberDivergentDesc, oneIf(m.Status == report.MemberDivergent), m.ID, name)
 		gauge(revisionOffsetDesc, m.RevisionOffset, m.ID, name)
-		for _, kind := range []verify.Kind{verify.MissingKey, verify.ExtraKey, verify.ChangedKey} {
+		for _, kind := range []divergence.Kind{divergence.MissingKey, divergence.ExtraKey, divergence.ChangedKey} {
 			gauge(divergentKeysDesc, counts[kind], m.ID, name, string(kind))
 		}
 	}

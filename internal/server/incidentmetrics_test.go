@@ -13,19 +13,19 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/report/status"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/shadow/incident"
-	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 func TestIncidentCollector_ExportsEveryMember(t *testing.T) {
-	groups := []verify.Group{
-		{Members: []quorum.MemberID{2, 3}, State: verify.State{Revision: 10}},
-		{Members: []quorum.MemberID{1}, State: verify.State{Revision: 9}},
+	groups := []divergence.Group{
+		{Members: []quorum.MemberID{2, 3}, State: divergence.State{Revision: 10}},
+		{Members: []quorum.MemberID{1}, State: divergence.State{Revision: 9}},
 	}
-	findings := func(divergent []quorum.MemberID, kinds ...verify.Kind) incident.Snapshot {
+	findings := func(divergent []quorum.MemberID, kinds ...divergence.Kind) incident.Snapshot {
 		s := incident.Snapshot{State: incident.State{ID: "a", Divergent: divergent}}
 		for _, kind := range kinds {
-			s.Findings = append(s.Findings, &verify.Finding{Kind: kind, Divergent: divergent, Groups: groups})
+			s.Findings = append(s.Findings, &divergence.Finding{Kind: kind, Divergent: divergent, Groups: groups})
 		}
 		s.Suspects = s.Findings[0].Suspects()
 		return s
@@ -41,17 +41,17 @@ func TestIncidentCollector_ExportsEveryMember(t *testing.T) {
 			`parallax_member_divergent{member_id="3",member_name="m\\xff"} 0`,
 			`parallax_divergence_without_majority 0`,
 		}},
-		"keys and revision": {findings(m1, verify.MissingKey, verify.MissingKey, verify.RevisionOffset), []string{
+		"keys and revision": {findings(m1, divergence.MissingKey, divergence.MissingKey, divergence.RevisionOffset), []string{
 			`parallax_member_divergent{member_id="1",member_name="m1"} 1`,
 			`parallax_member_divergent{member_id="2",member_name="2"} 0`,
 			`parallax_member_divergent_keys{kind="missing_key",member_id="1",member_name="m1"} 2`,
 			`parallax_member_revision_offset{member_id="1",member_name="m1"} -1`,
 			`parallax_divergence_without_majority 0`,
 		}},
-		"only leases": {findings(m1, verify.LeaseMismatch), []string{
+		"only leases": {findings(m1, divergence.LeaseMismatch), []string{
 			`parallax_member_divergent{member_id="1",member_name="m1"} 1`,
 		}},
-		"no majority": {findings(nil, verify.ChangedKey), []string{
+		"no majority": {findings(nil, divergence.ChangedKey), []string{
 			`parallax_member_divergent{member_id="1",member_name="m1"} 0`,
 			`parallax_divergence_without_majority 1`,
 		}},

@@ -74,7 +74,7 @@ func TestMetricsReference_IsUpToDate(t *testing.T) {
 	guarantee.New(guarantee.Config{Registerer: w})
 	w.printf("\n## Full scans\n\n")
 	scan.New(scan.Config{
-		Pass: scan.Pass{Members: s.members, Checker: scan.NewChecker(0, nil)}, Interval: time.Hour, Registerer: w,
+		Pass: scan.Pass{Members: s.members, Comparer: scan.NewComparer(0, nil)}, Interval: time.Hour, Registerer: w,
 	})
 	w.printf("\n## Proxy\n\n")
 	proxy.NewMetrics(w)

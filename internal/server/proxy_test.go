@@ -9,7 +9,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 )
 

@@ -22,8 +22,8 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/report/status"
 	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/shadow/incident"
-	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 func newUnstartedServer(dataDir string, log *slog.Logger) *server {
@@ -62,22 +62,22 @@ func TestRecorder_RetriesSavingIncident(t *testing.T) {
 func TestRecorder_LogsFirstKeyOfEachMember(t *testing.T) {
 	var log testutil.LogBuffer
 	r := startRecorder(t, "", log.Logger())
-	record := func(eventType incident.EventType, f *verify.Finding) {
+	record := func(eventType incident.EventType, f *divergence.Finding) {
 		r.recordEvent(incident.Event{Type: eventType, ClusterID: 0x64, IncidentID: "a", Finding: f})
 	}
-	find := func(kind verify.Kind, key string, divergent ...quorum.MemberID) {
-		groups := []verify.Group{{Members: divergent}}
-		record(incident.Found, &verify.Finding{Kind: kind, Key: []byte(key), Divergent: divergent, Groups: groups})
+	find := func(kind divergence.Kind, key string, divergent ...quorum.MemberID) {
+		groups := []divergence.Group{{Members: divergent}}
+		record(incident.Found, &divergence.Finding{Kind: kind, Key: []byte(key), Divergent: divergent, Groups: groups})
 	}
 	record(incident.Opened, nil)
-	find(verify.RevisionOffset, "", 2)
-	find(verify.MissingKey, "/a", 2)
-	find(verify.MissingKey, "/b", 2, 3)
-	find(verify.RevisionOffset, "", 3)
-	find(verify.ChangedKey, "/c")
+	find(divergence.RevisionOffset, "", 2)
+	find(divergence.MissingKey, "/a", 2)
+	find(divergence.MissingKey, "/b", 2, 3)
+	find(divergence.RevisionOffset, "", 3)
+	find(divergence.ChangedKey, "/c")
 	record(incident.Resolved, nil)
 	record(incident.Opened, nil)
-	find(verify.MissingKey, "/d", 2)
+	find(divergence.MissingKey, "/d", 2)
 	r.stop()
 
 	const diverged = `ERROR msg="etcd member has diverged from the majority" cluster=64 `

@@ -14,10 +14,10 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/report/status"
+	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 	"github.com/etcd-parallax/parallax/proxy"
 )
 

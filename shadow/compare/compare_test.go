@@ -20,14 +20,14 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/internal/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 	"github.com/etcd-parallax/parallax/shadow/backoff"
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 )
 
-// A compareFixture is a Checker for three fake members with scripted responses.
+// A compareFixture is a Comparer for three fake members with scripted responses.
 type compareFixture struct {
-	*Checker
+	*Comparer
 	cluster *etcdtest.Cluster
 	members []*cluster.Member
 
@@ -42,7 +42,7 @@ type rangeHandler func(n int, req *pb.RangeRequest) (*pb.RangeResponse, error)
 
 func newCompareFixture(t *testing.T) *compareFixture {
 	f := &compareFixture{requests: make([][]*pb.RangeRequest, 3)}
-	f.Checker, f.cluster, f.members = newTestChecker(t, RateLimit{ReadsPerSecond: 1e6, BytesPerSecond: 1e9})
+	f.Comparer, f.cluster, f.members = newTestComparer(t, RateLimit{ReadsPerSecond: 1e6, BytesPerSecond: 1e9})
 	return f
 }
 
@@ -104,7 +104,7 @@ func TestCompare_RereadsOnlyMismatchedKeys(t *testing.T) {
 		f.setRecords(2, newRecord("a", "x", 3), newRecord("b", "y", 4))
 
 		res := f.compareAllMembers(t, rangeAToC, Options{})
-		if res.Verdict != verify.Divergent || len(res.Differences) != 1 {
+		if res.Verdict != divergence.Divergent || len(res.Differences) != 1 {
 			t.Fatalf("got %+v, want one divergent key", res)
 		}
 		d := res.Differences[0]
@@ -199,13 +199,13 @@ func TestCompare_IgnoresRecordThatChangesOnReread(t *testing.T) {
 			return serveRecords(newRecord("a", fmt.Sprint(n), 3))(n, req)
 		})
 		res := f.compareAllMembers(t, rangeAToC, Options{})
-		if res.Verdict != verify.Inconclusive || res.Reason != ChangedOnReread {
+		if res.Verdict != divergence.Inconclusive || res.Reason != ChangedOnReread {
 			t.Fatalf("got %+v, want an inconclusive result with reason %s", res, ChangedOnReread)
 		}
 
 		f.setRecords(1, newRecord("a", "x", 3), newRecord("b", "missing on other members", 5))
 		res = f.compareAllMembers(t, rangeAToC, Options{})
-		require.Equal(t, verify.Divergent, res.Verdict, "%+v", res)
+		require.Equal(t, divergence.Divergent, res.Verdict, "%+v", res)
 		require.Equal(t, ChangedOnReread, res.Reason)
 		require.Len(t, res.Differences, 1)
 		require.Equal(t, "b", string(res.Differences[0].Key))
@@ -235,7 +235,7 @@ func TestCompare_ClassifiesRevisionSkew(t *testing.T) {
 			})
 
 			res := f.compareAllMembers(t, rangeAToC, Options{})
-			require.Equal(t, verify.Divergent, res.Verdict, "with latency %v: %+v", latency, res)
+			require.Equal(t, divergence.Divergent, res.Verdict, "with latency %v: %+v", latency, res)
 			require.True(t, res.Differences[0].DiffersOnlyInRevisions(), "with latency %v: %+v", latency, res)
 			require.Equal(t, int64(10), res.Differences[0].Revision, "with latency %v: %+v", latency, res)
 		}
@@ -250,7 +250,7 @@ func TestCompare_EndsAtShortestResponse(t *testing.T) {
 		f.setRecords(1, newRecord("a", "x", 3), newRecord("b", "x", 4))
 		f.setRecords(2, newRecord("a", "x", 3), newRecord("aa", "extra", 4), newRecord("b", "x", 4))
 		res := f.compareAllMembers(t, rangeAToC, Options{Limit: 2})
-		require.Equal(t, verify.Divergent, res.Verdict, "%+v", res)
+		require.Equal(t, divergence.Divergent, res.Verdict, "%+v", res)
 		require.Equal(t, "aa\x00", string(res.Range.End), "the comparison must end with the divergent key")
 		require.Len(t, res.Differences, 1)
 		require.Equal(t, "aa", string(res.Differences[0].Key))
@@ -259,7 +259,7 @@ func TestCompare_EndsAtShortestResponse(t *testing.T) {
 			return &pb.RangeResponse{Count: 5}, nil
 		})
 		res = f.compareAllMembers(t, rangeAToC, Options{Limit: 2})
-		if res.Verdict != verify.Inconclusive || res.Reason != InvalidResponse.Reason() {
+		if res.Verdict != divergence.Inconclusive || res.Reason != InvalidResponse.Reason() {
 			t.Fatalf("got %+v, want a response with a count but no records to be invalid", res)
 		}
 	})
@@ -280,20 +280,20 @@ func TestCompare_ComparesMetadataOfOversizedValue(t *testing.T) {
 			f.setRecords(i, oversizedRecord(4))
 		}
 		res := f.compareAllMembers(t, singleKey, Options{})
-		if res.Verdict != verify.Inconclusive || res.Reason != ResourceExhausted.Reason() {
+		if res.Verdict != divergence.Inconclusive || res.Reason != ResourceExhausted.Reason() {
 			t.Fatalf("got %+v, want an inconclusive result, because the values were not read", res)
 		}
 
 		f.setRecords(1, oversizedRecord(5))
 		res = f.compareAllMembers(t, singleKey, Options{})
-		if res.Verdict != verify.Divergent || res.Differences[0].Fields != verify.FieldModRevision {
+		if res.Verdict != divergence.Divergent || res.Differences[0].Fields != divergence.FieldModRevision {
 			t.Fatalf("got %+v, want a divergent mod revision", res)
 		}
 
 		f.setRecords(1)
 		rangeAToB := Range{Key: []byte("a"), End: []byte("b"), Revision: 7}
 		res = f.compareAllMembers(t, rangeAToB, Options{KeysOnly: true, Limit: 1})
-		if res.Verdict != verify.Divergent || res.Differences[0].Fields != verify.FieldPresence {
+		if res.Verdict != divergence.Divergent || res.Differences[0].Fields != divergence.FieldPresence {
 			t.Fatalf("got %+v, want a missing key", res)
 		}
 	})
@@ -311,7 +311,7 @@ func TestCompare_ConfirmsOnlyFirstOfTwoHugeKeys(t *testing.T) {
 		f.setRecords(2)
 
 		res := f.compareAllMembers(t, Range{Key: []byte("k"), End: []byte("l"), Revision: 7}, Options{})
-		require.Equal(t, verify.Divergent, res.Verdict)
+		require.Equal(t, divergence.Divergent, res.Verdict)
 		// Keep the huge keys out of the failure messages.
 		numDifferences, endsAfterFirstKey := len(res.Differences), string(res.Range.End) == hugeKey("1")+"\x00"
 		require.Equal(t, 1, numDifferences)
@@ -332,7 +332,7 @@ func TestCompare_OversizedResponseDoesNotHideOtherDivergence(t *testing.T) {
 		f.setRecords(2, newRecord("a", "y", 3))
 
 		res := f.compareAllMembers(t, Range{Key: []byte("a"), Revision: 7}, Options{})
-		if res.Verdict != verify.Divergent || res.Differences[0].Fields != verify.FieldValue {
+		if res.Verdict != divergence.Divergent || res.Differences[0].Fields != divergence.FieldValue {
 			t.Errorf("got %+v, want a divergent value", res)
 		}
 	})
@@ -358,7 +358,7 @@ func TestCompareAtIndex_ReadsEachMemberAtItsOwnRevision(t *testing.T) {
 				}
 
 				res := f.CompareAtIndex(t.Context(), f.members, Range{Key: []byte("a")}, Options{}, revisions)
-				assert.Equal(t, verify.Divergent, res.Verdict, "%+v", res)
+				assert.Equal(t, divergence.Divergent, res.Verdict, "%+v", res)
 				require.Len(t, res.Differences, 1)
 				assert.Equal(t, int64(11), res.Differences[0].Revision)
 			})
@@ -370,11 +370,11 @@ func TestCompare_ComparesOthersWhileMemberLags(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, tt := range []struct {
 			secondValue  string
-			want         verify.Verdict
+			want         divergence.Verdict
 			wantAgreeing []quorum.MemberID
 		}{
-			{"x", verify.Inconclusive, []quorum.MemberID{1, 2}},
-			{"y", verify.Divergent, nil},
+			{"x", divergence.Inconclusive, []quorum.MemberID{1, 2}},
+			{"y", divergence.Divergent, nil},
 		} {
 			f, hasMismatch := newCompareFixture(t), false
 			f.OnMismatch = func() { hasMismatch = true }
@@ -387,7 +387,7 @@ func TestCompare_ComparesOthersWhileMemberLags(t *testing.T) {
 			if res.Verdict != tt.want || !slices.Equal(res.AgreeingMembers(), tt.wantAgreeing) {
 				t.Errorf("got %s with %v agreeing, want %+v", res.Verdict, res.AgreeingMembers(), tt)
 			}
-			if hasMismatch != (tt.want == verify.Divergent) {
+			if hasMismatch != (tt.want == divergence.Divergent) {
 				t.Errorf("values x and %s: OnMismatch called: %t", tt.secondValue, hasMismatch)
 			}
 		}

@@ -6,7 +6,7 @@
 //
 //   - A record is a key with its value, revisions, version and lease. See [KV].
 //   - A round is one read of the same range from each member in turn.
-//   - A mismatch is a difference between responses. A confirmed mismatch is a [verify.Finding].
+//   - A mismatch is a difference between responses. A confirmed mismatch is a [divergence.Finding].
 //   - Revisions are skewed if members reach different revisions by applying the same raft entries,
 //     for example because one member skipped a write.
 //   - A read is broken if its connection is lost, in which case it may have crashed the member.
@@ -18,9 +18,9 @@
 //
 // # Life of a comparison
 //
-// Suppose that m3 has lost the key "b", and [Checker.Compare] is called for ["a", "z").
+// Suppose that m3 has lost the key "b", and [Comparer.Compare] is called for ["a", "z").
 //
-//  1. The Checker reads m1, m2 and m3 one after another (checker.go). Each read is subject to a
+//  1. The Comparer reads m1, m2 and m3 one after another (comparer.go). Each read is subject to a
 //     rate limit and a backoff from slow members (throttle.go), and to the Breaker, which limits
 //     the harm from reads that crash etcd (breaker.go, suspects.go).
 //  2. Each response is validated (response.go). If the key limit cut a response short, the
@@ -30,7 +30,7 @@
 //  5. A third round, at each member's current revision, shows whether m3 really lacks "b" or only
 //     stores it under a later revision (skew.go).
 //
-// [Checker.CompareBatch] performs the first round for many single keys at once (batch.go).
+// [Comparer.CompareBatch] performs the first round for many single keys at once (batch.go).
 //
 // # Confirmation
 //
@@ -42,10 +42,10 @@
 //
 // # Verdicts
 //
-//   - [verify.Consistent]: all queried members responded, with identical, complete records.
-//   - [verify.Divergent]: members differ in a way that lag, elections, compaction, restarts and
-//     restores cannot explain. The verdict does not say who is at fault; see [verify.Attribute].
-//   - [verify.Inconclusive]: the range could not be compared, for the given [Reason]. This is not
+//   - [divergence.Consistent]: all queried members responded, with identical, complete records.
+//   - [divergence.Divergent]: members differ in a way that lag, elections, compaction, restarts and
+//     restores cannot explain. The verdict does not say who is at fault; see [divergence.Attribute].
+//   - [divergence.Inconclusive]: the range could not be compared, for the given [Reason]. This is not
 //     evidence against any member, and a later attempt may succeed.
 //
 // The scenarios in testdata/verdicts.txt illustrate these rules, and "Key check" in

@@ -3,7 +3,7 @@ package compare
 import (
 	"slices"
 
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 )
 
 // AsRevisionSkew reports whether d is caused only by skewed revision numbers, and if so returns the
@@ -14,7 +14,7 @@ import (
 // first holds the responses from which d was derived. latest holds responses from the same members,
 // each read at its own current revision. d counts as revision skew if, in latest and on the same
 // connections, the same groups of members differ only in the key's create and mod revisions.
-func AsRevisionSkew(d verify.Finding, first, latest []Response) (verify.Finding, bool) {
+func AsRevisionSkew(d divergence.Finding, first, latest []Response) (divergence.Finding, bool) {
 	if d.DiffersOnlyInRevisions() {
 		return d, true
 	}
@@ -35,7 +35,7 @@ func AsRevisionSkew(d verify.Finding, first, latest []Response) (verify.Finding,
 	current, differs := groupByRecord(responses, d.Key)
 	// The latest responses are unconfirmed. If they were allowed to change the
 	// groups, a member could be reported as divergent without confirmation.
-	hasSameGroups := slices.EqualFunc(d.Groups, current.Groups, func(a, b verify.Group) bool {
+	hasSameGroups := slices.EqualFunc(d.Groups, current.Groups, func(a, b divergence.Group) bool {
 		return slices.Equal(a.Members, b.Members)
 	})
 	if !differs || !current.DiffersOnlyInRevisions() || !hasSameGroups {

@@ -32,7 +32,7 @@ func setLimit(limiter *rate.Limiter, perSecond float64, burst int) {
 }
 
 // waitForRateLimit blocks until another request may be sent to the member. It
-// is called before every RPC that a Checker sends, which keeps the load on each
+// is called before every RPC that a Comparer sends, which keeps the load on each
 // member within the configured limit (the bounded load guarantee in
 // docs/design/guarantees.md).
 func (t *throttle) waitForRateLimit(ctx context.Context) error {
@@ -73,7 +73,7 @@ func (t *throttle) recordLatency(latency time.Duration, status ReadStatus, now t
 // Cooldown returns how long a caller that reads continuously with
 // [Options.IgnoreBackoff] should wait before its next request to m. This is the
 // latency of the latest request if that request was slow, and zero otherwise.
-func (c *Checker) Cooldown(m *cluster.Member) time.Duration {
+func (c *Comparer) Cooldown(m *cluster.Member) time.Duration {
 	t := c.throttleFor(m.ID)
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -83,7 +83,7 @@ func (c *Checker) Cooldown(m *cluster.Member) time.Duration {
 // HasByteBudget reports whether n bytes can be read from each member without making later requests
 // wait. The budget holds at most one second's worth of bytes. A larger n could never fit, so it is
 // accepted whenever the budget is full.
-func (c *Checker) HasByteBudget(n int) bool {
+func (c *Comparer) HasByteBudget(n int) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, t := range c.throttles {

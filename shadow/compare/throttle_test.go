@@ -26,13 +26,13 @@ func TestThrottle_EnforcesRateLimit(t *testing.T) {
 		t.Run(tc.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				const minutes = 10
-				checker := NewChecker(limit, nil)
+				comparer := NewComparer(limit, nil)
 				ctx, cancel := context.WithTimeout(t.Context(), minutes*time.Minute)
 				defer cancel()
 
 				numReads := 0
 				for start := time.Now(); time.Since(start) < minutes*time.Minute; {
-					th := checker.throttleFor(1)
+					th := comparer.throttleFor(1)
 					if th.waitForRateLimit(ctx) != nil {
 						break
 					}
@@ -52,18 +52,18 @@ func TestThrottle_EnforcesRateLimit(t *testing.T) {
 func TestThrottle_AppliesChangedRateLimit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		limit := RateLimit{ReadsPerSecond: 1, BytesPerSecond: 1 << 20}
-		checker := NewChecker(limit, nil)
+		comparer := NewComparer(limit, nil)
 		countReadsForOneMinute := func() int {
 			n := 0
 			for start := time.Now(); time.Since(start) < time.Minute; n++ {
-				require.NoError(t, checker.throttleFor(1).waitForRateLimit(t.Context()))
+				require.NoError(t, comparer.throttleFor(1).waitForRateLimit(t.Context()))
 			}
 			return n
 		}
 
 		before := countReadsForOneMinute()
 		limit.ReadsPerSecond = 10
-		checker.SetRateLimit(limit)
+		comparer.SetRateLimit(limit)
 		after := countReadsForOneMinute()
 		assert.LessOrEqual(t, before, 65, "want about 60 reads per minute")
 		assert.GreaterOrEqual(t, after, 570, "want about 600 reads per minute")
@@ -74,7 +74,7 @@ func TestThrottle_AppliesChangedRateLimit(t *testing.T) {
 func TestThrottle_FailsIfRateLimitWaitIsTooLong(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		limit := RateLimit{ReadsPerSecond: 50, BytesPerSecond: 1 << 10}
-		th := NewChecker(limit, nil).throttleFor(1)
+		th := NewComparer(limit, nil).throttleFor(1)
 		th.chargeBytes(1 << 20) // The limiter needs 17 minutes to recover from this.
 
 		start := time.Now()

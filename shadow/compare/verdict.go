@@ -5,7 +5,7 @@ import (
 	"slices"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 )
 
 func inconclusiveResult(reason Reason) Result { return Result{Reason: reason} }
@@ -37,7 +37,7 @@ func Responses(r Range, first, second []Response) Result {
 
 	// Judge each key by the members that repeated their record. A member that fails the second round
 	// is left out, and does not hide a difference between the remaining members.
-	var differences []verify.Finding
+	var differences []divergence.Finding
 	var unconfirmedReason Reason
 	for _, key := range keys {
 		confirmed, reason := confirmedResponses(successful, second, key)
@@ -52,7 +52,7 @@ func Responses(r Range, first, second []Response) Result {
 	if len(differences) == 0 {
 		return inconclusiveResult(unconfirmedReason)
 	}
-	return Result{Verdict: verify.Divergent, Reason: unconfirmedReason, Differences: differences}
+	return Result{Verdict: divergence.Divergent, Reason: unconfirmedReason, Differences: differences}
 }
 
 // HasMismatch reports whether the successful responses of a first round differ
@@ -74,7 +74,7 @@ func resultWithoutMismatch(all, successful []Response) Result {
 	if len(successful) < 2 {
 		return inconclusiveResult(TooFewMembers)
 	}
-	return Result{Verdict: verify.Consistent}
+	return Result{Verdict: divergence.Consistent}
 }
 
 // SuccessfulResponses returns a new slice of the responses that can be compared, which have the
@@ -107,7 +107,7 @@ func confirmedResponses(first, second []Response, key []byte) ([]Response, Reaso
 			reason = reread.Status.Reason()
 		case reread.Conn != resp.Conn:
 			reason = ConnChanged.Reason()
-		case verify.DifferingFields(findKV(resp.KVs, key), findKV(reread.KVs, key)) != 0:
+		case divergence.DifferingFields(findKV(resp.KVs, key), findKV(reread.KVs, key)) != 0:
 			reason = ChangedOnReread
 		default:
 			confirmed = append(confirmed, resp)
@@ -179,7 +179,7 @@ func appendDifferingKeys(keys [][]byte, a, b []KV) [][]byte {
 			keys = append(keys, b[0].Key)
 			b = b[1:]
 		default:
-			if verify.DifferingFields(&a[0], &b[0]) != 0 {
+			if divergence.DifferingFields(&a[0], &b[0]) != 0 {
 				keys = append(keys, a[0].Key)
 			}
 			a = a[1:]
@@ -201,8 +201,8 @@ func findKV(kvs []KV, key []byte) *KV {
 
 // groupByRecord groups the members by the record that they returned for key,
 // and reports whether there is more than one group.
-func groupByRecord(responses []Response, key []byte) (verify.Finding, bool) {
-	d := verify.Finding{Rule: verify.RuleKey, Key: key}
+func groupByRecord(responses []Response, key []byte) (divergence.Finding, bool) {
+	d := divergence.Finding{Rule: divergence.RuleKey, Key: key}
 	for _, resp := range responses {
 		addMember(&d, resp.MemberID, findKV(resp.KVs, key))
 	}
@@ -213,10 +213,10 @@ func groupByRecord(responses []Response, key []byte) (verify.Finding, bool) {
 // addMember adds a member to the group whose record equals kv, creating that
 // group if necessary. It also adds to d.Fields the fields in which kv differs
 // from the records of the other groups.
-func addMember(d *verify.Finding, memberID quorum.MemberID, kv *KV) {
+func addMember(d *divergence.Finding, memberID quorum.MemberID, kv *KV) {
 	foundGroup := false
 	for i := range d.Groups {
-		fields := verify.DifferingFields(d.Groups[i].KV, kv)
+		fields := divergence.DifferingFields(d.Groups[i].KV, kv)
 		d.Fields |= fields
 		if fields == 0 {
 			d.Groups[i].Members = append(d.Groups[i].Members, memberID)
@@ -224,17 +224,17 @@ func addMember(d *verify.Finding, memberID quorum.MemberID, kv *KV) {
 		}
 	}
 	if !foundGroup {
-		d.Groups = append(d.Groups, verify.Group{Members: []quorum.MemberID{memberID}, State: verify.State{KV: kv}})
+		d.Groups = append(d.Groups, divergence.Group{Members: []quorum.MemberID{memberID}, State: divergence.State{KV: kv}})
 	}
 }
 
 // sortGroups orders the groups by descending size and then by lowest member ID,
 // so that the result does not depend on the order of the responses.
-func sortGroups(groups []verify.Group) {
+func sortGroups(groups []divergence.Group) {
 	for _, g := range groups {
 		slices.Sort(g.Members)
 	}
-	slices.SortStableFunc(groups, func(a, b verify.Group) int {
+	slices.SortStableFunc(groups, func(a, b divergence.Group) int {
 		if len(a.Members) != len(b.Members) {
 			return len(b.Members) - len(a.Members)
 		}

@@ -12,7 +12,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 )
 
 // TestResponses_Scenarios runs the data-driven scenarios in testdata.
@@ -145,7 +145,7 @@ func formatResult(res Result, voterIDs []quorum.MemberID) string {
 		for _, g := range d.Groups {
 			fmt.Fprintf(&b, "  %s: %s\n", formatMemberIDs(g.Members), formatKV(g.KV))
 		}
-		if minority := verify.Attribute(d, voterIDs); len(minority) > 0 {
+		if minority := divergence.Attribute(d, voterIDs); len(minority) > 0 {
 			fmt.Fprintf(&b, "  minority: %s\n", formatMemberIDs(minority))
 		} else {
 			b.WriteString("  no majority\n")

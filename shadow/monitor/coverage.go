@@ -13,12 +13,12 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 )
 
 // A RuleCoverage describes whether one rule is able to query one member.
 type RuleCoverage struct {
-	Rule     verify.Rule
+	Rule     divergence.Rule
 	MemberID quorum.MemberID
 	// SkipReason explains why the latest request failed. It is empty if the request succeeded.
 	SkipReason string
@@ -30,7 +30,7 @@ type RuleCoverage struct {
 }
 
 type coverageKey struct {
-	rule     verify.Rule
+	rule     divergence.Rule
 	memberID quorum.MemberID
 }
 
@@ -49,14 +49,14 @@ func (m *Monitor) Coverage() []RuleCoverage {
 
 // hasFailed reports whether the rule's latest request failed on the member's current connection.
 // errUnreachable does not count, because no request was sent. m.mu must be held.
-func (m *Monitor) hasFailed(rule verify.Rule, member *cluster.Member) bool {
+func (m *Monitor) hasFailed(rule divergence.Rule, member *cluster.Member) bool {
 	c := m.coverage[coverageKey{rule, member.ID}]
 	return c.err != nil && !errors.Is(c.err, errUnreachable) && c.conn == member.Conn()
 }
 
 // recordOutcome updates the rule's coverage of member with the result of a request. It logs a
 // rejection unless the previous request was rejected for the same reason.
-func (m *Monitor) recordOutcome(rule verify.Rule, member *cluster.Member, err error) {
+func (m *Monitor) recordOutcome(rule divergence.Rule, member *cluster.Member, err error) {
 	if errors.Is(err, errNoResult) {
 		return
 	}
@@ -69,9 +69,9 @@ func (m *Monitor) recordOutcome(rule verify.Rule, member *cluster.Member, err er
 	case isRejection(err):
 		c.SkipReason = describeRejection(err)
 		c.Unsupported = status.Code(err) == codes.Unimplemented
-	case rule == verify.RuleRevision:
+	case rule == divergence.RuleRevision:
 		c.SkipReason = errUnreachable.Error() // cluster.Tracker logs the details
-	case rule == verify.RuleLease && status.Code(err) == codes.DeadlineExceeded:
+	case rule == divergence.RuleLease && status.Code(err) == codes.DeadlineExceeded:
 		c.SkipReason = fmt.Sprintf("the member took longer than %s to list its leases", leaseListTimeout)
 	default:
 		c.SkipReason = "the request failed: " + status.Convert(err).Message()

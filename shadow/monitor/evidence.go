@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 )
 
 // evidence holds what is known from the responses of the members' current processes. It does no I/O
@@ -14,8 +14,8 @@ import (
 type evidence struct {
 	ledgers map[quorum.MemberID]*ledger
 	// gaps holds the revision gaps that await confirmation.
-	gaps  map[pair]verify.Finding
-	lists map[verify.Rule]*listEvidence
+	gaps  map[pair]divergence.Finding
+	lists map[divergence.Rule]*listEvidence
 }
 
 // A pair is an ordered pair of processes that differ. Process a has the higher revision, or has the
@@ -27,8 +27,8 @@ func (p pair) includes(l *ledger) bool { return p.a == l || p.b == l }
 func newEvidence() *evidence {
 	e := &evidence{
 		ledgers: map[quorum.MemberID]*ledger{},
-		gaps:    map[pair]verify.Finding{},
-		lists:   map[verify.Rule]*listEvidence{},
+		gaps:    map[pair]divergence.Finding{},
+		lists:   map[divergence.Rule]*listEvidence{},
 	}
 	for _, rule := range listRules() {
 		e.lists[rule] = &listEvidence{
@@ -78,7 +78,7 @@ func (e *evidence) addStatus(s StatusSample, requestedAt, now time.Time) *ledger
 func (e *evidence) forget(id quorum.MemberID) {
 	l := e.ledgers[id]
 	delete(e.ledgers, id)
-	maps.DeleteFunc(e.gaps, func(p pair, _ verify.Finding) bool { return p.includes(l) })
+	maps.DeleteFunc(e.gaps, func(p pair, _ divergence.Finding) bool { return p.includes(l) })
 	for _, lists := range e.lists {
 		lists.forget(l)
 	}
@@ -87,8 +87,8 @@ func (e *evidence) forget(id quorum.MemberID) {
 // confirmGaps deletes a gap from gaps unless both of its processes are in responded. responded must
 // hold the processes that answered a request sent after the gaps were found. Without this step,
 // restoring the cluster between two members' responses would look like a gap.
-func confirmGaps(gaps map[pair]verify.Finding, responded []*ledger) {
-	maps.DeleteFunc(gaps, func(p pair, _ verify.Finding) bool {
+func confirmGaps(gaps map[pair]divergence.Finding, responded []*ledger) {
+	maps.DeleteFunc(gaps, func(p pair, _ divergence.Finding) bool {
 		return !slices.Contains(responded, p.a) || !slices.Contains(responded, p.b)
 	})
 }

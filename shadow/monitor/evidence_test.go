@@ -10,7 +10,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 )
 
 // conns provides distinct connections, which can only be compared.
@@ -72,7 +72,7 @@ func TestEvidence_RevisionGaps(t *testing.T) {
 func TestEvidence_Lists(t *testing.T) {
 	for _, tt := range []struct {
 		name string
-		rule verify.Rule
+		rule divergence.Rule
 		// a and b are the first reads of two members. Each has the applied index before
 		// the read, and ends with the item if the member lists it.
 		a, b string
@@ -81,17 +81,17 @@ func TestEvidence_Lists(t *testing.T) {
 		writes   int64
 		wantPass int // the pass that reports the item, or 0
 	}{
-		{"lost lease", verify.RuleLease, "A1 10 20/20 lease", "B1 10 20/20", 0, 0, 4},
-		{"lost lease and writes", verify.RuleLease, "A1 13 23/20 lease", "B1 17 27/24", 8, 8, 7},
-		{"lease granted again", verify.RuleLease, "A1 10 20/20 lease", "B1 11 21/21", 2, 1, 0},
-		{"granted again with a revision gap", verify.RuleLease, "A1 90 20/20 lease", "B1 11 21/21", 2, 1, 0},
-		{"grant not applied yet", verify.RuleLease, "A1 10 20/20 lease", "B1 10 20/19", 0, 0, 0},
-		{"revocation not applied yet", verify.RuleLease, "A1 10 20/20 lease", "B1 10 21/21", 0, 0, 0},
-		{"zombie member", verify.RuleMembership, "A1 10 20/20 voter url", "B1 10 21/21", 9, 0, 4},
-		{"lost promotion", verify.RuleMembership, "A1 10 20/20 voter url", "B1 10 21/21 learner url", 9, 0, 3},
-		{"backlog", verify.RuleMembership, "A1 10 90/90 voter url", "B1 10 90/20", 1, 0, 0},
-		{"lost peer URL", verify.RuleMembership, "A1 10 20/20 voter new", "B1 11 21/21 voter old", 2, 2, 3},
-		{"alternating peer URL", verify.RuleMembership, "A1 10 20/20 voter new", "B1 10 21/21 voter old", 2, 0, 0},
+		{"lost lease", divergence.RuleLease, "A1 10 20/20 lease", "B1 10 20/20", 0, 0, 4},
+		{"lost lease and writes", divergence.RuleLease, "A1 13 23/20 lease", "B1 17 27/24", 8, 8, 7},
+		{"lease granted again", divergence.RuleLease, "A1 10 20/20 lease", "B1 11 21/21", 2, 1, 0},
+		{"granted again with a revision gap", divergence.RuleLease, "A1 90 20/20 lease", "B1 11 21/21", 2, 1, 0},
+		{"grant not applied yet", divergence.RuleLease, "A1 10 20/20 lease", "B1 10 20/19", 0, 0, 0},
+		{"revocation not applied yet", divergence.RuleLease, "A1 10 20/20 lease", "B1 10 21/21", 0, 0, 0},
+		{"zombie member", divergence.RuleMembership, "A1 10 20/20 voter url", "B1 10 21/21", 9, 0, 4},
+		{"lost promotion", divergence.RuleMembership, "A1 10 20/20 voter url", "B1 10 21/21 learner url", 9, 0, 3},
+		{"backlog", divergence.RuleMembership, "A1 10 90/90 voter url", "B1 10 90/20", 1, 0, 0},
+		{"lost peer URL", divergence.RuleMembership, "A1 10 20/20 voter new", "B1 11 21/21 voter old", 2, 2, 3},
+		{"alternating peer URL", divergence.RuleMembership, "A1 10 20/20 voter new", "B1 10 21/21 voter old", 2, 0, 0},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			r, gotPass := newRecorder(), 0
@@ -147,7 +147,7 @@ func TestEvidence_DoubtsOnlyLeasesThatDifferedFromTheStart(t *testing.T) {
 		{"lost lease is newer than the peer's last listing", "A0, A0, B0, A0 lost, B0", true},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			lists := newEvidence().lists[verify.RuleLease]
+			lists := newEvidence().lists[divergence.RuleLease]
 			sources := map[byte]*ledger{'A': {}, 'B': {}}
 			for text := range strings.SplitSeq(tt.listings, ", ") {
 				l := &listing{source: sources[text[0]]}

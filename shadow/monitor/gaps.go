@@ -6,19 +6,19 @@ import (
 	"slices"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 )
 
 // mergeGaps turns confirmed gaps between pairs of members into findings that single out a minority
 // where possible. exact is the result of groupByRevision. See "Revision check" in
 // docs/design/detection.md.
-func mergeGaps(gaps map[pair]verify.Finding, exact []verify.Group, voterIDs []quorum.MemberID) []verify.Finding {
+func mergeGaps(gaps map[pair]divergence.Finding, exact []divergence.Group, voterIDs []quorum.MemberID) []divergence.Finding {
 	if len(gaps) == 0 {
 		return nil
 	}
 
 	// Start with the largest gap, but prefer the exact revisions if they show a difference.
-	f := slices.MaxFunc(slices.Collect(maps.Values(gaps)), func(a, b verify.Finding) int {
+	f := slices.MaxFunc(slices.Collect(maps.Values(gaps)), func(a, b divergence.Finding) int {
 		return cmp.Compare(a.RevisionGap, b.RevisionGap)
 	})
 	if len(exact) > 1 {
@@ -28,12 +28,12 @@ func mergeGaps(gaps map[pair]verify.Finding, exact []verify.Group, voterIDs []qu
 
 	// If a gap grows with nearly every write, exact revisions are rarely known for a majority. The
 	// pairwise gaps may still identify the divergent member.
-	if verify.Attribute(f, voterIDs) == nil {
+	if divergence.Attribute(f, voterIDs) == nil {
 		if findings := newOffsets(gaps, exact).attribute(voterIDs); findings != nil {
 			return findings
 		}
 	}
-	return []verify.Finding{f}
+	return []divergence.Finding{f}
 }
 
 // offsets holds the known gaps between members. For example, o[a][b] == 5 means that a is at least
@@ -43,7 +43,7 @@ type offsets map[quorum.MemberID]map[quorum.MemberID]int64
 
 // newOffsets returns the offsets between the members that appear in gaps. If exact has the
 // revisions of both members of a pair, their difference overrides the gap.
-func newOffsets(gaps map[pair]verify.Finding, exact []verify.Group) offsets {
+func newOffsets(gaps map[pair]divergence.Finding, exact []divergence.Group) offsets {
 	o := offsets{}
 	set := func(a, b quorum.MemberID, offset int64) {
 		if o[a] == nil {
@@ -78,7 +78,7 @@ func newOffsets(gaps map[pair]verify.Finding, exact []verify.Group) offsets {
 // must all have the same direction, and no gap may be known within that majority. For example, m3
 // gets a finding if it is behind both m1 and m2, and those two have no known gap. At most one side
 // of a gap is healthy, so such a member cannot be healthy if a majority is.
-func (o offsets) attribute(voterIDs []quorum.MemberID) (findings []verify.Finding) {
+func (o offsets) attribute(voterIDs []quorum.MemberID) (findings []divergence.Finding) {
 	for _, id := range slices.Sorted(maps.Keys(o)) {
 		// Try to build such a majority around each voter in turn.
 		for _, voter := range voterIDs {
@@ -108,7 +108,7 @@ func (o offsets) hasGapAmong(ids []quorum.MemberID) bool {
 
 // finding returns the finding that member id is ahead of all of others, or behind all of them. It
 // reports the smallest of the gaps, which holds for every pair.
-func (o offsets) finding(id quorum.MemberID, others []quorum.MemberID) verify.Finding {
+func (o offsets) finding(id quorum.MemberID, others []quorum.MemberID) divergence.Finding {
 	var each []int64
 	for _, other := range others {
 		each = append(each, o[id][other])
@@ -121,9 +121,9 @@ func (o offsets) finding(id quorum.MemberID, others []quorum.MemberID) verify.Fi
 
 // newGap returns the finding that every member in ahead is at least minGap revisions ahead of every
 // member in behind.
-func newGap(ahead, behind []quorum.MemberID, minGap int64) verify.Finding {
-	return verify.Finding{Rule: verify.RuleRevision, RevisionGap: minGap, Groups: []verify.Group{
-		{Members: ahead, State: verify.State{Side: verify.Ahead}},
-		{Members: behind, State: verify.State{Side: verify.Behind}},
+func newGap(ahead, behind []quorum.MemberID, minGap int64) divergence.Finding {
+	return divergence.Finding{Rule: divergence.RuleRevision, RevisionGap: minGap, Groups: []divergence.Group{
+		{Members: ahead, State: divergence.State{Side: divergence.Ahead}},
+		{Members: behind, State: divergence.State{Side: divergence.Behind}},
 	}}
 }

@@ -6,7 +6,7 @@ import (
 	"testing"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 )
 
 func TestMergeGaps(t *testing.T) {
@@ -15,17 +15,17 @@ func TestMergeGaps(t *testing.T) {
 		ahead, behind quorum.MemberID
 		atLeast       int64
 	}
-	at := func(revision int64, members ...quorum.MemberID) verify.Group {
-		return verify.Group{Members: members, State: verify.State{Revision: revision, Index: 100}}
+	at := func(revision int64, members ...quorum.MemberID) divergence.Group {
+		return divergence.Group{Members: members, State: divergence.State{Revision: revision, Index: 100}}
 	}
 	three, five := ids{1, 2, 3}, ids{1, 2, 3, 4, 5}
 	for name, tt := range map[string]struct {
 		voters ids
 		gaps   []gap
-		exact  []verify.Group
+		exact  []divergence.Group
 		want   []string
 	}{
-		"no confirmed gap": {voters: three, exact: []verify.Group{at(9, 1, 2), at(8, 3)}},
+		"no confirmed gap": {voters: three, exact: []divergence.Group{at(9, 1, 2), at(8, 3)}},
 		"behind both others": {
 			voters: three, gaps: []gap{{1, 3, 7}, {2, 3, 5}},
 			want: []string{"[1 2] ahead, [3] behind, gap 5, divergent [3]"},
@@ -47,7 +47,7 @@ func TestMergeGaps(t *testing.T) {
 			want: []string{"[1] ahead, [3] behind, gap 7, divergent []"},
 		},
 		"learner behind a majority": {
-			voters: three, gaps: []gap{{1, 4, 1}, {2, 4, 1}}, exact: []verify.Group{at(9, 1, 2, 3)},
+			voters: three, gaps: []gap{{1, 4, 1}, {2, 4, 1}}, exact: []divergence.Group{at(9, 1, 2, 3)},
 			want: []string{"[1 2] ahead, [4] behind, gap 1, divergent [4]"},
 		},
 		"learner has no vote": {
@@ -74,20 +74,20 @@ func TestMergeGaps(t *testing.T) {
 			},
 		},
 		"exact majority replaces the bounds": {
-			voters: three, gaps: []gap{{1, 3, 2}, {2, 3, 2}}, exact: []verify.Group{at(9, 1, 2), at(5, 3)},
+			voters: three, gaps: []gap{{1, 3, 2}, {2, 3, 2}}, exact: []divergence.Group{at(9, 1, 2), at(5, 3)},
 			want: []string{"[1 2] at 9, [3] at 5, gap 4, divergent [3]"},
 		},
 		"exact revisions divide the majority": {
-			voters: three, gaps: []gap{{1, 3, 2}, {2, 3, 2}}, exact: []verify.Group{at(9, 1), at(8, 2)},
+			voters: three, gaps: []gap{{1, 3, 2}, {2, 3, 2}}, exact: []divergence.Group{at(9, 1), at(8, 2)},
 			want: []string{"[1] at 9, [2] at 8, gap 1, divergent []"},
 		},
 		"bounds complete an exact pair": {
-			voters: three, gaps: []gap{{1, 3, 2}, {2, 3, 3}}, exact: []verify.Group{at(9, 1), at(5, 3)},
+			voters: three, gaps: []gap{{1, 3, 2}, {2, 3, 3}}, exact: []divergence.Group{at(9, 1), at(5, 3)},
 			want: []string{"[1 2] ahead, [3] behind, gap 3, divergent [3]"},
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			gaps := map[pair]verify.Finding{}
+			gaps := map[pair]divergence.Finding{}
 			for _, g := range tt.gaps {
 				gaps[pair{&ledger{}, &ledger{}}] = newGap(ids{g.ahead}, ids{g.behind}, g.atLeast)
 			}
@@ -102,12 +102,12 @@ func TestMergeGaps(t *testing.T) {
 	}
 }
 
-func describeGap(f verify.Finding) (text string) {
+func describeGap(f divergence.Finding) (text string) {
 	for _, g := range f.Groups {
 		switch g.State {
-		case verify.State{Side: verify.Ahead}:
+		case divergence.State{Side: divergence.Ahead}:
 			text += fmt.Sprintf("%v ahead, ", g.Members)
-		case verify.State{Side: verify.Behind}:
+		case divergence.State{Side: divergence.Behind}:
 			text += fmt.Sprintf("%v behind, ", g.Members)
 		default:
 			text += fmt.Sprintf("%v at %d, ", g.Members, g.Revision)

@@ -9,7 +9,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 )
 
 // A StatusSample holds the fields of one Status response that the rules use.
@@ -141,20 +141,20 @@ func (l *ledger) boundsSince(t time.Time) []bound {
 // latest entry that behind is known to have applied, and looks up the lowest revision that ahead
 // can have had after that entry. If behind has not reached that revision, there is a gap. The
 // caller still has to confirm it.
-func findGap(ahead, behind *ledger) (verify.Finding, bool) {
+func findGap(ahead, behind *ledger) (divergence.Finding, bool) {
 	if ahead == behind || len(behind.bounds) == 0 {
-		return verify.Finding{}, false
+		return divergence.Finding{}, false
 	}
 
 	b := behind.bounds[len(behind.bounds)-1]
 	if b.applied == 0 {
 		// The member's position in the log is unknown. etcd reports zero until the process has
 		// applied an entry, and versions before 3.4 do not report an applied index at all.
-		return verify.Finding{}, false
+		return divergence.Finding{}, false
 	}
 	low, _ := ahead.revisionAt(b.applied)
 	if low <= b.revision {
-		return verify.Finding{}, false
+		return divergence.Finding{}, false
 	}
 
 	aheadID := ahead.latest.MemberID
@@ -168,7 +168,7 @@ func findGap(ahead, behind *ledger) (verify.Finding, bool) {
 //
 // It never combines observations of different entries. Revisions that differ can become equal
 // again, so combining entries could produce a majority that never existed.
-func groupByRevision(ledgers []*ledger, since time.Time) (best []verify.Group, numGrouped int) {
+func groupByRevision(ledgers []*ledger, since time.Time) (best []divergence.Group, numGrouped int) {
 	// Only the indexes in the bounds need to be tried, because every run of entries with an exactly
 	// known revision starts and ends at such an index.
 	var indexes []int64
@@ -180,7 +180,7 @@ func groupByRevision(ledgers []*ledger, since time.Time) (best []verify.Group, n
 	slices.Sort(indexes)
 
 	for _, index := range slices.Backward(slices.Compact(indexes)) {
-		var groups []verify.Group
+		var groups []divergence.Group
 		n := 0
 		for _, l := range ledgers {
 			// revisionAt also uses older bounds, so skip a member that was already past this entry
@@ -189,7 +189,7 @@ func groupByRevision(ledgers []*ledger, since time.Time) (best []verify.Group, n
 				continue
 			}
 			if low, high := l.revisionAt(index); low == high {
-				groups = addToGroup(groups, l, verify.State{Revision: low, Index: uint64(index)})
+				groups = addToGroup(groups, l, divergence.State{Revision: low, Index: uint64(index)})
 				n++
 			}
 		}
@@ -203,7 +203,7 @@ func groupByRevision(ledgers []*ledger, since time.Time) (best []verify.Group, n
 		}
 	}
 
-	slices.SortFunc(best, func(a, b verify.Group) int { return cmp.Compare(b.Revision, a.Revision) })
+	slices.SortFunc(best, func(a, b divergence.Group) int { return cmp.Compare(b.Revision, a.Revision) })
 	return best, numGrouped
 }
 
@@ -220,6 +220,6 @@ func allPairsMatch(ledgers []*ledger, since time.Time) bool {
 	return true
 }
 
-func addToGroup(groups []verify.Group, l *ledger, state verify.State) []verify.Group {
-	return verify.AddToGroup(groups, l.latest.MemberID, state)
+func addToGroup(groups []divergence.Group, l *ledger, state divergence.State) []divergence.Group {
+	return divergence.AddToGroup(groups, l.latest.MemberID, state)
 }

@@ -7,7 +7,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/shadow/compare"
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 )
 
 // A pendingRequest is a sequence of RPCs to one replica. It is split into steps
@@ -47,7 +47,7 @@ func (r *recorder) now() time.Time {
 // observe adds a Status response whose request overlapped with no other.
 func (r *recorder) observe(s StatusSample) *ledger { return r.addStatus(s, r.now(), r.now()) }
 
-func (r *recorder) listFindings(rule verify.Rule) []verify.Finding {
+func (r *recorder) listFindings(rule divergence.Rule) []divergence.Finding {
 	findings, _ := r.lists[rule].findings(slices.Collect(maps.Values(r.ledgers)))
 	return findings
 }
@@ -60,13 +60,13 @@ type prober struct {
 
 	// confirming holds the gaps as of confirmingSince. responded holds the
 	// processes that have served a later request.
-	confirming      map[pair]verify.Finding
+	confirming      map[pair]divergence.Finding
 	confirmingSince time.Time
 	responded       []*ledger
 
 	delayedProbes []*statusCall // served, but not yet recorded
 	keyCheckSteps []func()      // remaining steps of the key check in progress
-	findings      []verify.Finding
+	findings      []divergence.Finding
 }
 
 // A statusCall is one Status RPC.
@@ -143,9 +143,9 @@ func (p *prober) startRequestOfType(requestType int, r *replica) {
 		delay := func(call *statusCall) { p.delayedProbes = append(p.delayedProbes, call) }
 		p.startRequest(r, p.statusSteps(r, new(statusCall), delay)...)
 	case requestLeases:
-		p.startListRead(r, verify.RuleLease)
+		p.startListRead(r, divergence.RuleLease)
 	case requestMemberList:
-		p.startListRead(r, verify.RuleMembership)
+		p.startListRead(r, divergence.RuleMembership)
 	case requestLinearizableRead:
 		if !r.isLearner {
 			p.startLinearizableRead(r)
@@ -154,7 +154,7 @@ func (p *prober) startRequestOfType(requestType int, r *replica) {
 }
 
 // startListRead mirrors [Monitor.readList].
-func (p *prober) startListRead(r *replica, rule verify.Rule) {
+func (p *prober) startListRead(r *replica, rule divergence.Rule) {
 	var (
 		before, after statusCall
 		l             *listing
@@ -180,8 +180,8 @@ func (p *prober) startListRead(r *replica, rule verify.Rule) {
 }
 
 // list returns the replica's leases or member list.
-func (r *replica) list(rule verify.Rule, source *ledger) *listing {
-	if rule == verify.RuleLease {
+func (r *replica) list(rule divergence.Rule, source *ledger) *listing {
+	if rule == divergence.RuleLease {
 		return &listing{source: source, ids: r.store.leaseIDs()}
 	}
 	l := &listing{source: source, members: r.membership.memberList()}

@@ -18,10 +18,10 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/shadow/guard"
-	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 func addZombie(resp any) {
@@ -34,15 +34,15 @@ func TestMonitor_NamesDivergentMemberAndNoticesRepair(t *testing.T) {
 	for _, tt := range []struct {
 		name    string
 		damage  func(*etcdtest.Member)
-		rule    verify.Rule
+		rule    divergence.Rule
 		subject string
 	}{
-		{"skipped entry", func(m *etcdtest.Member) { m.Revision-- }, verify.RuleRevision, ""},
-		{"repeated entry", func(m *etcdtest.Member) { m.Revision++ }, verify.RuleRevision, ""},
-		{"idle learner", func(m *etcdtest.Member) { m.Revision, m.IsLearner = 99, true }, verify.RuleRevision, ""},
-		{"lost lease", func(m *etcdtest.Member) { m.Leases = []int64{7} }, verify.RuleLease, "fffffffffffffffb"},
-		{"extra lease", func(m *etcdtest.Member) { m.Leases = []int64{8, 7, -5} }, verify.RuleLease, "8"},
-		{"zombie", func(m *etcdtest.Member) { m.MutateResponse = addZombie }, verify.RuleMembership, "dead"},
+		{"skipped entry", func(m *etcdtest.Member) { m.Revision-- }, divergence.RuleRevision, ""},
+		{"repeated entry", func(m *etcdtest.Member) { m.Revision++ }, divergence.RuleRevision, ""},
+		{"idle learner", func(m *etcdtest.Member) { m.Revision, m.IsLearner = 99, true }, divergence.RuleRevision, ""},
+		{"lost lease", func(m *etcdtest.Member) { m.Leases = []int64{7} }, divergence.RuleLease, "fffffffffffffffb"},
+		{"extra lease", func(m *etcdtest.Member) { m.Leases = []int64{8, 7, -5} }, divergence.RuleLease, "8"},
+		{"zombie", func(m *etcdtest.Member) { m.MutateResponse = addZombie }, divergence.RuleMembership, "dead"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -86,10 +86,10 @@ func TestMonitor_LagIsInconclusiveAndHasBoundedCost(t *testing.T) {
 		if n := h.numRequests("1"); n > 26 {
 			t.Errorf("the revision check sent %v requests to one member, want at most 26", n)
 		}
-		h.pollUntil("unverified revisions", func() bool { return h.Summary().InDoubt[verify.RuleRevision] })
+		h.pollUntil("unverified revisions", func() bool { return h.Summary().InDoubt[divergence.RuleRevision] })
 		assert.Empty(t, h.findings)
 		assert.False(t, h.IsSettled(), "summary: %+v", h.Summary())
-		assert.True(t, h.Summary().InDoubt[verify.RuleLease], "summary: %+v", h.Summary())
+		assert.True(t, h.Summary().InDoubt[divergence.RuleLease], "summary: %+v", h.Summary())
 	})
 }
 
@@ -268,7 +268,7 @@ func TestRun_PollsWhenProbesRevealGap(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h := newHarness(t)
 		var isFound atomic.Bool
-		h.cfg.PollInterval, h.cfg.OnFinding = time.Hour, func(verify.Finding) { isFound.Store(true) }
+		h.cfg.PollInterval, h.cfg.OnFinding = time.Hour, func(divergence.Finding) { isFound.Store(true) }
 		for range 1000 {
 			h.Trigger() // must not block
 		}

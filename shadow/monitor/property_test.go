@@ -10,7 +10,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/compare"
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 )
 
 // These are the actions that a property test interleaves at random.
@@ -164,8 +164,8 @@ func TestEvidence_DetectsEveryInjectedFault(t *testing.T) {
 					p.verifyRevisionCheckWhenIdle(t, pair[0], pair[1])
 				}
 				p.verifyKeyCheck(t, a, b)
-				verifyListCheck(t, verify.RuleLease, a, b, a.store.leases[:], b.store.leases[:])
-				verifyListCheck(t, verify.RuleMembership, a, b, listedRolesAndURLs(a), listedRolesAndURLs(b))
+				verifyListCheck(t, divergence.RuleLease, a, b, a.store.leases[:], b.store.leases[:])
+				verifyListCheck(t, divergence.RuleMembership, a, b, listedRolesAndURLs(a), listedRolesAndURLs(b))
 			}
 		}
 	})
@@ -255,17 +255,17 @@ func (p *prober) verifyKeyCheck(t *rapid.T, a, b *replica) {
 	for revision := int64(2); revision <= max(a.store.revision, b.store.revision); revision++ {
 		responses := []compare.Response{a.rangeAt(revision), b.rangeAt(revision)}
 		bothSucceeded := responses[0].Status == compare.OK && responses[1].Status == compare.OK
-		want := verify.Inconclusive
+		want := divergence.Inconclusive
 		if bothSucceeded && equalKVs(responses[0].KVs, responses[1].KVs) {
-			want = verify.Consistent
+			want = divergence.Consistent
 		} else if bothSucceeded {
-			want = verify.Divergent
+			want = divergence.Divergent
 		}
 
 		if got := compare.Responses(allKeysAt(revision), responses, responses).Verdict; got != want {
 			t.Fatalf("revision %d: got verdict %v, want %v; responses: %+v", revision, got, want, responses)
 		}
-		if compare.Responses(allKeysAt(revision), responses, nil).Verdict == verify.Divergent {
+		if compare.Responses(allKeysAt(revision), responses, nil).Verdict == divergence.Divergent {
 			t.Fatalf("revision %d: divergent verdict without a second round of reads", revision)
 		}
 	}
@@ -286,7 +286,7 @@ func equalKVs(a, b []compare.KV) bool {
 
 // verifyListCheck verifies that exactly the items on which two idle replicas
 // differ are reported three passes after they were first listed, and no earlier.
-func verifyListCheck[T comparable](t *rapid.T, rule verify.Rule, a, b *replica, itemsA, itemsB []T) {
+func verifyListCheck[T comparable](t *rapid.T, rule divergence.Rule, a, b *replica, itemsA, itemsB []T) {
 	r := newRecorder()
 	for _, member := range []*replica{a, b} {
 		r.lists[rule].add(member.list(rule, r.observe(member.status())))

@@ -11,7 +11,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/backoff"
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 )
 
 const (
@@ -31,7 +31,7 @@ func (m *Monitor) acquire(ctx context.Context, member *cluster.Member) (release 
 	if member.Liveness() < cluster.Responding {
 		// Reachability is always recorded under the revision rule, like a failed Status request.
 		// The list rules keep the outcome of their last list request.
-		m.recordOutcome(verify.RuleRevision, member, errUnreachable)
+		m.recordOutcome(divergence.RuleRevision, member, errUnreachable)
 		return nil
 	}
 
@@ -89,7 +89,7 @@ func send[T any](
 func (m *Monitor) fetchStatus(ctx context.Context, member *cluster.Member) (StatusSample, *ledger) {
 	requestedAt := time.Now()
 	resp := send(ctx, m, m.cfg.RequestTimeout, member.Status)
-	m.recordOutcome(verify.RuleRevision, member, resp.Err)
+	m.recordOutcome(divergence.RuleRevision, member, resp.Err)
 	if resp.Err != nil {
 		return StatusSample{}, nil
 	}
@@ -139,7 +139,7 @@ func (m *Monitor) establishTrust(ctx context.Context, member *cluster.Member, l 
 // the voter's ledger and the second Status response. The ledger is nil if the list could not be
 // read or placed.
 func (m *Monitor) readList(
-	ctx context.Context, voter *cluster.Member, rule verify.Rule, minIndex uint64,
+	ctx context.Context, voter *cluster.Member, rule divergence.Rule, minIndex uint64,
 ) (*ledger, StatusSample) {
 	release := m.acquire(ctx, voter)
 	if release == nil {

@@ -7,13 +7,13 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 )
 
 // RuleInfo holds the properties of a check, and the text with which incidents, command output and
 // the status page describe it.
 type RuleInfo struct {
-	Rule verify.Rule
+	Rule divergence.Rule
 
 	// ComparedData names what the check compares, as a plural noun for use in messages.
 	ComparedData string
@@ -28,19 +28,19 @@ type RuleInfo struct {
 }
 
 // Rules describes the periodic checks that a [Monitor] runs. It omits the key count, whose findings
-// have [verify.RuleKey], so don't pass that rule to [InfoFor]. Callers must not modify it. To
+// have [divergence.RuleKey], so don't pass that rule to [InfoFor]. Callers must not modify it. To
 // compare another list, declare its rule and kind in package verify, and add an entry here.
 var Rules = []RuleInfo{{
-	Rule:               verify.RuleRevision,
+	Rule:               divergence.RuleRevision,
 	ComparedData:       "revisions",
 	RequiredPermission: permissionAnyUser,
 }, {
-	Rule:               verify.RuleLease,
+	Rule:               divergence.RuleLease,
 	ComparedData:       "leases",
 	RequiredPermission: permissionReadAll,
 	fetchList:          (*Monitor).fetchLeases,
 }, {
-	Rule:               verify.RuleMembership,
+	Rule:               divergence.RuleMembership,
 	ComparedData:       "member lists",
 	RequiredPermission: permissionAnyUser,
 	fetchList:          (*Monitor).fetchMemberList,
@@ -52,7 +52,7 @@ const (
 )
 
 // listRules returns the rules that compare a list.
-func listRules() (rules []verify.Rule) {
+func listRules() (rules []divergence.Rule) {
 	for _, info := range Rules {
 		if info.fetchList != nil {
 			rules = append(rules, info.Rule)
@@ -63,11 +63,11 @@ func listRules() (rules []verify.Rule) {
 
 // InfoFor returns the rule's entry in [Rules]. It panics if there is none, so that an unregistered
 // rule is never reported with the text of another.
-func InfoFor(r verify.Rule) RuleInfo {
+func InfoFor(r divergence.Rule) RuleInfo {
 	return Rules[ruleIndex(r)]
 }
 
-func ruleIndex(r verify.Rule) int {
+func ruleIndex(r divergence.Rule) int {
 	i := slices.IndexFunc(Rules, func(info RuleInfo) bool { return info.Rule == r })
 	if i < 0 {
 		panic("monitor: rule " + string(r) + " is not in Rules")

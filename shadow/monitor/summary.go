@@ -8,7 +8,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/backoff"
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 )
 
 // A Summary describes what a [Monitor] has observed apart from confirmed divergences. One-time
@@ -21,12 +21,12 @@ type Summary struct {
 	// ReadFrom lists, for each rule, the members whose data the monitor has read. A member's
 	// revision counts only once the member is trusted, that is, once it has applied a write or
 	// served a linearizable read.
-	ReadFrom map[verify.Rule][]quorum.MemberID
+	ReadFrom map[divergence.Rule][]quorum.MemberID
 
 	// InDoubt is true for each rule that could not show that the members in ReadFrom agree. It does
 	// not prove that they differ. For revisions, one match per pair at any time in the ledgers is
 	// enough. Unlike [Monitor.IsSettled], InDoubt ignores gaps that await confirmation.
-	InDoubt map[verify.Rule]bool
+	InDoubt map[divergence.Rule]bool
 }
 
 // RevisionsDiffer reports whether the members' latest Status responses have different revisions.
@@ -60,8 +60,8 @@ func (m *Monitor) Summary() Summary {
 
 	s := Summary{
 		LatestStatus: map[quorum.MemberID]StatusSample{},
-		ReadFrom:     map[verify.Rule][]quorum.MemberID{},
-		InDoubt:      map[verify.Rule]bool{},
+		ReadFrom:     map[divergence.Rule][]quorum.MemberID{},
+		InDoubt:      map[divergence.Rule]bool{},
 	}
 	for rule, lists := range m.evidence.lists {
 		s.InDoubt[rule] = lists.isInDoubt()
@@ -76,7 +76,7 @@ func (m *Monitor) Summary() Summary {
 		s.LatestStatus[id] = l.latest
 		if l.trust.isEstablished {
 			trusted = append(trusted, l)
-			s.ReadFrom[verify.RuleRevision] = append(s.ReadFrom[verify.RuleRevision], id)
+			s.ReadFrom[divergence.RuleRevision] = append(s.ReadFrom[divergence.RuleRevision], id)
 		}
 	}
 
@@ -85,7 +85,7 @@ func (m *Monitor) Summary() Summary {
 	// after a raft snapshot: etcd reports a stale applied index until the next entry, so in an idle
 	// cluster, the member could never be matched.
 	if !m.lastWriteAt.IsZero() || s.RevisionsDiffer() {
-		s.InDoubt[verify.RuleRevision] = !allPairsMatch(trusted, time.Time{})
+		s.InDoubt[divergence.RuleRevision] = !allPairsMatch(trusted, time.Time{})
 	}
 	return s
 }

@@ -15,7 +15,7 @@ import (
 // shadow run one against members.
 func newIdleSampler(readsPerSecond float64) *Sampler {
 	limit := compare.RateLimit{ReadsPerSecond: readsPerSecond, BytesPerSecond: 1e6}
-	return New(Config{Checker: compare.NewChecker(limit, nil), Metrics: NewMetrics(prometheus.NewRegistry())})
+	return New(Config{Comparer: compare.NewComparer(limit, nil), Metrics: NewMetrics(prometheus.NewRegistry())})
 }
 
 func TestSampler_BoundsQueue(t *testing.T) {

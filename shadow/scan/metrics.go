@@ -7,7 +7,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
 
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 )
 
 func (s *Scanner) registerMetrics() {
@@ -17,7 +17,7 @@ func (s *Scanner) registerMetrics() {
 		Help: "Total number of finished full scans of the key space, by result.",
 	}, []string{"result"})
 
-	for _, verdict := range []verify.Verdict{verify.Divergent, verify.Inconclusive, verify.Consistent} {
+	for _, verdict := range []divergence.Verdict{divergence.Divergent, divergence.Inconclusive, divergence.Consistent} {
 		factory.NewGaugeFunc(prometheus.GaugeOpts{
 			Name:        "parallax_scan_verdict",
 			Help:        "Whether the given verdict is the current result of the background full scan (1) or not (0).",

@@ -7,7 +7,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/fault"
@@ -103,7 +103,7 @@ func startGrownCluster(t *testing.T) *cluster.Cluster {
 func TestContainment_LogsLostKeysWhileGapGrows(t *testing.T) {
 	g := startGrowingGap(t, 100)
 	for i := range numLostKeys {
-		assertKeyReported(t, g.parallax, numberedKey(lostPrefix, i), verify.MissingKey, g.member)
+		assertKeyReported(t, g.parallax, numberedKey(lostPrefix, i), divergence.MissingKey, g.member)
 	}
 	g.finish(t)
 }
@@ -201,7 +201,7 @@ func TestContainment_ChecksRestartedMemberBeforeUse(t *testing.T) {
 	l := startLoad(t, p, c.OtherMembers(m)[0], load.ConditionalOptions{ListsPerSecond: 20, ListOnNewConnection: true})
 
 	harness.EditDB(t, c, m, func(db string) error { return fault.DeleteKey(db, key) })
-	assertKeyReported(t, p, key, verify.MissingKey, m)
+	assertKeyReported(t, p, key, divergence.MissingKey, m)
 	waitForRoutingState(t, p, m, "divergent")
 	waitForResponses(t, l, 20)
 	if harm := finishLoad(t, l); harm.WrongReads > 0 {

@@ -18,7 +18,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/fault"
@@ -51,7 +51,7 @@ func TestServe_ChecksKeysOfRangeStream(t *testing.T) {
 		}
 		return harness.SumMetric(t, p, "parallax_member_divergent") > 0
 	})
-	assertKeyReported(t, p, numberedKey("/list/", 10), verify.ChangedKey, c.Members[0])
+	assertKeyReported(t, p, numberedKey("/list/", 10), divergence.ChangedKey, c.Members[0])
 }
 
 // TestScan_FindsColdKeysAfterMemberRestart checks that the scan finds
@@ -72,8 +72,8 @@ func TestScan_FindsColdKeysAfterMemberRestart(t *testing.T) {
 		return errors.Join(fault.DeleteKey(db, missing), fault.ChangeValue(db, changed, "other"))
 	})
 	restartedAt := time.Now()
-	assertKeyReported(t, p, missing, verify.MissingKey, c.Members[2])
-	assertKeyReported(t, p, changed, verify.ChangedKey, c.Members[2])
+	assertKeyReported(t, p, missing, divergence.MissingKey, c.Members[2])
+	assertKeyReported(t, p, changed, divergence.ChangedKey, c.Members[2])
 	t.Logf("reported %v after the restart", time.Since(restartedAt).Round(time.Millisecond))
 	if keys := p.DivergentKeys(); len(keys) != 2 {
 		t.Errorf("got divergent keys %+v, want 2 keys", keys)
@@ -89,8 +89,8 @@ func TestScan_FindsColdKeysAfterMemberRestart(t *testing.T) {
 	keyIsMissing := clientv3.Compare(clientv3.Version("/quiet"), "=", 0)
 	_, err := c.Client().Txn(t.Context()).If(keyIsMissing).Then(clientv3.OpPut("/extra", "v")).Commit()
 	require.NoError(t, err)
-	assertKeyReported(t, p, "/quiet", verify.MissingKey, c.Members[0])
-	assertKeyReported(t, p, "/extra", verify.ExtraKey, c.Members[0])
+	assertKeyReported(t, p, "/quiet", divergence.MissingKey, c.Members[0])
+	assertKeyReported(t, p, "/extra", divergence.ExtraKey, c.Members[0])
 	if n := harness.SumMetric(t, p, "parallax_shadow_client_requests_total"); n != 0 {
 		t.Errorf("the shadow observed %v client requests, want 0", n)
 	}
@@ -118,7 +118,7 @@ func TestServe_FindsSkippedWriteOnIdleCluster(t *testing.T) {
 			require.NoError(t, err)
 			require.NoError(t, fault.ReproduceIssue18667(t.Context(), client, "/read", "/refused", "x"))
 
-			assertKeyReported(t, p, "/refused", verify.MissingKey, divergent)
+			assertKeyReported(t, p, "/refused", divergence.MissingKey, divergent)
 			if out, code := harness.RunParallax(t, "check", "--endpoints="+divergent.ClientURL); code != 1 ||
 				!strings.Contains(out, "/refused") {
 				t.Errorf("exit %d\n%s", code, out)
@@ -151,7 +151,7 @@ func TestServe_ReportsRevisionOffsetOfEachMember(t *testing.T) {
 	}
 
 	waitForEvent(t, p, func(e parallax.IncidentEvent) bool {
-		return e.Kind == verify.RevisionOffset && e.DivergentMemberNames() == ahead.Name+", "+behind.Name
+		return e.Kind == divergence.RevisionOffset && e.DivergentMemberNames() == ahead.Name+", "+behind.Name
 	})
 	// The log does not repeat a finding whose offsets change.
 	harness.Eventually(t, "the status to show both offsets", func() bool {
@@ -173,7 +173,7 @@ func TestServe_FindsZombieMember(t *testing.T) {
 	harness.StartWriter(t, p.ClientURL, 20).AllowDisconnects(1)
 
 	waitForEvent(t, p, func(e parallax.IncidentEvent) bool {
-		return e.Kind == verify.MemberListMismatch && e.DivergentMemberNames() == divergent.Name
+		return e.Kind == divergence.MemberListMismatch && e.DivergentMemberNames() == divergent.Name
 	})
 }
 
@@ -210,7 +210,7 @@ func TestAuth_ReadOnlyUserIsSufficient(t *testing.T) {
 
 			// The restart also invalidates the member's authentication tokens.
 			editDBWithoutWaiting(t, divergent, func(db string) error { return fault.ChangeValue(db, "/odd", "other") })
-			assertKeyReported(t, p, "/odd", verify.ChangedKey, divergent) // found by the scan
+			assertKeyReported(t, p, "/odd", divergence.ChangedKey, divergent) // found by the scan
 		})
 	}
 }
@@ -316,7 +316,7 @@ func editDBWithoutWaiting(t *testing.T, m *cluster.Member, edit func(db string) 
 // assertKeyReported waits until Parallax reports the key as divergent, and
 // checks the kind of mismatch and that it is attributed only to the given
 // member.
-func assertKeyReported(t *testing.T, p *parallax.Process, key string, want verify.Kind, wantMember *cluster.Member) {
+func assertKeyReported(t *testing.T, p *parallax.Process, key string, want divergence.Kind, wantMember *cluster.Member) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), harness.WaitTimeout)
 	defer cancel()

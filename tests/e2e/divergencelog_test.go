@@ -18,7 +18,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/etcd-parallax/parallax/internal/testutil"
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
@@ -63,7 +63,7 @@ func TestLog_NamesEachDamagedKeyOnce(t *testing.T) {
 	}
 	logged := p.DivergentKeys()
 	for i := range numKeys {
-		if e := logged[divergentKey(i)]; e.Kind != verify.ChangedKey || e.DivergentMemberNames() != c.Members[1].Name {
+		if e := logged[divergentKey(i)]; e.Kind != divergence.ChangedKey || e.DivergentMemberNames() != c.Members[1].Name {
 			t.Fatalf("want %s to be changed on %s, got: %v", divergentKey(i), c.Members[1].Name, e)
 		}
 	}
@@ -110,7 +110,7 @@ func TestLog_NamesAllKeysOfFailedTransaction(t *testing.T) {
 	harness.Eventually(t, "the scan to finish", func() bool { return hasVerifiedAllKeys(t, p) })
 	loseKeys(t, connectToMember(t, p, divergent), numKeys)
 	for i := range numKeys {
-		assertKeyReported(t, p, numberedKey("/lost/", i), verify.MissingKey, divergent)
+		assertKeyReported(t, p, numberedKey("/lost/", i), divergence.MissingKey, divergent)
 	}
 	if n := len(p.DivergentKeys()); n != numKeys {
 		t.Errorf("the log names %d keys, want %d", n, numKeys)
@@ -291,9 +291,9 @@ func TestCounts_AgreeAcrossOutputs(t *testing.T) {
 		require.NoError(t, err)
 	}
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true, NoClientListener: true})
-	waitForEvent(t, p, func(e parallax.IncidentEvent) bool { return e.Kind == verify.KeyRevisionMismatch })
+	waitForEvent(t, p, func(e parallax.IncidentEvent) bool { return e.Kind == divergence.KeyRevisionMismatch })
 	for i := range 2 {
-		assertKeyReported(t, p, numberedKey("/lost/", i), verify.MissingKey, c.Members[0])
+		assertKeyReported(t, p, numberedKey("/lost/", i), divergence.MissingKey, c.Members[0])
 	}
 	waitForMonitorPolls(t, p)
 

@@ -7,7 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/fault"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
@@ -43,7 +43,7 @@ func TestHistory_LeadsWithSkippedWrite(t *testing.T) {
 	l := startLoad(t, p, c.OtherMembers(m)[0], load.ConditionalOptions{Clients: 20, Keys: 40, WritesPerSecond: 200})
 	waitForResponses(t, l, 300)
 	finishLoad(t, l)
-	assertKeyReported(t, p, "/skipped", verify.MissingKey, m)
+	assertKeyReported(t, p, "/skipped", divergence.MissingKey, m)
 	harness.Eventually(t, "later keys to differ", func() bool { return len(p.DivergentKeys()) > 2 })
 
 	for want, args := range map[string][]string{

@@ -17,8 +17,8 @@ import (
 	"golang.org/x/net/http2/hpack"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/shadow/incident"
-	"github.com/etcd-parallax/parallax/shadow/verify"
 	etcd "github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
@@ -122,7 +122,7 @@ func TestScan_BoundsMemoryWithManyDivergentKeys(t *testing.T) {
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), NoClientListener: true,
 		Flags: []string{"--data-dir=" + t.TempDir()}})
 	waitForScans(t, p, 1)
-	waitForEvent(t, p, func(e parallax.IncidentEvent) bool { return e.Kind == verify.MoreKeys })
+	waitForEvent(t, p, func(e parallax.IncidentEvent) bool { return e.Kind == divergence.MoreKeys })
 	if keys, n := len(p.DivergentKeys()), numAttributedFindings(p); keys != incident.MaxKeys || n > keys+1 {
 		t.Errorf("the log has %d keys in %d findings, want %d keys and more_keys", keys, n, incident.MaxKeys)
 	}

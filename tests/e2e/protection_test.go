@@ -12,7 +12,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil"
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/tests/framework/fault"
 	"github.com/etcd-parallax/parallax/tests/framework/haproxy"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
@@ -146,7 +146,7 @@ func TestHistory_KeepsEarliestKeyAfterLeaseEnds(t *testing.T) {
 	_, err = direct.Revoke(t.Context(), lease.ID)
 	require.NoError(t, err)
 	for _, key := range []string{"/detached", "/attached"} {
-		assertKeyReported(t, p, key, verify.MissingKey, m)
+		assertKeyReported(t, p, key, divergence.MissingKey, m)
 	}
 	if got := harness.StatusReport(t, p).Incident.EarliestKey; got != skippedKey {
 		t.Errorf("the earliest key is %s, want %s", got, skippedKey)

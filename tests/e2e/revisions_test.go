@@ -15,7 +15,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/fault"
@@ -51,7 +51,7 @@ func TestServe_FindsSkippedWritesOnLearner(t *testing.T) {
 
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true, NoClientListener: true})
 	waitForEvent(t, p, func(e parallax.IncidentEvent) bool {
-		return e.Kind == verify.RevisionOffset && e.DivergentMemberNames() == learner.Name
+		return e.Kind == divergence.RevisionOffset && e.DivergentMemberNames() == learner.Name
 	})
 	// The event has no revisions, because only a bound is proved for an idle learner.
 	harness.Eventually(t, "the status to show the offset", func() bool {

@@ -10,7 +10,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
@@ -58,7 +58,7 @@ func TestScan_ToleratesSlowMember(t *testing.T) {
 	p := parallax.StartT(t, parallax.Options{Endpoints: endpoints, Race: true, NoClientListener: true})
 
 	start := time.Now()
-	assertKeyReported(t, p, lastKey, verify.ChangedKey, c.Members[1])
+	assertKeyReported(t, p, lastKey, divergence.ChangedKey, c.Members[1])
 	t.Logf("serve reported the key after %v", time.Since(start).Round(time.Millisecond))
 
 	out, code := harness.RunParallax(t, "check", "--wait=30s", "--endpoints="+strings.Join(endpoints, ","))
@@ -89,7 +89,7 @@ func TestScan_RescansAfterEachRestart(t *testing.T) {
 	waitForScanRounds(2)
 	corruptValue(t, c, c.Members[1], numberedKey("/cold/", 7))
 	restartedAt := time.Now()
-	assertKeyReported(t, p, numberedKey("/cold/", 7), verify.ChangedKey, c.Members[1])
+	assertKeyReported(t, p, numberedKey("/cold/", 7), divergence.ChangedKey, c.Members[1])
 	t.Logf("reported %v after the restart", time.Since(restartedAt).Round(time.Millisecond))
 
 	require.NoError(t, c.Members[2].Stop())

@@ -12,7 +12,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/fault"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
@@ -68,7 +68,7 @@ func TestSmoke_ReportsSkippedWrite(t *testing.T) {
 	err := fault.ReproduceIssue18667(t.Context(), harness.Connect(t, env.Parallax.ClientURL), "/known",
 		"/refused", "v")
 	require.NoError(t, err)
-	waitForDivergentMember(t, env.Parallax, "/refused", verify.MissingKey)
+	waitForDivergentMember(t, env.Parallax, "/refused", divergence.MissingKey)
 	clients.Stop(t)
 }
 
@@ -95,7 +95,7 @@ func TestSmoke_ReportsAndPersistsMissingKey(t *testing.T) {
 		_, err := client.Get(t.Context(), "/lost")
 		return err == nil && len(env.Parallax.DivergentKeys()["/lost"].Divergent) > 0
 	})
-	member := waitForDivergentMember(t, env.Parallax, "/lost", verify.MissingKey)
+	member := waitForDivergentMember(t, env.Parallax, "/lost", divergence.MissingKey)
 	if member != env.Cluster.Members[1].Name {
 		t.Errorf("the divergence was attributed to the wrong member, %s", member)
 	}
@@ -156,7 +156,7 @@ func TestSmoke_HandoffIsInvisibleToClients(t *testing.T) {
 // waitForDivergentMember waits until Parallax reports the key with the given
 // kind of mismatch, and returns the name of the one member that has diverged
 // from the majority.
-func waitForDivergentMember(t *testing.T, p *parallax.Process, key string, wantKind verify.Kind) string {
+func waitForDivergentMember(t *testing.T, p *parallax.Process, key string, wantKind divergence.Kind) string {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), harness.WaitTimeout)
 	defer cancel()

@@ -16,10 +16,10 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
-	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
+	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 )
 

@@ -20,10 +20,10 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/cmd/parallax/command"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
-	"github.com/etcd-parallax/parallax/internal/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/report/advice"
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
+	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 )
 
 // A cluster has three members. The second has copied the data of the first, and the third

@@ -6,7 +6,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 )
 
 // This file decides which members to replace, and whether that is safe. It produces no text.
@@ -108,7 +108,7 @@ func (r replacement) blocker() blocker {
 		return r.majorityBlocker()
 	case r.report.Scan != nil && r.report.Scan.KeySelectionDescription != "":
 		return keysNotAllCompared
-	case r.report.MemberList == nil && r.report.DifferenceCounts[verify.MemberListMismatch] > 0:
+	case r.report.MemberList == nil && r.report.DifferenceCounts[divergence.MemberListMismatch] > 0:
 		// Only the databases can show whether the majority's list is the wrong one.
 		return storedListsNotCompared
 	case r.voteObstacle() == VotesNotStored && len(r.targets.except(isSilent)) > 0:
@@ -202,8 +202,8 @@ func (a advisor) canReadKeys() bool {
 	voters := a.members(isVoter)
 	counts := a.report.DifferenceCounts
 	canSpareVoter := quorum.IsMajority(len(voters.except(isSilent))-1, len(voters))
-	mayCrash := counts[verify.DamagedDatabase]+counts[verify.MissingRecord] > 0
-	needsSnapshot := counts[verify.AuthMismatch]+counts[verify.MemberListMismatch] > 0
+	mayCrash := counts[divergence.DamagedDatabase]+counts[divergence.MissingRecord] > 0
+	needsSnapshot := counts[divergence.AuthMismatch]+counts[divergence.MemberListMismatch] > 0
 	return canSpareVoter && !mayCrash && !needsSnapshot
 }
 
@@ -223,7 +223,7 @@ func (a advisor) isVerified(m report.Member) bool {
 	}
 
 	counts := m.DifferenceCounts
-	return counts[verify.DamagedDatabase]+counts[verify.MissingRecord]+counts[verify.MissingIndexEntry] == 0
+	return counts[divergence.DamagedDatabase]+counts[divergence.MissingRecord]+counts[divergence.MissingIndexEntry] == 0
 }
 
 // canProceedWithout reports whether a repair can go ahead although the given members were not

@@ -7,8 +7,7 @@ import (
 	"io/fs"
 	"path/filepath"
 
-	"github.com/etcd-parallax/parallax/config/atomicfile"
-	"github.com/etcd-parallax/parallax/config/secretfile"
+	"github.com/etcd-parallax/parallax/config/safefile"
 	"github.com/etcd-parallax/parallax/config/trust"
 )
 
@@ -34,7 +33,7 @@ func LoadOrCreateHMACKey(dir string) ([]byte, error) {
 	}
 
 	path := filepath.Join(dir, "hash.key")
-	key, err := secretfile.Read("hash key", path, maxKeyFileSize)
+	key, err := safefile.ReadSecret("hash key", path, maxKeyFileSize)
 	switch {
 	case err == nil && len(key) == hmacKeySize:
 		return key, nil
@@ -50,7 +49,7 @@ func LoadOrCreateHMACKey(dir string) ([]byte, error) {
 	rand.Read(key) // documented never to fail
 
 	// Create never overwrites a file. If another process won the race, load its key instead.
-	err = atomicfile.Create(path, atomicfile.Bytes(key))
+	err = safefile.Create(path, safefile.Bytes(key))
 	if errors.Is(err, fs.ErrExist) {
 		return LoadOrCreateHMACKey(dir)
 	}

@@ -17,27 +17,27 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/proxy"
 	"github.com/etcd-parallax/parallax/shadow/compare"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/shadow/incident"
-	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // keyOn2 returns a finding on a key that m2 and the others have last modified at the
 // given revisions. Zero means that it does not exist.
-func keyOn2(key string, majority, minority int64) *verify.Finding {
-	f := verify.Finding{Rule: verify.RuleKey, Key: []byte(key), Fields: verify.FieldValue, Groups: []verify.Group{
+func keyOn2(key string, majority, minority int64) *divergence.Finding {
+	f := divergence.Finding{Rule: divergence.RuleKey, Key: []byte(key), Fields: divergence.FieldValue, Groups: []divergence.Group{
 		{Members: []quorum.MemberID{1, 3}}, {Members: []quorum.MemberID{2}},
 	}}
 	for i, revision := range []int64{majority, minority} {
 		if revision == 0 {
-			f.Fields = verify.FieldPresence
+			f.Fields = divergence.FieldPresence
 		} else {
-			f.Groups[i].KV = &verify.KV{ModRevision: revision}
+			f.Groups[i].KV = &divergence.KV{ModRevision: revision}
 		}
 	}
 	return new(f.Judge([]quorum.MemberID{1, 2, 3}))
 }
 
-func (f *fixture) newHistory(findings ...*verify.Finding) incident.History {
+func (f *fixture) newHistory(findings ...*divergence.Finding) incident.History {
 	ids := []quorum.MemberID{2}
 	return incident.History{Findings: findings, State: incident.State{
 		ID: "770c91d2", OpenedAt: f.Now.Add(-3 * time.Hour), Suspects: ids, Divergent: ids, Avoided: ids,
@@ -84,7 +84,7 @@ func TestWriteText_FollowsIncident(t *testing.T) {
 }
 
 // describeFindings returns the report of an open incident, and its verbose text.
-func describeFindings(t *testing.T, names Namer, findings ...*verify.Finding) (*report.Report, string) {
+func describeFindings(t *testing.T, names Namer, findings ...*divergence.Finding) (*report.Report, string) {
 	t.Helper()
 	f := newFixture()
 	f.Names = names
@@ -96,16 +96,16 @@ func describeFindings(t *testing.T, names Namer, findings ...*verify.Finding) (*
 }
 
 func TestBuild_LeadsWithEarliestKey(t *testing.T) {
-	var flood []*verify.Finding
+	var flood []*divergence.Finding
 	for i := range int64(3 * maxDifferencesPerKind) {
 		flood = append(flood, keyOn2(fmt.Sprint("/later/", i), 20+i, 0))
 	}
-	for name, others := range map[string][]*verify.Finding{
+	for name, others := range map[string][]*divergence.Finding{
 		"a later write replaces an older record": {keyOn2("/a", 20, 2)},
 		"the next write takes the same revision": {keyOn2("/a", 0, 10)},
 		"more findings than are listed":          flood,
 	} {
-		r, _ := describeFindings(t, testNames, slices.Concat(others, []*verify.Finding{keyOn2("/z", 10, 0)}, flood)...)
+		r, _ := describeFindings(t, testNames, slices.Concat(others, []*divergence.Finding{keyOn2("/z", 10, 0)}, flood)...)
 		if r.Incident.EarliestKey != "/z" || r.Differences[0].Key != "/z" {
 			t.Errorf("%s: %s is earliest and %s is first, want /z", name, r.Incident.EarliestKey, r.Differences[0].Key)
 		}
@@ -114,7 +114,7 @@ func TestBuild_LeadsWithEarliestKey(t *testing.T) {
 
 func TestBuild_GroupsRedactedKeys(t *testing.T) {
 	names := Namer{MemberName: testNames.MemberName, Redactor: redact.New([]string{"/users/"}, false)}
-	var findings []*verify.Finding
+	var findings []*divergence.Finding
 	for i, key := range []string{
 		"/users/hidden0/a", "/users/hidden1/a", "/users/hidden2/a", "/registry/secrets/ns/hidden", "plain",
 	} {

@@ -8,27 +8,27 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/shadow/incident"
-	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 func TestAddIncident_DistinguishesBoundFromExactGap(t *testing.T) {
-	ahead, behind := verify.State{Side: verify.Ahead}, verify.State{Side: verify.Behind}
+	ahead, behind := divergence.State{Side: divergence.Ahead}, divergence.State{Side: divergence.Behind}
 	for _, tt := range []struct {
-		majority, minority   verify.State
+		majority, minority   divergence.State
 		wantSummary, wantRow string
 	}{
-		{verify.State{Revision: 9}, verify.State{Revision: 4}, "differs by 5 on m3", "  5 lower"},
+		{divergence.State{Revision: 9}, divergence.State{Revision: 4}, "differs by 5 on m3", "  5 lower"},
 		{ahead, behind, "differs by at least 5 on m3", "at least 5 lower"},
 		{behind, ahead, "differs by at least 5 on m3", "at least 5 higher"},
 	} {
 		voters := []quorum.MemberID{1, 2, 3}
-		f := verify.Finding{Rule: verify.RuleRevision, RevisionGap: 5, Groups: []verify.Group{
+		f := divergence.Finding{Rule: divergence.RuleRevision, RevisionGap: 5, Groups: []divergence.Group{
 			{Members: voters[:2], State: tt.majority}, {Members: voters[2:], State: tt.minority},
 		}}.Judge(voters)
 		instance := newFixture()
 		state := incident.State{ID: "a", Suspects: voters}
-		instance.open(incident.History{State: state, Findings: []*verify.Finding{&f}})
+		instance.open(incident.History{State: state, Findings: []*divergence.Finding{&f}})
 		r := instance.complete(t)
 
 		var text strings.Builder

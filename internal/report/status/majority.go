@@ -9,8 +9,8 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/shadow/majority"
-	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // A MajorityState is the state of --wait-for-majority.
@@ -120,7 +120,7 @@ func provesNoLostWrite(s InstanceState) bool {
 
 	// Without a majority, it isn't known which members a repair will keep.
 	open := s.Detector.Incident
-	isTie := func(f *verify.Finding) bool { return len(f.Divergent) == 0 }
+	isTie := func(f *divergence.Finding) bool { return len(f.Divergent) == 0 }
 	lacksMajority := open.IsOpen() && (open.HasLostMajority || slices.ContainsFunc(open.Findings, isTie))
 
 	// Ignore unprotected writes from after the incident stopped being a risk. See Exposure.

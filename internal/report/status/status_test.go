@@ -17,10 +17,10 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/proxy"
 	"github.com/etcd-parallax/parallax/shadow/compare"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/scan"
-	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -42,7 +42,7 @@ func newFixture() *fixture {
 		MemberProblems: map[string]cluster.Problem{},
 		Detector: &DivergenceDetectorState{
 			ScanInterval: 24 * time.Hour,
-			Scan:         scan.Status{Verdict: verify.Consistent, OldestComparisonAt: now.Add(-time.Hour)},
+			Scan:         scan.Status{Verdict: divergence.Consistent, OldestComparisonAt: now.Add(-time.Hour)},
 		},
 	}}
 	for _, id := range []string{"1", "2", "3"} {
@@ -72,7 +72,7 @@ func (f *fixture) disconnect(id string) {
 
 func (f *fixture) skipLeaseCheck(id quorum.MemberID) {
 	f.Detector.MemberCoverageByRule = []monitor.RuleCoverage{
-		{Rule: verify.RuleLease, MemberID: id, SkipReason: "permission denied"},
+		{Rule: divergence.RuleLease, MemberID: id, SkipReason: "permission denied"},
 	}
 }
 
@@ -160,10 +160,10 @@ func TestBuild_DecidesStatus(t *testing.T) {
 			f.Detector.Scan = scan.Status{}
 		}, inconclusive, codes{report.CodeNotYetVerified}, ""},
 		{"scan in progress", func(f *fixture) {
-			f.Detector.Scan = scan.Status{Verdict: verify.Inconclusive, Progress: 0.4}
+			f.Detector.Scan = scan.Status{Verdict: divergence.Inconclusive, Progress: 0.4}
 		}, inconclusive, codes{report.CodeNotYetVerified}, ""},
 		{"scan found a difference that is not yet an incident", func(f *fixture) {
-			f.Detector.Scan.Verdict = verify.Divergent
+			f.Detector.Scan.Verdict = divergence.Divergent
 		}, inconclusive, codes{report.CodeNotYetVerified}, ""},
 		{"scan on hold", func(f *fixture) {
 			f.Detector.Scan.BlockedBy = compare.ReadsSuspended.Reason()
@@ -234,12 +234,12 @@ func TestWriteText_StatesLimitsOfResult(t *testing.T) {
 		},
 		"more than 149 keys": func(f *fixture) {
 			s := incident.Snapshot{State: incident.State{ID: "a", OpenedAt: f.Now}}
-			kinds := slices.Repeat([]verify.Kind{verify.MissingKey}, 150)
-			for _, kind := range append(kinds, verify.KeyRevisionMismatch, verify.MoreKeys) {
-				finding := verify.Finding{
-					Groups: []verify.Group{{Members: []quorum.MemberID{1, 3}}, {Members: []quorum.MemberID{2}}},
+			kinds := slices.Repeat([]divergence.Kind{divergence.MissingKey}, 150)
+			for _, kind := range append(kinds, divergence.KeyRevisionMismatch, divergence.MoreKeys) {
+				finding := divergence.Finding{
+					Groups: []divergence.Group{{Members: []quorum.MemberID{1, 3}}, {Members: []quorum.MemberID{2}}},
 				}
-				finding.Rule, finding.Kind, finding.Key = verify.RuleKey, kind, []byte("/a")
+				finding.Rule, finding.Kind, finding.Key = divergence.RuleKey, kind, []byte("/a")
 				s.Findings = append(s.Findings, &finding)
 			}
 			f.open(incident.History{State: s.State, Findings: s.Findings})

@@ -138,7 +138,7 @@ func (n *node) addReboot(ctx context.Context, result figures, r reboot, keys loa
 	}
 	result[r.name+addedDelay] = milliseconds(delay)
 
-	const waits = "parallax_proxy_check_waits_total"
+	const waits = "parallax_proxy_restart_check_waits_total"
 	samples, err := n.proxy.Metrics(ctx)
 	if hasMetric(samples, waits) {
 		result[r.name+uncheckedWaits] = parallax.Sum(samples, waits, `result="unchecked"`)

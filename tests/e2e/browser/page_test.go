@@ -16,8 +16,8 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/status"
 	"github.com/etcd-parallax/parallax/proxy"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/shadow/incident"
-	"github.com/etcd-parallax/parallax/shadow/verify"
 )
 
 // TestStatusPage runs all subtests in one browser. They spend most of their
@@ -130,7 +130,7 @@ func testHealthyLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 
 func testDivergentLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	r := divergentReport(
-		missingKey("/registry/minions/worker-007"), keyFinding(verify.ChangedKey, "/registry/pods/shop/cart-7f9c"))
+		missingKey("/registry/minions/worker-007"), keyFinding(divergence.ChangedKey, "/registry/pods/shop/cart-7f9c"))
 	b.setStatus(r)
 	tab.open(b.url)
 	tab.waitForTexts("h2",
@@ -165,7 +165,7 @@ func testResolvedLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 }
 
 func testManyKeysLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
-	findings := []*verify.Finding{keyFinding(verify.KeyRevisionMismatch, "/a"), keyFinding(verify.MoreKeys, "/b")}
+	findings := []*divergence.Finding{keyFinding(divergence.KeyRevisionMismatch, "/a"), keyFinding(divergence.MoreKeys, "/b")}
 	for i := range 10_000 {
 		findings = append(findings, missingKey(fmt.Sprintf("/registry/pods/monitoring/kube_state_metrics_%020d", i)))
 	}
@@ -218,8 +218,8 @@ func testTieLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	tie.Divergent, tie.Groups[1].Members = nil, []quorum.MemberID{2, 4}
 	state := incident.State{ID: "770c91d2", OpenedAt: time.Now(), Suspects: []quorum.MemberID{1, 2, 3, 4}}
 	s := stateWithMembers(4)
-	s.Detector.Incident = incident.Snapshot{State: state, Findings: []*verify.Finding{tie}}
-	s.Detector.History = incident.History{State: state, Findings: []*verify.Finding{tie}}
+	s.Detector.Incident = incident.Snapshot{State: state, Findings: []*divergence.Finding{tie}}
+	s.Detector.History = incident.History{State: state, Findings: []*divergence.Finding{tie}}
 	b.setStatus(status.Build(s))
 	tab.open(b.url)
 	tab.waitForTexts(".error h2", "≠ Divergent", "! Clients: at risk")
@@ -343,11 +343,11 @@ func testKindsAndCounts(_ *testing.T, tab *browserTab, b *fakeBackend) {
 	tie := missingKey("/tie")
 	tie.Divergent = nil
 	r := divergentReport(
-		keyFinding(verify.KeyRevisionMismatch, "/a"),
-		&verify.Finding{Kind: verify.RevisionOffset},
-		&verify.Finding{Kind: verify.LeaseMismatch, Subject: "1f"},
-		&verify.Finding{Kind: verify.MemberListMismatch, Subject: "2e"},
-		keyFinding("unknown_kind", "/b"), keyFinding(verify.ExtraKey, "lower"), tie)
+		keyFinding(divergence.KeyRevisionMismatch, "/a"),
+		&divergence.Finding{Kind: divergence.RevisionOffset},
+		&divergence.Finding{Kind: divergence.LeaseMismatch, Subject: "1f"},
+		&divergence.Finding{Kind: divergence.MemberListMismatch, Subject: "2e"},
+		keyFinding("unknown_kind", "/b"), keyFinding(divergence.ExtraKey, "lower"), tie)
 	b.setStatus(r)
 	tab.open(b.url)
 	tab.waitForTexts("summary",
@@ -356,7 +356,7 @@ func testKindsAndCounts(_ *testing.T, tab *browserTab, b *fakeBackend) {
 		"store revision no majority differs (not replication lag)",
 		"lease 1f no majority differs",
 		"member list entry 2e no majority differs",
-		"/a etcd-2 revision numbers differ",
+		"keys such as /a etcd-2 revision numbers differ",
 		"/b etcd-2 4,081 bytes, hash d4735e3a, version 2, created at revision 2201, modified at revision 118052")
 	tab.waitForTexts("#key-count", "2 keys differ")
 	tab.waitForSubstring("#history", "Earliest lower ")
@@ -402,7 +402,7 @@ func testDetailsSurviveRefresh(t *testing.T, tab *browserTab, b *fakeBackend) {
 	tab.eval("getSelection().selectAllChildren(document.querySelector('summary code'))")
 
 	// The open row moves down and changes its kind.
-	r := divergentReport(missingKey("/b"), keyFinding(verify.ChangedKey, "/a"))
+	r := divergentReport(missingKey("/b"), keyFinding(divergence.ChangedKey, "/a"))
 	r.Members[0].Revision = 1<<53 + 1 // a floating-point number would round it
 	b.setStatus(r)
 	tab.waitForTexts("summary code", "/b", "/a")

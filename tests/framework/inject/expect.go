@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/internal/divergencelog"
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
 
@@ -39,7 +39,7 @@ type ExpectedFinding struct {
 
 	// MismatchKinds lists the acceptable classifications of each divergent key.
 	// If it is empty, any is accepted.
-	MismatchKinds []verify.Kind
+	MismatchKinds []divergence.Kind
 
 	// DetectionTarget is how soon Parallax should report the divergence after
 	// it becomes detectable.
@@ -48,7 +48,7 @@ type ExpectedFinding struct {
 
 // ExpectKeys returns the expectation that Parallax reports every divergent key
 // under prefix, with one of the given mismatch kinds.
-func ExpectKeys(prefix string, mismatchKinds ...verify.Kind) ExpectedFinding {
+func ExpectKeys(prefix string, mismatchKinds ...divergence.Kind) ExpectedFinding {
 	return ExpectedFinding{
 		Category:        "keys",
 		KeyPrefix:       prefix,
@@ -84,15 +84,15 @@ func (f ExpectedFinding) matches(event parallax.IncidentEvent, key, member strin
 
 // mayChangeKeyCount reports whether the expected keys may be missing or extra.
 func (f ExpectedFinding) mayChangeKeyCount() bool {
-	return f.KeyPrefix != "" && !slices.Equal(f.MismatchKinds, []verify.Kind{verify.ChangedKey})
+	return f.KeyPrefix != "" && !slices.Equal(f.MismatchKinds, []divergence.Kind{divergence.ChangedKey})
 }
 
 // categoryOf returns the category to which findings of the given kind belong.
-func categoryOf(kind verify.Kind) string {
+func categoryOf(kind divergence.Kind) string {
 	switch {
-	case kind.IsSingleKey() || kind == verify.MoreKeys:
+	case kind.IsSingleKey() || kind == divergence.MoreKeys:
 		return "keys"
-	case kind == verify.LeaseMismatch:
+	case kind == divergence.LeaseMismatch:
 		return "leases"
 	}
 	return string(kind)
@@ -144,14 +144,14 @@ func (e Expectations) unexpectedReason(event parallax.IncidentEvent, member stri
 		return ""
 	}
 
-	allowed := []string{string(verify.KeyRevisionMismatch)}
+	allowed := []string{string(divergence.KeyRevisionMismatch)}
 	if e.RevisionsDiverge {
-		allowed = append(allowed, "keys", "revision_offset", "leases", string(verify.KeyCountMismatch))
+		allowed = append(allowed, "keys", "revision_offset", "leases", string(divergence.KeyCountMismatch))
 	}
 	for _, f := range e.Findings {
 		allowed = append(allowed, f.Category)
 		if f.mayChangeKeyCount() {
-			allowed = append(allowed, string(verify.KeyCountMismatch))
+			allowed = append(allowed, string(divergence.KeyCountMismatch))
 		}
 	}
 
@@ -164,7 +164,7 @@ func (e Expectations) unexpectedReason(event parallax.IncidentEvent, member stri
 	}
 
 	// A finding that summarizes many keys has no Key, but names an example in Subject.
-	concernsKey := category == "keys" || event.Kind == verify.KeyRevisionMismatch
+	concernsKey := category == "keys" || event.Kind == divergence.KeyRevisionMismatch
 	if concernsKey && !e.RevisionsDiverge && !e.expectsKey(cmp.Or(event.Key, event.Subject)) {
 		return "the fault does not affect a reported key"
 	}

@@ -8,7 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
 
@@ -28,7 +28,7 @@ func decodeEvent(t *testing.T, line string) parallax.IncidentEvent {
 }
 
 func TestExpectedFinding_MatchesOnlyCorrectEvents(t *testing.T) {
-	wantKey := ExpectKeys(editedPrefix, verify.ChangedKey)
+	wantKey := ExpectKeys(editedPrefix, divergence.ChangedKey)
 	wantGap := ExpectRevisionGap(RevisionDetectionTarget)
 	wantLeases := ExpectLeases()
 

@@ -7,7 +7,7 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/tests/framework/fault"
 )
 
@@ -50,7 +50,7 @@ func Issue18667Scenario() Scenario {
 		Expectations: Expectations{
 			RevisionsDiverge: true,
 			Findings: []ExpectedFinding{
-				ExpectKeys(txnPrefix, verify.MissingKey),
+				ExpectKeys(txnPrefix, divergence.MissingKey),
 				ExpectRevisionGap(RevisionDetectionTarget),
 			},
 		},
@@ -70,7 +70,7 @@ func Issue18667Scenario() Scenario {
 // keyScenarios returns the scenarios that corrupt a single key and leave the
 // member's revision unchanged.
 func keyScenarios() []Scenario {
-	expectKey := func(mismatchKind verify.Kind) Expectations {
+	expectKey := func(mismatchKind divergence.Kind) Expectations {
 		return Expectations{Findings: []ExpectedFinding{ExpectKeys(editedPrefix, mismatchKind)}}
 	}
 	return []Scenario{
@@ -78,7 +78,7 @@ func keyScenarios() []Scenario {
 			ID:           "value",
 			Description:  "a record's value changed",
 			Prefix:       editedPrefix,
-			Expectations: expectKey(verify.ChangedKey),
+			Expectations: expectKey(divergence.ChangedKey),
 			beforeStop:   writeEditedKey,
 			editDB:       func(_ *injection, db string) error { return fault.ChangeValue(db, editedKey, "other") },
 		},
@@ -86,7 +86,7 @@ func keyScenarios() []Scenario {
 			ID:           "records",
 			Description:  "all records of a key deleted",
 			Prefix:       editedPrefix,
-			Expectations: expectKey(verify.MissingKey),
+			Expectations: expectKey(divergence.MissingKey),
 			beforeStop:   writeEditedKey,
 			editDB:       func(_ *injection, db string) error { return fault.DeleteKey(db, editedKey) },
 		},
@@ -94,7 +94,7 @@ func keyScenarios() []Scenario {
 			ID:           "ghost",
 			Description:  "a key added that nobody wrote",
 			Prefix:       editedPrefix,
-			Expectations: expectKey(verify.ExtraKey),
+			Expectations: expectKey(divergence.ExtraKey),
 			beforeStop:   writeSentinelKey,
 			editDB:       func(_ *injection, db string) error { return fault.AddPhantomKey(db, editedKey, "boo") },
 		},
@@ -102,7 +102,7 @@ func keyScenarios() []Scenario {
 			ID:           "tombstone",
 			Description:  "a deletion removed",
 			Prefix:       editedPrefix,
-			Expectations: expectKey(verify.ExtraKey),
+			Expectations: expectKey(divergence.ExtraKey),
 			beforeStop:   writeAndDeleteEditedKey,
 			editDB:       func(_ *injection, db string) error { return fault.DeleteTombstone(db, editedKey) },
 		},
@@ -175,7 +175,7 @@ func leaseScenarios() []Scenario {
 			Expectations: Expectations{
 				RevisionsDiverge: true,
 				Findings: []ExpectedFinding{
-					ExpectKeys(leasedPrefix, verify.ExtraKey),
+					ExpectKeys(leasedPrefix, divergence.ExtraKey),
 					ExpectRevisionGap(RevisionDetectionTarget),
 				},
 			},

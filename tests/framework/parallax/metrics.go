@@ -28,7 +28,7 @@ const (
 // CheckWaitsMetric counts the client connections that had to wait for Parallax to check a member.
 // UncheckedLabel selects the connections that ended up being served by an unchecked member.
 const (
-	CheckWaitsMetric = "parallax_proxy_check_waits_total"
+	CheckWaitsMetric = "parallax_proxy_restart_check_waits_total"
 	UncheckedLabel   = `result="unchecked"`
 )
 

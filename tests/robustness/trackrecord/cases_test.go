@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/etcd-parallax/parallax/shadow/verify"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/inject"
 )
@@ -58,7 +58,7 @@ type reproduction struct {
 
 	// latentDamage is set if only "parallax check" runs, and must report this kind of
 	// difference. The remaining fields are then unused.
-	latentDamage verify.Kind
+	latentDamage divergence.Kind
 
 	inject.Expectations
 
@@ -101,7 +101,7 @@ func allTestCases() []testCase {
 		description:  "a client's transaction, a put with a get at a future revision, while clients write",
 		fixedVersion: binary.Etcd37,
 		reproduce:    reproduce18667UnderLoad,
-		Expectations: withDivergentRevisions(inject.ExpectKeys(txnPrefix, verify.MissingKey), revisionGap),
+		Expectations: withDivergentRevisions(inject.ExpectKeys(txnPrefix, divergence.MissingKey), revisionGap),
 		checkPrefix:  txnPrefix,
 	}, binary.Etcd35, binary.Etcd36)
 
@@ -134,7 +134,7 @@ func allTestCases() []testCase {
 		fixedVersion: binary.Etcd34,
 		enableAuth:   true,
 		reproduce:    reproduce11651WithEqualRevisions,
-		Expectations: withEqualRevisions(inject.ExpectKeys(maskedPrefix, verify.ChangedKey)),
+		Expectations: withEqualRevisions(inject.ExpectKeys(maskedPrefix, divergence.ChangedKey)),
 		checkPrefix:  maskedPrefix,
 	}, binary.Etcd343)
 
@@ -145,7 +145,7 @@ func allTestCases() []testCase {
 		fixedVersion: binary.Etcd34,
 		enableAuth:   true,
 		reproduce:    reproduce11651BeforeLoss,
-		latentDamage: verify.AuthMismatch,
+		latentDamage: divergence.AuthMismatch,
 	}, binary.Etcd343)
 
 	add(reproduction{
@@ -154,7 +154,7 @@ func allTestCases() []testCase {
 		description:  "a transaction that deletes and recreates a key, and a compaction at its revision",
 		fixedVersion: binary.Etcd355, // predates the bug, which has no fix
 		reproduce:    reproduce22376,
-		latentDamage: verify.MissingRecord,
+		latentDamage: divergence.MissingRecord,
 	}, binary.EtcdVersions()...)
 
 	add(reproduction{
@@ -219,7 +219,7 @@ func allTestCases() []testCase {
 		description:  "a lease with a negative ID, a restart of one member, and a revocation: its key stays there",
 		fixedVersion: binary.Etcd35,
 		reproduce:    reproduce12535,
-		Expectations: withDivergentRevisions(inject.ExpectKeys(revokedPrefix, verify.ExtraKey), revisionGap),
+		Expectations: withDivergentRevisions(inject.ExpectKeys(revokedPrefix, divergence.ExtraKey), revisionGap),
 		checkPrefix:  revokedPrefix,
 	}, binary.Etcd352)
 
@@ -232,7 +232,7 @@ func allTestCases() []testCase {
 		// The second flag saves the wait until a new cluster accepts membership changes.
 		flags:        []string{"--snapshot-count=5", "--strict-reconfig-check=false"},
 		reproduce:    reproduce14571,
-		Expectations: withDivergentRevisions(inject.ExpectKeys(permittedPrefix, verify.MissingKey), revisionGap),
+		Expectations: withDivergentRevisions(inject.ExpectKeys(permittedPrefix, divergence.MissingKey), revisionGap),
 		checkPrefix:  permittedPrefix,
 	}, binary.Etcd355)
 
@@ -256,7 +256,7 @@ func allTestCases() []testCase {
 		upgradeVersion: binary.Etcd33,
 		enableAuth:     true,
 		reproduce:      reproduce11689,
-		Expectations:   withDivergentRevisions(inject.ExpectKeys(expiredPrefix, verify.ExtraKey)),
+		Expectations:   withDivergentRevisions(inject.ExpectKeys(expiredPrefix, divergence.ExtraKey)),
 		checkPrefix:    "/",
 	}, binary.Etcd32)
 
@@ -268,7 +268,7 @@ func allTestCases() []testCase {
 		upgradeVersion: binary.Etcd33,
 		enableAuth:     true,
 		reproduce:      reproduce11689BeforeStart,
-		Expectations:   withDivergentRevisions(inject.ExpectKeys(expiredPrefix, verify.ExtraKey)),
+		Expectations:   withDivergentRevisions(inject.ExpectKeys(expiredPrefix, divergence.ExtraKey)),
 		checkPrefix:    "/",
 	}, binary.Etcd32)
 

@@ -12,7 +12,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/etcd-parallax/parallax/internal/etcdbugs"
+	"github.com/etcd-parallax/parallax/internal/check/etcdbugs"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 )
@@ -111,7 +111,7 @@ func TestAllTestCases_MatchShownBugs(t *testing.T) {
 			}
 			isReproduced[issue] = true
 			if !bug.Affects(tc.version) || bug.Affects(tc.fixedVersion) {
-				t.Errorf("%s: according to internal/etcdbugs, %s is not affected or %s is not fixed",
+				t.Errorf("%s: according to internal/check/etcdbugs, %s is not affected or %s is not fixed",
 					tc.name(), tc.version, tc.fixedVersion)
 			}
 		}
@@ -119,13 +119,13 @@ func TestAllTestCases_MatchShownBugs(t *testing.T) {
 
 	for issue := range isShown {
 		if isShown[issue] != isReproduced[issue] {
-			t.Errorf(`issue %s: shown is %t, but reproduced is %t; update internal/etcdbugs and run "make generate"`,
+			t.Errorf(`issue %s: shown is %t, but reproduced is %t; update internal/check/etcdbugs and run "make generate"`,
 				issue, isShown[issue], isReproduced[issue])
 		}
 	}
 	for _, tc := range allTestCases() {
 		if tc.etcdIssue != "" && !isReproduced[tc.etcdIssue] {
-			t.Errorf("%s: issue %s is not in internal/etcdbugs", tc.name(), tc.etcdIssue)
+			t.Errorf("%s: issue %s is not in internal/check/etcdbugs", tc.name(), tc.etcdIssue)
 		}
 	}
 }

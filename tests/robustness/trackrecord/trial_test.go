@@ -15,7 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"github.com/etcd-parallax/parallax/internal/etcdbugs"
+	"github.com/etcd-parallax/parallax/internal/check/etcdbugs"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
