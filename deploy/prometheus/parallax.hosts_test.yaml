@@ -150,7 +150,7 @@ tests:
       - series: 'parallax_guarantee_last_violation_timestamp_seconds{etcd_cluster="c", job="p", instance="b", guarantee="watch_completeness", reason="missing_event"}'
         values: '0 50 0x4'
     alert_rule_test:
-      - alertname: ParallaxWritesLost
+      - alertname: ParallaxClusterRolledBack
         eval_time: 5m
         exp_alerts:
           - exp_labels: {etcd_cluster: "c", job: "p", reason: "revision_rollback", severity: "critical"}

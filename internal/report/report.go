@@ -80,9 +80,9 @@ type Report struct {
 	// it. In a status report, the only possible cause is foreign-cluster.
 	Cause FailureCause `json:"cause,omitempty"`
 
-	// LostKeys is the result of "parallax repair lost-keys". It is absent if the
+	// LostWrites is the result of "parallax repair lost-writes". It is absent if the
 	// comparison failed.
-	LostKeys *LostKeysResult `json:"lost_keys,omitempty"`
+	LostWrites *LostWritesResult `json:"lost_writes,omitempty"`
 }
 
 // New returns an empty report created at now. Its status is consistent until a difference, damage

@@ -198,7 +198,7 @@ func TestRun_FindsSectionByAlertOrIssue(t *testing.T) {
 func TestRunbook_StorageTopicCoversTransactionBug(t *testing.T) {
 	s, _ := findSection(string(report.CauseStorage))
 	meaning, rest, _ := strings.Cut(s.body, "**Impact:**")
-	if !strings.Contains(meaning, "18667") || !strings.Contains(rest, "(#lost-keys)") {
+	if !strings.Contains(meaning, "18667") || !strings.Contains(rest, "(#lost-writes)") {
 		t.Errorf("the section does not give issue 18667 as a cause, or does not lead to the lost writes:\n%s", s.body)
 	}
 }

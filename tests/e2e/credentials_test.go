@@ -186,7 +186,7 @@ func testEveryCommandReportsFailedLogin(t *testing.T, version string) {
 		}
 		for _, command := range [][]string{
 			{"repair", "remove", "--manual", "--member=m2", "--yes", "--repair-dir=" + t.TempDir() + "/new"},
-			{"repair", "lost-keys", "--file=" + backup, "--keep=m1"},
+			{"repair", "lost-writes", "--file=" + backup, "--keep=m1"},
 		} {
 			out, code := harness.RunParallax(t, slices.Concat(command, flags, []string{endpoints})...)
 			assert.Equal(t, 3, code, "%s with the certificate of %q:\n%s", command, name, out)

@@ -22,7 +22,7 @@ func TestCommandLine_RepeatsOnlyFlagsThatTargetDefines(t *testing.T) {
 
 	commands := map[string]*pflag.FlagSet{}
 	for _, name := range []string{
-		"check", "check-snapshot", "repair remove", "repair rejoin", "repair undo", "repair lost-keys",
+		"check", "check-snapshot", "repair remove", "repair rejoin", "repair undo", "repair lost-writes",
 	} {
 		cmd, _, err := root.Find(strings.Fields(name))
 		require.NoError(t, err)

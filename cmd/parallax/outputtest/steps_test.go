@@ -30,7 +30,7 @@ func (f *fixture) check(t *testing.T, s scenario, flags ...string) *report.Repor
 func (f *fixture) expectAccepted(t *testing.T, args []string) {
 	t.Helper()
 	isFlag := func(arg string) bool { return strings.HasPrefix(arg, "-") }
-	if args[0] == "repair" && args[1] != "lost-keys" {
+	if args[0] == "repair" && args[1] != "lost-writes" {
 		args = append(args, "--dry-run", "--repair-dir="+t.TempDir())
 	} else {
 		args = slices.Insert(args, slices.IndexFunc(append(args, "-"), isFlag), "--help")

@@ -39,10 +39,10 @@ func savedPath(dir string, m report.Member) string {
 	return dir + "/" + report.SnapshotFileName(m.Name, m.ID)
 }
 
-// lostKeysCommand returns a command that lists the writes that the snapshot at discardedPath has
+// lostWritesCommand returns a command that lists the writes that the snapshot at discardedPath has
 // and the snapshot at keptPath lacks. keptMember identifies a member that has the kept data.
-func (a advisor) lostKeysCommand(discardedPath, keptPath, keptMember string) string {
-	return fmt.Sprintf("%s --file=%s --snapshot=%s --keep=%s --save-values=%s", a.install.ListLostKeys,
+func (a advisor) lostWritesCommand(discardedPath, keptPath, keptMember string) string {
+	return fmt.Sprintf("%s --file=%s --snapshot=%s --keep=%s --save-values=%s", a.install.ListLostWrites,
 		escape.ShellWord(discardedPath), escape.ShellWord(keptPath), escape.ShellWord(keptMember),
 		escape.ShellWord(discardedPath+".lost.jsonl"))
 }

@@ -55,7 +55,7 @@ func Parse(data []byte) (*report.Report, error) {
 		return nil, errors.New("inconclusive report has no reason")
 	case !r.Status.IsPass() && r.HasNotice(report.CodeSnapshotUnreadable):
 		// The reason says what to do, so no step is needed.
-	case !r.Status.IsPass() && len(r.NextSteps) == 0 && (r.Scan != nil || r.Monitoring != nil) && r.LostKeys == nil:
+	case !r.Status.IsPass() && len(r.NextSteps) == 0 && (r.Scan != nil || r.Monitoring != nil) && r.LostWrites == nil:
 		return nil, errors.New("report is not a pass, but has no next step")
 	case r.Status.IsPass() && hasReasons:
 		return nil, errors.New("consistent report has an inconclusive reason")

@@ -338,8 +338,8 @@ func TestRunbook_RepairsWhileAnotherMemberIsDown(t *testing.T) {
 
 	example := strings.NewReplacer("FILE", divergent.DataDir+".old", "KEPT_NAME", good.Name,
 		"/config/limits", configMapKey(3))
-	r.runToCompletion(example.Replace(r.runbookCommand("lost-keys", "--file")) + " --endpoints=$ALL")
-	r.runToCompletion(example.Replace(r.runbookCommand("lost-keys", "jq ")) + " | grep -x wrong")
+	r.runToCompletion(example.Replace(r.runbookCommand("lost-writes", "--file")) + " --endpoints=$ALL")
+	r.runToCompletion(example.Replace(r.runbookCommand("lost-writes", "jq ")) + " | grep -x wrong")
 }
 
 // TestRunbook_RecoversFromLostQuorum rebuilds a cluster from one of its three

@@ -97,7 +97,7 @@ var retryableCommand = regexp.MustCompile(`etcdctl .*( member | alarm disarm && 
 
 // comparingCommand matches the commands that exit with code 1 if they find a
 // difference.
-var comparingCommand = regexp.MustCompile(`parallax (check|repair lost-keys)`)
+var comparingCommand = regexp.MustCompile(`parallax (check|repair lost-writes)`)
 
 // runToCompletion runs a command that exits on its own. It must exit with code
 // 0, or with 1 if it checks a cluster that is divergent. Commands that match

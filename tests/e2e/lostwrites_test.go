@@ -18,32 +18,32 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
 )
 
-// TestLostKeys_ListsWritesThatOnlyDivergentMemberAcknowledged reproduces etcd
+// TestLostWrites_ListsWritesThatOnlyDivergentMemberAcknowledged reproduces etcd
 // issue 18667. The client retries on the same member, which is the only one to
 // accept the retry, so all members are at the same revision again.
-func TestLostKeys_ListsWritesThatOnlyDivergentMemberAcknowledged(t *testing.T) {
+func TestLostWrites_ListsWritesThatOnlyDivergentMemberAcknowledged(t *testing.T) {
 	t.Parallel()
 	c := cluster.StartT(t, cluster.Options{})
 	ctx, m1, m2 := t.Context(), c.Members[0], c.Members[1]
 	args := []string{
-		"repair", "lost-keys", "--wait=1s", "--endpoints=" + m2.ClientURL,
+		"repair", "lost-writes", "--wait=1s", "--endpoints=" + m2.ClientURL,
 		"--file=" + m1.DataDir, "--keep=" + m2.Name,
 	}
 	expect := func(wantKeys []string, flags ...string) {
 		t.Helper()
 		r, code := harness.RunReport(t, slices.Concat(args, flags)...)
-		if r.LostKeys == nil {
+		if r.LostWrites == nil {
 			t.Fatalf("%q: the comparison failed: %+v", flags, r.InconclusiveReasons)
 		}
 		var keys []string
-		for _, key := range r.LostKeys.Keys {
+		for _, key := range r.LostWrites.Keys {
 			keys = append(keys, fmt.Sprintf("%s %s confirmed=%t", key.Key, key.Kind, key.LossConfirmed))
 		}
-		assert.Equal(t, 1, code, "%q: %+v", flags, r.LostKeys)
-		assert.True(t, r.LostKeys.IsListFinal, "%q: %+v", flags, r.LostKeys)
-		assert.Equal(t, wantKeys, keys, "%q: %+v", flags, r.LostKeys)
-		assert.Equal(t, m1.HexID(), r.LostKeys.ReplacedMemberID, "%q: %+v", flags, r.LostKeys)
-		assert.Equal(t, m2.HexID(), r.LostKeys.ReferenceMemberID, "%q: %+v", flags, r.LostKeys)
+		assert.Equal(t, 1, code, "%q: %+v", flags, r.LostWrites)
+		assert.True(t, r.LostWrites.IsListFinal, "%q: %+v", flags, r.LostWrites)
+		assert.Equal(t, wantKeys, keys, "%q: %+v", flags, r.LostWrites)
+		assert.Equal(t, m1.HexID(), r.LostWrites.ReplacedMemberID, "%q: %+v", flags, r.LostWrites)
+		assert.Equal(t, m2.HexID(), r.LostWrites.ReferenceMemberID, "%q: %+v", flags, r.LostWrites)
 	}
 
 	for _, key := range []string{"/deleted", "/overwritten", "/updated-later"} {
@@ -104,9 +104,9 @@ func TestLostKeys_ListsWritesThatOnlyDivergentMemberAcknowledged(t *testing.T) {
 	assert.Contains(t, fmt.Sprint(r.InconclusiveReasons), "did not shut down cleanly")
 }
 
-// TestLostKeys_ListsWritesThatRestoreDiscarded restores an older backup, and then the other
+// TestLostWrites_ListsWritesThatRestoreDiscarded restores an older backup, and then the other
 // side of a divergence. Neither compactions nor new writes may blur the list.
-func TestLostKeys_ListsWritesThatRestoreDiscarded(t *testing.T) {
+func TestLostWrites_ListsWritesThatRestoreDiscarded(t *testing.T) {
 	t.Parallel()
 	c := cluster.StartT(t, cluster.Options{})
 	b := &backupFixture{t: t, c: c, dir: t.TempDir()}
@@ -125,13 +125,13 @@ func TestLostKeys_ListsWritesThatRestoreDiscarded(t *testing.T) {
 		for _, key := range []string{"/same", "/changed", "/new"} {
 			b.put(key, "after the restore")
 		}
-		r, code := harness.RunReport(t, "repair", "lost-keys", "--endpoints="+m2.ClientURL, "--keep="+m2.Name,
+		r, code := harness.RunReport(t, "repair", "lost-writes", "--endpoints="+m2.ClientURL, "--keep="+m2.Name,
 			"--file="+saved, "--snapshot="+restored, "--save-values="+saved+".jsonl")
 		if code != 1 || r.HasNotice(report.CodeDifferentClusters, report.CodeHistoryForked) {
 			t.Fatalf("exit %d with %+v, want 1 and no doubt about the files", code, r)
 		}
 		var keys []string
-		for _, key := range r.LostKeys.Keys {
+		for _, key := range r.LostWrites.Keys {
 			keys = append(keys, fmt.Sprintf("%s %s %d %t", key.Key, key.Kind, key.NumLostWrites, key.LossConfirmed))
 		}
 		if !slices.Equal(keys, want) {

@@ -1,4 +1,4 @@
-package lostkeys
+package lostwrites
 
 import (
 	"context"
@@ -137,7 +137,7 @@ func TestRun_ListsLostWrites(t *testing.T) {
 						"--snapshot="+f.writeDatabase(filepath.Join(f.root, "earlier.db"), f.model.earlier))
 				}
 				var got []string
-				for _, key := range f.expectReport(min(len(test.want), 1), args...).LostKeys.Keys {
+				for _, key := range f.expectReport(min(len(test.want), 1), args...).LostWrites.Keys {
 					got = append(got,
 						fmt.Sprint(key.Key, " ", key.Kind, map[bool]string{false: "?"}[key.LossConfirmed]))
 				}
@@ -160,7 +160,7 @@ func TestRun_RequiresFileAndAnotherMemberToKeep(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t, "K:a=1 R:a=2")
-		if got := f.expectReport(1, "--keep=1").LostKeys; got.ReferenceMemberID != "1" || got.ReplacedMemberID != "9" {
+		if got := f.expectReport(1, "--keep=1").LostWrites; got.ReferenceMemberID != "1" || got.ReplacedMemberID != "9" {
 			t.Errorf("result = %+v, want a comparison of member 9 with member 1", got)
 		}
 		for _, arg := range []string{"--keep=", "--keep=unknown", "--file=", "--file=" + f.writeMemberDir("own", 1)} {
@@ -224,9 +224,9 @@ func TestRun_IncompleteComparisonIsInconclusive(t *testing.T) {
 				f := newFixture(t, "a=1")
 				prepare(f)
 				r := f.expectReport(3, "--save-values="+filepath.Join(f.root, "values"))
-				if !r.HasNotice(code) || r.LostKeys != nil {
+				if !r.HasNotice(code) || r.LostWrites != nil {
 					t.Errorf("reasons = %v and result = %v, want %s and no result",
-						r.InconclusiveReasons, r.LostKeys, code)
+						r.InconclusiveReasons, r.LostWrites, code)
 				}
 				expectFileCount(t, f.root, 1)
 			})
@@ -289,7 +289,7 @@ func TestRun_ResultIsFinalOnlyForCleanlyStoppedMember(t *testing.T) {
 			f.writeMemberDir("copy-of-running", 2),
 			f.writeDatabase(filepath.Join(f.root, "without-wal/db"), &f.model.replaced),
 		} {
-			if f.expectReport(0, "--file="+path).LostKeys.IsListFinal {
+			if f.expectReport(0, "--file="+path).LostWrites.IsListFinal {
 				t.Errorf("the result for %s is final", path)
 			}
 		}
@@ -305,7 +305,7 @@ func TestRun_PrintsShortRedactedAndEscapedTable(t *testing.T) {
 		script := "/deleted=1 /old=1 /updated=1 R:/deleted= R:/old=2 R:/old=3 /old=4 K:/retried=1 R:/retried=2 " +
 			"R:/registry/secrets/default/name=1 R:/\x1b[2J=1 R:INCONCLUSIVE:=1"
 		f := newFixture(t, script)
-		f.expectGolden("lost-keys", 1)
+		f.expectGolden("lost-writes", 1)
 
 		script = ""
 		for i := range 25 {
@@ -338,7 +338,7 @@ func TestRun_ReadsSeparateWAL(t *testing.T) {
 		f := newFixture(t, "a=1")
 		walDir := filepath.Join(f.root, "wal")
 		require.NoError(t, os.Rename(filepath.Join(f.memberDir, "wal"), walDir))
-		if got := f.expectReport(0, "--wal-dir="+walDir).LostKeys; !got.IsListFinal {
+		if got := f.expectReport(0, "--wal-dir="+walDir).LostWrites; !got.IsListFinal {
 			t.Errorf("result = %+v, want a final one", got)
 		}
 	})

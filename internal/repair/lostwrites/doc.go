@@ -1,4 +1,4 @@
-// Package lostkeys implements "parallax repair lost-keys", which lists the writes that are
+// Package lostwrites implements "parallax repair lost-writes", which lists the writes that are
 // discarded when a divergent member is replaced. It never writes to etcd. It reads keys from
 // snapshots rather than with range requests, which could crash a damaged member.
 //
@@ -33,7 +33,7 @@
 //
 // # A run
 //
-// [Run] and [List] go through these steps (lostkeys.go):
+// [Run] and [List] go through these steps (lostwrites.go):
 //
 //  1. Read the replaced member's database, keeping only hashes of the values (database.go).
 //  2. Check its write-ahead log (WAL) for writes that never reached the database (wal.go).
@@ -46,4 +46,4 @@
 //
 // See docs/design/databases.md for what a compaction keeps, and docs/design/repair.md for how a
 // repair budgets memory and disk space for the list.
-package lostkeys
+package lostwrites

@@ -9,18 +9,18 @@ import (
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/database"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
-	"github.com/etcd-parallax/parallax/internal/repair/lostkeys"
+	"github.com/etcd-parallax/parallax/internal/repair/lostwrites"
 )
 
-// NewLostKeys returns the "parallax repair lost-keys" command.
-func NewLostKeys(localSystem etcdclient.System, stdout, stderr io.Writer) *cobra.Command {
-	opts := lostkeys.Options{MaxReadBytesPerSecond: database.DefaultBytesPerSecond}
+// NewLostWrites returns the "parallax repair lost-writes" command.
+func NewLostWrites(localSystem etcdclient.System, stdout, stderr io.Writer) *cobra.Command {
+	opts := lostwrites.Options{MaxReadBytesPerSecond: database.DefaultBytesPerSecond}
 	cmd := &cobra.Command{
-		Use:   "lost-keys",
+		Use:   "lost-writes",
 		Short: "List the writes that only the replaced member had",
 		Example: `  # Compare a copy of a member's data directory with the member m1, and save the
   # lost values.
-  parallax repair lost-keys --file /backup/etcd --keep m1 \
+  parallax repair lost-writes --file /backup/etcd --keep m1 \
     --save-values lost.jsonl`,
 		Long: `A divergent member can acknowledge writes that the other members reject. This
 command lists every value and deletion in that member's history that is not in
@@ -85,7 +85,7 @@ Exit codes:
 				return err
 			}
 		}
-		return lostkeys.Run(cmd.Context(), &opts, stdout, stderr)
+		return lostwrites.Run(cmd.Context(), &opts, stdout, stderr)
 	}
 	return cmd
 }

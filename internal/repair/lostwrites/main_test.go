@@ -1,4 +1,4 @@
-package lostkeys_test
+package lostwrites_test
 
 import (
 	"testing"
@@ -6,10 +6,10 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/etcd-parallax/parallax/cmd/parallax/command"
-	"github.com/etcd-parallax/parallax/internal/repair/lostkeys"
+	"github.com/etcd-parallax/parallax/internal/repair/lostwrites"
 )
 
 func TestMain(m *testing.M) {
-	lostkeys.Command = command.NewLostKeys
+	lostwrites.Command = command.NewLostWrites
 	goleak.VerifyTestMain(m)
 }

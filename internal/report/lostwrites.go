@@ -1,10 +1,10 @@
 package report
 
-// LostKeysResult lists the writes that a repair discards, because only the
+// LostWritesResult lists the writes that a repair discards, because only the
 // replaced member applied them. The report's status is consistent if nothing is
 // lost, even if the member has diverged in other ways. It is divergent if keys
 // are listed, and inconclusive if the list may be incomplete.
-type LostKeysResult struct {
+type LostWritesResult struct {
 	// ReplacedMemberID identifies the replaced member. It is absent if Parallax cannot tell which
 	// member the database file belongs to.
 	ReplacedMemberID string `json:"member_id,omitempty"`
