@@ -47,7 +47,7 @@ authentication is enabled. With --save-values, that snapshot is stored in
 $TMPDIR (default /var/tmp) while the command runs.
 
 Exit codes:
-  0  No lost keys were found.
+  0  No lost writes were found.
   1  Keys are listed.
   2  The command line is invalid.
   3  The comparison is incomplete, so more keys may be lost than are listed.`,
