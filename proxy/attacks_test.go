@@ -288,7 +288,7 @@ func (a attack) bytes() []byte {
 func BenchmarkAttacks(b *testing.B) {
 	const mib = 1 << 20
 	b.Run("relay", func(b *testing.B) {
-		p := &Proxy{Endpoints: []endpoint.Endpoint{startMember(b, discardAll)}}
+		p := New(Config{Endpoints: []endpoint.Endpoint{startMember(b, discardAll)}})
 		c := dialTCP(b, startProxy(b, p))
 		chunk := make([]byte, mib)
 		b.SetBytes(mib)

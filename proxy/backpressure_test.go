@@ -19,7 +19,7 @@ import (
 // the byte counts are exact.
 func TestRelay_AppliesBackpressure(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		client, member := servePipes(t, &Proxy{})
+		client, member := servePipes(t, New(Config{}))
 
 		startWriting := func(dst net.Conn) *atomic.Int64 {
 			var sent atomic.Int64
@@ -62,7 +62,7 @@ func TestRelay_AppliesBackpressure(t *testing.T) {
 // thousand idle connections.
 func TestRelay_IdleConnsHoldNoBuffer(t *testing.T) {
 	const numConns = 200
-	p := &Proxy{Endpoints: []endpoint.Endpoint{startMember(t, echo)}}
+	p := New(Config{Endpoints: []endpoint.Endpoint{startMember(t, echo)}})
 	address := startProxy(t, p)
 	conns := make([]*net.TCPConn, numConns)
 	for i := range conns {

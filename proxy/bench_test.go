@@ -41,23 +41,23 @@ func BenchmarkRelay(b *testing.B) {
 				exchange := newUnaryExchange(b, load.responseSize)
 				ep := startMember(b, exchange.runServer)
 				address := ep.Address
-				p := &Proxy{Endpoints: []endpoint.Endpoint{ep}, Metrics: NewMetrics(nil)}
+				p := New(Config{Endpoints: []endpoint.Endpoint{ep}, Metrics: NewMetrics(nil)})
 				switch relay {
 				case "none":
 				case "io.Copy":
 					direct := address
 					address = startMember(b, func(c net.Conn) { relayWithIOCopy(b.Context(), c, direct) }).Address
 				case "ignored":
-					p.NewInspectors = inspectNone
+					p.cfg.NewInspectors = inspectNone
 					address = startProxy(b, p)
 				case "inspected":
-					p.NewInspectors = inspectAll
+					p.cfg.NewInspectors = inspectAll
 					address = startProxy(b, p)
 				default:
 					address = startProxy(b, p)
 				}
 				exchange.runClient(b, address)
-				if testutil.CollectAndCount(p.Metrics.tapFailures) != 0 {
+				if testutil.CollectAndCount(p.cfg.Metrics.tapFailures) != 0 {
 					b.Error("the tap failed, so the result is not meaningful")
 				}
 			})

@@ -23,7 +23,7 @@ func TestNextDialOrder_RotatesWithinPriorityGroups(t *testing.T) {
 		{"unlisted endpoint is never tried", []endpoints{{c}, {b}}, []endpoints{{c, b}, {c, b}}},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			p := initialized(&Proxy{Endpoints: endpoints{a, b, c}})
+			p := New(Config{Endpoints: endpoints{a, b, c}})
 			if tc.priority != nil {
 				p.SetRoutes(endpoint.Routes{Priority: tc.priority})
 			}

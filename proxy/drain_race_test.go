@@ -25,13 +25,13 @@ import (
 // than one GOAWAY, and nothing is leaked.
 func TestDrain_ConcurrentWithConnectAndDisconnect(t *testing.T) {
 	pki := newPKI(t)
-	p := &Proxy{
+	p := New(Config{
 		Endpoints: []endpoint.Endpoint{startGRPCMember(t, &testService{}),
 			pki.startGRPCMember(t, &testService{})},
 		MemberTLSConfig: pki.memberTLSConfig,
 		NewInspectors:   inspectAll, Metrics: NewMetrics(nil),
-	}
-	plainAddr, tlsAddr := startProxy(t, initialized(p)), pki.startProxy(t, p)
+	})
+	plainAddr, tlsAddr := startProxy(t, p), pki.startProxy(t, p)
 	ctx, cancel := context.WithCancel(t.Context())
 	var clients, drainLoop sync.WaitGroup
 	var duplicateGoAways, totalGoAways atomic.Int64
@@ -129,7 +129,7 @@ func runShortLivedClient(
 // from the member.
 func TestDrain_AlwaysSendsGoAway(t *testing.T) {
 	const clients = 30
-	p := &Proxy{NewInspectors: inspectAll, Metrics: NewMetrics(nil),
+	p := New(Config{NewInspectors: inspectAll, Metrics: NewMetrics(nil),
 		Endpoints: []endpoint.Endpoint{startMember(t, func(c net.Conn) {
 			f := http2.NewFramer(c, nil)
 			_ = f.WriteSettings()
@@ -141,8 +141,8 @@ func TestDrain_AlwaysSendsGoAway(t *testing.T) {
 				time.Sleep(time.Duration(rand.IntN(1000)) * time.Microsecond)
 			}
 			<-t.Context().Done()
-		})}}
-	address := startProxy(t, initialized(p))
+		})}})
+	address := startProxy(t, p)
 	var conns []*http2Client
 	for range clients {
 		c := dialHTTP2(t, address)
@@ -170,7 +170,7 @@ func TestDrain_GoAwayNeverSplitsFrame(t *testing.T) {
 		rng := rand.New(rand.NewPCG(seed, 3))
 		sent, memberGoAwayOffset := randomMemberFrames(rng)
 		start := make(chan struct{})
-		p := &Proxy{NewInspectors: inspectAll, Metrics: NewMetrics(nil),
+		p := New(Config{NewInspectors: inspectAll, Metrics: NewMetrics(nil),
 			Endpoints: []endpoint.Endpoint{startMember(t, func(c net.Conn) {
 				<-start
 				for rest := sent; len(rest) > 0; {
@@ -185,8 +185,8 @@ func TestDrain_GoAwayNeverSplitsFrame(t *testing.T) {
 				}
 				_ = c.(*net.TCPConn).CloseWrite()
 				discardAll(c)
-			})}}
-		c := dialHTTP2(t, startProxy(t, initialized(p)))
+			})}})
+		c := dialHTTP2(t, startProxy(t, p))
 		eventually(t, "the connection to have a member", func() bool { return p.numActiveConns() == 1 })
 		conn := p.openConns()[0]
 
@@ -272,7 +272,7 @@ func findInsertedGoAway(sent, got []byte, memberGoAwayOffset int) (offset int, o
 // not higher.
 func TestDrain_ForwardsMemberGoAwayAfterInjectedOne(t *testing.T) {
 	stop := make(chan struct{})
-	p := &Proxy{NewInspectors: inspectAll, Metrics: NewMetrics(nil),
+	p := New(Config{NewInspectors: inspectAll, Metrics: NewMetrics(nil),
 		Endpoints: []endpoint.Endpoint{startMember(t, func(c net.Conn) {
 			f := http2.NewFramer(c, c)
 			_ = f.WriteSettings()
@@ -281,8 +281,8 @@ func TestDrain_ForwardsMemberGoAwayAfterInjectedOne(t *testing.T) {
 			_ = f.WriteGoAway(0, http2.ErrCodeNo, nil)
 			_ = c.(*net.TCPConn).CloseWrite()
 			discardAll(c)
-		})}}
-	c := dialHTTP2(t, startProxy(t, initialized(p)))
+		})}})
+	c := dialHTTP2(t, startProxy(t, p))
 	c.readUntil(t, http2.FrameSettings)
 	p.openConns()[0].drain(stateDraining)
 	c.readUntil(t, http2.FrameGoAway)

@@ -42,17 +42,17 @@ func TestEviction_ControlFramesDoNotProtectConn(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			p := &Proxy{
+			p := New(Config{
 				MaxConnections: maxConns, Metrics: NewMetrics(nil), MemberTLSConfig: pki.memberTLSConfig,
 				Endpoints: []endpoint.Endpoint{pki.startGRPCMember(t, &testService{})},
-			}
+			})
 			l := &Listener{}
 			newClient := newGRPCClient
 			if tc.useTLS {
 				l.TLSConfig = func() *tls.Config { return pki.serverConfig("h2") }
 				newClient = pki.newGRPCClient
 			}
-			dials := countDials(p, p.Endpoints[0])
+			dials := countDials(p, p.cfg.Endpoints[0])
 			address := pki.startProxyWith(t, p, l)
 
 			established := newClient(t, address)
@@ -86,7 +86,7 @@ func TestEviction_ControlFramesDoNotProtectConn(t *testing.T) {
 // the connection all the same.
 func TestEviction_ResponseProtectsDrainingConn(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := &Proxy{Metrics: NewMetrics(nil)}
+		p := New(Config{Metrics: NewMetrics(nil)})
 		client, member := servePipes(t, p)
 		go discardAll(client)
 		go discardAll(member)

@@ -28,7 +28,7 @@ func (p *Proxy) reportFDExhaustion(err error) bool {
 		return false
 	}
 	if p.fdLogLimiter.Allow() {
-		p.Logger.Error("cannot serve new clients because file descriptors are exhausted", "error", err,
+		p.cfg.Logger.Error("cannot serve new clients because file descriptors are exhausted", "error", err,
 			"hint", "raise the open file limit (ulimit -n, or LimitNOFILE in systemd)")
 	}
 	return true
@@ -38,12 +38,12 @@ func (p *Proxy) reportFDExhaustion(err error) bool {
 // the connection that will be closed, which may be the new one.
 func (p *Proxy) reportConnLimit(exceeded connlimit.Limit, c, evicted *conn) {
 	reason := reasonConnLimit
-	limit := p.MaxConnections
+	limit := p.cfg.MaxConnections
 	if exceeded == connlimit.LimitPerIP {
 		reason = reasonPerIPLimit
-		limit = p.MaxConnectionsPerIP
+		limit = p.cfg.MaxConnectionsPerIP
 	}
-	p.Metrics.countRejection(reason)
+	p.cfg.Metrics.countRejection(reason)
 
 	// An evicted connection that never sent anything, such as a port scan, is not a refused client.
 	if evicted == c || rawconn.HasReceivedData(evicted.accepted) {
@@ -53,7 +53,7 @@ func (p *Proxy) reportConnLimit(exceeded connlimit.Limit, c, evicted *conn) {
 
 	if p.connLimitLogLimiter.Allow() {
 		// "Unverified" connections are those not yet protected; see protectFromEviction.
-		p.Logger.Warn("client connection limit reached; closing unverified or new connections",
+		p.cfg.Logger.Warn("client connection limit reached; closing unverified or new connections",
 			"reason", reason, "limit", limit, "client", c.accepted.RemoteAddr(),
 			"hint", "find out which client is opening the connections, or raise --max-connections and the open file "+
 				"limit (LimitNOFILE)")
@@ -77,7 +77,7 @@ func (p *Proxy) reportHandshakeFailure(c *conn, err error) {
 		}
 	}
 
-	p.Logger.Log(p.ctx, level, "client TLS handshake failed", "client", c.accepted.RemoteAddr().String(), "error", err,
+	p.cfg.Logger.Log(p.ctx, level, "client TLS handshake failed", "client", c.accepted.RemoteAddr().String(), "error", err,
 		"hint", "check that the client uses https, trusts --cert-file, and has a certificate from --trusted-ca-file")
 }
 
@@ -120,7 +120,7 @@ func (p *Proxy) reportTLSAlert(c *conn, err error) {
 
 	p.recordRejection(c, reasonNoMember, fmt.Errorf("%s may not trust --cert: %w", c.endpoint, err))
 	if p.memberLogLimiter.Allow() {
-		p.Logger.Error("closing client connections because etcd rejected Parallax's TLS handshake",
+		p.cfg.Logger.Error("closing client connections because etcd rejected Parallax's TLS handshake",
 			"endpoint", c.endpoint, "error", err,
 			"hint", "check that etcd trusts the certificate in --cert and --key")
 	}

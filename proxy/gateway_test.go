@@ -16,12 +16,12 @@ import (
 func TestHTTPEndpoints_FollowRoutesOfPairedEndpoints(t *testing.T) {
 	a, b := startMember(t, respondWith("a")), startMember(t, respondWith("b"))
 	down := startMember(t, respondWith("c"))
-	p := &Proxy{
+	p := New(Config{
 		Endpoints: []endpoint.Endpoint{a, b, down},
 		MemberHTTPEndpoints: []endpoint.Endpoint{
 			startMember(t, respondWith("A")), startMember(t, respondWith("B")), unusedEndpoint(t),
 		},
-	}
+	})
 	address := startProxy(t, p)
 	connect := func(request, wantMember string) net.Conn {
 		t.Helper()
@@ -54,7 +54,7 @@ func TestHTTP1Connections_StayOnOneMember(t *testing.T) {
 		members[name] = startMember(t, respondWith(name))
 		all = append(all, members[name])
 	}
-	p := &Proxy{Endpoints: all}
+	p := New(Config{Endpoints: all})
 	address := startProxy(t, p)
 	connect := func() string { return readMemberNameAfter(t, address, "GET /version HTTP/1.1\r\n\r\n") }
 	assertStaysOn := func(want string) {

@@ -51,8 +51,8 @@ func (c *http2Client) readUntil(t *testing.T, want http2.FrameType) (before []ht
 // Shutdown adds exactly one frame to the stream: a GOAWAY with the maximum
 // stream ID, after the member's SETTINGS. The idle connection is then closed.
 func TestShutdown_InjectsOnlyOneGoAway(t *testing.T) {
-	p := &Proxy{Endpoints: []endpoint.Endpoint{startGRPCMember(t, &testService{})}, NewInspectors: inspectAll,
-		Metrics: NewMetrics(nil)}
+	p := New(Config{Endpoints: []endpoint.Endpoint{startGRPCMember(t, &testService{})}, NewInspectors: inspectAll,
+		Metrics: NewMetrics(nil)})
 	c := dialHTTP2(t, startProxy(t, p))
 	c.readUntil(t, http2.FrameSettings)
 
@@ -87,16 +87,16 @@ func TestShutdown_InjectsOnlyOneGoAway(t *testing.T) {
 // receives it before the SETTINGS never becomes ready.
 func TestShutdown_GoAwayWaitsForMemberSettings(t *testing.T) {
 	memberOutput := make(chan string)
-	p := &Proxy{Metrics: NewMetrics(nil), NewInspectors: inspectAll,
+	p := New(Config{Metrics: NewMetrics(nil), NewInspectors: inspectAll,
 		Endpoints: []endpoint.Endpoint{startMember(t, func(c net.Conn) {
 			for s := range memberOutput {
 				_, _ = io.WriteString(c, s)
 			}
 			_, _ = io.Copy(io.Discard, c)
-		})}}
+		})}})
 	c := dialHTTP2(t, startProxy(t, p))
 	eventually(t, "the connection to have a member", func() bool {
-		return testutil.ToFloat64(p.Metrics.memberConns.WithLabelValues(p.Endpoints[0].String(), tapEnabledLabel)) == 1
+		return testutil.ToFloat64(p.cfg.Metrics.memberConns.WithLabelValues(p.cfg.Endpoints[0].String(), tapEnabledLabel)) == 1
 	})
 
 	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
@@ -124,8 +124,8 @@ func TestShutdown_GoAwayWaitsForMemberSettings(t *testing.T) {
 // out. Otherwise the call would fail, and the client could not know whether it
 // had been executed.
 func TestShutdown_WaitsForPartiallySentRequest(t *testing.T) {
-	p := &Proxy{Endpoints: []endpoint.Endpoint{startGRPCMember(t, &testService{})}, NewInspectors: inspectAll,
-		Metrics: NewMetrics(nil)}
+	p := New(Config{Endpoints: []endpoint.Endpoint{startGRPCMember(t, &testService{})}, NewInspectors: inspectAll,
+		Metrics: NewMetrics(nil)})
 	c := dialHTTP2(t, startProxy(t, p))
 	c.readUntil(t, http2.FrameSettings)
 
@@ -162,7 +162,7 @@ func TestShutdown_WithReplacementKeepsStreamsOpen(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
 	defer cancel()
 	s := &testService{callStarted: make(chan struct{}), proceed: make(chan struct{})}
-	p := &Proxy{Endpoints: []endpoint.Endpoint{startGRPCMember(t, s)}, NewInspectors: inspectAll}
+	p := New(Config{Endpoints: []endpoint.Endpoint{startGRPCMember(t, s)}, NewInspectors: inspectAll})
 	l, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	handedOff := false

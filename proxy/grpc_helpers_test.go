@@ -104,10 +104,10 @@ type callHooks struct{ onStart, onEnd func() }
 
 var inspectAll = callHooks{}.inspectors
 
-func inspectNone(endpoint.Endpoint) tap.Inspectors { return tap.Inspectors{} }
+func inspectNone(endpoint.Endpoint) []tap.Inspector { return []tap.Inspector{} }
 
-func (h callHooks) inspectors(endpoint.Endpoint) tap.Inspectors {
-	return tap.Inspectors{func(string) tap.CallInspector {
+func (h callHooks) inspectors(endpoint.Endpoint) []tap.Inspector {
+	return []tap.Inspector{func(string) tap.CallInspector {
 		if h.onStart != nil {
 			h.onStart()
 		}

@@ -43,20 +43,24 @@ func serveOn(t testing.TB, p *Proxy, l net.Listener) { serveListener(t, p, &List
 func servePipes(t testing.TB, p *Proxy) (client, member net.Conn) {
 	client, proxySide := net.Pipe()
 	member, proxyToMember := net.Pipe()
-	p.Endpoints = []endpoint.Endpoint{{Address: "pipe"}}
-	p.dialContext = func(context.Context, endpoint.Endpoint) (net.Conn, error) { return proxyToMember, nil }
+	p.setEndpoints([]endpoint.Endpoint{{Address: "pipe"}})
+	p.cfg.dialContext = func(context.Context, endpoint.Endpoint) (net.Conn, error) { return proxyToMember, nil }
 	l := newFakeListener()
 	l.accepts <- acceptResult{conn: proxySide}
 	serveOn(t, p, l)
 	return client, member
 }
 
+// setEndpoints changes the configured endpoints of a proxy that is not serving yet.
+func (p *Proxy) setEndpoints(endpoints []endpoint.Endpoint) {
+	p.cfg.Endpoints = endpoints
+	p.routes.Store(p.cfg.initialRoutes())
+	p.cfg.Metrics.initLabels(endpoints, p.cfg.KnownMethods)
+}
+
 // serveListener serves p on l. When the test ends, it closes p and checks that
 // Serve returns ErrClosed.
 func serveListener(t testing.TB, p *Proxy, l *Listener) {
-	// Serve would set the defaults too, but in another goroutine, which races
-	// with tests that read fields such as p.Metrics.
-	p.init()
 	serveErr := make(chan error, 1)
 	go func() { serveErr <- p.Serve(l) }()
 	t.Cleanup(func() {
@@ -159,8 +163,8 @@ var testTimeouts = timeouts{testTimeout, testTimeout, testTimeout, testTimeout}
 
 // countDials counts the attempts of p to connect to ep. Call it before p serves.
 func countDials(p *Proxy, ep endpoint.Endpoint) *atomic.Int64 {
-	dials, dial := new(atomic.Int64), initialized(p).dialContext
-	p.dialContext = func(ctx context.Context, target endpoint.Endpoint) (net.Conn, error) {
+	dials, dial := new(atomic.Int64), p.cfg.dialContext
+	p.cfg.dialContext = func(ctx context.Context, target endpoint.Endpoint) (net.Conn, error) {
 		if target == ep {
 			dials.Add(1)
 		}

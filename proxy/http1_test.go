@@ -42,9 +42,9 @@ func TestRelay_HTTP1(t *testing.T) {
 		}
 	})
 
-	p := &Proxy{
+	p := New(Config{
 		Endpoints: []endpoint.Endpoint{startHTTPMember(t, mux)}, NewInspectors: inspectAll, Metrics: NewMetrics(nil),
-	}
+	})
 	url := "http://" + startProxy(t, p)
 	transport := &http.Transport{}
 	defer transport.CloseIdleConnections()
@@ -66,7 +66,7 @@ func TestRelay_HTTP1(t *testing.T) {
 		t.Errorf("the watch returned %q, %v", events, err)
 	}
 	_ = watch.Close()
-	if got := testutil.ToFloat64(p.Metrics.tapFailures.WithLabelValues(string(tap.ReasonNotHTTP2))); got == 0 {
+	if got := testutil.ToFloat64(p.cfg.Metrics.tapFailures.WithLabelValues(string(tap.ReasonNotHTTP2))); got == 0 {
 		t.Error("no tap failure was counted for a connection that is not HTTP/2")
 	}
 }
@@ -126,7 +126,7 @@ func TestShutdown_WaitsForHTTP1Responses(t *testing.T) {
 				}
 				_, _ = io.WriteString(w, "done")
 			}))
-			p := &Proxy{Endpoints: []endpoint.Endpoint{member}}
+			p := New(Config{Endpoints: []endpoint.Endpoint{member}})
 			l, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "127.0.0.1:0")
 			require.NoError(t, err)
 			serveListener(t, p, &Listener{Listener: l, Handoff: func(context.Context) bool { return hasReplacement }})
@@ -190,7 +190,7 @@ func TestShutdown_WaitsForHTTP1Responses(t *testing.T) {
 // GOAWAY. Shutdown closes it once the response pauses.
 func TestShutdown_ClosesPausedHTTP1Watch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := &Proxy{}
+		p := New(Config{})
 		client, member := servePipes(t, p)
 		go func() { _, _ = io.Copy(io.Discard, member) }()
 		go func() { _, _ = io.Copy(io.Discard, client) }()

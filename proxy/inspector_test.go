@@ -24,9 +24,9 @@ func TestInspector_ReceivesEveryCall(t *testing.T) {
 	const connections, callers, calls = 4, 8, 150
 	a, b := startGRPCMember(t, &testService{}), startGRPCMember(t, &testService{})
 	ended := map[endpoint.Endpoint]*atomic.Int64{a: {}, b: {}}
-	p := &Proxy{Endpoints: []endpoint.Endpoint{a, b}, NewInspectors: func(ep endpoint.Endpoint) tap.Inspectors {
+	p := New(Config{Endpoints: []endpoint.Endpoint{a, b}, NewInspectors: func(ep endpoint.Endpoint) []tap.Inspector {
 		return callHooks{onEnd: func() { ended[ep].Add(1) }}.inspectors(ep)
-	}}
+	}})
 	runCallsOnNewConns(t, startProxy(t, p), connections, callers, calls)
 	p.Close() // waits for the taps
 	for ep, n := range ended {
@@ -46,13 +46,13 @@ func TestInspector_FailuresDoNotAffectClients(t *testing.T) {
 		} {
 			t.Run(name, func(t *testing.T) {
 				var log testutil.LogBuffer
-				p := &Proxy{
+				p := New(Config{
 					Endpoints: []endpoint.Endpoint{startGRPCMember(t, &testService{})}, NewInspectors: o.inspectors,
 					Logger:  log.Logger(),
 					Metrics: NewMetrics(nil),
-				}
+				})
 				runCallsOnNewConns(t, startProxy(t, p), 3, 4, 50)
-				if got := promtest.ToFloat64(p.Metrics.tapFailures.WithLabelValues(string(tap.ReasonPanic))); got != 3 {
+				if got := promtest.ToFloat64(p.cfg.Metrics.tapFailures.WithLabelValues(string(tap.ReasonPanic))); got != 3 {
 					t.Errorf("counted %v tap panics, want 3", got)
 				}
 				assert.Equal(t, 1, log.Count("traffic inspection panicked"), "log:\n%s", log.String())
@@ -66,11 +66,11 @@ func TestInspector_FailuresDoNotAffectClients(t *testing.T) {
 		// observed after they have been written, so it only delays later traffic on
 		// its own connection.
 		o := callHooks{onEnd: func() { time.Sleep(2 * time.Millisecond) }}
-		p := &Proxy{
+		p := New(Config{
 			Endpoints: []endpoint.Endpoint{startGRPCMember(t, &testService{})}, NewInspectors: o.inspectors,
-		}
+		})
 		runCallsOnNewConns(t, startProxy(t, p), 2, 8, 25)
-		if got := promtest.CollectAndCount(p.Metrics.tapFailures); got != 0 {
+		if got := promtest.CollectAndCount(p.cfg.Metrics.tapFailures); got != 0 {
 			t.Errorf("got %d tap failure series, want none", got)
 		}
 	})
@@ -81,7 +81,7 @@ func TestInspector_FailuresDoNotAffectClients(t *testing.T) {
 func TestTap_SeesRequestsBeforeAndResponsesAfterForwarding(t *testing.T) {
 	var requestsTapped, responsesWritten, responsesTapped atomic.Int64
 	member := startGRPCMember(t, &testService{})
-	p := &Proxy{
+	p := New(Config{
 		Endpoints: []endpoint.Endpoint{member},
 		NewInspectors: callHooks{
 			onStart: func() {
@@ -101,7 +101,7 @@ func TestTap_SeesRequestsBeforeAndResponsesAfterForwarding(t *testing.T) {
 				}
 			}}, err
 		},
-	}
+	})
 	l, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	serveOn(t, p, writeHookListener{l, func(b []byte) {

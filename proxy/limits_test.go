@@ -33,7 +33,7 @@ func countingDialer(n *atomic.Int64) func(context.Context, endpoint.Endpoint) (n
 // rejectionCount returns the number of client connections that p has rejected
 // for the given reason.
 func rejectionCount(p *Proxy, reason string) float64 {
-	return promtest.ToFloat64(p.Metrics.rejectedConns.WithLabelValues(reason))
+	return promtest.ToFloat64(p.cfg.Metrics.rejectedConns.WithLabelValues(reason))
 }
 
 // receivesEcho writes one byte to c and reports whether a byte comes back,
@@ -57,18 +57,11 @@ func wantRejected(t *testing.T, c net.Conn) {
 	}
 }
 
-// initialized sets the defaults of p and returns it, so that a test can inspect
-// its fields before Serve has started.
-func initialized(p *Proxy) *Proxy {
-	p.init()
-	return p
-}
-
 // verifyNoLeaks waits until all client connections have closed, closes p, and
 // checks that no connection state, gauge value or tap memory remains.
 func verifyNoLeaks(t *testing.T, p *Proxy) {
 	t.Helper()
-	eventually(t, "all connections to close", func() bool { return promtest.ToFloat64(p.Metrics.clientConns) == 0 })
+	eventually(t, "all connections to close", func() bool { return promtest.ToFloat64(p.cfg.Metrics.clientConns) == 0 })
 	p.Close()
 
 	p.mu.Lock()
@@ -76,9 +69,9 @@ func verifyNoLeaks(t *testing.T, p *Proxy) {
 	if n := len(p.conns.All()); n != 0 {
 		t.Errorf("%d connections are still tracked", n)
 	}
-	for _, ep := range p.Endpoints {
+	for _, ep := range p.cfg.Endpoints {
 		for _, tapLabel := range []string{tapEnabledLabel, tapDisabledLabel} {
-			if n := promtest.ToFloat64(p.Metrics.memberConns.WithLabelValues(ep.String(), tapLabel)); n != 0 {
+			if n := promtest.ToFloat64(p.cfg.Metrics.memberConns.WithLabelValues(ep.String(), tapLabel)); n != 0 {
 				t.Errorf("%v connections to %s are still counted as %s", n, ep, tapLabel)
 			}
 		}
@@ -90,10 +83,10 @@ func verifyNoLeaks(t *testing.T, p *Proxy) {
 func TestProxy_EnforcesMaxConnections(t *testing.T) {
 	const maxConns = 3
 	var dials atomic.Int64
-	p := &Proxy{Endpoints: []endpoint.Endpoint{startMember(t, echo)}, dialContext: countingDialer(&dials),
+	p := New(Config{Endpoints: []endpoint.Endpoint{startMember(t, echo)}, dialContext: countingDialer(&dials),
 		Metrics:        NewMetrics(nil),
-		MaxConnections: maxConns}
-	address := startProxy(t, initialized(p))
+		MaxConnections: maxConns})
+	address := startProxy(t, p)
 	var conns []net.Conn
 	for len(conns) < maxConns {
 		c := dialTCP(t, address)
@@ -146,7 +139,7 @@ func TestEviction_PrefersUnprotectedConns(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			var log testutil.LogBuffer
-			p := &Proxy{Endpoints: []endpoint.Endpoint{startMember(t, func(c net.Conn) {
+			p := New(Config{Endpoints: []endpoint.Endpoint{startMember(t, func(c net.Conn) {
 				b := make([]byte, 1)
 				for {
 					if _, err := c.Read(b); err != nil {
@@ -156,7 +149,7 @@ func TestEviction_PrefersUnprotectedConns(t *testing.T) {
 						_, _ = c.Write(b)
 					}
 				}
-			})}, Metrics: NewMetrics(nil), MaxConnections: maxConns, Logger: log.Logger()}
+			})}, Metrics: NewMetrics(nil), MaxConnections: maxConns, Logger: log.Logger()})
 			l, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "127.0.0.1:0")
 			require.NoError(t, err)
 			listener := &Listener{Listener: l}
@@ -165,7 +158,7 @@ func TestEviction_PrefersUnprotectedConns(t *testing.T) {
 				listener.TLSConfig = func() *tls.Config { return pki.serverConfig("h2") }
 				newClient = func() net.Conn { return tls.Client(dialTCP(t, l.Addr().String()), pki.clientConfig("h2")) }
 			}
-			serveListener(t, initialized(p), listener)
+			serveListener(t, p, listener)
 
 			established := newClient() // stays idle, like a watch
 			if !receivesEcho(established) {
@@ -199,9 +192,9 @@ func TestEviction_PrefersUnprotectedConns(t *testing.T) {
 func TestProxy_EnforcesMaxConnectionsPerIP(t *testing.T) {
 	const maxConns = 2
 	var dials atomic.Int64
-	p := &Proxy{Endpoints: []endpoint.Endpoint{startMember(t, echo)}, dialContext: countingDialer(&dials),
-		Metrics: NewMetrics(nil), MaxConnectionsPerIP: maxConns}
-	address := startProxy(t, initialized(p))
+	p := New(Config{Endpoints: []endpoint.Endpoint{startMember(t, echo)}, dialContext: countingDialer(&dials),
+		Metrics: NewMetrics(nil), MaxConnectionsPerIP: maxConns})
+	address := startProxy(t, p)
 	dialFrom := func(ip string) *net.TCPConn {
 		d := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(ip)}}
 		c, err := d.DialContext(t.Context(), "tcp", address)
@@ -286,9 +279,9 @@ func TestProxy_TimesOutStalledClients(t *testing.T) {
 				defer client.Close()
 				var dials atomic.Int64
 				var log testutil.LogBuffer
-				p := &Proxy{Endpoints: []endpoint.Endpoint{{Scheme: "http", Address: "127.0.0.1:1"}},
+				p := New(Config{Endpoints: []endpoint.Endpoint{{Scheme: "http", Address: "127.0.0.1:1"}},
 					dialContext: countingDialer(&dials), Metrics: NewMetrics(nil), Logger: log.Logger(),
-					timeouts: timeouts{handshake: timeout, firstBytes: timeout}}
+					timeouts: timeouts{handshake: timeout, firstBytes: timeout}})
 				l := newFakeListener()
 				l.accepts <- acceptResult{conn: proxySide}
 				listener := &Listener{Listener: l}
@@ -297,7 +290,7 @@ func TestProxy_TimesOutStalledClients(t *testing.T) {
 				}
 
 				start := time.Now()
-				serveListener(t, initialized(p), listener)
+				serveListener(t, p, listener)
 				var wg sync.WaitGroup
 				wg.Go(func() {
 					tc.client(client)
@@ -339,7 +332,7 @@ func TestProxy_DefaultTimeoutsOutlastClientTimeouts(t *testing.T) {
 			sleep(ctx, clientTimeout)
 			return proxyToMember, ctx.Err()
 		}
-		p := &Proxy{Endpoints: []endpoint.Endpoint{{Address: "pipe"}}, dialContext: dial}
+		p := New(Config{Endpoints: []endpoint.Endpoint{{Address: "pipe"}}, dialContext: dial})
 		l := newFakeListener()
 		l.accepts <- acceptResult{conn: proxySide}
 		serveListener(t, p, &Listener{Listener: l, TLSConfig: func() *tls.Config { return pki.serverConfig("h2") }})
@@ -367,10 +360,10 @@ func TestProxy_KeepsIdleConnsOpen(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				client, proxySide := net.Pipe()
 				proxyToMember, memberSide := net.Pipe()
-				p := &Proxy{Endpoints: []endpoint.Endpoint{{Address: "pipe"}},
+				p := New(Config{Endpoints: []endpoint.Endpoint{{Address: "pipe"}},
 					dialContext: func(context.Context, endpoint.Endpoint) (net.Conn, error) {
 						return proxyToMember, nil
-					}}
+					}})
 				l := newFakeListener()
 				l.accepts <- acceptResult{conn: proxySide}
 				listener := &Listener{Listener: l}
@@ -378,7 +371,7 @@ func TestProxy_KeepsIdleConnsOpen(t *testing.T) {
 					listener.TLSConfig = func() *tls.Config { return pki.serverConfig("h2") }
 					client = tls.Client(client, pki.clientConfig("h2"))
 				}
-				serveListener(t, initialized(p), listener)
+				serveListener(t, p, listener)
 				go echo(memberSide)
 
 				for range 3 {
@@ -407,16 +400,16 @@ func TestProxy_BoundsMemoryOfSilentConns(t *testing.T) {
 	for _, useTLS := range []bool{false, true} {
 		t.Run(fmt.Sprintf("tls=%t", useTLS), func(t *testing.T) {
 			var dials atomic.Int64
-			p := &Proxy{Endpoints: []endpoint.Endpoint{startMember(t, echo)}, dialContext: countingDialer(&dials),
+			p := New(Config{Endpoints: []endpoint.Endpoint{startMember(t, echo)}, dialContext: countingDialer(&dials),
 				NewInspectors: inspectAll,
-				Metrics:       NewMetrics(nil)}
+				Metrics:       NewMetrics(nil)})
 			l, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "127.0.0.1:0")
 			require.NoError(t, err)
 			listener := &Listener{Listener: l}
 			if useTLS {
 				listener.TLSConfig = func() *tls.Config { return pki.serverConfig("h2") }
 			}
-			serveListener(t, initialized(p), listener)
+			serveListener(t, p, listener)
 
 			before := memoryInUse()
 			clients := make([]net.Conn, numConns)

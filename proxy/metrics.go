@@ -24,7 +24,7 @@ type Metrics struct {
 	calls             *prometheus.CounterVec
 	callDurations     *prometheus.HistogramVec
 
-	// recordCall holds the function that records a finished call, for each of Proxy.KnownMethods
+	// recordCall holds the function that records a finished call, for each of Config.KnownMethods
 	// and otherMethodLabel. It is read-only after initLabels.
 	recordCall map[string]func(code int, latency time.Duration)
 	totalCalls atomic.Int64
@@ -33,11 +33,11 @@ type Metrics struct {
 // Values of the "reason" label of parallax_proxy_connections_rejected_total.
 const (
 	reasonShutdown        = "shutting_down"         // the proxy is shutting down
-	reasonConnLimit       = "connection_limit"      // Proxy.MaxConnections was reached
-	reasonPerIPLimit      = "per_ip_limit"          // Proxy.MaxConnectionsPerIP was reached
+	reasonConnLimit       = "connection_limit"      // Config.MaxConnections was reached
+	reasonPerIPLimit      = "per_ip_limit"          // Config.MaxConnectionsPerIP was reached
 	reasonTLSHandshake    = "tls_handshake"         // the client's TLS handshake failed or timed out
 	reasonNoData          = "no_data"               // the client disconnected or timed out before its first request
-	reasonLoop            = "loop"                  // this process dialed itself; see Proxy.IsSelfConnection
+	reasonLoop            = "loop"                  // this process dialed itself; see Config.IsSelfConnection
 	reasonRequestFiltered = "unsafe_http_request"   // the requestFilter rejected an HTTP/1.1 request
 	reasonNoMember        = "no_member"             // no endpoint was reachable
 	reasonFDExhausted     = "file_descriptor_limit" // no file descriptor was available to accept or dial
@@ -49,7 +49,7 @@ const (
 	tapDisabledLabel = "disabled"
 )
 
-// otherMethodLabel is the "method" label value for methods that are not in Proxy.KnownMethods.
+// otherMethodLabel is the "method" label value for methods that are not in Config.KnownMethods.
 const otherMethodLabel = "other"
 
 // NewMetrics creates the collectors of a [Proxy] and registers them with reg. If reg is nil, they
@@ -161,4 +161,4 @@ func (m *Metrics) startCall(method string) func(code int, latency time.Duration)
 
 // TotalCalls returns the number of gRPC calls that clients have started on connections with a
 // working tap.
-func (m *Metrics) TotalCalls() int64 { return m.totalCalls.Load() }
+func (p *Proxy) TotalCalls() int64 { return p.cfg.Metrics.totalCalls.Load() }

@@ -33,13 +33,13 @@ func TestProxy_IdleConnsDoNotRetainRequestData(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			var received atomic.Int64
-			p := &Proxy{
+			p := New(Config{
 				Endpoints: []endpoint.Endpoint{startMember(t, countBytes(&received))}, Metrics: NewMetrics(nil),
 				NewInspectors: inspectNone,
 				KnownMethods:  []string{unaryMethod},
 				dialTimeout:   testTimeout, timeouts: testTimeouts, // every connection must be established
-			}
-			address := startProxy(t, initialized(p))
+			})
+			address := startProxy(t, p)
 			before := memoryInUse()
 			for range numConns {
 				_, err := dialTCP(t, address).Write(tc.data)
@@ -48,7 +48,7 @@ func TestProxy_IdleConnsDoNotRetainRequestData(t *testing.T) {
 
 			eventually(t, "all data to be forwarded", func() bool {
 				return received.Load() == int64(numConns*len(tc.data)) &&
-					testutil.ToFloat64(p.Metrics.memberConns.WithLabelValues(p.Endpoints[0].String(),
+					testutil.ToFloat64(p.cfg.Metrics.memberConns.WithLabelValues(p.cfg.Endpoints[0].String(),
 						tc.tapLabel)) == numConns
 			})
 			// Poll, because the last connection may not have released its data yet.
@@ -58,10 +58,10 @@ func TestProxy_IdleConnsDoNotRetainRequestData(t *testing.T) {
 
 			p.Close() // ends the calls
 			if tc.tapLabel == tapEnabledLabel &&
-				testutil.ToFloat64(p.Metrics.calls.WithLabelValues(otherMethodLabel, "Canceled")) != numConns {
+				testutil.ToFloat64(p.cfg.Metrics.calls.WithLabelValues(otherMethodLabel, "Canceled")) != numConns {
 				t.Error("the calls were not counted as other methods")
 			}
-			if n := testutil.CollectAndCount(p.Metrics.calls); n > 3 {
+			if n := testutil.CollectAndCount(p.cfg.Metrics.calls); n > 3 {
 				t.Errorf("got %d call counter series, want at most 3: unknown methods must not create series", n)
 			}
 		})
@@ -81,13 +81,13 @@ func TestMetrics_CountsAndTimesCalls(t *testing.T) {
 			}
 			return resp, err
 		}))
-	p := &Proxy{
+	p := New(Config{
 		Endpoints: []endpoint.Endpoint{member}, Metrics: NewMetrics(nil),
 		KnownMethods: []string{unaryMethod, streamMethod},
 		// Calls are counted even if they are not inspected.
 		NewInspectors: inspectNone,
-	}
-	client := newGRPCClient(t, startProxy(t, initialized(p)))
+	})
+	client := newGRPCClient(t, startProxy(t, p))
 	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
 	defer cancel()
 	startCall := func(ctx context.Context) chan error {
@@ -134,7 +134,7 @@ func TestMetrics_CountsAndTimesCalls(t *testing.T) {
 		{unaryMethod, "OK"}: 34, {unaryMethod, "Canceled"}: 1,
 		{streamMethod, "Canceled"}: 1, {otherMethodLabel, "Unimplemented"}: 1,
 	} {
-		if got := testutil.ToFloat64(p.Metrics.calls.WithLabelValues(labels[:]...)); got != want {
+		if got := testutil.ToFloat64(p.cfg.Metrics.calls.WithLabelValues(labels[:]...)); got != want {
 			t.Errorf("%v calls with %q, want %v", got, labels, want)
 		}
 	}
@@ -152,7 +152,7 @@ func TestMetrics_CountsAndTimesCalls(t *testing.T) {
 func latencySampleCount(t *testing.T, p *Proxy, method string) uint64 {
 	t.Helper()
 	registry := prometheus.NewRegistry()
-	registry.MustRegister(p.Metrics.callDurations)
+	registry.MustRegister(p.cfg.Metrics.callDurations)
 	families, err := registry.Gather()
 	require.NoError(t, err)
 	for _, family := range families {
@@ -169,12 +169,12 @@ func latencySampleCount(t *testing.T, p *Proxy, method string) uint64 {
 // "disabled" series, and is still relayed.
 func TestMetrics_TapFailureMovesConnGauge(t *testing.T) {
 	var received atomic.Int64
-	p := &Proxy{
+	p := New(Config{
 		Endpoints: []endpoint.Endpoint{startMember(t, countBytes(&received))}, NewInspectors: inspectAll,
-	}
-	c := dialTCP(t, startProxy(t, initialized(p)))
+	})
+	c := dialTCP(t, startProxy(t, p))
 	numConns := func(tapLabel string) float64 {
-		return testutil.ToFloat64(p.Metrics.memberConns.WithLabelValues(p.Endpoints[0].String(), tapLabel))
+		return testutil.ToFloat64(p.cfg.Metrics.memberConns.WithLabelValues(p.cfg.Endpoints[0].String(), tapLabel))
 	}
 
 	_, _ = io.WriteString(c, http2.ClientPreface)
@@ -189,7 +189,7 @@ func TestMetrics_TapFailureMovesConnGauge(t *testing.T) {
 	eventually(t, "all data to be forwarded", func() bool {
 		return received.Load() == int64(len(http2.ClientPreface)+len("what is this?"))
 	})
-	if got := testutil.ToFloat64(p.Metrics.tapFailures.WithLabelValues(string(tap.ReasonNotHTTP2))); got != 1 {
+	if got := testutil.ToFloat64(p.cfg.Metrics.tapFailures.WithLabelValues(string(tap.ReasonNotHTTP2))); got != 1 {
 		t.Errorf("counted %v tap failures, want 1", got)
 	}
 	_ = c.Close()

@@ -76,7 +76,7 @@ func (p *testPKI) clientConfig(protocols ...string) *tls.Config {
 	return &tls.Config{RootCAs: p.roots, ServerName: "127.0.0.1", NextProtos: protocols}
 }
 
-// memberTLSConfig implements Proxy.MemberTLSConfig with the proxy's
+// memberTLSConfig implements Config.MemberTLSConfig with the proxy's
 // certificate.
 func (p *testPKI) memberTLSConfig(host string, protocols ...string) *tls.Config {
 	return &tls.Config{
@@ -101,7 +101,7 @@ func (p *testPKI) startProxyWith(t testing.TB, proxy *Proxy, l *Listener) (addre
 	var err error
 	l.Listener, err = (&net.ListenConfig{}).Listen(t.Context(), "tcp", "127.0.0.1:0")
 	require.NoError(t, err)
-	serveListener(t, initialized(proxy), l)
+	serveListener(t, proxy, l)
 	return l.Addr().String()
 }
 

@@ -72,13 +72,13 @@ func TestRelay_PreservesBytes(t *testing.T) {
 			}
 
 			memberSent, memberGot := make(chan digest, 1), make(chan digest, 1)
-			p := &Proxy{dialContext: dialer, timeouts: testTimeouts, Metrics: NewMetrics(nil),
+			p := New(Config{dialContext: dialer, timeouts: testTimeouts, Metrics: NewMetrics(nil),
 				Endpoints: []endpoint.Endpoint{startMember(t, func(c net.Conn) {
 					var sending sync.WaitGroup
 					sending.Go(func() { memberSent <- send(c, 2) })
 					memberGot <- receive(c)
 					sending.Wait() // returning closes the connection
-				})}}
+				})}})
 			c := dialTCP(t, startProxy(t, p))
 			clientSent := make(chan digest, 1)
 			go func() { clientSent <- send(c, 1) }()
@@ -92,7 +92,7 @@ func TestRelay_PreservesBytes(t *testing.T) {
 				t.Errorf("member to client: sent %+v, got %+v", sent, clientGot)
 			}
 			eventually(t, "the connection to close after both half-closes", func() bool {
-				return testutil.ToFloat64(p.Metrics.clientConns) == 0
+				return testutil.ToFloat64(p.cfg.Metrics.clientConns) == 0
 			})
 		})
 	}
@@ -102,12 +102,12 @@ func TestRelay_PreservesBytes(t *testing.T) {
 // data.
 func TestRelay_MemberHalfClose(t *testing.T) {
 	got := make(chan string, 1)
-	p := &Proxy{Endpoints: []endpoint.Endpoint{startMember(t, func(c net.Conn) {
+	p := New(Config{Endpoints: []endpoint.Endpoint{startMember(t, func(c net.Conn) {
 		_, _ = io.WriteString(c, "no more from me")
 		_ = c.(*net.TCPConn).CloseWrite()
 		received, _ := io.ReadAll(c)
 		got <- string(received)
-	})}}
+	})}})
 	c := dialTCP(t, startProxy(t, p))
 	_, _ = io.WriteString(c, "hello, ")
 	if got, err := io.ReadAll(c); string(got) != "no more from me" || err != nil {
@@ -123,11 +123,11 @@ func TestRelay_MemberHalfClose(t *testing.T) {
 // A TCP reset from either side reaches the other side as a reset.
 func TestRelay_PropagatesReset(t *testing.T) {
 	t.Run("by the member", func(t *testing.T) {
-		p := &Proxy{Endpoints: []endpoint.Endpoint{startMember(t, func(c net.Conn) {
+		p := New(Config{Endpoints: []endpoint.Endpoint{startMember(t, func(c net.Conn) {
 			_, _ = io.WriteString(c, "partial res")
 			_, _ = io.ReadFull(c, make([]byte, 2)) // wait until the client has read the response
 			_ = c.(*net.TCPConn).SetLinger(0)
-		})}}
+		})}})
 		c := dialTCP(t, startProxy(t, p))
 		_, _ = c.Write([]byte("x"))
 		_, err := io.ReadFull(c, make([]byte, 11))
@@ -139,12 +139,12 @@ func TestRelay_PropagatesReset(t *testing.T) {
 	})
 	t.Run("by the client", func(t *testing.T) {
 		got := make(chan error, 1)
-		p := &Proxy{Endpoints: []endpoint.Endpoint{startMember(t, func(c net.Conn) {
+		p := New(Config{Endpoints: []endpoint.Endpoint{startMember(t, func(c net.Conn) {
 			_, _ = c.Read(make([]byte, 1))
 			_, _ = io.WriteString(c, "hello")
 			_, err := c.Read(make([]byte, 1))
 			got <- err
-		})}}
+		})}})
 		c := dialTCP(t, startProxy(t, p))
 		_, _ = c.Write([]byte("x"))
 		_, err := io.ReadFull(c, make([]byte, 5))
@@ -164,12 +164,12 @@ func TestRelay_DeliversMemberDataAfterWriteFailure(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		client, proxySide := net.Pipe()
 		memberSide, proxyToMember := net.Pipe()
-		p := &Proxy{
+		p := New(Config{
 			Endpoints: []endpoint.Endpoint{{Address: "pipe"}},
 			dialContext: func(context.Context, endpoint.Endpoint) (net.Conn, error) {
 				return brokenPipeConn{proxyToMember}, nil
 			},
-		}
+		})
 		l := newFakeListener()
 		l.accepts <- acceptResult{conn: proxySide}
 		serveOn(t, p, l)
@@ -197,13 +197,13 @@ func (brokenPipeConn) Write([]byte) (int, error) { return 0, syscall.EPIPE }
 // limit forever.
 func TestRelay_ClosesHalfClosedClientAfterTimeout(t *testing.T) {
 	const request = "GET / HTTP/1.1\r\n\r\n"
-	p := &Proxy{Metrics: NewMetrics(nil), timeouts: timeouts{clientClose: 200 * time.Millisecond},
+	p := New(Config{Metrics: NewMetrics(nil), timeouts: timeouts{clientClose: 200 * time.Millisecond},
 		Endpoints: []endpoint.Endpoint{startMember(t, func(c net.Conn) {
 			if _, err := io.ReadFull(c, make([]byte, len(request))); err == nil {
 				_, _ = io.WriteString(c, "HTTP/1.1 200 OK\r\n\r\n")
 			}
-		})}}
-	c := dialTCP(t, startProxy(t, initialized(p)))
+		})}})
+	c := dialTCP(t, startProxy(t, p))
 	_, _ = io.WriteString(c, request)
 	if got, err := io.ReadAll(c); len(got) != 19 || err != nil {
 		t.Errorf("the client read %q, %v", got, err)

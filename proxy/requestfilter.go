@@ -45,9 +45,9 @@ func (p *Proxy) newRequestFilter(l *Listener) *requestFilter {
 	// A plaintext member is open to the same browsers without the proxy. A TLS member is not: the
 	// proxy would lend them its own client certificate.
 	usesTLS := func(ep endpoint.Endpoint) bool { return p.httpListenerOf(ep).UsesTLS() }
-	f := &requestFilter{checkOrigin: l.Addr().Network() == "tcp" && slices.ContainsFunc(p.Endpoints, usesTLS)}
-	if !slices.Contains(p.AllowedHosts, "*") {
-		f.hosts = p.AllowedHosts
+	f := &requestFilter{checkOrigin: l.Addr().Network() == "tcp" && slices.ContainsFunc(p.cfg.Endpoints, usesTLS)}
+	if !slices.Contains(p.cfg.AllowedHosts, "*") {
+		f.hosts = p.cfg.AllowedHosts
 	}
 	if !f.checkOrigin && len(f.hosts) == 0 {
 		return nil

@@ -58,7 +58,7 @@ func TestRequestFilter_FirstRequest(t *testing.T) {
 	} {
 		for member, want := range map[endpoint.Endpoint]int{tlsMember: tc.wantTLS, plainMember: tc.wantPlain} {
 			t.Run(tc.name+"/"+member.Scheme, func(t *testing.T) {
-				p := initialized(&Proxy{Endpoints: []endpoint.Endpoint{member}, MemberTLSConfig: pki.memberTLSConfig,
+				p := New(Config{Endpoints: []endpoint.Endpoint{member}, MemberTLSConfig: pki.memberTLSConfig,
 					AllowedHosts: strings.Fields(tc.hosts), Metrics: NewMetrics(nil)})
 				if got := roundTrip(dialTCP(t, startProxy(t, p)), tc.request); got != want {
 					t.Errorf("got status %d, want %d", got, want)
@@ -74,7 +74,7 @@ func TestRequestFilter_FirstRequest(t *testing.T) {
 func TestRequestFilter_TLSListenerAcceptsAnyHost(t *testing.T) {
 	pki := newPKI(t)
 	member := startHTTPMember(t, http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
-	p := &Proxy{Endpoints: []endpoint.Endpoint{member}, AllowedHosts: []string{"etcd.prod"}}
+	p := New(Config{Endpoints: []endpoint.Endpoint{member}, AllowedHosts: []string{"etcd.prod"}})
 	address := pki.startProxyWith(t, p, &Listener{TLSConfig: func() *tls.Config { return pki.serverConfig() }})
 	got := roundTrip(pki.dialTLS(t, address, pki.clientConfig()), "GET / HTTP/1.1\r\nHost: other")
 	if got != http.StatusOK {
@@ -92,7 +92,7 @@ func TestRequestFilter_ChecksReusedConnection(t *testing.T) {
 			posts.Add(1)
 		}
 	}))
-	p := initialized(&Proxy{
+	p := New(Config{
 		Endpoints: []endpoint.Endpoint{member}, MemberTLSConfig: pki.memberTLSConfig, Metrics: NewMetrics(nil),
 	})
 	c := dialTCP(t, startProxy(t, p))

@@ -156,12 +156,12 @@ func (c *conn) awaitRestartCheck() error {
 		// The member is still checked on the usual schedule.
 		return nil
 	}
-	if isFirst && p.RequestRestartCheck != nil {
-		p.RequestRestartCheck(c.endpoint)
+	if isFirst && p.cfg.RequestRestartCheck != nil {
+		p.cfg.RequestRestartCheck(c.endpoint)
 	}
 
 	result := c.waitUntilChecked(deadline)
-	p.Metrics.restartCheckWaits.WithLabelValues(result).Inc()
+	p.cfg.Metrics.restartCheckWaits.WithLabelValues(result).Inc()
 	if result == waitClosed {
 		c.close()
 		return net.ErrClosed

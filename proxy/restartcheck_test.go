@@ -32,9 +32,9 @@ type checkFixture struct {
 
 func newCheckFixture(t *testing.T) *checkFixture {
 	f := &checkFixture{t: t, listener: newFakeListener(), request: http2.ClientPreface}
-	f.Proxy = &Proxy{Endpoints: []endpoint.Endpoint{uncheckedEndpoint}, RequestRestartCheck: func(endpoint.Endpoint) {}}
-	f.MemberHTTPEndpoints = []endpoint.Endpoint{{Address: "gateway"}}
-	f.dialContext = func(context.Context, endpoint.Endpoint) (net.Conn, error) {
+	f.Proxy = New(Config{Endpoints: []endpoint.Endpoint{uncheckedEndpoint}, RequestRestartCheck: func(endpoint.Endpoint) {}})
+	f.cfg.MemberHTTPEndpoints = []endpoint.Endpoint{{Address: "gateway"}}
+	f.cfg.dialContext = func(context.Context, endpoint.Endpoint) (net.Conn, error) {
 		if err := f.dialErr.Swap(nil); err != nil {
 			return nil, *err
 		}
@@ -90,7 +90,7 @@ func (f *checkFixture) expect(wantServed bool, wantDelay time.Duration) {
 func (f *checkFixture) expectWaits(result string, want float64) {
 	f.t.Helper()
 	synctest.Wait()
-	if got := promtest.ToFloat64(f.Metrics.restartCheckWaits.WithLabelValues(result)); got != want {
+	if got := promtest.ToFloat64(f.cfg.Metrics.restartCheckWaits.WithLabelValues(result)); got != want {
 		f.t.Errorf("%v waits have the result %s, want %v", got, result, want)
 	}
 }

@@ -23,7 +23,7 @@ import (
 func TestSetRoutes_ClosesConnsToExcludedEndpoint(t *testing.T) {
 	const clients = 30
 	valid, foreign := startMember(t, respondWith("a")), startMember(t, respondWith("b"))
-	p := initialized(&Proxy{Endpoints: []endpoint.Endpoint{valid, foreign}, Metrics: NewMetrics(nil)})
+	p := New(Config{Endpoints: []endpoint.Endpoint{valid, foreign}, Metrics: NewMetrics(nil)})
 	address := startProxy(t, p)
 	numForeign := 0
 	var foreignConns []*net.TCPConn
@@ -51,7 +51,7 @@ func TestSetRoutes_ClosesConnsToExcludedEndpoint(t *testing.T) {
 			t.Fatal("a connection to the excluded endpoint is still open")
 		}
 	}
-	drained := promtest.ToFloat64(p.Metrics.drainedConns.WithLabelValues(foreign.String()))
+	drained := promtest.ToFloat64(p.cfg.Metrics.drainedConns.WithLabelValues(foreign.String()))
 	if numForeign == 0 || drained != float64(numForeign) {
 		t.Errorf("counted %v drained connections, want %d", drained, numForeign)
 	}
@@ -66,10 +66,10 @@ func TestSetRoutes_ClosesConnsToExcludedEndpoint(t *testing.T) {
 func TestProxy_HoldsConnsUntilRoutesAreReady(t *testing.T) {
 	valid, foreign := startMember(t, respondWith("a")), startMember(t, respondWith("b"))
 	ready := make(chan struct{})
-	p := initialized(&Proxy{Endpoints: []endpoint.Endpoint{foreign, valid}, RoutesReady: ready})
+	p := New(Config{Endpoints: []endpoint.Endpoint{foreign, valid}, RoutesReady: ready})
 	p.initialRoutesDeadline = time.Now().Add(time.Hour)
 	// The proxy calls IsSelfConnection just before it would select an endpoint.
-	p.IsSelfConnection = func([]byte) bool {
+	p.cfg.IsSelfConnection = func([]byte) bool {
 		time.AfterFunc(50*time.Millisecond, func() {
 			p.SetRoutes(endpoint.Routes{Priority: [][]endpoint.Endpoint{{valid}}})
 			close(ready)
@@ -82,7 +82,7 @@ func TestProxy_HoldsConnsUntilRoutesAreReady(t *testing.T) {
 }
 
 func TestProxy_ReleasesConnsIfRoutesNeverArrive(t *testing.T) {
-	p := &Proxy{Endpoints: []endpoint.Endpoint{startMember(t, echo)}, RoutesReady: make(chan struct{})}
+	p := New(Config{Endpoints: []endpoint.Endpoint{startMember(t, echo)}, RoutesReady: make(chan struct{})})
 	if !receivesEcho(dialTCP(t, startProxy(t, p))) {
 		t.Error("the client was not served")
 	}
@@ -91,7 +91,7 @@ func TestProxy_ReleasesConnsIfRoutesNeverArrive(t *testing.T) {
 // An excluded endpoint is not used even if every other endpoint is unreachable.
 func TestSetRoutes_NeverFallsBackToExcludedEndpoint(t *testing.T) {
 	excluded, unreachable := startMember(t, respondWith("b")), unusedEndpoint(t)
-	p := initialized(&Proxy{Endpoints: []endpoint.Endpoint{unreachable, excluded}})
+	p := New(Config{Endpoints: []endpoint.Endpoint{unreachable, excluded}})
 	p.SetRoutes(endpoint.Routes{
 		Priority: [][]endpoint.Endpoint{{unreachable}}, Actions: actions{excluded: endpoint.Close},
 	})
@@ -103,8 +103,8 @@ func TestSetRoutes_NeverFallsBackToExcludedEndpoint(t *testing.T) {
 // A connection is closed if its endpoint is excluded while it is being dialed.
 func TestSetRoutes_ExcludesEndpointDuringDial(t *testing.T) {
 	foreign := startMember(t, echo)
-	p := &Proxy{Endpoints: []endpoint.Endpoint{foreign}}
-	p.dialContext = func(ctx context.Context, ep endpoint.Endpoint) (net.Conn, error) {
+	p := New(Config{Endpoints: []endpoint.Endpoint{foreign}})
+	p.cfg.dialContext = func(ctx context.Context, ep endpoint.Endpoint) (net.Conn, error) {
 		p.SetRoutes(endpoint.Routes{Actions: actions{foreign: endpoint.Close}})
 		return dialEndpoint(ctx, ep)
 	}
@@ -117,8 +117,8 @@ func TestSetRoutes_ExcludesEndpointDuringDial(t *testing.T) {
 // member.
 func TestProxy_RejectsSelfConnection(t *testing.T) {
 	ep := startMember(t, echo)
-	p := &Proxy{Endpoints: []endpoint.Endpoint{ep}, Metrics: NewMetrics(nil),
-		IsSelfConnection: func(prefix []byte) bool { return strings.Contains(string(prefix), "mark") }}
+	p := New(Config{Endpoints: []endpoint.Endpoint{ep}, Metrics: NewMetrics(nil),
+		IsSelfConnection: func(prefix []byte) bool { return strings.Contains(string(prefix), "mark") }})
 	dials := countDials(p, ep)
 	address := startProxy(t, p)
 	c := dialTCP(t, address)
@@ -135,7 +135,7 @@ func TestProxy_RejectsSelfConnection(t *testing.T) {
 func TestSetRoutes_LogsClientsOfExcludedEndpoint(t *testing.T) {
 	ep := startMember(t, echo)
 	var log testutil.LogBuffer
-	p := initialized(&Proxy{Endpoints: []endpoint.Endpoint{ep}, Logger: log.Logger()})
+	p := New(Config{Endpoints: []endpoint.Endpoint{ep}, Logger: log.Logger()})
 	if !receivesEcho(dialTCP(t, startProxy(t, p))) {
 		t.Fatal("the client is not served")
 	}

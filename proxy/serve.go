@@ -32,7 +32,6 @@ type Listener struct {
 // closes l. Serve may be called concurrently for several listeners.
 func (p *Proxy) Serve(l *Listener) error {
 	defer func() { _ = l.Close() }()
-	p.init()
 	if !p.addListener(l) {
 		return ErrClosed
 	}
@@ -73,12 +72,12 @@ const (
 func (p *Proxy) reportAcceptError(l *Listener, err error) {
 	if p.reportFDExhaustion(err) {
 		// The client is still in the accept queue, but will most likely time out.
-		p.Metrics.countRejection(reasonFDExhausted)
+		p.cfg.Metrics.countRejection(reasonFDExhausted)
 		p.admissions.recordRefusal(reasonFDExhausted, "", err)
 		return
 	}
 	if p.acceptLogLimiter.Allow() {
-		p.Logger.Warn("failed to accept a client connection; retrying", "address", l.Addr(), "error", err)
+		p.cfg.Logger.Warn("failed to accept a client connection; retrying", "address", l.Addr(), "error", err)
 	}
 }
 
@@ -126,7 +125,7 @@ func (p *Proxy) trackConn(client net.Conn, l *Listener) *conn {
 	p.mu.Lock()
 	if p.closed {
 		p.mu.Unlock()
-		p.Metrics.countRejection(reasonShutdown)
+		p.cfg.Metrics.countRejection(reasonShutdown)
 		_ = client.Close()
 		return nil
 	}
@@ -146,14 +145,14 @@ func (p *Proxy) trackConn(client net.Conn, l *Listener) *conn {
 	if evicted == c {
 		return nil
 	}
-	p.Metrics.clientConns.Inc()
+	p.cfg.Metrics.clientConns.Inc()
 	return c
 }
 
 // untrackConn closes c and reverses the effects of trackConn.
 func (p *Proxy) untrackConn(c *conn) {
 	c.close()
-	p.Metrics.clientConns.Dec()
+	p.cfg.Metrics.clientConns.Dec()
 	p.mu.Lock()
 	p.conns.Remove(c)
 	if c.tapDisabled.Load() {

@@ -61,7 +61,7 @@ func TestServe_BacksOffAfterAcceptErrors(t *testing.T) {
 		var log testutil.LogBuffer
 		client, proxySide := net.Pipe()
 		dialed := make(chan time.Time, 1)
-		p := &Proxy{
+		p := New(Config{
 			Endpoints: []endpoint.Endpoint{{Address: "pipe"}},
 			dialContext: func(context.Context, endpoint.Endpoint) (net.Conn, error) {
 				dialed <- time.Now()
@@ -70,7 +70,7 @@ func TestServe_BacksOffAfterAcceptErrors(t *testing.T) {
 			},
 			Logger:  log.Logger(),
 			Metrics: NewMetrics(nil),
-		}
+		})
 		l := newFakeListener()
 		const failures = 20
 		for range failures {
@@ -114,7 +114,7 @@ func TestServe_LogsIntermittentFailuresOnce(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				var log testutil.LogBuffer
 				var failing atomic.Bool
-				p := &Proxy{Endpoints: []endpoint.Endpoint{{Address: "pipe"}}, Logger: log.Logger(),
+				p := New(Config{Endpoints: []endpoint.Endpoint{{Address: "pipe"}}, Logger: log.Logger(),
 					Metrics: NewMetrics(nil), dialContext: func(context.Context, endpoint.Endpoint) (net.Conn, error) {
 						if failing.Load() && tc.dialErr != nil {
 							return nil, &net.OpError{Op: "dial", Err: os.NewSyscallError("socket", tc.dialErr)}
@@ -122,9 +122,9 @@ func TestServe_LogsIntermittentFailuresOnce(t *testing.T) {
 						c, memberSide := net.Pipe()
 						go echo(memberSide)
 						return c, nil
-					}}
+					}})
 				l := newFakeListener()
-				serveOn(t, initialized(p), l)
+				serveOn(t, p, l)
 
 				for i := range 240 {
 					failing.Store(i < 120 && i%2 == 0)
@@ -153,7 +153,7 @@ func TestServe_LogsIntermittentFailuresOnce(t *testing.T) {
 // If other code closes the listener, Serve returns the Accept error instead of
 // retrying.
 func TestServe_ReturnsWhenListenerIsClosed(t *testing.T) {
-	p := &Proxy{Endpoints: []endpoint.Endpoint{{Scheme: "http", Address: "127.0.0.1:1"}}}
+	p := New(Config{Endpoints: []endpoint.Endpoint{{Scheme: "http", Address: "127.0.0.1:1"}}})
 	defer p.Close()
 	l := newFakeListener()
 	_ = l.Close()
@@ -166,7 +166,7 @@ func TestServe_ReturnsWhenListenerIsClosed(t *testing.T) {
 // the client has already sent.
 func TestDial_FailsOverWhenDialFails(t *testing.T) {
 	alive, dead := startMember(t, echo), unusedEndpoint(t)
-	p := &Proxy{Endpoints: []endpoint.Endpoint{dead, alive}, Metrics: NewMetrics(nil)}
+	p := New(Config{Endpoints: []endpoint.Endpoint{dead, alive}, Metrics: NewMetrics(nil)})
 	dials := countDials(p, dead)
 	address := startProxy(t, p)
 	for range 4 {
@@ -186,7 +186,7 @@ func TestDial_FailsOverWhenDialFails(t *testing.T) {
 // next endpoint is tried.
 func TestDial_FailsOverWhenDialHangs(t *testing.T) {
 	alive := startMember(t, respondWith("b"))
-	p := &Proxy{
+	p := New(Config{
 		Endpoints:   []endpoint.Endpoint{{Address: "hangs"}, alive},
 		dialTimeout: 10 * time.Millisecond,
 		dialContext: func(ctx context.Context, ep endpoint.Endpoint) (net.Conn, error) {
@@ -196,7 +196,7 @@ func TestDial_FailsOverWhenDialHangs(t *testing.T) {
 			}
 			return dialEndpoint(t.Context(), ep) // on a busy machine, this can exceed the short timeout too
 		},
-	}
+	})
 	if got := readMemberName(t, startProxy(t, p)); got != "b" {
 		t.Errorf("the client was routed to member %q, want b", got)
 	}
@@ -208,7 +208,7 @@ func TestDial_FailsOverWhenDialHangs(t *testing.T) {
 func TestDial_LastOfSeveralEndpointsUsesShortTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		client, proxySide := net.Pipe()
-		p := &Proxy{
+		p := New(Config{
 			Endpoints: []endpoint.Endpoint{{Address: "restarts"}, {Address: "gone"}},
 			dialContext: func(ctx context.Context, ep endpoint.Endpoint) (net.Conn, error) {
 				if ep.Address == "gone" {
@@ -216,7 +216,7 @@ func TestDial_LastOfSeveralEndpointsUsesShortTimeout(t *testing.T) {
 				}
 				return nil, errors.New("unreachable")
 			},
-		}
+		})
 		l := newFakeListener()
 		l.accepts <- acceptResult{conn: proxySide}
 		serveOn(t, p, l)
@@ -233,7 +233,7 @@ func TestDial_LastOfSeveralEndpointsUsesShortTimeout(t *testing.T) {
 // Close and Shutdown may be called repeatedly and without a prior Serve.
 // Afterwards, Serve returns ErrClosed.
 func TestClose_IsIdempotentAndPreventsServe(t *testing.T) {
-	p := &Proxy{Endpoints: []endpoint.Endpoint{{Scheme: "http", Address: "127.0.0.1:1"}}}
+	p := New(Config{Endpoints: []endpoint.Endpoint{{Scheme: "http", Address: "127.0.0.1:1"}}})
 	p.Close()
 	if err := p.Shutdown(t.Context()); err != nil {
 		t.Error(err)

@@ -49,7 +49,6 @@ func (p *Proxy) Shutdown(ctx context.Context) error {
 // handOffListeners concurrently calls Handoff on every listener that has it, while the accept loops
 // are still running. It reports whether any of those listeners has a replacement process.
 func (p *Proxy) handOffListeners(ctx context.Context) (hasReplacement bool) {
-	p.init() // Shutdown may be called without a prior call to Serve
 
 	p.mu.Lock()
 	p.inShutdown = true
@@ -76,7 +75,6 @@ func (p *Proxy) handOffListeners(ctx context.Context) (hasReplacement bool) {
 // Close immediately closes all listeners and connections, and waits for the connections' goroutines
 // to exit.
 func (p *Proxy) Close() {
-	p.init()
 	p.stopAccepting(true)
 	for _, c := range p.openConns() {
 		c.close()

@@ -47,14 +47,14 @@ func TestTLS_OffersClientProtocolToMember(t *testing.T) {
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			states := make(chan tls.ConnectionState, 1)
-			p := &Proxy{MemberTLSConfig: pki.memberTLSConfig, Metrics: NewMetrics(nil),
+			p := New(Config{MemberTLSConfig: pki.memberTLSConfig, Metrics: NewMetrics(nil),
 				Endpoints: []endpoint.Endpoint{pki.startMember(t, func(c *tls.Conn) {
 					states <- c.ConnectionState()
 					_, _ = io.Copy(c, c)
-				})}}
+				})}})
 			var c net.Conn
 			if tc.client == nil {
-				c = dialTCP(t, startProxy(t, initialized(p)))
+				c = dialTCP(t, startProxy(t, p))
 			} else {
 				c = pki.dialTLS(t, pki.startProxy(t, p), tc.client)
 			}
@@ -83,26 +83,26 @@ func TestTLS_OnEitherOrBothSides(t *testing.T) {
 		clientTLS, memberTLS bool
 	}{{"clients", true, false}, {"members", false, true}, {"both", true, true}} {
 		t.Run(tc.name, func(t *testing.T) {
-			p := &Proxy{MemberTLSConfig: pki.memberTLSConfig, NewInspectors: inspectAll, Metrics: NewMetrics(nil),
-				KnownMethods: []string{unaryMethod}}
+			p := New(Config{MemberTLSConfig: pki.memberTLSConfig, NewInspectors: inspectAll, Metrics: NewMetrics(nil),
+				KnownMethods: []string{unaryMethod}})
 			if tc.memberTLS {
-				p.Endpoints = []endpoint.Endpoint{pki.startGRPCMember(t, &testService{})}
+				p.setEndpoints([]endpoint.Endpoint{pki.startGRPCMember(t, &testService{})})
 			} else {
-				p.Endpoints = []endpoint.Endpoint{startGRPCMember(t, &testService{})}
+				p.setEndpoints([]endpoint.Endpoint{startGRPCMember(t, &testService{})})
 			}
 			const callers, calls = 4, 50
 			var client pb.TestServiceClient
 			if tc.clientTLS {
 				client = pki.newGRPCClient(t, pki.startProxy(t, p))
 			} else {
-				client = newGRPCClient(t, startProxy(t, initialized(p)))
+				client = newGRPCClient(t, startProxy(t, p))
 			}
 
 			runCalls(t, client, callers, calls)
-			if got := p.Metrics.TotalCalls(); got != callers*calls {
+			if got := p.TotalCalls(); got != callers*calls {
 				t.Errorf("the tap counted %v calls, want %d", got, callers*calls)
 			}
-			if n := promtest.CollectAndCount(p.Metrics.tapFailures); n != 0 {
+			if n := promtest.CollectAndCount(p.cfg.Metrics.tapFailures); n != 0 {
 				t.Error("the tap failed")
 			}
 			p.Close()
@@ -140,10 +140,10 @@ func TestTLS_VerifiesMemberCertificate(t *testing.T) {
 		t.Error("the handshake with the untrusted member succeeded")
 	})
 	genuine := trusted.startMember(t, func(c *tls.Conn) { _, _ = io.Copy(c, c) })
-	p := &Proxy{Endpoints: []endpoint.Endpoint{impostor, genuine}, MemberTLSConfig: trusted.memberTLSConfig,
-		Metrics: NewMetrics(nil)}
+	p := New(Config{Endpoints: []endpoint.Endpoint{impostor, genuine}, MemberTLSConfig: trusted.memberTLSConfig,
+		Metrics: NewMetrics(nil)})
 	dials := countDials(p, impostor)
-	address := startProxy(t, initialized(p))
+	address := startProxy(t, p)
 	for range 4 {
 		if !receivesEcho(dialTCP(t, address)) {
 			t.Fatal("the client was not served by the trusted member")
@@ -164,7 +164,7 @@ func TestTLS_LogsRejectedProxyCertificate(t *testing.T) {
 		tls.VersionTLS13: "etcd rejected Parallax's TLS handshake"} {
 		var log testutil.LogBuffer
 		var memberTrustsProxy atomic.Bool
-		p := &Proxy{MemberTLSConfig: trusted.memberTLSConfig, Logger: log.Logger(),
+		p := New(Config{MemberTLSConfig: trusted.memberTLSConfig, Logger: log.Logger(),
 			Endpoints: []endpoint.Endpoint{withHTTPS(startMember(t, func(c net.Conn) {
 				config := trusted.serverConfig("http/1.1")
 				config.ClientAuth, config.MaxVersion = tls.RequireAndVerifyClientCert, version
@@ -173,8 +173,8 @@ func TestTLS_LogsRejectedProxyCertificate(t *testing.T) {
 				}
 				s := tls.Server(c, config)
 				_, _ = io.Copy(s, s)
-			}))}}
-		address := startProxy(t, initialized(p))
+			}))}})
+		address := startProxy(t, p)
 
 		for range 3 {
 			if receivesEcho(dialTCP(t, address)) {
@@ -198,15 +198,15 @@ func TestTLS_LogsRejectedProxyCertificate(t *testing.T) {
 func TestDial_FailsOverWhenHandshakeHangs(t *testing.T) {
 	pki := newPKI(t)
 	hung := withHTTPS(startMember(t, discardAll))
-	p := &Proxy{
+	p := New(Config{
 		Endpoints:       []endpoint.Endpoint{hung, pki.startMember(t, func(c *tls.Conn) { _, _ = io.Copy(c, c) })},
 		MemberTLSConfig: pki.memberTLSConfig,
 		dialTimeout:     50 * time.Millisecond, Metrics: NewMetrics(nil),
-	}
+	})
 	dials := countDials(p, hung)
 	// Retry, because on a busy machine the healthy member may also miss the short
 	// timeout.
-	address := startProxy(t, initialized(p))
+	address := startProxy(t, p)
 	eventually(t, "a client to be served", func() bool {
 		before := dials.Load()
 		served := receivesEcho(dialTCP(t, address))
@@ -235,7 +235,7 @@ func TestDial_WaitsForSlowLastEndpoint(t *testing.T) {
 		}
 		return dialEndpoint(ctx, ep)
 	}
-	for name, p := range map[string]*Proxy{
+	for name, cfg := range map[string]Config{
 		"slow handshake": {Endpoints: []endpoint.Endpoint{alive}, MemberTLSConfig: slowTLSConfig},
 		"slow handshake after a failed dial": {
 			Endpoints: []endpoint.Endpoint{unusedEndpoint(t), alive}, MemberTLSConfig: slowTLSConfig,
@@ -244,8 +244,9 @@ func TestDial_WaitsForSlowLastEndpoint(t *testing.T) {
 			Endpoints: []endpoint.Endpoint{alive}, MemberTLSConfig: pki.memberTLSConfig, dialContext: slowDial,
 		},
 	} {
-		p.dialTimeout = timeout
-		if !receivesEcho(dialTCP(t, startProxy(t, initialized(p)))) {
+		cfg.dialTimeout = timeout
+		p := New(cfg)
+		if !receivesEcho(dialTCP(t, startProxy(t, p))) {
 			t.Errorf("%s: the client was not served", name)
 		}
 	}
@@ -261,19 +262,19 @@ func TestDial_KeepsSlowHandshakeInProgress(t *testing.T) {
 		"slow proxy":   {proxy: delay},
 		"slow members": {member: delay},
 	} {
-		p := &Proxy{Metrics: NewMetrics(nil), dialTimeout: timeout,
+		p := New(Config{Metrics: NewMetrics(nil), dialTimeout: timeout,
 			MemberTLSConfig: func(host string, protocols ...string) *tls.Config {
 				sleep(t.Context(), slow.proxy)
 				return pki.memberTLSConfig(host, protocols...)
-			}}
+			}})
 		for range 3 {
 			backend := pki.startMember(t, func(c *tls.Conn) { _, _ = io.Copy(c, c) })
-			p.Endpoints = append(p.Endpoints, withHTTPS(startMember(t, func(c net.Conn) {
+			p.setEndpoints(append(p.cfg.Endpoints, withHTTPS(startMember(t, func(c net.Conn) {
 				relayWithPause(t, c, backend, slow.member)
-			})))
+			}))))
 		}
-		dials := countDials(p, p.Endpoints[1])
-		if !receivesEcho(dialTCP(t, startProxy(t, initialized(p)))) {
+		dials := countDials(p, p.cfg.Endpoints[1])
+		if !receivesEcho(dialTCP(t, startProxy(t, p))) {
 			t.Errorf("%s: the client was not served", name)
 		}
 		if n := dials.Load(); n > 0 {
@@ -305,8 +306,8 @@ func relayWithPause(t *testing.T, c net.Conn, member endpoint.Endpoint, pause ti
 // whose buffers are full.
 func TestClose_DoesNotBlockOnFullTLSBuffers(t *testing.T) {
 	pki := newPKI(t)
-	p := &Proxy{MemberTLSConfig: pki.memberTLSConfig, Metrics: NewMetrics(nil),
-		Endpoints: []endpoint.Endpoint{pki.startMember(t, func(c *tls.Conn) { writeUntilClosed(c) })}}
+	p := New(Config{MemberTLSConfig: pki.memberTLSConfig, Metrics: NewMetrics(nil),
+		Endpoints: []endpoint.Endpoint{pki.startMember(t, func(c *tls.Conn) { writeUntilClosed(c) })}})
 	c := pki.dialTLS(t, pki.startProxy(t, p), pki.clientConfig("h2"))
 	writeUntilBlocked(c)
 	start := time.Now()
@@ -344,10 +345,10 @@ func writeUntilBlocked(c net.Conn) {
 func TestTLS_SendsCloseNotifyToClient(t *testing.T) {
 	pki := newPKI(t)
 	t.Run("member closes", func(t *testing.T) {
-		p := &Proxy{Endpoints: []endpoint.Endpoint{startMember(t, func(c net.Conn) {
+		p := New(Config{Endpoints: []endpoint.Endpoint{startMember(t, func(c net.Conn) {
 			_, _ = io.ReadFull(c, make([]byte, 1))
 			_, _ = io.WriteString(c, "bye")
-		})}, Metrics: NewMetrics(nil)}
+		})}, Metrics: NewMetrics(nil)})
 		recorder := &readRecorder{Conn: dialTCP(t, pki.startProxy(t, p))}
 		c := tls.Client(recorder, pki.clientConfig())
 		_, _ = io.WriteString(c, "x")
@@ -361,7 +362,7 @@ func TestTLS_SendsCloseNotifyToClient(t *testing.T) {
 		}
 	})
 	t.Run("proxy closes", func(t *testing.T) {
-		p := &Proxy{Endpoints: []endpoint.Endpoint{startMember(t, echo)}, Metrics: NewMetrics(nil)}
+		p := New(Config{Endpoints: []endpoint.Endpoint{startMember(t, echo)}, Metrics: NewMetrics(nil)})
 		raw := dialTCP(t, pki.startProxy(t, p))
 		recorder := &readRecorder{Conn: raw}
 		c := tls.Client(recorder, pki.clientConfig())
@@ -424,21 +425,21 @@ func TestTLS_PropagatesCloseOfKilledMember(t *testing.T) {
 			"inside a record": {[]byte{23, 3, 3, 1, 0, 'x'}, syscall.ECONNRESET},
 		} {
 			t.Run(fmt.Sprintf("%s, client with TLS %t", name, useTLS), func(t *testing.T) {
-				p := &Proxy{MemberTLSConfig: pki.memberTLSConfig, Metrics: NewMetrics(nil),
+				p := New(Config{MemberTLSConfig: pki.memberTLSConfig, Metrics: NewMetrics(nil),
 					Endpoints: []endpoint.Endpoint{pki.startMember(t, func(c *tls.Conn) {
 						_, _ = io.ReadFull(c, make([]byte, 1))
 						_, _ = c.Write(response)
 						_, _ = c.NetConn().Write(tc.trailing)
 						_ = c.NetConn().Close()
-					})}}
-				dials := countDials(p, p.Endpoints[0])
+					})}})
+				dials := countDials(p, p.cfg.Endpoints[0])
 				var c net.Conn
 				var recorder readRecorder
 				if useTLS {
 					recorder.Conn = dialTCP(t, pki.startProxy(t, p))
 					c = tls.Client(&recorder, pki.clientConfig())
 				} else {
-					c = dialTCP(t, startProxy(t, initialized(p)))
+					c = dialTCP(t, startProxy(t, p))
 				}
 
 				_, _ = io.WriteString(c, "x")
@@ -462,7 +463,7 @@ func TestTLS_PropagatesCloseOfKilledMember(t *testing.T) {
 
 // kube-apiserver cancels many of its first dials.
 func TestTLS_AbandonedHandshakeIsNotRefusal(t *testing.T) {
-	pki, p := newPKI(t), initialized(&Proxy{})
+	pki, p := newPKI(t), New(Config{})
 	c := dialTCP(t, pki.startProxy(t, p))
 	_ = tls.Client(writeOnlyConn{w: c}, pki.clientConfig("h2")).Handshake()
 	_ = c.CloseWrite()

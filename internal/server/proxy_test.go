@@ -27,8 +27,7 @@ func TestNewServer_CapturesWatchesBeforeRun(t *testing.T) {
 	defer s.closeClientListeners()
 
 	const watchMethod = "/etcdserverpb.Watch/Watch"
-	inspectors := s.proxy.NewInspectors(cfg.Endpoints[0])
-	for i, inspector := range inspectors[:len(inspectors)-1] { // the last is left for the gate
+	for i, inspector := range s.newInspectors(cfg.Endpoints[0]) {
 		if inspector(watchMethod) == nil {
 			t.Errorf("inspector %d ignores the watch", i)
 		}

@@ -39,7 +39,7 @@ func benchmarkFeed(b *testing.B, inspector Inspector) {
 	chunks := unaryCallChunks(1, calls, 1024)
 	b.ReportAllocs()
 	for n := 0; n < b.N; n += calls {
-		tap := New(Config{Inspectors: Inspectors{inspectNone, inspector}})
+		tap := New(Config{Inspectors: []Inspector{inspectNone, inspector}})
 		for _, c := range chunks {
 			tap.Feed(c.dir, c.data)
 		}
@@ -62,7 +62,7 @@ func BenchmarkFeed_InspectedCall(b *testing.B) {
 // stream, such as a watch event, when one read returns 16 of them.
 func BenchmarkFeed_InspectedStream(b *testing.B) {
 	const messagesPerRead = 16
-	tap := New(Config{Inspectors: Inspectors{inspectNone, inspectAll}})
+	tap := New(Config{Inspectors: []Inspector{inspectNone, inspectAll}})
 	sc := newScript()
 	sc.openStream(1, rangeMethod)
 	sc.startResponse(1)
@@ -122,7 +122,7 @@ func BenchmarkRelayWithoutTap(b *testing.B) {
 
 func TestFeed_CallDoesNotAllocate(t *testing.T) {
 	const calls, chunksPerCall = 100, 5
-	tap, chunks := New(Config{Inspectors: Inspectors{inspectNone, inspectAll}}), unaryCallChunks(1, calls+1, 1024)
+	tap, chunks := New(Config{Inspectors: []Inspector{inspectNone, inspectAll}}), unaryCallChunks(1, calls+1, 1024)
 	allocs := testing.AllocsPerRun(calls, func() {
 		for _, c := range chunks[:chunksPerCall] {
 			tap.Feed(c.dir, c.data)

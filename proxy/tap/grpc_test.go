@@ -75,7 +75,7 @@ func waitFor(t *testing.T, event string, done func() bool) {
 // startObservedRelay starts a relay whose taps all report to the returned log.
 func startObservedRelay(t *testing.T) (*callLog, *relay) {
 	log := &callLog{calls: map[string][]*recordedCall{}}
-	return log, startRelay(t, Config{Inspectors: Inspectors{func(method string) CallInspector {
+	return log, startRelay(t, Config{Inspectors: []Inspector{func(method string) CallInspector {
 		return loggedCall{&recordedCall{inspector: new(recordingInspector), method: method}, log}
 	}}})
 }

@@ -32,7 +32,7 @@ type recordedCall struct {
 // newTap returns a tap that reports to r and does not recover from panics.
 func (r *recordingInspector) newTap() *Tap {
 	// The first inspector leaves each call early, which must not affect r.
-	t := New(Config{Inspectors: Inspectors{(&recordingInspector{maxMessages: 1}).startCall, r.startCall}})
+	t := New(Config{Inspectors: []Inspector{(&recordingInspector{maxMessages: 1}).startCall, r.startCall}})
 	t.propagatePanics = true
 	return t
 }
@@ -181,7 +181,7 @@ func TestTap_RecoversFromPanicInInspector(t *testing.T) {
 			sc.sendResponse(1, "x")
 		}
 		inspector := &recordingInspector{panicInEnd: true}
-		tap := New(Config{Inspectors: Inspectors{inspector.startCall, inspector.startCall}})
+		tap := New(Config{Inspectors: []Inspector{inspector.startCall, inspector.startCall}})
 		sc.feedTo(tap)
 		tap.Close()
 
@@ -208,7 +208,7 @@ func TestTap_ReportsTimeout(t *testing.T) {
 		recorder := &timeoutRecorder{timeout: -1}
 		sc := newScript()
 		sc.writeHeaders(ClientToServer, 1, false, ":path", "/etcdserverpb.KV/Range", "grpc-timeout", value)
-		sc.feedTo(New(Config{Inspectors: Inspectors{func(string) CallInspector { return recorder }}}))
+		sc.feedTo(New(Config{Inspectors: []Inspector{func(string) CallInspector { return recorder }}}))
 		if recorder.timeout != want {
 			t.Errorf("%q: got %v, want %v", value, recorder.timeout, want)
 		}

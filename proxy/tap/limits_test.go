@@ -49,7 +49,7 @@ func TestTap_LimitsOpenStreams(t *testing.T) {
 // A panic in the tap or an inspector makes only that tap fail, and does not
 // reach the caller of Feed.
 func TestTap_RecoversFromPanic(t *testing.T) {
-	tap := New(Config{Inspectors: Inspectors{func(string) CallInspector { panic("injected panic") }}})
+	tap := New(Config{Inspectors: []Inspector{func(string) CallInspector { panic("injected panic") }}})
 	sc := newScript()
 	sc.sendRequest(1, rangeMethod, "key")
 	sc.feedTo(tap) // feeding continues after the panic
