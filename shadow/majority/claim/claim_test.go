@@ -1,4 +1,4 @@
-package majority
+package claim
 
 import (
 	"bytes"
@@ -8,35 +8,42 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/protobuf/proto"
 )
 
+func marshal(t *testing.T, m proto.Message) []byte {
+	encoded, err := proto.Marshal(m)
+	require.NoError(t, err)
+	return encoded
+}
+
 // claimsOf returns the claims decoded from responses that arrive in chunks of the given size.
-func claimsOf(t *testing.T, method string, req proto.Message, chunkSize int, responses ...proto.Message) []claim {
-	var claims []claim
-	d := &decoder{method: method, emit: func(c claim) { claims = append(claims, c) }}
-	if !d.addRequest(marshal(t, req), true) {
+func claimsOf(t *testing.T, method string, req proto.Message, chunkSize int, responses ...proto.Message) []Claim {
+	var claims []Claim
+	d := &Decoder{method: method, emit: func(c Claim) { claims = append(claims, c) }}
+	if !d.AddRequest(marshal(t, req), true) {
 		t.Fatal("the request was rejected")
 	}
 	for _, resp := range responses {
 		chunks := slices.Collect(slices.Chunk(marshal(t, resp), chunkSize))
 		for i, chunk := range chunks {
 			chunk = bytes.Clone(chunk)
-			if !d.addResponse(chunk, i == len(chunks)-1) {
+			if !d.AddResponse(chunk, i == len(chunks)-1) {
 				t.Fatal("the response was rejected")
 			}
 			clear(chunk) // the proxy reuses its buffer
-			if limit := chunkSize + maxRandomValue + 100; d.size() > limit {
-				t.Fatalf("the decoder holds %d bytes, want at most one record", d.size())
+			if limit := chunkSize + maxRandomValue + 100; d.Size() > limit {
+				t.Fatalf("the decoder holds %d bytes, want at most one record", d.Size())
 			}
 		}
 	}
 	return claims
 }
 
-const maxRandomValue = partBytes / 3
+const maxRandomValue = PartBytes / 3
 
 func randomRecords(seed uint64, count int) (kvs []*mvccpb.KeyValue) {
 	rng := rand.New(rand.NewPCG(seed, 0))
@@ -63,7 +70,7 @@ func FuzzDecoder_CutsList(f *testing.F) {
 		hasMore = hasMore && len(kvs) > 0
 		req := &pb.RangeRequest{Key: []byte("k"), RangeEnd: []byte("l")}
 		last := &pb.RangeResponse{Header: &pb.ResponseHeader{Revision: 1000}, Kvs: kvs, More: hasMore}
-		method, responses := rangeMethod, []proto.Message{last}
+		method, responses := pb.KV_Range_FullMethodName, []proto.Message{last}
 		if keysPerMessage > 0 {
 			method, responses = pb.KV_RangeStream_FullMethodName, nil
 			for n := int(keysPerMessage); len(last.Kvs) > n; last.Kvs = last.Kvs[n:] {
@@ -76,22 +83,22 @@ func FuzzDecoder_CutsList(f *testing.F) {
 		coveredUpTo := req.Key
 		for _, c := range claimsOf(t, method, req, 1+int(chunkSize), responses...) {
 			inRange := slices.DeleteFunc(slices.Clone(kvs), func(kv *mvccpb.KeyValue) bool {
-				return bytes.Compare(kv.Key, c.key) < 0 || bytes.Compare(kv.Key, c.end) >= 0
+				return bytes.Compare(kv.Key, c.Key) < 0 || bytes.Compare(kv.Key, c.End) >= 0
 			})
-			isTooNew := func(kv *mvccpb.KeyValue) bool { return kv.ModRevision > c.revision }
-			if c.content != contentOf(false, inRange...) {
+			isTooNew := func(kv *mvccpb.KeyValue) bool { return kv.ModRevision > c.Revision }
+			if c.Content != ContentOf(false, inRange...) {
 				t.Fatalf("after %q, the claim %+v has the wrong content", coveredUpTo, c)
 			}
 			if slices.ContainsFunc(inRange, isTooNew) {
 				t.Fatalf("after %q, the claim %+v is older than one of its records", coveredUpTo, c)
 			}
-			if !bytes.Equal(c.key, coveredUpTo) {
+			if !bytes.Equal(c.Key, coveredUpTo) {
 				t.Fatalf("the claim %+v does not start at %q", c, coveredUpTo)
 			}
-			if c.size > 2*partBytes {
+			if c.Size > 2*PartBytes {
 				t.Fatalf("after %q, the claim %+v is too large", coveredUpTo, c)
 			}
-			coveredUpTo = c.end
+			coveredUpTo = c.End
 		}
 		want := req.RangeEnd
 		if hasMore {
@@ -110,10 +117,10 @@ func TestDecoder_ClaimsEvents(t *testing.T) {
 		{Kv: second, PrevKv: first},
 		{Type: mvccpb.DELETE, Kv: &mvccpb.KeyValue{Key: key, ModRevision: 8}},
 	}}
-	want := []claim{
-		{key: key, revision: 5, content: contentOf(false, second)},
-		{key: key, revision: 4, content: contentOf(false, first)},
-		{key: key, revision: 8},
+	want := []Claim{
+		{Key: key, Revision: 5, Content: ContentOf(false, second)},
+		{Key: key, Revision: 4, Content: ContentOf(false, first)},
+		{Key: key, Revision: 8},
 	}
 	for _, chunkSize := range []int{1, 7, 1000} {
 		got := claimsOf(t, pb.Watch_Watch_FullMethodName, &pb.WatchRequest{}, chunkSize, resp)
@@ -130,8 +137,8 @@ func TestDecoder_RejectsTransactionWithTooManyParts(t *testing.T) {
 	for numCompares, want := range map[int]bool{128: true, 100_000: false} {
 		txn := &pb.TxnRequest{Compare: slices.Repeat([]*pb.Compare{{}}, numCompares)}
 		for _, req := range []*pb.TxnRequest{txn, nest(nest(txn))} {
-			d := &decoder{method: txnMethod}
-			if got := d.addRequest(marshal(t, req), true); got != want {
+			d := &Decoder{method: pb.KV_Txn_FullMethodName}
+			if got := d.AddRequest(marshal(t, req), true); got != want {
 				t.Errorf("%d comparisons are decoded: %t, want %t", numCompares, got, want)
 			}
 		}

@@ -1,4 +1,4 @@
-package majority
+package claim
 
 // This file scans the protobuf wire format without unmarshaling it.
 
