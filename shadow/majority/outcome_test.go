@@ -5,40 +5,40 @@ import "testing"
 func TestEvidence_Outcome(t *testing.T) {
 	for _, tt := range []struct {
 		evidence evidence
-		want     outcome
+		want     reason
 	}{
-		{evidence{changes: agreed}, outcomeProtected},
-		{evidence{changes: agreed, tie: TieOverRevisions}, outcomeProtected},
+		{evidence{changes: agreed}, noReason},
+		{evidence{changes: agreed, tie: TieOverRevisions}, noReason},
 
 		// Missing confirmation fails open.
-		{evidence{changes: silent}, outcomeSilence},
-		{evidence{changes: agreedTooLate}, outcomeSilence},
-		{evidence{changes: waived}, outcomeSilence},
-		{evidence{changes: silent, records: outcomeSlow}, outcomeSilence},
-		{evidence{changes: agreed, records: outcomeSlow}, outcomeSlow},
-		{evidence{changes: agreed, records: outcomeNoSpareVoter}, outcomeNoSpareVoter},
-		{evidence{changes: agreed, records: outcomeUnverifiable}, outcomeUnverifiable},
+		{evidence{changes: silent}, reasonSilence},
+		{evidence{changes: agreedTooLate}, reasonSilence},
+		{evidence{changes: waived}, reasonSilence},
+		{evidence{changes: silent, records: reasonSlow}, reasonSilence},
+		{evidence{changes: agreed, records: reasonSlow}, reasonSlow},
+		{evidence{changes: agreed, records: reasonNoSpareVoter}, reasonNoSpareVoter},
+		{evidence{changes: agreed, records: reasonUnverifiable}, reasonUnverifiable},
 
 		// A dispute overrides every reason to fail open.
-		{evidence{changes: disputed}, outcomeWithheld},
-		{evidence{changes: agreed, areRecordsDisputed: true}, outcomeWithheld},
-		{evidence{changes: silent, areRecordsDisputed: true}, outcomeWithheld},
-		{evidence{changes: waived, areRecordsDisputed: true}, outcomeWithheld},
-		{evidence{changes: agreed, areRecordsDisputed: true, records: outcomeSlow}, outcomeWithheld},
-		{evidence{changes: agreed, areRecordsDisputed: true, records: outcomeNoSpareVoter}, outcomeWithheld},
+		{evidence{changes: disputed}, reasonDispute},
+		{evidence{changes: agreed, areRecordsDisputed: true}, reasonDispute},
+		{evidence{changes: silent, areRecordsDisputed: true}, reasonDispute},
+		{evidence{changes: waived, areRecordsDisputed: true}, reasonDispute},
+		{evidence{changes: agreed, areRecordsDisputed: true, records: reasonSlow}, reasonDispute},
+		{evidence{changes: agreed, areRecordsDisputed: true, records: reasonNoSpareVoter}, reasonDispute},
 
 		// A tie over data excuses different records, but not different changes.
-		{evidence{changes: agreed, tie: TieOverData}, outcomeTie},
-		{evidence{changes: agreed, tie: TieOverData, areRecordsDisputed: true}, outcomeTie},
-		{evidence{changes: silent, tie: TieOverData, areRecordsDisputed: true}, outcomeSilence},
-		{evidence{changes: disputed, tie: TieOverData}, outcomeWithheld},
+		{evidence{changes: agreed, tie: TieOverData}, reasonTie},
+		{evidence{changes: agreed, tie: TieOverData, areRecordsDisputed: true}, reasonTie},
+		{evidence{changes: silent, tie: TieOverData, areRecordsDisputed: true}, reasonSilence},
+		{evidence{changes: disputed, tie: TieOverData}, reasonDispute},
 
 		// A pause neither protects nor withholds.
-		{evidence{changes: agreed, isPaused: true}, outcomeSilence},
-		{evidence{changes: disputed, areRecordsDisputed: true, isPaused: true}, outcomeSilence},
+		{evidence{changes: agreed, isPaused: true}, reasonSilence},
+		{evidence{changes: disputed, areRecordsDisputed: true, isPaused: true}, reasonSilence},
 	} {
-		if got := tt.evidence.outcome(); got != tt.want {
-			t.Errorf("%+v: got %v, want %v", tt.evidence, outcomeLabels[got], outcomeLabels[tt.want])
+		if got := tt.evidence.reason(); got != tt.want {
+			t.Errorf("%+v: got %v, want %v", tt.evidence, reasonLabels[got], reasonLabels[tt.want])
 		}
 	}
 }
