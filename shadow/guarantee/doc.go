@@ -11,7 +11,7 @@
 //
 //   - A rule is the logic that checks one guarantee.
 //   - The tap (package proxy/tap) passes the messages of each client call, in parts of any size,
-//     to a [CallInspector]. Inspectors run on the proxy's relay goroutines, so they must not block.
+//     to a [wire.CallInspector]. Inspectors run on the proxy's relay goroutines, so they must not block.
 //     All I/O is left to the goroutines of [Checker.Run].
 //   - A probe is a Status request that [cluster.Tracker] periodically sends to a member.
 //   - A history is the sequence of writes that revisions refer to. Restoring a backup starts a new

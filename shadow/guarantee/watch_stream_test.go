@@ -17,6 +17,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/shadow/wire"
 )
 
 var watchEndpoint = endpoint.Endpoint{Scheme: "http", Address: "127.0.0.1:2379"}
@@ -108,7 +109,7 @@ type watchFixture struct {
 	spanRecorder
 	tb       testing.TB
 	checker  *Checker
-	stream   CallInspector
+	stream   wire.CallInspector
 	partSize int
 }
 
@@ -661,7 +662,7 @@ func TestWatchStream_MemoryOf10000Watches(t *testing.T) {
 	const watchCount = 10_000
 	for _, streamCount := range []int{1, watchCount} {
 		f := newWatchFixture(t)
-		streams := make([]CallInspector, streamCount)
+		streams := make([]wire.CallInspector, streamCount)
 		resp := eventsResponse(0, 11, 12)
 		for _, event := range resp.Events {
 			event.Kv.Key = make([]byte, 64)

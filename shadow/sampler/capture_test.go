@@ -6,6 +6,8 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus/testutil"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/etcd-parallax/parallax/shadow/wire"
 )
 
 // unlimitedRate is a rate at which every call is sampled.
@@ -67,7 +69,7 @@ func TestCapture_LimitsMemory(t *testing.T) {
 		"only announced":  {110, 20, 1, 110 * 20},
 	} {
 		s, data := newIdleSampler(unlimitedRate), make([]byte, tc.sentBytes)
-		var kept []CallInspector
+		var kept []wire.CallInspector
 		for range tc.conns {
 			start := s.NewInspector()
 			for range tc.calls {

@@ -14,7 +14,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/proxy"
 	"github.com/etcd-parallax/parallax/shadow/majority"
-	"github.com/etcd-parallax/parallax/shadow/sampler"
+	"github.com/etcd-parallax/parallax/shadow/wire"
 )
 
 // farFutureRevision is a revision that no simulated cluster reaches.
@@ -99,7 +99,7 @@ func (h *harness) currentLog() *raftLog {
 }
 
 // inspect shows a call to inspector, which may be nil.
-func inspect(inspector sampler.CallInspector, req, resp proto.Message, err error) {
+func inspect(inspector wire.CallInspector, req, resp proto.Message, err error) {
 	if inspector == nil {
 		return
 	}

@@ -15,7 +15,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/etcd-parallax/parallax/shadow/sampler"
+	"github.com/etcd-parallax/parallax/shadow/wire"
 )
 
 const (
@@ -184,7 +184,7 @@ func (h *harness) rangeDirectly(m *Member, req *pb.RangeRequest) *pb.RangeRespon
 // holds each chunk as the proxy does.
 func (c *client) receiveInChunks(m *Member, method string, req, resp proto.Message) (isRelayed bool) {
 	gate := c.h.detector.Majority().NewGate(m.endpoint())
-	inspectors := []sampler.CallInspector{c.h.detector.Sampler().NewInspector()(method), gate.StartCall(method)}
+	inspectors := []wire.CallInspector{c.h.detector.Sampler().NewInspector()(method), gate.StartCall(method)}
 	request, response := mustMarshal(req), mustMarshal(resp)
 	for _, inspector := range inspectors {
 		inspector.RequestData(request, len(request), true)
