@@ -27,15 +27,25 @@ const (
 // connection. It does no I/O, reads no clock, and is not safe for concurrent use.
 type countSchedule struct {
 	limiter *rate.Limiter
-	// tries holds the number of attempts that each process has used up.
-	tries map[*cluster.Conn]int
-	// finished holds the processes that need no further count, because they have been compared with
-	// a majority or have denied the request.
-	finished map[*cluster.Conn]bool
+	states  map[*cluster.Conn]countState
 
 	// lastAttempt lets begin recognize a retry. lastTimeout holds the processes that are paused.
 	lastAttempt, lastTimeout countAttempt
 }
+
+// A countState is the progress of one process. The zero value describes a new process.
+type countState struct {
+	phase countPhase
+	tries int // the attempts that the process has used up
+}
+
+type countPhase int
+
+const (
+	awaitingCount    countPhase = iota
+	awaitingRevision            // the key count has matched a majority, but the revision has not yet
+	finished                    // the process has passed, was in the minority, or has denied a request
+)
 
 // A countAttempt records which processes were to be counted, and when the attempt began or timed
 // out.
@@ -46,9 +56,8 @@ type countAttempt struct {
 
 func newCountSchedule() *countSchedule {
 	return &countSchedule{
-		limiter:  rate.NewLimiter(rate.Every(countInterval), countBurst),
-		tries:    map[*cluster.Conn]int{},
-		finished: map[*cluster.Conn]bool{},
+		limiter: rate.NewLimiter(rate.Every(countInterval), countBurst),
+		states:  map[*cluster.Conn]countState{},
 	}
 }
 
@@ -60,7 +69,8 @@ func newCountSchedule() *countSchedule {
 func (s *countSchedule) isDue(now time.Time, conns []*cluster.Conn, numVoters int) bool {
 	needsCount := func(conn *cluster.Conn) bool {
 		isPaused := slices.Contains(s.lastTimeout.conns, conn) && now.Sub(s.lastTimeout.at) < countTimeoutPause
-		return !s.finished[conn] && s.tries[conn] < maxCountTries && !isPaused
+		state := s.states[conn]
+		return state.phase == awaitingCount && state.tries < maxCountTries && !isPaused
 	}
 	return len(conns) > 1 && quorum.IsMajority(len(conns), numVoters) && slices.ContainsFunc(conns, needsCount)
 }
@@ -88,8 +98,34 @@ func (s *countSchedule) begin(now time.Time, conns []*cluster.Conn) bool {
 // takeToken charges an attempt to the rate limit, and reports whether a token was left.
 func (s *countSchedule) takeToken(now time.Time) bool { return s.limiter.AllowN(now, 1) }
 
-func (s *countSchedule) useTry(conn *cluster.Conn) { s.tries[conn]++ }
-func (s *countSchedule) finish(conn *cluster.Conn) { s.finished[conn] = true }
+func (s *countSchedule) useTry(conn *cluster.Conn) {
+	state := s.states[conn]
+	state.tries++
+	s.states[conn] = state
+}
+
+func (s *countSchedule) passCount(conn *cluster.Conn) {
+	s.states[conn] = countState{phase: awaitingRevision}
+}
+func (s *countSchedule) finish(conn *cluster.Conn) { s.states[conn] = countState{phase: finished} }
+
+// failCount records that a process was in the minority or has denied a request. A process is also
+// counted for the sake of its peers, and a failure then does not undo its earlier pass.
+func (s *countSchedule) failCount(conn *cluster.Conn) {
+	if s.states[conn].phase == awaitingCount {
+		s.finish(conn)
+	}
+}
+
+// counted returns the processes that have passed the count, and need only a matching revision.
+func (s *countSchedule) counted() (conns []*cluster.Conn) {
+	for conn, state := range s.states {
+		if state.phase == awaitingRevision {
+			conns = append(conns, conn)
+		}
+	}
+	return conns
+}
 
 // recordTimeout pauses all processes of the current attempt for countTimeoutPause.
 func (s *countSchedule) recordTimeout(now time.Time) {
@@ -98,6 +134,5 @@ func (s *countSchedule) recordTimeout(now time.Time) {
 
 // prune forgets the processes whose connections have ended.
 func (s *countSchedule) prune() {
-	maps.DeleteFunc(s.tries, func(conn *cluster.Conn, _ int) bool { return !conn.Alive() })
-	maps.DeleteFunc(s.finished, func(conn *cluster.Conn, _ bool) bool { return !conn.Alive() })
+	maps.DeleteFunc(s.states, func(conn *cluster.Conn, _ countState) bool { return !conn.Alive() })
 }
