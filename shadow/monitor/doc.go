@@ -44,8 +44,8 @@
 //     findings (gaps.go) and passed to [Config.OnFinding].
 //  3. If a voter has a new connection, it compares the voters' key counts (count.go), subject to a
 //     rate limit (countschedule.go).
-//  4. If the leases or the member lists are due, it reads them from one voter after another, and
-//     tries to prove any mismatches (lists.go).
+//  4. If the leases or the member lists are due (listschedule.go), it reads them from one voter
+//     after another, and tries to prove any mismatches (lists.go).
 //
 // Failed Status and list requests are recorded (coverage.go), so that callers can tell a member
 // that agrees from a member that could not be read.
