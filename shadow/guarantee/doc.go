@@ -51,6 +51,7 @@
 //
 // A [DurabilityCheckpoint] holds the highest revision and raft index that a quorum has reached,
 // and the state of one recently written key, called the record (durability.go). A background
-// goroutine advances the checkpoint, and reports a violation of [Durability] if a quorum
-// contradicts the checkpoint twice in a row (durability_checker.go).
+// goroutine (durability_checker.go) passes the latest probes to [judgeProgress], which advances the
+// checkpoint or finds the quorum behind it. The goroutine reports a violation of [Durability] if a
+// quorum contradicts the checkpoint twice in a row.
 package guarantee

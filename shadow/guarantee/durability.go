@@ -102,6 +102,53 @@ func quorumRevision(revisions map[quorum.MemberID]int64, voters []quorum.MemberI
 	return sorted[len(sorted)-quorum.MajoritySize(len(sorted))]
 }
 
+// A progressVerdict says where a quorum stands relative to a [DurabilityCheckpoint]. A quorum that
+// is behind may merely lag, so a verdict alone never proves a violation.
+type progressVerdict int
+
+const (
+	progressUnknown        progressVerdict = iota // fewer than a quorum of voters have responded
+	progressRevisionBehind                        // the revision is below the checkpoint's
+	progressResumedIntact                         // a new raft log starts at exactly the checkpoint's revision
+	progressIndexBehind                           // only the raft index is below the checkpoint's
+	progressOK                                    // neither is below the checkpoint's
+)
+
+// judgeProgress compares the voters' revisions and applied indexes with checkpoint. It also returns
+// the checkpoint, advanced to what a quorum has reached.
+func judgeProgress(
+	checkpoint DurabilityCheckpoint, revisions, indexes map[quorum.MemberID]int64, voters []quorum.MemberID,
+) (DurabilityCheckpoint, progressVerdict) {
+	revision, index := quorumRevision(revisions, voters), quorumRevision(indexes, voters)
+	if revision == 0 {
+		return checkpoint, progressUnknown
+	}
+
+	// Leave the checkpoint alone while the raft index is behind. After a restore with
+	// --bump-revision, adopting the higher revision would make the cluster pass resumesIntact
+	// below, and hide the rollback.
+	if index >= checkpoint.QuorumIndex {
+		checkpoint.QuorumRevision = max(checkpoint.QuorumRevision, revision)
+		checkpoint.QuorumIndex = index
+	}
+
+	// A restore starts a new raft log, so the index drops even if the backup had every write. A
+	// member that resumes at exactly the checkpoint's revision is taken to have lost nothing.
+	resumesIntact := func(id quorum.MemberID) bool {
+		return revisions[id] == checkpoint.QuorumRevision && indexes[id] < checkpoint.QuorumIndex
+	}
+	switch {
+	case revision < checkpoint.QuorumRevision:
+		return checkpoint, progressRevisionBehind
+	case isMajorityOf(voters, resumesIntact):
+		return checkpoint, progressResumedIntact
+	case index < checkpoint.QuorumIndex:
+		return checkpoint, progressIndexBehind
+	default:
+		return checkpoint, progressOK
+	}
+}
+
 // A memberDurabilityVerdict is the result of testing whether one member's data contradicts a
 // [DurabilityCheckpoint].
 type memberDurabilityVerdict struct {
