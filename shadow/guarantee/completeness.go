@@ -127,7 +127,8 @@ type suspectedViolation struct {
 // queue spans with submitSpan, runReferenceWatch collects the events of the reference watch, and
 // runChecks compares the two.
 type watchCompletenessRule struct {
-	checker                *Checker
+	*recorder
+	cfg                    *Config
 	referenceRevision      prometheus.Gauge
 	eventComparisonLimiter *rate.Limiter
 
@@ -150,9 +151,10 @@ type watchCompletenessRule struct {
 	suspects     []suspectedViolation
 }
 
-func newWatchCompletenessRule(c *Checker, revision prometheus.Gauge) *watchCompletenessRule {
+func newWatchCompletenessRule(cfg *Config, rec *recorder, revision prometheus.Gauge) *watchCompletenessRule {
 	return &watchCompletenessRule{
-		checker:                c,
+		recorder:               rec,
+		cfg:                    cfg,
 		referenceRevision:      revision,
 		eventComparisonLimiter: rate.NewLimiter(maxComparisonsPerSecond, maxComparisonsPerSecond/4),
 		referenceEvents:        referenceEventRing{maxBytes: maxRingBytes},
@@ -162,7 +164,7 @@ func newWatchCompletenessRule(c *Checker, revision prometheus.Gauge) *watchCompl
 // submitSpan implements [missingEventChecker]. It queues a copy of span for runChecks, or drops it
 // if the checks are paused or the queue is full.
 func (r *watchCompletenessRule) submitSpan(span watchSpan) {
-	if r.checker.cfg.PanicGuard.IsPaused() {
+	if r.cfg.PanicGuard.IsPaused() {
 		return
 	}
 
@@ -170,7 +172,7 @@ func (r *watchCompletenessRule) submitSpan(span watchSpan) {
 	r.queueMu.Lock()
 	defer r.queueMu.Unlock()
 	if r.queuedBytes+size > maxQueuedSpanBytes {
-		r.checker.recordSkipped(WatchCompleteness, SkipOverloaded)
+		r.recordSkipped(WatchCompleteness, SkipOverloaded)
 		return
 	}
 
@@ -182,7 +184,7 @@ func (r *watchCompletenessRule) submitSpan(span watchSpan) {
 // runChecks periodically checks the queued spans for missing events until ctx is canceled. It sends
 // no requests to etcd, and always returns nil.
 func (r *watchCompletenessRule) runChecks(ctx context.Context) error {
-	cfg := &r.checker.cfg
+	cfg := r.cfg
 	ticker := time.NewTicker(completenessInterval)
 	defer ticker.Stop()
 	for {
@@ -207,7 +209,7 @@ func (r *watchCompletenessRule) checkForMissingEvents(sample clusterStatusSample
 	if isHistoryUnbroken := r.sameHistoryProcesses.update(sample); !isHistoryUnbroken || historiesDiffer {
 		r.referenceEvents.removeAll()
 		for range r.suspects {
-			r.checker.recordSkipped(WatchCompleteness, SkipUnknownHistory)
+			r.recordSkipped(WatchCompleteness, SkipUnknownHistory)
 		}
 		r.suspects = nil
 	}
@@ -234,9 +236,9 @@ func (r *watchCompletenessRule) checkForMissingEvents(sample clusterStatusSample
 
 			freedBytes += queuedSpanBytes(&span.watchSpan)
 			if historiesDiffer || !sample.isServedWithoutIntermediary(&span.watchSpan) {
-				r.checker.recordSkipped(WatchCompleteness, SkipUnknownHistory)
+				r.recordSkipped(WatchCompleteness, SkipUnknownHistory)
 			} else if reason := r.checkSpan(span, now); reason != "" {
-				r.checker.recordSkipped(WatchCompleteness, reason)
+				r.recordSkipped(WatchCompleteness, reason)
 			}
 		}
 	}
@@ -267,7 +269,7 @@ func (r *watchCompletenessRule) checkSpan(span *queuedSpan, now time.Time) SkipR
 		return SkipUnknownHistory
 	}
 	if verdict.numComparedRevisions > 0 {
-		r.checker.recordChecked(WatchCompleteness)
+		r.recordChecked(WatchCompleteness)
 	}
 
 	if missing := verdict.firstMissingEvent; missing != nil {
@@ -304,9 +306,9 @@ func (r *watchCompletenessRule) reportConfirmedViolations(sample clusterStatusSa
 	r.suspects = slices.DeleteFunc(r.suspects, func(s suspectedViolation) bool {
 		switch {
 		case r.sameHistoryProcesses.memberAndQuorumRespondedAfter(s.foundAt.Add(suspectHoldTime), s.MemberID, sample):
-			r.checker.reportViolation(s.Violation)
+			r.reportViolation(s.Violation)
 		case now.Sub(s.foundAt) > maxSuspectAge:
-			r.checker.recordSkipped(WatchCompleteness, SkipUnknownHistory)
+			r.recordSkipped(WatchCompleteness, SkipUnknownHistory)
 		default:
 			return false
 		}

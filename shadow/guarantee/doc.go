@@ -9,7 +9,7 @@
 //
 // # Vocabulary
 //
-//   - A rule is the logic that checks one guarantee.
+//   - A rule is the logic that checks one guarantee. It passes its results to the shared [recorder].
 //   - The tap (package proxy/tap) passes the messages of each client call, in parts of any size,
 //     to a [wire.CallInspector]. Inspectors run on the proxy's relay goroutines, so they must not block.
 //     All I/O is left to the goroutines of [Checker.Run].

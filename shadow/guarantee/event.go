@@ -6,6 +6,8 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
 )
 
 // EventInterval is the minimum time between two [ViolationEvent] values with the same guarantee and
@@ -27,13 +29,23 @@ type ViolationEvent struct {
 	TotalViolations int64
 }
 
+// A recorder receives the results of all rules. It is safe for concurrent use.
+type recorder struct {
+	metrics    *metrics
+	violations *latestViolationStore
+}
+
+func newRecorder(r prometheus.Registerer) *recorder {
+	return &recorder{metrics: newMetrics(r), violations: newLatestViolationStore()}
+}
+
 // reportViolation counts v in the metrics, and queues a [ViolationEvent] for it unless one with the
 // same guarantee and reason was queued within the last [EventInterval]. It never waits for the
 // consumer of events, and does not retain v.Key.
-func (c *Checker) reportViolation(v Violation) {
+func (r *recorder) reportViolation(v Violation) {
 	now := time.Now()
-	c.metrics.recordViolation(v, now)
-	c.violations.add(v, now)
+	r.metrics.recordViolation(v, now)
+	r.violations.add(v, now)
 }
 
 // EmitEvents calls write with each [ViolationEvent] as it occurs. Once ctx is canceled, it writes

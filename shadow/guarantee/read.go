@@ -74,6 +74,9 @@ func (w *revisionHighWatermark) raise(revision int64) {
 
 // linearizableReadState is the state of the [LinearizableRead] rule.
 type linearizableReadState struct {
+	*recorder
+	cfg *Config
+
 	// liveRevisionWatermarks holds the highest revision that each connected member has returned.
 	// The slice is replaced instead of modified, so that each client call can keep the slice that
 	// was current when it started.
@@ -81,12 +84,12 @@ type linearizableReadState struct {
 	// ackedWrites passes the revisions of clients' writes to the [durabilityChecker].
 	ackedWrites acknowledgedWrites
 	// suspects passes reads that appear to be stale from the goroutines that relay client traffic
-	// to [Checker.confirmSuspectedReads].
+	// to confirmSuspectedReads.
 	suspects  chan suspectedRead
 	freeCalls sync.Pool // of *kvCall
 
 	// unconfirmedReads holds the suspected stale reads that await confirmation. Only the goroutine
-	// that runs [Checker.runStaleReadDetection] accesses it.
+	// that runs runStaleReadDetection accesses it.
 	unconfirmedReads []pendingSuspect
 }
 
@@ -94,13 +97,13 @@ type linearizableReadState struct {
 // confirmed nor dismissed yet.
 type pendingSuspect struct {
 	suspectedRead
-	// numConfirmationAttempts is the number of times that [Checker.confirmSuspectedReads] has tried
+	// numConfirmationAttempts is the number of times that confirmSuspectedReads has tried
 	// to confirm the read.
 	numConfirmationAttempts uint
 }
 
-func newLinearizableReadState() *linearizableReadState {
-	s := &linearizableReadState{suspects: make(chan suspectedRead, maxSuspectedReads)}
+func newLinearizableReadState(cfg *Config, rec *recorder) *linearizableReadState {
+	s := &linearizableReadState{recorder: rec, cfg: cfg, suspects: make(chan suspectedRead, maxSuspectedReads)}
 	s.liveRevisionWatermarks.Store(new([]*revisionHighWatermark))
 	s.freeCalls.New = func() any { return new(kvCall) }
 	return s
@@ -108,19 +111,19 @@ func newLinearizableReadState() *linearizableReadState {
 
 // runStaleReadDetection updates the watermarks, and confirms or dismisses suspected stale reads,
 // until ctx is canceled. It always returns nil.
-func (c *Checker) runStaleReadDetection(ctx context.Context) error {
+func (s *linearizableReadState) runStaleReadDetection(ctx context.Context) error {
 	ticker := time.NewTicker(readPollInterval)
 	defer ticker.Stop()
 
 	select {
 	case <-ctx.Done():
 		return nil
-	case <-c.cfg.Members.Ready():
+	case <-s.cfg.Members.Ready():
 	}
 
 	for {
-		c.readRule.updateRevisionWatermarks(c.cfg.Members.View())
-		c.confirmSuspectedReads(ctx)
+		s.updateRevisionWatermarks(s.cfg.Members.View())
+		s.confirmSuspectedReads(ctx)
 		select {
 		case <-ctx.Done():
 			return nil
@@ -170,15 +173,13 @@ func indexOfWatermark(marks []*revisionHighWatermark, clusterID uint64, memberID
 // confirmSuspectedReads examines the linearizable reads that appeared to be stale. It reports those
 // that are confirmed as violations, counts those that may have another explanation or have waited
 // too long as skipped, and holds the others for its next call.
-func (c *Checker) confirmSuspectedReads(ctx context.Context) {
-	s := c.readRule
-
+func (s *linearizableReadState) confirmSuspectedReads(ctx context.Context) {
 	// Take only the reads that are queued now, so that clients cannot keep this loop running. This
 	// goroutine is the only receiver, so the receive cannot block.
 	for range len(s.suspects) {
 		suspect := <-s.suspects
 		if len(s.unconfirmedReads) == maxSuspectedReads {
-			c.recordSkipped(LinearizableRead, SkipNotCovered)
+			s.recordSkipped(LinearizableRead, SkipNotCovered)
 			continue
 		}
 		s.unconfirmedReads = append(s.unconfirmedReads, pendingSuspect{suspectedRead: suspect})
@@ -194,17 +195,17 @@ func (c *Checker) confirmSuspectedReads(ctx context.Context) {
 		s.unconfirmedReads[i].numConfirmationAttempts++
 		isQueryDue = isQueryDue || bits.OnesCount(s.unconfirmedReads[i].numConfirmationAttempts) == 1
 	}
-	evidence := c.collectReadEvidence(ctx, isQueryDue)
+	evidence := s.collectReadEvidence(ctx, isQueryDue)
 
 	s.unconfirmedReads = slices.DeleteFunc(s.unconfirmedReads, func(read pendingSuspect) bool {
 		isConfirmed, skipReason := confirmStaleRead(read.suspectedRead, evidence)
 		switch {
 		case isConfirmed:
-			c.reportViolation(read.violation())
+			s.reportViolation(read.violation())
 		case skipReason != "":
-			c.recordSkipped(LinearizableRead, skipReason)
+			s.recordSkipped(LinearizableRead, skipReason)
 		case read.numConfirmationAttempts >= maxConfirmationAttempts:
-			c.recordSkipped(LinearizableRead, SkipNotCovered)
+			s.recordSkipped(LinearizableRead, SkipNotCovered)
 		default:
 			return false
 		}
@@ -215,23 +216,23 @@ func (c *Checker) confirmSuspectedReads(ctx context.Context) {
 // collectReadEvidence returns what is known about the members that are involved in the suspected
 // stale reads that await confirmation. It sends requests to those members only if
 // shouldQueryMembers is true.
-func (c *Checker) collectReadEvidence(ctx context.Context, shouldQueryMembers bool) staleReadEvidence {
+func (s *linearizableReadState) collectReadEvidence(ctx context.Context, shouldQueryMembers bool) staleReadEvidence {
 	evidence := staleReadEvidence{
-		hasRevisionSkew: c.cfg.RevisionSkewDetector.HasRevisionSkew(),
+		hasRevisionSkew: s.cfg.RevisionSkewDetector.HasRevisionSkew(),
 		conns:           map[quorum.MemberID]*cluster.Conn{},
 		statusRevisions: map[quorum.MemberID]cluster.ConnRevision{},
 	}
 
 	var responded []*cluster.Member
-	for _, member := range c.cfg.Members.View().Members {
-		isInvolved := slices.ContainsFunc(c.readRule.unconfirmedReads, func(read pendingSuspect) bool {
+	for _, member := range s.cfg.Members.View().Members {
+		isInvolved := slices.ContainsFunc(s.unconfirmedReads, func(read pendingSuspect) bool {
 			return read.earlierResponse.memberID == member.ID || read.readResponse.memberID == member.ID
 		})
 		// Known skew dismisses every suspected read, so no further evidence is needed.
 		if !isInvolved || !shouldQueryMembers || evidence.hasRevisionSkew {
 			continue
 		}
-		if status, ok := c.requestCurrentRevision(ctx, member); ok {
+		if status, ok := s.requestCurrentRevision(ctx, member); ok {
 			evidence.statusRevisions[member.ID] = status
 			responded = append(responded, member)
 		}
@@ -239,13 +240,13 @@ func (c *Checker) collectReadEvidence(ctx context.Context, shouldQueryMembers bo
 
 	// Confirmation compares two members: the member that served the read, and the member that was
 	// ahead of it.
-	if len(responded) >= 2 && !c.cfg.PanicGuard.IsPaused() {
-		evidence.revisionsAtIndex = c.cfg.RevisionSkewDetector.RevisionsAtIndex(ctx, responded)
+	if len(responded) >= 2 && !s.cfg.PanicGuard.IsPaused() {
+		evidence.revisionsAtIndex = s.cfg.RevisionSkewDetector.RevisionsAtIndex(ctx, responded)
 	}
 
 	// The connections are read last, because the requests above may have revealed that a member has
 	// restarted.
-	for _, member := range c.cfg.Members.View().Members {
+	for _, member := range s.cfg.Members.View().Members {
 		evidence.conns[member.ID] = member.Conn()
 	}
 	return evidence
@@ -253,7 +254,7 @@ func (c *Checker) collectReadEvidence(ctx context.Context, shouldQueryMembers bo
 
 // requestCurrentRevision returns the member's revision from a Status request. It returns false if
 // the checks are paused or the request fails.
-func (c *Checker) requestCurrentRevision(
+func (s *linearizableReadState) requestCurrentRevision(
 	ctx context.Context, member *cluster.Member,
 ) (revision cluster.ConnRevision, ok bool) {
 	ctx, cancel := context.WithTimeout(ctx, confirmationRequestTimeout)
@@ -265,7 +266,7 @@ func (c *Checker) requestCurrentRevision(
 	defer release()
 
 	// Check for a pause last, because it may have begun during the wait for the slot.
-	if c.cfg.PanicGuard.IsPaused() {
+	if s.cfg.PanicGuard.IsPaused() {
 		return cluster.ConnRevision{}, false
 	}
 

@@ -113,7 +113,7 @@ func (f *readFixture) suspectRead() {
 func (f *readFixture) decide(wantSkip SkipReason) {
 	f.t.Helper()
 	f.await("a decision", func() bool {
-		f.confirmSuspectedReads(f.t.Context())
+		f.readRule.confirmSuspectedReads(f.t.Context())
 		return len(f.readRule.unconfirmedReads) == 0
 	})
 
@@ -215,7 +215,7 @@ func TestLinearizableRead_DoesNotQueryMembersWhilePaused(t *testing.T) {
 		f.cfg.PanicGuard.SetPaused(true)
 		f.suspectRead()
 		f.setRevisions(11, 11)
-		if _, ok := f.requestCurrentRevision(t.Context(), f.cfg.Members.View().Members[0]); ok {
+		if _, ok := f.readRule.requestCurrentRevision(t.Context(), f.cfg.Members.View().Members[0]); ok {
 			t.Error("sent a Status request")
 		}
 		f.decide(SkipNotCovered)

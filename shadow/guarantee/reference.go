@@ -49,7 +49,7 @@ func newReferenceRevisionGauge(r prometheus.Registerer) prometheus.Gauge {
 // runReferenceWatch maintains the reference watch, and recreates it whenever it ends. It runs until
 // ctx is canceled, and always returns nil.
 func (r *watchCompletenessRule) runReferenceWatch(ctx context.Context) error {
-	cfg := &r.checker.cfg
+	cfg := r.cfg
 	var failedID quorum.MemberID
 	var wasDenied bool
 	var backoff time.Duration
@@ -149,7 +149,7 @@ func (r *watchCompletenessRule) watchReferenceMember(ctx context.Context, source
 	var position atomic.Int64
 	wg.Go(func() {
 		defer cancel(nil) // in case of a panic
-		r.checker.cfg.PanicGuard.RunWithRecover(func() { cancel(r.receiveReferenceEvents(ctx, source, &position)) })
+		r.cfg.PanicGuard.RunWithRecover(func() { cancel(r.receiveReferenceEvents(ctx, source, &position)) })
 	})
 
 	ticker := time.NewTicker(completenessInterval)
@@ -162,9 +162,9 @@ func (r *watchCompletenessRule) watchReferenceMember(ctx context.Context, source
 		case <-ticker.C:
 		}
 
-		sample := sampleClusterStatus(r.checker.cfg.Members.View())
+		sample := sampleClusterStatus(r.cfg.Members.View())
 		switch {
-		case r.checker.cfg.PanicGuard.IsPaused():
+		case r.cfg.PanicGuard.IsPaused():
 			return errReferencePaused
 		case !r.canWatch(source):
 			// Give up the watch. Closing its stream also keeps it from delaying the shutdown of the
@@ -216,7 +216,7 @@ func (r *watchCompletenessRule) receiveReferenceEvents(
 		if !r.addReferenceEvents(source.ID, watch.Conn, events) {
 			return errSourceLost
 		}
-		r.checker.cfg.OnReferenceEvents(events)
+		r.cfg.OnReferenceEvents(events)
 		advanceTo(events[len(events)-1].GetKv().GetModRevision())
 	}
 }
