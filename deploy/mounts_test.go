@@ -8,9 +8,9 @@ import (
 	"testing"
 )
 
-// dataDir is the only host directory that a Pod may mount. It contains only
+// stateDir is the only host directory that a Pod may mount. It contains only
 // Parallax's own state.
-const dataDir = "/var/lib/parallax"
+const stateDir = "/var/lib/parallax"
 
 type volumeMount struct {
 	Name      string
@@ -31,7 +31,7 @@ func TestManifests_ExposeOnlyUsedFiles(t *testing.T) {
 	for dir, pod := range readPodSpecs(t) {
 		var mounted []string
 		for _, v := range pod.Volumes {
-			if v.HostPath.Path == "" || v.HostPath.Path == dataDir {
+			if v.HostPath.Path == "" || v.HostPath.Path == stateDir {
 				continue
 			}
 			mounted = append(mounted, v.HostPath.Path)

@@ -254,7 +254,7 @@ func TestDetector_ForeignEndpointDoesNotCloseIncident(t *testing.T) {
 }
 
 // A restartableFixture is a detectorFixture whose Detector can be replaced by a
-// new one, which restores the state that Parallax persists in --data-dir.
+// new one, which restores the state that Parallax persists in --state-dir.
 type restartableFixture struct {
 	*detectorFixture
 	// savedClusterPin is the persisted identity of the cluster.

@@ -57,7 +57,7 @@ func TestServe_SurvivesHungFileSystem(t *testing.T) {
 	c := startConsistentCluster(t)
 	configFile := testutil.WriteFile(t, "p.yaml", "{}")
 	p := startServeProcess(t, "--config="+configFile, endpointsFlag(c),
-		"--data-dir="+hungPath("data"), "--divergence-log="+hungPath("log"), "--shadow-pause-file="+hungPath("pause"))
+		"--state-dir="+hungPath("data"), "--divergence-log="+hungPath("log"), "--shadow-pause-file="+hungPath("pause"))
 
 	mustReadKey(t, servetest.NewKVClient(t, p.clientAddr), grpc.WaitForReady(true))
 	p.waitUntilReady(t)
@@ -103,15 +103,15 @@ func TestServe_FailsIfRequiredFileHangs(t *testing.T) {
 	}
 }
 
-// A divergent key must be reported while --data-dir hangs, whether it is found
+// A divergent key must be reported while --state-dir hangs, whether it is found
 // through client traffic or by the scanner.
-func TestServe_ReportsDivergenceWhileDataDirHangs(t *testing.T) {
+func TestServe_ReportsDivergenceWhileStateDirHangs(t *testing.T) {
 	for _, clientReadsKey := range []bool{true, false} {
 		t.Run(fmt.Sprint("client reads key: ", clientReadsKey), func(t *testing.T) {
 			t.Parallel()
 			hungDir, abortHungFS := mountHungFS(t)
 			divergenceLog, clientAddr, adminAddr := startServer(t,
-				endpointsFlag(etcdtest.StartDivergent(t, "/a")), "--data-dir="+hungDir)
+				endpointsFlag(etcdtest.StartDivergent(t, "/a")), "--state-dir="+hungDir)
 			t.Cleanup(abortHungFS)
 
 			kv := servetest.NewKVClient(t, clientAddr)

@@ -82,7 +82,7 @@ func TestLog_FollowsAcrossRestart(t *testing.T) {
 	var earlier string
 	for _, name := range []string{"first instance", "second instance"} {
 		t.Run(name, func(t *testing.T) {
-			stdout, _, _ := startServerWithAdminURL(t, adminURL, endpointsFlag(c), "--data-dir="+dir)
+			stdout, _, _ := startServerWithAdminURL(t, adminURL, endpointsFlag(c), "--state-dir="+dir)
 			waitForFindings(t, stdout)
 			waitFor(t, "the drain", func() bool { return strings.Contains(followed.String(), `"event":"drained"`) })
 			waitFor(t, "each line exactly once", func() bool { return withoutGaps() == earlier+stdout.String() })

@@ -44,7 +44,7 @@ tests:
         values: '0x600'
       - series: 'parallax_divergence_log_writable{etcd_cluster="c", job="p", instance="a"}'
         values: '1x600'
-      - series: 'parallax_data_dir_writable{etcd_cluster="c", job="p", instance="a"}'
+      - series: 'parallax_state_dir_writable{etcd_cluster="c", job="p", instance="a"}'
         values: '1x600'
       - series: 'parallax_tls_certificate_expiry_timestamp_seconds{etcd_cluster="c", job="p", instance="a", role="member", type="leaf"}'
         values: '9000000x600'

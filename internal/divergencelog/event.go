@@ -110,7 +110,7 @@ type Group struct {
 	// Lease is the ID of the key's lease in hexadecimal, if it has one.
 	Lease string `json:"lease,omitempty"`
 	// ValueHash is a keyed hash of the value. Hashes are comparable only within one
-	// process, or among processes that use the same data directory.
+	// process, or among processes that use the same state directory.
 	ValueHash string `json:"value_hash,omitempty"`
 	// Revision is the store revision, for the kind revision_offset. It is absent if
 	// writes were too frequent to determine it. The first group is then ahead of the second.

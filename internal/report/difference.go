@@ -65,7 +65,7 @@ type KeyMetadata struct {
 	ValueSizeBytes int `json:"value_bytes"`
 	// ValueHash is a keyed hash of the value, in hexadecimal. Hashes are
 	// comparable only within one run of a command, or among runs of "parallax
-	// serve" that use the same data directory.
+	// serve" that use the same state directory.
 	ValueHash string `json:"value_hash,omitempty"`
 	// CreateRevision is the revision at which the key was created.
 	CreateRevision int64 `json:"create_revision"`

@@ -80,7 +80,7 @@ func TestMetricsReference_IsUpToDate(t *testing.T) {
 	proxy.NewMetrics(w)
 	w.printf("\n## Parallax process\n\n")
 	s.newRecorder()
-	s.initDataDir()
+	s.initStateDir()
 	tlsreload.NewMetrics(w)
 	w.MustRegister(newBuildInfoMetric())
 

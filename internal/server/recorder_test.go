@@ -26,11 +26,11 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/incident"
 )
 
-func newUnstartedServer(dataDir string, log *slog.Logger) *server {
+func newUnstartedServer(stateDir string, log *slog.Logger) *server {
 	cfg := config.Default()
-	cfg.DataDir = dataDir
+	cfg.StateDir = stateDir
 	s := &server{cfg: cfg, log: log, stdout: io.Discard, registerer: prometheus.NewRegistry()}
-	s.dataDir = newDataDir(dataDir, log)
+	s.stateDir = newStateDir(stateDir, log)
 	s.members = cluster.NewTracker(cluster.Config{})
 	s.names = status.NewNamer("", s.members, redact.New(nil, false))
 	s.divergenceDetector = s.newDetector()
@@ -39,8 +39,8 @@ func newUnstartedServer(dataDir string, log *slog.Logger) *server {
 
 // startRecorder starts a recorder that discards its copy of the divergence log.
 // The caller must stop it.
-func startRecorder(t *testing.T, dataDir string, log *slog.Logger) *recorder {
-	s := newUnstartedServer(dataDir, log)
+func startRecorder(t *testing.T, stateDir string, log *slog.Logger) *recorder {
+	s := newUnstartedServer(stateDir, log)
 	r := s.newRecorder()
 	s.recorder = r
 	r.start(t.Context())
@@ -48,13 +48,13 @@ func startRecorder(t *testing.T, dataDir string, log *slog.Logger) *recorder {
 }
 
 func TestRecorder_RetriesSavingIncident(t *testing.T) {
-	dataDir := filepath.Join(t.TempDir(), "data")
-	require.NoError(t, os.WriteFile(dataDir, nil, 0o600))
-	r := startRecorder(t, dataDir, slog.New(slog.DiscardHandler))
+	stateDir := filepath.Join(t.TempDir(), "data")
+	require.NoError(t, os.WriteFile(stateDir, nil, 0o600))
+	r := startRecorder(t, stateDir, slog.New(slog.DiscardHandler))
 	defer r.stop()
-	waitFor(t, "the failure to be reported", func() bool { return !r.server.dataDir.isWritable() })
-	require.NoError(t, os.Remove(dataDir))
-	waitFor(t, "the incident to be saved", r.server.dataDir.isWritable)
+	waitFor(t, "the failure to be reported", func() bool { return !r.server.stateDir.isWritable() })
+	require.NoError(t, os.Remove(stateDir))
+	waitFor(t, "the incident to be saved", r.server.stateDir.isWritable)
 }
 
 // The operational log must name each divergent member and its first divergent

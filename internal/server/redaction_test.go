@@ -18,7 +18,7 @@ import (
 )
 
 // The names of Kubernetes Secrets and of keys that match --redact-keys must not
-// appear in any log, in any response of the admin API, or in --data-dir.
+// appear in any log, in any response of the admin API, or in --state-dir.
 func TestServer_RedactsKeysInAllOutputs(t *testing.T) {
 	const (
 		redactedAppKey = "/app/<redacted, created at revision 3>"
@@ -26,10 +26,10 @@ func TestServer_RedactsKeysInAllOutputs(t *testing.T) {
 	)
 	c := etcdtest.StartDivergent(t,
 		"/app/tenant-aaaa", "/registry/pods/default/web", "/registry/secrets/default/token-bbbb")
-	dataDir, logFile := t.TempDir(), filepath.Join(t.TempDir(), "log")
+	stateDir, logFile := t.TempDir(), filepath.Join(t.TempDir(), "log")
 	cfg := configFromFlags(t,
 		"--endpoints="+strings.Join(c.URLs(), ","), "--listen-admin-urls=http://127.0.0.1:0", "--log-level=debug",
-		"--redact-keys=/app/", "--data-dir="+dataDir, "--divergence-log="+logFile)
+		"--redact-keys=/app/", "--state-dir="+stateDir, "--divergence-log="+logFile)
 
 	var log testutil.LogBuffer
 	stderr := NewAsyncWriter(&log)
@@ -63,11 +63,11 @@ func TestServer_RedactsKeysInAllOutputs(t *testing.T) {
 	}
 	stderr.Close(testTimeout) // flushes the log
 	outputs["operational log"] = log.String()
-	persisted, err := os.ReadFile(filepath.Join(dataDir, "incident.json"))
+	persisted, err := os.ReadFile(filepath.Join(stateDir, "incident.json"))
 	if err != nil {
 		t.Error(err)
 	}
-	outputs["--data-dir"] = string(persisted)
+	outputs["--state-dir"] = string(persisted)
 
 	for name, text := range outputs {
 		assert.NotEmpty(t, text, name)

@@ -51,17 +51,17 @@ func TestServer_IgnoresDamagedStateFiles(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			c := etcdtest.Start(t, 1, 10)
-			dataDir := t.TempDir()
-			path := filepath.Join(dataDir, "cluster.json")
+			stateDir := t.TempDir()
+			path := filepath.Join(stateDir, "cluster.json")
 			pin := routing.ClusterPin{
 				ClusterID: 100, Voters: []routing.Voter{{ID: 1}}, LatestRevision: 10,
 				ConfiguredEndpoints: c.Endpoints(),
 			}
 			require.NoError(t, errors.Join(writeStateFile(path, "pin", pin), damage(path)))
 
-			require.NoError(t, os.Mkdir(filepath.Join(dataDir, "durability.json"), 0o700))
+			require.NoError(t, os.Mkdir(filepath.Join(stateDir, "durability.json"), 0o700))
 
-			_, clientAddr, adminAddr := startServer(t, "--endpoints="+c.Members[0].URL, "--data-dir="+dataDir)
+			_, clientAddr, adminAddr := startServer(t, "--endpoints="+c.Members[0].URL, "--state-dir="+stateDir)
 			waitFor(t, "the member to be in rotation", func() bool {
 				return exclusionReason(t, adminAddr, c.Members[0]) == ""
 			})
@@ -74,11 +74,11 @@ func TestServer_IgnoresDamagedStateFiles(t *testing.T) {
 	}
 }
 
-func TestDataDir_RetriesAndSavesPrivatelyAtShutdown(t *testing.T) {
+func TestStateDir_RetriesAndSavesPrivatelyAtShutdown(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var log testutil.LogBuffer
 		var state atomic.Uint64
-		dir := newDataDir(t.TempDir(), log.Logger())
+		dir := newStateDir(t.TempDir(), log.Logger())
 		path := dir.pathOf(pinFile)
 		expectSaved := func() {
 			t.Helper()
@@ -116,7 +116,7 @@ func TestCheckpoint_OmitsRecordOfRedactedKey(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) { // a slow disk must not cause a timeout
 			s := newUnstartedServer(t.TempDir(), slog.New(slog.DiscardHandler))
 			s.names.Redactor = redact.New([]string{"/private/"}, false)
-			path := filepath.Join(s.cfg.DataDir, "durability.json")
+			path := filepath.Join(s.cfg.StateDir, "durability.json")
 			want := guarantee.DurabilityCheckpoint{
 				ClusterLineageID: 1, QuorumRevision: 700, QuorumIndex: 800,
 				Record: &guarantee.CheckpointKeyState{Key: []byte(key), ReadAtRevision: 7},
@@ -137,17 +137,17 @@ func TestCheckpoint_OmitsRecordOfRedactedKey(t *testing.T) {
 }
 
 // The incident rarely changes, so the other files are the first to show that the disk is full.
-func TestDataDir_ReportsEveryFileThatFails(t *testing.T) {
+func TestStateDir_ReportsEveryFileThatFails(t *testing.T) {
 	for _, file := range stateFiles {
 		t.Run(file.name, func(t *testing.T) {
 			t.Parallel()
 			dir := t.TempDir()
 			require.NoError(t, os.MkdirAll(filepath.Join(dir, file.name, "in-the-way"), 0o700))
-			_, _, adminAddr := startServer(t, "--endpoints="+etcdtest.Start(t, 3, 10).URLs()[0], "--data-dir="+dir)
+			_, _, adminAddr := startServer(t, "--endpoints="+etcdtest.Start(t, 3, 10).URLs()[0], "--state-dir="+dir)
 
 			waitFor(t, "the gauge to show the failure", func() bool {
 				_, body := servetest.HTTPGet(t, "http://"+adminAddr+"/metrics")
-				return regexp.MustCompile(`(?m)^parallax_data_dir_writable\S* 0$`).MatchString(body)
+				return regexp.MustCompile(`(?m)^parallax_state_dir_writable\S* 0$`).MatchString(body)
 			})
 			_, body := servetest.HTTPGet(t, "http://"+adminAddr+"/v1/status")
 			assert.Contains(t, body, "cannot write to "+dir)

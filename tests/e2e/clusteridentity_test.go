@@ -102,7 +102,7 @@ func TestRouting_LosesNoWritesDuringMemberChurn(t *testing.T) {
 func TestRouting_AcceptsNewEndpointsAfterMembersMove(t *testing.T) {
 	t.Parallel()
 	c := cluster.StartT(t, cluster.Options{})
-	opts := parallax.Options{Endpoints: c.Endpoints(), Race: true, Flags: []string{"--data-dir=" + t.TempDir()}}
+	opts := parallax.Options{Endpoints: c.Endpoints(), Race: true, Flags: []string{"--state-dir=" + t.TempDir()}}
 	p := parallax.StartT(t, opts)
 	for _, m := range c.Members {
 		waitForRoutingState(t, p, m, inRotation)
@@ -144,16 +144,16 @@ func TestRouting_ToleratesDisagreeingInstances(t *testing.T) {
 	for n, m := range c.Members {
 		voters = append(voters, fmt.Sprintf(`{"id":%d,"addresses":[%q]}`, n+1, m.ClientURL))
 	}
-	dataDir := t.TempDir()
+	stateDir := t.TempDir()
 	pin := fmt.Sprintf(`{"cluster_id":7,"voters":[%s],"revision":1000,"endpoints":["%s"]}`,
 		strings.Join(voters, ","), strings.Join(c.Endpoints(), `","`))
 	clusterJSON := fmt.Sprintf(`{"pin":%s,"crc32":%d}`, pin, crc32.ChecksumIEEE([]byte(pin)))
-	require.NoError(t, os.WriteFile(filepath.Join(dataDir, "cluster.json"), []byte(clusterJSON), 0o600))
+	require.NoError(t, os.WriteFile(filepath.Join(stateDir, "cluster.json"), []byte(clusterJSON), 0o600))
 
 	first := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true})
 	second := parallax.StartT(t, parallax.Options{
 		Endpoints: c.Endpoints(), Race: true,
-		Flags: []string{"--shadow=false", "--data-dir=" + dataDir, "--accept-cluster=any"},
+		Flags: []string{"--shadow=false", "--state-dir=" + stateDir, "--accept-cluster=any"},
 	})
 	workload, err := linearizability.Start(t.Context(), linearizability.Options{
 		Endpoints: []string{first.ClientURL, second.ClientURL}, Prefix: "/linear/",
@@ -280,15 +280,15 @@ func TestRouting_RejectsRebootstrappedFirstMember(t *testing.T) {
 				require.NoError(t, err)
 			}
 
-			dataDir := t.TempDir()
-			opts := parallax.Options{Endpoints: c.Endpoints()[:1], Race: true, Flags: []string{"--data-dir=" + dataDir}}
+			stateDir := t.TempDir()
+			opts := parallax.Options{Endpoints: c.Endpoints()[:1], Race: true, Flags: []string{"--state-dir=" + stateDir}}
 			p := parallax.StartT(t, opts)
 			w := startTrackingWriter(t, "/acknowledged/", p.ClientURL)
 			require.NoError(t, w.WaitForRequests(t.Context(), 20))
 			w.Stop()
 			harness.WaitForMembers(t, p, 3)
 			harness.Eventually(t, "the addresses of all voters to be persisted", func() bool {
-				text, err := os.ReadFile(filepath.Join(dataDir, "cluster.json"))
+				text, err := os.ReadFile(filepath.Join(stateDir, "cluster.json"))
 				return err == nil && !slices.ContainsFunc(c.Endpoints(), func(url string) bool {
 					return !strings.Contains(string(text), url)
 				})
@@ -299,7 +299,7 @@ func TestRouting_RejectsRebootstrappedFirstMember(t *testing.T) {
 			}
 			id, backup := first.ID, ""
 			if tc.restored {
-				backup = filepath.Join(dataDir, "backup.db")
+				backup = filepath.Join(stateDir, "backup.db")
 				require.NoError(t, first.SaveSnapshot(t.Context(), backup))
 			}
 			harness.Eventually(t, "the member to be removed", func() bool {

@@ -35,7 +35,7 @@ const (
 
 // TestServe_NeverExposesSecrets checks that values, passwords and tokens that
 // pass through Parallax appear in none of its outputs: the debug log, stdout,
-// the streamed log, the status page, metrics, and the files in its data
+// the streamed log, the status page, metrics, and the files in its state
 // directory. The same holds for the name of a Kubernetes Secret (the
 // confidentiality guarantee in docs/design/guarantees.md).
 func TestServe_NeverExposesSecrets(t *testing.T) {
@@ -63,9 +63,9 @@ func TestServe_NeverExposesSecrets(t *testing.T) {
 		}
 	}
 
-	dataDir := t.TempDir()
+	stateDir := t.TempDir()
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true, Flags: []string{
-		"--log-level=debug", "--data-dir=" + dataDir, "--user=root",
+		"--log-level=debug", "--state-dir=" + stateDir, "--user=root",
 		"--password-file=" + passwordFile,
 	}})
 	sub := subscribe(t, p.AdminURL)
@@ -97,7 +97,7 @@ func TestServe_NeverExposesSecrets(t *testing.T) {
 		assertNoSecrets(t, source, text, secrets)
 	}
 	require.NoError(t, p.Close()) // a running instance renames files during the walk
-	err = filepath.WalkDir(dataDir, func(path string, e fs.DirEntry, err error) error {
+	err = filepath.WalkDir(stateDir, func(path string, e fs.DirEntry, err error) error {
 		if err != nil || e.IsDir() {
 			return err
 		}

@@ -53,8 +53,8 @@ func TestContainment_LosesNoWriteAfterSkippedWrite(t *testing.T) {
 func TestContainment_DrainsMemberAfterReboot(t *testing.T) {
 	t.Parallel()
 	c := startGrownCluster(t)
-	m, dataDirFlag := c.Members[2], "--data-dir="+t.TempDir()
-	p := startVerified(t, c.Endpoints(), dataDirFlag)
+	m, stateDirFlag := c.Members[2], "--state-dir="+t.TempDir()
+	p := startVerified(t, c.Endpoints(), stateDirFlag)
 	putNumberedKeys(t, c, loadPrefix, 5)
 	require.NoError(t, p.Close())
 	require.NoError(t, m.Stop())
@@ -65,7 +65,7 @@ func TestContainment_DrainsMemberAfterReboot(t *testing.T) {
 		name  string
 		flags []string
 	}{
-		{"same instance", []string{dataDirFlag}},
+		{"same instance", []string{stateDirFlag}},
 		{"new instance", nil},
 		{"no scan", []string{"--scan-interval=0"}},
 	} {

@@ -19,7 +19,7 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
 
-// TestEventLog_SurvivesFullDisk fills the disk that holds --data-dir and
+// TestEventLog_SurvivesFullDisk fills the disk that holds --state-dir and
 // --divergence-log, and later frees it. While the disk is full, Parallax must
 // keep serving clients and publishing events, and must report that it cannot
 // write. It must write the incident and every line once there is space (the fault
@@ -30,13 +30,13 @@ func TestEventLog_SurvivesFullDisk(t *testing.T) {
 	d := newDisk(t, "size=256k")
 	logPath := filepath.Join(d.Path, "divergence.jsonl")
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true,
-		Flags: []string{"--data-dir=" + d.Path, "--divergence-log=" + logPath, "--scan-interval=0"}})
+		Flags: []string{"--state-dir=" + d.Path, "--divergence-log=" + logPath, "--scan-interval=0"}})
 	writer := harness.StartWriter(t, p.ClientURL, 40)
 	writer.AllowDisconnects(1)
 	sub := subscribe(t, p.AdminURL)
 	waitForGauges := func(want float64) {
 		t.Helper()
-		for _, name := range []string{"parallax_data_dir_writable", "parallax_divergence_log_writable"} {
+		for _, name := range []string{"parallax_state_dir_writable", "parallax_divergence_log_writable"} {
 			harness.Eventually(t, fmt.Sprint(name, " to be ", want), func() bool {
 				return harness.SumMetric(t, p, name) == want
 			})

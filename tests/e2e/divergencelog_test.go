@@ -132,16 +132,16 @@ func loseKeys(t *testing.T, client *clientv3.Client, n int) {
 }
 
 // TestLog_FollowerMissesNoIncidentAcrossRestarts suspends the script from the
-// guide for the whole life of the instance that opens an incident. Only the data
+// guide for the whole life of the instance that opens an incident. Only the state
 // directory can then carry the incident to the instance that the script reads next.
 func TestLog_FollowerMissesNoIncidentAcrossRestarts(t *testing.T) {
 	t.Parallel()
 	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd36})
 	ip, err := loopback.Address(23791)
 	require.NoError(t, err)
-	dataDir := t.TempDir()
+	stateDir := t.TempDir()
 	options := parallax.Options{Endpoints: c.Endpoints(), IP: ip, NoClientListener: true,
-		Flags: []string{"--data-dir=" + dataDir}}
+		Flags: []string{"--state-dir=" + stateDir}}
 
 	p := parallax.StartT(t, options)
 	follower, output := startDocumentedFollower(t, p.AdminURL, t.TempDir())
@@ -157,7 +157,7 @@ func TestLog_FollowerMissesNoIncidentAcrossRestarts(t *testing.T) {
 		return e.Type == "opened"
 	})
 	harness.Eventually(t, "the incident to be saved", func() bool {
-		saved, _ := os.ReadFile(filepath.Join(dataDir, "incident.json"))
+		saved, _ := os.ReadFile(filepath.Join(stateDir, "incident.json"))
 		return strings.Contains(string(saved), incident)
 	})
 	require.NoError(t, p.Kill())
@@ -195,7 +195,7 @@ func TestLog_FollowerActsOncePerIncident(t *testing.T) {
 	require.NoError(t, syscall.Kill(-follower.PID(), syscall.SIGSTOP))
 	assert.Equal(t, 1, first.Count(member), first.String())
 
-	// Without a data directory, the next instance opens a new incident. The script gets to that
+	// Without a state directory, the next instance opens a new incident. The script gets to that
 	// incident only after it has read the first incident again.
 	_, second := startDocumentedFollower(t, p.AdminURL, dir)
 	require.NoError(t, p.Kill())

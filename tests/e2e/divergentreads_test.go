@@ -190,7 +190,7 @@ func TestDrain_SurvivesRestart(t *testing.T) {
 	divergent := c.Members[1]
 	url := unusedURL(t)
 	options := harness.WithClientURL(url, parallax.Options{Endpoints: c.Endpoints(), Race: true,
-		Flags: []string{"--data-dir=" + t.TempDir()}})
+		Flags: []string{"--state-dir=" + t.TempDir()}})
 	p := parallax.StartT(t, options)
 	waitForRoutingState(t, p, divergent, "divergent")
 

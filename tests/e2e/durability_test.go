@@ -43,17 +43,17 @@ func TestDurability_ReportsRestoreAcrossRestart(t *testing.T) {
 					revision = b.put(key, fmt.Sprint(revision))
 				}
 			}
-			dataDir := t.TempDir()
+			stateDir := t.TempDir()
 			opts := parallax.Options{
 				Endpoints: c.Endpoints(), NoClientListener: true, SkipReadyWait: true,
 				// The test waits for the checkpoint to follow each change, so it scans continuously.
-				Flags: []string{"--data-dir=" + dataDir, "--scan-interval=1s"},
+				Flags: []string{"--state-dir=" + stateDir, "--scan-interval=1s"},
 			}
 			// observe runs Parallax until its checkpoint describes the current history.
 			observe := func(want map[string]int) {
 				t.Helper()
 				p := parallax.StartT(t, opts)
-				require.NoError(t, p.WaitCheckpoint(t.Context(), dataDir, func(saved parallax.Checkpoint) bool {
+				require.NoError(t, p.WaitCheckpoint(t.Context(), stateDir, func(saved parallax.Checkpoint) bool {
 					if saved.Record == nil || saved.Record.ReadAtRevision != revision {
 						return false
 					}
@@ -102,17 +102,17 @@ func TestDurability_ReportsRestoreWhileRunning(t *testing.T) {
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()
-			c, dataDir := cluster.StartT(t, cluster.Options{}), t.TempDir()
+			c, stateDir := cluster.StartT(t, cluster.Options{}), t.TempDir()
 			b := &backupFixture{t: t, c: c, dir: t.TempDir()}
 			revision := b.put("/kept", "v")
 			snapshot := b.saveSnapshot(c.Members[0], "old.db")
 			p := parallax.StartT(t, parallax.Options{
-				Endpoints: c.Endpoints(), Flags: append(tt.flags, "--data-dir="+dataDir),
+				Endpoints: c.Endpoints(), Flags: append(tt.flags, "--state-dir="+stateDir),
 			})
 			for i := range 100 {
 				revision = b.put(numberedKey("/lost/", i), "v")
 			}
-			require.NoError(t, p.WaitCheckpoint(t.Context(), dataDir, func(saved parallax.Checkpoint) bool {
+			require.NoError(t, p.WaitCheckpoint(t.Context(), stateDir, func(saved parallax.Checkpoint) bool {
 				return saved.QuorumRevision == revision
 			}))
 

@@ -27,9 +27,9 @@ func TestEventLog_SurvivesSIGKILL(t *testing.T) {
 	c := startDivergentCluster(t, (kills+2)*maxKeysPerRun)
 	ip, err := loopback.Address(23790, 23791)
 	require.NoError(t, err)
-	dataDir := t.TempDir()
+	stateDir := t.TempDir()
 	options := parallax.Options{Endpoints: c.Endpoints(), IP: ip,
-		Flags: []string{"--data-dir=" + dataDir, "--scan-interval=0"}}
+		Flags: []string{"--state-dir=" + stateDir, "--scan-interval=0"}}
 
 	sub := subscribe(t, loopback.URL("http", ip, 23791))
 	next := 0 // index of the next key to read
@@ -37,7 +37,7 @@ func TestEventLog_SurvivesSIGKILL(t *testing.T) {
 		p := parallax.StartT(t, options)
 		readUntilPublished(t, p, sub, divergentKey(next))
 		harness.Eventually(t, "the incident to be saved", func() bool {
-			saved, _ := os.ReadFile(filepath.Join(dataDir, "incident.json"))
+			saved, _ := os.ReadFile(filepath.Join(stateDir, "incident.json"))
 			return strings.Contains(string(saved), sub.receivedEvents()[0].Incident)
 		})
 		next = detectAndRepairKeys(t, p, next, next+maxKeysPerRun, time.Duration(100+rand.IntN(2400))*time.Millisecond)

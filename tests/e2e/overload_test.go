@@ -120,7 +120,7 @@ func TestScan_BoundsMemoryWithManyDivergentKeys(t *testing.T) {
 	numKeys := testSize(2*incident.MaxKeys, 200_000)
 	c := startDivergentCluster(t, numKeys)
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), NoClientListener: true,
-		Flags: []string{"--data-dir=" + t.TempDir()}})
+		Flags: []string{"--state-dir=" + t.TempDir()}})
 	waitForScans(t, p, 1)
 	waitForEvent(t, p, func(e parallax.IncidentEvent) bool { return e.Kind == divergence.MoreKeys })
 	if keys, n := len(p.DivergentKeys()), numAttributedFindings(p); keys != incident.MaxKeys || n > keys+1 {

@@ -246,15 +246,15 @@ func connectAsRoot(t *testing.T, url string) (client *clientv3.Client) {
 func TestServe_HoldsConnectionsUntilFirstProbes(t *testing.T) {
 	t.Parallel()
 	c := cluster.StartT(t, cluster.Options{})
-	wiped, dataDir := c.Members[0], filepath.Join(t.TempDir(), "data")
+	wiped, stateDir := c.Members[0], filepath.Join(t.TempDir(), "data")
 	// The delay widens the time in which no endpoint has been identified.
-	opts := parallax.Options{Endpoints: c.Endpoints(), Flags: []string{"--data-dir=" + dataDir}}
+	opts := parallax.Options{Endpoints: c.Endpoints(), Flags: []string{"--state-dir=" + stateDir}}
 	for i, url := range opts.Endpoints {
 		opts.Endpoints[i] = startDelayProxy(t, url, 50*time.Millisecond)
 	}
 	first := parallax.StartT(t, opts)
 	harness.Eventually(t, "the cluster to be pinned", func() bool {
-		_, err := os.Stat(filepath.Join(dataDir, "cluster.json"))
+		_, err := os.Stat(filepath.Join(stateDir, "cluster.json"))
 		return err == nil
 	})
 	require.NoError(t, first.Close())

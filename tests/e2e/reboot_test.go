@@ -193,7 +193,7 @@ func (r *rebootRun) start(t *testing.T, flags []string) {
 	ip, err := loopback.Address(23790, 23791, 23792)
 	require.NoError(t, err)
 	r.opts = parallax.Options{Endpoints: c.Endpoints(), IP: ip, SkipReadyWait: true}
-	r.opts.Flags = append([]string{"--data-dir=" + t.TempDir()}, flags...)
+	r.opts.Flags = append([]string{"--state-dir=" + t.TempDir()}, flags...)
 	if r.isKubeadm {
 		r.opts.Endpoints = []string{r.damaged.ClientURL}
 		r.opts.Flags = append(r.opts.Flags, "--failover-to-discovered", "--reset-watches")

@@ -136,7 +136,7 @@ func TestReset_RestoredDrainResetsOnlyAfterNewClients(t *testing.T) {
 	link := startLink(t, healthy.ClientURL)
 	opts := parallax.Options{
 		Endpoints: []string{"http://" + link.Address, divergent.ClientURL},
-		Flags:     []string{resetFlag, "--data-dir=" + t.TempDir()},
+		Flags:     []string{resetFlag, "--state-dir=" + t.TempDir()},
 	}
 	p := parallax.StartT(t, opts)
 	assertResets(t, p, 1)

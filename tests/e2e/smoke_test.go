@@ -78,8 +78,8 @@ func TestSmoke_ReportsSkippedWrite(t *testing.T) {
 // and restarted.
 func TestSmoke_ReportsAndPersistsMissingKey(t *testing.T) {
 	t.Parallel()
-	dataDir := t.TempDir()
-	flags := []string{"--data-dir=" + dataDir, "--scan-interval=0"}
+	stateDir := t.TempDir()
+	flags := []string{"--state-dir=" + stateDir, "--scan-interval=0"}
 	env := harness.Start(t, harness.Options{Cluster: smokeCluster, Parallax: parallax.Options{Flags: flags}})
 	client := harness.Connect(t, env.Parallax.ClientURL)
 	_, err := client.Put(t.Context(), "/lost", "v")
@@ -111,7 +111,7 @@ func TestSmoke_ReportsAndPersistsMissingKey(t *testing.T) {
 	// The incident is saved in the background, after it has been logged.
 	incidentID := env.Parallax.DivergentKeys()["/lost"].Incident
 	harness.Eventually(t, "the incident to be saved", func() bool {
-		saved, _ := os.ReadFile(filepath.Join(dataDir, "incident.json"))
+		saved, _ := os.ReadFile(filepath.Join(stateDir, "incident.json"))
 		return bytes.Contains(saved, []byte(incidentID))
 	})
 	require.NoError(t, env.Parallax.Kill())

@@ -106,7 +106,7 @@ func addServeFlags(cmd *cobra.Command) {
 var commonServeFlags = []string{
 	"endpoints", "cacert", "cert", "key",
 	"listen-client-urls", "cert-file", "key-file", "trusted-ca-file", "client-cert-allowed-cn",
-	"wait-for-majority", "reset-watches", "data-dir", "config",
+	"wait-for-majority", "reset-watches", "state-dir", "config",
 }
 
 // printGroupedUsage prints the usage of a command that has the flags of serve. It starts with the

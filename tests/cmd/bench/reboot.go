@@ -69,16 +69,16 @@ type node struct {
 }
 
 func (t *trial) measureReboots(ctx context.Context, keys load.KeySet) (figures, error) {
-	dataDir, err := os.MkdirTemp(t.bench.tempDir, "parallax-data-")
+	stateDir, err := os.MkdirTemp(t.bench.tempDir, "parallax-data-")
 	if err != nil {
 		return nil, err
 	}
 	n := &node{trial: t, options: parallax.Options{
 		Endpoints:     []string{t.follower.ClientURL},
-		Flags:         []string{"--data-dir=" + dataDir},
+		Flags:         []string{"--state-dir=" + stateDir},
 		SkipReadyWait: true,
 	}}
-	if _, err := n.boot(ctx); err != nil { // fills the data directory
+	if _, err := n.boot(ctx); err != nil { // fills the state directory
 		return nil, err
 	}
 

@@ -71,7 +71,7 @@ func (r *route) startProxy(ctx context.Context) (err error) {
 	}
 	flags := slices.Concat(r.proxyFlags, []string{"--cluster-name=demo"})
 	if r.keepDir != "" {
-		flags = append(flags, "--data-dir="+filepath.Join(r.keepDir, "parallax"))
+		flags = append(flags, "--state-dir="+filepath.Join(r.keepDir, "parallax"))
 	}
 	opts := parallax.Options{Endpoints: []string{r.local().ClientURL}, Flags: flags, KeepDir: r.keepDir}
 	r.proxy, err = parallax.Start(ctx, opts)

@@ -239,13 +239,13 @@ func (r *rehearsal) startNodes() {
 // manifestFlags returns the flags of the shipped kubeadm manifest. Only the addresses and the
 // directories differ, because all three nodes run on one machine.
 func (r *rehearsal) manifestFlags(h *host, ip string) (flags []string) {
-	const dataDir = "/var/lib/parallax"
+	const stateDir = "/var/lib/parallax"
 	manifest, err := os.ReadFile("../../../deploy/kubernetes/kubeadm/parallax.yaml")
 	require.NoError(r.T, err)
-	require.NoError(r.T, os.MkdirAll(h.path(dataDir), 0o755))
+	require.NoError(r.T, os.MkdirAll(h.path(stateDir), 0o755))
 
 	relocate := strings.NewReplacer(
-		"/etc/kubernetes/pki/etcd", filepath.Dir(r.CA.CertFile), dataDir, h.path(dataDir), "0.0.0.0", ip)
+		"/etc/kubernetes/pki/etcd", filepath.Dir(r.CA.CertFile), stateDir, h.path(stateDir), "0.0.0.0", ip)
 	setByFramework := []string{"--endpoints", "--listen-client-urls", "--listen-admin-urls"}
 	for _, match := range regexp.MustCompile(`(?m)^ +- (--\S+)`).FindAllStringSubmatch(string(manifest), -1) {
 		if name, _, _ := strings.Cut(match[1], "="); !slices.Contains(setByFramework, name) {

@@ -142,23 +142,23 @@ func TestServe_IgnoresPathsOfLocalUser(t *testing.T) {
 	}
 	c := cluster.StartT(t, cluster.Options{})
 
-	t.Run("data-dir", func(t *testing.T) {
+	t.Run("state-dir", func(t *testing.T) {
 		// If Parallax read the state of another cluster, it would refuse this one.
 		dir := newDir(t, 0)
-		serve(t, cluster.StartT(t, cluster.Options{Size: 2}), "--data-dir="+dir)
+		serve(t, cluster.StartT(t, cluster.Options{Size: 2}), "--state-dir="+dir)
 		before := readTree(t, dir)
 		if len(before) == 0 {
 			t.Fatal("Parallax has not written to root's own directory")
 		}
 		require.NoError(t, os.Chown(dir, userID, userID))
-		serve(t, c, "--data-dir="+dir)
+		serve(t, c, "--state-dir="+dir)
 		if !maps.Equal(before, readTree(t, dir)) {
 			t.Error("Parallax has written to the user's directory")
 		}
 	})
 
-	t.Run("reason for refusing data-dir", func(t *testing.T) {
-		flags := []string{"--data-dir=" + newDir(t, userID)}
+	t.Run("reason for refusing state-dir", func(t *testing.T) {
+		flags := []string{"--state-dir=" + newDir(t, userID)}
 		p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Flags: flags, SkipReadyWait: true})
 		require.NoError(t, p.WaitReady(t.Context()))
 		harness.Eventually(t, "a warning about the directory", func() bool {

@@ -264,7 +264,7 @@ func TestStatus_AcceptsListenersOfDynamicUser(t *testing.T) {
 		Path: dir + "/parallax",
 		Args: []string{
 			"serve", "--endpoints=" + startClusterWithSecret(t).Members[0].ClientURL, "--cluster-name=dynamic",
-			"--listen-client-urls=unix://" + dir + "/client.sock", "--data-dir=" + dir,
+			"--listen-client-urls=unix://" + dir + "/client.sock", "--state-dir=" + dir,
 			"--listen-admin-urls=" + strings.Join(adminURLs, ","),
 		},
 		Credential: &syscall.Credential{Uid: dynamicID, Gid: dynamicID},

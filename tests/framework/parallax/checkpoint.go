@@ -14,13 +14,13 @@ import (
 // later rollback of the cluster.
 type Checkpoint = guarantee.DurabilityCheckpoint
 
-// WaitCheckpoint waits up to two minutes for the saved checkpoint to satisfy cond. dataDir must be
-// p's --data-dir. Parallax saves the checkpoint every five seconds.
-func (p *Process) WaitCheckpoint(ctx context.Context, dataDir string, cond func(Checkpoint) bool) error {
+// WaitCheckpoint waits up to two minutes for the saved checkpoint to satisfy cond. stateDir must be
+// p's --state-dir. Parallax saves the checkpoint every five seconds.
+func (p *Process) WaitCheckpoint(ctx context.Context, stateDir string, cond func(Checkpoint) bool) error {
 	ctx, cancel := context.WithTimeout(ctx, 4*waitTimeout)
 	defer cancel()
 	return p.pollWhileRunning(ctx, "the durability checkpoint", func() error {
-		data, err := os.ReadFile(filepath.Join(dataDir, "durability.json"))
+		data, err := os.ReadFile(filepath.Join(stateDir, "durability.json"))
 		if err != nil {
 			return err
 		}

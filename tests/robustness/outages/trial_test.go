@@ -175,7 +175,7 @@ func (t *trial) enableAuth(ctx context.Context) error {
 }
 
 // startProxiesAndWriters starts the proxies and the writers without waiting for them. If
-// Parallax has run before, it keeps its data directory.
+// Parallax has run before, it keeps its state directory.
 func (t *trial) startProxiesAndWriters() {
 	var flags []string
 	if t.auth.parallaxHasUser {
@@ -188,9 +188,9 @@ func (t *trial) startProxiesAndWriters() {
 		endpoints, flags = endpoints[:1], append(flags, "--failover-to-discovered")
 	}
 	opts := parallax.Options{Endpoints: endpoints, SkipReadyWait: true}
-	opts.Flags = append([]string{"--data-dir=" + filepath.Join(t.dir, "parallax")}, flags...)
+	opts.Flags = append([]string{"--state-dir=" + filepath.Join(t.dir, "parallax")}, flags...)
 	t.StartParallax(t.test, opts)
-	opts.Flags = append([]string{"--data-dir=" + filepath.Join(t.dir, "waiting"), "--wait-for-majority"}, flags...)
+	opts.Flags = append([]string{"--state-dir=" + filepath.Join(t.dir, "waiting"), "--wait-for-majority"}, flags...)
 	t.waitingParallax = parallax.StartT(t.test, opts)
 	balancer, err := haproxy.Start(t.test.Context(), t.haproxyPath, t.endpoints)
 	require.NoError(t.test, err)

@@ -125,7 +125,7 @@ func (t *trial) startGuaranteeChecks(ctx context.Context) error {
 		opts.Flags = []string{parallax.WatchCompletenessFlag}
 	}
 	if scenario.guarantee == parallax.Durability {
-		opts.Flags = []string{"--data-dir=" + t.parallaxDataDir()}
+		opts.Flags = []string{"--state-dir=" + t.parallaxStateDir()}
 	}
 	t.startProxyWithOptions(opts)
 

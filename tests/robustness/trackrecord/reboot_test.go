@@ -18,7 +18,7 @@ import (
 )
 
 // TestRebootWithIssue13766 kills a member and its Parallax until the member skips an entry.
-// Parallax has no data directory, so it knows no other member when the clients return.
+// Parallax has no state directory, so it knows no other member when the clients return.
 func TestRebootWithIssue13766(t *testing.T) {
 	harness.SkipUnlessFull(t)
 	env := newTrial(t, testCase{version: binary.Etcd352}, false, new(trialResult))

@@ -54,14 +54,14 @@ func (t *trial) writeAndWaitUntilRecorded(ctx context.Context, key string) (revi
 	if err != nil {
 		return 0, err
 	}
-	err = t.Parallax.WaitCheckpoint(ctx, t.parallaxDataDir(), func(c parallax.Checkpoint) bool {
+	err = t.Parallax.WaitCheckpoint(ctx, t.parallaxStateDir(), func(c parallax.Checkpoint) bool {
 		return c.QuorumRevision >= revision && (c.Record != nil || len(t.Cluster.Members) == 1)
 	})
 	return revision, err
 }
 
-// parallaxDataDir returns a directory that is removed together with the cluster.
-func (t *trial) parallaxDataDir() string { return t.Cluster.Members[0].DataDir + "-parallax" }
+// parallaxStateDir returns a directory that is removed together with the cluster.
+func (t *trial) parallaxStateDir() string { return t.Cluster.Members[0].DataDir + "-parallax" }
 
 // describeLostWrites describes a cluster whose revision is below an acknowledged
 // one, and returns "" otherwise. It reads directly from the members, so that
