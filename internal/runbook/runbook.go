@@ -107,8 +107,12 @@ func Run(w io.Writer, args []string) error {
 	// Accept a leading "#", as in the issue number "#18667".
 	text := lookUpText(sections, strings.TrimPrefix(args[0], "#"))
 	if text == "" {
-		return cli.UsageErrorf(`the runbook has no topic, alert or etcd issue %s; `+
-			`run "parallax runbook" to list the topics`, endpoint.QuoteRedacted(args[0]))
+		hint := `run "parallax runbook" to list the topics`
+		if args[0] == "lost-keys" {
+			hint = `did you mean "parallax runbook lost-writes"?`
+		}
+		return cli.UsageErrorf("the runbook has no topic, alert or etcd issue %s; %s",
+			endpoint.QuoteRedacted(args[0]), hint)
 	}
 
 	// If the text uses the runbook's shell variables, append the "shell" section

@@ -35,7 +35,7 @@ func rejectArgs(cmd *cobra.Command, args []string) error {
 func addOutputFlag(cmd *cobra.Command, format *string, usage string, formats ...string) {
 	*format = formats[0]
 	value := config.EnumValue(format, strings.Join(formats, "|"), formats...)
-	output := cmd.Flags().VarPF(value, "output", "o", usage+" (alias: -w, --write-out)")
+	cmd.Flags().VarP(value, "output", "o", usage+" (alias: -w, --write-out)")
 
 	// A flag can have only one shorthand, so etcdctl's -w is a separate, hidden flag that sets the
 	// same value. etcdctl's "simple" and "table" formats map to our default format.
@@ -43,7 +43,6 @@ func addOutputFlag(cmd *cobra.Command, format *string, usage string, formats ...
 		if name == "simple" || name == "table" {
 			name = formats[0]
 		}
-		output.Changed = true // so that callers need to test only Changed("output")
 		return value.Set(name)
 	})
 	cmd.Flags().Lookup("write-out").Hidden = true

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 	"syscall"
 	"time"
@@ -173,7 +174,12 @@ func explainFlagError(cmd *cobra.Command, err error) error {
 			name, _, _ = strings.Cut(shorthands, "=")
 			flag = "-" + unknown.GetSpecifiedName()
 		}
-		if suggestion := config.SuggestFlag(name, cmd.Flags()); suggestion != "" {
+		suggestion := config.SuggestFlag(name, cmd.Flags())
+		isOutputFlag := slices.Contains([]string{"-o", "--output", "-w", "--write-out"}, flag)
+		if isOutputFlag && suggestion == "" && cmd.Flags().Lookup("log-format") != nil {
+			suggestion = "log-format" // the only output of serve is its log
+		}
+		if suggestion != "" {
 			return cli.UsageErrorf("unknown flag %s; did you mean --%s?", flag, suggestion)
 		}
 		return cli.UsageErrorf("unknown flag %s; %s", flag, seeHelp)

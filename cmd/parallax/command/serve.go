@@ -65,19 +65,11 @@ Exit codes:
 		Args: rejectArgs,
 	}
 
-	var format string
-	addOutputFlag(cmd, &format, "same as --log-format", "text", "json")
 	addServeFlags(cmd)
 
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if err := requireLinux(cmd, `run it on a Linux host or in a container, or use "parallax check"`); err != nil {
 			return err
-		}
-
-		if cmd.Flags().Changed("output") {
-			// --output is an alias of --log-format. Set cannot fail, because it only
-			// records the argument, which config.Load parses later.
-			_ = cmd.Flags().Set("log-format", format)
 		}
 
 		// Pass a function, because the server loads the configuration again on SIGHUP.
