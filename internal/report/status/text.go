@@ -45,7 +45,7 @@ func SummaryLines(r *report.Report) []string {
 		lines = append(lines, strings.ToLower(line.Label)+": "+line.Text)
 	}
 	for _, reason := range r.InconclusiveReasons {
-		lines = append(lines, "not verified: "+reason.Message)
+		lines = append(lines, strings.ToLower(reason.Code.ReasonLabel())+": "+reason.Message)
 	}
 	for _, warning := range r.Warnings {
 		lines = append(lines, "warning: "+warning.Message)
