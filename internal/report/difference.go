@@ -1,6 +1,10 @@
 package report
 
-import "github.com/etcd-parallax/parallax/shadow/divergence"
+import (
+	"cmp"
+
+	"github.com/etcd-parallax/parallax/shadow/divergence"
+)
 
 // A Difference is one key, lease, revision or setting on which members or
 // snapshot files disagree. It never contains the value of a key.
@@ -38,6 +42,37 @@ type Difference struct {
 	// AgreeingGroups divides the members or files into groups that agree with each
 	// other.
 	AgreeingGroups List[AgreeingGroup] `json:"groups"`
+}
+
+// kindLabels has the words for each kind of difference in a key. The table of differences, the
+// status and the divergence log all use them.
+var kindLabels = map[divergence.Kind]string{
+	divergence.MissingKey:          "missing",
+	divergence.ExtraKey:            "extra key",
+	divergence.ChangedKey:          "differs", // follows the name of a field
+	divergence.KeyRevisionMismatch: "revision numbers differ",
+	divergence.ChangedHistory:      "differed at the old revision",
+	divergence.MissingRecord:       "in the index, but not in the database",
+	divergence.MissingIndexEntry:   "in the database, but not in the index",
+}
+
+// label names the kind of d, such as "missing" or "value differs". The label of anything other than
+// a key is "differs".
+func (d Difference) label() string {
+	label := cmp.Or(kindLabels[d.Kind], "differs")
+	if d.Kind == divergence.ChangedKey {
+		return differingFieldName(d.AgreeingGroups) + " " + label
+	}
+	return label
+}
+
+// FindingLabel returns the label that the table of differences uses for f, such as "value differs".
+func FindingLabel(f *divergence.Finding) string {
+	d := Difference{Kind: f.Kind}
+	for _, g := range f.Groups {
+		d.AgreeingGroups = append(d.AgreeingGroups, AgreeingGroup{Record: keyMetadata(g.State)})
+	}
+	return d.label()
 }
 
 // An AgreeingGroup is a set of members or snapshot files that agree on the
