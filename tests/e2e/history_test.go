@@ -47,7 +47,7 @@ func TestHistory_LeadsWithSkippedWrite(t *testing.T) {
 	harness.Eventually(t, "later keys to differ", func() bool { return len(p.DivergentKeys()) > 2 })
 
 	for want, args := range map[string][]string{
-		`DIVERGENT\. ` + m.Name + ` differs from .*\nEarliest +/skipped .*\nAlso +\d+ keys in /load/`: {
+		`DIVERGENT\. ` + m.Name + ` differs from .*\nFirst key +/skipped .*\nOther keys +\d+ keys in /load/`: {
 			"status", "--admin=" + p.AdminURL,
 		},
 		`PROBLEM\n/skipped .* keys in /load/`: {"check", endpointsFlag(c)},

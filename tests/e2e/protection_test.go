@@ -129,7 +129,7 @@ func TestHistory_KeepsEarliestKeyAfterLeaseEnds(t *testing.T) {
 	populateKeys(t, c, "/later/", 1, 1)
 	p := startVerified(t, c.Endpoints())
 	skipWrite(t, m)
-	waitForStatusText(t, p, `Earliest `+skippedKey)
+	waitForStatusText(t, p, `First key `+skippedKey)
 	// A deletion leaves no record, so only a scan during the incident shows that it came later.
 	harness.Eventually(t, "a scan during the incident", func() bool {
 		r := harness.StatusReport(t, p)

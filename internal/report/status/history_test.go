@@ -141,7 +141,7 @@ func TestAddClients_BoundsAndEscapesCommonNames(t *testing.T) {
 
 func TestWriteText_SaysWhenMembersLastAgreed(t *testing.T) {
 	for stage, want := range map[string]string{
-		"open":         "Agreed     all members last had the same data at 2026-12-26 08:00:00 UTC, 4 hours ago",
+		"open":         "Last consistent  2026-12-26 08:00:00 UTC, 4 hours ago",
 		"never agreed": "",
 		"resolved":     "",
 	} {
@@ -159,7 +159,7 @@ func TestWriteText_SaysWhenMembersLastAgreed(t *testing.T) {
 
 		var text strings.Builder
 		require.NoError(t, WriteText(&text, f.complete(t), report.TextOptions{Width: 100}))
-		if got := text.String(); !strings.Contains(got, want) || strings.Contains(got, "Agreed") != (want != "") {
+		if got := text.String(); !strings.Contains(got, want) || strings.Contains(got, "Last consistent") != (want != "") {
 			t.Errorf("%s: want the line %q in:\n%s", stage, want, got)
 		}
 	}

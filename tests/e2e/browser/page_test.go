@@ -138,7 +138,7 @@ func testDivergentLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	tab.waitForTexts("#safety.good p, #notices", "126 connections use etcd-1 and etcd-3. etcd-2 is drained.")
 	tab.waitForTexts(".path:has(.cross) text, .box.error text", "0", "etcd-2", "divergent, drained")
 	tab.waitForTexts("#summary", "etcd-2 differs from etcd-1 and etcd-3.")
-	tab.waitForTexts("#history dt", "Detected", "Earliest", "Also", "Clients", "Writes")
+	tab.waitForTexts("#history dt", "Detected", "First key", "Other keys", "Clients", "Writes")
 	tab.waitForTexts("details",
 		"/registry/minions/worker-007 etcd-2 missing", "/registry/pods/shop/cart-7f9c etcd-2 value differs")
 	tab.waitForSubstring("#members", "etcd-2 follower divergent, drained 0 2 ms 120417")
@@ -359,7 +359,7 @@ func testKindsAndCounts(_ *testing.T, tab *browserTab, b *fakeBackend) {
 		"keys such as /a etcd-2 revision numbers differ",
 		"/b etcd-2 4,081 bytes, hash d4735e3a, version 2, created at revision 2201, modified at revision 118052")
 	tab.waitForTexts("#key-count", "2 keys differ")
-	tab.waitForSubstring("#history", "Earliest lower ")
+	tab.waitForSubstring("#history", "First key lower ")
 	tab.assertNoBrowserErrors()
 }
 
