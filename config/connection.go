@@ -34,7 +34,8 @@ func (c *Config) connectionSection() optionSection {
 		"host name to verify the members' TLS certificates against (default: the host of each endpoint)")
 	s.add("user", userCredentialsValue(&c.User),
 		"etcd user for Parallax's own requests, if etcd has authentication enabled; the user needs read access "+
-			"to all keys. Repairs also need the root role, as do checks without --read-keys. These credentials "+
+			"to all keys. Repairs also need the root role, as does \"parallax check\" without "+
+			"--read-keys. These credentials "+
 			"are never applied to clients of the proxy")
 	s.add(passwordOption, passwordValue(&c.Password),
 		"password for --user; prefer --password-file, because other users of this host can see command lines")

@@ -86,7 +86,7 @@ func TestDetector_LogsPanicAndRestartsComponent(t *testing.T) {
 		metric string
 		labels []string
 	}{
-		{"sampler", 0, "parallax_shadow_checks_total", nil},
+		{"sampler", 0, "parallax_shadow_comparisons_total", nil},
 		{"scan", time.Hour, "parallax_scan_passes_total", nil},
 		{"monitor", 0, "parallax_member_requests_total", []string{"monitor"}},
 	} {

@@ -185,7 +185,7 @@ func (f *detectorFixture) waitAndCountChecks(minTotal int, trigger sampler.Trigg
 	f.waitFor(fmt.Sprint(minTotal, " completed checks"), func() bool {
 		return f.numCompletedChecks() >= minTotal
 	})
-	return sumMetric(f.t, f.registry, "parallax_shadow_checks_total", string(trigger), verdict.String(), string(reason))
+	return sumMetric(f.t, f.registry, "parallax_shadow_comparisons_total", string(trigger), verdict.String(), string(reason))
 }
 
 // numDropped returns the number of samples that were dropped for the given reason.
@@ -195,7 +195,7 @@ func (f *detectorFixture) numDropped(reason string) float64 {
 
 // numCompletedChecks returns the number of checks with any verdict.
 func (f *detectorFixture) numCompletedChecks() int {
-	return int(sumMetric(f.t, f.registry, "parallax_shadow_checks_total"))
+	return int(sumMetric(f.t, f.registry, "parallax_shadow_comparisons_total"))
 }
 
 func (f *detectorFixture) waitForBatchSupport() {

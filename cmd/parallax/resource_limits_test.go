@@ -131,7 +131,7 @@ func TestServe_BoundsMemoryForLargeResponses(t *testing.T) {
 	if used := p.memoryMiB(t); used > maxMemoryMiB {
 		t.Errorf("memory use = %.0f MiB, want at most %d", used, maxMemoryMiB)
 	}
-	inconclusive := regexp.MustCompile(`\nparallax_shadow_checks_total\{.*verdict="inconclusive".*\} [1-9]`)
+	inconclusive := regexp.MustCompile(`\nparallax_shadow_comparisons_total\{.*verdict="inconclusive".*\} [1-9]`)
 	waitFor(t, "an inconclusive check to be counted", func() bool {
 		return inconclusive.MatchString(p.scrapeMetrics(t))
 	})

@@ -266,7 +266,7 @@ func TestCheck_JudgesDatabases(t *testing.T) {
 		},
 		"member list unread": {
 			m3:       failing(pb.Cluster_MemberList_FullMethodName, rpctypes.ErrGRPCTimeout),
-			exitCode: 3, fact: "check_skipped",
+			exitCode: 3, fact: "comparison_skipped",
 		},
 		"NOSPACE is already raised": {
 			m3: behavior{status: func(s *pb.StatusResponse) {

@@ -50,8 +50,8 @@ func TestCheck_SuggestsKeepAfterSnapshotTransferWithinMajority(t *testing.T) {
 				if clitest.ExitCode(err) != 1 || got.Member("3").Status != report.MemberDivergent {
 					t.Fatalf("C is not reported as divergent: %v\n%s%s", err, &stderr, &out)
 				}
-				if got.HasNotice(report.CodeSnapshotTransfer) != tc.wantWarning {
-					t.Errorf("warnings = %v, want snapshot_transfer: %v", got.Warnings, tc.wantWarning)
+				if got.HasNotice(report.CodeRaftSnapshotTransfer) != tc.wantWarning {
+					t.Errorf("warnings = %v, want raft_snapshot_transfer: %v", got.Warnings, tc.wantWarning)
 				}
 				if hasKeep := reporttest.Commands(got, "--keep=A,B") != nil; hasKeep != tc.wantWarning {
 					t.Errorf("steps = %q, want --keep only after the warning", got.NextSteps)
@@ -64,9 +64,9 @@ func TestCheck_SuggestsKeepAfterSnapshotTransferWithinMajority(t *testing.T) {
 func TestCheck_DoubtsMajorityThatMayBeCopies(t *testing.T) {
 	t.Parallel()
 	for want, change := range map[string]func(*etcdtest.Member){
-		"snapshot_transfer_unknown": func(m *etcdtest.Member) { m.MetricsResponse = "HTTP/1.1 404 Not Found\r\n\r\n" },
+		"raft_snapshot_transfer_unknown": func(m *etcdtest.Member) { m.MetricsResponse = "HTTP/1.1 404 Not Found\r\n\r\n" },
 		// Member 9 has been removed.
-		"snapshot_transfer": func(m *etcdtest.Member) { m.SnapshotsFrom = []quorum.MemberID{9} },
+		"raft_snapshot_transfer": func(m *etcdtest.Member) { m.SnapshotsFrom = []quorum.MemberID{9} },
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			c := startClusterWithExtraKeyOnC(t)

@@ -137,7 +137,7 @@ func (r *Report) Notices() []Notice {
 // another a raft snapshot. A snapshot copies the sender's damage, so the two could outvote the only
 // correct member. See "Snapshot transfers" in docs/design/detection.md.
 func (r *Report) IsMajorityInDoubt() bool {
-	return r.HasNotice(CodeSnapshotTransfer, CodeSnapshotTransferUnknown)
+	return r.HasNotice(CodeRaftSnapshotTransfer, CodeRaftSnapshotTransferUnknown)
 }
 
 // Member returns the member with the given hexadecimal ID, or nil if there is none. The result

@@ -44,7 +44,7 @@ has been found, so also alert when verification is stale.
 
 Every metric below also has the label 'etcd_cluster', which is '--cluster-name' or, by default, the cluster ID.
 No label contains a key or a client address. Parallax also exports the standard 'go_*' and 'process_*' metrics.
-With '--shadow=false', the metrics of the consistency checks are absent. A metric is a counter if its name ends in
+With '--shadow=false', the metrics of the comparisons are absent. A metric is a counter if its name ends in
 '_total', and otherwise a gauge unless it is marked as a histogram.
 `
 
@@ -58,10 +58,10 @@ func TestMetricsReference_IsUpToDate(t *testing.T) {
 
 	w.printf("\n## Divergence\n\n")
 	w.MustRegister(incidentMetricsCollector{})
-	w.printf("\n## Members and periodic checks\n\n")
+	w.printf("\n## Members and periodic comparisons\n\n")
 	cluster.NewMetrics(w)
 	w.MustRegister(new(monitor.Monitor))
-	w.printf("\n## Checks of client traffic\n\n")
+	w.printf("\n## Comparisons of client traffic\n\n")
 	sampler.NewMetrics(w)
 	w.MustRegister(new(majority.Watcher))
 	// This adds the one metric of this section that the server registers itself.
@@ -104,7 +104,7 @@ func TestMetricsReference_ListsAllReasons(t *testing.T) {
 		check("parallax_endpoint_excluded_since_timestamp_seconds", "reason", reason.String())
 	}
 	for status := compare.OK + 1; status <= compare.Paused; status++ {
-		check("parallax_shadow_checks_total", "reason", string(status.Reason()))
+		check("parallax_shadow_comparisons_total", "reason", string(status.Reason()))
 	}
 }
 

@@ -64,7 +64,7 @@ var reasonMessages = map[Reason]string{
 	NoSpareVoter.Reason(): "the cluster cannot spare a voter, and reading a damaged key can crash a member",
 	ReadsSuspended.Reason(): "key reads are suspended because a member disconnected during a read " +
 		"and may have crashed",
-	Paused.Reason(): "consistency checks are paused",
+	Paused.Reason(): "comparisons are paused",
 	TooFewMembers:   "fewer than two members are available to compare",
 	NoRevision:      "nothing has been written to the cluster yet",
 	ChangedOnReread: "a mismatch could not be confirmed because a second read returned different data",

@@ -34,7 +34,7 @@ const (
 )
 
 var (
-	errReferencePaused  = errors.New("the checks are paused")
+	errReferencePaused  = errors.New("comparisons are paused")
 	errSourceLost       = errors.New("the connection to the member or to a majority of the voters was lost")
 	errReferenceStalled = errors.New("the watch fell behind the majority of the members")
 )

@@ -54,7 +54,7 @@ func (g *Guard) RunWithRecover(f func()) {
 		}
 		if g.logger != nil {
 			// The panic value is not logged, because it may contain client data.
-			g.logger.Error("recovered from a panic in a background check",
+			g.logger.Error("recovered from a panic in a background task",
 				"hint", "please report this bug", "stack", string(debug.Stack()))
 		}
 	}()

@@ -81,12 +81,12 @@ func (m *Monitor) recordOutcome(rule divergence.Rule, member *cluster.Member, er
 	defer m.mu.Unlock()
 	key := coverageKey{rule, member.ID}
 	if isRejection(err) && c.SkipReason != m.coverage[key].SkipReason {
-		logger := m.cfg.Logger.With("check", string(rule), "member", member.Name,
+		logger := m.cfg.Logger.With("comparison", string(rule), "member", member.Name,
 			"member_id", member.ID.String(), "endpoint", member.URL, "reason", c.SkipReason)
 		if cluster.IsAuthError(err) {
-			logger = logger.With("hint", "this check requires "+InfoFor(rule).RequiredPermission)
+			logger = logger.With("hint", "this comparison requires "+InfoFor(rule).RequiredPermission)
 		}
-		logger.Warn("skipping a consistency check on one member")
+		logger.Warn("skipping a comparison on one member")
 	}
 	m.coverage[key] = c
 }
@@ -105,7 +105,7 @@ func isRejection(err error) bool {
 func describeRejection(err error) string {
 	switch {
 	case status.Code(err) == codes.Unimplemented:
-		return "the member's etcd version does not support this check"
+		return "the member's etcd version does not support this comparison"
 	case isResponseTooLarge(err):
 		return fmt.Sprintf("the member's response is too large; a lease list has a limit of %d MiB, "+
 			"and etcd cannot paginate it", cluster.MaxLeaseListBytes>>20)

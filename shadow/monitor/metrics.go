@@ -4,9 +4,9 @@ import "github.com/prometheus/client_golang/prometheus"
 
 var (
 	coverageDesc = prometheus.NewDesc("parallax_monitor_member_covered",
-		"Whether the periodic check includes the member (1) or has to skip it (0), "+
+		"Whether the periodic comparison includes the member (1) or has to skip it (0), "+
 			"for example because the member is unreachable or denies the request.",
-		[]string{"check", "member_id"}, nil)
+		[]string{"comparison", "member_id"}, nil)
 	alarmDesc = prometheus.NewDesc("parallax_etcd_alarm_active",
 		"A constant 1 for each alarm that etcd has raised for a member, present only while the alarm is active.",
 		[]string{"member_id", "alarm"}, nil)

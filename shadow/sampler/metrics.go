@@ -41,10 +41,10 @@ func NewMetrics(r prometheus.Registerer) *Metrics {
 	m := &Metrics{
 		calls: map[Trigger]map[outcome]prometheus.Counter{},
 		drops: counter("parallax_shadow_samples_dropped_total",
-			"Total number of sampled keys, or requests that were never queued, that were not checked, by reason.",
+			"Total number of sampled keys, or requests that were never queued, that were not compared, by reason.",
 			"reason"),
-		checks: counter("parallax_shadow_checks_total",
-			"Total number of consistency checks of keys that clients accessed, by trigger and verdict.",
+		checks: counter("parallax_shadow_comparisons_total",
+			"Total number of comparisons of keys that clients accessed, by trigger and verdict.",
 			"trigger", "verdict", "reason"),
 		verifiedWrites: counter("parallax_shadow_verified_writes_total",
 			"Total number of Put, DeleteRange and Txn requests on all of whose keys all voters agreed.",
@@ -52,7 +52,7 @@ func NewMetrics(r prometheus.Registerer) *Metrics {
 	}
 
 	calls := counter("parallax_shadow_client_requests_total",
-		"Total number of client requests and watch responses that were considered for a consistency check, "+
+		"Total number of client requests and watch responses that were considered for a comparison, "+
 			"by sampling decision.", "operation", "decision")
 	for trigger := range capturesPerRequest {
 		m.calls[trigger] = map[outcome]prometheus.Counter{}

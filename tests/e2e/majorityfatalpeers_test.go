@@ -235,7 +235,7 @@ func waitForIdleSampler(t *testing.T, p *parallax.Process) {
 	t.Helper()
 	harness.Eventually(t, "the sampler to finish", func() bool {
 		samples := harness.Metrics(t, p)
-		numFinished := parallax.Sum(samples, "parallax_shadow_checks_total") +
+		numFinished := parallax.Sum(samples, "parallax_shadow_comparisons_total") +
 			parallax.Sum(samples, "parallax_shadow_samples_dropped_total")
 		return numFinished >= parallax.Sum(samples, "parallax_shadow_client_requests_total", `decision="sampled"`)
 	})

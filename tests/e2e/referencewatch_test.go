@@ -39,7 +39,7 @@ func waitForReferenceWatch(t *testing.T, p *parallax.Process, wantUp bool) {
 
 func numReferenceChecks(t *testing.T, p *parallax.Process, labels ...string) float64 {
 	t.Helper()
-	return harness.SumMetric(t, p, "parallax_shadow_checks_total", append(labels, `trigger="reference_watch"`)...)
+	return harness.SumMetric(t, p, "parallax_shadow_comparisons_total", append(labels, `trigger="reference_watch"`)...)
 }
 
 // requireDirectWritesChecked writes directly to the cluster until the reference
@@ -164,7 +164,7 @@ func numMissedSamples(t *testing.T, p *parallax.Process) float64 {
 	m := harness.Metrics(t, p)
 	return parallax.Sum(m, dropped) - parallax.Sum(m, dropped, `reason="recently_verified"`) +
 		parallax.Sum(m, "parallax_shadow_client_requests_total", `decision="rate_limited"`) +
-		parallax.Sum(m, "parallax_shadow_checks_total", `verdict="inconclusive"`)
+		parallax.Sum(m, "parallax_shadow_comparisons_total", `verdict="inconclusive"`)
 }
 
 func rewriteThroughGateway(t *testing.T, url, key string) {
@@ -190,7 +190,7 @@ func checkWritesCountedOnce(t *testing.T, p *parallax.Process, isLoadProxied boo
 		offered  = parallax.Sum(m, "parallax_shadow_client_requests_total", `operation="write"`)
 		captured = parallax.Sum(m, "parallax_shadow_client_requests_total", `operation="write"`, `decision="sampled"`)
 		verified = parallax.Sum(m, "parallax_shadow_verified_writes_total")
-		repeated = parallax.Sum(m, "parallax_shadow_checks_total", `trigger="reference_watch"`) - (offered - captured)
+		repeated = parallax.Sum(m, "parallax_shadow_comparisons_total", `trigger="reference_watch"`) - (offered - captured)
 	)
 	t.Logf("proxied writes: %v, captured: %v, verified: %v; other checks from the reference watch: %v",
 		offered, captured, verified, repeated)

@@ -45,7 +45,7 @@ func TestSmoke_ReportsNothingOnHealthyCluster(t *testing.T) {
 			})
 		} else {
 			harness.Eventually(t, "key checks and a scan round", func() bool {
-				return harness.SumMetric(t, p, "parallax_shadow_checks_total", `verdict="consistent"`) > 100 &&
+				return harness.SumMetric(t, p, "parallax_shadow_comparisons_total", `verdict="consistent"`) > 100 &&
 					harness.SumMetric(t, p, "parallax_scan_passes_total") > 0
 			})
 		}

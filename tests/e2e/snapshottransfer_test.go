@@ -38,7 +38,7 @@ func TestSnapshotTransfer_CheckWarnsOfDamagedMajority(t *testing.T) {
 			require.NoError(t, receiver.Start(t.Context()))
 			require.NoError(t, c.WaitApplied(t.Context()))
 
-			facts := []string{"extra_key " + key + " on " + good.Name, "snapshot_transfer"}
+			facts := []string{"extra_key " + key + " on " + good.Name, "raft_snapshot_transfer"}
 			harness.ExpectReport(t, append([]string{"check", endpointsFlag(c)}, c.ClientFlags()...), 1, facts...)
 			waitForStatus(t, p, facts[0])
 			assertDrainedWithoutWarning(t, p, good)
@@ -111,7 +111,7 @@ func TestSnapshotTransfer_CheckWarnsOfCopiedRevisionOffset(t *testing.T) {
 	_, err := c.Put(t.Context(), "/new", "v")
 	require.NoError(t, err)
 
-	facts := []string{good.Name + " divergent", "snapshot_transfer"}
+	facts := []string{good.Name + " divergent", "raft_snapshot_transfer"}
 	harness.ExpectReport(t, []string{"check", endpointsFlag(c)}, 1, facts...)
 	assertDrainedWithoutWarning(t, p, good)
 }
@@ -131,7 +131,7 @@ func TestSnapshotTransfer_CheckNamesMemberOfGrownCluster(t *testing.T) {
 
 			r, code := harness.RunReport(t, "check", endpointsFlag(c))
 			reporttest.ExpectFacts(t, r, name+" divergent", "divergent_keys=1")
-			assert.Equal(t, name != "m1", r.HasNotice(report.CodeSnapshotTransfer), "whether the report warns")
+			assert.Equal(t, name != "m1", r.HasNotice(report.CodeRaftSnapshotTransfer), "whether the report warns")
 			assert.Equal(t, 1, code, "exit code")
 		})
 	}
@@ -154,7 +154,7 @@ func TestSnapshotTransfer_CheckToleratesUnreadableCounters(t *testing.T) {
 			corruptValue(t, c, c.Members[2], numberedKey("/k/", 7))
 			r, code := harness.RunReport(t, append([]string{"check", endpointsFlag(c)}, c.ClientFlags()...)...)
 			reporttest.ExpectFacts(t, r, c.Members[2].Name+" divergent")
-			if code != 1 || r.HasNotice(report.CodeSnapshotTransfer) {
+			if code != 1 || r.HasNotice(report.CodeRaftSnapshotTransfer) {
 				t.Errorf("exit code = %d, warnings = %v; want 1 and no snapshot transfer", code, r.Warnings)
 			}
 		})
@@ -166,7 +166,7 @@ func assertDrainedWithoutWarning(t *testing.T, p *parallax.Process, m *cluster.M
 	waitForStatus(t, p, m.Name+" divergent")
 	waitForRoutingState(t, p, m, "divergent")
 	harness.Eventually(t, "new connections to avoid "+m.Name, func() bool { return newConnsAvoidMember(t, p, m) })
-	if r := harness.StatusReport(t, p); r.HasNotice(report.CodeSnapshotTransfer) {
+	if r := harness.StatusReport(t, p); r.HasNotice(report.CodeRaftSnapshotTransfer) {
 		t.Errorf("the status warns of a snapshot transfer: %v", r.Warnings)
 	}
 }

@@ -116,7 +116,7 @@ func newRoot(
   parallax serve --endpoints http://10.0.0.1:2379`,
 		Long: `Parallax reads every member at the same revision and reports which keys differ,
 and on which member. It can run once, as a service next to the cluster, or as a
-proxy between etcd and its clients. Its checks never modify your data.`,
+proxy between etcd and its clients. Its comparisons never modify your data.`,
 		Version:       server.ReadVersion().String(),
 		SilenceErrors: true, // Run prints the error and chooses the exit code
 		SilenceUsage:  true,

@@ -22,7 +22,7 @@ func newServe(environ []string, stdout io.Writer, stderr *server.AsyncWriter) *c
 		Example: `  # Monitor a cluster without handling any client traffic.
   parallax serve --endpoints http://10.0.0.1:2379
 
-  # Also act as a proxy, and check the keys that clients read and write.
+  # Also act as a proxy, and compare the keys that clients read and write.
   parallax serve --listen-client-urls http://127.0.0.1:23790 \
     --endpoints http://10.0.0.1:2379,http://10.0.0.2:2379,http://10.0.0.3:2379
 

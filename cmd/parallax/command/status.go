@@ -65,7 +65,7 @@ does not fail a probe.`,
 	addOutputFlag(cmd, &format, "output format", "text", "json")
 	verbose := cmd.Flags().BoolP("verbose", "v", false, "also list the differences, and what each member stores")
 	cmd.Flags().Var(config.EnumValue(&probe, "ready|live", "ready", "live"), "probe",
-		"check only whether the instance is ready (/readyz) or running (/livez)")
+		"report only whether the instance is ready (/readyz) or running (/livez)")
 
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		urls, err := parseAdminURLs(*addresses)

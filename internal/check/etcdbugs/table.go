@@ -241,7 +241,7 @@ func All() []Bug {
 	}, {
 		Issue: 20271,
 		Description: "Defragmenting a member while it installs a raft snapshot can replace its database file with " +
-			"the old one. The member then sends corrupt snapshots, and loses writes when it restarts.",
+			"the old one. The member then sends corrupt raft snapshots, and loses writes when it restarts.",
 		FixedIn:        []string{"3.4.38", "3.5.23", "3.6.5"},
 		Detectability:  report.DetectionShown,
 		DetectingRules: []string{ruleIntegrity, ruleKey, ruleRevision},

@@ -12,7 +12,7 @@ import (
 func (a advisor) incidentSteps() []report.Step {
 	faulty := a.members(report.Member.IsFaulty)
 	if len(a.report.Differences) == 0 && len(faulty) == 0 {
-		return append(a.remedySteps(report.CodeLoginFailed, report.CodeChecksPaused), a.closingIncidentStep())
+		return append(a.remedySteps(report.CodeLoginFailed, report.CodeComparisonsPaused), a.closingIncidentStep())
 	}
 
 	steps := []report.Step{{
@@ -49,7 +49,7 @@ func (a advisor) incidentSteps() []report.Step {
 		}
 	}
 
-	return append(steps, a.remedySteps(report.CodeLoginFailed, report.CodeChecksPaused, report.CodeMajorityWait)...)
+	return append(steps, a.remedySteps(report.CodeLoginFailed, report.CodeComparisonsPaused, report.CodeMajorityWait)...)
 }
 
 // isDrained reports whether the proxy has moved its own clients off m.

@@ -71,7 +71,7 @@ func (s *MajorityState) status(now time.Time, names Namer) (m *report.MajoritySt
 	// everything, and specific causes such as a denied watch come before the generic warnings.
 	switch {
 	case s.IsPaused:
-		warn(report.MajorityInactive, "Responses do not wait for a majority while the checks are paused.")
+		warn(report.MajorityInactive, "Responses do not wait for a majority while comparisons are paused.")
 	case s.isWithholding():
 		warn(report.MajorityWithholding, "Parallax withholds the responses of %s, because no majority has made "+
 			"the same changes.", list(s.WithheldIDs))

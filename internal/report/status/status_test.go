@@ -119,13 +119,13 @@ func TestBuild_DecidesStatus(t *testing.T) {
 		}, inconclusive, codes{report.CodeTooFewMembers}, ""},
 		{"checks disabled", func(f *fixture) {
 			f.Detector = nil
-		}, inconclusive, codes{report.CodeChecksDisabled}, report.MemberUnverified},
+		}, inconclusive, codes{report.CodeComparisonsDisabled}, report.MemberUnverified},
 		{"no spare voter", func(f *fixture) {
 			f.Detector.Scan.BlockedBy = compare.NoSpareVoter.Reason()
 		}, inconclusive, codes{report.CodeNoSpareVoter}, ""},
 		{"paused", func(f *fixture) {
 			f.Detector.IsPausedByOperator = true
-		}, inconclusive, codes{report.CodeChecksPaused}, ""},
+		}, inconclusive, codes{report.CodeComparisonsPaused}, ""},
 		{"unreachable member is reported once", func(f *fixture) {
 			f.disconnect("2")
 			f.skipLeaseCheck(2)
@@ -145,7 +145,7 @@ func TestBuild_DecidesStatus(t *testing.T) {
 		}, consistent, codes{report.CodeNoQuorum}, ""},
 		{"check skips a voter", func(f *fixture) {
 			f.skipLeaseCheck(2)
-		}, inconclusive, codes{report.CodeCheckSkipped}, report.MemberUnverified},
+		}, inconclusive, codes{report.CodeComparisonSkipped}, report.MemberUnverified},
 		{"check skips a learner", func(f *fixture) {
 			f.member("2").Role = report.RoleLearner
 			f.skipLeaseCheck(2)

@@ -60,9 +60,9 @@ func (o *Operator) mayShowStall(r *report.Report) bool {
 
 	// On k3s, snapshot transfers are unknown even without a stall, because the client port doesn't
 	// serve /metrics.
-	return r.HasNotice(report.CodeMemberLagging, report.CodeNotYetVerified, report.CodeCheckSkipped) ||
+	return r.HasNotice(report.CodeMemberLagging, report.CodeNotYetVerified, report.CodeComparisonSkipped) ||
 		(r.HasNotice(report.CodeMemberUnhealthy, report.CodeMemberNotCompared, report.CodeNoQuorum) && o.hasQuorum()) ||
-		(r.HasNotice(report.CodeSnapshotTransferUnknown) && !o.layout.isK3s)
+		(r.HasNotice(report.CodeRaftSnapshotTransferUnknown) && !o.layout.isK3s)
 }
 
 // StepWith returns the first step of r with the given action. It fails the test if there is no such

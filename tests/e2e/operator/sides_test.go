@@ -124,7 +124,7 @@ func checkWrongMajority(t *testing.T) *visit {
 
 	right := s.hosts()[2]
 	r, _ := s.Report(right.Member, s.typed("check"))
-	if !r.HasNotice(report.CodeSnapshotTransfer) {
+	if !r.HasNotice(report.CodeRaftSnapshotTransfer) {
 		t.Fatalf("got the warnings %v, want one about the snapshot", r.Warnings)
 	}
 	// A stall can make m1 send a second snapshot, after which neither has a date.

@@ -51,7 +51,7 @@ func (e *environment) expectUnknownTransfer() {
 	e.Helper()
 	require.NoError(e.T, e.WaitApplied(e.Context()))
 	harness.ExpectReport(e.T, append([]string{"check"}, e.connectionFlags()...), 1,
-		"m3 divergent", "snapshot_transfer_unknown")
+		"m3 divergent", "raft_snapshot_transfer_unknown")
 	e.command("remove", e.m3).ExpectRefusal("sides")
 	e.command("remove", e.m3, "--yes", "--read-keys").ExpectRefusal("sides")
 	e.AssertMembers(3, 0)

@@ -197,7 +197,7 @@ func (c rawClient) send(ctx context.Context, method string, messages ...string) 
 // waitForSampler returns once the sampler has checked a new rejected transaction on Bob's own key.
 // Samples are checked in order, so by then the sampler has handled all earlier requests.
 func (c rawClient) waitForSampler(bob context.Context) {
-	const checks, drops = "parallax_shadow_checks_total", "parallax_shadow_samples_dropped_total"
+	const checks, drops = "parallax_shadow_comparisons_total", "parallax_shadow_samples_dropped_total"
 	count := func() (consistent, finished float64) {
 		m := harness.Metrics(c.t, c.proxy)
 		return parallax.Sum(m, checks, `trigger="failed_write"`, `verdict="consistent"`),

@@ -91,7 +91,7 @@ func ParseMetrics(text []byte) (map[string]float64, error) {
 // Sum returns the sum of the samples of the named metric that have all of the given labels, or 0 if
 // no sample matches. Each label is written as in the Prometheus text format:
 //
-//	Sum(samples, "parallax_shadow_checks_total", `verdict="divergent"`)
+//	Sum(samples, "parallax_shadow_comparisons_total", `verdict="divergent"`)
 func Sum(samples map[string]float64, name string, labels ...string) float64 {
 	var sum float64
 	for series, value := range samples {
@@ -119,7 +119,7 @@ func hasAllLabels(list string, wanted []string) bool {
 func InconclusiveByReason(samples map[string]float64) map[string]int {
 	counts := make(map[string]int)
 	for series, value := range samples {
-		if labels, ok := strings.CutPrefix(series, "parallax_shadow_checks_total{"); ok && value > 0 {
+		if labels, ok := strings.CutPrefix(series, "parallax_shadow_comparisons_total{"); ok && value > 0 {
 			counts[labelValue(labels, "reason")] += int(value)
 		}
 	}

@@ -17,7 +17,7 @@ import (
 )
 
 // checksMetric counts the comparisons of sampled keys.
-const checksMetric = "parallax_shadow_checks_total"
+const checksMetric = "parallax_shadow_comparisons_total"
 
 // A report accumulates the results of injecting faults into one healthy
 // cluster.
