@@ -185,7 +185,8 @@ func (f *detectorFixture) waitAndCountChecks(minTotal int, trigger sampler.Trigg
 	f.waitFor(fmt.Sprint(minTotal, " completed checks"), func() bool {
 		return f.numCompletedChecks() >= minTotal
 	})
-	return sumMetric(f.t, f.registry, "parallax_shadow_comparisons_total", string(trigger), verdict.String(), string(reason))
+	return sumMetric(f.t, f.registry, "parallax_shadow_comparisons_total",
+		string(trigger), verdict.String(), string(reason))
 }
 
 // numDropped returns the number of samples that were dropped for the given reason.

@@ -199,7 +199,8 @@ func TestServe_SkipsMemberThatAdvertisesProxyAddress(t *testing.T) {
 	waitFor(t, "one member to be skipped", func() bool { return sumSeries("parallax_unmonitored_members") == 1 })
 
 	observedReads := func() float64 { return sumSeries("parallax_shadow_client_requests_total", `operation="read"`) }
-	const inconclusiveChecks = `parallax_shadow_comparisons_total{reason="unreachable",trigger="read",verdict="inconclusive"`
+	const inconclusiveChecks = `parallax_shadow_comparisons_total` +
+		`{reason="unreachable",trigger="read",verdict="inconclusive"`
 	clientReads := startBackgroundReads(t, clientAddr)
 	waitFor(t, "reads to be checked", func() bool {
 		return observedReads() > 50 && sumSeries(inconclusiveChecks) > 20

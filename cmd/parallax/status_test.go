@@ -143,7 +143,8 @@ func TestStatus_ShowsVerdictKeysMembersAndNextStep(t *testing.T) {
 	t.Parallel()
 	stdout, _, adminAddr := startServer(t, endpointsFlag(etcdtest.StartDivergent(t, "/a", "/b")))
 	waitFor(t, "both keys", func() bool { return strings.Count(stdout.String(), `the key is missing on C"`) == 2 })
-	want := regexp.MustCompile(`(?s)^Cluster \w+: DIVERGENT\. \w+ differs from .*\nFirst key +/a: value differs .*\nOther keys +1 key\n.*` +
+	want := regexp.MustCompile(`(?s)^Cluster \w+: DIVERGENT\. \w+ differs from .*\n` +
+		`First key +/a .*\nOther keys +1 key\n.*` +
 		`MEMBER +ROLE +REVISION +CLIENTS +PROBE +STATUS\n.*\nNext steps\n1\. [^\n]*\n     parallax check `)
 	if text, _ := runStatus(t, adminAddr); !want.MatchString(text) {
 		t.Errorf("the text does not match %s:\n%s", want, text)

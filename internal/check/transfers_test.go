@@ -64,7 +64,9 @@ func TestCheck_SuggestsKeepAfterSnapshotTransferWithinMajority(t *testing.T) {
 func TestCheck_DoubtsMajorityThatMayBeCopies(t *testing.T) {
 	t.Parallel()
 	for want, change := range map[string]func(*etcdtest.Member){
-		"raft_snapshot_transfer_unknown": func(m *etcdtest.Member) { m.MetricsResponse = "HTTP/1.1 404 Not Found\r\n\r\n" },
+		"raft_snapshot_transfer_unknown": func(m *etcdtest.Member) {
+			m.MetricsResponse = "HTTP/1.1 404 Not Found\r\n\r\n"
+		},
 		// Member 9 has been removed.
 		"raft_snapshot_transfer": func(m *etcdtest.Member) { m.SnapshotsFrom = []quorum.MemberID{9} },
 	} {

@@ -281,7 +281,8 @@ func TestRouting_RejectsRebootstrappedFirstMember(t *testing.T) {
 			}
 
 			stateDir := t.TempDir()
-			opts := parallax.Options{Endpoints: c.Endpoints()[:1], Race: true, Flags: []string{"--state-dir=" + stateDir}}
+			opts := parallax.Options{Endpoints: c.Endpoints()[:1], Race: true,
+				Flags: []string{"--state-dir=" + stateDir}}
 			p := parallax.StartT(t, opts)
 			w := startTrackingWriter(t, "/acknowledged/", p.ClientURL)
 			require.NoError(t, w.WaitForRequests(t.Context(), 20))

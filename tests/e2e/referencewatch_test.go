@@ -190,7 +190,8 @@ func checkWritesCountedOnce(t *testing.T, p *parallax.Process, isLoadProxied boo
 		offered  = parallax.Sum(m, "parallax_shadow_client_requests_total", `operation="write"`)
 		captured = parallax.Sum(m, "parallax_shadow_client_requests_total", `operation="write"`, `decision="sampled"`)
 		verified = parallax.Sum(m, "parallax_shadow_verified_writes_total")
-		repeated = parallax.Sum(m, "parallax_shadow_comparisons_total", `trigger="reference_watch"`) - (offered - captured)
+		repeated = parallax.Sum(m, "parallax_shadow_comparisons_total", `trigger="reference_watch"`) -
+			(offered - captured)
 	)
 	t.Logf("proxied writes: %v, captured: %v, verified: %v; other checks from the reference watch: %v",
 		offered, captured, verified, repeated)

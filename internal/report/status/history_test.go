@@ -159,8 +159,19 @@ func TestWriteText_SaysWhenMembersLastAgreed(t *testing.T) {
 
 		var text strings.Builder
 		require.NoError(t, WriteText(&text, f.complete(t), report.TextOptions{Width: 100}))
-		if got := text.String(); !strings.Contains(got, want) || strings.Contains(got, "Last consistent") != (want != "") {
+		got := text.String()
+		if !strings.Contains(got, want) || strings.Contains(got, "Last consistent") != (want != "") {
 			t.Errorf("%s: want the line %q in:\n%s", stage, want, got)
 		}
 	}
+}
+
+func TestDescribe_UsesLabelsOfDifferenceTable(t *testing.T) {
+	names := Namer{MemberName: func(id quorum.MemberID) string { return "m" + id.String() }}
+	changed := keyOn2("/a", 9, 9)
+	changed.Groups[1].Digest.Size = 1
+
+	assert.Equal(t, "the key's value differs on m2", names.Describe(changed))
+	assert.Equal(t, "the key is an extra key on m2", names.Describe(keyOn2("/a", 0, 9)))
+	assert.Equal(t, "the key is missing on m2", names.Describe(keyOn2("/a", 9, 0)))
 }
