@@ -14,7 +14,9 @@ func adviceMutants() (list []mutant) {
 	}
 	always("wrong data comes first", "repair.go", "len(a.members(a.hasWrongData)) == 0")
 	always("look first", "absent.go", "len(silent) == 0")
-	never("a failed handshake ends the steps", "absent.go", "a.report.HasNotice(report.CodeHandshakeFailed)")
+	list = append(list, mutant{name: "a failed handshake ends the steps", file: "absent.go",
+		original: "if a.report.HasNotice(report.CodeHandshakeFailed)",
+		mutated:  "if !MUTATED && a.report.HasNotice(report.CodeHandshakeFailed)"})
 	always("an unseen quorum ends the steps", "absent.go", "!a.hasUnseenQuorum()")
 	never("a repair needs the leader", "diagnose_members.go", "a.members(isLeader).any(isSilent)")
 	never("the quorum comes first", "diagnose_members.go", "a.report.HasNotice(report.CodeNoQuorum)")
