@@ -20,7 +20,7 @@
 //     example because one member failed to apply a write. A lagging member is not skewed.
 //   - A list fault is a conflict between the member list that a member serves, the list in its
 //     database, and raft's configuration. All members can have the same fault. An example is a
-//     stale entry, which lists a member that has been removed.
+//     stale entry, which lists a member that has been removed. severityOf (lists.go) ranks faults.
 //   - A notice is a message in the report. It is damage, an inconclusive reason, or a warning.
 //
 // # Checking a cluster

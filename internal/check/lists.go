@@ -138,29 +138,37 @@ func (m Membership) Obstacles(target quorum.MemberID) Membership {
 	return m
 }
 
-// mayBeDown reports whether the entry could also belong to a member that is merely down.
-func mayBeDown(f database.ListFault) bool {
-	return f.Kind == database.Unconfirmed || f.Kind == database.PossiblyStale
-}
+// A severity says how a list fault affects the check of a cluster. Higher values are worse.
+type severity int
 
-// isDamage reports whether f is proven and serious.
-func isDamage(f database.ListFault) bool {
-	if f.Kind == database.RecordedAsLearner {
-		// etcd 3.6 often corrects such a record before it has any effect, so the fault is only a
-		// warning until a member serves it.
-		return f.IsServed
+const (
+	severityWarning      severity = iota // the fault has no effect yet
+	severityInconclusive                 // the entry could also belong to a member that is merely down
+	severityDamage                       // the fault is proven and serious
+)
+
+func severityOf(f database.ListFault) severity {
+	switch {
+	case f.Kind == database.Unconfirmed || f.Kind == database.PossiblyStale:
+		return severityInconclusive
+	case f.Kind == database.RecordedAsLearner && !f.IsServed:
+		// etcd 3.6 often corrects such a record before any member serves it.
+		return severityWarning
 	}
-	return !mayBeDown(f)
+	return severityDamage
 }
 
-// hasDamageIn reports whether any of the entries with the given IDs is damaged.
-func (m Membership) hasDamageIn(ids []string) bool {
+// matches reports whether f has severity s.
+func (s severity) matches(f database.ListFault) bool { return severityOf(f) == s }
+
+// worstSeverity returns the highest severity among the faults of the entries with the given IDs.
+func (m Membership) worstSeverity(ids []string) (worst severity) {
 	for _, f := range m.Faults {
-		if isDamage(f) && slices.Contains(ids, f.ID.String()) {
-			return true
+		if slices.Contains(ids, f.ID.String()) {
+			worst = max(worst, severityOf(f))
 		}
 	}
-	return false
+	return worst
 }
 
 // listFaultTexts describes each kind of fault, starting with the most serious. Each format takes
@@ -247,7 +255,7 @@ func (p *pass) compareMemberLists(lists []database.MemberLists) {
 	// down, so don't suggest that they are stale. The operator could not find out anyway, because
 	// making etcd store raft's configuration requires a quorum.
 	if !knowsLeader(lists) {
-		p.seenFaults.Faults = slices.DeleteFunc(p.seenFaults.Faults, mayBeDown)
+		p.seenFaults.Faults = slices.DeleteFunc(p.seenFaults.Faults, severityInconclusive.matches)
 	}
 }
 
@@ -314,5 +322,5 @@ func (p *pass) hasNewListFaults() bool {
 }
 
 func (p *pass) hasWrongMemberList() bool {
-	return slices.ContainsFunc(p.confirmedFaults.Faults, isDamage)
+	return slices.ContainsFunc(p.confirmedFaults.Faults, severityDamage.matches)
 }

@@ -241,7 +241,7 @@ func (b *builder) likelyCause(c *clusterResult) (cause report.FailureCause, expl
 		return report.CauseMembership, "etcd did not record a change of the membership correctly"
 	case c.isSplit:
 		return report.CauseSplit, "members were restored separately, or one started without its data"
-	case b.report.HasNotice(report.CodeMemberPossiblyStale, report.CodeMemberUnconfirmed):
+	case slices.ContainsFunc(c.confirmedFaults.Faults, severityInconclusive.matches):
 		return report.CauseMembership, "a member is down, or a removed one has reappeared"
 	case b.report.HasNotice(report.CodeMemberLagging):
 		return report.CauseReplication, "a member does not receive or apply the raft log"
