@@ -40,4 +40,6 @@
 // availability problem, such as a lost quorum, and absent.go turns it into steps. The remaining
 // notices get their steps from tables (notices.go). members.go has the predicates with which all
 // these files select members, and commands.go builds the command lines that they share.
+//
+// A function that returns a step returns it complete. Callers only select and order steps.
 package advice
