@@ -135,7 +135,7 @@ func (r *Report) Notices() []Notice {
 
 // IsMajorityInDoubt reports whether the majority may agree only because one of its members sent
 // another a raft snapshot. A snapshot copies the sender's damage, so the two could outvote the only
-// correct member. See "Snapshot transfers" in docs/design/detection.md.
+// correct member. See "Raft snapshot transfers" in docs/design/detection.md.
 func (r *Report) IsMajorityInDoubt() bool {
 	return r.HasNotice(CodeRaftSnapshotTransfer, CodeRaftSnapshotTransferUnknown)
 }

@@ -65,7 +65,7 @@ func startCostTable(o *Operator, nodes []*controlPlaneNode) *costTable {
 	}
 	o.printResult("")
 	o.printResult("| Phase | time, s | peak memory of the command, MiB | of a proxy, MiB | peak extra disk, MiB " +
-		"| sent to clients, MiB | of that, for the proxies' checks | sent to peers, MiB | snapshot downloads |")
+		"| sent to clients, MiB | of that, for the proxies' comparisons | sent to peers, MiB | snapshot downloads |")
 	o.printResult("|---|---|---|---|---|---|---|---|---|")
 
 	t.newTraffic()
