@@ -179,12 +179,12 @@ func describeDrain(d *report.Drain) string {
 	switch {
 	case d.Caches == report.CachesUnaffected:
 		// This state implies that no connection was closed, so there is no move to describe.
-		return "none has used a divergent member through this instance"
+		return "no client has used a divergent member through this instance"
 	case d.Caches == report.CachesStale:
 		return text + "; restart the clients that cache data"
 	case d.IsResetPending:
-		return text + ", and the reset of watches is not complete yet; it can take until the cluster passes " +
-			"the member's revision"
+		return text + ", and the reset of watches is not complete yet; it continues by itself, at least until the " +
+			"cluster passes the member's revision"
 	}
 
 	// The proxy cannot know about a client that reconnected later, so claim only what it did.

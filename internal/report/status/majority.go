@@ -102,7 +102,7 @@ func describeMajority(m *report.MajorityStatus) string {
 	text := fmt.Sprintf("%s; %s protected, %s unprotected, %s withheld", m.State,
 		report.Plural(m.Protected, "response"), humanize.Comma(m.Unprotected), humanize.Comma(m.Withheld))
 	if m.AreReadsUnprotected {
-		text += "; reads are unprotected until a voter can be spared"
+		text += "; reads are unprotected until the cluster can lose a member and keep its quorum"
 	}
 	if m.UnprotectedConnections > 0 {
 		text += "; " + report.Plural(m.UnprotectedConnections, "unprotected connection") + " (HTTP/1.1, or not decoded)"

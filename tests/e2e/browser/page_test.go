@@ -138,7 +138,7 @@ func testDivergentLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	tab.waitForTexts("#safety.good p, #notices", "126 connections use etcd-1 and etcd-3. etcd-2 is drained.")
 	tab.waitForTexts(".path:has(.cross) text, .box.error text", "0", "etcd-2", "divergent, drained")
 	tab.waitForTexts("#summary", "etcd-2 differs from etcd-1 and etcd-3.")
-	tab.waitForTexts("#history dt", "Detected", "First key", "Other keys", "Clients", "Writes")
+	tab.waitForTexts("#history dt", "Detected", "First key", "Other keys", "Drain", "Writes")
 	tab.waitForTexts("details",
 		"/registry/minions/worker-007 etcd-2 missing", "/registry/pods/shop/cart-7f9c etcd-2 value differs")
 	tab.waitForSubstring("#members", "etcd-2 follower divergent, drained 0 2 ms 120417")
