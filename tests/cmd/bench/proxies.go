@@ -162,11 +162,8 @@ type runningProxy struct {
 	path          string // the path of the binary
 	listenAddress string
 	adminURL      string // empty unless the proxy is Parallax
-	isOlderBinary bool   // the proxy is the binary in the -before flag
 	dir           string // contains the proxy's log and any data files
 	clients       load.Clients
-
-	hasReferenceWatch bool // Parallax checks watch completeness
 }
 
 // startProxy starts a proxy process, and returns once each of its clients has
