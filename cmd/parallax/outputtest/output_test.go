@@ -118,7 +118,7 @@ var masks = []mask{
 	{regexp.MustCompile(`127\.[0-9.]+:\d+`), "ADDRESS"},
 
 	// The size of a snapshot file depends on the page size of the machine.
-	{regexp.MustCompile(`\(\d+ KiB\)`), "(SIZE)"},
+	{regexp.MustCompile(`\([\d.]+ KiB\)`), "(SIZE)"},
 	{regexp.MustCompile(`("size_bytes":) \d+`), "$1 SIZE"},
 }
 
