@@ -1,14 +1,3 @@
-// This file writes files that are either complete or absent, even after
-// an error, a kill or a power failure. Only their owner can read them.
-//
-// The content goes to a temporary file in the same directory, which gets its final
-// name once it has been synced. If a process is killed before then, the next write to
-// the same path removes the temporary file, unless it is empty.
-//
-// A temporary file is not hidden, because it can be large and hold secrets. Its name
-// starts with "partial-", so that callers that match file names by prefix do not
-// mistake it for the complete file.
-
 package safefile
 
 import (

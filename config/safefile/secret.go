@@ -1,6 +1,3 @@
-// This file reads files that contain a secret, such as a token, a
-// password or a private key, and rejects them if other users have access.
-
 package safefile
 
 import (
@@ -15,13 +12,13 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// ReadSecret returns the content of a regular file of at most maxSize bytes, following symbolic links.
-// kind describes the file in errors, as in "password file".
+// ReadSecret returns the content of a regular file of at most maxSize bytes, following symbolic
+// links. kind describes the file in errors, as in "password file".
 //
-// ReadSecret rejects a file that is accessible to all users, or to a group that this process does not
-// belong to, except that root's group may read it. The process's own groups are accepted because,
-// in a Pod with an fsGroup, the kubelet changes the files that Parallax created on a volume to mode
-// 0660.
+// ReadSecret rejects a file that is accessible to all users, or to a group that this process does
+// not belong to, except that root's group may read it. The process's own groups are accepted
+// because, in a Pod with an fsGroup, the kubelet changes the files that Parallax created on a
+// volume to mode 0660.
 //
 // Errors include the path but never the content (the confidentiality guarantee in
 // docs/design/guarantees.md).
@@ -29,12 +26,13 @@ func ReadSecret(kind, path string, maxSize int) ([]byte, error) {
 	return readChecked(kind, path, maxSize, fileAccess.isPrivateToGroup)
 }
 
-// ReadSecretLine returns the content of a one-line file, such as a password, without the line ending. The
-// file must not be empty or larger than 4 KiB.
+// ReadSecretLine returns the content of a one-line file, such as a password, without the line
+// ending. The file must not be empty or larger than 4 KiB.
 //
-// ReadSecretLine is stricter than [ReadSecret], because the file was created by a person whose groups may have
-// other members: if the process owns the file, the group must have no access. Files on a read-only
-// mount are exempt, since the kubelet sets a Secret to mode 0440 when the Pod has an fsGroup.
+// ReadSecretLine is stricter than [ReadSecret], because the file was created by a person whose
+// groups may have other members: if the process owns the file, the group must have no access. Files
+// on a read-only mount are exempt, since the kubelet sets a Secret to mode 0440 when the Pod has an
+// fsGroup.
 func ReadSecretLine(kind, path string) (string, error) {
 	const maxSize = 4 << 10
 	content, err := readChecked(kind, path, maxSize, fileAccess.isPrivate)

@@ -1,9 +1,3 @@
-// This file reads small files, such as a configuration, a certificate or
-// a password.
-//
-// Reads are limited in size and duration, even if the path turns out to be a
-// pipe, a device or a hung file system.
-
 package safefile
 
 import (
@@ -31,7 +25,7 @@ var ErrTimeout = errors.New("the read timed out (the file system may be hung, or
 func OpenWithoutBlocking(path string) (*os.File, error) {
 	f, err := os.OpenFile(path, os.O_RDONLY|syscall.O_NONBLOCK, 0)
 	if err != nil {
-		return nil, err //nolint:wrapcheck // the error includes the path
+		return nil, err // the error includes the path
 	}
 	if err := setBlockingIfNotPollable(f); err != nil {
 		_ = f.Close()
@@ -48,7 +42,7 @@ func setBlockingIfNotPollable(f *os.File) error {
 	if err := f.SetReadDeadline(time.Time{}); !errors.Is(err, os.ErrNoDeadline) {
 		return nil
 	}
-	return syscall.SetNonblock(int(f.Fd()), false) //nolint:wrapcheck // the caller adds the path
+	return syscall.SetNonblock(int(f.Fd()), false) // the caller adds the path
 }
 
 // A pendingRead is a read of a file that runs in its own goroutine.
