@@ -73,13 +73,13 @@ linters:
           deny:
             - {pkg: github.com/etcd-parallax/parallax/, desc: shadow imports only cluster and config}
         # shadow/divergence is pure, so it must not reach the packages that do I/O.
-        verify:
+        divergence:
           list-mode: lax
           files: ["${base-path}/shadow/divergence/**", "!$test"]
           allow:
             - github.com/etcd-parallax/parallax/cluster/quorum
           deny:
-            - {pkg: github.com/etcd-parallax/parallax/, desc: verify imports only cluster/quorum}
+            - {pkg: github.com/etcd-parallax/parallax/, desc: divergence imports only cluster/quorum}
         # A client can provoke a guarantee violation, so a violation must never open an incident.
         guarantee:
           list-mode: lax
@@ -198,7 +198,7 @@ linters:
       - path: _test\.go$|^(tests|internal/testutil)/
         linters: [forbidigo, gochecknoinits]
       - {path: '^cmd/parallax/[^/]+$', linters: [forbidigo], text: '`os\.Exit`'}
-      - {path: '^(proxy/tap|shadow/guard|cluster)/[^/]+$|^proxy/gate\.go$', linters: [forbidigo], text: '`recover`'}
+      - {path: '^(proxy/tap|shadow/guard)/[^/]+$|^proxy/gate\.go$', linters: [forbidigo], text: '`recover`'}
       - {path: '^shadow/compare/[^/]+$|^shadow/majority/verify\.go$', linters: [forbidigo], text: '\.Pinned'}
 formatters:
   enable:

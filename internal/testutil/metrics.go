@@ -50,7 +50,7 @@ func parseLabels(list string) map[string][]string {
 // keyed by name.
 func ReadMetricsReference(t *testing.T, path string) map[string]Metric {
 	t.Helper()
-	doc, err := os.ReadFile(path) //nolint:gosec // the path is a constant in a test
+	doc, err := os.ReadFile(path)
 	require.NoError(t, err)
 	_, commonList, _ := strings.Cut(string(doc), "\n## Common labels\n")
 	common := parseLabels(commonList)

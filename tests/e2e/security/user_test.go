@@ -192,7 +192,7 @@ func containsSecret(text string) bool {
 // newDir returns a directory that everybody can read, and that belongs to uid.
 func newDir(t *testing.T, uid int) string {
 	t.Helper()
-	dir, err := os.MkdirTemp("/tmp", "parallax-security-") //nolint:usetesting // t.TempDir is private
+	dir, err := os.MkdirTemp("/tmp", "parallax-security-") // t.TempDir is private
 	require.NoError(t, err)
 	require.NoError(t, os.Chmod(dir, 0o755))
 	require.NoError(t, os.Chown(dir, uid, uid))
