@@ -37,7 +37,8 @@ func RequireProgram(t testing.TB, name string) string {
 }
 
 // SkipIfShort skips a slow test under -short, which "make test" and
-// "make test-race" set. CI runs the test in "make test-long".
+// "make test-race" set. CI runs the test in "make test-long", for which
+// .ci/long-packages finds the callers of this function by name.
 func SkipIfShort(t testing.TB) {
 	t.Helper()
 	if testing.Short() {
