@@ -51,7 +51,7 @@ func startTracker(t *testing.T, cfg cluster.Config) (*cluster.Tracker, *testutil
 func runUntilCleanup(t *testing.T, tracker *cluster.Tracker) {
 	ctx, cancel := context.WithCancel(t.Context())
 	var wg sync.WaitGroup
-	wg.Go(func() { _ = tracker.Run(ctx) })
+	wg.Go(func() { tracker.Run(ctx) })
 	t.Cleanup(func() {
 		cancel()
 		wg.Wait()

@@ -100,9 +100,9 @@ func startDetectorWithTracker(t *testing.T, fake *etcdtest.Cluster, trackerConfi
 
 	ctx, cancel := context.WithCancel(t.Context())
 	var wg sync.WaitGroup
-	wg.Go(func() { _ = tracker.Run(ctx) })
-	wg.Go(func() { _ = f.pollCluster(ctx) })
-	wg.Go(func() { _ = f.sampler.Run(ctx) })
+	wg.Go(func() { tracker.Run(ctx) })
+	wg.Go(func() { f.pollCluster(ctx) })
+	wg.Go(func() { f.sampler.Run(ctx) })
 	f.stopDetector = func() {
 		cancel()
 		wg.Wait()

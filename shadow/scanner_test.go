@@ -47,7 +47,7 @@ func runAllComponents(
 
 	ctx, cancel := context.WithCancel(t.Context())
 	var wg sync.WaitGroup
-	wg.Go(func() { _ = tracker.Run(ctx) })
+	wg.Go(func() { tracker.Run(ctx) })
 	wg.Go(func() { d.Run(ctx, nil) })
 	t.Cleanup(func() {
 		cancel()

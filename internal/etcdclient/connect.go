@@ -140,7 +140,7 @@ func (t *Target) startTracker(ctx context.Context, progress *cli.Progress) (*Clu
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
-		_ = c.Run(trackerCtx) // returns only when trackerCtx is canceled
+		c.Run(trackerCtx)
 	}()
 	c.Close = func() {
 		cancel()

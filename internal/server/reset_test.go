@@ -44,7 +44,7 @@ func newResetFixture(t *testing.T) *resetFixture {
 	s.recorder = s.newRecorder()
 	s.divergenceDetector = s.newDetector()
 	var wg sync.WaitGroup
-	wg.Go(func() { _ = s.members.Run(t.Context()) })
+	wg.Go(func() { s.members.Run(t.Context()) })
 	t.Cleanup(wg.Wait)
 	time.Sleep(5500 * time.Millisecond) // halfway between two probes
 

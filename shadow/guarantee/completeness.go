@@ -182,15 +182,15 @@ func (r *watchCompletenessRule) submitSpan(span watchSpan) {
 }
 
 // runChecks periodically checks the queued spans for missing events until ctx is canceled. It sends
-// no requests to etcd, and always returns nil.
-func (r *watchCompletenessRule) runChecks(ctx context.Context) error {
+// no requests to etcd.
+func (r *watchCompletenessRule) runChecks(ctx context.Context) {
 	cfg := r.cfg
 	ticker := time.NewTicker(completenessInterval)
 	defer ticker.Stop()
 	for {
 		select {
 		case <-ctx.Done():
-			return nil
+			return
 		case <-ticker.C:
 		}
 		r.checkForMissingEvents(sampleClusterStatus(cfg.Members.View()), cfg.HistoriesDiffer(), time.Now())

@@ -49,8 +49,8 @@ func (r *recorder) reportViolation(v Violation) {
 }
 
 // EmitEvents calls write with each [ViolationEvent] as it occurs. Once ctx is canceled, it writes
-// the events that are still pending and returns nil. It may be called again if it panics.
-func (c *Checker) EmitEvents(ctx context.Context, write func(ViolationEvent)) error {
+// the events that are still pending. It may be called again if it panics.
+func (c *Checker) EmitEvents(ctx context.Context, write func(ViolationEvent)) {
 	for {
 		select {
 		case <-c.violations.wakeup:
@@ -64,7 +64,7 @@ func (c *Checker) EmitEvents(ctx context.Context, write func(ViolationEvent)) er
 			write(event)
 		}
 		if isCanceled {
-			return nil
+			return
 		}
 	}
 }

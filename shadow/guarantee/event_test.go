@@ -17,7 +17,7 @@ func takeEvents(t *testing.T, c *Checker) []ViolationEvent {
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	var events []ViolationEvent
-	require.NoError(t, c.EmitEvents(ctx, func(e ViolationEvent) { events = append(events, e) }))
+	c.EmitEvents(ctx, func(e ViolationEvent) { events = append(events, e) })
 	return events
 }
 
@@ -90,7 +90,7 @@ func TestReport_NeitherWaitsForConsumerNorRetainsKey(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := New(Config{Registerer: prometheus.NewRegistry()})
 		events := make(chan ViolationEvent)
-		go func() { _ = c.EmitEvents(t.Context(), func(e ViolationEvent) { events <- e }) }()
+		go func() { c.EmitEvents(t.Context(), func(e ViolationEvent) { events <- e }) }()
 
 		key := make([]byte, 1)
 		for i, name := range Names {

@@ -110,14 +110,14 @@ func newLinearizableReadState(cfg *Config, rec *recorder) *linearizableReadState
 }
 
 // runStaleReadDetection updates the watermarks, and confirms or dismisses suspected stale reads,
-// until ctx is canceled. It always returns nil.
-func (s *linearizableReadState) runStaleReadDetection(ctx context.Context) error {
+// until ctx is canceled.
+func (s *linearizableReadState) runStaleReadDetection(ctx context.Context) {
 	ticker := time.NewTicker(readPollInterval)
 	defer ticker.Stop()
 
 	select {
 	case <-ctx.Done():
-		return nil
+		return
 	case <-s.cfg.Members.Ready():
 	}
 
@@ -126,7 +126,7 @@ func (s *linearizableReadState) runStaleReadDetection(ctx context.Context) error
 		s.confirmSuspectedReads(ctx)
 		select {
 		case <-ctx.Done():
-			return nil
+			return
 		case <-ticker.C:
 		}
 	}

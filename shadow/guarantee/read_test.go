@@ -43,7 +43,7 @@ func newReadFixture(t *testing.T) *readFixture {
 	})
 
 	var wg sync.WaitGroup
-	wg.Go(func() { _ = tracker.Run(t.Context()) })
+	wg.Go(func() { tracker.Run(t.Context()) })
 	t.Cleanup(wg.Wait)
 	f.awaitWatermarks(10, 10, 10)
 	return f

@@ -47,8 +47,8 @@ func newReferenceRevisionGauge(r prometheus.Registerer) prometheus.Gauge {
 }
 
 // runReferenceWatch maintains the reference watch, and recreates it whenever it ends. It runs until
-// ctx is canceled, and always returns nil.
-func (r *watchCompletenessRule) runReferenceWatch(ctx context.Context) error {
+// ctx is canceled.
+func (r *watchCompletenessRule) runReferenceWatch(ctx context.Context) {
 	cfg := r.cfg
 	var failedID quorum.MemberID
 	var wasDenied bool
@@ -56,7 +56,7 @@ func (r *watchCompletenessRule) runReferenceWatch(ctx context.Context) error {
 	for delay := minReferenceBackoff; ; {
 		select {
 		case <-ctx.Done():
-			return nil
+			return
 		case <-time.After(delay):
 		}
 

@@ -86,8 +86,8 @@ func (f *referenceFixture) ObserveReferenceWatchEvents(events []*mvccpb.Event) {
 	f.numObserved.Add(int64(len(events)))
 }
 
-func (f *referenceFixture) start(task func(context.Context) error) {
-	f.wg.Go(func() { _ = task(f.t.Context()) })
+func (f *referenceFixture) start(task func(context.Context)) {
+	f.wg.Go(func() { task(f.t.Context()) })
 }
 
 // run starts the rule, and returns its first watch.

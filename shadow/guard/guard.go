@@ -6,7 +6,6 @@ package guard
 
 import (
 	"context"
-	"errors"
 	"log/slog"
 	"runtime/debug"
 	"sync/atomic"
@@ -64,16 +63,13 @@ func (g *Guard) RunWithRecover(f func()) {
 // restartDelay is how long Supervise waits before it restarts a task.
 const restartDelay = time.Second
 
-// Supervise runs task, and restarts it after one second whenever it panics or returns. Once ctx is
-// canceled, Supervise returns the error of the last run, which is non-nil if that run panicked.
-// Errors from earlier runs are discarded. task may be called with ctx already canceled.
-func (g *Guard) Supervise(ctx context.Context, task func(context.Context) error) error {
+// Supervise runs task until ctx is canceled, and restarts it after one second whenever it panics or
+// returns. task may be called with ctx already canceled.
+func (g *Guard) Supervise(ctx context.Context, task func(context.Context)) {
 	for {
-		// This error is overwritten unless task panics.
-		err := errors.New("a background task panicked; please report this bug")
-		g.RunWithRecover(func() { err = task(ctx) })
+		g.RunWithRecover(func() { task(ctx) })
 		if ctx.Err() != nil {
-			return err
+			return
 		}
 
 		select {

@@ -273,7 +273,7 @@ func TestRun_PollsWhenProbesRevealGap(t *testing.T) {
 			h.Trigger() // must not block
 		}
 		var wg sync.WaitGroup
-		wg.Go(func() { _ = h.Run(t.Context()) })
+		wg.Go(func() { h.Run(t.Context()) })
 		t.Cleanup(wg.Wait)
 		testutil.Eventually(t, "the triggered poll", func() bool {
 			return len(h.trigger) == 0 && h.IsSettled()

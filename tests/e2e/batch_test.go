@@ -113,7 +113,7 @@ func startBatchReader(t *testing.T, version string) (*cluster.Cluster, *tracking
 
 	tracker := tracking.NewTracker(tracking.Config{Endpoints: []endpoint.Endpoint{ep}})
 	var wg sync.WaitGroup
-	wg.Go(func() { _ = tracker.Run(t.Context()) })
+	wg.Go(func() { tracker.Run(t.Context()) })
 	t.Cleanup(wg.Wait)
 	harness.Eventually(t, "batches to be allowed", func() bool {
 		members := tracker.View().Members

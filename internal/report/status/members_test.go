@@ -45,7 +45,7 @@ func TestMembers_ReportsLatestStatusOfEachMember(t *testing.T) {
 		})
 		ctx, cancel := context.WithCancel(t.Context())
 		var wg sync.WaitGroup
-		wg.Go(func() { _ = tracker.Run(ctx) })
+		wg.Go(func() { tracker.Run(ctx) })
 		defer wg.Wait()
 		defer cancel()
 
