@@ -15,6 +15,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 )
 
@@ -110,7 +111,12 @@ var invalidResponseMutators = map[string]responseMutator{
 // the backoff from the member would otherwise grow from one kind to the next.
 func TestServe_IgnoresInvalidResponses(t *testing.T) {
 	for name, mutate := range invalidResponseMutators {
-		t.Run(name, func(t *testing.T) { testInvalidResponses(t, mutate) })
+		t.Run(name, func(t *testing.T) {
+			if name == "random status" || name == "10,000 members" {
+				testutil.SkipIfShort(t)
+			}
+			testInvalidResponses(t, mutate)
+		})
 	}
 	t.Run("garbage after valid frames", func(t *testing.T) { testInvalidResponses(t, nil) })
 }

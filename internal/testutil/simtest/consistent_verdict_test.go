@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 // The absence of findings is not enough. Within two minutes, both the divergence log
@@ -42,6 +43,7 @@ func TestDetector_ReportsHealthyClusterConsistent(t *testing.T) {
 // If Parallax starts when a member has already diverged in its revision, its
 // leases or its member list, it must never report the cluster as consistent.
 func TestDetector_NonKeyDivergenceIsNeverReportedConsistent(t *testing.T) {
+	testutil.SkipIfShort(t)
 	for _, fault := range []string{faultSkippedEntry, faultAppliedTwice, faultLostLease, faultZombieMember} {
 		t.Run(fault, func(t *testing.T) {
 			divergeBeforeStartup := func(h *harness) {

@@ -16,6 +16,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/divergence"
 )
@@ -322,6 +323,7 @@ var digestScenarios = map[string]func(f *countFixture) error{
 }
 
 func TestDetector_CountsKeys(t *testing.T) {
+	testutil.SkipIfShort(t)
 	runCountScenarios(t, countScenarios, false)
 	runCountScenarios(t, digestScenarios, true)
 }

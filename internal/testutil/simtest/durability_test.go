@@ -10,6 +10,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/cluster/routing"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/shadow/guarantee"
 )
 
@@ -252,6 +253,7 @@ var durabilityScenarios = []struct {
 }
 
 func TestDetector_ReportsEachRollbackOnce(t *testing.T) {
+	testutil.SkipIfShort(t)
 	for _, scenario := range durabilityScenarios {
 		sizes := scenario.sizes
 		if sizes == nil {

@@ -192,6 +192,7 @@ func TestDetector_NoFalsePositivesUnderDisruption(t *testing.T) {
 
 // The seed is one with which TestMutants catches the mutants of the list check.
 func TestDetector_ToleratesLagAcrossMembershipChanges(t *testing.T) {
+	testutil.SkipIfShort(t)
 	if findings, _ := simulateHealthyCluster(t, 1, "lag across a membership change"); len(findings) > 0 {
 		t.Errorf("%s: %s", msgFalsePositive, findings[0].text)
 	}

@@ -15,6 +15,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
 )
@@ -743,6 +744,7 @@ var regressionScenarios = []regressionScenario{
 }
 
 func TestDetector_RegressionScenarios(t *testing.T) {
+	testutil.SkipIfShort(t)
 	const seed = 1
 	for _, scenario := range regressionScenarios {
 		t.Run(scenario.name, func(t *testing.T) {
