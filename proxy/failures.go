@@ -77,7 +77,8 @@ func (p *Proxy) reportHandshakeFailure(c *conn, err error) {
 		}
 	}
 
-	p.cfg.Logger.Log(p.ctx, level, "client TLS handshake failed", "client", c.accepted.RemoteAddr().String(), "error", err,
+	p.cfg.Logger.Log(p.ctx, level, "client TLS handshake failed", "client", c.accepted.RemoteAddr().String(),
+		"error", err,
 		"hint", "check that the client uses https, trusts --cert-file, and has a certificate from --trusted-ca-file")
 }
 

@@ -96,7 +96,8 @@ func TestShutdown_GoAwayWaitsForMemberSettings(t *testing.T) {
 		})}})
 	c := dialHTTP2(t, startProxy(t, p))
 	eventually(t, "the connection to have a member", func() bool {
-		return testutil.ToFloat64(p.cfg.Metrics.memberConns.WithLabelValues(p.cfg.Endpoints[0].String(), tapEnabledLabel)) == 1
+		return testutil.ToFloat64(p.cfg.Metrics.memberConns.WithLabelValues(p.cfg.Endpoints[0].String(),
+			tapEnabledLabel)) == 1
 	})
 
 	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)

@@ -52,7 +52,8 @@ func TestInspector_FailuresDoNotAffectClients(t *testing.T) {
 					Metrics: NewMetrics(nil),
 				})
 				runCallsOnNewConns(t, startProxy(t, p), 3, 4, 50)
-				if got := promtest.ToFloat64(p.cfg.Metrics.tapFailures.WithLabelValues(string(tap.ReasonPanic))); got != 3 {
+				panics := p.cfg.Metrics.tapFailures.WithLabelValues(string(tap.ReasonPanic))
+				if got := promtest.ToFloat64(panics); got != 3 {
 					t.Errorf("counted %v tap panics, want 3", got)
 				}
 				assert.Equal(t, 1, log.Count("traffic inspection panicked"), "log:\n%s", log.String())

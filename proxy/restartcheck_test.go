@@ -32,7 +32,9 @@ type checkFixture struct {
 
 func newCheckFixture(t *testing.T) *checkFixture {
 	f := &checkFixture{t: t, listener: newFakeListener(), request: http2.ClientPreface}
-	f.Proxy = New(Config{Endpoints: []endpoint.Endpoint{uncheckedEndpoint}, RequestRestartCheck: func(endpoint.Endpoint) {}})
+	f.Proxy = New(Config{
+		Endpoints: []endpoint.Endpoint{uncheckedEndpoint}, RequestRestartCheck: func(endpoint.Endpoint) {},
+	})
 	f.cfg.MemberHTTPEndpoints = []endpoint.Endpoint{{Address: "gateway"}}
 	f.cfg.dialContext = func(context.Context, endpoint.Endpoint) (net.Conn, error) {
 		if err := f.dialErr.Swap(nil); err != nil {

@@ -41,7 +41,8 @@ func TestDetector_CheckIsInconclusiveIfMemberKeepsLagging(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixtureWithLaggingMember(t, 2)
 		f.Sampler().Observe(f.putCall())
-		if f.waitAndCountChecks(1, sampler.TriggerWrite, divergence.Inconclusive, compare.FutureRevision.Reason()) != 1 {
+		if f.waitAndCountChecks(1, sampler.TriggerWrite, divergence.Inconclusive,
+			compare.FutureRevision.Reason()) != 1 {
 			t.Fatal("the check was not counted as inconclusive because of lag")
 		}
 		if got := f.numReads(2); got != 2 {

@@ -33,7 +33,8 @@ func TestDetector_ResolvesDeletedKeyOnceMemberIsReachable(t *testing.T) {
 		f.cluster.Members[2].Stop()
 		f.setRecordOnAll(nil)
 		numFailedRechecks := func() float64 {
-			return f.waitAndCountChecks(1, sampler.TriggerRecheck, divergence.Inconclusive, compare.Unreachable.Reason())
+			return f.waitAndCountChecks(1, sampler.TriggerRecheck, divergence.Inconclusive,
+				compare.Unreachable.Reason())
 		}
 		before := numFailedRechecks()
 		f.waitFor("a recheck without the stopped member", func() bool {

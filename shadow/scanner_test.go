@@ -97,7 +97,8 @@ func TestDetector_NoSpaceAlarmBlocksScanAndCorruptAlarmExpeditesIt(t *testing.T)
 		isBlocked := func() bool { return d.ScanStatus().BlockedBy == compare.NoSpaceAlarm }
 
 		testutil.Eventually(t, "the first scan", completedScans(1))
-		testutil.Eventually(t, "a consistent scan", func() bool { return d.ScanStatus().Verdict == divergence.Consistent })
+		testutil.Eventually(t, "a consistent scan",
+			func() bool { return d.ScanStatus().Verdict == divergence.Consistent })
 
 		setAlarms("memberID:2 alarm:NOSPACE ")
 		testutil.Eventually(t, "the NOSPACE alarm", func() bool {

@@ -169,7 +169,8 @@ func describeCounts(counts report.DifferenceCounts, numCompared int64) string {
 	for _, kind := range slices.Sorted(maps.Keys(counts)) {
 		switch kind {
 		case divergence.MissingKey, divergence.ExtraKey, divergence.ChangedKey, divergence.KeyRevisionMismatch,
-			divergence.RevisionOffset, divergence.DamagedDatabase, divergence.MissingRecord, divergence.MissingIndexEntry:
+			divergence.RevisionOffset, divergence.DamagedDatabase, divergence.MissingRecord,
+			divergence.MissingIndexEntry:
 			// Keys and revisions were described above, and describeDivergence covers damage.
 		case divergence.ChangedHistory:
 			subjects = append(subjects, "old revisions of "+report.Plural(counts[kind], "key"))

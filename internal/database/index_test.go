@@ -48,7 +48,8 @@ func TestCheckIndex_NamesEveryKey(t *testing.T) {
 		}
 
 		// Faults of both kinds could cancel each other out.
-		kind, prefix := []divergence.Kind{divergence.MissingRecord, divergence.MissingIndexEntry}[seed%2], randomKey(rng.IntN(2))
+		kind, prefix := []divergence.Kind{divergence.MissingRecord, divergence.MissingIndexEntry}[seed%2],
+			randomKey(rng.IntN(2))
 		db, want := &database.DB{}, map[string]divergence.Kind{}
 		var index []string
 		for _, key := range slices.Sorted(maps.Keys(keys)) {

@@ -29,7 +29,9 @@ var (
 
 // missingKey returns the event for a key that member 2 of three lacks.
 func missingKey(key string) incident.Event {
-	present := divergence.State{KV: &compare.KV{Value: []byte("hunter2"), CreateRevision: 3, ModRevision: 459, Version: 3}}
+	present := divergence.State{
+		KV: &compare.KV{Value: []byte("hunter2"), CreateRevision: 3, ModRevision: 459, Version: 3},
+	}
 	groups := []divergence.Group{{Members: []quorum.MemberID{1, 3}, State: present}, {Members: []quorum.MemberID{2}}}
 	groups[0] = groups[0].WithoutValue([]byte("key"))
 	f := divergence.Finding{
@@ -143,7 +145,9 @@ func TestEvent_FitsIntoLine(t *testing.T) {
 func TestEvent_RedactsKeys(t *testing.T) {
 	for _, prefix := range []string{"/app/", "/registry/secrets/default/"} {
 		events := []divergencelog.Event{divergencelog.FromViolation(violation(prefix+"token"), 7, names)}
-		for _, kind := range []divergence.Kind{divergence.MissingKey, divergence.KeyRevisionMismatch, divergence.MoreKeys} {
+		for _, kind := range []divergence.Kind{
+			divergence.MissingKey, divergence.KeyRevisionMismatch, divergence.MoreKeys,
+		} {
 			e := missingKey(prefix + "token")
 			e.Finding.Kind = kind
 			events = append(events, divergencelog.FromIncident(e, names))

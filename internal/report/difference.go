@@ -119,5 +119,6 @@ type DifferenceCounts map[divergence.Kind]int64
 
 // TotalKeys returns the number of keys whose current records differ.
 func (c DifferenceCounts) TotalKeys() int64 {
-	return c[divergence.MissingKey] + c[divergence.ExtraKey] + c[divergence.ChangedKey] + c[divergence.KeyRevisionMismatch]
+	return c[divergence.MissingKey] + c[divergence.ExtraKey] + c[divergence.ChangedKey] +
+		c[divergence.KeyRevisionMismatch]
 }

@@ -91,7 +91,8 @@ func addCounts(sum, counts DifferenceCounts) DifferenceCounts {
 // to differences between members.
 func (c DifferenceCounts) isOnlyDamage() bool {
 	for kind := range c {
-		if kind != divergence.DamagedDatabase && kind != divergence.MissingRecord && kind != divergence.MissingIndexEntry {
+		if kind != divergence.DamagedDatabase && kind != divergence.MissingRecord &&
+			kind != divergence.MissingIndexEntry {
 			return false
 		}
 	}

@@ -41,13 +41,14 @@ func TestIncidentCollector_ExportsEveryMember(t *testing.T) {
 			`parallax_member_divergent{member_id="3",member_name="m\\xff"} 0`,
 			`parallax_divergence_without_majority 0`,
 		}},
-		"keys and revision": {findings(m1, divergence.MissingKey, divergence.MissingKey, divergence.RevisionOffset), []string{
-			`parallax_member_divergent{member_id="1",member_name="m1"} 1`,
-			`parallax_member_divergent{member_id="2",member_name="2"} 0`,
-			`parallax_member_divergent_keys{kind="missing_key",member_id="1",member_name="m1"} 2`,
-			`parallax_member_revision_offset{member_id="1",member_name="m1"} -1`,
-			`parallax_divergence_without_majority 0`,
-		}},
+		"keys and revision": {findings(m1, divergence.MissingKey, divergence.MissingKey, divergence.RevisionOffset),
+			[]string{
+				`parallax_member_divergent{member_id="1",member_name="m1"} 1`,
+				`parallax_member_divergent{member_id="2",member_name="2"} 0`,
+				`parallax_member_divergent_keys{kind="missing_key",member_id="1",member_name="m1"} 2`,
+				`parallax_member_revision_offset{member_id="1",member_name="m1"} -1`,
+				`parallax_divergence_without_majority 0`,
+			}},
 		"only leases": {findings(m1, divergence.LeaseMismatch), []string{
 			`parallax_member_divergent{member_id="1",member_name="m1"} 1`,
 		}},

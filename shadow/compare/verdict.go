@@ -224,7 +224,8 @@ func addMember(d *divergence.Finding, memberID quorum.MemberID, kv *KV) {
 		}
 	}
 	if !foundGroup {
-		d.Groups = append(d.Groups, divergence.Group{Members: []quorum.MemberID{memberID}, State: divergence.State{KV: kv}})
+		d.Groups = append(d.Groups,
+			divergence.Group{Members: []quorum.MemberID{memberID}, State: divergence.State{KV: kv}})
 	}
 }
 

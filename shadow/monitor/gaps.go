@@ -12,7 +12,9 @@ import (
 // mergeGaps turns confirmed gaps between pairs of members into findings that single out a minority
 // where possible. exact is the result of groupByRevision. See "Revision check" in
 // docs/design/detection.md.
-func mergeGaps(gaps map[pair]divergence.Finding, exact []divergence.Group, voterIDs []quorum.MemberID) []divergence.Finding {
+func mergeGaps(
+	gaps map[pair]divergence.Finding, exact []divergence.Group, voterIDs []quorum.MemberID,
+) []divergence.Finding {
 	if len(gaps) == 0 {
 		return nil
 	}

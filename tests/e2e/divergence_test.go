@@ -316,7 +316,9 @@ func editDBWithoutWaiting(t *testing.T, m *cluster.Member, edit func(db string) 
 // assertKeyReported waits until Parallax reports the key as divergent, and
 // checks the kind of mismatch and that it is attributed only to the given
 // member.
-func assertKeyReported(t *testing.T, p *parallax.Process, key string, want divergence.Kind, wantMember *cluster.Member) {
+func assertKeyReported(
+	t *testing.T, p *parallax.Process, key string, want divergence.Kind, wantMember *cluster.Member,
+) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), harness.WaitTimeout)
 	defer cancel()

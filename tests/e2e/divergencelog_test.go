@@ -63,7 +63,8 @@ func TestLog_NamesEachDamagedKeyOnce(t *testing.T) {
 	}
 	logged := p.DivergentKeys()
 	for i := range numKeys {
-		if e := logged[divergentKey(i)]; e.Kind != divergence.ChangedKey || e.DivergentMemberNames() != c.Members[1].Name {
+		if e := logged[divergentKey(i)]; e.Kind != divergence.ChangedKey ||
+			e.DivergentMemberNames() != c.Members[1].Name {
 			t.Fatalf("want %s to be changed on %s, got: %v", divergentKey(i), c.Members[1].Name, e)
 		}
 	}

@@ -33,7 +33,8 @@ Detection is *shown* if a test reproduces the bug on unmodified etcd and Paralla
 proxy, and the last one is opt-in.
 
 The versions come from etcd's changelogs up to August 2026, or from its source where
-[the table](../../internal/check/etcdbugs/table.go) notes that. Unless an origin is given, assume that every release before
+[the table](../../internal/check/etcdbugs/table.go) notes that. Unless an origin is given,
+assume that every release before
 the fix is affected, including older release branches.
 
 | Issue | Description | Fixed in | Detection |

@@ -160,7 +160,8 @@ func TestRun_RequiresFileAndAnotherMemberToKeep(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t, "K:a=1 R:a=2")
-		if got := f.expectReport(1, "--keep=1").LostWrites; got.ReferenceMemberID != "1" || got.ReplacedMemberID != "9" {
+		if got := f.expectReport(1, "--keep=1").LostWrites; got.ReferenceMemberID != "1" ||
+			got.ReplacedMemberID != "9" {
 			t.Errorf("result = %+v, want a comparison of member 9 with member 1", got)
 		}
 		for _, arg := range []string{"--keep=", "--keep=unknown", "--file=", "--file=" + f.writeMemberDir("own", 1)} {

@@ -49,7 +49,8 @@ func (a advisor) incidentSteps() []report.Step {
 		}
 	}
 
-	return append(steps, a.remedySteps(report.CodeLoginFailed, report.CodeComparisonsPaused, report.CodeMajorityWait)...)
+	return append(steps,
+		a.remedySteps(report.CodeLoginFailed, report.CodeComparisonsPaused, report.CodeMajorityWait)...)
 }
 
 // isDrained reports whether the proxy has moved its own clients off m.

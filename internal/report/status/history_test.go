@@ -24,9 +24,10 @@ import (
 // keyOn2 returns a finding on a key that m2 and the others have last modified at the
 // given revisions. Zero means that it does not exist.
 func keyOn2(key string, majority, minority int64) *divergence.Finding {
-	f := divergence.Finding{Rule: divergence.RuleKey, Key: []byte(key), Fields: divergence.FieldValue, Groups: []divergence.Group{
-		{Members: []quorum.MemberID{1, 3}}, {Members: []quorum.MemberID{2}},
-	}}
+	f := divergence.Finding{Rule: divergence.RuleKey, Key: []byte(key), Fields: divergence.FieldValue,
+		Groups: []divergence.Group{
+			{Members: []quorum.MemberID{1, 3}}, {Members: []quorum.MemberID{2}},
+		}}
 	for i, revision := range []int64{majority, minority} {
 		if revision == 0 {
 			f.Fields = divergence.FieldPresence
@@ -105,7 +106,8 @@ func TestBuild_LeadsWithEarliestKey(t *testing.T) {
 		"the next write takes the same revision": {keyOn2("/a", 0, 10)},
 		"more findings than are listed":          flood,
 	} {
-		r, _ := describeFindings(t, testNames, slices.Concat(others, []*divergence.Finding{keyOn2("/z", 10, 0)}, flood)...)
+		r, _ := describeFindings(t, testNames,
+			slices.Concat(others, []*divergence.Finding{keyOn2("/z", 10, 0)}, flood)...)
 		if r.Incident.EarliestKey != "/z" || r.Differences[0].Key != "/z" {
 			t.Errorf("%s: %s is earliest and %s is first, want /z", name, r.Incident.EarliestKey, r.Differences[0].Key)
 		}

@@ -114,7 +114,8 @@ func (f *countFixture) expectCheck(m *Member, want endpoint.RestartCheckState) e
 }
 
 func hasCountMismatch(f finding) bool {
-	return slices.ContainsFunc(f.Findings, func(f *divergence.Finding) bool { return f.Kind == divergence.KeyCountMismatch })
+	return slices.ContainsFunc(f.Findings,
+		func(f *divergence.Finding) bool { return f.Kind == divergence.KeyCountMismatch })
 }
 
 // checkTime allows for the probes that return a member to the rotation, but is well
@@ -242,7 +243,8 @@ var countScenarios = map[string]func(f *countFixture) error{
 	"member does not wait for a denied count": func(f *countFixture) error {
 		f.onCount(func(*Member, int64, *pb.RangeRequest) error { return rpctypes.ErrGRPCPermissionDenied })
 		f.restart()
-		return errors.Join(f.expectPreferredAfter(checkTime, true), f.expectCheck(f.m3, endpoint.RestartCheckImpossible),
+		return errors.Join(f.expectPreferredAfter(checkTime, true),
+			f.expectCheck(f.m3, endpoint.RestartCheckImpossible),
 			f.expectNoFindingsFor(time.Minute), f.expectCounts(f.m3, 1, 1))
 	},
 	"member does not wait for paused checks": func(f *countFixture) error {

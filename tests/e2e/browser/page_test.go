@@ -165,7 +165,9 @@ func testResolvedLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 }
 
 func testManyKeysLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
-	findings := []*divergence.Finding{keyFinding(divergence.KeyRevisionMismatch, "/a"), keyFinding(divergence.MoreKeys, "/b")}
+	findings := []*divergence.Finding{
+		keyFinding(divergence.KeyRevisionMismatch, "/a"), keyFinding(divergence.MoreKeys, "/b"),
+	}
 	for i := range 10_000 {
 		findings = append(findings, missingKey(fmt.Sprintf("/registry/pods/monitoring/kube_state_metrics_%020d", i)))
 	}

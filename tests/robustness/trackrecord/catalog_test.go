@@ -119,7 +119,7 @@ func TestAllTestCases_MatchShownBugs(t *testing.T) {
 
 	for issue := range isShown {
 		if isShown[issue] != isReproduced[issue] {
-			t.Errorf(`issue %s: shown is %t, but reproduced is %t; update internal/check/etcdbugs and run "make generate"`,
+			t.Errorf(`issue %s: shown is %t, but reproduced is %t; update package etcdbugs and run "make generate"`,
 				issue, isShown[issue], isReproduced[issue])
 		}
 	}
