@@ -49,7 +49,6 @@ func (p *Proxy) Shutdown(ctx context.Context) error {
 // handOffListeners concurrently calls Handoff on every listener that has it, while the accept loops
 // are still running. It reports whether any of those listeners has a replacement process.
 func (p *Proxy) handOffListeners(ctx context.Context) (hasReplacement bool) {
-
 	p.mu.Lock()
 	p.inShutdown = true
 	var listeners []*Listener
