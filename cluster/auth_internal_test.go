@@ -66,3 +66,13 @@ func TestAuthSession_AbortedWithoutCredentialsIsRejection(t *testing.T) {
 	require.Equal(t, CauseRequestRejected, problem.Cause)
 	require.Contains(t, problem.Message, "from the server")
 }
+
+func TestAuthSession_DeniedStatusSuggestsRootRole(t *testing.T) {
+	s := authSession{credentials: &Credentials{User: "parallax"}}
+	for version, denial := range map[string]error{
+		"3.5": status.Error(codes.Unknown, "auth: permission denied"),
+		"3.6": rpctypes.ErrGRPCPermissionDenied,
+	} {
+		require.Contains(t, s.classifyStatusError(denial).Remedy, "root role", version)
+	}
+}
