@@ -87,7 +87,7 @@ func LoadConnection(flags *pflag.FlagSet, environ []string) (cfg *Config, isSet 
 		return nil, nil, err
 	}
 
-	// The other commands make the same kind of requests as the consistency checks of serve, so they
+	// The other commands make the same kind of requests as the comparisons of serve, so they
 	// prefer shadow-cert and shadow-key too. This happens before the flags are read, so that an
 	// explicit --cert still wins.
 	for _, name := range []string{"cert", "key"} {

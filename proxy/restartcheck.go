@@ -9,7 +9,7 @@ package proxy
 // request has already been forwarded, and only its response waits.
 //
 // The wait fails open, because a check that never finishes must not make etcd unavailable. See
-// "Checking a member before it serves" in docs/design/guarantees.md.
+// "The restart check" in docs/design/guarantees.md.
 
 import (
 	"errors"

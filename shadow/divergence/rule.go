@@ -2,7 +2,7 @@ package divergence
 
 import "cmp"
 
-// A Rule identifies a consistency check. Its value is the name that is used in
+// A Rule identifies a comparison. Its value is the name that is used in
 // output and in metric labels.
 type Rule string
 

@@ -29,7 +29,7 @@ type RuleInfo struct {
 
 // Rules describes the periodic checks that a [Monitor] runs. It omits the key count, whose findings
 // have [divergence.RuleKey], so don't pass that rule to [InfoFor]. Callers must not modify it. To
-// compare another list, declare its rule and kind in package verify, and add an entry here.
+// compare another list, declare its rule and kind in package divergence, and add an entry here.
 var Rules = []RuleInfo{{
 	Rule:               divergence.RuleRevision,
 	ComparedData:       "revisions",

@@ -12,7 +12,7 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/divergence"
 )
 
-// These are the names of Parallax's consistency checks, for Bug.DetectingRules. The checks up to
+// These are the names of Parallax's rules, for Bug.DetectingRules. The rules up to
 // ruleIntegrity examine the members' data. The rest verify one of etcd's API guarantees.
 const (
 	ruleKey               = "key"
@@ -55,7 +55,7 @@ type Bug struct {
 	// tests/robustness/trackrecord or tests/e2e/membership reproduces the issue.
 	Detectability report.BugDetectability
 
-	// DetectingRules names Parallax's consistency checks that detect the bug, such
+	// DetectingRules names Parallax's rules that detect the bug, such
 	// as "key". Each either examines the data of the members or verifies one
 	// of etcd's API guarantees.
 	DetectingRules []string
