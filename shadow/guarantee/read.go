@@ -179,7 +179,7 @@ func (s *linearizableReadState) confirmSuspectedReads(ctx context.Context) {
 	for range len(s.suspects) {
 		suspect := <-s.suspects
 		if len(s.unconfirmedReads) == maxSuspectedReads {
-			s.recordSkipped(LinearizableRead, SkipNotCovered)
+			s.recordSkipped(LinearizableRead, SkipOverloaded)
 			continue
 		}
 		s.unconfirmedReads = append(s.unconfirmedReads, pendingSuspect{suspectedRead: suspect})
