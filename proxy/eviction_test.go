@@ -1,7 +1,9 @@
 package proxy
 
 import (
+	"bytes"
 	"crypto/tls"
+	"log/slog"
 	"net"
 	"testing"
 	"testing/synctest"
@@ -113,6 +115,30 @@ func TestEviction_ResponseProtectsDrainingConn(t *testing.T) {
 			t.Error("the connection can be evicted although it has received a response")
 		}
 	})
+}
+
+func TestEviction_DuringHandshakeLogsNoCertificateWarning(t *testing.T) {
+	var logs bytes.Buffer
+	p := New(Config{MaxConnections: 1, Metrics: NewMetrics(nil), Logger: slog.New(slog.NewTextHandler(&logs, nil))})
+	pki := newPKI(t)
+	l := &Listener{TLSConfig: func() *tls.Config { return pki.serverConfig("h2") }}
+	client, accepted := net.Pipe()
+	_, next := net.Pipe()
+	c := p.trackConn(accepted, l)
+	defer p.untrackConn(c)
+	handshakeErr := make(chan error, 1)
+	go func() {
+		_, err := p.handshakeAndPeek(c)
+		handshakeErr <- err
+	}()
+
+	_, err := client.Write([]byte{0x16}) // the first byte of a ClientHello's record
+	require.NoError(t, err)
+	defer p.untrackConn(p.trackConn(next, l))
+
+	require.Error(t, <-handshakeErr)
+	require.Contains(t, logs.String(), "connection limit reached")
+	require.NotContains(t, logs.String(), "TLS handshake failed")
 }
 
 // readUntilFrame reads frames from c up to and including the first of type

@@ -71,8 +71,8 @@ func (p *Proxy) reportHandshakeFailure(c *conn, err error) {
 		p.recordRejection(c, reasonNoData, nil)
 	} else {
 		p.recordRejection(c, reasonTLSHandshake, explainHandshakeError(err))
-		// Shutdown aborts pending handshakes, which deserves no warning.
-		if p.ctx.Err() == nil {
+		// Shutdown and eviction abort pending handshakes, which deserves no warning.
+		if p.ctx.Err() == nil && c.state.Load() != stateClosed {
 			p.handshakeWarnings.Do(func() { level = slog.LevelWarn })
 		}
 	}
