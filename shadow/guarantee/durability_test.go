@@ -2,9 +2,12 @@ package guarantee
 
 import (
 	"testing"
+	"testing/synctest"
 
+	"github.com/prometheus/client_golang/prometheus/testutil"
 	"github.com/stretchr/testify/assert"
 
+	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 )
@@ -89,4 +92,22 @@ func TestConfirmedLoss_RequiresSameQuorumTwice(t *testing.T) {
 			assert.Equal(t, lost.memberRevision, revision, tt.name)
 		}
 	}
+}
+
+func TestRenewRecord_CountsAbandonedVerification(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newReadFixture(t)
+		d := f.durability
+		d.cfg.DurabilityKeyReader = &compare.Comparer{Breaker: compare.NewBreaker(f.cfg.Members)}
+		f.RestoreCheckpoint(DurabilityCheckpoint{Record: &CheckpointKeyState{Key: []byte("old"), ReadAtRevision: 5}})
+		d.candidate.Store(&verifiedKey{KV: compare.KV{Key: []byte("new"), ModRevision: 10}})
+
+		for range maxVerifyAttempts {
+			d.renewRecord(t.Context(), &cluster.View{}) // without voters, every attempt is inconclusive
+		}
+
+		assert.Equal(t, "new", string(f.Checkpoint().Record.Key))
+		skipped := f.metrics.skippedChecks.WithLabelValues(string(Durability), string(SkipNotCovered))
+		assert.Equal(t, 1, int(testutil.ToFloat64(skipped)))
+	})
 }
