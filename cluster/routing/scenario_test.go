@@ -66,6 +66,19 @@ func TestRouter_DrainsDivergentMemberWithOtherProblems(t *testing.T) {
 	}
 }
 
+// After a restart of Parallax, only a saved address may show that an endpoint is the divergent member.
+func TestDecision_UnidentifiedMemberIsDrainedOnlyIfClosed(t *testing.T) {
+	s := newHealthyScenario(t)
+	s.avoidedIDs = []quorum.MemberID{2, 3}
+	s.applyObservation(t, s.serverAt("m3"), "unidentified")
+	require.True(t, s.updateRouter().IsDrained(3))
+
+	s.applyObservation(t, s.serverAt("m1"), "unreachable")
+	decision := s.updateRouter()
+	require.Equal(t, endpoint.Keep, decision.Actions[s.serverAt("m3").Endpoint])
+	require.False(t, decision.IsDrained(3))
+}
+
 // A member with a slow disk stalls again and again. However long it is well in
 // between, it must not keep taking clients only to have them drained.
 func TestRouter_RarelyDrainsIntermittentlyStalledMember(t *testing.T) {
