@@ -55,7 +55,7 @@ func addOutputFlag(cmd *cobra.Command, format *string, usage string, formats ...
 func addMemoryFlag(cmd *cobra.Command, limit *int64) {
 	*limit = database.DefaultMemoryLimit
 	cmd.Flags().Var(config.ByteSizeValue(limit, 1<<20), "max-memory",
-		"memory limit for reading databases; Parallax needs about 450 bytes for each stored revision of a key")
+		"memory limit for reading databases; Parallax needs about 450 bytes for each stored version of a key")
 }
 
 // addReadKeysFlag adds --read-keys, which check and repair share, to cmd.

@@ -27,7 +27,7 @@ func NewLostWrites(localSystem etcdclient.System, stdout, stderr io.Writer) *cob
 command lists every value and deletion in that member's history that is not in
 the history of the kept members, even if a later write has overwritten it.
 Revision numbers are ignored. The command never modifies your data: only the
-owner of a key can decide whether a lost value should be restored. A listed
+owner of a key can decide whether a lost value is still needed. A listed
 write was not necessarily acknowledged: its client may have been told that it
 failed.
 

@@ -47,8 +47,8 @@ Exit codes:
   3  The result is inconclusive, or the instance did not respond.
 
 With --probe, the command checks the health of Parallax itself and prints no
-report. It exits with 0 if the probe succeeds and 1 if it fails. A divergence
-does not fail a probe.`,
+report. It exits with 0 if this health check passes and 1 if it fails. A
+divergence does not fail it.`,
 		Example: `  # Show whether the members are consistent
   parallax status
 

@@ -133,7 +133,7 @@ func (o *operator) joinSuccessor(i int) {
 	o.join(len(o.nodes) - 1)
 }
 
-// findLocalRepair selects the next state file on this host, because a check shows only one.
+// findLocalRepair selects the next decision file on this host, because a check shows only one.
 func (o *operator) findLocalRepair() {
 	for _, i := range o.toEnd {
 		if o.localRepair < 0 || !o.nodes[o.localRepair].isInRepair {

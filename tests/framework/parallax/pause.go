@@ -7,7 +7,7 @@ import (
 	"os"
 )
 
-// SetShadowPaused pauses or resumes Parallax's consistency checks by creating
+// SetShadowPaused pauses or resumes Parallax's comparisons by creating
 // or removing Options.PauseFile. It waits until the metrics reflect the change.
 func (p *Process) SetShadowPaused(ctx context.Context, paused bool) error {
 	ctx, cancel := context.WithTimeout(ctx, waitTimeout)
