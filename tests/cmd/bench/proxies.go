@@ -112,7 +112,7 @@ func etcdGRPCProxyCommand(b *benchmark, p *runningProxy) (string, []string) {
 		"--endpoints=http://" + b.leaderAddress,
 		"--listen-addr=" + p.listenAddress,
 		"--advertise-client-url=" + p.listenAddress,
-		"--state-dir=" + p.dir,
+		"--data-dir=" + p.dir,
 	}
 }
 

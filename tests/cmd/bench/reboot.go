@@ -69,7 +69,7 @@ type node struct {
 }
 
 func (t *trial) measureReboots(ctx context.Context, keys load.KeySet) (figures, error) {
-	stateDir, err := os.MkdirTemp(t.bench.tempDir, "parallax-data-")
+	stateDir, err := os.MkdirTemp(t.bench.tempDir, "parallax-state-")
 	if err != nil {
 		return nil, err
 	}
