@@ -241,7 +241,7 @@ func (r *repair) seeds() ([]endpoint.Endpoint, error) {
 	// This host's default etcd may belong to another cluster than the repair.
 	urls := r.SeedURLs()
 	if !r.HasChosenSeeds {
-		urls = r.decision.Seeds
+		urls = r.decision.resumeURLs()
 	}
 
 	// If there is only one endpoint, it may belong to the member that the repair stops. Add the
