@@ -40,8 +40,8 @@ import (
 //	reconfigured   keeps the connection, which any other new identity replaces
 //	unidentified   forgets the identity
 //	healthy        clears all conditions except local
-//	local, learner, balancer, loop, clone, rejects-status, slow, restarted,
-//	stalled, leaderless, unreachable, unchecked, tls, forgotten
+//	local, learner, balancer, loop, clone, rejects-status, rejects-handshake, slow,
+//	restarted, stalled, leaderless, unreachable, unchecked, tls, forgotten
 //	               set the condition from now on
 //
 // The output shows the switches with their times, the groups of endpoints in
@@ -318,6 +318,8 @@ func (s *scenario) applyObservation(t *testing.T, server *fakeServer, word strin
 		server.IsInClonedCluster = true
 	case "rejects-status":
 		server.StatusRejected = true
+	case "rejects-handshake":
+		server.StatusRejected, server.RejectsClients = true, true
 	case "slow":
 		server.isSlow = true
 	case "restarted":

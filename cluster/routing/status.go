@@ -45,7 +45,9 @@ type EndpointStatus struct {
 	SilentFor    time.Duration
 	// StatusRejected reports whether the endpoint is alive, but Status returned an
 	// error or the TLS handshake was rejected.
-	StatusRejected          bool
+	StatusRejected bool
+	// RejectsClients reports whether the TLS handshake of a relayed connection would fail.
+	RejectsClients          bool
 	IsLearner, IsLeaderless bool
 
 	// The remaining fields describe the last successful Status response and the connection that
