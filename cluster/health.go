@@ -63,7 +63,7 @@ func (p *prober) checkHealth(ctx context.Context, conn *Conn) healthResult {
 	defer temp.close()
 	relayed := sendHealthCheck(ctx, temp)
 	switch {
-	case relayed == healthNoResponse && p.classifyConnectError(temp.connectError(), nil).Cause.concernsCertificate():
+	case relayed == healthNoResponse && p.classifyConnectError(temp.connectError(), nil).Cause.isTLSRefusal():
 		return healthTLSRejected
 	case ctx.Err() == nil:
 		return relayed

@@ -160,9 +160,9 @@ func (p *prober) classifyNoResponse(prev outcome, conn *Conn, responses probeRes
 	// While the server is alive and keeps dropping the connection, keep the earlier certificate
 	// error rather than replace it with a vaguer error.
 	switch {
-	case problem.Cause.concernsCertificate():
+	case problem.Cause.isTLSRefusal():
 		return statusHandshakeRefused, problem
-	case prev.problem.Cause.concernsCertificate() && prev.status.isRefused() && conn.isLost.Load():
+	case prev.problem.Cause.isTLSRefusal() && prev.status.isRefused() && conn.isLost.Load():
 		return statusHandshakeRefused, prev.problem
 	case responses.connectErr == nil:
 		problem = Problem{Cause: CauseTimeout}

@@ -1,6 +1,8 @@
 package etcdclient
 
 import (
+	"crypto/tls"
+	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -33,6 +35,10 @@ func TestDiscoverMembers_ExplainsConnectionFailures(t *testing.T) {
 	}
 
 	tlsURL := startTLSMember(ca.Issue("member", forLoopback))
+	brokenTLS := ca.ServerTLS(ca.Issue("member", forLoopback))
+	brokenTLS.GetConfigForClient = func(*tls.ClientHelloInfo) (*tls.Config, error) {
+		return nil, errors.New("the key does not match the certificate")
+	}
 	plaintext := etcdtest.Start(t, 1, 5)
 	peerPort := httptest.NewServer(http.NotFoundHandler()) // serves only HTTP/1, like rafthttp
 	t.Cleanup(peerPort.Close)
@@ -95,6 +101,11 @@ func TestDiscoverMembers_ExplainsConnectionFailures(t *testing.T) {
 			args:  []string{"--endpoints", tlsURL, "--cacert", ca.CertFile},
 			cause: cluster.CauseClientCertificateRejected,
 			want:  tlsURL + ": the server requires a client certificate; set --cert and --key",
+		},
+		"member cannot load its own certificate": {
+			args:  tlsFlags(etcdtest.StartWithTLSConfig(t, 1, 5, brokenTLS).URLs()[0], client),
+			cause: cluster.CauseHandshakeAborted,
+			want:  ": the server aborted the TLS handshake (internal error); look for the reason in the member's log",
 		},
 		"wrong CA": {
 			args:  []string{"--endpoints", tlsURL, "--cacert", otherCA.CertFile},
