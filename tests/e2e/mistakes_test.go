@@ -242,6 +242,21 @@ func TestStatus_DescribesMaintenanceCalmly(t *testing.T) {
 	harness.WaitForMembers(t, p, len(c.Members))
 }
 
+// No other member can name the leader in this case.
+func TestStatus_DescribesDefragmentationOfOnlyMemberCalmly(t *testing.T) {
+	t.Parallel()
+	c := startClusterWithKey(t, cluster.Options{Size: 1})
+	populateKeys(t, c, "/k/", 100, 20<<10)
+	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints()})
+	waitForStatusText(t, p, "only one member")
+
+	finish := harness.StartBlockedDefrag(t, c.Members[0])
+	text := waitForStatusText(t, p, `stalled.*Next steps`)
+	assert.Contains(t, text, "If you are restarting or defragmenting a member, wait")
+	assert.NotRegexp(t, "quorum-lost|restore", text)
+	finish()
+}
+
 func TestCheck_SuggestsNoRecoveryForUnknownName(t *testing.T) {
 	t.Parallel()
 	out, _ := harness.RunParallax(t, "check", "--endpoints="+unresolvableURL)

@@ -35,6 +35,13 @@ func (a advisor) incidentSteps() []report.Step {
 				"or their load balancer.", clients, faulty),
 		})
 
+		if drain := a.report.Incident.Drain; drain != nil && drain.Caches == report.CachesStale {
+			steps = append(steps, report.Step{
+				Text: fmt.Sprintf("Restart the clients that cache data, because they may still have wrong "+
+					"data from %s.", faulty),
+			})
+		}
+
 		// The proxy remembers that an unreachable member diverged. A check would see only a member
 		// that is down, and would advise starting it. isSilent would miss such a member, because
 		// the incident has replaced its status "unreachable" with "divergent".

@@ -2,6 +2,8 @@ package status
 
 import (
 	"errors"
+	"slices"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
@@ -57,6 +59,7 @@ func TestBuild_JudgesClientSafety(t *testing.T) {
 		"not compared": {func(f *fixture) { f.member("3").LastVerifiedAt = report.Time{} }, report.SafetyUnconfirmed},
 		"in doubt":     {func(f *fixture) { f.Detector.IsInDoubt = true }, report.SafetyUnconfirmed},
 		"unknown":      {func(f *fixture) { f.Proxy.NumConnections++ }, report.SafetyUnconfirmed},
+		"two voters":   {func(f *fixture) { f.member("2").Role = report.RoleLearner }, report.SafetyUnconfirmed},
 		"one route": {func(f *fixture) {
 			f.member("2").Routing, f.member("3").Routing = "", ""
 		}, report.SafetyUnconfirmed},
@@ -108,4 +111,24 @@ func TestBuild_GivesSharedCauseAndRemedyOnce(t *testing.T) {
 	assert.Equal(t, "Parallax cannot use http://a and http://b: the server uses TLS.", r.Notices()[0].Message)
 	require.Len(t, r.NextSteps, 1)
 	assert.Equal(t, "Use https.", r.NextSteps[0].Text)
+}
+
+func TestBuild_AdvisesRestartIfCachesAreStale(t *testing.T) {
+	for caches, want := range map[report.CacheState]bool{report.CachesStale: true, report.CachesReset: false} {
+		f := newBusyFixture()
+		f.drainM2(caches)
+		isRestart := func(s report.Step) bool { return strings.HasPrefix(s.Text, "Restart the clients") }
+		assert.Equal(t, want, slices.ContainsFunc(Build(f.InstanceState).NextSteps, isRestart), caches)
+	}
+}
+
+// A defragmentation blocks the Status request, so the only member cannot say that it is the leader.
+func TestBuild_DoesNotTakeStalledOnlyMemberForLostQuorum(t *testing.T) {
+	f := newFixture()
+	f.Members = []report.Member{{ID: "1", Name: "m1", Role: report.RoleFollower, Status: report.MemberStalled}}
+	r := Build(f.InstanceState)
+
+	assert.False(t, r.HasNotice(report.CodeNoQuorum))
+	require.NotEmpty(t, r.NextSteps)
+	assert.Contains(t, r.NextSteps[0].Text, "defragmenting")
 }
