@@ -140,7 +140,7 @@ func TestDashboard_FirstPanelShowsVerdict(t *testing.T) {
 		{map[string]string{"parallax_unmonitored_members": "1x20"}, inconclusive},
 		{map[string]string{"parallax_member_up": "0x20"}, inconclusive},
 		{map[string]string{"parallax_monitor_member_covered": "0x20"}, inconclusive},
-		{map[string]string{ // a learner, which some checks always skip
+		{map[string]string{ // a learner, which some comparisons always skip
 			"parallax_monitor_member_covered": "0x20", "parallax_member_unverified_since_timestamp_seconds": "_",
 		}, consistent},
 		{map[string]string{"parallax_etcd_alarm_active": "1x20"}, inconclusive},

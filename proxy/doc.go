@@ -19,7 +19,7 @@
 //   - A tap ([tap.Tap]) passively decodes gRPC calls from the relayed bytes. It never blocks and
 //     uses bounded memory. If it fails or panics, the connection continues without it. On an
 //     HTTP/1.1 connection, it fails at the first bytes.
-//   - A check is the caller's test that a member, which may just have restarted, has the same
+//   - A restart check is the caller's test that a member, which may just have restarted, has the same
 //     revision and key count as a majority. The result arrives with the routes.
 //   - A [Gate] can delay or withhold responses, as --wait-for-majority requires.
 //   - To drain a connection is to make its client reconnect without failing the requests in flight.
@@ -40,7 +40,7 @@
 //     filter that keeps web pages out (requestfilter.go).
 //  3. Two goroutines relay the bytes (relay.go). copyToMember shows each chunk to the tap before
 //     forwarding it, so a response is never observed before its request.
-//  4. If the member's check is pending, copyToClient holds the member's first bytes for up to
+//  4. If the member's restart check is pending, copyToClient holds the member's first bytes for up to
 //     [MaxRestartCheckWait] (restartcheck.go).
 //  5. copyToClient writes each chunk to the client and then shows it to the tap. With a Gate, the
 //     tap goes first, and the write waits for up to [MaxHold] (gate.go).

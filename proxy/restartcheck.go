@@ -2,14 +2,14 @@ package proxy
 
 // This file keeps clients from using a member that has not been checked yet.
 //
-// Most divergences begin with a crash. Routing prefers members that have passed their check, but
-// that doesn't help after a reboot, when Parallax has restarted too and no member has been checked.
-// The proxy therefore holds the member's first bytes on each new connection. A gRPC client sends no
-// request until it has the server's SETTINGS frame, so this also holds back its writes. An HTTP/1.1
-// request has already been forwarded, and only its response waits.
+// Most divergences begin with a crash. Routing prefers members that have passed their restart
+// check, but that doesn't help after a reboot, when Parallax has restarted too and no member has
+// been checked. The proxy therefore holds the member's first bytes on each new connection. A gRPC
+// client sends no request until it has the server's SETTINGS frame, so this also holds back its
+// writes. An HTTP/1.1 request has already been forwarded, and only its response waits.
 //
-// The wait fails open, because a check that never finishes must not make etcd unavailable. See
-// "The restart check" in docs/design/guarantees.md.
+// The wait fails open, because a restart check that never finishes must not make etcd unavailable.
+// See "The restart check" in docs/design/guarantees.md.
 
 import (
 	"errors"
@@ -22,26 +22,27 @@ import (
 	"github.com/etcd-parallax/parallax/config/endpoint"
 )
 
-// MaxRestartCheckWait limits how long new connections wait for a member's check. All connections to the
-// member share one deadline: a connection that starts waiting 1 s after the first waits for at most
-// 2 s, and connections after the deadline don't wait at all. The member gets a new deadline only
-// after it has passed a check or a dial has shown it to be down.
+// MaxRestartCheckWait limits how long new connections wait for a member's restart check. All
+// connections to the member share one deadline: a connection that starts waiting 1 s after the
+// first waits for at most 2 s, and connections after the deadline don't wait at all. The member
+// gets a new deadline only after it has passed a restart check or a dial has shown it to be down.
 const MaxRestartCheckWait = 3 * time.Second
 
 // Values of the "result" label of parallax_proxy_restart_check_waits_total.
 const (
-	waitChecked   = "checked"   // the member passed its check
+	waitChecked   = "checked"   // the member passed its restart check
 	waitClosed    = "closed"    // the connection was closed, and the client received nothing
-	waitUnchecked = "unchecked" // the client was served without a check
+	waitUnchecked = "unchecked" // the client was served without a restart check
 )
 
-// restartCheckWaits holds the deadline for each member's check, and wakes the waiting connections when the
-// routes change. The zero value is ready to use. It is safe for concurrent use.
+// restartCheckWaits holds the deadline for each member's restart check, and wakes the waiting
+// connections when the routes change. The zero value is ready to use. It is safe for concurrent
+// use.
 type restartCheckWaits struct {
 	mu sync.Mutex // guards all fields
 
 	// deadlines has an entry for each endpoint whose wait has begun. Expired entries are kept, so
-	// that a check that never finishes delays clients only once.
+	// that a restart check that never finishes delays clients only once.
 	deadlines map[endpoint.Endpoint]time.Time
 	// changed is closed by the next route update. It is nil until nextChange is called.
 	changed chan struct{}
@@ -57,8 +58,8 @@ type restartCheckWaits struct {
 	usesFirstDeadline map[endpoint.Endpoint]bool
 }
 
-// begin starts the wait for ep's check, unless it has already begun, and returns its deadline,
-// which may be in the past. isFirst reports whether this call started the wait.
+// begin starts the wait for ep's restart check, unless it has already begun, and returns its
+// deadline, which may be in the past. isFirst reports whether this call started the wait.
 func (w *restartCheckWaits) begin(ep endpoint.Endpoint, routes *endpoint.Routes) (deadline time.Time, isFirst bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -110,8 +111,8 @@ func (w *restartCheckWaits) observeRoutes(routes endpoint.Routes) {
 		}
 	}
 
-	// A member leaves BeingChecked when its check ends or it stops responding. Any later check is
-	// no longer part of the proxy's startup.
+	// A member leaves BeingChecked when its restart check ends or it stops responding. Any later
+	// check is no longer part of the proxy's startup.
 	for ep := range w.usesFirstDeadline {
 		if !slices.Contains(routes.BeingChecked, ep) {
 			delete(w.usesFirstDeadline, ep)
@@ -136,8 +137,9 @@ func (w *restartCheckWaits) observeDialError(ep endpoint.Endpoint, err error) {
 	}
 }
 
-// awaitRestartCheck blocks while the check of c's member is pending, for at most MaxRestartCheckWait. If the
-// member's bytes must not reach the client, it closes c and returns [net.ErrClosed].
+// awaitRestartCheck blocks while the restart check of c's member is pending, for at most
+// MaxRestartCheckWait. If the member's bytes must not reach the client, it closes c and returns
+// [net.ErrClosed].
 //
 // It is called when the member's first bytes arrive, not right after the dial. A starting etcd
 // accepts connections at once but is silent until it has a quorum, so the wait could otherwise
@@ -195,9 +197,9 @@ func (c *conn) waitUntilChecked(deadline time.Time) string {
 		case <-c.closed:
 			return waitClosed
 		case <-timer.C:
-			// The check is taking too long. If a preferred member has passed in the meantime, make
-			// the client reconnect. That is safe for a gRPC client, which has sent no request yet,
-			// whereas an HTTP/1.1 request may already have been applied.
+			// The restart check is taking too long. If a preferred member has passed in the
+			// meantime, make the client reconnect. That is safe for a gRPC client, which has sent
+			// no request yet, whereas an HTTP/1.1 request may already have been applied.
 			hasPassed := func(ep endpoint.Endpoint) bool { return routes.Checks[ep] == endpoint.RestartCheckPassed }
 			if c.http2 != nil && len(routes.Priority) > 0 && slices.ContainsFunc(routes.Priority[0], hasPassed) {
 				return waitClosed

@@ -18,7 +18,7 @@ import (
 
 var uncheckedEndpoint, otherEndpoint = endpoint.Endpoint{Address: "unchecked"}, endpoint.Endpoint{Address: "other"}
 
-// A checkFixture is a proxy in simulated time whose member awaits its check.
+// A checkFixture is a proxy in simulated time whose member awaits its restart check.
 type checkFixture struct {
 	*Proxy
 	t        *testing.T
@@ -58,7 +58,7 @@ func routesWithCheck(state endpoint.RestartCheckState) endpoint.Routes {
 	}
 }
 
-// routeTo sends new clients to ep, while the checks of both endpoints are pending.
+// routeTo sends new clients to ep, while the restart checks of both endpoints are pending.
 func (f *checkFixture) routeTo(ep endpoint.Endpoint, responding ...endpoint.Endpoint) {
 	f.SetRoutes(endpoint.Routes{
 		Priority: [][]endpoint.Endpoint{{ep}},

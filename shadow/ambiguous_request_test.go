@@ -86,9 +86,9 @@ func TestDetector_DoesNotSampleAmbiguousRequest(t *testing.T) {
 				})
 
 				f.waitFor("the sample to be dropped", func() bool { return f.numDropped("incomplete") == 1 })
-				time.Sleep(2 * time.Second) // simulated time in which a check would finish
+				time.Sleep(2 * time.Second) // simulated time in which a comparison would finish
 				if got := f.numCompletedChecks(); got != 0 || f.hasDivergence() {
-					t.Errorf("got %d checks and divergent keys %v, want none", got, f.divergentKeys())
+					t.Errorf("got %d comparisons and divergent keys %v, want none", got, f.divergentKeys())
 				}
 			})
 		})

@@ -47,7 +47,7 @@ func TestDetector_ContinuesSampledChecksAfterBrokenRead(t *testing.T) {
 			}
 		})
 		f.Sampler().Observe(f.putCall())
-		// Let the check complete, so that all of its reads have been counted.
+		// Let the comparison complete, so that all of its reads have been counted.
 		f.waitAndCountChecks(1, sampler.TriggerWrite, divergence.Inconclusive, "")
 		if read, ok := f.breaker.LastBrokenRead(); !ok || read.Member.ID != crashing.ID {
 			t.Fatalf("LastBrokenRead() = %+v, %v, want a read on the third member", read, ok)

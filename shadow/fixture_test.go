@@ -33,9 +33,9 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 // The simulations in internal/testutil/simtest use the shipped limits.
 var unlimitedRates = compare.RateLimit{ReadsPerSecond: 1e6, BytesPerSecond: 1e9}
 
-// A detectorFixture runs a Detector's sampled checks against a cluster of fake
+// A detectorFixture runs a Detector's sampled comparisons against a cluster of fake
 // members. The monitor and the scanner do not run, so that tests can count
-// requests and know which check found a divergence.
+// requests and know which comparison found a divergence.
 type detectorFixture struct {
 	*Detector
 	t        *testing.T
@@ -177,12 +177,12 @@ func (f *detectorFixture) checkOnlyDivergentKey(key string) {
 	}
 }
 
-// waitAndCountChecks waits until at least minTotal checks have completed. It
-// returns the number of checks with the given trigger, verdict and reason.
+// waitAndCountChecks waits until at least minTotal comparisons have completed. It
+// returns the number of comparisons with the given trigger, verdict and reason.
 func (f *detectorFixture) waitAndCountChecks(minTotal int, trigger sampler.Trigger, verdict divergence.Verdict,
 	reason compare.Reason) float64 {
 	f.t.Helper()
-	f.waitFor(fmt.Sprint(minTotal, " completed checks"), func() bool {
+	f.waitFor(fmt.Sprint(minTotal, " completed comparisons"), func() bool {
 		return f.numCompletedChecks() >= minTotal
 	})
 	return sumMetric(f.t, f.registry, "parallax_shadow_comparisons_total",
@@ -194,7 +194,7 @@ func (f *detectorFixture) numDropped(reason string) float64 {
 	return sumMetric(f.t, f.registry, "parallax_shadow_samples_dropped_total", reason)
 }
 
-// numCompletedChecks returns the number of checks with any verdict.
+// numCompletedChecks returns the number of comparisons with any verdict.
 func (f *detectorFixture) numCompletedChecks() int {
 	return int(sumMetric(f.t, f.registry, "parallax_shadow_comparisons_total"))
 }

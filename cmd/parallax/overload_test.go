@@ -20,7 +20,7 @@ import (
 
 // While the members are slow to serve the shadow's reads and it falls behind,
 // client latency must stay comparable to that of an instance without a shadow,
-// and the dropped checks must be counted. The bound is loose; tests/cmd/bench makes
+// and the dropped comparisons must be counted. The bound is loose; tests/cmd/bench makes
 // precise measurements on an otherwise idle host.
 func TestServe_SaturatedShadowDoesNotSlowClients(t *testing.T) {
 	const (

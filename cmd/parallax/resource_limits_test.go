@@ -82,8 +82,8 @@ func TestServe_MentionsOpenFileLimitOnlyIfLow(t *testing.T) {
 }
 
 // With GOMEMLIMIT=64MiB, four clients each read 40 values of 1 MiB, which is
-// more than the shadow can check. The clients must be served, memory must stay
-// bounded, and the checks that were not completed must be counted.
+// more than the shadow can compare. The clients must be served, memory must stay
+// bounded, and the comparisons that were not completed must be counted.
 func TestServe_BoundsMemoryForLargeResponses(t *testing.T) {
 	const (
 		numValues  = 40
@@ -114,8 +114,8 @@ func TestServe_BoundsMemoryForLargeResponses(t *testing.T) {
 	for range numClients {
 		kv := servetest.NewKVClient(t, p.clientAddr)
 		go func() {
-			// On a slow machine, the proxy may close a new connection whose member awaits its first check.
-			// Like etcd's client, dial again in that case.
+			// On a slow machine, the proxy may close a new connection whose member awaits its first
+			// restart check. Like etcd's client, dial again in that case.
 			_, err := kv.Range(t.Context(),
 				&pb.RangeRequest{Key: []byte("/"), RangeEnd: []byte("0"), Revision: 10, Serializable: true},
 				grpc.WaitForReady(true))

@@ -7,7 +7,7 @@
 //
 // # Terms
 //
-//   - A finding (divergence.Finding) is a confirmed result of a check. It divides the members or
+//   - A finding (divergence.Finding) is a confirmed result of a comparison. It divides the members or
 //     snapshot files, together called sources, into groups that agree. A [Difference] is the
 //     redacted form of a finding that appears in a report.
 //   - If one group has a majority of the voters, the other members are divergent. Otherwise the

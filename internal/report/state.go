@@ -39,8 +39,8 @@ func describeItem(item string, s divergence.State) string {
 	return "does not have the " + item
 }
 
-// describeRevision describes a member's store revision. s.Side is set if the check could establish
-// only that the member is ahead or behind, and not its exact revision.
+// describeRevision describes a member's store revision. s.Side is set if the comparison could
+// establish only that the member is ahead or behind, and not its exact revision.
 func describeRevision(s divergence.State) string {
 	switch s.Side {
 	case divergence.Ahead:

@@ -1,5 +1,5 @@
 // Package backoff defines when the shadow backs off from a slow member, so that
-// it neither prolongs an overload nor waits for that member in every check.
+// it neither prolongs an overload nor waits for that member in every comparison.
 //
 // A request that takes [SlowThreshold] or longer is slow, whether it succeeds
 // or fails. It starts a backoff of one second, and each further slow request

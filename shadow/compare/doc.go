@@ -1,5 +1,5 @@
-// Package compare implements the key check: it reads a range of keys from every etcd member at the
-// same revision and reports the keys that differ. Healthy members return identical records at a
+// Package compare implements the key comparison: it reads a range of keys from every etcd member at
+// the same revision and reports the keys that differ. Healthy members return identical records at a
 // given revision, or an error if they have not reached that revision or have compacted it.
 //
 // # Terms
@@ -11,8 +11,8 @@
 //     for example because one member skipped a write.
 //   - A read is broken if its connection is lost, in which case it may have crashed the member.
 //
-// Most reads have one of three purposes. A sample checks a key that a client has just used. The
-// scan pages through all keys. Verification, which --wait-for-majority enables, checks a response
+// Most reads have one of three purposes. A sample compares a key that a client has just used. The
+// scan pages through all keys. Verification, which --wait-for-majority enables, compares a response
 // while the proxy holds it back; a key on which the members then disagree is disputed. Package
 // majority sends the verification reads itself, but shares this package's [Breaker].
 //
@@ -48,6 +48,6 @@
 //   - [divergence.Inconclusive]: the range could not be compared, for the given [Reason]. This is not
 //     evidence against any member, and a later attempt may succeed.
 //
-// The scenarios in testdata/verdicts.txt illustrate these rules, and "Key check" in
+// The scenarios in testdata/verdicts.txt illustrate these rules, and "Key comparison" in
 // docs/design/detection.md proves them.
 package compare

@@ -77,7 +77,7 @@ func (d Finding) MaxCreateRevision() (revision int64) {
 // DiffersOnlyInRevisions reports whether the members agree on the key's value,
 // version and lease, and differ only in its create or mod revision. After a
 // member skips a log entry, this is true of every key that is written later. The
-// result is meaningful only for the key check.
+// result is meaningful only for the key comparison.
 func (d Finding) DiffersOnlyInRevisions() bool {
 	return d.Fields&^revisionFields == 0
 }

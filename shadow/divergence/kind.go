@@ -58,7 +58,7 @@ const (
 func (k Kind) IsSingleKey() bool { return k == MissingKey || k == ExtraKey || k == ChangedKey }
 
 // Judge returns a copy of f with Divergent set according to [Attribute]. It also fills in Kind and
-// WriteRevision, unless the check has already set them. voterIDs must list all voters, including
+// WriteRevision, unless the comparison has already set them. voterIDs must list all voters, including
 // voters that did not respond.
 func (f Finding) Judge(voterIDs []quorum.MemberID) Finding {
 	f.Divergent = Attribute(f, voterIDs)
@@ -67,7 +67,7 @@ func (f Finding) Judge(voterIDs []quorum.MemberID) Finding {
 		// Damage within a member's database is evident without a vote, even if all members have it.
 		f.Divergent = f.Members()
 	case f.Kind != "":
-		// Keep the kind that the check has chosen.
+		// Keep the kind that the comparison has chosen.
 	case f.Rule == RuleKey:
 		f.Kind = f.keyKind()
 	default:
@@ -108,7 +108,7 @@ func CompareByWrite(a, b Finding) int {
 	return cmp.Or(cmp.Compare(a.WriteRevision, b.WriteRevision), cmp.Compare(rank(a), rank(b)))
 }
 
-// keyKind classifies a finding of the key check. f.Divergent must already be set.
+// keyKind classifies a finding of the key comparison. f.Divergent must already be set.
 func (f Finding) keyKind() Kind {
 	switch majority := f.Majority(); {
 	case f.DiffersOnlyInRevisions():

@@ -6,7 +6,7 @@ import "cmp"
 // output and in metric labels.
 type Rule string
 
-// The checks that compare running members. Package compare implements the key check, and package
+// These rules compare running members. Package compare implements the key comparison, and package
 // monitor implements the other three.
 const (
 	RuleRevision   Rule = "revision"
@@ -15,7 +15,7 @@ const (
 	RuleMembership Rule = "membership"
 )
 
-// These checks need a database, so only package database implements them.
+// These rules need a database, so only package database implements them.
 const (
 	RuleAuth Rule = "auth"
 	// RuleIntegrity finds damage within one member. Its findings have one group, of

@@ -28,7 +28,7 @@ const (
 	maxComparisonsPerSecond = 10_000_000
 
 	// suspectHoldTime is the minimum delay before a missing event is reported as a violation. It
-	// gives the other checks time to find that the members' histories differ, which would explain
+	// gives the comparisons time to find that the members' histories differ, which would explain
 	// the missing event.
 	suspectHoldTime = 2 * time.Second
 	// maxSuspectAge is how long the report of a missing event waits for probes to confirm that the
@@ -162,7 +162,7 @@ func newWatchCompletenessRule(cfg *Config, rec *recorder, revision prometheus.Ga
 }
 
 // submitSpan implements [missingEventChecker]. It queues a copy of span for runChecks, or drops it
-// if the checks are paused or the queue is full.
+// if the comparisons are paused or the queue is full.
 func (r *watchCompletenessRule) submitSpan(span watchSpan) {
 	if r.cfg.PanicGuard.IsPaused() {
 		return

@@ -4,8 +4,8 @@
 //
 // A response that contradicts a guarantee is a violation. Violations are only reported (event.go).
 // They never affect routing or repairs, because clients can provoke real violations, and because
-// replacing a member would not fix them. When in doubt or overloaded, the package skips a check.
-// Skipping may hide a violation, but never causes a false report.
+// replacing a member would not fix them. When in doubt or overloaded, the package skips a guarantee
+// check. Skipping may hide a violation, but never causes a false report.
 //
 // # Vocabulary
 //

@@ -253,7 +253,7 @@ func (s *linearizableReadState) collectReadEvidence(ctx context.Context, shouldQ
 }
 
 // requestCurrentRevision returns the member's revision from a Status request. It returns false if
-// the checks are paused or the request fails.
+// the comparisons are paused or the request fails.
 func (s *linearizableReadState) requestCurrentRevision(
 	ctx context.Context, member *cluster.Member,
 ) (revision cluster.ConnRevision, ok bool) {

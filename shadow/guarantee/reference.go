@@ -135,7 +135,7 @@ func (r *watchCompletenessRule) chooseReferenceMember(
 }
 
 // watchReferenceMember runs the reference watch on source until the watch fails or has to be given
-// up, and returns the cause. The watch is given up if the checks are paused, if canWatch rejects
+// up, and returns the cause. The watch is given up if the comparisons are paused, if canWatch rejects
 // source, or if the watch stalls.
 func (r *watchCompletenessRule) watchReferenceMember(ctx context.Context, source *cluster.Member) error {
 	// Deferred calls run in reverse order, so the receiver is canceled before we wait for it.

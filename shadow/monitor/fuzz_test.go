@@ -14,7 +14,7 @@ import (
 )
 
 // FuzzStatus feeds arbitrary Status responses from two members to the revision
-// check. No input may cause a panic, and members that return identical
+// comparison. No input may cause a panic, and members that return identical
 // responses must never be reported as divergent.
 func FuzzStatus(f *testing.F) {
 	status := func(revision int64, commitIndex, appliedIndex uint64) []byte {

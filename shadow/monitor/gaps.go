@@ -10,7 +10,7 @@ import (
 )
 
 // mergeGaps turns confirmed gaps between pairs of members into findings that single out a minority
-// where possible. exact is the result of groupByRevision. See "Revision check" in
+// where possible. exact is the result of groupByRevision. See "Revision comparison" in
 // docs/design/detection.md.
 func mergeGaps(
 	gaps map[pair]divergence.Finding, exact []divergence.Group, voterIDs []quorum.MemberID,

@@ -65,7 +65,7 @@ type prober struct {
 	responded       []*ledger
 
 	delayedProbes []*statusCall // served, but not yet recorded
-	keyCheckSteps []func()      // remaining steps of the key check in progress
+	keyCheckSteps []func()      // remaining steps of the key comparison in progress
 	findings      []divergence.Finding
 }
 
@@ -211,7 +211,7 @@ func (p *prober) startLinearizableRead(r *replica) {
 	})
 }
 
-// startKeyCheck queues the steps of a key check: read all keys at the given
+// startKeyCheck queues the steps of a key comparison: read all keys at the given
 // revision from each replica in sequence, repeat that, and compare the results.
 func (p *prober) startKeyCheck(revision int64) {
 	rounds := make([][]compare.Response, 2)

@@ -84,7 +84,7 @@ func TestMonitor_LagIsInconclusiveAndHasBoundedCost(t *testing.T) {
 		h.checkRevisions(t.Context(), h.cfg.Members.View())
 		// Besides the bursts, there is one Status request and one linearizable read.
 		if n := h.numRequests("1"); n > 26 {
-			t.Errorf("the revision check sent %v requests to one member, want at most 26", n)
+			t.Errorf("the revision comparison sent %v requests to one member, want at most 26", n)
 		}
 		h.pollUntil("unverified revisions", func() bool { return h.Summary().InDoubt[divergence.RuleRevision] })
 		assert.Empty(t, h.findings)

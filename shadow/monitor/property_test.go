@@ -104,7 +104,7 @@ func (p *prober) applyCommittedEntries(r *replica) {
 	}
 }
 
-// advanceKeyCheck runs the next step of the key check in progress, or starts
+// advanceKeyCheck runs the next step of the key comparison in progress, or starts
 // one at a recent revision.
 func (p *prober) advanceKeyCheck() {
 	if len(p.keyCheckSteps) == 0 {
@@ -128,7 +128,7 @@ func drawNumActions(t *rapid.T, label string) int {
 	return rapid.SampledFrom([]int{0, 200, 800, 3000}).Draw(t, label) + rapid.IntRange(0, 200).Draw(t, label)
 }
 
-// No check may report a divergence in a healthy cluster, under any interleaving
+// No comparison may report a divergence in a healthy cluster, under any interleaving
 // of writes, lag, restarts, snapshot transfers and restores.
 func TestEvidence_NoFalsePositivesInRandomRuns(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
@@ -141,7 +141,7 @@ func TestEvidence_NoFalsePositivesInRandomRuns(t *testing.T) {
 }
 
 // One fault is injected into one member at a random point. No divergence may be
-// reported between healthy members, and once the cluster is idle, each check
+// reported between healthy members, and once the cluster is idle, each comparison
 // must find exactly the differences that exist.
 func TestEvidence_DetectsEveryInjectedFault(t *testing.T) {
 	faultKinds := []faultKind{faultSkipEntry, faultApplyTwice, faultToggleLease, faultToggleMember}
@@ -213,7 +213,7 @@ func (p *prober) putOnAllReplicas() {
 }
 
 // verifyRevisionCheckUnderLoad samples replica a once and then replica b twice,
-// with writes between b's responses. The revision check must find a gap
+// with writes between b's responses. The revision comparison must find a gap
 // if and only if a is ahead of b by more revisions than there were writes.
 func (p *prober) verifyRevisionCheckUnderLoad(t *rapid.T, a, b *replica) {
 	gap := a.store.revision - b.store.revision
@@ -235,7 +235,7 @@ func (p *prober) verifyRevisionCheckUnderLoad(t *rapid.T, a, b *replica) {
 }
 
 // verifyRevisionCheckWhenIdle samples two replicas without any writes, after a
-// linearizable read on a. The revision check must find a gap if and only
+// linearizable read on a. The revision comparison must find a gap if and only
 // if a has the higher revision.
 func (p *prober) verifyRevisionCheckWhenIdle(t *rapid.T, a, b *replica) {
 	r := newRecorder()
@@ -248,7 +248,7 @@ func (p *prober) verifyRevisionCheckWhenIdle(t *rapid.T, a, b *replica) {
 	}
 }
 
-// verifyKeyCheck compares the verdict of the key check at every revision with
+// verifyKeyCheck compares the verdict of the key comparison at every revision with
 // that of an independent comparison. It also verifies that a single round of
 // reads never produces a divergent verdict.
 func (p *prober) verifyKeyCheck(t *rapid.T, a, b *replica) {

@@ -24,9 +24,9 @@ const (
 	maxCatchUpDelay = 20 * time.Millisecond
 )
 
-// acquire takes the member's request slot, which limits Parallax's background checks to one request
-// per member at a time. It returns nil if the member is unreachable, or if the slot stays taken for
-// RequestTimeout.
+// acquire takes the member's request slot, which limits Parallax's background comparisons to one
+// request per member at a time. It returns nil if the member is unreachable, or if the slot stays
+// taken for RequestTimeout.
 func (m *Monitor) acquire(ctx context.Context, member *cluster.Member) (release func()) {
 	if member.Liveness() < cluster.Responding {
 		// Reachability is always recorded under the revision rule, like a failed Status request.
@@ -39,7 +39,8 @@ func (m *Monitor) acquire(ctx context.Context, member *cluster.Member) (release 
 	defer cancel()
 	release, err := member.AcquireRequestSlot(ctx)
 	if err != nil {
-		// Another check is using the slot. The member has not failed, so its coverage is unchanged.
+		// Another comparison is using the slot. The member has not failed, so its coverage is
+		// unchanged.
 		return nil
 	}
 	return release

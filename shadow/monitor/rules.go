@@ -10,26 +10,27 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/divergence"
 )
 
-// RuleInfo holds the properties of a check, and the text with which incidents, command output and
-// the status page describe it.
+// RuleInfo holds the properties of a comparison, and the text with which incidents, command output
+// and the status page describe it.
 type RuleInfo struct {
 	Rule divergence.Rule
 
-	// ComparedData names what the check compares, as a plural noun for use in messages.
+	// ComparedData names what the rule compares, as a plural noun for use in messages.
 	ComparedData string
 
-	// RequiredPermission describes the access that Parallax needs for the check if authentication
-	// is enabled, as a noun phrase that follows "requires".
+	// RequiredPermission describes the access that Parallax needs for the comparison if
+	// authentication is enabled, as a noun phrase that follows "requires".
 	RequiredPermission string
 
-	// fetchList is set if the check compares a list that each member serves from its own state. It
-	// fills the listing, and returns the connection that served it.
+	// fetchList is set if the rule compares a list that each member serves from its own
+	// state. It fills the listing, and returns the connection that served it.
 	fetchList func(*Monitor, context.Context, *cluster.Member, *listing) (*cluster.Conn, error)
 }
 
-// Rules describes the periodic checks that a [Monitor] runs. It omits the key count, whose findings
-// have [divergence.RuleKey], so don't pass that rule to [InfoFor]. Callers must not modify it. To
-// compare another list, declare its rule and kind in package divergence, and add an entry here.
+// Rules describes the periodic comparisons that a [Monitor] runs. It omits the key count, whose
+// findings have [divergence.RuleKey], so don't pass that rule to [InfoFor]. Callers must not modify
+// it. To compare another list, declare its rule and kind in package divergence, and add an entry
+// here.
 var Rules = []RuleInfo{{
 	Rule:               divergence.RuleRevision,
 	ComparedData:       "revisions",

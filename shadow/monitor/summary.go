@@ -11,8 +11,8 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/divergence"
 )
 
-// A Summary describes what a [Monitor] has observed apart from confirmed divergences. One-time
-// checks use it to decide whether the members are consistent or the result is inconclusive.
+// A Summary describes what a [Monitor] has observed apart from confirmed divergences. One-shot
+// commands use it to decide whether the members are consistent or the result is inconclusive.
 type Summary struct {
 	// LatestStatus holds the latest Status response that each member returned on its current
 	// connection, by member ID.

@@ -72,7 +72,7 @@ func NewMetrics(r prometheus.Registerer) *Metrics {
 }
 
 // ObservePanic counts a recovered panic as a dropped sample. It is used for all of Parallax's
-// background checks, not only the sampler.
+// background comparisons, not only the sampler.
 func (m *Metrics) ObservePanic() { m.countDrops(dropPanic, 1) }
 
 func (m *Metrics) countCalls(trigger Trigger, decision outcome, n int) {

@@ -18,7 +18,7 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
-// TestCheckWait_HappensAtMostOnce connects to members whose check cannot finish.
+// TestCheckWait_HappensAtMostOnce connects to members whose restart check cannot finish.
 func TestCheckWait_HappensAtMostOnce(t *testing.T) {
 	t.Parallel()
 	t.Run("single member", func(t *testing.T) {

@@ -1,7 +1,7 @@
 // Package e2e tests the Parallax binary with real clients and real etcd
 // members.
 //
-// The shadow is the part of Parallax that compares members. It checks keys that
+// The shadow is the part of Parallax that compares members. It compares keys that
 // it samples from client traffic, which a tap decodes on each relayed
 // connection. The scan compares all keys in the background, and the monitor
 // periodically compares revisions, leases and member lists. An incident is a

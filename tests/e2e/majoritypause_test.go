@@ -46,7 +46,7 @@ func TestMajority_KeepsStateWhilePauseFileFails(t *testing.T) {
 			p, breakPauseFile := start(t)
 			breakPauseFile()
 			// Rule out a pause first, because the skip below would mistake it for silent peers.
-			require.Zero(t, harness.SumMetric(t, p, "parallax_shadow_paused"), "the error has paused the checks")
+			require.Zero(t, harness.SumMetric(t, p, "parallax_shadow_paused"), "the error has paused the comparisons")
 
 			// The client retries a withheld read, so stop it once the first response has been withheld.
 			ctx, cancel := context.WithCancel(t.Context())

@@ -74,7 +74,7 @@ func TestMajoritySafety_ControlIsHarmed(t *testing.T) {
 }
 
 // TestMajoritySafety_ClaimsNothingWithoutProof covers an instance without the flag, and one
-// that has acknowledged a write while its checks were paused.
+// that has acknowledged a write while its comparisons were paused.
 func TestMajoritySafety_ClaimsNothingWithoutProof(t *testing.T) {
 	t.Parallel()
 	c := startPatientCluster(t)

@@ -44,7 +44,7 @@ const largeValueSize = 64 << 10
 // TestServe_BoundsLoadOnMembers runs Parallax with its default settings, and
 // checks that the load that the members measure matches the load that Parallax
 // reports and stays within the rate limits. Clients read more than the shadow
-// can check, first by request count and then by bytes, and the scan has more
+// can compare, first by request count and then by bytes, and the scan has more
 // data to read than its limit allows during the test.
 func TestServe_BoundsLoadOnMembers(t *testing.T) {
 	t.Parallel()
@@ -273,7 +273,7 @@ func (meter *loadMeter) reportedAndClientLoad(t *testing.T, m *cluster.Member) (
 }
 
 // startClients starts a client that reads the keys in random order, faster than
-// the shadow can check them, and occasionally writes. It records the load that
+// the shadow can compare them, and occasionally writes. It records the load that
 // these requests put on each member.
 func (meter *loadMeter) startClients(
 	t *testing.T, prefix string, numKeys int, interval time.Duration,

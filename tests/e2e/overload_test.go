@@ -26,9 +26,9 @@ import (
 )
 
 // TestServe_ServesClientsUnderOverload combines 4,000 connections with one
-// watch each, 500 MiB responses, more requests than the shadow can check, a
+// watch each, 500 MiB responses, more requests than the shadow can compare, a
 // continuous scan, repeated runs of "parallax check", and 100 event
-// subscribers. Clients must be served, every watch must survive, dropped checks
+// subscribers. Clients must be served, every watch must survive, dropped comparisons
 // must be counted, and memory must stay bounded (the fault isolation guarantee
 // in docs/design/guarantees.md). Latency is measured separately by tests/cmd/bench,
 // which needs an idle machine.

@@ -127,7 +127,7 @@ func TestReboot_GrantsNoSecondLock(t *testing.T) {
 	})
 }
 
-// runReboots requires that no client is harmed, unless a wait has ended without a check, as
+// runReboots requires that no client is harmed, unless a wait has ended without a restart check, as
 // it may on a busy host. It reports those runs separately. The runs are sequential, and the
 // test is not parallel, so that there are few of them.
 func runReboots(t *testing.T, numRuns int, flags []string, test func(*testing.T, *rebootRun)) {

@@ -43,7 +43,7 @@ func numReferenceChecks(t *testing.T, p *parallax.Process, labels ...string) flo
 }
 
 // requireDirectWritesChecked writes directly to the cluster until the reference
-// watch has caused another check.
+// watch has caused another comparison.
 func requireDirectWritesChecked(t *testing.T, c *cluster.Cluster, p *parallax.Process) {
 	t.Helper()
 	target, _ := c.Put(t.Context(), "/direct", "v")
@@ -182,7 +182,7 @@ func rewriteThroughGateway(t *testing.T, url, key string) {
 }
 
 // checkWritesCountedOnce verifies that the reference watch has neither repeated
-// the checks of proxied writes nor contributed to the verified share.
+// the comparisons of proxied writes nor contributed to the verified share.
 func checkWritesCountedOnce(t *testing.T, p *parallax.Process, isLoadProxied bool) {
 	t.Helper()
 	m := harness.Metrics(t, p)
@@ -193,7 +193,7 @@ func checkWritesCountedOnce(t *testing.T, p *parallax.Process, isLoadProxied boo
 		repeated = parallax.Sum(m, "parallax_shadow_comparisons_total", `trigger="reference_watch"`) -
 			(offered - captured)
 	)
-	t.Logf("proxied writes: %v, captured: %v, verified: %v; other checks from the reference watch: %v",
+	t.Logf("proxied writes: %v, captured: %v, verified: %v; other comparisons from the reference watch: %v",
 		offered, captured, verified, repeated)
 	if !isLoadProxied {
 		assert.Zero(t, offered+verified, "direct writes were counted in the verified share")
@@ -311,7 +311,7 @@ func TestReferenceWatch_ForgetsHistoryAfterRestore(t *testing.T) {
 		return harness.SumMetric(t, p, "parallax_reference_watch_revision") == float64(revision)
 	})
 
-	// The checks continue for longer than a violation is withheld.
+	// The guarantee checks continue for longer than a violation is withheld.
 	harness.Connect(t, p.ClientURL).Watch(ctx, "/old", clientv3.WithRev(2))
 	traffic := load.Start(ctx)
 	defer traffic.Stop()

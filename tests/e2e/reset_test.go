@@ -256,7 +256,7 @@ func skipWrite(t *testing.T, m *cluster.Member) {
 	require.NoError(t, fault.ReproduceIssue18667(t.Context(), m.Client(), "/read", skippedKey, "v"))
 }
 
-// startPaused starts an instance that prefers m, and pauses its checks.
+// startPaused starts an instance that prefers m, and pauses its comparisons.
 func startPaused(t *testing.T, m *cluster.Member, flags ...string) *parallax.Process {
 	t.Helper()
 	p := parallax.StartT(t, parallax.Options{Endpoints: []string{m.ClientURL},

@@ -44,7 +44,7 @@ func TestSmoke_ReportsNothingOnHealthyCluster(t *testing.T) {
 				return harness.SumMetric(t, p, "parallax_shadow_client_requests_total", `decision="rate_limited"`) > 0
 			})
 		} else {
-			harness.Eventually(t, "key checks and a scan round", func() bool {
+			harness.Eventually(t, "key comparisons and a scan round", func() bool {
 				return harness.SumMetric(t, p, "parallax_shadow_comparisons_total", `verdict="consistent"`) > 100 &&
 					harness.SumMetric(t, p, "parallax_scan_passes_total") > 0
 			})
@@ -89,7 +89,7 @@ func TestSmoke_ReportsAndPersistsMissingKey(t *testing.T) {
 	})
 	harness.WaitForMembers(t, env.Parallax, 3)
 
-	// A single read may not be enough, because its check is inconclusive if
+	// A single read may not be enough, because its comparison is inconclusive if
 	// Parallax has only just reconnected to the member.
 	harness.Eventually(t, "the key to be reported", func() bool {
 		_, err := client.Get(t.Context(), "/lost")

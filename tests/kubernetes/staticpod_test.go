@@ -321,7 +321,7 @@ func testStaleCache(t *testing.T) {
 	cp3.waitFor(t, scrapeMetrics, `^parallax_shadow_paused\S* 1$`)
 	editMember(t, cp3, func() {
 		require.NoError(t, fault.DeleteKey(cp3.hostPath(kubeadmDB), lostNodeKey))
-		// A bug damages a member while it runs, and so after this check.
+		// A bug damages a member while it runs, and so after etcd's initial corruption check.
 		cp3.run(t, "sed -i s/InitialCorruptCheck=true/InitialCorruptCheck=false/ /etc/kubernetes/manifests/etcd.yaml")
 	})
 	fillStaleCache(t, cp3)
@@ -330,7 +330,7 @@ func testStaleCache(t *testing.T) {
 	cp3.run(t, "rm /var/lib/parallax/paused")
 	start := time.Now()
 	cp3.waitFor(t, countConnections("127.0.0.1"), "^0$")
-	t.Logf("the member had no clients %.1f s after the checks resumed", time.Since(start).Seconds())
+	t.Logf("the member had no clients %.1f s after the comparisons resumed", time.Since(start).Seconds())
 	cp3.waitFor(t, localKubectl+"get --raw='/api/v1/nodes?resourceVersion=0'", lostNode)
 	cp3.waitFor(t, listNodes, lostNode)
 	t.Logf("the lists were correct after %.1f s", time.Since(start).Seconds())

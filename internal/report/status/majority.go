@@ -37,7 +37,7 @@ type Exposure struct {
 }
 
 // isWithholding reports whether any member's responses are being withheld. Nothing is withheld
-// while the checks are paused, even if WithheldIDs is not empty.
+// while the comparisons are paused, even if WithheldIDs is not empty.
 func (s *MajorityState) isWithholding() bool { return !s.IsPaused && len(s.WithheldIDs) > 0 }
 
 // LastUnprotectedWrite returns the last time that a write may have been acknowledged without a

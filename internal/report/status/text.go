@@ -29,7 +29,7 @@ func WriteText(w io.Writer, r *report.Report, opts report.TextOptions) error {
 }
 
 // SummaryLines formats r, which must come from [Build], as the lines that /readyz?verbose appends
-// to its checks. The caller must escape them.
+// to its readiness checks. The caller must escape them.
 func SummaryLines(r *report.Report) []string {
 	var lines []string
 	details := r.Monitoring.Activity
@@ -54,7 +54,7 @@ func SummaryLines(r *report.Report) []string {
 }
 
 // describeActivity returns the "Compared" and "Last scan" lines, which show the operator that the
-// checks are really running.
+// comparisons are really running.
 func describeActivity(m *report.MonitoringStatus, now time.Time) []report.Detail {
 	lines := []report.Detail{{Label: "Compared", Text: report.Plural(m.RecentKeys, "key") + " in the last hour"}}
 	scan := m.FullScan

@@ -27,7 +27,7 @@ const (
 func burstKey(i int) string { return fmt.Sprintf("/burst/%04d", i) }
 
 // putBurst writes burstSize keys through the first member, at 1,200 keys per
-// second, and then waits for the checks.
+// second, and then waits for the comparisons.
 func (h *harness) putBurst() {
 	var wg sync.WaitGroup
 	for i := range burstSize {

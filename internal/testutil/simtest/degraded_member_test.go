@@ -165,7 +165,7 @@ func TestDetector_SlowMemberDoesNotHideDivergence(t *testing.T) {
 }
 
 // Over a slow link, every page of a scan is a slow request, although a single
-// key can still be read quickly. The scan must not make the sampled checks back
+// key can still be read quickly. The scan must not make the sampled comparisons back
 // off from the members.
 func TestDetector_SlowScanDoesNotSuspendSampledChecks(t *testing.T) {
 	simulate(t, firstSeed(), 3, func(h *harness) {

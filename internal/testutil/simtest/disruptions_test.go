@@ -180,7 +180,7 @@ func (h *harness) afterDelay(d time.Duration, f func()) {
 // members have not reached yet, and then restarts it in a partition so that it
 // reports a lower one. Only etcd36Alpha serves requests in that state. Behind a
 // service mesh, the lower index is the only sign of the restart. The detector
-// is paused until then, so that its checks do not see the index drop.
+// is paused until then, so that its comparisons do not see the index drop.
 func (h *harness) restartWithLowerCommitIndex(m *Member, _ time.Duration) {
 	const lag = 15 * time.Second
 	others := slices.DeleteFunc(h.cluster.Members(), func(other *Member) bool { return other == m })

@@ -190,7 +190,7 @@ func TestDetector_NoFalsePositivesUnderDisruption(t *testing.T) {
 	t.Log(stats)
 }
 
-// The seed is one with which TestMutants catches the mutants of the list check.
+// The seed is one with which TestMutants catches the mutants of the list comparison.
 func TestDetector_ToleratesLagAcrossMembershipChanges(t *testing.T) {
 	testutil.SkipIfShort(t)
 	if findings, _ := simulateHealthyCluster(t, 1, "lag across a membership change"); len(findings) > 0 {
@@ -212,7 +212,7 @@ type runStats struct {
 	// saturatedTime is the total duration of the simulations in which the
 	// detector used most of its rate limit on some member.
 	saturatedTime time.Duration
-	// verdictCounts counts the checks by verdict and reason.
+	// verdictCounts counts the comparisons by verdict and reason.
 	verdictCounts map[string]int
 	// These count the responses that waited for a majority.
 	numProtected, numUnprotected, numWithheld int64

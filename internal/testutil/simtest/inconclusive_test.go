@@ -14,7 +14,7 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/divergence"
 )
 
-// inconclusiveScenarios pairs each reason for an inconclusive key check with a
+// inconclusiveScenarios pairs each reason for an inconclusive key comparison with a
 // function that provokes it. The functions do not always succeed, so the test
 // repeats each one until the reason has been counted often enough.
 var inconclusiveScenarios = []struct {
@@ -153,7 +153,7 @@ func provokeBrokenRead(_ *harness, c *client, m3 *Member) {
 	m3.Start()
 }
 
-// countInconclusive returns how many checks were inconclusive for the given
+// countInconclusive returns how many comparisons were inconclusive for the given
 // reason, according to the metrics.
 func (h *harness) countInconclusive(reason compare.Reason) int {
 	n := 0
@@ -189,11 +189,11 @@ func (c *client) randomUnusedKey() []byte { return fmt.Appendf(nil, "unwritten/%
 // putRandomKey writes a random value to one of the keys k0 to k99.
 func (c *client) putRandomKey() { c.putRandomValue(fmt.Sprint("k", c.rng.IntN(100))) }
 
-// Every reason for which a key check can be inconclusive must show up in the
+// Every reason for which a key comparison can be inconclusive must show up in the
 // metrics, and none may cause a healthy member to be blamed.
 func TestDetector_CountsEveryInconclusiveReason(t *testing.T) {
 	// NotConfirmed is omitted, because it is only the intermediate result of a
-	// check whose confirming read is still to come.
+	// comparison whose confirming read is still to come.
 	var uncovered []compare.Reason
 	for status := compare.OK + 1; status <= compare.Paused; status++ {
 		if status != compare.NoSpareVoter && status != compare.ReadsSuspended { // see droppedAfterBrokenRead

@@ -475,7 +475,7 @@ var regressionScenarios = []regressionScenario{
 		numMembers: 3,
 		run: func(h *harness, c *client, m3 *Member) error {
 			h.spreadCorruptionByTxn(c, m3)
-			time.Sleep(10 * time.Second) // Let the check of the transaction end.
+			time.Sleep(10 * time.Second) // Let the comparison of the transaction end.
 			c.put("k1", "now")
 			c.sendRange(m3, &pb.RangeRequest{Key: []byte(spreadKey), Serializable: true})
 			return h.waitForKeyBlamedOn(spreadKey, m3, time.Minute)

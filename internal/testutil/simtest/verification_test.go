@@ -1,7 +1,7 @@
 package simtest
 
-// These tests run --wait-for-majority with the whole detector, so that the sampler, the key check
-// and the drain all take part.
+// These tests run --wait-for-majority with the whole detector, so that the sampler, the key
+// comparison and the drain all take part.
 
 import (
 	"fmt"

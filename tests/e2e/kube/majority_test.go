@@ -28,7 +28,7 @@ func TestMajority_LosesNoUpdate(t *testing.T) {
 	testMajorityPrevents(t, "lost updates", (*majorityEnv).countLostUpdates)
 }
 
-// With one member down and another divergent, kube-apiserver fails until the checks are paused.
+// With one member down and another divergent, kube-apiserver fails until the comparisons are paused.
 func TestMajority_PauseFileEndsOutageOfTie(t *testing.T) {
 	requireKubernetes(t)
 	e := startMajorityEnv(t, true)

@@ -228,7 +228,7 @@ func (e *recoveryEnv) advanceWatches(t *testing.T) {
 	e.put(t, deploymentPrefix+"other", storedDeployment(t, "other", 1))
 }
 
-// whilePaused pauses the checks until inject has made the caches wrong.
+// whilePaused pauses the comparisons until inject has made the caches wrong.
 func (e *recoveryEnv) whilePaused(t *testing.T, inject func()) {
 	t.Helper()
 	require.NoError(t, e.Parallax.SetShadowPaused(t.Context(), true))

@@ -100,7 +100,7 @@ func (s Scenario) Inject(ctx context.Context, c *cluster.Cluster, m *cluster.Mem
 // needed.
 func (s Scenario) tryInject(ctx context.Context, c *cluster.Cluster, m *cluster.Member, edit bool) error {
 	in := &injection{cluster: c}
-	// Surround the affected keys with consistent ones. Parallax does not check
+	// Surround the affected keys with consistent ones. Parallax does not compare
 	// a range read that returned no keys, and an extra key has to lie between
 	// the keys that the read did return.
 	if err := in.put(ctx, s.Prefix+"a", s.Prefix+"z"); err != nil {

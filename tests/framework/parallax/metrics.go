@@ -9,7 +9,7 @@ import (
 	"strings"
 )
 
-// These metrics count the load that the checks put on the members.
+// These metrics count the load that the comparisons put on the members.
 const (
 	MemberRequestsMetric = "parallax_member_requests_total"
 	MemberBytesMetric    = "parallax_member_response_bytes_total"
@@ -114,7 +114,7 @@ func hasAllLabels(list string, wanted []string) bool {
 	return true
 }
 
-// InconclusiveByReason returns the number of inconclusive key checks for each
+// InconclusiveByReason returns the number of inconclusive key comparisons for each
 // value of the "reason" label.
 func InconclusiveByReason(samples map[string]float64) map[string]int {
 	counts := make(map[string]int)
@@ -123,7 +123,7 @@ func InconclusiveByReason(samples map[string]float64) map[string]int {
 			counts[labelValue(labels, "reason")] += int(value)
 		}
 	}
-	delete(counts, "") // conclusive checks have no reason
+	delete(counts, "") // conclusive comparisons have no reason
 	return counts
 }
 

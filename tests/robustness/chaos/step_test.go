@@ -131,7 +131,7 @@ func (e *chaosEnv) waitForRecovery(ctx context.Context) error {
 // comparisonCounts holds the numbers of comparisons that Parallax has
 // completed.
 type comparisonCounts struct {
-	keyChecks    float64 // checks of sampled client requests that found the members consistent
+	keyChecks    float64 // comparisons of sampled client requests that found the members consistent
 	monitorReads float64 // successful requests for revisions, leases and member lists
 	fullScans    float64 // complete passes of the background scan over all keys
 }

@@ -25,7 +25,7 @@ import (
 // Here it is for a third of the clients, which resembles updates in random order.
 //
 // The lists use new connections, because the existing connections of a proxy would
-// not return to a restarted member even without any checks.
+// not return to a restarted member even without any restart checks.
 var harmWorkload = load.ConditionalOptions{
 	Clients: 6, Keys: 50, WritesPerSecond: 50, ListsPerSecond: 10, ListOnNewConnection: true,
 }

@@ -38,7 +38,7 @@ func reproduce11689(ctx context.Context, t *trial) error {
 	}
 
 	t.startProxy()
-	// Surround the leased key with other keys, because Parallax does not check
+	// Surround the leased key with other keys, because Parallax does not compare
 	// a range read that returned no keys.
 	for _, neighbor := range []string{"a", "z"} {
 		if _, err := t.Cluster.Put(ctx, expiredPrefix+neighbor, "v"); err != nil {
@@ -57,7 +57,7 @@ func reproduce11689(ctx context.Context, t *trial) error {
 }
 
 // reproduce11689BeforeStart starts Parallax after the lease has expired. These versions
-// allow no check, so the first clients must not wait for one. Their few writes take the
+// allow no restart check, so the first clients must not wait for one. Their few writes take the
 // upgraded member past the revision of the deletion, which reveals the key.
 func reproduce11689BeforeStart(ctx context.Context, t *trial) error {
 	etcdctl, err := binary.Etcdctl(ctx)
