@@ -21,7 +21,7 @@ type outcome struct {
 	passed bool
 
 	// isLearner and isLeaderless come from Status or, if Status failed, from the health check. If
-	// neither tells, they keep the values of the previous outcome.
+	// neither response has this information, both fields keep their previous values.
 	isLearner, isLeaderless bool
 }
 
@@ -59,7 +59,7 @@ func (r statusResult) isRefused() bool { return r == statusHandshakeRefused || r
 // hasFailed reports whether the request was sent and did not succeed.
 func (r statusResult) hasFailed() bool { return r != statusNotSent && r != statusOK }
 
-// A Liveness says how far Parallax gets with an endpoint or a member. Each value implies all lower
+// A Liveness describes how responsive an endpoint or a member is. Each value implies all lower
 // values except Silent, so callers compare them with >=.
 type Liveness int
 

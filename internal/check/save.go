@@ -32,8 +32,8 @@ func createSaveDir(path string) (*saveDir, error) {
 	return &saveDir{root: root, isSaved: map[string]bool{}, lastErr: map[string]error{}}, nil
 }
 
-// download saves a member's snapshot and then reads the file, so that the report describes exactly
-// what was saved.
+// download saves a member's snapshot and then reads the file, so that this pass compares exactly
+// what was saved. The report may still describe an earlier pass, whose file this call replaces.
 func (s *saveDir) download(ctx context.Context, d database.Download, pool *database.Pool) (*database.DB, error) {
 	id := d.Member.ID.String()
 	name := report.SnapshotFileName(d.Member.Name, id)
