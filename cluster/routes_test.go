@@ -497,7 +497,7 @@ func TestRouting_ExpectsCheckUnlessMemberListsOnlyItself(t *testing.T) {
 			tracker.RunProbeRound(t)
 		}
 		decision := tracker.RoutingDecision()
-		if got := decision.Checks[c.Endpoints()[0]]; got != want || len(decision.Pin.Voters) != 1 {
+		if got := decision.RestartChecks[c.Endpoints()[0]]; got != want || len(decision.Pin.Voters) != 1 {
 			t.Errorf("error %v: got the state %d and the voters %v, want %d and one",
 				listErr, got, decision.Pin.Voters, want)
 		}
@@ -523,9 +523,10 @@ func TestRouting_ExpectsCheckUnlessVersionsAreTooOld(t *testing.T) {
 		tracker.RunProbeRound(t)
 		routes := tracker.RoutingDecision().Routes
 		for i, ep := range c.Endpoints() {
-			if routes.Checks[ep] != tc.want[i] || slices.Contains(routes.BeingChecked, ep) != (tc.want[i] == pending) {
+			isBeingChecked := slices.Contains(routes.BeingChecked, ep)
+			if routes.RestartChecks[ep] != tc.want[i] || isBeingChecked != (tc.want[i] == pending) {
 				t.Errorf("versions %v: member %d has the state %d, want %d; being checked: %v",
-					tc.versions, i, routes.Checks[ep], tc.want[i], routes.BeingChecked)
+					tc.versions, i, routes.RestartChecks[ep], tc.want[i], routes.BeingChecked)
 			}
 		}
 	}

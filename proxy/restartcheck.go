@@ -106,7 +106,7 @@ func (w *restartCheckWaits) observeRoutes(routes endpoint.Routes) {
 	// old deadline, so a member that flaps between impossible and pending can't delay clients
 	// repeatedly.
 	for ep := range w.deadlines {
-		if state, isKnown := routes.Checks[ep]; !isKnown || state == endpoint.RestartCheckPassed {
+		if state, isKnown := routes.RestartChecks[ep]; !isKnown || state == endpoint.RestartCheckPassed {
 			delete(w.deadlines, ep)
 		}
 	}
@@ -147,7 +147,7 @@ func (w *restartCheckWaits) observeDialError(ep endpoint.Endpoint, err error) {
 func (c *conn) awaitRestartCheck() error {
 	p := c.proxy
 	routes := p.routes.Load()
-	if routes.Checks[c.endpoint] != endpoint.RestartCheckPending {
+	if routes.RestartChecks[c.endpoint] != endpoint.RestartCheckPending {
 		return nil
 	}
 
@@ -183,7 +183,7 @@ func (c *conn) waitUntilChecked(deadline time.Time) string {
 
 		// There is no RestartCheckState for failure. A divergent member shows up as the action Close
 		// instead, which takes precedence over its state.
-		switch state := routes.Checks[c.endpoint]; {
+		switch state := routes.RestartChecks[c.endpoint]; {
 		case routes.Actions[c.endpoint] == endpoint.Close:
 			return waitClosed
 		case state == endpoint.RestartCheckPassed:
@@ -200,7 +200,9 @@ func (c *conn) waitUntilChecked(deadline time.Time) string {
 			// The restart check is taking too long. If a preferred member has passed in the
 			// meantime, make the client reconnect. That is safe for a gRPC client, which has sent
 			// no request yet, whereas an HTTP/1.1 request may already have been applied.
-			hasPassed := func(ep endpoint.Endpoint) bool { return routes.Checks[ep] == endpoint.RestartCheckPassed }
+			hasPassed := func(ep endpoint.Endpoint) bool {
+				return routes.RestartChecks[ep] == endpoint.RestartCheckPassed
+			}
 			if c.http2 != nil && len(routes.Priority) > 0 && slices.ContainsFunc(routes.Priority[0], hasPassed) {
 				return waitClosed
 			}

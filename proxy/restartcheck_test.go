@@ -52,7 +52,7 @@ func newCheckFixture(t *testing.T) *checkFixture {
 func routesWithCheck(state endpoint.RestartCheckState) endpoint.Routes {
 	return endpoint.Routes{
 		Priority: [][]endpoint.Endpoint{{uncheckedEndpoint}},
-		Checks: map[endpoint.Endpoint]endpoint.RestartCheckState{
+		RestartChecks: map[endpoint.Endpoint]endpoint.RestartCheckState{
 			uncheckedEndpoint: state, otherEndpoint: endpoint.RestartCheckPassed,
 		},
 	}
@@ -62,7 +62,7 @@ func routesWithCheck(state endpoint.RestartCheckState) endpoint.Routes {
 func (f *checkFixture) routeTo(ep endpoint.Endpoint, responding ...endpoint.Endpoint) {
 	f.SetRoutes(endpoint.Routes{
 		Priority: [][]endpoint.Endpoint{{ep}},
-		Checks: map[endpoint.Endpoint]endpoint.RestartCheckState{
+		RestartChecks: map[endpoint.Endpoint]endpoint.RestartCheckState{
 			uncheckedEndpoint: endpoint.RestartCheckPending, otherEndpoint: endpoint.RestartCheckPending,
 		},
 		BeingChecked: responding,

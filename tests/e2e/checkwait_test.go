@@ -66,12 +66,12 @@ func expectAtMostOneWait(t *testing.T, c *cluster.Cluster, flags ...string) {
 		slowest = max(slowest, time.Since(startedAt))
 		wait.Sleep(ctx, interval)
 	}
-	waits := harness.SumMetric(t, env.Parallax, parallax.CheckWaitsMetric)
+	waits := harness.SumMetric(t, env.Parallax, parallax.RestartCheckWaitsMetric)
 	t.Logf("%v of %d connections waited, and the slowest took %v", waits, numConns, slowest.Round(time.Millisecond))
 	if waits > 1 {
 		t.Error("more than one connection waited")
 	}
-	if harness.SumMetric(t, env.Parallax, parallax.CheckWaitsMetric, `result="checked"`) > 0 {
+	if harness.SumMetric(t, env.Parallax, parallax.RestartCheckWaitsMetric, `result="checked"`) > 0 {
 		t.Error("the member passed a check that should be impossible")
 	}
 }
@@ -100,13 +100,13 @@ func TestCheckWait_DoesNotDelayFailover(t *testing.T) {
 	m := pickFollower(t, c)
 	client := connectToMember(t, p, m)
 
-	before := harness.SumMetric(t, p, parallax.CheckWaitsMetric)
+	before := harness.SumMetric(t, p, parallax.RestartCheckWaitsMetric)
 	require.NoError(t, m.Kill())
 	harness.Eventually(t, "old and new clients to reach the other members", func() bool {
 		_, err := servingMemberID(t.Context(), client)
 		return err == nil && newConnsAvoidMember(t, p, m)
 	})
-	if waits := harness.SumMetric(t, p, parallax.CheckWaitsMetric) - before; waits > 0 {
+	if waits := harness.SumMetric(t, p, parallax.RestartCheckWaitsMetric) - before; waits > 0 {
 		t.Errorf("%v connections waited for a member that had been checked", waits)
 	}
 }

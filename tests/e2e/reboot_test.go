@@ -251,8 +251,8 @@ func (r *rebootRun) reboot(t *testing.T, damage func(dbPath string) error) {
 
 // numWaits counts the waits since the reboot.
 func (r *rebootRun) numWaits(t *testing.T, labels ...string) int {
-	before := parallax.Sum(r.metricsBefore, parallax.CheckWaitsMetric, labels...)
-	return int(harness.SumMetric(t, r.Parallax, parallax.CheckWaitsMetric, labels...) - before)
+	before := parallax.Sum(r.metricsBefore, parallax.RestartCheckWaitsMetric, labels...)
+	return int(harness.SumMetric(t, r.Parallax, parallax.RestartCheckWaitsMetric, labels...) - before)
 }
 
 func (r *rebootRun) startLoad(t *testing.T, writesPerSecond int) *load.Conditional {

@@ -107,7 +107,7 @@ func (f *countFixture) expectCounts(m *Member, atLeast, atMost int64) error {
 }
 
 func (f *countFixture) expectCheck(m *Member, want endpoint.RestartCheckState) error {
-	if got := f.tracker.RoutingDecision().Checks[m.endpoint()]; got != want {
+	if got := f.tracker.RoutingDecision().RestartChecks[m.endpoint()]; got != want {
 		return fmt.Errorf("the check of %s has the state %d, want %d", m.Name, got, want)
 	}
 	return nil

@@ -25,11 +25,11 @@ const (
 	OKLabel       = `code="OK"`
 )
 
-// CheckWaitsMetric counts the client connections that had to wait for Parallax to check a member.
+// RestartCheckWaitsMetric counts the client connections that had to wait for Parallax to check a member.
 // UncheckedLabel selects the connections that ended up being served by an unchecked member.
 const (
-	CheckWaitsMetric = "parallax_proxy_restart_check_waits_total"
-	UncheckedLabel   = `result="unchecked"`
+	RestartCheckWaitsMetric = "parallax_proxy_restart_check_waits_total"
+	UncheckedLabel          = `result="unchecked"`
 )
 
 // Metrics scrapes /metrics and returns the samples, keyed by `name{labels}` exactly as they appear

@@ -16,8 +16,8 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
 
-// checksMetric counts the comparisons of sampled keys.
-const checksMetric = "parallax_shadow_comparisons_total"
+// comparisonsMetric counts the comparisons of sampled keys.
+const comparisonsMetric = "parallax_shadow_comparisons_total"
 
 // A report accumulates the results of injecting faults into one healthy
 // cluster.
@@ -141,8 +141,8 @@ func (r *report) String() string {
 	writeRow("majority", "%.0f responses protected, %.0f unprotected (%.2f%%), %.0f withheld",
 		protected, unprotected, 100*unprotected/max(protected+unprotected, 1), r.numResponses("withheld"))
 	writeRow("comparisons", "%.0f checks consistent, %.0f divergent; %.0f reads by the scan",
-		r.sumMetric(checksMetric, `verdict="consistent"`),
-		r.sumMetric(checksMetric, `verdict="divergent"`),
+		r.sumMetric(comparisonsMetric, `verdict="consistent"`),
+		r.sumMetric(comparisonsMetric, `verdict="divergent"`),
 		r.numScanReads())
 	writeRow("parallax check", "%d consistent, %d inconclusive",
 		r.checkExitCodes[checkExitConsistent], r.checkExitCodes[checkExitInconclusive])
@@ -199,7 +199,7 @@ func TestReport_SummarizesRunAndFailures(t *testing.T) {
 	r := &report{
 		envConfig:   envConfig{versions: []string{"3.7.3", "3.6.16", "3.6.16"}},
 		faultCounts: map[string]int{"compact": 1, "delay": 2},
-		metrics:     map[string]float64{checksMetric + `{verdict="consistent"}`: 120},
+		metrics:     map[string]float64{comparisonsMetric + `{verdict="consistent"}`: 120},
 		parallaxLog: []byte(switchLine),
 		rollbacks: []*rollback{
 			{before: 90, after: 10, recovered: 20},

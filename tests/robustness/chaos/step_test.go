@@ -138,7 +138,7 @@ type comparisonCounts struct {
 
 func newComparisonCounts(metrics map[string]float64) comparisonCounts {
 	return comparisonCounts{
-		keyChecks:    parallax.Sum(metrics, checksMetric, `verdict="consistent"`),
+		keyChecks:    parallax.Sum(metrics, comparisonsMetric, `verdict="consistent"`),
 		monitorReads: parallax.Sum(metrics, parallax.MemberRequestsMetric, parallax.MonitorLabel, parallax.OKLabel),
 		fullScans:    parallax.Sum(metrics, "parallax_scan_passes_total", `result="complete"`),
 	}

@@ -81,7 +81,7 @@ func reproduce11689BeforeStart(ctx context.Context, t *trial) error {
 			}
 		}
 	}
-	if waits := harness.SumMetric(t.test, t.Parallax, parallax.CheckWaitsMetric); waits > 0 {
+	if waits := harness.SumMetric(t.test, t.Parallax, parallax.RestartCheckWaitsMetric); waits > 0 {
 		t.test.Errorf("%v connections waited for a check that etcd %s does not allow", waits, t.testCase.version)
 	}
 

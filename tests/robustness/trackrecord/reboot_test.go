@@ -56,9 +56,9 @@ func TestRebootWithIssue13766(t *testing.T) {
 
 	harm, err := l.Finish(ctx)
 	require.NoError(t, err)
-	unchecked := harness.SumMetric(t, env.Parallax, parallax.CheckWaitsMetric, parallax.UncheckedLabel)
+	unchecked := harness.SumMetric(t, env.Parallax, parallax.RestartCheckWaitsMetric, parallax.UncheckedLabel)
 	t.Logf("%v of %v waits unchecked, %v",
-		unchecked, harness.SumMetric(t, env.Parallax, parallax.CheckWaitsMetric), harm)
+		unchecked, harness.SumMetric(t, env.Parallax, parallax.RestartCheckWaitsMetric), harm)
 	if unchecked == 0 {
 		const message = "the damaged member served clients, although no wait ended without a check"
 		assert.Zero(t, harm.LostWrites, message)
