@@ -138,11 +138,8 @@ func (n *node) addReboot(ctx context.Context, result figures, r reboot, keys loa
 	}
 	result[r.name+addedDelay] = milliseconds(delay)
 
-	const waits = "parallax_proxy_restart_check_waits_total"
 	samples, err := n.proxy.Metrics(ctx)
-	if hasMetric(samples, waits) {
-		result[r.name+uncheckedWaits] = parallax.Sum(samples, waits, `result="unchecked"`)
-	}
+	result[r.name+uncheckedWaits] = parallax.Sum(samples, parallax.RestartCheckWaitsMetric, parallax.UncheckedLabel)
 	return errors.Join(err, n.cluster.WaitReady(ctx), n.cluster.WaitApplied(ctx))
 }
 
