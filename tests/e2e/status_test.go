@@ -158,6 +158,40 @@ func waitForStatusText(t *testing.T, p *parallax.Process, pattern string) (text 
 	return text
 }
 
+// The status page plots these counts.
+func TestStatus_CountsTrafficOfLastHour(t *testing.T) {
+	t.Parallel()
+	p := startVerified(t, startPatientCluster(t).Endpoints(), "--wait-for-majority")
+	sumLastHour := func() (sum report.Minute) {
+		for _, minute := range harness.StatusReport(t, p).Monitoring.LastHour {
+			sum.Requests += minute.Requests
+			sum.KeysCompared += minute.KeysCompared
+			sum.Unprotected += minute.Unprotected
+		}
+		return sum
+	}
+	before := sumLastHour()
+
+	// A count cannot be verified, so its response is always unprotected.
+	const numRequests = 20
+	client := harness.Connect(t, p.ClientURL)
+	for range numRequests / 2 {
+		_, err := client.Put(t.Context(), "/key", "value")
+		require.NoError(t, err)
+		_, err = client.Get(t.Context(), "/", clientv3.WithPrefix(), clientv3.WithCountOnly())
+		require.NoError(t, err)
+	}
+
+	waitUntil(t, "the counts to include the requests", func() error {
+		after := sumLastHour()
+		if after.Requests-before.Requests < numRequests || after.Unprotected-before.Unprotected < numRequests/2 ||
+			after.KeysCompared == before.KeysCompared {
+			return fmt.Errorf("got %+v, and %+v before the requests", after, before)
+		}
+		return nil
+	})
+}
+
 // assertHealthyStatus waits for a status without warnings that fits a small terminal.
 func assertHealthyStatus(t *testing.T, p *parallax.Process) {
 	t.Helper()
