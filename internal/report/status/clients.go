@@ -183,8 +183,7 @@ func describeDrain(d *report.Drain) string {
 	case d.Caches == report.CachesStale:
 		return text + "; restart the clients that cache data"
 	case d.IsResetPending:
-		return text + ", and the reset of watches is not complete yet; it continues by itself, at least until the " +
-			"cluster passes the member's revision"
+		return text + ", and the reset of watches is not complete yet; it continues by itself, and needs no action"
 	}
 
 	// The proxy cannot know about a client that reconnected later, so claim only what it did.
