@@ -23,7 +23,7 @@ import (
 
 // These are the two forms of an incident's Writes line.
 const (
-	noWriteLost       = "none were lost through this proxy since the members last agreed"
+	noWriteLost       = "none that this proxy acknowledged were lost since the members last agreed"
 	lostWritesUnknown = "some may have been lost"
 )
 

@@ -44,7 +44,7 @@ compacted since a snapshot was taken cannot be compared, so they are only
 counted.
 
 Exit codes:
-  0  Consistent or intact: the files are undamaged, and nothing differs.
+  0  Consistent or intact: the files show no damage, and nothing differs.
   1  Divergent: files or members have different data. Damaged: a file or a
      member has a fault that shows without a comparison.
   2  The command line is invalid.

@@ -83,7 +83,7 @@ func TestBuild_ClaimsNoLostWriteOnlyIfProved(t *testing.T) {
 
 		want := "Writes some may have been lost"
 		if tt.want {
-			want = "Writes none were lost through this proxy"
+			want = "Writes none that this proxy acknowledged were lost"
 		}
 		if got := fmt.Sprint(r.Incident.Details); !strings.Contains(got, want) {
 			t.Errorf("%s: got %s, want %q", name, got, want)
