@@ -24,9 +24,13 @@ func (v *visit) soundMember() *host {
 func (v *visit) keepMinority() {
 	v.StopClients()
 	const dir = "evidence"
-	v.Command(v.here.Member, v.typed("check --save="+dir)).Expect(1)
+	var asRoot string
+	if v.layout.HasAuth {
+		asRoot = " --user=root" // as the runbook says; this overrides the usual user
+	}
+	v.Command(v.here.Member, v.typed("check --save="+dir)+asRoot).Expect(1)
 
 	minority := v.report.Member(v.StepWith(v.report, report.ActionMoveClients).MemberID)
 	file := dir + "/" + report.SnapshotFileName(minority.Name, minority.ID)
-	v.next = v.typed("check-snapshot --restore-commands " + file)
+	v.next = v.typed("check-snapshot --restore-commands "+file) + asRoot
 }
