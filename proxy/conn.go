@@ -41,7 +41,7 @@ type conn struct {
 
 	// Once relaying has started, only the copyToClient goroutine uses these.
 	memberSentData    bool // data arrived from the member, so it accepted the proxy's connection
-	protected         bool // the connection is exempt from eviction; see protectFromEviction
+	isExempt          bool // the connection cannot be evicted; see exemptFromEviction
 	drainGraceStarted bool // a GOAWAY was sent, or none can be; see startDrainGrace
 
 	reset watchReset

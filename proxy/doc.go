@@ -25,7 +25,7 @@
 //   - To drain a connection is to make its client reconnect without failing the requests in flight.
 //   - A watch reset ends Watch streams with a compaction error, so that clients reload caches that
 //     they may have filled from a divergent member. It is unrelated to a TCP reset.
-//   - A connection is protected from eviction once its client has presented a valid certificate or
+//   - A connection is exempt from eviction once its client has presented a valid certificate or
 //     received a response.
 //   - A rejection is any connection that the proxy turns away, and is counted in a metric. A
 //     [Refusal] reports rejections that the operator should know about, such as an untrusted
@@ -34,7 +34,7 @@
 // # Life of a connection
 //
 //  1. [Proxy.Serve] accepts the connection (serve.go). If a connection limit is reached, the oldest
-//     unprotected connection is evicted to make room (eviction.go).
+//     evictable connection is closed to make room (eviction.go).
 //  2. The proxy completes the TLS handshake, waits for the client's first bytes, and dials the
 //     endpoints in order of priority (dial.go). Plaintext HTTP/1.1 requests must first pass a
 //     filter that keeps web pages out (requestfilter.go).

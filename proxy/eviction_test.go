@@ -15,10 +15,10 @@ import (
 )
 
 // A member sends SETTINGS and PING acknowledgments on any connection, so those
-// frames must not protect a connection from eviction. Such connections are
+// frames must not exempt a connection from eviction. Such connections are
 // evicted for new clients, while a client that has received a response stays
 // connected.
-func TestEviction_ControlFramesDoNotProtectConn(t *testing.T) {
+func TestEviction_ControlFramesDoNotExemptConn(t *testing.T) {
 	const maxConns, newClients = 10, 5
 	pki := newPKI(t)
 	clientFrames := func(write func(*frameBuilder)) []byte {
@@ -84,9 +84,9 @@ func TestEviction_ControlFramesDoNotProtectConn(t *testing.T) {
 }
 
 // While a GOAWAY is waiting for the end of a frame, the rest of that frame takes
-// a different path to the client. If it is the first response, it must protect
+// a different path to the client. If it is the first response, it must exempt
 // the connection all the same.
-func TestEviction_ResponseProtectsDrainingConn(t *testing.T) {
+func TestEviction_ResponseExemptsDrainingConn(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := New(Config{Metrics: NewMetrics(nil)})
 		client, member := servePipes(t, p)
@@ -106,12 +106,12 @@ func TestEviction_ResponseProtectsDrainingConn(t *testing.T) {
 		c := p.openConns()[0]
 		c.drain(stateDraining)
 		synctest.Wait()
-		if c.protected {
-			t.Fatal("the connection is protected before it has received a response")
+		if c.isExempt {
+			t.Fatal("the connection is exempt before it has received a response")
 		}
 
 		send(member, response[splitAt:])
-		if !c.protected {
+		if !c.isExempt {
 			t.Error("the connection can be evicted although it has received a response")
 		}
 	})

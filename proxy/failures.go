@@ -52,7 +52,6 @@ func (p *Proxy) reportConnLimit(exceeded connlimit.Limit, c, evicted *conn) {
 	}
 
 	if p.connLimitLogLimiter.Allow() {
-		// "Unverified" connections are those not yet protected; see protectFromEviction.
 		p.cfg.Logger.Warn("client connection limit reached; closing unverified or new connections",
 			"reason", reason, "limit", limit, "client", c.accepted.RemoteAddr(),
 			"hint", "find out which client is opening the connections, or raise --max-connections and the open file "+

@@ -123,7 +123,7 @@ func TestProxy_EnforcesMaxConnections(t *testing.T) {
 // Connections that send nothing, or only the start of a request or handshake,
 // cannot lock out real clients. The oldest of them is evicted for each new
 // connection, and an established client is never evicted.
-func TestEviction_PrefersUnprotectedConns(t *testing.T) {
+func TestEviction_SparesEstablishedClients(t *testing.T) {
 	const maxConns, numStalled = 20, 100
 	pki := newPKI(t)
 	for name, tc := range map[string]struct {

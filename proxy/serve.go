@@ -116,7 +116,7 @@ func (p *Proxy) isShuttingDown() bool {
 
 // trackConn registers a newly accepted client connection.
 //
-// If a connection limit is reached, trackConn evicts the oldest unprotected connection. If there is
+// If a connection limit is reached, trackConn closes the oldest evictable connection. If there is
 // none, or the proxy is closed, it closes client and returns nil. This bounds memory and file
 // descriptors without disconnecting established clients (the bounded resources guarantee in
 // docs/design/guarantees.md).

@@ -2,9 +2,9 @@
 // client IP address, and chooses which connection to close when a limit is
 // reached.
 //
-// A connection is either evictable or protected. New connections are evictable.
-// The caller protects a connection once it has a reason to keep it, such as a
-// valid client certificate or a request in progress.
+// New connections are evictable. The caller exempts a connection from eviction
+// once it has a reason to keep it, such as a valid client certificate or a
+// request in progress.
 package connlimit
 
 import (
@@ -16,9 +16,9 @@ import (
 )
 
 // A Limiter tracks open connections of type C. When a limit is reached, it
-// evicts the oldest unprotected connection to make room for a new one. A client
+// gives up the oldest evictable connection to make room for a new one. A client
 // that opens many connections and sends nothing therefore displaces other
-// unprotected connections, and never the protected ones (the bounded resources
+// evictable connections, and never the exempt ones (the bounded resources
 // guarantee in docs/design/guarantees.md).
 //
 // The zero value has no limits. A Limiter is not safe for concurrent use.
@@ -32,13 +32,13 @@ type Limiter[C comparable] struct {
 
 	conns     map[C]*connEntry
 	byIP      map[netip.Addr]*ipEntry // connections without an IP use the zero address
-	evictable list.List               // unprotected connections, oldest first
+	evictable list.List               // oldest first
 }
 
 // An ipEntry tracks the connections from one client IP address.
 type ipEntry struct {
 	numConns  int
-	evictable list.List // unprotected connections, oldest first
+	evictable list.List // oldest first
 }
 
 // A connEntry holds the state of one tracked connection.
@@ -47,7 +47,7 @@ type connEntry struct {
 	ipEntry *ipEntry
 
 	// totalElem and perIPElem are the connection's elements in Limiter.evictable
-	// and ipEntry.evictable. Both are nil while the connection is protected.
+	// and ipEntry.evictable. Both are nil while the connection is exempt.
 	totalElem *list.Element
 	perIPElem *list.Element
 }
@@ -62,12 +62,12 @@ const (
 	LimitPerIP              // Limiter.MaxConnsPerIP was reached
 )
 
-// Add starts tracking c, a new unprotected connection from ip. The zero ip means that c has no IP
+// Add starts tracking c, a new evictable connection from ip. The zero ip means that c has no IP
 // address. c must not be tracked already.
 //
 // If exceeded is [LimitNone], evicted is the zero value. Otherwise the caller must close evicted,
-// which is no longer tracked. It is the connection that has been unprotected the longest among
-// those that count toward the limit, or c itself if all of them are protected.
+// which is no longer tracked. It is the connection that has been evictable the longest among
+// those that count toward the limit, or c itself if all of them are exempt.
 func (l *Limiter[C]) Add(c C, ip netip.Addr) (evicted C, exceeded Limit) {
 	// Check the per-IP limit first. If both limits have been reached, evicting a connection from
 	// the same address makes room under both.
@@ -100,13 +100,13 @@ func (l *Limiter[C]) Add(c C, ip netip.Addr) (evicted C, exceeded Limit) {
 	}
 	l.byIP[ip].numConns++
 	l.conns[c] = &connEntry{ip: ip, ipEntry: l.byIP[ip]}
-	l.Unprotect(c) // adds c to both eviction lists
+	l.MarkEvictable(c) // adds c to both eviction lists
 	return evicted, exceeded
 }
 
-// Protect exempts c from eviction until [Limiter.Unprotect] is called. It does
-// nothing if c is not tracked.
-func (l *Limiter[C]) Protect(c C) {
+// Exempt keeps c from being evicted until [Limiter.MarkEvictable] is called. It
+// does nothing if c is not tracked.
+func (l *Limiter[C]) Exempt(c C) {
 	if e := l.conns[c]; e != nil && e.totalElem != nil {
 		l.evictable.Remove(e.totalElem)
 		e.ipEntry.evictable.Remove(e.perIPElem)
@@ -114,9 +114,9 @@ func (l *Limiter[C]) Protect(c C) {
 	}
 }
 
-// Unprotect makes c evictable and places it last in the eviction order. It does
-// nothing if c is already evictable or is not tracked.
-func (l *Limiter[C]) Unprotect(c C) {
+// MarkEvictable ends the exemption of c, and places c last in the eviction order.
+// It does nothing if c is already evictable or is not tracked.
+func (l *Limiter[C]) MarkEvictable(c C) {
 	if e := l.conns[c]; e != nil && e.totalElem == nil {
 		e.totalElem = l.evictable.PushBack(c)
 		e.perIPElem = e.ipEntry.evictable.PushBack(c)
@@ -130,7 +130,7 @@ func (l *Limiter[C]) Remove(c C) {
 		return
 	}
 
-	l.Protect(c) // removes c from both eviction lists
+	l.Exempt(c) // removes c from both eviction lists
 	delete(l.conns, c)
 	e.ipEntry.numConns--
 	if e.ipEntry.numConns == 0 {

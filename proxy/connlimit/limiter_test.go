@@ -11,7 +11,7 @@ import (
 
 var ipA, ipB = netip.MustParseAddr("10.0.0.1"), netip.MustParseAddr("10.0.0.2")
 
-func TestLimiter_EvictsOldestUnprotected(t *testing.T) {
+func TestLimiter_EvictsOldestFirst(t *testing.T) {
 	l := Limiter[int]{MaxConns: 4, MaxConnsPerIP: 3}
 	add := func(c int, ip netip.Addr, wantEvicted int, wantExceeded Limit) {
 		t.Helper()
@@ -27,17 +27,17 @@ func TestLimiter_EvictsOldestUnprotected(t *testing.T) {
 	add(5, ipA, 2, LimitPerIP) // connection 1 is older, but comes from a different IP
 	add(6, ipB, 1, LimitTotal)
 
-	l.Protect(3)
+	l.Exempt(3)
 	add(7, ipB, 4, LimitTotal)
 
-	l.Protect(5)
-	l.Protect(6)
-	l.Protect(7)
-	add(8, ipB, 8, LimitTotal) // all other connections are protected, so the new one is rejected
+	l.Exempt(5)
+	l.Exempt(6)
+	l.Exempt(7)
+	add(8, ipB, 8, LimitTotal) // all other connections are exempt, so the new one is rejected
 
-	l.Unprotect(5)
-	l.Unprotect(3)
-	add(9, ipA, 5, LimitTotal) // connection 5 was unprotected before connection 3
+	l.MarkEvictable(5)
+	l.MarkEvictable(3)
+	add(9, ipA, 5, LimitTotal) // connection 5 became evictable before connection 3
 
 	if got := slices.Sorted(slices.Values(l.All())); !slices.Equal(got, []int{3, 6, 7, 9}) {
 		t.Errorf("tracked connections = %v, want [3 6 7 9]", got)
@@ -51,20 +51,20 @@ func TestLimiter_EvictsOldestUnprotected(t *testing.T) {
 	}
 }
 
-// For any sequence of operations, the limits hold and no protected connection
+// For any sequence of operations, the limits hold and no exempt connection
 // is evicted.
-func TestLimiter_NeverEvictsProtected(t *testing.T) {
+func TestLimiter_NeverEvictsExempt(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		l := Limiter[int]{
 			MaxConns:      rapid.IntRange(0, 5).Draw(t, "MaxConns"),
 			MaxConnsPerIP: rapid.IntRange(0, 3).Draw(t, "MaxConnsPerIP"),
 		}
-		ipByConn, protected := map[int]netip.Addr{}, map[int]bool{}
+		ipByConn, exempt := map[int]netip.Addr{}, map[int]bool{}
 		for c := range rapid.IntRange(1, 50).Draw(t, "connections") {
 			ip := rapid.SampledFrom([]netip.Addr{ipA, ipB, {}}).Draw(t, "client IP")
 			evicted, exceeded := l.Add(c, ip)
-			if exceeded != LimitNone && protected[evicted] {
-				t.Fatalf("protected connection %d was evicted", evicted)
+			if exceeded != LimitNone && exempt[evicted] {
+				t.Fatalf("exempt connection %d was evicted", evicted)
 			}
 			ipByConn[c] = ip
 			if exceeded != LimitNone {
@@ -94,11 +94,11 @@ func TestLimiter_NeverEvictsProtected(t *testing.T) {
 				target := rapid.SampledFrom(all).Draw(t, "target connection")
 				switch rapid.IntRange(0, 3).Draw(t, "operation") {
 				case 0:
-					l.Protect(target)
-					protected[target] = true
+					l.Exempt(target)
+					exempt[target] = true
 				case 1:
-					l.Unprotect(target)
-					protected[target] = false
+					l.MarkEvictable(target)
+					exempt[target] = false
 				case 2:
 					l.Remove(target)
 					delete(ipByConn, target)

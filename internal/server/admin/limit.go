@@ -76,12 +76,12 @@ func (l pacedListener) Accept() (net.Conn, error) {
 // The limit also keeps a flood from using up the file descriptors and the memory that the
 // proxy needs for etcd clients.
 type connLimiter struct {
-	mu    sync.Mutex // guards conns and numProtected
+	mu    sync.Mutex // guards conns and numExempt
 	conns connlimit.Limiter[net.Conn]
 
-	// numProtected counts the connections that are exempt from eviction because a handler is
-	// running on them. See protect.
-	numProtected int
+	// numExempt counts the connections that are exempt from eviction because a handler is
+	// running on them. See exempt.
+	numExempt int
 }
 
 func newConnLimiter(maxConns int) *connLimiter {
@@ -194,7 +194,7 @@ func (l *connLimiter) onConnState(conn net.Conn, state http.ConnState) {
 	}
 }
 
-// pace returns a handler that serves each request in its connection's turn, and protects the
+// pace returns a handler that serves each request in its connection's turn, and exempts the
 // connection meanwhile.
 func (l *connLimiter) pace(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -204,7 +204,7 @@ func (l *connLimiter) pace(next http.Handler) http.Handler {
 			panic(http.ErrAbortHandler) // a plain return would send 200 OK
 		}
 
-		defer l.protect(conn)()
+		defer l.exempt(conn)()
 		next.ServeHTTP(w, r)
 	})
 }
@@ -216,28 +216,28 @@ func (l *connLimiter) roundDuration() time.Duration {
 	return min(time.Duration(l.conns.Len())*turnDuration, time.Second)
 }
 
-// protect exempts conn from eviction until release is called, so that a flood of connections does
+// exempt keeps conn from being evicted until release is called, so that a flood of connections does
 // not cut off a long response such as a log stream. At most half of the connection limit can be
-// protected, which leaves connections to evict when a probe arrives. Beyond that, conn only moves
+// exempt, which leaves connections to evict when a probe arrives. Beyond that, conn only moves
 // to the back of the eviction queue.
-func (l *connLimiter) protect(conn net.Conn) (release func()) {
+func (l *connLimiter) exempt(conn net.Conn) (release func()) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
-	// Call Protect even if there is no room, because Unprotect requeues only a protected
+	// Call Exempt even if there is no room, because MarkEvictable requeues only an exempt
 	// connection.
-	l.conns.Protect(conn)
-	if l.numProtected >= l.conns.MaxConns/2 {
-		l.conns.Unprotect(conn)
+	l.conns.Exempt(conn)
+	if l.numExempt >= l.conns.MaxConns/2 {
+		l.conns.MarkEvictable(conn)
 		return func() {}
 	}
 
-	l.numProtected++
+	l.numExempt++
 	return func() {
 		l.mu.Lock()
 		defer l.mu.Unlock()
-		l.numProtected--
-		l.conns.Unprotect(conn)
+		l.numExempt--
+		l.conns.MarkEvictable(conn)
 	}
 }
 
