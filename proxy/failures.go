@@ -52,7 +52,7 @@ func (p *Proxy) reportConnLimit(exceeded connlimit.Limit, c, evicted *conn) {
 	}
 
 	if p.connLimitLogLimiter.Allow() {
-		p.cfg.Logger.Warn("client connection limit reached; closing unverified or new connections",
+		p.cfg.Logger.Warn("client connection limit reached; closing connections that have not been served yet",
 			"reason", reason, "limit", limit, "client", c.accepted.RemoteAddr(),
 			"hint", "find out which client is opening the connections, or raise --max-connections and the open file "+
 				"limit (LimitNOFILE)")

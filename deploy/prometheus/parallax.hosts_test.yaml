@@ -58,7 +58,7 @@ tests:
               summary: The members of etcd cluster c have different data, and no majority agrees.
               description: >-
                 Parallax cannot determine which member is wrong, because a member is unreachable or too many members
-                differ. Acknowledged writes can be lost until the cluster is repaired. Do not restart or remove any
+                differ. Acknowledged writes can be lost until the members agree again. Do not restart or remove any
                 member. Run "parallax status" in Pod ns/parallax-a to see the state of each member. If that instance is
                 gone, run "parallax check" instead. If a member is down, leave it stopped, because its database file can
                 show which data is correct, and run "parallax runbook member-down". Otherwise, run "parallax runbook
@@ -85,7 +85,7 @@ tests:
               description: >-
                 A divergence could go unnoticed. Check that Parallax is running, and run "parallax status" in Pod
                 ns/parallax-a to see the cause. If the status shows none, search the log for "recovered from a panic". If the cluster has
-                other Parallax instances, check them too.
+                other Parallax instances, read their status too.
               runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#unverified
 
   - name: An alert does not name an instance of another cluster with the same ID
@@ -107,7 +107,7 @@ tests:
               description: >-
                 A divergence could go unnoticed. Check that Parallax is running, and run "parallax status" on b to see
                 the cause. If the status shows none, search the log for "recovered from a panic". If the cluster has
-                other Parallax instances, check them too.
+                other Parallax instances, read their status too.
               runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#unverified
 
   - name: A member's name cannot change the query for the host
@@ -218,7 +218,7 @@ tests:
               description: >-
                 A divergence could go unnoticed. Check that Parallax is running, and run "parallax status" on b to see
                 the cause. If the status shows none, search the log for "recovered from a panic". If the cluster has
-                other Parallax instances, check them too.
+                other Parallax instances, read their status too.
               runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#unverified
 
   - name: ParallaxVerificationStale names the instance that reaches no member, not a healthy instance
@@ -242,7 +242,7 @@ tests:
               description: >-
                 A divergence could go unnoticed. Check that Parallax is running, and run "parallax status" on b to see
                 the cause. If the status shows none, search the log for "recovered from a panic". If the cluster has
-                other Parallax instances, check them too.
+                other Parallax instances, read their status too.
               runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#unverified
 
   - name: ParallaxVerificationStale names the proxy that verifies nothing, although another proxy does
@@ -278,7 +278,7 @@ tests:
               description: >-
                 A divergence could go unnoticed. Check that Parallax is running, and run "parallax status" on b to see
                 the cause. If the status shows none, search the log for "recovered from a panic". If the cluster has
-                other Parallax instances, check them too.
+                other Parallax instances, read their status too.
               runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#unverified
 
   - name: ParallaxVerificationStale names the proxy that does not reach a member, although another instance does
@@ -308,7 +308,7 @@ tests:
               description: >-
                 A divergence could go unnoticed. Check that Parallax is running, and run "parallax status" on b to see
                 the cause. If the status shows none, search the log for "recovered from a panic". If the cluster has
-                other Parallax instances, check them too.
+                other Parallax instances, read their status too.
               runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#unverified
 
   - name: ParallaxVerificationStale names the proxy that has no URL for a member, although another instance has
@@ -338,7 +338,7 @@ tests:
               description: >-
                 A divergence could go unnoticed. Check that Parallax is running, and run "parallax status" on b to see
                 the cause. If the status shows none, search the log for "recovered from a panic". If the cluster has
-                other Parallax instances, check them too.
+                other Parallax instances, read their status too.
               runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#unverified
 
   - name: ParallaxVerificationStale names the instance that keeps panicking
@@ -366,5 +366,5 @@ tests:
               description: >-
                 A divergence could go unnoticed. Check that Parallax is running, and run "parallax status" on b to see
                 the cause. If the status shows none, search the log for "recovered from a panic". If the cluster has
-                other Parallax instances, check them too.
+                other Parallax instances, read their status too.
               runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#unverified

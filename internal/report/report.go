@@ -215,8 +215,8 @@ const (
 	// StatusConsistent means that everything was compared and no difference was
 	// found.
 	StatusConsistent Status = "consistent"
-	// StatusIntact means that a single file or member is undamaged, and that there was
-	// nothing to compare it with.
+	// StatusIntact means that a single file or member shows no damage, and that there
+	// was nothing to compare it with.
 	StatusIntact Status = "intact"
 	// StatusDivergent means that a difference between members or files was confirmed.
 	StatusDivergent Status = "divergent"

@@ -146,7 +146,9 @@ func (w *referenceWriter) writeAlerts() {
 	}
 	readYAML(w.t, "../../deploy/prometheus/parallax.rules.yaml", &file)
 
-	w.printf("\n## Alerts\n\nEach alert links to the section of the runbook that explains it.\n\n")
+	w.printf("\n## Alerts\n\nEach alert links to the section of the runbook that explains it. A scheduled " +
+		"`parallax check` has\n[its own metrics](../monitoring.md#3-connect-prometheus) and " +
+		"[alerts](../runbook.md#scheduled-check).\n\n")
 	for _, group := range file.Groups {
 		for _, rule := range group.Rules {
 			entry := fmt.Sprintf("- [`%s`](../%s) (%s)\n",

@@ -51,7 +51,7 @@ Exit codes:
   0  No lost writes were found.
   1  Keys are listed.
   2  The command line is invalid.
-  3  The comparison is incomplete, so more keys may be lost than are listed.`,
+  3  The comparison is incomplete, so the list may be missing some keys.`,
 	}
 
 	flags := cmd.Flags()

@@ -194,7 +194,7 @@ func (t *trial) stopTraffic() {
 // comparison read from Parallax. Client writes trigger those reads, so the
 // background traffic must be running.
 //
-// A successful health probe is not enough to show that Parallax can detect a
+// A successful probe is not enough to show that Parallax can detect a
 // divergence. If the probes missed a member's restart, the next comparison
 // still runs into a dead connection.
 func (t *trial) waitForReadsFromAllMembers(ctx context.Context) error {
