@@ -91,6 +91,9 @@ func TitlesByTopic() iter.Seq2[string, string] {
 	}
 }
 
+// renamed maps each former topic or alert name to the name that Run suggests instead.
+var renamed = map[string]string{"lost-keys": "lost-writes", "ParallaxWritesLost": "ParallaxClusterRolledBack"}
+
 // Run prints the section that args selects, or the list of topics if args is
 // empty. A section is selected by one argument: its topic, the name of an
 // alert, or the number of an etcd issue. Anything else is a usage error.
@@ -108,8 +111,8 @@ func Run(w io.Writer, args []string) error {
 	text := lookUpText(sections, strings.TrimPrefix(args[0], "#"))
 	if text == "" {
 		hint := `run "parallax runbook" to list the topics`
-		if args[0] == "lost-keys" {
-			hint = `did you mean "parallax runbook lost-writes"?`
+		if name, isRenamed := renamed[args[0]]; isRenamed {
+			hint = fmt.Sprintf("did you mean %q?", "parallax runbook "+name)
 		}
 		return cli.UsageErrorf("the runbook has no topic, alert or etcd issue %s; %s",
 			endpoint.QuoteRedacted(args[0]), hint)
