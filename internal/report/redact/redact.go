@@ -75,10 +75,6 @@ func (r *Redactor) Key(key string, createRevision int64) string {
 	}
 }
 
-// IsRedacted reports whether name contains the placeholder that [Redactor.Key] inserts. It also
-// returns true for a real key that happens to contain "<redacted".
-func IsRedacted(name string) bool { return strings.Contains(name, placeholderPrefix) }
-
 // ShouldRedact reports whether [Redactor.Key] hides any part of key.
 func (r *Redactor) ShouldRedact(key string) bool { return r.visibleLen(key) < len(key) }
 
