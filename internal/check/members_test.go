@@ -123,6 +123,20 @@ func TestCheck_DetectsRevisionSkewInIdleCluster(t *testing.T) {
 	}
 }
 
+// A member that joins while the others are being read has not been compared, so the summary must
+// not count it.
+func TestCheck_DoesNotCountMemberThatJoinsMeanwhile(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.StartWithThousandKeys(t)
+		c.Members[2].Update(func(m *etcdtest.Member) { m.Removed = true })
+		time.AfterFunc(5*time.Second, func() { c.Members[2].Update(func(m *etcdtest.Member) { m.Removed = false }) })
+
+		runCheck(t, "--endpoints", c.URLs()[0], "--read-keys", "--rate=4KiB").
+			expect(t, 3, "The member list has changed during the check.", "in 1,000 keys on 2 members")
+	})
+}
+
 // The key that a skipped entry wrote must be reported, along with the later
 // writes whose revisions have shifted as a result.
 func TestCheck_ListsKeysWrittenAfterSkippedEntry(t *testing.T) {

@@ -51,7 +51,8 @@ func (b *builder) summarizeMembers(c *clusterResult) string {
 		return report.JoinWords(skipped) + " could not be fully compared, but " + text
 	}
 
-	text += " on " + report.Plural(int64(len(b.report.Members)), "member")
+	compared := slices.DeleteFunc(slices.Clone(b.report.Members), c.hasJustJoined)
+	text += " on " + report.Plural(int64(len(compared)), "member")
 	if len(b.prefix) == 0 {
 		text += b.describeMatchingMetadata(c)
 	}
