@@ -42,7 +42,7 @@ type Watcher struct {
 }
 
 // Watch adds files to the set that is polled. It must be called before Run. The
-// role, such as "listener" or "member", identifies the files in logs and
+// role, such as "listener" or "shadow", identifies the files in logs and
 // metrics.
 func (w *Watcher) Watch(role string, files Reloader) {
 	w.pollers = append(w.pollers, &poller{

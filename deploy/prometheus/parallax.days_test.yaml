@@ -46,7 +46,7 @@ tests:
         values: '1x600'
       - series: 'parallax_state_dir_writable{etcd_cluster="c", job="p", instance="a"}'
         values: '1x600'
-      - series: 'parallax_tls_certificate_expiry_timestamp_seconds{etcd_cluster="c", job="p", instance="a", role="member", type="leaf"}'
+      - series: 'parallax_tls_certificate_expiry_timestamp_seconds{etcd_cluster="c", job="p", instance="a", role="etcd_client", type="leaf"}'
         values: '9000000x600'
     promql_expr_test:
       - expr: 'count_over_time(ALERTS{alertstate="firing"}[4d])'
@@ -120,7 +120,7 @@ tests:
     input_series:
       - series: 'parallax_tls_certificate_expiry_timestamp_seconds{etcd_cluster="c", job="p", instance="a", role="listener", type="leaf"}'
         values: '1300000x1800 9000000x20'
-      - series: 'parallax_tls_certificate_expiry_timestamp_seconds{etcd_cluster="c", job="p", instance="a", role="member", type="ca"}'
+      - series: 'parallax_tls_certificate_expiry_timestamp_seconds{etcd_cluster="c", job="p", instance="a", role="etcd_client", type="ca"}'
         values: '-60x1 9000000x1820'
     promql_expr_test:
       - expr: 'ALERTS{alertname="ParallaxCertificateExpiring", alertstate="firing"}'
@@ -143,11 +143,11 @@ tests:
       - alertname: ParallaxCertificateExpiring
         eval_time: 10m
         exp_alerts:
-          - exp_labels: {etcd_cluster: "c", job: "p", instance: "a", role: "member", type: "ca", severity: "critical"}
+          - exp_labels: {etcd_cluster: "c", job: "p", instance: "a", role: "etcd_client", type: "ca", severity: "critical"}
             exp_annotations:
               summary: A TLS certificate of Parallax instance a has expired or expires in less than 3 days.
               description: >-
-                The member CA certificate has expired. New connections fail with an expired certificate. Replace the
+                The etcd_client CA certificate has expired. New connections fail with an expired certificate. Replace the
                 file with a renewed certificate now. Parallax loads it without a restart.
               runbook_url: https://github.com/etcd-parallax/parallax/blob/main/docs/runbook.md#certificates
 

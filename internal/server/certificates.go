@@ -73,7 +73,7 @@ func newCertificates(cfg *config.Config, log *slog.Logger, registerer prometheus
 	if certs.member, err = tlsreload.NewRestrictedClient(options, cfg.CheckLentName); err != nil {
 		return certs, fmt.Errorf("failed to load the TLS configuration for connecting to etcd: %w", err)
 	}
-	certs.watcher.Watch("member", certs.member)
+	certs.watcher.Watch("etcd_client", certs.member)
 
 	certs.shadow = certs.member
 	if cfg.ShadowCert != "" {

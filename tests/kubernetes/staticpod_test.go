@@ -201,7 +201,7 @@ func testRenewCertificates(t *testing.T) {
 	before, err := parallax.ParseMetrics([]byte(cp1.run(t, scrapeMetrics, metric) + "\n"))
 	require.NoError(t, err)
 	cp1.run(t, runbookPage.block(t, "kubeadm certs renew"))
-	for _, role := range []string{`role="listener"`, `role="member"`} {
+	for _, role := range []string{`role="listener"`, `role="etcd_client"`} {
 		cp1.waitFor(t, fmt.Sprintf(`%s | awk '/^%s.*%s.*leaf/ && $2 > %f'`,
 			scrapeMetrics, metric, role, parallax.Sum(before, metric, role, `type="leaf"`)), metric)
 	}

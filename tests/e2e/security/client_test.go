@@ -130,7 +130,7 @@ func TestClient_GainsNothingFromReloadedCertificate(t *testing.T) {
 			if err := s.read(t, p, s.bob); !errors.Is(err, rpctypes.ErrPermissionDenied) {
 				t.Fatalf("bob's read returned %v, want %v", err, rpctypes.ErrPermissionDenied)
 			}
-			success := harness.SumMetric(t, p, "parallax_tls_last_reload_successful", `role="member"`)
+			success := harness.SumMetric(t, p, "parallax_tls_last_reload_successful", `role="etcd_client"`)
 			warns := harness.StatusReport(t, p).HasNotice("certificate_not_reloaded")
 			return success == wantSuccess && warns == (wantSuccess == 0)
 		})
