@@ -19,7 +19,7 @@ import (
 func NewCheckSnapshot(localSystem etcdclient.System, stdout, stderr io.Writer) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "check-snapshot FILE...",
-		Short: "Verify snapshots, or compare them with others or a cluster",
+		Short: "Look for damage in snapshots, or compare them with other copies",
 		Example: `  # Verify a backup
   parallax check-snapshot backup.db.gz
 

@@ -174,7 +174,7 @@ func TestOperator_RestoresRightDataAfterKeepingWrongMajority(t *testing.T) {
 	require.NoError(t, os.RemoveAll(v.here.DataDir))
 	remove.Next().Expect(0, "Repair complete")
 
-	v.expectRestorable(v.Find(remove.Output, `restore the data of m3 from\s+(\S+)\.\s`))
+	v.expectRestorable(v.Find(remove.Output, `restore the cluster from the snapshot of m3 in\s+(\S+)\.\s`))
 }
 
 func TestOperator_ContinuesAfterCopyingDataDirectory(t *testing.T) {
