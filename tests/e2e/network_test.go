@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"net/http"
 	"net/netip"
 	"os"
 	"os/exec"
@@ -139,9 +140,23 @@ func TestNetwork_SilentNameserverHarmsNoClient(t *testing.T) {
 		conn, err := net.Dial("tcp", strings.TrimPrefix(p.ClientURL, "http://"))
 		return err == nil && conn.Close() == nil
 	})
-	// Unlike a gRPC client, this one does not retry.
+	// Unlike a gRPC client, this one does not retry by itself, so it shows if the proxy gives up on
+	// the lookup.
 	startedAt := time.Now()
-	harness.HTTPGet(t, p.ClientURL+"/version", nil)
+	client := &http.Client{Transport: &http.Transport{DisableKeepAlives: true}, Timeout: harness.RequestTimeout}
+	if resp, err := client.Get(p.ClientURL + "/version"); err == nil {
+		require.NoError(t, resp.Body.Close())
+		require.Equal(t, http.StatusOK, resp.StatusCode)
+	} else {
+		// The probes fail until the lookups end. If one member's probes recover well before the
+		// others', the client can be drained from a member that it has just reached. See "A slow
+		// nameserver at startup" in docs/design/rare-cases.md.
+		t.Logf("the first request failed: %v", err)
+		harness.Eventually(t, "a drain to explain the failure", func() bool {
+			return harness.SumMetric(t, p, "parallax_proxy_connections_drained_total") == 1
+		})
+		harness.HTTPGet(t, p.ClientURL+"/version", nil)
+	}
 	t.Logf("the first client waited for %v", time.Since(startedAt))
 
 	harness.WaitForMembers(t, p, len(c.Members))
