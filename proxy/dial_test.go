@@ -1,11 +1,17 @@
 package proxy
 
 import (
+	"context"
+	"net"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/google/go-cmp/cmp"
+	"github.com/stretchr/testify/require"
 
 	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/proxy/rawconn"
 )
 
 func TestNextDialOrder_RotatesWithinPriorityGroups(t *testing.T) {
@@ -34,4 +40,27 @@ func TestNextDialOrder_RotatesWithinPriorityGroups(t *testing.T) {
 			}
 		})
 	}
+}
+
+// A slow nameserver must not use up the short timeout that applies if there are several endpoints.
+func TestDial_DoesNotCountFirstLookupTowardTimeout(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dialer := rawconn.NewDialer(func(context.Context, string) ([]string, error) {
+			time.Sleep(3 * DefaultDialTimeout)
+			return []string{"127.0.0.1"}, nil
+		})
+		endpoints := []endpoint.Endpoint{{Scheme: "http", Address: "m1:2379"}, {Scheme: "http", Address: "m2:2379"}}
+		p := New(Config{
+			Endpoints: endpoints, Dialer: dialer,
+			// Like a real dial, this needs an answer before ctx ends.
+			dialContext: func(ctx context.Context, ep endpoint.Endpoint) (net.Conn, error) {
+				conn, _ := net.Pipe()
+				return conn, dialer.AwaitFirstLookup(ctx, ep.Network(), ep.Address)
+			},
+		})
+
+		member, err := p.dialAndHandshake(t.Context(), endpoints[0], "h2", true)
+		require.NoError(t, err)
+		require.NoError(t, member.Close())
+	})
 }
