@@ -91,7 +91,7 @@ func TitlesByTopic() iter.Seq2[string, string] {
 	}
 }
 
-// renamed maps each former topic or alert name to the name that Run suggests instead.
+// renamed maps old topic and alert names to their new names, for the "did you mean" hint.
 var renamed = map[string]string{"lost-keys": "lost-writes", "ParallaxWritesLost": "ParallaxClusterRolledBack"}
 
 // Run prints the section that args selects, or the list of topics if args is
