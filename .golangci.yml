@@ -22,8 +22,7 @@ linters:
     - unparam
     - usestdlibvars
   settings:
-    # From top to bottom, the layers are cmd, internal, proxy and shadow (side by side), cluster,
-    # and config. No package may import a higher layer. Tests are exempt, because they use
+    # These rules enforce the layers in ARCHITECTURE.md. Tests are exempt, because they use
     # internal/testutil.
     depguard:
       rules:
@@ -35,32 +34,32 @@ linters:
             - {pkg: go.etcd.io/etcd/client/v3, desc: use the stubs in go.etcd.io/etcd/api}
             - {pkg: go.etcd.io/etcd/server/v3, desc: the product does not link etcd's server}
             - {pkg: gopkg.in/yaml.v3, desc: use go.yaml.in/yaml/v4}
-        # The lowest layer.
-        config:
+        # The lowest layer, and config, which needs nothing else.
+        pkg:
           list-mode: lax
-          files: ["${base-path}/config/**", "!$test"]
+          files: ["${base-path}/pkg/**", "${base-path}/config/**", "!$test"]
           allow:
-            - github.com/etcd-parallax/parallax/config
+            - github.com/etcd-parallax/parallax/pkg
           deny:
-            - {pkg: github.com/etcd-parallax/parallax/, desc: config imports no other layer}
+            - {pkg: github.com/etcd-parallax/parallax/, desc: only pkg may be imported}
         # The cluster layer runs even with --shadow=false, so it must not depend on the shadow.
         cluster:
           list-mode: lax
           files: ["${base-path}/cluster/**", "!$test"]
           allow:
             - github.com/etcd-parallax/parallax/cluster
-            - github.com/etcd-parallax/parallax/config
+            - github.com/etcd-parallax/parallax/pkg
           deny:
-            - {pkg: github.com/etcd-parallax/parallax/, desc: cluster imports only config}
+            - {pkg: github.com/etcd-parallax/parallax/, desc: cluster imports only pkg}
         # Client traffic must not depend on the shadow or on the state of the cluster.
         proxy:
           list-mode: lax
           files: ["${base-path}/proxy/**", "!$test"]
           allow:
-            - github.com/etcd-parallax/parallax/config
+            - github.com/etcd-parallax/parallax/pkg
             - github.com/etcd-parallax/parallax/proxy
           deny:
-            - {pkg: github.com/etcd-parallax/parallax/, desc: proxy imports only config}
+            - {pkg: github.com/etcd-parallax/parallax/, desc: proxy imports only pkg}
             - {pkg: go.etcd.io, desc: the proxy does not decode etcd messages}
         # The shadow returns typed results and leaves the wording to internal/report.
         shadow:
@@ -68,10 +67,10 @@ linters:
           files: ["${base-path}/shadow/**", "!$test"]
           allow:
             - github.com/etcd-parallax/parallax/cluster
-            - github.com/etcd-parallax/parallax/config
+            - github.com/etcd-parallax/parallax/pkg
             - github.com/etcd-parallax/parallax/shadow
           deny:
-            - {pkg: github.com/etcd-parallax/parallax/, desc: shadow imports only cluster and config}
+            - {pkg: github.com/etcd-parallax/parallax/, desc: shadow imports only cluster and pkg}
         # shadow/divergence is pure, so it must not reach the packages that do I/O.
         divergence:
           list-mode: lax
@@ -86,7 +85,7 @@ linters:
           files: ["${base-path}/shadow/guarantee/**", "!$test"]
           deny:
             - {pkg: github.com/etcd-parallax/parallax/shadow/incident, desc: a violation never opens an incident}
-        # The next four rules define the layers within internal.
+        # The next five rules define the layers within internal.
         database:
           list-mode: lax
           files: ["${base-path}/internal/database/**", "!$test"]
@@ -113,6 +112,22 @@ linters:
             - {pkg: github.com/etcd-parallax/parallax/internal/check, desc: serve compares through shadow}
             - {pkg: github.com/etcd-parallax/parallax/internal/database, desc: serve compares through shadow}
             - {pkg: github.com/etcd-parallax/parallax/internal/repair, desc: serve compares through shadow}
+            - {pkg: github.com/etcd-parallax/parallax/internal/cli, desc: only one-shot commands use it}
+            - {pkg: github.com/etcd-parallax/parallax/internal/etcdclient, desc: only one-shot commands use it}
+            - {pkg: github.com/etcd-parallax/parallax/internal/runbook, desc: only one-shot commands use it}
+        # One-shot commands and reports use only the parts of the shadow that need no client traffic.
+        one-shot:
+          list-mode: lax
+          files: ["${base-path}/internal/{check,cli,database,etcdclient,repair,report,runbook}/**", "!$test"]
+          allow:
+            - github.com/etcd-parallax/parallax/shadow/compare
+            - github.com/etcd-parallax/parallax/shadow/divergence
+            - github.com/etcd-parallax/parallax/shadow/monitor
+            - github.com/etcd-parallax/parallax/shadow/scan
+          deny:
+            - {pkg: github.com/etcd-parallax/parallax/internal/server, desc: only serve uses it}
+            - {pkg: github.com/etcd-parallax/parallax/proxy, desc: only serve uses it}
+            - {pkg: github.com/etcd-parallax/parallax/shadow, desc: only serve uses it}
         # Only cmd/parallax/command defines Cobra commands. The packages that do the work, such as
         # internal/check and internal/runbook, expose ordinary Go functions.
         commands:
@@ -127,6 +142,7 @@ linters:
           files: ["$all", "!$test", "!${base-path}/tests/**", "!${base-path}/internal/testutil/**"]
           deny:
             - {pkg: github.com/etcd-parallax/parallax/internal/testutil, desc: only tests may import it}
+            - {pkg: github.com/etcd-parallax/parallax/shadow/simtest, desc: only tests may import it}
             - {pkg: go.etcd.io/bbolt, desc: a corrupt file can crash bbolt; use internal/database}
     errcheck:
       # There is nothing useful to do about an error from Close, provided that the
@@ -195,10 +211,10 @@ linters:
       # The functions in a test table share a signature, even if some never fail.
       - {path: _test\.go, linters: [unparam], text: is always nil}
       # The bans apply to the product, not to tests and their helpers.
-      - path: _test\.go$|^(tests|internal/testutil)/
+      - path: _test\.go$|^(tests|internal/testutil|shadow/simtest)/
         linters: [forbidigo, gochecknoinits]
       - {path: '^cmd/parallax/[^/]+$', linters: [forbidigo], text: '`os\.Exit`'}
-      - {path: '^(proxy/tap|shadow/guard)/[^/]+$|^proxy/gate\.go$', linters: [forbidigo], text: '`recover`'}
+      - {path: '^(proxy/tap|pkg/guard)/[^/]+$|^proxy/gate\.go$', linters: [forbidigo], text: '`recover`'}
       - {path: '^shadow/compare/[^/]+$|^shadow/majority/verify\.go$', linters: [forbidigo], text: '\.Pinned'}
 formatters:
   enable:

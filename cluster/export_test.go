@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster/routing"
-	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/pkg/endpoint"
 )
 
 // SetTimeUnit scales the Tracker's timeouts so that unit replaces one second.

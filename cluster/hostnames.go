@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster/routing"
-	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/pkg/endpoint"
 )
 
 // A probe keeps its connection for as long as the server runs, whatever happens to the host name.

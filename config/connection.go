@@ -8,7 +8,7 @@ import (
 
 	"github.com/spf13/pflag"
 
-	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/pkg/endpoint"
 )
 
 // connectionSection returns the options for the connection to etcd, bound to the fields of c. They

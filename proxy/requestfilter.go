@@ -12,7 +12,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/pkg/endpoint"
 )
 
 // misdirectedBody is the body of the 421 response to a rejected request.

@@ -11,7 +11,7 @@ import (
 	"sync/atomic"
 	"testing"
 
-	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/pkg/endpoint"
 )
 
 // roundTrip sends a request header and returns the status code, or 0 if the

@@ -19,7 +19,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/pkg/endpoint"
 )
 
 // MaxRestartCheckWait limits how long new connections wait for a member's restart check. All

@@ -13,7 +13,7 @@ import (
 	promtest "github.com/prometheus/client_golang/prometheus/testutil"
 	"golang.org/x/net/http2"
 
-	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/pkg/endpoint"
 )
 
 var uncheckedEndpoint, otherEndpoint = endpoint.Endpoint{Address: "unchecked"}, endpoint.Endpoint{Address: "other"}

@@ -21,8 +21,8 @@ import (
 	"golang.org/x/net/http2"
 	pb "google.golang.org/grpc/interop/grpc_testing"
 
-	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/pkg/endpoint"
 )
 
 // The proxy offers the member the ALPN protocol that the client negotiated or,

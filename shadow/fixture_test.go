@@ -30,7 +30,7 @@ import (
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 // unlimitedRates is too high for any test to reach, so no test has to wait for a rate limit.
-// The simulations in internal/testutil/simtest use the shipped limits.
+// The simulations in shadow/simtest use the shipped limits.
 var unlimitedRates = compare.RateLimit{ReadsPerSecond: 1e6, BytesPerSecond: 1e9}
 
 // A detectorFixture runs a Detector's sampled comparisons against a cluster of fake

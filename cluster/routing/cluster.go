@@ -7,7 +7,7 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/pkg/endpoint"
 )
 
 // A Cluster holds the identity of one etcd cluster, and the revision and raft

@@ -7,7 +7,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/pkg/endpoint"
 )
 
 // The scenarios pass the pin directly across a simulated restart, whereas

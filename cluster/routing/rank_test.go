@@ -9,7 +9,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/pkg/endpoint"
 )
 
 // The proxy dials the endpoints in order, and rejects a client that it has connected to a closed

@@ -3,7 +3,7 @@ package routing
 import (
 	"testing"
 
-	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/pkg/endpoint"
 )
 
 // A storm of new clients can delay two probes of a healthy member.

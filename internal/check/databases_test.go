@@ -27,7 +27,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
-	"github.com/etcd-parallax/parallax/internal/testutil/simtest"
+	"github.com/etcd-parallax/parallax/shadow/simtest"
 )
 
 // A snapshotCluster adds snapshots to a simulated cluster, whose members have

@@ -8,8 +8,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/common/expfmt"
 
-	"github.com/etcd-parallax/parallax/config/safefile"
-	"github.com/etcd-parallax/parallax/config/trust"
+	"github.com/etcd-parallax/parallax/pkg/safefile"
+	"github.com/etcd-parallax/parallax/pkg/trust"
 )
 
 // MetricsSuffix ends the names of the files that node_exporter's textfile collector reads.

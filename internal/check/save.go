@@ -7,11 +7,11 @@ import (
 	"os"
 	"strings"
 
-	"github.com/etcd-parallax/parallax/config/safefile"
-	"github.com/etcd-parallax/parallax/config/trust"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/database"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/pkg/safefile"
+	"github.com/etcd-parallax/parallax/pkg/trust"
 )
 
 // A saveDir is the directory of --save. Another user may be able to redirect its path at any time,

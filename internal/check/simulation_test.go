@@ -22,7 +22,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/clitest"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
-	"github.com/etcd-parallax/parallax/internal/testutil/simtest"
+	"github.com/etcd-parallax/parallax/shadow/simtest"
 )
 
 // A rangeHook is called before the nth range request to a member, counting from

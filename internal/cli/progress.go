@@ -7,7 +7,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/etcd-parallax/parallax/internal/escape"
+	"github.com/etcd-parallax/parallax/pkg/escape"
 )
 
 // A Progress prints the progress of a long-running command. On a terminal it

@@ -21,7 +21,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/etcd-parallax/parallax/cluster"
-	"github.com/etcd-parallax/parallax/config/safefile"
+	"github.com/etcd-parallax/parallax/pkg/safefile"
 )
 
 // DefaultBytesPerSecond is the recommended rate limit for a [Download]. A lower rate is not easier

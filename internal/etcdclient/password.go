@@ -9,7 +9,7 @@ import (
 	"golang.org/x/term"
 
 	"github.com/etcd-parallax/parallax/config"
-	"github.com/etcd-parallax/parallax/internal/escape"
+	"github.com/etcd-parallax/parallax/pkg/escape"
 )
 
 // promptForPassword reads the password of user from the terminal, as etcdctl does. The commands

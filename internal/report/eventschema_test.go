@@ -4,12 +4,12 @@ import (
 	"reflect"
 	"testing"
 
-	"github.com/etcd-parallax/parallax/internal/divergencelog"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/server/divergencelog"
 )
 
 func TestReferenceDocIsUpToDate_Event(t *testing.T) {
 	report.CheckSchemaFile(t, "../../docs/reference/event.schema.json", "Parallax divergence log event",
-		reflect.TypeFor[divergencelog.Event](), "../divergencelog/event.go",
+		reflect.TypeFor[divergencelog.Event](), "../server/divergencelog/event.go",
 		"../../shadow/divergence/kind.go", "../../shadow/guarantee/guarantee.go")
 }

@@ -9,7 +9,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/etcd-parallax/parallax/internal/escape"
+	"github.com/etcd-parallax/parallax/pkg/escape"
 )
 
 // Schema identifies the version of the report format.

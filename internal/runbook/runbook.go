@@ -14,9 +14,9 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/docs"
 	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/pkg/endpoint"
 )
 
 // A section is the part of the runbook that covers one topic.

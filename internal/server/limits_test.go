@@ -4,7 +4,7 @@ import (
 	"testing"
 
 	"github.com/etcd-parallax/parallax/config"
-	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/pkg/endpoint"
 )
 
 // With a low limit on open files, a single IP address must not be able to use

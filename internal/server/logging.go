@@ -8,7 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/etcd-parallax/parallax/internal/escape"
+	"github.com/etcd-parallax/parallax/pkg/escape"
 )
 
 // maxQueuedLines is the number of lines that an AsyncWriter buffers.

@@ -13,7 +13,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/shadow/guard"
+	"github.com/etcd-parallax/parallax/pkg/guard"
 )
 
 const (

@@ -8,7 +8,7 @@ import (
 	"golang.org/x/time/rate"
 
 	"github.com/etcd-parallax/parallax/cluster"
-	"github.com/etcd-parallax/parallax/shadow/backoff"
+	"github.com/etcd-parallax/parallax/shadow/internal/backoff"
 )
 
 // maxBackoff limits the backoff from a slow member.

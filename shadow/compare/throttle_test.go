@@ -9,7 +9,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/etcd-parallax/parallax/shadow/backoff"
+	"github.com/etcd-parallax/parallax/shadow/internal/backoff"
 )
 
 func TestThrottle_EnforcesRateLimit(t *testing.T) {

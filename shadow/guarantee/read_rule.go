@@ -3,7 +3,7 @@ package guarantee
 import (
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/pkg/endpoint"
 )
 
 // This file contains the pure functions of the LinearizableRead rule. Their proof is in

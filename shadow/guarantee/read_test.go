@@ -14,7 +14,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
-	"github.com/etcd-parallax/parallax/shadow/guard"
+	"github.com/etcd-parallax/parallax/pkg/guard"
 )
 
 // A readFixture connects a Checker to three fake members. The Checker does not

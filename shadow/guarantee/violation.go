@@ -2,7 +2,7 @@ package guarantee
 
 import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/pkg/endpoint"
 )
 
 // A ViolationReason describes how a guarantee was violated. It is used as a

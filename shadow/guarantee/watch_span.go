@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/config/endpoint"
+	"github.com/etcd-parallax/parallax/pkg/endpoint"
 )
 
 // A watchSpan states that a client's watch received exactly the listed events for the revisions in

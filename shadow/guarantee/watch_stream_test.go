@@ -16,8 +16,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/config/endpoint"
-	"github.com/etcd-parallax/parallax/shadow/wire"
+	"github.com/etcd-parallax/parallax/pkg/endpoint"
+	"github.com/etcd-parallax/parallax/shadow/internal/wire"
 )
 
 var watchEndpoint = endpoint.Endpoint{Scheme: "http", Address: "127.0.0.1:2379"}

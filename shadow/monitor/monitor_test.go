@@ -20,8 +20,8 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
+	"github.com/etcd-parallax/parallax/pkg/guard"
 	"github.com/etcd-parallax/parallax/shadow/divergence"
-	"github.com/etcd-parallax/parallax/shadow/guard"
 )
 
 func addZombie(resp any) {

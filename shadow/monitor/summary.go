@@ -7,8 +7,8 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
-	"github.com/etcd-parallax/parallax/shadow/backoff"
 	"github.com/etcd-parallax/parallax/shadow/divergence"
+	"github.com/etcd-parallax/parallax/shadow/internal/backoff"
 )
 
 // A Summary describes what a [Monitor] has observed apart from confirmed divergences. One-shot

@@ -7,7 +7,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/testutil"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/etcd-parallax/parallax/shadow/wire"
+	"github.com/etcd-parallax/parallax/shadow/internal/wire"
 )
 
 // unlimitedRate is a rate at which every call is sampled.

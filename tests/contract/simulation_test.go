@@ -18,7 +18,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/etcd-parallax/parallax/internal/testutil"
-	"github.com/etcd-parallax/parallax/internal/testutil/simtest"
+	"github.com/etcd-parallax/parallax/shadow/simtest"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 )
@@ -27,7 +27,7 @@ import (
 const numRandomRequests = 2000
 
 // TestSimulation_MatchesRealEtcd sends the same random requests to etcd and to the
-// simulated cluster in internal/testutil/simtest, and compares the responses.
+// simulated cluster in shadow/simtest, and compares the responses.
 func TestSimulation_MatchesRealEtcd(t *testing.T) {
 	parallelUnlessShort(t)
 	for _, version := range []string{binary.Etcd36, binary.Etcd37} {

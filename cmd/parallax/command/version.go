@@ -5,8 +5,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/etcd-parallax/parallax/internal/escape"
 	"github.com/etcd-parallax/parallax/internal/server"
+	"github.com/etcd-parallax/parallax/pkg/escape"
 )
 
 // newVersion returns the "parallax version" command.

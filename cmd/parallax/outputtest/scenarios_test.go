@@ -15,7 +15,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
-	"github.com/etcd-parallax/parallax/internal/testutil/simtest"
+	"github.com/etcd-parallax/parallax/shadow/simtest"
 )
 
 // These constants are the names of faults in [simtest.Faults].

@@ -8,7 +8,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
-	"github.com/etcd-parallax/parallax/internal/testutil/simtest"
+	"github.com/etcd-parallax/parallax/shadow/simtest"
 )
 
 var memberIDs = []string{"1001", "1002", "1003"}

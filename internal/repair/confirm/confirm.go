@@ -13,7 +13,7 @@ import (
 	"golang.org/x/term"
 
 	"github.com/etcd-parallax/parallax/internal/cli"
-	"github.com/etcd-parallax/parallax/internal/escape"
+	"github.com/etcd-parallax/parallax/pkg/escape"
 )
 
 // These errors explain why a step was not confirmed. They are returned wrapped

@@ -17,8 +17,8 @@ import (
 
 	"github.com/prometheus/procfs"
 
-	"github.com/etcd-parallax/parallax/config/trust"
-	"github.com/etcd-parallax/parallax/internal/escape"
+	"github.com/etcd-parallax/parallax/pkg/escape"
+	"github.com/etcd-parallax/parallax/pkg/trust"
 )
 
 // OS is the interface through which a [Host] reaches its machine, so that tests can simulate the

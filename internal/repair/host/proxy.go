@@ -9,8 +9,8 @@ import (
 	"strings"
 
 	"github.com/etcd-parallax/parallax/config"
-	"github.com/etcd-parallax/parallax/config/endpoint"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/pkg/endpoint"
 )
 
 // standbyManifestPath is written by deploy/kubernetes/kubeadm/upgrade.

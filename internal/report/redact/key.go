@@ -7,8 +7,8 @@ import (
 	"io/fs"
 	"path/filepath"
 
-	"github.com/etcd-parallax/parallax/config/safefile"
-	"github.com/etcd-parallax/parallax/config/trust"
+	"github.com/etcd-parallax/parallax/pkg/safefile"
+	"github.com/etcd-parallax/parallax/pkg/trust"
 )
 
 const (

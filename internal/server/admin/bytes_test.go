@@ -17,7 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/test/bufconn"
 
-	"github.com/etcd-parallax/parallax/proxy/listen"
+	"github.com/etcd-parallax/parallax/internal/server/listen"
 )
 
 const requestStart = "GET /livez HTTP/1.1\r\nHost: localhost\r\n"

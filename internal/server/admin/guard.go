@@ -6,7 +6,7 @@ import (
 	"net/netip"
 	"strings"
 
-	"github.com/etcd-parallax/parallax/proxy/listen"
+	"github.com/etcd-parallax/parallax/internal/server/listen"
 )
 
 // A requestGuard is HTTP middleware that sets security headers, and rejects

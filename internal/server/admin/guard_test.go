@@ -10,7 +10,7 @@ import (
 
 	"github.com/stretchr/testify/assert"
 
-	"github.com/etcd-parallax/parallax/proxy/listen"
+	"github.com/etcd-parallax/parallax/internal/server/listen"
 )
 
 // A web page can bypass the browser's same-origin policy by pointing its own

@@ -11,7 +11,7 @@ import (
 	"github.com/google/jsonschema-go/jsonschema"
 
 	"github.com/etcd-parallax/parallax/docs"
-	"github.com/etcd-parallax/parallax/internal/divergencelog"
+	"github.com/etcd-parallax/parallax/internal/server/divergencelog"
 )
 
 // maxLineBytes is the documented limit on the size of a line.

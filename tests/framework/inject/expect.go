@@ -7,7 +7,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/etcd-parallax/parallax/internal/divergencelog"
+	"github.com/etcd-parallax/parallax/internal/server/divergencelog"
 	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )

@@ -8,8 +8,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/etcd-parallax/parallax/internal/divergencelog"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/server/divergencelog"
 )
 
 // An IncidentEvent is a decoded line of the divergence log.

@@ -11,7 +11,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/etcd-parallax/parallax/internal/divergencelog"
+	"github.com/etcd-parallax/parallax/internal/server/divergencelog"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 )
 
