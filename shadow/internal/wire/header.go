@@ -46,11 +46,11 @@ func (p *Prefix) Header(isNested bool) (h Header) {
 		}
 		fields = fields[1+n:]
 		switch tag >> 3 {
-		case 1:
+		case headerClusterID:
 			h.ClusterID = value
-		case 2:
+		case headerMemberID:
 			h.MemberID = quorum.MemberID(value)
-		case 3:
+		case HeaderRevision:
 			h.Revision = int64(value)
 		}
 	}

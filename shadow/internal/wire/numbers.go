@@ -5,8 +5,11 @@ const (
 	KeyField       = 1 // in KeyValue and in the Range, Put and DeleteRange requests
 	RangeEndField  = 2 // in the Range and DeleteRange requests
 	ResponseHeader = 1 // in every response
-	HeaderRevision = 3
 	KVModRevision  = 3
+
+	headerClusterID = 1
+	headerMemberID  = 2
+	HeaderRevision  = 3
 
 	RangeRevision       = 4
 	rangeSerializable   = 7
