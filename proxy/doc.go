@@ -15,7 +15,8 @@
 //   - An action ([endpoint.Action]) is what the routes prescribe for an endpoint's open
 //     connections. In ascending order, Keep does nothing, Return moves new requests back to a
 //     preferred member, Redirect moves them off a stalled member, CloseWhenIdle drains the
-//     connections, and Close closes them at once.
+//     connections, and Close fences them.
+//   - A fenced connection relays nothing more, and waits for its turn to be closed (fence.go).
 //   - A tap ([tap.Tap]) passively decodes gRPC calls from the relayed bytes. It never blocks and
 //     uses bounded memory. If it fails or panics, the connection continues without it. On an
 //     HTTP/1.1 connection, it fails at the first bytes.

@@ -28,7 +28,7 @@ type Gate interface {
 	// relayed anyway. If not, the connection is closed.
 	Expire() bool
 
-	// Discard ends a wait during which the connection was closed. The held bytes are dropped.
+	// Discard ends a wait during which the connection was fenced or closed. The held bytes are dropped.
 	Discard()
 }
 
@@ -58,6 +58,9 @@ func (c *conn) awaitGate() (mayRelay bool) {
 		case <-changed:
 		case <-timer.C:
 			return c.gate.Expire()
+		case <-c.fenced:
+			c.gate.Discard()
+			return false
 		case <-c.closed:
 			c.gate.Discard()
 			return false

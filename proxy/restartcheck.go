@@ -138,7 +138,7 @@ func (w *restartCheckWaits) observeDialError(ep endpoint.Endpoint, err error) {
 }
 
 // awaitRestartCheck blocks while the restart check of c's member is pending, for at most
-// MaxRestartCheckWait. If the member's bytes must not reach the client, it closes c and returns
+// MaxRestartCheckWait. If the client has to reconnect and c is not fenced, it closes c and returns
 // [net.ErrClosed].
 //
 // It is called when the member's first bytes arrive, not right after the dial. A starting etcd
@@ -164,7 +164,8 @@ func (c *conn) awaitRestartCheck() error {
 
 	result := c.waitUntilChecked(deadline)
 	p.cfg.Metrics.restartCheckWaits.WithLabelValues(result).Inc()
-	if result == waitClosed {
+	// A fenced connection drops the bytes by itself, and must wait for its turn to be closed.
+	if result == waitClosed && !c.isFenced() {
 		c.close()
 		return net.ErrClosed
 	}
@@ -172,7 +173,7 @@ func (c *conn) awaitRestartCheck() error {
 }
 
 // waitUntilChecked blocks until the routes end the wait, c is closed, or the deadline passes. It
-// returns waitChecked, waitUnchecked or waitClosed. For waitClosed, the caller must close c.
+// returns waitChecked, waitUnchecked or waitClosed.
 func (c *conn) waitUntilChecked(deadline time.Time) string {
 	timer := time.NewTimer(time.Until(deadline))
 	defer timer.Stop()

@@ -121,7 +121,7 @@ func (p *Proxy) isShuttingDown() bool {
 // descriptors without disconnecting established clients (the bounded resources guarantee in
 // docs/design/guarantees.md).
 func (p *Proxy) trackConn(client net.Conn, l *Listener) *conn {
-	c := &conn{proxy: p, listener: l, accepted: client, closed: make(chan struct{})}
+	c := &conn{proxy: p, listener: l, accepted: client, closed: make(chan struct{}), fenced: make(chan struct{})}
 	p.mu.Lock()
 	if p.closed {
 		p.mu.Unlock()

@@ -61,7 +61,7 @@ const (
 	Redirect
 	// CloseWhenIdle moves new requests, and closes each connection when it is idle.
 	CloseWhenIdle
-	// Close closes the connections at once, and fails the requests in flight.
+	// Close stops the relaying at once, and then closes the connections. Requests in flight fail.
 	Close
 )
 
