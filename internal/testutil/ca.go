@@ -1,9 +1,11 @@
 package testutil
 
 import (
+	"crypto"
 	"crypto/ecdsa"
 	"crypto/elliptic"
 	"crypto/rand"
+	"crypto/rsa"
 	"crypto/tls"
 	"crypto/x509"
 	"crypto/x509/pkix"
@@ -66,6 +68,10 @@ func AsCA(c *x509.Certificate) {
 	c.ExtKeyUsage = nil
 }
 
+// WithRSA is a [CertOption] for an RSA-2048 key, which is kubeadm's default, instead of the much
+// faster ECDSA P-256. If a CA has an RSA key, so do all certificates that it issues.
+func WithRSA(c *x509.Certificate) { c.PublicKeyAlgorithm = x509.RSA }
+
 // NewCA creates a self-signed certificate authority and writes it to ca.crt and
 // ca.key in dir. It creates dir if necessary.
 func NewCA(dir string, options ...CertOption) *CA {
@@ -94,11 +100,14 @@ func (ca *CA) Issue(name string, options ...CertOption) KeyPair {
 		KeyUsage:    x509.KeyUsageDigitalSignature,
 		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
 	}
+	if ca.Leaf != nil {
+		template.PublicKeyAlgorithm = ca.Leaf.PublicKeyAlgorithm
+	}
 	for _, option := range options {
 		option(template)
 	}
 
-	key := Must(ecdsa.GenerateKey(elliptic.P256(), rand.Reader))
+	key := generateKey(template.PublicKeyAlgorithm)
 	parent, signer := ca.Leaf, ca.PrivateKey
 	if parent == nil { // the root certificate is self-signed
 		parent, signer = template, key
@@ -115,6 +124,13 @@ func (ca *CA) Issue(name string, options ...CertOption) KeyPair {
 	Must(0, os.WriteFile(pair.CertFile, certPEM, 0o600))
 	Must(0, os.WriteFile(pair.KeyFile, keyPEM, 0o600))
 	return pair
+}
+
+func generateKey(algorithm x509.PublicKeyAlgorithm) crypto.Signer {
+	if algorithm == x509.RSA {
+		return Must(rsa.GenerateKey(rand.Reader, 2048))
+	}
+	return Must(ecdsa.GenerateKey(elliptic.P256(), rand.Reader))
 }
 
 // Pool returns a certificate pool that contains only this CA.

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 )
 
@@ -52,6 +53,9 @@ type Options struct {
 	// TLS enables mutual TLS on the client URLs, with certificates issued by
 	// Cluster.CA. Peer connections never use TLS.
 	TLS bool
+
+	// CAOptions are passed to [testutil.NewCA] if TLS is set.
+	CAOptions []testutil.CertOption
 
 	// ExtraSANs lists additional addresses for which the members' certificate
 	// is valid, such as the address of a proxy that passes TLS through.

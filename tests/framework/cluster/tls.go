@@ -13,7 +13,7 @@ const ClientCommonName = "root"
 
 // setUpTLS creates the cluster's CA and its server and client certificates.
 func (c *Cluster) setUpTLS() {
-	c.CA = testutil.NewCA(filepath.Join(c.dir, "pki"))
+	c.CA = testutil.NewCA(filepath.Join(c.dir, "pki"), c.opts.CAOptions...)
 	c.RenewCertificates()
 	c.clientTLS = c.CA.ClientTLS(c.ClientPair)
 }
