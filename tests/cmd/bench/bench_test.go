@@ -21,7 +21,7 @@ func TestMain(m *testing.M) {
 // This smoke test runs each workload once on each proxy, to check that the
 // benchmark still works. It does not check the measured values.
 func TestBenchmark_RunsEveryWorkloadOnEveryProxy(t *testing.T) {
-	b, err := parseFlags([]string{"-quick", "-rounds=1"})
+	b, err := parseFlags([]string{"-quick", "-rounds=1", "-connections=3,all,parallax"})
 	require.NoError(t, err)
 	var output strings.Builder
 	b.logf = t.Logf
@@ -33,6 +33,10 @@ func TestBenchmark_RunsEveryWorkloadOnEveryProxy(t *testing.T) {
 		t.Fatalf("got %d tables, want %d:\n%s", len(tables), len(b.sections), &output)
 	}
 	for i, s := range b.sections {
+		if s.name == "connections" {
+			require.Contains(t, tables[i], "| "+divergenceEvent+" |")
+			continue
+		}
 		for _, cfg := range s.proxies {
 			if strings.Count(tables[i], "\n| "+cfg.title+" |") != 1 {
 				t.Errorf("the table does not have exactly one row for %s:\n%s", cfg.name, tables[i])

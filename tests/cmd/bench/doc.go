@@ -3,8 +3,9 @@
 // optionally, with an older Parallax binary. "make bench" runs it.
 //
 // It prints Markdown tables to stdout and its progress to stderr. The exit status only indicates
-// whether the benchmark ran; no thresholds are applied to the results. Published results are in
-// docs/design/measurements.md.
+// whether the benchmark ran; no thresholds are applied to the results. The exception is the
+// "connections" section, which fails if a drain breaks its guarantees or clients don't recover.
+// Published results are in docs/design/measurements.md.
 //
 // # Terms
 //

@@ -235,12 +235,13 @@ func measureRestart(ctx context.Context, b *benchmark, p *runningProxy) (figures
 	return result, errors.Join(puts.Err(), putErr, deleteErr, b.cluster.WaitApplied(ctx))
 }
 
+const excludedMetric = "parallax_endpoint_excluded_since_timestamp_seconds"
+
 // waitForDrain waits until Parallax avoids a member because it is divergent.
 func (p *runningProxy) waitForDrain(ctx context.Context) error {
-	const excluded = "parallax_endpoint_excluded_since_timestamp_seconds"
 	for sleep(ctx, 50*time.Millisecond) == nil {
 		samples, err := p.scrapeMetrics(ctx)
-		if err != nil || parallax.Sum(samples, excluded, `reason="divergent"`) > 0 {
+		if err != nil || parallax.Sum(samples, excludedMetric, `reason="divergent"`) > 0 {
 			return err
 		}
 	}

@@ -72,6 +72,10 @@ func parseFlags(args []string) (*benchmark, error) {
 	workloadFilter := flags.String("workloads", "",
 		"in the overhead section, run only the workloads with these `names`: "+
 			strings.Join(namesOf(allWorkloads), " "))
+	connectionsFilter := flags.String("connections", "",
+		"in the connections section, run only the rows that match these `words`: any numbers of connections; "+
+			"few all; direct parallax parallax-majority (the last two also with the suffix -before); "+
+			"crash restart divergence")
 
 	if err := flags.Parse(args); err != nil {
 		return nil, err
@@ -93,7 +97,8 @@ func parseFlags(args []string) (*benchmark, error) {
 		sections = slices.Concat(sections, newLargeSections(*numLargeKeys), newProductionSections())
 	}
 	sections, sectionsErr := selectByName(sections, *sectionFilter)
-	if err := errors.Join(proxiesErr, baselineErr, workloadsErr, sectionsErr); err != nil {
+	connections, connectionsErr := parseConnectionsPlan(*connectionsFilter, b.olderParallaxPath != "")
+	if err := errors.Join(proxiesErr, baselineErr, workloadsErr, sectionsErr, connectionsErr); err != nil {
 		return nil, err
 	}
 
@@ -114,7 +119,7 @@ func parseFlags(args []string) (*benchmark, error) {
 			s.addOlderParallax(b.olderParallaxPath)
 		}
 	}
-	b.sections = sections
+	b.sections, b.connections = sections, connections
 	return b, nil
 }
 

@@ -13,6 +13,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/load"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
@@ -28,6 +29,7 @@ type trialPlan struct {
 	otherRuns    int  // runs of each other row; at most parallaxRuns
 	syncsFiles   bool // the members use a disk instead of memory, and sync their files
 	usesTLS      bool // the members require mutual TLS
+	usesRSA      bool // all certificates have RSA keys
 	isConcurrent bool // all rows run at once, which suits only a light load
 	hasFarPeers  bool // all members but the first advertise an address that is farRoundTrip away
 	columns      []column
@@ -138,6 +140,9 @@ func (t *trial) startCluster(ctx context.Context, plan *trialPlan) error {
 
 	// Unless the plan measures fsync, the disk's latency would only add noise.
 	opts := cluster.Options{Dir: dir, ElectionTimeout: time.Second, NoFsync: !plan.syncsFiles, TLS: plan.usesTLS}
+	if plan.usesRSA {
+		opts.CAOptions = []testutil.CertOption{testutil.WithRSA}
+	}
 	if plan.hasFarPeers {
 		opts.Prepare = t.advertiseFarAddress
 	}
