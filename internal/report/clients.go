@@ -153,8 +153,8 @@ type MemberRouting string
 const (
 	// RoutingInRotation means that the member is healthy, and clients can be sent to it.
 	RoutingInRotation MemberRouting = "in_rotation"
-	// RoutingAvoided means that the member gets new clients only as a last resort, if at all.
-	RoutingAvoided MemberRouting = "avoided"
+	// RoutingOutOfRotation means that the member gets new clients only as a last resort, if at all.
+	RoutingOutOfRotation MemberRouting = "out_of_rotation"
 	// RoutingDrained means that the member is divergent, and no client can reach it.
 	RoutingDrained MemberRouting = "drained"
 )

@@ -250,9 +250,9 @@ func TestCompareBatch_ReportsMismatchForAnyMemberOrder(t *testing.T) {
 		m := h.tracker.View().Members
 		for _, members := range [][]*cluster.Member{{m[0], m[1]}, {m[1], m[0]}} {
 			numMismatches := 0
-			checker := compare.NewComparer(defaultLimits.Sampled, compare.NewBreaker(h.tracker))
-			checker.OnMismatch = func() { numMismatches++ }
-			_, _ = checker.CompareBatch(h.ctx, members, keys, time.Now())
+			comparer := compare.NewComparer(defaultLimits.Sampled, compare.NewBreaker(h.tracker))
+			comparer.OnMismatch = func() { numMismatches++ }
+			_, _ = comparer.CompareBatch(h.ctx, members, keys, time.Now())
 			if numMismatches != 1 {
 				t.Errorf("with %s listed first, %d mismatches were reported, want 1", members[0].Name, numMismatches)
 			}
