@@ -7,6 +7,8 @@ import (
 	"sync"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/pkg/endpoint"
 )
@@ -14,7 +16,7 @@ import (
 // A probe keeps its connection for as long as the server runs, whatever happens to the host name.
 // Clients must reach the same server, or they could write to a cluster that Parallax has never seen.
 // The routes therefore carry the probed address, and the lookups in this file only serve to tell the
-// operator that a name has moved.
+// operator that a name has moved, and to leave a server that is known to be the wrong one.
 const (
 	// lookupIntervalSeconds is the time between two lookups of a host name.
 	lookupIntervalSeconds = 30
@@ -107,15 +109,23 @@ func (t *Tracker) watchHostNames(ctx context.Context) {
 		var wg sync.WaitGroup
 		for _, p := range t.probers.all() {
 			if conn := p.namedConn(); conn != nil {
-				wg.Go(func() { t.cfg.runWithRecover(func() { p.lookUpHostName(ctx, conn) }) })
+				wg.Go(func() { t.cfg.runWithRecover(func() { p.lookUpHostName(ctx, conn, t.View().MemberList()) }) })
 			}
 		}
 		wg.Wait()
 	}
 }
 
+// reachesWrongMember reports whether the endpoint is a member's client URL, but another member responds
+// there. That happens if a Pod gets the old address of another Pod while DNS is stale.
+func (p *prober) reachesWrongMember(list []*pb.Member) bool {
+	advertises := func(m *pb.Member) bool { return advertisesEndpoint(m, p.endpoint) }
+	responder := findMember(list, p.state.Load().memberID)
+	return responder != nil && !advertises(responder) && slices.ContainsFunc(list, advertises)
+}
+
 // lookUpHostName compares the address of conn with a new answer for the endpoint's host name.
-func (p *prober) lookUpHostName(ctx context.Context, conn *Conn) {
+func (p *prober) lookUpHostName(ctx context.Context, conn *Conn, list []*pb.Member) {
 	resolved, err := p.cfg.LookupHost(ctx, p.endpoint.HostName())
 	if err != nil || len(resolved) == 0 {
 		// Without an answer, there is no sign that the name has either moved or returned.
@@ -124,9 +134,9 @@ func (p *prober) lookUpHostName(ctx context.Context, conn *Conn) {
 
 	prev := p.mismatch.Load()
 	next := prev.next(conn, resolved)
-	if next != nil && p.isForeign.Load() {
-		// Nobody uses this server, so there is no reason to stay with it. The operator may have
-		// moved the name back to the pinned cluster.
+	if next != nil && (p.isForeign.Load() || p.reachesWrongMember(list)) {
+		// This is the wrong server, so there is no reason to stay with it. The name may now lead to
+		// the right one.
 		conn.isEnded.Store(true)
 		return
 	}
