@@ -1,6 +1,7 @@
 package proxy
 
 import (
+	"context"
 	"crypto/tls"
 	"errors"
 	"fmt"
@@ -63,13 +64,20 @@ func (p *Proxy) reportConnLimit(exceeded connlimit.Limit, c, evicted *conn) {
 // often as p.handshakeWarnings allows.
 func (p *Proxy) reportHandshakeFailure(c *conn, err error) {
 	level := slog.LevelDebug
-	hasLeft := errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) || errors.Is(err, syscall.EPIPE)
+	hasLeft := errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) ||
+		errors.Is(err, syscall.ECONNRESET) || errors.Is(err, syscall.EPIPE)
 	if hasLeft || errors.Is(err, rawconn.ErrNoHandshake) {
 		// TCP health checks send nothing, and kube-apiserver abandons dozens of handshakes when it
 		// starts. A client that rejects the certificate sends an alert instead.
 		p.recordRejection(c, reasonNoData, nil)
 	} else {
-		p.recordRejection(c, reasonTLSHandshake, explainHandshakeError(err))
+		// After a timeout, the client has abandoned the handshake too, without closing its connection.
+		var refusal error
+		if !errors.Is(err, context.DeadlineExceeded) {
+			refusal = explainHandshakeError(err)
+		}
+		p.recordRejection(c, reasonTLSHandshake, refusal)
+
 		// Shutdown and eviction abort pending handshakes, which deserves no warning.
 		if p.ctx.Err() == nil && c.state.Load() != stateClosed {
 			p.handshakeWarnings.Do(func() { level = slog.LevelWarn })

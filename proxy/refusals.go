@@ -27,13 +27,17 @@ type Refusal struct {
 	// displaying it.
 	Address string
 	Err     error
+	// HasEnded is set if the connections were refused for lack of a member, and a member has accepted
+	// a new connection since. Other reasons can concern a single client, such as its certificate, so the
+	// success of another client proves nothing about them.
+	HasEnded bool
 }
 
 // An Admission describes whether clients get through the proxy.
 type Admission struct {
 	// HasServed is set once a member has responded to any client.
 	HasServed bool
-	// IsBlocked is set if no client has been served since the latest refusal.
+	// IsBlocked is set if no new connection has reached a member since the latest refusal.
 	IsBlocked bool
 	// Refusals holds the latest series for each reason, however old, sorted by reason. Failed TLS
 	// handshakes have a separate series for each cause, such as an untrusted certificate.
@@ -42,11 +46,11 @@ type Admission struct {
 
 // An admissionLog holds the state behind [Proxy.Admission]. It is safe for concurrent use.
 type admissionLog struct {
-	// These are atomic so that recordRelay needs no lock.
-	hasServed, isBlocked atomic.Bool
+	hasServed atomic.Bool // atomic so that recordRelay needs no lock
 
-	mu       sync.Mutex
-	refusals map[string]Refusal // by reason and handshakeError.fault
+	mu        sync.Mutex
+	refusals  map[string]Refusal // by reason and handshakeError.fault
+	isBlocked bool
 }
 
 // A handshakeError is a failed handshake whose cause is known. Each fault has its own series of
@@ -64,7 +68,7 @@ func (p *Proxy) Admission() Admission {
 	l := &p.admissions
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	a := Admission{HasServed: l.hasServed.Load(), IsBlocked: l.isBlocked.Load()}
+	a := Admission{HasServed: l.hasServed.Load(), IsBlocked: l.isBlocked}
 	for _, series := range slices.Sorted(maps.Keys(l.refusals)) {
 		a.Refusals = append(a.Refusals, l.refusals[series])
 	}
@@ -90,15 +94,27 @@ func (l *admissionLog) recordRefusal(reason, address string, err error) {
 	r.LastAt = now
 	r.Address = address
 	r.Err = err
+	r.HasEnded = false
 	l.refusals[series] = r
-	l.isBlocked.Store(true)
+	l.isBlocked = true
+}
+
+// recordAdmission notes that a member has accepted a new connection. Traffic on an old connection does
+// not count, because it outlives an expired certificate or a new firewall rule.
+func (l *admissionLog) recordAdmission() {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.isBlocked = false
+	for series, r := range l.refusals {
+		r.HasEnded = r.Reason == reasonNoMember
+		l.refusals[series] = r
+	}
 }
 
 // recordRelay notes that a client is being served, provided that c has had a response. All
-// connections call it for every chunk, so it writes the shared flags only if they need to change.
+// connections call it for every chunk, so it writes the shared flag only if it needs to change.
 func (l *admissionLog) recordRelay(c *conn) {
-	if (l.isBlocked.Load() || !l.hasServed.Load()) && c.hasResponse() {
+	if !l.hasServed.Load() && c.hasResponse() {
 		l.hasServed.Store(true)
-		l.isBlocked.Store(false)
 	}
 }

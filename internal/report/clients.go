@@ -3,7 +3,7 @@ package report
 // A ClientStatus describes what the clients of a proxy have experienced. Refused connections do not
 // affect the report's status, because anyone who can reach the port can cause them.
 type ClientStatus struct {
-	// Safety says whether the proxy keeps its clients away from wrong data.
+	// Safety says how well the proxy serves and protects its own connections.
 	Safety ClientSafety `json:"safety"`
 	// Headline is the safety in words. Its wording may change between releases.
 	Headline string `json:"headline"`
@@ -19,10 +19,11 @@ type ClientStatus struct {
 	ResetsWatches bool `json:"resets_watches"`
 	// HasServed is true once a member has responded to a client of this process.
 	HasServed bool `json:"has_served"`
-	// HasRecentRefusal is true if a client was refused in the last five minutes.
+	// HasRecentRefusal is true if a client was refused in the last five minutes. A refusal for lack of
+	// a member stops counting once a member has accepted a new connection.
 	HasRecentRefusal bool `json:"has_recent_refusal"`
-	// IsRefusing is true if a client was refused in the last five minutes, and no client has been
-	// served since.
+	// IsRefusing is true if there is a recent refusal, no connection has been accepted since, and none
+	// is open.
 	IsRefusing bool `json:"refusing"`
 	// DrainsDivergent is false if the proxy is configured to leave its clients on a
 	// divergent member.
@@ -38,25 +39,31 @@ type ClientStatus struct {
 	Details List[Detail] `json:"details"`
 }
 
-// A ClientSafety says whether a proxy keeps its clients away from wrong data. If several values
-// apply, the first in this list is reported.
+// A ClientSafety says how well a proxy serves and protects its own connections. It says nothing about
+// clients that also reach etcd in another way. If several values apply,
+// the first in this list is reported.
 type ClientSafety string
 
 const (
 	// SafetyAtRisk means that clients can reach a member whose data is known to differ.
 	SafetyAtRisk ClientSafety = "at_risk"
-	// SafetyNotServed means that no member can serve clients, or that clients are being refused.
+	// SafetyNotServed means that no member can serve clients, that an etcd alarm blocks writes, or
+	// that all clients are being refused.
 	SafetyNotServed ClientSafety = "not_served"
-	// SafetyUnconfirmed means that clients are not known to be at risk, but that Parallax might not
-	// notice a divergence, or could not protect the clients as configured.
-	SafetyUnconfirmed ClientSafety = "unconfirmed"
+	// SafetyDegraded means that clients are not known to be at risk, but that Parallax might not
+	// notice a divergence, could not protect the clients as configured, has recently refused a
+	// connection, or knows of an expired certificate.
+	SafetyDegraded ClientSafety = "degraded"
 	// SafetyNoClients means that no client is connected.
 	SafetyNoClients ClientSafety = "no_clients"
 	// SafetyMoved means that clients have left a divergent member, but may still cache its data.
 	SafetyMoved ClientSafety = "moved"
-	// SafetySafe means that clients use only members that are being compared and are not known to
-	// differ, and that Parallax would move them if that changed.
-	SafetySafe ClientSafety = "safe"
+	// SafetyProtected means that --wait-for-majority is verifying the responses.
+	SafetyProtected ClientSafety = "protected"
+	// SafetyMonitored means that clients use only members that are being compared and are not known to
+	// differ. This is the healthy state of the default mode, in which a client can read wrong data
+	// before Parallax moves it.
+	SafetyMonitored ClientSafety = "monitored"
 )
 
 // A MajorityStatus says whether responses wait for a majority of the voters, and counts the

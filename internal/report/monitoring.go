@@ -30,8 +30,8 @@ type MonitoringStatus struct {
 	Traffic TrafficCounts `json:"traffic"`
 }
 
-func (m *MonitoringStatus) isSafetyUnconfirmed() bool {
-	return m.Clients != nil && m.Clients.Safety == SafetyUnconfirmed
+func (m *MonitoringStatus) isDegraded() bool {
+	return m.Clients != nil && m.Clients.Safety == SafetyDegraded
 }
 
 // A Minute counts what an instance did in one minute.

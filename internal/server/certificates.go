@@ -8,8 +8,16 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/etcd-parallax/parallax/config"
+	"github.com/etcd-parallax/parallax/internal/server/status"
 	"github.com/etcd-parallax/parallax/pkg/endpoint"
 	"github.com/etcd-parallax/parallax/pkg/tlsreload"
+)
+
+// These roles identify the certificates in logs and metrics.
+const (
+	roleListener   = "listener"
+	roleEtcdClient = "etcd_client"
+	roleShadow     = "shadow"
 )
 
 // certificates holds the TLS certificates of the server, and the watcher that
@@ -56,7 +64,7 @@ func newCertificates(cfg *config.Config, log *slog.Logger, registerer prometheus
 		if err != nil {
 			return certs, fmt.Errorf("failed to load the TLS configuration for the client listeners: %w", err)
 		}
-		certs.watcher.Watch("listener", certs.listener)
+		certs.watcher.Watch(roleListener, certs.listener)
 	}
 
 	options := tlsreload.ClientOptions{
@@ -73,7 +81,7 @@ func newCertificates(cfg *config.Config, log *slog.Logger, registerer prometheus
 	if certs.member, err = tlsreload.NewRestrictedClient(options, cfg.CheckLentName); err != nil {
 		return certs, fmt.Errorf("failed to load the TLS configuration for connecting to etcd: %w", err)
 	}
-	certs.watcher.Watch("etcd_client", certs.member)
+	certs.watcher.Watch(roleEtcdClient, certs.member)
 
 	certs.shadow = certs.member
 	if cfg.ShadowCert != "" {
@@ -83,8 +91,20 @@ func newCertificates(cfg *config.Config, log *slog.Logger, registerer prometheus
 		if certs.shadow, err = tlsreload.NewClient(options); err != nil {
 			return certs, fmt.Errorf("failed to load the TLS configuration for --shadow-cert: %w", err)
 		}
-		certs.watcher.Watch("shadow", certs.shadow)
+		certs.watcher.Watch(roleShadow, certs.shadow)
 	}
 	certs.shadowOptions = options
 	return certs, nil
+}
+
+// describe lists the certificates in use for the status.
+func (c certificates) describe() []status.Certificate {
+	expiries := c.watcher.Expiries()
+	return []status.Certificate{
+		{Flag: "--cert-file", ExpiresAt: expiries[roleListener].Cert},
+		{Flag: "--trusted-ca-file", ExpiresAt: expiries[roleListener].CA, IsCA: true},
+		{Flag: "--cert", ExpiresAt: expiries[roleEtcdClient].Cert},
+		{Flag: "--cacert", ExpiresAt: expiries[roleEtcdClient].CA, IsCA: true},
+		{Flag: "--shadow-cert", ExpiresAt: expiries[roleShadow].Cert},
+	}
 }

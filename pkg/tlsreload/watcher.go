@@ -77,6 +77,16 @@ func (w *Watcher) ReloadErrors() (errs []error) {
 	return errs
 }
 
+// Expiries returns the expiration times of the files in use, by role. It does no I/O, and is safe for
+// concurrent use.
+func (w *Watcher) Expiries() map[string]Expiry {
+	expiries := map[string]Expiry{}
+	for _, p := range w.pollers {
+		expiries[p.role] = p.files.Expiry()
+	}
+	return expiries
+}
+
 // Run polls the files until ctx is canceled. Each role has its own goroutine,
 // so that a hung file system under one role's files does not delay the others.
 // Run returns only after all pending reloads have returned.
@@ -160,7 +170,7 @@ func (p *poller) poll() {
 }
 
 // describeProblems returns a message about an expired certificate, an expired CRL and reloadErr, or
-// "" if none applies. A CA's expiry appears only in the metrics. The message combines the problems,
+// "" if none applies. A CA's expiry is not logged. The message combines the problems,
 // because an operator who has renewed an expired certificate needs to know why the replacement was
 // rejected.
 func describeProblems(expiry Expiry, reloadErr error) string {

@@ -203,7 +203,7 @@ func (m mistake) run(t *testing.T) {
 			return err
 		}
 		r := harness.StatusReport(t, p)
-		if r.Status != report.StatusConsistent || r.Monitoring.Clients.Safety != report.SafetySafe {
+		if r.Status != report.StatusConsistent || r.Monitoring.Clients.Safety != report.SafetyMonitored {
 			return fmt.Errorf("got %s", report.JSONLine(r))
 		}
 		return nil

@@ -36,7 +36,7 @@ func TestStatus_ClaimsOnlyRealProtection(t *testing.T) {
 	balanced, undrained := startBalanced(), startVerified(t, c.Endpoints(), "--drain-divergent=false")
 	t.Run("before the divergence", func(t *testing.T) {
 		waitForStatus(t, balanced, string(report.CodeLoadBalancer))
-		waitForStatusText(t, undrained, `Clients: SAFETY UNCONFIRMED\..* --drain-divergent is off`)
+		waitForStatusText(t, undrained, `Clients: DEGRADED\..* --drain-divergent is off`)
 	})
 	skipWrite(t, m)
 

@@ -79,7 +79,7 @@ func addHistory(r *report.Report, s InstanceState) {
 	}
 	add("Other keys", findings.DescribeOtherKeys(names.formatKey))
 
-	// What happened to the clients? addClientSafety says whether they are safe now.
+	// What happened to the clients? addClientSafety describes their current state.
 	if out.Drain != nil {
 		add("Drain", describeDrain(out.Drain))
 	} else if len(history.Avoided) > 0 {

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -14,6 +15,9 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/pkg/endpoint"
+	"github.com/etcd-parallax/parallax/proxy"
+	"github.com/etcd-parallax/parallax/shadow/monitor"
+	"github.com/etcd-parallax/parallax/shadow/scan"
 )
 
 // newBusyFixture returns a fixture whose clients use m1 and m3.
@@ -39,40 +43,93 @@ func (f *fixture) drainM2(caches report.CacheState) {
 	f.Routing.Exclusions[0].Status.MemberID = 2
 }
 
+func (f *fixture) refuse(age time.Duration, hasEnded bool) {
+	f.Proxy.Admission.IsBlocked = !hasEnded
+	f.Proxy.Admission.Refusals = []proxy.Refusal{{LastAt: f.Now.Add(-age), Err: errors.New("no"), HasEnded: hasEnded}}
+}
+
 func TestBuild_JudgesClientSafety(t *testing.T) {
 	for name, tt := range map[string]struct {
 		setUp func(*fixture)
 		want  report.ClientSafety
 	}{
-		"healthy":      {func(*fixture) {}, report.SafetySafe},
-		"drained":      {func(f *fixture) { f.drainM2(report.CachesReset) }, report.SafetySafe},
+		"healthy":      {func(*fixture) {}, report.SafetyMonitored},
+		"drained":      {func(f *fixture) { f.drainM2(report.CachesReset) }, report.SafetyMonitored},
 		"stale caches": {func(f *fixture) { f.drainM2(report.CachesStale) }, report.SafetyMoved},
 		"not drained":  {(*fixture).divergeM2, report.SafetyAtRisk},
 		"no clients":   {func(f *fixture) { f.Proxy.NumConnections = 0 }, report.SafetyNoClients},
 		"no endpoint":  {func(f *fixture) { f.Proxy.HasUsableEndpoint = false }, report.SafetyNotServed},
 		"no leader":    {func(f *fixture) { f.member("1").Role = report.RoleFollower }, report.SafetyNotServed},
-		"paused":       {func(f *fixture) { f.Detector.IsPausedByOperator = true }, report.SafetyUnconfirmed},
-		"no shadow":    {func(f *fixture) { f.Detector = nil }, report.SafetyUnconfirmed},
-		"no drain":     {func(f *fixture) { f.Proxy.DrainsDivergent = false }, report.SafetyUnconfirmed},
-		"no failover":  {func(f *fixture) { f.Routing.LacksFailover = true }, report.SafetyUnconfirmed},
-		"no login":     {func(f *fixture) { f.LoginFailure = errors.New("denied") }, report.SafetyUnconfirmed},
-		"not compared": {func(f *fixture) { f.member("3").LastVerifiedAt = report.Time{} }, report.SafetyUnconfirmed},
-		"in doubt":     {func(f *fixture) { f.Detector.IsInDoubt = true }, report.SafetyUnconfirmed},
-		"unknown":      {func(f *fixture) { f.Proxy.NumConnections++ }, report.SafetyUnconfirmed},
-		"two voters":   {func(f *fixture) { f.member("2").Role = report.RoleLearner }, report.SafetyUnconfirmed},
+		"paused":       {func(f *fixture) { f.Detector.IsPausedByOperator = true }, report.SafetyDegraded},
+		"no shadow":    {func(f *fixture) { f.Detector = nil }, report.SafetyDegraded},
+		"no drain":     {func(f *fixture) { f.Proxy.DrainsDivergent = false }, report.SafetyDegraded},
+		"no failover":  {func(f *fixture) { f.Routing.LacksFailover = true }, report.SafetyDegraded},
+		"no login":     {func(f *fixture) { f.LoginFailure = errors.New("denied") }, report.SafetyDegraded},
+		"not compared": {func(f *fixture) { f.member("3").LastVerifiedAt = report.Time{} }, report.SafetyDegraded},
+		"in doubt":     {func(f *fixture) { f.Detector.IsInDoubt = true }, report.SafetyDegraded},
+		"unknown":      {func(f *fixture) { f.Proxy.NumConnections++ }, report.SafetyDegraded},
+		"two voters":   {func(f *fixture) { f.member("2").Role = report.RoleLearner }, report.SafetyDegraded},
 		"one route": {func(f *fixture) {
 			f.member("2").Routing, f.member("3").Routing = "", ""
-		}, report.SafetyUnconfirmed},
+		}, report.SafetyDegraded},
 		"drained before a restart": {func(f *fixture) {
 			f.drainM2(report.CachesReset)
 			f.Proxy.Drain = nil
 		}, report.SafetyMoved},
-		"flag inactive": {func(f *fixture) { f.Proxy.Majority = &MajorityState{} }, report.SafetyUnconfirmed},
+		"flag active": {func(f *fixture) {
+			f.Proxy.Majority = &MajorityState{}
+			f.Proxy.Majority.ProtectedIDs = []quorum.MemberID{1, 2, 3}
+		}, report.SafetyProtected},
+		"alarm":         {func(f *fixture) { f.Detector.Alarms = monitor.Alarms{"NOSPACE": {1}} }, report.SafetyNotServed},
+		"refusal":       {func(f *fixture) { f.refuse(time.Minute, false) }, report.SafetyDegraded},
+		"old refusal":   {func(f *fixture) { f.refuse(6*time.Minute, false) }, report.SafetyMonitored},
+		"ended refusal": {func(f *fixture) { f.refuse(time.Minute, true) }, report.SafetyMonitored},
+		"all are refused": {func(f *fixture) {
+			f.refuse(time.Minute, false)
+			f.Proxy.NumConnections = 0
+		}, report.SafetyNotServed},
+		"flag inactive": {func(f *fixture) { f.Proxy.Majority = &MajorityState{} }, report.SafetyDegraded},
 	} {
 		f := newBusyFixture()
 		tt.setUp(f)
 		assert.Equal(t, tt.want, Build(f.InstanceState).Monitoring.Clients.Safety, name)
 	}
+}
+
+func TestBuild_WarnsAboutCertificates(t *testing.T) {
+	const day = 24 * time.Hour
+	own := func(f *fixture, at time.Time) { f.Certificates = []Certificate{{ExpiresAt: at}} }
+	ca := func(f *fixture, at time.Time) { f.Certificates = []Certificate{{ExpiresAt: at, IsCA: true}} }
+	member := func(f *fixture, at time.Time) { f.member("2").CertificateExpiresAt.Time = at }
+	for name, tt := range map[string]struct {
+		expire    func(*fixture, time.Time)
+		in        time.Duration
+		want      report.ClientSafety
+		wantSteps int
+	}{
+		"before the alert":       {own, 15 * day, report.SafetyMonitored, 0},
+		"with the alert":         {own, 13 * day, report.SafetyMonitored, 1},
+		"expired":                {own, -time.Second, report.SafetyDegraded, 1},
+		"expired CA in a bundle": {ca, -time.Second, report.SafetyMonitored, 1},
+		"member's expires":       {member, time.Minute, report.SafetyMonitored, 1},
+		"member's has expired":   {member, -time.Second, report.SafetyDegraded, 1},
+	} {
+		f := newBusyFixture()
+		tt.expire(f, f.Now.Add(tt.in))
+		r := Build(f.InstanceState)
+		assert.Equal(t, tt.want, r.Monitoring.Clients.Safety, name)
+		assert.Len(t, r.NextSteps, tt.wantSteps, name)
+	}
+}
+
+func TestBuild_SaysThatFirstScanIsRunning(t *testing.T) {
+	f := newBusyFixture()
+	f.Detector.Scan = scan.Status{}
+	f.member("3").LastVerifiedAt = report.Time{}
+	assert.Contains(t, Build(f.InstanceState).Monitoring.Clients.Summary, "The first scan")
+
+	f.member("2").Status = report.MemberStalled
+	assert.NotContains(t, Build(f.InstanceState).Monitoring.Clients.Summary, "The first scan")
 }
 
 func TestBuild_ReportsDrainAsGoodNews(t *testing.T) {

@@ -25,7 +25,8 @@ const verdictLooks = {
   loading: ['neutral', ''],
 };
 const safetyLooks = {
-  safe: ['good', '✓'],
+  protected: ['good', '✓'],
+  monitored: ['good', '✓'],
   moved: ['good', '✓'],
   at_risk: ['error', '!'],
   not_served: ['error', '!'],
@@ -79,7 +80,7 @@ function renderSteps({ next_steps: steps = [], last_incident: lastIncident, moni
 
   // Don't claim that no action is needed after a resolved incident. Its history may still ask the
   // operator to do something, such as restart a client. Nor claim it while the clients' safety is in doubt.
-  byId('no-action').hidden = steps.length > 0 || Boolean(lastIncident) || clients?.safety === 'unconfirmed';
+  byId('no-action').hidden = steps.length > 0 || Boolean(lastIncident) || clients?.safety === 'degraded';
 }
 
 // markFlags wraps each flag in an element, because browsers would otherwise break the line after "--".
