@@ -234,10 +234,13 @@ func asCommandGroup(cmd *cobra.Command) *cobra.Command {
 //nolint:gochecknoinits // cobra's template functions are global, and commands are built concurrently in tests
 func init() { cobra.AddTemplateFunc("flagUsages", flagUsages) }
 
-// flagUsages returns the help for flags. It blanks out the "[=true|false]" that pflag prints after
-// every Boolean flag, including --help.
+// flagUsages returns the help for flags, in the layout of [describeFlag].
 func flagUsages(flags *pflag.FlagSet) string {
-	const booleanValues = "[=true|false]"
-	blanks := strings.Repeat(" ", len(booleanValues))
-	return strings.ReplaceAll(flags.FlagUsagesWrapped(helpWidth), booleanValues, blanks)
+	var b strings.Builder
+	flags.VisitAll(func(flag *pflag.Flag) {
+		if !flag.Hidden {
+			b.WriteString(describeFlag(flag))
+		}
+	})
+	return b.String()
 }

@@ -131,7 +131,7 @@ func printGroupedUsage(cmd *cobra.Command) error {
 }
 
 // describeFlag returns the help for a flag, with the description below the name. Beside names as
-// long as those of serve, pflag's layout would leave only a narrow column.
+// long as --insecure-skip-tls-verify, pflag's layout would leave only a narrow column.
 func describeFlag(flag *pflag.Flag) string {
 	valueName, usage := pflag.UnquoteUsage(flag)
 	heading := "--" + flag.Name
@@ -141,7 +141,7 @@ func describeFlag(flag *pflag.Flag) string {
 	if flag.Value.Type() != "bool" {
 		heading += " " + valueName
 	}
-	if !slices.Contains([]string{"", "false"}, flag.DefValue) {
+	if !slices.Contains([]string{"", "false", "[]"}, flag.DefValue) {
 		heading += " (default: " + flag.DefValue + ")"
 	}
 
