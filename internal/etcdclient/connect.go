@@ -102,10 +102,12 @@ func (t *Target) Connect(ctx context.Context, progress *cli.Progress) (*Cluster,
 // background. It keeps running until it is closed, even if ctx is canceled.
 func (t *Target) startTracker(ctx context.Context, progress *cli.Progress) (*Cluster, error) {
 	for i, note := range t.detectionNotes {
-		if i == 0 { // the first note names the detected installation
-			note += " (for another cluster, pass --endpoints)"
+		// The first note has the detected flags. The others are warnings.
+		if i > 0 {
+			progress.PrintOnce(note)
+		} else if t.ShowsDetectedFlags {
+			progress.PrintOnce(note + " (for another cluster, pass --endpoints)")
 		}
-		progress.PrintOnce(note)
 	}
 
 	tlsFiles, err := tlsreload.NewClient(t.TLSOptions)

@@ -104,8 +104,10 @@ func TestCheck_DetectsEtcdOnControlPlaneNode(t *testing.T) {
 	}
 	for distribution, name := range map[string]string{"kubeadm": "kubeadm", "rke2": "RKE2", "k3s": "k3s",
 		"kubespray": "kubespray", "kops": "kOps", "openshift": "OpenShift", "kubeasz": "kube-apiserver"} {
-		assertDetected(distribution, name, "CONSISTENT", "check")
+		assertDetected(distribution, name, "CONSISTENT", "check", "--verbose")
 	}
+	_, _, progress := newFakeNode(t, binaryPath, c, "kubeadm").run(0, "check")
+	assert.NotContains(t, progress, "--cacert", "the detected flags need --verbose")
 
 	const (
 		manifest = "etc/kubernetes/manifests/etcd.yaml"
