@@ -20,7 +20,8 @@ type lostWrite struct {
 	kept *database.Record
 	kind report.LostWriteKind
 	// isLossConfirmed is false if a compaction on either side has removed the evidence. For
-	// example, the kept members may have applied the write and then compacted it.
+	// example, the kept members may have applied the write and then compacted it. See also
+	// [markPossibleExpiries].
 	isLossConfirmed bool
 	// earliestPossibleLossRevision is the replaced member's revision of the first write with the
 	// same content since the key's last [commonWrite]. [alignWrites] cannot tell such writes apart.
@@ -295,4 +296,31 @@ func (c *historyComparer) findLostDeletionCandidates() {
 			c.lostWrites = append(c.lostWrites, lostWrite{record: deletion, kept: kept, kind: report.LossDeletion})
 		}
 	}
+}
+
+// markPossibleExpiries marks the deletions of leased keys as unconfirmed. If the replaced member has
+// missed the write that gave a key a new lease, it alone deletes the key when the old lease expires,
+// and no client has lost a write. But a client that releases a lock leaves the same tombstone, so
+// the deletions stay listed.
+func markPossibleExpiries(losses []lostWrite, replaced *database.DB) {
+	for i, l := range losses {
+		writes := replaced.Records.History(l.record.Key)
+		numBefore := writes.CountUpTo(l.record.Revision - 1)
+		if l.record.IsTombstone && numBefore > 0 && writes[numBefore-1].Lease != 0 {
+			losses[i].kind, losses[i].isLossConfirmed = report.LossPossibleExpiry, false
+		}
+	}
+}
+
+// countMissingKeys returns the number of keys that the replaced member lacks because of an
+// unconfirmed deletion.
+func countMissingKeys(losses []lostWrite, replaced *database.DB) (n int64) {
+	for _, l := range losses {
+		writes := replaced.Records.History(l.record.Key)
+		isLastWrite := writes.CountUpTo(l.record.Revision) == len(writes)
+		if l.record.IsTombstone && !l.isLossConfirmed && isLastWrite {
+			n++
+		}
+	}
+	return n
 }

@@ -10,7 +10,8 @@
 //
 // A write is one record in a member's database: a value or a deletion. Its content is its value and
 // lease. A write is lost if the replaced member applied it and the reference did not. A loss is
-// unconfirmed if a compaction has removed the history that would prove it.
+// unconfirmed if a compaction has removed the history that would prove it, or if the write may be
+// the expiry of a lease.
 //
 // # Method
 //

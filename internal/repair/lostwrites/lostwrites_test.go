@@ -112,6 +112,10 @@ func TestRun_ListsLostWrites(t *testing.T) {
 		"earlier value written again":  {"a=on a=off R:a=on", "a different_value"},
 		"same value written again":     {"a=1 R:a=1 a=2", ""},
 		"deletion":                     {"a=1 R:a=", "a deletion"},
+		"deletion of a leased key": {"a=leased1 K:a=leased2 R:a=", "a possible_expiry?"},
+		"lease was detached before": {"a=leased a=1 R:a=", "a deletion"},
+		"lease only on kept members": {"a=1 R:a= K:a=leased", "a deletion"},
+		"lost value that has expired": {"a=1 R:a=leased R:a=", "a overwritten_value"},
 		"deletion after a common one":  {"a=1 a= a=2 snapshot compact R:a=", "a deletion"},
 		"deletion repeated by others":  {"a=1 R:a= K:a=", ""},
 		"compacted deletion":           {"a=1 R:a= b=1 c=1 compact K:d=1", "a deletion?"},
@@ -147,6 +151,36 @@ func TestRun_ListsLostWrites(t *testing.T) {
 			})
 		})
 	}
+}
+
+// A member that has missed the renewal of a key deletes the key when its old lease expires. A client
+// that releases a lock leaves the same record.
+func TestRun_SavesDeletionOfLeasedKeyAsPossibleExpiry(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t, "a=leased1 K:a=leased2 R:a=")
+		path := filepath.Join(f.root, "lost.jsonl")
+		f.expectGolden("possible-expiry", 1, "--save-values="+path)
+
+		saved, err := os.ReadFile(path)
+		require.NoError(t, err)
+		require.Contains(t, string(saved), `"deleted":true,"confirmed":false`)
+	})
+}
+
+func TestRun_SaysWhatBecomesOfMissingKeys(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		newFixture(t, "K:a=1 K:b=1 K:c=1 d=1 e=1 R:compact").expectGolden("missing-keys", 1)
+
+		_, out := newFixture(t, "a=leased R:a= R:b=1").run(t.Context())
+		require.Contains(t, out, "\n1 key is missing on member 9.")
+		require.Contains(t, out, "\nLOST WRITES")
+
+		_, out = newFixture(t, "a=leased1 R:a= a=leased2").run(t.Context())
+		require.NotContains(t, out, "missing", "the key was created again")
+		require.Contains(t, out, "\nLOSS UNKNOWN")
+	})
 }
 
 func TestRun_SaysThatItOmitsDeletedKeys(t *testing.T) {

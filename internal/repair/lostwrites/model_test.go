@@ -99,11 +99,16 @@ func (s *store) history() *database.DB {
 	return db
 }
 
+// keyValues returns the retained records. A value that starts with "leased" has a lease.
 func (s *store) keyValues() []*mvccpb.KeyValue {
 	var kvs []*mvccpb.KeyValue
 	for _, rec := range s.retained() {
+		var lease int64
+		if strings.HasPrefix(string(rec.Value), "leased") {
+			lease = 7
+		}
 		kvs = append(kvs, &mvccpb.KeyValue{
-			Key: rec.Key, Value: rec.Value,
+			Key: rec.Key, Value: rec.Value, Lease: lease,
 			CreateRevision: rec.CreateRevision, ModRevision: rec.ModRevision, Version: rec.Version,
 		})
 	}
