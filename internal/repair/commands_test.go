@@ -229,3 +229,31 @@ func TestRemove_DoesNotBlameQuorumForConnectionSettings(t *testing.T) {
 		require.NotContains(t, err.Error(), "quorum-lost")
 	}
 }
+
+func TestRejoin_AsksForReviewOnlyIfWritesMayBeLost(t *testing.T) {
+	t.Parallel()
+	for name, test := range map[string]struct {
+		attempts   [][]string // the keys that each run of "remove" finds
+		wantReview bool
+	}{
+		"nothing lost":            {[][]string{nil}, false},
+		"lost":                    {[][]string{{"/lost"}}, true},
+		"only in the first list":  {[][]string{{"/lost"}, nil}, true},
+		"only in the second list": {[][]string{nil, {"/lost"}}, true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				f := newFakeRepair(t, 2)
+				for _, keys := range test.attempts {
+					f.options.DataDir = f.writeOldData(keys...)
+					require.Contains(t, f.outputOf(Remove), "LOST WRITES")
+				}
+				f.replaceWithVoter()
+
+				out := f.outputOf(Rejoin)
+				require.Contains(t, out, "Repair complete")
+				require.Equal(t, test.wantReview, strings.Contains(out, "Review the lost writes"), out)
+			})
+		})
+	}
+}

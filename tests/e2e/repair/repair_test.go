@@ -171,7 +171,7 @@ func removeWithClosedOutput(e *environment) {
 	})
 	require.NoError(e.T, err, "%s", &stderr)
 	e.AssertMembers(2, 0)
-	e.command("rejoin", e.m3).Expect(0, "the list of lost writes", "Repair complete")
+	e.command("rejoin", e.m3).Expect(0, "Then delete these files", "Repair complete")
 }
 
 func repairRevisionGap(e *environment, m *cluster.Member) {
