@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"os"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -256,4 +257,18 @@ func TestRejoin_AsksForReviewOnlyIfWritesMayBeLost(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestRemove_DoesNotBlameQuorumIfOnlyLocalMemberWasAsked(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := newFakeRepair(t, 2)
+		f.options.Dir = t.TempDir() // has no decision
+		dir := f.options.RootDir + "/etc/kubernetes/manifests"
+		require.NoError(t, os.MkdirAll(dir, 0o700))
+		require.NoError(t, os.WriteFile(dir+"/etcd.yaml", []byte("- --listen-client-urls="+f.target.URL), 0o600))
+		f.options.Target.AddFlags(pflag.NewFlagSet("", pflag.ContinueOnError), f.options.System)
+
+		f.expect(Remove, pb.Cluster_MemberRemove_FullMethodName, "not-starting")
+	})
 }

@@ -215,7 +215,12 @@ func (r *repair) connect(
 		return nil, err
 	}
 	if err != nil {
-		return nil, refuse("quorum-lost", "no member responds: %s", strings.Join(strings.Fields(err.Error()), " "))
+		reason := strings.Join(strings.Fields(err.Error()), " ")
+		if r.decision == nil && r.AsksOnlyLocalMember() {
+			return nil, refuse("not-starting", "only one member was asked, and it does not respond. To get the "+
+				"command that repairs it, run \"parallax check\" on another member's host. The failure was: %s", reason)
+		}
+		return nil, refuse("quorum-lost", "no member responds: %s", reason)
 	}
 
 	// Never apply a decision to a different cluster, such as one that a wiped member has

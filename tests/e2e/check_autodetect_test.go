@@ -18,6 +18,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
+	"github.com/etcd-parallax/parallax/tests/framework/harness"
 )
 
 // fakeNode is a directory that Parallax runs in as the root file system of a
@@ -156,4 +157,29 @@ func TestCheck_DetectsEtcdOnControlPlaneNode(t *testing.T) {
 	if _, stdout, stderr := n.run(1000, args...); !strings.Contains(stdout, "(3 members)") {
 		t.Errorf("%s did not connect:\n%s%s", args, stdout, stderr)
 	}
+}
+
+// These nodes have no kubelet, so the removal is a manual dry run. Package autorepair runs it as printed.
+func TestCheck_PrintsRemovalThatConnectsFromHostOfDownMember(t *testing.T) {
+	t.Parallel()
+	binaryPath, err := binary.Parallax(t.Context(), false)
+	require.NoError(t, err)
+	c := cluster.StartT(t, cluster.Options{TLS: true})
+	down := newFakeNode(t, binaryPath, c, "kubeadm")
+	healthy := newFakeNode(t, binaryPath,
+		&cluster.Cluster{CA: c.CA, ClientPair: c.ClientPair, Members: c.Members[1:]}, "kubeadm")
+	require.NoError(t, c.Members[0].Stop())
+
+	_, out, _ := down.run(0, "check", "--wait=0s")
+	assert.Regexp(t, `1\. .*check from another member's host`, out)
+
+	// The check offers no repair until the other members have elected a leader.
+	var remove string
+	harness.Eventually(t, "the check to offer a repair", func() bool {
+		_, out, _ := healthy.run(0, "check", "--wait=2s")
+		remove = regexp.MustCompile(`repair remove .*`).FindString(out)
+		return remove != ""
+	})
+	code, out, stderr := down.run(0, strings.Fields(remove+" --manual --dry-run")...)
+	assert.Zero(t, code, "%s:\n%s%s", remove, out, stderr)
 }

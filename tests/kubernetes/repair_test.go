@@ -140,9 +140,9 @@ func testRepairDeadMember(t *testing.T) {
 	manifests := cp1.run(t, listManifests)
 	editMember(t, cp1, func() { cp1.run(t, "dd if=/dev/zero of="+kubeadmDB+" bs=64k count=1 conv=notrunc") })
 	cp1.reboot(t)
-	flags := cp1.run(t, `(! parallax check) 2>&1 | grep -o -e '--endpoints=URL.*\.key'`)
-	flags = strings.Replace(flags, "URL", "https://"+cp2.ip()+":2379", 1)
-	cp1.run(t, "parallax repair remove --yes "+flags, "were NOT listed")
+	cp1.run(t, "! parallax check", "check from another member's host")
+	remove := cp2.waitFor(t, "(! parallax check) 2>&1 | grep -o 'parallax repair remove .*'")
+	cp1.run(t, remove+" --yes", "were NOT listed")
 
 	cp1.reboot(t)
 	cp1.run(t, "test ! -e /var/lib/etcd/member; ! pgrep -x etcd")

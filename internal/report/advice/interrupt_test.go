@@ -101,6 +101,23 @@ func TestNextSteps_EndInterruptedRepair(t *testing.T) {
 	}
 }
 
+// An operator who begins on the host of a member that is down must take the same actions as elsewhere.
+func TestNextSteps_LeadAwayFromHostOfSilentMember(t *testing.T) {
+	forEachSituation(1, func(s situation) {
+		if s.localRepair >= 0 || s.count(node.responds) == len(s.nodes) {
+			return
+		}
+		elsewhere, here := newOperator(s, viewpoints[0], true), newOperator(s, viewpoints[0], true)
+		here.isOnSilentHost = true
+		elsewhere.work()
+		here.work()
+
+		log := s.name + "\n" + strings.Join(here.log, "\n")
+		require.Equal(t, elsewhere.actions, here.actions, log)
+		require.True(t, here.outcome.isAcceptable(1), "%s: %s", here.outcome, log)
+	})
+}
+
 func requireEndWithoutCircle(t *testing.T, s situation, o *operator) {
 	t.Helper()
 	log := s.name + "\n" + strings.Join(o.log, "\n")
