@@ -66,6 +66,13 @@ func (n *fakeNode) StopAPIServer(context.Context) error {
 	return nil
 }
 
+func (n *fakeNode) StartAPIServer(context.Context) error {
+	if !n.state.IsAPIServerEnabled {
+		n.state.IsAPIServerEnabled, n.actions = true, append(n.actions, "start kube-apiserver")
+	}
+	return nil
+}
+
 func (n *fakeNode) Stop(context.Context, []string) error {
 	n.state.IsStopped, n.actions = true, append(n.actions, "stop etcd")
 	return nil
@@ -132,8 +139,76 @@ func TestRemove_StopsAPIServerInAnyDoubt(t *testing.T) {
 		"client not reset":   func(n *fakeNode) { n.drain.NotReset = []report.Client{{}} },
 	} {
 		onFakeNode(t, name, func(n *fakeNode) {
+			n.restartDivergentTarget()
 			disrupt(n)
 			n.expectActions((*repair).remove, "stop kube-apiserver", "stop etcd")
+		})
+	}
+}
+
+// forgetDivergence gives the proxy the status that it has if the member has merely failed to start.
+func (n *fakeNode) forgetDivergence() { n.status.Incident, n.status.Members[2].Routing = nil, "" }
+
+func TestRemove_RestartsAPIServerOnceIfMemberIsDown(t *testing.T) {
+	t.Parallel()
+	onFakeNode(t, "uninterrupted", func(n *fakeNode) {
+		n.forgetDivergence()
+		n.expectActions((*repair).remove, "stop etcd", "stop kube-apiserver", "start kube-apiserver")
+		n.expectActions((*repair).remove)
+		n.removeTarget()
+		n.expectActions((*repair).rejoin)
+	})
+	onFakeNode(t, "interrupted before the restart", func(n *fakeNode) {
+		n.forgetDivergence()
+		n.at("Restart", func() { n.interrupt() })
+		n.expectActions((*repair).remove, "stop etcd")
+		n.expectActions((*repair).remove, "stop kube-apiserver", "start kube-apiserver")
+	})
+}
+
+func TestRemove_RestartsAPIServerOnlyIfProxyCanServeIt(t *testing.T) {
+	t.Parallel()
+	for name, disrupt := range map[string]func(*fakeNode){
+		"no proxy":           (*fakeNode).loseProxy,
+		"another cluster":    func(n *fakeNode) { n.status.Cluster.ID += "0" },
+		"no majority":        func(n *fakeNode) { n.status.Members[1].Routing = "" },
+		"member in rotation": func(n *fakeNode) { n.status.Members[2].Routing = report.RoutingInRotation },
+	} {
+		onFakeNode(t, name, func(n *fakeNode) {
+			n.forgetDivergence()
+			disrupt(n)
+			n.expectActions((*repair).remove, "stop kube-apiserver", "stop etcd")
+		})
+		onFakeNode(t, name+" after the stop", func(n *fakeNode) {
+			n.forgetDivergence()
+			n.at("Restart", func() { disrupt(n) })
+			n.expectActions((*repair).remove, "stop etcd", "stop kube-apiserver")
+		})
+	}
+}
+
+func TestRejoin_SaysWhetherAPIServerNeedsRestart(t *testing.T) {
+	t.Parallel()
+	for name, test := range map[string]struct {
+		setUp func(*fakeNode)
+		want  string
+	}{
+		"stopped":    {(*fakeNode).loseProxy, "kube-apiserver needs no restart."},
+		"restarted":  {(*fakeNode).forgetDivergence, "kube-apiserver needs no restart."},
+		"unaffected": {func(n *fakeNode) { n.drain.Caches = report.CachesUnaffected }, "needs no restart."},
+		"reset":      {func(*fakeNode) {}, "needs a restart only if"},
+	} {
+		onFakeNode(t, name, func(n *fakeNode) {
+			var out strings.Builder
+			test.setUp(n)
+			require.NoError(n.t, n.options.execute(n.t.Context(), &out, io.Discard,
+				func(r *repair, ctx context.Context) error {
+					n.machine, r.machine = r.machine, n
+					_ = r.remove(ctx) // the fake leader rejects the removal
+					n.replaceWithVoter()
+					return errors.Join(r.loadDecision(), r.rejoin(ctx))
+				}))
+			require.Contains(n.t, out.String(), test.want)
 		})
 	}
 }
@@ -161,7 +236,7 @@ func TestRepair_StopsAPIServerThatHasLostProxyBeforeStartingEtcd(t *testing.T) {
 	onFakeNode(t, "undo with proxy", func(n *fakeNode) { n.expectActions((*repair).undo, "start etcd") })
 	onFakeNode(t, "undo", func(n *fakeNode) {
 		n.loseProxy()
-		n.expectActions((*repair).undo, "stop kube-apiserver", "start etcd")
+		n.expectActions((*repair).undo, "stop kube-apiserver", "start etcd", "start kube-apiserver")
 	})
 	onFakeNode(t, "rejoin", func(n *fakeNode) {
 		n.removeTarget()

@@ -54,13 +54,7 @@ func TestRepair_EndsIfKilledWithMemberDownUnderKubelet(t *testing.T) {
 	e, assertNodeRestored := startUnderKubelet(t)
 	e.diverge(t)
 	e.WaitFor(t, "grep -q "+lostKey+" /var/lib/etcd/member/snap/db")
-
-	// etcd cannot start without the meta pages of its database.
-	e.Run(t, `systemctl kill --signal=STOP kubelet
-		crictl stop "$(crictl ps --quiet --name=etcd)"
-		dd if=/dev/zero of=/var/lib/etcd/member/snap/db bs="$(getconf PAGESIZE)" count=2 conv=notrunc
-		systemctl kill --signal=CONT kubelet`)
-	e.waitForWrites(t)
+	e.breakStaticPod(t)
 
 	// --endpoints turns off the detection of the node's certificates.
 	remove := "parallax repair remove --endpoints=" + e.clientURL(2)
