@@ -113,23 +113,26 @@ func explainHandshakeError(err error) error {
 	return err
 }
 
-// reportTLSAlert records err if it is a TLS alert. It is called when a member ends a connection
-// without having sent any data.
+// reportMemberRefusal is called when a member ends a connection without having sent any data. It records
+// a refusal, unless the client may be the cause.
 //
 // In TLS 1.3 the client's side of the handshake completes before the server checks the client
 // certificate. If the member rejects the proxy's certificate, the dial therefore succeeds and the
 // first read fails.
-func (p *Proxy) reportTLSAlert(c *conn, err error) {
+func (p *Proxy) reportMemberRefusal(c *conn, err error) {
 	// crypto/tls reports an alert from the peer as an OpError with the Op "remote error".
 	var opErr *net.OpError
-	if !errors.As(err, &opErr) || opErr.Op != "remote error" {
-		return
-	}
-
-	p.recordRejection(c, reasonNoMember, fmt.Errorf("%s may not trust --cert: %w", c.endpoint, err))
-	if p.memberLogLimiter.Allow() {
-		p.cfg.Logger.Error("closing client connections because etcd rejected Parallax's TLS handshake",
-			"endpoint", c.endpoint, "error", err,
-			"hint", "check that etcd trusts the certificate in --cert and --key")
+	switch {
+	case errors.As(err, &opErr) && opErr.Op == "remote error":
+		p.recordRejection(c, reasonNoMember, fmt.Errorf("%s may not trust --cert: %w", c.endpoint, err))
+		if p.memberLogLimiter.Allow() {
+			p.cfg.Logger.Error("closing client connections because etcd rejected Parallax's TLS handshake",
+				"endpoint", c.endpoint, "error", err,
+				"hint", "check that etcd trusts the certificate in --cert and --key")
+		}
+	case c.http2 != nil && !c.clientHasEnded.Load():
+		// The client has sent a valid preface, and is still waiting for the member's settings.
+		p.recordRejection(c, reasonNoMember,
+			fmt.Errorf("%s ended the connection without a response: %w", c.endpoint, err))
 	}
 }

@@ -36,7 +36,7 @@
 //  2. Describes what the proxy's clients have experienced (clients.go, majority.go).
 //  3. Adds recent violations (violation.go), the history of the open or last incident (history.go),
 //     and routing warnings (routing.go).
-//  4. Decides whether the clients are safe (safety.go).
+//  4. Decides the clients' state (safety.go).
 //  5. Gets the next steps from package advice.
 //
 // Only the first step affects the report's status. [WriteText] and [SummaryLines] (text.go) render

@@ -82,6 +82,7 @@ func TestBuild_JudgesClientSafety(t *testing.T) {
 		}, report.SafetyProtected},
 		"alarm":         {func(f *fixture) { f.Detector.Alarms = monitor.Alarms{"NOSPACE": {1}} }, report.SafetyNotServed},
 		"refusal":       {func(f *fixture) { f.refuse(time.Minute, false) }, report.SafetyDegraded},
+		"still moving":  {func(f *fixture) { f.Proxy.NumFenced = 1 }, report.SafetyDegraded},
 		"old refusal":   {func(f *fixture) { f.refuse(6*time.Minute, false) }, report.SafetyMonitored},
 		"ended refusal": {func(f *fixture) { f.refuse(time.Minute, true) }, report.SafetyMonitored},
 		"all are refused": {func(f *fixture) {

@@ -1,5 +1,5 @@
 // The status page polls /v1/status and renders the report. It answers three questions in order: do the members
-// have the same data, are the clients safe, and what should the operator do? The evidence follows.
+// have the same data, how are the clients, and what should the operator do? The evidence follows.
 
 import { drawDiagram } from './diagram.js';
 import { byId, element, setChildren, setText } from './dom.js';
