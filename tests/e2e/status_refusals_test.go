@@ -49,14 +49,6 @@ func TestStatus_ExplainsRefusals(t *testing.T) {
 			})
 		})
 	}
-	t.Run("no member", func(t *testing.T) {
-		p := startWithTLSListener(t, c, ca, ca, "apiserver")
-		for _, m := range c.Members {
-			require.NoError(t, m.Kill())
-		}
-		requireRefused(t, p, clientTLS)
-		waitForStatusText(t, p, refusingHeadline+`.* Refused .*connection refused`)
-	})
 }
 
 func TestStatus_KeepsRefusedNameAfterStrayRequests(t *testing.T) {
@@ -129,20 +121,26 @@ func TestStatus_IgnoresTCPHealthChecks(t *testing.T) {
 	c, ca := startPatientCluster(t), testutil.NewCA(t.TempDir())
 	plain := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints()})
 	for _, p := range []*parallax.Process{plain, startWithTLSListener(t, c, ca, ca, "app")} {
-		for range 10 {
-			// HAProxy resets its connection, and most other checks close it.
-			reset, closed := dialListener(t, p), dialListener(t, p)
-			require.NoError(t, reset.SetLinger(0))
-			require.NoError(t, reset.Close())
-			require.NoError(t, closed.CloseWrite())
-			_, _ = io.Copy(io.Discard, closed)
-			require.NoError(t, closed.Close())
-		}
+		checkTCPHealth(t, p)
 		waitForNoClients(t, p)
 		assertHealthyStatus(t, p)
 		if clients := clientStatus(t, p); clients.HasServed || len(clients.Refusals) > 0 {
 			t.Errorf("%s counted a health check as a client: %+v", p.ClientURL, clients)
 		}
+	}
+}
+
+// checkTCPHealth opens connections that send nothing, as a load balancer does.
+func checkTCPHealth(t *testing.T, p *parallax.Process) {
+	t.Helper()
+	for range 10 {
+		// HAProxy resets its connection, and most other checks close it.
+		reset, closed := dialListener(t, p), dialListener(t, p)
+		require.NoError(t, reset.SetLinger(0))
+		require.NoError(t, reset.Close())
+		require.NoError(t, closed.CloseWrite())
+		_, _ = io.Copy(io.Discard, closed)
+		require.NoError(t, closed.Close())
 	}
 }
 

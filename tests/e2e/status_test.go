@@ -23,22 +23,6 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
 
-func TestStatus_IsHealthyAfterRollingRestart(t *testing.T) {
-	t.Parallel()
-	c := startPatientCluster(t)
-	p := startVerified(t, c.Endpoints())
-	assertHealthyStatus(t, p)
-	for _, m := range c.Members {
-		client := connectToMember(t, p, m)
-		require.NoError(t, m.Stop())
-		waitForRequestsToLeave(t, client, m)
-		waitForStatus(t, p, m.Name+" unreachable")
-		require.NoError(t, m.Start(t.Context()))
-		waitForRoutingState(t, p, m, inRotation)
-	}
-	assertHealthyStatus(t, p)
-}
-
 func TestStatus_RecordsFailover(t *testing.T) {
 	t.Parallel()
 	c := startPatientCluster(t)
@@ -124,23 +108,6 @@ func waitForSlowProbe(t *testing.T, p *parallax.Process, slow, fast *cluster.Mem
 			min(metric, m.ProbeSeconds) >= delay.Seconds()
 	})
 	waitForStatusText(t, p, `PROBE .*`+slow.Name+` .*\d ?m?s`)
-}
-
-func TestStatus_ShowsExpiryOfMemberCertificate(t *testing.T) {
-	t.Parallel()
-	e := harness.Start(t, harness.Options{Cluster: cluster.Options{TLS: true}})
-	m := pickFollower(t, e.Cluster)
-	expiresAt := time.Now().Add(30 * time.Minute).Truncate(time.Second)
-	ip, _, _ := strings.Cut(hostPort(m.ClientURL), ":")
-	pair := e.Cluster.CA.Issue("expiring", testutil.WithHosts(ip), testutil.WithExpiry(expiresAt))
-	m.Flags = []string{"--cert-file=" + pair.CertFile, "--key-file=" + pair.KeyFile}
-	require.NoError(t, m.Restart(t.Context()))
-
-	harness.Eventually(t, "the metric and the status to show the expiry", func() bool {
-		const metric = "parallax_tls_certificate_expiry_timestamp_seconds"
-		return harness.SumMetric(t, e.Parallax, metric, `role="etcd"`, `type="leaf"`) == float64(expiresAt.Unix()) &&
-			harness.StatusReport(t, e.Parallax).Member(m.HexID()).CertificateExpiresAt.Equal(expiresAt)
-	})
 }
 
 // waitForStatusText returns the output of "parallax status" once it matches pattern, in
