@@ -63,6 +63,7 @@ func TestDNS(t *testing.T) {
 		{name: "one-name-cloned", run: nameMove{numNames: 1, isClone: true}.run},
 		{name: "second-cluster-added", run: testSecondClusterInAnswers, isFullOnly: true},
 		{name: "pod-restart", run: testPodRestart},
+		{name: "reused-address", run: testReusedAddress},
 		{name: "old-and-new-address", run: testOldAndNewAddress, isFullOnly: true},
 		{name: "dual-stack", run: testDualStack, isFullOnly: true},
 		{name: "rotating-order", run: rotatingName{addressesPerAnswer: 3}.run, isFullOnly: true},
@@ -206,6 +207,38 @@ func testPodRestart(t *testing.T, zone *dnsZone) {
 	zone.set(m.Name, clientAddress(m).Addr())
 	assertSteady(t, zone, c, p)
 	assertFailover(t, c, p)
+}
+
+// testReusedAddress gives m3's old address to m2 while DNS is stale, so that m3's name leads to m2.
+// That server never stops, but the probes and the clients must leave it once DNS is right.
+func testReusedAddress(t *testing.T, zone *dnsZone) {
+	c := startNamedCluster(t, zone)
+	p := startNamedParallax(t, zone, c, parallax.Options{})
+	m2, m3 := c.Members[1], c.Members[2]
+	numConnsUnderName := func(m *cluster.Member) float64 {
+		label := fmt.Sprintf("etcd_endpoint=%q", zone.url(m.Name))
+		return harness.SumMetric(t, p, "parallax_proxy_member_connections", label)
+	}
+
+	reusedURL := m3.ClientURL
+	restartAtNewAddress(t, m3)
+	restartAtURL(t, m2, reusedURL)
+	client := connectToMember(t, p, m2)
+	require.NotZero(t, numConnsUnderName(m3), "connections under m3's name")
+
+	zone.set(m2.Name, clientAddress(m2).Addr())
+	zone.set(m3.Name, clientAddress(m3).Addr())
+	require.NoError(t, connectToMember(t, p, m3).Close())
+
+	// If the client stayed on m2 under m3's name, a drain of m2 would miss it.
+	harness.Eventually(t, "the client to use a member under that member's own name", func() bool {
+		id, err := servingMemberID(t.Context(), client)
+		return err == nil && !slices.ContainsFunc(c.Members, func(m *cluster.Member) bool {
+			return m.ID != id && numConnsUnderName(m) > 0
+		})
+	})
+	assertHealthyStatus(t, p)
+	assertNoFalseAlarm(t, p)
 }
 
 // testOldAndNewAddress is like testPodRestart, but the dead address stays first in the answer.
@@ -424,10 +457,15 @@ func namedClusterOptions(t *testing.T, zone *dnsZone) cluster.Options {
 
 func restartAtNewAddress(t *testing.T, m *cluster.Member) {
 	t.Helper()
-	require.NoError(t, m.Stop())
 	ip, err := loopback.Address(namedPort)
 	require.NoError(t, err)
-	m.ClientURL = loopback.URL("http", ip, namedPort)
+	restartAtURL(t, m, loopback.URL("http", ip, namedPort))
+}
+
+func restartAtURL(t *testing.T, m *cluster.Member, clientURL string) {
+	t.Helper()
+	require.NoError(t, m.Stop())
+	m.ClientURL = clientURL
 	m.Client().SetEndpoints(m.ClientURL)
 	require.NoError(t, m.Start(t.Context()))
 }
