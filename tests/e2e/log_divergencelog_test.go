@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -67,6 +68,46 @@ func TestLog_NamesEachDamagedKeyOnce(t *testing.T) {
 			e.DivergentMemberNames() != c.Members[1].Name {
 			t.Fatalf("want %s to be changed on %s, got: %v", divergentKey(i), c.Members[1].Name, e)
 		}
+	}
+}
+
+// assertOneTypePerField checks the JSON lines of stdout and stderr together. A log collector puts
+// both in one index, which rejects a line if a field has had another type before.
+func assertOneTypePerField(t *testing.T, p *parallax.Process) {
+	t.Helper()
+	types := make(map[string]string) // by path, such as ".clients[].address"
+	var visit func(path string, value any)
+	visit = func(path string, value any) {
+		if value == nil {
+			return
+		}
+		got := fmt.Sprintf("%T", value)
+		if earlier, ok := types[path]; ok {
+			require.Equal(t, earlier, got, "the type of %s", path)
+		}
+		types[path] = got
+
+		switch value := value.(type) {
+		case map[string]any:
+			for name, field := range value {
+				visit(path+"."+name, field)
+			}
+		case []any:
+			for _, element := range value {
+				visit(path+"[]", element)
+			}
+		}
+	}
+
+	lines := bytes.Split(p.Log(), []byte("\n"))
+	lines = lines[:len(lines)-1] // the rest is empty, or is still being written
+	for _, r := range p.Records() {
+		lines = append(lines, r.Raw)
+	}
+	for _, line := range lines {
+		var value any
+		require.NoError(t, json.Unmarshal(line, &value), "%s", line)
+		visit("", value)
 	}
 }
 

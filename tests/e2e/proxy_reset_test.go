@@ -83,7 +83,7 @@ func TestReset_EndsOnlyWatches(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 2*harness.WaitTimeout)
 	defer cancel()
 	c := startPatientCluster(t)
-	p := startVerified(t, c.Endpoints(), resetFlag)
+	p := startVerified(t, c.Endpoints(), resetFlag, "--log-format=json")
 	moved, bystander := connectToMember(t, p, c.Members[0]), connectToMember(t, p, c.Members[1])
 	checks := []func(){holdLockAndWatch(ctx, t, moved, "/moved"), holdLockAndWatch(ctx, t, bystander, "/bystander")}
 	writer := harness.NewStrictClients(t)
@@ -98,6 +98,10 @@ func TestReset_EndsOnlyWatches(t *testing.T) {
 	}
 	assertClientsUnaffected(t, writer)
 	assertCacheState(t, p, report.CachesReset)
+
+	// Both streams have now described a finding and a drain.
+	waitForLogLine(t, p, "draining client connections")
+	assertOneTypePerField(t, p)
 }
 
 // holdLockAndWatch returns a function that waits for a reset to end the watch, and then
