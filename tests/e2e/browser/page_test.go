@@ -114,7 +114,7 @@ func checkLayouts(t *testing.T, tab *browserTab, name string) {
 
 func testHealthyLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	tab.open(b.url)
-	tab.waitForTexts("h2", "✓ Consistent", "✓ Clients: safe", "Members", "Last hour")
+	tab.waitForTexts("h2", "✓ Consistent", "✓ Clients: monitored", "Members", "Last hour")
 	tab.waitForSubstring("#summary", "All 3 members")
 	tab.waitForTexts("#cluster, #cluster-id, #activity dd",
 		"prod-eu-3", "Cluster ID ef37ad9dc622a7c4", "48,000 keys in the last hour", "9,310 keys, 12 minutes ago")
@@ -133,8 +133,8 @@ func testDivergentLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 		missingKey("/registry/minions/worker-007"), keyFinding(divergence.ChangedKey, "/registry/pods/shop/cart-7f9c"))
 	b.setStatus(r)
 	tab.open(b.url)
-	tab.waitForTexts("h2",
-		"≠ Divergent", "✓ Clients: safe", "Next steps", "Incident 770c91d2", "2 keys differ", "Members", "Last hour")
+	tab.waitForTexts("h2", "≠ Divergent", "✓ Clients: monitored",
+		"Next steps", "Incident 770c91d2", "2 keys differ", "Members", "Last hour")
 	tab.waitForTexts("#safety.good p, #notices", "126 connections use etcd-1 and etcd-3. etcd-2 is drained.")
 	tab.waitForTexts(".path:has(.cross) text, .box.error text", "0", "etcd-2", "divergent, drained")
 	tab.waitForTexts("#summary", "etcd-2 differs from etcd-1 and etcd-3.")
@@ -148,7 +148,7 @@ func testDivergentLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	checkLayouts(t, tab, "divergent")
 
 	b.setStatus(consistentReport())
-	tab.waitForTexts("h2, .error, .cross, #steps", "✓ Consistent", "✓ Clients: safe", "Members", "Last hour")
+	tab.waitForTexts("h2, .error, .cross, #steps", "✓ Consistent", "✓ Clients: monitored", "Members", "Last hour")
 }
 
 func testResolvedLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
@@ -158,7 +158,7 @@ func testResolvedLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	b.setStatus(status.Build(s))
 	tab.open(b.url)
 	tab.waitForTexts("h2, #no-action",
-		"✓ Consistent", "✓ Clients: safe", "Last incident 770c91d2", "Members", "Last hour")
+		"✓ Consistent", "✓ Clients: monitored", "Last incident 770c91d2", "Members", "Last hour")
 	tab.waitForSubstring("#history", "worker-007 differed on etcd-2")
 	tab.waitForSubstring("#history", "the members' data matched again")
 	checkLayouts(t, tab, "resolved")
@@ -189,7 +189,7 @@ func testNoticesLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	tab.open(b.url)
 	tab.waitForTexts("#headline, #notices li, #steps-section h2",
 		"? Inconclusive", "Warning: The cluster has lost writes.", r.InconclusiveReasons[0].Message, "Next steps")
-	tab.waitForTexts("#safety.warning h2", "? Clients: safety unconfirmed")
+	tab.waitForTexts("#safety.warning h2", "? Clients: degraded")
 	assert.Contains(t, tab.eval("document.title"), "1 warning")
 	checkLayouts(t, tab, "notices")
 }
@@ -236,7 +236,7 @@ func testConfirmingLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	s.Proxy.Drain.Caches = report.CachesStale
 	b.setStatus(status.Build(s))
 	tab.open(b.url)
-	tab.waitForTexts("#headline, .good h2, .error", "↻ Confirming the repair", "✓ Clients: moved to safety")
+	tab.waitForTexts("#headline, .good h2, .error", "↻ Confirming the repair", "✓ Clients: moved")
 	checkLayouts(t, tab, "confirming")
 }
 
@@ -291,6 +291,10 @@ func testRefusalAndFailover(t *testing.T, tab *browserTab, b *fakeBackend) {
 	hostileName := "<img/src=x/onerror=alert(1)>" + strings.Repeat("W", 35)
 	s := healthyState()
 	startedAt := time.Date(2026, 1, 2, 3, 2, 11, 0, time.UTC)
+	s.Proxy.NumConnections = 0 // with old connections, the clients would only be degraded
+	for i := range s.Members {
+		s.Members[i].ClientConnections = new(0)
+	}
 	s.Proxy.Admission = proxy.Admission{IsBlocked: true, Refusals: []proxy.Refusal{{
 		Reason: "tls_handshake", Connections: 14, Address: "10.0.0.9", LastAt: s.Now,
 		Err: fmt.Errorf("the common name %s is not listed in --client-cert-allowed-cn", hostileName+"\u202e"),
@@ -431,7 +435,7 @@ func testLostContact(t *testing.T, tab *browserTab, b *fakeBackend) {
 	} {
 		t.Log(name)
 		b.setStatus(consistentReport())
-		tab.waitForTexts("h2", "✓ Consistent", "✓ Clients: safe", "Members", "Last hour")
+		tab.waitForTexts("h2", "✓ Consistent", "✓ Clients: monitored", "Members", "Last hour")
 		b.statusHandler.Store(&fault)
 		tab.waitForTexts("h2", "! Cannot reach Parallax")
 		tab.waitUntil("the title to change", "document.title.includes('Cannot reach')")
