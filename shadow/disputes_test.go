@@ -32,7 +32,7 @@ func TestCurrentTie_CountsTieBreakFromTie(t *testing.T) {
 		assert.Equal(t, majority.NoTie, f.currentTie())
 
 		f.incident.Record(tie) // finding the tie again must not prolong the wait
-		time.Sleep(1)
+		time.Sleep(time.Nanosecond)
 		assert.Equal(t, majority.TieOverData, f.currentTie())
 	})
 }

@@ -80,7 +80,9 @@ func TestBuild_JudgesClientSafety(t *testing.T) {
 			f.Proxy.Majority = &MajorityState{}
 			f.Proxy.Majority.ProtectedIDs = []quorum.MemberID{1, 2, 3}
 		}, report.SafetyProtected},
-		"alarm":         {func(f *fixture) { f.Detector.Alarms = monitor.Alarms{"NOSPACE": {1}} }, report.SafetyNotServed},
+		"alarm": {func(f *fixture) {
+			f.Detector.Alarms = monitor.Alarms{"NOSPACE": {1}}
+		}, report.SafetyNotServed},
 		"refusal":       {func(f *fixture) { f.refuse(time.Minute, false) }, report.SafetyDegraded},
 		"still moving":  {func(f *fixture) { f.Proxy.NumFenced = 1 }, report.SafetyDegraded},
 		"old refusal":   {func(f *fixture) { f.refuse(6*time.Minute, false) }, report.SafetyMonitored},
