@@ -2,7 +2,7 @@ version: 2
 updates:
   # The tests module imports the root module, so one pull request has to update both.
   - package-ecosystem: gomod
-    directories: [/, /tests, /tools/plot, /tools/release]
+    directories: [/, /tests, /tools/nfpm, /tools/plot, /tools/release]
     schedule: {interval: weekly}
     groups:
       go-modules:
