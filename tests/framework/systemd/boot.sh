@@ -31,13 +31,14 @@ remove_cgroups() {
 }
 
 # mount_root assembles the root file system in the current directory. Only /usr is shared with the
-# host, and it is mounted read-only.
+# host, under an overlay that keeps changes in memory, so that a test can install a package.
 mount_root() {
 	mkdir -p dev/pts etc/systemd/system host proc root run sys tmp usr var/{lib,log,tmp}
 	chmod 1777 tmp var/tmp
 	ln -s ../run var/run
 	cp -a /bin /sbin /lib* . # symbolic links into /usr
-	mount --bind -o ro /usr usr
+	mkdir -p .usr/{upper,work}
+	mount -t overlay -o lowerdir=/usr,upperdir=.usr/upper,workdir=.usr/work overlay usr
 	# Hide what the host has installed, and the units that it starts at boot.
 	for dir in usr/local usr/lib/systemd/{system-generators,system/*.wants}; do
 		mount -t tmpfs -o mode=755 tmpfs "$dir"

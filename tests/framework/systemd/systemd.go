@@ -6,8 +6,8 @@
 //	m.WriteFile(t, "/etc/systemd/system/parallax.service", unit)
 //	m.Run(t, "systemctl start parallax")
 //
-// A machine shares only /usr with the host, read-only and without /usr/local.
-// All other files are in memory. At first, its only user is root, its only
+// A machine sees only the host's /usr, without /usr/local. Changes to /usr, and
+// all other files, are in memory. At first, its only user is root, its only
 // service is the journal, and its only network interface is the loopback.
 package systemd
 
@@ -52,7 +52,7 @@ type Machine struct {
 
 // Boot starts a machine, and kills it with all its processes when the test
 // finishes. If the test has failed, the end of the journal is written to the
-// test log. Boot needs root, and cgroups of either version.
+// test log. Boot needs root, overlayfs, and cgroups of either version.
 func Boot(t testing.TB) *Machine {
 	t.Helper()
 	requirePrerequisites(t)
