@@ -217,9 +217,24 @@ func TestApplyDetectedEtcd_PrefersEtcdOfKubeAPIServer(t *testing.T) {
 		},
 		"behind Parallax": {
 			editAPIServerManifest(t, copyNodeFixtures(t, "kubeadm"), defaultServers, proxyServers),
+			[]string{"kubeadm: --endpoints=https://127.0.0.1:2379 "},
+		},
+		"behind another proxy": {
+			editAPIServerManifest(t, copyNodeFixtures(t, "kubeadm"), ":2379", ":12379"),
 			[]string{"kubeadm: --endpoints=https://127.0.0.1:2379 ",
 				"Parallax connects to the local etcd member directly, although kube-apiserver uses " +
-					"https://127.0.0.1:23790; "},
+					"https://127.0.0.1:12379; "},
+		},
+		"Parallax and the local member": {
+			editAPIServerManifest(t, copyNodeFixtures(t, "kubeadm"), defaultServers,
+				proxyServers+",https://127.0.0.1:2379"),
+			[]string{"kubeadm: --endpoints=https://127.0.0.1:2379 ",
+				"kube-apiserver spreads its requests over https://127.0.0.1:23790,https://127.0.0.1:2379, "},
+		},
+		"external members and Parallax": {
+			editAPIServerManifest(t, copyNodeFixtures(t, "external"), "10.0.0.2:2379", "[::1]:23790"),
+			[]string{"kube-apiserver: ",
+				"kube-apiserver spreads its requests over https://10.0.0.1:2379,https://[::1]:23790, "},
 		},
 		"etcd-servers-overrides": {
 			editAPIServerManifest(t, copyNodeFixtures(t, "kubeadm"), defaultServers,

@@ -68,8 +68,8 @@ func TestManifests_TakeOnlyNamedOptionsFromOtherObjects(t *testing.T) {
 		}
 		return nil
 	})
-	if err != nil || numPods < 4 {
-		t.Errorf("found %d Pods, want at least 4: %v", numPods, err)
+	if err != nil || numPods < 3 {
+		t.Errorf("found %d Pods, want at least 3: %v", numPods, err)
 	}
 }
 

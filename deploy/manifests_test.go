@@ -43,11 +43,10 @@ type podSpec struct {
 
 type podTemplate struct{ Spec podSpec }
 
-// A workloadManifest is a Pod, an object with a Pod template, or a CronJob.
+// A workloadManifest is an object with a Pod template, or a CronJob.
 // Each of them has its Pod spec in a different place.
 type workloadManifest struct {
 	Spec struct {
-		podSpec     `yaml:",inline"`
 		Template    podTemplate
 		JobTemplate struct {
 			Spec struct{ Template podTemplate }
@@ -65,7 +64,7 @@ func readPodSpecs(t *testing.T) map[string]podSpec {
 	for _, path := range paths {
 		for _, manifest := range readYAMLDocuments[workloadManifest](t, path) {
 			spec := manifest.Spec
-			for _, pod := range []podSpec{spec.podSpec, spec.Template.Spec, spec.JobTemplate.Spec.Template.Spec} {
+			for _, pod := range []podSpec{spec.Template.Spec, spec.JobTemplate.Spec.Template.Spec} {
 				if len(pod.Containers)+len(pod.InitContainers) > 0 {
 					pods[filepath.Base(filepath.Dir(path))] = pod
 				}
@@ -73,7 +72,7 @@ func readPodSpecs(t *testing.T) map[string]podSpec {
 		}
 	}
 
-	for _, dir := range []string{"check", "observer", "kubeadm", "sidecar"} {
+	for _, dir := range []string{"check", "observer", "sidecar"} {
 		if _, ok := pods[dir]; !ok {
 			t.Fatalf("found no Pod in kubernetes/%s", dir)
 		}

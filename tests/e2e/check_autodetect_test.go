@@ -110,6 +110,12 @@ func TestCheck_DetectsEtcdOnControlPlaneNode(t *testing.T) {
 	_, _, progress := newFakeNode(t, binaryPath, c, "kubeadm").run(0, "check")
 	assert.NotContains(t, progress, "--cacert", "the detected flags need --verbose")
 
+	bypassing := newFakeNode(t, binaryPath, c, "kubeadm")
+	require.NoError(t, os.WriteFile(bypassing.root+"/etc/kubernetes/manifests/kube-apiserver.yaml",
+		[]byte("--etcd-servers=https://127.0.0.1:23790,"+c.Members[0].ClientURL), 0o600))
+	_, result, progress := bypassing.run(0, "check")
+	assert.Contains(t, result+progress, "kube-apiserver spreads its requests", "the warning needs no --verbose")
+
 	const (
 		manifest = "etc/kubernetes/manifests/etcd.yaml"
 		keyFile  = "etc/kubernetes/pki/etcd/healthcheck-client.key"

@@ -47,7 +47,7 @@ const (
 // The scenarios run in a child process, so -run cannot select them.
 func TestDNS(t *testing.T) {
 	t.Parallel()
-	if !inOwnNetwork(t) {
+	if !harness.InOwnNetwork(t) {
 		return
 	}
 	harness.ParallaxPath(t) // build it once, or each scenario would wait for its own build
@@ -561,7 +561,7 @@ func numWrittenKeys(t *testing.T, c *cluster.Cluster) (n int64) {
 }
 
 // serveZones makes a nameserver for the given zones the only nameserver. The test must run in
-// [inOwnNetwork].
+// [harness.InOwnNetwork].
 func serveZones(t *testing.T, zones map[string]*dnsZone) {
 	t.Helper()
 	conn, err := net.ListenPacket("udp", "127.0.0.2:53")

@@ -23,7 +23,6 @@ import (
 	"golang.org/x/net/dns/dnsmessage"
 
 	"github.com/etcd-parallax/parallax/internal/testutil"
-	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/load"
@@ -38,7 +37,7 @@ import (
 func TestNetwork_ClientRecoversFromDroppedConnection(t *testing.T) {
 	t.Parallel()
 	testutil.RequireProgram(t, "nft")
-	if !inOwnNetwork(t) {
+	if !harness.InOwnNetwork(t) {
 		return
 	}
 	env := harness.Start(t, harness.Options{Cluster: cluster.Options{Size: 1}})
@@ -119,7 +118,7 @@ func TestNetwork_WritesToPausedMember(t *testing.T) {
 // seconds, which is longer than Parallax waits for a connection or a probe.
 func TestNetwork_SilentNameserverHarmsNoClient(t *testing.T) {
 	t.Parallel()
-	if !inOwnNetwork(t) {
+	if !harness.InOwnNetwork(t) {
 		return
 	}
 	var endpoints []string
@@ -182,32 +181,6 @@ func TestNetwork_SilentNameserverHarmsNoClient(t *testing.T) {
 	waitForEvenRouting(t, p, len(c.Members))
 }
 
-// inOwnNetwork reruns a top-level test in a child process that has its own mounts, and a
-// network with only a loopback interface. It returns true in the child. In the parent,
-// it reports the child's result and returns false.
-func inOwnNetwork(t *testing.T) bool {
-	t.Helper()
-	const childEnv = "PARALLAXTEST_OWN_NETWORK"
-	if os.Getenv(childEnv) == t.Name() {
-		mustRun(t, "ip", "link", "set", "lo", "up")
-		return true
-	}
-	testutil.RequireProgram(t, "ip")
-	if out, err := exec.Command("unshare", "--net", "--mount", "true").CombinedOutput(); err != nil {
-		testutil.MissingPrerequisite(t, "create namespaces: %v: %s", err, out)
-	}
-
-	// The child cannot download modules.
-	harness.ParallaxPath(t)
-	_, err := binary.Etcd(t.Context(), binary.Etcd36)
-	require.NoError(t, err)
-	_, err = binary.Etcdutl(t.Context())
-	require.NoError(t, err)
-	mustRun(t, "unshare", "--net", "--mount", "env", childEnv+"="+t.Name(),
-		os.Args[0], "-test.run=^"+t.Name()+"$", "-test.v", "-test.timeout=10m")
-	return false
-}
-
 func mustRun(t *testing.T, program string, args ...string) {
 	t.Helper()
 	out, err := exec.CommandContext(t.Context(), program, args...).CombinedOutput()
@@ -242,7 +215,7 @@ func connectWithKeepalive(t *testing.T, url string, tlsConfig *tls.Config, inter
 }
 
 // startNameservers configures two nameservers. The first never responds, and the second
-// resolves every name to ip. The test must run in [inOwnNetwork].
+// resolves every name to ip. The test must run in [harness.InOwnNetwork].
 func startNameservers(t *testing.T, ip netip.Addr) {
 	t.Helper()
 	silent, silentErr := net.ListenPacket("udp", "127.0.0.2:53")
@@ -260,7 +233,7 @@ func startNameservers(t *testing.T, ip netip.Addr) {
 	mountResolvConf(t, "nameserver 127.0.0.2\nnameserver 127.0.0.3\n")
 }
 
-// mountResolvConf covers /etc/resolv.conf. The test must run in [inOwnNetwork].
+// mountResolvConf covers /etc/resolv.conf. The test must run in [harness.InOwnNetwork].
 func mountResolvConf(t *testing.T, content string) {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "resolv.conf")

@@ -1,20 +1,22 @@
 package command
 
 import (
+	"io"
+
 	"github.com/spf13/cobra"
 
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/pkg/escape"
 )
 
-// newConfig returns the "parallax config" command, whose subcommand
-// "print" validates and prints the effective configuration of serve.
+// newConfig returns the "parallax config" command, whose subcommands generate and validate the
+// configuration of serve.
 func newConfig(environ []string) *cobra.Command {
 	const example = `  # Validate a configuration file and print the resulting settings.
-  parallax config print --config /etc/parallax.yaml`
+  parallax config print --config /etc/parallax/parallax.yaml`
 	cmd := asCommandGroup(&cobra.Command{
 		Use:     "config",
-		Short:   `Validate and print the configuration of "parallax serve"`,
+		Short:   `Generate or validate the configuration of "parallax serve"`,
 		Example: example,
 	})
 
@@ -64,6 +66,35 @@ code 2.`,
 		return escape.WriteJSON(cmd.OutOrStdout(), values)
 	}
 
-	cmd.AddCommand(printCmd)
+	cmd.AddCommand(newConfigKubeadm(), printCmd)
 	return cmd
+}
+
+// newConfigKubeadm returns the "parallax config kubeadm" command.
+func newConfigKubeadm() *cobra.Command {
+	return &cobra.Command{
+		Use:   "kubeadm",
+		Short: "Print the proxy's configuration for this kubeadm node",
+		Example: `  # As root, replace the service's configuration only if the command succeeds.
+  parallax config kubeadm >/etc/parallax/parallax.yaml.new &&
+    mv --backup=numbered /etc/parallax/parallax.yaml{.new,}`,
+		Long: `This command reads the manifests of etcd and kube-apiserver, and prints a
+commented file for a proxy between the two. It needs root, changes nothing, and
+does not connect to etcd. docs/kubeadm.md has the other steps.
+
+If the node has no etcd member of its own, or its TLS settings are unusual, the
+command prints nothing on stdout, gives the reason, and exits with code 1.`,
+		Args: rejectArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			file, warnings, err := config.Kubeadm("")
+			if err != nil {
+				return err
+			}
+			for _, warning := range warnings {
+				cmd.PrintErrln("warning: " + escape.Text(warning))
+			}
+			_, err = io.WriteString(cmd.OutOrStdout(), file)
+			return err
+		},
+	}
 }

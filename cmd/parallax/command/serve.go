@@ -27,7 +27,7 @@ func newServe(environ []string, stdout io.Writer, stderr *server.AsyncWriter) *c
     --endpoints http://10.0.0.1:2379,http://10.0.0.2:2379,http://10.0.0.3:2379
 
   # Read the settings from a file.
-  parallax serve --config /etc/parallax.yaml`,
+  parallax serve --config /etc/parallax/parallax.yaml`,
 		Long: `Parallax compares the members in the background and reports the results on its
 status page (http://127.0.0.1:23791 by default), in metrics and in the
 divergence log. It writes the divergence log to stdout as one JSON object per

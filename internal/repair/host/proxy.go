@@ -13,9 +13,6 @@ import (
 	"github.com/etcd-parallax/parallax/pkg/endpoint"
 )
 
-// standbyManifestPath is written by deploy/kubernetes/kubeadm/upgrade.
-const standbyManifestPath = manifestDir + "/parallax-standby.yaml"
-
 // ErrNotProxied means that kube-apiserver may be able to reach etcd without going through this
 // node's Parallax proxy, or that the proxy does not respond.
 var ErrNotProxied = errors.New("it is not known to use only this node's proxy")
@@ -42,12 +39,6 @@ func (h *Host) ProxyStatus(ctx context.Context) (*report.Report, error) {
 	urls := etcdURLs(args)
 	if len(urls) == 0 {
 		return nil, ErrNotProxied
-	}
-
-	// During an upgrade, a standby proxy shares the client port. kube-apiserver may be connected to
-	// the standby, about which the main proxy's status says nothing.
-	if hasStandby, err := exists(h.OS, standbyManifestPath); hasStandby || err != nil {
-		return nil, fmt.Errorf("%w (it may use the standby Pod)", ErrNotProxied)
 	}
 
 	admin := config.Default().ListenAdminURLs[0].String()

@@ -11,7 +11,7 @@ const (
 	directURL  = "https://127.0.0.1:2379"
 	viaProxy   = "kube-apiserver --etcd-servers=" + proxyURL
 	statusJSON = `{"schema": "parallax.report/v1", "monitoring": {"mode": "proxy",
-		"instance": {"listen_urls": ["` + proxyURL + `", "https://shared:23790"]}}}`
+		"instance": {"listen_urls": ["` + proxyURL + `", "https://[::1]:23790", "https://shared:23790"]}}}`
 )
 
 func proxyStatus(ctx context.Context, h *Host) error {
@@ -31,6 +31,7 @@ func TestProxyStatus_RequiresThatEveryURLIsProxy(t *testing.T) {
 		m.changesNothing(func() { m.run(proxyStatus) })
 	},
 		withAPIServer("proxy", viaProxy),
+		withAPIServer("IPv6", "kube-apiserver --etcd-servers=https://[::1]:23790"),
 		withAPIServer("separate value", "/bin/kube-apiserver --etcd-servers "+proxyURL),
 		withAPIServer("proxied overrides", viaProxy+overrides+proxyURL+";"+proxyURL+",/pods#"+proxyURL),
 	)
@@ -50,7 +51,7 @@ func TestProxyStatus_RequiresThatEveryURLIsProxy(t *testing.T) {
 		withAPIServer("variable", viaProxy+" $(FLAG)"),
 		withAPIServer("wrapper", "wrapper "+viaProxy),
 		withAPIServer("no URL", "kube-apiserver"),
-		withAPIServer("", viaProxy).with("standby proxy", standbyManifestPath, "kind: Pod"),
+		withAPIServer("direct over IPv6", "kube-apiserver --etcd-servers=https://[::1]:2379"),
 		debian(),
 	)
 }

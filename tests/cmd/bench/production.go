@@ -22,7 +22,7 @@ func newProductionSections() []*section {
 	return []*section{{
 		name: "rehearsal",
 		description: "An incident on three members of etcd " + binary.Etcd36 + " with fsync and mutual TLS, " +
-			"each with a proxy that has the flags of the kubeadm manifest.",
+			"each with a proxy that has the configuration for kubeadm.",
 		isLarge:    true,
 		standalone: (*benchmark).runRehearsal,
 	}, {

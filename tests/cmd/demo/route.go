@@ -63,7 +63,7 @@ func (r *route) startCluster(ctx context.Context) (err error) {
 	return err
 }
 
-// startProxy starts a proxy that routes clients as the static Pod for kubeadm does,
+// startProxy starts a proxy that routes clients as the service on kubeadm does,
 // and waits until it has compared the members.
 func (r *route) startProxy(ctx context.Context) (err error) {
 	if r.proxyFlags == nil {

@@ -15,6 +15,7 @@ func TestRepair_RunsAsPrintedByDailyCheck(t *testing.T) {
 	unit, err := os.ReadFile("../../../deploy/systemd/parallax-check.service")
 	require.NoError(t, err)
 	e.WriteFile(t, "/etc/systemd/system/parallax-check.service", string(unit))
+	e.Install(t, "../../../deploy/systemd/parallax.yaml", "/etc/parallax/parallax.yaml")
 	e.diverge(t)
 
 	if _, err := e.Try(t, "systemctl start parallax-check"); err == nil {

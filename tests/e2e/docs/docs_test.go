@@ -19,6 +19,8 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 // only checks that the target exists, and CI runs the targets themselves.
 var skippedCommands = map[string]string{
 	"docker ":                                "there is no Docker",
+	"journalctl -u parallax ":                "there is no systemd",
+	"systemctl try-restart kubelet":          "there is no kubelet",
 	"crictl ":                                "there is no kubelet",
 	"timeout 120 sh -c 'until crictl ":       "there is no kubelet",
 	"export ETCDCTL_CACERT=/etc/kubernetes/": "there is no control-plane node",
@@ -26,9 +28,11 @@ var skippedCommands = map[string]string{
 	"export ETCDCTL_KEY=/etc/kubernetes/":    "there is no control-plane node",
 	"kubeadm certs renew ":                   "make test-kubernetes runs these commands",
 
-	// These commands read the files of a kubeadm node.
-	"sudo parallax check":                      "see TestCheck_DetectsEtcdOnControlPlaneNode",
-	"sudo parallax serve --listen-client-urls": "see TestKubeadmRecipe_ServesKubeAPIServer",
+	// These commands use the files of a kubeadm node.
+	"sudo parallax check":              "see TestCheck_DetectsEtcdOnControlPlaneNode",
+	"install -m 0600 /etc/kubernetes/": "see TestKubeadmRecipe_GoesInAndOut",
+	"sed -Ei '/--etcd-servers=/":       "see TestKubeadmRecipe_GoesInAndOut",
+	"grep -e --etcd-servers= ":         "see TestKubeadmRecipe_GoesInAndOut",
 
 	// These commands would change the host that runs the tests.
 	"mkdir -p /var/lib/parallax && touch ": "see make test-kubernetes",
@@ -37,6 +41,7 @@ var skippedCommands = map[string]string{
 	"k3s server ":                          "e2e/operator runs it on a model of k3s",
 	"mv /var/lib/rancher/":                 "e2e/operator runs it on a model of k3s",
 	"sudo install -d -o ":                  "only root can change the owner",
+	"chgrp adm /var/log/parallax/":         "e2e/monitoring runs it under systemd",
 
 	// These commands need a cluster in a particular state.
 	"etcdctl --endpoints=$KEEP alarm disarm &&":     "see TestRunbook_DisarmsAlarmCausedByOldRevisions",
@@ -56,6 +61,7 @@ var skippedCommands = map[string]string{
 // covers them.
 var testedElsewhere = map[string]string{
 	kubernetesPage:       "TestSidecar_DetectsDivergence and make test-kubernetes",
+	"docs/kubeadm.md":    "TestKubeadmRecipe_* and make test-kubernetes",
 	"docs/monitoring.md": "package e2e/monitoring",
 	"docs/operations.md": "TestDemo_KeptClusterSupportsRehearsals",
 	statefulSetPage:      "TestStatefulSetPage_ChecksWork and make test-kubernetes",

@@ -29,13 +29,9 @@ type testEnv struct {
 	// tlsCluster replaces the kubeadm cluster at https://127.0.0.1:2379, and
 	// the cluster at https://etcd-N.example.com:2379.
 	tlsCluster *cluster.Cluster
-	// serverCert replaces etcd's server certificate.
-	serverCert testutil.KeyPair
 	// clientCert replaces the client certificate of kube-apiserver, whose
 	// common name is not an etcd user.
 	clientCert testutil.KeyPair
-	// healthCheckCert replaces the certificate of kubeadm's health check.
-	healthCheckCert testutil.KeyPair
 
 	// plainCluster has no TLS, and replaces every other cluster in the
 	// documents.
@@ -65,12 +61,8 @@ func (e *testEnv) substitutions() []string {
 		"https://10.0.0.2:2379", e.plainCluster.Members[1].ClientURL,
 		"https://10.0.0.3:2379", e.target.ClientURL,
 
-		"/etc/kubernetes/pki/etcd/server.crt", e.serverCert.CertFile,
-		"/etc/kubernetes/pki/etcd/server.key", e.serverCert.KeyFile,
 		"/etc/kubernetes/pki/apiserver-etcd-client.crt", e.clientCert.CertFile,
 		"/etc/kubernetes/pki/apiserver-etcd-client.key", e.clientCert.KeyFile,
-		"/etc/kubernetes/pki/etcd/healthcheck-client.crt", e.healthCheckCert.CertFile,
-		"/etc/kubernetes/pki/etcd/healthcheck-client.key", e.healthCheckCert.KeyFile,
 		"/etc/parallax/", inDir(""),
 		"/usr/local/bin/", inDir(""),
 		"/var/lib/parallax", inDir("data"),
@@ -236,12 +228,12 @@ func newEnvWithClusters(t *testing.T) *testEnv {
 	t.Helper()
 	e := newEnv(t)
 	e.tlsCluster = cluster.StartT(t, cluster.Options{TLS: true, ExtraFlags: cheapLogins})
-	e.serverCert = e.tlsCluster.CA.Issue("server", testutil.WithHosts(e.ip))
+	serverCert := e.tlsCluster.CA.Issue("server", testutil.WithHosts(e.ip))
 	e.clientCert = e.tlsCluster.CA.Issue("apiserver-etcd-client",
 		testutil.WithCommonName("kube-apiserver-etcd-client"))
-	e.healthCheckCert = e.tlsCluster.CA.Issue("kube-etcd-healthcheck-client")
 	for name, path := range map[string]string{
 		"ca.crt": e.tlsCluster.CA.CertFile, "client.crt": e.clientCert.CertFile, "client.key": e.clientCert.KeyFile,
+		"server.crt": serverCert.CertFile, "server.key": serverCert.KeyFile,
 	} {
 		require.NoError(t, os.Symlink(path, filepath.Join(e.dir, name)))
 	}

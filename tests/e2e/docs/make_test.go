@@ -33,15 +33,13 @@ func runAsOnMac(t *testing.T, command string) (string, error) {
 	return string(out), err
 }
 
-func TestMake_GuidesBuildForLinuxOnMac(t *testing.T) {
-	for _, page := range []string{"docs/kubernetes.md", "docs/monitoring.md"} {
-		source, err := os.ReadFile(filepath.Join(repoRoot, page))
-		require.NoError(t, err)
+func TestMake_GuideBuildsForLinuxOnMac(t *testing.T) {
+	source, err := os.ReadFile(filepath.Join(repoRoot, "docs/monitoring.md"))
+	require.NoError(t, err)
 
-		out, err := runAsOnMac(t, regexp.MustCompile(`make build(\s\w+=\w+)*`).FindString(string(source)))
-		require.NoError(t, err, out)
-		assert.Contains(t, out, "built for linux/amd64", page)
-	}
+	out, err := runAsOnMac(t, regexp.MustCompile(`make build(\s\w+=\w+)*`).FindString(string(source)))
+	require.NoError(t, err, out)
+	assert.Contains(t, out, "built for linux/amd64")
 }
 
 func TestMake_SuggestsContainerOnMac(t *testing.T) {

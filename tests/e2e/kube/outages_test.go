@@ -115,7 +115,7 @@ func TestKubernetesOutages(t *testing.T) {
 }
 
 // An outageEnv is a cluster whose proxy prefers the first member and waits for a majority, as
-// the static Pod does.
+// the service on kubeadm does.
 type outageEnv struct {
 	*proxyEnv
 	local  *cluster.Member

@@ -42,7 +42,7 @@ func startHTTPSProxyFor(t *testing.T, env *harness.Env, options parallax.Options
 	ip, err := loopback.Address(proxyPort)
 	require.NoError(t, err)
 	cert := env.Cluster.CA.Issue("parallax-"+ip, testutil.WithHosts(ip))
-	// The shutdown timeout is half that of the kubeadm manifest, so that restarts take less time.
+	// The shutdown timeout lets requests finish when another process takes over the port.
 	options.Flags = append(options.Flags,
 		"--cert-file="+cert.CertFile, "--key-file="+cert.KeyFile, "--trusted-ca-file="+env.Cluster.CA.CertFile,
 		"--client-cert-allowed-cn="+cluster.ClientCommonName, "--reuse-port", "--shutdown-timeout=5s")

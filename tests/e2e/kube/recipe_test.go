@@ -1,11 +1,11 @@
 package kube
 
 import (
-	"bytes"
+	"context"
 	"crypto/tls"
 	"net/http"
 	"os"
-	"os/exec"
+	"path/filepath"
 	"regexp"
 	"strings"
 	"testing"
@@ -14,23 +14,33 @@ import (
 
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil"
-	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/loopback"
 	"github.com/etcd-parallax/parallax/tests/framework/process"
 )
 
-// sudoServePattern matches a serve command, including its continuation lines.
-var sudoServePattern = regexp.MustCompile(`sudo parallax serve (.*\\\n)*.*`)
+// The tests in this file run the blocks of the kubeadm guide as printed, and stand in for systemd and
+// the kubelet. "make test-kubernetes" follows the whole guide on a real cluster.
 
-// TestKubeadmRecipe_ServesKubeAPIServer follows the README on a node with kubeadm's files.
+const (
+	kubeadmGuide = "docs/kubeadm.md"
+
+	// Each of these strings identifies a block.
+	configBlock   = "parallax config kubeadm >"
+	wayInBlock    = ":23790#"
+	wayOutBlock   = "s/:23790/"
+	externalBlock = "cert-file: /etc/parallax/server.crt"
+
+	apiServerManifest = "/etc/kubernetes/manifests/kube-apiserver.yaml"
+	serviceConfig     = "/etc/parallax/parallax.yaml"
+)
+
 func TestKubeadmRecipe_ServesKubeAPIServer(t *testing.T) {
 	requireKubernetes(t)
-	testutil.RequireProgram(t, "unshare")
 
 	t.Run("three members", func(t *testing.T) { testRecipe(t, 3) })
-	// kubeadm's files do not tell the size of the cluster, so a single node gets the same command.
+	// kubeadm's files do not tell the size of the cluster, so a single node gets the same file.
 	t.Run("one member", func(t *testing.T) {
 		harness.SkipUnlessFull(t)
 		testRecipe(t, 1)
@@ -38,97 +48,196 @@ func TestKubeadmRecipe_ServesKubeAPIServer(t *testing.T) {
 }
 
 func testRecipe(t *testing.T, size int) {
-	const adminPort = 23791
-	options := clusterOptions()
-	options.Size = size
-	etcd := cluster.StartT(t, options)
-	ip, err := loopback.Address(proxyPort, adminPort)
-	require.NoError(t, err)
-	proxyURL, adminURL := loopback.URL("https", ip, proxyPort), loopback.URL("http", ip, adminPort)
-	root := newKubeadmNode(t, etcd, ip)
+	if !harness.InOwnNetwork(t) {
+		return
+	}
+	const proxyURL = "https://127.0.0.1:23790"
+	n := startKubeadmNode(t, "127.0.0.1", size)
+	n.mustRun(readBlock(t, kubeadmGuide, configBlock))
+	service := n.startService()
+	n.mustRun(readBlock(t, kubeadmGuide, wayInBlock))
 
-	readme := string(testutil.Must(os.ReadFile("../../../README.md")))
-	first, refusal := startOnNode(t, root, strings.ReplaceAll(sudoServePattern.FindString(readme), "127.0.0.1", ip))
-	harness.Eventually(t, "the refusal", func() bool { return !first.Running() })
-	require.Equal(t, 2, first.ExitCode())
-	require.Regexp(t, sudoServePattern, refusal.String())
+	plane := startControlPlane(t, n.storageFlags())
+	requireProtectedWrite(t, plane, "stacked")
 
-	// The admin listener moves to this test's address, because other tests share 127.0.0.1.
-	proxy, _ := startOnNode(t, root, sudoServePattern.FindString(refusal.String()),
-		"PARALLAX_LISTEN_ADMIN_URLS="+adminURL)
-	apiServerCert := etcd.CA.Issue("kube-apiserver-etcd-client")
-	harness.Eventually(t, "the proxy to relay a request", func() bool {
-		require.True(t, proxy.Running())
-		return getVersion(proxyURL, etcd.CA.ClientTLS(apiServerCert)) == nil
-	})
+	ca := n.etcd.CA
+	otherName := ca.ClientTLS(ca.Issue("other"))
+	require.NoError(t, getVersion(n.etcd.Members[0].ClientURL, otherName), "etcd itself accepts any name")
+	require.Error(t, getVersion(proxyURL, otherName), "another name from etcd's CA")
+	require.Error(t, getVersion(proxyURL, ca.ClientTLS()), "no certificate")
+	require.NoError(t, getVersion(proxyURL, ca.ClientTLS(ca.Issue("kube-etcd-healthcheck-client"))))
 
-	plane := startControlPlane(t, []string{
-		"--etcd-servers=" + proxyURL, "--etcd-cafile=" + etcd.CA.CertFile,
-		"--etcd-certfile=" + apiServerCert.CertFile, "--etcd-keyfile=" + apiServerCert.KeyFile,
-	})
-	require.NoError(t, plane.create(t.Context(), "/api/v1/namespaces", "trial"))
+	// The file for an external etcd has the same listener, which saves starting a second kube-apiserver.
+	require.NoError(t, service.Terminate(stopTimeout))
+	external := regexp.MustCompile(`(?m)^endpoints: .*`).ReplaceAllString(readBlock(t, kubeadmGuide, externalBlock),
+		"endpoints: ["+strings.Join(n.etcd.Endpoints(), ", ")+"]")
+	require.NoError(t, os.WriteFile(n.root+serviceConfig, []byte(external), 0o600))
+	n.mustRun("mv /etc/kubernetes/pki/etcd/server.* /etc/parallax && rm /etc/kubernetes/manifests/etcd.yaml")
+	n.startService()
+	requireProtectedWrite(t, plane, "external")
+	require.Error(t, getVersion(proxyURL, otherName), "another name from the external etcd's CA")
+}
+
+func requireProtectedWrite(t *testing.T, plane *controlPlane, namespace string) {
+	t.Helper()
+	require.NoError(t, plane.create(t.Context(), "/api/v1/namespaces", namespace))
 	harness.Eventually(t, "responses to be protected", func() bool {
-		status, _ := harness.RunReport(t, "status", "--admin="+adminURL)
+		status, _ := harness.RunReport(t, "status")
 		majority := status.Monitoring.Clients.Majority
 		return majority != nil && majority.State == report.MajorityActive && majority.Protected > 0
 	})
-	status, _ := harness.RunParallax(t, "status", "--admin="+adminURL)
-	t.Log(status)
-
-	otherName := etcd.CA.ClientTLS(etcd.CA.Issue("other"))
-	require.NoError(t, getVersion(etcd.Members[0].ClientURL, otherName), "etcd itself accepts any name")
-	require.Error(t, getVersion(proxyURL, otherName), "another name from etcd's CA")
-	require.Error(t, getVersion(proxyURL, etcd.CA.ClientTLS()), "no certificate")
-	require.NoError(t, getVersion(proxyURL, etcd.CA.ClientTLS(etcd.CA.Issue("kube-etcd-healthcheck-client"))))
 }
 
-// newKubeadmNode returns the root directory of a node that runs the first member of etcd, and has
-// Parallax installed. ip stands for the node's 127.0.0.1.
-func newKubeadmNode(t *testing.T, etcd *cluster.Cluster, ip string) string {
-	t.Helper()
-	root := t.TempDir()
-	require.NoError(t, os.CopyFS(root, os.DirFS("../../../config/testdata/nodes/kubeadm")))
-	for _, name := range []string{"etcd.yaml", "kube-apiserver.yaml"} {
-		path := root + "/etc/kubernetes/manifests/" + name
-		manifest := string(testutil.Must(os.ReadFile(path)))
-		manifest = strings.ReplaceAll(manifest, "https://127.0.0.1:2379", etcd.Members[0].ClientURL)
-		require.NoError(t, os.WriteFile(path, []byte(manifest), 0o600))
+func TestKubeadmRecipe_GoesInAndOut(t *testing.T) {
+	t.Parallel()
+	if !harness.InOwnNetwork(t) {
+		return
 	}
-
-	const pki = "/etc/kubernetes/pki/etcd/"
-	server := etcd.CA.Issue("server", testutil.WithHosts(ip))
-	healthCheck := etcd.CA.Issue("kube-etcd-healthcheck-client")
-	for path, source := range map[string]string{
-		"/usr/bin/parallax":            testutil.Must(binary.Parallax(t.Context(), false)),
-		pki + "ca.crt":                 etcd.CA.CertFile,
-		pki + "server.crt":             server.CertFile,
-		pki + "server.key":             server.KeyFile,
-		pki + "healthcheck-client.crt": healthCheck.CertFile,
-		pki + "healthcheck-client.key": healthCheck.KeyFile,
-	} {
-		out, err := exec.CommandContext(t.Context(), "install", "-D", "-m0700", source, root+path).CombinedOutput()
-		require.NoError(t, err, "%s", out)
-	}
-	return root
+	t.Run("IPv4", func(t *testing.T) { testInAndOut(t, "127.0.0.1") })
+	t.Run("IPv6", func(t *testing.T) { testInAndOut(t, "::1") })
 }
 
-// startOnNode starts a shell command, in which sudo runs a program as root of the node. The buffer
-// has the command's stderr, and must not be read until the process has exited.
-func startOnNode(t *testing.T, root, command string, environ ...string) (*process.Process, *bytes.Buffer) {
+func testInAndOut(t *testing.T, ip string) {
+	n := startKubeadmNode(t, ip, 1)
+	n.mustRun(`sed -i '/- kube-apiserver/a\    - --encryption-provider-config=/added/by/hand' ` + apiServerManifest)
+	original := n.readFile(apiServerManifest)
+	n.mustRun(readBlock(t, kubeadmGuide, configBlock))
+
+	wayIn := readBlock(t, kubeadmGuide, wayInBlock)
+	n.run(wayIn)
+	require.Equal(t, original, n.readFile(apiServerManifest), "the way in must do nothing without a proxy")
+
+	for _, page := range []string{kubeadmGuide, "docs/runbook.md"} {
+		service := n.startService()
+		for range 2 { // each step can be repeated
+			n.mustRun(wayIn)
+			n.requireStorageAt(loopback.URL("https", ip, 23790))
+		}
+
+		require.NoError(t, service.Kill())
+		for range 2 {
+			n.mustRun(readBlock(t, page, wayOutBlock))
+			n.requireStorageAt(loopback.URL("https", ip, 2379))
+		}
+		require.Equal(t, original, n.readFile(apiServerManifest), page)
+	}
+	require.Len(t, testutil.Must(os.ReadDir(n.root+filepath.Dir(apiServerManifest))), 2,
+		"the kubelet would read a leftover file")
+
+	installed := n.readFile(serviceConfig)
+	n.mustRun("rm /etc/kubernetes/pki/etcd/server.key")
+	require.NotZero(t, n.run(readBlock(t, kubeadmGuide, configBlock)))
+	require.Equal(t, installed, n.readFile(serviceConfig), "a refusal must keep the existing file")
+}
+
+// readBlock returns the first fenced block of a page that contains substring.
+func readBlock(t *testing.T, page, substring string) string {
 	t.Helper()
-	const sudo = `sudo() { exec unshare --map-root-user --root="$NODE" "$@"; }; `
-	var stderr bytes.Buffer
+	text := string(testutil.Must(os.ReadFile("../../../" + page)))
+	for _, match := range regexp.MustCompile("(?s)```\\w+\n(.*?)```").FindAllStringSubmatch(text, -1) {
+		if strings.Contains(match[1], substring) {
+			return match[1]
+		}
+	}
+	t.Fatalf("%s has no block with %q", page, substring)
+	return ""
+}
+
+// A kubeadmNode runs the first member of etcd, and has Parallax installed.
+type kubeadmNode struct {
+	*testing.T
+	etcd *cluster.Cluster
+	root string // has the node's /etc and /var/lib/parallax
+}
+
+// startKubeadmNode starts a cluster whose first member listens on port 2379 of ip.
+func startKubeadmNode(t *testing.T, ip string, size int) *kubeadmNode {
+	t.Helper()
+	etcdURL := loopback.URL("https", ip, 2379)
+	options := clusterOptions()
+	options.Size, options.ExtraSANs = size, []string{ip}
+	options.Prepare = func(m *cluster.Member) error {
+		if m.Name == "m1" {
+			m.ClientURL = etcdURL
+		}
+		return nil
+	}
+	etcd := cluster.StartT(t, options)
+
+	root := harness.NewKubeadmNode(t, etcd.CA, etcdURL, ip)
+	for _, dir := range []string{"/bin", "/etc/parallax", "/var/lib/parallax"} {
+		require.NoError(t, os.MkdirAll(root+dir, 0o700))
+	}
+	require.NoError(t, os.Symlink(harness.ParallaxPath(t), root+"/bin/parallax"))
+	return &kubeadmNode{T: t, etcd: etcd, root: root}
+}
+
+func (n *kubeadmNode) readFile(path string) string {
+	return string(testutil.Must(os.ReadFile(n.root + path)))
+}
+
+// start starts a Bash script that sees the node's directories in place of the host's.
+func (n *kubeadmNode) start(script string) *process.Process {
+	n.Helper()
+	const enter = `mount --bind "$NODE/etc" /etc && mount --bind "$NODE/var/lib" /var/lib || exit` + "\n"
+	var output testutil.LogBuffer
 	proc, err := process.Start(process.Spec{
-		Path: "sh", Args: []string{"-c", sudo + command}, Stderr: &stderr,
-		Env: append(environ, "NODE="+root), DropEnvPrefixes: []string{"PARALLAX_", "ETCD"},
+		Path: "unshare", Args: []string{"--mount", "bash", "-c", enter + script}, Stdout: &output, Stderr: &output,
+		Env:             []string{"NODE=" + n.root, "PATH=" + n.root + "/bin:" + os.Getenv("PATH")},
+		DropEnvPrefixes: []string{"PARALLAX_", "ETCD"},
 	})
-	require.NoError(t, err)
-	t.Cleanup(func() {
-		require.NoError(t, proc.Terminate(stopTimeout))
-		t.Logf("$ %s\n%s", command, &stderr)
-		require.NoError(t, testutil.CheckNoCrash(stderr.Bytes()))
+	require.NoError(n.T, err)
+	n.Cleanup(func() {
+		require.NoError(n.T, proc.Terminate(stopTimeout))
+		n.Logf("$ %s\n%s", script, output.String())
+		require.NoError(n.T, testutil.CheckNoCrash([]byte(output.String())))
 	})
-	return proc, &stderr
+	return proc
+}
+
+// run runs a script on the node, and returns its exit code.
+func (n *kubeadmNode) run(script string) int {
+	n.Helper()
+	proc := n.start(script)
+	<-proc.Done()
+	return proc.ExitCode()
+}
+
+func (n *kubeadmNode) mustRun(script string) {
+	n.Helper()
+	require.Zero(n.T, n.run(script), script)
+}
+
+// startService runs the command of parallax.service, and waits until the proxy is ready.
+func (n *kubeadmNode) startService() *process.Process {
+	n.Helper()
+	service := n.start("exec parallax serve --config " + serviceConfig)
+	harness.Eventually(n.T, "the proxy to be ready", func() bool {
+		require.True(n.T, service.Running())
+		_, exitCode := harness.RunParallax(n.T, "status", "--probe=ready")
+		return exitCode == 0
+	})
+	return service
+}
+
+// storageFlags returns the flags for etcd in kube-apiserver's manifest, with paths that work on the host.
+func (n *kubeadmNode) storageFlags() []string {
+	manifest := strings.ReplaceAll(n.readFile(apiServerManifest), "=/etc/", "="+n.root+"/etc/")
+	return regexp.MustCompile(`--etcd-\S+`).FindAllString(manifest, -1)
+}
+
+// requireStorageAt checks that kube-apiserver's manifest names url, and that its identity can write there.
+func (n *kubeadmNode) requireStorageAt(url string) {
+	n.Helper()
+	require.Contains(n.T, n.storageFlags(), "--etcd-servers="+url)
+	client, err := cluster.Connect([]string{url}, n.etcd.CA.ClientTLS(n.etcd.CA.Issue("kube-apiserver-etcd-client")))
+	require.NoError(n.T, err)
+	defer client.Close()
+
+	ctx, cancel := context.WithTimeout(n.Context(), startTimeout)
+	defer cancel()
+	_, err = client.Put(ctx, "/registry/health", "ok")
+	require.NoError(n.T, err, url)
 }
 
 // getVersion returns an error unless a request for etcd's version gets a response.

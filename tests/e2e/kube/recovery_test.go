@@ -76,7 +76,7 @@ func TestRecovery(t *testing.T) {
 	}
 }
 
-// A recoveryEnv is a control plane whose proxy prefers one member, as the static Pod does.
+// A recoveryEnv is a control plane whose proxy prefers one member, as the service on kubeadm does.
 type recoveryEnv struct {
 	*proxyEnv
 	local, healthy *cluster.Member

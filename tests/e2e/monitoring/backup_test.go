@@ -16,8 +16,9 @@ truncated() { head -c 10000 ` + backupPath + ` >"$1"; touch -d "$2" "$1"; }
 // TestBackupUnit_ChecksNewestCompleteBackup starts the shipped unit, and reads the exit code
 // from the metric on which the alerts are based.
 func TestBackupUnit_ChecksNewestCompleteBackup(t *testing.T) {
+	t.Parallel()
 	h := bootHost(t)
-	h.Run(t, readPage(t).next(t, "sh")) // installs Parallax and its units
+	h.Run(t, readPage(t, "monitoring.md", "To install the files by hand").next(t, "sh"))
 
 	const intact, damaged, missing = 0, 1, 2
 	for i, tc := range []struct {
@@ -44,7 +45,7 @@ func TestBackupUnit_ChecksNewestCompleteBackup(t *testing.T) {
 		t.Run(tc.name, func(t *testing.T) {
 			dir := fmt.Sprintf("%s/backups%d", cmp.Or(tc.parentDir, "/srv"), i)
 			h.Run(t, backupFunctions+"mkdir -p "+dir+"; cd "+dir+"; "+tc.files)
-			h.WriteFile(t, "/etc/parallax/parallax.env", "BACKUP_FILES="+dir+"/"+cmp.Or(tc.pattern, "*")+"\n")
+			h.WriteFile(t, "/etc/parallax/check.env", "BACKUP_FILES="+dir+"/"+cmp.Or(tc.pattern, "*")+"\n")
 
 			// Without reset-failed, systemd allows only five starts in ten seconds.
 			metric := h.Run(t, `rm -f /var/lib/parallax-check/*.prom

@@ -4,10 +4,12 @@ import (
 	"context"
 	"fmt"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
 
 	"github.com/etcd-parallax/parallax/internal/testutil"
@@ -50,13 +52,25 @@ type host struct {
 
 func bootHost(t *testing.T) *host {
 	testutil.RequireProgram(t, "ip")
+	h := bootHostWithoutEtcd(t)
+	h.startEtcd(t)
+	h.saveBackup(t)
+	return h
+}
+
+// bootHostWithoutEtcd is like bootHost, but creates only the certificates of the cluster.
+func bootHostWithoutEtcd(t *testing.T) *host {
 	h := &host{Machine: systemd.Boot(t)}
 	h.Install(t, harness.ParallaxPath(t), "/root/bin/parallax")
 	for _, dir := range []string{"/deploy/systemd", "/deploy/prometheus"} {
 		h.installAll(t, repoRoot+dir, "/root"+dir)
 	}
-	h.startEtcd(t)
-	h.saveBackup(t)
+
+	pki := t.TempDir()
+	h.ca = testutil.NewCA(pki)
+	h.ca.Issue("server", testutil.WithHosts("10.0.0.1", "10.0.0.2", "10.0.0.3"))
+	h.client = h.ca.Issue("client")
+	h.installAll(t, pki, "/etc/etcd/pki")
 	return h
 }
 
@@ -76,12 +90,6 @@ func (h *host) startEtcd(t *testing.T) {
 	path, err = binary.Etcdctl(t.Context())
 	require.NoError(t, err)
 	h.Install(t, path, "/usr/local/bin/etcdctl")
-
-	pki := t.TempDir()
-	h.ca = testutil.NewCA(pki)
-	h.ca.Issue("server", testutil.WithHosts("10.0.0.1", "10.0.0.2", "10.0.0.3"))
-	h.client = h.ca.Issue("client")
-	h.installAll(t, pki, "/etc/etcd/pki")
 
 	h.WriteFile(t, "/etc/systemd/system/etcd@.service", etcdUnit)
 	// The units must be able to read keys that belong to another user.
@@ -106,12 +114,37 @@ func (h *host) runCheck(t *testing.T, unit, wantState string) {
 	}
 }
 
-// divergeM2 makes m2 skip a write.
-func (h *host) divergeM2(t *testing.T) {
+func (h *host) connectToM2(t *testing.T) *clientv3.Client {
 	client, err := cluster.Connect([]string{"https://10.0.0.2:2379"}, h.ca.ClientTLS(h.client),
 		grpc.WithContextDialer(h.Dial))
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = client.Close() })
+	return client
+}
+
+// changeValuesOnM2 writes keys with the prefix /many/, and changes their values in m2's database.
+func (h *host) changeValuesOnM2(t *testing.T, numKeys int) {
+	client := h.connectToM2(t)
+	ctx, cancel := context.WithTimeout(t.Context(), harness.WaitTimeout)
+	defer cancel()
+	puts := make([]clientv3.Op, numKeys)
+	for i := range puts {
+		puts[i] = clientv3.OpPut(fmt.Sprint("/many/", i), "right-value")
+	}
+	for batch := range slices.Chunk(puts, 128) { // etcd's --max-txn-ops
+		require.NoError(t, wait.Until(ctx, "a write to succeed", func() error {
+			_, err := client.Txn(ctx).Then(batch...).Commit()
+			return err
+		}))
+	}
+	h.Run(t, `systemctl stop etcd@2
+		sed -i s/right-value/wrong-value/g /var/lib/etcd/m2/member/snap/db
+		systemctl start etcd@2`)
+}
+
+// divergeM2 makes m2 skip a write.
+func (h *host) divergeM2(t *testing.T) {
+	client := h.connectToM2(t)
 	ctx, cancel := context.WithTimeout(t.Context(), harness.WaitTimeout)
 	defer cancel()
 	// An election may fail the request.

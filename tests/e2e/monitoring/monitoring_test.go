@@ -1,10 +1,12 @@
 // Package monitoring follows docs/monitoring.md on a machine with a real systemd,
-// three etcd members, and Debian's Prometheus and node_exporter.
+// three etcd members, and Debian's Prometheus and node_exporter. It also tests the
+// packages, and the units that they install.
 package monitoring
 
 import (
 	"os"
 	"regexp"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -13,13 +15,16 @@ import (
 // TestMonitoringPage_LeadsToAlerts runs each block of the page in a new shell,
 // because the reader changes hosts between them.
 func TestMonitoringPage_LeadsToAlerts(t *testing.T) {
-	page := readPage(t)
+	page := readPage(t, "monitoring.md", "## 1. Install Parallax")
 	h := bootHost(t)
+	h.copyPackages(t)
 	p := startPrometheus(t, h.Machine)
 
 	t.Log("1. Install Parallax")
 	h.Run(t, page.next(t, "sh"))
-	h.WriteFile(t, "/etc/parallax/parallax.env", page.next(t, "text"))
+	page.next(t, "sh") // TestBackupUnit_ChecksNewestCompleteBackup installs the files by hand
+	h.Run(t, "cat >>"+configPath+" <<'EOF'\n"+page.next(t, "yaml")+"EOF")
+	h.WriteFile(t, "/etc/parallax/check.env", page.next(t, "text"))
 
 	t.Log("2. Check once, and start the units")
 	h.Run(t, page.next(t, "sh"))
@@ -41,6 +46,7 @@ func TestMonitoringPage_LeadsToAlerts(t *testing.T) {
 	h.WaitFor(t, "journalctl -u parallax-check-backup | grep DAMAGED")
 	h.Run(t, page.next(t, "sh"))
 	p.waitForAlerts(t)
+	page.next(t, "text") // see TestDailyCheck_UsesRootFromCheckEnv
 	if len(page.blocks) > 0 {
 		t.Errorf("the test does not use these blocks of the page: %q", page.blocks)
 	}
@@ -83,14 +89,22 @@ type page struct{ blocks []block }
 
 type block struct{ language, text string }
 
-func readPage(t *testing.T) *page {
-	source, err := os.ReadFile(repoRoot + "/docs/monitoring.md")
+// readPage reads the blocks of a file in docs that come after the text start.
+func readPage(t *testing.T, name, start string) *page {
+	source, err := os.ReadFile(repoRoot + "/docs/" + name)
 	require.NoError(t, err)
+	_, rest, ok := strings.Cut(string(source), start)
+	require.True(t, ok, "%s does not contain %q", name, start)
 	p := new(page)
-	for _, match := range fencedBlock.FindAllStringSubmatch(string(source), -1) {
+	for _, match := range fencedBlock.FindAllStringSubmatch(rest, -1) {
 		p.blocks = append(p.blocks, block{language: match[1], text: match[2]})
 	}
 	return p
+}
+
+// documentedConfig returns the options that docs/monitoring.md adds to parallax.yaml.
+func documentedConfig(t *testing.T) string {
+	return readPage(t, "monitoring.md", "All three units read").next(t, "yaml")
 }
 
 // next removes the first block and returns its text.

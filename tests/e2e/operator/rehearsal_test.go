@@ -8,7 +8,6 @@ import (
 	"maps"
 	"os"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -21,7 +20,6 @@ import (
 
 	"github.com/etcd-parallax/parallax/internal/database"
 	"github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/fault"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
@@ -206,21 +204,14 @@ func (r *rehearsal) loadAndGrow() {
 
 // startNodes starts a proxy on each host, and a client that writes through it until the end.
 func (r *rehearsal) startNodes() {
-	var ips []string
-	for range r.Members {
-		ip, err := loopback.Address(23791, 23792, 23794)
-		require.NoError(r.T, err)
-		ips = append(ips, ip)
-	}
-	// These are the names of kubeadm's files and certificates, to which the manifest refers.
-	r.CA.Issue("server", testutil.WithHosts(ips...))
-	r.CA.Issue("healthcheck-client", testutil.WithCommonName("kube-etcd-healthcheck-client"))
 	apiserver := r.CA.Issue("kube-apiserver-etcd-client")
 
-	for i, h := range r.hosts() {
+	for _, h := range r.hosts() {
+		ip, err := loopback.Address(23791, 23792, 23794)
+		require.NoError(r.T, err)
 		proxy := parallax.StartT(r.T, parallax.Options{
-			IP: ips[i], ClientSchemes: []string{"https"}, Endpoints: []string{h.ClientURL},
-			Flags: r.manifestFlags(h, ips[i]),
+			IP: ip, ClientSchemes: []string{"https"}, Endpoints: []string{h.ClientURL},
+			Flags: r.kubeadmFlags(h, ip),
 		})
 		harness.WaitForMembers(r.T, proxy, len(r.Members))
 
@@ -236,23 +227,17 @@ func (r *rehearsal) startNodes() {
 	}
 }
 
-// manifestFlags returns the flags of the shipped kubeadm manifest. Only the addresses and the
-// directories differ, because all three nodes run on one machine.
-func (r *rehearsal) manifestFlags(h *host, ip string) (flags []string) {
-	const stateDir = "/var/lib/parallax"
-	manifest, err := os.ReadFile("../../../deploy/kubernetes/kubeadm/parallax.yaml")
-	require.NoError(r.T, err)
-	require.NoError(r.T, os.MkdirAll(h.path(stateDir), 0o755))
+// kubeadmFlags returns flags that load the file from "parallax config kubeadm". Only the addresses and
+// the directories differ, because all three nodes run on one machine.
+func (r *rehearsal) kubeadmFlags(h *host, ip string) []string {
+	stateDir := h.path("/var/lib/parallax")
+	require.NoError(r.T, os.MkdirAll(stateDir, 0o755))
 
-	relocate := strings.NewReplacer(
-		"/etc/kubernetes/pki/etcd", filepath.Dir(r.CA.CertFile), stateDir, h.path(stateDir), "0.0.0.0", ip)
-	setByFramework := []string{"--endpoints", "--listen-client-urls", "--listen-admin-urls"}
-	for _, match := range regexp.MustCompile(`(?m)^ +- (--\S+)`).FindAllStringSubmatch(string(manifest), -1) {
-		if name, _, _ := strings.Cut(match[1], "="); !slices.Contains(setByFramework, name) {
-			flags = append(flags, relocate.Replace(match[1]))
-		}
+	root := harness.NewKubeadmNode(r.T, r.CA, h.ClientURL, ip)
+	return []string{
+		"--config=" + harness.WriteKubeadmConfig(r.T, root, stateDir),
+		"--listen-metrics-urls=" + loopback.URL("http", ip, 23794),
 	}
-	return flags
 }
 
 // startCompactor does what kube-apiserver does: every five minutes, it discards the history that

@@ -8,9 +8,6 @@ import (
 	"io"
 	"net"
 	"net/http"
-	"os"
-	"path/filepath"
-	"regexp"
 	"strings"
 	"sync"
 	"testing"
@@ -25,7 +22,7 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
-// These are the addresses in the kubeadm manifest.
+// These are the addresses of the proxy on a kubeadm node.
 const (
 	clientAddress  = "127.0.0.1:23790"
 	adminURL       = "http://127.0.0.1:23791"
@@ -35,8 +32,8 @@ const (
 
 var dialLocally dialFunc = new(net.Dialer).DialContext
 
-// startKubeadmNode starts etcd, stores a Secret, and starts Parallax with the arguments of
-// the shipped manifest. It returns etcd's CA and kube-apiserver's certificate.
+// startKubeadmNode starts etcd, stores a Secret, and starts Parallax with the file from
+// "parallax config kubeadm". It returns etcd's CA and kube-apiserver's certificate.
 func startKubeadmNode(t *testing.T) (*testutil.CA, testutil.KeyPair) {
 	t.Helper()
 	c := cluster.StartT(t, cluster.Options{
@@ -46,20 +43,12 @@ func startKubeadmNode(t *testing.T) (*testutil.CA, testutil.KeyPair) {
 			return nil
 		},
 	})
-	c.CA.Issue("server", testutil.WithHosts("127.0.0.1"))
-	c.CA.Issue("healthcheck-client", testutil.WithCommonName("kube-etcd-healthcheck-client"))
 	apiserver := c.CA.Issue("kube-apiserver-etcd-client")
-	_, putErr := c.Put(t.Context(), secretKey, secretValue)
-	manifest, readErr := os.ReadFile("../../../deploy/kubernetes/kubeadm/parallax.yaml")
-	require.NoError(t, putErr)
-	require.NoError(t, readErr)
+	_, err := c.Put(t.Context(), secretKey, secretValue)
+	require.NoError(t, err)
 
-	paths := strings.NewReplacer(
-		"/etc/kubernetes/pki/etcd", filepath.Dir(c.CA.CertFile), "/var/lib/parallax", t.TempDir())
-	args := []string{"serve"}
-	for _, match := range regexp.MustCompile(`(?m)^ +- (--\S+)$`).FindAllStringSubmatch(string(manifest), -1) {
-		args = append(args, paths.Replace(match[1]))
-	}
+	root := harness.NewKubeadmNode(t, c.CA, c.Members[0].ClientURL, "127.0.0.1")
+	args := []string{"serve", "--config=" + harness.WriteKubeadmConfig(t, root, t.TempDir())}
 	var log testutil.LogBuffer
 	p, err := process.Start(process.Spec{
 		Path: harness.ParallaxPath(t), Args: args, Stderr: &log, DropEnvPrefixes: []string{"PARALLAX_", "ETCDCTL_"},
@@ -72,7 +61,7 @@ func startKubeadmNode(t *testing.T) (*testutil.CA, testutil.KeyPair) {
 
 	harness.Eventually(t, "kube-apiserver's certificate to read the Secret", func() bool {
 		if !p.Running() {
-			t.Fatalf("Parallax does not start with the manifest's arguments:\n%s", log.String())
+			t.Fatalf("Parallax does not start with the generated file:\n%s", log.String())
 		}
 		body, _ := fetch(t.Context(), dialLocally, &apiserver.Certificate, "https://"+clientAddress+rangePath)
 		return containsSecret(body) && probe(t.Context()) == nil

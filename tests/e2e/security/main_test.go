@@ -2,7 +2,7 @@
 // etcd alone. The parties are those of docs/design/security.md.
 //
 // The tests need root. They run in their own network and mount namespaces, so
-// they can use etcd's default port and the addresses of the shipped manifests.
+// they can use etcd's default port and the addresses of a kubeadm node.
 // A test that uses a fixed port does not run in parallel.
 package security
 
