@@ -12,7 +12,7 @@
 # namespaces. The nodes share a bridge in a namespace that has no route out.
 # DIR/state/N/var is /var on node N.
 #
-# "up" takes the programs from the directories KUBERNETES_BIN and ETCD_BIN.
+# "up" takes the programs from the directories KUBERNETES_BIN and ETCD_BIN, and the file CRICTL.
 set -euo pipefail
 
 [ $# -ge 2 ] || { sed -n '2,15s/^# \?//p' "$0" >&2; exit 2; }
@@ -101,8 +101,7 @@ make_images() {
 
 configure_root() {
 	local r=$cache/root
-	cp "$KUBERNETES_BIN"/{kubeadm,kubelet,kubectl,kube-proxy,helm} "$ETCD_BIN/etcdctl" "$r/usr/local/bin"
-	GOBIN=$r/usr/local/bin CGO_ENABLED=0 go install "sigs.k8s.io/cri-tools/cmd/crictl@${version%.*}.0"
+	cp "$KUBERNETES_BIN"/{kubeadm,kubelet,kubectl,kube-proxy,helm} "$ETCD_BIN/etcdctl" "$CRICTL" "$r/usr/local/bin"
 	: >"$r/etc/machine-id"
 	# No DNS server listens at this address, so lookups of outside names fail at once.
 	put "$r/etc/resolv.conf" <<<"nameserver $net.254"
