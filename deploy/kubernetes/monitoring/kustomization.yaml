@@ -9,3 +9,6 @@ labels: [{pairs: {release: kube-prometheus-stack}}]
 resources:
   - podmonitor.yaml
   - rules.yaml
+  # Remove these two unless the proxy runs on kubeadm's control plane nodes.
+  - service.yaml
+  - servicemonitor.yaml

@@ -6,6 +6,6 @@ spec:
   namespaceSelector: {any: true}
   selector:
     matchExpressions:
-      - {key: parallax, operator: Exists} # sidecar, observer or static-pod
+      - {key: parallax, operator: Exists} # sidecar or observer
   podMetricsEndpoints:
     - port: parallax
