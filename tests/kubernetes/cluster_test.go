@@ -1,4 +1,4 @@
-// Package kubernetes runs the released image, the manifests and the Helm chart
+// Package kubernetes runs the package, the image, the manifests and the chart
 // on a real kubeadm cluster, with the commands in the documentation. The script
 // cluster.sh creates the cluster, and "make test-kubernetes" runs the tests.
 package kubernetes
@@ -31,6 +31,10 @@ const (
 	registry = "ghcr.io/etcd-parallax"
 )
 
+// packageVersions maps a directory on the nodes to the version of the package in it.
+// "make test-kubernetes" builds these versions.
+var packageVersions = map[string]string{"old": "0.0.1", "new": "0.0.2"}
+
 // The tests share one cluster, because creating it takes minutes.
 func TestKubeadm(t *testing.T) {
 	if !*runKubeadm {
@@ -49,8 +53,8 @@ func TestKubeadm(t *testing.T) {
 	t.Run("RepairSystemd", testRepairSystemd)
 	t.Run("RepairDeadMember", testRepairDeadMember)
 	t.Run("RepairLeader", testRepairLeader)
-	// This test comes last, because it leaves a member damaged.
-	t.Run("StaticPod", testStaticPod)
+	// This test comes last, because it uninstalls the package.
+	t.Run("Service", testService)
 }
 
 func startCluster(t *testing.T) {
@@ -127,7 +131,7 @@ func runClusterScript(t *testing.T, args ...string) {
 }
 
 // installRelease copies the files that the documentation refers to into the
-// working directory of each node, and installs the image and the binary.
+// working directory of each node, and installs the image and the package.
 func installRelease(t *testing.T) {
 	t.Helper()
 	for _, n := range nodes {
@@ -135,9 +139,12 @@ func installRelease(t *testing.T) {
 		require.NoError(t, os.CopyFS(n.hostPath(workDir), os.DirFS("testdata")))
 		require.NoError(t, os.CopyFS(n.hostPath(workDir+"/deploy"), os.DirFS(repoRoot+"/deploy")))
 		n.writeFile(t, "parallax-image.tar", readFile(t, repoRoot+"/bin/parallax-image.tar"))
-		n.writeFile(t, "bin/parallax", readFile(t, repoRoot+"/bin/parallax-linux-amd64"))
+		for dir, version := range packageVersions {
+			name := "parallax_" + version + "_amd64.deb"
+			n.writeFile(t, dir+"/"+name, readFile(t, repoRoot+"/bin/"+name))
+		}
 		n.run(t, kubernetesPage.block(t, "images import"))
-		n.run(t, kubernetesPage.block(t, "install bin/parallax"))
+		n.run(t, "command -v parallax || dpkg -i old/*.deb") // a resumed run keeps what is installed
 	}
 }
 

@@ -104,6 +104,7 @@ func (n node) runFailing(t *testing.T, script string, patterns ...string) string
 // waitFor repeats a script until it succeeds and prints a match for each pattern.
 func (n node) waitFor(t *testing.T, script string, patterns ...string) string {
 	t.Helper()
+	progress := time.Tick(time.Minute)
 	for deadline := time.Now().Add(timeout); ; time.Sleep(pollInterval) {
 		out, err := n.try(t, script)
 		if err == nil {
@@ -114,6 +115,11 @@ func (n node) waitFor(t *testing.T, script string, patterns ...string) string {
 		}
 		if time.Now().After(deadline) {
 			t.Fatalf("timed out after %v: %v", timeout, err)
+		}
+		select {
+		case <-progress:
+			t.Logf("still waiting: %.2000v", err)
+		default:
 		}
 	}
 }
@@ -155,7 +161,7 @@ func (n node) reboot(t *testing.T) {
 
 func (n node) waitForAPIServer(t *testing.T) {
 	t.Helper()
-	n.waitFor(t, strings.ReplaceAll(kubernetesPage.block(t, "--raw=/readyz"), "NODE", n.ip()), "^ok$")
+	n.waitFor(t, localKubectl+"get --raw=/readyz", "^ok$")
 }
 
 // waitForControlPlane waits until every node and its kube-apiserver are ready.
@@ -179,6 +185,7 @@ func allowWorkloads(t *testing.T) {
 type page string
 
 const (
+	kubeadmPage     page = "docs/kubeadm.md"
 	kubernetesPage  page = "docs/kubernetes.md"
 	operationsPage  page = "docs/proxy.md"
 	runbookPage     page = "docs/runbook.md"

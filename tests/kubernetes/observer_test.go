@@ -35,8 +35,8 @@ func installCronJob(t *testing.T) {
 }
 
 func testSystemd(t *testing.T) {
-	// The unit's first comment has the commands that install it.
-	cp1.run(t, "sed -n 's/^#   //p' deploy/systemd/parallax.service | bash -e")
+	// With the shipped configuration, the service is an observer.
+	cp1.run(t, "systemctl enable --now parallax")
 	cp1.cleanUp(t, "systemctl disable --now parallax; rm -rf /var/lib/parallax")
 	cp1.waitFor(t, "parallax status", consistent)
 	checkPauseFile(t, cp1, "parallax status")
@@ -62,21 +62,23 @@ func waitUntilResumed(t *testing.T, n node, status string) {
 func testMonitoring(t *testing.T) {
 	operatorDir, err := binary.PrometheusOperator(t.Context())
 	require.NoError(t, err)
-	for _, name := range []string{"podmonitors.yaml", "prometheusrules.yaml"} {
+	for _, name := range []string{"podmonitors.yaml", "servicemonitors.yaml", "prometheusrules.yaml"} {
 		path := operatorDir + "/example/prometheus-operator-crd/monitoring.coreos.com_" + name
 		cp1.writeFile(t, "crds/"+name, readFile(t, path))
 	}
 	cp1.run(t, "kubectl apply --server-side -f crds")
 	cp1.cleanUp(t, "kubectl delete --ignore-not-found -f crds")
 	for _, n := range nodes {
-		n.waitFor(t, localKubectl+"get podmonitors,prometheusrules")
+		n.waitFor(t, localKubectl+"get podmonitors,servicemonitors,prometheusrules")
 	}
 
-	const list = "kubectl -n kube-system get podmonitors,prometheusrules -o name -l release="
+	const list = "kubectl -n kube-system get podmonitors,servicemonitors,prometheusrules -o name -l release="
 	cp1.run(t, kubernetesPage.block(t, "apply -k deploy/kubernetes/monitoring"))
-	cp1.run(t, list+"kube-prometheus-stack", "^podmonitor", "^prometheusrule")
+	cp1.cleanUp(t, "kubectl delete --ignore-not-found -k deploy/kubernetes/monitoring")
+	require.Len(t, discoverTargets(t), len(nodes))
+	cp1.run(t, list+"kube-prometheus-stack", "^podmonitor", "^servicemonitor", "^prometheusrule")
 	cp1.run(t, kubernetesPage.block(t, "release=monitoring"))
-	cp1.run(t, list+"monitoring", "^podmonitor", "^prometheusrule")
+	cp1.run(t, list+"monitoring", "^podmonitor", "^servicemonitor", "^prometheusrule")
 	cp1.run(t, `helm template deploy/helm/parallax --set 'endpoints={http://etcd:2379}' \
 		--set podMonitor.enabled=true,prometheusRule.enabled=true | kubectl create --dry-run=server -f -`,
 		"^podmonitor", "^prometheusrule")

@@ -8,7 +8,7 @@ import (
 	"io"
 	"net"
 	"net/http"
-	"strconv"
+	"os/exec"
 	"strings"
 	"sync"
 	"testing"
@@ -20,7 +20,7 @@ import (
 )
 
 const (
-	probeInterval = 200 * time.Millisecond
+	probeInterval = 100 * time.Millisecond
 
 	// kube-apiserver holds a request while etcd is unreachable, so an outage
 	// appears as slow requests long before any fails.
@@ -29,15 +29,20 @@ const (
 
 // A probeResult describes the API requests that were sent during an operation.
 type probeResult struct {
-	sent, slow int
-	failures   []error
-	slowest    time.Duration
+	sent, slow  int
+	failures    []error
+	slowest     time.Duration
+	loadAverage string // of the host, over the last minute
 }
 
 func (r probeResult) String() string {
-	seconds := func(requests int) float64 { return float64(requests) * probeInterval.Seconds() }
-	return fmt.Sprintf("in %.0f s, API writes failed for %.1f s and took over %v for %.1f s; the slowest took %.1f s",
-		seconds(r.sent), seconds(len(r.failures)), slowRequest, seconds(r.slow), r.slowest.Seconds())
+	text := fmt.Sprintf("in %.0f s, %d of %d API writes failed and %d took over %v; the slowest took %.1f s (load %s)",
+		float64(r.sent)*probeInterval.Seconds(), len(r.failures), r.sent, r.slow, slowRequest, r.slowest.Seconds(),
+		r.loadAverage)
+	if len(r.failures) > 0 {
+		text += fmt.Sprintf("; the first failure was: %v", r.failures[0])
+	}
+	return text
 }
 
 // probeAPI calls operation while it writes to the kube-apiserver of n at a fixed
@@ -79,6 +84,7 @@ func probeAPI(t *testing.T, n node, operation func()) (result probeResult) {
 	operation()
 	stop()
 	wg.Wait()
+	result.loadAverage, _, _ = strings.Cut(readFile(t, "/proc/loadavg"), " ")
 	return result
 }
 
@@ -112,8 +118,7 @@ func newAPIClient(t *testing.T, n node) *http.Client {
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM(field("certificate-authority"))
 
-	pid, err := strconv.Atoi(strings.TrimSpace(readFile(t, n.stateDir()+"/pid")))
-	require.NoError(t, err)
+	pid := holdNetwork(t, n)
 	return &http.Client{Timeout: timeout, Transport: &http.Transport{
 		TLSClientConfig:   &tls.Config{RootCAs: roots, Certificates: []tls.Certificate{certificate}},
 		ForceAttemptHTTP2: true,
@@ -121,4 +126,25 @@ func newAPIClient(t *testing.T, n node) *http.Client {
 			return process.DialInNamespace(ctx, pid, address)
 		},
 	}}
+}
+
+// holdNetwork returns the PID of a process in the node's network namespace that outlives a power failure.
+func holdNetwork(t *testing.T, n node) int {
+	t.Helper()
+	target := strings.TrimSpace(readFile(t, n.stateDir()+"/pid"))
+	cmd := exec.Command("nsenter", "--net", "--target", target, "sh", "-c", "echo; exec cat")
+	stdin, err := cmd.StdinPipe()
+	require.NoError(t, err)
+	stdout, err := cmd.StdoutPipe()
+	require.NoError(t, err)
+	require.NoError(t, cmd.Start())
+	t.Cleanup(func() {
+		stdin.Close()
+		require.NoError(t, cmd.Wait())
+	})
+
+	// Until it prints, the process may still be in the host's namespace.
+	_, err = stdout.Read(make([]byte, 1))
+	require.NoError(t, err)
+	return cmd.Process.Pid
 }

@@ -2,6 +2,7 @@ package kubernetes
 
 import (
 	"encoding/base64"
+	"regexp"
 	"strings"
 	"testing"
 	"time"
@@ -15,6 +16,7 @@ const (
 	repairComplete = `Repair complete`
 	listManifests  = "cksum /etc/kubernetes/manifests/*; test ! -e /etc/kubernetes/parallax-repair"
 	kubeadmDB      = "/var/lib/etcd/member/snap/db"
+	destroyDB      = "dd if=/dev/zero of=" + kubeadmDB + " bs=64k count=1 conv=notrunc"
 )
 
 // answering returns a script that runs command in a terminal, and types the answers.
@@ -83,8 +85,11 @@ func testRepairBehindProxy(t *testing.T) {
 	id := cp1.run(t, localEtcdctl+"member list | awk -F, '/cp1/ {print $1}'")
 	cp1.waitFor(t, localEtcdctl+"--endpoints "+etcdEndpoints+" move-leader "+id)
 	manifests, apiServer := cp3.run(t, listManifests), cp3.containerID(t, "kube-apiserver")
-	cp3.runFailing(t, divergingTxn("/behind-proxy")+localEtcdctl+"txn", "future revision")
-	cp3.waitFor(t, remove+" --dry-run", "Leave this node's kube-apiserver running")
+	t.Logf("divergence: %v", probeAPI(t, cp3, func() {
+		cp3.runFailing(t, divergingTxn("/behind-proxy")+localEtcdctl+"txn", "future revision")
+		cp3.waitFor(t, countConnections("127.0.0.1"), "^0$")
+		cp3.waitFor(t, remove+" --dry-run", "Leave this node's kube-apiserver running")
+	}))
 
 	result := probeAPI(t, cp3, func() {
 		t.Log(cp3.run(t, killedAt(remove, "Stop cp3"), "kube-apiserver keeps running"))
@@ -106,13 +111,13 @@ func testRepairBehindProxy(t *testing.T) {
 }
 
 // A proxy whose status cannot be read is not trusted, although it still serves kube-apiserver.
+// This step repairs the damage that testStaleCache has done.
 func testRepairBehindSilentProxy(t *testing.T) {
 	const (
 		remove = "parallax repair remove --yes --keep=cp1,cp2"
 		rule   = " OUTPUT -o lo -p tcp --dport 23791 -j DROP"
 	)
 	manifests := cp3.run(t, listManifests)
-	cp3.runFailing(t, divergingTxn("/behind-silent-proxy")+localEtcdctl+"txn", "future revision")
 	cp3.run(t, "iptables -I"+rule)
 	t.Log(cp3.run(t, killedAt(remove, "Stop cp3"), "kube-apiserver has to stop"))
 	cp3.run(t, "iptables -D"+rule)
@@ -120,9 +125,60 @@ func testRepairBehindSilentProxy(t *testing.T) {
 	cp3.run(t, "! pgrep -x kube-apiserver")
 	cp3.run(t, "parallax repair rejoin --yes", repairComplete)
 	checkNodeRepaired(t, cp3, manifests)
+	cp3.run(t, getLostNode)
+
+	editMember(t, cp3, func() {
+		cp3.run(t, "sed -i s/InitialCorruptCheck=false/InitialCorruptCheck=true/ /etc/kubernetes/manifests/etcd.yaml")
+	})
+	cp3.waitFor(t, localEtcdctl+"endpoint health")
 	for _, n := range nodes {
 		n.waitFor(t, "parallax status", consistent)
 	}
+}
+
+// The proxy cannot know what kube-apiserver has cached from a member that is down, so the repair
+// restarts kube-apiserver once.
+func testRepairDeadMemberBehindProxy(t *testing.T) {
+	const apiServerPID = "pgrep -x kube-apiserver"
+	manifests, starts, oldPID := cp1.run(t, listManifests), cp1.countAPIServerStarts(t), cp1.run(t, apiServerPID)
+	var remove, output string
+	t.Logf("a member that does not start: %v", probeAPI(t, cp1, func() {
+		editMember(t, cp1, func() { cp1.run(t, destroyDB) })
+		remove = adviceForDeadMember(t)
+	}))
+
+	t.Logf("its repair: %v", probeAPI(t, cp1, func() {
+		output = cp1.run(t, remove+` --yes 2>&1 | while read -r line; do
+			[[ $line != \[* ]] || echo -n "pid=$(`+apiServerPID+`) "
+			echo "$line"
+		done`)
+		t.Log(remove + "\n" + output)
+		cp1.run(t, localKubectl+"create configmap removed-$SRANDOM")
+		rejoin := regexp.MustCompile(`(?m)^parallax repair rejoin.*`).FindString(output)
+		t.Log(cp1.run(t, rejoin+" --yes", repairComplete, `kube-apiserver\s+needs\s+no\s+restart`))
+	}))
+
+	// The output has kube-apiserver's PID at the start of each phase.
+	want := oldPID
+	for _, phase := range regexp.MustCompile(`(?m)^pid=(\d*) .*`).FindAllStringSubmatch(output, -1) {
+		require.Equal(t, want, phase[1], phase[0])
+		if strings.Contains(phase[0], "Restart this node's kube-apiserver") {
+			want = cp1.run(t, apiServerPID)
+		}
+	}
+	require.NotEqual(t, oldPID, want, "kube-apiserver was not restarted")
+	require.Equal(t, starts+1, cp1.countAPIServerStarts(t), "starts of kube-apiserver")
+	checkNodeRepaired(t, cp1, manifests)
+	for _, n := range nodes {
+		n.waitFor(t, "parallax status", consistent)
+	}
+}
+
+// adviceForDeadMember follows the checks from cp1 to cp2, and returns the command that removes cp1.
+func adviceForDeadMember(t *testing.T) string {
+	t.Helper()
+	cp1.run(t, "parallax check || echo exit=$?", "^exit=3$", `check\s+from\s+another\s+member's\s+host`)
+	return cp2.waitFor(t, "(! parallax check) 2>&1 | grep -o 'parallax repair remove .*'")
 }
 
 func checkNodeRepaired(t *testing.T, n node, manifests string) {
@@ -138,11 +194,9 @@ func checkNodeRepaired(t *testing.T, n node, manifests string) {
 // Without data, the first node's etcd would create a cluster of its own.
 func testRepairDeadMember(t *testing.T) {
 	manifests := cp1.run(t, listManifests)
-	editMember(t, cp1, func() { cp1.run(t, "dd if=/dev/zero of="+kubeadmDB+" bs=64k count=1 conv=notrunc") })
+	editMember(t, cp1, func() { cp1.run(t, destroyDB) })
 	cp1.reboot(t)
-	cp1.run(t, "! parallax check", "check from another member's host")
-	remove := cp2.waitFor(t, "(! parallax check) 2>&1 | grep -o 'parallax repair remove .*'")
-	cp1.run(t, remove+" --yes", "were NOT listed")
+	cp1.run(t, adviceForDeadMember(t)+" --yes", "were NOT listed")
 
 	cp1.reboot(t)
 	cp1.run(t, "test ! -e /var/lib/etcd/member; ! pgrep -x etcd")

@@ -1,9 +1,7 @@
 package kubernetes
 
 import (
-	"encoding/json"
 	"fmt"
-	"regexp"
 	"strings"
 	"testing"
 	"time"
@@ -15,10 +13,9 @@ import (
 )
 
 const (
-	staticPodManifest = "deploy/kubernetes/kubeadm/parallax.yaml"
-	scrapeMetrics     = "curl -sf http://127.0.0.1:23794/metrics"
+	scrapeMetrics = "curl -sf http://127.0.0.1:23794/metrics"
 
-	// proxyEtcdctl uses the node's static Pod.
+	// proxyEtcdctl uses the node's proxy.
 	proxyEtcdctl = "etcdctl --endpoints=https://127.0.0.1:23790 --cacert=/etc/kubernetes/pki/etcd/ca.crt " +
 		"--cert=/etc/kubernetes/pki/etcd/healthcheck-client.crt --key=/etc/kubernetes/pki/etcd/healthcheck-client.key "
 
@@ -27,26 +24,39 @@ const (
 	lostNodeKey = "/registry/minions/" + lostNode
 )
 
-// Each step continues from the state that the previous one has left.
-func testStaticPod(t *testing.T) {
-	cp1.run(t, `echo '{"apiVersion": "v1", "kind": "Node", "metadata": {"name": "`+lostNode+`"}}' | kubectl apply -f -`)
+// Each step continues from the state that the previous step has left. That state is all on the nodes,
+// so a run can be resumed on a kept cluster.
+func testService(t *testing.T) {
 	for _, step := range []struct {
 		name string
 		run  func(*testing.T)
 	}{
-		{"Install", testInstall},
-		{"RouteTraffic", testRouteTraffic},
+		{"Prepare", testPrepare},
+		{"WayIn1", cp1.wayIn},
+		{"WayIn2", cp2.wayIn},
+		{"WayIn3", cp3.wayIn},
+		{"AllNodesDone", testAllNodesDone},
+		{"FailedGeneration", testFailedGeneration},
+		{"SecondAddress", testSecondAddress},
+		{"Dashboard", testDashboard},
+		{"KubeadmUpgrade", testKubeadmUpgrade},
 		{"Failover", testFailover},
 		{"RollingRestart", testRollingRestart},
-		{"RenewCertificates", testRenewCertificates},
+		{"Certificates", testCertificates},
 		{"Upgrade", testUpgrade},
 		{"Crash", testCrash},
-		{"Reboot", testReboot},
+		{"ResetNode", testResetNode},
+		{"AddNode", testAddNode},
+		{"PowerFailure", testPowerFailure},
 		{"RepairBehindProxy", testRepairBehindProxy},
-		{"RepairBehindSilentProxy", testRepairBehindSilentProxy},
+		{"RepairDeadMemberBehindProxy", testRepairDeadMemberBehindProxy},
 		{"StaleCache", testStaleCache},
 		{"LostNode", testLostNode},
-		{"RollBack", testRollBack},
+		{"RepairBehindSilentProxy", testRepairBehindSilentProxy},
+		{"WayOutAfterReboot", testWayOutAfterReboot},
+		{"WayOutWithDeadProxy", testWayOutWithDeadProxy},
+		{"WayOut", testWayOut},
+		{"Uninstall", testUninstall},
 	} {
 		if !t.Run(step.name, step.run) {
 			return
@@ -54,70 +64,7 @@ func testStaticPod(t *testing.T) {
 	}
 }
 
-// The static Pod must start while the observer still runs on the same node.
-func testInstall(t *testing.T) {
-	installObserver(t)
-	for _, n := range nodes {
-		n.run(t, kubernetesPage.block(t, "--cluster-name="))
-		n.run(t, kubernetesPage.block(t, "/usr/local/sbin/parallax-back"))
-	}
-	cp1.waitFor(t, kubernetesPage.block(t, "parallax=static-pod"), "cp1 +1/1", "cp2 +1/1", "cp3 +1/1")
-	for _, n := range nodes {
-		n.waitFor(t, "parallax status", consistent, "Reported by the proxy", "^prod-eu-3: ")
-	}
-	cp1.waitFor(t, observerStatus(t), consistent)
-	cp1.run(t, kubernetesPage.block(t, "delete -k deploy/kubernetes/observer"))
-	checkPauseFile(t, cp1, "parallax status")
-}
-
-// writeManifest replaces the node's copy of the manifest with one that has the extra flags.
-func writeManifest(t *testing.T, n node, extraFlags ...string) {
-	t.Helper()
-	const lastFlag = "--log-format=json"
-	flags := strings.Join(append([]string{lastFlag}, extraFlags...), "\n        - ")
-	manifest := readFile(t, repoRoot+"/"+staticPodManifest)
-	n.writeFile(t, staticPodManifest, strings.Replace(manifest, lastFlag, flags, 1))
-}
-
-func testRouteTraffic(t *testing.T) {
-	configureAPIServers(t, kubernetesPage.block(t, "name: etcd-servers-overrides"))
-	regenerateAPIServer(t, cp1)
-	t.Log(cp1.waitFor(t, "parallax status", consistent, "^Majority +active")) // the guide shows this output
-	configureAPIServers(t, kubernetesPage.block(t, "name: etcd-servers,"))
-	for _, n := range nodes {
-		regenerateAPIServer(t, n)
-		n.run(t, "pgrep -a kube-apiserver", `--etcd-servers=https://127.0.0.1:23790\b`)
-		n.waitFor(t, scrapeMetrics, `^parallax_shadow_verified_writes_total\S* [1-9]`)
-		checkNothingWithheld(t, n)
-	}
-	cp1.run(t, "parallax check", consistent)
-}
-
-// configureAPIServers replaces the apiServer section of kubeadm's configuration.
-func configureAPIServers(t *testing.T, section string) {
-	t.Helper()
-	const kubectl = localKubectl + "-n kube-system "
-	config := cp1.run(t, kubectl+"get configmap kubeadm-config -o jsonpath={.data.ClusterConfiguration}", "^apiServer:")
-	config = regexp.MustCompile(`(?m)^apiServer:.*(\n .*)*`).ReplaceAllLiteralString(config, section)
-	patch, err := json.Marshal(map[string]any{"data": map[string]string{"ClusterConfiguration": config}})
-	require.NoError(t, err)
-	cp1.writeFile(t, "patch.json", string(patch))
-	cp1.run(t, kubectl+"patch configmap kubeadm-config --patch-file patch.json")
-}
-
-func regenerateAPIServer(t *testing.T, n node) {
-	t.Helper()
-	const describeEtcd = "pgrep -x etcd; cat /etc/kubernetes/manifests/etcd.yaml"
-	before := n.run(t, describeEtcd)
-	n.run(t, kubernetesPage.block(t, "kubeadm upgrade node"))
-	n.waitForAPIServer(t)
-	n.waitFor(t, scrapeMetrics, `^parallax_proxy_member_connections\S* [1-9]`)
-	if after := n.run(t, describeEtcd); after != before {
-		t.Errorf("kubeadm restarted or changed etcd on %s; before:\n%s\nafter:\n%s", n.name(), before, after)
-	}
-}
-
-// The manifest names only the local member, so the proxy has to discover the others.
+// The configuration names only the local member, so the proxy has to discover the others.
 func testFailover(t *testing.T) {
 	apiServer := cp2.containerID(t, "kube-apiserver")
 	waitForLocalWrite(t, cp2)
@@ -196,92 +143,61 @@ func checkNothingWithheld(t *testing.T, n node) {
 	t.Logf("%s:\n%s", n.name(), n.run(t, responses, `result="withheld"\S* 0$`))
 }
 
-func testRenewCertificates(t *testing.T) {
+// A renewal overwrites the files, whereas a regeneration creates new files.
+func testCertificates(t *testing.T) {
 	const metric = "parallax_tls_certificate_expiry_timestamp_seconds"
-	before, err := parallax.ParseMetrics([]byte(cp1.run(t, scrapeMetrics, metric) + "\n"))
-	require.NoError(t, err)
-	cp1.run(t, runbookPage.block(t, "kubeadm certs renew"))
-	for _, role := range []string{`role="listener"`, `role="etcd_client"`} {
-		cp1.waitFor(t, fmt.Sprintf(`%s | awk '/^%s.*%s.*leaf/ && $2 > %f'`,
-			scrapeMetrics, metric, role, parallax.Sum(before, metric, role, `type="leaf"`)), metric)
-	}
-	checkNothingWithheld(t, cp1)
-}
-
-func upgrade(t *testing.T, n node, extraFlags ...string) {
-	t.Helper()
-	writeManifest(t, n, extraFlags...)
-	n.run(t, kubernetesPage.block(t, "parallax-upgrade "+staticPodManifest))
-}
-
-func testUpgrade(t *testing.T) {
-	apiServer, proxy := cp1.containerID(t, "kube-apiserver"), cp1.containerID(t, "parallax")
-	writeManifest(t, cp1, "--no-such-flag")
-	cp1.runFailing(t, "TIMEOUT_SECONDS=15 parallax-upgrade "+staticPodManifest, "no-such-flag", "was not changed")
-	writeManifest(t, cp1, "--client-cert-allowed-cn=other")
-	cp1.runFailing(t, "parallax-upgrade "+staticPodManifest, "changes the client listener")
-	if cp1.containerID(t, "parallax") != proxy {
-		t.Error("an invalid manifest stopped the proxy")
+	replace := func(script string) {
+		before, err := parallax.ParseMetrics([]byte(cp1.run(t, scrapeMetrics, metric) + "\n"))
+		require.NoError(t, err)
+		// Expiry times are in whole seconds, and the new certificates must have later ones.
+		cp1.waitFor(t, "((EPOCHSECONDS > $(stat -c %Y /etc/kubernetes/pki/etcd/healthcheck-client.crt)))")
+		cp1.run(t, script)
+		for _, role := range []string{`role="listener"`, `role="etcd_client"`} {
+			cp1.waitFor(t, fmt.Sprintf(`%s | awk '/^%s.*%s.*leaf/ && $2 > %f'`,
+				scrapeMetrics, metric, role, parallax.Sum(before, metric, role, `type="leaf"`)), metric)
+		}
+		cp1.run(t, proxyEtcdctl+"endpoint health") // on a new connection
 	}
 
-	// Some Pod must listen on the client port at all times.
-	cp1.run(t, `rm -f port-was-closed; systemd-run --unit=port-check --same-dir \
-		sh -c 'while sleep 0.2; do ss -Hltn sport 23790 | grep -q . || touch port-was-closed; done'`)
-	result := probeAPI(t, cp1, func() { upgrade(t, cp1, "--cluster-name=upgraded") })
-	t.Logf("upgrade of Parallax: %v", result)
-	cp1.run(t, scrapeMetrics, `etcd_cluster="upgraded"`)
-
-	// Kill the script while the standby is the only proxy, and run it again.
-	resumed := probeAPI(t, cp1, func() {
-		cp1.run(t, "parallax-upgrade "+staticPodManifest+` &
-			while [ -e /etc/kubernetes/manifests/parallax.yaml ]; do kill -0 $!; sleep 0.02; done
-			kill -KILL $!
-			flock /run/parallax-upgrade.lock true`)
-		upgrade(t, cp1, "--cluster-name=resumed")
+	pid := cp1.run(t, proxyPID)
+	result := probeAPI(t, cp1, func() {
+		replace(runbookPage.block(t, "kubeadm certs renew"))
+		replace(`for name in server healthcheck-client; do
+			mv /etc/kubernetes/pki/etcd/$name.{crt,key} .
+			kubeadm init phase certs etcd-$name --config /etc/kubeadm.yaml
+		done`)
 	})
-	t.Logf("interrupted and repeated upgrade: %v", resumed)
-	cp1.run(t, scrapeMetrics, `etcd_cluster="resumed"`)
-
-	cp1.run(t, "systemctl stop port-check")
-	cp1.run(t, "! ls port-was-closed")
-	for _, err := range append(result.failures, resumed.failures...) {
-		t.Errorf("an API request failed: %v", err)
-	}
-	if cp1.containerID(t, "kube-apiserver") != apiServer {
-		t.Error("kube-apiserver was restarted")
-	}
-	checkAllConsistent(t)
+	t.Logf("renewed and regenerated certificates: %v", result)
+	require.Empty(t, result.failures)
+	require.Equal(t, pid, cp1.run(t, proxyPID), "the proxy was restarted")
+	checkNothingWithheld(t, cp1)
 }
 
 func testCrash(t *testing.T) {
 	apiServer := cp2.containerID(t, "kube-apiserver")
-	// The kubelet restarts a container immediately only the first time.
-	for _, which := range []string{"first", "second"} {
-		result := probeAPI(t, cp2, func() {
-			cp2.run(t, "kill -KILL $(crictl inspect -o go-template --template '{{.info.pid}}' "+
-				cp2.containerID(t, "parallax")+")")
-			cp2.waitFor(t, "parallax status --probe ready")
+	t.Logf("three crashes of Parallax: %v", probeAPI(t, cp2, func() {
+		for range 3 {
+			pid := cp2.run(t, proxyPID)
+			cp2.run(t, killProxy)
+			cp2.waitFor(t, "test ! -e /proc/"+pid+"; parallax status --probe ready")
+			cp2.waitFor(t, localKubectl+"create configmap crash-$SRANDOM")
 			cp2.waitForAPIServer(t)
-		})
-		t.Logf("%s crash of Parallax: %v", which, result)
-	}
-	if cp2.containerID(t, "kube-apiserver") != apiServer {
-		t.Error("kube-apiserver was restarted")
-	}
+		}
+	}))
+	require.Equal(t, apiServer, cp2.containerID(t, "kube-apiserver"), "kube-apiserver was restarted")
 	checkAllConsistent(t)
 }
 
-// With all nodes down, no kube-apiserver can help a kubelet to start Parallax.
-func testReboot(t *testing.T) {
-	for _, n := range nodes {
-		runClusterScript(t, "halt", string(n))
-	}
-	start := time.Now()
-	for _, n := range nodes {
-		runClusterScript(t, "boot", string(n))
-	}
-	waitForControlPlane(t)
-	t.Logf("every kube-apiserver was ready %.0f s after a power failure of all nodes", time.Since(start).Seconds())
+// Each proxy has to start before any member does. This is also cp2's first reboot since it joined.
+func testPowerFailure(t *testing.T) {
+	t.Logf("power failure of all nodes: %v", probeAPI(t, cp2, func() {
+		for _, action := range []string{"halt", "boot"} {
+			for _, n := range nodes {
+				runClusterScript(t, action, string(n))
+			}
+		}
+		waitForControlPlane(t)
+	}))
 	checkAllConsistent(t)
 }
 
@@ -350,12 +266,12 @@ func testStaleCache(t *testing.T) {
 	}
 }
 
-// avoidMember replaces the proxy on n with one that has no client on the given member.
+// avoidMember restarts the proxy on n until it has no client on the given member.
 // Watches that failed over in an earlier step would otherwise still be there.
 func avoidMember(t *testing.T, n, member node) {
 	t.Helper()
 	for range maxAttempts {
-		upgrade(t, n)
+		n.run(t, "systemctl restart parallax")
 		n.waitFor(t, "parallax status", consistent)
 		if n.run(t, countConnections(member.ip())) == "0" {
 			return
@@ -367,7 +283,8 @@ func avoidMember(t *testing.T, n, member node) {
 // fillStaleCache restarts the control plane on n, so that it lists from its damaged member.
 func fillStaleCache(t *testing.T, n node) {
 	t.Helper()
-	n.run(t, "echo timeout: 60 >>/etc/crictl.yaml") // the default of 2 s is too short on a busy machine
+	n.run(t, "crictl config --set timeout=60") // the default of 2 s is too short on a busy machine
+	n.cleanUp(t, "crictl config --set timeout=2")
 	for range maxAttempts {
 		n.waitFor(t, proxyEtcdctl+"get --count-only -w fields "+lostNodeKey, `"Count" : 0$`)
 		n.run(t, runbookPage.block(t, "kube-apiserver|kube-controller-manager"))
@@ -393,23 +310,9 @@ func testLostNode(t *testing.T) {
 	// The damage spreads with every write, and the short table has only ten keys.
 	cp3.runFailing(t, "parallax check --verbose", divergent+".*cp3", lostNodeKey)
 	cp3.runFailing(t, suggestedCommand(t, cp3, "parallax status", "parallax check")+" --verbose", "cp3", lostNodeKey)
-}
 
-// Without the proxy, the result depends on which kube-apiserver responds.
-func testRollBack(t *testing.T) {
-	// The script must also work if the node has booted without the proxy.
-	cp3.run(t, "rm /etc/kubernetes/manifests/parallax.yaml")
-	cp3.reboot(t)
-	start := time.Now()
-	for _, n := range []node{cp2, cp3} {
-		n.run(t, "parallax-back")
-	}
-	for _, n := range []node{cp2, cp3} {
-		n.waitFor(t, "pgrep -a kube-apiserver", `--etcd-servers=https://127.0.0.1:2379\b`)
-		n.waitForAPIServer(t)
-		t.Logf("kube-apiserver on %s was ready %.0f s after the rollback", n.name(), time.Since(start).Seconds())
-		n.run(t, localEtcdctl+"endpoint health")
-	}
-	cp2.run(t, getLostNode)
-	cp3.runFailing(t, getLostNode, "NotFound")
+	// The three proxies raise one alert, which sends the operator to a node and not to a Pod.
+	startPrometheus(t)
+	cp1.waitFor(t, promQuery(`count(ALERTS{alertname="ParallaxMemberDivergent", member_name="cp3"})`), `,"1"\]`)
+	require.NotContains(t, cp1.waitFor(t, prometheusAPI+"alerts", `on cp\d +to see what differs`), "in Pod")
 }
