@@ -1,6 +1,7 @@
 #!/bin/sh
 # Even a purge keeps the state, the divergence log and the files of a repair, which can hold the
-# only copy of lost writes.
+# only copy of lost writes. It also keeps parallax.yaml, which a container or a copy that was installed
+# by hand may still use.
 set -eu
 
 case $1 in
@@ -10,13 +11,6 @@ remove | 0)
 		# A failed unit would stay in "systemctl --failed" without its file.
 		systemctl reset-failed parallax.service parallax-check.service parallax-check-backup.service \
 			2>/dev/null || true
-	fi
-	;;
-purge)
-	# A purge can come long after the removal, when a copy that was installed by hand uses the file.
-	if [ ! -e /usr/local/bin/parallax ]; then
-		rm -f /etc/parallax/parallax.yaml
-		rmdir /etc/parallax 2>/dev/null || true
 	fi
 	;;
 esac

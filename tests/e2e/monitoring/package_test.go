@@ -117,12 +117,11 @@ func TestDeb_LeavesServiceAndDataToOperator(t *testing.T) {
 	h.Run(t, "dpkg --remove parallax; test ! -e /usr/bin/parallax; diff -r edited /etc/parallax")
 	assert.Empty(t, h.Run(t, listUnitsAndLinks))
 
-	t.Log("A purge deletes only the configuration")
-	h.Run(t, "dpkg --purge parallax; test ! -e /etc/parallax")
+	t.Log("A purge keeps the configuration and the data")
+	h.Run(t, "dpkg --purge parallax; diff -r edited /etc/parallax")
 	assert.Equal(t, data, h.Run(t, listData))
 
-	t.Log("The scripts work without systemd, and keep the file of a copy that was installed by hand")
-	h.Run(t, "cp -r edited /etc/parallax; install bin/parallax /usr/local/bin/")
+	t.Log("The scripts work without systemd, and keep an existing file")
 	h.Run(t, `unshare --mount sh -ec 'mount -t tmpfs tmpfs /run; mount --bind /dev/null /usr/bin/systemctl
 		`+installPackage+`; dpkg --purge parallax'`)
 	h.Run(t, "diff -r edited /etc/parallax")
