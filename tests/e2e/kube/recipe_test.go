@@ -232,7 +232,7 @@ func (n *kubeadmNode) requireStorageAt(url string) {
 	require.Contains(n.T, n.storageFlags(), "--etcd-servers="+url)
 	client, err := cluster.Connect([]string{url}, n.etcd.CA.ClientTLS(n.etcd.CA.Issue("kube-apiserver-etcd-client")))
 	require.NoError(n.T, err)
-	defer client.Close()
+	defer func() { _ = client.Close() }()
 
 	ctx, cancel := context.WithTimeout(n.Context(), startTimeout)
 	defer cancel()

@@ -3,6 +3,7 @@ package harness
 import (
 	"os"
 	"os/exec"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -38,5 +39,8 @@ func InOwnNetwork(t *testing.T) bool {
 		os.Args[0], "-test.run=^"+t.Name()+"$", "-test.v", "-test.timeout=10m").CombinedOutput()
 	t.Logf("%s", out)
 	require.NoError(t, err)
+	if !strings.Contains(string(out), "--- PASS: "+t.Name()+" ") {
+		testutil.MissingPrerequisite(t, "the test did not run in its own network")
+	}
 	return false
 }
