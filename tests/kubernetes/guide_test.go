@@ -64,8 +64,8 @@ func (n node) wayIn(t *testing.T) {
 	starts, manifest := n.countAPIServerStarts(t), n.run(t, "cat "+apiServerManifest)
 	useProxy := kubeadmPage.block(t, `\1:23790`)
 
-	n.run(t, kubeadmPage.block(t, "/usr/local/bin/parallax"))
 	step("cd old\n"+kubeadmPage.block(t, "parallax check"), consistent)
+	step(kubeadmPage.block(t, "/usr/local/bin/parallax"))
 	step(kubeadmPage.block(t, "parallax config kubeadm"))
 	n.run(t, "sed -i 's/^# cluster-name:/cluster-name:/' "+configFile)
 
@@ -156,7 +156,7 @@ func testKubeadmUpgrade(t *testing.T) {
 }
 
 func testUpgrade(t *testing.T) {
-	upgrade := kubeadmPage.block(t, "parallax config print")
+	upgrade := kubeadmPage.block(t, "parallax_*.deb &&")
 	apiServer, config := cp1.containerID(t, "kube-apiserver"), cp1.run(t, "cat "+configFile)
 
 	pid := cp1.run(t, proxyPID)
@@ -289,7 +289,7 @@ func testWayOut(t *testing.T) {
 		for range 2 {
 			n.run(t, kubeadmPage.block(t, "s/:23790/:2379/"), ":2379$")
 			n.waitForEtcdPort(t, "2379")
-			n.run(t, kubeadmPage.block(t, "\n   systemctl disable")) // the indented block
+			n.run(t, kubeadmPage.block(t, "&& systemctl disable"))
 			n.run(t, localKubectl+"create configmap step-$SRANDOM")
 		}
 	}
