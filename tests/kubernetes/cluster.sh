@@ -264,6 +264,8 @@ cmd_init() {
 
 cmd_boot() {
 	local d=$state/$1
+	# A real reboot leaves no cgroups. The kubelet would spend a minute looking for their containers.
+	while read -r cgroup; do retry find "$cgroup" -mindepth 1 -type d -delete; done <"$d/cgroups"
 	(
 		while read -r cgroup; do echo $BASHPID >"$cgroup/cgroup.procs"; done <"$d/cgroups"
 		exec setsid nsenter --net="/run/netns/$name-$1" \
