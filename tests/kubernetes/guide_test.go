@@ -148,7 +148,7 @@ func testSecondAddress(t *testing.T) {
 // The version stays the same, but kubeadm replaces cp1's manifest because of the hand-added flag.
 func testKubeadmUpgrade(t *testing.T) {
 	// The cluster's CoreDNS is too old for kubeadm's add-on.
-	t.Log(cp1.run(t, "kubeadm upgrade node --skip-phases=addon"))
+	cp1.run(t, "kubeadm upgrade node --skip-phases=addon")
 	cp1.waitForEtcdPort(t, "23790")
 	require.NotContains(t, cp1.run(t, "pgrep -a kube-apiserver"), handAddedFlag)
 	cp1.run(t, "rm -f /etc/kubernetes/pki/encryption.yaml")
@@ -181,7 +181,7 @@ func testUpgrade(t *testing.T) {
 
 // After the reset, a single etcd with new certificates from kubeadm stands in for a new cluster.
 func testResetNode(t *testing.T) {
-	t.Log(cp2.run(t, "kubeadm reset --force"))
+	cp2.run(t, "kubeadm reset --force")
 	cp1.waitFor(t, localKubectl+"delete node --ignore-not-found cp2")
 	require.NotContains(t, cp1.run(t, localEtcdctl+"member list"), "cp2")
 

@@ -3,6 +3,7 @@ package kubernetes
 import (
 	"encoding/json"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 
@@ -81,12 +82,13 @@ func testDashboard(t *testing.T) {
 
 	cp1.waitFor(t, promQuery("count(rate(parallax_build_info[1m]))"), `,"3"\]`)
 	cp1.waitFor(t, promQuery(variables.Replace(dashboard.Panels[0].Targets[0].Expr)), `,"0"\]`) // consistent
+	emptyWhileHealthy := []string{"Refused connections", "Failovers", "Avoided endpoints"}
 	for _, panel := range dashboard.Panels {
 		var results []string
 		for _, target := range panel.Targets {
 			results = append(results, cp1.run(t, promQuery(variables.Replace(target.Expr))))
 		}
-		if len(results) > 0 {
+		if len(results) > 0 && !slices.Contains(emptyWhileHealthy, panel.Title) {
 			assert.Contains(t, strings.Join(results, "\n"), `"value"`, "panel %q has no data", panel.Title)
 		}
 	}

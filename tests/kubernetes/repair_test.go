@@ -144,6 +144,7 @@ func testRepairDeadMemberBehindProxy(t *testing.T) {
 	var remove, output string
 	t.Logf("a member that does not start: %v", probeAPI(t, cp1, func() {
 		editMember(t, cp1, func() { cp1.run(t, destroyDB) })
+		cp1.waitFor(t, "crictl logs $(crictl ps --all --latest --quiet --name '^etcd$')", "invalid database")
 		remove = adviceForDeadMember(t)
 	}))
 
