@@ -245,9 +245,10 @@ func testWayOutWithDeadProxy(t *testing.T) {
 	cp2.run(t, fixConfig+"; systemctl restart parallax")
 	cp2.waitForEtcdPort(t, "23790")
 
-	startPrometheus(t)
+	startPrometheus(t, cp1, cp2)
 	crash()
-	cp1.waitFor(t, promQuery(`ALERTS{alertname="ParallaxDown"}`), `"node":"cp2"`)
+	alerts := cp1.waitFor(t, promQuery(`ALERTS{alertname="ParallaxDown"}`), `"node":"cp2"`)
+	require.NotContains(t, alerts, "cp3", "this Prometheus has never seen a proxy on cp3")
 	require.Len(t, discoverTargets(t), len(nodes))
 	bypassDeadProxy(t, cp2, time.Minute)
 }

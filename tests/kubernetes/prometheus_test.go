@@ -41,8 +41,8 @@ func discoverTargets(t *testing.T) (targets []string) {
 }
 
 // startPrometheus runs Prometheus on cp1 with the shipped rules and relabelings until the test ends.
-// It returns once every proxy has been scraped.
-func startPrometheus(t *testing.T) {
+// It returns once the proxies on the given nodes have been scraped.
+func startPrometheus(t *testing.T, proxies ...node) {
 	t.Helper()
 	const service = " -n kube-system -f " + monitoringDir + "service.yaml"
 	cp1.run(t, localKubectl+"apply"+service)
@@ -64,12 +64,14 @@ scrape_configs:
 	cp1.run(t, `chmod +x prometheus; systemd-run --unit=prometheus --same-dir --collect ./prometheus \
 		--config.file=prometheus.yml --storage.tsdb.path="$(mktemp -d -p .)" --web.listen-address=127.0.0.1:9090`)
 	t.Cleanup(func() { cp1.run(t, "systemctl stop prometheus") })
-	cp1.waitFor(t, promQuery(`parallax_build_info{pod=""}`), `"node":"cp1"`, `"node":"cp2"`, `"node":"cp3"`)
+	for _, n := range proxies {
+		cp1.waitFor(t, promQuery(`parallax_build_info{pod=""}`), `"node":"`+n.name())
+	}
 }
 
 // The steps LostNode and WayOutWithDeadProxy test the alerts.
 func testDashboard(t *testing.T) {
-	startPrometheus(t)
+	startPrometheus(t, nodes...)
 	var dashboard struct {
 		Panels []struct {
 			Title   string

@@ -312,7 +312,7 @@ func testLostNode(t *testing.T) {
 	cp3.runFailing(t, suggestedCommand(t, cp3, "parallax status", "parallax check")+" --verbose", "cp3", lostNodeKey)
 
 	// The three proxies raise one alert, which sends the operator to a node and not to a Pod.
-	startPrometheus(t)
+	startPrometheus(t, nodes...)
 	cp1.waitFor(t, promQuery(`count(ALERTS{alertname="ParallaxMemberDivergent", member_name="cp3"})`), `,"1"\]`)
 	require.NotContains(t, cp1.waitFor(t, prometheusAPI+"alerts", `on cp\d +to see what differs`), "in Pod")
 }
