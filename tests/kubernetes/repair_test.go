@@ -167,7 +167,7 @@ func testRepairDeadMemberBehindProxy(t *testing.T) {
 			want = cp1.run(t, apiServerPID)
 		}
 	}
-	require.NotEqual(t, oldPID, want, "kube-apiserver was not restarted")
+	require.NotEqual(t, oldPID, cp1.run(t, apiServerPID), "kube-apiserver was not restarted")
 	require.Equal(t, starts+1, cp1.countAPIServerStarts(t), "starts of kube-apiserver")
 	checkNodeRepaired(t, cp1, manifests)
 	for _, n := range nodes {
