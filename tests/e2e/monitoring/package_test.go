@@ -55,6 +55,8 @@ func (h *host) requireRemovalIsRefused(t *testing.T, statePattern string) {
 		assert.Empty(t, h.Run(t, "dpkg --audit; dpkg --verify parallax"))
 		h.Run(t, "systemctl is-enabled parallax; test -f "+configPath)
 	}
+	h.Run(t, "echo parallax install | dpkg --set-selections") // as in docs/kubeadm.md
+	assert.Equal(t, "install", h.Run(t, "dpkg-query -Wf '${db:Status-Want}' parallax"))
 }
 
 // buildNextDeb derives the final release from the release candidate, with another example and unit.
