@@ -130,28 +130,6 @@ func TestMajority_TieOverDataWithholdsOnlyDifferentChanges(t *testing.T) {
 	assert.Equal(t, withheld, got.Withheld, "%+v", got)
 }
 
-// TestMajority_TieOverRevisionsWithholdsReads starts Parallax after the last write, so that
-// its watches cannot show the difference.
-func TestMajority_TieOverRevisionsWithholdsReads(t *testing.T) {
-	t.Parallel()
-	_, behind, down := startWithTwoFollowers(t)
-	skipWrite(t, behind)
-	require.NoError(t, down.Kill())
-	p := startWaitingProxy(t, []string{behind.ClientURL})
-	waitForMajorityWarning(t, p, report.MajorityWithholding, "withholds the responses")
-
-	client := harness.Connect(t, p.ClientURL)
-	harness.Eventually(t, "a read to be withheld", func() bool {
-		ctx, cancel := context.WithTimeout(t.Context(), harness.RequestTimeout)
-		defer cancel()
-		// The client would retry a Get.
-		if resp, err := client.Txn(ctx).Then(clientv3.OpGet(skippedKey)).Commit(); err == nil {
-			t.Fatalf("the client got a response: %v", resp)
-		}
-		return majorityOf(t, p).Withheld > 0
-	})
-}
-
 func startWithTwoFollowers(t *testing.T) (c *cluster.Cluster, first, second *cluster.Member) {
 	t.Helper()
 	c = startPatientCluster(t)

@@ -11,7 +11,9 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/fault"
@@ -123,6 +125,29 @@ func TestSmoke_ReportsAndPersistsMissingKey(t *testing.T) {
 	if got := harness.StatusReport(t, restarted).Incident.ID; got != incidentID {
 		t.Errorf("the incident has the ID %s after the restart, want %s", got, incidentID)
 	}
+}
+
+// TestSmoke_WithholdsReadsDuringTie checks --wait-for-majority in a situation that does not depend on
+// the speed of the host: a tie over revisions lasts, and drains no member. Parallax starts after the
+// last write, so its watches cannot show the difference.
+func TestSmoke_WithholdsReadsDuringTie(t *testing.T) {
+	t.Parallel()
+	_, behind, down := startWithTwoFollowers(t)
+	skipWrite(t, behind)
+	require.NoError(t, down.Kill())
+	p := startWaitingProxy(t, []string{behind.ClientURL})
+	waitForMajorityWarning(t, p, report.MajorityWithholding, "withholds the responses")
+
+	client := harness.Connect(t, p.ClientURL)
+	harness.Eventually(t, "a read to be withheld", func() bool {
+		ctx, cancel := context.WithTimeout(t.Context(), harness.RequestTimeout)
+		defer cancel()
+		// The client would retry a Get.
+		if resp, err := client.Txn(ctx).Then(clientv3.OpGet(skippedKey)).Commit(); err == nil {
+			t.Fatalf("the client got a response: %v", resp)
+		}
+		return majorityOf(t, p).Withheld > 0
+	})
 }
 
 // TestSmoke_HandoffIsInvisibleToClients hands the port over to a new Parallax
