@@ -82,10 +82,7 @@ func TestDetector_NamesEveryKeyOfRejectedTransaction(t *testing.T) {
 		f.dropKeysOnThirdMember()
 		f.Sampler().Observe(f.rejectedTxnCall(putOps(100)...))
 		f.waitForDivergence()
-		// On a slow machine, the last keys wait for so long that they are dropped.
-		f.waitFor("100 findings", func() bool {
-			return len(f.events.ofType(incident.Found))+int(f.numDropped("rate_limited")) >= 100
-		})
+		f.waitFor("100 findings", func() bool { return len(f.events.ofType(incident.Found)) >= 100 })
 	})
 }
 

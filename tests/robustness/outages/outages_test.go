@@ -17,7 +17,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
 )
@@ -65,11 +64,7 @@ func TestOutages(t *testing.T) {
 
 // check fails the test if the clients of one instance of Parallax have fared too badly.
 func (r result) check(t *testing.T, m measurement) {
-	v := r.verdict(m)
-	if v == verdictLongSilence && !testutil.IsFull() {
-		t.Skip("the silence depends on the host, which other suites share without FULL=1")
-	}
-	if v.isFailure() {
+	if v := r.verdict(m); v.isFailure() {
 		t.Errorf("%s; last error through Parallax: %v; directly: %v", v, m.lastErr, r.direct.lastErr)
 	}
 }
