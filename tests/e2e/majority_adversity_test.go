@@ -162,6 +162,7 @@ func (e *flippedEnv) expectIntactValue(t *testing.T) {
 		return parallax.UnprotectedByReason(harness.Metrics(t, e.instance))["no_spare_voter"]
 	}
 	client, before := harness.Connect(t, e.instance.ClientURL), numWithoutSpare()
+	stalls := harness.MonitorStalls(t, e.Members...)
 
 	numAttempts := 0
 	harness.Eventually(t, "the read to succeed", func() bool {
@@ -176,11 +177,12 @@ func (e *flippedEnv) expectIntactValue(t *testing.T) {
 		}
 
 		switch value := string(resp.Responses[0].GetResponseRange().Kvs[0].Value); {
-		case value == "intact" && numAttempts == 1:
+		case numAttempts == 1 && resp.Header.MemberId != e.local.ID:
 			t.Skipf("%s has no clients, as happens after a slow probe", e.local.Name)
 		case value == "intact":
 		case time.Since(start) >= proxy.MaxHold || numWithoutSpare() > before:
-			t.Skip("the host is so busy that the peers did not answer in time")
+			harness.SkipIfStalled(t, stalls)
+			t.Fatalf("attempt %d got the value %q without a stall; %+v", numAttempts, value, majorityOf(t, e.instance))
 		default:
 			t.Fatalf("attempt %d got the value %q without a wait; %+v", numAttempts, value, majorityOf(t, e.instance))
 		}

@@ -43,9 +43,9 @@ func TestMajority_KeepsStateWhilePauseFileFails(t *testing.T) {
 
 	t.Run("a corrupt value is still withheld", func(t *testing.T) {
 		harness.RepeatIfSkipped(t, func(t *testing.T) {
+			stalls := harness.MonitorStalls(t, c.Members...)
 			p, breakPauseFile := start(t)
 			breakPauseFile()
-			// Rule out a pause first, because the skip below would mistake it for silent peers.
 			require.Zero(t, harness.SumMetric(t, p, "parallax_shadow_paused"), "the error has paused the comparisons")
 
 			// The client retries a withheld read, so stop it once the first response has been withheld.
@@ -62,7 +62,7 @@ func TestMajority_KeepsStateWhilePauseFileFails(t *testing.T) {
 			cancel()
 
 			if got := <-result; len(got) > 0 {
-				harness.SkipIfPeersWereLate(t, p)
+				harness.SkipIfStallVoidedProtection(t, stalls, p)
 				t.Fatalf("the client got %v; %+v", got, majorityOf(t, p))
 			}
 			require.NotZero(t, majorityOf(t, p).Withheld)

@@ -224,6 +224,7 @@ func (tc *readCase) run(t *testing.T, c *cluster.Cluster, m *cluster.Member) {
 		_, err := m.Client().Defragment(ctx, m.ClientURL)
 		require.NoError(t, err)
 	}
+	stalls := harness.MonitorStalls(t, c.Members...)
 	usesTLS := c.ClientTLS() != nil
 	instance := safetyCase{cluster: cluster.Options{TLS: usesTLS}, flags: []string{"--scan-interval=0"}}
 	p := instance.startInstance(t, c, m.ClientURL)
@@ -249,7 +250,7 @@ func (tc *readCase) run(t *testing.T, c *cluster.Cluster, m *cluster.Member) {
 	harness.Eventually(t, "the read to succeed", func() bool {
 		got, err := tc.kind.send(ctx, client, tc)
 		if err == nil && !slices.EqualFunc(got, tc.want, isSameRecord) {
-			harness.SkipIfPeersWereLate(t, p)
+			harness.SkipIfStallVoidedProtection(t, stalls, p)
 			t.Fatalf("the client got wrong data: %.200v; %+v", slices.DeleteFunc(got, tc.isWanted), majorityOf(t, p))
 		}
 		return err == nil || tc.kind.isWrite

@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/etcd-parallax/parallax/internal/testutil"
@@ -124,8 +125,8 @@ func TestMajoritySafety_KeepsClaimAfterRepair(t *testing.T) {
 	}
 }
 
-// run returns what the clients have experienced. It skips the test if a response was
-// unprotected despite the flag.
+// run returns what the clients have experienced. It skips the test if the fault would reach no client,
+// or if a stall has made Parallax fail open.
 func (tc safetyCase) run(t *testing.T) linearizability.Report {
 	t.Helper()
 	tc.cluster.ElectionTimeout = patientElectionTimeout
@@ -150,6 +151,7 @@ func (tc safetyCase) run(t *testing.T) linearizability.Report {
 		}
 	}
 
+	stalls := harness.MonitorStalls(t, c.Members...)
 	w := tc.startWorkload(t, c, m, instances)
 	waitForOperations(t, w)
 	if numProxiedConns(t, instances[0], m) == 0 {
@@ -161,16 +163,21 @@ func (tc safetyCase) run(t *testing.T) linearizability.Report {
 		harness.Eventually(t, "the member's connections to close", func() bool { return numProxiedConns(t, p, m) == 0 })
 	}
 	waitForOperations(t, w)
+
+	// Look for a stall before the history is checked, which takes enough CPU time to cause one.
+	lines := []string{writesLine(t, instances[0]), writesLine(t, instances[1])}
+	for _, p := range instances {
+		harness.SkipIfStallVoidedProtection(t, stalls, p)
+	}
 	r := w.Stop()
 	t.Logf("%v; linearizable: %t, %d writes lost, %d phantom events", r, !r.IsIllegal, r.LostWrites, r.PhantomEvents)
 
-	for _, p := range instances {
-		if tc.isControl {
-			assertWritesLine(t, p, lostWritesUnknown)
-			continue
-		}
-		harness.SkipIfUnprotected(t, p)
-		assertWritesLine(t, p, noWriteLost)
+	want := noWriteLost
+	if tc.isControl {
+		want = lostWritesUnknown
+	}
+	for _, line := range lines {
+		assert.Regexp(t, "^"+want, line, "the Writes line")
 	}
 	return r
 }
@@ -233,13 +240,16 @@ func waitForOperations(t *testing.T, w *linearizability.Workload) {
 // assertWritesLine waits for the incident's Writes line, and verifies how it begins.
 func assertWritesLine(t *testing.T, p *parallax.Process, want string) {
 	t.Helper()
-	var out, line string
+	assert.Regexp(t, "^"+want, writesLine(t, p), "the Writes line")
+}
+
+// writesLine waits for the incident's Writes line, and returns the status from there on, unwrapped.
+func writesLine(t *testing.T, p *parallax.Process) (line string) {
+	t.Helper()
 	harness.Eventually(t, "the status to describe the writes", func() bool {
-		out, _ = harness.RunParallax(t, "status", "--admin="+p.AdminURL)
+		out, _ := harness.RunParallax(t, "status", "--admin="+p.AdminURL)
 		_, line, _ = strings.Cut(out, "\nWrites ")
 		return line != ""
 	})
-	if !strings.HasPrefix(strings.Join(strings.Fields(line), " "), want) {
-		t.Errorf("want the Writes line to say %q:\n%s", want, out)
-	}
+	return strings.Join(strings.Fields(line), " ")
 }

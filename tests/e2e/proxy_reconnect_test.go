@@ -46,6 +46,7 @@ func testReconnectStorm(t *testing.T, members int) {
 			"--cert-file="+serverCert.CertFile, "--key-file="+serverCert.KeyFile, "--trusted-ca-file="+c.CA.CertFile),
 	}
 	for round := range testSize(1, 3) {
+		stalls := harness.MonitorStalls(t, c.Members...)
 		p := parallax.StartT(t, opts)
 		harness.Eventually(t, "Parallax to listen", func() bool {
 			conn, err := net.Dial("tcp", hostPort(p.ClientURL))
@@ -61,6 +62,9 @@ func testReconnectStorm(t *testing.T, members int) {
 			round+1, clients, direct, viaProxy, drained)
 		if members == 1 && drained > 0 {
 			t.Error("Parallax drained the only member")
+		}
+		if drained > 0 && stalls.Longest() == 0 {
+			t.Error("Parallax drained a member, although none has stalled")
 		}
 		if viaProxy+drained < direct {
 			t.Errorf("error through Parallax: %v\ndirect error: %v\n%s", proxyErr, directErr, p.Log())

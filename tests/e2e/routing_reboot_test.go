@@ -127,39 +127,36 @@ func TestReboot_GrantsNoSecondLock(t *testing.T) {
 	})
 }
 
-// runReboots requires that no client is harmed, unless a wait has ended without a restart check, as
-// it may on a busy host. It reports those runs separately. The runs are sequential, and the
-// test is not parallel, so that there are few of them.
+// runReboots requires that no client is harmed. It discards a run with harm only if the members have
+// stalled, and a wait has ended without a restart check. The runs are sequential, and the test is not
+// parallel, so that this is rare.
 func runReboots(t *testing.T, numRuns int, flags []string, test func(*testing.T, *rebootRun)) {
-	var checked, unchecked struct{ Runs, Waits, LostWrites, WrongReads int }
+	numUncheckedRuns := 0
 	for i := range numRuns {
-		r := &rebootRun{
-			number: i, rebootSetup: rebootSetups[i%len(rebootSetups)], order: rebootOrders[i%len(rebootOrders)],
-		}
-		t.Run(fmt.Sprintf("%02d %s,%s", i, r.name, strings.Join(r.order, "-")), func(t *testing.T) {
-			r.start(t, flags)
-			test(t, r)
+		setup, order := rebootSetups[i%len(rebootSetups)], rebootOrders[i%len(rebootOrders)]
+		t.Run(fmt.Sprintf("%02d %s,%s", i, setup.name, strings.Join(order, "-")), func(t *testing.T) {
+			harness.RepeatIfSkipped(t, func(t *testing.T) {
+				r := &rebootRun{number: i, rebootSetup: setup, order: order}
+				r.start(t, flags)
+				stalls := harness.MonitorStalls(t, r.Cluster.Members...)
+				test(t, r)
 
-			waits := r.numWaits(t)
-			uncheckedWaits := r.numWaits(t, parallax.UncheckedLabel)
-			lostWrites := int(r.lostWrites.Load())
-			t.Logf("%d of %d waits unchecked, %d writes lost, %d reads wrong",
-				uncheckedWaits, waits, lostWrites, r.wrongReads)
-			total := &checked
-			if uncheckedWaits > 0 {
-				total = &unchecked
-				t.Logf("parallax log:\n%s", r.Parallax.Log())
-			} else if lostWrites+r.wrongReads > 0 || r.hasDamagedServed.Load() {
-				t.Error("the damaged member served clients, although no wait ended without a check")
-			}
-			total.Runs++
-			total.Waits += waits
-			total.LostWrites += lostWrites
-			total.WrongReads += r.wrongReads
+				uncheckedWaits, lostWrites := r.numWaits(t, parallax.UncheckedLabel), r.lostWrites.Load()
+				t.Logf("%d of %d waits unchecked, %d writes lost, %d reads wrong",
+					uncheckedWaits, r.numWaits(t), lostWrites, r.wrongReads)
+				wasHarmed := lostWrites > 0 || r.wrongReads > 0 || r.hasDamagedServed.Load()
+				if uncheckedWaits > 0 {
+					numUncheckedRuns++
+					if wasHarmed {
+						harness.SkipIfStalled(t, stalls)
+					}
+				}
+				require.False(t, wasHarmed, "the damaged member served clients")
+			})
 		})
 	}
-	t.Logf("summary: without an unchecked wait %+v, with one %+v", checked, unchecked)
-	if testutil.IsFull() && unchecked.Runs > numRuns/2 {
+	t.Logf("%d runs had an unchecked wait", numUncheckedRuns)
+	if testutil.IsFull() && numUncheckedRuns > numRuns/2 {
 		t.Error("most runs had an unchecked wait")
 	}
 }

@@ -22,6 +22,10 @@ const stalledGrace = 10 * time.Second
 // the revision from which they would resume is gone.
 func TestStall_DefragmentationCancelsNoWatch(t *testing.T) {
 	t.Parallel()
+	harness.RepeatIfSkipped(t, testDefragmentationCancelsNoWatch)
+}
+
+func testDefragmentationCancelsNoWatch(t *testing.T) {
 	c := startPatientCluster(t)
 	populateKeys(t, c, "/large/", 32, 64<<10)
 	p := startVerified(t, c.Endpoints())
@@ -29,7 +33,7 @@ func TestStall_DefragmentationCancelsNoWatch(t *testing.T) {
 
 	compactPastQuietWatches(t, c)
 	for _, m := range c.Members {
-		defragmentBriefly(t, p, m)
+		defragmentBriefly(t, c, p, m)
 	}
 	if harm := finishLoad(t, l); harm.CanceledWatches > 0 || harm.StaleEntries > 0 {
 		t.Errorf("%d watches were canceled, and %d cache entries are stale", harm.CanceledWatches, harm.StaleEntries)
@@ -40,6 +44,10 @@ func TestStall_DefragmentationCancelsNoWatch(t *testing.T) {
 // The idle keepalive stream must not take the candidate's quiet watch to another member.
 func TestStall_DefragmentationEndsNoCampaign(t *testing.T) {
 	t.Parallel()
+	harness.RepeatIfSkipped(t, testDefragmentationEndsNoCampaign)
+}
+
+func testDefragmentationEndsNoCampaign(t *testing.T) {
 	const renewalInterval = 20 * time.Second
 	c := startPatientCluster(t)
 	populateKeys(t, c, "/large/", 32, 64<<10)
@@ -50,9 +58,9 @@ func TestStall_DefragmentationEndsNoCampaign(t *testing.T) {
 	require.NoError(t, err)
 
 	compactPastQuietWatches(t, c)
-	defragmentBriefly(t, p, m)
+	defragmentBriefly(t, c, p, m)
 	if time.Since(startedAt) >= renewalInterval {
-		t.Skip("the host is so busy that a renewal may have fallen into the stall")
+		t.Skip("the steps took so long that a renewal may have fallen into the stall")
 	}
 	if err := campaign.Finish(t.Context()); err != nil {
 		t.Errorf("the campaign failed: %v", err)
@@ -77,17 +85,18 @@ func compactPastQuietWatches(t *testing.T, c *cluster.Cluster) {
 }
 
 // defragmentBriefly defragments m for four seconds, or until requests have left it if that
-// is later. It skips the test if the stall has lasted long enough for watches to leave too.
-func defragmentBriefly(t *testing.T, p *parallax.Process, m *cluster.Member) {
+// is later. It skips the test if a slow host has made that last long enough for watches to leave too.
+func defragmentBriefly(t *testing.T, c *cluster.Cluster, p *parallax.Process, m *cluster.Member) {
 	t.Helper()
+	stalls := harness.MonitorStalls(t, c.OtherMembers(m)...)
 	client, startedAt := connectToMember(t, p, m), time.Now()
 	finish := harness.StartBlockedDefrag(t, m)
 	waitForRequestsToLeave(t, client, m)
 	wait.Sleep(t.Context(), 4*time.Second-time.Since(startedAt))
 	finish()
 	harness.Eventually(t, m.Name+" to pass a probe", func() bool { return !isUnhealthy(t, p, m.ClientURL) })
-	if took := time.Since(startedAt); took >= stalledGrace {
-		t.Skipf("the host is so busy that the stall lasted for %v", took)
+	if time.Since(startedAt) >= stalledGrace {
+		harness.SkipIfStalled(t, stalls)
 	}
 }
 

@@ -111,12 +111,14 @@ func (e *environment) nextRepairCommand(t *testing.T) (command string) {
 
 // check runs a "parallax check" command, which must not offer to recover the quorum.
 func (e *environment) check(t *testing.T, command string) *report.Report {
+	raftTerm := func() uint64 { return read(t, e.clients[1], "/none").Header.RaftTerm }
+	termBefore := raftTerm()
 	r := reporttest.Decode(t, e.Run(t, command+" --output=json 2>/dev/null || true"))
 	steps := strings.Join(report.StepLines(r.NextSteps, 0), "\n")
 	t.Logf("$ %s\n%s: %s\n%s", command, r.Status, r.Summary, steps)
 
-	// On an overloaded machine, m2 and m3 can really be without a leader for a while.
-	if !r.HasNotice(report.CodeNoQuorum) {
+	// On an overloaded machine, m2 and m3 can really be without a leader for a while, which a new term shows.
+	if !r.HasNotice(report.CodeNoQuorum) || raftTerm() == termBefore {
 		require.NotContains(t, steps, "quorum-lost")
 	}
 	return r

@@ -86,10 +86,11 @@ func testMajorityPrevents(t *testing.T, harm string, count func(*majorityEnv, *t
 	t.Run("protected", func(t *testing.T) {
 		harness.RepeatIfSkipped(t, func(t *testing.T) {
 			e := startMajorityEnv(t, true)
+			stalls := harness.MonitorStalls(t, e.Cluster.Members...)
 			n := count(e, t)
 			t.Logf("%d %s", n, harm)
-			harness.SkipIfUnprotected(t, e.Parallax)
 			if n > 0 {
+				harness.SkipIfStallVoidedProtection(t, stalls, e.Parallax)
 				t.Errorf("want no %s", harm)
 			}
 		})

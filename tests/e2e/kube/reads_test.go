@@ -37,7 +37,7 @@ func TestMajority_APIServerReadsNoDamagedRecord(t *testing.T) {
 		numRuns = 10
 	}
 	for i := range numRuns {
-		t.Run(fmt.Sprint(i), testAPIServerOnDamagedMember)
+		t.Run(fmt.Sprint(i), func(t *testing.T) { harness.RepeatIfSkipped(t, testAPIServerOnDamagedMember) })
 	}
 }
 
@@ -49,6 +49,7 @@ func testAPIServerOnDamagedMember(t *testing.T) {
 			fault.DeleteKey(db, lostNodeKey),
 			fault.AddPhantomKey(db, "/phantom", "v"))
 	})
+	stalls := harness.MonitorStalls(t, env.Cluster.Members...)
 	// Without a scan, the test need not have a database that is large enough to outlast the start.
 	proxy, plane := startNodeAtOnce(t, env, damaged, "--scan-interval=0")
 	ctx, cancel := context.WithTimeout(t.Context(), recoveryTimeout)
@@ -72,9 +73,7 @@ func testAPIServerOnDamagedMember(t *testing.T) {
 	t.Logf("%d responses protected, %d withheld; unprotected: %v",
 		got.Protected, got.Withheld, parallax.UnprotectedByReason(harness.Metrics(t, proxy.Parallax)))
 	if value := string(stored.Kvs[0].Value); nodeStatus != http.StatusOK || !strings.Contains(value, rightSetting) {
-		if !testutil.IsFull() {
-			harness.SkipIfPeersWereLate(t, proxy.Parallax)
-		}
+		harness.SkipIfStallVoidedProtection(t, stalls, proxy.Parallax)
 		t.Fatalf("got status %d for the Node, and a healthy member stores %q", nodeStatus, value)
 	}
 	_, err = proxy.Parallax.WaitRecord(ctx, func(r parallax.Record) bool {

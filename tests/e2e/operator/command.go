@@ -218,7 +218,7 @@ func (c *Command) runAction() {
 func (c *Command) Run() *Command {
 	c.o.Helper()
 	for range maxAttempts {
-		c.runOnce()
+		c.RunOnce()
 		if !strings.HasPrefix(c.Line, "parallax repair ") || !strings.Contains(c.Output, Runbook("unverified")) {
 			break
 		}
@@ -226,7 +226,8 @@ func (c *Command) Run() *Command {
 	return c
 }
 
-func (c *Command) runOnce() {
+// RunOnce is like [Command.Run], but never repeats the command.
+func (c *Command) RunOnce() {
 	o := c.o
 	o.Helper()
 	ctx, cancel := context.WithTimeout(o.Context(), max(3*harness.WaitTimeout, o.layout.WaitTimeout))

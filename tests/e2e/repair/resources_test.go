@@ -11,6 +11,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/tests/e2e/operator"
 	"github.com/etcd-parallax/parallax/tests/framework/fault"
+	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/load"
 )
 
@@ -183,12 +184,17 @@ func (e *environment) removeWithLimit(
 	const maxAttempts = 3
 	var message string
 	for range maxAttempts {
+		stalls := harness.MonitorStalls(e.T, e.Members...)
+		remove.RunOnce()
+		hasStalled := stalls.Longest() > 0
+		stalls.Stop()
+
 		// The error follows any progress messages, which have the same prefix.
-		messages := strings.Split(remove.Run().Output, "parallax: ")
+		messages := strings.Split(remove.Output, "parallax: ")
 		message = strings.Join(strings.Fields(messages[len(messages)-1]), " ")
-		mayHaveStalled := strings.Contains(message, operator.Runbook("unverified")) ||
+		mayHaveTimedOut := strings.Contains(message, operator.Runbook("unverified")) ||
 			strings.Contains(message, operator.Runbook("sides"))
-		if remove.ExitCode != operator.ExitRefused || strings.Contains(message, r.name) || !mayHaveStalled {
+		if remove.ExitCode != operator.ExitRefused || strings.Contains(message, r.name) || !mayHaveTimedOut || !hasStalled {
 			break
 		}
 	}

@@ -21,6 +21,10 @@ import (
 // Parallax has no state directory, so it knows no other member when the clients return.
 func TestRebootWithIssue13766(t *testing.T) {
 	harness.SkipUnlessFull(t)
+	harness.RepeatIfSkipped(t, testRebootWithIssue13766)
+}
+
+func testRebootWithIssue13766(t *testing.T) {
 	env := newTrial(t, testCase{version: binary.Etcd352}, false, new(trialResult))
 	ctx, cancel := context.WithTimeout(t.Context(), trialTimeout)
 	defer cancel()
@@ -39,6 +43,7 @@ func TestRebootWithIssue13766(t *testing.T) {
 	require.NoError(t, err)
 	defer l.Stop()
 
+	stalls := harness.MonitorStalls(t, env.Cluster.Members...)
 	var crashedAt time.Time
 	opts.SkipReadyWait = true
 	env.onCrash = func() {
@@ -59,10 +64,9 @@ func TestRebootWithIssue13766(t *testing.T) {
 	unchecked := harness.SumMetric(t, env.Parallax, parallax.RestartCheckWaitsMetric, parallax.UncheckedLabel)
 	t.Logf("%v of %v waits unchecked, %v",
 		unchecked, harness.SumMetric(t, env.Parallax, parallax.RestartCheckWaitsMetric), harm)
-	if unchecked == 0 {
-		const message = "the damaged member served clients, although no wait ended without a check"
-		assert.Zero(t, harm.LostWrites, message)
-		assert.Zero(t, harm.WrongReads, message)
-		assert.False(t, harm.LastServed[m.ID].RequestAt.After(crashedAt), message)
+	wasHarmed := harm.LostWrites > 0 || harm.WrongReads > 0 || harm.LastServed[m.ID].RequestAt.After(crashedAt)
+	if wasHarmed && unchecked > 0 {
+		harness.SkipIfStalled(t, stalls)
 	}
+	assert.False(t, wasHarmed, "the damaged member served clients")
 }

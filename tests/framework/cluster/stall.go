@@ -1,0 +1,87 @@
+package cluster
+
+import (
+	"context"
+	"sync"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/etcd-parallax/parallax/tests/framework/wait"
+)
+
+const (
+	stallProbeInterval = 25 * time.Millisecond
+
+	// minStall is half of the shortest delay that makes Parallax fail open, which is a verification
+	// of 500 ms.
+	minStall = 250 * time.Millisecond
+)
+
+// A StallMonitor tells whether the host has been too slow for Parallax's timeouts, without asking
+// Parallax. It keeps sending linearizable reads directly to the members, and so notices a lack of
+// CPU time, a slow disk and an election. A member that is down does not count as stalled, because
+// its reads fail at once. A StallMonitor is safe for concurrent use.
+type StallMonitor struct {
+	cancel context.CancelFunc
+	probes sync.WaitGroup
+
+	mu         sync.Mutex
+	lastReadAt map[*Member]time.Time
+	longestGap time.Duration
+}
+
+// MonitorStalls starts to monitor the given members. Leave out any member that the test stalls on
+// purpose. Unless there is an error, the caller must call [StallMonitor.Stop].
+func MonitorStalls(ctx context.Context, members ...*Member) (*StallMonitor, error) {
+	ctx, cancel := context.WithCancel(ctx)
+	s := &StallMonitor{cancel: cancel, lastReadAt: make(map[*Member]time.Time)}
+	for _, m := range members {
+		client, err := Connect([]string{m.ClientURL}, m.cluster.ClientTLS())
+		if err != nil {
+			s.Stop()
+			return nil, err
+		}
+		s.recordRead(m)
+		s.probes.Go(func() {
+			defer func() { _ = client.Close() }()
+			kv := etcdserverpb.NewKVClient(client.ActiveConnection())
+			for ; ctx.Err() == nil; wait.Sleep(ctx, stallProbeInterval) {
+				// The read needs no login, because etcd checks permissions only after it has caught up.
+				_, _ = kv.Range(ctx, &etcdserverpb.RangeRequest{Key: []byte("/stall-probe")})
+				s.recordRead(m)
+			}
+		})
+	}
+	return s, nil
+}
+
+func (s *StallMonitor) recordRead(m *Member) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if last, ok := s.lastReadAt[m]; ok {
+		s.longestGap = max(s.longestGap, time.Since(last))
+	}
+	s.lastReadAt[m] = time.Now()
+}
+
+// Longest returns the longest stall so far, including a stall that has not ended. It returns zero
+// if no member has been silent for 250 ms. It must not be called after Stop.
+func (s *StallMonitor) Longest() time.Duration {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	longest := s.longestGap
+	for _, last := range s.lastReadAt {
+		longest = max(longest, time.Since(last))
+	}
+	if longest < minStall {
+		return 0
+	}
+	return longest
+}
+
+// Stop ends the reads, and closes their connections.
+func (s *StallMonitor) Stop() {
+	s.cancel()
+	s.probes.Wait()
+}
