@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
+	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
@@ -22,9 +23,6 @@ import (
 // runTimeout limits the steps after the build, which take a few seconds on an
 // idle host.
 const runTimeout = 3 * time.Minute
-
-// errNotDetected means that Parallax did not report the divergent key in time.
-var errNotDetected = errors.New("the divergence was not detected")
 
 // A demo holds the processes, clients and output of a running demonstration.
 type demo struct {
@@ -37,6 +35,8 @@ type demo struct {
 
 	// numUnprotected counts the responses that the third route relayed without a majority.
 	numUnprotected int64
+	// longestStall is how long a member of that route was silent, or zero if none stalled.
+	longestStall time.Duration
 
 	parallaxPath string
 	etcdctlPath  string
@@ -60,6 +60,11 @@ func (d *demo) runSteps(ctx context.Context) (time.Duration, error) {
 	if err := d.startRoutes(ctx); err != nil {
 		return 0, err
 	}
+	stalls, err := cluster.MonitorStalls(ctx, d.majority.cluster.Members...)
+	if err != nil {
+		return 0, err
+	}
+	defer stalls.Stop()
 
 	d.printHeading("Trigger a real bug in each cluster: https://github.com/etcd-io/etcd/issues/18667")
 	d.printf("One transaction writes %s and reads at a future revision.\n"+
@@ -76,6 +81,7 @@ func (d *demo) runSteps(ctx context.Context) (time.Duration, error) {
 			return 0, err
 		}
 	}
+	d.longestStall = stalls.Longest()
 	d.printHarm()
 	if err := d.checkHarm(); err != nil {
 		return 0, err
@@ -94,6 +100,9 @@ func (d *demo) checkHarm() error {
 	}
 	if n := d.majority.harm.LostWrites; n > 0 && d.numUnprotected == 0 {
 		return fmt.Errorf("%d writes were lost, although every response waited for a majority", n)
+	}
+	if n := d.majority.harm.LostWrites; n > 0 && d.longestStall == 0 {
+		return fmt.Errorf("%d writes were lost with --wait-for-majority, although no member stalled", n)
 	}
 	return nil
 }
@@ -173,7 +182,7 @@ func (d *demo) waitForDetection(ctx context.Context) (time.Duration, error) {
 	})
 	latency := record.ReceivedAt.Sub(d.proxied.triggeredAt)
 	if err != nil || latency > d.opts.detectionTimeout {
-		return 0, fmt.Errorf("%w within %v: %w", errNotDetected, d.opts.detectionTimeout,
+		return 0, fmt.Errorf("the divergence was not detected within %v: %w", d.opts.detectionTimeout,
 			cmp.Or(err, context.DeadlineExceeded))
 	}
 
@@ -233,8 +242,10 @@ func (d *demo) printHarm() {
 	row("Acknowledged writes lost", func(r *route) any { return fmt.Sprint(r.harm.LostWrites, " of ", r.harm.Writes) })
 	row("Stale cache entries", func(r *route) any { return r.harm.StaleEntries })
 	if d.numUnprotected > 0 {
-		d.printf("With --wait-for-majority, %d responses were unprotected, because the other members were late.",
-			d.numUnprotected)
+		d.printf("With --wait-for-majority, %d responses were unprotected.", d.numUnprotected)
+		if d.longestStall > 0 {
+			d.printf("The flag fails open if members are slow, and one stalled for %.1f s.", d.longestStall.Seconds())
+		}
 	}
 }
 
@@ -251,11 +262,15 @@ func (d *demo) finish() error {
 	return errors.Join(err, d.proxied.stop(), os.RemoveAll(d.proxied.keepDir))
 }
 
-// printParallaxLogTail prints the end of Parallax's log, which may explain why
-// it did not report the divergence.
-func (d *demo) printParallaxLogTail() {
-	const maxLines = 16
-	d.printf("\nParallax did not report the divergence in time. These are the last lines of its log:")
-	lines := bytes.SplitAfter(d.proxied.proxy.Log(), []byte("\n"))
-	d.printOutput(string(bytes.Join(lines[max(0, len(lines)-maxLines):], nil)))
+// printProxyLogs prints the end of each proxy's log, which may explain why the demo has failed.
+func (d *demo) printProxyLogs() {
+	const maxLines = 40
+	for _, r := range []*route{&d.proxied, &d.majority} {
+		if r.proxy == nil {
+			continue
+		}
+		d.printf("\nThese are the last lines that the proxy with %s logged:", strings.Join(r.proxyFlags, " "))
+		lines := bytes.SplitAfter(r.proxy.Log(), []byte("\n"))
+		d.printOutput(string(bytes.Join(lines[max(0, len(lines)-maxLines):], nil)))
+	}
 }

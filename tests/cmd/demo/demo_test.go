@@ -75,7 +75,7 @@ func TestDemo_KeptClusterSupportsRehearsals(t *testing.T) {
 	r.rehearseFailover()
 }
 
-func TestCheckHarm_RejectsLossOnlyIfAllResponsesWereProtected(t *testing.T) {
+func TestCheckHarm_AcceptsLossOnlyAfterStall(t *testing.T) {
 	var d demo
 	d.direct.harm.StaleEntries = 1
 	d.proxied.harm.LostWrites = 1
@@ -87,8 +87,12 @@ func TestCheckHarm_RejectsLossOnlyIfAllResponsesWereProtected(t *testing.T) {
 		t.Error("a loss was accepted, although all responses were protected")
 	}
 	d.numUnprotected = 1
+	if d.checkHarm() == nil {
+		t.Error("a loss was accepted, although no member stalled")
+	}
+	d.longestStall = time.Second
 	if err := d.checkHarm(); err != nil {
-		t.Errorf("loss with an unprotected response: %v", err)
+		t.Errorf("loss after a stall: %v", err)
 	}
 }
 

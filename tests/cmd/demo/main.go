@@ -6,8 +6,8 @@
 //	cd tests && go run ./cmd/demo [--keep DIRECTORY]
 //
 // The exit status is 0 if Parallax named the key and the member, its clients' caches
-// were correct in the end, and no write was lost while all responses waited for a
-// majority. Otherwise it is 1, and the last line of the output gives the reason.
+// were correct in the end, and --wait-for-majority lost no write unless a member
+// stalled. Otherwise it is 1, and the last line of the output gives the reason.
 package main
 
 import (
@@ -77,9 +77,8 @@ func runDemo(ctx context.Context, opts options, term *terminal) (exitCode int) {
 	detectionLatency, err := d.runSteps(ctx)
 	if err != nil && ctx.Err() != nil {
 		err = context.Cause(ctx)
-	}
-	if errors.Is(err, errNotDetected) {
-		d.printParallaxLogTail()
+	} else if err != nil {
+		d.printProxyLogs()
 	}
 
 	err = errors.Join(err, d.finish())

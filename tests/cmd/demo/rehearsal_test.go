@@ -39,18 +39,20 @@ func (r rehearsal) rehearseAlert() {
 	r.poll("parallax check --verbose", "bugs that fit: .*18667")
 }
 
-// assertCheckIsShort repeats the check if necessary, because a busy host can cause warnings.
+// assertCheckIsShort judges the first check that leads to the repair and has no warning, which a busy
+// host can cause.
 func (r rehearsal) assertCheckIsShort() {
 	const maxLines = 34 // if m2 is the leader
 	const maxAttempts = 5
 	var output string
 	for range maxAttempts {
 		output = r.start("parallax check 2>/dev/null").finish()
-		if strings.Contains(output, "parallax repair remove ") && strings.Count(output, "\n") <= maxLines {
+		if strings.Contains(output, "parallax repair remove ") && !strings.Contains(output, "\nWarning") {
+			require.LessOrEqual(r, strings.Count(output, "\n"), maxLines, "the number of lines in:\n%s", output)
 			return
 		}
 	}
-	r.Errorf("want the repair command in at most %d lines:\n%s", maxLines, output)
+	r.Errorf("want the repair command without a warning:\n%s", output)
 }
 
 func (r rehearsal) rehearseRepair() {

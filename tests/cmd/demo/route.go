@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"path/filepath"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
@@ -148,7 +149,7 @@ func (r *route) triggerBug(ctx context.Context) error {
 func (r *route) waitForReset(ctx context.Context) error {
 	return wait.Until(ctx, "Parallax to reset the watches", func() error {
 		if r.proxy != nil && !r.load.HasReloaded(1) {
-			return errors.New("the cache has not reloaded")
+			return fmt.Errorf("the cache behind the proxy with %s has not reloaded", strings.Join(r.proxyFlags, " "))
 		}
 		return nil
 	})
