@@ -26,6 +26,10 @@ const (
 	numKeys         = 10
 	writesPerSecond = 200
 	listsPerSecond  = 20
+
+	// maxInFlight slows the clients down if the host cannot sustain these rates. With thousands of
+	// requests queued, a client can need over ten seconds to reconnect, and then misses the watch reset.
+	maxInFlight = 10
 )
 
 // The transaction that triggers the etcd bug reads cartKey and writes
@@ -117,6 +121,7 @@ func (r *route) startLoad(ctx context.Context, endpoint string) (err error) {
 		Keys:             numKeys,
 		WritesPerSecond:  writesPerSecond,
 		ListsPerSecond:   listsPerSecond,
+		MaxInFlight:      maxInFlight,
 		Caches:           1,
 		WaitForLastWrite: true,
 	})

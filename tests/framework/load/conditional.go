@@ -51,6 +51,9 @@ type ConditionalOptions struct {
 	// Timeout limits each request. The default is two seconds.
 	Timeout time.Duration
 
+	// MaxInFlight limits the writes in progress, and separately the lists. Zero means no limit.
+	MaxInFlight int64
+
 	// WritesPerSecond is the total write rate. Keys are updated round-robin, so with 20 keys and
 	// 100 writes per second, each key's turn comes every 200 ms. About one write in ten creates a
 	// new key instead. A key is skipped if its previous write is still in flight.
@@ -150,6 +153,7 @@ func StartConditional(ctx context.Context, opts ConditionalOptions) (*Conditiona
 		lastServed: make(map[uint64]Exchange),
 	}
 	c.traffic.Timeout = cmp.Or(opts.Timeout, c.traffic.Timeout)
+	c.traffic.MaxInFlight = opts.MaxInFlight
 	if err := c.setUp(ctx); err != nil {
 		c.Stop()
 		return nil, fmt.Errorf("start the conditional load: %w", err)

@@ -31,6 +31,10 @@ type Traffic struct {
 	// it only before adding the first worker.
 	Timeout time.Duration
 
+	// MaxInFlight makes a worker of [Traffic.GoAtRate] omit a call while it has this many in progress.
+	// Zero means no limit. Set it before adding a worker.
+	MaxInFlight int64
+
 	// Succeeded and Failed count the operations of all workers. Operations that
 	// fail because the traffic is being stopped are not counted.
 	Succeeded, Failed atomic.Int64
@@ -82,6 +86,7 @@ func (t *Traffic) Go(meanDelay time.Duration, op Operation) {
 func (t *Traffic) GoAtRate(perSecond int, duration time.Duration, op Operation) {
 	slot := time.Second / time.Duration(perSecond)
 	start := time.Now()
+	var inFlight atomic.Int64
 	t.wg.Go(func() {
 		for n := range int(duration / slot) {
 			scheduledAt := start.Add(time.Duration(n)*slot + rand.N(slot))
@@ -89,7 +94,12 @@ func (t *Traffic) GoAtRate(perSecond int, duration time.Duration, op Operation) 
 			if t.workerCtx.Err() != nil {
 				return
 			}
+			if t.MaxInFlight > 0 && inFlight.Load() >= t.MaxInFlight {
+				continue
+			}
+			inFlight.Add(1)
 			t.wg.Go(func() {
+				defer inFlight.Add(-1)
 				if t.call(op, n) {
 					t.recordLatency(time.Since(scheduledAt))
 				}
