@@ -126,7 +126,7 @@ func TestMajoritySafety_KeepsClaimAfterRepair(t *testing.T) {
 }
 
 // run returns what the clients have experienced. It skips the test if the fault would reach no client,
-// or if a stall has made Parallax fail open.
+// or if the result is bad and a stall has made Parallax fail open.
 func (tc safetyCase) run(t *testing.T) linearizability.Report {
 	t.Helper()
 	tc.cluster.ElectionTimeout = patientElectionTimeout
@@ -164,11 +164,8 @@ func (tc safetyCase) run(t *testing.T) linearizability.Report {
 	}
 	waitForOperations(t, w)
 
-	// Look for a stall before the history is checked, which takes enough CPU time to cause one.
 	lines := []string{writesLine(t, instances[0]), writesLine(t, instances[1])}
-	for _, p := range instances {
-		harness.SkipIfStallVoidedProtection(t, stalls, p)
-	}
+	stalls.Stop() // checking the history takes enough CPU time to cause a stall
 	r := w.Stop()
 	t.Logf("%v; linearizable: %t, %d writes lost, %d phantom events", r, !r.IsIllegal, r.LostWrites, r.PhantomEvents)
 
@@ -176,7 +173,10 @@ func (tc safetyCase) run(t *testing.T) linearizability.Report {
 	if tc.isControl {
 		want = lostWritesUnknown
 	}
-	for _, line := range lines {
+	for i, line := range lines {
+		if r.Violation != nil || !strings.HasPrefix(line, want) {
+			harness.SkipIfStallVoidedProtection(t, stalls, instances[i])
+		}
 		assert.Regexp(t, "^"+want, line, "the Writes line")
 	}
 	return r

@@ -186,7 +186,6 @@ func (e *environment) removeWithLimit(
 	for range maxAttempts {
 		stalls := harness.MonitorStalls(e.T, e.Members...)
 		remove.RunOnce()
-		hasStalled := stalls.Longest() > 0
 		stalls.Stop()
 
 		// The error follows any progress messages, which have the same prefix.
@@ -194,7 +193,8 @@ func (e *environment) removeWithLimit(
 		message = strings.Join(strings.Fields(messages[len(messages)-1]), " ")
 		mayHaveTimedOut := strings.Contains(message, operator.Runbook("unverified")) ||
 			strings.Contains(message, operator.Runbook("sides"))
-		if remove.ExitCode != operator.ExitRefused || strings.Contains(message, r.name) || !mayHaveTimedOut || !hasStalled {
+		isOtherRefusal := remove.ExitCode == operator.ExitRefused && !strings.Contains(message, r.name)
+		if !isOtherRefusal || !mayHaveTimedOut || stalls.Longest() == 0 {
 			break
 		}
 	}

@@ -66,7 +66,7 @@ func (s *StallMonitor) recordRead(m *Member) {
 }
 
 // Longest returns the longest stall so far, including a stall that has not ended. It returns zero
-// if no member has been silent for 250 ms. It must not be called after Stop.
+// if no member has been silent for 250 ms.
 func (s *StallMonitor) Longest() time.Duration {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -80,8 +80,12 @@ func (s *StallMonitor) Longest() time.Duration {
 	return longest
 }
 
-// Stop ends the reads, and closes their connections.
+// Stop ends the reads, after which the result of Longest no longer changes. It may be called more
+// than once.
 func (s *StallMonitor) Stop() {
 	s.cancel()
 	s.probes.Wait()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	clear(s.lastReadAt)
 }
