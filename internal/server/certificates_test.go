@@ -15,6 +15,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 // The TLS flags must end up in the configurations for the client listeners and
@@ -35,6 +37,7 @@ func TestNewCertificates_AppliesTLSFlags(t *testing.T) {
 	if listener.MinVersion != tls.VersionTLS12 || listener.ClientAuth != tls.NoClientCert {
 		t.Errorf("default listener config = %+v, want TLS 1.2 without client certificates", listener)
 	}
+	assert.Equal(t, "h2", listener.NextProtos[0])
 	assert.Equal(t, "member", member.ServerName)
 	assert.Nil(t, member.RootCAs, "want the system CAs by default")
 	assert.False(t, member.InsecureSkipVerify)
@@ -65,6 +68,49 @@ func TestNewCertificates_AppliesTLSFlags(t *testing.T) {
 	}
 	if !member.InsecureSkipVerify {
 		t.Error("--insecure-skip-tls-verify has no effect")
+	}
+
+	for _, flag := range []string{"--http-endpoints=https://127.0.0.1:2", "--endpoints=http://127.0.0.1:2"} {
+		assert.Equal(t, "http/1.1", load(flag).listener.Config().NextProtos[0], "curl needs HTTP/1.1 with %s", flag)
+	}
+}
+
+func TestNewCertificates_LendsNameOnlyIfConfirmed(t *testing.T) {
+	ca := testutil.NewCA(t.TempDir())
+	root := ca.Issue("root")
+	load := func(confirmedName string) error {
+		cfg := configFromFlags(t, "--listen-client-urls=https://127.0.0.1:0", "--endpoints=https://127.0.0.1:1",
+			"--cert-file="+root.CertFile, "--key-file="+root.KeyFile, "--cert="+root.CertFile, "--key="+root.KeyFile,
+			"--trusted-ca-file="+ca.CertFile, "--client-cert-allowed-cn=alice", "--clients-act-as="+confirmedName)
+		_, err := newCertificates(cfg, slog.New(slog.DiscardHandler), prometheus.NewRegistry())
+		return err
+	}
+	require.ErrorContains(t, load(""), "--clients-act-as=root")
+	require.NoError(t, load("root"))
+}
+
+func TestServer_KeepsShadowCertificateFromClients(t *testing.T) {
+	ca := testutil.NewCA(t.TempDir())
+	clients, shadow := ca.Issue("clients"), ca.Issue("shadow")
+	s := newIdleProxy(t, "--endpoints=https://127.0.0.1:1", "--allow-unauthenticated-clients", "--cacert="+ca.CertFile,
+		"--cert="+clients.CertFile, "--key="+clients.KeyFile,
+		"--shadow-cert="+shadow.CertFile, "--shadow-key="+shadow.KeyFile,
+		"--listen-client-urls=https://127.0.0.1:0", "--cert-file="+clients.CertFile, "--key-file="+clients.KeyFile,
+		"--trusted-ca-file="+ca.CertFile, "--client-cert-allowed-cn=clients")
+	_, err := s.certs.shadow.Reload()
+	require.NoError(t, err)
+
+	presentedName := func(config *tls.Config) string {
+		return testutil.Must(config.GetClientCertificate(new(tls.CertificateRequestInfo))).Leaf.Subject.CommonName
+	}
+	tracker := s.trackerConfig()
+	assert.Equal(t, "shadow", presentedName(tracker.TLSConfigFor("member")))
+	assert.Equal(t, "clients", presentedName(s.proxyConfig().MemberTLSConfig("member")))
+	assert.Equal(t, "clients", presentedName(tracker.RelayTLSConfigFor("member")))
+	assert.True(t, tracker.HasRelayCertificate, "the tracker must test the clients' certificate too")
+
+	for _, cert := range s.certs.describe() {
+		assert.NotZero(t, cert.ExpiresAt, "the file of %s is not watched", cert.Flag)
 	}
 }
 

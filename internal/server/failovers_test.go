@@ -1,6 +1,7 @@
 package server
 
 import (
+	"cmp"
 	"slices"
 	"testing"
 	"time"
@@ -30,6 +31,7 @@ func TestFailoverHistory_RecordsOnlyMovesOfClients(t *testing.T) {
 	down := routing.EndpointStatus{IsDisconnected: true}
 	for name, tt := range map[string]struct {
 		status    routing.EndpointStatus
+		reason    routing.ExclusionReason // ReasonUnhealthy by default
 		actions   []endpoint.Action
 		usage     fixedUsage
 		isOnlyOne bool
@@ -44,6 +46,20 @@ func TestFailoverHistory_RecordsOnlyMovesOfClients(t *testing.T) {
 			status: down, actions: []endpoint.Action{endpoint.Close}, usage: fixedUsage{m1: 0},
 			want: report.Failover{Cause: report.FailoverUnreachable},
 		},
+		"a crash": {status: down, usage: fixedUsage{m1: 0}, want: report.Failover{Cause: report.FailoverUnreachable}},
+		"a frozen member": {
+			status: routing.EndpointStatus{SilentProbes: 2}, actions: []endpoint.Action{endpoint.Close},
+			usage: fixedUsage{m1: 1},
+			want:  report.Failover{Cause: report.FailoverUnreachable, Action: "close", Connections: 1},
+		},
+		"a partition": {
+			status: routing.EndpointStatus{IsLeaderless: true}, usage: fixedUsage{m1: 1},
+			actions: []endpoint.Action{endpoint.Close, endpoint.Redirect},
+			want:    report.Failover{Cause: report.FailoverNoLeader, Action: "close", Connections: 1},
+		},
+		"a divergence": {
+			reason: routing.ReasonDivergent, actions: []endpoint.Action{endpoint.Close}, usage: fixedUsage{m1: 3},
+		},
 		"a restart of an unused member": {status: down, usage: fixedUsage{m2: 3}},
 		"a restart of the only member":  {status: down, usage: fixedUsage{m1: 0}, isOnlyOne: true},
 		"an election":                   {status: routing.EndpointStatus{IsLeaderless: true}, usage: fixedUsage{m1: 3}},
@@ -57,7 +73,8 @@ func TestFailoverHistory_RecordsOnlyMovesOfClients(t *testing.T) {
 		for range 2 * maxFailovers {
 			for _, action := range append([]endpoint.Action{endpoint.Keep}, tt.actions...) {
 				h.observe(start, routing.Decision{Routes: routes, Exclusions: []routing.Exclusion{{
-					Endpoint: m1, Reason: routing.ReasonUnhealthy, Since: start, Action: action, Status: tt.status,
+					Endpoint: m1, Reason: cmp.Or(tt.reason, routing.ReasonUnhealthy),
+					Since: start, Action: action, Status: tt.status,
 				}}})
 			}
 			h.observe(end, routing.Decision{Routes: routes})

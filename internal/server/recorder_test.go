@@ -13,16 +13,19 @@ import (
 	"testing/synctest"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/server/status"
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/pkg/endpoint"
 	"github.com/etcd-parallax/parallax/shadow/divergence"
+	"github.com/etcd-parallax/parallax/shadow/guarantee"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 )
 
@@ -75,6 +78,7 @@ func TestRecorder_LogsFirstKeyOfEachMember(t *testing.T) {
 	find(divergence.MissingKey, "/b", 2, 3)
 	find(divergence.RevisionOffset, "", 3)
 	find(divergence.ChangedKey, "/c")
+	find(divergence.ChangedKey, "/c2")
 	record(incident.Resolved, nil)
 	record(incident.Opened, nil)
 	find(divergence.MissingKey, "/d", 2)
@@ -96,6 +100,44 @@ func TestRecorder_LogsFirstKeyOfEachMember(t *testing.T) {
 	if !slices.Equal(entries, want) {
 		t.Errorf("operational log:\n%s\nwant:\n%s", strings.Join(entries, "\n"), strings.Join(want, "\n"))
 	}
+}
+
+func TestRecorder_LogsKnownRaceOfEtcdWithoutAlerting(t *testing.T) {
+	var log testutil.LogBuffer
+	r := newUnstartedServer("", log.Logger()).newRecorder()
+	var v guarantee.ViolationEvent
+	v.Guarantee = guarantee.WatchOrder
+	r.recordViolation(v)
+	v.Reason = guarantee.ReasonEarlyProgressNotification
+	r.recordViolation(v)
+	assert.Regexp(t, "level=ERROR.*\n.*level=INFO", log.String())
+}
+
+func TestRecorder_LogsFailureAndRecoveryOfOutputOnce(t *testing.T) {
+	var log testutil.LogBuffer
+	r := newUnstartedServer("", log.Logger()).newRecorder()
+	for _, err := range []error{nil, assert.AnError, assert.AnError, nil, nil} {
+		r.onOutputResult(err)
+	}
+	assert.Regexp(t, "^.*failed to write.*\n.*resumed writing.*\n$", log.String())
+}
+
+func TestReload_ReopensRotatedDivergenceLog(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		path := filepath.Join(t.TempDir(), "log")
+		s := newIdleProxy(t, unusedEndpointFlag, "--divergence-log="+path)
+		s.recorder.start(t.Context())
+		defer s.recorder.stop()
+		s.recorder.recordEvent(incident.Event{Type: incident.Opened})
+		synctest.Wait()
+
+		require.NoError(t, os.Rename(path, path+".1"))
+		s.reload(s.cfg, func() (*config.Config, error) { return s.cfg, nil })
+		synctest.Wait()
+		s.recorder.recordEvent(incident.Event{Type: incident.Resolved})
+		synctest.Wait()
+		assert.FileExists(t, path)
+	})
 }
 
 // A damaged incident.json is reported, restores nothing, and is replaced.
@@ -139,6 +181,26 @@ func TestRecorder_RestoresOnlyIntactIncident(t *testing.T) {
 	}
 }
 
+// Without an incident, the detector would lift the drain of a member that nobody has repaired.
+func TestRecorder_KeepsDrainIfIncidentFileIsDamaged(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) { // a slow disk must not cause a timeout
+		s := newIdleProxy(t, unusedEndpointFlag, "--state-dir="+t.TempDir())
+		require.NoError(t, os.WriteFile(s.stateDir.pathOf(incidentFile), nil, 0o600))
+		s.members.RestorePin(routing.ClusterPin{
+			ClusterID: 100, AvoidedIDs: []quorum.MemberID{3}, ConfiguredEndpoints: s.cfg.Endpoints,
+		})
+		var events testutil.LogBuffer
+		s.stdout = &events
+		s.recorder.start(t.Context())
+		s.recorder.stop()
+
+		restored := s.divergenceDetector.Incident().Snapshot()
+		assert.Equal(t, []quorum.MemberID{3}, restored.Avoided)
+		assert.EqualValues(t, 100, restored.ClusterID)
+		assert.Contains(t, events.String(), `"event":"opened"`)
+	})
+}
+
 // The check command that an event suggests must connect to the members with
 // the same TLS settings as the shadow.
 func TestCheckTLSFlags(t *testing.T) {
@@ -152,7 +214,8 @@ func TestCheckTLSFlags(t *testing.T) {
 
 	cfg.Endpoints[0].Scheme = "https"
 	cfg.ShadowCert, cfg.ShadowKey = "/own", "/own-key"
-	const want = "--cacert=/ca --cert=/own --key=/own-key"
+	cfg.CACert, cfg.TLSServerName, cfg.InsecureSkipTLSVerify = "", "etcd", true
+	const want = "--cert=/own --key=/own-key --tls-server-name=etcd --insecure-skip-tls-verify"
 	if got := strings.Join(checkTLSFlags(cfg), " "); got != want {
 		t.Errorf("with --shadow-cert: flags = %q, want %q", got, want)
 	}
@@ -162,6 +225,8 @@ func TestCheckFlags_IncludeUserButNotPassword(t *testing.T) {
 	for want, cfg := range map[string]*config.Config{
 		"--user=root":                   {User: "root", Password: "hunter2"},
 		"--user=root --password-file=f": {User: "root", PasswordFile: "f"},
+		"--user=root --redact-keys=/a":  {User: "reader", PasswordFile: "f", RedactKeys: []string{"/a"}},
+		"":                              {},
 	} {
 		if got := strings.Join(checkFlags(cfg), " "); got != want {
 			t.Errorf("got %q, want %q", got, want)

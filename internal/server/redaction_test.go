@@ -57,6 +57,11 @@ func TestServer_RedactsKeysInAllOutputs(t *testing.T) {
 		_, outputs[path] = servetest.HTTPGet(t, "http://"+adminAddr+path)
 	}
 
+	waitFor(t, "the key for hashing values to be saved", func() bool {
+		_, err := os.Stat(filepath.Join(stateDir, "hash.key"))
+		return err == nil
+	})
+
 	cancel()
 	if err := <-runErr; err != nil {
 		t.Error(err)

@@ -19,6 +19,8 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/report/redact"
@@ -70,6 +72,7 @@ func TestServer_IgnoresDamagedStateFiles(t *testing.T) {
 			if !reporttest.Decode(t, body).HasNotice(report.CodeFileError) {
 				t.Errorf("the status report does not mention the file:\n%s", body)
 			}
+			assert.Contains(t, body, "could not load "+path)
 		})
 	}
 }
@@ -107,6 +110,50 @@ func TestStateDir_RetriesAndSavesPrivatelyAtShutdown(t *testing.T) {
 		if info, err := os.Stat(path); err != nil || info.Mode().Perm() != 0o600 {
 			t.Errorf("os.Stat() = %+v, %v; want mode 0600", info, err)
 		}
+	})
+}
+
+// Parallax may share its disk with etcd, so a write to etcd must not cause a write of the pin.
+func TestPin_SavesRevisionOnceAMinuteOrWhenDoubled(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 1, 100)
+		s := newUnstartedServer(t.TempDir(), slog.New(slog.DiscardHandler))
+		s.members = cluster.NewTracker(cluster.Config{Endpoints: c.Endpoints(), DialContext: etcdtest.Dial})
+		var wg sync.WaitGroup
+		t.Cleanup(wg.Wait)
+		s.startPinPersistence(t.Context(), &wg)
+		synctest.Wait()
+		assert.NoFileExists(t, s.stateDir.pathOf(pinFile), "no cluster is pinned yet")
+		assert.Empty(t, s.stateDir.notices(), "a missing file is normal")
+
+		wg.Go(func() { s.members.Run(t.Context()) })
+		savedAfter := func(delay time.Duration, revision int64) routing.ClusterPin {
+			c.Members[0].Update(func(m *etcdtest.Member) {
+				m.Revision, m.RaftIndex, m.AppliedIndex = revision, uint64(revision), uint64(revision)
+			})
+			time.Sleep(delay)
+			synctest.Wait()
+			return testutil.Must(loadState[routing.ClusterPin](s.stateDir, pinFile))
+		}
+		assert.EqualValues(t, 100, savedAfter(5*time.Second, 100).LatestRevision)
+		assert.EqualValues(t, 100, savedAfter(5*time.Second, 199).LatestRevision)
+		assert.EqualValues(t, 200, savedAfter(5*time.Second, 200).LatestRevision)
+		assert.EqualValues(t, 200, savedAfter(50*time.Second, 201).LatestRevision)
+		assert.EqualValues(t, 201, savedAfter(10*time.Second, 201).LatestRevision)
+
+		s.members.SetAvoidedMembers([]quorum.MemberID{1})
+		assert.NotEmpty(t, savedAfter(time.Second, 201).AvoidedIDs, "a drain must be saved at once")
+	})
+}
+
+func TestHashKey_SurvivesRestartOnlyInStateDir(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) { // a slow disk must not cause a timeout
+		load := func(dir string) []byte { return newUnstartedServer(dir, slog.New(slog.DiscardHandler)).loadHashKey() }
+		dir := t.TempDir()
+		first := load(dir)
+		assert.NotEmpty(t, first)
+		assert.Equal(t, first, load(dir))
+		assert.Nil(t, load(""))
 	})
 }
 

@@ -1,0 +1,83 @@
+package server
+
+import (
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/etcd-parallax/parallax/cluster/routing"
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/server/status"
+	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
+	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
+	"github.com/etcd-parallax/parallax/pkg/endpoint"
+	"github.com/etcd-parallax/parallax/proxy"
+)
+
+func TestStatus_CallsProxyIdleOnlyAfterAWhile(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newIdleProxy(t, unusedEndpointFlag)
+		assert.False(t, s.proxyState("").IsIdle)
+		time.Sleep(status.IdleTime + time.Second)
+		assert.True(t, s.proxyState("").IsIdle)
+	})
+}
+
+func TestStatus_ShowsWhatHappensToClients(t *testing.T) {
+	t.Parallel()
+	member := etcdtest.Start(t, 1, 10).Members[0]
+	s := newIdleProxy(t, "--endpoints="+member.URL, "--wait-for-majority", "--listen-admin-urls=")
+	stop := runInBackground(t, s)
+
+	waitFor(t, "the member to be usable", func() bool { return s.proxyState("").HasUsableEndpoint })
+	assert.Zero(t, s.proxyState("").Majority.UntappedAt)
+	servetest.HTTPGet(t, "http://"+s.clientListeners[0].Addr().String()+"/metrics")
+	waitFor(t, "the HTTP/1.1 client to count as unprotected", func() bool {
+		return !s.proxyState("").Majority.UntappedAt.IsZero()
+	})
+
+	s.proxyConfig().OnResetFailure(proxy.Client{CommonName: "curl"})
+	assert.Len(t, s.proxyState("").Drain.NotReset, 1)
+
+	s.failovers.observe(time.Now(), routing.Decision{Exclusions: []routing.Exclusion{{
+		Endpoint: member.Endpoint(), Status: routing.EndpointStatus{MemberID: member.ID},
+		Reason: routing.ReasonUnhealthy, Action: endpoint.Close,
+	}}})
+	assert.NotEmpty(t, s.proxyState("").Failovers)
+
+	require.NoError(t, s.checkNotShuttingDown())
+	stop()
+	require.Error(t, s.checkNotShuttingDown())
+}
+
+func TestStatus_CountsClientsAndRequests(t *testing.T) {
+	t.Parallel()
+	c := etcdtest.Start(t, 3, 10)
+	s := newIdleProxy(t, "--endpoints="+c.URLs()[0], "--listen-admin-urls=", "--drain-divergent=false")
+	assert.True(t, s.statusReport().HasNotice(report.CodeNotReady))
+	runInBackground(t, s)
+
+	kv := servetest.NewKVClient(t, s.clientListeners[0].Addr().String())
+	var r *report.Report
+	waitFor(t, "the member to be in rotation with one client", func() bool {
+		servingMemberID(t, kv)
+		r = s.statusReport()
+		m := r.Member("1")
+		return len(r.Members) == 3 && m.Routing == report.RoutingInRotation && *m.ClientConnections == 1
+	})
+	assert.Empty(t, r.Member("2").Routing, "no route leads to a discovered member")
+	assert.Equal(t, "64", r.Cluster.ID)
+	assert.NotZero(t, s.proxyState("").Admission)
+	waitFor(t, "the request to be counted", func() bool {
+		return s.proxyState("").RelayedCalls > 0 && s.readTotals().requests > 0
+	})
+
+	c.Members[0].Update(func(m *etcdtest.Member) { m.Revision = 11 })
+	waitFor(t, "the revision to be refreshed", func() bool {
+		s.refreshRevisions(t.Context(), r)
+		return r.Member("1").Revision == 11
+	})
+}
