@@ -117,6 +117,25 @@ func TestEviction_ResponseExemptsDrainingConn(t *testing.T) {
 	})
 }
 
+func TestEviction_SparesClientWithCertificate(t *testing.T) {
+	pki := newPKI(t)
+	serverConfig, clientConfig := pki.serverConfig("h2"), pki.clientConfig("h2")
+	serverConfig.ClientAuth, serverConfig.ClientCAs = tls.RequireAndVerifyClientCert, pki.roots
+	clientConfig.Certificates = []tls.Certificate{pki.certs[clientName]}
+	ep := startMember(t, respondWith(string(encodeFrame(t, writeSettings))))
+	p := New(Config{MaxConnections: 1, Endpoints: []endpoint.Endpoint{ep}, timeouts: testTimeouts})
+	address := pki.startProxyWith(t, p, &Listener{TLSConfig: func() *tls.Config { return serverConfig }})
+
+	client := tls.Client(dialTCP(t, address), clientConfig)
+	_, _ = client.Write(newClientFrames().bytes())
+	readUntilFrame(t, client, http2.FrameSettings)
+	require.Error(t, tls.Client(dialTCP(t, address), clientConfig).HandshakeContext(t.Context()))
+
+	remaining := p.SetRoutes(endpoint.Routes{Actions: actions{ep: endpoint.Close}})[ep]
+	require.Len(t, remaining, 1)
+	require.Equal(t, clientName, remaining[0].CommonName)
+}
+
 func TestEviction_DuringHandshakeLogsNoCertificateWarning(t *testing.T) {
 	var logs bytes.Buffer
 	p := New(Config{MaxConnections: 1, Metrics: NewMetrics(nil), Logger: slog.New(slog.NewTextHandler(&logs, nil))})

@@ -50,6 +50,7 @@ func TestRequestFilter_FirstRequest(t *testing.T) {
 		{"unlisted loopback address", "etcd.prod", get + "127.0.0.1:2379", rejected, rejected},
 		{"URL typed into a browser", "", get + "127.0.0.1\r\nSec-Fetch-Site: none", ok, ok},
 		{"cross-site image", "", get + "127.0.0.1\r\nSec-Fetch-Site: cross-site", rejected, ok},
+		{"image from another port", "", get + "127.0.0.1\r\nSec-Fetch-Site: same-site", rejected, ok},
 		{"cross-site form", "", post + "127.0.0.1\r\nOrigin: https://evil.example", rejected, ok},
 		{"opaque origin", "", post + "127.0.0.1\r\nOrigin: null", rejected, ok},
 		{"DNS rebinding", "", post + "evil.example\r\nOrigin: http://evil.example", rejected, ok},
@@ -126,6 +127,8 @@ func TestRequestFilter_IgnoresReadBoundaries(t *testing.T) {
 		"GET with a body":    {"GET" + withBody + get, true},
 		"WebSocket frames":   {upgrade + strings.Repeat("x", 2*maxHTTP1HeaderBytes), true},
 		"POST from a page":   {get + get + fromPage, false},
+		"POST after a HEAD":  {"HEAD / HTTP/1.1\r\nHost: a\r\n\r\n" + fromPage, false},
+		"chunked GET":        {"GET / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n1\r\nx\r\n0\r\n\r\n", true},
 		"long method":        {strings.Repeat("X", 2000) + fromPage, false},
 		"header with no end": {get + "GET /" + strings.Repeat("x", maxHTTP1HeaderBytes), false},
 	} {

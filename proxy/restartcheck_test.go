@@ -11,6 +11,7 @@ import (
 	"time"
 
 	promtest "github.com/prometheus/client_golang/prometheus/testutil"
+	"github.com/stretchr/testify/assert"
 	"golang.org/x/net/http2"
 
 	"github.com/etcd-parallax/parallax/pkg/endpoint"
@@ -105,6 +106,15 @@ func TestCheckWait(t *testing.T) {
 			f.expect(isServed, 0)
 			f.expectWaits(waitChecked, 1)
 		},
+		"requests one check, which releases every client": func(f *checkFixture) {
+			var numRequests atomic.Int32
+			f.cfg.RequestRestartCheck = func(endpoint.Endpoint) { numRequests.Add(1) }
+			f.setRoutesInOneSecond(routesWithCheck(endpoint.RestartCheckPassed))
+			time.AfterFunc(time.Second/2, func() { f.expect(isServed, time.Second/2) })
+			f.expect(isServed, time.Second)
+			f.expectWaits(waitChecked, 2)
+			assert.EqualValues(f.t, 1, numRequests.Load())
+		},
 		"ends if the check is impossible": func(f *checkFixture) {
 			f.setRoutesInOneSecond(routesWithCheck(endpoint.RestartCheckImpossible))
 			f.expect(isServed, time.Second)
@@ -142,9 +152,11 @@ func TestCheckWait(t *testing.T) {
 			f.dialErr.Store(new(syscall.ETIMEDOUT))
 			f.expect(isClosed, 0)
 			f.expect(isServed, 0)
-			f.dialErr.Store(new(syscall.ECONNREFUSED))
-			f.expect(isClosed, 0)
-			f.expect(isServed, MaxRestartCheckWait)
+			for _, refusal := range []syscall.Errno{syscall.ECONNREFUSED, syscall.EHOSTUNREACH, syscall.ENOENT} {
+				f.dialErr.Store(&refusal)
+				f.expect(isClosed, 0)
+				f.expect(isServed, MaxRestartCheckWait)
+			}
 		},
 		"is shared by the members that respond after a start": func(f *checkFixture) {
 			f.routeTo(uncheckedEndpoint, uncheckedEndpoint, otherEndpoint)
@@ -168,6 +180,14 @@ func TestCheckWait(t *testing.T) {
 			f.routeTo(otherEndpoint, uncheckedEndpoint, otherEndpoint)
 			f.expect(isServed, MaxRestartCheckWait)
 		},
+		"is not shared by a member that has refused a connection": func(f *checkFixture) {
+			f.routeTo(uncheckedEndpoint, uncheckedEndpoint, otherEndpoint)
+			f.expect(isServed, MaxRestartCheckWait)
+			f.routeTo(otherEndpoint, uncheckedEndpoint, otherEndpoint)
+			f.dialErr.Store(new(syscall.ECONNREFUSED))
+			f.expect(isClosed, 0)
+			f.expect(isServed, MaxRestartCheckWait)
+		},
 		"is granted again after a refusal at the gateway's address": func(f *checkFixture) {
 			f.request = "GET /version HTTP/1.1\r\nHost: etcd\r\n\r\n"
 			f.expect(isServed, MaxRestartCheckWait)
@@ -182,6 +202,13 @@ func TestCheckWait(t *testing.T) {
 			f.expect(isClosed, MaxRestartCheckWait)
 			f.expect(isServed, 0)
 			f.expectWaits(waitUnchecked, 0)
+		},
+		"does not give way if the request may have been applied": func(f *checkFixture) {
+			f.request = "POST /v3/kv/put HTTP/1.1\r\nHost: etcd\r\n\r\n"
+			routes := routesWithCheck(endpoint.RestartCheckPending)
+			routes.Priority = [][]endpoint.Endpoint{{otherEndpoint}, {uncheckedEndpoint}}
+			f.setRoutesInOneSecond(routes)
+			f.expect(isServed, MaxRestartCheckWait)
 		},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -4,9 +4,12 @@ import (
 	"context"
 	"io"
 	"net"
+	"net/netip"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	promtest "github.com/prometheus/client_golang/prometheus/testutil"
@@ -143,4 +146,74 @@ func TestSetRoutes_LogsClientsOfExcludedEndpoint(t *testing.T) {
 		p.SetRoutes(endpoint.Routes{Actions: actions{ep: endpoint.Close}})
 	}
 	wantDrainLogged(t, &log, ep, 1)
+}
+
+// A client that has left a member may still have the member's data in its cache.
+func TestEndpointsUsedSince_IncludesClosedConns(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCrowd(t, 1)
+		close(c.closable)
+		time.Sleep(time.Minute)
+		lastUse := time.Now()
+		require.Len(t, c.EndpointsUsedSince(lastUse), 1)
+
+		c.setAction(endpoint.Close)
+		require.Empty(t, c.openAfter(time.Minute))
+		require.Len(t, c.EndpointsUsedSince(lastUse), 1)
+		require.Empty(t, c.EndpointsUsedSince(time.Now()))
+	})
+}
+
+// The routes describe the server that is probed, so a client of another server would never be drained.
+func TestDrainer_FollowsProbesToAnotherAddress(t *testing.T) {
+	const inUse, other = "127.0.0.1", "127.0.0.2"
+	for name, tt := range map[string]struct {
+		probedAtDial, probedLater string
+		wantMoved                 bool
+	}{
+		"the probes leave the client's server":   {inUse, other, true},
+		"the probes move to the client's server": {other, inUse, false},
+		"the probes always used another address": {other, other, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			member := startMember(t, respondWith(string(encodeFrame(t, writeSettings))))
+			named := endpoint.Endpoint{Scheme: "http", Address: "etcd:2379"}
+			p := New(Config{Endpoints: []endpoint.Endpoint{named}})
+			p.cfg.dialContext = func(ctx context.Context, _ endpoint.Endpoint) (net.Conn, error) {
+				return dialEndpoint(ctx, member)
+			}
+			probe := func(address string) {
+				p.SetRoutes(endpoint.Routes{
+					Priority:        [][]endpoint.Endpoint{{named}},
+					ProbedAddresses: map[endpoint.Endpoint]netip.Addr{named: netip.MustParseAddr(address)},
+				})
+			}
+			probe(tt.probedAtDial)
+			client := dialTCP(t, startProxy(t, p))
+			_, _ = client.Write(newClientFrames().openStream(1, unaryMethod).bytes())
+			readUntilFrame(t, client, http2.FrameSettings)
+
+			probe(tt.probedLater)
+			d := newDrainer(p)
+			for range forceCloseTicks + 1 {
+				d.tick()
+			}
+			require.Equal(t, tt.wantMoved, p.NumConnsByEndpoint()[named] == 0, "whether the client was moved")
+			require.Equal(t, tt.wantMoved, slices.Contains(p.EndpointsUsedSince(time.Time{}), member),
+				"whether the old server counts as used")
+		})
+	}
+}
+
+func TestDrainer_SparesRequestIfMemberRecovers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCrowd(t, 1)
+		close(c.closable)
+		c.conns[0].request(3, "/etcdserverpb.KV/Put")
+		go c.RunDrainer(t.Context())
+		c.setAction(endpoint.CloseWhenIdle)
+		time.Sleep(time.Second)
+		c.setAction(endpoint.Keep)
+		require.Len(t, c.openAfter(time.Minute), 1)
+	})
 }

@@ -42,6 +42,12 @@ var violationScenarios = []scenario{
 		})
 		sc.writeFrame(ClientToServer, func(f *http2.Framer) error { return f.WritePing(false, [8]byte{}) })
 	}, wantFailure: ReasonProtocol},
+	{name: "CONTINUATION on another stream", write: func(sc *script) {
+		sc.writeFrame(ClientToServer, func(f *http2.Framer) error {
+			return f.WriteHeaders(http2.HeadersFrameParam{StreamID: 1})
+		})
+		sc.writeFrame(ClientToServer, func(f *http2.Framer) error { return f.WriteContinuation(3, false, nil) })
+	}, wantFailure: ReasonProtocol},
 	{name: "RST_STREAM with the wrong length", write: func(sc *script) {
 		sc.writeFrame(ClientToServer, func(f *http2.Framer) error {
 			return f.WriteRawFrame(http2.FrameRSTStream, 0, 1, make([]byte, 5))
