@@ -6,8 +6,10 @@ import (
 	"math/rand/v2"
 	"reflect"
 	"slices"
+	"strings"
 	"testing"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -23,8 +25,9 @@ func marshal(t *testing.T, m proto.Message) []byte {
 // claimsOf returns the claims decoded from responses that arrive in chunks of the given size.
 func claimsOf(t *testing.T, method string, req proto.Message, chunkSize int, responses ...proto.Message) []Claim {
 	var claims []Claim
-	d := &Decoder{method: method, emit: func(c Claim) { claims = append(claims, c) }}
-	if !d.AddRequest(marshal(t, req), true) {
+	d := NewDecoder(method, 0, func(c Claim) { claims = append(claims, c) })
+	request := marshal(t, req)
+	if half := len(request) / 2; !d.AddRequest(request[:half], false) || !d.AddRequest(request[half:], true) {
 		t.Fatal("the request was rejected")
 	}
 	for _, resp := range responses {
@@ -110,6 +113,169 @@ func FuzzDecoder_CutsList(f *testing.F) {
 	})
 }
 
+// The responses below are at revision 9, so a write finds the records of revision 8.
+var (
+	header     = &pb.ResponseHeader{Revision: 9}
+	keyA, keyZ = []byte("a"), []byte("z")
+	records    = []*mvccpb.KeyValue{{Key: keyA, ModRevision: 3}}
+)
+
+// describe formats claims for comparison. For example, `"a".."z"@9 has 1` means that the range holds
+// one record at revision 9.
+func describe(claims []Claim) string {
+	var parts []string
+	for _, c := range claims {
+		keys := fmt.Sprintf("%q@%d", c.Key, c.Revision)
+		if len(c.End) > 0 {
+			keys = fmt.Sprintf("%q..%q@%d", c.Key, c.End, c.Revision)
+		}
+		if c.KeysOnly {
+			keys += " without values"
+		}
+		switch {
+		case !c.IsVerifiable():
+			parts = append(parts, "unverifiable")
+		case c.Kind == Equality:
+			parts = append(parts, keys+" is equal")
+		default:
+			parts = append(parts, fmt.Sprint(keys, " has ", c.Count))
+		}
+	}
+	return strings.Join(parts, ", ")
+}
+
+func TestDecoder_ClaimsLists(t *testing.T) {
+	for _, tt := range []struct {
+		req     *pb.RangeRequest
+		numKeys int64 // in the whole range; the response has only the first
+		want    string
+	}{
+		{&pb.RangeRequest{}, 1, `"a".."z"@9 has 1`},
+		{&pb.RangeRequest{Revision: 5}, 1, `"a".."z"@5 has 1`},
+		{&pb.RangeRequest{KeysOnly: true}, 1, `"a".."z"@9 without values has 1`},
+		{&pb.RangeRequest{Limit: 1}, 51, `"a".."a\x00"@9 has 1`},
+		{&pb.RangeRequest{Limit: 1, SortOrder: pb.RangeRequest_DESCEND}, 50, `"a".."z"@9 is equal`},
+		{&pb.RangeRequest{Limit: 1, SortOrder: pb.RangeRequest_DESCEND}, 51, "unverifiable"},
+		{&pb.RangeRequest{KeysOnly: true, SortTarget: pb.RangeRequest_MOD}, 1, `"a".."z"@9 without values is equal`},
+		{&pb.RangeRequest{KeysOnly: true, SortTarget: pb.RangeRequest_VALUE}, 1, `"a".."z"@9 is equal`},
+		{&pb.RangeRequest{CountOnly: true}, 1, "unverifiable"},
+		{&pb.RangeRequest{MinModRevision: 3}, 1, `"a".."z"@9 is equal`},
+		{&pb.RangeRequest{MaxModRevision: 3}, 1, `"a".."z"@9 is equal`},
+		{&pb.RangeRequest{MinCreateRevision: 3}, 1, `"a".."z"@9 is equal`},
+		{&pb.RangeRequest{MaxCreateRevision: 3}, 1, `"a".."z"@9 is equal`},
+	} {
+		tt.req.Key, tt.req.RangeEnd = keyA, keyZ
+		resp := &pb.RangeResponse{Header: header, Kvs: records, Count: tt.numKeys, More: tt.numKeys > 1}
+		claims := claimsOf(t, pb.KV_Range_FullMethodName, tt.req, 1, resp)
+		require.Equal(t, tt.want, describe(claims), "%v", tt.req)
+		if claims[0].IsVerifiable() {
+			assert.Equal(t, keyZ, claims[0].RequestEnd, "%v", tt.req)
+		}
+	}
+}
+
+func TestDecoder_CutsOnlyOrderedListAfterLargeRecord(t *testing.T) {
+	resp := &pb.RangeResponse{Header: header, Kvs: []*mvccpb.KeyValue{{Key: keyA, Value: make([]byte, PartBytes)}}}
+	for want, req := range map[string]*pb.RangeRequest{
+		`"a"@9 has 1`: {Key: keyA},
+
+		`"a".."a\x00"@9 has 1, "a\x00".."z"@9 has 0`: {Key: keyA, RangeEnd: keyZ},
+
+		`"a".."z"@9 is equal`: {Key: keyA, RangeEnd: keyZ, SortOrder: pb.RangeRequest_DESCEND},
+	} {
+		assert.Equal(t, want, describe(claimsOf(t, pb.KV_Range_FullMethodName, req, 2*PartBytes, resp)))
+	}
+}
+
+func TestDecoder_ClaimsEachMessageOfRangeStream(t *testing.T) {
+	claims := claimsOf(t, pb.KV_RangeStream_FullMethodName, &pb.RangeRequest{Key: keyA, RangeEnd: keyZ}, 1,
+		&pb.RangeStreamResponse{RangeResponse: &pb.RangeResponse{Kvs: records}},
+		&pb.RangeStreamResponse{RangeResponse: &pb.RangeResponse{}},
+		&pb.RangeStreamResponse{RangeResponse: &pb.RangeResponse{Header: header}})
+	assert.Equal(t, `"a".."a\x00"@3 has 1, "a\x00".."z"@9 has 0`, describe(claims))
+}
+
+// A corrupt revision must not move the claim to a revision that no peer can read.
+func TestDecoder_TrustsHeaderOverRevisionOfRecord(t *testing.T) {
+	resp := &pb.RangeResponse{Header: header, Kvs: []*mvccpb.KeyValue{{Key: keyA, ModRevision: 1000}}}
+	claims := claimsOf(t, pb.KV_Range_FullMethodName, &pb.RangeRequest{Key: keyA}, 1, resp)
+	assert.Equal(t, `"a"@9 has 1`, describe(claims))
+}
+
+func TestDecoder_ClaimsDeletedRecords(t *testing.T) {
+	req := &pb.DeleteRangeRequest{Key: keyA, RangeEnd: keyZ}
+	for want, resp := range map[string]*pb.DeleteRangeResponse{
+		`"a".."z"@9 has 0`: {Header: header},
+		`"a".."z"@8 has 1`: {Header: header, Deleted: 1, PrevKvs: records},
+		"":                 {Header: header, Deleted: 1},
+	} {
+		assert.Equal(t, want, describe(claimsOf(t, pb.KV_DeleteRange_FullMethodName, req, 1, resp)))
+	}
+}
+
+func TestDecoder_ClaimsTransactions(t *testing.T) {
+	type op struct {
+		req  *pb.RequestOp
+		resp *pb.ResponseOp
+	}
+	get := op{
+		&pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: keyA}}},
+		&pb.ResponseOp{Response: &pb.ResponseOp_ResponseRange{ResponseRange: &pb.RangeResponse{Kvs: records}}},
+	}
+	put := func(previous *mvccpb.KeyValue) op {
+		return op{
+			&pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: keyA}}},
+			&pb.ResponseOp{Response: &pb.ResponseOp_ResponsePut{ResponsePut: &pb.PutResponse{PrevKv: previous}}},
+		}
+	}
+	remove := func(previous ...*mvccpb.KeyValue) op {
+		req := &pb.DeleteRangeRequest{Key: keyZ}
+		resp := &pb.DeleteRangeResponse{Deleted: int64(len(previous)), PrevKvs: previous}
+		return op{
+			&pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: req}},
+			&pb.ResponseOp{Response: &pb.ResponseOp_ResponseDeleteRange{ResponseDeleteRange: resp}},
+		}
+	}
+	nest := func(inner op) op {
+		req := &pb.TxnRequest{Success: []*pb.RequestOp{inner.req}}
+		resp := &pb.TxnResponse{Succeeded: true, Responses: []*pb.ResponseOp{inner.resp}}
+		return op{
+			&pb.RequestOp{Request: &pb.RequestOp_RequestTxn{RequestTxn: req}},
+			&pb.ResponseOp{Response: &pb.ResponseOp_ResponseTxn{ResponseTxn: resp}},
+		}
+	}
+	recordZ := &mvccpb.KeyValue{Key: keyZ}
+	compares := []*pb.Compare{{Key: keyA}, {Key: keyA, RangeEnd: keyZ}}
+
+	for name, tt := range map[string]struct {
+		compares  []*pb.Compare
+		hasFailed bool
+		ops       []op // of the branch taken
+		want      string
+	}{
+		"deletion":                  {ops: []op{remove(recordZ)}, want: `"z"@8 has 1`},
+		"deletion of an absent key": {ops: []op{remove(), get}, want: `"z"@9 has 0, "a"@9 has 1`},
+		"read after a deletion":     {ops: []op{remove(recordZ), get}, want: `"z"@8 has 1, "a"@9 has 1`},
+		"put with prev_kv":          {ops: []op{put(records[0])}, want: `"a"@8 has 1`},
+		"reads around a nested put": {ops: []op{get, nest(put(nil)), get}, want: `"a"@8 has 1, "a"@9 has 1`},
+
+		"true comparisons":       {compares: compares, want: `"a"@9 is equal, "a".."z"@9 is equal`},
+		"false comparisons":      {compares: compares, hasFailed: true, want: `"a"@9 is equal, unverifiable`},
+		"comparisons and a read": {compares: compares, ops: []op{get}, want: `"a"@9 has 1, "a".."z"@9 is equal`},
+		"successful swap":        {compares: compares, ops: []op{put(nil)}, want: ""},
+		"failed swap":            {compares: compares[:1], hasFailed: true, ops: []op{get}, want: `"a"@9 has 1`},
+	} {
+		req, resp := &pb.TxnRequest{Compare: tt.compares}, &pb.TxnResponse{Header: header, Succeeded: !tt.hasFailed}
+		for _, o := range tt.ops {
+			req.Success, resp.Responses = append(req.Success, o.req), append(resp.Responses, o.resp)
+		}
+		if tt.hasFailed {
+			req.Success, req.Failure = nil, req.Success
+		}
+		assert.Equal(t, tt.want, describe(claimsOf(t, pb.KV_Txn_FullMethodName, req, 1, resp)), name)
+	}
+}
+
 func TestDecoder_ClaimsEvents(t *testing.T) {
 	key := []byte("k")
 	first, second := &mvccpb.KeyValue{Key: key, ModRevision: 3}, &mvccpb.KeyValue{Key: key, ModRevision: 5}
@@ -143,4 +309,60 @@ func TestDecoder_RejectsTransactionWithTooManyParts(t *testing.T) {
 			}
 		}
 	}
+}
+
+func TestDecoder_RejectsInvalidMessages(t *testing.T) {
+	for _, method := range []string{
+		pb.KV_Range_FullMethodName, pb.KV_Put_FullMethodName, pb.KV_DeleteRange_FullMethodName,
+		pb.KV_Txn_FullMethodName, pb.Watch_Watch_FullMethodName,
+	} {
+		for name, response := range map[string]string{"truncated": "\x0a\x05", "malformed header": "\x0a\x01\x08"} {
+			d := NewDecoder(method, 0, func(Claim) {})
+			require.True(t, d.AddRequest(nil, true))
+			assert.False(t, d.AddResponse([]byte(response), true), "%s: %s", method, name)
+		}
+	}
+
+	newDecoder := func() *Decoder { return NewDecoder(pb.KV_Range_FullMethodName, 0, nil) }
+	twoKeys := slices.Concat(marshal(t, &pb.RangeRequest{Key: keyA}), marshal(t, &pb.RangeRequest{Key: keyZ}))
+	assert.False(t, newDecoder().AddRequest(twoKeys, true), "a request with two keys")
+	assert.False(t, newDecoder().AddResponse(nil, true), "a response without a request")
+}
+
+func TestDecoder_RetainsKeysButNotValues(t *testing.T) {
+	put := &pb.PutRequest{Key: make([]byte, 2000), Value: make([]byte, 10_000)}
+	inner := &pb.TxnRequest{Failure: []*pb.RequestOp{{Request: &pb.RequestOp_RequestPut{RequestPut: put}}}}
+	txn := &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestTxn{RequestTxn: inner}}}}
+	for method, req := range map[string]proto.Message{pb.KV_Put_FullMethodName: put, pb.KV_Txn_FullMethodName: txn} {
+		d := NewDecoder(method, 0, nil)
+		require.True(t, d.AddRequest(marshal(t, req), false))
+		require.True(t, d.AddRequest(nil, true))
+		assert.InDelta(t, len(put.Key), d.Size(), 1000, method)
+	}
+}
+
+func TestClaim_IsConfirmedOnlyBySameRecords(t *testing.T) {
+	first, last := &mvccpb.KeyValue{Key: keyA, Value: keyA}, &mvccpb.KeyValue{Key: keyZ}
+	for field, changed := range map[string]*mvccpb.KeyValue{
+		"key":             {Key: keyZ, Value: keyA},
+		"value":           {Key: keyA, Value: keyZ},
+		"create revision": {Key: keyA, Value: keyA, CreateRevision: 1},
+		"mod revision":    {Key: keyA, Value: keyA, ModRevision: 1},
+		"version":         {Key: keyA, Value: keyA, Version: 1},
+		"lease":           {Key: keyA, Value: keyA, Lease: 1},
+	} {
+		resp := &pb.RangeResponse{Kvs: []*mvccpb.KeyValue{changed, last}}
+		assert.False(t, Claim{Content: ContentOf(false, first, last)}.IsConfirmedBy(resp), field)
+
+		// etcd 3.7 omits the lease from keys-only responses.
+		keysOnly := Claim{KeysOnly: true, Content: ContentOf(true, first, last)}
+		assert.Equal(t, field == "lease", keysOnly.IsConfirmedBy(resp), field)
+	}
+}
+
+func TestClaim_IsSingleRecordOnlyWithFullRecordOfOneKey(t *testing.T) {
+	assert.True(t, Claim{Key: keyA}.IsSingleRecord())
+	assert.False(t, Claim{Key: keyA, End: keyZ}.IsSingleRecord())
+	assert.False(t, Claim{Key: keyA, KeysOnly: true}.IsSingleRecord())
+	assert.False(t, Claim{Key: keyA, Kind: Equality}.IsSingleRecord())
 }
