@@ -3,7 +3,14 @@ package majority
 import (
 	"testing"
 	"time"
+
+	"github.com/stretchr/testify/assert"
 )
+
+func TestVerifyTimeFor_IsFifthOfTimeoutButAtLeastHalfSecond(t *testing.T) {
+	assert.Equal(t, 2*time.Second, verifyTimeFor(10*time.Second))
+	assert.Equal(t, 500*time.Millisecond, verifyTimeFor(time.Second))
+}
 
 func TestWaitBudget_PaysOnlyForSlowJobs(t *testing.T) {
 	const ms = time.Millisecond
@@ -18,6 +25,8 @@ func TestWaitBudget_PaysOnlyForSlowJobs(t *testing.T) {
 		{"over a second of slow jobs", 4, 300 * ms, 0, true},
 		{"debt of 200 ms not yet earned", 4, 300 * ms, 399 * ms, true},
 		{"debt of 200 ms earned", 4, 300 * ms, 401 * ms, false},
+		{"a second of barely slow jobs", 20, 50 * ms, 0, true},
+		{"a suspended process owes only a second", 1, time.Hour, 2001 * ms, false},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			var b waitBudget
@@ -26,6 +35,7 @@ func TestWaitBudget_PaysOnlyForSlowJobs(t *testing.T) {
 			for range tt.numJobs {
 				b.beginWait(now)
 				now = now.Add(tt.each)
+				b.beginWait(now) // the proxy may poll again during a wait
 				b.endWait(now, tt.each)
 			}
 			if got := b.isSpent(now.Add(tt.idleAtLast)); got != tt.wantSpent {
@@ -52,8 +62,8 @@ func TestOverloadDetector_FollowsLatestJob(t *testing.T) {
 		later time.Duration
 		want  bool
 	}{
-		{"slow job", []time.Duration{overloadThreshold}, overloadCooldown - 1, true},
-		{"slow job long ago", []time.Duration{overloadThreshold}, overloadCooldown, false},
+		{"slow job", []time.Duration{overloadThreshold}, 3*time.Second - 1, true},
+		{"slow job long ago", []time.Duration{overloadThreshold}, 3 * time.Second, false},
 		{"fast job after a slow one", []time.Duration{overloadThreshold, overloadThreshold - 1}, 0, false},
 	} {
 		t.Run(tt.name, func(t *testing.T) {

@@ -21,3 +21,9 @@ func TestTally_MajorityCatchesUpDespiteDispute(t *testing.T) {
 	require.False(t, votes.hasCaughtUp(1, 11, now), "a revision that the majority has not reached")
 	require.False(t, votes.hasCaughtUp(3, 10, now), "the disputed member")
 }
+
+func TestTally_SilenceIsDisputeOnlyDuringTieOverRevisions(t *testing.T) {
+	for tie, want := range map[Tie]verdict{NoTie: silent, TieOverData: silent, TieOverRevisions: disputed} {
+		require.Equal(t, want, tally{voters: ids{1, 2, 3}, tie: tie}.decide(1, span{4, 5}, time.Now()), "tie %d", tie)
+	}
+}
