@@ -5,7 +5,9 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus/testutil"
 	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"github.com/etcd-parallax/parallax/cluster"
@@ -64,6 +66,82 @@ func TestJudgeSpan_FindsOnlyMissingEvents(t *testing.T) {
 	}
 }
 
+// awaitSameHistory returns a sample with which all members have joined the same-history group.
+func (f *referenceFixture) awaitSameHistory() (sample clusterStatusSample) {
+	rule := f.checker.watchCompleteness
+	f.waitFor("all members to join the same-history group", func() bool {
+		sample = sampleClusterStatus(f.tracker.View())
+		rule.checkForMissingEvents(sample, false, time.Now())
+		return len(rule.sameHistoryProcesses.processes) == 3
+	})
+	return sample
+}
+
+func (f *referenceFixture) numSkipped(reason SkipReason) int {
+	skipped := f.checker.metrics.skippedChecks.WithLabelValues(string(WatchCompleteness), string(reason))
+	return int(testutil.ToFloat64(skipped))
+}
+
+func TestCompletenessRule_SkipsSpanOfUnknownHistory(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newReferenceFixture(t)
+		rule, sample := f.checker.watchCompleteness, f.awaitSameHistory()
+		require.False(t, rule.addReferenceEvents(1, new(cluster.Conn), parseEvents("11+b")), "an unknown process")
+		require.True(t, rule.addReferenceEvents(1, sample.members[0].conn, parseEvents("11+a 12+a")))
+
+		for name, change := range map[string]func(*watchSpan){
+			"other cluster":                  func(s *watchSpan) { s.clusterID++ },
+			"other member at the endpoint":   func(s *watchSpan) { s.memberID++ },
+			"endpoint of no member":          func(s *watchSpan) { s.endpoint = kvEndpoint },
+			"stream older than the group":    func(s *watchSpan) { s.streamStartedAt = time.Now().Add(-time.Hour) },
+			"event that the reference lacks": func(s *watchSpan) { s.events[0].keyHash++ },
+		} {
+			span, before := f.spanFromSecondMember(10, 12, "12+a"), f.numSkipped(SkipUnknownHistory)
+			change(&span)
+			rule.submitSpan(span)
+			rule.checkForMissingEvents(sample, false, time.Now())
+			require.Empty(t, rule.suspects, name)
+			require.Equal(t, before+1, f.numSkipped(SkipUnknownHistory), name)
+		}
+	})
+}
+
+func TestCompletenessRule_LimitsWaitsForReferenceAndProbes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newReferenceFixture(t)
+		rule, sample := f.checker.watchCompleteness, f.awaitSameHistory()
+		checkAfter := func(d time.Duration) { rule.checkForMissingEvents(sample, false, time.Now().Add(d)) }
+
+		span := f.spanFromSecondMember(10, 12, "12+a")
+		rule.submitSpan(span)
+		span.events[0].keyHash++ // the stream reuses its buffer
+		rule.submitSpan(f.spanFromSecondMember(12, 13, "13+a"))
+		checkAfter(3*time.Second - 1)
+		require.Zero(t, f.numSkipped(SkipNotCovered))
+
+		rule.addReferenceEvents(1, sample.members[0].conn, parseEvents("11+a 12+a"))
+		checkAfter(3 * time.Second)
+		assert.Equal(t, 1, f.numSkipped(SkipNotCovered), "the reference watch has not reached revision 13")
+		assert.Equal(t, 1, int(testutil.ToFloat64(f.checker.metrics.checks[WatchCompleteness])))
+
+		// No probe confirms the missing event within 30 seconds.
+		checkAfter(33 * time.Second)
+		require.Len(t, rule.suspects, 1)
+		checkAfter(34 * time.Second)
+		assert.Equal(t, 1, f.numSkipped(SkipUnknownHistory))
+		assert.Empty(t, f.checker.LatestEvents())
+
+		// The number of suspects is bounded, and a divergence discards them all.
+		for range maxSuspects + 1 {
+			rule.submitSpan(f.spanFromSecondMember(10, 12, "12+a"))
+		}
+		checkAfter(time.Minute)
+		assert.Equal(t, 1, f.numSkipped(SkipOverloaded))
+		rule.checkForMissingEvents(sample, true, time.Now().Add(time.Minute))
+		assert.Equal(t, 1+maxSuspects, f.numSkipped(SkipUnknownHistory))
+	})
+}
+
 func TestCompletenessRule_ReportsOnlyWithinOneHistory(t *testing.T) {
 	for _, tc := range []struct {
 		name string
@@ -77,6 +155,15 @@ func TestCompletenessRule_ReportsOnlyWithinOneHistory(t *testing.T) {
 		{"no probe of the member", func(s *clusterStatusSample, _ *bool) {
 			s.members[1].probedAt = time.Time{}
 		}, false},
+		{"no probe of a majority", func(s *clusterStatusSample, _ *bool) {
+			s.members[0].probedAt, s.members[2].probedAt = time.Time{}, time.Time{}
+		}, false},
+		{"the member is probed too soon", func(s *clusterStatusSample, _ *bool) {
+			s.members[1].probedAt = time.Now().Add(time.Second)
+		}, false},
+		{"the member is replaced", func(s *clusterStatusSample, _ *bool) {
+			s.members[1].conn, s.members[1].leaderAndTerm = new(cluster.Conn), leaderAndTerm{}
+		}, false},
 		{"a majority restarts", func(s *clusterStatusSample, _ *bool) {
 			s.members[0].conn = new(cluster.Conn)
 			s.members[2].conn = new(cluster.Conn)
@@ -86,12 +173,7 @@ func TestCompletenessRule_ReportsOnlyWithinOneHistory(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				f := newReferenceFixture(t)
 				rule, now := f.checker.watchCompleteness, time.Now()
-				var sample clusterStatusSample
-				f.waitFor("all members to join the same-history group", func() bool {
-					sample = sampleClusterStatus(f.tracker.View())
-					rule.checkForMissingEvents(sample, false, now)
-					return len(rule.sameHistoryProcesses.processes) == 3
-				})
+				sample := f.awaitSameHistory()
 				rule.addReferenceEvents(1, sample.members[0].conn, parseEvents("11+a 12+a"))
 				rule.submitSpan(f.spanFromSecondMember(10, 12, "12+a"))
 				rule.checkForMissingEvents(sample, false, now)
@@ -131,6 +213,7 @@ func TestCompletenessRule_BoundsQueuedSpans(t *testing.T) {
 		if len(rule.queue) != limit {
 			t.Errorf("%d spans are queued, want %d", len(rule.queue), limit)
 		}
+		assert.Equal(t, 10, f.numSkipped(SkipOverloaded))
 		rule.checkForMissingEvents(sampleClusterStatus(f.tracker.View()), false, time.Now().Add(maxSpanWait))
 		if rule.queuedBytes != 0 {
 			t.Errorf("queuedBytes = %d after all spans have expired, want 0", rule.queuedBytes)

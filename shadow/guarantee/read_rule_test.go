@@ -73,6 +73,9 @@ func TestConfirmStaleRead_ExcludesOtherExplanations(t *testing.T) {
 		"source is silent":    {func(e *staleReadEvidence) { delete(e.statusRevisions, source) }, false, ""},
 		"server is silent":    {func(e *staleReadEvidence) { delete(e.statusRevisions, server) }, false, ""},
 		"no common log index": {func(e *staleReadEvidence) { e.revisionsAtIndex = nil }, false, ""},
+		"index of other connection": {
+			func(e *staleReadEvidence) { e.revisionsAtIndex[server] = at(14, 10) }, false, "",
+		},
 		"equal only below the floor": {
 			func(e *staleReadEvidence) {
 				e.revisionsAtIndex = cluster.RevisionsAtIndex{source: at(11, 9), server: at(12, 9)}

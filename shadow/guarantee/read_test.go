@@ -26,6 +26,7 @@ type readFixture struct {
 	t       *testing.T
 	members []*etcdtest.Member
 
+	hasSkew          bool
 	hasNoCommonIndex bool
 	numComparisons   int
 }
@@ -34,7 +35,7 @@ type readFixture struct {
 func newReadFixture(t *testing.T) *readFixture {
 	fake := etcdtest.Start(t, 3, 10)
 	tracker := cluster.NewTracker(cluster.Config{
-		Endpoints: fake.Endpoints(), ProbeInterval: 50 * time.Millisecond, DialContext: etcdtest.Dial,
+		Endpoints: fake.Endpoints(), ProbeInterval: 250 * time.Millisecond, DialContext: etcdtest.Dial,
 	})
 	f := &readFixture{t: t, members: fake.Members}
 	f.Checker = New(Config{
@@ -49,7 +50,7 @@ func newReadFixture(t *testing.T) *readFixture {
 	return f
 }
 
-func (f *readFixture) HasRevisionSkew() bool { return false }
+func (f *readFixture) HasRevisionSkew() bool { return f.hasSkew }
 
 func (f *readFixture) RevisionsAtIndex(_ context.Context, members []*cluster.Member) cluster.RevisionsAtIndex {
 	f.numComparisons++
@@ -167,6 +168,45 @@ func TestLinearizableRead_IsSilentIfRevisionsAreSkewed(t *testing.T) {
 	})
 }
 
+func TestLinearizableRead_DismissesHeldReadsOnceSkewIsKnown(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newReadFixture(t)
+		f.hasNoCommonIndex = true
+		for range maxSuspectedReads {
+			f.suspectRead()
+		}
+		f.readRule.confirmSuspectedReads(t.Context())
+
+		f.hasSkew = true
+		f.suspectRead()
+		f.readRule.confirmSuspectedReads(t.Context())
+		assert.Equal(t, 1, countSkippedReads(f.Checker, SkipOverloaded))
+		assert.Equal(t, maxSuspectedReads, countSkippedReads(f.Checker, SkipUnknownHistory))
+		assert.Equal(t, 1, f.numComparisons, "known skew needs no further evidence")
+	})
+}
+
+func TestChecker_RunReportsStaleReadAndRollback(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newReferenceFixture(t)
+		f.run()
+		time.Sleep(2 * time.Second) // for the watermarks and the checkpoint
+		reads := &readFixture{Checker: f.checker, t: t, members: f.fakes}
+
+		reads.suspectRead()
+		reads.setRevisions(11, 11, 11)
+		time.Sleep(2 * time.Second)
+		reads.restartWith(memberState{revision: 5}, f.fakes...)
+		time.Sleep(2 * time.Second)
+
+		var got []APIGuarantee
+		for _, e := range f.checker.LatestEvents() {
+			got = append(got, e.Guarantee)
+		}
+		assert.Equal(t, []APIGuarantee{LinearizableRead, Durability}, got)
+	})
+}
+
 // The restored cluster has passed the floor by the time of the confirmation.
 func TestLinearizableRead_IsSilentAcrossRestore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -177,6 +217,11 @@ func TestLinearizableRead_IsSilentAcrossRestore(t *testing.T) {
 			m.Restart(t)
 		}
 		f.decide(SkipUnknownHistory)
+
+		// The watermarks start over, even if no poll has seen the members disconnected.
+		f.restartWith(memberState{revision: 5}, f.members...)
+		time.Sleep(time.Second)
+		f.awaitWatermarks(5, 5, 5)
 	})
 }
 

@@ -17,6 +17,12 @@ func voter(id quorum.MemberID, conn int, leaderID quorum.MemberID) memberStatusS
 	return memberStatusSample{id: id, conn: &conns[conn], isVoter: true, leaderAndTerm: leaderAndTerm{leaderID, 2}}
 }
 
+func learner(id quorum.MemberID, conn int, leaderID quorum.MemberID) memberStatusSample {
+	m := voter(id, conn, leaderID)
+	m.isVoter = false
+	return m
+}
+
 // threeVoters returns a sample of a cluster with three voters, of which the
 // given ones are connected.
 func threeVoters(connected ...memberStatusSample) clusterStatusSample {
@@ -34,6 +40,9 @@ func TestSameHistoryProcessSet_Update(t *testing.T) {
 		{"one member restarts", threeVoters(voter(1, 4, 2), voter(2, 2, 2), voter(3, 3, 2)), true, 3},
 		{"one member forms its own cluster", threeVoters(voter(1, 1, 1), voter(2, 2, 1), voter(3, 4, 3)), true, 2},
 		{"a majority is down", threeVoters(voter(1, 1, 1)), false, 0},
+		{"a learner makes no majority", threeVoters(voter(1, 1, 1), learner(4, 4, 1)), false, 0},
+		{"one member restarts in an election", threeVoters(voter(1, 4, 0), voter(2, 2, 0), voter(3, 3, 0)), true, 2},
+		{"a new process has no vote", threeVoters(voter(1, 4, 2), voter(2, 2, 2), voter(3, 3, 0)), true, 2},
 		{"a majority is restored", threeVoters(voter(1, 1, 1), voter(2, 4, 2), voter(3, 5, 2)), false, 2},
 		{"all members are restored", threeVoters(voter(1, 4, 1), voter(2, 5, 1), voter(3, 6, 1)), false, 3},
 	} {

@@ -2,6 +2,8 @@ package guarantee
 
 import (
 	"context"
+	"log/slog"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -9,14 +11,18 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/client_golang/prometheus/testutil"
+	promtestutil "github.com/prometheus/client_golang/prometheus/testutil"
 	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
+	"github.com/etcd-parallax/parallax/pkg/guard"
 )
 
 // A referenceFixture is a Checker with the reference watch enabled, for three
@@ -27,6 +33,7 @@ type referenceFixture struct {
 	tracker *cluster.Tracker
 	checker *Checker
 	wg      sync.WaitGroup
+	log     testutil.LogBuffer
 
 	// watches receives each watch that a member has confirmed.
 	watches     chan servedWatch
@@ -53,10 +60,13 @@ func newReferenceFixture(t *testing.T) *referenceFixture {
 		})
 	}
 	f.tracker = cluster.NewTracker(cluster.Config{
-		Endpoints: fake.Endpoints(), ProbeInterval: 20 * time.Millisecond, DialContext: etcdtest.Dial,
+		Endpoints: fake.Endpoints(), ProbeInterval: 250 * time.Millisecond, DialContext: etcdtest.Dial,
 	})
 	f.checker = New(Config{
 		Members:                f.tracker,
+		RevisionSkewDetector:   &readFixture{members: f.fakes},
+		PanicGuard:             guard.New(slog.Default(), t.Fail),
+		Logger:                 slog.New(slog.NewTextHandler(&f.log, nil)),
 		Registerer:             prometheus.NewRegistry(),
 		CheckWatchCompleteness: true,
 		OnReferenceEvents:      f.ObserveReferenceWatchEvents,
@@ -92,8 +102,7 @@ func (f *referenceFixture) start(task func(context.Context)) {
 
 // run starts the rule, and returns its first watch.
 func (f *referenceFixture) run() servedWatch {
-	f.start(f.checker.watchCompleteness.runChecks)
-	f.start(f.checker.watchCompleteness.runReferenceWatch)
+	f.start(f.checker.Run)
 	return f.nextWatch()
 }
 
@@ -150,6 +159,88 @@ func TestReferenceWatch_IsCreatedAgainOnAnotherMember(t *testing.T) {
 	}
 }
 
+func TestReferenceWatch_LastsUntilPause(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newReferenceFixture(t)
+		rule := f.checker.watchCompleteness
+		revisionAfterSecond := func() int {
+			time.Sleep(time.Second)
+			return int(promtestutil.ToFloat64(rule.referenceRevision))
+		}
+		first := f.run()
+		assert.Equal(t, 10, revisionAfterSecond())
+		first.send(&pb.WatchResponse{})
+		first.send(&pb.WatchResponse{Events: parseEvents("11+a 12+a")})
+		first.send(&pb.WatchResponse{Events: parseEvents("9+a")})
+		assert.Equal(t, 12, revisionAfterSecond())
+
+		f.checker.cfg.PanicGuard.SetPaused(true)
+		rule.submitSpan(f.spanFromSecondMember(10, 12, ""))
+		assert.Zero(t, revisionAfterSecond())
+		assert.Empty(t, f.watches)
+		assert.Zero(t, promtestutil.ToFloat64(f.checker.metrics.checks[WatchCompleteness]))
+
+		f.checker.cfg.PanicGuard.SetPaused(false)
+		f.nextWatch()
+		assert.Empty(t, f.log.String(), "a pause is not a failure")
+	})
+}
+
+func TestReferenceWatch_WarnsOnceAndBacksOffWhileDenied(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newReferenceFixture(t)
+		var numAttempts atomic.Int64
+		for _, m := range f.fakes {
+			m.Update(func(m *etcdtest.Member) {
+				m.WatchFunc = func(stream pb.Watch_WatchServer) error {
+					numAttempts.Add(1)
+					_, err := stream.Recv()
+					servedWatch{m, stream}.send(&pb.WatchResponse{
+						Created: true, Canceled: true, CancelReason: rpctypes.ErrGRPCPermissionDenied.Error(),
+					})
+					return err
+				}
+			})
+		}
+		f.start(f.checker.Run)
+		f.waitFor("an attempt", func() bool { return numAttempts.Load() > 0 })
+		time.Sleep(time.Second)
+		assert.Equal(t, int64(4), numAttempts.Load(), "the delays are 100, 200, 400 and 800 ms")
+		assert.Equal(t, 1, strings.Count(f.log.String(), "etcd denied permission"))
+	})
+}
+
+func TestChooseReferenceMember_PrefersLeaderUnlessItFailed(t *testing.T) {
+	var rule watchCompletenessRule
+	all := threeVoters(voter(1, 1, 2), voter(2, 2, 2), voter(3, 3, 2))
+	rule.sameHistoryProcesses.update(all)
+	for _, tt := range []struct {
+		name         string
+		sample       clusterStatusSample
+		failed, want quorum.MemberID
+	}{
+		{"leader", all, 0, 2},
+		{"leader failed", all, 2, 1},
+		{"no alternative", threeVoters(voter(2, 2, 2)), 2, 2},
+		{"no leader", threeVoters(voter(1, 1, 0)), 0, 0},
+		{"unknown process", threeVoters(voter(2, 4, 2)), 0, 0},
+		{"learner", threeVoters(learner(1, 1, 2)), 0, 0},
+	} {
+		assert.Equal(t, tt.want, rule.chooseReferenceMember(tt.sample, tt.failed), tt.name)
+	}
+}
+
+func TestWatchStallDetector_AllowsThreeSecondsToReachMajority(t *testing.T) {
+	var d watchStallDetector
+	sample, start := threeVoters(voter(1, 1, 1), voter(2, 2, 1), voter(3, 3, 1)), time.Now()
+	sample.members[0].revision, sample.members[1].revision, sample.members[2].revision = 50, 20, 10
+
+	require.False(t, d.isStalled(10, sample, start))
+	assert.False(t, d.isStalled(19, sample, start.Add(3*time.Second)))
+	assert.True(t, d.isStalled(19, sample, start.Add(3*time.Second+1)))
+	assert.False(t, d.isStalled(20, sample, start.Add(time.Hour)), "only a minority is ahead")
+}
+
 func TestNextReferenceBackoff_GrowsToMinutesOnlyWhileDenied(t *testing.T) {
 	for _, tt := range []struct {
 		name                    string
@@ -177,7 +268,14 @@ func TestReferenceWatch_RevealsMissingEvent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newReferenceFixture(t)
 		f.run().send(&pb.WatchResponse{Events: parseEvents("11-a 12+a")})
-		f.checker.watchCompleteness.submitSpan(f.spanFromSecondMember(10, 12, "12+a"))
+		stream := f.checker.NewInspector(f.fakes[1].Endpoint())(pb.Watch_Watch_FullMethodName)
+		client := watchFixture{tb: t, stream: stream, partSize: 100}
+		header := &pb.ResponseHeader{ClusterId: kvClusterID, MemberId: 2, Revision: 12}
+		client.mustFeed(
+			createRequestWith(&pb.WatchCreateRequest{Key: []byte("a"), StartRevision: 11}),
+			&pb.WatchResponse{Header: header, Created: true},
+			&pb.WatchResponse{Header: header, Events: parseEvents("12+a")},
+		)
 		f.waitFor("a violation", func() bool { return len(f.checker.LatestEvents()) > 0 })
 
 		got := f.checker.LatestEvents()[0]
@@ -185,7 +283,9 @@ func TestReferenceWatch_RevealsMissingEvent(t *testing.T) {
 		assert.Equal(t, int64(11), got.Revision)
 		assert.Equal(t, "a", string(got.Key))
 		assert.Equal(t, quorum.MemberID(2), got.MemberID)
-		if n := testutil.ToFloat64(f.checker.metrics.checks[WatchCompleteness]); n != 1 {
+		assert.Equal(t, WatchCompleteness, got.Guarantee)
+		assert.Equal(t, f.fakes[1].Endpoint(), got.Endpoint)
+		if n := promtestutil.ToFloat64(f.checker.metrics.checks[WatchCompleteness]); n != 1 {
 			t.Errorf("%v spans were counted as checked, want 1", n)
 		}
 	})

@@ -167,6 +167,8 @@ func FuzzWatchScanner(f *testing.F) {
 		nil,
 		encodeWatchMessage(f, full),
 		encodeWatchMessage(f, rejectedResponse(-1)),
+		wrapInFields(wrapInFields(make([]byte, 200), 9), 1), // a header with a long unknown field
+		{9 << 3, 1}, // an unknown varint field
 		// Repeated fields, fields in another order, and unknown fields.
 		slices.Concat(encodeWatchMessage(f, eventsResponse(1, 3)), encodeWatchMessage(f, progressResponse(2, 0))),
 		wrapInFields(slices.Concat(wrapInFields([]byte{0x18, 7, 0x0a, 1, 'a'}, 2), wrapInFields(nil, 2, 1)), 11),

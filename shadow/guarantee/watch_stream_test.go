@@ -398,7 +398,7 @@ func TestWatchStream_ReportsViolations(t *testing.T) {
 			"event_before_start_revision 19<20",
 		},
 		"descending events in one response": {
-			single(3, eventsResponse(0, 4, 7, 6, 8)),
+			single(3, eventsResponse(0, 4, 7, 6, 9, 8)),
 			"event_out_of_order 6<7",
 		},
 		"descending fragments": {
@@ -515,6 +515,15 @@ func TestWatchStream_StopsAtUnexpectedMessage(t *testing.T) {
 		"event without a key":   {watchScript{&pb.WatchResponse{Events: []*mvccpb.Event{{}}}}, SkipUnsupported},
 		"interleaved fragments": {watchScript{fragmentResponse(0, 11), eventsResponse(1, 11)}, SkipUnsupported},
 		"progress in fragments": {watchScript{fragmentResponse(0, 11), progressResponse(0, 11)}, SkipUnsupported},
+		"fragment without events": {
+			watchScript{&pb.WatchResponse{Header: watchHeader(10), Fragment: true}}, SkipUnsupported,
+		},
+		"events in a create response": {
+			watchScript{&pb.WatchResponse{Created: true, Events: parseEvents("11+k")}}, SkipUnsupported,
+		},
+		"events in a cancel response": {
+			watchScript{&pb.WatchResponse{Canceled: true, Events: parseEvents("11+k")}}, SkipUnsupported,
+		},
 		"watch with the ID of -1": {
 			watchScript{createRequestWith(&pb.WatchCreateRequest{WatchId: -1})}, SkipUnsupported,
 		},
@@ -535,6 +544,27 @@ func TestWatchStream_StopsAtUnexpectedMessage(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestWatchStream_StopsAtMalformedMessage(t *testing.T) {
+	f := newWatchFixture(t)
+	assert.False(t, f.stream.RequestData([]byte{0, 0}, 2, true))
+	f.openStream()
+	assert.False(t, f.stream.ResponseData([]byte{0, 0}, 10, false))
+	f.stream.End(-1, true)
+	assert.Equal(t, 2, int(f.skipped(WatchOrder, SkipUnsupported)))
+	assert.Zero(t, f.skipped(WatchOrder, SkipOverloaded), "a stream is counted only once")
+}
+
+func TestWatchStream_ChecksOrderWithoutCompleteness(t *testing.T) {
+	f := newWatchFixture(t)
+	f.checker = New(Config{Registerer: prometheus.NewRegistry()})
+	f.openStream()
+	f.mustFeed(createRequest(0), createdResponse(0, 10), progressResponse(0, 12), eventsResponse(0, 12, 13))
+	f.stream.End(-1, true)
+	assert.Equal(t, "event_after_progress_notification 12<13", f.formatViolations())
+	assert.Equal(t, 3, int(testutil.ToFloat64(f.checker.metrics.checks[WatchOrder])))
+	assert.Zero(t, f.skipped(WatchCompleteness, SkipOverloaded))
 }
 
 func TestWatchStream_CountsInterruption(t *testing.T) {
@@ -632,6 +662,7 @@ func TestWatchStream_SkipsOnlyNewWatchesWhileMemoryIsExhausted(t *testing.T) {
 	withoutMemory(createdResponse(1, 10), createRequest(30), createRequest(30))
 	f.mustFeed(createRequest(5), createdResponse(2, 10), rejectedResponse(-1), createdResponse(3, 10),
 		eventsResponse(0, 3), eventsResponse(1, 20), eventsResponse(2, 30), eventsResponse(3, 4))
+	withoutMemory(createRequest(3), createdResponse(4, 10), eventsResponse(0, 4, 5))
 	f.end()
 
 	if got, want := f.formatViolations(), "event_before_start_revision 4<5"; got != want {
@@ -640,13 +671,14 @@ func TestWatchStream_SkipsOnlyNewWatchesWhileMemoryIsExhausted(t *testing.T) {
 	if got, want := f.formatSpans(), "2-3[3]"; got != want {
 		t.Errorf("got spans %q, want %q", got, want)
 	}
-	if got := f.skipped(WatchOrder, SkipOverloaded); got != 3 {
-		t.Errorf("got %v skipped watches, want 3", got)
+	if got := f.skipped(WatchOrder, SkipOverloaded); got != 4 {
+		t.Errorf("got %v skipped watches, want 4", got)
 	}
 }
 
 func TestWatchStream_ReleasesMemoryOfEndedWatches(t *testing.T) {
 	f := newWatchFixture(t)
+	f.partSize = 3
 	before := f.checker.watchState.usedBytes.Load()
 	for id := int64(0); id < 300; id += 3 {
 		f.mustFeed(createRequest(0), rejectedResponse(-1), createRequest(-1), createdResponse(id, 10),
