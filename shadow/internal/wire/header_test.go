@@ -21,6 +21,8 @@ func TestPrefix_ReadsHeaderFromAnyParts(t *testing.T) {
 		"end of a stream":       {message: "\x0a\x08\x0a\x06" + fields, isNested: true, hasHeader: true, want: header},
 		"middle of a stream":    {message: "\x0a\x02\x12\x00", isNested: true},
 		"field of a later etcd": {message: "\x0a\x09" + fields + "\x2a\x01x", hasHeader: true, want: header},
+		"tag within a string":   {message: "\x0a\x0a" + fields + "\x2a\x02\x18\x09", hasHeader: true, want: header},
+		"two-byte tag":          {message: "\x0a\x0b" + fields + "\x80\x01\x18\x20\x09", hasHeader: true, want: header},
 		"truncated revision":    {message: "\x0a\x03\x18\x83", hasHeader: true},
 		"empty header":          {message: "\x0a\x00", hasHeader: true},
 		"empty message":         {},

@@ -38,10 +38,19 @@ func TestRangeRequestScanner_RejectsAmbiguousEncodings(t *testing.T) {
 		"key beyond the end":     {0x0a, 3, 7 << 3, 1},
 		"varint without an end":  {7 << 3, 0x80},
 		"field number zero":      {0, 0},
+		"field zero as bytes":    {2, 7 << 3, 0},
 	} {
 		if isValid, _ := scanRangeRequest(request, 1); isValid {
 			t.Errorf("%s: the request was accepted", name)
 		}
+	}
+}
+
+func TestRangeRequestScanner_ReadsEachFieldSeparately(t *testing.T) {
+	for value, want := range map[byte]bool{0: false, 1: true} {
+		isValid, isSerializable := scanRangeRequest([]byte{0x0a, 1, 'k', 0x12, 2, 'k', '0', 7 << 3, value}, 1)
+		require.True(t, isValid)
+		require.Equal(t, want, isSerializable)
 	}
 }
 
