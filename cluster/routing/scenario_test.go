@@ -36,6 +36,7 @@ import (
 //
 //	A1/123         member 1 of cluster A, whose list has the voters 1, 2 and 3
 //	@1000          the revision and the raft indexes
+//	index=100      only the raft indexes
 //	from-a-backup  resets the raft indexes, as a snapshot restore does
 //	reconfigured   keeps the connection, which any other new identity replaces
 //	unidentified   forgets the identity
@@ -132,6 +133,12 @@ func newHealthyScenario(t *testing.T) scenario {
 	}
 	s.updateRouter()
 	return s
+}
+
+// observe runs the observe command on lines that are separated by semicolons.
+func (s *scenario) observe(t *testing.T, lines string) Decision {
+	s.runCommand(t, &datadriven.TestData{Cmd: "observe", Input: strings.ReplaceAll(lines, ";", "\n")})
+	return s.updateRouter()
 }
 
 // tick advances the time by a second, and updates the Router.
@@ -350,12 +357,15 @@ func (s *scenario) applyObservation(t *testing.T, server *fakeServer, word strin
 	}
 }
 
-// setRevisionOrIdentity applies a word of the form "@1000" or "A1/123".
+// setRevisionOrIdentity applies a word of the form "@1000", "index=100" or "A1/123".
 func (f *fakeServer) setRevisionOrIdentity(t *testing.T, word string) {
 	if revision, ok := strings.CutPrefix(word, "@"); ok {
 		n, err := strconv.Atoi(revision)
 		require.NoError(t, err)
 		f.Revision, f.CommitIndex = int64(n), uint64(n)
+		return
+	}
+	if _, err := fmt.Sscanf(word, "index=%d", &f.CommitIndex); err == nil {
 		return
 	}
 
