@@ -11,6 +11,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
+
+	"github.com/etcd-parallax/parallax/pkg/endpoint"
 )
 
 // If a new connection discards the token while a request is in flight, and no
@@ -74,5 +76,20 @@ func TestAuthSession_DeniedStatusSuggestsRootRole(t *testing.T) {
 		"3.6": rpctypes.ErrGRPCPermissionDenied,
 	} {
 		require.Contains(t, s.classifyStatusError(denial).Remedy, "root role", version)
+	}
+}
+
+func TestCheckAdvertised_WithholdsPasswordOnlyFromUnverifiedLocalListeners(t *testing.T) {
+	cfg := Config{Credentials: &Credentials{}, Endpoints: []endpoint.Endpoint{{Scheme: "http", Address: "127.0.0.1:1"}}}
+	for url, want := range map[string]error{
+		"http://127.0.0.1:1":  nil,
+		"https://127.0.0.1:2": nil,
+		"http://m2.test:2":    nil,
+		"http://127.0.0.1:2":  errUnlistedLoopback,
+		"http://0.0.0.0:2":    errUnlistedLoopback,
+	} {
+		ep, err := parseAdvertisedURL(url)
+		require.NoError(t, err)
+		require.ErrorIs(t, cfg.checkAdvertised(nil, ep), want, url)
 	}
 }

@@ -6,9 +6,11 @@ import (
 	"testing"
 	"testing/synctest"
 
+	"github.com/stretchr/testify/assert"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 	"github.com/etcd-parallax/parallax/pkg/endpoint"
 )
@@ -79,10 +81,14 @@ func TestTracker_DetectsClonedCluster(t *testing.T) {
 				})
 				waitForFirstView(t, tracker)
 
+				members := tracker.View().Members
 				numClones := 0
 				for _, ep := range tracker.Endpoints() {
 					if isReportedAsClone(tracker, ep) {
 						numClones++
+						waitFor(t, "clients to avoid the clone", func() bool {
+							return tracker.ExclusionReason(ep) == routing.ReasonForeignCluster
+						})
 					}
 				}
 				if numClones != tt.wantClones {
@@ -92,7 +98,6 @@ func TestTracker_DetectsClonedCluster(t *testing.T) {
 					return
 				}
 
-				members := tracker.View().Members
 				if len(members) == 0 {
 					t.Error("the view has no members")
 				}
@@ -249,5 +254,40 @@ func TestTracker_SkipsCloneCheckWithoutDiscovery(t *testing.T) {
 				t.Errorf("%s is not configured, but received %d Status requests", fake.URL, n)
 			}
 		}
+	})
+}
+
+func TestTracker_SpacesOutCloneChecksUpToOneMinute(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 2, 7)
+		advertised := c.Members[1] // has another ID, so its longer log does not prove a clone
+		advertised.Update(advanceRaftLog)
+		c.Members[0].Update(func(m *etcdtest.Member) {
+			m.RaftIndex, m.MemberListOverride = 9, []*pb.Member{{ID: 1, ClientURLs: []string{advertised.URL}}}
+		})
+		tracker := newTracker(cluster.Config{Endpoints: c.Endpoints()[:1], DiscoverMembers: true})
+
+		var checkedAt []int
+		for second := range 125 {
+			runRounds(t, tracker, 1)
+			if numCalls(advertised, pb.Maintenance_Status_FullMethodName) > len(checkedAt) {
+				checkedAt = append(checkedAt, second)
+			}
+		}
+		assert.Equal(t, []int{0, 1, 3, 7, 15, 31, 63, 123}, checkedAt)
+		assert.Empty(t, tracker.Problems())
+	})
+}
+
+// The clone check carries the auth token, which any local user could collect at a loopback address.
+func TestTracker_SkipsCloneCheckAtUnsafeAddress(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 2, 7)
+		c.Members[0].Update(func(m *etcdtest.Member) {
+			m.MemberListOverride = []*pb.Member{{ID: 1, ClientURLs: c.URLs()[1:]}}
+		})
+		cfg := cluster.Config{Endpoints: c.Endpoints()[:1], DiscoverMembers: true, Credentials: &cluster.Credentials{}}
+		runRounds(t, newTracker(cfg), 1)
+		assert.Zero(t, numCalls(c.Members[1], pb.Maintenance_Status_FullMethodName))
 	})
 }

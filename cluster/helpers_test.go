@@ -10,6 +10,7 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"go.uber.org/goleak"
 
 	"github.com/etcd-parallax/parallax/cluster"
@@ -173,6 +174,39 @@ func crashOnRead(fake *etcdtest.Member) {
 			go m.Stop()
 			<-ctx.Done()
 			return nil, ctx.Err()
+		}
+	})
+}
+
+// runRounds runs n rounds of probes, each after a second of simulated time.
+func runRounds(t *testing.T, tracker *cluster.Tracker, n int) {
+	for range n {
+		time.Sleep(time.Second)
+		tracker.RunProbeRound(t)
+	}
+}
+
+// ignoreRoutes is a Config.OnRoutes that makes the tracker behave as it does in a proxy.
+func ignoreRoutes(endpoint.Routes) {}
+
+// These faults are arguments for etcdtest.Member.Update.
+func noFault(*etcdtest.Member)         {}
+func becomeLearner(m *etcdtest.Member) { m.IsLearner = true }
+func loseLeader(m *etcdtest.Member)    { m.LeaderID = 0 }
+func hangStatus(m *etcdtest.Member)    { m.HangStatus = true }
+func denyStatus(m *etcdtest.Member)    { m.StatusErr = rpctypes.ErrGRPCPermissionDenied }
+func changeCluster(m *etcdtest.Member) { m.ClusterID, m.Revision = 200, 1 }
+func failMemberList(m *etcdtest.Member) {
+	m.MethodErrors = map[string]error{pb.Cluster_MemberList_FullMethodName: rpctypes.ErrGRPCTimeout}
+}
+
+// mutateStatus applies change to each of the member's Status responses.
+func mutateStatus(fake *etcdtest.Member, change func(*pb.StatusResponse)) {
+	fake.Update(func(m *etcdtest.Member) {
+		m.MutateResponse = func(resp any) {
+			if s, ok := resp.(*pb.StatusResponse); ok {
+				change(s)
+			}
 		}
 	})
 }

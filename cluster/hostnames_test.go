@@ -12,6 +12,7 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/internal/testutil"
@@ -88,6 +89,7 @@ func TestMovedNames_NeedsSeveralAnswersWithoutProbedAddress(t *testing.T) {
 
 		m.answerFor(time.Minute, "127.0.0.99", m.address.String())
 		assert.Empty(t, m.MovedNames())
+		assert.Equal(t, 1, m.log.Count("in use again"))
 	})
 }
 
@@ -113,6 +115,10 @@ func TestMovedNames_EndsWithOldServer(t *testing.T) {
 		synctest.Wait()
 		assert.Empty(t, m.MovedNames())
 		assert.Empty(t, m.RoutingDecision().ProbedAddresses)
+
+		before := m.numLookups.Load()
+		m.answerFor(30*time.Second, "127.0.0.99")
+		assert.Equal(t, before, m.numLookups.Load(), "there is no address to compare an answer with")
 	})
 }
 
@@ -138,5 +144,39 @@ func TestMovedNames_LeavesForeignServerWhenNameMovesBack(t *testing.T) {
 		before := m.numDials.Load()
 		m.answerFor(time.Minute, "127.0.0.99")
 		assert.Greater(t, m.numDials.Load(), before)
+	})
+}
+
+// A Pod can get the old address of another Pod while DNS is stale.
+func TestMovedNames_LeavesMemberIfOnlyAnotherMemberAdvertisesName(t *testing.T) {
+	name := []string{"http://etcd.test:2379"}
+	for _, ownURLs := range [][]string{name, nil} {
+		synctest.Test(t, func(t *testing.T) {
+			m, fake := startNamedMember(t)
+			fake.Update(func(fake *etcdtest.Member) {
+				fake.MemberListOverride = []*pb.Member{{ID: 1, ClientURLs: ownURLs}, {ID: 2, ClientURLs: name}}
+			})
+			conn := connAt(m.Tracker, m.endpoint)
+			m.answerFor(30*time.Second, "127.0.0.99")
+			assert.Equal(t, ownURLs != nil, conn.Alive(), "the member advertises %v", ownURLs)
+		})
+	}
+}
+
+func TestMovedNames_LeavesOldServerAfterTenSecondsOfSilence(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		m, fake := startNamedMember(t)
+		m.answerFor(time.Minute, "127.0.0.99")
+		conn := connAt(m.Tracker, m.endpoint)
+
+		fake.Update(func(fake *etcdtest.Member) { fake.MutateResponse = func(any) { <-t.Context().Done() } })
+		m.answerFor(9*time.Second, "127.0.0.99")
+		assert.True(t, conn.Alive())
+		m.answerFor(3*time.Second, "127.0.0.99")
+		assert.False(t, conn.Alive())
+
+		fake.Update(func(fake *etcdtest.Member) { fake.MutateResponse = nil })
+		m.answerFor(30*time.Second, "127.0.0.99")
+		assert.Empty(t, m.MovedNames(), "the earlier lookups were for the old connection")
 	})
 }

@@ -4,11 +4,14 @@ import (
 	"slices"
 	"testing"
 	"testing/synctest"
+	"time"
 
+	"github.com/stretchr/testify/assert"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 )
 
@@ -143,4 +146,104 @@ func TestTracker_IgnoresVoterListedByOnlyOneMember(t *testing.T) {
 			t.Error("the view has no members")
 		}
 	})
+}
+
+func TestTracker_ReusesMemberListOnlyWhileClusterIsSteady(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 3, 7)
+		tracker := newTracker(cluster.Config{Endpoints: c.Endpoints(), MemberListInterval: time.Minute})
+		runRounds(t, tracker, 2)
+		listsInThreeRounds := func() int {
+			before := numCalls(c.Members[0], pb.Cluster_MemberList_FullMethodName)
+			runRounds(t, tracker, 3)
+			return numCalls(c.Members[0], pb.Cluster_MemberList_FullMethodName) - before
+		}
+		assert.Zero(t, listsInThreeRounds(), "steady")
+		assert.Len(t, tracker.View().VoterIDs, 3)
+
+		time.Sleep(time.Minute)
+		assert.Equal(t, 1, listsInThreeRounds(), "after the interval")
+		c.Members[2].Restart(t)
+		assert.Positive(t, listsInThreeRounds(), "after a restart")
+		c.Members[2].Update(loseLeader)
+		assert.Equal(t, 3, listsInThreeRounds(), "while a member fails")
+		c.Members[2].Update(func(m *etcdtest.Member) { m.LeaderID = 1 })
+		assert.Equal(t, 1, listsInThreeRounds(), "after its recovery")
+
+		// A member is added but does not start. Then it is removed, and so is a running member.
+		for _, ids := range [][]uint64{{1, 2, 3, 4}, {1, 2}} {
+			for _, fake := range c.Members {
+				setMemberList(fake, ids...)
+			}
+			time.Sleep(time.Minute)
+			assert.Equal(t, 3, listsInThreeRounds(), "with the voters %v", ids)
+		}
+	})
+}
+
+// Only one of three voters responds. Neither its second address nor a removed member makes a quorum.
+func TestTracker_CountsEachVotersListOnce(t *testing.T) {
+	for _, version := range []string{"3.4.23", "3.5.0"} {
+		synctest.Test(t, func(t *testing.T) {
+			c := etcdtest.Start(t, 3, 7)
+			for i, id := range []quorum.MemberID{1, 1, 4} {
+				c.Members[i].Update(func(m *etcdtest.Member) { m.ID, m.Version = id, version })
+				c.Members[i].Update(advanceRaftLog)
+				setMemberList(c.Members[i], 1, 2, 3)
+			}
+			tracker := newSteppedTracker(t, c)
+			runRounds(t, tracker, 2)
+			assert.Len(t, tracker.View().MemberIDs, 3, version)
+			assert.Empty(t, tracker.View().VoterIDs, version)
+		})
+	}
+}
+
+func TestTracker_Etcd34ListsMayBeStale(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 3, 7)
+		simulateEtcd34(c)
+		tracker := newSteppedTracker(t, c)
+		assert.Empty(t, tracker.View().VoterIDs, "no member is known to have applied an earlier commit index")
+
+		for _, fake := range c.Members {
+			fake.Update(func(m *etcdtest.Member) { m.RaftIndex, m.AppliedIndex = 100+uint64(m.ID), 100+uint64(m.ID) })
+			setMemberList(fake, 1, 2, 3, 4)
+			runRounds(t, tracker, 1)
+			assert.Len(t, tracker.View().MemberIDs, 4, "member %s has applied the most", fake.ID)
+			setMemberList(fake, 1, 2, 3)
+		}
+
+		c.Members[2].Update(failMemberList)
+		runRounds(t, tracker, 1)
+		assert.Empty(t, tracker.View().VoterIDs, "the list that is missing might differ")
+	})
+}
+
+func TestTracker_ToleratesWrongListOnlyWithinRaftGroup(t *testing.T) {
+	for name, tt := range map[string]struct {
+		tolerate     bool
+		list         []uint64
+		leader, term uint64
+		wantRead     bool
+	}{
+		"same leader and term": {tolerate: true, list: []uint64{1, 3}, leader: 1, term: 2, wantRead: true},
+		"option is off":        {list: []uint64{1, 3}, leader: 1, term: 2},
+		"lists only itself":    {tolerate: true, list: []uint64{3}, leader: 1, term: 2},
+		"another leader":       {tolerate: true, list: []uint64{1, 3}, leader: 3, term: 2},
+		"another term":         {tolerate: true, list: []uint64{1, 3}, leader: 1, term: 3},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := etcdtest.Start(t, 5, 7)
+				fake := c.Members[2]
+				setMemberList(fake, tt.list...)
+				mutateStatus(fake, func(resp *pb.StatusResponse) { resp.Leader, resp.RaftTerm = tt.leader, tt.term })
+				tracker := newTracker(cluster.Config{Endpoints: c.Endpoints()[:3], TolerateWrongLists: tt.tolerate})
+				runRounds(t, tracker, 1)
+				assert.Equal(t, tt.wantRead, connAt(tracker, fake.Endpoint()) != nil)
+				assert.Equal(t, routing.ReasonForeignCluster, tracker.ExclusionReason(fake.Endpoint()))
+			})
+		})
+	}
 }

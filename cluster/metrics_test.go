@@ -8,11 +8,14 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/common/expfmt"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 )
 
@@ -153,5 +156,30 @@ func TestMetrics_IncludeDiscoveredEndpointsWhileTheyGetClients(t *testing.T) {
 		waitFor(t, "the discovered endpoint", isExported)
 		c.Members[2].Stop()
 		waitFor(t, "its series to be deleted", func() bool { return !isExported() })
+	})
+}
+
+func TestMetrics_CountRequestsAndUnmonitoredMembers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, registry := etcdtest.Start(t, 3, 7), prometheus.NewRegistry()
+		tracker := newTracker(cluster.Config{Endpoints: c.Endpoints()[:1], Metrics: cluster.NewMetrics(registry)})
+		runRounds(t, tracker, 1)
+		firstSeenAt := time.Now()
+		runRounds(t, tracker, 1)
+		resp := readTestKey(cluster.WithComponent(t.Context(), "scan"), tracker.View().Member(1))
+		c.Members[0].Update(func(m *etcdtest.Member) { m.ReadErr = status.Error(99, "not a standard code") })
+		readTestKey(t.Context(), tracker.View().Member(1))
+
+		var text strings.Builder
+		for _, family := range testutil.Must(registry.Gather()) {
+			testutil.Must(expfmt.MetricFamilyToText(&text, family))
+		}
+		assert.Subset(t, strings.Split(text.String(), "\n"), []string{
+			`parallax_member_requests_total{code="OK",component="scan",member_id="1"} 1`,
+			`parallax_member_requests_total{code="Unknown",component="other",member_id="1"} 1`,
+			fmt.Sprint(`parallax_member_response_bytes_total{component="scan",member_id="1"} `, resp.Bytes),
+			`parallax_unmonitored_members 2`,
+		})
+		assert.InDelta(t, firstSeenAt.Unix(), metricByMember(t, registry, unverifiedSinceMetric)["1"], 0)
 	})
 }

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -530,4 +531,144 @@ func TestRouting_ExpectsCheckUnlessVersionsAreTooOld(t *testing.T) {
 			}
 		}
 	}
+}
+
+// Any local user can listen at a loopback address that a remote member advertises by mistake, and
+// would receive the passwords of the clients that fail over to it.
+func TestRouting_FailsOverToLoopbackAddressOnlyIfClusterIsLocal(t *testing.T) {
+	const localPeer, remotePeer = "http://127.0.0.1:2380", "http://m3.test:2380"
+	for name, tt := range map[string]struct {
+		peerURL                                           string
+		failover, hasRemoteEndpoint, isUnpinned, wantUsed bool
+	}{
+		"local member":                   {peerURL: localPeer, failover: true, wantUsed: true},
+		"remote member":                  {peerURL: remotePeer, failover: true},
+		"remote member before any pin":   {peerURL: remotePeer, failover: true, isUnpinned: true},
+		"remote member without failover": {peerURL: remotePeer, wantUsed: true},
+		"remote configured endpoint":     {peerURL: localPeer, failover: true, hasRemoteEndpoint: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := etcdtest.Start(t, 3, 1)
+				c.Members[2].Update(func(m *etcdtest.Member) { m.PeerURLs = []string{tt.peerURL} })
+				cfg := cluster.Config{Endpoints: c.Endpoints()[:2], DiscoverMembers: true}
+				cfg.FailoverToDiscovered = tt.failover
+				if tt.hasRemoteEndpoint {
+					cfg.Endpoints[1].Address = "m2.test:2379"
+				}
+				if tt.isUnpinned { // an empty cluster is not pinned while an endpoint rejects the probes
+					c.Members[1].Update(denyStatus)
+				}
+
+				tracker := newTracker(cfg)
+				runRounds(t, tracker, 2)
+				require.Equal(t, tt.isUnpinned, tracker.ServedClusterID() == 0)
+				assert.Equal(t, tt.wantUsed, numCalls(c.Members[2], pb.Maintenance_Status_FullMethodName) > 0)
+			})
+		})
+	}
+}
+
+func TestRestorePin_SuppliesAvoidedMembersAndSafeAddresses(t *testing.T) {
+	for name, tt := range map[string]struct {
+		cfg                     cluster.Config
+		wantAvoided, wantDialed bool
+	}{
+		"discovery":        {cluster.Config{DiscoverMembers: true}, true, true},
+		"no discovery":     {cluster.Config{}, true, false},
+		"no draining":      {cluster.Config{RouteToDivergentMembers: true}, false, false},
+		"password was set": {cluster.Config{DiscoverMembers: true, Credentials: &cluster.Credentials{}}, true, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := etcdtest.Start(t, 2, 7)
+				c.Members[0].Stop()
+				configured, discovered := c.Endpoints()[:1], c.Endpoints()[1:]
+				tt.cfg.Endpoints = configured
+				tracker := newTracker(tt.cfg)
+				tracker.RestorePin(routing.ClusterPin{
+					ClusterID: c.ID, AvoidedIDs: []quorum.MemberID{1},
+					Voters: []routing.Voter{{ID: 1, Addresses: configured}, {ID: 2, Addresses: discovered}},
+				})
+				assert.Equal(t, c.ID, tracker.ServedClusterID())
+				assert.Equal(t, configured, tracker.RoutingDecision().Pin.ConfiguredEndpoints)
+				assert.Equal(t, tt.wantAvoided, tracker.ExclusionReason(configured[0]) == routing.ReasonDivergent)
+
+				runRounds(t, tracker, 1)
+				assert.Equal(t, tt.wantDialed, tracker.EndpointLiveness(discovered[0]) == cluster.Responding)
+			})
+		})
+	}
+}
+
+// Without its member list, a wiped member that has kept its IDs would pass for a pinned voter.
+func TestRouting_WipedMemberStaysForeignUntilAccepted(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 3, 7)
+		tracker, wiped := newSteppedTracker(t, c), c.Members[2]
+		member := tracker.View().Member(3)
+		wiped.Update(func(m *etcdtest.Member) { m.Revision, m.MemberListOverride = 1, []*pb.Member{{ID: 3}} })
+		for _, fault := range []func(*etcdtest.Member){noFault, failMemberList} {
+			wiped.Update(fault)
+			wiped.Restart(t)
+			runRounds(t, tracker, 1)
+			require.Equal(t, routing.ReasonForeignCluster, tracker.ExclusionReason(wiped.Endpoint()))
+			assert.Equal(t, cluster.CauseForeignCluster, tracker.MemberProblem(3).Cause)
+			assert.Nil(t, member.Conn(), "an earlier view must not read from the member")
+			assert.Nil(t, tracker.View().MemberAt(wiped.Endpoint()))
+		}
+
+		refusal := tracker.RoutingDecision().Exclusions[0].ClusterSwitchRefusal
+		tracker.SetAcceptClusterFlagValue(refusal.AcceptClusterToken)
+		runRounds(t, tracker, 1)
+		assert.Equal(t, [][]endpoint.Endpoint{{wiped.Endpoint()}}, tracker.RoutingDecision().Priority)
+	})
+}
+
+// Logins and leases let the raft index catch up with the revision, which hides the restore.
+func TestRouting_RemembersRestoreUntilMemberRestarts(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 1, 7)
+		fake := c.Members[0]
+		fake.Update(func(m *etcdtest.Member) { m.RaftIndex, m.LeaderID = 4, 0 })
+		tracker := newSteppedTracker(t, c)
+		observed := func() routing.EndpointStatus { return tracker.RoutingDecision().Exclusions[0].Status }
+
+		fake.Update(func(m *etcdtest.Member) { m.RaftIndex = 9 })
+		runRounds(t, tracker, 1)
+		assert.True(t, observed().WasRestored)
+		assert.True(t, observed().IsLocal)
+		want := routing.Cluster{ID: c.ID, VoterIDs: []uint64{1}, Revision: 7, CommitIndex: 9}
+		assert.Equal(t, want, observed().Cluster())
+
+		fake.Restart(t)
+		runRounds(t, tracker, 1)
+		assert.False(t, observed().WasRestored)
+		assert.Equal(t, time.Now(), observed().ConnectedAt)
+	})
+}
+
+// A load balancer that terminates HTTP/2 can send each request to a different member.
+func TestRouting_KeepsLoadBalancerWhoseMemberChanges(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 3, 7)
+		balancer := startLoadBalancer(t, c.Members)
+		tracker := newTracker(cluster.Config{Endpoints: []endpoint.Endpoint{balancer}, OnRoutes: ignoreRoutes})
+		tracker.SetRestartChecksEnabled(true)
+		runRounds(t, tracker, 1)
+		assert.False(t, tracker.IsRestartCheckUrgent())
+
+		c.Members[0].Update(func(m *etcdtest.Member) { m.ID = 3 })
+		c.Members[2].Update(func(m *etcdtest.Member) { m.ID = 1 })
+		for range 2 {
+			runRounds(t, tracker, 1)
+			assert.True(t, tracker.RoutingDecision().IsInRotation(balancer))
+			assert.True(t, tracker.RoutingDecision().ReliesOnLoadBalancer)
+		}
+		assert.Zero(t, numCalls(c.Members[2], pb.Maintenance_Status_FullMethodName), "the probes have redialed")
+
+		c.Members[0].Stop()
+		runRounds(t, tracker, 1)
+		assert.True(t, tracker.RoutingDecision().IsInRotation(balancer), "after the probed backend has stopped")
+	})
 }

@@ -99,6 +99,8 @@ func TestTracker_WithoutDiscoveryUsesOnlyConfiguredEndpoints(t *testing.T) {
 		if p := tracker.MemberProblem(3); p.Cause != cluster.CauseNoAddress || p.URL != c.Members[2].URL {
 			t.Errorf("MemberProblem(3) = %+v, want CauseNoAddress at %s", p, c.Members[2].URL)
 		}
+		assert.Contains(t, tracker.MemberProblem(3).Message, "discovery is turned off")
+		assert.Zero(t, view.Member(3).RoundTripTime())
 		if p := tracker.MemberProblem(2); p.Cause != "" {
 			t.Errorf("MemberProblem(2) = %+v, want none", p)
 		}

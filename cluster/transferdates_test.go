@@ -127,3 +127,17 @@ func TestSnapshotTransfers_GivesNoDateAfterFailedSend(t *testing.T) {
 	metrics.to2.failures = 1
 	require.NotContains(t, readTransferHistory(t, metrics.encode(t)).Dates, firstTransfer)
 }
+
+func TestSnapshotTransfers_DatesReceivedSnapshots(t *testing.T) {
+	received := func(from string, count float64) *dto.Metric {
+		return &dto.Metric{
+			Label:   []*dto.LabelPair{{Name: new("From"), Value: &from}},
+			Counter: &dto.Counter{Value: &count, CreatedTimestamp: timestamppb.New(firstTransferAt)},
+		}
+	}
+	family := encodeFamily(t, "etcd_network_snapshot_receive_success",
+		received("2", 1), received("3", 2), received("not an ID", 1), &dto.Metric{})
+	history := readTransferHistory(t, senderMetrics{}.encode(t)+family)
+	require.Equal(t, []quorum.SnapshotTransfer{{From: 2, To: 1}, {From: 3, To: 1}}, history.Transfers)
+	require.Equal(t, map[quorum.SnapshotTransfer]time.Time{{From: 2, To: 1}: firstTransferAt.UTC()}, history.Dates)
+}

@@ -75,7 +75,9 @@ func TestSnapshotTransfers_SkipsUnreadableCountersAndRetries(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := etcdtest.Start(t, 3, 7)
 		c.Members[0].Update(func(m *etcdtest.Member) { m.NoMetrics = true })
-		c.Members[1].Update(func(m *etcdtest.Member) { m.MetricsResponse = "HTTP/1.1 503 Unavailable\r\n\r\n" })
+		c.Members[1].Update(func(m *etcdtest.Member) {
+			m.MetricsResponse = "HTTP/1.1 503 Unavailable\r\n\r\n" + serverIDMetric(2)
+		})
 		tracker, _ := startTracker(t, cluster.Config{Endpoints: c.Endpoints()})
 		waitForMembers(t, tracker, 3)
 		waitFor(t, "only the third member's counters to be read", func() bool {

@@ -1,6 +1,8 @@
 package cluster
 
-import "testing"
+import (
+	"testing"
+)
 
 func TestVersion_ComparesNumbers(t *testing.T) {
 	type results struct{ isBefore, isAtLeast, isOnBranch, isOnLaterBranch bool }
@@ -12,6 +14,8 @@ func TestVersion_ComparesNumbers(t *testing.T) {
 		"3.10.0":     {isAtLeast: true, isOnLaterBranch: true},
 		"4.0.0":      {isAtLeast: true, isOnLaterBranch: true},
 		"":           {},
+		"4.6.0":      {isAtLeast: true, isOnLaterBranch: true},
+		"2.3.8":      {},
 		"3.6":        {},
 	} {
 		const release = "3.6.2"
