@@ -9,9 +9,11 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/sampler"
@@ -155,5 +157,25 @@ func TestDetector_ReadsNothingWhilePaused(t *testing.T) {
 		f.SetPaused(false)
 		f.Sampler().Observe(f.putCall())
 		f.waitAndCountChecks(1, sampler.TriggerWrite, divergence.Consistent, "")
+	})
+}
+
+func TestDetector_AllComparersReportMismatchesAndObeyPause(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixtureWithRareProbes(t)
+		f.dropKeysOnThirdMember()
+		members, key := f.members.View().Members, compare.Range{Key: []byte("a"), Revision: 7}
+		for name, c := range map[string]*compare.Comparer{
+			"sample": f.sampleComparer, "scan": f.scanComparer,
+			"durability": f.durabilityComparer, "dispute": f.disputeComparer,
+		} {
+			before := time.Now()
+			time.Sleep(time.Millisecond)
+			f.SetPaused(false)
+			c.Compare(t.Context(), members, key, compare.Options{})
+			assert.True(t, f.incident.RescanAfter().After(before), name)
+			f.SetPaused(true)
+			assert.Equal(t, compare.Paused, c.ReadPage(t.Context(), members[0], key, compare.Options{}).Status, name)
+		}
 	})
 }

@@ -15,7 +15,7 @@ import (
 // A tie over data makes the gates relay the disputed record, so m3 must get time to break the tie.
 func TestCurrentTie_CountsTieBreakFromTie(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := newDetectorFixture(t)
+		f := newFixtureWithRareProbes(t)
 		f.incident.Record(divergence.Finding{Rule: divergence.RuleLease, Subject: "7", Groups: []divergence.Group{
 			{Members: []quorum.MemberID{1, 2}, State: divergence.State{IsListed: true}},
 			{Members: []quorum.MemberID{3}},
@@ -35,4 +35,49 @@ func TestCurrentTie_CountsTieBreakFromTie(t *testing.T) {
 		time.Sleep(time.Nanosecond)
 		assert.Equal(t, majority.TieOverData, f.currentTie())
 	})
+}
+
+func TestCurrentTie_DependsOnWhatDiffers(t *testing.T) {
+	type ids = []quorum.MemberID
+	type findings = []divergence.Finding
+	split := func(rule divergence.Rule, groups ...ids) divergence.Finding {
+		f := divergence.Finding{Rule: rule}
+		for _, members := range groups {
+			f.Groups = append(f.Groups, divergence.Group{Members: members})
+		}
+		return f
+	}
+	const key, revision, lease = divergence.RuleKey, divergence.RuleRevision, divergence.RuleLease
+	allKeysDiffer := split(key, ids{1}, ids{2}, ids{3})
+	for name, tc := range map[string]struct {
+		findings findings
+		isM3Down bool
+		want     majority.Tie
+	}{
+		"a majority agrees":  {findings: findings{split(revision, ids{1, 2}, ids{3})}, want: majority.NoTie},
+		"only leases differ": {findings: findings{split(lease, ids{1}, ids{2}, ids{3})}, want: majority.NoTie},
+		"all voters differ":  {findings: findings{allKeysDiffer}, want: majority.TieOverData},
+		"no voter can break the tie": {
+			findings: findings{split(key, ids{1}, ids{2})}, isM3Down: true, want: majority.TieOverData,
+		},
+		"most voters are divergent": {
+			findings: findings{split(key, ids{1, 2}, ids{3}), split(key, ids{1, 3}, ids{2})},
+			want:     majority.TieOverData,
+		},
+		"revisions take precedence": {
+			findings: findings{allKeysDiffer, split(revision, ids{1}, ids{2})}, want: majority.TieOverRevisions,
+		},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			f := newFixtureWithRareProbes(t)
+			if tc.isM3Down {
+				f.cluster.Members[2].Stop()
+				time.Sleep(5 * time.Second)
+			}
+			for _, finding := range tc.findings {
+				f.incident.Record(finding)
+			}
+			assert.Equal(t, tc.want, f.currentTie(), name)
+		})
+	}
 }

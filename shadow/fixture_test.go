@@ -56,6 +56,17 @@ func newDetectorFixture(t *testing.T) *detectorFixture {
 	return f
 }
 
+// newFixtureWithRareProbes is like newDetectorFixture, for tests that let much simulated time pass.
+// Probes account for most of their cost. All members return defaultRecord.
+func newFixtureWithRareProbes(t *testing.T) *detectorFixture {
+	fake := etcdtest.Start(t, 3, 10)
+	f := startDetectorWithTracker(t, fake, cluster.Config{Endpoints: fake.Endpoints(), ProbeInterval: 2 * time.Second})
+	f.waitFor("a voter to spare", func() bool { return f.breaker.Status() == compare.OK })
+	f.waitForBatchSupport()
+	f.setRecordOnAll(defaultRecord())
+	return f
+}
+
 // newFixtureWithLaggingMember is like newDetectorFixture, but the member with
 // the given index is at revision 6. All members return defaultRecord.
 func newFixtureWithLaggingMember(t *testing.T, lagging int) *detectorFixture {

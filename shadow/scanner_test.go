@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/etcd-parallax/parallax/cluster"
@@ -16,6 +17,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
+	"github.com/etcd-parallax/parallax/pkg/endpoint"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/shadow/incident"
@@ -146,5 +148,50 @@ func TestDetector_OnDemandScanClearsMismatch(t *testing.T) {
 
 		d.incident.RecordMismatch()
 		testutil.Eventually(t, "the scan to finish", func() bool { return !d.incident.NeedsScan() && numScans() > 0 })
+	})
+}
+
+func TestDetector_PauseSuspendsScanAndRestartChecks(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 3, 10)
+		for _, m := range c.Members {
+			m.Update(func(m *etcdtest.Member) { m.RaftIndex, m.AppliedIndex = 20, 20 })
+		}
+		d, registry := runAllComponents(t, c, 24*time.Hour)
+		expectLater := func(want endpoint.RestartCheckState) {
+			t.Helper()
+			time.Sleep(5 * time.Second)
+			assert.Equal(t, want, d.members.RoutingDecision().RestartChecks[c.Members[2].Endpoint()])
+		}
+		numScans := func() int { return int(sumMetric(t, registry, "parallax_scan_passes_total")) }
+		expectLater(endpoint.RestartCheckPassed)
+
+		before := numScans()
+		d.SetPaused(false)
+		expectLater(endpoint.RestartCheckPassed)
+		assert.Equal(t, before, numScans(), "without a pause, there is nothing to catch up with")
+		d.SetPaused(true)
+		assert.Equal(t, compare.Paused.Reason(), d.ScanStatus().BlockedBy)
+		d.SetPaused(false)
+		expectLater(endpoint.RestartCheckPassed)
+		assert.Greater(t, numScans(), before, "a scan follows the pause")
+
+		c.Members[2].Stop()
+		expectLater(endpoint.RestartCheckPending)
+		d.SetPaused(true)
+		expectLater(endpoint.RestartCheckImpossible)
+	})
+}
+
+func TestDetector_AppliesChangedScanLimit(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixtureWithRareProbes(t)
+		for bytes, reads := range map[int64]float64{1 << 10: 2, 400 << 10: 10, 1 << 30: 100} {
+			f.SetLimits(Limits{ScanBytesPerSecond: bytes})
+			want := compare.RateLimit{ReadsPerSecond: reads, BytesPerSecond: float64(bytes)}
+			assert.Equal(t, want, f.scanComparer.RateLimit())
+		}
+		f.SetLimits(Limits{})
+		assert.Greater(t, f.scanComparer.RateLimit().BytesPerSecond, 1e10, "zero means no limit")
 	})
 }

@@ -407,3 +407,70 @@ func TestCompare_ReportsMismatchAcrossComparisons(t *testing.T) {
 		}
 	})
 }
+
+// A response that cannot be right is no evidence, even though it differs from the other responses.
+func TestCompare_IgnoresImplausibleResponse(t *testing.T) {
+	differing := newRecord("a", "y", 3)
+	for name, handler := range map[string]rangeHandler{
+		"only ambiguous keys": serveRecords(differing, differing, differing),
+		"truncated reread": func(n int, _ *pb.RangeRequest) (*pb.RangeResponse, error) {
+			kvs := []*mvccpb.KeyValue{differing, newRecord("b", "y", 4)}
+			return &pb.RangeResponse{Kvs: kvs, Count: int64(1 + n)}, nil
+		},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			f := newCompareFixture(t)
+			f.setRangeHandler(2, handler)
+			assert.Equal(t, divergence.Inconclusive, f.compareAllMembers(t, rangeAToC, Options{Limit: 2}).Verdict, name)
+		})
+	}
+}
+
+func TestCompare_KeysOnlyShowsNeitherLeasesNorAgreement(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newCompareFixture(t)
+		f.OnMismatch = func() { t.Error("a mismatch was reported") }
+		record, key := newRecord("a", "x", 3), Range{Key: []byte("a"), Revision: 7}
+		record.Lease = 5
+		for i := range 3 {
+			f.setRecords(i, record)
+		}
+		require.Equal(t, divergence.Consistent, f.compareAllMembers(t, key, Options{}).Verdict)
+
+		f.setRangeHandler(2, func(int, *pb.RangeRequest) (*pb.RangeResponse, error) {
+			withLease := newRecord("a", "", 3) // as in etcd issue 22209
+			withLease.Lease = 5
+			return &pb.RangeResponse{Kvs: []*mvccpb.KeyValue{withLease}}, nil
+		})
+		res := f.compareAllMembers(t, key, Options{KeysOnly: true})
+		assert.Equal(t, divergence.Inconclusive, res.Verdict)
+		assert.Empty(t, res.AgreeingMembers())
+	})
+}
+
+func TestCompareAtIndex_NeedsRevisionFromCurrentConnection(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newCompareFixture(t)
+		f.throttleFor(1).recordLatency(backoff.SlowThreshold, OK, time.Now())
+		res := f.CompareAtIndex(t.Context(), f.members, rangeAToC, Options{}, cluster.RevisionsAtIndex{
+			1: {Conn: f.members[0].Conn(), Revision: 10},
+			2: {Conn: new(cluster.Conn), Revision: 10},
+		})
+		require.Len(t, res.Responses, 2)
+		assert.Equal(t, OK, res.Responses[0].Status, "a slow member is read too")
+		assert.Equal(t, ConnChanged, res.Responses[1].Status)
+	})
+}
+
+func TestCompare_CountsKeysOfAllMembers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newCompareFixture(t)
+		f.setRecords(0, newRecord("a", "x", 3))
+		f.setRecords(1, newRecord("b", "x", 3))
+		assert.Equal(t, 2, f.compareAllMembers(t, rangeAToC, Options{}).NumKeys())
+
+		res := f.compareAllMembers(t, Range{Key: []byte("a"), Revision: 1}, Options{})
+		assert.Equal(t, NoRevision, res.Reason)
+		assert.Zero(t, res.NumKeys())
+	})
+}

@@ -3,6 +3,8 @@ package divergence
 import (
 	"slices"
 	"testing"
+
+	"github.com/stretchr/testify/assert"
 )
 
 func TestJudge(t *testing.T) {
@@ -29,6 +31,8 @@ func TestJudge(t *testing.T) {
 		{"store revision", third(RuleRevision, 0), RevisionOffset, ids{3}, ids{3}},
 		{"lease", third(RuleLease, 0), LeaseMismatch, ids{3}, ids{3}},
 		{"member list", third(RuleMembership, 0), MemberListMismatch, ids{3}, ids{3}},
+		{"kind is set", Finding{Rule: RuleKey, Kind: KeyCountMismatch}, KeyCountMismatch, nil, nil},
+		{"damage needs no vote", third(RuleIntegrity, 0), "", ids{1, 2, 3}, ids{1, 2, 3}},
 		{"unknown rule", third("future", 0), "future", ids{3}, ids{3}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -54,4 +58,7 @@ func TestCompareByWrite_PutsSkippedWriteFirst(t *testing.T) {
 			t.Errorf("compared with a key that is %s on the majority: got %d, want a negative number", name, got)
 		}
 	}
+	assert.Negative(t, CompareByWrite(finding(90), finding(41)), "the minority's write comes last")
+	assert.Negative(t, CompareByWrite(finding(90), Finding{WriteRevision: 45}), "a tie comes last")
+	assert.EqualValues(t, 45, finding(90).Judge(ids{1, 2, 3}).WriteRevision, "Judge keeps a known revision")
 }

@@ -54,11 +54,13 @@ func TestMonitor_NamesDivergentMemberAndNoticesRepair(t *testing.T) {
 				require.Equal(t, tt.rule, f.Rule, "finding: %+v", f)
 				require.Equal(t, tt.subject, f.Subject, "finding: %+v", f)
 				require.Equal(t, []quorum.MemberID{3}, f.Divergent, "finding: %+v", f)
+				require.Empty(t, h.Regroup(f, time.Now().Add(time.Second)), "old responses must not end a finding")
 
 				h.Members[2].Update(func(m *etcdtest.Member) {
 					m.Revision, m.Leases, m.MutateResponse = 100, []int64{-5, 7}, nil
 				})
 				h.Members[2].Restart(t)
+				time.Sleep(2 * time.Second) // Skip the polls until a probe reconnects.
 				repairedAt := time.Now()
 				h.pollUntil("the members to agree", func() bool {
 					for _, m := range h.Members {
@@ -197,6 +199,7 @@ func TestMonitor_ReportsAlarmOnceWhileMemberResponds(t *testing.T) {
 				h.sumMetric("parallax_etcd_alarm_active", "ff", "CORRUPT") == 1
 		})
 		h.Members[2].Stop()
+		time.Sleep(time.Second) // Skip the polls until the next probe.
 		h.pollUntil("the alarm to end", func() bool {
 			return len(h.Alarms()) == 0 && h.sumMetric("parallax_etcd_alarm_active") == 0
 		})
@@ -283,4 +286,81 @@ func TestRun_PollsWhenProbesRevealGap(t *testing.T) {
 		h.Members[2].Update(func(m *etcdtest.Member) { m.RaftIndex, m.AppliedIndex = 1001, 1001 })
 		testutil.Eventually(t, "a finding", isFound.Load)
 	})
+}
+
+func TestMonitor_SettlesWithoutMemberThatCannotBeCompared(t *testing.T) {
+	for name, change := range map[string]func(*etcdtest.Member){
+		"Status fails": func(m *etcdtest.Member) { m.StatusErr = status.Error(codes.Internal, "") },
+		"no leader":    func(m *etcdtest.Member) { m.LeaderID = 0 },
+		"learner":      func(m *etcdtest.Member) { m.IsLearner = true },
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			h := newHarness(t)
+			h.Members[2].Update(change)
+			h.pollOnce()
+			assert.True(t, h.IsSettled(), name)
+			assert.Equal(t, []quorum.MemberID{1, 2}, h.Summary().ReadFrom[divergence.RuleRevision], name)
+			h.Members[2].Update(func(m *etcdtest.Member) {
+				assert.Zero(t, m.CallCounts[pb.KV_Range_FullMethodName], "%s: linearizable reads", name)
+			})
+			assert.Nil(t, h.RevisionsAtIndex(t.Context(), h.cfg.Members.View().Members), name)
+		})
+	}
+}
+
+func TestMonitor_RepeatsFailedLinearizableReadAfterFiveSeconds(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h := newHarness(t, func(m *etcdtest.Member) { m.ReadErr = rpctypes.ErrGRPCLeaderChanged })
+		for _, want := range []int{1, 1, 2} {
+			h.pollOnce()
+			h.Members[0].Update(func(m *etcdtest.Member) { assert.Equal(t, 1, m.NumReads, "the healthy member") })
+			h.Members[2].Update(func(m *etcdtest.Member) { assert.Equal(t, want, m.NumReads) })
+			time.Sleep(2500 * time.Millisecond)
+		}
+	})
+}
+
+// After a raft snapshot, etcd reports a stale applied index until the next entry.
+func TestSummary_AcceptsStaleAppliedIndexOnlyWithoutWrites(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h := newHarness(t, func(m *etcdtest.Member) { m.AppliedIndex = 900 })
+		h.pollOnce()
+		assert.False(t, h.Summary().InDoubt[divergence.RuleRevision])
+		assert.Len(t, h.Summary().ReadFrom[divergence.RuleLease], 3)
+		for _, m := range h.Members {
+			m.Update(applyWrite)
+		}
+		h.pollOnce()
+		assert.True(t, h.Summary().InDoubt[divergence.RuleRevision])
+	})
+}
+
+func TestRun_PacesPolls(t *testing.T) {
+	for name, tt := range map[string]struct {
+		step      func(*harness) // runs ten times per second
+		wantPolls int            // in six seconds
+	}{
+		"idle":     {func(*harness) {}, 2},
+		"writes":   {func(h *harness) { h.Members[0].Update(applyWrite) }, 6},
+		"triggers": {func(h *harness) { h.Trigger() }, 12},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			h := newHarness(t)
+			h.cfg.ListInterval = time.Nanosecond // Each poll lists the leases once.
+			var wg sync.WaitGroup
+			wg.Go(func() { h.Run(t.Context()) })
+			t.Cleanup(wg.Wait)
+			numPollsAfter := func(seconds int) (n int) {
+				for range 10 * seconds {
+					time.Sleep(100 * time.Millisecond)
+					tt.step(h)
+				}
+				h.Members[0].Update(func(m *etcdtest.Member) { n = m.CallCounts[pb.Lease_LeaseLeases_FullMethodName] })
+				return n
+			}
+			time.Sleep(50 * time.Millisecond) // Keep the steps apart from the polls.
+			before := numPollsAfter(1)
+			assert.Equal(t, tt.wantPolls, numPollsAfter(6)-before, name)
+		})
+	}
 }

@@ -5,8 +5,11 @@ import (
 	"testing"
 
 	"github.com/prometheus/client_golang/prometheus/testutil"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/etcd-parallax/parallax/pkg/guard"
 	"github.com/etcd-parallax/parallax/shadow/internal/wire"
 )
 
@@ -116,4 +119,58 @@ func TestCapture_UnsampledCallDoesNotAllocate(t *testing.T) {
 	}); allocs != 0 {
 		t.Errorf("%v allocations per call", allocs)
 	}
+}
+
+func TestCapture_KeepsFirstRequestAndLongPrefixOfList(t *testing.T) {
+	s := newIdleSampler(unlimitedRate)
+	list := marshal(&pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte("z")})
+	inspector := s.NewInspector()(rangeMethod)
+	inspector.RequestData(list, len(list), true)
+	sendMessage(inspector.RequestData, 10)
+	sendMessage(inspector.ResponseData, 100_000)
+	inspector.End(0, false)
+
+	require.Len(t, s.queue, 1)
+	call := (<-s.queue).call
+	assert.Equal(t, list, call.Request)
+	assert.Len(t, call.Responses[0], 64<<10)
+}
+
+func TestCapture_DropsIncompleteCalls(t *testing.T) {
+	s := newIdleSampler(unlimitedRate)
+	start := s.NewInspector()
+	assert.Nil(t, start(pb.Lease_LeaseGrant_FullMethodName), "a call without keys")
+
+	withoutRequest := start(putMethod)
+	assert.False(t, withoutRequest.ResponseData([]byte{0}, 1, true))
+	withoutRequest.End(0, false)
+	for range 20 { // Together, these calls exceed the connection's memory.
+		interrupted := start(putMethod)
+		sendMessage(interrupted.RequestData, captureBytes)
+		interrupted.End(0, true)
+	}
+	assert.InDelta(t, 21, numDrops(s, dropIncomplete), 0)
+
+	s.reservedBytes.Add(maxTotalBytes)
+	assert.Nil(t, start(putMethod), "a call without memory")
+	assert.InDelta(t, 1, numDrops(s, dropMemory), 0)
+}
+
+func TestCapture_WatchBacksOffWhileRefused(t *testing.T) {
+	s := newIdleSampler(unlimitedRate)
+	pause := guard.New(nil, nil)
+	s.cfg.Comparer.Guard = pause
+	pause.SetPaused(true)
+	watch := s.NewInspector()(pb.Watch_Watch_FullMethodName)
+	for range 10 {
+		sendMessage(watch.ResponseData, 1)
+	}
+	// The watch has asked about responses 1, 3, 6 and 10, and will skip the next four.
+	assert.InDelta(t, 4, testutil.ToFloat64(s.cfg.Metrics.calls[TriggerWatch][dropPaused]), 0)
+	assert.InDelta(t, 6, testutil.ToFloat64(s.cfg.Metrics.calls[TriggerWatch][dropRateLimited]), 0)
+	pause.SetPaused(false)
+	for range 10 {
+		sendMessage(watch.ResponseData, 1)
+	}
+	assert.Len(t, s.queue, 6)
 }

@@ -84,6 +84,25 @@ func decodeCases() map[string]decodeCase {
 		"list":        {newCall(rangeMethod, list, records("bb", "cc")), "bb@9 v5 11, cc@9 v5 11"},
 		"empty list":  {newCall(rangeMethod, list, records()), ""},
 		"watch":       {newCall(pb.Watch_Watch_FullMethodName, nil, watched), "aa@5 v5 11"},
+		"filtered key": {
+			newCall(rangeMethod, get, &pb.RangeResponse{Header: header, Count: 1}), "aa@9 v0 -1",
+		},
+		"empty store": {
+			newCall(rangeMethod, get, &pb.RangeResponse{Header: &pb.ResponseHeader{Revision: 1}}), "",
+		},
+		"rejected get": {
+			Call{Method: rangeMethod, Request: marshal(get), Code: int(codes.OutOfRange)}, "",
+		},
+		"get and delete in a txn": {
+			newCall(txnMethod, &pb.TxnRequest{Success: []*pb.RequestOp{
+				{Request: &pb.RequestOp_RequestRange{RequestRange: list}},
+				{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: key}}},
+			}}, &pb.TxnResponse{Header: header, Succeeded: true, Responses: []*pb.ResponseOp{
+				{Response: &pb.ResponseOp_ResponseRange{ResponseRange: records("bb")}},
+				{Response: &pb.ResponseOp_ResponseDeleteRange{ResponseDeleteRange: &pb.DeleteRangeResponse{}}},
+			}}),
+			"aa@9 v9 0, bb@9 v5 11",
+		},
 		"stream": {
 			newCall(pb.KV_RangeStream_FullMethodName, list, &pb.RangeStreamResponse{RangeResponse: records("bb")}),
 			"bb@9 v5 11",
@@ -149,8 +168,16 @@ func TestDecode_TruncatedValueKeepsItsSize(t *testing.T) {
 // A write of which some keys were left out must not count as verified.
 func TestDecode_BoundsWork(t *testing.T) {
 	var keys []string
+	var compares []*pb.Compare
 	for i := range 1000 {
 		keys = append(keys, fmt.Sprint(i))
+		compares = append(compares, &pb.Compare{Key: []byte(keys[i])})
+	}
+	hugeTxn := &pb.TxnRequest{Success: putOps("a")}
+	hugeTxn.Success[0].GetRequestPut().Value = make([]byte, txnCaptureBytes)
+	del := func(end string) Call {
+		request := &pb.DeleteRangeRequest{Key: []byte("a"), RangeEnd: []byte(end)}
+		return newCall(pb.KV_DeleteRange_FullMethodName, request, nil)
 	}
 	txn := func(ops []*pb.RequestOp) Call {
 		request := &pb.TxnRequest{Success: append(putOps("first"), ops...)}
@@ -165,6 +192,11 @@ func TestDecode_BoundsWork(t *testing.T) {
 		"nested too deep": {txn(nest(putOps("a"), maxTxnDepth+1)), 1, false},
 		"full txn":        {txn(putOps(keys[:127]...)), 128, true},
 		"too many keys":   {txn(putOps(keys...)), maxOpsPerCall, false},
+		"long key":        {txn(putOps(strings.Repeat("k", maxKeyBytes+1))), 1, false},
+		"truncated txn":   {newCall(txnMethod, hugeTxn, nil), 1, false},
+		"many compares":   {newCall(txnMethod, &pb.TxnRequest{Compare: compares}, nil), maxOpsPerCall, true},
+		"deleted key":     {del(""), 1, true},
+		"deleted range":   {del("z"), 1, false},
 		"long list": {
 			newCall(rangeMethod, &pb.RangeRequest{RangeEnd: []byte("z")}, records(keys...)), keysPerList, false,
 		},

@@ -7,6 +7,9 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	promtest "github.com/prometheus/client_golang/prometheus/testutil"
+	"github.com/stretchr/testify/assert"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"github.com/etcd-parallax/parallax/shadow/compare"
 )
@@ -52,4 +55,42 @@ func TestSampler_LimitsCaptures(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestSampler_IsOffIfEitherRateIsZero(t *testing.T) {
+	for _, limit := range []compare.RateLimit{{ReadsPerSecond: 10}, {BytesPerSecond: 1e6}} {
+		s := newIdleSampler(10)
+		s.SetRateLimit(limit)
+		assert.True(t, s.IsOff(), "%+v", limit)
+		assert.Nil(t, s.NewInspector()(pb.Watch_Watch_FullMethodName), "%+v", limit)
+		s.ObserveReferenceWatchEvents([]*mvccpb.Event{{Kv: records("a").GetKvs()[0]}})
+		assert.Empty(t, s.queue, "%+v", limit)
+	}
+}
+
+func TestSampler_ChargesLargeCallToLaterCalls(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newIdleSampler(1)
+		s.Observe(Call{Method: rangeMethod, Responses: [][]byte{make([]byte, 100<<10)}})
+		assert.Nil(t, s.NewInspector()(rangeMethod))
+		time.Sleep(time.Second)
+		assert.NotNil(t, s.NewInspector()(rangeMethod))
+	})
+}
+
+func TestSampler_ShedsLoadWhileQueueIsSlow(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newIdleSampler(unlimitedRate)
+		for range 3 {
+			s.Observe(Call{Method: putMethod})
+		}
+		capturesAfterDequeue := func(delay time.Duration) bool {
+			time.Sleep(delay)
+			(&loop{Sampler: s}).accept(<-s.queue)
+			return s.NewInspector()(putMethod) != nil
+		}
+		assert.True(t, capturesAfterDequeue(2*time.Second), "a call has waited for two seconds")
+		assert.False(t, capturesAfterDequeue(time.Millisecond), "a call has waited longer")
+		assert.True(t, capturesAfterDequeue(0), "the queue is empty")
+	})
 }
