@@ -8,12 +8,15 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 	"github.com/etcd-parallax/parallax/shadow/compare"
+	"github.com/etcd-parallax/parallax/shadow/monitor"
 )
 
 // observePuts samples n writes of different keys at the given revision.
@@ -196,4 +199,25 @@ func TestDetector_RechecksDivergentKeyOnlyWhileAllowed(t *testing.T) {
 			assert.Equal(t, 2, f.numCompletedChecks(), name)
 		})
 	}
+}
+
+// The members that applied a rejected transaction are ahead, so the common revision hides its keys.
+func TestDetector_FindsFailedWriteAboveCommonRevision(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixtureWithRareProbes(t)
+		written := &mvccpb.KeyValue{Key: []byte("a"), CreateRevision: 11, ModRevision: 11, Version: 1}
+		for _, m := range f.cluster.Members {
+			m.Update(func(m *etcdtest.Member) { m.RaftIndex, m.AppliedIndex, m.RangeFunc = 20, 20, nil })
+			if m.ID != 3 {
+				m.Update(etcdtest.ServeRecords(11, 0, written))
+			}
+		}
+		f.monitor.RunUntil(t.Context(), func(monitor.Summary) bool { return true })
+		require.True(t, f.incident.HasRevisionSkew())
+
+		f.Sampler().Observe(f.rejectedTxnCall(putOp("a")))
+		time.Sleep(time.Second)
+		assert.Equal(t, []quorum.MemberID{3}, f.divergentKeys()["a"])
+		assert.Equal(t, 1, f.numCompletedChecks(), "a divergent key needs no retry")
+	})
 }

@@ -195,3 +195,17 @@ func TestDetector_AppliesChangedScanLimit(t *testing.T) {
 		assert.Greater(t, f.scanComparer.RateLimit().BytesPerSecond, 1e10, "zero means no limit")
 	})
 }
+
+func TestDetector_CountsEqualAndDivergentKeysOfScan(t *testing.T) {
+	for _, thirdValue := range []string{"red", "blue"} {
+		synctest.Test(t, func(t *testing.T) {
+			c := etcdtest.Start(t, 3, 10)
+			for i, value := range []string{"red", "red", thirdValue} {
+				c.Members[i].SetKeys(value, "a", "b")
+			}
+			d, _ := runAllComponents(t, c, time.Hour)
+			testutil.Eventually(t, "the first page", func() bool { return d.NumComparedKeys() > 0 })
+			assert.EqualValues(t, 2, d.NumComparedKeys(), thirdValue)
+		})
+	}
+}

@@ -118,6 +118,17 @@ func TestMonitor_IgnoresMatchingEventsOnceGapIsKnown(t *testing.T) {
 	})
 }
 
+func TestMonitor_ReleasesClientsOfMemberThatDeniesReads(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h := newHarness(t, func(m *etcdtest.Member) { m.ReadErr = rpctypes.ErrGRPCPermissionDenied })
+		h.CheckNewConns(&fakeIncident{})
+		h.cfg.Members.SetRestartChecksEnabled(true)
+		h.pollOnce()
+		checks := h.cfg.Members.RoutingDecision().RestartChecks
+		assert.Equal(t, endpoint.RestartCheckImpossible, checks[h.Members[2].Endpoint()])
+	})
+}
+
 func TestCountSchedule_RationsAttempts(t *testing.T) {
 	s, now := newCountSchedule(), time.Now()
 	three := []*cluster.Conn{{}, {}, {}}

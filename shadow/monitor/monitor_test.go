@@ -364,3 +364,77 @@ func TestRun_PacesPolls(t *testing.T) {
 		})
 	}
 }
+
+func TestMonitor_KeepsGapUnreportedUntilBothSidesRespondAgain(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h := newHarness(t, func(m *etcdtest.Member) { m.Revision++ })
+		h.RevisionsAtIndex(t.Context(), h.cfg.Members.View().Members) // This finds the gap.
+		h.Members[2].Update(func(m *etcdtest.Member) { m.StatusErr = status.Error(codes.Internal, "") })
+		h.pollOnce()
+		assert.Empty(t, h.findings)
+		assert.False(t, h.IsSettled())
+
+		h.Members[2].Update(func(m *etcdtest.Member) { m.StatusErr = nil })
+		h.pollOnce()
+		require.Len(t, h.findings, 1)
+		assert.EqualValues(t, 101, h.findings[0].Groups[0].Revision)
+	})
+}
+
+func TestMonitor_ProvesDifferentPeerURLsInOnePoll(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h := newHarness(t, func(m *etcdtest.Member) {
+			m.MutateResponse = func(resp any) {
+				if list, ok := resp.(*pb.MemberListResponse); ok {
+					list.Members[0].PeerURLs = []string{"http://old"}
+					slices.Reverse(list.Members) // The order makes no difference.
+				}
+			}
+		})
+		h.pollOnce()
+		require.Len(t, h.findings, 1)
+		assert.Equal(t, "1", h.findings[0].Subject)
+		assert.True(t, h.findings[0].Groups[0].Entry.PeerURLsDiffer)
+	})
+}
+
+func TestMonitor_ExplainsFailedListAndForgetsOnlyRejectedList(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h := newHarness(t)
+		h.pollOnce()
+		for _, step := range []struct {
+			code       codes.Code
+			wantReason string
+			wantLists  int
+		}{
+			{codes.Internal, "the request failed", 3},
+			{codes.DeadlineExceeded, "took longer than 10s", 3},
+			{codes.Unimplemented, "does not support", 2},
+		} {
+			h.Members[2].Update(func(m *etcdtest.Member) {
+				m.MethodErrors = map[string]error{pb.Lease_LeaseLeases_FullMethodName: status.Error(step.code, "")}
+			})
+			h.pollOnce()
+			skipped := slices.DeleteFunc(h.Coverage(), func(c RuleCoverage) bool { return c.SkipReason == "" })
+			require.Len(t, skipped, 1)
+			assert.Contains(t, skipped[0].SkipReason, step.wantReason)
+			assert.Equal(t, step.code == codes.Unimplemented, skipped[0].Unsupported)
+			assert.Len(t, h.Summary().ReadFrom[divergence.RuleLease], step.wantLists)
+		}
+	})
+}
+
+func TestMonitor_KeepsAlarmsWhileNoMemberResponds(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h := newHarness(t, func(m *etcdtest.Member) { m.StatusErrors = []string{"alarm:NOSPACE", "alarm:CORRUPT"} })
+		h.pollOnce()
+		assert.Len(t, h.raisedAlarms, 2)
+		for _, m := range h.Members {
+			m.Stop()
+		}
+		time.Sleep(2 * time.Second)
+		h.pollOnce()
+		assert.Len(t, h.Alarms(), 2)
+		assert.Equal(t, "the member is unreachable", h.Coverage()[0].SkipReason)
+	})
+}
