@@ -16,19 +16,35 @@ import (
 
 func peerURLs(n int) []string { return []string{fmt.Sprintf("http://host%d", n)} }
 
-// newMembers returns m1, m2 and so on, which follow m1. Each character of states
-// describes one: a voter (v), a voter that is down (d) or behind (b), a learner
-// (l), or a member that has been removed (-).
-func newMembers(states string) (members memberList) {
-	for i, state := range states {
+// A state is the condition in which a member is observed.
+type state string
+
+const (
+	voter   state = "a voter that is in sync"
+	behind  state = "a voter that responds, but is not in sync"
+	down    state = "a voter that does not respond"
+	learner state = "a learner"
+	removed state = "no longer in the member list"
+)
+
+type states []state
+
+var (
+	threeVoters = states{voter, voter, voter}
+	fiveVoters  = states{voter, voter, voter, voter, voter}
+)
+
+// newMembers returns m1, m2 and so on, in the given states. Their leader is m1.
+func newMembers(all states) (members memberList) {
+	for i, state := range all {
 		m := member{
 			id: quorum.MemberID(i + 1), name: fmt.Sprint("m", i+1), peerURLs: peerURLs(i + 1),
-			isLearner: state == 'l', inSync: state == 'v',
+			isLearner: state == learner, inSync: state == voter,
 		}
-		if state != 'd' {
+		if state != down {
 			m.endpoint, m.leader = m.name+":2379", 1
 		}
-		if state != '-' {
+		if state != removed {
 			members = append(members, m)
 		}
 	}
@@ -59,31 +75,32 @@ func TestIdentify(t *testing.T) {
 		noURLs   = host.State{Name: "m3", MemberID: 3, ClusterID: clusterID}
 		namesake = host.State{Name: "m3", PeerURLs: peerURLs(9)}
 	)
+	// The command runs on the host of m3, and the other two members are in sync.
 	for name, test := range map[string]struct {
-		members string
+		m3      state
 		local   host.State
 		options Options
 		want    string
 	}{
-		"running":                   {"vvv", running, Options{}, "m3"},
-		"named by ID":               {"vvv", running, Options{Member: "3"}, "m3"},
-		"wrong host":                {"vvv", running, Options{Member: "m2"}, "see repair"},
-		"copy of a running member":  {"vvv", stopped, Options{}, "see repair"},
-		"same name, other address":  {"vvd", namesake, Options{Member: "m3"}, "see repair"},
-		"wiped":                     {"vvd", wiped, Options{}, "m3"},
-		"wiped, runs elsewhere":     {"vvv", wiped, Options{}, "see repair"},
-		"wiped, in its own cluster": {"vvd", foreign, Options{}, "m3"},
-		"removed":                   {"vv-", stopped, Options{}, "m3"},
-		"removed, no peer URLs":     {"vv-", noURLs, Options{}, "see repair-manual"},
-		"removed and wiped":         {"vv-", wiped, Options{}, "see repair"},
-		"removed, wiped and named":  {"vv-", wiped, Options{Member: "m3"}, "m3"},
-		"other cluster":             {"vv-", foreign, Options{Member: "m3"}, "see repair"},
-		"manual":                    {"vvv", wiped, Options{Manual: true, Member: "m3"}, "m3"},
-		"manual, unknown":           {"vv-", wiped, Options{Manual: true, Member: "m3"}, "see repair-manual"},
-		"manual, removed":           {"vv-", wiped, Options{Manual: true, Member: "m3", PeerURLs: urls}, "m3"},
+		"running":                   {voter, running, Options{}, "m3"},
+		"named by ID":               {voter, running, Options{Member: "3"}, "m3"},
+		"wrong host":                {voter, running, Options{Member: "m2"}, "see repair"},
+		"copy of a running member":  {voter, stopped, Options{}, "see repair"},
+		"same name, other address":  {down, namesake, Options{Member: "m3"}, "see repair"},
+		"wiped":                     {down, wiped, Options{}, "m3"},
+		"wiped, runs elsewhere":     {voter, wiped, Options{}, "see repair"},
+		"wiped, in its own cluster": {down, foreign, Options{}, "m3"},
+		"removed":                   {removed, stopped, Options{}, "m3"},
+		"removed, no peer URLs":     {removed, noURLs, Options{}, "see repair-manual"},
+		"removed and wiped":         {removed, wiped, Options{}, "see repair"},
+		"removed, wiped and named":  {removed, wiped, Options{Member: "m3"}, "m3"},
+		"other cluster":             {removed, foreign, Options{Member: "m3"}, "see repair"},
+		"manual":                    {voter, wiped, Options{Manual: true, Member: "m3"}, "m3"},
+		"manual, unknown":           {removed, wiped, Options{Manual: true, Member: "m3"}, "see repair-manual"},
+		"manual, removed":           {removed, wiped, Options{Manual: true, Member: "m3", PeerURLs: urls}, "m3"},
 	} {
 		r := &repair{Options: &test.options}
-		obs := observation{clusterID: clusterID, members: newMembers(test.members)}
+		obs := observation{clusterID: clusterID, members: newMembers(states{voter, voter, test.m3})}
 		target, err := r.identify(obs, test.local)
 		if got := outcome(t, target, err); got != test.want {
 			t.Errorf("%s: got %q (error: %v), want %q", name, got, err, test.want)
@@ -96,33 +113,33 @@ func TestIdentify(t *testing.T) {
 }
 
 func TestCandidatesToKeep(t *testing.T) {
-	// The member to replace is the last one.
-	for _, test := range []struct {
-		members string
+	// The target is the last member.
+	for name, test := range map[string]struct {
+		members states
 		keep    []string
 		want    string
 	}{
-		{"vvv", nil, "[m1 m2]"},
-		{"vvd", nil, "[m1 m2]"},
-		{"vv-", nil, "[m1 m2]"},
-		{"vl", nil, "[m1]"},
-		{"vvlv", nil, "[m1 m2]"},
-		{"vdvvv", nil, "[m1 m3 m4]"},
-		{"v", nil, "see foreign-cluster"},
-		{"vv", nil, "see quorum-lost"},
-		{"vdv", nil, "see member-down"},
-		{"vblv", nil, "see member-down"},
-		{"dvvvv", nil, "see repair-manual"},
-		{"vvvvv", []string{"m4", "2", "m1"}, "[m1 m2 m4]"},
-		{"vvv", []string{"m1", "1"}, "see sides"},
-		{"vvv", []string{"m1", "m2", "m3"}, "see sides"},
+		"the target is running":          {members: threeVoters, want: "[m1 m2]"},
+		"the target is down":             {members: states{voter, voter, down}, want: "[m1 m2]"},
+		"the target has been removed":    {members: states{voter, voter, removed}, want: "[m1 m2]"},
+		"the target is a learner":        {members: states{voter, learner}, want: "[m1]"},
+		"a learner is not kept":          {members: states{voter, voter, learner, voter}, want: "[m1 m2]"},
+		"five voters can spare a second": {members: states{voter, down, voter, voter, voter}, want: "[m1 m3 m4]"},
+		"the target is the only voter":   {members: states{voter}, want: "see foreign-cluster"},
+		"two voters can spare none":      {members: states{voter, voter}, want: "see quorum-lost"},
+		"a needed voter is down":         {members: states{voter, down, voter}, want: "see member-down"},
+		"a needed voter is behind":       {members: states{voter, behind, learner, voter}, want: "see member-down"},
+		"the leader cannot be reached": {
+			members: states{down, voter, voter, voter, voter}, want: "see repair-manual",
+		},
+		"--keep has names and an ID":  {members: fiveVoters, keep: []string{"m4", "2", "m1"}, want: "[m1 m2 m4]"},
+		"--keep names a member twice": {members: threeVoters, keep: []string{"m1", "1"}, want: "see sides"},
+		"--keep names the target":     {members: threeVoters, keep: []string{"m1", "m2", "m3"}, want: "see sides"},
 	} {
 		r := &repair{Options: &Options{Keep: test.keep}}
 		obs := observation{members: newMembers(test.members)}
 		keep, err := r.candidatesToKeep(obs, obs.members.withID(quorum.MemberID(len(test.members))))
-		if got := outcome(t, keep.names(), err); got != test.want {
-			t.Errorf("%s with --keep=%v: got %q (error: %v), want %q", test.members, test.keep, got, err, test.want)
-		}
+		assert.Equal(t, test.want, outcome(t, keep.names(), err), name)
 	}
 }
 

@@ -1,27 +1,38 @@
 package repair
 
 import (
-	"fmt"
-	"strings"
 	"testing"
+
+	"github.com/stretchr/testify/require"
 )
 
 func TestRequireFreeSpace_AddsNeedsOfSameVolume(t *testing.T) {
 	needs := []spaceNeed{{"data", "/data", 50}, {"log", "/wal", 100}, {"snapshot", "/repair", 50}}
-	for _, test := range []struct {
-		data, wal, repair volume
-		want              string
+	for name, test := range map[string]struct {
+		freeBytes []int64          // of each device
+		devices   map[string]int64 // a directory is on device 0 by default
+		wantErr   string
 	}{
-		{volume{1, 200}, volume{1, 200}, volume{1, 200}, "<nil>"},
-		{volume{1, 199}, volume{1, 199}, volume{1, 199}, "for data, log and snapshot"},
-		{volume{1, 50}, volume{2, 100}, volume{3, 50}, "<nil>"},
-		{volume{1, 50}, volume{2, 99}, volume{3, 50}, "the volume of /wal"},
-		{volume{1, 99}, volume{2, 100}, volume{1, 99}, "for data and snapshot"},
+		"everything just fits on one volume": {freeBytes: []int64{200}},
+		"the only volume is a byte short":    {freeBytes: []int64{199}, wantErr: "for data, log and snapshot"},
+		"each need just fits on its own volume": {
+			freeBytes: []int64{50, 100, 50}, devices: map[string]int64{"/wal": 1, "/repair": 2},
+		},
+		"the log's own volume is a byte short": {
+			freeBytes: []int64{50, 99, 50}, devices: map[string]int64{"/wal": 1, "/repair": 2},
+			wantErr: "the volume of /wal",
+		},
+		"the data and the snapshot fit separately, but not together": {
+			freeBytes: []int64{99, 100}, devices: map[string]int64{"/wal": 1}, wantErr: "for data and snapshot",
+		},
 	} {
-		volumes := map[string]volume{"/data": test.data, "/wal": test.wal, "/repair": test.repair}
-		err := requireFreeSpace(needs, func(dir string) (volume, error) { return volumes[dir], nil })
-		if !strings.Contains(fmt.Sprint(err), test.want) {
-			t.Errorf("%v: got %v, want %q", volumes, err, test.want)
+		err := requireFreeSpace(needs, func(dir string) (volume, error) {
+			return volume{device: test.devices[dir], freeBytes: test.freeBytes[test.devices[dir]]}, nil
+		})
+		if test.wantErr == "" {
+			require.NoError(t, err, name)
+		} else {
+			require.ErrorContains(t, err, test.wantErr, name)
 		}
 	}
 }

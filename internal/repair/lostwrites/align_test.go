@@ -1,47 +1,49 @@
 package lostwrites
 
 import (
+	"hash/maphash"
 	"slices"
+	"strings"
 	"testing"
+
+	"github.com/stretchr/testify/assert"
 
 	"github.com/etcd-parallax/parallax/internal/database"
 )
 
+// writesWithContents returns the writes to one key. Each word is a value, or "delete".
 func writesWithContents(contents string) database.History {
 	var writes database.History
-	for _, content := range contents {
+	for content := range strings.FieldsSeq(contents) {
 		writes = append(writes, &database.Record{
-			Position: database.Position{IsTombstone: content == 0},
-			Content:  database.Content{ValueHash: uint64(content)},
+			Position: database.Position{IsTombstone: content == "delete"},
+			Content:  database.Content{ValueHash: maphash.String(hashSeed, content)},
 		})
 	}
 	return writes
 }
 
 func TestAlign_PairsAsManyWritesAsPossibleInOrder(t *testing.T) {
-	for _, test := range []struct {
-		ours, theirs string
-		want         []int
+	for name, test := range map[string]struct {
+		replaced, kept string
+		want           []int // for each write in replaced, the index of its match in kept
 	}{
-		{"ab", "", []int{-1, -1}},
-		{"abc", "abcd", []int{0, 1, 2}},
-		{"axb", "ayb", []int{0, -1, 2}},
-		{"aba", "ab", []int{0, 1, -1}},
-		{"bx", "axb", []int{-1, 1}},
-		{"a\x00", "\x00a", []int{1, -1}},
-		{"xab", "abx", []int{-1, 0, 1}},
+		"the kept member lacks the key":          {"a b", "", []int{unmatched, unmatched}},
+		"the kept member has a later write":      {"a b c", "a b c d", []int{0, 1, 2}},
+		"a write in the middle differs":          {"a x b", "a y b", []int{0, unmatched, 2}},
+		"an old value is written again":          {"a b a", "a b", []int{0, 1, unmatched}},
+		"only one of two swapped values matches": {"b x", "a x b", []int{unmatched, 1}},
+		"a value matches rather than a deletion": {"a delete", "delete a", []int{1, unmatched}},
+		"two matches are better than one":        {"x a b", "a b x", []int{unmatched, 0, 1}},
 	} {
-		got := alignWrites(writesWithContents(test.ours), writesWithContents(test.theirs))
-		if !slices.Equal(got, test.want) {
-			t.Errorf("align(%q, %q) = %v, want %v", test.ours, test.theirs, got, test.want)
-		}
+		assert.Equal(t, test.want, alignWrites(writesWithContents(test.replaced), writesWithContents(test.kept)), name)
 	}
 }
 
 // The table for an optimal alignment of these writes would take 160 GB.
 func TestAlign_HandlesLongHistoryOfRepeatedValues(t *testing.T) {
 	const numToggles = 100_000
-	toggles := slices.Repeat(writesWithContents("ab"), numToggles)
+	toggles := slices.Repeat(writesWithContents("a b"), numToggles)
 	ours := slices.Concat(toggles, writesWithContents("x"))
 	theirs := slices.Concat(writesWithContents("b"), toggles)
 	if got := slices.Index(alignWrites(ours, theirs), unmatched); got != len(toggles) {
