@@ -16,6 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/internal/database"
 	"github.com/etcd-parallax/parallax/internal/testutil"
 )
@@ -141,14 +142,14 @@ func (m *machine) movedPaths(suffix string) dataPaths {
 // is restored byte for byte. It calls run to perform each command.
 func runEveryCommand(m *machine, run func(command)) {
 	m.t.Helper()
-	config := m.tree("/etc")
+	original := m.tree("/etc")
 
 	run(stopAPIServer)
 	run(stop)
 	run(resume)
 	run(restore)
 	run(startAPIServer)
-	m.hasTree("/etc", config)
+	m.hasTree("/etc", original)
 	m.hasOldData(m.paths())
 	m.runsAs(oldID)
 
@@ -162,7 +163,7 @@ func runEveryCommand(m *machine, run func(command)) {
 	run(join)
 	run(restore)
 	m.run(startAPIServer)
-	m.hasTree("/etc", config)
+	m.hasTree("/etc", original)
 	m.hasOldData(m.movedPaths("." + oldID.String()))
 	m.runsAs(learnerID)
 	if m.dropIn != "" || m.pod != m.files[manifestPath] {
@@ -253,6 +254,52 @@ func TestStop_SurvivesReboot(t *testing.T) {
 	}
 }
 
+func TestStop_SavesEndpointsOfOtherMembers(t *testing.T) {
+	forEach(t, func(t *testing.T, m *machine) {
+		require.NoError(t, m.host.Stop(t.Context(), []string{"https://cp2:2379", "https://cp3:2379"}))
+		assert.Equal(t, "https://cp2:2379,https://cp3:2379\n", m.read(config.RepairEndpointsFile))
+	}, kubeadm())
+}
+
+func TestHost_CompletesMoveThatWasInterruptedBetweenDataAndWAL(t *testing.T) {
+	forEach(t, func(_ *testing.T, m *machine) {
+		moved := m.movedPaths("." + oldID.String())
+		m.failAll("rename " + m.walDir)
+		m.fails(stop, errInjected)
+		m.failAll("rename " + moved.memberDir)
+		m.run(stop)
+		m.hasOldData(moved)
+
+		m.fails(resume, errInjected)
+		m.before = nil
+		m.run(resume)
+		m.hasOldData(m.paths())
+	}, configFile())
+}
+
+func TestStop_MovesNoDataThatIsStillOpen(t *testing.T) {
+	forEach(t, func(t *testing.T, m *machine) {
+		m.crash()
+		db, err := m.local.Open(m.paths().databasePath())
+		require.NoError(t, err)
+		defer db.Close()
+		require.NoError(t, syscall.Flock(int(db.Fd()), syscall.LOCK_EX))
+
+		require.ErrorContains(t, stop(t.Context(), &m.host), "a process still has")
+		m.hasOldData(m.paths())
+	}, debian())
+}
+
+func TestJoin_KeepsDataThatLearnerHasReceived(t *testing.T) {
+	forEach(t, func(t *testing.T, m *machine) {
+		m.run(stop, join)
+		m.crash()
+		data := m.tree(m.dataDir)
+		require.NoError(t, m.host.Join(t.Context(), learnerID, allPeers))
+		m.hasTree(m.dataDir, data)
+	}, debian())
+}
+
 func TestStop_KeepsEarlierData(t *testing.T) {
 	forEach(t, func(t *testing.T, m *machine) {
 		first, second := m.movedPaths("."+oldID.String()), m.movedPaths("."+oldID.String()+".2")
@@ -276,6 +323,7 @@ func TestStop_MovesNoDataUntilPodHasEnded(t *testing.T) {
 	forEach(t, func(_ *testing.T, m *machine) {
 		m.isKubeletDown = true
 		m.fails(stop, errTimeout)
+		m.refuses(restore, nil)
 
 		// A runtime that stops responding does not show that the Pod has ended.
 		m.crash()
@@ -312,6 +360,18 @@ func TestHost_NeverStartsVoterWithoutItsData(t *testing.T) {
 			m.run(stop, join, stop)
 			m.refuses(join, nil)
 		})
+	})
+	t.Run("another WAL is in the way", func(t *testing.T) {
+		forEach(t, func(t *testing.T, m *machine) {
+			m.run(stop)
+			m.write(m.walDir+"/0-0.wal", walSegment(database.WALIdentity{MemberID: strayID}))
+			require.ErrorContains(t, resume(t.Context(), &m.host), "in the way")
+		}, configFile())
+	})
+	t.Run("another member is running", func(t *testing.T) {
+		forEach(t, func(t *testing.T, m *machine) {
+			require.ErrorContains(t, m.host.Resume(t.Context(), strayID, false), "in the way")
+		}, debian())
 	})
 	t.Run("other data is in the way", func(t *testing.T) {
 		forEach(t, func(_ *testing.T, m *machine) {
@@ -359,6 +419,16 @@ func TestJoin_DistinguishesFailedJoinFromUnidentifiedData(t *testing.T) {
 	})
 }
 
+func TestResume_DisablesCorruptionCheckInCopyOfConfigFile(t *testing.T) {
+	forEach(t, func(t *testing.T, m *machine) {
+		m.run(stop, resumeDivergent)
+		copied := m.tree("/etc")[filepath.Dir(dropInPath)+"/parallax-repair.yaml"]
+		assert.Contains(t, copied, "corrupt-check: false\n", "etcd needs a boolean")
+		mode, _, _ := strings.Cut(m.tree("/etc")["/etc/etcd.yaml"], " ")
+		assert.Contains(t, copied, mode, "the same users may read the copy")
+	}, configFile())
+}
+
 func TestAwaitStart_StopsAccidentalCluster(t *testing.T) {
 	forEach(t, func(_ *testing.T, m *machine) {
 		m.run(stop)
@@ -371,6 +441,16 @@ func TestAwaitStart_StopsAccidentalCluster(t *testing.T) {
 		m.run(join)
 		m.runsAs(learnerID)
 	})
+}
+
+func TestAwaitStart_WaitsForWALOfJoiningMember(t *testing.T) {
+	forEach(t, func(t *testing.T, m *machine) {
+		m.write(m.paths().databasePath(), "no members")
+		require.NoError(t, os.RemoveAll(m.local.pathUnderRoot(m.paths().walDir())))
+		m.write(m.paths().walDir()+"/0.tmp", "")
+		time.AfterFunc(1100*time.Millisecond, func() { m.writeData(database.WALIdentity{MemberID: learnerID}) })
+		require.NoError(t, awaitStart(t.Context(), &m.host, learnerID, nil))
+	}, debian())
 }
 
 func TestAwaitStart_ReportsFailure(t *testing.T) {
@@ -427,7 +507,8 @@ func TestStartAPIServer_WaitsUntilReady(t *testing.T) {
 }
 
 func TestStopAPIServer_RefusesPodThatCannotBeObserved(t *testing.T) {
-	forEach(t, func(_ *testing.T, m *machine) {
+	forEach(t, func(t *testing.T, m *machine) {
+		require.ErrorContains(t, m.host.CheckAPIServerStop(t.Context()), "lacks the label")
 		m.refuses(stopAPIServer, nil)
 	}, kubeadm().with("no label", apiServerPath, "metadata: {name: kube-apiserver}\n"))
 }
@@ -438,6 +519,8 @@ func TestStopAPIServer_DoesNothingUnlessBothAreStaticPods(t *testing.T) {
 	forEach(t, func(_ *testing.T, m *machine) {
 		m.changesNothing(func() { m.run(stopAPIServer) })
 		m.changesNothing(func() { m.run(startAPIServer) })
+		require.NoError(m.t, m.host.CheckAPIServerStop(m.t.Context()))
+		require.NoError(m.t, m.host.ProbeAPIServer(m.t.Context()))
 	}, etcdOnly, debian().with("systemd", apiServerPath, apiServerManifest))
 }
 

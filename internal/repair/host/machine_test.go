@@ -124,6 +124,7 @@ type machine struct {
 	isAPIServerBroken bool
 	mayBootstrap      bool
 	proxyStatus       string // empty if no proxy responds
+	mountPoint        string // a simulated mount, which needs no root
 
 	runningAs quorum.MemberID
 	database  *os.File // locked while etcd runs
@@ -151,7 +152,7 @@ func forEach(t *testing.T, test func(*testing.T, *machine), layouts ...layout) {
 // newMachine returns a machine that runs oldID.
 func newMachine(t *testing.T, l layout) *machine {
 	m := &machine{layout: l, t: t, local: LocalOS{fastTempDir(t)}, loadState: "loaded"}
-	m.host = Host{OS: m, StartTimeout: 10 * time.Minute}
+	m.host = Host{OS: m, StartTimeout: 2 * time.Minute}
 	require.NoError(m.t, os.MkdirAll(m.local.pathUnderRoot("/etc/systemd/system"), 0o755))
 	for path, content := range l.files {
 		m.write(path, content)
@@ -178,6 +179,12 @@ func (m *machine) write(path, content string) {
 	m.t.Helper()
 	require.NoError(m.t, os.MkdirAll(filepath.Dir(m.local.pathUnderRoot(path)), 0o750))
 	require.NoError(m.t, os.WriteFile(m.local.pathUnderRoot(path), []byte(content), 0o640))
+}
+
+// replaceWithLink moves a file or directory elsewhere, and leaves a symbolic link to it.
+func (m *machine) replaceWithLink(path string) {
+	link, target := m.local.pathUnderRoot(path), m.local.pathUnderRoot("/elsewhere")
+	require.NoError(m.t, errors.Join(os.Rename(link, target), os.Symlink(target, link)))
 }
 
 // read returns the content of a file, or "" if it does not exist.
@@ -324,7 +331,12 @@ func (m *machine) startEtcd() {
 	m.numStarts++
 }
 
-func (m *machine) MountPointsIn(dir string) ([]string, error) { return m.local.MountPointsIn(dir) }
+func (m *machine) MountPointsIn(dir string) ([]string, error) {
+	if strings.HasPrefix(m.mountPoint+"/", dir+"/") {
+		return []string{m.mountPoint}, nil
+	}
+	return m.local.MountPointsIn(dir)
+}
 
 func (m *machine) Get(_ context.Context, url string) ([]byte, error) {
 	if err := m.begin("get " + url); err != nil {

@@ -1,11 +1,16 @@
 package host
 
 import (
+	"os"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/google/go-cmp/cmp"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+
+	"github.com/etcd-parallax/parallax/config"
 )
 
 func TestInspect_FollowsRepair(t *testing.T) {
@@ -66,6 +71,9 @@ func TestInspect_RefusesUnsafeHost(t *testing.T) {
 	write := func(path, content string) func(*machine) {
 		return func(m *machine) { m.write(path, m.read(path)+content) }
 	}
+	editManifest := func(from, to string) func(*machine) {
+		return func(m *machine) { m.write(manifestPath, strings.Replace(m.read(manifestPath), from, to, 1)) }
+	}
 	for name, test := range map[string]struct {
 		layout  layout
 		prepare func(*machine)
@@ -80,6 +88,20 @@ func TestInspect_RefusesUnsafeHost(t *testing.T) {
 		"second manifest": {kubeadm(), write(manifestPath+".bak", "metadata: {name: etcd}"), errConflictingManifest},
 		"forced cluster":  {debian(), write("/etc/default/etcd", "ETCD_FORCE_NEW_CLUSTER=true\n"), nil},
 		"forced in YAML":  {configFile(), write("/etc/etcd.yaml", "force-new-cluster: yes\n"), nil},
+
+		"forced by Pod's variable": {kubeadm(), editManifest(
+			"INITIAL_CLUSTER_STATE\n      value: new", "FORCE_NEW_CLUSTER\n      value: 'true'",
+		), nil},
+		"invalid --unit":       {kubeadm(), func(m *machine) { m.host.Unit = "../etcd" }, nil},
+		"linked manifest":      {kubeadm(), func(m *machine) { m.replaceWithLink(manifestPath) }, nil},
+		"no etcd container":    {kubeadm(), editManifest("    name: etcd\n", "    name: other\n"), nil},
+		"Pod with config file": {kubeadm(), editManifest("--name=cp1", "--config-file=/etcd.yaml"), ErrUnsupported},
+		"WAL in no volume":     {kubeadm(), editManifest("--name=cp1", "--wal-dir=/wal"), ErrUnsupported},
+		"mounted data":         {debian(), func(m *machine) { m.mountPoint = m.paths().memberDir }, ErrUnsupported},
+		"linked data, mounted WAL": {configFile(), func(m *machine) {
+			m.replaceWithLink(m.paths().memberDir)
+			m.mountPoint = m.walDir
+		}, ErrUnsupported},
 	} {
 		test.layout.name = name
 		forEach(t, func(_ *testing.T, m *machine) {
@@ -87,6 +109,120 @@ func TestInspect_RefusesUnsafeHost(t *testing.T) {
 			m.refuses(inspect, test.want)
 		}, test.layout)
 	}
+}
+
+func TestStop_ToleratesHarmlessLayouts(t *testing.T) {
+	manifest := kubeadm().files[manifestPath]
+	stops := func(_ *testing.T, m *machine) {
+		m.run(stop)
+		m.hasOldData(m.movedPaths("." + oldID.String()))
+	}
+	forEach(t, stops,
+		kubeadm().with("hidden copy", manifestDir+"/.etcd.yaml.swp", manifest),
+		kubeadm().with("copy in a subdirectory", manifestDir+"/backup/etcd.yaml", manifest),
+		kubeadm().with("copy from an earlier repair", config.RepairDir+"/etcd.yaml", manifest),
+		debian().with("default --wal-dir", "/etc/default/etcd",
+			debianEnv+"ETCD_WAL_DIR='/var/lib/etcd/default/member/wal'\n"),
+	)
+	t.Run("link to a mount point", func(t *testing.T) {
+		forEach(t, func(t *testing.T, m *machine) {
+			m.replaceWithLink(m.walDir)
+			m.mountPoint = m.walDir
+			stops(t, m)
+		}, configFile())
+	})
+}
+
+func TestInspect_IdentifiesStoppedMemberByNewestData(t *testing.T) {
+	forEach(t, func(t *testing.T, m *machine) {
+		m.run(stop)
+		// The directory "member.0" is from a failed join, and belongs to no member.
+		for id, age := range map[string]time.Duration{"0": 0, oldID.String(): time.Minute, "ff": time.Hour} {
+			path := m.movedPaths("." + id).databasePath()
+			m.write(path, "")
+			require.NoError(t, os.Chtimes(m.local.pathUnderRoot(path), time.Time{}, time.Now().Add(-age)))
+		}
+		state, err := m.host.Inspect(t.Context())
+		require.NoError(t, err)
+		assert.Equal(t, oldID, state.OldMemberID)
+	}, debian())
+}
+
+func TestHostPath_FollowsInnermostMount(t *testing.T) {
+	svc, err := newEtcdPod(&staticPod{originalManifest: []byte(`
+spec:
+  containers:
+  - name: etcd
+    command: [etcd]
+    volumeMounts:
+    - {mountPath: /data/wal, name: ssd, subPath: etcd}
+    - {mountPath: /data, name: disk}
+    - {mountPath: /data/tmp, name: memory}
+    - {mountPath: /data/pod, name: disk, subPathExpr: $(POD)}
+  volumes:
+  - {name: disk, hostPath: {path: /mnt/disk}}
+  - {name: ssd, hostPath: {path: /mnt/ssd}}
+  - {name: memory, emptyDir: {}}
+`)})
+	require.NoError(t, err)
+
+	const unknown = ""
+	for path, want := range map[string]string{
+		"/data/etcd":    "/mnt/disk/etcd",
+		"/data/wal":     "/mnt/ssd/etcd",
+		"/data/tmp":     unknown,
+		"/data/pod":     unknown,
+		"/data/$(NAME)": unknown,
+		"/database":     unknown,
+	} {
+		assert.Equal(t, want, svc.(*etcdPod).hostPath(path), path)
+	}
+}
+
+func TestParseSettings_ReadsEveryFormThatEtcdAccepts(t *testing.T) {
+	s := parseSettings(
+		strings.Fields("etcd --debug --name cp1 -data-dir=/data --force-new-cluster"),
+		map[string]string{"ETCD_INITIAL_ADVERTISE_PEER_URLS": "http://a, http://b", "ETCD_WAL_DIR": "", "HOME": "/"},
+	)
+	assert.Equal(t, etcdSettings{
+		"debug": "true", "name": "cp1", "data-dir": "/data", "force-new-cluster": "true",
+		"initial-advertise-peer-urls": "http://a, http://b",
+	}, s)
+	assert.Equal(t, []string{"http://a", "http://b"}, s.advertisedPeerURLs())
+}
+
+func TestOverrides_TurnOffOnlyWhatIsOn(t *testing.T) {
+	s := etcdSettings{"discovery-srv": "example.com", "feature-gates": "InitialCorruptCheck=false"}
+	assert.Empty(t, s.withoutCorruptCheck())
+	assert.Equal(t, []string{"--discovery-srv=", "--initial-cluster=PEERS", "--initial-cluster-state=existing"},
+		s.overridesForJoining("PEERS").commandLineArgs())
+}
+
+func TestInspect_FailsIfItCannotReadWhatItReliesOn(t *testing.T) {
+	forEach(t, func(t *testing.T, m *machine) {
+		operations := map[string]bool{}
+		m.before = func(operation string) error {
+			operations[operation] = true
+			return nil
+		}
+		m.run(inspect)
+
+		// The test for a read-only directory is optional, and kube-apiserver matters only with kubeadm.
+		delete(operations, "open "+unitDir)
+		delete(operations, "open "+manifestDir)
+		if !m.isKubeadm {
+			delete(operations, "stat "+apiServerPath)
+		}
+		for failing := range operations {
+			m.before = func(operation string) error {
+				if operation == failing {
+					return errInjected
+				}
+				return nil
+			}
+			require.ErrorIs(t, inspect(t.Context(), &m.host), errInjected, failing)
+		}
+	}, kubeadm(), configFile())
 }
 
 func TestInspect_ReportsWhySystemctlFailed(t *testing.T) {
@@ -99,7 +235,7 @@ func TestInspect_ReportsWhySystemctlFailed(t *testing.T) {
 func TestReadExecStart_PreservesQuotesAndSpecifiers(t *testing.T) {
 	forEach(t, func(t *testing.T, m *machine) {
 		m.write("/override.conf", "[Service]\nExecStart=\nExecStart=/usr/bin/etcd\\\n--name \"a %H\" \\\n"+
-			"# --old\n--last \\\n\nRestart=always\n")
+			"# --old\n; --older\n--last \\\n\nRestart=always\n")
 		u := &systemdUnit{sys: m, properties: map[string][]string{
 			"FragmentPath": {unitPath}, "DropInPaths": {"/override.conf /deleted.conf"},
 		}}
