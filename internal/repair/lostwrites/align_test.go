@@ -34,6 +34,7 @@ func TestAlign_PairsAsManyWritesAsPossibleInOrder(t *testing.T) {
 		"an old value is written again":          {"a b a", "a b", []int{0, 1, unmatched}},
 		"only one of two swapped values matches": {"b x", "a x b", []int{unmatched, 1}},
 		"a value matches rather than a deletion": {"a delete", "delete a", []int{1, unmatched}},
+		"an early kept write is skipped":         {"a b x", "x a b", []int{1, 2, unmatched}},
 		"two matches are better than one":        {"x a b", "a b x", []int{unmatched, 0, 1}},
 	} {
 		assert.Equal(t, test.want, alignWrites(writesWithContents(test.replaced), writesWithContents(test.kept)), name)
@@ -44,7 +45,7 @@ func TestAlign_PairsAsManyWritesAsPossibleInOrder(t *testing.T) {
 func TestAlign_HandlesLongHistoryOfRepeatedValues(t *testing.T) {
 	const numToggles = 100_000
 	toggles := slices.Repeat(writesWithContents("a b"), numToggles)
-	ours := slices.Concat(toggles, writesWithContents("x"))
+	ours := slices.Concat(toggles, writesWithContents("a"))
 	theirs := slices.Concat(writesWithContents("b"), toggles)
 	if got := slices.Index(alignWrites(ours, theirs), unmatched); got != len(toggles) {
 		t.Errorf("the first unmatched write is number %d, want the last one", got)

@@ -51,7 +51,7 @@ func (f *fixture) writeDatabase(path string, s *store) string {
 	require.NoError(f.t, os.MkdirAll(filepath.Dir(path), 0o700))
 	return etcdtest.WriteSnapshot(f.t, path, etcdtest.Database{
 		Records: s.keyValues(), CompactRevision: s.compactRevision, OmitChecksum: true,
-		ExtraEntries: etcdtest.ConsistentIndexEntries(10),
+		ExtraEntries: etcdtest.ConsistentIndexEntries(10), MemberIDs: s.memberIDs,
 	})
 }
 
@@ -99,9 +99,17 @@ func (f *fixture) expectGolden(name string, wantCode int, args ...string) {
 	testutil.Golden(f.t, path, got)
 }
 
+// listedKeys returns each key with the kind of its loss, followed by "?" if the loss is unconfirmed.
+func listedKeys(r *report.Report) string {
+	var keys []string
+	for _, key := range r.LostWrites.Keys {
+		keys = append(keys, fmt.Sprint(key.Key, " ", key.Kind, map[bool]string{false: "?"}[key.LossConfirmed]))
+	}
+	return strings.Join(keys, ", ")
+}
+
 func TestRun_ListsLostWrites(t *testing.T) {
 	t.Parallel()
-	// Each listed key is followed by its type, and by "?" if it is unconfirmed.
 	for name, test := range map[string]struct{ script, want string }{
 		"retry with another value":     {"K:a=1 R:a=2", "a different_value"},
 		"retry with the same value":    {"K:a=1 b=1 R:a=1", ""},
@@ -126,6 +134,9 @@ func TestRun_ListsLostWrites(t *testing.T) {
 		"earlier snapshot":             {"a=1 R:b=1 c=1 d=1 snapshot K:a=2 K:c=2 K:compact", "b extra_key"},
 		"deletion that was compacted":  {"a=1 a= a=2 K:a=3 K:compact b=1 b=2 a= K:a=4", "a deletion?"},
 		"return to an old value":       {"a=1 a=2 R:a=1 b=1 snapshot compact", "a different_value?"},
+		"return, revisions behind":     {"K:x=1 K:x=2 K:x= a=1 a=2 R:a=1 R:compact", "a different_value?"},
+		"compacted, then changed":      {"a=1 R:compact K:a=2", ""},
+		"losses of two keys alternate": {"R:a=1 R:b=1 R:a=2", "a extra_key, b extra_key"},
 		"return of a deleted key":      {"a=1 a= R:a=1 b=1 snapshot compact", "a extra_key?"},
 		"deleted on both, compacted":   {"a=1 a= b=1 K:compact", ""},
 		"deleted on both, but lost":    {"a=1 R:a=2 a=", "a overwritten_value"},
@@ -140,15 +151,35 @@ func TestRun_ListsLostWrites(t *testing.T) {
 					args = append(args,
 						"--snapshot="+f.writeDatabase(filepath.Join(f.root, "earlier.db"), f.model.earlier))
 				}
-				var got []string
-				for _, key := range f.expectReport(min(len(test.want), 1), args...).LostWrites.Keys {
-					got = append(got,
-						fmt.Sprint(key.Key, " ", key.Kind, map[bool]string{false: "?"}[key.LossConfirmed]))
-				}
-				if strings.Join(got, ", ") != test.want {
-					t.Errorf("listed %q, want %q", got, test.want)
-				}
+				require.Equal(t, test.want, listedKeys(f.expectReport(min(len(test.want), 1), args...)))
 			})
+		})
+	}
+}
+
+func TestRun_ComparesWithSnapshotFromWhichClusterWasRestored(t *testing.T) {
+	t.Parallel()
+	// The new cluster has the kept side's writes, and a bumped revision.
+	for name, test := range map[string]struct{ script, want string }{
+		"writes after the backup":   {"a=1 b=1 c=1 snapshot R:a=2 R:b=1 R:d=1", "a different_value, d extra_key"},
+		"compacted deletion":        {"a=1 b=1 snapshot R:a= R:compact", "a deletion"},
+		"backup of the other side":  {"K:a=1 R:a=2 snapshot", "a different_value"},
+		"a later file was restored": {"a=1 snapshot b=1 R:c=1", "c extra_key?"},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			f := newFixture(t, test.script)
+			oldCluster := []string{"8", "9"}
+			f.model.replaced.memberIDs, f.model.earlier.memberIDs = oldCluster, oldCluster
+			f.memberDir = f.writeMemberDir("old-cluster", 9)
+			f.kept.Update(func(m *etcdtest.Member) {
+				records := append(f.model.kept.keyValues(), etcdtest.KeyValueAt("new", "1", 100))
+				m.SnapshotData, m.Database = nil, etcdtest.Database{Records: records, CompactRevision: 99}
+			})
+
+			r := f.expectReport(1, "--save-values="+filepath.Join(f.root, "values"),
+				"--snapshot="+f.writeDatabase(filepath.Join(f.root, "backup.db"), f.model.earlier))
+			require.Equal(t, test.want, listedKeys(r), name)
+			require.Equal(t, strings.HasSuffix(test.want, "?"), r.HasNotice(report.CodeDifferentClusters), name)
 		})
 	}
 }
@@ -249,6 +280,7 @@ func TestRun_IncompleteComparisonIsInconclusive(t *testing.T) {
 		report.CodeSnapshotDamaged: func(f *fixture) {
 			f.kept.Update(func(m *etcdtest.Member) { m.SnapshotData = m.SnapshotData[:8192] })
 		},
+		report.CodeSnapshotUnreadable: func(f *fixture) { require.NoError(f.t, os.Remove(f.memberDir+"/snap/db")) },
 		report.CodeMemberLagging: func(f *fixture) {
 			f.kept.Update(func(m *etcdtest.Member) { m.AppliedIndex, m.ReadErr = 9, rpctypes.ErrGRPCTimeout })
 		},
@@ -329,6 +361,9 @@ func TestRun_ResultIsFinalOnlyForCleanlyStoppedMember(t *testing.T) {
 			}
 		}
 
+		_, out := f.run(t.Context(), "--file="+filepath.Join(f.root, "copy-of-running"))
+		require.Contains(t, out, "NO LOST WRITES SO FAR: the kept members have every write that was found on B.")
+
 		writeFile(t, filepath.Join(f.memberDir, "wal/0.tmp"))
 		f.expectGolden("killed", 3)
 	})
@@ -384,4 +419,15 @@ func expectFileCount(t *testing.T, dir string, want int) {
 	if entries, err := os.ReadDir(dir); err != nil || len(entries) != want {
 		t.Errorf("%s contains %v (error: %v), want %d files", dir, entries, err, want)
 	}
+}
+
+func TestRun_IsInconclusiveIfNoMemberResponds(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t, "a=1")
+		f.kept.Stop()
+		code, out := f.run(t.Context(), "--wait=1s")
+		require.Equal(t, 3, code)
+		require.Contains(t, out, "INCONCLUSIVE: the comparison was not completed")
+	})
 }

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/stretchr/testify/assert"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"pgregory.net/rapid"
 
@@ -19,6 +20,8 @@ type store struct {
 	// records holds every write that the member has ever applied.
 	records         []modelRecord
 	compactRevision int64
+	// memberIDs identifies the cluster.
+	memberIDs []string
 }
 
 type modelRecord struct {
@@ -256,4 +259,16 @@ func TestCompare_AgreesWithModelIfValuesRepeat(t *testing.T) {
 			}
 		}
 	})
+}
+
+func TestIsEarlierState_RejectsSnapshotOfOtherSide(t *testing.T) {
+	for name, script := range map[string]string{
+		"another value":                              "R:a=1 K:a=2",
+		"another value, since overwritten":           "R:a=1 K:a=2 a=3",
+		"another value, which survives a compaction": "R:a=1 K:a=2 K:compact",
+		"the same writes in another order":           "R:a=1 b=1 K:a=1",
+	} {
+		m := newModel(script)
+		assert.False(t, isEarlierState(m.replaced.history(), m.kept.history()), name)
+	}
 }

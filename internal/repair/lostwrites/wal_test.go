@@ -69,6 +69,7 @@ func TestReadWAL_CountsOwnUnsavedWritesOnlyAfterKill(t *testing.T) {
 	writeFile(t, filepath.Join(dir, firstSegment), metadataFrame(self), putFrame(10, self), putFrame(11, self))
 	writeFile(t, filepath.Join(dir, "0000000000000001-000000000000000c.wal"),
 		metadataFrame(self), putFrame(12, other), putFrame(13, self), putFrame(14, self)[:20])
+	writeFile(t, filepath.Join(dir, firstSegment+".broken"), []byte("etcd has set this segment aside"))
 
 	for _, wantUnsaved := range []int64{0, 2} {
 		want := walTailSummary{memberID: self, numWritesOnlyInWAL: wantUnsaved}
@@ -86,5 +87,16 @@ func TestReadWAL_RejectsDamagedSegment(t *testing.T) {
 		if got, err := readWAL(dir, 0); err == nil {
 			t.Errorf("readWAL(%q) = %+v, want an error", content, got)
 		}
+	}
+}
+
+func TestIsWrite_CoversEveryRequestThatChangesKeys(t *testing.T) {
+	for req, want := range map[*pb.InternalRaftRequest]bool{
+		{DeleteRange: &pb.DeleteRangeRequest{}}: true,
+		{Txn: &pb.TxnRequest{}}:                 true,
+		{LeaseRevoke: &pb.LeaseRevokeRequest{}}: true,
+		{Compaction: &pb.CompactionRequest{}}:   false,
+	} {
+		require.Equal(t, want, isWrite(req), "%v", req)
 	}
 }
