@@ -70,7 +70,7 @@ func (n *fakeNode) StartAPIServer(context.Context) error {
 	if !n.state.IsAPIServerEnabled {
 		n.state.IsAPIServerEnabled, n.actions = true, append(n.actions, "start kube-apiserver")
 	}
-	return nil
+	return n.probeErr
 }
 
 func (n *fakeNode) Stop(context.Context, []string) error {
@@ -116,7 +116,11 @@ func TestRemove_LeavesProtectedAPIServerRunning(t *testing.T) {
 	for _, caches := range []report.CacheState{report.CachesReset, report.CachesUnaffected} {
 		onFakeNode(t, string(caches), func(n *fakeNode) {
 			n.drain.Caches = caches
+			n.stopErr = errors.New("no label") // is no obstacle, because no stop is planned
 			n.expectActions((*repair).remove, "stop etcd")
+			require.Contains(n.t, n.output.String(), "kube-apiserver keeps running")
+			require.Contains(n.t, n.output.String(), "--wait-for-majority leaves most reads unprotected")
+			require.NotContains(n.t, n.output.String(), "serves no API requests")
 		})
 	}
 }
@@ -142,6 +146,8 @@ func TestRemove_StopsAPIServerInAnyDoubt(t *testing.T) {
 			n.restartDivergentTarget()
 			disrupt(n)
 			n.expectActions((*repair).remove, "stop kube-apiserver", "stop etcd")
+			require.Contains(n.t, n.output.String(), "kube-apiserver has to stop, because")
+			require.Contains(n.t, n.output.String(), "serves no API requests")
 		})
 	}
 }
@@ -183,6 +189,7 @@ func TestRemove_RestartsAPIServerOnlyIfProxyCanServeIt(t *testing.T) {
 			n.forgetDivergence()
 			n.at("Restart", func() { disrupt(n) })
 			n.expectActions((*repair).remove, "stop etcd", "stop kube-apiserver")
+			require.Contains(n.t, n.output.String(), "serves no API requests")
 		})
 	}
 }
@@ -237,6 +244,12 @@ func TestRepair_StopsAPIServerThatHasLostProxyBeforeStartingEtcd(t *testing.T) {
 	onFakeNode(t, "undo", func(n *fakeNode) {
 		n.loseProxy()
 		n.expectActions((*repair).undo, "stop kube-apiserver", "start etcd", "start kube-apiserver")
+	})
+	onFakeNode(t, "undo with etcd running", func(n *fakeNode) {
+		n.loseProxy()
+		n.state.IsRunning, n.probeErr = true, host.ErrNeedsCredentials
+		n.expectActions((*repair).undo, "start etcd")
+		require.Regexp(n.t, "(?s)] Check that.*cannot tell whether it is ready.*is running again", n.output.String())
 	})
 	onFakeNode(t, "rejoin", func(n *fakeNode) {
 		n.removeTarget()

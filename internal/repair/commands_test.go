@@ -8,6 +8,7 @@ import (
 	"strings"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/spf13/pflag"
 	"github.com/stretchr/testify/require"
@@ -34,6 +35,8 @@ type fakeRepair struct {
 	// disrupt is called when the title of a phase, or another message, starts with phase.
 	phase   string
 	disrupt func(*fakeRepair)
+	// output holds what the commands have printed.
+	output strings.Builder
 }
 
 func newFakeRepair(t *testing.T, numKept int) *fakeRepair {
@@ -66,6 +69,7 @@ func newFakeRepair(t *testing.T, numKept int) *fakeRepair {
 
 // Write receives the output of the command.
 func (f *fakeRepair) Write(line []byte) (int, error) {
+	f.output.Write(line)
 	if f.disrupt != nil && (strings.Contains(string(line), "] "+f.phase) || strings.HasPrefix(string(line), f.phase)) {
 		f.disrupt(f)
 	}
@@ -87,6 +91,22 @@ func (f *fakeRepair) expect(
 			f.t.Errorf("the leader received %d calls of %s; error: %v", n, method, err)
 		}
 	})
+}
+
+// run runs a command on h, or with the operator if h is nil.
+func (f *fakeRepair) run(command func(*repair, context.Context) error, h *fakeHost) error {
+	return f.options.execute(f.t.Context(), f, io.Discard, func(r *repair, ctx context.Context) error {
+		if h != nil {
+			h.repair, r.machine = r, h
+		}
+		return command(r, ctx)
+	})
+}
+
+func (f *fakeRepair) updateKept(update func(*etcdtest.Member)) {
+	for _, m := range f.kept {
+		m.Update(update)
+	}
 }
 
 func (f *fakeRepair) corruptKept()   { f.kept[1].SetKeys("wrong", "/key") }
@@ -163,7 +183,11 @@ func TestRemove_ProceedsIfMajorityOfLargerClusterAgrees(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFakeRepair(t, 4)
 		f.corruptKept()
+		f.kept[0].Update(func(m *etcdtest.Member) { m.ReconfigureFunc = func(any) { f.removeTarget() } })
 		f.expect(Remove, pb.Cluster_MemberRemove_FullMethodName, "")
+		require.Contains(t, f.output.String(), "Remove every divergent member before you rejoin any")
+		require.Contains(t, f.output.String(), "that is not confirmed for B.")
+		require.NotContains(t, f.output.String(), "can lose its quorum")
 	})
 }
 
@@ -270,5 +294,49 @@ func TestRemove_DoesNotBlameQuorumIfOnlyLocalMemberWasAsked(t *testing.T) {
 		f.options.Target.AddFlags(pflag.NewFlagSet("", pflag.ContinueOnError), f.options.System)
 
 		f.expect(Remove, pb.Cluster_MemberRemove_FullMethodName, "not-starting")
+	})
+}
+
+func TestRemove_DoesNotTakeSilentMemberForStopped(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := newFakeRepair(t, 2)
+		f.options.Timeout = time.Second
+		f.target.Update(func(m *etcdtest.Member) { m.StatusErr = rpctypes.ErrGRPCTimeout })
+		f.restartTarget()
+		require.ErrorContains(t, f.run((*repair).remove, nil), "not seen to stop")
+	})
+}
+
+func TestRemove_WithdrawsInstructionToStopIfKeptMemberFails(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := newFakeRepair(t, 2)
+		f.phase, f.disrupt = "ACTION: Stop", func(f *fakeRepair) { f.kept[1].Stop() }
+		f.expect(Remove, pb.Cluster_MemberRemove_FullMethodName, "member-down")
+		require.Contains(t, f.output.String(), "Do NOT stop target")
+	})
+}
+
+func TestObserve_BelievesMostCommonMemberList(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := newFakeRepair(t, 2)
+		f.target.Update(func(m *etcdtest.Member) {
+			m.MutateResponse = func(resp any) {
+				if list, ok := resp.(*pb.MemberListResponse); ok {
+					list.Members[0].Name = "wrong"
+				}
+			}
+		})
+		f.restartTarget()
+		// A member checks permissions only once it is up to date, so its list counts too.
+		f.kept[1].Update(func(m *etcdtest.Member) { m.ReadErr = rpctypes.ErrGRPCPermissionDenied })
+
+		f.succeeds(func(r *repair, ctx context.Context) error {
+			obs, err := r.observe(ctx)
+			require.Equal(t, "A, B and C", obs.members.filter(func(m member) bool { return m.inSync }).String())
+			return err
+		}, nil)
 	})
 }

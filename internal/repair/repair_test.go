@@ -1,17 +1,21 @@
 package repair
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/repair/host"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 func peerURLs(n int) []string { return []string{fmt.Sprintf("http://host%d", n)} }
@@ -82,22 +86,24 @@ func TestIdentify(t *testing.T) {
 		options Options
 		want    string
 	}{
-		"running":                   {voter, running, Options{}, "m3"},
-		"named by ID":               {voter, running, Options{Member: "3"}, "m3"},
-		"wrong host":                {voter, running, Options{Member: "m2"}, "see repair"},
-		"copy of a running member":  {voter, stopped, Options{}, "see repair"},
-		"same name, other address":  {down, namesake, Options{Member: "m3"}, "see repair"},
-		"wiped":                     {down, wiped, Options{}, "m3"},
-		"wiped, runs elsewhere":     {voter, wiped, Options{}, "see repair"},
-		"wiped, in its own cluster": {down, foreign, Options{}, "m3"},
-		"removed":                   {removed, stopped, Options{}, "m3"},
-		"removed, no peer URLs":     {removed, noURLs, Options{}, "see repair-manual"},
-		"removed and wiped":         {removed, wiped, Options{}, "see repair"},
-		"removed, wiped and named":  {removed, wiped, Options{Member: "m3"}, "m3"},
-		"other cluster":             {removed, foreign, Options{Member: "m3"}, "see repair"},
-		"manual":                    {voter, wiped, Options{Manual: true, Member: "m3"}, "m3"},
-		"manual, unknown":           {removed, wiped, Options{Manual: true, Member: "m3"}, "see repair-manual"},
-		"manual, removed":           {removed, wiped, Options{Manual: true, Member: "m3", PeerURLs: urls}, "m3"},
+		"running":                     {voter, running, Options{}, "m3"},
+		"named by ID":                 {voter, running, Options{Member: "3"}, "m3"},
+		"wrong host":                  {voter, running, Options{Member: "m2"}, "see repair"},
+		"copy of a running member":    {voter, stopped, Options{}, "see repair"},
+		"same name, other address":    {down, namesake, Options{Member: "m3"}, "see repair"},
+		"wiped":                       {down, wiped, Options{}, "m3"},
+		"wiped, runs elsewhere":       {voter, wiped, Options{}, "see repair"},
+		"wiped, in its own cluster":   {down, foreign, Options{}, "m3"},
+		"own cluster, runs elsewhere": {voter, foreign, Options{}, "see repair"},
+		"known only by its data":      {down, noURLs, Options{}, "m3"},
+		"removed":                     {removed, stopped, Options{}, "m3"},
+		"removed, no peer URLs":       {removed, noURLs, Options{}, "see repair-manual"},
+		"removed and wiped":           {removed, wiped, Options{}, "see repair"},
+		"removed, wiped and named":    {removed, wiped, Options{Member: "m3"}, "m3"},
+		"other cluster":               {removed, foreign, Options{Member: "m3"}, "see repair"},
+		"manual":                      {voter, wiped, Options{Manual: true, Member: "m3"}, "m3"},
+		"manual, unknown":             {removed, wiped, Options{Manual: true, Member: "m3"}, "see repair-manual"},
+		"manual, removed":             {removed, wiped, Options{Manual: true, Member: "m3", PeerURLs: urls}, "m3"},
 	} {
 		r := &repair{Options: &test.options}
 		obs := observation{clusterID: clusterID, members: newMembers(states{voter, voter, test.m3})}
@@ -143,6 +149,38 @@ func TestCandidatesToKeep(t *testing.T) {
 	}
 }
 
+func TestCandidatesToKeep_StaysWithinSavedDecision(t *testing.T) {
+	// The decision replaces m5, and has left out m4 because it differs.
+	for name, test := range map[string]struct {
+		m4   state
+		keep []string
+		want string
+	}{
+		"m4 is still running": {m4: voter, want: "[m1 m2 m3]"},
+		"the original --keep names m4, which has stopped": {
+			m4: down, keep: []string{"m1", "m2", "m3", "m4"}, want: "[m1 m2 m3]",
+		},
+		"--keep needs m4 for a majority": {m4: voter, keep: []string{"m1", "m2", "m4"}, want: "see sides"},
+	} {
+		r := &repair{Options: &Options{Keep: test.keep}, decision: &decision{Keep: parseIDs("m1 m2 m3")}}
+		obs := observation{members: newMembers(states{voter, voter, voter, test.m4, down})}
+		keep, err := r.candidatesToKeep(obs, obs.members[4])
+		assert.Equal(t, test.want, outcome(t, keep.names(), err), name)
+	}
+}
+
+func TestExitError_SaysWhatToDoNext(t *testing.T) {
+	usage, refused := cli.UsageErrorf("wrong flag"), refuse("repair", "not safe")
+	assert.Equal(t, usage, exitError(t.Context(), usage))
+	assert.Equal(t, cli.ExitError{Code: cli.ExitInconclusive, Err: refused}, exitError(t.Context(), refused))
+	require.ErrorContains(t, exitError(t.Context(), fs.ErrPermission), "run the command as root")
+	require.ErrorContains(t, exitError(t.Context(), io.EOF), "Parallax has deleted no data")
+
+	interrupted, cancel := context.WithCancel(t.Context())
+	cancel()
+	require.ErrorContains(t, exitError(interrupted, refused), "interrupted; run the command again")
+}
+
 func TestPrintAction_HighlightsOnlyWithColor(t *testing.T) {
 	const plain = `ACTION: Stop m3\x1b[2J.` // the member's name is escaped in both cases
 	for useColor, want := range map[bool]string{
@@ -175,4 +213,40 @@ func TestInitialCluster(t *testing.T) {
 			t.Errorf("%+v: got %q", test, got)
 		}
 	}
+}
+
+func TestOptions_RejectInvalidFlags(t *testing.T) {
+	for want, o := range map[string]*Options{
+		"--manual requires --member": {Manual: true},
+		"--unit cannot be combined":  {Manual: true, Member: "m3", Unit: "etcd"},
+		"--data-dir":                 {DataDir: "/data"},
+		"--peer-urls":                {PeerURLs: peerURLs(3)},
+		"--timeout must be positive": {Unit: "etcd"},
+	} {
+		require.ErrorContains(t, o.validate(), want)
+	}
+}
+
+func TestIdentify_DoesNotGuessBetweenNamesakes(t *testing.T) {
+	r := &repair{Options: &Options{Manual: true, Member: "etcd"}}
+	_, err := r.identify(observation{members: memberList{{id: 1, name: "etcd"}, {id: 2, name: "etcd"}}}, host.State{})
+	require.ErrorContains(t, err, "pass an ID")
+}
+
+func TestOperator_SaysWithWhichDataToStart(t *testing.T) {
+	var out strings.Builder
+	o := operator{&repair{
+		out: &out, progress: cli.NewProgress(io.Discard), decision: &decision{Name: "m3", PeerURLs: peerURLs(3)},
+	}}
+	out.WriteString("# The learner has never run\n")
+	require.NoError(t, o.Join(t.Context(), 4, "PEERS"))
+
+	out.WriteString("# The learner has run before\n")
+	o.latest.members = memberList{{id: 4, name: "m3"}}
+	require.NoError(t, o.Join(t.Context(), 4, "PEERS"))
+
+	out.WriteString("# A repair on k3s is undone\n")
+	o.decision.Installer = "k3s"
+	require.NoError(t, o.Resume(t.Context(), 3, true))
+	testutil.Golden(t, "testdata/manual-starts.txt", out.String())
 }

@@ -101,6 +101,9 @@ type Member struct {
 	// FailLinearizableList makes a linearizable MemberList request fail, as it
 	// does in a cluster without a quorum.
 	FailLinearizableList bool
+	// ReconfigureFunc receives the requests to add, promote or remove a member, and runs without the
+	// lock held. If it is nil, these methods are unimplemented.
+	ReconfigureFunc func(req any)
 
 	// User and Password are the credentials that the member requires.
 	// Authentication is disabled if User is empty.
@@ -493,6 +496,32 @@ func (m *Member) LeaseLeases(context.Context, *pb.LeaseLeasesRequest) (*pb.Lease
 		resp.Leases = append(resp.Leases, &pb.LeaseStatus{ID: id})
 	}
 	return resp, nil
+}
+
+// MemberAdd implements [pb.ClusterServer].
+func (m *Member) MemberAdd(_ context.Context, req *pb.MemberAddRequest) (*pb.MemberAddResponse, error) {
+	return &pb.MemberAddResponse{}, m.reconfigure(req)
+}
+
+// MemberPromote implements [pb.ClusterServer].
+func (m *Member) MemberPromote(_ context.Context, req *pb.MemberPromoteRequest) (*pb.MemberPromoteResponse, error) {
+	return &pb.MemberPromoteResponse{}, m.reconfigure(req)
+}
+
+// MemberRemove implements [pb.ClusterServer].
+func (m *Member) MemberRemove(_ context.Context, req *pb.MemberRemoveRequest) (*pb.MemberRemoveResponse, error) {
+	return &pb.MemberRemoveResponse{}, m.reconfigure(req)
+}
+
+func (m *Member) reconfigure(req any) error {
+	m.Lock()
+	apply := m.ReconfigureFunc
+	m.Unlock()
+	if apply == nil {
+		return status.Error(codes.Unimplemented, "membership changes are not implemented")
+	}
+	apply(req)
+	return nil
 }
 
 // MemberList implements the Cluster service. By default, member 1 is named "A", member 2 "B", and

@@ -6,10 +6,13 @@ import (
 	"strings"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/spf13/pflag"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
@@ -69,4 +72,32 @@ func TestClient_SendsNoChangeToAnotherClusterOrMember(t *testing.T) {
 			})
 		}
 	})
+}
+
+func TestClient_RepeatsOnlyRequestsThatEtcdHasNotProposed(t *testing.T) {
+	for name, test := range map[string]struct {
+		err         error
+		lasts       time.Duration
+		wantSuccess bool
+	}{
+		"peers just connected":  {err: rpctypes.ErrGRPCUnhealthy, lasts: 5 * time.Second, wantSuccess: true},
+		"election":              {err: rpctypes.ErrGRPCNoLeader, lasts: time.Second, wantSuccess: true},
+		"learner catches up":    {err: rpctypes.ErrGRPCLearnerNotReady, lasts: 55 * time.Second, wantSuccess: true},
+		"learner stays behind":  {err: rpctypes.ErrGRPCLearnerNotReady, lasts: 65 * time.Second},
+		"may have been applied": {err: rpctypes.ErrGRPCTimeout, lasts: time.Millisecond},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			fake := etcdtest.Start(t, 1, 1)
+			client := newClient(t, fake, "--user=root:unused") // authentication is disabled
+			leader := fake.Members[0]
+			leader.Update(func(m *etcdtest.Member) {
+				m.MethodErrors = map[string]error{pb.Cluster_MemberPromote_FullMethodName: test.err}
+				m.ReconfigureFunc = func(any) {}
+			})
+			time.AfterFunc(test.lasts, func() { leader.Update(func(m *etcdtest.Member) { m.MethodErrors = nil }) })
+
+			err := client.Promote(t.Context(), 2)
+			assert.Equal(t, test.wantSuccess, err == nil, "%s: %v", name, err)
+		})
+	}
 }
