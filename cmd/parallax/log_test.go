@@ -69,10 +69,7 @@ func TestLog_PrintsLinesOfInstance(t *testing.T) {
 // After a restart, the incident continues and is logged again with its finding.
 func TestLog_FollowsAcrossRestart(t *testing.T) {
 	t.Parallel()
-	// A socket in t.TempDir could exceed the limit on the length of its path.
-	dir, err := os.MkdirTemp("", "log")
-	require.NoError(t, err)
-	t.Cleanup(func() { _ = os.RemoveAll(dir) })
+	dir := t.TempDir()
 	c, adminURL := etcdtest.StartDivergent(t, "/a"), "unix://"+dir+"/admin.sock"
 	followed, stderr := followLog(t, adminURL)
 	waitFor(t, "the command to wait", func() bool { return strings.Contains(stderr.String(), "Waiting for") })

@@ -7,6 +7,8 @@ import (
 
 	"github.com/rogpeppe/go-internal/testscript"
 	"go.uber.org/goleak"
+
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 // leakCheckingM runs the tests and then checks for leaked goroutines. It
@@ -40,6 +42,7 @@ func TestScripts(t *testing.T) {
 		Setup: func(env *testscript.Env) error {
 			// By default the race detector delays each exit by one second.
 			env.Setenv("GORACE", "atexit_sleep_ms=0")
+			env.Setenv(testutil.IsolatedEnv, "1")
 			return nil
 		},
 	})

@@ -2,7 +2,6 @@ package main
 
 import (
 	"net"
-	"os"
 	"path/filepath"
 	"strings"
 	"syscall"
@@ -17,9 +16,7 @@ import (
 // In a unit with Type=notify, serve must notify systemd when it is ready, when
 // it reloads, and when it stops.
 func TestServe_NotifiesSystemd(t *testing.T) {
-	dir, err := os.MkdirTemp("", "s") // t.TempDir may be too long for a socket path
-	require.NoError(t, err)
-	socketPath := filepath.Join(dir, "notify")
+	socketPath := filepath.Join(t.TempDir(), "notify")
 	notifySocket, err := net.ListenUnixgram("unixgram", &net.UnixAddr{Name: socketPath})
 	require.NoError(t, err)
 	expectNotification := func(want string) {
@@ -35,7 +32,6 @@ func TestServe_NotifiesSystemd(t *testing.T) {
 	t.Cleanup(func() {
 		expectNotification("STOPPING=1")
 		closeQuietly(notifySocket)
-		_ = os.RemoveAll(dir)
 	})
 
 	p := startServeProcessAfter(t, "export NOTIFY_SOCKET="+socketPath, endpointsFlag(etcdtest.Start(t, 1, 10)))

@@ -1,6 +1,8 @@
 // Package testutil provides helpers that are shared by the unit and end-to-end
 // tests: a certificate authority, golden files, a log buffer, polling for a
 // condition, and checks for missing prerequisites and for crashes.
+//
+// Importing it isolates the process from the settings of the host; see environment.go.
 package testutil
 
 import (

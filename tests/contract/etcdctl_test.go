@@ -2,7 +2,6 @@ package contract
 
 import (
 	"bytes"
-	"os"
 	"os/exec"
 	"path/filepath"
 	"runtime"
@@ -83,7 +82,6 @@ func runEtcdctl(t *testing.T, path string, r *route, args []string) (stdout, std
 	cmd := exec.CommandContext(testContext(t), path,
 		slices.Concat([]string{"--endpoints=" + r.url, "--command-timeout=1m"}, r.etcdctlFlags, args)...)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	cmd.Env = slices.DeleteFunc(os.Environ(), func(v string) bool { return strings.HasPrefix(v, "ETCDCTL_") })
 	var out, errs bytes.Buffer
 	cmd.Stdout, cmd.Stderr = &out, &errs
 	_ = cmd.Run() // reported through ProcessState

@@ -270,12 +270,11 @@ func startDocumentedFollower(t *testing.T, adminURL, dir string) (*process.Proce
 	copyPath := filepath.Join(t.TempDir(), "log")
 	output := new(testutil.LogBuffer)
 	follower, err := process.Start(process.Spec{
-		Path:            "bash",
-		Args:            []string{"-c", `cd "$1"; ` + wrapper + string(pipeline), "bash", dir},
-		Env:             []string{"BINARY=" + harness.ParallaxPath(t), "ADMIN=" + adminURL, "COPY=" + copyPath},
-		DropEnvPrefixes: []string{"PARALLAX_"},
-		Stdout:          output,
-		Stderr:          t.Output(),
+		Path:   "bash",
+		Args:   []string{"-c", `cd "$1"; ` + wrapper + string(pipeline), "bash", dir},
+		Env:    []string{"BINARY=" + harness.ParallaxPath(t), "ADMIN=" + adminURL, "COPY=" + copyPath},
+		Stdout: output,
+		Stderr: t.Output(),
 	})
 	require.NoError(t, err)
 	t.Cleanup(func() {

@@ -139,7 +139,7 @@ func runForPeakMemory(ctx context.Context, path string, args ...string) (peakByt
 		Args:            args,
 		Stdout:          &output,
 		Stderr:          &output,
-		DropEnvPrefixes: []string{"ETCD", "PARALLAX_", "GOMAXPROCS", "GOGC", "GOMEMLIMIT"},
+		DropEnvPrefixes: []string{"GOMAXPROCS", "GOGC", "GOMEMLIMIT"},
 	})
 	if err != nil {
 		return 0, err

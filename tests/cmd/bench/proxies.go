@@ -187,7 +187,7 @@ func (b *benchmark) startProxy(ctx context.Context, cfg proxyConfig) (p *running
 		Args:            args,
 		Stdout:          logFile,
 		Stderr:          logFile,
-		DropEnvPrefixes: []string{"ETCD_", "PARALLAX_", "GOMAXPROCS", "GOGC", "GOMEMLIMIT"},
+		DropEnvPrefixes: []string{"GOMAXPROCS", "GOGC", "GOMEMLIMIT"},
 	})
 	if err != nil {
 		return nil, err

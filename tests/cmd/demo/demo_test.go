@@ -22,7 +22,7 @@ import (
 
 // runAsDemoEnvVar names the environment variable that makes the test binary run
 // the demo instead of the tests.
-const runAsDemoEnvVar = "PARALLAX_DEMO"
+const runAsDemoEnvVar = "PARALLAXTEST_DEMO"
 
 func TestMain(m *testing.M) {
 	if os.Getenv(runAsDemoEnvVar) != "" {

@@ -82,14 +82,7 @@ func (t *terminal) runCommand(ctx context.Context, c command) error {
 	t.printCommand(commandLine)
 
 	cmd := exec.CommandContext(ctx, c.path, c.args...)
-	// Drop the user's ETCDCTL_* and PARALLAX_* variables, which would change
-	// what the displayed command does.
-	for _, entry := range os.Environ() {
-		if !strings.HasPrefix(entry, "ETCDCTL_") && !strings.HasPrefix(entry, "PARALLAX_") {
-			cmd.Env = append(cmd.Env, entry)
-		}
-	}
-	cmd.Env = append(cmd.Env, c.env...)
+	cmd.Env = append(os.Environ(), c.env...)
 	output, err := cmd.CombinedOutput()
 	if err != nil {
 		return fmt.Errorf("failed to run %q: %w\n%s", commandLine, err, output)

@@ -151,7 +151,7 @@ func (tab *browserTab) emulateScreen(width int, scheme string) {
 
 // screenshotDirEnv is the environment variable that names a directory for
 // screenshots. The picture in docs/images is taken from "make demo KEEP=1" instead.
-const screenshotDirEnv = "PARALLAX_SCREENSHOTS"
+const screenshotDirEnv = "PARALLAXTEST_SCREENSHOTS"
 
 // saveScreenshot saves a screenshot of the whole page if the environment
 // variable screenshotDirEnv is set.

@@ -161,8 +161,7 @@ func (r *docRunner) startServer(text string) {
 	var err error
 	r.server, err = process.Start(process.Spec{
 		Path: "bash", Args: []string{"-c", "cd " + r.dir + "\nexec " + strings.TrimSpace(text)},
-		Env:             r.environ,
-		DropEnvPrefixes: []string{"PARALLAX_"}, Stderr: &r.serverLog,
+		Env: r.environ, Stderr: &r.serverLog,
 	})
 	require.NoError(r, err)
 

@@ -308,8 +308,7 @@ func (s *sidecar) start(t *testing.T, pod podSpec) {
 	var log testutil.LogBuffer
 	var err error
 	s.process, err = process.Start(process.Spec{
-		Path: harness.ParallaxPath(t), Args: args, Env: s.environ,
-		DropEnvPrefixes: []string{"PARALLAX_", "ETCD"}, Stderr: &log,
+		Path: harness.ParallaxPath(t), Args: args, Env: s.environ, Stderr: &log,
 	})
 	require.NoError(t, err)
 	t.Cleanup(func() {

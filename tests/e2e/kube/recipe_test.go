@@ -183,8 +183,7 @@ func (n *kubeadmNode) start(script string) *process.Process {
 	var output testutil.LogBuffer
 	proc, err := process.Start(process.Spec{
 		Path: "unshare", Args: []string{"--mount", "bash", "-c", enter + script}, Stdout: &output, Stderr: &output,
-		Env:             []string{"NODE=" + n.root, "PATH=" + n.root + "/bin:" + os.Getenv("PATH")},
-		DropEnvPrefixes: []string{"PARALLAX_", "ETCD"},
+		Env: []string{"NODE=" + n.root, "PATH=" + n.root + "/bin:" + os.Getenv("PATH")},
 	})
 	require.NoError(n.T, err)
 	n.Cleanup(func() {

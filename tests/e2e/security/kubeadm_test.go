@@ -51,7 +51,7 @@ func startKubeadmNode(t *testing.T) (*testutil.CA, testutil.KeyPair) {
 	args := []string{"serve", "--config=" + harness.WriteKubeadmConfig(t, root, t.TempDir())}
 	var log testutil.LogBuffer
 	p, err := process.Start(process.Spec{
-		Path: harness.ParallaxPath(t), Args: args, Stderr: &log, DropEnvPrefixes: []string{"PARALLAX_", "ETCDCTL_"},
+		Path: harness.ParallaxPath(t), Args: args, Stderr: &log,
 	})
 	require.NoError(t, err)
 	t.Cleanup(func() {

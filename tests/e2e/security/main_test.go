@@ -29,7 +29,7 @@ import (
 
 const (
 	// isolatedEnv is set once the test binary runs in its own namespaces.
-	isolatedEnv = "PARALLAXTEST_ISOLATED"
+	isolatedEnv = "PARALLAXTEST_SECURITY_NAMESPACES"
 
 	// nodeIP is the address of the tests' namespace that is not a loopback address.
 	nodeIP = "192.0.2.1"

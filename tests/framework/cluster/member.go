@@ -124,12 +124,11 @@ func (m *Member) Launch(ctx context.Context) error {
 	}
 
 	p, err := process.Start(process.Spec{
-		Path:            command[0],
-		Args:            command[1:],
-		DropEnvPrefixes: []string{"ETCD_"},
-		Stdout:          logFile,
-		Stderr:          logFile,
-		KeepRunning:     m.cluster.opts.KeepRunning,
+		Path:        command[0],
+		Args:        command[1:],
+		Stdout:      logFile,
+		Stderr:      logFile,
+		KeepRunning: m.cluster.opts.KeepRunning,
 	})
 	if err != nil {
 		return err

@@ -58,8 +58,7 @@ type Options struct {
 	// SetShadowPaused requires it.
 	PauseFile string
 
-	// Env lists "KEY=value" entries to add to the environment. The process does
-	// not inherit any PARALLAX_* variables.
+	// Env lists "KEY=value" entries to add to the environment.
 	Env []string
 
 	// Race selects a binary built with the race detector, provided that
@@ -183,11 +182,10 @@ func StartBinary(ctx context.Context, path string, opts Options) (_ *Process, er
 	}
 
 	err = p.launch(process.Spec{
-		Path:            path,
-		Args:            append(args, opts.Flags...),
-		Env:             opts.Env,
-		DropEnvPrefixes: []string{"PARALLAX_"},
-		KeepRunning:     p.keepDir,
+		Path:        path,
+		Args:        append(args, opts.Flags...),
+		Env:         opts.Env,
+		KeepRunning: p.keepDir,
 	})
 	if err != nil {
 		return nil, err
