@@ -201,7 +201,7 @@ func testTokenAuth(t *testing.T, r *route) *transcript {
 // members consult the leader for them.
 func TestNewConnection_MayReachLaggingMember(t *testing.T) {
 	parallelUnlessShort(t)
-	peerIP, err := loopback.Address(2380, 2480, 2580)
+	peerIP, err := loopback.Address(loopback.Port(2380), loopback.Port(2480), loopback.Port(2580))
 	require.NoError(t, err)
 	var peerLinks []*netfault.Link
 

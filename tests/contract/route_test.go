@@ -22,7 +22,6 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
-	"github.com/etcd-parallax/parallax/tests/framework/loopback"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
 
@@ -62,7 +61,7 @@ func directRoute(c *cluster.Cluster) *route {
 // reserveProxyIP returns a loopback address on which Parallax's ports are free.
 func reserveProxyIP(t *testing.T) (ip string) {
 	t.Helper()
-	ip, err := loopback.Address(23790, 23791, 23792)
+	ip, err := parallax.FreeIP()
 	require.NoError(t, err)
 	return ip
 }

@@ -21,7 +21,6 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
-	"github.com/etcd-parallax/parallax/tests/framework/loopback"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
 
@@ -31,9 +30,7 @@ import (
 // by a gRPC echo server.
 func TestUnknownGRPCFeatures_PassThrough(t *testing.T) {
 	parallelUnlessShort(t)
-	ip, err := loopback.Address(2379)
-	require.NoError(t, err)
-	listener, err := net.Listen("tcp", net.JoinHostPort(ip, "2379"))
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	server := grpc.NewServer(grpc.UnknownServiceHandler(echoHandler), grpc.MaxRecvMsgSize(1<<30))
 	served := make(chan error, 1)

@@ -23,7 +23,6 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
-	"github.com/etcd-parallax/parallax/tests/framework/loopback"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 	"github.com/etcd-parallax/parallax/tests/framework/process"
 )
@@ -179,7 +178,7 @@ func loseKeys(t *testing.T, client *clientv3.Client, n int) {
 func TestLog_FollowerMissesNoIncidentAcrossRestarts(t *testing.T) {
 	t.Parallel()
 	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd36})
-	ip, err := loopback.Address(23791)
+	ip, err := parallax.FreeIP()
 	require.NoError(t, err)
 	stateDir := t.TempDir()
 	options := parallax.Options{Endpoints: c.Endpoints(), IP: ip, NoClientListener: true,
@@ -222,7 +221,7 @@ func TestLog_FollowerActsOncePerIncident(t *testing.T) {
 	t.Parallel()
 	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd36})
 	loseKeys(t, c.Members[0].Client(), 10)
-	ip, err := loopback.Address(23791)
+	ip, err := parallax.FreeIP()
 	require.NoError(t, err)
 	options := parallax.Options{Endpoints: c.Endpoints(), IP: ip, NoClientListener: true}
 	p := parallax.StartT(t, options)

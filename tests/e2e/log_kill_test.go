@@ -25,13 +25,13 @@ func TestEventLog_SurvivesSIGKILL(t *testing.T) {
 	kills := testSize(6, 30)
 	const maxKeysPerRun = 40
 	c := startDivergentCluster(t, (kills+2)*maxKeysPerRun)
-	ip, err := loopback.Address(23790, 23791)
+	ip, err := parallax.FreeIP()
 	require.NoError(t, err)
 	stateDir := t.TempDir()
 	options := parallax.Options{Endpoints: c.Endpoints(), IP: ip,
 		Flags: []string{"--state-dir=" + stateDir, "--scan-interval=0"}}
 
-	sub := subscribe(t, loopback.URL("http", ip, 23791))
+	sub := subscribe(t, loopback.URL("http", ip, loopback.Port(23791)))
 	next := 0 // index of the next key to read
 	for range kills {
 		p := parallax.StartT(t, options)

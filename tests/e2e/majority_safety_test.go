@@ -18,7 +18,6 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/linearizability"
-	"github.com/etcd-parallax/parallax/tests/framework/loopback"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
 
@@ -187,7 +186,7 @@ func (tc safetyCase) startInstance(t *testing.T, c *cluster.Cluster, endpoints .
 	opts := parallax.Options{Endpoints: endpoints,
 		Flags: slices.Concat(tc.flags, []string{failoverFlag, fmt.Sprint("--wait-for-majority=", !tc.isControl)})}
 	if tc.cluster.TLS {
-		ip, err := loopback.Address(23791, 23792)
+		ip, err := parallax.FreeIP()
 		require.NoError(t, err)
 		cert := c.CA.Issue("parallax-"+ip, testutil.WithHosts(ip))
 		opts.IP, opts.ClientSchemes = ip, []string{"https"}

@@ -17,7 +17,6 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
-	"github.com/etcd-parallax/parallax/tests/framework/loopback"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
@@ -196,7 +195,7 @@ func startGatewayProxy(t *testing.T, c *cluster.Cluster, endpoints []string, fla
 	t.Helper()
 	opts := parallax.Options{Endpoints: endpoints, Flags: flags}
 	if c.CA != nil {
-		ip, err := loopback.Address(23790, 23791, 23792)
+		ip, err := parallax.FreeIP()
 		require.NoError(t, err)
 		pair := c.CA.Issue("listener-"+ip, testutil.WithHosts(ip))
 		opts.IP, opts.ClientSchemes = ip, []string{"https"}

@@ -18,7 +18,6 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
-	"github.com/etcd-parallax/parallax/tests/framework/loopback"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
 
@@ -37,7 +36,7 @@ func testReconnectStorm(t *testing.T, members int) {
 	// On a host that other tests saturate, 300 handshakes can outlast the dial timeout.
 	clients := testSize(50, 300)
 	c := cluster.StartT(t, cluster.Options{Size: members, TLS: true, ElectionTimeout: patientElectionTimeout})
-	ip, err := loopback.Address(23790, 23791, 23792)
+	ip, err := parallax.FreeIP()
 	require.NoError(t, err)
 	serverCert := c.CA.Issue("parallax", testutil.WithHosts(ip))
 	opts := parallax.Options{

@@ -45,7 +45,7 @@ func startDelayProxy(t *testing.T, url string, roundTrip time.Duration) string {
 // unusedURL returns a loopback URL that nothing is listening on.
 func unusedURL(t *testing.T) string {
 	t.Helper()
-	const port = 23790
+	port := loopback.Port(23790)
 	ip, err := loopback.Address(port)
 	require.NoError(t, err)
 	return loopback.URL("http", ip, port)

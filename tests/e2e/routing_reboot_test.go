@@ -19,7 +19,6 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/fault"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/load"
-	"github.com/etcd-parallax/parallax/tests/framework/loopback"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
 
@@ -187,7 +186,7 @@ func (r *rebootRun) start(t *testing.T, flags []string) {
 	r.reference = c.Members[1]
 	populateKeys(t, c, "/first/", 1, 1)
 
-	ip, err := loopback.Address(23790, 23791, 23792)
+	ip, err := parallax.FreeIP()
 	require.NoError(t, err)
 	r.opts = parallax.Options{Endpoints: c.Endpoints(), IP: ip, SkipReadyWait: true}
 	r.opts.Flags = append([]string{"--state-dir=" + t.TempDir()}, flags...)

@@ -20,7 +20,6 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
-	"github.com/etcd-parallax/parallax/tests/framework/loopback"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
 
@@ -118,7 +117,7 @@ func TestAuth_OnlyAllowedNamesActAsProxy(t *testing.T) {
 		t.Fatal("the tenant can read directly")
 	}
 
-	ip, err := loopback.Address(23790, 23791, 23792)
+	ip, err := parallax.FreeIP()
 	require.NoError(t, err)
 	pair := c.CA.Issue("listener", testutil.WithHosts(ip))
 	flags := append(c.ClientFlags(),

@@ -155,9 +155,10 @@ func TestSmoke_WithholdsReadsDuringTie(t *testing.T) {
 func TestSmoke_HandoffIsInvisibleToClients(t *testing.T) {
 	t.Parallel()
 	c := cluster.StartT(t, smokeCluster)
-	ip, err := loopback.Address(23790)
+	port := loopback.Port(23790)
+	ip, err := loopback.Address(port)
 	require.NoError(t, err)
-	url := loopback.URL("http", ip, 23790)
+	url := loopback.URL("http", ip, port)
 	start := func() *parallax.Process {
 		// The longer shutdown timeout lets requests finish on a busy machine.
 		return parallax.StartT(t, harness.WithClientURL(url,

@@ -29,7 +29,6 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/load"
-	"github.com/etcd-parallax/parallax/tests/framework/loopback"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
 
@@ -246,7 +245,7 @@ func startScene(t *testing.T, story clientStory) *scene {
 	}
 	require.NoError(t, c.MoveLeader(t.Context(), s.m2))
 
-	ip, err := loopback.Address(23790, 23791, 23792)
+	ip, err := parallax.FreeIP()
 	require.NoError(t, err)
 	opts := parallax.Options{
 		Endpoints: []string{s.m1.ClientURL}, IP: ip, PauseFile: filepath.Join(t.TempDir(), "paused"),

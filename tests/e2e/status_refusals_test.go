@@ -15,7 +15,6 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
-	"github.com/etcd-parallax/parallax/tests/framework/loopback"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
 
@@ -156,7 +155,7 @@ func startWithTLSListener(
 	t *testing.T, c *cluster.Cluster, issuer, trusted *testutil.CA, allowedName string,
 ) *parallax.Process {
 	t.Helper()
-	ip, err := loopback.Address(23790, 23791, 23792)
+	ip, err := parallax.FreeIP()
 	require.NoError(t, err)
 	pair := issuer.Issue("listener-"+ip, testutil.WithHosts(ip), testutil.WithExpiry(time.Now().AddDate(1, 0, 0)))
 	p := parallax.StartT(t, parallax.Options{

@@ -15,7 +15,6 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/linearizability"
-	"github.com/etcd-parallax/parallax/tests/framework/loopback"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
@@ -44,7 +43,7 @@ func TestProxy_LinearizableUnderProcessFaults(t *testing.T) {
 			c := cluster.StartT(t, cluster.Options{Version: version, ExtraFlags: []string{"--snapshot-count=200"}})
 			// Use a fixed address, so that clients can reconnect after Parallax
 			// restarts.
-			ip, err := loopback.Address(23790, 23791)
+			ip, err := parallax.FreeIP()
 			require.NoError(t, err)
 			injector := &faultInjector{
 				t:       t,

@@ -15,7 +15,6 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/load"
-	"github.com/etcd-parallax/parallax/tests/framework/loopback"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 	"github.com/etcd-parallax/parallax/tests/framework/process"
 	"github.com/etcd-parallax/parallax/tests/framework/wait"
@@ -123,7 +122,7 @@ func newReadSections() []*section {
 
 // startLocalProxy starts an instance with TLS that relays only to m.
 func (t *trial) startLocalProxy(ctx context.Context, m *cluster.Member) (*parallax.Process, error) {
-	ip, err := loopback.Address(23791, 23792) // the ports of package parallax
+	ip, err := parallax.FreeIP()
 	if err != nil {
 		return nil, err
 	}

@@ -19,6 +19,9 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/loopback"
 )
 
+// These ports replace the documented ports, which the host's own Parallax may occupy.
+var clientPort, adminPort, metricsPort = loopback.Port(23790), loopback.Port(23791), loopback.Port(23794)
+
 // testEnv is the environment that the documented commands run in: a working
 // directory, the programs, and the clusters that the documents assume.
 type testEnv struct {
@@ -53,9 +56,9 @@ func (e *testEnv) substitutions() []string {
 	pairs := []string{
 		"http://127.0.0.1:2379,http://10.0.0.2:2379,http://10.0.0.3:2379", endpoints(e.plainCluster),
 		"http://10.0.0.2:2379", e.plainCluster.Members[1].ClientURL,
-		"http://127.0.0.1:23790", "http://" + e.ip + ":23790",
-		"https://127.0.0.1:23790", "https://" + e.ip + ":23790",
-		"http://127.0.0.1:23791", "http://" + e.ip + ":23791",
+		"http://127.0.0.1:23790", loopback.URL("http", e.ip, clientPort),
+		"https://127.0.0.1:23790", loopback.URL("https", e.ip, clientPort),
+		"http://127.0.0.1:23791", loopback.URL("http", e.ip, adminPort),
 
 		"https://10.0.0.1:2379", e.plainCluster.Members[0].ClientURL,
 		"https://10.0.0.2:2379", e.plainCluster.Members[1].ClientURL,
@@ -260,7 +263,7 @@ func newEnv(t *testing.T) *testEnv {
 	e.dir, err = os.MkdirTemp("", "docs-")
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = os.RemoveAll(e.dir) })
-	if e.ip, err = loopback.Address(23790, 23791); err == nil {
+	if e.ip, err = loopback.Address(clientPort, adminPort); err == nil {
 		err = e.installPrograms(t.Context())
 	}
 	require.NoError(t, err)
@@ -301,7 +304,7 @@ func (e *testEnv) installPrograms(ctx context.Context) error {
 
 	bin := filepath.Join(e.dir, "bin")
 	e.environ = append(os.Environ(), "PATH="+bin+":"+os.Getenv("PATH"), "ROOT="+absRoot, "TMPDIR="+e.dir,
-		"PARALLAX_LISTEN_ADMIN_URLS=http://"+e.ip+":23791")
+		"PARALLAX_LISTEN_ADMIN_URLS="+loopback.URL("http", e.ip, adminPort))
 	err = os.Mkdir(bin, 0o700)
 	for name, path := range map[string]string{"parallax": parallaxPath, "etcdctl": etcdctl, "etcdutl": etcdutl} {
 		err = errors.Join(err, os.Symlink(path, filepath.Join(bin, name)))

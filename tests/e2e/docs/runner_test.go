@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/tests/framework/loopback"
 	"github.com/etcd-parallax/parallax/tests/framework/process"
 )
 
@@ -182,7 +183,7 @@ func (r *docRunner) startServer(text string) {
 // isServerReady queries /readyz at the admin address, which is the same for
 // every server that the documents start.
 func (r *docRunner) isServerReady() bool {
-	response, err := http.Get("http://" + r.ip + ":23791/readyz")
+	response, err := http.Get(loopback.URL("http", r.ip, adminPort) + "/readyz")
 	if err != nil {
 		return false
 	}

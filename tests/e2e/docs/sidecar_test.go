@@ -3,6 +3,7 @@ package docs
 import (
 	"encoding/base64"
 	"errors"
+	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -59,7 +60,7 @@ func TestSidecar_DetectsDivergence(t *testing.T) {
 			s.start(t, s.renderPod(t, security))
 			s.waitForStatus(t, 0, `\bCONSISTENT`)
 
-			app, ctx := harness.Connect(t, loopback.URL("http", s.ip, 23790)), t.Context()
+			app, ctx := harness.Connect(t, loopback.URL("http", s.ip, clientPort)), t.Context()
 			if security.password {
 				_, err := app.Get(ctx, "/key")
 				require.Contains(t, []error{rpctypes.ErrUserEmpty, rpctypes.ErrPermissionDenied}, err,
@@ -172,7 +173,7 @@ func newSidecar(t *testing.T) *sidecar {
 		testutil.MissingPrerequisite(t, "%v", err)
 	}
 	require.NoError(t, err)
-	ip, err := loopback.Address(23790, 23791, 23794)
+	ip, err := loopback.Address(clientPort, adminPort, metricsPort)
 	require.NoError(t, err)
 	return &sidecar{kubectl: kubectl, dir: t.TempDir(), ip: ip, configMaps: objectData{}, secrets: objectData{}}
 }
@@ -282,7 +283,10 @@ func (s *sidecar) createVolumes(t *testing.T, pod podSpec) map[string]string {
 func (s *sidecar) start(t *testing.T, pod podSpec) {
 	require.Len(t, pod.InitContainers, 1)
 	container, volumes := pod.InitContainers[0], s.createVolumes(t, pod)
-	pairs := []string{"127.0.0.1", s.ip, "0.0.0.0", s.ip}
+	pairs := []string{
+		"127.0.0.1", s.ip, "0.0.0.0", s.ip,
+		":23790", fmt.Sprint(":", clientPort), ":23794", fmt.Sprint(":", metricsPort),
+	}
 	for _, mount := range container.VolumeMounts {
 		pairs = append(pairs, mount.MountPath, volumes[mount.Name])
 	}
@@ -292,7 +296,7 @@ func (s *sidecar) start(t *testing.T, pod podSpec) {
 	for _, arg := range container.Args {
 		args = append(args, localize(arg))
 	}
-	s.environ = []string{"PARALLAX_LISTEN_ADMIN_URLS=" + loopback.URL("http", s.ip, 23791)}
+	s.environ = []string{"PARALLAX_LISTEN_ADMIN_URLS=" + loopback.URL("http", s.ip, adminPort)}
 	for _, variable := range container.Env {
 		value, isSet := localize(variable.Value), true
 		if from := variable.ValueFrom; from.ConfigMapKeyRef != nil {

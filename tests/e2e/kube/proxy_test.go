@@ -16,7 +16,7 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
 
-const proxyPort = 23790
+var proxyPort = loopback.Port(23790)
 
 // A proxyEnv is a cluster behind a Parallax instance that keeps its client URL when it
 // is restarted.

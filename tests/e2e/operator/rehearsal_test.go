@@ -207,7 +207,7 @@ func (r *rehearsal) startNodes() {
 	apiserver := r.CA.Issue("kube-apiserver-etcd-client")
 
 	for _, h := range r.hosts() {
-		ip, err := loopback.Address(23791, 23792, 23794)
+		ip, err := parallax.FreeIP()
 		require.NoError(r.T, err)
 		proxy := parallax.StartT(r.T, parallax.Options{
 			IP: ip, ClientSchemes: []string{"https"}, Endpoints: []string{h.ClientURL},
@@ -236,7 +236,7 @@ func (r *rehearsal) kubeadmFlags(h *host, ip string) []string {
 	root := harness.NewKubeadmNode(r.T, r.CA, h.ClientURL, ip)
 	return []string{
 		"--config=" + harness.WriteKubeadmConfig(r.T, root, stateDir),
-		"--listen-metrics-urls=" + loopback.URL("http", ip, 23794),
+		"--listen-metrics-urls=" + loopback.URL("http", ip, loopback.Port(23794)),
 	}
 }
 

@@ -347,9 +347,10 @@ func (c *Cluster) Close() error {
 }
 
 // memberPorts returns the ports of the i-th member, which are etcd's default
-// ports plus 100*i. They are below the Linux ephemeral port range, so no
-// outgoing connection can occupy them.
-func memberPorts(i int) (client, peer int) { return 2379 + 100*i, 2380 + 100*i }
+// ports plus 100*i, unless the host uses them.
+func memberPorts(i int) (client, peer int) {
+	return loopback.Port(2379 + 100*i), loopback.Port(2380 + 100*i)
+}
 
 // allPorts returns every port that a member of the cluster might listen on.
 func allPorts() []int {

@@ -14,7 +14,7 @@
 //
 //  1. [Start] (cluster.go) builds the etcd versions that [Options] asks for, picks an address, and
 //     issues certificates if needed (tls.go). Members are named m1, m2 and so on, and serve clients
-//     on ports 2379, 2479 and so on.
+//     on ports 2379, 2479 and so on, unless the host uses these ports.
 //  2. [Member.Launch] (member.go) starts each process. Methods named Launch don't wait for etcd to
 //     serve, whereas methods named Start also call WaitReady.
 //  3. [Cluster.WaitReady] polls until the members agree on a leader, and learns their IDs. A ready

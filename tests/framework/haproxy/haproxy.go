@@ -16,7 +16,7 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
-const port = 23790
+var port = loopback.Port(23790)
 
 // configFormat is the HAProxy configuration, without the server lines. Its health check uses etcd's
 // /health, which performs a linearizable read. A hung member loses its connections after three to

@@ -25,13 +25,34 @@ const maxAttempts = 32
 func Address(ports ...int) (string, error) {
 	var lastErr error
 	for range maxAttempts {
-		ip := net.IPv4(127, byte(1+rand.IntN(254)), byte(rand.IntN(256)), byte(1+rand.IntN(254))).String()
+		ip := randomIP()
 		lastErr = checkPortsFree(ip, ports)
 		if lastErr == nil {
 			return ip, nil
 		}
 	}
 	return "", fmt.Errorf("no loopback address with ports %v free after %d attempts: %w", ports, maxAttempts, lastErr)
+}
+
+func randomIP() string {
+	return net.IPv4(127, byte(1+rand.IntN(254)), byte(rand.IntN(256)), byte(1+rand.IntN(254))).String()
+}
+
+// Port returns the usual port, unless a program such as the host's own etcd listens on it at 0.0.0.0,
+// and so occupies it on every loopback address. Port then counts up in steps of 1,000, for example from
+// 2379 to 3379. It stays below the ephemeral ports, which outgoing connections can occupy.
+func Port(usual int) int {
+	const step, firstEphemeralPort = 1000, 32768
+	for port := usual; port < firstEphemeralPort; port += step {
+		listener, err := net.Listen("tcp", net.JoinHostPort(randomIP(), strconv.Itoa(port)))
+		if err == nil {
+			_ = listener.Close()
+		}
+		if !errors.Is(err, syscall.EADDRINUSE) {
+			return port
+		}
+	}
+	return usual // Address reports the conflict
 }
 
 // URL returns the URL "scheme://ip:port".

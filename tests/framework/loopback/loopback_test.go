@@ -1,6 +1,7 @@
 package loopback
 
 import (
+	"fmt"
 	"net"
 	"os/exec"
 	"sync"
@@ -21,10 +22,11 @@ func TestAddress_IsFreeWhileProcessesStart(t *testing.T) {
 		}
 	})
 
+	port := Port(2580)
 	for range 500 {
-		ip, err := Address(2580)
+		ip, err := Address(port)
 		require.NoError(t, err)
-		listener, err := net.Listen("tcp", ip+":2580")
+		listener, err := net.Listen("tcp", fmt.Sprintf("%s:%d", ip, port))
 		require.NoError(t, err)
 		_ = listener.Close()
 	}

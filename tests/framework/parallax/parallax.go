@@ -34,11 +34,14 @@ const (
 )
 
 // All instances use the same ports, because each has its own loopback address.
-const (
-	clientPort    = 23790
-	adminPort     = 23791
-	tlsClientPort = 23792
+var (
+	clientPort    = loopback.Port(23790)
+	adminPort     = loopback.Port(23791)
+	tlsClientPort = loopback.Port(23792)
 )
+
+// FreeIP returns a loopback address on which the ports of an instance are free, for Options.IP.
+func FreeIP() (string, error) { return loopback.Address(clientPort, adminPort, tlsClientPort) }
 
 // These are the names of the output files in Options.KeepDir.
 const (
@@ -151,7 +154,7 @@ func StartBinary(ctx context.Context, path string, opts Options) (_ *Process, er
 	}()
 
 	if p.ip == "" {
-		p.ip, err = loopback.Address(clientPort, adminPort, tlsClientPort)
+		p.ip, err = FreeIP()
 		if err != nil {
 			return nil, err
 		}

@@ -76,7 +76,7 @@ func (n *peerNetwork) attach(m *cluster.Member) error {
 	if err != nil {
 		return err
 	}
-	const port = 2380
+	port := loopback.Port(2380)
 	ip, err := loopback.Address(port)
 	if err != nil {
 		return errors.Join(err, listener.Close())

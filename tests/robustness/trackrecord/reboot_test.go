@@ -13,7 +13,6 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/load"
-	"github.com/etcd-parallax/parallax/tests/framework/loopback"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
 
@@ -29,7 +28,7 @@ func testRebootWithIssue13766(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), trialTimeout)
 	defer cancel()
 	m := env.chosenMember()
-	ip, err := loopback.Address(23790, 23791)
+	ip, err := parallax.FreeIP()
 	require.NoError(t, err)
 	require.NoError(t, trigger13766.filler.Populate(ctx, m.Client()))
 	opts := parallax.Options{Endpoints: []string{m.ClientURL}, IP: ip, Flags: []string{"--failover-to-discovered"}}
