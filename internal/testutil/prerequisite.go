@@ -1,9 +1,11 @@
 package testutil
 
 import (
+	"errors"
 	"fmt"
 	"os"
 	"os/exec"
+	"slices"
 	"testing"
 )
 
@@ -34,6 +36,26 @@ func RequireProgram(t testing.TB, name string) string {
 		MissingPrerequisite(t, "%v", err)
 	}
 	return path
+}
+
+// RequireRoot calls MissingPrerequisite unless the process can give files to other users, and still
+// change them afterward. In a container, even UID 0 may lack the capabilities for that.
+func RequireRoot(t testing.TB) {
+	t.Helper()
+	const otherID = 4321
+	dir := t.TempDir()
+	if err := errors.Join(os.Chown(dir, otherID, otherID), os.Chmod(dir, 0o700)); err != nil {
+		MissingPrerequisite(t, "changing the owner of a file requires root: %v", err)
+	}
+}
+
+// RequireNamespaces calls MissingPrerequisite unless unshare(1) succeeds with the given flags.
+func RequireNamespaces(t testing.TB, flags ...string) {
+	t.Helper()
+	unshare := exec.CommandContext(t.Context(), "unshare", slices.Concat(flags, []string{"true"})...)
+	if output, err := unshare.CombinedOutput(); err != nil {
+		MissingPrerequisite(t, "creating namespaces with %v: %v: %s", flags, err, output)
+	}
 }
 
 // SkipIfShort skips a slow test under -short, which "make test" and

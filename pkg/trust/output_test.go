@@ -1,7 +1,6 @@
 package trust
 
 import (
-	"os"
 	"os/exec"
 	"testing"
 
@@ -12,9 +11,7 @@ import (
 
 // Each script leaves what another user could swap in right after the directory was created.
 func TestOpenPrivateDir_RefusesSwappedDirectory(t *testing.T) {
-	if os.Geteuid() != 0 {
-		testutil.MissingPrerequisite(t, "changing the owner of a file requires root")
-	}
+	testutil.RequireRoot(t)
 	for script, wantOK := range map[string]bool{
 		"mkdir -m 700 d":                      true,
 		"mkdir -m 700 d; chown 4321 d":        false,

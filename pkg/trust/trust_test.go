@@ -14,9 +14,7 @@ import (
 )
 
 func TestCheckPath_FollowsEveryElement(t *testing.T) {
-	if os.Geteuid() != 0 {
-		testutil.MissingPrerequisite(t, "changing the owner of a file requires root")
-	}
+	testutil.RequireRoot(t)
 	t.Setenv("SUDO_UID", "4000")
 	for script, want := range map[string]error{
 		"true":                               nil,

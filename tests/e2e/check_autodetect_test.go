@@ -33,6 +33,7 @@ type fakeNode struct {
 // refer to the first member of c and to c's certificates.
 func newFakeNode(t *testing.T, binaryPath string, c *cluster.Cluster, distributions ...string) fakeNode {
 	t.Helper()
+	testutil.RequireNamespaces(t, "--user", "--map-root-user")
 	n := fakeNode{t, t.TempDir()}
 	for _, distribution := range distributions {
 		require.NoError(n.T, os.CopyFS(n.root, os.DirFS("../../config/testdata/nodes/"+distribution)))

@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 // Execute runs cmd with the given arguments and returns its error. It
@@ -42,14 +43,10 @@ type Constructor[System any] = func(system System, stdout, stderr io.Writer) *co
 // ShellCalls runs line in bash and returns the argv of every call to parallax, etcdctl, etcdutl,
 // k3s or mv. For example, "parallax check 'a b'" yields {{"parallax", "check", "a b"}}.
 //
-// These programs are stubbed out, and calling any other program fails the test. The test is
-// skipped if bash is not installed.
+// These programs are stubbed out, and calling any other program fails the test.
 func ShellCalls(t testing.TB, line string) (calls [][]string) {
 	t.Helper()
-	bash, err := exec.LookPath("bash")
-	if err != nil {
-		t.Skip("bash is not installed")
-	}
+	bash := testutil.RequireProgram(t, "bash")
 	script := "PATH=/nonexistent\n"
 	for _, name := range []string{"parallax", "etcdctl", "etcdutl", "k3s", "mv"} {
 		script += name + `() { printf '%s\0' ` + name + ` "$@" END; }` + "\n"

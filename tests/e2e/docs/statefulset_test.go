@@ -85,7 +85,6 @@ func TestStatefulSetPage_ChecksWork(t *testing.T) {
 
 // rerunInNamespaces runs the current test in new network and mount namespaces.
 func rerunInNamespaces(t *testing.T) {
-	testutil.RequireProgram(t, "unshare")
 	testutil.RequireProgram(t, "ip")
 
 	// Modules cannot be downloaded inside the network namespace.
@@ -100,6 +99,7 @@ func rerunInNamespaces(t *testing.T) {
 	if os.Geteuid() != 0 {
 		args = append(args, "--user", "--map-root-user")
 	}
+	testutil.RequireNamespaces(t, args...)
 	const script = `ip link set lo up; ip address add 10.244.0.0/24 dev lo
 		: >"$0/hosts"; mount --bind "$0/hosts" /etc/hosts; exec "$@"`
 	args = append(args, "sh", "-ec", script, dir, os.Args[0], "-test.run=^"+t.Name()+"$")

@@ -24,9 +24,7 @@ func InOwnNetwork(t *testing.T) bool {
 		return true
 	}
 	testutil.RequireProgram(t, "ip")
-	if out, err := exec.Command("unshare", "--net", "--mount", "true").CombinedOutput(); err != nil {
-		testutil.MissingPrerequisite(t, "create namespaces: %v: %s", err, out)
-	}
+	testutil.RequireNamespaces(t, "--net", "--mount")
 
 	// The child cannot download modules.
 	ParallaxPath(t)

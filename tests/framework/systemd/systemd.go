@@ -101,9 +101,7 @@ func requirePrerequisites(t testing.TB) {
 	if _, err := os.Readlink("/lib"); err != nil {
 		testutil.MissingPrerequisite(t, "/lib must be a link into /usr: %v", err)
 	}
-	if out, err := exec.Command("unshare", "--mount", "--pid", "--net", "--fork", "true").CombinedOutput(); err != nil {
-		testutil.MissingPrerequisite(t, "root is needed to create namespaces: %v: %s", err, out)
-	}
+	testutil.RequireNamespaces(t, "--mount", "--pid", "--net", "--fork")
 }
 
 // Try runs a Bash script as root on the machine, with -e and pipefail set. It returns the combined
