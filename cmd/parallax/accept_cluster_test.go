@@ -42,7 +42,7 @@ func TestSIGHUPAcceptsARefusedCluster(t *testing.T) {
 		match = regexp.MustCompile(`--accept-cluster=(\w+)`).FindStringSubmatch(body)
 		return match != nil
 	})
-	waitFor(t, "the log to print the flag", func() bool { return strings.Contains(p.stderr.String(), match[0]) })
+	p.stderr.WaitFor(t, match[0])
 
 	require.NoError(t, os.WriteFile(configFile, []byte("accept-cluster: '"+match[1]+"'\n"), 0o600))
 	require.NoError(t, p.Process.Signal(syscall.SIGHUP))

@@ -62,7 +62,11 @@ func startServerWithAdminURL(
 	divergenceLog = new(testutil.LogBuffer)
 	ctx, cancel := context.WithCancel(context.Background())
 	exitCode := make(chan int, 1)
-	go func() { exitCode <- command.Run(ctx, args, nil, divergenceLog, &log) }()
+	go func() {
+		defer log.End()
+		defer divergenceLog.End()
+		exitCode <- command.Run(ctx, args, nil, divergenceLog, &log)
+	}()
 	t.Cleanup(func() {
 		cancel()
 		if code := <-exitCode; code != command.ExitOK {
@@ -92,7 +96,8 @@ func linkParallaxBinary(t *testing.T) string {
 
 // A serveProcess is "parallax serve" running as a child process.
 type serveProcess struct {
-	*exec.Cmd
+	Process               *os.Process
+	exit                  chan error // receives the result of the process, and is then closed
 	stdout, stderr        *testutil.LogBuffer
 	clientAddr, adminAddr string
 }
@@ -114,9 +119,16 @@ func startServeProcessAfter(t *testing.T, setup string, args ...string) servePro
 		"serve", "--listen-client-urls=http://127.0.0.1:0", "--listen-admin-urls=http://127.0.0.1:0",
 	}
 	cmd := exec.Command("sh", append(shellArgs, args...)...)
-	p := serveProcess{Cmd: cmd, stdout: new(testutil.LogBuffer), stderr: new(testutil.LogBuffer)}
+	p := serveProcess{exit: make(chan error, 1), stdout: new(testutil.LogBuffer), stderr: new(testutil.LogBuffer)}
 	cmd.Stdout, cmd.Stderr = p.stdout, p.stderr
 	require.NoError(t, cmd.Start())
+	p.Process = cmd.Process
+	go func() {
+		p.exit <- cmd.Wait()
+		close(p.exit)
+		p.stdout.End()
+		p.stderr.End()
+	}()
 
 	// Cleanups run in reverse order, so this one sees the complete log.
 	t.Cleanup(func() {
@@ -126,11 +138,9 @@ func startServeProcessAfter(t *testing.T, setup string, args ...string) servePro
 		servetest.CheckEvents(t, p.stdout.String())
 	})
 	t.Cleanup(func() {
-		if cmd.ProcessState != nil {
-			return // the test has already waited for the process
-		}
 		_ = cmd.Process.Signal(syscall.SIGTERM)
-		if err := cmd.Wait(); err != nil {
+		// If the test has already received the result, the closed channel yields nil.
+		if err := <-p.exit; err != nil {
 			t.Errorf("%v; stderr: %.10000s", err, p.stderr.String())
 		}
 	})
@@ -150,7 +160,7 @@ func (p serveProcess) scrapeMetrics(t *testing.T) string {
 // waitForLog waits until the process has written text to stderr.
 func (p serveProcess) waitForLog(t *testing.T, text string) {
 	t.Helper()
-	waitFor(t, "the log to contain "+text, func() bool { return strings.Contains(p.stderr.String(), text) })
+	p.stderr.WaitFor(t, text)
 }
 
 // waitUntilReady waits until the process's /readyz endpoint returns 200 OK.

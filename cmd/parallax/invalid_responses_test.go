@@ -177,7 +177,7 @@ func testInvalidResponses(t *testing.T, mutate responseMutator) {
 		}
 	})
 	faulty.Update(func(m *etcdtest.Member) { m.MutateResponse = func(response any) { corruptRevisions(response) } })
-	waitFor(t, "a corrupt key to be reported", func() bool { return strings.Contains(p.stdout.String(), `"/k/`) })
+	p.stdout.WaitFor(t, `"/k/`)
 }
 
 // A garbageProxy is a TCP proxy in front of a member that can append random

@@ -33,7 +33,12 @@ func runLog(t *testing.T, args ...string) (string, int) {
 func followLog(t *testing.T, adminURL string) (stdout, stderr *testutil.LogBuffer) {
 	stdout, stderr = new(testutil.LogBuffer), new(testutil.LogBuffer)
 	args, exitCode := []string{"log", "--follow", "-o", "json", "--admin=" + adminURL}, make(chan int)
-	go func() { exitCode <- command.Run(t.Context(), args, nil, stdout, stderr) }()
+	go func() {
+		code := command.Run(t.Context(), args, nil, stdout, stderr)
+		stdout.End()
+		stderr.End()
+		exitCode <- code
+	}()
 	t.Cleanup(func() {
 		if code := <-exitCode; code != command.ExitOK || t.Failed() {
 			t.Errorf("exit code %d with output:\n%s%s", code, stdout, stderr)
@@ -46,7 +51,7 @@ func TestLog_PrintsLinesOfInstance(t *testing.T) {
 	t.Parallel()
 	stdout, _, adminAddr := startServer(t, endpointsFlag(etcdtest.StartDivergent(t, "/a")))
 	waitForFindings(t, stdout)
-	waitFor(t, "the drain", func() bool { return strings.Contains(stdout.String(), `"event":"drained"`) })
+	stdout.WaitFor(t, `"event":"drained"`)
 	admin := "--admin=http://" + adminAddr
 
 	first, rest, _ := strings.Cut(stdout.String(), "\n")
@@ -72,7 +77,7 @@ func TestLog_FollowsAcrossRestart(t *testing.T) {
 	dir := t.TempDir()
 	c, adminURL := etcdtest.StartDivergent(t, "/a"), "unix://"+dir+"/admin.sock"
 	followed, stderr := followLog(t, adminURL)
-	waitFor(t, "the command to wait", func() bool { return strings.Contains(stderr.String(), "Waiting for") })
+	stderr.WaitFor(t, "Waiting for")
 
 	gap := regexp.MustCompile(`.*"event":"dropped".*\n`)
 	withoutGaps := func() string { return gap.ReplaceAllString(followed.String(), "") }
@@ -81,7 +86,7 @@ func TestLog_FollowsAcrossRestart(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			stdout, _, _ := startServerWithAdminURL(t, adminURL, endpointsFlag(c), "--state-dir="+dir)
 			waitForFindings(t, stdout)
-			waitFor(t, "the drain", func() bool { return strings.Contains(followed.String(), `"event":"drained"`) })
+			followed.WaitFor(t, `"event":"drained"`)
 			waitFor(t, "each line exactly once", func() bool { return withoutGaps() == earlier+stdout.String() })
 			earlier = withoutGaps()
 		})
@@ -118,7 +123,7 @@ func TestLog_ResumesAfterLastCompleteLine(t *testing.T) {
 	}))
 	t.Cleanup(server.Close)
 	stdout, _ := followLog(t, server.URL)
-	waitFor(t, "each line exactly once", func() bool { return stdout.String() == line(7)+line(8)+line(3) })
+	stdout.WaitUntil(t, "each line exactly once", func(text string) bool { return text == line(7)+line(8)+line(3) })
 }
 
 func TestLog_ExplainsFailures(t *testing.T) {
@@ -188,7 +193,7 @@ func waitForFindings(t *testing.T, log fmt.Stringer) {
 func TestLog_TailPrintsLastLines(t *testing.T) {
 	t.Parallel()
 	stdout, _, adminAddr := startServer(t, endpointsFlag(etcdtest.StartDivergent(t, "/a")))
-	waitFor(t, "the finding", func() bool { return strings.Contains(stdout.String(), `"key":"/a"`) })
+	stdout.WaitFor(t, `"key":"/a"`)
 	for _, tail := range []int{0, 1, 1000} {
 		waitFor(t, fmt.Sprintf("the last %d lines", tail), func() bool { // the log may still grow
 			got, _ := runLog(t, "--admin=http://"+adminAddr, "-o", "json", fmt.Sprint("--tail=", tail))

@@ -30,7 +30,7 @@ func TestServe_ReportsFDExhaustionOfMemberConnection(t *testing.T) {
 	c.Members[2].Restart(t)
 	p.waitForMembersUp(t, 2)
 	reason := regexp.MustCompile(`etcd endpoint is not responding.*` + c.Members[2].Addr() + `.*too many open files`)
-	waitFor(t, "the reason to be logged", func() bool { return reason.MatchString(p.stderr.String()) })
+	p.stderr.WaitUntil(t, "the reason to be logged", reason.MatchString)
 	mustReadKey(t, kv)
 
 	require.NoError(t, unix.Prlimit(p.Process.Pid, unix.RLIMIT_NOFILE, &originalLimit, nil))

@@ -33,13 +33,11 @@ func TestServe_SecondSIGTERMTerminatesImmediately(t *testing.T) {
 	go func() { _, _ = kv.Range(t.Context(), newReadRequest("a")) }()
 	<-callStarted
 
-	waitErr := make(chan error, 1)
-	go func() { waitErr <- p.Wait() }()
 	sendSIGTERM := func() error { return p.Process.Signal(syscall.SIGTERM) }
 	require.NoError(t, sendSIGTERM())
 	p.waitForLog(t, "shutting down")
 	waitFor(t, "the process to exit", func() bool { return sendSIGTERM() != nil })
-	if err := <-waitErr; err.Error() != "signal: terminated" {
+	if err := <-p.exit; err.Error() != "signal: terminated" {
 		t.Errorf("Wait() = %v, want termination by the signal", err)
 	}
 }

@@ -48,7 +48,10 @@ func startServer(t *testing.T, args ...string) (divergenceLog *testutil.LogBuffe
 	require.NoError(t, err)
 
 	runErr := make(chan error, 1)
-	go func() { runErr <- s.run(ctx, func() (*config.Config, error) { return cfg, nil }, nil) }()
+	go func() {
+		defer log.End()
+		runErr <- s.run(ctx, func() (*config.Config, error) { return cfg, nil }, nil)
+	}()
 	t.Cleanup(func() {
 		cancel()
 		if err := <-runErr; err != nil {

@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
@@ -43,6 +44,8 @@ func Eventually(t testing.TB, description string, cond func() bool) {
 type LogBuffer struct {
 	mu   sync.Mutex
 	text strings.Builder
+
+	hasEnded atomic.Bool
 }
 
 // Write appends p to the buffer.
@@ -61,6 +64,29 @@ func (l *LogBuffer) String() string {
 
 // Count returns the number of occurrences of text in the buffer.
 func (l *LogBuffer) Count(text string) int { return strings.Count(l.String(), text) }
+
+// End records that the program that writes the log has exited.
+func (l *LogBuffer) End() { l.hasEnded.Store(true) }
+
+// WaitUntil waits until the log's text satisfies cond. Unlike [Eventually], it fails the test as soon as
+// the log has ended; see [LogBuffer.End].
+func (l *LogBuffer) WaitUntil(t testing.TB, description string, cond func(text string) bool) {
+	t.Helper()
+	Eventually(t, description, func() bool {
+		hasEnded := l.hasEnded.Load() // read first, so that cond sees the last line
+		isMet := cond(l.String())
+		if hasEnded && !isMet {
+			t.Fatalf("the program exited while the test was waiting for: %s\n%.10000s", description, l)
+		}
+		return isMet
+	})
+}
+
+// WaitFor waits until the log contains want, like [LogBuffer.WaitUntil].
+func (l *LogBuffer) WaitFor(t testing.TB, want string) {
+	t.Helper()
+	l.WaitUntil(t, "the log to contain "+want, func(text string) bool { return strings.Contains(text, want) })
+}
 
 // Logger returns a logger that writes to the buffer in text format.
 func (l *LogBuffer) Logger() *slog.Logger { return slog.New(slog.NewTextHandler(l, nil)) }

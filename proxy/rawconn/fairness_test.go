@@ -34,7 +34,13 @@ func TestConn_BusyConnectionDoesNotStarveOthers(t *testing.T) {
 	child.Env = append(os.Environ(), busyRelayEnv+"="+l.Addr().String(), "GOMAXPROCS=1", "GODEBUG=")
 	child.Stderr = os.Stderr
 	require.NoError(t, child.Start())
-	defer func() { _ = child.Wait() }()
+	exited := make(chan struct{})
+	go func() {
+		defer close(exited)
+		_ = child.Wait()
+		_ = l.Close() // ends Accept if the child has failed to connect
+	}()
+	t.Cleanup(func() { <-exited })
 
 	var conns [2]net.Conn
 	for i := range conns {

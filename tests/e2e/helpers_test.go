@@ -187,6 +187,7 @@ func newConnsAvoidMember(t *testing.T, p *parallax.Process, avoided *cluster.Mem
 func waitForLogLine(t *testing.T, p *parallax.Process, substrings ...string) {
 	t.Helper()
 	harness.Eventually(t, "a log line with "+strings.Join(substrings, ", "), func() bool {
+		wasRunning := p.Running()
 	lines:
 		for line := range strings.Lines(string(p.Log())) {
 			for _, s := range substrings {
@@ -196,6 +197,7 @@ func waitForLogLine(t *testing.T, p *parallax.Process, substrings ...string) {
 			}
 			return true
 		}
+		require.True(t, wasRunning, "Parallax has exited without logging %q", substrings)
 		return false
 	})
 }

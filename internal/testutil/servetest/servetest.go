@@ -80,7 +80,7 @@ const (
 // address that follows it.
 func WaitForAddress(t *testing.T, log *testutil.LogBuffer, prefix string) string {
 	t.Helper()
-	testutil.Eventually(t, prefix, func() bool { return strings.Contains(log.String(), prefix) })
+	log.WaitFor(t, prefix)
 	_, rest, _ := strings.Cut(log.String(), prefix)
 	return strings.Fields(rest)[0]
 }

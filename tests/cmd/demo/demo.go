@@ -57,6 +57,9 @@ func (d *demo) runSteps(ctx context.Context) (time.Duration, error) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, runTimeout)
 	defer cancel()
+	ctx, abort := context.WithCancelCause(ctx)
+	defer abort(nil)
+	d.proxied.onProxyExit, d.majority.onProxyExit = abort, abort
 	if err := d.startRoutes(ctx); err != nil {
 		return 0, err
 	}

@@ -45,6 +45,9 @@ type route struct {
 	proxyFlags []string // nil if the clients connect directly
 	keepDir    string   // if set, the processes have their files there, and can outlive the demo
 
+	// onProxyExit ends the demo, whose clients would otherwise retry until it times out.
+	onProxyExit func(cause error)
+
 	cluster *cluster.Cluster
 	proxy   *parallax.Process
 	load    *load.Conditional
@@ -83,6 +86,13 @@ func (r *route) startProxy(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
+	go func(proxy *parallax.Process) {
+		select {
+		case <-proxy.Done():
+			r.onProxyExit(fmt.Errorf("parallax exited: %s", proxy.State()))
+		case <-ctx.Done():
+		}
+	}(r.proxy)
 	return r.proxy.WaitMetrics(ctx, "Parallax to compare the members", func(samples map[string]float64) bool {
 		return parallax.Sum(samples, "parallax_scan_verdict", `verdict="consistent"`) > 0
 	})
