@@ -70,44 +70,48 @@ func startLoggedInTracker(
 // A token is replaced on each new connection, when it expires, and when the
 // users or roles change.
 func TestAuth_RenewsInvalidToken(t *testing.T) {
-	restart := func(fake *etcdtest.Member) { fake.Restart(t) }
-	bumpAuthRevision := func(fake *etcdtest.Member) {
+	expireTokens := func(fake *etcdtest.Member, _ testing.TB) { fake.ExpireTokens() }
+	bumpAuthRevision := func(fake *etcdtest.Member, _ testing.TB) {
 		fake.Update(func(m *etcdtest.Member) { m.AuthRevision++ })
 	}
 	for _, tt := range []struct {
 		name       string
 		useJWT     bool
-		invalidate func(*etcdtest.Member)
+		invalidate func(*etcdtest.Member, testing.TB)
 		wantLogins int // including the initial one
 	}{
-		{"restart with simple token", false, restart, 2},
-		{"restart with JWT", true, restart, 2},
-		{"token expired", false, (*etcdtest.Member).ExpireTokens, 2},
+		{"restart with simple token", false, (*etcdtest.Member).Restart, 2},
+		{"restart with JWT", true, (*etcdtest.Member).Restart, 2},
+		{"token expired", false, expireTokens, 2},
 		{"auth revision changed", false, bumpAuthRevision, 2},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()
-			fake, tracker, _ := startLoggedInTracker(t, func(m *etcdtest.Member) { m.JWT = tt.useJWT })
-			tt.invalidate(fake)
-			waitFor(t, "a successful read", func() bool {
-				return readTestKey(t.Context(), tracker.View().Members[0]).Err == nil
+			synctest.Test(t, func(t *testing.T) {
+				fake, tracker, _ := startLoggedInTracker(t, func(m *etcdtest.Member) { m.JWT = tt.useJWT })
+				tt.invalidate(fake, t)
+				waitFor(t, "a successful read", func() bool {
+					return readTestKey(t.Context(), tracker.View().Members[0]).Err == nil
+				})
+				waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
+				if n := numLogins(fake); n != tt.wantLogins {
+					t.Errorf("got %d logins, want %d", n, tt.wantLogins)
+				}
 			})
-			waitForExclusionReason(t, tracker, fake, routing.ReasonNone)
-			if n := numLogins(fake); n != tt.wantLogins {
-				t.Errorf("got %d logins, want %d", n, tt.wantLogins)
-			}
 		})
 	}
 }
 
 // After a restore, etcd blocks on a simple token that was issued before it.
 func TestAuth_DiscardsTokenFromBeforeRestore(t *testing.T) {
-	fake, tracker, _ := startLoggedInTracker(t, func(m *etcdtest.Member) { m.HangOnUnknownToken = true })
-	fake.Stop()
-	fake.Update(func(m *etcdtest.Member) { m.Revision = 1000 })
-	fake.Listen(t, fake.Addr())
-	waitFor(t, "a Status response from the restored member", func() bool {
-		return tracker.View().Members[0].LastProbe().Status.GetHeader().GetRevision() == 1000
+	synctest.Test(t, func(t *testing.T) {
+		fake, tracker, _ := startLoggedInTracker(t, func(m *etcdtest.Member) { m.HangOnUnknownToken = true })
+		fake.Stop()
+		fake.Update(func(m *etcdtest.Member) { m.Revision = 1000 })
+		fake.Listen(t, fake.Addr())
+		waitFor(t, "a Status response from the restored member", func() bool {
+			return tracker.View().Members[0].LastProbe().Status.GetHeader().GetRevision() == 1000
+		})
 	})
 }
 
@@ -151,18 +155,20 @@ func TestAuth_LoginOutlivesProbeTimeout(t *testing.T) {
 // Until the next login has finished, the rejection of an expired token is no
 // evidence about the user's permissions.
 func TestAuth_ExpiredTokenIsNotReportedAsPermissionError(t *testing.T) {
-	fake, tracker, _ := startLoggedInTracker(t, func(*etcdtest.Member) {})
-	fake.Update(func(m *etcdtest.Member) { m.LoginGate = make(chan struct{}) })
-	fake.ExpireTokens()
+	synctest.Test(t, func(t *testing.T) {
+		fake, tracker, _ := startLoggedInTracker(t, func(*etcdtest.Member) {})
+		fake.Update(func(m *etcdtest.Member) { m.LoginGate = make(chan struct{}) })
+		fake.ExpireTokens()
 
-	ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
-	defer cancel()
-	// Whether this read or a probe starts the login, the read's context ends
-	// first.
-	got := status.Code(readTestKey(ctx, tracker.View().Members[0]).Err)
-	if got != codes.Aborted && got != codes.DeadlineExceeded {
-		t.Errorf("read failed with code %v, want Aborted or DeadlineExceeded", got)
-	}
+		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
+		defer cancel()
+		// Whether this read or a probe starts the login, the read's context ends
+		// first.
+		got := status.Code(readTestKey(ctx, tracker.View().Members[0]).Err)
+		if got != codes.Aborted && got != codes.DeadlineExceeded {
+			t.Errorf("read failed with code %v, want Aborted or DeadlineExceeded", got)
+		}
+	})
 }
 
 // A wrong password must put almost no load on the member, however many requests
@@ -219,31 +225,33 @@ func TestAuth_LoginProblemClearsWhenAuthIsDisabled(t *testing.T) {
 }
 
 func TestAuth_ConcurrentRequestsShareOneLogin(t *testing.T) {
-	fake, tracker, _ := startLoggedInTracker(t, func(*etcdtest.Member) {})
-	loginsBefore := numLogins(fake)
-	fake.ExpireTokens()
+	synctest.Test(t, func(t *testing.T) {
+		fake, tracker, _ := startLoggedInTracker(t, func(*etcdtest.Member) {})
+		loginsBefore := numLogins(fake)
+		fake.ExpireTokens()
 
-	var wg sync.WaitGroup
-	var numSucceeded atomic.Int64
-	for range 20 {
-		wg.Go(func() {
-			// Retry, because the rate limit can delay the login by a second.
-			for startedAt := time.Now(); time.Since(startedAt) < 20*time.Second; {
-				if readTestKey(t.Context(), tracker.View().Members[0]).Err == nil {
-					numSucceeded.Add(1)
-					return
+		var wg sync.WaitGroup
+		var numSucceeded atomic.Int64
+		for range 20 {
+			wg.Go(func() {
+				// Retry, because the rate limit can delay the login by a second.
+				for startedAt := time.Now(); time.Since(startedAt) < 20*time.Second; time.Sleep(shortSecond) {
+					if readTestKey(t.Context(), tracker.View().Members[0]).Err == nil {
+						numSucceeded.Add(1)
+						return
+					}
 				}
-			}
-		})
-	}
-	wg.Wait()
+			})
+		}
+		wg.Wait()
 
-	if n := numSucceeded.Load(); n != 20 {
-		t.Errorf("%d of 20 reads succeeded", n)
-	}
-	if n := numLogins(fake) - loginsBefore; n != 1 {
-		t.Errorf("got %d logins, want 1", n)
-	}
+		if n := numSucceeded.Load(); n != 20 {
+			t.Errorf("%d of 20 reads succeeded", n)
+		}
+		if n := numLogins(fake) - loginsBefore; n != 1 {
+			t.Errorf("got %d logins, want 1", n)
+		}
+	})
 }
 
 func TestAuth_LogsUnusablePasswordFile(t *testing.T) {
@@ -288,22 +296,24 @@ func TestAuth_LogsHintIfCredentialsAreMissing(t *testing.T) {
 }
 
 func TestAuth_LogsMissingReadPermissionOnce(t *testing.T) {
-	fake, tracker, log := startLoggedInTracker(t, func(m *etcdtest.Member) {
-		m.ReadErr = status.Error(codes.PermissionDenied, "etcdserver: permission denied")
-	})
-	for range 3 {
-		resp := readTestKey(t.Context(), tracker.View().Members[0])
-		if status.Code(resp.Err) != codes.PermissionDenied || resp.ConnLost {
-			t.Fatalf("read = %+v, want PermissionDenied without ConnLost", resp)
+	synctest.Test(t, func(t *testing.T) {
+		fake, tracker, log := startLoggedInTracker(t, func(m *etcdtest.Member) {
+			m.ReadErr = status.Error(codes.PermissionDenied, "etcdserver: permission denied")
+		})
+		for range 3 {
+			resp := readTestKey(t.Context(), tracker.View().Members[0])
+			if status.Code(resp.Err) != codes.PermissionDenied || resp.ConnLost {
+				t.Fatalf("read = %+v, want PermissionDenied without ConnLost", resp)
+			}
 		}
-	}
 
-	if n := log.Count("etcd denied permission to read"); n != 1 || numLogins(fake) != 1 {
-		t.Errorf("got %d warnings and %d logins, want one of each", n, numLogins(fake))
-	}
-	if reason := tracker.ExclusionReason(fake.Endpoint()); reason != routing.ReasonNone {
-		t.Errorf("exclusion reason = %v, want the member to stay in rotation", reason)
-	}
+		if n := log.Count("etcd denied permission to read"); n != 1 || numLogins(fake) != 1 {
+			t.Errorf("got %d warnings and %d logins, want one of each", n, numLogins(fake))
+		}
+		if reason := tracker.ExclusionReason(fake.Endpoint()); reason != routing.ReasonNone {
+			t.Errorf("exclusion reason = %v, want the member to stay in rotation", reason)
+		}
+	})
 }
 
 // The confidentiality guarantee also covers failed logins and lost connections.

@@ -234,25 +234,27 @@ func TestRemove_RefusesWithoutRoomForReplacement(t *testing.T) {
 
 func TestRemove_DoesNotBlameQuorumForConnectionSettings(t *testing.T) {
 	t.Parallel()
-	ca := testutil.NewCA(t.TempDir())
-	cert := ca.Issue("member", testutil.WithHosts("127.0.0.1"))
-	endpoints := "--endpoints=" + etcdtest.StartWithTLSConfig(t, 1, 5, ca.ServerTLS(cert)).URLs()[0]
+	synctest.Test(t, func(t *testing.T) {
+		ca := testutil.NewCA(t.TempDir())
+		cert := ca.Issue("member", testutil.WithHosts("127.0.0.1"))
+		endpoints := "--endpoints=" + etcdtest.StartWithTLSConfig(t, 1, 5, ca.ServerTLS(cert)).URLs()[0]
 
-	for want, args := range map[string][]string{
-		"Correct --endpoints and the TLS flags": {endpoints},
-		"missing.crt":                           {endpoints, "--cacert=missing.crt"},
-	} {
-		o := Options{
-			Method: check.DefaultMethod(), Manual: true, Member: "A", Dir: t.TempDir(), Timeout: DefaultTimeout,
+		for want, args := range map[string][]string{
+			"Correct --endpoints and the TLS flags": {endpoints},
+			"missing.crt":                           {endpoints, "--cacert=missing.crt"},
+		} {
+			o := Options{
+				Method: check.DefaultMethod(), Manual: true, Member: "A", Dir: t.TempDir(), Timeout: DefaultTimeout,
+			}
+			flags := pflag.NewFlagSet("", pflag.ContinueOnError)
+			o.Target.AddFlags(flags, etcdclient.System{RootDir: t.TempDir(), Dial: etcdtest.Dial})
+			require.NoError(t, flags.Parse(args))
+
+			err := Remove(t.Context(), &o, io.Discard, io.Discard)
+			require.ErrorContains(t, err, want)
+			require.NotContains(t, err.Error(), "quorum-lost")
 		}
-		flags := pflag.NewFlagSet("", pflag.ContinueOnError)
-		o.Target.AddFlags(flags, etcdclient.System{RootDir: t.TempDir()})
-		require.NoError(t, flags.Parse(append(args, "--dial-timeout=1m")))
-
-		err := Remove(t.Context(), &o, io.Discard, io.Discard)
-		require.ErrorContains(t, err, want)
-		require.NotContains(t, err.Error(), "quorum-lost")
-	}
+	})
 }
 
 func TestRejoin_AsksForReviewOnlyIfWritesMayBeLost(t *testing.T) {
