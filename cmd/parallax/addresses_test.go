@@ -7,8 +7,6 @@ import (
 	"path/filepath"
 	"testing"
 
-	"github.com/spf13/cobra"
-
 	"github.com/etcd-parallax/parallax/cmd/parallax/command"
 	"github.com/etcd-parallax/parallax/internal/cli"
 	"github.com/etcd-parallax/parallax/internal/etcdclient"
@@ -64,7 +62,8 @@ func TestCommands_AcceptSameAddressForms(t *testing.T) {
 			if isSocket {
 				adminListenURL = "unix://" + tt.listenAddr + "-admin"
 			}
-			_, clientAddr, adminAddr := startServerWithAdminURL(t, adminListenURL, "--endpoints="+endpoints)
+			_, clientAddr, adminAddr := startServerWithAdminURL(t, adminListenURL,
+				"--endpoints="+endpoints, "--dial-timeout=1m")
 			mustReadKey(t, servetest.NewKVClient(t, clientAddr))
 
 			adminURL := tt.prefix + portOf(adminAddr) + tt.suffix
@@ -73,25 +72,16 @@ func TestCommands_AcceptSameAddressForms(t *testing.T) {
 			}
 			waitFor(t, "readiness", func() bool {
 				cmd := command.NewStatus(nil, io.Discard)
-				return clitest.Execute(t.Context(), cmd, "--probe=ready", "--admin", adminURL) == nil
+				return clitest.Execute(t.Context(), cmd, "--probe=ready", "--admin", adminURL+", "+adminURL) == nil
 			})
 
-			for _, call := range []struct {
-				cmd  *cobra.Command
-				args []string
-			}{
-				{command.NewCheck(etcdclient.System{}, io.Discard, io.Discard),
-					[]string{"--wait=1m", "--endpoints", endpoints}},
-				{command.NewStatus(nil, io.Discard), []string{"--probe=live", "--admin", adminURL + ", " + adminURL}},
-			} {
-				// A single member cannot be compared with anything, so a
-				// command that connects may return an ExitError, but one
-				// without a cause.
-				err := clitest.Execute(t.Context(), call.cmd, call.args...)
-				exitErr, isExitErr := errors.AsType[cli.ExitError](err)
-				if err != nil && (!isExitErr || exitErr.Err != nil) {
-					t.Errorf("%s %q: %v", call.cmd.Name(), call.args, err)
-				}
+			// A single member cannot be compared with anything, so a check that connects may return
+			// an ExitError, but one without a cause.
+			check := command.NewCheck(etcdclient.System{RootDir: t.TempDir()}, io.Discard, io.Discard)
+			err := clitest.Execute(t.Context(), check, "--wait=1m", "--dial-timeout=1m", "--endpoints", endpoints)
+			exitErr, isExitErr := errors.AsType[cli.ExitError](err)
+			if err != nil && (!isExitErr || exitErr.Err != nil) {
+				t.Errorf("check --endpoints %q: %v", endpoints, err)
 			}
 		})
 	}

@@ -47,12 +47,30 @@ func followLog(t *testing.T, adminURL string) (stdout, stderr *testutil.LogBuffe
 	return stdout, stderr
 }
 
+// newSocketURL returns the URL for a new Unix socket. Tests that need every request to succeed avoid TCP,
+// where the command first looks up the listener's owner among all sockets of the host. On a busy host,
+// that lookup can use up the command's timeout.
+func newSocketURL(t *testing.T) string { return "unix://" + t.TempDir() + "/admin.sock" }
+
+// startFakeAdmin serves handler until the test ends, and returns its URL.
+func startFakeAdmin(t *testing.T, handler http.HandlerFunc) string {
+	url := newSocketURL(t)
+	server := &httptest.Server{
+		Listener: etcdtest.Listen(t, "unix", strings.TrimPrefix(url, "unix://")),
+		Config:   &http.Server{Handler: handler},
+	}
+	server.Start()
+	t.Cleanup(server.Close)
+	return url
+}
+
 func TestLog_PrintsLinesOfInstance(t *testing.T) {
 	t.Parallel()
-	stdout, _, adminAddr := startServer(t, endpointsFlag(etcdtest.StartDivergent(t, "/a")))
+	adminURL := newSocketURL(t)
+	stdout, _, _ := startServerWithAdminURL(t, adminURL, endpointsFlag(etcdtest.StartDivergent(t, "/a")))
 	waitForFindings(t, stdout)
 	stdout.WaitFor(t, `"event":"drained"`)
-	admin := "--admin=http://" + adminAddr
+	admin := "--admin=" + adminURL
 
 	first, rest, _ := strings.Cut(stdout.String(), "\n")
 	opened := servetest.DecodeEvent(t, []byte(first+"\n"))
@@ -113,30 +131,26 @@ func TestLog_ResumesAfterLastCompleteLine(t *testing.T) {
 		{"3", http.StatusOK, ""},
 	}
 	var numRequests atomic.Int64
-	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	adminURL := startFakeAdmin(t, func(w http.ResponseWriter, r *http.Request) {
 		step := script[min(int(numRequests.Add(1)), len(script))-1]
 		if got := r.URL.Query().Get("after"); got != step.wantAfter {
 			t.Errorf("after = %s, want %s", got, step.wantAfter)
 		}
 		w.WriteHeader(step.status)
 		_, _ = io.WriteString(w, step.body)
-	}))
-	t.Cleanup(server.Close)
-	stdout, _ := followLog(t, server.URL)
+	})
+	stdout, _ := followLog(t, adminURL)
 	stdout.WaitUntil(t, "each line exactly once", func(text string) bool { return text == line(7)+line(8)+line(3) })
 }
 
 func TestLog_ExplainsFailures(t *testing.T) {
 	t.Parallel()
 	endpoints := endpointsFlag(startConsistentCluster(t))
-	_, _, instance := startServer(t, endpoints)
-	_, _, withoutShadow := startServer(t, endpoints, "--shadow=false")
+	instance, withoutShadow, stopped := newSocketURL(t), newSocketURL(t), newSocketURL(t)
+	startServerWithAdminURL(t, instance, endpoints)
+	startServerWithAdminURL(t, withoutShadow, endpoints, "--shadow=false")
 	serve := func(body string) string {
-		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-			_, _ = io.WriteString(w, body)
-		}))
-		t.Cleanup(server.Close)
-		return server.Listener.Addr().String()
+		return startFakeAdmin(t, func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, body) })
 	}
 	for _, tt := range []struct {
 		args, want string
@@ -145,12 +159,12 @@ func TestLog_ExplainsFailures(t *testing.T) {
 		{instance + " --after=-1", "use the seq of an event", cli.ExitUsage},
 		{instance + " --after=9000000000000000000 --follow", "use the seq of an event", cli.ExitUsage},
 		{instance + " -o yaml", "yaml", cli.ExitUsage},
-		{"127.0.0.1:1", "connection refused", cli.ExitInconclusive},
+		{stopped, "no such file or directory", cli.ExitInconclusive},
 		{withoutShadow + " --follow", "--shadow=false", cli.ExitInconclusive},
 		{serve("<html>\n") + " --follow", "not a divergence log", cli.ExitInconclusive},
 		{serve(`{"seq":1`), "cannot read the divergence log", cli.ExitInconclusive},
 	} {
-		got, code := runLog(t, strings.Fields("--admin=http://"+tt.args)...)
+		got, code := runLog(t, strings.Fields("--admin="+tt.args)...)
 		if code != tt.wantCode || !strings.Contains(got, tt.want) {
 			t.Errorf("%s: exit code %d with output %q, want %d with %q", tt.args, code, got, tt.wantCode, tt.want)
 		}
@@ -160,7 +174,8 @@ func TestLog_ExplainsFailures(t *testing.T) {
 // As in "parallax log --follow | head -1", the command must end without a reader.
 func TestLog_StopsFollowingIfStdoutIsClosed(t *testing.T) {
 	t.Parallel()
-	_, _, adminAddr := startServer(t, endpointsFlag(etcdtest.StartDivergent(t, "/a")))
+	adminURL := newSocketURL(t)
+	startServerWithAdminURL(t, adminURL, endpointsFlag(etcdtest.StartDivergent(t, "/a")))
 	reader, writer, err := os.Pipe()
 	require.NoError(t, err)
 	defer closeQuietly(writer)
@@ -173,7 +188,7 @@ func TestLog_StopsFollowingIfStdoutIsClosed(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
 	defer cancel()
 	var stderr strings.Builder
-	code := command.Run(ctx, []string{"log", "--follow", "--admin=http://" + adminAddr}, nil, writer, &stderr)
+	code := command.Run(ctx, []string{"log", "--follow", "--admin=" + adminURL}, nil, writer, &stderr)
 	assert.Equal(t, command.ExitOK, code, stderr.String())
 	assert.NotContains(t, stderr.String(), "pipe")
 	assert.NoError(t, ctx.Err(), "want a prompt exit: %s", &stderr)
@@ -192,11 +207,12 @@ func waitForFindings(t *testing.T, log fmt.Stringer) {
 
 func TestLog_TailPrintsLastLines(t *testing.T) {
 	t.Parallel()
-	stdout, _, adminAddr := startServer(t, endpointsFlag(etcdtest.StartDivergent(t, "/a")))
+	adminURL := newSocketURL(t)
+	stdout, _, _ := startServerWithAdminURL(t, adminURL, endpointsFlag(etcdtest.StartDivergent(t, "/a")))
 	stdout.WaitFor(t, `"key":"/a"`)
 	for _, tail := range []int{0, 1, 1000} {
 		waitFor(t, fmt.Sprintf("the last %d lines", tail), func() bool { // the log may still grow
-			got, _ := runLog(t, "--admin=http://"+adminAddr, "-o", "json", fmt.Sprint("--tail=", tail))
+			got, _ := runLog(t, "--admin="+adminURL, "-o", "json", fmt.Sprint("--tail=", tail))
 			all := stdout.String()
 			return strings.HasSuffix(all, got) && strings.Count(got, "\n") == min(tail, strings.Count(all, "\n"))
 		})

@@ -11,6 +11,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 
@@ -67,14 +68,22 @@ func TestServe_SaturatedShadowDoesNotSlowClients(t *testing.T) {
 	// The configured rate is never reached, so only a backlog makes the sampler skip or drop calls.
 	shedsLoad := regexp.MustCompile(
 		`parallax_shadow_(client_requests|samples_dropped)_total\{.*"(rate_limited|queue_full)".*\} [1-9]`)
-	for batches := 0; !shedsLoad.MatchString(withShadow.scrapeMetrics(t)); batches++ {
-		if batches == 30 {
-			t.Fatal("30,000 calls did not saturate the shadow")
+	batches := 0
+	waitFor(t, "the shadow to shed load", func() bool {
+		batches++
+		// Send the calls concurrently. On a busy host, sequential calls may be too slow to build a backlog.
+		var burst errgroup.Group
+		burst.SetLimit(100)
+		for i := range 1000 {
+			burst.Go(func() error {
+				request := newReadRequest(fmt.Sprintf("/burst/%d/%d", batches, i))
+				_, err := clients[saturated].Range(t.Context(), request, grpc.WaitForReady(true))
+				return err
+			})
 		}
-		for range 1000 {
-			readNewKey(clients[saturated])
-		}
-	}
+		require.NoError(t, burst.Wait())
+		return shedsLoad.MatchString(withShadow.scrapeMetrics(t))
+	})
 
 	var p50, p99 [2][]time.Duration
 	for round := range numRounds {
