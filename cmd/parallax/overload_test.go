@@ -4,8 +4,8 @@ import (
 	"context"
 	"fmt"
 	"regexp"
-	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -19,26 +19,20 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 )
 
-// While the members are slow to serve the shadow's reads and it falls behind,
-// client latency must stay comparable to that of an instance without a shadow,
-// and the dropped comparisons must be counted. The bound is loose; tests/cmd/bench makes
-// precise measurements on an otherwise idle host.
+// While the members are slow to serve the shadow's reads and it falls behind, clients must not wait for
+// it, and the dropped comparisons must be counted. "make bench" measures the latency.
 func TestServe_SaturatedShadowDoesNotSlowClients(t *testing.T) {
-	const (
-		numRounds       = 11
-		callsPerRound   = 200
-		maxLatencyRatio = 2.0
-
-		// At 500 ms and above, the shadow would back off from the member, and
-		// its queue would not fill up.
-		shadowReadDelay = 300 * time.Millisecond
-	)
+	// At 500 ms and above, the shadow would back off from the member, and its queue would not fill up.
+	const shadowReadDelay = 300 * time.Millisecond
+	var numReadsStarted, numReadsEnded atomic.Int64
 	c := etcdtest.Start(t, 3, 10)
 	for _, m := range c.Members {
 		m.Update(func(m *etcdtest.Member) {
 			m.RangeFunc = func(ctx context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error) {
 				md, _ := metadata.FromIncomingContext(ctx)
 				if isShadowRead := strings.Contains(fmt.Sprint(md.Get("user-agent")), "parallax"); isShadowRead {
+					numReadsStarted.Add(1)
+					defer numReadsEnded.Add(1)
 					select {
 					case <-time.After(shadowReadDelay):
 					case <-ctx.Done():
@@ -49,21 +43,8 @@ func TestServe_SaturatedShadowDoesNotSlowClients(t *testing.T) {
 		})
 	}
 
-	// These constants index the clients and their measurements.
-	const baseline, saturated = 0, 1
-	withoutShadow := startServeProcess(t, endpointsFlag(c), "--shadow=false")
-	withShadow := startServeProcess(t, endpointsFlag(c), "--scan-interval=1s", "--shadow-max-reads-per-second=1000000")
-	clients := []pb.KVClient{
-		baseline:  servetest.NewKVClient(t, withoutShadow.clientAddr),
-		saturated: servetest.NewKVClient(t, withShadow.clientAddr),
-	}
-	numKeys := 0
-	readNewKey := func(kv pb.KVClient) {
-		numKeys++
-		request := newReadRequest(fmt.Sprint("/k/", numKeys))
-		_, err := kv.Range(t.Context(), request, grpc.WaitForReady(true))
-		require.NoError(t, err)
-	}
+	p := startServeProcess(t, endpointsFlag(c), "--scan-interval=1s", "--shadow-max-reads-per-second=1000000")
+	kv := servetest.NewKVClient(t, p.clientAddr)
 
 	// The configured rate is never reached, so only a backlog makes the sampler skip or drop calls.
 	shedsLoad := regexp.MustCompile(
@@ -77,43 +58,22 @@ func TestServe_SaturatedShadowDoesNotSlowClients(t *testing.T) {
 		for i := range 1000 {
 			burst.Go(func() error {
 				request := newReadRequest(fmt.Sprintf("/burst/%d/%d", batches, i))
-				_, err := clients[saturated].Range(t.Context(), request, grpc.WaitForReady(true))
+				_, err := kv.Range(t.Context(), request, grpc.WaitForReady(true))
 				return err
 			})
 		}
 		require.NoError(t, burst.Wait())
-		return shedsLoad.MatchString(withShadow.scrapeMetrics(t))
+		return shedsLoad.MatchString(p.scrapeMetrics(t))
 	})
 
-	var p50, p99 [2][]time.Duration
-	for round := range numRounds {
-		// Alternate between the clients, so that other load on the host
-		// affects both equally.
-		var latencies [2][]time.Duration
-		for i := range 2 * callsPerRound {
-			client := (i + round) % 2
-			start := time.Now()
-			readNewKey(clients[client])
-			latencies[client] = append(latencies[client], time.Since(start))
+	// A slow host only prolongs this wait, but it never ends if each call waits for the shadow.
+	waitFor(t, "ten calls in a row to overtake one of the shadow's reads", func() bool {
+		batches++
+		started := numReadsStarted.Load()
+		for i := range 10 {
+			_, err := kv.Range(t.Context(), newReadRequest(fmt.Sprintf("/sequential/%d/%d", batches, i)))
+			require.NoError(t, err)
 		}
-		for client, samples := range latencies {
-			slices.Sort(samples)
-			p50[client] = append(p50[client], samples[callsPerRound/2])
-			p99[client] = append(p99[client], samples[callsPerRound*99/100])
-		}
-	}
-
-	medianRatio := func(percentiles [2][]time.Duration) float64 {
-		ratios := make([]float64, numRounds)
-		for round := range ratios {
-			ratios[round] = float64(percentiles[saturated][round]) / float64(percentiles[baseline][round])
-		}
-		slices.Sort(ratios)
-		return ratios[numRounds/2]
-	}
-	t.Logf("latency with a saturated shadow relative to none, median of %d rounds: p50 %.2f, p99 %.2f",
-		numRounds, medianRatio(p50), medianRatio(p99))
-	if ratio := medianRatio(p50); ratio > maxLatencyRatio {
-		t.Errorf("calls take %.2f times as long with the shadow saturated, want at most %v", ratio, maxLatencyRatio)
-	}
+		return numReadsEnded.Load() < started
+	})
 }
