@@ -181,7 +181,7 @@ func (e *flippedEnv) expectIntactValue(t *testing.T) {
 			t.Skipf("%s has no clients, as happens after a slow probe", e.local.Name)
 		case value == "intact":
 		case time.Since(start) >= proxy.MaxHold || numWithoutSpare() > before:
-			harness.SkipIfStalled(t, stalls)
+			harness.SkipIfStalled(t, stalls, cluster.MinStall)
 			t.Fatalf("attempt %d got the value %q without a stall; %+v", numAttempts, value, majorityOf(t, e.instance))
 		default:
 			t.Fatalf("attempt %d got the value %q without a wait; %+v", numAttempts, value, majorityOf(t, e.instance))

@@ -90,11 +90,16 @@ func TestMajority_DeniedWatchCostsOneWait(t *testing.T) {
 // remaining members has lost. It then writes the key, which they give different versions.
 func TestMajority_TieOverDataWithholdsOnlyDifferentChanges(t *testing.T) {
 	t.Parallel()
+	harness.RepeatIfSkipped(t, testTieOverData)
+}
+
+func testTieOverData(t *testing.T) {
 	c, damaged, down := startWithTwoFollowers(t)
 	dropKey(t, c, damaged)
 	require.NoError(t, down.Kill())
 	require.NoError(t, c.WaitReady(t.Context()))
 	p := startWaitingProxy(t, c.Endpoints())
+	stalls := harness.MonitorStalls(t, c.OtherMembers(down)...)
 	waitForMajorityWarning(t, p, report.MajorityInactive, "no majority agrees on the stored data")
 
 	harness.Eventually(t, "a read to be unprotected because of the tie", func() bool {
@@ -114,9 +119,13 @@ func TestMajority_TieOverDataWithholdsOnlyDifferentChanges(t *testing.T) {
 		_, err := client.Put(ctx, droppedKey, "v")
 		return err
 	}
-	// On a busy host, the other member can be silent at first.
 	harness.Eventually(t, "a response to be withheld", func() bool {
-		return status.Code(put()) == codes.Unavailable && majorityOf(t, p).Withheld > 0
+		err := put()
+		if err == nil {
+			harness.SkipIfStallVoidedProtection(t, stalls, p)
+			t.Fatal("a write that the members apply differently was acknowledged")
+		}
+		return status.Code(err) == codes.Unavailable && majorityOf(t, p).Withheld > 0
 	})
 	waitForMajorityWarning(t, p, report.MajorityWithholding, "withholds the responses")
 

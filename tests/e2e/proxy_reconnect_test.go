@@ -52,11 +52,13 @@ func testReconnectStorm(t *testing.T, members int) {
 			return err == nil && conn.Close() == nil
 		})
 		viaProxy, proxyErr := countServedClients(t, clients, p.ClientURL, c.ClientTLS())
-		direct, directErr := countServedClients(t, clients, c.Endpoints()[0], c.ClientTLS())
 
 		// A busy host can starve one member until it fails its probes. Parallax then
 		// rightly asks that member's clients to reconnect, which these never do.
 		drained := int64(harness.SumMetric(t, p, "parallax_proxy_connections_drained_total"))
+		stalls.Stop()
+
+		direct, directErr := countServedClients(t, clients, c.Endpoints()[0], c.ClientTLS())
 		t.Logf("round %d: of %d clients, %d were served directly and %d through Parallax, which drained %d",
 			round+1, clients, direct, viaProxy, drained)
 		if members == 1 && drained > 0 {

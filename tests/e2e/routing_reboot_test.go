@@ -147,7 +147,8 @@ func runReboots(t *testing.T, numRuns int, flags []string, test func(*testing.T,
 				if uncheckedWaits > 0 {
 					numUncheckedRuns++
 					if wasHarmed {
-						harness.SkipIfStalled(t, stalls)
+						// The crash itself can cause an election, which is shorter than this.
+						harness.SkipIfStalled(t, stalls, 2*time.Second)
 					}
 				}
 				require.False(t, wasHarmed, "the damaged member served clients")

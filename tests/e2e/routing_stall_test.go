@@ -96,7 +96,7 @@ func defragmentBriefly(t *testing.T, c *cluster.Cluster, p *parallax.Process, m 
 	finish()
 	harness.Eventually(t, m.Name+" to pass a probe", func() bool { return !isUnhealthy(t, p, m.ClientURL) })
 	if time.Since(startedAt) >= stalledGrace {
-		harness.SkipIfStalled(t, stalls)
+		harness.SkipIfStalled(t, stalls, time.Second) // enough to fail a probe
 	}
 }
 

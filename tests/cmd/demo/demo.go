@@ -101,11 +101,9 @@ func (d *demo) checkHarm() error {
 	if d.direct.harm.StaleEntries == 0 {
 		return errors.New("the direct client's cache should lack the key, so the measurement has failed")
 	}
-	if n := d.majority.harm.LostWrites; n > 0 && d.numUnprotected == 0 {
-		return fmt.Errorf("%d writes were lost, although every response waited for a majority", n)
-	}
-	if n := d.majority.harm.LostWrites; n > 0 && d.longestStall == 0 {
-		return fmt.Errorf("%d writes were lost with --wait-for-majority, although no member stalled", n)
+	hasStallVoidedProtection := d.numUnprotected > 0 && d.longestStall > 0
+	if n := d.majority.harm.LostWrites; n > 0 && !hasStallVoidedProtection {
+		return fmt.Errorf("%d writes were lost with --wait-for-majority, and no stalled member explains that", n)
 	}
 	return nil
 }

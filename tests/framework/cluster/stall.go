@@ -13,9 +13,9 @@ import (
 const (
 	stallProbeInterval = 25 * time.Millisecond
 
-	// minStall is half of the shortest delay that makes Parallax fail open, which is a verification
+	// MinStall is half of the shortest delay that makes Parallax fail open, which is a verification
 	// of 500 ms.
-	minStall = 250 * time.Millisecond
+	MinStall = 250 * time.Millisecond
 )
 
 // A StallMonitor tells whether the host has been too slow for Parallax's timeouts, without asking
@@ -66,7 +66,7 @@ func (s *StallMonitor) recordRead(m *Member) {
 }
 
 // Longest returns the longest stall so far, including a stall that has not ended. It returns zero
-// if no member has been silent for 250 ms.
+// if no member has been silent for [MinStall].
 func (s *StallMonitor) Longest() time.Duration {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -74,7 +74,7 @@ func (s *StallMonitor) Longest() time.Duration {
 	for _, last := range s.lastReadAt {
 		longest = max(longest, time.Since(last))
 	}
-	if longest < minStall {
+	if longest < MinStall {
 		return 0
 	}
 	return longest

@@ -3,6 +3,7 @@ package harness
 import (
 	"fmt"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -21,12 +22,12 @@ func MonitorStalls(t testing.TB, members ...*cluster.Member) *cluster.StallMonit
 	return stalls
 }
 
-// SkipIfStalled discards the current attempt of [RepeatIfSkipped] if the members have stalled.
-// Call it only if one of Parallax's timeouts has expired. That alone must never discard an attempt,
-// because a bug in Parallax can look the same.
-func SkipIfStalled(t testing.TB, stalls *cluster.StallMonitor) {
+// SkipIfStalled discards the current attempt of [RepeatIfSkipped] if a member has stalled for longer
+// than minStall. Call it only if one of Parallax's timeouts has expired, and choose a minStall that could
+// explain the timeout. A timeout alone must never discard an attempt, because a bug can look the same.
+func SkipIfStalled(t testing.TB, stalls *cluster.StallMonitor, minStall time.Duration) {
 	t.Helper()
-	if stall := stalls.Longest(); stall > 0 {
+	if stall := stalls.Longest(); stall > minStall {
 		t.Skipf("a member answered no direct read for %v", stall)
 	}
 }
@@ -38,7 +39,7 @@ func SkipIfStallVoidedProtection(t testing.TB, stalls *cluster.StallMonitor, p *
 	counts := parallax.UnprotectedByReason(Metrics(t, p))
 	t.Logf("unprotected responses: %v", counts)
 	if counts["silence"]+counts["slow"]+counts["no_spare_voter"] > 0 {
-		SkipIfStalled(t, stalls)
+		SkipIfStalled(t, stalls, cluster.MinStall)
 	}
 }
 

@@ -65,7 +65,8 @@ func testRebootWithIssue13766(t *testing.T) {
 		unchecked, harness.SumMetric(t, env.Parallax, parallax.RestartCheckWaitsMetric), harm)
 	wasHarmed := harm.LostWrites > 0 || harm.WrongReads > 0 || harm.LastServed[m.ID].RequestAt.After(crashedAt)
 	if wasHarmed && unchecked > 0 {
-		harness.SkipIfStalled(t, stalls)
+		// The crash itself can cause an election, which is shorter than this.
+		harness.SkipIfStalled(t, stalls, 2*time.Second)
 	}
 	assert.False(t, wasHarmed, "the damaged member served clients")
 }
