@@ -17,7 +17,6 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
-	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
 // runTimeout limits the steps after the build, which take a few seconds on an
@@ -200,11 +199,14 @@ func (d *demo) finishLoads(ctx context.Context) error {
 	if err := d.onAllRoutes(ctx, (*route).waitForReset, (*route).finishLoad); err != nil {
 		return err
 	}
-	return wait.Until(ctx, "the number of unprotected responses", func() error {
-		status, err := d.majority.proxy.Majority(ctx)
-		d.numUnprotected = status.Unprotected
-		return err
-	})
+	samples, err := d.majority.proxy.Metrics(ctx)
+	for reason, n := range parallax.UnprotectedByReason(samples) {
+		// Each client counts keys once to test its connection, and a count is never verified.
+		if reason != "unverifiable" {
+			d.numUnprotected += int64(n)
+		}
+	}
+	return err
 }
 
 func (d *demo) showHealth(ctx context.Context) error {
