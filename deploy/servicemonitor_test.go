@@ -49,7 +49,7 @@ func TestServiceMonitor_FindsProxiesOnKubeadm(t *testing.T) {
 	assert.True(t, s.Spec.PublishNotReadyAddresses)
 	require.Len(t, s.Spec.Ports, 1)
 	assert.Equal(t, s.Spec.Ports[0].Name, monitor.Spec.Endpoints[0].Port)
-	assert.Contains(t, readFile(t, "../docs/kubeadm.md"), fmt.Sprintf("| %d | All | Metrics", s.Spec.Ports[0].Port))
+	assert.Contains(t, readFile(t, "../docs/install.md"), fmt.Sprintf("| %d | All | Metrics", s.Spec.Ports[0].Port))
 }
 
 // The alerts merge a cluster's instances by dropping instance, pod and node. With any other label

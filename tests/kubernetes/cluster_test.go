@@ -143,7 +143,7 @@ func installRelease(t *testing.T) {
 			name := "parallax_" + version + "_amd64.deb"
 			n.writeFile(t, dir+"/"+name, readFile(t, repoRoot+"/bin/"+name))
 		}
-		n.run(t, kubernetesPage.block(t, "images import"))
+		n.run(t, installPage.block(t, "images import"))
 		n.run(t, "command -v parallax || dpkg -i old/*.deb") // a resumed run keeps what is installed
 	}
 }

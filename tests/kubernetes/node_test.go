@@ -185,10 +185,11 @@ func allowWorkloads(t *testing.T) {
 type page string
 
 const (
+	installPage     page = "docs/install.md"
 	kubeadmPage     page = "docs/kubeadm.md"
 	kubernetesPage  page = "docs/kubernetes.md"
-	operationsPage  page = "docs/proxy.md"
 	runbookPage     page = "docs/runbook.md"
+	sidecarPage     page = "docs/sidecar.md"
 	statefulSetPage page = "docs/statefulset.md"
 )
 

@@ -47,7 +47,7 @@ func testSystemd(t *testing.T) {
 // command prints.
 func checkPauseFile(t *testing.T, n node, status string) {
 	t.Helper()
-	n.run(t, operationsPage.block(t, "touch /var/lib/parallax/paused"))
+	n.run(t, runbookPage.block(t, "touch /var/lib/parallax/paused"))
 	n.waitFor(t, status+" || true", paused)
 	n.run(t, "rm /var/lib/parallax/paused")
 	waitUntilResumed(t, n, status)

@@ -14,13 +14,13 @@ func testExternalEtcd(t *testing.T) {
 	allowWorkloads(t)
 	createVolumes(t, "external", 1)
 	placeholders := strings.NewReplacer("REGISTRY", registry, "https://etcd.example:2379", etcdEndpoints, "CLONE", "..")
-	documented := func(text string) string { return placeholders.Replace(kubernetesPage.block(t, text)) }
+	documented := func(p page, text string) string { return placeholders.Replace(p.block(t, text)) }
 	const kubectl = "kubectl -n parallax "
 
 	cp1.run(t, `cp /etc/kubernetes/pki/etcd/{ca.crt,server.crt,server.key} .
 		cp /etc/kubernetes/pki/apiserver-etcd-client.crt tls.crt
 		cp /etc/kubernetes/pki/apiserver-etcd-client.key tls.key`)
-	cp1.run(t, documented("helm install"))
+	cp1.run(t, documented(kubernetesPage, "helm install"))
 	cp1.cleanUp(t, "kubectl delete namespace parallax --wait=false")
 	cp1.run(t, "kubectl label --warnings-as-errors namespace parallax"+enforceRestricted)
 	cp1.run(t, kubectl+`create secret tls server --cert server.crt --key server.key
@@ -28,9 +28,9 @@ func testExternalEtcd(t *testing.T) {
 			--set mode=proxy,proxy.replicas=1,persistence.enabled=false \
 			--set 'proxy.tls.allowedCommonNames={kube-apiserver-etcd-client}' \
 			--set proxy.tls.secretName=server,proxy.tls.clientCA.secretName=parallax-etcd`)
-	cp1.run(t, documented("PARALLAX_ENDPOINTS"))
+	cp1.run(t, documented(sidecarPage, "PARALLAX_ENDPOINTS"))
 	cp1.writeFile(t, "sidecar/kustomization.yaml",
-		readFile(t, "testdata/sidecar/kustomization.yaml")+documented("components:"))
+		readFile(t, "testdata/sidecar/kustomization.yaml")+documented(sidecarPage, "components:"))
 	cp1.run(t, kubectl+"apply -k sidecar")
 
 	statuses := []string{
@@ -56,7 +56,7 @@ func testExternalEtcd(t *testing.T) {
 		cp1.run(t, logs, "^connected$")
 	})
 	t.Run("Pause", func(t *testing.T) {
-		cp1.run(t, strings.ReplaceAll(documented("create configmap parallax-pause"), "NAMESPACE", "parallax"))
+		cp1.run(t, strings.ReplaceAll(runbookPage.block(t, "configmap parallax-pause"), "NAMESPACE", "parallax"))
 		for _, status := range statuses {
 			cp1.waitFor(t, status+" || true", paused)
 		}

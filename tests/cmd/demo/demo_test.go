@@ -38,7 +38,7 @@ var successLineRE = regexp.MustCompile(`(?m)^demo: Parallax named the key and th
 const keepFlag = "--keep=bin/demo"
 
 // With --keep, etcd and Parallax keep running after the demo exits, and the commands in
-// docs/operations.md work. CI covers the demo without --keep by running "make demo".
+// docs/rehearsals.md work. CI covers the demo without --keep by running "make demo".
 func TestDemo_KeptClusterSupportsRehearsals(t *testing.T) {
 	testutil.RequireProgram(t, "curl")
 	d := startDemo(t, keepFlag)

@@ -56,7 +56,7 @@ func (d *demo) createKeepDir() error {
 	return nil
 }
 
-// keep writes the files that docs/operations.md uses, and prints how to continue.
+// keep writes the files that docs/rehearsals.md uses, and prints how to continue.
 func (d *demo) keep() error {
 	r := &d.proxied
 	env := fmt.Appendf(nil, envFormat, r.keepDir, filepath.Dir(d.parallaxPath), filepath.Dir(d.etcdctlPath),
@@ -89,7 +89,7 @@ func (d *demo) keep() error {
 	}
 
 	d.printHeading(`Explore the second cluster and its proxy, which run until "make demo-stop"`)
-	d.printf("Open %s/, or rehearse a repair as in docs/operations.md. Begin with:", r.proxy.AdminURL)
+	d.printf("Open %s/, or rehearse a repair as in docs/rehearsals.md. Begin with:", r.proxy.AdminURL)
 	d.printCommand(". " + filepath.Join(d.opts.keepDir, "env") + " && parallax status")
 	return nil
 }

@@ -15,7 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// A rehearsal follows docs/operations.md in the directory of a kept demo. It omits
+// A rehearsal follows docs/rehearsals.md in the directory of a kept demo. It omits
 // Prometheus, whose rules "make test-deploy" covers.
 type rehearsal struct {
 	*testing.T
@@ -96,7 +96,7 @@ func repeat(commands string) string { return "until " + commands + "; do sleep 0
 // block returns the page's first block of commands that contains text.
 func (r rehearsal) block(text string) string {
 	r.Helper()
-	page, err := os.ReadFile("../../../docs/operations.md")
+	page, err := os.ReadFile("../../../docs/rehearsals.md")
 	require.NoError(r, err)
 	for _, match := range regexp.MustCompile("(?s)```sh\n(.*?)```").FindAllStringSubmatch(string(page), -1) {
 		if strings.Contains(match[1], text) {

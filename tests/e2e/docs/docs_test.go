@@ -26,6 +26,7 @@ var skippedCommands = map[string]string{
 	"export ETCDCTL_CACERT=/etc/kubernetes/": "there is no control-plane node",
 	"export ETCDCTL_CERT=/etc/kubernetes/":   "there is no control-plane node",
 	"export ETCDCTL_KEY=/etc/kubernetes/":    "there is no control-plane node",
+	"kubectl -n NAMESPACE create configmap ": "make test-kubernetes runs this command",
 	"kubeadm certs renew ":                   "make test-kubernetes runs these commands",
 
 	// These commands use the files of a kubeadm node.
@@ -61,10 +62,12 @@ var skippedCommands = map[string]string{
 // testedElsewhere maps documents that this package skips to the test that
 // covers them.
 var testedElsewhere = map[string]string{
-	kubernetesPage:       "TestSidecar_DetectsDivergence and make test-kubernetes",
+	"docs/install.md":    "package e2e/monitoring and make test-kubernetes",
+	"docs/kubernetes.md": "make test-kubernetes",
+	sidecarPage:          "TestSidecar_DetectsDivergence and make test-kubernetes",
 	"docs/kubeadm.md":    "TestKubeadmRecipe_* and make test-kubernetes",
 	"docs/monitoring.md": "package e2e/monitoring",
-	"docs/operations.md": "TestDemo_KeptClusterSupportsRehearsals",
+	"docs/rehearsals.md": "TestDemo_KeptClusterSupportsRehearsals",
 	statefulSetPage:      "TestStatefulSetPage_ChecksWork and make test-kubernetes",
 }
 

@@ -34,7 +34,7 @@ func runAsOnMac(t *testing.T, command string) (string, error) {
 }
 
 func TestMake_GuideBuildsForLinuxOnMac(t *testing.T) {
-	source, err := os.ReadFile(filepath.Join(repoRoot, "docs/monitoring.md"))
+	source, err := os.ReadFile(filepath.Join(repoRoot, "docs/install.md"))
 	require.NoError(t, err)
 
 	out, err := runAsOnMac(t, regexp.MustCompile(`make build(\s\w+=\w+)*`).FindString(string(source)))

@@ -27,7 +27,7 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/process"
 )
 
-const kubernetesPage = "docs/kubernetes.md"
+const sidecarPage = "docs/sidecar.md"
 
 // appManifest is the workload to which the reader adds the sidecar.
 const appManifest = `apiVersion: apps/v1
@@ -82,7 +82,7 @@ func TestSidecar_DetectsDivergence(t *testing.T) {
 }
 
 // startSecuredCluster starts a cluster with one key. If the cluster requires passwords, it also has
-// the read-only user from docs/proxy.md.
+// the read-only user from docs/tls.md.
 func startSecuredCluster(t *testing.T, security etcdSecurity) *cluster.Cluster {
 	// An election would fail the test's requests, so keep the leader on a busy machine.
 	opts := cluster.Options{TLS: security.tls, ExtraFlags: cheapLogins, ElectionTimeout: 3 * time.Second}
@@ -108,15 +108,14 @@ func startSecuredCluster(t *testing.T, security etcdSecurity) *cluster.Cluster {
 	return c
 }
 
-// sidecarStep returns the first match of pattern in the guide, from its section on sidecars onward.
-// If the pattern has a group, it returns only that group.
+// sidecarStep returns the first match of pattern in the guide. If the pattern has a group, it
+// returns only that group.
 func sidecarStep(t *testing.T, pattern string) string {
 	t.Helper()
-	source, err := os.ReadFile(filepath.Join(repoRoot, kubernetesPage))
+	source, err := os.ReadFile(filepath.Join(repoRoot, sidecarPage))
 	require.NoError(t, err)
-	_, section, _ := strings.Cut(string(source), "\n## Run a sidecar\n")
-	match := regexp.MustCompile(pattern).FindStringSubmatch(section)
-	require.NotEmpty(t, match, "%s has no match for %q", kubernetesPage, pattern)
+	match := regexp.MustCompile(pattern).FindStringSubmatch(string(source))
+	require.NotEmpty(t, match, "%s has no match for %q", sidecarPage, pattern)
 	return match[len(match)-1]
 }
 

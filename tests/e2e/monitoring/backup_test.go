@@ -18,7 +18,7 @@ truncated() { head -c 10000 ` + backupPath + ` >"$1"; touch -d "$2" "$1"; }
 func TestBackupUnit_ChecksNewestCompleteBackup(t *testing.T) {
 	t.Parallel()
 	h := bootHost(t)
-	h.Run(t, readPage(t, "monitoring.md", "To install the files by hand").next(t, "sh"))
+	h.Run(t, readPage(t, "install.md", "## Install by hand").next(t, "sh"))
 
 	const intact, damaged, missing = 0, 1, 2
 	for i, tc := range []struct {

@@ -21,8 +21,7 @@ func TestMonitoringPage_LeadsToAlerts(t *testing.T) {
 	p := startPrometheus(t, h.Machine)
 
 	t.Log("1. Install Parallax")
-	h.Run(t, page.next(t, "sh"))
-	page.next(t, "sh") // TestBackupUnit_ChecksNewestCompleteBackup installs the files by hand
+	h.Run(t, readPage(t, "install.md", "## Install the package").next(t, "sh"))
 	h.Run(t, "cat >>"+configPath+" <<'EOF'\n"+page.next(t, "yaml")+"EOF")
 	h.WriteFile(t, "/etc/parallax/check.env", page.next(t, "text"))
 

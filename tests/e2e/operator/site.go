@@ -140,7 +140,7 @@ func (o *Operator) Retry(description string, request func(context.Context) error
 	}))
 }
 
-// enableAuth creates the read-only user that docs/proxy.md describes, and enables authentication.
+// enableAuth creates the read-only user that docs/tls.md describes, and enables authentication.
 func (o *Operator) enableAuth() {
 	ctx := o.Context()
 	_, err := o.Client().RoleAdd(ctx, readOnlyUser)
