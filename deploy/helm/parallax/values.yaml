@@ -41,9 +41,9 @@ proxy:
   # their caches. Set it for kube-apiserver, but not for clients that wait for a
   # lock or an election, because they would fail.
   resetWatches: false
-  # Holds each response until a majority of the voters agrees with it, so that
-  # a divergent member serves no wrong data and acknowledges no write. Each replica
-  # then receives every write from every voter, and repeats most reads.
+  # Holds each response for up to a second until a majority of the voters confirms
+  # it, and withholds it if they disagree. It fails open if they are silent, and a
+  # tie can cause an outage. Read docs/protection.md first.
   waitForMajority: false
   # Relays clients to the URLs that the other voters advertise, while no member
   # in endpoints is healthy.
