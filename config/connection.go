@@ -21,7 +21,7 @@ func (c *Config) connectionSection() optionSection {
 	s.add("endpoints", urlListValue(&c.Endpoints, endpoint.Server),
 		"comma-separated client URLs of etcd members (http://HOST:PORT, https://HOST:PORT, unix:///PATH or "+
 			"HOST:PORT); Parallax discovers the other members. On a Kubernetes control plane node, omit this flag and "+
-			"the TLS flags to detect etcd automatically")
+			"the TLS flags to detect etcd automatically, except for a proxy")
 	s.add("cacert", stringValue(&c.CACert, "file"),
 		"CA bundle for verifying the TLS certificates of the etcd members (default: the system's CAs)")
 	s.add("cert", stringValue(&c.Cert, "file"), "TLS client certificate that Parallax presents to the etcd members")
