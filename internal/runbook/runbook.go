@@ -91,9 +91,6 @@ func TitlesByTopic() iter.Seq2[string, string] {
 	}
 }
 
-// renamed maps old topic and alert names to their new names, for the "did you mean" hint.
-var renamed = map[string]string{"lost-keys": "lost-writes", "ParallaxWritesLost": "ParallaxClusterRolledBack"}
-
 // Run prints the section that args selects, or the list of topics if args is
 // empty. A section is selected by one argument: its topic, the name of an
 // alert, or the number of an etcd issue. Anything else is a usage error.
@@ -110,12 +107,8 @@ func Run(w io.Writer, args []string) error {
 	// Accept a leading "#", as in the issue number "#18667".
 	text := lookUpText(sections, strings.TrimPrefix(args[0], "#"))
 	if text == "" {
-		hint := `run "parallax runbook" to list the topics`
-		if name, isRenamed := renamed[args[0]]; isRenamed {
-			hint = fmt.Sprintf("did you mean %q?", "parallax runbook "+name)
-		}
-		return cli.UsageErrorf("the runbook has no topic, alert or etcd issue %s; %s",
-			endpoint.QuoteRedacted(args[0]), hint)
+		return cli.UsageErrorf(`the runbook has no topic, alert or etcd issue %s; `+
+			`run "parallax runbook" to list the topics`, endpoint.QuoteRedacted(args[0]))
 	}
 
 	// If the text uses the runbook's shell variables, append the "shell" section
