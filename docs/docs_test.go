@@ -13,6 +13,7 @@ import (
 var (
 	codeFencePattern  = regexp.MustCompile("(?ms)^ *```.*?^ *```")
 	linkTargetPattern = regexp.MustCompile(`\]\(([^)\s]+)\)`)
+	documentPattern   = regexp.MustCompile(`(docs/[\w/-]+\.md)(?:#([\w-]+))?`)
 	headingPattern    = regexp.MustCompile(`(?m)^#+ (.*)$`)
 	htmlAnchorPattern = regexp.MustCompile(`<a id="([^"]+)">`)
 
@@ -21,24 +22,29 @@ var (
 	nonAnchorPattern = regexp.MustCompile(`\]\([^)]*\)|[^\p{L}\p{N} _-]`)
 )
 
-// readMarkdownFiles returns the text of every Markdown file in the repository,
-// keyed by path. Fenced code blocks are removed.
-func readMarkdownFiles(t *testing.T) map[string]string {
+// readFiles returns the text of every file in the repository, keyed by path. Fenced code blocks are
+// removed from Markdown files.
+func readFiles(t *testing.T) map[string]string {
 	t.Helper()
 	files := map[string]string{}
-	err := filepath.WalkDir("..", func(path string, _ fs.DirEntry, err error) error {
-		if filepath.Base(path) == "bin" {
-			return fs.SkipDir // build output and downloads
-		}
-		if err != nil || filepath.Ext(path) != ".md" {
+	err := filepath.WalkDir("..", func(path string, entry fs.DirEntry, err error) error {
+		switch {
+		case err != nil:
 			return err
+		case entry.IsDir() && (entry.Name() == "bin" || entry.Name() == ".git"):
+			return fs.SkipDir // build output, downloads and history
+		case !entry.Type().IsRegular():
+			return nil
 		}
 		text, err := os.ReadFile(path)
-		files[path] = codeFencePattern.ReplaceAllString(string(text), "")
+		if filepath.Ext(path) == ".md" {
+			text = codeFencePattern.ReplaceAll(text, nil)
+		}
+		files[path] = string(text)
 		return err
 	})
-	if err != nil || len(files) < 10 {
-		t.Fatalf("found %d Markdown files, want at least 10: %v", len(files), err)
+	if err != nil || files["../README.md"] == "" {
+		t.Fatalf("failed to read the repository: %v", err)
 	}
 	return files
 }
@@ -57,28 +63,37 @@ func headingAnchors(markdown string) []string {
 	return anchors
 }
 
-// Every relative link must point to an existing file and, if it has an anchor,
-// to a heading in that file.
-func TestMarkdown_HasNoBrokenRelativeLinks(t *testing.T) {
-	files := readMarkdownFiles(t)
-	for path, text := range files {
-		for _, match := range linkTargetPattern.FindAllStringSubmatch(text, -1) {
-			link := match[1]
-			if strings.Contains(link, ":") {
-				continue // an absolute URL
-			}
-			file, anchor, _ := strings.Cut(link, "#")
-			target := path
-			if file != "" {
-				target = filepath.Join(filepath.Dir(path), file)
-			}
+// Every relative link in a Markdown file must point to an existing file and, if it has an anchor, to
+// a heading in that file. The same goes for the documents that messages, comments, manifests and the
+// chart name by their path or URL.
+func TestLinks_PointToExistingHeadings(t *testing.T) {
+	files := readFiles(t)
+	anchors := map[string][]string{}
+	check := func(source, target, anchor string) {
+		if anchor != "" && anchors[target] == nil {
+			anchors[target] = headingAnchors(files[target])
+		}
+		if _, err := os.Stat(target); err != nil {
+			t.Errorf("%s refers to the missing file %s", source, target)
+		} else if anchor != "" && !slices.Contains(anchors[target], anchor) {
+			t.Errorf("%s refers to the missing heading %s#%s", source, target, anchor)
+		}
+	}
 
-			if _, err := os.Stat(target); err != nil {
-				t.Errorf("%s: link %s points to a missing file", path, link)
-				continue
-			}
-			if anchor != "" && !slices.Contains(headingAnchors(files[target]), anchor) {
-				t.Errorf("%s: link %s points to a missing heading", path, link)
+	for path, text := range files {
+		for _, match := range documentPattern.FindAllStringSubmatch(text, -1) {
+			check(path, filepath.Join("..", match[1]), match[2])
+		}
+		if filepath.Ext(path) != ".md" {
+			continue
+		}
+		for _, match := range linkTargetPattern.FindAllStringSubmatch(text, -1) {
+			switch file, anchor, _ := strings.Cut(match[1], "#"); {
+			case strings.Contains(file, ":"): // an absolute URL
+			case file == "":
+				check(path, path, anchor)
+			default:
+				check(path, filepath.Join(filepath.Dir(path), file), anchor)
 			}
 		}
 	}
