@@ -36,6 +36,9 @@ func TestAlign_PairsAsManyWritesAsPossibleInOrder(t *testing.T) {
 		"a value matches rather than a deletion": {"a delete", "delete a", []int{1, unmatched}},
 		"an early kept write is skipped":         {"a b x", "x a b", []int{1, 2, unmatched}},
 		"two matches are better than one":        {"x a b", "a b x", []int{unmatched, 0, 1}},
+		"a kept deletion counts only once": {
+			"a delete delete delete", "delete a", []int{1, unmatched, unmatched, unmatched},
+		},
 	} {
 		assert.Equal(t, test.want, alignWrites(writesWithContents(test.replaced), writesWithContents(test.kept)), name)
 	}
