@@ -81,15 +81,7 @@ func TestOpen_ExplainsNonLocalAddress(t *testing.T) {
 	checkErrorContains(t, "192.0.2.1", err, "use one of this host's IP addresses")
 }
 
-// tempSocketPath returns a path in a new temporary directory. Unlike one from
-// t.TempDir, it is short enough for a unix socket.
-func tempSocketPath(t *testing.T) string {
-	t.Helper()
-	dir, err := os.MkdirTemp("", "s")
-	require.NoError(t, err)
-	t.Cleanup(func() { _ = os.RemoveAll(dir) })
-	return filepath.Join(dir, "s")
-}
+func tempSocketPath(t *testing.T) string { return filepath.Join(t.TempDir(), "s") }
 
 func fileMode(t *testing.T, path string) fs.FileMode {
 	t.Helper()
