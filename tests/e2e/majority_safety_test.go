@@ -2,6 +2,7 @@ package e2e
 
 import (
 	"cmp"
+	"context"
 	"fmt"
 	"net/http"
 	"path/filepath"
@@ -12,6 +13,7 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
@@ -56,6 +58,30 @@ func TestMajoritySafety_HidesDivergentMember(t *testing.T) {
 			harness.RepeatIfSkipped(t, func(t *testing.T) { require.NoError(t, tc.run(t).Violation) })
 		})
 	}
+	t.Run("no failover", func(t *testing.T) { harness.RepeatIfSkipped(t, testWithholdingWithoutFailover) })
+}
+
+// testWithholdingWithoutFailover lets the wait for a disputed write expire. In the other cases, the drain
+// usually closes the connection first, so they can pass even if Parallax would never withhold a response.
+func testWithholdingWithoutFailover(t *testing.T) {
+	c := startPatientCluster(t)
+	m := pickFollower(t, c)
+	p := startWaitingProxy(t, []string{m.ClientURL})
+	waitForAgreement(t, p)
+	require.NoError(t, p.WaitProtected(t.Context()))
+	client, stalls := harness.Connect(t, p.ClientURL), harness.MonitorStalls(t, c.Members...)
+
+	skipWrite(t, m)
+	harness.Eventually(t, "the response to be withheld", func() bool {
+		ctx, cancel := context.WithTimeout(t.Context(), harness.RequestTimeout)
+		defer cancel()
+		isAbsent := clientv3.Compare(clientv3.ModRevision(skippedKey), "=", 0)
+		if resp, err := client.Txn(ctx).If(isAbsent).Then(clientv3.OpPut(skippedKey, "lost")).Commit(); err == nil {
+			harness.SkipIfStallVoidedProtection(t, stalls, p)
+			t.Fatalf("the client got the divergent member's response, with succeeded=%t", resp.Succeeded)
+		}
+		return majorityOf(t, p).Withheld > 0
+	})
 }
 
 // TestMajoritySafety_ControlIsHarmed shows that each check can fail without the flag.
