@@ -18,6 +18,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 	"github.com/etcd-parallax/parallax/pkg/endpoint"
+	"github.com/etcd-parallax/parallax/proxy/rawconn"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -29,10 +30,19 @@ const shortSecond = 250 * time.Millisecond
 // waitFor waits until a condition is true, and fails the test on a timeout.
 var waitFor = testutil.Eventually
 
-// newTracker returns a tracker that also reaches fake members in simulated time.
+// newTracker returns a tracker that also reaches fake members in simulated time. Its connections
+// are wrapped as in "parallax serve", so that the race detector sees how the tracker uses the wrapper.
 func newTracker(cfg cluster.Config) *cluster.Tracker {
-	if cfg.DialContext == nil {
-		cfg.DialContext = etcdtest.Dial
+	dial, buffers := cfg.DialContext, new(rawconn.BufferPool)
+	if dial == nil {
+		dial = etcdtest.Dial
+	}
+	cfg.DialContext = func(ctx context.Context, network, address string) (net.Conn, error) {
+		conn, err := dial(ctx, network, address)
+		if err != nil {
+			return nil, err
+		}
+		return rawconn.WrapNetConn(buffers, conn), nil
 	}
 	return cluster.NewTracker(cfg)
 }

@@ -105,3 +105,33 @@ func TestProblem_IsPermanent(t *testing.T) {
 		})
 	}
 }
+
+// A write that fails on a new connection makes the tracker read the reason, while gRPC is reading
+// too. The race detector checks that the connection allows two readers.
+func TestProblem_ResetAfterFewBytesIsFailedProbe(t *testing.T) {
+	listener := etcdtest.Listen(t, "tcp", "127.0.0.1:0")
+	var server sync.WaitGroup
+	server.Go(func() {
+		for {
+			conn, err := listener.Accept()
+			if err != nil {
+				return
+			}
+			_, _ = conn.Write([]byte("abc"))
+			_ = conn.(*net.TCPConn).SetLinger(0) // makes Close send a reset
+			_ = conn.Close()
+		}
+	})
+	t.Cleanup(func() {
+		_ = listener.Close()
+		server.Wait()
+	})
+
+	ep := endpoint.Endpoint{Scheme: "http", Address: listener.Addr().String()}
+	tracker := newTracker(cluster.Config{Endpoints: []endpoint.Endpoint{ep}})
+	for range 200 {
+		tracker.RunProbeRound(t)
+	}
+	require.NotEmpty(t, tracker.EndpointProblem(ep).Cause)
+	require.Empty(t, tracker.View().Members)
+}

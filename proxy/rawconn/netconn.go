@@ -1,18 +1,24 @@
 package rawconn
 
-import "net"
+import (
+	"net"
+	"sync"
+)
 
 // A netConn is the [net.Conn] implementation returned by [WrapNetConn].
 type netConn struct {
 	net.Conn
+
+	readMu sync.Mutex // guards socketReader
 	socketReader
-	writer socketWriter
+
+	writeMu sync.Mutex // guards writer
+	writer  socketWriter
 }
 
 // WrapNetConn returns a [net.Conn] that reads and writes c as cheaply as a
 // [Conn] does: it uses raw system calls, and holds no read buffer while idle.
-// At most one goroutine may read and one may write at a time, which is how gRPC
-// uses a connection.
+// Like every net.Conn, the result is safe for concurrent use.
 func WrapNetConn(pool *BufferPool, c net.Conn) net.Conn {
 	wrapped := &netConn{Conn: c}
 	wrapped.init(pool, c)
@@ -25,6 +31,8 @@ func (c *netConn) Read(b []byte) (int, error) {
 		return 0, nil
 	}
 
+	c.readMu.Lock()
+	defer c.readMu.Unlock()
 	if c.readPos == c.writePos {
 		if err := c.fill(0, BufferSize); err != nil {
 			return 0, err
@@ -37,4 +45,8 @@ func (c *netConn) Read(b []byte) (int, error) {
 	return n, nil
 }
 
-func (c *netConn) Write(b []byte) (int, error) { return c.writer.write(b) }
+func (c *netConn) Write(b []byte) (int, error) {
+	c.writeMu.Lock()
+	defer c.writeMu.Unlock()
+	return c.writer.write(b)
+}

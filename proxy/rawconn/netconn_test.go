@@ -6,12 +6,16 @@ import (
 	"io"
 	"net"
 	"os"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	"golang.org/x/net/nettest"
+
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 // newWrappedPair returns a connection from WrapNetConn, its peer, and a counter
@@ -84,5 +88,46 @@ func TestWrapNetConn_DeadlineAndCloseInterruptRead(t *testing.T) {
 	// failure.
 	if err := <-readErr; !errors.Is(err, net.ErrClosed) {
 		t.Error(err)
+	}
+}
+
+func TestWrapNetConn_ImplementsNetConn(t *testing.T) {
+	nettest.TestConn(t, func() (c1, c2 net.Conn, stop func(), err error) {
+		c1, peer, _ := newWrappedPair(t)
+		c2 = WrapNetConn(new(BufferPool), peer)
+		return c1, c2, func() { _, _ = c1.Close(), c2.Close() }, nil
+	})
+}
+
+// Several goroutines may use a net.Conn at once. Each byte must then arrive exactly once.
+func TestWrapNetConn_AllowsConcurrentReadsAndWrites(t *testing.T) {
+	const numGoroutines, size = 4, 4 << 20
+	wrapped, peer, _ := newWrappedPair(t)
+	go func() { // echo everything back
+		_, _ = io.CopyN(peer, peer, numGoroutines*size)
+		_ = peer.CloseWrite()
+	}()
+
+	var received [numGoroutines]bytes.Buffer
+	var wg sync.WaitGroup
+	require.NoError(t, wrapped.SetDeadline(time.Now().Add(testutil.WaitTimeout)))
+	for i := range numGoroutines {
+		wg.Go(func() {
+			_, err := wrapped.Write(bytes.Repeat([]byte{byte(i)}, size))
+			assert.NoError(t, err)
+		})
+		wg.Go(func() {
+			_, err := received[i].ReadFrom(wrapped)
+			assert.NoError(t, err)
+		})
+	}
+	wg.Wait()
+
+	for writer := range numGoroutines {
+		total := 0
+		for i := range received {
+			total += bytes.Count(received[i].Bytes(), []byte{byte(writer)})
+		}
+		assert.Equal(t, size, total, "bytes from writer %d", writer)
 	}
 }
