@@ -67,8 +67,8 @@ func HasReceivedData(c net.Conn) (everReceived bool) {
 func cork(fd int) { _ = unix.SetsockoptInt(fd, unix.IPPROTO_TCP, unix.TCP_CORK, 1) }
 
 // setUserTimeout sets TCP_USER_TIMEOUT, so that the connection fails if sent data goes
-// unacknowledged for ten seconds, as when a firewall starts dropping its packets. It does nothing
-// for sockets that are not TCP.
+// unacknowledged for ten seconds, as when a firewall starts dropping its packets. The limit also
+// applies to a receive window that stays closed. It does nothing for sockets that are not TCP.
 //
 // kube-apiserver sets the same option, but its timeout covers only the hop to the proxy, whose host
 // keeps acknowledging data. The proxy has to cover the hop to the member.

@@ -11,6 +11,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"sync"
 	"syscall"
@@ -18,6 +19,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 	"golang.org/x/net/dns/dnsmessage"
@@ -71,7 +73,64 @@ func TestNetwork_ClientRecoversFromDroppedConnection(t *testing.T) {
 	reads.Wait()
 }
 
-// TestNetwork_WritesToPausedMember shows the price of that limit, which also ends a
+// TCP_USER_TIMEOUT overrides the number of keepalive probes, so one lost probe can end an idle
+// connection. A direct gRPC client sends no such probe for hours, and neither may the proxy.
+func TestNetwork_IdleWatchSurvivesLostPackets(t *testing.T) {
+	t.Parallel()
+	testutil.RequireProgram(t, "nft")
+	if !harness.InOwnNetwork(t) {
+		return
+	}
+	env := harness.Start(t, harness.Options{Cluster: cluster.Options{Size: 1}})
+	m := env.Cluster.Members[0]
+	ctx, cancel := context.WithTimeout(t.Context(), harness.WaitTimeout)
+	defer cancel()
+
+	watches := map[string]pb.Watch_WatchClient{}
+	for route, url := range map[string]string{"through Parallax": env.Parallax.ClientURL, "directly": m.ClientURL} {
+		client := connectWithKeepalive(t, url, nil, 0)
+		_, err := client.Put(ctx, "/large", strings.Repeat("v", 1_100_000)) // marks the connection, see below
+		require.NoError(t, err)
+
+		// Unlike clientv3's watcher, the plain stream does not resume by itself.
+		watches[route], err = pb.NewWatchClient(client.ActiveConnection()).Watch(ctx)
+		require.NoError(t, err)
+		require.NoError(t, watches[route].Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{
+			CreateRequest: &pb.WatchCreateRequest{Key: []byte("/watched")},
+		}}))
+		_, err = watches[route].Recv()
+		require.NoError(t, err)
+	}
+
+	// Only the two connections that have sent a megabyte lose packets. The probes are not affected.
+	idleConn := regexp.MustCompile(`:(\d+) +\S+ .* bytes_sent:\d{7,} .* lastrcv:\d{4,}`)
+	var matches [][]string
+	harness.Eventually(t, "both connections to be idle for a second", func() bool {
+		out, err := exec.Command("ss", "-HOtni", fmt.Sprint("dport = :", clientAddress(m).Port())).Output()
+		require.NoError(t, err)
+		matches = idleConn.FindAllStringSubmatch(string(out), -1)
+		return len(matches) == 2
+	})
+	mustRun(t, "nft", fmt.Sprintf(`table ip loss {
+		chain input {
+			type filter hook input priority 0
+			tcp sport { %[1]s, %[2]s } drop
+			tcp dport { %[1]s, %[2]s } drop
+		}
+	}`, matches[0][1], matches[1][1]))
+	wait.Sleep(ctx, 35*time.Second) // longer than two of Go's default keepalive intervals
+	mustRun(t, "nft", "delete table ip loss")
+
+	_, err := connectWithKeepalive(t, m.ClientURL, nil, 0).Put(ctx, "/watched", "v")
+	require.NoError(t, err)
+	for route, watch := range watches {
+		response, err := watch.Recv()
+		require.NoError(t, err, route)
+		require.Len(t, response.Events, 1, route)
+	}
+}
+
+// TestNetwork_WritesToPausedMember shows the price of TCP_USER_TIMEOUT, which also ends a
 // connection whose receive window stays closed. A write that fits into the window must
 // outlast the pause. A larger one may fail, but its client must recover.
 func TestNetwork_WritesToPausedMember(t *testing.T) {
