@@ -53,6 +53,23 @@ func TestStatus_ShowsWhatHappensToClients(t *testing.T) {
 	require.Error(t, s.checkNotShuttingDown())
 }
 
+func TestStatus_SaysStartingUntilAttemptFails(t *testing.T) {
+	t.Parallel()
+	c := etcdtest.Start(t, 1, 10)
+	c.Members[0].Stop()
+	s := newIdleProxy(t, "--endpoints="+c.URLs()[0], "--listen-admin-urls=")
+	r := s.statusReport()
+	assert.Equal(t, report.StatusInconclusive, r.Status)
+	assert.Equal(t, "Parallax is starting", r.Summary)
+	require.Len(t, r.NextSteps, 1)
+	assert.NotContains(t, r.NextSteps[0].Text, "--endpoints")
+
+	runInBackground(t, s)
+	waitFor(t, "the failure to be reported", func() bool {
+		return s.statusReport().Summary == "Parallax cannot reach the cluster"
+	})
+}
+
 func TestStatus_CountsClientsAndRequests(t *testing.T) {
 	t.Parallel()
 	c := etcdtest.Start(t, 3, 10)
