@@ -213,3 +213,18 @@ tests:
       - expr: 'ALERTS{alertname="ParallaxWatchEventMissed", alertstate="firing"}'
         eval_time: 25h
         exp_samples: []
+
+  - name: A proxy in a static configuration is bypassed, until a day after its last client
+    interval: 10m
+    input_series:
+      - series: 'parallax_proxy_connections{etcd_cluster="c", job="parallax", instance="10.0.0.1:23794"}'
+        values: '5x1 0x150'
+    promql_expr_test:
+      - expr: 'ALERTS{alertname="ParallaxProxyBypassed", alertstate="firing"}'
+        eval_time: 24h
+        exp_samples:
+          - labels: 'ALERTS{alertname="ParallaxProxyBypassed", alertstate="firing", etcd_cluster="c", job="parallax", instance="10.0.0.1:23794", severity="warning"}'
+            value: 1
+      - expr: 'ALERTS{alertname="ParallaxProxyBypassed", alertstate="firing"}'
+        eval_time: 24h30m
+        exp_samples: []
