@@ -229,7 +229,7 @@ func TestChart_ProxyToleratesDisruptionWithoutPrivileges(t *testing.T) {
 		"no liveness probe":            c.LivenessProbe == nil,
 		"a user other than root":       pod.SecurityContext["runAsNonRoot"] == true,
 		"a read-only root file system": c.SecurityContext.ReadOnlyRootFilesystem,
-		"CPU and memory limits":        c.Resources.Limits["cpu"] != "" && c.Resources.Limits["memory"] != "",
+		"no CPU or memory limit":       len(c.Resources.Limits) == 0,
 	} {
 		if !isMet {
 			t.Errorf("the proxy must have %s", requirement)

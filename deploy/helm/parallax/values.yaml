@@ -124,10 +124,11 @@ prometheusRule:
 # rejected, and so is --config.
 extraArgs: []
 
-# The resources of an observer or a proxy.
+# The resources of an observer or a proxy. There are no limits, because
+# throttling a proxy delays every etcd request, and killing it moves all of its
+# clients to the next replica. docs/sizing.md says how much memory to request.
 resources:
   requests: {cpu: 100m, memory: 128Mi}
-  limits: {cpu: "2", memory: 512Mi}
 
 # fsGroup makes the Secrets and the state volume accessible without root. On
 # OpenShift, which assigns its own IDs, set the three IDs to null.
