@@ -16,7 +16,7 @@ log-level: info
 
 # Without these options, Parallax detects the etcd of a Kubernetes control plane
 # node, and uses http://127.0.0.1:2379 on other hosts. The units cannot read
-# files in /tmp, /home or /root.
+# files in /home or /root.
 # endpoints: [https://10.0.0.1:2379, https://10.0.0.2:2379, https://10.0.0.3:2379]
 # cacert: /etc/etcd/pki/ca.crt
 # cert: /etc/etcd/pki/client.crt
