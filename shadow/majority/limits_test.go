@@ -36,7 +36,7 @@ func TestWaitBudget_PaysOnlyForSlowJobs(t *testing.T) {
 				b.beginWait(now)
 				now = now.Add(tt.each)
 				b.beginWait(now) // the proxy may poll again during a wait
-				b.endWait(now, tt.each)
+				b.endWait(now, tt.each >= slowJobThreshold)
 			}
 			if got := b.isSpent(now.Add(tt.idleAtLast)); got != tt.wantSpent {
 				t.Errorf("isSpent() = %t, want %t", got, tt.wantSpent)
@@ -49,7 +49,7 @@ func TestWaitBudget_IsFullAfterIdleHour(t *testing.T) {
 	var b waitBudget
 	now := time.Now()
 	b.beginWait(now)
-	b.endWait(now.Add(1900*time.Millisecond), time.Second)
+	b.endWait(now.Add(1900*time.Millisecond), true)
 	if b.isSpent(now.Add(time.Hour)); b.balance != maxWaitBalance {
 		t.Errorf("the balance is %v, want %v", b.balance, maxWaitBalance)
 	}
