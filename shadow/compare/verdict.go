@@ -78,13 +78,11 @@ func resultWithoutMismatch(all, successful []Response) Result {
 }
 
 // SuccessfulResponses returns a new slice of the responses that can be compared, which have the
-// status OK and a connection.
+// status OK.
 func SuccessfulResponses(responses []Response) []Response {
 	var successful []Response
 	for _, resp := range responses {
-		// A member that has not been read yet has the zero Response, whose status is OK too. Only
-		// its nil Conn tells it apart.
-		if resp.Status == OK && resp.Conn != nil {
+		if resp.Status == OK {
 			successful = append(successful, resp)
 		}
 	}

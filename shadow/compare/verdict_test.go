@@ -106,6 +106,7 @@ func parseResponse(t *testing.T, words []string) Response {
 		resp.Status = ReadStatus(i)
 		return resp
 	}
+	resp.Status = OK
 	resp.KVs = parseKVs(t, words[1:])
 	return resp
 }

@@ -213,7 +213,7 @@ func (s *storeState) rangeAt(revision int64) compare.Response {
 		return compare.Response{Status: compare.Compacted}
 	}
 
-	var resp compare.Response
+	resp := compare.Response{Status: compare.OK}
 	for key, history := range s.keys {
 		var visible *keyVersion
 		for i := range history {
