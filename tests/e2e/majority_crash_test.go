@@ -9,6 +9,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/fault"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
@@ -21,9 +22,10 @@ const garbledKey = "/garbled/key"
 // three instances use another, so that only Parallax can cause the crash.
 type garbledEnv struct {
 	*cluster.Cluster
-	garbled, third *cluster.Member
-	instances      []*parallax.Process
-	clients        []*clientv3.Client
+	local, garbled, third *cluster.Member
+	revision              int64 // of garbledKey
+	instances             []*parallax.Process
+	clients               []*clientv3.Client
 }
 
 func TestMajority_FatalRecordCrashesOnlyOneMember(t *testing.T) {
@@ -47,7 +49,62 @@ func TestMajority_FatalRecordIsNotReadWhileMemberIsDown(t *testing.T) {
 	e.readWhileUnprotected(t)
 	requireQuorumRunning(t, e.Cluster)
 	waitForProtectedWrite(t, e.instances[0])
+	e.requireRecordIsFatal(t)
+}
 
+// A client of a healthy member reads an old record in every way. A direct client would do no harm.
+func TestSampling_ReadsNoOldRecordWhileMemberIsDown(t *testing.T) {
+	t.Parallel()
+	for _, flag := range []string{"--wait-for-majority=false", "--wait-for-majority=true"} {
+		t.Run(flag, func(t *testing.T) {
+			t.Parallel()
+			e := newGarbledEnv(t)
+			p := parallax.StartT(t, parallax.Options{
+				Endpoints: []string{e.local.ClientURL}, Flags: []string{flag, "--scan-interval=0"},
+			})
+			harness.WaitForMembers(t, p, len(e.Members))
+			require.NoError(t, e.third.Kill())
+			harness.Eventually(t, "Parallax to notice that the member is down", func() bool {
+				return harness.SumMetric(t, p, "parallax_member_up") == 2
+			})
+			e.garble(t)
+
+			client := harness.Connect(t, p.ClientURL)
+			ctx, cancel := context.WithTimeout(t.Context(), harness.WaitTimeout)
+			defer cancel()
+			readInTxn := func(ctx context.Context, c *clientv3.Client, tc *readCase) (records, error) {
+				_, err := c.Txn(ctx).Then(clientv3.OpGet(tc.key)).Commit()
+				return nil, err
+			}
+			numDropped := func() float64 {
+				return harness.SumMetric(t, p, "parallax_shadow_samples_dropped_total", `reason="unsafe"`)
+			}
+			tc := &readCase{prefix: "/garbled/", key: garbledKey, revision: e.revision}
+			for _, kind := range []*readKind{
+				getRead, wholeRead, watchRead, failureRead, comparisonRead, {name: "transaction", send: readInTxn},
+			} {
+				before := numDropped()
+				_, err := kind.send(ctx, client, tc)
+				require.NoError(t, err, kind.name)
+				harness.Eventually(t, "the sample of the "+kind.name+" to be dropped", func() bool {
+					requireQuorumRunning(t, e.Cluster)
+					return numDropped() > before
+				})
+			}
+
+			t.Log("A skipped write is still reported")
+			require.NoError(t, fault.ReproduceIssue18667(ctx, e.local.Client(), "/later/", "/skipped", "v"))
+			harness.Eventually(t, "the divergence to be reported", func() bool {
+				return harness.StatusReport(t, p).Status == report.StatusDivergent
+			})
+			requireQuorumRunning(t, e.Cluster)
+			e.requireRecordIsFatal(t)
+		})
+	}
+}
+
+func (e *garbledEnv) requireRecordIsFatal(t *testing.T) {
+	t.Helper()
 	harness.Eventually(t, "a direct read to show that the record is fatal", func() bool {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
@@ -56,7 +113,8 @@ func TestMajority_FatalRecordIsNotReadWhileMemberIsDown(t *testing.T) {
 	})
 }
 
-func startGarbledEnv(t *testing.T) *garbledEnv {
+// newGarbledEnv starts the cluster, whose record is intact until garble is called.
+func newGarbledEnv(t *testing.T) *garbledEnv {
 	t.Helper()
 	ctx := t.Context()
 	c := cluster.StartT(t, cluster.Options{ElectionTimeout: time.Second})
@@ -64,26 +122,36 @@ func startGarbledEnv(t *testing.T) *garbledEnv {
 	require.NoError(t, err)
 	// Of two equally near peers, Parallax first asks the peer with the next higher ID.
 	peers := c.OtherMembers(local)
-	e := &garbledEnv{Cluster: c, garbled: peers[0], third: peers[1]}
+	e := &garbledEnv{Cluster: c, local: local, garbled: peers[0], third: peers[1]}
 	if e.third.ID-local.ID < e.garbled.ID-local.ID {
 		e.garbled, e.third = e.third, e.garbled
 	}
-	_, err = c.Put(ctx, garbledKey, "v")
+	e.revision, err = c.Put(ctx, garbledKey, "v")
 	require.NoError(t, err)
 	populateKeys(t, c, "/later/", 100, 100)    // so that no later write copies the record's page
 	require.NoError(t, e.garbled.Restart(ctx)) // it could otherwise serve the record from its read buffer
 	_, err = e.garbled.Client().Defragment(ctx, e.garbled.ClientURL)
 	require.NoError(t, err)
+	return e
+}
 
+func (e *garbledEnv) garble(t *testing.T) {
+	t.Helper()
+	_, err := fault.GarbleRecord(e.garbled.DBPath(), garbledKey)
+	require.NoError(t, err)
+}
+
+func startGarbledEnv(t *testing.T) *garbledEnv {
+	t.Helper()
+	e := newGarbledEnv(t)
 	for range 3 {
-		p := startWaitingProxy(t, []string{local.ClientURL}, "--scan-interval=0")
-		harness.WaitForMembers(t, p, len(c.Members))
-		require.NoError(t, p.WaitProtected(ctx))
+		p := startWaitingProxy(t, []string{e.local.ClientURL}, "--scan-interval=0")
+		harness.WaitForMembers(t, p, len(e.Members))
+		require.NoError(t, p.WaitProtected(t.Context()))
 		e.instances = append(e.instances, p)
 		e.clients = append(e.clients, harness.Connect(t, p.ClientURL))
 	}
-	_, err = fault.GarbleRecord(e.garbled.DBPath(), garbledKey)
-	require.NoError(t, err)
+	e.garble(t)
 	return e
 }
 
