@@ -24,6 +24,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/server/status"
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/pkg/endpoint"
+	"github.com/etcd-parallax/parallax/pkg/safefile"
 	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/shadow/guarantee"
 	"github.com/etcd-parallax/parallax/shadow/incident"
@@ -144,7 +145,7 @@ func TestReload_ReopensRotatedDivergenceLog(t *testing.T) {
 func TestRecorder_RestoresOnlyIntactIncident(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "incident.json")
 	encode := func(state any) string {
-		writeErr := writeStateFile(path, "incident", state)
+		writeErr := safefile.WriteState(path, "incident", state)
 		content, err := os.ReadFile(path)
 		require.NoError(t, errors.Join(writeErr, err))
 		return string(content)
@@ -157,7 +158,7 @@ func TestRecorder_RestoresOnlyIntactIncident(t *testing.T) {
 		"truncated":     intact[:len(intact)/2],
 		"changed digit": strings.Replace(intact, `"100"`, `"101"`, 1),
 		"wrong type":    encode(map[string]any{"id": "770c91d2", "suspects": 7}),
-		"too large":     intact + strings.Repeat(" ", maxStateFileSize),
+		"too large":     intact + strings.Repeat(" ", 1<<20),
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) { // a slow disk must not cause a timeout
@@ -173,7 +174,8 @@ func TestRecorder_RestoresOnlyIntactIncident(t *testing.T) {
 				if strings.Contains(log.String(), "failed to load the saved incident") == wantOpen {
 					t.Errorf("unexpected operational log: %q", log.String())
 				}
-				if got, err := readStateFile[incident.State](path, "incident"); err != nil || got.IsOpen() != wantOpen {
+				got, err := safefile.ReadState[incident.State](path, "incident")
+				if err != nil || got.IsOpen() != wantOpen {
 					t.Errorf("the file now holds %+v (error: %v)", got, err)
 				}
 			})

@@ -28,6 +28,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
+	"github.com/etcd-parallax/parallax/pkg/safefile"
 	"github.com/etcd-parallax/parallax/shadow/guarantee"
 )
 
@@ -46,7 +47,7 @@ func TestServer_IgnoresDamagedStateFiles(t *testing.T) {
 			return bytes.Replace(data, []byte(`"cluster_id": 100`), []byte(`"cluster_id": 101`), 1)
 		}),
 		"no voters": func(path string) error {
-			return writeStateFile(path, "pin", routing.ClusterPin{ClusterID: 1})
+			return safefile.WriteState(path, "pin", routing.ClusterPin{ClusterID: 1})
 		},
 		"directory": func(path string) error { return errors.Join(os.Remove(path), os.Mkdir(path, 0o700)) },
 	} {
@@ -59,7 +60,7 @@ func TestServer_IgnoresDamagedStateFiles(t *testing.T) {
 				ClusterID: 100, Voters: []routing.Voter{{ID: 1}}, LatestRevision: 10,
 				ConfiguredEndpoints: c.Endpoints(),
 			}
-			require.NoError(t, errors.Join(writeStateFile(path, "pin", pin), damage(path)))
+			require.NoError(t, errors.Join(safefile.WriteState(path, "pin", pin), damage(path)))
 
 			require.NoError(t, os.Mkdir(filepath.Join(stateDir, "durability.json"), 0o700))
 
@@ -86,7 +87,7 @@ func TestStateDir_RetriesAndSavesPrivatelyAtShutdown(t *testing.T) {
 		expectSaved := func() {
 			t.Helper()
 			synctest.Wait()
-			if got, err := readStateFile[uint64](path, pinFile.field); err != nil || got != state.Load() {
+			if got, err := safefile.ReadState[uint64](path, pinFile.field); err != nil || got != state.Load() {
 				t.Errorf("the file holds %d (error: %v), want %d", got, err, state.Load())
 			}
 		}
@@ -168,14 +169,14 @@ func TestCheckpoint_OmitsRecordOfRedactedKey(t *testing.T) {
 				ClusterLineageID: 1, QuorumRevision: 700, QuorumIndex: 800,
 				Record: &guarantee.CheckpointKeyState{Key: []byte(key), ReadAtRevision: 7},
 			}
-			require.NoError(t, writeStateFile(path, "checkpoint", want))
+			require.NoError(t, safefile.WriteState(path, "checkpoint", want))
 			s.startCheckpointPersistence(t.Context(), new(sync.WaitGroup))
 			synctest.Wait()
 
 			if !isKept {
 				want.Record = nil
 			}
-			got, err := readStateFile[guarantee.DurabilityCheckpoint](path, "checkpoint")
+			got, err := safefile.ReadState[guarantee.DurabilityCheckpoint](path, "checkpoint")
 			if err != nil || !reflect.DeepEqual(got, want) {
 				t.Errorf("%q: the file holds %+v (error: %v), want %+v", key, got, err, want)
 			}

@@ -6,6 +6,8 @@
 // duration, even if the path turns out to be a pipe, a device or a hung file system. [ReadSecret]
 // and [ReadSecretLine] also reject a file to which other users have access.
 //
+// [ReadState] and [WriteState] handle the files in --state-dir, which have a checksum.
+//
 // # Writing
 //
 // [Create] and [Replace] never leave an incomplete file at the destination, even after an error, a
