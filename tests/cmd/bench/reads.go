@@ -3,7 +3,6 @@ package main
 // This file has the sections that measure the cost of verifying reads with --wait-for-majority.
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -22,8 +21,8 @@ import (
 
 var (
 	// fiftyMB is listed in pages of listPageKeys keys, which is client-go's default page size.
-	fiftyMB = load.KeySet{Prefix: "/registry/pods/", Count: 5000, ValueSize: 10_000}
-	podKeys = load.KeySet{Prefix: "/registry/pods/", Count: 1000, ValueSize: 8000}
+	fiftyMB = load.KeySet{Prefix: podPrefix, Count: 5000, ValueSize: 10_000}
+	podKeys = load.KeySet{Prefix: podPrefix, Count: 1000, ValueSize: 8000}
 )
 
 const (
@@ -31,6 +30,8 @@ const (
 	numListers      = 64
 	listTimeout     = 5 * time.Second
 	podOpsPerSecond = 300
+
+	readSetup = " Parallax uses mutual TLS on both sides, and does not scan."
 )
 
 // These are the figures and phases of the sections.
@@ -39,7 +40,6 @@ const (
 	smallListLatency = "small-list" // in ms, as are the other lists
 	pagedListTime    = "paged-list"
 	wholeListTime    = "whole-list"
-	longListTime     = "long-list"
 
 	completedLists = "completed-lists"
 	failedLists    = "failed-lists"
@@ -49,17 +49,13 @@ const (
 	putPhase = "put-"
 )
 
+var memoryColumn = column{figure: peakMemory, title: "peak memory, MiB", omitRatio: true}
+
 func newReadSections() []*section {
-	listColumns := []column{
-		{figure: pagedListTime, title: "50 MB in pages, ms"},
-		{figure: wholeListTime, title: "50 MB whole, ms"},
-	}
-	memoryColumn := column{figure: peakMemory, title: "peak memory, MiB", omitRatio: true}
-	const setup = " Parallax uses mutual TLS on both sides, and does not scan."
 	return []*section{{
 		name: "reads",
 		description: fmt.Sprintf("Median latencies of one client that reads unchanged keys of 10 KB. "+
-			"A page has %d keys.", listPageKeys) + setup,
+			"A page has %d keys.", listPageKeys) + readSetup,
 		proxies:   []proxyConfig{parallaxRow, majorityRow},
 		olderRows: []string{parallaxName, majorityName},
 		baseline:  parallaxName,
@@ -67,20 +63,7 @@ func newReadSections() []*section {
 			parallaxRuns: 3, usesTLS: true, sharedKeys: fiftyMB, measure: (*trial).measureReads,
 			columns: []column{
 				{figure: getLatency, title: "get, µs"}, {figure: smallListLatency, title: "50 keys, ms"},
-				listColumns[0], listColumns[1], memoryColumn, unprotectedColumn,
-			},
-		},
-	}, {
-		name: "reads-far",
-		description: fmt.Sprintf("Lists while Parallax's round trip to both peers takes %d ms. For 500 MB, the client "+
-			"reads the pages of 50 MB ten times without a pause.", farRoundTrip.Milliseconds()) + setup,
-		proxies:   []proxyConfig{parallaxRow, majorityRow},
-		olderRows: []string{majorityName},
-		baseline:  parallaxName,
-		trials: &trialPlan{
-			parallaxRuns: 2, usesTLS: true, hasFarPeers: true, sharedKeys: fiftyMB, measure: (*trial).measureFarLists,
-			columns: []column{
-				listColumns[0], listColumns[1], {figure: longListTime, title: "500 MB in pages, ms"},
+				{figure: pagedListTime, title: "50 MB in pages, ms"}, {figure: wholeListTime, title: "50 MB whole, ms"},
 				memoryColumn, unprotectedColumn,
 			},
 		},
@@ -88,7 +71,7 @@ func newReadSections() []*section {
 		name: "reads-overload",
 		description: fmt.Sprintf("For 6 s, %d workers list 10 MB without pauses, with a limit of %v. Their four "+
 			"connections also carry 50 gets and 50 puts per second, with a limit of 2s. The figures are totals of "+
-			"all runs.", numListers, listTimeout) + setup,
+			"all runs.", numListers, listTimeout) + readSetup,
 		proxies:   []proxyConfig{parallaxRow, majorityRow},
 		olderRows: []string{majorityName},
 		trials: &trialPlan{
@@ -104,7 +87,7 @@ func newReadSections() []*section {
 	}, {
 		name: "reads-instances",
 		description: fmt.Sprintf("Each member has its own instance. Together they get %d requests per second for "+
-			"keys of 8 KB. CPU is the total of all three in ms per second.", podOpsPerSecond) + setup,
+			"keys of 8 KB. CPU is the total of all three in ms per second.", podOpsPerSecond) + readSetup,
 		proxies:   []proxyConfig{{name: directName, title: "no proxy"}, parallaxRow, majorityRow},
 		olderRows: []string{majorityName},
 		baseline:  directName,
@@ -200,32 +183,8 @@ func (t *trial) measureReads(ctx context.Context) (figures, error) {
 			_, err := c.Do(ctx, fiftyMB.ListOp(0, 50))
 			return err
 		}},
-		timedRead{pagedListTime, time.Millisecond, 3, listInPages(listPageKeys, 1)},
-		timedRead{wholeListTime, time.Millisecond, 3, listInPages(0, 1)})
-}
-
-// measureFarLists times lists while the peers are far away. Each list gets a fresh Parallax
-// instance, because a connection has a limited time budget for slow verifications (see
-// docs/design/majority.md), and one list would use up the budget of the next.
-func (t *trial) measureFarLists(ctx context.Context) (figures, error) {
-	total := make(figures)
-	for _, read := range []timedRead{
-		{pagedListTime, time.Millisecond, 1, listInPages(listPageKeys, 1)},
-		{wholeListTime, time.Millisecond, 1, listInPages(0, 1)},
-		{longListTime, time.Millisecond, 1, listInPages(listPageKeys, 10)},
-	} {
-		part := &trial{bench: t.bench, row: t.row, cluster: t.cluster}
-		result, err := part.timeReads(ctx, read)
-		if err := errors.Join(err, part.cleanUp()); err != nil {
-			return nil, err
-		}
-		total[read.figure] = result[read.figure]
-		total[peakMemory] = max(total[peakMemory], result[peakMemory])
-		if t.waitsForMajority() {
-			total[unprotectedResponses] += result[unprotectedResponses]
-		}
-	}
-	return total, nil
+		timedRead{pagedListTime, time.Millisecond, 3, listInPages(listPageKeys)},
+		timedRead{wholeListTime, time.Millisecond, 3, listInPages(0)})
 }
 
 func (t *trial) timeReads(ctx context.Context, reads ...timedRead) (figures, error) {
@@ -245,26 +204,11 @@ func (t *trial) timeReads(ctx context.Context, reads ...timedRead) (figures, err
 	})
 }
 
-// listInPages returns a function that lists fiftyMB n times, in pages of limit keys. Like
-// kube-apiserver, it reads all pages of a list at the revision of the first page. A limit of zero
-// disables pagination.
-func listInPages(limit int64, n int) func(context.Context, *clientv3.Client) error {
-	end := clientv3.WithRange(clientv3.GetPrefixRangeEnd(fiftyMB.Prefix))
+// listInPages adapts readPages to a timedRead.
+func listInPages(limit int64) func(context.Context, *clientv3.Client) error {
 	return func(ctx context.Context, c *clientv3.Client) error {
-		for range n {
-			for key, revision := fiftyMB.Prefix, int64(0); ; {
-				resp, err := c.Get(ctx, key, end, clientv3.WithLimit(limit), clientv3.WithRev(revision))
-				if err != nil {
-					return err
-				}
-				if !resp.More {
-					break
-				}
-				key = string(resp.Kvs[len(resp.Kvs)-1].Key) + "\x00"
-				revision = cmp.Or(revision, resp.Header.Revision)
-			}
-		}
-		return nil
+		_, err := readPages(ctx, c, limit)
+		return err
 	}
 }
 

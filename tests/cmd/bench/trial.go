@@ -31,9 +31,12 @@ type trialPlan struct {
 	usesTLS      bool // the members require mutual TLS
 	usesRSA      bool // all certificates have RSA keys
 	isConcurrent bool // all rows run at once, which suits only a light load
-	hasFarPeers  bool // all members but the first advertise an address that is farRoundTrip away
 	columns      []column
 	measure      func(*trial, context.Context) (figures, error)
+
+	// These are passed on as the cluster.Options Version and RemoteRoundTrip.
+	etcdVersion     string
+	remoteRoundTrip time.Duration
 
 	// timeout limits one measurement. Zero means trialTimeout.
 	timeout time.Duration
@@ -139,12 +142,12 @@ func (t *trial) startCluster(ctx context.Context, plan *trialPlan) error {
 	t.cleanups = append(t.cleanups, func() error { return os.RemoveAll(dir) })
 
 	// Unless the plan measures fsync, the disk's latency would only add noise.
-	opts := cluster.Options{Dir: dir, ElectionTimeout: time.Second, NoFsync: !plan.syncsFiles, TLS: plan.usesTLS}
+	opts := cluster.Options{
+		Dir: dir, ElectionTimeout: time.Second, NoFsync: !plan.syncsFiles, TLS: plan.usesTLS,
+		Version: plan.etcdVersion, RemoteRoundTrip: plan.remoteRoundTrip,
+	}
 	if plan.usesRSA {
 		opts.CAOptions = []testutil.CertOption{testutil.WithRSA}
-	}
-	if plan.hasFarPeers {
-		opts.Prepare = t.advertiseFarAddress
 	}
 	t.cluster, err = cluster.Start(ctx, opts)
 	if err != nil {

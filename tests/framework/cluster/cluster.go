@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"sync/atomic"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -19,6 +20,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/loopback"
+	"github.com/etcd-parallax/parallax/tests/framework/netfault"
 	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
@@ -52,6 +54,7 @@ type Cluster struct {
 	serverPair testutil.KeyPair // the server certificate, shared by all members
 	clientTLS  *tls.Config      // nil if the cluster does not use TLS
 	client     *clientv3.Client
+	delayLines []*netfault.DelayLine // see Options.RemoteRoundTrip
 
 	authEnabled atomic.Bool // EnableAuth has been called
 
@@ -135,6 +138,14 @@ func (c *Cluster) newMember(version string) (*Member, error) {
 			peer:   loopback.URL("http", c.ip, peerPort+altPortOffset),
 		},
 		cluster: c,
+	}
+	if c.opts.RemoteRoundTrip > 0 && c.membersCreated > 1 {
+		line, err := netfault.ListenWithDelay(strings.TrimPrefix(m.ClientURL, scheme+"://"), c.opts.RemoteRoundTrip)
+		if err != nil {
+			return nil, err
+		}
+		c.delayLines = append(c.delayLines, line)
+		m.Flags = []string{"--advertise-client-urls=" + scheme + "://" + line.Address}
 	}
 	if c.opts.Prepare != nil {
 		if err := c.opts.Prepare(m); err != nil {
@@ -340,6 +351,10 @@ func (c *Cluster) Close() error {
 	for _, m := range c.Members {
 		errs = append(errs, m.close())
 	}
+	for _, line := range c.delayLines {
+		errs = append(errs, line.Close())
+	}
+	c.delayLines = nil
 	if c.opts.Dir == "" && c.dir != "" {
 		errs = append(errs, os.RemoveAll(c.dir))
 	}

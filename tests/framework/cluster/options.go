@@ -61,6 +61,11 @@ type Options struct {
 	// is valid, such as the address of a proxy that passes TLS through.
 	ExtraSANs []string
 
+	// RemoteRoundTrip, if positive, puts all members but the first that far away from a Parallax
+	// instance that discovers them, by making them advertise a delaying relay as their client
+	// URL. Raft traffic and Member.ClientURL are not delayed.
+	RemoteRoundTrip time.Duration
+
 	// Prepare, if non-nil, is called for each member before its first start. It
 	// may modify the member, for example to set Flags or DataDir.
 	Prepare func(*Member) error

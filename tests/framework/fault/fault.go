@@ -139,6 +139,17 @@ func ChangeValue(dbPath, key, value string) error {
 
 // ChangeValues is like [ChangeValue], but sets several keys to the same value.
 func ChangeValues(dbPath, value string, keys []string) error {
+	return editLatestRecords(dbPath, keys, func(kv *mvccpb.KeyValue) { kv.Value = []byte(value) })
+}
+
+// FlipModRevisionBit flips a high bit of the mod_revision in the latest revision of an existing key,
+// so that the record names a revision that no member will ever reach.
+func FlipModRevisionBit(dbPath, key string) error {
+	return editLatestRecords(dbPath, []string{key}, func(kv *mvccpb.KeyValue) { kv.ModRevision ^= 1 << 40 })
+}
+
+// editLatestRecords applies edit to the latest revision of each key. All of the keys must exist.
+func editLatestRecords(dbPath string, keys []string, edit func(*mvccpb.KeyValue)) error {
 	return editRecords(dbPath, func(b *bbolt.Bucket, records []record) error {
 		latestByKey := make(map[string]record)
 		for _, r := range records {
@@ -150,7 +161,7 @@ func ChangeValues(dbPath, value string, keys []string) error {
 			if !ok || r.isTombstone() {
 				return fmt.Errorf("key %q does not exist", key)
 			}
-			r.kv.Value = []byte(value)
+			edit(r.kv)
 			if err := putRecord(b, r); err != nil {
 				return err
 			}
