@@ -12,10 +12,11 @@
 # namespaces. The nodes share a bridge in a namespace that has no route out.
 # DIR/state/N/var is /var on node N.
 #
-# "up" takes the programs from the directories KUBERNETES_BIN and ETCD_BIN, and the file CRICTL.
+# "up" takes the programs from the files KUBEADM, KUBE_APISERVER, CRICTL, CONTROL_PLANE_ETCD,
+# WORKLOAD_ETCD (for the tests' Pods) and ETCDCTL, and all others from the directory KUBERNETES_BIN.
 set -euo pipefail
 
-[ $# -ge 2 ] || { sed -n '2,15s/^# \?//p' "$0" >&2; exit 2; }
+[ $# -ge 2 ] || { sed -n '2,16s/^# \?//p' "$0" >&2; exit 2; }
 self=$(realpath "$0")
 dir=$(realpath -m "$1")
 cache=$dir/cache state=$dir/state
@@ -88,20 +89,26 @@ image() {
 	rm -r "$t"
 }
 
-etcd_tag() { "$ETCD_BIN/etcd" --version | sed -n '1s/.* \(.*\)/\1-0/p'; }
+# etcd_tag FILE prints the image tag for an etcd binary, such as 3.6.18-0.
+etcd_tag() { "$1" --version | sed -n '1s/.* \(.*\)/\1-0/p'; }
 
 make_images() {
-	for c in kube-{apiserver,controller-manager,scheduler}; do
+	image "local.invalid/kube-apiserver:$version" '' "$KUBE_APISERVER"
+	# kubeadm expects one version in all tags, even if these programs are older.
+	for c in kube-{controller-manager,scheduler}; do
 		image "local.invalid/$c:$version" '' "$KUBERNETES_BIN/$c"
 	done
-	image "local.invalid/etcd:$(etcd_tag)" '' "$ETCD_BIN"/etcd{,ctl}
+	image "local.invalid/etcd:$(etcd_tag "$CONTROL_PLANE_ETCD")" '' "$CONTROL_PLANE_ETCD" "$ETCDCTL"
 	image local.invalid/coredns:v1.8.4 '"coredns"' "$KUBERNETES_BIN/coredns"
+	image "$sandbox_image" '"sleep", "inf"'
+	# The tests' Pods use the same images with every control plane. By default, these replace two of the above.
+	image "local.invalid/etcd:$(etcd_tag "$WORKLOAD_ETCD")" '' "$WORKLOAD_ETCD" "$ETCDCTL"
 	image local.invalid/pause:3.10.1 '"sleep", "inf"'
 }
 
 configure_root() {
 	local r=$cache/root
-	cp "$KUBERNETES_BIN"/{kubeadm,kubelet,kubectl,kube-proxy,helm} "$ETCD_BIN/etcdctl" "$CRICTL" "$r/usr/local/bin"
+	cp "$KUBERNETES_BIN"/{kubelet,kubectl,kube-proxy,helm} "$KUBEADM" "$ETCDCTL" "$CRICTL" "$r/usr/local/bin"
 	: >"$r/etc/machine-id"
 	# No DNS server listens at this address, so lookups of outside names fail at once.
 	put "$r/etc/resolv.conf" <<<"nameserver $net.254"
@@ -110,7 +117,7 @@ configure_root() {
 	put "$r/etc/containerd/config.toml" <<-END
 		version = 2
 		[plugins."io.containerd.grpc.v1.cri"]
-		sandbox_image = "local.invalid/pause:3.10.1"
+		sandbox_image = "$sandbox_image"
 		# Do not ask for a lower OOM score, which needs CAP_SYS_RESOURCE.
 		restrict_oom_score_adj = true
 		cni.bin_dir = "/usr/lib/cni"
@@ -158,7 +165,7 @@ configure_root() {
 		controlPlaneEndpoint: api:7443
 		imageRepository: local.invalid
 		encryptionAlgorithm: ECDSA-P256
-		etcd: {local: {imageTag: $(etcd_tag)}}
+		etcd: {local: {imageTag: $(etcd_tag "$CONTROL_PLANE_ETCD")}}
 		dns: {imageTag: v1.8.4}
 		proxy: {disabled: true}
 		---
@@ -186,10 +193,13 @@ configure_root() {
 # build assembles the root file system that the nodes share. The result is cached until this script
 # or the version of Kubernetes or etcd changes.
 build() {
-	local version stamp
-	version=$("$KUBERNETES_BIN/kubeadm" version -o short)
-	stamp=$cache/built-$version-$(etcd_tag)-$(cksum <"$self" | cut -d' ' -f1)
+	local version stamp sandbox_image
+	version=$("$KUBEADM" version -o short)
+	stamp=$cache/built-$version-$("$KUBERNETES_BIN/kubelet" --version | cut -d' ' -f2)
+	stamp+=-$(etcd_tag "$CONTROL_PLANE_ETCD")-$(etcd_tag "$WORKLOAD_ETCD")-$(cksum <"$self" | cut -d' ' -f1)
 	[ ! -e "$stamp" ] || return 0
+	sandbox_image=$("$KUBEADM" config images list --kubernetes-version "$version" --image-repository local.invalid |
+		grep /pause:)
 	log "build the root file system"
 	rm -rf "$cache"
 	get_debian

@@ -70,20 +70,25 @@ func startCluster(t *testing.T) {
 		}
 	})
 	if _, err := cp1.try(t, "true"); err == nil && *keep {
+		const advice = "the kept cluster has other versions; set KUBERNETES and ETCD as before, or remove the cluster"
+		config := cp1.run(t, "cat /etc/kubeadm.yaml")
+		require.Contains(t, config, "kubernetesVersion: v"+binary.KubernetesVersion()+"\n", advice)
+		require.Contains(t, config, "imageTag: "+binary.KubernetesEtcdVersion()+"-0", advice)
 		return
 	}
 
-	kubeadm, err := binary.Kubernetes(t.Context(), "kubeadm")
-	require.NoError(t, err)
-	etcd, err := binary.Etcd(t.Context(), binary.Etcd36)
-	require.NoError(t, err)
-	_, err = binary.Etcdctl(t.Context())
-	require.NoError(t, err)
-	crictl, err := binary.Crictl(t.Context())
-	require.NoError(t, err)
-	t.Setenv("CRICTL", crictl)
-	t.Setenv("KUBERNETES_BIN", filepath.Dir(kubeadm))
-	t.Setenv("ETCD_BIN", filepath.Dir(etcd))
+	must := func(path string, err error) string {
+		require.NoError(t, err)
+		return path
+	}
+	ctx := t.Context()
+	t.Setenv("KUBEADM", must(binary.Kubernetes(ctx, "kubeadm")))
+	t.Setenv("KUBE_APISERVER", must(binary.Kubernetes(ctx, "kube-apiserver")))
+	t.Setenv("KUBERNETES_BIN", filepath.Dir(must(binary.Kubernetes(ctx, "kubelet"))))
+	t.Setenv("CRICTL", must(binary.Crictl(ctx)))
+	t.Setenv("CONTROL_PLANE_ETCD", must(binary.Etcd(ctx, binary.KubernetesEtcdVersion())))
+	t.Setenv("WORKLOAD_ETCD", must(binary.Etcd(ctx, binary.Etcd36)))
+	t.Setenv("ETCDCTL", must(binary.Etcdctl(ctx)))
 	runClusterScript(t, "down")
 	runClusterScript(t, "up")
 }

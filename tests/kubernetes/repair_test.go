@@ -33,6 +33,7 @@ func editMember(t *testing.T, n node, edit func()) {
 }
 
 func testRepairLeader(t *testing.T) {
+	skipUnlessControlPlaneHasIssue18667(t)
 	manifests := cp3.run(t, listManifests)
 	cp3.runFailing(t, divergingTxn("/key")+localEtcdctl+"txn", "future revision")
 	cp3.run(t, lostTxn("/key")+localEtcdctl+"txn", "SUCCESS")
@@ -77,6 +78,7 @@ func killedAt(command, phase string) string {
 
 // The proxy on cp3 sends kube-apiserver to the other members, so the repair must not disturb it.
 func testRepairBehindProxy(t *testing.T) {
+	skipUnlessControlPlaneHasIssue18667(t)
 	const (
 		remove = "parallax repair remove --yes --keep=cp1,cp2"
 		rejoin = "parallax repair rejoin --yes"
@@ -242,6 +244,15 @@ func testRepairSystemd(t *testing.T) {
 // writes the key, except the one that serves the request (etcd issue 18667).
 func divergingTxn(key string) string {
 	return `printf '\nput ` + key + ` value\nget a --rev=1000000\n\n\n' | `
+}
+
+// skipUnlessControlPlaneHasIssue18667 skips a test that sends divergingTxn to the control plane's
+// etcd. The tests that start their own members always use etcd 3.6.
+func skipUnlessControlPlaneHasIssue18667(t *testing.T) {
+	t.Helper()
+	if version := binary.KubernetesEtcdVersion(); !binary.IsBefore(version, "3.7.0") {
+		t.Skipf("the test needs etcd issue 18667, which the control plane's etcd %s has fixed", version)
+	}
 }
 
 // lostTxn is like divergingTxn, but only a member without the key writes /lost.

@@ -16,12 +16,16 @@ import (
 func main() {
 	smoke := flag.Bool("smoke", false, "build only the binaries that 'make test' needs")
 	all := flag.Bool("all", false, "also build the old etcd versions that the full track record needs")
+	kubeadm := flag.Bool("kubeadm", false, "build only the binaries that 'make test-kubernetes' needs")
 	kubernetes := flag.Bool("kubernetes", false, "only install Kubernetes and containerd, with micromamba and apt")
 	prometheus := flag.Bool("prometheus", false, "only install Prometheus and node_exporter, with apt")
 	flag.Parse()
 	process.Main(func(ctx context.Context) error {
 		if *kubernetes {
 			return installKubernetes(ctx)
+		}
+		if *kubeadm {
+			return buildForKubeadm(ctx)
 		}
 		if *prometheus {
 			_, err := binary.Prometheus(ctx)
@@ -40,6 +44,19 @@ func installKubernetes(ctx context.Context) error {
 	}
 	_, err := binary.Crictl(ctx)
 	return err
+}
+
+func buildForKubeadm(ctx context.Context) error {
+	if _, err := binary.Etcdctl(ctx); err != nil {
+		return err
+	}
+	if err := buildEtcd(ctx, binary.Etcd36, binary.KubernetesEtcdVersion()); err != nil {
+		return err
+	}
+	if _, err := binary.Crictl(ctx); err != nil {
+		return err
+	}
+	return binary.BuildKubernetes(ctx)
 }
 
 // build builds the binaries in the order in which CI needs them.
@@ -63,6 +80,9 @@ func build(ctx context.Context, smoke, all bool) error {
 	// Some tests request etcd 3.4.13, 3.5.5 and 3.5.21 explicitly.
 	versions := append(binary.EtcdVersions(), binary.Etcd34, binary.Etcd355, binary.Etcd3521)
 	if err := buildEtcd(ctx, versions...); err != nil {
+		return err
+	}
+	if err := binary.BuildKubernetes(ctx); err != nil {
 		return err
 	}
 	if !all {

@@ -79,9 +79,17 @@ func requireKubernetes(t *testing.T) {
 	require.NoError(t, err)
 }
 
-// clusterOptions returns the settings that kubeadm uses.
+// clusterOptions returns the settings that kubeadm uses, with the selected version of etcd.
 func clusterOptions() cluster.Options {
-	return cluster.Options{TLS: true, ElectionTimeout: time.Second}
+	return cluster.Options{Version: binary.KubernetesEtcdVersion(), TLS: true, ElectionTimeout: time.Second}
+}
+
+// issue18667Options is like clusterOptions, but for a test that makes a member skip a write through
+// etcd issue 18667. etcd 3.7 has fixed that bug, so the version is always 3.6.
+func issue18667Options() cluster.Options {
+	options := clusterOptions()
+	options.Version = binary.Etcd36
+	return options
 }
 
 // runWorkload creates objects, and updates them while the etcd leader is killed and

@@ -118,7 +118,7 @@ type majorityEnv struct {
 
 func startMajorityEnv(t *testing.T, waitsForMajority bool) *majorityEnv {
 	t.Helper()
-	env := harness.StartCluster(t, clusterOptions())
+	env := harness.StartCluster(t, issue18667Options())
 	leader, err := env.Cluster.Leader(t.Context())
 	require.NoError(t, err)
 	e := &majorityEnv{local: env.Cluster.OtherMembers(leader)[0], healthy: leader}

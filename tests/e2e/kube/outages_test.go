@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/haproxy"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
@@ -130,7 +131,9 @@ func startOutageEnv(t *testing.T) *outageEnv {
 	requireKubernetes(t)
 	// These are kubeadm's settings, except that HAProxy's health checks need plaintext.
 	env := harness.StartCluster(t, cluster.Options{
-		ElectionTimeout: time.Second, ExtraFlags: []string{"--watch-progress-notify-interval=5s"},
+		Version:         binary.KubernetesEtcdVersion(),
+		ElectionTimeout: time.Second,
+		ExtraFlags:      []string{"--watch-progress-notify-interval=5s"},
 	})
 	// A snapshot blocks a defragmentation only if it exceeds the stream's buffers.
 	_, err := env.Cluster.Put(t.Context(), "/large", strings.Repeat("x", 1<<20))

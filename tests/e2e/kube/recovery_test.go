@@ -50,25 +50,26 @@ func TestRecovery(t *testing.T) {
 	for _, tc := range []struct {
 		name      string
 		isDefault bool
+		etcd      cluster.Options
 		// diverge starts the control plane and injects the fault.
 		diverge func(*recoveryEnv, *testing.T)
 	}{
-		{"behind", true, (*recoveryEnv).fallBehind},
-		{"ahead", false, (*recoveryEnv).runAhead},
-		{"equal", false, (*recoveryEnv).loseObjects},
-		{"left", false, (*recoveryEnv).leaveBeforeDetection},
+		{"behind", true, issue18667Options(), (*recoveryEnv).fallBehind},
+		{"ahead", false, issue18667Options(), (*recoveryEnv).runAhead},
+		{"equal", false, clusterOptions(), (*recoveryEnv).loseObjects},
+		{"left", false, issue18667Options(), (*recoveryEnv).leaveBeforeDetection},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			if !tc.isDefault {
 				harness.SkipUnlessFull(t)
 			}
 			t.Run("reset", func(t *testing.T) {
-				e := startRecoveryEnv(t, true)
+				e := startRecoveryEnv(t, tc.etcd, true)
 				tc.diverge(e, t)
 				e.assertRecovers(t)
 			})
 			t.Run("control", func(t *testing.T) {
-				e := startRecoveryEnv(t, false)
+				e := startRecoveryEnv(t, tc.etcd, false)
 				tc.diverge(e, t)
 				e.assertStaysWrong(t)
 			})
@@ -88,9 +89,9 @@ type recoveryEnv struct {
 }
 
 // startRecoveryEnv starts etcd and Parallax, and waits for the first scan.
-func startRecoveryEnv(t *testing.T, resetWatches bool) *recoveryEnv {
+func startRecoveryEnv(t *testing.T, etcd cluster.Options, resetWatches bool) *recoveryEnv {
 	t.Helper()
-	env := harness.StartCluster(t, clusterOptions())
+	env := harness.StartCluster(t, etcd)
 	leader, err := env.Cluster.Leader(t.Context())
 	require.NoError(t, err)
 	e := &recoveryEnv{local: env.Cluster.OtherMembers(leader)[0], healthy: leader, resetsWatches: resetWatches}

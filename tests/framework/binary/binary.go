@@ -2,7 +2,8 @@
 // them in tests/bin.
 //
 // etcd is built from source. Each directory tests/versions/v* is a Go module whose
-// go.mod and go.sum pin one version. Kubernetes is installed from conda-forge.
+// go.mod and go.sum pin one version. Kubernetes is installed from conda-forge, and
+// tests/versions/kubernetes-v* pins a newer kube-apiserver and kubeadm.
 package binary
 
 import (
@@ -138,12 +139,24 @@ func buildPinned(ctx context.Context, version, name, pkg string, env ...string) 
 			name, version, module, strings.Join(KnownEtcdVersions(), ", "))
 	}
 
-	target := filepath.Join(root, "bin", version, name)
+	return buildOnce(ctx, root, version, name, func(output string) error {
+		// Announce the build, because the calling test would otherwise seem to hang.
+		fmt.Fprintf(os.Stderr, "building %s %s, which takes a minute or two\n", name, version)
+		// etcd and etcdctl are compiled with the same compiler flags as Parallax,
+		// so that the demo compiles their shared dependencies only once.
+		return goBuild(ctx, module, output, pkg, []string{"-ldflags=-s -w"}, append(env, "CGO_ENABLED=0")...)
+	})
+}
+
+// buildOnce returns the path tests/bin/<dir>/<name>. If that file is missing, it calls build to
+// write the program to a temporary path, which it renames on success.
+func buildOnce(ctx context.Context, root, dir, name string, build func(output string) error) (string, error) {
+	target := filepath.Join(root, "bin", dir, name)
 	if _, err := os.Stat(target); err == nil {
 		return target, nil
 	}
 
-	unlock, err := lockBuild(ctx, root, version)
+	unlock, err := lockBuild(ctx, root, dir)
 	if err != nil {
 		return "", err
 	}
@@ -152,14 +165,7 @@ func buildPinned(ctx context.Context, version, name, pkg string, env ...string) 
 		return target, nil // another process built it while this one waited for the lock
 	}
 
-	// etcd and etcdctl are compiled with the same compiler flags as Parallax,
-	// so that the demo compiles their shared dependencies only once.
-	flags := []string{"-ldflags=-s -w"}
-
-	// Announce the build, because the calling test would otherwise seem to
-	// hang.
-	fmt.Fprintf(os.Stderr, "building %s %s, which takes a minute or two\n", name, version)
-	if err := goBuild(ctx, module, target+".new", pkg, flags, append(env, "CGO_ENABLED=0")...); err != nil {
+	if err := build(target + ".new"); err != nil {
 		return "", err
 	}
 	return target, os.Rename(target+".new", target)

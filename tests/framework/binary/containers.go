@@ -8,7 +8,7 @@ import (
 	"path/filepath"
 )
 
-// crictlVersion must have the same minor version as kubernetesVersion.
+// crictlVersion must have the same minor version as the kubelet, which is condaKubernetes.
 const crictlVersion = "1.34.0"
 
 // Crictl returns the path of crictl, building it if necessary. Neither Debian

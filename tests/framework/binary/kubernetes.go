@@ -1,20 +1,91 @@
 package binary
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
+	"strings"
 )
 
-// kubernetesVersion is the release that is installed from conda-forge.
-const kubernetesVersion = "1.34.3"
+// condaKubernetes is the release that is installed from conda-forge, which has no newer minor version.
+const condaKubernetes = "1.34.3"
+
+// versionedPrograms are the programs to which [KubernetesVersion] applies. The others do not
+// talk to etcd or configure it, so they are not worth the time of a build.
+var versionedPrograms = []string{"kubeadm", "kube-apiserver"}
+
+// KubernetesVersion returns the version of kube-apiserver and kubeadm, such as "1.37.3". It is
+// PARALLAXTEST_KUBERNETES, which make sets from KUBERNETES, or else conda-forge's release.
+func KubernetesVersion() string {
+	return cmp.Or(os.Getenv("PARALLAXTEST_KUBERNETES"), condaKubernetes)
+}
+
+// KubernetesEtcdVersion returns the version of etcd in which a Kubernetes control plane stores its
+// data: the first version in PARALLAXTEST_ETCD, or else [Etcd36].
+func KubernetesEtcdVersion() string { return EtcdVersionsOr(Etcd36)[0] }
 
 // Kubernetes returns the path of a Kubernetes program such as "kube-apiserver"
-// or "kubelet", or of "helm" or "coredns". All are in one directory. The first
-// call installs them from conda-forge, which requires micromamba.
+// or "kubelet", or of "helm" or "coredns". The first call installs them from
+// conda-forge into one directory, which requires micromamba. If [KubernetesVersion]
+// is not conda-forge's release, kube-apiserver and kubeadm are built from source
+// into another directory.
 func Kubernetes(ctx context.Context, name string) (string, error) {
+	// Install first in any case, so that a missing micromamba is reported before a long build.
+	path, err := condaProgram(ctx, name)
+	if err != nil || KubernetesVersion() == condaKubernetes || !slices.Contains(versionedPrograms, name) {
+		return path, err
+	}
+	return buildKubernetesProgram(ctx, KubernetesVersion(), name)
+}
+
+// BuildKubernetes builds the programs that [Kubernetes] would otherwise build on first use. It does
+// nothing if [KubernetesVersion] is conda-forge's release.
+func BuildKubernetes(ctx context.Context) error {
+	if KubernetesVersion() == condaKubernetes {
+		return nil
+	}
+	for _, name := range versionedPrograms {
+		if _, err := buildKubernetesProgram(ctx, KubernetesVersion(), name); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// buildKubernetesProgram builds tests/bin/kubernetes-<version>/<name> if it is missing, and returns that path.
+func buildKubernetesProgram(ctx context.Context, version, name string) (string, error) {
+	root, err := sourceRoot()
+	if err != nil {
+		return "", err
+	}
+	module := filepath.Join(root, "versions", "kubernetes-v"+version)
+	if _, err := os.Stat(filepath.Join(module, "go.mod")); err != nil {
+		return "", fmt.Errorf("%s %s: module %s not found; add it or use a pinned version", name, version, module)
+	}
+
+	// Set the version as Kubernetes's hack/lib/version.sh does. The programs would otherwise report v0.0.0.
+	major, rest, _ := strings.Cut(version, ".")
+	minor, _, _ := strings.Cut(rest, ".")
+	ldflags := "-ldflags=-s -w"
+	for _, pkg := range []string{"k8s.io/client-go/pkg/version", "k8s.io/component-base/version"} {
+		ldflags += fmt.Sprintf(" -X %[1]s.gitVersion=v%[2]s -X %[1]s.gitMajor=%[3]s -X %[1]s.gitMinor=%[4]s",
+			pkg, version, major, minor)
+	}
+	// The linker drops the debug information, so save the time of generating it.
+	flags := []string{"-buildvcs=false", "-gcflags=all=-dwarf=false", ldflags}
+
+	return buildOnce(ctx, root, "kubernetes-"+version, name, func(output string) error {
+		fmt.Fprintf(os.Stderr, "building %s %s, which can take a quarter of an hour\n", name, version)
+		return goBuild(ctx, module, output, "k8s.io/kubernetes/cmd/"+name, flags, "CGO_ENABLED=0")
+	})
+}
+
+// condaProgram returns the path of a program from conda-forge, installing all of them if necessary.
+func condaProgram(ctx context.Context, name string) (string, error) {
 	root, err := sourceRoot()
 	if err != nil {
 		return "", err
@@ -25,7 +96,7 @@ func Kubernetes(ctx context.Context, name string) (string, error) {
 	}
 	defer unlock()
 
-	dir := filepath.Join(root, "bin", "kubernetes-"+kubernetesVersion)
+	dir := filepath.Join(root, "bin", "kubernetes-"+condaKubernetes)
 	path := filepath.Join(dir, "env", "bin", name)
 	marker := filepath.Join(dir, "installed")
 	if _, err := os.Stat(marker); err == nil {
@@ -47,11 +118,11 @@ func installKubernetes(ctx context.Context, dir string) error {
 		return err
 	}
 
-	fmt.Fprintf(os.Stderr, "installing Kubernetes %s from conda-forge\n", kubernetesVersion)
+	fmt.Fprintf(os.Stderr, "installing Kubernetes %s from conda-forge\n", condaKubernetes)
 	cmd := exec.CommandContext(ctx, "micromamba", "create", "--quiet", "--yes", "--prefix", prefix,
 		"--override-channels", "--channel", "conda-forge",
-		"kubernetes-server=="+kubernetesVersion, "kubernetes-node=="+kubernetesVersion,
-		"kubernetes-client=="+kubernetesVersion, "kubernetes-helm==4.2.0", "coredns==1.8.4")
+		"kubernetes-server=="+condaKubernetes, "kubernetes-node=="+condaKubernetes,
+		"kubernetes-client=="+condaKubernetes, "kubernetes-helm==4.2.0", "coredns==1.8.4")
 	// Keep micromamba's caches and records out of the home directory.
 	cmd.Env = append(os.Environ(), "CONDA_PKGS_DIRS="+filepath.Join(dir, "packages"),
 		"HOME="+dir)

@@ -30,6 +30,8 @@ func InOwnNetwork(t *testing.T) bool {
 	ParallaxPath(t)
 	_, err := binary.Etcd(t.Context(), binary.Etcd36)
 	require.NoError(t, err)
+	_, err = binary.Etcd(t.Context(), binary.KubernetesEtcdVersion())
+	require.NoError(t, err)
 	_, err = binary.Etcdutl(t.Context())
 	require.NoError(t, err)
 
