@@ -45,6 +45,7 @@ func testService(t *testing.T) {
 		{"Certificates", testCertificates},
 		{"Upgrade", testUpgrade},
 		{"Crash", testCrash},
+		{"RestartWithManyPods", testRestartWithManyPods},
 		{"ResetNode", testResetNode},
 		{"AddNode", testAddNode},
 		{"PowerFailure", testPowerFailure},
@@ -176,9 +177,10 @@ func testCertificates(t *testing.T) {
 func testCrash(t *testing.T) {
 	apiServer := cp2.containerID(t, "kube-apiserver")
 	t.Logf("three crashes of Parallax: %v", probeAPI(t, cp2, func() {
-		for range 3 {
+		// The Go runtime handles the first two signals like a panic, and exits with 2.
+		for _, signal := range []string{"QUIT", "SEGV", "KILL"} {
 			pid := cp2.run(t, proxyPID)
-			cp2.run(t, killProxy)
+			cp2.run(t, "kill -"+signal+" "+pid)
 			cp2.waitFor(t, "test ! -e /proc/"+pid+"; parallax status --probe ready")
 			cp2.waitFor(t, localKubectl+"create configmap crash-$SRANDOM")
 			cp2.waitForAPIServer(t)
@@ -186,6 +188,24 @@ func testCrash(t *testing.T) {
 	}))
 	require.Equal(t, apiServer, cp2.containerID(t, "kube-apiserver"), "kube-apiserver was restarted")
 	checkAllConsistent(t)
+}
+
+// The kubelet's default limit is 110 Pods. Their mounts slow down the start of the service.
+func testRestartWithManyPods(t *testing.T) {
+	allowWorkloads(t)
+	cp2.run(t, `kubectl create deployment many --image=local.invalid/pause:3.10.1 --replicas=0
+		kubectl patch deployment many -p '{"spec": {"replicas": 100, "template": {"spec":
+			{"nodeName": "cp2", "terminationGracePeriodSeconds": 0}}}}'`)
+	cp2.cleanUp(t, `kubectl delete --ignore-not-found deployment many; test -z "$(crictl pods -q --name many-)"`)
+	cp2.waitFor(t, "kubectl rollout status deployment/many --timeout=1m")
+	t.Logf("the node has %s mounts", cp2.run(t, "wc -l </proc/1/mountinfo"))
+
+	result := probeAPI(t, cp2, func() {
+		cp2.run(t, "systemctl restart parallax")
+		cp2.waitFor(t, "parallax status", consistent, protected)
+	})
+	t.Logf("a restart with 100 Pods: %v", result)
+	cp2.run(t, "systemctl show --value --property=NRestarts parallax", "^0$")
 }
 
 // Each proxy has to start before any member does. This is also cp2's first reboot since it joined.

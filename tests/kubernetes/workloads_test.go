@@ -65,6 +65,12 @@ func testExternalEtcd(t *testing.T) {
 			waitUntilResumed(t, cp1, status)
 		}
 	})
+	t.Run("SidecarIsReadyWithoutEtcd", func(t *testing.T) {
+		cp1.run(t, kubectl+`patch configmap parallax -p '{"data": {"PARALLAX_ENDPOINTS": "https://127.0.0.1:1"}}'`)
+		cp1.run(t, kubectl+"rollout restart deploy/client; "+kubectl+"rollout status deploy/client --timeout=2m")
+		cp1.waitFor(t, statuses[2]+" || true", "cannot reach the cluster")
+		cp1.run(t, kubectl+"get deploy/client -o jsonpath={.status.readyReplicas}", "^1$")
+	})
 }
 
 // testStatefulSet follows docs/statefulset.md, and then makes a member diverge.
