@@ -3,6 +3,7 @@ package repair
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"slices"
 	"strings"
@@ -155,42 +156,49 @@ func TestRemove_StopsAPIServerInAnyDoubt(t *testing.T) {
 // forgetDivergence gives the proxy the status that it has if the member has merely failed to start.
 func (n *fakeNode) forgetDivergence() { n.status.Incident, n.status.Members[2].Routing = nil, "" }
 
-func TestRemove_RestartsAPIServerOnceIfMemberIsDown(t *testing.T) {
+func TestRemove_LeavesAPIServerRunningIfMemberIsMerelyDown(t *testing.T) {
 	t.Parallel()
-	onFakeNode(t, "uninterrupted", func(n *fakeNode) {
+	synctest.Test(t, func(t *testing.T) {
+		n := newFakeNode(t)
 		n.forgetDivergence()
-		n.expectActions((*repair).remove, "stop etcd", "stop kube-apiserver", "start kube-apiserver")
+		n.expectActions((*repair).remove, "stop etcd")
+		require.NotContains(t, n.output.String(), "serves no API requests")
+		require.Contains(t, n.output.String(), "/var/log/pods/kube-system_etcd-*")
 		n.expectActions((*repair).remove)
 		n.removeTarget()
 		n.expectActions((*repair).rejoin)
 	})
-	onFakeNode(t, "interrupted before the restart", func(n *fakeNode) {
-		n.forgetDivergence()
-		n.at("Restart", func() { n.interrupt() })
-		n.expectActions((*repair).remove, "stop etcd")
-		n.expectActions((*repair).remove, "stop kube-apiserver", "start kube-apiserver")
-	})
 }
 
-func TestRemove_RestartsAPIServerOnlyIfProxyCanServeIt(t *testing.T) {
+func TestRemove_StopsAPIServerIfMemberIsDownAndProxyDoesNotProtectIt(t *testing.T) {
 	t.Parallel()
+	withIncident := func(drain *report.Drain) func(*fakeNode) {
+		return func(n *fakeNode) {
+			n.status.Incident, n.status.Members[2].Routing = &report.Incident{Drain: drain}, report.RoutingDrained
+		}
+	}
 	for name, disrupt := range map[string]func(*fakeNode){
 		"no proxy":           (*fakeNode).loseProxy,
 		"another cluster":    func(n *fakeNode) { n.status.Cluster.ID += "0" },
 		"no majority":        func(n *fakeNode) { n.status.Members[1].Routing = "" },
 		"member in rotation": func(n *fakeNode) { n.status.Members[2].Routing = report.RoutingInRotation },
+		"proxy restarted":    withIncident(nil),
+		"stale caches":       withIncident(&report.Drain{Caches: report.CachesStale}),
+		"reset pending":      withIncident(&report.Drain{Caches: report.CachesReset, IsResetPending: true}),
+		"client not reset":   withIncident(&report.Drain{Caches: report.CachesReset, NotReset: []report.Client{{}}}),
 	} {
-		onFakeNode(t, name, func(n *fakeNode) {
-			n.forgetDivergence()
-			disrupt(n)
-			n.expectActions((*repair).remove, "stop kube-apiserver", "stop etcd")
-		})
-		onFakeNode(t, name+" after the stop", func(n *fakeNode) {
-			n.forgetDivergence()
-			n.at("Restart", func() { disrupt(n) })
-			n.expectActions((*repair).remove, "stop etcd", "stop kube-apiserver")
-			require.Contains(n.t, n.output.String(), "serves no API requests")
-		})
+		for _, isAfterPrompt := range []bool{false, true} {
+			onFakeNode(t, fmt.Sprintf("%s,after the prompt=%t", name, isAfterPrompt), func(n *fakeNode) {
+				n.forgetDivergence()
+				if isAfterPrompt {
+					n.at("Leave", func() { disrupt(n) })
+				} else {
+					disrupt(n)
+				}
+				n.expectActions((*repair).remove, "stop kube-apiserver", "stop etcd")
+				require.Contains(n.t, n.output.String(), "serves no API requests")
+			})
+		}
 	}
 }
 
@@ -201,7 +209,7 @@ func TestRejoin_SaysWhetherAPIServerNeedsRestart(t *testing.T) {
 		want  string
 	}{
 		"stopped":    {(*fakeNode).loseProxy, "kube-apiserver needs no restart."},
-		"restarted":  {(*fakeNode).forgetDivergence, "kube-apiserver needs no restart."},
+		"only down":  {(*fakeNode).forgetDivergence, "may have served wrong data before it went down"},
 		"unaffected": {func(n *fakeNode) { n.drain.Caches = report.CachesUnaffected }, "needs no restart."},
 		"reset":      {func(*fakeNode) {}, "needs a restart only if"},
 	} {
