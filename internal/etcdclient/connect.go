@@ -13,6 +13,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/pkg/endpoint"
 	"github.com/etcd-parallax/parallax/pkg/tlsreload"
 	"github.com/etcd-parallax/parallax/shadow/compare"
@@ -20,7 +21,8 @@ import (
 
 // Connect waits up to four times in a row: for the member list (discoveryTimeout), for the choice
 // of a cluster (clusterChoiceTimeout), for the members to catch up (--wait), and for the voters
-// (votersTimeout). With the default --wait of 5 seconds, these waits total at most 23 seconds.
+// (votersTimeout). With the default --wait of 5 seconds, these waits total at most 23 seconds. Trying
+// the saved voters repeats the first two.
 const (
 	// discoveryTimeout is how long to wait for the member list, unless --wait
 	// is longer.
@@ -60,24 +62,31 @@ type Cluster struct {
 	// permanent problem, so CaughtUp can be true despite them.
 	CaughtUp bool
 
+	// SavedVotersNote is empty unless the only endpoint did not respond, and Connect has found the
+	// cluster through the saved state of this host's proxy. It says which voters were used.
+	SavedVotersNote string
+
 	// Close closes all connections and waits for the tracker to stop.
 	Close func()
 }
 
 // Connect discovers the members, and then waits up to t.WaitTimeout for all of them to be reachable
 // and caught up. It is not an error if that wait times out or is canceled; see [Cluster.CaughtUp].
-// Messages about a detected etcd installation and about slow members go to progress.
+// Messages about a detected etcd installation and about slow members go to progress. If the only
+// endpoint does not respond, Connect tries the other voters that this host's proxy has saved.
 //
 // Unusable TLS files cause a usage error. Any other error is a [cli.ExitError] with the code
 // [cli.ExitInconclusive], which [FailureCode] can classify. If the cluster rejects the credentials,
 // the error wraps a [cluster.LoginError].
 func (t *Target) Connect(ctx context.Context, progress *cli.Progress) (*Cluster, error) {
-	c, err := t.startTracker(ctx, progress)
-	if err != nil {
+	c, err := t.discover(ctx, progress)
+	if exit, ok := errors.AsType[cli.ExitError](err); ok && exit.Code == cli.ExitUsage {
 		return nil, err
 	}
+	if err != nil && FailureCode(err) == report.CodeConnectionFailed && len(t.Seeds) == 1 && ctx.Err() == nil {
+		c, err = t.discoverThroughSavedVoters(ctx, progress, err)
+	}
 
-	err = c.discoverMembers(ctx, progress)
 	if err == nil {
 		c.waitForMembers(ctx, progress)
 
@@ -85,15 +94,28 @@ func (t *Target) Connect(ctx context.Context, progress *cli.Progress) (*Cluster,
 		// take the user from the client certificate, and a wrong password would go unnoticed. LogIn
 		// skips members that are unreachable or have no leader, so it comes after the wait.
 		c.LogIn(ctx)
+		if err = c.LoginFailure(); err == nil {
+			return c, nil
+		}
+		c.Close()
 	}
 
-	// A rejected login can also make discovery fail, and is the more specific error.
-	if err := cmp.Or(c.LoginFailure(), err); err != nil {
-		c.Close()
-		if ctx.Err() != nil {
-			err = errors.New("interrupted before the etcd members could be discovered")
-		}
-		return nil, cli.ExitError{Code: cli.ExitInconclusive, Err: err}
+	if ctx.Err() != nil {
+		err = errors.New("interrupted before the etcd members could be discovered")
+	}
+	return nil, cli.ExitError{Code: cli.ExitInconclusive, Err: err}
+}
+
+// discover returns a Cluster whose member list has been read from one of t.Seeds.
+func (t *Target) discover(ctx context.Context, progress *cli.Progress) (*Cluster, error) {
+	c, err := t.startTracker(ctx, progress)
+	if err != nil {
+		return nil, err
+	}
+	if err := c.discoverMembers(ctx, progress); err != nil {
+		defer c.Close()
+		// A rejected login can also make discovery fail, and is the more specific error.
+		return nil, cmp.Or(c.LoginFailure(), err)
 	}
 	return c, nil
 }

@@ -11,7 +11,8 @@
 //  2. [Target.Connect] (connect.go) starts a [cluster.Tracker] on the resulting endpoints, the
 //     seeds. The tracker discovers the other members, probes them in the background, and publishes
 //     what it knows as an immutable view. Connect polls the view until the members are reachable
-//     and caught up, or --wait expires.
+//     and caught up, or --wait expires. If the only seed is silent, Connect adds the voters that this
+//     host's proxy has saved (savedvoters.go).
 //  3. If an endpoint cannot be used, the tracker reports a [cluster.Problem]. Connect waits out a
 //     temporary problem, such as a refused connection, but not a permanent one. The problem's
 //     message names the flag or file that is likely at fault.

@@ -215,10 +215,11 @@ func (r *repair) connect(
 		return nil, err
 	}
 	if err != nil {
-		reason := strings.Join(strings.Fields(err.Error()), " ")
-		if r.decision == nil && r.AsksOnlyLocalMember() {
+		reason := strings.ReplaceAll(err.Error(), "\n  ", "; ")
+		if r.decision == nil && r.AskedOnlyOneMember(err) {
 			return nil, refuse("not-starting", "only one member was asked, and it does not respond. To get the "+
-				"command that repairs it, run \"parallax check\" on another member's host. The failure was: %s", reason)
+				"command that repairs it, run \"parallax check\" on another member's host, or list the other "+
+				"members in --endpoints. The failure was: %s", reason)
 		}
 		return nil, refuse("quorum-lost", "no member responds: %s", reason)
 	}
@@ -229,6 +230,10 @@ func (r *repair) connect(
 		client.Close()
 		return nil, refuse("repair-resume", "the endpoints do not belong to the cluster of the repair in %s; pass "+
 			"the members to keep with --endpoints", r.decisionPath())
+	}
+
+	if client.SavedVotersNote != "" {
+		r.progress.PrintOnce(client.SavedVotersNote)
 	}
 
 	// The client also uses WaitTimeout to extend the time for downloads, so restore --wait.

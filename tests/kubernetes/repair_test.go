@@ -1,7 +1,10 @@
 package kubernetes
 
 import (
+	"bytes"
 	"encoding/base64"
+	"errors"
+	"os"
 	"regexp"
 	"strings"
 	"testing"
@@ -138,46 +141,44 @@ func testRepairBehindSilentProxy(t *testing.T) {
 	}
 }
 
-// The proxy cannot know what kube-apiserver has cached from a member that is down, so the repair
-// restarts kube-apiserver once.
+// After a power cut, cp1's database is garbage. The operator only runs what Parallax prints on cp1.
 func testRepairDeadMemberBehindProxy(t *testing.T) {
-	const apiServerPID = "pgrep -x kube-apiserver"
-	manifests, starts, oldPID := cp1.run(t, listManifests), cp1.countAPIServerStarts(t), cp1.run(t, apiServerPID)
-	var remove, output string
-	t.Logf("a member that does not start: %v", probeAPI(t, cp1, func() {
-		editMember(t, cp1, func() { cp1.run(t, destroyDB) })
-		cp1.waitFor(t, "crictl logs $(crictl ps --all --latest --quiet --name '^etcd$')", "invalid database")
-		remove = adviceForDeadMember(t)
-	}))
+	manifests := cp1.run(t, listManifests)
+	runClusterScript(t, "halt", string(cp1))
+	db, err := os.OpenFile(cp1.hostPath(kubeadmDB), os.O_WRONLY, 0)
+	require.NoError(t, err)
+	_, err = db.Write(bytes.Repeat([]byte("garbage!"), 8<<10))
+	require.NoError(t, errors.Join(err, db.Close()))
+	runClusterScript(t, "boot", string(cp1))
+	cp1.waitFor(t, "crictl logs $(crictl ps --all --latest --quiet --name '^etcd$')", "invalid database")
+	cp1.waitForAPIServer(t)
+	apiServer := cp1.containerID(t, "kube-apiserver")
 
-	t.Logf("its repair: %v", probeAPI(t, cp1, func() {
-		output = cp1.run(t, remove+` --yes 2>&1 | while read -r line; do
-			[[ $line != \[* ]] || echo -n "pid=$(`+apiServerPID+`) "
-			echo "$line"
-		done`)
-		t.Log(remove + "\n" + output)
-		cp1.run(t, localKubectl+"create configmap removed-$SRANDOM")
-		rejoin := regexp.MustCompile(`(?m)^parallax repair rejoin.*`).FindString(output)
-		t.Log(cp1.run(t, rejoin+" --yes", repairComplete, `kube-apiserver\s+needs\s+no\s+restart`))
-	}))
-
-	// The output has kube-apiserver's PID at the start of each phase.
-	want := oldPID
-	for _, phase := range regexp.MustCompile(`(?m)^pid=(\d*) .*`).FindAllStringSubmatch(output, -1) {
-		require.Equal(t, want, phase[1], phase[0])
-		if strings.Contains(phase[0], "Restart this node's kube-apiserver") {
-			want = cp1.run(t, apiServerPID)
-		}
+	printed := func(output, subcommand string) string {
+		command := regexp.MustCompile(`(?m)^ *(parallax ` + subcommand + `.*)`).FindStringSubmatch(output)
+		require.NotNil(t, command, output)
+		require.NotRegexp(t, "--endpoints|--cacert", command[1])
+		return command[1]
 	}
-	require.NotEqual(t, oldPID, cp1.run(t, apiServerPID), "kube-apiserver was not restarted")
-	require.Equal(t, starts+1, cp1.countAPIServerStarts(t), "starts of kube-apiserver")
+	result := probeAPI(t, cp1, func() {
+		status := cp1.waitFor(t, "! parallax status", "^ *parallax check")
+		check := cp1.run(t, "! "+printed(status, "check"), "uses\\s+the\\s+other\\s+voters")
+		printed(cp1.run(t, "! parallax check --config "+configFile), "repair remove")
+		remove := cp1.run(t, printed(check, "repair remove")+" --yes", `database\s+is\s+damaged`)
+		rejoin := cp1.run(t, printed(remove, "repair rejoin")+" --yes", repairComplete, `kept\s+its\s+caches`)
+		t.Log(strings.Join([]string{status, check, remove, rejoin}, "\n\n"))
+	})
+	t.Logf("the repair of a member that does not start: %v", result)
+	require.Empty(t, result.failures)
+	require.Equal(t, apiServer, cp1.containerID(t, "kube-apiserver"), "kube-apiserver was restarted")
 	checkNodeRepaired(t, cp1, manifests)
 	for _, n := range nodes {
 		n.waitFor(t, "parallax status", consistent)
 	}
 }
 
-// adviceForDeadMember follows the checks from cp1 to cp2, and returns the command that removes cp1.
+// adviceForDeadMember follows the checks from cp1, which has no proxy, to cp2, and returns the command
+// that removes cp1.
 func adviceForDeadMember(t *testing.T) string {
 	t.Helper()
 	cp1.run(t, "parallax check || echo exit=$?", "^exit=3$", `check\s+from\s+another\s+member's\s+host`)

@@ -1,0 +1,89 @@
+package etcdclient
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/routing"
+	"github.com/etcd-parallax/parallax/config"
+	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/pkg/endpoint"
+	"github.com/etcd-parallax/parallax/pkg/escape"
+	"github.com/etcd-parallax/parallax/pkg/safefile"
+	"github.com/etcd-parallax/parallax/pkg/trust"
+)
+
+var errSavedVotersSilent = errors.New("the other voters that this host's proxy knows do not respond either")
+
+// discoverThroughSavedVoters finds the cluster after its only endpoint has not responded, as on the
+// host of a member that does not start. It asks the voters in the saved state of this host's proxy. If
+// that fails, the error wraps silence, which is the failure of the endpoint.
+func (t *Target) discoverThroughSavedVoters(
+	ctx context.Context, progress *cli.Progress, silence error,
+) (*Cluster, error) {
+	path := filepath.Join(t.RootDir, config.ServiceStateDir, config.PinFileName)
+	clusterID, others := readOtherVoters(path, t.Seeds[0])
+	if len(others) == 0 {
+		return nil, silence
+	}
+
+	extended := *t
+	extended.Seeds = slices.Concat(others, t.Seeds)
+	c, err := extended.discover(ctx, progress)
+	switch {
+	case FailureCode(err) == report.CodeLoginFailed:
+		return nil, err
+	case err != nil && FailureCode(err) == report.CodeConnectionFailed:
+		return nil, fmt.Errorf("%w\n  %w", silence, errSavedVotersSilent)
+	case err == nil && c.View().ClusterID == clusterID:
+		c.SavedVotersNote = escape.Text(fmt.Sprintf("%s does not respond, so Parallax uses the other voters that "+
+			"this host's proxy knows: %s", t.Seeds[0], strings.Join(extended.SeedURLs()[:len(others)], ", ")))
+		progress.PrintOnce(c.SavedVotersNote)
+		return c, nil
+	case err == nil:
+		c.Close()
+	}
+
+	// Another cluster has taken over the addresses, or its certificates differ.
+	return nil, fmt.Errorf("%w\n  the addresses in %s were not used, because the servers there could not be "+
+		"identified as cluster %s", silence, escape.Text(path), cluster.FormatID(clusterID))
+}
+
+// readOtherVoters returns the cluster that is pinned in the file at path, and the addresses of its
+// voters other than seed. There are no addresses unless the file is trusted, and seed is one of the
+// proxy's endpoints or voters. An endpoint of another cluster, such as the cluster for Events, must
+// never lead to the proxy's cluster.
+func readOtherVoters(path string, seed endpoint.Endpoint) (clusterID uint64, others []endpoint.Endpoint) {
+	// The addresses receive the operator's credentials, so check the path for other users than root too.
+	pin, err := safefile.ReadState[routing.ClusterPin](path, config.PinField)
+	if err != nil || pin.Validate() != nil || trust.CheckPath(path) != nil {
+		return 0, nil
+	}
+
+	isKnown := slices.Contains(pin.ConfiguredEndpoints, seed)
+	for _, voter := range pin.Voters {
+		if slices.Contains(voter.Addresses, seed) {
+			isKnown = true
+		} else {
+			others = append(others, voter.Addresses...)
+		}
+	}
+	if !isKnown {
+		return 0, nil
+	}
+	return pin.ClusterID, slices.DeleteFunc(others, func(e endpoint.Endpoint) bool {
+		return e.UsesTLS() != seed.UsesTLS()
+	})
+}
+
+// AskedOnlyOneMember reports whether err, an error from [Target.Connect], concerns a single endpoint.
+// Such a failure says nothing about the other members, and so is no evidence of a lost quorum.
+func (t *Target) AskedOnlyOneMember(err error) bool {
+	return len(t.Seeds) == 1 && !errors.Is(err, errSavedVotersSilent)
+}
