@@ -125,6 +125,15 @@ func TestReadFile_RecognizesFormatsAndBadCopies(t *testing.T) {
 	}
 }
 
+// Garbage elsewhere may be an encrypted backup, but not in a member's data directory.
+func TestReadFile_ReportsGarbageInDataDirectoryAsDamage(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "member/snap/db")
+	require.NoError(t, os.MkdirAll(filepath.Dir(path), 0o700))
+	require.NoError(t, os.WriteFile(path, bytes.Repeat([]byte("garbage!"), 8<<10), 0o600))
+	_, err := database.ReadFile(t.Context(), path, database.NewPool(1<<30), nil)
+	expectDamage(t, err, "the member's database is damaged")
+}
+
 func TestReadFile_ReadsSparseDatabase(t *testing.T) {
 	db, err := readFile(t, sparseTar(t, encodeKeys(3, 1), 16<<20))
 	if err != nil || len(db.Records) != 3 {

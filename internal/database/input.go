@@ -10,6 +10,7 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"strings"
 	"syscall"
 )
 
@@ -113,6 +114,10 @@ func ReadFile(ctx context.Context, path string, pool *Pool, onProgress func(done
 
 	watched := watchedFile{ctx, file, info.Size(), onProgress}
 	db, err := readBackup(ctx, io.NewSectionReader(watched, 0, info.Size()), pool)
+	if errors.Is(err, ErrNotDatabase) && strings.HasSuffix(path, "/snap/db") {
+		// This is a member's own file, so it cannot be a backup that has yet to be decrypted.
+		return nil, DamageError("the member's database is damaged, and no longer starts with a valid header")
+	}
 	if err == nil {
 		// Read consumes its whole input, so the sizes are equal for a plain database.
 		db.IsCompressed = db.Size != info.Size()

@@ -31,11 +31,11 @@ type LostKey struct {
 	// Key is the key, encoded and redacted as in a difference.
 	Key string `json:"key"`
 	// Kind identifies the lost write as an extra key, a different current
-	// value, a value that was later overwritten, a deletion, or a possible expiry.
+	// value, a value that was later overwritten, a deletion, a possible expiry or possible damage.
 	Kind LostWriteKind `json:"kind"`
 	// LossConfirmed is true if only the replaced member has the write. It is false if a compaction
-	// has removed the history needed to tell, and for a possible expiry. Even a confirmed write was not
-	// necessarily acknowledged: the client may have received an error.
+	// has removed the history needed to tell, and for a possible expiry or damage. Even a confirmed write
+	// was not necessarily acknowledged: the client may have received an error.
 	LossConfirmed bool `json:"confirmed"`
 	// LostWriteRevision is the revision of the write on the replaced member. It is
 	// absent for a deletion that this member has compacted.
@@ -62,4 +62,8 @@ const (
 	// LossPossibleExpiry means that only the replaced member deleted the key, which had a lease there.
 	// The lease may have expired, or a client may have deleted the key. Such a loss is never confirmed.
 	LossPossibleExpiry LostWriteKind = "possible_expiry"
+	// LossPossibleDamage means that the kept members have a write with the same revision and version, but
+	// another value or lease. A damaged value looks like this, and then no write is lost. So does a write that
+	// took the place of a skipped write. Such a loss is never confirmed.
+	LossPossibleDamage LostWriteKind = "possible_damage"
 )

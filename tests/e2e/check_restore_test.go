@@ -6,7 +6,6 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
-	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
@@ -87,31 +86,27 @@ func TestRestore_FromArchive(t *testing.T) {
 	assert.Equal(t, "saved", string(resp.Kvs[0].Value))
 }
 
-// dataDirFlag matches the --data-dir flag of a printed restore command.
-var dataDirFlag = regexp.MustCompile(` --data-dir \S+ `)
-
-// runRestoreCommands finds the etcdutl command for each member in the output of
-// "parallax check-snapshot", restores the member with it, and restarts the cluster.
+// runRestoreCommands follows the steps in the output of "parallax check-snapshot": it restores each
+// member with etcdutl, stops the cluster, puts the restored data in place, and starts the cluster.
 func (b *backupFixture) runRestoreCommands(output string) {
 	b.t.Helper()
 	etcdutl, err := binary.Etcdutl(b.t.Context())
 	require.NoError(b.t, err)
+	run := func(m *cluster.Member, pattern string) {
+		line := regexp.MustCompile(`(?m)^ +` + pattern + `.*`).FindString(output)
+		require.NotEmpty(b.t, line, "no command matches %q in\n%s", pattern, output)
+		cmd := exec.CommandContext(b.t.Context(), "bash", "-c", `etcdutl() { "$0" "$@"; };`+line, etcdutl)
+		cmd.Env = append(os.Environ(), "DATA_DIR="+m.DataDir)
+		out, err := cmd.CombinedOutput()
+		require.NoError(b.t, err, "%s\n%s", line, out)
+	}
+
+	for _, m := range b.c.Members {
+		run(m, "etcdutl .* --name "+m.Name+" ")
+	}
 	for _, m := range b.c.Members {
 		require.NoError(b.t, m.Kill()) // a graceful stop would wait for the open watch
-
-		_, line, found := strings.Cut(output, "  etcdutl ")
-		for found && !strings.Contains(line[:strings.IndexByte(line, '\n')], " --name "+m.Name+" ") {
-			_, line, found = strings.Cut(line, "  etcdutl ")
-		}
-		if !found {
-			b.t.Fatalf("no restore command for %s in\n%s", m.Name, output)
-		}
-		line, _, _ = strings.Cut(line, "\n")
-		line = dataDirFlag.ReplaceAllString(line, " --data-dir "+m.DataDir+" ")
-
-		require.NoError(b.t, os.Rename(m.DataDir, filepath.Join(b.t.TempDir(), "moved")))
-		out, err := exec.CommandContext(b.t.Context(), "bash", "-c", etcdutl+" "+line).CombinedOutput()
-		require.NoError(b.t, err, "%s\n%s", line, out)
+		run(m, "mv ")
 		m.ID = 0
 	}
 	require.NoError(b.t, b.c.StartAll(b.t.Context()))

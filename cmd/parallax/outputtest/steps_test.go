@@ -73,7 +73,8 @@ func TestCheck_PrintsOnlyCommandsThatAreAccepted(t *testing.T) {
 					if len(reporttest.Commands(r, "repair remove")) != want {
 						t.Errorf("got the steps %q, want %d repairs", r.NextSteps, want)
 					}
-					for _, call := range clitest.ShellCalls(t, strings.Join(reporttest.Commands(r, ""), "\n")) {
+					script := "DATA_DIR=/data\n" + strings.Join(reporttest.Commands(r, ""), "\n")
+					for _, call := range clitest.ShellCalls(t, script) {
 						if call[0] == "parallax" {
 							f.expectAccepted(t, call[1:])
 						}

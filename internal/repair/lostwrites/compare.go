@@ -312,6 +312,29 @@ func markPossibleExpiries(losses []lostWrite, replaced *database.DB) {
 	}
 }
 
+// markPossibleDamage marks a write as unconfirmed if the kept members have a write to the same key with
+// the same revision and version, because that is how a damaged value looks. If any other loss is
+// confirmed, the member has applied writes differently, and the numbers may match by coincidence.
+func markPossibleDamage(losses []lostWrite, replaced *database.DB, kept keptMembersHistory) {
+	hasTwin := func(l lostWrite) bool {
+		writes := kept.writesTo(l.record.Key)
+		i := slices.IndexFunc(writes, func(w *database.Record) bool { return w.Position == l.record.Position })
+		if l.record.IsTombstone || i < 0 || writes[i].Version != l.record.Version {
+			return false
+		}
+		// If the replaced member has the kept members' write too, the lost write is an additional one.
+		return countByContentHash(replaced.Records.History(l.record.Key))[contentHash(writes[i])] == 0
+	}
+	if slices.ContainsFunc(losses, func(l lostWrite) bool { return l.isLossConfirmed && !hasTwin(l) }) {
+		return
+	}
+	for i, l := range losses {
+		if hasTwin(l) {
+			losses[i].kind, losses[i].isLossConfirmed = report.LossPossibleDamage, false
+		}
+	}
+}
+
 // countMissingKeys returns the number of keys that the replaced member lacks because of an
 // unconfirmed deletion.
 func countMissingKeys(losses []lostWrite, replaced *database.DB) (n int64) {

@@ -111,7 +111,9 @@ func listedKeys(r *report.Report) string {
 func TestRun_ListsLostWrites(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct{ script, want string }{
-		"retry with another value":     {"K:a=1 R:a=2", "a different_value"},
+		"retry with another value":     {"K:b=1 K:a=1 R:a=2", "a different_value"},
+		"same revision and version":    {"K:a=1 R:a=2", "a possible_damage?"},
+		"the same, with another loss":  {"K:a=1 R:a=2 R:b=1", "a different_value, b extra_key"},
 		"retry with the same value":    {"K:a=1 b=1 R:a=1", ""},
 		"other revision numbers":       {"K:a=1 b=1 b=2 c=1 c=", ""},
 		"changed after the stop":       {"a=1 b=1 K:a=2 K:b= K:c=1", ""},

@@ -95,12 +95,15 @@ func TestCommands_ContainNoPassword(t *testing.T) {
 	}
 }
 
+// setDataDir is the line that must precede the commands of a restore if the data directory is unknown.
+const setDataDir = "DATA_DIR='/etcd data'\n"
+
 func TestCommands_PassHostileNamesUnchanged(t *testing.T) {
 	expectArgs := func(t *testing.T, commands string, want ...string) {
 		t.Helper()
 		join := func(args []string) string { return "\x00" + strings.Join(args, "\x00") + "\x00" }
 		hasArgs := func(call []string) bool { return strings.Contains(join(call), join(want)) }
-		if calls := clitest.ShellCalls(t, commands); !slices.ContainsFunc(calls, hasArgs) {
+		if calls := clitest.ShellCalls(t, setDataDir+commands); !slices.ContainsFunc(calls, hasArgs) {
 			t.Errorf("no call has the arguments %q: %q", want, calls)
 		}
 	}
@@ -121,8 +124,9 @@ func TestCommands_PassHostileNamesUnchanged(t *testing.T) {
 			path := filepath.Join(dir, name)
 			etcdtest.WriteSnapshot(t, path, etcdtest.Database{Records: etcdtest.BaseRecords()})
 			expectArgs(t, c.printedCommands(t, "check-snapshot", "--", name), "--restore-commands", "--", name)
-			expectArgs(t, c.printedCommands(t, "check-snapshot", "--restore-commands", "--", name),
-				"restore", path, "--name", name)
+			commands = c.printedCommands(t, "check-snapshot", "--restore-commands", "--", name)
+			expectArgs(t, commands, "restore", path, "--name", name)
+			expectArgs(t, commands, "/etcd data/member")
 
 			f := newFixture("", restore, manual("k3s", ""))
 			f.SnapshotCheck.Restore.Path = path

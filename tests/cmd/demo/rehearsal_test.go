@@ -63,7 +63,7 @@ func (r rehearsal) rehearseRepair() {
 	remove.finish()
 
 	rejoin := r.start(repeat(r.block("repair rejoin") + " --yes"))
-	rejoin.waitFor("ACTION: Move the old data")
+	rejoin.waitFor(`ACTION: Rename "member"`)
 	r.run(r.block("democtl start"), `\A\z`)
 	rejoin.waitFor("Repair complete")
 	rejoin.finish()

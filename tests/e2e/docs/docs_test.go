@@ -22,6 +22,7 @@ var skippedCommands = map[string]string{
 	"journalctl -u parallax ":                "there is no systemd",
 	"systemctl try-restart kubelet":          "there is no kubelet",
 	"crictl ":                                "there is no kubelet",
+	"pgrep -a kube-apiserver ":               "there is no control-plane node",
 	"timeout 120 sh -c 'until crictl ":       "there is no kubelet",
 	"export ETCDCTL_CACERT=/etc/kubernetes/": "there is no control-plane node",
 	"export ETCDCTL_CERT=/etc/kubernetes/":   "there is no control-plane node",
@@ -38,7 +39,9 @@ var skippedCommands = map[string]string{
 
 	// These commands would change the host that runs the tests.
 	"mkdir -p /var/lib/parallax && touch ": "see make test-kubernetes",
-	"mkdir -p /etc/kubernetes/":            "there is no control-plane node",
+	"live=/etc/kubernetes/":                "see TestRunbook_StopKeepsOriginalManifests",
+	"mkdir -p $saved ":                     "see TestRunbook_StopKeepsOriginalManifests",
+	"if test -e $saved/":                   "see TestRunbook_StopKeepsOriginalManifests",
 	"mv /etc/kubernetes/":                  "there is no control-plane node",
 	"k3s server ":                          "e2e/operator runs it on a model of k3s",
 	"mv /var/lib/rancher/":                 "e2e/operator runs it on a model of k3s",

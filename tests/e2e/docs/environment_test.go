@@ -10,6 +10,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/etcd-parallax/parallax/internal/testutil"
@@ -86,9 +87,9 @@ func (e *testEnv) substitutions() []string {
 var cheapLogins = []string{"--bcrypt-cost=4"}
 
 // placeholderPattern matches an upper-case word, which readers replace with a
-// value from the output of an earlier command. It includes a leading $, so that
-// shell variables are left alone.
-var placeholderPattern = regexp.MustCompile(`\$?\b[A-Z][A-Z_]+\b`)
+// value from the output of an earlier command. It includes a leading $ or ${, so
+// that shell variables are left alone.
+var placeholderPattern = regexp.MustCompile(`(\$\{?)?\b[A-Z][A-Z_]+\b`)
 
 // substitute replaces the addresses, paths and placeholders in a command.
 func (r *docRunner) substitute(text string) string {
@@ -184,9 +185,20 @@ func (e *testEnv) initialCluster() string {
 	return strings.Join(peers, ",")
 }
 
-// restoreCluster runs a snapshot restore command once for each member, restarts
-// the cluster, and checks that it is consistent.
-func (r *docRunner) restoreCluster(text string) {
+// runOnEachHost runs a command once for each member, with DATA_DIR set to the
+// member's data directory.
+func (r *docRunner) runOnEachHost(text string) {
+	r.Helper()
+	original := r.target
+	for _, r.target = range r.plainCluster.Members {
+		r.runToCompletion("DATA_DIR=" + r.target.DataDir + "\n" + r.substitute(text))
+	}
+	r.target = original
+}
+
+// restoreMembers runs a snapshot restore command for each member, while the
+// cluster is still running.
+func (r *docRunner) restoreMembers(text string) {
 	r.Helper()
 	highest := int64(0)
 	for _, m := range r.plainCluster.Members {
@@ -194,16 +206,19 @@ func (r *docRunner) restoreCluster(text string) {
 		require.NoError(r.T, err)
 		highest = max(highest, status.Header.Revision)
 	}
-	text = strings.ReplaceAll(text, "BUMP", fmt.Sprint(highest+1_000_000_000))
+	r.runOnEachHost(strings.ReplaceAll(text, "BUMP", fmt.Sprint(highest+1_000_000_000)))
+}
 
+// replaceData stops the cluster, runs the command that puts the restored data
+// in place, starts the cluster, and checks that it is consistent.
+func (r *docRunner) replaceData(text string) {
+	r.Helper()
 	require.NoError(r.T, r.plainCluster.StopAll())
-	original := r.target
-	for _, r.target = range r.plainCluster.Members {
-		require.NoError(r.T, os.RemoveAll(r.target.DataDir))
-		r.runToCompletion(r.substitute(text))
-		r.target.ID = 0
+	r.runOnEachHost(text)
+	for _, m := range r.plainCluster.Members {
+		assert.FileExists(r.T, filepath.Join(m.DataDir, "member.~1~/snap/db"), "the old data is gone")
+		m.ID = 0
 	}
-	r.target = original
 
 	require.NoError(r.T, r.plainCluster.StartAll(r.Context()))
 	r.isDivergent = false

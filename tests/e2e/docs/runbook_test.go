@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/fstest"
 	"time"
 
 	"github.com/stretchr/testify/assert"
@@ -285,7 +286,7 @@ func TestRunbook_IdentifiesRebootstrappedMember(t *testing.T) {
 
 // repairTarget runs the two repair commands of a section with --manual, and
 // starts the target when asked to. The target must be stopped. Its old data is
-// left in a directory with the suffix ".old".
+// left in "member.old" in its data directory.
 func (r *docRunner) repairTarget(topic string) {
 	r.Helper()
 	const flags = " --manual --member NAME --yes --repair-dir repair"
@@ -303,7 +304,7 @@ func (r *docRunner) repairTarget(topic string) {
 			r.target.Flags = append(r.target.Flags, line)
 		}
 		if line == "--initial-cluster-state=existing" {
-			require.NoError(r.T, os.Rename(r.target.DataDir, r.target.DataDir+".old"))
+			require.NoError(r.T, os.Rename(r.target.DataDir+"/member", r.target.DataDir+"/member.old"))
 			require.NoError(r.T, r.target.Launch(r.Context()))
 		}
 	}
@@ -336,7 +337,7 @@ func TestRunbook_RepairsWhileAnotherMemberIsDown(t *testing.T) {
 	r.repairTarget("member-down")
 	r.assertClusterHealthy()
 
-	example := strings.NewReplacer("FILE", divergent.DataDir+".old", "KEPT_NAME", good.Name,
+	example := strings.NewReplacer("FILE", divergent.DataDir+"/member.old", "KEPT_NAME", good.Name,
 		"/config/limits", configMapKey(3))
 	r.runToCompletion(example.Replace(r.runbookCommand("lost-writes", "--file")) + " --endpoints=$ALL")
 	r.runToCompletion(example.Replace(r.runbookCommand("lost-writes", "jq ")) + " | grep -x wrong")
@@ -386,6 +387,41 @@ func TestRunbook_KeepsDivergentLeaseAlive(t *testing.T) {
 	r.runRunbookCommand("lease", "keep-alive")
 	if ttl := remainingTTL(); float64(ttl)+time.Since(startedAt).Seconds() < 58 {
 		t.Errorf("the lease expires in %d s, so it was not renewed", ttl)
+	}
+}
+
+// TestRunbook_StopKeepsOriginalManifests runs the commands that stop etcd and
+// kube-apiserver on a kubeadm node, in a scratch directory.
+func TestRunbook_StopKeepsOriginalManifests(t *testing.T) {
+	t.Parallel()
+	script := "crictl() { :; }\n"
+	for _, c := range runbookSection(t, "stop") {
+		if script += c.text; strings.HasPrefix(c.text, "crictl pods ") {
+			break // the remaining commands start the Pods again
+		}
+	}
+
+	for name, files := range map[string]fstest.MapFS{
+		"without a repair": {"manifests/etcd.yaml": {Data: []byte("original")}},
+		"after repair undo": {
+			"manifests/etcd.yaml":       {Data: []byte("temporary copy")},
+			"parallax-repair/etcd.yaml": {Data: []byte("original")},
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			dir := t.TempDir()
+			files["manifests/kube-apiserver.yaml"] = &fstest.MapFile{Data: []byte("original")}
+			require.NoError(t, os.CopyFS(dir, files))
+			r := &docRunner{T: t, testEnv: &testEnv{dir: dir}}
+			r.runToCompletion(strings.ReplaceAll(script, "/etc/kubernetes", "."))
+
+			for _, manifest := range []string{"etcd.yaml", "kube-apiserver.yaml"} {
+				assert.NoFileExists(t, filepath.Join(dir, "manifests", manifest))
+				saved, err := os.ReadFile(filepath.Join(dir, "parallax-repair", manifest))
+				require.NoError(t, err)
+				assert.Equal(t, "original", string(saved), manifest)
+			}
+		})
 	}
 }
 

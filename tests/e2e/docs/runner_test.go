@@ -49,7 +49,11 @@ var variableAssignment = regexp.MustCompile(`^(export )?([A-Z_]+=("[^"]*"|\S+)\s
 // command and runs it in the way that suits its kind.
 func (r *docRunner) runCommand(text string) {
 	if strings.HasPrefix(strings.TrimSpace(text), "etcdutl snapshot restore ") {
-		r.restoreCluster(text)
+		r.restoreMembers(text)
+		return
+	}
+	if strings.HasPrefix(strings.TrimSpace(text), "mv -T --backup=numbered ") {
+		r.replaceData(text)
 		return
 	}
 	before, after := r.manualSteps(text)

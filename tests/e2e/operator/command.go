@@ -54,7 +54,7 @@ func shell(ctx context.Context, varLib, script string) *exec.Cmd {
 	if os.Geteuid() != 0 {
 		args = append(args, "--user", "--map-root-user")
 	}
-	args = append(args, "sh", "-c", `mount -n --bind "$0" /var/lib && eval "$1"`, varLib, script)
+	args = append(args, "sh", "-c", `mount -n --rbind "$0" /var/lib && eval "$1"`, varLib, script)
 	cmd := exec.CommandContext(ctx, "unshare", args...)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
 	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
@@ -241,9 +241,9 @@ func (c *Command) RunOnce() {
 		script = "exec " + script // so that signals reach parallax rather than the shell
 	}
 	cmd := shell(ctx, c.path("/var/lib"), "cd || exit\n"+script)
-	cmd.Env = []string{
+	cmd.Env = append([]string{
 		"HOME=" + homeDir, "PATH=" + o.binDir + ":" + os.Getenv("PATH"), "GOCOVERDIR=" + os.Getenv("GOCOVERDIR"),
-	}
+	}, c.shellVariables...)
 
 	pipe, err := cmd.StdoutPipe()
 	require.NoError(o.T, err)

@@ -28,6 +28,8 @@ type host struct {
 	// variables holds NAME=value pairs that override etcd's environment if Layout.usesVariables is
 	// set.
 	variables []string
+	// shellVariables holds the NAME=value pairs that the operator has set in this host's shell.
+	shellVariables []string
 	// server is the host that the "server:" setting of k3s names, if any.
 	server *host
 
@@ -150,11 +152,11 @@ func (h *host) hasData() bool {
 	return err == nil
 }
 
-// moveDataAside renames the data directory and any separate WAL directory, so that etcd starts
-// empty.
+// moveDataAside renames "member" in the data directory, and any separate WAL directory, so that etcd
+// starts empty.
 func (h *host) moveDataAside() {
 	h.isDamaged = false
-	for _, dir := range []string{h.DataDir, h.DataDir + "-wal"} {
+	for _, dir := range []string{filepath.Join(h.DataDir, "member"), h.DataDir + "-wal"} {
 		if err := os.Rename(dir, dir+"."+rand.Text()); !os.IsNotExist(err) {
 			require.NoError(h.o.T, err)
 		}

@@ -152,6 +152,9 @@ func (v *visit) holds(step report.Step) bool {
 // new report.
 func (v *visit) take(step report.Step) (isLast bool) {
 	if step.Action == "" {
+		if strings.Contains(step.Text, "to the same path there") {
+			v.copySnapshot()
+		}
 		return v.takeProcedure(step.Command)
 	}
 	h := v.target(step)
@@ -222,7 +225,13 @@ func (v *visit) record(step report.Step, target *host) {
 	}
 }
 
-var dataDirPattern = regexp.MustCompile(`--data-dir (\S+)`)
+// copySnapshot copies the snapshot that is to be restored to the same path on each host.
+func (v *visit) copySnapshot() {
+	path := v.report.SnapshotCheck.Restore.Path
+	for _, h := range v.here.others() {
+		h.receive(v.here.path(path), path)
+	}
+}
 
 // takeRestoreStep carries out one step of restoring the cluster from a snapshot. h is the step's
 // target, if any.
@@ -237,16 +246,20 @@ func (v *visit) takeRestoreStep(step report.Step, h *host) {
 		v.Command(v.here.Member, step.Command).Run() // AssertHealthy judges the list
 	case v.layout.isK3s:
 		v.takeK3sRestoreStep(step)
+	case action == report.ActionRestore:
+		if strings.Contains(step.Text, "set DATA_DIR") {
+			h.shellVariables = []string{"DATA_DIR=" + h.DataDir}
+		}
+		h.mustRun(step.Command)
 	case action == report.ActionStopAll:
-		path := v.report.SnapshotCheck.Restore.Path
 		for _, h := range v.hosts() {
 			require.NoError(v.T, h.Kill())
-			h.moveDataAside()
-			h.receive(v.here.path(path), path)
 		}
-	case action == report.ActionRestore:
-		h.mustRun(step.Command)
-		require.NoError(v.T, os.Rename(h.path(dataDirPattern.FindStringSubmatch(step.Command)[1]), h.DataDir))
+	case action == report.ActionReplaceData:
+		for _, h := range v.hosts() {
+			h.mustRun(step.Command)
+			h.isDamaged = false
+		}
 	case action == report.ActionStartAll:
 		for _, h := range v.hosts() {
 			h.launch()

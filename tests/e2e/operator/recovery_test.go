@@ -244,11 +244,13 @@ func TestOperator_NoticesRestoreToWrongDirectory(t *testing.T) {
 	here.receive(o.Snapshot(here.Member), backupFile)
 	r, _ := o.Report(here.Member, o.typed("check-snapshot --restore-commands "+strconv.Quote(backupFile)))
 	v := &visit{Operator: o, here: here, report: r}
+	v.copySnapshot()
 	require.NoError(o.T, o.StopAll())
 	for _, step := range r.NextSteps {
 		if h := v.target(step); step.Action == report.ActionRestore {
-			h.receive(here.path(backupFile), backupFile)
-			h.mustRun(step.Command) // into a directory that etcd does not use
+			h.shellVariables = []string{"DATA_DIR=/var/lib/unused"}
+			h.mustRun(step.Command)
+			h.mustRun(o.StepWith(r, report.ActionReplaceData).Command)
 		}
 	}
 	require.NoError(o.T, o.StartAll(t.Context()))
