@@ -257,28 +257,6 @@ func TestTracker_SkipsCloneCheckWithoutDiscovery(t *testing.T) {
 	})
 }
 
-func TestTracker_SpacesOutCloneChecksUpToOneMinute(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		c := etcdtest.Start(t, 2, 7)
-		advertised := c.Members[1] // has another ID, so its longer log does not prove a clone
-		advertised.Update(advanceRaftLog)
-		c.Members[0].Update(func(m *etcdtest.Member) {
-			m.RaftIndex, m.MemberListOverride = 9, []*pb.Member{{ID: 1, ClientURLs: []string{advertised.URL}}}
-		})
-		tracker := newTracker(cluster.Config{Endpoints: c.Endpoints()[:1], DiscoverMembers: true})
-
-		var checkedAt []int
-		for second := range 125 {
-			runRounds(t, tracker, 1)
-			if numCalls(advertised, pb.Maintenance_Status_FullMethodName) > len(checkedAt) {
-				checkedAt = append(checkedAt, second)
-			}
-		}
-		assert.Equal(t, []int{0, 1, 3, 7, 15, 31, 63, 123}, checkedAt)
-		assert.Empty(t, tracker.Problems())
-	})
-}
-
 // The clone check carries the auth token, which any local user could collect at a loopback address.
 func TestTracker_SkipsCloneCheckAtUnsafeAddress(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

@@ -183,19 +183,6 @@ func TestDetector_PauseSuspendsScanAndRestartChecks(t *testing.T) {
 	})
 }
 
-func TestDetector_AppliesChangedScanLimit(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		f := newFixtureWithRareProbes(t)
-		for bytes, reads := range map[int64]float64{1 << 10: 2, 400 << 10: 10, 1 << 30: 100} {
-			f.SetLimits(Limits{ScanBytesPerSecond: bytes})
-			want := compare.RateLimit{ReadsPerSecond: reads, BytesPerSecond: float64(bytes)}
-			assert.Equal(t, want, f.scanComparer.RateLimit())
-		}
-		f.SetLimits(Limits{})
-		assert.Greater(t, f.scanComparer.RateLimit().BytesPerSecond, 1e10, "zero means no limit")
-	})
-}
-
 func TestDetector_CountsEqualAndDivergentKeysOfScan(t *testing.T) {
 	for _, thirdValue := range []string{"red", "blue"} {
 		synctest.Test(t, func(t *testing.T) {

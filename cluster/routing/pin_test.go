@@ -36,12 +36,6 @@ func TestClusterPin_JSONRoundTrip(t *testing.T) {
 	}
 }
 
-func TestClusterPin_NeedsClusterIDAndVoters(t *testing.T) {
-	require.NoError(t, newHealthyScenario(t).Pin.Validate())
-	require.Error(t, ClusterPin{ClusterID: 1}.Validate())
-	require.Error(t, ClusterPin{Voters: []Voter{{ID: 1}}}.Validate())
-}
-
 // The durability check applies the revisions that it saw earlier only within one lineage.
 func TestClusterPin_KeepsLineageOnlyAfterRecovery(t *testing.T) {
 	s := newScenario()

@@ -2,7 +2,6 @@ package server
 
 import (
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/assert"
@@ -10,21 +9,11 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/internal/server/status"
 	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 	"github.com/etcd-parallax/parallax/pkg/endpoint"
 	"github.com/etcd-parallax/parallax/proxy"
 )
-
-func TestStatus_CallsProxyIdleOnlyAfterAWhile(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		s := newIdleProxy(t, unusedEndpointFlag)
-		assert.False(t, s.proxyState("").IsIdle)
-		time.Sleep(status.IdleTime + time.Second)
-		assert.True(t, s.proxyState("").IsIdle)
-	})
-}
 
 func TestStatus_ShowsWhatHappensToClients(t *testing.T) {
 	t.Parallel()

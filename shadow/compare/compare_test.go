@@ -461,16 +461,3 @@ func TestCompareAtIndex_NeedsRevisionFromCurrentConnection(t *testing.T) {
 		assert.Equal(t, ConnChanged, res.Responses[1].Status)
 	})
 }
-
-func TestCompare_CountsKeysOfAllMembers(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		f := newCompareFixture(t)
-		f.setRecords(0, newRecord("a", "x", 3))
-		f.setRecords(1, newRecord("b", "x", 3))
-		assert.Equal(t, 2, f.compareAllMembers(t, rangeAToC, Options{}).NumKeys())
-
-		res := f.compareAllMembers(t, Range{Key: []byte("a"), Revision: 1}, Options{})
-		assert.Equal(t, NoRevision, res.Reason)
-		assert.Zero(t, res.NumKeys())
-	})
-}

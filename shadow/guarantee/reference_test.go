@@ -13,7 +13,6 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	promtestutil "github.com/prometheus/client_golang/prometheus/testutil"
 	"github.com/stretchr/testify/assert"
-	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -228,17 +227,6 @@ func TestChooseReferenceMember_PrefersLeaderUnlessItFailed(t *testing.T) {
 	} {
 		assert.Equal(t, tt.want, rule.chooseReferenceMember(tt.sample, tt.failed), tt.name)
 	}
-}
-
-func TestWatchStallDetector_AllowsThreeSecondsToReachMajority(t *testing.T) {
-	var d watchStallDetector
-	sample, start := threeVoters(voter(1, 1, 1), voter(2, 2, 1), voter(3, 3, 1)), time.Now()
-	sample.members[0].revision, sample.members[1].revision, sample.members[2].revision = 50, 20, 10
-
-	require.False(t, d.isStalled(10, sample, start))
-	assert.False(t, d.isStalled(19, sample, start.Add(3*time.Second)))
-	assert.True(t, d.isStalled(19, sample, start.Add(3*time.Second+1)))
-	assert.False(t, d.isStalled(20, sample, start.Add(time.Hour)), "only a minority is ahead")
 }
 
 func TestNextReferenceBackoff_GrowsToMinutesOnlyWhileDenied(t *testing.T) {

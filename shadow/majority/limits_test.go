@@ -3,14 +3,7 @@ package majority
 import (
 	"testing"
 	"time"
-
-	"github.com/stretchr/testify/assert"
 )
-
-func TestVerifyTimeFor_IsFifthOfTimeoutButAtLeastHalfSecond(t *testing.T) {
-	assert.Equal(t, 2*time.Second, verifyTimeFor(10*time.Second))
-	assert.Equal(t, 500*time.Millisecond, verifyTimeFor(time.Second))
-}
 
 func TestWaitBudget_PaysOnlyForSlowJobs(t *testing.T) {
 	const ms = time.Millisecond

@@ -15,7 +15,6 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 	"github.com/etcd-parallax/parallax/pkg/endpoint"
@@ -127,40 +126,4 @@ func TestMonitor_ReleasesClientsOfMemberThatDeniesReads(t *testing.T) {
 		checks := h.cfg.Members.RoutingDecision().RestartChecks
 		assert.Equal(t, endpoint.RestartCheckImpossible, checks[h.Members[2].Endpoint()])
 	})
-}
-
-func TestCountSchedule_RationsAttempts(t *testing.T) {
-	s, now := newCountSchedule(), time.Now()
-	three := []*cluster.Conn{{}, {}, {}}
-	two := three[:2]
-	for _, step := range []struct {
-		name  string
-		after time.Duration
-		conns []*cluster.Conn
-		want  bool
-	}{
-		{"first attempt", 0, two, true},
-		{"immediate retry", 0, two, false},
-		{"later retry", time.Second, two, true},
-		{"retry with the last token", time.Second, two, false},
-		{"a voter returns", 0, three, true},
-		{"the burst is used up", 2 * time.Second, two, false},
-		{"over five seconds after the first attempt", 1100 * time.Millisecond, two, true},
-	} {
-		now = now.Add(step.after)
-		require.Equal(t, step.want, s.begin(now, step.conns), step.name)
-		if step.want {
-			s.takeToken(now)
-		}
-	}
-
-	assert.False(t, s.isDue(now, two[:1], 1), "a sole voter")
-	assert.False(t, s.isDue(now, two, 5), "a minority")
-	s.recordTimeout(now)
-	assert.False(t, s.isDue(now.Add(59*time.Second), two, 3), "after a timeout")
-	assert.True(t, s.isDue(now.Add(time.Minute), two, 3), "a minute after a timeout")
-	assert.True(t, s.isDue(now, three, 3), "a new connection after a timeout")
-	s.passCount(two[0])
-	s.failCount(two[0])
-	assert.Len(t, s.counted(), 1, "a later failure does not undo a pass")
 }

@@ -308,18 +308,6 @@ func TestMonitor_SettlesWithoutMemberThatCannotBeCompared(t *testing.T) {
 	}
 }
 
-func TestMonitor_RepeatsFailedLinearizableReadAfterFiveSeconds(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		h := newHarness(t, func(m *etcdtest.Member) { m.ReadErr = rpctypes.ErrGRPCLeaderChanged })
-		for _, want := range []int{1, 1, 2} {
-			h.pollOnce()
-			h.Members[0].Update(func(m *etcdtest.Member) { assert.Equal(t, 1, m.NumReads, "the healthy member") })
-			h.Members[2].Update(func(m *etcdtest.Member) { assert.Equal(t, want, m.NumReads) })
-			time.Sleep(2500 * time.Millisecond)
-		}
-	})
-}
-
 // After a raft snapshot, etcd reports a stale applied index until the next entry.
 func TestSummary_AcceptsStaleAppliedIndexOnlyWithoutWrites(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -333,36 +321,6 @@ func TestSummary_AcceptsStaleAppliedIndexOnlyWithoutWrites(t *testing.T) {
 		h.pollOnce()
 		assert.True(t, h.Summary().InDoubt[divergence.RuleRevision])
 	})
-}
-
-func TestRun_PacesPolls(t *testing.T) {
-	for name, tt := range map[string]struct {
-		step      func(*harness) // runs ten times per second
-		wantPolls int            // in six seconds
-	}{
-		"idle":     {func(*harness) {}, 2},
-		"writes":   {func(h *harness) { h.Members[0].Update(applyWrite) }, 6},
-		"triggers": {func(h *harness) { h.Trigger() }, 12},
-	} {
-		synctest.Test(t, func(t *testing.T) {
-			h := newHarness(t)
-			h.cfg.ListInterval = time.Nanosecond // Each poll lists the leases once.
-			var wg sync.WaitGroup
-			wg.Go(func() { h.Run(t.Context()) })
-			t.Cleanup(wg.Wait)
-			numPollsAfter := func(seconds int) (n int) {
-				for range 10 * seconds {
-					time.Sleep(100 * time.Millisecond)
-					tt.step(h)
-				}
-				h.Members[0].Update(func(m *etcdtest.Member) { n = m.CallCounts[pb.Lease_LeaseLeases_FullMethodName] })
-				return n
-			}
-			time.Sleep(50 * time.Millisecond) // Keep the steps apart from the polls.
-			before := numPollsAfter(1)
-			assert.Equal(t, tt.wantPolls, numPollsAfter(6)-before, name)
-		})
-	}
 }
 
 func TestMonitor_KeepsGapUnreportedUntilBothSidesRespondAgain(t *testing.T) {

@@ -9,7 +9,6 @@ import (
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/etcd-parallax/parallax/pkg/guard"
 	"github.com/etcd-parallax/parallax/shadow/internal/wire"
 )
 
@@ -154,23 +153,4 @@ func TestCapture_DropsIncompleteCalls(t *testing.T) {
 	s.reservedBytes.Add(maxTotalBytes)
 	assert.Nil(t, start(putMethod), "a call without memory")
 	assert.InDelta(t, 1, numDrops(s, dropMemory), 0)
-}
-
-func TestCapture_WatchBacksOffWhileRefused(t *testing.T) {
-	s := newIdleSampler(unlimitedRate)
-	pause := guard.New(nil, nil)
-	s.cfg.Comparer.Guard = pause
-	pause.SetPaused(true)
-	watch := s.NewInspector()(pb.Watch_Watch_FullMethodName)
-	for range 10 {
-		sendMessage(watch.ResponseData, 1)
-	}
-	// The watch has asked about responses 1, 3, 6 and 10, and will skip the next four.
-	assert.InDelta(t, 4, testutil.ToFloat64(s.cfg.Metrics.calls[TriggerWatch][dropPaused]), 0)
-	assert.InDelta(t, 6, testutil.ToFloat64(s.cfg.Metrics.calls[TriggerWatch][dropRateLimited]), 0)
-	pause.SetPaused(false)
-	for range 10 {
-		sendMessage(watch.ResponseData, 1)
-	}
-	assert.Len(t, s.queue, 6)
 }

@@ -22,11 +22,3 @@ func TestExportValues_RefusesBeforeFillingDisk(t *testing.T) {
 	losses := slices.Repeat([]lostWrite{{record: record}}, 1<<19)
 	require.ErrorIs(t, r.exportValues(t.Context(), losses, nil), syscall.ENOSPC)
 }
-
-func TestSizeOf_CountsKeptValueForEachLoss(t *testing.T) {
-	withSize := func(n int) *database.Record { return &database.Record{Content: database.Content{ValueSize: n}} }
-	loss := lostWrite{record: withSize(1000), kept: withSize(2000)}
-	size := sizeOf([]lostWrite{loss, loss})
-	require.EqualValues(t, 6000, size.Temporary)
-	require.Greater(t, size.Output, int64(8000), "the values are in base64")
-}

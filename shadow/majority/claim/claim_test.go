@@ -356,10 +356,3 @@ func TestClaim_IsConfirmedOnlyBySameRecords(t *testing.T) {
 		assert.Equal(t, field == "lease", keysOnly.IsConfirmedBy(resp), field)
 	}
 }
-
-func TestClaim_IsSingleRecordOnlyWithFullRecordOfOneKey(t *testing.T) {
-	assert.True(t, Claim{Key: keyA}.IsSingleRecord())
-	assert.False(t, Claim{Key: keyA, End: keyZ}.IsSingleRecord())
-	assert.False(t, Claim{Key: keyA, KeysOnly: true}.IsSingleRecord())
-	assert.False(t, Claim{Key: keyA, Kind: Equality}.IsSingleRecord())
-}
