@@ -11,6 +11,7 @@ import (
 	"context"
 	"fmt"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"runtime"
 	"strings"
@@ -95,19 +96,13 @@ func IsBefore(version, release string) bool { return cluster.ParseVersion(versio
 // "3.6.18", building it first if necessary.
 func Etcd(ctx context.Context, version string) (string, error) {
 	pkg := "go.etcd.io/etcd/server/v3"
-	var env []string
 	switch {
-	case IsBefore(version, "3.3.0"):
-		pkg = "github.com/coreos/etcd"
-		// When built with a newer Go toolchain, etcd 3.2 crashes at startup in
-		// github.com/ugorji/go.
-		env = []string{"GOTOOLCHAIN=go1.21.13"}
 	case IsBefore(version, "3.4.0"):
 		pkg = "github.com/coreos/etcd"
 	case IsBefore(version, "3.5.0"):
 		pkg = "go.etcd.io/etcd" // etcd was a single module before 3.5
 	}
-	return buildPinned(ctx, version, "etcd", pkg, env...)
+	return buildPinned(ctx, version, "etcd", pkg)
 }
 
 // Etcdctl returns the path of the etcdctl binary, building it if necessary.
@@ -128,7 +123,7 @@ func Etcdutl(ctx context.Context) (string, error) {
 
 // buildPinned builds pkg as tests/bin/<version>/<name> and returns that path.
 // A pinned version never changes, so an existing binary is reused.
-func buildPinned(ctx context.Context, version, name, pkg string, env ...string) (string, error) {
+func buildPinned(ctx context.Context, version, name, pkg string) (string, error) {
 	root, err := sourceRoot()
 	if err != nil {
 		return "", err
@@ -144,8 +139,39 @@ func buildPinned(ctx context.Context, version, name, pkg string, env ...string) 
 		fmt.Fprintf(os.Stderr, "building %s %s, which takes a minute or two\n", name, version)
 		// etcd and etcdctl are compiled with the same compiler flags as Parallax,
 		// so that the demo compiles their shared dependencies only once.
-		return goBuild(ctx, module, output, pkg, []string{"-ldflags=-s -w"}, append(env, "CGO_ENABLED=0")...)
+		flags := []string{"-ldflags=-s -w"}
+		if IsBefore(version, "3.3.0") {
+			dir, err := os.MkdirTemp("", "parallax-codec-")
+			if err != nil {
+				return err
+			}
+			defer os.RemoveAll(dir)
+			if err := patchCodec(ctx, module, dir); err != nil {
+				return err
+			}
+			flags = append(flags, "-modfile="+filepath.Join(dir, "go.mod"))
+		}
+		return goBuild(ctx, module, output, pkg, flags, "CGO_ENABLED=0")
 	})
+}
+
+// patchCodec writes a go.mod to dir with which etcd 3.2 uses a corrected copy of github.com/ugorji/go.
+// The original has a base64 alphabet with a repeated character, for which Go 1.22 and later panic.
+func patchCodec(ctx context.Context, module, dir string) error {
+	cmd := exec.CommandContext(ctx, "sh", "-ec", `codec=github.com/ugorji/go
+		go mod download $codec
+		cp -R "$(go list -m -f '{{.Dir}}' $codec)" "$1/codec"
+		chmod -R u+w "$1"
+		echo "module $codec" >"$1/codec/go.mod"
+		sed -i 's/0123456789__"/0123456789_."/' "$1/codec/codec/gen.go"
+		cp go.mod go.sum "$1"
+		go mod edit -replace "$codec=$1/codec" "$1/go.mod"`, "sh", dir)
+	cmd.Dir = module
+	cmd.Env = append(os.Environ(), "GOWORK=off")
+	if out, err := cmd.CombinedOutput(); err != nil {
+		return fmt.Errorf("patch github.com/ugorji/go: %w\n%s", err, out)
+	}
+	return nil
 }
 
 // buildOnce returns the path tests/bin/<dir>/<name>. If that file is missing, it calls build to
