@@ -343,6 +343,13 @@ func (c *Cluster) temporaryProblem(e endpoint.Endpoint) cluster.Problem {
 // removal or a cluster reset, these endpoints are the only sign that more
 // members are expected to rejoin.
 func (c *Cluster) UnreachableNonMembers() []cluster.Problem {
+	// The endpoint that led to the saved voters is often a loopback address, which its member does not
+	// advertise. If a listed member is down, that member explains the endpoint's silence.
+	isDown := func(m *cluster.Member) bool { return m.Liveness() < cluster.Responding }
+	if c.SavedVotersNote != "" && slices.ContainsFunc(c.View().Members, isDown) {
+		return nil
+	}
+
 	// A member may be reached at a URL that it does not advertise, so collect both the advertised
 	// URLs and the URLs in use.
 	memberURLs := map[string]bool{}

@@ -35,15 +35,17 @@ func (t *Target) discoverThroughSavedVoters(
 
 	extended := *t
 	extended.Seeds = slices.Concat(others, t.Seeds)
+	urls := escape.Text(strings.Join(extended.SeedURLs()[:len(others)], ", "))
 	c, err := extended.discover(ctx, progress)
 	switch {
 	case FailureCode(err) == report.CodeLoginFailed:
 		return nil, err
 	case err != nil && FailureCode(err) == report.CodeConnectionFailed:
-		return nil, fmt.Errorf("%w\n  %w", silence, errSavedVotersSilent)
+		return nil, fmt.Errorf("%w\n  %w (%s); if they have moved, list the new addresses in --endpoints",
+			silence, errSavedVotersSilent, urls)
 	case err == nil && c.View().ClusterID == clusterID:
-		c.SavedVotersNote = escape.Text(fmt.Sprintf("%s does not respond, so Parallax uses the other voters that "+
-			"this host's proxy knows: %s", t.Seeds[0], strings.Join(extended.SeedURLs()[:len(others)], ", ")))
+		c.SavedVotersNote = fmt.Sprintf("%s does not respond, so Parallax uses the other voters that this host's "+
+			"proxy knows: %s", t.Seeds[0], urls)
 		progress.PrintOnce(c.SavedVotersNote)
 		return c, nil
 	case err == nil:
