@@ -23,10 +23,7 @@ import (
 )
 
 const (
-	// fatalPeerMemory is the resident size of each peer in bytes. The larger a process is, the later
-	// it closes its sockets after a crash.
-	fatalPeerMemory = 400e6
-	ballastPrefix   = "/ballast/"
+	ballastPrefix = "/ballast/"
 
 	intactPrefix  = "/intact/"
 	numIntactKeys = 1000
@@ -41,19 +38,24 @@ type fatalPeersEnv struct {
 	*cluster.Cluster
 	local, preferred *cluster.Member
 	peers            []*cluster.Member
+	// peerMiB is the resident size of each peer. The larger a process is, the later it closes its
+	// sockets after a crash.
+	peerMiB int
 }
 
 // TestMajority_TwoFatalPeersTrials measures how often one read of a record that is fatal on both
 // peers costs the quorum. It only logs that number, because a hedged request reaches the second peer
 // whenever the host is so slow that the first has not exited after 200 ms.
 //
-// The trials are subtests, so RUN='TwoFatalPeersTrials/^0' selects the first ten. The test is not
+// The trials are subtests, so RUN='TwoFatalPeersTrials/400/^0' selects the first ten. The test is not
 // parallel, because other tests would distort the result.
 func TestMajority_TwoFatalPeersTrials(t *testing.T) {
 	harness.SkipUnlessFull(t)
-	const numTrials = 40
-	e := startFatalPeersEnv(t)
+	t.Run("400MiB", func(t *testing.T) { startFatalPeersEnv(t, 400).runTrials(t, 40) })
+	t.Run("3GiB", func(t *testing.T) { startFatalPeersEnv(t, 3<<10).runTrials(t, 4) })
+}
 
+func (e *fatalPeersEnv) runTrials(t *testing.T, numTrials int) {
 	var numDiscarded, numCounted, numOnlyOtherPeer, numLost, numLostBeforeHedge int
 	for i := range numTrials {
 		passed := t.Run(fmt.Sprintf("%02d", i), func(t *testing.T) {
@@ -85,13 +87,14 @@ func TestMajority_TwoFatalPeersTrials(t *testing.T) {
 	require.Positive(t, numCounted, "no trial exercised the fatal read")
 }
 
-func startFatalPeersEnv(t *testing.T) *fatalPeersEnv {
+func startFatalPeersEnv(t *testing.T, peerMiB int) *fatalPeersEnv {
 	t.Helper()
 	ctx := t.Context()
 	c := cluster.StartT(t, cluster.Options{ElectionTimeout: time.Second, Prepare: func(m *cluster.Member) error {
 		// Let garbage stand in for a large database, which would make each restart slow.
 		m.Command = func(etcdPath string, flags []string) ([]string, error) {
-			return append([]string{"/usr/bin/env", "GOGC=off", "GOMEMLIMIT=500MiB", etcdPath}, flags...), nil
+			limit := fmt.Sprintf("GOMEMLIMIT=%dMiB", peerMiB*5/4)
+			return append([]string{"/usr/bin/env", "GOGC=off", limit, etcdPath}, flags...), nil
 		}
 		return nil
 	}})
@@ -101,6 +104,7 @@ func startFatalPeersEnv(t *testing.T) *fatalPeersEnv {
 	byID := slices.Clone(c.Members)
 	slices.SortFunc(byID, func(a, b *cluster.Member) int { return cmp.Compare(a.ID, b.ID) })
 	e := &fatalPeersEnv{Cluster: c, local: byID[1], preferred: byID[2], peers: c.OtherMembers(byID[1])}
+	e.peerMiB = peerMiB
 
 	_, err := c.Put(ctx, garbledKey, "v")
 	require.NoError(t, err)
@@ -154,11 +158,11 @@ func (e *fatalPeersEnv) runTrial(t *testing.T) map[*cluster.Member]time.Duration
 	return crashedAfter
 }
 
-// inflate makes m produce garbage until its resident size is fatalPeerMemory.
+// inflate makes m produce garbage until its resident size is e.peerMiB.
 func (e *fatalPeersEnv) inflate(t *testing.T, m *cluster.Member) {
 	t.Helper()
 	harness.Eventually(t, m.Name+" to grow", func() bool {
-		if harness.MemberMetrics(t, e.Cluster, m)["process_resident_memory_bytes"] >= fatalPeerMemory {
+		if harness.MemberMetrics(t, e.Cluster, m)["process_resident_memory_bytes"] >= float64(e.peerMiB<<20) {
 			return true
 		}
 		// To sort by value, etcd loads all of the records, although it returns only one key.
