@@ -38,8 +38,8 @@ func NewLog(environ []string, stdout, stderr io.Writer) *cobra.Command {
 		Short:   "Print the divergence log of a running instance",
 		Long: `The log command prints the divergence log of a running "parallax serve" on this
 host, or in this container. The log has one line for each key that differs. An
-instance keeps its last 16,384 lines in memory, so they do not survive a restart.
-Earlier lines are in the file that --divergence-log names, which is
+instance keeps its last 16,384 lines in memory, so they do not survive a
+restart. Earlier lines are in the file that --divergence-log names, which is
 /var/log/parallax/divergence.ndjson for the systemd service.
 
 If nothing listens on the default admin address when the command starts, it
