@@ -146,12 +146,14 @@ func TestRunbook_ReferencesInRepositoryExist(t *testing.T) {
 }
 
 // The operator may see only one section, so its output must define every shell
-// variable that its commands use.
+// variable that its commands use. The exception is a value that only the operator
+// knows, written as ${NAME:?} so that the command fails until the variable is set.
 func TestRun_DefinesShellVariablesItUses(t *testing.T) {
 	for topic := range TitlesByTopic() {
 		text, err := runRunbook(topic)
-		for _, match := range regexp.MustCompile(`\$\{?([A-Z]+)`).FindAllStringSubmatch(text, -1) {
-			if err != nil || strings.Count(text, "\n    "+match[1]+"=") != 1 {
+		for _, match := range regexp.MustCompile(`\$\{?([A-Z_]+)(:\?)?`).FindAllStringSubmatch(text, -1) {
+			isLeftToOperator := match[2] != ""
+			if err != nil || !isLeftToOperator && strings.Count(text, "\n    "+match[1]+"=") != 1 {
 				t.Errorf("%s does not define %s exactly once (error: %v)", topic, match[1], err)
 			}
 		}
