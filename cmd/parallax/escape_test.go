@@ -183,8 +183,8 @@ func TestServeEscapesTextFromEtcd(t *testing.T) {
 			})
 			kv := servetest.NewKVClient(t, clientAddr)
 			waitFor(t, "the key in the divergence log", func() bool {
-				// While a voter is down, only the keys that clients use are compared.
-				_, _ = kv.Range(t.Context(), newReadRequest(hostileKey))
+				// While a voter is down, only the keys that clients write are compared.
+				_, _ = kv.Put(t.Context(), &pb.PutRequest{Key: []byte(hostileKey)})
 				// A key with unprintable characters is encoded.
 				return strings.Contains(divergenceLog.String(), `"key":"base64:`)
 			})

@@ -200,9 +200,12 @@ func TestServe_SkipsMemberThatAdvertisesProxyAddress(t *testing.T) {
 
 	observedReads := func() float64 { return sumSeries("parallax_shadow_client_requests_total", `operation="read"`) }
 	const inconclusiveChecks = `parallax_shadow_comparisons_total` +
-		`{reason="unreachable",trigger="read",verdict="inconclusive"`
+		`{reason="unreachable",trigger="write",verdict="inconclusive"`
 	clientReads := startBackgroundReads(t, clientAddr)
-	waitFor(t, "reads to be checked", func() bool {
+	kv := servetest.NewKVClient(t, clientAddr)
+	waitFor(t, "keys to be checked", func() bool {
+		// Without the third voter, only the keys that clients write are compared.
+		_, _ = kv.Put(t.Context(), &pb.PutRequest{Key: []byte("/written")})
 		return observedReads() > 50 && sumSeries(inconclusiveChecks) > 20
 	})
 

@@ -206,7 +206,7 @@ func exitedMembers(c *cluster.Cluster) []*cluster.Member {
 
 // TestSampling_ContinuesAfterMemberDiesDuringRead kills a member while Parallax
 // is waiting for its response, which looks like a fatal read. The keys that
-// clients use must still be compared on the other members, also the second time.
+// clients write must still be compared on the other members, also the second time.
 func TestSampling_ContinuesAfterMemberDiesDuringRead(t *testing.T) {
 	t.Parallel()
 	const numKeys, hangDuration = 20, 700 * time.Millisecond
@@ -236,10 +236,12 @@ func TestSampling_ContinuesAfterMemberDiesDuringRead(t *testing.T) {
 		writers.Stop()
 
 		key := numberedKey("/used/", round)
-		corruptValue(t, c, damaged, key)
-		reader := harness.Connect(t, p.ClientURL)
+		_, err := c.Put(t.Context(), "/last", "v") // keeps the member's revision when it loses the key
+		require.NoError(t, err)
+		harness.EditDB(t, c, damaged, func(db string) error { return fault.DeleteKey(db, key) })
+		writer := harness.Connect(t, p.ClientURL)
 		harness.Eventually(t, key+" to be reported", func() bool {
-			_, _ = reader.Get(t.Context(), key, clientv3.WithSerializable()) // retried on error
+			_, _ = writer.Put(t.Context(), key, "v") // gives the key another version on the damaged member
 			return slices.ContainsFunc(harness.StatusReport(t, p).Differences, func(d report.Difference) bool {
 				return d.Key == key
 			})

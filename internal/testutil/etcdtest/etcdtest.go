@@ -583,6 +583,13 @@ func (s kvServer) Range(ctx context.Context, req *pb.RangeRequest) (*pb.RangeRes
 	return servePinnedRead(ctx, req, header, rangeFunc)
 }
 
+// Put acknowledges a write at the current revision, and stores nothing.
+func (s kvServer) Put(context.Context, *pb.PutRequest) (*pb.PutResponse, error) {
+	s.Lock()
+	defer s.Unlock()
+	return &pb.PutResponse{Header: s.responseHeaderLocked()}, nil
+}
+
 // Txn serves a batch of reads. As in etcd, all revisions are checked before any
 // key is read, and the whole transaction fails if one of its reads does.
 func (s kvServer) Txn(ctx context.Context, req *pb.TxnRequest) (*pb.TxnResponse, error) {
