@@ -53,6 +53,7 @@ func TestMajority_FatalRecordIsNotReadWhileMemberIsDown(t *testing.T) {
 }
 
 // A client of a healthy member reads an old record in every way. A direct client would do no harm.
+// Transactions that may write are left out, because every member reads the record to apply them.
 func TestSampling_ReadsNoOldRecordWhileMemberIsDown(t *testing.T) {
 	t.Parallel()
 	for _, flag := range []string{"--wait-for-majority=false", "--wait-for-majority=true"} {
@@ -81,7 +82,7 @@ func TestSampling_ReadsNoOldRecordWhileMemberIsDown(t *testing.T) {
 			}
 			tc := &readCase{prefix: "/garbled/", key: garbledKey, revision: e.revision}
 			for _, kind := range []*readKind{
-				getRead, wholeRead, watchRead, failureRead, comparisonRead, {name: "transaction", send: readInTxn},
+				getRead, wholeRead, watchRead, comparisonRead, {name: "transaction", send: readInTxn},
 			} {
 				before := numDropped()
 				_, err := kind.send(ctx, client, tc)
