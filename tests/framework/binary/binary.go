@@ -145,7 +145,7 @@ func buildPinned(ctx context.Context, version, name, pkg string) (string, error)
 			if err != nil {
 				return err
 			}
-			defer os.RemoveAll(dir)
+			defer func() { _ = os.RemoveAll(dir) }()
 			if err := patchCodec(ctx, module, dir); err != nil {
 				return err
 			}
