@@ -25,12 +25,18 @@ func WrapSentences(text string, width int) string {
 // Keeping a command on one line lets the operator copy and paste it.
 var wordPattern = regexp.MustCompile(` *(?:(?:parallax |etcdctl |sudo |ETCDCTL_\w+=).*|(?:"[^"]*"|[^ ])+)`)
 
-// wrap returns label followed by text, wrapped at width columns with a hanging indent as wide as
-// the label. A word that is too long overflows its line. A width of zero disables wrapping.
+// wrap calls [WrapWords] with the words of text.
 func wrap(label, text string, width int) string {
+	return WrapWords(label, wordPattern.FindAllString(text, -1), width)
+}
+
+// WrapWords returns label followed by words, wrapped at width columns with a hanging indent as wide
+// as the label. Each word includes the spaces before it. A word that is too long overflows its line.
+// A width of zero disables wrapping.
+func WrapWords(label string, words []string, width int) string {
 	var lines []string
 	line := label
-	for i, word := range wordPattern.FindAllString(text, -1) {
+	for i, word := range words {
 		if i > 0 && width > 0 && utf8.RuneCountInString(line+word) > width {
 			lines = append(lines, line)
 			line = strings.Repeat(" ", len(label))

@@ -3,7 +3,6 @@ package runbook
 import (
 	"regexp"
 	"strings"
-	"unicode/utf8"
 
 	"github.com/etcd-parallax/parallax/internal/report"
 )
@@ -28,8 +27,9 @@ var (
 	// emphasisPattern matches an asterisk or a code span, and captures only the code span.
 	// Replacing matches with "$1" thus strips emphasis, but keeps the asterisk in `etcd-*`.
 	emphasisPattern = regexp.MustCompile("(`[^`]*`)|\\*")
-	// wordPattern treats a code span as one word, so that a command stays on one line.
-	wordPattern = regexp.MustCompile("(?:`[^`]*`|\\S)+")
+	// wordPattern matches a word with its leading spaces. It treats a code span as one word, so that
+	// a command stays on one line.
+	wordPattern = regexp.MustCompile(" *(?:`[^`]*`|\\S)+")
 )
 
 // plainText converts the subset of Markdown that the runbook uses to text for a terminal. Code
@@ -82,27 +82,10 @@ func formatProse(prose string) (text string) {
 
 	for _, item := range items {
 		marker := itemPattern.FindString(item)
-		text += wrap(marker, formatInline(item[len(marker):]))
+		words := wordPattern.FindAllString(formatInline(item[len(marker):]), -1)
+		text += report.WrapWords(marker, words, textWidth) + "\n"
 	}
 	return text
-}
-
-// wrap wraps text at textWidth. The first line starts with marker, and later lines are indented to
-// match. A word that is too long for a line, such as a URL, is not split.
-func wrap(marker, text string) (wrapped string) {
-	line := marker
-	for i, word := range wordPattern.FindAllString(text, -1) {
-		switch {
-		case i == 0:
-			line += word
-		case utf8.RuneCountInString(line+word) < textWidth:
-			line += " " + word
-		default:
-			wrapped += line + "\n"
-			line = strings.Repeat(" ", len(marker)) + word
-		}
-	}
-	return wrapped + line + "\n"
 }
 
 // formatInline strips emphasis and rewrites each link as "label (target)". A link to another
