@@ -35,12 +35,17 @@ func MajoritySize(total int) int { return total/2 + 1 }
 // HasMajority reports whether members includes more than half of voters. Duplicates and non-voters
 // in members are ignored, but voters must not contain duplicates. If voters is empty, the result is
 // false.
-func HasMajority(members, voters []MemberID) bool {
+func HasMajority[ID ~uint64](members, voters []ID) bool {
+	return IsMajority(CountVoters(members, voters), len(voters))
+}
+
+// CountVoters returns the number of voters that are in members.
+func CountVoters[ID ~uint64](members, voters []ID) int {
 	n := 0
 	for _, id := range voters {
 		if slices.Contains(members, id) {
 			n++
 		}
 	}
-	return IsMajority(n, len(voters))
+	return n
 }

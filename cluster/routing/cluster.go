@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/pkg/endpoint"
 )
 
@@ -91,7 +92,7 @@ func (c Cluster) isSameAs(earlier Cluster) bool {
 	// A restore can reproduce all of the IDs, but it starts a new raft log, and counts as a new
 	// cluster.
 	isNewRestore := c.wasRestored() && c.CommitIndex < earlier.CommitIndex
-	return c.ID == earlier.ID && containsMajority(c.VoterIDs, earlier.VoterIDs) && !isNewRestore
+	return c.ID == earlier.ID && quorum.HasMajority(c.VoterIDs, earlier.VoterIDs) && !isNewRestore
 }
 
 // newAcceptClusterToken returns the value of --accept-cluster that moves clients from pinned to
