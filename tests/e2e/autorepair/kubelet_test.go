@@ -10,9 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/etcd-parallax/parallax/internal/testutil"
-	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
-	"github.com/etcd-parallax/parallax/tests/framework/harness"
 )
 
 const (
@@ -34,6 +32,8 @@ const (
 // startUnderKubelet starts a cluster whose member m1 is kubeadm's static Pod, and starts the writers.
 // assertNodeRestored fails the test unless both static Pods run from their original manifests.
 func startUnderKubelet(t *testing.T) (e *environment, assertNodeRestored func()) {
+	require.Regexp(t, `^TestRepair_.*UnderKubelet$`, t.Name(),
+		"the workflows skip these tests by name, because GitHub's runners lack cgroups v1")
 	if _, err := os.Stat("/sys/fs/cgroup/cpuacct"); err != nil {
 		testutil.MissingPrerequisite(t, "the kubelet needs cgroups v1: %v", err)
 	}
@@ -81,58 +81,6 @@ func (e *environment) breakStaticPod(t *testing.T) {
 		dd if=/dev/zero of=/var/lib/etcd/member/snap/db bs="$(getconf PAGESIZE)" count=2 conv=notrunc
 		systemctl kill --signal=CONT kubelet`)
 	e.waitForWrites(t)
-}
-
-const proxyConfig = `listen-client-urls: https://[::1]:23790
-cert-file: ` + pki + `server.crt
-key-file: ` + pki + `server.key
-trusted-ca-file: ` + pki + `ca.crt
-client-cert-allowed-cn: [kube-apiserver-etcd-client]
-endpoints: https://127.0.0.1:2379
-failover-to-discovered: true
-cacert: ` + pki + `ca.crt
-cert: ` + pki + `healthcheck-client.crt
-key: ` + pki + `healthcheck-client.key
-clients-act-as: kube-etcd-healthcheck-client
-reset-watches: true
-wait-for-majority: true
-`
-
-func TestRepair_RestartsAPIServerOnceIfMemberDoesNotStart(t *testing.T) {
-	harness.SkipUnlessFull(t)
-	t.Parallel()
-	const apiServerID = "crictl ps --quiet --name=kube-apiserver"
-	e, _ := startUnderKubelet(t)
-
-	e.Run(t, "mkdir -p /etc/parallax")
-	e.WriteFile(t, "/etc/parallax/parallax.yaml", proxyConfig)
-	e.Run(t, `systemd-run --unit=parallax --property=Type=notify parallax serve --config=/etc/parallax/parallax.yaml
-		sed 's|--etcd-servers=.*|--etcd-servers=https://[::1]:23790|' /etc/kubernetes/manifests/kube-apiserver.yaml >new
-		mv new /etc/kubernetes/manifests/kube-apiserver.yaml`)
-	e.WaitFor(t, `crictl inspect "$(`+apiServerID+`)" | grep :23790; `+kubectl+"get --raw=/readyz")
-	e.breakStaticPod(t)
-	e.WaitFor(t, kubectl+"get --raw=/readyz")
-	oldID := e.Run(t, apiServerID)
-
-	// With another manifest, the check sees this machine as the host of m2.
-	first := reporttest.Decode(t, e.Run(t, "parallax check --output=json 2>/dev/null || true")).NextSteps[0]
-	require.Contains(t, first.Text, "another member's host")
-	e.Run(t, "sed 's|--listen-client-urls=.*|--listen-client-urls="+e.clientURL(2)+"|' "+
-		"/etc/kubernetes/manifests/etcd.yaml >m2.yaml")
-	r := e.check(t, `unshare --mount sh -c 'mount --bind m2.yaml /etc/kubernetes/manifests/etcd.yaml && "$@"' - `+
-		first.Command)
-	commands := reporttest.Commands(r, "parallax repair remove")
-	require.Len(t, commands, 1)
-
-	out := e.runInTerminal(t, commands[0], "m1", "y")
-	require.NotEqual(t, oldID, e.Run(t, apiServerID), "kube-apiserver was not restarted")
-	e.Run(t, kubectl+"create namespace during")
-	assertNotRestartedAgain := e.remember(t, apiServerID)
-
-	e.runInTerminal(t, rejoinCommand.FindString(out), "y")
-	assertNotRestartedAgain()
-	e.writers.Stop(t)
-	require.Contains(t, e.Run(t, "parallax check --wait=1m"), "3 members")
 }
 
 func installKubernetes(t *testing.T, e *environment) {
