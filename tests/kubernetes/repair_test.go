@@ -60,7 +60,7 @@ func testRepairLeader(t *testing.T) {
 	id := cp3.run(t, localEtcdctl+"member list | awk -F, '/cp3/ {print $1}'")
 	cp3.waitFor(t, localEtcdctl+"--endpoints "+etcdEndpoints+" move-leader "+id)
 	start = time.Now()
-	output := cp3.run(t, answering(remove, "cp3", "y"), "is now the leader", "LOST WRITES")
+	output := cp3.run(t, answering(remove, "cp3", "y"), "is now the leader", "^LOST WRITES:")
 	cp3.run(t, "cat /var/lib/parallax-repair/*/lost-writes-*", base64.StdEncoding.EncodeToString([]byte("/lost")))
 	output += "\n" + cp3.run(t, answering("parallax repair rejoin", "y"), repairComplete)
 	t.Logf("the repair took %.0f s, and printed %d lines:\n%s",

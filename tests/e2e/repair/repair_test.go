@@ -193,7 +193,8 @@ func retryAfterIssue18667(e *environment) {
 		e.EditDB(e.m3, func(db string) error { return fault.ChangeValue(db, key, acknowledged) })
 	}
 	e.Acknowledge(e.m3.Client(), key, acknowledged)
-	e.suggestedRemove(e.m3).Complete(key)
+	// The databases look the same as after damage to the value, so the summary must allow for both.
+	e.suggestedRemove(e.m3).Complete(key, "DIFFERENT VALUE", "also skipped a write")
 }
 
 // listFailedWrite has m3 apply a transaction whose client, on m1, sees it fail.
