@@ -130,10 +130,14 @@ func startOutageEnv(t *testing.T) *outageEnv {
 	t.Helper()
 	requireKubernetes(t)
 	// These are kubeadm's settings, except that HAProxy's health checks need plaintext.
+	progressFlag := "--watch-progress-notify-interval=5s"
+	if binary.IsBefore(binary.KubernetesEtcdVersion(), "3.6.0") {
+		progressFlag = "--experimental-watch-progress-notify-interval=5s"
+	}
 	env := harness.StartCluster(t, cluster.Options{
 		Version:         binary.KubernetesEtcdVersion(),
 		ElectionTimeout: time.Second,
-		ExtraFlags:      []string{"--watch-progress-notify-interval=5s"},
+		ExtraFlags:      []string{progressFlag},
 	})
 	// A snapshot blocks a defragmentation only if it exceeds the stream's buffers.
 	_, err := env.Cluster.Put(t.Context(), "/large", strings.Repeat("x", 1<<20))
