@@ -74,6 +74,10 @@ func newReferenceFixture(t *testing.T) *referenceFixture {
 	t.Cleanup(f.wg.Wait)
 	f.start(f.tracker.Run)
 	f.waitFor("three members", func() bool { return len(f.tracker.View().Members) == 3 })
+
+	// The rule only checks streams that were opened after the tracker's connections. Simulated time
+	// stands still unless a goroutine has to wait, so make sure that it advances.
+	time.Sleep(time.Millisecond)
 	return f
 }
 
