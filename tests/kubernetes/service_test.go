@@ -247,10 +247,10 @@ func testStaleCache(t *testing.T) {
 		cacheLoads[n] = n.waitFor(t, countCacheLoads)
 	}
 
-	// The logs also have the incidents of earlier steps.
+	// A log may have the incidents of earlier steps, or still be empty after a restart.
 	readLog := make(map[node]string)
 	for _, n := range nodes {
-		last := n.run(t, `parallax log -o json --tail 1 | grep -oP '"seq":\K\d+'`)
+		last := n.run(t, `parallax log -o json --tail 1 | grep -oP '"seq":\K\d+' || echo 0`)
 		readLog[n] = "parallax log -o json --after " + last
 	}
 	cp3.run(t, "touch /var/lib/parallax/paused")
