@@ -1,8 +1,8 @@
 //go:build !race
 
-// These tests count garbage toward the memory limit. With the race detector, a sync.Pool
-// deliberately drops a quarter of its items, so io.Discard allocates about 60 MB of buffers for an
-// archive of 10,000 files. "make test" runs these tests, and "make test-race" does not.
+// These tests measure allocations, which the race detector inflates. It makes a sync.Pool drop a
+// quarter of its items, so io.Discard allocates about 60 MB of buffers for an archive of 10,000
+// files. "make test" runs these tests, and "make test-race" does not.
 
 package database_test
 
@@ -24,11 +24,12 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
-// archiveMemoryLimit is far below the default, so that a bomb reaches it quickly.
+// archiveMemoryLimit is far below the default, so that a decompression bomb is refused quickly.
 const archiveMemoryLimit = 16 << 20
 
-// expectRefusal requires an error that does not claim damage. It counts garbage toward the
-// memory limit, so the result does not depend on when the collector runs.
+// expectRefusal checks that ReadFile refuses the file at path without calling it damaged, and stays
+// within archiveMemoryLimit. It measures total allocations instead of the live heap, so that the
+// result does not depend on when the garbage collector runs.
 func expectRefusal(t *testing.T, path, want string) {
 	t.Helper()
 	var before, after runtime.MemStats
@@ -87,8 +88,8 @@ func TestReadFile_RefusesHostileArchives(t *testing.T) {
 	}
 }
 
-// archive/zip believes any number of files that could fit in the archive, and a sparse archive
-// can be huge at no cost.
+// archive/zip allocates memory for as many files as an archive claims to have, provided that they
+// could fit in it. An attacker can meet that condition with a sparse file that takes no disk space.
 func TestReadFile_RefusesZipThatClaimsMillionsOfFiles(t *testing.T) {
 	const size, numFiles = 1 << 30, 30_000_000
 	end := make([]byte, 56+20+22) // the zip64 end record, its locator, and the original end record
