@@ -15,6 +15,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/test/bufconn"
+
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 var (
@@ -27,14 +29,13 @@ var (
 // is blocked on network I/O.
 func isTimeSimulated() bool { return time.Now().Year() == 2000 }
 
-// Listen is like [net.Listen], but fails the test on error. In a synctest bubble, it returns an
-// in-memory listener that only [Dial] can connect to, and address must be an IP address and a port.
+// Listen is like [net.Listen], but fails the test on error. If the address is in use, it first waits
+// for up to [testutil.WaitTimeout]. In a synctest bubble, it returns an in-memory listener that only
+// [Dial] can connect to, and address must be an IP address and a port.
 func Listen(t testing.TB, network, address string) net.Listener {
 	t.Helper()
 	if !isTimeSimulated() {
-		listener, err := net.Listen(network, address)
-		require.NoError(t, err)
-		return listener
+		return listenWhenFree(t, network, address)
 	}
 
 	const firstPort, numPorts, bufferSize = 10_000, 50_000, 64 << 10
@@ -45,6 +46,21 @@ func Listen(t testing.TB, network, address string) net.Listener {
 	listener := &memoryListener{bufconn.Listen(bufferSize), addr}
 	memoryListeners.Store(addr.String(), listener)
 	t.Cleanup(func() { memoryListeners.Delete(addr.String()) })
+	return listener
+}
+
+// listenWhenFree waits until address is free, and listens on it. The address can still be in use after
+// its listener was closed: if a parallel test is starting a process, the child has a copy of the
+// socket until it calls exec.
+func listenWhenFree(t testing.TB, network, address string) net.Listener {
+	t.Helper()
+	var listener net.Listener
+	var err error
+	testutil.Eventually(t, address+" to be free", func() bool {
+		listener, err = net.Listen(network, address)
+		return !errors.Is(err, syscall.EADDRINUSE)
+	})
+	require.NoError(t, err)
 	return listener
 }
 
