@@ -20,6 +20,7 @@ import (
 	bolt "go.etcd.io/bbolt"
 
 	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/fault"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
@@ -30,8 +31,7 @@ import (
 // requests for /metrics. It returns the number of those requests.
 func serveHostileMetrics(t *testing.T, address string, m *cluster.Member, respond func(io.Writer)) *atomic.Int64 {
 	t.Helper()
-	listener, err := net.Listen("tcp", address)
-	require.NoError(t, err)
+	listener := etcdtest.Listen(t, "tcp", address)
 	var numRequests atomic.Int64
 	var server sync.WaitGroup
 	handle := func(conn net.Conn) {

@@ -3,7 +3,7 @@
 //
 // The tests need root. They run in their own network and mount namespaces, so
 // they can use etcd's default port and the addresses of a kubeadm node.
-// A test that uses a fixed port does not run in parallel.
+// Tests that use the same fixed port do not run in parallel.
 package security
 
 import (
