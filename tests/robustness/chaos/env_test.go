@@ -187,13 +187,6 @@ func newChaosEnv(t *testing.T, cfg envConfig) *chaosEnv {
 // client URL.
 func (e *chaosEnv) prepareMember(m *cluster.Member) error {
 	scheme, address, _ := strings.Cut(m.ClientURL, "://")
-	// Close any link that is left over from a failed attempt to start the
-	// member.
-	if old := e.links[m.Name]; old != nil {
-		if err := old.Close(); err != nil {
-			return err
-		}
-	}
 	link, err := netfault.Listen(e.linkIP, address)
 	if err != nil {
 		return err
