@@ -8,6 +8,7 @@ package testutil
 import (
 	"log/slog"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"strings"
 	"sync"
@@ -102,6 +103,21 @@ func IdlePipe(t testing.TB) string {
 	require.NoError(t, err)
 	t.Cleanup(func() { writer.Close() })
 	return path
+}
+
+// KeepStartingProcesses runs one short process after another until the test ends. Each child has a
+// copy of the test's file descriptors until it calls exec, so a closed socket can stay open briefly.
+func KeepStartingProcesses(t testing.TB) {
+	var wg sync.WaitGroup
+	t.Cleanup(wg.Wait)
+	wg.Go(func() {
+		for t.Context().Err() == nil {
+			if err := exec.Command("true").Run(); err != nil {
+				t.Error(err)
+				return
+			}
+		}
+	})
 }
 
 // WriteFile creates a file with the given name and content in a new temporary

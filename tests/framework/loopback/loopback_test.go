@@ -3,24 +3,15 @@ package loopback
 import (
 	"fmt"
 	"net"
-	"os/exec"
-	"sync"
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
 func TestAddress_IsFreeWhileProcessesStart(t *testing.T) {
-	var wg sync.WaitGroup
-	t.Cleanup(wg.Wait)
-	wg.Go(func() {
-		for t.Context().Err() == nil {
-			if err := exec.Command("true").Run(); err != nil {
-				t.Error(err)
-				return
-			}
-		}
-	})
+	testutil.KeepStartingProcesses(t)
 
 	port := Port(2580)
 	for range 500 {
