@@ -88,8 +88,8 @@ func TestReadFile_RefusesHostileArchives(t *testing.T) {
 	}
 }
 
-// archive/zip allocates memory for as many files as an archive claims to have, provided that they
-// could fit in it. An attacker can meet that condition with a sparse file that takes no disk space.
+// archive/zip trusts an archive's file count and allocates memory for it, as long as the archive is
+// large enough to hold that many files. A sparse file is large enough and takes almost no disk space.
 func TestReadFile_RefusesZipThatClaimsMillionsOfFiles(t *testing.T) {
 	const size, numFiles = 1 << 30, 30_000_000
 	end := make([]byte, 56+20+22) // the zip64 end record, its locator, and the original end record

@@ -3,7 +3,7 @@
 //
 // The tests need root. They run in their own network and mount namespaces, so
 // they can use etcd's default port and the addresses of a kubeadm node.
-// Tests that use the same fixed port do not run in parallel.
+// If two tests use the same fixed port, they must not both call t.Parallel.
 package security
 
 import (
