@@ -210,9 +210,10 @@ func startStreamProxy(t *testing.T, c *cluster.Cluster) (*parallax.Process, *cli
 // on each message. It calls midway, unless it is nil, when a quarter of the Pods has arrived.
 func streamPods(t *testing.T, client *clientv3.Client, midway func()) (got records, _ error) {
 	t.Helper()
-	// Parallax stops verifying as a call's deadline nears, so the deadline must be far away.
-	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
+	// Like a cache fill, the call has no deadline.
+	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
+	defer time.AfterFunc(5*time.Minute, cancel).Stop()
 	messages, err := client.GetStream(ctx, kubedata.Prefix, clientv3.WithPrefix())
 	if err != nil {
 		return nil, err

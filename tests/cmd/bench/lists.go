@@ -152,7 +152,11 @@ func readPages(ctx context.Context, c *clientv3.Client, limit int64) (sizes []in
 }
 
 func readStream(ctx context.Context, c *clientv3.Client) (sizes []int, _ error) {
-	messages, err := c.GetStream(ctx, podPrefix, clientv3.WithPrefix())
+	// Like a cache fill, the call has no deadline.
+	callCtx, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	defer cancel()
+	defer context.AfterFunc(ctx, cancel)()
+	messages, err := c.GetStream(callCtx, podPrefix, clientv3.WithPrefix())
 	if err != nil {
 		return nil, err
 	}
