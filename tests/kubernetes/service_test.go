@@ -40,6 +40,8 @@ func testService(t *testing.T) {
 		{"SecondAddress", testSecondAddress},
 		{"Dashboard", testDashboard},
 		{"KubeadmUpgrade", testKubeadmUpgrade},
+		{"EtcdUpgrade", testEtcdUpgrade},
+		{"Reboot", testReboot},
 		{"Failover", testFailover},
 		{"RollingRestart", testRollingRestart},
 		{"Certificates", testCertificates},
