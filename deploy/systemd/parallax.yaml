@@ -2,7 +2,8 @@
 # that "parallax serve --help" lists. A PARALLAX_ variable takes precedence, and
 # an upgrade of the package never changes this file. After a change, run:
 #
-#   parallax config print --config /etc/parallax/parallax.yaml >/dev/null &&
+#   env -u SUDO_UID -u SUDO_GID \
+#     parallax config print --config /etc/parallax/parallax.yaml >/dev/null &&
 #     systemctl restart parallax
 #
 # As shipped, this file runs an observer, which serves no clients. For the proxy
