@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/internal/cli"
@@ -28,7 +29,7 @@ func (t *Target) discoverThroughSavedVoters(
 	ctx context.Context, progress *cli.Progress, silence error,
 ) (*Cluster, error) {
 	path := filepath.Join(t.RootDir, config.ServiceStateDir, config.PinFileName)
-	clusterID, others := readOtherVoters(path, t.Seeds[0])
+	saved, others := readOtherVoters(path, t.Seeds[0])
 	if len(others) == 0 {
 		return nil, silence
 	}
@@ -43,7 +44,7 @@ func (t *Target) discoverThroughSavedVoters(
 	case err != nil && FailureCode(err) == report.CodeConnectionFailed:
 		return nil, fmt.Errorf("%w\n  %w (%s); if they have moved, list the new addresses in --endpoints",
 			silence, errSavedVotersSilent, urls)
-	case err == nil && c.View().ClusterID == clusterID:
+	case err == nil && isSavedCluster(c.View(), saved):
 		c.SavedVotersNote = fmt.Sprintf("%s does not respond, so Parallax uses the other voters that this host's "+
 			"proxy knows: %s", t.Seeds[0], urls)
 		progress.PrintOnce(c.SavedVotersNote)
@@ -54,18 +55,29 @@ func (t *Target) discoverThroughSavedVoters(
 
 	// Another cluster has taken over the addresses, or its certificates differ.
 	return nil, fmt.Errorf("%w\n  the addresses in %s were not used, because the servers there could not be "+
-		"identified as cluster %s", silence, escape.Text(path), cluster.FormatID(clusterID))
+		"identified as cluster %s", silence, escape.Text(path), cluster.FormatID(saved.ID))
+}
+
+// isSavedCluster reports whether view shows the saved cluster. The cluster ID is not enough, because a
+// wiped member can start an empty cluster with the old ID. As in package routing, the member list must
+// also have a majority of the saved voters.
+func isSavedCluster(view *cluster.View, saved routing.Cluster) bool {
+	var listed []uint64
+	for _, m := range view.MemberList() {
+		listed = append(listed, m.GetID())
+	}
+	return view.ClusterID == saved.ID && quorum.HasMajority(listed, saved.VoterIDs)
 }
 
 // readOtherVoters returns the cluster that is pinned in the file at path, and the addresses of its
 // voters other than seed. There are no addresses unless the file is trusted, and seed is one of the
 // proxy's endpoints or voters. An endpoint of another cluster, such as the cluster for Events, must
 // never lead to the proxy's cluster.
-func readOtherVoters(path string, seed endpoint.Endpoint) (clusterID uint64, others []endpoint.Endpoint) {
+func readOtherVoters(path string, seed endpoint.Endpoint) (saved routing.Cluster, others []endpoint.Endpoint) {
 	// The addresses receive the operator's credentials, so check the path for other users than root too.
 	pin, err := safefile.ReadState[routing.ClusterPin](path, config.PinField)
 	if err != nil || pin.Validate() != nil || trust.CheckPath(path) != nil {
-		return 0, nil
+		return routing.Cluster{}, nil
 	}
 
 	isKnown := slices.Contains(pin.ConfiguredEndpoints, seed)
@@ -77,9 +89,9 @@ func readOtherVoters(path string, seed endpoint.Endpoint) (clusterID uint64, oth
 		}
 	}
 	if !isKnown {
-		return 0, nil
+		return routing.Cluster{}, nil
 	}
-	return pin.ClusterID, slices.DeleteFunc(others, func(e endpoint.Endpoint) bool {
+	return pin.Cluster(), slices.DeleteFunc(others, func(e endpoint.Endpoint) bool {
 		return e.UsesTLS() != seed.UsesTLS()
 	})
 }

@@ -121,6 +121,20 @@ func TestConnect_RejectsAnotherClusterAtSavedAddresses(t *testing.T) {
 	})
 }
 
+// A wiped member that starts its own cluster can keep the cluster ID and its member ID.
+func TestConnect_RejectsClusterWithoutMajorityOfSavedVoters(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		h := newProxyHost(t)
+		h.Members[2].Stop()
+		h.Members[0].Update(func(m *etcdtest.Member) { m.Removed = true })
+		h.Members[2].Update(func(m *etcdtest.Member) { m.Removed = true })
+		h.Members[1].Update(func(m *etcdtest.Member) { m.LeaderID = m.ID })
+		_, _, err := h.connect()
+		require.ErrorContains(t, err, "could not be identified as cluster")
+	})
+}
+
 func TestConnect_ReportsThatSavedVotersAreSilentToo(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

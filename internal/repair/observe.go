@@ -73,12 +73,43 @@ func (r *repair) observe(ctx context.Context) (observation, error) {
 	}
 
 	members := readMembers(ctx, client)
+
+	// If the other kept members are no longer listed, this one has either been started with
+	// --force-new-cluster, which keeps its keys, or has lost its data during the repair.
+	if r.decision != nil && !quorum.HasMajority(members.ids(), r.decision.Keep) {
+		if err := requireKeys(ctx, client, members); err != nil {
+			client.Close()
+			return observation{}, err
+		}
+	}
+
 	runsEtcd34 := slices.ContainsFunc(client.View().Members, func(m *cluster.Member) bool {
 		return cluster.ParseVersion(m.LastProbe().Status.GetVersion()).IsOnBranchOf("3.4.0")
 	})
 	r.client = client
 	r.latest = observation{clusterID: client.View().ClusterID, members: members, runsEtcd34: runsEtcd34}
 	return r.latest, nil
+}
+
+// requireKeys fails unless the cluster, which has the given members, is known to have a key. It tells
+// the old cluster from an empty one with the same ID, which the first member of a kubeadm cluster starts
+// if it has lost its data.
+func requireKeys(ctx context.Context, client *etcdclient.Cluster, members memberList) error {
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+
+	problem, allKeys := "has no keys", []byte{0}
+	for _, m := range client.View().Members {
+		revision := m.LastProbe().Status.GetHeader().GetRevision()
+		switch count := m.CountKeys(ctx, allKeys, allKeys, revision); {
+		case count.Err != nil:
+			problem = fmt.Sprintf("is not known to have keys (%v)", count.Err)
+		case count.Body.GetCount() > 0:
+			return nil
+		}
+	}
+	return refuse("foreign-cluster", "the cluster of %s %s. A member that has lost its data can start an empty "+
+		"cluster, so keep the data of all other members, and start those that are down", members, problem)
 }
 
 // observeUntil observes the cluster until it has a quorum and passes the optional validate
@@ -225,7 +256,7 @@ func (r *repair) connect(
 	}
 
 	// Never apply a decision to a different cluster, such as one that a wiped member has
-	// bootstrapped at its old address.
+	// bootstrapped at its old address. If that cluster has the old ID, observe refuses it.
 	if r.decision != nil && client.View().ClusterID != r.decision.ClusterID {
 		client.Close()
 		return nil, refuse("repair-resume", "the endpoints do not belong to the cluster of the repair in %s; pass "+
