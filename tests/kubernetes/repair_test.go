@@ -163,7 +163,7 @@ func testRepairDeadMemberBehindProxy(t *testing.T) {
 	result := probeAPI(t, cp1, func() {
 		status := cp1.waitFor(t, "! parallax status", "^ *parallax check")
 		check := cp1.run(t, "! "+printed(status, "check"), "uses\\s+the\\s+other\\s+voters")
-		require.NotContains(t, check, "An address in --endpoints")
+		require.NotContains(t, check, "An endpoint could not be used")
 		printed(cp1.run(t, "! parallax check --config "+configFile), "repair remove")
 		remove := cp1.run(t, printed(check, "repair remove")+" --yes", `database\s+is\s+damaged`)
 		rejoin := cp1.run(t, printed(remove, "repair rejoin")+" --yes", repairComplete, `kept\s+its\s+caches`)

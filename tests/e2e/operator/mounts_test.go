@@ -148,6 +148,41 @@ func TestOperator_RestoresOnOwnDisks(t *testing.T) {
 	}
 }
 
+// If the mount came back with the next boot, it would cover the restored WAL with the old one.
+func TestOperator_RestoresOverMountedWAL(t *testing.T) {
+	t.Parallel()
+	if !inOwnMounts(t) {
+		return
+	}
+	o := startOnDisks(t, false)
+	here := o.hosts()[0]
+	wal := filepath.Join(here.DataDir, "member/wal")
+	fstab := map[string]string{wal: here.path(walDisk)}
+	reboot := func() {
+		require.NoError(t, here.Stop())
+		for dir, disk := range fstab {
+			require.NoError(t, unix.Mount(disk, dir, "", unix.MS_BIND, ""))
+		}
+		require.NoError(t, here.Start(t.Context()))
+	}
+	require.NoError(t, here.Stop())
+	require.NoError(t, os.CopyFS(here.path(walDisk), os.DirFS(wal)))
+	reboot()
+
+	here.receive(o.Snapshot(here.Member), backupFile)
+	r, _ := o.Report(here.Member, o.typed("check-snapshot --restore-commands "+strconv.Quote(backupFile)))
+	v := &visit{Operator: o, here: here, report: r}
+	for _, step := range r.NextSteps {
+		if strings.Contains(step.Text, "unmount it and remove it from /etc/fstab") {
+			require.NoError(t, unix.Unmount(wal, 0))
+			delete(fstab, wal)
+		}
+		v.take(step)
+	}
+	reboot()
+	o.AssertHealthy()
+}
+
 // removeDisks makes h look like a new host, which has none of etcd's directories.
 func (h *host) removeDisks() {
 	require.NoError(h.o.T, h.Kill())

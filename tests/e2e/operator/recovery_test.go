@@ -27,6 +27,7 @@ var layouts = map[string]Layout{
 	"variables":     {usesVariables: true},
 	"k3s":           {isK3s: true},
 	"hostile names": {hasHostileNames: true},
+	"one member":    {Options: cluster.Options{Size: 1}},
 	"etcd 3.5":      {Options: cluster.Options{Version: binary.Etcd35}},
 }
 
@@ -185,9 +186,10 @@ func TestOperator_RestoresWipedCluster(t *testing.T) {
 		{"without its users", "auth", checkBackup + " --restore-commands", 5, false},
 		{"from a comparison", "variables", checkBackup, 5, false},
 		{"from a check", "plain", "check", 0, false},
+		{"one member, from a check", "one member", "check", 0, false},
 	} {
 		runCase(t, tc.name, layouts[tc.layout], i == 0, func(o *Operator) {
-			here := o.hosts()[1]
+			here := o.hosts()[len(o.Members)/2]
 			oldRevision := o.Write(damagedKey, CorrectValue)
 			here.receive(o.Snapshot(here.Member), backupFile)
 			for _, h := range o.hosts() {
