@@ -61,13 +61,18 @@ func (h localHost) isLocal(m *pb.Member) bool {
 // its entry in the member list. Such a mismatch can go unnoticed, because etcd ignores the
 // configured URLs once it has data.
 func (h localHost) hasOtherPeerURLs(m *pb.Member) bool {
-	configured := slices.Sorted(slices.Values(h.etcd.PeerURLs))
+	return h.isLocal(m) && IsConfiguredWithOtherURLs(h.etcd.PeerURLs, m.GetPeerURLs())
+}
+
+// IsConfiguredWithOtherURLs reports whether a member's configured peer URLs are known to differ from
+// its listed ones, in any order. It returns false if no URL is configured.
+func IsConfiguredWithOtherURLs(configured, listed []string) bool {
 	// A URL with a reference such as $(POD_IP) cannot be compared, because the kubelet expands it.
 	hasVariable := strings.Contains(strings.Join(configured, ","), "$(")
-	if !h.isLocal(m) || len(configured) == 0 || hasVariable {
+	if len(configured) == 0 || hasVariable {
 		return false
 	}
-	return !slices.Equal(configured, slices.Sorted(slices.Values(m.GetPeerURLs())))
+	return !slices.Equal(slices.Sorted(slices.Values(configured)), slices.Sorted(slices.Values(listed)))
 }
 
 // peerURLsToRestore returns the peer URLs that m should have after a restore. The member list

@@ -258,3 +258,21 @@ func TestRemove_RefusesBeforeFirstPhase(t *testing.T) {
 		})
 	}
 }
+
+func TestRemove_WarnsAboutOtherConfiguredPeerURL(t *testing.T) {
+	t.Parallel()
+	for url, wantWarning := range map[string]bool{"http://host3": false, "http://moved": true, "http://$(IP)": false} {
+		synctest.Test(t, func(t *testing.T) {
+			f := newUnrepaired(t)
+			f.dryRun()
+			f.options.Manual = false
+			state := host.State{MemberID: 3, IsRunning: true, PeerURLs: []string{url}}
+			f.succeeds((*repair).remove, &fakeHost{state: state})
+			if wantWarning {
+				assert.Regexp(t, `Warning: .*http://host3.*http://moved.*runbook membership`, f.output.String())
+			} else {
+				assert.NotContains(t, f.output.String(), "runbook membership")
+			}
+		})
+	}
+}
