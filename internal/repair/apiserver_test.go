@@ -170,6 +170,27 @@ func TestRemove_LeavesAPIServerRunningIfMemberIsMerelyDown(t *testing.T) {
 	})
 }
 
+// The proxy has no incident, but the interrupted run has proved the divergence.
+func TestResume_StopsAPIServerIfDivergentMemberHasGoneDown(t *testing.T) {
+	t.Parallel()
+	onFakeNode(t, "the divergent member", func(n *fakeNode) {
+		n.forgetDivergence()
+		n.restartDivergentTarget()
+		n.at("Save a snapshot", func() { n.interrupt() })
+		n.expectActions((*repair).remove)
+		n.target.Stop()
+		n.expectActions((*repair).remove, "stop kube-apiserver", "stop etcd")
+	})
+	onFakeNode(t, "its replacement", func(n *fakeNode) {
+		n.forgetDivergence()
+		n.decision.IsDivergent = true
+		n.rewriteDecision()
+		n.replaceWithLearner()
+		n.spare.Stop()
+		n.expectActions((*repair).remove, "stop etcd")
+	})
+}
+
 func TestRemove_StopsAPIServerIfMemberIsDownAndProxyDoesNotProtectIt(t *testing.T) {
 	t.Parallel()
 	withIncident := func(drain *report.Drain) func(*fakeNode) {
