@@ -63,6 +63,20 @@ func isEarlierState(earlier, later *database.DB) bool {
 	return true
 }
 
+// isMerelyOutdated reports whether replaced looks like a correct earlier state of kept, and a compaction
+// that it has missed explains all of its losses.
+func isMerelyOutdated(replaced, kept *database.DB, losses []lostWrite) bool {
+	suggestsDivergence := func(l lostWrite) bool {
+		// A compaction removes a key's value only if a later write precedes the compaction revision.
+		isCurrent := l.record == replaced.Records.Latest(l.record.Key)
+		isUnexplained := isCurrent && kept.CompactRevision <= replaced.Revision
+		// A loss without a revision is a key that replaced should have, but has no record of.
+		return l.isLossConfirmed || isUnexplained || l.record.Revision == 0
+	}
+	hasMissedCompaction := kept.CompactRevision > replaced.CompactRevision
+	return hasMissedCompaction && !slices.ContainsFunc(losses, suggestsDivergence) && isEarlierState(replaced, kept)
+}
+
 func isSameWrite(a, b *database.Record) bool {
 	return a.Revision == b.Revision && contentHash(a) == contentHash(b)
 }

@@ -10,6 +10,7 @@ import (
 	"testing"
 	"testing/synctest"
 
+	"github.com/spf13/pflag"
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -432,4 +433,31 @@ func TestRun_IsInconclusiveIfNoMemberResponds(t *testing.T) {
 		require.Equal(t, 3, code)
 		require.Contains(t, out, "INCONCLUSIVE: the comparison was not completed")
 	})
+}
+
+func TestRun_ExpectsKeysOnlyIfDatabaseShowsNoDivergence(t *testing.T) {
+	t.Parallel()
+	for script, want := range map[string]bool{
+		"a=1 b=1 K:a=2 K:b= K:c=1 K:compact":              true,
+		"a=1 a=2 b=1 K:b=2 K:compact":                     true,
+		"a=leased1 a= K:a=leased2 K:b=1 K:compact":        true,
+		"R:z=1 K:a=0 a=1 b=1 compact":                     false, // no compaction was missed
+		"R:z=1 K:a=0 a=1 b=1 K:compact":                   false, // the compaction cannot have removed z
+		"a=1 K:a=2":                                       false, // there is no key to explain
+		"a=1 b=1 R:b=2 K:a=2 K:compact":                   false, // a confirmed loss
+		"a=1 R:b=1 c=1 K:a=2 K:a=3 K:compact":             false, // c has another revision
+		"K:b=1 R:x=1 a=1 R:compact K:b=2 K:a=2 K:compact": false, // b is missing
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			f := newFixture(t, script)
+			o := &Options{WasMerelyDown: true, ReplacedDatabasePath: f.memberDir, Keep: "A", MaxMemoryBytes: 1 << 30}
+			flags := pflag.NewFlagSet("", pflag.ContinueOnError)
+			o.Target.AddFlags(flags, etcdclient.System{RootDir: f.root, Dial: etcdtest.Dial})
+			require.NoError(t, flags.Set("endpoints", f.kept.URL))
+			var out strings.Builder
+			_ = Run(t.Context(), o, &out, io.Discard) // the error is only the exit code
+			require.Contains(t, out.String(), "Compared the history", script)
+			require.Equal(t, want, strings.Contains(out.String(), "keys are expected"), "%s:\n%s", script, &out)
+		})
+	}
 }

@@ -54,6 +54,7 @@ var skippedCommands = map[string]string{
 	"etcdctl --endpoints=$KEEP compaction ":         "see TestRunbook_RecoversFromNoSpaceAlarm",
 	"cp -aT DATA_DIR ":                              "see TestRunbook_RepairsWhileAnotherMemberIsDown",
 	"parallax check-snapshot /var/lib/etcd-copy ":   "see TestRunbook_RepairsWhileAnotherMemberIsDown",
+	"parallax check-snapshot m1.db ":                "see TestOperator_RestoresDatabaseOfMemberThatDoesNotStart",
 	"parallax repair ":                              "see TestRunbook_RepairsWhileAnotherMemberIsDown",
 	"jq -r 'select(.key == ":                        "see TestRunbook_RepairsWhileAnotherMemberIsDown",
 	"etcdctl --endpoints=$KEEP member add ":         "see TestOperator_MatchesModel",

@@ -1,7 +1,6 @@
 package operator
 
 import (
-	"bytes"
 	"os"
 	"path/filepath"
 	"slices"
@@ -18,9 +17,9 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
 
-// cutPower starts a proxy whose only endpoint is h's member, and waits until the proxy has saved
-// the voters. It then stops both, leaves garbage in the member's database, and restarts the proxy.
-func (h *host) cutPower() {
+// saveVoters runs a proxy whose only endpoint is h's member, until the proxy has saved the voters. It
+// returns the proxy's options.
+func (h *host) saveVoters() parallax.Options {
 	t, stateDir := h.o.T, h.path(config.ServiceStateDir)
 	opts := parallax.Options{
 		Endpoints: []string{h.ClientURL}, Flags: []string{"--failover-to-discovered", "--state-dir=" + stateDir},
@@ -33,10 +32,31 @@ func (h *host) cutPower() {
 	})
 
 	require.NoError(t, proxy.Close())
-	require.NoError(t, h.Kill())
-	require.NoError(t, os.WriteFile(h.DBPath(), bytes.Repeat([]byte("garbage!"), 8<<10), 0o600))
-	require.Error(t, h.Start(t.Context()))
-	parallax.StartT(t, opts)
+	return opts
+}
+
+// cutPower kills h's member, and leaves garbage in its database.
+func (h *host) cutPower() {
+	require.NoError(h.o.T, h.Kill())
+	h.overwriteWithGarbage("snap/db")
+	require.Error(h.o.T, h.Start(h.o.Context()))
+}
+
+// Only two of the three saved voters are still listed, and after the removal only one.
+func TestOperator_RepairsThroughOutdatedSavedVoters(t *testing.T) {
+	t.Parallel()
+	o := Start(t, Layout{})
+	m1, m2, dead := o.hosts()[0], o.hosts()[1], o.hosts()[2]
+	o.MakeLeader(m1.Member)
+	dead.saveVoters()
+	require.NoError(t, o.Replace(t.Context(), m2.Member, false))
+	dead.cutPower()
+
+	r, _ := o.Report(dead.Member, "parallax check --endpoints="+dead.ClientURL)
+	remove := o.StepWith(r, report.ActionRepair).Command
+	require.NotContains(t, remove, m1.ClientURL)
+	o.Command(dead.Member, remove).Complete("the other voters that this host's proxy knows")
+	o.AssertHealthy()
 }
 
 // All commands run on the host of a member that does not start, and are given only its endpoint.
@@ -45,7 +65,9 @@ func TestOperator_FindsOtherMembersThroughProxy(t *testing.T) {
 	o := Start(t, Layout{})
 	m1, m2, dead := o.hosts()[0], o.hosts()[1], o.hosts()[2]
 	o.MakeLeader(m1.Member)
+	proxyOptions := dead.saveVoters()
 	dead.cutPower()
+	parallax.StartT(t, proxyOptions)
 	require.NoError(t, os.WriteFile(dead.path("parallax.yaml"), []byte("endpoints: "+dead.ClientURL), 0o600))
 	check := "parallax check --endpoints=" + dead.ClientURL
 	remove := "parallax repair remove --manual --member=" + dead.Name + " --dry-run --endpoints=" + dead.ClientURL
