@@ -67,7 +67,7 @@ func isEarlierState(earlier, later *database.DB) bool {
 // that it has missed explains all of its losses.
 func isMerelyOutdated(replaced, kept *database.DB, losses []lostWrite) bool {
 	suggestsDivergence := func(l lostWrite) bool {
-		// A compaction removes a key's value only if a later write precedes the compaction revision.
+		// A compaction can remove a current value of replaced only if it covers a later write to the key.
 		isCurrent := l.record == replaced.Records.Latest(l.record.Key)
 		isUnexplained := isCurrent && kept.CompactRevision <= replaced.Revision
 		// A loss without a revision is a key that replaced should have, but has no record of.

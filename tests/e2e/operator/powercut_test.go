@@ -18,7 +18,7 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/fault"
 )
 
-// overwriteWithGarbage damages the start of each file that matches pattern.
+// overwriteWithGarbage replaces the content of each file in h's "member" directory that matches pattern.
 func (h *host) overwriteWithGarbage(pattern string) {
 	paths := h.o.glob(filepath.Join(h.DataDir, "member", pattern))
 	require.NotEmpty(h.o.T, paths)
