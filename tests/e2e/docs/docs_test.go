@@ -47,6 +47,7 @@ var skippedCommands = map[string]string{
 	"mv /var/lib/rancher/":                 "e2e/operator runs it on a model of k3s",
 	"sudo install -d -o ":                  "only root can change the owner",
 	"chgrp adm /var/log/parallax/":         "e2e/monitoring runs it under systemd",
+	"chown root:root /etc/parallax/":       "see TestService_IsNotRestartedWithOperatorsFile",
 
 	// These commands need a cluster in a particular state.
 	"etcdctl --endpoints=$KEEP alarm disarm &&":     "see TestRunbook_DisarmsAlarmCausedByOldRevisions",
