@@ -112,8 +112,7 @@ func TestMajority_VerifiesCacheFill(t *testing.T) {
 
 func requireRangeStream(t *testing.T) {
 	t.Helper()
-	if binary.IsBefore(binary.KubernetesVersion(), "1.37.0") ||
-		binary.IsBefore(binary.KubernetesEtcdVersion(), "3.7.0") {
+	if binary.KubernetesMinorVersion() < 37 || binary.IsBefore(binary.KubernetesEtcdVersion(), "3.7.0") {
 		t.Skip("RangeStream needs kube-apiserver 1.37 and etcd 3.7; select them with KUBERNETES and ETCD")
 	}
 	requireKubernetes(t)

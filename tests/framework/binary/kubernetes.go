@@ -8,6 +8,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 )
 
@@ -22,6 +23,15 @@ var versionedPrograms = []string{"kubeadm", "kube-apiserver"}
 // PARALLAXTEST_KUBERNETES, which make sets from KUBERNETES, or else conda-forge's release.
 func KubernetesVersion() string {
 	return cmp.Or(os.Getenv("PARALLAXTEST_KUBERNETES"), condaKubernetes)
+}
+
+// KubernetesMinorVersion returns the minor number of [KubernetesVersion], such as 38 for "1.38.0-rc.0".
+// It returns 0 if the version is malformed.
+func KubernetesMinorVersion() int {
+	_, rest, _ := strings.Cut(KubernetesVersion(), ".")
+	text, _, _ := strings.Cut(rest, ".")
+	minor, _ := strconv.Atoi(text)
+	return minor
 }
 
 // KubernetesEtcdVersion returns the version of etcd in which a Kubernetes control plane stores its
