@@ -90,7 +90,8 @@ func buildKubernetesProgram(ctx context.Context, version, name string) (string, 
 
 	return buildOnce(ctx, root, "kubernetes-"+version, name, func(output string) error {
 		fmt.Fprintf(os.Stderr, "building %s %s, which can take a quarter of an hour\n", name, version)
-		return goBuild(ctx, module, output, "k8s.io/kubernetes/cmd/"+name, flags, "CGO_ENABLED=0")
+		// Kubernetes may need a newer Go than the rest of the project, so let the go command download it.
+		return goBuild(ctx, module, output, "k8s.io/kubernetes/cmd/"+name, flags, "CGO_ENABLED=0", "GOTOOLCHAIN=auto")
 	})
 }
 
