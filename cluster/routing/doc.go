@@ -48,7 +48,8 @@
 //  2. selectCandidates (discovered.go) returns m1, m2 and m3.
 //  3. assess (assessment.go) finds that m1 is unhealthy, and that m2 and m3 are in rotation.
 //  4. place (placement.go) makes one decision for each of them. New requests from m1's clients are
-//     redirected. If the stall lasts ten more seconds, their watches move too.
+//     redirected. If the stall lasts ten more seconds, their watches move too. (The proxy moves a
+//     watch sooner if its client is waiting for it.)
 //  5. The ranks (rank.go) follow from those decisions: m2 and m3 come first for new connections,
 //     and m1 is a fallback.
 //

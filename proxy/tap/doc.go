@@ -26,12 +26,12 @@
 //     for that direction (frame.go) splits them into frames.
 //  2. The headerDecoder (header.go) finds the method in the request headers. startCall (stream.go)
 //     creates a stream, and asks each [Inspector] for a CallInspector.
-//  3. As DATA frames arrive, stream.onData (inspect.go) strips the message prefix and passes the
+//  3. As DATA frames arrive, onData (inspect.go) strips the message prefix and passes the
 //     body to RequestData, piece by piece.
 //  4. The member's bytes take the same path through the other frameParser, and reach ResponseData.
 //  5. The trailers end the call. endCall passes the status to End, and recycles the stream.
 //
-// The proxy also queries the tap (queries.go). The open Watch and LeaseKeepAlive streams determine
-// how it moves a client to another member. To reset a watch, it asks whether it is safe to insert
-// trailers.
+// The proxy also queries the tap (queries.go). The open Watch and LeaseKeepAlive streams, and the
+// latest progress request, determine how it moves a client to another member. To reset a watch, it
+// asks whether it is safe to insert trailers.
 package tap

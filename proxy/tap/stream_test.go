@@ -1,6 +1,7 @@
 package tap
 
 import (
+	"slices"
 	"strconv"
 	"testing"
 	"time"
@@ -33,6 +34,38 @@ func TestLatencySampleCoversPeriodicClients(t *testing.T) {
 			const want = callsPerMethod / 16
 			if got := timed["/"+strconv.Itoa(m)]; got < want/2 || got > 2*want {
 				t.Errorf("method %d of %d: timed %d calls, want about %d", m+1, methods, got, want)
+			}
+		}
+	}
+}
+
+func TestLastProgressRequest_CountsOnlyProgressRequests(t *testing.T) {
+	const progress = "\x1a\x00"
+	for _, tt := range []struct {
+		name, method, message string
+		dir                   Direction
+		want                  bool
+	}{
+		{"a progress request", watchMethod, progress, ClientToServer, true},
+		{"a watch of a key with the same bytes", watchMethod, "\x0a\x04\x0a\x02" + progress, ClientToServer, false},
+		{"a cancellation", watchMethod, "\x12\x00", ClientToServer, false},
+		{"an empty request", watchMethod, "", ClientToServer, false},
+		{"a response", watchMethod, progress, ServerToClient, false},
+		{"another method", leaseKeepAliveMethod, progress, ClientToServer, false},
+	} {
+		message := grpcMessage(tt.message)
+		for frameSize := 1; frameSize <= len(message); frameSize++ {
+			sc := newScript()
+			sc.openStream(1, tt.method)
+			sc.startResponse(1)
+			for frame := range slices.Chunk(message, frameSize) {
+				sc.writeData(tt.dir, 1, false, frame)
+			}
+			tap := New(Config{Clock: time.Now})
+			tap.propagatePanics = true
+			sc.feedTo(tap)
+			if got := !tap.LastProgressRequest().IsZero(); got != tt.want {
+				t.Errorf("%s in frames of %d bytes: counted is %t, want %t", tt.name, frameSize, got, tt.want)
 			}
 		}
 	}

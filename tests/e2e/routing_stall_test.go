@@ -1,11 +1,16 @@
 package e2e
 
 import (
+	"context"
+	"fmt"
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.etcd.io/etcd/client/v3/concurrency"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
@@ -33,7 +38,7 @@ func testDefragmentationCancelsNoWatch(t *testing.T) {
 
 	compactPastQuietWatches(t, c)
 	for _, m := range c.Members {
-		defragmentBriefly(t, c, p, m)
+		defragmentBriefly(t, c, p, m, 4*time.Second)
 	}
 	if harm := finishLoad(t, l); harm.CanceledWatches > 0 || harm.StaleEntries > 0 {
 		t.Errorf("%d watches were canceled, and %d cache entries are stale", harm.CanceledWatches, harm.StaleEntries)
@@ -58,13 +63,67 @@ func testDefragmentationEndsNoCampaign(t *testing.T) {
 	require.NoError(t, err)
 
 	compactPastQuietWatches(t, c)
-	defragmentBriefly(t, c, p, m)
+	defragmentBriefly(t, c, p, m, 4*time.Second)
 	if time.Since(startedAt) >= renewalInterval {
 		t.Skip("the steps took so long that a renewal may have fallen into the stall")
 	}
 	if err := campaign.Finish(t.Context()); err != nil {
 		t.Errorf("the campaign failed: %v", err)
 	}
+}
+
+// TestStall_DefragmentationLeavesNoLockBehind has three clients contend for locks while their member
+// stalls. Mutex.Lock creates and cancels watches, which must not make the proxy close the connection.
+// A Lock whose transaction fails in flight leaves a key that holds the lock until the session ends.
+func TestStall_DefragmentationLeavesNoLockBehind(t *testing.T) {
+	t.Parallel()
+	harness.RepeatIfSkipped(t, testDefragmentationLeavesNoLockBehind)
+}
+
+func testDefragmentationLeavesNoLockBehind(t *testing.T) {
+	// The lease is so long that no renewal falls into the stall. An unanswered renewal would
+	// close the connection.
+	const numClients, leaseSeconds, locksPerSecond = 3, 3600, 5
+	ctx := t.Context()
+	c := startPatientCluster(t)
+	populateKeys(t, c, "/large/", 32, 64<<10)
+	p := startVerified(t, c.Endpoints())
+	m := pickFollower(t, c)
+	var sessions []*concurrency.Session
+	for range numClients {
+		client := connectToMember(t, p, m)
+		session, err := concurrency.NewSession(client, concurrency.WithTTL(leaseSeconds))
+		require.NoError(t, err)
+		sessions = append(sessions, session)
+		// This watch keeps the client's Watch stream on m, so the watches of Lock go there too.
+		created := <-client.Watch(ctx, "/config", clientv3.WithCreatedNotify())
+		require.True(t, created.Created)
+	}
+
+	locks := load.Start(ctx)
+	defer locks.Stop()
+	locks.Timeout = harness.WaitTimeout
+	locks.GoAtRate(locksPerSecond, load.Forever, func(ctx context.Context, n int) error {
+		var contenders errgroup.Group
+		for _, session := range sessions {
+			contenders.Go(func() error {
+				mutex := concurrency.NewMutex(session, fmt.Sprint("/locks/", n))
+				if err := mutex.Lock(ctx); err != nil {
+					return err
+				}
+				return mutex.Unlock(ctx)
+			})
+		}
+		return contenders.Wait()
+	})
+	require.NoError(t, locks.WaitForRequests(ctx, locksPerSecond))
+	defragmentBriefly(t, c, p, m, 5*time.Second)
+	locks.Finish()
+
+	left, err := c.Client().Get(ctx, "/locks/", clientv3.WithPrefix(), clientv3.WithCountOnly())
+	require.NoError(t, err)
+	assert.Zero(t, left.Count, "lock keys were left behind")
+	assert.NoError(t, locks.Err())
 }
 
 // compactPastQuietWatches discards the revisions from which the open watches would resume.
@@ -84,15 +143,17 @@ func compactPastQuietWatches(t *testing.T, c *cluster.Cluster) {
 	require.NoError(t, c.WaitApplied(t.Context()))
 }
 
-// defragmentBriefly defragments m for four seconds, or until requests have left it if that
+// defragmentBriefly defragments m for the given duration, or until requests have left it if that
 // is later. It skips the test if a slow host has made that last long enough for watches to leave too.
-func defragmentBriefly(t *testing.T, c *cluster.Cluster, p *parallax.Process, m *cluster.Member) {
+func defragmentBriefly(
+	t *testing.T, c *cluster.Cluster, p *parallax.Process, m *cluster.Member, duration time.Duration,
+) {
 	t.Helper()
 	stalls := harness.MonitorStalls(t, c.OtherMembers(m)...)
 	client, startedAt := connectToMember(t, p, m), time.Now()
 	finish := harness.StartBlockedDefrag(t, m)
 	waitForRequestsToLeave(t, client, m)
-	wait.Sleep(t.Context(), 4*time.Second-time.Since(startedAt))
+	wait.Sleep(t.Context(), duration-time.Since(startedAt))
 	finish()
 	harness.Eventually(t, m.Name+" to pass a probe", func() bool { return !isUnhealthy(t, p, m.ClientURL) })
 	if time.Since(startedAt) >= stalledGrace {
