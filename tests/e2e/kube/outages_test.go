@@ -7,11 +7,14 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/etcd-parallax/parallax/internal/testutil"
@@ -25,8 +28,12 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
-// stallDuration exceeds the 50 s without a heartbeat after which a Node is marked NotReady.
-const stallDuration = 55 * time.Second
+const (
+	// stallDuration exceeds the 50 s without a heartbeat after which a Node is marked NotReady.
+	stallDuration = 55 * time.Second
+
+	waitForMajorityFlag = "--wait-for-majority"
+)
 
 // TestStall_InformersReceiveEvents checks that kube-apiserver's watches leave a stalled
 // follower. If only its requests did, the controller manager would keep its leadership,
@@ -37,7 +44,8 @@ func TestStall_InformersReceiveEvents(t *testing.T) {
 	const maxLag = 40 * time.Second
 
 	e := startOutageEnv(t)
-	r := e.startRoute(t, "Parallax", e.clientURL, "--leader-elect=false")
+	proxy := e.addProxy(t, waitForMajorityFlag)
+	r := e.startRoute(t, "Parallax", proxy.clientURL, "--leader-elect=false")
 	e.prepare(t)
 
 	finish := harness.StartBlockedDefrag(t, e.local)
@@ -56,73 +64,113 @@ func TestStall_InformersReceiveEvents(t *testing.T) {
 
 	// The controller manager also receives events, and can act on them.
 	r.registerNodes(t)
-	e.assertNoFalseAlarm(t)
+	proxy.assertNoFalseAlarm(t)
 }
 
-// TestKubernetesOutages prints what each event does to three control planes that share
-// the members. It fails if a Node is marked NotReady behind Parallax, or if a response is withheld.
+// An outageEvent is a disruption whose effects TestKubernetesOutages measures.
+type outageEvent struct {
+	title string
+	// continues is set if the connections stay where the previous event has left them.
+	continues bool
+	run       func(*outageEnv, *testing.T)
+}
+
+// TestKubernetesOutages prints what each event does to four control planes that share the members.
+// It fails if a response is withheld, or if a Node is marked NotReady behind Parallax. It also fails
+// if the controller manager loses its leadership behind Parallax, but keeps it behind HAProxy.
 func TestKubernetesOutages(t *testing.T) {
 	harness.SkipUnlessFull(t)
 	testutil.RequireProgram(t, "strace")
-	haproxyPath := testutil.RequireProgram(t, "haproxy")
-	e := startOutageEnv(t)
-	balancer, err := haproxy.Start(t.Context(), haproxyPath, e.Cluster.Endpoints()[:1], e.Cluster.Endpoints()[1:]...)
-	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, balancer.Kill()) })
-	restartProxies := func() {
-		require.NoError(t, balancer.Restart(t.Context()))
-		e.restartParallax(t)
+	defragmentFor := func(duration time.Duration) outageEvent {
+		return outageEvent{
+			title: fmt.Sprintf("The local member defragments for %.0f s", duration.Seconds()),
+			run:   func(e *outageEnv, t *testing.T) { defragment(t, e.local, duration) },
+		}
 	}
-	e.startRoute(t, "Local member", e.local.ClientURL)
-	e.startRoute(t, "HAProxy", balancer.ClientURL)
-	proxied := e.startRoute(t, "Parallax", e.clientURL)
+	delaySyncsBy := func(delay time.Duration) func(*outageEnv, *testing.T) {
+		return func(e *outageEnv, t *testing.T) { delaySyncs(t, e.local, delay) }
+	}
 
-	table := []string{
-		"| Event | Route | Failed requests | Informer lag | Relists | Nodes NotReady | Leadership |",
-		"|---|---|---|---|---|---|---|",
-	}
-	defer func() { fmt.Println(strings.Join(table, "\n")) }()
-	for _, event := range []struct {
-		title string
-		// continues is set if the connections stay where the previous event has left them.
-		continues bool
-		run       func()
+	for _, scenario := range []struct {
+		name   string
+		events []outageEvent
 	}{
-		{"The local member defragments for 55 s", false, func() { defragment(t, e.local) }},
-		{"Its disk hangs for 55 s", false, func() { delaySyncs(t, e.local, stallDuration) }},
-		{"Each of its syncs takes 3 s, for 55 s", false, func() { delaySyncs(t, e.local, 3*time.Second) }},
-		{"It is down for 5 s, and requests return to it", false, func() { e.restartAndReturn(t) }},
-		{"Then each remote member defragments for 55 s", true, func() { e.defragmentRemoteMembers(t) }},
-		{"The proxy restarts", false, restartProxies},
+		{"Defrag", []outageEvent{defragmentFor(stallDuration)}},
+		{"HungDisk", []outageEvent{{"The local member's disk hangs for 55 s", false, delaySyncsBy(stallDuration)}}},
+		{"SlowDisk", []outageEvent{
+			{"Each sync on the local member takes 3 s, for 55 s", false, delaySyncsBy(3 * time.Second)},
+		}},
+		{"Short", []outageEvent{
+			defragmentFor(4 * time.Second), defragmentFor(6 * time.Second), defragmentFor(8 * time.Second),
+		}},
+		{"Rolling", []outageEvent{
+			{"Each member in turn defragments for 17 s", false, (*outageEnv).defragmentEachMember},
+		}},
+		{"Remote", []outageEvent{
+			{"The local member is down for 5 s, and requests then return to it", false, (*outageEnv).restartAndReturn},
+			{"Then each remote member defragments for 55 s", true, (*outageEnv).defragmentRemoteMembers},
+		}},
+		{"ProxyRestart", []outageEvent{{"The proxy restarts", false, (*outageEnv).restartProxies}}},
 	} {
-		if event.continues {
-			e.waitForControlPlanes(t)
-		} else {
-			// Neither proxy moves watches back to the local member.
-			restartProxies()
-			e.prepare(t)
-		}
-		title := event.title
-		for _, o := range e.measure(t, event.run) {
-			t.Logf("%s: %s; first error: %v", event.title, o, o.requests.Err())
-			table = append(table, fmt.Sprintf("| %s | %s |", title, o))
-			title = ""
-			if o.route == proxied && o.notReady > 0 {
-				t.Errorf("%s: %d healthy Nodes were marked NotReady behind Parallax", event.title, o.notReady)
-			}
-		}
-		e.assertNoFalseAlarm(t)
+		t.Run(scenario.name, func(t *testing.T) { testOutage(t, scenario.events) })
 	}
 }
 
-// An outageEnv is a cluster whose proxy prefers the first member and waits for a majority, as
-// the service on kubeadm does.
-type outageEnv struct {
-	*proxyEnv
-	local  *cluster.Member
-	routes []*route
+func testOutage(t *testing.T, events []outageEvent) {
+	haproxyPath := testutil.RequireProgram(t, "haproxy")
+	e := startOutageEnv(t)
+	var err error
+	e.balancer, err = haproxy.Start(t.Context(), haproxyPath, e.Cluster.Endpoints()[:1], e.Cluster.Endpoints()[1:]...)
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, e.balancer.Kill()) })
+	e.startRoute(t, "Local member", e.local.ClientURL)
+	e.startRoute(t, "HAProxy", e.balancer.ClientURL)
+	e.startRoute(t, "Parallax", e.addProxy(t).clientURL)
+	e.startRoute(t, "With `--wait-for-majority`", e.addProxy(t, waitForMajorityFlag).clientURL)
 
-	// healthy is the leader. It receives the heartbeats, and no event affects it.
+	table := []string{
+		"| Event | Route | Failed writes | Slow gets | Informer lag | Relists | Nodes NotReady | Slowest renewal |",
+		"|---|---|---|---|---|---|---|---|",
+	}
+	defer func() { fmt.Println(strings.Join(table, "\n")) }()
+	for _, event := range events {
+		if event.continues {
+			e.waitForControlPlanes(t)
+		} else {
+			// No proxy moves watches back to the local member.
+			e.restartProxies(t)
+			e.prepare(t)
+		}
+		outcomes := e.measure(t, func() { event.run(e, t) })
+		title := event.title
+		for _, o := range outcomes {
+			t.Logf("%s: %s; first error: %v; slow gets began at %v", event.title, o, o.writes.Err(), o.slowGets)
+			table = append(table, fmt.Sprintf("| %s | %s |", title, o))
+			title = ""
+		}
+
+		behindHAProxy, behindParallax := outcomes[1], outcomes[2:]
+		for _, o := range behindParallax {
+			assert.Zero(t, o.notReady, "%s, %s: healthy Nodes were marked NotReady", event.title, o.route.name)
+			if behindHAProxy.keptLeadership && !o.keptLeadership {
+				t.Errorf("%s, %s: the controller manager lost its leadership", event.title, o.route.name)
+			}
+		}
+		for _, p := range e.proxies {
+			p.assertNoFalseAlarm(t)
+		}
+	}
+}
+
+// An outageEnv is a cluster whose proxies prefer the first member, as the service on kubeadm does.
+type outageEnv struct {
+	Cluster  *cluster.Cluster
+	local    *cluster.Member
+	proxies  []*proxyEnv
+	balancer *haproxy.Process // nil unless the test compares Parallax with HAProxy
+	routes   []*route
+
+	// healthy receives the heartbeats. It is a member that the current event does not affect.
 	healthy atomic.Pointer[cluster.Member]
 }
 
@@ -134,32 +182,42 @@ func startOutageEnv(t *testing.T) *outageEnv {
 	if binary.IsBefore(binary.KubernetesEtcdVersion(), "3.6.0") {
 		progressFlag = "--experimental-watch-progress-notify-interval=5s"
 	}
-	env := harness.StartCluster(t, cluster.Options{
+	c := cluster.StartT(t, cluster.Options{
 		Version:         binary.KubernetesEtcdVersion(),
 		ElectionTimeout: time.Second,
 		ExtraFlags:      []string{progressFlag},
 	})
 	// A snapshot blocks a defragmentation only if it exceeds the stream's buffers.
-	_, err := env.Cluster.Put(t.Context(), "/large", strings.Repeat("x", 1<<20))
-	require.NoError(t, err)
-	ip, err := loopback.Address(proxyPort)
+	_, err := c.Put(t.Context(), "/large", strings.Repeat("x", 1<<20))
 	require.NoError(t, err)
 
-	e := &outageEnv{local: env.Cluster.Members[0]}
-	e.healthy.Store(env.Cluster.Members[2])
-	e.proxyEnv = startProxy(t, env, loopback.URL("http", ip, proxyPort), parallax.Options{
-		Endpoints: []string{e.local.ClientURL},
-		Flags:     []string{"--failover-to-discovered", "--reset-watches", "--wait-for-majority", "--log-format=json"},
-	})
+	e := &outageEnv{Cluster: c, local: c.Members[0]}
+	e.healthy.Store(c.Members[2])
 	return e
+}
+
+// addProxy starts another instance of Parallax.
+func (e *outageEnv) addProxy(t *testing.T, flags ...string) *proxyEnv {
+	t.Helper()
+	ip, err := loopback.Address(proxyPort)
+	require.NoError(t, err)
+	p := startProxy(t, &harness.Env{Cluster: e.Cluster}, loopback.URL("http", ip, proxyPort), parallax.Options{
+		Endpoints: []string{e.local.ClientURL},
+		Flags:     append(flags, "--failover-to-discovered", "--reset-watches", "--log-format=json"),
+	})
+	e.proxies = append(e.proxies, p)
+	return p
 }
 
 // assertNoFalseAlarm fails the test if the current Parallax process has reported a
 // divergence or withheld a response.
-func (e *outageEnv) assertNoFalseAlarm(t *testing.T) {
+func (p *proxyEnv) assertNoFalseAlarm(t *testing.T) {
 	t.Helper()
-	harness.AssertNoDivergence(t, e.Parallax)
-	status, err := e.Parallax.Majority(t.Context())
+	harness.AssertNoDivergence(t, p.Parallax)
+	if !slices.Contains(p.options.Flags, waitForMajorityFlag) {
+		return
+	}
+	status, err := p.Parallax.Majority(t.Context())
 	require.NoError(t, err)
 	t.Logf("since Parallax started: %d responses protected, %d unprotected", status.Protected, status.Unprotected)
 	if status.Withheld > 0 {
@@ -194,13 +252,14 @@ func (e *outageEnv) prepare(t *testing.T) {
 
 	// On a busy host, a slow probe can have sent some connections to other members.
 	require.NoError(t, poll(t.Context(), "all connections to use the local member", func() error {
-		remote := e.numConns(t, e.Cluster.Members[1]) + e.numConns(t, e.Cluster.Members[2])
-		if remote == 0 {
-			return nil
+		for _, p := range e.proxies {
+			if remote := p.numConns(t, e.Cluster.Members[1]) + p.numConns(t, e.Cluster.Members[2]); remote > 0 {
+				p.stopAndStart(t)
+				e.waitForControlPlanes(t)
+				return fmt.Errorf("the other members had %v connections", remote)
+			}
 		}
-		e.restartParallax(t)
-		e.waitForControlPlanes(t)
-		return fmt.Errorf("the other members had %v connections", remote)
+		return nil
 	}))
 }
 
@@ -213,26 +272,49 @@ func (e *outageEnv) waitForControlPlanes(t *testing.T) {
 		require.NoError(t, r.probeInformer(t.Context(), t))
 		r.registerNodes(t)
 		require.NoError(t, poll(t.Context(), "a request", func() error { return r.createConfigMap(t.Context(), 0) }))
+		require.NoError(t, r.create(t.Context(), defaultConfigMapsPath, readName))
 	}
 }
 
 // An outcome is what the clients of one route experienced during an event.
 type outcome struct {
-	route                    *route
-	requests, informerProbes *load.Traffic
-	relists, notReady        int
-	keptLeadership           bool
+	route                        *route
+	writes, gets, informerProbes *load.Traffic
+	relists, notReady            int
+	keptLeadership               bool
+	slowestRenewal               time.Duration
+
+	// slowGets has the start of each get that took over a second or failed, measured from the
+	// start of the event.
+	slowGets   []time.Duration
+	slowGetsMu sync.Mutex
 }
 
 // String returns the cells of a row in the table.
 func (o *outcome) String() string {
-	leadership := "Lost"
+	renewal := "Leadership lost"
 	if o.keptLeadership {
-		leadership = "Kept"
+		renewal = fmt.Sprintf("%.1f s", o.slowestRenewal.Seconds())
 	}
-	failed := o.requests.Failed.Load()
-	return fmt.Sprintf("%s | %d of %d | %.1f s | %d | %d | %s", o.route.name, failed,
-		failed+o.requests.Succeeded.Load(), o.informerProbes.Latency(1).Seconds(), o.relists, o.notReady, leadership)
+	failed := o.writes.Failed.Load()
+	return fmt.Sprintf("%s | %d of %d | %d | %.1f s | %d | %d | %s", o.route.name,
+		failed, failed+o.writes.Succeeded.Load(), len(o.slowGets), o.informerProbes.Latency(1).Seconds(),
+		o.relists, o.notReady, renewal)
+}
+
+// timedGet returns an operation that reads a ConfigMap, and records the slow reads in o.
+func (o *outcome) timedGet(eventStart time.Time) load.Operation {
+	return func(ctx context.Context, _ int) error {
+		start := time.Now()
+		err := o.route.get(ctx, defaultConfigMapsPath+"/"+readName, new(object))
+		if err != nil || time.Since(start) > time.Second {
+			o.slowGetsMu.Lock()
+			defer o.slowGetsMu.Unlock()
+			o.slowGets = append(o.slowGets, start.Sub(eventStart).Round(100*time.Millisecond))
+			slices.Sort(o.slowGets)
+		}
+		return err
+	}
 }
 
 // measure runs an event directly after a compaction, which is the worst time to move a
@@ -243,13 +325,14 @@ func (e *outageEnv) measure(t *testing.T, event func()) (outcomes []*outcome) {
 	ctx, cancel := context.WithTimeout(t.Context(), scenarioTimeout)
 	defer cancel()
 	for _, r := range e.routes {
-		probe := func(ctx context.Context, _ int) error { return r.probeInformer(ctx, t) }
-		outcomes = append(outcomes, &outcome{
-			route:          r,
-			relists:        -r.countRelists(t),
-			requests:       startTraffic(t, requestsPerSecond, kubeletTimeout, r.createConfigMap),
-			informerProbes: startTraffic(t, 2, 0, probe),
-		})
+		outcomes = append(outcomes, &outcome{route: r, relists: -r.countRelists(t)})
+	}
+	start := time.Now()
+	for _, o := range outcomes {
+		probe := func(ctx context.Context, _ int) error { return o.route.probeInformer(ctx, t) }
+		o.writes = startTraffic(t, requestsPerSecond, kubeletTimeout, o.route.createConfigMap)
+		o.gets = startTraffic(t, requestsPerSecond, kubeletTimeout, o.timedGet(start))
+		o.informerProbes = startTraffic(t, 2, 0, probe)
 	}
 	revision, err := e.put(ctx, "/last", "v")
 	require.NoError(t, err)
@@ -264,20 +347,24 @@ func (e *outageEnv) measure(t *testing.T, event func()) (outcomes []*outcome) {
 	}
 	wait.Sleep(ctx, 10*time.Second)
 	for _, o := range outcomes {
-		o.requests.Finish()
+		o.writes.Finish()
+		o.gets.Finish()
 		o.informerProbes.Finish()
 		require.NoError(t, o.informerProbes.Err())
 		o.relists += o.route.countRelists(t)
 		o.notReady = o.route.countNotReady(t)
 		o.keptLeadership = o.route.processes[controllerManager].Running()
+		if o.keptLeadership {
+			o.slowestRenewal = o.route.slowestRenewal(t, start)
+		}
 	}
 	return outcomes
 }
 
-func defragment(t *testing.T, m *cluster.Member) {
+func defragment(t *testing.T, m *cluster.Member, duration time.Duration) {
 	t.Helper()
 	finish := harness.StartBlockedDefrag(t, m)
-	wait.Sleep(t.Context(), stallDuration)
+	wait.Sleep(t.Context(), duration)
 	finish()
 }
 
@@ -300,8 +387,10 @@ func (e *outageEnv) restartAndReturn(t *testing.T) {
 	wait.Sleep(t.Context(), 5*time.Second)
 	require.NoError(t, e.local.Start(t.Context()))
 	require.NoError(t, poll(t.Context(), "requests to return to the local member", func() error {
-		if !bytes.Contains(e.Parallax.Log(), []byte(`"action":"return"`)) {
-			return errors.New("no return has been logged")
+		for _, p := range e.proxies {
+			if !bytes.Contains(p.Parallax.Log(), []byte(`"action":"return"`)) {
+				return errors.New("no return has been logged")
+			}
 		}
 		return nil
 	}))
@@ -312,15 +401,35 @@ func (e *outageEnv) defragmentRemoteMembers(t *testing.T) {
 	t.Helper()
 	e.setHealthy(t, e.local)
 	for _, m := range e.Cluster.OtherMembers(e.local) {
-		defragment(t, m)
+		defragment(t, m, stallDuration)
 		require.NoError(t, e.Cluster.WaitReady(t.Context()))
 	}
 }
 
-// restartParallax stops the old process before it starts the new one.
-func (e *outageEnv) restartParallax(t *testing.T) {
+// defragmentEachMember imitates a maintenance job that does not pause between members. It begins
+// with the local member, and ends with the leader.
+func (e *outageEnv) defragmentEachMember(t *testing.T) {
 	t.Helper()
-	e.assertNoFalseAlarm(t)
-	require.NoError(t, e.Parallax.Close())
-	e.StartParallax(t, e.options)
+	for i, m := range e.Cluster.Members {
+		if i == len(e.Cluster.Members)-1 {
+			e.healthy.Store(e.local)
+		}
+		defragment(t, m, 17*time.Second)
+	}
+}
+
+func (e *outageEnv) restartProxies(t *testing.T) {
+	t.Helper()
+	require.NoError(t, e.balancer.Restart(t.Context()))
+	for _, p := range e.proxies {
+		p.stopAndStart(t)
+	}
+}
+
+// stopAndStart is like restart, but stops the old process before it starts the new one.
+func (p *proxyEnv) stopAndStart(t *testing.T) {
+	t.Helper()
+	p.assertNoFalseAlarm(t)
+	require.NoError(t, p.Parallax.Close())
+	p.StartParallax(t, p.options)
 }

@@ -5,6 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"os"
+	"path/filepath"
+	"regexp"
 	"slices"
 	"strconv"
 	"testing"
@@ -24,6 +27,10 @@ const (
 	controllerManager  = "kube-controller-manager"
 	nodeLeaseNamespace = "kube-node-lease"
 	notReadyTaint      = "node.kubernetes.io/not-ready"
+
+	// The clients write to this collection, and read its ConfigMap readName.
+	defaultConfigMapsPath = "/api/v1/namespaces/default/configmaps"
+	readName              = "settings"
 
 	// With one heartbeat per second, each Node sends one every ten seconds, as a kubelet does.
 	numHealthyNodes = 10
@@ -100,7 +107,34 @@ func (r *route) ensureControllerManager(t *testing.T) {
 	r.startComponent(t, controllerManager, append([]string{
 		"--kubeconfig=" + kubeconfig, "--secure-port=0",
 		"--use-service-account-credentials", "--controllers=node-lifecycle-controller",
+		"--vmodule=leaderelection=5", // for slowestRenewal
 	}, r.controllerFlags...)...)
+}
+
+// renewalLine matches the time in the line that the controller manager logs after each renewal of its Lease.
+var renewalLine = regexp.MustCompile(`(?m)^I(\d{4} [\d:.]+) .*successfully renewed lease`)
+
+// slowestRenewal returns the longest time that the controller manager has needed to renew its Lease,
+// including retries, among the renewals that ended after since. It would exit after ten seconds.
+func (r *route) slowestRenewal(t *testing.T, since time.Time) (slowest time.Duration) {
+	t.Helper()
+	const pause = 2 * time.Second // between two renewals; the default of --leader-elect-retry-period
+	log, err := os.ReadFile(filepath.Join(r.dir, controllerManager+".log"))
+	require.NoError(t, err)
+
+	var previous time.Time
+	numRenewals := 0
+	for _, match := range renewalLine.FindAllSubmatch(log, -1) {
+		end, err := time.ParseInLocation("2006 0102 15:04:05", fmt.Sprintf("%d %s", since.Year(), match[1]), time.Local)
+		require.NoError(t, err)
+		if !previous.IsZero() && end.After(since) {
+			slowest = max(slowest, end.Sub(previous)-pause)
+			numRenewals++
+		}
+		previous = end
+	}
+	require.NotZero(t, numRenewals, "the controller manager has logged no renewal")
+	return slowest
 }
 
 // registerNodes writes the Nodes as ready, with the taint of a new Node. It waits until
@@ -163,9 +197,9 @@ func (r *route) countRelists(t *testing.T) int {
 }
 
 // createConfigMap sends one request, without retries.
-func (r *route) createConfigMap(ctx context.Context, _ int) error {
+func (c *apiClient) createConfigMap(ctx context.Context, _ int) error {
 	configMap := object{"metadata": object{"generateName": "probe-"}}
-	status, body, err := r.send(ctx, http.MethodPost, "/api/v1/namespaces/default/configmaps", configMap)
+	status, body, err := c.send(ctx, http.MethodPost, defaultConfigMapsPath, configMap)
 	if err == nil && status != http.StatusCreated {
 		err = fmt.Errorf("status %d: %s", status, body)
 	}
