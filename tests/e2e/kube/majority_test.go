@@ -122,9 +122,15 @@ func startMajorityEnv(t *testing.T, waitsForMajority bool) *majorityEnv {
 	leader, err := env.Cluster.Leader(t.Context())
 	require.NoError(t, err)
 	e := &majorityEnv{local: env.Cluster.OtherMembers(leader)[0], healthy: leader}
+	protection := waitForMajorityFlag
+	if !waitsForMajority {
+		// The member's wrong data reaches the caches, and kube-apiserver 1.38 cannot update an object
+		// that is wrong in its cache. The reset comes too late to prevent any harm.
+		protection = "--reset-watches"
+	}
 	e.proxyEnv = startHTTPSProxyFor(t, env, parallax.Options{
 		Endpoints: []string{e.local.ClientURL},
-		Flags:     []string{"--failover-to-discovered", fmt.Sprint("--wait-for-majority=", waitsForMajority)},
+		Flags:     []string{"--failover-to-discovered", protection},
 		PauseFile: filepath.Join(t.TempDir(), "paused"),
 	})
 	if waitsForMajority {

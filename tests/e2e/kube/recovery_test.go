@@ -18,6 +18,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/etcd-parallax/parallax/internal/server/divergencelog"
+	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/fault"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
@@ -201,7 +202,7 @@ func (e *recoveryEnv) leaveBeforeDetection(t *testing.T) {
 		e.skipWrites(t)
 		e.requireWrongCaches(t)
 		require.NoError(t, e.local.Stop())
-		e.waitForUpdates(t, 3*updatesPerSecond)
+		e.waitForWritesDespiteCaches(t, 3*updatesPerSecond)
 		require.NoError(t, e.local.Start(t.Context()))
 		require.NoError(t, e.WaitMembersUp(t.Context()))
 		if n := e.numConns(t, e.local); n > 0 {
@@ -291,12 +292,16 @@ func (e *recoveryEnv) assertRecovers(t *testing.T) {
 	require.NoError(t, e.plane.checkRunning())
 }
 
-// assertStaysWrong verifies that moving the connections corrects only a GET.
+// assertStaysWrong verifies that moving the connections corrects at most a GET.
 func (e *recoveryEnv) assertStaysWrong(t *testing.T) {
 	ctx := t.Context()
 	e.waitForEvent(t, divergencelog.Drained)
-	require.NoError(t, poll(ctx, "a GET of the Node", func() error { return e.getLostNode(ctx) }))
-	e.waitForUpdates(t, 8*updatesPerSecond) // outlasts a reset
+	e.waitForWritesDespiteCaches(t, 8*updatesPerSecond) // outlasts a reset
+	if servesObjectsFromCache() {
+		require.ErrorContains(t, e.getLostNode(ctx), "status 404")
+	} else {
+		require.NoError(t, poll(ctx, "a GET of the Node", func() error { return e.getLostNode(ctx) }))
+	}
 	e.requireWrongCaches(t)
 	if e.checkRollout(ctx, lostName, 2) == nil {
 		t.Error("the rollout happened without a reset")
@@ -359,6 +364,25 @@ func (e *recoveryEnv) waitForUpdates(t *testing.T, n int64) {
 	ctx, cancel := context.WithTimeout(t.Context(), recoveryTimeout)
 	defer cancel()
 	require.NoError(t, e.updates.WaitForRequests(ctx, n))
+}
+
+// servesObjectsFromCache reports whether kube-apiserver takes the objects for gets and updates from its
+// watch cache instead of etcd.
+func servesObjectsFromCache() bool { return binary.KubernetesMinorVersion() >= 38 }
+
+// waitForWritesDespiteCaches is like waitForUpdates, for a time at which kube-apiserver's caches are
+// wrong. If the updates depend on those caches, all of them may fail, so it creates n objects instead.
+func (e *recoveryEnv) waitForWritesDespiteCaches(t *testing.T, n int64) {
+	t.Helper()
+	if !servesObjectsFromCache() {
+		e.waitForUpdates(t, n)
+		return
+	}
+	ctx, cancel := context.WithTimeout(t.Context(), recoveryTimeout)
+	defer cancel()
+	creates := startTraffic(t, updatesPerSecond, harness.RequestTimeout, e.plane.createConfigMap)
+	defer creates.Stop()
+	require.NoError(t, creates.WaitForRequests(ctx, n))
 }
 
 func (e *recoveryEnv) put(t *testing.T, key, value string) {
