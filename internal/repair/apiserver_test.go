@@ -10,14 +10,12 @@ import (
 	"testing"
 	"testing/synctest"
 
-	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/repair/host"
 	"github.com/etcd-parallax/parallax/internal/report"
-	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 )
 
 // A fakeNode is a kubeadm node whose proxy has drained the member. It records what
@@ -315,41 +313,4 @@ func TestRemove_InspectsAPIServerBeforeFirstPhase(t *testing.T) {
 		require.NoError(t, err)
 		require.Contains(t, out, "fails its readiness probe (no route)")
 	})
-}
-
-// The old data is a correct copy of an earlier state, so only what the repair knows can speak against it.
-func TestRemove_ExpectsUnconfirmedKeysOnlyWithoutKnownDivergence(t *testing.T) {
-	t.Parallel()
-	for name, setUp := range map[string]func(*fakeNode){
-		"merely down": (*fakeNode).forgetDivergence,
-		"incident":    func(*fakeNode) {},
-		"proved earlier": func(n *fakeNode) {
-			n.forgetDivergence()
-			n.decision.IsDivergent = true
-			n.rewriteDecision()
-		},
-		"removed by hand": func(n *fakeNode) {
-			n.forgetDivergence()
-			n.removeTarget()
-		},
-	} {
-		onFakeNode(t, name, func(n *fakeNode) {
-			setUp(n)
-			n.options.DataDir = n.writeOldData("/key")
-			n.updateKept(func(m *etcdtest.Member) {
-				etcdtest.ServeRecords(10, 10, etcdtest.KeyValueAt("/key", "newer", 9))(m)
-			})
-			for _, run := range []string{"first", "resumed"} {
-				var out strings.Builder
-				_ = n.options.execute(n.t.Context(), &out, io.Discard, func(r *repair, ctx context.Context) error {
-					n.machine, r.machine = r.machine, n
-					return r.remove(ctx) // the fake leader rejects the removal
-				})
-				if run == "first" || name != "removed by hand" {
-					require.Contains(n.t, out.String(), "LOSS UNKNOWN", run)
-				}
-				assert.Equal(n.t, name == "merely down", strings.Contains(out.String(), "keys are expected"), run)
-			}
-		})
-	}
 }

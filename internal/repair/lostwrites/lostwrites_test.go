@@ -435,7 +435,7 @@ func TestRun_IsInconclusiveIfNoMemberResponds(t *testing.T) {
 	})
 }
 
-func TestRun_ExpectsKeysOnlyIfDatabaseShowsNoDivergence(t *testing.T) {
+func TestRun_ExplainsKeysThatMayOnlyBeOutdated(t *testing.T) {
 	t.Parallel()
 	for script, want := range map[string]bool{
 		"a=1 b=1 K:a=2 K:b= K:c=1 K:compact":              true,
@@ -450,14 +450,17 @@ func TestRun_ExpectsKeysOnlyIfDatabaseShowsNoDivergence(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			f := newFixture(t, script)
-			o := &Options{WasMerelyDown: true, ReplacedDatabasePath: f.memberDir, Keep: "A", MaxMemoryBytes: 1 << 30}
+			o := &Options{ReplacedDatabasePath: f.memberDir, Keep: "A", MaxMemoryBytes: 1 << 30}
 			flags := pflag.NewFlagSet("", pflag.ContinueOnError)
 			o.Target.AddFlags(flags, etcdclient.System{RootDir: f.root, Dial: etcdtest.Dial})
 			require.NoError(t, flags.Set("endpoints", f.kept.URL))
 			var out strings.Builder
 			_ = Run(t.Context(), o, &out, io.Discard) // the error is only the exit code
 			require.Contains(t, out.String(), "Compared the history", script)
-			require.Equal(t, want, strings.Contains(out.String(), "keys are expected"), "%s:\n%s", script, &out)
+			require.Equal(t, want, strings.Contains(out.String(), "has missed a compaction"), "%s:\n%s", script, &out)
+			if want {
+				require.Regexp(t, `(?s)has missed a compaction.*\nKEY .*\na .*LOSS UNKNOWN`, out.String(), script)
+			}
 		})
 	}
 }

@@ -37,15 +37,15 @@ func (h *host) writeAlone(key string) {
 }
 
 // A compaction removes the old values that would show that a member's keys are merely out of date.
-func TestRemove_ExpectsUnconfirmedKeysOnlyIfMemberWasMerelyDown(t *testing.T) {
+func TestRemove_ShowsUnconfirmedKeys(t *testing.T) {
 	t.Parallel()
-	const numKeys, expected = 300, "Unconfirmed keys are expected"
+	const numKeys, explanation = 300, "has missed a compaction"
 	for _, tc := range []struct {
 		name, lostKey string
 		isDown        bool
 		want          string
 	}{
-		{"merely down", "", true, `(?s)Compared the history[^\n]*\n\n[^\n]*` + expected + `.*\d{3} keys.*Remove m3\?`},
+		{"merely down", "", true, `(?s)` + explanation + `.*WHAT ONLY THIS MEMBER HAS.*\d{3} keys.*Remove m3\?`},
 		{"divergent", "new", false, `(?s)unconfirmed: the key.*LOSS UNKNOWN`},
 		{"divergent and down", "new", true, `(?s)WHAT ONLY THIS MEMBER HAS.*for \d{3} keys, it is unknown`},
 		{"a confirmed loss", "0", true, `(?s)WHAT ONLY THIS MEMBER HAS\n/app/0 .*lack, for 1 key; for \d{3} more`},
@@ -76,8 +76,7 @@ func TestRemove_ExpectsUnconfirmedKeysOnlyIfMemberWasMerelyDown(t *testing.T) {
 			c := o.Command(m3.Member, o.typed("repair remove --manual --member=m3 --data-dir="+m3.DataDir)).Expect(0)
 			assert.Regexp(o.T, tc.want, c.Output)
 			assert.NotContains(o.T, c.Output, "NO LOST WRITES")
-			assert.Equal(o.T, tc.lostKey == "", strings.Contains(c.Output, expected))
-			assert.Equal(o.T, tc.lostKey != "", strings.Contains(c.Output, "WHAT ONLY THIS MEMBER HAS"))
+			assert.Equal(o.T, tc.lostKey == "", strings.Contains(c.Output, explanation))
 			assert.NotEmpty(o.T, o.LostWrites())
 			c.Next().Expect(0, "Repair complete")
 		})
