@@ -124,3 +124,30 @@ func TestClassifyConnectError_NamesCauseAndRemedy(t *testing.T) {
 		assert.Equal(t, problem.IsPermanent(), problem.IsHandshakeFailure(), problem.Message)
 	}
 }
+
+func TestClassifyConnectError_NamesOnlyInvalidCertificateAfterTimeout(t *testing.T) {
+	date := func(year int) time.Time { return time.Date(year, time.March, 4, 0, 0, 0, 0, time.UTC) }
+	for _, tt := range []struct {
+		scheme              string
+		notBefore, notAfter time.Time
+		wantPattern         string
+	}{
+		{"https", date(2001), date(2002), `\(timed out\); client.crt expired on 2002-03-04`},
+		{"https", date(2201), date(2202), `\(timed out\); client.crt is not valid until 2201-03-04`},
+		{"https", date(2001), date(2202), `\(timed out\)$`},
+		{"http", date(2001), date(2002), `\(timed out\)$`},
+	} {
+		cert := &tls.Certificate{Leaf: &x509.Certificate{NotBefore: tt.notBefore, NotAfter: tt.notAfter}}
+		config := &tls.Config{
+			GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return cert, nil },
+		}
+		tracker := NewTracker(Config{
+			Endpoints:    []endpoint.Endpoint{{Scheme: tt.scheme, Address: "m1:2379"}},
+			TLSOptions:   tlsreload.ClientOptions{Cert: "client.crt"},
+			TLSConfigFor: func(string, ...string) *tls.Config { return config },
+		})
+		problem := tracker.probers.all()[0].classifyConnectError(nil, context.DeadlineExceeded)
+		assert.Equal(t, CauseTimeout, problem.Cause)
+		assert.Regexp(t, tt.wantPattern, problem.String())
+	}
+}

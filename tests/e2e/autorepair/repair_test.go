@@ -72,12 +72,17 @@ func (e *environment) initialCluster() string {
 // startHealthyMembers starts m2 and m3.
 func (e *environment) startHealthyMembers(t *testing.T, flags string) {
 	for n := 2; n <= 3; n++ {
-		e.Run(t, fmt.Sprintf(`systemd-run --unit=m%[1]d etcd --name=m%[1]d --data-dir=/var/lib/m%[1]d \
-			--listen-client-urls=%[2]s --advertise-client-urls=%[2]s \
-			--listen-peer-urls=%[3]s --initial-advertise-peer-urls=%[3]s \
-			--initial-cluster=%[4]s --log-level=error %[5]s`,
-			n, e.clientURL(n), e.peerURL(n), e.initialCluster(), flags))
+		e.startMember(t, n, flags)
 	}
+}
+
+// startMember starts member n as a unit that Parallax does not know.
+func (e *environment) startMember(t *testing.T, n int, flags string) {
+	e.Run(t, fmt.Sprintf(`systemd-run --unit=m%[1]d --collect etcd --name=m%[1]d --data-dir=/var/lib/m%[1]d \
+		--listen-client-urls=%[2]s --advertise-client-urls=%[2]s \
+		--listen-peer-urls=%[3]s --initial-advertise-peer-urls=%[3]s \
+		--initial-cluster=%[4]s --log-level=error %[5]s`,
+		n, e.clientURL(n), e.peerURL(n), e.initialCluster(), flags))
 }
 
 // startWriters waits for all members, and starts a client on m2 and on m3.

@@ -28,6 +28,7 @@ var skippedCommands = map[string]string{
 	"export ETCDCTL_CERT=/etc/kubernetes/":   "there is no control-plane node",
 	"export ETCDCTL_KEY=/etc/kubernetes/":    "there is no control-plane node",
 	"kubectl -n NAMESPACE create configmap ": "make test-kubernetes runs this command",
+	"kubeadm certs check-expiration":         "see TestRunbook_RenewsCertificatesInsteadOfForcingNewCluster",
 	"kubeadm certs renew ":                   "make test-kubernetes runs these commands",
 
 	// These commands use the files of a kubeadm node.

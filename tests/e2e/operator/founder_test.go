@@ -3,6 +3,7 @@ package operator
 import (
 	"context"
 	"fmt"
+	"os"
 	"strconv"
 	"testing"
 
@@ -75,4 +76,28 @@ func TestOperator_AsksOtherMembersBeforeRestore(t *testing.T) {
 			repairM1()
 		})
 	}
+}
+
+// Two of the three hosts run etcd, but m1 has lost its data and started a new cluster. The runbook must
+// not take the two for a majority that only has to be reconnected.
+func TestOperator_RecoversLostQuorumWhileWipedFounderRunsAlone(t *testing.T) {
+	t.Parallel()
+	o := Start(t, Layout{Options: cluster.Options{Size: 1, ExtraFlags: []string{frequentSnapshots}}})
+	o.grow()
+	m1, survivor, m3 := o.hosts()[0], o.hosts()[1], o.hosts()[2]
+	o.Snapshot(survivor.Member) // waits for the writes
+	require.NoError(t, survivor.Stop())
+	m3.wipe()
+	require.NoError(t, m1.BootstrapNewCluster(t.Context(), ""))
+	m1.clusterID() // waits until m1 leads its own cluster
+	require.NoError(t, os.Truncate(survivor.LogPath, 0))
+	survivor.launch()
+	survivor.awaitLog("is starting a new election")
+
+	m1.expectForeignClusterFirst("parallax check", `"parallax check" on their hosts`)
+	r, _ := o.Report(survivor.Member, "parallax check --endpoints="+survivor.ClientURL)
+	o.Command(survivor.Member, o.StepWith(r, report.ActionRecoverQuorum).Command).
+		Expect(0, "Do not count a member that has started a new cluster", "--force-new-cluster")
+	o.ForceNewCluster(survivor.Member)
+	o.AssertHealthy()
 }
