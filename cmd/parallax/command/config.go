@@ -80,7 +80,8 @@ func newConfigKubeadm() *cobra.Command {
     mv --backup=numbered /etc/parallax/parallax.yaml{.new,}`,
 		Long: `This command reads the manifests of etcd and kube-apiserver, and prints a
 commented file for a proxy between the two. It needs root, changes nothing, and
-does not connect to etcd. docs/kubeadm.md has the other steps.
+does not connect to etcd. The other steps are in this guide:
+https://github.com/etcd-parallax/parallax/blob/main/docs/kubeadm.md
 
 If the node has no etcd member of its own, or its TLS settings are unusual, the
 command prints nothing on stdout, gives the reason, and exits with code 1.`,

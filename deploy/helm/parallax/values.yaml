@@ -43,7 +43,8 @@ proxy:
   resetWatches: false
   # Holds each response for up to a second until a majority of the voters confirms
   # it, and withholds it if they disagree. It fails open if they are silent, and a
-  # tie can cause an outage. Read docs/protection.md first.
+  # tie can cause an outage. Read this page first:
+  # https://github.com/etcd-parallax/parallax/blob/main/docs/protection.md
   waitForMajority: false
   # Relays clients to the URLs that the other voters advertise, while no member
   # in endpoints is healthy.
