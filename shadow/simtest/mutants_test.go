@@ -471,8 +471,8 @@ var mutants = []mutant{
 	{
 		name:     "a dispute on the latest revision is renewed",
 		file:     "shadow/majority/comparator.go",
-		original: `l.pairs[i].disputedAt = now`,
-		mutated:  `if !MUTATED { l.pairs[i].disputedAt = now }`,
+		original: `c.pairs[i].disputedAt = now`,
+		mutated:  `if !MUTATED { c.pairs[i].disputedAt = now }`,
 		pkg:      majorityPkg,
 		test:     "TestWatcher_WithholdsDuringIdleTie",
 		message:  "want withheld",
