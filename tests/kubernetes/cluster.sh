@@ -158,6 +158,7 @@ configure_root() {
 	# Mask the units that would affect the host instead of just the node.
 	systemctl -q --root="$r" mask systemd-{sysctl,binfmt,modules-load,random-seed,pstore}.service getty.target timers.target \
 		proc-sys-fs-binfmt_misc.automount sys-kernel-{debug,tracing,config}.mount systemd-journald-audit.socket
+	# kubeadm 1.38 would reject conda-forge's kubelet as too old.
 	put "$r/etc/kubeadm.yaml" <<-END
 		apiVersion: kubeadm.k8s.io/v1beta4
 		kind: ClusterConfiguration
@@ -179,12 +180,12 @@ configure_root() {
 		---
 		apiVersion: kubeadm.k8s.io/v1beta4
 		kind: InitConfiguration
-		nodeRegistration: {imagePullPolicy: Never}
+		nodeRegistration: {imagePullPolicy: Never, ignorePreflightErrors: [KubeletVersion]}
 	END
 	put "$r/etc/kubeadm-join.yaml" <<-END
 		apiVersion: kubeadm.k8s.io/v1beta4
 		kind: JoinConfiguration
-		nodeRegistration: {imagePullPolicy: Never}
+		nodeRegistration: {imagePullPolicy: Never, ignorePreflightErrors: [KubeletVersion]}
 		discovery: {file: {kubeConfigPath: /etc/kubernetes/admin.conf}}
 		controlPlane: {}
 	END
