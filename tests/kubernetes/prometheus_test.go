@@ -84,7 +84,7 @@ func testDashboard(t *testing.T) {
 
 	cp1.waitFor(t, promQuery("count(rate(parallax_build_info[1m]))"), `,"3"\]`)
 	cp1.waitFor(t, promQuery(variables.Replace(dashboard.Panels[0].Targets[0].Expr)), `,"0"\]`) // consistent
-	emptyWhileHealthy := []string{"Refused connections", "Failovers", "Avoided endpoints"}
+	emptyWhileHealthy := []string{"Refused connections", "Failovers", "Avoided endpoints", "Request error rate"}
 	for _, panel := range dashboard.Panels {
 		var results []string
 		for _, target := range panel.Targets {
