@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
 	"os/exec"
 	"slices"
 	"strings"
@@ -50,11 +49,7 @@ func TestStall_InformersReceiveEvents(t *testing.T) {
 
 	finish := harness.StartBlockedDefrag(t, e.local)
 	defer finish()
-	harness.Eventually(t, "the defragmentation to lock the database", func() bool {
-		log, err := os.ReadFile(e.local.LogPath)
-		require.NoError(t, err)
-		return bytes.Contains(log, []byte(`"msg":"defragmenting"`))
-	})
+	harness.WaitForDefragLock(t, e.local)
 
 	start := time.Now()
 	ctx, cancel := context.WithTimeout(t.Context(), maxLag)
@@ -72,21 +67,30 @@ type outageEvent struct {
 	title string
 	// continues is set if the connections stay where the previous event has left them.
 	continues bool
-	run       func(*outageEnv, *testing.T)
+	// isShort is set if the member recovers before the proxy may close a connection.
+	isShort bool
+	// hasNoLists omits the client that lists, which makes any kube-apiserver ask for a watch's progress.
+	hasNoLists bool
+	run        func(*outageEnv, *testing.T)
 }
 
 // TestKubernetesOutages prints what each event does to four control planes that share the members.
 // It fails if a response is withheld, or if a Node is marked NotReady behind Parallax. It also fails
-// if the controller manager loses its leadership behind Parallax, but keeps it behind HAProxy.
+// if the controller manager loses its leadership behind Parallax, but keeps it behind HAProxy, or if
+// a short stall fails a write behind Parallax for another reason than etcd's own timeout.
 func TestKubernetesOutages(t *testing.T) {
 	harness.SkipUnlessFull(t)
 	testutil.RequireProgram(t, "strace")
 	defragmentFor := func(duration time.Duration) outageEvent {
 		return outageEvent{
-			title: fmt.Sprintf("The local member defragments for %.0f s", duration.Seconds()),
-			run:   func(e *outageEnv, t *testing.T) { defragment(t, e.local, duration) },
+			title:   fmt.Sprintf("The local member defragments for %.0f s", duration.Seconds()),
+			isShort: duration < 10*time.Second,
+			run:     func(e *outageEnv, t *testing.T) { defragment(t, e.local, duration) },
 		}
 	}
+	withoutLists := defragmentFor(6 * time.Second)
+	withoutLists.title += ", and nobody lists"
+	withoutLists.hasNoLists = true
 	delaySyncsBy := func(delay time.Duration) func(*outageEnv, *testing.T) {
 		return func(e *outageEnv, t *testing.T) { delaySyncs(t, e.local, delay) }
 	}
@@ -96,21 +100,30 @@ func TestKubernetesOutages(t *testing.T) {
 		events []outageEvent
 	}{
 		{"Defrag", []outageEvent{defragmentFor(stallDuration)}},
-		{"HungDisk", []outageEvent{{"The local member's disk hangs for 55 s", false, delaySyncsBy(stallDuration)}}},
+		{"HungDisk", []outageEvent{
+			{title: "The local member's disk hangs for 55 s", run: delaySyncsBy(stallDuration)},
+		}},
 		{"SlowDisk", []outageEvent{
-			{"Each sync on the local member takes 3 s, for 55 s", false, delaySyncsBy(3 * time.Second)},
+			{title: "Each sync on the local member takes 3 s, for 55 s", run: delaySyncsBy(3 * time.Second)},
 		}},
 		{"Short", []outageEvent{
-			defragmentFor(4 * time.Second), defragmentFor(6 * time.Second), defragmentFor(8 * time.Second),
+			defragmentFor(4 * time.Second), defragmentFor(6 * time.Second), defragmentFor(8 * time.Second), withoutLists,
 		}},
 		{"Rolling", []outageEvent{
-			{"Each member in turn defragments for 17 s", false, (*outageEnv).defragmentEachMember},
+			{title: "Each member in turn defragments for 17 s", run: (*outageEnv).defragmentEachMember},
 		}},
 		{"Remote", []outageEvent{
-			{"The local member is down for 5 s, and requests then return to it", false, (*outageEnv).restartAndReturn},
-			{"Then each remote member defragments for 55 s", true, (*outageEnv).defragmentRemoteMembers},
+			{
+				title: "The local member is down for 5 s, and requests then return to it",
+				run:   (*outageEnv).restartAndReturn,
+			},
+			{
+				title:     "Then each remote member defragments for 55 s",
+				continues: true,
+				run:       (*outageEnv).defragmentRemoteMembers,
+			},
 		}},
-		{"ProxyRestart", []outageEvent{{"The proxy restarts", false, (*outageEnv).restartProxies}}},
+		{"ProxyRestart", []outageEvent{{title: "The proxy restarts", run: (*outageEnv).restartProxies}}},
 	} {
 		t.Run(scenario.name, func(t *testing.T) { testOutage(t, scenario.events) })
 	}
@@ -141,10 +154,11 @@ func testOutage(t *testing.T, events []outageEvent) {
 			e.restartProxies(t)
 			e.prepare(t)
 		}
-		outcomes := e.measure(t, func() { event.run(e, t) })
+		outcomes := e.measure(t, event)
 		title := event.title
 		for _, o := range outcomes {
-			t.Logf("%s: %s; first error: %v; slow gets began at %v", event.title, o, o.writes.Err(), o.slowGets)
+			t.Logf("%s: %s; first error: %v; %d lists failed; slow gets began at %v",
+				event.title, o, o.writes.Err(), o.lists.Failed.Load(), o.slowGets)
 			table = append(table, fmt.Sprintf("| %s | %s |", title, o))
 			title = ""
 		}
@@ -152,6 +166,9 @@ func testOutage(t *testing.T, events []outageEvent) {
 		behindHAProxy, behindParallax := outcomes[1], outcomes[2:]
 		for _, o := range behindParallax {
 			assert.Zero(t, o.notReady, "%s, %s: healthy Nodes were marked NotReady", event.title, o.route.name)
+			if err := o.writes.Err(); event.isShort && err != nil {
+				assert.ErrorContains(t, err, "etcdserver: request timed out", "%s, %s", event.title, o.route.name)
+			}
 			if behindHAProxy.keptLeadership && !o.keptLeadership {
 				t.Errorf("%s, %s: the controller manager lost its leadership", event.title, o.route.name)
 			}
@@ -278,11 +295,12 @@ func (e *outageEnv) waitForControlPlanes(t *testing.T) {
 
 // An outcome is what the clients of one route experienced during an event.
 type outcome struct {
-	route                        *route
-	writes, gets, informerProbes *load.Traffic
-	relists, notReady            int
-	keptLeadership               bool
-	slowestRenewal               time.Duration
+	route               *route
+	writes, gets, lists *load.Traffic
+	informerProbes      *load.Traffic
+	relists, notReady   int
+	keptLeadership      bool
+	slowestRenewal      time.Duration
 
 	// slowGets has the start of each get that took over a second or failed, measured from the
 	// start of the event.
@@ -319,9 +337,9 @@ func (o *outcome) timedGet(eventStart time.Time) load.Operation {
 
 // measure runs an event directly after a compaction, which is the worst time to move a
 // watch. It returns the outcome of each route.
-func (e *outageEnv) measure(t *testing.T, event func()) (outcomes []*outcome) {
+func (e *outageEnv) measure(t *testing.T, event outageEvent) (outcomes []*outcome) {
 	t.Helper()
-	const requestsPerSecond, kubeletTimeout = 5, 10 * time.Second
+	const requestsPerSecond, secondsPerList, kubeletTimeout = 5, 2, 10 * time.Second
 	ctx, cancel := context.WithTimeout(t.Context(), scenarioTimeout)
 	defer cancel()
 	for _, r := range e.routes {
@@ -333,13 +351,19 @@ func (e *outageEnv) measure(t *testing.T, event func()) (outcomes []*outcome) {
 		o.writes = startTraffic(t, requestsPerSecond, kubeletTimeout, o.route.createConfigMap)
 		o.gets = startTraffic(t, requestsPerSecond, kubeletTimeout, o.timedGet(start))
 		o.informerProbes = startTraffic(t, 2, 0, probe)
+		o.lists = startTraffic(t, 1, kubeletTimeout, func(ctx context.Context, n int) error {
+			if event.hasNoLists || n%secondsPerList != 0 {
+				return nil
+			}
+			return o.route.get(ctx, defaultConfigMapsPath+"?limit=500", new(object))
+		})
 	}
 	revision, err := e.put(ctx, "/last", "v")
 	require.NoError(t, err)
 	_, err = e.local.Client().Compact(ctx, revision)
 	require.NoError(t, err)
 
-	event()
+	event.run(e, t)
 
 	// The measurement includes the recovery, and two passes of the controller manager.
 	for _, r := range e.routes {
@@ -349,6 +373,7 @@ func (e *outageEnv) measure(t *testing.T, event func()) (outcomes []*outcome) {
 	for _, o := range outcomes {
 		o.writes.Finish()
 		o.gets.Finish()
+		o.lists.Finish()
 		o.informerProbes.Finish()
 		require.NoError(t, o.informerProbes.Err())
 		o.relists += o.route.countRelists(t)

@@ -1,7 +1,9 @@
 package harness
 
 import (
+	"bytes"
 	"context"
+	"os"
 	"strings"
 	"testing"
 
@@ -43,4 +45,14 @@ func StartBlockedDefrag(t *testing.T, m *cluster.Member) (finish func()) {
 		cancelSnapshot()
 		require.NoError(t, <-done)
 	}
+}
+
+// WaitForDefragLock waits until the first defragmentation of m has locked the database.
+func WaitForDefragLock(t *testing.T, m *cluster.Member) {
+	t.Helper()
+	Eventually(t, "the defragmentation to lock the database", func() bool {
+		log, err := os.ReadFile(m.LogPath)
+		require.NoError(t, err)
+		return bytes.Contains(log, []byte(`"msg":"defragmenting"`))
+	})
 }
