@@ -52,8 +52,9 @@
 //
 // # Inserting frames
 //
-// The proxy inserts only two kinds of frames: the GOAWAY, and the trailers of a watch reset
-// (reset.go). Neither may split one of the member's frames, so once relaying has started, only
-// copyToClient writes to the client. Other goroutines record what they want inserted, and then
-// interrupt copyToClient's read with wakeCopyToClient.
+// The proxy inserts only two kinds of frames: the GOAWAY, and trailers. Trailers end the watches and
+// unanswered reads of a client that is waiting on a drained connection (drain.go), or carry out a
+// watch reset (reset.go). Neither kind may split one of the member's frames, so once relaying has
+// started, only copyToClient writes to the client. Other goroutines record what they want inserted,
+// and then interrupt copyToClient's read with wakeCopyToClient.
 package proxy

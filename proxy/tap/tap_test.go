@@ -9,8 +9,6 @@ import (
 	"golang.org/x/net/http2"
 )
 
-const rangeMethod = "/etcdserverpb.KV/Range"
-
 // A scenario is the traffic on one connection and the tap's expected output for
 // it.
 type scenario struct {

@@ -73,14 +73,19 @@ func testDefragmentationEndsNoCampaign(t *testing.T) {
 }
 
 // TestStall_DefragmentationLeavesNoLockBehind has three clients contend for locks while their member
-// stalls. Mutex.Lock creates and cancels watches, which must not make the proxy close the connection.
+// stalls. The proxy must not close their connections, even if they ask for progress and their watches move.
 // A Lock whose transaction fails in flight leaves a key that holds the lock until the session ends.
 func TestStall_DefragmentationLeavesNoLockBehind(t *testing.T) {
 	t.Parallel()
-	harness.RepeatIfSkipped(t, testDefragmentationLeavesNoLockBehind)
+	for _, asksForProgress := range []bool{false, true} {
+		t.Run(fmt.Sprint("progress=", asksForProgress), func(t *testing.T) {
+			t.Parallel()
+			harness.RepeatIfSkipped(t, func(t *testing.T) { testDefragmentationLeavesNoLockBehind(t, asksForProgress) })
+		})
+	}
 }
 
-func testDefragmentationLeavesNoLockBehind(t *testing.T) {
+func testDefragmentationLeavesNoLockBehind(t *testing.T, asksForProgress bool) {
 	// The lease is so long that no renewal falls into the stall. An unanswered renewal would
 	// close the connection.
 	const numClients, leaseSeconds, locksPerSecond = 3, 3600, 5
@@ -98,6 +103,9 @@ func testDefragmentationLeavesNoLockBehind(t *testing.T) {
 		// This watch keeps the client's Watch stream on m, so the watches of Lock go there too.
 		created := <-client.Watch(ctx, "/config", clientv3.WithCreatedNotify())
 		require.True(t, created.Created)
+		if asksForProgress {
+			keepAskingForProgress(t, client)
+		}
 	}
 
 	locks := load.Start(ctx)
