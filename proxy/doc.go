@@ -24,6 +24,7 @@
 //     revision and key count as a majority. The result arrives with the routes.
 //   - A [Gate] can delay or withhold responses, as --wait-for-majority requires.
 //   - To drain a connection is to make its client reconnect without failing the requests in flight.
+//     The drainer waits at most seven seconds for those requests before it closes the connection.
 //   - A watch reset ends Watch streams with a compaction error, so that clients reload caches that
 //     they may have filled from a divergent member. It is unrelated to a TCP reset.
 //   - A connection is exempt from eviction once its client has presented a valid certificate or
