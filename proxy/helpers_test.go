@@ -105,10 +105,11 @@ func startMemberOn(t testing.TB, l net.Listener, handle func(net.Conn)) endpoint
 	return endpoint.Endpoint{Scheme: "http", Address: l.Addr().String()}
 }
 
-// unusedEndpoint returns a loopback endpoint on which nothing is listening.
+// unusedEndpoint returns a loopback endpoint on which nothing is listening. It is not on 127.0.0.1,
+// where the kernel could give the port to the next listener, such as the proxy under test.
 func unusedEndpoint(t testing.TB) endpoint.Endpoint {
 	t.Helper()
-	l, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "127.0.0.1:0")
+	l, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "127.0.0.2:0")
 	require.NoError(t, err)
 	defer l.Close()
 	return endpoint.Endpoint{Scheme: "http", Address: l.Addr().String()}
