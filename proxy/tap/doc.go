@@ -32,6 +32,6 @@
 //  5. The trailers end the call. endCall passes the status to End, and recycles the stream.
 //
 // The proxy also queries the tap (queries.go). The open Watch and LeaseKeepAlive streams, and the
-// latest progress request, determine how it moves a client to another member. To reset a watch, it
-// asks whether it is safe to insert trailers.
+// latest progress request, determine how it moves a client to another member. To end a watch or a
+// read, it asks whether it is safe to insert trailers.
 package tap

@@ -246,8 +246,8 @@ func testResetReachesWatchOnStalledMember(t *testing.T) {
 	require.ErrorIs(t, err, rpctypes.ErrCompacted)
 }
 
-// TestProgress_OtherClientSurvivesLateResponse speaks gRPC over net/http instead of grpc-go. Such a client
-// does not cancel a read that the proxy has ended, so the member answers on a stream that is closed.
+// TestProgress_OtherClientSurvivesLateResponse speaks gRPC over net/http instead of grpc-go. No client
+// cancels a read that the proxy has ended, so the member answers on a stream that is closed.
 func TestProgress_OtherClientSurvivesLateResponse(t *testing.T) {
 	t.Parallel()
 	harness.RepeatIfSkipped(t, testOtherClientSurvivesLateResponse)
