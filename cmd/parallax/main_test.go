@@ -3,6 +3,7 @@ package main
 import (
 	"fmt"
 	"os"
+	"path/filepath"
 	"testing"
 
 	"github.com/rogpeppe/go-internal/testscript"
@@ -43,6 +44,11 @@ func TestScripts(t *testing.T) {
 			// By default the race detector delays each exit by one second.
 			env.Setenv("GORACE", "atexit_sleep_ms=0")
 			env.Setenv(testutil.IsolatedEnv, "1")
+
+			// "config print" loads the certificates that a script's configuration names.
+			ca := testutil.NewCA(filepath.Join(env.WorkDir, "pki"))
+			ca.Issue("server")
+			ca.Issue("client", testutil.WithCommonName("kube-apiserver-etcd-client"))
 			return nil
 		},
 	})

@@ -33,6 +33,11 @@ func TestConfigKubeadm_PrintsOnlyFileOnStdout(t *testing.T) {
 	assert.Contains(t, file, "\nlisten-client-urls: ")
 	assert.Empty(t, stderr)
 
+	// The help of "config print" has this example. The command loads the certificates that it detects.
+	code, detected, stderr := n.run(0, "config", "print")
+	require.Zero(t, code, stderr)
+	assert.Contains(t, detected, "\ncacert: /etc/kubernetes/pki/etcd/ca.crt\n")
+
 	manifest := string(testutil.Must(os.ReadFile(dir + "manifests/kube-apiserver.yaml")))
 	manifest = strings.ReplaceAll(manifest, "--etcd-servers=", "--etcd-servers=https://127.0.0.1:23790,")
 	require.NoError(t, os.WriteFile(dir+"manifests/kube-apiserver.yaml", []byte(manifest), 0o600))

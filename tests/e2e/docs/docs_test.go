@@ -49,6 +49,8 @@ var skippedCommands = map[string]string{
 	"sudo install -d -o ":                  "only root can change the owner",
 	"chgrp adm /var/log/parallax/":         "e2e/monitoring runs it under systemd",
 	"chown root:root /etc/parallax/":       "see TestService_IsNotRestartedWithOperatorsFile",
+	"env -C / -u SUDO_UID ":                "see TestRunbook_ValidatesBeforeRestart",
+	"systemctl restart parallax":           "see TestRunbook_ValidatesBeforeRestart",
 
 	// These commands need a cluster in a particular state.
 	"etcdctl --endpoints=$KEEP alarm disarm &&":     "see TestRunbook_DisarmsAlarmCausedByOldRevisions",
