@@ -65,6 +65,7 @@ var skippedCommands = map[string]string{
 	"etcdctl --endpoints=$KEEP member promote ":     "see TestIssue19557_AfterUpgrade",
 	"etcdctl --endpoints=MEMBER_URL member remove ": "see TestRunbook_RemovesZombieMember",
 	"etcdctl --endpoints=$ALL lease keep-alive ":    "see TestRunbook_KeepsDivergentLeaseAlive",
+	"etcdctl --endpoints=URL --cacert=CA_FILE ":     "see TestRunbook_NoticesRenewalFromAnotherCA",
 }
 
 // testedElsewhere maps documents that this package skips to the test that

@@ -127,3 +127,41 @@ func TestRunbook_ValidatesBeforeRestart(t *testing.T) {
 		h.WaitFor(t, "journalctl -u parallax | grep '"+tt.wantReason+"'; parallax status --probe ready")
 	}
 }
+
+// The probes keep their connections after a reload, so only a new connection shows that etcd does
+// not accept the new certificate.
+func TestRunbook_NoticesRenewalFromAnotherCA(t *testing.T) {
+	t.Parallel()
+	h, app := bootHostWithProxy(t)
+	h.installPair(t, app, "/root/app")
+
+	page := readPage(t, "runbook.md", `<a id="certificates">`)
+	page.next(t, "sh") // the renewal on kubeadm
+	lastStep := page.next(t, "sh")
+	fillIn := func(url, path string) string {
+		return strings.NewReplacer("URL", url, "CA_FILE", "/etc/etcd/pki/ca.crt",
+			"CERT_FILE", path+".crt", "KEY_FILE", path+".key").Replace(lastStep)
+	}
+	throughProxy, toMember := fillIn(proxyURL, "/root/app"), fillIn("https://10.0.0.1:2379", "/etc/parallax/app")
+	renew := func(ca *testutil.CA) {
+		const countReloads = "journalctl -u parallax | grep -c 'reloaded TLS certificate files'"
+		before := h.Run(t, countReloads+" || true")
+		h.installPair(t, ca.Issue("app"), "/etc/parallax/app")
+		h.Run(t, "systemctl reload parallax") // instead of waiting for the next poll
+		h.WaitFor(t, "(( $("+countReloads+") > "+before+" ))")
+	}
+
+	t.Log("A certificate from another CA is loaded, and the proxy stays ready, but the last step fails")
+	renew(testutil.NewCA(t.TempDir()))
+	// Each command retries for five seconds, so run both at once.
+	out := h.Run(t, "("+throughProxy+") && echo passed &\n("+toMember+") && echo passed &\nwait")
+	require.NotContains(t, out, "passed")
+	require.Equal(t, 2, strings.Count(out, "is unhealthy"), out)
+	h.WaitFor(t, "parallax status --probe ready")
+	h.WaitFor(t, "(parallax status || true) | grep 'Refused .*--cert'")
+
+	t.Log("A certificate from the right CA passes")
+	renew(h.ca)
+	h.WaitFor(t, throughProxy)
+	h.WaitFor(t, toMember)
+}
