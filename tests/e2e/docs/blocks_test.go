@@ -97,3 +97,28 @@ func splitCommands(source []byte, lines *text.Segments) (commands []docCommand) 
 	}
 	return commands
 }
+
+var headingLine = regexp.MustCompile(`(?m)^##+ (.*)$`)
+
+// guideSection returns the text and the commands between the heading that has the given anchor and the
+// next heading.
+func guideSection(t *testing.T, document, anchor string) (body string, commands []docCommand) {
+	t.Helper()
+	source, err := os.ReadFile(filepath.Join(repoRoot, document))
+	require.NoError(t, err)
+	for _, match := range headingLine.FindAllSubmatchIndex(source, -1) {
+		if strings.ReplaceAll(strings.ToLower(string(source[match[2]:match[3]])), " ", "-") != anchor {
+			continue
+		}
+		body = headingLine.Split(string(source[match[1]:]), 2)[0]
+		firstLine := 1 + strings.Count(string(source[:match[1]]), "\n")
+		for _, c := range parseCommands(t, document) {
+			if c.line >= firstLine && c.line < firstLine+strings.Count(body, "\n") {
+				commands = append(commands, c)
+			}
+		}
+		return body, commands
+	}
+	t.Fatalf("%s has no section %s", document, anchor)
+	return "", nil
+}
