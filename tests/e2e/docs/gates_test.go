@@ -2,16 +2,21 @@ package docs
 
 import (
 	"context"
+	"os"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
 	"testing"
+	"testing/fstest"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
+	"github.com/etcd-parallax/parallax/tests/framework/loopback"
 )
 
 // The tests in this file cause the faults that the guides' "continue only if" steps guard against.
@@ -93,4 +98,73 @@ func TestMaintenance_GuidesShareOneCheck(t *testing.T) {
 	assert.Equal(t, gate, linkedCheck(t, "docs/operations.md", "uninstall"))
 	assert.Equal(t, gate, linkedCheck(t, "docs/kubeadm.md", "upgrade-kubernetes-or-reboot-the-nodes"))
 	assert.Equal(t, gate, linkedCheck(t, "docs/kubeadm.md", "the-way-out"))
+}
+
+// TestWayOut_StopsOnlyUnusedProxy runs the last step of the way out in a scratch directory.
+func TestWayOut_StopsOnlyUnusedProxy(t *testing.T) {
+	t.Parallel()
+	const direct, proxied = "--etcd-servers=https://127.0.0.1:2379", "--etcd-servers=https://127.0.0.1:23790"
+	_, commands := guideSection(t, "docs/kubeadm.md", "the-way-out")
+	stop := strings.ReplaceAll(commands[len(commands)-1].text, "/etc/kubernetes", ".")
+
+	for name, c := range map[string]struct {
+		process, manifest string
+		wantStop          bool
+	}{
+		"the proxy is unused":                     {direct, direct, true},
+		"the old kube-apiserver is still running": {proxied, direct, false},
+		"kube-apiserver is between two starts":    {"", proxied, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			dir := t.TempDir()
+			require.NoError(t, os.CopyFS(dir, fstest.MapFS{
+				"process":                       {Data: []byte(c.process)},
+				"manifests/kube-apiserver.yaml": {Data: []byte(c.manifest)},
+			}))
+			r := &docRunner{T: t, testEnv: &testEnv{dir: dir}}
+			r.succeeds("pgrep() { grep . process; }; systemctl() { touch stopped; }\n" + stop)
+			_, err := os.Stat(filepath.Join(dir, "stopped"))
+			assert.Equal(t, c.wantStop, err == nil, "whether the service was stopped")
+		})
+	}
+}
+
+// TestProxyTest_NeedsReadWithAuthentication runs the test of docs/tls.md against a proxy that has the
+// identity of kubeadm's configuration, on a cluster that has a user only for kube-apiserver.
+func TestProxyTest_NeedsReadWithAuthentication(t *testing.T) {
+	t.Parallel()
+	const apiServer, healthCheck = "kube-apiserver-etcd-client", "kube-etcd-healthcheck-client"
+	r := newRunnerWithCluster(t, cluster.Options{Size: 1, TLS: true, ExtraFlags: cheapLogins})
+	c := r.plainCluster
+	r.clientCert = c.CA.Issue(apiServer)
+	addUser := func(name string) {
+		_, err := c.Client().UserAdd(t.Context(), name, testPassword)
+		require.NoError(t, err)
+		_, err = c.Client().UserGrantRole(t.Context(), name, "root")
+		require.NoError(t, err)
+	}
+	addUser(apiServer)
+	require.NoError(t, c.EnableAuth(t.Context()))
+
+	server, own := c.CA.Issue("server", testutil.WithHosts(r.ip)), c.CA.Issue(healthCheck)
+	proxyURL := loopback.URL("https", r.ip, clientPort)
+	r.startServer(strings.Join([]string{
+		"parallax serve --listen-client-urls", proxyURL, "--endpoints", r.target.ClientURL,
+		"--cert-file", server.CertFile, "--key-file", server.KeyFile, "--trusted-ca-file", c.CA.CertFile,
+		"--cacert", c.CA.CertFile, "--cert", own.CertFile, "--key", own.KeyFile,
+		"--client-cert-allowed-cn", apiServer, "--clients-act-as", healthCheck,
+	}, " "))
+
+	commands := parseCommands(t, "docs/tls.md")
+	i := slices.IndexFunc(commands, func(c docCommand) bool { return strings.Contains(c.text, "endpoint health") })
+	require.GreaterOrEqual(t, i, 0)
+	health := strings.NewReplacer("https://127.0.0.1:23790", proxyURL, "/etc/kubernetes/pki/etcd/ca.crt", c.CA.CertFile,
+		"/etc/kubernetes/pki/apiserver-etcd-client.crt", r.clientCert.CertFile,
+		"/etc/kubernetes/pki/apiserver-etcd-client.key", r.clientCert.KeyFile).Replace(commands[i].text)
+	get := strings.Replace(health, "endpoint health", "get "+configMapKey(0), 1)
+	require.True(t, r.succeeds(health))
+	require.False(t, r.succeeds(get))
+
+	addUser(healthCheck)
+	require.True(t, r.succeeds(get))
 }
