@@ -123,9 +123,17 @@ func TestMajoritySafety_ClaimsNothingWithoutProof(t *testing.T) {
 	assertWritesLine(t, paused, lostWritesUnknown)
 }
 
-// TestMajoritySafety_KeepsClaimAfterRepair has an unprotected connection after the divergent
-// member has been removed, when it can no longer lose a write.
+// TestMajoritySafety_KeepsClaimAfterRepair replaces a divergent member whose revision is behind or
+// ahead. Neither must look like a rollback. The test has an unprotected connection after the member
+// has been removed, when it can no longer lose a write.
 func TestMajoritySafety_KeepsClaimAfterRepair(t *testing.T) {
+	t.Parallel()
+	for name, op := range map[string]string{"behind": ">", "ahead": "="} {
+		t.Run(name, func(t *testing.T) { testClaimAfterRepair(t, op) })
+	}
+}
+
+func testClaimAfterRepair(t *testing.T, op string) {
 	t.Parallel()
 	c := startPatientCluster(t)
 	m := pickFollower(t, c)
@@ -133,6 +141,8 @@ func TestMajoritySafety_KeepsClaimAfterRepair(t *testing.T) {
 	waitForAgreement(t, p)
 	skipWrite(t, m)
 	waitForRoutingState(t, p, m, "divergent")
+	require.NoError(t, p.WaitProtected(t.Context()))
+	putIfSkippedKey(t, harness.Connect(t, p.ClientURL), op, "/later/", 5)
 	assertWritesLine(t, p, noWriteLost)
 
 	require.NoError(t, c.Remove(t.Context(), m))
@@ -144,9 +154,84 @@ func TestMajoritySafety_KeepsClaimAfterRepair(t *testing.T) {
 		resp, err := http.Post(p.ClientURL+"/v3/kv/put", "application/json", strings.NewReader(`{"key":"aw=="}`))
 		return err == nil && resp.Body.Close() == nil && !majorityOf(t, p).UnprotectedWriteAt.IsZero()
 	})
+
+	added, err := c.Add(t.Context(), true)
+	require.NoError(t, err)
+	require.NoError(t, c.Promote(t.Context(), added))
+	harness.WaitForMembers(t, p, 3)
+	if testutil.IsFull() { // an incident stays open for at least a minute
+		waitForStatusText(t, p, "the members' data matched again")
+	}
 	r, _ := harness.RunReport(t, "status", "--admin="+p.AdminURL)
 	if got := fmt.Sprint(cmp.Or(r.Incident, r.LastIncident).Details); !strings.Contains(got, noWriteLost) {
 		t.Errorf("got %s, want %q", got, noWriteLost)
+	}
+}
+
+// TestMajoritySafety_WithdrawsClaimAfterRollback discards writes that a majority has made. The forced
+// cluster starts from the divergent member, so Parallax refuses it, and the incident stays open.
+func TestMajoritySafety_WithdrawsClaimAfterRollback(t *testing.T) {
+	t.Parallel()
+	for _, tt := range []struct {
+		name         string
+		restoreFlags []string
+		isForced     bool
+		noticed      string // what the status says once Parallax has noticed the rollback
+	}{
+		{name: "restore", noticed: "has lost committed writes"},
+		{
+			name: "restore with a bump", noticed: "the cluster was restored, and may have lost writes",
+			restoreFlags: []string{"--bump-revision=1000000000", "--mark-compacted"},
+		},
+		{name: "forced cluster", isForced: true, noticed: "has found no leader.*belongs to another cluster"},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			t.Parallel()
+			c := startPatientCluster(t)
+			m, backup := pickFollower(t, c), filepath.Join(t.TempDir(), "backup.db")
+			require.NoError(t, m.SaveSnapshot(t.Context(), backup))
+			p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Flags: []string{"--wait-for-majority"}})
+			waitForAgreement(t, p)
+			skipWrite(t, m)
+			waitForRoutingState(t, p, m, "divergent")
+			require.NoError(t, p.WaitProtected(t.Context()))
+			putIfSkippedKey(t, harness.Connect(t, p.ClientURL), ">", "/lost/", 5)
+			assertWritesLine(t, p, noWriteLost)
+			countLost := func(m *cluster.Member) int64 {
+				resp, err := m.Client().Get(t.Context(), "/lost/", clientv3.WithPrefix())
+				require.NoError(t, err)
+				return resp.Count
+			}
+			require.EqualValues(t, 5, countLost(c.OtherMembers(m)[0]))
+
+			if tt.isForced {
+				require.NoError(t, m.Stop()) // after a kill, it could replay its log and make the skipped write
+				for _, other := range c.OtherMembers(m) {
+					require.NoError(t, other.Kill())
+				}
+				m.Flags = []string{"--force-new-cluster"}
+				require.NoError(t, m.Start(t.Context()))
+			} else {
+				require.NoError(t, c.RestoreSnapshot(t.Context(), backup, tt.restoreFlags...))
+			}
+			require.Zero(t, countLost(m))
+
+			waitForStatusText(t, p, tt.noticed)
+			text, _ := harness.RunParallax(t, "status", "--admin="+p.AdminURL)
+			assert.NotContains(t, text, "none that this proxy acknowledged")
+			assert.NotContains(t, text, "a repair can list them")
+		})
+	}
+}
+
+// putIfSkippedKey puts n keys, on the condition that the version of skippedKey compares with zero as
+// op says. With ">", only the healthy members make the writes, and with "=", only the divergent member.
+func putIfSkippedKey(t *testing.T, client *clientv3.Client, op, prefix string, n int) {
+	t.Helper()
+	condition := clientv3.Compare(clientv3.Version(skippedKey), op, 0)
+	for i := range n {
+		_, err := client.Txn(t.Context()).If(condition).Then(clientv3.OpPut(numberedKey(prefix, i), "v")).Commit()
+		require.NoError(t, err)
 	}
 }
 

@@ -50,7 +50,7 @@ func addHistory(r *report.Report, s InstanceState) {
 		}
 	}
 
-	// Only the earliest key is named, and the other keys are just counted.
+	// Only the first key is named, and the other keys are just counted.
 	findings := report.Findings{MaxPerKind: 1}
 	for _, f := range history.Findings {
 		findings.Add(*f)
@@ -95,12 +95,15 @@ func addHistory(r *report.Report, s InstanceState) {
 	// Were writes lost? The question arises only for avoided members, whose keys or revision
 	// differ. Once they have been removed, their repair has answered it.
 	isListed := func(id quorum.MemberID) bool { return r.Member(id.String()) != nil }
+	// After --force-new-cluster on a member that is behind, Parallax keeps waiting for the old cluster.
+	mayBeReplaced := r.Cause == report.CauseSplit && r.HasNotice(report.CodeNoQuorum)
 	switch {
-	case len(history.Avoided) > 0 && provesNoLostWrite(s):
-		add("Writes", "none that this proxy acknowledged were lost since the members last agreed; "+
-			"other clients may have lost some")
+	case len(history.Avoided) > 0 && provesNoLostWrite(s) && !mayBeReplaced:
+		// A rollback takes seconds to detect, and longer while the comparisons are paused.
+		add("Writes", "none that this proxy acknowledged were lost since the members last agreed, unless the "+
+			"cluster was restored or rebuilt from one member; other clients may have lost some")
 	case !slices.ContainsFunc(history.Avoided, isListed):
-	case r.Incident != nil:
+	case r.Incident != nil && !hasSeenRollback(s.Detector) && !mayBeReplaced:
 		add("Writes", "some may have been lost; a repair can list them")
 	default:
 		add("Writes", "some may have been lost")
