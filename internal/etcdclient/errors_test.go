@@ -39,6 +39,7 @@ func TestDiscoverMembers_ExplainsConnectionFailures(t *testing.T) {
 	brokenTLS.GetConfigForClient = func(*tls.ClientHelloInfo) (*tls.Config, error) {
 		return nil, errors.New("the key does not match the certificate")
 	}
+	expiredCA := testutil.NewCA(t.TempDir(), expired)
 	plaintext := etcdtest.Start(t, 1, 5)
 	peerPort := httptest.NewServer(http.NotFoundHandler()) // serves only HTTP/1, like rafthttp
 	t.Cleanup(peerPort.Close)
@@ -122,6 +123,14 @@ func TestDiscoverMembers_ExplainsConnectionFailures(t *testing.T) {
 			args:  tlsFlags(startTLSMember(ca.Issue("old-member", forLoopback, expired)), client),
 			cause: cluster.CauseUntrustedCertificate,
 			want:  ": the server certificate expired on " + yesterday.UTC().Format(time.DateOnly),
+		},
+		"CA has expired": {
+			args: []string{
+				"--endpoints", startTLSMember(expiredCA.Issue("member", forLoopback)), "--cacert", expiredCA.CertFile,
+			},
+			cause: cluster.CauseUntrustedCertificate,
+			want: ": the certificate of the server's CA expired on " + yesterday.UTC().Format(time.DateOnly) +
+				"; renew it, and pass the new one with --cacert",
 		},
 		"member certificate for another host": {
 			args:  tlsFlags(startTLSMember(ca.Issue("elsewhere", testutil.WithHosts("etcd.example"))), client),

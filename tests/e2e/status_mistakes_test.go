@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"crypto/x509"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -92,6 +93,9 @@ func tlsMistakes(t *testing.T, c *cluster.Cluster) []mistake {
 	otherCA := testutil.NewCA(t.TempDir())
 	foreign := otherCA.Issue("foreign")
 	expired := c.CA.Issue("old", testutil.WithExpiry(time.Unix(1e9, 0)))
+	serverOnly := c.CA.Issue("server-only", func(cert *x509.Certificate) {
+		cert.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth}
+	})
 	ca := []string{"--cacert=" + c.CA.CertFile}
 	cert, shadowCert := keyPairFlags("--", c.ClientPair), keyPairFlags("--shadow-", c.ClientPair)
 
@@ -114,6 +118,9 @@ func tlsMistakes(t *testing.T, c *cluster.Cluster) []mistake {
 	}, {
 		name: "expired certificate", cluster: c, flags: slices.Concat(ca, keyPairFlags("--", expired)), fix: cert,
 		cause: "expired on 2001-09-09", remedy: "--cert and --key",
+	}, {
+		name: "server certificate", cluster: c, flags: slices.Concat(ca, keyPairFlags("--", serverOnly)), fix: cert,
+		cause: "bad certificate (the member's log has the reason)", remedy: "--cert and --key",
 	}, {
 		name: "foreign certificate for the shadow", cluster: c,
 		flags: slices.Concat(ca, cert, keyPairFlags("--shadow-", foreign)), fix: shadowCert,
