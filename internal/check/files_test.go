@@ -1,6 +1,7 @@
 package check
 
 import (
+	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
@@ -165,6 +166,38 @@ func TestCheckSnapshot_ComparesFileWithCluster(t *testing.T) {
 			})
 		})
 	}
+}
+
+// The member behind short.db has skipped 31 writes, so the comparison ends at its revision.
+func TestCheckSnapshot_CountsUncomparedKeysOfDivergentFile(t *testing.T) {
+	t.Parallel()
+	records := etcdtest.BaseRecords()
+	for i := range int64(31) {
+		records = append(records, etcdtest.KeyValueAt(fmt.Sprint("/skipped/", i), "", 12+i))
+	}
+	full := writeSnapshotFile(t, "full.db", records)
+	runCheckSnapshot(t, full, writeSnapshotFile(t, "short.db", corruptRecords())).
+		expect(t, 1, "1 of 10 keys", "31 keys of "+full+" could not be compared")
+}
+
+// The backup lacks /lacking, which the cluster wrote at revision 12. A compaction removes that write
+// once the key has been written again.
+func TestCheckSnapshot_SaysThatCompactionCanHideMissingKey(t *testing.T) {
+	t.Parallel()
+	const caveat = "can go unnoticed"
+	last, rewritten := etcdtest.KeyValueAt("/last", "", 13), etcdtest.KeyValueAt("/lacking", "new", 14)
+	rewritten.CreateRevision, rewritten.Version = 12, 2
+	backup := writeSnapshotFile(t, "backup.db", etcdtest.BaseRecords(last))
+	synctest.Test(t, func(t *testing.T) {
+		compacted := etcdtest.StartWith(t, etcdtest.ServeRecords(14, 14, etcdtest.BaseRecords(last, rewritten)...))
+		runCheckSnapshot(t, backup, "--endpoints", compacted).expect(t, 0, "compacted revision 13", caveat)
+
+		// A compaction at the backup's own revision keeps every key that the backup should have.
+		intact := etcdtest.StartWith(t, etcdtest.ServeRecords(13, 13, etcdtest.BaseRecords(last)...))
+		run := runCheckSnapshot(t, backup, "--endpoints", intact)
+		run.expect(t, 0, "matches the cluster")
+		run.expectNotInOutput(t, caveat)
+	})
 }
 
 func TestCheckSnapshot_WarnsOfBackupFromDivergentMember(t *testing.T) {
