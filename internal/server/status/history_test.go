@@ -84,6 +84,17 @@ func TestWriteText_FollowsIncident(t *testing.T) {
 	testutil.Golden(t, "testdata/incident.golden", text.String())
 }
 
+// During a later tie, a short connection can reach a drained member without changing the drain's summary.
+func TestBuild_CallsMemberUnusedOnlyUntilDrain(t *testing.T) {
+	f := newFixture()
+	tie := keyOn2("/b", 10, 0)
+	tie.Divergent = nil
+	f.open(f.newHistory(keyOn2("/a", 9, 0), tie))
+	f.Proxy.Drain = &report.Drain{DrainedAt: report.Time{Time: time.Unix(60, 0)}, Caches: report.CachesUnaffected}
+	assert.Contains(t, fmt.Sprint(f.complete(t).Incident.Details),
+		"Drain the member was drained at 00:01:00; until then, no client had used it")
+}
+
 // describeFindings returns the report of an open incident, and its verbose text.
 func describeFindings(t *testing.T, names Namer, findings ...*divergence.Finding) (*report.Report, string) {
 	t.Helper()
