@@ -39,7 +39,7 @@ type Report struct {
 	// DifferenceCounts counts all confirmed differences, including those that
 	// are not listed.
 	DifferenceCounts DifferenceCounts `json:"difference_counts"`
-	// OtherKeys summarizes the differing keys other than the earliest key, with a count for each of
+	// OtherKeys summarizes the differing keys other than the first key, with a count for each of
 	// the most common prefixes. Its wording may change between releases.
 	OtherKeys string `json:"other_keys,omitempty"`
 	// Damage lists defects in a file or a member list that are evident without comparing data.

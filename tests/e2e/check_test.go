@@ -125,3 +125,23 @@ func TestCheck_NamesMemberOnEtcd34(t *testing.T) {
 	corruptValue(t, c, c.Members[2], numberedKey("/k/", 7))
 	harness.ExpectReport(t, []string{"check", endpointsFlag(c)}, 1, "m1 ok", "m2 ok", "m3 divergent")
 }
+
+// TestCheck_CallsNoKeyEarliest repeats a put that one member has skipped. That member then has the
+// first write too, so the key sorts after the keys that only differ as a consequence.
+func TestCheck_CallsNoKeyEarliest(t *testing.T) {
+	t.Parallel()
+	c := startPatientCluster(t)
+	skipWrite(t, pickFollower(t, c))
+	putIfSkippedKey(t, c.Client(), ">", "/innocent/", 11)
+	_, err := c.Put(t.Context(), skippedKey, "v")
+	require.NoError(t, err)
+	require.NoError(t, c.WaitApplied(t.Context()))
+
+	var out string
+	harness.Eventually(t, "the check to list the keys", func() bool {
+		out, _ = harness.RunParallax(t, "check", "--endpoints="+strings.Join(c.Endpoints(), ","))
+		return strings.Contains(out, "Not shown in this table")
+	})
+	assert.Regexp(t, `PROBLEM\n/innocent/`, out)
+	assert.NotContains(t, out, "earliest")
+}
