@@ -2,13 +2,17 @@ package autorepair
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"regexp"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/etcd-parallax/parallax/tests/framework/harness"
 )
 
 // The operator stops the divergent member by hand, as the runbook says. The other members then overwrite
@@ -108,4 +112,46 @@ func TestRemove_ListsOwnLostWritesWhenResumedAfterRemoval(t *testing.T) {
 	assert.Contains(t, out, "Continuing the repair")
 	assert.Regexp(t, lostKeyRow, out)
 	e.Run(t, fmt.Sprintf(repair, "rejoin"))
+}
+
+// The operator renames the data while the kubelet can still restart etcd. etcd then creates an empty
+// database under the member's old ID, and crashes.
+func TestRepair_ListsNothingFromNewDatabaseUnderKubelet(t *testing.T) {
+	harness.SkipUnlessFull(t) // TestRepair in e2e/repair has the same case with --manual
+	t.Parallel()
+	e, _ := startUnderKubelet(t)
+	// A new leader would not know how long m1's log was, and would send it the data instead.
+	m2 := read(t, e.clients[1], lostKey).Header.MemberId
+	retry(t, "m2 to lead", func(ctx context.Context) error {
+		status, err := e.clients[1].Status(ctx, e.clientURL(2))
+		if err != nil || status.Leader == m2 {
+			return err
+		}
+		for _, client := range e.clients {
+			_, _ = client.MoveLeader(ctx, m2) // only the leader accepts this
+		}
+		return errors.New("m2 was not the leader")
+	})
+	e.diverge(t)
+	// Without --timeout, crictl kills etcd, and the lost write may be only in the WAL. The new flag in the
+	// manifest is the one that "kubeadm join" leaves there.
+	e.Run(t, `systemctl kill --signal=STOP kubelet
+		crictl stop --timeout=30 "$(crictl ps --quiet --name=etcd)"
+		mv /var/lib/etcd/member /var/lib/etcd/member.old
+		sed '/^ *- etcd$/{p;s/etcd/--initial-cluster-state=existing/}' /etc/kubernetes/manifests/etcd.yaml >etcd.yaml
+		mv etcd.yaml /etc/kubernetes/manifests
+		systemctl kill --signal=CONT kubelet`)
+	e.WaitFor(t, "grep -r 'panic: tocommit' /var/log/pods")
+
+	out := e.runInTerminal(t, "parallax repair remove --yes --endpoints="+e.clientURL(2)+" --cacert="+pki+"ca.crt "+
+		"--cert="+pki+"healthcheck-client.crt --key="+pki+"healthcheck-client.key")
+	out += e.runInTerminal(t, rejoinCommand.FindString(out), "y")
+	out = strings.Join(strings.Fields(out), " ")
+	assert.Regexp(t, "The lost writes were NOT listed, because .* is new", out)
+	assert.Contains(t, out, "may hold the only copy")
+	assert.NotRegexp(t, "NO LOST WRITES|[Dd]elete ", out)
+	e.assertRepaired(t)
+
+	out = e.Run(t, "parallax repair lost-writes --file /var/lib/etcd/member.old --keep m2 || test $? = 1")
+	assert.Regexp(t, lostKeyRow, out)
 }

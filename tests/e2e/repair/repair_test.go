@@ -132,6 +132,7 @@ var failures = []testCase{
 		e.startWriters()
 		e.command("remove", e.m3).Complete("NOT listed")
 	}},
+	{name: "one diverged, restarts without its data and crashes", runsByDefault: true, run: repairEmptiedMember},
 	{name: "failing disk, member stopped permanently", runsByDefault: true, run: func(e *environment) {
 		e.stopAndWrite(e.m3, 20)
 		e.replace(e.m3)
@@ -212,6 +213,34 @@ func listFailedWrite(e *environment) {
 		return err
 	})
 	e.suggestedRemove(e.m3).Complete(key, "ONLY THIS MEMBER HAS", "may have been told that its write failed")
+}
+
+// repairEmptiedMember renames the data of a member that has the only copy of a write. etcd then creates an
+// empty database under the member's old ID, and crashes.
+func repairEmptiedMember(e *environment) {
+	e.corrupt(e.m3)
+	// A new leader would not know how long m3's log was, and would send it the data instead.
+	e.MakeLeader(e.m1)
+	key := e.Key("sole")
+	e.Retry("m3 to write alone", func(ctx context.Context) error {
+		isWrong := clientv3.Compare(clientv3.Value(e.Key(3)), "=", operator.WrongValue)
+		_, err := e.m3.Client().Txn(ctx).If(isWrong).Then(clientv3.OpPut(key, operator.WrongValue)).Commit()
+		return err
+	})
+	require.NoError(e.T, e.m3.Stop())
+	oldData := e.m3.DataDir + "/member.old"
+	require.NoError(e.T, os.Rename(e.m3.DataDir+"/member", oldData))
+	e.m3.Flags = []string{"--initial-cluster-state=existing"}
+	require.NoError(e.T, e.m3.Launch(e.Context()))
+	harness.Eventually(e.T, "m3 to crash", func() bool { return !e.m3.Running() })
+	require.NoError(e.T, e.m3.Kill()) // marks the exit as expected
+
+	remove := e.command("remove", e.m3).Expect(0, "The lost writes were NOT listed", "is new")
+	rejoin := remove.Next().Expect(0, "may hold the only copy", "Repair complete")
+	require.NotRegexp(e.T, `NO LOST WRITES|[Dd]elete\s`, remove.Output+rejoin.Output)
+
+	list := "parallax repair lost-writes --keep=" + e.m1.Name + " " + strings.Join(e.connectionFlags(), " ")
+	e.Command(e.m3, list+" --file="+oldData).Expect(1, key)
 }
 
 func corruptLeaderAndStopFollower(e *environment, numMissedWrites int) {
