@@ -6,6 +6,7 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -386,9 +387,6 @@ func TestRun_PrintsShortRedactedAndEscapedTable(t *testing.T) {
 		}
 		f = newFixture(t, script+"R:/k/24=3 R:compact K:compact")
 		f.expectGolden("unconfirmed", 1, "--save-values="+filepath.Join(f.root, "lost.jsonl"))
-		if _, out := f.run(t.Context(), "--verbose"); !strings.Contains(out, "/k/24") {
-			t.Errorf("--verbose does not list the last key:\n%s", out)
-		}
 
 		newFixture(t, "a=1 b=1 R:b=2 K:a=2 K:compact").expectGolden("partly-confirmed", 1)
 	})
@@ -463,4 +461,57 @@ func TestRun_ExplainsKeysThatMayOnlyBeOutdated(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestRun_HintLeadsToKeysThatTableOmits(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		var script strings.Builder
+		for i := range 25 {
+			fmt.Fprintf(&script, "R:/k/%02d=1 ", i)
+		}
+		f := newFixture(t, script.String())
+		dir := t.TempDir()
+		followHint := func(args ...string) (output string) {
+			_, out := f.run(t.Context(), args...)
+			hint := regexp.MustCompile(`Only 20 of 25 keys are shown \(add (\S+) to list all\)`).FindStringSubmatch(out)
+			require.NotNil(t, hint, out)
+			require.NoError(t, os.MkdirAll(dir, 0o700))
+			_, out = f.run(t.Context(), append(args, hint[1])...)
+			require.Contains(t, out, "\n/k/24 ")
+			return out
+		}
+		followHint()
+
+		path := filepath.Join(f.root, "lost.jsonl")
+		_, out := f.run(t.Context(), "--save-values="+path)
+		require.Contains(t, out, "Only 20 of 25 keys are shown (the saved file has all;")
+		saved, err := os.ReadFile(path)
+		require.NoError(t, err)
+		require.Equal(t, 25, strings.Count(string(saved), "\n"))
+
+		// The values cannot be saved, because their directory vanishes during the download.
+		f.kept.Update(func(m *etcdtest.Member) {
+			m.MutateResponse = func(resp any) {
+				if _, isSnapshot := resp.(*pb.SnapshotResponse); isSnapshot {
+					_ = os.Remove(dir)
+				}
+			}
+		})
+		require.Contains(t, followHint("--save-values="+dir+"/lost.jsonl"), "the values were not saved")
+	})
+}
+
+// "repair remove" always passes its snapshot, and has no such flag.
+func TestRun_SuggestsSnapshotOnlyIfNoneWasPassed(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t, "K:a=1 b=1 c=1 R:compact")
+		_, out := f.run(t.Context())
+		require.Contains(t, out, "--snapshot")
+
+		_, out = f.run(t.Context(), "--snapshot="+f.writeDatabase(filepath.Join(f.root, "earlier.db"), &f.model.kept))
+		require.Contains(t, out, "LOSS UNKNOWN")
+		require.NotContains(t, out, "--snapshot")
+	})
 }

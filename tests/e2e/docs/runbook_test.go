@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -340,7 +341,64 @@ func TestRunbook_RepairsWhileAnotherMemberIsDown(t *testing.T) {
 	example := strings.NewReplacer("FILE", divergent.DataDir+"/member.old", "KEPT_NAME", good.Name,
 		"/config/limits", configMapKey(3))
 	r.runToCompletion(example.Replace(r.runbookCommand("lost-writes", "--file")) + " --endpoints=$ALL")
-	r.runToCompletion(example.Replace(r.runbookCommand("lost-writes", "jq ")) + " | grep -x wrong")
+	r.runToCompletion(example.Replace(r.runbookCommand("lost-writes", "jq -r")) + " | grep -x wrong")
+}
+
+// TestRunbook_ListsSavedKeysThatTableOmits removes a member that has missed a compaction, so that Events
+// fill the table. It then follows the hint below the table.
+func TestRunbook_ListsSavedKeysThatTableOmits(t *testing.T) {
+	t.Parallel()
+	r := newRunnerWithCluster(t, cluster.Options{})
+	keys := []string{
+		"/registry/leases/kube-system/lock", "/registry/masterleases/a", "/registry/leases.example.com/a",
+		"/registry/persistentvolumeclaims/default/data",
+		"/z\x00\x1b[2J\x7f\u009b\u202e\r\n/registry/events/a", "/z\x9b",
+	}
+	for i := range 20 {
+		keys = append(keys, fmt.Sprint("/registry/events/default/e", i))
+	}
+	putKeys := func(value string) (revision int64) {
+		for _, key := range keys {
+			var err error
+			revision, err = r.plainCluster.Put(t.Context(), key, value)
+			require.NoError(t, err)
+		}
+		return revision
+	}
+	putKeys("first")
+	putKeys("second")
+	require.NoError(t, r.plainCluster.WaitApplied(t.Context()))
+	require.NoError(t, r.target.Stop())
+	require.NoError(t, r.plainCluster.WaitReady(t.Context()))
+	revision := putKeys("third")
+	for _, m := range r.plainCluster.Members[:2] {
+		// Only the member that receives the request waits for its compaction, so each needs a request.
+		_, err := m.Client().Compact(t.Context(), revision, clientv3.WithCompactPhysical())
+		require.NoError(t, err)
+		revision, err = r.plainCluster.Put(t.Context(), "/new", "value")
+		require.NoError(t, err)
+	}
+	r.setRunbookVariables()
+
+	run := func(command string) string {
+		out, err := r.shellCommand(t.Context(), command).CombinedOutput()
+		require.NoError(t, err, "%s", out)
+		return string(out)
+	}
+	out := run(r.substitute("parallax repair remove --manual --member NAME --yes --repair-dir repair " +
+		"--data-dir /var/lib/etcd --endpoints=$ALL"))
+	require.NotContains(t, out, "persistentvolumeclaims")
+	hint := regexp.MustCompile(`Only 20 of 26 keys are shown .*"(parallax .*)"`).FindStringSubmatch(out)
+	require.NotNil(t, hint, out)
+	list := regexp.MustCompile(`jq -ac .*\n.*`).FindString(run(hint[1]))
+	require.NotEmpty(t, list)
+
+	want := `{"key":"/registry/leases.example.com/a","confirmed":false}
+{"key":"/registry/persistentvolumeclaims/default/data","confirmed":false}
+{"key":"/z\u0000\u001b[2J\u007f\u009b\u202e\r\n/registry/events/a","confirmed":false}
+{"key":"/z\ufffd","confirmed":false}
+`
+	assert.Equal(t, want, run("export LC_ALL=C; cp repair/*/lost-writes-*.jsonl lost.jsonl\n"+list))
 }
 
 // TestRunbook_RecoversFromLostQuorum rebuilds a cluster from one of its three
