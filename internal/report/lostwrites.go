@@ -64,6 +64,6 @@ const (
 	LossPossibleExpiry LostWriteKind = "possible_expiry"
 	// LossPossibleDamage means that the kept members have a write with the same revision and version, but
 	// another value or lease. A damaged value looks like this, and then no write is lost. So does a write that
-	// took the place of a skipped write. Such a loss is never confirmed.
+	// took the place of a skipped write, or that a restore has discarded. Such a loss is never confirmed.
 	LossPossibleDamage LostWriteKind = "possible_damage"
 )

@@ -515,3 +515,12 @@ func TestRun_SuggestsSnapshotOnlyIfNoneWasPassed(t *testing.T) {
 		require.NotContains(t, out, "--snapshot")
 	})
 }
+
+// A client has put 2, the cluster was restored without a revision bump, and a client has put 3.
+func TestRun_SaysThatRestoreCanLookLikeDamage(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		_, out := newFixture(t, "a=1 R:a=2 K:a=3").run(t.Context())
+		require.Regexp(t, "DIFFERENT VALUE: .* Unless .* the cluster was restored.* no write was lost", out)
+	})
+}
