@@ -40,8 +40,8 @@ type LostKey struct {
 	// LostWriteRevision is the revision of the write on the replaced member. It is
 	// absent for a deletion that this member has compacted.
 	LostWriteRevision int64 `json:"revision,omitempty"`
-	// NumLostWrites counts the lost writes to this key, whether or not they are
-	// confirmed.
+	// NumLostWrites counts the confirmed lost writes to this key, or its unconfirmed writes if none
+	// is confirmed. The file of saved values has both kinds.
 	NumLostWrites int64 `json:"writes"`
 }
 

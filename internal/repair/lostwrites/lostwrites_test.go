@@ -12,6 +12,7 @@ import (
 	"testing/synctest"
 
 	"github.com/spf13/pflag"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -514,6 +515,20 @@ func TestRun_SuggestsSnapshotOnlyIfNoneWasPassed(t *testing.T) {
 		require.Contains(t, out, "LOSS UNKNOWN")
 		require.NotContains(t, out, "--snapshot")
 	})
+}
+
+func TestRun_CountsNoUnconfirmedWriteAsConfirmed(t *testing.T) {
+	t.Parallel()
+	for script, want := range map[string]string{
+		"R:a=1 R:a=2 K:b=1 K:b=2 c=1 K:compact d=1 R:a=3 R:a=4 R:a=5": `a +3 +the key`,
+		"R:a=1 R:a=leased R:a=":   `a +2 +an earlier value`,
+		"a=1 a=2 K:a=3 K:compact": `a +2 +unconfirmed: `,
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			_, out := newFixture(t, script).run(t.Context())
+			assert.Regexp(t, "\n"+want, out, script)
+		})
+	}
 }
 
 // A client has put 2, the cluster was restored without a revision bump, and a client has put 3.
