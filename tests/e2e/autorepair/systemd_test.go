@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+
+	"github.com/stretchr/testify/assert"
 )
 
 const etcdUnit = `[Service]
@@ -53,7 +55,8 @@ func TestRepair_UnderSystemd(t *testing.T) {
 	}
 	e.Run(t, "test ! -e /var/lib/etcd/member")
 
-	e.runInTerminal(t, rejoin, "y")
+	// The unit is not enabled, as after the runbook's stop.
+	assert.Contains(t, e.runInTerminal(t, rejoin, "y"), "If you have disabled etcd's systemd unit, enable it again")
 	assertUnitUnchanged()
 	// The new member must also start with the original settings.
 	e.Run(t, "systemctl is-active etcd; systemctl restart etcd")
