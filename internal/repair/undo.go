@@ -49,7 +49,8 @@ func (r *repair) undo(ctx context.Context) error {
 	if err := r.archiveDecision(); err != nil {
 		return err
 	}
-	r.printf("%s is running again, and has NOT been repaired. To compare it, run \"parallax check\".\n", name)
+	r.printf("%s is running again, and has NOT been repaired. To compare it, run:\n  %s\n",
+		name, r.CommandLine("check", "read-keys"))
 	return nil
 }
 

@@ -192,7 +192,7 @@ func withholdConsent(e *environment) {
 	e.command("remove", e.m3).DeclineAt(operator.AskStop).ExpectNoChange(operator.ExitDeclined)
 	e.command("remove", e.m3).DeclineAt(operator.AskRemove).Expect(operator.ExitDeclined, "repair undo")
 	e.command("undo", e.m3).DeclineAt(operator.AskProceed).ExpectNoChange(operator.ExitDeclined)
-	e.command("undo", e.m3).Expect(0, "NOT been repaired")
+	e.command("undo", e.m3).Expect(0, "NOT been repaired").Next().Expect(1, "DIVERGENT")
 	e.AssertMembers(3, 0)
 	if e.ReadAll(e.m3)[secretKey] != operator.WrongValue {
 		e.Error("m3 does not have its old data")
