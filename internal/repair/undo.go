@@ -49,6 +49,7 @@ func (r *repair) undo(ctx context.Context) error {
 	if err := r.archiveDecision(); err != nil {
 		return err
 	}
+	r.printUnitReminder(local.IsStaticPod)
 	r.printf("%s is running again, and has NOT been repaired. To compare it, run:\n  %s\n",
 		name, r.CommandLine("check", "read-keys"))
 	return nil
