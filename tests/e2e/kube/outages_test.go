@@ -107,7 +107,8 @@ func TestKubernetesOutages(t *testing.T) {
 			{title: "Each sync on the local member takes 3 s, for 55 s", run: delaySyncsBy(3 * time.Second)},
 		}},
 		{"Short", []outageEvent{
-			defragmentFor(4 * time.Second), defragmentFor(6 * time.Second), defragmentFor(8 * time.Second), withoutLists,
+			defragmentFor(4 * time.Second), defragmentFor(6 * time.Second), defragmentFor(8 * time.Second),
+			withoutLists,
 		}},
 		{"Rolling", []outageEvent{
 			{title: "Each member in turn defragments for 17 s", run: (*outageEnv).defragmentEachMember},
