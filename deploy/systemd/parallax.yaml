@@ -2,7 +2,7 @@
 # that "parallax serve --help" lists. A PARALLAX_ variable takes precedence, and
 # an upgrade of the package never changes this file. After a change, run:
 #
-#   env -C / -u SUDO_UID -u SUDO_GID \
+#   env -i -C / PATH="$PATH" \
 #     parallax config print --config /etc/parallax/parallax.yaml >/dev/null &&
 #     systemctl restart parallax
 #

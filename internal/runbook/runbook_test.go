@@ -148,11 +148,12 @@ func TestRunbook_ReferencesInRepositoryExist(t *testing.T) {
 // The operator may see only one section, so its output must define every shell
 // variable that its commands use. The exception is a value that only the operator
 // knows, written as ${NAME:?} so that the command fails until the variable is set.
+// Every shell has PATH.
 func TestRun_DefinesShellVariablesItUses(t *testing.T) {
 	for topic := range TitlesByTopic() {
 		text, err := runRunbook(topic)
 		for _, match := range regexp.MustCompile(`\$\{?([A-Z_]+)(:\?)?`).FindAllStringSubmatch(text, -1) {
-			isLeftToOperator := match[2] != ""
+			isLeftToOperator := match[2] != "" || match[1] == "PATH"
 			if err != nil || !isLeftToOperator && strings.Count(text, "\n    "+match[1]+"=") != 1 {
 				t.Errorf("%s does not define %s exactly once (error: %v)", topic, match[1], err)
 			}

@@ -49,7 +49,7 @@ var skippedCommands = map[string]string{
 	"sudo install -d -o ":                  "only root can change the owner",
 	"chgrp adm /var/log/parallax/":         "e2e/monitoring runs it under systemd",
 	"chown root:root /etc/parallax/":       "see TestService_IsNotRestartedWithOperatorsFile",
-	"env -C / -u SUDO_UID ":                "see TestRunbook_ValidatesBeforeRestart",
+	"env -i -C / ":                         "see TestRunbook_ValidatesBeforeRestart",
 	"systemctl restart parallax":           "see TestRunbook_ValidatesBeforeRestart",
 
 	// These commands need a cluster in a particular state.
@@ -66,7 +66,7 @@ var skippedCommands = map[string]string{
 	"etcdctl --endpoints=$KEEP member promote ":     "see TestIssue19557_AfterUpgrade",
 	"etcdctl --endpoints=MEMBER_URL member remove ": "see TestRunbook_RemovesZombieMember",
 	"etcdctl --endpoints=$ALL lease keep-alive ":    "see TestRunbook_KeepsDivergentLeaseAlive",
-	"etcdctl --endpoints=URL --cacert=CA_FILE ":     "see TestRunbook_NoticesRenewalFromAnotherCA",
+	"ETCDCTL_CACERT=CA_FILE ":                       "see TestRunbook_NoticesRenewalFromAnotherCA",
 }
 
 // testedElsewhere maps documents that this package skips to the test that

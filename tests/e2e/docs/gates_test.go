@@ -92,6 +92,16 @@ func TestMaintenance_KeepsQuorum(t *testing.T) {
 	require.False(t, maintain(), "with a divergent member")
 }
 
+// A single member has nothing to be compared with, so its check reports "intact" instead of "consistent".
+func TestMaintenance_CheckPassesForSingleMember(t *testing.T) {
+	t.Parallel()
+	r := newRunnerWithCluster(t, cluster.Options{Size: 1})
+	r.variables = "export PARALLAX_ENDPOINTS=" + r.target.ClientURL + "\n"
+	gate := linkedCheck(t, "docs/operations.md", "maintain-a-member")
+	require.True(t, r.succeeds(strings.Replace(gate, "== 3", "== 1", 1)))
+	require.False(t, r.succeeds(gate), "with one of three expected members")
+}
+
 func TestMaintenance_GuidesShareOneCheck(t *testing.T) {
 	t.Parallel()
 	gate := linkedCheck(t, "docs/operations.md", "maintain-a-member")

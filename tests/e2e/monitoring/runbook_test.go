@@ -105,6 +105,12 @@ func TestRunbook_ValidatesBeforeRestart(t *testing.T) {
 	_, err = h.Try(t, "cd /etc/parallax\n"+restart)
 	require.Equal(t, pid, h.property(t, "MainPID"), "the proxy was stopped")
 	require.ErrorContains(t, err, "app.crt does not exist")
+
+	t.Log("A variable from the runbook's own setup does not hide a mistake in the file")
+	edit("https://10.0.0.1:2379,", proxyURL+",")
+	_, err = h.Try(t, "export PARALLAX_ENDPOINTS=https://10.0.0.1:2379\n"+restart)
+	require.Equal(t, pid, h.property(t, "MainPID"), "the proxy was stopped")
+	require.ErrorContains(t, err, "--endpoints")
 	write()
 	require.Equal(t, dialsBefore, numDials.Load(), "the client had to reconnect")
 
@@ -137,7 +143,8 @@ func TestRunbook_NoticesRenewalFromAnotherCA(t *testing.T) {
 
 	page := readPage(t, "runbook.md", `<a id="certificates">`)
 	page.next(t, "sh") // the renewal on kubeadm
-	lastStep := page.next(t, "sh")
+	// The runbook's setup exports such variables, and etcdctl rejects a flag that conflicts with one.
+	lastStep := "export ETCDCTL_CACERT=/etc/etcd/pki/ca.crt\n" + page.next(t, "sh")
 	fillIn := func(url, path string) string {
 		return strings.NewReplacer("URL", url, "CA_FILE", "/etc/etcd/pki/ca.crt",
 			"CERT_FILE", path+".crt", "KEY_FILE", path+".key").Replace(lastStep)
