@@ -3,8 +3,9 @@
 // # Reading
 //
 // [Read] is for small files, such as a configuration or a certificate. It is limited in size and
-// duration, even if the path turns out to be a pipe, a device or a hung file system. [ReadSecret]
-// and [ReadSecretLine] also reject a file to which other users have access.
+// duration, even if the path turns out to be a pipe, a device or a hung file system. [ReadText]
+// also decodes a byte order mark. [ReadSecret] and [ReadSecretLine] reject a file to which other
+// users have access.
 //
 // [ReadState] and [WriteState] handle the files in --state-dir, which have a checksum.
 //

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 	"syscall"
+	"unicode/utf8"
 
 	"golang.org/x/sys/unix"
 )
@@ -23,11 +24,11 @@ import (
 // Errors include the path but never the content (the confidentiality guarantee in
 // docs/design/guarantees.md).
 func ReadSecret(kind, path string, maxSize int) ([]byte, error) {
-	return readChecked(kind, path, maxSize, fileAccess.isPrivateToGroup)
+	return readChecked(kind, path, maxSize, Read, fileAccess.isPrivateToGroup)
 }
 
 // ReadSecretLine returns the content of a one-line file, such as a password, without the line
-// ending. The file must not be empty or larger than 4 KiB.
+// ending. The file must be text (see [ReadText]), and must not be empty or larger than 4 KiB.
 //
 // ReadSecretLine is stricter than [ReadSecret], because the file was created by a person whose
 // groups may have other members: if the process owns the file, the group must have no access. Files
@@ -35,17 +36,25 @@ func ReadSecret(kind, path string, maxSize int) ([]byte, error) {
 // fsGroup.
 func ReadSecretLine(kind, path string) (string, error) {
 	const maxSize = 4 << 10
-	content, err := readChecked(kind, path, maxSize, fileAccess.isPrivate)
+	content, err := readChecked(kind, path, maxSize, ReadText, fileAccess.isPrivate)
 	line := strings.TrimRight(string(content), "\r\n")
-	if err == nil && line == "" {
-		err = fmt.Errorf("%s %s is empty", kind, path)
+	switch {
+	case err != nil:
+		return "", err
+	case line == "":
+		return "", fmt.Errorf("%s %s is empty", kind, path)
+	case !utf8.ValidString(line) || strings.Contains(line, "\x00"):
+		return "", fmt.Errorf("%s %s is not UTF-8 text; save it as UTF-8", kind, path)
 	}
-	return line, err
+	return line, nil
 }
 
-// readChecked reads a regular file whose permissions satisfy isAcceptable.
-func readChecked(kind, path string, maxSize int, isAcceptable func(fileAccess) bool) ([]byte, error) {
-	content, info, err := Read(path, maxSize)
+// readChecked uses read to read a regular file whose permissions satisfy isAcceptable.
+func readChecked(
+	kind, path string, maxSize int,
+	read func(string, int) ([]byte, fs.FileInfo, error), isAcceptable func(fileAccess) bool,
+) ([]byte, error) {
+	content, info, err := read(path, maxSize)
 
 	// info can be set even if the read failed, as for a directory. Check it before err, because it
 	// gives the more useful message.

@@ -99,3 +99,31 @@ func TestReadSecret_RejectsUnsafeOrInvalidFiles(t *testing.T) {
 		t.Errorf("oversized file: error = %v, want one about the size", err)
 	}
 }
+
+func TestReadSecretLine_DecodesByteOrderMark(t *testing.T) {
+	for content, want := range map[string]string{
+		"pé\n":                        "pé",
+		"\ufeffpé\r\n":                "pé",
+		"\xff\xfep\x00\xe9\x00\n\x00": "pé",
+		"\xfe\xff\x00p\x00\xe9":       "pé",
+		"'p' \n":                      "'p' ", // etcd allows spaces and quotes in a password
+	} {
+		got, err := ReadSecretLine("password file", testutil.WriteFile(t, "password", content))
+		require.NoError(t, err, "%q", content)
+		assert.Equal(t, want, got)
+	}
+}
+
+func TestReadSecretLine_RejectsOtherEncodings(t *testing.T) {
+	for _, content := range []string{"p\xe9\n", "p\x00w\x00"} {
+		_, err := ReadSecretLine("password file", testutil.WriteFile(t, "password", content))
+		assert.ErrorContains(t, err, "is not UTF-8 text", "%q", content)
+	}
+}
+
+func TestReadSecret_KeepsRandomBytesThatResembleByteOrderMark(t *testing.T) {
+	const key = "\xff\xfe\x01\x02"
+	got, err := ReadSecret("hash key", testutil.WriteFile(t, "key", key), len(key))
+	require.NoError(t, err)
+	assert.Equal(t, key, string(got))
+}

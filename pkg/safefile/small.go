@@ -9,6 +9,9 @@ import (
 	"sync"
 	"syscall"
 	"time"
+
+	"golang.org/x/text/encoding/unicode"
+	"golang.org/x/text/transform"
 )
 
 // readTimeout limits each call of Read. A disk needs only milliseconds, but the
@@ -65,6 +68,16 @@ var timedOutReads sync.Map
 // error. Errors do not include the path.
 func Read(path string, maxSize int) ([]byte, fs.FileInfo, error) {
 	return readWithTimeout(readTimeout, path, maxSize)
+}
+
+// ReadText is like [Read], but converts a file that starts with a byte order mark, as Windows
+// programs write it, to UTF-8 without the mark. Any other content is returned unchanged.
+func ReadText(path string, maxSize int) ([]byte, fs.FileInfo, error) {
+	content, info, err := Read(path, maxSize)
+	if err == nil {
+		content, _, err = transform.Bytes(unicode.BOMOverride(transform.Nop), content)
+	}
+	return content, info, err
 }
 
 func readWithTimeout(timeout time.Duration, path string, maxSize int) ([]byte, fs.FileInfo, error) {

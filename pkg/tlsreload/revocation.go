@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"crypto/tls"
 	"crypto/x509"
-	"encoding/pem"
 	"fmt"
 	"slices"
 	"time"
@@ -83,26 +82,14 @@ func parseCRL(path string, content []byte, caPath string, cas []*x509.Certificat
 // splitCRLFile returns the DER encoding of each list in the content of a CRL
 // file. The file contains either PEM blocks or, as with etcd, one list in DER.
 func splitCRLFile(path string, content []byte) ([][]byte, error) {
-	if !bytes.Contains(content, []byte(pemBlockStart)) {
+	if !bytes.Contains(content, []byte("-----BEGIN ")) {
 		return [][]byte{content}, nil
 	}
 
-	var derLists [][]byte
-	for rest := content; bytes.Contains(rest, []byte(pemBlockStart)); {
-		// pem.Decode silently skips a corrupt block if a valid block follows, which would drop the
-		// corrupt list's revocations. Make sure that it has consumed only one block.
-		block, remainder := pem.Decode(rest)
-		consumed := rest[:len(rest)-len(remainder)]
-		if block == nil || bytes.Count(consumed, []byte(pemBlockStart)) > 1 {
-			return nil, fmt.Errorf("revocation list %s is truncated or corrupt (complete lists read: %d); "+
-				"replace the file", path, len(derLists))
-		}
-		rest = remainder
-		if block.Type == "X509 CRL" {
-			derLists = append(derLists, block.Bytes)
-		}
+	derLists, err := splitPEM(content, "X509 CRL")
+	if err != nil {
+		return nil, fmt.Errorf("revocation list %s %w", path, err)
 	}
-
 	if len(derLists) == 0 {
 		return nil, fmt.Errorf("%s does not contain a revocation list; the file must be in DER format, or in PEM "+
 			"format with an \"X509 CRL\" block", path)

@@ -146,6 +146,7 @@ func TestNewServer_RejectsCorruptCRLBeforeValidCRL(t *testing.T) {
 	validCRL := string(crlToPEM(ca.createCRL(t, time.Now().Add(24*time.Hour))))
 	for name, corruptCRL := range map[string]string{
 		"invalid base64": "-----BEGIN X509 CRL-----\n!!!!\n-----END X509 CRL-----\n",
+		"lost dash":      validCRL[1:],
 		"no end line":    "-----BEGIN X509 CRL-----\nAAAA\n",
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -5,7 +5,6 @@ import (
 	"crypto/sha256"
 	"crypto/tls"
 	"crypto/x509"
-	"encoding/pem"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -23,9 +22,6 @@ import (
 // maxFileSize is many times the size of a Linux distribution's CA bundle, which
 // is about 250 KiB. A larger file must have been configured by mistake.
 const maxFileSize = 8 << 20
-
-// pemBlockStart begins the first line of every PEM block.
-const pemBlockStart = "-----BEGIN "
 
 // Expiry holds the expiration times of the files that are in use. A time is
 // zero if the file is not configured or does not expire.
@@ -204,7 +200,7 @@ func (l *fileLoader) parseCertsAndKey(certPEM, keyPEM, caPEM []byte) (parsed par
 	if l.certPath != "" {
 		// tls.X509KeyPair parses only the leaf, and would accept a half-written chain. Validate the
 		// whole file first.
-		if _, err = parseCertificates("certificate", l.certPath, certPEM); err != nil {
+		if _, err = ParseCertificates("certificate", l.certPath, certPEM); err != nil {
 			return parsed, err
 		}
 		if parsed.cert, err = l.parseKeyPair(certPEM, keyPEM); err != nil {
@@ -219,7 +215,7 @@ func (l *fileLoader) parseCertsAndKey(certPEM, keyPEM, caPEM []byte) (parsed par
 	}
 
 	if l.caPath != "" {
-		parsed.cas, err = parseCertificates("CA", l.caPath, caPEM)
+		parsed.cas, err = ParseCertificates("CA", l.caPath, caPEM)
 	}
 	return parsed, err
 }
@@ -239,7 +235,7 @@ func earliestNonZero(a, b time.Time) time.Time {
 // docs/design/guarantees.md). The errors of crypto/tls are safe to wrap,
 // because they name only PEM block types and the kind of mismatch.
 func (l *fileLoader) parseKeyPair(certPEM, keyPEM []byte) (*tls.Certificate, error) {
-	pair, err := tls.X509KeyPair(certPEM, keyPEM)
+	pair, err := tls.X509KeyPair(cleanPEM(certPEM), cleanPEM(keyPEM))
 	if err != nil {
 		// This word occurs in the PEM type of an encrypted PKCS #8 key, and in
 		// the Proc-Type header of the legacy format.
@@ -253,45 +249,11 @@ func (l *fileLoader) parseKeyPair(certPEM, keyPEM []byte) (*tls.Certificate, err
 	return &pair, nil
 }
 
-// parseCertificates returns the certificates in the content of a PEM file. It
-// skips other blocks, because the same file may also contain the key. It
-// rejects a truncated block, because the file is then probably still being
-// written. The arguments kind and path are used in error messages.
-func parseCertificates(kind, path string, content []byte) ([]*x509.Certificate, error) {
-	var certs []*x509.Certificate
-	for rest := content; ; {
-		block, remainder := pem.Decode(rest)
-		if block == nil {
-			if bytes.Contains(rest, []byte(pemBlockStart)) {
-				return nil, fmt.Errorf("%s file %s is truncated or corrupt (complete certificates read: %d); "+
-					"replace the file", kind, path, len(certs))
-			}
-			break
-		}
-		rest = remainder
-		if block.Type != "CERTIFICATE" {
-			continue
-		}
-
-		cert, err := x509.ParseCertificate(block.Bytes)
-		if err != nil {
-			return nil, fmt.Errorf("%s file %s is invalid: cannot parse certificate %d: %w; replace the file",
-				kind, path, len(certs)+1, err)
-		}
-		certs = append(certs, cert)
-	}
-
-	if len(certs) == 0 {
-		return nil, fmt.Errorf("%s file %s does not contain a certificate; it must be in PEM format, with a "+
-			"\"-----BEGIN CERTIFICATE-----\" line", kind, path)
-	}
-	return certs, nil
-}
-
 // readFile returns the content of the file at path. Its errors state the kind
 // of file and, for common causes, how to fix the problem.
 func readFile(kind, path string) ([]byte, error) {
-	content, _, err := safefile.Read(path, maxFileSize)
+	// A revocation list in DER starts with the byte 0x30, so ReadText leaves it unchanged.
+	content, _, err := safefile.ReadText(path, maxFileSize)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
 		return nil, fmt.Errorf("%s file %s does not exist; check the path", kind, path)
