@@ -6,27 +6,33 @@ import { formatCount, memberName, memberTone } from './format.js';
 
 // Lengths are in the units of the viewBox.
 const width = 460;
-const rowHeight = 48;
-const boxHeight = 40;
+const lineHeight = 15;
+const rowGap = 8;
 const clientsColumn = { left: 1, right: 67 };
 const parallaxColumn = { left: 121, right: 201 };
 const membersColumn = { left: 291, right: width - 1 };
 
-// shorten makes a name fit in a box. It keeps both ends, because host names often differ at only one end.
-function shorten(name) {
-  const characters = [...name];
-  return characters.length <= 19 ? name : [...characters.slice(0, 12), '…', ...characters.slice(-6)].join('');
+// wrapName breaks a name into lines that fit in a box, before a dot or a hyphen if it can. Host names can differ in
+// any part, so it shortens only a name that needs more than five lines.
+function wrapName(name) {
+  const lines = name.match(/.{1,19}(?=[.-]|$)|.{1,19}/gsu) ?? [''];
+  return lines.length <= 5 ? lines : [...lines.slice(0, 4), '…'];
 }
+
+// boxHeight has room for the name and a caption.
+const boxHeight = (name) => 25 + wrapName(name).length * lineHeight;
 
 // box draws a name and an optional caption, centered on y. The inner svg element clips text that is too wide.
 function box({ left, right }, y, { name, caption, tone = '' }) {
-  const bounds = { x: left, y: y - boxHeight / 2, width: right - left, height: boxHeight };
+  const height = boxHeight(name);
+  const bounds = { x: left, y: y - height / 2, width: right - left, height };
   return svgElement('g', { class: `box ${tone}` },
     svgElement('title', {}, name),
     svgElement('rect', { ...bounds, rx: 7 }),
     svgElement('svg', bounds,
-      svgElement('text', { class: 'name', x: '50%', y: caption ? 17 : 25 }, shorten(name)),
-      caption && svgElement('text', { class: 'caption', x: '50%', y: 32 }, caption)));
+      svgElement('text', { class: 'name', y: caption ? 2 : 10 },
+        ...wrapName(name).map((line) => svgElement('tspan', { x: '50%', dy: lineHeight }, line))),
+      caption && svgElement('text', { class: 'caption', x: '50%', y: height - 8 }, caption)));
 }
 
 // path draws a line between two boxes, with the number of connections, if given, above its straight end. The path to a
@@ -61,6 +67,7 @@ function destinations(members, clients) {
 // drawDiagram returns an svg element. An observer's diagram has no clients and no counts.
 export function drawDiagram({ members, monitoring: { mode, clients } }) {
   const rows = destinations(members, clients);
+  const rowHeight = rowGap + Math.max(...rows.map((row) => boxHeight(row.name)));
   const height = rows.length * rowHeight;
   const middle = height / 2;
   const left = clients ? 0 : parallaxColumn.left / 2; // centers an observer's diagram

@@ -27,7 +27,7 @@ const verdictLooks = {
 const safetyLooks = {
   protected: ['good', '✓'],
   monitored: ['good', '✓'],
-  moved: ['good', '✓'],
+  moved: ['warning', '!'],
   at_risk: ['error', '!'],
   not_served: ['error', '!'],
   no_clients: ['neutral', ''],
@@ -75,12 +75,21 @@ function renderClients(report) {
 
 function renderSteps({ next_steps: steps = [], last_incident: lastIncident, monitoring: { clients } }) {
   setChildren(byId('steps'), steps.map(({ text, command }) => element('li', { 'data-id': command ?? text },
-    element('p', {}, text), command && element('code', {}, command))));
+    element('p', {}, text),
+    command && element('div', { class: 'command' }, element('code', {}, command), element('button', {}, 'Copy')))));
   byId('steps-section').hidden = steps.length === 0;
 
   // Don't claim that no action is needed after a resolved incident. Its history may still ask the
   // operator to do something, such as restart a client. Nor claim it while the clients' safety is in doubt.
   byId('no-action').hidden = steps.length > 0 || Boolean(lastIncident) || clients?.safety === 'degraded';
+}
+
+// copyCommand copies the command next to a clicked button. It uses the selection, because navigator.clipboard does
+// not exist behind a reverse proxy without TLS.
+function copyCommand({ target }) {
+  if (!target.matches('button')) return;
+  getSelection().selectAllChildren(target.previousSibling);
+  document.execCommand('copy');
 }
 
 // markFlags wraps each flag in an element, because browsers would otherwise break the line after "--".
@@ -109,18 +118,28 @@ function differenceRow(report, difference) {
   return element('li', { 'data-id': id }, element('details', {}, summary, ...groups));
 }
 
+// selectKeys returns the keys to list, in their original order. Each set of divergent members gets a row in turn, so
+// that many old keys of one member do not hide the keys that caused a tie.
+function selectKeys(keys) {
+  const counts = {};
+  const turns = keys.map(({ divergent_ids: ids }) => (counts[ids] = (counts[ids] ?? 0) + 1));
+  const selected = [...keys.keys()].sort((a, b) => turns[a] - turns[b]).slice(0, maxKeyRows);
+  return keys.filter((_, i) => selected.includes(i));
+}
+
 function renderDifferences(report) {
   const { differences, difference_counts: counts } = report;
   const numKeys = keyKinds.reduce((sum, kind) => sum + (counts[kind] ?? 0), 0);
   const keyCount = `${counts.more_keys ? 'More than ' : ''}${plural(numKeys, 'key differs', 'keys differ')}`;
   setText('key-count', numKeys > 0 ? keyCount : 'Differences');
 
-  const keys = differences.filter((d) => keyKinds.includes(d.kind)).slice(0, maxKeyRows);
+  const keys = selectKeys(differences.filter((d) => keyKinds.includes(d.kind)));
   const otherKinds = new Set(differences.map((d) => d.kind).filter((kind) => !keyKinds.includes(kind)));
   const others = [...otherKinds]
     .flatMap((kind) => differences.filter((d) => d.kind === kind).slice(0, maxRowsPerOtherKind));
   setChildren(byId('differences'), [...keys, ...others].map((d) => differenceRow(report, d)));
   setText('omitted', keys.length < numKeys ? `This list shows ${keys.length} of the keys.` : '');
+  setText('log-command', report.monitoring.log_command);
   byId('differences-section').hidden = differences.length === 0;
 }
 
@@ -133,7 +152,7 @@ function renderMembers({ cluster, members, monitoring }) {
     isProxy && wideCell(formatCount(member.client_connections ?? 0)),
     isProxy && wideCell(member.probe_seconds && `${Math.ceil(1000 * member.probe_seconds)} ms`),
     element('td', {}, String(member.revision ?? '–')),
-    element('td', {}, member.database_bytes ? formatBytes(member.database_bytes) : '–'),
+    wideCell(member.database_bytes && formatBytes(member.database_bytes)),
     wideCell(member.version),
     wideCell(member.endpoint))));
 
@@ -208,8 +227,6 @@ async function poll(signal) {
     } catch (error) {
       if (signal.aborted) return;
 
-      // Hide the previous report, so that nobody mistakes it for the current state.
-      byId('report').hidden = true;
       setText('process', '');
       renderVerdict('disconnected', 'Cannot reach Parallax', {
         summary: 'The state of the cluster is unknown. Check that Parallax is running. This page keeps trying.',
@@ -232,5 +249,6 @@ function restartPolling() {
   if (!document.hidden) poll(polling.signal);
 }
 
+byId('steps').addEventListener('click', copyCommand);
 document.addEventListener('visibilitychange', restartPolling);
 restartPolling();
