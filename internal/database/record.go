@@ -108,9 +108,8 @@ func (rs Records) Latest(key string) *Record {
 
 // History returns the subslice of rs that belongs to key, which may be empty.
 func (rs Records) History(key string) History {
-	start := sort.Search(len(rs), func(i int) bool { return rs[i].Key >= key })
-	h, _ := rs[start:].cut(key)
-	return h
+	rs = rs[sort.Search(len(rs), func(i int) bool { return rs[i].Key >= key }):]
+	return History(rs[:sort.Search(len(rs), func(i int) bool { return rs[i].Key != key })])
 }
 
 // ByKey is an iterator over each key of rs and its history.

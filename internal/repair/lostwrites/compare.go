@@ -199,7 +199,8 @@ func (c *historyComparer) compareKey(key string, replacedMemberWrites database.H
 				continue
 			}
 
-			clear(firstRevisions)
+			// After a long run of lost writes, clear would sweep a large table for every common write.
+			firstRevisions = map[uint64]int64{}
 			revision := keptMemberWrites[match].Revision
 			c.addCommonWrite(commonWrite{replacedMemberRevision: w.Revision, keptMemberRevision: revision})
 			if len(retained) > 0 && revision >= retained[0].Revision {
@@ -316,23 +317,36 @@ func markPossibleExpiries(losses []lostWrite, replaced *database.DB) {
 // the same revision and version, because that is how a damaged value looks. If any other loss is
 // confirmed, the member has applied writes differently, and the numbers may match by coincidence.
 func markPossibleDamage(losses []lostWrite, replaced *database.DB, kept keptMembersHistory) {
-	hasTwin := func(l lostWrite) bool {
-		writes := kept.writesTo(l.record.Key)
-		i := slices.IndexFunc(writes, func(w *database.Record) bool { return w.Position == l.record.Position })
-		if l.record.IsTombstone || i < 0 || writes[i].Version != l.record.Version {
-			return false
-		}
-		// If the replaced member has the kept members' write too, the lost write is an additional one.
-		return countByContentHash(replaced.Records.History(l.record.Key))[contentHash(writes[i])] == 0
-	}
-	if slices.ContainsFunc(losses, func(l lostWrite) bool { return l.isLossConfirmed && !hasTwin(l) }) {
+	hasTwin := findTwinnedWrites(replaced, kept)
+	if slices.ContainsFunc(losses, func(l lostWrite) bool { return l.isLossConfirmed && !hasTwin[l.record] }) {
 		return
 	}
 	for i, l := range losses {
-		if hasTwin(l) {
+		if hasTwin[l.record] {
 			losses[i].kind, losses[i].isLossConfirmed = report.LossPossibleDamage, false
 		}
 	}
+}
+
+// findTwinnedWrites returns the values in replaced that have a twin: a write of the kept members with
+// the same key, position and version, but with content that the key never had in replaced.
+func findTwinnedWrites(replaced *database.DB, kept keptMembersHistory) map[*database.Record]bool {
+	comparePosition := func(w *database.Record, p database.Position) int { return w.Compare(p) }
+	twinned := map[*database.Record]bool{}
+	for key, writes := range replaced.Records.ByKey {
+		counts := countByContentHash(writes)
+		for _, twin := range kept.writesTo(key) {
+			// If the replaced member has the kept members' write too, a lost write is an additional one.
+			if twin.IsTombstone || counts[contentHash(twin)] > 0 {
+				continue
+			}
+			i, found := slices.BinarySearchFunc(writes, twin.Position, comparePosition)
+			if found && !writes[i].IsTombstone && writes[i].Version == twin.Version {
+				twinned[writes[i]] = true
+			}
+		}
+	}
+	return twinned
 }
 
 // countMissingKeys returns the number of keys that the replaced member lacks because of an

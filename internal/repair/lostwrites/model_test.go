@@ -35,7 +35,7 @@ func (r modelRecord) stored() *database.Record {
 	return &database.Record{
 		Key:      string(r.Key),
 		Position: database.Position{Revision: r.ModRevision, IsTombstone: r.IsTombstone},
-		Content:  database.Content{ValueHash: maphash.Bytes(hashSeed, r.Value)},
+		Content:  database.Content{ValueHash: maphash.Bytes(hashSeed, r.Value), Version: r.Version},
 	}
 }
 
