@@ -180,23 +180,48 @@ func TestCheckSnapshot_CountsUncomparedKeysOfDivergentFile(t *testing.T) {
 		expect(t, 1, "1 of 10 keys", "31 keys of "+full+" could not be compared")
 }
 
-// The backup lacks /lacking, which the cluster wrote at revision 12. A compaction removes that write
-// once the key has been written again.
-func TestCheckSnapshot_SaysThatCompactionCanHideMissingKey(t *testing.T) {
+// The cluster created /rewritten at revision 12, and has compacted that record.
+func TestCheckSnapshot_FindsMissingKeyAfterCompaction(t *testing.T) {
 	t.Parallel()
-	const caveat = "can go unnoticed"
-	last, rewritten := etcdtest.KeyValueAt("/last", "", 13), etcdtest.KeyValueAt("/lacking", "new", 14)
+	last, rewritten := etcdtest.KeyValueAt("/last", "", 13), etcdtest.KeyValueAt("/rewritten", "new", 14)
 	rewritten.CreateRevision, rewritten.Version = 12, 2
-	backup := writeSnapshotFile(t, "backup.db", etcdtest.BaseRecords(last))
+	bad := writeSnapshotFile(t, "bad.db", etcdtest.BaseRecords(last))
+	good := writeSnapshotFile(t, "good.db", etcdtest.BaseRecords(etcdtest.KeyValueAt("/rewritten", "", 12), last))
 	synctest.Test(t, func(t *testing.T) {
-		compacted := etcdtest.StartWith(t, etcdtest.ServeRecords(14, 14, etcdtest.BaseRecords(last, rewritten)...))
-		runCheckSnapshot(t, backup, "--endpoints", compacted).expect(t, 0, "compacted revision 13", caveat)
+		endpoint := etcdtest.StartWith(t, etcdtest.ServeRecords(14, 14, etcdtest.BaseRecords(last, rewritten)...))
+		runCheckSnapshot(t, bad, "--endpoints", endpoint, "-ojson").
+			expectFacts(t, 1, "missing_key /rewritten on bad.db")
+		runCheckSnapshot(t, good, "--endpoints", endpoint, "-ojson").expectFacts(t, 0, "good.db ok")
+	})
+}
+
+func TestCheckSnapshot_SaysWhatCompactionLeftUncompared(t *testing.T) {
+	t.Parallel()
+	backup := writeSnapshotFile(t, "backup.db", etcdtest.BaseRecords())
+	synctest.Test(t, func(t *testing.T) {
+		records := etcdtest.BaseRecords(etcdtest.KeyValueAt("/later", "", 12))
+		compacted := etcdtest.StartWith(t, etcdtest.ServeRecords(12, 12, records...))
+		run := runCheckSnapshot(t, backup, "--endpoints", compacted)
+		run.expect(t, 0, "10 of 10 keys", "compacted revision 11", "were not compared")
+		run.expectNotInOutput(t, "matches")
 
 		// A compaction at the backup's own revision keeps every key that the backup should have.
-		intact := etcdtest.StartWith(t, etcdtest.ServeRecords(13, 13, etcdtest.BaseRecords(last)...))
-		run := runCheckSnapshot(t, backup, "--endpoints", intact)
+		complete := etcdtest.StartWith(t, etcdtest.ServeRecords(12, 11, records...))
+		run = runCheckSnapshot(t, backup, "--endpoints", complete)
 		run.expect(t, 0, "matches the cluster")
-		run.expectNotInOutput(t, caveat)
+		run.expectNotInOutput(t, "compacted")
+	})
+}
+
+// Only the first member still has the record in which the backup differs.
+func TestCheckSnapshot_DoesNotPassFileIfCompactionOvertakesCheck(t *testing.T) {
+	t.Parallel()
+	backup := writeSnapshotFile(t, "backup.db", corruptRecords())
+	synctest.Test(t, func(t *testing.T) {
+		records := etcdtest.BaseRecords(etcdtest.KeyValueAt("/k/4", "new", 12))
+		compacted := etcdtest.ServeRecords(12, 12, records...)
+		endpoint := etcdtest.StartWith(t, etcdtest.ServeRecords(12, 0, records...), compacted, compacted)
+		runCheckSnapshot(t, backup, "--endpoints", endpoint, "-ojson").expectFacts(t, 3, "backup.db unverified")
 	})
 }
 
@@ -213,6 +238,32 @@ func TestCheckSnapshot_WarnsOfBackupFromDivergentMember(t *testing.T) {
 		runCheckSnapshot(t, paths["corrupt"], "--endpoints", c.URLs()[0]).expect(t, 1, warning)
 		runCheckSnapshot(t, paths["good"], "--endpoints", c.URLs()[0]).expectNotInOutput(t, warning)
 	})
+}
+
+// At log entry 50, A and C have revision 13. B has skipped two writes, and the file has B's keys.
+func TestCheckSnapshot_JudgesFileOfSkippingMemberByItsIndex(t *testing.T) {
+	t.Parallel()
+	for index, want := range map[uint64]string{
+		50: "divergent", 49: "divergent", 48: "unverified",
+		0:  "unverified", // the index is not recorded
+		51: "unverified", // a restore has reset the members' index
+	} {
+		backup := etcdtest.TempSnapshot(t, "backup.db", etcdtest.Database{
+			Records: etcdtest.BaseRecords(), ExtraEntries: etcdtest.ConsistentIndexEntries(index),
+		})
+		synctest.Test(t, func(t *testing.T) {
+			all := etcdtest.BaseRecords(etcdtest.KeyValueAt("/a", "", 12), etcdtest.KeyValueAt("/b", "", 13))
+			at := func(revision int64) func(*etcdtest.Member) {
+				return func(m *etcdtest.Member) {
+					etcdtest.ServeRecords(revision, 0, all[:revision-1]...)(m)
+					m.Database.ExtraEntries = etcdtest.ConsistentIndexEntries(50)
+					m.RaftIndex, m.AppliedIndex = 50, 50
+				}
+			}
+			runCheckSnapshot(t, backup, "--endpoints", etcdtest.StartWith(t, at(13), at(11), at(13)), "-ojson").
+				expectFacts(t, 1, "backup.db "+want, "backup.db matching=B")
+		})
+	}
 }
 
 func TestCheckSnapshot_TellsEmptyFileFromEmptySelection(t *testing.T) {

@@ -138,7 +138,11 @@ func readStream(ctx context.Context, content io.Reader, pool *Pool) (*DB, error)
 	archive := tar.NewReader(stream)
 	return findDatabase(ctx, pool, func() (io.Reader, error) {
 		// Links, directories and devices read as empty files.
-		if _, err := archive.Next(); !errors.Is(err, io.EOF) {
+		header, err := archive.Next()
+		if err == nil && expandsTooFar(uint64(header.Size), pool.limit) {
+			return nil, errExpandsTooFar
+		}
+		if !errors.Is(err, io.EOF) {
 			return archive, err
 		}
 
@@ -186,6 +190,9 @@ func readZip(ctx context.Context, file *io.SectionReader, pool *Pool) (*DB, erro
 		const encryptedFlag = 0x1
 		if next.Flags&encryptedFlag != 0 {
 			return nil, errUnsupported
+		}
+		if expandsTooFar(next.UncompressedSize64, pool.limit) {
+			return nil, errExpandsTooFar
 		}
 		content, err := next.Open() // it holds only memory, so it need not be closed
 		if errors.Is(err, io.EOF) { // the directory points beyond the end of the file
@@ -252,6 +259,11 @@ func findDatabase(ctx context.Context, pool *Pool, nextFile func() (io.Reader, e
 	return nil, errLongFileList
 }
 
+// expandsTooFar reports whether size bytes of decompressed data are too much to read.
+func expandsTooFar(size uint64, memoryLimit int64) bool {
+	return int64(size/maxExpansion) > memoryLimit
+}
+
 // A guardedReader wraps the output of a decompressor or an archive reader. It stops a decompression
 // bomb after maxExpansion*memoryLimit bytes, and passes errors through classify. It also checks
 // ctx, because a bomb can produce a lot of output without reading from the underlying file.
@@ -268,7 +280,7 @@ func (r *guardedReader) Read(p []byte) (n int, err error) {
 	case r.err != nil:
 	case r.ctx.Err() != nil:
 		r.err = r.ctx.Err()
-	case r.size/maxExpansion > r.memoryLimit:
+	case expandsTooFar(uint64(r.size), r.memoryLimit):
 		r.err = errExpandsTooFar
 	default:
 		n, r.err = r.source.Read(p)

@@ -8,6 +8,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -211,4 +212,20 @@ func TestReadFile_RejectsZipWhoseEntriesOverlap(t *testing.T) {
 
 	_, err := readFile(t, archive)
 	expectDamage(t, err, "overlap")
+}
+
+// These archives have no content, so reading beyond the header would report damage instead.
+func TestReadFile_RefusesHugeFileAtItsHeader(t *testing.T) {
+	for _, size := range []int64{256 << 30, math.MaxInt64} {
+		var tarData, zipData bytes.Buffer
+		require.NoError(t, tar.NewWriter(&tarData).WriteHeader(&tar.Header{Name: "db", Size: size}))
+		w := zip.NewWriter(&zipData)
+		testutil.Must(w.CreateRaw(&zip.FileHeader{Name: "db", UncompressedSize64: uint64(size) * 2}))
+		require.NoError(t, w.Close())
+
+		for _, data := range [][]byte{tarData.Bytes(), gzipped(tarData.Bytes()), zipData.Bytes()} {
+			_, err := readFile(t, data)
+			assert.ErrorContains(t, err, "expands")
+		}
+	}
 }

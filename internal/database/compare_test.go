@@ -159,6 +159,34 @@ func TestCompare_ComparesUnchangedKeysWithoutCommonRevision(t *testing.T) {
 	assert.Equal(t, int64(2), counts.KeysBySource[1])
 }
 
+// Source 1 ends at revision 5 and lacks a key that was created at 2. Sources that have compacted
+// revision 5 vote together, whichever of the key's records they have kept.
+func TestCompare_FindsMissingKeyByCreateRevision(t *testing.T) {
+	holding := func(revision, compacted int64) *database.DB {
+		return &database.DB{Revision: lastRevision, CompactRevision: compacted, Records: database.Records{{
+			Key: "k", Position: database.Position{Revision: revision}, CreateRevision: 2, ModRevision: revision,
+		}}}
+	}
+	lacking := &database.DB{Revision: 5}
+	for name, others := range map[string][]*database.DB{
+		"all compacted":  {holding(9, 9), holding(12, 12)},
+		"some compacted": {holding(2, 0), holding(9, 9), holding(12, 12)},
+	} {
+		findings := compare(sourcesOf(append([]*database.DB{lacking}, others...)...))
+		if assert.Len(t, findings, 1, name) {
+			f := findings[0].Judge(findings[0].Members())
+			assert.Equal(t, divergence.MissingKey, f.Kind, name)
+			assert.Equal(t, []quorum.MemberID{1}, f.Divergent, name)
+		}
+	}
+
+	// Nothing shows which of two different records the compacted source had.
+	findings := compare(sourcesOf(lacking, holding(2, 0), holding(3, 0), holding(9, 9)))
+	if assert.Len(t, findings, 1) {
+		assert.ElementsMatch(t, []quorum.MemberID{1, 2, 3}, findings[0].Members())
+	}
+}
+
 func TestCompareAuth_IgnoresOnlyPasswordsAndOrder(t *testing.T) {
 	user := func(password string, roles ...string) string {
 		u := &authpb.User{Name: []byte("x"), Password: []byte(password), Roles: roles}

@@ -3,6 +3,7 @@ package report
 import (
 	"cmp"
 	"encoding/hex"
+	"fmt"
 	"maps"
 	"math"
 	"slices"
@@ -20,6 +21,10 @@ type Findings struct {
 	// flood of one kind can't hide another. The findings with the oldest writes are kept. Zero
 	// means no limit. Set it before the first call to Add.
 	MaxPerKind int
+	// MinPerSide is how many findings of each kind are listed in spite of MaxPerKind for each set of
+	// divergent members. A flood of findings about one member then can't hide those about a second
+	// member, or those without a majority. Set it before the first call to Add.
+	MinPerSide int
 	// Majorities holds each distinct set of members that was the majority in some finding. Add
 	// maintains it, and callers should only read it.
 	Majorities [][]quorum.MemberID
@@ -112,12 +117,19 @@ func (s *Findings) IsSuspect(id quorum.MemberID) bool { return s.IsDivergent(id)
 func (s *Findings) HasTie() bool { return len(s.tied) > 0 }
 
 // Listed returns a new slice with up to MaxPerKind findings of each kind, oldest write first (see
-// [divergence.CompareByWrite]).
+// [divergence.CompareByWrite]). MinPerSide can add further findings.
 func (s *Findings) Listed() (listed []divergence.Finding) {
 	numByKind := map[divergence.Kind]int{}
+	numBySide := map[string]int{}
 	for _, f := range slices.SortedStableFunc(slices.Values(s.listed), divergence.CompareByWrite) {
 		numByKind[f.Kind]++
-		if s.MaxPerKind == 0 || numByKind[f.Kind] <= s.MaxPerKind {
+		isListed := s.MaxPerKind == 0 || numByKind[f.Kind] <= s.MaxPerKind
+		if s.MinPerSide > 0 {
+			side := fmt.Sprint(f.Kind, f.Divergent)
+			numBySide[side]++
+			isListed = isListed || numBySide[side] <= s.MinPerSide
+		}
+		if isListed {
 			listed = append(listed, f)
 		}
 	}
