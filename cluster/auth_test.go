@@ -316,6 +316,20 @@ func TestAuth_LogsMissingReadPermissionOnce(t *testing.T) {
 	})
 }
 
+func TestAuth_PointsOutStrayCharactersInRejectedPassword(t *testing.T) {
+	const trailingSpace = "secret "
+	for password, wantHints := range map[string]int{trailingSpace: 1, `"secret"`: 1, "secret\nnote": 1, "wrong": 0} {
+		synctest.Test(t, func(t *testing.T) {
+			c := etcdtest.Start(t, 1, 7)
+			enableAuth(c)
+			cfg := cluster.Config{Endpoints: c.Endpoints(), Credentials: credentialsWithPasswordFile(t, password)}
+			_, log := startTracker(t, cfg)
+			waitForLogOnce(t, log, "authentication as user parallax failed")
+			assert.Equal(t, wantHints, log.Count("stray spaces"), "%q", password)
+		})
+	}
+}
+
 // The confidentiality guarantee also covers failed logins and lost connections.
 func TestAuth_NeverLogsPasswordOrToken(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"slices"
@@ -8,6 +9,12 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc/encoding"
+	grpcproto "google.golang.org/grpc/encoding/proto"
+	"google.golang.org/grpc/mem"
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 )
@@ -286,4 +293,51 @@ func sortedVoterIDs(resp *pb.MemberListResponse) []quorum.MemberID {
 	}
 	slices.Sort(ids)
 	return ids
+}
+
+// The codec replaces gRPC's default for the whole process, because the responses to a repair's
+// MemberRemove, MemberAdd and MemberPromote contain the member list too.
+//
+//nolint:gochecknoinits // gRPC allows a codec to be registered only during initialization.
+func init() { encoding.RegisterCodecV2(memberListCodec{encoding.GetCodecV2(grpcproto.Name)}) }
+
+// A memberListCodec is a gRPC codec that also accepts a member list whose text is not UTF-8. etcd 3.6
+// sends a member's --name as it is, and package proto would reject the whole response.
+type memberListCodec struct{ encoding.CodecV2 }
+
+// Unmarshal implements [encoding.CodecV2].
+func (c memberListCodec) Unmarshal(data mem.BufferSlice, message any) error {
+	err := c.CodecV2.Unmarshal(data, message)
+	if list, ok := message.(interface {
+		proto.Message
+		GetMembers() []*pb.Member
+	}); ok && err != nil {
+		return proto.Unmarshal(toValidUTF8(data.Materialize(), list.ProtoReflect().Descriptor()), list)
+	}
+	return err
+}
+
+// toValidUTF8 returns a copy of an encoded message in which each invalid byte of a string is replaced
+// with U+FFFD, as in the member list that etcd stores. Malformed fields are copied as they are.
+func toValidUTF8(message []byte, descriptor protoreflect.MessageDescriptor) (valid []byte) {
+	for len(message) > 0 {
+		number, wireType, size := protowire.ConsumeField(message)
+		if size < 0 {
+			return append(valid, message...)
+		}
+		_, _, tagSize := protowire.ConsumeTag(message)
+		tag, value := message[:tagSize], message[tagSize:size]
+		message = message[size:]
+
+		if field := descriptor.Fields().ByNumber(number); field != nil && wireType == protowire.BytesType {
+			content, _ := protowire.ConsumeBytes(value)
+			if field.Kind() == protoreflect.StringKind {
+				value = protowire.AppendString(nil, string(bytes.Runes(content)))
+			} else if field.Kind() == protoreflect.MessageKind {
+				value = protowire.AppendBytes(nil, toValidUTF8(content, field.Message()))
+			}
+		}
+		valid = append(append(valid, tag...), value...)
+	}
+	return valid
 }

@@ -1,6 +1,8 @@
 package cluster
 
 import (
+	"slices"
+
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/health/grpc_health_v1"
@@ -9,12 +11,12 @@ import (
 
 // checkReadOnly returns an error unless method is one of the reads that Parallax uses. Txn and
 // Alarm can either read or write, depending on the request: Txn is allowed only for a batch of
-// reads, and Alarm never is. Authenticate appends an entry to the raft log, but changes no data.
+// reads or a [Trial], and Alarm never is. Authenticate appends an entry to the raft log, but changes no data.
 // req is nil for a stream.
 func checkReadOnly(method string, req any) error {
 	switch method {
 	case pb.KV_Txn_FullMethodName:
-		if txn, ok := req.(*pb.TxnRequest); ok && isReadBatch(txn) {
+		if txn, ok := req.(*pb.TxnRequest); ok && (isReadBatch(txn) || isTrial(txn)) {
 			return nil
 		}
 	case grpc_health_v1.Health_Check_FullMethodName,
@@ -46,4 +48,13 @@ func isReadBatch(txn *pb.TxnRequest) bool {
 		}
 	}
 	return true
+}
+
+// isTrial reports whether txn has one or more operations, all of which only count keys. etcd serves
+// such a transaction without the raft log. It would not if there were a nested transaction.
+func isTrial(txn *pb.TxnRequest) bool {
+	ops := slices.Concat(txn.GetSuccess(), txn.GetFailure())
+	return len(ops) > 0 && !slices.ContainsFunc(ops, func(op *pb.RequestOp) bool {
+		return !op.GetRequestRange().GetCountOnly()
+	})
 }

@@ -75,7 +75,7 @@ func TestConn_RefusesAllMethodsExceptReads(t *testing.T) {
 	}
 }
 
-func TestConn_RefusesAllTransactionsExceptReadBatches(t *testing.T) {
+func TestConn_RefusesAllTransactionsExceptReadBatchesAndTrials(t *testing.T) {
 	fake := etcdtest.Start(t, 1, 7).Members[0]
 	conn := cluster.NewConnForTest(t, fake.Endpoint())
 	kv := pb.NewKVClient(conn)
@@ -85,7 +85,9 @@ func TestConn_RefusesAllTransactionsExceptReadBatches(t *testing.T) {
 		return &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: req}}
 	}
 	valid := []*pb.RequestOp{rangeOp(&pb.RangeRequest{Key: key, Revision: 7, Serializable: true})}
+	count := rangeOp(&pb.RangeRequest{Key: key, Revision: 7, CountOnly: true})
 	refused := map[string]*pb.TxnRequest{
+		"only a compare": {Compare: []*pb.Compare{{Key: key}}},
 		"no operations":  {},
 		"compare":        {Success: valid, Compare: []*pb.Compare{{Key: key}}},
 		"failure branch": {Success: valid, Failure: valid},
@@ -102,6 +104,10 @@ func TestConn_RefusesAllTransactionsExceptReadBatches(t *testing.T) {
 		"range of keys":     rangeOp(&pb.RangeRequest{Key: key, RangeEnd: key, Revision: 7, Serializable: true}),
 	} {
 		refused[name] = &pb.TxnRequest{Success: []*pb.RequestOp{valid[0], op}}
+		refused["trial with "+name] = &pb.TxnRequest{Success: []*pb.RequestOp{count, op}}
+		refused["failure branch of trial with "+name] = &pb.TxnRequest{
+			Success: []*pb.RequestOp{count}, Failure: []*pb.RequestOp{op},
+		}
 	}
 	for name, req := range refused {
 		if _, err := kv.Txn(t.Context(), req); status.Code(err) != codes.FailedPrecondition {
@@ -112,7 +118,11 @@ func TestConn_RefusesAllTransactionsExceptReadBatches(t *testing.T) {
 	if _, err := kv.Txn(t.Context(), &pb.TxnRequest{Success: valid}); err != nil {
 		t.Errorf("a batch of reads failed: %v", err)
 	}
-	if n := numCalls(fake, pb.KV_Txn_FullMethodName); n != 1 {
-		t.Errorf("the member received %d transactions, want only the batch of reads", n)
+	trial := &pb.TxnRequest{Compare: []*pb.Compare{{Key: key}}, Failure: []*pb.RequestOp{count}}
+	if _, err := kv.Txn(t.Context(), trial); err != nil {
+		t.Errorf("a trial failed: %v", err)
+	}
+	if n := numCalls(fake, pb.KV_Txn_FullMethodName); n != 2 {
+		t.Errorf("the member received %d transactions, want only the batch of reads and the trial", n)
 	}
 }

@@ -30,7 +30,7 @@ func optionValueGenerator(option *pflag.Flag) *rapid.Generator[string] {
 	case strings.Contains(typeName, "|"):
 		return rapid.SampledFrom(strings.Split(typeName, "|"))
 	case typeName == "file", typeName == "directory", typeName == "name":
-		return trickyStrings
+		return trickyStrings.Filter(func(s string) bool { return checkText(s) == nil })
 	case typeName == "number": // the options differ in range, and some accept only integers
 		return rapid.StringMatching(`[01]|[1-9][0-9]{0,5}|0\.[0-9]{1,6}|1e-7`).Filter(func(s string) bool {
 			return option.Value.Set(s) == nil
@@ -48,8 +48,8 @@ func optionValueGenerator(option *pflag.Flag) *rapid.Generator[string] {
 		"token":           rapid.StringMatching(`any|[0-9a-f]{12}|[0-9]{12}|[0-9]{10}e1`),
 		"password":        rapid.StringMatching(`[ -~]{1,9}`),
 		"hosts":           rapid.StringMatching(`\*|[a-z]{1,5}\.prod(,::1)?`),
-		"names":           rapid.StringMatching(`(a[ !-+\--~]{0,9}z,)?[0-9~#-&']{1,9}`),
-		"prefixes":        rapid.StringMatching(`/[a-z:# ]{0,9}/(,[A-Z]{1,5}/)?`),
+		"names":           rapid.StringMatching(`(a[ !-+\--~]{0,9}z,)?[0-9~#-&][0-9~#-&']{0,8}`),
+		"prefixes":        rapid.StringMatching(`/[a-z:#]{0,9}/(,[A-Z]{1,5}/)?`),
 	}[typeName]
 }
 

@@ -34,8 +34,8 @@ func (c *Config) connectionSection() optionSection {
 		"host name to verify the members' TLS certificates against (default: the host of each endpoint)")
 	s.add("user", userCredentialsValue(&c.User),
 		"etcd user for Parallax's own requests, if etcd has authentication enabled; the user needs read access "+
-			"to all keys. Repairs also need the root role, as does \"parallax check\" without "+
-			"--read-keys. These credentials "+
+			"to all keys, and the root role on some patch releases (see "+docsURL+"tls.md). "+
+			"Repairs also need the root role, as does \"parallax check\" without --read-keys. These credentials "+
 			"are never applied to clients of the proxy")
 	s.add(passwordOption, passwordValue(&c.Password),
 		"password for --user; prefer --password-file, because other users of this host can see command lines")
@@ -91,7 +91,9 @@ func LoadConnection(flags *pflag.FlagSet, environ []string) (cfg *Config, isSet 
 	// prefer shadow-cert and shadow-key too. This happens before the flags are read, so that an
 	// explicit --cert still wins.
 	for _, name := range []string{"cert", "key"} {
-		if shadow := l.options.Lookup("shadow-" + name); shadow.Changed {
+		if shadow := l.options.Lookup("shadow-" + name); l.invalidOptions[shadow.Name] != nil {
+			l.invalidOptions[name] = l.invalidOptions[shadow.Name]
+		} else if shadow.Changed {
 			option := l.options.Lookup(name)
 			l.markSet(shadow.Name, option, option.Value.Set(shadow.Value.String()))
 		}

@@ -2,153 +2,59 @@ package config
 
 import (
 	"errors"
+	"regexp"
 	"strings"
-
-	"github.com/spf13/pflag"
 )
 
-// clusterSelectingOptions lists the options that select an etcd cluster. Setting any of them turns
-// off the detection of a local etcd.
-var clusterSelectingOptions = []string{
-	"endpoints", "cacert", "cert", "key", "insecure-skip-tls-verify", "tls-server-name",
-}
-
-// unsupportedEndpointEnvVars lists environment variables that other tools use to locate etcd, but
-// that Parallax does not support. Ignoring them could select the wrong cluster, so they cause an
-// error unless the endpoints are set in another way.
-//
-// ETCDCTL_DISCOVERY_SRV must stay first; see rejectUnsupportedEndpointEnvVars.
-var unsupportedEndpointEnvVars = []string{
-	"ETCDCTL_DISCOVERY_SRV", "ETCDCTL_ENDPOINT", "ETCDCTL_PEERS", "ETCD_ENDPOINTS",
-}
-
-var errUnsupportedEnvVar = errors.New(
-	"this environment variable is not supported; pass the address of an etcd member with --endpoints")
-
-// lookupEtcdctlEnv returns the name and value of the environment variable for
-// an etcdctl flag. As in etcdctl, an empty value is the same as an unset one.
-func lookupEtcdctlEnv(environ []string, flag string) (name, value string) {
-	name = "ETCDCTL_" + strings.ToUpper(strings.ReplaceAll(flag, "-", "_"))
-	value, _ = LookupEnv(environ, name)
-	return name, value
-}
-
-// EtcdctlEnvOptionNames returns the names of the options that can also be set by one of etcdctl's
-// environment variables, such as "cacert" for ETCDCTL_CACERT.
-//
-// The other global flags of etcdctl 3.4 to 3.7 control keepalives, sizes, output or DNS discovery.
-// The auth token of etcdctl 3.7 is ignored, so an operator who relies on it gets an error only when
-// a member asks for credentials.
-func EtcdctlEnvOptionNames() []string {
-	// The variables are applied in this order. If both insecure-skip-tls-verify and cacert are set,
-	// the first one wins.
-	return []string{
-		"endpoints", "insecure-skip-tls-verify", "insecure-transport", "cacert", "cert", "key", "user", passwordOption,
-		"dial-timeout", "command-timeout",
-	}
-}
-
-// readEtcdctlEnv applies etcdctl's environment variables to the options that no
-// other source has set.
-func (l *loader) readEtcdctlEnv(environ []string) {
-	l.currentSource = sourceEtcdctlEnv
-	l.rejectUnsupportedEndpointEnvVars(environ)
-
-	// Record ETCDCTL_USER even if another source overrides it. resolveCredentials needs to know
-	// which user ETCDCTL_PASSWORD belongs to.
-	_, l.userBySource[sourceEtcdctlEnv] = lookupEtcdctlEnv(environ, "user")
-
-	var applied []string
-	for _, name := range EtcdctlEnvOptionNames() {
-		option := l.options.Lookup(name)
-		envName, value := lookupEtcdctlEnv(environ, name)
-		isSet := option.Changed
-
-		// --cacert and --insecure-skip-tls-verify are mutually exclusive. If one of them is in
-		// effect, skip the variable for the other instead of causing a conflict.
-		switch name {
-		case "cacert":
-			isSet = isSet || l.InsecureSkipTLSVerify
-		case "insecure-skip-tls-verify":
-			isSet = isSet || l.options.Lookup("cacert").Changed
+// LookupEnv is like os.LookupEnv, but searches environ instead of the process's
+// environment.
+func LookupEnv(environ []string, name string) (value string, ok bool) {
+	for _, entry := range environ {
+		if value, ok := strings.CutPrefix(entry, name+"="); ok {
+			return value, true
 		}
-		if value == "" || isSet {
+	}
+	return "", false
+}
+
+const envPrefix = "PARALLAX_"
+
+// envVarName returns the name of the environment variable for an option.
+func envVarName(option string) string {
+	return envPrefix + strings.ToUpper(strings.ReplaceAll(option, "-", "_"))
+}
+
+// kubernetesServiceEnvPattern matches the variables that Kubernetes injects
+// into every Pod in a namespace that has a Service named "parallax" or
+// "parallax-*". See
+// https://kubernetes.io/docs/tutorials/services/connect-applications-service/#environment-variables.
+var kubernetesServiceEnvPattern = regexp.MustCompile(
+	`^PARALLAX_(.+_)?(SERVICE_HOST|SERVICE_PORT(_.+)?|PORT(_\d+_.+)?)$`)
+
+// readEnv applies the PARALLAX_* environment variables.
+func (l *loader) readEnv(environ []string) {
+	l.currentSource = sourceEnv
+	for _, entry := range environ {
+		envName, value, _ := strings.Cut(entry, "=")
+		suffix, ok := strings.CutPrefix(envName, envPrefix)
+		if !ok {
 			continue
 		}
 
-		l.markSet(envName, option, option.Value.Set(value))
-		if name != passwordOption {
-			// Print the parsed value, which omits the password in ETCDCTL_USER=name:password.
-			envName += "=" + option.Value.String()
-		}
-		applied = append(applied, envName)
-	}
-
-	if len(applied) > 0 {
-		l.warnf("using settings from etcdctl's environment variables: %s", strings.Join(applied, " "))
-	}
-}
-
-// rejectUnsupportedEndpointEnvVars records an error if one of the
-// unsupportedEndpointEnvVars is set and no other source overrides it.
-func (l *loader) rejectUnsupportedEndpointEnvVars(environ []string) {
-	option := l.options.Lookup("endpoints")
-	_, etcdctlEndpoints := lookupEtcdctlEnv(environ, option.Name)
-	for i, name := range unsupportedEndpointEnvVars {
-		value, _ := LookupEnv(environ, name)
-		// ETCDCTL_ENDPOINTS overrides every variable except ETCDCTL_DISCOVERY_SRV (i == 0), which
-		// takes precedence in etcdctl too.
-		isOverridden := option.Changed || (etcdctlEndpoints != "" && i > 0)
-		if value != "" && !isOverridden {
-			l.markSet(name, option, errUnsupportedEnvVar)
+		name := strings.ToLower(strings.ReplaceAll(suffix, "_", "-"))
+		switch option := l.options.Lookup(name); {
+		case option != nil:
+			l.markSet(envName, option, option.Value.Set(value))
+		case kubernetesServiceEnvPattern.MatchString(envName):
+			// Kubernetes set this variable, not the operator. Real options must be matched first,
+			// because PARALLAX_REUSE_PORT also fits the pattern.
+		case isMisspelledOption(name, l.options):
+			// Fail instead of warning, because the intended option may restrict access. A typo in
+			// PARALLAX_TRUSTED_CA_FILE must not turn off client authentication.
+			err := errors.New("unknown environment variable" + l.suggestionSuffix(name, envVarName))
+			l.addUnknownOptionError(envName, name, err)
+		default:
+			l.warnf("ignoring the unknown environment variable %s%s", envName, l.suggestionSuffix(name, envVarName))
 		}
 	}
-}
-
-// loadFileAndEnv returns a loader that has read the configuration file and the
-// PARALLAX_* environment variables, for a command other than serve. Invalid
-// variables are only recorded in invalidOptions, because the command may not
-// need them.
-//
-// Any problem in the configuration file is an error, whichever flags are given.
-// The file may set redact-keys, and ignoring it would reveal those keys.
-func loadFileAndEnv(flags *pflag.FlagSet, environ []string) (*loader, error) {
-	l := newLoader()
-	l.readFile(configFilePath(flags, environ))
-	if len(l.errs) > 0 {
-		return nil, l.errs
-	}
-
-	l.readEnv(environ)
-	// If the variable's name is misspelled, as in PARALLAX_CONFG, the intended file has not been
-	// read at all.
-	if err := l.invalidOptions[configFileOption]; err != nil {
-		return nil, ValidationErrors{err.Error()}
-	}
-	l.errs = nil // callers find the errors that concern them in invalidOptions
-	return l, nil
-}
-
-// ApplyRedactKeys fills in --redact-keys of a command other than serve from
-// PARALLAX_REDACT_KEYS or the configuration file, unless it was given on the
-// command line. For the connection flags, see [LoadConnection].
-//
-// Other invalid environment variables are ignored, but any problem in the
-// configuration file is an error.
-func ApplyRedactKeys(flags *pflag.FlagSet, environ []string) error {
-	l, err := loadFileAndEnv(flags, environ)
-	if err != nil {
-		return err
-	}
-
-	const name = "redact-keys"
-	switch flag, option := flags.Lookup(name), l.options.Lookup(name); {
-	case flag == nil || flag.Changed:
-		return nil
-	case l.invalidOptions[name] != nil:
-		return l.invalidOptions[name]
-	case option.Changed:
-		return flag.Value.Set(option.Value.String())
-	}
-	return nil
 }

@@ -30,8 +30,9 @@ func DecodeKey(text string) ([]byte, error) {
 // ParseKeyPrefixes parses the comma-separated value of the redact-keys option
 // and returns the decoded prefixes. All commands must use it, so that the same
 // setting hides the same keys everywhere.
-func ParseKeyPrefixes(text string) ([]string, error) {
-	return decodeKeyPrefixes(splitList(text))
+func ParseKeyPrefixes(text string) (prefixes []string, err error) {
+	err = keyPrefixListValue(&prefixes).Set(text)
+	return prefixes, err
 }
 
 // FormatKeyPrefixes is the inverse of [ParseKeyPrefixes].
@@ -39,16 +40,23 @@ func FormatKeyPrefixes(prefixes []string) string {
 	return keyPrefixListValue(&prefixes).String()
 }
 
-// decodeKeyPrefixes applies [DecodeKey] to each of texts. It rejects an empty prefix, and a
-// wildcard pattern such as "/app/*", which would be matched literally and so hide nothing.
+// decodeKeyPrefixes applies [DecodeKey] to each of texts. It rejects an empty prefix, and text
+// such as "/app/*" or "/app/ /vault/", which would be matched literally and so hide nothing.
 func decodeKeyPrefixes(texts []string) ([]string, error) {
+	const base64Hint = `, or write the prefix as "` + base64Marker + `" and its encoding if the character is part of it`
 	var (
 		prefixes []string
 		errs     []error
 	)
 	for _, text := range texts {
 		prefix, err := DecodeKey(text)
-		if err == nil && (len(prefix) == 0 || strings.HasSuffix(text, "*")) {
+		switch {
+		case wrongSeparatorPattern.MatchString(text):
+			err = fmt.Errorf("%w%s", wrongSeparatorError(text), base64Hint)
+		case strings.HasPrefix(text, "["), strings.HasPrefix(text, "-/"):
+			err = fmt.Errorf("%s starts with the bracket or dash of a list; remove it%s",
+				endpoint.QuoteRedacted(text), base64Hint)
+		case err == nil && (len(prefix) == 0 || strings.HasSuffix(text, "*")):
 			err = fmt.Errorf("%s is not a valid key prefix; use a non-empty prefix without wildcards, such as "+
 				"/app/",
 				endpoint.QuoteRedacted(text))

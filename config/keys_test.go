@@ -6,7 +6,8 @@ import (
 )
 
 func TestKeyPrefixes_RoundTrip(t *testing.T) {
-	want := []string{"/app/", "/a,b/", " /space", "/star*", "base64:AA==", "\x00\xff", "/line\nbreak"}
+	want := []string{"/app/", "/a,b/", " /space", "/star*", "base64:AA==", "\x00\xff", "/line\nbreak",
+		"/a b;/", `"/a"`, "[a"}
 	text := FormatKeyPrefixes(want)
 	got, err := ParseKeyPrefixes(text)
 	if err != nil || !slices.Equal(got, want) {

@@ -16,6 +16,7 @@ import (
 	"golang.org/x/net/http2/hpack"
 
 	"github.com/etcd-parallax/parallax/pkg/endpoint"
+	"github.com/etcd-parallax/parallax/pkg/inspect"
 	"github.com/etcd-parallax/parallax/proxy/rawconn"
 	"github.com/etcd-parallax/parallax/proxy/tap"
 )
@@ -305,7 +306,7 @@ func BenchmarkAttacks(b *testing.B) {
 			defer runtime.UnlockOSThread()
 			var cpuTime time.Duration
 			for b.Loop() {
-				t := tap.New(tap.Config{Inspectors: inspectAll(endpoint.Endpoint{})})
+				t := tap.New(tap.Config{Inspect: func(inspect.Call) inspect.Inspector { return callHooks{} }})
 				start := threadCPUTime(b)
 				for rest := data; len(rest) > 0; {
 					n := min(len(rest), rawconn.BufferSize)

@@ -48,10 +48,10 @@ func BenchmarkRelay(b *testing.B) {
 					direct := address
 					address = startMember(b, func(c net.Conn) { relayWithIOCopy(b.Context(), c, direct) }).Address
 				case "ignored":
-					p.cfg.NewInspectors = inspectNone
+					p.cfg.Inspect = inspectNone
 					address = startProxy(b, p)
 				case "inspected":
-					p.cfg.NewInspectors = inspectAll
+					p.cfg.Inspect = inspectAll
 					address = startProxy(b, p)
 				default:
 					address = startProxy(b, p)

@@ -17,16 +17,15 @@
 //     preferred member, Redirect moves them off a stalled member, CloseWhenIdle drains the
 //     connections, and Close fences them.
 //   - A fenced connection relays nothing more, and waits for its turn to be closed (fence.go).
-//   - A tap ([tap.Tap]) passively decodes gRPC calls from the relayed bytes. It never blocks and
-//     uses bounded memory. If it fails or panics, the connection continues without it. On an
-//     HTTP/1.1 connection, it fails at the first bytes.
+//   - A tap ([tap.Tap]) passively finds the gRPC and JSON gateway calls in the relayed bytes. It
+//     never blocks and uses bounded memory. If it fails or panics, the connection continues without it.
 //   - A restart check is the caller's test that a member, which may just have restarted, has the same
 //     revision and key count as a majority. The result arrives with the routes.
 //   - A [Gate] can delay or withhold responses, as --wait-for-majority requires.
 //   - To drain a connection is to make its client reconnect without failing the requests in flight.
 //     The drainer waits at most seven seconds for those requests before it closes the connection.
 //   - A watch reset ends Watch streams with a compaction error, so that clients reload caches that
-//     they may have filled from a divergent member. It is unrelated to a TCP reset.
+//     may be wrong. It is unrelated to a TCP reset.
 //   - A connection is exempt from eviction once its client has presented a valid certificate or
 //     received a response.
 //   - A rejection is any connection that the proxy turns away, and is counted in a metric. A
@@ -53,9 +52,11 @@
 //
 // # Inserting frames
 //
-// The proxy inserts only two kinds of frames: the GOAWAY, and trailers. Trailers end the watches and
-// unanswered reads of a client that is waiting on a drained connection (drain.go), or carry out a
-// watch reset (reset.go). Neither kind may split one of the member's frames, so once relaying has
-// started, only copyToClient writes to the client. Other goroutines record what they want inserted,
-// and then interrupt copyToClient's read with wakeCopyToClient.
+// The proxy inserts frames for only two purposes: a GOAWAY to drain a connection, and trailers to end
+// a call. Trailers end the watches and unanswered reads of a client that is waiting on a drained
+// connection (drain.go), carry out a watch reset (reset.go), or answer a transaction that would damage
+// its member (screen.go). Both sides then get an RST_STREAM
+// (trailers.go). No inserted frame may split another, so once relaying has started, only copyToClient
+// writes to the client. Other goroutines record what they want inserted, and then interrupt
+// copyToClient's read with wakeCopyToClient.
 package proxy

@@ -29,7 +29,7 @@ func TestDrain_ConcurrentWithConnectAndDisconnect(t *testing.T) {
 		Endpoints: []endpoint.Endpoint{startGRPCMember(t, &testService{}),
 			pki.startGRPCMember(t, &testService{})},
 		MemberTLSConfig: pki.memberTLSConfig,
-		NewInspectors:   inspectAll, Metrics: NewMetrics(nil),
+		Inspect:         inspectAll, Metrics: NewMetrics(nil),
 	})
 	plainAddr, tlsAddr := startProxy(t, p), pki.startProxy(t, p)
 	ctx, cancel := context.WithCancel(t.Context())
@@ -129,7 +129,7 @@ func runShortLivedClient(
 // from the member.
 func TestDrain_AlwaysSendsGoAway(t *testing.T) {
 	const clients = 30
-	p := New(Config{NewInspectors: inspectAll, Metrics: NewMetrics(nil),
+	p := New(Config{Inspect: inspectAll, Metrics: NewMetrics(nil),
 		Endpoints: []endpoint.Endpoint{startMember(t, func(c net.Conn) {
 			f := http2.NewFramer(c, nil)
 			_ = f.WriteSettings()
@@ -170,7 +170,7 @@ func TestDrain_GoAwayNeverSplitsFrame(t *testing.T) {
 		rng := rand.New(rand.NewPCG(seed, 3))
 		sent, memberGoAwayOffset := randomMemberFrames(rng)
 		start := make(chan struct{})
-		p := New(Config{NewInspectors: inspectAll, Metrics: NewMetrics(nil),
+		p := New(Config{Inspect: inspectAll, Metrics: NewMetrics(nil),
 			Endpoints: []endpoint.Endpoint{startMember(t, func(c net.Conn) {
 				<-start
 				for rest := sent; len(rest) > 0; {
@@ -272,7 +272,7 @@ func findInsertedGoAway(sent, got []byte, memberGoAwayOffset int) (offset int, o
 // not higher.
 func TestDrain_ForwardsMemberGoAwayAfterInjectedOne(t *testing.T) {
 	stop := make(chan struct{})
-	p := New(Config{NewInspectors: inspectAll, Metrics: NewMetrics(nil),
+	p := New(Config{Inspect: inspectAll, Metrics: NewMetrics(nil),
 		Endpoints: []endpoint.Endpoint{startMember(t, func(c net.Conn) {
 			f := http2.NewFramer(c, c)
 			_ = f.WriteSettings()

@@ -11,15 +11,12 @@ import (
 // each. The proxy runs the timer itself, so a gate that never decides can't hang a client.
 const MaxHold = time.Second
 
-// A Gate decides when the responses of one connection may be relayed. It sees them before the
-// client does. Its methods must not block: the proxy does the waiting.
+// A Gate decides when the responses of one connection may be relayed.
+// Its methods must not block: the proxy does the waiting.
 //
-// Poll, Expire and Discard are called by the goroutine that relays responses. StartCall is called
-// by the goroutine that relays requests, and can run concurrently with them.
+// Poll, Expire and Discard are called by the goroutine that relays responses, after the connection's
+// inspectors have seen the bytes.
 type Gate interface {
-	// StartCall is the [tap.Inspector] through which the gate sees the connection's calls.
-	StartCall(method string) tap.CallInspector
-
 	// Poll returns nil if all responses seen so far may be relayed. Otherwise it returns a channel
 	// that is closed when Poll should be called again.
 	Poll() <-chan struct{}

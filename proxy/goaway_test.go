@@ -51,7 +51,7 @@ func (c *http2Client) readUntil(t *testing.T, want http2.FrameType) (before []ht
 // Shutdown adds exactly one frame to the stream: a GOAWAY with the maximum
 // stream ID, after the member's SETTINGS. The idle connection is then closed.
 func TestShutdown_InjectsOnlyOneGoAway(t *testing.T) {
-	p := New(Config{Endpoints: []endpoint.Endpoint{startGRPCMember(t, &testService{})}, NewInspectors: inspectAll,
+	p := New(Config{Endpoints: []endpoint.Endpoint{startGRPCMember(t, &testService{})}, Inspect: inspectAll,
 		Metrics: NewMetrics(nil)})
 	c := dialHTTP2(t, startProxy(t, p))
 	c.readUntil(t, http2.FrameSettings)
@@ -87,7 +87,7 @@ func TestShutdown_InjectsOnlyOneGoAway(t *testing.T) {
 // receives it before the SETTINGS never becomes ready.
 func TestShutdown_GoAwayWaitsForMemberSettings(t *testing.T) {
 	memberOutput := make(chan string)
-	p := New(Config{Metrics: NewMetrics(nil), NewInspectors: inspectAll,
+	p := New(Config{Metrics: NewMetrics(nil), Inspect: inspectAll,
 		Endpoints: []endpoint.Endpoint{startMember(t, func(c net.Conn) {
 			for s := range memberOutput {
 				_, _ = io.WriteString(c, s)
@@ -125,7 +125,7 @@ func TestShutdown_GoAwayWaitsForMemberSettings(t *testing.T) {
 // out. Otherwise the call would fail, and the client could not know whether it
 // had been executed.
 func TestShutdown_WaitsForPartiallySentRequest(t *testing.T) {
-	p := New(Config{Endpoints: []endpoint.Endpoint{startGRPCMember(t, &testService{})}, NewInspectors: inspectAll,
+	p := New(Config{Endpoints: []endpoint.Endpoint{startGRPCMember(t, &testService{})}, Inspect: inspectAll,
 		Metrics: NewMetrics(nil)})
 	c := dialHTTP2(t, startProxy(t, p))
 	c.readUntil(t, http2.FrameSettings)
@@ -163,7 +163,7 @@ func TestShutdown_WithReplacementKeepsStreamsOpen(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
 	defer cancel()
 	s := &testService{callStarted: make(chan struct{}), proceed: make(chan struct{})}
-	p := New(Config{Endpoints: []endpoint.Endpoint{startGRPCMember(t, s)}, NewInspectors: inspectAll})
+	p := New(Config{Endpoints: []endpoint.Endpoint{startGRPCMember(t, s)}, Inspect: inspectAll})
 	l, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	handedOff := false

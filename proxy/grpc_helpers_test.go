@@ -12,14 +12,17 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	"go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
 	pb "google.golang.org/grpc/interop/grpc_testing"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/etcd-parallax/parallax/pkg/endpoint"
-	"github.com/etcd-parallax/parallax/proxy/tap"
+	"github.com/etcd-parallax/parallax/pkg/inspect"
+	"github.com/etcd-parallax/parallax/pkg/keyspan"
 )
 
 const unaryMethod = "/grpc.testing.TestService/UnaryCall"
@@ -99,24 +102,74 @@ func newGRPCConn(t testing.TB, address string) *grpc.ClientConn {
 	return cc
 }
 
+// An inspectFunc is a [Config.Inspect].
+type inspectFunc = func(endpoint.Endpoint) (inspect.StartFunc, Gate)
+
 // callHooks is an inspector that ignores the messages. Its hooks are optional.
 type callHooks struct{ onStart, onEnd func() }
 
-var inspectAll = callHooks{}.inspectors
+var inspectAll = callHooks{}.inspect
 
-func inspectNone(endpoint.Endpoint) []tap.Inspector { return []tap.Inspector{} }
+// inspectNone inspects only the calls that a reset needs to know about.
+func inspectNone(endpoint.Endpoint) (inspect.StartFunc, Gate) {
+	return func(call inspect.Call) inspect.Inspector { return observeKeys(call, nil) }, nil
+}
 
-func (h callHooks) inspectors(endpoint.Endpoint) []tap.Inspector {
-	return []tap.Inspector{func(string) tap.CallInspector {
+func (h callHooks) inspect(endpoint.Endpoint) (inspect.StartFunc, Gate) {
+	return func(call inspect.Call) inspect.Inspector {
 		if h.onStart != nil {
 			h.onStart()
 		}
-		return &h
-	}}
+		return observeKeys(call, &h)
+	}, nil
 }
 
-func (callHooks) RequestData([]byte, int, bool) bool  { return true }
-func (callHooks) ResponseData([]byte, int, bool) bool { return true }
+// A keyReporter stands in for the shadow. It tells a call's observer which keys are read or watched.
+type keyReporter struct {
+	inspect.Inspector
+	call    inspect.Call
+	request []byte
+}
+
+// observeKeys wraps next, which may be nil, in a keyReporter if the reset has an interest in the call.
+func observeKeys(call inspect.Call, next inspect.Inspector) inspect.Inspector {
+	if call.Method != watchMethod && (call.Method != rangeMethod || !call.Observer.WantsReads()) {
+		return next
+	}
+	if next == nil {
+		next = callHooks{}
+	}
+	return &keyReporter{Inspector: next, call: call}
+}
+
+func (r *keyReporter) RequestData(data []byte, size int, isLast bool) {
+	r.Inspector.RequestData(data, size, isLast)
+	if r.request = append(r.request, data...); !isLast {
+		return
+	}
+
+	var read etcdserverpb.RangeRequest
+	var watch etcdserverpb.WatchRequest
+	switch {
+	case r.call.Method == rangeMethod:
+		if proto.Unmarshal(r.request, &read) == nil && !read.GetCountOnly() {
+			isPeek := read.GetKeysOnly() || (read.GetLimit() == 1 && len(read.GetRangeEnd()) > 0)
+			r.call.Observer.OnRead(inspect.Read{Keys: keyspan.Of(read.GetKey(), read.GetRangeEnd()), IsPeek: isPeek})
+		}
+	case proto.Unmarshal(r.request, &watch) != nil:
+		r.call.Observer.OnWatch(inspect.UnknownWatch())
+	case watch.GetCreateRequest() != nil:
+		create := watch.GetCreateRequest()
+		r.call.Observer.OnWatch(inspect.Watch{
+			Keys: keyspan.Of(create.GetKey(), create.GetRangeEnd()), StartRevision: create.GetStartRevision(),
+			IsKubernetes: create.GetStartRevision() > 0 && create.GetPrevKv(),
+		})
+	}
+	r.request = nil
+}
+
+func (callHooks) RequestData([]byte, int, bool)  {}
+func (callHooks) ResponseData([]byte, int, bool) {}
 
 func (h callHooks) End(int, bool) {
 	if h.onEnd != nil {

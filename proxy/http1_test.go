@@ -20,11 +20,11 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/etcd-parallax/parallax/pkg/endpoint"
-	"github.com/etcd-parallax/parallax/proxy/tap"
+	"github.com/etcd-parallax/parallax/proxy/http1"
 )
 
 // HTTP/1.1 requests (/version, /health and the JSON gateway) are relayed
-// without being decoded, including responses that never end.
+// unchanged, including responses that never end.
 func TestRelay_HTTP1(t *testing.T) {
 	mux := http.NewServeMux()
 	mux.HandleFunc("POST /v3/kv/range", func(w http.ResponseWriter, r *http.Request) {
@@ -43,7 +43,7 @@ func TestRelay_HTTP1(t *testing.T) {
 	})
 
 	p := New(Config{
-		Endpoints: []endpoint.Endpoint{startHTTPMember(t, mux)}, NewInspectors: inspectAll, Metrics: NewMetrics(nil),
+		Endpoints: []endpoint.Endpoint{startHTTPMember(t, mux)}, Inspect: inspectAll, Metrics: NewMetrics(nil),
 	})
 	url := "http://" + startProxy(t, p)
 	transport := &http.Transport{}
@@ -66,14 +66,14 @@ func TestRelay_HTTP1(t *testing.T) {
 		t.Errorf("the watch returned %q, %v", events, err)
 	}
 	_ = watch.Close()
-	if got := testutil.ToFloat64(p.cfg.Metrics.tapFailures.WithLabelValues(string(tap.ReasonNotHTTP2))); got == 0 {
-		t.Error("no tap failure was counted for a connection that is not HTTP/2")
+	if got := testutil.CollectAndCount(p.cfg.Metrics.tapFailures); got != 0 {
+		t.Errorf("got %d tap failure series, want none", got)
 	}
 }
 
-// The parser finds the end of a response, however the response is split into
+// The tracker finds the end of a response, however the response is split into
 // reads.
-func TestHTTP1ResponseParser_FindsEndOfResponse(t *testing.T) {
+func TestHTTP1Tracker_FindsEndOfResponse(t *testing.T) {
 	const ok = "HTTP/1.1 200 OK\r\n"
 	for name, tc := range map[string]struct {
 		response     string
@@ -91,21 +91,22 @@ func TestHTTP1ResponseParser_FindsEndOfResponse(t *testing.T) {
 		"partial body":       {ok + "Content-Length: 9\r\n\r\nsome", false},
 		"not HTTP":           {"SSH-2.0-OpenSSH\r\n\r\n", false},
 		"partial header":     {ok, false},
-		"endless header":     {ok + "X: " + strings.Repeat("x", 2*maxHTTP1HeaderBytes), false},
+		"endless header":     {ok + "X: " + strings.Repeat("x", 2*http1.MaxHeaderBytes), false},
 		"protocol upgrade":   {"HTTP/1.1 101 Switching Protocols\r\n\r\n\x81\x05Hello", false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			for _, size := range []int{1, 7, len(tc.response)} {
-				var parser http1ResponseParser
+				var tracker http1Tracker
+				tracker.onRequestBytes()
+				isComplete := false
 				for chunk := range slices.Chunk([]byte(tc.response), size) {
-					if parser.complete {
+					if isComplete {
 						t.Fatalf("in chunks of %d bytes: complete before the end of the response", size)
 					}
-					parser.parse(chunk)
+					isComplete = tracker.onResponseBytes(chunk)
 				}
-				if parser.complete != tc.wantComplete || len(parser.header) > 2*maxHTTP1HeaderBytes {
-					t.Errorf("in chunks of %d bytes: complete = %v with %d header bytes buffered",
-						size, parser.complete, len(parser.header))
+				if isComplete != tc.wantComplete {
+					t.Errorf("in chunks of %d bytes: complete = %v", size, isComplete)
 				}
 			}
 		})
@@ -132,7 +133,7 @@ func TestShutdown_WaitsForHTTP1Responses(t *testing.T) {
 			serveListener(t, p, &Listener{Listener: l, Handoff: func(context.Context) bool { return hasReplacement }})
 			waiting, idle := dialTCP(t, l.Addr().String()), dialTCP(t, l.Addr().String())
 			sendRequest := func(c io.Writer, path string) {
-				if _, err := fmt.Fprintf(c, "GET %s HTTP/1.1\r\nHost: etcd\r\n\r\n", path); err != nil {
+				if _, err := fmt.Fprintf(c, "GET %s HTTP/1.1\r\nHost: localhost\r\n\r\n", path); err != nil {
 					t.Error(err)
 				}
 			}

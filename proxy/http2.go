@@ -1,8 +1,10 @@
 package proxy
 
 import (
+	"bytes"
 	"cmp"
 	"encoding/binary"
+	"io"
 	"sync"
 	"time"
 
@@ -70,6 +72,26 @@ func (s *frameScanner) atFrameBoundary() bool {
 	return !s.inHeaderBlock && s.payloadRemaining == 0 && s.headerLen == 0
 }
 
+// lastDataFrames returns, by stream, the offset of the last DATA frame that has a payload and begins in b,
+// the bytes that follow s's position.
+func (s frameScanner) lastDataFrames(b []byte) map[uint32]int {
+	offsets := map[uint32]int{}
+	for offset := s.payloadRemaining; offset < len(b); {
+		// The first header may have begun earlier.
+		begun := bytes.NewReader(s.header[:s.headerLen])
+		header, err := http2.ReadFrameHeader(io.MultiReader(begun, bytes.NewReader(b[offset:])))
+		if err != nil {
+			break
+		}
+		if header.Type == http2.FrameData && header.Length > 0 && s.headerLen == 0 {
+			offsets[header.StreamID] = offset
+		}
+		offset += frameHeaderLen - s.headerLen + int(header.Length)
+		s.headerLen = 0
+	}
+	return offsets
+}
+
 // streamFlags records the progress of an HTTP/2 stream whose response has not ended.
 type streamFlags uint8
 
@@ -88,11 +110,13 @@ func (t *http2Tracker) canInsertGoAway() bool {
 	return t.sawMemberSettings && !t.goAwayForbidden && t.scanners[tap.ServerToClient].atFrameBoundary()
 }
 
-// feed scans b, the next bytes sent in direction dir.
-func (t *http2Tracker) feed(dir tap.Direction, b []byte) {
+// feed scans b, the next bytes sent in direction dir, and returns the position at the start of b.
+func (t *http2Tracker) feed(dir tap.Direction, b []byte) (before frameScanner) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+	before = t.scanners[dir]
 	t.scan(dir, b, false)
+	return before
 }
 
 // findGoAwayOffset scans b, the next bytes from the member, up to the first position where a GOAWAY
@@ -112,6 +136,15 @@ func (t *http2Tracker) memberFrameRemaining() int {
 	defer t.mu.Unlock()
 	s := &t.scanners[tap.ServerToClient]
 	return cmp.Or(s.payloadRemaining, frameHeaderLen-s.headerLen)
+}
+
+// isClientBetweenFrames reports whether a frame may be inserted directly after the client's bytes that
+// have been scanned so far.
+func (t *http2Tracker) isClientBetweenFrames() bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	s := &t.scanners[tap.ClientToServer]
+	return !s.invalid && s.atFrameBoundary()
 }
 
 // isGoAwayForbidden reports whether a GOAWAY can never be inserted on this connection.

@@ -15,6 +15,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/pkg/endpoint"
+	"github.com/etcd-parallax/parallax/pkg/inspect"
 	"github.com/etcd-parallax/parallax/proxy/tap"
 )
 
@@ -24,9 +25,10 @@ func TestInspector_ReceivesEveryCall(t *testing.T) {
 	const connections, callers, calls = 4, 8, 150
 	a, b := startGRPCMember(t, &testService{}), startGRPCMember(t, &testService{})
 	ended := map[endpoint.Endpoint]*atomic.Int64{a: {}, b: {}}
-	p := New(Config{Endpoints: []endpoint.Endpoint{a, b}, NewInspectors: func(ep endpoint.Endpoint) []tap.Inspector {
-		return callHooks{onEnd: func() { ended[ep].Add(1) }}.inspectors(ep)
-	}})
+	countEnds := func(ep endpoint.Endpoint) (inspect.StartFunc, Gate) {
+		return callHooks{onEnd: func() { ended[ep].Add(1) }}.inspect(ep)
+	}
+	p := New(Config{Endpoints: []endpoint.Endpoint{a, b}, Inspect: countEnds})
 	runCallsOnNewConns(t, startProxy(t, p), connections, callers, calls)
 	p.Close() // waits for the taps
 	for ep, n := range ended {
@@ -47,7 +49,7 @@ func TestInspector_FailuresDoNotAffectClients(t *testing.T) {
 			t.Run(name, func(t *testing.T) {
 				var log testutil.LogBuffer
 				p := New(Config{
-					Endpoints: []endpoint.Endpoint{startGRPCMember(t, &testService{})}, NewInspectors: o.inspectors,
+					Endpoints: []endpoint.Endpoint{startGRPCMember(t, &testService{})}, Inspect: o.inspect,
 					Logger:  log.Logger(),
 					Metrics: NewMetrics(nil),
 				})
@@ -68,7 +70,7 @@ func TestInspector_FailuresDoNotAffectClients(t *testing.T) {
 		// its own connection.
 		o := callHooks{onEnd: func() { time.Sleep(2 * time.Millisecond) }}
 		p := New(Config{
-			Endpoints: []endpoint.Endpoint{startGRPCMember(t, &testService{})}, NewInspectors: o.inspectors,
+			Endpoints: []endpoint.Endpoint{startGRPCMember(t, &testService{})}, Inspect: o.inspect,
 		})
 		runCallsOnNewConns(t, startProxy(t, p), 2, 8, 25)
 		if got := promtest.CollectAndCount(p.cfg.Metrics.tapFailures); got != 0 {
@@ -84,7 +86,7 @@ func TestTap_SeesRequestsBeforeAndResponsesAfterForwarding(t *testing.T) {
 	member := startGRPCMember(t, &testService{})
 	p := New(Config{
 		Endpoints: []endpoint.Endpoint{member},
-		NewInspectors: callHooks{
+		Inspect: callHooks{
 			onStart: func() {
 				requestsTapped.Add(1)
 			},
@@ -93,7 +95,7 @@ func TestTap_SeesRequestsBeforeAndResponsesAfterForwarding(t *testing.T) {
 					t.Errorf("the tap saw response %d before it was written to the client", n)
 				}
 			},
-		}.inspectors,
+		}.inspect,
 		dialContext: func(ctx context.Context, ep endpoint.Endpoint) (net.Conn, error) {
 			c, err := dialEndpoint(ctx, ep)
 			return writeHookConn{c, func(b []byte) {

@@ -401,8 +401,8 @@ func TestProxy_BoundsMemoryOfSilentConns(t *testing.T) {
 		t.Run(fmt.Sprintf("tls=%t", useTLS), func(t *testing.T) {
 			var dials atomic.Int64
 			p := New(Config{Endpoints: []endpoint.Endpoint{startMember(t, echo)}, dialContext: countingDialer(&dials),
-				NewInspectors: inspectAll,
-				Metrics:       NewMetrics(nil)})
+				Inspect: inspectAll,
+				Metrics: NewMetrics(nil)})
 			l, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "127.0.0.1:0")
 			require.NoError(t, err)
 			listener := &Listener{Listener: l}

@@ -81,11 +81,12 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 			"Total number of client connections that Parallax stopped inspecting but continued to relay, by reason.",
 			"reason"),
 		calls: newCounterVec("parallax_proxy_requests_total",
-			"Total number of gRPC requests that have ended on inspected connections, by method and status code.",
+			"Total number of gRPC and gateway requests that have ended on inspected connections, "+
+				"by method and status code.",
 			"method", "code"),
 		callDurations: factory.NewHistogramVec(prometheus.HistogramOpts{
 			Name: "parallax_proxy_request_duration_seconds",
-			Help: "Time from the end of a gRPC request to the end of its response, " +
+			Help: "Time from the end of a gRPC or gateway request to the end of its response, " +
 				"measured for one in 16 requests on each inspected connection.",
 			Buckets: prometheus.ExponentialBuckets(0.0005, 2, 16), // 0.5 ms to 16 s
 		}, []string{"method"}),

@@ -35,9 +35,9 @@ func TestProxy_IdleConnsDoNotRetainRequestData(t *testing.T) {
 			var received atomic.Int64
 			p := New(Config{
 				Endpoints: []endpoint.Endpoint{startMember(t, countBytes(&received))}, Metrics: NewMetrics(nil),
-				NewInspectors: inspectNone,
-				KnownMethods:  []string{unaryMethod},
-				dialTimeout:   testTimeout, timeouts: testTimeouts, // every connection must be established
+				Inspect:      inspectNone,
+				KnownMethods: []string{unaryMethod},
+				dialTimeout:  testTimeout, timeouts: testTimeouts, // every connection must be established
 			})
 			address := startProxy(t, p)
 			before := memoryInUse()
@@ -85,7 +85,7 @@ func TestMetrics_CountsAndTimesCalls(t *testing.T) {
 		Endpoints: []endpoint.Endpoint{member}, Metrics: NewMetrics(nil),
 		KnownMethods: []string{unaryMethod, streamMethod},
 		// Calls are counted even if they are not inspected.
-		NewInspectors: inspectNone,
+		Inspect: inspectNone,
 	})
 	client := newGRPCClient(t, startProxy(t, p))
 	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
@@ -170,7 +170,7 @@ func latencySampleCount(t *testing.T, p *Proxy, method string) uint64 {
 func TestMetrics_TapFailureMovesConnGauge(t *testing.T) {
 	var received atomic.Int64
 	p := New(Config{
-		Endpoints: []endpoint.Endpoint{startMember(t, countBytes(&received))}, NewInspectors: inspectAll,
+		Endpoints: []endpoint.Endpoint{startMember(t, countBytes(&received))}, Inspect: inspectAll,
 	})
 	c := dialTCP(t, startProxy(t, p))
 	numConns := func(tapLabel string) float64 {

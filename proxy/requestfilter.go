@@ -4,7 +4,7 @@ import (
 	"bufio"
 	"bytes"
 	"errors"
-	"io"
+	"net"
 	"net/http"
 	"net/textproto"
 	"net/url"
@@ -13,11 +13,16 @@ import (
 	"time"
 
 	"github.com/etcd-parallax/parallax/pkg/endpoint"
+	"github.com/etcd-parallax/parallax/pkg/trust"
+	"github.com/etcd-parallax/parallax/proxy/http1"
 )
 
 // misdirectedBody is the body of the 421 response to a rejected request.
 const misdirectedBody = "Parallax rejected this request because it came from a web page, its Host header is not " +
 	"listed in --host-whitelist, or its headers are malformed.\n"
+
+// headerTerminator is the empty line that ends an HTTP/1.1 header.
+const headerTerminator = "\r\n\r\n"
 
 // A requestFilter checks the HTTP/1.1 requests on one plaintext client connection, to keep web
 // pages from using the proxy's access to etcd.
@@ -28,8 +33,9 @@ const misdirectedBody = "Parallax rejected this request because it came from a w
 // checks requests until it has accepted one with another method, a body or an upgrade, and so never
 // has to parse a body or another protocol.
 type requestFilter struct {
-	hosts       []string // accepted host names; if empty, all are accepted
-	checkOrigin bool
+	hosts          []string // accepted host names; if empty, all are accepted
+	checkOrigin    bool
+	checkRebinding bool // refuse what a page can send after it has pointed its own host name at the proxy
 
 	pending []byte // the start of a request header that is not complete yet
 	done    bool   // no further requests are checked
@@ -49,7 +55,12 @@ func (p *Proxy) newRequestFilter(l *Listener) *requestFilter {
 	if !slices.Contains(p.cfg.AllowedHosts, "*") {
 		f.hosts = p.cfg.AllowedHosts
 	}
-	if !f.checkOrigin && len(f.hosts) == 0 {
+
+	// Other addresses than loopback can be reached under any DNS name that the operator has assigned.
+	address, isTCP := l.Addr().(*net.TCPAddr)
+	f.checkRebinding = len(f.hosts) == 0 && isTCP && address.IP.IsLoopback()
+
+	if !f.checkOrigin && !f.checkRebinding && len(f.hosts) == 0 {
 		return nil
 	}
 	return f
@@ -65,8 +76,8 @@ func (f *requestFilter) allow(b []byte) bool {
 		f.pending = nil
 		end := bytes.Index(b, []byte(headerTerminator))
 		if end < 0 {
-			if len(b) > maxHTTP1HeaderBytes {
-				return false
+			if len(b) > http1.MaxHeaderBytes {
+				return f.giveUp()
 			}
 			f.pending = b
 			return true
@@ -76,20 +87,44 @@ func (f *requestFilter) allow(b []byte) bool {
 		// The request line is left for the member to validate.
 		requestLine, fields, _ := bytes.Cut(b[:end], []byte("\n"))
 		h, err := textproto.NewReader(bufio.NewReader(bytes.NewReader(fields))).ReadMIMEHeader()
-		if err != nil || !f.allowsHost(h.Get("Host")) || (f.checkOrigin && isFromWebPage(h)) {
+		if err != nil {
+			return f.giveUp()
+		}
+		if !f.allowsHost(h.Get("Host")) || (f.checkOrigin && isFromWebPage(h)) {
 			return false
 		}
 
 		// A web page can't send a GET or HEAD with a body, and its other methods and its upgrades
 		// carry Origin. Once such a request has been accepted, the rest of the connection needs no
 		// filtering; see requestFilter.
-		method, _, _ := bytes.Cut(requestLine, []byte(" "))
-		isGetOrHead := string(method) == http.MethodGet || string(method) == http.MethodHead
+		method, target, _ := strings.Cut(string(requestLine), " ")
+		isGetOrHead := method == http.MethodGet || method == http.MethodHead
 		hasBody := h.Get("Content-Length") != "" || h.Get("Transfer-Encoding") != ""
 		f.done = !isGetOrHead || hasBody || h.Get("Upgrade") != ""
+
+		// A client of the JSON gateway may know the proxy by a name from /etc/hosts, so refuse a name only
+		// if a page could have sent the request.
+		mayBeFromPage := isFromWebPage(h) || (!f.done && !isVersionOrHealth(target))
+		if f.checkRebinding && mayBeFromPage && !trust.IsSafeFromDNSRebinding(h.Get("Host")) {
+			return false
+		}
 		b = b[end:]
 	}
 	return true
+}
+
+// giveUp handles a malformed or oversized header, and reports whether it may be forwarded. It may if the
+// members have no TLS and no hosts are listed, because a page could also send it to a member directly.
+func (f *requestFilter) giveUp() bool {
+	f.done = !f.checkOrigin && len(f.hosts) == 0
+	return f.done
+}
+
+// isVersionOrHealth reports whether target, the request line after its method, asks for /version or
+// /health. Clients of the JSON gateway need these GET requests, and a page learns little from them.
+func isVersionOrHealth(target string) bool {
+	end := strings.IndexAny(target, "? ")
+	return end >= 0 && (target[:end] == "/version" || target[:end] == "/health")
 }
 
 func (f *requestFilter) allowsHost(hostport string) bool {
@@ -111,17 +146,11 @@ var errRequestFiltered = errors.New("the HTTP request is malformed, comes from a
 // It must be called before c has a member connection.
 func (p *Proxy) rejectRequest(c *conn) {
 	p.recordRejection(c, reasonRequestFiltered, errRequestFiltered)
-	response := http.Response{
-		StatusCode: http.StatusMisdirectedRequest, ProtoMajor: 1, ProtoMinor: 1, Close: true,
-		Header: http.Header{"Content-Type": {"text/plain; charset=utf-8"}}, ContentLength: int64(len(misdirectedBody)),
-		Body: io.NopCloser(strings.NewReader(misdirectedBody)),
-	}
-	var b bytes.Buffer
-	_ = response.Write(&b) // writing to memory cannot fail
+	response := lastResponse(http.StatusMisdirectedRequest, "text/plain; charset=utf-8", misdirectedBody)
 
 	// Linger, because closing with an unread request body would reset the connection and could lose
 	// the response; see startLingering.
-	if _, err := c.client.Write(b.Bytes()); err == nil && c.client.CloseWrite() == nil {
+	if _, err := c.client.Write(response); err == nil && c.client.CloseWrite() == nil {
 		_ = c.client.SetReadDeadline(time.Now().Add(lingerTimeout))
 		c.discardInput()
 	}

@@ -12,6 +12,7 @@ import (
 	"testing"
 
 	"github.com/etcd-parallax/parallax/pkg/endpoint"
+	"github.com/etcd-parallax/parallax/proxy/http1"
 )
 
 // roundTrip sends a request header and returns the status code, or 0 if the
@@ -31,6 +32,7 @@ func TestRequestFilter_FirstRequest(t *testing.T) {
 	const (
 		ok, rejected = http.StatusOK, http.StatusMisdirectedRequest
 		get          = "GET /health HTTP/1.1\r\nHost: "
+		getMetrics   = "GET /metrics HTTP/1.1\r\nHost: "
 		post         = "POST /v3/kv/put HTTP/1.1\r\nContent-Length: 0\r\nHost: "
 	)
 	pki := newPKI(t)
@@ -53,7 +55,15 @@ func TestRequestFilter_FirstRequest(t *testing.T) {
 		{"image from another port", "", get + "127.0.0.1\r\nSec-Fetch-Site: same-site", rejected, ok},
 		{"cross-site form", "", post + "127.0.0.1\r\nOrigin: https://evil.example", rejected, ok},
 		{"opaque origin", "", post + "127.0.0.1\r\nOrigin: null", rejected, ok},
-		{"DNS rebinding", "", post + "evil.example\r\nOrigin: http://evil.example", rejected, ok},
+		{"DNS rebinding", "", post + "evil.example\r\nOrigin: http://evil.example", rejected, rejected},
+		{"DNS rebinding with GET", "", getMetrics + "evil.example:2379", rejected, rejected},
+		{"DNS rebinding with the default list", "*", getMetrics + "evil.example", rejected, rejected},
+		{"DNS rebinding below /version", "", "GET /version/../metrics HTTP/1.1\r\nHost: a.example", rejected, rejected},
+		{"version under a name", "", "GET /version HTTP/1.1\r\nHost: etcd.prod", ok, ok},
+		{"health with a query under a name", "", "GET /health?serializable=true HTTP/1.1\r\nHost: etcd.prod", ok, ok},
+		{"metrics of localhost", "", getMetrics + "localhost:2379", ok, ok},
+		{"metrics of an address", "", getMetrics + "[::1]:2379", ok, ok},
+		{"metrics of a listed name", "etcd.prod", getMetrics + "etcd.prod", ok, ok},
 		{"malformed request line", "", "what is this?", http.StatusBadRequest, http.StatusBadRequest},
 		{"malformed header", "", get + "127.0.0.1\r\nno colon", rejected, http.StatusBadRequest},
 	} {
@@ -125,12 +135,12 @@ func TestRequestFilter_IgnoresReadBoundaries(t *testing.T) {
 		"several GETs":       {get + get + get, true},
 		"POST with a body":   {get + "POST" + withBody + get, true},
 		"GET with a body":    {"GET" + withBody + get, true},
-		"WebSocket frames":   {upgrade + strings.Repeat("x", 2*maxHTTP1HeaderBytes), true},
+		"WebSocket frames":   {upgrade + strings.Repeat("x", 2*http1.MaxHeaderBytes), true},
 		"POST from a page":   {get + get + fromPage, false},
 		"POST after a HEAD":  {"HEAD / HTTP/1.1\r\nHost: a\r\n\r\n" + fromPage, false},
 		"chunked GET":        {"GET / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n1\r\nx\r\n0\r\n\r\n", true},
 		"long method":        {strings.Repeat("X", 2000) + fromPage, false},
-		"header with no end": {get + "GET /" + strings.Repeat("x", maxHTTP1HeaderBytes), false},
+		"header with no end": {get + "GET /" + strings.Repeat("x", http1.MaxHeaderBytes), false},
 	} {
 		for _, size := range []int{1, 7, 1500, len(tc.stream)} {
 			f, got := &requestFilter{checkOrigin: true}, true

@@ -16,7 +16,6 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/etcd-parallax/parallax/pkg/endpoint"
-	"github.com/etcd-parallax/parallax/proxy/tap"
 )
 
 // A shutdownFixture is a proxy that is shutting down while a client has an open
@@ -38,7 +37,7 @@ func startShutdown(ctx context.Context, t *testing.T) *shutdownFixture {
 		callErr:     make(chan error, 1),
 		shutdownErr: make(chan error, 1),
 	}
-	s.proxy = New(Config{Endpoints: []endpoint.Endpoint{startGRPCMember(t, s.member)}, NewInspectors: inspectAll})
+	s.proxy = New(Config{Endpoints: []endpoint.Endpoint{startGRPCMember(t, s.member)}, Inspect: inspectAll})
 	client := newGRPCClient(t, startProxy(t, s.proxy))
 	var err error
 	s.stream, err = client.FullDuplexCall(t.Context())
@@ -94,7 +93,7 @@ func TestShutdown_WaitsForUnaryCallsButNotStreams(t *testing.T) {
 // response, for a range of round-trip times and with or without a tap.
 func TestShutdown_ServesRequestSentBeforeGoAwayArrives(t *testing.T) {
 	for _, roundTrip := range []time.Duration{0, 5 * time.Millisecond, 60 * time.Millisecond, 200 * time.Millisecond} {
-		for _, o := range []func(endpoint.Endpoint) []tap.Inspector{nil, inspectAll} {
+		for _, o := range []inspectFunc{nil, inspectAll} {
 			t.Run(fmt.Sprint(roundTrip, o != nil), func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) { testRequestRacingGoAway(t, roundTrip, o) })
 			})
@@ -108,8 +107,8 @@ func headersOnlyMessage(id uint32, block ...byte) http2.HeadersFrameParam {
 	return http2.HeadersFrameParam{StreamID: id, BlockFragment: block, EndHeaders: true, EndStream: true}
 }
 
-func testRequestRacingGoAway(t *testing.T, roundTrip time.Duration, o func(endpoint.Endpoint) []tap.Inspector) {
-	p := New(Config{NewInspectors: o})
+func testRequestRacingGoAway(t *testing.T, roundTrip time.Duration, o inspectFunc) {
+	p := New(Config{Inspect: o})
 	client, member := servePipes(t, p)
 	// The member responds to every request until its connection is closed.
 	go func() {

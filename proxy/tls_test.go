@@ -83,7 +83,7 @@ func TestTLS_OnEitherOrBothSides(t *testing.T) {
 		clientTLS, memberTLS bool
 	}{{"clients", true, false}, {"members", false, true}, {"both", true, true}} {
 		t.Run(tc.name, func(t *testing.T) {
-			p := New(Config{MemberTLSConfig: pki.memberTLSConfig, NewInspectors: inspectAll, Metrics: NewMetrics(nil),
+			p := New(Config{MemberTLSConfig: pki.memberTLSConfig, Inspect: inspectAll, Metrics: NewMetrics(nil),
 				KnownMethods: []string{unaryMethod}})
 			if tc.memberTLS {
 				p.setEndpoints([]endpoint.Endpoint{pki.startGRPCMember(t, &testService{})})

@@ -11,7 +11,6 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 
 	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
-	"github.com/etcd-parallax/parallax/shadow/sampler"
 )
 
 // encodeBytesField returns the wire encoding of a length-delimited protobuf
@@ -79,10 +78,10 @@ func TestDetector_DoesNotSampleAmbiguousRequest(t *testing.T) {
 					Succeeded: true,
 					Responses: []*pb.ResponseOp{tc.response},
 				}
-				f.Sampler().Observe(sampler.Call{
-					Method:    pb.KV_Txn_FullMethodName,
-					Request:   encodeBytesField(successField, slices.Concat(tc.firstField, tc.secondField)),
-					Responses: [][]byte{mustMarshal(resp)},
+				f.observe(clientCall{
+					Method:   pb.KV_Txn_FullMethodName,
+					Request:  encodeBytesField(successField, slices.Concat(tc.firstField, tc.secondField)),
+					Response: mustMarshal(resp),
 				})
 
 				f.waitFor("the sample to be dropped", func() bool { return f.numDropped("incomplete") == 1 })

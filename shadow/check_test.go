@@ -29,7 +29,7 @@ func TestDetector_RetriesKeyOnLaggingMember(t *testing.T) {
 				return &pb.RangeResponse{}, nil
 			}
 		})
-		f.Sampler().Observe(f.putCall())
+		f.observe(f.putCall())
 		if f.waitAndCountChecks(1, sampler.TriggerWrite, divergence.Consistent, "") != 1 {
 			t.Error("the check is not consistent, although the member caught up")
 		}
@@ -40,7 +40,7 @@ func TestDetector_CheckIsInconclusiveIfMemberKeepsLagging(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixtureWithLaggingMember(t, 2)
-		f.Sampler().Observe(f.putCall())
+		f.observe(f.putCall())
 		if f.waitAndCountChecks(1, sampler.TriggerWrite, divergence.Inconclusive,
 			compare.FutureRevision.Reason()) != 1 {
 			t.Fatal("the check was not counted as inconclusive because of lag")
@@ -74,7 +74,7 @@ func TestDetector_RetriesAtNewerRevisionAfterCompaction(t *testing.T) {
 					}
 				})
 			}
-			f.Sampler().Observe(f.putCall())
+			f.observe(f.putCall())
 			f.waitForDivergence()
 		}
 	})
@@ -106,6 +106,6 @@ func testMismatchOnSlowMember(t *testing.T, version string) {
 			return &pb.RangeResponse{}, nil
 		}
 	})
-	f.Sampler().Observe(f.putCall())
+	f.observe(f.putCall())
 	f.waitForDivergence()
 }

@@ -23,7 +23,7 @@ func TestDetector_CountsWriteAsVerifiedOnlyIfAllMembersAgree(t *testing.T) {
 				f := newDetectorFixture(t)
 				f.setRecordOnAll(defaultRecord())
 				tc.disrupt(f)
-				f.Sampler().Observe(f.putCall())
+				f.observe(f.putCall())
 				f.waitFor("the check to complete", func() bool { return f.numCompletedChecks() > 0 })
 				f.stopDetector() // This waits until the result has been recorded.
 
@@ -42,7 +42,7 @@ func TestDetector_VerifiesWritesWithoutLearner(t *testing.T) {
 		f := startDetector(t, fake)
 		f.waitForMemberCount(4)
 		f.waitForBatchSupport()
-		f.Sampler().Observe(f.putCall())
+		f.observe(f.putCall())
 		f.waitFor("the write to be verified", func() bool {
 			return sumMetric(t, f.registry, "parallax_shadow_verified_writes_total") == 1
 		})

@@ -13,6 +13,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
+	"github.com/etcd-parallax/parallax/pkg/inspect"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/shadow/incident"
@@ -25,7 +26,7 @@ func TestDetector_ReportsDivergentKeyOnce(t *testing.T) {
 		f.setRecordOnAll(defaultRecord())
 		f.setRecord(2, recordWithDifferentValue())
 		for range 2 {
-			f.Sampler().Observe(f.putCall())
+			f.observe(f.putCall())
 		}
 		f.waitAndCountChecks(2, sampler.TriggerWrite, divergence.Divergent, "")
 
@@ -48,7 +49,7 @@ func TestDetector_ContinuesSampledChecksAfterBrokenRead(t *testing.T) {
 				return nil, ctx.Err()
 			}
 		})
-		f.Sampler().Observe(f.putCall())
+		f.observe(f.putCall())
 		// Let the comparison complete, so that all of its reads have been counted.
 		f.waitAndCountChecks(1, sampler.TriggerWrite, divergence.Inconclusive, "")
 		if read, ok := f.breaker.LastBrokenRead(); !ok || read.Member.ID != crashing.ID {
@@ -56,7 +57,7 @@ func TestDetector_ContinuesSampledChecksAfterBrokenRead(t *testing.T) {
 		}
 
 		f.setRecord(1, recordWithDifferentValue())
-		f.Sampler().Observe(f.putCall())
+		f.observe(f.putCall())
 		f.waitForDivergence()
 	})
 }
@@ -119,7 +120,7 @@ func TestDetector_LogsPanicAndRestartsComponent(t *testing.T) {
 				sample := func() {
 					if tc.component == "sampler" {
 						f.waitFor("the alarm", func() bool { return len(f.Alarms()) > 0 })
-						f.Sampler().Observe(f.putCall())
+						f.observe(f.putCall())
 					}
 				}
 
@@ -144,18 +145,19 @@ func TestDetector_ReadsNothingWhilePaused(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newDetectorFixture(t)
 		f.setRecordOnAll(defaultRecord())
+		inFlight := f.startCall(inspect.Call{Method: pb.KV_Put_FullMethodName})
 		f.SetPaused(true)
-		if f.Sampler().NewInspector()(pb.KV_Put_FullMethodName) != nil {
+		if f.Sampler().StartCall(pb.KV_Put_FullMethodName) != nil {
 			t.Error("calls are captured while the detector is paused")
 		}
-		f.Sampler().Observe(f.putCall())
+		f.putCall().showTo(inFlight)
 		f.waitFor("the task to be dropped", func() bool { return f.numDropped("paused") == 1 })
 		if f.numReads(0)+f.numReads(1)+f.numReads(2) != 0 {
 			t.Error("members were read while the detector is paused")
 		}
 
 		f.SetPaused(false)
-		f.Sampler().Observe(f.putCall())
+		f.observe(f.putCall())
 		f.waitAndCountChecks(1, sampler.TriggerWrite, divergence.Consistent, "")
 	})
 }

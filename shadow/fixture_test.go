@@ -21,6 +21,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
+	"github.com/etcd-parallax/parallax/pkg/inspect"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/shadow/incident"
@@ -302,18 +303,43 @@ func responseHeader(m *etcdtest.Member, revision int64) *pb.ResponseHeader {
 	return &pb.ResponseHeader{ClusterId: m.ClusterID, MemberId: uint64(m.ID), Revision: revision}
 }
 
+// A clientCall holds the encoded messages of a call. Response is nil if the call has failed.
+type clientCall struct {
+	Method            string
+	Request, Response []byte
+	Code              int
+}
+
+// startCall starts a call on a new connection to the first member.
+func (f *detectorFixture) startCall(call inspect.Call) inspect.Inspector {
+	return f.NewConn(f.cluster.Members[0].Endpoint()).StartCall(call)
+}
+
+// observe shows a call to the Detector, as the proxy does.
+func (f *detectorFixture) observe(call clientCall) {
+	call.showTo(f.startCall(inspect.Call{Method: call.Method}))
+}
+
+func (c clientCall) showTo(inspector inspect.Inspector) {
+	inspector.RequestData(c.Request, len(c.Request), true)
+	if c.Response != nil {
+		inspector.ResponseData(c.Response, len(c.Response), true)
+	}
+	inspector.End(c.Code, false)
+}
+
 // newCall returns a successful client call.
-func newCall(method string, req, resp proto.Message) sampler.Call {
-	return sampler.Call{
-		Method:    method,
-		Request:   mustMarshal(req),
-		Responses: [][]byte{mustMarshal(resp)},
+func newCall(method string, req, resp proto.Message) clientCall {
+	return clientCall{
+		Method:   method,
+		Request:  mustMarshal(req),
+		Response: mustMarshal(resp),
 	}
 }
 
 // putCall returns a Put of the key "a" that the first member acknowledged at
 // revision 7.
-func (f *detectorFixture) putCall() sampler.Call {
+func (f *detectorFixture) putCall() clientCall {
 	m := f.cluster.Members[0]
 	req := &pb.PutRequest{Key: []byte("a"), Value: []byte("red")}
 	return newCall(pb.KV_Put_FullMethodName, req, &pb.PutResponse{Header: responseHeader(m, 7)})
@@ -321,15 +347,15 @@ func (f *detectorFixture) putCall() sampler.Call {
 
 // getCall returns a read of the key "a" that the first member served at
 // revision 10.
-func (f *detectorFixture) getCall() sampler.Call {
+func (f *detectorFixture) getCall() clientCall {
 	m := f.cluster.Members[0]
 	resp := &pb.RangeResponse{Header: responseHeader(m, 10), Kvs: []*mvccpb.KeyValue{recordWithKey("a")}, Count: 1}
 	return newCall(pb.KV_Range_FullMethodName, &pb.RangeRequest{Key: []byte("a")}, resp)
 }
 
 // rejectedTxnCall returns a transaction that the first member rejected.
-func (f *detectorFixture) rejectedTxnCall(ops ...*pb.RequestOp) sampler.Call {
-	return sampler.Call{
+func (f *detectorFixture) rejectedTxnCall(ops ...*pb.RequestOp) clientCall {
+	return clientCall{
 		Method:  pb.KV_Txn_FullMethodName,
 		Request: mustMarshal(&pb.TxnRequest{Success: ops}),
 		Code:    int(codes.OutOfRange),

@@ -26,7 +26,7 @@ func TestDetector_ResolvesDeletedKeyOnceMemberIsReachable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newDetectorFixture(t)
 		f.dropKeysOnThirdMember()
-		f.Sampler().Observe(f.putCall())
+		f.observe(f.putCall())
 		f.waitForDivergence()
 
 		f.breaker.Force() // Rechecks continue, as they would in a larger cluster.
@@ -66,7 +66,7 @@ func TestDetector_ResolvesDivergenceDespiteUninvolvedUnreachableMember(t *testin
 		f.breaker.Force() // Rechecks continue, as they would in a larger cluster.
 
 		f.dropKeysOnThirdMember()
-		f.Sampler().Observe(f.putCall())
+		f.observe(f.putCall())
 		f.waitForDivergence()
 		f.setRecordOnAll(defaultRecord())
 		f.waitUntilDivergenceResolved()
@@ -90,7 +90,7 @@ func TestDetector_ResolvesRemovedMemberDespiteDeadEndpoint(t *testing.T) {
 		})
 
 		f.dropKeysOnThirdMember()
-		f.Sampler().Observe(f.putCall())
+		f.observe(f.putCall())
 		f.waitForDivergence()
 		f.checkOnlyDivergentKey("a")
 
@@ -164,7 +164,7 @@ func TestDetector_UnconfirmedMemberListDoesNotResolveDivergence(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				f := newDetectorFixture(t)
 				f.dropKeysOnThirdMember()
-				f.Sampler().Observe(f.putCall())
+				f.observe(f.putCall())
 				f.waitForDivergence()
 
 				injectFault(f)
@@ -291,7 +291,7 @@ func newFixtureWithOpenIncident(t *testing.T, extraEndpoints ...endpoint.Endpoin
 	})
 
 	f.dropKeysOnThirdMember()
-	f.Sampler().Observe(f.putCall())
+	f.observe(f.putCall())
 	f.waitForDivergence()
 	return f
 }

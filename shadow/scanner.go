@@ -12,7 +12,7 @@ import (
 // already be set.
 func (d *Detector) newScanner(cfg Config) *scan.Scanner {
 	d.scanComparer = scan.NewComparer(cfg.Limits.ScanBytesPerSecond, d.breaker)
-	d.scanComparer.Guard = d.guard
+	d.scanComparer.Guard, d.scanComparer.Pause = d.guard, d.pause
 	d.scanComparer.OnMismatch = d.incident.RecordMismatch
 	return scan.New(scan.Config{
 		Pass: scan.Pass{

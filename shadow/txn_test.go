@@ -55,7 +55,7 @@ func TestDetector_ChecksEveryKeyInTransaction(t *testing.T) {
 				f.setKeys(2, "k", "stray")
 				m := f.cluster.Members[0]
 				resp := &pb.TxnResponse{Header: responseHeader(m, 7), Succeeded: true}
-				f.Sampler().Observe(newCall(pb.KV_Txn_FullMethodName, txn, resp))
+				f.observe(newCall(pb.KV_Txn_FullMethodName, txn, resp))
 
 				f.waitForDivergence()
 				if f.incident.RescanAfter().IsZero() {
@@ -80,7 +80,7 @@ func TestDetector_NamesEveryKeyOfRejectedTransaction(t *testing.T) {
 		f := newDetectorFixture(t)
 		f.waitForBatchSupport()
 		f.dropKeysOnThirdMember()
-		f.Sampler().Observe(f.rejectedTxnCall(putOps(100)...))
+		f.observe(f.rejectedTxnCall(putOps(100)...))
 		f.waitForDivergence()
 		f.waitFor("100 findings", func() bool { return len(f.events.ofType(incident.Found)) >= 100 })
 	})
@@ -95,7 +95,7 @@ func TestDetector_ReadsKeysOfTransactionInOneBatch(t *testing.T) {
 		result := &pb.ResponseOp{Response: &pb.ResponseOp_ResponsePut{ResponsePut: &pb.PutResponse{Header: header}}}
 		resp := &pb.TxnResponse{Header: header, Succeeded: true}
 		resp.Responses = slices.Repeat([]*pb.ResponseOp{result}, numKeys)
-		f.Sampler().Observe(newCall(pb.KV_Txn_FullMethodName, &pb.TxnRequest{Success: putOps(numKeys)}, resp))
+		f.observe(newCall(pb.KV_Txn_FullMethodName, &pb.TxnRequest{Success: putOps(numKeys)}, resp))
 
 		got := f.waitAndCountChecks(numKeys, sampler.TriggerWrite, divergence.Consistent, "")
 		f.stopDetector()
@@ -112,7 +112,7 @@ func TestDetector_DropsUnreadKeyUnlessVoterCanBeSpared(t *testing.T) {
 		f := newDetectorFixture(t)
 		f.cluster.Members[2].Stop()
 		f.waitFor("no voter to spare", func() bool { return f.breaker.Status() != compare.OK })
-		f.Sampler().Observe(f.rejectedTxnCall(putOp("a")))
+		f.observe(f.rejectedTxnCall(putOp("a")))
 		f.waitFor("the key to be dropped", func() bool { return f.numDropped("unsafe") == 1 })
 		if got := f.numReads(0) + f.numReads(1); got != 0 {
 			t.Errorf("got %d reads, want 0", got)

@@ -6,6 +6,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
+
+	"github.com/etcd-parallax/parallax/pkg/inspect"
 )
 
 // A watch event reveals a write that did not pass through the proxy, so its key
@@ -20,7 +22,7 @@ func TestDetector_ChecksKeyOfWatchEvent(t *testing.T) {
 		m := f.cluster.Members[1]
 		resp := &pb.WatchResponse{Header: responseHeader(m, 10), Events: []*mvccpb.Event{{Kv: recordWithKey("a")}}}
 		encoded := mustMarshal(resp)
-		f.Sampler().NewInspector()(method).ResponseData(encoded, len(encoded), true)
+		f.startCall(inspect.Call{Method: method}).ResponseData(encoded, len(encoded), true)
 		f.waitForDivergence()
 		f.checkOnlyDivergentKey("a")
 	})

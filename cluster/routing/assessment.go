@@ -57,7 +57,7 @@ func (r *Router) assess(now time.Time, candidates []EndpointStatus) (all assessm
 
 	for _, s := range candidates {
 		a := assessment{EndpointStatus: s, since: now, isPinnedVoter: r.Pin.hasVoter(s), isAvoided: r.Pin.isAvoided(s)}
-		a.mayBeDivergent = a.isAvoided || (s.IsLoadBalancer && len(r.Pin.AvoidedIDs) > 0)
+		a.mayBeDivergent = r.Pin.mayLeadToAvoided(s)
 
 		// Failed probes do not drain a load balancer. They describe only one of the members behind
 		// it, and its clients may be connected to the others.

@@ -95,11 +95,21 @@ func (c Cluster) isSameAs(earlier Cluster) bool {
 	return c.ID == earlier.ID && quorum.HasMajority(c.VoterIDs, earlier.VoterIDs) && !isNewRestore
 }
 
+// HasIDsOf reports whether c has the same cluster ID and the same voters as other.
+func (c Cluster) HasIDsOf(other Cluster) bool {
+	return c.ID == other.ID && slices.Equal(c.VoterIDs, other.VoterIDs)
+}
+
 // newAcceptClusterToken returns the value of --accept-cluster that moves clients from pinned to
 // other. The token is 12 hex digits and depends on both clusters, so a token that the operator
 // leaves in the configuration does not authorize a different switch, or the way back.
 func newAcceptClusterToken(pinned, other Cluster) string {
-	sum := sha256.Sum256(fmt.Append(nil, pinned.ID, pinned.VoterIDs, other.ID, other.VoterIDs))
+	identity := fmt.Append(nil, pinned.ID, pinned.VoterIDs, other.ID, other.VoterIDs)
+	if other.HasIDsOf(pinned) {
+		// An emptied cluster has the same IDs every time, so tell the losses apart by what was lost.
+		identity = fmt.Append(identity, " ", pinned.Revision, pinned.CommitIndex)
+	}
+	sum := sha256.Sum256(identity)
 	return hex.EncodeToString(sum[:6])
 }
 

@@ -47,10 +47,10 @@ func TestRouter_ChoosesActionForFirstMember(t *testing.T) {
 func TestDecision_IsDrainedOnlyIfNoConnectionCanReachMember(t *testing.T) {
 	for observed, want := range map[string]bool{
 		"m1 slow":                  true,
-		"m1 stalled; m2 stalled":   true, // one failed probe is better than wrong data
+		"m1 stalled; m2 stalled":   true,
 		"m1 balancer":              true,
 		"m1 balancer; m2 balancer": false,
-		"m1 slow; m2 slow":         false,
+		"m1 slow; m2 slow":         true,
 	} {
 		s := newHealthyScenario(t)
 		s.avoidedIDs = []quorum.MemberID{3}

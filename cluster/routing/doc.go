@@ -27,7 +27,8 @@
 //     writes. The choice of a single voter is provisional until all configured endpoints are up.
 //     Until then, a cluster with a leader and more writes takes over at once, despite rules 3 to 5.
 //  2. The pin follows membership changes. An endpoint is foreign, and gets no clients, if it has
-//     another cluster ID or its member list lacks a majority of the pinned voters.
+//     another cluster ID or its member list lacks a majority of the pinned voters. Members with the
+//     pinned IDs are foreign too if a majority of them has started over without a restore.
 //  3. The cluster stays pinned while any of its voters may have responded in the last ten seconds,
 //     with or without a leader.
 //  4. A foreign cluster with a leader then takes over if it was restored from a snapshot, if it has

@@ -172,7 +172,11 @@ func (p *proxyInstance) updateAndCheck() string {
 func (p *proxyInstance) checkEndpoint(server *fakeServer, prev, decision Decision) string {
 	ep := server.Endpoint
 	isRoutable := slices.Contains(slices.Concat(decision.Priority...), ep)
-	if server.ClusterID == 'A' && !p.isPartitionedFrom(server) && !isRoutable {
+	isDivergent := slices.Contains(p.avoidedIDs, server.MemberID)
+	if server.ClusterID == 'A' && isDivergent && isRoutable {
+		return "is divergent, but a client could reach it"
+	}
+	if server.ClusterID == 'A' && !isDivergent && !p.isPartitionedFrom(server) && !isRoutable {
 		return "belongs to the pinned cluster, but is not even a fallback"
 	}
 	if server.ClusterID != 'A' && p.canReach(server) && !isRefused(decision, ep) {

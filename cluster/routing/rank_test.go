@@ -39,15 +39,16 @@ func TestRouter_PropertyEndpointClosedAsDivergentRanksLast(t *testing.T) {
 	})
 }
 
-// requireClosedRankLast fails if an endpoint that is closed as divergent ranks above or beside an
-// open voter or load balancer.
+// requireClosedRankLast fails if a divergent member has a rank, or if a load balancer that is closed
+// because of that member ranks above or beside an open voter or load balancer.
 func requireClosedRankLast(t *rapid.T, s *scenario, d Decision) {
 	for i, group := range d.Priority {
 		for _, ep := range group {
 			server := s.serverAt(ep.Address)
-			mayBeDivergent := slices.Contains(s.avoidedIDs, server.MemberID) ||
-				(server.IsLoadBalancer && len(s.avoidedIDs) > 0)
-			if !mayBeDivergent || d.Actions[ep] != endpoint.Close {
+			if !server.IsLoadBalancer {
+				require.NotContains(t, s.avoidedIDs, server.MemberID, "%s may get clients", ep)
+			}
+			if !server.IsLoadBalancer || len(s.avoidedIDs) == 0 || d.Actions[ep] != endpoint.Close {
 				continue
 			}
 

@@ -24,6 +24,7 @@ import (
 //	divergent of=(3)       sets the IDs of the divergent members
 //	incident open|closed   sets whether an incident is open
 //	failover-to-discovered sets the flag of that name
+//	copied-host            takes this host for a copy
 //	write n=100            advances all members of the first endpoint's cluster,
 //	                       unless they are stalled or unreachable
 //	tick 10s               advances the time, with one update per second
@@ -68,16 +69,12 @@ func TestRouter_DrainsDivergentMemberWithOtherProblems(t *testing.T) {
 }
 
 // After a restart of Parallax, only a saved address may show that an endpoint is the divergent member.
-func TestDecision_UnidentifiedMemberIsDrainedOnlyIfClosed(t *testing.T) {
+func TestRouter_RefusesDivergentMemberThatIsUnidentified(t *testing.T) {
 	s := newHealthyScenario(t)
-	s.avoidedIDs = []quorum.MemberID{2, 3}
-	s.applyObservation(t, s.serverAt("m3"), "unidentified")
-	require.True(t, s.updateRouter().IsDrained(3))
-
-	s.applyObservation(t, s.serverAt("m1"), "unreachable")
-	decision := s.updateRouter()
-	require.Equal(t, endpoint.Keep, decision.Actions[s.serverAt("m3").Endpoint])
-	require.False(t, decision.IsDrained(3))
+	s.avoidedIDs = []quorum.MemberID{3}
+	decision := s.observe(t, "m1 unreachable; m2 unreachable; m3 unidentified")
+	require.Equal(t, endpoint.Close, decision.Actions[httpEndpoint("m3")])
+	require.NotContains(t, slices.Concat(decision.Priority...), httpEndpoint("m3"))
 }
 
 // A member with a slow disk stalls again and again. However long it is well in
@@ -238,6 +235,8 @@ func (s *scenario) runCommand(t *testing.T, d *datadriven.TestData) string {
 		s.avoidedIDs = memberIDsArg(d)
 	case "incident":
 		s.IsIncidentOpen = d.HasArg("open")
+	case "copied-host":
+		s.IsOnCopiedHost = true
 	case "failover-to-discovered":
 		s.FailoverToDiscovered = true
 	case "write":

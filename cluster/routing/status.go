@@ -22,7 +22,7 @@ type EndpointStatus struct {
 	endpoint.Endpoint
 	// Configured reports whether the endpoint is in --endpoints. Endpoints that
 	// were discovered from the member list receive clients only with
-	// [Router.FailoverToDiscovered].
+	// [Router.FailoverToDiscovered], or in place of a divergent member.
 	Configured bool
 	// IsLocal reports whether the endpoint is on this host.
 	IsLocal bool

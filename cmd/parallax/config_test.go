@@ -53,7 +53,7 @@ func TestConfigPrint_AgreesWithServe(t *testing.T) {
 		{"key as trusted-ca-file", options{"trusted-ca-file": ca.KeyFile}, 1, "does not contain a certificate"},
 		{"missing client-crl-file", options{"client-crl-file": missing}, 1, "missing does not exist"},
 		{"empty client-crl-file", options{"client-crl-file": empty}, 1, "revocation list"},
-		{"PEM as shadow-cert", options{"shadow-cert": "'-----BEGIN'", "shadow-key": missing}, 1, "pass the path"},
+		{"PEM as shadow-cert", options{"shadow-cert": "'-----BEGIN'", "shadow-key": missing}, 2, "pass the path"},
 		{"observer with missing cacert", options{"listen-client-urls": "", "cacert": missing}, 1, "does not exist"},
 		{"second common name", options{"client-cert-allowed-cn": "[app, admin]"}, 2, "--clients-act-as=app"},
 		{"clients-act-as of another name", options{

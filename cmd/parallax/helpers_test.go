@@ -257,14 +257,14 @@ func mustReadDespiteDrain(t *testing.T, kv pb.KVClient, key string) {
 }
 
 // startBackgroundReads starts a client that reads a new key every 20 ms until
-// the test ends. Any failed read fails the test. The result counts the
-// successful reads.
-func startBackgroundReads(t *testing.T, address string) *atomic.Int64 {
+// the test ends. Any failed read fails the test, until mayFail is set.
+// numReads counts the reads.
+func startBackgroundReads(t *testing.T, address string) (numReads *atomic.Int64, mayFail *atomic.Bool) {
 	t.Helper()
 	conn, err := grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(insecure.NewCredentials()))
 	require.NoError(t, err)
 
-	numReads := new(atomic.Int64)
+	numReads, mayFail = new(atomic.Int64), new(atomic.Bool)
 	ctx, cancel := context.WithCancel(context.Background())
 	var wg sync.WaitGroup
 	wg.Go(func() {
@@ -272,7 +272,7 @@ func startBackgroundReads(t *testing.T, address string) *atomic.Int64 {
 		defer ticker.Stop()
 		for i := 0; ctx.Err() == nil; i++ {
 			got, err := pb.NewKVClient(conn).Range(ctx, newReadRequest(fmt.Sprint("/k/", i)), grpc.WaitForReady(true))
-			if ctx.Err() == nil && (err != nil || len(got.GetKvs()) != 1) {
+			if ctx.Err() == nil && !mayFail.Load() && (err != nil || len(got.GetKvs()) != 1) {
 				t.Errorf("Range() = %v, %v; want one key", got, err)
 				return
 			}
@@ -285,7 +285,7 @@ func startBackgroundReads(t *testing.T, address string) *atomic.Int64 {
 		wg.Wait()
 		_ = conn.Close()
 	})
-	return numReads
+	return numReads, mayFail
 }
 
 // runWithFakes runs a check or repair command that can reach fake members in simulated

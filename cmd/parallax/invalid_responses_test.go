@@ -144,8 +144,13 @@ func testInvalidResponses(t *testing.T, mutate responseMutator) {
 		})
 	}
 	restoreFaultyMember()
+	t.Cleanup(func() {
+		if t.Failed() {
+			t.Logf("the log of the proxy:\n%.10000s", p.stderr.String())
+		}
+	})
 	// Any earlier, the faulty member could be the only one in rotation, and get the client.
-	startBackgroundReads(t, p.clientAddr)
+	_, readsMayFail := startBackgroundReads(t, p.clientAddr)
 
 	var numInjected atomic.Int64
 	if mutate == nil {
@@ -171,6 +176,8 @@ func testInvalidResponses(t *testing.T, mutate responseMutator) {
 		t.Errorf("memory use = %.0f MiB, want at most %d", used, maxMemoryMiB)
 	}
 
+	// The client may be using the faulty member by now, and then loses its connection to the drain.
+	readsMayFail.Store(true)
 	corruptRevisions := mutateRanges(func(r *pb.RangeResponse) {
 		for _, kv := range r.Kvs {
 			kv.ModRevision, kv.CreateRevision, kv.Version = 1<<60, 1<<61, -1

@@ -201,7 +201,7 @@ func TestServe_SkipsMemberThatAdvertisesProxyAddress(t *testing.T) {
 	observedReads := func() float64 { return sumSeries("parallax_shadow_client_requests_total", `operation="read"`) }
 	const inconclusiveChecks = `parallax_shadow_comparisons_total` +
 		`{reason="unreachable",trigger="write",verdict="inconclusive"`
-	clientReads := startBackgroundReads(t, clientAddr)
+	clientReads, _ := startBackgroundReads(t, clientAddr)
 	kv := servetest.NewKVClient(t, clientAddr)
 	waitFor(t, "keys to be checked", func() bool {
 		// Without the third voter, only the keys that clients write are compared.

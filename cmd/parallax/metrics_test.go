@@ -24,7 +24,7 @@ func TestServe_ExportsDocumentedMetrics(t *testing.T) {
 	documented := testutil.ReadMetricsReference(t, "../../docs/reference/metrics.md")
 
 	// Some metrics exist only once there is something to report: a certificate,
-	// an alarm, a connection that is not HTTP/2, or a compressed request.
+	// an alarm, a connection that is not HTTP, or a compressed request.
 	c := etcdtest.StartDivergent(t, "/a")
 	for _, m := range c.Members {
 		m.Update(func(m *etcdtest.Member) { m.StatusErrors = []string{"memberID:3 alarm:CORRUPT "} })
@@ -33,7 +33,7 @@ func TestServe_ExportsDocumentedMetrics(t *testing.T) {
 	p := startServeProcess(t, endpointsFlag(c), "--allow-unauthenticated-clients",
 		"--cert="+cert.CertFile, "--key="+cert.KeyFile, "--wait-for-majority")
 	p.waitUntilReady(t)
-	sendHTTP1Request(t, p.clientAddr)
+	sendOtherProtocol(t, p.clientAddr)
 
 	kv := servetest.NewKVClient(t, p.clientAddr)
 	var output string
@@ -67,14 +67,14 @@ func TestServe_ExportsDocumentedMetrics(t *testing.T) {
 	}
 }
 
-// sendHTTP1Request sends an HTTP/1.1 request to address, and ignores the
+// sendOtherProtocol sends address the greeting of another protocol, and ignores the
 // response. The connection stays open until the test ends.
-func sendHTTP1Request(t *testing.T, address string) {
+func sendOtherProtocol(t *testing.T, address string) {
 	t.Helper()
 	conn, err := new(net.Dialer).DialContext(t.Context(), "tcp", address)
 	require.NoError(t, err)
 	t.Cleanup(func() { closeQuietly(conn) })
-	_, err = conn.Write([]byte("GET /version HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n"))
+	_, err = conn.Write([]byte("SSH-2.0-OpenSSH\r\n\r\n"))
 	require.NoError(t, err)
 }
 

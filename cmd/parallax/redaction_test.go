@@ -66,7 +66,7 @@ func TestRepairRedactsKeys(t *testing.T) {
 }
 
 func TestRedactKeysMeansTheSameInAllCommands(t *testing.T) {
-	file := "PARALLAX_CONFIG=" + testutil.WriteFile(t, "config.yaml", `redact-keys: ["/a,b/", '/"c"/']`)
+	file := "PARALLAX_CONFIG=" + testutil.WriteFile(t, "config.yaml", `redact-keys: ["base64:L2EsYi8=", '/"c"/']`)
 	for _, tt := range []struct {
 		name          string
 		args, environ []string

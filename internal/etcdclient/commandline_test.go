@@ -68,7 +68,7 @@ func TestCommandLine_PreservesConnectionSettings(t *testing.T) {
 func newKubeadmRoot(t *testing.T, etcdFlags ...string) string {
 	root := t.TempDir()
 	manifest := root + "/etc/kubernetes/manifests/etcd.yaml"
-	text := "- " + strings.Join(etcdFlags, "\n- ") + "\n"
+	text := "spec:\n  containers:\n  - command:\n    - etcd\n    - " + strings.Join(etcdFlags, "\n    - ") + "\n"
 	err := errors.Join(os.MkdirAll(filepath.Dir(manifest), 0o755),
 		os.WriteFile(manifest, []byte(text), 0o600))
 	require.NoError(t, err)

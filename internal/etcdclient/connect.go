@@ -268,6 +268,17 @@ func (c *Cluster) haveAwaitedMembersResponded() bool {
 	return len(c.AwaitedIDs) > 0
 }
 
+// isWorthWaiting reports whether Connect should wait for a member or an endpoint with the given
+// problem to respond.
+func (c *Cluster) isWorthWaiting(problem cluster.Problem) bool {
+	if c.NeededMember == "" || problem.Cause != cluster.CauseConnectionRefused {
+		return !problem.IsPermanent()
+	}
+	return !slices.ContainsFunc(c.View().Members, func(m *cluster.Member) bool {
+		return (m.Name == c.NeededMember || m.ID.String() == c.NeededMember) && m.Liveness() >= cluster.Responding
+	})
+}
+
 // maySwitchCluster reports whether the tracker's view may be about to switch to another cluster,
 // which can happen if the endpoints belong to more than one.
 func (c *Cluster) maySwitchCluster() bool {
@@ -281,7 +292,7 @@ func (c *Cluster) maySwitchCluster() bool {
 	// An endpoint counts as reachable as soon as it passes a health check, but its cluster is
 	// unknown until it has responded to Status. That response could still change the choice.
 	return slices.ContainsFunc(decision.Exclusions, func(e routing.Exclusion) bool {
-		return e.Status.MemberID == 0 && !c.EndpointProblem(e.Endpoint).IsPermanent()
+		return e.Status.MemberID == 0 && c.isWorthWaiting(c.EndpointProblem(e.Endpoint))
 	})
 }
 
@@ -308,14 +319,15 @@ func (c *Cluster) describeUnreachable() []string {
 			continue
 		}
 		memberURLs[member.URL] = true
-		if member.Liveness() < cluster.Responding && !problem.IsPermanent() {
+		if member.Liveness() < cluster.Responding && c.isWorthWaiting(problem) {
 			descriptions = append(descriptions, MemberName(view, id)+" is unreachable")
 		}
 	}
 
 	// Add the remaining endpoints, without reporting any member twice.
 	for _, e := range c.Endpoints() {
-		if problem := c.temporaryProblem(e); problem.Cause != "" && !memberURLs[e.String()] {
+		problem := c.temporaryProblem(e)
+		if problem.Cause != "" && c.isWorthWaiting(problem) && !memberURLs[e.String()] {
 			descriptions = append(descriptions, DescribeProblem(problem))
 		}
 	}

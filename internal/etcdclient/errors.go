@@ -83,6 +83,9 @@ func DescribeProblem(problem cluster.Problem) string {
 // FailureRemedy returns the [report.Notice.Remedy] for an error from [Target.Connect], or "" if
 // [FailureCode] determines what to do.
 func FailureRemedy(err error) string {
+	if errors.Is(err, errCopiedHost) {
+		return report.CopiedHostRemedy
+	}
 	if _, ok := errors.AsType[addressError](err); ok {
 		return "Make sure that --endpoints has the members' client URLs, and that etcd is running there."
 	}

@@ -120,7 +120,7 @@ func TestRemove_LeavesProtectedAPIServerRunning(t *testing.T) {
 			n.stopErr = errors.New("no label") // is no obstacle, because no stop is planned
 			n.expectActions((*repair).remove, "stop etcd")
 			require.Contains(n.t, n.output.String(), "kube-apiserver keeps running")
-			require.Contains(n.t, n.output.String(), "--wait-for-majority leaves most reads unprotected")
+			require.Contains(n.t, n.output.String(), "a proxy leaves most reads unprotected")
 			require.NotContains(n.t, n.output.String(), "serves no API requests")
 		})
 	}

@@ -292,7 +292,8 @@ func TestRemove_DoesNotBlameQuorumIfOnlyLocalMemberWasAsked(t *testing.T) {
 		f.options.Dir = t.TempDir() // has no decision
 		dir := f.options.RootDir + "/etc/kubernetes/manifests"
 		require.NoError(t, os.MkdirAll(dir, 0o700))
-		require.NoError(t, os.WriteFile(dir+"/etcd.yaml", []byte("- --listen-client-urls="+f.target.URL), 0o600))
+		manifest := "spec: {containers: [{command: [etcd, '--listen-client-urls=" + f.target.URL + "']}]}"
+		require.NoError(t, os.WriteFile(dir+"/etcd.yaml", []byte(manifest), 0o600))
 		f.options.Target.AddFlags(pflag.NewFlagSet("", pflag.ContinueOnError), f.options.System)
 
 		f.expect(Remove, pb.Cluster_MemberRemove_FullMethodName, "not-starting")

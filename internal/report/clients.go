@@ -15,8 +15,11 @@ type ClientStatus struct {
 	Connections int `json:"connections"`
 	// ListenURLs lists the configured client URLs.
 	ListenURLs List[string] `json:"listen_urls"`
-	// ResetsWatches is true if --reset-watches is set.
+	// ResetsWatches is true if --reset-watches is in effect, as auto or as true.
 	ResetsWatches bool `json:"resets_watches"`
+	// MayHaveStaleCaches is true if clients may still hold data from a member that diverged in the
+	// open or the last incident. It stays true after they restart, which Parallax cannot see.
+	MayHaveStaleCaches bool `json:"stale_caches,omitempty"`
 	// HasServed is true once a member has responded to a client of this process.
 	HasServed bool `json:"has_served"`
 	// HasRecentRefusal is true if a client was refused in the last five minutes. A refusal for lack of
@@ -33,7 +36,7 @@ type ClientStatus struct {
 	Refusals List[Refusal] `json:"refusals"`
 	// Failovers holds the last five failovers of this process, oldest first.
 	Failovers List[Failover] `json:"failovers"`
-	// Majority describes --wait-for-majority. It is absent unless the flag is set.
+	// Majority describes --wait-for-majority. It is absent unless that option is in effect.
 	Majority *MajorityStatus `json:"majority,omitempty"`
 	// Details holds lines that describe the other fields. Their wording may change between releases.
 	Details List[Detail] `json:"details"`
@@ -58,11 +61,12 @@ const (
 	SafetyNoClients ClientSafety = "no_clients"
 	// SafetyMoved means that clients have left a divergent member, but may still cache its data.
 	SafetyMoved ClientSafety = "moved"
-	// SafetyProtected means that --wait-for-majority is verifying the responses.
+	// SafetyProtected means that responses wait for a majority. This is the healthy state by default.
 	SafetyProtected ClientSafety = "protected"
 	// SafetyMonitored means that clients use only members that are being compared and are not known to
-	// differ. This is the healthy state of the default mode, in which a client can read wrong data
-	// before Parallax moves it.
+	// differ, but that some or all responses do not wait for a majority. A client can then read wrong
+	// data before Parallax moves it. This is the healthy state with --wait-for-majority=false, and for
+	// five minutes after a call or a connection that could not be decoded.
 	SafetyMonitored ClientSafety = "monitored"
 )
 
@@ -81,7 +85,7 @@ type MajorityStatus struct {
 	Unprotected int64 `json:"unprotected"`
 	// Withheld is the number of disputed responses whose connection was closed.
 	Withheld int64 `json:"withheld"`
-	// UnprotectedConnections is the number of open connections that use HTTP/1.1 or cannot be
+	// UnprotectedConnections is the number of open connections that use a WebSocket or cannot be
 	// decoded. Their responses do not wait for a majority, and are not counted.
 	UnprotectedConnections int64 `json:"unprotected_connections"`
 	// UnprotectedWriteAt is the last time at which a write may have been acknowledged without a

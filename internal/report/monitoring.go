@@ -23,6 +23,8 @@ type MonitoringStatus struct {
 	RecentKeys int64 `json:"recent_keys"`
 	// Activity describes recent_keys and full_scan. Its wording may change between releases.
 	Activity List[Detail] `json:"activity"`
+	// LogCommand is a shell command that prints this instance's divergence log on its host.
+	LogCommand string `json:"log_command,omitempty"`
 
 	// Clients says whether clients are served. Only a proxy reports it.
 	Clients *ClientStatus `json:"clients,omitempty"`
@@ -38,7 +40,7 @@ func (m *MonitoringStatus) isDegraded() bool {
 type Minute struct {
 	// StartedAt is the start of the minute.
 	StartedAt Time `json:"started_at"`
-	// Requests is the number of gRPC calls that clients started.
+	// Requests is the number of gRPC and gateway calls that clients started.
 	Requests int64 `json:"requests"`
 	// KeysCompared is the number of keys that were compared.
 	KeysCompared int64 `json:"keys_compared"`
@@ -93,6 +95,6 @@ type FullScanStatus struct {
 
 // TrafficCounts counts client requests. The metrics have the details.
 type TrafficCounts struct {
-	// RelayedCalls is the number of gRPC calls that were relayed to etcd.
+	// RelayedCalls is the number of gRPC and gateway calls that were relayed to etcd.
 	RelayedCalls int64 `json:"relayed"`
 }

@@ -2,10 +2,13 @@ package server
 
 import (
 	"cmp"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/report/memberstatus"
+	"github.com/etcd-parallax/parallax/internal/server/status"
 	"github.com/etcd-parallax/parallax/pkg/escape"
 	"github.com/etcd-parallax/parallax/shadow/divergence"
 )
@@ -81,4 +84,13 @@ func oneIf(condition bool) int64 {
 func boolGauge(name, help string, value func() bool) prometheus.Collector {
 	opts := prometheus.GaugeOpts{Name: name, Help: help}
 	return prometheus.NewGaugeFunc(opts, func() float64 { return float64(oneIf(value())) })
+}
+
+// incidentReport returns a partial report with only the members and the open incident, which is all
+// that the incident metrics need.
+func (s *server) incidentReport() *report.Report {
+	r := report.New(time.Now())
+	r.Members = memberstatus.Members(s.members)
+	status.AddIncident(r, s.divergenceDetector.Incident().Snapshot(), s.names)
+	return r
 }

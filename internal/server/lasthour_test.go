@@ -24,12 +24,27 @@ func TestLastHour_KeepsSixtyMinutes(t *testing.T) {
 			n.Add(minute)
 		}
 
-		minutes := h.update()
+		minutes := h.list()
 		require.Len(t, minutes, 60)
 		assert.Less(t, cap(h.minutes), 200, "the memory has grown")
 		for i, m := range minutes {
 			want := int64(numMinutes - 60 + i)
 			assert.Equal(t, totals{want, 2 * want, 3 * want}, totals{m.Requests, m.KeysCompared, m.Unprotected})
 		}
+	})
+}
+
+func TestLastHour_IsNotChangedByReading(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var n int64
+		h := &lastHour{readTotals: func() totals { return totals{requests: n} }}
+		h.update()
+
+		// If the first read stored its result, the later requests would count toward a second minute.
+		time.Sleep(time.Minute)
+		n = 2
+		assert.EqualValues(t, 2, h.list()[0].Requests)
+		n = 5
+		assert.EqualValues(t, 5, h.list()[0].Requests)
 	})
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 	"github.com/etcd-parallax/parallax/pkg/endpoint"
+	"github.com/etcd-parallax/parallax/pkg/inspect"
 )
 
 const unusedEndpointFlag = "--endpoints=http://127.0.0.1:1"
@@ -53,10 +54,15 @@ func TestNewServer_CapturesWatchesBeforeRun(t *testing.T) {
 	s := newIdleProxy(t, unusedEndpointFlag)
 
 	const watchMethod = "/etcdserverpb.Watch/Watch"
-	for i, inspector := range s.newInspectors(s.cfg.Endpoints[0]) {
-		if inspector(watchMethod) == nil {
-			t.Errorf("inspector %d ignores the watch", i)
-		}
+	d := s.divergenceDetector
+	if d.Sampler().StartCall(watchMethod) == nil {
+		t.Error("the sampler ignores the watch")
+	}
+	if d.GuaranteeChecker().NewConn(s.cfg.Endpoints[0]).StartCall(watchMethod) == nil {
+		t.Error("the guarantee checker ignores the watch")
+	}
+	if start, _ := s.proxyConfig().Inspect(s.cfg.Endpoints[0]); start(inspect.Call{Method: watchMethod}) == nil {
+		t.Error("the proxy does not inspect the watch")
 	}
 }
 

@@ -12,9 +12,11 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/etcd-parallax/parallax/config"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
+	"github.com/etcd-parallax/parallax/pkg/endpoint"
 )
 
 // The names of Kubernetes Secrets and of keys that match --redact-keys must not
@@ -57,6 +59,12 @@ func TestServer_RedactsKeysInAllOutputs(t *testing.T) {
 		_, outputs[path] = servetest.HTTPGet(t, "http://"+adminAddr+path)
 	}
 
+	hidden := s.statusReport(false)
+	assert.NotRegexp(t, "default/|/pods/|/app/<", string(report.JSONLine(hidden)))
+	assert.True(t, hidden.HasNotice(report.CodeKeysHidden))
+	assert.Equal(t, report.StatusDivergent, hidden.Status)
+	assert.False(t, s.statusReport(true).HasNotice(report.CodeKeysHidden))
+
 	waitFor(t, "the key for hashing values to be saved", func() bool {
 		_, err := os.Stat(filepath.Join(stateDir, "hash.key"))
 		return err == nil
@@ -88,5 +96,16 @@ func TestServer_RedactsKeysInAllOutputs(t *testing.T) {
 		if !strings.Contains(outputs[name], want) {
 			t.Errorf("%s does not contain %q: %s", name, want, outputs[name])
 		}
+	}
+}
+
+func TestServer_RestrictsKeysIfItHasPrivateAccess(t *testing.T) {
+	assert.False(t, hasPrivateAccess(config.Default()))
+	assert.False(t, hasPrivateAccess(&config.Config{CACert: "ca.crt"}))
+	for _, cfg := range []config.Config{
+		{User: "reader"}, {Cert: "a.crt"}, {ShadowCert: "a.crt"},
+		{Endpoints: []endpoint.Endpoint{{Scheme: "unix", Address: "/run/etcd.sock"}}},
+	} {
+		assert.True(t, hasPrivateAccess(&cfg), "%+v", cfg)
 	}
 }

@@ -64,7 +64,7 @@ func (s *server) reload(current *config.Config, loadConfig func() (*config.Confi
 	s.certs.watcher.TriggerReload()
 	if s.divergenceDetector != nil {
 		// logrotate sends SIGHUP after it has renamed the file.
-		s.recorder.reopenFile()
+		s.recorder.output.reopen()
 	}
 	return current
 }

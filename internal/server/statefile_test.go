@@ -30,6 +30,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
 	"github.com/etcd-parallax/parallax/pkg/safefile"
 	"github.com/etcd-parallax/parallax/shadow/guarantee"
+	"github.com/etcd-parallax/parallax/shadow/incident"
 )
 
 func TestServer_IgnoresDamagedStateFiles(t *testing.T) {
@@ -202,4 +203,76 @@ func TestStateDir_ReportsEveryFileThatFails(t *testing.T) {
 			assert.Contains(t, body, "could not load "+filepath.Join(dir, file.name))
 		})
 	}
+}
+
+func TestRecorder_RetriesSavingIncident(t *testing.T) {
+	stateDir := filepath.Join(t.TempDir(), "data")
+	require.NoError(t, os.WriteFile(stateDir, nil, 0o600))
+	r := startRecorder(t, stateDir, slog.New(slog.DiscardHandler))
+	defer r.stop()
+	waitFor(t, "the failure to be reported", func() bool { return !r.server.stateDir.isWritable() })
+	require.NoError(t, os.Remove(stateDir))
+	waitFor(t, "the incident to be saved", r.server.stateDir.isWritable)
+}
+
+// A damaged incident.json is reported, restores nothing, and is replaced.
+func TestRecorder_RestoresOnlyIntactIncident(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "incident.json")
+	encode := func(state any) string {
+		writeErr := safefile.WriteState(path, "incident", state)
+		content, err := os.ReadFile(path)
+		require.NoError(t, errors.Join(writeErr, err))
+		return string(content)
+	}
+	intact := encode(incident.State{ID: "770c91d2", ClusterID: 100, Suspects: []quorum.MemberID{2}})
+	for name, content := range map[string]string{
+		"intact":        intact,
+		"empty":         "",
+		"null":          "null",
+		"truncated":     intact[:len(intact)/2],
+		"changed digit": strings.Replace(intact, `"100"`, `"101"`, 1),
+		"wrong type":    encode(map[string]any{"id": "770c91d2", "suspects": 7}),
+		"too large":     intact + strings.Repeat(" ", 1<<20),
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) { // a slow disk must not cause a timeout
+				require.NoError(t, os.WriteFile(path, []byte(content), 0o600))
+				var log testutil.LogBuffer
+				r := startRecorder(t, filepath.Dir(path), log.Logger())
+				r.stop()
+
+				wantOpen := content == intact
+				if got := r.server.divergenceDetector.Incident().Snapshot(); got.IsOpen() != wantOpen {
+					t.Errorf("restored %+v", got)
+				}
+				if strings.Contains(log.String(), "failed to load the saved incident") == wantOpen {
+					t.Errorf("unexpected operational log: %q", log.String())
+				}
+				got, err := safefile.ReadState[incident.State](path, "incident")
+				if err != nil || got.IsOpen() != wantOpen {
+					t.Errorf("the file now holds %+v (error: %v)", got, err)
+				}
+			})
+		})
+	}
+}
+
+// Without an incident, the detector would lift the drain of a member that nobody has repaired.
+func TestRecorder_KeepsDrainIfIncidentFileIsDamaged(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) { // a slow disk must not cause a timeout
+		s := newIdleProxy(t, unusedEndpointFlag, "--state-dir="+t.TempDir())
+		require.NoError(t, os.WriteFile(s.stateDir.pathOf(incidentFile), nil, 0o600))
+		s.members.RestorePin(routing.ClusterPin{
+			ClusterID: 100, AvoidedIDs: []quorum.MemberID{3}, ConfiguredEndpoints: s.cfg.Endpoints,
+		})
+		var events testutil.LogBuffer
+		s.recorder.output.stdout = &events
+		s.recorder.start(t.Context())
+		s.recorder.stop()
+
+		restored := s.divergenceDetector.Incident().Snapshot()
+		assert.Equal(t, []quorum.MemberID{3}, restored.Avoided)
+		assert.EqualValues(t, 100, restored.ClusterID)
+		assert.Contains(t, events.String(), `"event":"opened"`)
+	})
 }

@@ -218,6 +218,9 @@ func parse(kind Kind, s string, quote func(string) string) (Endpoint, error) {
 	case strings.Contains(s, "@"):
 		return Endpoint{}, fmt.Errorf("a URL must not contain a user name or password (the value is not shown); "+
 			"use %s", kind)
+	case strings.Contains(s, ";") || strings.ContainsFunc(s, unicode.IsSpace):
+		return Endpoint{}, errors.New("a URL must not contain white space or a semicolon; separate several URLs " +
+			"with commas")
 	case !hasScheme && !kind.isListener && s != "":
 		scheme, rest = "", s // a bare HOST:PORT, as etcdctl accepts
 	case !hasScheme:
@@ -252,7 +255,7 @@ func parseSocketPath(path, quoted string) (Endpoint, error) {
 			"them", quoted)
 	case strings.Contains(path, "://"):
 		return Endpoint{}, errors.New(
-			"a socket path must not contain \"://\"; to specify several URLs, make each one a separate list item")
+			"a socket path must not contain \"://\"; separate several URLs with commas")
 	case strings.HasSuffix(path, "/"), clean == "/":
 		return Endpoint{}, fmt.Errorf("%s is a directory; include the name of the socket, as in "+
 			"unix:///run/parallax/client.sock",

@@ -55,7 +55,7 @@ func TestParse_RejectsInvalidAddresses(t *testing.T) {
 		{Server, "http://a:1/v3", "must not have a path"},
 		{Server, "http://a..:1", "invalid host name"},
 		{Server, "http://.:1", "invalid host name"},
-		{Server, "http://[fe80::1%a b]:1", "invalid host name"},
+		{Server, "http://[fe80::1%a!b]:1", "invalid host name"},
 		{Server, "http://[fe80::1%]:1", "invalid host name"},
 		{Server, "http://[fe80::1]:1", "without a network interface"},
 		{ClientListener, "https://[fe80::1]:1", "as in [fe80::1%25eth0]"},

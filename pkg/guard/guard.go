@@ -1,27 +1,21 @@
-// Package guard provides the two safeguards that all components of the shadow
-// share: recovery from panics, so that a bug cannot interrupt client traffic
-// (the fault isolation guarantee in docs/design/guarantees.md), and the switch
-// with which an operator pauses shadow reads.
+// Package guard recovers from panics in background work, so that a bug cannot interrupt client traffic
+// (the fault isolation guarantee in docs/design/guarantees.md).
 package guard
 
 import (
 	"context"
 	"log/slog"
 	"runtime/debug"
-	"sync/atomic"
 	"time"
 )
 
-// A Guard recovers from panics in the work that it runs, and records whether shadow reads are
-// paused. It does not enforce the pause; senders must consult [Guard.IsPaused]. Its methods are
-// safe for concurrent use.
+// A Guard recovers from panics in the work that it runs. Its methods are safe for concurrent use.
 //
-// A nil *Guard is never paused and does not recover from panics. It is meant for commands that run
-// once, such as "parallax check".
+// A nil *Guard does not recover from panics. It is meant for commands that run once, such as
+// "parallax check".
 type Guard struct {
-	isPaused atomic.Bool
-	logger   *slog.Logger
-	onPanic  func()
+	logger  *slog.Logger
+	onPanic func()
 }
 
 // New returns a Guard that logs each panic to logger and calls onPanic. Either
@@ -29,12 +23,6 @@ type Guard struct {
 func New(logger *slog.Logger, onPanic func()) *Guard {
 	return &Guard{logger: logger, onPanic: onPanic}
 }
-
-// SetPaused pauses or resumes shadow reads. g must not be nil.
-func (g *Guard) SetPaused(paused bool) { g.isPaused.Store(paused) }
-
-// IsPaused reports whether shadow reads are paused.
-func (g *Guard) IsPaused() bool { return g != nil && g.isPaused.Load() }
 
 // RunWithRecover calls f. If f panics, it reports the panic and returns
 // normally.

@@ -16,9 +16,9 @@ import (
 
 // A Conn is a plaintext or TLS connection to a client or an etcd member.
 //
-// ReadChunk and ReleaseBuffer must be called from a single goroutine. So must
-// Write and CloseWrite, though it may be a different goroutine. The other
-// methods are safe for concurrent use.
+// ReadChunk and ReleaseBuffer must be called from a single goroutine. Calls of
+// Write and CloseWrite must not overlap with each other. The other methods are
+// safe for concurrent use.
 type Conn struct {
 	// The reading goroutine owns socketReader and useBulkBuffer. The writing goroutine owns writer,
 	// except that with TLS, recordConn.mu guards it.

@@ -6,17 +6,19 @@ import (
 	"net"
 	"strings"
 	"testing"
+
+	"github.com/etcd-parallax/parallax/pkg/inspect"
 )
 
 // A discardingInspector inspects every message, and does nothing with it.
 type discardingInspector struct{}
 
-func inspectAll(string) CallInspector  { return discardingInspector{} }
-func inspectNone(string) CallInspector { return nil }
+func inspectAll(inspect.Call) inspect.Inspector  { return discardingInspector{} }
+func inspectNone(inspect.Call) inspect.Inspector { return nil }
 
-func (discardingInspector) RequestData([]byte, int, bool) bool  { return true }
-func (discardingInspector) ResponseData([]byte, int, bool) bool { return true }
-func (discardingInspector) End(int, bool)                       {}
+func (discardingInspector) RequestData([]byte, int, bool)  {}
+func (discardingInspector) ResponseData([]byte, int, bool) {}
+func (discardingInspector) End(int, bool)                  {}
 
 // unaryCallChunks returns the traffic of n unary calls with responses of the
 // given size. They share one connection, as the calls of a real client do, so
@@ -34,12 +36,12 @@ func unaryCallChunks(firstID uint32, n int, size int) []chunk {
 
 // benchmarkFeed repeatedly feeds 1,000 calls to a new tap. One operation is one
 // call.
-func benchmarkFeed(b *testing.B, inspector Inspector) {
+func benchmarkFeed(b *testing.B, start inspect.StartFunc) {
 	const calls = 1000
 	chunks := unaryCallChunks(1, calls, 1024)
 	b.ReportAllocs()
 	for n := 0; n < b.N; n += calls {
-		tap := New(Config{Inspectors: []Inspector{inspectNone, inspector}})
+		tap := New(Config{Inspect: start})
 		for _, c := range chunks {
 			tap.Feed(c.dir, c.data)
 		}
@@ -50,10 +52,10 @@ func benchmarkFeed(b *testing.B, inspector Inspector) {
 	}
 }
 
-// BenchmarkFeed_IgnoredCall measures calls that no inspector selects.
-func BenchmarkFeed_IgnoredCall(b *testing.B) { benchmarkFeed(b, nil) }
+// BenchmarkFeed_IgnoredCall measures calls that are not inspected.
+func BenchmarkFeed_IgnoredCall(b *testing.B) { benchmarkFeed(b, inspectNone) }
 
-// BenchmarkFeed_InspectedCall measures calls that one inspector selects.
+// BenchmarkFeed_InspectedCall measures calls that are inspected.
 func BenchmarkFeed_InspectedCall(b *testing.B) {
 	benchmarkFeed(b, inspectAll)
 }
@@ -62,7 +64,7 @@ func BenchmarkFeed_InspectedCall(b *testing.B) {
 // stream, such as a watch event, when one read returns 16 of them.
 func BenchmarkFeed_InspectedStream(b *testing.B) {
 	const messagesPerRead = 16
-	tap := New(Config{Inspectors: []Inspector{inspectNone, inspectAll}})
+	tap := New(Config{Inspect: inspectAll})
 	sc := newScript()
 	sc.openStream(1, rangeMethod)
 	sc.startResponse(1)
@@ -122,7 +124,7 @@ func BenchmarkRelayWithoutTap(b *testing.B) {
 
 func TestFeed_CallDoesNotAllocate(t *testing.T) {
 	const calls, chunksPerCall = 100, 5
-	tap, chunks := New(Config{Inspectors: []Inspector{inspectNone, inspectAll}}), unaryCallChunks(1, calls+1, 1024)
+	tap, chunks := New(Config{Inspect: inspectAll}), unaryCallChunks(1, calls+1, 1024)
 	allocs := testing.AllocsPerRun(calls, func() {
 		for _, c := range chunks[:chunksPerCall] {
 			tap.Feed(c.dir, c.data)

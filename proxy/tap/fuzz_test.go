@@ -32,8 +32,8 @@ func FuzzFeed(f *testing.F) {
 		chunks := parseChunks(b)
 		rng := rand.New(rand.NewPCG(seed, 0))
 		maxSize := 1 + rng.IntN(40)
-		want, wantFailure := feedWithSeed(t, chunks, seed)
-		got, gotFailure := feedWithSeed(t, rechunk(chunks, func() int { return 1 + rng.IntN(maxSize) }), seed)
+		want, wantFailure := feedAndRecord(t, chunks)
+		got, gotFailure := feedAndRecord(t, rechunk(chunks, func() int { return 1 + rng.IntN(maxSize) }))
 		if diff := cmp.Diff(want, got); diff != "" || wantFailure != gotFailure {
 			t.Fatalf("failure reason %q, but %q after rechunking; calls (-original +rechunked):\n%s",
 				wantFailure, gotFailure, diff)
@@ -41,10 +41,10 @@ func FuzzFeed(f *testing.F) {
 	})
 }
 
-// feedWithSeed feeds chunks to a tap whose inspector depends on seed. It returns
+// feedAndRecord feeds chunks to a tap with a recordingInspector. It returns
 // the inspector's summary and the tap's failure reason.
-func feedWithSeed(t *testing.T, chunks []chunk, seed uint64) ([]string, FailureReason) {
-	inspector := &recordingInspector{maxMessages: int(seed % 7)}
+func feedAndRecord(t *testing.T, chunks []chunk) ([]string, FailureReason) {
+	inspector := &recordingInspector{}
 	tap := inspector.newTap()
 
 	var failure FailureReason

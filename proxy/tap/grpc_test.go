@@ -19,6 +19,8 @@ import (
 	pb "google.golang.org/grpc/interop/grpc_testing"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
+
+	"github.com/etcd-parallax/parallax/pkg/inspect"
 )
 
 const (
@@ -75,9 +77,9 @@ func waitFor(t *testing.T, event string, done func() bool) {
 // startObservedRelay starts a relay whose taps all report to the returned log.
 func startObservedRelay(t *testing.T) (*callLog, *relay) {
 	log := &callLog{calls: map[string][]*recordedCall{}}
-	return log, startRelay(t, Config{Inspectors: []Inspector{func(method string) CallInspector {
-		return loggedCall{&recordedCall{inspector: new(recordingInspector), method: method}, log}
-	}}})
+	return log, startRelay(t, Config{Inspect: func(call inspect.Call) inspect.Inspector {
+		return loggedCall{&recordedCall{inspector: new(recordingInspector), method: call.Method}, log}
+	}})
 }
 
 // With grpc-go clients and a grpc-go server making thousands of concurrent

@@ -3,7 +3,6 @@ package tap
 import (
 	"math"
 	"strconv"
-	"strings"
 	"time"
 
 	"golang.org/x/net/http2/hpack"
@@ -33,8 +32,8 @@ type headerFields struct {
 	path        string // the :path pseudo-header, which is the gRPC method
 	grpcStatus  string
 	grpcTimeout string
-	// hasSimpleToken reports whether the block carries one of etcd's simple auth tokens.
-	hasSimpleToken bool
+	status      string // the :status pseudo-header
+	token       string // etcd's auth token
 }
 
 // A cachedBlock is an encoded header block together with its decoded fields.
@@ -132,9 +131,9 @@ func (h *headerDecoder) onField(f hpack.HeaderField) {
 	case "grpc-timeout":
 		h.grpcTimeout = f.Value
 	case "token", "authorization":
-		// etcd accepts a token under either name. A simple token has the form "<random>.<index>",
-		// whereas a JWT contains two dots.
-		h.hasSimpleToken = strings.Count(f.Value, ".") == 1
+		h.token = f.Value // etcd accepts a token under either name
+	case ":status":
+		h.status = f.Value
 	}
 }
 
@@ -158,8 +157,11 @@ var timeoutUnits = map[string]time.Duration{
 func parseTimeout(s string) time.Duration {
 	unitStart := max(len(s)-1, 0)
 	unit := timeoutUnits[s[unitStart:]]
+	if unit == 0 {
+		return 0 // many calls have no timeout, and the error of ParseUint would be an allocation
+	}
 	n, err := strconv.ParseUint(s[:unitStart], 10, 32)
-	if err != nil || unit == 0 || time.Duration(n) > math.MaxInt64/unit {
+	if err != nil || time.Duration(n) > math.MaxInt64/unit {
 		return 0
 	}
 	return time.Duration(n) * unit

@@ -8,14 +8,16 @@ import (
 	"time"
 
 	"github.com/google/go-cmp/cmp"
+	"github.com/stretchr/testify/assert"
+
+	"github.com/etcd-parallax/parallax/pkg/inspect"
 )
 
 // A recordingInspector reassembles the messages of every
-// call. It panics if the tap breaks the contract of CallInspector.
+// call. It panics if the tap breaks the contract of [inspect.Inspector].
 type recordingInspector struct {
-	maxMessages int  // if positive, an inspection ends after that many messages
-	panicInEnd  bool // End panics after it has recorded the call
-	calls       []*recordedCall
+	panicInEnd bool // End panics after it has recorded the call
+	calls      []*recordedCall
 }
 
 type recordedCall struct {
@@ -24,35 +26,33 @@ type recordedCall struct {
 	messages       [2][]string // the complete messages, indexed by Direction
 	partial        [2][]byte
 	code           int
-	hasDeclined    bool
 	hasEnded       bool
 	wasInterrupted bool
 }
 
 // newTap returns a tap that reports to r and does not recover from panics.
 func (r *recordingInspector) newTap() *Tap {
-	// The first inspector leaves each call early, which must not affect r.
-	t := New(Config{Inspectors: []Inspector{(&recordingInspector{maxMessages: 1}).startCall, r.startCall}})
+	t := New(Config{Inspect: r.startCall})
 	t.propagatePanics = true
 	return t
 }
 
-func (r *recordingInspector) startCall(method string) CallInspector {
-	call := &recordedCall{inspector: r, method: method}
+func (r *recordingInspector) startCall(info inspect.Call) inspect.Inspector {
+	call := &recordedCall{inspector: r, method: info.Method}
 	r.calls = append(r.calls, call)
 	return call
 }
 
-func (c *recordedCall) RequestData(data []byte, size int, isLast bool) bool {
-	return c.record(ClientToServer, data, size, isLast)
+func (c *recordedCall) RequestData(data []byte, size int, isLast bool) {
+	c.record(ClientToServer, data, size, isLast)
 }
 
-func (c *recordedCall) ResponseData(data []byte, size int, isLast bool) bool {
-	return c.record(ServerToClient, data, size, isLast)
+func (c *recordedCall) ResponseData(data []byte, size int, isLast bool) {
+	c.record(ServerToClient, data, size, isLast)
 }
 
-func (c *recordedCall) record(dir Direction, data []byte, size int, isLast bool) bool {
-	if c.hasEnded || c.hasDeclined {
+func (c *recordedCall) record(dir Direction, data []byte, size int, isLast bool) {
+	if c.hasEnded {
 		panic("data after the end of the inspection")
 	}
 	c.partial[dir] = append(c.partial[dir], data...)
@@ -62,16 +62,14 @@ func (c *recordedCall) record(dir Direction, data []byte, size int, isLast bool)
 	if isLast {
 		c.messages[dir] = append(c.messages[dir], string(c.partial[dir]))
 		c.partial[dir] = nil
-		c.hasDeclined = len(c.messages[ClientToServer])+len(c.messages[ServerToClient]) == c.inspector.maxMessages
 	}
-	return !c.hasDeclined
 }
 
 func (c *recordedCall) End(code int, wasInterrupted bool) {
 	if c.hasEnded {
 		panic("End was called twice")
 	}
-	if !wasInterrupted && !c.hasDeclined && len(c.partial[ClientToServer])+len(c.partial[ServerToClient]) > 0 {
+	if !wasInterrupted && len(c.partial[ClientToServer])+len(c.partial[ServerToClient]) > 0 {
 		panic("a partial message was not reported as an interruption")
 	}
 	c.hasEnded, c.code, c.wasInterrupted = true, code, wasInterrupted
@@ -103,7 +101,6 @@ func inspectionSummary(method string, requests, responses []string, state string
 func TestTap_InspectsMessages(t *testing.T) {
 	for name, tc := range map[string]struct {
 		write               func(*script) // continues a call whose first request is "a"
-		maxMessages         int
 		requests, responses []string
 		state               string
 	}{
@@ -120,10 +117,6 @@ func TestTap_InspectsMessages(t *testing.T) {
 				sc.writeData(ClientToServer, 1, true, grpcMessage("b"))
 			},
 			requests: []string{"a"}, state: "code=7",
-		},
-		"inspector declines": {
-			write:       func(sc *script) { sc.sendResponse(1, "x", "y") },
-			maxMessages: 2, requests: []string{"a"}, responses: []string{"x"}, state: "code=-1",
 		},
 		"reset between messages": {
 			write:    func(sc *script) { sc.resetStream(ClientToServer, 1) },
@@ -156,7 +149,7 @@ func TestTap_InspectsMessages(t *testing.T) {
 			tc.write(sc)
 			want := []string{inspectionSummary(rangeMethod, tc.requests, tc.responses, tc.state)}
 			for _, size := range []int{1, 1 << 20} {
-				inspector := &recordingInspector{maxMessages: tc.maxMessages}
+				inspector := &recordingInspector{}
 				tap := inspector.newTap()
 				for _, c := range rechunk(sc.chunks, func() int { return size }) {
 					tap.Feed(c.dir, c.data)
@@ -181,7 +174,7 @@ func TestTap_RecoversFromPanicInInspector(t *testing.T) {
 			sc.sendResponse(1, "x")
 		}
 		inspector := &recordingInspector{panicInEnd: true}
-		tap := New(Config{Inspectors: []Inspector{inspector.startCall, inspector.startCall}})
+		tap := New(Config{Inspect: inspector.startCall})
 		sc.feedTo(tap)
 		tap.Close()
 
@@ -194,23 +187,48 @@ func TestTap_RecoversFromPanicInInspector(t *testing.T) {
 	}
 }
 
-type timeoutRecorder struct {
-	CallInspector
-	timeout time.Duration
-}
-
-func (r *timeoutRecorder) SetTimeout(d time.Duration) { r.timeout = d }
-
 func TestTap_ReportsTimeout(t *testing.T) {
 	for value, want := range map[string]time.Duration{
 		"4999870u": 4999870 * time.Microsecond, "2M": 2 * time.Minute, "": 0, "S": 0, "5x": 0, "-1S": 0, "99999999H": 0,
 	} {
-		recorder := &timeoutRecorder{timeout: -1}
+		got := time.Duration(-1)
 		sc := newScript()
 		sc.writeHeaders(ClientToServer, 1, false, ":path", "/etcdserverpb.KV/Range", "grpc-timeout", value)
-		sc.feedTo(New(Config{Inspectors: []Inspector{func(string) CallInspector { return recorder }}}))
-		if recorder.timeout != want {
-			t.Errorf("%q: got %v, want %v", value, recorder.timeout, want)
+		sc.feedTo(New(Config{Inspect: func(call inspect.Call) inspect.Inspector {
+			got = call.Timeout
+			return nil
+		}}))
+		if got != want {
+			t.Errorf("%q: got %v, want %v", value, got, want)
 		}
+	}
+}
+
+// A watchLog is an [Observer] that collects watches.
+type watchLog []inspect.Watch
+
+func (*watchLog) WantsReads() bool                    { return false }
+func (*watchLog) OnRead(inspect.Read)                 {}
+func (l *watchLog) OnWatch(_ uint32, w inspect.Watch) { *l = append(*l, w) }
+
+// A reset must not miss a watch whose request no inspector has seen.
+func TestTap_ReportsUninspectedWatchAsUnknown(t *testing.T) {
+	compressed := inspect.UnknownWatch()
+	compressed.IsCompressed = true
+	for name, tc := range map[string]struct {
+		start inspect.StartFunc
+		flag  byte
+		want  watchLog
+	}{
+		"inspected":  {start: inspectAll},
+		"ignored":    {start: inspectNone, want: watchLog{inspect.UnknownWatch()}},
+		"compressed": {start: inspectAll, flag: 1, want: watchLog{compressed}},
+	} {
+		var got watchLog
+		sc := newScript()
+		sc.openStream(1, watchMethod)
+		sc.writeData(ClientToServer, 1, false, grpcMessageWithFlag(tc.flag, "a"))
+		sc.feedTo(New(Config{Inspect: tc.start, Observer: &got}))
+		assert.Equal(t, tc.want, got, name)
 	}
 }

@@ -5,6 +5,8 @@ import (
 	"testing"
 
 	"golang.org/x/net/http2"
+
+	"github.com/etcd-parallax/parallax/pkg/inspect"
 )
 
 func TestTap_FailsUnlessConnectionIsHTTP2(t *testing.T) {
@@ -49,7 +51,7 @@ func TestTap_LimitsOpenStreams(t *testing.T) {
 // A panic in the tap or an inspector makes only that tap fail, and does not
 // reach the caller of Feed.
 func TestTap_RecoversFromPanic(t *testing.T) {
-	tap := New(Config{Inspectors: []Inspector{func(string) CallInspector { panic("injected panic") }}})
+	tap := New(Config{Inspect: func(inspect.Call) inspect.Inspector { panic("injected panic") }})
 	sc := newScript()
 	sc.sendRequest(1, rangeMethod, "key")
 	sc.feedTo(tap) // feeding continues after the panic

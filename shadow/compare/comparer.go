@@ -14,6 +14,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/pkg/guard"
+	"github.com/etcd-parallax/parallax/shadow/pause"
 )
 
 const (
@@ -42,9 +43,10 @@ type Comparer struct {
 	// Breaker refuses reads that could cost the cluster its quorum. It may be
 	// shared with other Comparers.
 	Breaker *Breaker
-	// Guard recovers from panics. No requests are sent while it is paused. It may
-	// be nil.
+	// Guard recovers from panics. It may be nil.
 	Guard *guard.Guard
+	// Pause keeps requests from being sent while it is set. It may be nil.
+	Pause *pause.Switch
 	// OnMismatch, if not nil, is called as soon as two members return different data for the same
 	// range and revision, without waiting for confirmation. It may be called concurrently and several
 	// times for one mismatch, and must not block.
@@ -73,7 +75,8 @@ func NewComparer(limit RateLimit, breaker *Breaker) *Comparer {
 // a difference.
 func (c *Comparer) WithRateLimit(limit RateLimit) *Comparer {
 	other := &Comparer{
-		Breaker: c.Breaker, Guard: c.Guard, OnMismatch: c.OnMismatch, ReadTimeout: c.ReadTimeout, recent: c.recent,
+		Breaker: c.Breaker, Guard: c.Guard, Pause: c.Pause,
+		OnMismatch: c.OnMismatch, ReadTimeout: c.ReadTimeout, recent: c.recent,
 	}
 	other.SetRateLimit(limit)
 	return other
@@ -292,7 +295,7 @@ func (c *Comparer) refusalReason(m *cluster.Member, t *throttle, policy sendPoli
 		}
 	}
 	switch {
-	case c.Guard.IsPaused():
+	case c.Pause.IsPaused():
 		return Paused
 	case !policy.ignoreBackoff && t.isBackingOff(time.Now()):
 		return BackingOff

@@ -63,7 +63,7 @@ var reasonMessages = map[Reason]string{
 	RateLimited.Reason():  "the read rate limit is too low for the amount of data",
 	NoSpareVoter.Reason(): "the cluster cannot spare a voter, and reading a damaged key can crash a member",
 	ReadsSuspended.Reason(): "key reads are suspended because a member disconnected during a read " +
-		"and may have crashed",
+		"and may have crashed; they resume once that member has shown that it still has all keys",
 	Paused.Reason(): "comparisons are paused",
 	TooFewMembers:   "fewer than two members are available to compare",
 	NoRevision:      "nothing has been written to the cluster yet",

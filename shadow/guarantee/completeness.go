@@ -124,8 +124,8 @@ type suspectedViolation struct {
 }
 
 // A watchCompletenessRule detects events that are missing from client watches. The relay goroutines
-// queue spans with submitSpan, runReferenceWatch collects the events of the reference watch, and
-// runChecks compares the two.
+// queue spans with submitSpan, the feed delivers the events of the reference watch, and runChecks compares
+// the two.
 type watchCompletenessRule struct {
 	*recorder
 	cfg                    *Config
@@ -142,6 +142,8 @@ type watchCompletenessRule struct {
 	// mu guards the remaining fields.
 	mu                   sync.Mutex
 	sameHistoryProcesses sameHistoryProcessSet
+	reference            referenceWatch
+	failures             referenceFailures
 	// referenceEvents holds the latest events of the reference watch. Each came from a process that
 	// was in sameHistoryProcesses at the time.
 	referenceEvents referenceEventRing
@@ -164,7 +166,7 @@ func newWatchCompletenessRule(cfg *Config, rec *recorder, revision prometheus.Ga
 // submitSpan implements [missingEventChecker]. It queues a copy of span for runChecks, or drops it
 // if the comparisons are paused or the queue is full.
 func (r *watchCompletenessRule) submitSpan(span watchSpan) {
-	if r.cfg.PanicGuard.IsPaused() {
+	if r.cfg.Pause.IsPaused() {
 		return
 	}
 
@@ -181,19 +183,22 @@ func (r *watchCompletenessRule) submitSpan(span watchSpan) {
 	r.queue = append(r.queue, queuedSpan{watchSpan: span, observedAt: time.Now()})
 }
 
-// runChecks periodically checks the queued spans for missing events until ctx is canceled. It sends
-// no requests to etcd.
+// runChecks periodically checks the queued spans for missing events until ctx is canceled. It also
+// keeps the subscription to the reference watch.
 func (r *watchCompletenessRule) runChecks(ctx context.Context) {
 	cfg := r.cfg
 	ticker := time.NewTicker(completenessInterval)
 	defer ticker.Stop()
+	defer cfg.Feed.Want(r)
 	for {
 		select {
 		case <-ctx.Done():
 			return
 		case <-ticker.C:
 		}
-		r.checkForMissingEvents(sampleClusterStatus(cfg.Members.View()), cfg.HistoriesDiffer(), time.Now())
+		sample, now := sampleClusterStatus(cfg.Members.View()), time.Now()
+		r.checkForMissingEvents(sample, cfg.HistoriesDiffer(), now)
+		cfg.Feed.Want(r, r.reviewReference(sample, now)...)
 	}
 }
 
@@ -284,7 +289,7 @@ func (r *watchCompletenessRule) checkSpan(span *queuedSpan, now time.Time) SkipR
 			MemberID:  span.memberID,
 			Revision:  missing.revision,
 		}
-		if len(missing.key) <= maxScannedKeySize {
+		if len(missing.key) <= maxReportedKeySize {
 			v.Key = []byte(missing.key)
 		}
 		r.suspects = append(r.suspects, suspectedViolation{Violation: v, foundAt: now})

@@ -11,6 +11,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/shadow/feed"
 )
 
 // spanOf returns a span of the revisions in (from, to] in which the watch
@@ -53,7 +54,7 @@ func TestJudgeSpan_FindsOnlyMissingEvents(t *testing.T) {
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			ring := referenceEventRing{maxBytes: maxRingBytes}
-			ring.add(parseEvents(tc.reference))
+			addEvents(&ring, parseEvents(tc.reference))
 			got := compareSpanToReference(&tc.span, ring.between(tc.span.afterRevision, tc.span.throughRevision))
 			var missing string
 			if got.firstMissingEvent != nil {
@@ -86,8 +87,8 @@ func TestCompletenessRule_SkipsSpanOfUnknownHistory(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newReferenceFixture(t)
 		rule, sample := f.checker.watchCompleteness, f.awaitSameHistory()
-		require.False(t, rule.addReferenceEvents(1, new(cluster.Conn), parseEvents("11+b")), "an unknown process")
-		require.True(t, rule.addReferenceEvents(1, sample.members[0].conn, parseEvents("11+a 12+a")))
+		require.False(t, addFromSource(rule, new(cluster.Conn), parseEvents("11+b")), "an unknown process")
+		require.True(t, addFromSource(rule, sample.members[0].conn, parseEvents("11+a 12+a")))
 
 		for name, change := range map[string]func(*watchSpan){
 			"other cluster":                  func(s *watchSpan) { s.clusterID++ },
@@ -119,7 +120,7 @@ func TestCompletenessRule_LimitsWaitsForReferenceAndProbes(t *testing.T) {
 		checkAfter(3*time.Second - 1)
 		require.Zero(t, f.numSkipped(SkipNotCovered))
 
-		rule.addReferenceEvents(1, sample.members[0].conn, parseEvents("11+a 12+a"))
+		addFromSource(rule, sample.members[0].conn, parseEvents("11+a 12+a"))
 		checkAfter(3 * time.Second)
 		assert.Equal(t, 1, f.numSkipped(SkipNotCovered), "the reference watch has not reached revision 13")
 		assert.Equal(t, 1, int(testutil.ToFloat64(f.checker.metrics.checks[WatchCompleteness])))
@@ -174,7 +175,7 @@ func TestCompletenessRule_ReportsOnlyWithinOneHistory(t *testing.T) {
 				f := newReferenceFixture(t)
 				rule, now := f.checker.watchCompleteness, time.Now()
 				sample := f.awaitSameHistory()
-				rule.addReferenceEvents(1, sample.members[0].conn, parseEvents("11+a 12+a"))
+				addFromSource(rule, sample.members[0].conn, parseEvents("11+a 12+a"))
 				rule.submitSpan(f.spanFromSecondMember(10, 12, "12+a"))
 				rule.checkForMissingEvents(sample, false, now)
 				if events := f.checker.LatestEvents(); len(rule.suspects) != 1 || len(events) > 0 {
@@ -219,4 +220,16 @@ func TestCompletenessRule_BoundsQueuedSpans(t *testing.T) {
 			t.Errorf("queuedBytes = %d after all spans have expired, want 0", rule.queuedBytes)
 		}
 	})
+}
+
+// addFromSource delivers events to the rule from a reference watch on the given process of member 1, and
+// reports whether the rule has accepted them.
+func addFromSource(rule *watchCompletenessRule, conn *cluster.Conn, events []*mvccpb.Event) bool {
+	isAccepted := false
+	rule.cfg.OnReferenceEvents = func([]*mvccpb.Event) { isAccepted = true }
+	source := &cluster.Member{ID: 1}
+	rule.reference = referenceWatch{source: source}
+	rule.WatchStarted(source, feed.Position{Conn: conn})
+	rule.WatchAdvanced(source, changesOf(events))
+	return isAccepted
 }

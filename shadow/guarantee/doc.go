@@ -10,8 +10,8 @@
 // # Vocabulary
 //
 //   - A rule is the logic that checks one guarantee. It passes its results to the shared [recorder].
-//   - The tap (package proxy/tap) passes the messages of each client call, in parts of any size,
-//     to a [wire.CallInspector]. Inspectors run on the proxy's relay goroutines, so they must not block.
+//   - Package decode passes the messages of each client call to a [decode.Consumer]. Consumers run on
+//     the proxy's relay goroutines, so they must not block.
 //     All I/O is left to the goroutines of [Checker.Run].
 //   - A probe is a Status request that [cluster.Tracker] periodically sends to a member.
 //   - A history is the sequence of writes that revisions refer to. Restoring a backup starts a new
@@ -20,24 +20,24 @@
 //   - Revision skew means that members are at different revisions after the same raft log entry.
 //   - A watermark is the highest revision that one etcd process has been seen to return.
 //   - A span lists the events that a client's watch received for a range of revisions.
-//   - The reference watch is Parallax's own watch of all keys on one member.
+//   - The reference watch is the watch of package feed on one member.
 //
 // # Reads
 //
 // Suppose that member m1 acknowledges a put at revision 11, and m2 then serves a linearizable read
 // at revision 10:
 //
-//  1. The put's inspector (read_call.go) parses the response header (package wire), and raises
+//  1. The put's consumer (read_call.go) takes the response header, and raises
 //     m1's watermark to 11.
-//  2. The read's inspector takes a snapshot of the watermarks before m2 receives the request.
+//  2. The read's consumer takes a snapshot of the watermarks before m2 receives the request.
 //     The response is below 11, so the read is queued as a suspect (read_rule.go).
 //  3. A background goroutine queries both members (read.go). Once it has ruled out a restore and
 //     revision skew, it reports a violation of [LinearizableRead].
 //
 // # Watches
 //
-// The inspector of a Watch call (watch_stream.go) decodes its requests (watch_request.go) and
-// responses (watch_scanner.go) within a memory budget (watch_memory.go). Suppose that a watch has
+// The consumer of a Watch call (watch_stream.go) follows its requests (watch_request.go) and
+// responses (watch_response.go) within a memory budget (watch_memory.go). Suppose that a watch has
 // reached revision 10. Another event at revision 9 violates [WatchOrder], and is reported at once
 // (watch_order.go).
 //

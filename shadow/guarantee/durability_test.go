@@ -19,7 +19,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 	"github.com/etcd-parallax/parallax/shadow/compare"
-	"github.com/etcd-parallax/parallax/shadow/internal/wire"
+	"github.com/etcd-parallax/parallax/shadow/internal/decode"
 )
 
 func TestKeyRecord_IsContradictedBy(t *testing.T) {
@@ -275,11 +275,11 @@ func TestDurability_KeepsCheckpointUntilLossIsConfirmed(t *testing.T) {
 		})
 		wantNoLoss("a member catches up between the two rounds")
 
-		f.cfg.PanicGuard.SetPaused(true)
+		f.cfg.Pause.SetPaused(true)
 		f.restartWith(behind, f.members[2])
 		wantNoLoss("the comparisons are paused")
 
-		f.cfg.PanicGuard.SetPaused(false)
+		f.cfg.Pause.SetPaused(false)
 		tracker := f.cfg.Members
 		f.cfg.Members = otherClusterPinned{tracker}
 		wantNoLoss("the view does not describe the pinned cluster")
@@ -294,7 +294,7 @@ func TestDurability_CountsAcknowledgedWriteTowardQuorum(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newDurabilityFixture(t)
 		f.setRevisions(21)
-		otherCluster := wire.Header{ClusterID: kvClusterID + 1, MemberID: 2, Revision: 50}
+		otherCluster := decode.Header{ClusterID: kvClusterID + 1, MemberID: 2, Revision: 50}
 		f.readRule.ackedWrites.record(otherCluster)
 		f.pollDurability()
 		assert.Equal(t, int64(20), f.Checkpoint().QuorumRevision)

@@ -240,7 +240,7 @@ func (s *linearizableReadState) collectReadEvidence(ctx context.Context, shouldQ
 
 	// Confirmation compares two members: the member that served the read, and the member that was
 	// ahead of it.
-	if len(responded) >= 2 && !s.cfg.PanicGuard.IsPaused() {
+	if len(responded) >= 2 && !s.cfg.Pause.IsPaused() {
 		evidence.revisionsAtIndex = s.cfg.RevisionSkewDetector.RevisionsAtIndex(ctx, responded)
 	}
 
@@ -266,7 +266,7 @@ func (s *linearizableReadState) requestCurrentRevision(
 	defer release()
 
 	// Check for a pause last, because it may have begun during the wait for the slot.
-	if s.cfg.PanicGuard.IsPaused() {
+	if s.cfg.Pause.IsPaused() {
 		return cluster.ConnRevision{}, false
 	}
 

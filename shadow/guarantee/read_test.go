@@ -14,7 +14,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
-	"github.com/etcd-parallax/parallax/pkg/guard"
+	"github.com/etcd-parallax/parallax/shadow/pause"
 )
 
 // A readFixture connects a Checker to three fake members. The Checker does not
@@ -39,7 +39,7 @@ func newReadFixture(t *testing.T) *readFixture {
 	})
 	f := &readFixture{t: t, members: fake.Members}
 	f.Checker = New(Config{
-		Members: tracker, RevisionSkewDetector: f, PanicGuard: guard.New(nil, nil),
+		Members: tracker, RevisionSkewDetector: f, Pause: new(pause.Switch),
 		Registerer: prometheus.NewRegistry(),
 	})
 
@@ -257,7 +257,7 @@ func TestLinearizableRead_BacksOffAndDropsUnconfirmedRead(t *testing.T) {
 func TestLinearizableRead_DoesNotQueryMembersWhilePaused(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newReadFixture(t)
-		f.cfg.PanicGuard.SetPaused(true)
+		f.cfg.Pause.SetPaused(true)
 		f.suspectRead()
 		f.setRevisions(11, 11)
 		if _, ok := f.readRule.requestCurrentRevision(t.Context(), f.cfg.Members.View().Members[0]); ok {

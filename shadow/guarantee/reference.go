@@ -1,23 +1,20 @@
 package guarantee
 
-// This file maintains the reference watch, which is Parallax's own watch of all keys on one member.
-// Client watches are compared with it to find missing events. It always starts at that member's
-// current revision, so an interruption leaves a gap in the retained events (see referenceEventRing)
-// instead of making a member replay its history.
+// This file chooses the member whose changes serve as the reference watch. Client watches are compared
+// with it to find missing events. An interruption leaves a gap in the retained events (see
+// referenceEventRing) instead of making a member replay its history.
 
 import (
-	"context"
 	"errors"
-	"sync"
-	"sync/atomic"
+	"slices"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
-	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/shadow/feed"
 )
 
 const (
@@ -34,7 +31,6 @@ const (
 )
 
 var (
-	errReferencePaused  = errors.New("comparisons are paused")
 	errSourceLost       = errors.New("the connection to the member or to a majority of the voters was lost")
 	errReferenceStalled = errors.New("the watch fell behind the majority of the members")
 )
@@ -46,55 +42,110 @@ func newReferenceRevisionGauge(r prometheus.Registerer) prometheus.Gauge {
 	})
 }
 
-// runReferenceWatch maintains the reference watch, and recreates it whenever it ends. It runs until
-// ctx is canceled.
-func (r *watchCompletenessRule) runReferenceWatch(ctx context.Context) {
-	cfg := r.cfg
-	var failedID quorum.MemberID
-	var wasDenied bool
-	var backoff time.Duration
-	for delay := minReferenceBackoff; ; {
-		select {
-		case <-ctx.Done():
-			return
-		case <-time.After(delay):
-		}
+// A referenceWatch is the rule's subscription to one member. The zero value has no member.
+type referenceWatch struct {
+	source   *cluster.Member
+	chosenAt time.Time
+	position feed.Position // zero until the watch has started
+	stall    watchStallDetector
+}
 
-		view := cfg.Members.View()
-		source := view.Member(r.chooseReferenceMember(sampleClusterStatus(view), failedID))
-		if source == nil || cfg.PanicGuard.IsPaused() {
-			// No request was sent, so there is no need to back off.
-			delay = minReferenceBackoff
-			continue
-		}
+// referenceFailures paces the attempts to start a reference watch.
+type referenceFailures struct {
+	lastID    quorum.MemberID
+	wasDenied bool
+	backoff   time.Duration
+	retryAt   time.Time
+}
 
-		startedAt := time.Now()
-		err := r.watchReferenceMember(ctx, source)
-		if ctx.Err() != nil || errors.Is(err, errReferencePaused) {
-			// A pause or a shutdown is not the member's failure. On shutdown, the select above
-			// returns.
-			backoff = 0
-			delay = minReferenceBackoff
-			continue
-		}
+// reviewReference gives up a reference watch that is of no more use, chooses a new source if that is due,
+// and returns the members that the rule needs from the feed.
+func (r *watchCompletenessRule) reviewReference(sample clusterStatusSample, now time.Time) []quorum.MemberID {
+	r.mu.Lock()
+	defer r.mu.Unlock()
 
-		// A denial repeats until an operator grants the permission, so warn only the first time.
-		isDenied := errors.Is(err, cluster.ErrWatchDenied)
-		switch {
-		case !isDenied:
-			cfg.Logger.Info("the reference watch ended and will be created again", "member", source.Name, "error", err)
-		case !wasDenied:
-			cfg.Logger.Warn("etcd denied permission to watch all keys, so --check-watch-completeness has no effect",
-				"hint", "set --user if etcd requires authentication, and grant that user's role read permission on "+
-					`all keys: etcdctl role grant-permission ROLE read "" --prefix`)
-		}
-		failedID = source.ID
-		wasDenied = isDenied
+	switch w := &r.reference; {
+	case r.cfg.Pause.IsPaused():
+		r.setReference(referenceWatch{})
+		r.failures.backoff = 0
+	case w.source == nil && !now.Before(r.failures.retryAt):
+		source := sample.view.Member(r.chooseReferenceMember(sample, r.failures.lastID))
+		r.setReference(referenceWatch{source: source, chosenAt: now})
+	case w.source == nil:
+	case w.source.Liveness() < cluster.Responding || !r.sameHistoryProcesses.contains(w.source.ID, w.source.Conn()):
+		r.failReference(errSourceLost, now)
+	case w.stall.isStalled(w.position.Revision, sample, now):
+		r.failReference(errReferenceStalled, now)
+	}
 
-		backoff = nextReferenceBackoff(backoff, time.Since(startedAt), isDenied)
-		delay = backoff
+	if r.reference.source == nil {
+		return nil
+	}
+	return []quorum.MemberID{r.reference.source.ID}
+}
+
+// setReference replaces the reference watch. r.mu must be held.
+func (r *watchCompletenessRule) setReference(w referenceWatch) {
+	r.reference = w
+	r.referenceRevision.Set(float64(w.position.Revision))
+}
+
+// failReference gives up the reference watch because of err. r.mu must be held.
+func (r *watchCompletenessRule) failReference(err error, now time.Time) {
+	// A denial repeats until an operator grants the permission, so warn only the first time.
+	w, isDenied := r.reference, errors.Is(err, cluster.ErrWatchDenied)
+	switch {
+	case !isDenied:
+		r.cfg.Logger.Info("the reference watch ended and will be created again", "member", w.source.Name, "error", err)
+	case !r.failures.wasDenied:
+		r.cfg.Logger.Warn("etcd denied permission to watch all keys, so --check-watch-completeness has no effect",
+			"hint", "set --user if etcd requires authentication, and grant that user's role read permission on "+
+				`all keys: etcdctl role grant-permission ROLE read "" --prefix`)
+	}
+
+	backoff := nextReferenceBackoff(r.failures.backoff, now.Sub(w.chosenAt), isDenied)
+	r.failures = referenceFailures{w.source.ID, isDenied, backoff, now.Add(backoff)}
+	r.setReference(referenceWatch{})
+}
+
+// WatchStarted implements [feed.Subscriber].
+func (r *watchCompletenessRule) WatchStarted(m *cluster.Member, start feed.Position) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if w := r.reference; w.isFrom(m) {
+		w.position = start
+		r.setReference(w)
 	}
 }
+
+// WatchAdvanced implements [feed.Subscriber]. It accepts changes only from a process that is known to share
+// the cluster's history (see [sameHistoryProcessSet]).
+func (r *watchCompletenessRule) WatchAdvanced(m *cluster.Member, changes []feed.Change) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	w := r.reference
+	if !w.isFrom(m) || !r.sameHistoryProcesses.contains(m.ID, w.position.Conn) {
+		return
+	}
+
+	for _, change := range changes {
+		r.referenceEvents.add(change)
+		w.position.Revision = change.Revision()
+	}
+	r.cfg.OnReferenceEvents(slices.Concat(changes...))
+	r.setReference(w)
+}
+
+// WatchEnded implements [feed.Subscriber].
+func (r *watchCompletenessRule) WatchEnded(m *cluster.Member, err error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.reference.isFrom(m) && err != nil {
+		r.failReference(err, time.Now())
+	}
+}
+
+func (w referenceWatch) isFrom(m *cluster.Member) bool { return w.source != nil && w.source.ID == m.ID }
 
 // nextReferenceBackoff returns how long to wait before recreating a reference watch that failed
 // after running for watchDuration. previous is the delay after the preceding failure, or 0 if there
@@ -115,12 +166,10 @@ func nextReferenceBackoff(previous, watchDuration time.Duration, isDenied bool) 
 // if none is eligible. A member is eligible if it is a voter, has a leader, and is known to share
 // the cluster's history (see [sameHistoryProcessSet]). The leader is preferred, because it usually
 // applies a write first. lastFailedSourceID, the member on which the watch last failed, is chosen
-// only if there is no alternative.
+// only if there is no alternative. r.mu must be held.
 func (r *watchCompletenessRule) chooseReferenceMember(
 	sample clusterStatusSample, lastFailedSourceID quorum.MemberID,
 ) quorum.MemberID {
-	r.mu.Lock()
-	defer r.mu.Unlock()
 	var chosen quorum.MemberID
 	for _, m := range sample.members {
 		if !m.isVoter || m.leaderAndTerm.leaderID == 0 || !r.sameHistoryProcesses.contains(m.id, m.conn) {
@@ -132,109 +181,6 @@ func (r *watchCompletenessRule) chooseReferenceMember(
 		}
 	}
 	return chosen
-}
-
-// watchReferenceMember runs the reference watch on source until the watch fails or has to be given
-// up, and returns the cause. The watch is given up if the comparisons are paused, if canWatch rejects
-// source, or if the watch stalls.
-func (r *watchCompletenessRule) watchReferenceMember(ctx context.Context, source *cluster.Member) error {
-	// Deferred calls run in reverse order, so the receiver is canceled before we wait for it.
-	var wg sync.WaitGroup
-	defer wg.Wait()
-	ctx, cancel := context.WithCancelCause(ctx)
-	defer cancel(nil)
-
-	// Receiving blocks for as long as the member is silent, so it gets its own goroutine while this
-	// goroutine checks the watch's health. The receiver's error becomes the cause of ctx.
-	var position atomic.Int64
-	wg.Go(func() {
-		defer cancel(nil) // in case of a panic
-		r.cfg.PanicGuard.RunWithRecover(func() { cancel(r.receiveReferenceEvents(ctx, source, &position)) })
-	})
-
-	ticker := time.NewTicker(completenessInterval)
-	defer ticker.Stop()
-	var stall watchStallDetector
-	for {
-		select {
-		case <-ctx.Done():
-			return context.Cause(ctx)
-		case <-ticker.C:
-		}
-
-		sample := sampleClusterStatus(r.cfg.Members.View())
-		switch {
-		case r.cfg.PanicGuard.IsPaused():
-			return errReferencePaused
-		case !r.canWatch(source):
-			// Give up the watch. Closing its stream also keeps it from delaying the shutdown of the
-			// source member.
-			return errSourceLost
-		case stall.isStalled(position.Load(), sample, time.Now()):
-			return errReferenceStalled
-		}
-	}
-}
-
-// canWatch reports whether source can serve the reference watch: it responded to the last probe,
-// and its current process is known to share the cluster's history (see [sameHistoryProcessSet]).
-func (r *watchCompletenessRule) canWatch(source *cluster.Member) bool {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	return source.Liveness() >= cluster.Responding && r.sameHistoryProcesses.contains(source.ID, source.Conn())
-}
-
-// receiveReferenceEvents creates the reference watch on source, and passes its events to
-// r.referenceEvents and [Config.OnReferenceEvents] until the watch fails. It stores the highest
-// revision that the watch has reached in position.
-func (r *watchCompletenessRule) receiveReferenceEvents(
-	ctx context.Context, source *cluster.Member, position *atomic.Int64,
-) error {
-	watch, err := source.Watch(ctx)
-	if err != nil {
-		return err
-	}
-
-	advanceTo := func(revision int64) {
-		// Events can be older than the create response's revision, so never move backward. This
-		// goroutine is the only writer of position.
-		position.Store(max(position.Load(), revision))
-		r.referenceRevision.Set(float64(position.Load()))
-	}
-	advanceTo(watch.CreatedRevision)
-	defer r.referenceRevision.Set(0)
-
-	for {
-		events, err := watch.Next()
-		if err != nil {
-			return err
-		}
-		if len(events) == 0 {
-			continue
-		}
-
-		if !r.addReferenceEvents(source.ID, watch.Conn, events) {
-			return errSourceLost
-		}
-		r.cfg.OnReferenceEvents(events)
-		advanceTo(events[len(events)-1].GetKv().GetModRevision())
-	}
-}
-
-// addReferenceEvents adds events from the reference watch to r.referenceEvents. The member ID and
-// the connection identify the etcd process that sent them. If that process is not known to share
-// the cluster's history (see [sameHistoryProcessSet]), addReferenceEvents adds nothing and returns
-// false.
-func (r *watchCompletenessRule) addReferenceEvents(
-	id quorum.MemberID, conn *cluster.Conn, events []*mvccpb.Event,
-) bool {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if !r.sameHistoryProcesses.contains(id, conn) {
-		return false
-	}
-	r.referenceEvents.add(events)
-	return true
 }
 
 // A watchStallDetector notices a watch that stays open but does not keep up, for example because

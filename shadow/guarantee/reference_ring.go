@@ -4,7 +4,7 @@ import (
 	"slices"
 	"sort"
 
-	"go.etcd.io/etcd/api/v3/mvccpb"
+	"github.com/etcd-parallax/parallax/shadow/feed"
 )
 
 const (
@@ -39,29 +39,16 @@ type referenceEventRing struct {
 	latestRevision int64
 }
 
-// add passes the events of one response to addRevision, one revision at a time. It ignores
-// revisions at or below r.latestRevision, which arrive if the watch has moved to a lagging member,
-// or because of etcd issue 15271.
-func (r *referenceEventRing) add(events []*mvccpb.Event) {
-	for len(events) > 0 {
-		revision := events[0].GetKv().GetModRevision()
-		n := 1
-		for n < len(events) && events[n].GetKv().GetModRevision() == revision {
-			n++
-		}
-		if revision > r.latestRevision {
-			r.addRevision(revision, events[:n])
-		}
-		events = events[n:]
+// add appends the events of one revision, and evicts the oldest revisions to stay within r.maxBytes. It
+// ignores a revision at or below r.latestRevision, which arrives if the watch has moved to a lagging member.
+//
+// It keeps only the last event of each key: a transaction can change a key twice, and a compaction at its
+// revision legitimately removes the earlier change, so a client may not receive it.
+func (r *referenceEventRing) add(events feed.Change) {
+	if events.Revision() <= r.latestRevision {
+		return
 	}
-}
-
-// addRevision appends the events of one revision, and evicts the oldest revisions to stay within
-// r.maxBytes. It keeps only the last event of each key: a transaction can change a key twice, and a
-// compaction at its revision legitimately removes the earlier change, so a client may not receive
-// it.
-func (r *referenceEventRing) addRevision(revision int64, events []*mvccpb.Event) {
-	r.latestRevision = revision
+	r.latestRevision = events.Revision()
 	seen := map[string]bool{}
 	for _, event := range slices.Backward(events) {
 		key := string(event.GetKv().GetKey())
@@ -69,12 +56,7 @@ func (r *referenceEventRing) addRevision(revision int64, events []*mvccpb.Event)
 			continue
 		}
 		seen[key] = true
-		id := watchEvent{
-			revision: revision,
-			keyHash:  hashKey(event.GetKv().GetKey()),
-			isDelete: event.GetType() == mvccpb.Event_DELETE,
-		}
-		r.entries = append(r.entries, referenceWatchEvent{watchEvent: id, key: key})
+		r.entries = append(r.entries, referenceWatchEvent{watchEvent: watchEventOf(event), key: key})
 		r.numBytes += ringEntryOverhead + len(key)
 	}
 

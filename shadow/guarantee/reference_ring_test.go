@@ -7,6 +7,8 @@ import (
 	"testing"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
+
+	"github.com/etcd-parallax/parallax/shadow/feed"
 )
 
 // parseEvents converts a list such as "5+a 6-b" to a put of the key a at
@@ -49,10 +51,28 @@ func TestReferenceEventRing_Add(t *testing.T) {
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			ring := referenceEventRing{maxBytes: maxBytes}
-			ring.add(parseEvents(tc.events))
+			addEvents(&ring, parseEvents(tc.events))
 			if got := formatEntries(ring.between(0, 100)...); got != tc.want || ring.numBytes > maxBytes {
 				t.Errorf("the ring holds %q in %d bytes, want %q in at most %d", got, ring.numBytes, tc.want, maxBytes)
 			}
 		})
 	}
+}
+
+func addEvents(ring *referenceEventRing, events []*mvccpb.Event) {
+	for _, change := range changesOf(events) {
+		ring.add(change)
+	}
+}
+
+// changesOf groups each run of events with the same revision.
+func changesOf(events []*mvccpb.Event) (changes []feed.Change) {
+	for len(events) > 0 {
+		n := 1
+		for n < len(events) && events[n].GetKv().GetModRevision() == events[0].GetKv().GetModRevision() {
+			n++
+		}
+		changes, events = append(changes, events[:n]), events[n:]
+	}
+	return changes
 }

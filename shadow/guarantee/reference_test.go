@@ -22,6 +22,8 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 	"github.com/etcd-parallax/parallax/pkg/guard"
+	"github.com/etcd-parallax/parallax/shadow/feed"
+	"github.com/etcd-parallax/parallax/shadow/pause"
 )
 
 // A referenceFixture is a Checker with the reference watch enabled, for three
@@ -65,9 +67,11 @@ func newReferenceFixture(t *testing.T) *referenceFixture {
 		Members:                f.tracker,
 		RevisionSkewDetector:   &readFixture{members: f.fakes},
 		PanicGuard:             guard.New(slog.Default(), t.Fail),
+		Pause:                  new(pause.Switch),
 		Logger:                 slog.New(slog.NewTextHandler(&f.log, nil)),
 		Registerer:             prometheus.NewRegistry(),
 		CheckWatchCompleteness: true,
+		Feed:                   feed.New(f.tracker, nil),
 		OnReferenceEvents:      f.ObserveReferenceWatchEvents,
 		HistoriesDiffer:        func() bool { return false },
 	})
@@ -155,7 +159,7 @@ func TestReferenceWatch_IsCreatedAgainOnAnotherMember(t *testing.T) {
 				if second.fake == first.fake {
 					t.Errorf("both watches are on member %v", first.fake.ID)
 				}
-				second.send(&pb.WatchResponse{Events: parseEvents("21+a")})
+				second.send(&pb.WatchResponse{Events: parseEvents("11+a")})
 				f.waitFor("the event to be observed", func() bool { return f.numObserved.Load() == 1 })
 			})
 		})
@@ -177,13 +181,13 @@ func TestReferenceWatch_LastsUntilPause(t *testing.T) {
 		first.send(&pb.WatchResponse{Events: parseEvents("9+a")})
 		assert.Equal(t, 12, revisionAfterSecond())
 
-		f.checker.cfg.PanicGuard.SetPaused(true)
+		f.checker.cfg.Pause.SetPaused(true)
 		rule.submitSpan(f.spanFromSecondMember(10, 12, ""))
 		assert.Zero(t, revisionAfterSecond())
 		assert.Empty(t, f.watches)
 		assert.Zero(t, promtestutil.ToFloat64(f.checker.metrics.checks[WatchCompleteness]))
 
-		f.checker.cfg.PanicGuard.SetPaused(false)
+		f.checker.cfg.Pause.SetPaused(false)
 		f.nextWatch()
 		assert.Empty(t, f.log.String(), "a pause is not a failure")
 	})
@@ -260,8 +264,8 @@ func TestReferenceWatch_RevealsMissingEvent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newReferenceFixture(t)
 		f.run().send(&pb.WatchResponse{Events: parseEvents("11-a 12+a")})
-		stream := f.checker.NewInspector(f.fakes[1].Endpoint())(pb.Watch_Watch_FullMethodName)
-		client := watchFixture{tb: t, stream: stream, partSize: 100}
+		client := watchFixture{tb: t, checker: f.checker, partSize: 100}
+		client.openStreamTo(f.fakes[1].Endpoint())
 		header := &pb.ResponseHeader{ClusterId: kvClusterID, MemberId: 2, Revision: 12}
 		client.mustFeed(
 			createRequestWith(&pb.WatchCreateRequest{Key: []byte("a"), StartRevision: 11}),

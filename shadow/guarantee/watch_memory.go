@@ -22,7 +22,7 @@ const (
 	maxIdleEvents = 8
 
 	// streamOverhead is the number of bytes that are reserved for a watchStream struct, its map at
-	// the smallest size, and the buffers for keys and the header in its scanner.
+	// the smallest size, and the key in its current response.
 	streamOverhead = 3 << 10
 	// watchOverhead is the number of bytes that are reserved for a watch struct, its list element
 	// and its selector, not counting the selector's keys.

@@ -282,13 +282,13 @@ func FuzzWatchStream_ArbitraryMessages(f *testing.F) {
 
 	f.Fuzz(func(t *testing.T, input []byte) {
 		fixture := newWatchFixture(t)
-		for isActive := true; isActive && len(input) >= 2; {
+		for len(input) >= 2 {
 			flags, size := int(input[0]), min(int(input[1]), len(input)-2)
 			feed := fixture.stream.ResponseData
 			if flags%2 == 1 {
 				feed = fixture.stream.RequestData
 			}
-			isActive = feedInParts(feed, input[2:2+size], 1+flags/2)
+			feedInParts(feed, input[2:2+size], 1+flags/2)
 			input = input[2+size:]
 		}
 		fixture.end()

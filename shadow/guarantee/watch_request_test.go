@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestDecodeWatchRequest_RejectsAmbiguousEncodings(t *testing.T) {
+func TestWatchStream_StopsAtAmbiguousEncodings(t *testing.T) {
 	create, cancel := encodeWatchMessage(t, createRequest(3)), encodeWatchMessage(t, cancelRequest(0))
 	for name, tc := range map[string]struct {
 		message []byte
@@ -23,7 +23,9 @@ func TestDecodeWatchRequest_RejectsAmbiguousEncodings(t *testing.T) {
 		"truncated":                {create[:len(create)-1], false},
 		"number overflowing int32": {wrapInFields([]byte{0x98, 0x80, 0x80, 0x80, 0x80, 0x01, 0x05}, 1), false},
 	} {
-		if _, got := decodeWatchRequest(tc.message); got != tc.want {
+		f := newWatchFixture(t)
+		feedInParts(f.stream.RequestData, tc.message, 1)
+		if got := f.isChecking(); got != tc.want {
 			t.Errorf("%s: got %t, want %t", name, got, tc.want)
 		}
 	}

@@ -4,6 +4,8 @@ import (
 	"hash/maphash"
 	"time"
 
+	"go.etcd.io/etcd/api/v3/mvccpb"
+
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/pkg/endpoint"
 )
@@ -47,6 +49,11 @@ type watchEvent struct {
 	isDelete bool
 }
 
+func watchEventOf(event *mvccpb.Event) watchEvent {
+	kv := event.GetKv()
+	return watchEvent{kv.GetModRevision(), hashKey(kv.GetKey()), event.GetType() != mvccpb.Event_PUT}
+}
+
 // A watchEventSelector describes the events that a watch has requested.
 type watchEventSelector struct {
 	// key and rangeEnd have the same meaning as in a WatchCreateRequest, except that key is never
@@ -73,20 +80,8 @@ func (s *watchEventSelector) matches(key string, isDelete bool) bool {
 	}
 }
 
-// maxScannedKeySize is the number of bytes of an event's key that are examined. A longer key is
-// hashed by its prefix and length, and is omitted from violations.
-const maxScannedKeySize = 512
-
 var keyHashSeed = maphash.MakeSeed()
 
 // hashKey returns the hash by which a [watchEvent] identifies key. A collision can hide a missing
 // event, but cannot make a delivered one appear missing.
-func hashKey(key []byte) uint64 {
-	return hashKeyPrefix(key[:min(len(key), maxScannedKeySize)], len(key))
-}
-
-// hashKeyPrefix is like [hashKey] for a key of fullKeySize bytes, of which prefix holds the first
-// [maxScannedKeySize].
-func hashKeyPrefix(prefix []byte, fullKeySize int) uint64 {
-	return maphash.Bytes(keyHashSeed, prefix) + uint64(fullKeySize)
-}
+func hashKey(key []byte) uint64 { return maphash.Bytes(keyHashSeed, key) }

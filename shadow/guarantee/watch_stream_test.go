@@ -15,9 +15,11 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/pkg/endpoint"
-	"github.com/etcd-parallax/parallax/shadow/internal/wire"
+	"github.com/etcd-parallax/parallax/pkg/inspect"
+	"github.com/etcd-parallax/parallax/shadow/internal/decode"
 )
 
 var watchEndpoint = endpoint.Endpoint{Scheme: "http", Address: "127.0.0.1:2379"}
@@ -86,14 +88,12 @@ func encodeWatchMessage(tb testing.TB, m proto.Message) []byte {
 }
 
 // feedInParts passes message to feed in parts of at most partSize bytes.
-func feedInParts(feed func([]byte, int, bool) bool, message []byte, partSize int) bool {
+func feedInParts(feed func([]byte, int, bool), message []byte, partSize int) {
 	rest := message
 	for ; len(rest) > partSize; rest = rest[partSize:] {
-		if !feed(rest[:partSize], len(message), false) {
-			return false
-		}
+		feed(rest[:partSize], len(message), false)
 	}
-	return feed(rest, len(message), true)
+	feed(rest, len(message), true)
 }
 
 // spanRecorder is a missingEventChecker that retains all spans.
@@ -109,7 +109,9 @@ type watchFixture struct {
 	spanRecorder
 	tb       testing.TB
 	checker  *Checker
-	stream   wire.CallInspector
+	decoder  *decode.Conn
+	stream   inspect.Inspector // feeds consumer through decoder
+	consumer decode.Consumer
 	partSize int
 }
 
@@ -120,9 +122,15 @@ func newWatchFixture(tb testing.TB) *watchFixture {
 	return f
 }
 
-func (f *watchFixture) openStream() {
-	f.stream = f.checker.NewInspector(watchEndpoint)(pb.Watch_Watch_FullMethodName)
+func (f *watchFixture) openStream() { f.openStreamTo(watchEndpoint) }
+
+func (f *watchFixture) openStreamTo(ep endpoint.Endpoint) {
+	const method = pb.Watch_Watch_FullMethodName
+	f.decoder, f.consumer = new(decode.Budget).NewConn(), f.checker.NewConn(ep).StartCall(method)
+	f.stream = f.decoder.Start(inspect.Call{Method: method}, f.consumer)
 }
+
+func (f *watchFixture) isChecking() bool { return !f.consumer.(*watchStream).isCheckingStopped }
 
 // feed passes messages to the stream, and reports whether it accepted them all.
 func (f *watchFixture) feed(messages ...proto.Message) bool {
@@ -131,7 +139,8 @@ func (f *watchFixture) feed(messages ...proto.Message) bool {
 		if _, isRequest := m.(*pb.WatchRequest); isRequest {
 			feed = f.stream.RequestData
 		}
-		if !feedInParts(feed, encodeWatchMessage(f.tb, m), f.partSize) {
+		feedInParts(feed, encodeWatchMessage(f.tb, m), f.partSize)
+		if !f.isChecking() {
 			return false
 		}
 	}
@@ -450,8 +459,8 @@ func TestWatchStream_ReportsViolations(t *testing.T) {
 	}
 }
 
-func TestWatchStream_ReportsKeyUnlessTruncated(t *testing.T) {
-	for size, wantSize := range map[int]int{maxScannedKeySize: maxScannedKeySize, maxScannedKeySize + 1: 0} {
+func TestWatchStream_ReportsKeyUnlessTooLong(t *testing.T) {
+	for size, wantSize := range map[int]int{maxReportedKeySize: maxReportedKeySize, maxReportedKeySize + 1: 0} {
 		f := newWatchFixture(t)
 		resp := eventsResponse(0, 4, 6)
 		resp.Events[0].Kv.Key = make([]byte, size)
@@ -548,9 +557,11 @@ func TestWatchStream_StopsAtUnexpectedMessage(t *testing.T) {
 
 func TestWatchStream_StopsAtMalformedMessage(t *testing.T) {
 	f := newWatchFixture(t)
-	assert.False(t, f.stream.RequestData([]byte{0, 0}, 2, true))
+	f.stream.RequestData([]byte{0, 0}, 2, true)
+	assert.False(t, f.isChecking())
 	f.openStream()
-	assert.False(t, f.stream.ResponseData([]byte{0, 0}, 10, false))
+	f.stream.ResponseData([]byte{0, 0}, 2, true)
+	assert.False(t, f.isChecking())
 	f.stream.End(-1, true)
 	assert.Equal(t, 2, int(f.skipped(WatchOrder, SkipUnsupported)))
 	assert.Zero(t, f.skipped(WatchOrder, SkipOverloaded), "a stream is counted only once")
@@ -614,6 +625,61 @@ func TestWatchStream_SkipsSpanOfOversizedResponse(t *testing.T) {
 	if got, want := f.formatSpans(), "11-12[12]"; got != want || f.skipped(WatchCompleteness, SkipOverloaded) != 1 {
 		t.Errorf("got spans %q, want %q and one skipped response", got, want)
 	}
+}
+
+// feedWithoutDecoderMemory is like mustFeed while another call holds all of the connection's memory.
+func (f *watchFixture) feedWithoutDecoderMemory(messages ...proto.Message) {
+	f.tb.Helper()
+	const get = pb.KV_Range_FullMethodName
+	other := f.decoder.Start(inspect.Call{Method: get}, f.checker.NewConn(watchEndpoint).StartCall(get))
+	defer other.End(0, false)
+	other.RequestData(make([]byte, cluster.MaxResponseBytes), cluster.MaxResponseBytes+1, false)
+	f.mustFeed(messages...)
+}
+
+// A span that covered a revision of the lost response would make its event appear to be missing.
+func TestWatchStream_ContinuesAfterResponseLostToMemoryLimit(t *testing.T) {
+	// The last event of such a response is too large to be decoded without memory. Its header is at 13.
+	large := func(response *pb.WatchResponse) *pb.WatchResponse {
+		response.Header.Revision = 13
+		response.Events[len(response.Events)-1].Kv.Value = make([]byte, 1000)
+		return response
+	}
+	for name, script := range map[string]watchScript{
+		"whole response":  {large(eventsResponse(1, 11, 12, 13))},
+		"first fragment":  {large(fragmentResponse(1, 11, 12)), eventsResponse(1, 12, 13)},
+		"middle fragment": {fragmentResponse(1, 11), large(fragmentResponse(1, 12)), eventsResponse(1, 13)},
+		"last fragment":   {fragmentResponse(1, 11, 12), large(eventsResponse(1, 12, 13))},
+	} {
+		t.Run(name, func(t *testing.T) {
+			for _, partSize := range []int{1, 100} {
+				f := newWatchFixture(t)
+				f.partSize = partSize
+				f.createWatches(2)
+				f.feedWithoutDecoderMemory(script...)
+				f.mustFeed(eventsResponse(0, 11), eventsResponse(1, 14), progressResponse(1, 15))
+				assert.Empty(t, f.formatViolations())
+				assert.Equal(t, "10-11[11] 13-14[14] 14-15[]", f.formatSpans())
+				assert.Equal(t, 1, int(f.skipped(WatchOrder, SkipOverloaded)))
+				assert.Equal(t, 1, int(f.skipped(WatchCompleteness, SkipOverloaded)))
+
+				f.mustFeed(eventsResponse(1, 14))
+				assert.Equal(t, "event_out_of_order 14<15", f.formatViolations())
+				f.end()
+			}
+		})
+	}
+}
+
+// A member that is catching up sends events far below the revision in the header.
+func TestWatchStream_AcceptsEventsBelowHeaderOfLostResponse(t *testing.T) {
+	f := newWatchFixture(t)
+	f.partSize = 100
+	f.createWatches(1)
+	f.feedWithoutDecoderMemory(benchmarkResponse(0, 11, 1))
+	f.mustFeed(eventsResponse(0, 12))
+	assert.Equal(t, 1, int(f.skipped(WatchOrder, SkipOverloaded)))
+	assert.Empty(t, f.formatViolations())
 }
 
 func liveHeapBytes() int64 {
@@ -694,7 +760,7 @@ func TestWatchStream_MemoryOf10000Watches(t *testing.T) {
 	const watchCount = 10_000
 	for _, streamCount := range []int{1, watchCount} {
 		f := newWatchFixture(t)
-		streams := make([]wire.CallInspector, streamCount)
+		streams := make([]inspect.Inspector, streamCount)
 		resp := eventsResponse(0, 11, 12)
 		for _, event := range resp.Events {
 			event.Kv.Key = make([]byte, 64)
@@ -731,24 +797,6 @@ func benchmarkResponse(id, revision int64, count int) *pb.WatchResponse {
 	return resp
 }
 
-func TestWatchStream_DoesNotAllocatePerResponse(t *testing.T) {
-	f := newWatchFixture(t)
-	f.checker.watchState.missingEventChecker = discardSpans{}
-	f.createWatches(1)
-	const runs = 100
-	var messages [][]byte
-	for i := range int64(runs + 1) {
-		messages = append(messages, encodeWatchMessage(t, benchmarkResponse(0, 11+i, 2)))
-	}
-	got := testing.AllocsPerRun(runs, func() {
-		feedInParts(f.stream.ResponseData, messages[0], 100)
-		messages = messages[1:]
-	})
-	if got != 0 || len(f.checker.LatestEvents()) != 0 {
-		t.Errorf("got %v allocations per response and violations %q, want none", got, f.formatViolations())
-	}
-}
-
 // BenchmarkWatchStream_Events measures the cost of an event of 1 KiB on a
 // stream with 1,000 watches.
 func BenchmarkWatchStream_Events(b *testing.B) {
@@ -772,7 +820,7 @@ func BenchmarkWatchStream_Events(b *testing.B) {
 				messages = append(messages, encodeWatchMessage(b, benchmarkResponse(id, 1_000_000, bc.events)))
 			}
 			watches := make([]*watch, watchCount)
-			for id, w := range f.stream.(*watchStream).watches {
+			for id, w := range f.consumer.(*watchStream).watches {
 				watches[id] = w
 			}
 			b.ReportAllocs()

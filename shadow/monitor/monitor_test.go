@@ -20,8 +20,8 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
-	"github.com/etcd-parallax/parallax/pkg/guard"
 	"github.com/etcd-parallax/parallax/shadow/divergence"
+	"github.com/etcd-parallax/parallax/shadow/pause"
 )
 
 func addZombie(resp any) {
@@ -215,8 +215,8 @@ func TestMonitor_OnlyForgetsRemovedMembersWhilePaused(t *testing.T) {
 		h.pollUntil("requests", func() bool { return h.numRequests("3") > 0 })
 		before := h.numRequests("1")
 
-		h.cfg.Guard = guard.New(nil, nil)
-		h.cfg.Guard.SetPaused(true)
+		h.cfg.Pause = new(pause.Switch)
+		h.cfg.Pause.SetPaused(true)
 		h.Members[2].Update(func(m *etcdtest.Member) { m.Removed = true })
 		h.pollUntil("the member's metrics to be deleted", func() bool {
 			return h.sumMetric("parallax_monitor_member_covered", "3") == 0

@@ -72,7 +72,7 @@ var errNoResult = errors.New("the request has no result")
 func send[T any](
 	ctx context.Context, m *Monitor, timeout time.Duration, rpc func(context.Context) cluster.Response[T],
 ) cluster.Response[T] {
-	if m.cfg.Guard.IsPaused() || ctx.Err() != nil {
+	if m.cfg.Pause.IsPaused() || ctx.Err() != nil {
 		return cluster.Response[T]{Err: errNoResult}
 	}
 

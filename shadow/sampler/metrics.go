@@ -15,7 +15,7 @@ const (
 	dropPaused           outcome = "paused"            // sampling is off or paused
 	dropRateLimited      outcome = "rate_limited"      // over a rate limit, or the loop cannot keep up
 	dropQueueFull        outcome = "queue_full"        // over queueSize or maxQueueBytes
-	dropMemory           outcome = "memory"            // over maxConnBytes or maxTotalBytes
+	dropMemory           outcome = "memory"            // a message did not fit into the memory for decoding
 	dropIncomplete       outcome = "incomplete"        // the call was interrupted, or its request is ambiguous
 	dropRecentlyVerified outcome = "recently_verified" // in the cache, whether verified or only sampled
 	dropBrokenRead       outcome = "broken_read"       // the key may have crashed a member

@@ -1,16 +1,20 @@
 package sampler
 
 import (
+	"fmt"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/hashicorp/golang-lru/v2/simplelru"
 	"github.com/prometheus/client_golang/prometheus"
-	promtest "github.com/prometheus/client_golang/prometheus/testutil"
 	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
+	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/pkg/inspect"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 )
 
@@ -21,19 +25,33 @@ func newIdleSampler(readsPerSecond float64) *Sampler {
 	return New(Config{Comparer: compare.NewComparer(limit, nil), Metrics: NewMetrics(prometheus.NewRegistry())})
 }
 
+// newIdleLoop returns a loop that can accept the samples of s.
+func newIdleLoop(s *Sampler) *loop {
+	return &loop{Sampler: s, cache: testutil.Must(simplelru.NewLRU[cacheKey, time.Time](1, nil))}
+}
+
 func TestSampler_BoundsQueue(t *testing.T) {
-	for size, capacity := range map[int]int{1: queueSize, maxQueueBytes / 8: 8} {
-		s := newIdleSampler(10)
-		call := Call{Method: putMethod, Request: make([]byte, size)}
+	var longKeys []string
+	for i := range 128 {
+		longKeys = append(longKeys, fmt.Sprintf("%*d", maxKeyBytes, i))
+	}
+	large := newCall(txnMethod, &pb.TxnRequest{Success: putOps(longKeys...)}, &pb.TxnResponse{Header: header})
+	probe := newIdleSampler(unlimitedRate)
+	observe(probe, large)
+	largeBytes := int(probe.queuedBytes.Load())
+	require.Greater(t, largeBytes, len(longKeys)*maxKeyBytes)
+
+	for capacity, call := range map[int]testCall{queueSize: putCall("a"), maxQueueBytes / largeBytes: large} {
+		s := newIdleSampler(unlimitedRate)
 		for range capacity + 3 {
-			s.Observe(call)
+			observe(s, call)
 		}
-		(&loop{Sampler: s}).accept(<-s.queue) // This makes room for exactly one more.
-		s.Observe(call)
-		dropped := int(promtest.ToFloat64(s.cfg.Metrics.drops.WithLabelValues(string(dropQueueFull))))
+		newIdleLoop(s).accept(<-s.queue) // This makes room for exactly one more.
+		observe(s, call)
+		dropped := numDrops(s, dropQueueFull)
 		if len(s.queue) != capacity || dropped != 3 {
 			t.Errorf("calls of %d bytes: queued %d and dropped %d, want %d and 3",
-				size, len(s.queue), dropped, capacity)
+				len(call.Request), len(s.queue), dropped, capacity)
 		}
 	}
 }
@@ -45,8 +63,8 @@ func TestSampler_LimitsCaptures(t *testing.T) {
 			s, got := newIdleSampler(readsPerSecond), 0
 			for range 10_000 {
 				time.Sleep(time.Millisecond)
-				s.NewInspector()(rangeMethod) // Reads must not crowd out writes.
-				if s.NewInspector()(putMethod) != nil {
+				s.StartCall(rangeMethod) // Reads must not crowd out writes.
+				if s.StartCall(putMethod) != nil {
 					got++
 				}
 			}
@@ -62,7 +80,7 @@ func TestSampler_IsOffIfEitherRateIsZero(t *testing.T) {
 		s := newIdleSampler(10)
 		s.SetRateLimit(limit)
 		assert.True(t, s.IsOff(), "%+v", limit)
-		assert.Nil(t, s.NewInspector()(pb.Watch_Watch_FullMethodName), "%+v", limit)
+		assert.Nil(t, s.StartCall(pb.Watch_Watch_FullMethodName), "%+v", limit)
 		s.ObserveReferenceWatchEvents([]*mvccpb.Event{{Kv: records("a").GetKvs()[0]}})
 		assert.Empty(t, s.queue, "%+v", limit)
 	}
@@ -71,10 +89,16 @@ func TestSampler_IsOffIfEitherRateIsZero(t *testing.T) {
 func TestSampler_ChargesLargeCallToLaterCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newIdleSampler(1)
-		s.Observe(Call{Method: rangeMethod, Responses: [][]byte{make([]byte, 100<<10)}})
-		assert.Nil(t, s.NewInspector()(rangeMethod))
-		time.Sleep(time.Second)
-		assert.NotNil(t, s.NewInspector()(rangeMethod))
+		response := records("a")
+		response.Kvs[0].Value = make([]byte, 100<<10)
+		get := newCall(rangeMethod, &pb.RangeRequest{Key: []byte("a")}, response)
+		// Both calls are admitted before their size is known.
+		for _, inspector := range []inspect.Inspector{startCall(s, rangeMethod), startCall(s, rangeMethod)} {
+			get.sendTo(inspector)
+		}
+		assert.Nil(t, s.StartCall(rangeMethod))
+		time.Sleep(2 * time.Second)
+		assert.NotNil(t, s.StartCall(rangeMethod))
 	})
 }
 
@@ -82,12 +106,12 @@ func TestSampler_ShedsLoadWhileQueueIsSlow(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newIdleSampler(unlimitedRate)
 		for range 3 {
-			s.Observe(Call{Method: putMethod})
+			observe(s, putCall("a"))
 		}
 		capturesAfterDequeue := func(delay time.Duration) bool {
 			time.Sleep(delay)
-			(&loop{Sampler: s}).accept(<-s.queue)
-			return s.NewInspector()(putMethod) != nil
+			newIdleLoop(s).accept(<-s.queue)
+			return s.StartCall(putMethod) != nil
 		}
 		assert.True(t, capturesAfterDequeue(2*time.Second), "a call has waited for two seconds")
 		assert.False(t, capturesAfterDequeue(time.Millisecond), "a call has waited longer")

@@ -12,8 +12,9 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/etcd-parallax/parallax/pkg/inspect"
 	"github.com/etcd-parallax/parallax/proxy"
-	"github.com/etcd-parallax/parallax/shadow/internal/wire"
+	"github.com/etcd-parallax/parallax/shadow/internal/decode"
 	"github.com/etcd-parallax/parallax/shadow/majority"
 )
 
@@ -47,34 +48,41 @@ func (c *client) invoke(m *Member, method string, req, resp proto.Message) error
 		c.conns[m.URL] = conn
 	}
 
-	capture := c.h.detector.Sampler().NewInspector()(method)
+	inspector, gate := c.h.startCall(m, method)
 	ctx, cancel := context.WithTimeout(c.h.ctx, 5*time.Second)
 	defer cancel()
 	err := conn.Invoke(ctx, method, req, resp)
-	// Reads are omitted, because the "stale reads" disruption really violates linearizability.
-	if err == nil && method != pb.KV_Range_FullMethodName {
-		inspect(c.h.detector.GuaranteeChecker().NewInspector(m.endpoint())(method), req, resp, nil)
-	}
-	inspect(capture, req, resp, err)
-	if err == nil && !c.awaitMajority(m, method, req, resp) {
+	showCall(inspector, mustMarshal(req), resp, err)
+	if err == nil && !c.awaitGate(gate) {
 		return errWithheld
 	}
 	return err
 }
 
-// awaitMajority holds a response as the proxy does, if the harness waits for a majority.
-func (c *client) awaitMajority(m *Member, method string, req, resp proto.Message) (isRelayed bool) {
-	if !c.h.waitsForMajority {
+// startCall starts a call on a new connection to m, as the proxy does. The inspector is nil if the detector
+// ignores the call, and the gate is nil unless the harness waits for a majority.
+func (h *harness) startCall(m *Member, method string) (inspect.Inspector, *majority.Gate) {
+	conn, call := h.detector.NewConn(m.endpoint()), inspect.Call{Method: method}
+	if method != pb.KV_Range_FullMethodName && method != pb.Watch_Watch_FullMethodName {
+		return conn.StartCall(call), conn.Gate
+	}
+
+	// Leave out the guarantee checks. The "stale reads" disruption really violates linearizability, and the
+	// responses of runWatcher belong to no watch.
+	var gate decode.Consumer
+	if conn.Gate != nil {
+		gate = conn.Gate.StartCall(call)
+	}
+	return new(decode.Budget).NewConn().Start(call, gate, h.detector.Sampler().StartCall(method)), conn.Gate
+}
+
+// awaitGate waits until gate, which may be nil, releases the bytes that it has seen, or until the proxy
+// would give up.
+func (c *client) awaitGate(gate *majority.Gate) (isRelayed bool) {
+	if gate == nil {
 		return true
 	}
 
-	gate := c.h.detector.Majority().NewGate(m.endpoint())
-	inspect(gate.StartCall(method), req, resp, nil)
-	return c.awaitGate(gate)
-}
-
-// awaitGate waits until gate releases the bytes that it has seen, or until the proxy would give up.
-func (c *client) awaitGate(gate *majority.Gate) (isRelayed bool) {
 	logAtStart := c.h.currentLog()
 	expired := time.After(proxy.MaxHold)
 	for changed := gate.Poll(); changed != nil; changed = gate.Poll() {
@@ -98,13 +106,14 @@ func (h *harness) currentLog() *raftLog {
 	return h.cluster.log
 }
 
-// inspect shows a call to inspector, which may be nil.
-func inspect(inspector wire.CallInspector, req, resp proto.Message, err error) {
+// showCall shows a call to inspector, which may be nil.
+func showCall(inspector inspect.Inspector, request []byte, resp proto.Message, err error) {
 	if inspector == nil {
 		return
 	}
-	request, response := mustMarshal(req), mustMarshal(resp)
-	if inspector.RequestData(request, len(request), true) && err == nil {
+	inspector.RequestData(request, len(request), true)
+	if err == nil {
+		response := mustMarshal(resp)
 		inspector.ResponseData(response, len(response), true)
 	}
 	inspector.End(int(status.Code(err)), false)
@@ -371,8 +380,9 @@ func (c *client) runWatcher(ctx context.Context) {
 		var resp *pb.WatchResponse
 		resp, lastIndex = m.WatchEventsSince(lastIndex)
 		if len(resp.Events) > 0 {
-			inspect(c.h.detector.Sampler().NewInspector()(pb.Watch_Watch_FullMethodName), &pb.WatchRequest{}, resp, nil)
-			c.awaitMajority(m, pb.Watch_Watch_FullMethodName, &pb.WatchRequest{}, resp)
+			inspector, gate := c.h.startCall(m, pb.Watch_Watch_FullMethodName)
+			showCall(inspector, nil, resp, nil)
+			c.awaitGate(gate)
 		}
 	}
 }

@@ -150,7 +150,7 @@ func TestDetector_SlowMemberDoesNotHideDivergence(t *testing.T) {
 				h.wg.Go(func() { degrade(ctx, h, bystander) })
 				time.Sleep(time.Minute)
 
-				faulty.Kill()
+				h.killBetweenReads(faulty)
 				time.Sleep(10 * time.Second)
 				h.mustInject(faultCorruptValue, faulty)
 				faulty.Start()

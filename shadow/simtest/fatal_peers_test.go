@@ -15,7 +15,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/etcd-parallax/parallax/shadow/internal/wire"
+	"github.com/etcd-parallax/parallax/pkg/inspect"
 )
 
 const (
@@ -132,15 +132,54 @@ func TestVerification_SamplerDoesNotCrashSecondPeer(t *testing.T) {
 	}
 }
 
+// The first client's read is verified while the record is intact, so its sample is free to go. The second
+// client's response is being verified, or is waiting for lagging peers, when the sampler is about to read.
+func TestVerification_SampleOfOtherClientDoesNotCrashSecondPeer(t *testing.T) {
+	for _, lag := range []time.Duration{0, hiccup, 160 * time.Millisecond} {
+		for i := range 3 {
+			t.Run(fmt.Sprintf("%v,m%d", lag, i+1), func(t *testing.T) {
+				simulate(t, 1, 3, func(h *harness) {
+					m := h.cluster.Members()[i]
+					h.settleWithLeader(m)
+					h.newClient(0).sendRange(m, getRequest(targetKey))
+
+					h.damagePeersOf(m)
+					for _, peer := range h.peersOf(m) {
+						peer.SetReplicationLag(lag)
+					}
+					h.putKeyDirectly(m, otherKey, "new")
+					h.newClient(1).sendRange(m, listRequest()) // a peer has already confirmed the get
+					time.Sleep(3 * time.Second)                // for the sample and its retry
+
+					switch down := h.downMemberNames(); len(down) {
+					case 0:
+						t.Error("the record was not read from any peer")
+					case 2:
+						t.Errorf("%s: %v", msgBothPeersCrashed, down)
+					}
+				}, withOldKeys(t), withoutScan)
+			})
+		}
+	}
+}
+
 func (h *harness) peersOf(m *Member) []*Member {
 	return slices.DeleteFunc(h.cluster.Members(), func(other *Member) bool { return other == m })
 }
 
 // makeFatalOnPeersOf waits until Parallax has settled, and then damages targetKey on the peers of m.
 func (h *harness) makeFatalOnPeersOf(m *Member) {
+	h.settleWithLeader(m)
+	h.damagePeersOf(m)
+}
+
+func (h *harness) settleWithLeader(m *Member) {
 	// Unlike a real leader, a simulated leader is deposed by even the shortest pause.
 	h.cluster.MoveLeader(m)
 	time.Sleep(recoveryTime)
+}
+
+func (h *harness) damagePeersOf(m *Member) {
 	for _, peer := range h.peersOf(m) {
 		peer.CrashOnRead([]byte(targetKey))
 		peer.SetExitDelay(slowExit)
@@ -180,27 +219,23 @@ func (h *harness) rangeDirectly(m *Member, req *pb.RangeRequest) *pb.RangeRespon
 	return resp
 }
 
-// receiveInChunks passes a response from m through the sampler and a gate in chunks of 32 KiB, and
+// receiveInChunks passes a response from m through the detector in chunks of 32 KiB, and
 // holds each chunk as the proxy does.
 func (c *client) receiveInChunks(m *Member, method string, req, resp proto.Message) (isRelayed bool) {
-	gate := c.h.detector.Majority().NewGate(m.endpoint())
-	inspectors := []wire.CallInspector{c.h.detector.Sampler().NewInspector()(method), gate.StartCall(method)}
+	conn := c.h.detector.NewConn(m.endpoint())
+	inspector := conn.StartCall(inspect.Call{Method: method})
 	request, response := mustMarshal(req), mustMarshal(resp)
-	for _, inspector := range inspectors {
-		inspector.RequestData(request, len(request), true)
-	}
+	inspector.RequestData(request, len(request), true)
 
 	remaining := len(response)
 	for chunk := range slices.Chunk(response, 32<<10) {
 		time.Sleep(100 * time.Microsecond)
 		remaining -= len(chunk)
-		for _, inspector := range inspectors {
-			inspector.ResponseData(chunk, len(response), remaining == 0)
-			if remaining == 0 {
-				inspector.End(0, false)
-			}
+		inspector.ResponseData(chunk, len(response), remaining == 0)
+		if remaining == 0 {
+			inspector.End(0, false)
 		}
-		if !c.awaitGate(gate) {
+		if !c.awaitGate(conn.Gate) {
 			return false
 		}
 	}

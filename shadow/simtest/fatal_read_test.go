@@ -79,6 +79,60 @@ func TestFatalRead_ScanCrashesOneMemberAtATime(t *testing.T) {
 	})
 }
 
+func TestFatalRead_ScanStaysOnHoldIfMemberReturnsWithoutKey(t *testing.T) {
+	for name, release := range map[string]func(*harness, *Member){
+		"the operator resumes": func(h *harness, _ *Member) {
+			h.detector.SetPaused(true)
+			h.detector.SetPaused(false)
+		},
+		"the member is replaced": func(h *harness, m *Member) { h.cluster.Remove(m) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			simulate(t, 1, 3, func(h *harness) {
+				m1 := h.cluster.Members()[0]
+				h.setUpCrashKeys()
+				h.detector.SetPaused(false)
+				time.Sleep(15 * time.Minute) // longer than the hold for a running member that is no suspect
+				h.expectDown(t, "after the first scan", "m1")
+
+				h.mustInject("a key lost", m1)
+				restartAfterCrash(m1)
+				time.Sleep(15 * time.Minute)
+				h.expectDown(t, "after m1 returned without a key")
+				if held := h.detector.ScanHold().MemberIDs; len(held) != 1 || held[0] != m1.ID {
+					t.Errorf("the scan is held for %v, want m1", held)
+				}
+
+				release(h, m1)
+				h.detector.SetPaused(true) // keeps the scan from beginning another hold
+				time.Sleep(10 * time.Second)
+				if held := h.detector.ScanHold().MemberIDs; len(held) > 0 {
+					t.Errorf("the scan is still held for %v", held)
+				}
+			})
+		})
+	}
+}
+
+func TestFatalRead_ExplainedCrashHoldsNoLaterScan(t *testing.T) {
+	simulate(t, 1, 3, func(h *harness) {
+		c, m1 := h.newClient(0), h.cluster.Members()[0]
+		c.put("k", "v")
+		m1.CrashOnRead([]byte("k"))
+		time.Sleep(2 * time.Minute)
+		h.expectDown(t, "after the scan", "m1")
+		restartAfterCrash(m1)
+		time.Sleep(2 * time.Minute)
+
+		h.killBetweenReads(m1)
+		h.mustInject("a key lost", m1)
+		m1.Start()
+		if err := h.waitForKeyBlamedOn("k", m1, time.Minute); err != nil {
+			t.Error(err)
+		}
+	})
+}
+
 func TestFatalRead_ScanNeedsSpareVoter(t *testing.T) {
 	for name, impair := range map[string]func(*harness, *Member){
 		"killed":      func(_ *harness, m *Member) { m.Kill() },

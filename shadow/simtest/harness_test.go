@@ -85,6 +85,8 @@ type harness struct {
 	scanInterval time.Duration
 	// waitsForMajority makes the clients' responses pass through a gate.
 	waitsForMajority bool
+	// checksWatchCompleteness starts the reference watch.
+	checksWatchCompleteness bool
 	// numWithheldAcrossRestore counts the withheld responses that were waiting during a restore.
 	numWithheldAcrossRestore atomic.Int64
 	// detector, incidents and names are unset until the configure functions have run.
@@ -191,7 +193,7 @@ func newHarness(seed uint64, numMembers int) *harness {
 		rng:                rand.New(rand.NewPCG(seed, 0)),
 		cluster:            New(seed, numMembers),
 		registry:           prometheus.NewRegistry(),
-		recorder:           &rpcRecorder{},
+		recorder:           &rpcRecorder{numInFlight: map[string]int{}},
 		readsPerSecond:     defaultLimits.Sampled.ReadsPerSecond,
 		disruptionCounts:   map[string]int{},
 		reapplyDegradation: func() {},
@@ -237,6 +239,8 @@ func (h *harness) start(ctx context.Context) {
 		Redactor:        h.names.Redactor,
 		Registerer:      h.registry,
 		Logger:          slog.New(slog.NewTextHandler(&h.errorLog, &slog.HandlerOptions{Level: slog.LevelError})),
+
+		CheckWatchCompleteness: h.checksWatchCompleteness,
 	}, h.tracker)
 	h.incidents = h.detector.Incident()
 
@@ -404,8 +408,8 @@ func (h *harness) waitForKeyBlamedOn(key string, m *Member, timeout time.Duratio
 			return nil
 		}
 	}
-	return fmt.Errorf("key %q was not attributed to %s within %v; divergent keys: %+v",
-		key, m.Name, timeout, h.divergentKeys())
+	return fmt.Errorf("key %q was not attributed to %s within %v; divergent keys: %+v; scan held for: %v",
+		key, m.Name, timeout, h.divergentKeys(), h.detector.ScanHold().MemberIDs)
 }
 
 // expectNewFaultIsDetected verifies that detection still works. It makes m
@@ -475,6 +479,15 @@ func (h *harness) killDuringRead(c *client, members ...*Member) {
 		m.SetLatency(0)
 	}
 	time.Sleep(time.Second)
+}
+
+// killBetweenReads kills m at a moment when the detector is not reading from it. A member that dies
+// during a read and returns with other data looks as if the read had crashed it, which holds the scan.
+func (h *harness) killBetweenReads(m *Member) {
+	for h.recorder.addInFlight(m.URL, 0) > 0 {
+		time.Sleep(time.Millisecond)
+	}
+	m.Kill()
 }
 
 // waitUntilReady waits until tracker knows the member list.

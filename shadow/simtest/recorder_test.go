@@ -18,6 +18,16 @@ import (
 type rpcRecorder struct {
 	mu   sync.Mutex
 	rpcs []recordedRPC
+	// numInFlight counts the unfinished RPCs to each URL.
+	numInFlight map[string]int
+}
+
+// addInFlight adds n to the number of unfinished RPCs to url, and returns the sum.
+func (r *rpcRecorder) addInFlight(url string, n int) int {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.numInFlight[url] += n
+	return r.numInFlight[url]
 }
 
 // A recordedRPC is one completed RPC from Parallax to a member.
@@ -74,7 +84,9 @@ func (c *recordingConn) Invoke(ctx context.Context, method string, args, reply a
 		request: args.(proto.Message), response: reply.(proto.Message),
 	}
 	before := c.origin()
+	c.recorder.addInFlight(c.url, 1)
 	call.err = c.Conn.Invoke(ctx, method, args, reply, opts...)
+	c.recorder.addInFlight(c.url, -1)
 	call.completedAt = time.Now()
 	after := c.origin()
 	if before == after {

@@ -17,7 +17,6 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/shadow/incident"
-	"github.com/etcd-parallax/parallax/shadow/sampler"
 )
 
 // A regressionScenario reproduces a situation that Parallax once got wrong on a
@@ -56,9 +55,8 @@ var regressionScenarios = []regressionScenario{
 			if err := h.connectDirectly(m1).Invoke(h.ctx, method, unconditionalTxn(putOp(key, nil)), resp); err != nil {
 				return err
 			}
-			h.detector.Sampler().Observe(sampler.Call{
-				Method: method, Request: encodedTxn, Responses: [][]byte{mustMarshal(resp)},
-			})
+			inspector, _ := h.startCall(m1, method)
+			showCall(inspector, encodedTxn, resp, nil)
 			return h.expectNoFindingsFor(time.Minute)
 		},
 	},
@@ -77,7 +75,7 @@ var regressionScenarios = []regressionScenario{
 		numMembers: 3,
 		withScan:   true,
 		run: func(h *harness, _ *client, m3 *Member) error {
-			m3.Kill()
+			h.killBetweenReads(m3)
 			time.Sleep(10 * time.Second)
 			h.mustInject(faultCorruptValue, m3)
 			m3.Start()
@@ -569,7 +567,7 @@ var regressionScenarios = []regressionScenario{
 			}
 			time.Sleep(30 * time.Second)
 
-			m4.Kill()
+			h.killBetweenReads(m4)
 			h.cluster.InjectFault(loseKeyK7(), m4)
 			m4.Start()
 			return h.waitForKeyBlamedOn("k7", m4, 2*time.Minute)
@@ -609,7 +607,7 @@ var regressionScenarios = []regressionScenario{
 		run: func(h *harness, _ *client, m3 *Member) error {
 			killAndStart(m3)
 			time.Sleep(time.Minute)
-			m3.Kill()
+			h.killBetweenReads(m3)
 			h.mustInject(faultCorruptValue, m3)
 			m3.Start()
 			for len(h.divergentKeys()) == 0 {

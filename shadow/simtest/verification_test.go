@@ -26,7 +26,7 @@ const (
 )
 
 // withOldKeys enables the wait for a majority. It writes its keys before Parallax starts, so that
-// the watches cannot confirm them and every verification has to read from a peer.
+// the watches cannot confirm them and their first verification has to read from a peer.
 func withOldKeys(t *testing.T) func(*harness) {
 	return func(h *harness) {
 		h.waitsForMajority = true
@@ -44,6 +44,12 @@ func getRequest(key string) *pb.RangeRequest { return &pb.RangeRequest{Key: []by
 
 func listRequest() *pb.RangeRequest {
 	return &pb.RangeRequest{Key: []byte("/pods/"), RangeEnd: []byte("/pods0")}
+}
+
+// beforeWatches returns req at the revision before the last write of withOldKeys. The watches know nothing
+// about that revision, so Parallax reads from a peer each time that the request is repeated.
+func beforeWatches(req *pb.RangeRequest) *pb.RangeRequest {
+	return &pb.RangeRequest{Key: req.Key, RangeEnd: req.RangeEnd, Revision: 5}
 }
 
 func (h *harness) damageTargetKey(m *Member) {
@@ -87,7 +93,7 @@ func (c *client) crashDuringReads(t *testing.T, m *Member, key string, req *pb.R
 	defer m.CrashOnRead()
 	numCrashes := 0
 	for range 300 {
-		c.sendRange(c.firstMember(), req)
+		c.sendRange(c.firstMember(), beforeWatches(req))
 		time.Sleep(time.Second)
 		if m.IsRunning() {
 			continue
@@ -252,7 +258,7 @@ func (h *harness) readFatalRecord(req *pb.RangeRequest, victims ...*Member) (r c
 	for start := time.Now(); time.Since(start) < 4*time.Minute; {
 		for range 4 {
 			r.numReads++
-			if c.isProtected(req) {
+			if c.isProtected(beforeWatches(req)) {
 				r.numProtected++
 			}
 			time.Sleep(500 * time.Millisecond)

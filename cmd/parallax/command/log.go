@@ -14,6 +14,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/etcd-parallax/parallax/internal/cli"
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/server/divergencelog"
 	"github.com/etcd-parallax/parallax/pkg/endpoint"
 	"github.com/etcd-parallax/parallax/pkg/escape"
@@ -41,6 +42,9 @@ host, or in this container. The log has one line for each key that differs. An
 instance keeps its last 16,384 lines in memory, so they do not survive a
 restart. Earlier lines are in the file that --divergence-log names, which is
 /var/log/parallax/divergence.ndjson for the systemd service.
+
+If the instance has a password or a certificate for etcd, only root and the
+instance's own user see the names of the keys.
 
 If nothing listens on the default admin address when the command starts, it
 tries the Kubernetes observer on port 23792.
@@ -90,6 +94,7 @@ type logPrinter struct {
 	after          int64 // the sequence number to resume after; initially --after
 	hasConnected   bool  // at least one request has been accepted
 	isReconnecting bool  // the current outage has been reported on stderr
+	hasHiddenKey   bool  // a hidden key has been explained on stderr
 }
 
 // run prints the log. With --follow, it reconnects after each interruption until ctx is canceled.
@@ -181,6 +186,11 @@ func (p *logPrinter) printLine(line []byte) error {
 	// Any JSON object would decode, but only a real event has a sequence number.
 	if json.Unmarshal(line, &event) != nil || event.Seq == 0 {
 		return errors.New("the response is not a divergence log; check --admin")
+	}
+
+	if event.KeyHidden && !p.hasHiddenKey {
+		p.hasHiddenKey = true
+		escape.Fprintf(p.stderr, "%s\n", report.KeysHiddenMessage)
 	}
 
 	output := escape.JSON(line)

@@ -16,9 +16,8 @@ import (
 func NewLostWrites(localSystem etcdclient.System, stdout, stderr io.Writer) *cobra.Command {
 	opts := lostwrites.Options{MaxReadBytesPerSecond: database.DefaultBytesPerSecond}
 	cmd := &cobra.Command{
-		Use:        "lost-writes",
-		SuggestFor: []string{"lost-keys"},
-		Short:      "List the writes that only the replaced member had",
+		Use:   "lost-writes",
+		Short: "List the writes that only the replaced member had",
 		Example: `  # Compare a copy of a member's data directory with the member m1, and save the
   # lost values.
   parallax repair lost-writes --file /backup/etcd --keep m1 \

@@ -22,7 +22,7 @@ func newServe(environ []string, stdout io.Writer, stderr *server.AsyncWriter) *c
 		Example: `  # Monitor a cluster without handling any client traffic.
   parallax serve --endpoints http://10.0.0.1:2379
 
-  # Also act as a proxy, and compare the keys that clients read and write.
+  # Also act as a proxy, and protect its clients from a divergent member.
   parallax serve --listen-client-urls http://127.0.0.1:23790 \
     --endpoints http://10.0.0.1:2379,http://10.0.0.2:2379,http://10.0.0.3:2379
 
@@ -34,9 +34,10 @@ divergence log. It writes the divergence log to stdout as one JSON object per
 line, and all other log messages to stderr. On a terminal, it prints both as
 log messages.
 
-With --listen-client-urls, Parallax also relays client connections to etcd. List
-every member in --endpoints, or set --failover-to-discovered, because clients
-are otherwise routed only to the listed members. A member on the same host is
+With --listen-client-urls, Parallax also relays client connections to etcd, and
+holds each response until a majority of the members confirms it. List every
+member in --endpoints, or set --failover-to-discovered. Otherwise, clients reach
+the other members only if a listed member diverges. A member on the same host is
 preferred.
 
 Authentication:
@@ -98,7 +99,7 @@ func addServeFlags(cmd *cobra.Command) {
 var commonServeFlags = []string{
 	"endpoints", "cacert", "cert", "key",
 	"listen-client-urls", "cert-file", "key-file", "trusted-ca-file", "client-cert-allowed-cn",
-	"wait-for-majority", "reset-watches", "state-dir", "config",
+	"state-dir", "config",
 }
 
 // printGroupedUsage prints the usage of a command that has the flags of serve. It starts with the

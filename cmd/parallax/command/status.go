@@ -36,6 +36,9 @@ container, what it has found. It does not connect to etcd. It also does not read
 the configuration file, so that a mistake in the file cannot fail a health
 probe.
 
+If the instance has a password or a certificate for etcd, only root and the
+instance's own user see the names of keys. Every user gets the same exit code.
+
 If nothing listens on the default admin address, the command tries the
 Kubernetes observer on port 23792, except with --probe. To choose an address,
 pass it with --admin or set PARALLAX_LISTEN_ADMIN_URLS.

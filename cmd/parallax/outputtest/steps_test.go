@@ -49,7 +49,7 @@ func TestCheck_PrintsOnlyCommandsThatAreAccepted(t *testing.T) {
 		"unreachable-member": 1,
 	}
 	// Most of these flags must not be passed on to a repair.
-	common := []string{"--verbose", "--limit=5", "--rate=0", "--wait=9s", "--max-memory=1GiB", "--redact-keys=/x y/"}
+	common := []string{"--verbose", "--limit=5", "--rate=0", "--wait=9s", "--max-memory=1GiB", "--redact-keys=/x$y/"}
 	for _, s := range scenarios {
 		for _, variant := range []string{"snapshots", "keys"} {
 			readsKeys := variant == "keys"

@@ -6,11 +6,9 @@ import (
 	"errors"
 	"fmt"
 	"net"
-	"slices"
-
-	"go.yaml.in/yaml/v4"
 
 	"github.com/etcd-parallax/parallax/config"
+	"github.com/etcd-parallax/parallax/pkg/launch"
 )
 
 // apiServer returns the node's kube-apiserver Pod. The boolean is true only if both kube-apiserver
@@ -45,12 +43,12 @@ func (h *Host) ProbeAPIServer(ctx context.Context) error {
 	if !ok {
 		return err
 	}
-	args, err := apiServerArgs(pod.originalManifest)
+	process, err := pod.process()
 	if err != nil {
 		return err
 	}
-	if _, err := h.OS.Get(ctx, readinessURL(args)); err != nil {
-		return fmt.Errorf("%s: %w", readinessURL(args), err)
+	if _, err := h.OS.Get(ctx, readinessURL(process)); err != nil {
+		return fmt.Errorf("%s: %w", readinessURL(process), err)
 	}
 	return nil
 }
@@ -90,35 +88,34 @@ func (h *Host) StartAPIServer(ctx context.Context) error {
 		return err
 	}
 
-	args, err := apiServerArgs(pod.originalManifest)
+	process, err := pod.process()
 	if err != nil {
 		return err
 	}
 	var probeErr error
 	isAnswered := func() (bool, error) {
-		_, probeErr = h.OS.Get(ctx, readinessURL(args))
+		_, probeErr = h.OS.Get(ctx, readinessURL(process))
 		return probeErr == nil || errors.Is(probeErr, ErrNeedsCredentials), nil
 	}
 	if err := poll(ctx, h.StartTimeout, isAnswered); err != nil {
 		return fmt.Errorf("kube-apiserver did not become ready at %s: %w (%w)\nTo see its log, run: %s",
-			readinessURL(args), err, probeErr, pod.logCommand())
+			readinessURL(process), err, probeErr, pod.logCommand())
 	}
 	return probeErr
 }
 
-// apiServerArgs returns the command line of the manifest's first container, including the program.
-func apiServerArgs(manifest []byte) ([]string, error) {
-	var pod struct{ Spec podSpec }
-	if err := yaml.Unmarshal(manifest, &pod); err != nil || len(pod.Spec.Containers) == 0 {
-		return nil, errors.Join(errors.New("the manifest of kube-apiserver has no valid container"), err)
+// process returns what the Pod's original manifest starts.
+func (p *staticPod) process() (launch.Process, error) {
+	process, err := launch.ParseContainer(p.originalManifest, p.component)
+	if err != nil {
+		return process, fmt.Errorf("failed to parse the manifest of %s: %w", p.component, err)
 	}
-	container := pod.Spec.Containers[0]
-	return slices.Concat(container.Command, container.Args), nil
+	return process, nil
 }
 
 // readinessURL derives the URL of the readiness probe from kube-apiserver's flags, as kubeadm does.
-func readinessURL(args []string) string {
-	flags := parseSettings(args, nil)
+func readinessURL(process launch.Process) string {
+	flags := process.APIServerSettings()
 	address := net.JoinHostPort(cmp.Or(flags["advertise-address"], "localhost"), cmp.Or(flags["secure-port"], "6443"))
 	return "https://" + address + "/readyz"
 }

@@ -11,6 +11,7 @@ import (
 	"go.yaml.in/yaml/v4"
 
 	"github.com/etcd-parallax/parallax/config"
+	"github.com/etcd-parallax/parallax/pkg/launch"
 )
 
 const (
@@ -28,50 +29,27 @@ const (
 type etcdPod struct {
 	*staticPod
 	etcdConfig
-	spec           podSpec
+	manifest       launch.Pod
 	containerIndex int // the index of etcd's container
-}
-
-// podSpec holds the fields of a Pod that determine etcd's settings.
-type podSpec struct {
-	Containers []podContainerSpec
-	Volumes    []struct {
-		Name     string
-		HostPath struct{ Path string } `yaml:"hostPath"`
-	}
-}
-
-type podContainerSpec struct {
-	Name          string
-	Command, Args []string
-	Env           []struct{ Name, Value string }
-	VolumeMounts  []struct {
-		Name        string
-		MountPath   string `yaml:"mountPath"`
-		SubPath     string `yaml:"subPath"`
-		SubPathExpr string `yaml:"subPathExpr"`
-	} `yaml:"volumeMounts"`
 }
 
 // newEtcdPod reads etcd's settings from the original manifest of pod.
 func newEtcdPod(pod *staticPod) (service, error) {
-	var manifest struct{ Spec podSpec }
-	if err := yaml.Unmarshal(pod.originalManifest, &manifest); err != nil {
+	manifest, err := launch.ParsePod(pod.originalManifest)
+	if err != nil {
 		return nil, fmt.Errorf("failed to parse etcd's manifest: %w", err)
 	}
 
-	p := &etcdPod{staticPod: pod, spec: manifest.Spec}
-	p.containerIndex = slices.IndexFunc(p.spec.Containers, func(c podContainerSpec) bool { return c.Name == "etcd" })
+	p := &etcdPod{staticPod: pod, manifest: manifest}
+	p.containerIndex = slices.IndexFunc(manifest.Spec.Containers, func(c launch.Container) bool {
+		return c.Name == "etcd"
+	})
 	if p.containerIndex < 0 {
 		return nil, fmt.Errorf("%s has no container named etcd", pod.kubeletManifestPath())
 	}
 
-	c := p.spec.Containers[p.containerIndex]
-	env := map[string]string{}
-	for _, variable := range c.Env {
-		env[variable.Name] = variable.Value
-	}
-	s := parseSettings(slices.Concat(c.Command, c.Args), env)
+	c := p.manifest.Spec.Containers[p.containerIndex]
+	s := c.Process().EtcdSettings()
 	p.etcdConfig = etcdConfig{
 		configState: pod.configState, settings: s,
 		dataDir: p.hostPath(s["data-dir"]), walDir: p.hostPath(s["wal-dir"]),
@@ -91,7 +69,7 @@ func newEtcdPod(pod *staticPod) (service, error) {
 }
 
 // hostPath converts a path in etcd's container to the path on the host. It returns "" if the path
-// is relative, is not in a hostPath volume, or depends on a $(VARIABLE) that the kubelet expands.
+// is relative, is not in a hostPath volume, or depends on a $(VARIABLE) whose value is unknown.
 func (p *etcdPod) hostPath(path string) (result string) {
 	if !filepath.IsAbs(path) || strings.Contains(path, "$(") {
 		return ""
@@ -99,14 +77,14 @@ func (p *etcdPod) hostPath(path string) (result string) {
 
 	// Mounts can be nested, and the innermost mount wins, even if it is not a hostPath volume.
 	longestMatch := 0
-	for _, mount := range p.spec.Containers[p.containerIndex].VolumeMounts {
+	for _, mount := range p.manifest.Spec.Containers[p.containerIndex].VolumeMounts {
 		rest, err := filepath.Rel(mount.MountPath, path)
 		if err != nil || !filepath.IsLocal(rest) || len(mount.MountPath) < longestMatch {
 			continue
 		}
 		result = ""
 		longestMatch = len(mount.MountPath)
-		for _, volume := range p.spec.Volumes {
+		for _, volume := range p.manifest.Spec.Volumes {
 			if volume.Name == mount.Name && volume.HostPath.Path != "" && mount.SubPathExpr == "" {
 				result = filepath.Join(volume.HostPath.Path, mount.SubPath, rest)
 			}
@@ -153,9 +131,9 @@ func (p *etcdPod) start(_ context.Context, overrides etcdSettings) error {
 // a copy of the original with the given settings changed, and with no effective
 // time limit on the startup probe.
 func (p *etcdPod) temporaryManifest(changed etcdSettings) (string, error) {
-	// Edit a generic map, because podSpec would drop all the fields that it does not declare.
+	// Edit a generic map, because launch.Pod would drop all the fields that it does not declare.
 	var pod map[string]any
-	if err := unmarshalYAML11(p.originalManifest, &pod); err != nil {
+	if err := launch.UnmarshalYAML11(p.originalManifest, &pod); err != nil {
 		return "", err
 	}
 
@@ -171,9 +149,9 @@ func (p *etcdPod) temporaryManifest(changed etcdSettings) (string, error) {
 
 	// Merge args into command, and replace the changed flags.
 	var command []string
-	c := p.spec.Containers[p.containerIndex]
+	c := p.manifest.Spec.Containers[p.containerIndex]
 	for args := slices.Concat(c.Command, c.Args); len(args) > 0; {
-		name, _, numArgs := parseFlag(args)
+		name, _, numArgs := launch.ParseFlag(args)
 		if _, isChanged := changed[name]; !isChanged {
 			command = append(command, args[:numArgs]...)
 		}

@@ -23,6 +23,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/database"
+	"github.com/etcd-parallax/parallax/pkg/launch"
 )
 
 const (
@@ -275,19 +276,12 @@ func (m *machine) directive(name string) string {
 
 // process returns the arguments and the environment that etcd would get.
 func (m *machine) process() (args []string, env map[string]string) {
-	env = map[string]string{}
 	if m.isKubeadm {
-		var pod struct{ Spec podSpec }
-		require.NoError(m.t, yaml.Unmarshal([]byte(m.pod), &pod))
-		for _, variable := range pod.Spec.Containers[0].Env {
-			env[variable.Name] = variable.Value
-		}
-		return pod.Spec.Containers[0].Command, env
+		process, err := launch.ParseContainer([]byte(m.pod), "etcd")
+		require.NoError(m.t, err)
+		return process.Args, process.Env
 	}
-	for _, line := range append(joinContinuedLines(m.read("/etc/default/etcd")), unquote(m.directive("Environment"))) {
-		name, value, _ := strings.Cut(line, "=")
-		env[name] = unquote(value)
-	}
+	env = launch.ParseEnvFile([]byte(m.read("/etc/default/etcd") + "\n" + unquote(m.directive("Environment"))))
 	for _, name := range strings.Fields(m.directive("UnsetEnvironment")) {
 		delete(env, name)
 	}
@@ -296,12 +290,12 @@ func (m *machine) process() (args []string, env map[string]string) {
 
 func (m *machine) startEtcd() {
 	args, env := m.process()
-	for name := range parseSettings(args, nil) {
+	for name := range (launch.Process{Args: args}).EtcdSettings() {
 		if env[envVarForFlag(name)] != "" {
 			m.t.Errorf("etcd would refuse --%s, because its variable is set", name)
 		}
 	}
-	s := parseSettings(args, env)
+	s := etcdSettings(launch.Process{Args: args, Env: env}.EtcdSettings())
 	if path := s["config-file"]; path != "" {
 		s = etcdSettings{}
 		require.NoError(m.t, yaml.Unmarshal([]byte(m.read(path)), &s))

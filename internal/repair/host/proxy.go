@@ -11,6 +11,7 @@ import (
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/pkg/endpoint"
+	"github.com/etcd-parallax/parallax/pkg/launch"
 )
 
 // ErrNotProxied means that kube-apiserver may be able to reach etcd without going through this
@@ -32,11 +33,11 @@ func (h *Host) ProxyStatus(ctx context.Context) (*report.Report, error) {
 		return nil, ErrNotProxied
 	}
 
-	args, err := apiServerArgs(pod.originalManifest)
+	process, err := pod.process()
 	if err != nil {
 		return nil, err
 	}
-	urls := etcdURLs(args)
+	urls := etcdURLs(process)
 	if len(urls) == 0 {
 		return nil, ErrNotProxied
 	}
@@ -58,7 +59,7 @@ func (h *Host) ProxyStatus(ctx context.Context) (*report.Report, error) {
 		}
 	}
 
-	switch _, err := h.OS.Get(ctx, readinessURL(args)); {
+	switch _, err := h.OS.Get(ctx, readinessURL(process)); {
 	case errors.Is(err, ErrNeedsCredentials):
 		return nil, fmt.Errorf("it is not known to be ready (%w)", err)
 	case err != nil:
@@ -69,26 +70,20 @@ func (h *Host) ProxyStatus(ctx context.Context) (*report.Report, error) {
 
 // etcdURLs returns all etcd URLs on kube-apiserver's command line, or nil if a wrapper or a
 // $(VARIABLE) argument could add more.
-func etcdURLs(args []string) []string {
+func etcdURLs(process launch.Process) []string {
+	args := process.Args
 	hasVariable := slices.ContainsFunc(args, func(arg string) bool { return strings.HasPrefix(arg, "$(") })
 	if len(args) == 0 || !strings.HasSuffix("/"+args[0], "/kube-apiserver") || hasVariable {
 		return nil
 	}
 
-	// parseSettings won't do here: kube-apiserver accumulates repeated flags instead of using the
-	// last value, and also accepts underscores, as in --etcd_servers.
-	var urls []string
-	for i := range args {
-		switch name, value, _ := parseFlag(args[i:]); strings.ReplaceAll(name, "_", "-") {
-		case "etcd-servers":
-			urls = append(urls, strings.Split(value, ",")...)
-		case "etcd-servers-overrides":
-			// Each override has the form group/resource#URL;URL.
-			for override := range strings.SplitSeq(value, ",") {
-				_, servers, _ := strings.Cut(override, "#")
-				urls = append(urls, strings.Split(servers, ";")...)
-			}
-		}
+	settings := process.APIServerSettings()
+	isComma := func(r rune) bool { return r == ',' }
+	urls := strings.FieldsFunc(settings["etcd-servers"], isComma)
+	// Each override has the form group/resource#URL;URL.
+	for override := range strings.FieldsFuncSeq(settings["etcd-servers-overrides"], isComma) {
+		_, servers, _ := strings.Cut(override, "#")
+		urls = append(urls, strings.Split(servers, ";")...)
 	}
 	return urls
 }

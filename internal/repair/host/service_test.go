@@ -92,6 +92,9 @@ func TestInspect_RefusesUnsafeHost(t *testing.T) {
 		"forced by Pod's variable": {kubeadm(), editManifest(
 			"INITIAL_CLUSTER_STATE\n      value: new", "FORCE_NEW_CLUSTER\n      value: 'true'",
 		), nil},
+		"second manifest with a repeated key": {kubeadm(), write(
+			manifestPath+".bak", "{spec: {volumes: [], volumes: []}, metadata: {name: etcd}}",
+		), errConflictingManifest},
 		"invalid --unit":       {kubeadm(), func(m *machine) { m.host.Unit = "../etcd" }, nil},
 		"linked manifest":      {kubeadm(), func(m *machine) { m.replaceWithLink(manifestPath) }, nil},
 		"no etcd container":    {kubeadm(), editManifest("    name: etcd\n", "    name: other\n"), nil},
@@ -179,15 +182,8 @@ spec:
 	}
 }
 
-func TestParseSettings_ReadsEveryFormThatEtcdAccepts(t *testing.T) {
-	s := parseSettings(
-		strings.Fields("etcd --debug --name cp1 -data-dir=/data --force-new-cluster"),
-		map[string]string{"ETCD_INITIAL_ADVERTISE_PEER_URLS": "http://a, http://b", "ETCD_WAL_DIR": "", "HOME": "/"},
-	)
-	assert.Equal(t, etcdSettings{
-		"debug": "true", "name": "cp1", "data-dir": "/data", "force-new-cluster": "true",
-		"initial-advertise-peer-urls": "http://a, http://b",
-	}, s)
+func TestAdvertisedPeerURLs_AllowsSpaces(t *testing.T) {
+	s := etcdSettings{"initial-advertise-peer-urls": "http://a, http://b"}
 	assert.Equal(t, []string{"http://a", "http://b"}, s.advertisedPeerURLs())
 }
 

@@ -11,42 +11,6 @@ import (
 // etcdSettings maps the names of etcd's flags, such as "data-dir", to their values.
 type etcdSettings map[string]string
 
-// parseSettings returns the settings of an etcd process with the given
-// arguments and environment variables.
-func parseSettings(args []string, env map[string]string) etcdSettings {
-	s := etcdSettings{}
-	for variable, value := range env {
-		if name, ok := strings.CutPrefix(variable, "ETCD_"); ok && value != "" {
-			s[strings.ReplaceAll(strings.ToLower(name), "_", "-")] = value
-		}
-	}
-
-	// There is no need to skip the value in "--name value", because it does not parse as a flag.
-	for i := range args {
-		if name, value, _ := parseFlag(args[i:]); name != "" {
-			s[name] = value
-		}
-	}
-	return s
-}
-
-// parseFlag parses the flag at the start of args, which must not be empty, and returns the number
-// of arguments that it consumed. It accepts "--name=value", "--name value" and a bare "--name",
-// whose value is "true". The name is empty if args[0] is not a flag.
-func parseFlag(args []string) (name, value string, numArgs int) {
-	if !strings.HasPrefix(args[0], "-") {
-		return "", "", 1
-	}
-	name, value, hasValue := strings.Cut(strings.TrimLeft(args[0], "-"), "=")
-	switch {
-	case hasValue:
-		return name, value, 1
-	case len(args) > 1 && !strings.HasPrefix(args[1], "-"):
-		return name, args[1], 2
-	}
-	return name, "true", 1
-}
-
 // envVarForFlag returns the environment variable that corresponds to a flag.
 // etcd refuses to start if both are set.
 func envVarForFlag(name string) string {

@@ -11,9 +11,8 @@ import (
 	"slices"
 	"strings"
 
-	"go.yaml.in/yaml/v4"
-
 	"github.com/etcd-parallax/parallax/config"
+	"github.com/etcd-parallax/parallax/pkg/launch"
 )
 
 const manifestDir = "/etc/kubernetes/manifests"
@@ -100,14 +99,6 @@ func isTemporaryManifest(content []byte) bool {
 	return string(header) == podManifestChecksumComment(body)
 }
 
-// podIdentity holds the fields of a manifest that say which Pod it describes.
-type podIdentity struct {
-	Metadata struct {
-		Name   string
-		Labels map[string]string
-	}
-}
-
 // checkManifestMovable checks that moving the manifest will stop the Pod, and that Parallax will be
 // able to see when the Pod has stopped.
 func (p *staticPod) checkManifestMovable(ctx context.Context) error {
@@ -132,10 +123,7 @@ func (p *staticPod) checkManifestMovable(ctx context.Context) error {
 		if ignoreNotExist(err) != nil {
 			return err
 		}
-		var other podIdentity
-		if yaml.Unmarshal(content, &other) != nil {
-			continue
-		}
+		other, _ := launch.ParsePod(content) // an error elsewhere in the file leaves the metadata intact
 		if other.Metadata.Name == p.component {
 			return fmt.Errorf("%w: the kubelet would also run %s from %s. Move that file out of %s",
 				errConflictingManifest, p.component, path, manifestDir)
@@ -149,8 +137,8 @@ func (p *staticPod) checkManifestMovable(ctx context.Context) error {
 
 	// Require the label "component", by which sandboxIDs finds the Pod. Without
 	// it, the Pod would appear to have stopped while it is still running.
-	var manifest podIdentity
-	if yaml.Unmarshal(p.originalManifest, &manifest) != nil || manifest.Metadata.Labels["component"] != p.component {
+	manifest, err := launch.ParsePod(p.originalManifest)
+	if err != nil || manifest.Metadata.Labels["component"] != p.component {
 		return fmt.Errorf("the manifest of %s lacks the label \"component: %[1]s\", which Parallax needs to "+
 			"see whether the Pod has stopped. Add the label, which restarts the Pod, or stop the "+
 			"Pod yourself", p.component)

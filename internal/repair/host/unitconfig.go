@@ -4,10 +4,13 @@ import (
 	"bytes"
 	"cmp"
 	"fmt"
+	"maps"
 	"os"
 	"path/filepath"
 	"regexp"
 	"strings"
+
+	"github.com/etcd-parallax/parallax/pkg/launch"
 )
 
 var (
@@ -47,7 +50,7 @@ func (u *systemdUnit) readConfig() error {
 	for _, word := range strings.Fields(os.Expand(commandLine, func(name string) string { return env[name] })) {
 		args = append(args, strings.NewReplacer(`"`, "", `'`, "").Replace(word))
 	}
-	u.settings = parseSettings(args, env)
+	u.settings = launch.Process{Args: args, Env: env}.EtcdSettings()
 
 	if path := u.settings["config-file"]; path != "" {
 		if err := u.readConfigFile(u.absolutePath(path)); err != nil {
@@ -77,9 +80,10 @@ func (u *systemdUnit) absolutePath(path string) string {
 // environment returns the unit's environment variables. It omits [flagsVariable], so that the
 // command line expands to etcd's original flags even during a repair.
 func (u *systemdUnit) environment() (map[string]string, error) {
-	assignments := assignmentPattern.FindAllString(u.property("Environment"), -1)
-	for i, assignment := range assignments {
-		assignments[i] = unquote(assignment)
+	env := map[string]string{}
+	for _, assignment := range assignmentPattern.FindAllString(u.property("Environment"), -1) {
+		name, value, _ := strings.Cut(unquote(assignment), "=")
+		env[name] = unquote(value)
 	}
 
 	// As in systemd, the files override Environment=. An entry looks like "/etc/default/etcd
@@ -93,29 +97,11 @@ func (u *systemdUnit) environment() (map[string]string, error) {
 		if ignoreNotExist(err) != nil {
 			return nil, err
 		}
-		assignments = append(assignments, joinContinuedLines(string(content))...)
+		maps.Copy(env, launch.ParseEnvFile(content))
 	}
 
-	env := map[string]string{}
-	for _, assignment := range assignments {
-		if name, value, ok := strings.Cut(assignment, "="); ok {
-			env[strings.TrimSpace(name)] = unquote(strings.TrimSpace(value))
-		}
-	}
 	delete(env, flagsVariable)
 	return env, nil
-}
-
-// joinContinuedLines splits text into lines, drops comments, and joins each
-// line that ends in a backslash with the next.
-func joinContinuedLines(text string) []string {
-	var kept strings.Builder
-	for line := range strings.Lines(text) {
-		if trimmed := strings.TrimSpace(line); !strings.HasPrefix(trimmed, "#") && !strings.HasPrefix(trimmed, ";") {
-			kept.WriteString(strings.TrimRight(line, "\r\n") + "\n")
-		}
-	}
-	return strings.Split(strings.ReplaceAll(kept.String(), "\\\n", ""), "\n")
 }
 
 // unquote strips one pair of matching quotes from s. It does not interpret escapes.
@@ -131,19 +117,14 @@ func unquote(s string) string {
 func (u *systemdUnit) readConfigFile(path string) error {
 	content, err := readFile(u.sys, path)
 	if err == nil {
-		err = unmarshalYAML11(content, &u.etcdConfigFileValues)
+		err = launch.UnmarshalYAML11(content, &u.etcdConfigFileValues)
 	}
 	if err != nil {
 		return fmt.Errorf("failed to read etcd's configuration file: %w", err)
 	}
 
 	u.etcdConfigFile = path
-	u.settings = etcdSettings{}
-	for name, value := range u.etcdConfigFileValues {
-		if value != nil {
-			u.settings[name] = fmt.Sprint(value)
-		}
-	}
+	u.settings = launch.EtcdConfigFlags(u.etcdConfigFileValues).EtcdSettings()
 	return nil
 }
 
@@ -161,6 +142,7 @@ func (u *systemdUnit) isEtcdBinary(program string) (bool, error) {
 // other than Parallax's own. The ExecStart property cannot be used for this, because it has lost
 // the quotes and the specifiers such as %H.
 func (u *systemdUnit) readExecStart() error {
+	var unit string
 	for _, path := range strings.Fields(u.property("FragmentPath") + " " + u.property("DropInPaths")) {
 		if path == u.dropInPath() {
 			continue
@@ -169,15 +151,10 @@ func (u *systemdUnit) readExecStart() error {
 		if ignoreNotExist(err) != nil {
 			return err
 		}
-
-		// Parse the file here instead of with go-systemd, whose parser rejects a comment within a
-		// continued line. Operators use such comments to disable a flag. Like systemd, join
-		// continued lines with a space.
-		for _, line := range joinContinuedLines(strings.ReplaceAll(string(content), "\\\n", " \\\n")) {
-			if name, value, _ := strings.Cut(line, "="); strings.TrimSpace(name) == "ExecStart" {
-				u.execStart = strings.TrimSpace(value)
-			}
-		}
+		unit += string(content) + "\n\n" // the empty line ends a continued line
+	}
+	if commands := launch.Directives(unit, "ExecStart"); len(commands) > 0 {
+		u.execStart = commands[len(commands)-1]
 	}
 
 	// The prefix ":", as in "ExecStart=:/usr/bin/etcd", disables variable expansion, so the

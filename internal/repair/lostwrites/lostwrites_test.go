@@ -10,6 +10,7 @@ import (
 	"strings"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/spf13/pflag"
 	"github.com/stretchr/testify/assert"
@@ -33,6 +34,8 @@ type fixture struct {
 	model *model
 	// kept is A, the only member that serves a snapshot.
 	kept *etcdtest.Member
+	// other is B.
+	other *etcdtest.Member
 	// root is the host's root directory, and tempDir its $TMPDIR.
 	root, tempDir string
 	// memberDir holds the replaced member's data. It is the only entry of root.
@@ -45,7 +48,8 @@ func newFixture(t *testing.T, script string) *fixture {
 	f.memberDir = f.writeMemberDir("stopped", 9)
 	db, err := os.ReadFile(f.writeDatabase(filepath.Join(t.TempDir(), "db"), &f.model.kept))
 	require.NoError(t, err)
-	f.kept = etcdtest.Start(t, 2, 100).Members[0]
+	members := etcdtest.Start(t, 2, 100).Members
+	f.kept, f.other = members[0], members[1]
 	f.kept.Update(func(m *etcdtest.Member) { m.SnapshotData = db })
 	return f
 }
@@ -421,6 +425,31 @@ func expectFileCount(t *testing.T, dir string, want int) {
 	if entries, err := os.ReadDir(dir); err != nil || len(entries) != want {
 		t.Errorf("%s contains %v (error: %v), want %d files", dir, entries, err, want)
 	}
+}
+
+func TestRun_DoesNotWaitForStoppedMember(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t, "a=1")
+		f.other.Stop()
+		file := "--file=" + f.writeMemberDir("b", f.other.ID)
+		for _, args := range [][]string{{file}, {file, "--keep=1"}, {file, "--endpoints=" + f.other.URL}} {
+			startedAt := time.Now() // the time is simulated
+			assert.True(t, f.expectReport(0, args...).LostWrites.IsListFinal, args)
+			assert.Less(t, time.Since(startedAt), 5*time.Second, args)
+		}
+	})
+}
+
+// A member that still runs can acknowledge more writes, even if it is slower than the kept member.
+func TestRun_DoesNotTakeSlowMemberForStopped(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t, "a=1")
+		f.other.Update(func(m *etcdtest.Member) { m.HangStatus = true })
+		time.AfterFunc(10*time.Second, func() { f.other.Update(func(m *etcdtest.Member) { m.HangStatus = false }) })
+		assert.False(t, f.expectReport(0, "--file="+f.writeMemberDir("b", f.other.ID)).LostWrites.IsListFinal)
+	})
 }
 
 func TestRun_IsInconclusiveIfNoMemberResponds(t *testing.T) {

@@ -2,6 +2,7 @@ package advice
 
 import (
 	"fmt"
+	"slices"
 
 	"github.com/etcd-parallax/parallax/internal/report"
 )
@@ -12,7 +13,8 @@ import (
 func (a advisor) incidentSteps() []report.Step {
 	faulty := a.members(report.Member.IsFaulty)
 	if len(a.report.Differences) == 0 && len(faulty) == 0 {
-		return append(a.remedySteps(report.CodeLoginFailed, report.CodeComparisonsPaused), a.closingIncidentStep())
+		return slices.Concat(a.remedySteps(report.CodeLoginFailed, report.CodeComparisonsPaused), a.cacheSteps(),
+			[]report.Step{a.closingIncidentStep()})
 	}
 
 	steps := []report.Step{{
@@ -35,13 +37,6 @@ func (a advisor) incidentSteps() []report.Step {
 				"or their load balancer.", clients, faulty),
 		})
 
-		if drain := a.report.Incident.Drain; drain != nil && drain.Caches == report.CachesStale {
-			steps = append(steps, report.Step{
-				Text: fmt.Sprintf("Restart the clients that cache data, because they may still have wrong "+
-					"data from %s.", faulty),
-			})
-		}
-
 		// The proxy remembers that an unreachable member diverged. A check would see only a member
 		// that is down, and would advise starting it. isSilent would miss such a member, because
 		// the incident has replaced its status "unreachable" with "divergent".
@@ -56,8 +51,25 @@ func (a advisor) incidentSteps() []report.Step {
 		}
 	}
 
-	return append(steps,
-		a.remedySteps(report.CodeLoginFailed, report.CodeComparisonsPaused, report.CodeMajorityWait)...)
+	return slices.Concat(steps, a.cacheSteps(),
+		a.remedySteps(report.CodeLoginFailed, report.CodeComparisonsPaused, report.CodeMajorityWait))
+}
+
+// cacheSteps handles a proxy whose clients may have cached wrong data. During a tie over keys, a
+// restart could fill the caches with wrong data again.
+func (a advisor) cacheSteps() []report.Step {
+	if !a.isStatus() || a.report.Monitoring.Clients == nil {
+		return nil
+	}
+	clients := a.report.Monitoring.Clients
+	isTie := clients.Safety == report.SafetyAtRisk && a.report.HasNotice(report.CodeNoMajority)
+	if !clients.MayHaveStaleCaches || isTie {
+		return nil
+	}
+	return []report.Step{{
+		Text: "Restart the clients that cache data, because they may still have wrong data. Parallax cannot see " +
+			"a client restart, so this step stays until the incident closes.",
+	}}
 }
 
 // isDrained reports whether the proxy has moved its own clients off m.

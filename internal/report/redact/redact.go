@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"strconv"
 	"strings"
+	"sync/atomic"
 
 	"github.com/etcd-parallax/parallax/shadow/compare"
 )
@@ -52,27 +53,36 @@ const (
 type Redactor struct {
 	prefixes    []string
 	showSecrets bool
+	hasRedacted atomic.Bool
 }
 
 // New returns a Redactor that hides everything after any of the given prefixes. Unless showSecrets
 // is true, it also hides the names of Kubernetes Secrets and OAuth tokens. The caller must not
 // modify prefixes afterward.
 func New(prefixes []string, showSecrets bool) *Redactor {
-	return &Redactor{prefixes, showSecrets}
+	return &Redactor{prefixes: prefixes, showSecrets: showSecrets}
 }
+
+// All returns a new Redactor that hides every key completely.
+func All() *Redactor { return New([]string{""}, false) }
+
+// HasRedacted reports whether [Redactor.Key] has returned a placeholder so far.
+func (r *Redactor) HasRedacted() bool { return r.hasRedacted.Load() }
 
 // Key returns the key with its sensitive part, if any, replaced by a
 // placeholder. createRevision is the key's create revision, or zero if it is
 // unknown.
 func (r *Redactor) Key(key string, createRevision int64) string {
-	switch n := r.visibleLen(key); {
-	case n == len(key):
+	n := r.visibleLen(key)
+	if n == len(key) {
 		return key
-	case createRevision == 0:
-		return key[:n] + placeholderPrefix + ">"
-	default:
-		return fmt.Sprintf("%s%s, created at revision %d>", key[:n], placeholderPrefix, createRevision)
 	}
+
+	r.hasRedacted.Store(true)
+	if createRevision == 0 {
+		return key[:n] + placeholderPrefix + ">"
+	}
+	return fmt.Sprintf("%s%s, created at revision %d>", key[:n], placeholderPrefix, createRevision)
 }
 
 // ShouldRedact reports whether [Redactor.Key] hides any part of key.
@@ -145,6 +155,17 @@ func (r *Redactor) QuotedKey(key []byte, createRevision int64) string {
 		return strconv.Quote(string(key[:maxQuotedKeyLen])) + "…"
 	}
 	return strconv.Quote(r.Key(string(key), createRevision))
+}
+
+// QuotedRange redacts the bounds of a range, and quotes them for a sentence. A nil end is the end of the
+// key space, and yields an empty string.
+func (r *Redactor) QuotedRange(start, end []byte) (from, to string) {
+	const format = "%+.256q" // quoted, ASCII only, and cut off after 256 characters
+	start, end = r.Range(start, end)
+	if end != nil {
+		to = fmt.Sprintf(format, end)
+	}
+	return fmt.Sprintf(format, start), to
 }
 
 // Range widens the key range [start, end) just enough that its bounds reveal no redacted names. For

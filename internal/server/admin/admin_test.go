@@ -41,7 +41,7 @@ func TestServer_ServesAdminEndpoints(t *testing.T) {
 			}
 			return nil
 		}}}
-		s.StatusLines = func() []string { return []string{"revision check: 2 of 3 members"} }
+		s.StatusLines = func(bool) []string { return []string{"revision check: 2 of 3 members"} }
 		s.RegisterHandlers = func(mux *http.ServeMux) {
 			mux.HandleFunc("GET /custom", func(w http.ResponseWriter, _ *http.Request) {
 				writeText(w, http.StatusTeapot, "custom")

@@ -3,10 +3,9 @@ package admin
 import (
 	"net"
 	"net/http"
-	"net/netip"
-	"strings"
 
 	"github.com/etcd-parallax/parallax/internal/server/listen"
+	"github.com/etcd-parallax/parallax/pkg/trust"
 )
 
 // A requestGuard is HTTP middleware that sets security headers, and rejects
@@ -36,7 +35,7 @@ func (g *requestGuard) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	header.Set("Cache-Control", "no-store")
 
 	switch {
-	case g.checkHost && !isSafeFromDNSRebinding(r.Host):
+	case g.checkHost && !trust.IsSafeFromDNSRebinding(r.Host):
 		writeText(w, http.StatusMisdirectedRequest,
 			"To prevent DNS rebinding attacks, this listener rejects requests that use a host name other than "+
 				"localhost. Use localhost or an IP address such as 127.0.0.1.\n")
@@ -50,19 +49,6 @@ func (g *requestGuard) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	default:
 		g.next.ServeHTTP(w, r)
 	}
-}
-
-// isSafeFromDNSRebinding reports whether a Host header is an IP address,
-// "localhost" or empty. DNS rebinding requires a name that the attacker can
-// point at this host. An empty header is safe because browsers always send one,
-// and is allowed because HTTP/1.0 health checks do not.
-func isSafeFromDNSRebinding(host string) bool {
-	if name, _, err := net.SplitHostPort(host); err == nil {
-		host = name
-	}
-	host = strings.TrimSuffix(strings.TrimPrefix(host, "["), "]") // an IPv6 address without a port
-	_, err := netip.ParseAddr(host)
-	return err == nil || host == "" || strings.EqualFold(host, "localhost")
 }
 
 // isCrossOrigin reports whether a browser sent r on behalf of a page from another origin, according

@@ -151,7 +151,7 @@ func TestMetricsListener_NeverRevealsKeys(t *testing.T) {
 		s.Version = key
 		s.ReadinessChecks = []ReadinessCheck{{"listening", func() error { return nil }},
 			{"log", func() error { return fmt.Errorf("key %s cannot be written", key) }}}
-		s.StatusLines = func() []string { return []string{key} }
+		s.StatusLines = func(bool) []string { return []string{key} }
 		s.RegisterHandlers = func(mux *http.ServeMux) {
 			mux.HandleFunc("/", func(w http.ResponseWriter, _ *http.Request) { writeText(w, 200, key) })
 		}

@@ -7,6 +7,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/report/redact"
 	"github.com/etcd-parallax/parallax/internal/server/status"
 	"github.com/etcd-parallax/parallax/pkg/escape"
 	"github.com/etcd-parallax/parallax/shadow/divergence"
@@ -40,6 +41,9 @@ type Event struct {
 	Key string `json:"key,omitempty"`
 	// KeyTruncated is true if only the first 768 bytes of the key are shown.
 	KeyTruncated bool `json:"key_truncated,omitempty"`
+	// KeyHidden is true if a placeholder stands for the whole key, because the log was not requested by
+	// root or by the instance's own user. To see the key, repeat the request with sudo.
+	KeyHidden bool `json:"key_hidden,omitempty"`
 	// Subject is the ID of the lease or listed member that differs. For the kinds
 	// key_revision_mismatch and more_keys, it is an example of the affected keys.
 	Subject string `json:"subject,omitempty"`
@@ -66,6 +70,9 @@ type Event struct {
 	Summary string `json:"summary"`
 	// Groups divides the members that responded by what they store.
 	Groups []Group `json:"groups,omitempty"`
+
+	// withoutKeys is the event for readers who may not see key names. It is nil if the event names no key.
+	withoutKeys *Event
 }
 
 // An EventType says what an event reports.
@@ -81,7 +88,7 @@ const (
 	// Drained means that the proxy has closed the connections to a divergent member.
 	Drained EventType = "drained"
 	// WatchesReset means that the proxy has begun to end its clients' watches, so that
-	// they discard what they may have cached from a divergent member.
+	// they discard what they may have cached from a divergent member, or before a rollback.
 	WatchesReset EventType = "watches_reset"
 	// Resolved means that the incident was closed.
 	Resolved EventType = "resolved"
@@ -121,9 +128,25 @@ type Group struct {
 	Entry string `json:"entry,omitempty"`
 }
 
+// buildBothForms returns build(names). If that event names a key, it also gets a second form, which is
+// built with every key hidden.
+func buildBothForms(names status.Namer, build func(status.Namer) Event) Event {
+	e := build(names)
+	names.Redactor = redact.All()
+	if hidden := build(names); names.Redactor.HasRedacted() {
+		hidden.KeyHidden = true
+		e.withoutKeys = &hidden
+	}
+	return e
+}
+
 // FromIncident converts an event from the incident tracker to a log event, using names to name
 // members and redact keys. It leaves Seq for [Log.Append] to set.
 func FromIncident(e incident.Event, names status.Namer) Event {
+	return buildBothForms(names, func(names status.Namer) Event { return fromIncident(e, names) })
+}
+
+func fromIncident(e incident.Event, names status.Namer) Event {
 	out := Event{Time: report.Time{Time: e.Time}, Cluster: names.Cluster(e.ClusterID), Incident: e.IncidentID}
 	switch e.Type {
 	case incident.Opened:
@@ -191,6 +214,10 @@ func (e *Event) setFinding(f *divergence.Finding, names status.Namer) {
 // FromViolation converts a violation of an API guarantee to a log event, using names to name the
 // member and redact the key. It leaves Seq for [Log.Append] to set.
 func FromViolation(v guarantee.ViolationEvent, clusterID uint64, names status.Namer) Event {
+	return buildBothForms(names, func(names status.Namer) Event { return fromViolation(v, clusterID, names) })
+}
+
+func fromViolation(v guarantee.ViolationEvent, clusterID uint64, names status.Namer) Event {
 	out := Event{
 		Time:             report.Time{Time: v.DetectedAt},
 		Type:             Violation,
@@ -220,7 +247,7 @@ func (e Event) String() string {
 		if e.KeyTruncated {
 			ellipsis = "…"
 		}
-		text = fmt.Sprintf("%s%s: %s at revision %d", e.Key, ellipsis, text, e.Revision)
+		text = fmt.Sprintf("%s%s: %s at revision %d", report.KeyText(e.Key), ellipsis, text, e.Revision)
 	}
 	return escape.Text(fmt.Sprintf("%s  %-13s  %s", e.Time.UTC().Format(time.RFC3339), e.Type, text))
 }

@@ -29,8 +29,8 @@ const (
 //   - follow=true keeps the response open and streams new events.
 //
 // An invalid query gets status 400, and a request beyond the limit of 128 concurrent readers gets
-// 503. The caller is responsible for access control.
-func (l *Log) Handler() http.Handler {
+// 503. A request for which showsKeys returns false gets the same events without key names.
+func (l *Log) Handler(showsKeys func(*http.Request) bool) http.Handler {
 	var numReaders atomic.Int64
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		after, follow, err := l.parseQuery(r.URL.RawQuery)
@@ -54,13 +54,13 @@ func (l *Log) Handler() http.Handler {
 		}
 		w.Header().Set("Content-Type", contentType)
 		w.Header().Set("Cache-Control", "no-store")
-		l.serve(r.Context(), w, after, follow)
+		l.serve(r.Context(), w, after, follow, showsKeys(r))
 	})
 }
 
 // serve writes the lines with sequence numbers greater than after. If follow is set, it then
 // streams new lines until ctx is canceled or a write fails.
-func (l *Log) serve(ctx context.Context, w http.ResponseWriter, after int64, follow bool) {
+func (l *Log) serve(ctx context.Context, w http.ResponseWriter, after int64, follow, showsKeys bool) {
 	controller := http.NewResponseController(w)
 	for ctx.Err() == nil {
 		// The server's WriteTimeout covers the whole response and would cut off a stream, so
@@ -69,7 +69,11 @@ func (l *Log) serve(ctx context.Context, w http.ResponseWriter, after int64, fol
 		_ = controller.SetWriteDeadline(time.Now().Add(httpWriteTimeout))
 		lines, appended := l.read(after)
 		for _, next := range lines {
-			if _, err := w.Write(next.json); err != nil {
+			data := next.json
+			if !showsKeys && next.withoutKeys != nil {
+				data = next.withoutKeys
+			}
+			if _, err := w.Write(data); err != nil {
 				return
 			}
 			after = next.seq

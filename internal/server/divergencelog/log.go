@@ -57,6 +57,7 @@ type line struct {
 	cluster     string // for a Dropped event that precedes this line
 	isViolation bool
 	json        []byte // ends in a newline; shared by all readers, and never modified
+	withoutKeys []byte // replaces json for a reader who may not see key names; nil if json names no key
 }
 
 // New returns an empty Log.
@@ -75,7 +76,13 @@ func (l *Log) Append(e Event) {
 
 	l.lastSeq++
 	e.Seq = l.lastSeq
-	l.lines = append(l.lines, line{e.Seq, e.Cluster, e.Type == Violation, report.JSONLine(&e)})
+	next := line{seq: e.Seq, cluster: e.Cluster, isViolation: e.Type == Violation, json: report.JSONLine(&e)}
+	if e.withoutKeys != nil {
+		hidden := *e.withoutKeys
+		hidden.Seq = e.Seq
+		next.withoutKeys = report.JSONLine(&hidden)
+	}
+	l.lines = append(l.lines, next)
 	if e.Type == Violation {
 		l.numViolations++
 	}

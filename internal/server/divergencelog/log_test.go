@@ -21,6 +21,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/server/divergencelog"
 	"github.com/etcd-parallax/parallax/internal/testutil/servetest"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 )
 
@@ -80,7 +81,7 @@ func TestLog_KeepsLatestLines(t *testing.T) {
 			start + divergencelog.Capacity + 4: "1 divergence",
 			start + divergencelog.Capacity + 5: "",
 		} {
-			checkLines(t, get(t.Context(), l.Handler(), fmt.Sprint("after=", after)).Body, want)
+			checkLines(t, get(t.Context(), l.Handler(showKeys), fmt.Sprint("after=", after)).Body, want)
 		}
 	})
 }
@@ -89,12 +90,12 @@ func TestLog_ViolationsCannotCrowdOutFindings(t *testing.T) {
 	l := divergencelog.New()
 	appendEvents(l, divergencelog.Divergence, incident.MaxKeys)
 	appendEvents(l, divergencelog.Violation, 7024)
-	checkLines(t, get(t.Context(), l.Handler(), "").Body, "10000 divergence, 6000 dropped, 1024 violation")
+	checkLines(t, get(t.Context(), l.Handler(showKeys), "").Body, "10000 divergence, 6000 dropped, 1024 violation")
 
 	// Violations that have left the ring no longer count against their limit.
 	appendEvents(l, divergencelog.Divergence, divergencelog.Capacity)
 	appendEvents(l, divergencelog.Violation, 2)
-	checkLines(t, get(t.Context(), l.Handler(), "").Body, "17026 dropped, 16382 divergence, 2 violation")
+	checkLines(t, get(t.Context(), l.Handler(showKeys), "").Body, "17026 dropped, 16382 divergence, 2 violation")
 }
 
 // A blockedWriter accepts no data until unblock is closed.
@@ -114,7 +115,7 @@ func TestLog_BlockedReadersDelayNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l, unblock := divergencelog.New(), make(chan struct{})
 		output, client := blockedWriter{httptest.NewRecorder(), unblock}, blockedWriter{httptest.NewRecorder(), unblock}
-		handler := l.Handler()
+		handler := l.Handler(showKeys)
 		var isFailing atomic.Bool
 		go func() { _ = l.CopyTo(t.Context(), output, func(err error) { isFailing.Store(err != nil) }) }()
 		go handler.ServeHTTP(client, httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/?follow=true", nil))
@@ -195,7 +196,7 @@ func TestHandler_RejectsInvalidQuery(t *testing.T) {
 		"follow=%1b":                         `"\x1b" for "follow"`,
 		"since=1":                            `unknown query parameter "since"`,
 	} {
-		w := get(t.Context(), divergencelog.New().Handler(), query)
+		w := get(t.Context(), divergencelog.New().Handler(showKeys), query)
 		assert.Equal(t, http.StatusBadRequest, w.Code, "%.40s: %q", query, w.Body)
 		assert.Contains(t, w.Body.String(), want, "%.40s", query)
 		assert.LessOrEqual(t, w.Body.Len(), 200, "%.40s: %q", query, w.Body)
@@ -204,7 +205,7 @@ func TestHandler_RejectsInvalidQuery(t *testing.T) {
 
 func TestHandler_LimitsReaders(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		handler := divergencelog.New().Handler()
+		handler := divergencelog.New().Handler(showKeys)
 		ctx, disconnect := context.WithCancel(t.Context())
 		for range 128 {
 			go get(ctx, handler, "follow=true")
@@ -226,7 +227,7 @@ func TestHandler_AnnouncesGapOfRestart(t *testing.T) {
 	for _, numEvents := range []int{0, 2} {
 		appendEvents(l, divergencelog.Divergence, numEvents)
 		for query, wantGaps := range map[string]int{"after=1": 1, "after=1&tail=5": 1, "after=0": 0, "tail=5": 0} {
-			body := get(t.Context(), l.Handler(), query).Body.String()
+			body := get(t.Context(), l.Handler(showKeys), query).Body.String()
 			if strings.Count(body, `"dropped"`) != wantGaps || strings.Count(body, "\n") != wantGaps+numEvents {
 				t.Errorf("%s: got %q, want %d gaps and %d events", query, body, wantGaps, numEvents)
 			}
@@ -243,7 +244,29 @@ func TestHandler_ServesPlainTextToBrowsers(t *testing.T) {
 		r := httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/", nil)
 		r.Header.Set("Accept", accept)
 		w := httptest.NewRecorder()
-		divergencelog.New().Handler().ServeHTTP(w, r)
+		divergencelog.New().Handler(showKeys).ServeHTTP(w, r)
 		assert.Equal(t, want, w.Header().Get("Content-Type"), "Accept: %s", accept)
 	}
+}
+
+func showKeys(*http.Request) bool { return true }
+
+func TestHandler_HidesKeysOnRequest(t *testing.T) {
+	l := divergencelog.New()
+	l.Append(divergencelog.FromViolation(violation("/payroll/alice"), 7, names))
+	for _, kind := range []divergence.Kind{divergence.MissingKey, divergence.KeyRevisionMismatch, divergence.MoreKeys} {
+		e := missingKey("/payroll/alice")
+		e.Finding.Kind = kind
+		l.Append(divergencelog.FromIncident(e, names))
+	}
+	l.Append(divergencelog.FromIncident(incident.Event{Type: incident.Opened, Time: eventTime}, names))
+
+	hidden := get(t.Context(), l.Handler(func(*http.Request) bool { return false }), "").Body
+	checkLines(t, hidden, "1 violation, 3 divergence, 1 opened")
+	assert.NotContains(t, hidden.String(), "payroll")
+	assert.Equal(t, 4, strings.Count(hidden.String(), `"key_hidden":true`))
+
+	shown := get(t.Context(), l.Handler(showKeys), "").Body.String()
+	assert.Contains(t, shown, "/payroll/alice")
+	assert.NotContains(t, shown, "key_hidden")
 }

@@ -9,6 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/proxy"
@@ -47,7 +48,7 @@ func TestWriteText_DescribesClients(t *testing.T) {
 		}
 		f.Detector.Incident.HasLostMajority = tt.hasLostMajority
 		f.Proxy = &ProxyState{
-			ListenURLs: f.Proxy.ListenURLs, HasUsableEndpoint: true,
+			ListenURLs: f.Proxy.ListenURLs, HasUsableEndpoint: true, ResetMode: config.ResetNone,
 			Admission: tt.admission, Failovers: tt.failovers, DrainsDivergent: !tt.keepsDivergent,
 			Drain: &report.Drain{Caches: report.CachesReset},
 		}

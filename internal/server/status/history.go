@@ -68,10 +68,11 @@ func addHistory(r *report.Report, s InstanceState) {
 	// fall back to the first finding that was recorded.
 	if f := findings.EarliestKey(); f != nil {
 		out.EarliestKey = names.formatKey(f.Key, f.MaxCreateRevision())
-		text := names.describe(f, out.EarliestKey)
+		key := report.KeyText(out.EarliestKey)
+		text := names.describe(f, key)
 		if !history.ClosedAt.IsZero() {
 			// describe uses the present tense, which would be wrong for a closed incident.
-			text = out.EarliestKey + " differed on " + report.JoinWords(names.Members(f.Suspects()))
+			text = key + " differed on " + report.JoinWords(names.Members(f.Suspects()))
 		}
 		add("First key", fmt.Sprintf("%s (revision %d)", text, f.WriteRevision))
 	} else if len(history.Findings) > 0 {

@@ -10,8 +10,12 @@ import (
 )
 
 // maxDifferencesPerKind keeps a status report small. The remaining differences are in the
-// divergence log.
-const maxDifferencesPerKind = 100
+// divergence log. minDifferencesPerSide keeps the keys that caused a tie in the report, although they
+// are usually the newest.
+const (
+	maxDifferencesPerKind = 100
+	minDifferencesPerSide = 5
+)
 
 // AddIncident marks r as divergent, and adds the differences and summary of the incident s. It does
 // nothing if s is not open. r.Members must already be filled in by [Members] or [ProbedMembers].
@@ -39,7 +43,7 @@ func AddIncident(r *report.Report, s incident.Snapshot, names Namer) {
 		}
 	}
 
-	findings := report.Findings{MaxPerKind: maxDifferencesPerKind}
+	findings := report.Findings{MaxPerKind: maxDifferencesPerKind, MinPerSide: minDifferencesPerSide}
 	for _, f := range s.Findings {
 		findings.Add(*f)
 	}

@@ -147,7 +147,7 @@ func (n Namer) describe(f *divergence.Finding, key string) string {
 		}
 		return key + ": " + label + " " + where + suffix
 	case divergence.KeyRevisionMismatch:
-		return label + " " + where + " for keys such as " + n.Subject(f) + suffix
+		return label + " " + where + " for keys such as " + report.KeyText(n.Subject(f)) + suffix
 	case divergence.KeyCountMismatch:
 		return "the number of keys " + label + " " + where + suffix
 	case divergence.MoreKeys:

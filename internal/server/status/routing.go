@@ -29,6 +29,13 @@ func routingNotices(s InstanceState) (notices []report.Notice) {
 		}
 	}
 
+	if decision.IsOnCopiedHost {
+		notices = append(notices, report.Noticef(report.CodeCopiedHost,
+			"This host's member does not work, and %s.", report.CopiedHostMessage))
+	}
+	if isProxy {
+		notices = append(notices, unansweredNotices(s)...)
+	}
 	if isProxy && decision.IsBlind && s.Proxy.HasUsableEndpoint && !s.lacksGRPC() {
 		notices = append(notices, report.Noticef(report.CodeProbesRefused, "The members refuse Parallax's Status "+
 			"probes, so Parallax balances clients over the endpoints that are alive. It cannot recognize a wiped, "+
@@ -36,11 +43,23 @@ func routingNotices(s InstanceState) (notices []report.Notice) {
 	}
 	if isProxy && decision.LacksFailover {
 		notices = append(notices, report.Noticef(report.CodeNoFailover, "Clients can use only one of the %d voting "+
-			"members, and cannot leave it if it fails or diverges.", len(decision.Pin.Voters)))
+			"members, and cannot leave it if it fails.", len(decision.Pin.Voters)))
 	}
 	if isProxy && decision.ReliesOnLoadBalancer {
 		notices = append(notices, report.Noticef(report.CodeLoadBalancer, "%s is a load balancer, so Parallax cannot "+
-			"keep clients away from a member that fails or diverges.", decision.LoadBalancers[0]))
+			"keep clients away from a member that fails.", decision.LoadBalancers[0]))
+	}
+	return notices
+}
+
+// unansweredNotices warns about the endpoints that get new clients, but do not answer them.
+func unansweredNotices(s InstanceState) (notices []report.Notice) {
+	for _, ep := range slices.Concat(s.Routing.Priority...) {
+		if n := s.Proxy.Unanswered[ep]; n > 0 && s.Routing.IsInRotation(ep) {
+			notices = append(notices, report.Noticef(report.CodeClientsUnanswered,
+				"New clients get no answer from %s, although it passes its probes: it has sent nothing on %s.",
+				ep, report.Plural(n, "connection")))
+		}
 	}
 	return notices
 }
@@ -69,8 +88,8 @@ func ExcludedEndpointNotice(
 ) report.Notice {
 	action := "uses %s only as a last resort"
 	switch {
-	case e.Reason >= routing.ReasonLoop:
-		// Reasons are ordered by severity. A loop or a foreign cluster is never even a last resort.
+	case e.Reason >= routing.ReasonLoop, e.Reason == routing.ReasonDivergent:
+		// Reasons are ordered by severity. These endpoints are never even a last resort.
 		action = "refuses to use %s"
 	case e.Action == endpoint.Redirect:
 		action = "routes new requests away from %s"
@@ -139,6 +158,8 @@ func describeOtherClusterEndpoint(e routing.Exclusion, pinned routing.Cluster) (
 	if e.Status.IsInClonedCluster {
 		// Without this sentence, the message would appear to describe the same cluster twice.
 		sentences = append(sentences, "The two have the same IDs but different raft logs.")
+	} else if e.Status.Cluster().HasIDsOf(pinned) {
+		sentences = append(sentences, "The two have the same IDs, but that cluster has started over without the data.")
 	}
 
 	// A refusal is recorded only while a voter of the other cluster responds at the endpoint.
@@ -207,6 +228,9 @@ func DescribeClusterSwitch(change routing.ClusterSwitch) string {
 // but has no endpoint to which it may route clients.
 func DescribeNoUsableEndpoint(decision routing.Decision) string {
 	text := "no endpoint can receive clients"
+	if len(decision.Pin.AvoidedIDs) > 0 {
+		text += "; a divergent member gets none, unless --drain-divergent=false is set"
+	}
 
 	// Several endpoints can belong to the same foreign cluster. Mention each token only once.
 	var tokens []string

@@ -16,9 +16,12 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/pkg/endpoint"
 	"github.com/etcd-parallax/parallax/proxy"
+	"github.com/etcd-parallax/parallax/shadow/majority"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/scan"
 )
+
+var established = majority.Status{Phase: majority.Established}
 
 // newBusyFixture returns a fixture whose clients use m1 and m3.
 func newBusyFixture() *fixture {
@@ -77,7 +80,7 @@ func TestBuild_JudgesClientSafety(t *testing.T) {
 			f.Proxy.Drain = nil
 		}, report.SafetyMoved},
 		"flag active": {func(f *fixture) {
-			f.Proxy.Majority = &MajorityState{}
+			f.Proxy.Majority = &MajorityState{Status: established}
 			f.Proxy.Majority.ProtectedIDs = []quorum.MemberID{1, 2, 3}
 		}, report.SafetyProtected},
 		"alarm": {func(f *fixture) {
@@ -91,7 +94,9 @@ func TestBuild_JudgesClientSafety(t *testing.T) {
 			f.refuse(time.Minute, false)
 			f.Proxy.NumConnections = 0
 		}, report.SafetyNotServed},
-		"flag inactive": {func(f *fixture) { f.Proxy.Majority = &MajorityState{} }, report.SafetyDegraded},
+		"wait inactive": {
+			func(f *fixture) { f.Proxy.Majority = &MajorityState{Status: established} }, report.SafetyDegraded,
+		},
 	} {
 		f := newBusyFixture()
 		tt.setUp(f)
@@ -174,12 +179,36 @@ func TestBuild_GivesSharedCauseAndRemedyOnce(t *testing.T) {
 }
 
 func TestBuild_AdvisesRestartIfCachesAreStale(t *testing.T) {
-	for caches, want := range map[report.CacheState]bool{report.CachesStale: true, report.CachesReset: false} {
+	for name, tt := range map[string]struct {
+		setUp       func(*fixture)
+		wantRestart bool
+	}{
+		"reset":              {func(*fixture) {}, false},
+		"no reset":           {func(f *fixture) { f.Proxy.Drain.Caches = report.CachesStale }, true},
+		"one is not reset":   {func(f *fixture) { f.Proxy.Drain.NotReset = []report.Client{{}} }, true},
+		"Parallax restarted": {func(f *fixture) { f.Proxy.Drain = nil }, true},
+		"Parallax restarted, and the member is removed": {func(f *fixture) {
+			f.Proxy.Drain, f.Members[1].ID = nil, "4"
+			f.Detector.Incident.Suspects, f.Detector.Incident.Divergent, f.Detector.Incident.Findings = nil, nil, nil
+		}, true},
+	} {
 		f := newBusyFixture()
-		f.drainM2(caches)
+		f.drainM2(report.CachesReset)
+		tt.setUp(f)
+		r := Build(f.InstanceState)
+
 		isRestart := func(s report.Step) bool { return strings.HasPrefix(s.Text, "Restart the clients") }
-		assert.Equal(t, want, slices.ContainsFunc(Build(f.InstanceState).NextSteps, isRestart), caches)
+		assert.Equal(t, tt.wantRestart, slices.ContainsFunc(r.NextSteps, isRestart), name)
+		assert.Equal(t, tt.wantRestart, strings.Contains(r.Monitoring.Clients.Summary, "may keep wrong data"), name)
 	}
+}
+
+func TestWriteText_ShowsMovedClientsInYellow(t *testing.T) {
+	f := newBusyFixture()
+	f.drainM2(report.CachesStale)
+	var text strings.Builder
+	require.NoError(t, WriteText(&text, Build(f.InstanceState), report.TextOptions{Color: true}))
+	assert.Contains(t, text.String(), "Clients: \x1b[33mMOVED")
 }
 
 // A defragmentation blocks the Status request, so the only member cannot say that it is the leader.

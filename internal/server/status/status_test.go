@@ -13,6 +13,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/proxy"
@@ -37,7 +38,7 @@ func newFixture() *fixture {
 		CheckCommand: "parallax check",
 		Proxy: &ProxyState{
 			ListenURLs: []string{"http://127.0.0.1:23790"}, HasUsableEndpoint: true,
-			Admission: proxy.Admission{HasServed: true}, DrainsDivergent: true,
+			Admission: proxy.Admission{HasServed: true}, DrainsDivergent: true, ResetMode: config.ResetNone,
 		},
 		MemberProblems: map[string]cluster.Problem{},
 		Detector: &DivergenceDetectorState{

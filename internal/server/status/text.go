@@ -1,6 +1,7 @@
 package status
 
 import (
+	"cmp"
 	"fmt"
 	"io"
 	"slices"
@@ -14,9 +15,9 @@ import (
 // and Width are taken from opts.
 func WriteText(w io.Writer, r *report.Report, opts report.TextOptions) error {
 	var details []string
-	if r.Incident != nil && len(r.Differences) > 0 && !opts.Verbose {
-		details = append(details, fmt.Sprintf(`For the differences in incident %s, use --verbose or "parallax log".`,
-			r.Incident.ID))
+	if r.Monitoring != nil && r.Incident != nil && len(r.Differences) > 0 && !opts.Verbose {
+		details = append(details, fmt.Sprintf(`For the differences in incident %s, use --verbose or "%s".`,
+			r.Incident.ID, cmp.Or(r.Monitoring.LogCommand, "parallax log"))) // an older instance reports no command
 	}
 	if m := r.Monitoring; m != nil {
 		details = append(details, fmt.Sprintf("Reported by the %s with PID %d on %s (%s).",

@@ -84,7 +84,7 @@ func (n Namer) Violation(e guarantee.ViolationEvent) string {
 	message := escape.Text(describeViolation(e.Violation, servedBy))
 	if len(e.Key) > 0 {
 		key, _ := n.Key(e.Key, 0)
-		message += " The affected key is " + truncate(key, maxExampleKeyLen) + "."
+		message += " The affected key is " + truncate(report.KeyText(key), maxExampleKeyLen) + "."
 	}
 	return message
 }

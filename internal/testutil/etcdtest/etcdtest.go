@@ -123,6 +123,8 @@ type Member struct {
 	// header itself. RangeFunc, WatchFunc and MutateResponse run without the lock held, and may be
 	// called concurrently.
 	RangeFunc func(ctx context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error)
+	// TxnFunc, if non-nil, serves all transactions instead. It too runs without the lock held.
+	TxnFunc func(ctx context.Context, req *pb.TxnRequest) (*pb.TxnResponse, error)
 	// WatchFunc serves watch streams. If nil, Watch is unimplemented.
 	WatchFunc func(pb.Watch_WatchServer) error
 	// MutateResponse, if non-nil, can modify each successful response before it
@@ -596,9 +598,11 @@ func (s kvServer) Txn(ctx context.Context, req *pb.TxnRequest) (*pb.TxnResponse,
 	s.Lock()
 	s.NumReads++
 	header, rangeFunc, readErr := s.responseHeaderLocked(), s.RangeFunc, s.ReadErr
-	maxOps := cmp.Or(s.MaxTxnOps, 128)
+	maxOps, txnFunc := cmp.Or(s.MaxTxnOps, 128), s.TxnFunc
 	s.Unlock()
 	switch {
+	case txnFunc != nil:
+		return txnFunc(ctx, req)
 	case len(req.GetSuccess()) > maxOps:
 		return nil, rpctypes.ErrGRPCTooManyOps
 	case readErr != nil:

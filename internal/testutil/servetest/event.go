@@ -82,11 +82,12 @@ func ParseEvent(line []byte) (*divergencelog.Event, error) {
 // checkEventFields returns an error if the fields of an event do not fit its type.
 func checkEventFields(e *divergencelog.Event) error {
 	isFinding := e.Type == divergencelog.Divergence
+	isResetAfterDrain := e.Type == divergencelog.WatchesReset && e.Member != ""
 	switch {
 	case e.Seq <= 0 || e.Type == "" || e.Summary == "":
 		return errors.New("event has no sequence number, type or summary")
 	case (e.Incident != "") != (isFinding || e.Type == divergencelog.Opened || e.Type == divergencelog.Resolved ||
-		e.Type == divergencelog.Drained || e.Type == divergencelog.WatchesReset):
+		e.Type == divergencelog.Drained || isResetAfterDrain):
 		return fmt.Errorf("%s event has the incident %q", e.Type, e.Incident)
 	case isFinding != (e.Kind != "" && e.Divergent != nil && len(e.Groups) > 1):
 		return errors.New("divergence events, and no others, must have a kind, divergent members and groups")

@@ -14,6 +14,10 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/protobuf/proto"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/pkg/inspect"
+	"github.com/etcd-parallax/parallax/shadow/internal/decode"
 )
 
 func marshal(t *testing.T, m proto.Message) []byte {
@@ -22,29 +26,66 @@ func marshal(t *testing.T, m proto.Message) []byte {
 	return encoded
 }
 
+// A collector passes the decoded messages of a call to an Extractor, as the gate does.
+type collector struct {
+	decode.IgnoreResponses
+	request   decode.Request
+	extractor *Extractor
+	claims    []Claim
+	// decodedBytes is the size of the parts of the current response, and loss is that of the last response.
+	decodedBytes int
+	loss         decode.Loss
+}
+
+func startCall(conn *decode.Conn, method string, request []byte) (inspect.Inspector, *collector) {
+	c := new(collector)
+	inspector, half := conn.Start(inspect.Call{Method: method}, c), len(request)/2
+	inspector.RequestData(request[:half], len(request), false)
+	inspector.RequestData(request[half:], len(request), true)
+	return inspector, c
+}
+
+func newConn() *decode.Conn { return new(decode.Budget).NewConn() }
+
+func (*collector) WantsRequest() bool    { return true }
+func (*collector) WantsRecords(int) bool { return true }
+
+func (c *collector) OnRequest(request decode.Request) {
+	const minRevision = 5
+	c.request = request
+	c.extractor = NewExtractor(request.Message, minRevision, func(claim Claim) { c.claims = append(c.claims, claim) })
+}
+
+func (c *collector) OnPart(part proto.Message) {
+	c.decodedBytes += proto.Size(part)
+	c.extractor.AddPart(part)
+}
+
+func (c *collector) OnResponse(response decode.Response) {
+	if c.loss = response.Loss; c.loss == decode.NoLoss {
+		c.extractor.EndResponse()
+	}
+}
+
 // claimsOf returns the claims decoded from responses that arrive in chunks of the given size.
 func claimsOf(t *testing.T, method string, req proto.Message, chunkSize int, responses ...proto.Message) []Claim {
-	var claims []Claim
-	const minRevision = 5
-	d := NewDecoder(method, minRevision, func(c Claim) { claims = append(claims, c) })
-	request := marshal(t, req)
-	if half := len(request) / 2; !d.AddRequest(request[:half], false) || !d.AddRequest(request[half:], true) {
-		t.Fatal("the request was rejected")
-	}
+	inspector, c := startCall(newConn(), method, marshal(t, req))
+	require.Equal(t, decode.NoLoss, c.request.Loss, "the request was rejected")
 	for _, resp := range responses {
-		chunks := slices.Collect(slices.Chunk(marshal(t, resp), chunkSize))
-		for i, chunk := range chunks {
+		encoded, fedBytes := marshal(t, resp), 0
+		c.decodedBytes = 0
+		for chunk := range slices.Chunk(encoded, chunkSize) {
 			chunk = bytes.Clone(chunk)
-			if !d.AddResponse(chunk, i == len(chunks)-1) {
-				t.Fatal("the response was rejected")
-			}
+			fedBytes += len(chunk)
+			inspector.ResponseData(chunk, len(encoded), fedBytes == len(encoded))
 			clear(chunk) // the proxy reuses its buffer
-			if limit := chunkSize + maxRandomValue + 100; d.Size() > limit {
-				t.Fatalf("the decoder holds %d bytes, want at most one record", d.Size())
+			if held := fedBytes - c.decodedBytes; held > chunkSize+maxRandomValue+100 {
+				t.Fatalf("the decoder holds %d bytes, want at most one record", held)
 			}
 		}
+		require.Equal(t, decode.NoLoss, c.loss, "the response was rejected")
 	}
-	return claims
+	return c.claims
 }
 
 const maxRandomValue = PartBytes / 3
@@ -63,7 +104,7 @@ func randomRecords(seed uint64, count int) (kvs []*mvccpb.KeyValue) {
 
 // A list's claims must be true and cover its range, no matter how the list is split into chunks and
 // messages.
-func FuzzDecoder_CutsList(f *testing.F) {
+func FuzzExtractor_CutsList(f *testing.F) {
 	f.Add(uint64(1), byte(0), uint16(0), byte(0), false)
 	f.Add(uint64(2), byte(40), uint16(16000), byte(0), false)
 	f.Add(uint64(3), byte(40), uint16(1000), byte(0), true)
@@ -141,7 +182,7 @@ func describe(claims []Claim) string {
 	return strings.Join(parts, ", ")
 }
 
-func TestDecoder_ClaimsLists(t *testing.T) {
+func TestExtractor_ClaimsLists(t *testing.T) {
 	for _, tt := range []struct {
 		req     *pb.RangeRequest
 		numKeys int64 // in the whole range; the response has only the first
@@ -171,7 +212,7 @@ func TestDecoder_ClaimsLists(t *testing.T) {
 	}
 }
 
-func TestDecoder_CutsOnlyOrderedListAfterLargeRecord(t *testing.T) {
+func TestExtractor_CutsOnlyOrderedListAfterLargeRecord(t *testing.T) {
 	resp := &pb.RangeResponse{Header: header, Kvs: []*mvccpb.KeyValue{{Key: keyA, Value: make([]byte, PartBytes)}}}
 	for want, req := range map[string]*pb.RangeRequest{
 		`"a"@9 has 1`: {Key: keyA},
@@ -184,7 +225,7 @@ func TestDecoder_CutsOnlyOrderedListAfterLargeRecord(t *testing.T) {
 	}
 }
 
-func TestDecoder_ClaimsEachMessageOfRangeStream(t *testing.T) {
+func TestExtractor_ClaimsEachMessageOfRangeStream(t *testing.T) {
 	claims := claimsOf(t, pb.KV_RangeStream_FullMethodName, &pb.RangeRequest{Key: keyA, RangeEnd: keyZ}, 1,
 		&pb.RangeStreamResponse{RangeResponse: &pb.RangeResponse{Kvs: records}},
 		&pb.RangeStreamResponse{RangeResponse: &pb.RangeResponse{}},
@@ -193,13 +234,13 @@ func TestDecoder_ClaimsEachMessageOfRangeStream(t *testing.T) {
 }
 
 // A corrupt revision must not move the claim to a revision that no peer can read.
-func TestDecoder_TrustsHeaderOverRevisionOfRecord(t *testing.T) {
+func TestExtractor_TrustsHeaderOverRevisionOfRecord(t *testing.T) {
 	resp := &pb.RangeResponse{Header: header, Kvs: []*mvccpb.KeyValue{{Key: keyA, ModRevision: 1000}}}
 	claims := claimsOf(t, pb.KV_Range_FullMethodName, &pb.RangeRequest{Key: keyA}, 1, resp)
 	assert.Equal(t, `"a"@9 has 1`, describe(claims))
 }
 
-func TestDecoder_ClaimsDeletedRecords(t *testing.T) {
+func TestExtractor_ClaimsDeletedRecords(t *testing.T) {
 	req := &pb.DeleteRangeRequest{Key: keyA, RangeEnd: keyZ}
 	for want, resp := range map[string]*pb.DeleteRangeResponse{
 		`"a".."z"@9 has 0`: {Header: header},
@@ -210,7 +251,7 @@ func TestDecoder_ClaimsDeletedRecords(t *testing.T) {
 	}
 }
 
-func TestDecoder_ClaimsTransactions(t *testing.T) {
+func TestExtractor_ClaimsTransactions(t *testing.T) {
 	type op struct {
 		req  *pb.RequestOp
 		resp *pb.ResponseOp
@@ -273,7 +314,7 @@ func TestDecoder_ClaimsTransactions(t *testing.T) {
 	}
 }
 
-func TestDecoder_ClaimsEvents(t *testing.T) {
+func TestExtractor_ClaimsEvents(t *testing.T) {
 	key := []byte("k")
 	first, second := &mvccpb.KeyValue{Key: key, ModRevision: 3}, &mvccpb.KeyValue{Key: key, ModRevision: 5}
 	resp := &pb.WatchResponse{Header: &pb.ResponseHeader{Revision: 9}, Events: []*mvccpb.Event{
@@ -300,8 +341,8 @@ func TestDecoder_RejectsTransactionWithTooManyParts(t *testing.T) {
 	for numCompares, want := range map[int]bool{128: true, 100_000: false} {
 		txn := &pb.TxnRequest{Compare: slices.Repeat([]*pb.Compare{{}}, numCompares)}
 		for _, req := range []*pb.TxnRequest{txn, nest(nest(txn))} {
-			d := &Decoder{method: pb.KV_Txn_FullMethodName}
-			if got := d.AddRequest(marshal(t, req), true); got != want {
+			_, c := startCall(newConn(), pb.KV_Txn_FullMethodName, marshal(t, req))
+			if got := c.request.Loss == decode.NoLoss; got != want {
 				t.Errorf("%d comparisons are decoded: %t, want %t", numCompares, got, want)
 			}
 		}
@@ -314,27 +355,38 @@ func TestDecoder_RejectsInvalidMessages(t *testing.T) {
 		pb.KV_Txn_FullMethodName, pb.Watch_Watch_FullMethodName,
 	} {
 		for name, response := range map[string]string{"truncated": "\x0a\x05", "malformed header": "\x0a\x01\x08"} {
-			d := NewDecoder(method, 0, func(Claim) {})
-			require.True(t, d.AddRequest(nil, true))
-			assert.False(t, d.AddResponse([]byte(response), true), "%s: %s", method, name)
+			inspector, c := startCall(newConn(), method, nil)
+			require.Equal(t, decode.NoLoss, c.request.Loss)
+			inspector.ResponseData([]byte(response), len(response), true)
+			assert.Equal(t, decode.Unreadable, c.loss, "%s: %s", method, name)
 		}
 	}
 
-	newDecoder := func() *Decoder { return NewDecoder(pb.KV_Range_FullMethodName, 0, nil) }
 	twoKeys := slices.Concat(marshal(t, &pb.RangeRequest{Key: keyA}), marshal(t, &pb.RangeRequest{Key: keyZ}))
-	assert.False(t, newDecoder().AddRequest(twoKeys, true), "a request with two keys")
-	assert.False(t, newDecoder().AddResponse(nil, true), "a response without a request")
+	_, c := startCall(newConn(), pb.KV_Range_FullMethodName, twoKeys)
+	assert.Equal(t, decode.Unreadable, c.request.Loss, "a request with two keys")
 }
 
 func TestDecoder_RetainsKeysButNotValues(t *testing.T) {
-	put := &pb.PutRequest{Key: make([]byte, 2000), Value: make([]byte, 10_000)}
-	inner := &pb.TxnRequest{Failure: []*pb.RequestOp{{Request: &pb.RequestOp_RequestPut{RequestPut: put}}}}
-	txn := &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestTxn{RequestTxn: inner}}}}
-	for method, req := range map[string]proto.Message{pb.KV_Put_FullMethodName: put, pb.KV_Txn_FullMethodName: txn} {
-		d := NewDecoder(method, 0, nil)
-		require.True(t, d.AddRequest(marshal(t, req), false))
-		require.True(t, d.AddRequest(nil, true))
-		assert.InDelta(t, len(put.Key), d.Size(), 1000, method)
+	large := make([]byte, cluster.MaxResponseBytes/4)
+	for want, put := range map[decode.Loss]*pb.PutRequest{
+		decode.NoLoss: {Key: keyA, Value: large}, decode.OverLimit: {Key: large},
+	} {
+		inner := &pb.TxnRequest{Failure: []*pb.RequestOp{{Request: &pb.RequestOp_RequestPut{RequestPut: put}}}}
+		txn := &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestTxn{RequestTxn: inner}}}}
+		requests := map[string]proto.Message{pb.KV_Put_FullMethodName: put, pb.KV_Txn_FullMethodName: txn}
+		for method, req := range requests {
+			conn, request := newConn(), marshal(t, req)
+			var last *collector
+			for range 5 { // more than a connection can hold
+				_, last = startCall(conn, method, request)
+			}
+			assert.Equal(t, want, last.request.Loss, method)
+			for kept := range last.request.Puts {
+				assert.Equal(t, keyA, kept.GetKey(), method)
+				assert.Empty(t, kept.GetValue(), method)
+			}
+		}
 	}
 }
 

@@ -1,0 +1,94 @@
+package proxy
+
+// This file ends calls on behalf of the member. See "Transparency" in docs/design/guarantees.md.
+
+import (
+	"bytes"
+	"sync"
+	"sync/atomic"
+
+	"golang.org/x/net/http2"
+)
+
+// responseHeaders is the HPACK header block with which a gRPC response begins. 0x88 is ":status: 200"
+// in the static table, so the block leaves the client's dynamic table unchanged.
+const responseHeaders = "\x88" + "\x00\x0ccontent-type\x10application/grpc"
+
+// endCalls ends each of the streams that can end at the current position with the given trailers. It
+// cancels those streams on the member, and returns the frames for the client. remaining lists the other
+// streams that are still open. Only copyToClient may call it.
+func (c *conn) endCalls(streamIDs []uint32, trailers string) (frames []byte, remaining []uint32) {
+	var buffer bytes.Buffer
+	framer := http2.NewFramer(&buffer, nil) // it cannot fail, because it writes to memory and the IDs are valid
+	for _, id := range streamIDs {
+		canEnd, isOpen := c.tap.CanEndCall(id)
+		if !canEnd {
+			if isOpen {
+				remaining = append(remaining, id)
+			}
+			continue
+		}
+
+		block := trailers
+		if !c.tap.HasResponseStarted(id) {
+			// A defragmenting member sends no headers for a new call. gRPC calls a response that has
+			// its headers and trailers in one block Trailers-Only.
+			block = responseHeaders + trailers
+		}
+		_ = framer.WriteHeaders(http2.HeadersFrameParam{
+			StreamID: id, BlockFragment: []byte(block), EndStream: true, EndHeaders: true,
+		})
+
+		// Close the client's half too, as a gRPC server does (RFC 9113, Section 8.1). nghttp2 ignores the
+		// member's late frames on a closed stream, but ends the connection if the stream is half-closed.
+		_ = framer.WriteRSTStream(id, http2.ErrCodeNo)
+		c.cancelOnMember(id)
+	}
+	return buffer.Bytes(), remaining
+}
+
+// A cancelQueue holds the RST_STREAM frames that have yet to be sent to the member. The zero value is
+// empty. It is safe for concurrent use.
+type cancelQueue struct {
+	isPending atomic.Bool // saves taking mu for every relayed chunk
+	mu        sync.Mutex
+	frames    bytes.Buffer
+}
+
+// add queues a frame for the stream, and reports whether the queue was empty.
+func (q *cancelQueue) add(streamID uint32) (wasEmpty bool) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	_ = http2.NewFramer(&q.frames, nil).WriteRSTStream(streamID, http2.ErrCodeCancel)
+	return !q.isPending.Swap(true)
+}
+
+func (q *cancelQueue) take() []byte {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	frames := q.frames.Bytes()
+	q.frames = bytes.Buffer{}
+	q.isPending.Store(false)
+	return frames
+}
+
+// cancelOnMember makes the member drop a call that the proxy has ended. A client whose stream is closed
+// sends nothing more on it, so the member would otherwise keep a watcher for the life of the connection.
+func (c *conn) cancelOnMember(streamID uint32) {
+	if wasEmpty := c.cancels.add(streamID); wasEmpty {
+		// A write to a stalled member can block, and must not hold up the client's trailers.
+		go func() {
+			c.memberWriteMu.Lock()
+			defer c.memberWriteMu.Unlock()
+			c.writeCancels()
+		}()
+	}
+}
+
+// writeCancels sends the queued RST_STREAM frames, unless they would split one of the client's frames.
+// copyToMember tries again after each chunk. c.memberWriteMu must be held.
+func (c *conn) writeCancels() {
+	if c.cancels.isPending.Load() && c.http2.isClientBetweenFrames() && !c.isFenced() && !c.clientHasEnded.Load() {
+		_, _ = c.member.Write(c.cancels.take()) // the relay goroutines notice a broken connection
+	}
+}

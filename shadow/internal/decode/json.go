@@ -1,0 +1,158 @@
+package decode
+
+// This file decodes the calls of etcd's JSON gateway. They carry the same messages as gRPC calls, so the
+// consumers see no difference, except that a list is buffered whole.
+
+import (
+	"bytes"
+	"encoding/json"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/pkg/inspect"
+)
+
+// jsonPrefixLen has room for a header with four values of 20 digits, inside the envelope of a stream.
+const jsonPrefixLen = 256
+
+// Like etcd, ignore unknown fields. protojson rejects a field that occurs twice, which makes a request
+// unambiguous.
+var jsonOptions = protojson.UnmarshalOptions{DiscardUnknown: true}
+
+// A jsonCall is the [inspect.Inspector] of a gateway call.
+type jsonCall struct {
+	*call
+	requests, responses splitter
+	// start holds the first jsonPrefixLen bytes of the current response.
+	start []byte
+	// revision is that of the latest response. errorCode is the gRPC status in the member's error, if any.
+	revision  int64
+	errorCode int
+	// isAfterLineBreak is set if the last byte of the response so far is a line break.
+	isAfterLineBreak bool
+}
+
+// RequestData implements [inspect.Inspector].
+func (c *jsonCall) RequestData(data []byte, _ int, _ bool) {
+	for len(data) > 0 && c.wantsRequest {
+		var part []byte
+		var isLast bool
+		part, data, isLast = c.requests.cut(data)
+
+		m := &c.request
+		if c.requests.isMalformed || c.requests.numObjects > maxTxnParts {
+			c.lose(m, Unreadable)
+		} else if m.loss == NoLoss {
+			c.buffer(m, append(m.buffered, part...))
+		}
+
+		if text := m.buffered; isLast || c.requests.isMalformed {
+			c.endRequest(c.requests.size, func(request proto.Message) (int, bool) {
+				return c.requests.numObjects, jsonOptions.Unmarshal(text, request) == nil
+			})
+			c.wantsRequest = c.wantsRequest && !c.requests.isMalformed
+		}
+	}
+}
+
+// ResponseData implements [inspect.Inspector].
+func (c *jsonCall) ResponseData(data []byte, _ int, _ bool) {
+	c.isAfterLineBreak = bytes.HasSuffix(data, []byte("\n"))
+	for len(data) > 0 {
+		var part []byte
+		var isLast bool
+		if part, data, isLast = c.responses.cut(data); len(part) == 0 {
+			continue
+		}
+
+		c.start = append(c.start, part[:min(len(part), jsonPrefixLen-len(c.start))]...)
+		if m := &c.response; c.wantsRecords(c.responses.size) {
+			c.buffer(m, append(m.buffered, part...))
+		}
+		if isLast {
+			c.endJSONResponse()
+		}
+	}
+}
+
+func (c *jsonCall) endJSONResponse() {
+	header, hasHeader := jsonHeader(c.start)
+	start := c.start
+	c.start = nil
+	if !hasHeader {
+		// This is an error, which in gRPC would be no response either. If its code comes after a long
+		// message, it stays unknown.
+		var failure struct{ Code int }
+		_ = json.Unmarshal(start, &failure)
+		c.errorCode, c.response = failure.Code, message{}
+		c.charge()
+		return
+	}
+
+	if text := c.response.buffered; len(text) > 0 {
+		if part := c.method.newResponse(); c.unmarshalResponse(text, part) == nil {
+			c.emit(part)
+		} else {
+			c.lose(&c.response, Unreadable)
+		}
+	}
+	c.revision = max(c.revision, header.Revision)
+	c.endResponse(header)
+}
+
+func (c *jsonCall) unmarshalResponse(text []byte, response proto.Message) error {
+	if c.method.hasManyRequests {
+		// The gateway wraps each response of a watch.
+		var envelope struct{ Result json.RawMessage }
+		if err := json.Unmarshal(text, &envelope); err != nil {
+			return err
+		}
+		text = envelope.Result
+	}
+	return jsonOptions.Unmarshal(text, response)
+}
+
+// jsonHeader returns the header at the start of a response, which may be inside the envelope of a stream.
+func jsonHeader(start []byte) (_ Header, ok bool) {
+	decoder := json.NewDecoder(bytes.NewReader(start))
+	for {
+		switch token, _ := decoder.Token(); token {
+		case json.Delim('{'), "result":
+		case "header":
+			var h struct {
+				ClusterID uint64 `json:"cluster_id,string"`
+				MemberID  uint64 `json:"member_id,string"`
+				Revision  int64  `json:"revision,string"`
+			}
+			err := decoder.Decode(&h)
+			return Header{h.ClusterID, quorum.MemberID(h.MemberID), h.Revision}, err == nil
+		default:
+			return Header{}, false
+		}
+	}
+}
+
+// Position implements [inspect.JSONStream]. Some clients read a stream line by line, and the line break
+// after a message can arrive later than the message.
+func (c *jsonCall) Position() (revision int64, isBetweenMessages bool) {
+	return c.revision, c.revision > 0 && c.responses.depth == 0 && c.isAfterLineBreak
+}
+
+// End implements [inspect.Inspector].
+func (c *jsonCall) End(code int, wasInterrupted bool) {
+	switch {
+	case c.errorCode != 0:
+		code = c.errorCode
+	case code == 0 && c.revision == 0 && !c.method.hasManyRequests:
+		// The call has succeeded without a readable response. An intermediary may have compressed it.
+		code, wasInterrupted = inspect.NoCode, true
+	case code > int(codes.Canceled):
+		// The proxy has guessed this code from the HTTP status. A NotFound from a member without a gateway
+		// must not pass for proof that etcd has authorized a transaction.
+		code = int(codes.Unknown)
+	}
+	c.call.End(code, wasInterrupted)
+}
