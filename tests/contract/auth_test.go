@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/tls"
 	"encoding/base64"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -190,6 +191,100 @@ func testTokenAuth(t *testing.T, r *route) *transcript {
 	body, err := io.ReadAll(resp.Body)
 	require.NoError(t, err)
 	tr.record("%s %s", resp.Status, regexp.MustCompile(`"revision":"\d+"`).ReplaceAll(body, nil))
+	return tr
+}
+
+// TestAuthentication_JSONGateway covers point 11 with TLS and authentication, over both versions of HTTP. It uses
+// one of three members, so that the responses wait for a majority.
+func TestAuthentication_JSONGateway(t *testing.T) {
+	parallelUnlessShort(t)
+	// An election would change the transcripts.
+	c := cluster.StartT(t, cluster.Options{
+		TLS: true, ElectionTimeout: 10 * time.Second, ExtraFlags: []string{"--bcrypt-cost=4"},
+	})
+	require.NoError(t, c.MoveLeader(t.Context(), c.Members[0]))
+	harness.Eventually(t, "the cluster version to settle", func() bool {
+		return isVersionSettled(t, c, c.Members[0].Version)
+	})
+	direct := directRoute(c)
+	enableAuth(t, direct, "alice")
+
+	// With authentication, the gateway rejects a client certificate that has a common name.
+	anonymous := c.CA.Issue("anonymous", testutil.WithCommonName(""))
+	direct.tls = c.CA.ClientTLS(anonymous)
+	proxied := startRoutes(t, c, parallax.Options{
+		Endpoints: []string{direct.url}, IP: reserveProxyIP(t), ClientSchemes: []string{"https"},
+		Flags: []string{"--cert=" + anonymous.CertFile, "--key=" + anonymous.KeyFile,
+			"--user=" + cluster.ClientCommonName + ":" + testPassword},
+	})[0]
+	require.NoError(t, proxied.parallax.WaitProtected(t.Context()))
+
+	for name, usesHTTP2 := range map[string]bool{"HTTP1": false, "HTTP2": true} {
+		t.Run(name, func(t *testing.T) {
+			before, err := proxied.parallax.Majority(t.Context())
+			require.NoError(t, err)
+			for _, r := range []*route{direct, proxied} {
+				r.usesHTTP2 = usesHTTP2
+				r.token = loginToGateway(t, *r, cluster.ClientCommonName)
+			}
+			for _, run := range []func(*testing.T, *route) *transcript{
+				testJSONGateway, testJSONGatewayWatch, testJSONGatewayDenials,
+			} {
+				run(t, direct).assertMatches(t, run(t, proxied))
+			}
+
+			got, err := proxied.parallax.Majority(t.Context())
+			require.NoError(t, err)
+			if got.Protected == before.Protected || got.Withheld > 0 {
+				t.Errorf("got %+v after %+v, want more responses protected, and none withheld", got, before)
+			}
+		})
+	}
+}
+
+// loginToGateway returns a token for user.
+func loginToGateway(t *testing.T, r route, user string) string {
+	t.Helper()
+	r.token = ""
+	client, base := r.newHTTPClient(t)
+	resp, err := client.Post(base+"/v3/auth/authenticate", "application/json",
+		strings.NewReader(fmt.Sprintf(`{"name":%q,"password":%q}`, user, testPassword)))
+	require.NoError(t, err)
+	defer resp.Body.Close()
+	require.Equal(t, http.StatusOK, resp.StatusCode, r.name)
+	require.Equal(t, r.usesHTTP2, resp.ProtoMajor == 2, "%s: the protocol is %s", r.name, resp.Proto)
+	var session struct{ Token string }
+	require.NoError(t, json.NewDecoder(resp.Body).Decode(&session))
+	return session.Token
+}
+
+// testJSONGatewayDenials records the responses to a client that has no token, an invalid token, or no permission.
+func testJSONGatewayDenials(t *testing.T, r *route) *transcript {
+	tr := new(transcript)
+	key := `{"key":"` + base64.StdEncoding.EncodeToString([]byte("/forbidden")) + `"}`
+	for _, tc := range []struct{ token, wantError string }{
+		{"", "permission denied"},
+		{"nonsense", "invalid auth token"},
+		{loginToGateway(t, *r, "alice"), "permission denied"},
+	} {
+		denied := *r
+		denied.token = tc.token
+		client, base := denied.newHTTPClient(t)
+		for _, call := range [][2]string{
+			{"kv/range", key}, {"kv/put", key}, {"kv/txn", `{"success":[{"request_put":` + key + `}]}`},
+			{"watch", `{"create_request":` + key + `}`},
+		} {
+			resp, err := client.Post(base+"/v3/"+call[0], "application/json", strings.NewReader(call[1]))
+			require.NoError(t, err)
+			var message json.RawMessage // only the first, because a denied watch stays open
+			err = json.NewDecoder(resp.Body).Decode(&message)
+			resp.Body.Close()
+			require.NoError(t, err)
+			require.Contains(t, string(message), tc.wantError, "%s: %s", r.name, call[0])
+			tr.record("%s %s %v %s",
+				call[0], resp.Status, stableHeaders(resp), volatileFields.ReplaceAll(message, []byte("N")))
+		}
+	}
 	return tr
 }
 

@@ -69,9 +69,8 @@ func TestContract_WaitForMajority(t *testing.T) {
 		return isVersionSettled(t, c, binary.Etcd37)
 	})
 	direct := directRoute(c)
-	proxied := startRoutes(t, c, parallax.Options{
-		Endpoints: []string{direct.url}, ClientSchemes: []string{"http"}, Flags: []string{"--wait-for-majority"},
-	})[0]
+	opts := parallax.Options{Endpoints: []string{direct.url}, ClientSchemes: []string{"http"}}
+	proxied := startRoutes(t, c, opts)[0]
 	require.NoError(t, proxied.parallax.WaitProtected(t.Context()))
 
 	recorded := make(map[string]*transcript)

@@ -34,6 +34,10 @@ type route struct {
 	tls          *tls.Config // the clients' TLS configuration; nil for plaintext
 	etcdctlFlags []string    // the same configuration as etcdctl flags
 
+	// The clients of newHTTPClient send token if it is set, and use HTTP/1.1 unless usesHTTP2 is set.
+	token     string
+	usesHTTP2 bool
+
 	// parallax is the proxy process, or nil for the direct route.
 	parallax *parallax.Process
 
@@ -73,10 +77,12 @@ func startProxyRoutes(t *testing.T, c *cluster.Cluster, ip string, schemes []str
 	return startRoutes(t, c, parallax.Options{Endpoints: c.Endpoints(), IP: ip, ClientSchemes: schemes})
 }
 
-// startRoutes is like startProxyRoutes, but takes the options to which it adds those for TLS.
+// startRoutes is like startProxyRoutes, but takes the options to which it adds those for TLS. The flags in
+// opts take precedence.
 func startRoutes(t *testing.T, c *cluster.Cluster, opts parallax.Options) (routes []*route) {
 	t.Helper()
-	flags, schemes := opts.Flags, opts.ClientSchemes
+	var flags []string
+	schemes := opts.ClientSchemes
 	ca := c.CA
 	if c.CA != nil {
 		clientCert := ca.Issue("parallax", testutil.WithCommonName(parallaxCommonName))
@@ -94,7 +100,7 @@ func startRoutes(t *testing.T, c *cluster.Cluster, opts parallax.Options) (route
 		flags = append(flags, "--cert-file="+server.CertFile, "--key-file="+server.KeyFile)
 	}
 
-	opts.Flags, opts.Race = flags, true
+	opts.Flags, opts.Race = append(flags, opts.Flags...), true
 	proc := parallax.StartT(t, opts)
 	for _, scheme := range schemes {
 		r := &route{name: scheme, cluster: c, url: proc.URL(scheme), parallax: proc}
@@ -178,7 +184,7 @@ func (r *route) dial(t testing.TB, protocols ...string) net.Conn {
 	return tlsConn
 }
 
-// newHTTPClient returns an HTTP/1.1 client for the route, and the base URL for
+// newHTTPClient returns an HTTP client for the route, and the base URL for
 // its requests.
 func (r *route) newHTTPClient(t testing.TB) (client *http.Client, base string) {
 	t.Helper()
@@ -194,8 +200,28 @@ func (r *route) newHTTPClient(t testing.TB) (client *http.Client, base string) {
 			return new(net.Dialer).DialContext(ctx, network, address)
 		},
 	}
+	if r.usesHTTP2 {
+		transport.Protocols = new(http.Protocols)
+		transport.Protocols.SetHTTP2(true)
+	}
 	t.Cleanup(transport.CloseIdleConnections)
-	return &http.Client{Transport: transport, Timeout: harness.WaitTimeout}, base
+	client = &http.Client{Transport: transport, Timeout: harness.WaitTimeout}
+	if r.token != "" {
+		client.Transport = tokenTransport{transport, r.token}
+	}
+	return client, base
+}
+
+// A tokenTransport adds an etcd auth token to each request.
+type tokenTransport struct {
+	http.RoundTripper
+	token string
+}
+
+func (t tokenTransport) RoundTrip(req *http.Request) (*http.Response, error) {
+	req = req.Clone(req.Context())
+	req.Header.Set("Authorization", t.token)
+	return t.RoundTripper.RoundTrip(req)
 }
 
 // testContext returns a context with a timeout, so that a stuck request fails

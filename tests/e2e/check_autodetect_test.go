@@ -113,7 +113,8 @@ func TestCheck_DetectsEtcdOnControlPlaneNode(t *testing.T) {
 
 	bypassing := newFakeNode(t, binaryPath, c, "kubeadm")
 	require.NoError(t, os.WriteFile(bypassing.root+"/etc/kubernetes/manifests/kube-apiserver.yaml",
-		[]byte("--etcd-servers=https://127.0.0.1:23790,"+c.Members[0].ClientURL), 0o600))
+		[]byte("spec: {containers: [{args: ['--etcd-servers=https://127.0.0.1:23790', '--etcd-servers="+
+			c.Members[0].ClientURL+"']}]}"), 0o600))
 	_, result, progress := bypassing.run(0, "check")
 	assert.Contains(t, result+progress, "kube-apiserver spreads its requests", "the warning needs no --verbose")
 

@@ -180,6 +180,83 @@ func TestCheck_RejectsBackupOfDivergentMember(t *testing.T) {
 	}
 }
 
+// TestCheck_VerifiesBackupAfterCompaction checks last night's backups of a cluster that has since
+// renewed, deleted, recreated and added keys, and compacted its history as kube-apiserver does.
+func TestCheck_VerifiesBackupAfterCompaction(t *testing.T) {
+	t.Parallel()
+	b := &backupFixture{t: t, c: cluster.StartT(t, cluster.Options{}), dir: t.TempDir()}
+	const lease, pod, event = "/registry/leases/node", "/registry/pods/web-0", "/registry/events/e"
+	for _, key := range []string{lease, pod, event, "/registry/secrets/s"} {
+		b.put(key, "last night")
+	}
+	good, bad := b.saveSnapshot(b.c.Members[0], "good.db"), b.saveSnapshot(b.c.Members[0], "bad.db")
+	require.NoError(t, fault.EditSnapshot(bad, func(db string) error { return fault.DeleteKey(db, lease) }))
+
+	_, err := b.c.Client().Txn(t.Context()).Then(clientv3.OpDelete(pod), clientv3.OpDelete(event)).Commit()
+	require.NoError(t, err)
+	for _, key := range []string{lease, pod, "/registry/pods/new"} {
+		_, err = b.c.Client().Compact(t.Context(), b.put(key, "today"), clientv3.WithCompactPhysical())
+		require.NoError(t, err)
+	}
+	require.NoError(t, b.c.WaitApplied(t.Context()))
+	today := b.saveSnapshot(b.c.Members[0], "today.db")
+
+	b.expectFact(1, "missing_key "+lease+" on bad.db", bad)
+	b.expectFact(1, "missing_key "+lease+" without majority", bad, today)
+	b.expectFact(0, "good.db ok", good, today)
+
+	// The scheduled backup check does not connect to the cluster.
+	harness.ExpectReport(t, []string{"check-snapshot", good}, 0, "good.db ok")
+
+	out, code := harness.RunParallax(t, "check-snapshot", good, "--restore-commands", endpointsFlag(b.c))
+	require.Zero(t, code, out)
+	assert.Regexp(t, `CONSISTENT: .* 1 of 4 keys .* compacted revision 5, .* were not compared`, out)
+	assert.NotContains(t, out, "matches")
+	assert.NotContains(t, out, "does not confirm")
+
+	b.runRestoreCommands(out)
+	harness.ExpectReport(t, []string{"check", endpointsFlag(b.c), "--wait=1m",
+		regexp.MustCompile(`--min-revision=\d+`).FindString(out)}, 0, "keys_compared=4")
+	resp, err := b.c.Client().Get(t.Context(), lease)
+	require.NoError(t, err)
+	require.Len(t, resp.Kvs, 1)
+	assert.Equal(t, "last night", string(resp.Kvs[0].Value))
+}
+
+// TestCheck_RejectsBackupOfMemberThatSkippedLastWrites takes a snapshot whose keys are all right for
+// its revision, because nothing was written after its member had skipped two writes.
+func TestCheck_RejectsBackupOfMemberThatSkippedLastWrites(t *testing.T) {
+	t.Parallel()
+	// An election would add a log entry, which weakens the evidence against the file.
+	c := cluster.StartT(t, cluster.Options{ElectionTimeout: patientElectionTimeout})
+	b := &backupFixture{t: t, c: c, dir: t.TempDir()}
+	m1, m2 := c.Members[0], c.Members[1]
+	b.put("/a", "first")
+	older := b.saveSnapshot(m2, "older.db")
+	b.put("/a", "second")
+	justBefore := b.saveSnapshot(m1, "before.db")
+	for _, key := range []string{"/skipped/1", "/skipped/2"} {
+		require.NoError(t, fault.ReproduceIssue18667(t.Context(), m2.Client(), "/a", key, "v"))
+	}
+	require.NoError(t, c.WaitApplied(t.Context()))
+	good, bad := b.saveSnapshot(m1, "good.db"), b.saveSnapshot(m2, "bad.db")
+
+	// The cluster is divergent, so the exit code is 1 for every file.
+	out, code := harness.RunParallax(t, "check-snapshot", bad, endpointsFlag(c))
+	assert.Equal(t, 1, code)
+	assert.Contains(t, out, "Do not restore "+bad+", because it has the wrong data of m2.")
+	assert.NotContains(t, out, "matches the cluster")
+	b.expectFact(1, "bad.db divergent", bad)
+	b.expectFact(1, "good.db ok", good)
+	b.expectFact(1, "older.db ok", older)
+	b.expectFact(1, "before.db unverified", justBefore)
+
+	// m2 reaches the revision of the good file with other writes.
+	b.put("/b", "first")
+	b.put("/b", "second")
+	b.expectFact(1, "good.db ok", good)
+}
+
 // TestCheck_RefusesFilesOfDifferentClusters restores a cluster from Monday's
 // backup and repeats the same writes, except for one key. Tuesday's backup must
 // not be reported as corrupt.

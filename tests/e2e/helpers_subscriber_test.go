@@ -144,7 +144,8 @@ func (s *eventSubscriber) assertSingleOpenIncident(t *testing.T) {
 		case events[i-1].Type == divergencelog.Dropped:
 			valid = event.Type == divergencelog.Opened && event.Incident == events[0].Incident
 		default:
-			valid = (event.IsFinding() || event.Type == divergencelog.Drained) && event.Incident == events[0].Incident
+			isContainment := event.Type == divergencelog.Drained || event.Type == divergencelog.WatchesReset
+			valid = (event.IsFinding() || isContainment) && event.Incident == events[0].Incident
 		}
 		if !valid {
 			t.Errorf("unexpected event %d: %s", i+1, event.raw)

@@ -6,6 +6,7 @@ package e2e
 import (
 	"bytes"
 	"context"
+	"crypto/rand"
 	"sync"
 	"testing"
 	"time"
@@ -118,16 +119,17 @@ func (e *flippedEnv) setPeerLinks(conditions netfault.Conditions) {
 }
 
 // waitForProtectedGet waits until the local member's response is verified, and quickly enough
-// that Parallax does not take the peers to be overloaded.
+// that Parallax does not take the peers to be overloaded. Each get has a new key, which no peer can have
+// confirmed before.
 func (e *flippedEnv) waitForProtectedGet(t *testing.T) {
 	t.Helper()
-	harness.Eventually(t, "a get of an intact key to be protected", func() bool {
+	harness.Eventually(t, "a get to be protected", func() bool {
 		client, before := harness.Connect(t, e.instance.ClientURL), majorityOf(t, e.instance)
 		defer func() { _ = client.Close() }()
 		ctx, cancel := context.WithTimeout(t.Context(), harness.RequestTimeout)
 		defer cancel()
 		start := time.Now()
-		resp, err := client.Get(ctx, numberedKey("/intact/", 0))
+		resp, err := client.Get(ctx, "/absent/"+rand.Text())
 		return err == nil && time.Since(start) < proxy.MaxHold/2 && resp.Header.MemberId == e.local.ID &&
 			majorityOf(t, e.instance).Protected > before.Protected
 	})

@@ -156,7 +156,8 @@ func startGarbledEnv(t *testing.T) *garbledEnv {
 	return e
 }
 
-// read gets and lists the key through all instances at once.
+// read gets and lists the key through all instances at once. The list names a revision from before
+// their watches, so it needs a read from a peer even if a peer has confirmed it before.
 func (e *garbledEnv) read(t *testing.T) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), harness.RequestTimeout)
@@ -167,7 +168,8 @@ func (e *garbledEnv) read(t *testing.T) {
 			if _, err := client.Get(ctx, garbledKey, clientv3.WithSerializable()); err != nil {
 				return err
 			}
-			_, err := client.Get(ctx, "/garbled/", clientv3.WithPrefix(), clientv3.WithSerializable())
+			_, err := client.Get(ctx, "/garbled/", clientv3.WithPrefix(), clientv3.WithSerializable(),
+				clientv3.WithRev(e.revision))
 			return err
 		})
 	}

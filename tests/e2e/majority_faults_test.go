@@ -2,9 +2,6 @@ package e2e
 
 import (
 	"context"
-	"errors"
-	"io"
-	"net/http"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -13,6 +10,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"golang.org/x/net/websocket"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -148,20 +146,15 @@ func startWithTwoFollowers(t *testing.T) (c *cluster.Cluster, first, second *clu
 	return c, followers[0], followers[1]
 }
 
-func TestMajority_CountsGatewayConnectionAsUnprotected(t *testing.T) {
+func TestMajority_CountsWebSocketAsUnprotected(t *testing.T) {
 	t.Parallel()
 	p := startWaitingProxy(t, cluster.StartT(t, cluster.Options{Size: 1}).Endpoints())
-	client := &http.Client{Transport: new(http.Transport), Timeout: harness.RequestTimeout}
-	defer client.CloseIdleConnections()
+	socket := openWebSocket(t, p)
 	harness.Eventually(t, "the connection to be counted", func() bool {
-		resp, err := client.Post(p.ClientURL+"/v3/kv/put", "application/json", strings.NewReader(`{"key":"aw=="}`))
-		require.NoError(t, err)
-		_, err = io.Copy(io.Discard, resp.Body)
-		require.NoError(t, errors.Join(err, resp.Body.Close()))
-		return resp.StatusCode == http.StatusOK && majorityOf(t, p).UnprotectedConnections == 1
+		return majorityOf(t, p).UnprotectedConnections == 1
 	})
 
-	client.CloseIdleConnections()
+	require.NoError(t, socket.Close())
 	harness.Eventually(t, "the connection to close", func() bool {
 		return majorityOf(t, p).UnprotectedConnections == 0
 	})
@@ -170,11 +163,25 @@ func TestMajority_CountsGatewayConnectionAsUnprotected(t *testing.T) {
 	}
 }
 
-// startWaitingProxy starts Parallax with --wait-for-majority and a pause file.
+// openWebSocket opens a WebSocket to the JSON gateway. Parallax does not decode such a connection, and so
+// assumes that it carries writes.
+func openWebSocket(t *testing.T, p *parallax.Process) *websocket.Conn {
+	t.Helper()
+	config, err := websocket.NewConfig(strings.Replace(p.ClientURL, "http", "ws", 1)+"/v3/watch", p.ClientURL)
+	require.NoError(t, err)
+	ctx, cancel := context.WithTimeout(t.Context(), harness.WaitTimeout)
+	defer cancel()
+	socket, err := config.DialContext(ctx)
+	require.NoError(t, err)
+	t.Cleanup(func() { _ = socket.Close() })
+	return socket
+}
+
+// startWaitingProxy starts Parallax with a pause file.
 func startWaitingProxy(t *testing.T, endpoints []string, flags ...string) *parallax.Process {
 	t.Helper()
 	return parallax.StartT(t, parallax.Options{
-		Endpoints: endpoints, Flags: append(flags, "--wait-for-majority"),
+		Endpoints: endpoints, Flags: flags,
 		PauseFile: filepath.Join(t.TempDir(), "pause"),
 	})
 }

@@ -34,6 +34,7 @@ func TestMajority_WithholdsNothingOnHealthyCluster(t *testing.T) {
 		ExtraFlags: append(shortLogFlags(binary.Etcd37), "--strict-reconfig-check=false"),
 	})
 	populateKeys(t, c, "/list/", 100, 10)
+	outgrowEmptyCluster(t, c)
 	snapshot := filepath.Join(t.TempDir(), "snapshot.db")
 	require.NoError(t, c.Members[0].SaveSnapshot(ctx, snapshot))
 	p := startWaitingProxy(t, c.Endpoints())

@@ -29,7 +29,7 @@ func TestMajority_KeepsStateWhilePauseFileFails(t *testing.T) {
 		t.Helper()
 		dir, breakDir := breakableDir(t)
 		p = parallax.StartT(t, parallax.Options{
-			Endpoints: []string{m.ClientURL}, Flags: []string{"--wait-for-majority", "--scan-interval=0"},
+			Endpoints: []string{m.ClientURL}, Flags: []string{"--scan-interval=0"},
 			PauseFile: filepath.Join(dir, "pause"),
 		})
 		harness.WaitForMembers(t, p, len(c.Members))

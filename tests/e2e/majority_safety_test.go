@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"net/http"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -36,7 +35,7 @@ type safetyCase struct {
 	cluster     cluster.Options // TLS also enables authentication
 	isSaturated bool
 	leaderSkips bool
-	isControl   bool // omits --wait-for-majority
+	isControl   bool // turns off --wait-for-majority
 	flags       []string
 }
 
@@ -99,15 +98,16 @@ func TestMajoritySafety_ControlIsHarmed(t *testing.T) {
 	t.Error("want a history that is not linearizable, a lost write, and an event that the majority lacks")
 }
 
-// TestMajoritySafety_ClaimsNothingWithoutProof covers an instance without the flag, and one
+// TestMajoritySafety_ClaimsNothingWithoutProof covers an instance without the wait, and one
 // that has acknowledged a write while its comparisons were paused.
 func TestMajoritySafety_ClaimsNothingWithoutProof(t *testing.T) {
 	t.Parallel()
 	c := startPatientCluster(t)
 	m := pickFollower(t, c)
-	plain := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints()})
+	plain := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(),
+		Flags: []string{"--wait-for-majority=false"}})
 	paused := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(),
-		Flags: []string{"--wait-for-majority"}, PauseFile: filepath.Join(t.TempDir(), "paused")})
+		PauseFile: filepath.Join(t.TempDir(), "paused")})
 	waitForAgreement(t, plain)
 	waitForAgreement(t, paused)
 	require.NoError(t, paused.SetShadowPaused(t.Context(), true))
@@ -137,7 +137,7 @@ func testClaimAfterRepair(t *testing.T, op string) {
 	t.Parallel()
 	c := startPatientCluster(t)
 	m := pickFollower(t, c)
-	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Flags: []string{"--wait-for-majority"}})
+	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints()})
 	waitForAgreement(t, p)
 	skipWrite(t, m)
 	waitForRoutingState(t, p, m, "divergent")
@@ -150,10 +150,11 @@ func testClaimAfterRepair(t *testing.T, op string) {
 		r, _ := harness.RunReport(t, "status", "--admin="+p.AdminURL)
 		return r.Member(m.HexID()) == nil
 	})
-	harness.Eventually(t, "a write through the gateway", func() bool {
-		resp, err := http.Post(p.ClientURL+"/v3/kv/put", "application/json", strings.NewReader(`{"key":"aw=="}`))
-		return err == nil && resp.Body.Close() == nil && !majorityOf(t, p).UnprotectedWriteAt.IsZero()
+	socket := openWebSocket(t, p)
+	harness.Eventually(t, "a possibly unprotected write", func() bool {
+		return !majorityOf(t, p).UnprotectedWriteAt.IsZero()
 	})
+	require.NoError(t, socket.Close())
 
 	added, err := c.Add(t.Context(), true)
 	require.NoError(t, err)
@@ -190,7 +191,7 @@ func TestMajoritySafety_WithdrawsClaimAfterRollback(t *testing.T) {
 			c := startPatientCluster(t)
 			m, backup := pickFollower(t, c), filepath.Join(t.TempDir(), "backup.db")
 			require.NoError(t, m.SaveSnapshot(t.Context(), backup))
-			p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Flags: []string{"--wait-for-majority"}})
+			p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints()})
 			waitForAgreement(t, p)
 			skipWrite(t, m)
 			waitForRoutingState(t, p, m, "divergent")

@@ -109,7 +109,7 @@ var rangeHeaderBlock = func() []byte {
 // docs/design/guarantees.md).
 func TestServe_WithstandsMaliciousClients(t *testing.T) {
 	t.Run("default", func(t *testing.T) { testMaliciousClients(t) })
-	t.Run("wait-for-majority", func(t *testing.T) { testMaliciousClients(t, "--wait-for-majority") })
+	t.Run("without the wait", func(t *testing.T) { testMaliciousClients(t, noWaitFlag) })
 }
 
 func testMaliciousClients(t *testing.T, flags ...string) {

@@ -2,6 +2,7 @@ package e2e
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net/http"
 	"os"
@@ -14,11 +15,13 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
+	"github.com/etcd-parallax/parallax/tests/framework/fault"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/loopback"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
@@ -94,16 +97,10 @@ func testPatroni(t *testing.T, install installation, hasHTTPURLs bool) {
 	if hasHTTPURLs {
 		flags = append(flags, httpEndpointsFlag(c.Members...))
 	}
-
-	primary := startPatroniNode(t, install, c, "pg1", flags)
-	primary.waitForSQL(t, "SELECT 1", "1")
-	replica := startPatroniNode(t, install, c, "pg2", flags)
-	_, err := primary.runSQL(t.Context(), "CREATE TABLE t (n int); INSERT INTO t VALUES (1)")
-	require.NoError(t, err)
-	replica.waitForSQL(t, "SELECT count(*) FROM t", "1")
+	primary, replica := startPatroniPair(t, install, c, flags)
 
 	assertSurvivesMemberLoss(t, c, primary)
-	_, err = primary.runSQL(t.Context(), "INSERT INTO t VALUES (2)")
+	_, err := primary.runSQL(t.Context(), "INSERT INTO t VALUES (2)")
 	require.NoError(t, err)
 	replica.waitForSQL(t, "SELECT count(*) FROM t", "2")
 
@@ -118,6 +115,112 @@ func testPatroni(t *testing.T, install installation, hasHTTPURLs bool) {
 	for _, n := range []*patroniNode{primary, replica} {
 		harness.AssertNoDivergence(t, n.proxy)
 	}
+}
+
+// TestPatroni_KeepsOnePrimary restarts each member of a healthy cluster, and then makes the primary's member
+// diverge. The cluster has no authentication, because Patroni before 4.1.1 can demote the primary if a
+// restarted member rejects its token, with or without Parallax.
+func TestPatroni_KeepsOnePrimary(t *testing.T) {
+	harness.SkipUnlessFull(t)
+	install := findPatroni(t)
+	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd35, TLS: true, ElectionTimeout: time.Second})
+	primary, replica := startPatroniPair(t, install, c, append(anonymousCertFlags(c), allowAnyNameFlag))
+	nodes := []*patroniNode{primary, replica}
+	waitForProtection := func(t *testing.T) {
+		for _, n := range nodes {
+			harness.WaitForMembers(t, n.proxy, len(c.Members))
+			require.NoError(t, n.proxy.WaitProtected(t.Context()))
+		}
+	}
+	waitForProtection(t)
+
+	t.Run("rolling restart", func(t *testing.T) {
+		assertKeepsRoles(t, c, primary, replica, func() {
+			for _, m := range c.Members {
+				require.NoError(t, m.Restart(t.Context()))
+				waitForProtection(t)
+			}
+		})
+		for _, n := range nodes {
+			harness.AssertNoDivergence(t, n.proxy)
+			harness.AssertNoViolations(t, n.proxy)
+			assertNothingWithheld(t, n.proxy)
+			assert.Positive(t, majorityOf(t, n.proxy).Protected, "protected responses")
+		}
+	})
+
+	// The member misses a change of the configuration. Patroni updates that key only if its revision is
+	// unchanged, so the next update succeeds only on this member.
+	t.Run("divergence", func(t *testing.T) {
+		const configKey = "/service/test/config"
+		used := primary.memberInUse(t, c)
+		readConfig := func() string {
+			resp, err := c.OtherMembers(used)[0].Client().Get(t.Context(), configKey)
+			require.NoError(t, err)
+			require.Len(t, resp.Kvs, 1)
+			return string(resp.Kvs[0].Value)
+		}
+		assertKeepsRoles(t, c, primary, replica, func() {
+			config := strings.Replace(readConfig(), "{", `{"skipped":1,`, 1)
+			require.NoError(t, fault.ReproduceIssue18667(t.Context(), used.Client(), "/read", configKey, config))
+			waitUntil(t, "Patroni to accept a change", func() error {
+				return primary.callAPI(t.Context(), http.MethodPatch, "/config", `{"acknowledged":1}`, new(any))
+			})
+			for _, n := range nodes {
+				waitForRoutingState(t, n.proxy, used, "divergent")
+			}
+		})
+		assert.Contains(t, readConfig(), "acknowledged", "the change that Patroni accepted was lost")
+		assert.Contains(t, readConfig(), "skipped", "Patroni overwrote a change that it had not seen")
+	})
+}
+
+// assertKeepsRoles verifies that the primary stays writable and the replica stays read-only, during disrupt and
+// afterward, for longer than the leader key would last without renewal.
+func assertKeepsRoles(t *testing.T, c *cluster.Cluster, primary, replica *patroniNode, disrupt func()) {
+	t.Helper()
+	_, revision := readLeaderKey(t, c)
+	applications := harness.NewStrictClients(t)
+	applications.Go(func(int) error {
+		if _, err := primary.runSQL(t.Context(), "UPDATE t SET n = n"); err != nil {
+			return err
+		}
+		got, err := replica.runSQL(t.Context(), "SELECT pg_is_in_recovery()")
+		if err == nil && got != "t" {
+			return errors.New("the replica has become a second primary")
+		}
+		return err
+	})
+
+	disrupt()
+	endedAt := time.Now()
+	for _, n := range []*patroniNode{primary, replica} {
+		waitUntil(t, "Patroni to use etcd for longer than the TTL", func() error {
+			seenAt, err := n.etcdLastSeenAt(t.Context())
+			if err == nil && seenAt.Sub(endedAt) <= leaderTTL {
+				return fmt.Errorf("etcd was last reached at %v", seenAt)
+			}
+			return err
+		})
+	}
+	applications.Stop(t)
+	if holder, got := readLeaderKey(t, c); holder != "pg1" || got != revision {
+		t.Errorf("the leader key names %q at revision %d, want pg1 at revision %d", holder, got, revision)
+	}
+}
+
+// startPatroniPair starts the primary pg1 and its replica pg2. Both have the table t, with one row.
+func startPatroniPair(
+	t *testing.T, install installation, c *cluster.Cluster, proxyFlags []string,
+) (primary, replica *patroniNode) {
+	t.Helper()
+	primary = startPatroniNode(t, install, c, "pg1", proxyFlags)
+	primary.waitForSQL(t, "SELECT 1", "1")
+	replica = startPatroniNode(t, install, c, "pg2", proxyFlags)
+	_, err := primary.runSQL(t.Context(), "CREATE TABLE t (n int); INSERT INTO t VALUES (1)")
+	require.NoError(t, err)
+	replica.waitForSQL(t, "SELECT count(*) FROM t", "1")
+	return primary, replica
 }
 
 // assertSurvivesMemberLoss kills the member that primary is using, and checks
@@ -330,16 +433,22 @@ func (n *patroniNode) waitForSQL(t *testing.T, statements, want string) {
 
 // etcdLastSeenAt returns when Patroni last communicated with etcd.
 func (n *patroniNode) etcdLastSeenAt(ctx context.Context) (time.Time, error) {
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, loopback.URL("http", n.ip, restPort)+"/patroni", nil)
-	if err != nil {
-		return time.Time{}, err
-	}
 	var status struct {
 		LastSeen int64 `json:"dcs_last_seen"`
 	}
-	client := &http.Client{Transport: &http.Transport{DisableKeepAlives: true}, Timeout: harness.WaitTimeout}
-	err = doJSON(client, req, &status)
+	err := n.callAPI(ctx, http.MethodGet, "/patroni", "", &status)
 	return time.Unix(status.LastSeen, 0), err
+}
+
+// callAPI sends a request to Patroni's REST API, and decodes the response into result.
+func (n *patroniNode) callAPI(ctx context.Context, method, path, body string, result any) error {
+	url := loopback.URL("http", n.ip, restPort) + path
+	req, err := http.NewRequestWithContext(ctx, method, url, strings.NewReader(body))
+	if err != nil {
+		return err
+	}
+	client := &http.Client{Transport: &http.Transport{DisableKeepAlives: true}, Timeout: harness.WaitTimeout}
+	return doJSON(client, req, result)
 }
 
 // memberInUse returns the member to which the node's proxy is relaying

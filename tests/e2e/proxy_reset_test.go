@@ -13,8 +13,6 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/concurrency"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/backoff"
 
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/server/divergencelog"
@@ -28,12 +26,13 @@ import (
 )
 
 const (
+	noWaitFlag = "--wait-for-majority=false"
 	resetFlag  = "--reset-watches"
 	skippedKey = loadPrefix + "skipped"
 )
 
 // TestReset_HealsCaches makes a member skip a write at a random moment, while it sends
-// events of three HTTP/2 frames each to the caches.
+// events of three HTTP/2 frames each to the caches. Without the wait, those caches become wrong.
 func TestReset_HealsCaches(t *testing.T) {
 	t.Parallel()
 	runs := harness.NewSubtests(t, 3)
@@ -43,7 +42,8 @@ func TestReset_HealsCaches(t *testing.T) {
 		runs.Go(fmt.Sprintf("run=%d,tls=%t", i, usesTLS), func(t *testing.T) {
 			c := cluster.StartT(t, cluster.Options{TLS: usesTLS})
 			m := c.Members[0]
-			p := startGatewayProxy(t, c, []string{m.ClientURL}, append(c.ClientFlags(), failoverFlag, resetFlag)...)
+			flags := append(c.ClientFlags(), failoverFlag, resetFlag, noWaitFlag)
+			p := startGatewayProxy(t, c, []string{m.ClientURL}, flags...)
 			waitForScans(t, p, 1)
 			l := startCaches(t, c, p, m)
 
@@ -58,11 +58,11 @@ func TestReset_HealsCaches(t *testing.T) {
 	}
 }
 
-func TestReset_CachesStayStaleWithoutFlag(t *testing.T) {
+func TestReset_CachesStayStaleIfTurnedOff(t *testing.T) {
 	t.Parallel()
 	c := cluster.StartT(t, cluster.Options{})
 	m := c.Members[0]
-	p := startPaused(t, m)
+	p := startPaused(t, m, resetFlag+"=false")
 	l := startCaches(t, c, p, m)
 
 	// A cache that had received no later event would resume before the skipped write.
@@ -131,9 +131,9 @@ func holdLockAndWatch(ctx context.Context, t *testing.T, client *clientv3.Client
 	}
 }
 
-// TestReset_RestoredDrainResetsOnlyAfterNewClients restarts Parallax during an incident.
-// Caches are correct until their clients have to fall back on the divergent member.
-func TestReset_RestoredDrainResetsOnlyAfterNewClients(t *testing.T) {
+// TestReset_RestoredDrainResetsNothing restarts Parallax during an incident. Caches stay correct,
+// because their clients do not fall back on the divergent member even if the other endpoint fails.
+func TestReset_RestoredDrainResetsNothing(t *testing.T) {
 	t.Parallel()
 	c := startDivergentCluster(t, 1)
 	healthy, divergent := c.Members[0], c.Members[1]
@@ -153,38 +153,21 @@ func TestReset_RestoredDrainResetsOnlyAfterNewClients(t *testing.T) {
 			harness.SumMetric(t, p, outOfRotationMetric, label) == 0
 	})
 
-	// A rejecting link still accepts each connection first, so it can take many attempts until a
-	// dial fails and the proxy falls back. With gRPC's default backoff, the cache could stay
-	// disconnected throughout the fallback and the reset, and would have no reason to reload.
-	reconnectQuickly := grpc.WithConnectParams(grpc.ConnectParams{
-		Backoff:           backoff.Config{BaseDelay: 100 * time.Millisecond, Multiplier: 1, MaxDelay: time.Second},
-		MinConnectTimeout: harness.WaitTimeout,
-	})
-	l := startLoad(t, p, healthy, load.ConditionalOptions{Caches: 1, DialOptions: []grpc.DialOption{reconnectQuickly}})
+	l := startLoad(t, p, healthy, load.ConditionalOptions{Caches: 1})
 	waitForEvent(t, p, parallax.IncidentEvent.IsFinding)
 	waitForMonitorPolls(t, p)
+
+	// Only the discovered third member is left.
+	link.Set(netfault.Conditions{Reject: true})
+	harness.Eventually(t, "a client to reach the third member", func() bool {
+		id, _ := memberIDOfNewConn(t, p)
+		require.NotEqual(t, divergent.ID, id)
+		return id == c.Members[2].ID
+	})
 	assertResets(t, p, 0)
 	if l.HasReloaded(1) {
 		t.Error("the cache reloaded after the restart")
 	}
-
-	link.Set(netfault.Conditions{Reject: true})
-	connectToMember(t, p, divergent)
-	link.Set(netfault.Conditions{})
-	waitForReloads(t, l, 1)
-
-	// This time, the member's crash ends the connections before the proxy can close them.
-	link.Set(netfault.Conditions{Reject: true})
-	connectToMember(t, p, divergent)
-	harness.Eventually(t, "the status to report stale caches", func() bool {
-		return harness.StatusReport(t, p).Incident.Drain.Caches == report.CachesStale
-	})
-	require.NoError(t, divergent.Kill())
-	link.Set(netfault.Conditions{})
-	harness.Eventually(t, "another reset", func() bool {
-		return harness.StatusReport(t, p).Incident.Drain.Caches == report.CachesReset
-	})
-	waitForReloads(t, l, 2)
 }
 
 func TestReset_RepeatsOnceWhenClusterPassesMember(t *testing.T) {

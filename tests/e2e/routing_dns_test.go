@@ -102,7 +102,7 @@ func (move nameMove) run(t *testing.T, zone *dnsZone) {
 	restored := startRestoredCluster(t, zone, old, move.isClone)
 	proxies := []*parallax.Process{
 		startNamedParallax(t, zone, old, parallax.Options{}),
-		startNamedParallax(t, zone, old, parallax.Options{Flags: []string{"--wait-for-majority"}}),
+		startNamedParallax(t, zone, old, parallax.Options{Flags: []string{noWaitFlag}}),
 	}
 	observer := startNamedParallax(t, zone, old, parallax.Options{NoClientListener: true})
 	instances := append([]*parallax.Process{observer}, proxies...)

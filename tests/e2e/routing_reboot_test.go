@@ -53,9 +53,9 @@ var rebootSetups = []rebootSetup{
 }
 
 // TestReboot_LosesNoWrites kills a member under load. It returns having skipped entries in
-// even runs, and repeats entries in odd ones.
+// even runs, and repeats entries in odd ones. The wait is off, so that only the restart check protects.
 func TestReboot_LosesNoWrites(t *testing.T) {
-	runReboots(t, testSize(4, 50), nil, func(t *testing.T, r *rebootRun) {
+	runReboots(t, testSize(4, 50), []string{noWaitFlag}, func(t *testing.T, r *rebootRun) {
 		l := r.startLoad(t, 60)
 		finishGateway := func() {}
 		if r.hasGateway {
@@ -85,7 +85,7 @@ func TestReboot_LosesNoWrites(t *testing.T) {
 // TestReboot_GrantsNoSecondLock lets clients compete for a lock that is never released, and
 // whose key one member loses. That member's revision stays correct.
 func TestReboot_GrantsNoSecondLock(t *testing.T) {
-	runReboots(t, testSize(3, 50), []string{"--wait-for-majority"}, func(t *testing.T, r *rebootRun) {
+	runReboots(t, testSize(3, 50), nil, func(t *testing.T, r *rebootRun) {
 		const lock = loadPrefix + "lock"
 		for _, key := range []string{lock, "/last"} {
 			_, err := r.Cluster.Put(t.Context(), key, "first holder")

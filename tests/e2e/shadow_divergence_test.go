@@ -106,8 +106,11 @@ func TestServe_FindsSkippedWriteOnIdleCluster(t *testing.T) {
 			t.Parallel()
 			c := cluster.StartT(t, cluster.Options{Version: binary.Etcd36})
 			divergent := c.Members[0]
-			p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints()[:1], Race: true,
-				NoClientListener: bypass})
+			opts := parallax.Options{Endpoints: c.Endpoints()[:1], Race: true, NoClientListener: bypass}
+			if !bypass {
+				opts.Flags = []string{noWaitFlag} // otherwise, Parallax refuses the transaction
+			}
+			p := parallax.StartT(t, opts)
 			harness.WaitForMembers(t, p, 3)
 
 			client := divergent.Client()

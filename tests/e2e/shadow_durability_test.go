@@ -104,6 +104,7 @@ func TestDurability_ReportsRestoreWhileRunning(t *testing.T) {
 			t.Parallel()
 			c, stateDir := cluster.StartT(t, cluster.Options{}), t.TempDir()
 			b := &backupFixture{t: t, c: c, dir: t.TempDir()}
+			outgrowEmptyCluster(t, c)
 			revision := b.put("/kept", "v")
 			snapshot := b.saveSnapshot(c.Members[0], "old.db")
 			p := parallax.StartT(t, parallax.Options{

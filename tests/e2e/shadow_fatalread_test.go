@@ -3,6 +3,7 @@ package e2e
 import (
 	"context"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -119,19 +120,65 @@ func readWithThreeInstances(t *testing.T, c *cluster.Cluster) {
 	requireOneCrash(t, c)
 }
 
-// readUnderSupervisor restarts each member that exits, as systemd or the kubelet
-// would. A restarted member no longer has the fatal keys, so the next scan gets
-// one member further, until all members agree.
+// readUnderSupervisor restarts the member that exits, as systemd or the kubelet would. That member no
+// longer has the fatal keys, so a scan that resumed would crash the next member.
 func readUnderSupervisor(t *testing.T, c *cluster.Cluster) {
-	const restartDelay = 2 * time.Second
-	instances := startThreeInstances(t, c)
-	for range c.Members {
-		requireOneCrash(t, c)
-		wait.Sleep(t.Context(), restartDelay)
-		require.NoError(t, requireOneCrash(t, c).Launch(t.Context()))
+	stateDir := t.TempDir()
+	opts := parallax.Options{
+		Endpoints: c.Endpoints(), NoClientListener: true, SkipReadyWait: true,
+		Flags: []string{"--state-dir=" + stateDir},
 	}
-	harness.Eventually(t, "an instance to complete its scan", func() bool {
-		return slices.ContainsFunc(instances, func(p *parallax.Process) bool { return hasVerifiedAllKeys(t, p) })
+	p := parallax.StartT(t, opts)
+	crashed := requireOneCrash(t, c)
+	waitForLogLine(t, p, crashed.Name+" disconnected while reading the keys from")
+	require.NoError(t, crashed.Start(t.Context()))
+
+	// The incident asks for a scan, which the pause after a broken read alone would delay by five seconds.
+	requireHold := func() {
+		harness.Eventually(t, "the lost keys to open an incident, and the scan to be on hold", func() bool {
+			require.Empty(t, exitedMembers(c))
+			r := harness.StatusReport(t, p)
+			return r.Incident != nil && slices.ContainsFunc(r.Warnings, func(n report.Notice) bool {
+				return strings.Contains(n.Message, "key reads are suspended")
+			})
+		})
+		for range 3 {
+			waitForMonitorPolls(t, p)
+		}
+		require.Empty(t, exitedMembers(c))
+	}
+	requireHold()
+	require.NoError(t, p.Close())
+	opts.SkipReadyWait = false
+	p = parallax.StartT(t, opts)
+	requireHold()
+
+	others := c.OtherMembers(crashed)
+	harness.ExpectReport(t, []string{"check", endpointsFlag(c)}, 1,
+		"missing_record "+fatalKeys[0]+" on "+others[0].Name+","+others[1].Name)
+}
+
+// TestFatalRead_ScanResumesAfterOrdinaryCrash kills a member while the scan is waiting for its response.
+func TestFatalRead_ScanResumesAfterOrdinaryCrash(t *testing.T) {
+	t.Parallel()
+	harness.RepeatIfSkipped(t, func(t *testing.T) {
+		c := cluster.StartT(t, cluster.Options{})
+		populateKeys(t, c, "/m/", 2000, 1000)
+		p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), NoClientListener: true})
+
+		harness.Eventually(t, "the scan to begin", func() bool {
+			return harness.SumMetric(t, p, "parallax_member_response_bytes_total", `component="scan"`) > 0
+		})
+		m := c.Members[1]
+		require.NoError(t, m.Pause())
+		wait.Sleep(t.Context(), 700*time.Millisecond) // the length of the hang, which is shorter than a read's timeout
+		require.NoError(t, m.Kill())
+		require.NoError(t, m.Start(t.Context()))
+
+		harness.Eventually(t, "the scan to finish", func() bool { return hasVerifiedAllKeys(t, p) })
+		if !strings.Contains(string(p.Log()), "disconnected while reading") {
+			t.Skip("no read was in flight when the member died")
+		}
 	})
 }
 

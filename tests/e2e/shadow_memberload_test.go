@@ -41,7 +41,7 @@ const (
 // largeValueSize is the size in bytes of the values under /large/.
 const largeValueSize = 64 << 10
 
-// TestServe_BoundsLoadOnMembers runs Parallax with its default settings, and
+// TestServe_BoundsLoadOnMembers runs Parallax with its default limits, and
 // checks that the load that the members measure matches the load that Parallax
 // reports and stays within the rate limits. Clients read more than the shadow
 // can compare, first by request count and then by bytes, and the scan has more
@@ -67,8 +67,11 @@ func TestServe_BoundsLoadOnMembers(t *testing.T) {
 	harness.EditDB(t, c, c.Members[2], func(db string) error { return fault.ChangeValues(db, "other", corruptedKeys) })
 
 	// Only the first member serves clients. Parallax discovers the other two,
-	// so all of their load comes from Parallax itself.
-	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints()[:1], Race: true})
+	// so all of their load comes from Parallax itself. The limits do not apply to
+	// the wait for a majority, whose reads follow the clients' reads.
+	p := parallax.StartT(t, parallax.Options{
+		Endpoints: c.Endpoints()[:1], Race: true, Flags: []string{"--wait-for-majority=false"},
+	})
 	harness.WaitForMembers(t, p, 3)
 	meter := loadMeter{c: c, p: p, clientLoad: map[uint64]memberLoad{}}
 

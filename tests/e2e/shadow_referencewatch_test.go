@@ -2,9 +2,7 @@ package e2e
 
 import (
 	"context"
-	"encoding/base64"
 	"fmt"
-	"net/http"
 	"os"
 	"path/filepath"
 	"strings"
@@ -86,11 +84,11 @@ func startPacedWriters(t *testing.T, client *clientv3.Client) (numWrites *atomic
 func TestReferenceWatch_ReportsUnproxiedDivergentWrite(t *testing.T) {
 	t.Parallel()
 	cases := []struct {
-		name                       string
-		usesGateway, isLoadProxied bool
+		name          string
+		isLoadProxied bool
 	}{
-		{"gateway write among proxied writes", true, true},
-		{"direct write among direct writes", false, false},
+		{"direct write among proxied writes", true},
+		{"direct write among direct writes", false},
 	}
 	c := startDivergentCluster(t, len(cases))
 	for i, tc := range cases {
@@ -108,12 +106,8 @@ func TestReferenceWatch_ReportsUnproxiedDivergentWrite(t *testing.T) {
 
 			key := divergentKey(i)
 			requireWriteReported(t, p, key, numWrites, func() {
-				if tc.usesGateway {
-					rewriteThroughGateway(t, p.ClientURL, key)
-				} else {
-					_, err := c.Client().Put(t.Context(), key, "", clientv3.WithIgnoreValue())
-					require.NoError(t, err)
-				}
+				_, err := c.Client().Put(t.Context(), key, "", clientv3.WithIgnoreValue())
+				require.NoError(t, err)
 			})
 			t.Logf("%.0f writes per second", float64(numWrites.Load())/time.Since(loadStartedAt).Seconds())
 			stopWriters()
@@ -165,20 +159,6 @@ func numMissedSamples(t *testing.T, p *parallax.Process) float64 {
 	return parallax.Sum(m, dropped) - parallax.Sum(m, dropped, `reason="recently_verified"`) +
 		parallax.Sum(m, "parallax_shadow_client_requests_total", `decision="rate_limited"`) +
 		parallax.Sum(m, "parallax_shadow_comparisons_total", `verdict="inconclusive"`)
-}
-
-func rewriteThroughGateway(t *testing.T, url, key string) {
-	t.Helper()
-	body := fmt.Sprintf(`{"key":%q,"ignore_value":true}`, base64.StdEncoding.EncodeToString([]byte(key)))
-	req, err := http.NewRequestWithContext(t.Context(), http.MethodPost, url+"/v3/kv/put", strings.NewReader(body))
-	require.NoError(t, err)
-	req.Close = true
-	resp, err := http.DefaultClient.Do(req)
-	require.NoError(t, err)
-	defer resp.Body.Close()
-	if resp.StatusCode != http.StatusOK {
-		t.Fatalf("the gateway responded with %s", resp.Status)
-	}
 }
 
 // checkWritesCountedOnce verifies that the reference watch has neither repeated

@@ -67,10 +67,9 @@ func TestSmoke_ReportsSkippedWrite(t *testing.T) {
 	clients.WaitForRounds(t, 5)
 	clients.AllowDisconnects(1)
 
-	err := fault.ReproduceIssue18667(t.Context(), harness.Connect(t, env.Parallax.ClientURL), "/known",
-		"/refused", "v")
-	require.NoError(t, err)
-	waitForDivergentMember(t, env.Parallax, "/refused", divergence.MissingKey)
+	m := env.Cluster.Members[0] // Parallax would refuse the transaction
+	require.NoError(t, fault.ReproduceIssue18667(t.Context(), m.Client(), "/known", "/refused", "v"))
+	require.Equal(t, m.Name, waitForDivergentMember(t, env.Parallax, "/refused", divergence.MissingKey))
 	clients.Stop(t)
 }
 

@@ -50,15 +50,15 @@ func TestStatus_MatchesWhatClientsExperience(t *testing.T) {
 
 // A clientStory starts with a healthy cluster, and a proxy that prefers m1.
 type clientStory struct {
-	name             string
-	usesTLS          bool // on both sides of the proxy
-	waitsForMajority bool
-	run              func(*testing.T, *scene)
+	name      string
+	usesTLS   bool // on both sides of the proxy
+	skipsWait bool // sets --wait-for-majority=false
+	run       func(*testing.T, *scene)
 }
 
 // clientStories begins with the longest stories, so that the others run alongside them.
 var clientStories = []clientStory{{
-	name: "a client reads wrong data, and the member is replaced",
+	name: "a client reads wrong data, and the member is replaced", skipsWait: true,
 	run: func(t *testing.T, s *scene) {
 		// The pause lets the client read before Parallax finds the damage.
 		require.NoError(t, s.proxy.SetShadowPaused(t.Context(), true))
@@ -87,10 +87,10 @@ var clientStories = []clientStory{{
 		}
 	},
 }, {
-	name: "maintenance in the default mode",
+	name: "maintenance",
 	run:  doMaintenance,
 }, {
-	name: "maintenance with --wait-for-majority", waitsForMajority: true,
+	name: "maintenance without the wait", skipsWait: true,
 	run: doMaintenance,
 }, {
 	name: "all members crash, and come back",
@@ -109,7 +109,7 @@ var clientStories = []clientStory{{
 	run: func(_ *testing.T, s *scene) {
 		s.reissueProxyCertificate(time.Now().AddDate(0, 0, 13))
 		s.expectWarning(report.CodeCertificateExpiring)
-		s.expect(bothServed, report.SafetyMonitored, "")
+		s.expect(bothServed, report.SafetyProtected, "")
 
 		s.reissueProxyCertificate(time.Now().Add(-time.Minute))
 		s.expectWarning(report.CodeCertificateExpired)
@@ -125,7 +125,7 @@ var clientStories = []clientStory{{
 		s.reissueMemberCertificates(expiresAt, s.m3)
 		require.NoError(t, s.m3.Restart(t.Context())) // the probes rarely make a new handshake otherwise
 		s.expectWarning(report.CodeCertificateExpiring)
-		s.expect(bothServed, report.SafetyMonitored, "")
+		s.expect(bothServed, report.SafetyProtected, "")
 
 		harness.Eventually(t, "the metric and the status to show the expiry", func() bool {
 			const metric = "parallax_tls_certificate_expiry_timestamp_seconds"
@@ -152,10 +152,10 @@ var clientStories = []clientStory{{
 		waitForLogLine(t, s.proxy, "ERROR", s.m2.ClientURL, s.m3.ClientURL, "expired")
 
 		s.reissueMemberCertificates(time.Now().AddDate(1, 0, 0), s.m2, s.m3)
-		s.expect(bothServed, report.SafetyMoved, "m1 is drained")
+		s.expect(bothServed, report.SafetyProtected, "m1 is drained")
 	},
 }, {
-	name: "one application is refused while another is busy", usesTLS: true, waitsForMajority: true,
+	name: "one application is refused while another is busy", usesTLS: true,
 	run: func(_ *testing.T, s *scene) {
 		s.clientTLS = s.cluster.CA.ClientTLS(s.cluster.CA.Issue("billing"))
 		s.expect(onlyOldServed, report.SafetyDegraded, `"billing".*--client-cert-allowed-cn`)
@@ -241,7 +241,7 @@ func startScene(t *testing.T, story clientStory) *scene {
 	c := startClusterWithKey(t, cluster.Options{TLS: story.usesTLS, Prepare: useOwnCertificateFiles})
 	s := &scene{
 		t: t, cluster: c, m1: c.Members[0], m2: c.Members[1], m3: c.Members[2],
-		healthyWord: report.SafetyMonitored, clientTLS: c.ClientTLS(),
+		healthyWord: report.SafetyProtected, clientTLS: c.ClientTLS(),
 	}
 	require.NoError(t, c.MoveLeader(t.Context(), s.m2))
 
@@ -257,9 +257,9 @@ func startScene(t *testing.T, story clientStory) *scene {
 		opts.Flags = append(opts.Flags, "--cert-file="+pair.CertFile, "--key-file="+pair.KeyFile,
 			"--trusted-ca-file="+c.CA.CertFile, "--client-cert-allowed-cn="+cluster.ClientCommonName)
 	}
-	if story.waitsForMajority {
-		opts.Flags = append(opts.Flags, "--wait-for-majority")
-		s.healthyWord = report.SafetyProtected
+	if story.skipsWait {
+		opts.Flags = append(opts.Flags, noWaitFlag)
+		s.healthyWord = report.SafetyMonitored
 	}
 	s.proxy, s.proxyOptions = parallax.StartT(t, opts), opts
 	harness.Eventually(t, "the scan to finish", func() bool { return hasVerifiedAllKeys(t, s.proxy) })

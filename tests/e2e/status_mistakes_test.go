@@ -194,7 +194,8 @@ func (m mistake) run(t *testing.T) {
 		}
 		text, _ := harness.RunParallax(t, "status", "--admin="+p.AdminURL)
 		_, steps, _ := strings.Cut(text, "Next steps")
-		if strings.Count(text, m.cause) != 1 || !strings.Contains(steps, m.remedy) || wrongAdviceRE.MatchString(text) {
+		hasWrongAdvice := wrongAdviceRE.MatchString(strings.Replace(text, "and keep its quorum", "", 1))
+		if strings.Count(text, m.cause) != 1 || !strings.Contains(steps, m.remedy) || hasWrongAdvice {
 			return fmt.Errorf("got:\n%s", text)
 		}
 		t.Log("\n" + text)
@@ -210,7 +211,7 @@ func (m mistake) run(t *testing.T) {
 			return err
 		}
 		r := harness.StatusReport(t, p)
-		if r.Status != report.StatusConsistent || r.Monitoring.Clients.Safety != report.SafetyMonitored {
+		if r.Status != report.StatusConsistent || r.Monitoring.Clients.Safety != report.SafetyProtected {
 			return fmt.Errorf("got %s", report.JSONLine(r))
 		}
 		return nil

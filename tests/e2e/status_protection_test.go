@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"regexp"
+	"slices"
 	"testing"
 	"time"
 
@@ -13,6 +14,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/shadow/divergence"
+	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/fault"
 	"github.com/etcd-parallax/parallax/tests/framework/haproxy"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
@@ -32,31 +34,34 @@ func TestStatus_ClaimsOnlyRealProtection(t *testing.T) {
 		return parallax.StartT(t, parallax.Options{Endpoints: []string{balancer.ClientURL}, Flags: flags})
 	}
 	withFailover := startBalanced(failoverFlag)
-	longLived := connectToMember(t, withFailover, m)
+	longLived := map[*parallax.Process]*clientv3.Client{withFailover: connectToMember(t, withFailover, m)}
 	balanced, undrained := startBalanced(), startVerified(t, c.Endpoints(), "--drain-divergent=false")
+	longLived[balanced] = connectToMember(t, balanced, m)
 	t.Run("before the divergence", func(t *testing.T) {
 		waitForStatus(t, balanced, string(report.CodeLoadBalancer))
 		waitForStatusText(t, undrained, `Clients: DEGRADED\..* --drain-divergent is off`)
 	})
 	skipWrite(t, m)
 
-	for reason, p := range map[string]*parallax.Process{"a load balancer": balanced, "--drain-divergent": undrained} {
-		t.Run(reason, func(t *testing.T) {
+	t.Run("--drain-divergent", func(t *testing.T) {
+		waitForStatus(t, undrained, m.Name+" divergent")
+		harness.Eventually(t, "a wrong read", func() bool {
+			return missesSkippedKey(t, connectToMember(t, undrained, m))
+		})
+		text := waitForStatusText(t, undrained, `Clients: AT RISK\..* lose writes, because --drain-divergent`)
+		if regexp.MustCompile(`were\s+(reset|closed)|\n` + m.Name + ` .*drained`).MatchString(text) {
+			t.Errorf("the status claims a drain:\n%s", text)
+		}
+	})
+	for name, p := range map[string]*parallax.Process{"a load balancer": balanced, failoverFlag: withFailover} {
+		t.Run(name, func(t *testing.T) {
 			waitForStatus(t, p, m.Name+" divergent")
-			harness.Eventually(t, "a wrong read", func() bool { return missesSkippedKey(t, connectToMember(t, p, m)) })
-			text := waitForStatusText(t, p, `Clients: AT RISK\..* lose writes, because `+reason)
-			if regexp.MustCompile(`were\s+(reset|closed)|\n` + m.Name + ` .*drained`).MatchString(text) {
-				t.Errorf("the status claims a drain:\n%s", text)
-			}
+			harness.Eventually(t, "the status and the client to agree on the drain", func() bool {
+				isDrained := harness.StatusReport(t, p).Member(m.HexID()).Routing == report.RoutingDrained
+				return isDrained && !missesSkippedKey(t, longLived[p])
+			})
 		})
 	}
-	t.Run(failoverFlag, func(t *testing.T) {
-		waitForStatus(t, withFailover, m.Name+" divergent")
-		harness.Eventually(t, "the status and the client to agree on the drain", func() bool {
-			isDrained := harness.StatusReport(t, withFailover).Member(m.HexID()).Routing == report.RoutingDrained
-			return isDrained && !missesSkippedKey(t, longLived)
-		})
-	})
 }
 
 func missesSkippedKey(t *testing.T, client *clientv3.Client) bool {
@@ -68,8 +73,8 @@ func missesSkippedKey(t *testing.T, client *clientv3.Client) bool {
 	return resp.Count == 0
 }
 
-// TestStatus_ReportsLostMajority sends the transaction of etcd issue 18667 through the
-// proxy twice. The drain moves its client, which then damages a second member.
+// TestStatus_ReportsLostMajority sends the transaction of etcd issue 18667 directly to
+// two members. The second is the member to which the drain has moved a client.
 func TestStatus_ReportsLostMajority(t *testing.T) {
 	t.Parallel()
 	for name, secondKey := range map[string]string{"same key": skippedKey, "other key": "/second"} {
@@ -92,11 +97,15 @@ func testLostMajority(t *testing.T, secondKey string, hasLoad bool) {
 		traffic.Go(50*time.Millisecond, load.Put(writer, "/load/", 20))
 	}
 	client := connectToMember(t, p, first)
-	// The drain can close the connection before the response, so only the effects are checked.
-	t.Log(fault.ReproduceIssue18667(t.Context(), client, "/read", skippedKey, "v"))
+	skipWrite(t, first)
 	waitForRoutingState(t, p, first, "divergent")
-	waitForRequestsToLeave(t, client, first)
-	t.Log(fault.ReproduceIssue18667(t.Context(), client, "/read", secondKey, "v"))
+	var second int
+	harness.Eventually(t, "requests to leave "+first.Name, func() bool {
+		id, err := servingMemberID(t.Context(), client)
+		second = slices.IndexFunc(c.Members, func(m *cluster.Member) bool { return m.ID == id })
+		return err == nil && id != first.ID
+	})
+	require.NoError(t, fault.ReproduceIssue18667(t.Context(), c.Members[second].Client(), "/read", secondKey, "v"))
 
 	facts := []string{string(report.CodeNoMajority)}
 	for _, m := range c.Members {
@@ -109,7 +118,11 @@ func testLostMajority(t *testing.T, secondKey string, hasLoad bool) {
 	if got := harness.SumMetric(t, p, "parallax_divergence_without_majority"); got != 1 {
 		t.Errorf("the metric of the alert is %v, want 1", got)
 	}
-	connectToMember(t, p, first) // clients really do reach it again
+	// Clients really do reach it again. Status opens a new connection, and is not withheld as a read may be.
+	harness.Eventually(t, "a new connection to reach "+first.Name, func() bool {
+		status, err := client.Status(t.Context(), p.ClientURL)
+		return err == nil && status.Header.MemberId == first.ID
+	})
 }
 
 // TestHistory_KeepsEarliestKeyAfterLeaseEnds ends a lease to which old keys are attached

@@ -128,7 +128,7 @@ func waitForStatusText(t *testing.T, p *parallax.Process, pattern string) (text 
 // The status page plots these counts.
 func TestStatus_CountsTrafficOfLastHour(t *testing.T) {
 	t.Parallel()
-	p := startVerified(t, startPatientCluster(t).Endpoints(), "--wait-for-majority")
+	p := startVerified(t, startPatientCluster(t).Endpoints())
 	sumLastHour := func() (sum report.Minute) {
 		for _, minute := range harness.StatusReport(t, p).Monitoring.LastHour {
 			sum.Requests += minute.Requests

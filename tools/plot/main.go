@@ -25,14 +25,14 @@ import (
 )
 
 // section is the benchmark section to plot. It is the workload in which Parallax loses the most
-// writes.
+// writes if it does not wait for a majority.
 const section = "harm-10ms"
 
 // routes lists the bars from bottom to top. row must match the first cell of a row in the
 // benchmark's table exactly, and label is the text in the chart.
 var routes = []struct{ row, label string }{
-	{"**Parallax**, `--wait-for-majority`", "With --wait-for-majority"},
 	{"**Parallax**, defaults", "Parallax"},
+	{"**Parallax**, `--wait-for-majority=false`", "With --wait-for-majority=false"},
 	{"direct client of all members", "Directly, to all members"},
 	{"HAProxy with health checks", "HAProxy"},
 }

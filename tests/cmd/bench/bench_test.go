@@ -2,6 +2,7 @@ package main
 
 import (
 	"os"
+	"slices"
 	"strings"
 	"testing"
 
@@ -23,6 +24,10 @@ func TestMain(m *testing.M) {
 func TestBenchmark_RunsEveryWorkloadOnEveryProxy(t *testing.T) {
 	b, err := parseFlags([]string{"-quick", "-rounds=1", "-connections=3,all,parallax"})
 	require.NoError(t, err)
+	// In a smoke test, these sections would only repeat "sidecars" and "polling-30ms".
+	b.sections = slices.DeleteFunc(b.sections, func(s *section) bool {
+		return s.name == "sidecars-30" || s.name == "polling"
+	})
 	var output strings.Builder
 	b.logf = t.Logf
 	b.out = &output
@@ -43,11 +48,7 @@ func TestBenchmark_RunsEveryWorkloadOnEveryProxy(t *testing.T) {
 			}
 		}
 		// A figure is absent if, for example, a metric has been renamed.
-		complete := s.proxyIndex(majorityName)
-		if complete < 0 {
-			complete = s.proxyIndex(parallaxName)
-		}
-		_, row, _ := strings.Cut(tables[i], "\n| "+s.proxies[complete].title+" |")
+		_, row, _ := strings.Cut(tables[i], "\n| "+s.proxies[s.proxyIndex(parallaxName)].title+" |")
 		if row, _, _ = strings.Cut(row, "\n"); strings.Contains(row, "n/a") {
 			t.Errorf("a figure for Parallax is absent:\n%s", tables[i])
 		}
@@ -69,6 +70,17 @@ func TestBenchmark_ChecksGeneratedSnapshot(t *testing.T) {
 	}
 }
 
+func TestBenchmark_MeasuresCommandsAtTwoSizes(t *testing.T) {
+	b, err := parseFlags([]string{"-quick", "-sections=scale"})
+	require.NoError(t, err)
+	var output strings.Builder
+	b.out, b.logf = &output, t.Logf
+	require.NoError(t, b.run(t.Context()))
+
+	require.Contains(t, output.String(), "| `repair lost-writes` |")
+	require.Contains(t, output.String(), "| `GET /v1/log` |")
+}
+
 // The ratio to the baseline is computed within each round, so it is not
 // affected by a host that gets slower from one round to the next.
 func TestResultTable_ComputesRatiosPerRound(t *testing.T) {
@@ -86,6 +98,29 @@ func TestResultTable_ComputesRatiosPerRound(t *testing.T) {
 	}
 }
 
+func TestResultTable_ShowsRatioColumnsOnlyForRowsThatRan(t *testing.T) {
+	s := &section{
+		proxies: []proxyConfig{directRow, parallaxRow},
+		trials: &trialPlan{columns: []column{
+			{figure: membersCPU, title: "to no proxy", ratioTo: directName},
+			{figure: membersCPU, title: "to HAProxy", ratioTo: haproxyName},
+		}},
+	}
+	table := resultTable{
+		{proxy: directName, figure: membersCPU}:   {100, 200, 400},
+		{proxy: parallaxName, figure: membersCPU}: {150, 220, 480},
+	}.format(s)
+
+	require.Contains(t, table, "| "+parallaxRow.title+" | 1.20 [1.10 to 1.50] |\n")
+	require.NotContains(t, table, "HAProxy")
+}
+
+func TestRouteCounters_CountResponsesThatBypassTheWaitAsUnprotected(t *testing.T) {
+	before, after := routeCounters{responses: 10, protected: 10}, routeCounters{responses: 60, protected: 50}
+	require.InDelta(t, 40, after.percentProtectedSince(before, 100), 0.01, "half of the responses were not counted")
+	require.InDelta(t, 80, after.percentProtectedSince(before, 25), 0.01, "half of the responses were watch events")
+}
+
 func TestResultTable_SubtractsRunWithoutShadow(t *testing.T) {
 	results := resultTable{
 		{proxy: shadowOffName, figure: membersCPU}:              {100, 200, 300},
@@ -96,6 +131,26 @@ func TestResultTable_SubtractsRunWithoutShadow(t *testing.T) {
 	if want := "10.0 (0.25)"; got != want {
 		t.Errorf("formatCell() = %q, want %q", got, want)
 	}
+}
+
+// An older binary may not wait for a majority by default, and refuses to do so with --shadow=false.
+func TestAddOlderParallax_PassesTheWaitExplicitly(t *testing.T) {
+	s := &section{
+		proxies:   []proxyConfig{shadowOffConfig, noWaitConfig, defaultParallaxConfig},
+		olderRows: []string{shadowOffName, noWaitName, parallaxName},
+	}
+	s.addOlderParallax("older")
+
+	got := map[string]string{}
+	for _, cfg := range s.proxies {
+		_, args := cfg.command(&benchmark{}, &runningProxy{})
+		_, got[cfg.name], _ = strings.Cut(strings.Join(args, " "), "--wait-for-majority")
+	}
+	require.Equal(t, map[string]string{
+		"parallax": "", "parallax-before": "=true",
+		"parallax-no-wait": "=false", "parallax-no-wait-before": "=false",
+		"parallax-off": "", "parallax-off-before": "",
+	}, got)
 }
 
 func TestParseFlags_SkipsMissingHAProxyExceptInCI(t *testing.T) {

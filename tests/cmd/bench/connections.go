@@ -64,9 +64,9 @@ func parseConnectionsPlan(filter string, hasOlderParallax bool) (connectionsPlan
 		return selected
 	}
 
-	routes := []string{directName, parallaxName, majorityName}
+	routes := []string{directName, noWaitName, parallaxName}
 	if hasOlderParallax {
-		routes = append(routes, parallaxName+olderSuffix, majorityName+olderSuffix)
+		routes = append(routes, noWaitName+olderSuffix, parallaxName+olderSuffix)
 	}
 	plan := connectionsPlan{
 		loads:  take("few", "all"),

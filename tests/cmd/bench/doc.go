@@ -10,7 +10,8 @@
 // # Terms
 //
 //   - A section is one experiment, and produces one table.
-//   - A row is a proxy configuration, such as HAProxy or Parallax with certain flags.
+//   - A row is a proxy configuration, such as HAProxy or Parallax with certain flags. The row
+//     "parallax" has the default settings, and "parallax-no-wait" has --wait-for-majority=false.
 //   - A workload is a request pattern that is sent through each row's proxy.
 //   - A figure is a named measurement, such as "proxy-cpu". A column displays one figure.
 //   - A round measures every cell of a table once. The table shows the median of all rounds.
@@ -27,8 +28,8 @@
 //  5. After the last round, resultTable.format (table.go) renders the medians and their ratios to
 //     the baseline row.
 //
-// Two kinds of sections don't use the shared cluster or rounds. A section with a trialPlan
-// (trial.go) runs a fixed number of trials, and is free to damage members or change etcd's
-// settings; harm.go has typical examples. A standalone section (production.go) runs once and prints
-// its own table.
+// Two kinds of sections don't use the shared cluster. A section with a trialPlan (trial.go) is free to
+// damage members or change etcd's settings. It runs either a fixed number of trials, as in harm.go,
+// or one trial of each row per round, as do the sections that compare the cost of routes (route.go).
+// A standalone section (production.go) runs once and prints its own table.
 package main

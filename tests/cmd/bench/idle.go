@@ -28,7 +28,7 @@ func newIdleSection() *section {
 			"Calls include health checks, but bytes count only gRPC responses.",
 		note: "The last column is 30 times the previous one. Thirty real instances would compete for this " +
 			"machine, and so slow their scans down.",
-		proxies: []proxyConfig{haproxyRow, {name: parallaxName, title: "**Parallax**"}, majorityRow},
+		proxies: []proxyConfig{haproxyRow, noWaitRow, parallaxRow},
 		trials: &trialPlan{
 			parallaxRuns: 1, otherRuns: 1, isConcurrent: true, measure: (*trial).measureIdleProxy,
 			columns: []column{

@@ -75,7 +75,7 @@ func (n *kubeadmNode) runEvents(ctx context.Context) error {
 		}
 		// The other routes are only for comparison. A smoke test shares its host with other tests,
 		// whose load can make a healthy member miss its probes.
-		if (n.row == parallaxName || n.row == majorityName) && !n.bench.quick {
+		if (n.row == parallaxName || n.row == noWaitName) && !n.bench.quick {
 			violations = errors.Join(violations, o.check())
 		}
 	}
@@ -91,7 +91,7 @@ func (n *kubeadmNode) startProxy(ctx context.Context) error {
 	n.options = parallax.Options{
 		IP: ip, Endpoints: []string{n.follower.ClientURL}, ClientSchemes: []string{"https"}, SkipReadyWait: true,
 		Flags: append(n.listenerTLSFlags(n.cluster.CA.Issue("proxy", testutil.WithHosts(ip))),
-			"--failover-to-discovered", "--reset-watches", "--state-dir="+stateDir),
+			"--failover-to-discovered", "--reset-watches=true", "--state-dir="+stateDir),
 	}
 	n.proxy, err = n.launchParallax(ctx, n.options)
 	return err

@@ -67,7 +67,7 @@ func newLargeSections(numKeys int) []*section {
 			"from when the follower can serve until it is drained, and for at least 3 s.",
 		isLarge: true,
 		proxies: []proxyConfig{
-			{shadowOffName, shadowOffConfig.title, withAllEndpoints("--shadow=false")},
+			{shadowOffName, shadowOffConfig.title, withAllEndpoints(shadowOffFlag)},
 			{parallaxName, defaultParallaxConfig.title, withAllEndpoints()},
 		},
 		workloads: []workload{{name: "put", measure: measureRestart, columns: []column{
@@ -133,6 +133,11 @@ func measureCheck(ctx context.Context, b *benchmark, p *runningProxy) (peakBytes
 
 // runForPeakMemory runs a command, which must succeed, and returns its peak resident memory.
 func runForPeakMemory(ctx context.Context, path string, args ...string) (peakBytes int64, err error) {
+	return runWithExitCodes(ctx, []int{0}, path, args...)
+}
+
+// runWithExitCodes is like [runForPeakMemory] for a command that must exit with one of the given codes.
+func runWithExitCodes(ctx context.Context, codes []int, path string, args ...string) (peakBytes int64, err error) {
 	var output testutil.LogBuffer
 	command, err := process.Start(process.Spec{
 		Path:            path,
@@ -155,7 +160,7 @@ func runForPeakMemory(ctx context.Context, path string, args ...string) (peakByt
 			return 0, errors.Join(err, command.Kill())
 		}
 	}
-	if command.ExitCode() != 0 {
+	if !slices.Contains(codes, command.ExitCode()) {
 		return 0, fmt.Errorf("%s: %s", command.State(), output.String())
 	}
 	return peakBytes, nil

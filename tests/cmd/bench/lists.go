@@ -50,9 +50,8 @@ func newListSection(name string, megabytes int, roundTrip time.Duration, putsPer
 			"The peers are %d ms away, and the listed keys get %d puts per second. The verified share is a lower "+
 			"bound: it counts only protected responses, and assumes that they were the smallest.",
 			megabytes, binary.Etcd37, listPageKeys, roundTrip.Milliseconds(), putsPerSecond) + readSetup,
-		proxies:   []proxyConfig{parallaxRow, majorityRow},
-		olderRows: []string{majorityName},
-		baseline:  parallaxName,
+		proxies:  []proxyConfig{noWaitRow, parallaxRow},
+		baseline: noWaitName,
 		trials: &trialPlan{
 			parallaxRuns: 3, usesTLS: true, etcdVersion: binary.Etcd37, remoteRoundTrip: roundTrip, sharedKeys: keys,
 			measure: func(t *trial, ctx context.Context) (figures, error) {

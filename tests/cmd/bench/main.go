@@ -56,6 +56,9 @@ func parseFlags(args []string) (*benchmark, error) {
 		"duration of one measurement of the get and put workloads; the others use a multiple")
 	flags.BoolVar(&b.quick, "quick", false, "take minimal measurements, only to check that the benchmark works")
 	flags.StringVar(&b.olderParallaxPath, "before", "", "`path` of another Parallax binary to measure in extra rows")
+	flags.StringVar(&b.profilePath, "profile", "",
+		"run only Parallax with its defaults, once, and write its CPU profile to this `file`; "+
+			"needs one of the sections majority, tls, no-tls, polling*, sidecars* and gateway")
 	flags.StringVar(&b.haproxyPath, "haproxy", "haproxy", "`path` of the HAProxy binary")
 	sectionFilter := flags.String("sections", "",
 		"run only the sections with these `names`: "+strings.Join(namesOf(newSections(nil, nil, "")), " ")+
@@ -74,7 +77,7 @@ func parseFlags(args []string) (*benchmark, error) {
 			strings.Join(namesOf(allWorkloads), " "))
 	connectionsFilter := flags.String("connections", "",
 		"in the connections section, run only the rows that match these `words`: any numbers of connections; "+
-			"few all; direct parallax parallax-majority (the last two also with the suffix -before); "+
+			"few all; direct parallax-no-wait parallax (the last two also with the suffix -before); "+
 			"crash restart divergence")
 
 	if err := flags.Parse(args); err != nil {
@@ -102,6 +105,15 @@ func parseFlags(args []string) (*benchmark, error) {
 		return nil, err
 	}
 
+	if b.profilePath != "" {
+		if len(sections) > 1 || b.olderParallaxPath != "" {
+			return nil, errors.New("-profile needs exactly one section, and cannot be combined with -before")
+		}
+		if err := sections[0].keepOnlyProfiledRow(); err != nil {
+			return nil, err
+		}
+		b.rounds = 1
+	}
 	if sections[0].isLarge {
 		b.numLargeKeys = *numLargeKeys
 	}

@@ -9,10 +9,7 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/process"
 )
 
-// majorityName is the name of the row in which responses wait for a majority.
-const majorityName = "parallax-majority"
-
-var majorityRow = proxyConfig{name: majorityName, title: "**Parallax**, `--wait-for-majority`"}
+var noWaitRow = proxyConfig{name: noWaitName, title: "**Parallax**, `" + noWaitFlag + "`"}
 
 // These are the phases and figures of the majority section.
 const (
@@ -28,7 +25,7 @@ var unprotectedColumn = column{
 	figure: unprotectedResponses, title: "unprotected responses in all runs", summarize: formatTotal,
 }
 
-// newMajoritySection returns the section that measures the cost of --wait-for-majority.
+// newMajoritySection returns the section that measures the cost of waiting for a majority.
 func newMajoritySection() *section {
 	return &section{
 		name: "majority",
@@ -37,17 +34,18 @@ func newMajoritySection() *section {
 			"clients, including Parallax, are totals of all three per put.",
 		proxies: []proxyConfig{
 			{name: directName, title: "one direct connection to each member"},
+			noWaitRow,
 			parallaxRow,
-			majorityRow,
 		},
-		baseline: parallaxName,
+		baseline: noWaitName,
 		trials: &trialPlan{
-			parallaxRuns: 5, otherRuns: 5, syncsFiles: true, measure: (*trial).measurePuts,
+			syncsFiles: true, sharedKeys: getPutKeys, measure: (*trial).measurePuts,
 			columns: []column{
 				{figure: medianPut, title: "100 per second: median, µs"},
 				{figure: steadyPhase + membersCPU, title: "members' CPU, µs"},
 				{figure: steadyPhase + sentKiB, title: "sent, KiB"},
 				{figure: saturatedPhase + putRate, title: "saturated: puts per second"},
+				{figure: saturatedPhase + putRate, title: "to direct", ratioTo: directName},
 				{figure: saturatedPhase + membersCPU, title: "members' CPU, µs"},
 				{figure: saturatedPhase + sentKiB, title: "sent, KiB"},
 				unprotectedColumn,
@@ -59,36 +57,48 @@ func newMajoritySection() *section {
 // measurePuts measures the cost of puts, first at a steady rate and then at saturation.
 func (t *trial) measurePuts(ctx context.Context) (figures, error) {
 	const putsPerSecond, numWorkers = 100, 48
-	endpoints, err := t.startRoute(ctx)
+	if err := compact(ctx, t.cluster); err != nil {
+		return nil, err
+	}
+	r, err := t.startProxies(ctx, t.cluster.Endpoints(), 1)
+	if err != nil {
+		return nil, err
+	}
+	if t.row != directName {
+		// Like the direct row, the proxy must spread the connections over all members.
+		if err := load.WaitForMembers(ctx, r.urls[0], len(t.cluster.Members)); err != nil {
+			return nil, err
+		}
+	}
+	clients, err := t.connectTo(ctx, r, len(t.cluster.Members))
 	if err != nil {
 		return nil, err
 	}
 
-	var clients load.Clients
-	for i := range t.cluster.Members {
-		connected, err := load.Connect(ctx, endpoints[i%len(endpoints)], 1)
-		if err != nil {
-			return nil, err
-		}
-		t.cleanups = append(t.cleanups, connected.Close)
-		clients = append(clients, connected...)
-	}
+	// The counts with which WaitForMembers connects cannot be verified, and are not part of the load.
+	setup := make(figures)
+	setupErr := t.addUnprotected(ctx, setup)
 
-	duration := unlessQuick(t.bench, 3*time.Second, 50*time.Millisecond)
-	warmUp := startAtRate(ctx, putsPerSecond, duration/3, clients.Send(randomPutOp))
+	warmUp := startAtRate(ctx, putsPerSecond, t.warmUpTime(r), clients.Send(randomPutOp))
 	warmUp.Wait()
 
 	result := make(figures)
 	steadyErr := t.addCostOfPuts(ctx, result, steadyPhase, func() (int, error) {
-		puts := startAtRate(ctx, putsPerSecond, duration, clients.Send(randomPutOp))
+		puts := startAtRate(ctx, putsPerSecond, t.bench.measured(1), clients.Send(randomPutOp))
 		puts.Wait()
 		result[medianPut] = float64(puts.Latency(0.5).Microseconds())
 		return int(puts.Succeeded.Load()), puts.Err()
 	})
+	duration := t.bench.measured(2)
+	waitForProfile := t.startProfile(ctx, duration)
 	saturatedErr := t.addCostOfPuts(ctx, result, saturatedPhase, func() (int, error) {
 		return runClosedLoop(ctx, clients, numWorkers, duration, randomPutOp)
 	})
-	return result, errors.Join(warmUp.Err(), steadyErr, saturatedErr, t.addUnprotected(ctx, result))
+	unprotectedErr := t.addUnprotected(ctx, result)
+	for figure, value := range setup {
+		result[figure] -= value
+	}
+	return result, errors.Join(setupErr, warmUp.Err(), steadyErr, saturatedErr, waitForProfile(), unprotectedErr)
 }
 
 // addCostOfPuts calls send, which returns the number of puts that it completed. It adds the put
@@ -110,7 +120,7 @@ func (t *trial) addCostOfPuts(ctx context.Context, result figures, phase string,
 }
 
 // addUnprotected records in result how many responses Parallax relayed without confirmation from a
-// majority. It does nothing for rows without --wait-for-majority.
+// majority. It does nothing for rows that do not wait for a majority.
 func (t *trial) addUnprotected(ctx context.Context, result figures) error {
 	if t.majorityProxy == nil {
 		return nil

@@ -30,6 +30,11 @@ func newProductionSections() []*section {
 		description: "A check of a Kubernetes-shaped file that has just been written, with default flags.",
 		isLarge:     true,
 		standalone:  (*benchmark).runSnapshotCheck,
+	}, {
+		name:        "scale",
+		description: "CPU time and peak memory of each command and admin endpoint, at two sizes of each input.",
+		isLarge:     true,
+		standalone:  (*benchmark).runScale,
 	}}
 }
 

@@ -2,13 +2,17 @@ package main
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"net"
 	"os"
 	"path/filepath"
+	"slices"
+	"strings"
 	"time"
 
+	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/load"
@@ -41,7 +45,9 @@ const (
 	directName = "direct"
 
 	haproxyName   = "haproxy"
-	parallaxName  = "parallax"
+	grpcProxyName = "grpc-proxy"
+	parallaxName  = "parallax" // the default settings, with which responses wait for a majority
+	noWaitName    = "parallax-no-wait"
 	shadowOffName = "parallax-off"
 	pausedName    = "parallax-paused"
 
@@ -61,6 +67,13 @@ const (
 	// few seconds.
 	disableScanFlag = "--scan-interval=0"
 
+	shadowOffFlag = "--shadow=false"
+
+	// noWaitFlag turns off the wait for a majority. waitFlag only repeats the default, for a binary in
+	// the -before flag whose default was not to wait.
+	noWaitFlag = "--wait-for-majority=false"
+	waitFlag   = "--wait-for-majority=true"
+
 	// connectionsPerProxy is the number of client connections that carry a
 	// workload.
 	connectionsPerProxy = 4
@@ -69,7 +82,9 @@ const (
 var (
 	haproxyConfig = proxyConfig{haproxyName, "HAProxy in TCP mode", haproxyCommand}
 
-	shadowOffConfig = proxyConfig{shadowOffName, "**Parallax**, `--shadow=false`", parallaxCommand("--shadow=false")}
+	shadowOffConfig = proxyConfig{shadowOffName, "**Parallax**, `--shadow=false`", parallaxCommand(shadowOffFlag)}
+
+	noWaitConfig = proxyConfig{noWaitName, noWaitRow.title, parallaxCommand(disableScanFlag, noWaitFlag)}
 
 	defaultParallaxConfig = proxyConfig{parallaxName, "**Parallax**, defaults", parallaxCommand(disableScanFlag)}
 )
@@ -82,9 +97,10 @@ var allProxyConfigs = []proxyConfig{
 	{"relay-again", "the same relay again, to show the noise", tcpRelayCommand},
 	{"gateway", "`etcd gateway`", etcdGatewayCommand},
 	haproxyConfig,
-	{"grpc-proxy", "`etcd grpc-proxy`", etcdGRPCProxyCommand},
+	{grpcProxyName, "`etcd grpc-proxy`", etcdGRPCProxyCommand},
 	shadowOffConfig,
 	{pausedName, "**Parallax**, reads paused, tap on", pausedParallaxCommand},
+	noWaitConfig,
 	defaultParallaxConfig,
 	{"parallax-scan", "**Parallax**, scan at its full rate", parallaxCommand("--scan-interval=1s")},
 	{
@@ -107,9 +123,13 @@ func etcdGatewayCommand(b *benchmark, p *runningProxy) (string, []string) {
 }
 
 func etcdGRPCProxyCommand(b *benchmark, p *runningProxy) (string, []string) {
-	return b.etcdPath, []string{
+	return b.etcdPath, grpcProxyArgs(p, "http://"+b.leaderAddress)
+}
+
+func grpcProxyArgs(p *runningProxy, endpoints ...string) []string {
+	return []string{
 		"grpc-proxy", "start",
-		"--endpoints=http://" + b.leaderAddress,
+		"--endpoints=" + strings.Join(endpoints, ","),
 		"--listen-addr=" + p.listenAddress,
 		"--advertise-client-url=" + p.listenAddress,
 		"--data-dir=" + p.dir,
@@ -155,6 +175,11 @@ func parallaxCommand(extraFlags ...string) func(*benchmark, *runningProxy) (stri
 	}
 }
 
+// waitsByDefault reports whether the arguments of "parallax serve" leave the wait for a majority on.
+func waitsByDefault(args []string) bool {
+	return !slices.Contains(args, noWaitFlag) && !slices.Contains(args, shadowOffFlag)
+}
+
 // A runningProxy is a proxy process and the clients that are connected to it.
 type runningProxy struct {
 	*process.Process
@@ -168,36 +193,19 @@ type runningProxy struct {
 
 // startProxy starts a proxy process, and returns once each of its clients has
 // completed a request.
-func (b *benchmark) startProxy(ctx context.Context, cfg proxyConfig) (p *runningProxy, err error) {
-	p = &runningProxy{name: cfg.name, listenAddress: b.nextListenAddress()}
-	p.dir, err = os.MkdirTemp(b.tempDir, cfg.name+"-")
-	if err != nil {
-		return nil, err
-	}
-	logFile, err := os.Create(p.logPath())
-	if err != nil {
-		return nil, err
-	}
-	defer logFile.Close()
-
-	path, args := cfg.command(b, p)
-	p.path = path
-	p.Process, err = process.Start(process.Spec{
-		Path:            path,
-		Args:            args,
-		Stdout:          logFile,
-		Stderr:          logFile,
-		DropEnvPrefixes: []string{"GOMAXPROCS", "GOGC", "GOMEMLIMIT"},
-	})
+func (b *benchmark) startProxy(ctx context.Context, cfg proxyConfig) (*runningProxy, error) {
+	p, args, err := b.launchProxy(ctx, cfg)
 	if err != nil {
 		return nil, err
 	}
 
 	ctx, cancel := context.WithTimeout(ctx, load.RequestTimeout)
 	defer cancel()
-	err = p.waitUntilListening(ctx)
 	if cfg.name == directName {
 		p.listenAddress = b.leaderAddress
+	}
+	if p.adminURL != "" && waitsByDefault(args) && !strings.HasPrefix(cfg.name, pausedName) {
+		err = p.waitUntilProtected(ctx)
 	}
 	if err == nil {
 		p.clients, err = load.Connect(ctx, "http://"+p.listenAddress, connectionsPerProxy)
@@ -206,6 +214,39 @@ func (b *benchmark) startProxy(ctx context.Context, cfg proxyConfig) (p *running
 		return nil, errors.Join(err, p.checkRunning(), p.Kill())
 	}
 	return p, nil
+}
+
+// launchProxy starts a proxy process, and returns it with its arguments once it listens.
+func (b *benchmark) launchProxy(ctx context.Context, cfg proxyConfig) (p *runningProxy, args []string, err error) {
+	p = &runningProxy{name: cfg.name, listenAddress: b.nextListenAddress()}
+	p.dir, err = os.MkdirTemp(b.tempDir, cfg.name+"-")
+	if err != nil {
+		return nil, nil, err
+	}
+	logFile, err := os.Create(p.logPath())
+	if err != nil {
+		return nil, nil, err
+	}
+	defer logFile.Close()
+
+	p.path, args = cfg.command(b, p)
+	p.Process, err = process.Start(process.Spec{
+		Path:            p.path,
+		Args:            args,
+		Stdout:          logFile,
+		Stderr:          logFile,
+		DropEnvPrefixes: []string{"GOMAXPROCS", "GOGC", "GOMEMLIMIT"},
+	})
+	if err != nil {
+		return nil, nil, err
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, load.RequestTimeout)
+	defer cancel()
+	if err := p.waitUntilListening(ctx); err != nil {
+		return nil, nil, errors.Join(err, p.Kill())
+	}
+	return p, args, nil
 }
 
 func (p *runningProxy) waitUntilListening(ctx context.Context) error {
@@ -218,6 +259,27 @@ func (p *runningProxy) waitUntilListening(ctx context.Context) error {
 			return err
 		}
 		return conn.Close()
+	})
+}
+
+// waitUntilProtected waits until responses wait for a majority. Until then, they would look too cheap.
+func (p *runningProxy) waitUntilProtected(ctx context.Context) error {
+	return wait.Until(ctx, "responses to be protected", func() error {
+		body, err := httpGet(ctx, p.adminURL+"/v1/status")
+		if err != nil {
+			return err
+		}
+		var r report.Report
+		if err := json.Unmarshal(body, &r); err != nil {
+			return err
+		}
+		if r.Monitoring == nil || r.Monitoring.Clients == nil || r.Monitoring.Clients.Majority == nil {
+			return errors.New("the status does not describe the wait for a majority")
+		}
+		if state := r.Monitoring.Clients.Majority.State; state != report.MajorityActive {
+			return fmt.Errorf("the state is %q", state)
+		}
+		return nil
 	})
 }
 

@@ -21,7 +21,7 @@ func TestCostTable_QuotesMeasurementsOfBothModes(t *testing.T) {
 		text, _, _ = strings.Cut(text, end)
 		return text
 	}
-	table := between("README.md", "| Cost | Parallax | With `--wait-for-majority` |", "\n\n")
+	table := between("README.md", "\n| Cost |", "\n\n")
 	measurements := between("docs/design/measurements.md", "## Proxy overhead", "\n### ")
 	assert.Contains(t, table, "with TLS")
 	assert.Contains(t, table, "without TLS")

@@ -1,6 +1,6 @@
 package main
 
-// This file has the sections that measure the cost of verifying reads with --wait-for-majority.
+// This file has the sections that measure the cost of having a majority confirm reads.
 
 import (
 	"context"
@@ -11,7 +11,6 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 
-	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/load"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
@@ -56,9 +55,9 @@ func newReadSections() []*section {
 		name: "reads",
 		description: fmt.Sprintf("Median latencies of one client that reads unchanged keys of 10 KB. "+
 			"A page has %d keys.", listPageKeys) + readSetup,
-		proxies:   []proxyConfig{parallaxRow, majorityRow},
-		olderRows: []string{parallaxName, majorityName},
-		baseline:  parallaxName,
+		proxies:   []proxyConfig{noWaitRow, parallaxRow},
+		olderRows: []string{noWaitName, parallaxName},
+		baseline:  noWaitName,
 		trials: &trialPlan{
 			parallaxRuns: 3, usesTLS: true, sharedKeys: fiftyMB, measure: (*trial).measureReads,
 			columns: []column{
@@ -72,8 +71,7 @@ func newReadSections() []*section {
 		description: fmt.Sprintf("For 6 s, %d workers list 10 MB without pauses, with a limit of %v. Their four "+
 			"connections also carry 50 gets and 50 puts per second, with a limit of 2s. The figures are totals of "+
 			"all runs.", numListers, listTimeout) + readSetup,
-		proxies:   []proxyConfig{parallaxRow, majorityRow},
-		olderRows: []string{majorityName},
+		proxies: []proxyConfig{noWaitRow, parallaxRow},
 		trials: &trialPlan{
 			parallaxRuns: 2, usesTLS: true, sharedKeys: fiftyMB, measure: (*trial).measureOverload,
 			columns: []column{
@@ -88,9 +86,8 @@ func newReadSections() []*section {
 		name: "reads-instances",
 		description: fmt.Sprintf("Each member has its own instance. Together they get %d requests per second for "+
 			"keys of 8 KB. CPU is the total of all three in ms per second.", podOpsPerSecond) + readSetup,
-		proxies:   []proxyConfig{{name: directName, title: "no proxy"}, parallaxRow, majorityRow},
-		olderRows: []string{majorityName},
-		baseline:  directName,
+		proxies:  []proxyConfig{directRow, noWaitRow, parallaxRow},
+		baseline: directName,
 		trials: &trialPlan{
 			parallaxRuns: 3, otherRuns: 3, usesTLS: true, sharedKeys: podKeys, measure: (*trial).measureThreeInstances,
 			columns: []column{
@@ -105,24 +102,15 @@ func newReadSections() []*section {
 
 // startLocalProxy starts an instance with TLS that relays only to m.
 func (t *trial) startLocalProxy(ctx context.Context, m *cluster.Member) (*parallax.Process, error) {
-	ip, err := parallax.FreeIP()
+	r, err := t.startProxies(ctx, []string{m.ClientURL}, 1, disableScanFlag)
 	if err != nil {
 		return nil, err
 	}
-	pair := t.cluster.CA.Issue("proxy-"+ip, testutil.WithHosts(ip))
-	p, err := t.launchParallax(ctx, parallax.Options{
-		IP: ip, Endpoints: []string{m.ClientURL}, ClientSchemes: []string{"https"},
-		Flags: append(t.listenerTLSFlags(pair), disableScanFlag),
-	})
-	if err != nil || !t.waitsForMajority() {
-		return p, err
-	}
-	t.majorityProxy = p
-	return p, p.WaitProtected(ctx)
+	return r.instances[0], nil
 }
 
-// connectWithTLS returns n clients of url that have completed a request.
-func (t *trial) connectWithTLS(ctx context.Context, url string, n int) (clients load.Clients, _ error) {
+// connect returns n clients of url that have completed a request, with TLS if the cluster uses it.
+func (t *trial) connect(ctx context.Context, url string, n int) (clients load.Clients, _ error) {
 	for range n {
 		// The keepalives of cluster.Connect would end a connection during an overload.
 		client, err := clientv3.New(clientv3.Config{
@@ -142,7 +130,7 @@ func (t *trial) connectWithTLS(ctx context.Context, url string, n int) (clients 
 
 // measureThroughProxy starts Parallax in front of the first member, and calls measure with n
 // clients connected to it. It returns the figures that measure filled in, plus Parallax's peak
-// memory and, with --wait-for-majority, its number of unprotected responses.
+// memory and, if it waits for a majority, its number of unprotected responses.
 func (t *trial) measureThroughProxy(
 	ctx context.Context, n int, measure func(load.Clients, figures) error,
 ) (figures, error) {
@@ -150,7 +138,7 @@ func (t *trial) measureThroughProxy(
 	if err != nil {
 		return nil, err
 	}
-	clients, err := t.connectWithTLS(ctx, p.ClientURL, n)
+	clients, err := t.connect(ctx, p.ClientURL, n)
 	if err != nil {
 		return nil, err
 	}
@@ -252,7 +240,7 @@ func (t *trial) measureThreeInstances(ctx context.Context) (figures, error) {
 			url = p.ClientURL
 			pids = append(pids, p.PID())
 		}
-		connected, err := t.connectWithTLS(ctx, url, 1)
+		connected, err := t.connect(ctx, url, 1)
 		if err != nil {
 			return nil, err
 		}
@@ -275,16 +263,9 @@ func (t *trial) measureThreeInstances(ctx context.Context) (figures, error) {
 // addCPUAtRate runs op at podOpsPerSecond, and records in result the CPU usage of the members and
 // of the proxies in pids, in ms per second.
 func (t *trial) addCPUAtRate(ctx context.Context, result figures, phase string, pids []int, op load.Operation) error {
-	proxiesBefore, proxiesBeforeErr := process.CPU(pids...)
-	membersBefore, membersBeforeErr := process.CPU(t.cluster.PIDs()...)
-	duration := unlessQuick(t.bench, 2*time.Second, 20*time.Millisecond)
-	requests := startAtRate(ctx, podOpsPerSecond, duration, op)
-	requests.Wait()
-	proxiesAfter, proxiesAfterErr := process.CPU(pids...)
-	membersAfter, membersAfterErr := process.CPU(t.cluster.PIDs()...)
-	result[phase+membersCPU] = milliseconds(membersAfter-membersBefore) / duration.Seconds()
-	if len(pids) > 0 {
-		result[phase+proxyCPU] = milliseconds(proxiesAfter-proxiesBefore) / duration.Seconds()
-	}
-	return errors.Join(requests.Err(), proxiesBeforeErr, membersBeforeErr, proxiesAfterErr, membersAfterErr)
+	return t.addCPU(result, phase, pids, func() error {
+		requests := startAtRate(ctx, podOpsPerSecond, unlessQuick(t.bench, 2*time.Second, 20*time.Millisecond), op)
+		requests.Wait()
+		return requests.Err()
+	})
 }

@@ -30,6 +30,10 @@ type column struct {
 	// omitRatio leaves out the ratio to the section's baseline.
 	omitRatio bool
 
+	// ratioTo, if set, names a row. The column then shows only the ratio to that row: its median,
+	// and its range over the rounds. The column is left out if the section lacks the row.
+	ratioTo string
+
 	// summarize, if non-nil, formats the values, in place of their median and ratio.
 	summarize func(values []float64) string
 }
@@ -68,6 +72,17 @@ func (t resultTable) formatCell(proxy, baseline string, col column) string {
 	if col.summarize != nil {
 		return col.summarize(values)
 	}
+	if col.ratioTo != "" {
+		ratios := t.ratios(proxy, col.ratioTo, col)
+		if len(ratios) == 0 {
+			return "n/a"
+		}
+		if proxy == col.ratioTo {
+			return "1"
+		}
+		return fmt.Sprintf("%.2f [%.2f to %.2f]", median(ratios), slices.Min(ratios), slices.Max(ratios))
+	}
+
 	value := median(values)
 	decimals := 0
 	if value < 100 {
@@ -75,16 +90,21 @@ func (t resultTable) formatCell(proxy, baseline string, col column) string {
 	}
 	text := fmt.Sprintf("%.*f", decimals, value)
 
-	var ratios []float64
+	if ratios := t.ratios(proxy, baseline, col); len(ratios) > 0 && !col.omitRatio {
+		text += fmt.Sprintf(" (%.2f)", median(ratios))
+	}
+	return text
+}
+
+// ratios divides each of a proxy's values by the baseline's value from the same round.
+func (t resultTable) ratios(proxy, baseline string, col column) (ratios []float64) {
+	values := t.values(proxy, col)
 	for round, baselineValue := range t.values(baseline, col) {
 		if baselineValue > 0 {
 			ratios = append(ratios, values[round]/baselineValue)
 		}
 	}
-	if len(ratios) > 0 && !col.omitRatio {
-		text += fmt.Sprintf(" (%.2f)", median(ratios))
-	}
-	return text
+	return ratios
 }
 
 func formatRange(values []float64) string {
@@ -95,12 +115,18 @@ func formatRange(values []float64) string {
 	return fmt.Sprintf("%.0f to %.0f", low, high)
 }
 
-func formatTotal(values []float64) string {
-	var total float64
+func formatTotal(values []float64) string { return fmt.Sprintf("%.0f", sum(values)) }
+
+// formatMean suits a share of requests, for which a median would hide one bad round.
+func formatMean(values []float64) string {
+	return fmt.Sprintf("%.1f", sum(values)/float64(len(values)))
+}
+
+func sum(values []float64) (total float64) {
 	for _, value := range values {
 		total += value
 	}
-	return fmt.Sprintf("%.0f", total)
+	return total
 }
 
 func median(values []float64) float64 {
@@ -127,7 +153,14 @@ func (t resultTable) format(s *section) string {
 
 	var columns []column
 	if s.trials != nil {
-		columns = s.trials.columns
+		columns = slices.DeleteFunc(slices.Clone(s.trials.columns), func(col column) bool {
+			return col.ratioTo != "" && s.proxyIndex(col.ratioTo) < 0
+		})
+	}
+	if slices.ContainsFunc(columns, func(col column) bool { return col.ratioTo != "" }) {
+		text.WriteString(" Brackets give the range of a ratio over the rounds.")
+	}
+	if s.trials != nil && !s.trials.usesRounds() {
 		fmt.Fprintf(&text, " Runs, instead of rounds: %d of Parallax, and %d of each other row.",
 			len(t.values(parallaxName, columns[0])), len(t.values(s.proxies[0].name, columns[0])))
 	}

@@ -3,22 +3,16 @@ package main
 import (
 	"context"
 	"errors"
-	"os"
-	"path/filepath"
-	"slices"
+	"fmt"
 	"time"
 
-	"github.com/etcd-parallax/parallax/internal/testutil"
-	"github.com/etcd-parallax/parallax/tests/framework/cluster"
-	"github.com/etcd-parallax/parallax/tests/framework/haproxy"
+	clientv3 "go.etcd.io/etcd/client/v3"
+
 	"github.com/etcd-parallax/parallax/tests/framework/load"
-	"github.com/etcd-parallax/parallax/tests/framework/parallax"
-	"github.com/etcd-parallax/parallax/tests/framework/process"
 )
 
-const noHealthChecksName = "haproxy-no-checks"
-
-// newTLSSection returns a section that measures the proxies under a light load, with or without TLS.
+// newTLSSection returns a section that compares the proxies under the load of a small Kubernetes
+// cluster, with or without TLS.
 func newTLSSection(usesTLS bool) *section {
 	name, transport := "no-tls", "without TLS"
 	if usesTLS {
@@ -26,104 +20,95 @@ func newTLSSection(usesTLS bool) *section {
 	}
 	return &section{
 		name: name,
-		description: "100 puts of 1 KiB per second on three connections, " + transport +
-			", between two scans. CPU is in ms per second.",
+		description: fmt.Sprintf("%d conditional updates and %d reads of 1 KiB per second on three connections, %s, "+
+			"between two scans. The reads go to %d keys that were read before, and every 50th lists "+
+			"50 keys. The updates go to %d of these keys, of which each connection watches a third, with their "+
+			"previous values. CPU is in ms per second.",
+			kubeUpdatesPerSecond, kubeReadsPerSecond, transport, getPutKeys.Count, updatedKeys.Count),
 		proxies: []proxyConfig{
-			{name: noHealthChecksName, title: "HAProxy without health checks"}, haproxyRow, parallaxRow, majorityRow,
+			directRow, haproxyRow, {name: grpcProxyName, title: "`etcd grpc-proxy`"}, noWaitRow, parallaxRow,
 		},
-		baseline: haproxyName,
 		trials: &trialPlan{
-			parallaxRuns: 3, otherRuns: 3, usesTLS: usesTLS, sharedKeys: getPutKeys,
-			measure: (*trial).measureLightLoad,
+			usesTLS: usesTLS, sharedKeys: getPutKeys, measure: (*trial).measureKubernetesLoad,
 			columns: []column{
 				{figure: proxyCPU, title: "proxy CPU"},
+				{figure: proxyCPU, title: "to HAProxy", ratioTo: haproxyName},
+				{figure: proxyCPU, title: "to `etcd grpc-proxy`", ratioTo: grpcProxyName},
 				{figure: membersCPU, title: "CPU of all members"},
+				{figure: membersCPU, title: "to no proxy", ratioTo: directName},
+				repeatedColumn, protectedColumn,
 			},
 		},
 	}
 }
 
-func (t *trial) measureLightLoad(ctx context.Context) (figures, error) {
-	startProxy := t.startMeasuredParallax
-	if t.row == haproxyName || t.row == noHealthChecksName {
-		startProxy = t.startMeasuredHAProxy
-	}
-	url, pid, err := startProxy(ctx)
+const kubeUpdatesPerSecond, kubeReadsPerSecond = 45, 55
+
+// updatedKeys are the part of getPutKeys that is written again and again, as leases are.
+var updatedKeys = load.KeySet{Prefix: getPutKeys.Prefix, Count: 100, ValueSize: getPutKeys.ValueSize}
+
+func (t *trial) measureKubernetesLoad(ctx context.Context) (figures, error) {
+	r, err := t.startProxies(ctx, t.cluster.Endpoints(), 1)
 	if err != nil {
 		return nil, err
 	}
-
-	var clients load.Clients
-	for range t.cluster.Members {
-		client, err := cluster.Connect([]string{url}, t.cluster.ClientTLS())
+	clients, err := t.connectTo(ctx, r, len(t.cluster.Members))
+	if err != nil {
+		return nil, err
+	}
+	// A proxy that has run for a while has seen the previous write of each of these keys.
+	if err := t.populate(ctx, updatedKeys); err != nil {
+		return nil, err
+	}
+	// It has also seen a read of each of the others.
+	firstReads := startAtRate(ctx, getPutKeys.Count, unlessQuick(t.bench, time.Second, 0),
+		clients.Send(func(n int) clientv3.Op { return clientv3.OpGet(getPutKeys.Key(n % getPutKeys.Count)) }))
+	firstReads.Wait()
+	if err := firstReads.Err(); err != nil {
+		return nil, err
+	}
+	for i, client := range clients {
+		first, end := i*updatedKeys.Count/len(clients), (i+1)*updatedKeys.Count/len(clients)
+		err := t.keepWatching(clientv3.WithRequireLeader(ctx), client, updatedKeys.Key(first),
+			clientv3.WithRange(updatedKeys.Key(end)), clientv3.WithPrevKV())
 		if err != nil {
 			return nil, err
 		}
-		t.cleanups = append(t.cleanups, client.Close)
-		clients = append(clients, client)
 	}
 
-	sendPuts := func(d time.Duration) error {
-		d = unlessQuick(t.bench, d, 50*time.Millisecond)
-		puts := startAtRate(ctx, typicalPutsPerSecond, d, clients.Send(randomPutOp))
-		puts.Wait()
-		return puts.Err()
-	}
-	if err := sendPuts(time.Second); err != nil { // warms up
-		return nil, err
-	}
-
-	proxyBefore, proxyBeforeErr := process.CPU(pid)
-	membersBefore, membersBeforeErr := process.CPU(t.cluster.PIDs()...)
-	start := time.Now()
-	err = sendPuts(4 * time.Second)
-	seconds := time.Since(start).Seconds()
-	proxyAfter, proxyAfterErr := process.CPU(pid)
-	membersAfter, membersAfterErr := process.CPU(t.cluster.PIDs()...)
-	return figures{
-		proxyCPU:   milliseconds(proxyAfter-proxyBefore) / seconds,
-		membersCPU: milliseconds(membersAfter-membersBefore) / seconds,
-	}, errors.Join(err, proxyBeforeErr, membersBeforeErr, proxyAfterErr, membersAfterErr)
+	result := make(figures)
+	return result, t.measureLoad(ctx, r, result, func(d time.Duration) (int64, int64, error) {
+		updates := startAtRate(ctx, kubeUpdatesPerSecond, d, clients.Send(updatedKeys.UpdateOp))
+		reads := startAtRate(ctx, kubeReadsPerSecond, d, clients.Send(getPutKeys.ReadOp))
+		updates.Wait()
+		reads.Wait()
+		numReads := reads.Succeeded.Load()
+		return updates.Succeeded.Load() + numReads, numReads, errors.Join(updates.Err(), reads.Err())
+	})
 }
 
-func (t *trial) startMeasuredParallax(ctx context.Context) (url string, pid int, err error) {
-	opts := parallax.Options{IP: t.bench.proxyIP, Endpoints: t.cluster.Endpoints()}
-	if t.cluster.ClientTLS() != nil {
-		opts.ClientSchemes = []string{"https"}
-		opts.Flags = t.listenerTLSFlags(t.cluster.CA.Issue("proxy", testutil.WithHosts(opts.IP)))
-	}
-	p, err := t.launchParallax(ctx, opts)
-	if err != nil {
-		return "", 0, err
-	}
-	return p.ClientURL, p.PID(), waitForFirstScan(ctx, p)
-}
+// keepWatching creates a watch, and discards its events until the trial ends. The trial fails if the
+// watch ends earlier, because the route would then look too cheap.
+func (t *trial) keepWatching(ctx context.Context, c *clientv3.Client, key string, opts ...clientv3.OpOption) error {
+	ctx, cancel := context.WithCancel(ctx)
+	watch := c.Watch(ctx, key, append(opts, clientv3.WithCreatedNotify())...)
+	createErr := watchSet{watch}.receiveFromAll(ctx)
 
-func (t *trial) listenerTLSFlags(pair testutil.KeyPair) []string {
-	return []string{
-		"--cert-file=" + pair.CertFile, "--key-file=" + pair.KeyFile,
-		"--trusted-ca-file=" + t.cluster.CA.CertFile, "--client-cert-allowed-cn=" + cluster.ClientCommonName,
-	}
-}
-
-func (t *trial) startMeasuredHAProxy(ctx context.Context) (url string, pid int, err error) {
-	opts := haproxy.Options{
-		IP: t.bench.proxyIP, Endpoints: t.cluster.Endpoints(), NoHealthChecks: t.row == noHealthChecksName,
-	}
-	if t.cluster.ClientTLS() != nil {
-		opts.CAFile, opts.PEMFile = t.cluster.CA.CertFile, filepath.Join(t.bench.tempDir, "haproxy.pem")
-		pair := t.cluster.CA.Issue("proxy", testutil.WithHosts(opts.IP))
-		cert, certErr := os.ReadFile(pair.CertFile)
-		key, keyErr := os.ReadFile(pair.KeyFile)
-		writeErr := os.WriteFile(opts.PEMFile, slices.Concat(cert, key), 0o600)
-		if err := errors.Join(certErr, keyErr, writeErr); err != nil {
-			return "", 0, err
+	ended := make(chan error, 1)
+	go func() {
+		var lastErr error
+		for resp := range watch {
+			lastErr = resp.Err()
 		}
-	}
-	p, err := haproxy.StartWithOptions(ctx, t.bench.haproxyPath, opts)
-	if err != nil {
-		return "", 0, err
-	}
-	t.cleanups = append(t.cleanups, p.Kill)
-	return p.ClientURL, p.PID(), nil
+		if ctx.Err() != nil {
+			ended <- nil
+			return
+		}
+		ended <- errors.Join(errors.New("a watch ended"), lastErr)
+	}()
+	t.cleanups = append(t.cleanups, func() error {
+		cancel()
+		return <-ended
+	})
+	return createErr
 }

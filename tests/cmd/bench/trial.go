@@ -23,10 +23,12 @@ import (
 const trialTimeout = 5 * time.Minute
 
 // A trialPlan describes a section that cannot use the shared cluster, because it damages or
-// restarts a member or needs different etcd settings. The -rounds flag does not apply to it.
+// restarts a member or needs different etcd settings.
 type trialPlan struct {
-	parallaxRuns int  // runs of each row whose name begins with parallaxName
-	otherRuns    int  // runs of each other row; at most parallaxRuns
+	// If parallaxRuns is zero, every row runs once in each round of the -rounds flag.
+	parallaxRuns int // runs of each row whose name begins with parallaxName
+	otherRuns    int // runs of each other row; at most parallaxRuns
+
 	syncsFiles   bool // the members use a disk instead of memory, and sync their files
 	usesTLS      bool // the members require mutual TLS
 	usesRSA      bool // all certificates have RSA keys
@@ -38,13 +40,16 @@ type trialPlan struct {
 	etcdVersion     string
 	remoteRoundTrip time.Duration
 
-	// timeout limits one measurement. Zero means trialTimeout.
+	// timeout limits one measurement. Zero means trialTimeout, plus the time that the -measured flag asks for.
 	timeout time.Duration
 
 	// If sharedKeys is not empty, all measurements use one cluster that has these keys.
 	// Otherwise, each gets a new cluster.
 	sharedKeys load.KeySet
 }
+
+// usesRounds reports whether the -rounds and -measured flags apply to the plan.
+func (p *trialPlan) usesRounds() bool { return p.parallaxRuns == 0 }
 
 // A trial is one run of one row in a section with a trialPlan. It belongs to a single goroutine,
 // and registers whatever it starts in cleanups.
@@ -56,11 +61,11 @@ type trial struct {
 	follower *cluster.Member // the member to disrupt
 	cleanups []func() error  // called in reverse order
 
-	majorityProxy *parallax.Process // nil unless the row uses --wait-for-majority
+	majorityProxy *parallax.Process // nil unless the row waits for a majority
 }
 
-// runTrials measures all rows of a section that has a trialPlan. The rows take turns,
-// so that a change in the host's speed affects all of them.
+// runTrials measures all rows of a section that has a trialPlan. The rows take turns, forward and
+// then backward, so that a steady change in the host's speed favors none of them.
 func (b *benchmark) runTrials(ctx context.Context, s *section, results resultTable) (err error) {
 	shared := &trial{bench: b}
 	defer func() { err = errors.Join(err, shared.cleanUp()) }()
@@ -76,9 +81,17 @@ func (b *benchmark) runTrials(ctx context.Context, s *section, results resultTab
 		group.SetLimit(1)
 	}
 
-	for run := range unlessQuick(b, s.trials.parallaxRuns, 1) {
-		for _, cfg := range s.proxies {
-			if run >= s.trials.otherRuns && !strings.HasPrefix(cfg.name, parallaxName) {
+	parallaxRuns, otherRuns := s.trials.parallaxRuns, s.trials.otherRuns
+	if s.trials.usesRounds() {
+		parallaxRuns, otherRuns = b.rounds, b.rounds
+	}
+	rows := slices.Clone(s.proxies)
+	for run := range unlessQuick(b, parallaxRuns, 1) {
+		if run > 0 {
+			slices.Reverse(rows)
+		}
+		for _, cfg := range rows {
+			if run >= otherRuns && !strings.HasPrefix(cfg.name, parallaxName) {
 				continue
 			}
 			t := &trial{bench: b, row: cfg.name, cluster: shared.cluster}
@@ -103,7 +116,7 @@ func (t *trial) run(ctx context.Context, plan *trialPlan) (_ figures, err error)
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, cmp.Or(plan.timeout, trialTimeout))
+	ctx, cancel := context.WithTimeout(ctx, cmp.Or(plan.timeout, trialTimeout+t.bench.measured(4)))
 	defer cancel()
 	defer func() { err = errors.Join(err, t.cleanUp()) }()
 
@@ -169,13 +182,19 @@ func (t *trial) populate(ctx context.Context, keys load.KeySet) error {
 
 // launchParallax starts one instance with the row's binary and mode.
 func (t *trial) launchParallax(ctx context.Context, opts parallax.Options) (*parallax.Process, error) {
-	path := t.bench.parallaxPath
-	if strings.HasSuffix(t.row, olderSuffix) {
+	path, isOlder := t.bench.parallaxPath, strings.HasSuffix(t.row, olderSuffix)
+	if isOlder {
 		path = t.bench.olderParallaxPath
 	}
 	opts.Flags = slices.Concat(opts.Flags, t.cluster.ClientFlags())
-	if t.waitsForMajority() {
-		opts.Flags = append(opts.Flags, "--wait-for-majority")
+	switch {
+	case !t.waitsForMajority():
+		opts.Flags = append(opts.Flags, noWaitFlag)
+	case isOlder:
+		opts.Flags = append(opts.Flags, waitFlag)
+	}
+	if t.bench.profilePath != "" {
+		opts.Flags = append(opts.Flags, "--log-level=debug") // enables /debug/pprof/
 	}
 	p, err := parallax.StartBinary(ctx, path, opts)
 	if err != nil {
@@ -186,8 +205,9 @@ func (t *trial) launchParallax(ctx context.Context, opts parallax.Options) (*par
 	return p, nil
 }
 
+// waitsForMajority reports whether the responses of the row's Parallax wait for a majority.
 func (t *trial) waitsForMajority() bool {
-	return strings.TrimSuffix(t.row, olderSuffix) == majorityName
+	return strings.TrimSuffix(t.row, olderSuffix) != noWaitName
 }
 
 // startParallax starts n instances in front of all members, and waits until each has

@@ -9,13 +9,11 @@ import (
 	"os"
 	"regexp"
 	"slices"
-	"strings"
 	"time"
 
 	"golang.org/x/sync/errgroup"
 
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
-	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
 
@@ -30,12 +28,7 @@ type demo struct {
 
 	// Each route has its own cluster, so that the clients of one cannot affect
 	// the results of another.
-	direct, proxied, majority route
-
-	// numUnprotected counts the responses that the third route relayed without a majority.
-	numUnprotected int64
-	// longestStall is how long a member of that route was silent, or zero if none stalled.
-	longestStall time.Duration
+	direct, proxied route
 
 	parallaxPath string
 	etcdctlPath  string
@@ -58,20 +51,14 @@ func (d *demo) runSteps(ctx context.Context) (time.Duration, error) {
 	defer cancel()
 	ctx, abort := context.WithCancelCause(ctx)
 	defer abort(nil)
-	d.proxied.onProxyExit, d.majority.onProxyExit = abort, abort
-	if err := d.startRoutes(ctx); err != nil {
+	if err := d.startRoutes(ctx, abort); err != nil {
 		return 0, err
 	}
-	stalls, err := cluster.MonitorStalls(ctx, d.majority.cluster.Members...)
-	if err != nil {
-		return 0, err
-	}
-	defer stalls.Stop()
 
 	d.printHeading("Trigger a real bug in each cluster: https://github.com/etcd-io/etcd/issues/18667")
 	d.printf("One transaction writes %s and reads at a future revision.\n"+
-		"%s rejects it, but the other two members apply the write.", checkoutKey, d.direct.local().Name)
-	if err := d.onAllRoutes(ctx, (*route).triggerBug); err != nil {
+		"%s rejects it, but the other two members apply the write.", checkoutKey, d.direct.member().Name)
+	if err := d.onBothRoutes(ctx, (*route).triggerBug); err != nil {
 		return 0, err
 	}
 	latency, err := d.waitForDetection(ctx)
@@ -83,7 +70,6 @@ func (d *demo) runSteps(ctx context.Context) (time.Duration, error) {
 			return 0, err
 		}
 	}
-	d.longestStall = stalls.Longest()
 	d.printHarm()
 	if err := d.checkHarm(); err != nil {
 		return 0, err
@@ -92,26 +78,24 @@ func (d *demo) runSteps(ctx context.Context) (time.Duration, error) {
 	return latency, nil
 }
 
-// checkHarm checks the figures that do not depend on the speed of the host.
+// checkHarm fails if Parallax's client was harmed, or if the bug has not affected the direct client.
 func (d *demo) checkHarm() error {
-	if n := d.proxied.harm.StaleEntries + d.majority.harm.StaleEntries; n > 0 {
-		return fmt.Errorf("%d cache entries are stale, although Parallax has reset the watches", n)
-	}
-	if d.direct.harm.StaleEntries == 0 {
+	switch harm := d.proxied.harm; {
+	case harm.LostWrites > 0:
+		return fmt.Errorf("%d acknowledged writes were lost through Parallax", harm.LostWrites)
+	case harm.StaleEntries > 0:
+		return fmt.Errorf("%d cache entries are stale behind Parallax", harm.StaleEntries)
+	case d.direct.harm.StaleEntries == 0:
 		return errors.New("the direct client's cache should lack the key, so the measurement has failed")
-	}
-	hasStallVoidedProtection := d.numUnprotected > 0 && d.longestStall > 0
-	if n := d.majority.harm.LostWrites; n > 0 && !hasStallVoidedProtection {
-		return fmt.Errorf("%d writes were lost with --wait-for-majority, and no stalled member explains that", n)
 	}
 	return nil
 }
 
-// onAllRoutes runs the steps in order, each on all routes at the same time.
-func (d *demo) onAllRoutes(ctx context.Context, steps ...func(*route, context.Context) error) error {
+// onBothRoutes runs the steps in order, each on both routes at the same time.
+func (d *demo) onBothRoutes(ctx context.Context, steps ...func(*route, context.Context) error) error {
 	for _, step := range steps {
 		var group errgroup.Group
-		for _, r := range []*route{&d.direct, &d.proxied, &d.majority} {
+		for _, r := range []*route{&d.direct, &d.proxied} {
 			group.Go(func() error { return step(r, ctx) })
 		}
 		if err := group.Wait(); err != nil {
@@ -142,29 +126,26 @@ func (d *demo) buildBinaries(ctx context.Context) error {
 	return group.Wait()
 }
 
-// startRoutes starts the clusters, Parallax and the clients.
-func (d *demo) startRoutes(ctx context.Context) error {
-	d.printHeading("Run the same workload on three clusters of etcd " + binary.Etcd36 + ", each with three members")
-	if err := d.onAllRoutes(ctx, (*route).startCluster, (*route).startProxy); err != nil {
+// startRoutes starts the clusters, Parallax and the clients. It calls abort if Parallax exits later,
+// because the client would otherwise retry until the demo times out.
+func (d *demo) startRoutes(ctx context.Context, abort context.CancelCauseFunc) error {
+	d.printHeading("Run the same workload on two clusters of etcd " + binary.Etcd36 + ", each with three members")
+	if err := d.onBothRoutes(ctx, (*route).startCluster); err != nil {
 		return err
 	}
-	local := d.direct.local().Name
-	d.printf("%d clients send %d conditional writes per second, mostly to %d keys. They also list and watch.\n"+
-		"Like kubeadm's kube-apiserver, they use one member, %s. (Clients of all three lose fewer writes.)\n"+
-		"They reach it directly in the first cluster, and through these proxies in the others:",
-		numClients, writesPerSecond, numKeys, local)
-	for _, r := range []*route{&d.proxied, &d.majority} {
-		d.printCommand(fmt.Sprintf("parallax serve --endpoints=$%s %s ...",
-			strings.ToUpper(local), strings.Join(r.proxyFlags, " ")))
+	d.printf("A client sends %d conditional writes per second, mostly to %d keys. It also lists and watches.\n"+
+		"Like kubeadm's kube-apiserver, it uses one member, %s. (Clients of all three lose fewer writes.)\n"+
+		"It reaches that member directly in the first cluster, and through this proxy in the second:",
+		writesPerSecond, numKeys, d.direct.member().Name)
+	d.printCommand("parallax serve --listen-client-urls $PROXY --endpoints $M1,$M2,$M3")
+	if err := d.proxied.startProxy(ctx, abort); err != nil {
+		return err
 	}
 
-	if err := d.majority.proxy.WaitProtected(ctx); err != nil {
+	if err := d.onBothRoutes(ctx, (*route).startClient, (*route).warmUp); err != nil {
 		return err
 	}
-	if err := d.onAllRoutes(ctx, (*route).startClients, (*route).warmUp); err != nil {
-		return err
-	}
-	if records := slices.Concat(d.proxied.proxy.Records(), d.majority.proxy.Records()); len(records) > 0 {
+	if records := d.proxied.proxy.Records(); len(records) > 0 {
 		return fmt.Errorf("a divergence was reported for a healthy cluster; please report this as a Parallax bug\n%s",
 			records[0].Raw)
 	}
@@ -186,7 +167,7 @@ func (d *demo) waitForDetection(ctx context.Context) (time.Duration, error) {
 			cmp.Or(err, context.DeadlineExceeded))
 	}
 
-	want := d.proxied.local().Name
+	want := d.proxied.member().Name
 	if names := record.Decode().Divergent; !slices.Equal(names, []string{want}) {
 		return 0, fmt.Errorf("the key %s is missing on member %s, but Parallax attributed the difference to %q",
 			checkoutKey, want, names)
@@ -194,27 +175,20 @@ func (d *demo) waitForDetection(ctx context.Context) (time.Duration, error) {
 	return latency, nil
 }
 
-// finishLoads ends all workloads once both proxies have reset the watches.
+// finishLoads ends both workloads once the client behind Parallax has carried on with another member.
 func (d *demo) finishLoads(ctx context.Context) error {
-	if err := d.onAllRoutes(ctx, (*route).waitForReset, (*route).finishLoad); err != nil {
+	if err := d.proxied.waitForResponses(ctx, numResponsesAfterBug); err != nil {
 		return err
 	}
-	samples, err := d.majority.proxy.Metrics(ctx)
-	for reason, n := range parallax.UnprotectedByReason(samples) {
-		// Each client counts keys once to test its connection, and a count is never verified.
-		if reason != "unverifiable" {
-			d.numUnprotected += int64(n)
-		}
-	}
-	return err
+	return d.onBothRoutes(ctx, (*route).finishLoad)
 }
 
 func (d *demo) showHealth(ctx context.Context) error {
-	local := d.direct.local()
-	d.printf("%s now has different data, yet it passes etcd's health check:", local.Name)
+	member := d.direct.member()
+	d.printf("%s now has different data, yet it passes etcd's health check:", member.Name)
 	return d.runCommand(ctx, command{
 		path: d.etcdctlPath,
-		args: []string{"endpoint", "health", "--endpoints=" + local.ClientURL},
+		args: []string{"endpoint", "health", "--endpoints=" + member.ClientURL},
 		env:  []string{"ETCDCTL_DIAL_TIMEOUT=1m", "ETCDCTL_COMMAND_TIMEOUT=1m"},
 	})
 }
@@ -232,30 +206,24 @@ func (d *demo) showLog(ctx context.Context) error {
 func (d *demo) printHarm() {
 	d.printHeading(fmt.Sprintf("Compare what the clients saw, until %.1f s after the bug",
 		d.direct.finishedAt.Sub(d.direct.triggeredAt).Seconds()))
-	const format = "%-24s %13v %18v %26v"
+	const format = "%-24s %13v %18v"
 	row := func(title string, cell func(*route) any) {
-		d.printf(format, title, cell(&d.direct), cell(&d.proxied), cell(&d.majority))
+		d.printf(format, title, cell(&d.direct), cell(&d.proxied))
 	}
-	d.printf(format, "", "Directly", "Through Parallax", "With --wait-for-majority")
-	row("Last response from "+d.direct.local().Name, func(r *route) any {
-		return fmt.Sprintf("%+d ms", r.harm.LastServed[r.local().ID].ResponseAt.Sub(r.triggeredAt).Milliseconds())
+	d.printf(format, "", "Directly", "Through Parallax")
+	row("Last response from "+d.direct.member().Name, func(r *route) any {
+		return fmt.Sprintf("%+d ms", r.harm.LastServed[r.member().ID].ResponseAt.Sub(r.triggeredAt).Milliseconds())
 	})
 	row("Failed requests", func(r *route) any { return r.harm.FailedRequests })
 	row("Wrong lists", func(r *route) any { return fmt.Sprint(r.harm.WrongReads, " of ", r.harm.Reads) })
 	row("Acknowledged writes lost", func(r *route) any { return fmt.Sprint(r.harm.LostWrites, " of ", r.harm.Writes) })
 	row("Stale cache entries", func(r *route) any { return r.harm.StaleEntries })
-	if d.numUnprotected > 0 {
-		d.printf("With --wait-for-majority, %d responses were unprotected.", d.numUnprotected)
-		if d.longestStall > 0 {
-			d.printf("The flag fails open if members are slow, and one stalled for %.1f s.", d.longestStall.Seconds())
-		}
-	}
 }
 
 // finish stops all clients and processes, and removes their files. With --keep,
 // it leaves the second route's cluster and proxy running.
 func (d *demo) finish() error {
-	err := errors.Join(d.direct.stop(), d.majority.stop())
+	err := d.direct.stop()
 	if err == nil && d.proxied.keepDir != "" && d.completed {
 		err = d.keep()
 		if err == nil {
@@ -265,15 +233,13 @@ func (d *demo) finish() error {
 	return errors.Join(err, d.proxied.stop(), os.RemoveAll(d.proxied.keepDir))
 }
 
-// printProxyLogs prints the end of each proxy's log, which may explain why the demo has failed.
-func (d *demo) printProxyLogs() {
+// printProxyLog prints the end of the proxy's log, which may explain why the demo has failed.
+func (d *demo) printProxyLog() {
 	const maxLines = 40
-	for _, r := range []*route{&d.proxied, &d.majority} {
-		if r.proxy == nil {
-			continue
-		}
-		d.printf("\nThese are the last lines that the proxy with %s logged:", strings.Join(r.proxyFlags, " "))
-		lines := bytes.SplitAfter(r.proxy.Log(), []byte("\n"))
-		d.printOutput(string(bytes.Join(lines[max(0, len(lines)-maxLines):], nil)))
+	if d.proxied.proxy == nil {
+		return
 	}
+	d.printf("\nThese are the last lines that Parallax logged:")
+	lines := bytes.SplitAfter(d.proxied.proxy.Log(), []byte("\n"))
+	d.printOutput(string(bytes.Join(lines[max(0, len(lines)-maxLines):], nil)))
 }

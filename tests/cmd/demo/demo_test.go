@@ -57,8 +57,8 @@ func TestDemo_KeptClusterSupportsRehearsals(t *testing.T) {
 		"is healthy",
 		checkoutKey + ": the key is missing on m2",
 		"  drained  ",
-		`Acknowledged writes lost( +\d+ of \d+){3}\n`,
-		`Stale cache entries +[1-9]\d* +0 +0\n`,
+		`Acknowledged writes lost +\d+ of \d+ +0 of [1-9]\d*\n`,
+		`Stale cache entries +[1-9]\d* +0\n`,
 	} {
 		if !regexp.MustCompile(want).MatchString(out) {
 			t.Errorf("the output does not match %q", want)
@@ -67,6 +67,10 @@ func TestDemo_KeptClusterSupportsRehearsals(t *testing.T) {
 	if n := len(d.leftoverPIDs(t)); n != 4 {
 		t.Errorf("%d processes are running, want 3 members and Parallax", n)
 	}
+	commandLine, err := os.ReadFile(filepath.Join(d.cmd.Dir, "bin/demo/parallax.cmdline"))
+	require.NoError(t, err)
+	require.NotRegexp(t, "wait-for-majority|reset-watches|failover-to-discovered", string(commandLine),
+		"the demo must show what the defaults do")
 
 	r.run(runAsDemoEnvVar+"=1 "+d.cmd.Path+" "+keepFlag, "stop the previous demo")
 	r.rehearseAlert()
@@ -75,24 +79,17 @@ func TestDemo_KeptClusterSupportsRehearsals(t *testing.T) {
 	r.rehearseFailover()
 }
 
-func TestCheckHarm_AcceptsLossOnlyAfterStall(t *testing.T) {
-	var d demo
-	d.direct.harm.StaleEntries = 1
-	d.proxied.harm.LostWrites = 1
-	if err := d.checkHarm(); err != nil {
-		t.Errorf("loss in the default mode: %v", err)
-	}
-	d.majority.harm.LostWrites = 1
-	if d.checkHarm() == nil {
-		t.Error("a loss was accepted, although all responses were protected")
-	}
-	d.numUnprotected = 1
-	if d.checkHarm() == nil {
-		t.Error("a loss was accepted, although no member stalled")
-	}
-	d.longestStall = time.Second
-	if err := d.checkHarm(); err != nil {
-		t.Errorf("loss after a stall: %v", err)
+func TestCheckHarm_FailsIfParallaxLetsHarmThrough(t *testing.T) {
+	for want, change := range map[string]func(*demo){
+		"writes were lost":           func(d *demo) { d.proxied.harm.LostWrites = 1 },
+		"entries are stale":          func(d *demo) { d.proxied.harm.StaleEntries = 1 },
+		"the measurement has failed": func(d *demo) { d.direct.harm.StaleEntries = 0 },
+	} {
+		var d demo
+		d.direct.harm.LostWrites, d.direct.harm.StaleEntries = 1, 1
+		require.NoError(t, d.checkHarm())
+		change(&d)
+		require.ErrorContains(t, d.checkHarm(), want)
 	}
 }
 

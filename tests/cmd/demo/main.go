@@ -1,13 +1,13 @@
-// Command demo runs the same workload on three real etcd clusters: directly, through
-// Parallax, and through Parallax with --wait-for-majority. One ordinary transaction
-// triggers https://github.com/etcd-io/etcd/issues/18667 in each, and the demo prints
-// Parallax's log and the harm that the clients suffered.
+// Command demo runs the same workload on two real etcd clusters: directly, and through
+// Parallax with its default settings. One ordinary transaction triggers
+// https://github.com/etcd-io/etcd/issues/18667 in each, and the demo prints Parallax's log
+// and the harm that the clients suffered.
 //
 //	cd tests && go run ./cmd/demo [--keep DIRECTORY]
 //
-// The exit status is 0 if Parallax named the key and the member, its clients' caches
-// were correct in the end, and --wait-for-majority lost no write unless a member
-// stalled. Otherwise it is 1, and the last line of the output gives the reason.
+// The exit status is 0 if Parallax named the key and the member, and its client lost no
+// write and had a correct cache in the end. Otherwise it is 1, and the last line of the
+// output gives the reason.
 package main
 
 import (
@@ -17,7 +17,6 @@ import (
 	"fmt"
 	"os"
 	"os/signal"
-	"slices"
 	"strings"
 	"syscall"
 	"time"
@@ -72,13 +71,11 @@ func parseFlags(args []string) (options, error) {
 // last line of output.
 func runDemo(ctx context.Context, opts options, term *terminal) (exitCode int) {
 	d := &demo{terminal: term, opts: opts}
-	d.proxied.proxyFlags = []string{"--failover-to-discovered", "--reset-watches"}
-	d.majority.proxyFlags = slices.Concat(d.proxied.proxyFlags, []string{"--wait-for-majority"})
 	detectionLatency, err := d.runSteps(ctx)
 	if err != nil && ctx.Err() != nil {
 		err = context.Cause(ctx)
 	} else if err != nil {
-		d.printProxyLogs()
+		d.printProxyLog()
 	}
 
 	err = errors.Join(err, d.finish())

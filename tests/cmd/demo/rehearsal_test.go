@@ -56,11 +56,12 @@ func (r rehearsal) assertCheckIsShort() {
 }
 
 func (r rehearsal) rehearseRepair() {
+	r.poll(r.block("put /order"), "^SUCCESS$")
 	remove := r.start(repeat(r.block("repair remove") + " --yes"))
 	remove.waitFor("ACTION: Stop etcd on m2")
 	r.run(r.block("democtl stop"), `\A\z`)
 	remove.waitFor("m2 has been removed")
-	remove.finish()
+	require.Regexp(r, `(?m)^/order +\d+ +the key, which m2 has and m[13] does not$`, remove.finish(), "the lost write")
 
 	rejoin := r.start(repeat(r.block("repair rejoin") + " --yes"))
 	rejoin.waitFor(`ACTION: Rename "member"`)
@@ -71,15 +72,19 @@ func (r rehearsal) rehearseRepair() {
 }
 
 func (r rehearsal) rehearseFailover() {
-	// The start revision keeps the watch from missing the event if it is created late. A
-	// busy host can also give it another member.
+	// The start revision keeps the watch from missing the event if it is created late.
 	watch := r.start(repeat(r.block("watch /hello") + " --rev 1"))
 	defer watch.cancel()
-	r.poll("parallax status", `^m[123] +[a-z]+ +[0-9]+ +[1-9]`)
-	r.run(repeat(r.block("democtl hang")), "OK")
+	const rowWithClient = `^m[123] +[a-z]+ +[0-9]+ +[1-9]`
+	member := r.start(repeat("parallax status | grep -E '" + rowWithClient + "'")).finish()
+	member, _, _ = strings.Cut(member, " ")
+	require.Regexp(r, `^m[123]$`, member)
+
+	r.run(strings.ReplaceAll(r.block("democtl hang"), "m1", member), `\A\z`)
+	r.poll("parallax status", "^"+member+" .* unreachable")
+	r.poll(r.block("put /hello"), "^OK$")
 	watch.waitFor("world")
-	r.poll("parallax status", "^m2 .* unreachable")
-	r.run(r.block("democtl resume"), `\A\z`)
+	r.run(strings.ReplaceAll(r.block("democtl resume"), "m1", member), `\A\z`)
 	r.poll("parallax status", "^demo: CONSISTENT")
 }
 

@@ -1,5 +1,5 @@
 // Package browser tests the status page in Chromium, against a backend that
-// serves made-up incidents.
+// serves made-up incidents, and against Parallax with real members.
 package browser
 
 import (
@@ -35,7 +35,7 @@ func startBrowser(t *testing.T) *headlessBrowser {
 		// Chromium contacts Google even with background networking disabled.
 		// These flags leave it no destination but the backend. It still looks
 		// up a route to a public IPv6 address, which sends no packet.
-		chromedp.Flag("host-resolver-rules", "MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"),
+		chromedp.Flag("host-resolver-rules", "MAP * ~NOTFOUND, EXCLUDE 127.*"),
 		chromedp.Flag("no-proxy-server", true),
 		chromedp.Flag("disable-component-update", true),
 		chromedp.Flag("disable-quic", true),

@@ -42,6 +42,12 @@ func TestStatusPage(t *testing.T) {
 		"host, uptime and version":   testInstance,
 		"lost contact":               testLostContact,
 		"hidden page has no verdict": testHiddenPage,
+		"spaces in keys":             testSpacesInKeys,
+		"similar member names":       testSimilarNames,
+		"failed poll keeps place":    testFailedPollKeepsPlace,
+		"words are not broken":       testWordsAreNotBroken,
+		"copy with the keyboard":     testCopyWithKeyboard,
+		"keys that caused a tie":     testKeysOfTie,
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -59,7 +65,8 @@ func (tab *browserTab) waitForState(state string) {
 // textsJS returns an expression for the text of all visible elements that match
 // selector, separated by "|" and with normalized white space.
 func textsJS(selector string) string {
-	return fmt.Sprintf(`[...document.querySelectorAll(%q)].filter((e) => e.checkVisibility())`+
+	return fmt.Sprintf(`[...document.querySelectorAll(%q)]`+
+		`.filter((e) => e.checkVisibility({ visibilityProperty: true }))`+
 		`.map((e) => (e.innerText ?? e.textContent).replace(/\s+/g, ' ').trim()).join('|')`, selector)
 }
 
@@ -100,7 +107,7 @@ func checkLayouts(t *testing.T, tab *browserTab, name string) {
 		t.Error("a banner or the first step is below the end of a laptop's screen")
 	}
 	tab.eval("document.activeElement.blur()")
-	for screen, width := range map[string]int{"desktop": 1080, "phone": 375} {
+	for screen, width := range map[string]int{"desktop": 1080, "phone": 360} {
 		for scheme, suffix := range map[string]string{"light": "", "dark": "-dark"} {
 			tab.emulateScreen(width, scheme)
 			if tab.eval(overflowsJS).(bool) {
@@ -114,16 +121,18 @@ func checkLayouts(t *testing.T, tab *browserTab, name string) {
 
 func testHealthyLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	tab.open(b.url)
-	tab.waitForTexts("h2", "✓ Consistent", "✓ Clients: monitored", "Members", "Last hour")
+	tab.waitForTexts("h2", "✓ Consistent", "✓ Clients: protected", "Members", "Last hour")
 	tab.waitForSubstring("#summary", "All 3 members")
 	tab.waitForTexts("#cluster, #cluster-id, #activity dd",
 		"prod-eu-3", "Cluster ID ef37ad9dc622a7c4", "48,000 keys in the last hour", "9,310 keys, 12 minutes ago")
 	tab.waitForSubstring("#members", "etcd-1 leader ok 41 2 ms 120417 212.0 MiB")
 	tab.waitForTexts("#clients dd",
-		"proxy, listening on https://127.0.0.1:23790", "--wait-for-majority is off, and --reset-watches is on")
+		"proxy, listening on https://127.0.0.1:23790", "--wait-for-majority is on, and --reset-watches is auto",
+		"active; 4,512,000 responses protected, 0 unprotected, 0 withheld")
 	tab.waitForTexts("#diagram text",
 		"Clients", "126", "Parallax", "proxy", "41", "etcd-1", "ok", "42", "etcd-2", "ok", "43", "etcd-3", "ok")
-	tab.waitForTexts("#plot g text", "Client requests peak 92,000/min", "Keys compared peak 1,000/min")
+	tab.waitForTexts("#plot g text",
+		"Client requests peak 92,000/min", "Keys compared peak 1,000/min", "Unprotected responses none")
 	tab.waitForTexts("#no-action, #notices", "No action is needed.")
 	checkLayouts(t, tab, "healthy")
 }
@@ -133,7 +142,7 @@ func testDivergentLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 		missingKey("/registry/minions/worker-007"), keyFinding(divergence.ChangedKey, "/registry/pods/shop/cart-7f9c"))
 	b.setStatus(r)
 	tab.open(b.url)
-	tab.waitForTexts("h2", "≠ Divergent", "✓ Clients: monitored",
+	tab.waitForTexts("h2", "≠ Divergent", "✓ Clients: protected",
 		"Next steps", "Incident 770c91d2", "2 keys differ", "Members", "Last hour")
 	tab.waitForTexts("#safety.good p, #notices", "126 connections use etcd-1 and etcd-3. etcd-2 is drained.")
 	tab.waitForTexts(".path:has(.cross) text, .box.error text", "0", "etcd-2", "divergent, drained")
@@ -142,13 +151,13 @@ func testDivergentLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	tab.waitForTexts("details",
 		"/registry/minions/worker-007 etcd-2 missing", "/registry/pods/shop/cart-7f9c etcd-2 value differs")
 	tab.waitForSubstring("#members", "etcd-2 follower divergent, drained 0 2 ms 120417")
-	tab.waitForTexts("ol li > *, #no-action", r.NextSteps[0].Text, checkCommand, r.NextSteps[1].Text)
+	tab.waitForTexts("ol :is(p, code), #no-action", r.NextSteps[0].Text, checkCommand, r.NextSteps[1].Text)
 	tab.expandFirstDifference()
 	tab.waitForSubstring("details p", "etcd-2: key does not exist")
 	checkLayouts(t, tab, "divergent")
 
 	b.setStatus(consistentReport())
-	tab.waitForTexts("h2, .error, .cross, #steps", "✓ Consistent", "✓ Clients: monitored", "Members", "Last hour")
+	tab.waitForTexts("h2, .error, .cross, #steps", "✓ Consistent", "✓ Clients: protected", "Members", "Last hour")
 }
 
 func testResolvedLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
@@ -158,7 +167,7 @@ func testResolvedLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	b.setStatus(status.Build(s))
 	tab.open(b.url)
 	tab.waitForTexts("h2, #no-action",
-		"✓ Consistent", "✓ Clients: monitored", "Last incident 770c91d2", "Members", "Last hour")
+		"✓ Consistent", "✓ Clients: protected", "Last incident 770c91d2", "Members", "Last hour")
 	tab.waitForSubstring("#history", "worker-007 differed on etcd-2")
 	tab.waitForSubstring("#history", "the members' data matched again")
 	checkLayouts(t, tab, "resolved")
@@ -236,7 +245,8 @@ func testConfirmingLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	s.Proxy.Drain.Caches = report.CachesStale
 	b.setStatus(status.Build(s))
 	tab.open(b.url)
-	tab.waitForTexts("#headline, .good h2, .error", "↻ Confirming the repair", "✓ Clients: moved")
+	tab.waitForTexts("#headline, .warning h2, .error", "↻ Confirming the repair", "! Clients: moved")
+	tab.waitForSubstring("#steps", restartStep)
 	checkLayouts(t, tab, "confirming")
 }
 
@@ -248,7 +258,7 @@ func testFiveMembersLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	tab.open(b.url)
 	tab.waitForTexts(".path text", "1,215", "41", "42", "43", "44", "45", "1,000")
 	tab.waitForTexts(".box.good .name, .box.warning .caption, #no-action",
-		"etcd-1", "etcd-2", "etcd-3", "etcd-4", "production-c…lane-5", "member unknown")
+		"etcd-1", "etcd-2", "etcd-3", "etcd-4", "production-control-plane-5", "member unknown")
 	checkLayouts(t, tab, "five-members")
 }
 
@@ -263,7 +273,6 @@ func testPlot(t *testing.T, tab *browserTab, b *fakeBackend) {
 	}
 	s := stateWithHistory(missingKey("/a"))
 	s.Detector.History.ClosedAt = s.Now.Add(-10 * time.Minute)
-	s.Proxy.Majority = &status.MajorityState{}
 	s.LastHour[45].Unprotected = 3
 	s.LastHour = s.LastHour[15:]
 	b.setStatus(status.Build(s))
@@ -312,7 +321,8 @@ func testRefusalAndFailover(t *testing.T, tab *browserTab, b *fakeBackend) {
 	tab.waitForSubstring("#summary", "clients are being refused")
 	tab.waitForTexts("#safety.error h2", "! Clients: not served")
 	assert.Contains(t, tab.eval("document.title"), "not served")
-	tab.waitForTexts("#steps code, #clients dt", "Mode", "Options", "Refused", "Failover", "parallax runbook refused")
+	tab.waitForTexts("#steps code, #clients dt",
+		"Mode", "Options", "Refused", "Failover", "Majority", "parallax runbook refused")
 	tab.waitForSubstring("#clients", hostileName+`\u202e`)
 	tab.waitForSubstring("#clients", "03:02:11 UTC, for 21s: etcd-1 was unreachable")
 	tab.waitForTexts("#members .warning", "stalled", "no leader")
@@ -326,7 +336,7 @@ func testRefusalAndFailover(t *testing.T, tab *browserTab, b *fakeBackend) {
 	tab.waitForTexts("[data-id=Failover] dd", failover.Text, "another")
 
 	b.setStatus(consistentReport())
-	tab.waitForTexts("#clients dt", "Mode", "Options")
+	tab.waitForTexts("#clients dt", "Mode", "Options", "Majority")
 }
 
 func testInstance(_ *testing.T, tab *browserTab, b *fakeBackend) {
@@ -435,9 +445,10 @@ func testLostContact(t *testing.T, tab *browserTab, b *fakeBackend) {
 	} {
 		t.Log(name)
 		b.setStatus(consistentReport())
-		tab.waitForTexts("h2", "✓ Consistent", "✓ Clients: monitored", "Members", "Last hour")
+		tab.waitForTexts("h2", "✓ Consistent", "✓ Clients: protected", "Members", "Last hour")
 		b.statusHandler.Store(&fault)
-		tab.waitForTexts("h2", "! Cannot reach Parallax")
+		tab.waitForTexts("#headline, #clients-headline, #no-action", "! Cannot reach Parallax")
+		assert.Contains(t, tab.eval("getComputedStyle(document.querySelector('#report')).filter"), "grayscale")
 		tab.waitUntil("the title to change", "document.title.includes('Cannot reach')")
 	}
 }

@@ -92,7 +92,8 @@ func splitCommands(source []byte, lines *text.Segments) (commands []docCommand) 
 			commands = append(commands, docCommand{line: lineNumber, text: line})
 		}
 		// A single-quoted string can also span several lines.
-		isQuoteOpen := strings.HasSuffix(line, "='\n") || (inQuotes && !strings.Contains(line, "'"))
+		code, _, _ := strings.Cut(line, " # ")
+		isQuoteOpen := inQuotes != (strings.Count(code, "'")%2 == 1)
 		continued, inQuotes = continuedLine.MatchString(line) || isQuoteOpen, isQuoteOpen
 	}
 	return commands

@@ -19,8 +19,9 @@ import (
 )
 
 // TestCopiedNode_LeavesOriginalUnchanged follows "Copy a node" in the kubeadm guide, on a copy that
-// can reach the original members throughout. The controls each omit a step, and must reach the
-// original cluster.
+// can reach the original members throughout. The copy runs on the same host as the original, so it has the
+// original's IP address, and its proxy cannot tell that it is a copy. The controls each omit a step, and must
+// reach the original cluster. TestCopiedHost_* in e2e/kube cover a copy with another address.
 func TestCopiedNode_LeavesOriginalUnchanged(t *testing.T) {
 	t.Parallel()
 	node := startOriginalNode(t)
@@ -117,9 +118,7 @@ func startOriginalNode(t *testing.T) *originalNode {
 func (n *originalNode) proxyOptions(stateDir string) parallax.Options {
 	return parallax.Options{
 		Endpoints: []string{n.localURL}, PauseFile: filepath.Join(stateDir, "paused"),
-		Flags: []string{
-			"--failover-to-discovered", "--reset-watches", "--wait-for-majority", "--state-dir=" + stateDir,
-		},
+		Flags: []string{"--failover-to-discovered", "--reset-watches", "--state-dir=" + stateDir},
 		// The copy's member is down at first.
 		SkipReadyWait: true,
 	}

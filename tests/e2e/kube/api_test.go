@@ -59,6 +59,9 @@ func (c *apiClient) send(ctx context.Context, method, path string, body any) (st
 		return 0, nil, err
 	}
 	req.Header.Set("Content-Type", "application/json")
+	if method == http.MethodPatch {
+		req.Header.Set("Content-Type", "application/merge-patch+json")
+	}
 
 	resp, err := c.httpClient.Do(req)
 	if err != nil {

@@ -54,12 +54,16 @@ func startInformer(
 // ends. The namespace is empty for a resource that has none.
 func watchCollection(t *testing.T, plane *controlPlane, namespace, resource, keyPrefix string) *collection {
 	t.Helper()
-	store := startInformer(t, plane, namespace, schema.GroupVersionResource{Version: "v1", Resource: resource})
-
 	apiPath := path.Join("/api/v1", resource)
 	if namespace != "" {
 		apiPath = path.Join("/api/v1/namespaces", namespace, resource)
 	}
+	store := startInformer(t, plane, namespace, schema.GroupVersionResource{Version: "v1", Resource: resource})
+	return newCollection(plane, store, apiPath, keyPrefix)
+}
+
+// newCollection returns the views of the objects at apiPath, which an informer keeps in store.
+func newCollection(plane *controlPlane, store cache.Store, apiPath, keyPrefix string) *collection {
 	listWith := func(query string) view {
 		return func(ctx context.Context) (map[string]string, error) { return plane.list(ctx, apiPath+query) }
 	}

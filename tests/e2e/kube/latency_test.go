@@ -24,7 +24,7 @@ func TestAPILatency(t *testing.T) {
 		options := parallax.Options{Endpoints: []string{local}, Flags: flags}
 		return startHTTPSProxyFor(t, &harness.Env{Cluster: etcd}, options)
 	}
-	plain, waiting := startInstance(), startInstance("--wait-for-majority")
+	plain, waiting := startInstance(optOutFlag), startInstance()
 
 	var planes []*controlPlane
 	for i, url := range []string{local, plain.clientURL, waiting.clientURL} {
@@ -67,7 +67,7 @@ func TestAPILatency(t *testing.T) {
 		median := func(route int) float64 {
 			return 1000 * slices.Sorted(slices.Values(durations[route][r.name]))[numRounds/2].Seconds()
 		}
-		t.Logf("%s: %.1f ms directly, %.1f ms through Parallax, %.1f ms (%.2f times that) with --wait-for-majority",
+		t.Logf("%s: %.1f ms directly, %.1f ms through Parallax without the wait, %.1f ms (%.2f times that) with it",
 			r.name, median(0), median(1), median(2), median(2)/median(1))
 	}
 	after, err := waiting.Parallax.Majority(t.Context())

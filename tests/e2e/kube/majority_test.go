@@ -79,7 +79,7 @@ func TestMajority_PauseFileEndsOutageOfTie(t *testing.T) {
 	t.Logf("all requests had succeeded %.1f s after the pause", time.Since(start).Seconds())
 }
 
-// testMajorityPrevents checks that a harm occurs only without --wait-for-majority.
+// testMajorityPrevents checks that a harm occurs only without the wait for a majority.
 func testMajorityPrevents(t *testing.T, harm string, count func(*majorityEnv, *testing.T) int) {
 	t.Helper()
 	requireKubernetes(t)
@@ -105,7 +105,7 @@ func testMajorityPrevents(t *testing.T, harm string, count func(*majorityEnv, *t
 				return
 			}
 		}
-		t.Errorf("got no %s without the flag", harm)
+		t.Errorf("got no %s without the wait", harm)
 	})
 }
 
@@ -122,15 +122,15 @@ func startMajorityEnv(t *testing.T, waitsForMajority bool) *majorityEnv {
 	leader, err := env.Cluster.Leader(t.Context())
 	require.NoError(t, err)
 	e := &majorityEnv{local: env.Cluster.OtherMembers(leader)[0], healthy: leader}
-	protection := waitForMajorityFlag
+	flags := []string{"--failover-to-discovered"}
 	if !waitsForMajority {
 		// The member's wrong data reaches the caches, and kube-apiserver 1.38 cannot update an object
 		// that is wrong in its cache. The reset comes too late to prevent any harm.
-		protection = "--reset-watches"
+		flags = append(flags, optOutFlag, "--reset-watches")
 	}
 	e.proxyEnv = startHTTPSProxyFor(t, env, parallax.Options{
 		Endpoints: []string{e.local.ClientURL},
-		Flags:     []string{"--failover-to-discovered", protection},
+		Flags:     flags,
 		PauseFile: filepath.Join(t.TempDir(), "paused"),
 	})
 	if waitsForMajority {

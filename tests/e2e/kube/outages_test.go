@@ -27,12 +27,8 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
-const (
-	// stallDuration exceeds the 50 s without a heartbeat after which a Node is marked NotReady.
-	stallDuration = 55 * time.Second
-
-	waitForMajorityFlag = "--wait-for-majority"
-)
+// stallDuration exceeds the 50 s without a heartbeat after which a Node is marked NotReady.
+const stallDuration = 55 * time.Second
 
 // TestStall_InformersReceiveEvents checks that kube-apiserver's watches leave a stalled
 // follower. If only its requests did, the controller manager would keep its leadership,
@@ -43,7 +39,7 @@ func TestStall_InformersReceiveEvents(t *testing.T) {
 	const maxLag = 40 * time.Second
 
 	e := startOutageEnv(t)
-	proxy := e.addProxy(t, waitForMajorityFlag)
+	proxy := e.addProxy(t)
 	r := e.startRoute(t, "Parallax", proxy.clientURL, "--leader-elect=false")
 	e.prepare(t)
 
@@ -140,7 +136,7 @@ func testOutage(t *testing.T, events []outageEvent) {
 	e.startRoute(t, "Local member", e.local.ClientURL)
 	e.startRoute(t, "HAProxy", e.balancer.ClientURL)
 	e.startRoute(t, "Parallax", e.addProxy(t).clientURL)
-	e.startRoute(t, "With `--wait-for-majority`", e.addProxy(t, waitForMajorityFlag).clientURL)
+	e.startRoute(t, "With `"+optOutFlag+"`", e.addProxy(t, optOutFlag).clientURL)
 
 	table := []string{
 		"| Event | Route | Failed writes | Slow gets | Informer lag | Relists | Nodes NotReady | Slowest renewal |",
@@ -221,7 +217,7 @@ func (e *outageEnv) addProxy(t *testing.T, flags ...string) *proxyEnv {
 	require.NoError(t, err)
 	p := startProxy(t, &harness.Env{Cluster: e.Cluster}, loopback.URL("http", ip, proxyPort), parallax.Options{
 		Endpoints: []string{e.local.ClientURL},
-		Flags:     append(flags, "--failover-to-discovered", "--reset-watches", "--log-format=json"),
+		Flags:     append(flags, "--failover-to-discovered", "--log-format=json"),
 	})
 	e.proxies = append(e.proxies, p)
 	return p
@@ -232,7 +228,7 @@ func (e *outageEnv) addProxy(t *testing.T, flags ...string) *proxyEnv {
 func (p *proxyEnv) assertNoFalseAlarm(t *testing.T) {
 	t.Helper()
 	harness.AssertNoDivergence(t, p.Parallax)
-	if !slices.Contains(p.options.Flags, waitForMajorityFlag) {
+	if slices.Contains(p.options.Flags, optOutFlag) {
 		return
 	}
 	status, err := p.Parallax.Majority(t.Context())

@@ -16,6 +16,9 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
 
+// optOutFlag turns off the wait for a majority, and with it the automatic reset of watches.
+const optOutFlag = "--wait-for-majority=false"
+
 var proxyPort = loopback.Port(23790)
 
 // A proxyEnv is a cluster behind a Parallax instance that keeps its client URL when it

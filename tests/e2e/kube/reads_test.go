@@ -142,7 +142,7 @@ func startNodeAtOnce(
 	t.Helper()
 	proxy := startHTTPSProxyFor(t, env, parallax.Options{
 		Endpoints: []string{local.ClientURL}, SkipReadyWait: true,
-		Flags: append(flags, "--failover-to-discovered", "--wait-for-majority"),
+		Flags: append(flags, "--failover-to-discovered"),
 	})
 	return proxy, startControlPlane(t, storageFlags(env.Cluster, proxy.clientURL))
 }

@@ -34,6 +34,8 @@ const (
 
 	apiServerManifest = "/etc/kubernetes/manifests/kube-apiserver.yaml"
 	serviceConfig     = "/etc/parallax/parallax.yaml"
+	serviceCommand    = "exec parallax serve --config " + serviceConfig
+	serviceURL        = "https://127.0.0.1:23790"
 )
 
 func TestKubeadmRecipe_ServesKubeAPIServer(t *testing.T) {
@@ -51,7 +53,6 @@ func testRecipe(t *testing.T, size int) {
 	if !harness.InOwnNetwork(t) {
 		return
 	}
-	const proxyURL = "https://127.0.0.1:23790"
 	n := startKubeadmNode(t, "127.0.0.1", size)
 	n.mustRun(readBlock(t, kubeadmGuide, configBlock))
 	service := n.startService()
@@ -63,9 +64,9 @@ func testRecipe(t *testing.T, size int) {
 	ca := n.etcd.CA
 	otherName := ca.ClientTLS(ca.Issue("other"))
 	require.NoError(t, getVersion(n.etcd.Members[0].ClientURL, otherName), "etcd itself accepts any name")
-	require.Error(t, getVersion(proxyURL, otherName), "another name from etcd's CA")
-	require.Error(t, getVersion(proxyURL, ca.ClientTLS()), "no certificate")
-	require.NoError(t, getVersion(proxyURL, ca.ClientTLS(ca.Issue("kube-etcd-healthcheck-client"))))
+	require.Error(t, getVersion(serviceURL, otherName), "another name from etcd's CA")
+	require.Error(t, getVersion(serviceURL, ca.ClientTLS()), "no certificate")
+	require.NoError(t, getVersion(serviceURL, ca.ClientTLS(ca.Issue("kube-etcd-healthcheck-client"))))
 
 	// The file for an external etcd has the same listener, which saves starting a second kube-apiserver.
 	require.NoError(t, service.Terminate(stopTimeout))
@@ -75,7 +76,7 @@ func testRecipe(t *testing.T, size int) {
 	n.mustRun("mv /etc/kubernetes/pki/etcd/server.* /etc/parallax && rm /etc/kubernetes/manifests/etcd.yaml")
 	n.startService()
 	requireProtectedWrite(t, plane, "external")
-	require.Error(t, getVersion(proxyURL, otherName), "another name from the external etcd's CA")
+	require.Error(t, getVersion(serviceURL, otherName), "another name from the external etcd's CA")
 }
 
 func requireProtectedWrite(t *testing.T, plane *controlPlane, namespace string) {
@@ -153,18 +154,21 @@ type kubeadmNode struct {
 // startKubeadmNode starts a cluster whose first member listens on port 2379 of ip.
 func startKubeadmNode(t *testing.T, ip string, size int) *kubeadmNode {
 	t.Helper()
-	etcdURL := loopback.URL("https", ip, 2379)
 	options := clusterOptions()
 	options.Size, options.ExtraSANs = size, []string{ip}
 	options.Prepare = func(m *cluster.Member) error {
 		if m.Name == "m1" {
-			m.ClientURL = etcdURL
+			m.ClientURL = loopback.URL("https", ip, 2379)
 		}
 		return nil
 	}
-	etcd := cluster.StartT(t, options)
+	return newKubeadmNode(t, cluster.StartT(t, options), ip)
+}
 
-	root := harness.NewKubeadmNode(t, etcd.CA, etcdURL, ip)
+// newKubeadmNode returns the node of a member that listens on port 2379 of ip.
+func newKubeadmNode(t *testing.T, etcd *cluster.Cluster, ip string) *kubeadmNode {
+	t.Helper()
+	root := harness.NewKubeadmNode(t, etcd.CA, loopback.URL("https", ip, 2379), ip)
 	for _, dir := range []string{"/bin", "/etc/parallax", "/var/lib/parallax"} {
 		require.NoError(t, os.MkdirAll(root+dir, 0o700))
 	}
@@ -176,8 +180,14 @@ func (n *kubeadmNode) readFile(path string) string {
 	return string(testutil.Must(os.ReadFile(n.root + path)))
 }
 
+// A nodeProcess is a script that has been started on a node.
+type nodeProcess struct {
+	*process.Process
+	output *testutil.LogBuffer // stdout and stderr
+}
+
 // start starts a Bash script that sees the node's directories in place of the host's.
-func (n *kubeadmNode) start(script string) *process.Process {
+func (n *kubeadmNode) start(script string) nodeProcess {
 	n.Helper()
 	const enter = `mount --bind "$NODE/etc" /etc && mount --bind "$NODE/var/lib" /var/lib || exit` + "\n"
 	var output testutil.LogBuffer
@@ -191,7 +201,7 @@ func (n *kubeadmNode) start(script string) *process.Process {
 		n.Logf("$ %s\n%s", script, output.String())
 		require.NoError(n.T, testutil.CheckNoCrash([]byte(output.String())))
 	})
-	return proc
+	return nodeProcess{proc, &output}
 }
 
 // run runs a script on the node, and returns its exit code.
@@ -208,9 +218,9 @@ func (n *kubeadmNode) mustRun(script string) {
 }
 
 // startService runs the command of parallax.service, and waits until the proxy is ready.
-func (n *kubeadmNode) startService() *process.Process {
+func (n *kubeadmNode) startService() nodeProcess {
 	n.Helper()
-	service := n.start("exec parallax serve --config " + serviceConfig)
+	service := n.start(serviceCommand)
 	harness.Eventually(n.T, "the proxy to be ready", func() bool {
 		require.True(n.T, service.Running())
 		_, exitCode := harness.RunParallax(n.T, "status", "--probe=ready")

@@ -43,9 +43,9 @@ const (
 
 var errNodeMissing = errors.New("the Node is missing")
 
-// TestRecovery checks that a running control plane becomes correct by itself with
-// --reset-watches, and stays wrong without it. In each case, kube-apiserver's member
-// lacks a Node and version 2 of a Deployment.
+// TestRecovery checks that a running control plane becomes correct by itself through the reset of
+// its watches, and stays wrong without a reset. In each case, kube-apiserver's member lacks a Node
+// and version 2 of a Deployment.
 func TestRecovery(t *testing.T) {
 	requireKubernetes(t)
 	for _, tc := range []struct {
@@ -65,12 +65,18 @@ func TestRecovery(t *testing.T) {
 				harness.SkipUnlessFull(t)
 			}
 			t.Run("reset", func(t *testing.T) {
-				e := startRecoveryEnv(t, tc.etcd, true)
+				e := startRecoveryEnv(t, tc.etcd)
+				tc.diverge(e, t)
+				e.assertRecovers(t)
+			})
+			t.Run("reset without the wait", func(t *testing.T) {
+				harness.SkipUnlessFull(t)
+				e := startRecoveryEnv(t, tc.etcd, optOutFlag, "--reset-watches")
 				tc.diverge(e, t)
 				e.assertRecovers(t)
 			})
 			t.Run("control", func(t *testing.T) {
-				e := startRecoveryEnv(t, tc.etcd, false)
+				e := startRecoveryEnv(t, tc.etcd, optOutFlag)
 				tc.diverge(e, t)
 				e.assertStaysWrong(t)
 			})
@@ -82,7 +88,6 @@ func TestRecovery(t *testing.T) {
 type recoveryEnv struct {
 	*proxyEnv
 	local, healthy *cluster.Member
-	resetsWatches  bool
 
 	plane             *controlPlane
 	nodes, configMaps *collection
@@ -90,16 +95,16 @@ type recoveryEnv struct {
 }
 
 // startRecoveryEnv starts etcd and Parallax, and waits for the first scan.
-func startRecoveryEnv(t *testing.T, etcd cluster.Options, resetWatches bool) *recoveryEnv {
+func startRecoveryEnv(t *testing.T, etcd cluster.Options, flags ...string) *recoveryEnv {
 	t.Helper()
 	env := harness.StartCluster(t, etcd)
 	leader, err := env.Cluster.Leader(t.Context())
 	require.NoError(t, err)
-	e := &recoveryEnv{local: env.Cluster.OtherMembers(leader)[0], healthy: leader, resetsWatches: resetWatches}
+	e := &recoveryEnv{local: env.Cluster.OtherMembers(leader)[0], healthy: leader}
 	e.put(t, nodePrefix+"other", storedNode(t, "other"))
 	e.proxyEnv = startHTTPSProxyFor(t, env, parallax.Options{
 		Endpoints: []string{e.local.ClientURL},
-		Flags:     []string{"--failover-to-discovered", fmt.Sprint("--reset-watches=", resetWatches)},
+		Flags:     append(flags, "--failover-to-discovered"),
 		PauseFile: filepath.Join(t.TempDir(), "paused"),
 	})
 	harness.Eventually(t, "the first scan", func() bool {
@@ -144,8 +149,14 @@ func (e *recoveryEnv) startWithFirstVersion(t *testing.T) {
 	e.put(t, deploymentPrefix+lostName, storedDeployment(t, lostName, 1))
 	e.startKubernetes(t)
 	require.NoError(t, poll(ctx, "version 1", func() error { return e.checkRollout(ctx, lostName, 1) }))
+	e.moveConnectionsToLocal(t)
+}
 
-	// On a busy host, a slow probe can have sent some connections to other members.
+// moveConnectionsToLocal restarts each other member that has connections. On a busy host, a slow
+// probe can have sent some there.
+func (e *recoveryEnv) moveConnectionsToLocal(t *testing.T) {
+	t.Helper()
+	ctx := t.Context()
 	for _, m := range e.Cluster.OtherMembers(e.local) {
 		if e.numConns(t, m) > 0 {
 			require.NoError(t, m.Restart(ctx))
@@ -157,11 +168,7 @@ func (e *recoveryEnv) startWithFirstVersion(t *testing.T) {
 
 func (e *recoveryEnv) fallBehind(t *testing.T) {
 	e.startWithFirstVersion(t)
-	if e.resetsWatches {
-		e.skipWrites(t)
-		return
-	}
-	// The control must not depend on whether the watch is faster than the detection.
+	// Without the pause, the wait or a fast detection would keep the caches right.
 	e.whilePaused(t, func() { e.skipWrites(t) })
 }
 

@@ -28,7 +28,7 @@ func TestResetCost(t *testing.T) {
 	const numObjects, smallPath = 50_000, "/api/v1/namespaces/default/configmaps"
 	ctx, cancel := context.WithTimeout(t.Context(), scenarioTimeout)
 	defer cancel()
-	e := startRecoveryEnv(t, issue18667Options(), true)
+	e := startRecoveryEnv(t, issue18667Options())
 	e.plane = startControlPlane(t, storageFlags(e.Cluster, e.clientURL))
 	e.storeConfigMaps(t, numObjects)
 	checkAllCached := func() error {

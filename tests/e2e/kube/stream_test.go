@@ -84,7 +84,7 @@ func TestMajority_VerifiesCacheFill(t *testing.T) {
 		putConfigMaps(t, env.Cluster, "cached", numConfigMaps)
 		proxy := startHTTPSProxyFor(t, env, parallax.Options{
 			Endpoints: []string{local.ClientURL},
-			Flags:     []string{"--failover-to-discovered", "--wait-for-majority"},
+			Flags:     []string{"--failover-to-discovered"},
 		})
 		require.NoError(t, proxy.Parallax.WaitProtected(t.Context()))
 		stalls := harness.MonitorStalls(t, env.Cluster.Members...)

@@ -142,6 +142,20 @@ func ChangeValues(dbPath, value string, keys []string) error {
 	return editLatestRecords(dbPath, keys, func(kv *mvccpb.KeyValue) { kv.Value = []byte(value) })
 }
 
+// ChangeLatestValues appends a byte to the values of the latest n records, none of which may be a
+// tombstone.
+func ChangeLatestValues(dbPath string, n int) error {
+	return editRecords(dbPath, func(b *bbolt.Bucket, records []record) error {
+		for _, r := range records[len(records)-n:] {
+			r.kv.Value = append(r.kv.Value, '!')
+			if err := putRecord(b, r); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+}
+
 // FlipModRevisionBit flips a high bit of the mod_revision in the latest revision of an existing key,
 // so that the record names a revision that no member will ever reach.
 func FlipModRevisionBit(dbPath, key string) error {

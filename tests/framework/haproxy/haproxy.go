@@ -63,9 +63,6 @@ type Options struct {
 	// IP is the loopback address to listen on. By default, a free one is chosen.
 	IP string
 
-	// NoHealthChecks makes HAProxy use every member, whatever its state.
-	NoHealthChecks bool
-
 	// CAFile, if set, enables mutual TLS toward both the clients and the members. PEMFile must then
 	// contain HAProxy's certificate and private key, which it uses on both sides.
 	CAFile, PEMFile string
@@ -87,9 +84,6 @@ func StartWithOptions(ctx context.Context, path string, opts Options) (_ *Proces
 		scheme = "https://"
 		tlsOptions = fmt.Sprintf(" ssl crt %s ca-file %s verify required alpn h2", opts.PEMFile, opts.CAFile)
 		serverOptions = tlsOptions + " check-alpn http/1.1"
-	}
-	if opts.NoHealthChecks {
-		serverOptions += " no-check"
 	}
 
 	config := fmt.Appendf(nil, configFormat, address+tlsOptions)

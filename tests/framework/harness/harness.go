@@ -114,11 +114,14 @@ func EditDB(t testing.TB, c *cluster.Cluster, m *cluster.Member, edit func(dbPat
 	require.NoError(t, m.Start(ctx))
 }
 
-// AssertNoDivergence fails the test if Parallax has reported a divergence.
+// AssertNoDivergence fails the test if Parallax has reported a divergence. The reset of watches after a
+// restore belongs to no incident, and does not count.
 func AssertNoDivergence(t testing.TB, p *parallax.Process) {
 	t.Helper()
 	for _, r := range p.Records() {
-		t.Errorf("Parallax reported a divergence in a healthy cluster: %s", r.Raw)
+		if r.Decode().Incident != "" {
+			t.Errorf("Parallax reported a divergence in a healthy cluster: %s", r.Raw)
+		}
 	}
 }
 

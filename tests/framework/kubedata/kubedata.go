@@ -99,6 +99,10 @@ type Set struct {
 	// version remains in the history. It must not exceed Pods.
 	UpdatedPods int
 
+	// BusyEvents is the number of events, starting with event 0, that are each updated BusyUpdates times
+	// after all other writes. It must not exceed Events.
+	BusyEvents, BusyUpdates int
+
 	// Leases is the number of leases that the events share. If it is zero, events have no lease.
 	Leases int
 }

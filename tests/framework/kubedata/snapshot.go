@@ -42,7 +42,7 @@ func (s Set) Records() iter.Seq[*mvccpb.KeyValue] {
 		}
 
 		// Interleave the kinds, so that large and small values share pages as in a real file.
-		var podCreatedAt []int64
+		createdAt := map[Kind][]int64{}
 		counts := s.counts()
 		rounds := slices.Max(counts)
 		for round := range rounds {
@@ -51,16 +51,23 @@ func (s Set) Records() iter.Seq[*mvccpb.KeyValue] {
 					if !yield(newRecord(Kind(kind), i, 1)) {
 						return
 					}
-					if Kind(kind) == Pod {
-						podCreatedAt = append(podCreatedAt, revision)
-					}
+					createdAt[Kind(kind)] = append(createdAt[Kind(kind)], revision)
 				}
 			}
 		}
 
 		for i := range s.UpdatedPods {
 			kv := newRecord(Pod, i, 2)
-			kv.CreateRevision = podCreatedAt[i]
+			kv.CreateRevision = createdAt[Pod][i]
+			if !yield(kv) {
+				return
+			}
+		}
+
+		for n := range s.BusyEvents * s.BusyUpdates {
+			i := n % s.BusyEvents
+			kv := newRecord(Event, i, 2+n/s.BusyEvents)
+			kv.CreateRevision = createdAt[Event][i]
 			if !yield(kv) {
 				return
 			}

@@ -37,8 +37,8 @@ type chaosEnv struct {
 	conditional  *load.Conditional // nil unless a divergence is injected
 	watchStats   watchStats
 
-	// waitingParallax is a second instance, with --wait-for-majority. It is nil if a
-	// divergence is injected.
+	// waitingParallax is a second instance, which has the default protection, whereas the first does not
+	// wait for a majority. If a divergence is injected, there is only one instance, and that one waits.
 	waitingParallax *parallax.Process
 
 	// writesLargeValues is set only between a backup and its restore, so that
@@ -163,8 +163,13 @@ func newChaosEnv(t *testing.T, cfg envConfig) *chaosEnv {
 	// cluster, which Parallax follows only with this flag.
 	flags := append([]string{"--accept-cluster=any"}, aggressiveCheckFlags...)
 	if !cfg.preserveDivergence {
-		// A reset is logged, and so counts as a false positive.
-		flags = append(flags, parallax.WatchCompletenessFlag, "--reset-watches")
+		flags = append(flags, parallax.WatchCompletenessFlag)
+
+		// A backup without any history would look like an emptied cluster instead of a rollback.
+		for range 200 {
+			_, err := e.Cluster.Client().Put(t.Context(), "/history", "v")
+			require.NoError(t, err)
+		}
 	}
 	if cfg.auth {
 		// Parallax's own requests use tokens, which the faults invalidate.
@@ -172,11 +177,9 @@ func newChaosEnv(t *testing.T, cfg envConfig) *chaosEnv {
 	}
 	e.StartParallax(t, parallax.Options{Endpoints: e.linkEndpoints(), Flags: flags, Race: cfg.race})
 	if !cfg.preserveDivergence {
-		second := harness.Env{Cluster: e.Cluster}
-		second.StartParallax(t, parallax.Options{
-			Endpoints: e.linkEndpoints(), Flags: append(flags, "--wait-for-majority"), Race: cfg.race,
-		})
-		e.waitingParallax = second.Parallax
+		e.waitingParallax = e.Parallax
+		flags = append(flags, "--wait-for-majority=false", "--reset-watches")
+		e.StartParallax(t, parallax.Options{Endpoints: e.linkEndpoints(), Flags: flags, Race: cfg.race})
 	}
 	e.startTraffic()
 	return e

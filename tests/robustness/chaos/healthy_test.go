@@ -66,7 +66,19 @@ func runHealthyChaos(ctx context.Context, env *chaosEnv, duration time.Duration)
 	if err := r.awaitLastRollback(ctx, env); err != nil {
 		return r, err
 	}
-	return r, errors.Join(r.awaitProtection(ctx, env), r.err(), parallax.CheckRulesRan(r.metrics))
+	return r, errors.Join(r.awaitProtection(ctx, env), r.err(), awaitEveryRule(ctx, env))
+}
+
+// awaitEveryRule waits until each rule has checked something. On a busy host, the faults can keep the
+// durability rule from taking a checkpoint until they end.
+func awaitEveryRule(ctx context.Context, env *chaosEnv) (idleRules error) {
+	ctx, cancel := context.WithTimeout(ctx, busyHostTimeout)
+	defer cancel()
+	err := env.Parallax.WaitMetrics(ctx, "every rule to check something", func(metrics map[string]float64) bool {
+		idleRules = parallax.CheckRulesRan(metrics)
+		return idleRules == nil
+	})
+	return errors.Join(err, idleRules)
 }
 
 // awaitProtection waits until the second instance protects responses after the last restore.

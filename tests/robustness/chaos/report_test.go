@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/etcd-parallax/parallax/internal/server/divergencelog"
 	"github.com/etcd-parallax/parallax/tests/framework/linearizability"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
@@ -38,7 +39,7 @@ type report struct {
 	// directly to the members.
 	proxiedWorkload, waitingWorkload, directWorkload linearizability.Report
 
-	// waitingMetrics is the latest scrape of the instance with --wait-for-majority.
+	// waitingMetrics is the latest scrape of the instance that waits for a majority.
 	waitingMetrics map[string]float64
 
 	// checkExitCodes counts the runs of "parallax check" by exit code.
@@ -86,8 +87,16 @@ func (r *report) collectResults(env *chaosEnv) (err error) {
 	r.requestsFailed = env.traffic.Failed.Load()
 
 	r.falsePositives = nil
-	for _, record := range slices.Concat(env.Parallax.Records(), env.waitingParallax.Records()) {
-		r.falsePositives = append(r.falsePositives, string(record.Raw))
+	for _, p := range []*parallax.Process{env.Parallax, env.waitingParallax} {
+		// A restore begins one reset, and a second one for the watches that look like kube-apiserver's.
+		numAllowedResets := 2 * len(r.rollbacks)
+		for _, record := range p.Records() {
+			if e := record.Decode(); e.Type == divergencelog.WatchesReset && e.Member == "" && numAllowedResets > 0 {
+				numAllowedResets--
+			} else {
+				r.falsePositives = append(r.falsePositives, string(record.Raw))
+			}
+		}
 	}
 	r.violationEvents = nil
 	for _, record := range slices.Concat(env.Parallax.Violations(), env.waitingParallax.Violations()) {

@@ -89,8 +89,8 @@ const unexplained = "UNEXPLAINED"
 func (b *rollback) explain(log []byte) string {
 	switch {
 	case unrelatedClusterSwitch.Match(log):
-		return "most voters had been replaced since the backup, so Parallax logged a switch to " +
-			"another cluster, to which the old checkpoint does not apply"
+		return "most voters had been replaced since the backup, or it looked like an emptied cluster, so " +
+			"Parallax logged a switch to another cluster, to which the old checkpoint does not apply"
 	case b.before > 0 && b.recovered >= b.before:
 		return fmt.Sprintf("new writes had reached revision %d when Parallax had compared the members again, "+
 			"which can hide the rollback", b.recovered)

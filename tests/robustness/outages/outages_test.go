@@ -3,7 +3,7 @@
 //
 // Each row of its output is one scenario in one authentication setup, on a new
 // cluster. Clients use that cluster by four routes at the same time: directly,
-// through HAProxy, and through Parallax without and with --wait-for-majority.
+// through HAProxy, and through Parallax with --wait-for-majority=false and with its defaults.
 //
 // The first table shows the harm that ordinary events do to a conditional load. The
 // second shows for how long a single writer fails, also with authentication and in
@@ -53,8 +53,8 @@ func TestOutages(t *testing.T) {
 				res := &result{row: r}
 				results[i] = res
 				*res = runTrial(t, version, r)
-				t.Run("default", func(t *testing.T) { res.check(t, res.proxied) })
-				t.Run("wait-for-majority", func(t *testing.T) { res.check(t, res.waiting) })
+				t.Run("without the wait", func(t *testing.T) { res.check(t, res.proxied) })
+				t.Run("default", func(t *testing.T) { res.check(t, res.waiting) })
 			})
 		}
 		subtests.Wait()

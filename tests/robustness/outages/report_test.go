@@ -128,7 +128,7 @@ var tables = []table{{
 
 // formatTables returns the tables that have rows, in Markdown.
 func formatTables(etcdVersion string, results []*result) string {
-	const header = "| Event | Authentication | Direct | HAProxy | Parallax | With --wait-for-majority | " +
+	const header = "| Event | Authentication | Direct | HAProxy | Without the wait | Parallax | " +
 		"Unprotected responses | Results |\n|---|---|---|---|---|---|---|---|\n"
 	var text strings.Builder
 	for _, t := range tables {

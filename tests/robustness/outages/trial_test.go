@@ -60,7 +60,7 @@ type trial struct {
 	endpoints   []string                           // the endpoints of the proxies and of the direct clients
 	peerLinks   map[*cluster.Member]*netfault.Link // empty unless the scenario needs them
 
-	waitingParallax *parallax.Process // a second instance, with --wait-for-majority
+	waitingParallax *parallax.Process // has the defaults, whereas t.Parallax does not wait
 
 	direct, haproxy, proxied, waiting route
 }
@@ -189,8 +189,9 @@ func (t *trial) startProxiesAndWriters() {
 	}
 	opts := parallax.Options{Endpoints: endpoints, SkipReadyWait: true}
 	opts.Flags = append([]string{"--state-dir=" + filepath.Join(t.dir, "parallax")}, flags...)
+	opts.Flags = append(opts.Flags, "--wait-for-majority=false")
 	t.StartParallax(t.test, opts)
-	opts.Flags = append([]string{"--state-dir=" + filepath.Join(t.dir, "waiting"), "--wait-for-majority"}, flags...)
+	opts.Flags = append([]string{"--state-dir=" + filepath.Join(t.dir, "waiting")}, flags...)
 	t.waitingParallax = parallax.StartT(t.test, opts)
 	balancer, err := haproxy.Start(t.test.Context(), t.haproxyPath, t.endpoints)
 	require.NoError(t.test, err)

@@ -106,8 +106,10 @@ func runViolationScenario(ctx context.Context, t *trial) error {
 		return err
 	}
 
-	if records := t.Parallax.Records(); len(records) > 0 {
-		return fmt.Errorf("parallax opened an incident, although no member has diverged: %s", records[0].Raw)
+	for _, r := range t.Parallax.Records() {
+		if r.Decode().Incident != "" { // the reset after a rollback belongs to no incident
+			return fmt.Errorf("parallax opened an incident, although no member has diverged: %s", r.Raw)
+		}
 	}
 	return nil
 }

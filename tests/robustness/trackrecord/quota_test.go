@@ -8,6 +8,8 @@ import (
 	"go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 )
 
 // nestedPrefix is where reproduce22134 writes.
@@ -47,7 +49,7 @@ func reproduce22134(ctx context.Context, t *trial) error {
 	_, err := t.proxyClient.Txn(ctx).Then(nested).Commit()
 	if t.isControl {
 		require.ErrorIs(t.test, err, rpctypes.ErrNoSpace)
-	} else {
+	} else if status.Code(err) != codes.Unavailable { // Parallax withholds the response if it can
 		require.NoError(t.test, err, "the old member must accept the transaction")
 	}
 	t.markDetectable(old)

@@ -14,9 +14,9 @@ const (
 	txnPutKey = txnPrefix + "put"
 )
 
-// reproduce18667UnderLoad sends the transaction from etcd issue 18667 through
-// Parallax while other clients are writing. The member that serves the
-// transaction fails to apply its put.
+// reproduce18667UnderLoad sends the transaction from etcd issue 18667 to a
+// member while other clients are writing to it through Parallax, which would
+// itself refuse the transaction. The member fails to apply the put.
 func reproduce18667UnderLoad(ctx context.Context, t *trial) error {
 	m := t.chosenMember()
 	if _, err := t.Cluster.Put(ctx, txnGetKey, "v"); err != nil {
@@ -30,7 +30,7 @@ func reproduce18667UnderLoad(ctx context.Context, t *trial) error {
 		return err
 	}
 
-	if err := fault.ReproduceIssue18667(ctx, t.proxyClient, txnGetKey, txnPutKey, "v"); err != nil {
+	if err := fault.ReproduceIssue18667(ctx, m.Client(), txnGetKey, txnPutKey, "v"); err != nil {
 		return err
 	}
 	t.markDetectable(m)
