@@ -105,7 +105,7 @@ func TestMaintenance_CheckPassesForSingleMember(t *testing.T) {
 func TestMaintenance_GuidesShareOneCheck(t *testing.T) {
 	t.Parallel()
 	gate := linkedCheck(t, "docs/operations.md", "maintain-a-member")
-	assert.Equal(t, gate, linkedCheck(t, "docs/operations.md", "uninstall"))
+	assert.Equal(t, gate, linkedCheck(t, "docs/install.md", "uninstall"))
 	assert.Equal(t, gate, linkedCheck(t, "docs/kubeadm.md", "upgrade-kubernetes-or-reboot-the-nodes"))
 	assert.Equal(t, gate, linkedCheck(t, "docs/kubeadm.md", "the-way-out"))
 }

@@ -55,7 +55,7 @@ func (h *host) requireRemovalIsRefused(t *testing.T, statePattern string) {
 		assert.Empty(t, h.Run(t, "dpkg --audit; dpkg --verify parallax"))
 		h.Run(t, "systemctl is-enabled parallax; test -f "+configPath)
 	}
-	h.Run(t, "echo parallax install | dpkg --set-selections") // as in docs/kubeadm.md
+	h.Run(t, "echo parallax install | dpkg --set-selections") // as in docs/install.md
 	assert.Equal(t, "install", h.Run(t, "dpkg-query -Wf '${db:Status-Want}' parallax"))
 }
 
