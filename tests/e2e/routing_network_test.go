@@ -207,8 +207,8 @@ func TestNetwork_SilentNameserverHarmsNoClient(t *testing.T) {
 		require.Equal(t, http.StatusOK, resp.StatusCode)
 	} else {
 		// The probes fail until the lookups end. If one member's probes recover well before the
-		// others', the client can be drained from a member that it has just reached. See "Connections
-		// that the proxy ends" in docs/failover.md.
+		// others', the client can be drained from a member that it has just reached. See "A slow
+		// nameserver" in docs/limitations.md.
 		t.Logf("the first request failed: %v", err)
 		harness.Eventually(t, "a drain to explain the failure", func() bool {
 			return harness.SumMetric(t, p, "parallax_proxy_connections_drained_total") == 1
