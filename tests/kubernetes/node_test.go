@@ -185,6 +185,7 @@ func allowWorkloads(t *testing.T) {
 type page string
 
 const (
+	chartPage       page = "deploy/helm/parallax/README.md"
 	installPage     page = "docs/install.md"
 	kubeadmPage     page = "docs/kubeadm.md"
 	kubernetesPage  page = "docs/kubernetes.md"

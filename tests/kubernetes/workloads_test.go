@@ -20,7 +20,7 @@ func testExternalEtcd(t *testing.T) {
 	cp1.run(t, `cp /etc/kubernetes/pki/etcd/{ca.crt,server.crt,server.key} .
 		cp /etc/kubernetes/pki/apiserver-etcd-client.crt tls.crt
 		cp /etc/kubernetes/pki/apiserver-etcd-client.key tls.key`)
-	cp1.run(t, documented(kubernetesPage, "helm install"))
+	cp1.run(t, documented(chartPage, "--namespace parallax"))
 	cp1.cleanUp(t, "kubectl delete namespace parallax --wait=false")
 	cp1.run(t, "kubectl label --warnings-as-errors namespace parallax"+enforceRestricted)
 	cp1.run(t, kubectl+`create secret tls server --cert server.crt --key server.key
@@ -102,7 +102,7 @@ func testStatefulSet(t *testing.T) {
 	cp1.waitFor(t, statefulSetPage.block(t, "PARALLAX_PASSWORD=$("), consistent)
 	stop()
 
-	cp1.run(t, strings.ReplaceAll(statefulSetPage.block(t, "helm install"), "REGISTRY", registry))
+	cp1.run(t, strings.ReplaceAll(chartPage.block(t, "-n demo"), "REGISTRY", registry))
 	cp1.run(t, `helm -n demo get values parallax -o yaml >values.yaml
 		helm -n demo install daily deploy/helm/parallax -f values.yaml --set mode=cronjob
 		members=$(echo http://etcd-{0,1,2}.etcd-headless:2379 | tr ' ' ,)
