@@ -484,7 +484,8 @@ func (h *harness) killDuringRead(c *client, members ...*Member) {
 // killBetweenReads kills m at a moment when the detector is not reading from it. A member that dies
 // during a read and returns with other data looks as if the read had crashed it, which holds the scan.
 func (h *harness) killBetweenReads(m *Member) {
-	for h.recorder.addInFlight(m.URL, 0) > 0 {
+	// Wait lets a read that is due at this very moment begin, so that it cannot race with the kill.
+	for synctest.Wait(); h.recorder.addInFlight(m.URL, 0) > 0; synctest.Wait() {
 		time.Sleep(time.Millisecond)
 	}
 	m.Kill()
