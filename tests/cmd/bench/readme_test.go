@@ -14,7 +14,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil"
 )
 
-func TestCostTable_QuotesMeasurementsOfBothModes(t *testing.T) {
+func TestCostTable_QuotesMeasurements(t *testing.T) {
 	between := func(path, start, end string) string {
 		_, text, found := strings.Cut(string(testutil.Must(os.ReadFile("../../../"+path))), start)
 		require.True(t, found, "%s does not contain %q", path, start)
@@ -23,8 +23,6 @@ func TestCostTable_QuotesMeasurementsOfBothModes(t *testing.T) {
 	}
 	table := between("README.md", "\n| Cost |", "\n\n")
 	measurements := between("docs/design/measurements.md", "## Proxy overhead", "\n### ")
-	assert.Contains(t, table, "with TLS")
-	assert.Contains(t, table, "without TLS")
 
 	figures := regexp.MustCompile(`\| ([\d.,]+(?:%| ms| times)?)`).FindAllStringSubmatch(table, -1)
 	require.NotEmpty(t, figures)

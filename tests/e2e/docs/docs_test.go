@@ -32,7 +32,7 @@ var skippedCommands = map[string]string{
 	"kubeadm certs renew ":                   "make test-kubernetes runs these commands",
 
 	// These commands use the files of a kubeadm node.
-	"sudo parallax check":              "see TestCheck_DetectsEtcdOnControlPlaneNode",
+	"sudo bin/parallax check":          "see TestCheck_DetectsEtcdOnControlPlaneNode",
 	"test -e /etc/kubernetes/":         "see TestKubeadmRecipe_GoesInAndOut",
 	"install -m 0600 /etc/kubernetes/": "see TestKubeadmRecipe_GoesInAndOut",
 	"sed -Ei '/--etcd-servers=/":       "see TestKubeadmRecipe_GoesInAndOut",

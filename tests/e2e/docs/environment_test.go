@@ -165,7 +165,7 @@ func (r *docRunner) manualSteps(text string) (before, after func()) {
 			}
 			r.runToCompletion("until parallax status >/dev/null; [ $? -ne 3 ]; do sleep 0.2; done")
 		}
-	case text == "parallax log --follow":
+	case text == "bin/parallax log --follow":
 		// The README promises that the log names the key.
 		after = func() {
 			r.runToCompletion("until parallax log | grep 'web-1: the key is missing'; do sleep 0.2; done")
