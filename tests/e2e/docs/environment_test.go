@@ -165,6 +165,9 @@ func (r *docRunner) manualSteps(text string) (before, after func()) {
 			}
 			r.runToCompletion("until parallax status >/dev/null; [ $? -ne 3 ]; do sleep 0.2; done")
 		}
+	case strings.HasPrefix(text, "bin/parallax serve"):
+		// The README promises that clients need only this address.
+		after = func() { r.runToCompletion(r.substitute("etcdctl --endpoints http://127.0.0.1:23790 put /hello world")) }
 	case text == "bin/parallax log --follow":
 		// The README promises that the log names the key.
 		after = func() {
