@@ -167,7 +167,8 @@ func (r *docRunner) manualSteps(text string) (before, after func()) {
 		}
 	case strings.HasPrefix(text, "bin/parallax serve"):
 		// The README promises that clients need only this address.
-		after = func() { r.runToCompletion(r.substitute("etcdctl --endpoints http://127.0.0.1:23790 put /hello world")) }
+		put := r.substitute("etcdctl --endpoints http://127.0.0.1:23790 put /hello world")
+		after = func() { r.runToCompletion(put) }
 	case text == "bin/parallax log --follow":
 		// The README promises that the log names the key.
 		after = func() {
