@@ -227,15 +227,13 @@ func startPatroniPair(
 // that primary keeps the leader key and stays writable for longer than the key
 // would last without renewal.
 //
-// The other members are restarted first, as in a rolling restart. They then no
-// longer accept Patroni's token, so it also has to log in again.
+// The other members must not have restarted, or they would reject Patroni's token.
+// Patroni before 4.1.1 then demotes the primary, unless its watch happens to log in
+// again before the next renewal of the lease.
 func assertSurvivesMemberLoss(t *testing.T, c *cluster.Cluster, primary *patroniNode) {
 	t.Helper()
 	_, revision := readLeaderKey(t, c)
 	used := primary.memberInUse(t, c)
-	for _, m := range c.OtherMembers(used) {
-		require.NoError(t, m.Restart(t.Context()))
-	}
 	require.NoError(t, used.Kill())
 	killedAt := time.Now()
 	numWrites := 0
