@@ -3,6 +3,7 @@ package monitor
 import (
 	"context"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -97,6 +98,34 @@ func TestMonitor_ChecksNewConnections(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestMonitor_RecordsCountMismatchWithoutWaitingForSlowMember(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h, incident := newHarness(t, func(m *etcdtest.Member) {
+			header := &pb.ResponseHeader{ClusterId: m.ClusterID, MemberId: 3, Revision: m.Revision}
+			m.RangeFunc = func(context.Context, *pb.RangeRequest) (*pb.RangeResponse, error) {
+				return &pb.RangeResponse{Header: header, Count: 1}, nil
+			}
+		}), &fakeIncident{}
+		isCounting, release := make(chan struct{}), make(chan struct{})
+		h.Members[1].Update(func(m *etcdtest.Member) {
+			m.RangeFunc = func(context.Context, *pb.RangeRequest) (*pb.RangeResponse, error) {
+				close(isCounting)
+				<-release
+				return nil, status.Error(codes.Internal, "")
+			}
+		})
+		h.CheckNewConns(incident)
+
+		var poll sync.WaitGroup
+		poll.Go(func() { h.poll(t.Context()) })
+		<-isCounting
+		synctest.Wait()
+		assert.True(t, incident.hasMismatch)
+		close(release)
+		poll.Wait()
+	})
 }
 
 // A member with a gap can happen to make the same change as the majority at the same revision.
