@@ -163,11 +163,13 @@ func TestFatalRead_ScanResumesAfterOrdinaryCrash(t *testing.T) {
 	t.Parallel()
 	harness.RepeatIfSkipped(t, func(t *testing.T) {
 		c := cluster.StartT(t, cluster.Options{})
-		populateKeys(t, c, "/m/", 2000, 1000)
+		// The scan takes over four seconds, so it is still running when the member hangs, even on a busy host.
+		populateKeys(t, c, "/m/", 20_000, 10)
 		p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), NoClientListener: true})
 
-		harness.Eventually(t, "the scan to begin", func() bool {
-			return harness.SumMetric(t, p, "parallax_member_response_bytes_total", `component="scan"`) > 0
+		// A member gets one request at a time, and at startup that is often the monitor's.
+		harness.Eventually(t, "the scan to be under way", func() bool {
+			return harness.SumMetric(t, p, "parallax_member_requests_total", `component="scan"`) > 300
 		})
 		m := c.Members[1]
 		require.NoError(t, m.Pause())
