@@ -1,7 +1,9 @@
 package e2e
 
 import (
+	"context"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -14,6 +16,7 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/load"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
+	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
 // TestContainment_LosesNoWriteAfterSkippedWrite reproduces etcd issue 18667. From then
@@ -100,11 +103,27 @@ func startGrownCluster(t *testing.T) *cluster.Cluster {
 	return c
 }
 
+// TestContainment_LogsLostKeysWhileGapGrows has a short lull in the load every two seconds. To name the
+// keys, the scan has to find a round trip without a write, and a steady load has one only by accident.
 func TestContainment_LogsLostKeysWhileGapGrows(t *testing.T) {
 	g := startGrowingGap(t, 100)
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	var lulls sync.WaitGroup
+	lulls.Go(func() {
+		for ctx.Err() == nil {
+			g.load.Suspend()
+			wait.Sleep(ctx, 100*time.Millisecond)
+			g.load.Resume()
+			wait.Sleep(ctx, 2*time.Second)
+		}
+	})
+
 	for i := range numLostKeys {
 		assertKeyReported(t, g.parallax, numberedKey(lostPrefix, i), divergence.MissingKey, g.member)
 	}
+	cancel()
+	lulls.Wait()
 	g.finish(t)
 }
 
