@@ -175,7 +175,7 @@ func TestScreen_ClosesConnectionIfLastFrameBeganEarlier(t *testing.T) {
 func TestScreen_ClosesConnectionOfGatewayCallOverHTTP2(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newScreenedConn(t)
-		c.requests.header(1, ":path", "/v3/kv/txn")
+		c.requests.header(1, ":method", "POST", ":path", "/v3/kv/txn")
 		_ = c.requests.WriteData(1, true, []byte("refuse."))
 		assert.Empty(t, c.send(trialTime, c.requests.String()))
 		assert.Empty(t, c.proxy.openConns())

@@ -2,6 +2,7 @@ package tap
 
 import (
 	"math"
+	"net/http"
 	"strconv"
 	"time"
 
@@ -29,6 +30,7 @@ type headerDecoder struct {
 
 // headerFields holds the values of the HTTP/2 header fields that the tap uses.
 type headerFields struct {
+	isPost      bool   // the :method pseudo-header is POST
 	path        string // the :path pseudo-header, which is the gRPC method
 	grpcStatus  string
 	grpcTimeout string
@@ -124,6 +126,8 @@ func (h *headerDecoder) updateCache() {
 // onField is called by the HPACK decoder for each decoded header field.
 func (h *headerDecoder) onField(f hpack.HeaderField) {
 	switch f.Name {
+	case ":method":
+		h.isPost = f.Value == http.MethodPost
 	case ":path":
 		h.path = f.Value
 	case "grpc-status":

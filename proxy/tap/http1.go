@@ -74,7 +74,7 @@ func (t *Tap) onRequestPart(part http1.Part) (reason FailureReason) {
 		if request.Method == http.MethodPost && gatewayMethod(request.RequestURI) != "" {
 			p.sending.streamID = (t.highestStreamID+1)&maxStreamID | 1 // 1, 3, 5 and so on
 			reason = t.startCall(p.sending.streamID,
-				&headerFields{path: request.RequestURI, token: request.Header.Get("Authorization")})
+				&headerFields{isPost: true, path: request.RequestURI, token: request.Header.Get("Authorization")})
 		}
 		p.unanswered = append(p.unanswered, p.sending)
 	}

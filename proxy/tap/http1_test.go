@@ -170,7 +170,13 @@ func TestTap_FollowsGatewayCallsOverHTTP2(t *testing.T) {
 	sc.writeHeaders(ServerToClient, 1, true, "grpc-trailer-content-type", "application/grpc")
 	sc.sendResponse(5, "C")
 
-	want := []string{"Put secret a → A 0 false", "Range b → B 7 false", "not JSON: Range c → C 0 false"}
+	// A browser's CORS preflight request calls no method.
+	sc.writeHeaders(ClientToServer, 7, true, ":method", "OPTIONS", ":path", "/v3/kv/put")
+	sc.writeHeaders(ServerToClient, 7, true, ":status", "200")
+
+	want := []string{
+		"Put secret a → A 0 false", "Range b → B 7 false", "not JSON: Range c → C 0 false", "not JSON: put → -1 false",
+	}
 	for _, size := range []int{1, 1 << 20} {
 		got, reason := feedGateway(false, rechunk(sc.chunks, func() int { return size }))
 		require.Empty(t, reason)
