@@ -1,6 +1,7 @@
 package proxy
 
 import (
+	"net"
 	"runtime/debug"
 	"time"
 
@@ -27,6 +28,19 @@ type Gate interface {
 
 	// Discard ends a wait during which the connection was fenced or closed. The held bytes are dropped.
 	Discard()
+}
+
+// writeThroughGate writes b, which the tap has seen, to the client if the gate allows it.
+func (c *conn) writeThroughGate(b []byte) error {
+	switch mayRelay := c.awaitGate(); {
+	case c.isFenced():
+		c.dropResponse()
+	case !mayRelay:
+		c.close()
+	default:
+		return c.writeToClient(b)
+	}
+	return net.ErrClosed
 }
 
 // awaitGate waits for the gate, and reports whether the bytes that the tap has just seen may be

@@ -24,8 +24,8 @@ var gatewayMethods = map[string]string{
 	"lock/unlock":       "/v3lockpb.Lock/Unlock",
 	"election/campaign": "/v3electionpb.Election/Campaign",
 	"election/proclaim": "/v3electionpb.Election/Proclaim",
-	"election/leader":   "/v3electionpb.Election/Leader",
-	"election/observe":  "/v3electionpb.Election/Observe",
+	"election/leader":   leaderMethod,
+	"election/observe":  observeMethod,
 	"election/resign":   "/v3electionpb.Election/Resign",
 }
 

@@ -92,7 +92,8 @@ func (t *Tap) onResponsePart(part http1.Part) {
 	p := t.pipeline
 	if s := t.streams[p.answering().streamID]; s != nil {
 		if part.Response != nil {
-			s.responseStarted, s.httpStatus = true, part.Response.StatusCode
+			s.responseStarted = true
+			s.onGatewayStatus(part.Response.StatusCode)
 		}
 		s.inspectBody(ServerToClient, part.Body)
 		if part.IsEnd {
