@@ -79,6 +79,7 @@ func TestResetWatches_EndsHTTP1WatchOnceForEachClient(t *testing.T) {
 		isEnded := func(ip net.IP) bool {
 			time.Sleep(ResetDelay)
 			c, sent := resumeGatewayWatch(g, ip)
+			defer c.close()
 			return c.received.String() != sent
 		}
 
@@ -89,6 +90,23 @@ func TestResetWatches_EndsHTTP1WatchOnceForEachClient(t *testing.T) {
 		p.ResetWatches(anyWatch)
 		assert.True(t, isEnded(secondIP), "after another reset")
 		assert.Zero(t, numFailures.Load())
+	})
+}
+
+// APISIX has several workers on one host, each with its own cache and its own watch.
+func TestResetWatches_EndsHTTP1WatchOfEachProcessOnOneHost(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := New(Config{Inspect: newDecoder(false)})
+		g := servePipeGateway(t, p)
+		p.ResetWatches(anyWatch)
+		time.Sleep(ResetDelay)
+
+		for worker := range 3 {
+			stale, sent := resumeGatewayWatch(g, firstIP)
+			require.Equal(t, sent+compactedAt("9"), stale.received.String(), "worker %d", worker)
+			renewed, sent := resumeGatewayWatch(g, firstIP)
+			require.Equal(t, sent, renewed.received.String(), "worker %d, after the compaction", worker)
+		}
 	})
 }
 

@@ -97,3 +97,9 @@ func (c *http1Conn) send(from net.Conn, text string) {
 	}
 	synctest.Wait()
 }
+
+// close disconnects the client and the member, and waits for the proxy to notice.
+func (c *http1Conn) close() {
+	_, _ = c.client.Close(), c.member.Close()
+	synctest.Wait()
+}
