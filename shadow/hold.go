@@ -17,7 +17,6 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/divergence"
-	"github.com/etcd-parallax/parallax/shadow/incident"
 )
 
 // maxUnsuspectedHold limits the hold for a running member that has not been found to differ. Such a member
@@ -89,18 +88,24 @@ func (h *scanHold) noteDown(view *cluster.View, now time.Time) {
 func (d *Detector) reviewHold(now time.Time) {
 	d.hold.noteDown(d.members.View(), now)
 	d.hold.release(func(id quorum.MemberID, since time.Time) bool {
-		return isCrashExplained(id, d.members.View(), d.incident.Snapshot(), now.Sub(since))
+		return d.isCrashExplained(id, now.Sub(since))
 	})
 }
 
-func isCrashExplained(id quorum.MemberID, view *cluster.View, open incident.Snapshot, age time.Duration) bool {
+func (d *Detector) isCrashExplained(id quorum.MemberID, age time.Duration) bool {
+	view, open := d.members.View(), d.incident.Snapshot()
+	m := view.Member(id)
+
 	// A missing record costs the member a key, but leaves its revision alone. A member with another
 	// revision has lost or repeated writes in its crash, and only the scan can name their keys.
 	hasOtherRevision := slices.ContainsFunc(open.Findings, func(f *divergence.Finding) bool {
 		return f.Rule == divergence.RuleRevision && slices.Contains(f.Divergent, id)
 	})
 	isRemoved := len(view.VoterIDs) > 0 && !slices.Contains(view.MemberIDs, id)
-	hasAllKeys := view.Member(id) != nil && !view.Member(id).AwaitsRestartCheck()
+	isChecked := m != nil && !m.AwaitsRestartCheck()
 	isUnsuspected := age >= maxUnsuspectedHold && !slices.Contains(open.Suspects, id)
-	return hasAllKeys || hasOtherRevision || isRemoved || isUnsuspected
+
+	// Once a second member has restarted and lost the key, the two are a majority, and pass their checks.
+	lacksKeys := m != nil && d.monitor.HasFewerKeys(m.Conn())
+	return hasOtherRevision || isRemoved || (!lacksKeys && (isChecked || isUnsuspected))
 }

@@ -2,6 +2,7 @@ package simtest
 
 import (
 	"fmt"
+	"math/rand/v2"
 	"slices"
 	"testing"
 	"time"
@@ -112,6 +113,37 @@ func TestFatalRead_ScanStaysOnHoldIfMemberReturnsWithoutKey(t *testing.T) {
 			})
 		})
 	}
+}
+
+// Once two members have lost the key, they are the majority, and pass their restart checks. The third
+// member's index is then the last record of the key's name.
+func TestFatalRead_ScanStaysOnHoldIfMajorityLosesKey(t *testing.T) {
+	simulate(t, 1, 3, func(h *harness) {
+		members := h.cluster.Members()
+		h.setUpCrashKeys()
+		h.detector.SetPaused(false)
+		time.Sleep(time.Minute)
+		h.expectDown(t, "after the first scan", "m1")
+
+		loseKey := Fault{corruptNow: func(s *store, _ *rand.Rand) bool {
+			s.eraseKey(s.keysByName["/k/000"])
+			return true
+		}}
+		restartWithoutKey := func(m *Member) {
+			h.killBetweenReads(m)
+			h.cluster.InjectFault(loseKey, m)
+			restartAfterCrash(m)
+			time.Sleep(15 * time.Minute) // longer than the hold for a running member that is no suspect
+			h.expectDown(t, "after "+m.Name+" returned without the key")
+		}
+		restartWithoutKey(members[0])
+		restartWithoutKey(members[1])
+
+		restartWithoutKey(members[2])
+		if held := h.detector.ScanHold().MemberIDs; len(held) > 0 {
+			t.Errorf("the scan is held for %v, although no member knows the key anymore", held)
+		}
+	})
 }
 
 func TestFatalRead_ExplainedCrashHoldsNoLaterScan(t *testing.T) {
