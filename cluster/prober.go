@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -100,6 +101,17 @@ func (p *prober) memberList(state *probeState) []*pb.Member {
 		return l.members
 	}
 	return state.memberList
+}
+
+// knowsOfOtherHost reports whether the endpoint, or a member that it lists, may be on another host.
+func (p *prober) knowsOfOtherHost() bool {
+	return !p.endpoint.IsLoopback() || slices.ContainsFunc(p.memberList(p.state.Load()), hasRemotePeerURL)
+}
+
+// isOnPlaintextLoopback reports whether the probes reach a loopback address without TLS, perhaps through a
+// host name.
+func (p *prober) isOnPlaintextLoopback() bool {
+	return !p.endpoint.UsesTLS() && (p.endpoint.IsLoopback() || p.state.Load().conn.remoteAddr().IsLoopback())
 }
 
 // sharesRaftGroup reports whether two different members list each other and follow the same leader

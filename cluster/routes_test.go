@@ -569,6 +569,25 @@ func TestRouting_FailsOverToLoopbackAddressOnlyIfClusterIsLocal(t *testing.T) {
 	}
 }
 
+func TestRouting_DrainLeadsToLoopbackAddressOnlyIfClusterIsLocal(t *testing.T) {
+	for peerURL, wantUsed := range map[string]bool{"http://127.0.0.1:2380": true, "http://m3.test:2380": false} {
+		t.Run(peerURL, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := etcdtest.Start(t, 3, 7)
+				c.Members[2].Update(func(m *etcdtest.Member) { m.PeerURLs = []string{peerURL} })
+				tracker := newTracker(cluster.Config{
+					Endpoints: c.Endpoints()[:1], DiscoverMembers: true, OnRoutes: ignoreRoutes,
+				})
+				runRounds(t, tracker, 5)
+
+				tracker.SetAvoidedMembers([]quorum.MemberID{1})
+				routes := slices.Concat(tracker.RoutingDecision().Priority...)
+				assert.Equal(t, wantUsed, slices.Contains(routes, c.Members[2].Endpoint()))
+			})
+		})
+	}
+}
+
 func TestRestorePin_SuppliesAvoidedMembersAndSafeAddresses(t *testing.T) {
 	for name, tt := range map[string]struct {
 		cfg                     cluster.Config

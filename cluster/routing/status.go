@@ -26,6 +26,10 @@ type EndpointStatus struct {
 	Configured bool
 	// IsLocal reports whether the endpoint is on this host.
 	IsLocal bool
+	// IsUnsafeLoopback reports whether the endpoint leads to a plaintext loopback port, although the cluster
+	// has other hosts. A remote member may advertise such an address by mistake, and any local user can
+	// listen there.
+	IsUnsafeLoopback bool
 	// IsUnchecked reports whether the member may have restarted since its data was last found to
 	// agree with a majority. Most divergences begin with a crash, so new clients prefer members
 	// that have been checked.
