@@ -47,6 +47,20 @@ func TestHTTPEndpoints_FollowRoutesOfPairedEndpoints(t *testing.T) {
 	connect(get, "B")
 }
 
+// After a drain, the routes can include a discovered voter, whose address serves only gRPC.
+func TestHTTPEndpoints_SkipMemberWithoutKnownHTTPAddress(t *testing.T) {
+	configured, discovered := startMember(t, respondWith("a")), startMember(t, respondWith("b"))
+	p := New(Config{
+		Endpoints:           []endpoint.Endpoint{configured},
+		MemberHTTPEndpoints: []endpoint.Endpoint{startMember(t, respondWith("A"))},
+	})
+	address := startProxy(t, p)
+	p.SetRoutes(endpoint.Routes{Priority: [][]endpoint.Endpoint{{discovered}, {configured}}})
+
+	require.Equal(t, "b", readMemberNameAfter(t, address, http2.ClientPreface))
+	require.Equal(t, "A", readMemberNameAfter(t, address, "GET /version HTTP/1.1\r\n\r\n"))
+}
+
 func TestHTTP1Connections_StayOnOneMember(t *testing.T) {
 	members := map[string]endpoint.Endpoint{}
 	var all []endpoint.Endpoint
