@@ -1,7 +1,9 @@
 package launch
 
 import (
+	"bytes"
 	"errors"
+	"io"
 	"slices"
 	"strings"
 
@@ -39,10 +41,17 @@ type Container struct {
 	} `yaml:"volumeMounts"`
 }
 
-// ParsePod decodes a manifest in YAML or JSON.
+// ParsePod decodes a manifest in YAML or JSON. Like the kubelet, it accepts a repeated key, and uses the
+// last value.
 func ParsePod(manifest []byte) (Pod, error) {
 	var pod Pod
-	err := yaml.Unmarshal(manifest, &pod)
+	loader, err := yaml.NewLoader(bytes.NewReader(manifest), yaml.WithV3Defaults(), yaml.WithUniqueKeys(false))
+	if err == nil {
+		err = loader.Load(&pod)
+	}
+	if errors.Is(err, io.EOF) {
+		return Pod{}, nil // the file has no document
+	}
 	return pod, err
 }
 
