@@ -106,6 +106,6 @@ func (d *Detector) isCrashExplained(id quorum.MemberID, age time.Duration) bool 
 	isUnsuspected := age >= maxUnsuspectedHold && !slices.Contains(open.Suspects, id)
 
 	// Once a second member has restarted and lost the key, the two are a majority, and pass their checks.
-	lacksKeys := m != nil && d.monitor.HasFewerKeys(m.Conn())
+	lacksKeys := d.monitor.HasFewerKeys(id)
 	return hasOtherRevision || isRemoved || (!lacksKeys && (isChecked || isUnsuspected))
 }

@@ -139,6 +139,14 @@ func TestFatalRead_ScanStaysOnHoldIfMajorityLosesKey(t *testing.T) {
 		restartWithoutKey(members[0])
 		restartWithoutKey(members[1])
 
+		// m3 keeps its index while it is out of reach, although the others are counted without it.
+		members[2].SetBlackholed(true)
+		time.Sleep(time.Minute)
+		restartWithoutKey(members[1])
+		members[2].SetBlackholed(false)
+		time.Sleep(15 * time.Minute)
+		h.expectDown(t, "after m3 was out of reach")
+
 		restartWithoutKey(members[2])
 		if held := h.detector.ScanHold().MemberIDs; len(held) > 0 {
 			t.Errorf("the scan is held for %v, although no member knows the key anymore", held)
