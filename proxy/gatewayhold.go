@@ -11,11 +11,12 @@ import (
 )
 
 // maxReadAhead is far below HTTP/2's initial window of 64 KiB, so the member can send this much without
-// hearing from the client. A longer response has records that the client has asked for, and will read.
+// hearing from the client. A write's response is longer only if it has records, which the client will read.
 const maxReadAhead = 16 << 10
 
 // readAhead extends b, the member's latest bytes, until the tap has seen the body of each write that they
-// acknowledge. It waits for at most MaxHold, and leaves a failed read to the next call of readFromMember.
+// acknowledge. It waits for at most MaxHold, or until wakeCopyToClient is called. It leaves a failed read to
+// the next call of readFromMember.
 func (c *conn) readAhead(b []byte) []byte {
 	if !c.tap.HasBareAcknowledgement() {
 		return b
