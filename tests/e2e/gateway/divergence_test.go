@@ -206,5 +206,18 @@ func TestTie_WithholdsGatewayWrites(t *testing.T) {
 		require.Error(t, err)
 		require.NoError(t, ctx.Err(), "the connection was not closed")
 		harness.Eventually(t, "a withheld response", func() bool { return countResponses(t, p, withheldLabel) == 1 })
+
+		// Some clients read only the status. Whether the member sends it ahead of the body is up to chance.
+		var wg sync.WaitGroup
+		for range 20 {
+			c := s.newClient(t, p.ClientURL, proto)
+			wg.Go(func() {
+				if body, err := c.post(ctx, "kv/put", &pb.PutRequest{Key: []byte(prefix + "withheld")}); err == nil {
+					_ = body.Close()
+					t.Error("a withheld write got the status 200")
+				}
+			})
+		}
+		wg.Wait()
 	})
 }
