@@ -104,26 +104,26 @@ func TestServe_FailsIfRequiredFileHangs(t *testing.T) {
 }
 
 // A divergent key must be reported while --state-dir hangs, whether it is found
-// through client traffic or by the scanner.
+// through client traffic or by the scanner. The server has its own process, because
+// it abandons file operations that hang, and they must not outlive the test.
 func TestServe_ReportsDivergenceWhileStateDirHangs(t *testing.T) {
 	for _, clientReadsKey := range []bool{true, false} {
 		t.Run(fmt.Sprint("client reads key: ", clientReadsKey), func(t *testing.T) {
 			t.Parallel()
 			hungDir, abortHungFS := mountHungFS(t)
-			divergenceLog, clientAddr, adminAddr := startServer(t,
-				endpointsFlag(etcdtest.StartDivergent(t, "/a")), "--state-dir="+hungDir)
+			p := startServeProcess(t, endpointsFlag(etcdtest.StartDivergent(t, "/a")), "--state-dir="+hungDir)
 			t.Cleanup(abortHungFS)
 
-			kv := servetest.NewKVClient(t, clientAddr)
+			kv := servetest.NewKVClient(t, p.clientAddr)
 			waitFor(t, "an incident", func() bool {
 				if clientReadsKey {
 					mustReadDespiteDrain(t, kv, "/a")
 				}
-				return strings.Contains(divergenceLog.String(), `"event":"opened"`)
+				return strings.Contains(p.stdout.String(), `"event":"opened"`)
 			})
 
 			waitFor(t, "a warning that the incident is not saved", func() bool {
-				_, body := servetest.HTTPGet(t, "http://"+adminAddr+"/v1/status")
+				_, body := servetest.HTTPGet(t, "http://"+p.adminAddr+"/v1/status")
 				return reporttest.Decode(t, body).HasNotice(report.CodeFileError) &&
 					strings.Contains(body, "forget an open incident")
 			})
