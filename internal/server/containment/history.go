@@ -5,6 +5,7 @@ package containment
 
 import (
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -21,6 +22,10 @@ import (
 // --bump-revision.
 const maxUnseenRevisions = 100_000_000
 
+// maxRepeats limits the repetitions of one [historyReset], because any client can watch from a future
+// revision, and so appear to have seen the lost history.
+const maxRepeats = 3
+
 // A historyReset is a reset for a lost history. It is safe for concurrent use.
 type historyReset struct {
 	beganAt time.Time
@@ -30,14 +35,18 @@ type historyReset struct {
 	// expectsRollback is set if the reset is for a switch to a recovered cluster, whose rollback the
 	// durability check has yet to report.
 	expectsRollback atomic.Bool
-	// isBehind is set until the new history has passed the lost one. For the same reason as in a
-	// [repeatedReset], kube-apiserver then has to list once more.
-	isBehind atomic.Bool
-	// kubernetesRevision is the highest revision from which a selected watch of Kubernetes has continued,
-	// or zero. It can be above reached, because clients see a write before the probes do.
-	kubernetesRevision atomic.Int64
 
 	notReset report.List[report.Client] // see [Handler.OnResetFailure]; guarded by Handler.mu
+
+	mu sync.Mutex // guards the remaining fields
+	// isBehind is set while the new history has yet to pass the lost one. For the same reason as in a
+	// [repeatedReset], kube-apiserver then has to list once more.
+	isBehind bool
+	// kubernetesRevision is the highest revision from which a selected watch of Kubernetes has continued,
+	// or zero. It can be above reached, because clients see a write before the probes do.
+	kubernetesRevision int64
+	kubernetesSeenAt   time.Time // when kubernetesRevision last rose
+	numRepeats         int
 }
 
 // selects is the reset's [selector]. A watch that starts far above the lost history belongs to the new
@@ -46,30 +55,47 @@ func (r *historyReset) selects(w inspect.Watch) bool {
 	if w.StartRevision == 0 || w.StartRevision-r.reached >= maxUnseenRevisions {
 		return false
 	}
-	for w.IsKubernetes {
-		old := r.kubernetesRevision.Load()
-		if old >= w.StartRevision || r.kubernetesRevision.CompareAndSwap(old, w.StartRevision) {
-			break
+	if w.IsKubernetes {
+		r.mu.Lock()
+		defer r.mu.Unlock()
+		if w.StartRevision > r.kubernetesRevision {
+			r.kubernetesRevision, r.kubernetesSeenAt = w.StartRevision, time.Now()
 		}
 	}
 	return true
 }
 
+// selectsAgain is the [selector] of a repetition. It too records the revisions of the watches.
+func (r *historyReset) selectsAgain(w inspect.Watch) bool { return w.IsKubernetes && r.selects(w) }
+
 // isLasting reports whether r, which may be nil, still ends watches.
 func (r *historyReset) isLasting() bool { return r != nil && time.Since(r.beganAt) < proxy.ResetWindow }
 
-// takeRepeat reports, at most once, whether the second reset is due now that the cluster is at revision.
-func (r *historyReset) takeRepeat(revision int64, now time.Time) bool {
-	seen := r.kubernetesRevision.Load()
-	hasPassed := seen > 0 && revision > max(r.reached, seen)
-	return hasPassed && now.Sub(r.beganAt) >= proxy.ResetDelay && r.isBehind.Swap(false)
+// takeRepeat reports whether the reset has to be repeated now, and if so, counts it as repeated.
+func (r *historyReset) takeRepeat(probe revisionProbe, now time.Time) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	// A watch continues after a revision that its client has seen. If the cluster has not reached that
+	// revision even later, it belongs to the lost history, however little of that the probes have seen.
+	if probe.requestedAt.After(r.kubernetesSeenAt) && probe.revision < r.kubernetesRevision-1 {
+		r.isBehind = true
+	}
+
+	hasPassed := r.kubernetesRevision > 0 && probe.revision > max(r.reached, r.kubernetesRevision)
+	if !r.isBehind || !hasPassed || now.Sub(r.beganAt) < proxy.ResetDelay || r.numRepeats == maxRepeats {
+		return false
+	}
+	r.isBehind = false
+	r.numRepeats++
+	return true
 }
 
-// followHistory begins the resets that a routing decision calls for.
-func (h *Handler) followHistory(d routing.Decision) {
+// followHistory begins the resets that a routing update calls for.
+func (h *Handler) followHistory(in containmentInput) {
 	// During an incident, the members have different histories, and any of them may have survived. A
 	// loss that a switch does not show is left to the durability check.
-	if change := d.ClusterSwitch; change != nil {
+	if change := in.ClusterSwitch; change != nil {
 		latest := h.cfg.Incident.History()
 		if isIncidentOpen := latest.ID != "" && latest.ClosedAt.IsZero(); isIncidentOpen || !change.KeepsHistory() {
 			r := newHistoryReset(change.From.Revision, change.To.Revision)
@@ -78,9 +104,12 @@ func (h *Handler) followHistory(d routing.Decision) {
 		}
 	}
 
-	if r := h.history.Load(); r != nil && r.takeRepeat(d.Pin.LatestRevision, time.Now()) {
-		h.reset(func(w inspect.Watch) bool { return w.IsKubernetes }, h.newHistoryEvent(
-			"kube-apiserver's watches are being ended a second time, because the cluster has passed its old revision"))
+	// The pin also knows the revision behind an endpoint that identifies no member.
+	probe := in.clusterProbe()
+	probe.revision = max(probe.revision, in.Pin.LatestRevision)
+	if r := h.history.Load(); r != nil && r.takeRepeat(probe, in.now) {
+		h.reset(r.selectsAgain, h.newHistoryEvent(
+			"kube-apiserver's watches are being ended again, because the cluster has passed its old revision"))
 	}
 }
 
@@ -99,9 +128,7 @@ func (h *Handler) OnRollback(reached int64) {
 // newHistoryReset returns the reset for a history that had reached one revision, and has been replaced by
 // a history at the current revision.
 func newHistoryReset(reached, current int64) *historyReset {
-	r := &historyReset{beganAt: time.Now(), reached: reached}
-	r.isBehind.Store(current <= reached)
-	return r
+	return &historyReset{beganAt: time.Now(), reached: reached, isBehind: current <= reached}
 }
 
 func (h *Handler) resetHistory(r *historyReset, cause string) {

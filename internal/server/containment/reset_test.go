@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/config"
@@ -98,40 +99,116 @@ func TestContainment_ResetsOnceForOneRestore(t *testing.T) {
 	}
 }
 
+func kubernetesWatch(startRevision int64) inspect.Watch {
+	w := watchOf("k", startRevision)
+	w.IsKubernetes = true
+	return w
+}
+
+// restoreAt restores the cluster at a revision. Parallax has seen the lost history reach 1000.
+func (f *resetFixture) restoreAt(revision int64) {
+	f.setRevisions(revision, revision, revision)
+	change := routing.ClusterSwitch{
+		From: routing.Cluster{ID: 1, Revision: 1000}, To: routing.Cluster{ID: 2, Revision: revision},
+	}
+	f.handle(routingUpdate{Decision: routing.Decision{ClusterSwitch: &change}})
+}
+
+// advance takes the cluster through the given revisions, one for each probe, and returns those at which a
+// reset began.
+func (f *resetFixture) advance(from, to int64) (resetAt []int64) {
+	for revision := from; revision <= to; revision++ {
+		f.setRevisions(revision, revision, revision)
+		time.Sleep(time.Second)
+		numResets := f.numResets
+		f.handle(routingUpdate{})
+		if f.numResets > numResets {
+			resetAt = append(resetAt, revision)
+		}
+	}
+	return resetAt
+}
+
 func TestContainment_ResetsKubernetesAgainOnceClusterPassesLostHistory(t *testing.T) {
-	kubernetes := watchOf("k", 1005) // slightly ahead of the probes
-	kubernetes.IsKubernetes = true
 	for name, tt := range map[string]struct {
-		watch             inspect.Watch
-		restoredAt        int64
-		wantRepeatAtFirst int64 // the first revision at which the reset is repeated, or zero
+		watch       inspect.Watch
+		restoredAt  int64
+		wantResetAt []int64
 	}{
-		"kube-apiserver":    {kubernetes, 900, 1006},
-		"another client":    {watchOf("k", 1005), 900, 0},
-		"a bumped revision": {kubernetes, 1_000_000_900, 0},
+		"kube-apiserver is ahead of the probes":  {kubernetesWatch(1005), 990, []int64{1006}},
+		"kube-apiserver is behind the probes":    {kubernetesWatch(991), 990, []int64{1001}},
+		"the backup is ahead of the probes, too": {kubernetesWatch(1015), 1005, []int64{1016}},
+		"another client":                         {watchOf("k", 1005), 990, nil},
+		"a small bump":                           {kubernetesWatch(1005), 2000, nil},
+		"the runbook's bump":                     {kubernetesWatch(1005), 1_000_000_990, nil},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				f := newResetFixture(t)
-				change := routing.ClusterSwitch{
-					From: routing.Cluster{ID: 1, Revision: 1000}, To: routing.Cluster{ID: 2, Revision: tt.restoredAt},
-				}
-				f.handle(routingUpdate{Decision: routing.Decision{ClusterSwitch: &change}})
+				f.restoreAt(tt.restoredAt)
 				require.True(t, f.selects(tt.watch))
 
-				var repeatedAt int64
-				for revision := tt.restoredAt; revision < tt.restoredAt+200; revision++ {
-					time.Sleep(100 * time.Millisecond)
-					pin := routing.ClusterPin{LatestRevision: revision}
-					f.handle(routingUpdate{Decision: routing.Decision{Pin: pin}})
-					if f.numResets > 1 && repeatedAt == 0 {
-						repeatedAt = revision
-						assert.False(t, f.selects(watchOf("k", 7)), "only Kubernetes is reset again")
-					}
-				}
-				assert.Equal(t, tt.wantRepeatAtFirst, repeatedAt)
-				assert.LessOrEqual(t, f.numResets, 2)
+				assert.Equal(t, tt.wantResetAt, f.advance(tt.restoredAt, tt.restoredAt+30))
+				assert.Equal(t, tt.wantResetAt == nil, f.selects(watchOf("k", 7)), "only Kubernetes is reset again")
 			})
 		})
 	}
+}
+
+// Behind a load balancer, only the pin may know the cluster's revision.
+func TestContainment_ResetsKubernetesAgainWithoutProbesOfMembers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newResetFixture(t)
+		f.cfg.Members = cluster.NewTracker(cluster.Config{})
+		f.restoreAt(990)
+		require.True(t, f.selects(kubernetesWatch(1001)))
+
+		time.Sleep(proxy.ResetDelay)
+		f.handle(routingUpdate{Decision: routing.Decision{Pin: routing.ClusterPin{LatestRevision: 1002}}})
+		assert.Equal(t, 2, f.numResets)
+	})
+}
+
+// kube-apiserver has a connection for each resource, and they do not return together.
+func TestContainment_ResetsKubernetesAgainForLateWatchOfLostHistory(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newResetFixture(t)
+		f.restoreAt(990)
+		require.True(t, f.selects(kubernetesWatch(900)))
+		require.Equal(t, []int64{1001}, f.advance(990, 1005))
+
+		require.True(t, f.selects(kubernetesWatch(1015)))
+		assert.Equal(t, []int64{1016}, f.advance(1005, 1030))
+	})
+}
+
+// A watch that follows a new list is ahead of the latest probe, but it is not of the lost history.
+func TestContainment_DoesNotResetKubernetesAgainForWatchOfNewList(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newResetFixture(t)
+		f.restoreAt(990)
+		require.True(t, f.selects(kubernetesWatch(1001)))
+		require.Equal(t, []int64{1002}, f.advance(990, 1005))
+
+		for listedAt := int64(1100); listedAt < 2000; listedAt += 100 {
+			f.setRevisions(listedAt, listedAt, listedAt)
+			f.selects(kubernetesWatch(listedAt + 1))
+			f.handle(routingUpdate{})
+			require.Empty(t, f.advance(listedAt, listedAt+5))
+		}
+	})
+}
+
+// etcd lets any client watch from a future revision, which must not make kube-apiserver list without end.
+func TestContainment_LimitsRepeatsOfOneReset(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newResetFixture(t)
+		f.restoreAt(990)
+		for revision := int64(1000); revision < 1100; revision += 10 {
+			require.True(t, f.selects(kubernetesWatch(revision+5)))
+			assert.False(t, f.selects(kubernetesWatch(1_000_000_000)), "a watch far above the lost history")
+			f.advance(revision, revision+9)
+		}
+		assert.Equal(t, 1+maxRepeats, f.numResets)
+	})
 }
