@@ -94,8 +94,8 @@ type Watch struct {
 	Keys keyspan.Span
 	// StartRevision is the revision from which the watch continues, or zero if it starts at the present.
 	StartRevision int64
-	// IsKubernetes is set if the watch continues from a revision and asks for previous values, as the
-	// watches of kube-apiserver do.
+	// IsKubernetes is set if the watch continues from a revision and has the options of kube-apiserver's
+	// watches. Some other clients use the same options.
 	IsKubernetes bool
 	// IsCompressed is set if the request is compressed. The events then are too, so none is ever verified.
 	IsCompressed bool

@@ -1,6 +1,7 @@
 package decode
 
 import (
+	"bytes"
 	"slices"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -120,6 +121,15 @@ func (r Request) Watch() (w inspect.Watch, ok bool) {
 	}
 	create := request.GetCreateRequest()
 	w.Keys, w.StartRevision = keyspan.Of(create.GetKey(), create.GetRangeEnd()), max(0, create.GetStartRevision())
-	w.IsKubernetes = w.StartRevision > 0 && create.GetPrevKv()
+	w.IsKubernetes = w.StartRevision > 0 && looksLikeKubernetes(create)
 	return w, create != nil
+}
+
+// looksLikeKubernetes reports whether kube-apiserver could have sent create. Its watches ask for previous
+// values, except that from 1.38, those of its watch cache do not. Those still ask for progress
+// notifications, and their prefix begins and ends with a slash, whatever --etcd-prefix is.
+func looksLikeKubernetes(create *pb.WatchCreateRequest) bool {
+	key, slash := create.GetKey(), []byte("/")
+	isDirectory := len(create.GetRangeEnd()) > 0 && bytes.HasPrefix(key, slash) && bytes.HasSuffix(key, slash)
+	return create.GetPrevKv() || (create.GetProgressNotify() && isDirectory)
 }

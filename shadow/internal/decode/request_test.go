@@ -119,3 +119,25 @@ func TestRequest_Watch(t *testing.T) {
 	_, ok = Request{Message: &pb.WatchRequest{}}.Watch()
 	assert.False(t, ok, "a request that creates no watch")
 }
+
+// The watch cache of kube-apiserver 1.38 does not ask for previous values.
+func TestRequest_RecognizesKubernetesWithoutPreviousValues(t *testing.T) {
+	for name, tt := range map[string]struct {
+		key, end       string
+		startRevision  int64
+		progress, want bool
+	}{
+		"the watch cache":           {"/registry/pods/", "/registry/pods0", 3, true, true},
+		"--etcd-prefix=/":           {"/pods/", "/pods0", 3, true, true},
+		"etcd's gRPC resolver":      {"/services/web/", "/services/web0", 3, false, false},
+		"a watch of the present":    {"/registry/pods/", "/registry/pods0", 0, true, false},
+		"one key":                   {"/locks/", "", 3, true, false},
+		"no slash at the beginning": {"config/", "config0", 3, true, false},
+		"no slash at the end":       {"/config", "/confih", 3, true, false},
+	} {
+		got, _ := Request{Message: createWatch(&pb.WatchCreateRequest{
+			Key: []byte(tt.key), RangeEnd: []byte(tt.end), StartRevision: tt.startRevision, ProgressNotify: tt.progress,
+		})}.Watch()
+		assert.Equal(t, tt.want, got.IsKubernetes, name)
+	}
+}
