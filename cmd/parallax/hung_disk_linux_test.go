@@ -104,8 +104,8 @@ func TestServe_FailsIfRequiredFileHangs(t *testing.T) {
 }
 
 // A divergent key must be reported while --state-dir hangs, whether it is found
-// through client traffic or by the scanner. The server has its own process, because
-// it abandons file operations that hang, and they must not outlive the test.
+// through client traffic or by the scanner. The server runs as a child process, so
+// that a hung file operation cannot resume while the test removes its directory.
 func TestServe_ReportsDivergenceWhileStateDirHangs(t *testing.T) {
 	for _, clientReadsKey := range []bool{true, false} {
 		t.Run(fmt.Sprint("client reads key: ", clientReadsKey), func(t *testing.T) {

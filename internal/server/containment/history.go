@@ -22,8 +22,8 @@ import (
 // --bump-revision.
 const maxUnseenRevisions = 100_000_000
 
-// maxRepeats limits the repetitions of one [historyReset], because any client can watch from a future
-// revision, and so appear to have seen the lost history.
+// maxRepeats limits the repetitions of one [historyReset], because any client can trigger one by watching
+// from a future revision.
 const maxRepeats = 3
 
 // A historyReset is a reset for a lost history. It is safe for concurrent use.
@@ -76,8 +76,8 @@ func (r *historyReset) takeRepeat(probe revisionProbe, now time.Time) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	// A watch continues after a revision that its client has seen. If the cluster has not reached that
-	// revision even later, it belongs to the lost history, however little of that the probes have seen.
+	// A watch starts one revision after the last one that its client saw. If a later probe finds the
+	// cluster below that revision, the client saw writes that have been lost.
 	if probe.requestedAt.After(r.kubernetesSeenAt) && probe.revision < r.kubernetesRevision-1 {
 		r.isBehind = true
 	}
@@ -91,7 +91,7 @@ func (r *historyReset) takeRepeat(probe revisionProbe, now time.Time) bool {
 	return true
 }
 
-// followHistory begins the resets that a routing update calls for.
+// followHistory resets watches after a cluster switch, and repeats the latest reset when that is due.
 func (h *Handler) followHistory(in containmentInput) {
 	// During an incident, the members have different histories, and any of them may have survived. A
 	// loss that a switch does not show is left to the durability check.
@@ -104,7 +104,7 @@ func (h *Handler) followHistory(in containmentInput) {
 		}
 	}
 
-	// The pin also knows the revision behind an endpoint that identifies no member.
+	// Use the pin's revision too, in case the members are reachable only through a load balancer.
 	probe := in.clusterProbe()
 	probe.revision = max(probe.revision, in.Pin.LatestRevision)
 	if r := h.history.Load(); r != nil && r.takeRepeat(probe, in.now) {

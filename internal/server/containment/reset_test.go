@@ -105,7 +105,7 @@ func kubernetesWatch(startRevision int64) inspect.Watch {
 	return w
 }
 
-// restoreAt restores the cluster at a revision. Parallax has seen the lost history reach 1000.
+// restoreAt simulates a restore to the given revision. The last probe before it saw revision 1000.
 func (f *resetFixture) restoreAt(revision int64) {
 	f.setRevisions(revision, revision, revision)
 	change := routing.ClusterSwitch{
@@ -169,7 +169,7 @@ func TestContainment_ResetsKubernetesAgainWithoutProbesOfMembers(t *testing.T) {
 	})
 }
 
-// kube-apiserver has a connection for each resource, and they do not return together.
+// kube-apiserver has a connection for each resource, and some reconnect later than others.
 func TestContainment_ResetsKubernetesAgainForLateWatchOfLostHistory(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newResetFixture(t)
@@ -182,7 +182,7 @@ func TestContainment_ResetsKubernetesAgainForLateWatchOfLostHistory(t *testing.T
 	})
 }
 
-// A watch that follows a new list is ahead of the latest probe, but it is not of the lost history.
+// After a new list, a watch can be ahead of the latest probe. That must not trigger another reset.
 func TestContainment_DoesNotResetKubernetesAgainForWatchOfNewList(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newResetFixture(t)
