@@ -95,7 +95,7 @@ func TestDrain_MovesClientsOffHungMember(t *testing.T) {
 
 // TestDrain_MovesClientsOffDivergentMember checks that the clients of a
 // divergent member are moved to other members with at most one failed request
-// each, and that the member receives new connections after its repair.
+// and one reset each, and that the member receives new connections after its repair.
 func TestDrain_MovesClientsOffDivergentMember(t *testing.T) {
 	t.Parallel()
 	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd36})
@@ -112,6 +112,7 @@ func TestDrain_MovesClientsOffDivergentMember(t *testing.T) {
 	}
 
 	clients.AllowDisconnects(2)
+	clients.AllowResets(2)
 	reader := harness.Connect(t, p.ClientURL)
 	harness.Eventually(t, "the key to be compared", func() bool {
 		_, err := reader.Get(t.Context(), "/odd")
@@ -122,6 +123,10 @@ func TestDrain_MovesClientsOffDivergentMember(t *testing.T) {
 	if !newConnsAvoidMember(t, p, divergent) {
 		t.Error("new connections go to the divergent member")
 	}
+	harness.Eventually(t, "the reset to have ended its watches", func() bool {
+		drain := harness.StatusReport(t, p).Incident.Drain
+		return drain != nil && !drain.IsResetPending
+	})
 	clients.WaitForRounds(t, 20)
 	clients.Stop(t)
 

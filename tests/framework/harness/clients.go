@@ -26,6 +26,7 @@ type StrictClients struct {
 	cancel  context.CancelFunc
 
 	allowedDisconnects atomic.Int64 // the remaining budget from AllowDisconnects
+	allowedResets      atomic.Int64 // the remaining budget from AllowResets
 
 	errOnce  sync.Once
 	firstErr error // safe to read after the traffic has stopped
@@ -64,9 +65,17 @@ func (c *StrictClients) Go(round func(n int) error) {
 // connections to a divergent member without waiting for requests in flight.
 func (c *StrictClients) AllowDisconnects(n int64) { c.allowedDisconnects.Add(n) }
 
-// tolerates reports whether a client may continue after err. A disconnect uses up one of
-// allowedDisconnects.
+// AllowResets lets the clients from [StartCheckingClients] tolerate n more ended watches in total. Their
+// watches start at revision 1, which Parallax has not compared, so a drain resets those on the divergent member.
+func (c *StrictClients) AllowResets(n int64) { c.allowedResets.Add(n) }
+
+// tolerates reports whether a client may continue after err. A disconnect or an ended watch uses up
+// one of those that are allowed.
 func (c *StrictClients) tolerates(err error) bool {
+	// Don't look for the compaction error, which Go's client drops if the application is busy.
+	if errors.Is(err, errWatchClosed) {
+		return c.allowedResets.Add(-1) >= 0
+	}
 	return isTimeoutOrLeaderChange(err) || (status.Code(err) == codes.Unavailable && c.allowedDisconnects.Add(-1) >= 0)
 }
 
