@@ -42,17 +42,21 @@ func TestSampler_BoundsQueue(t *testing.T) {
 	require.Greater(t, largeBytes, len(longKeys)*maxKeyBytes)
 
 	for capacity, call := range map[int]testCall{queueSize: putCall("a"), maxQueueBytes / largeBytes: large} {
-		s := newIdleSampler(unlimitedRate)
-		for range capacity + 3 {
+		// On a real clock, filling the queue can take longer than maxQueueDelay, and the sampler
+		// would then shed the last call.
+		synctest.Test(t, func(t *testing.T) {
+			s := newIdleSampler(unlimitedRate)
+			for range capacity + 3 {
+				observe(s, call)
+			}
+			newIdleLoop(s).accept(<-s.queue) // This makes room for exactly one more.
 			observe(s, call)
-		}
-		newIdleLoop(s).accept(<-s.queue) // This makes room for exactly one more.
-		observe(s, call)
-		dropped := numDrops(s, dropQueueFull)
-		if len(s.queue) != capacity || dropped != 3 {
-			t.Errorf("calls of %d bytes: queued %d and dropped %d, want %d and 3",
-				len(call.Request), len(s.queue), dropped, capacity)
-		}
+			dropped := numDrops(s, dropQueueFull)
+			if len(s.queue) != capacity || dropped != 3 {
+				t.Errorf("calls of %d bytes: queued %d and dropped %d, want %d and 3",
+					len(call.Request), len(s.queue), dropped, capacity)
+			}
+		})
 	}
 }
 
