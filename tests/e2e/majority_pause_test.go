@@ -17,14 +17,14 @@ import (
 // TestMajority_KeepsStateWhilePauseFileFails is not parallel, because responses are unprotected if
 // other tests delay the members by a second.
 func TestMajority_KeepsStateWhilePauseFileFails(t *testing.T) {
-	const key, corruptValue = "/damaged", "corrupt"
+	const key, correctValue, corruptValue = "/damaged", "correct", "corrupt"
 	c := startPatientCluster(t)
 	m := pickFollower(t, c)
-	_, err := c.Put(t.Context(), key, "correct")
+	_, err := c.Put(t.Context(), key, correctValue)
 	require.NoError(t, err)
 	harness.EditDB(t, c, m, func(db string) error { return fault.ChangeValue(db, key, corruptValue) })
 
-	// The damaged member is the only endpoint, so no failover can hide the value.
+	// The damaged member is the only endpoint, so it serves the client until it is drained.
 	start := func(t *testing.T) (p *parallax.Process, breakPauseFile func()) {
 		t.Helper()
 		dir, breakDir := breakableDir(t)
@@ -41,6 +41,16 @@ func TestMajority_KeepsStateWhilePauseFileFails(t *testing.T) {
 		}
 	}
 
+	readValue := func(t *testing.T, p *parallax.Process) string {
+		t.Helper()
+		ctx, cancel := context.WithTimeout(t.Context(), harness.RequestTimeout)
+		defer cancel()
+		got, err := getRecords(ctx, harness.Connect(t, p.ClientURL), key)
+		require.NoError(t, err)
+		require.Len(t, got, 1)
+		return string(got[0].Value)
+	}
+
 	t.Run("a corrupt value is still withheld", func(t *testing.T) {
 		harness.RepeatIfSkipped(t, func(t *testing.T) {
 			stalls := harness.MonitorStalls(t, c.Members...)
@@ -48,23 +58,12 @@ func TestMajority_KeepsStateWhilePauseFileFails(t *testing.T) {
 			breakPauseFile()
 			require.Zero(t, harness.SumMetric(t, p, "parallax_shadow_paused"), "the error has paused the comparisons")
 
-			// The client retries a withheld read, so stop it once the first response has been withheld.
-			ctx, cancel := context.WithCancel(t.Context())
-			defer cancel()
-			client, result := harness.Connect(t, p.ClientURL), make(chan records, 1)
-			go func() {
-				got, _ := getRecords(ctx, client, key)
-				result <- got
-			}()
-			harness.Eventually(t, "the read to end or be withheld", func() bool {
-				return len(result) > 0 || majorityOf(t, p).Withheld > 0
-			})
-			cancel()
-
-			if got := <-result; len(got) > 0 {
+			// The client retries the withheld read, and reaches a discovered voter after the drain.
+			got := readValue(t, p)
+			if got != correctValue {
 				harness.SkipIfStallVoidedProtection(t, stalls, p)
-				t.Fatalf("the client got %v; %+v", got, majorityOf(t, p))
 			}
+			require.Equal(t, correctValue, got, "%+v", majorityOf(t, p))
 			require.NotZero(t, majorityOf(t, p).Withheld)
 		})
 	})
@@ -75,12 +74,7 @@ func TestMajority_KeepsStateWhilePauseFileFails(t *testing.T) {
 		breakPauseFile()
 		require.NotZero(t, harness.SumMetric(t, p, "parallax_shadow_paused"), "the error has ended the pause")
 
-		ctx, cancel := context.WithTimeout(t.Context(), harness.RequestTimeout)
-		defer cancel()
-		got, err := getRecords(ctx, harness.Connect(t, p.ClientURL), key)
-		require.NoError(t, err)
-		require.Len(t, got, 1)
-		require.Equal(t, corruptValue, string(got[0].Value))
+		require.Equal(t, corruptValue, readValue(t, p))
 	})
 }
 

@@ -57,12 +57,12 @@ func TestMajoritySafety_HidesDivergentMember(t *testing.T) {
 			harness.RepeatIfSkipped(t, func(t *testing.T) { require.NoError(t, tc.run(t).Violation) })
 		})
 	}
-	t.Run("no failover", func(t *testing.T) { harness.RepeatIfSkipped(t, testWithholdingWithoutFailover) })
+	t.Run("only endpoint", func(t *testing.T) { harness.RepeatIfSkipped(t, testWithholdingOnOnlyEndpoint) })
 }
 
-// testWithholdingWithoutFailover lets the wait for a disputed write expire. In the other cases, the drain
-// usually closes the connection first, so they can pass even if Parallax would never withhold a response.
-func testWithholdingWithoutFailover(t *testing.T) {
+// testWithholdingOnOnlyEndpoint sends a disputed write to the divergent member. In the other cases, the
+// drain may come before any such write, so they can pass even if Parallax would never withhold a response.
+func testWithholdingOnOnlyEndpoint(t *testing.T) {
 	c := startPatientCluster(t)
 	m := pickFollower(t, c)
 	p := startWaitingProxy(t, []string{m.ClientURL})
@@ -76,6 +76,9 @@ func testWithholdingWithoutFailover(t *testing.T) {
 		defer cancel()
 		isAbsent := clientv3.Compare(clientv3.ModRevision(skippedKey), "=", 0)
 		if resp, err := client.Txn(ctx).If(isAbsent).Then(clientv3.OpPut(skippedKey, "lost")).Commit(); err == nil {
+			if resp.Header.MemberId != m.ID {
+				t.Skip("the member was drained before the write")
+			}
 			harness.SkipIfStallVoidedProtection(t, stalls, p)
 			t.Fatalf("the client got the divergent member's response, with succeeded=%t", resp.Succeeded)
 		}
