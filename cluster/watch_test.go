@@ -102,3 +102,19 @@ func TestWatch_RenewsTokenAndEndsWithConn(t *testing.T) {
 		assert.False(t, tracker.View().HasConn(1, member.Conn()))
 	})
 }
+
+// A restored member has the old IDs, and the probes' connection to the old process may still look alive.
+func TestWatch_FailsUnlessProbedProcessAnswersAfterward(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 1, 7)
+		tracker := newTracker(cluster.Config{Endpoints: c.Endpoints()})
+		runRounds(t, tracker, 1)
+		fake, member := c.Members[0], tracker.View().Member(1)
+		serveWatch(t, fake, &pb.WatchResponse{Header: &pb.ResponseHeader{ClusterId: c.ID, MemberId: 1}, Created: true})
+
+		// A service mesh keeps the probes' connection open, so only the lower revision shows the restore.
+		fake.Update(func(m *etcdtest.Member) { m.Revision-- })
+		_, err := member.Watch(t.Context())
+		require.ErrorIs(t, err, cluster.ErrConnEnded)
+	})
+}
