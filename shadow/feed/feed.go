@@ -3,14 +3,17 @@
 // the completeness rule to one.
 //
 // A watch always starts at the member's current revision, and ends if it skips or repeats one. Each
-// subscriber decides when to ask for another.
+// subscriber decides when to ask for another. A watch that cannot keep up with its member ends too, and
+// the next one may have to wait (pace.go).
 package feed
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
 	"sync"
+	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
@@ -44,7 +47,13 @@ type Subscriber interface {
 	WatchEnded(m *cluster.Member, err error)
 }
 
+// startTimeout limits the creation of a watch, which can take a TLS handshake and a login. No probe would
+// notice if the watch's connection hung.
+const startTimeout = 10 * time.Second
+
 var (
+	errStartTimeout    = errors.New("the member has not confirmed the watch in time")
+	errLate            = errors.New("the watch cannot keep up with its member")
 	errRevisionSkipped = errors.New("the watch has skipped or repeated a revision")
 	errPanicked        = errors.New("the watch has panicked")
 )
@@ -57,39 +66,66 @@ type Feed struct {
 
 	mu      sync.Mutex
 	watches map[quorum.MemberID]*watch
+	pauses  map[quorum.MemberID]pause
 }
 
 // New returns a Feed without any watches. g may be nil.
 func New(members cluster.Reader, g *guard.Guard) *Feed {
-	return &Feed{members: members, guard: g, watches: map[quorum.MemberID]*watch{}}
+	return &Feed{
+		members: members, guard: g, watches: map[quorum.MemberID]*watch{}, pauses: map[quorum.MemberID]pause{},
+	}
 }
 
 // Want makes s a subscriber of exactly the given members, and starts or ends their watches as needed. A
-// watch is started only on a member that is up, and is not restarted, so s must call Want regularly. It
-// must call Want without members when it stops. Want does no I/O.
+// watch is started only on a member that is up and not paused, and is not restarted, so s must call Want
+// regularly. It must call Want without members when it stops. Want does no I/O.
 func (f *Feed) Want(s Subscriber, ids ...quorum.MemberID) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 
-	view := f.members.View()
+	view, now := f.members.View(), time.Now()
 	for id, w := range f.watches {
-		if hasEnded := w.review(s, slices.Contains(ids, id), view); hasEnded {
-			delete(f.watches, id)
+		if hasEnded := w.review(s, slices.Contains(ids, id), view, now); !hasEnded {
+			continue
+		}
+		delete(f.watches, id)
+		if w.lateness.isLate {
+			f.pauses[id] = f.pauses[id].next(now)
 		}
 	}
 
 	for _, id := range ids {
-		if m := view.Member(id); m != nil && m.Liveness() == cluster.Up && f.watches[id] == nil {
-			ctx, cancel := context.WithCancel(context.Background())
-			w := &watch{member: m, cancel: cancel, subscribers: []Subscriber{s}}
-			f.watches[id] = w
-			f.running.Go(func() {
-				err := errPanicked
-				f.guard.RunWithRecover(func() { err = w.run(ctx) })
-				w.end(err, f.guard)
-			})
+		m := view.Member(id)
+		if m != nil && m.Liveness() == cluster.Up && f.watches[id] == nil && !f.pauses[id].isActive(now) {
+			f.watches[id] = f.start(m, s, now)
 		}
 	}
+}
+
+// start begins to watch m for s in the background.
+func (f *Feed) start(m *cluster.Member, s Subscriber, now time.Time) *watch {
+	ctx, cancel := context.WithCancelCause(context.Background())
+	w := &watch{member: m, cancel: cancel, requestedAt: now, subscribers: []Subscriber{s}}
+	f.running.Go(func() {
+		err := errPanicked
+		f.guard.RunWithRecover(func() { err = w.run(ctx) })
+		w.end(cmp.Or(context.Cause(ctx), err), f.guard)
+	})
+	return w
+}
+
+// Paused returns the members whose next watch has to wait, because their last watches could not keep up.
+// The IDs are in ascending order.
+func (f *Feed) Paused() (ids []quorum.MemberID) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	for id, p := range f.pauses {
+		if p.isActive(time.Now()) {
+			ids = append(ids, id)
+		}
+	}
+	slices.Sort(ids)
+	return ids
 }
 
 // Wait waits for the watches to end. No subscriber may want a member anymore.
@@ -97,8 +133,10 @@ func (f *Feed) Wait() { f.running.Wait() }
 
 // A watch is one attempt to watch a member.
 type watch struct {
-	member *cluster.Member
-	cancel context.CancelFunc
+	member      *cluster.Member
+	cancel      context.CancelCauseFunc
+	requestedAt time.Time
+	lateness    lateness // guarded by Feed.mu
 
 	// mu guards the fields below, and is held while a subscriber is called.
 	mu          sync.Mutex
@@ -108,7 +146,7 @@ type watch struct {
 }
 
 // review adds or removes s as a subscriber, and cancels the watch if it is of no more use.
-func (w *watch) review(s Subscriber, isWanted bool, view *cluster.View) (hasEnded bool) {
+func (w *watch) review(s Subscriber, isWanted bool, view *cluster.View, now time.Time) (hasEnded bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 
@@ -128,9 +166,21 @@ func (w *watch) review(s Subscriber, isWanted bool, view *cluster.View) (hasEnde
 		}
 	}
 
-	// An open stream would delay the shutdown of a member whose connection has ended.
-	if len(w.subscribers) == 0 || (isRunning && !view.HasConn(w.member.ID, w.position.Conn)) {
-		w.cancel()
+	switch {
+	case len(w.subscribers) == 0:
+		w.cancel(nil)
+	case !isRunning:
+		if now.Sub(w.requestedAt) >= startTimeout {
+			w.cancel(errStartTimeout)
+		}
+	case !view.HasConn(w.member.ID, w.position.Conn):
+		// An open stream would delay the shutdown of a member whose connection has ended.
+		w.cancel(cluster.ErrConnEnded)
+	default:
+		w.lateness.observe(w.position.Revision, w.member.LastProbe().Status.GetHeader().GetRevision(), now)
+		if w.lateness.isLate {
+			w.cancel(errLate)
+		}
 	}
 	return false
 }
@@ -178,7 +228,7 @@ func (w *watch) deliver(next Position, notify func(Subscriber)) {
 
 // end notifies every subscriber, even if one of them panics.
 func (w *watch) end(err error, g *guard.Guard) {
-	w.cancel()
+	w.cancel(err)
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.hasEnded = true

@@ -40,6 +40,9 @@ type fixture struct {
 	numPanics          atomic.Int64
 	// dropsResponse makes a stream drop its next response.
 	dropsResponse atomic.Bool
+	// hangsAtStart keeps a new stream from opening, and delay is how many nanoseconds its events take to arrive.
+	hangsAtStart atomic.Bool
+	delay        atomic.Int64
 }
 
 func simulate(t *testing.T, run func(*fixture)) {
@@ -107,19 +110,31 @@ func (t transport) NewStream(
 	t.f.numOpened.Add(1)
 	t.f.numOpen.Add(1)
 	context.AfterFunc(ctx, func() { t.f.numOpen.Add(-1) })
+	if t.f.hangsAtStart.Load() {
+		<-ctx.Done()
+		return nil, ctx.Err()
+	}
 	s, err := t.Transport.NewStream(ctx, desc, method, opts...)
-	return stream{s, t.f}, err
+	return stream{s, t.f, ctx.Done()}, err
 }
 
 type stream struct {
 	grpc.ClientStream
-	f *fixture
+	f     *fixture
+	ended <-chan struct{}
 }
 
 func (s stream) RecvMsg(resp any) error {
 	err := s.ClientStream.RecvMsg(resp)
 	if err == nil && s.f.dropsResponse.Swap(false) {
 		resp.(*pb.WatchResponse).Events = nil
+	}
+	if len(resp.(*pb.WatchResponse).Events) > 0 {
+		select {
+		case <-time.After(time.Duration(s.f.delay.Load())):
+		case <-s.ended:
+			return context.Canceled
+		}
 	}
 	return err
 }
@@ -357,5 +372,72 @@ func TestFeed_ReportsEndAfterAnotherSubscriberPanics(t *testing.T) {
 		time.Sleep(settleTime)
 		f.wantCalls(f.b, "m2 started after 1", "m2 failed")
 		assert.EqualValues(f.t, 1, f.numPanics.Load())
+	})
+}
+
+// keepWanting calls Want as often as the wait for a majority does, while a client writes once a second.
+func (f *fixture) keepWanting(d time.Duration, each func()) {
+	for end := time.Now().Add(d); time.Now().Before(end); {
+		_, err := pb.NewKVClient(f.etcd.ConnectClient(f.m1.URL)).Put(f.t.Context(), &pb.PutRequest{Key: []byte("k")})
+		require.NoError(f.t, err)
+		for range 10 {
+			f.Want(f.a, f.m1.ID)
+			each()
+			time.Sleep(100 * time.Millisecond)
+		}
+	}
+}
+
+func TestFeed_KeepsWatchThatIsSlightlyBehind(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.delay.Store(int64(700 * time.Millisecond))
+		f.keepWanting(time.Minute, func() {})
+		assert.EqualValues(f.t, 1, f.numOpened.Load())
+	})
+}
+
+func TestFeed_RestartsLateWatchAtOnceAndThenAfterGrowingPauses(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		// gapsDuring returns for how long there was no watch before each new one.
+		gapsDuring := func(d time.Duration) (gaps []time.Duration) {
+			numOpened, openAt := f.numOpened.Load(), time.Now()
+			f.keepWanting(d, func() {
+				if n := f.numOpened.Load(); n > numOpened {
+					gaps, numOpened = append(gaps, time.Since(openAt)), n
+				}
+				if f.numOpen.Load() > 0 {
+					openAt = time.Now()
+				} else if time.Since(openAt) == time.Second {
+					assert.Equal(f.t, []quorum.MemberID{f.m1.ID}, f.Paused())
+				}
+			})
+			return gaps
+		}
+
+		f.want(f.a, f.m1)
+		for range 2 { // a watch that keeps up for a while earns another immediate restart
+			f.delay.Store(int64(5 * time.Second))
+			gaps := gapsDuring(4 * time.Minute)
+			require.ErrorContains(f.t, f.a.lastError(), "cannot keep up")
+			require.Greater(f.t, len(gaps), 4)
+			assert.Less(f.t, gaps[0], time.Second)
+			assert.IsIncreasing(f.t, gaps[:4])
+			assert.InDelta(f.t, time.Minute, slices.Max(gaps), float64(time.Second))
+
+			f.delay.Store(0)
+			gapsDuring(3 * time.Minute)
+			require.Empty(f.t, f.Paused())
+		}
+	})
+}
+
+func TestFeed_GivesUpWatchThatIsNeverConfirmed(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.hangsAtStart.Store(true)
+		f.want(f.a, f.m1)
+		f.hangsAtStart.Store(false)
+		f.keepWanting(time.Minute, func() {})
+		assert.EqualValues(f.t, 2, f.numOpened.Load())
+		assert.Contains(f.t, f.a.calls, "m1 changed 60")
 	})
 }
