@@ -1,6 +1,7 @@
 package claim
 
 import (
+	"bytes"
 	"slices"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -170,6 +171,9 @@ func (x *Extractor) addTxn(req *pb.TxnRequest, resp *pb.TxnResponse, progress *t
 		if returnsComparedRecords(ops, compared) {
 			continue // already claimed by the loop above
 		}
+		if i > 0 && isSameRange(compared, req.GetCompare()[0]) {
+			continue // npm's etcd3 compares a key twice if its STM both reads and writes that key
+		}
 
 		// etcd stops at the first failing comparison without reporting which one failed, so the
 		// member may never have read this range. If it holds a corrupt record, our read could crash
@@ -182,6 +186,10 @@ func (x *Extractor) addTxn(req *pb.TxnRequest, resp *pb.TxnResponse, progress *t
 			Kind: Equality, Key: compared.GetKey(), End: compared.GetRangeEnd(), Revision: progress.before,
 		})
 	}
+}
+
+func isSameRange(a, b *pb.Compare) bool {
+	return bytes.Equal(a.GetKey(), b.GetKey()) && bytes.Equal(a.GetRangeEnd(), b.GetRangeEnd())
 }
 
 // returnsComparedRecords reports whether ops includes a plain read of the compared range, as the
